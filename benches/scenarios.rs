@@ -17,7 +17,7 @@ use ringfort::proto::kv::key::{IndexKey, Key};
 use ringfort::proto::kv::map::KeyedAdds;
 use ringfort::proto::kv::object::apply::{ApplyOutcome, apply};
 use ringfort::proto::kv::object::{
-    Action, Basis, Condition, Memory, NewVersion, Object, Update, merge,
+    Action, Basis, Condition, DedupClock, NewVersion, Object, Update, merge,
 };
 use ringfort::proto::kv::wire::{Sealed, WireKey};
 use ringfort::proto::message::{Request, RequestFrame};
@@ -62,14 +62,14 @@ fn written(old: Option<&Object>, node: u64, counter: u64) -> Object {
         basis: Basis::Current,
         condition,
         op,
-        keyed: false,
+        has_idempotency_key: false,
         op_until_ms,
     };
     let actor = Actor {
         node: NodeId(node),
         incarnation: Incarnation(9),
     };
-    let memory = Memory {
+    let memory = DedupClock {
         now_ms: counter,
         has_just_started: false,
     };
@@ -78,11 +78,11 @@ fn written(old: Option<&Object>, node: u64, counter: u64) -> Object {
         counter,
         now_ms: counter,
         stamp_ms: counter,
-        fixed: None,
+        fixed_stamp: None,
         keyed_adds: KeyedAdds::Noted,
-        behind_ms: 0,
-        above: None,
-        memory,
+        clock_lag_ms: 0,
+        highest_purged: None,
+        dedup_clock: memory,
     };
     match apply(old, &update, version) {
         ApplyOutcome::Applied { object, .. } => object,
@@ -129,7 +129,7 @@ fn read(times: u64) {
 /// A write goes to another owner and is read there.
 fn message(times: u64) {
     let (place, object, mut frames) = (place(), written(None, 1, 1), Decoder::default());
-    frames.trust();
+    frames.allow_large_frames();
     for id in 0..times {
         let request = Request::Merge {
             key: WireKey::from(&place),
@@ -138,11 +138,11 @@ fn message(times: u64) {
         };
         let question = RequestFrame {
             epoch: 1,
-            view: 9,
+            view_index: 9,
             steady_ms: id,
-            left_ms: 5000,
-            floor: 0,
-            stamp: id,
+            time_left_ms: 5000,
+            purge_floor: 0,
+            log_stamp: id,
             request,
         };
         let sent = wire::encode(Kind::Request, id, &question.encode()).expect("a frame");

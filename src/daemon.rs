@@ -1,5 +1,5 @@
-//! The top layer turns a command line into a process. For a node it opens the data, binds the
-//! ports, starts the background tasks and serves. It stops them in reverse order.
+//! The entry point of the program, which runs a command or a node. For a node it opens the data,
+//! binds the ports, starts the background tasks and serves. Shutdown reverses these steps.
 
 use std::ffi::OsString;
 use std::io;
@@ -41,7 +41,7 @@ use ringfort_node::options::NodeOptions;
 use ringfort_node::{Node, background, open};
 use ringfort_proto::cluster::invite::JoinToken;
 use ringfort_proto::migrate;
-use ringfort_runtime::program::WORKER_OF;
+use ringfort_runtime::program::WORKER_OF_VAR;
 use ringfort_runtime::worker;
 use ringfort_store::journal::writer::OnPoison;
 use ringfort_store::{data_dir, identity};
@@ -55,8 +55,8 @@ mod rescue;
 use launch::takeover::LauncherState;
 use reload::{Reloader, SetLogFilter};
 
-/// How long shutdown waits for the stop event and for the counts of crashes, so that a hung disk
-/// cannot block it.
+/// How long shutdown waits for each of its last writes (the timeline's stop event and the repeat
+/// counts of crash reports), so that a hung disk cannot block it.
 const LAST_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a stopping worker process waits for its blocking threads. The store is closed by then.
@@ -72,27 +72,27 @@ pub fn main() -> u8 {
     }
 
     ringfort_runtime::drill::age::begin();
-    memory::outlive_file_limit();
+    memory::ignore_sigxfsz();
 
     let raw_arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
     if let Some(state) = LauncherState::inherited() {
         return exit_code(resume_launcher(raw_arguments, state));
     }
-    if let [command, archive, keys] = raw_arguments.as_slice()
+    if let [command, archive_path, keys_path] = raw_arguments.as_slice()
         && command == replace::COMMAND
     {
         return exit_code(
-            replace::run(Path::new(archive), Path::new(keys)).map(|()| Exit::Ok.code()),
+            replace::run(Path::new(archive_path), Path::new(keys_path)).map(|()| Exit::Ok.code()),
         );
     }
     launch::takeover::delegate(&raw_arguments);
 
     let arguments = match Arguments::read() {
         Ok(arguments) => arguments,
-        Err(usage) => {
-            // Help and version are successes. Everything else is a usage error.
-            let _gone = usage.print();
-            return if usage.use_stderr() {
+        Err(parse_error) => {
+            // clap also returns `--help` and `--version` as errors, but they exit with success.
+            let _print_result = parse_error.print();
+            return if parse_error.use_stderr() {
                 Exit::Usage.code()
             } else {
                 Exit::Ok.code()
@@ -103,7 +103,7 @@ pub fn main() -> u8 {
     exit_code(run(&arguments))
 }
 
-/// Prints the message of a failure.
+/// Returns the exit status for `result`, and prints the message of a failure.
 fn exit_code(result: Result<u8, Failure>) -> u8 {
     match result {
         Ok(code) => code,
@@ -121,7 +121,7 @@ fn run(arguments: &Arguments) -> Result<u8, Failure> {
     if let Command::Run(run_args) = &arguments.command {
         return run_node(run_args);
     }
-    Logs::new().listen("warn");
+    Logs::new().install_subscriber("warn");
     dispatch::run(arguments)
 }
 
@@ -134,17 +134,18 @@ fn log_filter_setter(logs: &Logs) -> SetLogFilter {
 /// Records a fatal error for the crash report, because nobody may be watching the terminal.
 fn record_failure(failure: &Failure) {
     if !failure.message.is_empty() {
-        let at = WallTime::now().rfc3339();
+        let timestamp = WallTime::now().rfc3339();
         let message = failure.message.replace('\n', " ");
-        flight::note_line(format!("{at} ERROR ringfort: {message}").as_bytes());
+        flight::note_line(format!("{timestamp} ERROR ringfort: {message}").as_bytes());
     }
 }
 
-/// `ringfort run` begins as the supervisor, which starts this binary again as the worker.
+/// `ringfort run` starts as the launcher and supervisor, which runs this binary again as the worker
+/// process. Each of these processes enters here.
 fn run_node(run_args: &RunArguments) -> Result<u8, Failure> {
-    let supervisor_pid = parent_pid_from_env(WORKER_OF);
+    let supervisor_pid = parent_pid_from_env(WORKER_OF_VAR);
     if supervisor_pid.is_some() {
-        flight::board();
+        flight::attach_inherited_buffer();
     }
 
     let is_top_level = supervisor_pid.is_none() && std::env::var_os(node_rescue::RESCUE).is_none();
@@ -180,9 +181,11 @@ fn current_thread_runtime() -> io::Result<runtime::Runtime> {
         .build()
 }
 
-/// The pid of the parent, from the environment variable `name`.
-fn parent_pid_from_env(name: &str) -> Option<u32> {
-    std::env::var(name).ok().and_then(|pid| pid.parse().ok())
+/// The pid of the parent, from the environment `variable`.
+fn parent_pid_from_env(variable: &str) -> Option<u32> {
+    std::env::var(variable)
+        .ok()
+        .and_then(|pid| pid.parse().ok())
 }
 
 /// Runs this process in the role that its environment selects: preflight check, crash sender,
@@ -190,54 +193,54 @@ fn parent_pid_from_env(name: &str) -> Option<u32> {
 fn run_process(run_args: &RunArguments, supervisor_pid: Option<u32>) -> Result<u8, Failure> {
     let config = run_args.load_to_write()?;
     let logs = Logs::new();
-    logs.listen(config.log());
+    logs.install_subscriber(config.log());
 
-    // Check this before any step that only a node takes, because a preflight process inherits a
-    // node's environment.
+    // Check for the preflight role first, because a preflight process inherits a node's
+    // environment.
     if std::env::var_os(machine::PREFLIGHT).is_some() {
         return preflight::run(&config);
     }
 
-    let launcher = parent_pid_from_env(launch::LAUNCHER_PID_ENV);
+    let launcher_pid = parent_pid_from_env(launch::LAUNCHER_PID_ENV);
     if let Some(parent_pid) = supervisor_pid
-        .or(launcher)
+        .or(launcher_pid)
         .or_else(|| parent_pid_from_env(supervisor::DIE_WITH))
     {
-        let alive = supervisor::die_with(parent_pid)
+        let is_parent_alive = supervisor::die_with(parent_pid)
             .map_err(|error| Failure::io("tying this process to its parent", &error))?;
-        if !alive {
+        if !is_parent_alive {
             return Ok(Exit::Ok.code());
         }
     }
 
     if std::env::var_os(crash_sender::CRASH_SENDER).is_some() {
-        return run_crash_sender(config.data().as_path());
+        return run_crash_sender(config.data_dir().as_path());
     }
     if let Ok(handover_text) = std::env::var(node_rescue::RESCUE) {
         return rescue::run(&config, &logs, &handover_text);
     }
-    if let Some(reason) = file_size::forbids(file_size::limit()) {
+    if let Some(reason) = file_size::explain_refused_start(file_size::limit()) {
         return Err(Failure::new(Exit::Denied, reason));
     }
     if supervisor_pid.is_some() {
         return run_worker(run_args, &config, logs);
     }
 
-    launch::check_owner(&config.data())?;
+    launch::check_owner(&config.data_dir())?;
     config
         .warnings
         .iter()
         .for_each(|warning| tracing::warn!("{warning}"));
     let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
     let runtime = current_thread_runtime().map_err(|error| Failure::io("starting", &error))?;
-    let ended = runtime.block_on(async {
-        match launcher {
-            Some(_) => supervisor::run(&arguments, &config.data(), &logs, &[]).await,
+    let result = runtime.block_on(async {
+        match launcher_pid {
+            Some(_) => supervisor::run(&arguments, &config.data_dir(), &logs, &[]).await,
             None => launch::run(arguments, &config, &logs).await,
         }
     });
 
-    ended.map_err(|error| {
+    result.map_err(|error| {
         let mut failure = Failure::io("starting the worker", &error);
         if error.raw_os_error() == Some(rustix::io::Errno::PERM.raw_os_error()) {
             failure.message +=
@@ -249,12 +252,12 @@ fn run_process(run_args: &RunArguments, supervisor_pid: Option<u32>) -> Result<u
 
 fn resume_launcher(arguments: Vec<OsString>, state: LauncherState) -> Result<u8, Failure> {
     let logs = Logs::new();
-    logs.listen(&state.log);
+    logs.install_subscriber(&state.log);
 
     let runtime = current_thread_runtime();
-    let ended =
+    let result =
         runtime.and_then(|runtime| runtime.block_on(launch::resume(arguments, state, &logs)));
-    ended.map_err(|error| Failure::io("starting the worker", &error))
+    result.map_err(|error| Failure::io("starting the worker", &error))
 }
 
 fn run_worker(run_args: &RunArguments, config: &Config, logs: Logs) -> Result<u8, Failure> {
@@ -266,23 +269,23 @@ fn run_worker(run_args: &RunArguments, config: &Config, logs: Logs) -> Result<u8
     let runtime = runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_name(stacks::RUNTIME_THREAD)
-        .on_thread_park(allocator::join_give_back)
+        .on_thread_park(allocator::flush_thread_cache_if_requested)
         .build();
     let runtime = runtime.map_err(|error| Failure::io("starting", &error))?;
     blocking::begin(runtime.handle().clone())
         .map_err(|error| Failure::io("starting a thread", &error))?;
 
-    let served = runtime.block_on(serve(run_args, config, &logs, panics));
-    let ended = ringfort_base::time::mono();
+    let result = runtime.block_on(serve(run_args, config, &logs, panics));
+    let shutdown_started_at = ringfort_base::time::mono();
     runtime.shutdown_timeout(THREAD_SHUTDOWN_TIMEOUT);
     request_queue::end();
-    blocking::finish(THREAD_SHUTDOWN_TIMEOUT.saturating_sub(ended.elapsed()));
-    // Close the log last, so that it has the lines of the runtime's shutdown.
+    blocking::finish(THREAD_SHUTDOWN_TIMEOUT.saturating_sub(shutdown_started_at.elapsed()));
+    // Close the log last, so that it includes what is logged while the runtime shuts down.
     logs.close();
-    served.map(Exit::code)
+    result.map(Exit::code)
 }
 
-/// A short-lived `ringfort run` that sends a crash report to other nodes.
+/// Runs the crash sender: a short-lived process that sends a crash report to other nodes.
 fn run_crash_sender(data: &Path) -> Result<u8, Failure> {
     let runtime = current_thread_runtime().map_err(|error| Failure::io("starting", &error))?;
     Ok(runtime.block_on(crash_sender::run(data)).code())
@@ -291,7 +294,7 @@ fn run_crash_sender(data: &Path) -> Result<u8, Failure> {
 /// Advice to append to an error whose cause a restart cannot fix. Empty for other errors.
 fn remedy_suffix(error: &(dyn std::error::Error + 'static)) -> String {
     let causes = std::iter::successors(Some(error), |error| error.source());
-    let mut errors = causes.filter_map(|cause| cause.downcast_ref::<io::Error>());
+    let mut io_errors = causes.filter_map(|cause| cause.downcast_ref::<io::Error>());
     let remedies = [
         (
             io::ErrorKind::ReadOnlyFilesystem,
@@ -314,9 +317,9 @@ fn remedy_suffix(error: &(dyn std::error::Error + 'static)) -> String {
             .iter()
             .find(|(kind, _)| *kind == error.kind())
             .map(|(_, remedy)| (*remedy).to_owned());
-        known_remedy.or_else(|| file_size::behind(error, file_size::limit()))
+        known_remedy.or_else(|| file_size::explain_error(error, file_size::limit()))
     };
-    errors
+    io_errors
         .find_map(remedy)
         .map_or_else(String::new, |remedy| format!("; {remedy}"))
 }
@@ -326,7 +329,7 @@ fn exit_on_journal_failure() -> OnPoison {
     Box::new(|error| {
         let error = format!("{error}{}", remedy_suffix(error));
         tracing::error!(%error, "the journal failed; the process exits and restarts");
-        last_words::last_words(&format!("its journal failed: {error}"));
+        last_words::send_exit_notice(&format!("its journal failed: {error}"));
         exit::die(Exit::Io);
     })
 }
@@ -336,10 +339,10 @@ pub fn route_sets() -> Vec<RouteSet> {
 }
 
 /// The join token from the arguments, or else from the file that the installer leaves in the data
-/// directory. A member needs no token, so the file may be gone when the supervisor restarts a
-/// worker process.
+/// directory. A missing file is no error once the node has joined, because the supervisor restarts
+/// the worker process with the same arguments.
 fn join_token(run_args: &RunArguments, config: &Config) -> Result<Option<JoinToken>, Failure> {
-    let token_file = config.data().join(JOIN_FILE);
+    let token_file = config.data_dir().join(JOIN_FILE);
     let run_args = match &run_args.join {
         None if token_file.exists() => &RunArguments {
             join: Some(format!("@{}", token_file.display())),
@@ -350,42 +353,42 @@ fn join_token(run_args: &RunArguments, config: &Config) -> Result<Option<JoinTok
     match run_args.join_token() {
         Err(failure)
             if failure.exit == Exit::NoInput
-                && config.data().join("identity/node.json").exists() =>
+                && config.data_dir().join("identity/node.json").exists() =>
         {
             Ok(None)
         }
-        given => given,
+        result => result,
     }
 }
 
-/// `None` if the node was stopped during its join. A join waits for the cluster without limit, and
-/// the next start continues it.
+/// Opens the node. Returns `None` if a stop signal arrives while the node is joining a cluster. A
+/// join has no timeout, and the next start resumes it.
 async fn open_node(
     options: NodeOptions,
     stop: &mut StopSignals,
 ) -> Result<Option<OpenNode>, Failure> {
-    let is_torn = data_dir::is_torn_copy(&options.data);
-    let is_joining = match identity::read(&options.data.join("identity")) {
-        Ok(Some(stored)) => stored.joined && !stored.born,
-        // Opening reports the error.
-        Ok(None) | Err(_) => options.join.is_some(),
+    let is_torn_copy = data_dir::is_torn_copy(&options.data_dir);
+    let is_joining = match identity::read(&options.data_dir.join("identity")) {
+        Ok(Some(stored)) => stored.joined && !stored.is_initialized,
+        // A read error is ignored here, because `open::open` reports it.
+        Ok(None) | Err(_) => options.join_token.is_some(),
     };
 
     tokio::select! {
         biased;
         opened = open::open(options, exit_on_journal_failure) => {
-            opened.map(Some).map_err(|error| open_failure(&error, is_torn))
+            opened.map(Some).map_err(|error| open_failure(&error, is_torn_copy))
         }
         () = stop.wait(), if is_joining => Ok(None),
     }
 }
 
-/// Explains why the node could not open, and what to do. `is_torn` means that the data directory
-/// was copied while its node ran.
-fn open_failure(error: &NodeOpenError, is_torn: bool) -> Failure {
-    let exit = error.exit();
+/// Explains why the node could not open, and what to do. `is_torn_copy` means that the data
+/// directory was copied while its node ran.
+fn open_failure(error: &NodeOpenError, is_torn_copy: bool) -> Failure {
+    let exit = error.exit_code();
     let is_damaged = exit == Exit::BadData && !error.is_copied_directory();
-    let hint = match (is_damaged, is_torn) {
+    let hint = match (is_damaged, is_torn_copy) {
         (true, true) => "; this directory was copied while its node ran, which is no backup: start with an empty one, \
                          and bring a backup (`ringfort backup`) back with `ringfort restore`"
             .to_owned(),
@@ -397,20 +400,21 @@ fn open_failure(error: &NodeOpenError, is_torn: bool) -> Failure {
 
 fn node_options(run_args: &RunArguments, config: &Config) -> Result<NodeOptions, Failure> {
     Ok(NodeOptions {
-        data: config.data(),
+        data_dir: config.data_dir(),
         name: config.name(),
-        disk_reserve: config.disk_reserve(),
+        disk_reserve_bytes: config.disk_reserve(),
         peer_listen: config.peer_listen(),
         advertise: config.advertise(),
         zone: config.zone(),
         weight: config.weight(),
-        plans_wait: config.plans_wait(),
+        is_layout_commit_manual: config.is_layout_commit_manual(),
         config: config.clone(),
-        join: join_token(run_args, config)?,
+        join_token: join_token(run_args, config)?,
     })
 }
 
-/// Serves until a stop, or until another release takes over. Returns the exit status.
+/// Serves until a stop signal arrives, or until another release takes over. Returns the exit
+/// status.
 async fn serve(
     run_args: &RunArguments,
     config: &Config,
@@ -421,37 +425,40 @@ async fn serve(
     pulse::begin()
         .and_then(|()| heartbeat::start())
         .map_err(|error| Failure::io("starting a thread", &error))?;
-    // Listen before anything is opened, so that a signal during a long replay causes a clean stop
-    // after it.
+    // Install the signal handlers before anything is opened. A signal during a long journal replay
+    // then causes a clean stop after the replay.
     let mut signals = Signals::listen()?;
 
     let options = node_options(run_args, config)?;
     let Some(OpenNode {
         node,
         dir,
-        way: transport,
+        transport,
         declaration,
     }) = open_node(options, &mut signals.stop).await?
     else {
         return Ok(Exit::Ok);
     };
-    // The join token is used up.
-    let _may_be_missing = std::fs::remove_file(config.data().join(JOIN_FILE));
-    node.black_box.keep_log(logs);
+    // The node is a member now, so the join token is no longer needed.
+    let _may_be_missing = std::fs::remove_file(config.data_dir().join(JOIN_FILE));
+    node.black_box.start_persisting_log(logs);
 
     let peers = transport.peers.clone();
     let ((reloader, listeners), membership_task) = if migrate::is_pending(&node.control.state()) {
-        // Clients are refused meanwhile, and so try another machine.
+        // The format level must be raised first. The client ports stay closed until then, so
+        // clients try another machine.
         let membership_task = join_cluster(&node, transport, declaration);
-        let ended = tokio::select! {
-            raised = ringfort_node::migrate::raise_level(&node) => {
-                raised.err().map(|older| Err(Failure::new(Exit::Unavailable, older)))
+        let early_exit = tokio::select! {
+            raise_result = ringfort_node::migrate::raise_level(&node) => {
+                raise_result.err().map(|error| Err(Failure::new(Exit::Unavailable, error)))
             }
             () = signals.stop.wait() => Some(Ok(Exit::Ok)),
         };
-        if let Some(ended) = ended {
+        if let Some(early_exit) = early_exit {
             node.stopping.begin();
-            return close(node, membership_task, None, peers).await.and(ended);
+            return close(node, membership_task, None, peers)
+                .await
+                .and(early_exit);
         }
         (
             listen(run_args, config, logs, &node).await?,
@@ -465,30 +472,32 @@ async fn serve(
     };
 
     supervisor::service::notify_ready();
-    // `ringfort dev` makes the first user itself.
+    // Tell the operator how to create the first user, except under `ringfort dev`, which creates
+    // that user itself.
     if std::env::var_os(supervisor::DIE_WITH).is_none() {
         node.access.announce_claim();
     }
-    last_words::register_exit_sender(&node.ends);
-    if let Some(why) = listeners.no_control() {
-        node.alarms.note_no_socket(why.to_owned());
+    last_words::register_exit_sender(&node.peer_exits);
+    if let Some(reason) = listeners.control_socket_error() {
+        node.alarms.record_missing_socket(reason.to_owned());
     }
 
-    background::keep_services(&node);
-    let timeline_task = worker::vital("timeline", node.timeline.clone().run());
-    worker::vital("crashes", node.crash_reports.clone().run(panics));
-    let reloading = worker::vital(
+    background::start_service_workers(&node);
+    let timeline_task = worker::spawn_vital("timeline", node.timeline.clone().run());
+    worker::spawn_vital("crashes", node.crash_reports.clone().run(panics));
+    let reload_task = worker::spawn_vital(
         "reload",
         reloader.watch(signals.hangup, node.configuration.reload_requests()),
     );
 
-    let mut listener_copies = listeners.duplicates();
-    let (stop, stopped) = watch::channel(false);
-    let served = served::assemble(node.clone(), route_sets());
-    node.app.set_api(ringfort_http::nested::api(served.clone()));
-    let serving = worker::vital(
+    let mut listener_copies = listeners.duplicate_sockets();
+    let (stop_sender, stop_receiver) = watch::channel(false);
+    let router = served::assemble(node.clone(), route_sets());
+    node.app
+        .set_api(ringfort_http::nested::api_callback(router.clone()));
+    let server_task = worker::spawn_vital(
         "serve",
-        listeners.serve(served, Some(node.clone()), stopped),
+        listeners.serve(router, Some(node.clone()), stop_receiver),
     );
 
     let exit = tokio::select! {
@@ -501,13 +510,13 @@ async fn serve(
         listener_copies.hand_over();
     }
     drop(listener_copies);
-    reloading.abort();
+    reload_task.abort();
 
     tracing::info!("stopping: requests in flight are finished");
-    flight::note_stage(Stage::Stops);
+    flight::note_stage(Stage::Stopping);
     node.stopping.begin();
-    let _no_receivers = stop.send(true);
-    let _ended = serving.await;
+    let _no_receivers = stop_sender.send(true);
+    let _join_result = server_task.await;
     node.app_workers.finish_jobs().await;
     node.objects.finish_calls().await;
     let _timed_out =
@@ -525,9 +534,9 @@ fn join_cluster(
     transport: GossipTransport,
     declaration: Declaration,
 ) -> JoinHandle<()> {
-    background::keep_membership(node);
-    let membership_task = worker::vital("members", node.membership.clone().run(transport));
-    worker::vital("said", node.membership.clone().announce(declaration));
+    background::start_membership_workers(node);
+    let membership_task = worker::spawn_vital("members", node.membership.clone().run(transport));
+    worker::spawn_vital("said", node.membership.clone().announce(declaration));
     membership_task
 }
 
@@ -561,11 +570,11 @@ async fn listen(
         authority = node.authority.now().fingerprint,
         "serving"
     );
-    node.addresses.set(addresses);
+    node.addresses.set_listening(addresses);
     Ok((reloader, listeners))
 }
 
-/// Leaves the cluster, and closes the store.
+/// Stops gossip, disconnects from the peers, and closes the store.
 async fn close(
     node: Node,
     membership_task: JoinHandle<()>,
@@ -573,7 +582,7 @@ async fn close(
     peers: Option<Peers>,
 ) -> Result<(), Failure> {
     node.closing.begin();
-    let _ended = membership_task.await;
+    let _join_result = membership_task.await;
     if let Some(timeline_task) = timeline_task {
         let _timed_out = tokio::time::timeout(LAST_WRITE_TIMEOUT, timeline_task).await;
     }
@@ -581,15 +590,15 @@ async fn close(
         peers.close().await;
     }
 
-    let closing = blocking::run(move || node.close());
-    closing
+    let close_task = blocking::run(move || node.close());
+    close_task
         .await
         .map_err(|error| Failure::new(Exit::Internal, format!("closing the store: {error}")))?;
     tracing::info!("stopped in order");
     Ok(())
 }
 
-/// The signals that make a worker stop or reload its configuration.
+/// The signals that make a worker process stop or reload its configuration.
 struct Signals {
     stop: StopSignals,
     hangup: unix::Signal,

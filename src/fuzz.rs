@@ -17,7 +17,7 @@ use ringfort_proto::kv::{index, pointer};
 use ringfort_proto::presence;
 use ringfort_proto::site::exchange::{Call, Frame};
 use ringfort_proto::site::invite;
-use ringfort_proto::tasks::program::Life;
+use ringfort_proto::tasks::program::ProgramSession;
 use ringfort_proto::tasks::schedule::Schedule;
 
 use ringfort_api::{admin, batch, bucket};
@@ -48,7 +48,7 @@ use ringfort_store::partition::record as object_record;
 use ringfort_transfer::import;
 use ringfort_transfer::import::rows::Format;
 
-/// A function under test.
+/// A fuzz target, which takes arbitrary input bytes.
 pub type Target = fn(&[u8]);
 
 /// All targets, by the name of their fuzzer and of its directory of seeds.
@@ -76,8 +76,8 @@ pub const TARGETS: [(&str, Target); 21] = [
     ("simple_request", simple_request),
 ];
 
-/// Decodes the bytes as records, objects, contexts and join tokens. A decoded object or token must
-/// survive a round trip.
+/// Decodes the bytes as records, objects, causal contexts and join tokens. A decoded object or
+/// token must survive a round trip.
 pub fn codecs(bytes: &[u8]) {
     let _row = ringfort_proto::files::FileMetadata::decode(bytes);
     let _decoded = object_record::decode(bytes);
@@ -96,7 +96,7 @@ pub fn codecs(bytes: &[u8]) {
             Object::decode(&index_key, &object.encode(&index_key)),
             Ok(object.clone())
         );
-        let _seen = (object.etag(0), object.live(u64::MAX).count());
+        let _etag_and_live_count = (object.etag(0), object.live(u64::MAX).count());
     }
 
     let secret = Redacted::new(HmacKey::new(&[7; 32]));
@@ -132,7 +132,7 @@ pub fn control_command(bytes: &[u8]) {
     let mut state = State::default();
     assert_eq!(state.apply(Command::Begin(identity)), Ok(Applied::Made));
 
-    for piece in pieces(bytes) {
+    for piece in length_prefixed_pieces(bytes) {
         let Ok(command) = Command::from_bytes(piece) else {
             continue;
         };
@@ -151,11 +151,11 @@ pub fn control_command(bytes: &[u8]) {
     }
 
     let stored = codec::seal(1, CONTEXT, &state);
-    assert!(codec::unseal::<State>(1, CONTEXT, &stored).is_ok_and(|read| read == state));
+    assert!(codec::unseal::<State>(1, CONTEXT, &stored).is_ok_and(|decoded| decoded == state));
 }
 
 /// Splits the bytes into pieces, each prefixed by its length in two bytes.
-fn pieces(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+fn length_prefixed_pieces(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let (len, rest) = bytes.split_first_chunk::<2>()?;
         let len = usize::from(u16::from_le_bytes(*len)).min(rest.len());
@@ -165,63 +165,63 @@ fn pieces(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// Feeds length-prefixed gossip messages to a membership. The first byte of each selects the sender
-/// and the delay; the rest is sent both with and without a valid header. The number of outgoing
-/// messages must stay bounded, and the next timeout must lie in the future.
+/// Feeds length-prefixed gossip messages to the membership state machine. The first byte of each
+/// message selects the sender and the delay; the rest is sent both with and without a valid header.
+/// The number of outgoing messages must stay bounded, and the next timeout must lie in the future.
 pub fn member_message(bytes: &[u8]) {
     let setup = Setup {
         cluster: ClusterId(0),
         node: NodeId(1),
-        start: 7,
+        incarnation: 7,
         seed: 1,
     };
     let mut now_ms = 0;
-    let mut member = Membership::new(setup, now_ms);
+    let mut membership = Membership::new(setup, now_ms);
     for node in [2, 3, 4] {
-        member.know(NodeId(node), now_ms);
+        membership.add_peer(NodeId(node), now_ms);
     }
 
-    for piece in pieces(bytes) {
-        let Some((first, rest)) = piece.split_first() else {
+    for piece in length_prefixed_pieces(bytes) {
+        let Some((selector, rest)) = piece.split_first() else {
             continue;
         };
-        now_ms += u64::from(first >> 2) * 50;
-        let from = NodeId(u64::from(first & 3) + 1);
+        now_ms += u64::from(selector >> 2) * 50;
+        let from = NodeId(u64::from(selector & 3) + 1);
         let message = [&[1][..], &[0; 16], rest].concat();
         let _ignored = (
-            member.handle_message(from, &message, now_ms),
-            member.handle_message(from, rest, now_ms),
+            membership.handle_message(from, &message, now_ms),
+            membership.handle_message(from, rest, now_ms),
         );
-        member.handle_timeout(now_ms);
-        let sent = std::iter::from_fn(|| member.poll_effect()).count();
+        membership.handle_timeout(now_ms);
+        let effect_count = std::iter::from_fn(|| membership.poll_effect()).count();
         assert!(
-            sent <= MEMBER_MESSAGES_WAITING_MAX
-                && member.poll_timeout().is_some_and(|due| due > now_ms)
+            effect_count <= MEMBER_MESSAGES_WAITING_MAX
+                && membership.poll_timeout().is_some_and(|due| due > now_ms)
         );
-        assert_eq!(member.view().count(), 3);
+        assert_eq!(membership.view().count(), 3);
     }
 }
 
-/// Decodes the bytes as messages of the control lane, as a record of the control journal, and as
-/// its snapshot. Decoded messages and records must survive a round trip, and converting a request
-/// to the Raft library's types must not panic.
+/// Decodes the bytes as Raft messages of the control group, as a record of its log, and as a
+/// snapshot. Decoded messages and records must survive a round trip, and converting a request to
+/// the Raft library's types must not panic.
 pub fn control(bytes: &[u8]) {
     assert!(
         RequestFrame::unseal(bytes).is_none() || ResponseFrame::unseal(bytes).is_none(),
         "each has a context of its own"
     );
-    let _not_sealed = snapshot::decode(bytes);
+    let _snapshot = snapshot::decode(bytes);
 
     // Append the valid checksum, so that the decoder reaches the content.
-    let sealed =
+    let with_checksum =
         |context: &[u8]| [bytes, &checksum::crc32c(&[context, bytes]).to_le_bytes()].concat();
-    if let Some(frame) = RequestFrame::unseal(&sealed(message::REQUEST_CONTEXT)) {
+    if let Some(frame) = RequestFrame::unseal(&with_checksum(message::REQUEST_CONTEXT)) {
         assert_eq!(RequestFrame::unseal(&frame.seal()), Some(frame.clone()));
-        match frame.ask {
-            Request::Append { lines, .. } => lines
+        match frame.request {
+            Request::Append { entries: lines, .. } => lines
                 .into_iter()
                 .for_each(|line| drop(line.into_raft_entry())),
-            Request::Piece { membership, .. } => drop(membership.to_stored_membership()),
+            Request::SnapshotChunk { membership, .. } => drop(membership.to_stored_membership()),
             Request::Vote { .. }
             | Request::Propose(_)
             | Request::PreVoteCheck { .. }
@@ -233,19 +233,19 @@ pub fn control(bytes: &[u8]) {
             | Request::Assembled { .. }
             | Request::Introduce { .. }
             | Request::Compare(_)
-            | Request::StillLeads(_) => {}
+            | Request::SlowDiskHeartbeat(_) => {}
         }
     }
 
-    if let Some(reply) = ResponseFrame::unseal(&sealed(message::RESPONSE_CONTEXT)) {
+    if let Some(reply) = ResponseFrame::unseal(&with_checksum(message::RESPONSE_CONTEXT)) {
         assert_eq!(ResponseFrame::unseal(&reply.seal()), Some(reply));
     }
-    if let Ok(record) = RaftRecord::unseal(&sealed(record::CONTEXT)) {
+    if let Ok(record) = RaftRecord::unseal(&with_checksum(record::CONTEXT)) {
         assert_eq!(RaftRecord::unseal(&record.seal()), Ok(record));
     }
 }
 
-/// Parses the bytes as the JSON bodies of requests. Each refusal must be a client error.
+/// Parses the bytes as the JSON bodies of requests. Each rejection must have a 4xx status.
 pub fn documents(bytes: &[u8]) {
     let refusals = [
         bucket::fuzz_request_body(bytes).err(),
@@ -267,25 +267,27 @@ pub fn records(bytes: &[u8]) {
             .iter()
             .flatten()
             .find_map(|patch| map::patch_plain(record.as_deref().map(str::as_bytes), patch).ok());
-        record = patched.unwrap_or_else(|| map::normal(line).ok().or(record.take()));
+        record = patched.unwrap_or_else(|| map::normalize(line).ok().or(record.take()));
         if let Some(json) = &record {
-            assert_eq!(map::normal(json.as_bytes()).as_ref(), Ok(json));
+            assert_eq!(map::normalize(json.as_bytes()).as_ref(), Ok(json));
         }
-        let _any = pointer::of_field(&String::from_utf8_lossy(line))
+        let _ignored = pointer::of_field(&String::from_utf8_lossy(line))
             .map(|path| pointer::find(record.as_deref().unwrap_or_default().as_bytes(), &path));
     }
 }
 
-/// Parses the bytes as public keys and as a fleet's pattern. Both must survive a round trip.
+/// Parses the bytes as public keys and as a key pattern that limits a fleet's devices. Both must
+/// survive a round trip.
 pub fn fleets(bytes: &[u8]) {
-    for key in keys::read_public(bytes).unwrap_or_default() {
+    for key in keys::parse_public_keys(bytes).unwrap_or_default() {
         assert!(
-            keys::read_public(keys::write_public(&key).as_bytes()).is_ok_and(|read| read == [key])
+            keys::parse_public_keys(keys::public_key_to_pem(&key).as_bytes())
+                .is_ok_and(|decoded| decoded == [key])
         );
     }
     if let Ok(pattern) = Pattern::parse(&String::from_utf8_lossy(bytes)) {
-        let _used = (pattern.area("meter-7"), pattern.could_enter(&pattern));
-        assert!(Pattern::parse(&pattern.to_string()).is_ok_and(|read| read == pattern));
+        let _pattern_results = (pattern.area("meter-7"), pattern.could_overlap(&pattern));
+        assert!(Pattern::parse(&pattern.to_string()).is_ok_and(|decoded| decoded == pattern));
     }
 }
 
@@ -293,8 +295,11 @@ pub fn fleets(bytes: &[u8]) {
 /// sinks, sites and presence.
 pub fn names(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
-    if let Ok(session) = Life::parse("life", &text) {
-        assert!(Life::parse("life", &session.to_string()).is_ok_and(|read| read == session));
+    if let Ok(session) = ProgramSession::parse("life", &text) {
+        assert!(
+            ProgramSession::parse("life", &session.to_string())
+                .is_ok_and(|decoded| decoded == session)
+        );
     }
     if let Some(id) = entry::EntryId::parse(&text) {
         assert_eq!(entry::EntryId::parse(&id.to_string()), Some(id));
@@ -311,22 +316,23 @@ pub fn names(bytes: &[u8]) {
     {
         assert!(period.first_ms <= period.last_ms);
     }
-    let _commas = (
-        index::Type::NumberWithComma.value(&text),
-        index::numbers::amount(&text),
+    let _amounts = (
+        index::Type::NumberWithComma.encode_value(&text),
+        index::numbers::parse_number(&text),
     );
     let _sizes = ringfort_base::size::parse_limit(&text);
-    let _address =
-        ringfort_base::redact::removed_parameters(&ringfort_base::redact::secret_parameters(&text))
-            .len();
+    let _address = ringfort_base::redact::removed_parameters(
+        &ringfort_base::redact::without_secret_parameters(&text),
+    )
+    .len();
     let _ids = (
         EventId::parse(&text),
         invite::Code::parse(&text),
-        invite::split_line(&text),
+        invite::split_link_command(&text),
     );
-    let _positions = (
-        index::Type::Number.value(&text),
-        index::Type::Text.value(&text),
+    let _index_values = (
+        index::Type::Number.encode_value(&text),
+        index::Type::Text.encode_value(&text),
         index::key_of(bytes),
     );
     let _records = (
@@ -348,18 +354,20 @@ pub fn routes(bytes: &[u8]) {
     assert_eq!(
         Table::parse(table.text().as_bytes())
             .ok()
-            .map(|read| read.text()),
+            .map(|decoded| decoded.text()),
         Some(table.text())
     );
 
-    let sent = String::from_utf8_lossy(path);
+    let request_path = String::from_utf8_lossy(path);
     let _target = table
-        .find(&ringfort_proto::documents::routes::decoded(&sent))
-        .map(|(_, rule)| rule.target(&sent));
+        .find(&ringfort_proto::documents::routes::percent_decode(
+            &request_path,
+        ))
+        .map(|(_, rule)| rule.target(&request_path));
 }
 
-/// Reads the bytes as the input of a connection. A simple request is taken from the front, and
-/// anything else must stay for the HTTP library.
+/// Reads the bytes as the input of a connection. The fast-path parser must remove a request that it
+/// accepts from the front, and leave all other bytes for hyper.
 pub fn simple_request(bytes: &[u8]) {
     let mut buffer = bytes.into();
     let is_taken = simple::take(&mut buffer).is_some();
@@ -371,15 +379,15 @@ pub fn simple_request(bytes: &[u8]) {
 /// bytes, and memory must be bounded by the bytes received.
 pub fn frame(bytes: &[u8]) {
     for trusted in [false, true] {
-        let read = |step: usize| {
+        let decode_in_chunks = |chunk_bytes: usize| {
             let mut decoder = Decoder::default();
             let mut frames = Vec::new();
-            let mut received = 0;
+            let mut received_bytes = 0;
             if trusted {
-                decoder.trust();
+                decoder.allow_large_frames();
             }
-            for mut piece in bytes.chunks(step) {
-                received += piece.len();
+            for mut piece in bytes.chunks(chunk_bytes) {
+                received_bytes += piece.len();
                 loop {
                     match decoder.next(&mut piece) {
                         Ok(Some(frame)) => frames.push(frame),
@@ -388,68 +396,77 @@ pub fn frame(bytes: &[u8]) {
                     }
                 }
                 assert!(
-                    decoder.held() <= limits::FRAME_STEP_BYTES.max(2 * received),
+                    decoder.allocated_bytes() <= limits::FRAME_STEP_BYTES.max(2 * received_bytes),
                     "memory by what came"
                 );
             }
-            (frames, decoder.end().err())
+            (frames, decoder.check_end_of_stream().err())
         };
 
-        let whole = read(bytes.len().max(1));
-        assert_eq!(read(1), whole);
-        let written: Vec<u8> = whole
+        let decoded_at_once = decode_in_chunks(bytes.len().max(1));
+        assert_eq!(decode_in_chunks(1), decoded_at_once);
+        let reencoded: Vec<u8> = decoded_at_once
             .0
             .iter()
             .filter_map(|frame| wire::encode(frame.kind, frame.id, &frame.body))
             .flatten()
             .collect();
-        assert!(bytes.starts_with(&written));
+        assert!(bytes.starts_with(&reencoded));
     }
 
     let _handshakes = (Hello::decode(bytes), Refusal::decode(bytes));
 }
 
-/// Inspects the bytes as an HTTP/1 stream. The inspection may overwrite at most one byte, and must
-/// decide the same whether the bytes arrive at once or one by one.
+/// Inspects the bytes as an HTTP/1 stream. The framing check may overwrite at most one byte, and
+/// must reach the same result whether the bytes arrive at once or one by one.
 pub fn framing(bytes: &[u8]) {
-    let mut whole = bytes.to_vec();
-    let mut single = bytes.to_vec();
-    Framing::default().inspect(&mut whole);
+    let mut inspected_at_once = bytes.to_vec();
+    let mut inspected_bytewise = bytes.to_vec();
+    Framing::default().inspect(&mut inspected_at_once);
     let mut framing = Framing::default();
-    single.chunks_mut(1).for_each(|byte| framing.inspect(byte));
+    inspected_bytewise
+        .chunks_mut(1)
+        .for_each(|byte| framing.inspect(byte));
 
-    let changed = |inspected: &[u8]| {
+    let count_changed_bytes = |inspected: &[u8]| {
         inspected
             .iter()
             .zip(bytes)
-            .filter(|(now, before)| now != before)
+            .filter(|(after, before)| after != before)
             .count()
     };
-    assert!(changed(&whole) <= 1 && changed(&single) <= 1);
+    assert!(
+        count_changed_bytes(&inspected_at_once) <= 1
+            && count_changed_bytes(&inspected_bytewise) <= 1
+    );
     // Overwriting a byte that is already NUL shows no change.
-    assert!(bytes.contains(&0) || changed(&whole) == changed(&single));
+    assert!(
+        bytes.contains(&0)
+            || count_changed_bytes(&inspected_at_once) == count_changed_bytes(&inspected_bytewise)
+    );
 }
 
 /// Imports the bytes as a CSV file and as a workbook.
 pub fn import_csv(bytes: &[u8]) {
-    import::read_all(bytes, Format::Csv, None);
-    import::read_all(bytes, Format::Csv, Some("id,:row"));
-    import::read_as_workbook(bytes);
+    import::fuzz_rows(bytes, Format::Csv, None);
+    import::fuzz_rows(bytes, Format::Csv, Some("id,:row"));
+    import::fuzz_workbook_parts(bytes);
 }
 
-/// Imports the bytes as an NDJSON file, with keys in fields and in the format of an export.
+/// Imports the bytes as an NDJSON file, both with keys taken from fields and in the export format.
 pub fn import_ndjson(bytes: &[u8]) {
-    import::read_all(bytes, Format::Ndjson, Some("id"));
-    import::read_all(bytes, Format::Ndjson, Some("rows[].id,:row"));
-    import::read_all(bytes, Format::Ndjson, None);
+    import::fuzz_rows(bytes, Format::Ndjson, Some("id"));
+    import::fuzz_rows(bytes, Format::Ndjson, Some("rows[].id,:row"));
+    import::fuzz_rows(bytes, Format::Ndjson, None);
 }
 
-/// Encodes journal groups from the end of the input, and damages them as its start describes. Each
-/// group must then decode to its original records or not at all.
+/// Encodes most of the input as journal groups (batches of records), and corrupts them at the
+/// positions that the first input bytes give. Each group must then decode to its original records
+/// or not at all.
 pub fn journal(bytes: &[u8]) {
     const TAG: u64 = 0x7269_6e67;
     let _decoded = format::decode_group(TAG, bytes);
-    let Some((changes, content)) = bytes.split_at_checked(
+    let Some((corruption_plan, content)) = bytes.split_at_checked(
         bytes
             .first()
             .map_or(0, |first| usize::from(first % 32) * 3 + 1),
@@ -458,7 +475,7 @@ pub fn journal(bytes: &[u8]) {
     };
 
     let mut written = Vec::new();
-    let mut starts = Vec::new();
+    let mut group_offsets = Vec::new();
     let mut position = Position {
         segment: 1,
         offset: 0,
@@ -469,20 +486,20 @@ pub fn journal(bytes: &[u8]) {
         let records: Vec<&[u8]> = part
             .chunks(usize::from(part.first().copied().unwrap_or(1)).max(1))
             .collect();
-        starts.push(written.len());
+        group_offsets.push(written.len());
         let (group, next_position) = format::encode_group(TAG, position, 0, records);
         written.extend(group);
         position = next_position;
     }
 
     let mut damaged = written.clone();
-    for &[high, low, flip] in changes.get(1..).unwrap_or_default().as_chunks().0 {
+    for &[high, low, xor_mask] in corruption_plan.get(1..).unwrap_or_default().as_chunks().0 {
         if let Some(byte) = damaged.get_mut(usize::from(high) << 8 | usize::from(low)) {
-            *byte ^= flip;
+            *byte ^= xor_mask;
         }
     }
 
-    for start in starts {
+    for start in group_offsets {
         let (Some(before), Some(after)) = (written.get(start..), damaged.get(start..)) else {
             return;
         };

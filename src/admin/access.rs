@@ -46,7 +46,7 @@ pub mod users;
 /// Lets people and scanners recognise a leaked token.
 pub const TOKEN_PREFIX: &str = "rf_";
 
-/// Why a bearer token or a session is refused. Only the log shows the difference.
+/// Why a bearer token or a session is refused. Only the log shows the reason, not the response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BadToken {
     Unknown,
@@ -59,10 +59,11 @@ pub struct TokenView {
     pub id: u64,
     pub name: String,
     pub scopes: Vec<Scope>,
-    /// The data that the token can access, such as `readings/site-7/`. Empty if it can access all
-    /// data.
+    /// The buckets and key prefixes that the token is limited to, such as `readings/site-7/`. Empty
+    /// if the token can access all data.
     #[serde(default)]
     pub only: Vec<String>,
+    /// When the token was created.
     #[schemars(transform = schema::time)]
     pub made: String,
     #[schemars(transform = schema::time)]
@@ -109,13 +110,13 @@ impl Access {
                 name: token.name.as_str().into(),
                 scopes: token.rights.scopes.as_slice().into(),
                 // An empty slice needs no allocation.
-                only: if token.rights.only.is_empty() {
+                allowed_areas: if token.rights.only.is_empty() {
                     Arc::default()
                 } else {
                     token.rights.only.as_slice().into()
                 },
                 via: Via::Token,
-                from,
+                client_ip: from,
                 session: None,
                 token: Some(*id),
                 device: None,
@@ -124,13 +125,13 @@ impl Access {
                 share: token
                     .rights
                     .is_for_devices()
-                    .then(|| self.permits.shares.of(Owner::Token(*id))),
+                    .then(|| self.permits.shares.get_or_create(Owner::Token(*id))),
             }),
         }
     }
 
-    /// Creates a token and returns its number and its secret, which is not stored. Refuses a name
-    /// of only digits, which could be mistaken for another token's number.
+    /// Creates a token and returns its id and its secret. The secret is not stored. Refuses a name
+    /// of only digits, which could be mistaken for another token's id.
     pub async fn add_token(
         &self,
         caller: &Caller,
@@ -138,7 +139,8 @@ impl Access {
         rights: Rights,
         ttl_ms: Option<u64>,
     ) -> Result<(u64, Redacted<String>), NodeError> {
-        // The state machine cannot check this, because old journals may hold such names.
+        // The control state machine cannot check this, because it replays old journals that may
+        // hold such names.
         if !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_digit()) {
             let rule = "a token's name is more than a number, as each token has a number too";
             return Err(NodeError::Control(Refused::BadName(rule.to_owned())));
@@ -166,7 +168,7 @@ impl Access {
         Ok((id, Redacted::new(secret)))
     }
 
-    /// Removes a token by its number or name.
+    /// Removes a token by its id or name.
     pub async fn remove_token(&self, caller: &Caller, id_or_name: &str) -> Result<(), NodeError> {
         let state = self.control.state();
         let by_name = || {
@@ -175,16 +177,16 @@ impl Access {
                 .iter()
                 .find(|(_, token)| token.name == id_or_name)
         };
-        let by_number = id_or_name
+        let by_id = id_or_name
             .parse()
             .ok()
             .and_then(|id| state.tokens.get_key_value(&id));
-        let found = by_number.or_else(by_name);
-        let (id, token) = found.ok_or_else(|| NodeError::not_found("token", id_or_name))?;
+        let token_entry = by_id.or_else(by_name);
+        let (id, token) = token_entry.ok_or_else(|| NodeError::not_found("token", id_or_name))?;
 
-        let what = format!("removes token {id}, `{}`", token.name);
+        let audit_text = format!("removes token {id}, `{}`", token.name);
         self.control
-            .submit_with_text(caller, what, Command::RemoveToken { id: *id })
+            .submit_with_text(caller, audit_text, Command::RemoveToken { id: *id })
             .await?;
 
         Invites::new(&self.control.group)

@@ -1,6 +1,6 @@
-//! The update service accepts release files and the orders of operators. [`machine`] does this
-//! machine's part of a rollout. `proto::control::update` holds the state that the cluster agreed
-//! on.
+//! The update service accepts release files and operators' commands, and stores each release in its
+//! own directory, called a slot. [`machine`] performs this machine's part of a rollout.
+//! `proto::control::update` holds the replicated state of the update.
 
 use std::fs::File;
 use std::io::Write;
@@ -50,11 +50,11 @@ mod program;
 mod slot_digest;
 pub mod view;
 
-const RECEIVING: &str = "receiving a release";
+const RECEIVING_A_RELEASE: &str = "receiving a release";
 
-/// An operator's order for the current update.
+/// An operator's command for the current update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Order {
+pub enum OperatorCommand {
     Pause,
     Resume,
     RollBack,
@@ -65,8 +65,8 @@ pub enum Order {
     Raise,
 }
 
-impl Order {
-    pub fn named(name: &str) -> Option<Self> {
+impl OperatorCommand {
+    pub fn from_name(name: &str) -> Option<Self> {
         [
             ("pause", Self::Pause),
             ("resume", Self::Resume),
@@ -76,11 +76,12 @@ impl Order {
             ("raise", Self::Raise),
         ]
         .into_iter()
-        .find_map(|(known, order)| (known == name).then_some(order))
+        .find_map(|(command_name, command)| (command_name == name).then_some(command))
     }
 }
 
-/// Downloads a release into the data directory. `None` if there is none. Blocks.
+/// A blocking function that downloads a release into the data directory. It returns `None` if there
+/// is no release to download.
 pub type Download = Box<dyn FnOnce(&Path) -> Result<Option<File>, DownloadError> + Send>;
 
 /// Why a [`Download`] fails.
@@ -101,7 +102,7 @@ pub struct ExpectedRelease {
 
 fn io_error(source: io::Error) -> NodeError {
     NodeError::Io {
-        doing: RECEIVING,
+        doing: RECEIVING_A_RELEASE,
         source,
     }
 }
@@ -120,7 +121,7 @@ pub struct Updates {
     receiving: Mutex<()>,
     slot_digest: Arc<slot_digest::SlotDigest>,
     /// Becomes true when this worker process should stop, so that another release can start.
-    pub switches: watch::Sender<bool>,
+    pub restart_requested: watch::Sender<bool>,
 }
 
 impl Updates {
@@ -136,23 +137,23 @@ impl Updates {
             program: InstalledProgram::new(runtime),
             receiving: Mutex::default(),
             slot_digest: Arc::default(),
-            switches: watch::Sender::default(),
+            restart_requested: watch::Sender::default(),
         }
     }
 
     /// Receives a signed release and offers it to all machines. The rollout starts at once unless
-    /// `waits` is set.
+    /// `needs_confirmation` is set.
     pub async fn offer_release(
         &self,
         caller: &Caller,
         pieces: Pieces,
-        waits: bool,
+        needs_confirmation: bool,
     ) -> Result<UpdateView, NodeError> {
         let _receiving = self.receiving.lock().await;
         self.receive(pieces).await?;
         let preview = self.verify_received(None).await?;
 
-        if waits {
+        if needs_confirmation {
             return self
                 .await_confirmation(caller, preview, Origin::Upload)
                 .await;
@@ -166,11 +167,13 @@ impl Updates {
         self: &Arc<Self>,
         caller: &Caller,
         channel: Channel,
-        waits: bool,
+        needs_confirmation: bool,
     ) -> Result<Option<UpdateView>, NodeError> {
         let (updates, caller) = (Arc::clone(self), caller.clone());
-        worker::complete(RECEIVING, async move {
-            updates.fetch_and_offer(&caller, channel, waits).await
+        worker::run_to_completion(RECEIVING_A_RELEASE, async move {
+            updates
+                .fetch_and_offer(&caller, channel, needs_confirmation)
+                .await
         })
         .await
     }
@@ -179,29 +182,29 @@ impl Updates {
         &self,
         caller: &Caller,
         channel: Channel,
-        waits: bool,
+        needs_confirmation: bool,
     ) -> Result<Option<UpdateView>, NodeError> {
         self.control.state().check_not_copy()?;
-        let missing = || {
+        let no_vendor_error = || {
             NodeError::Unsuitable(
                 "`update_url` names no vendor on this machine; nothing was changed".to_owned(),
             )
         };
         let vendor = self
             .configuration
-            .now()
+            .current()
             .vendor
             .clone()
-            .ok_or_else(missing)?;
-        let download: Download = Box::new(move |data: &Path| {
-            Ok(vendor.fetch_newest_release(release::own(), channel, Some(data))?)
+            .ok_or_else(no_vendor_error)?;
+        let download: Download = Box::new(move |data_dir: &Path| {
+            Ok(vendor.fetch_newest_release(release::own(), channel, Some(data_dir))?)
         });
 
         let Some(preview) = self.download(download, None).await? else {
             return Ok(None);
         };
 
-        if waits {
+        if needs_confirmation {
             return self
                 .await_confirmation(caller, preview, Origin::List)
                 .await
@@ -216,18 +219,18 @@ impl Updates {
         download: Download,
         expected: Option<ExpectedRelease>,
     ) -> Result<Option<Preview>, NodeError> {
-        let data = self.disk.dir().to_owned();
+        let data_dir = self.disk.dir().to_owned();
         // Download into a separate file, so that a slow vendor does not block an upload.
-        let fetched = worker::block(RECEIVING, move || {
-            download(&data).map_err(|error| NodeError::Unsuitable(error.to_string()))
+        let download_task = worker::block(RECEIVING_A_RELEASE, move || {
+            download(&data_dir).map_err(|error| NodeError::Unsuitable(error.to_string()))
         });
-        let Some(mut file) = fetched.await? else {
+        let Some(mut file) = download_task.await? else {
             return Ok(None);
         };
 
         let _receiving = self.receiving.lock().await;
         let upload = self.incoming().await?.join("upload");
-        let sha256 = expected.as_ref().and_then(|it| it.sha256);
+        let sha256 = expected.as_ref().and_then(|expected| expected.sha256);
         let copy = move || {
             File::create(&upload)
                 .and_then(|mut copy| io::copy(&mut file, &mut copy))
@@ -241,8 +244,8 @@ impl Updates {
             }
             Ok(())
         };
-        worker::block(RECEIVING, copy).await?;
-        self.verify_received(expected.map(|it| it.release))
+        worker::block(RECEIVING_A_RELEASE, copy).await?;
+        self.verify_received(expected.map(|expected| expected.release))
             .await
             .map(Some)
     }
@@ -263,7 +266,7 @@ impl Updates {
         Ok(self.view())
     }
 
-    /// Lets a verified release wait for `update resume`.
+    /// Holds back a verified release until an operator confirms it with `update resume`.
     pub async fn await_confirmation(
         &self,
         caller: &Caller,
@@ -285,19 +288,25 @@ impl Updates {
         Ok(self.view())
     }
 
-    pub async fn order(&self, caller: &Caller, order: Order) -> Result<UpdateView, NodeError> {
+    pub async fn run_operator_command(
+        &self,
+        caller: &Caller,
+        operator_command: OperatorCommand,
+    ) -> Result<UpdateView, NodeError> {
         let control = &self.control;
         control.group.catch_up().await?;
 
-        let command = match (order, control.state().waiting_release()) {
-            (Order::Raise, _) => {
+        let command = match (operator_command, control.state().waiting_release()) {
+            (OperatorCommand::Raise, _) => {
                 control
-                    .require_level(caller, Level::of(release::own()))
+                    .require_level(caller, Level::of_release(release::own()))
                     .await?;
                 return Ok(self.view());
             }
-            (Order::Resume, Some((preview, ..))) => return self.begin(caller, preview).await,
-            (Order::Cancel | Order::RollBack, Some((preview, ..))) => {
+            (OperatorCommand::Resume, Some((preview, ..))) => {
+                return self.begin(caller, preview).await;
+            }
+            (OperatorCommand::Cancel | OperatorCommand::RollBack, Some((preview, ..))) => {
                 control
                     .record_audit(
                         caller,
@@ -307,18 +316,18 @@ impl Updates {
                     .await?;
                 return Ok(self.view());
             }
-            (Order::Cancel, None) => {
+            (OperatorCommand::Cancel, None) => {
                 return Err(NodeError::Control(Refused::Update(
                     "no release waits".to_owned(),
                 )));
             }
-            (Order::Pause, Some(_)) => return Ok(self.view()),
-            (Order::Pause, None) => UpdateCommand::Pause,
-            (Order::Resume, None) => UpdateCommand::Resume,
-            (Order::RollBack, None) => UpdateCommand::RollBack {
+            (OperatorCommand::Pause, Some(_)) => return Ok(self.view()),
+            (OperatorCommand::Pause, None) => UpdateCommand::Pause,
+            (OperatorCommand::Resume, None) => UpdateCommand::Resume,
+            (OperatorCommand::RollBack, None) => UpdateCommand::RollBack {
                 at_ms: WallTime::now().as_millis(),
             },
-            (Order::Finish, _) => UpdateCommand::Finish,
+            (OperatorCommand::Finish, _) => UpdateCommand::Finish,
         };
 
         control.submit(caller, Command::Update(command)).await?;
@@ -327,14 +336,17 @@ impl Updates {
 
     /// Returns when this worker process should stop, so that another release can start.
     pub async fn wait_for_switch(&self) {
-        let mut switches = self.switches.subscribe();
-        let _closed = switches.wait_for(|switches| *switches).await;
+        let mut restart_requested = self.restart_requested.subscribe();
+        let _closed = restart_requested
+            .wait_for(|is_requested| *is_requested)
+            .await;
     }
 
-    /// Brings the launcher and the installed program to this release, when that is due.
+    /// Updates the launcher and the installed program to this release, once a rollback is no longer
+    /// possible.
     pub async fn run_program_update(self: Arc<Self>) {
         tokio::select! {
-            () = self.stopping.begun() => {}
+            () = self.stopping.wait_until_begun() => {}
             () = self.program.update() => {}
         }
     }
@@ -342,9 +354,11 @@ impl Updates {
     /// Creates an empty directory for an incoming release.
     async fn incoming(&self) -> Result<PathBuf, NodeError> {
         let incoming = slots::directory(self.disk.dir(), "incoming");
-        worker::block_io(RECEIVING, move || match fs::remove_dir_all(&incoming) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => fs::create_dir(&incoming).map(|()| incoming),
+        worker::block_io(RECEIVING_A_RELEASE, move || {
+            match fs::remove_dir_all(&incoming) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+                _ => fs::create_dir(&incoming).map(|()| incoming),
+            }
         })
         .await
     }
@@ -352,32 +366,34 @@ impl Updates {
     async fn receive(&self, mut pieces: Pieces) -> Result<(), NodeError> {
         let incoming = self.incoming().await?;
         let path = incoming.join("upload");
-        let mut file = worker::block_io(RECEIVING, move || File::create(path)).await?;
+        let mut file = worker::block_io(RECEIVING_A_RELEASE, move || File::create(path)).await?;
 
-        let mut bytes = 0;
+        let mut received_bytes = 0;
         while let Some(piece) = pieces.recv().await {
             let piece = piece.map_err(io_error)?;
-            bytes += piece.len() as u64;
-            if bytes > RELEASE_FILE_BYTES_MAX {
+            received_bytes += piece.len() as u64;
+            if received_bytes > RELEASE_FILE_BYTES_MAX {
                 let max = RELEASE_FILE_BYTES_MAX >> 20;
                 return Err(NodeError::Unsuitable(format!(
                     "a release has {max} MiB at most; nothing was changed"
                 )));
             }
 
-            file =
-                worker::block_io(RECEIVING, move || file.write_all(&piece).map(|()| file)).await?;
+            file = worker::block_io(RECEIVING_A_RELEASE, move || {
+                file.write_all(&piece).map(|()| file)
+            })
+            .await?;
         }
         Ok(())
     }
 
-    /// Verifies the received file and stores it in its slot. With `expected`, any other release is
-    /// refused.
+    /// Verifies the received file and stores it in its slot. If `expected` names a release, any
+    /// other release is refused.
     async fn verify_received(&self, expected: Option<String>) -> Result<Preview, NodeError> {
         let upload = slots::directory(self.disk.dir(), "incoming").join("upload");
         let strip =
             move || archive::strip_outer_gzip(&upload).and_then(|()| describe_file(&upload));
-        let file = worker::block_io(RECEIVING, strip).await?;
+        let file = worker::block_io(RECEIVING_A_RELEASE, strip).await?;
 
         let unpacked = self.unpack(expected, Some(file)).await?;
         let release =
@@ -385,19 +401,19 @@ impl Updates {
         Ok(Preview { release, file })
     }
 
-    /// Verifies the received file and moves it into its slot. Returns the release, or why the file
-    /// is refused as the inner error. `offered` describes the file if the cluster has yet to accept
-    /// it.
+    /// Verifies the received file and moves it into its slot. The inner result is the release's
+    /// version, or the reason why the file is refused. `offered` is the file's size and digest if
+    /// the cluster has not accepted the file yet.
     async fn unpack(
         &self,
         expected: Option<String>,
         offered: Option<ReleaseFile>,
     ) -> Result<Result<String, ReleaseError>, NodeError> {
         let control = Arc::clone(&self.control);
-        let data = self.disk.dir().to_owned();
-        let keys = self.configuration.now().update_keys.clone();
+        let data_dir = self.disk.dir().to_owned();
+        let keys = self.configuration.current().update_keys.clone();
         worker::block("unpacking a release", move || {
-            let incoming = slots::directory(&data, "incoming");
+            let incoming = slots::directory(&data_dir, "incoming");
             let unpacked = archive::unpack(
                 &incoming,
                 &incoming.join("upload"),
@@ -415,14 +431,15 @@ impl Updates {
                 return Ok(unpacked);
             };
 
-            let slot = slots::directory(&data, release);
+            let slot = slots::directory(&data_dir, release);
             if release == release::own() && slot.exists() {
-                // This process runs from that slot.
+                // This process runs from that slot, so the slot must not be replaced.
                 fs::remove_dir_all(&incoming).map_err(io_error)?;
                 return Ok(unpacked);
             }
 
-            // The slot may hold the release for a rollback, or the file of the current rollout.
+            // Do not overwrite the slot for an offer that the cluster would refuse: the slot may
+            // hold the release for a rollback, or the file of the current rollout.
             if let Some(file) = offered
                 && slot.exists()
                 && let Err(refused) = control.state().check_offer(release, file)
@@ -433,7 +450,7 @@ impl Updates {
 
             let _may_be_missing = fs::remove_dir_all(&slot);
             fs::rename(&incoming, &slot)
-                .and_then(|()| File::open(data.join("slots"))?.sync_all())
+                .and_then(|()| File::open(data_dir.join("slots"))?.sync_all())
                 .map_err(io_error)?;
             Ok(unpacked)
         })
@@ -443,19 +460,20 @@ impl Updates {
     fn finding(&self, me: Subject) -> Option<Finding> {
         let state = self.control.state();
         let rollout = state.update.rollout.as_ref()?;
-        let Some(MachineProgress::Failed { reason }) = rollout.machines.get(&self.cluster.who.node)
+        let Some(MachineProgress::Failed { reason }) =
+            rollout.machines.get(&self.cluster.identity.node)
         else {
             return None;
         };
 
         let release = &rollout.release;
-        let own = release::own();
+        let own_release = release::own();
         let cause = format!(
-            "The update to {release} has stopped here: {reason}. The machine runs {own}. Stored data is safe."
+            "The update to {release} has stopped here: {reason}. The machine runs {own_release}. Stored data is safe."
         );
-        let to_do = "Tell your vendor. `ringfort update resume` tries again, `ringfort update rollback` brings the old release \
+        let advice = "Tell your vendor. `ringfort update resume` tries again, `ringfort update rollback` brings the old release \
                      back on all machines.";
-        Some(Finding::new(Code::UpdateFailed, me, cause, to_do))
+        Some(Finding::new(Code::UpdateFailed, me, cause, advice))
     }
 }
 

@@ -88,7 +88,7 @@ pub(crate) fn routes() -> Routes {
             Route::get("/v1/claim-code", Need::Owner, "Get the claim code for creating the first user", claim_code)
                 .described(|| describe::ok::<ClaimCodeResponse>("The claim code, or null once a user exists")),
         ],
-        in_path: vec![
+        path_parameters: vec![
             parameter::path("id", "The number or name of the token", ParameterType::Text, "7"),
             parameter::path("name", "The user", ParameterType::NAME, "alice"),
         ],
@@ -106,8 +106,10 @@ pub struct CreatedToken {
     pub id: u64,
     pub name: String,
     pub scopes: Vec<Scope>,
+    /// The buckets and key prefixes that the token is limited to. Empty if it has no such limit.
     #[serde(default)]
     pub only: Vec<String>,
+    /// The token's secret. It is shown only once.
     pub token: String,
     #[serde(default)]
     pub warnings: Vec<String>,
@@ -150,6 +152,8 @@ pub struct CreateTokenRequest {
     pub name: String,
     #[schemars(length(min = 1))]
     pub scopes: Vec<Scope>,
+    /// Limits the token to parts of the data: `BUCKET`, `BUCKET/KEY_PREFIX`, `document:NAME` or
+    /// `sink:NAME`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = TOKEN_AREAS_MAX), inner(pattern(TOKEN_AREA_PATTERN)))]
     pub only: Vec<String>,
@@ -188,7 +192,7 @@ pub struct PutUserRequest {
     #[schemars(with = "Vec<Scope>")]
     #[schemars(length(min = 1))]
     pub scopes: Option<Vec<Scope>>,
-    /// Replaces the groups that the app sees.
+    /// Replaces the user's groups, which the app sees.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub groups: Option<Vec<String>>,
 }
@@ -201,7 +205,9 @@ fn non_null<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<Sco
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ChangePasswordRequest {
+    /// The current password.
     pub current: String,
+    /// The new password.
     #[schemars(length(min = PASSWORD_CHARS_MIN, max = PASSWORD_BYTES_MAX), extend("format" = "password"))]
     pub new: String,
 }
@@ -220,10 +226,10 @@ fn normalize_scopes(mut scopes: Vec<Scope>) -> Result<Vec<Scope>, Problem> {
     scopes.sort_unstable();
     scopes.dedup();
     if scopes.is_empty() {
-        let known: Vec<_> = Scope::ALL.iter().map(|scope| scope.name()).collect();
+        let scope_names: Vec<_> = Scope::ALL.iter().map(|scope| scope.name()).collect();
         let detail = format!(
             "scopes: name at least one of {}; nothing was changed",
-            known.join(", ")
+            scope_names.join(", ")
         );
         return Err(out_of_range(detail));
     }
@@ -297,9 +303,9 @@ pub async fn list_users(State(node): State<Node>) -> Json<Users> {
     })
 }
 
-/// Creates or updates a user. If `password` is omitted, the current one is kept, and a new user can
-/// sign in only with links. If `scopes` is omitted, the current ones are kept, so the user must
-/// exist.
+/// Creates or updates a user. If `password` is omitted, an existing user keeps the password, and a
+/// new user can sign in only with links. If `scopes` is omitted, the user must exist and keeps its
+/// scopes.
 pub async fn put_user(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -372,7 +378,7 @@ pub async fn remove_user(
 }
 
 /// Changes the caller's password. The caller must have a session, and the response sets the cookie
-/// of a new one.
+/// of a new session.
 pub async fn change_own_password(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -392,7 +398,7 @@ pub async fn change_own_password(
     let cookie = cookie::set(
         &session,
         ringfort_http::peer::is_secure(Some(peer), &parts.headers),
-        node.cluster.who.cluster,
+        node.cluster.identity.cluster,
     );
     Ok((StatusCode::NO_CONTENT, [(header::SET_COOKIE, cookie)]).into_response())
 }
@@ -426,13 +432,13 @@ pub async fn create_sign_in_link(
 
 /// Chooses the origin of a sign-in link. A configured `console_url` takes precedence.
 fn sign_in_origin(node: &Node, request_origin: String) -> String {
-    if let Some(console_url) = node.configuration.now().web.console_url.clone() {
+    if let Some(console_url) = node.configuration.current().web.console_url.clone() {
         return console_url;
     }
 
     // A link requested over loopback is meant for somebody on another machine, so prefer a
     // non-loopback address.
-    match node.addresses.first_to_open() {
+    match node.addresses.display_url() {
         Some(url) if listen::is_loopback(&request_origin) && !listen::is_loopback(&url) => url,
         _ => request_origin,
     }
@@ -440,7 +446,7 @@ fn sign_in_origin(node: &Node, request_origin: String) -> String {
 
 pub async fn claim_code(State(node): State<Node>) -> Result<Json<ClaimCodeResponse>, Problem> {
     let code = node.access.claim_code()?;
-    let url = node.addresses.first_to_open().unwrap_or_default() + "/";
+    let url = node.addresses.display_url().unwrap_or_default() + "/";
     Ok(Json(ClaimCodeResponse {
         code: code.as_ref().map(Redacted::reveal).cloned(),
         url,

@@ -151,7 +151,7 @@ pub(crate) fn routes() -> Routes {
             )
             .described(describe::removal),
         ],
-        in_path: vec![parameter::path(
+        path_parameters: vec![parameter::path(
             "name",
             "The server's name in app.toml",
             ParameterType::NAME,
@@ -207,7 +207,7 @@ async fn plan(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Json<Plan>, Problem> {
-    let package = body::whole(&node, &headers, body, PACKAGE_BYTES_MAX).await?;
+    let package = body::read_all(&node, &headers, body, PACKAGE_BYTES_MAX).await?;
     Ok(Json(node.deployments.plan(package.bytes.clone()).await?))
 }
 
@@ -221,10 +221,10 @@ async fn apply(
     let query = parameter::parse(&uri, APPLY_PARAMETERS)?;
     let options = ApplyOptions {
         revision: query.number("revision")?,
-        rolls_back: !query.flag("no_rollback")?,
+        rolls_back_on_failure: !query.flag("no_rollback")?,
     };
 
-    let package = body::whole(&node, &headers, body, PACKAGE_BYTES_MAX).await?;
+    let package = body::read_all(&node, &headers, body, PACKAGE_BYTES_MAX).await?;
     let plan = node
         .deployments
         .apply(&caller, package.bytes.clone(), options)

@@ -29,7 +29,7 @@ pub(crate) fn routes() -> Routes {
             )
             .described(describe_audit),
         ],
-        in_path: Vec::new(),
+        path_parameters: Vec::new(),
     }
 }
 
@@ -41,7 +41,7 @@ pub async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<AuditPage>,
         None => Chain::All,
     };
     let after = query.number("after")?.unwrap_or(0);
-    let limit = parameter::limit(&query, AUDIT_PAGE_MAX)?;
+    let limit = parameter::page_limit(&query, AUDIT_PAGE_MAX)?;
 
     Ok(Json(node.access.audit(chain, after, limit)))
 }

@@ -18,7 +18,7 @@ use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_backup::BackupFile;
 use ringfort_backup::coverage::CoverageView;
-use ringfort_backup::restore::listed::quietly;
+use ringfort_backup::restore::listed::without_progress;
 use ringfort_backup::restore::{RestoreOptions, RestoreReport};
 use ringfort_backup::view::MachineBackups;
 use ringfort_base::limits::{BUCKET_NAME_BYTES_MAX, IMPORT_STALL_TIMEOUT};
@@ -73,18 +73,21 @@ pub(crate) fn routes() -> Routes {
                     .with_responses(&[response::json::<Promotion>(200, "The cluster is no copy any more")])
             }).without_body(),
         ],
-        in_path: vec![parameter::path("name", "The file name from the list of backups", ParameterType::Text, "backup.gz")],
+        path_parameters: vec![parameter::path("name", "The file name from the list of backups", ParameterType::Text, "backup.gz")],
     }
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct Backups {
+    /// This machine's automatic backups, newest first. Null if this machine makes none.
     pub backups: Option<Vec<BackupFile>>,
+    /// The backups of each machine in the cluster.
     #[serde(default)]
     pub machines: Vec<MachineBackups>,
+    /// The machines that did not respond.
     #[serde(default)]
     pub unanswered: Vec<Unanswered>,
-    /// Null before release 0.6.0.
+    /// Whether the cluster has a recent automatic backup. Null before release 0.6.0.
     #[serde(default)]
     pub coverage: Option<CoverageView>,
 }
@@ -93,15 +96,22 @@ pub struct Backups {
 #[derive(Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct RestoreRequest {
+    /// Restore only this bucket.
     pub bucket: Option<String>,
+    /// Restore the bucket under this name.
     #[serde(rename = "as")]
     pub called: Option<String>,
+    /// If the bucket exists, replace its content.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub replace: bool,
+    /// Make the restored cluster replace the original at once, instead of becoming a copy of it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub promote: bool,
+    /// The buckets to restore empty, without their values.
     pub without: BTreeSet<String>,
+    /// Keep the app stopped until an admin starts it.
     pub hold_app: bool,
+    /// Do not restore the app.
     pub without_app: bool,
     /// The contents of the `age-keygen` key file, to decrypt the backup. The machine does not store
     /// the key.
@@ -123,11 +133,11 @@ impl From<RestoreRequest> for RestoreOptions {
         let key = key.map(Redacted::new);
         Self {
             bucket,
-            called,
+            new_name: called,
             replace,
             promote,
             without_app,
-            without,
+            excluded_buckets: without,
             hold_app,
             key,
             encrypted_to: Vec::new(),
@@ -137,12 +147,12 @@ impl From<RestoreRequest> for RestoreOptions {
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct Promotion {
-    /// False if the cluster was no copy, so that nothing has changed.
+    /// Whether the cluster was a restored copy. If false, nothing was changed.
     pub was_copy: bool,
 }
 
 fn download_response(name: &str, chunks: Pieces) -> Response {
-    let media_type = if name.ends_with(backup::ENCRYPTED) {
+    let media_type = if name.ends_with(backup::ENCRYPTED_SUFFIX) {
         "application/octet-stream"
     } else {
         "application/gzip"
@@ -178,7 +188,7 @@ pub async fn download_stored(
     Ok(download_response(&name, chunks))
 }
 
-/// Restores the backup in the request body, and streams the progress if the client asks for that.
+/// Restores the backup that is the request's body. Streams the progress if the client asks for it.
 pub async fn restore(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -189,11 +199,13 @@ pub async fn restore(
     let owned_text = |name| Ok::<_, Problem>(query.text(name)?.map(str::to_owned));
     let options = RestoreOptions {
         bucket: owned_text("bucket")?,
-        called: owned_text("as")?,
+        new_name: owned_text("as")?,
         replace: query.flag("replace")?,
         promote: query.flag("promote")?,
         without_app: query.flag("without_app")?,
-        without: RestoreOptions::parse_bucket_names(query.text("without")?.unwrap_or_default()),
+        excluded_buckets: RestoreOptions::parse_bucket_names(
+            query.text("without")?.unwrap_or_default(),
+        ),
         hold_app: query.flag("hold_app")?,
         key: None,
         encrypted_to: query
@@ -214,7 +226,7 @@ pub async fn restore(
             restore.run(progress)
         }));
     }
-    Ok(Json(quietly(|progress| restore.run(progress)).await?).into_response())
+    Ok(Json(without_progress(|progress| restore.run(progress)).await?).into_response())
 }
 
 /// Restores a backup that one of the machines has stored.
@@ -233,8 +245,8 @@ async fn restore_listed(
     .await
 }
 
-/// Runs a restore with the options in the request's body, and streams its progress if the client
-/// asks for that.
+/// Runs a restore with the options in the request's body. Streams the progress if the client asks
+/// for it.
 pub(crate) async fn run_restore<F>(
     node: &Node,
     request: Request,
@@ -250,7 +262,7 @@ where
     if lines::are_requested(&parts.headers) {
         return Ok(lines::stream_progress(restore));
     }
-    Ok(Json(quietly(restore).await?).into_response())
+    Ok(Json(without_progress(restore).await?).into_response())
 }
 
 async fn promote(

@@ -1,5 +1,5 @@
 //! `/v1/batch` runs many reads and writes in one request, each with its own result. The operations
-//! are independent: a failure of one does not affect the others.
+//! are independent: if one fails, the others are not affected.
 
 use std::fmt;
 use std::sync::Arc;
@@ -41,7 +41,7 @@ use ringfort_proto::kv::object::{Action, Sibling, check_content_type, coding};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::outcomes::Outcome;
-use ringfort_runtime::share::{Part, Pool, WRITE_WEIGHT};
+use ringfort_runtime::share::{Pool, SharePermit, WRITE_OVERHEAD_BYTES};
 use ringfort_runtime::telemetry::Operation;
 
 /// The size limit of a batch request. Five values of the maximum size fit, including their base64
@@ -63,10 +63,10 @@ pub(crate) fn routes() -> Routes {
                 batch,
             )
             .counted_as(Operation::Batch)
-            .touching(Touches::Each)
+            .touching(Touches::CheckedByHandler)
             .described(describe_batch),
         ],
-        in_path: Vec::new(),
+        path_parameters: Vec::new(),
     }
 }
 
@@ -78,10 +78,10 @@ struct Batch<'a> {
     ops: Ops<'a>,
 }
 
-/// The first [`BATCH_OPS_MAX`] operations of a batch. Further operations are only counted, because
-/// each takes ten times its JSON size in memory.
+/// The first [`BATCH_OPS_MAX`] operations of a batch. Further operations are counted but not
+/// stored, because a parsed operation takes ten times the memory of its JSON.
 struct Ops<'a> {
-    kept: Vec<Op<'a>>,
+    parsed_ops: Vec<Op<'a>>,
     count: usize,
 }
 
@@ -94,7 +94,7 @@ impl<'a> Ops<'a> {
             );
             return Err(Problem::unprocessable("too_many_operations", detail));
         }
-        Ok(&self.kept)
+        Ok(&self.parsed_ops)
     }
 }
 
@@ -114,24 +114,24 @@ impl<'de> Visitor<'de> for OpsVisitor {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut ops: A) -> Result<Self::Value, A::Error> {
-        let mut kept = Vec::new();
-        while kept.len() < BATCH_OPS_MAX {
+        let mut parsed_ops = Vec::new();
+        while parsed_ops.len() < BATCH_OPS_MAX {
             match ops.next_element()? {
-                Some(op) => kept.push(op),
+                Some(op) => parsed_ops.push(op),
                 None => {
                     return Ok(Ops {
-                        count: kept.len(),
-                        kept,
+                        count: parsed_ops.len(),
+                        parsed_ops,
                     });
                 }
             }
         }
 
-        let mut count = kept.len();
+        let mut count = parsed_ops.len();
         while ops.next_element::<IgnoredAny>()?.is_some() {
             count += 1;
         }
-        Ok(Ops { kept, count })
+        Ok(Ops { parsed_ops, count })
     }
 }
 
@@ -253,8 +253,8 @@ impl EncodedValue {
         })
     }
 
-    /// Encodes a value for a list, as the change stream does: `value` if it is JSON, else `text` if
-    /// it is UTF-8, else `value_b64`.
+    /// Encodes a value for a key listing in the same way as the change stream: as `value` if it is
+    /// JSON, else as `text` if it is UTF-8, else as `value_b64`.
     pub(crate) fn for_listing(sibling: &Sibling, now_ms: u64) -> Option<Self> {
         let encoded = Self::from_sibling(sibling, now_ms, coding::may_be_json)?;
         if encoded.value.is_some() || encoded.content_encoding.is_some() {
@@ -282,19 +282,19 @@ pub async fn batch(
     request: Request,
 ) -> Result<Json<BatchResponse>, Problem> {
     let (parts, body) = request.into_parts();
-    let document = body::whole(&node, &parts.headers, body, BATCH_BYTES_MAX).await?;
+    let document = body::read_all(&node, &parts.headers, body, BATCH_BYTES_MAX).await?;
     let batch: Batch = body::from_json(&document.bytes)?;
     let ops = batch.ops.check_count()?;
-    let idempotency = scoped_idempotency_key(&parts.headers, Some(&caller))?;
+    let request_idempotency_key = scoped_idempotency_key(&parts.headers, Some(&caller))?;
     fleets::admit_batch(&caller, ops.len())
         .map_err(|reason| gate::device_refusal(&node, reason))?;
 
-    // A batch that a queue job sends counts toward the bytes that this job has written.
+    // If a queue job sent this batch, add the batch's writes to the job's count of written bytes.
     if let Some(job) = parts.extensions.get::<Arc<JobRun>>() {
         let bytes: usize = ops
             .iter()
             .filter(|op| !matches!(op.op, OpKind::Get))
-            .map(|op| WRITE_WEIGHT + written_bytes(op))
+            .map(|op| WRITE_OVERHEAD_BYTES + written_bytes(op))
             .sum();
         job.add_written_bytes(bytes as u64);
     }
@@ -302,7 +302,7 @@ pub async fn batch(
     let share_usage = caller
         .share
         .as_ref()
-        .map(|share| share.overdraw(Pool::Answers, 0));
+        .map(|share| share.overdraw(Pool::Responses, 0));
     let limit = if caller.is_app() {
         ringfort_apps::host::REPLY_BYTES_MAX
     } else {
@@ -320,9 +320,10 @@ pub async fn batch(
         ops.len()
     });
 
-    // Two operations may write the same key, so each has its own idempotency key.
+    // Two operations may write the same key, so each gets its own idempotency key: the request's
+    // key plus the operation's index.
     let idempotency_key_of = |index: usize| {
-        idempotency
+        request_idempotency_key
             .as_ref()
             .map(|key| [key.as_slice(), format!("\0{index}").as_bytes()].concat())
     };
@@ -376,13 +377,13 @@ async fn run_operation(
         Ok(_) => OK,
         Err(problem) => problem.code,
     };
-    let token = if caller.via == Via::Token {
+    let token_name = if caller.via == Via::Token {
         &*caller.name
     } else {
         ""
     };
     let outcome = Outcome {
-        token,
+        token: token_name,
         ..Outcome::new(activity, ("bucket", &op.bucket), result_code)
     };
     count::record_batch_operation(node, caller, &outcome, result.as_ref().err());
@@ -408,11 +409,11 @@ async fn run_operation(
 fn authorized_key(node: &Node, caller: &Caller, need: Need, op: &Op<'_>) -> Result<Key, Problem> {
     caller.check(need)?;
     let key = parse_key(op)?;
-    if !caller.may_at(need, &op.bucket, &key) {
-        return Err(caller.out_of_reach("this key is outside").into());
+    if !caller.may_at_key(need, &op.bucket, &key) {
+        return Err(caller.outside_areas_error("this key is outside").into());
     }
 
-    ringfort_http::reach::check_rows(node, caller, need, &op.bucket)?;
+    ringfort_http::reach::check_raw_access(node, caller, need, &op.bucket)?;
     Ok(key)
 }
 
@@ -435,7 +436,7 @@ fn decode_base64(text: &str) -> Result<Vec<u8>, Problem> {
         .ok_or_else(|| Problem::unprocessable("bad_document", "a _b64 field is not base64"))
 }
 
-/// Reads one key. Fails if its values exceed the remaining budget of the response.
+/// Reads one key. Fails if the key's values exceed the response's remaining size budget.
 async fn read(
     node: &Node,
     caller: &Caller,
@@ -444,45 +445,49 @@ async fn read(
 ) -> Result<OpResult, Problem> {
     let key = authorized_key(node, caller, Need::ReadValues, op)?;
 
-    let found = node
-        .keys
+    let stored = node
+        .kv
         .get(&op.bucket, &key, ReadOptions::default())
         .await?
         .ok_or_else(no_such_key)?;
 
-    let bytes: usize = found
+    let bytes: usize = stored
         .object
-        .live(found.now_ms)
-        .filter_map(|sibling| sibling.live(found.now_ms))
+        .live(stored.now_ms)
+        .filter_map(|sibling| sibling.live(stored.now_ms))
         .map(|(_, body)| body.0.len())
         .sum();
     budget.lock().charge(bytes)?;
 
     let encode = |sibling| {
-        EncodedValue::from_sibling(sibling, found.now_ms, |content_type| {
+        EncodedValue::from_sibling(sibling, stored.now_ms, |content_type| {
             content_type == "application/json"
         })
     };
-    let values: Vec<EncodedValue> = found.object.live(found.now_ms).filter_map(encode).collect();
+    let values: Vec<EncodedValue> = stored
+        .object
+        .live(stored.now_ms)
+        .filter_map(encode)
+        .collect();
 
     match <[EncodedValue; 1]>::try_from(values) {
         Ok([value]) => {
             let value = EncodedValue {
-                context: Some(found.context),
-                etag: Some(found.object.etag(found.now_ms)),
+                context: Some(stored.context),
+                etag: Some(stored.object.etag(stored.now_ms)),
                 ..value
             };
             Ok(OpResult::Read {
                 status: 200,
                 value,
-                unavailable_fields: found.unavailable,
+                unavailable_fields: stored.unavailable,
             })
         }
         Err(values) if values.is_empty() => Err(no_such_key()),
         Err(siblings) => Ok(OpResult::Several {
             status: 300,
             siblings,
-            context: found.context,
+            context: stored.context,
         }),
     }
 }
@@ -492,11 +497,11 @@ async fn read(
 const DEVICE_CONCURRENT_READS_MAX: usize = 8;
 
 /// Limits the bytes of values in one response. If the caller has a share (a per-caller quota of the
-/// node's resources), the bytes also count against it.
+/// node's resources), the bytes also count against that share.
 struct ResponseBudget {
     limit: usize,
     remaining: usize,
-    share_usage: Option<Part>,
+    share_usage: Option<SharePermit>,
 }
 
 impl ResponseBudget {
@@ -559,7 +564,7 @@ async fn write(
         ..WriteOptions::default()
     };
 
-    let receipt = node.keys.put(&op.bucket, key, action, options).await?;
+    let receipt = node.kv.put(&op.bucket, key, action, options).await?;
     Ok(OpResult::Written {
         status: 200,
         receipt,
@@ -632,22 +637,22 @@ mod tests {
     use super::{BATCH_OPS_MAX, Batch, fuzz_request_body};
     use ringfort_http::body;
 
-    /// Builds a batch of `count` operations that ends with `last`.
-    fn batch_json(count: usize, last: &str) -> String {
+    /// Builds a batch of `count` operations whose last operation is `last_op`.
+    fn batch_json(count: usize, last_op: &str) -> String {
         format!(
-            r#"{{"ops":[{}{last}]}}"#,
+            r#"{{"ops":[{}{last_op}]}}"#,
             r#"{"op":"get","bucket":"b","key":"k"},"#.repeat(count - 1)
         )
     }
 
     #[test]
-    fn operations_beyond_the_limit_are_counted_but_not_kept() {
-        let last = r#"{"op":"get","bucket":"b","key":"last"}"#;
+    fn operations_beyond_the_limit_are_counted_but_not_stored() {
+        let last_op = r#"{"op":"get","bucket":"b","key":"last"}"#;
         for count in [1, BATCH_OPS_MAX, BATCH_OPS_MAX + 1, 100 * BATCH_OPS_MAX] {
-            let text = batch_json(count, last);
+            let text = batch_json(count, last_op);
             let batch: Batch = body::from_json(text.as_bytes()).unwrap();
             assert_eq!(
-                (batch.ops.kept.len(), batch.ops.count),
+                (batch.ops.parsed_ops.len(), batch.ops.count),
                 (count.min(BATCH_OPS_MAX), count)
             );
             assert_eq!(batch.ops.check_count().is_ok(), count <= BATCH_OPS_MAX);

@@ -36,7 +36,7 @@ pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
             Route::get("/v1/buckets", Need::ReadData, "List buckets", list)
-                .touching(Touches::Each)
+                .touching(Touches::CheckedByHandler)
                 .described(|| {
                     describe::ok::<Buckets>(
                         "Buckets sorted by name; a limited token sees only those it may access",
@@ -77,7 +77,7 @@ pub(crate) fn routes() -> Routes {
             )
             .described(|| describe::removal().conditional()),
         ],
-        in_path: vec![parameter::BUCKET_NAME_IN_PATH],
+        path_parameters: vec![parameter::BUCKET_NAME_IN_PATH],
     }
 }
 
@@ -87,12 +87,17 @@ pub struct BucketView {
     pub name: String,
     #[schemars(transform = schema::one_of(&["siblings", "lww", "map", "strong", "register", "file", "queue"]))]
     pub kind: String,
+    /// The number of replicas of each key.
     pub n: u8,
+    /// How many replicas must respond to a read.
     pub r: u8,
+    /// How many replicas must have a write on disk.
     pub w: u8,
     pub ttl: Option<String>,
     pub class: Class,
+    /// Whether a read may miss an acknowledged write, which is the case if `r + w <= n`.
     pub weak: bool,
+    /// The order of the columns in a CSV export.
     pub columns: Vec<String>,
     #[serde(default)]
     pub fields: BTreeMap<String, Consistency>,
@@ -117,13 +122,17 @@ pub enum Consistency {
 pub struct PutBucketRequest {
     #[schemars(transform = schema::one_of(&["siblings", "lww", "map", "strong", "register", "file", "queue"]))]
     pub kind: Option<String>,
+    /// The number of replicas of each key.
     #[schemars(range(min = 1, max = REPLICAS_MAX))]
     pub n: Option<u8>,
+    /// How many replicas must respond to a read.
     #[schemars(range(min = 1, max = REPLICAS_MAX))]
     pub r: Option<u8>,
+    /// How many replicas must have a write on disk.
     #[schemars(range(min = 1, max = REPLICAS_MAX))]
     pub w: Option<u8>,
-    /// The time to live of values. Omit it to keep the current setting, or send null to remove it.
+    /// The time to live of values. Omit the field to keep the current setting, or send null to
+    /// remove the setting.
     #[serde(
         default,
         deserialize_with = "nullable",
@@ -134,8 +143,8 @@ pub struct PutBucketRequest {
     pub class: Option<Class>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fields: Option<BTreeMap<String, Consistency>>,
-    /// `prefix` keeps all keys with the same text before the first `/` in one partition. Only for a
-    /// new bucket.
+    /// With `prefix`, all keys that have the same text before the first `/` are stored in one
+    /// partition. This can be set only when the bucket is created.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub partition_by: Option<PartitionBy>,
 }
@@ -173,7 +182,9 @@ fn bucket_view(node: &Node, name: &str, bucket: &Bucket) -> BucketView {
 /// `GET /v1/buckets` lists the buckets that the caller may access.
 pub async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<Buckets> {
     let buckets = node.control.buckets();
-    let accessible = buckets.iter().filter(|(name, _)| caller.reaches_into(name));
+    let accessible = buckets
+        .iter()
+        .filter(|(name, _)| caller.may_access_any_of(name));
     let views: Vec<_> = accessible
         .map(|(name, bucket)| bucket_view(&node, name, bucket))
         .collect();
@@ -258,13 +269,14 @@ fn parse_kind(kind: &str) -> Result<Kind, Problem> {
             let detail = format!(
                 "a {kind} is a field of a record, so create a bucket of kind `map`; nothing was changed"
             );
-            // Keep this problem code: clients know it from the releases that had no maps.
+            // Keep this problem code, although its name is outdated: clients know it from the
+            // releases that had no maps.
             Err(Problem::unprocessable("kind_comes_later", detail))
         }
-        other => {
+        unknown_kind => {
             let detail = format!(
                 "kind is `{}`; it is siblings, lww, map, strong, register, file or queue; nothing was changed",
-                other.escape_default()
+                unknown_kind.escape_default()
             );
             Err(out_of_range(detail))
         }
@@ -282,7 +294,7 @@ pub async fn remove(
 
     NamedDefinition::new(node, Editable::Bucket, name)
         .write(&caller, &headers, |author| async move {
-            node.keys.remove_bucket(&author, name, app_buckets).await
+            node.kv.remove_bucket(&author, name, app_buckets).await
         })
         .await?;
     Ok(StatusCode::NO_CONTENT)

@@ -28,7 +28,8 @@ use ringfort_runtime::caller::Caller;
 const BUNDLE_PARAM: Param = Param::from_pattern("/v1/debug/bundles/{id}");
 
 /// The Content-Security-Policy of `report.html`, which quotes logs and has a script that searches
-/// them. The sandbox gives the report its own origin, so it cannot use the visitor's session.
+/// them. The sandbox gives the report its own origin, so it cannot use the reader's console
+/// session.
 const REPORT_CSP: &str = "sandbox allow-scripts; default-src 'none'; style-src 'unsafe-inline'; \
      script-src 'unsafe-inline'; form-action 'none'; frame-ancestors 'none'; base-uri 'none'";
 
@@ -125,7 +126,7 @@ pub(crate) fn routes() -> Routes {
             })
             .without_body(),
         ],
-        in_path: vec![parameter::path(
+        path_parameters: vec![parameter::path(
             "id",
             "The `id` of the bundle",
             ParameterType::Text,
@@ -137,12 +138,14 @@ pub(crate) fn routes() -> Routes {
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct Bundles {
     pub bundles: Vec<BundleView>,
+    /// Who created, downloaded or sent bundles.
     pub history: Vec<BundleStep>,
+    /// Where bundles are sent. Null if this site cannot send any.
     pub sends_to: Option<Destination>,
 }
 
-/// Parses the bundle options for the rescue console, which has no `Node` to pass to
-/// [`body::document`].
+/// Parses the bundle options for the rescue console, which cannot use [`body::document`] because it
+/// runs without a `Node`.
 pub(super) fn parse_options(body: &[u8]) -> Result<BundleOptions, Problem> {
     body::from_json(if body.is_empty() { b"{}" } else { body })
 }

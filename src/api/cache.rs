@@ -1,5 +1,6 @@
-//! `/v1/cache` stores computed results, which are valid while their source keys are unchanged. On a
-//! miss, one caller gets a ticket to compute the result, and the others wait.
+//! `/v1/cache` stores computed results. A result is valid while its source keys, the keys it was
+//! computed from, are unchanged. On a miss, one caller gets a ticket to compute the result, and the
+//! other callers wait.
 
 use std::time::Duration;
 
@@ -32,12 +33,12 @@ use ringfort_proto::kv::object::check_content_type;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
-const TICKET: HeaderName = HeaderName::from_static("ringfort-ticket");
+const TICKET_HEADER_NAME: HeaderName = HeaderName::from_static("ringfort-ticket");
 const RESULT_PATH: &str = "/v1/cache/{bucket}/{*id}";
 /// The longest time that a request from the app waits for another caller's result.
 const APP_WAIT_MAX: Duration = Duration::from_secs(5);
-/// The default wait for another caller's result. It outlasts the lease of a caller that died while
-/// holding the ticket.
+/// The default wait for another caller's result. It is longer than a ticket's lease, so a waiting
+/// caller can take over if the ticket's holder has died.
 const WAIT_DEFAULT: Duration = Duration::from_millis(LEASE_MS * 3 / 2);
 
 pub(crate) fn routes() -> Routes {
@@ -73,7 +74,7 @@ pub(crate) fn routes() -> Routes {
                 )
             }),
         ],
-        in_path: vec![parameter::path(
+        path_parameters: vec![parameter::path(
             "id",
             "The result's id: the rest of the path",
             ParameterType::KEY,
@@ -89,7 +90,7 @@ fn parse_query(uri: &Uri) -> Result<Query, Problem> {
         uri,
         READ_PARAMETERS
             .iter()
-            .chain([&TTL])
+            .chain([&TTL_PARAMETER])
             .filter(|parameter| parameter.is_in_query())
             .map(|parameter| parameter.name),
         "of",
@@ -118,7 +119,7 @@ fn parse_source(source: &[u8]) -> Result<(String, Vec<u8>), Problem> {
 fn lookup_response(lookup: &Lookup, request_headers: &HeaderMap) -> Response {
     let miss = |detail| not_found("cache_miss", detail);
     match lookup {
-        Lookup::Hit(_, etag) if etag::is_known(request_headers, etag.as_bytes()) => {
+        Lookup::Hit(_, etag) if etag::matches_if_none_match(request_headers, etag.as_bytes()) => {
             (StatusCode::NOT_MODIFIED, [(header::ETAG, etag)]).into_response()
         }
         Lookup::Hit(result, etag) => (
@@ -138,7 +139,7 @@ fn lookup_response(lookup: &Lookup, request_headers: &HeaderMap) -> Response {
                 .members
                 .get_or_insert_default()
                 .insert("ticket".to_owned(), ticket.as_str().into());
-            ([(TICKET, ticket)], problem).into_response()
+            ([(TICKET_HEADER_NAME, ticket)], problem).into_response()
         }
         Lookup::Computing(_) => {
             let problem = Problem::new(
@@ -163,15 +164,15 @@ async fn read(
 ) -> Result<Response, Problem> {
     let result_key = path::bucket_and_id(uri.path())?;
     let query = parse_query(&uri)?;
-    let wait = long_poll::requested(&query, &headers)?;
+    let wait = long_poll::requested_wait(&query, &headers)?;
     // An explicit `wait` of zero turns the default wait off.
     let wait = match wait {
         None if query.bytes("wait").is_none() => Some(WAIT_DEFAULT),
         requested => requested,
     };
 
-    // Validate `ttl` already on the GET, so that the caller does not compute a result that the PUT
-    // would reject.
+    // Only the PUT uses `ttl`, but validate it now, so that the caller does not compute a result
+    // that the PUT would reject.
     query.ttl_ms("ttl")?;
     let sources = query
         .all("of")
@@ -183,12 +184,13 @@ async fn read(
         .prepare_query(&caller, result_key, sources)
         .await?;
     let lookup = node.cache.lookup(&cache_query).await?;
-    let immediate = lookup_response(&lookup, &headers);
+    let immediate_response = lookup_response(&lookup, &headers);
     let (Lookup::Computing(computation), Some(wait)) = (lookup, wait) else {
-        return Ok(immediate);
+        return Ok(immediate_response);
     };
 
-    // A request from the app holds no admission slot, and must end before the app's call does.
+    // A request from the app waits here instead of long-polling, because it holds no admission slot
+    // to release. Its wait is capped, because it must end before the app's own call times out.
     if caller.is_app() {
         let lookup = node
             .cache
@@ -197,15 +199,15 @@ async fn read(
         return Ok(lookup_response(&lookup, &headers));
     }
 
-    Ok(long_poll::answer(
+    Ok(long_poll::respond(
         &node.clone(),
         &caller.clone(),
-        immediate,
+        immediate_response,
         async move {
             let lookup = tokio::select! {
                 lookup = node.cache.wait(&cache_query, computation, wait) => lookup?,
-                dismissed = node.watches.dismissed(&caller) => {
-                    dismissed?;
+                dismissal = node.watches.wait_for_dismissal(&caller) => {
+                    dismissal?;
                     Lookup::Computing(computation)
                 }
             };
@@ -226,7 +228,7 @@ async fn write(
     let ttl_ms = parse_query(&uri)?.ttl_ms("ttl")?;
     headers::reject_content_range(&headers)?;
 
-    let Some(ticket) = headers::text(&headers, &TICKET)? else {
+    let Some(ticket) = headers::text(&headers, &TICKET_HEADER_NAME)? else {
         let detail =
             "a result needs the header Ringfort-Ticket of a GET that missed; nothing was changed";
         return Err(Problem::new(
@@ -250,18 +252,18 @@ async fn write(
         .unwrap_or_default()
         .to_owned();
 
-    let redeemed = node
+    let redeemed_ticket = node
         .cache
         .redeem_ticket(&caller, result_key, ticket)
         .await?;
-    let received = body::whole(&node, &headers, body, VALUE_BYTES_MAX).await?;
+    let request_body = body::read_all(&node, &headers, body, VALUE_BYTES_MAX).await?;
     let result = CachedResult {
         content_type,
         coding,
-        body: Blob(received.bytes.clone()),
+        body: Blob(request_body.bytes.clone()),
     };
 
-    let Some(receipt) = node.cache.store(redeemed, result, ttl_ms).await? else {
+    let Some(receipt) = node.cache.store(redeemed_ticket, result, ttl_ms).await? else {
         let detail = "a source has changed or the result was dropped since the ticket was issued; nothing was stored; try again";
         return Err(Problem::new(
             StatusCode::CONFLICT,
@@ -281,13 +283,13 @@ async fn remove(
     let result_key = path::bucket_and_id(uri.path())?;
     let _validated = parse_query(&uri)?;
 
-    match headers::text(&headers, &TICKET)? {
+    match headers::text(&headers, &TICKET_HEADER_NAME)? {
         Some(ticket) => {
-            let redeemed = node
+            let redeemed_ticket = node
                 .cache
                 .redeem_ticket(&caller, result_key, ticket)
                 .await?;
-            node.cache.release_ticket(redeemed).await;
+            node.cache.release_ticket(redeemed_ticket).await;
         }
         None => node.cache.drop_result(&caller, result_key).await?,
     }
@@ -300,14 +302,14 @@ const TICKET_HEADER: Parameter = parameter::header(
     ParameterType::TextUpTo(12 * 1024),
     "AQEG",
 );
-const TTL: Parameter = parameter::query(
+const TTL_PARAMETER: Parameter = parameter::query(
     "ttl",
     "Time to live [default: the bucket's]",
     ParameterType::DURATION,
     "1h",
 );
 
-/// Describes a cache route, adding the error responses that all cache routes have.
+/// Describes a cache route, including the error responses that all cache routes share.
 fn describe_route(parameters: &[Parameter], responses: &[describe::ResponseSpec]) -> OperationSpec {
     let refusals = [
         response::problem(400, "The id, a parameter or a header is invalid"),
@@ -375,5 +377,5 @@ fn describe_write() -> OperationSpec {
         response::OUTCOME_UNKNOWN,
         response::problem(507, "The disk is full; nothing was stored"),
     ];
-    describe_route(&[TICKET_HEADER, TTL], &responses).value_body()
+    describe_route(&[TICKET_HEADER, TTL_PARAMETER], &responses).value_body()
 }

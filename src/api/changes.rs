@@ -38,7 +38,7 @@ pub(crate) fn routes() -> Routes {
             .touching(Touches::Keys)
             .described(describe_changes),
         ],
-        in_path: Vec::new(),
+        path_parameters: Vec::new(),
     }
 }
 
@@ -70,19 +70,22 @@ async fn changes(
         subscription,
         with_values,
     };
-    change_stream::answer(node, caller, source)
+    change_stream::respond(node, caller, source)
 }
 
-fn value_response(found: Option<&Value>, request_headers: &HeaderMap) -> Result<Response, Problem> {
-    match found {
+fn value_response(
+    current_value: Option<&Value>,
+    request_headers: &HeaderMap,
+) -> Result<Response, Problem> {
+    match current_value {
         Some(value) => value::read_response(value, request_headers),
         None => Ok(value::no_such_key().into_response()),
     }
 }
 
-/// Long-polls one key for `GET /v1/kv/{bucket}/{key}?wait=`. If the key cannot be watched, the
-/// request fails when `is_required` is set. A wait from the `Prefer` header is optional, and is
-/// skipped instead.
+/// Long-polls one key for `GET /v1/kv/{bucket}/{key}?wait=`. `is_required` is false if the wait
+/// came from the `Prefer` header. If the key cannot be watched, a required wait fails the request,
+/// and an optional wait is skipped.
 pub(crate) async fn long_poll_key(
     node: Node,
     caller: Caller,
@@ -94,47 +97,47 @@ pub(crate) async fn long_poll_key(
     node.control
         .view_with_bucket(&bucket)
         .await?
-        .named(&bucket)?;
+        .value_bucket(&bucket)?;
 
-    let waiter = match node.watches.waiter(&caller, &bucket, &key).await {
+    let waiter = match node.watches.create_waiter(&caller, &bucket, &key).await {
         Err(error) if is_required => return Err(error.into()),
         waiter => waiter.ok(),
     };
 
-    let found = node.keys.get_watched(&bucket, &key).await?;
-    let immediate = value_response(found.as_ref(), &headers)?;
+    let current_value = node.kv.get_watched(&bucket, &key).await?;
+    let immediate_response = value_response(current_value.as_ref(), &headers)?;
 
-    // Wait only if the client is up to date: its ETag matches, or it sent none and the key has no
-    // value.
+    // Wait only if the client is up to date: its ETag matches, or it sent no ETag and the key has
+    // no value.
     let unchanged_status = if headers.contains_key(header::IF_NONE_MATCH) {
         StatusCode::NOT_MODIFIED
     } else {
         StatusCode::NOT_FOUND
     };
     let mut waiter = match waiter {
-        Some(waiter) if immediate.status() == unchanged_status => waiter,
-        _ => return Ok(immediate),
+        Some(waiter) if immediate_response.status() == unchanged_status => waiter,
+        _ => return Ok(immediate_response),
     };
 
-    Ok(long_poll::answer(
+    Ok(long_poll::respond(
         &node.clone(),
         &caller.clone(),
-        immediate,
+        immediate_response,
         async move {
-            let read = async || node.keys.get_watched(&bucket, &key).await;
-            let found = tokio::select! {
-                changed = tokio::time::timeout(wait, waiter.changed(found.as_ref())) => match changed {
-                    Ok(changed) => changed?,
+            let read = async || node.kv.get_watched(&bucket, &key).await;
+            let current_value = tokio::select! {
+                result = tokio::time::timeout(wait, waiter.changed(current_value.as_ref())) => match result {
+                    Ok(result) => result?,
                     Err(_elapsed) => read().await?,
                 },
                 // The node is stopping or redirecting its clients, which ends all long polls at
                 // once. Return the value already read, to avoid thousands of reads; each client
                 // reads again at another node.
-                dismissed = node.watches.dismissed(&caller) => dismissed.map(|()| found.clone())?,
+                dismissal = node.watches.wait_for_dismissal(&caller) => dismissal.map(|()| current_value.clone())?,
             };
 
             node.control.recheck_access(&caller)?;
-            value_response(found.as_ref(), &headers)
+            value_response(current_value.as_ref(), &headers)
         },
     ))
 }

@@ -32,7 +32,7 @@ use ringfort_runtime::caller::Caller;
 const INVITE_PARAM: Param = Param::from_pattern("/v1/invites/{id}");
 const MEMBER_PARAM: Param = Param::from_pattern("/v1/members/{id}");
 
-/// The default lifetime of an invite: a working day and a night.
+/// The default lifetime of an invite: 24 hours, so that it lasts overnight.
 const INVITE_TTL_DEFAULT: Duration = Duration::from_secs(24 * 3600);
 
 pub(crate) fn routes() -> Routes {
@@ -121,7 +121,7 @@ pub(crate) fn routes() -> Routes {
                     ])
                 }),
         ],
-        in_path: vec![parameter::path(
+        path_parameters: vec![parameter::path(
             "id",
             "The node's number or name, or the invite's number",
             ParameterType::Text,
@@ -151,7 +151,9 @@ pub struct Invites {
 pub struct CreateInviteRequest {
     #[schemars(transform = schema::duration)]
     pub ttl: Option<String>,
+    /// The node that the invited machine replaces.
     pub replaces: Option<String>,
+    /// Confirms that the replaced node will never return, although it was up recently.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub gone_for_good: bool,
 }
@@ -167,7 +169,9 @@ pub struct FindMembersRequest {
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "Replacement")]
 pub struct ReplaceMemberRequest {
+    /// The id of the new node.
     pub by: NodeId,
+    /// Confirms that the replaced node will never return, although it was up recently.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub gone_for_good: bool,
 }
@@ -176,6 +180,7 @@ pub struct ReplaceMemberRequest {
 #[serde(deny_unknown_fields)]
 pub struct DrainRequest {
     pub reason: Option<String>,
+    /// How long the node stays drained. If omitted, the drain has no time limit.
     #[serde(rename = "for")]
     #[schemars(transform = schema::duration)]
     pub lasts: Option<String>,
@@ -281,7 +286,7 @@ pub async fn drain(
 
     let change = node
         .ring
-        .divert(&caller, &member, Some((reason, duration)))
+        .set_drain(&caller, &member, Some((reason, duration)))
         .await?;
     Ok(Json(change))
 }
@@ -292,11 +297,11 @@ pub async fn undrain(
     uri: Uri,
 ) -> Result<Json<MemberChange>, Problem> {
     let member = MEMBER_PARAM.extract(&uri)?;
-    Ok(Json(node.ring.divert(&caller, &member, None).await?))
+    Ok(Json(node.ring.set_drain(&caller, &member, None).await?))
 }
 
 /// `GET /v1/members/{id}/inside` returns a node's internal state. Any node can report on any other.
-/// For a lost node, the response has its last recorded minutes.
+/// For a lost node, the response has what was recorded in the node's last minutes.
 pub async fn show_internals(
     State(node): State<Node>,
     uri: Uri,

@@ -70,7 +70,7 @@ pub(crate) fn routes() -> Routes {
                     ])
                 }),
         ],
-        in_path: Vec::new(),
+        path_parameters: Vec::new(),
     }
 }
 
@@ -87,7 +87,7 @@ pub struct AuthorityView {
 }
 
 pub async fn show(State(node): State<Node>) -> Json<Configuration> {
-    let settings = node.configuration.now();
+    let settings = node.configuration.current();
     let response = Configuration {
         config: settings.config.clone(),
         certificate: settings.certificate.clone(),
@@ -102,20 +102,20 @@ pub async fn reload(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
 ) -> Result<Json<Reloaded>, Problem> {
-    Ok(Json(node.reloads.reload(&caller).await?))
+    Ok(Json(node.config_reloads.reload(&caller).await?))
 }
 
 /// `GET /v1/ca` returns the CA certificate, for clients to add to their trust stores.
 pub async fn ca_certificates(State(node): State<Node>) -> Response {
     let authority = node.authority.now();
-    let pem = authority.pem.clone() + authority.other.as_deref().unwrap_or_default();
+    let pem = authority.pem.clone() + authority.also_trusted_pem.as_deref().unwrap_or_default();
     ([(header::CONTENT_TYPE, "application/x-pem-file")], pem).into_response()
 }
 
 /// Returns the newest CA certificate alone, because some trust stores import only the first
 /// certificate of a file.
 async fn newest_ca_certificate(State(node): State<Node>) -> Result<Response, Problem> {
-    let pem = node.trust.newest().await?;
+    let pem = node.trust.newest_certificate().await?;
     Ok(([(header::CONTENT_TYPE, "application/x-pem-file")], pem).into_response())
 }
 
@@ -129,7 +129,7 @@ async fn run_ca_replacement_step(
     Extension(caller): Extension<Caller>,
     step: TrustStep,
 ) -> Result<Json<AuthorityStatus>, Problem> {
-    Ok(Json(Box::pin(node.trust.order(&caller, step)).await?))
+    Ok(Json(Box::pin(node.trust.begin_step(&caller, step)).await?))
 }
 
 fn describe_ca_replacement_step() -> describe::OperationSpec {

@@ -43,7 +43,7 @@ pub(crate) fn routes() -> Routes {
                 ])
             }),
         ],
-        in_path: vec![parameter::path(
+        path_parameters: vec![parameter::path(
             "id",
             "The `id` of the report",
             ParameterType::Text,
@@ -54,7 +54,7 @@ pub(crate) fn routes() -> Routes {
 
 pub async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<CrashesView>, Problem> {
     let query = crashes::read(&parameter::parse(&uri, LIST_PARAMETERS)?)?;
-    Ok(Json(node.crash_reports.matching(&query).await))
+    Ok(Json(node.crash_reports.collect_matching(&query).await))
 }
 
 pub async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<Report>, Problem> {

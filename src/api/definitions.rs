@@ -1,5 +1,5 @@
-//! ETags and conditional requests for definitions, such as those of fleets and tasks. With them, a
-//! client can read, change and write a definition without undoing a concurrent change.
+//! Implements ETags and conditional requests for definitions, such as those of fleets and tasks.
+//! They let a client read, change and write a definition without undoing a concurrent change.
 
 use axum::Json;
 use axum::http::{HeaderMap, StatusCode, header};
@@ -24,7 +24,7 @@ pub(crate) struct NamedDefinition<'a> {
     name: &'a str,
 }
 
-/// `If-Match` and `If-None-Match`, each empty if the request lacks it.
+/// The ETags listed in `If-Match` and `If-None-Match`. A list is empty if its header is absent.
 struct Conditions {
     if_match: Vec<String>,
     if_none_match: Vec<String>,
@@ -35,7 +35,8 @@ impl<'a> NamedDefinition<'a> {
         Self { node, kind, name }
     }
 
-    /// Responds with a view, and the ETag of the definition that it shows.
+    /// Responds with the JSON that `view` builds, and with the ETag of the definition that it was
+    /// built from.
     pub(crate) async fn read<T: Serialize, F: Future<Output = Result<T, NodeError>>>(
         &self,
         view: impl Fn() -> F,
@@ -58,8 +59,8 @@ impl<'a> NamedDefinition<'a> {
         }
     }
 
-    /// Runs `change` if the request's conditions hold. It must act as the caller that it is given,
-    /// and may run more than once.
+    /// Runs `change` if the request's conditions hold. `change` must submit its commands as the
+    /// `Caller` that is passed to it, and may run more than once.
     pub(crate) async fn write<T, F: Future<Output = Result<T, NodeError>>>(
         &self,
         caller: &Caller,
@@ -80,7 +81,7 @@ impl<'a> NamedDefinition<'a> {
 
     fn check(&self, conditions: &Conditions, state: &State) -> Result<(), NodeError> {
         let etag = state.etag(self.kind, self.name);
-        // A proxy that compresses marks the ETag as weak.
+        // Ignore the prefix `W/`, which a compressing proxy adds to mark the ETag as weak.
         let is_listed = |tags: &[String]| {
             let mut tags = tags.iter().map(|tag| tag.trim_start_matches("W/"));
             etag.as_ref()

@@ -19,7 +19,7 @@ pub(crate) const BYTES_SCHEMA: SchemaFn =
 /// The kind of body that a response has.
 #[derive(Clone, Copy)]
 pub enum Content {
-    Nothing,
+    Empty,
     Problem,
     /// The body is JSON with this schema.
     Json(SchemaFn),
@@ -50,7 +50,7 @@ pub(crate) struct OperationSpec {
     /// Each entry is the media type, schema and example of one form of the request's body.
     pub bodies: Vec<(&'static str, SchemaFn, Value)>,
     pub is_body_optional: bool,
-    /// If two responses have the same status code, the later one wins.
+    /// If two responses have the same status code, the later one is used.
     pub responses: Vec<ResponseSpec>,
 }
 
@@ -119,7 +119,8 @@ pub(crate) fn ok<T: JsonSchema>(description: &'static str) -> OperationSpec {
     from_responses(&[response::json::<T>(200, description)])
 }
 
-/// Describes the errors that all writing routes share: an unknown outcome and a full disk.
+/// Describes the errors that all writing routes share: an unknown outcome (504) and a full disk
+/// (507).
 pub(crate) fn mutation() -> OperationSpec {
     from_responses(&[
         response::problem(504, "Whether the change took effect is unknown"),

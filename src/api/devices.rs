@@ -72,7 +72,7 @@ pub(crate) fn routes() -> Routes {
     });
     Routes {
         endpoints: vec![endpoint],
-        in_path: Vec::new(),
+        path_parameters: Vec::new(),
     }
 }
 

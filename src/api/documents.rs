@@ -1,8 +1,8 @@
 //! `/v1/documents` serves versioned configuration, where each version takes effect at a given time.
 //! [`crate::routing`] reuses the handlers.
 //!
-//! A version is "staged" until its time comes, and then "in force". The "seal" is the time up to
-//! which the history of all documents is final.
+//! A version is "staged" until it takes effect, and is then "in force". The "seal" is the time up
+//! to which the history of all documents can no longer change.
 
 use axum::body::Body;
 use axum::extract::State;
@@ -46,7 +46,8 @@ const FINAL_HEADER: HeaderName = HeaderName::from_static("ringfort-final");
 const DOCUMENT_PATH: &str = "/v1/documents/{name}";
 const VERSION_PATH: &str = "/v1/documents/{name}/versions/{number}";
 
-/// The most missing buckets that the receipt for a routing table names.
+/// When a routing table is stored, the response names at most this many of the missing buckets that
+/// the table refers to.
 const MISSING_BUCKET_NOTES_MAX: usize = 10;
 
 pub(crate) fn routes() -> Routes {
@@ -132,7 +133,7 @@ pub(crate) fn routes() -> Routes {
             })
             .without_body(),
         ],
-        in_path: vec![
+        path_parameters: vec![
             parameter::path("name", "The document", ParameterType::BUCKET_NAME, "tariff"),
             parameter::path("number", "The version", ParameterType::AtLeast(1), "43"),
         ],
@@ -148,9 +149,12 @@ pub struct Documents {
 pub struct DocumentReceipt {
     pub name: String,
     pub version: u64,
+    /// When the version takes effect.
     #[schemars(transform = schema::time)]
     pub from: String,
+    /// The document's versions that have not taken effect yet.
     pub staged: Vec<VersionView>,
+    /// Warnings, such as that a staged version will replace this one.
     pub notes: Vec<String>,
 }
 
@@ -200,7 +204,7 @@ pub(crate) async fn read(
     let name = document_name(&uri)?;
     let query = parameter::parse(&uri, READ_PARAMETERS)?;
     let at_ms = parse_time_parameter(&query, "at")?;
-    let wait = long_poll::requested(&query, &headers)?;
+    let wait = long_poll::requested_wait(&query, &headers)?;
     if at_ms.is_some() && query.text("wait")?.is_some() {
         return Err(Problem::bad_parameter("give `at` or `wait`, not both"));
     }
@@ -216,8 +220,8 @@ pub(crate) async fn read(
         return Ok(response);
     }
 
-    // Wait only if the client is up to date. A client that has a version learns of a removal
-    // immediately, and a client without one waits for the first version.
+    // Wait only if the client is up to date. So a client that has a version learns immediately if
+    // the document was removed, and a client that has no version waits for the first one.
     let is_unchanged = response.status() == StatusCode::NOT_MODIFIED
         || (current_number.is_none() && !headers.contains_key(header::IF_NONE_MATCH));
     let wait = match wait {
@@ -225,13 +229,13 @@ pub(crate) async fn read(
         _ => return Ok(response),
     };
 
-    Ok(long_poll::answer(
+    Ok(long_poll::respond(
         &node.clone(),
         &caller.clone(),
         response,
         async move {
             node.documents
-                .changed(&caller, &name, current_number, wait)
+                .wait_for_change(&caller, &name, current_number, wait)
                 .await;
             node.control.recheck_access(&caller)?;
 
@@ -277,7 +281,7 @@ async fn version_response(
         None => {
             return Err(not_found("no_version", "this version removes the document"));
         }
-        Some(_) if etag::is_known(request_headers, etag.as_bytes()) => {
+        Some(_) if etag::matches_if_none_match(request_headers, etag.as_bytes()) => {
             StatusCode::NOT_MODIFIED.into_response()
         }
         Some(content) => value::non_executable_response(
@@ -310,8 +314,8 @@ pub(crate) async fn read_version(
 }
 
 /// Parses when a change takes effect (`from`) and which version it must be based on (`If-Match`).
-/// `If-None-Match: *` yields version 0.
-fn parse_change_terms(query: &Query, headers: &HeaderMap) -> Result<VersionOptions, Problem> {
+/// `If-None-Match: *` is represented as version 0.
+fn parse_version_options(query: &Query, headers: &HeaderMap) -> Result<VersionOptions, Problem> {
     let bad_condition = || {
         Problem::bad_request(
             "bad_condition",
@@ -324,7 +328,7 @@ fn parse_change_terms(query: &Query, headers: &HeaderMap) -> Result<VersionOptio
         headers::text(headers, &header::IF_NONE_MATCH)?,
     ) {
         (None, None) => None,
-        // A proxy that compresses marks the ETag as weak.
+        // Ignore the prefix `W/`, which a compressing proxy adds to mark the ETag as weak.
         (Some(etag), None) => Some(
             etag.trim()
                 .trim_start_matches("W/")
@@ -351,7 +355,7 @@ pub(crate) async fn write(
 ) -> Result<Response, Problem> {
     let name = document_name(&uri)?;
     let query = parameter::parse(&uri, &[FROM_PARAMETER, ALLOW_EMPTY_PARAMETER])?;
-    caller.check(ringfort_features::documents::need_to_change(&name))?;
+    caller.check(ringfort_features::documents::permission_to_change(&name))?;
 
     headers::reject_content_range(&headers)?;
     if headers::text(&headers, &header::CONTENT_ENCODING)?
@@ -363,13 +367,14 @@ pub(crate) async fn write(
         ));
     }
 
-    let terms = parse_change_terms(&query, &headers)?;
+    let options = parse_version_options(&query, &headers)?;
     let content_type = headers::text(&headers, &header::CONTENT_TYPE)?.unwrap_or_default();
-    let received = body::whole(&node, &headers, body, content::sent_bytes_max(&name)).await?;
+    let request_body =
+        body::read_all(&node, &headers, body, content::request_bytes_max(&name)).await?;
     let content = content::check(
         &name,
         content_type,
-        &received.bytes,
+        &request_body.bytes,
         query.text("empty")? == Some("yes"),
     )?;
 
@@ -377,7 +382,7 @@ pub(crate) async fn write(
     if name == routes::NAME {
         let missing_buckets = node
             .documents
-            .missing_buckets(&node.documents.table_of(&content).await?);
+            .missing_buckets(&node.documents.parse_routing_table(&content).await?);
         for bucket in missing_buckets.iter().take(MISSING_BUCKET_NOTES_MAX) {
             notes.push(format!(
                 "there is no bucket `{bucket}`; its rules answer 404"
@@ -387,7 +392,7 @@ pub(crate) async fn write(
 
     let (number, is_new) = node
         .documents
-        .put(&caller, &name, Some(content), terms)
+        .put(&caller, &name, Some(content), options)
         .await?;
     let from_ms = node
         .documents
@@ -396,11 +401,13 @@ pub(crate) async fn write(
         .from_ms;
 
     let staged = node.documents.view(&caller, &name).await?.staged;
-    for other in &staged {
-        if parse_time("from", &other.from).is_ok_and(|other_ms| other_ms > from_ms) {
+    for staged_version in &staged {
+        if parse_time("from", &staged_version.from)
+            .is_ok_and(|staged_from_ms| staged_from_ms > from_ms)
+        {
             notes.push(format!(
                 "version {} is staged, and replaces this one at {}",
-                other.version, other.from
+                staged_version.version, staged_version.from
             ));
         }
     }
@@ -423,9 +430,9 @@ pub(crate) async fn remove(
     headers: HeaderMap,
 ) -> Result<StatusCode, Problem> {
     let name = document_name(&uri)?;
-    let terms = parse_change_terms(&parameter::parse(&uri, &[FROM_PARAMETER])?, &headers)?;
+    let options = parse_version_options(&parameter::parse(&uri, &[FROM_PARAMETER])?, &headers)?;
 
-    node.documents.put(&caller, &name, None, terms).await?;
+    node.documents.put(&caller, &name, None, options).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -435,7 +442,7 @@ pub(crate) async fn versions(
     uri: Uri,
 ) -> Result<Json<VersionsView>, Problem> {
     let query = parameter::parse(&uri, VERSIONS_PARAMETERS)?;
-    let limit = parameter::limit_or(&query, 100, LIST_PAGE_MAX)?;
+    let limit = parameter::page_limit_with_default(&query, 100, LIST_PAGE_MAX)?;
     let name = document_name(&uri)?;
     let before = query.number("before")?;
 

@@ -9,14 +9,14 @@ pub(crate) struct Routes {
     pub(crate) endpoints: Vec<Endpoint>,
     /// The path parameters of these routes, in addition to
     /// [`crate::parameter::COMMON_PATH_PARAMETERS`].
-    pub(crate) in_path: Vec<Parameter>,
+    pub(crate) path_parameters: Vec<Parameter>,
 }
 
 /// A route, with the function that builds its OpenAPI description.
 pub(crate) struct Endpoint {
     pub(crate) route: Route,
     pub(crate) describe: fn() -> OperationSpec,
-    /// A `PUT` or `POST` must describe a body, unless this is false.
+    /// False for a `PUT` or `POST` that takes no request body, and so need not describe one.
     takes_body: bool,
 }
 

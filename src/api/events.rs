@@ -36,7 +36,7 @@ pub(crate) fn routes() -> Routes {
             )
             .described(describe_events),
         ],
-        in_path: Vec::new(),
+        path_parameters: Vec::new(),
     }
 }
 
@@ -52,7 +52,7 @@ struct EventStream {
     new_events: watch::Receiver<u64>,
     /// Wakes the stream periodically, so that it rechecks access and sends a keep-alive.
     heartbeat: watch::Receiver<u64>,
-    /// If this is false, the stream ends after its first chunk.
+    /// Whether the stream keeps sending new events. If false, it ends after its first chunk.
     follows: bool,
     has_started: bool,
     has_ended: bool,
@@ -74,11 +74,11 @@ pub async fn events(
         }
     };
 
-    let permit = node.permits.enter_events(&caller)?;
+    let permit = node.permits.acquire_event_stream(&caller)?;
     let last_event_id = headers.get("last-event-id").map(|header| {
         // Treat a malformed id like an unknown one, so that the client gets a `missed` event.
         let unknown_id = EventId {
-            node: node.cluster.who.node,
+            node: node.cluster.identity.node,
             start: 0,
             seq: u64::MAX,
         };
@@ -107,7 +107,7 @@ pub async fn events(
         let chunk = stream.next().await?;
         Some((Ok::<Bytes, Infallible>(chunk.into()), stream))
     });
-    Ok(sse::answer(Body::from_stream(chunks)))
+    Ok(sse::response(Body::from_stream(chunks)))
 }
 
 impl EventStream {
@@ -121,7 +121,7 @@ impl EventStream {
             tokio::select! {
                 event = self.new_events.changed() => event.ok()?,
                 heartbeat = self.heartbeat.changed() => heartbeat.ok()?,
-                () = self.node.stopping.begun() => return None,
+                () = self.node.stopping.wait_until_begun() => return None,
             }
         }
 
@@ -145,8 +145,8 @@ impl EventStream {
     }
 }
 
-/// Begins a chunk of server-sent events. The first one sets the reconnection delay, and each later
-/// one has a comment that serves as a keep-alive.
+/// Begins a chunk of server-sent events. The first chunk sets the reconnection delay, and each
+/// later chunk starts with a comment that serves as a keep-alive.
 pub(crate) fn begin_chunk(has_started: bool) -> String {
     if has_started {
         ": beat\n\n".to_owned()

@@ -72,7 +72,7 @@ pub(crate) fn routes() -> Routes {
             .touching(Touches::Keys)
             .described(describe_list),
         ],
-        in_path: vec![parameter::path(
+        path_parameters: vec![parameter::path(
             "key",
             "Everything after the bucket's slash, percent-decoded once: 1 to 1000 bytes of any kind",
             ParameterType::Other(
@@ -94,10 +94,10 @@ pub struct FileView {
     pub size: u64,
     /// The SHA-256 of the content, in hexadecimal.
     pub sha256: String,
-    /// The SHA-256 in quotes.
+    /// The file's ETag, which is its SHA-256 in double quotes.
     pub etag: String,
     pub content_type: String,
-    /// When the upload ended.
+    /// When the upload finished.
     #[schemars(transform = schema::time)]
     pub at: String,
 }
@@ -127,7 +127,8 @@ impl FileView {
     }
 }
 
-/// Looks up a bucket of files. The error for a missing bucket explains how to create one.
+/// Finds a bucket of kind `file`. If the bucket does not exist, the error explains how to create
+/// it.
 async fn resolve_bucket(node: &Node, name: &str) -> Result<Arc<FileBucket>, Problem> {
     node.files.bucket(name).await.map_err(|error| {
         if !matches!(error, NodeError::NoSuchBucket { .. }) {
@@ -206,9 +207,11 @@ pub(crate) fn expected_digests(uri: &Uri, headers: &HeaderMap) -> Result<UploadO
     }
 
     // The older headers are `Digest` (RFC 3230) and `Content-MD5` (RFC 1864).
-    let legacy = comma_separated(headers, "digest");
+    let legacy_digests = comma_separated(headers, "digest");
     let values_of = |algorithm| {
-        let pairs = legacy.iter().filter_map(|member| member.split_once('='));
+        let pairs = legacy_digests
+            .iter()
+            .filter_map(|member| member.split_once('='));
         Vec::from_iter(
             pairs
                 .filter(|(name, _)| name.eq_ignore_ascii_case(algorithm))
@@ -217,18 +220,18 @@ pub(crate) fn expected_digests(uri: &Uri, headers: &HeaderMap) -> Result<UploadO
     };
     let (legacy_sha256, legacy_md5) = (values_of("sha-256"), values_of("md5"));
 
-    let unreadable = || {
+    let malformed_digest = || {
         bad_digest(
             "the header digest must have `SHA-256=BASE64` or `MD5=BASE64`, and content-md5 only base64",
         )
     };
-    if !legacy.is_empty() && legacy_sha256.is_empty() && legacy_md5.is_empty() {
-        return Err(unreadable());
+    if !legacy_digests.is_empty() && legacy_sha256.is_empty() && legacy_md5.is_empty() {
+        return Err(malformed_digest());
     }
 
-    sha256.extend(decode_digests(&legacy_sha256).ok_or_else(unreadable)?);
+    sha256.extend(decode_digests(&legacy_sha256).ok_or_else(malformed_digest)?);
     let mut md5 = decode_digests(&[legacy_md5, comma_separated(headers, "content-md5")].concat())
-        .ok_or_else(unreadable)?;
+        .ok_or_else(malformed_digest)?;
 
     sha256.dedup();
     md5.dedup();
@@ -288,7 +291,7 @@ fn upload_options(uri: &Uri, headers: &HeaderMap) -> Result<UploadOptions, Probl
 
     Ok(UploadOptions {
         content_type,
-        size: body::announced(headers),
+        size: body::content_length(headers),
         precondition: precondition(headers)?,
         ..expected_digests(uri, headers)?
     })
@@ -305,7 +308,7 @@ async fn upload(
     // send it in vain.
     let idempotency = headers::scoped_idempotency_key(&parts.headers, Some(&caller))?;
     let options = UploadOptions {
-        idempotency,
+        idempotency_key: idempotency,
         ..upload_options(&parts.uri, &parts.headers)?
     };
     let file = resolve_file(&node, &parts.uri).await?;
@@ -328,8 +331,8 @@ async fn upload(
     Ok((headers, Json(FileView::from_version(&file, version))).into_response())
 }
 
-/// Records an operator's change, such as new firmware, in the audit. Changes by programs and
-/// devices are too frequent for that.
+/// Records an operator's change, such as an upload of firmware, in the audit log. Changes by
+/// programs and devices are too frequent to record.
 async fn record_if_by_operator(node: &Node, caller: &Caller, change: ManualChange, uri: &Uri) {
     if caller.may(Need::Operate)
         && let Ok((bucket, key)) = path::bucket_and_id(uri.path())

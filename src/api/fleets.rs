@@ -25,7 +25,7 @@ use ringfort_node::Node;
 use ringfort_proto::access::fleet::ID_BYTES_MAX;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::editable::Editable;
-use ringfort_proto::control::fleets::IDS_AT_ONCE;
+use ringfort_proto::control::fleets::IDS_PER_COMMAND_MAX;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::queries::Unanswered;
 
@@ -47,9 +47,9 @@ const EXAMPLE_KEY: &str = "-----BEGIN PUBLIC KEY-----\n\
 pub struct DeviceDetails {
     #[serde(flatten)]
     pub device: DeviceView,
-    /// Its row in `/v1/devices`. Releases before 0.5.0 have none.
+    /// The device's row in `/v1/devices`, with its last contact. Null before release 0.5.0.
     pub contact: Option<DeviceRow>,
-    /// Machines whose contacts are missing.
+    /// The machines that did not respond. `contact` lacks the device's requests to them.
     #[serde(default)]
     pub unanswered: Vec<Unanswered>,
 }
@@ -90,7 +90,7 @@ pub(crate) fn routes() -> Routes {
             )
             .described(describe::removal),
         ],
-        in_path: vec![
+        path_parameters: vec![
             parameter::path("name", "The fleet", ParameterType::BUCKET_NAME, "meters"),
             parameter::path("id", "The device", ParameterType::Text, "meter-7"),
         ],
@@ -184,10 +184,10 @@ async fn list_blocked(State(node): State<Node>, uri: Uri) -> Result<Json<Blocked
     let query = parameter::parse(&uri, &[AFTER_PARAMETER])?;
     let (ids, has_more) = node
         .fleets
-        .blocked(
+        .list_blocked_ids(
             &fleet_name(&uri)?,
             query.text("after")?.unwrap_or_default(),
-            IDS_AT_ONCE,
+            IDS_PER_COMMAND_MAX,
         )
         .await?;
 
@@ -198,12 +198,12 @@ async fn list_blocked(State(node): State<Node>, uri: Uri) -> Result<Json<Blocked
 async fn show_device(State(node): State<Node>, uri: Uri) -> Result<Json<DeviceDetails>, Problem> {
     let device = node
         .fleets
-        .device(&fleet_name(&uri)?, &DEVICE_PARAM.extract(&uri)?)
+        .device_view(&fleet_name(&uri)?, &DEVICE_PARAM.extract(&uri)?)
         .await?;
 
     let (mut contact, unanswered) = node.devices.get(&device.fleet, &device.id).await;
     node.devices
-        .complete(std::slice::from_mut(&mut contact))
+        .add_alarms_and_presence(std::slice::from_mut(&mut contact))
         .await;
 
     Ok(Json(DeviceDetails {
@@ -219,7 +219,7 @@ async fn forget_device(
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
     node.devices
-        .forget(&caller, &fleet_name(&uri)?, &DEVICE_PARAM.extract(&uri)?)
+        .remove_from_list(&caller, &fleet_name(&uri)?, &DEVICE_PARAM.extract(&uri)?)
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -14,7 +14,7 @@ use crate::value::is_executable;
 pub fn parse_query_and_headers(uri: &Uri, headers: &HeaderMap) {
     let _options = parameter::parse(uri, WRITE_PARAMETERS)
         .and_then(|query| parse_write_options(&query, headers, Some(&Caller::anonymous(None))));
-    let _etag_matches = etag::is_known(headers, b"\"\"");
+    let _etag_matches = etag::matches_if_none_match(headers, b"\"\"");
     let _range = ringfort_http::range::requested(headers, b"\"\"", 1000);
     let _condition = crate::files::precondition(headers);
     let _digest = crate::files::expected_digests(uri, headers);

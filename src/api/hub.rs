@@ -1,5 +1,6 @@
-//! `/v1/hub` shows the check-ins with the vendor, decides its requests for bundles, and installs
-//! its offers.
+//! The hub is the vendor's own cluster, to which this cluster reports in periodic check-ins.
+//! `/v1/hub` shows the check-ins, accepts or declines the vendor's requests for support bundles,
+//! and installs the releases and app packages that the vendor offers.
 
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri};
@@ -35,11 +36,11 @@ const KIND_PARAM: Param = Param::from_pattern("/v1/hub/offers/{kind}");
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SendBundleRequest {
-    /// The id of a bundle that this machine has made.
+    /// The id of a support bundle that this machine has created.
     pub bundle: String,
 }
 
-/// Refuses the offer if it is no longer the one that the caller has seen.
+/// The version and SHA-256 that the caller expects. The offer is refused if it no longer has them.
 #[derive(Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct OfferCondition {
@@ -111,7 +112,7 @@ pub(crate) fn routes() -> Routes {
             )
             .described(describe_offer),
         ],
-        in_path: vec![
+        path_parameters: vec![
             parameter::path(
                 "request",
                 "The `id` of the request",
@@ -153,16 +154,16 @@ fn describe_offer() -> OperationSpec {
 }
 
 async fn show(State(node): State<Node>) -> Json<HubView> {
-    Json(node.hub.view().await)
+    Json(node.vendor_hub.view().await)
 }
 
 async fn summary(State(node): State<Node>) -> Json<Summary> {
-    Json(node.hub.summary().await)
+    Json(node.vendor_hub.summary().await)
 }
 
 async fn check_in(State(node): State<Node>) -> Result<Json<HubView>, Problem> {
-    Box::pin(node.hub.check_in_now()).await?;
-    Ok(Json(node.hub.view().await))
+    Box::pin(node.vendor_hub.check_in_now()).await?;
+    Ok(Json(node.vendor_hub.view().await))
 }
 
 async fn send(
@@ -171,8 +172,8 @@ async fn send(
     uri: Uri,
     JsonBody(SendBundleRequest { bundle }): JsonBody<SendBundleRequest>,
 ) -> Result<StatusCode, Problem> {
-    node.hub
-        .send(&caller, &REQUEST_PARAM.extract(&uri)?, &bundle)
+    node.vendor_hub
+        .send_bundle(&caller, &REQUEST_PARAM.extract(&uri)?, &bundle)
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -182,8 +183,8 @@ async fn decline(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.hub
-        .decline(&caller, &REQUEST_PARAM.extract(&uri)?)
+    node.vendor_hub
+        .decline_request(&caller, &REQUEST_PARAM.extract(&uri)?)
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -193,7 +194,7 @@ async fn check(
     Extension(caller): Extension<Caller>,
     request: Request,
 ) -> Result<Json<TakenOffer>, Problem> {
-    take_offer(&node, &caller, request, OfferAction::Check).await
+    check_or_install_offer(&node, &caller, request, OfferAction::Check).await
 }
 
 async fn install(
@@ -201,18 +202,18 @@ async fn install(
     Extension(caller): Extension<Caller>,
     request: Request,
 ) -> Result<Json<TakenOffer>, Problem> {
-    take_offer(&node, &caller, request, OfferAction::Install).await
+    check_or_install_offer(&node, &caller, request, OfferAction::Install).await
 }
 
-/// Downloads and verifies the offer that the path names, and installs it if `step` requests that.
-async fn take_offer(
+/// Downloads and verifies the offer that the path names, and installs it if `action` is `Install`.
+async fn check_or_install_offer(
     node: &Node,
     caller: &Caller,
     request: Request,
-    step: OfferAction,
+    action: OfferAction,
 ) -> Result<Json<TakenOffer>, Problem> {
     let (parts, body) = request.into_parts();
-    let Some(kind) = OfferKind::named(&KIND_PARAM.extract(&parts.uri)?) else {
+    let Some(kind) = OfferKind::from_name(&KIND_PARAM.extract(&parts.uri)?) else {
         return Err(not_found(
             "not_found",
             "an offer is a `release` or an `app`",
@@ -222,6 +223,10 @@ async fn take_offer(
     let OfferCondition { version, sha256 } = body::document(node, &parts.headers, body).await?;
     let expected = (version.as_deref(), sha256.as_deref());
     Ok(Json(
-        Box::pin(node.hub.take_offer(caller, kind, step, expected)).await?,
+        Box::pin(
+            node.vendor_hub
+                .check_or_install_offer(caller, kind, action, expected),
+        )
+        .await?,
     ))
 }

@@ -68,7 +68,7 @@ pub(crate) fn routes() -> Routes {
             )
             .described(describe::removal),
         ],
-        in_path: vec![
+        path_parameters: vec![
             parameter::BUCKET_NAME_IN_PATH,
             parameter::path("index", "The index", ParameterType::Text, "country"),
         ],

@@ -7,8 +7,8 @@ use ringfort_http::problem::Problem;
 use ringfort_http::{body, query};
 use ringfort_node::Node;
 
-/// A body that is read with [`body::document`] before the handler runs. A handler that must refuse
-/// a bad path or query first calls that function itself.
+/// An extractor that reads the body with [`body::document`] before the handler runs. A handler that
+/// must refuse a bad path or query before reading the body calls `body::document` itself.
 pub struct JsonBody<T>(pub T);
 
 impl<T: DeserializeOwned + Send> FromRequest<Node> for JsonBody<T> {
@@ -20,7 +20,7 @@ impl<T: DeserializeOwned + Send> FromRequest<Node> for JsonBody<T> {
     }
 }
 
-/// Parses an optional field with [`query::ttl_ms`].
+/// Parses an optional duration field into milliseconds, with [`query::ttl_ms`].
 pub(crate) fn ttl_ms(field: &'static str, text: Option<&str>) -> Result<Option<u64>, Problem> {
     text.map(|text| query::ttl_ms(field, text)).transpose()
 }

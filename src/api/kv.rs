@@ -32,7 +32,7 @@ use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::Action;
 use ringfort_proto::kv::object::apply::Refusal;
-use ringfort_proto::kv::rows::Way;
+use ringfort_proto::kv::rows::ScanOrder;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::telemetry::Operation;
@@ -104,7 +104,7 @@ pub(crate) fn routes() -> Routes {
             .touching(Touches::Nothing)
             .described(OperationSpec::default),
         ],
-        in_path: Vec::new(),
+        path_parameters: Vec::new(),
     }
 }
 
@@ -126,13 +126,13 @@ pub async fn read(State(node): State<Node>, request: Request) -> Result<Response
         consistency,
     };
 
-    if let Some(wait) = long_poll::requested(&query, request.headers())? {
+    if let Some(wait) = long_poll::requested_wait(&query, request.headers())? {
         // Only a read with default options can be long-polled. A wait from the `Prefer` header is
         // optional, so other reads ignore it.
         let has_default_options =
             options == ReadOptions::default() && query.bytes("sibling").is_none();
         let headers = request.headers().clone();
-        let is_required = query.bytes("wait").is_some();
+        let is_wait_required = query.bytes("wait").is_some();
         let caller = request.extensions().get::<Caller>().cloned();
 
         match caller {
@@ -142,11 +142,11 @@ pub async fn read(State(node): State<Node>, request: Request) -> Result<Response
                     caller,
                     (bucket, key),
                     headers,
-                    (wait, is_required),
+                    (wait, is_wait_required),
                 ))
                 .await;
             }
-            _ if is_required => {
+            _ if is_wait_required => {
                 return Err(Problem::bad_parameter(
                     "`wait` goes with no other parameter",
                 ));
@@ -155,8 +155,8 @@ pub async fn read(State(node): State<Node>, request: Request) -> Result<Response
         }
     }
 
-    let found = node.keys.get(&bucket, &key, options).await?;
-    let Some(value) = found else {
+    let stored_value = node.kv.get(&bucket, &key, options).await?;
+    let Some(value) = stored_value else {
         return Err(no_such_key());
     };
 
@@ -165,9 +165,9 @@ pub async fn read(State(node): State<Node>, request: Request) -> Result<Response
         None => read_response(&value, request.headers())?,
     };
 
-    if consistency == Consistency::Local && node.keys.key_owners(&bucket, &key)?.owners.len() == 1 {
-        // A sole replica is never stale. With several replicas staleness is not measured, so the
-        // header is omitted.
+    if consistency == Consistency::Local && node.kv.key_owners(&bucket, &key)?.owners.len() == 1 {
+        // A key's only replica is never stale, so its age is 0. With several replicas, staleness is
+        // not measured, so the header is omitted.
         response
             .headers_mut()
             .insert(AGE_MS, HeaderValue::from_static("0"));
@@ -186,14 +186,14 @@ pub async fn write(State(node): State<Node>, request: Request) -> Result<Respons
     let content_type = content_type(&parts.headers)?;
     reject_content_range(&parts.headers)?;
 
-    let received = body::whole(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
+    let request_body = body::read_all(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
     let action = Action::Put {
         content_type,
-        body: Blob(received.bytes.clone()),
+        body: Blob(request_body.bytes.clone()),
         ttl_ms: None,
     };
 
-    match node.keys.put(&bucket, key.clone(), action, options).await {
+    match node.kv.put(&bucket, key.clone(), action, options).await {
         Ok(receipt) => {
             let mut response = receipt_response(&receipt);
             if let Some(etag) = &receipt.etag {
@@ -212,8 +212,8 @@ pub async fn write(State(node): State<Node>, request: Request) -> Result<Respons
     }
 }
 
-/// Serializes a write receipt like [`Json`], but preallocates: the buffer of `Json` would have to
-/// grow on every write.
+/// Serializes a write receipt like [`Json`], but into a preallocated buffer. The buffer of `Json`
+/// is too small, and would have to grow for every receipt.
 fn receipt_response(receipt: &Receipt) -> Response {
     let mut json = Vec::with_capacity(256 + receipt.context.len());
     serde_json::to_writer(&mut json, receipt)
@@ -230,13 +230,13 @@ fn receipt_response(receipt: &Receipt) -> Response {
 /// Whether a writer may also read the key. The access middleware (`http::gate`) has checked only
 /// write access.
 fn may_read(caller: Option<&Caller>, bucket: &str, key: &Key) -> bool {
-    caller.is_some_and(|caller| caller.may_at(Need::ReadValues, bucket, key))
+    caller.is_some_and(|caller| caller.may_at_key(Need::ReadValues, bucket, key))
 }
 
 /// Attaches the key's siblings (concurrent values) to `problem`, so that the writer can merge them.
 /// If they cannot be read, returns `problem` unchanged.
 async fn with_siblings(problem: Problem, node: &Node, bucket: &str, key: &Key) -> Problem {
-    match node.keys.get(bucket, key, ReadOptions::default()).await {
+    match node.kv.get(bucket, key, ReadOptions::default()).await {
         Ok(Some(value)) => problem.with_members(json!(siblings(&value))),
         Ok(None) | Err(_) => problem,
     }
@@ -251,7 +251,7 @@ pub async fn remove(State(node): State<Node>, request: Request) -> Result<Json<R
     )?;
 
     Ok(Json(
-        node.keys.put(&bucket, key, Action::Delete, options).await?,
+        node.kv.put(&bucket, key, Action::Delete, options).await?,
     ))
 }
 
@@ -293,9 +293,9 @@ pub(crate) fn parse_range_and_limit(query: &Query) -> Result<(Range, usize), Pro
     let range = Range {
         prefix: query.bytes("prefix").unwrap_or_default().to_vec(),
         after,
-        way: Way::Forward,
+        direction: ScanOrder::Forward,
     };
-    Ok((range, parameter::limit(query, LIST_PAGE_MAX)?))
+    Ok((range, parameter::page_limit(query, LIST_PAGE_MAX)?))
 }
 
 const READ_PARAMETERS: &[Parameter] = &[

@@ -13,13 +13,13 @@ use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
-use ringfort_kv::list::{Bounds, Found, Listed, Range};
+use ringfort_kv::list::{Bounds, ListedKey, Range, ResultPage};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::index;
 use ringfort_proto::kv::index::POSITION_BYTES_MAX;
 use ringfort_proto::kv::object::Object;
-use ringfort_proto::kv::rows::Way;
+use ringfort_proto::kv::rows::ScanOrder;
 use ringfort_runtime::telemetry::Operation;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -47,20 +47,21 @@ pub(crate) fn routes() -> Routes {
             .touching(Touches::Keys)
             .described(describe_list),
         ],
-        in_path: Vec::new(),
+        path_parameters: Vec::new(),
     }
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct ListPage<Row = ListRow> {
     pub keys: Vec<Row>,
+    /// The value to pass as `after` to get the next page.
     pub next: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(transform = schema::base64)]
     pub next_b64: Option<String>,
 }
 
-/// A key, and with `values=true` its value.
+/// One key of a listing. With `values=true`, it includes the key's value.
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct ListRow {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -68,7 +69,9 @@ pub struct ListRow {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(transform = schema::base64)]
     pub key_b64: Option<String>,
+    /// The total size of the key's values, in bytes.
     pub size: u64,
+    /// When the key was last written.
     #[schemars(transform = schema::time)]
     pub at: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -76,8 +79,8 @@ pub struct ListRow {
     /// The time until the first of the key's values expires. Present only with `values=true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires_in_ms: Option<u64>,
-    // Serde cannot deserialize raw JSON through `flatten`. To get the value, parse the same row
-    // again as an `EncodedValue`.
+    // Serde cannot deserialize raw JSON through `flatten`. A client that needs the value parses the
+    // same row again as an `EncodedValue`.
     #[serde(flatten, skip_deserializing)]
     pub value: Option<EncodedValue>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -94,14 +97,18 @@ pub(crate) fn text_or_base64(bytes: Vec<u8>) -> (Option<String>, Option<String>)
 
 /// Builds the row of one key. A single value goes into `value`, and concurrent values go into
 /// `siblings`.
-fn build_row(Listed { key, size, at_ms }: Listed, object: Option<&Object>, now_ms: u64) -> ListRow {
+fn build_row(
+    ListedKey { key, size, at_ms }: ListedKey,
+    object: Option<&Object>,
+    now_ms: u64,
+) -> ListRow {
     let mut values = object
         .iter()
         .flat_map(|object| &object.siblings)
         .filter_map(|sibling| EncodedValue::for_listing(sibling, now_ms));
     let (value, siblings) = match (values.next(), values.next()) {
         (Some(first), Some(second)) => (None, [first, second].into_iter().chain(values).collect()),
-        (only, _) => (only, Vec::new()),
+        (sole_value, _) => (sole_value, Vec::new()),
     };
 
     let (key, key_b64) = text_or_base64(key);
@@ -134,23 +141,23 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
     // rendered.
     let now_ms = WallTime::now().as_millis();
     let (rows, (next, next_b64)) = if let Some(index) = query.text("index")? {
-        let mut found = node
+        let mut listing = node
             .indexes
             .query(&bucket, &parse_index_query(index, &query)?)
             .await?;
-        let next = found
+        let next = listing
             .next
             .take()
             .map(|position| codec::base64url(&position));
-        (found.rows, (next, None))
+        (listing.rows, (next, None))
     } else {
-        let mut found = list_by_key(&node, &bucket, &query).await?;
-        let next = found.next.take().map(text_or_base64).unwrap_or_default();
-        (found.rows, next)
+        let mut listing = list_by_key(&node, &bucket, &query).await?;
+        let next = listing.next.take().map(text_or_base64).unwrap_or_default();
+        (listing.rows, next)
     };
 
-    // An empty page after a cursor is normal (the end of a list, or a poll for new keys), so it is
-    // counted separately.
+    // An empty page after a cursor is normal (the end of a list, or a poll for new keys), so the
+    // metrics count it separately from an empty first page.
     let has_cursor = ["after", "after_b64"]
         .iter()
         .any(|name| query.bytes(name).is_some_and(|after| !after.is_empty()));
@@ -175,7 +182,7 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
     ))
 }
 
-async fn list_by_key(node: &Node, bucket: &str, query: &Query) -> Result<Found, Problem> {
+async fn list_by_key(node: &Node, bucket: &str, query: &Query) -> Result<ResultPage, Problem> {
     if query.bytes("equals").or(query.bytes("starts")).is_some() {
         return Err(Problem::bad_parameter(
             "`equals` and `starts` need an `index`; for keys use `prefix`",
@@ -192,14 +199,14 @@ async fn list_by_key(node: &Node, bucket: &str, query: &Query) -> Result<Found, 
         };
         range = Range {
             after,
-            way: Way::Back,
+            direction: ScanOrder::Back,
             ..range
         };
     }
 
     let [from, before] = ["from", "before"].map(|name| query.bytes(name).map(<[u8]>::to_vec));
     Ok(node
-        .keys
+        .kv
         .list_between(
             bucket,
             range,
@@ -231,13 +238,13 @@ fn parse_index_query(index: &str, query: &Query) -> Result<query::Query, Problem
     Ok(query::Query {
         index: index.to_owned(),
         equals: text("equals")?,
-        starts: text("starts")?,
+        starts_with: text("starts")?,
         from: text("from")?,
         before: text("before")?,
         prefix: query.bytes("prefix").unwrap_or_default().to_vec(),
         after,
         reverse: query.flag("reverse")?,
-        limit: parameter::limit(query, LIST_PAGE_MAX)?,
+        limit: parameter::page_limit(query, LIST_PAGE_MAX)?,
         with_values: query.flag("values")?,
     })
 }

@@ -68,16 +68,19 @@ pub(crate) fn routes() -> Routes {
                 describe::from_responses(&responses).json_body::<SetLogLevelRequest>(example)
             }),
         ],
-        in_path: Vec::new(),
+        path_parameters: Vec::new(),
     }
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "LevelChanged")]
 pub struct SetLogLevelResponse {
+    /// The module whose log level was changed.
     pub target: String,
     pub level: Level,
+    /// How long the new level applies.
     pub for_ms: u64,
+    /// The nodes that did not apply the new level, each with the reason.
     pub refused: Vec<SilentNode>,
 }
 
@@ -90,9 +93,11 @@ pub struct UnresponsiveNodesEvent {
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SetLogLevelRequest {
+    /// The module whose log level to change, such as `ringfort::store`.
     pub target: String,
     #[schemars(with = "Level")]
     pub level: String,
+    /// How long the new level applies, such as `10m`.
     #[serde(rename = "for")]
     #[schemars(transform = schema::duration)]
     pub lasts: String,
@@ -106,13 +111,13 @@ struct LogStream {
     caller: Caller,
     follower: Follower,
     has_started: bool,
-    /// The nodes in the latest `silent` event. The event is sent again only if they change.
+    /// The nodes in the latest `silent` event. The event is sent again only if this list changes.
     unresponsive_nodes: Vec<SilentView>,
     _permit: Permit,
 }
 
-/// Converts an invalid search into a 400 response.
-fn bad_search(error: SearchError) -> Problem {
+/// Converts the error of an invalid search into a 400 response.
+fn search_error_to_problem(error: SearchError) -> Problem {
     Problem::bad_parameter(error.to_string())
 }
 
@@ -122,17 +127,22 @@ pub async fn show(
     headers: HeaderMap,
     uri: Uri,
 ) -> Result<Response, Problem> {
-    let parsed = parameter::parse(&uri, SHOW_PARAMETERS)?;
-    let log_query = logs::read(&node, &parsed)?;
-    if parsed.flag("follow")? {
+    let parameters = parameter::parse(&uri, SHOW_PARAMETERS)?;
+    let log_query = logs::read(&node, &parameters)?;
+    if parameters.flag("follow")? {
         return follow(node, caller, &headers, log_query);
     }
 
-    let page = node.log_search.page(&log_query).await.map_err(bad_search)?;
+    let page = node
+        .log_search
+        .page(&log_query)
+        .await
+        .map_err(search_error_to_problem)?;
     Ok(Json(page).into_response())
 }
 
-/// Streams new log lines as server-sent events, resuming after `Last-Event-ID` if it is given.
+/// Streams new log lines as server-sent events. With a `Last-Event-ID` header, the stream resumes
+/// after that line.
 fn follow(
     node: Node,
     caller: Caller,
@@ -140,13 +150,14 @@ fn follow(
     log_query: LogQuery,
 ) -> Result<Response, Problem> {
     // Validate the search now, while the response can still be a 400.
-    Filter::new(log_query.search.clone(), log_query.after, log_query.before).map_err(bad_search)?;
+    Filter::new(log_query.search.clone(), log_query.after, log_query.before)
+        .map_err(search_error_to_problem)?;
 
     let last_event_key = headers
         .get("last-event-id")
         .and_then(|id| Key::parse(id.to_str().ok()?));
 
-    let permit = node.permits.enter_events(&caller)?;
+    let permit = node.permits.acquire_event_stream(&caller)?;
     let follower = Follower::new(LogQuery {
         after: last_event_key.or(log_query.after),
         before: None,
@@ -162,19 +173,19 @@ fn follow(
     };
 
     let chunks = stream::unfold(stream, |mut stream| async {
-        let chunk = stream.next().await?;
+        let chunk = stream.next_chunk().await?;
         Some((Ok::<Bytes, Infallible>(chunk.into()), stream))
     });
-    Ok(sse::answer(Body::from_stream(chunks)))
+    Ok(sse::response(Body::from_stream(chunks)))
 }
 
 impl LogStream {
     /// Returns the next chunk of events, or `None` once the node stops or the caller loses access.
-    async fn next(&mut self) -> Option<String> {
+    async fn next_chunk(&mut self) -> Option<String> {
         if self.has_started {
             tokio::select! {
                 () = tokio::time::sleep(FOLLOW_POLL_INTERVAL) => {}
-                () = self.node.stopping.begun() => return None,
+                () = self.node.stopping.wait_until_begun() => return None,
             }
         }
 
@@ -215,41 +226,41 @@ impl LogStream {
 pub async fn set_level(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
-    JsonBody(change): JsonBody<SetLogLevelRequest>,
+    JsonBody(request): JsonBody<SetLogLevelRequest>,
 ) -> Result<Json<SetLogLevelResponse>, Problem> {
-    let level = Level::parse(&change.level).ok_or_else(|| {
+    let level = Level::parse(&request.level).ok_or_else(|| {
         out_of_range("level: one of error, warn, info, debug and trace; nothing was changed")
     })?;
-    let for_ms = query::ttl_ms("for", &change.lasts)?;
+    let for_ms = query::ttl_ms("for", &request.lasts)?;
 
-    let node_name = match &change.node {
+    let node_name = match &request.node {
         None | Some(Value::Null) => None,
         Some(Value::String(name)) => Some(name.clone()),
-        Some(other) => Some(other.to_string()),
+        Some(node_id) => Some(node_id.to_string()),
     };
-    let target_node = logs::named(&node, node_name.as_deref())?;
+    let target_node = logs::resolve_node(&node, node_name.as_deref())?;
 
     tracing::info!(
         caller = &*caller.name,
-        part = change.target,
+        part = request.target,
         level = level.name(),
         "a level is to be changed"
     );
     let result = node
         .log_search
-        .set_level(&caller, target_node, &change.target, level, for_ms)
+        .set_level(&caller, target_node, &request.target, level, for_ms)
         .await;
-    let refused = result.map_err(|error| match error {
+    let failures = result.map_err(|error| match error {
         SetLevelError::Level(error) => out_of_range(error.to_string()),
         SetLevelError::Node(error) => error.into(),
     })?;
 
-    let refused = refused
+    let refused = failures
         .into_iter()
         .map(|(node, reason)| SilentNode { node, reason })
         .collect();
     Ok(Json(SetLogLevelResponse {
-        target: change.target,
+        target: request.target,
         level,
         for_ms,
         refused,

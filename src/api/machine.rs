@@ -1,4 +1,5 @@
-//! Uploads a machine's certificate and restarts a machine, so that an admin needs no shell on it.
+//! Routes that manage a machine's HTTPS certificate and restart a machine, so that an admin needs
+//! no shell access.
 
 use axum::extract::State;
 use axum::http::{StatusCode, Uri};
@@ -30,14 +31,14 @@ pub(crate) fn routes() -> Routes {
                 CERTIFICATE_PATH,
                 Need::Admin,
                 "Upload an HTTPS certificate for this machine",
-                upload,
+                upload_certificate,
             )
             .described(describe_upload),
             Route::delete(
                 CERTIFICATE_PATH,
                 Need::Admin,
                 "Remove the uploaded certificate of this machine",
-                remove,
+                remove_certificate,
             )
             .described(describe::removal),
             Route::post(
@@ -49,7 +50,7 @@ pub(crate) fn routes() -> Routes {
             .described(describe_restart)
             .without_body(),
         ],
-        in_path: vec![parameter::path(
+        path_parameters: vec![parameter::path(
             "id",
             "The number or name of the machine",
             ParameterType::Text,
@@ -61,28 +62,30 @@ pub(crate) fn routes() -> Routes {
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct UploadCertificateRequest {
+    /// The certificate, in PEM format.
     pub certificate: String,
+    /// The certificate's private key, in PEM format.
     #[serde(default)]
     pub key: String,
 }
 
-async fn upload(
+async fn upload_certificate(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     JsonBody(UploadCertificateRequest { certificate, key }): JsonBody<UploadCertificateRequest>,
 ) -> Result<Json<CertificateView>, Problem> {
     let view = node
-        .uploads
+        .certificate_uploads
         .put(&caller, certificate.as_bytes(), key.as_bytes())
         .await?;
     Ok(Json(view))
 }
 
-async fn remove(
+async fn remove_certificate(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
 ) -> Result<StatusCode, Problem> {
-    node.uploads.remove(&caller).await?;
+    node.certificate_uploads.remove(&caller).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -91,8 +94,8 @@ async fn restart(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    let machine = node.control.node_named(&MEMBER_PARAM.extract(&uri)?)?;
-    node.restarts.restart_node(&caller, machine).await?;
+    let target_node = node.control.find_node(&MEMBER_PARAM.extract(&uri)?)?;
+    node.restarts.restart_node(&caller, target_node).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -35,7 +35,7 @@ const PARAMETERS: &[Parameter] = &[
     kv::CONTEXT_HEADER,
     kv::IDEMPOTENCY_KEY_HEADER,
 ];
-const MERGE_PATCH: &str = "application/merge-patch+json";
+const MERGE_PATCH_MEDIA_TYPE: &str = "application/merge-patch+json";
 
 pub(crate) fn routes() -> Routes {
     Routes {
@@ -62,12 +62,12 @@ pub(crate) fn routes() -> Routes {
             .touching(Touches::Nothing)
             .described(OperationSpec::default),
         ],
-        in_path: Vec::new(),
+        path_parameters: Vec::new(),
     }
 }
 
-/// Parses a patch according to its content type. An unknown type is read as field operations,
-/// because `curl -d` sends the content type of a form.
+/// Parses a patch according to its content type. A body of unknown type is parsed as Ringfort's
+/// field operations (`add`, `set` and so on), because `curl -d` labels any body as a form.
 pub(crate) fn parse_patch(content_type: &str, body: &[u8]) -> Result<Action, Problem> {
     let media_type = content_type
         .split(';')
@@ -76,10 +76,11 @@ pub(crate) fn parse_patch(content_type: &str, body: &[u8]) -> Result<Action, Pro
         .trim()
         .to_ascii_lowercase();
     let patch = match media_type.as_str() {
-        MERGE_PATCH => Patch::of_merge_patch(body),
+        MERGE_PATCH_MEDIA_TYPE => Patch::of_merge_patch(body),
         "application/json-patch+json" => {
-            let reason =
-                format!("JSON Patch (RFC 6902) is not supported; send operations or {MERGE_PATCH}");
+            let reason = format!(
+                "JSON Patch (RFC 6902) is not supported; send operations or {MERGE_PATCH_MEDIA_TYPE}"
+            );
             return Err(NodeError::BadPatch(reason).into());
         }
         _ => Patch::of_operations(body),
@@ -97,14 +98,14 @@ async fn patch(State(node): State<Node>, request: Request) -> Result<Json<Receip
         parts.extensions.get(),
     )?;
 
-    let payload = body::whole(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
+    let payload = body::read_all(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
     let content_type = headers::text(&parts.headers, &header::CONTENT_TYPE)?.unwrap_or_default();
     let action = parse_patch(content_type, &payload.bytes)?;
 
     if let Some(caller) = parts.extensions.get::<Caller>() {
         caller.check_bounds(&action, &bucket, &key)?;
     }
-    Ok(Json(node.keys.put(&bucket, key, action, options).await?))
+    Ok(Json(node.kv.put(&bucket, key, action, options).await?))
 }
 
 fn describe_patch() -> OperationSpec {
@@ -127,7 +128,7 @@ fn describe_patch() -> OperationSpec {
 
     let merge_patch = json!({ "name": "Ann", "nickname": null });
     spec.json_body::<RecordPatch>(operations).body(
-        MERGE_PATCH,
+        MERGE_PATCH_MEDIA_TYPE,
         describe::schema::<Map<String, Value>>(),
         merge_patch,
     )
@@ -145,14 +146,19 @@ struct RecordPatch(BTreeMap<String, FieldOperation>);
 #[serde(default)]
 #[expect(dead_code, reason = "as for `RecordPatch`")]
 struct FieldOperation {
+    /// The amount to add to a counter.
     add: i64,
+    /// With `add`: the patch is rejected if the counter would fall below this value.
     least: i64,
+    /// With `add`: the patch is rejected if the counter would rise above this value.
     most: i64,
+    /// The members to add to a set.
     #[schemars(length(max = 1000))]
     put: Vec<Value>,
     /// The members to remove from a set, or `true` to remove the whole field.
     #[schemars(extend("oneOf" = [{ "type": "array", "items": {}, "maxItems": 1000 }, { "const": true }]))]
     remove: Value,
+    /// The field's new value.
     set: Value,
     #[serde(flatten)]
     children: BTreeMap<String, FieldOperation>,

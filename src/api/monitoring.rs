@@ -1,5 +1,6 @@
-//! These routes show how well the cluster serves its clients: the overall verdict, request outcomes
-//! and load, refused requests, and availability. One more route serves the SNMP MIB.
+//! These routes show how well the cluster serves its clients: its overall health (the "verdict"),
+//! request outcomes and load, refused requests, and availability. The module also serves the SNMP
+//! MIB.
 
 use axum::extract::State;
 use axum::{Extension, Json};
@@ -25,7 +26,7 @@ pub(crate) fn routes() -> Routes {
                 "/v1/verdict",
                 Need::Observe,
                 "Get whether the site works for its callers",
-                verdict,
+                show_verdict,
             )
             .described(|| {
                 describe::ok::<Verdict>("The verdict of the overview and of `ringfort status`")
@@ -34,14 +35,14 @@ pub(crate) fn routes() -> Routes {
                 "/v1/outcomes",
                 Need::Observe,
                 "Get request outcomes and their lasting changes",
-                outcomes,
+                show_outcomes,
             )
             .described(|| describe::ok::<OutcomesView>("Outcomes on all machines over 15 days")),
             Route::get(
                 "/v1/requests",
                 Need::Observe,
                 "Get slow requests, busy keys and pool usage",
-                request_load,
+                show_request_load,
             )
             .described(|| describe::ok::<LoadView>("The load on all machines")),
             Route::get(
@@ -57,7 +58,7 @@ pub(crate) fn routes() -> Routes {
                 "/v1/availability",
                 Need::Observe,
                 "Get the cluster's availability",
-                availability,
+                show_availability,
             )
             .described(describe_availability),
             Route::get(
@@ -68,7 +69,7 @@ pub(crate) fn routes() -> Routes {
             )
             .described(|| describe::from_responses(&[(200, "RINGFORT-MIB", Content::Text)])),
         ],
-        in_path: Vec::new(),
+        path_parameters: Vec::new(),
     }
 }
 
@@ -76,19 +77,19 @@ async fn list_refusals(State(node): State<Node>) -> Json<RefusalsView> {
     Json(node.refusals.view().await)
 }
 
-async fn availability(State(node): State<Node>) -> Json<AvailabilityView> {
+async fn show_availability(State(node): State<Node>) -> Json<AvailabilityView> {
     Json(node.availability.view().await)
 }
 
-async fn verdict(State(node): State<Node>) -> Json<Verdict> {
-    Json(node.verdicts.current().await)
+async fn show_verdict(State(node): State<Node>) -> Json<Verdict> {
+    Json(node.health_verdicts.current().await)
 }
 
-async fn outcomes(State(node): State<Node>) -> Result<Json<OutcomesView>, Problem> {
+async fn show_outcomes(State(node): State<Node>) -> Result<Json<OutcomesView>, Problem> {
     Ok(Json(node.trends.view().await?))
 }
 
-async fn request_load(
+async fn show_request_load(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
 ) -> Json<LoadView> {

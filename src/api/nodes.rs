@@ -35,12 +35,12 @@ pub(crate) fn routes() -> Routes {
                 "/v1/nodes",
                 Need::AnyValues,
                 "List the nodes that a device may use, best first",
-                nodes,
+                list_nodes,
             )
             .touching(Touches::Nothing)
             .described(describe_nodes),
         ],
-        in_path: Vec::new(),
+        path_parameters: Vec::new(),
     }
 }
 
@@ -49,9 +49,9 @@ pub struct Nodes {
     pub nodes: Vec<DeviceNode>,
 }
 
-/// Lists the nodes for the calling device. Their order differs by device, so the response is
-/// `private` and shared caches must not store it.
-pub async fn nodes(
+/// Lists the nodes for the calling device. The order of the nodes differs by device, so the
+/// response is marked `private` to keep it out of shared caches.
+pub async fn list_nodes(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     headers: HeaderMap,
@@ -59,7 +59,9 @@ pub async fn nodes(
 ) -> Result<Response, Problem> {
     let query = parameter::parse(&uri, NODES_PARAMETERS)?;
     let body = json!(Nodes {
-        nodes: node.membership.nodes_for(caller.from, query.text("zone")?)
+        nodes: node
+            .membership
+            .nodes_for(caller.client_ip, query.text("zone")?)
     })
     .to_string();
     let etag = format!(
@@ -67,7 +69,7 @@ pub async fn nodes(
         codec::hex(&checksum::sha256_16(&[body.as_bytes()]))
     );
 
-    let mut response = if etag::is_known(&headers, etag.as_bytes()) {
+    let mut response = if etag::matches_if_none_match(&headers, etag.as_bytes()) {
         StatusCode::NOT_MODIFIED.into_response()
     } else {
         ([(header::CONTENT_TYPE, "application/json")], body).into_response()

@@ -29,8 +29,8 @@ pub struct OpenApiDocument {
     components: Value,
 }
 
-/// Holds one schema generator per direction, because an `Option` field may be missing in a request
-/// but is always present in a response.
+/// Holds separate schema generators for requests and responses, because an `Option` field may be
+/// missing in a request but is always present in a response.
 struct SchemaGenerators {
     requests: SchemaGenerator,
     responses: SchemaGenerator,
@@ -38,8 +38,8 @@ struct SchemaGenerators {
 
 impl SchemaGenerators {
     fn new() -> Self {
-        let mut settings =
-            SchemaSettings::draft2020_12().with_transform(RecursiveTransform(simplify));
+        let mut settings = SchemaSettings::draft2020_12()
+            .with_transform(RecursiveTransform(simplify_for_client_generators));
         settings.definitions_path = "/components/schemas".into();
         Self {
             requests: settings.clone().for_deserialize().into(),
@@ -47,8 +47,8 @@ impl SchemaGenerators {
         }
     }
 
-    /// Returns all schemas by name. A type used in both directions gets its request schema, which
-    /// responses satisfy too.
+    /// Returns all schemas by name. A type that occurs in both requests and responses gets its
+    /// request schema, which responses satisfy too.
     fn into_definitions(mut self) -> Map<String, Value> {
         let mut definitions = self.responses.take_definitions(true);
         definitions.extend(self.requests.take_definitions(true));
@@ -56,9 +56,9 @@ impl SchemaGenerators {
     }
 }
 
-/// Rewrites constructs that client generators do not support: `true` as a schema, unsigned formats,
-/// an enum as `oneOf`.
-fn simplify(schema: &mut Schema) {
+/// Rewrites the constructs that OpenAPI client generators do not support: `true` as a schema,
+/// unsigned integer formats, and an enum written as `oneOf`. Also removes default values.
+fn simplify_for_client_generators(schema: &mut Schema) {
     if schema.as_bool() == Some(true) {
         *schema = json_schema!({});
     }
@@ -102,12 +102,12 @@ pub(crate) fn build(route_groups: &[Routes]) -> OpenApiDocument {
 
             // OpenAPI has no wildcard parameters, so axum's `{*key}` becomes `{key}`.
             let path = route.path.replace("{*", "{");
-            let names = path
+            let parameter_names = path
                 .split('/')
                 .filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
-            let path_parameters = names.filter_map(|name| {
+            let path_parameters = parameter_names.filter_map(|name| {
                 group
-                    .in_path
+                    .path_parameters
                     .iter()
                     .chain(COMMON_PATH_PARAMETERS)
                     .find(|parameter| parameter.name == name)
@@ -135,12 +135,13 @@ pub(crate) fn build(route_groups: &[Routes]) -> OpenApiDocument {
             document (RFC 9457) that has a stable code and states whether anything was changed.",
         "license": { "name": "Apache-2.0 OR MIT" },
     });
-    let session =
+    let session_description =
         "A console session. CLUSTER is the cluster's id. Over plain HTTP the name lacks `__Host-`";
-    let bearer = "A token from `ringfort token create`, or the JWT of a device in a fleet";
+    let bearer_description =
+        "A token from `ringfort token create`, or the JWT of a device in a fleet";
     let schemes = json!({
-        "bearer": { "type": "http", "scheme": "bearer", "description": bearer },
-        "session": { "type": "apiKey", "in": "cookie", "name": "__Host-ringfort-CLUSTER", "description": session },
+        "bearer": { "type": "http", "scheme": "bearer", "description": bearer_description },
+        "session": { "type": "apiKey", "in": "cookie", "name": "__Host-ringfort-CLUSTER", "description": session_description },
     });
     let components = json!({ "securitySchemes": schemes, "schemas": schemas.into_definitions() });
 
@@ -161,21 +162,21 @@ fn operation_object(
     spec: OperationSpec,
 ) -> Value {
     let has_query = spec.parameters.iter().any(Parameter::is_in_query);
-    let bad_query = has_query.then_some(response::problem(
+    let bad_query_response = has_query.then_some(response::problem(
         400,
         "A parameter is unknown, invalid or repeated",
     ));
 
     let mut responses = Map::new();
     // The operation's own responses come last, so they override the generic ones.
-    for (status, text, content) in bad_query
+    for (status, description, content) in bad_query_response
         .into_iter()
         .chain(common_error_responses(route.need))
         .chain(spec.responses)
     {
         responses.insert(
             status.to_string(),
-            response_object(&mut schemas.responses, text, content),
+            response_object(&mut schemas.responses, description, content),
         );
     }
 
@@ -184,7 +185,7 @@ fn operation_object(
         "summary": route.summary,
         "description": format!("Needs: {}.{}", required_access_text(route.need), limited_token_text(route)),
         "parameters": spec.parameters.iter().map(Parameter::openapi_object).collect::<Value>(),
-        "security": security(route.need),
+        "security": security_requirements(route.need),
         "responses": responses,
     });
 
@@ -195,10 +196,10 @@ fn operation_object(
             json!({ "schema": schema(&mut schemas.requests), "example": example }),
         );
     }
-    if let Some(members) = operation.as_object_mut()
+    if let Some(operation_fields) = operation.as_object_mut()
         && !content.is_empty()
     {
-        members.insert(
+        operation_fields.insert(
             "requestBody".to_owned(),
             json!({ "required": !spec.is_body_optional, "content": content }),
         );
@@ -217,9 +218,9 @@ fn operation_id(method: &str, path: &str) -> String {
 }
 
 /// Builds an OpenAPI Response Object.
-fn response_object(schemas: &mut SchemaGenerator, text: &str, content: Content) -> Value {
+fn response_object(schemas: &mut SchemaGenerator, description: &str, content: Content) -> Value {
     let content = match content {
-        Content::Nothing => return json!({ "description": text }),
+        Content::Empty => return json!({ "description": description }),
         Content::Problem => {
             json!({ "application/problem+json": { "schema": schemas.subschema_for::<ProblemDocument>() } })
         }
@@ -236,15 +237,16 @@ fn response_object(schemas: &mut SchemaGenerator, text: &str, content: Content) 
             "text/csv": { "schema": { "type": "string" } },
         }),
         Content::File => {
-            let bytes = json!({ "schema": { "type": "string", "format": "binary" } });
-            json!({ "application/gzip": bytes, "application/octet-stream": bytes })
+            let binary_content = json!({ "schema": { "type": "string", "format": "binary" } });
+            json!({ "application/gzip": binary_content, "application/octet-stream": binary_content })
         }
         Content::Stored => json!({ "*/*": { "schema": {} } }),
     };
-    json!({ "description": text, "content": content })
+    json!({ "description": description, "content": content })
 }
 
-/// The schema of one server-sent event. Later OpenAPI versions call this `itemSchema`.
+/// The schema of one server-sent event. OpenAPI 3.1 cannot describe the items of a stream (later
+/// versions have `itemSchema`), so this schema stands for the whole body.
 fn event_schema() -> Value {
     json!({
         "type": "object",
@@ -275,20 +277,20 @@ fn common_error_responses(need: Need) -> Vec<ResponseSpec> {
             403,
             "The token lacks the required scope, or is limited to other data",
         ));
-        let unavailable = if matches!(need, Need::Operate | Need::Admin) {
+        let unavailable_description = if matches!(need, Need::Operate | Need::Admin) {
             "The node is overloaded or stopping, or cannot reach the control group to verify the caller's access \
              (`no_contact`); nothing was changed"
         } else {
             "The node is overloaded or stopping; nothing was changed"
         };
-        errors.push(response::problem(503, unavailable));
+        errors.push(response::problem(503, unavailable_description));
     }
     errors
 }
 
-/// The security schemes that a route accepts. A metrics route is open on loopback, and needs a
-/// token elsewhere.
-fn security(need: Need) -> Value {
+/// The security schemes that a route accepts. The metrics route needs no token on a loopback
+/// address, so its token is optional.
+fn security_requirements(need: Need) -> Value {
     if need == Need::Nothing {
         json!([])
     } else if need == Need::SignedIn {
@@ -300,7 +302,8 @@ fn security(need: Need) -> Value {
     }
 }
 
-/// The sentence that describes how the route treats a token limited to a part of the data.
+/// Returns the sentence for the route's description that explains what a token needs if it may
+/// access only some of the data. Empty if there is nothing to explain.
 fn limited_token_text(route: &Route) -> &'static str {
     match route.touches {
         _ if route.need == Need::Nothing => "",
@@ -313,12 +316,16 @@ fn limited_token_text(route: &Route) -> &'static str {
             " A token that is limited to a part of the data needs `document:NAME`."
         }
         Touches::Sink => " A token that is limited to a part of the data needs `sink:NAME`.",
-        Touches::Nothing | Touches::Key | Touches::Id | Touches::Definition | Touches::Each => "",
+        Touches::Nothing
+        | Touches::Key
+        | Touches::Id
+        | Touches::Definition
+        | Touches::CheckedByHandler => "",
     }
 }
 
 fn required_access_text(need: Need) -> String {
-    let scopes = scope::one_of(need.scopes());
+    let scopes = scope::describe_alternatives(need.scopes());
     match need {
         Need::Nothing => "no token".to_owned(),
         Need::SignedIn => "a user who is signed in".to_owned(),

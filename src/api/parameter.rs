@@ -1,5 +1,5 @@
-//! Declares the parameters of routes. A route lists them once, and both its handler ([`parse`]) and
-//! the OpenAPI document use that list.
+//! Declares the parameters of routes. Each route has one list of parameters, which both its handler
+//! (through [`parse`]) and the OpenAPI document use.
 
 use axum::http::Uri;
 use schemars::{Schema, json_schema};
@@ -26,7 +26,7 @@ pub(crate) const COMMON_PATH_PARAMETERS: &[Parameter] = &[
     ),
 ];
 
-/// The `{name}` of the routes below `/v1/buckets`.
+/// The path parameter `{name}`, a bucket's name, of the routes under `/v1/buckets`.
 pub(crate) const BUCKET_NAME_IN_PATH: Parameter =
     path("name", "The bucket", ParameterType::BUCKET_NAME, "airports");
 
@@ -34,11 +34,13 @@ pub(crate) const BUCKET_NAME_IN_PATH: Parameter =
 #[derive(Clone, Copy)]
 pub(crate) enum ParameterType {
     Text,
+    /// Text with this maximum length.
     TextUpTo(usize),
     /// Text constrained by one of the functions in [`schema`].
-    Rule(fn(&mut Schema)),
+    ConstrainedText(fn(&mut Schema)),
     OneOf(&'static [&'static str]),
     Flag,
+    /// An integer with this minimum.
     AtLeast(usize),
     /// An integer from 1 to this maximum.
     UpTo(usize),
@@ -47,24 +49,25 @@ pub(crate) enum ParameterType {
 }
 
 impl ParameterType {
-    pub(crate) const BUCKET_NAME: Self = Self::Rule(schema::bucket_name);
-    pub(crate) const DURATION: Self = Self::Rule(schema::duration);
+    pub(crate) const BUCKET_NAME: Self = Self::ConstrainedText(schema::bucket_name);
+    pub(crate) const DURATION: Self = Self::ConstrainedText(schema::duration);
     pub(crate) const KEY: Self =
         Self::Other(|| json!({ "type": "string", "minLength": 1, "maxLength": KEY_BYTES_MAX }));
-    pub(crate) const NAME: Self = Self::Rule(schema::name);
+    pub(crate) const NAME: Self = Self::ConstrainedText(schema::name);
     pub(crate) const REPLICAS: Self = Self::UpTo(REPLICAS_MAX as usize);
-    pub(crate) const TIME: Self = Self::Rule(schema::time);
-    /// A flag that generated clients pass as text.
+    pub(crate) const TIME: Self = Self::ConstrainedText(schema::time);
+    /// A boolean that is declared as the strings `true` and `false`, so that generated clients send
+    /// it as text.
     pub(crate) const TRUE_OR_FALSE: Self = Self::OneOf(&["true", "false"]);
 
     fn schema(self) -> Value {
         match self {
             Self::Text => json!({ "type": "string" }),
             Self::TextUpTo(max) => json!({ "type": "string", "maxLength": max }),
-            Self::Rule(rule) => {
-                let mut text = json_schema!({ "type": "string" });
-                rule(&mut text);
-                text.into()
+            Self::ConstrainedText(constrain) => {
+                let mut text_schema = json_schema!({ "type": "string" });
+                constrain(&mut text_schema);
+                text_schema.into()
             }
             Self::OneOf(values) => json!({ "enum": values }),
             Self::Flag => json!({ "type": "boolean" }),
@@ -149,7 +152,8 @@ impl Parameter {
             is_required,
         } = *self;
 
-        // Examples are declared as text, so parse those of other types to match their schema.
+        // Every example is declared as a string. If the parameter has another type, parse the
+        // example as JSON so that it matches the schema.
         let schema = value_type.schema();
         let is_text = schema
             .get("type")
@@ -170,10 +174,10 @@ impl Parameter {
     }
 }
 
-/// Parses the query string, and rejects any parameter that is not in `known`. Values are not
+/// Parses the query string, and rejects any parameter that is not in `declared`. Values are not
 /// validated here.
-pub(crate) fn parse(uri: &Uri, known: &[Parameter]) -> Result<Query, Problem> {
-    let names = known
+pub(crate) fn parse(uri: &Uri, declared: &[Parameter]) -> Result<Query, Problem> {
+    let names = declared
         .iter()
         .filter(|parameter| parameter.is_in_query())
         .map(|parameter| parameter.name);
@@ -181,12 +185,16 @@ pub(crate) fn parse(uri: &Uri, known: &[Parameter]) -> Result<Query, Problem> {
 }
 
 /// Parses the page size `limit`, which must be 1 to `max` and defaults to `max`.
-pub(crate) fn limit(query: &Query, max: usize) -> Result<usize, Problem> {
-    limit_or(query, max, max)
+pub(crate) fn page_limit(query: &Query, max: usize) -> Result<usize, Problem> {
+    page_limit_with_default(query, max, max)
 }
 
 /// Parses the page size `limit`, which must be 1 to `max`.
-pub(crate) fn limit_or(query: &Query, default: usize, max: usize) -> Result<usize, Problem> {
+pub(crate) fn page_limit_with_default(
+    query: &Query,
+    default: usize,
+    max: usize,
+) -> Result<usize, Problem> {
     let limit = query.number("limit")?.unwrap_or(default);
     if !(1..=max).contains(&limit) {
         return Err(Problem::bad_parameter(format!("limit is 1 to {max}")));

@@ -88,7 +88,7 @@ pub(crate) fn routes() -> Routes {
             .touching(Touches::Keys)
             .described(describe_list),
         ],
-        in_path: vec![parameter::path(
+        path_parameters: vec![parameter::path(
             "id",
             "The id: the rest of the path",
             ParameterType::KEY,
@@ -100,14 +100,17 @@ pub(crate) fn routes() -> Routes {
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct PresenceReceipt {
     pub id: String,
+    /// How long the id stays present without a renewal.
     pub ttl: String,
+    /// The machine that handled this request.
     pub machine: String,
+    /// Whether the request needed a disk write. A plain renewal needs none.
     pub written: bool,
 }
 
-fn bucket_and_id(uri: &Uri) -> Result<(String, String), Problem> {
+fn parse_bucket_and_id(uri: &Uri) -> Result<(String, String), Problem> {
     let (bucket, key) = path::bucket_and_id(uri.path())?;
-    let invalid_id = || {
+    let invalid_id_error = || {
         Problem::bad_request(
             "bad_name",
             format!("an id is UTF-8 text of 1 to {ID_BYTES_MAX} bytes; nothing was changed"),
@@ -115,7 +118,7 @@ fn bucket_and_id(uri: &Uri) -> Result<(String, String), Problem> {
     };
     match key.as_text() {
         Some(id) if id.len() <= ID_BYTES_MAX => Ok((bucket, id.to_owned())),
-        _ => Err(invalid_id()),
+        _ => Err(invalid_id_error()),
     }
 }
 
@@ -126,12 +129,12 @@ async fn renew(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Json<PresenceReceipt>, Problem> {
-    let (bucket, id) = bucket_and_id(&uri)?;
+    let (bucket, id) = parse_bucket_and_id(&uri)?;
     let ttl_ms = parameter::parse(&uri, RENEW_PARAMETERS)?
         .ttl_ms("ttl")?
         .unwrap_or(TTL_MS_DEFAULT);
 
-    let payload = body::whole(&node, &headers, body, VALUE_BYTES_MAX).await?;
+    let payload = body::read_all(&node, &headers, body, VALUE_BYTES_MAX).await?;
     if std::str::from_utf8(&payload.bytes).is_err() {
         return Err(out_of_range(
             "the value of a present id is JSON or UTF-8 text; nothing was changed",
@@ -145,20 +148,20 @@ async fn renew(
     Ok(Json(PresenceReceipt {
         id,
         ttl: units::short_duration(ttl_ms),
-        machine: node.cluster.who.name.clone(),
+        machine: node.cluster.identity.name.clone(),
         written,
     }))
 }
 
 async fn mark_absent(State(node): State<Node>, uri: Uri) -> Result<StatusCode, Problem> {
-    let (bucket, id) = bucket_and_id(&uri)?;
+    let (bucket, id) = parse_bucket_and_id(&uri)?;
     let _no_parameters = Query::parse(&uri, &[])?;
     node.presence.sign_off(&bucket, &id).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<Present>, Problem> {
-    let (bucket, id) = bucket_and_id(&uri)?;
+    let (bucket, id) = parse_bucket_and_id(&uri)?;
     let _no_parameters = Query::parse(&uri, &[])?;
 
     match node.presence.get(&bucket, &id).await? {
@@ -170,10 +173,10 @@ async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<Present>, Probl
 async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, Problem> {
     let bucket = BUCKET_PARAM.extract(&uri)?;
     let query = parameter::parse(&uri, LIST_PARAMETERS)?;
-    let limit = parameter::limit(&query, LIST_PAGE_MAX)?;
+    let limit = parameter::page_limit(&query, LIST_PAGE_MAX)?;
     let limit = match query.text("count")? {
         None | Some("false") => limit,
-        // A page of zero ids leaves only the count.
+        // With a limit of zero, the response has only the count and no ids.
         Some("true" | "") => 0,
         Some(_) => {
             return Err(Problem::bad_parameter("`count` is true or false"));

@@ -1,8 +1,9 @@
 //! `/v1/queue` serves producers and workers. The routes for operators are in [`orders`].
 //!
 //! A group is a sequence of jobs that run in order. A worker "takes" (leases) a job and gets a
-//! receipt, with which it reports the result. Access can be limited by group, and the group is in
-//! the query or the receipt instead of the path, so each handler checks the caller's access itself.
+//! receipt, with which it reports the result. A token can be limited to some groups. The access
+//! middleware cannot check that limit, because the group is in the query or the receipt and not in
+//! the path, so each handler checks it.
 
 pub mod orders;
 
@@ -44,7 +45,7 @@ use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::object::coding;
 use ringfort_proto::queue::id::Receipt;
 use ringfort_proto::queue::id::Tag;
-use ringfort_proto::queue::options::{self, JobOptions, TRIES_MAX};
+use ringfort_proto::queue::options::{self, JOB_ATTEMPTS_MAX, JobOptions};
 use ringfort_proto::queue::step::Report;
 use ringfort_proto::queue::{GROUP_NAME_BYTES_MAX, JOB_BYTES_MAX};
 use ringfort_runtime::caller::Caller;
@@ -52,13 +53,13 @@ use ringfort_runtime::telemetry::Operation;
 
 const QUEUE_PARAM: Param = Param::from_pattern("/v1/queue/{queue}");
 
-/// How long a worker holds a job if its request names no `lease`.
+/// The duration of a worker's lease on a job if the request has no `lease`.
 const DEFAULT_LEASE_MS: u64 = 60_000;
-/// What a worker should do after a take has timed out.
-const TAKE_ADVICE: &str = "take again";
+/// The advice in the error message when a request to take jobs times out.
+const TAKE_TIMEOUT_ADVICE: &str = "take again";
 
-/// Builds a POST route for workers. It is exempt from the write quota of the access middleware, and
-/// its handler must check which groups the caller may access.
+/// Builds a POST route for workers. The access middleware does not charge the route to the caller's
+/// write quota, and the handler must check which groups the caller may access.
 fn worker_route<T>(
     path: &'static str,
     summary: &'static str,
@@ -66,16 +67,16 @@ fn worker_route<T>(
 ) -> Route {
     Route::post(path, Need::WriteValues, summary, handler)
         .without_write_quota()
-        .touching(Touches::Each)
+        .touching(Touches::CheckedByHandler)
 }
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::post("/v1/queue/{queue}", Need::WriteValues, "Put a job", put)
+            Route::post("/v1/queue/{queue}", Need::WriteValues, "Put a job", put_job)
                 .counted_as(Operation::Put)
-                .with_direct_handler(|node, request| call_without_router(put, node, request))
-                .touching(Touches::Each)
+                .with_direct_handler(|node, request| call_without_router(put_job, node, request))
+                .touching(Touches::CheckedByHandler)
                 .described(describe_put),
             worker_route(
                 "/v1/queue/{queue}/take",
@@ -88,32 +89,32 @@ pub(crate) fn routes() -> Routes {
             worker_route(
                 "/v1/queue/{queue}/done",
                 "Report a job as done",
-                report::<JobDone>,
+                report_on_job::<JobDone>,
             )
             .with_direct_handler(|node, request| {
-                call_without_router(report::<JobDone>, node, request)
+                call_without_router(report_on_job::<JobDone>, node, request)
             })
             .described(describe_report_with_next::<JobDone>),
             worker_route(
                 "/v1/queue/{queue}/fail",
                 "Report a try as failed",
-                report::<JobFailure>,
+                report_on_job::<JobFailure>,
             )
             .described(describe_report_with_next::<JobFailure>),
             worker_route(
                 "/v1/queue/{queue}/release",
                 "Release a job without using a try",
-                report::<JobRelease>,
+                report_on_job::<JobRelease>,
             )
             .described(describe_report::<JobRelease>),
             worker_route(
                 "/v1/queue/{queue}/extend",
                 "Renew a lease",
-                report::<LeaseExtension>,
+                report_on_job::<LeaseExtension>,
             )
             .described(describe_report::<LeaseExtension>),
         ],
-        in_path: PATH_PARAMETERS.to_vec(),
+        path_parameters: PATH_PARAMETERS.to_vec(),
     }
 }
 
@@ -123,14 +124,14 @@ const PATH_PARAMETERS: &[Parameter] = &[parameter::path(
     ParameterType::BUCKET_NAME,
     "commands",
 )];
-const GROUP: Parameter = parameter::query(
+const GROUP_PARAMETER: Parameter = parameter::query(
     "group",
     "Jobs of one group keep their order",
     ParameterType::TextUpTo(GROUP_NAME_BYTES_MAX),
     "door-7",
 );
 const PUT_PARAMETERS: &[Parameter] = &[
-    GROUP,
+    GROUP_PARAMETER,
     parameter::query(
         "delay",
         "The job waits this long",
@@ -146,7 +147,7 @@ const PUT_PARAMETERS: &[Parameter] = &[
     parameter::query(
         "tries",
         "The maximum number of tries; default 5",
-        ParameterType::UpTo(TRIES_MAX as usize),
+        ParameterType::UpTo(JOB_ATTEMPTS_MAX as usize),
         "5",
     ),
     parameter::query(
@@ -158,7 +159,7 @@ const PUT_PARAMETERS: &[Parameter] = &[
     kv::IDEMPOTENCY_KEY_HEADER,
 ];
 const TAKE_PARAMETERS: &[Parameter] = &[
-    GROUP,
+    GROUP_PARAMETER,
     parameter::query(
         "wait",
         "Waits for a job, up to 5m",
@@ -182,9 +183,9 @@ const TAKE_PARAMETERS: &[Parameter] = &[
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, expecting = "an object such as {}")]
 pub struct NextJob {
-    /// Takes only a job of this group.
+    /// If set, only a job of this group is leased.
     pub group: Option<String>,
-    /// The job goes to another worker after this time; default 60s.
+    /// The duration of the lease, after which another worker may get the job; default 60s.
     #[schemars(transform = schema::duration)]
     pub lease: Option<String>,
 }
@@ -193,7 +194,7 @@ pub struct NextJob {
 #[serde(deny_unknown_fields)]
 pub struct JobDone {
     pub receipt: String,
-    /// Also takes one job, if one is found at once.
+    /// If set, the same request also leases the next job, provided that one is ready.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next: Option<NextJob>,
 }
@@ -210,12 +211,12 @@ pub struct JobFailure {
     pub receipt: String,
     /// The error message. Only its first KiB is stored.
     pub error: Option<String>,
-    /// The delay before the next try, instead of the job's back-off.
+    /// The delay before the next attempt. It overrides the job's back-off.
     #[schemars(transform = schema::duration)]
     pub delay: Option<String>,
-    /// If false, the job is dead at once, even if it has tries left.
+    /// If false, the job becomes a dead job (dead letter) at once, even if it has attempts left.
     pub retry: Option<bool>,
-    /// Also takes one job, if one is found at once.
+    /// If set, the same request also leases the next job, provided that one is ready.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next: Option<NextJob>,
 }
@@ -225,7 +226,7 @@ pub struct JobFailure {
 #[schemars(rename = "JobExtension")]
 pub struct LeaseExtension {
     pub receipt: String,
-    /// The new length of the lease, counted from now. Defaults to its previous length.
+    /// The new duration of the lease, counted from now. Defaults to the lease's previous duration.
     #[schemars(transform = schema::duration)]
     pub lease: Option<String>,
 }
@@ -235,7 +236,7 @@ trait JobReport: DeserializeOwned + JsonSchema {
     /// Converts the request body into the receipt and the report.
     fn into_report(self) -> Result<(String, Report), Problem>;
 
-    /// Removes the request for another job, if the body has one.
+    /// Moves the field `next`, which asks for another job, out of the body.
     fn take_next(&mut self) -> Option<NextJob> {
         None
     }
@@ -355,7 +356,7 @@ fn queue_name(uri: &Uri) -> Result<String, Problem> {
     QUEUE_PARAM.extract(uri)
 }
 
-async fn put(
+async fn put_job(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     request: Request,
@@ -363,18 +364,18 @@ async fn put(
     let (parts, body) = request.into_parts();
     let name = queue_name(&parts.uri)?;
     let query = parameter::parse(&parts.uri, PUT_PARAMETERS)?;
-    let duration = |name| duration_ms(name, query.text(name)?);
+    let duration_parameter = |name| duration_ms(name, query.text(name)?);
     let options = JobOptions {
         group: query.text("group")?.map(str::to_owned),
-        delay: duration("delay")?,
-        ttl: duration("ttl")?,
+        delay: duration_parameter("delay")?,
+        ttl: duration_parameter("ttl")?,
         tries: query.number("tries")?,
-        backoff: duration("backoff")?,
+        backoff: duration_parameter("backoff")?,
         since: None,
         device: caller
             .share
             .as_ref()
-            .filter(|share| share.is_of_device())
+            .filter(|share| share.is_single_client())
             .map(|share| Tag(share.number().get())),
     };
 
@@ -390,7 +391,7 @@ async fn put(
     headers::reject_content_range(&parts.headers)?;
     let idempotency_key = headers::scoped_idempotency_key(&parts.headers, Some(&caller))?;
 
-    let payload = body::whole(&node, &parts.headers, body, JOB_BYTES_MAX).await?;
+    let payload = body::read_all(&node, &parts.headers, body, JOB_BYTES_MAX).await?;
     if let Some(group) = &options.group {
         options::check_group(group).map_err(NodeError::from)?;
         node.queues
@@ -398,7 +399,7 @@ async fn put(
             .await?;
     }
 
-    // This extension is present if the app puts the job while it runs another job.
+    // The request has this extension if the app sent it while running another job.
     let job_run = parts.extensions.get::<Arc<JobRun>>().map(Arc::as_ref);
     let response = node
         .queues
@@ -434,22 +435,23 @@ async fn take_jobs(
     let (Parts { uri, headers, .. }, body) = request.into_parts();
     let name = queue_name(&uri)?;
     let query = parameter::parse(&uri, TAKE_PARAMETERS)?;
-    let wait = long_poll::requested(&query, &headers)?;
+    let wait = long_poll::requested_wait(&query, &headers)?;
     let wait = if caller.is_app() { None } else { wait };
 
     let options = TakeOptions {
         group: query.text("group")?.map(str::to_owned),
         lease_ms: duration_ms("lease", query.text("lease")?)?.unwrap_or(DEFAULT_LEASE_MS),
-        limit: parameter::limit_or(&query, 1, JOBS_PER_TAKE_MAX)?,
+        limit: parameter::page_limit_with_default(&query, 1, JOBS_PER_TAKE_MAX)?,
         wait: wait.unwrap_or_default(),
-        began: time::mono(),
+        requested_at: time::mono(),
         is_for_app: false,
     };
 
     let queue = authorize_worker(&node, &caller, &name, options.group.as_deref()).await?;
 
-    // Reject a body, because silently ignoring a `group` in it would hand out jobs of other groups.
-    if !body::small(body, 16)
+    // Reject a body. If a client put `group` in the body and it were ignored, the client would get
+    // jobs of other groups.
+    if !body::read_small(body, 16)
         .await
         .is_ok_and(|bytes| matches!(bytes.trim_ascii(), b"" | b"{}"))
     {
@@ -462,8 +464,8 @@ async fn take_jobs(
         .queues
         .take(&queue, &options)
         .await
-        .map_err(|error| with_advice(error, TAKE_ADVICE))?;
-    let respond = |jobs: Vec<_>| {
+        .map_err(|error| with_timeout_advice(error, TAKE_TIMEOUT_ADVICE))?;
+    let jobs_response = |jobs: Vec<_>| {
         (
             OutcomeOverride::nothing_new_if(jobs.is_empty()),
             Json(Jobs { jobs, next: None }),
@@ -472,16 +474,16 @@ async fn take_jobs(
     };
     let wait = match wait {
         Some(wait) if jobs.is_empty() => wait,
-        _ => return Ok(respond(jobs)),
+        _ => return Ok(jobs_response(jobs)),
     };
 
-    Ok(long_poll::answer(
+    Ok(long_poll::respond(
         &node.clone(),
         &caller.clone(),
-        respond(jobs),
+        jobs_response(jobs),
         async move {
             let wait_ended = async {
-                tokio::time::timeout(wait, node.watches.dismissed(&caller))
+                tokio::time::timeout(wait, node.watches.wait_for_dismissal(&caller))
                     .await
                     .unwrap_or(Ok(()))
             };
@@ -489,15 +491,16 @@ async fn take_jobs(
                 .queues
                 .wait_for_jobs(&caller, &queue, &options, wait_ended)
                 .await;
-            jobs.map(respond)
-                .map_err(|error| with_advice(error, TAKE_ADVICE))
+            jobs.map(jobs_response)
+                .map_err(|error| with_timeout_advice(error, TAKE_TIMEOUT_ADVICE))
         },
     ))
 }
 
-/// Converts an error into a `Problem`, and ends the message of a timeout with `advice`. The default
-/// message recommends an `Idempotency-Key`, which only a put supports.
-fn with_advice(error: impl Into<Problem>, advice: &str) -> Problem {
+/// Converts an error into a `Problem`. For a timeout, replaces the message with one that ends in
+/// `advice`, because the default message recommends an `Idempotency-Key`, which only enqueuing
+/// supports.
+fn with_timeout_advice(error: impl Into<Problem>, advice: &str) -> Problem {
     let mut problem = error.into();
     if problem.status == StatusCode::GATEWAY_TIMEOUT {
         problem.detail = format!(
@@ -507,13 +510,13 @@ fn with_advice(error: impl Into<Problem>, advice: &str) -> Problem {
     problem
 }
 
-/// Applies a worker's report on a job. If the body has `next`, also takes another job.
-async fn report<R: JobReport>(
+/// Applies a worker's report on a job. If the body has `next`, also leases another job.
+async fn report_on_job<R: JobReport>(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     request: Request,
 ) -> Result<Response, Problem> {
-    let began = time::mono();
+    let started_at = time::mono();
     let (parts, body) = request.into_parts();
     let name = queue_name(&parts.uri)?;
     parameter::parse(&parts.uri, &[])?;
@@ -521,15 +524,15 @@ async fn report<R: JobReport>(
     // `body::document` is not used here, because it would reject an error message that contains a
     // NUL.
     let mut job_report = body::from_json::<R>(
-        &body::whole(&node, &parts.headers, body, JOB_BYTES_MAX)
+        &body::read_all(&node, &parts.headers, body, JOB_BYTES_MAX)
             .await?
             .bytes,
     )?;
     let next = job_report.take_next();
     let (receipt, report) = job_report.into_report()?;
-    let invalid_receipt =
+    let invalid_receipt_error =
         || out_of_range("receipt: give the `receipt` of a take; nothing was changed");
-    let receipt = Receipt::parse(&receipt).ok_or_else(invalid_receipt)?;
+    let receipt = Receipt::parse(&receipt).ok_or_else(invalid_receipt_error)?;
 
     let queue = authorize_worker(&node, &caller, &name, receipt.id.group()).await?;
     let completed_lease = (report == Report::Done).then_some(receipt.take);
@@ -541,7 +544,7 @@ async fn report<R: JobReport>(
         node.queues
             .report(&queue, &receipt, report)
             .await
-            .map_err(|error| with_advice(error, "repeat the report"))?;
+            .map_err(|error| with_timeout_advice(error, "repeat the report"))?;
         return Ok(StatusCode::NO_CONTENT.into_response());
     };
 
@@ -554,7 +557,7 @@ async fn report<R: JobReport>(
         lease_ms,
         limit: 1,
         wait: Duration::ZERO,
-        began,
+        requested_at: started_at,
         is_for_app: false,
     };
 
@@ -562,7 +565,7 @@ async fn report<R: JobReport>(
         .queues
         .report_and_take(&queue, &receipt, report, &options)
         .await
-        .map_err(|error| with_advice(error, "repeat the report without `next`"))?;
+        .map_err(|error| with_timeout_advice(error, "repeat the report without `next`"))?;
     match next_job {
         Some(job) => Ok(Json(Jobs {
             jobs: vec![job],

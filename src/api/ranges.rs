@@ -9,16 +9,16 @@ use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_http::range::{self, RequestedRange};
 use ringfort_proto::kv::object::Sibling;
 
-/// The smallest value that is served with `Accept-Ranges`. A shorter value fits into one packet, so
-/// the header would only add traffic.
+/// The minimum size of a value whose response has `Accept-Ranges`. A smaller value fits into one
+/// packet, so the header would only add traffic.
 const ACCEPT_RANGES_BYTES_MIN: u64 = 1024;
 
-/// Cuts the response for a value down to the requested range.
+/// Reduces the response for a value to the requested byte range, if the request has one.
 pub(crate) fn apply_to_response(
     mut response: Response,
     value: &Sibling,
     now_ms: u64,
-    request: &HeaderMap,
+    request_headers: &HeaderMap,
     etag: &HeaderValue,
 ) -> Response {
     let Some((_, body)) = value.live(now_ms) else {
@@ -26,30 +26,35 @@ pub(crate) fn apply_to_response(
     };
     let size = body.0.len() as u64;
     if size >= ACCEPT_RANGES_BYTES_MIN {
-        range::advertise(&mut response);
+        range::add_accept_ranges(&mut response);
     }
 
-    match range::requested(request, etag.as_bytes(), size) {
+    match range::requested(request_headers, etag.as_bytes(), size) {
         RequestedRange::Whole => response,
         RequestedRange::Unsatisfiable => range::unsatisfiable(size),
-        RequestedRange::Part(bytes) => {
-            let index = |offset| usize::try_from(offset).unwrap_or(body.0.len());
-            *response.body_mut() = Body::from(body.0.slice(index(bytes.start)..index(bytes.end)));
-            range::mark_partial(&mut response, &bytes, size);
+        RequestedRange::Part(byte_range) => {
+            let to_index = |offset| usize::try_from(offset).unwrap_or(body.0.len());
+            *response.body_mut() = Body::from(
+                body.0
+                    .slice(to_index(byte_range.start)..to_index(byte_range.end)),
+            );
+            range::mark_partial(&mut response, &byte_range, size);
             response
         }
     }
 }
 
 /// Returns whether the request has no `If-Match` header, or one that matches `etag`.
-pub(crate) fn satisfies_if_match(request: &HeaderMap, etag: &HeaderValue) -> bool {
-    let tags = crate::headers::comma_separated(request, "if-match");
+pub(crate) fn satisfies_if_match(request_headers: &HeaderMap, etag: &HeaderValue) -> bool {
+    let tags = crate::headers::comma_separated(request_headers, "if-match");
 
-    // A compressing proxy weakens the ETag. A weak match is enough unless the request is for a
-    // range.
+    // A proxy that compresses responses turns the ETag into a weak one (`W/`). Accept such a tag,
+    // except in a range request.
     let matches_weakly = |tag: &str| {
-        !request.contains_key("range")
-            && tag.strip_prefix("W/").is_some_and(|strong| etag == strong)
+        !request_headers.contains_key("range")
+            && tag
+                .strip_prefix("W/")
+                .is_some_and(|strong_tag| etag == strong_tag)
     };
     tags.is_empty()
         || tags
@@ -79,8 +84,8 @@ const PARAMETERS: &[Parameter] = &[
 ];
 
 /// Adds the range headers and their responses to the description of a read.
-pub(crate) fn describe(read: OperationSpec) -> OperationSpec {
-    read.with_parameters(PARAMETERS).with_responses(&[
+pub(crate) fn describe(read_spec: OperationSpec) -> OperationSpec {
+    read_spec.with_parameters(PARAMETERS).with_responses(&[
         response::stored(206, "The bytes that `Content-Range` names"),
         response::problem(412, "`If-Match` names another version"),
         response::problem(

@@ -1,4 +1,4 @@
-//! Builds the problems that many handlers respond with.
+//! Builds the error responses (RFC 9457 problem documents) that many handlers share.
 
 use std::borrow::Cow;
 

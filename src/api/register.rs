@@ -1,6 +1,7 @@
 //! `/v1/register` gives each id to one holder at a time. A program "takes" (acquires) an id and
-//! gets a "fence" (fencing token), with which it saves the id's state. A save with a stale fence is
-//! rejected, but its body is kept for inspection as a "refused state".
+//! gets a "fence" (fencing token), which it must send when it saves the id's state. A save with a
+//! stale fencing token is rejected, but the rejected body is stored as a "refused state" for an
+//! operator to inspect.
 
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -20,7 +21,7 @@ use ringfort_base::codec::Blob;
 use ringfort_base::limits::VALUE_BYTES_MAX;
 use ringfort_base::schema;
 use ringfort_features::register::{
-    IdFilter, IdView, RefusedView, ReleaseOutcome, SaveOutcome, Stored, TakeOutcome,
+    IdFilter, IdView, RefusedView, ReleaseOutcome, SaveOutcome, SavedState, TakeOutcome,
 };
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
@@ -32,7 +33,7 @@ use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::coding;
-use ringfort_proto::tasks::program::Life;
+use ringfort_proto::tasks::program::ProgramSession;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::telemetry::Operation;
 
@@ -41,8 +42,8 @@ const REFUSED_STATE_PARAM: Param = Param::from_pattern(REFUSED_STATE_PATH);
 
 mod described;
 
-const FENCE: HeaderName = HeaderName::from_static("ringfort-fence");
-const HOLDER: HeaderName = HeaderName::from_static("ringfort-holder");
+const FENCE_HEADER: HeaderName = HeaderName::from_static("ringfort-fence");
+const HOLDER_HEADER: HeaderName = HeaderName::from_static("ringfort-holder");
 /// The maximum and default number of refused states on a page.
 const REFUSED_PAGE_MAX: usize = 100;
 
@@ -127,15 +128,15 @@ pub(crate) fn routes() -> Routes {
                 REFUSED_STATE_PATH,
                 Need::ReadValues,
                 "Read a refused state",
-                refused_state,
+                read_refused_state,
             )
             .touching(Touches::Id)
-            .described(described::refused_state),
+            .described(described::read_refused_state),
             Route::delete(
                 REFUSED_STATE_PATH,
                 Need::Data,
                 "Discard a refused state",
-                discard,
+                discard_refused_state,
             )
             .touching(Touches::Id)
             .described(described::empty_write_operation),
@@ -156,7 +157,7 @@ pub(crate) fn routes() -> Routes {
             .described(described::empty_write_operation)
             .without_body(),
         ],
-        in_path: vec![
+        path_parameters: vec![
             parameter::BUCKET_NAME_IN_PATH,
             parameter::path(
                 "id",
@@ -177,7 +178,9 @@ pub(crate) fn routes() -> Routes {
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct RegisterIds {
     pub ids: Vec<IdView>,
+    /// The cursor of the next page.
     pub next: Option<String>,
+    /// The cursor of the next page in Base64, if it is not UTF-8 text.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(transform = schema::base64)]
     pub next_b64: Option<String>,
@@ -187,6 +190,7 @@ pub struct RegisterIds {
 pub struct RegisterReceipt {
     #[schemars(transform = schema::one_of(&["ok"]))]
     pub outcome: String,
+    /// The fencing token under which the state was saved.
     pub fence: u64,
     pub etag: String,
 }
@@ -198,13 +202,13 @@ pub struct RefusedStates {
 }
 
 /// Parses the register's name and the id from the path, and rejects any query parameter.
-fn parse_target(uri: &Uri) -> Result<(String, Key), Problem> {
+fn parse_register_and_id(uri: &Uri) -> Result<(String, Key), Problem> {
     Query::parse(uri, &[])?;
     path::register_and_id(uri.path())
 }
 
 fn parse_fence(headers: &HeaderMap) -> Result<u64, Problem> {
-    let Some(text) = headers::text(headers, &FENCE)? else {
+    let Some(text) = headers::text(headers, &FENCE_HEADER)? else {
         let detail = "send the header Ringfort-Fence that the take returned; nothing was changed";
         return Err(Problem::new(
             StatusCode::PRECONDITION_REQUIRED,
@@ -222,9 +226,9 @@ fn parse_fence(headers: &HeaderMap) -> Result<u64, Problem> {
     }
 }
 
-/// Serves a state as it was saved. Without a state, the response has an empty body and no content
-/// type.
-fn state_response(state: Option<&Stored>, fence: u64, etag: Option<&str>) -> Response {
+/// Builds a response whose body is an id's state, as it was saved. If the id has no state, the
+/// response has an empty body and no content type.
+fn state_response(state: Option<&SavedState>, fence: u64, etag: Option<&str>) -> Response {
     let mut response = match state {
         Some(state) => {
             let (content_type, coding) = coding::split(&state.content_type);
@@ -233,7 +237,7 @@ fn state_response(state: Option<&Stored>, fence: u64, etag: Option<&str>) -> Res
         None => Response::default(),
     };
 
-    response.headers_mut().insert(FENCE, fence.into());
+    response.headers_mut().insert(FENCE_HEADER, fence.into());
     if let Some(etag) = etag {
         response
             .headers_mut()
@@ -243,21 +247,22 @@ fn state_response(state: Option<&Stored>, fence: u64, etag: Option<&str>) -> Res
 }
 
 /// Builds the 409 response for an id that another program holds. The header `Ringfort-Holder` has
-/// that program's URL, or else its name.
+/// the holder's URL, or the holder's name if it has no URL.
 fn already_held_response(view: IdView) -> Response {
     let detail = "another program holds this id; send the device there, or ask again when that program has fallen silent";
-    let address = view
+    let holder_header = view
         .holder
         .as_ref()
         .map(|holder| headers::header_value(holder.url.as_ref().unwrap_or(&holder.name)));
     let silent_ms = view.holder.as_ref().and_then(|holder| holder.silent_ms);
-    let members = json!({ "holder": view.holder, "since": view.since, "silent_ms": silent_ms });
+    let extra_fields =
+        json!({ "holder": view.holder, "since": view.since, "silent_ms": silent_ms });
 
     let mut response = Problem::new(StatusCode::CONFLICT, "held", detail)
-        .with_members(members)
+        .with_members(extra_fields)
         .into_response();
-    if let Some(address) = address {
-        response.headers_mut().insert(HOLDER, address);
+    if let Some(holder_header) = holder_header {
+        response.headers_mut().insert(HOLDER_HEADER, holder_header);
     }
     response
 }
@@ -267,19 +272,23 @@ async fn take_id(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Response, Problem> {
-    let (name, id) = path::register_and_id(uri.path())?;
+    let (register, id) = path::register_and_id(uri.path())?;
     let query = parameter::parse(&uri, described::TAKE_PARAMETERS)?;
-    let session = Life::parse("as", query.text("as")?.unwrap_or_default())?;
+    let session = ProgramSession::parse("as", query.text("as")?.unwrap_or_default())?;
 
     // The response contains the id's state, so taking an id also requires read access.
     caller.check(Need::ReadValues)?;
-    if !caller.may_at(Need::ReadValues, &name, &id) {
+    if !caller.may_at_key(Need::ReadValues, &register, &id) {
         return Err(caller
-            .out_of_reach("to take an id is to read its state too")
+            .outside_areas_error("to take an id is to read its state too")
             .into());
     }
 
-    match node.registers.take(&caller, &name, &id, &session).await? {
+    match node
+        .registers
+        .take(&caller, &register, &id, &session)
+        .await?
+    {
         TakeOutcome::Taken { fence, etag, state } => {
             Ok(state_response(state.as_ref(), fence, Some(&etag)))
         }
@@ -294,7 +303,7 @@ async fn save(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Problem> {
-    let (name, id) = parse_target(&uri)?;
+    let (register, id) = parse_register_and_id(&uri)?;
     let fence = parse_fence(&headers)?;
     let Some(etags) = headers::if_match(&headers) else {
         let detail = "send If-Match with the ETag of the take or of the last save, or `*` to save in any order; \
@@ -308,15 +317,15 @@ async fn save(
 
     let content_type = headers::content_type(&headers)?;
     headers::reject_content_range(&headers)?;
-    let payload = body::whole(&node, &headers, body, VALUE_BYTES_MAX).await?;
-    let state = Stored {
+    let payload = body::read_all(&node, &headers, body, VALUE_BYTES_MAX).await?;
+    let state = SavedState {
         content_type,
         body: Blob(payload.bytes.clone()),
     };
 
     let result = node
         .registers
-        .save(&caller, &name, &id, fence, &etags, state)
+        .save(&caller, &register, &id, fence, &etags, state)
         .await?;
     let (etag, mut response) = match result {
         SaveOutcome::Saved { etag } => (
@@ -338,10 +347,13 @@ async fn save(
                     .into_response(),
             )
         }
-        SaveOutcome::Fenced { fence, kept } => {
+        SaveOutcome::Fenced {
+            fence,
+            refused_state_name,
+        } => {
             let detail = "this fence no longer holds the id, so forget the id; the state is kept among the refused ones";
             return Err(Problem::new(StatusCode::CONFLICT, "fenced", detail)
-                .with_members(json!({ "fence": fence, "kept": kept })));
+                .with_members(json!({ "fence": fence, "kept": refused_state_name })));
         }
     };
 
@@ -354,7 +366,7 @@ async fn release(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<StatusCode, Problem> {
-    let (name, id) = path::register_and_id(uri.path())?;
+    let (register, id) = path::register_and_id(uri.path())?;
     let drops_state = match parameter::parse(&uri, described::RELEASE_PARAMETERS)?.text("state")? {
         None | Some("keep") => false,
         Some("drop") => true,
@@ -368,7 +380,7 @@ async fn release(
     let fence = parse_fence(&headers)?;
     match node
         .registers
-        .release(&name, &id, fence, drops_state)
+        .release(&register, &id, fence, drops_state)
         .await?
     {
         ReleaseOutcome::Done => Ok(StatusCode::NO_CONTENT),
@@ -381,14 +393,14 @@ async fn release(
 }
 
 async fn lookup(State(node): State<Node>, request: Request) -> Result<Json<IdView>, Problem> {
-    let (name, id) = parse_target(request.uri())?;
-    let (view, _state) = node.registers.lookup(&name, &id).await?;
+    let (register, id) = parse_register_and_id(request.uri())?;
+    let (view, _state) = node.registers.lookup(&register, &id).await?;
     Ok(Json(view))
 }
 
 async fn read_state(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
-    let (name, id) = parse_target(&uri)?;
-    let (view, state) = node.registers.lookup(&name, &id).await?;
+    let (register, id) = parse_register_and_id(&uri)?;
+    let (view, state) = node.registers.lookup(&register, &id).await?;
     let state = state.ok_or_else(|| not_found("no_state", "this id has no state"))?;
     Ok(state_response(
         Some(&state),
@@ -403,7 +415,7 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<RegisterIds>, P
     let filter = IdFilter {
         prefix: range.prefix,
         after: range.after,
-        by: query.text("by")?.map(str::to_owned),
+        holder_name: query.text("by")?.map(str::to_owned),
         limit,
     };
 
@@ -424,7 +436,7 @@ async fn list_refused_states(
     State(node): State<Node>,
     uri: Uri,
 ) -> Result<Json<RefusedStates>, Problem> {
-    let name = BUCKET_PARAM.extract(&uri)?;
+    let register = BUCKET_PARAM.extract(&uri)?;
     let query = parameter::parse(&uri, described::REFUSED_PARAMETERS)?;
     let id = if uri.path().starts_with(path::REGISTER_PREFIX) {
         let (_, id) = path::register_and_id(uri.path())?;
@@ -433,11 +445,11 @@ async fn list_refused_states(
         None
     };
     let after = query.text("after")?.unwrap_or_default();
-    let limit = parameter::limit(&query, REFUSED_PAGE_MAX)?;
+    let limit = parameter::page_limit(&query, REFUSED_PAGE_MAX)?;
 
     let (states, next) = node
         .registers
-        .refused(&name, id.as_ref(), after, limit)
+        .list_refused(&register, id.as_ref(), after, limit)
         .await?;
     Ok(Json(RefusedStates {
         refused: states,
@@ -445,23 +457,23 @@ async fn list_refused_states(
     }))
 }
 
-async fn refused_state(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
-    let (name, id) = parse_target(&uri)?;
+async fn read_refused_state(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
+    let (register, id) = parse_register_and_id(&uri)?;
     let (view, state) = node
         .registers
-        .refused_state(&name, &id, &REFUSED_STATE_PARAM.extract(&uri)?)
+        .refused_state(&register, &id, &REFUSED_STATE_PARAM.extract(&uri)?)
         .await?;
     Ok(state_response(Some(&state), view.fence, None))
 }
 
-async fn discard(
+async fn discard_refused_state(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    let (name, id) = parse_target(&uri)?;
+    let (register, id) = parse_register_and_id(&uri)?;
     node.registers
-        .discard(&caller, &name, &id, &REFUSED_STATE_PARAM.extract(&uri)?)
+        .discard(&caller, &register, &id, &REFUSED_STATE_PARAM.extract(&uri)?)
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -472,17 +484,17 @@ async fn restore(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<StatusCode, Problem> {
-    let (name, id) = path::register_and_id(uri.path())?;
+    let (register, id) = path::register_and_id(uri.path())?;
     let query = parameter::parse(&uri, described::RESTORE_PARAMETERS)?;
-    let missing_state_name =
+    let missing_name_error =
         || Problem::bad_parameter("`kept` names the refused state; nothing was changed");
     let if_match = headers::text(&headers, &header::IF_MATCH)?
         .filter(|etag| *etag != "*")
         .map(|etag| etag.trim_start_matches("W/"));
-    let state_name = query.text("kept")?.ok_or_else(missing_state_name)?;
+    let state_name = query.text("kept")?.ok_or_else(missing_name_error)?;
 
     node.registers
-        .restore(&caller, &name, &id, state_name, if_match)
+        .restore(&caller, &register, &id, state_name, if_match)
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -492,7 +504,7 @@ async fn force_release(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    let (name, id) = parse_target(&uri)?;
-    node.registers.free(&caller, &name, &id).await?;
+    let (register, id) = parse_register_and_id(&uri)?;
+    node.registers.free(&caller, &register, &id).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -1,9 +1,9 @@
-//! `/v1/rescue` reports whether a node is in rescue mode. A running node only reports that it is
-//! healthy. The rescue console returns a full diagnosis, and also responds to health probes and
-//! device requests.
-//!
-//! In rescue mode the node serves no data, and the rescue console, a small HTTP server, responds in
+//! `/v1/rescue` reports whether a node is in rescue mode. A node enters that mode if it repeatedly
+//! fails to start. It then serves no data, and a small HTTP server, the rescue console, responds in
 //! its place.
+//!
+//! A running node only reports that it is healthy. The rescue console returns a full diagnosis, and
+//! also responds to health probes and device requests.
 
 use std::sync::OnceLock;
 
@@ -33,7 +33,7 @@ use ringfort_node::Node;
 use ringfort_observe::crash::Report;
 use ringfort_proto::access::scope::Need;
 
-const REPORT_PARAM: Param = Param::from_pattern("/v1/crashes/{id}");
+const CRASH_REPORT_PARAM: Param = Param::from_pattern("/v1/crashes/{id}");
 const BUNDLE_PARAM: Param = Param::from_pattern("/v1/debug/bundles/{id}");
 
 pub(crate) fn routes() -> Routes {
@@ -47,7 +47,7 @@ pub(crate) fn routes() -> Routes {
             )
             .described(describe_show),
         ],
-        in_path: Vec::new(),
+        path_parameters: Vec::new(),
     }
 }
 
@@ -62,12 +62,14 @@ fn describe_show() -> OperationSpec {
 #[serde(untagged)]
 #[schemars(rename = "Rescue")]
 pub enum RescueView {
+    /// The node is in rescue mode, with this diagnosis.
     Rescued(Box<Overview>),
+    /// The node is running normally.
     Well(Well),
 }
 
 pub async fn show(State(node): State<Node>) -> Json<Well> {
-    let identity = &node.cluster.who;
+    let identity = &node.cluster.identity;
     let release = release::own();
     Json(Well {
         state: RescueState::Well,
@@ -91,7 +93,7 @@ fn rescue_routes() -> Vec<Route<Rescue>> {
             "/v1/rescue",
             Need::Observe,
             "Get the rescue diagnosis",
-            overview,
+            show_diagnosis,
         ),
         Route::post(
             "/v1/rescue/again",
@@ -121,13 +123,13 @@ fn rescue_routes() -> Vec<Route<Rescue>> {
             "/v1/debug/bundle",
             Need::Observe,
             "Create a support bundle for this machine",
-            make_bundle,
+            create_bundle,
         ),
         Route::get(
             "/v1/debug/bundles/{id}",
             Need::Observe,
             "Download a support bundle or its files",
-            fetch_bundle,
+            download_bundle,
         ),
     ]
 }
@@ -138,7 +140,7 @@ pub fn route_set() -> RouteSet {
     RouteSet {
         rows: ROUTE_TABLE.get_or_init(rescue_routes),
         layers: |_, router| router,
-        refuse: rescue::as_document,
+        refuse: rescue::refuse_as_document,
     }
 }
 
@@ -152,17 +154,17 @@ async fn readyz() -> Response {
     rescue::in_rescue().into_response()
 }
 
-async fn overview(State(rescue): State<Rescue>) -> Result<Json<Overview>, Problem> {
+async fn show_diagnosis(State(rescue): State<Rescue>) -> Result<Json<Overview>, Problem> {
     Ok(Json(rescue.overview().await?))
 }
 
 async fn restart_worker(State(rescue): State<Rescue>) -> Result<StatusCode, Problem> {
-    rescue.start_again().await?;
+    rescue.restart_worker().await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 async fn roll_back(State(rescue): State<Rescue>) -> Result<StatusCode, Problem> {
-    rescue.go_back().await?;
+    rescue.roll_back_release().await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -175,10 +177,12 @@ async fn list_crashes(
 }
 
 async fn show_crash(State(rescue): State<Rescue>, uri: Uri) -> Result<Json<Report>, Problem> {
-    Ok(Json(rescue.crash(&REPORT_PARAM.extract(&uri)?).await?))
+    Ok(Json(
+        rescue.crash(&CRASH_REPORT_PARAM.extract(&uri)?).await?,
+    ))
 }
 
-async fn make_bundle(
+async fn create_bundle(
     State(rescue): State<Rescue>,
     body: Bytes,
 ) -> Result<(StatusCode, Json<BundleView>), Problem> {
@@ -186,7 +190,7 @@ async fn make_bundle(
     Ok((StatusCode::CREATED, Json(bundle.view.clone())))
 }
 
-async fn fetch_bundle(State(rescue): State<Rescue>, uri: Uri) -> Result<Response, Problem> {
+async fn download_bundle(State(rescue): State<Rescue>, uri: Uri) -> Result<Response, Problem> {
     let archive = rescue.bundle(&BUNDLE_PARAM.extract(&uri)?)?;
     bundle::download_response(&archive, &uri)
 }

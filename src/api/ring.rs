@@ -28,11 +28,11 @@ use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 
-/// How long handoff (moving partitions to their new owners) is paused by default: long enough to
-/// cover a peak hour.
+/// The default duration of a pause of handoff (moving partitions to their new owners). It is long
+/// enough to cover an hour of peak load.
 const HANDOFF_PAUSE_DEFAULT: Duration = Duration::from_secs(3600);
 
-/// The path that locates a key, as axum matches it.
+/// The axum pattern of the route that locates a key's replicas.
 const LOCATE_KEY_PATH: &str = "/v1/where/{bucket}/{*key}";
 /// The path of an empty key, which [`LOCATE_KEY_PATH`] does not match.
 const LOCATE_EMPTY_KEY_PATH: &str = "/v1/where/{bucket}/";
@@ -41,14 +41,14 @@ const LOCATE_EMPTY_KEY_PATH: &str = "/v1/where/{bucket}/";
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            // This route needs `observe` rather than read access. It shows sizes and digests but
-            // never a value, so an operator can locate a replica without access to the data, and
-            // devices cannot see the layout.
+            // This route needs the scope `observe`, not read access, because it shows sizes and
+            // digests but never a value. An operator can thus locate a replica without access to
+            // the data, and devices cannot see which nodes store a key.
             Route::get(
                 LOCATE_KEY_PATH,
                 Need::Observe,
                 "Locate a key's replicas and show what each holds",
-                key_location,
+                locate_key,
             )
             .described(|| {
                 describe::from_responses(&[
@@ -65,21 +65,21 @@ pub(crate) fn routes() -> Routes {
                 LOCATE_EMPTY_KEY_PATH,
                 Need::Observe,
                 "An empty key is refused",
-                key_location,
+                locate_key,
             )
             .described(OperationSpec::default),
             Route::get(
                 "/v1/ring",
                 Need::Observe,
                 "Get partition ownership and handoff progress",
-                ring,
+                show_ring,
             )
             .described(|| describe::ok::<RingView>("The layout as this node knows it")),
             Route::get(
                 "/v1/convergence",
                 Need::Observe,
                 "Check whether replicas and nodes agree",
-                convergence,
+                show_convergence,
             )
             .described(|| {
                 describe::ok::<Convergence>(
@@ -90,20 +90,25 @@ pub(crate) fn routes() -> Routes {
                 "/v1/ring/pause",
                 Need::Operate,
                 "Pause handoff on all nodes for a time",
-                pause,
+                pause_handoff,
             )
             .described(describe_pause),
-            Route::post("/v1/ring/resume", Need::Operate, "Resume handoff", resume)
-                .described(|| {
-                    describe::mutation()
-                        .with_responses(&[response::empty(204, "Handoff is not paused")])
-                })
-                .without_body(),
+            Route::post(
+                "/v1/ring/resume",
+                Need::Operate,
+                "Resume handoff",
+                resume_handoff,
+            )
+            .described(|| {
+                describe::mutation()
+                    .with_responses(&[response::empty(204, "Handoff is not paused")])
+            })
+            .without_body(),
             Route::get(
                 "/v1/plan",
                 Need::Observe,
                 "Get the staged plan of partition moves",
-                plans,
+                show_plan,
             )
             .described(|| {
                 describe::ok::<PlansView>("The staged plan; `plan` is null if there is none")
@@ -145,14 +150,16 @@ pub(crate) fn routes() -> Routes {
                 .json_body::<CommitPlanRequest>(example)
             }),
         ],
-        in_path: Vec::new(),
+        path_parameters: Vec::new(),
     }
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Committed")]
 pub struct CommitPlanResponse {
+    /// The version of the plan that was committed.
     pub committed: u64,
+    /// The resulting version of the layout, which assigns partitions to nodes.
     pub layout: u64,
 }
 
@@ -160,6 +167,7 @@ pub struct CommitPlanResponse {
 #[serde(deny_unknown_fields)]
 pub struct PauseRequest {
     pub reason: Option<String>,
+    /// How long handoff stays paused; default 1h.
     #[serde(rename = "for")]
     #[schemars(transform = schema::duration)]
     pub lasts: Option<String>,
@@ -170,24 +178,29 @@ pub struct PauseRequest {
 #[schemars(rename = "Commit")]
 pub struct CommitPlanRequest {
     pub version: u64,
+    /// Nodes that have been removed. The plan is committed even if data that only these nodes had
+    /// is lost.
     #[serde(default)]
     pub accept_loss: BTreeSet<NodeId>,
 }
 
-pub async fn ring(State(node): State<Node>) -> Json<RingView> {
+pub async fn show_ring(State(node): State<Node>) -> Json<RingView> {
     Json(node.ring.view())
 }
 
-pub async fn convergence(State(node): State<Node>) -> Json<Convergence> {
+pub async fn show_convergence(State(node): State<Node>) -> Json<Convergence> {
     Json(node.repair.convergence())
 }
 
-pub async fn pause(
+pub async fn pause_handoff(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
-    JsonBody(PauseRequest { reason, lasts }): JsonBody<PauseRequest>,
+    JsonBody(PauseRequest {
+        reason,
+        lasts: duration_text,
+    }): JsonBody<PauseRequest>,
 ) -> Result<StatusCode, Problem> {
-    let duration = match lasts {
+    let duration = match duration_text {
         Some(text) => Duration::from_millis(query::ttl_ms("for", &text)?),
         None => HANDOFF_PAUSE_DEFAULT,
     };
@@ -199,7 +212,7 @@ pub async fn pause(
     Ok(StatusCode::NO_CONTENT)
 }
 
-pub async fn resume(
+pub async fn resume_handoff(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
 ) -> Result<StatusCode, Problem> {
@@ -207,7 +220,7 @@ pub async fn resume(
     Ok(StatusCode::NO_CONTENT)
 }
 
-pub async fn plans(State(node): State<Node>) -> Json<PlansView> {
+pub async fn show_plan(State(node): State<Node>) -> Json<PlansView> {
     Json(node.ring.plans())
 }
 
@@ -234,20 +247,17 @@ pub async fn commit_plan(
     Extension(caller): Extension<Caller>,
     JsonBody(request): JsonBody<CommitPlanRequest>,
 ) -> Result<Json<CommitPlanResponse>, Problem> {
-    let layout = node
+    let layout_version = node
         .ring
         .commit_plan(&caller, request.version, request.accept_loss)
         .await?;
     Ok(Json(CommitPlanResponse {
         committed: request.version,
-        layout,
+        layout: layout_version,
     }))
 }
 
-pub async fn key_location(
-    State(node): State<Node>,
-    uri: Uri,
-) -> Result<Json<KeyLocation>, Problem> {
+pub async fn locate_key(State(node): State<Node>, uri: Uri) -> Result<Json<KeyLocation>, Problem> {
     let (bucket, key) = path::parse_where_path(uri.path())?;
     Query::parse(&uri, &[])?;
     Ok(Json(node.ring.key_location(&bucket, &key).await?))
@@ -255,9 +265,9 @@ pub async fn key_location(
 
 fn describe_pause() -> OperationSpec {
     let example = json!({ "reason": "the line is needed for a backup", "for": "1h" });
-    let paused = response::empty(204, "Handoff is paused");
+    let success_response = response::empty(204, "Handoff is paused");
     describe::mutation()
-        .with_responses(&[paused])
+        .with_responses(&[success_response])
         .json_body::<PauseRequest>(example)
         .optional_body()
 }

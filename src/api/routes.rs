@@ -10,9 +10,9 @@ use crate::openapi::OpenApiDocument;
 use crate::{
     admin, app, audit, backup, batch, bucket, bundle, cache, changes, cluster, config, crashes,
     describe, devices, documents, events, files, fleets, hub, indexes, kv, lists, logs, machine,
-    maps, monitoring, nodes, openapi, presence, queues, register, rescue, ring,
-    routing as route_table, s3_backups, settings, shared, sinks, site, sources, status, tasks,
-    timeline, topics, transfer, update,
+    maps, monitoring, nodes, openapi, presence, queues, register, rescue, ring, routing,
+    s3_backups, settings, shared, sinks, site, sources, status, tasks, timeline, topics, transfer,
+    update,
 };
 use ringfort_http::route;
 use ringfort_http::route::{Route, RouteSet};
@@ -59,7 +59,7 @@ fn all_routes() -> Vec<Routes> {
         presence::routes(),
         rescue::routes(),
         ring::routes(),
-        route_table::routes(),
+        routing::routes(),
         settings::routes(),
         shared::routes(),
         sinks::routes(),
@@ -86,7 +86,7 @@ fn openapi_routes() -> Routes {
             )
             .described(|| describe::ok::<OpenApiDocument>("The OpenAPI document")),
         ],
-        in_path: Vec::new(),
+        path_parameters: Vec::new(),
     }
 }
 
@@ -101,10 +101,10 @@ pub fn route_set() -> RouteSet {
             .collect()
     });
     RouteSet {
-        rows,
+        routes: rows,
         layers: |_, router| router,
         refuse: route::refuse_as_json,
-        under: "/v1/",
+        path_prefix: "/v1/",
     }
 }
 

@@ -1,4 +1,5 @@
-//! `/v1/routes` manages the routing table, and `/d/` resolves device requests through it.
+//! `/v1/routes` manages the routing table, whose rules map a path to a redirect or to a key in a
+//! bucket. Devices send requests under `/d/`, which that table resolves.
 
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, Method, StatusCode, Uri, header};
@@ -48,7 +49,7 @@ pub(crate) fn routes() -> Routes {
                 route_device_request,
             )
             .counted_as(Operation::Get)
-            .touching(Touches::Each)
+            .touching(Touches::CheckedByHandler)
             .described(describe_routed_read),
             Route::post(
                 DEVICE_PATH,
@@ -57,7 +58,7 @@ pub(crate) fn routes() -> Routes {
                 route_device_request,
             )
             .without_write_quota()
-            .touching(Touches::Each)
+            .touching(Touches::CheckedByHandler)
             .described(describe_redirect)
             .without_body(),
             Route::put(
@@ -67,7 +68,7 @@ pub(crate) fn routes() -> Routes {
                 route_device_request,
             )
             .without_write_quota()
-            .touching(Touches::Each)
+            .touching(Touches::CheckedByHandler)
             .described(describe_redirect)
             .without_body(),
             Route::get(
@@ -88,9 +89,9 @@ pub(crate) fn routes() -> Routes {
                 "/v1/routes/try",
                 Need::ReadRoutes,
                 "Test which routing rule matches a path",
-                try_path,
+                test_path,
             )
-            .described(describe_try_path),
+            .described(describe_test_path),
             Route::get(
                 "/v1/routes/versions",
                 Need::ReadRoutes,
@@ -120,7 +121,7 @@ pub(crate) fn routes() -> Routes {
             )
             .described(documents::describe_diff),
         ],
-        in_path: vec![
+        path_parameters: vec![
             parameter::path("number", "The version", ParameterType::AtLeast(1), "43"),
             parameter::path(
                 "path",
@@ -136,8 +137,10 @@ pub(crate) fn routes() -> Routes {
 #[schemars(rename = "RouteTrial")]
 pub struct RouteTestResult {
     pub path: String,
+    /// The version of the routing table that was used.
     pub version: Option<u64>,
     pub rule: Option<MatchedRule>,
+    /// The URL to which the path redirects, if the rule is a redirect.
     pub location: Option<String>,
     pub bucket: Option<String>,
     pub key: Option<String>,
@@ -145,8 +148,10 @@ pub struct RouteTestResult {
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct MatchedRule {
+    /// The rule's position in the routing table, counted from 1.
     pub number: usize,
     pub path: String,
+    /// The rule's target: a URL or a bucket.
     pub to: String,
 }
 
@@ -161,10 +166,14 @@ async fn route_device_request(
 ) -> Result<Response, Problem> {
     let raw_path = uri.path().strip_prefix("/d").unwrap_or_default();
     let path = path::decode(raw_path)?;
-    let no_table = || not_found("no_route", "this cluster has no routing table in force");
-    let (version, table) = node.documents.current_table().await?.ok_or_else(no_table)?;
+    let no_table_error = || not_found("no_route", "this cluster has no routing table in force");
+    let (version, table) = node
+        .documents
+        .current_table()
+        .await?
+        .ok_or_else(no_table_error)?;
 
-    let resolve = async {
+    let response_future = async {
         match resolve_target(&table, &path, raw_path)? {
             Target::Redirect(url) => redirect_response(url, &uri),
             Target::Value { .. } if !method.is_safe() => Err(Problem::unprocessable(
@@ -172,9 +181,9 @@ async fn route_device_request(
                 "this path leads to a bucket, which a route only reads; write to it below /v1/kv or /v1/files",
             )),
             Target::Value { bucket, key }
-                if !caller.reaches(Need::ReadValues, &bucket, fleet::Target::Key(&key)) =>
+                if !caller.may_access(Need::ReadValues, &bucket, fleet::Target::Key(&key)) =>
             {
-                Err(caller.out_of_reach("this path leads outside").into())
+                Err(caller.outside_areas_error("this path leads outside").into())
             }
             Target::Value { bucket, key } => {
                 let key = Key::new(key).map_err(NodeError::from)?;
@@ -183,17 +192,18 @@ async fn route_device_request(
         }
     };
 
-    // Outcomes are counted separately for each target of the routing table.
-    let detail = table
+    // Label the request with its rule's target, so that the request statistics count each target
+    // separately.
+    let target_label = table
         .find(&path)
         .map(|(_, rule)| format!("(target {})", rule.public_target()))
         .unwrap_or_default();
     let outcome = OutcomeOverride {
-        detail,
+        detail: target_label,
         ..OutcomeOverride::default()
     };
 
-    let mut response = (Extension(outcome), resolve.await).into_response();
+    let mut response = (Extension(outcome), response_future.await).into_response();
     response
         .headers_mut()
         .insert(TABLE_VERSION_HEADER, version.into());
@@ -228,7 +238,7 @@ async fn read_from_bucket(
         .control
         .view_with_bucket(bucket)
         .await?
-        .of_any_kind(bucket)?
+        .bucket_of_any_kind(bucket)?
         .definition
         .kind
         == Kind::File;
@@ -244,15 +254,15 @@ async fn read_from_bucket(
         return Box::pin(request.respond_now()).await;
     }
 
-    ringfort_http::reach::check_rows(node, &caller, Need::ReadValues, bucket)?;
+    ringfort_http::reach::check_raw_access(node, &caller, Need::ReadValues, bucket)?;
     let value = node
-        .keys
+        .kv
         .get(bucket, &key, ReadOptions::default())
         .await?
         .ok_or_else(value::no_such_key)?;
 
-    // Hash the bucket and key into the ETag: two keys can have the same ETag, and the next table
-    // may route this path to the other key.
+    // Hash the bucket and key into the ETag. Two keys can have the same ETag, so a client would
+    // otherwise miss the change when a new routing table points this path at another key.
     let value_etag = value.object.etag(value.now_ms);
     let hash = checksum::sha256_16(&[
         value_etag.as_bytes(),
@@ -275,13 +285,13 @@ fn resolve_target(table: &Table, path: &[u8], raw_path: &str) -> Result<Target, 
     })
 }
 
-/// Reports which rule matches a path and where it leads, without reading the target.
-async fn try_path(
+/// Reports which rule matches a path, and the rule's target, without reading that target.
+async fn test_path(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<RouteTestResult>, Problem> {
-    let query = parameter::parse(&uri, TRY_PATH_PARAMETERS)?;
+    let query = parameter::parse(&uri, TEST_PATH_PARAMETERS)?;
     let path = query.text("path")?.unwrap_or("/");
     if !path.starts_with('/') {
         return Err(Problem::bad_parameter(
@@ -302,14 +312,14 @@ async fn try_path(
         .as_ref()
         .and_then(|version| version.content.as_ref())
     {
-        Some(content) => node.documents.table_of(content).await?,
+        Some(content) => node.documents.parse_routing_table(content).await?,
         None => Table::default(),
     };
 
-    let decoded = routes::decoded(path);
-    let rule = table.find(&decoded);
+    let decoded_path = routes::percent_decode(path);
+    let rule = table.find(&decoded_path);
     let target = if rule.is_some() {
-        Some(resolve_target(&table, &decoded, path)?)
+        Some(resolve_target(&table, &decoded_path, path)?)
     } else {
         None
     };
@@ -377,7 +387,7 @@ fn describe_redirect() -> OperationSpec {
     ])
 }
 
-const TRY_PATH_PARAMETERS: &[Parameter] = &[
+const TEST_PATH_PARAMETERS: &[Parameter] = &[
     parameter::query(
         "path",
         "The decoded path after /d",
@@ -392,7 +402,7 @@ const TRY_PATH_PARAMETERS: &[Parameter] = &[
     ),
 ];
 
-fn describe_try_path() -> OperationSpec {
+fn describe_test_path() -> OperationSpec {
     let responses = [
         response::json::<RouteTestResult>(
             200,
@@ -400,5 +410,5 @@ fn describe_try_path() -> OperationSpec {
         ),
         response::problem(422, "The time has no zone"),
     ];
-    describe::from_responses(&responses).with_parameters(TRY_PATH_PARAMETERS)
+    describe::from_responses(&responses).with_parameters(TEST_PATH_PARAMETERS)
 }

@@ -48,7 +48,7 @@ pub(crate) fn routes() -> Routes {
             )
             .described(|| describe_listed_restore().with_responses(&[S3_ERROR_RESPONSE])),
         ],
-        in_path: vec![parameter::path(
+        path_parameters: vec![parameter::path(
             "name",
             "The name from the list of backups",
             ParameterType::Text,
@@ -60,9 +60,10 @@ pub(crate) fn routes() -> Routes {
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct S3Backups {
     pub backups: Option<Vec<S3Backup>>,
-    /// Why uploads fail or are overdue, as this machine sees it.
+    /// Why uploads to S3 fail or are overdue, as far as this machine knows.
     pub failure: Option<String>,
-    /// Why old backups stay, or why the list may be incomplete.
+    /// Warnings that explain why old backups have not been deleted, or why the list may be
+    /// incomplete.
     #[serde(default)]
     pub notes: Vec<String>,
 }

@@ -35,7 +35,7 @@ pub(crate) fn routes() -> Routes {
                 "/v1/contacts",
                 Need::Observe,
                 "List the addresses that the cluster may contact",
-                contacts,
+                list_outgoing_addresses,
             )
             .described(|| {
                 describe::ok::<ContactList>("The addresses reported by all reachable machines")
@@ -64,19 +64,19 @@ pub(crate) fn routes() -> Routes {
                 SETTING_PATH,
                 Need::Admin,
                 "Reset a setting to its default",
-                unset,
+                reset_to_default,
             )
             .described(describe_change),
             Route::post(
                 "/v1/settings/{name}/test",
                 Need::Operate,
                 "Test a group of settings on every machine",
-                test,
+                test_settings,
             )
             .described(|| describe_response::<SettingsTestResult>("The result of each machine"))
             .without_body(),
         ],
-        in_path: vec![parameter::path(
+        path_parameters: vec![parameter::path(
             "name",
             "The setting's key; a test also accepts a group name",
             ParameterType::Text,
@@ -88,12 +88,15 @@ pub(crate) fn routes() -> Routes {
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct SettingChanged {
     pub setting: SettingView,
+    /// Whether the change also removed a server's stored password, because that server's address or
+    /// certificate authority changed. The password must then be set again.
     pub dropped_password: bool,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "SettingsTest")]
 pub struct SettingsTestResult {
+    /// Whether the test passed on every machine.
     pub ok: bool,
     pub machines: Vec<Trial>,
 }
@@ -105,8 +108,8 @@ pub struct PutSettingRequest {
     pub value: Value,
 }
 
-async fn contacts(State(node): State<Node>) -> Json<ContactList> {
-    Json(node.contacts.of_all().await)
+async fn list_outgoing_addresses(State(node): State<Node>) -> Json<ContactList> {
+    Json(node.contacted_addresses.of_all().await)
 }
 
 async fn list(State(node): State<Node>) -> Json<SettingsView> {
@@ -136,7 +139,8 @@ async fn set(
     apply_setting(&node, &caller, &uri, &headers, &text).await
 }
 
-/// Converts a JSON value to the text that the same setting would yield in the configuration file.
+/// Converts a JSON value to the text form of a setting, by the same rules as for a value in the
+/// configuration file. The items of an array are joined with commas.
 fn to_config_text(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()),
@@ -149,7 +153,7 @@ fn to_config_text(value: &Value) -> Option<String> {
     }
 }
 
-async fn unset(
+async fn reset_to_default(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
@@ -158,7 +162,7 @@ async fn unset(
     apply_setting(&node, &caller, &uri, &headers, "").await
 }
 
-/// Sets the setting that the path names. An empty `value` resets it to its default.
+/// Changes the setting named in the path. An empty `value` resets the setting to its default.
 async fn apply_setting(
     node: &Node,
     caller: &Caller,
@@ -167,7 +171,7 @@ async fn apply_setting(
     value: &str,
 ) -> Result<Json<SettingChanged>, Problem> {
     let key = &SETTING_PARAM.extract(uri)?;
-    let changed = NamedDefinition::new(node, Editable::Setting, key)
+    let change = NamedDefinition::new(node, Editable::Setting, key)
         .write(caller, headers, |author| async move {
             node.configuration.set(&author, &[(key, value)]).await
         })
@@ -175,22 +179,22 @@ async fn apply_setting(
 
     Ok(Json(SettingChanged {
         setting: node.configuration.view_of(key).await?,
-        dropped_password: changed.dropped_password,
+        dropped_password: change.dropped_password,
     }))
 }
 
-async fn test(
+async fn test_settings(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<SettingsTestResult>, Problem> {
     let machines = Box::pin(
-        node.trials
+        node.settings_tests
             .test_on_all_machines(&caller, &SETTING_PARAM.extract(&uri)?),
     )
     .await?;
     Ok(Json(SettingsTestResult {
-        ok: machines.iter().all(|trial| trial.ok),
+        ok: machines.iter().all(|result| result.ok),
         machines,
     }))
 }

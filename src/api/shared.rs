@@ -1,5 +1,5 @@
-//! `/v1/shared` lists the state that the nodes of a cluster share. For each item it shows the kind,
-//! the size in entries and bytes, and the features that stop without it.
+//! `/v1/shared` lists the state that the nodes of a cluster share. Each item has its kind, its size
+//! in entries and bytes, and the features that depend on it.
 
 use axum::Json;
 use axum::extract::State;
@@ -24,10 +24,10 @@ pub(crate) fn routes() -> Routes {
                 describe::ok::<SharedView>("Each item of shared state, with this node's part of it")
             }),
         ],
-        in_path: Vec::new(),
+        path_parameters: Vec::new(),
     }
 }
 
 pub async fn list_shared_state(State(node): State<Node>) -> Json<SharedView> {
-    Json(node.shared_state.view())
+    Json(node.shared_state_report.view())
 }

@@ -1,5 +1,5 @@
-//! `/v1/sinks` manages sinks, which deliver every change of their buckets to another system as an
-//! event. A parked event has been set aside, and is not delivered until an operator retries it.
+//! `/v1/sinks` manages sinks. A sink delivers every change in its buckets to another system, as an
+//! event. A parked event is a dead letter: it is not delivered until an operator retries it.
 
 use std::time::Duration;
 
@@ -20,7 +20,8 @@ use crate::refusal::out_of_range;
 use ringfort_base::time::WallTime;
 use ringfort_features::sinks::view::{Affected, HourView, IdsView, ParkedView, Refusal, SinkView};
 use ringfort_features::sinks::{
-    BATCH_EVENTS_MAX, EventSelection, Listing, PullOptions, SinkAction, SinkOrder, may_define,
+    BATCH_EVENTS_MAX, EventCommand, EventListKind, EventSelection, PullOptions, SinkAction,
+    may_define,
 };
 use ringfort_http::count::OutcomeOverride;
 use ringfort_http::path::Param;
@@ -28,7 +29,7 @@ use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
-use ringfort_http::sinks::{check_data, span};
+use ringfort_http::sinks::{check_data_scope, span};
 use ringfort_http::{body, long_poll};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
@@ -49,8 +50,8 @@ const LEASE_MS_MAX: u64 = 3_600_000;
 const IDS_PAGE_DEFAULT: usize = 10_000;
 const IDS_PAGE_MAX: usize = 100_000;
 /// The maximum and default size of a page of parked or waiting events.
-const PARKED_PAGE_MAX: usize = 100;
-/// The size limit of a request body that lists ids: enough for 10,000 of them.
+const EVENTS_PAGE_MAX: usize = 100;
+/// The size limit of a request body that lists event ids. It is enough for 10,000 ids.
 const ID_LIST_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 #[expect(clippy::too_many_lines, reason = "a table")]
@@ -71,9 +72,9 @@ pub(crate) fn routes() -> Routes {
                 "/v1/sinks/{name}",
                 Need::Operate,
                 "Create or replace a sink; needs `data` too",
-                define,
+                create_or_replace,
             )
-            .described(|| described::define().conditional()),
+            .described(|| described::create_or_replace().conditional()),
             Route::delete(
                 "/v1/sinks/{name}",
                 Need::Operate,
@@ -111,10 +112,10 @@ pub(crate) fn routes() -> Routes {
                 "/v1/sinks/{name}/balance",
                 Need::Observe,
                 "Get a sink's hourly counts and checksums",
-                balance,
+                hourly_counts,
             )
             .touching(Touches::Sink)
-            .described(described::balance),
+            .described(described::hourly_counts),
             Route::get(
                 "/v1/sinks/{name}/ids",
                 Need::Observe,
@@ -166,7 +167,7 @@ pub(crate) fn routes() -> Routes {
             )
             .described(described::retry_or_drop),
         ],
-        in_path: vec![parameter::path(
+        path_parameters: vec![parameter::path(
             "name",
             "The sink",
             ParameterType::BUCKET_NAME,
@@ -186,19 +187,23 @@ pub struct Sinks {
     pub sinks: Vec<SinkView>,
 }
 
+/// For each hour, how many of a sink's events are delivered, waiting, parked and dropped.
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct SinkBalance {
     pub hours: Vec<HourView>,
 }
 
+/// A consumer's acknowledgement of a batch that it has pulled.
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SinkConfirmation {
     pub batch: String,
+    /// The events of the batch that the consumer rejects. They are parked.
     pub refused: Option<Vec<Refusal>>,
 }
 
-/// Give either `ids`, or `from` and optionally `to`.
+/// Selects the events to deliver again: either by `ids`, or by a time range with `from` and
+/// optionally `to`.
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "SinkResend")]
@@ -209,7 +214,7 @@ pub struct ResendRequest {
     pub ids: Option<Vec<String>>,
 }
 
-/// Give either `ids` or `all`.
+/// Selects parked events: either those in `ids`, or `all` of them.
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "SinkParkedChoice")]
@@ -254,18 +259,19 @@ fn parse_limit(query: &Query, default: usize, max: usize) -> Result<usize, Probl
     Ok(limit)
 }
 
-/// Reads a JSON body that may list ids, and so has a higher size limit than other bodies.
+/// Reads a JSON body that may list many event ids, with a higher size limit than other bodies have.
 async fn read_large_json<T: DeserializeOwned>(
     node: &Node,
     headers: &HeaderMap,
     body: Body,
 ) -> Result<T, Problem> {
-    let payload = body::whole(node, headers, body, ID_LIST_BYTES_MAX).await?;
+    let payload = body::read_all(node, headers, body, ID_LIST_BYTES_MAX).await?;
     body::from_json(&payload.bytes)
 }
 
-/// The error for a body that does not give exactly one of the alternatives in `choices`.
-fn choice_error(choices: &str) -> Problem {
+/// The error for a request body that does not have exactly one of the alternatives that `choices`
+/// describes.
+fn invalid_selection_error(choices: &str) -> Problem {
     Problem::unprocessable(
         "bad_document",
         format!("give either {choices}; nothing was changed"),
@@ -289,7 +295,7 @@ async fn show(
         .await
 }
 
-async fn define(
+async fn create_or_replace(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
@@ -298,17 +304,17 @@ async fn define(
 ) -> Result<(StatusCode, Json<SinkView>), Problem> {
     let (node, name) = (&node, &sink_name(&uri)?);
     let document: &Document = &body::document(node, &headers, body).await?;
-    let defined = NamedDefinition::new(node, Editable::Sink, name)
+    let put_outcome = NamedDefinition::new(node, Editable::Sink, name)
         .write(&caller, &headers, |author| async move {
             node.sinks.put(&author, name, document.clone()).await
         })
         .await?;
 
     let view = SinkView {
-        secret: defined.secret,
+        secret: put_outcome.secret,
         ..node.sinks.view(name, true).await?
     };
-    Ok((put_status(defined.is_new), Json(view)))
+    Ok((put_status(put_outcome.is_new), Json(view)))
 }
 
 async fn remove(
@@ -319,18 +325,19 @@ async fn remove(
 ) -> Result<StatusCode, Problem> {
     let accept_loss = parameter::parse(&uri, described::REMOVE_PARAMETERS)?.flag("accept_loss")?;
     let (node, name) = (&node, &sink_name(&uri)?);
-    check_data(node, &caller, name).await?;
+    check_data_scope(node, &caller, name).await?;
 
     NamedDefinition::new(node, Editable::Sink, name)
         .write(&caller, &headers, |author| async move {
             let action = SinkAction::Remove { accept_loss };
-            node.sinks.act(&author, name, action).await
+            node.sinks.apply_action(&author, name, action).await
         })
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Pauses or resumes a sink, or sends all values to it again, as the last path segment selects.
+/// Pauses a sink, resumes it, or sends it all values again. The last path segment selects the
+/// action.
 async fn apply_action(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -341,17 +348,17 @@ async fn apply_action(
         "pause" => SinkAction::Pause,
         "resume" => SinkAction::Resume,
         _ => {
-            check_data(&node, &caller, &name).await?;
+            check_data_scope(&node, &caller, &name).await?;
             SinkAction::Copy
         }
     };
 
-    node.sinks.act(&caller, &name, action).await?;
+    node.sinks.apply_action(&caller, &name, action).await?;
     Ok(Json(node.sinks.view(&name, may_define(&caller)).await?))
 }
 
-/// Leases the next batch of a pull sink. If none is ready and the client allows a wait, the request
-/// becomes a long poll.
+/// Leases the next batch of events to the consumer of a pull sink. If no event is ready and the
+/// client is willing to wait, the request becomes a long poll.
 async fn next_batch(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -359,8 +366,8 @@ async fn next_batch(
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
     let name = sink_name(&uri)?;
-    let query = parameter::parse(&uri, described::NEXT_PARAMETERS)?;
-    let wait = long_poll::requested(&query, &headers)?;
+    let query = parameter::parse(&uri, described::NEXT_BATCH_PARAMETERS)?;
+    let wait = long_poll::requested_wait(&query, &headers)?;
     let limit = parse_limit(&query, BATCH_EVENTS_MAX, BATCH_EVENTS_MAX)?;
     let lease_ms = query.ttl_ms("lease")?.unwrap_or(LEASE_MS_DEFAULT);
     if !(LEASE_MS_MIN..=LEASE_MS_MAX).contains(&lease_ms) {
@@ -368,31 +375,35 @@ async fn next_batch(
     }
     let lease = Duration::from_millis(lease_ms);
 
-    let without_wait = PullOptions {
+    let no_wait_options = PullOptions {
         limit,
         wait: Duration::ZERO,
         lease,
     };
-    let pulled = node.sinks.next(&caller, &name, without_wait).await?;
-    let is_empty = pulled.batch.is_none();
-    let immediate = (OutcomeOverride::nothing_new_if(is_empty), Json(pulled)).into_response();
+    let batch_view = node
+        .sinks
+        .next_batch(&caller, &name, no_wait_options)
+        .await?;
+    let is_empty = batch_view.batch.is_none();
+    let immediate_response =
+        (OutcomeOverride::nothing_new_if(is_empty), Json(batch_view)).into_response();
     let wait = match wait {
         Some(wait) if is_empty => wait,
-        _ => return Ok(immediate),
+        _ => return Ok(immediate_response),
     };
 
-    Ok(long_poll::answer(
+    Ok(long_poll::respond(
         &node.clone(),
         &caller.clone(),
-        immediate,
+        immediate_response,
         async move {
-            let pulled = node
+            let batch_view = node
                 .sinks
-                .next(&caller, &name, PullOptions { limit, wait, lease })
+                .next_batch(&caller, &name, PullOptions { limit, wait, lease })
                 .await?;
             Ok((
-                OutcomeOverride::nothing_new_if(pulled.batch.is_none()),
-                Json(pulled),
+                OutcomeOverride::nothing_new_if(batch_view.batch.is_none()),
+                Json(batch_view),
             )
                 .into_response())
         },
@@ -408,16 +419,16 @@ async fn acknowledge_batch(
     let name = sink_name(&uri)?;
     let SinkConfirmation { batch, refused } = read_large_json(&node, &headers, body).await?;
     node.sinks
-        .done(&name, &batch, refused.unwrap_or_default())
+        .confirm_batch(&name, &batch, refused.unwrap_or_default())
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// Returns, for each hour, how many of the sink's changes are delivered, waiting, parked and
 /// dropped.
-async fn balance(State(node): State<Node>, uri: Uri) -> Result<Json<SinkBalance>, Problem> {
+async fn hourly_counts(State(node): State<Node>, uri: Uri) -> Result<Json<SinkBalance>, Problem> {
     let name = sink_name(&uri)?;
-    let query = parameter::parse(&uri, described::BALANCE_PARAMETERS)?;
+    let query = parameter::parse(&uri, described::HOURLY_COUNTS_PARAMETERS)?;
     let (from_ms, to_ms) = span(
         query.text("from")?,
         query.text("to")?,
@@ -432,8 +443,9 @@ async fn balance(State(node): State<Node>, uri: Uri) -> Result<Json<SinkBalance>
 async fn list_delivered_ids(State(node): State<Node>, uri: Uri) -> Result<Json<IdsView>, Problem> {
     let name = sink_name(&uri)?;
     let query = parameter::parse(&uri, described::IDS_PARAMETERS)?;
-    let missing_hour = || Problem::bad_parameter("`hour` is missing; write it as 2026-12-01T14");
-    let hour = query.text("hour")?.ok_or_else(missing_hour)?;
+    let missing_hour_error =
+        || Problem::bad_parameter("`hour` is missing; write it as 2026-12-01T14");
+    let hour = query.text("hour")?.ok_or_else(missing_hour_error)?;
     let limit = parse_limit(&query, IDS_PAGE_DEFAULT, IDS_PAGE_MAX)?;
 
     Ok(Json(
@@ -451,7 +463,7 @@ async fn resend(
     body: Body,
 ) -> Result<Json<Affected>, Problem> {
     let name = sink_name(&uri)?;
-    check_data(&node, &caller, &name).await?;
+    check_data_scope(&node, &caller, &name).await?;
 
     let selection = match read_large_json(&node, &headers, body).await? {
         ResendRequest {
@@ -467,31 +479,33 @@ async fn resend(
             let (from_ms, to_ms) = span(Some(&from), to.as_deref(), WallTime::now().as_millis())?;
             EventSelection::Between { from_ms, to_ms }
         }
-        ResendRequest { .. } => return Err(choice_error("`ids`, or `from` and perhaps `to`")),
+        ResendRequest { .. } => {
+            return Err(invalid_selection_error("`ids`, or `from` and perhaps `to`"));
+        }
     };
 
     Ok(Json(
         node.sinks
-            .order(&caller, &name, SinkOrder::Resend, selection)
+            .apply_command(&caller, &name, EventCommand::Resend, selection)
             .await?,
     ))
 }
 
 /// Returns a page of events, and the cursor for the next page.
-async fn event_page(
+async fn read_event_page(
     node: &Node,
     uri: &Uri,
-    listing: Listing,
+    listing: EventListKind,
 ) -> Result<(Vec<ParkedView>, Option<String>), Problem> {
     let query = parameter::parse(uri, described::PAGE_PARAMETERS)?;
-    let limit = parse_limit(&query, PARKED_PAGE_MAX, PARKED_PAGE_MAX)?;
+    let limit = parse_limit(&query, EVENTS_PAGE_MAX, EVENTS_PAGE_MAX)?;
     let events = node
         .sinks
         .list(&sink_name(uri)?, listing, query.text("after")?, limit)
         .await?;
 
     let next = if events.len() == limit {
-        events.last().map(|last| last.id.clone())
+        events.last().map(|last_event| last_event.id.clone())
     } else {
         None
     };
@@ -502,7 +516,7 @@ async fn list_parked(
     State(node): State<Node>,
     uri: Uri,
 ) -> Result<Json<ParkedEventsPage>, Problem> {
-    let (parked, next) = event_page(&node, &uri, Listing::Parked).await?;
+    let (parked, next) = read_event_page(&node, &uri, EventListKind::Parked).await?;
     Ok(Json(ParkedEventsPage { parked, next }))
 }
 
@@ -510,7 +524,7 @@ async fn list_waiting(
     State(node): State<Node>,
     uri: Uri,
 ) -> Result<Json<WaitingEventsPage>, Problem> {
-    let (waiting, next) = event_page(&node, &uri, Listing::Waiting).await?;
+    let (waiting, next) = read_event_page(&node, &uri, EventListKind::Waiting).await?;
     Ok(Json(WaitingEventsPage { waiting, next }))
 }
 
@@ -525,7 +539,7 @@ async fn park(
     let ParkRequest { ids } = read_large_json(&node, &headers, body).await?;
     Ok(Json(
         node.sinks
-            .order(&caller, &name, SinkOrder::Park, EventSelection::Ids(ids))
+            .apply_command(&caller, &name, EventCommand::Park, EventSelection::Ids(ids))
             .await?,
     ))
 }
@@ -540,10 +554,10 @@ async fn retry_or_drop(
 ) -> Result<Json<Affected>, Problem> {
     let name = sink_name(&uri)?;
     let command = match PARKED_ACTION_PARAM.extract(&uri)?.as_str() {
-        "retry" => SinkOrder::Retry,
+        "retry" => EventCommand::Retry,
         _ => {
-            check_data(&node, &caller, &name).await?;
-            SinkOrder::Drop
+            check_data_scope(&node, &caller, &name).await?;
+            EventCommand::Drop
         }
     };
 
@@ -556,10 +570,12 @@ async fn retry_or_drop(
             ids: None,
             all: true,
         } => EventSelection::All,
-        ParkedSelection { .. } => return Err(choice_error("`ids` or `\"all\": true`")),
+        ParkedSelection { .. } => return Err(invalid_selection_error("`ids` or `\"all\": true`")),
     };
 
     Ok(Json(
-        node.sinks.order(&caller, &name, command, selection).await?,
+        node.sinks
+            .apply_command(&caller, &name, command, selection)
+            .await?,
     ))
 }

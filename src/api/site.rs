@@ -1,5 +1,5 @@
-//! `/v1/site` manages replication with a second site, which is a separate Ringfort cluster. One
-//! internal route receives that cluster's messages.
+//! `/v1/site` manages replication with a second site, which is a separate Ringfort cluster. The
+//! module also has the internal route that receives the other site's messages.
 
 use axum::body::Body;
 use axum::extract::State;
@@ -23,8 +23,9 @@ use ringfort_runtime::caller::Caller;
 
 const SITE_RESPONSE: describe::ResponseSpec =
     response::json::<SiteView>(200, "The link and the open invite");
-const NO_LINK: describe::ResponseSpec = response::problem(404, "There is no second site");
-const PEER_FAILED: describe::ResponseSpec =
+const NO_SECOND_SITE_RESPONSE: describe::ResponseSpec =
+    response::problem(404, "There is no second site");
+const OTHER_SITE_FAILED_RESPONSE: describe::ResponseSpec =
     response::problem(502, "The other site refused or is unreachable");
 const OCTET_STREAM: &str = "application/octet-stream";
 
@@ -49,23 +50,23 @@ pub(crate) fn routes() -> Routes {
                 "/v1/site",
                 Need::Operate,
                 "Remove the link and an open invite; needs `data` too",
-                remove,
+                remove_link,
             )
             .described(|| describe::removal().with_parameters(REMOVE_PARAMETERS)),
             Route::post(
                 "/v1/site/invite",
                 Need::Operate,
                 "Invite a second site; needs `data` too",
-                invite,
+                create_invite,
             )
             .described(describe_invite),
             Route::post(
                 "/v1/site/link",
                 Need::Operate,
                 "Accept a site's invite; needs `data` too",
-                link,
+                accept_invite,
             )
-            .described(describe_link),
+            .described(describe_accept_invite),
             Route::post(
                 "/v1/site/copy",
                 Need::Operate,
@@ -90,78 +91,78 @@ pub(crate) fn routes() -> Routes {
                 exchange::PATH,
                 Need::Site,
                 "Exchange messages with the other site (internal)",
-                serve_peer,
+                handle_site_message,
             )
-            .described(describe_serve_peer),
+            .described(describe_site_message),
         ],
-        in_path: Vec::new(),
+        path_parameters: Vec::new(),
     }
 }
 
 async fn show(State(node): State<Node>) -> Json<SiteView> {
-    Json(node.site.view().await)
+    Json(node.second_site.view().await)
 }
 
-async fn remove(
+async fn remove_link(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
     let accept_loss = parameter::parse(&uri, REMOVE_PARAMETERS)?.flag("accept_loss")?;
-    node.site.remove(&caller, accept_loss).await?;
+    node.second_site.remove(&caller, accept_loss).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn invite(
+async fn create_invite(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     JsonBody(request): JsonBody<InviteRequest>,
 ) -> Result<(StatusCode, Json<Invited>), Problem> {
-    let invited = node
-        .site
+    let created_invite = node
+        .second_site
         .invite(&caller, request, &node.authority.now())
         .await?;
-    Ok((StatusCode::CREATED, Json(invited)))
+    Ok((StatusCode::CREATED, Json(created_invite)))
 }
 
-async fn link(
+async fn accept_invite(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     JsonBody(request): JsonBody<LinkRequest>,
 ) -> Result<(StatusCode, Json<SiteView>), Problem> {
-    node.site.link(&caller, request).await?;
-    Ok((StatusCode::CREATED, Json(node.site.view().await)))
+    node.second_site.link(&caller, request).await?;
+    Ok((StatusCode::CREATED, Json(node.second_site.view().await)))
 }
 
 async fn resend_all(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
 ) -> Result<Json<SiteView>, Problem> {
-    node.site.copy(&caller).await?;
-    Ok(Json(node.site.view().await))
+    node.second_site.copy(&caller).await?;
+    Ok(Json(node.second_site.view().await))
 }
 
 async fn compare(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
 ) -> Result<Json<Comparison>, Problem> {
-    Ok(Json(node.site.compare(&caller).await?))
+    Ok(Json(node.second_site.compare(&caller).await?))
 }
 
 /// Handles one message from the other site, which authenticates with a bearer secret.
-async fn serve_peer(
+async fn handle_site_message(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Problem> {
     let message =
-        body::whole_at_any_rate(&node, &headers, body, exchange::MESSAGE_BYTES_MAX).await?;
+        body::read_all_at_any_rate(&node, &headers, body, exchange::MESSAGE_BYTES_MAX).await?;
     let reply = node
-        .site
+        .second_site
         .handle_request(
             peer::bearer(&headers).unwrap_or_default(),
-            caller.from,
+            caller.client_ip,
             &message.bytes,
         )
         .await?;
@@ -173,23 +174,23 @@ fn describe_invite() -> OperationSpec {
         .without_statuses(&[200])
 }
 
-fn describe_link() -> OperationSpec {
+fn describe_accept_invite() -> OperationSpec {
     let example =
         json!({ "invite": "ringfort-site-AQ", "buckets": ["orders"], "direction": "both" });
     describe::create_or_update::<LinkRequest, SiteView>(example)
         .without_statuses(&[200])
-        .with_responses(&[PEER_FAILED])
+        .with_responses(&[OTHER_SITE_FAILED_RESPONSE])
 }
 
 fn describe_compare() -> OperationSpec {
     describe::from_responses(&[
         response::json::<Comparison>(200, "The result for each bucket"),
-        NO_LINK,
-        PEER_FAILED,
+        NO_SECOND_SITE_RESPONSE,
+        OTHER_SITE_FAILED_RESPONSE,
     ])
 }
 
-fn describe_serve_peer() -> OperationSpec {
+fn describe_site_message() -> OperationSpec {
     describe::from_responses(&[
         response::stored(200, "The response, in an internal format"),
         response::problem(409, "The request conflicts with this site's state"),

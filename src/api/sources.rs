@@ -52,9 +52,9 @@ pub(crate) fn routes() -> Routes {
                 "/v1/sources/{name}",
                 Need::Operate,
                 "Create or replace a source; needs `data` too",
-                define,
+                create_or_replace,
             )
-            .described(describe_define),
+            .described(describe_create_or_replace),
             Route::delete(
                 "/v1/sources/{name}",
                 Need::Operate,
@@ -72,11 +72,11 @@ pub(crate) fn routes() -> Routes {
                 "/v1/sources/{name}/approve",
                 Need::Operate,
                 "Accept a held file; needs `data` too",
-                approve,
+                approve_import,
             )
             .described(describe_approve),
         ],
-        in_path: vec![parameter::path(
+        path_parameters: vec![parameter::path(
             "name",
             "The source",
             ParameterType::BUCKET_NAME,
@@ -96,9 +96,12 @@ pub struct Sources {
     pub sources: Vec<SourceView>,
 }
 
+/// Approves a file whose import is on hold, for example because it would remove too many rows from
+/// the bucket.
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SourceApproval {
+    /// The SHA-256 of that file, in hexadecimal.
     pub sha256: String,
 }
 
@@ -120,7 +123,7 @@ async fn show(
         .await
 }
 
-async fn define(
+async fn create_or_replace(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
@@ -148,26 +151,28 @@ async fn remove(
     let (node, name) = (&node, &SOURCE_PARAM.extract(&uri)?);
     NamedDefinition::new(node, Editable::Source, name)
         .write(&caller, &headers, |author| async move {
-            node.sources.act(&author, name, TaskAction::Remove).await
+            node.sources
+                .apply_action(&author, name, TaskAction::Remove)
+                .await
         })
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Runs, pauses or resumes a source, as the last path segment selects.
+/// Runs, pauses or resumes a source. The last path segment selects the action.
 async fn apply_action(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<SourceView>, Problem> {
     let name = SOURCE_PARAM.extract(&uri)?;
-    let action = TaskAction::named(&ACTION_PARAM.extract(&uri)?)?;
+    let action = TaskAction::from_path_segment(&ACTION_PARAM.extract(&uri)?)?;
 
-    node.sources.act(&caller, &name, action).await?;
+    node.sources.apply_action(&caller, &name, action).await?;
     Ok(Json(node.sources.view(&name, may_define(&caller)).await?))
 }
 
-async fn approve(
+async fn approve_import(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
@@ -188,7 +193,7 @@ fn describe_show() -> OperationSpec {
     ])
 }
 
-fn describe_define() -> OperationSpec {
+fn describe_create_or_replace() -> OperationSpec {
     let example =
         json!({ "from": "stations.csv", "bucket": "stations", "key": "icao", "every": "10m" });
     describe::create_or_update::<Document, SourceView>(example).conditional()

@@ -50,14 +50,14 @@ pub(crate) fn routes() -> Routes {
                 "/v1/status",
                 Need::Observe,
                 "Get this node's status",
-                status,
+                show_status,
             )
             .described(|| describe::ok::<Status>("The node's status")),
             Route::get(
                 "/v1/doctor",
                 Need::Observe,
                 "Read and verify all stored data",
-                doctor,
+                verify_stored_data,
             )
             .described(|| {
                 describe::from_responses(&[
@@ -66,7 +66,7 @@ pub(crate) fn routes() -> Routes {
                 ])
             }),
         ],
-        in_path: Vec::new(),
+        path_parameters: Vec::new(),
     }
 }
 
@@ -77,11 +77,11 @@ pub async fn healthz() -> &'static str {
 
 /// `GET /readyz` succeeds if clients should send requests to this node.
 pub async fn readyz(State(node): State<Node>) -> Result<&'static str, Problem> {
-    readiness::check(&node).map(|()| readiness::READY)
+    readiness::check(&node).map(|()| readiness::READY_BODY)
 }
 
 pub async fn metrics(State(node): State<Node>) -> Response {
-    let verdict_metrics = node.verdicts.prometheus().await;
+    let verdict_metrics = node.health_verdicts.render_prometheus().await;
     let text = node.status.metrics() + &node.trends.prometheus() + &verdict_metrics;
     (
         [(
@@ -93,10 +93,10 @@ pub async fn metrics(State(node): State<Node>) -> Response {
         .into_response()
 }
 
-pub async fn status(State(node): State<Node>) -> Json<Status> {
+pub async fn show_status(State(node): State<Node>) -> Json<Status> {
     Json(node.status.view())
 }
 
-pub async fn doctor(State(node): State<Node>) -> Result<Json<Examination>, Problem> {
+pub async fn verify_stored_data(State(node): State<Node>) -> Result<Json<Examination>, Problem> {
     Ok(Json(node.doctor.examine().await?))
 }

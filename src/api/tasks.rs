@@ -21,7 +21,9 @@ use crate::describe::{self, OperationSpec, response};
 use crate::endpoint::{Describe, Endpoint, Routes};
 use crate::json_body::JsonBody;
 use crate::parameter::{self, Parameter, ParameterType};
-use ringfort_base::limits::{LIST_PAGE_MAX, TIMEOUT_MS, TIMEOUT_MS_DEFAULT};
+use ringfort_base::limits::{
+    HEARTBEAT_TIMEOUT_MS_DEFAULT, HEARTBEAT_TIMEOUT_MS_RANGE, LIST_PAGE_MAX,
+};
 use ringfort_base::{rng, schema};
 use ringfort_features::task_action::TaskAction;
 use ringfort_features::task_view::TaskView;
@@ -38,7 +40,7 @@ use ringfort_proto::control::editable::Editable;
 use ringfort_proto::tasks::TaskError;
 use ringfort_proto::tasks::definition::{Document, duration_ms};
 use ringfort_proto::tasks::ledger::LedgerOutcome;
-use ringfort_proto::tasks::program::Life;
+use ringfort_proto::tasks::program::ProgramSession;
 use ringfort_proto::tasks::schedule::tick_text;
 use ringfort_proto::tasks::scheduler::Lease;
 use ringfort_runtime::caller::Caller;
@@ -47,13 +49,14 @@ use ringfort_runtime::error::NodeError;
 const TASK_PARAM: Param = Param::from_pattern("/v1/tasks/{name}");
 const ACTION_PARAM: Param = Param::from_pattern("/v1/tasks/{name}/{action}");
 
-/// The longest `wait` of a task worker, because proxies close idle requests after about this time.
+/// The longest time that a worker's poll may `wait` for an attempt. Proxies close idle requests
+/// after about this time.
 const TASK_WAIT_MS_MAX: u64 = 60_000;
-/// The maximum length of the URL that a program advertises, so that the list of all programs fits
-/// into one message.
+/// The maximum length of the URL that a program advertises. It ensures that the list of all
+/// programs fits into one message between nodes.
 const PROGRAM_URL_BYTES_MAX: usize = 256;
 
-const FENCED: describe::ResponseSpec = response::problem(
+const STALE_FENCE_RESPONSE: describe::ResponseSpec = response::problem(
     409,
     "`fenced`: the attempt has ended, so stop its work; `fence` is the latest fence",
 );
@@ -89,7 +92,7 @@ pub(crate) fn routes() -> Routes {
                 "/v1/tasks/{name}",
                 Need::Operate,
                 "Create or replace a task",
-                define,
+                create_or_replace,
             )
             .described(|| {
                 describe::create_or_update::<Document, TaskView>(
@@ -103,7 +106,7 @@ pub(crate) fn routes() -> Routes {
                 "/v1/tasks/{name}/runs",
                 Need::Observe,
                 "List a task's runs",
-                runs,
+                list_runs,
             )
             .described(|| {
                 describe_route(&[response::json::<RunsView>(
@@ -121,7 +124,7 @@ pub(crate) fn routes() -> Routes {
                 "Lease a task's next attempt, as a worker",
                 lease_attempt,
             )
-            .described(describe_take)
+            .described(describe_lease_attempt)
             .without_body(),
             Route::post(
                 "/v1/tasks/{name}/beat",
@@ -134,7 +137,7 @@ pub(crate) fn routes() -> Routes {
                     json!({ "fence": 7 }),
                     &[
                         response::json::<LeaseView>(200, "The lease was renewed"),
-                        FENCED,
+                        STALE_FENCE_RESPONSE,
                     ],
                 )
             }),
@@ -148,11 +151,14 @@ pub(crate) fn routes() -> Routes {
                 let example = json!({ "fence": 7, "outcome": "ok", "note": "3,211 rows" });
                 describe_route_with_body::<TaskReport>(
                     example,
-                    &[response::empty(204, "The result is recorded"), FENCED],
+                    &[
+                        response::empty(204, "The result is recorded"),
+                        STALE_FENCE_RESPONSE,
+                    ],
                 )
             }),
         ],
-        in_path: vec![parameter::path(
+        path_parameters: vec![parameter::path(
             "name",
             "The task",
             ParameterType::BUCKET_NAME,
@@ -174,7 +180,7 @@ pub(crate) fn program_routes() -> Routes {
                 "/v1/programs",
                 Need::Observe,
                 "List programs that send heartbeats",
-                programs,
+                list_programs,
             )
             .described(|| describe::ok::<Programs>("All programs, sorted by name")),
             Route::put(
@@ -183,12 +189,12 @@ pub(crate) fn program_routes() -> Routes {
                 "Send a program's heartbeat",
                 program_heartbeat,
             )
-            // Admit tokens that are limited to some buckets: a program needs a session even to
-            // use a single register.
-            .touching(Touches::Each)
+            // Also admit tokens that are limited to some buckets, because a program needs a session
+            // even if it uses only one bucket of kind `register`.
+            .touching(Touches::CheckedByHandler)
             .described(describe_program_heartbeat),
         ],
-        in_path: vec![parameter::path(
+        path_parameters: vec![parameter::path(
             "name",
             "The program",
             ParameterType::NAME,
@@ -205,11 +211,15 @@ pub struct Tasks {
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Lease")]
 pub struct LeaseView {
+    /// The time at which the run was due.
     #[schemars(transform = schema::time)]
     pub tick: String,
+    /// The attempt's fencing token. Send it with heartbeats and with the result.
     pub fence: u64,
+    /// Which attempt at this run the lease is for.
     #[serde(rename = "try")]
     pub try_number: u32,
+    /// How long the lease is valid, counted from when the request was sent.
     pub good_for_ms: u64,
 }
 
@@ -220,8 +230,11 @@ pub struct Programs {
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct ProgramLease {
+    /// The id of the program's session. Send it with each later heartbeat.
     pub life: String,
+    /// How long the session stays valid without another heartbeat.
     pub good_for_ms: u64,
+    /// The fencing token of each attempt that the program is running, by task name.
     pub fences: BTreeMap<String, u64>,
 }
 
@@ -229,12 +242,14 @@ pub struct ProgramLease {
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "TaskBeat")]
 pub struct TaskHeartbeat {
+    /// The fencing token of the attempt whose lease to renew.
     pub fence: u64,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TaskReport {
+    /// The fencing token of the attempt that has ended.
     pub fence: u64,
     #[schemars(transform = schema::one_of(&["ok", "failed", "unknown"]))]
     pub outcome: String,
@@ -245,13 +260,16 @@ pub struct TaskReport {
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "ProgramBeat")]
 pub struct ProgramHeartbeat {
+    /// The id of the session to renew. Omit it to start a new session.
     pub life: Option<String>,
+    /// The session's heartbeat timeout. It cannot change during a session.
     #[schemars(transform = schema::duration)]
     pub patience: Option<String>,
     pub url: Option<String>,
 }
 
-/// Returns the name of the task or program, which has the same position in both kinds of path.
+/// Returns the name of the task or program. The name is at the same position in `/v1/tasks/{name}`
+/// and `/v1/programs/{name}`.
 fn name_in_path(uri: &Uri) -> Result<String, Problem> {
     TASK_PARAM.extract(uri)
 }
@@ -260,8 +278,8 @@ fn lease_response(
     Lease {
         tick_ms,
         fence,
-        try_number,
-        good_for_ms,
+        attempt_number: try_number,
+        valid_for_ms: good_for_ms,
     }: Lease,
 ) -> Json<LeaseView> {
     Json(LeaseView {
@@ -289,7 +307,7 @@ pub async fn show(
         .await
 }
 
-pub async fn define(
+pub async fn create_or_replace(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
@@ -316,26 +334,28 @@ pub async fn remove(
     let (node, name) = (&node, &name_in_path(&uri)?);
     NamedDefinition::new(node, Editable::Task, name)
         .write(&caller, &headers, |author| async move {
-            node.tasks.act(&author, name, TaskAction::Remove).await
+            node.tasks
+                .apply_action(&author, name, TaskAction::Remove)
+                .await
         })
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Runs, pauses or resumes a task, as the last path segment selects.
+/// Runs, pauses or resumes a task. The last path segment selects the action.
 pub async fn apply_action(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<TaskView>, Problem> {
     let name = name_in_path(&uri)?;
-    let action = TaskAction::named(&ACTION_PARAM.extract(&uri)?)?;
+    let action = TaskAction::from_path_segment(&ACTION_PARAM.extract(&uri)?)?;
 
-    node.tasks.act(&caller, &name, action).await?;
+    node.tasks.apply_action(&caller, &name, action).await?;
     Ok(Json(node.tasks.view(&name, true).await?))
 }
 
-pub async fn runs(
+pub async fn list_runs(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
@@ -362,15 +382,16 @@ pub async fn runs(
     ))
 }
 
-/// Leases the next attempt of a task to a worker. Responds with 204 if none is due within `wait`.
+/// Leases the next attempt of a task to a worker. Responds with 204 if no attempt becomes due
+/// within the query's `wait`.
 pub async fn lease_attempt(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Response, Problem> {
     let name = name_in_path(&uri)?;
-    let query = parameter::parse(&uri, TAKE_PARAMETERS)?;
-    let session = Life::parse("as", query.text("as")?.unwrap_or_default())?;
+    let query = parameter::parse(&uri, LEASE_PARAMETERS)?;
+    let session = ProgramSession::parse("as", query.text("as")?.unwrap_or_default())?;
     let wait_ms = duration_ms(
         "wait",
         query.text("wait")?.unwrap_or("0s"),
@@ -378,7 +399,11 @@ pub async fn lease_attempt(
     )?;
 
     match query.text("create")? {
-        Some("always") => node.tasks.ensure_always(&caller, &name).await?,
+        Some("always") => {
+            node.tasks
+                .ensure_always_running_task(&caller, &name)
+                .await?
+        }
         Some(_) => return Err(TaskError::invalid("create", "can only be `always`").into()),
         None => {}
     }
@@ -400,7 +425,9 @@ pub async fn renew_lease(
     JsonBody(TaskHeartbeat { fence }): JsonBody<TaskHeartbeat>,
 ) -> Result<Json<LeaseView>, Problem> {
     Ok(lease_response(
-        node.tasks.beat(&name_in_path(&uri)?, fence).await?,
+        node.tasks
+            .renew_attempt(&name_in_path(&uri)?, fence)
+            .await?,
     ))
 }
 
@@ -415,25 +442,25 @@ pub async fn report_result(
         LedgerOutcome::Unknown,
     ]
     .into_iter()
-    .find(|known| known.name() == report.outcome);
+    .find(|candidate| candidate.name() == report.outcome);
     let outcome =
         outcome.ok_or_else(|| TaskError::invalid("outcome", "is `ok`, `failed` or `unknown`"))?;
 
     let name = name_in_path(&uri)?;
     let note = report.note.unwrap_or_default();
     node.tasks
-        .end_try(&name, report.fence, outcome, &note)
+        .end_attempt(&name, report.fence, outcome, &note)
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-pub async fn programs(State(node): State<Node>) -> Result<Json<Programs>, Problem> {
+pub async fn list_programs(State(node): State<Node>) -> Result<Json<Programs>, Problem> {
     Ok(Json(Programs {
         programs: node.tasks.programs().await?,
     }))
 }
 
-/// Renews a program's session, or starts a new one if the request names none.
+/// Renews a program's session, or starts a new session if the request has no session id.
 pub async fn program_heartbeat(
     State(node): State<Node>,
     uri: Uri,
@@ -445,16 +472,20 @@ pub async fn program_heartbeat(
         url,
     } = request;
     let name = name_in_path(&uri)?;
-    let is_new = session_text.is_none();
+    let is_new_session = session_text.is_none();
     let timeout_ms = timeout
-        .map(|text| duration_ms("patience", &text, TIMEOUT_MS))
+        .map(|text| duration_ms("patience", &text, HEARTBEAT_TIMEOUT_MS_RANGE))
         .transpose()?;
 
     let session = match session_text {
-        Some(text) => Life::parse("life", &text)?,
+        Some(text) => ProgramSession::parse("life", &text)?,
         None => {
-            let random = rng::nonzero_u64().map_err(NodeError::io("asking for randomness"))?;
-            Life::new(&name, timeout_ms.unwrap_or(TIMEOUT_MS_DEFAULT), random)?
+            let session_id = rng::nonzero_u64().map_err(NodeError::io("asking for randomness"))?;
+            ProgramSession::new(
+                &name,
+                timeout_ms.unwrap_or(HEARTBEAT_TIMEOUT_MS_DEFAULT),
+                session_id,
+            )?
         }
     };
 
@@ -477,7 +508,10 @@ pub async fn program_heartbeat(
     }
 
     let session_text = session.to_string();
-    let (good_for_ms, fences) = node.tasks.beat_program(session, url, is_new).await?;
+    let (good_for_ms, fences) = node
+        .tasks
+        .renew_program(session, url, is_new_session)
+        .await?;
     Ok(Json(ProgramLease {
         life: session_text,
         good_for_ms,
@@ -506,7 +540,7 @@ fn describe_action() -> OperationSpec {
     ])
 }
 
-const TAKE_PARAMETERS: &[Parameter] = &[
+const LEASE_PARAMETERS: &[Parameter] = &[
     parameter::query(
         "as",
         "The program's session (`life`)",
@@ -528,7 +562,7 @@ const TAKE_PARAMETERS: &[Parameter] = &[
     ),
 ];
 
-fn describe_take() -> OperationSpec {
+fn describe_lease_attempt() -> OperationSpec {
     let responses = [
         response::json::<LeaseView>(200, "The caller holds the attempt's lease"),
         response::empty(204, "No attempt is due; poll again"),
@@ -537,20 +571,23 @@ fn describe_take() -> OperationSpec {
             "The task is not for workers, or another process has the program's name",
         ),
     ];
-    describe_change(&responses).with_parameters(TAKE_PARAMETERS)
+    describe_change(&responses).with_parameters(LEASE_PARAMETERS)
 }
 
 fn describe_program_heartbeat() -> OperationSpec {
-    let renewed = response::json::<ProgramLease>(
+    let success_response = response::json::<ProgramLease>(
         200,
         "The session (`life`), and each attempt's fence by task",
     );
-    let conflict = response::problem(
+    let conflict_response = response::problem(
         409,
         "`name_taken`: another process has this name; `life_over`: the session's register ids went to \
          other programs, so forget them and start a new session",
     );
-    describe_route_with_body::<ProgramHeartbeat>(json!({ "patience": "10s" }), &[renewed, conflict])
+    describe_route_with_body::<ProgramHeartbeat>(
+        json!({ "patience": "10s" }),
+        &[success_response, conflict_response],
+    )
 }
 
 fn describe_route_with_body<T: JsonSchema>(

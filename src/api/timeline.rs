@@ -1,4 +1,5 @@
-//! `/v1/timeline` and `/v1/alarms` list the changes and the active alarms that all nodes report.
+//! `/v1/timeline` lists what has changed in the cluster, and `/v1/alarms` lists the active alarms.
+//! Both combine the reports of all nodes.
 
 use axum::Json;
 use axum::extract::State;
@@ -28,28 +29,31 @@ pub(crate) fn routes() -> Routes {
                 "/v1/timeline",
                 Need::Observe,
                 "List cluster changes with their causes",
-                timeline,
+                show_timeline,
             )
             .described(describe_timeline),
             Route::get(
                 "/v1/alarms",
                 Need::Observe,
                 "List the active alarms of all nodes",
-                alarms,
+                list_alarms,
             )
             .described(|| {
                 describe::ok::<AllAlarms>("The alarms, each with the nodes that report it")
             }),
         ],
-        in_path: Vec::new(),
+        path_parameters: Vec::new(),
     }
 }
 
-pub async fn alarms(State(node): State<Node>) -> Json<AllAlarms> {
-    Json(node.alarms.of_all().await)
+pub async fn list_alarms(State(node): State<Node>) -> Json<AllAlarms> {
+    Json(node.alarms.collect_from_all_nodes().await)
 }
 
-pub async fn timeline(State(node): State<Node>, uri: Uri) -> Result<Json<TimelineView>, Problem> {
+pub async fn show_timeline(
+    State(node): State<Node>,
+    uri: Uri,
+) -> Result<Json<TimelineView>, Problem> {
     let query = parameter::parse(&uri, TIMELINE_PARAMETERS)?;
     let limit = query.number("limit")?.unwrap_or(TIMELINE_PAGE);
     if limit == 0 || limit > TIMELINE_PAGE_MAX {
@@ -60,7 +64,7 @@ pub async fn timeline(State(node): State<Node>, uri: Uri) -> Result<Json<Timelin
 
     let kind = query.text("kind")?.map(str::to_owned);
     if let Some(name) = &kind
-        && Kind::named(name).is_none()
+        && Kind::from_name(name).is_none()
     {
         let kinds = KINDS.map(Kind::name).join(", ");
         let detail = format!(
@@ -85,9 +89,9 @@ pub async fn timeline(State(node): State<Node>, uri: Uri) -> Result<Json<Timelin
 fn parse_period(query: &Query, name: &'static str) -> Result<Option<Period>, Problem> {
     match query.text(name)? {
         None | Some("") => Ok(None),
-        Some(text) => Filter::period(text)
+        Some(text) => Filter::parse_period(text)
             .map(Some)
-            .map_err(|why| Problem::bad_parameter(format!("`{name}` is {why}"))),
+            .map_err(|reason| Problem::bad_parameter(format!("`{name}` is {reason}"))),
     }
 }
 

@@ -1,4 +1,5 @@
-//! `POST /v1/kv/{bucket}` stores a value under a new key that sorts by time.
+//! `POST /v1/kv/{bucket}` appends a value to a topic. A topic is a key prefix, and each value gets
+//! a new key under it that sorts by time.
 
 use axum::Json;
 use axum::extract::{Request, State};
@@ -26,8 +27,8 @@ use ringfort_proto::watch::topic;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::telemetry::Operation;
 
-/// The longest prefix that leaves room in a key for the generated name.
-const PREFIX_BYTES_MAX: usize = KEY_BYTES_MAX - topic::NAME_BYTES_MAX;
+/// The maximum length of a prefix, which leaves room in the key for the generated suffix.
+const PREFIX_BYTES_MAX: usize = KEY_BYTES_MAX - topic::GENERATED_KEY_BYTES_MAX;
 
 pub(crate) fn routes() -> Routes {
     Routes {
@@ -42,7 +43,7 @@ pub(crate) fn routes() -> Routes {
             .touching(Touches::Keys)
             .described(describe_append),
         ],
-        in_path: Vec::new(),
+        path_parameters: Vec::new(),
     }
 }
 
@@ -73,26 +74,28 @@ async fn append(State(node): State<Node>, request: Request) -> Result<Response, 
     }
 
     let content_type = headers::content_type(&parts.headers)?;
-    let payload = body::whole(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
+    let payload = body::read_all(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
 
     // All retries of a request with an `Idempotency-Key` must write to the same key.
-    let name = match parts
+    let key_suffix = match parts
         .headers
         .get(headers::IDEMPOTENCY_KEY)
         .zip(options.idempotency.as_ref())
     {
-        Some((header, operation)) => topic::name_of_retries(header.as_bytes(), operation),
-        None => node.topics.next_name().await?,
+        Some((header, operation_id)) => {
+            topic::key_for_idempotent_append(header.as_bytes(), operation_id)
+        }
+        None => node.topics.next_key().await?,
     };
 
-    let key = format!("{prefix}{name}");
+    let key = format!("{prefix}{key_suffix}");
     let action = Action::Put {
         content_type,
         body: Blob(payload.bytes.clone()),
         ttl_ms: None,
     };
     let receipt = node
-        .keys
+        .kv
         .put(
             &bucket,
             Key::new(key.clone().into_bytes()).map_err(NodeError::from)?,
@@ -116,10 +119,11 @@ const APPEND_PARAMETERS: &[Parameter] = &[
 ];
 
 fn describe_append() -> OperationSpec {
-    let stored = response::json::<AppendResponse>(201, "The value is stored on disk under `key`");
+    let success_response =
+        response::json::<AppendResponse>(201, "The value is stored on disk under `key`");
     kv::describe_write_responses()
         .without_statuses(&[200, 412, 414, 428])
-        .with_responses(&[stored])
+        .with_responses(&[success_response])
         .with_parameters(APPEND_PARAMETERS)
         .value_body()
 }

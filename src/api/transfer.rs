@@ -52,7 +52,7 @@ pub(crate) fn routes() -> Routes {
             .touching(Touches::Keys)
             .described(describe_export),
         ],
-        in_path: vec![parameter::BUCKET_NAME_IN_PATH],
+        path_parameters: vec![parameter::BUCKET_NAME_IN_PATH],
     }
 }
 
@@ -66,9 +66,9 @@ pub async fn import(
     request: Request,
 ) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
-    let name = BUCKET_PARAM.extract(&parts.uri)?;
+    let bucket = BUCKET_PARAM.extract(&parts.uri)?;
     let query = parameter::parse(&parts.uri, IMPORT_PARAMETERS)?;
-    let existing = match query.text("existing")? {
+    let on_existing_row = match query.text("existing")? {
         None | Some("replace") => ExistingRow::Replace,
         Some("keep") => ExistingRow::Keep,
         Some(_) => {
@@ -89,7 +89,7 @@ pub async fn import(
 
     let format = import_format(&query, &content_type)?;
 
-    let shape = ParseOptions {
+    let parse_options = ParseOptions {
         format,
         key: query.text("key")?.map(str::to_owned),
         encoding: parse_encoding(query.text("encoding")?.or(content_type.charset.as_deref()))?,
@@ -108,15 +108,23 @@ pub async fn import(
     let body = body::stream(body, IMPORT_STALL_TIMEOUT);
     let import = node
         .imports
-        .begin(&caller, &name, ImportOptions { shape, existing }, body)
+        .begin(
+            &caller,
+            &bucket,
+            ImportOptions {
+                parse_options,
+                existing: on_existing_row,
+            },
+            body,
+        )
         .await?;
     if lines::are_requested(&parts.headers) {
         return Ok(lines::stream_progress(move |progress| import.run(progress)));
     }
 
     let report = import.run_without_progress().await?;
-    // 207 is still a success for clients that check only for 2xx, but lets others detect rejected
-    // rows.
+    // Status 207 (Multi-Status) lets a client detect rejected rows, and still counts as a success
+    // for a client that checks only for 2xx.
     let status = if report.rejected == 0 {
         StatusCode::OK
     } else {
@@ -127,7 +135,7 @@ pub async fn import(
 
 /// Chooses the import format from the `format` parameter, or else from the content type.
 fn import_format(query: &Query, content_type: &ContentType) -> Result<Format, Problem> {
-    // A workbook counts as CSV here, because the importer recognises it by its content.
+    // XLSX maps to `Format::Csv`, because the importer detects a workbook by its content.
     match (query.text("format")?, content_type.media_type.as_str()) {
         (Some("csv" | "xlsx"), _) | (None, CSV | XLSX) => Ok(Format::Csv),
         (Some("ndjson"), _) | (None, NDJSON) => Ok(Format::Ndjson),
@@ -180,11 +188,11 @@ fn parse_separator(query: &Query) -> Result<Option<u8>, Problem> {
 }
 
 fn parse_skip_lines(query: &Query) -> Result<Option<u32>, Problem> {
-    let not_a_number =
+    let not_a_number_error =
         |_| Problem::bad_parameter("skip_lines is the number of lines above the header");
     query
         .text("skip_lines")?
-        .map(|text| text.parse().map_err(not_a_number))
+        .map(|text| text.parse().map_err(not_a_number_error))
         .transpose()
 }
 
@@ -212,7 +220,7 @@ fn parse_content_type(headers: &HeaderMap) -> ContentType {
 }
 
 pub async fn export(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
-    let name = BUCKET_PARAM.extract(&uri)?;
+    let bucket = BUCKET_PARAM.extract(&uri)?;
     let query = parameter::parse(&uri, EXPORT_PARAMETERS)?;
     let for_spreadsheet = match query.text("for")? {
         None => false,
@@ -221,18 +229,18 @@ pub async fn export(State(node): State<Node>, uri: Uri) -> Result<Response, Prob
     };
 
     let separator = parse_separator(&query)?.unwrap_or(b',');
-    let csv = export::ExportFormat::Csv(CsvStyle {
+    let csv_format = export::ExportFormat::Csv(CsvStyle {
         separator,
         for_spreadsheet,
     });
     let format = match export_format(&query)? {
-        Some(Format::Csv) => csv,
-        None if for_spreadsheet => csv,
+        Some(Format::Csv) => csv_format,
+        None if for_spreadsheet => csv_format,
         Some(Format::Ndjson) | None => export::ExportFormat::Ndjson,
     };
 
     let prefix = query.bytes("prefix").unwrap_or_default().to_vec();
-    let chunks = node.exports.export(&name, prefix, format).await?;
+    let chunks = node.exports.export(&bucket, prefix, format).await?;
     let body = Body::from_stream(stream::unfold(chunks, async |mut chunks| {
         let chunk = chunks.recv().await?;
         drill::maybe_panic_in_body();

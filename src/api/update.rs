@@ -9,7 +9,7 @@ use crate::describe::{self, OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Parameter, ParameterType};
 use crate::refusal::not_found;
-use ringfort_admin::update::Order;
+use ringfort_admin::update::OperatorCommand;
 use ringfort_admin::update::view::UpdateView;
 use ringfort_base::limits::IMPORT_STALL_TIMEOUT;
 use ringfort_http::body;
@@ -72,7 +72,7 @@ pub(crate) fn routes() -> Routes {
             })
             .without_body(),
         ],
-        in_path: vec![parameter::path(
+        path_parameters: vec![parameter::path(
             "order",
             "The action to perform",
             ParameterType::OneOf(&[
@@ -87,7 +87,8 @@ pub async fn show(State(node): State<Node>) -> Json<UpdateView> {
     Json(node.updates.view())
 }
 
-/// Receives a signed release and starts the update to it. With `wait`, the update is only staged.
+/// Receives a signed release and starts a rolling update to that release. With the query flag
+/// `wait`, the update is only staged, and starts on `resume`.
 pub async fn upload_release(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -95,7 +96,7 @@ pub async fn upload_release(
 ) -> Result<(StatusCode, Json<UpdateView>), Problem> {
     let (parts, body) = request.into_parts();
     let stage_only = parse_flag(parameter::parse(&parts.uri, UPLOAD_PARAMETERS)?.text("wait")?);
-    let offered = node
+    let update_view = node
         .updates
         .offer_release(
             &caller,
@@ -103,32 +104,35 @@ pub async fn upload_release(
             stage_only,
         )
         .await?;
-    Ok((StatusCode::ACCEPTED, Json(offered)))
+    Ok((StatusCode::ACCEPTED, Json(update_view)))
 }
 
-/// `POST /v1/update/{order}` controls the current update. `fetch` instead downloads a release from
-/// the vendor.
+/// Applies the action in the last path segment, such as `pause` or `rollback`, to the current
+/// update. The action `fetch` instead downloads a release from the vendor.
 pub async fn apply_action(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<UpdateView>, Problem> {
-    let name = ACTION_PARAM.extract(&uri)?;
-    if name == "fetch" {
-        let pre_releases =
+    let action_name = ACTION_PARAM.extract(&uri)?;
+    if action_name == "fetch" {
+        let includes_pre_releases =
             parse_flag(parameter::parse(&uri, ACTION_PARAMETERS)?.text("pre_releases")?);
-        let channel = if pre_releases {
+        let channel = if includes_pre_releases {
             Channel::PreReleases
         } else {
             Channel::Stable
         };
-        let offered = node.updates.fetch_release(&caller, channel, false).await?;
-        return Ok(Json(offered.unwrap_or_else(|| node.updates.view())));
+        let update_view = node.updates.fetch_release(&caller, channel, false).await?;
+        return Ok(Json(update_view.unwrap_or_else(|| node.updates.view())));
     }
 
     let detail = "an update takes the orders fetch, pause, resume, cancel, rollback, finish and raise; nothing was changed";
-    let action = Order::named(&name).ok_or_else(|| not_found("not_found", detail))?;
-    Ok(Json(node.hub.order_update(&caller, action).await?))
+    let action =
+        OperatorCommand::from_name(&action_name).ok_or_else(|| not_found("not_found", detail))?;
+    Ok(Json(
+        node.vendor_hub.run_update_command(&caller, action).await?,
+    ))
 }
 
 /// Parses a query flag leniently. Any value, even an empty one, means true, except for the usual

@@ -1,5 +1,5 @@
-//! Builds the response for a stored value, with its siblings (concurrently written versions) and
-//! headers, and keeps browsers from executing its content.
+//! Builds the HTTP response for a stored value, including its siblings (concurrently written
+//! versions). The response's headers keep browsers from executing the value.
 
 use axum::Json;
 use axum::body::Body;
@@ -21,28 +21,32 @@ use crate::headers::{CONTEXT, header_value};
 use crate::ranges;
 use crate::refusal::not_found;
 
-/// The original content type of a value that is served as a download.
+/// The header with the original content type of a value that is served as a download.
 pub const ORIGINAL_CONTENT_TYPE: HeaderName = HeaderName::from_static("ringfort-content-type");
-/// An upper bound on how stale the returned value is.
+/// The header with an upper bound on the staleness of the returned value.
 pub const AGE_MS: HeaderName = HeaderName::from_static("ringfort-age-ms");
-/// A value's remaining TTL. Caches need it because an expiry produces no change event. It is a
-/// duration because the reader's clock may differ.
+/// The header with a value's remaining TTL. Caches need it, because an expiry produces no change
+/// event. The TTL is a duration and not a time, because the reader's clock may differ.
 const EXPIRES_IN_MS: HeaderName = HeaderName::from_static("ringfort-expires-in-ms");
-/// The record's strong fields that could not be read, and so are missing from the response.
+/// The header that lists the strongly consistent fields of a record that could not be read. These
+/// fields are missing from the response.
 pub(crate) const UNAVAILABLE_FIELDS: HeaderName =
     HeaderName::from_static("ringfort-unavailable-fields");
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct Siblings {
     pub siblings: Vec<SiblingView>,
+    /// The causal context. A write that sends it replaces all these siblings.
     pub context: String,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct SiblingView {
+    /// The sibling's number, counted from 0.
     pub sibling: usize,
     pub content_type: String,
     pub size: usize,
+    /// When the sibling was written.
     #[schemars(transform = schema::time)]
     pub at: String,
     #[schemars(transform = schema::base64)]
@@ -55,7 +59,7 @@ pub(crate) fn no_such_key() -> Problem {
     not_found("no_such_key", "this key has no value")
 }
 
-/// Serves the live sibling with this zero-based number.
+/// Serves one sibling. `number` counts from zero, and skips deleted and expired siblings.
 pub(crate) fn sibling_response(value: &Value, number: usize) -> Result<Response, Problem> {
     let sibling = value
         .object
@@ -69,39 +73,42 @@ pub(crate) fn sibling_response(value: &Value, number: usize) -> Result<Response,
     Ok(response)
 }
 
-pub(crate) fn read_response(value: &Value, request: &HeaderMap) -> Result<Response, Problem> {
-    read_response_with_etag(value, request, &value.object.etag(value.now_ms))
+pub(crate) fn read_response(
+    value: &Value,
+    request_headers: &HeaderMap,
+) -> Result<Response, Problem> {
+    read_response_with_etag(value, request_headers, &value.object.etag(value.now_ms))
 }
 
 /// Builds the response to a read, and evaluates conditional and range headers against `etag`.
 /// Concurrent values produce a 300 response that lists them all.
 pub(crate) fn read_response_with_etag(
     value: &Value,
-    request: &HeaderMap,
+    request_headers: &HeaderMap,
     etag: &str,
 ) -> Result<Response, Problem> {
-    let mut live = value.object.live(value.now_ms);
-    let first = live.next();
-    let has_siblings = live.next().is_some();
+    let mut live_siblings = value.object.live(value.now_ms);
+    let first_sibling = live_siblings.next();
+    let has_siblings = live_siblings.next().is_some();
     let etag = header_value(etag);
 
-    let mut response = match first {
+    let mut response = match first_sibling {
         None => {
-            // The value is deleted or has expired. The response still gets the context, which lets
-            // the next writer replace the tombstone.
+            // The value is deleted or has expired. The response still gets the causal context,
+            // which lets the next write replace the tombstone.
             no_such_key().into_response()
         }
-        Some(_) if !ranges::satisfies_if_match(request, &etag) => {
+        Some(_) if !ranges::satisfies_if_match(request_headers, &etag) => {
             Problem::from(NodeError::from(Refusal::ConditionFailed)).into_response()
         }
-        Some(_) if etag::is_known(request, etag.as_bytes()) => {
+        Some(_) if etag::matches_if_none_match(request_headers, etag.as_bytes()) => {
             StatusCode::NOT_MODIFIED.into_response()
         }
-        Some(only) if !has_siblings => ranges::apply_to_response(
-            raw_response(only, value.now_ms),
-            only,
+        Some(only_sibling) if !has_siblings => ranges::apply_to_response(
+            raw_response(only_sibling, value.now_ms),
+            only_sibling,
             value.now_ms,
-            request,
+            request_headers,
             &etag,
         ),
         Some(_) => {
@@ -114,7 +121,7 @@ pub(crate) fn read_response_with_etag(
 
     let headers = response.headers_mut();
     headers.insert(CONTEXT, header_value(&value.context));
-    if first.is_some() {
+    if first_sibling.is_some() {
         headers.insert(header::ETAG, etag);
     }
     if let Some(expires_ms) = value
@@ -137,7 +144,8 @@ pub(crate) fn read_response_with_etag(
     Ok(response)
 }
 
-/// Returns the concurrent values, and the context with which a write replaces them all.
+/// Returns the concurrent values, and the causal context that a write must send to replace them
+/// all.
 pub(crate) fn siblings(value: &Value) -> Siblings {
     let to_view = |(number, sibling): (usize, &Sibling)| {
         let (content_type, body) = sibling
@@ -177,21 +185,21 @@ pub(crate) fn raw_response(sibling: &Sibling, now_ms: u64) -> Response {
 pub(crate) fn non_executable_response(content_type: &str, coding: &str, body: &Blob) -> Response {
     let mut response = Response::new(Body::from(body.0.clone()));
     let headers = response.headers_mut();
-    // Reserve space for the headers that the middleware and the server add, or the map would grow
-    // on every read.
+    // Reserve space for the headers that the middleware and the server add later. Otherwise every
+    // read would reallocate the header map.
     headers.reserve(12);
     if !coding.is_empty() {
         headers.insert(header::CONTENT_ENCODING, header_value(coding));
     }
 
-    let executable = is_executable(content_type);
-    let served_type = if executable || content_type.is_empty() {
+    let serves_as_download = is_executable(content_type);
+    let served_type = if serves_as_download || content_type.is_empty() {
         HeaderValue::from_static("application/octet-stream")
     } else {
         header_value(content_type)
     };
     headers.insert(header::CONTENT_TYPE, served_type);
-    if executable {
+    if serves_as_download {
         headers.insert(ORIGINAL_CONTENT_TYPE, header_value(content_type));
         headers.insert(
             header::CONTENT_DISPOSITION,
@@ -225,14 +233,14 @@ pub(crate) fn is_executable(content_type: &str) -> bool {
         return false;
     }
 
-    // Check every type in a comma-separated list, because a browser uses the last one. Later items
-    // without a slash are skipped: they can be parts of a quoted parameter, such as a video's
-    // codecs.
-    let mut members = content_type.split(',');
-    members
+    // Check every type in a comma-separated list, because a browser uses the last type. After the
+    // first item, skip items without a slash: they can be parts of a quoted parameter, such as a
+    // video's list of codecs.
+    let mut items = content_type.split(',');
+    items
         .next()
         .into_iter()
-        .chain(members.filter(|member| member.contains('/')))
+        .chain(items.filter(|item| item.contains('/')))
         .any(is_executable_type)
 }
 
@@ -248,12 +256,12 @@ fn is_executable_type(content_type: &str) -> bool {
     };
 
     let is_token_char = |c: char| c.is_ascii_alphanumeric() || "!#$&^_.+-".contains(c);
-    let malformed = main_type.is_empty()
+    let is_malformed = main_type.is_empty()
         || subtype.is_empty()
         || !main_type.chars().all(is_token_char)
         || !subtype.chars().all(is_token_char);
 
-    let scriptable = [
+    let scriptable_keywords = [
         "html",
         "xml",
         "svg",
@@ -265,15 +273,17 @@ fn is_executable_type(content_type: &str) -> bool {
         "vbscript",
         "wasm",
     ];
-    let embedding_types = [
+    let other_executable_types = [
         "application/pdf",
         "application/x-shockwave-flash",
         "text/css",
         "text/cache-manifest",
     ];
-    malformed
-        || scriptable.iter().any(|word| subtype.contains(word))
-        || embedding_types.contains(&media_type.as_str())
+    is_malformed
+        || scriptable_keywords
+            .iter()
+            .any(|word| subtype.contains(word))
+        || other_executable_types.contains(&media_type.as_str())
         || matches!(main_type, "multipart" | "message")
 }
 

@@ -1,9 +1,8 @@
-//! Distinguishes the app's own failures from those that Ringfort or an external server caused. The
-//! decision rests on the responses to a call's nested requests, because the app may catch an error
-//! and throw a different one.
+//! Distinguishes the app's own failures from those that Ringfort or an external server caused.
 //!
-//! A nested request is one that the app's code sends during a call, to Ringfort's API or to an
-//! external server.
+//! During a call, the app's code sends "nested requests" to Ringfort's API or to external servers.
+//! The responses to these requests show who caused a failure. The error that the app throws does
+//! not, because the app may catch one error and throw another.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
@@ -16,32 +15,33 @@ use crate::messages::{FROM_SERVER_HEADER, ServerFailure};
 use ringfort_base::message::without_outcome;
 use ringfort_features::queues::nested::JobRun;
 
-/// An error response to a nested request. If the call then fails, the app's version is not to
-/// blame.
+/// A failure of a nested request that is outside the app's control. If the call then fails, that
+/// failure is not counted against the app's version.
 #[derive(Clone)]
-pub(crate) enum Obstacle {
-    /// Ringfort cannot serve the request now, or lacks a setting. This does not use up one of a
-    /// job's tries.
+pub(crate) enum DependencyFailure {
+    /// Ringfort cannot serve the request now, or lacks a setting. A queued job that fails for this
+    /// reason does not use up an attempt.
     Refusal { status: u16, detail: String },
-    /// An external server has failed. If it has an outage, the job uses up no try.
+    /// An external server has failed. If the server is down or overloaded, a queued job does not
+    /// use up an attempt.
     Server(ServerFailure),
 }
 
-/// One run of a queued job. The driver of the engine process records here what the queue worker
-/// needs to decide whether a failure or a timeout is the job's own fault.
+/// One run of a queued job. The code that manages the engine process records facts about the run
+/// here. From them, the queue worker decides whether a failure or a timeout is the job's own fault.
 pub(crate) struct Attempt {
     pub(crate) run: Arc<JobRun>,
-    /// The detail text of the first nested request that Ringfort refused, or that met a server's
-    /// outage.
-    pub(crate) refusal: OnceLock<String>,
+    /// The error message of the first nested request that Ringfort refused or that failed because
+    /// of a server's outage.
+    pub(crate) dependency_error: OnceLock<String>,
     /// Whether the job shared its process with another job, which may have hogged the CPU or held a
     /// lock.
-    pub(crate) shared_process: AtomicBool,
+    pub(crate) has_shared_process: AtomicBool,
     /// Whether the job's process was killed from outside, for example by the OOM killer.
     pub(crate) was_killed: AtomicBool,
 }
 
-impl Obstacle {
+impl DependencyFailure {
     pub(crate) fn from_response(response: &Response<Bytes>) -> Option<Self> {
         #[derive(Deserialize)]
         struct Problem {
@@ -60,9 +60,9 @@ impl Obstacle {
             return None;
         }
 
-        // A 404 is an obstacle only if the whole bucket is missing. An app can access only the
-        // buckets in its manifest, so an admin must have removed the bucket, for example to restore
-        // it.
+        // A 404 is outside the app's control only if the whole bucket is missing. An app can access
+        // only the buckets in its manifest, so an admin must have removed the bucket, for example
+        // to restore it from a backup.
         let problem = serde_json::from_slice::<Problem>(response.body());
         if status == 404
             && !problem
@@ -75,7 +75,7 @@ impl Obstacle {
         let detail = problem.map(|problem| without_outcome(problem.detail));
         Some(Self::Refusal {
             status,
-            detail: detail.unwrap_or_else(|_no_problem| response.status().to_string()),
+            detail: detail.unwrap_or_else(|_parse_error| response.status().to_string()),
         })
     }
 }
@@ -84,8 +84,8 @@ impl Attempt {
     pub(crate) fn new(run: Arc<JobRun>) -> Self {
         Self {
             run,
-            refusal: OnceLock::new(),
-            shared_process: false.into(),
+            dependency_error: OnceLock::new(),
+            has_shared_process: false.into(),
             was_killed: false.into(),
         }
     }

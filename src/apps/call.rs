@@ -1,4 +1,5 @@
-//! A call into the app's code: the work that is queued for an engine process, and its outcome.
+//! A call into the app's code: the work that is queued for an engine process (which runs the app's
+//! JavaScript), and the outcome of that work.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -21,30 +22,36 @@ use ringfort_proto::access::scope::Scope;
 use ringfort_proto::control::State;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::lease::LeaseWatch;
-use ringfort_runtime::share::{Part, Share};
+use ringfort_runtime::share::{Share, SharePermit};
 use ringfort_runtime::share_owner::is_number_of_visitor;
 
 /// How long a call may wait in the queue for an engine process.
 pub(crate) const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a device's calls are refused after one of them exceeded the CPU or memory limit. Such a
-/// call stalls all other calls in its process, so a device must not be able to repeat it at will.
+/// How long a device's calls are refused after one of its calls has exceeded the CPU or memory
+/// limit. Such a call stalls all other calls in its process, so a device must not be able to repeat
+/// the call at will.
 pub const DEVICE_BAN_DURATION: Duration = Duration::from_secs(10);
 
-/// The kind of work that an engine process runs. Each role has its own processes. Otherwise
-/// handlers that wait for methods could fill all call slots, a CPU-heavy job would delay devices,
-/// and one bad event would abort all tasks.
+/// The kind of work that an engine process runs. Each role has its own processes. If processes were
+/// shared, HTTP handlers that wait for object methods could fill all call slots, a CPU-heavy job
+/// would delay devices, and one bad sink event would abort all tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Role {
+    /// Calls of the app's HTTP handler, `fetch`.
     Handlers,
-    /// Handler calls from callers who are not signed in. Anybody can send them, so they share no
-    /// process with other callers.
+    /// HTTP handler calls from visitors, who are not signed in. Anybody can send such calls, so
+    /// they share no process with the calls of other callers.
     Visitors,
+    /// Methods and timers of stored objects.
     Methods,
-    /// The methods that the handler calls for visitors.
+    /// Methods of stored objects that the HTTP handler calls on behalf of visitors.
     VisitorMethods,
+    /// Runs of scheduled tasks.
     Tasks,
+    /// Deliveries of sink events to the app.
     Consumers,
+    /// Jobs from queues.
     Workers,
 }
 
@@ -54,7 +61,8 @@ impl Role {
     }
 }
 
-/// A request extension that marks a call from the app's pages.
+/// The user or anonymous visitor who calls the app from its web pages. It is attached to the
+/// request as an extension.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum WebCaller {
@@ -90,19 +98,21 @@ pub enum CallError {
     NotRunning,
     Busy,
     /// An earlier call from this device exceeded a limit; see [`DEVICE_BAN_DURATION`].
-    Barred,
+    DeviceBanned,
     Refused(Box<NodeError>),
-    /// The code threw or exceeded a limit. The text may contain device data.
+    /// The app's code threw an error or exceeded a limit. The text may contain device data.
     Failed(String),
-    /// A nested request failed with this status, and the app did not catch the error.
-    Store {
+    /// A request that the app's code sent to Ringfort or to an external server failed with this
+    /// status, and the app did not catch the error.
+    NestedRequestFailed {
         status: u16,
     },
-    /// The call had no effect and can run again. Either Ringfort refused a task's request before
-    /// the task had changed anything, or a speculative method must wait for a read of its row.
+    /// The call had no effect and can run again. There are two causes. Ringfort refused a task's
+    /// request before the task had changed anything. Or a method ran speculatively, on a row that
+    /// may be stale, and must run again after a consistent read.
     Deferred,
-    /// A speculative method failed. Such a method runs on the local replica's row, which may be
-    /// stale.
+    /// A method failed while it ran speculatively, on the local replica's row. That row may be
+    /// stale, so the caller must confirm the failure against the current row.
     Unconfirmed(Box<UnconfirmedFailure>),
     /// The engine process ended before the call had sent any write.
     Interrupted,
@@ -116,21 +126,23 @@ impl From<NodeError> for CallError {
     }
 }
 
-/// A failure that is not recorded yet, because a stale row may have caused it.
+/// A method's failure that is not recorded yet, because a stale copy of the object's row may have
+/// caused it.
 pub struct UnconfirmedFailure {
     pub(crate) call: Call,
     pub(crate) failure: EngineFailure,
     /// Whether this was the first failure that broke the engine process.
     pub(crate) broke_process: bool,
-    /// Whether Ringfort or an external server could not serve one of the call's nested requests.
-    pub(crate) met_obstacle: bool,
+    /// Whether Ringfort or an external server could not serve a request that the app's code sent
+    /// during the call.
+    pub(crate) had_dependency_failure: bool,
 }
 
 impl UnconfirmedFailure {
     /// Passes this failure to the waiting caller, as [`CallError::Unconfirmed`].
     pub(crate) fn send(mut self) {
         let reply = std::mem::replace(&mut self.call.reply, oneshot::channel().0);
-        let _caller_left = reply.send(Err(CallError::Unconfirmed(Box::new(self))));
+        let _ignored_if_caller_left = reply.send(Err(CallError::Unconfirmed(Box::new(self))));
     }
 }
 
@@ -145,8 +157,8 @@ pub(crate) type CallOutcome = Result<Response<Bytes>, CallError>;
 pub(crate) struct Call {
     pub(crate) work: Work,
     /// A number that identifies the calling device or, for a timer, the stored object.
-    pub(crate) sender: Option<u64>,
-    pub(crate) began: Instant,
+    pub(crate) sender_id: Option<u64>,
+    pub(crate) queued_at: Instant,
     pub(crate) reply: oneshot::Sender<CallOutcome>,
 }
 
@@ -158,18 +170,22 @@ pub(crate) enum Work {
         headers: String,
         body: Bytes,
         device: Option<Arc<Device>>,
-        /// See [`ToEngine::Fetch`].
+        /// A device's token claims in Base64url, or a [`WebCaller`] as JSON. Empty for other
+        /// callers.
         identity: String,
         role: Role,
+        /// The caller's quota of this node's resources, if the caller has one.
         share: Option<Arc<Share>>,
-        /// The id of the caller's token, if the caller has no share.
+        /// A hash that identifies the caller's token, which keeps the idempotency keys of different
+        /// tokens apart.
         token: Option<u64>,
-        _permits: (OwnedSemaphorePermit, Option<Part>),
+        _permits: (OwnedSemaphorePermit, Option<SharePermit>),
     },
     Method {
         export: String,
         input: String,
-        /// The state may be stale, so a failure ends the call with [`CallError::Unconfirmed`].
+        /// Whether the object's state in `input` may be stale. If so, a failure ends the call with
+        /// [`CallError::Unconfirmed`].
         is_speculative: bool,
     },
     Job {
@@ -190,9 +206,9 @@ impl Work {
         }
     }
 
-    /// Selects the queue for this work. A visitor's method call uses the visitors' queue, if the
-    /// version has one.
-    pub(crate) fn queue<'q, Q>(
+    /// Selects the call queue for this work. A method call on behalf of a visitor uses the queue of
+    /// [`Role::VisitorMethods`], if `queues` has that queue.
+    pub(crate) fn select_queue<'q, Q>(
         &self,
         sender: Option<u64>,
         queues: &'q BTreeMap<Role, Q>,
@@ -220,8 +236,8 @@ impl Work {
         matches!(self.export().split_once('.'), Some((_, "wake")))
     }
 
-    /// The activity label under which the outcome statistics count this work.
-    pub(crate) fn activity(&self) -> &'static str {
+    /// The label under which the request statistics count this work.
+    pub(crate) fn activity_label(&self) -> &'static str {
         match self.role() {
             Role::Handlers | Role::Visitors => "handler calls",
             Role::Methods if self.is_timer() => "timers",
@@ -257,8 +273,8 @@ impl Call {
     ) -> Self {
         Self {
             work,
-            sender,
-            began: time::mono(),
+            sender_id: sender,
+            queued_at: time::mono(),
             reply,
         }
     }
@@ -266,15 +282,15 @@ impl Call {
     /// Whether the caller has stopped waiting, or the call has been queued for longer than
     /// [`QUEUE_TIMEOUT`].
     pub(crate) fn is_stale(&self, now: Instant) -> bool {
-        self.reply.is_closed() || now > self.began + QUEUE_TIMEOUT
+        self.reply.is_closed() || now > self.queued_at + QUEUE_TIMEOUT
     }
 
     pub(crate) fn refuse(self, error: CallError) {
-        let _client_left = self.reply.send(Err(error));
+        let _ignored_if_caller_left = self.reply.send(Err(error));
     }
 
-    pub(crate) fn to_engine_message(&self, call: u64) -> ToEngine<'_> {
-        let sender = self.sender;
+    pub(crate) fn to_engine_message(&self, call_id: u64) -> ToEngine<'_> {
+        let sender = self.sender_id;
         match &self.work {
             Work::Fetch {
                 method,
@@ -287,7 +303,7 @@ impl Call {
             } => {
                 let device = device.as_ref().map(|device| (&*device.fleet, &*device.id));
                 ToEngine::Fetch {
-                    call,
+                    call: call_id,
                     sender,
                     method: method.as_str(),
                     url,
@@ -297,7 +313,7 @@ impl Call {
                 }
             }
             Work::Method { input, .. } | Work::Job { input, .. } => ToEngine::Invoke {
-                call,
+                call: call_id,
                 sender,
                 input,
             },

@@ -1,4 +1,5 @@
-//! Undoes the `Content-Encoding` of a request to the app, and of a server's response to it.
+//! Decompresses the bodies that the app receives, according to their `Content-Encoding`: the
+//! requests of its callers, and the responses of external servers.
 
 use std::io::{self, Read};
 
@@ -16,8 +17,8 @@ pub enum CodingError {
     Damaged(#[from] io::Error),
 }
 
-/// Returns the decompressed body, and updates `headers` to describe it. A coding that is not a
-/// compression, such as `identity` or a device's `utf-8`, is ignored.
+/// Returns the decompressed body, and updates `headers` to match. A `Content-Encoding` that is not
+/// a compression is ignored, such as `identity`, or the `utf-8` that some devices send.
 pub fn decode(
     headers: &mut HeaderMap,
     mut body: Bytes,
@@ -27,11 +28,11 @@ pub fn decode(
         return Err(CodingError::TooLarge);
     }
 
-    let lines = headers
+    let header_values = headers
         .get_all(header::CONTENT_ENCODING)
         .into_iter()
-        .map(|line| String::from_utf8_lossy(line.as_bytes()));
-    let codings = Vec::from_iter(lines).join(",").to_ascii_lowercase();
+        .map(|value| String::from_utf8_lossy(value.as_bytes()));
+    let codings = Vec::from_iter(header_values).join(",").to_ascii_lowercase();
     for coding in codings.rsplit(',').map(str::trim) {
         let decoder: Box<dyn Read> = match coding {
             _ if body.is_empty() => break,
@@ -43,14 +44,18 @@ pub fn decode(
             _ => continue,
         };
 
-        let mut plain = Vec::new();
-        if decoder.take(bytes_max as u64 + 1).read_to_end(&mut plain)? > bytes_max {
+        let mut decompressed = Vec::new();
+        if decoder
+            .take(bytes_max as u64 + 1)
+            .read_to_end(&mut decompressed)?
+            > bytes_max
+        {
             return Err(CodingError::TooLarge);
         }
 
         headers.remove(header::CONTENT_ENCODING);
-        headers.insert(header::CONTENT_LENGTH, plain.len().into());
-        body = plain.into();
+        headers.insert(header::CONTENT_LENGTH, decompressed.len().into());
+        body = decompressed.into();
     }
     Ok(body)
 }
@@ -65,7 +70,11 @@ mod tests {
 
     use super::{CodingError, decode};
 
-    fn decoded(coding: &'static str, mut body: impl Read) -> Result<(Vec<u8>, bool), CodingError> {
+    /// Returns the decoded body, and whether the header `Content-Encoding` is still present.
+    fn run_decode(
+        coding: &'static str,
+        mut body: impl Read,
+    ) -> Result<(Vec<u8>, bool), CodingError> {
         let mut headers =
             HeaderMap::from_iter([(header::CONTENT_ENCODING, coding.parse().unwrap())]);
         let mut bytes = Vec::new();
@@ -78,27 +87,33 @@ mod tests {
     }
 
     #[test]
-    fn a_body_arrives_plain_or_is_refused() {
+    fn decompresses_gzip_and_deflate_and_rejects_oversized_damaged_or_unsupported_bodies() {
         let gzip = |plain: &'static [u8]| GzEncoder::new(plain, Compression::fast());
         assert_eq!(
-            decoded("GZIP", gzip(b"1;2")).unwrap(),
+            run_decode("GZIP", gzip(b"1;2")).unwrap(),
             (b"1;2".to_vec(), false)
         );
-        let twice = ZlibEncoder::new(gzip(b"1;2"), Compression::fast());
+        let compressed_twice = ZlibEncoder::new(gzip(b"1;2"), Compression::fast());
         assert_eq!(
-            decoded("gzip, deflate", twice).unwrap(),
+            run_decode("gzip, deflate", compressed_twice).unwrap(),
             (b"1;2".to_vec(), false)
         );
         assert_eq!(
-            decoded("utf-8", &b"1;2"[..]).unwrap(),
+            run_decode("utf-8", &b"1;2"[..]).unwrap(),
             (b"1;2".to_vec(), true)
         );
 
-        std::assert_matches!(decoded("gzip", gzip(&[0; 101])), Err(CodingError::TooLarge));
         std::assert_matches!(
-            decoded("gzip", gzip(b"1;2").take(15)),
+            run_decode("gzip", gzip(&[0; 101])),
+            Err(CodingError::TooLarge)
+        );
+        std::assert_matches!(
+            run_decode("gzip", gzip(b"1;2").take(15)),
             Err(CodingError::Damaged(_))
         );
-        std::assert_matches!(decoded("br", &b"1;2"[..]), Err(CodingError::Unsupported(_)));
+        std::assert_matches!(
+            run_decode("br", &b"1;2"[..]),
+            Err(CodingError::Unsupported(_))
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! Records the resources that each export of the app uses, and its recent errors. The diagnostics
-//! follow these dependencies to trace a failure to its cause.
+//! Records which resources each export (exported function) of the app uses, and the app's recent
+//! errors. The diagnostics follow these dependencies to trace a failure to its cause.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -13,15 +13,15 @@ use ringfort_proto::app::export_of;
 use ringfort_proto::resource::ResourceKind::{Bucket, Class, Document, Export, Server, Sink, Task};
 use ringfort_proto::resource::{Resource, ResourceKind};
 
-/// An error that has not recurred for this long is forgotten. This exceeds the longest back-off of
-/// a timer.
+/// An error that has not recurred for this long is forgotten. The period exceeds the longest retry
+/// delay of a failing timer, so that such a timer's error stays listed.
 const ERROR_RETENTION: Duration = Duration::from_secs(15 * 60);
 const ERRORS_MAX: usize = 64;
 
-/// The resources that each export has used since its version started. Only names from the manifest
-/// are recorded, which bounds the size.
+/// The resources that each export has used since this version of the app started. Only resources
+/// that the manifest declares are recorded, which bounds the size.
 #[derive(Default)]
-pub(crate) struct Uses(BTreeMap<String, Vec<ResourceUse>>);
+pub(crate) struct ResourceUses(BTreeMap<String, Vec<ResourceUse>>);
 
 struct ResourceUse {
     resource: Resource,
@@ -34,12 +34,13 @@ pub(crate) struct RecentErrors(BTreeMap<(Resource, String), Occurrences>);
 
 struct Occurrences {
     count: u64,
-    first: WallTime,
-    last: Instant,
+    first_seen: WallTime,
+    last_seen: Instant,
 }
 
-impl Uses {
-    /// Records a nested request. It allocates only for the first use of a resource.
+impl ResourceUses {
+    /// Records the resource that `export` uses in a request to Ringfort or to an external server.
+    /// Allocates only for the first use of a resource.
     pub(crate) fn record(
         &mut self,
         manifest: &Manifest,
@@ -63,7 +64,8 @@ impl Uses {
         self.add(export, (kind, name), method == "GET");
     }
 
-    /// Records a method's put, which does not pass through [`Self::record`] as a nested request.
+    /// Records that an object's method has written to `bucket` with `me.put`. Such a write is not a
+    /// request, so [`Self::record`] does not see it.
     pub(crate) fn record_put(&mut self, manifest: &Manifest, export: &str, bucket: &str) {
         if manifest.buckets.contains_key(bucket) {
             self.add(export, (Bucket, bucket), false);
@@ -71,9 +73,9 @@ impl Uses {
     }
 
     fn add(&mut self, export: &str, (kind, name): (ResourceKind, &str), has_read: bool) {
-        let mut used = self.0.get_mut(export).into_iter().flatten();
-        match used.find(|it| it.resource.kind == kind && it.resource.name == name) {
-            Some(known) => known.has_read |= has_read,
+        let mut uses = self.0.get_mut(export).into_iter().flatten();
+        match uses.find(|usage| usage.resource.kind == kind && usage.resource.name == name) {
+            Some(usage) => usage.has_read |= has_read,
             None => self
                 .0
                 .entry(export.to_owned())
@@ -86,16 +88,16 @@ impl Uses {
     }
 
     /// Pairs each export with the buckets and queues that it has written but never read.
-    pub(crate) fn fills(&self) -> BTreeSet<(Resource, Resource)> {
-        let mut fills = BTreeSet::new();
+    pub(crate) fn write_only_uses(&self) -> BTreeSet<(Resource, Resource)> {
+        let mut pairs = BTreeSet::new();
         for (export, uses) in &self.0 {
             for usage in uses {
                 if usage.resource.kind == Bucket && !usage.has_read {
-                    fills.insert((Export.named(export), usage.resource.clone()));
+                    pairs.insert((Export.named(export), usage.resource.clone()));
                 }
             }
         }
-        fills
+        pairs
     }
 
     pub(crate) fn documents_of(&self, export: &str) -> impl Iterator<Item = Resource> {
@@ -103,20 +105,21 @@ impl Uses {
             .get(export)
             .into_iter()
             .flatten()
-            .map(|it| &it.resource)
-            .filter(|it| it.kind == Document)
+            .map(|usage| &usage.resource)
+            .filter(|resource| resource.kind == Document)
             .cloned()
     }
 
-    /// The recorded uses, and those that follow from the manifest and the app's methods.
-    pub(crate) fn with_declared<'m>(
+    /// Returns all dependencies as pairs of (dependent, dependency): the recorded uses, and the
+    /// uses that follow from the manifest and from the names in `methods`.
+    pub(crate) fn all_dependencies<'m>(
         &self,
         manifest: &Manifest,
         methods: impl Iterator<Item = &'m String>,
     ) -> BTreeSet<(Resource, Resource)> {
         let mut uses = BTreeSet::from([(Resource::APP, Export.named(HANDLER))]);
-        for (export, used) in &self.0 {
-            for usage in used {
+        for (export, export_uses) in &self.0 {
+            for usage in export_uses {
                 uses.insert((Export.named(export), usage.resource.clone()));
             }
         }
@@ -131,8 +134,8 @@ impl Uses {
                 Resource::OBJECTS
             };
             uses.insert((dependent, Export.named(export)));
-            if let Some(declared) = manifest.objects.get(class) {
-                uses.insert((Export.named(export), Bucket.named(&declared.bucket)));
+            if let Some(object_class) = manifest.objects.get(class) {
+                uses.insert((Export.named(export), Bucket.named(&object_class.bucket)));
             }
         }
 
@@ -158,43 +161,49 @@ impl Uses {
 impl RecentErrors {
     pub(crate) fn record(&mut self, component: Resource, text: String) {
         let now = time::mono();
-        self.0.retain(|_, it| now < it.last + ERROR_RETENTION);
+        self.0
+            .retain(|_, occurrences| now < occurrences.last_seen + ERROR_RETENTION);
 
         let key = (component, text);
         if self.0.len() < ERRORS_MAX || self.0.contains_key(&key) {
             let occurrences = self.0.entry(key).or_insert_with(|| Occurrences {
                 count: 0,
-                first: WallTime::now(),
-                last: now,
+                first_seen: WallTime::now(),
+                last_seen: now,
             });
             occurrences.count += 1;
-            occurrences.last = now;
+            occurrences.last_seen = now;
         }
     }
 
     /// Returns the handler or method with the most frequent error of the last five minutes, and the
     /// time at which that error first occurred.
-    pub(crate) fn worst_call(&self) -> Option<(&Resource, WallTime)> {
-        let current = self.0.iter().filter(|((export, _), occurrences)| {
+    pub(crate) fn most_failing_call(&self) -> Option<(&Resource, WallTime)> {
+        let recent_call_errors = self.0.iter().filter(|((export, _), occurrences)| {
             (export.name == HANDLER || export.name.contains('.'))
-                && occurrences.last.elapsed() < ERROR_RETENTION / 3
+                && occurrences.last_seen.elapsed() < ERROR_RETENTION / 3
         });
-        current
+        recent_call_errors
             .max_by_key(|(_, occurrences)| occurrences.count)
-            .map(|((export, _), occurrences)| (export, occurrences.first))
+            .map(|((export, _), occurrences)| (export, occurrences.first_seen))
     }
 
     pub(crate) fn list(&self) -> impl Iterator<Item = RecentError> {
-        let recent = self
+        let recent_errors = self
             .0
             .iter()
-            .filter(|(_, it)| it.last.elapsed() < ERROR_RETENTION);
-        recent.map(
-            |((component, text), Occurrences { count, last, .. })| RecentError {
+            .filter(|(_, occurrences)| occurrences.last_seen.elapsed() < ERROR_RETENTION);
+        recent_errors.map(
+            |(
+                (component, text),
+                Occurrences {
+                    count, last_seen, ..
+                },
+            )| RecentError {
                 resources: vec![component.clone()],
                 reason: text.clone(),
                 count: *count,
-                age_s: last.elapsed().as_secs(),
+                age_s: last_seen.elapsed().as_secs(),
             },
         )
     }

@@ -1,5 +1,6 @@
-//! Deploys a package in four idempotent steps: plan, stage the package on every node, create the
-//! resources that its manifest declares, and activate it with one control command.
+//! Deploys a package in four idempotent steps: compute a plan, copy the package to every node
+//! (staging), create the resources that its manifest declares, and activate the package with one
+//! command to the control group (Raft).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::host::{self, Host};
-use crate::manifest::web::{opened_path, paths_opened_to_devices};
+use crate::manifest::web::{describe_reopened_path, paths_opened_to_devices};
 use crate::manifest::{Manifest, ManifestError, ObjectClass};
 use crate::package::{Package, TrustPolicy};
 use crate::setup::{self, Setup, SetupStep};
@@ -34,7 +35,7 @@ use ringfort_proto::sources::state::SourceCommand;
 use ringfort_proto::tasks::state::TaskCommand;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::queries::answer;
+use ringfort_runtime::cluster::queries::json_response;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::Configuration;
@@ -50,31 +51,33 @@ pub struct Plan {
     pub name: String,
     pub version: String,
     pub sha256: String,
-    /// The app's revision that this plan is based on.
+    /// The app's revision number when the plan was made. It changes with each deployment or
+    /// rollback.
     pub revision: u64,
     /// The changes to the cluster. Empty if the cluster already matches the package.
     pub changes: Vec<String>,
-    /// Permissions that this version's code has and the previous version's does not.
+    /// The permissions that this version has and the previous version lacks.
     pub new_rights: Vec<String>,
     pub notes: Vec<String>,
-    /// Whether the format of an object class rises. The previous version cannot read such objects,
-    /// so no rollback is possible.
+    /// Whether the package raises the format version of an object class. The previous version of
+    /// the app cannot read objects in the new format, so no rollback is possible.
     pub raises_format: bool,
 }
 
-/// The plan for a package that the vendor has offered.
-pub struct Review {
+/// The plan for a package that the vendor has offered, with the facts that decide whether it may be
+/// installed automatically.
+pub struct OfferReview {
     pub plan: Plan,
     pub package: Bytes,
     can_roll_back: bool,
     changes_setup: bool,
 }
 
-impl Review {
+impl OfferReview {
     /// Returns the reason why an admin must approve this package, or `None` if it may be installed
-    /// automatically. A rollback restores only code, so an automatic installation may change
-    /// nothing else.
-    pub fn why_admin_is_needed(&self) -> Option<&'static str> {
+    /// automatically. A rollback restores only the code, so an automatic installation must change
+    /// nothing but the code.
+    pub fn reason_for_approval(&self) -> Option<&'static str> {
         if !self.plan.new_rights.is_empty() {
             Some("it gives the app new rights")
         } else if self.changes_setup {
@@ -92,11 +95,12 @@ pub struct ApplyOptions {
     /// If set, the deployment is refused when the app's revision has changed since the plan.
     pub revision: Option<u64>,
     /// Whether the new version is rolled back automatically if it fails.
-    pub rolls_back: bool,
+    pub rolls_back_on_failure: bool,
 }
 
-/// How long a peer may take to send a planned package. It suffices for the largest package at 5
-/// Mbit/s. A node that has just frozen delays a deployment by this long.
+/// How long a peer may take to send a package for which it has made a plan. This suffices for the
+/// largest package at 5 Mbit/s. A node that has just stopped responding delays a deployment by this
+/// long.
 const PACKAGE_FETCH_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub struct Deployments {
@@ -108,9 +112,9 @@ pub struct Deployments {
     sinks: Arc<SinkService>,
     /// Ensures that only one package is unpacked and test-loaded at a time.
     deploy_lock: tokio::sync::Mutex<()>,
-    /// The last package that was planned on this node, with its digest, so that a browser need not
-    /// send it twice.
-    planned: Mutex<Option<(String, Bytes)>>,
+    /// The SHA-256 and the bytes of the last package for which this node made a plan. With this
+    /// copy, a browser need not upload the package again to apply it.
+    last_planned_package: Mutex<Option<(String, Bytes)>>,
 }
 
 impl Deployments {
@@ -128,7 +132,7 @@ impl Deployments {
             sources,
             sinks,
             deploy_lock: Default::default(),
-            planned: Mutex::default(),
+            last_planned_package: Mutex::default(),
         }
     }
 
@@ -136,36 +140,41 @@ impl Deployments {
     pub async fn plan(&self, bytes: Bytes) -> Result<Plan, NodeError> {
         let _guard = self.deploy_lock.lock().await;
         let (package, plan, _) = Box::pin(self.prepare(bytes)).await?;
-        *self.planned.lock() = Some((plan.sha256.clone(), package.bytes.clone()));
+        *self.last_planned_package.lock() = Some((plan.sha256.clone(), package.bytes.clone()));
         Ok(plan)
     }
 
-    /// Like [`Self::plan`], for a package that no admin has chosen. It needs a signature even with
-    /// `app_unsigned`, and must have the version under which it was offered.
-    pub async fn review_offer(&self, bytes: Bytes, version: &str) -> Result<Review, NodeError> {
+    /// Like [`Self::plan`], but for a package that the vendor has offered. No admin has chosen that
+    /// package, so it needs a signature even if the setting `app_unsigned` is on. Its version must
+    /// also match the `version` in the offer.
+    pub async fn review_offer(
+        &self,
+        bytes: Bytes,
+        version: &str,
+    ) -> Result<OfferReview, NodeError> {
         let _guard = self.deploy_lock.lock().await;
-        let offered = self.host.packages.open(bytes.clone()).await?;
-        if !offered.is_signed {
+        let offered_package = self.host.packages.open(bytes.clone()).await?;
+        if !offered_package.is_signed {
             return Err(unsuitable_error(
                 "no trusted key has signed this package, and an offer always needs one",
             ));
         }
-        if offered.manifest.version != version {
-            let signed = &offered.manifest.version;
+        if offered_package.manifest.version != version {
+            let signed_version = &offered_package.manifest.version;
             return Err(unsuitable_error(format!(
-                "the package has version {signed}, but it was offered as {version}"
+                "the package has version {signed_version}, but it was offered as {version}"
             )));
         }
 
         let (package, plan, steps) = Box::pin(self.prepare(bytes)).await?;
-        *self.planned.lock() = Some((plan.sha256.clone(), package.bytes.clone()));
+        *self.last_planned_package.lock() = Some((plan.sha256.clone(), package.bytes.clone()));
 
-        let running = self.host.package();
-        Ok(Review {
+        let running_package = self.host.package();
+        Ok(OfferReview {
             plan,
             package: package.bytes.clone(),
             can_roll_back: package.source.is_some()
-                && running.is_some_and(|running| package.can_fall_back_to(&running)),
+                && running_package.is_some_and(|old| package.can_fall_back_to(&old)),
             changes_setup: !steps.is_empty(),
         })
     }
@@ -182,18 +191,21 @@ impl Deployments {
             .cluster
             .ask_all::<Option<String>>(request, PACKAGE_FETCH_TIMEOUT, async { None })
             .await;
-        let found = responses
+        let package_bytes = responses
             .into_iter()
             .flatten()
             .find_map(|text| codec::from_base64(&text));
         let why =
             "no machine that responds still has that package; upload it, or check its offer, again";
-        Ok(found.ok_or_else(|| Reason::Conflict.because(why))?.into())
+        Ok(package_bytes
+            .ok_or_else(|| Reason::Conflict.because(why))?
+            .into())
     }
 
-    /// Responds to [`DiagnosisQuery::PlannedPackage`] with base64 text, or with null.
+    /// Responds to a peer's [`DiagnosisQuery::PlannedPackage`] with the package in Base64, or with
+    /// null if this node does not have the package.
     pub fn handle_package_request(&self, sha256: &str) -> DiagnosisResponse {
-        answer(
+        json_response(
             &self
                 .locally_planned_package(sha256)
                 .map(|bytes| codec::base64(&bytes)),
@@ -201,15 +213,15 @@ impl Deployments {
     }
 
     fn locally_planned_package(&self, sha256: &str) -> Option<Bytes> {
-        self.planned
+        self.last_planned_package
             .lock()
             .clone()
-            .filter(|(planned, _)| planned == sha256)
+            .filter(|(planned_sha256, _)| planned_sha256 == sha256)
             .map(|(_, bytes)| bytes)
     }
 
-    /// Deploys a package, and waits for the nodes to switch to it. The plan's notes name any node
-    /// that has not.
+    /// Deploys a package, and waits for the nodes to switch to it. The notes of the returned plan
+    /// name each node that has not switched.
     pub async fn apply(
         &self,
         caller: &Caller,
@@ -217,14 +229,14 @@ impl Deployments {
         options: ApplyOptions,
     ) -> Result<Plan, NodeError> {
         let _guard = self.deploy_lock.lock().await;
-        // The steps carry whole definitions, so they must not undo a change that arrives during the
-        // staging.
+        // Each step replaces a whole definition, and so could undo a change that somebody makes
+        // during the staging. Base the steps on the current state, so that such a step is refused.
         self.control.group.catch_up().await?;
         let author = caller.based_on(self.control.state());
         let (package, mut plan, steps) = Box::pin(self.prepare(bytes)).await?;
         if options
             .revision
-            .is_some_and(|planned| planned != plan.revision)
+            .is_some_and(|expected| expected != plan.revision)
             && !plan.changes.is_empty()
         {
             return Err(Reason::Conflict
@@ -232,30 +244,31 @@ impl Deployments {
                 .into());
         }
 
-        // Raise the format level first, so that a refusal cannot stop the deployment halfway.
+        // Raise the cluster's format level (the version of its data formats) first. If that is
+        // refused, the deployment then fails before its first step and not halfway.
         if let Some(level) = steps.iter().map(|step| step.command.level()).max() {
             self.control.require_level(caller, level).await?;
         }
 
         Box::pin(self.stage(caller, &package)).await?;
-        Box::pin(self.record_outputs(caller, &package)).await?;
+        Box::pin(self.record_output_buckets(caller, &package)).await?;
         Box::pin(self.host.packages.declare_buckets(&package)).await?;
 
         let version = package.deployment_record(self.cluster.time_ms());
         let can_roll_back = self
             .host
             .package()
-            .is_none_or(|running| package.can_fall_back_to(&running));
-        let activate = Command::App(AppCommand::Activate {
+            .is_none_or(|running_package| package.can_fall_back_to(&running_package));
+        let activate_command = Command::App(AppCommand::Activate {
             revision: plan.revision,
             version,
-            is_on_trial: options.rolls_back && !plan.raises_format && can_roll_back,
+            is_on_trial: options.rolls_back_on_failure && !plan.raises_format && can_roll_back,
             fleet_keys: setup::fleet_keys(&package).map_err(unsuitable_error)?,
             paused: BTreeSet::new(),
         });
 
         let activation = SetupStep {
-            command: activate,
+            command: activate_command,
             description: "the activation".to_owned(),
         };
         for (index, step) in steps.into_iter().chain([activation]).enumerate() {
@@ -276,29 +289,30 @@ impl Deployments {
             }
         }
 
-        self.planned
+        self.last_planned_package
             .lock()
-            .take_if(|(planned, _)| *planned == plan.sha256);
+            .take_if(|(planned_sha256, _)| *planned_sha256 == plan.sha256);
         worker::spawn("app-prune", Arc::clone(&self.host.packages).prune());
 
         let (machines, unanswered) = self.host.machine_statuses(&self.control.state()).await;
-        let note =
+        let not_switched_note =
             |machine: &str, why: &str| format!("{machine} does not run this version yet: {why}");
         for status in &machines {
             if status.sha256.as_ref() != Some(&plan.sha256) {
                 let problem = status.problem.as_deref();
                 let why = problem.unwrap_or("see `ringfort app status`");
-                plan.notes.push(note(&status.machine, why));
+                plan.notes.push(not_switched_note(&status.machine, why));
             }
         }
-        for missing in &unanswered {
-            plan.notes.push(note(&missing.machine, &missing.why));
+        for unresponsive in &unanswered {
+            plan.notes
+                .push(not_switched_note(&unresponsive.machine, &unresponsive.why));
         }
         Ok(plan)
     }
 
-    /// Rolls back to the previous version. With `revision`, a retried request cannot roll back a
-    /// second time.
+    /// Rolls back to the previous version. If `revision` is set, the app must still be at that
+    /// revision, so that a retried request cannot roll back a second time.
     pub async fn roll_back(
         &self,
         caller: &Caller,
@@ -308,12 +322,12 @@ impl Deployments {
         let state = self.control.state();
         let previous = state.previous_app()?;
 
-        // Verify the signature again, because the machine owner may no longer trust the signing
-        // key.
+        // Verify the signature again, because the signing key may have been removed from this
+        // machine's trusted keys.
         let previous_package = self.host.packages.open_stored(previous.package).await?;
         // Use the cluster's active package, which this node may not be running yet.
-        let current = self.active_package(&state).await?;
-        if current.as_ref().is_some_and(|active| {
+        let active_package = self.active_package(&state).await?;
+        if active_package.as_ref().is_some_and(|active| {
             report_class_changes(
                 &previous_package.manifest,
                 &active.manifest,
@@ -325,15 +339,17 @@ impl Deployments {
             ));
         }
 
-        Box::pin(self.record_outputs(caller, &previous_package)).await?;
+        Box::pin(self.record_output_buckets(caller, &previous_package)).await?;
         Box::pin(self.host.packages.declare_buckets(&previous_package)).await?;
 
-        let opened = current.and_then(|it| opened_path(&it.manifest, &previous_package.manifest));
-        let opened = opened
-            .map(|opened| format!(", which {opened}"))
+        let reopened_path = active_package.and_then(|active| {
+            describe_reopened_path(&active.manifest, &previous_package.manifest)
+        });
+        let reopened_clause = reopened_path
+            .map(|effect| format!(", which {effect}"))
             .unwrap_or_default();
         let why = format!(
-            "from {} to {} by hand{opened}",
+            "from {} to {} by hand{reopened_clause}",
             state.current_app()?.version,
             previous.version
         );
@@ -353,12 +369,13 @@ impl Deployments {
         Ok(self.host.status().await)
     }
 
-    /// The buckets that the active version declares; none without an app.
+    /// Returns the buckets that the active version declares. The result is empty if there is no
+    /// app.
     pub async fn declared_buckets(&self) -> Result<DeclaredBuckets, NodeError> {
         self.control.group.catch_up().await?;
         let state = self.control.state();
-        if let Some(recorded) = state.app_buckets() {
-            return Ok(recorded.clone());
+        if let Some(recorded_buckets) = state.app_buckets() {
+            return Ok(recorded_buckets.clone());
         }
 
         let package = Box::pin(self.active_package(&state)).await?;
@@ -367,7 +384,7 @@ impl Deployments {
             .unwrap_or_default())
     }
 
-    /// Starts an app that a restore has put on hold.
+    /// Starts an app that the restore of a backup has put on hold.
     pub async fn start(
         &self,
         caller: &Caller,
@@ -394,7 +411,8 @@ impl Deployments {
         Ok(self.host.status().await)
     }
 
-    /// A linked bucket in which restored objects could overwrite the values of the second site.
+    /// Returns a bucket that is replicated to the second site, and in which restored objects could
+    /// overwrite that site's newer values.
     pub fn endangered_bucket(&self) -> Option<String> {
         let state = self.control.state();
         let terms = &state.site_link()?.terms;
@@ -405,22 +423,31 @@ impl Deployments {
             .cloned()
     }
 
-    /// Before a version switch, records the buckets that stored objects may write to in only one of
-    /// the two versions. Either version may then deliver the writes that the other has committed
-    /// but not yet delivered.
-    async fn record_outputs(&self, caller: &Caller, next: &Package) -> Result<(), NodeError> {
+    /// Before a switch of versions, records the buckets that stored objects may write to in only
+    /// one of the two versions. An object commits its writes first and delivers them later. With
+    /// this record, each version may deliver the writes that the other version has left
+    /// undelivered.
+    async fn record_output_buckets(
+        &self,
+        caller: &Caller,
+        next_package: &Package,
+    ) -> Result<(), NodeError> {
         let state = self.control.state();
-        let before = match self.active_package(&state).await {
+        let current_outputs = match self.active_package(&state).await {
             Ok(None) => return Ok(()),
             Ok(Some(current)) => current.manifest.output_buckets(),
-            // A deployment must be able to replace a lost package.
+            // Ignore the error, because a deployment must be able to replace a package that was
+            // lost.
             Err(_unreadable) => BTreeSet::new(),
         };
 
-        let differing = &before ^ &next.manifest.output_buckets();
-        if !differing.is_subset(&state.sections.app_site.outputs) {
+        let differing_outputs = &current_outputs ^ &next_package.manifest.output_buckets();
+        if !differing_outputs.is_subset(&state.sections.app_site.outputs) {
             self.control
-                .submit(caller, Command::App(AppCommand::AddOutputs(differing)))
+                .submit(
+                    caller,
+                    Command::App(AppCommand::AddOutputs(differing_outputs)),
+                )
                 .await?;
         }
         Ok(())
@@ -442,8 +469,8 @@ impl Deployments {
         Ok(())
     }
 
-    /// Verifies and test-loads a package. Returns it with its plan and the steps that create its
-    /// resources.
+    /// Verifies a package and checks that its code loads. Returns the package, its plan, and the
+    /// steps that create its resources.
     async fn prepare(
         &self,
         bytes: Bytes,
@@ -460,19 +487,20 @@ impl Deployments {
                 .into());
         }
 
-        let previous = self.active_package(&state).await;
-        let previous_package = previous.as_ref().ok().and_then(Option::as_deref);
-        let rolled_back = match state.sections.rolled_back_package {
-            // If that package is unreadable, its values count as the site's own, and the plan lists
-            // each of them.
-            Some(id) => self.stored_package(id).await.ok(),
+        let previous_result = self.active_package(&state).await;
+        let previous_package = previous_result.as_ref().ok().and_then(Option::as_deref);
+        let rolled_back_package = match state.sections.rolled_back_package {
+            // The definitions of the rolled-back package are still in place. If that package is
+            // unreadable, they are treated as an admin's own changes, and the plan lists each of
+            // them.
+            Some(id) => self.open_without_trust_check(id).await.ok(),
             None => None,
         };
         let Setup {
             steps, mut notes, ..
         } = Setup::plan(
             &package,
-            rolled_back.as_deref().or(previous_package),
+            rolled_back_package.as_deref().or(previous_package),
             &state,
             self.cluster.time_ms(),
         )
@@ -482,25 +510,26 @@ impl Deployments {
             self.check_allowed_targets(manifest, &step.command)
                 .map_err(unsuitable_error)?;
         }
-        host::try_loading(&package)
+        host::check_code_loads(&package)
             .await
             .map_err(unsuitable_error)?;
 
         if package.source.is_none() && previous_package.is_some_and(|old| old.source.is_some()) {
             notes.push("this package has no code, so the app stops answering devices".to_owned());
         }
-        if manifest.leaves_staff_paths_open() {
+        if manifest.exposes_user_paths_to_devices() {
             notes
                 .push("its devices may call every path of the staff, because app.toml has no `web.devices`".to_owned());
         }
-        if let Some(opened) = previous_package.and_then(|old| opened_path(manifest, &old.manifest))
+        if let Some(effect) =
+            previous_package.and_then(|old| describe_reopened_path(manifest, &old.manifest))
         {
             notes.push(format!(
-                "this version is not rolled back by itself, because a rollback {opened}"
+                "this version is not rolled back by itself, because a rollback {effect}"
             ));
         }
         notes.extend(notes_on_older_runtimes(&state));
-        if manifest.web.is_some() && self.configuration.now().web.port.is_none() {
+        if manifest.web.is_some() && self.configuration.current().web.port.is_none() {
             notes.push("its pages are off until `ringfort config set web_port 7443`".to_owned());
         }
         for name in manifest
@@ -512,7 +541,7 @@ impl Deployments {
                 "calls that read secret `{name}` fail until `ringfort app secrets set {name}`"
             ));
         }
-        if let Err(error) = &previous {
+        if let Err(error) = &previous_result {
             notes.push(format!(
                 "the version in force is not compared: {}",
                 without_outcome(error)
@@ -543,23 +572,25 @@ impl Deployments {
         Ok((package, plan, steps))
     }
 
-    /// The cluster's active package. Callers only compare it with another, so its signature need
-    /// not be trusted.
+    /// Returns the cluster's active package. Callers only compare it with another package, so its
+    /// signature is not required to be trusted.
     async fn active_package(&self, state: &State) -> Result<Option<Arc<Package>>, NodeError> {
         let Some(current) = state.sections.app.current() else {
             return Ok(None);
         };
-        if let Some(running) = self.host.package()
-            && running.id == current.package
+        if let Some(running_package) = self.host.package()
+            && running_package.id == current.package
         {
-            return Ok(Some(running));
+            return Ok(Some(running_package));
         }
 
-        self.stored_package(current.package).await.map(Some)
+        self.open_without_trust_check(current.package)
+            .await
+            .map(Some)
     }
 
-    /// Opens a package for its manifest, whoever has signed it.
-    async fn stored_package(&self, id: PackageId) -> Result<Arc<Package>, NodeError> {
+    /// Opens a stored package without requiring a trusted signature, in order to read its manifest.
+    async fn open_without_trust_check(&self, id: PackageId) -> Result<Arc<Package>, NodeError> {
         let bytes = self.host.packages.read(id).await?;
         let trust = TrustPolicy {
             keys: Vec::new(),
@@ -569,20 +600,20 @@ impl Deployments {
         Ok(Arc::new(worker::block("reading a package", open).await?))
     }
 
-    /// Checks that the command uses only the URLs and paths that the machine owner allows. This
-    /// applies even to signed packages.
+    /// Checks that the command uses only the URLs and file paths that this machine's configuration
+    /// allows. This check applies even to signed packages.
     fn check_allowed_targets(
         &self,
         manifest: &Manifest,
         command: &Command,
     ) -> Result<(), ManifestError> {
         let check_url = |path: [&str; 3], url: &Option<String>| {
-            let allowed = url
+            let checked_endpoint = url
                 .as_ref()
                 .filter(|url| export_of(url).is_none())
-                .map(|url| Endpoint::new(url, &self.configuration.now().may_call))
+                .map(|url| Endpoint::new(url, &self.configuration.current().may_call))
                 .transpose();
-            allowed
+            checked_endpoint
                 .map(drop)
                 .map_err(|why| manifest.error_at(&path, why))
         };
@@ -609,8 +640,8 @@ impl Deployments {
         }
     }
 
-    /// Stores the package, and has the other nodes fetch and test-load it. A node that does not
-    /// respond fetches the package when it is back.
+    /// Stores the package, and makes the other nodes fetch it and check that its code loads. A node
+    /// that does not respond fetches the package when it is back.
     async fn stage(&self, caller: &Caller, package: &Package) -> Result<(), NodeError> {
         self.host.packages.put(caller, package).await?;
         let request = DiagnosisQuery::App(AppRequest::Stage(package.id));
@@ -639,11 +670,11 @@ impl Deployments {
             ..
         }) = &command
         {
-            let defined = self
+            let put_outcome = self
                 .sinks
                 .put(caller, name, definition.document(buckets.clone()))
                 .await?;
-            return Ok(defined.secret.map(|secret| {
+            return Ok(put_outcome.secret.map(|secret| {
                 format!("sink `{name}` signs with the secret {secret}, which is shown only now")
             }));
         }
@@ -651,27 +682,27 @@ impl Deployments {
     }
 }
 
-/// Adds a note for each object class that is removed or changes its format. Returns whether any
-/// format rises.
+/// Adds a note for each object class that is removed or changes its format version. Returns whether
+/// the format version of any class rises.
 fn report_class_changes(old: &Manifest, new: &Manifest, notes: &mut Vec<String>) -> bool {
-    let mut rises = false;
+    let mut raises_format = false;
     for (name, ObjectClass { bucket, format }) in &old.objects {
-        let next = new
+        let new_format = new
             .objects
             .values()
             .find(|class| class.bucket == *bucket)
             .map(|class| class.format);
-        rises |= next > Some(*format);
-        notes.push(match next {
-            Some(next) if next == *format => continue,
-            Some(next) if next > *format => {
-                format!("class `{name}` gets format {next}, which earlier versions refuse, so there is no rollback")
+        raises_format |= new_format > Some(*format);
+        notes.push(match new_format {
+            Some(new_format) if new_format == *format => continue,
+            Some(new_format) if new_format > *format => {
+                format!("class `{name}` gets format {new_format}, which earlier versions refuse, so there is no rollback")
             }
             Some(_) => format!("this version refuses the objects of class `{name}` that have format {format}"),
             None => format!("the objects in bucket `{bucket}` stay, but get no calls and their timers wait"),
         });
     }
-    rises
+    raises_format
 }
 
 fn describe_activation(package: &Package, state: &State) -> Vec<String> {
@@ -682,25 +713,28 @@ fn describe_activation(package: &Package, state: &State) -> Vec<String> {
         Some(current) => current,
     };
 
-    let jobs = package.manifest.job_names();
-    let dropped = current
+    let job_names = package.manifest.job_names();
+    let pause_notes = current
         .jobs
-        .difference(&jobs)
+        .difference(&job_names)
         .map(|name| format!("pauses `{name}`, which app.toml no longer declares"));
-    let resumed = state
+    let resume_notes = state
         .sections
         .app
         .paused
-        .intersection(&jobs)
+        .intersection(&job_names)
         .map(|name| format!("resumes `{name}`"));
-    let new = if current.version == *version {
+    let new_version_text = if current.version == *version {
         "another package of the same version"
     } else {
         version
     };
-    dropped
-        .chain(resumed)
-        .chain([format!("replaces version {} by {new}", current.version)])
+    pause_notes
+        .chain(resume_notes)
+        .chain([format!(
+            "replaces version {} by {new_version_text}",
+            current.version
+        )])
         .collect()
 }
 
@@ -708,8 +742,8 @@ fn describe_activation(package: &Package, state: &State) -> Vec<String> {
 fn new_rights(active: Option<&Package>, package: &Package) -> Vec<String> {
     let mut rights = rights_of(package);
     if let Some(active) = active {
-        let existing = rights_of(active);
-        rights.retain(|right| !existing.contains(right));
+        let existing_rights = rights_of(active);
+        rights.retain(|right| !existing_rights.contains(right));
 
         let paths = paths_opened_to_devices(&active.manifest, &package.manifest);
         rights.extend(
@@ -733,7 +767,10 @@ fn rights_of(package: &Package) -> BTreeSet<String> {
                 .map(|path| format!("serve `{path}` to anybody, without a sign-in")),
         );
         if web.content_security_policy.is_some() {
-            rights.insert(format!("give its pages the policy `{}`", web.policy()));
+            rights.insert(format!(
+                "give its pages the policy `{}`",
+                web.effective_csp()
+            ));
         }
     }
     if package.source.is_none() {
@@ -759,27 +796,28 @@ fn rights_of(package: &Package) -> BTreeSet<String> {
     rights
 }
 
-/// Warns of older releases that run the app now, or would after a rollback.
+/// Returns warnings about older Ringfort releases that run the app on some machine now, or that
+/// would run it after a rollback of Ringfort's update.
 fn notes_on_older_runtimes(state: &State) -> Vec<String> {
     let mut notes = Vec::new();
-    if let Some(old) = state
+    if let Some(old_release) = state
         .update
         .open_releases()
         .find(|name| release::is_newer(release::own(), name))
     {
         notes.push(format!(
-            "the cluster can still go back to release {old}; if this version needs a newer runtime, run `ringfort app \
+            "the cluster can still go back to release {old_release}; if this version needs a newer runtime, run `ringfort app \
              rollback` before `ringfort update rollback`"
         ));
     }
 
     let mut members = state.members.keys().filter_map(|node| state.member(*node));
-    if let Some(old) = members
-        .find(|it| release::is_one(&it.release) && release::is_newer(release::own(), &it.release))
-    {
+    if let Some(outdated_member) = members.find(|member| {
+        release::is_valid(&member.release) && release::is_newer(release::own(), &member.release)
+    }) {
         notes.push(format!(
             "machine {} still runs release {}; if this version needs a newer runtime, it fails there",
-            old.name, old.release
+            outdated_member.name, outdated_member.release
         ));
     }
     notes

@@ -1,5 +1,5 @@
-//! The list of devices: each one's last request, joined with its presence and with the app's
-//! objects of the same id.
+//! Lists devices. Each row combines a device's last request, its presence (whether it is online),
+//! and the alarms of the app's stored objects that have the device's id.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -12,14 +12,14 @@ use serde::{Deserialize, Serialize};
 use crate::objects::Objects;
 use ringfort_base::api_enum;
 use ringfort_base::{schema, time};
-use ringfort_features::fleets::last_seen::table::{self, ACTIVE_S, Contact, Refusal};
-use ringfort_features::fleets::last_seen::{self, DeviceCounts, FOUND_MAX, LastSeen};
+use ringfort_features::fleets::last_seen::table::{self, ACTIVE_WINDOW_S, Contact, Refusal};
+use ringfort_features::fleets::last_seen::{self, DeviceCounts, LastSeen, SEARCH_RESULTS_MAX};
 use ringfort_features::presence::Presence;
 use ringfort_features::presence::view::PresenceState;
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::diagnostics::diagnosis::DeviceSearch;
 use ringfort_proto::level::Level;
-use ringfort_proto::privacy::private;
+use ringfort_proto::privacy::mark_private;
 use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::caller::Caller;
@@ -28,9 +28,10 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 
-pub const PAGE_SIZE_MAX: usize = FOUND_MAX;
-/// A search that has not filled its page within this time returns what it has found, and where to
-/// continue. Reading the objects of a page has the same limit.
+pub const PAGE_SIZE_MAX: usize = SEARCH_RESULTS_MAX;
+/// A search that has not filled its page within this time returns the devices found so far, and a
+/// cursor to continue from. The same limit applies separately to reading the alarms and presence of
+/// a page's devices.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(3);
 const CONCURRENT_READS: usize = 50;
 
@@ -51,8 +52,8 @@ pub struct DeviceQuery {
     /// The text that a device's id must contain, in any letter case.
     pub text: String,
     pub filter: Filter,
-    /// How long a device counts as active after a request. `None` means the default, and a value is
-    /// never shorter than the default.
+    /// How many seconds a device counts as active after a request. `None` means the default,
+    /// [`ACTIVE_WINDOW_S`]. A value is never less than that default.
     pub active_s: Option<u32>,
     pub after: String,
     pub limit: usize,
@@ -62,28 +63,32 @@ pub struct DeviceQuery {
 pub struct DeviceList {
     /// Sorted by id, then by fleet.
     pub devices: Vec<DeviceRow>,
-    /// The `after` of the next page; null at the end. A page may be short or empty before that.
+    /// The cursor to pass as `after` for the next page; null on the last page. A page may be short
+    /// or empty even if it is not the last.
     pub next: Option<String>,
-    /// With the filter `alarm`: an alarm has more than 1,000 objects, and only the first were
-    /// searched.
+    /// With the filter `alarm`: whether some alarm is raised on more than 1,000 objects, of which
+    /// only the first 1,000 were searched.
     pub is_truncated: bool,
-    /// The devices of the fleet or of all fleets, whatever the search.
+    /// The numbers of devices in the selected fleet, or in all fleets. The search text and the
+    /// filter do not affect them.
     pub counts: DeviceCounts,
-    /// Machines whose contacts are missing.
+    /// The machines that did not respond. Requests that devices sent to these machines are missing
+    /// from the list.
     pub unanswered: Vec<Unanswered>,
 }
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct DeviceRow {
     pub id: String,
-    /// Null for an object with an alarm whose id no fleet has seen.
+    /// The device's fleet. Null if the row stands for an object that has an alarm, and no device
+    /// with the object's id has been seen.
     pub fleet: Option<String>,
     pub state: DeviceState,
     #[schemars(transform = schema::time)]
     pub last_contact: Option<String>,
     /// The alarms of the app's objects with this id.
     pub alarms: Vec<String>,
-    /// Why its alarms or its presence are unknown.
+    /// The reason why the device's alarms or presence could not be read.
     pub error: Option<String>,
 }
 
@@ -155,17 +160,18 @@ impl Devices {
         );
         let mut list = DeviceList { counts, ..list? };
 
-        self.complete(&mut list.devices).await;
+        self.add_alarms_and_presence(&mut list.devices).await;
         Ok(list)
     }
 
-    /// Adds the alarms and the presence to each row, or the reason why they are unknown.
-    pub async fn complete(&self, rows: &mut [DeviceRow]) {
+    /// Adds the device's alarms and presence to each row. If they cannot be read, sets the row's
+    /// `error`.
+    pub async fn add_alarms_and_presence(&self, rows: &mut [DeviceRow]) {
         let deadline = (time::mono() + PAGE_TIMEOUT).into();
-        for rows in rows.chunks_mut(CONCURRENT_READS) {
-            join_all(rows.iter_mut().map(|row| async move {
-                let read = tokio::time::timeout_at(deadline, self.add_details(row)).await;
-                row.error = match read {
+        for chunk in rows.chunks_mut(CONCURRENT_READS) {
+            join_all(chunk.iter_mut().map(|row| async move {
+                let result = tokio::time::timeout_at(deadline, self.add_details(row)).await;
+                row.error = match result {
                     Ok(Ok(())) => None,
                     Ok(Err(error)) => Some(error.to_string()),
                     Err(_elapsed) => Some("the read timed out".to_owned()),
@@ -175,16 +181,28 @@ impl Devices {
         }
     }
 
-    /// One device without its alarms and presence, and the machines that did not respond.
+    /// Returns one device's row without its alarms and presence, together with the machines that
+    /// did not respond.
     pub async fn get(&self, fleet: &str, id: &str) -> (DeviceRow, Vec<Unanswered>) {
         let (contacts, unanswered) = self.last_seen.lookup(&[id.to_owned()]).await;
-        let contact = contacts.get(id).and_then(|it| it.get(fleet)).copied();
-        (self.row(id, Some(fleet), contact, ACTIVE_S), unanswered)
+        let contact = contacts
+            .get(id)
+            .and_then(|contacts_by_fleet| contacts_by_fleet.get(fleet))
+            .copied();
+        (
+            self.build_row(id, Some(fleet), contact, ACTIVE_WINDOW_S),
+            unanswered,
+        )
     }
 
     /// Removes a device from the list until its next request. Its data and its token are kept, and
     /// a blocked device stays blocked.
-    pub async fn forget(&self, caller: &Caller, fleet: &str, id: &str) -> Result<(), NodeError> {
+    pub async fn remove_from_list(
+        &self,
+        caller: &Caller,
+        fleet: &str,
+        id: &str,
+    ) -> Result<(), NodeError> {
         self.control.catch_up_if_possible().await;
         self.control.state().fleet(fleet)?;
 
@@ -195,32 +213,33 @@ impl Devices {
             return Err(NodeError::not_found("listed device", id));
         }
 
-        let text = format!(
+        let audit_text = format!(
             "removes device {} of fleet `{fleet}` from the list",
-            private(id)
+            mark_private(id)
         );
         self.control.require_level(caller, Level::FOUR).await?;
         let unanswered = self.last_seen.forget(fleet, id).await?;
 
-        // The device may be off the list even if a machine has failed.
+        // Write the audit record first, because the device may have been removed even if some
+        // machine did not confirm the removal.
         self.control
             .record_audit(
                 caller,
                 AuditAction::DeleteData.on(ResourceKind::Fleet, fleet),
-                text,
+                audit_text,
             )
             .await?;
         require_all_responses(&unanswered)
     }
 
     async fn search(&self, query: &DeviceQuery) -> Result<DeviceList, NodeError> {
-        let began = time::mono();
+        let started_at = time::mono();
         let mut search = DeviceSearch {
             fleet: query.fleet.clone(),
             text: query.text.clone(),
             after: query.after.clone(),
-            // The nodes know only the default period. Their candidates must include all matches of
-            // a longer one.
+            // The nodes filter by activity only with the default period. If the query has a longer
+            // period, the filter here must still let through every device that could match.
             is_active: match query.filter {
                 Filter::Quiet => Some(false),
                 Filter::Active if query.active_s.is_none() => Some(true),
@@ -235,7 +254,9 @@ impl Devices {
 
         let mut list = DeviceList::default();
         loop {
-            let ids = self.candidates(query.filter, &search, &mut list).await?;
+            let ids = self
+                .next_candidate_ids(query.filter, &search, &mut list)
+                .await?;
             let (mut contacts, unanswered) = self.last_seen.lookup(&ids).await;
             list.add_unanswered(unanswered);
 
@@ -251,10 +272,10 @@ impl Devices {
                 search.after.clone_from(id);
             }
 
-            if ids.len() < FOUND_MAX {
+            if ids.len() < SEARCH_RESULTS_MAX {
                 return Ok(list);
             }
-            if began.elapsed() >= PAGE_TIMEOUT {
+            if started_at.elapsed() >= PAGE_TIMEOUT {
                 return Ok(DeviceList {
                     next: Some(search.after),
                     ..list
@@ -263,20 +284,20 @@ impl Devices {
         }
     }
 
-    /// Returns the next ids that may match, in order. A result with fewer than [`FOUND_MAX`] ids is
-    /// the last one.
-    async fn candidates(
+    /// Returns the next batch of ids that may match, in order. A batch with fewer than
+    /// [`SEARCH_RESULTS_MAX`] ids is the last.
+    async fn next_candidate_ids(
         &self,
         filter: Filter,
         search: &DeviceSearch,
         list: &mut DeviceList,
     ) -> Result<Vec<String>, NodeError> {
         let next_ids_in = |ids: &BTreeSet<String>| -> Vec<String> {
-            let later =
+            let ids_after_cursor =
                 ids.range::<str, _>((Bound::Excluded(search.after.as_str()), Bound::Unbounded));
-            later
+            ids_after_cursor
                 .filter(|id| last_seen::id_matches(search, id))
-                .take(FOUND_MAX)
+                .take(SEARCH_RESULTS_MAX)
                 .cloned()
                 .collect()
         };
@@ -290,10 +311,10 @@ impl Devices {
             Filter::Blocked => {
                 let state = self.control.state();
                 let fleets = state.sections.fleets.values();
-                let blocked = fleets
+                let blocked_ids = fleets
                     .flat_map(|fleet| next_ids_in(&fleet.blocked))
                     .collect();
-                Ok(next_ids_in(&blocked))
+                Ok(next_ids_in(&blocked_ids))
             }
             Filter::All | Filter::Active | Filter::Quiet | Filter::Refused => {
                 let (ids, unanswered) = self.last_seen.find(search).await?;
@@ -307,17 +328,17 @@ impl Devices {
         &self,
         query: &DeviceQuery,
         id: &str,
-        by_fleet: &BTreeMap<String, Contact>,
+        contacts_by_fleet: &BTreeMap<String, Contact>,
     ) -> Vec<DeviceRow> {
-        let active_s = query.active_s.unwrap_or(ACTIVE_S);
-        if query.filter == Filter::Alarm && by_fleet.is_empty() && query.fleet.is_none() {
-            return vec![self.row(id, None, None, active_s)];
+        let active_s = query.active_s.unwrap_or(ACTIVE_WINDOW_S);
+        if query.filter == Filter::Alarm && contacts_by_fleet.is_empty() && query.fleet.is_none() {
+            return vec![self.build_row(id, None, None, active_s)];
         }
 
         let now_s = self.last_seen.now_s();
         let mut rows = Vec::new();
         for (name, fleet) in self.control.state().sections.fleets.iter() {
-            let contact = by_fleet.get(name).copied();
+            let contact = contacts_by_fleet.get(name).copied();
             let matches = match (query.filter, contact) {
                 (Filter::Blocked, _) => fleet.blocked.contains(id),
                 (_, None) => false,
@@ -328,14 +349,14 @@ impl Devices {
                 (Filter::Quiet, Some(contact)) => !table::is_within(active_s, contact.at_s, now_s),
                 (Filter::Refused, Some(contact)) => contact.refusal.is_some(),
             };
-            if matches && query.fleet.as_ref().is_none_or(|only| only == name) {
-                rows.push(self.row(id, Some(name), contact, active_s));
+            if matches && query.fleet.as_ref().is_none_or(|selected| selected == name) {
+                rows.push(self.build_row(id, Some(name), contact, active_s));
             }
         }
         rows
     }
 
-    fn row(
+    fn build_row(
         &self,
         id: &str,
         fleet: Option<&str>,
@@ -346,7 +367,7 @@ impl Devices {
             self.control
                 .state()
                 .fleet(name)
-                .is_ok_and(|it| it.blocked.contains(id))
+                .is_ok_and(|fleet| fleet.blocked.contains(id))
         });
         let state = match contact {
             _ if is_blocked => DeviceState::Blocked,
@@ -360,7 +381,8 @@ impl Devices {
             {
                 DeviceState::Quiet
             }
-            // The device was unblocked after this contact, and has not sent a request since.
+            // The device's last request was refused because it was blocked. It has since been
+            // unblocked, but has sent no further request.
             Some(Contact {
                 refusal: Some(Refusal::Blocked),
                 ..
@@ -376,14 +398,15 @@ impl Devices {
             id: id.to_owned(),
             fleet: fleet.map(str::to_owned),
             state,
-            last_contact: contact.map(|it| time::rfc3339(u64::from(it.at_s) * 1000)),
+            last_contact: contact.map(|contact| time::rfc3339(u64::from(contact.at_s) * 1000)),
             alarms: Vec::new(),
             error: None,
         }
     }
 
     async fn add_details(&self, row: &mut DeviceRow) -> Result<(), NodeError> {
-        // Nothing ties a class to a fleet, so look for the id in each.
+        // Object classes are not associated with fleets, so look for the device's id in every
+        // class.
         for class in self.objects.classes() {
             row.alarms
                 .extend(self.objects.stored_row(&class, &row.id).await?.alarms);
@@ -397,17 +420,17 @@ impl Devices {
         }
 
         let definition = self.control.state().fleet(fleet)?.definition.clone();
-        let buckets = self.presence.bucket_names();
+        let presence_buckets = self.presence.bucket_names();
         for pattern in &definition.write {
-            let area = pattern.area(&row.id);
+            let writable_area = pattern.area(&row.id);
             if pattern.has_id()
                 && pattern.is_one_key()
-                && buckets.contains(&area.bucket)
+                && presence_buckets.contains(&writable_area.bucket)
                 && self
                     .presence
-                    .get(&area.bucket, &area.prefix)
+                    .get(&writable_area.bucket, &writable_area.prefix)
                     .await?
-                    .is_some_and(|it| it.state == PresenceState::Present)
+                    .is_some_and(|presence| presence.state == PresenceState::Present)
             {
                 row.state = DeviceState::Online;
             }
@@ -417,10 +440,10 @@ impl Devices {
 }
 
 fn require_all_responses(unanswered: &[Unanswered]) -> Result<(), NodeError> {
-    let Some(missing) = unanswered.first() else {
+    let Some(unresponsive) = unanswered.first() else {
         return Ok(());
     };
-    let machine = format!("machine `{}`", missing.machine);
+    let machine = format!("machine `{}`", unresponsive.machine);
     Err(NodeError::PeerUnavailable {
         machine,
         why: "it may list the device too; it must be up and have free disk space",
@@ -432,7 +455,7 @@ impl DeviceList {
         machines.retain(|added| {
             self.unanswered
                 .iter()
-                .all(|known| known.machine != added.machine)
+                .all(|existing| existing.machine != added.machine)
         });
         self.unanswered.extend(machines);
     }

@@ -17,17 +17,18 @@ const FRAMES_COMPARED: usize = 3;
 #[derive(Debug, Clone)]
 pub(crate) enum EngineFailure {
     Call(Cause, ThrownError),
-    /// The engine process failed. The node writes this text, so it contains no device data.
+    /// The engine process failed. The text comes from the node and not from the app, so it contains
+    /// no device data.
     Process(String),
-    /// Like `Process`, for a process that has sent its native stack before it ended.
+    /// Like `Process`, but the process sent a copy of its native stack before it ended.
     Signal(String, NativeStack),
-    /// The process was killed from outside, for example by the OOM killer. The app's own limits end
-    /// a process in other ways.
+    /// The process was killed from outside, for example by the OOM killer. Exceeding one of the
+    /// app's own limits never causes this variant.
     Killed(String),
 }
 
-/// A copy of an engine's native stack. It may hold device data, so only its function names may
-/// enter a report.
+/// A copy of an engine process's native stack. It may hold device data, so a crash report may
+/// include only its function names.
 #[derive(Debug, Clone)]
 pub struct NativeStack {
     pub snapshot: Snapshot,
@@ -58,16 +59,16 @@ impl ReportedFailure {
 }
 
 impl EngineFailure {
-    /// A key for grouping failures of the same kind at the same source location. It omits the error
-    /// message, which varies with the data. A thrown value without a stack has only its redacted
-    /// text to distinguish it from others.
+    /// Returns a key that is equal for failures of the same kind at the same source location. The
+    /// key omits the error message, which varies with the data. If the thrown value has no stack
+    /// trace, the key uses its redacted text instead.
     pub(crate) fn grouping_key(&self, package: &Package) -> String {
         let Self::Call(cause, thrown) = self else {
             return self.describe(|_| String::new());
         };
         if matches!(cause, Cause::OutOfCpu | Cause::OutOfMemory) {
-            // The interrupt can hit a loop at any instruction, so compare only the line of the
-            // innermost frame.
+            // A CPU or memory limit can interrupt a loop at any instruction, so compare only the
+            // line of the innermost frame.
             return format!(
                 "{cause:?} {:?}",
                 thrown
@@ -78,7 +79,7 @@ impl EngineFailure {
             );
         }
 
-        let origin = |error: &ThrownError| match &package.source {
+        let location_of = |error: &ThrownError| match &package.source {
             Some(source) if error.stack.is_empty() => source.redacted_error(error),
             _ => {
                 let frames = error
@@ -95,11 +96,12 @@ impl EngineFailure {
         let locations: String = [thrown]
             .into_iter()
             .chain(thrown.causes.first())
-            .map(origin)
+            .map(location_of)
             .collect();
 
-        // The prelude, Ringfort's own JavaScript in the engine, validates a method's changes after
-        // the method has returned. Such a stack has no app frames, so compare the prelude's frames.
+        // The prelude (Ringfort's own JavaScript in the engine) validates a method's changes after
+        // the method has returned. The stack of a validation error has no frames of the app, so
+        // compare the prelude's frames instead.
         let prelude_frames = thrown
             .stack
             .lines()
@@ -111,26 +113,28 @@ impl EngineFailure {
         )
     }
 
-    fn describe(&self, error: impl Fn(&ThrownError) -> String) -> String {
+    fn describe(&self, format_error: impl Fn(&ThrownError) -> String) -> String {
         match self {
-            Self::Process(how) | Self::Signal(how, _) | Self::Killed(how) => how.clone(),
+            Self::Process(description)
+            | Self::Signal(description, _)
+            | Self::Killed(description) => description.clone(),
             Self::Call(Cause::Threw, thrown) => {
                 format!(
                     "{} threw {}",
                     thrown.export.as_deref().unwrap_or("it"),
-                    error(thrown)
+                    format_error(thrown)
                 )
             }
             Self::Call(Cause::Status500, thrown) if *thrown == ThrownError::default() => {
                 "it answered 500".to_owned()
             }
             Self::Call(Cause::Status500, thrown) => {
-                format!("it answered 500 after {}", error(thrown))
+                format!("it answered 500 after {}", format_error(thrown))
             }
             Self::Call(Cause::Unhandled, thrown) => {
                 format!(
                     "a timer or a promise without `await` threw {}",
-                    error(thrown)
+                    format_error(thrown)
                 )
             }
             Self::Call(Cause::OutOfCpu, _) => {
@@ -174,7 +178,7 @@ impl EngineFailure {
     }
 
     pub(crate) fn full_text(&self, package: &Package) -> String {
-        let error = |thrown: &ThrownError| {
+        let format_error = |thrown: &ThrownError| {
             if thrown.class.is_empty() {
                 thrown.message.clone()
             } else {
@@ -182,12 +186,12 @@ impl EngineFailure {
             }
         };
 
-        let mut text = format!("{}\n{}", self.describe(error), self.stack());
+        let mut text = format!("{}\n{}", self.describe(format_error), self.stack());
         for cause in self.causes() {
             text = format!(
                 "{}\nCaused by {}\n{}",
                 text.trim_end(),
-                error(cause),
+                format_error(cause),
                 cause.stack
             );
         }
@@ -198,8 +202,8 @@ impl EngineFailure {
         }
     }
 
-    /// The error and its innermost source location. The text is not redacted, so it is only for
-    /// callers who may read data.
+    /// Returns the error and its innermost location in the app's code, on one line. The text is not
+    /// redacted, so show it only to callers who may read data.
     pub(crate) fn summary_line(&self, package: &Package) -> String {
         let text = self.full_text(package);
         let location = text
@@ -214,9 +218,9 @@ impl EngineFailure {
         parts.collect::<Vec<_>>().join(", ")
     }
 
-    /// Redacts the failure and the log for a crash report. This searches the app's whole code for
-    /// each string, so call it on a blocking thread.
-    pub(crate) fn redacted(&self, package: &Package, log: &[LogEntry]) -> RedactedFailure {
+    /// Redacts the failure and the log for a crash report. A string is kept only if it is a literal
+    /// in the app's code. Checking that searches the whole code, so call this on a blocking thread.
+    pub(crate) fn redact(&self, package: &Package, log: &[LogEntry]) -> RedactedFailure {
         let source = package.source.as_ref();
         let backtrace = source
             .map(|source| source.redacted_frames(self.stack()))
@@ -228,14 +232,14 @@ impl EngineFailure {
         let location = app_frame
             .map(|frame| format!(", at {frame}"))
             .unwrap_or_default();
-        let what = self.describe(|thrown| {
+        let description = self.describe(|thrown| {
             source
                 .map(|source| source.redacted_error(thrown))
                 .unwrap_or_default()
         });
 
         let mut reason = format!(
-            "app {} {}: {what}{location}",
+            "app {} {}: {description}{location}",
             package.manifest.name, package.manifest.version
         );
         if let Some(source) = source {

@@ -1,6 +1,6 @@
-//! Runs the app's active version on this node, and passes requests to it. The previous version
-//! serves until the new one has loaded. The host also proposes a rollback if a new version fails on
-//! this node.
+//! Runs the app's active version on this node, and passes requests to it. During a deployment, the
+//! previous version serves requests until the new version has loaded. If the new version fails on
+//! this node, the host proposes a rollback.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -49,40 +49,42 @@ use ringfort_runtime::{Runtime, worker};
 pub use crate::version::shared::{Api, NestedCaller};
 pub use ringfort_engine::wire::{BODY_BYTES_MAX as REPLY_BYTES_MAX, CALL_TIMEOUT as REPLY_TIME};
 
-/// A call takes one permit per block of this size in its request, so all open calls hold at most 32
-/// MiB.
+/// A call takes one semaphore permit for each block of this size in its request. This limits the
+/// requests of all unfinished calls to 32 MiB.
 const BYTES_PER_PERMIT: usize = 8 << 10;
-/// The interval between health checks. It also limits how often a node proposes changes of the
-/// app's alarms, because each proposal is a command for the control group.
+/// The interval between health checks. Each check proposes the app's changed alarms to the control
+/// group (Raft), so the interval also limits the rate of these proposals.
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const LOAD_RETRY_DELAY: Duration = Duration::from_secs(2);
-/// How long a start waits for the previous package, whose scripts open tabs may still request.
+/// How long the start of a version waits for the previous version's package. Open browser tabs may
+/// still request that version's scripts.
 const PREVIOUS_PACKAGE_TIMEOUT: Duration = Duration::from_secs(2);
-/// If all failures come from one device, no rollback happens until this long after the deployment.
-/// Calls from other devices may show meanwhile that the version works.
+/// If all failures come from one device, an automatic rollback waits until this long after the
+/// deployment. In that time, calls from other devices may show that the version works.
 const SINGLE_DEVICE_ROLLBACK_DELAY_MS: u64 = 5_000;
-/// The `AppFailing` alarm is based on the calls in the current and the previous period of this
-/// length.
+/// Calls are counted in periods of this length. The `AppFailing` alarm is based on the current and
+/// the previous period.
 const ALARM_PERIOD: Duration = Duration::from_secs(150);
 
 /// The version of the app that this node runs, with its call queues and health.
 #[derive(Clone, Default)]
 pub(crate) struct RunningApp {
-    /// The app revision in the control state that this node last switched to, or tried to.
+    /// The revision of the app, from the control state, to which this node last switched or tried
+    /// to switch.
     pub(crate) revision: u64,
     pub(crate) version: Option<Arc<Version>>,
-    calls: Arc<CallSenders>,
+    call_queues: Arc<CallSenders>,
     pub(crate) pages: Option<Arc<Pages>>,
     /// The call and failure counts of the previous version, as the baseline for an automatic
     /// rollback.
     previous_tallies: Tallies,
     /// The call and failure counts of the last complete [`ALARM_PERIOD`].
-    pub(crate) last_period: Tally,
+    pub(crate) last_period_tally: Tally,
     /// Why the active version failed to start, and the time of that attempt.
-    pub(crate) problem: Option<(String, Instant)>,
-    /// Why the running package would be rejected at its next start, for example because its key is
-    /// no longer trusted.
-    pub(crate) refusal: Option<String>,
+    pub(crate) start_failure: Option<(String, Instant)>,
+    /// Why the running package would be rejected at its next start, for example because its signing
+    /// key is no longer trusted.
+    pub(crate) trust_error: Option<String>,
 }
 
 pub struct Host {
@@ -90,13 +92,15 @@ pub struct Host {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) control: Arc<Control>,
     pub(crate) packages: Arc<PackageStore>,
-    pub(crate) shared: Arc<HostServices>,
-    pub(crate) current: watch::Sender<RunningApp>,
-    pub(crate) objects: ObjectStats,
+    pub(crate) services: Arc<HostServices>,
+    pub(crate) running_app: watch::Sender<RunningApp>,
+    pub(crate) object_stats: ObjectStats,
     closing: Stopping,
-    permits: Arc<Semaphore>,
+    /// Limits the total size of unfinished calls; see [`BYTES_PER_PERMIT`].
+    request_permits: Arc<Semaphore>,
+    /// A separate, smaller limit for the calls of visitors, who are not signed in.
     visitor_permits: Arc<Semaphore>,
-    unreported: tokio::sync::Mutex<mpsc::Receiver<UnreportedFailure>>,
+    unreported_failures: tokio::sync::Mutex<mpsc::Receiver<UnreportedFailure>>,
 }
 
 impl RunningApp {
@@ -106,19 +110,21 @@ impl RunningApp {
         work: Work,
         sender: Option<u64>,
     ) -> Result<impl Future<Output = CallOutcome> + use<>, CallError> {
-        let queue = work.queue(sender, &self.calls).ok_or(CallError::NoApp)?;
-        let (reply, replied) = oneshot::channel();
+        let queue = work
+            .select_queue(sender, &self.call_queues)
+            .ok_or(CallError::NoApp)?;
+        let (reply, reply_receiver) = oneshot::channel();
         queue
             .try_send(Call::new(work, sender, reply))
             .map_err(|_full| CallError::Busy)?;
-        Ok(async { replied.await.unwrap_or(Err(CallError::Unknown)) })
+        Ok(async { reply_receiver.await.unwrap_or(Err(CallError::Unknown)) })
     }
 
     /// Checks that the caller may call the app, and returns the maximum body size in bytes.
     pub(crate) fn admit(
         &self,
         caller: &Caller,
-        web: Option<&WebCaller>,
+        web_caller: Option<&WebCaller>,
         path: &str,
     ) -> Result<usize, CallError> {
         let manifest = &self
@@ -127,11 +133,14 @@ impl RunningApp {
             .ok_or(CallError::NotRunning)?
             .package
             .manifest;
-        self.calls.get(&Role::Handlers).ok_or(CallError::NoApp)?;
+        self.call_queues
+            .get(&Role::Handlers)
+            .ok_or(CallError::NoApp)?;
 
-        // The version may have changed since the web port has admitted the request.
-        if let Some(web) = web {
-            let is_user = matches!(web, WebCaller::User { .. });
+        // The web port has already authorized the request, but the app's version may have changed
+        // since, so check again.
+        if let Some(web_caller) = web_caller {
+            let is_user = matches!(web_caller, WebCaller::User { .. });
             return match &manifest.web {
                 Some(section) if is_user || section.is_public(path) => Ok(manifest.body_bytes_max),
                 Some(_) | None => Err(NodeError::Forbidden(
@@ -141,8 +150,8 @@ impl RunningApp {
             };
         }
 
-        // Console sessions are refused, because any page that an admin opens could otherwise call
-        // the app.
+        // Sessions of the admin console are refused. Otherwise any web page that an admin opens
+        // could call the app with the admin's session.
         let is_admitted = match &caller.device {
             Some(device) => manifest.fleets.contains_key(&device.fleet),
             None => caller.may(Need::Data) && !caller.is_limited() && caller.via != Via::Session,
@@ -156,7 +165,7 @@ impl RunningApp {
             && manifest
                 .web
                 .as_ref()
-                .is_some_and(|web| !web.admits_devices(path))
+                .is_some_and(|section| !section.admits_devices(path))
         {
             let why = "a device may call only the paths in `web.devices` of the app's app.toml";
             return Err(NodeError::Forbidden(why.to_owned()).into());
@@ -167,7 +176,7 @@ impl RunningApp {
 
 impl Host {
     pub fn new(runtime: &Runtime, packages: Arc<PackageStore>, servers: Arc<Servers>) -> Self {
-        let (failures, unreported) = mpsc::channel(CRASH_REPORTS_MAX);
+        let (failures, unreported_failures) = mpsc::channel(CRASH_REPORTS_MAX);
         let cluster = runtime.cluster.clone();
         let control = runtime.control.clone();
         let control_for_secrets = runtime.control.clone();
@@ -176,50 +185,53 @@ impl Host {
             cluster: runtime.cluster.clone(),
             control: runtime.control.clone(),
             packages,
-            shared: Arc::new(HostServices {
+            services: Arc::new(HostServices {
                 time_ms: Box::new(move || cluster.time_ms()),
                 has_closed_buckets: Box::new(move || control.state().has_closed_buckets()),
                 secrets: Box::new(move || {
                     Arc::clone(control_for_secrets.state().sections.app_secrets.arc())
                 }),
                 servers: Some(servers),
-                outcomes: runtime.outcomes.clone(),
+                outcomes: runtime.request_outcomes.clone(),
                 failures,
                 ..HostServices::without_node()
             }),
-            objects: ObjectStats::default(),
-            current: watch::Sender::default(),
+            object_stats: ObjectStats::default(),
+            running_app: watch::Sender::default(),
             closing: runtime.closing.clone(),
-            permits: Arc::new(Semaphore::new(QUEUE_CALLS_MAX)),
+            request_permits: Arc::new(Semaphore::new(QUEUE_CALLS_MAX)),
             visitor_permits: Arc::new(Semaphore::new(QUEUE_CALLS_MAX / 4)),
-            unreported: unreported.into(),
+            unreported_failures: unreported_failures.into(),
         }
     }
 
-    /// Sets the API that serves nested requests. It is built from the finished node, so the
-    /// constructor cannot take it.
+    /// Sets the API that serves the requests which the app's code sends to Ringfort. That API is
+    /// built from the complete node, which contains this host, so the constructor cannot take it.
     pub fn set_api(&self, api: Api) {
-        *self.shared.api.write() = Some(api);
+        *self.services.api.write() = Some(api);
     }
 
     /// Authorizes a caller before its request body is read, and returns the maximum body size in
     /// bytes.
-    pub fn admit(&self, caller: &Caller, head: &Parts) -> Result<usize, CallError> {
+    pub fn admit(&self, caller: &Caller, request_parts: &Parts) -> Result<usize, CallError> {
         if self.is_held() {
             return Err(CallError::NotRunning);
         }
-        self.current
-            .borrow()
-            .admit(caller, head.extensions.get(), head.uri.path())
+        self.running_app.borrow().admit(
+            caller,
+            request_parts.extensions.get(),
+            request_parts.uri.path(),
+        )
     }
 
-    /// Whether a restore has put the app on hold until an admin starts it. A held app is still
-    /// loaded, so that its status can list the remaining setup steps.
+    /// Whether the restore of a backup has put the app on hold until an admin starts it. An app on
+    /// hold is still loaded, so that its status can list the remaining setup steps.
     pub fn is_held(&self) -> bool {
         self.control.state().sections.app_site.is_held
     }
 
-    /// Waits a moment for an app that is still loading, as after a start of the node.
+    /// Waits up to `QUEUE_TIMEOUT` for an app that is still loading, for example after the node
+    /// has started.
     pub async fn wait_until_running(&self) -> Result<(), CallError> {
         if self.control.state().sections.app.current().is_none() {
             self.control.catch_up_if_possible().await;
@@ -238,9 +250,9 @@ impl Host {
     /// Waits until this node has switched to `revision` or failed to, but no longer than
     /// `time_limit`.
     pub(crate) async fn wait_for_revision(&self, revision: u64, time_limit: Duration) {
-        let _too_late = timeout(
+        let _timed_out = timeout(
             time_limit,
-            self.current
+            self.running_app
                 .subscribe()
                 .wait_for(|current| current.revision >= revision),
         )
@@ -253,41 +265,43 @@ impl Host {
     pub fn fetch(
         &self,
         caller: &Caller,
-        head: &Parts,
+        request_parts: &Parts,
         url: String,
         body: Bytes,
         claims: &str,
     ) -> Result<impl Future<Output = Result<Response<Bytes>, CallError>> + use<>, CallError> {
-        let web = head.extensions.get::<WebCaller>();
-        let identity = match web {
-            Some(web) => serde_json::json!(web).to_string(),
+        let web_caller = request_parts.extensions.get::<WebCaller>();
+        let identity = match web_caller {
+            Some(web_caller) => serde_json::json!(web_caller).to_string(),
             None => claims.to_owned(),
         };
-        let (role, pool) = match web {
+        let (role, pool) = match web_caller {
             Some(WebCaller::Visitor { .. }) => (Role::Visitors, &self.visitor_permits),
-            Some(WebCaller::User { .. }) | None => (Role::Handlers, &self.permits),
+            Some(WebCaller::User { .. }) | None => (Role::Handlers, &self.request_permits),
         };
 
-        let headers = messages::headers_for_engine(&head.headers);
+        let headers = messages::headers_for_engine(&request_parts.headers);
         let device_permit = caller
             .share
             .as_ref()
             .map(|share| share.take(Pool::AppCalls, 1))
             .transpose()?;
         let request_bytes = url.len() + headers.len() + identity.len() + body.len();
-        let permits = u32::try_from(request_bytes.div_ceil(BYTES_PER_PERMIT)).unwrap_or(u32::MAX);
+        let permit_count =
+            u32::try_from(request_bytes.div_ceil(BYTES_PER_PERMIT)).unwrap_or(u32::MAX);
         let permits = Arc::clone(pool)
-            .try_acquire_many_owned(permits)
+            .try_acquire_many_owned(permit_count)
             .map_err(|_full| CallError::Busy)?;
 
-        // Below format level 4, a retry may reach a release that gives all tokens the same
-        // idempotency keys.
+        // Omit the token's identity below format level 4. The cluster may then still have nodes of
+        // an older release, which do not separate idempotency keys by token, and a retry may reach
+        // such a node.
         let token = match caller.token_identity() {
             Some(token) if self.control.state().level() >= Level::FOUR => Some(token),
             _ => None,
         };
         let work = Work::Fetch {
-            method: head.method.clone(),
+            method: request_parts.method.clone(),
             url,
             headers,
             body,
@@ -299,8 +313,8 @@ impl Host {
             _permits: (permits, device_permit),
         };
 
-        let current = self.current.borrow();
-        current.admit(caller, web, head.uri.path())?;
+        let current = self.running_app.borrow();
+        current.admit(caller, web_caller, request_parts.uri.path())?;
         let outcome = current.enqueue(
             work,
             caller.share.as_ref().map(|share| share.number().get()),
@@ -315,12 +329,12 @@ impl Host {
     /// Waits for the next failure that needs a crash report. Returns `None` when the node stops.
     pub async fn next_failure(&self) -> Option<(RedactedFailure, Option<NativeStack>)> {
         let (version, failure, log) = tokio::select! {
-            () = self.closing.begun() => return None,
-            next = async { self.unreported.lock().await.recv().await } => next?,
+            () = self.closing.wait_until_begun() => return None,
+            next = async { self.unreported_failures.lock().await.recv().await } => next?,
         };
 
-        let describe = move || {
-            let redacted = failure.redacted(&version.package, &log);
+        let redact_failure = move || {
+            let redacted = failure.redact(&version.package, &log);
 
             let key = failure.grouping_key(&version.package);
             let mut stats = version.stats.lock();
@@ -334,63 +348,64 @@ impl Host {
                 failure.into_native_stack(),
             ))
         };
-        worker::block("describing a failure of the app", describe)
+        worker::block("describing a failure of the app", redact_failure)
             .await
             .ok()
     }
 
     fn publish_engine_health(&self) {
-        let current = self.current.borrow();
-        let lacks_process = current
+        let current = self.running_app.borrow();
+        let has_failing_process_starts = current
             .version
             .as_ref()
-            .is_some_and(|it| !it.stats.lock().failing_starts.is_empty());
+            .is_some_and(|version| !version.stats.lock().roles_failing_to_start.is_empty());
         self.cluster.set_impaired(
             Impairment::Engine,
-            current.problem.is_some() || lacks_process,
+            current.start_failure.is_some() || has_failing_process_starts,
         );
     }
 
-    /// Verifies the running package's signature again after the settings have changed. Otherwise a
-    /// site that has removed the signing key would notice only at its next restart.
+    /// Verifies the running package's signature again after the settings have changed. Otherwise an
+    /// admin who has removed the signing key would learn only at the next restart that the package
+    /// is rejected.
     async fn check_trust(&self) {
         let Some(package) = self.package() else {
             return;
         };
-        let refusal = self
+        let trust_error = self
             .packages
             .open(package.bytes.clone())
             .await
             .err()
             .map(without_outcome);
 
-        // Notify only on a real change, because queue workers treat every notification as a new
-        // version.
-        self.current.send_if_modified(|current| {
-            std::mem::replace(&mut current.refusal, refusal) != current.refusal
+        // Notify subscribers only if the value has changed, because queue workers treat every
+        // notification as a new version of the app.
+        self.running_app.send_if_modified(|current| {
+            std::mem::replace(&mut current.trust_error, trust_error) != current.trust_error
         });
     }
 
     async fn switch_to(&self, app: &App) {
         let revision = app.revision;
         let Some(active) = app.current() else {
-            self.shared.alarms.lock().clear();
-            self.current.send_replace(RunningApp {
+            self.services.alarms.lock().clear();
+            self.running_app.send_replace(RunningApp {
                 revision,
                 ..RunningApp::default()
             });
             return;
         };
 
-        let started = async {
-            let (version, calls) = self.start(active.package).await?;
+        let start_result = async {
+            let (version, call_queues) = self.start(active.package).await?;
             let pages = self.load_pages(&version.package, app).await?;
-            Ok::<_, StartError>((version, calls, pages))
+            Ok::<_, StartError>((version, call_queues, pages))
         }
         .await;
 
-        self.current.send_modify(|current| match started {
-            Ok((version, calls, pages)) => {
+        self.running_app.send_modify(|current| match start_result {
+            Ok((version, call_queues, pages)) => {
                 tracing::info!(app = active.name, version = active.version, "the app runs");
                 let previous_tallies = current
                     .version
@@ -400,7 +415,7 @@ impl Host {
                 *current = RunningApp {
                     revision,
                     version: Some(version),
-                    calls,
+                    call_queues,
                     pages,
                     previous_tallies,
                     ..RunningApp::default()
@@ -409,9 +424,9 @@ impl Host {
             Err(error) => {
                 let why = error.to_string();
                 if current
-                    .problem
+                    .start_failure
                     .as_ref()
-                    .is_none_or(|(known, _)| *known != why)
+                    .is_none_or(|(previous_reason, _)| *previous_reason != why)
                 {
                     tracing::warn!(
                         app = active.name,
@@ -421,7 +436,7 @@ impl Host {
                     );
                 }
                 current.revision = revision;
-                current.problem = Some((why, time::mono()));
+                current.start_failure = Some((why, time::mono()));
             }
         });
 
@@ -431,13 +446,13 @@ impl Host {
     async fn start(&self, id: PackageId) -> Result<(Arc<Version>, Arc<CallSenders>), StartError> {
         let version = Version::new(
             self.packages.open_stored(id).await?,
-            Arc::clone(&self.shared),
+            Arc::clone(&self.services),
         );
-        let calls = version
+        let call_queues = version
             .start()
             .await
             .map_err(|failure| LoadError::new(&failure, &version.package))?;
-        Ok((version, Arc::new(calls)))
+        Ok((version, Arc::new(call_queues)))
     }
 
     async fn load_pages(
@@ -445,20 +460,28 @@ impl Host {
         package: &Arc<Package>,
         app: &App,
     ) -> Result<Option<Arc<Pages>>, NodeError> {
-        let Some(current) = prepare_pages(Arc::clone(package)).await? else {
+        let Some(current_files) = prepare_pages(Arc::clone(package)).await? else {
             return Ok(None);
         };
 
-        // After a rollback, only this node's memory knows the version that it has replaced.
-        let running_pages = self.current.borrow().pages.clone();
-        let loaded = running_pages
+        // Keep serving the files of the versions that are already loaded. After a rollback, the
+        // control state no longer lists the version that was rolled back, so its files are known
+        // only here.
+        let running_pages = self.running_app.borrow().pages.clone();
+        let loaded_files = running_pages
             .iter()
             .flat_map(|pages| [&pages.current].into_iter().chain(&pages.earlier));
-        let mut earlier = Vec::from_iter(loaded.filter(|it| it.package != package.id).cloned());
-        earlier.truncate(EARLIER_VERSIONS_MAX);
+        let mut earlier_files = Vec::from_iter(
+            loaded_files
+                .filter(|files| files.package != package.id)
+                .cloned(),
+        );
+        earlier_files.truncate(EARLIER_VERSIONS_MAX);
 
         if let Some(previous) = app.previous()
-            && earlier.iter().all(|it| it.package != previous.package)
+            && earlier_files
+                .iter()
+                .all(|files| files.package != previous.package)
         {
             match timeout(
                 PREVIOUS_PACKAGE_TIMEOUT,
@@ -467,15 +490,18 @@ impl Host {
             .await
             {
                 Ok(Ok(previous)) => {
-                    earlier.truncate(EARLIER_VERSIONS_MAX - 1);
-                    earlier.extend(prepare_pages(previous).await?);
+                    earlier_files.truncate(EARLIER_VERSIONS_MAX - 1);
+                    earlier_files.extend(prepare_pages(previous).await?);
                 }
                 Ok(Err(_)) | Err(_) => {
                     tracing::info!("the pages of the app's previous version are not available")
                 }
             }
         }
-        Ok(Some(Arc::new(Pages { current, earlier })))
+        Ok(Some(Arc::new(Pages {
+            current: current_files,
+            earlier: earlier_files,
+        })))
     }
 
     /// Rolls a new version back if it fails on this node.
@@ -487,25 +513,29 @@ impl Host {
             revision,
             version: Some(version),
             previous_tallies,
-            problem: None,
+            start_failure: None,
             ..
-        } = self.current.borrow().clone()
+        } = self.running_app.borrow().clone()
         else {
             return Ok(());
         };
 
         let mut tallies = version.stats.lock().total;
-        let verdict = |tallies: &Tallies| {
+        let rollback_reason = |tallies: &Tallies| {
             tallies
                 .iter()
                 .zip(&previous_tallies)
-                .find_map(|(now, before)| now.failure_reason(before))
+                .find_map(|(tally, previous_tally)| tally.failure_reason(previous_tally))
         };
-        if revision != app.revision || !app.is_on_trial_at(at_ms) || verdict(&tallies).is_none() {
+        if revision != app.revision
+            || !app.is_on_trial_at(at_ms)
+            || rollback_reason(&tallies).is_none()
+        {
             return Ok(());
         }
 
-        // One faulty device must not cause a rollback, so add the senders that the peers have seen.
+        // A single faulty device must not cause a rollback, so also take into account the devices
+        // that have called the other nodes.
         if tallies.iter().any(Tally::blames_one_device) {
             if state.current_app()?.at_ms.abs_diff(at_ms) < SINGLE_DEVICE_ROLLBACK_DELAY_MS {
                 return Ok(());
@@ -521,43 +551,46 @@ impl Host {
                 }
             }
         }
-        let Some(verdict) = verdict(&tallies) else {
+        let Some(reason) = rollback_reason(&tallies) else {
             return Ok(());
         };
 
-        // This fails if the previous version is no longer trusted.
-        let previous = self
+        // Opening the previous package fails if its signing key is no longer trusted, which
+        // prevents the rollback.
+        let previous_package = self
             .packages
             .open_stored(state.previous_app()?.package)
             .await?;
-        if !version.package.can_fall_back_to(&previous) {
+        if !version.package.can_fall_back_to(&previous_package) {
             return Ok(());
         }
 
-        let most_frequent = version
+        let most_frequent_failure = version
             .stats
             .lock()
             .failures
             .values()
             .map(ReportedFailure::count_and_reason)
             .max();
-        let (_, most_frequent) = most_frequent.unwrap_or_default();
-        let main_cause = most_frequent.split_once(": ").map(|(_, what)| {
-            format!(
-                "; most often {}",
-                ringfort_engine::wire::truncate(what, 300)
-            )
-        });
+        let (_, most_frequent_reason) = most_frequent_failure.unwrap_or_default();
+        let main_cause = most_frequent_reason
+            .split_once(": ")
+            .map(|(_, description)| {
+                format!(
+                    "; most often {}",
+                    ringfort_engine::wire::truncate(description, 300)
+                )
+            });
 
-        let from = &state.current_app()?.version;
-        let to = &state.previous_app()?.version;
+        let failing_version = &state.current_app()?.version;
+        let previous_version = &state.previous_app()?.version;
         let why = format!(
-            "from {from} to {to}, because {verdict}{}",
+            "from {failing_version} to {previous_version}, because {reason}{}",
             main_cause.unwrap_or_default()
         );
 
-        let machine = Caller {
-            name: self.cluster.who.name.as_str().into(),
+        let machine_caller = Caller {
+            name: self.cluster.identity.name.as_str().into(),
             ..Caller::local()
         };
         let rollback = Rollback {
@@ -567,25 +600,26 @@ impl Host {
         };
         self.control
             .submit(
-                &machine,
+                &machine_caller,
                 Command::App(AppCommand::RollBack { revision, rollback }),
             )
             .await
             .map(drop)
     }
 
-    /// The alarm changes that the app has made on this node and that are not yet in the control
-    /// state.
+    /// Returns the alarms that the app has raised or cleared on this node, and whose change is not
+    /// yet in the replicated control state.
     pub(crate) fn unpublished_alarms(&self, app: &App) -> BTreeMap<String, AppAlarmState> {
         let now_ms = self.cluster.time_ms();
-        let mut own = self.shared.alarms.lock();
-        own.retain(|name, _| {
+        let mut local_alarms = self.services.alarms.lock();
+        local_alarms.retain(|name, _| {
             app.current()
                 .is_some_and(|current| current.alarms.contains(name))
         });
-        own.iter()
-            .filter(|(name, own)| app.should_publish_alarm(name, **own, now_ms))
-            .map(|(name, own)| (name.clone(), *own))
+        local_alarms
+            .iter()
+            .filter(|(name, alarm_state)| app.should_publish_alarm(name, **alarm_state, now_ms))
+            .map(|(name, alarm_state)| (name.clone(), *alarm_state))
             .collect()
     }
 
@@ -602,31 +636,32 @@ impl Host {
 }
 
 async fn prepare_pages(package: Arc<Package>) -> Result<Option<Arc<VersionFiles>>, NodeError> {
-    let doing = "preparing the app's pages";
+    let description = "preparing the app's pages";
     let prepare = move || VersionFiles::prepare(&package);
-    Ok(worker::block_io(doing, prepare).await?.map(Arc::new))
+    Ok(worker::block_io(description, prepare).await?.map(Arc::new))
 }
 
-/// Checks that the code loads, in a temporary engine process. This works without a running node.
-pub async fn try_loading(package: &Arc<Package>) -> Result<(), LoadError> {
+/// Checks that the app's code loads, by starting a temporary engine process. This works without a
+/// running node.
+pub async fn check_code_loads(package: &Arc<Package>) -> Result<(), LoadError> {
     if package.source.is_none() {
         return Ok(());
     }
-    let standalone = Arc::new(HostServices::without_node());
-    let started = Process::start(
-        &Version::new(Arc::clone(package), standalone),
+    let standalone_services = Arc::new(HostServices::without_node());
+    let start_result = Process::start(
+        &Version::new(Arc::clone(package), standalone_services),
         Role::Handlers,
     )
     .await;
-    started
+    start_result
         .map_err(|failure| LoadError::new(&failure, package))?
         .drain()
         .await;
     Ok(())
 }
 
-/// Why the app's code does not load. `summary` is the beginning of what the engine has reported.
-/// The code has not seen a request yet, so it needs no redaction.
+/// Why the app's code does not load. `summary` holds the first lines of the engine's error. It
+/// needs no redaction, because the code has not seen any request data yet.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LoadError {
     #[error(
@@ -664,24 +699,27 @@ pub(crate) enum StartError {
     Load(#[from] LoadError),
 }
 
-/// Follows deployments. The progress is the settings that the running version was checked against.
+/// The background worker that switches this node to each newly deployed version. Between rounds it
+/// keeps the settings against which the running package's signature was last checked.
 impl Worker<Option<Arc<Settings>>> for Host {
     const NAME: &str = "app";
     const STOP: Stop = Stop::AtClose;
 
-    async fn work(self: &Arc<Self>, known: &mut Option<Arc<Settings>>) -> Wake {
-        let settings = self.packages.configuration.now();
-        if known
+    async fn work(self: &Arc<Self>, checked_settings: &mut Option<Arc<Settings>>) -> Wake {
+        let settings = self.packages.configuration.current();
+        if checked_settings
             .replace(Arc::clone(&settings))
-            .is_some_and(|known| !Arc::ptr_eq(&known, &settings))
+            .is_some_and(|old| !Arc::ptr_eq(&old, &settings))
         {
             self.check_trust().await;
         }
 
         let state = self.control.state();
         let RunningApp {
-            revision, problem, ..
-        } = self.current.borrow().clone();
+            revision,
+            start_failure: problem,
+            ..
+        } = self.running_app.borrow().clone();
         let is_retry_due =
             problem.is_some_and(|(_, failed_at)| failed_at.elapsed() >= LOAD_RETRY_DELAY);
         if (revision != state.sections.app.revision || is_retry_due)
@@ -691,13 +729,14 @@ impl Worker<Option<Arc<Settings>>> for Host {
             self.publish_engine_health();
         }
 
-        // A version that was deployed below format level 4 has no record of its buckets.
+        // If the version was deployed below format level 4, the control state has no record of its
+        // buckets, so add that record now.
         let is_active = |package: &Arc<Package>| {
             state
                 .sections
                 .app
                 .current()
-                .is_some_and(|it| it.package == package.id)
+                .is_some_and(|active| active.package == package.id)
         };
         if let Some(package) = self.package().filter(is_active)
             && let Err(error) = self.packages.declare_buckets(&package).await
@@ -706,15 +745,18 @@ impl Worker<Option<Arc<Settings>>> for Host {
             worker::record_error(&error);
         }
 
-        match self.current.borrow().problem {
+        match self.running_app.borrow().start_failure {
             Some(_) => Wake::ControlChangeOrTick(LOAD_RETRY_DELAY / 2),
             None => Wake::ControlChange,
         }
     }
 
-    async fn signal(&self, known: &mut Option<Arc<Settings>>) {
-        let is_new =
-            |now: &Arc<Settings>| known.as_ref().is_none_or(|known| !Arc::ptr_eq(known, now));
+    async fn signal(&self, checked_settings: &mut Option<Arc<Settings>>) {
+        let is_new = |settings: &Arc<Settings>| {
+            checked_settings
+                .as_ref()
+                .is_none_or(|old| !Arc::ptr_eq(old, settings))
+        };
         let _never_closed = self
             .packages
             .configuration
@@ -725,16 +767,17 @@ impl Worker<Option<Arc<Settings>>> for Host {
     }
 
     async fn finish(self: &Arc<Self>, _: &mut Option<Arc<Settings>>) {
-        self.current.send_replace(RunningApp::default());
-        *self.shared.api.write() = None;
+        self.running_app.send_replace(RunningApp::default());
+        *self.services.api.write() = None;
     }
 }
 
-/// When the current period of the app's failure counts began.
+/// The start of the current `ALARM_PERIOD`, in which the app's calls and failures are counted.
 #[derive(Default)]
 pub struct HealthPeriod(Option<Instant>);
 
-/// Monitors the app once it has been called, and rolls back a version that fails.
+/// The background worker that checks the app's health while a version with code is running, and
+/// rolls back a version that fails.
 impl Worker<HealthPeriod> for Host {
     const NAME: &str = "app health";
     const STOP: Stop = Stop::AtClose;
@@ -745,12 +788,12 @@ impl Worker<HealthPeriod> for Host {
 
         if period.0.get_or_insert_with(time::mono).elapsed() >= ALARM_PERIOD {
             period.0 = Some(time::mono());
-            self.current.send_modify(|current| {
-                let recent = current
+            self.running_app.send_modify(|current| {
+                let period_tally = current
                     .version
                     .as_ref()
-                    .map(|it| std::mem::take(&mut it.stats.lock().recent));
-                current.last_period = recent.unwrap_or_default();
+                    .map(|version| std::mem::take(&mut version.stats.lock().recent));
+                current.last_period_tally = period_tally.unwrap_or_default();
             });
         }
 
@@ -766,8 +809,11 @@ impl Worker<HealthPeriod> for Host {
     }
 
     async fn signal(&self, _: &mut HealthPeriod) {
-        let mut changes = self.current.subscribe();
-        let _never_closed = changes.wait_for(|app| !app.calls.is_empty()).await.is_ok();
+        let mut changes = self.running_app.subscribe();
+        let _never_closed = changes
+            .wait_for(|app| !app.call_queues.is_empty())
+            .await
+            .is_ok();
         tick::next(HEALTH_CHECK_INTERVAL).await;
     }
 }

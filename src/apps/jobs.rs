@@ -1,5 +1,5 @@
-//! Runs the app's exported functions on behalf of tasks and sinks. Those features keep their own
-//! run histories, fencing tokens and parked events.
+//! Runs the app's exported functions for scheduled tasks and for sinks. The task and sink
+//! subsystems themselves manage run histories, fencing tokens and parked (dead-letter) events.
 
 use std::sync::Arc;
 
@@ -18,16 +18,18 @@ impl From<CallError> for JobError {
     fn from(error: CallError) -> Self {
         match error {
             CallError::NoApp | CallError::NotRunning => Self::NotBegun("the app does not run"),
-            CallError::Busy | CallError::Barred | CallError::Refused(_) => {
+            CallError::Busy | CallError::DeviceBanned | CallError::Refused(_) => {
                 Self::NotBegun("the app has too many calls")
             }
             CallError::Deferred => {
                 Self::NotBegun("the app waits for its data, or for the address of a server")
             }
-            CallError::Failed(_) | CallError::Unconfirmed(_) | CallError::Store { status: 500 } => {
+            CallError::Failed(_)
+            | CallError::Unconfirmed(_)
+            | CallError::NestedRequestFailed { status: 500 } => {
                 Self::Failed("the app failed, and `ringfort app logs` says why")
             }
-            CallError::Store { .. } => Self::Failed(
+            CallError::NestedRequestFailed { .. } => Self::Failed(
                 "the app could not reach its data or a server; see `ringfort app logs`",
             ),
             CallError::Interrupted | CallError::Unknown => Self::Unknown("the app's process ended"),
@@ -39,8 +41,8 @@ impl AppJobs for Host {
     fn run_job<'j>(&'j self, job: AppJob<'j>) -> BoxFuture<'j, Result<String, JobError>> {
         Box::pin(async move {
             self.wait_until_running().await?;
-            let current = self.current.borrow().clone();
-            let version = current.version.as_ref().ok_or(CallError::NotRunning)?;
+            let running_app = self.running_app.borrow().clone();
+            let version = running_app.version.as_ref().ok_or(CallError::NotRunning)?;
             let package = Arc::clone(&version.package);
 
             let is_task = job.lease.is_some();
@@ -56,7 +58,7 @@ impl AppJobs for Host {
                 Role::Consumers
             };
 
-            let outcome = current.enqueue(
+            let outcome = running_app.enqueue(
                 Work::Job {
                     role,
                     export,
@@ -66,7 +68,7 @@ impl AppJobs for Host {
                 },
                 None,
             )?;
-            drop(current);
+            drop(running_app);
 
             let output = String::from_utf8_lossy(outcome.await?.body()).into_owned();
             Ok(if is_task {
@@ -78,44 +80,46 @@ impl AppJobs for Host {
     }
 }
 
-/// The export to run for a job. The running manifest takes precedence over the job's definition,
-/// because a rollback leaves the newer version's task and sink definitions in place.
+/// Returns the exported function to run for a job. The running version's manifest takes precedence
+/// over the export that the job names, because a rollback leaves the newer version's task and sink
+/// definitions in place.
 fn export_for(package: &Package, job: &AppJob<'_>) -> Option<String> {
     let manifest = &package.manifest;
-    let is_named = |export: &&str| *export == job.export;
-    let (declared, named) = match job.lease {
+    let is_requested_export = |export: &&str| *export == job.export;
+    let (declared_target, requested_export) = match job.lease {
         Some(_) => (
             manifest
                 .tasks
                 .get(job.name)
                 .and_then(|task| task.call.as_ref()),
-            manifest.task_exports().find(is_named),
+            manifest.task_exports().find(is_requested_export),
         ),
         None => (
             manifest.sinks.get(job.name).map(|sink| &sink.to),
-            manifest.consumer_exports().find(is_named),
+            manifest.consumer_exports().find(is_requested_export),
         ),
     };
-    declared
+    declared_target
         .and_then(|target| export_of(target))
-        .or(named)
+        .or(requested_export)
         .map(str::to_owned)
 }
 
-/// Turns a task's return value into a status message for its run history. Run histories are
-/// included in support bundles, so a string is kept only if it is a literal in the app's code.
+/// Turns a task's return value into a status message for its run history. Run histories go to the
+/// vendor in support bundles and must hold no device data, so a string is kept only if it is a
+/// literal in the app's code.
 async fn redacted_task_result(package: Arc<Package>, json: &str) -> String {
     match serde_json::from_str(json) {
         Ok(Value::Number(number)) => number.to_string(),
         Ok(Value::String(text)) => {
-            let literal = move || {
+            let find_literal_in_code = move || {
                 Ok(package
                     .source
                     .as_ref()
-                    .and_then(|it| it.find_literal(&text))
+                    .and_then(|source| source.find_literal(&text))
                     .map(str::to_owned))
             };
-            worker::block("checking a note", literal)
+            worker::block("checking a note", find_literal_in_code)
                 .await
                 .ok()
                 .flatten()

@@ -1,6 +1,6 @@
-//! Runs the vendor's app inside the cluster (ADR 38). A [`package`] holds the app's [`manifest`]
-//! and code. [`deploy`] creates the resources that the app needs and activates it, and each node's
-//! [`host`] runs it in engine processes.
+//! Runs the vendor's app inside the cluster (see ADR 38 in `docs/internals/adr`). A [`package`]
+//! holds the app's [`manifest`] and JavaScript code. [`deploy`] creates the resources that the app
+//! needs and activates the app. Each node's [`host`] runs the code in separate engine processes.
 
 use ringfort_engine::wire::{Content, ThrownError};
 use ringfort_runtime::error::NodeError;
@@ -36,6 +36,7 @@ pub mod view;
 pub mod web;
 pub mod workers;
 
+/// Builds the error for a package or request that is rejected before anything has changed.
 fn unsuitable_error(why: impl std::fmt::Display) -> NodeError {
     NodeError::Unsuitable(format!("{why}; nothing was changed"))
 }
@@ -43,15 +44,15 @@ fn unsuitable_error(why: impl std::fmt::Display) -> NodeError {
 /// Fuzzing entry point: parses `text` as a stack trace, an error message and headers, all of which
 /// the app's code controls.
 pub fn fuzz_engine_output(text: &str) {
-    let (first, rest) = text.split_once('\n').unwrap_or((text, ""));
-    let map = first.starts_with('{').then(|| first.into());
-    if let Ok(source) = source::Source::new("app.js", text.into(), map) {
+    let (first_line, rest) = text.split_once('\n').unwrap_or((text, ""));
+    let source_map = first_line.starts_with('{').then(|| first_line.into());
+    if let Ok(source) = source::Source::new("app.js", text.into(), source_map) {
         let thrown = ThrownError {
-            class: first.into(),
+            class: first_line.into(),
             message: rest.into(),
             ..ThrownError::default()
         };
-        let _any = (
+        let _ignored_results = (
             source.map_stack_traces(text),
             source.redacted_frames(text),
             source.redacted_error(&thrown),
@@ -62,8 +63,8 @@ pub fn fuzz_engine_output(text: &str) {
         headers: rest,
         body: &[],
     };
-    let _any = (
-        messages::request_from_engine("GET", first, content()),
+    let _ignored_results = (
+        messages::request_from_engine("GET", first_line, content()),
         messages::response_from_engine(200, content()),
     );
 }

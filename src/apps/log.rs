@@ -13,20 +13,21 @@ use ringfort_base::{schema, sort};
 use ringfort_runtime::cluster::queries::Unanswered;
 
 const LINES_MAX: usize = 1000;
-/// The size limit of the log. The whole log fits into one message between nodes, even if JSON
-/// escapes every byte.
+/// The size limit of the log. It ensures that the whole log fits into one message between nodes,
+/// even if JSON escapes every byte.
 const BYTES_MAX: usize = 256 << 10;
 /// The number of recent lines that a crash report or a support bundle includes.
 const REPORTED_LINES_MAX: usize = 30;
-/// The most arguments of one `console.log` call that are kept.
+/// The maximum number of arguments that are kept of one `console.log` call.
 const ARGUMENTS_MAX: usize = 16;
 
 #[derive(Debug, Clone)]
 pub(crate) struct LogEntry {
-    number: u64,
+    sequence_number: u64,
     at: WallTime,
-    version: String,
+    app_version: String,
     level: &'static str,
+    /// The arguments of the `console.log` call, as text.
     parts: Vec<String>,
 }
 
@@ -51,10 +52,11 @@ pub struct LogView {
     pub unanswered: Vec<Unanswered>,
 }
 
-/// One node's lines after a cursor, and the sequence number of its last line.
+/// The lines of one node that are newer than a reader's cursor.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct LogPage {
     node: u64,
+    /// The sequence number of the node's last line.
     last: u64,
     lines: Vec<Line>,
 }
@@ -93,7 +95,7 @@ impl LogEntry {
             .iter()
             .map(|part| {
                 source
-                    .and_then(|it| it.find_literal(part))
+                    .and_then(|source| source.find_literal(part))
                     .unwrap_or(WITHHELD)
             })
             .collect();
@@ -105,30 +107,33 @@ impl Log {
     pub(crate) fn add(&self, version: &str, level: &str, parts: impl Iterator<Item = String>) {
         let level = ["debug", "warn", "error"]
             .into_iter()
-            .find(|known| *known == level)
+            .find(|name| *name == level)
             .unwrap_or("info");
         let parts = parts.take(ARGUMENTS_MAX).collect();
         let at = WallTime::now();
 
-        let mut lines = self.0.lock();
+        let mut buffer = self.0.lock();
         // The first sequence number comes from the clock, so that numbers keep rising across a
         // restart.
-        let number = lines
+        let sequence_number = buffer
             .entries
             .back()
-            .map_or(at.as_millis() * 1000, |last| last.number + 1);
+            .map_or(at.as_millis() * 1000, |last| last.sequence_number + 1);
         let entry = LogEntry {
-            number,
+            sequence_number,
             at,
-            version: version.to_owned(),
+            app_version: version.to_owned(),
             level,
             parts,
         };
-        lines.bytes += entry.bytes();
-        lines.entries.push_back(entry);
+        buffer.bytes += entry.bytes();
+        buffer.entries.push_back(entry);
 
-        while lines.entries.len() > LINES_MAX || lines.bytes > BYTES_MAX {
-            lines.bytes -= lines.entries.pop_front().map_or(0, |oldest| oldest.bytes());
+        while buffer.entries.len() > LINES_MAX || buffer.bytes > BYTES_MAX {
+            buffer.bytes -= buffer
+                .entries
+                .pop_front()
+                .map_or(0, |oldest| oldest.bytes());
         }
     }
 
@@ -143,20 +148,20 @@ impl Log {
 
     pub(crate) fn page(&self, node: u64, machine: &str, after: &Cursor) -> LogPage {
         let entries = &self.0.lock().entries;
-        let line = |entry: &LogEntry| Line {
+        let to_line = |entry: &LogEntry| Line {
             at: entry.at.rfc3339(),
             machine: machine.to_owned(),
-            version: entry.version.clone(),
+            version: entry.app_version.clone(),
             level: entry.level.to_owned(),
             text: entry.parts.join(" "),
         };
-        let new = entries
+        let new_entries = entries
             .iter()
-            .filter(|entry| Some(&entry.number) > after.get(&node));
+            .filter(|entry| Some(&entry.sequence_number) > after.get(&node));
         LogPage {
             node,
-            last: entries.back().map_or(0, |last| last.number),
-            lines: new.map(line).collect(),
+            last: entries.back().map_or(0, |last| last.sequence_number),
+            lines: new_entries.map(to_line).collect(),
         }
     }
 }
@@ -170,15 +175,15 @@ impl LogView {
         cursor.extend(pages.iter().map(|page| (page.node, page.last)));
 
         let mut lines: Vec<_> = pages.into_iter().flat_map(|page| page.lines).collect();
-        sort::by(&mut lines, |one, other| one.at.cmp(&other.at));
+        sort::by(&mut lines, |left, right| left.at.cmp(&right.at));
 
-        let next: Vec<_> = cursor
+        let cursor_parts: Vec<_> = cursor
             .iter()
             .map(|(node, number)| format!("{node}.{number}"))
             .collect();
         Self {
             lines,
-            next: next.join("_"),
+            next: cursor_parts.join("_"),
             unanswered,
         }
     }

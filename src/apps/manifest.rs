@@ -1,5 +1,5 @@
-//! Parses and validates `app.toml`. Its entries have the same fields as the HTTP API, and errors
-//! name their line.
+//! Parses and validates `app.toml`, the app's manifest. An entry that declares a resource has the
+//! same fields as that resource in the HTTP API. Each error names its line in the file.
 
 mod error;
 pub mod web;
@@ -51,7 +51,8 @@ pub struct Manifest {
     pub(crate) buckets: BTreeMap<String, Bucket>,
     /// Index definitions by bucket name, then by index name.
     pub(crate) indexes: BTreeMap<String, BTreeMap<String, index::Definition>>,
-    /// Unlike in the API, a fleet's `keys` are the names of key files in the package.
+    /// A fleet's `keys` here are the names of key files in the package, whereas the HTTP API takes
+    /// the keys themselves.
     pub fleets: BTreeMap<String, manage::Document>,
     pub(crate) documents: BTreeMap<String, DeclaredDocument>,
     pub(crate) sources: BTreeMap<String, sources::definition::Document>,
@@ -73,8 +74,11 @@ pub struct Manifest {
 #[serde(default, deny_unknown_fields, expecting = "a table")]
 pub(crate) struct Bucket {
     pub(crate) kind: Option<Kind>,
+    /// The number of replicas of each key.
     pub(crate) n: Option<u8>,
+    /// The read quorum.
     pub(crate) r: Option<u8>,
+    /// The write quorum.
     pub(crate) w: Option<u8>,
     pub(crate) ttl: Option<String>,
     pub(crate) class: Option<Class>,
@@ -100,6 +104,7 @@ pub(crate) struct DeclaredDocument {
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(crate) struct Alarm {
     pub(crate) text: String,
+    /// What an operator should do about the alarm.
     pub(crate) to_do: String,
 }
 
@@ -107,6 +112,7 @@ pub(crate) struct Alarm {
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(crate) struct ObjectClass {
     pub(crate) bucket: String,
+    /// The version of the format in which the class's objects store their state.
     #[serde(default = "first_format")]
     pub(crate) format: u32,
 }
@@ -114,8 +120,12 @@ pub(crate) struct ObjectClass {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a table")]
 pub(crate) struct Queue {
+    /// The app's function that runs the queue's jobs, as `app:EXPORT`.
     to: Option<String>,
+    /// The app's function that handles dead jobs (those that have failed for good), as
+    /// `app:EXPORT`.
     dead: Option<String>,
+    /// The maximum number of jobs that run concurrently on one machine.
     at_once: Option<usize>,
     timeout: Option<String>,
 }
@@ -124,7 +134,7 @@ pub(crate) struct Queue {
 pub(crate) struct WorkerSettings {
     pub(crate) export: String,
     /// The maximum number of jobs that run concurrently on one machine.
-    pub(crate) at_once: usize,
+    pub(crate) concurrency: usize,
     pub(crate) timeout_ms: u64,
 }
 
@@ -139,7 +149,7 @@ impl Queue {
     pub(crate) fn dead_job_settings(&self) -> Option<WorkerSettings> {
         Some(WorkerSettings {
             export: export_of(self.dead.as_ref()?)?.to_owned(),
-            at_once: 4,
+            concurrency: 4,
             timeout_ms: 30_000,
         })
     }
@@ -148,7 +158,7 @@ impl Queue {
         let export = export_of(self.to.as_ref()?)?.to_owned();
         Some(WorkerSettings {
             export,
-            at_once: self.at_once.unwrap_or(4),
+            concurrency: self.at_once.unwrap_or(4),
             timeout_ms: self.timeout_ms()?,
         })
     }
@@ -158,7 +168,7 @@ fn first_format() -> u32 {
     1
 }
 
-/// A server's address or a secret, which each site sets.
+/// Declares a value that the admin of each installation must set: a server's address or a secret.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a table")]
 pub(crate) struct SiteValue {
@@ -166,12 +176,13 @@ pub(crate) struct SiteValue {
     pub(crate) about: String,
 }
 
-/// Decodes a text file in the encodings that editors use, and normalizes its line endings to LF.
+/// Decodes a text file in any encoding that editors commonly use, and normalizes its line endings
+/// to LF.
 pub fn decode_text(name: &str, bytes: &[u8]) -> Result<String, TextError> {
     let mut text = String::new();
-    let read =
-        TextReader::open(bytes, None).and_then(|mut decoded| decoded.read_to_string(&mut text));
-    read.map_err(|source| TextError {
+    let result =
+        TextReader::open(bytes, None).and_then(|mut reader| reader.read_to_string(&mut text));
+    result.map_err(|source| TextError {
         file: name.to_owned(),
         source,
     })?;
@@ -190,7 +201,7 @@ impl Manifest {
             let has_pasted_characters = text
                 .lines()
                 .nth(line - 1)
-                .is_some_and(|it| it.contains(['\u{a0}', '“', '”', '„']));
+                .is_some_and(|line_text| line_text.contains(['\u{a0}', '“', '”', '„']));
             let source = Box::new(error);
             if has_pasted_characters {
                 ManifestError::PastedCharacters { line, source }
@@ -202,8 +213,8 @@ impl Manifest {
         let parsed: Self = serde_path_to_error::deserialize(toml_to_json(document.as_item()))
             .map_err(|error| {
                 let path = error.path().clone();
-                let keys = path.iter().filter_map(|step| {
-                    if let Segment::Map { key } = step {
+                let keys = path.iter().filter_map(|segment| {
+                    if let Segment::Map { key } = segment {
                         Some(key.as_str())
                     } else {
                         None
@@ -213,7 +224,7 @@ impl Manifest {
             })?;
 
         let mut manifest = Self { text, ..parsed };
-        manifest.body_bytes_max = manifest.body_limit()?;
+        manifest.body_bytes_max = manifest.parse_body_limit()?;
         manifest.check_classes()?;
         manifest.add_buckets_of_classes();
         manifest.add_buckets_of_queues()?;
@@ -231,9 +242,9 @@ impl Manifest {
     }
 
     pub fn declared_buckets(&self) -> DeclaredBuckets {
-        let all = self.buckets.keys().cloned().collect();
+        let all_buckets = self.buckets.keys().cloned().collect();
         DeclaredBuckets {
-            all,
+            all: all_buckets,
             of_objects: self.object_buckets().map(str::to_owned).collect(),
         }
     }
@@ -242,26 +253,27 @@ impl Manifest {
         &self.text
     }
 
-    /// Locates an error at the entry at `path`.
+    /// Wraps `source` in an error that names the line of the entry at `path`.
     pub fn error_at(&self, path: &[&str], source: impl Into<BoxError>) -> ManifestError {
         error_with_location(&self.text, path, source.into())
     }
 
-    /// The files that the manifest refers to, each with the path of the entry that names it.
+    /// The files that the manifest refers to. Each comes with the TOML key path of the entry that
+    /// names the file.
     pub fn files(&self) -> impl Iterator<Item = (&str, [&str; 3])> {
-        let keys = self.fleets.iter().flat_map(|(name, fleet)| {
+        let key_files = self.fleets.iter().flat_map(|(name, fleet)| {
             fleet
                 .keys
                 .iter()
                 .map(move |file| (&**file, ["fleets", name, "keys"]))
         });
-        keys.chain(self.documents.iter().filter_map(|(name, document)| {
+        key_files.chain(self.documents.iter().filter_map(|(name, document)| {
             Some((document.first.as_deref()?, ["documents", name, "first"]))
         }))
     }
 
-    /// The names of the declared tasks and sources and, with the prefix [`SINK_JOB_PREFIX`], of the
-    /// sinks that the app consumes.
+    /// The names of all background work that the manifest declares: tasks, sources, and the sinks
+    /// that the app consumes. Sink names get the prefix [`SINK_JOB_PREFIX`].
     pub(crate) fn job_names(&self) -> BTreeSet<String> {
         let consumers = self
             .sinks
@@ -289,7 +301,8 @@ impl Manifest {
             .filter_map(|to| export_of(to.as_ref()?))
     }
 
-    /// The alarms that a stored object can have: the declared ones, and Ringfort's own.
+    /// The names of the alarms that a stored object can have: those that the manifest declares, and
+    /// the built-in [`STUCK_ALARM`].
     pub(crate) fn object_alarms(&self) -> impl Iterator<Item = String> {
         self.alarms.keys().cloned().chain([STUCK_ALARM.to_owned()])
     }
@@ -306,12 +319,13 @@ impl Manifest {
         self.kind_of(bucket) == Some(Kind::File)
     }
 
-    /// Whether `ctx.live` may stream this bucket. The rows of objects and jobs are private.
-    pub(crate) fn allows_live(&self, bucket: &str) -> bool {
+    /// Whether the app may stream this bucket's changes to a client with `ctx.live`. Buckets of
+    /// files, queued jobs or stored objects are excluded.
+    pub(crate) fn allows_live_stream(&self, bucket: &str) -> bool {
         self.buckets
             .get(bucket)
-            .is_some_and(|it| !matches!(it.kind, Some(Kind::File | Kind::Queue)))
-            && self.object_buckets().all(|it| it != bucket)
+            .is_some_and(|declared| !matches!(declared.kind, Some(Kind::File | Kind::Queue)))
+            && self.object_buckets().all(|name| name != bucket)
     }
 
     pub(crate) fn task_exports(&self) -> impl Iterator<Item = &str> {
@@ -362,27 +376,27 @@ impl Manifest {
     }
 
     fn check_classes(&self) -> Result<(), ManifestError> {
-        for (number, (name, ObjectClass { bucket, format })) in self.objects.iter().enumerate() {
-            let is_shared = self
+        for (position, (name, ObjectClass { bucket, format })) in self.objects.iter().enumerate() {
+            let is_bucket_shared = self
                 .objects
                 .values()
-                .take(number)
-                .any(|other| other.bucket == *bucket)
+                .take(position)
+                .any(|other_class| other_class.bucket == *bucket)
                 || self.sources.values().any(|source| source.bucket == *bucket);
             let has_index = |index| {
                 self.indexes
                     .get(bucket)
-                    .is_some_and(|all| all.contains_key(index))
+                    .is_some_and(|indexes| indexes.contains_key(index))
             };
 
             let violations = [
-                (number >= CLASSES_MAX, Violation::TooManyClasses),
+                (position >= CLASSES_MAX, Violation::TooManyClasses),
                 (!is_export_name(name), Violation::InvalidClassName),
                 (
                     check_bucket_name(bucket).is_err(),
                     Violation::InvalidClassBucket,
                 ),
-                (is_shared, Violation::SharedClassBucket),
+                (is_bucket_shared, Violation::SharedClassBucket),
                 (
                     self.kind_of(bucket)
                         .is_some_and(|kind| kind != Kind::Strong),
@@ -402,7 +416,7 @@ impl Manifest {
     }
 
     fn add_buckets_of_classes(&mut self) {
-        let alarms = index::Definition {
+        let alarms_index = index::Definition {
             field: format!("/{ALARMS_INDEX}"),
             of_type: index::Type::Text,
         };
@@ -410,7 +424,7 @@ impl Manifest {
             self.buckets.entry(bucket.clone()).or_default().kind = Some(Kind::Strong);
             let indexes = [
                 (due::FIELD.to_owned(), due::index()),
-                (ALARMS_INDEX.to_owned(), alarms.clone()),
+                (ALARMS_INDEX.to_owned(), alarms_index.clone()),
             ];
             self.indexes
                 .entry(bucket.clone())
@@ -420,7 +434,7 @@ impl Manifest {
     }
 
     fn add_buckets_of_queues(&mut self) -> Result<(), ManifestError> {
-        let mut workers = 0_usize;
+        let mut total_concurrency = 0_usize;
         for (name, queue) in &self.queues {
             let kind = *self
                 .buckets
@@ -428,7 +442,11 @@ impl Manifest {
                 .or_default()
                 .kind
                 .get_or_insert(Kind::Queue);
-            workers = workers.saturating_add(queue.worker_settings().map_or(0, |it| it.at_once));
+            total_concurrency = total_concurrency.saturating_add(
+                queue
+                    .worker_settings()
+                    .map_or(0, |settings| settings.concurrency),
+            );
 
             let is_invalid_export =
                 |to: &Option<String>| to.as_ref().is_some_and(|to| export_of(to).is_none());
@@ -445,10 +463,12 @@ impl Manifest {
                     Violation::NoWorker,
                 ),
                 (
-                    queue.at_once.is_some_and(|it| !(1..=64).contains(&it)),
+                    queue
+                        .at_once
+                        .is_some_and(|count| !(1..=64).contains(&count)),
                     Violation::ConcurrencyOutOfRange,
                 ),
-                (workers > 256, Violation::TooManyWorkers),
+                (total_concurrency > 256, Violation::TooManyWorkers),
                 (queue.timeout_ms().is_none(), Violation::InvalidTimeout),
             ];
             if let Some((_, violation)) = violations.into_iter().find(|(applies, _)| *applies) {
@@ -458,7 +478,7 @@ impl Manifest {
         Ok(())
     }
 
-    fn body_limit(&self) -> Result<usize, ManifestError> {
+    fn parse_body_limit(&self) -> Result<usize, ManifestError> {
         let Some(text) = &self.body_limit else {
             return Ok(BODY_BYTES_DEFAULT);
         };
@@ -469,21 +489,23 @@ impl Manifest {
         bytes.ok_or_else(|| self.error_at(&["body_limit"], Violation::InvalidBodyLimit))
     }
 
-    /// Validates the rules that the cluster's control commands do not check themselves.
+    /// Checks the rules that are specific to the manifest. The commands that create the declared
+    /// resources check all other rules.
     fn check(&self) -> Result<(), ManifestError> {
         self.require(!self.name.is_empty(), &["name"], Violation::NoName)?;
         self.require_name(&self.name, &["name"])?;
 
-        let is_version = (1..=VERSION_BYTES_MAX).contains(&self.version.len())
+        let is_valid_version = (1..=VERSION_BYTES_MAX).contains(&self.version.len())
             && self
                 .version
                 .bytes()
                 .all(|byte| byte.is_ascii_alphanumeric() || b".+-_".contains(&byte));
-        self.require(is_version, &["version"], Violation::InvalidVersion)?;
+        self.require(is_valid_version, &["version"], Violation::InvalidVersion)?;
 
         for (file, path) in self.files() {
-            let is_inside = file.split('/').all(|part| !["", ".", ".."].contains(&part));
-            self.require(is_inside, &path, Violation::FileOutsideApp)?;
+            let is_inside_app_directory =
+                file.split('/').all(|part| !["", ".", ".."].contains(&part));
+            self.require(is_inside_app_directory, &path, Violation::FileOutsideApp)?;
         }
 
         let require_declared = |bucket: &str, path: &[&str]| {
@@ -542,7 +564,7 @@ impl Manifest {
         self.check_alarms()
     }
 
-    /// Checks the number and the names of the entries of a table.
+    /// Checks that a table has at most `max` entries, and that their names are valid.
     fn check_names<'n>(
         &self,
         table: &str,
@@ -565,10 +587,10 @@ impl Manifest {
         for (name, Alarm { text, to_do }) in &self.alarms {
             self.require_name(name, &["alarms", name])?;
             for (field, text) in [("text", text), ("to_do", to_do)] {
-                let is_line = (1..=ALARM_TEXT_BYTES_MAX).contains(&text.len())
+                let is_valid_line = (1..=ALARM_TEXT_BYTES_MAX).contains(&text.len())
                     && !text.contains(char::is_control);
                 self.require(
-                    is_line,
+                    is_valid_line,
                     &["alarms", name, field],
                     Violation::InvalidAlarmText,
                 )?;
@@ -582,7 +604,7 @@ impl Manifest {
         self.require(is_valid, path, Violation::InvalidName)
     }
 
-    /// Fails with `violation` for the entry at `path`, unless the rule is satisfied.
+    /// Unless `is_satisfied` is true, fails with `violation` for the entry at `path`.
     fn require(
         &self,
         is_satisfied: bool,
@@ -597,8 +619,9 @@ impl Manifest {
     }
 }
 
-/// Adds the line and path of its entry to an error. The API's errors start with the name of the
-/// invalid field, so the first word of the message can narrow the line down.
+/// Wraps `source` in an error with the line and the key path of the entry at `path`. A validation
+/// message of the API starts with the name of the invalid field. If the entry has that field, the
+/// error names the field's line.
 fn error_with_location(text: &str, path: &[&str], source: BoxError) -> ManifestError {
     let message = without_outcome(&source);
     let document = Document::parse(text).ok();
@@ -608,12 +631,12 @@ fn error_with_location(text: &str, path: &[&str], source: BoxError) -> ManifestE
     let first_word = message.split([':', ' ']).next();
     let field = first_word.map(|word| word.trim_matches('`'));
     for name in path.iter().copied().chain(field) {
-        let Some((key, inner)) = item.and_then(|item| item.as_table_like()?.get_key_value(name))
+        let Some((key, child)) = item.and_then(|item| item.as_table_like()?.get_key_value(name))
         else {
             break;
         };
         offset = key.span().map_or(offset, |span| span.start);
-        item = Some(inner);
+        item = Some(child);
     }
 
     ManifestError::Entry {
@@ -649,7 +672,8 @@ fn toml_to_json(item: &Item) -> Value {
             .iter()
             .map(|value| toml_to_json(&Item::Value(value.clone())))
             .collect(),
-        // This is an array of tables, which no manifest entry accepts.
+        // Only an array of tables gets here. No manifest entry accepts one, so a placeholder is
+        // enough.
         Some(InlineTable(_)) | None => "[[…]]".into(),
     }
 }

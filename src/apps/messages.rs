@@ -1,5 +1,6 @@
-//! Converts between HTTP and the engine's messages. Apps share the console's origin and the node's
-//! connections, so some headers are filtered out.
+//! Converts between HTTP messages and the messages of the engine process, which runs the app's
+//! code. The app shares the admin console's origin and the node's connections, so headers that
+//! could affect either are filtered out.
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode};
@@ -7,21 +8,24 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode};
 use crate::served;
 use ringfort_engine::wire::Content;
 
-/// Marks a response from an external server, to distinguish it from an error that the node
-/// generated.
+/// The header that marks a response from an external server, to distinguish it from an error
+/// response that the node generated.
 pub(crate) const FROM_SERVER_HEADER: HeaderName = HeaderName::from_static("ringfort-server");
-/// Marks a nested request for an external server. Its path has the form `server:NAME PATH`.
+/// The path prefix of a request that the app sends to an external server. The whole path has the
+/// form `server:NAME PATH`.
 pub(crate) const SERVER_PATH_PREFIX: &str = "server:";
 
-/// Marks a failure that the external server caused, rather than this site's configuration.
+/// A response extension that marks a failure which the external server caused, and not this
+/// cluster's configuration.
 #[derive(Clone)]
 pub(crate) struct ServerFailure {
-    /// Set if the server is down or overloaded, so that the same request may succeed later.
+    /// The error message if the server is down or overloaded, in which case the same request may
+    /// succeed later.
     pub(crate) outage: Option<String>,
 }
 
-/// The maximum number of headers in a message from the app. More would be slow to parse, and
-/// devices could not read them.
+/// The maximum number of headers in a message from the app. More headers would be slow to parse,
+/// and too many for devices to read.
 const HEADERS_MAX: usize = 128;
 
 fn is_credential(name: &str) -> bool {
@@ -31,7 +35,8 @@ fn is_credential(name: &str) -> bool {
     )
 }
 
-/// Whether a header frames the message, or affects the connection or the whole origin.
+/// Whether only the node may set this header, because it frames the message, or affects the
+/// connection or the whole origin.
 fn is_reserved_for_node(name: &str) -> bool {
     matches!(
         name,
@@ -55,11 +60,13 @@ fn is_reserved_for_node(name: &str) -> bool {
         || name.starts_with("access-control-")
 }
 
+/// Encodes headers for the engine, as alternating lines of name and value. Credentials are left
+/// out.
 pub(crate) fn headers_for_engine(headers: &HeaderMap) -> String {
     let mut text = String::with_capacity(256);
     for (name, value) in headers
         .iter()
-        .filter(|(name, _)| !is_credential(name.as_str()) && **name != served::HEADER)
+        .filter(|(name, _)| !is_credential(name.as_str()) && **name != served::SERVE_HEADER)
     {
         text.push_str(name.as_str());
         text.push('\n');
@@ -69,8 +76,8 @@ pub(crate) fn headers_for_engine(headers: &HeaderMap) -> String {
     text
 }
 
-/// Parses the headers that the app has set. Credentials, such as a token that a server has issued,
-/// are kept only in requests to an external server.
+/// Parses the headers that the app has set. Credential headers are kept only in requests to an
+/// external server, which may need a token that it has issued.
 pub(crate) fn headers_from_engine(text: &str, is_for_server: bool) -> Option<HeaderMap> {
     // Leave room for the headers that the node adds.
     let mut headers = HeaderMap::with_capacity(8);
@@ -112,8 +119,8 @@ pub(crate) fn response_from_engine(status: u16, content: Content<'_>) -> Option<
     Some(response)
 }
 
-/// Builds a nested request of the app. Returns `None` unless it is a valid request for a path under
-/// `/v1/`.
+/// Builds a request that the app's code sends to Ringfort's API. Returns `None` unless the request
+/// is valid and its path is under `/v1/`.
 pub(crate) fn request_from_engine(
     method: &str,
     path: &str,
@@ -128,7 +135,7 @@ pub(crate) fn request_from_engine(
     (path.starts_with("/v1/") && !path.contains('#')).then_some(request)
 }
 
-pub(crate) fn invalid_request() -> Response<Bytes> {
+pub(crate) fn invalid_request_response() -> Response<Bytes> {
     problem_response(
         400,
         "bad_request",

@@ -1,5 +1,5 @@
-//! One node's in-memory statistics about stored objects. A failed call does not write the object's
-//! row, so its error is kept here for operators.
+//! One node's in-memory statistics about the app's stored objects. A failed call does not write the
+//! object's row, so the call's error is kept here for operators.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -18,7 +18,7 @@ const LATE_AFTER_MS: u64 = 2_000;
 #[derive(Default)]
 pub(crate) struct ObjectStats {
     /// The scanners that find objects with due timers, by class name.
-    pub(crate) finders: Mutex<BTreeMap<String, Arc<Finder>>>,
+    pub(crate) timer_scanners: Mutex<BTreeMap<String, Arc<Finder>>>,
     timers: Mutex<AppTimerStats>,
     /// The class, id and last failure of each recently failed object, newest first.
     failures: Mutex<VecDeque<(String, String, ObjectFailure)>>,
@@ -33,10 +33,10 @@ impl ObjectStats {
 
     pub(crate) fn timers(&self) -> AppTimerStats {
         let lag_ms = self
-            .finders
+            .timer_scanners
             .lock()
             .values()
-            .map(|finder| finder.lag_ms())
+            .map(|scanner| scanner.lag_ms())
             .max()
             .unwrap_or(0);
         AppTimerStats {

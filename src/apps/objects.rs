@@ -1,10 +1,12 @@
-//! Routes a call of a stored object to its first owner: the first reachable node among the replicas
-//! of its key. That node runs each object's calls one at a time (ADR 39). The routing only avoids
-//! write conflicts, so a call that certainly had no effect can move on to the next node.
+//! Routes calls to the app's stored objects. A stored object is an instance of one of the app's
+//! classes, whose state is kept in one row. A "turn" is one method call or timer run of an object.
+//! The object's "puts" are its writes to other buckets, which are committed in its row and
+//! delivered afterwards.
 //!
-//! A stored object is an instance of one of the app's classes, whose state is kept in one row. A
-//! turn is one call or timer run of it. Its puts are its writes to other buckets, which are
-//! committed in the row and delivered afterwards.
+//! A call goes to the first reachable node among the replicas (owners) of the object's key. That
+//! node runs the object's calls one at a time (ADR 39). This routing only avoids write conflicts
+//! and is not needed for correctness, so a call that certainly had no effect can be retried on the
+//! next node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,7 +43,7 @@ use ringfort_proto::message::{Request, Response};
 use ringfort_proto::queue::id::{JobId, RunningJob};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::transport::{Lane, NotAnswered};
+use ringfort_runtime::cluster::transport::{Lane, NoResponse};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::share_owner::is_number_of_visitor;
@@ -61,53 +63,58 @@ pub mod view;
 /// The size limit of a call's request body: the argument together with the class, id and method
 /// names.
 pub const CALL_BYTES_MAX: usize = 128 << 10;
-/// The size limit of a call's idempotency key, `once`. It is large enough for any job id.
+/// The size limit of a call's idempotency key, which the API calls `once`. The limit is large
+/// enough for any job id.
 const ONCE_KEY_BYTES_MAX: usize = 512;
-/// The most calls that may wait for one object.
+/// The maximum number of calls that may wait for one object.
 const WAITING_CALLS_MAX: usize = 256;
-/// Limits the calls that start at this node. Each takes one permit, and another for every
-/// [`BYTES_PER_PERMIT`] of its argument. The limit leaves half of a peer connection's request slots
-/// for the Paxos votes that the calls wait for.
+/// Limits the calls that enter the cluster at this node. Each call takes one permit, plus one for
+/// every [`BYTES_PER_PERMIT`] of its argument. The limit leaves half of the request slots of a peer
+/// connection free for the Paxos messages on which the calls depend.
 const CALL_PERMITS: usize = 1024;
 const BYTES_PER_PERMIT: usize = 16 << 10;
-/// The most turns that run concurrently. Each turn holds its object's row in memory.
+/// The maximum number of turns that run concurrently. Each turn holds its object's row in memory.
 const TURNS_MAX: usize = 256;
-/// The total size of the states and arguments of all running methods. Parsed JSON takes up to fifty
-/// times its size in the engine's heap.
+/// The limit on the total size of the states and arguments of all running methods. Parsed JSON
+/// takes up to fifty times its size in the engine's heap.
 const TOTAL_INPUT_BYTES_MAX: usize = 1536 << 10;
-/// How long an owner waits to switch to the app revision of the node that forwarded a call.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a visitor's call waits for a permit of `visitor_calls`.
-const VISITOR_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a node that receives a forwarded call waits until it runs the same app revision as the
+/// sender.
+const REVISION_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a call from a visitor (a caller who is not signed in) waits for a permit of
+/// `visitor_call_slots`.
+const VISITOR_SLOT_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub struct Objects {
     control: Arc<Control>,
     cluster: Arc<Cluster>,
-    keys: Keys,
+    kv: Keys,
     indexes: Arc<Indexes>,
     job_queues: Arc<Queues>,
     host: Arc<Host>,
-    due: DueRows,
+    due_rows: DueRows,
     stopping: Stopping,
     /// One queue for each object that has running or waiting calls.
-    queues: Mutex<BTreeMap<IndexKey, Arc<queue::CallQueue>>>,
-    permits: Semaphore,
-    turns: Semaphore,
-    /// Limits the visitors' calls that wait for an object or run, so that most turns and most of
-    /// each queue stay free for other callers.
-    visitor_calls: Arc<Semaphore>,
+    call_queues: Mutex<BTreeMap<IndexKey, Arc<queue::CallQueue>>>,
+    call_permits: Semaphore,
+    turn_slots: Semaphore,
+    /// Limits how many calls of visitors may be waiting or running, so that most turn slots and
+    /// most of each object's queue stay free for other callers.
+    visitor_call_slots: Arc<Semaphore>,
+    /// The equivalent of [`CALL_PERMITS`] for the calls of visitors.
     visitor_permits: Semaphore,
-    inputs: Semaphore,
-    alarms: Mutex<alarms::Counts>,
+    input_byte_permits: Semaphore,
+    alarm_counts: Mutex<alarms::AlarmCounts>,
+    /// The timestamp (hybrid logical clock) that this node gave to its latest put.
     last_put_stamp: Mutex<Stamp>,
-    /// Held while this node proposes a bucket for archives.
-    archives_proposal: Arc<Semaphore>,
+    /// Held while this node proposes the creation of the bucket that archives old idempotency keys.
+    archive_proposal_lock: Arc<Semaphore>,
 }
 
 /// An object's key, bucket and format, resolved against one version of the app.
 struct ResolvedObject {
-    current: RunningApp,
+    running_app: RunningApp,
     package: Arc<Package>,
     key: IndexKey,
     bucket: String,
@@ -125,7 +132,7 @@ fn busy() -> ObjectError {
 impl Objects {
     pub fn new(
         runtime: &Runtime,
-        keys: Keys,
+        kv: Keys,
         indexes: Arc<Indexes>,
         job_queues: Arc<Queues>,
         host: Arc<Host>,
@@ -133,28 +140,28 @@ impl Objects {
         Self {
             control: runtime.control.clone(),
             cluster: runtime.cluster.clone(),
-            due: DueRows::new(runtime, keys.clone(), |id, value| {
+            due_rows: DueRows::new(runtime, kv.clone(), |id, value| {
                 str::from_utf8(id).is_ok() && ObjectRow::decode(value).is_some()
             }),
-            keys,
+            kv,
             indexes,
             job_queues,
             host,
             stopping: runtime.stopping.clone(),
-            queues: Mutex::default(),
-            permits: Semaphore::new(CALL_PERMITS),
-            turns: Semaphore::new(TURNS_MAX),
-            visitor_calls: Arc::new(Semaphore::new(TURNS_MAX / 8)),
+            call_queues: Mutex::default(),
+            call_permits: Semaphore::new(CALL_PERMITS),
+            turn_slots: Semaphore::new(TURNS_MAX),
+            visitor_call_slots: Arc::new(Semaphore::new(TURNS_MAX / 8)),
             visitor_permits: Semaphore::new(CALL_PERMITS / 2),
-            inputs: Semaphore::new(TOTAL_INPUT_BYTES_MAX),
-            alarms: Mutex::default(),
+            input_byte_permits: Semaphore::new(TOTAL_INPUT_BYTES_MAX),
+            alarm_counts: Mutex::default(),
             last_put_stamp: Mutex::new(Stamp(0)),
-            archives_proposal: Arc::new(Semaphore::new(1)),
+            archive_proposal_lock: Arc::new(Semaphore::new(1)),
         }
     }
 
-    /// Calls a method of a stored object, and returns its result as JSON. The bytes that it writes
-    /// are charged to the calling device's write quota.
+    /// Calls a method of a stored object, and returns the result as JSON. The bytes that the method
+    /// writes are charged to the calling device's write quota.
     pub async fn call(
         self: &Arc<Self>,
         caller: &Caller,
@@ -185,7 +192,7 @@ impl Objects {
             );
         }
 
-        let mut permits = 1;
+        let mut permit_count = 1;
         if let Trigger::Call { argument, once, .. } = &trigger {
             if once
                 .as_ref()
@@ -197,24 +204,24 @@ impl Objects {
                 });
             }
             // A queue worker outside the app identifies its job by passing the job's id as the
-            // `once` key.
+            // idempotency key.
             if !caller.is_app() {
                 job = once
                     .as_deref()
                     .and_then(JobId::parse)
                     .map(|id| RunningJob { queue: None, id });
             }
-            permits += argument.as_ref().map_or(0, String::len) / BYTES_PER_PERMIT;
+            permit_count += argument.as_ref().map_or(0, String::len) / BYTES_PER_PERMIT;
         }
 
         let sender = caller.share.as_ref().map(|share| share.number().get());
         let pool = if sender.is_some_and(is_number_of_visitor) {
             &self.visitor_permits
         } else {
-            &self.permits
+            &self.call_permits
         };
         let _permits = pool
-            .try_acquire_many(permits.try_into().unwrap_or(u32::MAX))
+            .try_acquire_many(permit_count.try_into().unwrap_or(u32::MAX))
             .map_err(|_full| busy())?;
 
         let key = self.resolve_and_authorize(caller, &class, &id).await?.key;
@@ -228,9 +235,10 @@ impl Objects {
         });
         let mut response = self.route(&key, &call).await;
 
-        // The object's undelivered puts may be waiting for this very job to free space in its
-        // queue, so refusing the job could deadlock. Retry with the job attached, and on this node,
-        // because a forwarded call cannot carry it.
+        // The object has refused the call because it has undelivered puts. Those puts may be
+        // waiting for space in the queue of the calling job, and the job frees that space only by
+        // finishing, so the refusal could cause a deadlock. Retry with the job attached. Do so on
+        // this node, because a forwarded call cannot carry the job.
         if let (Err(ObjectError::Refused(Refusal::Undelivered(_))), Some(job)) = (&response, job)
             && Box::pin(self.job_queues.may_block_puts(&job))
                 .await
@@ -241,8 +249,8 @@ impl Objects {
         Ok(response?)
     }
 
-    /// Returns the scope that binds the call's `once` key to its caller and argument. `None` means
-    /// that the call has no such key, or that the key matches any caller and argument.
+    /// Returns the scope that binds the call's idempotency key (`once`) to its caller and argument.
+    /// `None` means that the call has no such key, or that the key matches any caller and argument.
     fn once_scope(
         &self,
         caller: &Caller,
@@ -257,7 +265,8 @@ impl Objects {
         else {
             return None;
         };
-        // Another try of a job may come from another worker, and with another time in its argument.
+        // A key that identifies a job gets no scope, because a retry of the job may come from a
+        // different worker, and may have a different timestamp in its argument.
         let identifies_job =
             job.is_some_and(|job| !caller.is_app() || once.contains(&job.id.to_string()));
         if identifies_job || self.control.state().level() < Level::FOUR {
@@ -269,7 +278,7 @@ impl Objects {
         ))
     }
 
-    /// Like [`Self::call`], for a job of the app.
+    /// Like [`Self::call`], but for a call that the app makes while it runs a queued job.
     pub async fn call_from_job(
         self: &Arc<Self>,
         run: &JobRun,
@@ -278,15 +287,17 @@ impl Objects {
         id: String,
         trigger: Trigger,
     ) -> Result<String, NodeError> {
-        let (once, argument) = match &trigger {
+        let (saved_result_key, argument) = match &trigger {
             Trigger::Call {
                 method,
                 once: Some(once),
                 argument,
             } => {
                 let mut key = vec![class.clone(), id.clone(), method.clone(), once.clone()];
-                // The argument is part of the key unless `once` contains the job's id. A reused key
-                // with another argument thus reaches the object, which refuses it.
+                // The job saves each call's result under this key. The key includes the argument,
+                // unless the idempotency key `once` contains the job's id. A call that reuses
+                // `once` with a different argument thus gets no saved result, and reaches the
+                // object, which refuses it.
                 if !once.contains(&run.job.id.to_string()) {
                     key.extend(argument.clone());
                 }
@@ -302,7 +313,8 @@ impl Objects {
             run.add_written_bytes(output.put_bytes);
             Ok(output.result)
         };
-        run.call(once, argument.as_deref(), Box::pin(call)).await
+        run.call(saved_result_key, argument.as_deref(), Box::pin(call))
+            .await
     }
 
     async fn resolve_and_authorize(
@@ -322,62 +334,66 @@ impl Objects {
             self.resolve(class, id)?
         };
 
-        if !caller.reaches(Need::Data, &object.bucket, Target::Key(id.as_bytes())) {
-            return Err(caller.out_of_reach("this object is outside"));
+        if !caller.may_access(Need::Data, &object.bucket, Target::Key(id.as_bytes())) {
+            return Err(caller.outside_areas_error("this object is outside"));
         }
         Ok(object)
     }
 
     fn resolve(&self, class: &str, id: &str) -> Result<ResolvedObject, ObjectError> {
-        let current = self.host.current.borrow().clone();
-        let version = current.version.as_ref().ok_or(ObjectError::NotRunning)?;
+        let running_app = self.host.running_app.borrow().clone();
+        let version = running_app
+            .version
+            .as_ref()
+            .ok_or(ObjectError::NotRunning)?;
         let package = Arc::clone(&version.package);
-        let no_such_class = || {
+        let no_such_class_error = || {
             ObjectError::NotFound(format!(
                 "app.toml declares no class `{}`",
                 truncate(class, 64).escape_debug()
             ))
         };
-        let declared = package
+        let declared_class = package
             .manifest
             .objects
             .get(class)
-            .ok_or_else(no_such_class)?;
+            .ok_or_else(no_such_class_error)?;
 
         let view = self.control.view();
-        view.check_open(&declared.bucket).map_err(unavailable)?;
+        view.check_not_restoring(&declared_class.bucket)
+            .map_err(unavailable)?;
         let bucket = view
-            .named(&declared.bucket)
+            .value_bucket(&declared_class.bucket)
             .ok()
             .filter(|bucket| bucket.definition.kind == Kind::Strong);
-        let bucket_gone = || {
+        let missing_bucket_error = || {
             unavailable(format!(
                 "the bucket `{}` is gone; restore it from a backup",
-                declared.bucket
+                declared_class.bucket
             ))
         };
         let key = IndexKey::new(
-            bucket.ok_or_else(bucket_gone)?.id,
+            bucket.ok_or_else(missing_bucket_error)?.id,
             &Key::new(id.into()).map_err(unavailable)?,
         );
         Ok(ResolvedObject {
             key,
-            bucket: declared.bucket.clone(),
-            format: declared.format,
-            current,
+            bucket: declared_class.bucket.clone(),
+            format: declared_class.format,
+            running_app,
             package,
         })
     }
 
     async fn route(self: &Arc<Self>, key: &IndexKey, call: &Arc<ObjectCall>) -> ObjectResponse {
-        let own_node = self.cluster.who.node;
-        let mut nodes = self.keys.strong().responsive_owners(key);
+        let own_node = self.cluster.identity.node;
+        let mut nodes = self.kv.strong().responsive_owners(key);
         if !nodes.contains(&own_node) {
             nodes.push(own_node);
         }
 
         let package = self.host.package().map(|package| package.id);
-        let mut refusal = ObjectError::NotRunning;
+        let mut final_error = ObjectError::NotRunning;
         for node in nodes {
             let response = if node == own_node {
                 self.run_locally(key.clone(), Arc::clone(call), None).await
@@ -388,16 +404,16 @@ impl Objects {
                 Err(ObjectError::NotRunning) => {}
                 Err(ObjectError::Refused(Refusal::NewerFormat(_)))
                     if Box::pin(self.may_be_outdated(package)).await => {}
-                Err(ObjectError::DiskFull) => refusal = ObjectError::DiskFull,
+                Err(ObjectError::DiskFull) => final_error = ObjectError::DiskFull,
                 response => return response,
             }
         }
-        Err(refusal)
+        Err(final_error)
     }
 
-    /// Whether `package` may no longer be the active version. During a deployment, other nodes can
-    /// migrate objects before this node has switched.
-    async fn may_be_outdated(&self, package: Option<PackageId>) -> bool {
+    /// Whether `package_id` may no longer be the active version. During a deployment, other nodes
+    /// can migrate objects to a new format before this node has switched versions.
+    async fn may_be_outdated(&self, package_id: Option<PackageId>) -> bool {
         self.control.group.catch_up().await.is_err()
             || self
                 .control
@@ -405,53 +421,60 @@ impl Objects {
                 .sections
                 .app
                 .current()
-                .map(|it| it.package)
-                != package
+                .map(|active| active.package)
+                != package_id
     }
 
     async fn forward(&self, owner: NodeId, call: &ObjectCall) -> ObjectResponse {
-        let revision = self.host.current.borrow().revision;
+        let revision = self.host.running_app.borrow().revision;
         let request = match call.once_scope {
             Some(scope) => Request::ScopedCall(revision, Box::new(call.clone()), scope),
             None => Request::Call(revision, Box::new(call.clone())),
         };
-        let body = self.cluster.frame(request, CATCH_UP_TIMEOUT).encode();
-        let mut pending =
+        let body = self
+            .cluster
+            .request_frame(request, REVISION_WAIT_TIMEOUT)
+            .encode();
+        let mut pending_response =
             self.cluster
                 .send_request(owner, Lane::Requests, body, QUEUE_TIMEOUT + CALL_TIMEOUT);
 
         loop {
-            match timeout(POLL_INTERVAL, &mut pending)
+            match timeout(POLL_INTERVAL, &mut pending_response)
                 .await
                 .map(|frame| frame.map(|frame| frame.response))
             {
                 Ok(Ok(Response::Called(response))) => return *response,
-                Ok(Ok(Response::Refused(_)) | Err(NotAnswered::NotSent)) => {
+                Ok(Ok(Response::Refused(_)) | Err(NoResponse::NotSent)) => {
                     return Err(ObjectError::NotRunning);
                 }
-                Err(_not_yet) if self.keys.strong().reaches(owner) => {}
+                Err(_still_waiting) if self.kv.strong().is_reachable(owner) => {}
                 _ => return Err(ObjectError::Unknown),
             }
         }
     }
 
-    /// Runs a call that a node at this app revision has forwarded. It waits for that revision
-    /// first, so that a new handler never calls an old version of a method.
+    /// Runs a call that another node has forwarded. `revision` is the app revision of that node.
+    /// This node first waits until it runs that revision too, so that a new handler never calls an
+    /// old version of a method.
     pub async fn handle_forwarded_call(
         self: &Arc<Self>,
         revision: u64,
         call: ObjectCall,
     ) -> Response {
         self.host
-            .wait_for_revision(revision, CATCH_UP_TIMEOUT)
+            .wait_for_revision(revision, REVISION_WAIT_TIMEOUT)
             .await;
 
-        // If this process was just frozen, the sender has probably timed out already.
-        let is_ready = !self.stopping.has_begun() && !pulse::just_stood_still();
+        // If this process has just resumed from a stall, the sender has probably timed out already,
+        // so do not run the call.
+        let is_ready = !self.stopping.has_begun() && !pulse::has_just_resumed();
         let object = self.resolve(&call.class, &call.id).ok();
         let key = object
             .filter(|object| {
-                is_ready && object.current.revision >= revision && object.current.problem.is_none()
+                is_ready
+                    && object.running_app.revision >= revision
+                    && object.running_app.start_failure.is_none()
             })
             .map(|object| object.key);
         Response::Called(Box::new(match key {
@@ -462,14 +485,14 @@ impl Objects {
 
     /// Waits briefly for running calls, including those from other nodes, before this node stops.
     pub async fn finish_calls(&self) {
-        let began = time::mono();
-        while !self.queues.lock().is_empty() && began.elapsed() < QUEUE_TIMEOUT {
+        let started_at = time::mono();
+        while !self.call_queues.lock().is_empty() && started_at.elapsed() < QUEUE_TIMEOUT {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Runs a call on this node. The turn gets its own task, because it continues after it has sent
-    /// the response.
+    /// Runs a call on this node. The turn runs in a separate task, because it still has work to do
+    /// after it has sent the response.
     async fn run_locally(
         self: &Arc<Self>,
         key: IndexKey,
@@ -478,35 +501,40 @@ impl Objects {
     ) -> ObjectResponse {
         let mut visitor_permit = None;
         if call.sender.is_some_and(is_number_of_visitor) {
-            let acquired = timeout(
-                VISITOR_TIMEOUT,
-                Arc::clone(&self.visitor_calls).acquire_owned(),
+            let acquire_result = timeout(
+                VISITOR_SLOT_TIMEOUT,
+                Arc::clone(&self.visitor_call_slots).acquire_owned(),
             )
             .await;
-            visitor_permit = Some(acquired.map_err(|_elapsed| busy())?);
+            visitor_permit = Some(acquire_result.map_err(|_elapsed| busy())?);
         }
 
-        let queue = match self.queues.lock().entry(key.clone()).or_default() {
+        let queue = match self.call_queues.lock().entry(key.clone()).or_default() {
             queue if Arc::strong_count(queue) > WAITING_CALLS_MAX => return Err(busy()),
             queue => Arc::clone(queue),
         };
 
-        let (reply, replied) = oneshot::channel();
+        let (reply, reply_receiver) = oneshot::channel();
         let objects = Arc::clone(self);
         worker::spawn_for_request("object", async move {
             let _visitor_permit = visitor_permit;
-            let began = time::mono();
+            let started_at = time::mono();
             match timeout(QUEUE_TIMEOUT, async {
-                (queue.lock(call.sender).await, objects.turns.acquire().await)
+                (
+                    queue.lock(call.sender).await,
+                    objects.turn_slots.acquire().await,
+                )
             })
             .await
             {
-                Ok(_turn) if !reply.is_closed() => objects.run_turn(&call, job, began, reply).await,
+                Ok(_guards) if !reply.is_closed() => {
+                    objects.run_turn(&call, job, started_at, reply).await
+                }
                 _ => drop(reply.send(Err(busy()))),
             }
 
             // Remove the object's queue if the map holds the last reference to it.
-            let mut queues = objects.queues.lock();
+            let mut queues = objects.call_queues.lock();
             drop(queue);
             if queues
                 .get(&key)
@@ -515,6 +543,6 @@ impl Objects {
                 queues.remove(&key);
             }
         });
-        replied.await.unwrap_or(Err(ObjectError::Unknown))
+        reply_receiver.await.unwrap_or(Err(ObjectError::Unknown))
     }
 }

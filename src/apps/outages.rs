@@ -10,40 +10,42 @@ use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::resource::ResourceKind;
 
-/// How long an outage must last to raise the alarm, so that a server's restart raises none.
+/// How long an outage must last to raise the alarm. A server that merely restarts should not raise
+/// it.
 const ALARM_DELAY: Duration = Duration::from_secs(30);
-/// The alarm ends this long after the last failed request. A waiting job runs at least every 30 s,
-/// but on any machine, so without a run on this one the outage may be over.
-const ALARM_DURATION: Duration = Duration::from_secs(150);
+/// The alarm ends this long after the last failed request. A waiting job is retried at least every
+/// 30 s, but on any node, so this node may never see the request that succeeds.
+const ALARM_EXPIRY: Duration = Duration::from_secs(150);
 
 /// The current outages, by server name.
 #[derive(Default)]
 pub(crate) struct Outages(Mutex<BTreeMap<String, Outage>>);
 
 struct Outage {
-    first: Instant,
-    last: Instant,
+    first_failure_at: Instant,
+    last_failure_at: Instant,
     why: String,
 }
 
 impl Outages {
-    /// Records the result of a request to a server. `outage` is `None` if the server accepted the
-    /// request, which ends its outage. Only a job's request starts or extends an outage.
+    /// Records the result of a request to a server. `outage` describes the failure. It is `None` if
+    /// the server accepted the request, which ends its outage. Only a job's request starts or
+    /// extends an outage.
     pub(crate) fn record(&self, server: &str, outage: Option<&str>, is_from_job: bool) {
         let mut outages = self.0.lock();
         match outage {
             None => drop(outages.remove(server)),
             Some(why) if is_from_job => {
-                let last = time::mono();
-                let first = outages
+                let last_failure_at = time::mono();
+                let first_failure_at = outages
                     .get(server)
-                    .filter(|known| known.last.elapsed() < ALARM_DURATION)
-                    .map_or(last, |it| it.first);
+                    .filter(|ongoing| ongoing.last_failure_at.elapsed() < ALARM_EXPIRY)
+                    .map_or(last_failure_at, |it| it.first_failure_at);
                 outages.insert(
                     server.to_owned(),
                     Outage {
-                        first,
-                        last,
+                        first_failure_at,
+                        last_failure_at,
                         why: why.to_owned(),
                     },
                 );
@@ -52,17 +54,18 @@ impl Outages {
         }
     }
 
-    pub(crate) fn finding(&self, me: Subject) -> Option<Finding> {
+    pub(crate) fn finding(&self, this_node: Subject) -> Option<Finding> {
         let outages = self.0.lock();
         let (server, outage) = outages.iter().find(|(_, outage)| {
-            outage.last - outage.first >= ALARM_DELAY && outage.last.elapsed() < ALARM_DURATION
+            outage.last_failure_at - outage.first_failure_at >= ALARM_DELAY
+                && outage.last_failure_at.elapsed() < ALARM_EXPIRY
         })?;
 
         let cause = format!("The app's jobs wait for {}.", outage.why);
         let to_do = "Check that server and its address. The jobs keep their order and their tries, and go on by themselves.";
         Some(
-            Finding::new(Code::AppBehind, me, cause, to_do)
-                .about([ResourceKind::Server.named(server)]),
+            Finding::new(Code::AppBehind, this_node, cause, to_do)
+                .with_resources([ResourceKind::Server.named(server)]),
         )
     }
 }

@@ -2,10 +2,10 @@
 //!
 //! ```text
 //! app.toml     the manifest
-//! app.js       one ES module, never bytecode; absent if the app only sets a site up
+//! app.js       one ES module, never bytecode; absent if the app only declares resources
 //! app.js.map   its source map, if any
 //! files/NAME   each file that the manifest names
-//! web/PATH     each file of the directory in `[web]`
+//! web/PATH     each file in the directory that the manifest's `[web]` section names
 //! ```
 
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ use flate2::write::GzEncoder;
 use zipsign_api::SigningKey;
 use zipsign_api::sign::copy_and_sign_tar;
 
-use crate::manifest::web::opened_path;
+use crate::manifest::web::describe_reopened_path;
 use crate::manifest::{self, Manifest, ManifestError, Violation};
 use crate::source::Source;
 pub use crate::source::{CODE_FILE, SOURCE_MAP_FILE, SourceError};
@@ -49,7 +49,7 @@ pub struct Package {
     pub manifest: Manifest,
     pub(crate) is_signed: bool,
     pub(crate) source: Option<Source>,
-    /// The files of the pages, by their paths in a URL.
+    /// The static files of the app's web pages, by URL path.
     pub(crate) web_files: BTreeMap<String, Bytes>,
     files: Entries,
 }
@@ -59,7 +59,7 @@ pub struct Package {
 pub enum PackageError {
     #[error("{NOT_A_PACKAGE_MESSAGE}")]
     NotAPackage,
-    /// The file is in another format that is recognized.
+    /// The file is in a recognized format other than gzip. `advice` tells the user what to do.
     #[error("{NOT_A_PACKAGE_MESSAGE}: {advice}")]
     OtherFormat { advice: String },
     #[error(
@@ -116,11 +116,12 @@ pub fn pack(entries: &Entries, key: Option<SigningKey>) -> io::Result<Vec<u8>> {
 }
 
 impl Package {
-    /// Whether this version may be rolled back to `previous` automatically. The rollback must not
-    /// reopen a path, because this version may have closed it for security; only an admin may do
-    /// that.
+    /// Whether this version may be rolled back to `previous` automatically. `previous` must have
+    /// code, and must not open a URL path that this version has closed, perhaps for security. Only
+    /// an admin may reopen such a path.
     pub(crate) fn can_fall_back_to(&self, previous: &Self) -> bool {
-        previous.source.is_some() && opened_path(&self.manifest, &previous.manifest).is_none()
+        previous.source.is_some()
+            && describe_reopened_path(&self.manifest, &previous.manifest).is_none()
     }
 
     /// Sets the file name that stack traces show if the code has no source map.
@@ -168,7 +169,7 @@ impl Package {
         let web_files = files
             .extract_if(.., |path, _| {
                 path.split_once('/')
-                    .is_some_and(|(first, _)| first == WEB_DIRECTORY)
+                    .is_some_and(|(top_directory, _)| top_directory == WEB_DIRECTORY)
             })
             .map(|(mut path, content)| {
                 (
@@ -188,7 +189,7 @@ impl Package {
         })
     }
 
-    /// A file that the manifest names.
+    /// Returns the content of a file that the manifest names.
     pub(crate) fn file(&self, name: &str) -> &[u8] {
         self.files
             .get(&archive_path(name))

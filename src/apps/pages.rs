@@ -16,9 +16,9 @@ use crate::package::Package;
 use ringfort_base::{checksum, codec};
 use ringfort_proto::app::PackageId;
 
-const INDEX: &str = "index.html";
-/// The empty shell of a single-page app whose `index.html` is prerendered.
-const SHELL: &str = "200.html";
+const INDEX_FILE: &str = "index.html";
+/// The page for client-side routes in a single-page app whose `index.html` is prerendered.
+const SPA_SHELL_FILE: &str = "200.html";
 /// Smaller files are not compressed, because they fit into one packet anyway.
 const GZIP_BYTES_MIN: usize = 1024;
 /// The number of earlier versions whose files stay in memory, because open tabs still request their
@@ -34,7 +34,9 @@ pub struct Pages {
 
 pub(crate) struct VersionFiles {
     pub(crate) package: PackageId,
+    /// The manifest's `[web]` section.
     section: WebSection,
+    /// The `Content-Security-Policy` header of the pages.
     policy: HeaderValue,
     assets: BTreeMap<String, Asset>,
 }
@@ -51,6 +53,7 @@ pub struct Representation {
     pub body: Bytes,
 }
 
+/// What a path resolves to, and whether it may be served without a sign-in.
 pub struct Lookup<'p> {
     pub target: Target<'p>,
     pub is_public: bool,
@@ -60,9 +63,10 @@ pub enum Target<'p> {
     File(&'p Asset),
     /// The nearest `200.html` or `index.html`, whose script routes the path.
     Fallback(&'p Asset),
-    /// `404.html`, which shows that the pages have no router of their own.
+    /// The app's `404.html`. An app that has this file is assumed to do no client-side routing.
     NotFound(&'p Asset),
-    /// A directory without its final slash, which relative links need.
+    /// A directory that was requested without a trailing slash. Its relative links work only with
+    /// the slash.
     Directory,
     Missing,
 }
@@ -72,7 +76,7 @@ impl Pages {
         self.current.section.is_public(path)
     }
 
-    pub fn policy(&self) -> &HeaderValue {
+    pub fn content_security_policy(&self) -> &HeaderValue {
         &self.current.policy
     }
 
@@ -82,7 +86,11 @@ impl Pages {
         let name = percent_decode_str(path).decode_utf8_lossy();
         let assets = &self.current.assets;
 
-        let suffix = if name.ends_with('/') { INDEX } else { ".html" };
+        let suffix = if name.ends_with('/') {
+            INDEX_FILE
+        } else {
+            ".html"
+        };
         if let Some(asset) = assets
             .get(&*name)
             .or_else(|| assets.get(&format!("{name}{suffix}")))
@@ -92,7 +100,7 @@ impl Pages {
                 is_public: is_public || asset.is_public,
             };
         }
-        if let Some(index) = assets.get(&format!("{name}/{INDEX}")) {
+        if let Some(index) = assets.get(&format!("{name}/{INDEX_FILE}")) {
             return Lookup {
                 target: Target::Directory,
                 is_public: is_public || index.is_public,
@@ -106,12 +114,12 @@ impl Pages {
             };
         }
 
-        // A public path must reveal neither a private index, nor a file that was private in its own
-        // version.
-        let found = if is_navigation {
+        // Fall back to an index page, or to a file of an earlier version. Either is public only if
+        // both the requested path and the file itself are public.
+        let fallback = if is_navigation {
             let mut directories = name.rmatch_indices('/').map(|(at, _)| name.split_at(at).0);
             directories.find_map(|directory| {
-                [SHELL, INDEX]
+                [SPA_SHELL_FILE, INDEX_FILE]
                     .iter()
                     .find_map(|it| assets.get(&format!("{directory}/{it}")))
             })
@@ -119,16 +127,16 @@ impl Pages {
             self.earlier
                 .iter()
                 .find_map(|version| version.assets.get(&*name))
-                .filter(|it| it.is_part_of_page())
+                .filter(|it| it.is_subresource())
         };
-        let target = match found {
+        let target = match fallback {
             Some(asset) if is_navigation => Target::Fallback(asset),
             Some(asset) => Target::File(asset),
             None => Target::Missing,
         };
         Lookup {
             target,
-            is_public: is_public && found.is_none_or(|asset| asset.is_public),
+            is_public: is_public && fallback.is_none_or(|asset| asset.is_public),
         }
     }
 }
@@ -153,7 +161,7 @@ impl VersionFiles {
         }
         Ok(Some(Self {
             package: package.id,
-            policy: header_value(section.policy())?,
+            policy: header_value(section.effective_csp())?,
             section,
             assets,
         }))
@@ -161,9 +169,9 @@ impl VersionFiles {
 }
 
 impl Asset {
-    /// Whether an open tab may still load this file. A document that a new version has withdrawn
-    /// must be gone.
-    fn is_part_of_page(&self) -> bool {
+    /// Whether this is a script, style sheet, image or font that a tab with an older page may still
+    /// load. Other files are no longer served once a new version has removed them.
+    fn is_subresource(&self) -> bool {
         let types = [
             "text/javascript",
             "application/javascript",
@@ -196,7 +204,7 @@ fn content_type(path: &str, body: &[u8]) -> String {
     let media_type = mime_guess::from_path(path)
         .first_raw()
         .unwrap_or("application/octet-stream");
-    // A file in another encoding declares that itself.
+    // Name a charset only for UTF-8. Text in another encoding must declare its own.
     let is_utf8_text = media_type.starts_with("text/") && std::str::from_utf8(body).is_ok();
     format!(
         "{media_type}{}",

@@ -1,4 +1,5 @@
-//! The values of `ctx.secret`. An admin sets them, and only the app's processes get them back.
+//! The values of `ctx.secret`. An admin sets these secrets, and only the app's processes can read
+//! them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,7 +21,8 @@ use ringfort_runtime::error::NodeError;
 const MASKED_BYTES_MIN: usize = 4;
 /// A truncated secret is masked if at least this many of its bytes remain.
 const MASKED_PREFIX_BYTES_MIN: usize = 8;
-/// The maximum number of masked values, which are the current ones and the latest replaced ones.
+/// The maximum number of values to mask. This counts the current secrets and the most recently
+/// replaced values.
 const MASKED_VALUES_MAX: usize = 256;
 const MASK: &str = "[secret]";
 const ELLIPSIS: &str = "…";
@@ -58,7 +60,8 @@ pub async fn set(
         value,
     };
 
-    // A request that is refused anyway must not raise the format level.
+    // Validate the command on a copy of the state first. Submitting it may raise the cluster's data
+    // format level, which an invalid request must not do.
     control.group.catch_up().await?;
     State::clone(&control.state()).apply_to_app(command.clone())?;
     control
@@ -69,7 +72,7 @@ pub async fn set(
 
 /// Removes what editors and browsers add to a typed secret: carriage returns, and white space at
 /// both ends.
-pub fn from_typed(text: &str) -> String {
+pub fn normalize_input(text: &str) -> String {
     text.trim().replace("\r\n", "\n")
 }
 
@@ -81,14 +84,14 @@ pub(crate) fn list(state: &State, manifest: Option<&Manifest>) -> Vec<AppSecret>
             .flat_map(|it| it.secrets.keys())
             .chain(values.keys()),
     );
-    let view = |name: &String| AppSecret {
+    let to_view = |name: &String| AppSecret {
         name: name.clone(),
         about: manifest
             .and_then(|it| it.secrets.get(name))
             .map(|declared| declared.about.clone()),
         is_set: values.contains_key(name),
     };
-    names.into_iter().map(view).collect()
+    names.into_iter().map(to_view).collect()
 }
 
 /// Hides secrets in the texts that one process logs or throws. It remembers replaced values,
@@ -105,7 +108,7 @@ pub(crate) struct Mask {
 impl Mask {
     pub(crate) fn add(&mut self, current: &SecretValues) {
         self.values
-            .retain(|known| !current.values().any(|it| it == known));
+            .retain(|stored| !current.values().any(|it| it == stored));
         self.values.extend(current.values().cloned());
         self.values
             .drain(..self.values.len().saturating_sub(MASKED_VALUES_MAX));
@@ -115,12 +118,12 @@ impl Mask {
             .iter()
             .flat_map(|it| it.reveal().lines())
             .filter(|it| it.len() >= MASKED_BYTES_MIN);
-        let in_json = |line: &str| {
+        let json_escape = |line: &str| {
             line.replace('\\', "\\\\")
                 .replace('"', "\\\"")
                 .replace('\t', "\\t")
         };
-        self.patterns = Vec::from_iter(lines.flat_map(|line| [in_json(line), line.to_owned()]));
+        self.patterns = Vec::from_iter(lines.flat_map(|line| [json_escape(line), line.to_owned()]));
         self.patterns
             .sort_by_key(|pattern| std::cmp::Reverse(pattern.len()));
     }
@@ -128,8 +131,9 @@ impl Mask {
     pub(crate) fn apply(&self, text: &str) -> String {
         let mut text = text.to_owned();
         for pattern in &self.patterns {
-            // The engine truncates a long text at its end, and `console.log` truncates each nested
-            // string before an ellipsis.
+            // A secret may have been cut off: the JavaScript engine truncates long texts, and
+            // `console.log` shortens nested strings and appends an ellipsis. So also mask a
+            // secret's prefix at the end of the text and before each ellipsis.
             let masked = text.replace(pattern, MASK);
             let parts = masked
                 .split(ELLIPSIS)
@@ -161,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn nested_escaped_and_cut_secrets_are_masked() {
+    fn nested_escaped_and_truncated_secrets_are_masked() {
         let mut mask = Mask::default();
         mask.add(&secrets([
             ("account", "acme"),

@@ -7,26 +7,36 @@ use percent_encoding::percent_decode_str;
 
 use crate::manifest::Manifest;
 
-/// Carries `KIND/BUCKET/KEY` from `prelude/served.js`. It is removed from everything that the app
-/// receives, so a handler that passes foreign headers on cannot be made to set it.
-pub(crate) const HEADER: HeaderName = HeaderName::from_static("ringfort-serve");
+/// The header in which `prelude/served.js` names the body to serve, as `KIND/BUCKET/KEY`. The node
+/// strips it from everything that the app receives, so a handler that forwards a client's or a
+/// server's headers cannot be tricked into setting it.
+pub(crate) const SERVE_HEADER: HeaderName = HeaderName::from_static("ringfort-serve");
 
 /// The body that the node must supply, stored as an extension of the handler's response.
 #[derive(Debug, Clone)]
 pub enum ServedBody {
-    Live { bucket: String, prefix: Vec<u8> },
-    File { bucket: String, key: Vec<u8> },
+    /// A stream of the changes to the keys that start with `prefix`.
+    Live {
+        bucket: String,
+        prefix: Vec<u8>,
+    },
+    File {
+        bucket: String,
+        key: Vec<u8>,
+    },
 }
 
-/// Replaces [`HEADER`] by a [`ServedBody`]. `None` if the manifest does not allow what it names.
+/// Replaces the `ringfort-serve` header with a [`ServedBody`] extension. Returns `None` if the
+/// header is malformed, or if the manifest does not allow its bucket to be served in that way.
 pub(crate) fn resolve(
     mut response: Response<Bytes>,
     manifest: &Manifest,
 ) -> Option<Response<Bytes>> {
-    let Some(directive) = response.headers_mut().remove(HEADER) else {
+    let Some(directive) = response.headers_mut().remove(SERVE_HEADER) else {
         return Some(response);
     };
-    // A middleware that turns the response into a refusal may keep its headers.
+    // The app's middleware may have turned the response into an error and left the header in place.
+    // Serve no body in that case.
     if response.status() != StatusCode::OK {
         return Some(response);
     }
@@ -35,7 +45,7 @@ pub(crate) fn resolve(
     let (bucket, key) = rest.split_once('/')?;
     let key = Vec::from_iter(percent_decode_str(key));
     let body = match kind {
-        "live" if manifest.allows_live(bucket) => ServedBody::Live {
+        "live" if manifest.allows_live_stream(bucket) => ServedBody::Live {
             bucket: bucket.to_owned(),
             prefix: key,
         },

@@ -1,6 +1,6 @@
 //! Implements `ctx.fetch`, the app's requests to external servers. The manifest names a server, an
-//! admin sets its address and secret, and the machine owner allows its host. The app never sees the
-//! secret.
+//! admin sets its address and secret, and the machine's owner allows its host in the setting
+//! `may_call`. The app never sees the secret.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -52,8 +52,8 @@ const OUTAGE_STATUSES: [u16; 4] = [429, 502, 503, 504];
 pub struct Address {
     /// The base URL, to which the app's request paths are appended.
     pub url: String,
-    /// The header that carries the new secret. The default is `Authorization`, in which a secret
-    /// without spaces is sent as a bearer token.
+    /// The header that carries `secret`. The default is `Authorization`; there, a secret without
+    /// spaces is sent as a bearer token.
     pub header: Option<String>,
     /// Null keeps the stored secret if the URL is unchanged. An empty string removes the secret.
     pub secret: Option<Secret>,
@@ -88,7 +88,7 @@ type FetchError = (u16, &'static str, String);
 impl Servers {
     pub fn new(runtime: &Runtime) -> Self {
         Self {
-            outcomes: runtime.outcomes.clone(),
+            outcomes: runtime.request_outcomes.clone(),
             control: runtime.control.clone(),
             configuration: runtime.configuration.clone(),
             errors: Mutex::default(),
@@ -113,16 +113,16 @@ impl Servers {
         self.control.state().current_app()?;
 
         let old = self.address_of(name);
-        let text = server
+        let audit_text = server
             .as_ref()
             .map(|new| describe_change(name, old.as_ref(), new));
         let command = AppCommand::SetServer {
             name: name.to_owned(),
             server,
         };
-        let text = text.unwrap_or_else(|| command.describe());
+        let audit_text = audit_text.unwrap_or_else(|| command.describe());
         self.control
-            .submit_with_text(caller, text, Command::App(command))
+            .submit_with_text(caller, audit_text, Command::App(command))
             .await
             .map(drop)
     }
@@ -140,7 +140,7 @@ impl Servers {
         if url.len() > ADDRESS_FIELD_BYTES_MAX || url.contains(['?', '#']) {
             return Err(invalid_field("url", "it has at most 4 KiB, and no query"));
         }
-        Endpoint::new(&url, &self.configuration.now().may_call)
+        Endpoint::new(&url, &self.configuration.current().may_call)
             .map_err(|why| invalid_field("url", &why.to_string()))?;
 
         if address.header.is_some() && address.secret.is_none() {
@@ -183,15 +183,18 @@ impl Servers {
         (method, target): (&str, &str),
         content: Content<'_>,
     ) -> BoxFuture<'static, Response<Bytes>> {
-        let refuse = |(status, code, detail): FetchError| problem_response(status, code, &detail);
+        let to_error_response =
+            |(status, code, detail): FetchError| problem_response(status, code, &detail);
         let outgoing = match self.prepare(manifest, method, target, content) {
             Ok(outgoing) => outgoing,
             Err(refusal) => {
-                // Only declared server names may become labels of the outcome statistics.
+                // The server's name becomes a label in the request statistics, so record the
+                // refusal only if the manifest declares that name.
                 if let Some((server, _path)) = target.split_once(' ')
                     && manifest.servers.contains_key(server)
                 {
-                    // The refusal's own text may quote the path, which may come from a device.
+                    // Record a fixed reason. The refusal's text may quote the path, which may
+                    // contain a device's data.
                     let why = match refusal.0 {
                         400 => "the app's request is invalid",
                         _ if self.control.state().is_restored_copy() => {
@@ -204,7 +207,7 @@ impl Servers {
                     };
                     self.record_outcome(server, &Err((refusal.0, refusal.1, why.to_owned())), None);
                 }
-                return Box::pin(future::ready(refuse(refusal)));
+                return Box::pin(future::ready(to_error_response(refusal)));
             }
         };
 
@@ -215,7 +218,7 @@ impl Servers {
             HANDLER_TIMEOUT
         };
         Box::pin(async move {
-            let began = time::mono();
+            let started_at = time::mono();
             let server = outgoing.server.clone();
             let result = timeout(time_limit, servers.exchange(outgoing))
                 .await
@@ -238,9 +241,9 @@ impl Servers {
                 .record(&server, outage.as_deref(), role == Role::Workers);
 
             let result = result.and_then(decode_response);
-            servers.record_outcome(&server, &result, Some(began.elapsed()));
+            servers.record_outcome(&server, &result, Some(started_at.elapsed()));
             let failure = (result.is_err() || outage.is_some()).then_some(ServerFailure { outage });
-            let mut response = result.unwrap_or_else(refuse);
+            let mut response = result.unwrap_or_else(to_error_response);
             if let Some(failure) = failure {
                 response.extensions_mut().insert(failure);
             }
@@ -255,14 +258,14 @@ impl Servers {
         manifest: &Manifest,
         name: &str,
     ) -> Result<u16, NodeError> {
-        let failed = |(.., why): FetchError| NodeError::Unsuitable(why);
+        let to_node_error = |(.., why): FetchError| NodeError::Unsuitable(why);
         let content = Content {
             headers: "",
             body: &[],
         };
         let request = self
             .prepare(manifest, "HEAD", &format!("{name} "), content)
-            .map_err(failed)?;
+            .map_err(to_node_error)?;
 
         let record = AuditAction::Inspect.on(ResourceKind::Server, &request.server);
         self.control
@@ -276,7 +279,7 @@ impl Servers {
         let response = timeout(HANDLER_TIMEOUT, self.exchange(request)).await;
         let response = response
             .unwrap_or_else(|_late| Err(timed_out(HANDLER_TIMEOUT)))
-            .map_err(failed)?;
+            .map_err(to_node_error)?;
         Ok(response.status().as_u16())
     }
 
@@ -331,7 +334,7 @@ impl Servers {
         target: &str,
         content: Content<'_>,
     ) -> Result<OutgoingRequest, FetchError> {
-        let invalid = || {
+        let invalid_request = || {
             (
                 400,
                 "bad_request",
@@ -342,7 +345,7 @@ impl Servers {
         let (name, path) = target
             .split_once(' ')
             .filter(|(_, path)| stays_under_base_url(path))
-            .ok_or_else(invalid)?;
+            .ok_or_else(invalid_request)?;
         if !manifest.servers.contains_key(name) {
             return Err((
                 403,
@@ -352,11 +355,11 @@ impl Servers {
         }
 
         self.configuration
-            .now()
+            .current()
             .calls
             .check_allowed()
             .map_err(unavailable)?;
-        let unset = || {
+        let no_address = || {
             unavailable(format!(
                 "server `{name}` has no address; see `ringfort app server --help`"
             ))
@@ -365,18 +368,21 @@ impl Servers {
             url,
             header,
             secret,
-        } = self.address_of(name).ok_or_else(unset)?;
+        } = self.address_of(name).ok_or_else(no_address)?;
 
         let base = if path.starts_with('/') {
             url.trim_end_matches('/')
         } else {
             &url
         };
-        let endpoint = Endpoint::new(&format!("{base}{path}"), &self.configuration.now().may_call)
-            .map_err(unavailable)?;
+        let endpoint = Endpoint::new(
+            &format!("{base}{path}"),
+            &self.configuration.current().may_call,
+        )
+        .map_err(unavailable)?;
 
         let mut headers =
-            messages::headers_from_engine(content.headers, true).ok_or_else(invalid)?;
+            messages::headers_from_engine(content.headers, true).ok_or_else(invalid_request)?;
         headers.remove("host");
         headers.insert("accept-encoding", HeaderValue::from_static("identity"));
         let as_text = |(name, value): (&HeaderName, &HeaderValue)| {
@@ -386,7 +392,7 @@ impl Servers {
             .iter()
             .map(as_text)
             .collect::<Option<_>>()
-            .ok_or_else(invalid)?;
+            .ok_or_else(invalid_request)?;
         if let Some(secret) = secret.as_ref().map(Secret::reveal) {
             let scheme = if header == "authorization" && !secret.contains(' ') {
                 "Bearer "
@@ -402,7 +408,7 @@ impl Servers {
             .parse()
             .ok()
             .filter(|it| ![Method::TRACE, Method::CONNECT].contains(it))
-            .ok_or_else(invalid)?;
+            .ok_or_else(invalid_request)?;
         Ok(OutgoingRequest {
             server: name.to_owned(),
             endpoint,
@@ -416,7 +422,7 @@ impl Servers {
         let mut endpoint = outgoing.endpoint;
         let stream = self
             .configuration
-            .now()
+            .current()
             .calls
             .connect(&mut endpoint)
             .await
@@ -466,10 +472,10 @@ fn decode_response(response: Response<Bytes>) -> Result<Response<Bytes>, FetchEr
     }
 }
 
-/// The audit text for a new address. A path may be a secret, so the text only says that there is
-/// one, or that it changes.
+/// Returns the audit text for a server's new address. The URL's path may be secret, so the text
+/// only states that a path exists or has changed.
 fn describe_change(name: &str, old: Option<&Server>, new: &Server) -> String {
-    let path = |server: &Server| {
+    let path_of = |server: &Server| {
         server
             .url
             .splitn(4, '/')
@@ -478,20 +484,20 @@ fn describe_change(name: &str, old: Option<&Server>, new: &Server) -> String {
             .trim_end_matches('/')
             .to_owned()
     };
-    let rest = if path(new).is_empty() { "" } else { "/…" };
-    let path_change = if old.is_some_and(|old| path(old) != path(new)) {
+    let redacted_path = if path_of(new).is_empty() { "" } else { "/…" };
+    let path_change = if old.is_some_and(|old| path_of(old) != path_of(new)) {
         " (the path changes)"
     } else {
         ""
     };
 
-    let secret = match (old.and_then(|old| old.secret.as_ref()), &new.secret) {
+    let secret_change = match (old.and_then(|old| old.secret.as_ref()), &new.secret) {
         (_, Some(_)) => ", and its secret",
         (Some(_), None) => ", and removes its secret",
         (None, None) => "",
     };
     format!(
-        "sets the app's server `{name}` to {}{rest}{path_change}{secret}",
+        "sets the app's server `{name}` to {}{redacted_path}{path_change}{secret_change}",
         new.origin()
     )
 }
@@ -514,17 +520,19 @@ fn incomplete_response(why: impl Display) -> FetchError {
 /// Whether appending `path` to a base URL keeps the URL's host and path prefix, however the server
 /// decodes it.
 fn stays_under_base_url(path: &str) -> bool {
-    let plain = path
+    let decoded_path = path
         .split('?')
         .next()
         .unwrap_or_default()
         .to_ascii_lowercase();
-    let plain = plain
+    let decoded_path = decoded_path
         .replace("%2e", ".")
         .replace("%2f", "/")
         .replace("%5c", "/");
-    (plain.is_empty() || path.starts_with('/'))
-        && plain.split(['/', '\\', ';']).all(|segment| segment != "..")
+    (decoded_path.is_empty() || path.starts_with('/'))
+        && decoded_path
+            .split(['/', '\\', ';'])
+            .all(|segment| segment != "..")
         && path
             .bytes()
             .all(|byte| byte.is_ascii_graphic() && !b"#<>\"`".contains(&byte))
@@ -533,7 +541,7 @@ fn stays_under_base_url(path: &str) -> bool {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn the_audit_records_a_new_path_and_a_lost_secret_without_showing_them() {
+    fn audit_text_mentions_path_and_secret_changes_without_revealing_them() {
         let server = |url: &str, secret: Option<&str>| super::Server {
             url: url.to_owned(),
             header: "authorization".to_owned(),

@@ -1,6 +1,6 @@
 //! Plans the control commands that create the resources which a manifest declares. Each command is
-//! tried on a copy of the control state, so a manifest that would fail halfway is refused before
-//! the first step. No step deletes anything.
+//! first applied to a copy of the control state, so a manifest that would fail halfway is refused
+//! before the first step. No step deletes anything.
 
 use crate::manifest::{self, BoxError, Consistency, ManifestError};
 use crate::package::Package;
@@ -33,7 +33,7 @@ pub(crate) struct SetupStep {
 
 pub(crate) struct Setup<'p> {
     package: &'p Package,
-    /// The state after the steps so far.
+    /// A copy of the control state, with the steps planned so far applied.
     state: State,
     at_ms: u64,
     pub(crate) steps: Vec<SetupStep>,
@@ -80,8 +80,9 @@ impl<'p> Setup<'p> {
             steps: Vec::new(),
             notes: Vec::new(),
         };
-        // Plan at the newest format level, because a deployment raises the level that its steps
-        // need, and the empty state of `app pack` has no level.
+        // Plan as if the cluster used the newest data format level. A deployment raises the level
+        // as far as its steps need, and the empty state that `app pack` checks against has no
+        // level.
         setup.state.sections.format = Level::NEWEST.format();
 
         setup.add_buckets(state, &mut site)?;
@@ -92,7 +93,7 @@ impl<'p> Setup<'p> {
                     name: name.clone(),
                     index: index.clone(),
                 };
-                setup.try_command(&["indexes", bucket, name], Command::Schema(put))?;
+                setup.apply_and_record(&["indexes", bucket, name], Command::Schema(put))?;
             }
         }
 
@@ -109,7 +110,7 @@ impl<'p> Setup<'p> {
 
         // Create sinks before fleets and sources, so that the sinks receive their first writes.
         for (name, sink) in &manifest.sinks {
-            let sink = site.sink(name, sink);
+            let sink = site.merge_sink(name, sink);
             let buckets = sink.buckets.clone();
             let put = |definition| SinkCommand::Put {
                 name: name.clone(),
@@ -122,7 +123,7 @@ impl<'p> Setup<'p> {
         }
 
         for (name, fleet) in &manifest.fleets {
-            setup.add_fleet(name, &site.fleet(name, fleet))?;
+            setup.add_fleet(name, &site.merge_fleet(name, fleet))?;
         }
 
         setup.add_sources(state, &mut site)?;
@@ -136,17 +137,20 @@ impl<'p> Setup<'p> {
             };
             setup.add_step(
                 &["tasks", name],
-                site.task(name, task).parse().map(put).map(Command::Task),
+                site.merge_task(name, task)
+                    .parse()
+                    .map(put)
+                    .map(Command::Task),
             )?;
         }
 
         setup.notes.append(&mut site.notes);
         setup.warn_of_reused_buckets(state);
-        let unset = manifest
+        let servers_without_address = manifest
             .servers
             .keys()
             .filter(|name| !state.sections.app.servers.contains_key(*name));
-        setup.notes.extend(unset.map(|name| {
+        setup.notes.extend(servers_without_address.map(|name| {
             format!("server `{name}` has no address; an admin sets it with `ringfort app server {name} URL`")
         }));
         Ok(setup)
@@ -154,7 +158,7 @@ impl<'p> Setup<'p> {
 
     fn add_buckets(
         &mut self,
-        before: &State,
+        original_state: &State,
         site: &mut SiteValues<'_>,
     ) -> Result<(), ManifestError> {
         for (name, bucket) in &self.package.manifest.buckets {
@@ -164,15 +168,15 @@ impl<'p> Setup<'p> {
             };
             self.add_step(
                 &["buckets", name],
-                self.bucket_command(name, bucket, site.bucket(name, bucket), ttl),
+                self.bucket_command(name, bucket, site.merge_quorums(name, bucket), ttl),
             )?;
 
             if let Some(declared) = bucket.partition_by
-                && before.check_partition_by(name, declared).is_err()
+                && original_state.check_partition_by(name, declared).is_err()
             {
-                let by = declared.name();
+                let partition_key = declared.name();
                 self.notes.push(format!(
-                    "bucket `{name}` exists, so it is not partitioned by {by}; only its speed differs"
+                    "bucket `{name}` exists, so it is not partitioned by {partition_key}; only its speed differs"
                 ));
             }
         }
@@ -181,15 +185,15 @@ impl<'p> Setup<'p> {
 
     fn add_sources(
         &mut self,
-        before: &State,
+        original_state: &State,
         site: &mut SiteValues<'_>,
     ) -> Result<(), ManifestError> {
         for (name, source) in &self.package.manifest.sources {
-            let source = site.source(name, source);
-            let takes_over =
-                before.source(name).is_err() && before.buckets.contains_key(&source.bucket);
+            let source = site.merge_source(name, source);
+            let reuses_bucket = original_state.source(name).is_err()
+                && original_state.buckets.contains_key(&source.bucket);
             let put = source.parse().and_then(|definition| {
-                if takes_over && definition.mode == Mode::Mirror {
+                if reuses_bucket && definition.mode == Mode::Mirror {
                     self.notes.push(format!(
                         "source `{name}` is a mirror, so it deletes the keys of bucket `{}` that its file lacks",
                         source.bucket
@@ -211,14 +215,15 @@ impl<'p> Setup<'p> {
         Ok(())
     }
 
-    fn warn_of_reused_buckets(&mut self, before: &State) {
+    fn warn_of_reused_buckets(&mut self, original_state: &State) {
         for (name, class) in &self.package.manifest.objects {
             let bucket = &class.bucket;
-            if before
-                .buckets
-                .get(bucket)
-                .is_some_and(|it| !before.schema(it.id).indexes.contains_key(ALARMS_INDEX))
-            {
+            if original_state.buckets.get(bucket).is_some_and(|it| {
+                !original_state
+                    .schema(it.id)
+                    .indexes
+                    .contains_key(ALARMS_INDEX)
+            }) {
                 self.notes.push(format!(
                     "class `{name}` takes the existing bucket `{bucket}`; calls fail for each key whose value is \
                      no object"
@@ -232,7 +237,7 @@ impl<'p> Setup<'p> {
         path: &[&str],
         command: Result<Command, impl Into<BoxError>>,
     ) -> Result<(), ManifestError> {
-        self.try_command(
+        self.apply_and_record(
             path,
             command.map_err(|error| self.package.manifest.error_at(path, error))?,
         )
@@ -240,7 +245,7 @@ impl<'p> Setup<'p> {
 
     /// Applies a command to the copy of the state, and adds it as a step if it changes anything.
     /// `path` is the manifest entry to name in an error.
-    fn try_command(&mut self, path: &[&str], command: Command) -> Result<(), ManifestError> {
+    fn apply_and_record(&mut self, path: &[&str], command: Command) -> Result<(), ManifestError> {
         let description = command.describe_at(&self.state);
         let applied = self
             .state
@@ -279,7 +284,7 @@ impl<'p> Setup<'p> {
                 units::parse_duration_ms(ttl).map_err(StepError::InvalidTtl)?,
             )),
         };
-        let strong = bucket
+        let strong_fields = bucket
             .fields
             .iter()
             .filter(|(_, consistency)| **consistency == Consistency::Strong)
@@ -289,8 +294,12 @@ impl<'p> Setup<'p> {
         // The app's code relies on the bucket's kind, so always set it. Other omitted settings keep
         // their current values.
         let kind = Some(bucket.kind.unwrap_or(Definition::default().kind));
-        let known = self.state.buckets.get(name).map(|known| &known.definition);
-        let partition_by = if known.is_none() {
+        let existing = self
+            .state
+            .buckets
+            .get(name)
+            .map(|existing| &existing.definition);
+        let partition_by = if existing.is_none() {
             bucket.partition_by
         } else {
             None
@@ -302,13 +311,13 @@ impl<'p> Setup<'p> {
             w,
             ttl_ms,
             class,
-            strong_fields: Some(strong.collect()),
+            strong_fields: Some(strong_fields.collect()),
             partition_by,
         };
-        let definition = with_options(known.cloned().unwrap_or_default(), &options);
+        let definition = with_options(existing.cloned().unwrap_or_default(), &options);
 
-        if known.is_some_and(|known| {
-            definition.ttl_ms.unwrap_or(u64::MAX) < known.ttl_ms.unwrap_or(u64::MAX)
+        if existing.is_some_and(|existing| {
+            definition.ttl_ms.unwrap_or(u64::MAX) < existing.ttl_ms.unwrap_or(u64::MAX)
         }) {
             return Err(StepError::ShorterTtl {
                 bucket: name.to_owned(),
@@ -349,11 +358,11 @@ impl<'p> Setup<'p> {
     /// has dropped from the manifest are removed.
     fn add_fleet(&mut self, name: &str, fleet: &manage::Document) -> Result<(), ManifestError> {
         let path = ["fleets", name];
-        let known = self
+        let existing = self
             .state
             .fleet(name)
             .ok()
-            .map(|known| known.definition.clone());
+            .map(|existing| existing.definition.clone());
         let declared = declared_fleet_keys(self.package, name)?;
         let previously_declared = self
             .state
@@ -364,9 +373,9 @@ impl<'p> Setup<'p> {
             .cloned()
             .unwrap_or_default();
 
-        let mut keys = known
+        let mut keys = existing
             .as_ref()
-            .map(|known| known.keys.clone())
+            .map(|existing| existing.keys.clone())
             .unwrap_or_default();
         for key in keys.extract_if(.., |key| {
             !declared.contains(key) && previously_declared.contains(&key.fingerprint())
@@ -391,7 +400,7 @@ impl<'p> Setup<'p> {
                 continue;
             }
             let fingerprint = key.fingerprint();
-            if known.is_some() && previously_declared.contains(&fingerprint) {
+            if existing.is_some() && previously_declared.contains(&fingerprint) {
                 self.notes.push(format!(
                     "fleet `{name}` stays without the key {fingerprint}, which an admin removed"
                 ));
@@ -405,7 +414,7 @@ impl<'p> Setup<'p> {
             ));
         }
 
-        let rate = fleet.rate.or(known.map(|known| known.rate));
+        let rate = fleet.rate.or(existing.map(|existing| existing.rate));
         let put = manage::Document {
             keys: Vec::new(),
             rate,
@@ -424,7 +433,7 @@ impl<'p> Setup<'p> {
         let Some(bytes_per_hour) = fleet.volume else {
             return Ok(());
         };
-        self.try_command(
+        self.apply_and_record(
             &path,
             Command::Fleet(FleetCommand::SetVolume {
                 name: name.to_owned(),
@@ -459,8 +468,8 @@ fn declared_fleet_keys(package: &Package, fleet: &str) -> Result<Vec<PublicKey>,
         .get(fleet)
         .into_iter()
         .flat_map(|fleet| &fleet.keys);
-    let read = |file: &String| {
-        keys::read_public(package.file(file)).map_err(|error| {
+    let read_keys = |file: &String| {
+        keys::parse_public_keys(package.file(file)).map_err(|error| {
             let error = StepError::InvalidFile {
                 file: file.clone(),
                 source: error.into(),
@@ -468,5 +477,8 @@ fn declared_fleet_keys(package: &Package, fleet: &str) -> Result<Vec<PublicKey>,
             package.manifest.error_at(&["fleets", fleet, "keys"], error)
         })
     };
-    Ok(files.map(read).collect::<Result<Vec<_>, _>>()?.concat())
+    Ok(files
+        .map(read_keys)
+        .collect::<Result<Vec<_>, _>>()?
+        .concat())
 }

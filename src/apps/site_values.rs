@@ -1,8 +1,9 @@
-//! Keeps what an admin has changed at this site when a package is applied.
+//! Preserves the settings that an admin has changed at this site (this cluster) when an app package
+//! is applied.
 //!
-//! A value is the site's own if it differs from the manifest that was applied last. It stays,
-//! unless the new manifest changes it too. An address stays even then, because a vendor cannot know
-//! it.
+//! A setting counts as changed if it differs from the manifest that was applied last. The site's
+//! value is kept unless the new manifest changes that setting too. An address is kept even then,
+//! because the vendor cannot know the site's addresses.
 
 use ringfort_base::units;
 use ringfort_proto::app::export_of;
@@ -13,18 +14,18 @@ use ringfort_proto::{sources, tasks};
 use crate::manifest::{Bucket, Manifest};
 use ringfort_features::fleets::manage;
 
-const ADDRESS: &str = "address";
+const ADDRESS_FIELD: &str = "address";
 
 pub(crate) struct SiteValues<'s> {
     state: &'s State,
     /// The manifest that was applied last.
     previous: Option<&'s Manifest>,
-    /// The notes for the plan, one for each value of the site that is kept.
+    /// Notes for the deployment plan, one for each setting that keeps the site's value.
     pub(crate) notes: Vec<String>,
 }
 
-/// The three sides of a merge, in this order: a value at the site, in the previous manifest and in
-/// the new one.
+/// The inputs of a three-way merge, in this order: the site's value, the previous manifest's value
+/// and the new manifest's value.
 type ThreeWay<T> = [T; 3];
 
 struct Schedule {
@@ -44,49 +45,49 @@ impl<'s> SiteValues<'s> {
     }
 
     /// Whether the site's value takes precedence over the new manifest. If so, a note is added.
-    fn keeps<T: PartialEq>(
+    fn keeps_site_value<T: PartialEq>(
         &mut self,
-        owner: &str,
+        resource: &str,
         field: &str,
         [site, old, new]: ThreeWay<T>,
     ) -> bool {
-        let is_kept = site != old && site != new && (old == new || field == ADDRESS);
+        let is_kept = site != old && site != new && (old == new || field == ADDRESS_FIELD);
         if is_kept {
-            self.note(owner, field);
+            self.add_note(resource, field);
         }
         is_kept
     }
 
-    fn note(&mut self, owner: &str, field: &str) {
+    fn add_note(&mut self, resource: &str, field: &str) {
         self.notes.push(format!(
-            "{owner} keeps this site's {field}, which differs from app.toml"
+            "{resource} keeps this site's {field}, which differs from app.toml"
         ));
     }
 
-    /// Whether the site's address is kept. An export of the app does not count as an address,
-    /// because the vendor chooses it.
-    fn keeps_address(&mut self, owner: &str, addresses: ThreeWay<&str>) -> bool {
+    /// Whether the site's address is kept. A target that names one of the app's exported functions
+    /// does not count as an address, because the vendor chooses it.
+    fn keeps_address(&mut self, resource: &str, addresses: ThreeWay<&str>) -> bool {
         addresses.iter().all(|address| export_of(address).is_none())
-            && self.keeps(owner, ADDRESS, addresses)
+            && self.keeps_site_value(resource, ADDRESS_FIELD, addresses)
     }
 
     /// Sets a field of the merged definition to the site's value, if that value is kept.
     fn merge<D, T: PartialEq + Clone>(
         &mut self,
-        (owner, field): (&str, &str),
-        all @ [site, ..]: ThreeWay<&D>,
+        (resource, field): (&str, &str),
+        three_way @ [site, ..]: ThreeWay<&D>,
         merged: &mut T,
         value: impl Fn(&D) -> &T,
     ) {
-        if self.keeps(owner, field, all.map(&value)) {
+        if self.keeps_site_value(resource, field, three_way.map(&value)) {
             merged.clone_from(value(site));
         }
     }
 
-    /// Repeats the site's additions and removals in the new manifest's list.
+    /// Applies the site's additions and removals to the new manifest's list.
     fn merge_list(
         &mut self,
-        (owner, field): (&str, &str),
+        (resource, field): (&str, &str),
         site: &[String],
         old: &[String],
         merged: &mut Vec<String>,
@@ -99,29 +100,35 @@ impl<'s> SiteValues<'s> {
                 .cloned(),
         );
         if *merged != new {
-            self.note(owner, field);
+            self.add_note(resource, field);
         }
     }
 
-    /// Returns the merged schedule if it keeps a value of the site. A time zone belongs to a cron
-    /// expression, so the site's zone is kept only while both schedules have one.
-    fn merge_schedule(&mut self, owner: &str, schedules: ThreeWay<Schedule>) -> Option<Schedule> {
+    /// Returns the merged schedule, or `None` if the new manifest's schedule applies unchanged. A
+    /// time zone only affects a cron expression, so the site's zone is kept only if both its
+    /// schedule and the new schedule use cron.
+    fn merge_schedule(
+        &mut self,
+        resource: &str,
+        schedules: ThreeWay<Schedule>,
+    ) -> Option<Schedule> {
         let [site, old, new] = schedules;
         let times = [&site, &old, &new].map(|it| (&it.every, &it.cron, it.always));
-        if self.keeps(owner, "schedule", times) {
+        if self.keeps_site_value(resource, "schedule", times) {
             return Some(site);
         }
 
         let zones = [&site.zone, &old.zone, &new.zone];
-        let keeps_zone =
-            site.cron.is_some() && new.cron.is_some() && self.keeps(owner, "time zone", zones);
+        let keeps_zone = site.cron.is_some()
+            && new.cron.is_some()
+            && self.keeps_site_value(resource, "time zone", zones);
         keeps_zone.then_some(Schedule {
             zone: site.zone,
             ..new
         })
     }
 
-    /// Whether the site's own TTL stays.
+    /// Whether the bucket keeps the TTL that was set at this site.
     pub(crate) fn keeps_ttl(&mut self, name: &str, declared: &Bucket) -> bool {
         // The outer `None` means that a manifest sets no TTL, or an invalid one.
         let ttl_of = |bucket: &Bucket| match bucket.ttl.as_deref()? {
@@ -136,71 +143,81 @@ impl<'s> SiteValues<'s> {
             .state
             .buckets
             .get(name)
-            .map(|known| known.definition.ttl_ms);
+            .map(|existing| existing.definition.ttl_ms);
         let (Some(site), Some(old), Some(new)) = (site, old, ttl_of(declared)) else {
             return false;
         };
-        self.keeps(&format!("bucket `{name}`"), "TTL", [site, old, new])
+        self.keeps_site_value(&format!("bucket `{name}`"), "TTL", [site, old, new])
     }
 
-    /// Returns the N, R and W to set for a bucket. `None` leaves a number unchanged.
-    pub(crate) fn bucket(&mut self, name: &str, declared: &Bucket) -> [Option<u8>; 3] {
+    /// Returns the replica count N and the quorums R and W to set for a bucket. `None` leaves a
+    /// setting unchanged.
+    pub(crate) fn merge_quorums(&mut self, name: &str, declared: &Bucket) -> [Option<u8>; 3] {
         let new = [declared.n, declared.r, declared.w];
         let old = self
             .previous
             .and_then(|it| it.buckets.get(name))
             .map(|it| [it.n, it.r, it.w]);
-        let (Some(old), Some(known)) = (old, self.state.buckets.get(name)) else {
+        let (Some(old), Some(existing)) = (old, self.state.buckets.get(name)) else {
             return new;
         };
 
-        // A number that a manifest omits is never changed, so compare only the declared ones.
-        let numbers = [known.definition.n, known.definition.r, known.definition.w];
+        // A deployment never changes a setting that the manifest omits, so compare only those that
+        // the previous manifest declared.
+        let site_quorums = [
+            existing.definition.n,
+            existing.definition.r,
+            existing.definition.w,
+        ];
         let mut site = old;
-        for (quorum, number) in site.iter_mut().zip(numbers) {
-            *quorum = quorum.and(Some(number));
+        for (quorum, site_quorum) in site.iter_mut().zip(site_quorums) {
+            *quorum = quorum.and(Some(site_quorum));
         }
 
-        if self.keeps(&format!("bucket `{name}`"), "quorums", [site, old, new]) {
+        if self.keeps_site_value(&format!("bucket `{name}`"), "quorums", [site, old, new]) {
             site
         } else {
             new
         }
     }
 
-    pub(crate) fn fleet(&mut self, name: &str, declared: &manage::Document) -> manage::Document {
+    pub(crate) fn merge_fleet(
+        &mut self,
+        name: &str,
+        declared: &manage::Document,
+    ) -> manage::Document {
         let mut merged = declared.clone();
         let old = self.previous.and_then(|it| it.fleets.get(name));
-        let (Some(old), Ok(known)) = (old, self.state.fleet(name)) else {
+        let (Some(old), Ok(existing)) = (old, self.state.fleet(name)) else {
             return merged;
         };
 
-        let owner = format!("fleet `{name}`");
-        let site = old.rate.and(Some(known.definition.rate));
+        let resource = format!("fleet `{name}`");
+        let site = old.rate.and(Some(existing.definition.rate));
         merged
             .rate
-            .take_if(|new| self.keeps(&owner, "rate", [site, old.rate, Some(*new)]));
+            .take_if(|new| self.keeps_site_value(&resource, "rate", [site, old.rate, Some(*new)]));
         let site = old.volume.and(Some(self.state.fleet_volume(name)));
-        merged
-            .volume
-            .take_if(|new| self.keeps(&owner, "volume", [site, old.volume, Some(*new)]));
+        merged.volume.take_if(|new| {
+            self.keeps_site_value(&resource, "volume", [site, old.volume, Some(*new)])
+        });
 
         for (field, site, old, merged) in [
             (
                 "list of `read` patterns",
-                &known.definition.read,
+                &existing.definition.read,
                 &old.read,
                 &mut merged.read,
             ),
             (
                 "list of `write` patterns",
-                &known.definition.write,
+                &existing.definition.write,
                 &old.write,
                 &mut merged.write,
             ),
         ] {
             self.merge_list(
-                (&owner, field),
+                (&resource, field),
                 &Vec::from_iter(site.iter().map(ToString::to_string)),
                 old,
                 merged,
@@ -209,7 +226,7 @@ impl<'s> SiteValues<'s> {
         merged
     }
 
-    pub(crate) fn source(
+    pub(crate) fn merge_source(
         &mut self,
         name: &str,
         declared: &sources::definition::Document,
@@ -232,35 +249,38 @@ impl<'s> SiteValues<'s> {
             return declared.clone();
         };
 
-        let owner = format!("source `{name}`");
+        let resource = format!("source `{name}`");
         let mut merged = declared.clone();
         let keeps_address = self.keeps_address(
-            &owner,
+            &resource,
             [&site.from, &old.from, &new.from].map(String::as_str),
         );
         if keeps_address {
             merged.from.clone_from(&site.from);
         }
 
-        // The following settings describe the source's file. If the site's address is kept, so are
-        // its changes to them, regardless of the new manifest.
+        // The following settings describe the source's file. If the site keeps its own address, it
+        // also keeps its changes to these settings, whatever the new manifest declares.
         let file_settings = [&site, &old, if keeps_address { &old } else { &new }];
-        self.merge_file_settings(&owner, file_settings, &mut merged);
+        self.merge_file_settings(&resource, file_settings, &mut merged);
 
-        let all = [&site, &old, &new];
-        let schedules = all.map(|it| Schedule {
+        let three_way = [&site, &old, &new];
+        let schedules = three_way.map(|it| Schedule {
             every: it.every.clone(),
             cron: it.cron.clone(),
             zone: it.zone.clone(),
             always: false,
         });
-        if let Some(kept) = self.merge_schedule(&owner, schedules) {
-            (merged.every, merged.cron, merged.zone) = (kept.every, kept.cron, kept.zone);
+        if let Some(schedule) = self.merge_schedule(&resource, schedules) {
+            (merged.every, merged.cron, merged.zone) =
+                (schedule.every, schedule.cron, schedule.zone);
         }
-        self.merge((&owner, "`mode`"), all, &mut merged.mode, |it| &it.mode);
+        self.merge((&resource, "`mode`"), three_way, &mut merged.mode, |it| {
+            &it.mode
+        });
         self.merge(
-            (&owner, "`max_removed`"),
-            all,
+            (&resource, "`max_removed`"),
+            three_way,
             &mut merged.max_removed,
             |it| &it.max_removed,
         );
@@ -270,50 +290,64 @@ impl<'s> SiteValues<'s> {
     /// Merges the settings that determine how a source's file is read, and into which bucket.
     fn merge_file_settings(
         &mut self,
-        owner: &str,
-        all: ThreeWay<&sources::definition::Document>,
+        resource: &str,
+        three_way: ThreeWay<&sources::definition::Document>,
         merged: &mut sources::definition::Document,
     ) {
-        self.merge((owner, "`bucket`"), all, &mut merged.bucket, |source| {
-            &source.bucket
-        });
-        self.merge((owner, "`key`"), all, &mut merged.key, |source| &source.key);
-        self.merge((owner, "`format`"), all, &mut merged.format, |source| {
-            &source.format
-        });
-        self.merge((owner, "`encoding`"), all, &mut merged.encoding, |source| {
-            &source.encoding
+        self.merge(
+            (resource, "`bucket`"),
+            three_way,
+            &mut merged.bucket,
+            |source| &source.bucket,
+        );
+        self.merge((resource, "`key`"), three_way, &mut merged.key, |source| {
+            &source.key
         });
         self.merge(
-            (owner, "`separator`"),
-            all,
+            (resource, "`format`"),
+            three_way,
+            &mut merged.format,
+            |source| &source.format,
+        );
+        self.merge(
+            (resource, "`encoding`"),
+            three_way,
+            &mut merged.encoding,
+            |source| &source.encoding,
+        );
+        self.merge(
+            (resource, "`separator`"),
+            three_way,
             &mut merged.separator,
             |source| &source.separator,
         );
-        self.merge((owner, "`sheet`"), all, &mut merged.sheet, |source| {
-            &source.sheet
-        });
         self.merge(
-            (owner, "`skip_lines`"),
-            all,
+            (resource, "`sheet`"),
+            three_way,
+            &mut merged.sheet,
+            |source| &source.sheet,
+        );
+        self.merge(
+            (resource, "`skip_lines`"),
+            three_way,
             &mut merged.skip_lines,
             |source| &source.skip_lines,
         );
         self.merge(
-            (owner, "`no_header`"),
-            all,
+            (resource, "`no_header`"),
+            three_way,
             &mut merged.no_header,
             |source| &source.no_header,
         );
         self.merge(
-            (owner, "`skip_footer`"),
-            all,
+            (resource, "`skip_footer`"),
+            three_way,
             &mut merged.skip_footer,
             |source| &source.skip_footer,
         );
     }
 
-    pub(crate) fn task(
+    pub(crate) fn merge_task(
         &mut self,
         name: &str,
         declared: &tasks::definition::Document,
@@ -333,23 +367,37 @@ impl<'s> SiteValues<'s> {
             return declared.clone();
         };
 
-        let owner = format!("task `{name}`");
+        let resource = format!("task `{name}`");
         let mut merged = declared.clone();
-        let all = [&site, &old, &new];
-        if self.keeps_address(&owner, all.map(|it| it.call.as_deref().unwrap_or_default())) {
+        let three_way = [&site, &old, &new];
+        if self.keeps_address(
+            &resource,
+            three_way.map(|it| it.call.as_deref().unwrap_or_default()),
+        ) {
             merged.call.clone_from(&site.call);
         }
 
-        self.merge((&owner, "`late`"), all, &mut merged.late, |task| &task.late);
-        self.merge((&owner, "`overlap`"), all, &mut merged.overlap, |task| {
-            &task.overlap
+        self.merge((&resource, "`late`"), three_way, &mut merged.late, |task| {
+            &task.late
         });
-        self.merge((&owner, "`tries`"), all, &mut merged.tries, |task| {
-            &task.tries
-        });
-        self.merge((&owner, "`limit`"), all, &mut merged.limit, |task| {
-            &task.limit
-        });
+        self.merge(
+            (&resource, "`overlap`"),
+            three_way,
+            &mut merged.overlap,
+            |task| &task.overlap,
+        );
+        self.merge(
+            (&resource, "`tries`"),
+            three_way,
+            &mut merged.tries,
+            |task| &task.tries,
+        );
+        self.merge(
+            (&resource, "`limit`"),
+            three_way,
+            &mut merged.limit,
+            |task| &task.limit,
+        );
 
         let schedules = [site, old, new].map(|it| Schedule {
             every: it.every,
@@ -357,20 +405,24 @@ impl<'s> SiteValues<'s> {
             zone: it.zone,
             always: it.always,
         });
-        if let Some(kept) = self.merge_schedule(&owner, schedules) {
-            (merged.every, merged.cron, merged.zone, merged.always) =
-                (kept.every, kept.cron, kept.zone, kept.always);
+        if let Some(schedule) = self.merge_schedule(&resource, schedules) {
+            (merged.every, merged.cron, merged.zone, merged.always) = (
+                schedule.every,
+                schedule.cron,
+                schedule.zone,
+                schedule.always,
+            );
         }
         merged
     }
 
-    /// Merges a sink's definition. The site's buckets and a longer `keep` are always kept, because
-    /// dropping them would delete logged changes.
-    pub(crate) fn sink(&mut self, name: &str, declared: &sink::Document) -> sink::Document {
-        let Ok(known) = self.state.sink(name) else {
+    /// Merges a sink's definition. The site's buckets and a longer retention period (`keep`) always
+    /// remain, because dropping them would delete logged changes.
+    pub(crate) fn merge_sink(&mut self, name: &str, declared: &sink::Document) -> sink::Document {
+        let Ok(existing) = self.state.sink(name) else {
             return declared.clone();
         };
-        let site = known.document();
+        let site = existing.document();
         let mut merged = declared.clone();
         merged.buckets.splice(
             ..0,
@@ -384,7 +436,7 @@ impl<'s> SiteValues<'s> {
         let Ok(new) = declared.parse() else {
             return merged;
         };
-        if new.keep_ms < known.definition.keep_ms {
+        if new.keep_ms < existing.definition.keep_ms {
             merged.keep = site.keep;
         }
 
@@ -395,27 +447,33 @@ impl<'s> SiteValues<'s> {
             return merged;
         };
 
-        let owner = format!("sink `{name}`");
-        let all = [&known.definition, &old, &new];
-        if self.keeps_address(&owner, all.map(|it| it.url.as_deref().unwrap_or_default())) {
+        let resource = format!("sink `{name}`");
+        let three_way = [&existing.definition, &old, &new];
+        if self.keeps_address(
+            &resource,
+            three_way.map(|it| it.url.as_deref().unwrap_or_default()),
+        ) {
             merged.to = site.to;
         }
-        self.merge((&owner, "`single`"), all, &mut merged.single, |sink| {
-            &sink.single
-        });
-        if self.keeps(&owner, "`behind`", all.map(|it| it.behind_ms)) {
+        self.merge(
+            (&resource, "`single`"),
+            three_way,
+            &mut merged.single,
+            |sink| &sink.single,
+        );
+        if self.keeps_site_value(&resource, "`behind`", three_way.map(|it| it.behind_ms)) {
             merged.behind = site.behind;
         }
 
         let was_removed = |bucket: &mut String| {
             previous.buckets.contains(bucket) && !site.buckets.contains(bucket)
         };
-        // A deleted bucket leaves the sink automatically. That is not an admin's choice, so the
-        // manifest adds it again.
+        // Deleting a bucket also removes it from the sink. The admin did not choose that removal,
+        // so the manifest may add the bucket again.
         let stays_removed =
             |bucket: &mut String| was_removed(bucket) && self.state.buckets.contains_key(bucket);
         if merged.buckets.extract_if(.., stays_removed).count() > 0 {
-            self.note(&owner, "list of buckets");
+            self.add_note(&resource, "list of buckets");
         }
         merged
     }

@@ -14,7 +14,7 @@ mod template;
 pub const CODE_FILE: &str = ringfort_engine::wire::APP_MODULE_NAME;
 pub const SOURCE_MAP_FILE: &str = "app.js.map";
 
-/// Replaces a text that may come from a device.
+/// The placeholder for redacted text, which may come from a device.
 pub(crate) const WITHHELD: &str = "[withheld]";
 
 const BUILT_IN_ERRORS: [&str; 9] = [
@@ -48,7 +48,8 @@ const KNOWN_MESSAGES: [(&str, &str); 15] = [
     ("Ringfort lacks ", ""),
 ];
 
-/// The start of an error message of `prelude/exports.js`. The two texts must match.
+/// The start of an error message that `prelude/exports.js` throws. Keep this in sync with that
+/// file.
 const RETURNED_STATUS_PREFIX: &str = "the export returned a Response with status ";
 
 /// Why an app's code or its source map cannot be read.
@@ -120,8 +121,11 @@ impl Source {
         let Some(map) = &self.map else {
             return format!("{}:{line}:{column}", self.name);
         };
-        let index = line.saturating_sub(1);
-        match map.lookup_token(index, self.utf16_column(index, column.saturating_sub(1))) {
+        let line_index = line.saturating_sub(1);
+        match map.lookup_token(
+            line_index,
+            self.utf16_column(line_index, column.saturating_sub(1)),
+        ) {
             Some(token) => {
                 let file = token.get_source().unwrap_or(CODE_FILE);
                 format!(
@@ -136,14 +140,18 @@ impl Source {
 
     /// Converts a column from bytes, which QuickJS counts, to UTF-16 units, which source maps
     /// count.
-    fn utf16_column(&self, line: u32, bytes: u32) -> u32 {
+    fn utf16_column(&self, line: u32, byte_column: u32) -> u32 {
         let rest = self
             .line_starts
             .get(line as usize)
             .and_then(|start| self.code.get(*start..));
-        match ringfort_engine::wire::truncate(rest.unwrap_or_default(), bytes as usize) {
-            before if before.is_ascii() => bytes,
-            before => before.encode_utf16().count().try_into().unwrap_or(bytes),
+        match ringfort_engine::wire::truncate(rest.unwrap_or_default(), byte_column as usize) {
+            line_prefix if line_prefix.is_ascii() => byte_column,
+            line_prefix => line_prefix
+                .encode_utf16()
+                .count()
+                .try_into()
+                .unwrap_or(byte_column),
         }
     }
 
@@ -195,37 +203,37 @@ impl Source {
         let (class, message, stack) = (&thrown.class, &thrown.message, &thrown.stack);
         let class = BUILT_IN_ERRORS
             .into_iter()
-            .find(|known| known == class)
+            .find(|built_in| built_in == class)
             .or_else(|| self.find_literal(class))
             .or_else(|| self.find_identifier(class));
 
         let safe_message = KNOWN_MESSAGES.iter().find_map(|(before, after)| {
             let variable = message.strip_prefix(before)?.strip_suffix(after)?;
-            let in_code = || {
+            let find_in_code = || {
                 self.find_identifier(variable)
                     .or_else(|| self.find_literal(variable))
             };
-            let shown = if variable.is_empty() {
+            let safe_variable = if variable.is_empty() {
                 ""
             } else {
-                in_code().unwrap_or(WITHHELD)
+                find_in_code().unwrap_or(WITHHELD)
             };
-            Some(format!("{before}{shown}{after}"))
+            Some(format!("{before}{safe_variable}{after}"))
         });
 
         // The problem code of a `RingfortError` comes from the node and is safe to show. Its detail
         // may quote a key.
-        let is_code = |code: &&str| {
+        let is_problem_code = |problem_code: &&str| {
             class == Some("RingfortError")
-                && code
+                && problem_code
                     .bytes()
                     .all(|byte| byte.is_ascii_lowercase() || byte == b'_')
         };
-        let code = message
+        let problem_code = message
             .split_once(": ")
-            .map(|(code, _)| code)
-            .filter(is_code);
-        let safe_message = safe_message.or_else(|| Some(format!("{}: {WITHHELD}", code?)));
+            .map(|(problem_code, _)| problem_code)
+            .filter(is_problem_code);
+        let safe_message = safe_message.or_else(|| Some(format!("{}: {WITHHELD}", problem_code?)));
 
         let is_status = |text: &str| text.parse::<http::StatusCode>().is_ok();
         let safe_message = safe_message.or_else(|| {
@@ -266,9 +274,9 @@ impl Source {
         (!members.is_empty()).then(|| format!("{{{}}}", members.join(", ")))
     }
 
-    /// Returns the constant parts of the literal that built `message`, at one of the two innermost
-    /// frames. They distinguish the errors of one function, because a fingerprint ignores line
-    /// numbers.
+    /// Returns the constant parts of the string literal that built `message`, searching at the two
+    /// innermost stack frames. A crash's fingerprint ignores line numbers, so only these parts
+    /// distinguish the errors of one function.
     fn find_message_template(&self, stack: &str, message: &str) -> Option<String> {
         // Check two frames, because the first frame of an error subclass is its constructor.
         stack
@@ -285,21 +293,25 @@ impl Source {
     /// substring could be a device's short id.
     pub(crate) fn find_literal<'t>(&self, text: &'t str) -> Option<&'t str> {
         let quoted = ['"', '\'', '`'].map(|quote| format!("{quote}{text}{quote}"));
-        let mut all = std::iter::once(self.code.as_str()).chain(PRELUDE.map(|(_, code)| code));
-        (!text.is_empty() && all.any(|code| quoted.iter().any(|quoted| code.contains(quoted))))
+        let mut sources = std::iter::once(self.code.as_str()).chain(PRELUDE.map(|(_, code)| code));
+        (!text.is_empty() && sources.any(|code| quoted.iter().any(|quoted| code.contains(quoted))))
             .then_some(text)
     }
 
     /// Returns `name` if it appears in the code as a complete identifier.
     fn find_identifier<'t>(&self, name: &'t str) -> Option<&'t str> {
-        let is_letter = |c: char| c.is_alphanumeric() || c == '_' || c == '$';
-        let is_whole = |(at, _)| {
-            !self.code.split_at(at).0.ends_with(is_letter)
-                && !self.code.split_at(at + name.len()).1.starts_with(is_letter)
+        let is_identifier_char = |c: char| c.is_alphanumeric() || c == '_' || c == '$';
+        let is_whole_word = |(at, _)| {
+            !self.code.split_at(at).0.ends_with(is_identifier_char)
+                && !self
+                    .code
+                    .split_at(at + name.len())
+                    .1
+                    .starts_with(is_identifier_char)
         };
         let is_identifier =
-            name.starts_with(|c: char| !c.is_numeric()) && name.chars().all(is_letter);
-        (is_identifier && self.code.match_indices(name).any(is_whole)).then_some(name)
+            name.starts_with(|c: char| !c.is_numeric()) && name.chars().all(is_identifier_char);
+        (is_identifier && self.code.match_indices(name).any(is_whole_word)).then_some(name)
     }
 }
 
@@ -308,21 +320,21 @@ mod tests {
     use super::{Source, ThrownError};
 
     #[test]
-    fn a_column_after_umlauts_finds_its_place_in_the_map() {
+    fn column_after_non_ascii_text_maps_to_the_right_position() {
         let map = br#"{"version":3,"sources":["a.ts"],"names":[],"mappings":"AAAA,KACA,EACA"}"#;
         let source = Source::new("app.js", "'ää';a;b;".into(), Some(map.to_vec())).unwrap();
         assert_eq!(source.redacted_frames("    at app.js:1:8"), ["a.ts:2:1"]);
     }
 
     #[test]
-    fn only_whole_strings_and_names_of_the_code_become_public() {
+    fn redaction_keeps_only_whole_literals_and_identifiers_from_the_code() {
         let source = Source::new(
             "main.js",
             b"function bill(r) { r.total; throw 'meter 4711 is gone' }".to_vec(),
             None,
         )
         .unwrap();
-        for (class, message, public) in [
+        for (class, message, expected) in [
             ("Error", "meter 4711 is gone", "Error: meter 4711 is gone"),
             (
                 "RingfortError",
@@ -353,7 +365,7 @@ mod tests {
                     message: message.into(),
                     ..ThrownError::default()
                 }),
-                public
+                expected
             );
         }
         let stack = "    at bill (app.js:1:20)\n    at secret (app.js:1:2)\n    at x (app.js:4711:1)\n    at parse (native)\nsecret";

@@ -26,21 +26,21 @@ use ringfort_proto::control::State;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisQuery, DiagnosisResponse};
 use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::cluster::queries::{DIAGNOSIS_TIMEOUT, Unanswered, answer};
+use ringfort_runtime::cluster::queries::{DIAGNOSIS_TIMEOUT, Unanswered, json_response};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::worker;
 
 /// How long a status request waits for this node to finish loading a new version.
-const SWITCH_TIMEOUT: Duration = Duration::from_secs(3);
+const VERSION_SWITCH_TIMEOUT: Duration = Duration::from_secs(3);
 /// The grace period before an alarm is raised. A machine that has just joined needs time to fetch
 /// the package, and an external server may be briefly down.
 const ALARM_GRACE_MS: u64 = 10_000;
 /// How long the alarm stays raised after an automatic rollback.
 const ROLLBACK_ALARM_MS: u64 = 24 * 3_600_000;
-/// The number of consecutive failures of a queue's export that raises the alarm. Jobs are retried,
-/// so occasional failures are normal.
+/// The alarm is raised when the function that handles a queue's jobs fails this many times in a
+/// row. Jobs are retried, so occasional failures are normal.
 const JOB_FAILURES_ALARM_MIN: u64 = 10;
 /// The alarm about failing jobs ends this long after the last failure.
 const JOB_FAILURE_ALARM_DURATION: Duration = Duration::from_secs(10 * 60);
@@ -109,7 +109,7 @@ fn servers_of(app: &App, package: Option<&Package>) -> Vec<AppServer> {
         .flat_map(BTreeMap::keys)
         .chain(app.servers.keys())
         .collect();
-    let view = |name: &String| AppServer {
+    let to_view = |name: &String| AppServer {
         name: name.clone(),
         about: declared
             .and_then(|all| all.get(name))
@@ -120,7 +120,7 @@ fn servers_of(app: &App, package: Option<&Package>) -> Vec<AppServer> {
             .get(name)
             .is_some_and(|server| server.secret.is_some()),
     };
-    names.into_iter().map(view).collect()
+    names.into_iter().map(to_view).collect()
 }
 
 impl Host {
@@ -138,14 +138,14 @@ impl Host {
 
         let (mut machines, unanswered) = self.machine_statuses(&state).await;
         sort::by(&mut machines, |one, other| one.machine.cmp(&other.machine));
-        let view = |deployed: &DeployedVersion| AppVersion {
+        let to_view = |deployed: &DeployedVersion| AppVersion {
             version: deployed.version.clone(),
             sha256: codec::hex(&deployed.package),
             at: time::rfc3339(deployed.at_ms),
         };
         let package = self.package();
         let classes = package.iter().flat_map(|package| &package.manifest.objects);
-        let has_web_port = self.packages.configuration.now().web.port.is_some();
+        let has_web_port = self.packages.configuration.current().web.port.is_some();
         let pages = package.as_ref().and_then(|package| {
             let public = package.manifest.web.as_ref()?.public.clone();
             Some(AppPages {
@@ -168,7 +168,7 @@ impl Host {
             pages,
             name: Some(current.name.clone()),
             revision: app.revision,
-            versions: app.versions.iter().rev().map(view).collect(),
+            versions: app.versions.iter().rev().map(to_view).collect(),
             on_trial_until: app
                 .is_on_trial_at(self.cluster.time_ms())
                 .then(|| time::rfc3339(current.at_ms + TRIAL_MS)),
@@ -192,50 +192,54 @@ impl Host {
         }
 
         let cluster = &self.cluster;
-        let own = async {
-            self.shared
+        let local_page = async {
+            self.services
                 .log
-                .page(cluster.who.node.0, &cluster.who.name, &after)
+                .page(cluster.identity.node.0, &cluster.identity.name, &after)
         };
         let (pages, unanswered) = cluster
             .ask_all(
                 DiagnosisQuery::App(AppRequest::Log(after.clone())),
                 DIAGNOSIS_TIMEOUT,
-                own,
+                local_page,
             )
             .await;
         LogView::merge(after, pages, unanswered)
     }
 
     pub async fn handle_peer_request(&self, request: AppRequest) -> DiagnosisResponse {
-        let who = &self.cluster.who;
+        let who = &self.cluster.identity;
         match request {
             AppRequest::Status { revision } => {
-                answer(&self.local_status_at_revision(revision).await)
+                json_response(&self.local_status_at_revision(revision).await)
             }
-            AppRequest::Log(after) => answer(&self.shared.log.page(who.node.0, &who.name, &after)),
+            AppRequest::Log(after) => {
+                json_response(&self.services.log.page(who.node.0, &who.name, &after))
+            }
             AppRequest::Tally { revision } => {
-                let current = self.current.borrow().clone();
-                let version = if current.revision == revision && current.problem.is_none() {
+                let current = self.running_app.borrow().clone();
+                let version = if current.revision == revision && current.start_failure.is_none() {
                     current.version
                 } else {
                     None
                 };
-                answer(
+                json_response(
                     &version
                         .map(|version| version.stats.lock().total)
                         .unwrap_or_default(),
                 )
             }
-            AppRequest::Failure { class, id } => answer(&self.objects.last_failure(&class, &id)),
+            AppRequest::Failure { class, id } => {
+                json_response(&self.object_stats.last_failure(&class, &id))
+            }
             AppRequest::Stage(id) => {
                 let staged = async {
                     let package = self.packages.open_stored(id).await?;
-                    crate::host::try_loading(&package)
+                    crate::host::check_code_loads(&package)
                         .await
                         .map_err(StartError::Load)
                 };
-                answer(
+                json_response(
                     &staged
                         .await
                         .map_err(|why| format!("on {}: {why}", who.name)),
@@ -255,7 +259,7 @@ impl Host {
         self.cluster
             .ask_all(
                 request,
-                SWITCH_TIMEOUT + DIAGNOSIS_TIMEOUT,
+                VERSION_SWITCH_TIMEOUT + DIAGNOSIS_TIMEOUT,
                 self.local_status_at_revision(revision),
             )
             .await
@@ -264,14 +268,14 @@ impl Host {
     /// Calls one of the app's servers from this node, and returns the status of its response.
     pub async fn test_server(&self, caller: &Caller, name: &str) -> Result<u16, NodeError> {
         self.control.state().current_app()?;
-        let running = self.package().zip(self.shared.servers.as_ref());
+        let running = self.package().zip(self.services.servers.as_ref());
         let (package, servers) = running
             .ok_or_else(|| crate::unsuitable_error("the app does not run on this machine"))?;
         servers.test(caller, &package.manifest, name).await
     }
 
     pub fn package(&self) -> Option<Arc<Package>> {
-        self.current
+        self.running_app
             .borrow()
             .version
             .as_ref()
@@ -279,15 +283,18 @@ impl Host {
     }
 
     async fn local_status_at_revision(&self, revision: u64) -> AppMachineStatus {
-        self.wait_for_revision(revision, SWITCH_TIMEOUT).await;
+        self.wait_for_revision(revision, VERSION_SWITCH_TIMEOUT)
+            .await;
         self.local_status()
     }
 
     fn local_status(&self) -> AppMachineStatus {
         let RunningApp {
-            version, problem, ..
-        } = self.current.borrow().clone();
-        let machine = self.cluster.who.name.clone();
+            version,
+            start_failure: problem,
+            ..
+        } = self.running_app.borrow().clone();
+        let machine = self.cluster.identity.name.clone();
         let problem = problem.map(|(why, _)| why);
         let Some(version) = version else {
             return AppMachineStatus {
@@ -303,13 +310,13 @@ impl Host {
             total.add(export);
         }
 
-        let described = stats
+        let reported = stats
             .failures
             .values()
             .filter(|it| !it.reason.is_empty())
             .map(|it| it.count_and_reason());
         let unreported = stats
-            .unreported
+            .unreported_failures
             .iter()
             .map(|(reason, count)| (*count, reason.clone()));
         AppMachineStatus {
@@ -330,8 +337,8 @@ impl Host {
                     ..*export
                 })
                 .collect(),
-            timers: self.objects.timers(),
-            causes: described
+            timers: self.object_stats.timers(),
+            causes: reported
                 .chain(unreported)
                 .map(|(count, reason)| AppFailure { count, reason })
                 .collect(),
@@ -361,12 +368,12 @@ impl Host {
         );
         let mut differences: Vec<_> = paused.map(|name| format!("`{name}` is paused")).collect();
 
-        let lost = package
+        let missing_buckets = package
             .manifest
             .buckets
             .keys()
             .filter(|name| !state.buckets.contains_key(*name));
-        differences.extend(lost.map(|name| {
+        differences.extend(missing_buckets.map(|name| {
             format!("bucket `{name}` is missing; restore it from a backup: `ringfort restore FILE --bucket {name}`")
         }));
 
@@ -387,9 +394,10 @@ impl Host {
     /// The names of the raised alarms, including local changes that are not yet in the control
     /// state.
     pub(crate) fn raised_alarms(&self, app: &App) -> Vec<String> {
-        let mut all = app.alarms.clone();
-        all.extend(self.unpublished_alarms(app));
-        all.into_iter()
+        let mut alarms = app.alarms.clone();
+        alarms.extend(self.unpublished_alarms(app));
+        alarms
+            .into_iter()
             .filter(|(_, alarm)| alarm.is_on)
             .map(|(name, _)| name)
             .collect()
@@ -430,25 +438,25 @@ impl Subsystem for Host {
     }
 
     fn dependencies(&self) -> Dependencies {
-        let version = self.current.borrow().version.clone();
+        let version = self.running_app.borrow().version.clone();
         version
             .map(|version| version.dependencies())
             .unwrap_or_default()
     }
 
-    fn own_findings(&self, me: Subject) -> Vec<Finding> {
+    fn own_findings(&self, this_node: Subject) -> Vec<Finding> {
         let RunningApp {
             version,
-            problem,
-            last_period,
-            refusal,
+            start_failure: problem,
+            last_period_tally: last_period,
+            trust_error: refusal,
             ..
-        } = self.current.borrow().clone();
+        } = self.running_app.borrow().clone();
         if let Some((why, _)) = problem {
             let cause = format!("It cannot start the app's version in force: {why}.");
             let finding = Finding::new(
                 Code::AppFailing,
-                me,
+                this_node,
                 cause,
                 "Remove that cause; it tries again by itself.",
             );
@@ -462,7 +470,7 @@ impl Subsystem for Host {
             let cause = format!("The app still runs, but would not start again: {why}.");
             return vec![Finding::new(
                 Code::AppFailing,
-                me,
+                this_node,
                 cause,
                 "Trust its key again, or apply a package that this machine trusts.",
             )];
@@ -481,10 +489,11 @@ impl Subsystem for Host {
             let to_do = format!(
                 "Set it on the console's page App, or with `ringfort app secrets set {name}`."
             );
-            return vec![Finding::new(Code::AppFailing, me, cause, to_do)];
+            return vec![Finding::new(Code::AppFailing, this_node, cause, to_do)];
         }
 
-        // Check the sum of both periods first, because the current one may be only seconds old.
+        // Check the current and the previous alarm period together first, because the current
+        // period may be only seconds old.
         let tallies = [stats.recent.plus(&last_period), stats.recent, last_period];
         if let Some(why) = tallies
             .iter()
@@ -493,33 +502,36 @@ impl Subsystem for Host {
             let to_do = "`ringfort app status` names the causes. Send a bundle to the vendor, or roll the app back.";
             let finding = Finding::new(
                 Code::AppFailing,
-                me,
+                this_node,
                 format!("The app fails: in the last minutes {why}."),
                 to_do,
             );
-            let Some((export, since)) = stats.errors.worst_call() else {
+            let Some((export, since)) = stats.errors.most_failing_call() else {
                 return vec![finding];
             };
 
             let mut finding = finding
-                .about([export.clone()])
-                .about(stats.uses.documents_of(&export.name));
+                .with_resources([export.clone()])
+                .with_resources(stats.uses.documents_of(&export.name));
             finding.facts.onsets_ms.push(since.as_millis());
             return vec![finding];
         }
 
         if let Some(outage) = self
-            .shared
+            .services
             .servers
             .as_ref()
-            .and_then(|servers| servers.outages.finding(me))
+            .and_then(|servers| servers.outages.finding(this_node))
         {
             return vec![outage];
         }
 
-        let failing = stats.failed_in_a_row.iter().find(|(_, (count, last))| {
-            *count >= JOB_FAILURES_ALARM_MIN && last.elapsed() < JOB_FAILURE_ALARM_DURATION
-        });
+        let failing = stats
+            .consecutive_failures
+            .iter()
+            .find(|(_, (count, last))| {
+                *count >= JOB_FAILURES_ALARM_MIN && last.elapsed() < JOB_FAILURE_ALARM_DURATION
+            });
         let Some((export, _)) = failing else {
             return Vec::new();
         };
@@ -531,16 +543,16 @@ impl Subsystem for Host {
                      a bundle to the vendor, or roll the app back.";
         let finding = Finding {
             raise_delay_ms: ALARM_GRACE_MS,
-            ..Finding::new(Code::AppFailing, me, cause, to_do)
+            ..Finding::new(Code::AppFailing, this_node, cause, to_do)
         };
-        vec![finding.about([ResourceKind::Export.named(export)])]
+        vec![finding.with_resources([ResourceKind::Export.named(export)])]
     }
 
     fn findings(&self) -> Vec<Finding> {
         let Some(package) = self.package() else {
             return Vec::new();
         };
-        let finding = |name: &String| {
+        let to_finding = |name: &String| {
             let alarm = package.manifest.alarms.get(name)?;
 
             let cause = format!(
@@ -567,7 +579,7 @@ impl Subsystem for Host {
                 Finding::new(Code::AppFailing, Subject::App(0), cause, to_do)
             });
 
-        let held = self.is_held().then(|| {
+        let hold_finding = self.is_held().then(|| {
             let cause = "A restore holds the app: it answers no device, and runs no timer or job."
                 .to_owned();
             let to_do =
@@ -577,16 +589,16 @@ impl Subsystem for Host {
 
         self.raised_alarms(app)
             .iter()
-            .filter_map(finding)
+            .filter_map(to_finding)
             .chain(rolled_back)
-            .chain(held)
+            .chain(hold_finding)
             .collect()
     }
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         Some(BundlePart::of_all_machines("app", async {
             let package = self.package();
-            let entries = self.shared.log.recent_entries();
+            let entries = self.services.log.recent_entries();
             let redact = move || {
                 let source = package.as_ref().and_then(|package| package.source.as_ref());
                 Ok(entries

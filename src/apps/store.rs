@@ -1,5 +1,5 @@
-//! Keeps packages as files in an internal bucket. Each node also caches them in `app/` of its data
-//! directory, so that it can start the app without a quorum.
+//! Stores app packages as files in an internal bucket. Each node also caches them in `app/` of its
+//! data directory, so that it can start the app without a quorum.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -31,7 +31,8 @@ use ringfort_runtime::settings::{Configuration, release_keys};
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::data_dir;
 
-/// How long an unused package is kept. Until then it may belong to a deployment in progress.
+/// How long an unused package is retained, because a recent one may belong to a deployment in
+/// progress.
 const UNUSED_RETENTION_MS: u64 = 10 * 60_000;
 const PRUNE_BATCH_SIZE: usize = 1000;
 
@@ -39,7 +40,7 @@ pub struct PackageStore {
     control: Arc<Control>,
     pub(crate) configuration: Arc<Configuration>,
     files: Arc<Files>,
-    cache: PathBuf,
+    cache_dir: PathBuf,
 }
 
 impl PackageStore {
@@ -48,12 +49,12 @@ impl PackageStore {
             control: runtime.control.clone(),
             configuration: runtime.configuration.clone(),
             files,
-            cache: runtime.disk.dir().join("app"),
+            cache_dir: runtime.disk.dir().join("app"),
         }
     }
 
-    /// Records a package's buckets in the control state, which then refuses their removal. Below
-    /// format level 4 this does nothing, and it never raises the level.
+    /// Records a package's buckets in the control state, which then refuses their removal. Does
+    /// nothing if the cluster's data format level is below 4, and never raises that level.
     pub(crate) async fn declare_buckets(&self, package: &Package) -> Result<(), NodeError> {
         let state = self.control.state();
         if state.level() < Level::FOUR || state.sections.app_buckets.contains_key(&package.id) {
@@ -72,13 +73,13 @@ impl PackageStore {
             .map(drop)?)
     }
 
-    /// Opens a package if this machine's owner trusts it.
+    /// Unpacks a package, and checks its signature against this machine's settings.
     pub(crate) async fn open(&self, bytes: Bytes) -> Result<Arc<Package>, NodeError> {
-        let settings = self.configuration.now();
+        let settings = self.configuration.current();
         worker::block("checking a package", move || {
             let trust = TrustPolicy {
                 keys: release_keys::trusted(&settings.update_keys),
-                allows_unsigned: settings.app_unsigned,
+                allows_unsigned: settings.allows_unsigned_apps,
             };
             Package::open(bytes, &trust)
                 .map(Arc::new)
@@ -158,13 +159,13 @@ impl PackageStore {
     /// Writes a package to the local cache. A failure is only logged, because a full disk must not
     /// keep the app from running.
     async fn add_to_cache(&self, id: PackageId, bytes: Bytes) {
-        let dir = self.cache.clone();
-        let doing = "caching a package";
+        let dir = self.cache_dir.clone();
+        let description = "caching a package";
         let write = move || {
-            data_dir::make(&dir)
-                .and_then(|()| data_dir::write_whole(&dir.join(codec::hex(&id)), &bytes))
+            data_dir::create_private_dir(&dir)
+                .and_then(|()| data_dir::write_atomically(&dir.join(codec::hex(&id)), &bytes))
         };
-        if let Err(error) = worker::block_io(doing, write).await {
+        if let Err(error) = worker::block_io(description, write).await {
             tracing::warn!(%error, "the next start of the app needs a quorum");
         }
     }
@@ -173,21 +174,21 @@ impl PackageStore {
     /// can be deleted.
     fn unused_predicate(&self) -> impl Fn(&[u8], u64) -> bool + use<> {
         let sections = &self.control.state().sections;
-        let used = sections
+        let used_names = sections
             .app
             .versions
             .iter()
             .map(|it| &it.package)
             .chain(&sections.rolled_back_package);
-        let used: Vec<_> = used.map(|package| codec::hex(package)).collect();
+        let used_names: Vec<_> = used_names.map(|package| codec::hex(package)).collect();
         move |name, at_ms| {
-            used.iter().all(|used| used.as_bytes() != name)
+            used_names.iter().all(|used| used.as_bytes() != name)
                 && WallTime::now().as_millis().abs_diff(at_ms) > UNUSED_RETENTION_MS
         }
     }
 
     pub(crate) async fn prune_cache(&self) {
-        let dir = self.cache.clone();
+        let dir = self.cache_dir.clone();
         let is_unused = self.unused_predicate();
         let prune = move || -> io::Result<()> {
             for entry in std::fs::read_dir(dir)? {
@@ -208,7 +209,7 @@ impl PackageStore {
             worker::block("pruning packages", move || Ok(prune())).await;
     }
 
-    /// Deletes the packages that no rollback can reach.
+    /// Deletes the stored packages that are neither active nor needed for a rollback.
     pub(crate) async fn prune(self: Arc<Self>) -> Result<(), NodeError> {
         for (file, version) in self
             .files
@@ -232,14 +233,14 @@ fn package_lost() -> NodeError {
 
 impl AppPackages for PackageStore {
     fn read(&self, id: PackageId) -> BoxFuture<'_, Result<Bytes, NodeError>> {
-        let path = self.cache.join(codec::hex(&id));
+        let path = self.cache_dir.join(codec::hex(&id));
         Box::pin(async move {
-            let cached = move || {
+            let read_cached = move || {
                 Ok(std::fs::read(path)
                     .ok()
                     .filter(|bytes| checksum::sha256(&[bytes]) == id))
             };
-            if let Some(bytes) = worker::block("reading a package", cached).await? {
+            if let Some(bytes) = worker::block("reading a package", read_cached).await? {
                 return Ok(bytes.into());
             }
 
@@ -250,7 +251,7 @@ impl AppPackages for PackageStore {
     }
 
     fn check(&self, package: Bytes) -> BoxFuture<'_, Result<(), NodeError>> {
-        let refused = |why| {
+        let to_refusal = |why| {
             unsuitable_error(format!(
                 "the app in this backup is refused: {why}; or restore all else with `--without-app`"
             ))
@@ -260,7 +261,7 @@ impl AppPackages for PackageStore {
                 .await
                 .map(drop)
                 .map_err(without_outcome)
-                .map_err(refused)
+                .map_err(to_refusal)
         })
     }
 

@@ -1,5 +1,5 @@
-//! Runs a vendor's tests in the engine, each in a process of its own. `prelude/testing.js` is their
-//! API.
+//! Runs an app's tests in the JavaScript engine, each in a separate process. `prelude/testing.js`
+//! defines the API that the tests use.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,35 +24,35 @@ pub struct TestResult {
     pub log: Vec<String>,
 }
 
-/// Lists the tests in `file`, a package that combines the app's manifest with the code of one test
+/// Lists the tests in `test_package`, which combines the app's manifest with the code of one test
 /// file.
-pub async fn list_tests(file: &Arc<Package>) -> Result<BTreeSet<String>, LoadError> {
-    let shared = HostServices {
+pub async fn list_tests(test_package: &Arc<Package>) -> Result<BTreeSet<String>, LoadError> {
+    let services = HostServices {
         runs_tests: true,
         ..HostServices::without_node()
     };
-    let version = Version::new(Arc::clone(file), Arc::new(shared));
+    let version = Version::new(Arc::clone(test_package), Arc::new(services));
 
     Process::start(&version, Role::Consumers)
         .await
-        .map_err(|failure| LoadError::new(&failure, file))?
+        .map_err(|failure| LoadError::new(&failure, test_package))?
         .drain()
         .await;
     Ok(version.methods.get().cloned().unwrap_or_default())
 }
 
 /// Runs one test. `api` serves the test's requests.
-pub async fn run(file: &Arc<Package>, name: &str, api: Api) -> TestResult {
-    let (failures, mut failed) = mpsc::channel(1);
-    let shared = Arc::new(HostServices {
+pub async fn run(test_package: &Arc<Package>, name: &str, api: Api) -> TestResult {
+    let (failures, mut failure_rx) = mpsc::channel(1);
+    let services = Arc::new(HostServices {
         runs_tests: true,
         api: Some(api).into(),
         failures,
         ..HostServices::without_node()
     });
-    let version = Version::new(Arc::clone(file), Arc::clone(&shared));
+    let version = Version::new(Arc::clone(test_package), Arc::clone(&services));
 
-    let (reply, replied) = oneshot::channel();
+    let (reply, reply_rx) = oneshot::channel();
     let work = Work::Job {
         role: Role::Consumers,
         export: "test".to_owned(),
@@ -68,11 +68,11 @@ pub async fn run(file: &Arc<Package>, name: &str, api: Api) -> TestResult {
 
     let failure = tokio::select! {
         biased;
-        Err(failure) = Box::pin(run) => Some(LoadError::new(&failure, file).to_string()),
-        Some((_, failure, _)) = failed.recv() => Some(failure.full_text(file)),
-        Ok(outcome) = replied => match outcome {
+        Err(failure) = Box::pin(run) => Some(LoadError::new(&failure, test_package).to_string()),
+        Some((_, failure, _)) = failure_rx.recv() => Some(failure.full_text(test_package)),
+        Ok(outcome) = reply_rx => match outcome {
             Ok(response) if response.body().is_empty() => None,
-            Ok(response) => Some(map_stack_traces(file, &String::from_utf8_lossy(response.body()))),
+            Ok(response) => Some(map_stack_traces(test_package, &String::from_utf8_lossy(response.body()))),
             Err(CallError::Failed(why)) => Some(why),
             Err(_) => Some("its process has ended".to_owned()),
         },
@@ -80,7 +80,7 @@ pub async fn run(file: &Arc<Package>, name: &str, api: Api) -> TestResult {
     };
     TestResult {
         failure,
-        log: shared
+        log: services
             .log
             .recent_entries()
             .iter()
@@ -89,8 +89,8 @@ pub async fn run(file: &Arc<Package>, name: &str, api: Api) -> TestResult {
     }
 }
 
-fn map_stack_traces(file: &Package, text: &str) -> String {
-    match &file.source {
+fn map_stack_traces(test_package: &Package, text: &str) -> String {
+    match &test_package.source {
         Some(source) => source.map_stack_traces(text),
         None => text.to_owned(),
     }

@@ -22,7 +22,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use crate::call::{Call, CallError, CallOutcome, DEVICE_BAN_DURATION, QUEUE_TIMEOUT, Role, Work};
-use crate::dependencies::{RecentErrors, Uses};
+use crate::dependencies::{RecentErrors, ResourceUses};
 use crate::failure::{EngineFailure, ReportedFailure};
 use crate::messages;
 use crate::package::Package;
@@ -40,24 +40,26 @@ use ringfort_proto::app::AppAlarmState;
 use ringfort_proto::app::tally::Tally;
 use ringfort_proto::resource::{Resource, ResourceKind};
 use ringfort_runtime::caller::{APP_PREFIX, Caller};
-use ringfort_runtime::share::WRITE_WEIGHT;
+use ringfort_runtime::share::WRITE_OVERHEAD_BYTES;
 use ringfort_runtime::share_owner::{is_number_of_browser, is_number_of_visitor};
 use ringfort_runtime::{outcomes, worker};
 
 pub(crate) const QUEUE_CALLS_MAX: usize = 4096;
 const PROCESSES_MAX: usize = 4;
-/// The most replaced processes of one role that may still be finishing their jobs. It also limits
-/// the jobs that run in isolation. Each such process may hold a full heap.
+/// The maximum number of replaced processes per role that may still be finishing their jobs, and of
+/// processes that run one job in isolation. The limit is low because each process may hold a full
+/// heap.
 const EXTRA_PROCESSES_MAX: usize = 3;
 /// The minimum time between the start of a process and the start of its replacement.
 const START_INTERVAL_MIN: Duration = Duration::from_millis(200);
 /// The delay after a process has failed to start.
 const START_RETRY_DELAY: Duration = Duration::from_secs(2);
-/// After a speculative method has exceeded a limit, methods run only on confirmed rows for this
-/// long. Otherwise each stale row could cost a process.
+/// How long speculation is disabled after a speculative method has exceeded a resource limit. Such
+/// a method runs on the local copy of an object's row, which may be stale. Without the pause, each
+/// stale row could force a process restart.
 const SPECULATION_PAUSE: Duration = Duration::from_secs(60);
-/// The most distinct failures of one version that get a crash report. More would evict the node's
-/// own reports.
+/// The maximum number of distinct failures of one version that get a crash report. More would evict
+/// the node's own reports.
 pub(crate) const CRASH_REPORTS_MAX: usize = 16;
 /// A response header with the app's version. It distinguishes the app's responses from errors that
 /// the node generated.
@@ -65,54 +67,60 @@ const APP_VERSION_HEADER: HeaderName = HeaderName::from_static("ringfort-app");
 
 pub(crate) type CallReceiver = tokio::sync::Mutex<mpsc::Receiver<Call>>;
 
-/// The call queue of each role. Empty for a package without code.
+/// The sender of each role's call queue. Empty for a package without code.
 pub(crate) type CallSenders = BTreeMap<Role, mpsc::Sender<Call>>;
 
-/// One tally for calls and one for timers. In a single tally, a failing device and its own object
-/// would count as two senders, and could cause a rollback.
+/// The failure counts for calls and for timers, in that order. A rollback requires failures from
+/// more than one sender. If both were counted together, a failing device and the timer of its own
+/// object would count as two senders.
 pub(crate) type Tallies = [Tally; 2];
 
 pub(crate) struct Version {
     pub(crate) package: Arc<Package>,
     pub(crate) stats: Mutex<VersionStats>,
-    /// The app itself, as the sender of nested requests.
+    /// The identity under which the app's code makes API requests during a call (nested requests).
     caller: Caller,
-    shared: Arc<HostServices>,
+    services: Arc<HostServices>,
     queues: Mutex<BTreeMap<Role, mpsc::WeakSender<Call>>>,
     /// The `Class.method` names that the code reported when it loaded.
     pub(crate) methods: OnceLock<BTreeSet<String>>,
-    /// The devices whose call has exceeded a limit, each with the time at which that happened.
-    barred: Mutex<BTreeMap<u64, Instant>>,
+    /// The devices that are banned because one of their calls exceeded a resource limit, each with
+    /// the start of its ban.
+    banned_devices: Mutex<BTreeMap<u64, Instant>>,
     /// When a speculative method last exceeded a limit.
-    speculation_failed: Mutex<Option<Instant>>,
+    speculation_failed_at: Mutex<Option<Instant>>,
     /// Limits the processes that [`Self::run_isolated`] starts.
-    isolated: Arc<Semaphore>,
+    isolation_permits: Arc<Semaphore>,
 }
 
 /// This node's counters for one version, which feed the status, the alarms and the automatic
 /// rollback.
 #[derive(Default)]
 pub(crate) struct VersionStats {
+    /// Whether callers who are not signed in (visitors) can call the app.
     has_visitors: bool,
+    /// The counts since this version started, which decide on an automatic rollback.
     pub(crate) total: Tallies,
     /// The counts of the current alarm period. The host resets them when the period ends.
     pub(crate) recent: Tally,
     pub(crate) exports: BTreeMap<String, HandlerStats>,
-    /// For each queue export, the number of consecutive failures and the time of the last failure.
-    pub(crate) failed_in_a_row: BTreeMap<String, (u64, Instant)>,
+    /// For each function that handles a queue's jobs, the number of consecutive failures and the
+    /// time of the last failure.
+    pub(crate) consecutive_failures: BTreeMap<String, (u64, Instant)>,
     pub(crate) restarts: u64,
     /// The roles whose last process did not start.
-    pub(crate) failing_starts: BTreeSet<Role>,
+    pub(crate) roles_failing_to_start: BTreeSet<Role>,
     pub(crate) pids: BTreeSet<u32>,
     /// The failures that have a crash report, by [`EngineFailure::grouping_key`].
     pub(crate) failures: BTreeMap<String, ReportedFailure>,
     /// Counts of job failures that get no crash report, because the app may not be at fault. The
     /// key is the reason.
-    pub(crate) unreported: BTreeMap<String, u64>,
-    pub(crate) uses: Uses,
+    pub(crate) unreported_failures: BTreeMap<String, u64>,
+    /// The resources that each exported function has used.
+    pub(crate) uses: ResourceUses,
     /// The secrets that a call has read while they were not set.
     pub(crate) missing_secrets: BTreeSet<String>,
-    /// The recent errors. The text of each is a key of `failures` or of `unreported`.
+    /// The recent errors. The text of each is a key of `failures` or of `unreported_failures`.
     pub(crate) errors: RecentErrors,
 }
 
@@ -120,21 +128,21 @@ impl VersionStats {
     /// Counts a job failure that gets no crash report. Support bundles include `reason`, so it must
     /// not contain user data.
     pub(crate) fn count_unreported(&mut self, reason: String) {
-        *self.unreported.entry(reason).or_default() += 1;
+        *self.unreported_failures.entry(reason).or_default() += 1;
     }
 
     /// The tallies that a call counts towards. Jobs count towards none, because they mostly fail
-    /// due to an external server or one bad event, which a rollback does not fix. Visitors count
-    /// only towards the alarm, or anybody could undo a deployment.
+    /// due to an external server or one bad event, which a rollback does not fix. Calls from
+    /// anonymous visitors count only towards the alarm; otherwise anybody could force a rollback.
     fn tallies(&mut self, role: Role, call: Option<&Call>) -> impl Iterator<Item = &mut Tally> {
         let [call_tally, timer_tally] = &mut self.total;
         let is_timer = call.is_some_and(|call| call.work.is_timer());
 
-        // A timer, or a job's call of a method, may work on a visitor's input too.
+        // A timer, or a method that a job calls, may also be processing a visitor's input.
         let sender = if is_timer {
             None
         } else {
-            call.and_then(|call| call.sender)
+            call.and_then(|call| call.sender_id)
         };
         let may_be_from_visitor =
             self.has_visitors && role != Role::Handlers && sender.is_none_or(is_number_of_visitor);
@@ -153,7 +161,7 @@ impl VersionStats {
 }
 
 impl Version {
-    pub(crate) fn new(package: Arc<Package>, shared: Arc<HostServices>) -> Arc<Self> {
+    pub(crate) fn new(package: Arc<Package>, services: Arc<HostServices>) -> Arc<Self> {
         let manifest = &package.manifest;
         let name = format!("{APP_PREFIX}{}", manifest.name);
         let documents = manifest
@@ -168,7 +176,7 @@ impl Version {
             .cloned()
             .chain(documents)
             .chain([name.clone()]);
-        let only = areas
+        let allowed_areas = areas
             .map(|bucket| Area {
                 bucket,
                 prefix: String::new(),
@@ -178,11 +186,11 @@ impl Version {
         let caller = Caller {
             name: name.into(),
             scopes: [Scope::Data].into(),
-            only,
+            allowed_areas,
             via: Via::Token,
             ..Caller::anonymous(None)
         };
-        let has_visitors = manifest.has_public_calls();
+        let has_visitors = manifest.has_public_handler_paths();
 
         Arc::new(Self {
             package,
@@ -191,12 +199,12 @@ impl Version {
                 ..VersionStats::default()
             }),
             caller,
-            shared,
+            services,
             queues: Mutex::default(),
             methods: OnceLock::new(),
-            barred: Mutex::default(),
-            speculation_failed: Mutex::default(),
-            isolated: Arc::new(Semaphore::new(EXTRA_PROCESSES_MAX)),
+            banned_devices: Mutex::default(),
+            speculation_failed_at: Mutex::default(),
+            isolation_permits: Arc::new(Semaphore::new(EXTRA_PROCESSES_MAX)),
         })
     }
 
@@ -208,7 +216,7 @@ impl Version {
         let pool_size = std::thread::available_parallelism()
             .map_or(1, |cores| (cores.get() / 2).clamp(1, PROCESSES_MAX));
         let has_code = self.package.source.is_some();
-        let has_visitors = manifest.has_public_calls();
+        let has_visitors = manifest.has_public_handler_paths();
         let has_objects = !manifest.objects.is_empty();
 
         let roles = [
@@ -226,21 +234,25 @@ impl Version {
         ];
 
         let mut queues = CallSenders::new();
-        for (role, processes, _) in roles.into_iter().filter(|(.., is_used)| *is_used) {
-            let mut first = Some(Process::start(self, role).await?);
+        for (role, process_count, _) in roles.into_iter().filter(|(.., is_used)| *is_used) {
+            let mut first_process = Some(Process::start(self, role).await?);
             self.stats
                 .lock()
                 .pids
-                .extend(first.as_ref().map(Process::pid));
+                .extend(first_process.as_ref().map(Process::pid));
 
             let (calls, queue) = mpsc::channel(QUEUE_CALLS_MAX);
             self.queues.lock().insert(role, calls.downgrade());
             queues.insert(role, calls);
             let queue = Arc::new(CallReceiver::new(queue));
-            for _ in 0..processes {
+            for _ in 0..process_count {
                 worker::spawn_for_request(
                     "app-engine",
-                    Arc::clone(self).supervise_process(role, Arc::clone(&queue), first.take()),
+                    Arc::clone(self).supervise_process(
+                        role,
+                        Arc::clone(&queue),
+                        first_process.take(),
+                    ),
                 );
             }
         }
@@ -251,17 +263,17 @@ impl Version {
         self: Arc<Self>,
         role: Role,
         queue: Arc<CallReceiver>,
-        mut ready: Option<Process>,
+        mut started_process: Option<Process>,
     ) {
         let mut draining = Vec::<JoinHandle<()>>::new();
         loop {
-            let began = time::mono();
-            let started = if let Some(ready) = ready.take() {
-                Ok(ready)
+            let started_at = time::mono();
+            let start_result = if let Some(started_process) = started_process.take() {
+                Ok(started_process)
             } else {
                 Process::start(&self, role).await
             };
-            let mut process = match started {
+            let mut process = match start_result {
                 Ok(process) => process,
                 Err(failure) => {
                     self.record_failed_start(role, failure);
@@ -274,11 +286,12 @@ impl Version {
 
             let pid = process.pid();
             self.stats.lock().pids.insert(pid);
-            self.stats.lock().failing_starts.remove(&role);
+            self.stats.lock().roles_failing_to_start.remove(&role);
 
-            // A process is replaced after it cancels a job, which may have left a lock behind.
-            // Queue workers postpone this while too many old processes are draining, because a job
-            // that then times out is rerun in isolation. Tasks and consumers have no such fallback.
+            // A process is replaced after it cancels a job, because the job may have left a lock
+            // held. Queue workers postpone the replacement while too many old processes are
+            // draining. They can afford to, because a job that blocks on such a lock times out and
+            // is rerun in isolation. Tasks and consumers have no such fallback.
             let is_replaceable = || {
                 role != Role::Workers
                     || draining.iter().filter(|drain| !drain.is_finished()).count()
@@ -302,28 +315,32 @@ impl Version {
                     newest.abort();
                 }
             }
-            tokio::time::sleep(START_INTERVAL_MIN.saturating_sub(began.elapsed())).await;
+            tokio::time::sleep(START_INTERVAL_MIN.saturating_sub(started_at.elapsed())).await;
         }
     }
 
-    /// Runs a job in a process of its own, where a crash or a timeout can only be its fault.
+    /// Runs a job in a process of its own, so that a crash or a timeout can only be that job's
+    /// fault.
     pub(crate) async fn run_isolated(
         self: &Arc<Self>,
         work: Work,
     ) -> Result<oneshot::Receiver<CallOutcome>, CallError> {
-        let permit = timeout(QUEUE_TIMEOUT, Arc::clone(&self.isolated).acquire_owned())
-            .await
-            .map_err(|_late| CallError::Busy)?;
+        let permit = timeout(
+            QUEUE_TIMEOUT,
+            Arc::clone(&self.isolation_permits).acquire_owned(),
+        )
+        .await
+        .map_err(|_late| CallError::Busy)?;
         let process = Process::start(self, work.role())
             .await
             .map_err(|_start_failure| CallError::NotRunning)?;
 
-        let (reply, replied) = oneshot::channel();
+        let (reply, reply_rx) = oneshot::channel();
         worker::spawn("app-alone", async move {
             process.run_once(Call::new(work, None, reply)).await;
             drop(permit);
         });
-        Ok(replied)
+        Ok(reply_rx)
     }
 
     pub(crate) fn encode_load_message(&self, role: Role) -> Vec<u8> {
@@ -343,9 +360,9 @@ impl Version {
             "queues": Vec::from_iter(manifest.buckets.keys().filter(|bucket| manifest.is_queue(bucket))),
             "servers": Vec::from_iter(manifest.servers.keys()),
             "secrets": Vec::from_iter(manifest.secrets.keys()),
-            "live": Vec::from_iter(manifest.buckets.keys().filter(|bucket| manifest.allows_live(bucket))),
+            "live": Vec::from_iter(manifest.buckets.keys().filter(|bucket| manifest.allows_live_stream(bucket))),
             "files": Vec::from_iter(manifest.buckets.keys().filter(|bucket| manifest.holds_files(bucket))),
-            "is_test": self.shared.runs_tests,
+            "is_test": self.services.runs_tests,
             "jobs": Vec::from_iter(manifest.job_exports()),
         })
         .to_string();
@@ -356,13 +373,14 @@ impl Version {
             &ToEngine::Load {
                 runs_jobs: role.runs_jobs(),
                 code: self.package.source.as_ref().map_or("", |it| &it.code),
-                about: &about,
+                manifest_json: &about,
             },
         );
         message
     }
 
-    /// Serves a nested request that this call has made.
+    /// Serves a request that the app's code has made during `call`, to the API or to an external
+    /// server.
     pub(crate) fn serve_nested_request(
         &self,
         call: &Call,
@@ -370,14 +388,14 @@ impl Version {
         path: &str,
         content: Content<'_>,
     ) -> BoxFuture<'static, Response<Bytes>> {
-        let job_over = || {
+        let job_over_response = || {
             messages::problem_response(504, "job_over", "this try has lost its turn or its time")
         };
         let Work::Job { lease, .. } = &call.work else {
             return self.route_nested_request(&call.work, method, path, content);
         };
         if call.reply.is_closed() {
-            return Box::pin(future::ready(job_over()));
+            return Box::pin(future::ready(job_over_response()));
         }
 
         let response = self.route_nested_request(&call.work, method, path, content);
@@ -388,7 +406,7 @@ impl Version {
             if lease.wait_until_valid().await.is_ok() {
                 response.await
             } else {
-                job_over()
+                job_over_response()
             }
         })
     }
@@ -402,19 +420,19 @@ impl Version {
         path: &str,
         content: Content<'_>,
     ) -> BoxFuture<'static, Response<Bytes>> {
-        let invalid = || Box::pin(future::ready(messages::invalid_request()));
+        let invalid_request = || Box::pin(future::ready(messages::invalid_request_response()));
         let server_target = path.strip_prefix(messages::SERVER_PATH_PREFIX);
         // Methods may only read, because a run that loses a write conflict must have no side
         // effects.
         if work.role() == Role::Methods && (method != "GET" || server_target.is_some()) {
-            return invalid();
+            return invalid_request();
         }
 
         self.stats
             .lock()
             .uses
             .record(&self.package.manifest, work.export(), (method, path));
-        if let Some((target, servers)) = server_target.zip(self.shared.servers.as_ref()) {
+        if let Some((target, servers)) = server_target.zip(self.services.servers.as_ref()) {
             return servers.fetch(
                 &self.package.manifest,
                 work.role(),
@@ -424,9 +442,9 @@ impl Version {
         }
 
         let Some((mut request, api)) = messages::request_from_engine(method, path, content)
-            .zip(self.shared.api.read().clone())
+            .zip(self.services.api.read().clone())
         else {
-            return invalid();
+            return invalid_request();
         };
 
         let (share, outer_token) = if let Work::Fetch { share, token, .. } = work {
@@ -440,22 +458,23 @@ impl Version {
             ..self.caller.clone()
         }));
         if let Some(attempt) = work.attempt() {
-            // A batch may only read, so its handler counts the writes.
+            // A batch request may contain no writes at all, so the batch handler counts its written
+            // bytes.
             if method != "GET" && request.uri().path() != "/v1/batch" {
-                attempt
-                    .run
-                    .add_written_bytes((WRITE_WEIGHT + path.len() + request.body().len()) as u64);
+                attempt.run.add_written_bytes(
+                    (WRITE_OVERHEAD_BYTES + path.len() + request.body().len()) as u64,
+                );
             }
             request.extensions_mut().insert(Arc::clone(&attempt.run));
         }
         api(request)
     }
 
-    /// Gives a call that has had no effect to another process.
+    /// Puts a call that has had no effect yet back into its queue, for another process to run.
     pub(crate) fn requeue(&self, call: Call) {
         match call
             .work
-            .queue(call.sender, &self.queues.lock())
+            .select_queue(call.sender_id, &self.queues.lock())
             .and_then(|queue| queue.upgrade()?.try_reserve_owned().ok())
         {
             Some(permit) => drop(permit.send(call)),
@@ -463,30 +482,30 @@ impl Version {
         }
     }
 
-    /// Refuses the calls of a device that has exceeded a limit for [`DEVICE_BAN_DURATION`], unless
-    /// it only timed out.
-    fn bar_sender(&self, call: &Call, failure: &EngineFailure) {
-        let Some(device) = call.sender else {
+    /// Bans the device whose call has exceeded a resource limit, for [`DEVICE_BAN_DURATION`]. A
+    /// timeout causes no ban.
+    fn ban_sender(&self, call: &Call, failure: &EngineFailure) {
+        let Some(device) = call.sender_id else {
             return;
         };
         if matches!(failure, EngineFailure::Call(Cause::OutOfTime, _)) {
             return;
         }
 
-        let mut barred = self.barred.lock();
-        barred.retain(|_, since| since.elapsed() < DEVICE_BAN_DURATION);
-        barred.insert(device, time::mono());
+        let mut banned_devices = self.banned_devices.lock();
+        banned_devices.retain(|_, since| since.elapsed() < DEVICE_BAN_DURATION);
+        banned_devices.insert(device, time::mono());
     }
 
-    pub(crate) fn is_barred(&self, device: u64, now: Instant) -> bool {
-        self.barred
+    pub(crate) fn is_banned(&self, device: u64, now: Instant) -> bool {
+        self.banned_devices
             .lock()
             .get(&device)
             .is_some_and(|since| now < *since + DEVICE_BAN_DURATION)
     }
 
     fn may_speculate(&self, now: Instant) -> bool {
-        self.speculation_failed
+        self.speculation_failed_at
             .lock()
             .is_none_or(|since| now >= since + SPECULATION_PAUSE)
     }
@@ -506,11 +525,11 @@ impl Version {
             Ok(response) => response.status() == StatusCode::INTERNAL_SERVER_ERROR,
             Err(error) => matches!(error, CallError::Failed(_)) || call.work.role().runs_jobs(),
         };
-        // An uncaught error of a nested request does not count towards a rollback, but the call did
-        // not succeed.
+        // An uncaught error from a nested request does not count towards a rollback, but the
+        // statistics must not show the call as a success.
         let result = match outcome {
-            Err(CallError::Store { status: 429 })
-                if call.sender.is_some_and(is_number_of_visitor) =>
+            Err(CallError::NestedRequestFailed { status: 429 })
+                if call.sender_id.is_some_and(is_number_of_visitor) =>
             {
                 VISITOR_REFUSED
             }
@@ -518,21 +537,28 @@ impl Version {
             Ok(_) | Err(_) => "failed",
         };
 
-        let took = call.began.elapsed();
-        let counted =
-            outcomes::Outcome::new(call.work.activity(), (EXPORT, call.work.export()), result);
-        self.shared
-            .outcomes
-            .add(&outcomes::Outcome { took, ..counted }, 1);
+        let took = call.queued_at.elapsed();
+        let labeled_outcome = outcomes::Outcome::new(
+            call.work.activity_label(),
+            (EXPORT, call.work.export()),
+            result,
+        );
+        self.services.outcomes.add(
+            &outcomes::Outcome {
+                took,
+                ..labeled_outcome
+            },
+            1,
+        );
 
         let mut stats = self.stats.lock();
         for tally in stats.tallies(call.work.role(), Some(&call)) {
-            tally.count_call(call.sender, has_failed && !met_obstacle);
+            tally.count_call(call.sender_id, has_failed && !met_obstacle);
         }
-        // One faulty device raises no alarm, but the failures of a single user, or of a webhook's
-        // single address, do.
-        if has_failed && !met_obstacle && call.sender.is_some_and(is_number_of_browser) {
-            stats.recent.blame_no_device();
+        // The alarm ignores failures that all come from one device. Failures of a single user, or
+        // of a webhook from a single address, must still raise it.
+        if has_failed && !met_obstacle && call.sender_id.is_some_and(is_number_of_browser) {
+            stats.recent.mark_failure_unattributed();
         }
         stats
             .exports
@@ -542,7 +568,7 @@ impl Version {
 
         // Skip status 500, which comes from a failed method whose own process reports the failure.
         // Also skip abandoned jobs, because all their requests are refused.
-        if let Err(CallError::Store { status }) = outcome
+        if let Err(CallError::NestedRequestFailed { status }) = outcome
             && has_failed
             && status != 500
             && !call.reply.is_closed()
@@ -553,18 +579,18 @@ impl Version {
             ));
         }
 
-        let awaits_restore = matches!(outcome, Err(CallError::Store { status: 503 }))
-            && (self.shared.has_closed_buckets)();
+        let awaits_restore = matches!(outcome, Err(CallError::NestedRequestFailed { status: 503 }))
+            && (self.services.has_closed_buckets)();
         if call.work.role() == Role::Workers && !awaits_restore {
             let export = call.work.export();
-            let before = stats
-                .failed_in_a_row
+            let previous_failures = stats
+                .consecutive_failures
                 .remove(export)
                 .map_or(0, |(count, _)| count);
             if has_failed {
                 stats
-                    .failed_in_a_row
-                    .insert(export.to_owned(), (before + 1, time::mono()));
+                    .consecutive_failures
+                    .insert(export.to_owned(), (previous_failures + 1, time::mono()));
             }
         }
 
@@ -574,7 +600,7 @@ impl Version {
     }
 
     fn record_failed_start(self: &Arc<Self>, role: Role, failure: EngineFailure) {
-        self.stats.lock().failing_starts.insert(role);
+        self.stats.lock().roles_failing_to_start.insert(role);
         if matches!(failure, EngineFailure::Call(..)) {
             return self.record_process_death(role, failure, None);
         }
@@ -606,11 +632,11 @@ impl Version {
         let mut stats = self.stats.lock();
         stats.restarts += 1;
         for tally in stats.tallies(role, call) {
-            tally.count_death(call.and_then(|call| call.sender));
+            tally.count_death(call.and_then(|call| call.sender_id));
         }
     }
 
-    /// Logs each failure, and reports the first of its kind.
+    /// Logs a failure, and requests a crash report if it is the first with its grouping key.
     pub(crate) fn record_failure(self: &Arc<Self>, failure: EngineFailure) {
         let text = match failure {
             // The app has just logged the error itself.
@@ -642,17 +668,21 @@ impl Version {
 
         let failures = &mut stats.failures;
         if let Some(reported) = failures.get(&grouping_key) {
-            reported.repeats.add((self.shared.time_ms)());
+            reported.repeats.add((self.services.time_ms)());
         } else if failures.len() < CRASH_REPORTS_MAX
             && self
-                .shared
+                .services
                 .failures
-                .try_send((Arc::clone(self), failure, self.shared.log.recent_entries()))
+                .try_send((
+                    Arc::clone(self),
+                    failure,
+                    self.services.log.recent_entries(),
+                ))
                 .is_ok()
         {
             failures.insert(grouping_key, ReportedFailure::default());
         }
-        self.shared
+        self.services
             .log
             .add(&self.package.manifest.version, "error", [text].into_iter());
     }
@@ -665,32 +695,33 @@ impl Version {
                 ..error
             }),
             None => stats
-                .unreported
+                .unreported_failures
                 .contains_key(&error.reason)
                 .then_some(error),
         };
 
         let mut errors = Vec::from_iter(stats.errors.list().filter_map(redact));
         errors.extend(
-            self.shared
+            self.services
                 .servers
                 .iter()
                 .flat_map(|servers| servers.recent_errors()),
         );
         let uses = stats
             .uses
-            .with_declared(&self.package.manifest, stats.exports.keys());
+            .all_dependencies(&self.package.manifest, stats.exports.keys());
         Dependencies {
             uses,
-            fills: stats.uses.fills(),
+            fills: stats.uses.write_only_uses(),
             errors,
             obstacles: Vec::new(),
         }
     }
 
-    /// Counts a call that received the stored result of its `once` key.
+    /// Counts a repeated call that was answered with the result stored under its idempotency key
+    /// (`once`).
     pub(crate) fn record_repeated_call(&self, export: &str) {
-        self.shared.outcomes.add(
+        self.services.outcomes.add(
             &outcomes::Outcome::new(METHOD_CALLS, (EXPORT, export), "duplicate"),
             1,
         );
@@ -725,15 +756,15 @@ impl Version {
         let parts = parts
             .iter()
             .map(|part| source.map_stack_traces(wire::truncate(part, TEXT_BYTES_MAX)));
-        self.shared
+        self.services
             .log
             .add(&self.package.manifest.version, level, parts);
     }
 
     pub(crate) fn set_alarm(&self, name: &str, is_on: bool) {
         if self.package.manifest.alarms.contains_key(name) {
-            let at_ms = (self.shared.time_ms)();
-            self.shared
+            let at_ms = (self.services.time_ms)();
+            self.services
                 .alarms
                 .lock()
                 .insert(name.to_owned(), AppAlarmState { is_on, at_ms });

@@ -21,17 +21,17 @@ pub struct AppStatus {
     /// Until this time, the version is rolled back automatically if it fails.
     #[schemars(transform = schema::time)]
     pub on_trial_until: Option<String>,
-    /// The last rollback since the last deployment.
+    /// The reason for the latest rollback; null if there was none since the last deployment.
     pub rolled_back: Option<String>,
     /// Whether a restore has put the app on hold. `POST /v1/app/start` starts it.
     #[serde(default)]
     pub held: bool,
-    /// What an admin must do before all work of the app can run.
+    /// The steps that an admin must still take before the whole app can run.
     #[serde(default)]
     pub to_do: Vec<String>,
-    /// Where the cluster differs from the manifest.
+    /// The ways in which the cluster's resources differ from the manifest.
     pub differences: Vec<String>,
-    /// The names of the app's alarms that are on.
+    /// The names of the app's raised alarms.
     pub alarms: Vec<String>,
     pub classes: Vec<AppClass>,
     pub servers: Vec<AppServer>,
@@ -41,13 +41,15 @@ pub struct AppStatus {
     #[serde(default)]
     pub pages: Option<AppPages>,
     pub machines: Vec<AppMachineStatus>,
+    /// The machines that did not respond to the status request.
     pub unanswered: Vec<Unanswered>,
 }
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct AppPages {
-    /// Where this machine serves them; null while it does not listen on `web_port`.
+    /// The URL at which this machine serves the pages; null while it does not listen on `web_port`.
     pub url: Option<String>,
+    /// The number of static files.
     pub files: usize,
     /// The paths and prefixes that need no sign-in.
     pub public: Vec<String>,
@@ -75,8 +77,9 @@ pub struct AppMachineStatus {
     pub failures: u64,
     /// The number of processes that died or exceeded a limit.
     pub restarts: u64,
-    /// The time of all calls together, including their waits.
+    /// The total duration of all calls in microseconds, including the time that they spent waiting.
     pub time_us: u64,
+    /// The reasons why calls have failed, each with its count.
     pub causes: Vec<AppFailure>,
     pub exports: Vec<HandlerStats>,
     pub timers: AppTimerStats,
@@ -100,7 +103,7 @@ pub struct AppTimerStats {
     pub fired: u64,
     /// The number of timers that fired more than 2 s late.
     pub late: u64,
-    /// How long the oldest due object has waited.
+    /// How long the most overdue timer has been waiting to fire.
     pub lag_ms: u64,
 }
 
@@ -108,6 +111,7 @@ pub struct AppTimerStats {
 pub struct AppClass {
     pub name: String,
     pub bucket: String,
+    /// The format number of the state that the class stores.
     pub format: u32,
 }
 
@@ -136,8 +140,8 @@ pub struct ObjectFailure {
 }
 
 impl HandlerStats {
-    pub(crate) fn record_call(&mut self, has_failed: bool, took: Duration) {
-        let time_us = took.as_micros().try_into().unwrap_or(0);
+    pub(crate) fn record_call(&mut self, has_failed: bool, duration: Duration) {
+        let time_us = duration.as_micros().try_into().unwrap_or(0);
         self.add(&Self {
             name: String::new(),
             calls: 1,
@@ -147,11 +151,11 @@ impl HandlerStats {
         });
     }
 
-    pub(crate) fn add(&mut self, more: &Self) {
-        self.calls += more.calls;
-        self.failures += more.failures;
-        self.time_us += more.time_us;
-        self.longest_us = self.longest_us.max(more.longest_us);
+    pub(crate) fn add(&mut self, other: &Self) {
+        self.calls += other.calls;
+        self.failures += other.failures;
+        self.time_us += other.time_us;
+        self.longest_us = self.longest_us.max(other.longest_us);
     }
 
     pub fn mean_us(&self) -> u64 {
@@ -162,13 +166,14 @@ impl HandlerStats {
 impl AppStatus {
     /// The statistics of each export, summed over all machines.
     pub fn exports(&self) -> Vec<HandlerStats> {
-        let mut all = BTreeMap::<_, HandlerStats>::new();
+        let mut totals = BTreeMap::<_, HandlerStats>::new();
         for export in self.machines.iter().flat_map(|machine| &machine.exports) {
-            all.entry(&export.name)
+            totals
+                .entry(&export.name)
                 .and_modify(|sum| sum.add(export))
                 .or_insert_with(|| export.clone());
         }
-        all.into_values().collect()
+        totals.into_values().collect()
     }
 }
 

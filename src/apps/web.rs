@@ -1,5 +1,5 @@
-//! Admits the users and visitors of the app's pages within their limits, and decides how long their
-//! streams stay open (ADR 51). `http::web` handles the browsers' HTTP requests.
+//! Applies rate limits to the users and anonymous visitors of the app's web pages, and decides how
+//! long their live streams stay open (ADR 51). `http::web` handles the browsers' HTTP requests.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -27,31 +27,33 @@ use ringfort_runtime::subsystem::Subsystem;
 use ringfort_runtime::telemetry::Gauge;
 
 /// The number of calls per second that one user or visitor may make at one node.
-pub const RATE: u32 = RATE_DEFAULT;
+pub const CALLS_PER_SECOND: u32 = RATE_DEFAULT;
 const RATE_RETRY_DELAY: Duration = Duration::from_millis(250);
 const RATE_WAIT_MAX: Duration = Duration::from_secs(20);
 /// The number of bytes that the app may write for one user in an hour. People upload more than
 /// devices do.
-const USER_VOLUME: u64 = 1 << 30;
-/// The number of callers whose rates are remembered between their requests. They take about 6 MiB.
+const USER_BYTES_PER_HOUR: u64 = 1 << 30;
+/// The maximum number of callers whose rate limit state is cached between their requests. A full
+/// cache takes about 6 MiB.
 const SHARES_MAX: usize = 16_384;
-/// A stream ends after this time at the latest, so that the handler decides again.
+/// A stream ends after this time at the latest, so that the app's handler must authorize it again.
 const STREAM_LIFETIME_S: u64 = 3600;
 /// A stream's lifetime is shortened by a random time of up to this length, so that streams that
 /// were opened together do not end together.
-const STREAM_SPREAD_S: u64 = 900;
+const STREAM_JITTER_S: u64 = 900;
 
 pub struct Web {
     addresses: Arc<Addresses>,
     control: Arc<Control>,
     permits: Arc<Permits>,
     host: Arc<Host>,
+    /// The rate limit and quota state of recent callers.
     shares: OnceLock<Cache<Owner, Arc<Share>>>,
     files_served: AtomicU64,
     refusals: AtomicU64,
 }
 
-/// A handler's decision that a caller may follow a bucket.
+/// Permission from the app's handler for a caller to stream a bucket's changes.
 pub struct LiveGrant {
     caller: Option<WebCaller>,
     path: String,
@@ -66,11 +68,11 @@ impl LiveGrant {
             path: request.uri.path().to_owned(),
             bucket,
             expires: time::mono()
-                + Duration::from_secs(STREAM_LIFETIME_S - draw() % STREAM_SPREAD_S),
+                + Duration::from_secs(STREAM_LIFETIME_S - draw() % STREAM_JITTER_S),
         }
     }
 
-    pub fn is_of_browser(&self) -> bool {
+    pub fn is_for_browser(&self) -> bool {
         self.caller.is_some()
     }
 }
@@ -90,18 +92,18 @@ impl Web {
 
     /// The pages of the version that runs on this node.
     pub fn pages(&self) -> Option<Arc<Pages>> {
-        let pages = self.host.current.borrow().pages.clone()?;
+        let pages = self.host.running_app.borrow().pages.clone()?;
         if self.host.is_held() {
             return None;
         }
         Some(pages)
     }
 
-    /// Like [`Self::pages`], but first waits for a version that is loading. Another node may
-    /// already serve its pages.
+    /// Like [`Self::pages`], but first waits for a version that is loading. The browser may already
+    /// have received a page of that version from another node.
     pub async fn latest_pages(&self) -> Result<Arc<Pages>, CallError> {
-        // Unlike a device's call, this does not query the leader, because anybody can send the
-        // request.
+        // Use the local control state. Unlike for a device's call, do not query the Raft leader,
+        // because anybody can send this request.
         self.control
             .state()
             .sections
@@ -110,29 +112,31 @@ impl Web {
             .ok_or(CallError::NoApp)?;
         self.host.wait_until_running().await?;
 
-        let current = self.host.current.borrow();
+        let current = self.host.running_app.borrow();
         current.version.as_ref().ok_or(CallError::NotRunning)?;
         current.pages.clone().ok_or(CallError::NoApp)
     }
 
-    /// Counts one call, and returns the caller's share. A call beyond the rate waits, because a
-    /// browser does not retry an image. The error is the number of seconds after which to retry.
+    /// Counts one call against the caller's rate limit, and returns the caller's quota state. A
+    /// call over the limit is delayed rather than rejected at once, because a browser does not
+    /// retry an image. The error is the number of seconds after which to retry.
     pub async fn admit_call(&self, caller: &WebCaller) -> Result<Arc<Share>, u64> {
-        let (owner, volume) = match caller {
-            WebCaller::User { id, .. } => (Owner::user(id), USER_VOLUME),
+        let (owner, bytes_per_hour) = match caller {
+            WebCaller::User { id, .. } => (Owner::user(id), USER_BYTES_PER_HOUR),
             WebCaller::Visitor { address } => (Owner::visitor(*address), VOLUME_DEFAULT),
         };
 
-        let remembered = self.shares.get_or_init(|| Cache::new(SHARES_MAX));
-        let share = remembered.get(&owner).unwrap_or_else(|| {
-            let share = self.permits.shares.of(owner);
-            remembered.insert(owner, Arc::clone(&share));
+        let share_cache = self.shares.get_or_init(|| Cache::new(SHARES_MAX));
+        let share = share_cache.get(&owner).unwrap_or_else(|| {
+            let share = self.permits.shares.get_or_create(owner);
+            share_cache.insert(owner, Arc::clone(&share));
             share
         });
 
         let mut waited = Duration::ZERO;
-        while let Err(wait_s) = share.admit_request(RATE, volume) {
-            // A waiting call holds one of the caller's request slots, which bounds their number.
+        while let Err(wait_s) = share.admit_request(CALLS_PER_SECOND, bytes_per_hour) {
+            // A waiting call holds one of the caller's request slots, which limits how many calls
+            // can wait.
             let Ok(_slot) = share.take(Pool::Requests, 1) else {
                 return Err(wait_s);
             };
@@ -154,23 +158,24 @@ impl Web {
         {
             return false;
         }
-        // A visitor has no credential that would end with this node's membership.
+        // End the stream if this node has left the cluster. A visitor has no credential whose check
+        // would detect that.
         if self.control.check_membership().is_err() {
             return false;
         }
         if time::mono() >= grant.expires
-            || (grant.is_of_browser() && self.addresses.web.borrow().port.is_none())
+            || (grant.is_for_browser() && self.addresses.web.borrow().port.is_none())
         {
             return false;
         }
 
-        let app = self.host.current.borrow();
+        let app = self.host.running_app.borrow();
         app.admit(caller, grant.caller.as_ref(), &grant.path)
             .is_ok()
             && app
                 .version
                 .as_ref()
-                .is_some_and(|version| version.package.manifest.allows_live(&grant.bucket))
+                .is_some_and(|version| version.package.manifest.allows_live_stream(&grant.bucket))
     }
 
     pub fn count_file(&self) {
@@ -204,12 +209,12 @@ impl Subsystem for Web {
         .into()
     }
 
-    fn own_findings(&self, me: Subject) -> Vec<Finding> {
+    fn own_findings(&self, this_node: Subject) -> Vec<Finding> {
         let to_do = "Free that port, or set another `web_port`. The machine tries again by itself.";
-        let finding = |why| {
+        let to_finding = |why| {
             Finding::new(
                 Code::WebPortFailing,
-                me,
+                this_node,
                 format!("The app's pages are off: {why}."),
                 to_do,
             )
@@ -219,7 +224,7 @@ impl Subsystem for Web {
             .borrow()
             .problem
             .iter()
-            .map(finding)
+            .map(to_finding)
             .collect()
     }
 }

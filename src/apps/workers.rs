@@ -1,6 +1,6 @@
 //! Takes jobs from the app's queues, and passes each job to the exported function that the manifest
-//! names for its queue. Every node runs `at_once` workers for each such queue. A job uses up a try
-//! only when a worker reports that the job itself has failed.
+//! names for its queue. Every node runs `at_once` workers for each such queue. A job uses up one of
+//! its attempts only when a worker reports that the job itself has failed.
 
 mod attempt;
 mod dead;
@@ -58,7 +58,8 @@ pub struct Workers {
 /// A job, with the time at which its worker requested it.
 type TakenJob = (JobView, std::time::Instant);
 
-/// Selects a queue's export: the one for its jobs, or the one for its dead jobs.
+/// Selects the settings of one of a queue's two exported functions: the one for its jobs, or the
+/// one for its dead jobs (those that the queue has given up on).
 type SettingsOf = fn(&manifest::Queue) -> Option<WorkerSettings>;
 
 fn take_options() -> TakeOptions {
@@ -67,7 +68,7 @@ fn take_options() -> TakeOptions {
         lease_ms: time::millis(LEASE_DURATION),
         limit: 1,
         wait: LONG_POLL_TIMEOUT,
-        began: time::mono(),
+        requested_at: time::mono(),
         is_for_app: true,
     }
 }
@@ -84,8 +85,8 @@ fn outcome_to_report(outcome: Result<(), AttemptError>, job: &JobView, now_ms: u
             delay_ms: min_ms,
         },
         Err(AttemptError::Refused(reason)) => {
-            // A refusal does not raise the job's try count, so the back-off grows with the job's
-            // age instead.
+            // A refusal does not raise the job's attempt count, so the back-off grows with the
+            // job's age instead.
             let age_ms =
                 time::parse_rfc3339(&job.put_at).map_or(0, |put_ms| now_ms.saturating_sub(put_ms));
             Report::Defer {
@@ -108,7 +109,7 @@ impl Workers {
         }
     }
 
-    /// Lets running jobs report before this node stops.
+    /// Waits briefly for running jobs to report their outcomes before this node stops.
     pub async fn finish_jobs(&self) {
         let _leases_expire_on_timeout =
             timeout(STOP_TIMEOUT + RETRY_DELAY, self.running_jobs.write()).await;
@@ -119,27 +120,29 @@ impl Workers {
         settings_of(self.host.package()?.manifest.queues.get(queue)?)
     }
 
-    fn is_worker_needed(&self, name: &str, index: usize) -> bool {
-        self.export_settings(name, manifest::Queue::worker_settings)
-            .is_some_and(|it| index < it.at_once)
+    fn is_worker_needed(&self, queue_name: &str, worker_index: usize) -> bool {
+        self.export_settings(queue_name, manifest::Queue::worker_settings)
+            .is_some_and(|it| worker_index < it.concurrency)
     }
 
-    async fn run_worker(self: Arc<Self>, name: String, index: usize) {
-        let mut version_changes = self.host.current.subscribe();
+    async fn run_worker(self: Arc<Self>, queue_name: String, worker_index: usize) {
+        let mut version_changes = self.host.running_app.subscribe();
         while !self.stopping.has_begun() {
             version_changes.mark_unchanged();
-            let is_worker_needed = self.is_worker_needed(&name, index);
-            let end = async {
+            let is_worker_needed = self.is_worker_needed(&queue_name, worker_index);
+            let wait_cancelled = async {
                 tokio::select! {
-                    () = self.stopping.begun() => {}
+                    () = self.stopping.wait_until_begun() => {}
                     _ = version_changes.changed() => {}
                     () = sleep(LONG_POLL_TIMEOUT), if is_worker_needed => {}
                 }
             };
 
             if !is_worker_needed {
-                end.await;
-            } else if let Err(error) = Box::pin(self.process_jobs(&name, index, end)).await {
+                wait_cancelled.await;
+            } else if let Err(error) =
+                Box::pin(self.process_jobs(&queue_name, worker_index, wait_cancelled)).await
+            {
                 tracing::debug!(%error, "the app cannot work on a queue now");
                 sleep(RETRY_DELAY).await;
             }
@@ -149,25 +152,26 @@ impl Workers {
     /// Whether this node should take no jobs for now, for example because the app is on hold or has
     /// failed to load.
     fn is_on_standby(&self) -> bool {
-        let has_problem = self.host.current.borrow().problem.is_some();
+        let has_problem = self.host.running_app.borrow().start_failure.is_some();
         has_problem
             || self.control.state().is_app_held()
-            || self.cluster.sends_away()
+            || self.cluster.is_draining_or_stopping()
             || self.cluster.yields_work()
     }
 
-    /// Waits for a job, and works for as long as each report returns another.
+    /// Waits for a job and runs it. Reporting a job's outcome can lease the next job, so this
+    /// continues until a report returns none.
     async fn process_jobs(
         &self,
-        name: &str,
-        index: usize,
-        end: impl Future<Output = ()>,
+        queue_name: &str,
+        worker_index: usize,
+        wait_cancelled: impl Future<Output = ()>,
     ) -> Result<(), NodeError> {
         if self.is_on_standby() {
             return Err(NodeError::Busy);
         }
 
-        let queue = self.queues.by_name(name).await?;
+        let queue = self.queues.by_name(queue_name).await?;
         let options = take_options();
         let mut jobs = self.queues.take(&queue, &options).await?;
         if jobs.is_empty() {
@@ -177,25 +181,26 @@ impl Workers {
                     &Caller::local(),
                     &queue,
                     &options,
-                    futures_util::FutureExt::map(end, Ok),
+                    futures_util::FutureExt::map(wait_cancelled, Ok),
                 )
                 .await?;
         }
 
         let Some(job) = jobs.pop() else { return Ok(()) };
         let _running = self.running_jobs.read().await;
-        let mut next = Some((job, options.began));
+        let mut next = Some((job, options.requested_at));
         while let Some(taken) = next {
-            next = Box::pin(self.process_job(name, index, &queue, taken)).await?;
+            next = Box::pin(self.process_job(queue_name, worker_index, &queue, taken)).await?;
         }
         Ok(())
     }
 
-    /// Runs a job and reports it. Returns the next job, if the report has taken one.
+    /// Runs a job and reports its outcome. Returns the next job if one was leased together with the
+    /// report.
     async fn process_job(
         &self,
-        name: &str,
-        index: usize,
+        queue_name: &str,
+        worker_index: usize,
         queue: &Queue,
         (mut job, requested_at): TakenJob,
     ) -> Result<Option<TakenJob>, NodeError> {
@@ -209,7 +214,7 @@ impl Workers {
 
         if let Some(wait) = job
             .device
-            .and_then(|device| self.queues.hold_for_debt(&receipt.id, device))
+            .and_then(|device| self.queues.delay_for_debt(&receipt.id, device))
         {
             let reason = "its device has used up its volume".to_owned();
             let report = Report::Defer {
@@ -222,22 +227,22 @@ impl Workers {
                 .map(|()| None);
         }
 
-        let run = attempt::new_job_run(name, &job)?;
-        let call = async {
+        let run = attempt::new_job_run(queue_name, &job)?;
+        let attempt_result = async {
             // Check again, because the node's state may have changed during the long poll.
             if self.is_on_standby() {
                 return Err(AttemptError::Interrupted("the machine left it to others"));
             }
             let settings_of = manifest::Queue::worker_settings;
-            self.run_attempt(name, settings_of, &job, &run, latest_start)
+            self.run_attempt(queue_name, settings_of, &job, &run, latest_start)
                 .await
         };
         let outcome = tokio::select! {
-            outcome = call => outcome,
+            outcome = attempt_result => outcome,
             () = self.keep_lease(queue, &receipt) => {
                 Err(AttemptError::Interrupted("the machine could not extend the lease"))
             }
-            () = async { self.stopping.begun().await; sleep(STOP_TIMEOUT).await } => {
+            () = async { self.stopping.wait_until_begun().await; sleep(STOP_TIMEOUT).await } => {
                 Err(AttemptError::Interrupted("the machine stopped"))
             }
         };
@@ -261,21 +266,22 @@ impl Workers {
 
         let report = outcome_to_report(outcome, &job, self.cluster.time_ms());
         let is_deferred = matches!(report, Report::Defer { .. });
-        let is_open = self.control.view().check_open(name).is_ok();
+        let is_queue_open = self.control.view().check_not_restoring(queue_name).is_ok();
         if !is_deferred
-            && is_open
-            && self.is_worker_needed(name, index)
+            && is_queue_open
+            && self.is_worker_needed(queue_name, worker_index)
             && !self.is_on_standby()
             && !self.stopping.has_begun()
         {
             let options = take_options();
-            // A failed attempt may have leased a job, so the retries below only report.
+            // Even if this request fails, it may have leased a job. So the retries below only send
+            // the report, and take no further job.
             if let Ok(next) = self
                 .queues
                 .report_and_take(queue, &receipt, report.clone(), &options)
                 .await
             {
-                return Ok(next.map(|job| (job, options.began)));
+                return Ok(next.map(|job| (job, options.requested_at)));
             }
         }
 
@@ -298,13 +304,13 @@ impl Workers {
         let retry = async {
             loop {
                 match self.queues.report(queue, receipt, report.clone()).await {
-                    ended @ (Ok(())
+                    final_result @ (Ok(())
                     | Err(
                         NodeError::StaleReceipt
                         | NodeError::NoSuchBucket { .. }
                         | NodeError::BucketGone,
                     )) => {
-                        return ended;
+                        return final_result;
                     }
                     Err(_) => sleep(RETRY_DELAY).await,
                 }
@@ -317,11 +323,12 @@ impl Workers {
 
     /// Keeps extending a job's lease. Returns when the lease is lost or about to expire.
     async fn keep_lease(&self, queue: &Queue, receipt: &Receipt) {
-        let mut extended = Instant::now();
+        let mut last_extended_at = Instant::now();
         loop {
             sleep(LEASE_DURATION / 4).await;
-            let deadline =
-                std::mem::replace(&mut extended, Instant::now()) + LEASE_DURATION - RETRY_DELAY;
+            let deadline = std::mem::replace(&mut last_extended_at, Instant::now())
+                + LEASE_DURATION
+                - RETRY_DELAY;
             if self
                 .report(queue, receipt, Report::Extend { lease_ms: None }, deadline)
                 .await
@@ -333,7 +340,7 @@ impl Workers {
     }
 }
 
-/// The tasks that have been started, by queue.
+/// The Tokio tasks that have been spawned for each queue.
 #[derive(Default)]
 pub struct StartedTasks {
     workers: BTreeMap<(String, usize), JoinHandle<()>>,
@@ -341,13 +348,13 @@ pub struct StartedTasks {
     version_changes: Option<watch::Receiver<RunningApp>>,
 }
 
-/// Starts the workers that the manifest declares. One outlives a deployment, so that its job can
-/// finish, and idles while the current manifest does not need it.
+/// Starts the workers that the manifest declares. A worker outlives a deployment, so that its job
+/// can finish. It idles while the current manifest does not need it.
 impl Worker<StartedTasks> for Workers {
     const NAME: &str = "app workers";
 
     async fn work(self: &Arc<Self>, started: &mut StartedTasks) -> Wake {
-        started.version_changes = Some(self.host.current.subscribe());
+        started.version_changes = Some(self.host.running_app.subscribe());
         for (name, queue) in self
             .host
             .package()
@@ -359,18 +366,18 @@ impl Worker<StartedTasks> for Workers {
                 let name = name.clone();
                 let entry = started.dead_jobs.entry(name.clone());
                 entry.or_insert_with(|| {
-                    worker::keep("dead jobs", move || {
+                    worker::spawn_supervised("dead jobs", move || {
                         Arc::clone(&this).watch_dead_jobs(name.clone())
                     })
                 });
             }
 
-            for index in 0..queue.worker_settings().map_or(0, |it| it.at_once) {
+            for index in 0..queue.worker_settings().map_or(0, |it| it.concurrency) {
                 let this = Arc::clone(self);
                 let name = name.clone();
                 let entry = started.workers.entry((name.clone(), index));
                 entry.or_insert_with(|| {
-                    worker::keep("queue worker", move || {
+                    worker::spawn_supervised("queue worker", move || {
                         Arc::clone(&this).run_worker(name.clone(), index)
                     })
                 });

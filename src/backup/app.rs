@@ -14,7 +14,7 @@ use ringfort_proto::app::{PACKAGE_BYTES_MAX, PackageId};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
-/// Bytes of the package per line of the backup, before base64.
+/// The number of package bytes in each line of the backup, before base64 encoding.
 const LINE_BYTES: usize = 64 * 1024;
 
 /// Access to app packages. This is a trait because the crate `apps`, which implements it, depends
@@ -23,8 +23,8 @@ pub trait AppPackages: Send + Sync {
     fn read(&self, id: PackageId) -> BoxFuture<'_, Result<Bytes, NodeError>>;
     /// Fails unless this machine may run the package.
     fn check(&self, package: Bytes) -> BoxFuture<'_, Result<(), NodeError>>;
-    /// Deploys the package and returns true. Returns false if the cluster already has a different
-    /// package, which it keeps.
+    /// Deploys the package and returns true. If the cluster already has a different package, keeps
+    /// that one and returns false.
     fn restore<'a>(
         &'a self,
         caller: &'a Caller,

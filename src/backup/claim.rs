@@ -1,5 +1,5 @@
-//! Closes the target buckets to clients during a restore attempt, and opens them as they are
-//! filled. `proto::control::restore` has the rules.
+//! Locks the buckets that a restore attempt fills. Each is closed to clients at the start, and
+//! reopened once it is complete. The rules are in `proto::control::restore`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use ringfort_proto::applied::Applied;
 use ringfort_proto::cluster::member::view::Status;
 use ringfort_proto::control::replace::staging_bucket;
 use ringfort_proto::control::restore::{
-    Attempt, Obstacle, RestoreCommand, Start, Unfinished, quoted,
+    Attempt, RestoreCommand, RestoreObstacle, Start, Unfinished, quoted,
 };
 use ringfort_proto::control::{Bucket, Command};
 use ringfort_proto::kv::bucket::Definition;
@@ -31,11 +31,12 @@ use ringfort_runtime::random::draw;
 /// How long a new attempt waits for the previous attempt to end. Gossip reports an interruption or
 /// a dead node within this time.
 const TAKEOVER_WAIT: Duration = Duration::from_secs(10);
-/// How long a restore in place waits for other machines to close the bucket.
+/// How long a restore that replaces an existing bucket waits for the other nodes to close that
+/// bucket.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The numbers of the attempts that run in this process.
+/// The random ids of the restore attempts that run in this process.
 #[derive(Debug, Default)]
 pub(super) struct Attempts(Mutex<BTreeSet<u64>>);
 
@@ -45,15 +46,15 @@ impl Backups {
         let Some(Attempt { node, number }) = restore.attempt else {
             return true;
         };
-        if node == self.cluster.who.node {
-            return !self.attempts.0.lock().contains(&number);
+        if node == self.cluster.identity.node {
+            return !self.restore_attempts.0.lock().contains(&number);
         }
 
         let peer_status = self.cluster.peer_status();
-        let runner = peer_status
+        let restoring_peer = peer_status
             .get(&node)
             .filter(|peer| matches!(peer.status, Status::Up | Status::Suspect));
-        runner.is_none_or(|peer| {
+        restoring_peer.is_none_or(|peer| {
             peer.news.as_ref().is_some_and(|news| {
                 news.alarms
                     .iter()
@@ -69,21 +70,26 @@ pub(super) struct Claim {
     backups: Arc<Backups>,
     caller: Caller,
     attempt: Attempt,
-    /// The name of the marker bucket that records this restore in the control state. `None` for
-    /// [`Start::Unrecorded`].
+    /// The name of the marker bucket that records this restore in the control state. `None` if the
+    /// limit on the number of buckets leaves no room for a marker ([`Start::Unrecorded`]).
     marker: Option<String>,
     /// Buckets that an earlier attempt may have filled in part.
-    leftovers: BTreeSet<String>,
-    /// The existing bucket whose place the target takes at the end. It is closed too, but never
-    /// written.
+    partly_filled: BTreeSet<String>,
+    /// The existing bucket that the restored one replaces at the end. It is closed during the
+    /// restore too, but never written to.
     pub(super) replaced: Option<String>,
-    /// Whether an earlier attempt has restored the definitions, and all buckets except `leftovers`.
+    /// Whether an earlier attempt has restored the definitions, and all buckets except
+    /// `partly_filled`.
     pub(super) is_resumed: bool,
 }
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        self.backups.attempts.0.lock().remove(&self.attempt.number);
+        self.backups
+            .restore_attempts
+            .0
+            .lock()
+            .remove(&self.attempt.number);
     }
 }
 
@@ -103,23 +109,23 @@ impl Claim {
         backups.control.recheck_access(caller)?;
 
         let attempt = Attempt {
-            node: backups.cluster.who.node,
+            node: backups.cluster.identity.node,
             number: draw(),
         };
-        backups.attempts.0.lock().insert(attempt.number);
+        backups.restore_attempts.0.lock().insert(attempt.number);
         let mut claim = Self {
             backups: Arc::clone(backups),
             caller: caller.clone(),
             attempt,
             marker: None,
-            leftovers: BTreeSet::new(),
+            partly_filled: BTreeSet::new(),
             replaced,
             is_resumed: false,
         };
 
         let earlier = match start {
             Start::Unrecorded if claim.replaced.is_some() => {
-                return Err(refusal_error(Obstacle::TooManyBuckets));
+                return Err(refusal_error(RestoreObstacle::TooManyBuckets));
             }
             Start::Unrecorded => {
                 return backups
@@ -131,7 +137,7 @@ impl Claim {
             Start::Again(earlier) => earlier,
             Start::New => create_marker(backups, caller, &marker).await?,
         };
-        claim.leftovers.extend(
+        claim.partly_filled.extend(
             earlier
                 .closed
                 .iter()
@@ -141,7 +147,7 @@ impl Claim {
         claim.is_resumed = earlier.opened_from.is_some();
 
         targets.retain(|name| claim.must_fill(name));
-        targets.extend(claim.leftovers.iter().chain(&claim.replaced).cloned());
+        targets.extend(claim.partly_filled.iter().chain(&claim.replaced).cloned());
         let record = Unfinished {
             attempt: Some(attempt),
             closed: targets,
@@ -157,40 +163,50 @@ impl Claim {
             )
             .await?;
 
-        // A bucket that was created since the plan may hold acknowledged writes, so it must not
-        // stay closed.
+        // Someone may have created a bucket with a target's name since the restore was planned.
+        // That bucket may hold acknowledged writes, so reopen it and give up.
         backups.control.group.catch_up().await?;
         let state = backups.control.state();
         let is_taken =
             |name: &&String| state.buckets.contains_key(*name) && Some(*name) != record.replaced();
-        if let Some(name) = record.closed.difference(&claim.leftovers).find(is_taken) {
-            let undo = record.retaining(|name| claim.leftovers.contains(name));
+        if let Some(name) = record
+            .closed
+            .difference(&claim.partly_filled)
+            .find(is_taken)
+        {
+            let undo = record.retaining(|name| claim.partly_filled.contains(name));
             claim
                 .submit_step("gives up a restore".to_owned(), undo)
                 .await?;
-            return Err(refusal_error(Obstacle::Taken(name.clone())));
+            return Err(refusal_error(RestoreObstacle::Taken(name.clone())));
         }
         claim.marker = Some(marker);
         Ok(claim)
     }
 
-    /// Fails if machines that do not know that the replaced bucket is closed could acknowledge a
-    /// write to it. That write would be lost, even if it came after the restore.
+    /// Waits until enough nodes know that the replaced bucket is closed, so that the remaining
+    /// nodes cannot form a write quorum. A write that they acknowledged would be lost, even if it
+    /// came after the restore. Fails after [`CLOSE_TIMEOUT`].
     pub(super) async fn check_closed_everywhere(&self) -> Result<(), NodeError> {
         let view = self.backups.control.view();
         let Some(name) = &self.replaced else {
             return Ok(());
         };
-        let numbers = view.state.buckets.get(name).ok_or_else(superseded)?.numbers;
+        let numbers = view
+            .state
+            .buckets
+            .get(name)
+            .ok_or_else(superseded_error)?
+            .numbers;
 
         let deadline = time::mono() + CLOSE_TIMEOUT;
-        let mut unaware: Vec<_> = view.state.layout.nodes.keys().copied().collect();
-        unaware.retain(|node| {
-            *node != self.backups.cluster.who.node && view.state.member(*node).is_some()
+        let mut unaware_nodes: Vec<_> = view.state.layout.nodes.keys().copied().collect();
+        unaware_nodes.retain(|node| {
+            *node != self.backups.cluster.identity.node && view.state.member(*node).is_some()
         });
-        while view.can_write_alone(numbers, &unaware) {
+        while view.can_write_alone(numbers, &unaware_nodes) {
             if time::mono() >= deadline {
-                let names = unaware
+                let names = unaware_nodes
                     .iter()
                     .filter_map(|node| Some(&view.state.member(*node)?.name));
                 return Err(refusal_error(format!(
@@ -200,47 +216,47 @@ impl Claim {
                 )));
             }
 
-            let indexes = join_all(
-                unaware
+            let view_indexes = join_all(
+                unaware_nodes
                     .iter()
                     .map(|node| self.backups.cluster.view_index_of(*node)),
             )
             .await;
             let is_behind =
                 |(_, index): &(_, Option<u64>)| index.is_none_or(|index| index < view.index);
-            unaware = unaware
+            unaware_nodes = unaware_nodes
                 .into_iter()
-                .zip(indexes)
+                .zip(view_indexes)
                 .filter(is_behind)
                 .map(|(node, _)| node)
                 .collect();
-            if !unaware.is_empty() {
+            if !unaware_nodes.is_empty() {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
         Ok(())
     }
 
-    /// Whether this attempt must fill the bucket. False if an earlier attempt has finished it, or
-    /// it was removed since.
+    /// Whether this attempt must fill the bucket. False if an earlier attempt has finished the
+    /// bucket, or if the bucket was removed after that attempt.
     pub(super) fn must_fill(&self, bucket: &str) -> bool {
-        !self.is_resumed || self.leftovers.contains(bucket)
+        !self.is_resumed || self.partly_filled.contains(bucket)
     }
 
-    /// Whether clients are kept out of the buckets.
+    /// Whether the target buckets are closed to clients, which requires a marker bucket.
     pub(super) fn is_exclusive(&self) -> bool {
         self.marker.is_some()
     }
 
-    /// Creates the buckets empty. Each gets a new id, so that delayed writes of an earlier attempt
-    /// cannot reach it.
+    /// Creates the target buckets without values. Each gets a new id, so that delayed writes of an
+    /// earlier attempt cannot reach it.
     pub(super) async fn create_buckets(
         &self,
-        heads: Vec<BucketHeader>,
+        headers: Vec<BucketHeader>,
     ) -> Result<Vec<Bucket>, NodeError> {
         let backups = &self.backups;
-        for name in &self.leftovers {
-            self.check_current(Some(name)).await?;
+        for name in &self.partly_filled {
+            self.check_latest_attempt(Some(name)).await?;
             if backups.control.local_bucket(name).is_ok() {
                 self.submit(Command::RemoveBucket { name: name.clone() })
                     .await?;
@@ -257,9 +273,9 @@ impl Claim {
             partition_by,
             indexes,
             ..
-        } in heads
+        } in headers
         {
-            self.check_current(Some(&name)).await?;
+            self.check_latest_attempt(Some(&name)).await?;
             let options = BucketOptions {
                 strong_fields: Some(strong_fields),
                 partition_by: Some(partition_by),
@@ -275,8 +291,8 @@ impl Claim {
                 };
                 self.submit(Command::Schema(create)).await?;
             }
-            if let Some(saved) = fence_floor {
-                let floor = register::floor_after_restore(saved, backups.cluster.time_ms());
+            if let Some(saved_floor) = fence_floor {
+                let floor = register::floor_after_restore(saved_floor, backups.cluster.time_ms());
                 let register = name.clone();
                 self.submit(Command::RaiseFences { register, floor })
                     .await?;
@@ -298,23 +314,24 @@ impl Claim {
     ) -> Result<(), NodeError> {
         self.check_may_open(filled).await?;
 
-        let old = self.record()?;
-        let mut new = Unfinished {
+        let old_record = self.current_record()?;
+        let mut new_record = Unfinished {
             opened_from: Some(backup_time.to_owned()),
-            ..old.clone()
+            ..old_record.clone()
         };
-        new.closed.retain(|name| !filled.contains_key(name));
+        new_record.closed.retain(|name| !filled.contains_key(name));
         // No closed bucket is left if an admin has removed the remaining ones.
-        if new.closed.is_empty() {
+        if new_record.closed.is_empty() {
             return self.finish(filled).await;
         }
 
         let audit_text = format!(
             "opens {} of {} buckets of the restore",
             filled.len(),
-            old.closed.len()
+            old_record.closed.len()
         );
-        self.submit_step(audit_text, new.replacing(&old)).await
+        self.submit_step(audit_text, new_record.replacing(&old_record))
+            .await
     }
 
     /// Opens the last buckets, and ends the restore.
@@ -325,7 +342,7 @@ impl Claim {
         };
 
         if self.replaced.is_some() {
-            let replace = RestoreCommand::ReplaceBucket(Box::new(self.record()?));
+            let replace = RestoreCommand::ReplaceBucket(Box::new(self.current_record()?));
             return self.submit(Command::Restore(replace)).await;
         }
 
@@ -334,17 +351,17 @@ impl Claim {
             .await
     }
 
-    /// Gives up a restore in place, so that the replaced bucket opens with its old content. Returns
-    /// whether it did.
+    /// Aborts a restore that was to replace an existing bucket, which reopens with its old content.
+    /// Returns whether a bucket was reopened.
     pub(super) async fn reopen_replaced(&self) -> bool {
         let Some(replaced) = &self.replaced else {
             return false;
         };
         let give_up = async {
             self.backups.control.group.catch_up().await?;
-            self.record()?;
+            self.current_record()?;
             self.backups
-                .keys
+                .kv
                 .remove_bucket(&self.caller, &staging_bucket(replaced), &Default::default())
                 .await
         };
@@ -366,7 +383,7 @@ impl Claim {
     }
 
     async fn check_may_open(&self, filled: &BTreeMap<String, Bucket>) -> Result<(), NodeError> {
-        self.check_current(None).await?;
+        self.check_latest_attempt(None).await?;
         filled
             .values()
             .try_for_each(|bucket| self.check_writable(bucket))
@@ -374,14 +391,14 @@ impl Claim {
 
     /// The record of this restore in the control state. Fails unless this is still the latest
     /// attempt.
-    fn record(&self) -> Result<Unfinished, NodeError> {
+    fn current_record(&self) -> Result<Unfinished, NodeError> {
         let record = self
             .marker
             .as_ref()
             .and_then(|marker| self.backups.control.state().unfinished_restore(marker));
         record
             .filter(|record| record.attempt == Some(self.attempt))
-            .ok_or_else(superseded)
+            .ok_or_else(superseded_error)
     }
 
     /// Fails when the bucket is gone, or the caller has lost its access.
@@ -392,26 +409,26 @@ impl Claim {
             .view()
             .bucket(bucket.id)
             .map(drop)
-            .ok_or_else(superseded)
+            .ok_or_else(superseded_error)
     }
 
     /// Fails unless this is still the latest attempt, and `bucket` is still closed.
-    async fn check_current(&self, bucket: Option<&String>) -> Result<(), NodeError> {
+    async fn check_latest_attempt(&self, bucket: Option<&String>) -> Result<(), NodeError> {
         self.backups.control.recheck_access(&self.caller)?;
         if !self.is_exclusive() {
             return Ok(());
         }
 
         self.backups.control.group.catch_up().await?;
-        let record = self.record()?;
+        let record = self.current_record()?;
         if bucket.is_some_and(|name| !record.closed.contains(name)) {
-            return Err(superseded());
+            return Err(superseded_error());
         }
         Ok(())
     }
 }
 
-fn superseded() -> NodeError {
+fn superseded_error() -> NodeError {
     NodeError::Unsuitable("one of its buckets was removed, or another restore took over".to_owned())
 }
 
@@ -446,7 +463,8 @@ async fn plan(
     }
 }
 
-/// Creates the marker bucket of a new restore, and returns its record, which closes nothing yet.
+/// Creates the marker bucket of a new restore, and returns the restore's record, which lists no
+/// closed buckets yet.
 async fn create_marker(
     backups: &Backups,
     caller: &Caller,

@@ -1,6 +1,6 @@
 //! Decides whether the cluster has a recent automatic backup, on any machine or in S3. Each node
-//! finds that out for itself by asking its peers, so the decision needs no shared state and works
-//! with any scheduler.
+//! decides on its own by surveying its peers, so the decision needs no shared state and works with
+//! any scheduler.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -18,16 +18,17 @@ use ringfort_proto::kv::backup::Schedule;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
 use std::sync::Arc;
 
-/// How often a node checks its own memory for a change.
+/// How often a node re-evaluates the coverage from what it already knows, without asking its peers.
 const CHECK_EVERY: Duration = Duration::from_secs(5);
 /// How often a node asks its peers while the cluster has a recent backup, and while it has none.
 const SURVEY_EVERY: Duration = Duration::from_secs(600);
 const SURVEY_EVERY_WITHOUT_BACKUP: Duration = Duration::from_secs(60);
-/// The first default backup waits this long after the first data or a start. By then a site has
-/// more than its first key, and an updated machine has passed its test.
+/// The delay of the first default backup (one in the data directory), counted from the first write
+/// or the node's start. By then the cluster has more than its first key, and a newly installed
+/// release has passed its test.
 const FIRST_BACKUP_AFTER: Duration = Duration::from_secs(300);
-/// How long a cluster may have data and no backup before that is a fault. Several machines get
-/// their turn in it.
+/// How long a cluster may have data and no backup before the backup counts as missing. This is long
+/// enough for several nodes to attempt one.
 const MISSING_AFTER: Duration = Duration::from_secs(1800);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -47,12 +48,12 @@ pub enum CoverageState {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "BackupCoverage")]
 pub struct CoverageView {
-    /// `off`, `empty` (no data), `recent`, `pending` (the first one is due soon or running) or
+    /// `off`, `empty` (no data), `recent`, `pending` (a backup is due soon or running) or
     /// `missing`.
     pub state: CoverageState,
     /// When the newest automatic backup began, on any machine or in S3.
     pub newest: Option<String>,
-    /// The same in words.
+    /// The state as a sentence for people to read.
     pub text: String,
 }
 
@@ -68,41 +69,42 @@ struct Survey {
     is_configured: bool,
 }
 
-/// The node's knowledge. It reads no clock, and all times are those of the wall clock.
+/// What this node knows about the cluster's backups. Its methods read no clock themselves, and all
+/// times are wall clock times.
 #[derive(Debug, Clone, Copy, Default)]
-struct Knowledge {
+struct CoverageTracker {
     /// The last time at which no backup was needed, or else the node's start.
     needed_since_ms: u64,
-    checked_ms: u64,
+    last_checked_ms: u64,
     has_data: bool,
     survey: Option<Survey>,
     verdict: CoverageState,
     /// Whether the scheduler was woken for the current lack of a backup.
-    has_woken: bool,
+    has_woken_scheduler: bool,
 }
 
-impl Knowledge {
-    fn is_recent(&self, every: Duration, now_ms: u64) -> bool {
+impl CoverageTracker {
+    fn is_recent(&self, interval: Duration, now_ms: u64) -> bool {
         let newest_ms = self.survey.and_then(|survey| survey.newest_ms);
         newest_ms.is_some_and(|at_ms| {
             !Schedule {
                 dir: (),
-                every,
+                every: interval,
                 keep: 1,
             }
             .is_too_old(at_ms, now_ms)
         })
     }
 
-    fn evaluate(&self, is_on: bool, every: Duration, now_ms: u64) -> CoverageState {
-        // A backup that starts after the alarm was raised may fail again, so only its end clears
-        // the alarm.
+    fn evaluate(&self, is_on: bool, interval: Duration, now_ms: u64) -> CoverageState {
+        // A backup that starts after the alarm was raised may fail again, so only its completion
+        // clears the alarm.
         let is_underway = self.verdict != CoverageState::Missing
             && self.survey.is_none_or(|survey| survey.is_running);
 
         if !is_on {
             CoverageState::Off
-        } else if self.is_recent(every, now_ms) {
+        } else if self.is_recent(interval, now_ms) {
             CoverageState::Recent
         } else if !self.has_data {
             CoverageState::Empty
@@ -113,8 +115,8 @@ impl Knowledge {
         }
     }
 
-    fn needs_survey(&self, every: Duration, now_ms: u64) -> bool {
-        let period = if self.is_recent(every, now_ms) {
+    fn needs_survey(&self, interval: Duration, now_ms: u64) -> bool {
+        let period = if self.is_recent(interval, now_ms) {
             SURVEY_EVERY
         } else {
             SURVEY_EVERY_WITHOUT_BACKUP
@@ -123,10 +125,10 @@ impl Knowledge {
             .is_none_or(|survey| survey.at_ms.abs_diff(now_ms) >= millis(period))
     }
 
-    /// When the node at `place` in the order of turns makes a default backup, if its turn is at
-    /// `turn_ms`. `None` if it makes none. Without a recent backup the nodes do not wait for their
-    /// turns, but still start one after the other.
-    fn default_backup_ms(&self, place: u64, turn_ms: u64) -> Option<u64> {
+    /// When this node should make a default backup, or `None` if it should make none. Nodes take
+    /// turns: this node has `turn_position` in the rotation, and its regular turn is at `turn_ms`.
+    /// If the cluster has no recent backup, the nodes start earlier, but still one after another.
+    fn default_backup_ms(&self, turn_position: u64, turn_ms: u64) -> Option<u64> {
         let survey = self
             .survey
             .filter(|survey| self.has_data && !survey.is_configured)?;
@@ -137,7 +139,7 @@ impl Knowledge {
             CoverageState::Pending | CoverageState::Missing
         ) && !survey.is_running;
         let at_ms = if is_urgent {
-            turn_ms.min(after_delays(place + 1))
+            turn_ms.min(after_delays(turn_position + 1))
         } else {
             turn_ms
         };
@@ -146,9 +148,9 @@ impl Knowledge {
 }
 
 pub(super) struct Coverage {
-    knowledge: Mutex<Knowledge>,
+    tracker: Mutex<CoverageTracker>,
     /// The time of the cluster's newest backup in S3, as far as this node knows, or 0.
-    pub uploaded_ms: AtomicU64,
+    pub newest_upload_ms: AtomicU64,
     /// Wakes the scheduler when the cluster starts to need a backup from this node.
     pub backup_needed: Notify,
 }
@@ -156,50 +158,52 @@ pub(super) struct Coverage {
 impl Coverage {
     pub fn new() -> Self {
         let now_ms = WallTime::now().as_millis();
-        let knowledge = Knowledge {
+        let tracker = CoverageTracker {
             needed_since_ms: now_ms,
-            checked_ms: now_ms,
-            ..Knowledge::default()
+            last_checked_ms: now_ms,
+            ..CoverageTracker::default()
         };
         Self {
-            knowledge: Mutex::new(knowledge),
-            uploaded_ms: AtomicU64::new(0),
+            tracker: Mutex::new(tracker),
+            newest_upload_ms: AtomicU64::new(0),
             backup_needed: Notify::new(),
         }
     }
 
     pub fn verdict(&self) -> CoverageState {
-        self.knowledge.lock().verdict
+        self.tracker.lock().verdict
     }
 
     /// When the cluster's newest automatic backup began.
     pub fn newest_ms(&self) -> Option<u64> {
-        self.knowledge.lock().survey?.newest_ms
+        self.tracker.lock().survey?.newest_ms
     }
 
-    /// Whether any machine has a `backup_dir` or uploads to S3, which replaces the default backups
-    /// of all.
+    /// Whether any machine has a `backup_dir` or uploads to S3. If so, no machine makes default
+    /// backups.
     pub fn is_configured(&self) -> bool {
-        self.knowledge
+        self.tracker
             .lock()
             .survey
             .is_some_and(|survey| survey.is_configured)
     }
 
-    /// See [`Knowledge::default_backup_ms`].
-    pub fn default_backup_ms(&self, place: u64, turn_ms: u64) -> Option<u64> {
-        self.knowledge.lock().default_backup_ms(place, turn_ms)
+    /// See [`CoverageTracker::default_backup_ms`].
+    pub fn default_backup_ms(&self, turn_position: u64, turn_ms: u64) -> Option<u64> {
+        self.tracker
+            .lock()
+            .default_backup_ms(turn_position, turn_ms)
     }
 
     /// Makes the next check ask the peers, because a backup or a setting has changed.
     pub fn expire_survey(&self) {
-        if let Some(survey) = &mut self.knowledge.lock().survey {
+        if let Some(survey) = &mut self.tracker.lock().survey {
             survey.at_ms = 0;
         }
     }
 
     pub fn record_upload(&self, newest_ms: u64) {
-        if self.uploaded_ms.swap(newest_ms, Ordering::Relaxed) != newest_ms {
+        if self.newest_upload_ms.swap(newest_ms, Ordering::Relaxed) != newest_ms {
             self.expire_survey();
         }
     }
@@ -207,82 +211,91 @@ impl Coverage {
 
 impl Backups {
     /// Whether this machine makes automatic backups of any kind.
-    pub(super) fn is_on(&self) -> bool {
-        let settings = self.configuration.now();
+    pub(super) fn makes_automatic_backups(&self) -> bool {
+        let settings = self.configuration.current();
         settings.backups.is_some() || settings.s3_backups.is_some()
     }
 
-    fn update_verdict(&self) -> Knowledge {
+    fn update_verdict(&self) -> CoverageTracker {
         let now_ms = WallTime::now().as_millis();
-        let is_on = self.is_on();
-        let every = self.configuration.now().backup_every;
-        let (place, _) = self.turn();
-        let has_data = plan::has_data(&self.control.state(), &self.store, self.cluster.who.node);
+        let is_on = self.makes_automatic_backups();
+        let interval = self.configuration.current().backup_every;
+        let (turn_position, _) = self.schedule_slot();
+        let has_data = plan::has_data(
+            &self.control.state(),
+            &self.store,
+            self.cluster.identity.node,
+        );
 
-        let mut knowledge = self.coverage.knowledge.lock();
-        knowledge.has_data = has_data;
+        let mut tracker = self.coverage.tracker.lock();
+        tracker.has_data = has_data;
         // The key counts lag behind the writes, so they show only that there was no data at the
         // previous check.
-        let previous_ms = std::mem::replace(&mut knowledge.checked_ms, now_ms);
+        let previous_ms = std::mem::replace(&mut tracker.last_checked_ms, now_ms);
         if !is_on || !has_data {
-            knowledge.needed_since_ms = previous_ms;
+            tracker.needed_since_ms = previous_ms;
         }
-        knowledge.needed_since_ms = knowledge.needed_since_ms.min(now_ms);
-        knowledge.verdict = knowledge.evaluate(is_on, every, now_ms);
+        tracker.needed_since_ms = tracker.needed_since_ms.min(now_ms);
+        tracker.verdict = tracker.evaluate(is_on, interval, now_ms);
 
-        let is_needed = knowledge.verdict == CoverageState::Missing
-            || knowledge
-                .default_backup_ms(place, u64::MAX)
+        let is_needed = tracker.verdict == CoverageState::Missing
+            || tracker
+                .default_backup_ms(turn_position, u64::MAX)
                 .is_some_and(|at_ms| at_ms <= now_ms);
-        if !std::mem::replace(&mut knowledge.has_woken, is_needed) && is_needed {
+        if !std::mem::replace(&mut tracker.has_woken_scheduler, is_needed) && is_needed {
             self.coverage.backup_needed.notify_one();
         }
-        *knowledge
+        *tracker
     }
 
-    /// The newest of the times of backups, without 0 and without those in the future.
-    pub(super) fn newest(&self, times: impl IntoIterator<Item = u64>, now_ms: u64) -> Option<u64> {
+    /// The latest of the backup times, ignoring 0 (which means none) and times in the future.
+    pub(super) fn newest_backup_ms(
+        &self,
+        times: impl IntoIterator<Item = u64>,
+        now_ms: u64,
+    ) -> Option<u64> {
         let schedule = Schedule {
             dir: (),
-            every: self.configuration.now().backup_every,
+            every: self.configuration.current().backup_every,
             keep: 1,
         };
         schedule.newest(times.into_iter().filter(|at_ms| *at_ms > 0), now_ms)
     }
 
-    /// Takes in the machines' reports. If some are absent, what they reported earlier still counts.
+    /// Records the machines' reports. If some machines did not respond, the previous survey's
+    /// newest backup and configured destination still count.
     pub(super) fn record_survey(&self, machines: &[MachineBackups], is_complete: bool) {
         let now_ms = WallTime::now().as_millis();
-        let mut knowledge = self.coverage.knowledge.lock();
-        let earlier = if is_complete { None } else { knowledge.survey };
+        let mut tracker = self.coverage.tracker.lock();
+        let earlier = if is_complete { None } else { tracker.survey };
         let earlier = earlier.unwrap_or_default();
         let times = machines
             .iter()
             .filter_map(MachineBackups::newest_ms)
             .chain(earlier.newest_ms);
-        knowledge.survey = Some(Survey {
+        tracker.survey = Some(Survey {
             at_ms: now_ms,
-            newest_ms: self.newest(times, now_ms),
+            newest_ms: self.newest_backup_ms(times, now_ms),
             is_running: machines.iter().any(|machine| !machine.running.is_empty()),
             is_on: machines.iter().any(|machine| machine.mode() != OFF),
             is_configured: earlier.is_configured
                 || machines.iter().any(|machine| machine.mode() == CONFIGURED),
         });
-        drop(knowledge);
+        drop(tracker);
         self.update_verdict();
     }
 
     /// The state as of the last [`Self::cluster_status`].
     pub fn coverage(&self) -> CoverageView {
         let now_ms = WallTime::now().as_millis();
-        let knowledge = *self.coverage.knowledge.lock();
-        let survey = knowledge.survey.unwrap_or_default();
+        let tracker = *self.coverage.tracker.lock();
+        let survey = tracker.survey.unwrap_or_default();
         let age = survey
             .newest_ms
-            .map(|at_ms| units::lasting(now_ms.saturating_sub(at_ms)));
+            .map(|at_ms| units::two_unit_duration(now_ms.saturating_sub(at_ms)));
 
-        let is_on = self.is_on() || survey.is_on;
-        let state = knowledge.evaluate(is_on, self.configuration.now().backup_every, now_ms);
+        let is_on = self.makes_automatic_backups() || survey.is_on;
+        let state = tracker.evaluate(is_on, self.configuration.current().backup_every, now_ms);
         let text = match (state, age) {
             (CoverageState::Off, _) if self.control.state().is_restored_copy() => {
                 "a restored copy writes no backup outside its data directory until it is promoted"
@@ -314,18 +327,18 @@ impl Backups {
     }
 }
 
-/// Keeps the verdict up to date. It sends nothing and reads no file while the cluster is empty or
-/// backups are off.
+/// Keeps the coverage state up to date. This worker sends nothing and reads no file while the
+/// cluster is empty or backups are off.
 impl Worker for Backups {
     const NAME: &str = "backup coverage";
     const STOP: Stop = Stop::Cancel;
 
     async fn work(self: &Arc<Self>, _: &mut ()) -> Wake {
-        let every = self.configuration.now().backup_every;
-        let knowledge = self.update_verdict();
-        if self.is_on()
-            && knowledge.has_data
-            && knowledge.needs_survey(every, WallTime::now().as_millis())
+        let interval = self.configuration.current().backup_every;
+        let tracker = self.update_verdict();
+        if self.makes_automatic_backups()
+            && tracker.has_data
+            && tracker.needs_survey(interval, WallTime::now().as_millis())
         {
             Box::pin(self.cluster_status()).await;
         }
@@ -337,37 +350,37 @@ impl Worker for Backups {
 mod tests {
     use std::time::Duration;
 
-    use super::{CoverageState, Knowledge, Survey};
+    use super::{CoverageState, CoverageTracker, Survey};
 
     const MINUTE: u64 = 60_000;
     const DAY: u64 = 1440 * MINUTE;
     const START: u64 = 100 * DAY;
 
-    fn with_data(survey: Survey, verdict: CoverageState) -> Knowledge {
-        Knowledge {
+    fn tracker_with_data(survey: Survey, verdict: CoverageState) -> CoverageTracker {
+        CoverageTracker {
             needed_since_ms: START,
             has_data: true,
             survey: Some(survey),
             verdict,
-            ..Knowledge::default()
+            ..CoverageTracker::default()
         }
     }
 
     #[test]
     fn a_backup_is_missing_only_after_the_machines_had_time_to_make_one() {
-        let evaluate = |knowledge: Knowledge, after_ms| {
-            knowledge.evaluate(true, Duration::from_millis(DAY), START + after_ms)
+        let evaluate = |tracker: CoverageTracker, after_ms| {
+            tracker.evaluate(true, Duration::from_millis(DAY), START + after_ms)
         };
-        let none = with_data(Survey::default(), CoverageState::Pending);
+        let without_backup = tracker_with_data(Survey::default(), CoverageState::Pending);
         assert_eq!(
-            [29, 31].map(|minutes| evaluate(none, minutes * MINUTE)),
+            [29, 31].map(|minutes| evaluate(without_backup, minutes * MINUTE)),
             [CoverageState::Pending, CoverageState::Missing]
         );
         assert_eq!(
             evaluate(
-                Knowledge {
+                CoverageTracker {
                     has_data: false,
-                    ..none
+                    ..without_backup
                 },
                 DAY
             ),
@@ -375,16 +388,16 @@ mod tests {
         );
         assert_eq!(
             evaluate(
-                Knowledge {
+                CoverageTracker {
                     survey: None,
-                    ..none
+                    ..without_backup
                 },
                 DAY
             ),
             CoverageState::Pending
         );
         assert_eq!(
-            none.evaluate(false, Duration::from_millis(DAY), START + DAY),
+            without_backup.evaluate(false, Duration::from_millis(DAY), START + DAY),
             CoverageState::Off
         );
 
@@ -393,15 +406,15 @@ mod tests {
             ..Survey::default()
         };
         assert_eq!(
-            evaluate(with_data(running, CoverageState::Pending), DAY),
+            evaluate(tracker_with_data(running, CoverageState::Pending), DAY),
             CoverageState::Pending
         );
         assert_eq!(
-            evaluate(with_data(running, CoverageState::Missing), DAY),
+            evaluate(tracker_with_data(running, CoverageState::Missing), DAY),
             CoverageState::Missing
         );
 
-        let one = with_data(
+        let with_backup = tracker_with_data(
             Survey {
                 newest_ms: Some(START),
                 ..Survey::default()
@@ -409,7 +422,7 @@ mod tests {
             CoverageState::Recent,
         );
         assert_eq!(
-            [2, 3].map(|days| evaluate(one, days * DAY)),
+            [2, 3].map(|days| evaluate(with_backup, days * DAY)),
             [CoverageState::Recent, CoverageState::Missing]
         );
     }
@@ -417,39 +430,45 @@ mod tests {
     #[test]
     fn a_node_skips_the_wait_for_its_turn_only_while_the_cluster_has_no_backup() {
         let turn_ms = START + DAY;
-        let none = with_data(Survey::default(), CoverageState::Pending);
-        assert_eq!(none.default_backup_ms(0, 0), Some(START + 5 * MINUTE));
+        let without_backup = tracker_with_data(Survey::default(), CoverageState::Pending);
         assert_eq!(
-            none.default_backup_ms(2, turn_ms),
+            without_backup.default_backup_ms(0, 0),
+            Some(START + 5 * MINUTE)
+        );
+        assert_eq!(
+            without_backup.default_backup_ms(2, turn_ms),
             Some(START + 15 * MINUTE)
         );
 
-        let running = with_data(
+        let running = tracker_with_data(
             Survey {
                 is_running: true,
                 ..Survey::default()
             },
             CoverageState::Pending,
         );
-        for covered in [running, with_data(Survey::default(), CoverageState::Recent)] {
+        for covered in [
+            running,
+            tracker_with_data(Survey::default(), CoverageState::Recent),
+        ] {
             assert_eq!(covered.default_backup_ms(2, turn_ms), Some(turn_ms));
         }
 
-        let configured = with_data(
+        let configured = tracker_with_data(
             Survey {
                 is_configured: true,
                 ..Survey::default()
             },
             CoverageState::Missing,
         );
-        for needs_none in [
+        for needs_no_default_backup in [
             configured,
-            Knowledge {
+            CoverageTracker {
                 has_data: false,
-                ..none
+                ..without_backup
             },
         ] {
-            assert_eq!(needs_none.default_backup_ms(0, 0), None);
+            assert_eq!(needs_no_default_backup.default_backup_ms(0, 0), None);
         }
     }
 }

@@ -1,12 +1,14 @@
-//! Manages the space of the default backups, which lie in the data directory. All calls block.
+//! Manages the disk space of the default backups. These are the automatic backups that a node
+//! stores in its data directory if no other destination is configured. All calls block.
 //!
-//! Three rules hold, and an earlier one wins:
+//! Three rules apply, in order of priority:
 //! 1. Writes come first. Backups are deleted before the node would refuse writes for lack of space.
-//! 2. The best backup is never deleted for the sake of a new one, which may fail.
-//! 3. The files, with the one that is being written, stay within `backup_space`.
+//! 2. The best backup, normally the newest one with values, is never deleted to make room for a
+//!    new backup, which may fail.
+//! 3. The files, including the one that is being written, stay within `backup_space`.
 //!
-//! Only Ringfort writes here, so the rules cover all backups in the directory, also those that came
-//! with a copy of it.
+//! Only Ringfort writes here, so the rules cover all backups in the directory, including any that
+//! were copied along with the data directory.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -21,16 +23,17 @@ use ringfort_config::shared::DEFAULT_BACKUPS;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_store::space;
 
-/// The best backup is deleted when the free space is this close to the reserve. At full speed, the
-/// node writes about this much between two checks.
-const LAST_MARGIN_BYTES: u64 = 32 << 20;
+/// Even the best backup is deleted once the free space is within this margin of the level at which
+/// writes are refused. At full speed, the node writes about this much between two checks.
+const CRITICAL_MARGIN_BYTES: u64 = 32 << 20;
 
 #[derive(Clone)]
 pub(super) struct DefaultDir {
     pub path: PathBuf,
     disk: Arc<DataDisk>,
+    /// The size limit for the backups, from the setting `backup_space`.
     share: DiskShare,
-    /// The free space that backups leave on the disk.
+    /// The free space that backups must leave on the disk.
     reserved_bytes: u64,
 }
 
@@ -40,52 +43,54 @@ pub(super) struct Usage {
     pub used: u64,
     pub limit: u64,
     free: u64,
-    /// The free space that backups leave.
-    reserved: u64,
+    /// The free space that backups must leave on the disk.
+    backup_headroom: u64,
     /// The free space below which writes are refused.
-    reserve: u64,
+    write_reserve: u64,
 }
 
 impl Usage {
-    /// What must be deleted before `bytes` more fit.
+    /// The number of bytes that must be freed to make room for `bytes` more.
     fn shortfall(self, bytes: u64) -> u64 {
         let over_limit = self.used.saturating_add(bytes).saturating_sub(self.limit);
         over_limit.max(
-            self.reserved
+            self.backup_headroom
                 .saturating_add(bytes)
                 .saturating_sub(self.free),
         )
     }
 
-    /// What a new file may take once `freed` bytes are deleted: by the share, and by the disk.
+    /// The space for a new file once `freed` bytes are deleted: first what `backup_space` allows,
+    /// then what the disk's free space allows.
     fn room_after(self, freed: u64) -> (u64, u64) {
         (
             self.limit.saturating_add(freed).saturating_sub(self.used),
-            (self.free + freed).saturating_sub(self.reserved),
+            (self.free + freed).saturating_sub(self.backup_headroom),
         )
     }
 
-    /// How many backups to delete, so that the others keep to the share and leave room for writes.
-    /// `sizes` begins with the most dispensable one.
+    /// How many backups to delete, so that the rest stay within `backup_space` and leave room for
+    /// writes. `sizes` begins with the least valuable backup and ends with the best.
     fn count_to_reclaim(self, sizes: &[u64]) -> usize {
         let Some((best, others)) = sizes.split_last() else {
             return 0;
         };
         let free_without_others = self.free + others.iter().sum::<u64>();
 
-        // If something else has filled the disk, losing the backups would not let a single write
-        // through.
-        if free_without_others + best <= self.reserve {
+        // If other data has filled the disk, writes would still be refused after deleting every
+        // backup. Enforce only `backup_space` then.
+        if free_without_others + best <= self.write_reserve {
             return count_to_free(others, self.used.saturating_sub(self.limit));
         }
-        if free_without_others < self.reserve.saturating_add(LAST_MARGIN_BYTES) {
+        if free_without_others < self.write_reserve.saturating_add(CRITICAL_MARGIN_BYTES) {
             return sizes.len();
         }
         count_to_free(others, self.shortfall(0))
     }
 }
 
-/// How many of the first `sizes` add up to `bytes`; all if they do not.
+/// How many leading entries of `sizes` are needed to reach `bytes`. Returns the number of all
+/// entries if their sum is less.
 fn count_to_free(sizes: &[u64], bytes: u64) -> usize {
     let mut freed = 0;
     let is_needed = |size: &&u64| {
@@ -101,7 +106,7 @@ impl Backups {
         DefaultDir {
             path: self.default_path(),
             disk: Arc::clone(&self.disk),
-            share: self.configuration.now().backup_space,
+            share: self.configuration.current().backup_space,
             reserved_bytes: SpaceBudget::reserved_bytes(&self.disk, &self.store),
         }
     }
@@ -116,7 +121,8 @@ impl Backups {
 }
 
 impl DefaultDir {
-    /// Measures the directory, and reports its size to the disk's forecast.
+    /// Measures the directory, and reports its size as reclaimable space, for the forecast of when
+    /// the disk will be full.
     pub fn usage(&self) -> io::Result<Usage> {
         let used = files::total_bytes(&self.path)?;
         self.disk.set_reclaimable(used);
@@ -126,8 +132,8 @@ impl DefaultDir {
             used,
             limit: self.share.bytes(space.total),
             free: space.free,
-            reserved: self.reserved_bytes,
-            reserve: self.disk.reserve(),
+            backup_headroom: self.reserved_bytes,
+            write_reserve: self.disk.reserve_bytes(),
         })
     }
 
@@ -139,10 +145,13 @@ impl DefaultDir {
             .is_some_and(|space| space.free < self.reserved_bytes)
     }
 
-    /// What a new backup may take, if all but the best one are deleted for it.
-    pub fn obtainable(&self) -> io::Result<u64> {
-        let (by_share, by_disk) = self.usage()?.room_after(self.dispensable()?.1.iter().sum());
-        Ok(by_share.min(by_disk))
+    /// The number of bytes available to a new backup if all old backups except the best are
+    /// deleted.
+    pub fn obtainable_bytes(&self) -> io::Result<u64> {
+        let (room_in_limit, room_on_disk) = self
+            .usage()?
+            .room_after(self.all_but_best()?.1.iter().sum());
+        Ok(room_in_limit.min(room_on_disk))
     }
 
     /// Deletes old backups until `bytes` more fit. If they cannot fit, it deletes nothing and
@@ -153,7 +162,7 @@ impl DefaultDir {
             return Ok(true);
         }
 
-        let (paths, sizes) = self.dispensable()?;
+        let (paths, sizes) = self.all_but_best()?;
         if sizes.iter().sum::<u64>() < shortfall {
             return Ok(false);
         }
@@ -164,14 +173,15 @@ impl DefaultDir {
         Ok(true)
     }
 
-    /// Deletes the backups that exceed the share, or whose space writes need. Returns how many.
+    /// Deletes backups that exceed `backup_space`, or that take up space needed for writes. Returns
+    /// the number deleted.
     pub fn reclaim(&self) -> io::Result<usize> {
         let usage = self.usage()?;
         if usage.shortfall(0) == 0 {
             return Ok(0);
         }
 
-        let (paths, sizes) = self.ranked()?;
+        let (paths, sizes) = self.ranked_backups()?;
         let count = usage.count_to_reclaim(&sizes);
         for path in paths.iter().take(count) {
             files::remove(path)?;
@@ -184,7 +194,7 @@ impl DefaultDir {
     pub fn remove_older_than(&self, at_ms: u64) -> io::Result<()> {
         let old = files::list(&self.path)?
             .into_iter()
-            .filter(|(made_ms, _)| *made_ms < at_ms);
+            .filter(|(created_ms, _)| *created_ms < at_ms);
         old.map(|(_, file)| self.path.join(file.name))
             .try_for_each(|path| files::remove(&path))
     }
@@ -192,10 +202,10 @@ impl DefaultDir {
     /// The error for a backup of `needed` bytes, when there is room for only `available`.
     pub fn out_of_space(&self, needed: u64, available: u64) -> io::Result<io::Error> {
         let usage = self.usage()?;
-        let (by_share, by_disk) = usage.room_after(self.dispensable()?.1.iter().sum());
-        if by_disk < by_share {
+        let (room_in_limit, room_on_disk) = usage.room_after(self.all_but_best()?.1.iter().sum());
+        if room_on_disk < room_in_limit {
             let advice = "free some space, leave buckets out with `backup_without`, or set `backup_dir` or S3";
-            return Ok(room::no_room(
+            return Ok(room::no_room_error(
                 needed,
                 available,
                 "the disk can spare",
@@ -203,38 +213,43 @@ impl DefaultDir {
             ));
         }
 
-        let subject = format!(
+        let limit_description = format!(
             "beside the newest backup, `backup_space` ({}) leaves",
             units::size(usage.limit)
         );
         let advice = "raise it, leave buckets out with `backup_without`, or set `backup_dir` or S3";
-        Ok(room::no_room(needed, available, &subject, advice))
+        Ok(room::no_room_error(
+            needed,
+            available,
+            &limit_description,
+            advice,
+        ))
     }
 
-    /// Like [`Self::ranked`], without the best backup.
-    fn dispensable(&self) -> io::Result<(Vec<PathBuf>, Vec<u64>)> {
-        let (mut paths, mut sizes) = self.ranked()?;
+    /// Like [`Self::ranked_backups`], without the best backup.
+    fn all_but_best(&self) -> io::Result<(Vec<PathBuf>, Vec<u64>)> {
+        let (mut paths, mut sizes) = self.ranked_backups()?;
         paths.pop();
         sizes.pop();
         Ok((paths, sizes))
     }
 
-    /// The paths and sizes of the backups, the most dispensable first. The last one is the best:
-    /// the newest that has values and is not dated in the future.
-    fn ranked(&self) -> io::Result<(Vec<PathBuf>, Vec<u64>)> {
+    /// The paths and sizes of the backups, the least valuable first. The last one is the best: the
+    /// newest that has values and is not dated in the future.
+    fn ranked_backups(&self) -> io::Result<(Vec<PathBuf>, Vec<u64>)> {
         let now_ms = WallTime::now().as_millis();
-        let mut all = Vec::new();
+        let mut backups = Vec::new();
         for (at_ms, file) in files::list(&self.path)? {
             let path = self.path.join(file.name);
-            all.push((
+            backups.push((
                 (files::has_values(&path), at_ms <= now_ms, at_ms),
                 path,
                 file.bytes,
             ));
         }
 
-        sort::by_key(&mut all, |(rank, ..)| *rank);
-        Ok(all
+        sort::by_key(&mut backups, |(rank, ..)| *rank);
+        Ok(backups
             .into_iter()
             .map(|(_, path, bytes)| (path, bytes))
             .unzip())
@@ -248,28 +263,28 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[test]
-    fn writes_win_over_the_best_backup_and_that_wins_over_the_share() {
-        let count = |free, limit| {
+    fn best_backup_is_deleted_to_allow_writes_but_not_to_meet_the_size_limit() {
+        let deleted_count = |free, limit| {
             let usage = Usage {
                 used: 30 * MIB,
                 limit: limit * MIB,
                 free: free * MIB,
-                reserved: 320 * MIB,
-                reserve: 256 * MIB,
+                backup_headroom: 320 * MIB,
+                write_reserve: 256 * MIB,
             };
             usage.count_to_reclaim(&[10 * MIB; 3])
         };
 
         assert_eq!(
-            [30, 29, 19, 1].map(|limit| count(1000, limit)),
+            [30, 29, 19, 1].map(|limit| deleted_count(1000, limit)),
             [0, 1, 2, 2]
         );
         assert_eq!(
-            [320, 319, 305, 268, 267, 230].map(|free| count(free, 100)),
+            [320, 319, 305, 268, 267, 230].map(|free| deleted_count(free, 100)),
             [0, 1, 2, 2, 3, 3]
         );
         assert_eq!(
-            count(200, 100),
+            deleted_count(200, 100),
             0,
             "deleting them all would not get the disk above its reserve"
         );

@@ -28,27 +28,27 @@ impl Write for SharedBuffer {
 
 /// Encrypts a stream. After an error the final chunk is missing, so that no reader mistakes the
 /// file for a complete one.
-pub(super) fn encrypt_stream(keys: &[AgeKey], mut plain: Pieces) -> io::Result<Pieces> {
+pub(super) fn encrypt_stream(keys: &[AgeKey], mut plaintext: Pieces) -> io::Result<Pieces> {
     let ciphertext = SharedBuffer::default();
     let mut writer = age_key::encrypt(keys, ciphertext.clone())?;
     let (sender, chunks) = mpsc::channel(1);
 
-    worker::feed("encrypting a backup", sender.clone(), async move {
-        let take = || std::mem::take(&mut *ciphertext.0.lock()).into();
+    worker::spawn_producer("encrypting a backup", sender.clone(), async move {
+        let take_ciphertext = || std::mem::take(&mut *ciphertext.0.lock()).into();
         let last_chunk = async {
-            while let Some(chunk) = plain.recv().await.transpose()? {
+            while let Some(chunk) = plaintext.recv().await.transpose()? {
                 let write = move || Ok(writer.write_all(&chunk).map(|()| writer));
                 writer = worker::block("encrypting a backup", write)
                     .await
                     .map_err(io::Error::other)??;
                 sender
-                    .send(Ok(take()))
+                    .send(Ok(take_ciphertext()))
                     .await
-                    .map_err(|_gone| io::ErrorKind::BrokenPipe)?;
+                    .map_err(|_receiver_dropped| io::ErrorKind::BrokenPipe)?;
             }
-            writer.finish().map(|_| take())
+            writer.finish().map(|_| take_ciphertext())
         };
-        let _gone = sender.send(last_chunk.await).await;
+        let _receiver_dropped = sender.send(last_chunk.await).await;
     });
     Ok(chunks)
 }
@@ -69,7 +69,8 @@ pub enum DecryptError {
 /// A backup that is being decrypted.
 pub struct Decrypted<'r> {
     pub reader: Box<dyn Read + Send + 'r>,
-    /// The public keys of the key file that opened it. Empty if the backup is not encrypted.
+    /// The public keys that belong to the key file used for decryption. Empty if the backup is not
+    /// encrypted.
     pub public_keys: Vec<String>,
 }
 
@@ -88,14 +89,14 @@ pub fn decrypting_reader<'r>(
     }
 
     let is_encrypted = head == age_key::MAGIC;
-    let whole = Cursor::new(head).chain(file);
+    let whole_file = Cursor::new(head).chain(file);
     match key_file {
         _ if !is_encrypted => Ok(Decrypted {
-            reader: Box::new(whole),
+            reader: Box::new(whole_file),
             public_keys: Vec::new(),
         }),
         Some(key_file) => Ok(Decrypted {
-            reader: Box::new(age_key::decrypt(key_file, whole)?),
+            reader: Box::new(age_key::decrypt(key_file, whole_file)?),
             public_keys: age_key::public_keys(key_file),
         }),
         None => Err(DecryptError::NoKeyFile),

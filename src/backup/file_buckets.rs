@@ -1,6 +1,6 @@
-//! Saves and restores the files of a bucket. A backup lists the files and reads their chunks.
-//! Without a snapshot, it starts a file over if its chunks are deleted meanwhile. A restore uploads
-//! each file as a client would.
+//! Saves and restores the files of a bucket. A backup lists the files and reads their chunks. If
+//! the backup has no snapshot and a file is replaced while it is read, the backup starts that file
+//! again. A restore uploads each file as a client would.
 
 use std::collections::VecDeque;
 use std::io;
@@ -14,7 +14,7 @@ use tokio::task::JoinHandle;
 
 use super::format::{Part, Writer};
 use super::{Output, backup_io_error, refusal_error};
-use ringfort_base::checksum::Running;
+use ringfort_base::checksum::IncrementalSha256;
 use ringfort_base::id::BucketId;
 use ringfort_base::limits::LIST_PAGE_MAX;
 use ringfort_base::{codec, time};
@@ -23,14 +23,14 @@ use ringfort_kv::list::Range;
 use ringfort_kv::snapshot::Snapshot;
 use ringfort_proto::files::Version;
 use ringfort_proto::kv::key::Key;
-use ringfort_proto::kv::rows::Way;
+use ringfort_proto::kv::rows::ScanOrder;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_transfer::export::retries::PageRetries;
 
-/// The most files that a restore uploads concurrently. Concurrency lets small files share disk
-/// syncs.
+/// The maximum number of files that a restore uploads concurrently. Concurrency lets small files
+/// share disk syncs.
 const CONCURRENT_UPLOADS_MAX: usize = 16;
 
 /// The metadata of a file. Its content follows in [`Part::Bytes`] lines.
@@ -73,7 +73,7 @@ impl FileHead {
         let options = UploadOptions {
             content_type: self.content_type,
             size: Some(self.size),
-            sha256: Some(codec::from_hex(&self.sha256).ok_or_else(damaged)?),
+            sha256: Some(codec::from_hex(&self.sha256).ok_or_else(damaged_error)?),
             at_ms: time::parse_rfc3339(&self.at),
             ..UploadOptions::default()
         };
@@ -81,12 +81,12 @@ impl FileHead {
     }
 }
 
-fn damaged() -> NodeError {
+fn damaged_error() -> NodeError {
     refusal_error("the backup is damaged: one of its files does not match its SHA-256")
 }
 
 fn decode(text: &str) -> Result<Vec<u8>, NodeError> {
-    codec::from_base64(text).ok_or_else(damaged)
+    codec::from_base64(text).ok_or_else(damaged_error)
 }
 
 pub(super) async fn save(
@@ -109,11 +109,11 @@ pub(super) async fn save(
         let range = Range {
             prefix: Vec::new(),
             after,
-            way: Way::Forward,
+            direction: ScanOrder::Forward,
         };
         let mut retries = PageRetries::default();
         let page = loop {
-            let listed = match snapshot {
+            let list_result = match snapshot {
                 Some(snapshot) => {
                     files
                         .list_at(snapshot, bucket, range.clone(), LIST_PAGE_MAX)
@@ -121,7 +121,7 @@ pub(super) async fn save(
                 }
                 None => files.list(bucket, range.clone(), LIST_PAGE_MAX).await,
             };
-            match listed {
+            match list_result {
                 Ok(page) => break page,
                 Err(error) => retries.wait_or_give_up(error).await?,
             }
@@ -140,12 +140,12 @@ async fn save_file(
     files: &Arc<Files>,
     snapshot: Option<&Arc<Snapshot>>,
     file: &FileRef,
-    listed: Version,
+    listed_version: Version,
     output: &Output<'_>,
 ) -> Result<Writer, NodeError> {
-    let mut wanted = Some(listed);
+    let mut version_to_save = Some(listed_version);
     let mut is_pinned = false;
-    while let Some(version) = wanted.take() {
+    while let Some(version) = version_to_save.take() {
         writer
             .write_part(&Part::File(FileHead::new(file.key(), &version)))
             .map_err(backup_io_error)?;
@@ -155,23 +155,24 @@ async fn save_file(
         let mut retries = PageRetries::default();
 
         loop {
-            let began = time::mono();
+            let started_at = time::mono();
             match download.next().await {
                 Ok(Some(bytes)) => {
                     let write = move |writer: &mut Writer| {
                         writer.write_part(&Part::Bytes(codec::base64(&bytes)))
                     };
-                    writer = output.write(writer, began, write).await?;
+                    writer = output.write(writer, started_at, write).await?;
                     retries = PageRetries::default();
                 }
                 Ok(None) => break,
-                // Without the pin, a client that replaces the file in a loop would make every
-                // backup fail.
+                // The file was replaced or deleted. Start again with its current version, and pin
+                // that version so that it stays readable. Otherwise a client that replaces the file
+                // in a loop would make every backup fail.
                 Err(NodeError::FileChanged) if !is_pinned => {
                     writer
                         .write_part(&Part::Abandoned {})
                         .map_err(backup_io_error)?;
-                    wanted = files.pin(file).await?;
+                    version_to_save = files.pin(file).await?;
                     is_pinned = true;
                     break;
                 }
@@ -184,12 +185,16 @@ async fn save_file(
 
 /// Checks each file of a backup against its digest, before the restore changes anything.
 #[derive(Default)]
-pub(super) struct Verifier(Option<(UploadOptions, Running)>);
+pub(super) struct Verifier(Option<(UploadOptions, IncrementalSha256)>);
 
 impl Verifier {
     pub(super) fn handle_part(&mut self, part: &Part) -> Result<(), NodeError> {
         if let Part::Bytes(text) = part {
-            self.0.as_mut().ok_or_else(damaged)?.1.add(&decode(text)?);
+            self.0
+                .as_mut()
+                .ok_or_else(damaged_error)?
+                .1
+                .add(&decode(text)?);
             return Ok(());
         }
 
@@ -198,7 +203,7 @@ impl Verifier {
         }
         self.end_file()?;
         if let Part::File(head) = part {
-            self.0 = Some((head.clone().parse()?.1, Running::default()));
+            self.0 = Some((head.clone().parse()?.1, IncrementalSha256::default()));
         }
         Ok(())
     }
@@ -208,7 +213,11 @@ impl Verifier {
             .0
             .take()
             .is_none_or(|(options, digest)| options.sha256 == Some(digest.sum()));
-        if is_intact { Ok(()) } else { Err(damaged()) }
+        if is_intact {
+            Ok(())
+        } else {
+            Err(damaged_error())
+        }
     }
 }
 
@@ -218,7 +227,7 @@ pub(super) struct Uploader {
     /// Feeds the body of the current upload.
     body: Option<mpsc::Sender<io::Result<Bytes>>>,
     uploads: VecDeque<JoinHandle<Result<Version, NodeError>>>,
-    stored: u64,
+    stored_count: u64,
 }
 
 impl Uploader {
@@ -227,7 +236,7 @@ impl Uploader {
             files,
             body: None,
             uploads: VecDeque::new(),
-            stored: 0,
+            stored_count: 0,
         }
     }
 
@@ -240,7 +249,7 @@ impl Uploader {
             let sent = self
                 .body
                 .as_ref()
-                .ok_or_else(damaged)?
+                .ok_or_else(damaged_error)?
                 .blocking_send(Ok(decode(text)?.into()));
             // The send fails only if the upload has ended early. Wait for the upload to get its
             // error.
@@ -249,8 +258,8 @@ impl Uploader {
 
         self.body = None;
         if let Part::Abandoned {} = part {
-            // The detached upload fails because its body is incomplete, and deletes the chunks that
-            // it has stored.
+            // Do not wait for the abandoned file's upload. It fails because its body is incomplete,
+            // and deletes the chunks that it has stored.
             self.uploads.pop_back();
         }
 
@@ -282,7 +291,7 @@ impl Uploader {
     /// Waits for all uploads, and returns their number.
     pub(super) fn finish(mut self) -> Result<u64, NodeError> {
         self.body = None;
-        self.drain_to(0).map(|()| self.stored)
+        self.drain_to(0).map(|()| self.stored_count)
     }
 
     /// Waits for the oldest uploads until at most `pending_max` remain.
@@ -294,7 +303,7 @@ impl Uploader {
             Handle::current()
                 .block_on(upload)
                 .unwrap_or(Err(NodeError::Unknown))?;
-            self.stored += 1;
+            self.stored_count += 1;
         }
         Ok(())
     }

@@ -14,11 +14,11 @@ use crate::BackupFile;
 use crate::format::{Line, Part, Reader};
 use ringfort_base::{sort, time};
 use ringfort_proto::kv::backup;
-use ringfort_proto::kv::backup::{Saved, Schedule};
-use ringfort_runtime::cluster::Who;
+use ringfort_proto::kv::backup::{SavedBackup, Schedule};
+use ringfort_runtime::cluster::NodeIdentity;
 
 /// The extension of a backup that is being written.
-pub(super) const PARTIAL: &str = "part";
+pub(super) const PARTIAL_EXTENSION: &str = "part";
 
 /// The metadata that pruning needs about an encrypted backup. It is stored in `NAME.json`, because
 /// the node has no private key to read the backup itself.
@@ -33,7 +33,7 @@ impl Sidecar {
     fn path(backup: &Path) -> Option<PathBuf> {
         backup
             .to_string_lossy()
-            .ends_with(backup::ENCRYPTED)
+            .ends_with(backup::ENCRYPTED_SUFFIX)
             .then(|| backup.with_added_extension("json"))
     }
 
@@ -43,8 +43,8 @@ impl Sidecar {
 }
 
 /// The names and sizes of the files in a directory whose names pass `filter`. A missing directory
-/// has none.
-fn sizes(dir: &Path, filter: impl Fn(&str) -> bool) -> io::Result<Vec<(String, u64)>> {
+/// counts as empty.
+fn file_sizes(dir: &Path, filter: impl Fn(&str) -> bool) -> io::Result<Vec<(String, u64)>> {
     let mut files = Vec::new();
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(files),
@@ -56,7 +56,7 @@ fn sizes(dir: &Path, filter: impl Fn(&str) -> bool) -> io::Result<Vec<(String, u
         let name = entry.file_name().to_string_lossy().into_owned();
         if filter(&name) {
             match entry.metadata() {
-                // It has just been pruned.
+                // The file was pruned after the directory was read.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 metadata => files.push((name, metadata?.len())),
             }
@@ -67,7 +67,7 @@ fn sizes(dir: &Path, filter: impl Fn(&str) -> bool) -> io::Result<Vec<(String, u
 
 /// All backups in a directory with their times, the newest first.
 pub(super) fn list(dir: &Path) -> io::Result<Vec<(u64, BackupFile)>> {
-    let dated = |(name, bytes): (String, u64)| {
+    let to_dated_file = |(name, bytes): (String, u64)| {
         let at_ms = backup::time_of(&name)?;
         Some((
             at_ms,
@@ -78,9 +78,9 @@ pub(super) fn list(dir: &Path) -> io::Result<Vec<(u64, BackupFile)>> {
             },
         ))
     };
-    let mut files: Vec<_> = sizes(dir, |name| backup::time_of(name).is_some())?
+    let mut files: Vec<_> = file_sizes(dir, |name| backup::time_of(name).is_some())?
         .into_iter()
-        .filter_map(dated)
+        .filter_map(to_dated_file)
         .collect();
 
     sort::by(&mut files, |(a, _), (b, _)| b.cmp(a));
@@ -89,18 +89,22 @@ pub(super) fn list(dir: &Path) -> io::Result<Vec<(u64, BackupFile)>> {
 
 /// The size of the backups in a directory, with their sidecars and partial files.
 pub(super) fn total_bytes(dir: &Path) -> io::Result<u64> {
-    Ok(sizes(dir, |name| name.starts_with("ringfort-"))?
+    Ok(file_sizes(dir, |name| name.starts_with("ringfort-"))?
         .iter()
         .map(|(_, bytes)| bytes)
         .sum())
 }
 
-/// Deletes what interrupted backups have left. No other node may use the directory.
+/// Deletes the partial files of interrupted backups. Call this only for a directory that no other
+/// node uses.
 pub(super) fn remove_partial_files(dir: &Path) -> io::Result<()> {
     let is_partial = |name: &str| {
-        name.starts_with("ringfort-") && Path::new(name).extension().is_some_and(|it| it == PARTIAL)
+        name.starts_with("ringfort-")
+            && Path::new(name)
+                .extension()
+                .is_some_and(|it| it == PARTIAL_EXTENSION)
     };
-    sizes(dir, is_partial)?
+    file_sizes(dir, is_partial)?
         .iter()
         .try_for_each(|(name, _)| remove(&dir.join(name)))
 }
@@ -116,7 +120,7 @@ pub(super) fn remove(path: &Path) -> io::Result<()> {
 }
 
 /// The times of the backups that this node made of this cluster.
-pub(super) fn own_backup_times(dir: &Path, who: &Who) -> io::Result<Vec<u64>> {
+pub(super) fn own_backup_times(dir: &Path, who: &NodeIdentity) -> io::Result<Vec<u64>> {
     Ok(own_files(dir, who)?
         .into_iter()
         .map(|(at_ms, _)| at_ms)
@@ -125,18 +129,18 @@ pub(super) fn own_backup_times(dir: &Path, who: &Who) -> io::Result<Vec<u64>> {
 
 /// The times and paths of this node's backups of this cluster, the newest first. Each file or its
 /// sidecar is read, because the name does not include the cluster.
-fn own_files(dir: &Path, who: &Who) -> io::Result<Vec<(u64, PathBuf)>> {
-    let named = list(dir)?
-        .into_iter()
-        .filter(|(at_ms, it)| backup::plain_name(&it.name) == backup::name_of(&who.name, *at_ms));
-    let paths = named.map(|(at_ms, file)| (at_ms, dir.join(file.name)));
+fn own_files(dir: &Path, who: &NodeIdentity) -> io::Result<Vec<(u64, PathBuf)>> {
+    let of_this_node = list(dir)?.into_iter().filter(|(at_ms, it)| {
+        backup::without_encrypted_suffix(&it.name) == backup::name_of(&who.name, *at_ms)
+    });
+    let paths = of_this_node.map(|(at_ms, file)| (at_ms, dir.join(file.name)));
     Ok(paths
         .filter(|(_, path)| cluster_of(path) == Some(who.cluster.to_string()))
         .collect())
 }
 
 /// Creates a file for a backup. A missing parent directory is created only inside the data
-/// directory. Elsewhere it may belong on a disk that is not mounted.
+/// directory. Elsewhere, a missing directory may mean that its disk is not mounted.
 pub(super) fn create(path: &Path, is_in_data_dir: bool) -> io::Result<File> {
     match path.parent().filter(|dir| !dir.is_dir()) {
         Some(dir) if is_in_data_dir => fs::create_dir(dir)?,
@@ -149,7 +153,7 @@ pub(super) fn create(path: &Path, is_in_data_dir: bool) -> io::Result<File> {
         None => {}
     }
 
-    // A backup contains password hashes.
+    // Only the file's owner may read it, because a backup contains password hashes.
     fs::OpenOptions::new()
         .write(true)
         .create(true)
@@ -162,7 +166,7 @@ pub(super) fn create(path: &Path, is_in_data_dir: bool) -> io::Result<File> {
 /// keeps.
 pub(super) fn publish(
     schedule: &Schedule,
-    who: &Who,
+    who: &NodeIdentity,
     partial_path: &Path,
     new_backup: &NewBackup,
 ) -> io::Result<()> {
@@ -196,9 +200,9 @@ pub(super) fn publish(
 }
 
 /// Applies a lowered `backup_keep` before the next backup, which may need the freed space.
-pub(super) fn prune(schedule: &Schedule, who: &Who, now_ms: u64) -> io::Result<()> {
-    let own = own_files(&schedule.dir, who)?;
-    let newest = own
+pub(super) fn prune(schedule: &Schedule, who: &NodeIdentity, now_ms: u64) -> io::Result<()> {
+    let own_backups = own_files(&schedule.dir, who)?;
+    let newest = own_backups
         .iter()
         .filter(|(at_ms, _)| *at_ms <= now_ms)
         .find_map(|(at_ms, path)| read_summary(*at_ms, path));
@@ -206,30 +210,36 @@ pub(super) fn prune(schedule: &Schedule, who: &Who, now_ms: u64) -> io::Result<(
 }
 
 /// The size of this node's newest backup, or 0.
-pub(super) fn newest_bytes(dir: &Path, who: &Who) -> io::Result<u64> {
+pub(super) fn newest_bytes(dir: &Path, who: &NodeIdentity) -> io::Result<u64> {
     own_files(dir, who)?
         .first()
         .map_or(Ok(0), |(_, path)| Ok(path.metadata()?.len()))
 }
 
-fn read_summary(at_ms: u64, path: &Path) -> Option<Saved> {
-    Some(Saved {
+fn read_summary(at_ms: u64, path: &Path) -> Option<SavedBackup> {
+    Some(SavedBackup {
         at_ms,
         has_values: has_values(path)?,
     })
 }
 
 /// Deletes this node's backups that the schedule no longer keeps, now that `new` exists.
-fn prune_superseded(schedule: &Schedule, who: &Who, new: Saved) -> io::Result<()> {
-    let own = own_files(&schedule.dir, who)?;
-    let pushed_out = schedule.displaced_by(
-        own.iter()
+fn prune_superseded(
+    schedule: &Schedule,
+    who: &NodeIdentity,
+    new_backup: SavedBackup,
+) -> io::Result<()> {
+    let own_backups = own_files(&schedule.dir, who)?;
+    let superseded_times = schedule.displaced_by(
+        own_backups
+            .iter()
             .filter_map(|(at_ms, path)| read_summary(*at_ms, path))
             .collect(),
-        new,
+        new_backup,
     );
-    own.iter()
-        .filter(|(at_ms, _)| pushed_out.contains(at_ms))
+    own_backups
+        .iter()
+        .filter(|(at_ms, _)| superseded_times.contains(at_ms))
         .try_for_each(|(_, path)| remove(path))
 }
 
@@ -239,10 +249,10 @@ fn cluster_of(path: &Path) -> Option<String> {
     }
 
     let mut reader = Reader::open(File::open(path).ok()?).ok()?;
-    let Line::Part(first) = reader.next_line().ok()?? else {
+    let Line::Part(first_part) = reader.next_line().ok()?? else {
         return None;
     };
-    if let Part::Backup(head) = *first {
+    if let Part::Backup(head) = *first_part {
         Some(head.cluster)
     } else {
         None

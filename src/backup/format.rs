@@ -4,14 +4,14 @@
 //! ```text
 //! {"backup":{"format":4,"release":"0.6.0","cluster":"…","node":"n1","at":"2026-12-20T12:00:00.000Z"}}
 //! {"access":{"users":{…},"tokens":[…],"layout_commit":"auto"}}
-//! {"fleet":{"name":"meters","definition":{…},"blocked":[…]}}        format 2; more lines for more blocked ids
+//! {"fleet":{"name":"meters","definition":{…},"blocked":[…]}}        format 2; further blocked ids take more lines
 //! {"version":{"document":"tariff","number":1,…}}                    format 2
 //! {"app":"…"}                                                       format 3; the package's next 64 KiB, in base64
 //! {"bucket":{"name":"devices","definition":{…},"columns":[…]}}      then its values as export lines, in any order
 //! {"key":"a","value":1}
-//! {"versions":{"highest_ms":1797768000000}}                         format 4; the time of its highest version
+//! {"versions":{"highest_ms":1797768000000}}                         format 4; the bucket's highest version timestamp
 //! {"refused":{"register":"devices"}}                                format 2; then its refused states, as values
-//! {"archives":{}}                                                   format 5; then its objects' older keys, as values
+//! {"archives":{}}                                                   format 5; then archived idempotency keys, as values
 //! {"file":{"key":"a.img","size":70000,"sha256":"…",…}}              format 3; in place of a value
 //! {"bytes":"…"}                                                     the next 64 KiB of that file, in base64
 //! {"abandoned":{}}                                                  that file was deleted or replaced; ignore it
@@ -30,7 +30,7 @@ use ringfort_proto::kv::index;
 use serde::{Deserialize, Serialize};
 
 use super::file_buckets::FileHead;
-use ringfort_base::checksum::Running;
+use ringfort_base::checksum::IncrementalSha256;
 use ringfort_base::limits::MERGED_BYTES_MAX;
 use ringfort_base::{codec, compressed};
 use ringfort_features::documents::backup::SavedVersion;
@@ -49,7 +49,8 @@ use ringfort_proto::sources;
 /// 4 adds `versions`, `app_outputs`, and a bucket's `partition_by` and `left_out`. Format 5 adds
 /// `archives`.
 pub const FORMAT: u32 = 5;
-/// The format of a backup without archives, which a cluster below format level 4 can restore.
+/// The format number of a backup that has no `archives` line. Even a cluster whose data format
+/// level is below 4 can restore such a backup.
 pub const FORMAT_WITHOUT_ARCHIVES: u32 = 4;
 
 /// A line must hold the largest object that merging replicas can produce, in base64.
@@ -102,7 +103,7 @@ pub struct SavedConfiguration {
 pub struct BucketHeader {
     pub name: String,
     pub definition: Definition,
-    /// The order of its columns in a CSV export.
+    /// The order of the bucket's columns in a CSV export.
     pub columns: Vec<String>,
     /// The lower bound of a register's fencing tokens; see `proto::register`. `None` for other
     /// kinds.
@@ -151,15 +152,17 @@ pub enum Part {
     App(String),
     /// Starts a bucket, whose values follow.
     Bucket(BucketHeader),
-    /// The timestamp of a bucket's highest version. It follows the bucket's values.
+    /// The highest version timestamp in a bucket. This line follows the bucket's values.
     Versions {
         highest_ms: u64,
     },
-    /// Separates the rows of a register from the writes that it refused but kept, which follow.
+    /// Ends a register's rows. The values that follow are its refused states: writes that had an
+    /// outdated fencing token, and were stored for recovery.
     Refused {
         register: String,
     },
-    /// Separates the rows of an app's objects from the archives of their `once` keys, which follow.
+    /// Ends the rows of an app's objects. The values that follow are the archives of their older
+    /// idempotency keys (`once`).
     Archives {},
     File(FileHead),
     /// The next bytes of the current file, in base64.
@@ -175,7 +178,7 @@ pub enum Part {
 pub struct Writer {
     gzip: GzEncoder<Vec<u8>>,
     lines: u64,
-    sum: Running,
+    sum: IncrementalSha256,
 }
 
 impl Default for Writer {
@@ -184,7 +187,7 @@ impl Default for Writer {
         Self {
             gzip: GzEncoder::new(Vec::new(), Compression::fast()),
             lines: 0,
-            sum: Running::default(),
+            sum: IncrementalSha256::default(),
         }
     }
 }
@@ -235,7 +238,8 @@ pub enum Line<'l> {
 pub(super) struct Position {
     pub bytes: u64,
     pub lines: u64,
-    /// A fast hash of all earlier lines, with which a later pass checks a part of the file.
+    /// A fast hash of all earlier lines. A later pass compares it to verify a part of the file
+    /// without reading the rest.
     digest: u64,
 }
 
@@ -274,33 +278,33 @@ impl From<io::Error> for ReadError {
 
 /// Reads and verifies a backup.
 pub struct Reader<'r> {
-    from: BufReader<Box<dyn Read + 'r>>,
+    input: BufReader<Box<dyn Read + 'r>>,
     line: Vec<u8>,
     position: Position,
     /// The checksum of the lines so far. `None` once lines were skipped.
-    sum: Option<Running>,
+    sum: Option<IncrementalSha256>,
 }
 
 impl<'r> Reader<'r> {
-    /// Also accepts a backup that was unpacked or compressed again.
-    pub fn open(from: impl Read + 'r) -> Result<Self, ReadError> {
-        let plain = compressed::unpacked(from).map_err(|error| {
+    /// Opens a backup for reading. Also accepts one that was unpacked or compressed again.
+    pub fn open(source: impl Read + 'r) -> Result<Self, ReadError> {
+        let unpacked = compressed::unpacked(source).map_err(|error| {
             if error.kind() == io::ErrorKind::InvalidData {
                 ReadError::Unsupported(error)
             } else {
                 error.into()
             }
         })?;
-        let from = BufReader::with_capacity(READ_BUFFER_BYTES, plain);
+        let input = BufReader::with_capacity(READ_BUFFER_BYTES, unpacked);
         Ok(Self {
-            from,
+            input,
             line: Vec::new(),
             position: Position::default(),
-            sum: Some(Running::default()),
+            sum: Some(IncrementalSha256::default()),
         })
     }
 
-    /// The number of the line that was read last, from 1.
+    /// The number of the line that was read last, counting from 1.
     pub fn line_number(&self) -> u64 {
         self.position.lines
     }
@@ -313,7 +317,7 @@ impl<'r> Reader<'r> {
     /// the checksum cannot be verified.
     pub(super) fn skip_to(&mut self, position: Position) -> Result<(), ReadError> {
         let skipped = position.bytes.saturating_sub(self.position.bytes);
-        io::copy(&mut (&mut self.from).take(skipped), &mut io::sink())?;
+        io::copy(&mut (&mut self.input).take(skipped), &mut io::sink())?;
         self.position = position;
         self.sum = None;
         Ok(())
@@ -322,12 +326,12 @@ impl<'r> Reader<'r> {
     /// Returns `None` after the last line, once the checksum has matched.
     pub fn next_line(&mut self) -> Result<Option<Line<'_>>, ReadError> {
         self.line.clear();
-        (&mut self.from)
+        (&mut self.input)
             .take(LINE_BYTES_MAX)
             .read_until(b'\n', &mut self.line)?;
         if self.line.last() != Some(&b'\n') {
-            let is_long = self.line.len() as u64 == LINE_BYTES_MAX;
-            return Err(if is_long {
+            let is_too_long = self.line.len() as u64 == LINE_BYTES_MAX;
+            return Err(if is_too_long {
                 ReadError::LineTooLong
             } else {
                 ReadError::Truncated
@@ -382,7 +386,7 @@ impl<'r> Reader<'r> {
         {
             return Err(ReadError::ChecksumMismatch);
         }
-        match self.from.fill_buf()? {
+        match self.input.fill_buf()? {
             [] => Ok(None),
             _ => Err(ReadError::TrailingData),
         }

@@ -8,9 +8,9 @@ use ringfort_proto::alarm_code::Code;
 use ringfort_runtime::subsystem::Subsystem;
 use ringfort_runtime::telemetry::Gauge;
 
-/// After a jump of the clock every backup is overdue. This leaves a small cluster the time to make
-/// one.
-const MISSING_DOUBT_MS: u64 = 15_000;
+/// The delay before the alarm about a missing backup is raised. After a clock jump every backup
+/// seems overdue, and the delay gives a small cluster time to make a new one.
+const MISSING_ALARM_DELAY_MS: u64 = 15_000;
 
 impl Subsystem for Backups {
     fn gauges(&self) -> Vec<Gauge> {
@@ -18,7 +18,7 @@ impl Subsystem for Backups {
             Gauge {
                 name: "ringfort_backups_on",
                 help: "1 if this machine makes automatic backups, into a directory or to S3.",
-                value: self.is_on().into(),
+                value: self.makes_automatic_backups().into(),
             },
             Gauge {
                 name: "ringfort_backup_timestamp_seconds",
@@ -28,7 +28,7 @@ impl Subsystem for Backups {
             Gauge {
                 name: "ringfort_default_backup_bytes",
                 help: "The size of the default backups in this machine's data directory.",
-                value: self.disk.reclaimable(),
+                value: self.disk.reclaimable_bytes(),
             },
         ]
     }
@@ -42,8 +42,8 @@ impl Subsystem for Backups {
         findings.into_iter().flatten().collect()
     }
 
-    fn own_findings(&self, me: Subject) -> Vec<Finding> {
-        self.failed_backup_finding(me)
+    fn own_findings(&self, this_node: Subject) -> Vec<Finding> {
+        self.failed_backup_finding(this_node)
             .into_iter()
             .chain(self.interrupted_restore_finding())
             .collect()
@@ -66,15 +66,15 @@ impl Backups {
         let remedy = "`ringfort backups` names the cause. Until it is fixed, `ringfort backup FILE` makes one by hand. If \
             the site is backed up in another way, set `backup_dir` to `off`.";
         Some(Finding {
-            raise_delay_ms: MISSING_DOUBT_MS,
+            raise_delay_ms: MISSING_ALARM_DELAY_MS,
             ..Finding::new(Code::BackupMissing, Subject::Cluster, cause, remedy)
         })
     }
 
-    fn failed_backup_finding(&self, me: Subject) -> Option<Finding> {
+    fn failed_backup_finding(&self, this_node: Subject) -> Option<Finding> {
         let (dir, why) = self.scheduled_backup_failure()?;
         let cause = format!("It could not make its backup in {}: {why}.", dir.display());
         let remedy = "`ringfort backups` names the cause. Until it is fixed, `ringfort backup FILE` makes one by hand.";
-        Some(Finding::new(Code::BackupFailed, me, cause, remedy))
+        Some(Finding::new(Code::BackupFailed, this_node, cause, remedy))
     }
 }

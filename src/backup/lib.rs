@@ -1,7 +1,7 @@
-//! Streams a backup of everything that users and devices have stored, from any node and while that
-//! node serves. Each key is read from a read quorum, so the backup contains every write that was
-//! acknowledged before it began. A cluster with an app or a queue is read from a snapshot, because
-//! pending work moves between keys and a plain scan could miss it.
+//! Streams a backup of everything that users and devices have stored, from any node and without
+//! interrupting service. Each key is read from a read quorum, so the backup contains every write
+//! that was acknowledged before it began. A cluster with an app or a queue is read from a snapshot,
+//! because pending work moves between keys and a plain scan could miss it.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -72,13 +72,14 @@ pub mod view;
 /// Names the operation in error messages.
 const ACTIVITY: &str = "writing a backup";
 
-/// The most chunks that are buffered for a slow reader.
+/// The maximum number of chunks that are buffered for a slow reader.
 const BUFFERED_CHUNKS_MAX: usize = 2;
 
 /// A backup that is being made.
 pub struct NewBackup {
-    /// The name for its file.
+    /// The file name for the backup.
     pub name: String,
+    /// The content of the backup file, as a stream of chunks.
     pub pieces: Pieces,
     /// Set once a value is saved.
     has_values: Arc<OnceLock<()>>,
@@ -88,11 +89,11 @@ pub struct NewBackup {
     raw_bytes: u64,
 }
 
-/// Makes backups, on request and by a schedule, and restores them.
+/// Makes backups, on request and on a schedule, and restores them.
 pub struct Backups {
     control: Arc<Control>,
     cluster: Arc<Cluster>,
-    keys: Keys,
+    kv: Keys,
     tasks: Arc<TaskService>,
     documents: Arc<DocumentService>,
     sinks: Arc<SinkService>,
@@ -102,15 +103,17 @@ pub struct Backups {
     store: Arc<DiskStore>,
     permits: Arc<Permits>,
     configuration: Arc<Configuration>,
-    /// When the current schedule began, by the steady clock.
-    scheduled_ms: AtomicU64,
+    /// When the current schedule took effect, as a [`SteadyTime`] in milliseconds.
+    schedule_started_ms: AtomicU64,
     /// Why the last scheduled backup failed.
-    failed: Mutex<Option<String>>,
-    /// When this node was last up to date with its backups, by the steady clock.
-    good_ms: AtomicU64,
+    last_failure: Mutex<Option<String>>,
+    /// The last time at which this node had no backup overdue, as a [`SteadyTime`] in milliseconds.
+    last_up_to_date_ms: AtomicU64,
+    /// Tracks whether the cluster has a recent automatic backup.
     coverage: Coverage,
-    attempts: Attempts,
-    detached: Mutex<Option<restore::listed::DetachedRestore>>,
+    restore_attempts: Attempts,
+    background_restore: Mutex<Option<restore::listed::DetachedRestore>>,
+    /// The progress of the backups and restores that run on this node.
     jobs: Jobs,
 }
 
@@ -128,8 +131,8 @@ fn backup_io_error(source: io::Error) -> NodeError {
     }
 }
 
-fn refusal_error(what: impl std::fmt::Display) -> NodeError {
-    NodeError::Unsuitable(format!("{what}; nothing was changed"))
+fn refusal_error(reason: impl std::fmt::Display) -> NodeError {
+    NodeError::Unsuitable(format!("{reason}; nothing was changed"))
 }
 
 impl Backups {
@@ -145,7 +148,7 @@ impl Backups {
         Self {
             control: runtime.control.clone(),
             cluster: runtime.cluster.clone(),
-            keys,
+            kv: keys,
             tasks,
             documents,
             sinks,
@@ -155,12 +158,12 @@ impl Backups {
             store: runtime.store.clone(),
             permits: runtime.permits.clone(),
             configuration: runtime.configuration.clone(),
-            scheduled_ms: AtomicU64::new(SteadyTime::now().as_millis()),
-            failed: Mutex::default(),
-            good_ms: AtomicU64::new(SteadyTime::now().as_millis()),
+            schedule_started_ms: AtomicU64::new(SteadyTime::now().as_millis()),
+            last_failure: Mutex::default(),
+            last_up_to_date_ms: AtomicU64::new(SteadyTime::now().as_millis()),
             coverage: Coverage::new(),
-            attempts: Attempts::default(),
-            detached: Mutex::default(),
+            restore_attempts: Attempts::default(),
+            background_restore: Mutex::default(),
             jobs: Jobs::default(),
         }
     }
@@ -170,23 +173,23 @@ impl Backups {
         let has_archives = state
             .visible_buckets()
             .any(|(_, bucket)| state.archives_of(bucket.id).is_some());
-        let head = BackupHeader {
+        let header = BackupHeader {
             format: if has_archives {
                 format::FORMAT
             } else {
                 format::FORMAT_WITHOUT_ARCHIVES
             },
             release: release::own().to_owned(),
-            cluster: self.cluster.who.cluster.to_string(),
-            node: self.cluster.who.name.clone(),
+            cluster: self.cluster.identity.cluster.to_string(),
+            node: self.cluster.identity.name.clone(),
             at: time::rfc3339(at_ms),
         };
         let mut writer = Writer::default();
         writer
-            .write_part(&Part::Backup(head))
+            .write_part(&Part::Backup(header))
             .and_then(|()| writer.write_part(&Part::Access(configuration_to_save(state))))
             .map_err(backup_io_error)?;
-        manage::saved(state)
+        manage::backup_lines(state)
             .try_for_each(|fleet| writer.write_part(&Part::Fleet(fleet)))
             .map_err(backup_io_error)?;
 
@@ -197,8 +200,8 @@ impl Backups {
         worker::block_io(ACTIVITY, move || app::save(writer, &package)).await
     }
 
-    /// Starts a backup. A later failure aborts the stream, and a file without its last line is
-    /// invalid.
+    /// Starts a backup. A later failure aborts the stream. The file then lacks its final checksum
+    /// line, so readers reject it.
     pub async fn start_backup(&self, caller: &Caller) -> Result<NewBackup, NodeError> {
         self.start_backup_excluding(caller, BTreeSet::new()).await
     }
@@ -211,46 +214,46 @@ impl Backups {
     /// The buckets whose values automatic backups omit.
     pub fn excluded_buckets(&self) -> BTreeSet<String> {
         let state = self.control.state();
-        let mut names = self.configuration.now().backup_without.clone();
+        let mut names = self.configuration.current().backup_excluded_buckets.clone();
 
-        // The app's objects are never omitted. Without their state they would restart their
-        // counters, and overwrite the values that they wrote earlier.
-        let is_optional = |bucket: &Bucket| {
+        // Never omit a bucket that holds the app's objects. Restored without their state, the
+        // objects would restart their counters, and overwrite the values that they wrote earlier.
+        let may_be_omitted = |bucket: &Bucket| {
             !state.schema(bucket.id).indexes.contains_key(ALARMS_INDEX)
                 || bucket.definition.kind != Kind::Strong
         };
-        names.retain(|name| state.buckets.get(name).is_some_and(is_optional));
+        names.retain(|name| state.buckets.get(name).is_some_and(may_be_omitted));
         names
     }
 
-    /// The size of an automatic backup before compression, as an estimate.
+    /// The estimated size of an automatic backup before compression.
     fn estimated_backup_bytes(&self) -> u64 {
         let buckets = plan::buckets(
             &self.control.view(),
             &self.store,
-            self.cluster.who.node,
+            self.cluster.identity.node,
             &self.excluded_buckets(),
         );
         buckets.iter().map(|planned| planned.size.bytes).sum()
     }
 
-    /// Starts a backup that omits the values of the buckets in `without`. Encrypts it if
+    /// Starts a backup that omits the values of the buckets in `excluded_buckets`. Encrypts it if
     /// `backup_keys` is set.
     async fn start_backup_excluding(
         &self,
         caller: &Caller,
-        without: BTreeSet<String>,
+        excluded_buckets: BTreeSet<String>,
     ) -> Result<NewBackup, NodeError> {
-        let mut backup = Box::pin(self.stream(caller, without)).await?;
+        let mut backup = Box::pin(self.spawn_backup_task(caller, excluded_buckets)).await?;
 
         // Refresh the settings, because an encryption key may have been set on another machine a
         // moment ago.
         self.configuration.change_machine(|_| {});
-        let keys = &self.configuration.now().backup_keys;
+        let keys = &self.configuration.current().backup_keys;
         if !keys.is_empty() {
             backup.pieces =
                 encryption::encrypt_stream(keys, backup.pieces).map_err(backup_io_error)?;
-            backup.name += ringfort_proto::kv::backup::ENCRYPTED;
+            backup.name += ringfort_proto::kv::backup::ENCRYPTED_SUFFIX;
         }
         Ok(backup)
     }
@@ -271,25 +274,25 @@ impl Backups {
             return Ok(None);
         }
 
-        self.keys.snapshot().await.map(Some)
+        self.kv.snapshot().await.map(Some)
     }
 
     /// Spawns the task that writes the backup, and returns its unencrypted output.
-    async fn stream(
+    async fn spawn_backup_task(
         &self,
         caller: &Caller,
-        without: BTreeSet<String>,
+        excluded_buckets: BTreeSet<String>,
     ) -> Result<NewBackup, NodeError> {
         let name = ringfort_proto::kv::backup::name_of(
-            &self.cluster.who.name,
+            &self.cluster.identity.name,
             WallTime::now().as_millis(),
         );
-        let permit = Arc::new(self.permits.long_job()?);
+        let permit = Arc::new(self.permits.acquire_long_job()?);
 
-        // Catch up to include the latest buckets and users, and audit the caller. Without a
-        // majority the backup still runs.
+        // Fetch the latest control state, so that the backup has the newest buckets and users, and
+        // write the audit entry. If no majority is reachable, skip both and run the backup anyway.
         if self.control.group.catch_up().await.is_ok() {
-            self.audit_backup(caller, &without).await?;
+            self.audit_backup(caller, &excluded_buckets).await?;
         }
 
         let at_ms = self.cluster.time_ms();
@@ -303,11 +306,16 @@ impl Backups {
             let mut closed = state
                 .unfinished_restores()
                 .flat_map(|restore| restore.closed);
-            closed.try_for_each(|name| view.check_open(&name))?;
+            closed.try_for_each(|name| view.check_not_restoring(&name))?;
         }
         let writer = self.begin_file(&state, at_ms).await?;
 
-        let buckets = plan::buckets(&view, &self.store, self.cluster.who.node, &without);
+        let buckets = plan::buckets(
+            &view,
+            &self.store,
+            self.cluster.identity.node,
+            &excluded_buckets,
+        );
         let job = self.jobs.start(
             name.clone(),
             JobStep::Saving,
@@ -315,7 +323,7 @@ impl Backups {
         );
         let has_values = Arc::new(OnceLock::new());
         let raw_bytes = buckets.iter().map(|planned| planned.size.bytes).sum();
-        let (to, pieces) = mpsc::channel(BUFFERED_CHUNKS_MAX);
+        let (chunk_tx, pieces) = mpsc::channel(BUFFERED_CHUNKS_MAX);
         let backup = NewBackup {
             name,
             pieces,
@@ -324,27 +332,27 @@ impl Backups {
             raw_bytes,
         };
 
-        let keys = self.keys.clone();
+        let keys = self.kv.clone();
         let documents = Arc::clone(&self.documents);
         let sinks = Arc::clone(&self.sinks);
-        let pace = Throttle::new(Arc::clone(&self.permits), Arc::clone(&self.store));
+        let throttle = Throttle::new(Arc::clone(&self.permits), Arc::clone(&self.store));
         let files = Arc::clone(&self.files);
-        worker::feed("backup", to.clone(), async move {
+        worker::spawn_producer("backup", chunk_tx.clone(), async move {
             let rows_of = |bucket: &Bucket| {
                 export::backup_lines(&keys, snapshot.as_ref(), bucket, at_ms, Arc::clone(&permit))
             };
-            let mut saved =
-                save_documents(writer, &documents, &state.sections.documents, &to).await;
+            let mut write_result =
+                save_documents(writer, &documents, &state.sections.documents, &chunk_tx).await;
             for planned in &buckets {
-                let Ok(writer) = saved else { break };
+                let Ok(writer) = write_result else { break };
                 let output = Output {
-                    to: &to,
-                    pace: &pace,
+                    chunk_tx: &chunk_tx,
+                    throttle: &throttle,
                     has_values: &has_values,
                     job: &job,
                     row_weight: planned.row_weight(),
                 };
-                saved = save_planned_bucket(
+                write_result = save_planned_bucket(
                     writer,
                     planned,
                     &state,
@@ -356,17 +364,20 @@ impl Backups {
                 .await;
             }
 
-            let walks = saved::walks(&state, snapshot.as_ref());
-            let last = match async { save_undelivered(saved?, &sinks, walks, &to).await }.await {
-                Ok(writer) => writer.finish().map(Into::into),
-                // The client has gone.
-                Err(_) if to.is_closed() => return,
-                Err(error) => {
-                    tracing::error!(%error, "a backup broke off");
-                    Err(io::Error::other(error))
-                }
-            };
-            let _gone = to.send(last).await;
+            let cursors = saved::undelivered_scans(&state, snapshot.as_ref());
+            let last_chunk =
+                match async { save_undelivered(write_result?, &sinks, cursors, &chunk_tx).await }
+                    .await
+                {
+                    Ok(writer) => writer.finish().map(Into::into),
+                    // The client has disconnected.
+                    Err(_) if chunk_tx.is_closed() => return,
+                    Err(error) => {
+                        tracing::error!(%error, "a backup broke off");
+                        Err(io::Error::other(error))
+                    }
+                };
+            let _receiver_dropped = chunk_tx.send(last_chunk).await;
         });
         Ok(backup)
     }
@@ -374,9 +385,9 @@ impl Backups {
     async fn audit_backup(
         &self,
         caller: &Caller,
-        without: &BTreeSet<String>,
+        excluded_buckets: &BTreeSet<String>,
     ) -> Result<(), NodeError> {
-        let omissions: String = without
+        let omissions: String = excluded_buckets
             .iter()
             .map(|name| format!(", without bucket `{name}`"))
             .collect();
@@ -393,8 +404,8 @@ impl Backups {
 
 /// The output channel, throttle and progress tracker for saving one bucket.
 struct Output<'o> {
-    to: &'o mpsc::Sender<io::Result<bytes::Bytes>>,
-    pace: &'o Throttle,
+    chunk_tx: &'o mpsc::Sender<io::Result<bytes::Bytes>>,
+    throttle: &'o Throttle,
     job: &'o Job,
     row_weight: u64,
     has_values: &'o OnceLock<()>,
@@ -406,7 +417,7 @@ impl Output<'_> {
     async fn write(
         &self,
         mut writer: Writer,
-        began: Instant,
+        started_at: Instant,
         write_chunk: impl FnOnce(&mut Writer) -> io::Result<()> + Send + 'static,
     ) -> Result<Writer, NodeError> {
         let lines_before = writer.line_count();
@@ -416,27 +427,28 @@ impl Output<'_> {
         self.job
             .advance((writer.line_count() - lines_before) * self.row_weight);
 
-        let took = began.elapsed();
-        send_compressed(&mut writer, self.to).await?;
-        self.pace.pause_if_busy(took).await;
+        let duration = started_at.elapsed();
+        send_compressed(&mut writer, self.chunk_tx).await?;
+        self.throttle.pause_if_busy(duration).await;
         Ok(writer)
     }
 }
 
-/// Sends the compressed bytes that are ready. Fails if the reader has gone.
+/// Sends the compressed bytes that are ready. Fails if the receiver was dropped.
 async fn send_compressed(
     writer: &mut Writer,
-    to: &mpsc::Sender<io::Result<bytes::Bytes>>,
+    chunk_tx: &mpsc::Sender<io::Result<bytes::Bytes>>,
 ) -> Result<(), NodeError> {
     let ready = writer.take_compressed();
-    if !ready.is_empty() && to.send(Ok(ready.into())).await.is_err() {
+    if !ready.is_empty() && chunk_tx.send(Ok(ready.into())).await.is_err() {
         return Err(NodeError::Unknown);
     }
     Ok(())
 }
 
-/// Writes a bucket, followed by its refused rows and its archives if it has any. Of a bucket that
-/// is left out, writes only the header.
+/// Writes a bucket, followed by its internal companion buckets, if any: a register's refused
+/// states, or the archived idempotency keys of the app's objects. For an excluded bucket, writes
+/// only the header.
 async fn save_planned_bucket(
     mut writer: Writer,
     planned: &PlannedBucket,
@@ -481,8 +493,9 @@ async fn save_planned_bucket(
     Ok(writer)
 }
 
-/// Writes a bucket's header and values. If `stamp_floor` is given, also records the bucket's
-/// highest stamp (version timestamp), or that floor if it is higher.
+/// Writes a bucket's header and values. If `stamp_floor` is given, also records the highest version
+/// timestamp of the values, or `stamp_floor` if that is higher. `stamp_floor` is the lower bound
+/// for the timestamps of the bucket's new versions.
 async fn save_bucket(
     mut writer: Writer,
     head: Part,
@@ -492,7 +505,7 @@ async fn save_bucket(
 ) -> Result<Writer, NodeError> {
     writer.write_part(&head).map_err(backup_io_error)?;
     loop {
-        let began = time::mono();
+        let started_at = time::mono();
         let (chunk, rest) = lines.next().await?;
         let Some(chunk) = chunk else {
             if let Some(Stamp(highest)) = stamp_floor.and(stamp_floor.max(rest.highest_stamp())) {
@@ -506,7 +519,7 @@ async fn save_bucket(
         };
         lines = rest;
         writer = output
-            .write(writer, began, move |writer| writer.write_lines(&chunk))
+            .write(writer, started_at, move |writer| writer.write_lines(&chunk))
             .await?;
     }
 }
@@ -515,11 +528,11 @@ async fn save_bucket(
 async fn save_undelivered(
     mut writer: Writer,
     sinks: &SinkService,
-    walks: Vec<saved::Undelivered>,
-    to: &mpsc::Sender<io::Result<bytes::Bytes>>,
+    cursors: Vec<saved::UndeliveredScan>,
+    chunk_tx: &mpsc::Sender<io::Result<bytes::Bytes>>,
 ) -> Result<Writer, NodeError> {
-    for mut walk in walks {
-        while let Some(changes) = next_undelivered(sinks, &mut walk).await? {
+    for mut cursor in cursors {
+        while let Some(changes) = next_undelivered(sinks, &mut cursor).await? {
             let write = move || {
                 changes
                     .into_iter()
@@ -528,7 +541,7 @@ async fn save_undelivered(
             };
             writer = worker::block_io(ACTIVITY, write).await?;
 
-            send_compressed(&mut writer, to).await?;
+            send_compressed(&mut writer, chunk_tx).await?;
         }
     }
     Ok(writer)
@@ -536,11 +549,11 @@ async fn save_undelivered(
 
 async fn next_undelivered(
     sinks: &SinkService,
-    walk: &mut saved::Undelivered,
+    cursor: &mut saved::UndeliveredScan,
 ) -> Result<Option<Vec<saved::SavedChange>>, NodeError> {
     let mut retries = PageRetries::default();
     loop {
-        match sinks.undelivered(walk).await {
+        match sinks.next_undelivered(cursor).await {
             Err(error) => retries.wait_or_give_up(error).await?,
             page => return page,
         }
@@ -551,16 +564,18 @@ async fn save_documents(
     mut writer: Writer,
     service: &DocumentService,
     documents: &Documents,
-    to: &mpsc::Sender<io::Result<bytes::Bytes>>,
+    chunk_tx: &mpsc::Sender<io::Result<bytes::Bytes>>,
 ) -> Result<Writer, NodeError> {
     for (name, document) in &documents.all {
         for version in &document.versions {
             writer
                 .write_part(&Part::Version(
-                    service.saved(name, version, documents.sealed_ms).await?,
+                    service
+                        .to_backup_line(name, version, documents.sealed_ms)
+                        .await?,
                 ))
                 .map_err(backup_io_error)?;
-            send_compressed(&mut writer, to).await?;
+            send_compressed(&mut writer, chunk_tx).await?;
         }
     }
     Ok(writer)
@@ -593,7 +608,7 @@ fn configuration_to_save(state: &State) -> SavedConfiguration {
             .sources()
             .map(|(name, source, task)| {
                 let mut document = source.definition.document(&task.definition);
-                document.from = ringfort_base::redact::secret_parameters(&document.from);
+                document.from = ringfort_base::redact::without_secret_parameters(&document.from);
                 (name.clone(), document)
             })
             .collect(),

@@ -13,8 +13,8 @@ use ringfort_store::partition::open::DiskStore;
 /// How long a node counts as busy after a request or a write. Most requests are too short to be
 /// seen in progress.
 const BUSY_WINDOW: Duration = Duration::from_secs(1);
-/// The longest pause. A chunk that took longer was waiting for another machine, not loading this
-/// one.
+/// The maximum pause after a chunk. A chunk that took longer than this was waiting for another
+/// node, and did not put load on this node.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 pub(super) struct Throttle {
@@ -27,24 +27,24 @@ pub(super) struct Throttle {
 impl Throttle {
     pub fn new(permits: Arc<Permits>, store: Arc<DiskStore>) -> Self {
         Self {
-            last_activity: Mutex::new((store.journal().durable(), None)),
+            last_activity: Mutex::new((store.journal().durable_sequence(), None)),
             permits,
             store,
         }
     }
 
     /// While the node serves requests or stores writes, pauses for as long as the last chunk took.
-    pub async fn pause_if_busy(&self, took: Duration) {
+    pub async fn pause_if_busy(&self, chunk_duration: Duration) {
         if self.is_busy() {
-            sleep(took.min(PAUSE_MAX)).await;
+            sleep(chunk_duration.min(PAUSE_MAX)).await;
         }
     }
 
     fn is_busy(&self) -> bool {
-        let durable = self.store.journal().durable();
+        let durable_position = self.store.journal().durable_sequence();
         let mut last_activity = self.last_activity.lock();
-        if last_activity.0 != durable || self.permits.requests_now() > 0 {
-            *last_activity = (durable, Some(time::mono()));
+        if last_activity.0 != durable_position || self.permits.requests_now() > 0 {
+            *last_activity = (durable_position, Some(time::mono()));
         }
         last_activity.1.is_some_and(|at| at.elapsed() < BUSY_WINDOW)
     }

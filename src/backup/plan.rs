@@ -13,7 +13,8 @@ use ringfort_proto::kv::bucket::{BucketSize, Kind, PartitionBy};
 use ringfort_runtime::control::view::View;
 use ringfort_store::partition::open::DiskStore;
 
-/// The fixed cost of saving or restoring a row, as the number of bytes that take the same time.
+/// The fixed cost of saving or restoring a row, in bytes: a row takes as long as this many bytes of
+/// data. A bucket's weight is its size plus this cost for each row.
 pub(super) const ROW_WEIGHT: u64 = 500;
 /// A bucket up to this weight counts as small. It is saved in about a second.
 const SMALL_BUCKET_WEIGHT_MAX: u64 = 50_000_000;
@@ -42,33 +43,35 @@ impl PlannedBucket {
 pub(super) fn buckets(
     view: &View,
     store: &DiskStore,
-    me: NodeId,
-    without: &BTreeSet<String>,
+    this_node: NodeId,
+    excluded_buckets: &BTreeSet<String>,
 ) -> Vec<PlannedBucket> {
-    let mut all = Vec::new();
+    let mut planned_buckets = Vec::new();
 
-    // Skip a bucket that is being filled, because a partial one would later look complete.
-    let is_complete = |name| view.check_open(name).is_ok() || view.state.is_being_replaced(name);
+    // Skip a bucket that a restore is still filling, because its partial content would look
+    // complete in the backup.
+    let is_complete =
+        |name| view.check_not_restoring(name).is_ok() || view.state.is_being_replaced(name);
     for (name, bucket) in view
         .state
         .visible_buckets()
         .filter(|&(name, _)| is_complete(name))
     {
-        let head = bucket_header(&view.state, name, bucket, without.contains(name));
-        let stored = view.state.chunks_of(bucket.id).unwrap_or(bucket);
+        let head = bucket_header(&view.state, name, bucket, excluded_buckets.contains(name));
+        let data_bucket = view.state.chunks_of(bucket.id).unwrap_or(bucket);
         let size = if head.left_out {
             BucketSize::default()
         } else {
-            estimate_size(&view.state, store, me, stored)
+            estimate_size(&view.state, store, this_node, data_bucket)
         };
-        all.push(PlannedBucket {
+        planned_buckets.push(PlannedBucket {
             head,
             bucket: bucket.clone(),
             size,
         });
     }
 
-    sort::by_key(&mut all, |planned| {
+    sort::by_key(&mut planned_buckets, |planned| {
         let is_large =
             planned.weight() > SMALL_BUCKET_WEIGHT_MAX && !planned.head.holds_jobs_or_objects();
         (
@@ -77,33 +80,38 @@ pub(super) fn buckets(
             if is_large { planned.weight() } else { 0 },
         )
     });
-    all
+    planned_buckets
 }
 
 /// Whether the cluster has a document, or a key in one of this node's partitions.
-pub(super) fn has_data(state: &State, store: &DiskStore, me: NodeId) -> bool {
+pub(super) fn has_data(state: &State, store: &DiskStore, this_node: NodeId) -> bool {
     !state.sections.documents.all.is_empty()
         || state
             .visible_buckets()
-            .any(|(_, bucket)| estimate_size(state, store, me, bucket).keys > 0)
+            .any(|(_, bucket)| estimate_size(state, store, this_node, bucket).keys > 0)
 }
 
-/// Estimates the bucket's cluster-wide size from the partitions that this node owns and has
-/// counted.
-fn estimate_size(state: &State, store: &DiskStore, me: NodeId, bucket: &Bucket) -> BucketSize {
+/// Estimates the bucket's cluster-wide size from those of this node's partitions that have a size
+/// summary.
+fn estimate_size(
+    state: &State,
+    store: &DiskStore,
+    this_node: NodeId,
+    bucket: &Bucket,
+) -> BucketSize {
     let owned = state
         .layout
         .assignments()
-        .filter(|(_, it)| it.reads(bucket.numbers).owners.contains(&me));
+        .filter(|(_, it)| it.read_quorum(bucket.numbers).owners.contains(&this_node));
     let mut size = BucketSize::default();
-    let mut counted = 0;
+    let mut partition_count = 0;
     for totals in owned.filter_map(|(partition, _)| store.summaries().bucket(partition, bucket.id))
     {
         size.add(totals.size);
-        counted += 1;
+        partition_count += 1;
     }
 
-    let extrapolate = |part: u64| part * PARTITIONS as u64 / counted.max(1);
+    let extrapolate = |part: u64| part * PARTITIONS as u64 / partition_count.max(1);
     BucketSize {
         keys: extrapolate(size.keys),
         bytes: extrapolate(size.bytes),

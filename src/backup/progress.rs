@@ -1,4 +1,5 @@
-//! Tracks the backups and restores that run on this node, for the commands and the console.
+//! Tracks the backups and restores that run on this node, so that the CLI and the console can show
+//! their progress.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -26,13 +27,14 @@ pub enum JobStep {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "RunningBackup")]
 pub struct BackupProgress {
-    /// The file of a backup, or the bucket of a restore; empty for the restore of a whole backup.
+    /// For a backup, its file name. For a restore, the bucket's name, or empty if the whole backup
+    /// is restored.
     pub name: String,
     pub step: JobStep,
     /// The progress of this step; null if its size is unknown.
     pub percent: Option<u64>,
     pub seconds_left: Option<u64>,
-    /// The buckets that a restore has opened.
+    /// The buckets that a restore has completed and opened to clients.
     pub open: Vec<String>,
 }
 
@@ -49,25 +51,25 @@ impl BackupProgress {
             .percent
             .map(|percent| format!(": {percent} %"))
             .unwrap_or_default();
-        let left = self
+        let time_left = self
             .seconds_left
-            .map(|left| format!(", about {} left", units::duration(left)))
+            .map(|time_left| format!(", about {} left", units::duration(time_left)))
             .unwrap_or_default();
-        format!("{step}{percent}{left}")
+        format!("{step}{percent}{time_left}")
     }
 }
 
 /// The progress of one backup or restore. [`Jobs`] lists the job until its last handle is dropped.
 pub(super) struct Job {
     name: String,
-    position: Mutex<StepProgress>,
+    step_progress: Mutex<StepProgress>,
     open: Mutex<Vec<String>>,
 }
 
 #[derive(Clone, Copy)]
 struct StepProgress {
     step: JobStep,
-    since: Instant,
+    started_at: Instant,
     done: u64,
     /// The estimated work of the whole step, in the unit of `done`; 0 if unknown.
     total: u64,
@@ -77,7 +79,7 @@ impl StepProgress {
     fn start_of(step: JobStep, total: u64) -> Self {
         Self {
             step,
-            since: time::mono(),
+            started_at: time::mono(),
             done: 0,
             total,
         }
@@ -86,11 +88,11 @@ impl StepProgress {
 
 impl Job {
     pub fn begin_step(&self, step: JobStep, total: u64) {
-        *self.position.lock() = StepProgress::start_of(step, total);
+        *self.step_progress.lock() = StepProgress::start_of(step, total);
     }
 
     pub fn advance(&self, amount: u64) {
-        self.position.lock().done += amount;
+        self.step_progress.lock().done += amount;
     }
 
     /// Records that these buckets are restored and available to clients.
@@ -101,24 +103,24 @@ impl Job {
     /// Scales `so_far`, such as the elapsed time, to the whole step. `None` before any progress, or
     /// once the estimated total is exceeded.
     fn extrapolate(&self, so_far: u64) -> Option<u64> {
-        let StepProgress { done, total, .. } = *self.position.lock();
+        let StepProgress { done, total, .. } = *self.step_progress.lock();
         if done > total {
             return None;
         }
 
-        let whole = (u128::from(so_far) * u128::from(total)).checked_div(done.into())?;
-        whole.try_into().ok()
+        let extrapolated = (u128::from(so_far) * u128::from(total)).checked_div(done.into())?;
+        extrapolated.try_into().ok()
     }
 
     fn view(&self) -> BackupProgress {
         let StepProgress {
             step,
-            since,
+            started_at,
             done,
             total,
-        } = *self.position.lock();
-        let elapsed_ms = time::millis(since.elapsed());
-        let whole_ms = if since.elapsed() >= ESTIMATE_AFTER {
+        } = *self.step_progress.lock();
+        let elapsed_ms = time::millis(started_at.elapsed());
+        let total_ms = if started_at.elapsed() >= ESTIMATE_AFTER {
             self.extrapolate(elapsed_ms)
         } else {
             None
@@ -130,8 +132,8 @@ impl Job {
                 .saturating_mul(100)
                 .checked_div(total)
                 .map(|percent| percent.min(99)),
-            seconds_left: whole_ms
-                .map(|whole_ms| whole_ms.saturating_sub(elapsed_ms).div_ceil(1000)),
+            seconds_left: total_ms
+                .map(|total_ms| total_ms.saturating_sub(elapsed_ms).div_ceil(1000)),
             open: self.open.lock().clone(),
         }
     }
@@ -144,12 +146,12 @@ impl Jobs {
     pub fn start(&self, name: String, step: JobStep, total: u64) -> Arc<Job> {
         let job = Arc::new(Job {
             name,
-            position: StepProgress::start_of(step, total).into(),
+            step_progress: StepProgress::start_of(step, total).into(),
             open: Mutex::default(),
         });
-        let mut all = self.0.lock();
-        all.retain(|job| job.strong_count() > 0);
-        all.push(Arc::downgrade(&job));
+        let mut jobs = self.0.lock();
+        jobs.retain(|job| job.strong_count() > 0);
+        jobs.push(Arc::downgrade(&job));
         job
     }
 

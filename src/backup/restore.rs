@@ -49,20 +49,21 @@ use stages::{Cursor, Target};
 pub struct RestoreOptions {
     /// Restore only this bucket. `None` restores everything into a new cluster.
     pub bucket: Option<String>,
-    /// The bucket's new name. `None` keeps the saved one.
-    pub called: Option<String>,
+    /// The bucket's new name. `None` keeps the name from the backup.
+    pub new_name: Option<String>,
     /// If the bucket exists, replace its content.
     pub replace: bool,
-    /// The restored cluster replaces the site at once, and is never a copy.
+    /// Whether the restored cluster replaces the original at once. Otherwise it is a copy, which
+    /// contacts no external server until an admin promotes it.
     pub promote: bool,
     pub without_app: bool,
     /// The buckets to restore empty, without their values.
-    pub without: BTreeSet<String>,
-    /// The app waits until an admin starts it.
+    pub excluded_buckets: BTreeSet<String>,
+    /// Whether the app stays stopped until an admin starts it.
     pub hold_app: bool,
     /// The text of a key file, for an encrypted backup.
     pub key: Option<Redacted<String>>,
-    /// The public keys of that file, if the client has decrypted the backup.
+    /// The public keys that belong to the key file, if the client has already decrypted the backup.
     pub encrypted_to: Vec<String>,
 }
 
@@ -77,13 +78,14 @@ pub struct RestoreReport {
     pub expired: u64,
     pub users: u64,
     pub tokens: u64,
-    /// Users, tokens, tasks and documents whose names were already taken, and settings that kept
-    /// their current values.
+    /// What the restore left unchanged: users, tokens, tasks and documents whose names were already
+    /// taken, and settings that kept their current values.
     pub kept: Vec<String>,
     /// What the operator still has to do after the restore, such as setting secrets.
     #[serde(default)]
     pub notes: Vec<String>,
-    /// The cluster is a copy, which contacts no server until `POST /v1/promote`.
+    /// Whether the cluster is a copy of the original, which contacts no external server until it is
+    /// promoted with `POST /v1/promote`.
     #[serde(default)]
     pub is_copy: bool,
 }
@@ -91,11 +93,11 @@ pub struct RestoreReport {
 impl RestoreReport {
     /// Adds a note if the backup removed secret parameters from the address of a source, sink or
     /// task.
-    fn note_removed_secrets(&mut self, what: &str, address: &str) {
+    fn note_removed_secrets(&mut self, resource: &str, address: &str) {
         let names = ringfort_base::redact::removed_parameters(address).join("`, `");
         if !names.is_empty() {
             self.notes
-                .push(format!("the address of {what} lacks the secret `{names}`; set it again before you resume it"));
+                .push(format!("the address of {resource} lacks the secret `{names}`; set it again before you resume it"));
         }
     }
 }
@@ -120,7 +122,8 @@ struct SavedApp {
 }
 
 impl RestoreOptions {
-    /// Parses a list of bucket names, separated by commas or spaces, for the `without` option.
+    /// Parses a list of bucket names, separated by commas or spaces, for the list of buckets to
+    /// restore empty.
     pub fn parse_bucket_names(list: &str) -> BTreeSet<String> {
         list.split([',', ' '])
             .filter(|name| !name.is_empty())
@@ -130,11 +133,11 @@ impl RestoreOptions {
 
     /// The bucket that is restored; `None` for a whole backup.
     pub(super) fn target(&self) -> Option<&str> {
-        self.called.as_deref().or(self.bucket.as_deref())
+        self.new_name.as_deref().or(self.bucket.as_deref())
     }
 
     fn check(&self) -> Result<(), NodeError> {
-        if self.bucket.is_some() && !self.without.is_empty() {
+        if self.bucket.is_some() && !self.excluded_buckets.is_empty() {
             return Err(refusal_error(
                 "only the restore of a whole backup can leave buckets out",
             ));
@@ -152,7 +155,7 @@ impl RestoreOptions {
         }
         self.check_encrypted_to()?;
 
-        let Some(called) = &self.called else {
+        let Some(new_name) = &self.new_name else {
             return Ok(());
         };
         if self.bucket.is_none() {
@@ -160,14 +163,15 @@ impl RestoreOptions {
                 "a new name (`--as`) needs the bucket that gets it (`--bucket`)",
             ));
         }
-        if restore_marker::is_marker(called) {
+        if restore_marker::is_marker(new_name) {
             return Err(refusal_error("this name is reserved for restores"));
         }
-        check_bucket_name(called)
+        check_bucket_name(new_name)
             .map_err(|error| NodeError::Control(Refused::BadName(error.to_string())))
     }
 
-    /// Refuses to set objects back under a running app, because they may number their puts.
+    /// Refuses to restore the app's objects while the app runs. An object may derive the keys that
+    /// it writes from a counter, so with an older counter it would overwrite newer values.
     fn check_objects_are_held(&self, state: &State) -> Result<(), NodeError> {
         let is_held = self.hold_app || state.sections.app_site.is_held;
         let objects = self
@@ -189,13 +193,13 @@ impl RestoreOptions {
     }
 
     fn includes_bucket(&self, bucket: &str) -> bool {
-        !crate::migrate::is_stray(bucket)
+        !crate::migrate::must_not_be_restored(bucket)
             && self.bucket.as_deref().is_none_or(|wanted| wanted == bucket)
     }
 
     /// The name under which a bucket is restored.
     fn restored_name(&self, bucket: &str) -> String {
-        self.called.clone().unwrap_or_else(|| bucket.to_owned())
+        self.new_name.clone().unwrap_or_else(|| bucket.to_owned())
     }
 }
 
@@ -229,25 +233,26 @@ impl Backups {
         self.check_clock().await?;
 
         // Refuse early if busy, but do not hold a permit during a slow upload.
-        drop(self.permits.long_job()?);
+        drop(self.permits.acquire_long_job()?);
         let file = self.disk.spool_to_file(body).await;
         self.control.recheck_access(caller)?;
         self.check_and_claim(job, caller, options, file?).await
     }
 
-    /// Refuses at once what would otherwise fail only after the backup has been fetched.
+    /// Runs the checks that do not need the file, so that a restore can be refused before its
+    /// backup is fetched.
     pub(super) async fn check_restorable(&self, options: &RestoreOptions) -> Result<(), NodeError> {
         options.check()?;
         self.check_clock().await?;
         self.control.group.catch_up().await?;
 
         let state = self.control.state();
-        let (options, _) = options.clone().staged(&state);
+        let (options, _) = options.clone().redirect_to_staging(&state);
         let targets = options.target().map(str::to_owned).into_iter().collect();
         match state.plan_restore(&restore::marker_of(options.target()), "", &targets) {
             // Whether this is the backup of an unfinished restore is known only once the file is
             // read.
-            Ok(_) | Err(restore::Obstacle::OtherBackup(_)) => Ok(()),
+            Ok(_) | Err(restore::RestoreObstacle::OtherBackup(_)) => Ok(()),
             Err(obstacle) => Err(refusal_error(obstacle)),
         }
     }
@@ -263,7 +268,7 @@ impl Backups {
             file,
             key: options.key.clone(),
         };
-        let permit = self.permits.long_job()?;
+        let permit = self.permits.acquire_long_job()?;
         let read_options = options.clone();
         let read = move || {
             Contents::read_and_verify(&file, &read_options, &job)
@@ -273,7 +278,7 @@ impl Backups {
 
         self.control.group.catch_up().await?;
         options.check_objects_are_held(&self.control.state())?;
-        let (options, replaced) = options.staged(&self.control.state());
+        let (options, replaced) = options.redirect_to_staging(&self.control.state());
         if let Some(name) = &replaced {
             for section in contents
                 .buckets
@@ -284,33 +289,34 @@ impl Backups {
             }
         }
 
-        let wanted: Vec<_> = contents
+        let selected_headers: Vec<_> = contents
             .selected_buckets(&options)
             .into_iter()
             .map(|section| section.head)
             .collect();
-        let unknown = options
-            .without
+        let unknown_exclusion = options
+            .excluded_buckets
             .iter()
-            .find(|name| wanted.iter().all(|head| head.name != **name));
-        let unmatched_bucket = if wanted.is_empty() {
+            .find(|name| selected_headers.iter().all(|head| head.name != **name));
+        let unmatched_bucket = if selected_headers.is_empty() {
             options.bucket.as_ref()
         } else {
             None
         };
-        if let Some(bucket) = unmatched_bucket.or(unknown) {
-            let saved = restore::quoted(contents.buckets.iter().map(|section| &section.head.name));
-            let flag = if wanted.is_empty() && options.bucket.is_some() {
+        if let Some(bucket) = unmatched_bucket.or(unknown_exclusion) {
+            let saved_names =
+                restore::quoted(contents.buckets.iter().map(|section| &section.head.name));
+            let flag = if selected_headers.is_empty() && options.bucket.is_some() {
                 "--bucket"
             } else {
                 "--without"
             };
             return Err(refusal_error(format!(
-                "there is no bucket `{bucket}` in this backup (`{flag}`); it has {saved}"
+                "there is no bucket `{bucket}` in this backup (`{flag}`); it has {saved_names}"
             )));
         }
         if let Some(bucket) = &options.bucket
-            && wanted.iter().any(|head| head.left_out)
+            && selected_headers.iter().any(|head| head.left_out)
         {
             return Err(refusal_error(format!(
                 "the values of bucket `{bucket}` were left out of this backup by `backup_without`"
@@ -320,39 +326,37 @@ impl Backups {
         // Verify the app before the saved settings apply, so that a backup cannot supply the key
         // that makes its own app trusted.
         let state = self.control.state();
-        let has_definitions = state.is_being_restored() && !state.awaits_first_buckets();
-        if !contents.app.is_empty() && !has_definitions {
-            self.packages.check(contents.app.clone().into()).await?;
+        let are_definitions_restored = state.is_being_restored() && !state.awaits_first_buckets();
+        if !contents.app_package.is_empty() && !are_definitions_restored {
+            self.packages
+                .check(contents.app_package.clone().into())
+                .await?;
         }
-        if options.bucket.is_none() && !has_definitions {
-            let fits = manage::check_restore(&self.control.state(), &contents.fleets);
-            fits.map_err(|why| {
+        if options.bucket.is_none() && !are_definitions_restored {
+            let fleet_check = manage::check_restore(&self.control.state(), &contents.fleets);
+            fleet_check.map_err(|why| {
                 NodeError::Unsuitable(format!(
                     "a fleet of this backup does not fit in here: {why}"
                 ))
             })?;
         }
 
-        let names = wanted.into_iter().map(|head| head.name).collect();
+        let names = selected_headers.into_iter().map(|head| head.name).collect();
         let marker = restore::marker_of(options.target());
         let has_archives = contents
             .head
             .as_ref()
             .is_some_and(|head| head.format > FORMAT_WITHOUT_ARCHIVES);
-        if replaced.is_some() || has_archives || (options.makes_copy() && !has_definitions) {
-            // The level cannot be lowered, so a restore that is refused anyway must not raise it.
+        if replaced.is_some() || has_archives || (options.makes_copy() && !are_definitions_restored)
+        {
+            // The cluster's data format level cannot be lowered, so a restore that is refused
+            // anyway must not raise it.
             self.check_restorable(&options).await?;
             self.control.require_level(caller, Level::FOUR).await?;
         }
-        let claim = Claim::acquire(
-            self,
-            caller,
-            &contents.created_at(),
-            marker,
-            names,
-            replaced,
-        )
-        .await?;
+
+        let created_at = contents.created_at();
+        let claim = Claim::acquire(self, caller, &created_at, marker, names, replaced).await?;
         Ok(Restore {
             backups: Arc::clone(self),
             caller: caller.clone(),
@@ -368,8 +372,8 @@ impl Backups {
     /// Fails if this node's clock disagrees with the cluster's. A restore uses the clock to drop
     /// expired values, and to derive fencing tokens and versions.
     async fn check_clock(&self) -> Result<(), NodeError> {
-        let agreed = self.cluster.wait_for_time().await?;
-        if agreed.doubt_ms + agreed.now_ms.abs_diff(WallTime::now().as_millis())
+        let cluster_time = self.cluster.wait_for_time().await?;
+        if cluster_time.uncertainty_ms + cluster_time.now_ms.abs_diff(WallTime::now().as_millis())
             > time::millis(CLOCK_SKEW_MAX)
         {
             return Err(NodeError::ClockDisputed);
@@ -379,12 +383,12 @@ impl Backups {
 }
 
 impl Restore {
-    /// Restores everything and waits until it is durable. Stops if the receiver of `to` is dropped.
-    /// After `RestoreStopped` some buckets stay closed. After `RestoreIncomplete` they are open but
-    /// lack rows.
+    /// Restores everything and waits until it is durable. Stops if the receiver of `progress_tx` is
+    /// dropped. After `RestoreStopped` some buckets stay closed. After `RestoreIncomplete` they are
+    /// open but lack rows.
     pub async fn run(
         mut self,
-        to: mpsc::Sender<ImportProgress>,
+        progress_tx: mpsc::Sender<ImportProgress>,
     ) -> Result<RestoreReport, NodeError> {
         let mut report = RestoreReport {
             made: self.contents.created_at(),
@@ -398,8 +402,8 @@ impl Restore {
         // The thread owns `self`, so the restore keeps its claim on the buckets even if the request
         // is dropped.
         worker::block("restoring a backup", move || {
-            let stored = self.store_and_open(targets, to, &mut report);
-            let rows = stored
+            let store_result = self.store_and_open(targets, progress_tx, &mut report);
+            let rows = store_result
                 .map_err(|error| tokio::runtime::Handle::current().block_on(self.stop(error)))?;
             if rows.rejected > 0 {
                 return Err(NodeError::RestoreIncomplete {
@@ -431,7 +435,8 @@ impl Restore {
         }
     }
 
-    /// Restores all that precedes the values, and creates the empty buckets.
+    /// Restores everything that must exist before the values are stored, and creates the empty
+    /// buckets.
     async fn prepare(&mut self, report: &mut RestoreReport) -> Result<Vec<Target>, NodeError> {
         let now_ms = self.backups.cluster.time_ms();
         self.contents
@@ -448,14 +453,15 @@ impl Restore {
 
         claim.check_closed_everywhere().await?;
 
-        // These two come before any restored setting, task or value.
+        // Decide whether the cluster is a copy, and set up backup encryption, before any setting,
+        // task or value is restored.
         if options.promote {
             backups.promote(caller).await?;
         } else if self.restores_definitions() {
             backups.mark_copy(caller, contents).await?;
         }
         backups
-            .keep_encrypted(caller, contents, options, report)
+            .inherit_backup_key(caller, contents, options, report)
             .await?;
 
         if self.restores_definitions() {
@@ -510,7 +516,7 @@ impl Restore {
             )
             .await?;
 
-        let inherited = claim.replaced.as_ref().and_then(|name| {
+        let inherited_floor = claim.replaced.as_ref().and_then(|name| {
             Some((
                 staging_bucket(name),
                 in_place::inherited_stamp_floor_ms(&backups.control.state(), name)?,
@@ -519,7 +525,7 @@ impl Restore {
         for (bucket, floor_ms) in contents
             .stamp_floors(options, backups.cluster.time_ms())
             .into_iter()
-            .chain(inherited)
+            .chain(inherited_floor)
         {
             if claim.must_fill(&bucket) {
                 backups
@@ -540,7 +546,7 @@ impl Restore {
     fn store_and_open(
         &self,
         targets: Vec<Target>,
-        to: mpsc::Sender<ImportProgress>,
+        progress_tx: mpsc::Sender<ImportProgress>,
         report: &mut RestoreReport,
     ) -> Result<ImportReport, NodeError> {
         let Self {
@@ -559,19 +565,19 @@ impl Restore {
             .iter()
             .map(|it| it.section.lines.end.lines - it.section.lines.start.lines)
             .sum();
-        let existing = if claim.is_exclusive() {
+        let existing_row_policy = if claim.is_exclusive() {
             ExistingRow::Replace
         } else {
             ExistingRow::Keep
         };
-        let client = to.clone();
-        let mut storing = targets.first().map(|first| {
+        let client_tx = progress_tx.clone();
+        let mut import_writer = targets.first().map(|first| {
             ImportWriter::new(
-                backups.keys.clone(),
+                backups.kv.clone(),
                 first.bucket.clone(),
-                existing,
+                existing_row_policy,
                 ImportReport::default(),
-                ProgressReporter::new(to, rows),
+                ProgressReporter::new(progress_tx, rows),
             )
         });
 
@@ -584,13 +590,13 @@ impl Restore {
         };
 
         let mut last_filled = Default::default();
-        for (number, stage) in stages.iter().enumerate() {
+        for (stage_index, stage) in stages.iter().enumerate() {
             for target in stage {
                 report.stored += cursor.store_bucket(
                     backups,
                     claim,
                     job,
-                    storing.as_mut().ok_or(NodeError::Unknown)?,
+                    import_writer.as_mut().ok_or(NodeError::Unknown)?,
                     target,
                 )?;
             }
@@ -604,19 +610,19 @@ impl Restore {
             if is_full_restore {
                 let feeds = runtime.block_on(backups.restore_sinks(
                     caller,
-                    &contents.access.sinks,
+                    &contents.configuration.sinks,
                     &filled,
                     report,
                 ))?;
                 if !feeds.is_disjoint(&contents.undelivered_feeds) {
-                    cursor.store_undelivered(backups, &contents.undelivered, &feeds)?;
+                    cursor.store_undelivered(backups, &contents.undelivered_lines, &feeds)?;
                 }
             }
-            if number == 0 && self.restores_definitions() {
+            if stage_index == 0 && self.restores_definitions() {
                 runtime.block_on(Box::pin(self.restore_definitions(report)))?;
             }
 
-            if number + 1 < stages.len() {
+            if stage_index + 1 < stages.len() {
                 runtime.block_on(claim.open_buckets(&report.made, &filled))?;
                 job.record_opened(filled.into_keys());
             } else {
@@ -624,18 +630,20 @@ impl Restore {
             }
         }
 
-        let mut rows = storing.map_or_else(|| Ok(ImportReport::default()), ImportWriter::finish)?;
-        rows.stored = rows.stored.saturating_sub(cursor.archives);
+        let mut rows =
+            import_writer.map_or_else(|| Ok(ImportReport::default()), ImportWriter::finish)?;
+        rows.stored = rows.stored.saturating_sub(cursor.archive_rows);
         match (&claim.replaced, rejected_rows(&rows).first()) {
             (None, _) => runtime.block_on(claim.finish(&last_filled))?,
-            (Some(_), None) if client.is_closed() => return Err(NodeError::Unknown),
+            (Some(_), None) if client_tx.is_closed() => return Err(NodeError::Unknown),
             (Some(name), None) => {
-                // The app has run on the old content until now.
+                // Stop the app only now. It could keep running while the replacement bucket was
+                // filled.
                 if self.options.hold_app && backups.control.state().sections.app.current().is_some()
                 {
                     runtime.block_on(backups.hold_app(caller, report))?;
                 }
-                runtime.block_on(Box::pin(self.switch(name, &last_filled, report)))?;
+                runtime.block_on(Box::pin(self.switch_to_staging(name, &last_filled, report)))?;
             }
             (Some(_), Some(first)) => {
                 let why = format!(
@@ -664,7 +672,7 @@ impl Restore {
             settings,
             app_outputs,
             ..
-        } = &contents.access;
+        } = &contents.configuration;
         if !self.claim.is_exclusive() {
             backups.restore_access(caller, contents, report).await?;
         }
@@ -691,7 +699,7 @@ impl Restore {
         report
             .kept
             .extend(backups.configuration.restore(caller, settings).await?);
-        if contents.app.is_empty() {
+        if contents.app_package.is_empty() {
             return Ok(());
         }
 
@@ -701,7 +709,7 @@ impl Restore {
             .map(|(name, _)| name.clone())
             .collect();
         let app = SavedApp {
-            package: contents.app.clone(),
+            package: contents.app_package.clone(),
             paused,
             outputs: app_outputs.clone(),
         };

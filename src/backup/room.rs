@@ -14,7 +14,7 @@ use ringfort_store::space;
 
 /// Space for two journal segments. A backup leaves this free, in addition to the disk's reserve.
 const JOURNAL_HEADROOM_BYTES: u64 = 64 << 20;
-/// The most space that a backup leaves free for one compaction of the index.
+/// The upper limit on the space that a backup leaves free for one compaction of the storage index.
 const COMPACTION_BYTES_MAX: u64 = 512 << 20;
 
 #[derive(Clone)]
@@ -35,11 +35,11 @@ impl SpaceBudget {
     }
 
     pub fn reserved_bytes(disk: &DataDisk, store: &DiskStore) -> u64 {
-        disk.reserve()
+        disk.reserve_bytes()
             .saturating_add(JOURNAL_HEADROOM_BYTES + store.index_bytes().min(COMPACTION_BYTES_MAX))
     }
 
-    /// Bytes that a backup may still write. Blocks.
+    /// The number of bytes that a backup may still write. Does blocking I/O.
     pub fn available(&self) -> io::Result<u64> {
         let backup_space = space::measure(&self.dir)?;
         // Some network file systems report no sizes.
@@ -49,11 +49,11 @@ impl SpaceBudget {
 
         let data_space = space::measure(&self.data_dir)?;
 
-        // Subvolumes of btrfs and datasets of ZFS are devices of their own, but report the free
-        // space of their pool.
-        let is_shared = self.dir.metadata()?.dev() == self.data_dir.metadata()?.dev()
+        // Also treat nearly equal free space as a sign of a shared disk. Btrfs subvolumes and ZFS
+        // datasets have separate device ids, but report the free space of their common pool.
+        let is_on_data_disk = self.dir.metadata()?.dev() == self.data_dir.metadata()?.dev()
             || backup_space.free.abs_diff(data_space.free) < JOURNAL_HEADROOM_BYTES;
-        Ok(if is_shared {
+        Ok(if is_on_data_disk {
             backup_space.free.saturating_sub(self.reserved_bytes)
         } else {
             backup_space.free
@@ -81,10 +81,10 @@ impl Backups {
 
 impl Room {
     /// The size of the largest backup that fits.
-    pub fn obtainable(&self) -> io::Result<u64> {
+    pub fn obtainable_bytes(&self) -> io::Result<u64> {
         match self {
             Self::Configured(budget) => budget.available(),
-            Self::Default(dir) => dir.obtainable(),
+            Self::Default(dir) => dir.obtainable_bytes(),
         }
     }
 
@@ -101,7 +101,7 @@ impl Room {
         match self {
             Self::Configured(_) => {
                 let advice = "lower `backup_keep`, leave buckets out with `backup_without`, or use another disk or S3";
-                no_room(needed, available, "the disk can spare", advice)
+                no_room_error(needed, available, "the disk can spare", advice)
             }
             Self::Default(dir) => dir
                 .out_of_space(needed, available)
@@ -110,8 +110,9 @@ impl Room {
     }
 }
 
-/// `limit` names what limits the backup, and is followed by `available`.
-pub(super) fn no_room(needed: u64, available: u64, limit: &str, advice: &str) -> io::Error {
+/// Builds the error for a backup that does not fit. `limit` is a phrase such as "the disk can
+/// spare", which the message completes with the `available` size.
+pub(super) fn no_room_error(needed: u64, available: u64, limit: &str, advice: &str) -> io::Error {
     let needs = if needed > available {
         format!("it needs about {} or more, and ", units::size(needed))
     } else {

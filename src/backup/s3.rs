@@ -1,9 +1,7 @@
 //! Names, lists and restores backups in S3-compatible storage.
 //!
-//! ```text
-//! FOLDER/ringfort-CLUSTER[.empty]-TIME.backup.gz[.age]
-//! ```
-//! The name has all that pruning needs, because the node cannot read an encrypted backup.
+//! ```text FOLDER/ringfort-CLUSTER[.empty]-TIME.backup.gz[.age] ``` The name carries everything
+//! that pruning needs, since a node cannot read an encrypted backup.
 
 mod client;
 mod error;
@@ -36,7 +34,7 @@ use ringfort_base::time::{self, SteadyTime};
 use ringfort_base::{sort, units};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::alarm_code::Code;
-use ringfort_proto::kv::backup::{self, ENCRYPTED, Saved, Schedule};
+use ringfort_proto::kv::backup::{self, ENCRYPTED_SUFFIX, SavedBackup, Schedule};
 use ringfort_proto::refusal::Reason;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
@@ -52,7 +50,8 @@ const TRANSFER_RETRY_PERIOD: Duration = Duration::from_secs(120);
 const SHORT_RETRY_PERIOD: Duration = Duration::from_secs(2);
 /// Listing must end soon, because a console page waits for it.
 const LIST_TIMEOUT: Duration = Duration::from_secs(8);
-/// Enough for the header of an encrypted file.
+/// How much of a backup is downloaded to check its key. This covers the header of an encrypted
+/// file.
 const HEADER_BYTES: usize = 64 * 1024;
 const BUFFERED_CHUNKS_MAX: usize = 16;
 /// Marks the name of a backup that has no values.
@@ -62,7 +61,7 @@ pub struct S3Backups {
     backups: Arc<Backups>,
     status: Mutex<Status>,
     /// The upload that this node has begun and not completed.
-    unfinished: Mutex<Option<(S3Folder, Upload)>>,
+    unfinished_upload: Mutex<Option<(S3Folder, Upload)>>,
     uploads: AtomicU64,
     failures: AtomicU64,
 }
@@ -71,8 +70,8 @@ pub struct S3Backups {
 struct Status {
     announcement: Announcement,
     failure: Option<String>,
-    /// When the cluster was last up to date with its backups, by the steady clock.
-    good_at: SteadyTime,
+    /// The last time at which the cluster had no upload overdue.
+    last_up_to_date_at: SteadyTime,
 }
 
 impl Status {
@@ -80,7 +79,7 @@ impl Status {
         Self {
             announcement: Announcement::default(),
             failure: None,
-            good_at: SteadyTime::now(),
+            last_up_to_date_at: SteadyTime::now(),
         }
     }
 
@@ -97,11 +96,12 @@ pub struct S3Backup {
     pub name: String,
     pub bytes: u64,
     pub at: String,
-    /// The id of the cluster that made it.
+    /// The id of the cluster that made the backup.
     pub cluster: String,
     pub of_this_cluster: bool,
     pub encrypted: bool,
-    /// Whether a delete marker hides it from other S3 clients. It can be restored all the same.
+    /// Whether an S3 delete marker hides the backup from other S3 clients. A hidden backup can
+    /// still be restored.
     #[serde(default)]
     pub hidden: bool,
 }
@@ -109,13 +109,13 @@ pub struct S3Backup {
 pub struct S3Listing {
     /// The backups of all clusters in the folder, the newest first.
     pub backups: Vec<S3Backup>,
-    /// Why old backups stay, or why the list may be incomplete.
+    /// Notes that explain why old backups are not deleted, or why the list may be incomplete.
     pub notes: Vec<String>,
 }
 
 struct BackupName {
     cluster: String,
-    saved: Saved,
+    saved: SavedBackup,
     is_encrypted: bool,
 }
 
@@ -124,14 +124,14 @@ impl BackupName {
         let at_ms = backup::time_of(name)?;
         let (origin, _) = name.split_once('-')?.1.rsplit_once('-')?;
         let cluster = origin.strip_suffix(EMPTY_SUFFIX).unwrap_or(origin);
-        let saved = Saved {
+        let saved = SavedBackup {
             at_ms,
             has_values: cluster == origin,
         };
         Some(Self {
             cluster: cluster.to_owned(),
             saved,
-            is_encrypted: name.ends_with(ENCRYPTED),
+            is_encrypted: name.ends_with(ENCRYPTED_SUFFIX),
         })
     }
 }
@@ -151,7 +151,11 @@ impl fmt::Display for BackupName {
             f,
             "{}{}",
             backup::name_of(&origin, self.saved.at_ms),
-            if self.is_encrypted { ENCRYPTED } else { "" }
+            if self.is_encrypted {
+                ENCRYPTED_SUFFIX
+            } else {
+                ""
+            }
         )
     }
 }
@@ -161,7 +165,7 @@ impl S3Backups {
         Self {
             backups,
             status: Mutex::new(Status::new()),
-            unfinished: Mutex::default(),
+            unfinished_upload: Mutex::default(),
             uploads: AtomicU64::default(),
             failures: AtomicU64::default(),
         }
@@ -182,7 +186,7 @@ impl S3Backups {
     }
 
     fn configured_schedule(&self) -> Option<Schedule<S3Folder>> {
-        let settings = self.backups.configuration.now();
+        let settings = self.backups.configuration.current();
         settings.configured().s3_backups.clone()
     }
 
@@ -200,20 +204,20 @@ impl S3Backups {
         sort::by_key(&mut listing.objects, |object| {
             Reverse(backup::time_of(&object.name))
         });
-        let notes = Box::pin(self.notes(&client, &schedule, &mut listing)).await;
+        let notes = Box::pin(self.listing_warnings(&client, &schedule, &mut listing)).await;
 
-        let view = |Object {
-                        name,
-                        bytes,
-                        is_hidden,
-                        ..
-                    }| {
+        let to_view = |Object {
+                           name,
+                           bytes,
+                           is_hidden,
+                           ..
+                       }| {
             let BackupName {
                 cluster,
                 saved,
                 is_encrypted,
             } = BackupName::parse(&name)?;
-            let of_this_cluster = cluster == self.backups.cluster.who.cluster.to_string();
+            let of_this_cluster = cluster == self.backups.cluster.identity.cluster.to_string();
             Some(S3Backup {
                 name,
                 bytes,
@@ -225,19 +229,19 @@ impl S3Backups {
             })
         };
         Ok(Some(S3Listing {
-            backups: listing.objects.into_iter().filter_map(view).collect(),
+            backups: listing.objects.into_iter().filter_map(to_view).collect(),
             notes,
         }))
     }
 
-    /// Downloads a backup to this node's disk, and restores it. Stops if the receiver of `to` is
+    /// Downloads a backup to this node's disk, and restores it. Stops if the receiver of `progress_tx` is
     /// dropped.
     pub async fn restore(
         &self,
         caller: &Caller,
         name: &str,
         options: RestoreOptions,
-        to: mpsc::Sender<ImportProgress>,
+        progress_tx: mpsc::Sender<ImportProgress>,
     ) -> Result<RestoreReport, NodeError> {
         let begin = async {
             let folder = self
@@ -253,15 +257,15 @@ impl S3Backups {
             let job = self.backups.start_receiving(&options, object.bytes);
 
             let mut download = self.client(folder, TRANSFER_RETRY_PERIOD).download(object);
-            let (chunks, body) = mpsc::channel::<io::Result<Bytes>>(BUFFERED_CHUNKS_MAX);
+            let (chunk_tx, body) = mpsc::channel::<io::Result<Bytes>>(BUFFERED_CHUNKS_MAX);
             let feed = async {
                 while let Some(chunk) = download.next().await? {
                     job.advance(chunk.len() as u64);
-                    if chunks.send(Ok(chunk)).await.is_err() {
+                    if chunk_tx.send(Ok(chunk)).await.is_err() {
                         break;
                     }
                 }
-                drop(chunks);
+                drop(chunk_tx);
                 Ok(())
             };
             let receive = Box::pin(self.backups.begin_restore_with_job(
@@ -272,10 +276,11 @@ impl S3Backups {
             ));
             tokio::try_join!(biased; feed, receive).map(|((), restore)| restore)
         };
-        fetch_and_run(begin, to).await
+        fetch_and_run(begin, progress_tx).await
     }
 
-    /// Finds the object, and refuses at once what would otherwise fail after the download.
+    /// Finds the backup's object, and checks the options, the key and the disk space before the
+    /// download starts.
     async fn check_restore(
         &self,
         client: &Client,
@@ -313,23 +318,23 @@ impl S3Backups {
         Ok(object)
     }
 
-    /// The reason, if the upload has failed or is overdue.
+    /// Describes the problem if the scheduled upload has failed or is overdue.
     pub fn failure(&self) -> Option<String> {
-        let settings = self.backups.configuration.now();
+        let settings = self.backups.configuration.current();
         let schedule = settings.s3_backups.as_ref()?;
         let status = self.status.lock();
         let now = SteadyTime::now();
 
-        let too_old = || {
+        let overdue_text = || {
             format!(
                 "none was finished for {} minutes",
-                now.since(status.good_at).as_secs() / 60
+                now.since(status.last_up_to_date_at).as_secs() / 60
             )
         };
         status.failure.clone().or_else(|| {
             schedule
-                .is_too_old(status.good_at.as_millis(), now.as_millis())
-                .then(too_old)
+                .is_too_old(status.last_up_to_date_at.as_millis(), now.as_millis())
+                .then(overdue_text)
         })
     }
 }
@@ -371,17 +376,17 @@ impl Subsystem for S3Backups {
         ]
     }
 
-    fn own_findings(&self, me: Subject) -> Vec<Finding> {
+    fn own_findings(&self, this_node: Subject) -> Vec<Finding> {
         let remedy = "`ringfort config test s3` checks every machine. Fix the cause; the cluster tries again by itself.";
-        let finding = |why| {
+        let to_finding = |why| {
             Finding::new(
                 Code::BackupFailed,
-                me,
+                this_node,
                 format!("It could not upload a backup: {why}."),
                 remedy,
             )
         };
-        Vec::from_iter(self.failure().map(finding))
+        Vec::from_iter(self.failure().map(to_finding))
     }
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {

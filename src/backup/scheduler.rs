@@ -1,5 +1,5 @@
-//! Scheduled backups into this node's backup directory. The nodes take turns, so that only one is
-//! busy at a time and each of their disks holds a copy of the whole cluster.
+//! Writes scheduled backups into this node's backup directory. The nodes' backups are staggered, so
+//! that only one node is busy at a time and each node's disk holds a copy of the whole cluster.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -31,8 +31,8 @@ use ringfort_runtime::worker::{Stop, Wake, Worker};
 const DUE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// The longest delay after repeated failures.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(900);
-/// How often a node with default backups checks whether writes need their space. The disk is
-/// measured as often.
+/// How often a node checks whether client writes need the space of its default backups (those in
+/// the data directory). Free disk space is measured at the same interval.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Names the operation in error messages.
@@ -43,21 +43,22 @@ const CHUNK_BYTES: u64 = 256 * 1024;
 pub struct AttemptHistory {
     settings: Arc<Settings>,
     failures: u32,
-    not_before: Instant,
+    next_attempt_at: Instant,
     /// The expected size of the next backup. `None` means the size of the newest backup file.
     expected_bytes: Option<u64>,
-    /// When the estimate was made. An estimate that exceeds the free space blocks attempts for one
-    /// interval, or until the data is a tenth smaller than `data_bytes`.
-    expected_since: Instant,
+    /// When the size was estimated. An estimate that exceeds the free space blocks attempts for one
+    /// backup interval, or until the data has shrunk to nine tenths of `data_bytes`.
+    estimated_at: Instant,
+    /// The size of the data at `estimated_at`.
     data_bytes: u64,
 }
 
 impl AttemptHistory {
-    fn is_outdated(&self, now: &Settings) -> bool {
-        let known = &self.settings;
-        now.backups != known.backups
-            || now.backup_without != known.backup_without
-            || now.backup_space != known.backup_space
+    fn is_outdated(&self, current: &Settings) -> bool {
+        let previous = &self.settings;
+        current.backups != previous.backups
+            || current.backup_excluded_buckets != previous.backup_excluded_buckets
+            || current.backup_space != previous.backup_space
     }
 }
 
@@ -66,7 +67,7 @@ fn is_disk_error(error: &NodeError) -> bool {
     matches!(error, NodeError::Io { source, .. } if source.kind() != io::ErrorKind::Other)
 }
 
-/// No delay after the first two failures, and one check more after each later one.
+/// Zero after the first two failures. Each later failure adds one [`DUE_CHECK_INTERVAL`].
 fn retry_delay(failures: u32) -> Duration {
     DUE_CHECK_INTERVAL
         .saturating_mul(failures.saturating_sub(2))
@@ -81,13 +82,14 @@ impl Backups {
         };
         let read = move || files::list(&schedule.dir);
         let files = worker::block_io("listing backups", read).await?;
-        Ok(Some(files.into_iter().map(|(_, kept)| kept).collect()))
+        Ok(Some(files.into_iter().map(|(_, file)| file).collect()))
     }
 
     /// Streams one of the listed backups.
     pub async fn read(&self, caller: &Caller, name: &str) -> Result<Pieces, NodeError> {
-        let missing = || NodeError::Unsuitable(format!("there is no backup `{name}` on this node"));
-        let mut file = self.open_listed(name).await?.ok_or_else(missing)?;
+        let not_found =
+            || NodeError::Unsuitable(format!("there is no backup `{name}` on this node"));
+        let mut file = self.open_listed(name).await?.ok_or_else(not_found)?;
 
         // Without a majority the audit log cannot be written. Allow the download anyway, because
         // that is when a backup is needed most.
@@ -106,8 +108,8 @@ impl Backups {
             );
         }
 
-        let (to, chunks) = mpsc::channel(1);
-        worker::feed("reading a backup", to.clone(), async move {
+        let (sender, chunks) = mpsc::channel(1);
+        worker::spawn_producer("reading a backup", sender.clone(), async move {
             loop {
                 let read = worker::block_io("reading a backup", move || {
                     let mut chunk = Vec::new();
@@ -119,11 +121,11 @@ impl Backups {
                     Ok((_, chunk)) if chunk.is_empty() => return,
                     Ok(read) => read,
                     Err(error) => {
-                        let _gone = to.send(Err(io::Error::other(error))).await;
+                        let _receiver_dropped = sender.send(Err(io::Error::other(error))).await;
                         return;
                     }
                 };
-                if to.send(Ok(chunk.into())).await.is_err() {
+                if sender.send(Ok(chunk.into())).await.is_err() {
                     return;
                 }
             }
@@ -132,7 +134,10 @@ impl Backups {
     }
 
     /// Runs `delete`, which returns how many default backups it has deleted for lack of space.
-    async fn tidy(&self, delete: impl FnOnce() -> io::Result<usize> + Send + 'static) {
+    async fn delete_default_backups(
+        &self,
+        delete: impl FnOnce() -> io::Result<usize> + Send + 'static,
+    ) {
         match worker::block_io(ACTIVITY, delete).await {
             Ok(0) => {}
             Ok(_) => self.coverage.expire_survey(),
@@ -143,14 +148,14 @@ impl Backups {
         }
     }
 
-    /// The schedule as configured. A restored copy reads its directory even if it writes nothing
-    /// there.
+    /// The schedule as configured. A cluster that is a restored copy can list and read its backup
+    /// directory even if it writes no backups.
     pub(super) fn schedule(&self) -> Option<Schedule> {
-        self.configuration.now().configured().backups.clone()
+        self.configuration.current().configured().backups.clone()
     }
 
-    /// This node's position in the order of turns, and the number of nodes.
-    pub(super) fn turn(&self) -> (u64, u64) {
+    /// This node's position in the staggered backup schedule, and the number of nodes.
+    pub(super) fn schedule_slot(&self) -> (u64, u64) {
         let state = self.control.state();
         let members: Vec<_> = state
             .members
@@ -160,98 +165,101 @@ impl Backups {
         (
             members
                 .iter()
-                .take_while(|node| ***node != self.cluster.who.node)
+                .take_while(|node| ***node != self.cluster.identity.node)
                 .count() as u64,
             members.len() as u64,
         )
     }
 
-    /// When this machine's next backup is due, or `None` if it needs none. `own` has the times of
-    /// its existing backups.
+    /// When this node's next backup is due, or `None` if it needs none. `own_backup_times` holds
+    /// the times of its existing backups.
     pub(super) fn next_backup_at_ms(
         &self,
         schedule: &Schedule,
-        own: Vec<u64>,
+        own_backup_times: Vec<u64>,
         now_ms: u64,
     ) -> Option<u64> {
-        // The first node begins at once, and the others wait for their turns.
-        let turn @ (place, _) = self.turn();
+        // Without an earlier backup, the first node starts at once and the others wait for their
+        // slots.
+        let slot @ (position, _) = self.schedule_slot();
         let waited_ms = time::millis(
-            SteadyTime::from_millis(self.scheduled_ms.load(Ordering::Relaxed)).elapsed(),
+            SteadyTime::from_millis(self.schedule_started_ms.load(Ordering::Relaxed)).elapsed(),
         );
-        let never_ms = if place == 0 {
+        let fallback_newest_ms = if position == 0 {
             0
         } else {
             now_ms.saturating_sub(waited_ms)
         };
-        let newest_ms = schedule.newest(own.into_iter(), now_ms);
-        let turn_ms = schedule.next_ms(newest_ms.unwrap_or(never_ms), now_ms, turn);
+        let newest_ms = schedule.newest(own_backup_times.into_iter(), now_ms);
+        let slot_ms = schedule.next_ms(newest_ms.unwrap_or(fallback_newest_ms), now_ms, slot);
 
         if !self.is_default_dir(&schedule.dir) {
-            return Some(turn_ms);
+            return Some(slot_ms);
         }
-        // The survey may not have seen this node's last backup yet.
-        if newest_ms.is_some() && turn_ms > now_ms {
+        // The last survey of the cluster's backups may not include this node's newest backup yet.
+        if newest_ms.is_some() && slot_ms > now_ms {
             return self
                 .coverage
-                .default_backup_ms(place, turn_ms)
-                .map(|_| turn_ms);
+                .default_backup_ms(position, slot_ms)
+                .map(|_| slot_ms);
         }
         self.coverage
-            .default_backup_ms(place, turn_ms)
+            .default_backup_ms(position, slot_ms)
             .map(|at_ms| at_ms.max(now_ms))
     }
 
     /// Makes a backup if one is due, and records any failure for the alarm.
     async fn attempt_scheduled_backup(&self, schedule: &Schedule, history: &mut AttemptHistory) {
-        if time::mono() < history.not_before {
+        if time::mono() < history.next_attempt_at {
             return;
         }
-        let failed = self.back_up_if_due(schedule, history).await.err();
-        history.failures = if failed.is_some() {
+        let failure = self.back_up_if_due(schedule, history).await.err();
+        history.failures = if failure.is_some() {
             history.failures + 1
         } else {
             0
         };
 
-        // A disk error is found at little cost. Any other attempt may have read most of the data,
-        // and is audited.
-        if failed.as_ref().is_some_and(|error| !is_disk_error(error)) {
-            history.not_before = time::mono() + retry_delay(history.failures);
+        // Retry a disk error without delay, because it is cheap to detect. An attempt that failed
+        // otherwise may have read most of the data, and adds an entry to the audit log.
+        if failure.as_ref().is_some_and(|error| !is_disk_error(error)) {
+            history.next_attempt_at = time::mono() + retry_delay(history.failures);
         }
 
         // Ignore a first failure, because nodes that start together cannot reach each other yet. A
         // disk error counts at once.
-        let failed = failed
+        let failure = failure
             .filter(|error| history.failures > 1 || is_disk_error(error))
             .map(|error| error.to_string());
-        if let Some(why) = &failed {
+        if let Some(why) = &failure {
             tracing::error!(why, dir = %schedule.dir.display(), "no backup was made");
             worker::record_error(why);
         }
-        *self.failed.lock() = failed;
+        *self.last_failure.lock() = failure;
     }
 
     /// The directory and the reason, if this node's backup has failed or is overdue.
     pub(crate) fn scheduled_backup_failure(&self) -> Option<(PathBuf, String)> {
         let Backups {
-            failed, good_ms, ..
+            last_failure: failed,
+            last_up_to_date_ms: good_ms,
+            ..
         } = self;
-        let schedule = self.configuration.now().backups.clone()?;
+        let schedule = self.configuration.current().backups.clone()?;
         let failed = failed.lock().clone();
-        let good_at = SteadyTime::from_millis(good_ms.load(Ordering::Relaxed));
+        let up_to_date_at = SteadyTime::from_millis(good_ms.load(Ordering::Relaxed));
         let now = SteadyTime::now();
 
-        let too_old = || {
+        let overdue_message = || {
             format!(
                 "none was finished for {} minutes",
-                now.since(good_at).as_secs() / 60
+                now.since(up_to_date_at).as_secs() / 60
             )
         };
         let why = failed.or_else(|| {
             schedule
-                .is_too_old(good_at.as_millis(), now.as_millis())
-                .then(too_old)
+                .is_too_old(up_to_date_at.as_millis(), now.as_millis())
+                .then(overdue_message)
         })?;
         Some((schedule.dir.clone(), why))
     }
@@ -261,15 +269,15 @@ impl Backups {
         schedule: &Schedule,
         history: &mut AttemptHistory,
     ) -> Result<(), NodeError> {
-        let failed = NodeError::io(ACTIVITY);
+        let to_node_error = NodeError::io(ACTIVITY);
         if self.is_default_dir(&schedule.dir) && self.coverage.default_backup_ms(0, 0).is_none() {
-            self.good_ms
+            self.last_up_to_date_ms
                 .store(SteadyTime::now().as_millis(), Ordering::Relaxed);
             return Ok(());
         }
 
         let state = self.control.state();
-        let who = self.cluster.who.clone();
+        let who = self.cluster.identity.clone();
         let dir = schedule.dir.clone();
         let owner = who.clone();
         let list_files = move || {
@@ -278,9 +286,10 @@ impl Backups {
                 files::own_backup_times(&dir, &owner)?,
             ))
         };
-        let (count, own) = worker::block(ACTIVITY, move || list_files().map_err(failed)).await?;
+        let (file_count, own_backup_times) =
+            worker::block(ACTIVITY, move || list_files().map_err(to_node_error)).await?;
         let now_ms = WallTime::now().as_millis();
-        let began = SteadyTime::now();
+        let started_at = SteadyTime::now();
 
         // Skip the backup during a restore, but let the overdue alarm fire: buckets that are
         // already restored may accept writes, which no backup covers yet.
@@ -289,12 +298,13 @@ impl Backups {
         }
         // An empty cluster may be waiting for a restore. Make no empty backup, which would then be
         // the newest file in the directory.
-        if self.is_cluster_empty() && count > own.len() {
-            self.good_ms.store(began.as_millis(), Ordering::Relaxed);
+        if self.is_cluster_empty() && file_count > own_backup_times.len() {
+            self.last_up_to_date_ms
+                .store(started_at.as_millis(), Ordering::Relaxed);
             return Ok(());
         }
         if self
-            .next_backup_at_ms(schedule, own, now_ms)
+            .next_backup_at_ms(schedule, own_backup_times, now_ms)
             .is_none_or(|at_ms| at_ms > now_ms)
         {
             return Ok(());
@@ -305,14 +315,14 @@ impl Backups {
             "ringfort-{}-{}.{}",
             who.name,
             who.cluster,
-            files::PARTIAL
+            files::PARTIAL_EXTENSION
         ));
         let (file, new_backup) = match self.write_backup(schedule, &partial_path, history).await {
             Ok(written) => written,
             Err(error) => {
                 // Free the space. If that fails too, the next attempt overwrites the file.
                 let _best_effort = worker::block(ACTIVITY, move || {
-                    fs::remove_file(partial_path).map_err(failed)
+                    fs::remove_file(partial_path).map_err(to_node_error)
                 })
                 .await;
                 return Err(error);
@@ -324,14 +334,15 @@ impl Backups {
         worker::block(ACTIVITY, move || {
             file.sync_all()
                 .and_then(|()| files::publish(&schedule, &who, &partial_path, &new_backup))
-                .map_err(failed)
+                .map_err(to_node_error)
         })
         .await?;
 
         let dir = self.default_dir();
-        self.tidy(move || dir.reclaim()).await;
+        self.delete_default_backups(move || dir.reclaim()).await;
         self.coverage.expire_survey();
-        self.good_ms.store(began.as_millis(), Ordering::Relaxed);
+        self.last_up_to_date_ms
+            .store(started_at.as_millis(), Ordering::Relaxed);
         tracing::info!(name, "a backup was made");
         Ok(())
     }
@@ -348,26 +359,26 @@ impl Backups {
         partial_path: &Path,
         history: &mut AttemptHistory,
     ) -> Result<(File, NewBackup), NodeError> {
-        let failed = NodeError::io(ACTIVITY);
+        let to_node_error = NodeError::io(ACTIVITY);
         let is_in_data_dir = self.is_in_data_dir(&schedule.dir);
         let partial_path = partial_path.to_owned();
         let mut file = worker::block(ACTIVITY, move || {
-            files::create(&partial_path, is_in_data_dir).map_err(failed)
+            files::create(&partial_path, is_in_data_dir).map_err(to_node_error)
         })
         .await?;
 
         let room = self.room(&schedule.dir);
         let data_bytes = self.estimated_backup_bytes();
-        let is_outdated = data_bytes < history.data_bytes / 10 * 9
-            || (history.failures > 0 && history.expected_since.elapsed() >= schedule.every);
-        if history.failures == 0 || is_outdated {
+        let is_estimate_outdated = data_bytes < history.data_bytes / 10 * 9
+            || (history.failures > 0 && history.estimated_at.elapsed() >= schedule.every);
+        if history.failures == 0 || is_estimate_outdated {
             history.data_bytes = data_bytes;
-            history.expected_since = time::mono();
+            history.estimated_at = time::mono();
         }
         self.check_space(
             schedule,
             room.clone(),
-            if is_outdated {
+            if is_estimate_outdated {
                 Some(0)
             } else {
                 history.expected_bytes
@@ -376,30 +387,31 @@ impl Backups {
         .await?;
 
         let mut new_backup = self.start_automatic_backup().await?;
-        let mut written = 0;
+        let mut written_bytes = 0;
         while let Some(chunk) = new_backup.pieces.recv().await {
-            let chunk = chunk.map_err(failed)?;
+            let chunk = chunk.map_err(to_node_error)?;
             let bytes = chunk.len() as u64;
             // Do not extrapolate the full size: buckets compress differently, and an overestimate
             // would block a backup that fits.
-            let needed = written + written / 10 + bytes;
+            let needed_bytes = written_bytes + written_bytes / 10 + bytes;
             let room = room.clone();
             let write = move || {
                 if !room.make_room(bytes)? {
-                    return Ok(Err(
-                        room.out_of_space(needed, room.obtainable()?.saturating_add(written))
-                    ));
+                    return Ok(Err(room.out_of_space(
+                        needed_bytes,
+                        room.obtainable_bytes()?.saturating_add(written_bytes),
+                    )));
                 }
                 file.write_all(&chunk).map(|()| Ok(file))
             };
 
-            file = worker::block(ACTIVITY, move || write().map_err(failed))
+            file = worker::block(ACTIVITY, move || write().map_err(to_node_error))
                 .await?
                 .map_err(|no_room| {
-                    history.expected_bytes = Some(needed);
-                    failed(no_room)
+                    history.expected_bytes = Some(needed_bytes);
+                    to_node_error(no_room)
                 })?;
-            written += bytes;
+            written_bytes += bytes;
         }
 
         history.expected_bytes = None;
@@ -415,19 +427,19 @@ impl Backups {
         expected_bytes: Option<u64>,
     ) -> Result<(), NodeError> {
         let schedule = schedule.clone();
-        let who = self.cluster.who.clone();
+        let who = self.cluster.identity.clone();
         let check = move || {
-            let needed =
+            let needed_bytes =
                 expected_bytes.map_or_else(|| files::newest_bytes(&schedule.dir, &who), Ok)?;
-            if room.obtainable()? <= needed {
+            if room.obtainable_bytes()? <= needed_bytes {
                 files::prune(&schedule, &who, WallTime::now().as_millis())?;
             }
 
-            let available = room.obtainable()?;
-            if available > needed {
+            let available = room.obtainable_bytes()?;
+            if available > needed_bytes {
                 Ok(())
             } else {
-                Err(room.out_of_space(needed, available))
+                Err(room.out_of_space(needed_bytes, available))
             }
         };
         worker::block_io(ACTIVITY, check).await
@@ -441,27 +453,29 @@ impl Worker<Option<AttemptHistory>> for Backups {
     async fn work(self: &Arc<Self>, history: &mut Option<AttemptHistory>) -> Wake {
         if history.is_none() {
             let dir = self.default_dir();
-            self.tidy(move || files::remove_partial_files(&dir.path).and_then(|()| dir.reclaim()))
-                .await;
+            self.delete_default_backups(move || {
+                files::remove_partial_files(&dir.path).and_then(|()| dir.reclaim())
+            })
+            .await;
         }
 
-        let settings = self.configuration.now();
+        let settings = self.configuration.current();
         if history.as_ref().is_none_or(|it| it.is_outdated(&settings)) {
             self.coverage.expire_survey();
-            *self.failed.lock() = None;
-            for ms in [&self.good_ms, &self.scheduled_ms] {
+            *self.last_failure.lock() = None;
+            for ms in [&self.last_up_to_date_ms, &self.schedule_started_ms] {
                 ms.store(SteadyTime::now().as_millis(), Ordering::Relaxed);
             }
 
-            let exclusions_changed = history
-                .as_ref()
-                .is_some_and(|it| it.settings.backup_without != settings.backup_without);
+            let exclusions_changed = history.as_ref().is_some_and(|it| {
+                it.settings.backup_excluded_buckets != settings.backup_excluded_buckets
+            });
             *history = Some(AttemptHistory {
                 settings: Arc::clone(&settings),
                 failures: 0,
-                not_before: time::mono(),
+                next_attempt_at: time::mono(),
                 expected_bytes: exclusions_changed.then_some(0),
-                expected_since: time::mono(),
+                estimated_at: time::mono(),
                 data_bytes: 0,
             });
         }
@@ -475,39 +489,42 @@ impl Worker<Option<AttemptHistory>> for Backups {
 
     async fn signal(&self, history: &mut Option<AttemptHistory>) {
         let mut settings = self.configuration.watch();
-        let differs = |next: &Arc<Settings>| history.as_ref().is_none_or(|it| it.is_outdated(next));
+        let has_changed =
+            |next: &Arc<Settings>| history.as_ref().is_none_or(|it| it.is_outdated(next));
         tokio::select! {
-            _changed = async { settings.wait_for(differs).await.is_ok() } => {}
+            _changed = async { settings.wait_for(has_changed).await.is_ok() } => {}
             () = self.coverage.backup_needed.notified() => {}
         }
     }
 }
 
-/// When the default backups were last tidied, with the setting `backup_space` and the time of the
-/// newest backup then.
+/// When old default backups were last deleted, with the inputs of that cleanup: the setting
+/// `backup_space` and the time of the newest backup.
 #[derive(Default)]
-pub struct LastTidying(Option<(Instant, (DiskShare, Option<u64>))>);
+pub struct LastCleanup(Option<(Instant, (DiskShare, Option<u64>))>);
 
-/// Deletes default backups that are in the way, or that backups in another place have replaced.
-impl Worker<LastTidying> for Backups {
+/// Deletes default backups (those in the data directory) if their space is needed, or if backups to
+/// a configured destination have replaced them.
+impl Worker<LastCleanup> for Backups {
     const NAME: &str = "default backups";
     const STOP: Stop = Stop::Cancel;
     const START: Wake = Wake::After(SPACE_CHECK_INTERVAL);
 
-    async fn work(self: &Arc<Self>, tidied: &mut LastTidying) -> Wake {
-        if self.disk.reclaimable() == 0 {
+    async fn work(self: &Arc<Self>, last_cleanup: &mut LastCleanup) -> Wake {
+        if self.disk.reclaimable_bytes() == 0 {
             return Wake::Tick(10 * SPACE_CHECK_INTERVAL);
         }
 
-        let settings = self.configuration.now();
+        let settings = self.configuration.current();
         let dir = self.default_dir();
         let inputs = (settings.backup_space, self.coverage.newest_ms());
-        let is_recent =
-            |(at, known): (Instant, _)| at.elapsed() < DUE_CHECK_INTERVAL && known == inputs;
-        if !dir.is_disk_short() && tidied.0.is_some_and(is_recent) {
+        let is_recent = |(at, last_inputs): (Instant, _)| {
+            at.elapsed() < DUE_CHECK_INTERVAL && last_inputs == inputs
+        };
+        if !dir.is_disk_short() && last_cleanup.0.is_some_and(is_recent) {
             return Wake::Tick(SPACE_CHECK_INTERVAL);
         }
-        tidied.0 = Some((time::mono(), inputs));
+        last_cleanup.0 = Some((time::mono(), inputs));
 
         let is_replaced =
             self.coverage.is_configured() && self.coverage.verdict() == CoverageState::Recent;
@@ -518,12 +535,12 @@ impl Worker<LastTidying> for Backups {
             .or(settings.s3_backups.as_ref().map(|it| it.keep));
         let expiry_ms = match (self.coverage.newest_ms(), keep) {
             (Some(newest_ms), Some(keep)) if is_replaced => {
-                let kept_ms = time::millis(settings.backup_every).saturating_mul(keep as u64);
-                Some(newest_ms.saturating_sub(kept_ms))
+                let retention_ms = time::millis(settings.backup_every).saturating_mul(keep as u64);
+                Some(newest_ms.saturating_sub(retention_ms))
             }
             _ => None,
         };
-        self.tidy(move || {
+        self.delete_default_backups(move || {
             expiry_ms.map_or(Ok(()), |at_ms| dir.remove_older_than(at_ms))?;
             dir.reclaim()
         })

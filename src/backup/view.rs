@@ -16,7 +16,7 @@ use ringfort_base::{sort, units};
 use ringfort_proto::control::restore::quoted;
 use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_proto::kv::backup::{self, Schedule};
-use ringfort_runtime::cluster::Who;
+use ringfort_runtime::cluster::NodeIdentity;
 use ringfort_runtime::cluster::queries::{DIAGNOSIS_TIMEOUT, Unanswered};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
@@ -47,11 +47,13 @@ pub struct MachineBackups {
     pub url: Option<String>,
     /// The backup directory; null if the machine makes no scheduled backups.
     pub dir: Option<String>,
+    /// When the machine's next backup is due.
     pub next: Option<String>,
+    /// Why the machine's scheduled backups fail or are overdue.
     pub failure: Option<String>,
     /// The backups that this machine made, the newest first.
     pub backups: Vec<BackupFile>,
-    /// Its backups and restores in progress.
+    /// The backups and restores in progress on the machine.
     #[serde(default)]
     pub running: Vec<BackupProgress>,
     /// The buckets whose values its automatic backups leave out.
@@ -64,7 +66,7 @@ pub struct MachineBackups {
     /// When the cluster's newest backup on this machine or in S3 began.
     #[serde(default)]
     pub newest: Option<String>,
-    /// The space of its default backups; null if it neither makes nor has any.
+    /// The disk space that the machine's default backups use; null if it neither makes nor has any.
     #[serde(default)]
     pub default_space: Option<BackupSpace>,
 }
@@ -106,25 +108,30 @@ impl MachineBackups {
 /// The backups on one machine.
 #[derive(Default)]
 struct LocalFiles {
-    /// The newest first.
-    listed: Vec<(u64, BackupFile)>,
-    /// The times of this cluster's backups in the schedule's directory, and in the default one.
-    scheduled: Vec<u64>,
-    by_default: Vec<u64>,
+    /// Each backup with its time in milliseconds, newest first.
+    backups: Vec<(u64, BackupFile)>,
+    /// The times of this cluster's backups in the schedule's directory.
+    schedule_dir_times: Vec<u64>,
+    /// The times of this cluster's backups in the default directory.
+    default_dir_times: Vec<u64>,
     default_space: Option<BackupSpace>,
 }
 
 impl LocalFiles {
-    /// Blocks.
-    fn read(schedule: Option<&Schedule>, default_dir: &DefaultDir, who: &Who) -> io::Result<Self> {
+    /// Lists the directories with blocking I/O.
+    fn read(
+        schedule: Option<&Schedule>,
+        default_dir: &DefaultDir,
+        who: &NodeIdentity,
+    ) -> io::Result<Self> {
         let mut local = Self {
-            listed: files::list(&default_dir.path)?,
-            by_default: files::own_backup_times(&default_dir.path, who)?,
+            backups: files::list(&default_dir.path)?,
+            default_dir_times: files::own_backup_times(&default_dir.path, who)?,
             ..Self::default()
         };
 
         let is_default = schedule.is_some_and(|schedule| schedule.dir == default_dir.path);
-        if is_default || !local.listed.is_empty() {
+        if is_default || !local.backups.is_empty() {
             let usage = default_dir.usage()?;
             local.default_space = Some(BackupSpace {
                 bytes: usage.used,
@@ -133,27 +140,30 @@ impl LocalFiles {
         }
 
         match schedule {
-            Some(_) if is_default => local.scheduled.clone_from(&local.by_default),
+            Some(_) if is_default => local
+                .schedule_dir_times
+                .clone_from(&local.default_dir_times),
             Some(Schedule { dir, .. }) => {
                 // Several machines may share this directory.
                 let is_own = |(at_ms, file): &(u64, BackupFile)| {
-                    backup::plain_name(&file.name) == backup::name_of(&who.name, *at_ms)
+                    backup::without_encrypted_suffix(&file.name)
+                        == backup::name_of(&who.name, *at_ms)
                 };
                 local
-                    .listed
+                    .backups
                     .extend(files::list(dir)?.into_iter().filter(is_own));
-                local.scheduled = files::own_backup_times(dir, who)?;
+                local.schedule_dir_times = files::own_backup_times(dir, who)?;
             }
             None => {}
         }
-        sort::by(&mut local.listed, |(a, _), (b, _)| b.cmp(a));
+        sort::by(&mut local.backups, |(a, _), (b, _)| b.cmp(a));
         Ok(local)
     }
 }
 
 impl Backups {
     pub async fn cluster_status(&self) -> (Vec<MachineBackups>, Vec<Unanswered>) {
-        let (mut all, unanswered) = self
+        let (mut machines, unanswered) = self
             .cluster
             .ask_all(
                 DiagnosisQuery::Backups,
@@ -161,13 +171,13 @@ impl Backups {
                 self.local_status(),
             )
             .await;
-        sort::by(&mut all, |one, other| one.machine.cmp(&other.machine));
-        self.record_survey(&all, unanswered.is_empty());
-        (all, unanswered)
+        sort::by(&mut machines, |one, other| one.machine.cmp(&other.machine));
+        self.record_survey(&machines, unanswered.is_empty());
+        (machines, unanswered)
     }
 
     pub async fn local_status(&self) -> MachineBackups {
-        let who = self.cluster.who.clone();
+        let who = self.cluster.identity.clone();
         let url = self
             .control
             .state()
@@ -176,7 +186,7 @@ impl Backups {
         let schedule = self.schedule();
         let mode = match &schedule {
             Some(schedule) if self.is_default_dir(&schedule.dir) => DEFAULT,
-            _ if self.is_on() => CONFIGURED,
+            _ if self.makes_automatic_backups() => CONFIGURED,
             _ => OFF,
         };
         let mut view = MachineBackups {
@@ -206,28 +216,28 @@ impl Backups {
         let local = local.and_then(|local| local.map_err(|error| error.to_string()));
 
         let now_ms = WallTime::now().as_millis();
-        let mut times = vec![self.coverage.uploaded_ms.load(Ordering::Relaxed)];
+        let mut times = vec![self.coverage.newest_upload_ms.load(Ordering::Relaxed)];
         match local {
             Ok(LocalFiles {
-                listed,
-                scheduled,
-                by_default,
+                backups,
+                schedule_dir_times,
+                default_dir_times,
                 default_space,
             }) => {
-                times.extend(scheduled.iter().chain(&by_default));
-                view.backups = listed
+                times.extend(schedule_dir_times.iter().chain(&default_dir_times));
+                view.backups = backups
                     .into_iter()
                     .map(|(_, file)| file)
                     .take(LISTED_BACKUPS_MAX)
                     .collect();
                 view.default_space = default_space;
                 view.next = schedule
-                    .and_then(|it| self.next_backup_at_ms(&it, scheduled, now_ms))
+                    .and_then(|it| self.next_backup_at_ms(&it, schedule_dir_times, now_ms))
                     .map(time::rfc3339);
             }
             Err(why) => view.failure = Some(why),
         }
-        view.newest = self.newest(times, now_ms).map(time::rfc3339);
+        view.newest = self.newest_backup_ms(times, now_ms).map(time::rfc3339);
         view
     }
 
@@ -237,14 +247,14 @@ impl Backups {
         Schedule { dir, .. }: Schedule,
     ) -> Result<String, DirectoryTestError> {
         let is_in_data_dir = self.is_in_data_dir(&dir);
-        let path = dir.join(format!("ringfort-{}.test", self.cluster.who.name));
+        let path = dir.join(format!("ringfort-{}.test", self.cluster.identity.name));
         let dir_text = dir.display().to_string();
         let room = self.room(&dir);
         let write = move || {
             let synced = files::create(&path, is_in_data_dir).and_then(|file| file.sync_all());
             let space = synced
                 .and_then(|()| fs::remove_file(&path))
-                .and_then(|()| room.obtainable());
+                .and_then(|()| room.obtainable_bytes());
             Ok(space.map(|bytes| {
                 if bytes >> 20 == 0 {
                     Err(room.out_of_space(0, bytes))
@@ -267,22 +277,26 @@ impl Backups {
     /// Describes whether backups are encrypted and which buckets they omit, for the result of a
     /// settings test.
     pub(super) fn describe_contents(&self) -> String {
-        let settings = self.configuration.now();
-        let left_out = self.excluded_buckets();
-        let not = if settings.backup_keys.is_empty() {
+        let settings = self.configuration.current();
+        let excluded_buckets = self.excluded_buckets();
+        let negation = if settings.backup_keys.is_empty() {
             "not "
         } else {
             ""
         };
 
-        let mut text = format!("backups are {not}encrypted");
-        if !left_out.is_empty() {
-            text += &format!(", and lack the values of {}", quoted(&left_out));
+        let mut text = format!("backups are {negation}encrypted");
+        if !excluded_buckets.is_empty() {
+            text += &format!(", and lack the values of {}", quoted(&excluded_buckets));
         }
-        if left_out != settings.backup_without {
+        if excluded_buckets != settings.backup_excluded_buckets {
             text += &format!(
                 "; `backup_without` has no effect on {}",
-                quoted(settings.backup_without.difference(&left_out))
+                quoted(
+                    settings
+                        .backup_excluded_buckets
+                        .difference(&excluded_buckets)
+                )
             );
         }
         text

@@ -1,8 +1,8 @@
-//! Takes URLs apart.
+//! Extracts the server and the origin from URLs.
 
 use url::{Host, Url};
 
-/// The server that a URL names. It has no login, path or query, which may hold secrets.
+/// The server that a URL names. It omits the credentials, path and query, which may hold secrets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Server {
     /// In lower case.
@@ -35,9 +35,9 @@ pub fn is_http(text: &str) -> bool {
     text.starts_with("https://") || text.starts_with("http://")
 }
 
-/// Splits a URL into its scheme with the authority, and the rest. Unlike a parser, this keeps both
-/// as they were written. That preserves a signature over a query, and gives every release the same
-/// result for a URL in the control state.
+/// Splits a URL into its origin (scheme and authority) and the rest. Unlike a URL parser, this
+/// normalizes neither part. So a signed query stays valid, and every release gets the same result
+/// for a URL in the replicated control state.
 pub fn split_origin(url: &str) -> Option<(&str, &str)> {
     let (_, rest) = url.split_once("://")?;
     let path_len = rest.find(['/', '?', '#']).map_or(0, |at| rest.len() - at);

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// The environment variable that tunes the allocator of a worker, and its value.
+/// The name and value of the environment variable that tunes the allocator of the worker process.
 pub fn settings() -> (&'static str, String) {
     // Each arena keeps free space of its own, and jemalloc would make four for each core.
     let arenas = std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2));
@@ -27,24 +27,25 @@ const PURGE: &CStr = c"arena.4096.purge";
 /// Returns the calling thread's cached blocks to their arenas.
 const FLUSH: &CStr = c"thread.tcache.flush";
 
-/// How often [`give_back`] was called.
+/// How often [`release_free_memory`] was called.
 static RELEASE_ROUND: AtomicU64 = AtomicU64::new(0);
 
 /// Returns free memory to the operating system. It takes a few milliseconds, so call it when idle.
-pub fn give_back() {
+pub fn release_free_memory() {
     RELEASE_ROUND.fetch_add(1, Ordering::Relaxed);
-    join_give_back();
+    flush_thread_cache_if_requested();
 }
 
-/// Does this thread's part of the last [`give_back`], unless it has done so already. Each thread
-/// must call this itself, because no other can empty its cache.
-pub fn join_give_back() {
+/// Flushes this thread's allocator cache and purges the arenas, once per call of
+/// [`release_free_memory`]. Each thread must call this itself, because no other thread can flush
+/// its cache.
+pub fn flush_thread_cache_if_requested() {
     thread_local! {
-        static LAST_JOINED_ROUND: Cell<u64> = const { Cell::new(0) };
+        static LAST_FLUSHED_ROUND: Cell<u64> = const { Cell::new(0) };
     }
 
     let round = RELEASE_ROUND.load(Ordering::Relaxed);
-    if LAST_JOINED_ROUND.replace(round) == round {
+    if LAST_FLUSHED_ROUND.replace(round) == round {
         return;
     }
 
@@ -62,7 +63,7 @@ fn run_control(control: &CStr) -> i32 {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn the_allocator_knows_our_controls() {
+    fn jemalloc_accepts_the_flush_and_purge_controls() {
         assert_eq!([super::FLUSH, super::PURGE].map(super::run_control), [0, 0]);
     }
 }

@@ -1,7 +1,7 @@
-//! Declares the states and kinds that the API's responses name.
+//! A macro for the string enums in API responses, such as states and kinds.
 
-/// Declares an enum whose variants are strings in JSON and in the OpenAPI schema. It has one more
-/// variant, `Newer`, so that a command can show a value that only a newer node knows.
+/// Declares an enum whose variants are strings in JSON and in the OpenAPI schema. The enum gets an
+/// extra variant, `Newer`, so that the CLI can show a value that only a newer node knows.
 #[macro_export]
 macro_rules! api_enum {
     (
@@ -81,17 +81,17 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_encoded_as_its_name_and_an_unknown_one_is_kept() {
+    fn a_value_is_encoded_as_its_name_and_an_unknown_name_is_preserved() {
         for (name, phase) in [
             ("read_next", Phase::ReadNext),
             ("later", Phase::Newer("later".to_owned())),
         ] {
-            let [mut of_name, mut of_phase] = [Vec::new(), Vec::new()];
-            codec::append(&mut of_name, &name);
-            codec::append(&mut of_phase, &phase);
+            let [mut encoded_name, mut encoded_phase] = [Vec::new(), Vec::new()];
+            codec::append(&mut encoded_name, &name);
+            codec::append(&mut encoded_phase, &phase);
 
-            assert_eq!(of_phase, of_name);
-            assert_eq!(postcard::from_bytes::<Phase>(&of_name).unwrap(), phase);
+            assert_eq!(encoded_phase, encoded_name);
+            assert_eq!(postcard::from_bytes::<Phase>(&encoded_name).unwrap(), phase);
         }
     }
 }

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-/// The delay after so many doublings, for a caller that stores a count of its failures.
+/// Returns `first_ms` doubled `doublings` times, up to `max_ms`. For callers that count their own
+/// failures.
 pub fn doubled_ms(first_ms: u64, doublings: u32, max_ms: u64) -> u64 {
     let factor = 2_u64.saturating_pow(doublings);
     first_ms.saturating_mul(factor).min(max_ms)
@@ -27,7 +28,7 @@ impl Backoff {
     }
 
     /// Returns the next delay, and does not sleep. Jitter shortens the delay by up to half.
-    pub fn wait(&mut self, random: u64) -> Duration {
+    pub fn next_delay(&mut self, random: u64) -> Duration {
         let delay = self.next;
         self.next = (delay * 2).min(self.max);
 
@@ -50,31 +51,31 @@ mod tests {
     use super::Backoff;
 
     #[test]
-    fn waits_double_up_to_the_longest_and_begin_anew() {
+    fn delays_double_up_to_the_maximum_and_restart_after_a_reset() {
         let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(300));
-        let waits: Vec<u128> = (0..5).map(|_| backoff.wait(0).as_millis()).collect();
+        let waits: Vec<u128> = (0..5).map(|_| backoff.next_delay(0).as_millis()).collect();
         assert_eq!(waits, [50, 100, 200, 300, 300]);
         backoff.reset();
         assert_eq!(
-            backoff.wait(25_000),
+            backoff.next_delay(25_000),
             Duration::from_millis(25),
             "half is the least"
         );
-        assert_eq!(backoff.wait(50_001), Duration::from_millis(100));
+        assert_eq!(backoff.next_delay(50_001), Duration::from_millis(100));
     }
 
     proptest! {
             #[test]
-            fn jitter_takes_at_most_half(random in any::<u64>(), failures in 0..10) {
+            fn jitter_shortens_a_delay_by_at_most_half(random in any::<u64>(), failures in 0..10) {
                 let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
                 for _ in 0..failures {
-                    backoff.wait(0);
+                    backoff.next_delay(0);
                 }
-                let mut other = backoff;
-                let whole = other.wait(0);
-    let jittered = backoff.wait(random);
-                assert!(jittered <= whole);
-                assert!(jittered >= whole / 2);
+                let mut copy = backoff;
+                let full_delay = copy.next_delay(0);
+    let jittered = backoff.next_delay(random);
+                assert!(jittered <= full_delay);
+                assert!(jittered >= full_delay / 2);
             }
         }
 }

@@ -12,11 +12,11 @@ struct CpuTicks {
     total: u64,
 }
 
-/// Measures the processor load between two calls of [`Busy::sample`].
+/// Measures the processor load between two calls of [`Self::sample`].
 #[derive(Debug, Default)]
-pub struct Busy(Option<CpuTicks>);
+pub struct CpuLoad(Option<CpuTicks>);
 
-impl Busy {
+impl CpuLoad {
     /// The percentage of processor time used since the previous call. 0 at the first call, and if
     /// the counters are unreadable.
     pub fn sample(&mut self) -> u8 {
@@ -26,13 +26,13 @@ impl Busy {
             .and_then(parse);
         let before = std::mem::replace(&mut self.0, now);
         match (before, now) {
-            (Some(before), Some(now)) => percent(before, now),
+            (Some(before), Some(now)) => load_percent(before, now),
             _ => 0,
         }
     }
 }
 
-fn percent(before: CpuTicks, now: CpuTicks) -> u8 {
+fn load_percent(before: CpuTicks, now: CpuTicks) -> u8 {
     let total = now.total.saturating_sub(before.total);
     let idle = now.idle.saturating_sub(before.idle);
     let used = total
@@ -67,28 +67,28 @@ fn parse(text: &str) -> Option<CpuTicks> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Busy, parse, percent};
+    use super::{CpuLoad, load_percent, parse};
 
     #[test]
-    fn a_machine_is_as_busy_as_its_processors_were_since_the_last_sample() {
+    fn load_is_the_share_of_non_idle_ticks_since_the_last_sample() {
         let before = parse("cpu  100 0 100 700 100 0 0 0 5 5\ncpu0 1 1 1 1 1 1 1 1").unwrap();
         let now = parse("cpu  150 0 125 710 115 0 0 0 9 9\n").unwrap();
-        assert_eq!(percent(before, now), 75);
-        assert_eq!((percent(now, now), percent(now, before)), (0, 0));
-        for other in [
+        assert_eq!(load_percent(before, now), 75);
+        assert_eq!((load_percent(now, now), load_percent(now, before)), (0, 0));
+        for malformed in [
             "",
             "cpu",
             "cpu  1 2 3",
             "cpu  a b c d e",
             "intr 1 2 3 4 5 6 7 8",
         ] {
-            assert_eq!(parse(other), None, "{other}");
+            assert_eq!(parse(malformed), None, "{malformed}");
         }
     }
 
     #[test]
     fn the_first_sample_has_no_load() {
-        let mut busy = Busy::default();
+        let mut busy = CpuLoad::default();
         assert_eq!(busy.sample(), 0);
         assert!(busy.sample() <= 100);
     }

@@ -1,5 +1,5 @@
-//! Reads the limits of this process's cgroup: memory, processors and threads. An unreadable limit
-//! counts as none.
+//! Reads the limits of this process's cgroup: memory, processors and threads. A limit that cannot
+//! be read is treated as absent.
 
 use std::fs;
 use std::io::Read;
@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 
 const FILE_BYTES_MAX: u64 = 64 * 1024;
 
-/// Reads a text file of the kernel. Returns an empty string if the file is unreadable.
+/// Reads a text file in `/proc` or `/sys`. Returns an empty string if the file is unreadable.
 pub fn read(path: impl AsRef<Path>) -> String {
     let mut text = Vec::new();
     let file = fs::File::open(path);
@@ -38,8 +38,8 @@ impl Group {
         groups_for("memory").into_iter().next().map(Self)
     }
 
-    /// How many of its processes the kernel has killed for memory.
-    pub fn killed(&self) -> u64 {
+    /// How many processes in this cgroup the kernel's OOM killer has killed.
+    pub fn oom_kills(&self) -> u64 {
         let file_names = ["memory.events.local", "memory.events", "memory.oom_control"];
         file_names
             .iter()
@@ -64,8 +64,8 @@ impl Group {
 
 /// Returns this process's cgroup for a controller, followed by its ancestors.
 fn groups_for(controller: &str) -> Vec<PathBuf> {
-    // A process can move to another group, but the trees stay mounted. The kernel takes long to
-    // list all mounts.
+    // Cache the mounts, because the kernel is slow to list them. A process can move to another
+    // cgroup, but the hierarchies stay mounted.
     static MOUNTS: OnceLock<String> = OnceLock::new();
     groups_in(
         &read("/proc/self/cgroup"),
@@ -74,26 +74,27 @@ fn groups_for(controller: &str) -> Vec<PathBuf> {
     )
 }
 
-/// The lines about cgroups in a `mountinfo`. After a failed read, the next call tries again.
+/// Returns the cgroup lines of a `mountinfo` file. A failed read is not cached.
 fn cached_mounts<'c>(cache: &'c OnceLock<String>, file: &Path) -> &'c str {
     if let Some(mounts) = cache.get() {
         return mounts;
     }
 
-    let all = read(file);
-    if all.is_empty() {
+    let mountinfo = read(file);
+    if mountinfo.is_empty() {
         return "";
     }
 
     cache.get_or_init(|| {
-        all.split_inclusive('\n')
+        mountinfo
+            .split_inclusive('\n')
             .filter(|line| line.contains(" - cgroup"))
             .collect()
     })
 }
 
-/// Like [`groups_for`], from the text of `cgroup` and `mountinfo`. A controller has its own tree
-/// (cgroup v1) or shares one with all others (v2).
+/// Like [`groups_for`], from the text of `/proc/self/cgroup` and `mountinfo`. In cgroup v1 each
+/// controller has its own hierarchy, and in v2 all controllers share one.
 fn groups_in(groups: &str, mounts: &str, controller: &str) -> Vec<PathBuf> {
     let v1_path = groups.lines().find_map(|line| {
         let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
@@ -107,7 +108,7 @@ fn groups_in(groups: &str, mounts: &str, controller: &str) -> Vec<PathBuf> {
         return Vec::new();
     };
 
-    let found = mounts.lines().find_map(|line| {
+    let mount_and_group = mounts.lines().find_map(|line| {
         // A line has this form:
         // 36 35 0:30 /root /mount/point rw,nosuid - cgroup cgroup rw,memory
         let (mount, file_system) = line.split_once(" - ")?;
@@ -131,7 +132,7 @@ fn groups_in(groups: &str, mounts: &str, controller: &str) -> Vec<PathBuf> {
         is_match.then(|| (mount_point, mount_point.join(relative)))
     });
 
-    let Some((mount_point, group)) = found else {
+    let Some((mount_point, group)) = mount_and_group else {
         return Vec::new();
     };
 
@@ -147,8 +148,8 @@ fn groups_in(groups: &str, mounts: &str, controller: &str) -> Vec<PathBuf> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProcessorLimit {
     pub percent: u64,
-    /// The total time that it was throttled, in whole periods of the quota.
-    pub held_back_ms: u64,
+    /// The total time for which the cgroup was throttled, counted in whole quota periods.
+    pub throttled_ms: u64,
 }
 
 /// The quota of this process's cgroup, or of the nearest ancestor that has one.
@@ -167,7 +168,7 @@ pub fn processor_limit() -> Option<ProcessorLimit> {
         let percent = quota_us.checked_mul(100)?.checked_div(period_us)?;
         Some(ProcessorLimit {
             percent,
-            held_back_ms: throttled_periods.saturating_mul(period_us) / 1000,
+            throttled_ms: throttled_periods.saturating_mul(period_us) / 1000,
         })
     })
 }
@@ -179,32 +180,35 @@ fn parse_quota(text: &str) -> Option<(u64, u64)> {
     Some((fields.next()?.parse().ok()?, fields.next()?.parse().ok()?))
 }
 
-/// The limit on the threads and processes of a service or container, together.
+/// The limit on the combined number of threads and processes of a service or container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ThreadLimit {
     pub limit: u64,
-    /// How often the kernel has refused one more.
+    /// How often the kernel has refused to create a thread or process.
     pub refused: u64,
 }
 
 /// The limit with the least room left, among this process's cgroup and its ancestors.
 pub fn thread_limit() -> Option<ThreadLimit> {
     let groups = groups_for("pids");
-    let count = |group: &Path, name: &str| read(group.join(name)).trim().parse::<u64>().ok();
-    let limits = groups
-        .iter()
-        .filter_map(|group| Some((count(group, "pids.max")?, count(group, "pids.current")?)));
+    let read_number = |group: &Path, name: &str| read(group.join(name)).trim().parse::<u64>().ok();
+    let limits = groups.iter().filter_map(|group| {
+        Some((
+            read_number(group, "pids.max")?,
+            read_number(group, "pids.current")?,
+        ))
+    });
     let (limit, _) = limits.min_by_key(|(limit, current)| limit.saturating_sub(*current))?;
 
-    // Older kernels count a refusal in the group of the refused process, and newer ones in the
-    // group of the limit. Ancestors count it too, along with those of other processes.
-    let count_of = |group: &Path, name: &str| number(&read(group.join(name)), "max");
+    // Older kernels count a refusal in the cgroup of the refused process, and newer kernels in the
+    // cgroup that sets the limit. An ancestor's count may include refusals of other processes.
+    let read_refusals = |group: &Path, name: &str| number(&read(group.join(name)), "max");
     let refused_in_ancestors: u64 = groups
         .iter()
         .skip(1)
-        .filter_map(|group| count_of(group, "pids.events.local"))
+        .filter_map(|group| read_refusals(group, "pids.events.local"))
         .sum();
-    let refused = count_of(groups.first()?, "pids.events")
+    let refused = read_refusals(groups.first()?, "pids.events")
         .unwrap_or(0)
         .saturating_add(refused_in_ancestors);
     Some(ThreadLimit { limit, refused })
@@ -234,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_read_behind_their_whole_name() {
+    fn a_number_is_found_only_by_its_full_name() {
         let text = "low 0\noom 3\noom_kill 7\nVmRSS:\t  12 kB\n";
         assert_eq!(
             (
@@ -248,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_of_the_processor_is_read_in_both_forms() {
+    fn cpu_quota_is_parsed_in_the_v1_and_v2_formats() {
         assert_eq!(
             ["5000 100000", "max 100000", "-1\n 100000\n", ""].map(parse_quota),
             [Some((5_000, 100_000)), None, None, None]
@@ -256,45 +260,45 @@ mod tests {
     }
 
     #[test]
-    fn the_control_group_is_found_on_both_kinds_of_host_and_in_their_containers() {
+    fn the_cgroup_is_found_on_v1_and_v2_hosts_and_in_their_containers() {
         let dir = tempfile::tempdir().unwrap();
-        let top = dir.path();
-        let v1 = |root: &str| {
+        let mount_root = dir.path();
+        let v1_mounts = |root: &str| {
             format!(
                 "30 20 0:26 / {0} ro,nosuid - tmpfs tmpfs ro,mode=755\n\
                  31 30 0:27 {root} {0}/cpu,cpuacct ro,nosuid master:11 - cgroup cgroup rw,cpu,cpuacct\n\
                  32 30 0:28 {root} {0}/memory ro,nosuid master:12 - cgroup cgroup rw,memory\n\
                  33 30 0:29 / {0}/unified rw - cgroup2 cgroup2 rw,nsdelegate\n",
-                top.display()
+                mount_root.display()
             )
         };
-        let v2 = format!(
+        let v2_mounts = format!(
             "30 20 0:26 / {}/unified ro,nosuid - cgroup2 cgroup rw,nsdelegate\n",
-            top.display()
+            mount_root.display()
         );
-        let old =
+        let v1_membership =
             "12:cpu,cpuacct:/docker/1f2e\n4:memory:/docker/1f2e\n0::/system.slice/docker.service\n";
-        for (case, groups, mounts, what, group, around) in [
+        for (case, groups, mounts, controller, group, ancestor_count) in [
             (
                 "a container on v1",
-                old,
-                v1("/docker/1f2e"),
+                v1_membership,
+                v1_mounts("/docker/1f2e"),
                 "memory",
                 "memory",
                 0,
             ),
             (
                 "and its processor",
-                old,
-                v1("/docker/1f2e"),
+                v1_membership,
+                v1_mounts("/docker/1f2e"),
                 "cpu",
                 "cpu,cpuacct",
                 0,
             ),
             (
                 "the host on v1",
-                old,
-                v1("/"),
+                v1_membership,
+                v1_mounts("/"),
                 "memory",
                 "memory/docker/1f2e",
                 2,
@@ -302,7 +306,7 @@ mod tests {
             (
                 "a container on v2",
                 "0::/\n",
-                v2.clone(),
+                v2_mounts.clone(),
                 "memory",
                 "unified",
                 0,
@@ -310,36 +314,39 @@ mod tests {
             (
                 "the host on v2",
                 "0::/system.slice/ringfort.service\n",
-                v2,
+                v2_mounts,
                 "memory",
                 "unified/system.slice/ringfort.service",
                 2,
             ),
         ] {
-            let group = top.join(group);
+            let group = mount_root.join(group);
             std::fs::create_dir_all(&group).unwrap();
-            let found = groups_in(groups, &mounts, what);
+            let found_groups = groups_in(groups, &mounts, controller);
             assert_eq!(
-                (found.first(), found.len()),
-                (Some(&group), 1 + around),
-                "{case}: {found:?}"
+                (found_groups.first(), found_groups.len()),
+                (Some(&group), 1 + ancestor_count),
+                "{case}: {found_groups:?}"
             );
         }
-        let old = Group(top.join("memory"));
-        let new = Group(top.join("unified"));
-        std::fs::write(old.path().join("memory.limit_in_bytes"), "268435456\n").unwrap();
+        let v1_group = Group(mount_root.join("memory"));
+        let v2_group = Group(mount_root.join("unified"));
+        std::fs::write(v1_group.path().join("memory.limit_in_bytes"), "268435456\n").unwrap();
         std::fs::write(
-            old.path().join("memory.oom_control"),
+            v1_group.path().join("memory.oom_control"),
             "oom_kill_disable 0\nunder_oom 0\noom_kill 3\n",
         )
         .unwrap();
-        std::fs::write(new.path().join("memory.max"), "1048576\n").unwrap();
+        std::fs::write(v2_group.path().join("memory.max"), "1048576\n").unwrap();
         std::fs::write(
-            new.path().join("memory.events"),
+            v2_group.path().join("memory.events"),
             "low 0\noom 2\noom_kill 1\n",
         )
         .unwrap();
-        assert_eq!((old.limit(), old.killed()), (Some(256 << 20), 3));
-        assert_eq!((new.limit(), new.killed()), (Some(1 << 20), 1));
+        assert_eq!(
+            (v1_group.limit(), v1_group.oom_kills()),
+            (Some(256 << 20), 3)
+        );
+        assert_eq!((v2_group.limit(), v2_group.oom_kills()), (Some(1 << 20), 1));
     }
 }

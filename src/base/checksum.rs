@@ -1,4 +1,5 @@
-//! Checksums. CRC32C detects accidental damage. SHA-256 names content and chains groups.
+//! Checksums. CRC32C detects accidental damage. SHA-256 identifies content and links the journal's
+//! commit groups into a hash chain.
 
 use sha2::{Digest, Sha256};
 
@@ -9,8 +10,8 @@ pub fn crc32c(parts: &[&[u8]]) -> u32 {
         .fold(0, |crc, part| crc32c::crc32c_append(crc, part))
 }
 
-/// SHA-256 of the concatenated parts. They are not delimited, so use fixed widths or lengths where
-/// that matters.
+/// SHA-256 of the concatenated parts. The parts are not delimited, so use fixed widths or length
+/// prefixes if their boundaries matter.
 pub fn sha256(parts: &[&[u8]]) -> [u8; 32] {
     let mut hasher = Sha256::new();
     for part in parts {
@@ -22,15 +23,15 @@ pub fn sha256(parts: &[&[u8]]) -> [u8; 32] {
 /// Incremental SHA-256, for long inputs. On a processor without SHA instructions, ring's assembly
 /// is faster than sha2.
 #[derive(Clone)]
-pub struct Running(ring::digest::Context);
+pub struct IncrementalSha256(ring::digest::Context);
 
-impl Default for Running {
+impl Default for IncrementalSha256 {
     fn default() -> Self {
         Self(ring::digest::Context::new(&ring::digest::SHA256))
     }
 }
 
-impl Running {
+impl IncrementalSha256 {
     pub fn add(&mut self, bytes: &[u8]) {
         self.0.update(bytes);
     }
@@ -108,7 +109,7 @@ mod tests {
     use super::{HmacKey, crc32c, sha256};
 
     #[test]
-    fn the_algorithms_are_the_standard_ones() {
+    fn checksums_match_reference_values() {
         assert_eq!(crc32c(&[b"1234", b"56789"]), 0xE306_9283);
         assert_eq!(sha256(&[b"a", b"bc"])[..4], [0xba, 0x78, 0x16, 0xbf]);
         // HMAC-SHA-256 with the key 00 01 … 1f over "Ringfort", from Python's `hmac`.

@@ -1,5 +1,5 @@
-//! Encodes values for the disk and for tokens: a version byte, postcard and a checksum. Also
-//! provides byte strings that postcard copies in one piece, base64 and hex.
+//! Encodes ("seals") values for the disk and for tokens: a version byte, a postcard body and a
+//! checksum. Also provides base64, hex, and a byte string type that postcard copies in one piece.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -28,11 +28,11 @@ pub enum DecodeError {
 /// such as the key, is not stored, so bytes that were read from the wrong place fail their
 /// checksum.
 pub fn seal<T: Serialize>(version: u8, context: &[u8], value: &T) -> Vec<u8> {
-    seal_about(version, context, value, 64)
+    seal_with_capacity(version, context, value, 64)
 }
 
 /// Like [`seal`], with a size hint so that it allocates once.
-pub fn seal_about<T: Serialize>(
+pub fn seal_with_capacity<T: Serialize>(
     version: u8,
     context: &[u8],
     value: &T,
@@ -102,11 +102,13 @@ pub fn seal_within<T: Serialize>(
     bytes_max: usize,
 ) -> Option<Vec<u8>> {
     let mut bytes = vec![0; bytes_max];
-    let (first, rest) = bytes.split_first_mut()?;
-    let room = rest.len().checked_sub(4)?;
+    let (version_byte, rest) = bytes.split_first_mut()?;
+    let body_capacity = rest.len().checked_sub(4)?;
 
-    *first = version;
-    let len = 1 + postcard::to_slice(value, rest.get_mut(..room)?).ok()?.len();
+    *version_byte = version;
+    let len = 1 + postcard::to_slice(value, rest.get_mut(..body_capacity)?)
+        .ok()?
+        .len();
     bytes.truncate(len);
 
     let crc = checksum::crc32c(&[context, &bytes]);
@@ -116,12 +118,12 @@ pub fn seal_within<T: Serialize>(
 
 /// Reverses [`seal`]. Verifies the checksum before it parses anything.
 pub fn unseal<T: DeserializeOwned>(
-    known: u8,
+    expected_version: u8,
     context: &[u8],
     bytes: &[u8],
 ) -> Result<T, DecodeError> {
     verify(context, bytes)?;
-    parse_verified(known, bytes)
+    parse_verified(expected_version, bytes)
 }
 
 /// Checks the checksum of sealed bytes.
@@ -135,10 +137,10 @@ pub fn verify(context: &[u8], bytes: &[u8]) -> Result<(), DecodeError> {
 
 /// Parses sealed bytes that this process has made or verified.
 pub fn parse_verified<'b, T: Deserialize<'b>>(
-    known: u8,
+    expected_version: u8,
     bytes: &'b [u8],
 ) -> Result<T, DecodeError> {
-    match parse_start(known, bytes)? {
+    match parse_start(expected_version, bytes)? {
         (value, []) => Ok(value),
         _ => Err(DecodeError::Content),
     }
@@ -146,16 +148,16 @@ pub fn parse_verified<'b, T: Deserialize<'b>>(
 
 /// Like [`parse_verified`], for the first field only. Also returns the rest.
 pub fn parse_start<'b, T: Deserialize<'b>>(
-    known: u8,
+    expected_version: u8,
     bytes: &'b [u8],
 ) -> Result<(T, &'b [u8]), DecodeError> {
     let [found, body @ .., _, _, _, _] = bytes else {
         return Err(DecodeError::Checksum);
     };
-    if *found != known {
+    if *found != expected_version {
         return Err(DecodeError::Version {
             found: *found,
-            known,
+            known: expected_version,
         });
     }
 
@@ -249,7 +251,7 @@ mod tests {
     use super::{DecodeError, from_hex, hex, seal, seal_within, unseal};
 
     #[test]
-    fn any_flipped_bit_and_any_other_context_is_noticed() {
+    fn a_flipped_bit_or_a_wrong_context_is_detected() {
         let sealed = seal(1, b"key", &(7_u32, "text".to_owned()));
         assert_eq!(
             unseal::<(u32, String)>(1, b"key", &sealed),
@@ -281,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn what_fits_is_sealed_the_same_and_what_does_not_is_none() {
+    fn seal_within_matches_seal_or_returns_none_beyond_the_limit() {
         let value = (7_u32, "text".repeat(20));
         let sealed = seal(1, b"key", &value);
         for max in [sealed.len(), sealed.len() + 1, 1000] {
@@ -297,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn hexadecimal_is_read_as_it_is_written() {
+    fn hex_round_trips_and_malformed_hex_is_rejected() {
         assert_eq!(from_hex::<3>(&hex(&[0, 171, 255])), Some([0, 171, 255]));
         for bad in ["", "00ab", "00abfff", "00ABff", "00abfg", "+0abff", "00aé1"] {
             assert_eq!(from_hex::<3>(bad), None, "{bad}");

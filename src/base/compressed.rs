@@ -21,10 +21,11 @@ const HEAD_BYTES: u64 = 512;
 /// One layer of gzip expands at most 1,032 times. Layers multiply that, so a tiny upload could keep
 /// a node busy for days.
 const EXPANSION_MAX: u64 = 1100;
-/// The limit for an import, whose rows cost far more than a backup's bytes.
+/// The maximum expansion factor of an imported file. It is lower, because importing rows costs far
+/// more per byte than restoring a backup.
 const IMPORT_EXPANSION_MAX: u64 = 250;
-/// Up to this size a file may expand by any factor.
-const EXPANSION_FREE_BYTES: u64 = 64 << 20;
+/// Up to this decompressed size, a file may expand by any factor.
+const EXPANSION_CHECK_THRESHOLD_BYTES: u64 = 64 << 20;
 
 /// Magic number, file extension, name, and the command that unpacks it.
 const FORMATS: [(&[u8], &str, &str, &str); 7] = [
@@ -86,7 +87,7 @@ pub struct ImportLimit(u64);
 
 impl ImportLimit {
     pub fn of_file(bytes: u64) -> Self {
-        Self(EXPANSION_FREE_BYTES.max(bytes.saturating_mul(IMPORT_EXPANSION_MAX)))
+        Self(EXPANSION_CHECK_THRESHOLD_BYTES.max(bytes.saturating_mul(IMPORT_EXPANSION_MAX)))
     }
 
     /// Fails with `InvalidData` and `advice` if `bytes` exceeds the limit.
@@ -97,7 +98,7 @@ impl ImportLimit {
 
         let limit = format!(
             "{} MiB and more than {IMPORT_EXPANSION_MAX} times its size",
-            EXPANSION_FREE_BYTES >> 20
+            EXPANSION_CHECK_THRESHOLD_BYTES >> 20
         );
         Err(io::Error::new(
             io::ErrorKind::InvalidData,
@@ -153,17 +154,17 @@ pub fn is_tar(head: &[u8]) -> bool {
 }
 
 /// The compressor that a file's name stands for: `gzip` for `a.csv.gz`.
-pub fn named_by(path: &Path) -> Option<&'static str> {
+pub fn format_from_extension(path: &Path) -> Option<&'static str> {
     let extension = path.extension()?;
     FORMATS
         .iter()
-        .find(|(_, known, ..)| extension.eq_ignore_ascii_case(known))
+        .find(|(_, format_extension, ..)| extension.eq_ignore_ascii_case(format_extension))
         .map(|(_, _, name, _)| *name)
 }
 
-/// The extension before those of compressors, in lower case: `csv` for `A.CSV.gz`.
+/// The file's extension without compression suffixes, in lower case: `csv` for `A.CSV.gz`.
 pub fn inner_extension(mut path: &Path) -> Option<String> {
-    while named_by(path).is_some() {
+    while format_from_extension(path).is_some() {
         path = Path::new(path.file_stem()?);
     }
     Some(path.extension()?.to_string_lossy().to_ascii_lowercase())
@@ -214,7 +215,8 @@ impl<R: Read> Read for GzipLayer<R> {
             limit.check(self.bytes, "unpack it first (`gunzip`)")?;
         }
         if self.bytes
-            > EXPANSION_FREE_BYTES.max(self.file_bytes.get().saturating_mul(EXPANSION_MAX))
+            > EXPANSION_CHECK_THRESHOLD_BYTES
+                .max(self.file_bytes.get().saturating_mul(EXPANSION_MAX))
         {
             let advice = format!(
                 "this file expands more than {EXPANSION_MAX} times; unpack it first (`gunzip`)"

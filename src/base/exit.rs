@@ -1,5 +1,5 @@
-//! Exit statuses (sysexits, plus 3 to 5 of our own) and the one place that ends the process from
-//! within.
+//! Exit statuses (those of `sysexits.h`, plus Ringfort's own 3 to 5), and the only functions that
+//! end the process abruptly.
 
 /// An exit status. The numbers are part of the command line's contract.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -12,15 +12,15 @@ pub enum Exit {
     Switched = 5,
     /// The command line is wrong.
     Usage = 64,
-    /// Given or stored data is bad.
+    /// The input or the stored data is invalid.
     BadData = 65,
     NoInput = 66,
-    /// The service cannot be reached or refuses for now.
+    /// The service is unreachable, or temporarily refuses requests.
     Unavailable = 69,
     /// A bug in Ringfort.
     Internal = 70,
     Io = 74,
-    /// A later try may succeed.
+    /// A later attempt may succeed.
     TryAgain = 75,
     Denied = 77,
     Config = 78,
@@ -32,7 +32,7 @@ impl Exit {
     }
 
     /// The meaning of the status, for reports.
-    pub fn means(self) -> &'static str {
+    pub fn description(self) -> &'static str {
         match self {
             Self::Ok => "all went well",
             Self::CheckFailed => "a check failed",
@@ -88,9 +88,9 @@ pub fn die(exit: Exit) -> ! {
     std::process::exit(i32::from(exit.code()))
 }
 
-/// Ends the process at once with a status that is not in [`Exit`], as a library might. Drills use
-/// this.
-pub fn drill() -> ! {
+/// Ends the process at once with a status that is not in [`Exit`], as a library might.
+/// Fault-injection drills use this.
+pub fn die_for_drill() -> ! {
     #[expect(
         clippy::disallowed_methods,
         clippy::exit,

@@ -1,6 +1,6 @@
-//! Reads the files that an operator names: certificates, keys, tokens and the configuration. It
-//! accepts only regular files of bounded size, never through a symbolic link or from `/proc` or
-//! `/sys`. It accepts a secret only if no other user could read or replace it.
+//! Reads the files that an operator names: certificates, keys, tokens and the configuration. Only
+//! regular files of bounded size are accepted, never through a symbolic link or from `/proc` or
+//! `/sys`. A secret is accepted only if no other user could read or replace it.
 
 use std::fs::File;
 use std::io;
@@ -31,21 +31,25 @@ pub enum FileError {
     TooLarge { path: PathBuf, max: usize },
     /// The file's mode gives other users too much access.
     #[error(
-        "{path} can be {done} by other users of this machine (mode {mode:04o}); run `chmod {wanted} {path}`"
+        "{path} can be {exposure} by other users of this machine (mode {mode:04o}); run `chmod {safe_mode} {path}`"
     )]
-    Open {
+    TooPermissive {
         path: PathBuf,
         /// What other users can do to the file: `read` or `changed`.
-        done: &'static str,
+        exposure: &'static str,
         mode: u32,
         /// A mode that would be accepted, in octal.
-        wanted: &'static str,
+        safe_mode: &'static str,
     },
     /// The file is a secret and belongs to another user.
     #[error(
-        "{path} belongs to user {owner}, not to root or user {me} who runs this; run `chown {me} {path}`"
+        "{path} belongs to user {owner}, not to root or user {current_user} who runs this; run `chown {current_user} {path}`"
     )]
-    Foreign { path: PathBuf, owner: u32, me: u32 },
+    WrongOwner {
+        path: PathBuf,
+        owner: u32,
+        current_user: u32,
+    },
     /// The service manager did not provide the credential.
     #[error(
         "`credential:{name}` needs systemd's LoadCredential={name}:… in the unit of this service"
@@ -75,7 +79,7 @@ pub fn locate(text: &str) -> Result<PathBuf, FileError> {
 }
 
 /// Reads a whole file of at most `max` bytes.
-pub fn read(path: &Path, max: usize, privacy: Privacy) -> Result<Vec<u8>, FileError> {
+pub fn read(path: &Path, bytes_max: usize, privacy: Privacy) -> Result<Vec<u8>, FileError> {
     let io_error = |source| FileError::Io {
         path: path.to_owned(),
         source,
@@ -106,13 +110,13 @@ pub fn read(path: &Path, max: usize, privacy: Privacy) -> Result<Vec<u8>, FileEr
     check_mode(path, &metadata, privacy)?;
 
     let mut bytes = Vec::new();
-    file.take(max as u64 + 1)
+    file.take(bytes_max as u64 + 1)
         .read_to_end(&mut bytes)
         .map_err(io_error)?;
-    if bytes.len() > max {
+    if bytes.len() > bytes_max {
         return Err(FileError::TooLarge {
             path: path.to_owned(),
-            max,
+            max: bytes_max,
         });
     }
     Ok(bytes)
@@ -144,9 +148,9 @@ struct FileAccess {
 }
 
 impl FileAccess {
-    /// Whether only the owner and root are in the group: it is root's, or has the owner's number,
-    /// as `useradd` creates it. Such groups come with umask 002, which makes every new file
-    /// group-writable.
+    /// Whether the file's group is private: either root's group, or a group with the owner's ID, as
+    /// `useradd` creates for each user. Users with such a group often have umask 002, which makes
+    /// every new file group-writable.
     fn group_is_private(&self) -> bool {
         self.group == 0 || self.group == self.owner
     }
@@ -178,22 +182,22 @@ fn check_mode(
         owner: metadata.uid(),
         group: metadata.gid(),
     };
-    if let Some((done, wanted)) = access.excess_access(privacy) {
-        return Err(FileError::Open {
+    if let Some((exposure, safe_mode)) = access.excess_access(privacy) {
+        return Err(FileError::TooPermissive {
             path: path.to_owned(),
-            done,
+            exposure,
             mode: access.mode,
-            wanted,
+            safe_mode,
         });
     }
 
     let owner = access.owner;
-    let me = rustix::process::geteuid().as_raw();
-    if privacy == Privacy::Secret && owner != 0 && owner != me {
-        return Err(FileError::Foreign {
+    let current_user = rustix::process::geteuid().as_raw();
+    if privacy == Privacy::Secret && owner != 0 && owner != current_user {
+        return Err(FileError::WrongOwner {
             path: path.to_owned(),
             owner,
-            me,
+            current_user,
         });
     }
     Ok(())
@@ -235,69 +239,69 @@ mod tests {
     }
 
     #[test]
-    fn what_strangers_may_read_is_no_secret_and_what_they_may_change_is_nothing() {
+    fn world_readable_secrets_and_world_writable_files_are_refused() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("file");
         fs::write(&file, "1").unwrap();
-        let with = |mode, privacy| {
+        let read_with_mode = |mode, privacy| {
             fs::set_permissions(&file, fs::Permissions::from_mode(mode)).unwrap();
             read(&file, 5, privacy).map_err(|error| error.to_string())
         };
-        assert!(with(0o644, Privacy::Public).is_ok());
-        assert!(with(0o646, Privacy::Public).is_err());
-        assert!(with(0o600, Privacy::Secret).is_ok());
-        assert!(with(0o640, Privacy::Secret).is_ok());
-        let readable = with(0o644, Privacy::Secret).unwrap_err();
-        assert!(readable.contains("can be read"));
-        assert!(readable.contains("0644"));
-        assert!(readable.contains("chmod 600"));
+        assert!(read_with_mode(0o644, Privacy::Public).is_ok());
+        assert!(read_with_mode(0o646, Privacy::Public).is_err());
+        assert!(read_with_mode(0o600, Privacy::Secret).is_ok());
+        assert!(read_with_mode(0o640, Privacy::Secret).is_ok());
+        let readable_error = read_with_mode(0o644, Privacy::Secret).unwrap_err();
+        assert!(readable_error.contains("can be read"));
+        assert!(readable_error.contains("0644"));
+        assert!(readable_error.contains("chmod 600"));
         assert!(
-            with(0o620, Privacy::Secret)
+            read_with_mode(0o620, Privacy::Secret)
                 .unwrap_err()
                 .contains("can be changed")
         );
     }
 
     #[test]
-    fn a_group_changes_a_public_file_only_where_it_is_its_owners_own_or_roots() {
-        let refused = |mode, owner, group, privacy| {
+    fn a_public_file_may_be_group_writable_only_if_the_group_is_private() {
+        let is_refused = |mode, owner, group, privacy| {
             FileAccess { mode, owner, group }
                 .excess_access(privacy)
                 .is_some()
         };
         for (owner, group) in [(0, 0), (1000, 1000), (1000, 0)] {
             assert!(
-                !refused(0o664, owner, group, Privacy::Public),
+                !is_refused(0o664, owner, group, Privacy::Public),
                 "{owner}:{group}"
             );
             assert!(
-                refused(0o666, owner, group, Privacy::Public),
+                is_refused(0o666, owner, group, Privacy::Public),
                 "{owner}:{group}"
             );
             assert!(
-                refused(0o660, owner, group, Privacy::Secret),
+                is_refused(0o660, owner, group, Privacy::Secret),
                 "{owner}:{group}"
             );
             assert!(
-                !refused(0o640, owner, group, Privacy::Secret),
+                !is_refused(0o640, owner, group, Privacy::Secret),
                 "{owner}:{group}"
             );
         }
         for (owner, group) in [(0, 4), (0, 1000), (1000, 100), (998, 1000)] {
             assert!(
-                refused(0o664, owner, group, Privacy::Public),
+                is_refused(0o664, owner, group, Privacy::Public),
                 "{owner}:{group}"
             );
             assert!(
-                refused(0o660, owner, group, Privacy::Secret),
+                is_refused(0o660, owner, group, Privacy::Secret),
                 "{owner}:{group}"
             );
             assert!(
-                !refused(0o644, owner, group, Privacy::Public),
+                !is_refused(0o644, owner, group, Privacy::Public),
                 "{owner}:{group}"
             );
             assert!(
-                !refused(0o640, owner, group, Privacy::Secret),
+                !is_refused(0o640, owner, group, Privacy::Secret),
                 "{owner}:{group}"
             );
         }
@@ -306,7 +310,8 @@ mod tests {
     #[test]
     fn a_credential_needs_the_service_manager() {
         assert_eq!(locate("/a/b").unwrap(), Path::new("/a/b"));
-        // No test sets CREDENTIALS_DIRECTORY; tests/it does in a process of its own.
+        // No unit test sets CREDENTIALS_DIRECTORY. The integration tests set it in a separate
+        // process.
         assert!(
             locate("credential:tls.key")
                 .unwrap_err()

@@ -1,10 +1,10 @@
-//! The crash buffer is memory that the supervisor shares with its worker. The worker records its
-//! state there without disk I/O, and the supervisor reads it after a crash. In a process without
-//! one, the functions that record do nothing.
+//! The crash buffer is memory that the supervisor process shares with its worker process. The
+//! worker records its state there without disk I/O, and the supervisor reads that state after a
+//! crash. In a process without a crash buffer, the recording functions do nothing.
 //!
 //! ```text
 //! 0     shared words: magic, stage, two heartbeats, ends of the rings, lengths of the slots, counts by kind of work
-//! …     ring of log lines, ring of events, slots (sealed, to detect torn writes), lines of the supervisor
+//! …     ring of log lines, ring of events, checksummed slots, the supervisor's log
 //! ```
 
 use std::fs::File;
@@ -26,13 +26,13 @@ use crate::{codec, memory};
 
 pub mod supervisor_log;
 
-/// Bytes of the ring with the last lines of the log: a hundred long ones.
+/// The size of the ring buffer for the latest log lines. It holds a hundred long lines.
 const CRASH_BUFFER_LOG_BYTES: u64 = 128 * 1024;
-/// Bytes of the ring with the last events.
+/// The size of the ring buffer for the latest events.
 const CRASH_BUFFER_EVENT_BYTES: u64 = 16 * 1024;
 
-/// The environment variable that gives the worker the descriptor's number.
-pub const CRASH_BUFFER: &str = "RINGFORT_DECK";
+/// The environment variable that passes the crash buffer's file descriptor to the worker.
+pub const CRASH_BUFFER_FD_VAR: &str = "RINGFORT_DECK";
 
 /// How many kinds of work are counted separately.
 pub const WORK_KINDS: usize = 8;
@@ -71,23 +71,23 @@ const SUPERVISOR_LOG_AT: u64 = SLOTS_AT + IDENTITY_BYTES + MEMBERS_BYTES + PANIC
 const CRASH_BUFFER_BYTES: u64 = SUPERVISOR_LOG_AT + SUPERVISOR_LOG_BYTES;
 const MESSAGE_BYTES: usize = 8192;
 
-/// How far the worker has come in its run.
+/// The worker's lifecycle stage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stage {
-    /// The worker has not taken its data directory yet.
-    Begun,
-    /// The worker holds its data directory.
-    Holds,
+    /// The worker has not locked its data directory yet.
+    Starting,
+    /// The worker holds the lock on its data directory.
+    HoldsDataDir,
     /// The worker is stopping cleanly.
-    Stops,
+    Stopping,
 }
 
 impl Stage {
     fn number(self) -> u64 {
         match self {
-            Self::Begun => 0,
-            Self::Holds => 1,
-            Self::Stops => 2,
+            Self::Starting => 0,
+            Self::HoldsDataDir => 1,
+            Self::Stopping => 2,
         }
     }
 }
@@ -100,7 +100,7 @@ enum Slot {
 }
 
 impl Slot {
-    /// The slot's length word, offset and capacity.
+    /// The index of the word that holds the slot's length, the slot's offset, and its capacity.
     fn layout(self) -> (usize, u64, u64) {
         match self {
             Self::Identity => (word::SLOTS, SLOTS_AT, IDENTITY_BYTES),
@@ -130,7 +130,7 @@ pub struct PanicRecord {
     pub number: u64,
     pub message: String,
     pub thread: String,
-    /// The name of the task, if it was one of ours.
+    /// The name of the task, if Ringfort spawned it.
     pub task: Option<String>,
     /// Function names, innermost first.
     pub backtrace: String,
@@ -150,7 +150,7 @@ pub struct Beats {
     pub runtime: u64,
 }
 
-/// Work of one kind.
+/// How many operations of one kind are running, and how many have finished.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct WorkInProgress {
     pub what: String,
@@ -161,22 +161,22 @@ pub struct WorkInProgress {
 /// Everything that a crash buffer has recorded.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct CrashContext {
-    /// `None` if the worker ended before it recorded this.
-    pub who: Option<WorkerIdentity>,
+    /// `None` if the worker ended before it recorded its identity.
+    pub identity: Option<WorkerIdentity>,
     pub members: Vec<String>,
     /// The worker's last log lines, oldest first.
     pub log: Vec<String>,
     /// The worker's last events, oldest first.
     pub events: Vec<String>,
-    pub doing: Vec<WorkInProgress>,
+    pub work_in_progress: Vec<WorkInProgress>,
     /// The last panic, if any.
     pub panic: Option<PanicRecord>,
     /// The number of the last panic that the worker reported itself.
-    pub last_reported: u64,
+    pub last_reported_panic: u64,
 }
 
 /// Creates an empty crash buffer. Fails on a kernel without `memfd`, or without free memory.
-pub fn make() -> io::Result<CrashBuffer> {
+pub fn create_buffer() -> io::Result<CrashBuffer> {
     let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
     let file = File::from(rustix::fs::memfd_create("ringfort-flight-deck", flags)?);
     file.set_len(CRASH_BUFFER_BYTES)?;
@@ -186,7 +186,7 @@ pub fn make() -> io::Result<CrashBuffer> {
 }
 
 /// Creates an in-memory file with `bytes`, which a child can read from the beginning.
-pub fn parcel(bytes: &[u8]) -> io::Result<File> {
+pub fn memory_file_with(bytes: &[u8]) -> io::Result<File> {
     let file = File::from(rustix::fs::memfd_create(
         "ringfort-parcel",
         MemfdFlags::CLOEXEC,
@@ -196,9 +196,9 @@ pub fn parcel(bytes: &[u8]) -> io::Result<File> {
     Ok(file)
 }
 
-/// Like [`parcel`], but in a pipe. Fails with `WouldBlock` beyond what a pipe holds without a
-/// reader: about 64 KiB.
-pub fn piped(bytes: &[u8]) -> io::Result<File> {
+/// Like [`memory_file_with`], but in a pipe. Fails with `WouldBlock` if `bytes` exceeds the pipe's
+/// capacity of about 64 KiB.
+pub fn pipe_with(bytes: &[u8]) -> io::Result<File> {
     let (reader, mut writer) = io::pipe()?;
     rustix::fs::fcntl_setfl(&writer, OFlags::NONBLOCK)?;
     writer.write_all(bytes)?;
@@ -207,18 +207,21 @@ pub fn piped(bytes: &[u8]) -> io::Result<File> {
 
 impl CrashBuffer {
     /// Starts a child that inherits this buffer. `start` gets the descriptor's number, to pass as
-    /// [`CRASH_BUFFER`]. No other child may be started meanwhile, because it would inherit the
-    /// buffer too.
-    pub fn hand_to<T>(&self, start: impl FnOnce(String) -> io::Result<T>) -> io::Result<T> {
+    /// [`CRASH_BUFFER_FD_VAR`]. No other child may be started meanwhile, because it would inherit
+    /// the buffer too.
+    pub fn share_with_child<T>(
+        &self,
+        start: impl FnOnce(String) -> io::Result<T>,
+    ) -> io::Result<T> {
         rustix::io::fcntl_setfd(&self.file, FdFlags::empty())?;
         let started = start(self.file.as_raw_fd().to_string());
         rustix::io::fcntl_setfd(&self.file, FdFlags::CLOEXEC)?;
         started
     }
 
-    fn word(&self, at: usize) -> u64 {
+    fn word(&self, index: usize) -> u64 {
         let mut bytes = [0; 8];
-        let read = self.file.read_exact_at(&mut bytes, (at as u64) * 8);
+        let read = self.file.read_exact_at(&mut bytes, (index as u64) * 8);
         read.map_or(0, |()| u64::from_ne_bytes(bytes))
     }
 
@@ -231,13 +234,13 @@ impl CrashBuffer {
 
     pub fn stage(&self) -> Stage {
         match self.word(word::STAGE) {
-            0 => Stage::Begun,
-            1 => Stage::Holds,
-            _ => Stage::Stops,
+            0 => Stage::Starting,
+            1 => Stage::HoldsDataDir,
+            _ => Stage::Stopping,
         }
     }
 
-    /// Reads the whole buffer, and leaves out torn or foreign data.
+    /// Reads the whole buffer, and leaves out slots that are torn or in another format.
     pub fn crash_context(&self) -> CrashContext {
         let who: Option<WorkerIdentity> = self.read_slot(Slot::Identity);
         let names = who.as_ref().map(|who| who.work.clone()).unwrap_or_default();
@@ -245,34 +248,34 @@ impl CrashBuffer {
             .into_iter()
             .take(WORK_KINDS)
             .enumerate()
-            .map(|(at, what)| WorkInProgress {
+            .map(|(kind, what)| WorkInProgress {
                 what,
-                running: self.word(word::RUNNING + at),
-                done: self.word(word::DONE + at),
+                running: self.word(word::RUNNING + kind),
+                done: self.word(word::DONE + kind),
             });
         CrashContext {
-            doing: doing.collect(),
+            work_in_progress: doing.collect(),
             members: self.read_slot(Slot::Members).unwrap_or_default(),
             log: self.read_ring(word::LOG_END, LOG_AT, CRASH_BUFFER_LOG_BYTES),
             events: self.read_ring(word::EVENT_END, EVENTS_AT, CRASH_BUFFER_EVENT_BYTES),
             panic: self.read_slot(Slot::Panic),
-            last_reported: self.word(word::PANICS_REPORTED),
-            who,
+            last_reported_panic: self.word(word::PANICS_REPORTED),
+            identity: who,
         }
     }
 
     fn read_slot<T: DeserializeOwned>(&self, slot: Slot) -> Option<T> {
-        let (word, at, max) = slot.layout();
-        let length = self.word(word).min(max);
+        let (length_word, slot_offset, capacity) = slot.layout();
+        let length = self.word(length_word).min(capacity);
         let mut bytes = vec![0; usize::try_from(length).ok()?];
-        self.file.read_exact_at(&mut bytes, at).ok()?;
+        self.file.read_exact_at(&mut bytes, slot_offset).ok()?;
         codec::unseal(VERSION, CONTEXT, &bytes).ok()
     }
 
-    fn read_ring(&self, word: usize, at: u64, size: u64) -> Vec<String> {
-        let end = self.word(word);
+    fn read_ring(&self, end_word: usize, ring_offset: u64, size: u64) -> Vec<String> {
+        let end = self.word(end_word);
         let mut bytes = vec![0; usize::try_from(size).unwrap_or(0)];
-        if self.file.read_exact_at(&mut bytes, at).is_err() {
+        if self.file.read_exact_at(&mut bytes, ring_offset).is_err() {
             return Vec::new();
         }
 
@@ -302,11 +305,11 @@ static WORKER_BUFFER: OnceLock<WorkerBuffer> = OnceLock::new();
 
 /// Attaches the crash buffer that this process inherited, if any. Call it before anything else is
 /// opened.
-pub fn board() {
-    let number = std::env::var(CRASH_BUFFER)
+pub fn attach_inherited_buffer() {
+    let fd = std::env::var(CRASH_BUFFER_FD_VAR)
         .ok()
-        .and_then(|number| number.parse().ok());
-    let Some(file) = number.and_then(memory::inherited) else {
+        .and_then(|fd| fd.parse().ok());
+    let Some(file) = fd.and_then(memory::inherited_memory_file) else {
         return;
     };
 
@@ -329,50 +332,52 @@ pub fn board() {
 }
 
 impl WorkerBuffer {
-    fn word(&self, at: usize) -> Option<&AtomicU64> {
-        self.words.get(at)
+    fn word(&self, index: usize) -> Option<&AtomicU64> {
+        self.words.get(index)
     }
 
-    fn append_line(&self, word: usize, at: u64, size: u64, line: &[u8]) {
-        // A line longer than half of the ring would leave nothing of the others.
+    fn append_line(&self, end_word: usize, ring_offset: u64, size: u64, line: &[u8]) {
+        // Truncate the line to half of the ring, so that it does not overwrite all earlier lines.
         let max = usize::try_from(size / 2).unwrap_or(0);
         let line = line.get(..max).unwrap_or(line);
-        let Some(end) = self.word(word) else { return };
+        let Some(end) = self.word(end_word) else {
+            return;
+        };
 
         let length = line.len() as u64;
         let newline = u64::from(!line.ends_with(b"\n"));
         let begin = end.fetch_add(length + newline, Ordering::Relaxed);
-        self.write_wrapping(begin, at, size, line);
+        self.write_wrapping(begin, ring_offset, size, line);
         if newline > 0 {
-            self.write_wrapping(begin + length, at, size, b"\n");
+            self.write_wrapping(begin + length, ring_offset, size, b"\n");
         }
     }
 
-    /// Writes at position `begin` of the ring that starts at offset `at`, and wraps around at its
-    /// end.
-    fn write_wrapping(&self, begin: u64, at: u64, size: u64, bytes: &[u8]) {
-        let offset = begin % size;
-        let first = usize::try_from(size - offset).unwrap_or(0).min(bytes.len());
-        let (head, rest) = bytes.split_at(first);
+    /// Writes at `position` in the ring that starts at `ring_offset`, and wraps around at the
+    /// ring's end.
+    fn write_wrapping(&self, position: u64, ring_offset: u64, size: u64, bytes: &[u8]) {
+        let offset = position % size;
+        let head_len = usize::try_from(size - offset).unwrap_or(0).min(bytes.len());
+        let (head, rest) = bytes.split_at(head_len);
 
         // The file is in memory, so this fails only when memory runs out.
-        let _no_memory = self.file.write_all_at(head, at + offset);
+        let _no_memory = self.file.write_all_at(head, ring_offset + offset);
         if !rest.is_empty() {
-            let _no_memory = self.file.write_all_at(rest, at);
+            let _no_memory = self.file.write_all_at(rest, ring_offset);
         }
     }
 
     fn write_slot<T: Serialize>(&self, slot: Slot, value: &T) {
-        let (word, at, max) = slot.layout();
+        let (word, slot_offset, capacity) = slot.layout();
         let bytes = codec::seal(VERSION, CONTEXT, value);
         let length = bytes.len() as u64;
 
         if let Some(word) = self.word(word)
-            && length <= max
+            && length <= capacity
         {
             // The length is zero during the write, so a crash in between leaves an empty slot.
             word.store(0, Ordering::SeqCst);
-            if self.file.write_all_at(&bytes, at).is_ok() {
+            if self.file.write_all_at(&bytes, slot_offset).is_ok() {
                 word.store(length, Ordering::SeqCst);
             }
         }
@@ -398,9 +403,9 @@ pub fn beat_runtime() {
     add_to_word(word::RUNTIME_BEAT, 1);
 }
 
-/// Records that the runtime has polled a task. That counts as a heartbeat, but only in a process
-/// whose runtime has sent one before. The watchdog would end any other process as soon as it is
-/// idle.
+/// Records that the runtime has polled a task. A poll counts as a heartbeat only after the runtime
+/// has sent a real heartbeat. Otherwise the watchdog would kill a process that has no heartbeat
+/// task as soon as that process is idle.
 pub(crate) fn note_polls() {
     if WORKER_BUFFER
         .get()
@@ -411,8 +416,8 @@ pub(crate) fn note_polls() {
     }
 }
 
-fn add_to_word(at: usize, count: u64) {
-    if let Some(word) = WORKER_BUFFER.get().and_then(|buffer| buffer.word(at)) {
+fn add_to_word(index: usize, count: u64) {
+    if let Some(word) = WORKER_BUFFER.get().and_then(|buffer| buffer.word(index)) {
         word.fetch_add(count, Ordering::Relaxed);
     }
 }
@@ -430,7 +435,7 @@ pub fn note_event(line: &[u8]) {
     }
 }
 
-pub fn note_who(who: &WorkerIdentity) {
+pub fn note_identity(who: &WorkerIdentity) {
     if let Some(buffer) = WORKER_BUFFER.get() {
         buffer.write_slot(Slot::Identity, who);
     }
@@ -459,7 +464,7 @@ pub fn note_panic(record: &PanicRecord) {
     }
 }
 
-/// Records that the worker has reported all panics up to this one.
+/// Records that the worker has reported all panics up to and including `number`.
 pub fn note_panics_reported(number: u64) {
     if let Some(word) = WORKER_BUFFER
         .get()
@@ -481,16 +486,16 @@ pub fn own_crash_context() -> Option<CrashContext> {
 }
 
 /// Counts a piece of work as running until it is dropped.
-pub struct Work(usize);
+pub struct WorkGuard(usize);
 
 #[must_use]
-pub fn begin_work(kind: usize) -> Work {
+pub fn begin_work(kind: usize) -> WorkGuard {
     let kind = kind.min(WORK_KINDS - 1);
     add_to_word(word::RUNNING + kind, 1);
-    Work(kind)
+    WorkGuard(kind)
 }
 
-impl Drop for Work {
+impl Drop for WorkGuard {
     fn drop(&mut self) {
         add_to_word(word::DONE + self.0, 1);
         if let Some(word) = WORKER_BUFFER
@@ -507,17 +512,17 @@ impl PanicRecord {
     #[must_use]
     pub fn bounded(self) -> Self {
         Self {
-            message: cut(self.message, MESSAGE_BYTES),
-            thread: cut(self.thread, 256),
-            task: self.task.map(|task| cut(task, 256)),
-            backtrace: cut(self.backtrace, CRASH_BACKTRACE_BYTES),
+            message: truncate_text(self.message, MESSAGE_BYTES),
+            thread: truncate_text(self.thread, 256),
+            task: self.task.map(|task| truncate_text(task, 256)),
+            backtrace: truncate_text(self.backtrace, CRASH_BACKTRACE_BYTES),
             ..self
         }
     }
 }
 
 /// Truncates to at most `max` bytes, at a character boundary.
-pub fn cut(mut text: String, max: usize) -> String {
+pub fn truncate_text(mut text: String, max: usize) -> String {
     text.truncate(text.floor_char_boundary(max));
     text
 }
@@ -526,32 +531,34 @@ pub fn cut(mut text: String, max: usize) -> String {
 mod tests {
     use super::{
         Beats, CONTEXT, CRASH_BUFFER_LOG_BYTES, CrashBuffer, PanicRecord, Slot, Stage, VERSION,
-        WorkerBuffer, WorkerIdentity, make, word,
+        WorkerBuffer, WorkerIdentity, create_buffer, word,
     };
     use crate::limits::CRASH_BACKTRACE_BYTES;
     use crate::{codec, memory};
 
-    pub(super) fn pair() -> (CrashBuffer, WorkerBuffer) {
-        let deck = make().unwrap();
-        let file = deck.file.try_clone().unwrap();
+    pub(super) fn buffer_handles() -> (CrashBuffer, WorkerBuffer) {
+        let supervisor_buffer = create_buffer().unwrap();
+        let file = supervisor_buffer.file.try_clone().unwrap();
         let words = memory::shared_words(&file, super::WORDS).unwrap();
-        (deck, WorkerBuffer { file, words })
+        (supervisor_buffer, WorkerBuffer { file, words })
     }
 
-    fn line(buffer: &WorkerBuffer, line: &[u8]) {
+    fn append_log(buffer: &WorkerBuffer, line: &[u8]) {
         buffer.append_line(word::LOG_END, super::LOG_AT, CRASH_BUFFER_LOG_BYTES, line);
     }
 
     #[test]
-    fn a_runtime_that_polls_other_tasks_beats_while_its_heartbeat_task_waits() {
+    fn task_polls_count_as_heartbeats_only_after_the_first_real_heartbeat() {
         use crate::tasks::{self, Kind};
-        let (deck, buffer) = pair();
+        let (supervisor_buffer, buffer) = buffer_handles();
         assert!(super::WORKER_BUFFER.set(buffer).is_ok());
         let mut polls = 0;
         let mut beats_after = |name, kind| {
-            tasks::enter(tasks::group_named(name, kind)).turn().over();
+            tasks::enter(tasks::group_named(name, kind))
+                .start_poll()
+                .finish();
             crate::pulse::beat(&mut polls);
-            deck.beats().runtime
+            supervisor_buffer.beats().runtime
         };
         assert_eq!(
             beats_after("request", Kind::Once),
@@ -564,14 +571,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_noted_is_read_from_outside() {
-        let (deck, buffer) = pair();
+    fn the_supervisor_reads_what_the_worker_records() {
+        let (supervisor_buffer, buffer) = buffer_handles();
         assert_eq!(
-            (deck.beats(), deck.stage()),
-            (Beats::default(), Stage::Begun)
+            (supervisor_buffer.beats(), supervisor_buffer.stage()),
+            (Beats::default(), Stage::Starting)
         );
         buffer.words[word::PROCESS_BEAT].store(7, super::Ordering::Relaxed);
-        buffer.words[word::STAGE].store(Stage::Holds.number(), super::Ordering::Relaxed);
+        buffer.words[word::STAGE].store(Stage::HoldsDataDir.number(), super::Ordering::Relaxed);
         let who = WorkerIdentity {
             node: 3,
             name: "n3".to_owned(),
@@ -579,18 +586,21 @@ mod tests {
         };
         buffer.write_slot(Slot::Identity, &who);
         buffer.words[word::RUNNING + 1].store(2, super::Ordering::Relaxed);
-        line(&buffer, b"one");
-        line(&buffer, b"two\n");
-        let crash_context = deck.crash_context();
-        assert_eq!((deck.beats().process, deck.stage()), (7, Stage::Holds));
+        append_log(&buffer, b"one");
+        append_log(&buffer, b"two\n");
+        let crash_context = supervisor_buffer.crash_context();
         assert_eq!(
-            (crash_context.who, crash_context.log),
+            (supervisor_buffer.beats().process, supervisor_buffer.stage()),
+            (7, Stage::HoldsDataDir)
+        );
+        assert_eq!(
+            (crash_context.identity, crash_context.log),
             (Some(who), vec!["one".to_owned(), "two".to_owned()])
         );
         assert_eq!(
             (
-                crash_context.doing[1].what.as_str(),
-                crash_context.doing[1].running
+                crash_context.work_in_progress[1].what.as_str(),
+                crash_context.work_in_progress[1].running
             ),
             ("put", 2)
         );
@@ -598,31 +608,34 @@ mod tests {
 
     #[test]
     fn a_full_ring_keeps_the_newest_whole_lines() {
-        let (deck, buffer) = pair();
+        let (supervisor_buffer, buffer) = buffer_handles();
         for number in 0..20_000 {
-            line(&buffer, format!("line {number:06} of many").as_bytes());
+            append_log(&buffer, format!("line {number:06} of many").as_bytes());
         }
-        let log = deck.crash_context().log;
+        let log = supervisor_buffer.crash_context().log;
         assert_eq!(log.last().unwrap(), "line 019999 of many");
         assert!(log.len() > 5000, "{}", log.len());
         assert!(log.iter().all(|line| line.len() == 19), "{}", log.len());
     }
 
     #[test]
-    fn a_panic_of_any_length_fits_and_a_torn_one_is_left_out() {
-        let (deck, buffer) = pair();
-        let long = "é".repeat(CRASH_BACKTRACE_BYTES);
+    fn a_long_panic_record_is_truncated_to_fit_and_a_torn_record_is_ignored() {
+        let (supervisor_buffer, buffer) = buffer_handles();
+        let long_text = "é".repeat(CRASH_BACKTRACE_BYTES);
         let record = PanicRecord {
             at_ms: 1,
             number: 1,
-            message: long.clone(),
-            thread: long.clone(),
-            task: Some(long.clone()),
-            backtrace: long,
+            message: long_text.clone(),
+            thread: long_text.clone(),
+            task: Some(long_text.clone()),
+            backtrace: long_text,
         };
         let record = record.bounded();
         buffer.write_slot(Slot::Panic, &record);
-        assert_eq!(deck.crash_context().panic, Some(record.clone()));
+        assert_eq!(
+            supervisor_buffer.crash_context().panic,
+            Some(record.clone())
+        );
         let sealed = codec::seal(VERSION, CONTEXT, &record);
         std::os::unix::fs::FileExt::write_all_at(
             &buffer.file,
@@ -631,7 +644,7 @@ mod tests {
         )
         .unwrap();
         assert_eq!(
-            (deck.crash_context().panic, sealed.is_empty()),
+            (supervisor_buffer.crash_context().panic, sealed.is_empty()),
             (None, false)
         );
     }

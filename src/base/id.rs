@@ -9,20 +9,21 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClusterId(pub u128);
 
-/// Assigned at admission and never reused. The first node of a cluster is 1.
+/// Identifies a node. It is assigned when the node joins, and never reused. The first node of a
+/// cluster is 1.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema,
 )]
 #[schemars(inline)]
 pub struct NodeId(pub u64);
 
-/// One run of a node's data. It is random at every open, so that a dot lost in a crash is never
-/// issued again.
+/// Identifies one run of a node's store. It is chosen at random whenever the store is opened, so
+/// that a dot (the unique ID of a write) that was lost in a crash is never issued again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Incarnation(pub u64);
 
-/// A bucket's number in keys on disk. A bucket that is created again under the same name gets a new
-/// one.
+/// Identifies a bucket in on-disk keys. A bucket that is recreated under the same name gets a new
+/// ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BucketId(pub u32);
 

@@ -46,19 +46,20 @@ pub const VALUE_BYTES_MAX: usize = 1024 * 1024;
 /// The maximum size of a content type. A longer one is not a real media type.
 pub const CONTENT_TYPE_BYTES_MAX: usize = 255;
 
-/// Random operation ids kept with one object. They deduplicate forwards and retries between nodes
-/// in the last seconds. Without a limit, a hot key would carry thousands in every record.
+/// The maximum number of randomly generated operation IDs stored with one object. They deduplicate
+/// recent forwards and retries between nodes. Without a limit, a hot key would carry thousands of
+/// IDs in every record.
 pub const RANDOM_OPS_MAX: usize = 16;
 
-/// How long an `Idempotency-Key` is remembered: longer than any client's retry loop.
-pub const KEYED_OP_TTL: Duration = Duration::from_secs(600);
+/// How long an `Idempotency-Key` is stored: longer than any client's retry loop.
+pub const IDEMPOTENCY_KEY_TTL: Duration = Duration::from_secs(600);
 
 /// For this long after its start, a node treats every recorded operation id as unexpired. Clients
 /// of its previous run have retried by then.
 pub const OP_ID_GRACE: Duration = Duration::from_secs(30);
 
-/// How long one request may take once it has a slot. A random operation id that may repeat stays
-/// known for the same time.
+/// How long one request may take after admission control has let it in. The random ID of an
+/// operation that may be retried is stored for the same time.
 pub const OPERATION_BUDGET: Duration = Duration::from_secs(10);
 
 /// The longest TTL is ten years. A longer one was probably given in the wrong unit.
@@ -84,13 +85,13 @@ pub const HEAD_READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// third larger.
 pub const PEM_BYTES_MAX: usize = 96 * 1024;
 
-/// The validity of a server certificate that we issue, from its creation. With
-/// `SERVER_CERTIFICATE_BACKDATE` that is 397 days, and browsers refuse more than 398. It is renewed
-/// in its last third.
+/// How long a server certificate that Ringfort issues is valid. With `SERVER_CERTIFICATE_BACKDATE`
+/// the total is 397 days, and browsers refuse more than 398. A certificate is renewed in the last
+/// third of its validity.
 pub const SERVER_CERTIFICATE_VALID: Duration = Duration::from_secs(395 * 24 * 3600);
 
 /// The window in which a node counts its busiest clients.
-pub const ASKERS_WINDOW: Duration = Duration::from_secs(60);
+pub const TOP_CLIENTS_WINDOW: Duration = Duration::from_secs(60);
 
 /// The maximum size of a file that has one secret in its first line.
 pub const SECRET_FILE_BYTES_MAX: usize = 64 * 1024;
@@ -100,40 +101,41 @@ pub const SECRET_FILE_BYTES_MAX: usize = 64 * 1024;
 pub const BUCKETS_MAX: usize = 1000;
 /// The maximum number of users, which is limited for the same reason as [`BUCKETS_MAX`].
 pub const USERS_MAX: usize = 1000;
-/// The maximum number of areas of the data to which one token may be limited. A site has a few
-/// buckets, and each request compares the areas one by one.
+/// The maximum number of data areas, such as buckets and key prefixes, to which one token may be
+/// restricted. A site has only a few buckets, and each request checks the areas one by one.
 pub const TOKEN_AREAS_MAX: usize = 16;
 
-/// How long a load run waits for a response. It is longer than a node may take
-/// (`OPERATION_BUDGET`), so that the run receives a node's own refusal.
+/// How long the load generator waits for a response. It is longer than a node may take
+/// (`OPERATION_BUDGET`), so that the generator receives the node's error instead of timing out.
 pub const LOAD_ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 /// How often a node samples its counters and the console refreshes its live figures. It is fast
 /// enough to watch, and slow enough that an idle node stays idle.
 pub const SAMPLE_EVERY: Duration = Duration::from_secs(5);
 
-/// A device that chooses a node treats loads within this many percent as equal. Otherwise all
-/// devices would move to the idlest node at once.
-pub const LOAD_STEP: u8 = 25;
+/// When a node is chosen for a device, loads are compared in steps of this many percent. Otherwise
+/// all devices would move to the least loaded node at once.
+pub const LOAD_STEP_PERCENT: u8 = 25;
 
-/// The window in which a peer's missed responses are counted.
+/// The window in which a peer's flaps are counted: broken connections, and suspicions that the peer
+/// is down.
 pub const FLAPS_WINDOW: Duration = Duration::from_secs(60);
 /// A node counts as recently seen if its status arrived within this time. Each of its messages
 /// carries that status, several times a second, and a node is declared down only after a longer
 /// silence.
 pub const RECENT_CONTACT: Duration = Duration::from_secs(2);
-/// A node from which no message has ever arrived is reported down only this long after it became
-/// known, because it may still be starting.
+/// A node from which no message has ever arrived is reported as down only this long after it was
+/// first listed, because it may still be starting.
 pub const SILENCE_SUSPECT_AFTER: Duration = Duration::from_secs(5);
 /// Clocks that differ by more than this raise an alarm. Gossip about a clock is up to six seconds
 /// old.
 pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(10);
 /// If timers run late for this percentage of the time, slow syncs are not attributed to the disk,
 /// because the thread that measures them is delayed too.
-pub const LATE_PERCENT: u64 = 20;
+pub const LATE_TIMERS_PERCENT: u64 = 20;
 
 /// The maximum number of concurrent live streams of the console. Each open page has one, and each
 /// costs a connection.
 pub const LIVE_STREAMS_MAX: usize = 64;
-/// Machines on one page of the console. At 1.2 KiB each, the page stays within 150 KiB with all
-/// that it loads, however long the names are.
+/// The maximum number of machines on one page of the console. At 1.2 KiB each, the page and its
+/// assets stay within 150 KiB, however long the names are.
 pub const MEMBERS_ROWS_MAX: usize = 50;

@@ -1,14 +1,14 @@
 //! The addresses on which a node listens: `https://ADDRESS:PORT` anywhere, and
-//! `http://ADDRESS:PORT` only on loopback, because a token would be readable on any other network.
-//! The scheme is mandatory, so that nothing guesses whether a token travels in the clear.
+//! `http://ADDRESS:PORT` only on loopback, because tokens would be readable on any other network.
+//! The scheme is mandatory, so that plain HTTP is always an explicit choice.
 
 use std::fmt;
 use std::net::{AddrParseError, IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-/// The address that messages suggest for a node that devices on other machines must reach.
-pub const EVERYWHERE: &str = "https://0.0.0.0:7480";
+/// The listen address that error messages suggest when devices on other machines must reach a node.
+pub const WILDCARD_URL: &str = "https://0.0.0.0:7480";
 
-/// One address for devices and programs.
+/// One address on which a node accepts client connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Listen {
     /// Port 0 lets the system choose.
@@ -27,7 +27,7 @@ impl fmt::Display for Listen {
     }
 }
 
-/// Why a URL is not one to listen on. The message suggests a valid form.
+/// Why a URL is not a valid listen address. The message suggests a valid form.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ParseListenError {
     #[error("`{url}` is not of the form https://0.0.0.0:7480 or http://127.0.0.1:7480")]
@@ -82,9 +82,9 @@ pub fn is_loopback(url: &str) -> bool {
     Listen::parse(url).is_ok_and(|listen| listen.address.ip().is_loopback())
 }
 
-/// Returns what another machine must listen on to be reachable like one that listens on `urls`:
-/// each port once, on all addresses. The list is empty if all of `urls` are on loopback.
-pub fn everywhere(urls: &[String]) -> Vec<Listen> {
+/// Converts one node's listen `urls` into addresses that suit any other machine: each port once, on
+/// the wildcard address. Loopback URLs are left out.
+pub fn wildcard_listeners(urls: &[String]) -> Vec<Listen> {
     let mut listeners: Vec<Listen> = Vec::new();
     let parsed = urls.iter().filter_map(|url| Listen::parse(url).ok());
     for Listen { address, tls } in parsed.filter(|listen| !listen.address.ip().is_loopback()) {
@@ -112,7 +112,7 @@ pub fn everywhere(urls: &[String]) -> Vec<Listen> {
 
 /// Returns the URL that a client can open for a listening URL. A wildcard address becomes one of
 /// `own_addresses`, or loopback if none fits.
-pub fn to_open(url: &str, own_addresses: &[IpAddr]) -> String {
+pub fn connectable_url(url: &str, own_addresses: &[IpAddr]) -> String {
     let Ok(Listen { address, tls }) = Listen::parse(url) else {
         return url.to_owned();
     };
@@ -124,7 +124,7 @@ pub fn to_open(url: &str, own_addresses: &[IpAddr]) -> String {
         .iter()
         .find(|ip| ip.is_ipv4() == address.is_ipv4());
     // A socket for all IPv6 addresses takes IPv4 as well.
-    let found = same_family.or_else(|| {
+    let own_ip = same_family.or_else(|| {
         own_addresses
             .iter()
             .find(|ip| address.is_ipv6() && ip.is_ipv4())
@@ -135,7 +135,7 @@ pub fn to_open(url: &str, own_addresses: &[IpAddr]) -> String {
     } else {
         Ipv6Addr::LOCALHOST.into()
     };
-    let ip = found.copied().unwrap_or(loopback);
+    let ip = own_ip.copied().unwrap_or(loopback);
     Listen {
         address: (ip, address.port()).into(),
         tls,
@@ -152,14 +152,14 @@ fn suggest_urls(address: &SocketAddr) -> String {
 }
 
 /// Adds `port` if an operator gave only a host, and puts an IPv6 address in brackets.
-pub fn with_port(word: &str, port: u16) -> String {
-    if word.parse::<Ipv6Addr>().is_ok() {
-        return format!("[{word}]:{port}");
+pub fn with_port(address: &str, port: u16) -> String {
+    if address.parse::<Ipv6Addr>().is_ok() {
+        return format!("[{address}]:{port}");
     }
-    if word.contains(':') {
-        word.to_owned()
+    if address.contains(':') {
+        address.to_owned()
     } else {
-        format!("{word}:{port}")
+        format!("{address}:{port}")
     }
 }
 
@@ -167,57 +167,88 @@ pub fn with_port(word: &str, port: u16) -> String {
 mod tests {
     use std::net::IpAddr;
 
-    use super::{Listen, everywhere, to_open};
+    use super::{Listen, connectable_url, wildcard_listeners};
 
     #[test]
-    fn another_machine_is_reached_as_this_one_is() {
-        let of = |urls: &[&str]| {
+    fn each_non_loopback_port_gets_one_wildcard_listener() {
+        let listeners_for = |urls: &[&str]| {
             let urls: Vec<String> = urls.iter().map(|url| (*url).to_owned()).collect();
-            everywhere(&urls)
+            wildcard_listeners(&urls)
                 .iter()
                 .map(ToString::to_string)
                 .collect::<Vec<_>>()
         };
-        assert_eq!(of(&["https://0.0.0.0:7480"]), ["https://0.0.0.0:7480"]);
         assert_eq!(
-            of(&["https://10.0.0.5:443", "https://10.1.0.5:443"]),
+            listeners_for(&["https://0.0.0.0:7480"]),
+            ["https://0.0.0.0:7480"]
+        );
+        assert_eq!(
+            listeners_for(&["https://10.0.0.5:443", "https://10.1.0.5:443"]),
             ["https://0.0.0.0:443"]
         );
         assert_eq!(
-            of(&["http://127.0.0.1:7481", "https://[fd00::5]:7480"]),
+            listeners_for(&["http://127.0.0.1:7481", "https://[fd00::5]:7480"]),
             ["https://[::]:7480"]
         );
         assert_eq!(
-            of(&["https://10.0.0.5:7480", "https://[fd00::5]:7480"]),
+            listeners_for(&["https://10.0.0.5:7480", "https://[fd00::5]:7480"]),
             ["https://[::]:7480"]
         );
         assert_eq!(
-            of(&["https://10.0.0.5:7480", "https://10.0.0.5:443"]),
+            listeners_for(&["https://10.0.0.5:7480", "https://10.0.0.5:443"]),
             ["https://0.0.0.0:7480", "https://0.0.0.0:443"]
         );
-        assert!(of(&["http://127.0.0.1:7480", "https://[::1]:7481"]).is_empty());
+        assert!(listeners_for(&["http://127.0.0.1:7480", "https://[::1]:7481"]).is_empty());
     }
 
     #[test]
-    fn an_address_to_open_is_never_all_addresses() {
-        let mine: Vec<IpAddr> = ["10.0.0.5", "10.1.0.5", "fd00::5"]
+    fn a_wildcard_address_is_replaced_by_a_connectable_address() {
+        let own_addresses: Vec<IpAddr> = ["10.0.0.5", "10.1.0.5", "fd00::5"]
             .map(|ip| ip.parse().unwrap())
             .to_vec();
-        for (url, mine, opens) in [
-            ("https://0.0.0.0:7480", &mine[..], "https://10.0.0.5:7480"),
-            ("https://[::]:7480", &mine, "https://[fd00::5]:7480"),
-            ("https://[::]:7480", &mine[..1], "https://10.0.0.5:7480"),
-            ("https://0.0.0.0:7480", &mine[2..], "https://127.0.0.1:7480"),
+        for (url, own_addresses, expected_url) in [
+            (
+                "https://0.0.0.0:7480",
+                &own_addresses[..],
+                "https://10.0.0.5:7480",
+            ),
+            (
+                "https://[::]:7480",
+                &own_addresses,
+                "https://[fd00::5]:7480",
+            ),
+            (
+                "https://[::]:7480",
+                &own_addresses[..1],
+                "https://10.0.0.5:7480",
+            ),
+            (
+                "https://0.0.0.0:7480",
+                &own_addresses[2..],
+                "https://127.0.0.1:7480",
+            ),
             ("https://[::]:7480", &[], "https://[::1]:7480"),
-            ("https://10.1.0.5:7480", &mine, "https://10.1.0.5:7480"),
-            ("http://127.0.0.1:7480", &mine, "http://127.0.0.1:7480"),
+            (
+                "https://10.1.0.5:7480",
+                &own_addresses,
+                "https://10.1.0.5:7480",
+            ),
+            (
+                "http://127.0.0.1:7480",
+                &own_addresses,
+                "http://127.0.0.1:7480",
+            ),
         ] {
-            assert_eq!(to_open(url, mine), opens, "{url} {mine:?}");
+            assert_eq!(
+                connectable_url(url, own_addresses),
+                expected_url,
+                "{url} {own_addresses:?}"
+            );
         }
     }
 
     #[test]
-    fn https_is_spoken_anywhere_and_http_on_loopback_only() {
+    fn https_is_accepted_anywhere_and_http_on_loopback_only() {
         for good in [
             "https://0.0.0.0:7480",
             "https://[::]:7480",
@@ -230,7 +261,7 @@ mod tests {
                 Ok(good.to_owned())
             );
         }
-        for (bad, error_of) in [
+        for (bad, expected_error) in [
             ("http://0.0.0.0:7480", "write https://0.0.0.0:7480"),
             ("http://[::]:7480", "write https://[::]:7480"),
             ("10.0.0.5:7480", "write https://10.0.0.5:7480"),
@@ -247,7 +278,7 @@ mod tests {
             ("", "not of the form"),
         ] {
             let error = Listen::parse(bad).unwrap_err().to_string();
-            assert!(error.contains(error_of), "{bad}: {error}");
+            assert!(error.contains(expected_error), "{bad}: {error}");
         }
     }
 }

@@ -15,7 +15,7 @@ use rustix::process::Signal;
 
 /// Ignores `SIGXFSZ`, so that a write beyond the file size limit fails instead of silently killing
 /// the process. Children inherit this. Call it once, before the process has threads.
-pub fn outlive_file_limit() {
+pub fn ignore_sigxfsz() {
     /// `SIG_IGN` of `signal.h`.
     const IGNORE: usize = 1;
     unsafe extern "C" {
@@ -67,13 +67,14 @@ pub fn shared_words(file: &std::fs::File, count: usize) -> Option<&'static [Atom
     // SAFETY: the mapping is page-aligned, that long, readable and writable, and is never unmapped.
     // All bit patterns are numbers, and whoever else writes there, in this process or another, does
     // so by atomics or by the kernel's copies, which atomics allow. The file is sealed against
-    // shrinking (`flight::make`), so that no access faults.
+    // shrinking (see `flight`), so that no access faults.
     Some(unsafe { std::slice::from_raw_parts(address.cast::<AtomicU64>(), count) })
 }
 
-/// Takes over an inherited, sealed memory file. `None` if `number` is not one. Call it once per
-/// number, before the process opens anything that could get the same number.
-pub fn inherited(number: c_int) -> Option<std::fs::File> {
+/// Takes ownership of an inherited, sealed memory file. `None` if the descriptor `number` is not
+/// such a file. Call this once per descriptor, before the process opens anything that could get the
+/// same number.
+pub fn inherited_memory_file(number: c_int) -> Option<std::fs::File> {
     // This program seals no other file.
     let seals = |fd: BorrowedFd<'_>| rustix::fs::fcntl_get_seals(fd).ok();
     let is_ours = |fd: BorrowedFd<'_>| {
@@ -84,7 +85,7 @@ pub fn inherited(number: c_int) -> Option<std::fs::File> {
     inherited_if(number, is_ours).map(std::fs::File::from)
 }
 
-/// Like [`inherited`], for a Unix datagram socket.
+/// Like [`inherited_memory_file`], for a Unix datagram socket.
 pub fn inherited_socket(number: c_int) -> Option<OwnedFd> {
     inherited_if(number, |fd| {
         let kind = (
@@ -112,12 +113,12 @@ fn inherited_if(number: c_int, is_ours: impl Fn(BorrowedFd<'_>) -> Option<()>) -
     // SAFETY: the descriptor is only inspected here, not closed. The kernel refuses one that is not
     // open.
     is_ours(unsafe { BorrowedFd::borrow_raw(number) })?;
-    // SAFETY: it is open, and of a kind that only the parent creates, for this process alone (the
-    // contract above).
+    // SAFETY: the descriptor is open, and of a kind that only the parent creates, for this process
+    // alone. Callers take each descriptor only once.
     Some(unsafe { OwnedFd::from_raw_fd(number) })
 }
 
-/// Causes a segmentation fault, as a bug would. Drills use this.
+/// Causes a segmentation fault, as a bug would. Fault-injection drills use this.
 pub fn segfault() {
     // The address is in the first page, which no process maps.
     let unmapped = std::hint::black_box(8_usize) as *const u64;
@@ -129,23 +130,23 @@ pub fn segfault() {
 mod tests {
     use std::sync::atomic::Ordering;
 
-    use super::{inherited, shared_words};
+    use super::{inherited_memory_file, shared_words};
 
     #[test]
     fn words_are_shared_with_the_file_and_a_short_file_is_refused() {
         let file = tempfile::tempfile().unwrap();
         file.set_len(4096).unwrap();
-        let one = shared_words(&file, 512).unwrap();
-        let other = shared_words(&file, 512).unwrap();
-        one[7].store(42, Ordering::SeqCst);
-        assert_eq!(other[7].load(Ordering::SeqCst), 42);
+        let first_mapping = shared_words(&file, 512).unwrap();
+        let second_mapping = shared_words(&file, 512).unwrap();
+        first_mapping[7].store(42, Ordering::SeqCst);
+        assert_eq!(second_mapping[7].load(Ordering::SeqCst), 42);
         assert!(shared_words(&file, 513).is_none());
     }
 
     #[test]
-    fn what_is_not_open_is_not_taken_over() {
-        assert!(inherited(-1).is_none());
-        assert!(inherited(1).is_none());
-        assert!(inherited(1_000_000).is_none());
+    fn closed_descriptors_and_standard_streams_are_not_taken_over() {
+        assert!(inherited_memory_file(-1).is_none());
+        assert!(inherited_memory_file(1).is_none());
+        assert!(inherited_memory_file(1_000_000).is_none());
     }
 }

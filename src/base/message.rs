@@ -1,6 +1,6 @@
-//! Shortens messages for display inside other messages. An error message has the form
-//! `CAUSE; OUTCOME; ADVICE`, and the outcome of one step may be untrue of the whole operation. No
-//! decision depends on these functions.
+//! Shortens error messages for display inside other messages. An error message has the form `CAUSE;
+//! OUTCOME; ADVICE`, and the outcome of one step may not hold for the whole operation. The results
+//! are for display only: no logic depends on them.
 
 use std::fmt::Display;
 

@@ -2,8 +2,8 @@
 //! names that users see (`ringfort::store::journal`). Log filters, stored log lines and crash
 //! fingerprints use the second form.
 
-const IN_CODE: &str = "ringfort_";
-const FOR_USERS: &str = "ringfort::";
+const CRATE_PREFIX: &str = "ringfort_";
+const PUBLIC_PREFIX: &str = "ringfort::";
 
 fn is_identifier_char(c: char) -> bool {
     c.is_alphanumeric() || c == '_'
@@ -12,29 +12,34 @@ fn is_identifier_char(c: char) -> bool {
 /// Rewrites a log target or a frame of a backtrace, so that each of our crates has the name that
 /// users see.
 pub fn for_users(text: &str) -> String {
-    let mut shown = String::with_capacity(text.len() + 8);
+    let mut rewritten = String::with_capacity(text.len() + 8);
     let mut rest = text;
-    while let Some((before, after)) = rest.split_once(IN_CODE) {
-        shown.push_str(before);
-        let is_inside_a_path = shown.ends_with(|c: char| is_identifier_char(c) || c == ':');
-        shown.push_str(if is_inside_a_path { IN_CODE } else { FOR_USERS });
+    while let Some((before, after)) = rest.split_once(CRATE_PREFIX) {
+        rewritten.push_str(before);
+        let is_inside_a_path = rewritten.ends_with(|c: char| is_identifier_char(c) || c == ':');
+        rewritten.push_str(if is_inside_a_path {
+            CRATE_PREFIX
+        } else {
+            PUBLIC_PREFIX
+        });
         rest = after;
     }
-    shown + rest
+    rewritten + rest
 }
 
-/// A log filter that also matches the compiler's names. The original directives stay, because the
-/// root crate and explicit targets such as `ringfort::audit` have those names in the code too.
+/// Extends a log filter so that it also matches the compiler's names. The original directives stay,
+/// because the root crate and explicit targets such as `ringfort::audit` use the `ringfort::` form
+/// in the code too.
 pub fn filter_for_code(filter: &str) -> String {
-    let mut all = filter.to_owned();
+    let mut directives = filter.to_owned();
     for directive in filter.split(',').map(str::trim_start) {
         // A comma between the fields of a span has cut this directive in two.
-        let is_cut = directive.contains('[') && !directive.contains(']');
-        if !is_cut && let Some(in_crate) = directive.strip_prefix(FOR_USERS) {
-            all = format!("{all},{IN_CODE}{in_crate}");
+        let is_incomplete = directive.contains('[') && !directive.contains(']');
+        if !is_incomplete && let Some(in_crate) = directive.strip_prefix(PUBLIC_PREFIX) {
+            directives = format!("{directives},{CRATE_PREFIX}{in_crate}");
         }
     }
-    all
+    directives
 }
 
 #[cfg(test)]
@@ -51,13 +56,13 @@ mod tests {
             for_users("3: <ringfort_store::A as ringfort_base::B>::c"),
             "3: <ringfort::store::A as ringfort::base::B>::c"
         );
-        for same in [
+        for unchanged in [
             "ringfort::daemon",
             "h2::proto",
             "other::ringfort_x",
             "my_ringfort_x::y",
         ] {
-            assert_eq!(for_users(same), same);
+            assert_eq!(for_users(unchanged), unchanged);
         }
     }
 

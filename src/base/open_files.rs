@@ -31,11 +31,11 @@ pub fn limit() -> usize {
         .unwrap_or(usize::MAX)
 }
 
-/// When the limit was last hit, in steady milliseconds. 0 means never.
+/// When the limit was last hit, as [`SteadyTime`] milliseconds. 0 means never.
 static LAST_HIT_MS: AtomicU64 = AtomicU64::new(0);
 
 /// Records an error from `open` or `accept` if it means that descriptors ran out.
-pub fn note(error: &io::Error) {
+pub fn record_if_limit_hit(error: &io::Error) {
     let errno = rustix::io::Errno::from_io_error(error);
     if errno == Some(rustix::io::Errno::MFILE) || errno == Some(rustix::io::Errno::NFILE) {
         LAST_HIT_MS.store(SteadyTime::now().as_millis().max(1), Ordering::Relaxed);
@@ -43,7 +43,7 @@ pub fn note(error: &io::Error) {
 }
 
 /// Whether the limit was hit within `window`.
-pub fn met_within(window: Duration) -> bool {
+pub fn was_limit_hit_within(window: Duration) -> bool {
     let last_hit_ms = LAST_HIT_MS.load(Ordering::Relaxed);
     last_hit_ms > 0 && SteadyTime::from_millis(last_hit_ms).elapsed() <= window
 }
@@ -53,18 +53,19 @@ mod tests {
     #[test]
     fn only_errors_about_the_limit_of_open_files_are_recorded() {
         let window = std::time::Duration::from_secs(3600);
-        super::note(&std::io::Error::from_raw_os_error(2));
-        assert!(!super::met_within(window));
-        super::note(&std::io::Error::from_raw_os_error(24));
-        assert!(super::met_within(window));
+        super::record_if_limit_hit(&std::io::Error::from_raw_os_error(2));
+        assert!(!super::was_limit_hit_within(window));
+        super::record_if_limit_hit(&std::io::Error::from_raw_os_error(24));
+        assert!(super::was_limit_hit_within(window));
     }
 
     #[test]
-    fn the_limit_is_raised_to_the_most_there_may_be() {
-        let most = rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum;
+    fn the_soft_limit_is_raised_to_the_hard_limit() {
+        let hard_limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum;
         let raised = super::raise_limit().unwrap();
         assert_eq!(
-            most.map_or(usize::MAX, |most| usize::try_from(most).unwrap()),
+            hard_limit.map_or(usize::MAX, |hard_limit| usize::try_from(hard_limit)
+                .unwrap()),
             raised
         );
     }

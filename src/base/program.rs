@@ -8,24 +8,24 @@ const PROC_SELF_EXE: &str = "/proc/self/exe";
 /// The kernel appends this to the path of a file that was removed or replaced (proc(5)).
 const DELETED_SUFFIX: &str = " (deleted)";
 /// Where `ringfort install` puts the program.
-pub const INSTALLED: &str = "/usr/local/bin/ringfort";
+pub const INSTALLED_PATH: &str = "/usr/local/bin/ringfort";
 /// The file that lists every file and directory that `ringfort install` has made, one path per
 /// line.
 pub const INSTALLED_LIST: &str = "/etc/ringfort/installed";
 /// Where the Debian package puts the program.
-pub const PACKAGED: &str = "/usr/bin/ringfort";
+pub const PACKAGED_PATH: &str = "/usr/bin/ringfort";
 
 /// Whether the Debian package is installed on this machine, even if this program is not from it.
 pub fn is_packaged() -> bool {
-    [PACKAGED, "/usr/lib/systemd/system/ringfort.service"]
+    [PACKAGED_PATH, "/usr/lib/systemd/system/ringfort.service"]
         .iter()
         .all(|path| Path::new(path).exists())
 }
 
 /// The path from which to start this program again. It names the running program even if its file
-/// was removed or replaced. Without `/proc`, as in an empty root, it is the path by which the
-/// program was started.
-pub fn own() -> io::Result<PathBuf> {
+/// was removed or replaced. Without `/proc`, as in an empty root file system, it is the path by
+/// which the program was started.
+pub fn own_path() -> io::Result<PathBuf> {
     match std::env::current_exe() {
         Ok(path) if strip_deleted_suffix(&path.to_string_lossy()).is_none() => Ok(path),
         Ok(_) => Ok(PathBuf::from(PROC_SELF_EXE)),
@@ -35,7 +35,7 @@ pub fn own() -> io::Result<PathBuf> {
 
 /// The path of this program's file, if that was removed or replaced since the start. Does not touch
 /// the disk.
-pub fn replaced() -> Option<String> {
+pub fn path_if_replaced() -> Option<String> {
     strip_deleted_suffix(&std::env::current_exe().ok()?.to_string_lossy()).map(ToOwned::to_owned)
 }
 
@@ -54,10 +54,10 @@ mod tests {
         assert_eq!(
             (
                 super::strip_deleted_suffix("/usr/bin/ringfort"),
-                super::replaced()
+                super::path_if_replaced()
             ),
             (None, None)
         );
-        assert_eq!(super::own().unwrap(), std::env::current_exe().unwrap());
+        assert_eq!(super::own_path().unwrap(), std::env::current_exe().unwrap());
     }
 }

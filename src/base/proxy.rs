@@ -9,14 +9,15 @@ use crate::redact::Redacted;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Proxy {
-    /// An IPv6 address has its brackets.
+    /// An IPv6 address is in brackets.
     pub host: String,
     pub port: u16,
     /// The value of `Proxy-Authorization`.
     pub authorization: Option<Redacted<String>>,
 }
 
-/// Why a text is not the URL of a proxy. It never quotes the text, which may contain a password.
+/// Why a text is not the URL of a proxy. The message never quotes the text, which may contain a
+/// password.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ParseProxyError {
     #[error(
@@ -96,8 +97,8 @@ pub fn host_and_port(text: &str) -> Option<(&str, u16)> {
     Some((host, port.parse().ok().filter(|port| *port > 0)?))
 }
 
-/// Whether an entry of `call_direct` covers `HOST:PORT`. An entry is that, a host, or a domain with
-/// a leading dot.
+/// Whether an entry of the setting `call_direct` exempts `address` (`HOST:PORT`) from the proxy. An
+/// entry is a `HOST:PORT`, a host, or a domain with a leading dot.
 pub fn is_exempt(entry: &str, address: &str) -> bool {
     let entry = entry.to_ascii_lowercase();
     let address = address.to_ascii_lowercase();
@@ -122,7 +123,7 @@ mod tests {
         );
         assert_eq!(proxy.to_string(), "[::1]:3128");
         assert!(!crate::redact::addresses(text).contains("sesame"));
-        for wrong in [
+        for invalid_url in [
             "p:3128",
             "https://p:3128",
             "http://p",
@@ -131,12 +132,12 @@ mod tests {
             "http://u@p:1",
             "http://p:1/x",
         ] {
-            assert!(wrong.parse::<Proxy>().is_err(), "{wrong}");
+            assert!(invalid_url.parse::<Proxy>().is_err(), "{invalid_url}");
         }
     }
 
     #[test]
-    fn an_exception_covers_whole_labels() {
+    fn an_exemption_matches_only_whole_dns_labels() {
         for entry in ["erp.site.example", "ERP.site.example:443", ".site.example"] {
             assert!(is_exempt(entry, "erp.site.example:443"), "{entry}");
         }

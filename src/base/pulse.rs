@@ -1,8 +1,8 @@
 //! Detects that this process was paused: stopped, swapped out or suspended. Requests that waited in
 //! its sockets meanwhile must not run, because their clients have given up.
 //!
-//! A thread records heartbeats. A caller sees the pause from the age of the last one, even before
-//! that thread wakes.
+//! A thread records heartbeats. Any caller can detect a pause from the age of the last heartbeat,
+//! even before that thread wakes.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,11 +12,11 @@ use std::{io, thread};
 use crate::time::{self, Uptime};
 use crate::{flight, tasks, tick};
 
-/// With this interval, every second beat falls on a tick of the periodic checks.
+/// At this interval, every other heartbeat coincides with a tick of the periodic checks.
 const BEAT_INTERVAL: Duration = Duration::from_millis(125);
 /// A longer gap between beats counts as a pause. A busy machine does not delay a thread for this
 /// long.
-pub const STANDSTILL: Duration = Duration::from_millis(500);
+pub const PAUSE_THRESHOLD: Duration = Duration::from_millis(500);
 /// For this long after a pause, requests that waited during it may still arrive.
 const RESUME_WINDOW: Duration = Duration::from_millis(200);
 
@@ -55,35 +55,36 @@ pub fn begin() -> io::Result<()> {
     Ok(())
 }
 
-/// Records one heartbeat. `polls` holds [`tasks::polls`] as of the previous one.
+/// Records one heartbeat. `polls` holds the value of [`tasks::polls`] at the previous heartbeat.
 pub(crate) fn beat(polls: &mut u64) {
-    let _counted = standstills();
+    let _counted = pause_count();
     flight::beat_process();
     LAST_BEAT.store(encode(Uptime::now()), Ordering::SeqCst);
 
-    // Under a flood the runtime's heartbeat task can wait for seconds behind the others, and that
-    // is no hang.
-    let now = tasks::polls();
-    if std::mem::replace(polls, now) != now {
+    // Under heavy load the runtime's heartbeat task can wait for seconds behind other tasks. The
+    // runtime is not hung then, so count any poll as progress.
+    let current_polls = tasks::polls();
+    if std::mem::replace(polls, current_polls) != current_polls {
         flight::note_polls();
     }
 }
 
-/// Returns how many pauses this process has had, including one that has just ended. A request that
-/// arrived under a lower count predates a pause.
+/// Returns how many pauses this process has had, including a pause that has just ended. If the
+/// count has risen since a request arrived, the request predates a pause.
 #[must_use]
-pub fn standstills() -> u64 {
-    let last = LAST_BEAT.load(Ordering::SeqCst);
+pub fn pause_count() -> u64 {
+    let last_beat = LAST_BEAT.load(Ordering::SeqCst);
     let now = encode(Uptime::now());
-    let was_paused = last != 0 && now.saturating_sub(last) > time::millis(STANDSTILL);
+    let was_paused =
+        last_beat != 0 && now.saturating_sub(last_beat) > time::millis(PAUSE_THRESHOLD);
 
     // Only one of the threads that notice the pause counts it.
     if was_paused
         && LAST_BEAT
-            .compare_exchange(last, now, Ordering::SeqCst, Ordering::SeqCst)
+            .compare_exchange(last_beat, now, Ordering::SeqCst, Ordering::SeqCst)
             .is_ok()
     {
-        LAST_PAUSE_MS.store(now.saturating_sub(last), Ordering::SeqCst);
+        LAST_PAUSE_MS.store(now.saturating_sub(last_beat), Ordering::SeqCst);
         LAST_PAUSE_END.store(now, Ordering::SeqCst);
         return PAUSE_COUNT.fetch_add(1, Ordering::SeqCst) + 1;
     }
@@ -92,8 +93,8 @@ pub fn standstills() -> u64 {
 }
 
 /// The length of the last pause if it ended less than `age` ago, else zero.
-pub fn stood_still_within(age: Duration) -> Duration {
-    let _noticed = standstills();
+pub fn last_pause_within(age: Duration) -> Duration {
+    let _noticed = pause_count();
     let ended = LAST_PAUSE_END.load(Ordering::SeqCst);
     let is_within = decode(ended).is_some_and(|ended| Uptime::now() < ended + age);
     if is_within {
@@ -104,8 +105,8 @@ pub fn stood_still_within(age: Duration) -> Duration {
 }
 
 /// Whether the process has just resumed, so that arriving requests may have waited.
-pub fn just_stood_still() -> bool {
-    let _noticed = standstills();
+pub fn has_just_resumed() -> bool {
+    let _noticed = pause_count();
     let ended = LAST_PAUSE_END.load(Ordering::SeqCst);
     decode(ended).is_some_and(|ended| ended.elapsed() < RESUME_WINDOW)
 }

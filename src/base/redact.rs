@@ -60,7 +60,7 @@ pub fn addresses(text: &str) -> String {
     redacted
 }
 
-/// Replaces the value of a secret parameter in a saved address.
+/// The placeholder for the value of a secret query parameter in a stored URL.
 const REMOVED: &str = "REMOVED";
 /// A parameter counts as a secret if its name, without dashes and underscores, ends with one of
 /// these.
@@ -90,10 +90,10 @@ fn is_secret(parameter: &str, value: &str) -> bool {
 
 /// Returns an address without the values of the parameters that are named like secrets. The other
 /// parameters stay, because they may select what to fetch.
-pub fn secret_parameters(address: &str) -> String {
-    let Some((place, query)) = address
+pub fn without_secret_parameters(address: &str) -> String {
+    let Some((base_url, query)) = address
         .split_once('?')
-        .filter(|(place, _)| place.contains("://"))
+        .filter(|(base_url, _)| base_url.contains("://"))
     else {
         return address.to_owned();
     };
@@ -104,10 +104,10 @@ pub fn secret_parameters(address: &str) -> String {
             Some((name, value)) if is_secret(name, value) => format!("{name}={REMOVED}"),
             _ => parameter.to_owned(),
         });
-    format!("{place}?{}", parameters.collect::<Vec<_>>().join("&"))
+    format!("{base_url}?{}", parameters.collect::<Vec<_>>().join("&"))
 }
 
-/// The names of the parameters whose values [`secret_parameters`] removed.
+/// The names of the parameters whose values [`without_secret_parameters`] removed.
 pub fn removed_parameters(address: &str) -> Vec<&str> {
     let parameters = address
         .split(['?', '&'])
@@ -119,8 +119,8 @@ pub fn removed_parameters(address: &str) -> Vec<&str> {
         .collect()
 }
 
-/// In full URLs, removes everything between the scheme and the host, whatever characters a password
-/// has, and every query.
+/// In URLs with a scheme, removes the query and everything between the scheme and the host,
+/// whatever characters the password has.
 fn redact_urls(text: &str) -> String {
     let mut redacted = String::with_capacity(text.len());
     let mut rest = text;
@@ -154,7 +154,7 @@ fn login_end(text: &str) -> Option<usize> {
         .next()?;
     let authority = url.split('/').next()?;
 
-    // A colon that no port follows begins a password with an unescaped slash.
+    // If no port number follows a colon, the colon begins a password that has an unescaped slash.
     let after_ipv6 = authority.rsplit([']', '@']).next()?;
     let has_slash_in_password = after_ipv6
         .split_once(':')
@@ -171,8 +171,8 @@ mod tests {
     use super::addresses;
 
     #[test]
-    fn of_an_address_with_a_password_the_host_is_left() {
-        for (typed, shown) in [
+    fn credentials_and_queries_are_redacted_but_hosts_remain() {
+        for (input, expected) in [
             (
                 "`http://ann:secret@host:1/x` is not",
                 "`http://…@host:1/x` is not",
@@ -195,7 +195,7 @@ mod tests {
             ("no address, 10:20", "no address, 10:20"),
             ("", ""),
         ] {
-            assert_eq!(addresses(typed), shown);
+            assert_eq!(addresses(input), expected);
         }
     }
 }

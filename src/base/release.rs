@@ -1,32 +1,33 @@
-//! Which release this program is, and which of two is newer (semver.org).
+//! Reports this program's release number, and compares release numbers as semver.org defines.
 
 use std::cmp::Ordering;
 use std::sync::OnceLock;
 
 use semver::Version;
 
-/// The oldest release that runs in one cluster with this one, and whose launcher can test it.
+/// The oldest release that can run in the same cluster as this release, and whose launcher can test
+/// this release.
 pub const OLDEST_PEER: &str = "0.5.0";
 
-/// The environment variable that makes a debug build report another release, because tests need one
-/// to update to.
-pub const PRETENDED: &str = "RINGFORT_TEST_RELEASE";
+/// The environment variable that makes a debug build report a different release number, because
+/// tests need a second release to update to.
+pub const RELEASE_OVERRIDE_VAR: &str = "RINGFORT_TEST_RELEASE";
 
 /// Returns the release number of this program.
 pub fn own() -> &'static str {
     static OWN: OnceLock<String> = OnceLock::new();
-    OWN.get_or_init(|| match std::env::var(PRETENDED) {
+    OWN.get_or_init(|| match std::env::var(RELEASE_OVERRIDE_VAR) {
         Ok(pretended) if cfg!(debug_assertions) => pretended,
         Ok(_) | Err(_) => env!("CARGO_PKG_VERSION").to_owned(),
     })
 }
 
 /// Whether `name` is a valid release number.
-pub fn is_one(name: &str) -> bool {
+pub fn is_valid(name: &str) -> bool {
     Version::parse(name).is_ok()
 }
 
-/// Whether a peer or a launcher may be of this release.
+/// Whether this program can work with a peer or a launcher of release `name`.
 pub fn is_supported(name: &str) -> bool {
     !is_newer(OLDEST_PEER, name)
 }
@@ -36,9 +37,10 @@ pub fn is_pre_release(name: &str) -> bool {
     Version::parse(name).is_ok_and(|version| !version.pre.is_empty())
 }
 
-/// Whether `this` is a newer release than `than`. An invalid name is older than every release.
-pub fn is_newer(this: &str, than: &str) -> bool {
-    compare(this, than) == Ordering::Greater
+/// Whether `candidate` is a newer release than `baseline`. An invalid name is older than every
+/// release.
+pub fn is_newer(candidate: &str, baseline: &str) -> bool {
+    compare(candidate, baseline) == Ordering::Greater
 }
 
 /// Orders releases, oldest first.

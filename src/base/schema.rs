@@ -1,5 +1,5 @@
-//! Rules for the texts in the API's JSON. A field names its rule with
-//! `#[schemars(transform = schema::time)]`. On a list, the rule holds for each item.
+//! JSON Schema constraints for the API's string fields. A field selects a constraint with
+//! `#[schemars(transform = schema::time)]`. On a list, the constraint applies to each item.
 
 use schemars::Schema;
 
@@ -36,7 +36,7 @@ pub fn name(schema: &mut Schema) {
 }
 
 /// Restricts a field to `values` in the schema. The field stays a string in the code, so that a
-/// command can show a value that only a newer node knows.
+/// CLI command can show a value that only a newer node knows.
 pub fn one_of(values: &[&str]) -> impl Fn(&mut Schema) {
     move |schema| {
         if let Some(items) = items(schema) {

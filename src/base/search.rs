@@ -1,14 +1,14 @@
-//! Finds what a person has typed or copied into a search field.
+//! Matches text against a phrase that a person has typed or pasted into a search field.
 
 use icu_normalizer::DecomposingNormalizerBorrowed;
 
-/// A phrase that matches whatever its letter case, accents and spacing.
+/// A search phrase that ignores letter case, accents and spacing.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Phrase(String);
 
 impl Phrase {
     pub fn new(typed: &str) -> Self {
-        // Pages add a full stop to the stored sentence.
+        // Ignore a final full stop, because the console adds one when it shows a stored sentence.
         let folded = fold(typed);
         let phrase = folded.trim();
         match phrase.strip_suffix('.') {
@@ -35,7 +35,7 @@ fn fold(text: &str) -> String {
         .chars()
     {
         match letter {
-            // Accents are dropped, and so are backticks, which pages show as another font.
+            // Drop accents, and also backticks, which the console renders as code formatting.
             '\u{300}'..='\u{36f}' | '`' => {}
             _ if letter.is_whitespace() && folded.ends_with(' ') => {}
             _ if letter.is_whitespace() => folded.push(' '),
@@ -57,7 +57,7 @@ mod tests {
     use super::Phrase;
 
     #[test]
-    fn a_phrase_matches_as_a_reader_would_expect() {
+    fn a_phrase_matches_regardless_of_case_accents_and_spacing() {
         for (typed, text) in [
             ("sigsegv ", "killed by SIGSEGV"),
             ("Lefevre", "Rue Lefèvre"),

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Cheap to clone. A mutable borrow copies the value if it is shared. It is serialised as the value
-/// itself.
+/// A pointer that is cheap to clone. A mutable borrow copies the value if it is shared. The pointer
+/// is serialised as the value itself.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct Shared<T>(Arc<T>);
 
@@ -18,7 +18,8 @@ impl<T> From<T> for Shared<T> {
 }
 
 impl<T> Shared<T> {
-    /// Lets a caller keep the value beyond this state, and check cheaply whether it has changed.
+    /// The inner `Arc`. A caller can clone it to keep the value, and compare pointers to detect a
+    /// change cheaply.
     pub fn arc(&self) -> &Arc<T> {
         &self.0
     }
@@ -61,19 +62,19 @@ mod tests {
     use super::Shared;
 
     #[test]
-    fn a_clone_keeps_what_it_had_and_only_what_is_shared_is_copied() {
-        let mut one = Shared::from(vec![1, 2]);
-        let alone = one.as_ptr();
-        *one.first_mut().unwrap() = 3;
-        assert_eq!(one.as_ptr(), alone);
-        let other = one.clone();
-        assert_eq!(other.as_ptr(), alone);
-        *one.first_mut().unwrap() = 4;
-        assert_eq!((&*one, &*other), (&vec![4, 2], &vec![3, 2]));
+    fn a_write_copies_the_value_only_if_it_is_shared() {
+        let mut original = Shared::from(vec![1, 2]);
+        let initial_address = original.as_ptr();
+        *original.first_mut().unwrap() = 3;
+        assert_eq!(original.as_ptr(), initial_address);
+        let clone = original.clone();
+        assert_eq!(clone.as_ptr(), initial_address);
+        *original.first_mut().unwrap() = 4;
+        assert_eq!((&*original, &*clone), (&vec![4, 2], &vec![3, 2]));
     }
 
     #[test]
-    fn it_is_stored_as_the_value_itself() {
+    fn a_shared_value_is_serialised_like_the_plain_value() {
         let stored = postcard::to_vec(&Shared::from(vec![1_u16, 300])).unwrap();
         assert_eq!(stored, postcard::to_vec(&[1_u16, 300].to_vec()).unwrap());
         assert_eq!(

@@ -58,7 +58,7 @@ mod tests {
     use super::{describe_limit, parse_limit};
 
     #[test]
-    fn a_limit_is_read_as_it_is_written() {
+    fn a_limit_round_trips_and_needs_a_binary_unit() {
         for text in ["none", "1536KiB", "64MiB", "2GiB"] {
             assert_eq!(describe_limit(parse_limit(text).unwrap()), text);
         }

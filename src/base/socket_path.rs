@@ -1,4 +1,5 @@
-//! The address of a Unix socket holds at most 107 bytes, which a data directory's path may exceed.
+//! Shortens the paths of Unix sockets. A socket address holds at most 107 bytes, and a data
+//! directory's path may be longer.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -14,7 +15,7 @@ pub struct SocketPath {
 }
 
 impl SocketPath {
-    /// A path that is too long is reached through a descriptor of its directory.
+    /// If `path` is too long, opens its directory and refers to it through `/proc/self/fd`.
     pub fn new(path: &Path) -> io::Result<Self> {
         let (Err(_too_long), Some(directory), Some(name)) = (
             SocketAddr::from_pathname(path),

@@ -1,4 +1,4 @@
-//! Stable sorting for code that is not on the path of a device's request.
+//! Stable sorting that keeps the binary small, for code outside the hot path of requests.
 //!
 //! `slice::sort_by` instantiates the whole algorithm for each closure. These functions sort indexes
 //! through a trait object, so all callers share one instance. That costs an allocation, and an

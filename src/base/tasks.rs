@@ -1,6 +1,7 @@
-//! Counts the running tasks, their busy time and their failures, by name. The process has one
-//! table, as it has one runtime. The table lives in `base` because `net` and `control` have tasks
-//! too. Each layer spawns in one place, through this module.
+//! Counts the running tasks, their busy time and their failures, by task name. There is one global
+//! table, because the process has one runtime. The table lives in `base` because `net` and
+//! `control` have tasks too. Each layer has one function that spawns tasks, and that function uses
+//! this module.
 
 use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};
@@ -14,7 +15,7 @@ pub mod blocking;
 mod meter;
 pub mod request_queue;
 
-pub use meter::{Caught, Metered};
+pub use meter::{CatchPanic, Metered};
 
 /// This many samples cover the last minute.
 const SAMPLES_MAX: usize = 13;
@@ -26,7 +27,7 @@ crate::api_enum! {
         Kept = "kept",
         /// The task cannot be restarted, so a panic ends the process.
         Vital = "vital",
-        /// The task ends, as it eventually would anyway.
+        /// The task is short-lived, and a panic only ends it early.
         Once = "once",
         /// Like `Once`, on a blocking thread.
         Blocking = "blocking",
@@ -52,7 +53,7 @@ pub struct TaskGroup {
     busy_ns: AtomicU64,
     polls: AtomicU64,
     longest_ns: AtomicU64,
-    last: Mutex<LatestEvents>,
+    latest_events: Mutex<LatestEvents>,
 }
 
 #[derive(Debug, Default)]
@@ -75,12 +76,12 @@ pub struct TaskStats {
     pub name: &'static str,
     pub kind: Kind,
     pub running: usize,
-    pub begun: u64,
+    pub starts: u64,
     pub failed: u64,
     /// How often a task was restarted after a failure.
-    pub begun_again: u64,
-    /// When the last kept or vital task started.
-    pub since: WallTime,
+    pub restarts: u64,
+    /// When a long-lived task ([`Kind::Kept`] or [`Kind::Vital`]) of this name last started.
+    pub started_at: WallTime,
     /// The last panic.
     pub failure: Option<TaskFailure>,
     /// The last error that the task has handled.
@@ -90,9 +91,9 @@ pub struct TaskStats {
     /// Total busy time since the process started.
     pub busy: Duration,
     /// How often the tasks were polled.
-    pub turns: u64,
+    pub polls: u64,
     /// The longest poll, during which no other task could use its thread.
-    pub longest: Duration,
+    pub longest_poll: Duration,
 }
 
 static GROUPS: OnceLock<RwLock<BTreeMap<&'static str, Arc<TaskGroup>>>> = OnceLock::new();
@@ -129,7 +130,7 @@ pub fn group_named(name: &'static str, kind: Kind) -> Arc<TaskGroup> {
             busy_ns: AtomicU64::new(0),
             polls: AtomicU64::new(0),
             longest_ns: AtomicU64::new(0),
-            last: Mutex::default(),
+            latest_events: Mutex::default(),
         })
     };
     Arc::clone(
@@ -142,26 +143,29 @@ pub fn group_named(name: &'static str, kind: Kind) -> Arc<TaskGroup> {
 }
 
 impl TaskGroup {
-    fn update_last(&self, change: impl FnOnce(&mut LatestEvents)) {
-        change(&mut self.last.lock().unwrap_or_else(PoisonError::into_inner));
+    fn update_latest_events(&self, change: impl FnOnce(&mut LatestEvents)) {
+        change(
+            &mut self
+                .latest_events
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner),
+        );
     }
 
-    /// Records a failure.
-    pub fn failed(&self, why: &str) {
+    pub fn record_failure(&self, why: &str) {
         self.failed.fetch_add(1, Ordering::Relaxed);
         let failure = TaskFailure {
             at: WallTime::now(),
             why: why.to_owned(),
         };
-        self.update_last(|last| last.failure = Some(failure));
+        self.update_latest_events(|latest_events| latest_events.failure = Some(failure));
     }
 
     pub fn set_state(&self, state: WorkerState) {
-        self.update_last(|last| last.state = Some(state));
+        self.update_latest_events(|latest_events| latest_events.state = Some(state));
     }
 
-    /// Records a restart.
-    pub fn begun_again(&self) {
+    pub fn record_restart(&self) {
         self.restarts.fetch_add(1, Ordering::Relaxed);
         self.record_start();
     }
@@ -169,51 +173,53 @@ impl TaskGroup {
     fn record_start(&self) {
         // Nobody needs the start time of per-request tasks, and the lock would be costly for them.
         if matches!(self.kind, Kind::Kept | Kind::Vital) {
-            self.update_last(|last| last.started_at = WallTime::now());
+            self.update_latest_events(|latest_events| latest_events.started_at = WallTime::now());
         }
     }
 }
 
-/// Records an error that a long-lived task has handled. Those of other tasks are ignored.
+/// Records an error that a long-lived task has handled. Errors of short-lived tasks are ignored.
 pub fn record_error(name: &str, why: String) {
     let groups = groups().read().unwrap_or_else(PoisonError::into_inner);
     if let Some(group) = groups.get(name)
         && matches!(group.kind, Kind::Kept | Kind::Vital)
     {
         let at = WallTime::now();
-        group.update_last(|last| last.error = Some(TaskFailure { at, why }));
+        group.update_latest_events(|latest_events| {
+            latest_events.error = Some(TaskFailure { at, why })
+        });
     }
 }
 
 /// Counts a task as running until it is dropped.
-pub struct Counted(Arc<TaskGroup>);
+pub struct RunningTaskGuard(Arc<TaskGroup>);
 
 #[must_use]
-pub fn enter(group: Arc<TaskGroup>) -> Counted {
+pub fn enter(group: Arc<TaskGroup>) -> RunningTaskGuard {
     group.running.fetch_add(1, Ordering::Relaxed);
     group.starts.fetch_add(1, Ordering::Relaxed);
     group.record_start();
-    Counted(group)
+    RunningTaskGuard(group)
 }
 
-impl Drop for Counted {
+impl Drop for RunningTaskGuard {
     fn drop(&mut self) {
         self.0.running.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 /// Measures one poll of a task, until it is dropped.
-pub struct Turn<'c> {
+pub struct PollTimer<'c> {
     group: &'c TaskGroup,
     started_at: Instant,
     has_returned: bool,
 }
 
-impl Counted {
+impl RunningTaskGuard {
     /// Measures busy time until the result is dropped.
     #[must_use]
-    pub fn turn(&self) -> Turn<'_> {
-        Turn {
+    pub fn start_poll(&self) -> PollTimer<'_> {
+        PollTimer {
             group: &self.0,
             started_at: time::mono(),
             has_returned: false,
@@ -221,14 +227,14 @@ impl Counted {
     }
 }
 
-impl Turn<'_> {
+impl PollTimer<'_> {
     /// Marks the poll as ended without a panic.
-    pub fn over(mut self) {
+    pub fn finish(mut self) {
         self.has_returned = true;
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for PollTimer<'_> {
     fn drop(&mut self) {
         // The unit is nanoseconds, because many polls are shorter than a microsecond and they add
         // up.
@@ -241,9 +247,10 @@ impl Drop for Turn<'_> {
             self.group.longest_ns.fetch_max(ns, Ordering::Relaxed);
         }
 
-        // Kept and vital tasks record their own failures, with the message.
+        // Long-lived tasks record their own failures, with the panic's message.
         if !self.has_returned && matches!(self.group.kind, Kind::Once | Kind::Blocking) {
-            self.group.failed("a panic; the log has its message");
+            self.group
+                .record_failure("a panic; the log has its message");
         }
     }
 }
@@ -272,28 +279,31 @@ pub fn polls() -> u64 {
 pub fn snapshot() -> Vec<TaskStats> {
     let groups = groups().read().unwrap_or_else(PoisonError::into_inner);
     let stats_of = |(name, group): (&&'static str, &Arc<TaskGroup>)| {
-        let last = group.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let latest_events = group
+            .latest_events
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         TaskStats {
             name,
             kind: group.kind.clone(),
             running: group.running.load(Ordering::Relaxed),
-            begun: read(&group.starts),
+            starts: read(&group.starts),
             failed: read(&group.failed),
-            begun_again: read(&group.restarts),
-            since: last.started_at,
-            failure: last.failure.clone(),
-            error: last.error.clone(),
-            state: last.state.clone(),
+            restarts: read(&group.restarts),
+            started_at: latest_events.started_at,
+            failure: latest_events.failure.clone(),
+            error: latest_events.error.clone(),
+            state: latest_events.state.clone(),
             busy: Duration::from_nanos(read(&group.busy_ns)),
-            turns: read(&group.polls),
-            longest: Duration::from_nanos(read(&group.longest_ns)),
+            polls: read(&group.polls),
+            longest_poll: Duration::from_nanos(read(&group.longest_ns)),
         }
     };
     groups.iter().map(stats_of).collect()
 }
 
-/// Records the current busy times for [`window`].
+/// Records the current busy times for [`oldest_sample`].
 pub fn sample() {
     let busy = snapshot()
         .into_iter()
@@ -310,8 +320,8 @@ pub fn sample() {
     }
 }
 
-/// The oldest sample that is kept. `None` before the first.
-pub fn window() -> Option<Sample> {
+/// The oldest retained sample. `None` until [`sample`] has been called.
+pub fn oldest_sample() -> Option<Sample> {
     SAMPLES
         .lock()
         .unwrap_or_else(PoisonError::into_inner)
@@ -324,18 +334,18 @@ pub fn once<T>(name: &'static str, task: impl Future<Output = T> + Send + 'stati
     Metered::new(enter(group_named(name, Kind::Once)), task)
 }
 
-/// Wraps a task that the node cannot run without and that cannot be restarted. After a panic, `end`
-/// gets the name and the message, and must end the process.
+/// Wraps a task that the node cannot run without and that cannot be restarted. After a panic,
+/// `end_process` gets the task's name and the panic's message, and must end the process.
 pub fn vital<T: 'static>(
     name: &'static str,
     task: impl Future<Output = T> + Send + 'static,
-    end: fn(&'static str, &str) -> T,
+    end_process: fn(&'static str, &str) -> T,
 ) -> Metered<T> {
-    let caught = Caught::new(task);
+    let caught = CatchPanic::new(task);
     Metered::new(enter(group_named(name, Kind::Vital)), async move {
         caught
             .await
-            .unwrap_or_else(|panic| end(name, &panic_message(panic.as_ref())))
+            .unwrap_or_else(|panic| end_process(name, &panic_message(panic.as_ref())))
     })
 }
 

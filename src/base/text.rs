@@ -20,8 +20,9 @@ pub fn decode_lossy(bytes: &[u8]) -> Cow<'_, str> {
     UTF_8.decode(bytes).0
 }
 
-/// Returns the trimmed lines of a file of keys or certificates. These are ASCII, so all other bytes
-/// are dropped. [`decode`] would lose a key where files of different encodings were joined.
+/// Returns the trimmed lines of a file of keys or certificates. Keys and certificates are ASCII, so
+/// all other bytes are dropped. [`decode`] would lose a key if files of different encodings were
+/// concatenated.
 pub fn decode_keys(bytes: &[u8]) -> String {
     let ascii = bytes.iter().filter(|byte| (1..0x80).contains(*byte));
     let text: String = ascii.map(|byte| char::from(*byte)).collect();
@@ -39,13 +40,14 @@ mod tests {
 
     #[test]
     fn each_encoding_with_a_byte_order_mark_gives_the_same_text() {
-        let marked = "\u{feff}Łódź";
-        let wide = |unit: fn(u16) -> [u8; 2]| Vec::from_iter(marked.encode_utf16().flat_map(unit));
+        let text_with_bom = "\u{feff}Łódź";
+        let encode_utf16 =
+            |unit: fn(u16) -> [u8; 2]| Vec::from_iter(text_with_bom.encode_utf16().flat_map(unit));
 
         for bytes in [
-            marked.into(),
-            wide(u16::to_le_bytes),
-            wide(u16::to_be_bytes),
+            text_with_bom.into(),
+            encode_utf16(u16::to_le_bytes),
+            encode_utf16(u16::to_be_bytes),
         ] {
             assert_eq!(decode(&bytes).as_deref(), Ok("Łódź"));
         }
@@ -53,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn joined_files_of_keys_have_clean_lines() {
+    fn concatenated_key_files_of_different_encodings_decode_to_clean_lines() {
         let joined = b"\xef\xbb\xbfone\r\n\xff\xfet\0w\0o\0\r\0\n\0\xa0 three ";
 
         assert_eq!(decode_keys(joined), "one\ntwo\nthree\n");

@@ -1,5 +1,6 @@
-//! Timers for periodic checks. They fire at multiples of their period since one instant, so that an
-//! idle process wakes once for all that are due. A wake-up costs more than most checks do.
+//! Timers for periodic checks. They fire at multiples of their period from a common origin, so that
+//! an idle process wakes only once for all timers that are due. A wake-up costs more than most
+//! checks do.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -29,7 +30,7 @@ fn time_to_next_tick(period: Duration, elapsed: Duration) -> Duration {
 }
 
 /// Like [`next`], for a loop that other events interrupt. The first tick comes at once, and missed
-/// ones count as one.
+/// ticks are merged into one.
 pub struct Ticks {
     period: Duration,
     due: Instant,
@@ -55,7 +56,7 @@ mod tests {
     use super::{Duration, time_to_next_tick};
 
     #[test]
-    fn timers_that_begin_apart_end_together() {
+    fn timers_started_at_different_times_fire_together() {
         let ms = Duration::from_millis;
         for (period, elapsed) in [(250, 2750), (250, 2999), (500, 2600), (1000, 2000)] {
             assert_eq!(

@@ -1,8 +1,8 @@
 //! Provides the time. This is the only module that reads a clock. Each clock has its own type, so
 //! that two cannot be mixed.
 //!
-//! The wall clock can jump. It dates events, expires values and orders concurrent writes to `lww`
-//! buckets. Timeouts and leases use the monotonic clocks.
+//! The wall clock can jump. It dates events, expires values and orders concurrent writes to
+//! last-write-wins buckets. Timeouts and leases use the monotonic clocks.
 
 mod clocks;
 
@@ -16,21 +16,20 @@ pub use clocks::{BootTime, Clock, SteadyTime, Timestamp, Uptime, WallTime};
 
 const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 
-/// By how many milliseconds a drill moved the wall clock of this process.
-static MOVED_MS: AtomicI64 = AtomicI64::new(0);
+/// The offset that a fault-injection drill has added to this process's wall clock.
+static WALL_OFFSET_MS: AtomicI64 = AtomicI64::new(0);
 
 /// Shifts the wall clock of this process for a drill. 0 resets it.
-pub fn move_wall(by_ms: i64) {
-    MOVED_MS.store(by_ms, Ordering::Relaxed);
+pub fn set_wall_offset(by_ms: i64) {
+    WALL_OFFSET_MS.store(by_ms, Ordering::Relaxed);
 }
 
-/// Returns the shift that [`move_wall`] has set.
-pub fn moved_ms() -> i64 {
-    MOVED_MS.load(Ordering::Relaxed)
+/// Returns the shift that [`set_wall_offset`] has set.
+pub fn wall_offset_ms() -> i64 {
+    WALL_OFFSET_MS.load(Ordering::Relaxed)
 }
 
-/// Milliseconds since 1970 by the wall clock as other processes see it, which [`move_wall`] does
-/// not reach.
+/// Milliseconds since 1970 by the system's wall clock, without the offset from [`set_wall_offset`].
 #[expect(
     clippy::disallowed_methods,
     reason = "the one reader of the wall clock"
@@ -64,7 +63,8 @@ pub fn rfc3339(wall_ms: u64) -> String {
     PRINTER.datetime_to_string(&EPOCH.saturating_add(Duration::from_millis(wall_ms))) + "Z"
 }
 
-/// Milliseconds since 1970 of an instant as [`rfc3339`] writes it; `None` for anything else.
+/// Parses a timestamp in the form that [`rfc3339`] writes into milliseconds since 1970. `None` for
+/// any other text.
 pub fn parse_rfc3339(text: &str) -> Option<u64> {
     let utc = text
         .strip_suffix('Z')
@@ -79,11 +79,11 @@ pub fn parse_rfc3339(text: &str) -> Option<u64> {
 
     // jiff accepts further forms, such as leap seconds and offsets, so compare the text with what
     // `rfc3339` writes.
-    let (whole, fraction) = utc.split_at_checked(19)?;
+    let (date_and_time, fraction) = utc.split_at_checked(19)?;
     let is_fraction = fraction
         .bytes()
         .all(|byte| byte == b'.' || byte.is_ascii_digit());
-    (is_fraction && rfc3339(wall_ms).starts_with(whole)).then_some(wall_ms)
+    (is_fraction && rfc3339(wall_ms).starts_with(date_and_time)).then_some(wall_ms)
 }
 
 #[cfg(test)]
@@ -91,7 +91,7 @@ mod tests {
     use super::{parse_rfc3339, rfc3339};
 
     #[test]
-    fn dates_are_those_of_the_calendar() {
+    fn timestamps_are_formatted_as_utc_calendar_dates() {
         assert_eq!(rfc3339(u64::MAX), "9999-12-31T23:59:59.999Z");
         assert_eq!(rfc3339(0), "1970-01-01T00:00:00.000Z");
         assert_eq!(rfc3339(951_782_400_000), "2000-02-29T00:00:00.000Z");
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn an_instant_is_read_as_it_was_written() {
+    fn timestamps_round_trip_and_other_forms_are_rejected() {
         for wall_ms in [
             0,
             951_782_400_000,
@@ -110,13 +110,13 @@ mod tests {
         ] {
             assert_eq!(parse_rfc3339(&rfc3339(wall_ms)), Some(wall_ms));
         }
-        let whole = parse_rfc3339("2026-11-20T15:36:30.500Z");
-        for same in [
+        let expected = parse_rfc3339("2026-11-20T15:36:30.500Z");
+        for equivalent in [
             "2026-11-20T15:36:30.5Z",
             "2026-11-20T15:36:30.500999Z",
             "2026-11-20T15:36:30.50+00:00",
         ] {
-            assert_eq!(parse_rfc3339(same), whole, "{same}");
+            assert_eq!(parse_rfc3339(equivalent), expected, "{equivalent}");
         }
         assert_eq!(
             parse_rfc3339("2026-11-20T15:36:30Z"),

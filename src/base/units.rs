@@ -1,4 +1,4 @@
-//! Writes sizes, counts and durations for people, and reads the durations that they type.
+//! Formats sizes, counts and durations for people, and parses the durations that they type.
 
 use std::borrow::Borrow;
 use std::num::ParseIntError;
@@ -58,7 +58,7 @@ pub fn latency(us: impl Borrow<u64>) -> String {
 }
 
 /// Formats a duration in the two largest units that fit: `40 s`, `2 min 5 s`, `5 days 3 h`.
-pub fn lasting(ms: u64) -> String {
+pub fn two_unit_duration(ms: u64) -> String {
     let seconds = ms / 1000;
     let minutes = ms / 60_000;
     let hours = ms / 3_600_000;
@@ -79,10 +79,10 @@ pub fn short_duration(ms: u64) -> String {
         (60_000, "m"),
         (1000, "s"),
     ];
-    let whole = units
+    let dividing_unit = units
         .into_iter()
         .find(|(unit, _)| ms > 0 && ms.is_multiple_of(*unit));
-    match whole {
+    match dividing_unit {
         Some((unit, name)) => format!("{}{name}", ms / unit),
         None => format!("{ms}ms"),
     }

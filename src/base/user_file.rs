@@ -22,10 +22,10 @@ const LINKS_MAX: usize = 40;
 
 /// The inherited descriptor that a path names.
 fn descriptor(path: &Path) -> Option<usize> {
-    let standard = ["/dev/stdin", "/dev/stdout", "/dev/stderr"]
+    let standard_stream = ["/dev/stdin", "/dev/stdout", "/dev/stderr"]
         .iter()
         .position(|name| path == Path::new(name));
-    standard.or_else(|| {
+    standard_stream.or_else(|| {
         let number = ["/dev/fd", "/proc/self/fd"]
             .iter()
             .find_map(|dir| path.strip_prefix(dir).ok())?;
@@ -51,7 +51,8 @@ pub fn is_stdout(path: &Path) -> bool {
     path == Path::new("-") || descriptor(path) == Some(1)
 }
 
-/// Whether a path names a descriptor, a pipe or a device, so that no other file belongs beside it.
+/// Whether a path names a descriptor, a pipe or a device. No companion file should be created next
+/// to such a path.
 pub fn is_stream(path: &Path) -> bool {
     let is_special =
         fs::metadata(path).is_ok_and(|metadata| !metadata.is_file() && !metadata.is_dir());
@@ -112,8 +113,8 @@ pub fn write_new_secret(path: &Path, bytes: &[u8]) -> io::Result<()> {
     write(path, bytes, Privacy::Secret)
 }
 
-/// A file that a command writes. Where its directory allows it, a regular file changes only at
-/// [`Output::finish`].
+/// A file that a command writes. A regular file is replaced only at [`Output::finish`], if its
+/// directory allows a temporary file.
 pub struct Output {
     file: File,
     kind: OutputKind,
@@ -131,7 +132,7 @@ enum OutputKind {
         target: PathBuf,
         /// Whether the `.part` file is kept after a failure, so that a later command can continue
         /// it.
-        resumes: bool,
+        is_resumable: bool,
     },
 }
 
@@ -141,15 +142,15 @@ impl Output {
         Self::open(path, privacy, false)
     }
 
-    /// Like [`Self::create`], but continues the `.part` file of an interrupted command, and leaves
-    /// one after a failure. The caller must verify the content, and call [`Self::read_kept`] before
-    /// it writes.
+    /// Like [`Self::create`], but continues the `.part` file of an interrupted command, and keeps
+    /// the `.part` file after a failure. The caller must verify the content, and call
+    /// [`Self::read_existing_part`] before it writes.
     pub fn resume(path: &Path) -> io::Result<Self> {
         Self::open(path, Privacy::Public, true)
     }
 
     /// Calls `on_chunk` with the content that an interrupted command has written.
-    pub fn read_kept(&mut self, mut on_chunk: impl FnMut(&[u8])) -> io::Result<()> {
+    pub fn read_existing_part(&mut self, mut on_chunk: impl FnMut(&[u8])) -> io::Result<()> {
         let mut chunk = vec![0; 64 * 1024];
         while matches!(self.kind, OutputKind::Staged { .. }) {
             match self.file.read(&mut chunk)? {
@@ -169,7 +170,7 @@ impl Output {
         self.file.rewind().map(|()| true)
     }
 
-    fn open(path: &Path, privacy: Privacy, resumes: bool) -> io::Result<Self> {
+    fn open(path: &Path, privacy: Privacy, is_resumable: bool) -> io::Result<Self> {
         let target = follow_links(path)?;
         let stream = |file| Self {
             file,
@@ -190,16 +191,16 @@ impl Output {
 
         let file = match open_no_follow(&target, OFlags::WRONLY, 0) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return Self::stage(target, privacy, None, resumes);
+                return Self::stage(target, privacy, None, is_resumable);
             }
             opened => opened?,
         };
-        let old = file.metadata()?;
-        if !old.is_file() {
+        let old_metadata = file.metadata()?;
+        if !old_metadata.is_file() {
             return Ok(stream(file));
         }
 
-        match Self::stage(target, privacy, Some(&old), resumes) {
+        match Self::stage(target, privacy, Some(&old_metadata), is_resumable) {
             Err(error)
                 if [
                     io::ErrorKind::PermissionDenied,
@@ -219,12 +220,13 @@ impl Output {
         }
     }
 
-    /// Creates `TARGET.part`, or with `resumes` opens the one that an interrupted command left.
+    /// Creates `TARGET.part`. With `is_resumable`, opens the `.part` file that an interrupted
+    /// command left, if there is one.
     fn stage(
         target: PathBuf,
         privacy: Privacy,
-        old: Option<&Metadata>,
-        resumes: bool,
+        old_metadata: Option<&Metadata>,
+        is_resumable: bool,
     ) -> io::Result<Self> {
         let part = with_suffix(&target, ".part");
         let leftover = open_no_follow(&part, OFlags::RDONLY | OFlags::NONBLOCK, 0);
@@ -237,16 +239,16 @@ impl Output {
             ));
         }
 
-        let mode = if privacy == Privacy::Secret || old.is_some() {
+        let mode = if privacy == Privacy::Secret || old_metadata.is_some() {
             0o600
         } else {
             0o666
         };
-        let resumed = if resumes { open_own(&part) } else { None };
+        let resumed = if is_resumable { open_own(&part) } else { None };
         let file = match resumed {
             Some(leftover) => leftover,
             None => {
-                let _none = fs::remove_file(&part);
+                let _may_not_exist = fs::remove_file(&part);
                 open_no_follow(&part, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL, mode)?
             }
         };
@@ -257,17 +259,21 @@ impl Output {
             kind: OutputKind::Staged {
                 part,
                 target,
-                resumes,
+                is_resumable,
             },
         };
 
-        if let Some(old) = old
+        if let Some(old_metadata) = old_metadata
             && privacy == Privacy::Public
         {
-            fchown(&output.file, Some(old.uid()), Some(old.gid()))?;
+            fchown(
+                &output.file,
+                Some(old_metadata.uid()),
+                Some(old_metadata.gid()),
+            )?;
             output
                 .file
-                .set_permissions(Permissions::from_mode(old.mode() & 0o777))?;
+                .set_permissions(Permissions::from_mode(old_metadata.mode() & 0o777))?;
         }
         Ok(output)
     }
@@ -338,14 +344,16 @@ impl Write for Output {
 
 impl Drop for Output {
     fn drop(&mut self) {
-        if let OutputKind::Staged { part, resumes, .. } = &self.kind
-            && !(*resumes
+        if let OutputKind::Staged {
+            part, is_resumable, ..
+        } = &self.kind
+            && !(*is_resumable
                 && self
                     .file
                     .metadata()
                     .is_ok_and(|metadata| metadata.len() > 0))
         {
-            let _gone = fs::remove_file(part);
+            let _already_removed = fs::remove_file(part);
         }
     }
 }
@@ -367,8 +375,8 @@ fn restrict_mode(file: &File, privacy: Privacy) -> io::Result<()> {
     Ok(())
 }
 
-/// Opens a file without following a symbolic link, so it fails if somebody has put one there since
-/// [`follow_links`] resolved the path.
+/// Opens a file without following a symbolic link. So this fails if somebody has replaced the file
+/// with a link since [`follow_links`] resolved the path.
 fn open_no_follow(path: &Path, flags: OFlags, mode: u32) -> io::Result<File> {
     let flags = flags | OFlags::NOFOLLOW | OFlags::NOCTTY | OFlags::CLOEXEC;
     Ok(rustix::fs::open(path, flags, Mode::from_raw_mode(mode))?.into())
@@ -388,7 +396,7 @@ fn is_kernel_link(path: &Path) -> bool {
 
 /// For root, applies the rule of [`check_link_owners`] to the directories above a file too.
 fn check_directories(path: &Path) -> io::Result<()> {
-    // The kernel can resolve a link that `is_dir`, so the recursion ends.
+    // The recursion ends, because `is_dir` succeeds only for a link without a loop.
     match path
         .ancestors()
         .skip(1)

@@ -6,9 +6,9 @@ use clap::Subcommand;
 use hyper::Method;
 use serde_json::json;
 
-use crate::client::{Client, IF_ABSENT, choice, escape};
+use crate::client::{Client, IF_ABSENT, escape, parse_flag_value};
 use crate::output::{Done, Failure, read};
-use crate::table::{cell, print_fields};
+use crate::table::{format_cell, print_fields};
 use crate::{output, prompt, secret};
 use ringfort_admin::access::users::UserView;
 use ringfort_api::admin::{
@@ -20,19 +20,20 @@ use ringfort_base::exit::Exit;
 /// `ringfort token`.
 #[derive(Subcommand, Debug)]
 pub enum TokenCommand {
-    /// Make a token and print it, this once
+    /// Create a token and print it; it is shown only once
     Create {
-        /// Its name for people
+        /// A descriptive name for the token
         name: String,
-        /// What it opens: device:read, device:write, data:read, data, routes, operate, support,
-        /// admin
+        /// What the token may do: device:read, device:write, data:read, data, routes, operate,
+        /// support, admin
         #[arg(long = "scope", required = true, value_delimiter = ',')]
         scopes: Vec<String>,
-        /// The data that it reaches, such as `readings`, `readings/site-7/` for the keys that begin
-        /// with `site-7/`, `document:NAME` or `sink:NAME`; may be repeated [default: all data]
+        /// The data that the token may access, such as `readings`, `readings/site-7/` for the keys
+        /// that begin with `site-7/`, `document:NAME` or `sink:NAME`; may be repeated [default: all
+        /// data]
         #[arg(long, value_name = "BUCKET[/PREFIX]")]
         only: Vec<String>,
-        /// How long it is valid, such as 90d [default: for ever]
+        /// How long the token is valid, such as 90d [default: for ever]
         #[arg(long)]
         ttl: Option<String>,
     },
@@ -41,13 +42,13 @@ pub enum TokenCommand {
     Ls,
     /// Show one token, without its secret
     Show {
-        /// Number or name
+        /// The token's ID or name
         token: String,
     },
     /// Remove a token by number or name
     #[command(visible_alias = "remove")]
     Rm {
-        /// Number or name
+        /// The token's ID or name
         token: String,
     },
 }
@@ -58,7 +59,7 @@ pub enum UserCommand {
     /// Create a user; the password is read from a file, standard input or a prompt
     #[command(visible_alias = "add")]
     Create {
-        /// The name
+        /// The user's name
         name: String,
         /// What the user may do: admin, data, data:read (sees data, changes nothing), operate,
         /// support; app and app:read open the app's pages
@@ -70,7 +71,7 @@ pub enum UserCommand {
         /// A file whose first line is the password
         #[arg(long)]
         password_file: Option<PathBuf>,
-        /// Without a password: the user signs in with `ringfort user link` only
+        /// Set no password; the user can sign in only with `ringfort user link`
         #[arg(long, conflicts_with = "password_file")]
         no_password: bool,
     },
@@ -79,13 +80,13 @@ pub enum UserCommand {
     Ls,
     /// Show one user
     Show {
-        /// The name
+        /// The user's name
         name: String,
     },
     /// Change a user's scopes, groups or password
     #[command(group = clap::ArgGroup::new("change").required(true).multiple(true).args(["scopes", "groups", "password_file"]))]
     Set {
-        /// The name
+        /// The user's name
         name: String,
         /// Replace the list of what the user may do: admin, data, data:read, operate, support, app,
         /// app:read
@@ -101,22 +102,22 @@ pub enum UserCommand {
     /// Remove a user
     #[command(visible_alias = "remove")]
     Rm {
-        /// The name
+        /// The user's name
         name: String,
     },
     /// Give a user a new password
     Passwd {
-        /// The name
+        /// The user's name
         name: String,
         /// A file whose first line is the password
         #[arg(long)]
         password_file: Option<PathBuf>,
     },
-    /// Print a link that signs a user in, once
+    /// Print a single-use sign-in link for a user
     Link {
-        /// The name
+        /// The user's name
         name: String,
-        /// How long it is good, such as 15m, 24h at most
+        /// How long the link is valid, such as 15m; at most 24h
         #[arg(long, default_value = "15m")]
         ttl: String,
     },
@@ -130,7 +131,7 @@ pub async fn token(client: &Client, command: &TokenCommand, as_json: bool) -> Do
             only,
             ttl,
         } => {
-            let scopes = choice("--scope", scopes)?;
+            let scopes = parse_flag_value("--scope", scopes)?;
             let request = CreateTokenRequest {
                 name: name.clone(),
                 scopes,
@@ -139,7 +140,7 @@ pub async fn token(client: &Client, command: &TokenCommand, as_json: bool) -> Do
             };
             let created = client.post("/v1/tokens", &request).await?;
 
-            output::answer(&created, as_json, |created: CreatedToken| {
+            output::print_response(&created, as_json, |created: CreatedToken| {
                 output::line(created.token);
                 output::note("this token is shown once and kept nowhere; store it now");
             })?;
@@ -148,12 +149,13 @@ pub async fn token(client: &Client, command: &TokenCommand, as_json: bool) -> Do
         TokenCommand::Ls => client.show("/v1/tokens", as_json, print_tokens).await?,
         TokenCommand::Show { token } => {
             let Tokens { tokens } = client.get("/v1/tokens").await?;
-            let found = tokens
+            let matching_token = tokens
                 .iter()
                 .find(|it| it.name == *token || it.id.to_string() == *token);
-            let found = found.ok_or_else(|| Failure::not_found("token", token))?;
+            let matching_token =
+                matching_token.ok_or_else(|| Failure::not_found("token", token))?;
 
-            output::answer(&json!(found), as_json, |token| {
+            output::print_response(&json!(matching_token), as_json, |token| {
                 print_tokens(Tokens {
                     tokens: vec![token],
                 })
@@ -176,7 +178,7 @@ fn print_tokens(Tokens { tokens }: Tokens) {
             token.id,
             token.name,
             token.scopes,
-            cell(&token.only.join(",")),
+            format_cell(&token.only.join(",")),
             token.made,
             token.expires,
         )
@@ -206,7 +208,7 @@ pub async fn user(client: &Client, command: &UserCommand, as_json: bool) -> Done
             };
             let request = PutUserRequest {
                 password,
-                scopes: choice("--scope", scopes)?,
+                scopes: parse_flag_value("--scope", scopes)?,
                 groups: groups.as_deref().map(trimmed_names),
             };
             client.put_if(&user_path(name), IF_ABSENT, &request).await?;
@@ -229,7 +231,7 @@ pub async fn user(client: &Client, command: &UserCommand, as_json: bool) -> Done
             let user = find_user(client, name)
                 .await?
                 .ok_or_else(|| Failure::not_found("user", name))?;
-            output::answer(&json!(user), as_json, |user| {
+            output::print_response(&json!(user), as_json, |user| {
                 print_users(Users { users: vec![user] })
             })?;
         }
@@ -249,11 +251,11 @@ pub async fn user(client: &Client, command: &UserCommand, as_json: bool) -> Done
                 .transpose()?;
             let request = PutUserRequest {
                 password,
-                scopes: choice("--scope", scopes)?,
+                scopes: parse_flag_value("--scope", scopes)?,
                 groups: groups.as_deref().map(trimmed_names),
             };
             let response = client.put_existing(&user_path(name), &request).await?;
-            output::answer(&response, as_json, |user: PutUserResponse| {
+            output::print_response(&response, as_json, |user: PutUserResponse| {
                 output::note(format_args!("user {} is updated", user.name));
             })?;
         }
@@ -352,8 +354,8 @@ fn user_path(name: &str) -> String {
     format!("/v1/users/{}", escape(name.as_bytes()))
 }
 
-/// Reads a password from a file, standard input or a prompt. It is never an argument, because every
-/// process of the machine can read those.
+/// Reads a password from a file, standard input or a prompt. A password is never passed as an
+/// argument, because every process on the machine can read command lines.
 fn read_password(file: Option<&PathBuf>) -> Result<String, Failure> {
     let line = match file {
         Some(path) => secret::read(path)?.reveal().clone(),

@@ -7,7 +7,7 @@ use serde_json::json;
 use crate::Global;
 use crate::client::Client;
 use crate::output::{self, Done, Failure};
-use crate::table::{print_pairs, print_table, text};
+use crate::table::{print_pairs, print_table, text_or_empty};
 use ringfort_api::cluster::Members;
 use ringfort_base::exit::Exit;
 use ringfort_base::id::NodeId;
@@ -17,10 +17,10 @@ use ringfort_observe::alarm::AlarmDocument;
 
 #[derive(Subcommand, Debug)]
 pub enum AlarmsCommand {
-    /// List the active alarms, critical ones first (also without this word)
+    /// List the active alarms, critical ones first (the default subcommand)
     #[command(visible_alias = "list")]
     Ls,
-    /// Show the active alarms with one code, and what to do about them
+    /// Show the active alarms that have a given code, and what to do about them
     Show {
         /// The code, as `ringfort alarms` lists it
         code: String,
@@ -29,7 +29,7 @@ pub enum AlarmsCommand {
 
 pub async fn run(client: &Client, command: Option<&AlarmsCommand>, global: &Global) -> Done {
     let response = client.request(Method::GET, "/v1/alarms").await?;
-    let (response, in_full) = match command {
+    let (response, show_details) = match command {
         None | Some(AlarmsCommand::Ls) => (response, global.verbose),
         Some(AlarmsCommand::Show { code }) => {
             (json!(select_by_code(output::read(&response)?, code)?), true)
@@ -45,7 +45,7 @@ pub async fn run(client: &Client, command: Option<&AlarmsCommand>, global: &Glob
     let mut alarms: Vec<_> = alarms.into_iter().map(|reported| reported.alarm).collect();
     alarms.sort_by_key(|alarm| (alarm.severity, alarm.follows_from.is_some()));
 
-    if in_full && !alarms.is_empty() {
+    if show_details && !alarms.is_empty() {
         print_details(&members, alarms);
     } else {
         let rows = alarms
@@ -74,12 +74,14 @@ pub async fn run(client: &Client, command: Option<&AlarmsCommand>, global: &Glob
     Ok(())
 }
 
-fn select_by_code(mut all: AllAlarms, code: &str) -> Result<AllAlarms, Failure> {
-    all.alarms.retain(|reported| reported.alarm.code == code);
+fn select_by_code(mut all_alarms: AllAlarms, code: &str) -> Result<AllAlarms, Failure> {
+    all_alarms
+        .alarms
+        .retain(|reported| reported.alarm.code == code);
 
-    if !all.alarms.is_empty() {
-        Ok(all)
-    } else if all.unanswered.is_empty() {
+    if !all_alarms.alarms.is_empty() {
+        Ok(all_alarms)
+    } else if all_alarms.unanswered.is_empty() {
         Err(Failure::not_found("active alarm", code))
     } else {
         Err(Failure::new(
@@ -113,7 +115,7 @@ fn print_details(members: &[MemberView], alarms: Vec<AlarmDocument>) {
             ("machine", machines),
             ("since", alarm.since),
             ("cause", alarm.cause.clone()),
-            ("follows from", text(alarm.follows_from)),
+            ("follows from", text_or_empty(alarm.follows_from)),
             ("to do", alarm.to_do.clone()),
         ]);
     }

@@ -1,6 +1,6 @@
-//! `ringfort alone NAME -- COMMAND`: of all machines that run this line, one runs the command. It
-//! waits for the task's lease, renews the lease while the command runs, and stops the command
-//! before the lease ends. The `guard` process enforces that deadline.
+//! `ringfort alone NAME -- COMMAND`: several machines run this command line, and only one at a time
+//! runs COMMAND. `alone` waits for the task's lease, renews the lease while the command runs, and
+//! stops the command before the lease ends. The `guard` process enforces that deadline.
 
 use std::cell::Cell;
 use std::ffi::OsString;
@@ -24,36 +24,38 @@ use crate::place::RunArguments;
 use crate::{Global, connect, output};
 use ringfort_api::tasks::{LeaseView, TaskHeartbeat, TaskReport};
 use ringfort_base::exit::Exit;
-use ringfort_base::limits::{TASK_POLL, TIMEOUT_MS};
+use ringfort_base::limits::{HEARTBEAT_TIMEOUT_MS_RANGE, TASK_POLL};
 use ringfort_base::rng;
 use ringfort_base::time::BootTime;
 use ringfort_net::client::full_body;
 use ringfort_proto::tasks::definition::duration_ms;
 use ringfort_proto::tasks::ledger::LedgerOutcome;
-use ringfort_proto::tasks::program::Life;
+use ringfort_proto::tasks::program::ProgramSession;
 use ringfort_proto::tasks::state;
 
 mod descendants;
 mod guard;
 pub(crate) mod tail;
 
-/// How long one request for the lease waits. A longer request could win the lease after this
-/// process was killed.
+/// How long the node may hold one request for the lease. It is short, because a pending request
+/// could still win the lease after this process was killed.
 const ACQUIRE_POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// A node responds within this time even during an election.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
-/// These signals stop the command. [`OTHER_SIGNALS`] are only forwarded to it.
+/// These signals stop the command. [`FORWARDED_SIGNALS`] are only forwarded to it.
 const STOP_SIGNALS: [Signal; 3] = [Signal::TERM, Signal::INT, Signal::QUIT];
-const OTHER_SIGNALS: [Signal; 3] = [Signal::HUP, Signal::USR1, Signal::USR2];
+const FORWARDED_SIGNALS: [Signal; 3] = [Signal::HUP, Signal::USR1, Signal::USR2];
 
 #[derive(Args, Debug)]
 pub struct AloneArguments {
-    /// The same name on all machines
+    /// The task's name; use the same name on all machines
     name: String,
-    /// How long the active machine may be silent before another takes over; 3s to 1h
+    /// How long the active machine may send no heartbeat before another machine takes over; 3s to
+    /// 1h
     #[arg(long, default_value = "10s", value_name = "DURATION")]
     patience: String,
-    /// The command and its arguments; it gets RINGFORT_FENCE, a number that rises with every start
+    /// The command and its arguments; its environment gets RINGFORT_FENCE, a fencing token that
+    /// rises with every start
     #[arg(last = true, required = true)]
     command: Vec<OsString>,
 }
@@ -61,6 +63,7 @@ pub struct AloneArguments {
 /// The right to run the command.
 #[derive(Debug, Clone, Copy)]
 struct Lease {
+    /// The fencing token, which rises with every new lease.
     fence: u64,
     /// The end of the lease.
     until: BootTime,
@@ -78,30 +81,41 @@ struct StopCauses {
 /// # Errors
 /// Fails if the node refuses for a permanent reason, or if no process can be started.
 pub async fn alone(arguments: &AloneArguments, global: &Global) -> Result<u8, Failure> {
-    let failed = |error| Failure::io("running the command", &error);
-    if let Some(status) = guard::process::run_role(arguments).await.map_err(failed)? {
+    let to_failure = |error| Failure::io("running the command", &error);
+    if let Some(status) = guard::process::run_role(arguments)
+        .await
+        .map_err(to_failure)?
+    {
         return Ok(status);
     }
 
     let name = &arguments.name;
     state::check_name(name).map_err(Failure::usage)?;
-    let timeout_ms =
-        duration_ms("--patience", &arguments.patience, TIMEOUT_MS).map_err(Failure::usage)?;
+    let timeout_ms = duration_ms(
+        "--patience",
+        &arguments.patience,
+        HEARTBEAT_TIMEOUT_MS_RANGE,
+    )
+    .map_err(Failure::usage)?;
 
-    let random = rng::nonzero_u64().map_err(failed)?;
-    let session = Life::new(&format!("{name}-{:06x}", random >> 40), timeout_ms, random)
-        .map_err(Failure::usage)?;
-    let mut signals = Signals::listen().map_err(failed)?;
+    let session_id = rng::nonzero_u64().map_err(to_failure)?;
+    let session = ProgramSession::new(
+        &format!("{name}-{:06x}", session_id >> 40),
+        timeout_ms,
+        session_id,
+    )
+    .map_err(Failure::usage)?;
+    let mut signals = Signals::listen().map_err(to_failure)?;
     let mut task = TaskClient {
         global,
         name,
         session,
         connection: None,
-        last_message: String::new(),
+        last_dedup_key: String::new(),
     };
 
     loop {
-        let (mut guard, mut tail) = Guard::spawn(name).await.map_err(failed)?;
+        let (mut guard, mut tail) = Guard::spawn(name).await.map_err(to_failure)?;
         let Some(lease) = task.await_lease(&mut signals).await? else {
             return Ok(Exit::Ok.code());
         };
@@ -111,12 +125,12 @@ pub async fn alone(arguments: &AloneArguments, global: &Global) -> Result<u8, Fa
         // Processes that the command left behind must end before another machine starts.
         guard.kill().await;
 
-        let (status, causes) = result.map_err(failed)?;
+        let (status, causes) = result.map_err(to_failure)?;
         let (outcome, note) = describe_end(status, causes);
 
         // A slow reader of the output must not delay the next machine's lease.
         let _still_copying = timeout(Duration::from_secs(1), tail.drain()).await;
-        let (outcome, note) = match tail.loss() {
+        let (outcome, note) = match tail.lost_output() {
             Some(loss) if outcome == LedgerOutcome::Ok => (LedgerOutcome::Failed, loss),
             Some(_) | None => (outcome, note),
         };
@@ -125,7 +139,7 @@ pub async fn alone(arguments: &AloneArguments, global: &Global) -> Result<u8, Fa
         if causes.was_signalled || !causes.lost_lease {
             let loss = tokio::select! {
                 biased;
-                () = tail.drain() => tail.loss(),
+                () = tail.drain() => tail.lost_output(),
                 _ = signals.next() => Some("a signal came before all output of the command was read".to_owned()),
             };
             if let Some(loss) = loss
@@ -174,18 +188,18 @@ async fn run_command(
         .start(arguments.command.clone(), lease.fence, lease.until)
         .await?;
 
-    let grace = task.grace();
-    let until = Cell::new(lease.until);
-    let is_fenced = Cell::new(false);
-    let mut renewing = Box::pin(task.renew(lease.fence, &until));
+    let grace_period = task.grace_period();
+    let lease_end = Cell::new(lease.until);
+    let is_renewal_refused = Cell::new(false);
+    let mut renewal = Box::pin(task.renew(lease.fence, &lease_end));
     let mut causes = StopCauses::default();
 
     loop {
         tokio::select! {
             status = guard.command_status() => {
                 // The guard may have killed the command while this process was suspended.
-                causes.lost_lease |= BootTime::now() >= guard.until();
-                // A shell ends at the signal, while the program that it started still shuts down.
+                causes.lost_lease |= BootTime::now() >= guard.deadline();
+                // A shell exits at once on the signal, while its child may still be shutting down.
                 if causes.was_signalled || causes.lost_lease {
                     guard.await_descendants().await;
                 }
@@ -197,21 +211,21 @@ async fn run_command(
             } else {
                 guard.signal_command(signal).await;
             },
-            () = &mut renewing, if !is_fenced.get() => is_fenced.set(true),
+            () = &mut renewal, if !is_renewal_refused.get() => is_renewal_refused.set(true),
             // Timers pause while the machine sleeps, but the lease does not, so poll.
             () = sleep(TASK_POLL / 2) => {}
         }
 
         let now = BootTime::now();
         if !causes.lost_lease {
-            let is_guarded = now < guard.until() && guard.extend(until.get()).await.is_ok();
-            if !is_guarded || is_fenced.get() || now + grace >= until.get() {
+            let is_guarded = now < guard.deadline() && guard.extend(lease_end.get()).await.is_ok();
+            if !is_guarded || is_renewal_refused.get() || now + grace_period >= lease_end.get() {
                 causes.lost_lease = true;
                 guard.signal_all(Signal::TERM).await;
             }
         }
 
-        if now >= guard.until() {
+        if now >= guard.deadline() {
             guard.abort().await;
         }
     }
@@ -221,14 +235,14 @@ async fn run_command(
 struct TaskClient<'a> {
     global: &'a Global,
     name: &'a str,
-    session: Life,
+    session: ProgramSession,
     connection: Option<Connection>,
-    last_message: String,
+    last_dedup_key: String,
 }
 
 impl TaskClient<'_> {
     /// The time between SIGTERM and the end of the lease.
-    fn grace(&self) -> Duration {
+    fn grace_period(&self) -> Duration {
         Duration::from_millis(self.session.timeout_ms / 5)
     }
 
@@ -236,11 +250,11 @@ impl TaskClient<'_> {
         self.print_once(message, message);
     }
 
-    /// Prints a message unless the last one had the same `identity`.
-    fn print_once(&mut self, identity: &str, message: &str) {
-        if self.last_message != identity {
+    /// Prints `message`, unless the previous message had the same `dedup_key`.
+    fn print_once(&mut self, dedup_key: &str, message: &str) {
+        if self.last_dedup_key != dedup_key {
             output::note(format_args!("ringfort alone {}: {message}", self.name));
-            identity.clone_into(&mut self.last_message);
+            dedup_key.clone_into(&mut self.last_dedup_key);
         }
     }
 
@@ -309,7 +323,7 @@ impl TaskClient<'_> {
             }
 
             match response {
-                Ok(Some(lease)) if BootTime::now() + 2 * self.grace() < lease.until => {
+                Ok(Some(lease)) if BootTime::now() + 2 * self.grace_period() < lease.until => {
                     return Ok(Some(lease));
                 }
                 Ok(Some(lease)) => {
@@ -325,7 +339,10 @@ impl TaskClient<'_> {
                 }
                 // If the task was just removed, the next request creates it again.
                 Err(failure) if is_temporary(&failure) || failure.has_code("no_such_task") => {
-                    self.print_once(failure.identity(), &format!("waiting: {}", failure.message));
+                    self.print_once(
+                        failure.deduplication_key(),
+                        &format!("waiting: {}", failure.message),
+                    );
                 }
                 Err(failure) => return Err(failure),
             }
@@ -334,8 +351,8 @@ impl TaskClient<'_> {
         }
     }
 
-    /// Keeps extending `until` by heartbeats. Returns when the node refuses one.
-    async fn renew(&mut self, fence: u64, until: &Cell<BootTime>) {
+    /// Sends heartbeats that extend `lease_end`. Returns when the node refuses a heartbeat.
+    async fn renew(&mut self, fence: u64, lease_end: &Cell<BootTime>) {
         // Renew at least once a second, so that pausing the task takes effect soon.
         let interval = Duration::from_millis((self.session.timeout_ms / 10).min(1000));
         loop {
@@ -345,12 +362,14 @@ impl TaskClient<'_> {
             {
                 Ok(lease) => {
                     if let Some(lease) = lease {
-                        until.set(until.get().max(lease.until));
+                        lease_end.set(lease_end.get().max(lease.until));
                     }
                     sleep(interval).await;
                 }
                 Err(failure) if is_temporary(&failure) => sleep(TASK_POLL).await,
-                Err(failure) => return self.print_once(failure.identity(), &failure.message),
+                Err(failure) => {
+                    return self.print_once(failure.deduplication_key(), &failure.message);
+                }
             }
         }
     }
@@ -364,7 +383,7 @@ impl TaskClient<'_> {
             note: Some(note.into())
         });
 
-        // The kept connection may be one that the node has closed.
+        // Use a new connection, because the node may have closed the cached one.
         self.connection = None;
         let _unreported = self.post("done", Some(report)).await;
     }
@@ -391,7 +410,7 @@ impl Signals {
         };
         STOP_SIGNALS
             .into_iter()
-            .chain(OTHER_SIGNALS)
+            .chain(FORWARDED_SIGNALS)
             .map(listen)
             .collect::<Result<_, _>>()
             .map(Self)

@@ -32,7 +32,7 @@ pub enum AppCommand {
     New {
         /// The directory to create, whose name becomes the app's name
         dir: PathBuf,
-        /// What to begin with
+        /// The template to start from
         #[arg(long, value_name = "TEMPLATE", default_value = "sensors")]
         from: scaffold::Template,
     },
@@ -41,7 +41,7 @@ pub enum AppCommand {
         /// The directory with app.toml and the files *.test.js or *.test.ts
         #[arg(default_value = ".")]
         dir: PathBuf,
-        /// Only the tests that have this text in their name or path
+        /// Run only the tests whose name or path contains this text
         #[arg(long, value_name = "TEXT")]
         filter: Option<String>,
     },
@@ -49,7 +49,7 @@ pub enum AppCommand {
     Keygen {
         /// The file for the private key
         private: PathBuf,
-        /// The file for the public key, which sites name in `update_keys`
+        /// The file for the public key, which sites add to the setting `update_keys`
         public: PathBuf,
     },
     /// Bundle and sign an app; needs no cluster
@@ -57,41 +57,42 @@ pub enum AppCommand {
         /// The directory with app.toml
         #[arg(default_value = ".")]
         dir: PathBuf,
-        /// The private key of `app keygen`
+        /// The private key file that `app keygen` created
         #[arg(long, value_name = "FILE", required_unless_present = "unsigned")]
         key: Option<PathBuf>,
-        /// Do not sign it; it then runs only with the setting `app_unsigned`
+        /// Do not sign the package; it then runs only with the setting `app_unsigned`
         #[arg(long, conflicts_with = "key")]
         unsigned: bool,
         /// The file or directory to write to [default: app-NAME-VERSION.tar.gz]
         #[arg(short, long, value_name = "FILE")]
         output: Option<PathBuf>,
     },
-    /// Show what a package changes, and put it in force
+    /// Show what a package changes, and deploy it
     Apply {
         /// The package; `-` reads standard input
         file: PathBuf,
         /// Only show the plan
         #[arg(long)]
         plan: bool,
-        /// Do not ask at a terminal
+        /// Do not ask for confirmation
         #[arg(long)]
         yes: bool,
-        /// Keep this version even if it fails
+        /// Do not roll back automatically if this version fails
         #[arg(long)]
         no_rollback: bool,
     },
-    /// The version in force, its calls and failures, and where the site differs from its manifest
+    /// Show the deployed version, its calls and failures, and where the site differs from the app's
+    /// manifest
     Status,
-    /// Go back one version; restores the code, never data
+    /// Roll back to the previous version; restores the code, never data
     Rollback,
     /// Start the app after `ringfort restore --hold-app`
     Start {
-        /// Start although restored objects can overwrite newer values on the second site
+        /// Start even though restored objects may overwrite newer values on the second site
         #[arg(long)]
         accept_overwrite: bool,
     },
-    /// What the app has logged on all machines
+    /// Print the app's log from all machines
     Logs {
         /// Keep printing new lines
         #[arg(short, long)]
@@ -107,7 +108,7 @@ pub enum AppCommand {
         #[command(flatten)]
         object: Option<objects::ObjectArguments>,
     },
-    /// Give a server that the app calls its address at this site; `app servers` has the other verbs
+    /// Set the address of an external server that the app calls; see also `app servers`
     Server(servers::ServerArguments),
     /// List, change and test the servers that the app calls
     Servers {
@@ -119,7 +120,7 @@ pub enum AppCommand {
         #[command(subcommand)]
         command: Option<secrets::SecretsCommand>,
     },
-    /// Stop the app; its data and set-up stay
+    /// Remove the app; its data and configuration stay
     #[command(visible_alias = "remove")]
     Rm,
 }
@@ -160,13 +161,13 @@ pub async fn run(
             } else {
                 "/v1/app/start"
             };
-            output::answer(
+            output::print_response(
                 &client()?.request(Method::POST, path).await?,
                 as_json,
                 print_status,
             )
         }
-        AppCommand::Rollback => output::answer(
+        AppCommand::Rollback => output::print_response(
             &client()?.request(Method::POST, "/v1/app/rollback").await?,
             as_json,
             print_status,
@@ -208,16 +209,16 @@ struct ApplyFlags {
 /// Shows the plan for the package in `file`, asks for confirmation, and applies the package.
 async fn apply(client: &Client, file: &Path, flags: ApplyFlags, as_json: bool) -> Done {
     let ApplyFlags {
-        plan,
+        plan: plan_only,
         yes,
         no_rollback,
     } = flags;
     let package = read_package(file)?;
-    let planned = send_package(client, Method::POST, "/v1/app/plan", &package).await?;
-    if plan || !as_json {
-        output::answer(&planned, as_json, print_plan)?;
+    let plan_response = send_package(client, Method::POST, "/v1/app/plan", &package).await?;
+    if plan_only || !as_json {
+        output::print_response(&plan_response, as_json, print_plan)?;
     }
-    if plan {
+    if plan_only {
         return Ok(());
     }
 
@@ -226,20 +227,20 @@ async fn apply(client: &Client, file: &Path, flags: ApplyFlags, as_json: bool) -
         changes,
         notes: planned_notes,
         ..
-    } = read(&planned)?;
+    } = read(&plan_response)?;
     if !yes && !changes.is_empty() {
         prompt::confirm("Apply this package?", "yes")?;
     }
 
-    let applied = send_package(
+    let apply_response = send_package(
         client,
         Method::PUT,
         &format!("/v1/app?revision={revision}&no_rollback={no_rollback}"),
         &package,
     )
     .await?;
-    output::answer(
-        &applied,
+    output::print_response(
+        &apply_response,
         as_json,
         |Plan {
              name,
@@ -266,11 +267,11 @@ fn read_package(file: &Path) -> Result<Vec<u8>, Failure> {
     }
 
     let mut bytes = Vec::new();
-    let read = Source::open(file)?
+    let read_result = Source::open(file)?
         .reader
         .take(PACKAGE_BYTES_MAX as u64 + 1)
         .read_to_end(&mut bytes);
-    if read.map_err(|error| Failure::io(file.display(), &error))? > PACKAGE_BYTES_MAX {
+    if read_result.map_err(|error| Failure::io(file.display(), &error))? > PACKAGE_BYTES_MAX {
         return Err(Failure::bad_data(format!(
             "{}: {}",
             file.display(),
@@ -305,7 +306,8 @@ pub(crate) fn print_plan(
 }
 
 fn print_status(status: AppStatus) {
-    let (Some(name), [current, earlier @ ..]) = (&status.name, status.versions.as_slice()) else {
+    let (Some(name), [current, earlier_versions @ ..]) = (&status.name, status.versions.as_slice())
+    else {
         return output::line("this cluster has no app; `ringfort app apply FILE` deploys one");
     };
 
@@ -317,7 +319,7 @@ fn print_status(status: AppStatus) {
         Some(at) => output::line(format_args!(
             "It is rolled back by itself if it fails before {at}"
         )),
-        None if !earlier.is_empty() => output::line("It is not rolled back by itself"),
+        None if !earlier_versions.is_empty() => output::line("It is not rolled back by itself"),
         None => {}
     }
     if let Some(url) = status.pages.as_ref().and_then(|pages| pages.url.as_ref()) {
@@ -327,7 +329,7 @@ fn print_status(status: AppStatus) {
         output::line(format_args!("Rolled back {reason}"));
     }
 
-    let head = [
+    let column_names = [
         "MACHINE",
         "VERSION",
         "CALLS",
@@ -335,7 +337,7 @@ fn print_status(status: AppStatus) {
         "RESTARTS",
         "MEAN TIME",
     ];
-    print_fields(status.machines.iter().collect(), &head, |machine| {
+    print_fields(status.machines.iter().collect(), &column_names, |machine| {
         (
             &machine.machine,
             &machine.version,
@@ -376,7 +378,7 @@ fn print_status(status: AppStatus) {
     print_list("Differences from its manifest", &status.differences);
     print_list(
         "Earlier versions",
-        &earlier
+        &earlier_versions
             .iter()
             .map(|it| format!("{}, deployed at {}", it.version, it.at))
             .collect::<Vec<_>>(),
@@ -386,8 +388,8 @@ fn print_status(status: AppStatus) {
 fn print_handlers_timers_and_servers(status: &AppStatus) {
     let exports = status.exports();
     if exports.iter().any(|export| export.name != "fetch") {
-        let head = ["EXPORT", "CALLS", "FAILURES", "MEAN TIME", "LONGEST"];
-        print_fields(exports.iter().collect(), &head, |handler| {
+        let column_names = ["EXPORT", "CALLS", "FAILURES", "MEAN TIME", "LONGEST"];
+        print_fields(exports.iter().collect(), &column_names, |handler| {
             (
                 &handler.name,
                 units::count(handler.calls),
@@ -398,9 +400,9 @@ fn print_handlers_timers_and_servers(status: &AppStatus) {
         });
     }
 
-    let timers = |AppMachineStatus {
-                      machine, timers, ..
-                  }: &AppMachineStatus| {
+    let describe_timers = |AppMachineStatus {
+                               machine, timers, ..
+                           }: &AppMachineStatus| {
         format!(
             "{machine}: {} fired, {} of them over 2 s late; the lag is {} ms",
             timers.fired, timers.late, timers.lag_ms
@@ -409,7 +411,11 @@ fn print_handlers_timers_and_servers(status: &AppStatus) {
     if !status.classes.is_empty() {
         print_list(
             "Timers",
-            &status.machines.iter().map(timers).collect::<Vec<_>>(),
+            &status
+                .machines
+                .iter()
+                .map(describe_timers)
+                .collect::<Vec<_>>(),
         );
     }
 

@@ -19,17 +19,17 @@ const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
 /// `ringfort audit`.
 #[derive(Args, Debug)]
 pub struct AuditArguments {
-    /// Go on with new entries as they come; with --json one document a line
+    /// Keep printing new entries; with --json, one JSON document per line
     #[arg(long)]
     follow: bool,
-    /// Only changes of users, tokens and their rights; this list has its own numbers and is kept
-    /// longer
+    /// Show only changes to users, tokens and their rights; this log is numbered separately and
+    /// kept longer
     #[arg(long)]
     access: bool,
-    /// Sign-ins, sign-outs and what readers do; this list has its own numbers
+    /// Show sign-ins, sign-outs and the actions of read-only users; this log is numbered separately
     #[arg(long, conflicts_with = "access")]
     sessions: bool,
-    /// Only entries behind this number
+    /// Show only entries after this sequence number
     #[arg(long, value_name = "NUMBER", default_value_t = 0)]
     after: u64,
 }
@@ -37,9 +37,10 @@ pub struct AuditArguments {
 /// Reads an audit chain page by page, and verifies its hashes.
 struct ChainVerifier {
     chain: Chain,
+    /// The sequence number after which the next page starts.
     after: u64,
     /// The last verified position, or `None` if none is known yet.
-    last: Option<AuditPosition>,
+    last_verified: Option<AuditPosition>,
 }
 
 /// Runs `ringfort audit`.
@@ -58,7 +59,7 @@ pub async fn audit(client: &Client, arguments: &AuditArguments, as_json: bool) -
     let mut verifier = ChainVerifier {
         chain,
         after: arguments.after,
-        last: None,
+        last_verified: None,
     };
     let entries = verifier.read_to_head(client).await?;
 
@@ -104,16 +105,16 @@ impl ChainVerifier {
 
     /// Returns the position that the first entry of a page must follow, if it is known.
     fn predecessor(&mut self, page: &AuditPage) -> Result<Option<AuditPosition>, Failure> {
-        match self.last.take() {
-            Some(last) if last.seq < page.anchor.seq => Err(Failure::new(
+        match self.last_verified.take() {
+            Some(last_verified) if last_verified.seq < page.anchor.seq => Err(Failure::new(
                 Exit::CheckFailed,
                 format!(
                     "entries {} to {} are gone: more were added than are kept",
-                    last.seq + 1,
+                    last_verified.seq + 1,
                     page.anchor.seq
                 ),
             )),
-            Some(last) => Ok(Some(last)),
+            Some(last_verified) => Ok(Some(last_verified)),
             None if self.after <= page.anchor.seq => {
                 if page.anchor.seq > 0 {
                     let hint = match self.chain {
@@ -137,7 +138,7 @@ impl ChainVerifier {
     }
 
     fn check(&mut self, predecessor: Option<AuditPosition>, page: &AuditPage) -> Done {
-        let broken = |seq: u64| {
+        let broken_chain = |seq: u64| {
             Failure::new(
                 Exit::CheckFailed,
                 format!(
@@ -146,31 +147,37 @@ impl ChainVerifier {
             )
         };
 
-        let mut last = predecessor;
+        let mut last_verified = predecessor;
         for entry in &page.entries {
-            // After a number that the user chose, no earlier hash is known, so the first entry's
-            // own `prev` is trusted.
-            let (seq, hash) = last
+            // With `--after`, the hash before the first entry is unknown, so that entry's own
+            // `prev` is trusted.
+            let (seq, hash) = last_verified
                 .as_ref()
-                .map_or((self.after, &entry.prev), |last| (last.seq, &last.hash));
+                .map_or((self.after, &entry.prev), |last_verified| {
+                    (last_verified.seq, &last_verified.hash)
+                });
             if !entry.follows(seq, hash) {
-                return Err(broken(entry.seq));
+                return Err(broken_chain(entry.seq));
             }
-            last = Some(AuditPosition {
+            last_verified = Some(AuditPosition {
                 seq: entry.seq,
                 hash: entry.hash.clone(),
             });
         }
 
         let at_end = page.next.is_none();
-        match &last {
-            Some(last) if at_end && (last.seq, &last.hash) != (page.head.seq, &page.head.hash) => {
-                return Err(broken(page.head.seq));
+        match &last_verified {
+            Some(last_verified)
+                if at_end
+                    && (last_verified.seq, &last_verified.hash)
+                        != (page.head.seq, &page.head.hash) =>
+            {
+                return Err(broken_chain(page.head.seq));
             }
-            Some(last) => self.after = last.seq,
+            Some(last_verified) => self.after = last_verified.seq,
             None => {}
         }
-        self.last = last;
+        self.last_verified = last_verified;
         Ok(())
     }
 }

@@ -10,7 +10,7 @@ use crate::client::{Client, escape, with_query};
 use crate::output::{Done, Failure, read};
 use crate::table::print_fields;
 use crate::transfer::source::Source;
-use crate::transfer::{Receiving, Sending};
+use crate::transfer::{FileDownload, FileUpload};
 use crate::{output, prompt, secret, transfer};
 use ringfort_api::backup::{Backups, Promotion, RestoreRequest};
 use ringfort_api::config::Configuration;
@@ -28,15 +28,15 @@ use ringfort_proto::kv::backup;
 /// `ringfort backup`.
 #[derive(Args, Debug)]
 pub struct BackupArguments {
-    /// The file, or a directory that gets one with the time in its name; `-` writes to standard
-    /// output
+    /// The file to write, or a directory in which to create a timestamped file; `-` writes to
+    /// standard output
     pub to: PathBuf,
 }
 
-// These verbs belong to `backups`, because `backup` reads its next word as a file name.
+// These subcommands belong to `backups`, because `backup` takes its first argument as a file name.
 #[derive(Subcommand, Debug)]
 pub enum BackupsCommand {
-    /// List the automatic backups of all machines and in S3 (also without this word)
+    /// List the automatic backups on all machines and in S3 (the default subcommand)
     #[command(visible_alias = "list")]
     Ls,
     /// Save everything in one file, as `ringfort backup` does
@@ -46,38 +46,39 @@ pub enum BackupsCommand {
 /// `ringfort restore`.
 #[derive(Args, Debug)]
 pub struct RestoreArguments {
-    /// The file; `-` reads standard input
+    /// The backup file; `-` reads standard input
     pub file: PathBuf,
-    /// FILE is the name of a backup in S3, as `ringfort backups` lists it. The machine downloads it
+    /// FILE is the name of a backup in S3, as `ringfort backups` lists it; the node downloads the
+    /// backup itself
     #[arg(long)]
     pub s3: bool,
     /// FILE is the name of a backup on any of the machines, as `ringfort backups` lists it
     #[arg(long, conflicts_with = "s3")]
     pub listed: bool,
-    /// Only this bucket [default: everything, into a new cluster]
+    /// Restore only this bucket [default: everything, into a new cluster]
     #[arg(long, value_name = "NAME")]
     pub bucket: Option<String>,
     /// If the bucket exists, replace its content with that of the backup
     #[arg(long, requires = "bucket")]
     pub replace: bool,
-    /// The new cluster replaces the site at once. Otherwise it is a copy that contacts no server,
-    /// until `ringfort promote`
+    /// Make the restored cluster take over from the original at once. Otherwise it is a copy that
+    /// contacts no external server until `ringfort promote`
     #[arg(long, conflicts_with = "bucket")]
     pub promote: bool,
-    /// What the bucket is called here
+    /// Restore the bucket under this name
     #[arg(long = "as", value_name = "NAME", requires = "bucket")]
     pub called: Option<String>,
-    /// Leave out the values of this bucket, which comes back empty; may be repeated
+    /// Restore this bucket without its values; may be repeated
     #[arg(long, value_name = "BUCKET", conflicts_with = "bucket")]
     pub without: Vec<String>,
     /// Run none of the app's code until `ringfort app start`
     #[arg(long, conflicts_with = "without_app")]
     pub hold_app: bool,
-    /// Leave the app out, as when its signature is refused
+    /// Do not restore the app, for example if its signature is refused
     #[arg(long)]
     pub without_app: bool,
-    /// The file of age-keygen that opens an encrypted backup; the key is sent to the machine only
-    /// with --s3 or --listed
+    /// The private key file from age-keygen that decrypts the backup; the key is sent to the node
+    /// only with --s3 or --listed
     #[arg(long, value_name = "FILE")]
     pub key: Option<PathBuf>,
 }
@@ -113,7 +114,7 @@ pub async fn create(client: &Client, arguments: &BackupArguments) -> Done {
                 WallTime::now().as_millis(),
             );
             to.join(if is_encrypted {
-                name + backup::ENCRYPTED
+                name + backup::ENCRYPTED_SUFFIX
             } else {
                 name
             })
@@ -121,17 +122,18 @@ pub async fn create(client: &Client, arguments: &BackupArguments) -> Done {
         to => to.to_owned(),
     };
 
-    let receiving = Receiving {
+    let receiving = FileDownload {
         path: "/v1/backup",
         file: &file,
-        what: "backing up",
+        label: "backing up",
         privacy: Privacy::Secret,
         gzip: false,
     };
     transfer::receive(client, receiving).await
 }
 
-/// Returns the decrypted backup, and the public keys of the key file if it was encrypted.
+/// Returns the decrypted backup. If the backup was encrypted, also returns the public keys that
+/// belong to the key file.
 fn open_decrypted(
     RestoreArguments { file, key, .. }: &RestoreArguments,
 ) -> Result<(Source, Vec<String>), Failure> {
@@ -191,24 +193,30 @@ async fn list(client: &Client, as_json: bool) -> Done {
         return Ok(());
     }
 
-    let place = |is_own| if is_own { "S3" } else { "S3, other cluster" };
-    let in_s3 = s3
+    let s3_location = |is_this_cluster| {
+        if is_this_cluster {
+            "S3"
+        } else {
+            "S3, other cluster"
+        }
+    };
+    let s3_rows = s3
         .iter()
         .flatten()
         .flatten()
-        .map(|it| (place(it.of_this_cluster), &it.at, it.bytes, &it.name));
-    let local = machines.iter().flat_map(|machine| {
+        .map(|it| (s3_location(it.of_this_cluster), &it.at, it.bytes, &it.name));
+    let machine_rows = machines.iter().flat_map(|machine| {
         machine
             .backups
             .iter()
             .map(|it| (&*machine.machine, &it.at, it.bytes, &it.name))
     });
-    let rows: Vec<_> = in_s3.chain(local).collect();
+    let rows: Vec<_> = s3_rows.chain(machine_rows).collect();
     if !rows.is_empty() {
         print_fields(
             rows,
             &["WHERE", "MADE", "SIZE", "NAME"],
-            |(place, at, bytes, name)| (place, at, units::size(bytes), name),
+            |(location, at, bytes, name)| (location, at, units::size(bytes), name),
         );
     } else if s3.is_ok() {
         output::note(
@@ -265,13 +273,13 @@ fn request_for_listed_backup(arguments: &RestoreArguments) -> Result<(String, So
     };
 
     let json = serde_json::json!(request).to_string();
-    let list = if arguments.s3 {
+    let collection = if arguments.s3 {
         "s3-backups"
     } else {
         "backups"
     };
     let path = format!(
-        "/v1/{list}/{}/restore",
+        "/v1/{collection}/{}/restore",
         escape(arguments.file.as_os_str().as_encoded_bytes())
     );
     Ok((
@@ -311,9 +319,9 @@ pub async fn restore(client: &Client, arguments: &RestoreArguments, as_json: boo
         request_for_file(arguments)?
     };
 
-    let target = arguments.called.as_ref().or(arguments.bucket.as_ref());
+    let target_bucket = arguments.called.as_ref().or(arguments.bucket.as_ref());
     if arguments.replace
-        && let Some(name) = target
+        && let Some(name) = target_bucket
     {
         prompt::confirm(
             &format!("This discards all changes of bucket `{name}` since the backup."),
@@ -321,14 +329,14 @@ pub async fn restore(client: &Client, arguments: &RestoreArguments, as_json: boo
         )?;
     }
 
-    let job = Some(target.cloned().unwrap_or_default());
-    let sending = Sending {
+    let job = Some(target_bucket.cloned().unwrap_or_default());
+    let sending = FileUpload {
         path,
         source,
-        what: "the backup",
+        label: "the backup",
         plain: false,
-        rejected: None,
-        job,
+        rejected_file: None,
+        restore_name: job,
     };
     let report = transfer::send(client, sending)
         .await
@@ -390,7 +398,7 @@ pub async fn promote(client: &Client, as_json: bool) -> Done {
     }
 
     let response = client.request(Method::POST, "/v1/promote").await?;
-    output::answer(&response, as_json, |Promotion { was_copy }| {
+    output::print_response(&response, as_json, |Promotion { was_copy }| {
         output::note(if was_copy {
             "this cluster replaces the site; restored sinks and sources stay paused until you resume them"
         } else {

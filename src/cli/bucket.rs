@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::Value;
 
-use crate::client::{Client, choice, escape};
+use crate::client::{Client, escape, parse_flag_value};
 use crate::output::{Done, Failure};
 use crate::table::print_fields;
 use crate::{output, prompt};
@@ -24,28 +24,29 @@ pub enum BucketCommand {
     Ls,
     /// Show one bucket
     Show {
-        /// Its name
+        /// The bucket's name
         name: String,
     },
     /// Change a bucket
     Set(DefinitionArguments),
-    /// Remove a bucket and all its data. At a terminal it asks first, unless the bucket is empty
+    /// Remove a bucket and all its data. At a terminal, asks for confirmation unless the bucket is
+    /// empty
     #[command(visible_alias = "remove")]
     Rm {
-        /// Its name
+        /// The bucket's name
         name: String,
     },
 }
 
-/// A bucket and what is wanted of it.
+/// A bucket's name and the options to set.
 #[derive(Args, Debug)]
 pub struct DefinitionArguments {
-    /// Its name
+    /// The bucket's name
     name: String,
-    /// If a key is written twice at the same moment: `lww` keeps the last write, `siblings` keeps
-    /// both, `strong` puts them in one order, so compare-and-set holds. `map` merges the fields of
-    /// JSON objects. `register` gives each id one holder. `file` holds files of up to 1 GiB.
-    /// `queue` hands jobs to workers
+    /// How concurrent writes to a key are resolved: `lww` keeps the last write, `siblings` keeps
+    /// both, and `strong` orders them, so that compare-and-set works. `map` merges the fields of
+    /// JSON objects. `register` gives each id one holder at a time. `file` holds files of up to 1
+    /// GiB. `queue` hands jobs to workers
     #[arg(long)]
     kind: Option<String>,
     /// How many machines keep a copy of each value
@@ -63,15 +64,15 @@ pub struct DefinitionArguments {
     /// and `queue`
     #[arg(long)]
     ttl: Option<String>,
-    /// A label without an effect: losable, normal or critical
+    /// An informational label: losable, normal or critical
     #[arg(long)]
     class: Option<String>,
-    /// Make a field of a `map` bucket strong: exact, but only where a majority is. Repeat it for
-    /// more; it cannot change later
+    /// Make a field of a `map` bucket strongly consistent, which needs a majority of its copies;
+    /// may be repeated, and cannot be changed later
     #[arg(long = "field", value_name = "NAME=strong", value_parser = parse_field)]
     fields: Vec<(String, String)>,
-    /// `prefix` stores all keys with the same text before the first `/` together, such as the
-    /// readings of one device, so that a list of them is fast. It cannot change later [default:
+    /// With `prefix`, keys that share the text before the first `/` are stored together, so that
+    /// listing the readings of one device, for example, is fast; cannot be changed later [default:
     /// key]
     #[arg(long, value_name = "key|prefix")]
     partition_by: Option<String>,
@@ -95,9 +96,9 @@ impl DefinitionArguments {
             r: self.r,
             w: self.w,
             ttl: self.ttl.clone().map(|ttl| (ttl != "none").then_some(ttl)),
-            class: choice("--class", &self.class)?,
-            partition_by: choice("--partition-by", &self.partition_by)?,
-            fields: choice("--field", (!fields.is_empty()).then_some(fields))?,
+            class: parse_flag_value("--class", &self.class)?,
+            partition_by: parse_flag_value("--partition-by", &self.partition_by)?,
+            fields: parse_flag_value("--field", (!fields.is_empty()).then_some(fields))?,
         })
     }
 }
@@ -120,7 +121,8 @@ pub async fn bucket(client: &Client, command: &BucketCommand, as_json: bool) -> 
             ]
         }
         BucketCommand::Set(arguments) => {
-            // A node of 0.5.0 ignores the condition.
+            // Check that the bucket exists, because a node of release 0.5.0 ignores `If-Match` and
+            // would create it.
             let path = path(&arguments.name);
             client.request(Method::GET, &path).await?;
 
@@ -148,7 +150,7 @@ pub async fn bucket(client: &Client, command: &BucketCommand, as_json: bool) -> 
         }
     };
 
-    output::answer(&buckets.into(), as_json, print_buckets)
+    output::print_response(&buckets.into(), as_json, print_buckets)
 }
 
 /// Returns false only for a bucket that is known to be empty, missing or being restored.
@@ -159,7 +161,7 @@ async fn may_have_values(client: &Client, name: &str) -> Result<bool, Failure> {
         bucket => bucket?.kind,
     };
 
-    let (route, rows) = if kind == "file" {
+    let (route, rows_field) = if kind == "file" {
         ("files", "files")
     } else {
         ("kv", "keys")
@@ -172,7 +174,7 @@ async fn may_have_values(client: &Client, name: &str) -> Result<bool, Failure> {
         .await;
 
     let is_empty = |page: Value| {
-        page.get(rows)
+        page.get(rows_field)
             .and_then(Value::as_array)
             .is_some_and(Vec::is_empty)
             && page.get("next") == Some(&Value::Null)
@@ -200,11 +202,11 @@ fn print_buckets(buckets: Vec<BucketView>) {
         output::line(format_args!("{} is partitioned by prefix", bucket.name));
     }
     for bucket in buckets.into_iter().filter(|it| !it.fields.is_empty()) {
-        let strong: Vec<String> = bucket.fields.into_keys().collect();
+        let strong_fields: Vec<String> = bucket.fields.into_keys().collect();
         output::line(format_args!(
             "strong fields of {}: {}",
             bucket.name,
-            strong.join(", ")
+            strong_fields.join(", ")
         ));
     }
 }
@@ -219,7 +221,7 @@ mod tests {
     use super::format_ttl;
 
     #[test]
-    fn a_lifetime_is_shown_as_somebody_would_type_it() {
+    fn a_ttl_is_shown_in_the_largest_unit_that_divides_it() {
         let cases = [
             ("2592000000ms", "30d"),
             ("90000000ms", "25h"),
@@ -227,8 +229,8 @@ mod tests {
             ("1500ms", "1500ms"),
             ("0ms", "0ms"),
         ];
-        for (ttl, shown) in cases.into_iter().chain([("none", "none")]) {
-            assert_eq!(format_ttl(ttl), shown);
+        for (ttl, expected) in cases.into_iter().chain([("none", "none")]) {
+            assert_eq!(format_ttl(ttl), expected);
         }
     }
 }

@@ -17,7 +17,7 @@ use zip::ZipArchive;
 use crate::client::{Client, escape};
 use crate::output;
 use crate::output::{Done, Failure};
-use crate::table::{print_fields, shown};
+use crate::table::{format_field, print_fields};
 use ringfort_api::bundle::Bundles;
 use ringfort_base::exit::Exit;
 use ringfort_base::{checksum, codec, compressed, user_file};
@@ -27,34 +27,37 @@ pub mod summary;
 /// `ringfort bundle …`.
 #[derive(Subcommand, Debug)]
 pub enum BundleCommand {
-    /// Make one, with what all machines know, also of those that are gone
+    /// Create a support bundle with the diagnostics of all machines, including what they have
+    /// stored about lost machines
     Create(CreateArguments),
-    /// List what would be in it, and read one of its files
+    /// List the files that a bundle would contain, or print one of them
     Preview {
-        /// Print this file
+        /// Print this file of the bundle
         file: Option<String>,
         #[command(flatten)]
         choice: BundleSelection,
     },
-    /// Make one and send it to your vendor, to `support_url`, `support_mail` or the hub
+    /// Create a bundle and send it to your vendor through `support_url`, `support_mail` or the
+    /// vendor's hub
     Send {
         #[command(flatten)]
         choice: BundleSelection,
-        /// Mail only this part again, where it did not arrive
+        /// Mail only this part again, if it did not arrive
         #[arg(long, value_name = "NUMBER", requires = "id")]
         part: Option<usize>,
         /// Keep a copy in this new file
         #[arg(short, long, value_name = "FILE")]
         output: Option<PathBuf>,
     },
-    /// List which bundle went when to whom
+    /// List the bundles that were sent, with their times and recipients
     History,
-    /// Print the summary that this site sends to its vendor's hub, or the one in a file from a site
+    /// Print the summary that this site sends to its vendor's hub, or extract the summary from a
+    /// file that a site has sent
     Summary {
         /// A bundle, all its parts, or the attachment of a mailed summary
         #[arg(value_name = "FILE")]
         files: Vec<PathBuf>,
-        /// Your private key, as age-keygen made it, if the file is encrypted
+        /// Your private key file from age-keygen, if the file is encrypted
         #[arg(short, long, value_name = "FILE", requires = "files")]
         key: Option<PathBuf>,
     },
@@ -64,10 +67,10 @@ pub enum BundleCommand {
         /// standard input
         #[arg(value_name = "FILE", required = true)]
         bundle: Vec<PathBuf>,
-        /// Your private key, as age-keygen made it, where the bundle is encrypted
+        /// Your private key file from age-keygen, if the bundle is encrypted
         #[arg(short, long, value_name = "FILE")]
         key: Option<PathBuf>,
-        /// Where to [default: beside it]
+        /// The directory to unpack into [default: next to the bundle]
         #[arg(short, long, value_name = "DIR")]
         output: Option<PathBuf>,
     },
@@ -76,7 +79,7 @@ pub enum BundleCommand {
 /// `ringfort mail …`.
 #[derive(Subcommand, Debug)]
 pub enum MailCommand {
-    /// Send a mail, to see whether alarms would arrive
+    /// Send a test mail, to check that alarm mails would arrive
     Test,
 }
 
@@ -89,24 +92,26 @@ pub async fn mail(client: &Client, MailCommand::Test: &MailCommand) -> Done {
 /// `ringfort bundle create`.
 #[derive(Args, Debug)]
 pub struct CreateArguments {
-    /// The new file; `-` writes to standard output [default: by machine and time]
+    /// The file to create; `-` writes to standard output [default: named after the machine and the
+    /// time]
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
     #[command(flatten)]
     choice: BundleSelection,
 }
 
-/// Which bundle.
+/// Selects an existing bundle, or the options for a new bundle.
 #[derive(Args, Debug)]
 pub struct BundleSelection {
-    /// Take this one, which `preview` has shown, and make no new one
+    /// Use the existing bundle with this ID, as `preview` prints it, instead of creating a new
+    /// bundle
     #[arg(long, conflicts_with_all = ["small", "hide_names"])]
     id: Option<String>,
-    /// Small enough for a mail
+    /// Make the bundle small enough to send by mail
     #[arg(long)]
     small: bool,
-    /// Use pseudonyms for names and addresses; a file beside it, which stays here, says what they
-    /// stand for
+    /// Replace names and addresses with pseudonyms; the mapping is saved in a separate local file
+    /// and is not sent
     #[arg(long)]
     hide_names: bool,
 }
@@ -136,19 +141,19 @@ pub async fn bundle(client: &Client, command: &BundleCommand, as_json: bool) -> 
 /// Returns the bundle that `--id` names, or creates a new one.
 pub(crate) async fn find_or_create(
     client: &Client,
-    choice: &BundleSelection,
+    selection: &BundleSelection,
 ) -> Result<BundleView, Failure> {
-    let Some(id) = &choice.id else {
+    let Some(id) = &selection.id else {
         output::note("asking all machines ...");
         let options = BundleOptions {
-            small: choice.small,
-            hide_names: choice.hide_names,
+            small: selection.small,
+            hide_names: selection.hide_names,
         };
         return output::read(&client.post("/v1/debug/bundle", &options).await?);
     };
 
     let stored: Bundles = client.get("/v1/debug/bundles").await?;
-    let missing = || {
+    let not_found = || {
         Failure::new(
             Exit::NoInput,
             format!("this machine does not keep bundle {id}; make a new one"),
@@ -158,21 +163,21 @@ pub(crate) async fn find_or_create(
         .bundles
         .into_iter()
         .find(|bundle| bundle.id == *id)
-        .ok_or_else(missing)
+        .ok_or_else(not_found)
 }
 
 async fn send(
     client: &Client,
-    choice: &BundleSelection,
+    selection: &BundleSelection,
     part: Option<usize>,
-    copy: Option<&Path>,
+    copy_path: Option<&Path>,
 ) -> Done {
-    let bundle = find_or_create(client, choice).await?;
+    let bundle = find_or_create(client, selection).await?;
     let id = &bundle.id;
-    if let Some(copy) = copy {
-        download(client, id, copy).await?;
+    if let Some(copy_path) = copy_path {
+        download(client, id, copy_path).await?;
     }
-    save_pseudonyms(&bundle, copy)?;
+    save_pseudonyms(&bundle, copy_path)?;
 
     let part = part.map(|part| format!("?part={part}")).unwrap_or_default();
     client
@@ -182,22 +187,22 @@ async fn send(
         )
         .await?;
 
-    let print = if copy.is_some_and(user_file::is_stdout) {
+    let print = if copy_path.is_some_and(user_file::is_stdout) {
         output::note
     } else {
         output::line
     };
-    let sends_to = client
+    let recipient = client
         .get::<Bundles>("/v1/debug/bundles")
         .await
         .ok()
         .and_then(|it| it.sends_to);
-    let to = sends_to
+    let recipient_suffix = recipient
         .as_ref()
         .map(|it| format!(" to {}", it.to))
         .unwrap_or_default();
-    print(format!("bundle {id} is on its way{to}"));
-    if sends_to.is_some_and(|it| !it.is_vendor) {
+    print(format!("bundle {id} is on its way{recipient_suffix}"));
+    if recipient.is_some_and(|it| !it.is_vendor) {
         output::note(
             "no support address is set, so it goes to those who get alarms; set `support_mail` or `support_url`",
         );
@@ -243,34 +248,34 @@ async fn create(client: &Client, arguments: &CreateArguments, as_json: bool) -> 
     Ok(())
 }
 
-async fn download(client: &Client, id: &str, to: &Path) -> Done {
+async fn download(client: &Client, id: &str, destination: &Path) -> Done {
     let response = client
         .send_get(&format!("/v1/debug/bundles/{}", escape(id.as_bytes())))
         .await?;
-    write_new(to, &response.bytes().await?)
+    write_new(destination, &response.bytes().await?)
 }
 
-/// Saves the table of pseudonyms, if the bundle has any. Without it the site cannot understand the
-/// vendor's reply.
-pub(crate) fn save_pseudonyms(bundle: &BundleView, beside: Option<&Path>) -> Done {
+/// Saves the bundle's table of pseudonyms, if any, next to `bundle_path`. Without the table, the
+/// site cannot understand the vendor's reply.
+pub(crate) fn save_pseudonyms(bundle: &BundleView, bundle_path: Option<&Path>) -> Done {
     if bundle.names.is_empty() {
         return Ok(());
     }
 
-    let stem = beside
+    let stem = bundle_path
         .filter(|path| !user_file::is_stream(path))
         .map(|path| path.with_extension(""));
     let stem = stem.unwrap_or_else(|| format!("ringfort-{}", bundle.id).into());
-    let names = user_file::with_suffix(&stem, ".names.json");
+    let names_path = user_file::with_suffix(&stem, ".names.json");
 
     let table = json!(bundle.names).to_string();
-    if !fs::read_to_string(&names).is_ok_and(|stored| stored == table) {
-        write_new(&names, table.as_bytes())?;
+    if !fs::read_to_string(&names_path).is_ok_and(|stored| stored == table) {
+        write_new(&names_path, table.as_bytes())?;
     }
 
     output::note(format_args!(
         "{} says what the pseudonyms stand for: keep it here",
-        names.display()
+        names_path.display()
     ));
     Ok(())
 }
@@ -281,11 +286,11 @@ fn write_new(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
 
 async fn preview(
     client: &Client,
-    choice: &BundleSelection,
+    selection: &BundleSelection,
     file: Option<&str>,
     as_json: bool,
 ) -> Done {
-    let bundle = find_or_create(client, choice).await?;
+    let bundle = find_or_create(client, selection).await?;
     output::note(format_args!(
         "with `--id {}`, preview, create and send take this same bundle",
         bundle.id
@@ -326,7 +331,7 @@ pub fn open(paths: &[PathBuf], key: Option<&Path>, output: Option<&Path>) -> Don
         ))
     };
 
-    // Some browsers unpack a download.
+    // Accept a directory too, because some browsers unpack a download.
     let mut zip = if path.is_dir() {
         None
     } else {
@@ -347,46 +352,46 @@ pub fn open(paths: &[PathBuf], key: Option<&Path>, output: Option<&Path>) -> Don
             .map_err(|error| bad_data(format!("{name}: {error}")))
     };
 
-    let listing = read("manifest.json")?;
+    let manifest_bytes = read("manifest.json")?;
     let manifest: Value =
-        serde_json::from_slice(&listing).map_err(|error| bad_data(error.to_string()))?;
+        serde_json::from_slice(&manifest_bytes).map_err(|error| bad_data(error.to_string()))?;
 
-    let mut files = vec![("manifest.json".to_owned(), listing)];
-    for listed in manifest
+    let mut files = vec![("manifest.json".to_owned(), manifest_bytes)];
+    for manifest_entry in manifest
         .pointer("/files")
         .and_then(Value::as_array)
         .into_iter()
         .flatten()
     {
-        let name = shown(listed.get("path"));
-        let expected_sha256 = shown(listed.get("sha256"));
+        let name = format_field(manifest_entry.get("path"));
+        let expected_sha256 = format_field(manifest_entry.get("sha256"));
         if expected_sha256.is_empty() {
             continue;
         }
 
-        let changed = || bad_data(format!("{name} is not what was packed"));
+        let mismatch = || bad_data(format!("{name} is not what was packed"));
         if name.split('/').any(|part| ["", ".", ".."].contains(&part)) {
-            return Err(changed());
+            return Err(mismatch());
         }
 
         let bytes = read(&name)?;
         if codec::hex(&checksum::sha256(&[&bytes])) != expected_sha256 {
-            return Err(changed());
+            return Err(mismatch());
         }
         files.push((name, bytes));
     }
 
-    let to = output.map_or_else(|| directory_for(path), Path::to_owned);
-    let is_already_unpacked = zip.is_none() && to == *path;
+    let output_dir = output.map_or_else(|| directory_for(path), Path::to_owned);
+    let is_already_unpacked = zip.is_none() && output_dir == *path;
     if !is_already_unpacked {
         for (name, bytes) in files {
-            let file = to.join(name);
+            let file = output_dir.join(name);
             user_file::write_with_directories(&file, &bytes)
                 .map_err(|error| Failure::io(file.display(), &error))?;
         }
     }
 
-    show_report(&to.join("report.html"));
+    show_report(&output_dir.join("report.html"));
     Ok(())
 }
 
@@ -400,8 +405,8 @@ fn open_archive(
         .map_err(|error| bad_data(format!("this is no whole bundle ({error})")))
 }
 
-/// Joins the parts of a file, and removes gzip and encryption. A plain file needs no key, and
-/// ignores one.
+/// Joins the parts of a file, and removes gzip and encryption. `key` is ignored if the file is not
+/// encrypted.
 fn read_plain(
     parts: &[PathBuf],
     key: Option<&Path>,
@@ -416,7 +421,7 @@ fn read_plain(
         {
             Ok(_) => bytes.extend(plain),
             Err(error) if bytes.is_empty() => return Err(bad_data(error.to_string())),
-            // A later part may begin like gzip by chance.
+            // A later part may start with gzip's magic number by chance.
             Err(_) => bytes.extend(&part),
         }
     }
@@ -467,7 +472,7 @@ fn show_report(report: &Path) {
     }
 }
 
-/// Why files are not all the parts of one bundle.
+/// Why the given files are not the complete set of one bundle's parts.
 #[derive(Debug, thiserror::Error)]
 enum PartsError {
     #[error("{path} is not one of the {count} parts of {bundle}")]
@@ -477,12 +482,12 @@ enum PartsError {
         bundle: String,
     },
     #[error(
-        "missing: part {} of {count}; ask the site for `ringfort bundle send --id {id} --part {first}`",
+        "missing: part {} of {count}; ask the site for `ringfort bundle send --id {id} --part {first_missing}`",
         join_numbers(.missing)
     )]
     Missing {
         missing: Vec<u16>,
-        first: u16,
+        first_missing: u16,
         count: u16,
         id: String,
     },
@@ -501,19 +506,20 @@ fn sort_parts(paths: &[PathBuf]) -> Result<Vec<PathBuf>, PartsError> {
         .collect();
     let Some(numbered @ [((bundle, count, _), _), ..]) = numbered.as_deref() else {
         let mut paths = paths.to_vec();
-        // Streams keep their order, because the shell numbers process substitutions downwards.
+        // Do not sort streams, because the shell numbers process substitutions (`/dev/fd/63`) in
+        // descending order.
         if !paths.iter().any(|path| user_file::is_stream(path)) {
             paths.sort_unstable();
         }
         return Ok(paths);
     };
 
-    if let Some((_, other)) = numbered
+    if let Some((_, stray_path)) = numbered
         .iter()
-        .find(|((name, of, _), _)| (name, of) != (bundle, count))
+        .find(|((name, part_count, _), _)| (name, part_count) != (bundle, count))
     {
         return Err(PartsError::OtherBundle {
-            path: PathBuf::clone(other),
+            path: PathBuf::clone(stray_path),
             count: *count,
             bundle: (*bundle).to_owned(),
         });
@@ -526,14 +532,14 @@ fn sort_parts(paths: &[PathBuf]) -> Result<Vec<PathBuf>, PartsError> {
     let missing: Vec<u16> = (1..=*count)
         .filter(|number| !parts.contains_key(number))
         .collect();
-    let Some(&first) = missing.first() else {
+    let Some(&first_missing) = missing.first() else {
         return Ok(parts.into_values().cloned().collect());
     };
 
     let id = bundle.strip_prefix("ringfort-").unwrap_or(bundle);
     Err(PartsError::Missing {
         missing,
-        first,
+        first_missing,
         count: *count,
         id: id.to_owned(),
     })

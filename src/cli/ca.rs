@@ -1,5 +1,5 @@
-//! `ringfort ca`: the certificate of the cluster's authority, for clients that should trust it, and
-//! its replacement.
+//! `ringfort ca`: prints or fetches the certificate of the cluster's certificate authority (CA) for
+//! clients that should trust it, and replaces the CA.
 
 use std::path::{Path, PathBuf};
 
@@ -31,45 +31,45 @@ pub struct CaArguments {
     show: ShowArguments,
 }
 
-/// What to do with it.
+/// The subcommands of `ringfort ca`.
 #[derive(Subcommand, Debug)]
 pub enum CaCommand {
-    /// Print it (also without this word)
+    /// Print the CA certificate (the default subcommand)
     Show(ShowArguments),
-    /// Fetch it from another machine, and check its fingerprint
+    /// Fetch the CA certificate from another machine, and check its fingerprint
     Fetch(FetchArguments),
-    /// Show how far its replacement is, and whether the machines' keys are pinned
+    /// Show the progress of a CA replacement, and whether the machines' keys are pinned
     Status,
-    /// Replace it, step 1: make a new authority; `ringfort ca` then prints both
+    /// Replace the CA, step 1: create a new CA; `ringfort ca` then prints both certificates
     Prepare,
-    /// Step 2: use the new authority; a device that lacks it can no longer connect, and there is no
-    /// way back
+    /// Step 2: switch to the new CA; devices without its certificate can no longer connect, and
+    /// this cannot be undone
     Switch,
-    /// Step 3: stop trusting the old authority
+    /// Step 3: stop trusting the old CA
     Finish,
-    /// Forget a prepared authority, before the switch
+    /// Discard the prepared CA; possible only before the switch
     Cancel,
 }
 
-/// How to print it.
+/// The options of `ringfort ca show`.
 #[derive(Args, Debug)]
 pub struct ShowArguments {
-    /// Print its SHA-256 instead, to be read to somebody
+    /// Print the certificate's SHA-256 fingerprint instead, for somebody to compare
     #[arg(long)]
     fingerprint: bool,
-    /// During a replacement, print only the new one
+    /// During a CA replacement, print only the new certificate
     #[arg(long)]
     new: bool,
 }
 
-/// How to fetch it. `--url` says from where.
+/// The options of `ringfort ca fetch`. The global `--url` names the node.
 #[derive(Args, Debug)]
 pub struct FetchArguments {
-    /// The fingerprint that `ringfort ca --fingerprint` prints on that machine; during a
-    /// replacement, repeat it for the other one
+    /// The fingerprint that `ringfort ca --fingerprint` prints on that machine; during a CA
+    /// replacement, give this option once for each CA
     #[arg(long, value_name = "SHA256", required = true)]
     fingerprint: Vec<String>,
-    /// Where to put it [default: standard output]
+    /// The file to write [default: standard output]
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
 }
@@ -89,18 +89,26 @@ pub async fn ca(arguments: &CaArguments, global: &Global, config: &Config) -> Do
                 .show("/v1/ca/status", global.json, print_status)
                 .await
         }
-        Some(CaCommand::Prepare) => replace(&client()?, TrustStep::Prepare, global.json).await,
-        Some(CaCommand::Switch) => replace(&client()?, TrustStep::Switch, global.json).await,
-        Some(CaCommand::Finish) => replace(&client()?, TrustStep::Finish, global.json).await,
-        Some(CaCommand::Cancel) => replace(&client()?, TrustStep::Cancel, global.json).await,
+        Some(CaCommand::Prepare) => {
+            run_replacement_step(&client()?, TrustStep::Prepare, global.json).await
+        }
+        Some(CaCommand::Switch) => {
+            run_replacement_step(&client()?, TrustStep::Switch, global.json).await
+        }
+        Some(CaCommand::Finish) => {
+            run_replacement_step(&client()?, TrustStep::Finish, global.json).await
+        }
+        Some(CaCommand::Cancel) => {
+            run_replacement_step(&client()?, TrustStep::Cancel, global.json).await
+        }
     }
 }
 
-async fn replace(client: &Client, step: TrustStep, as_json: bool) -> Done {
+async fn run_replacement_step(client: &Client, step: TrustStep, as_json: bool) -> Done {
     let status = client
         .request(Method::POST, &format!("/v1/ca/{}", step.name()))
         .await?;
-    output::answer(&status, as_json, print_status)?;
+    output::print_response(&status, as_json, print_status)?;
 
     let message =
         "the step has begun, and each machine does it when it is up; the same command waits again";
@@ -120,8 +128,9 @@ fn print_status(status: AuthorityStatus) {
             names.join(", ")
         })
     };
-    let is_pending = |new: &String| {
-        *new != status.fingerprint && status.step.as_deref() != Some(TrustStep::Cancel.name())
+    let is_pending = |new_fingerprint: &String| {
+        *new_fingerprint != status.fingerprint
+            && status.step.as_deref() != Some(TrustStep::Cancel.name())
     };
 
     let rows = [
@@ -162,11 +171,11 @@ async fn show(arguments: &ShowArguments, global: &Global, config: &Config) -> Do
                 && !connect::has_explicit_url(global)
                 && !arguments.new =>
         {
-            let current = std::fs::read_to_string(connect::authority_path(&config.data()))
+            let current_pem = std::fs::read_to_string(connect::authority_path(&config.data_dir()))
                 .map_err(|_unreadable| failure)?;
-            let other = replacement::other(&config.data().join("identity"));
-            current
-                + &other
+            let other_pem = replacement::second_authority(&config.data_dir().join("identity"));
+            current_pem
+                + &other_pem
                     .map_err(|error| Failure::new(Exit::Io, error))?
                     .unwrap_or_default()
         }
@@ -216,7 +225,7 @@ async fn fetch(arguments: &FetchArguments, global: &Global) -> Done {
     }
 
     // This request carries no token, because it is the first contact with the node.
-    let pem = download_pem(&Client::new(target, None).trusting(trust), "/v1/ca").await?;
+    let pem = download_pem(&Client::new(target, None).with_trust(trust), "/v1/ca").await?;
     let pem = select_by_fingerprint(&pem, &arguments.fingerprint)?;
 
     match arguments
@@ -229,8 +238,8 @@ async fn fetch(arguments: &FetchArguments, global: &Global) -> Done {
     }
 }
 
-/// Returns only the certificates whose fingerprints the user gave. An authority may be replaced
-/// because its key is stolen, so its connection cannot vouch for the next one.
+/// Returns only the certificates whose fingerprints the user gave. A CA may be replaced because its
+/// key was stolen, so a connection verified by the old CA cannot vouch for the new CA.
 fn select_by_fingerprint(received_pem: &str, fingerprints: &[String]) -> Result<String, Failure> {
     let certificates: Vec<&str> = received_pem
         .split_inclusive("-----END CERTIFICATE-----\n")
@@ -238,13 +247,13 @@ fn select_by_fingerprint(received_pem: &str, fingerprints: &[String]) -> Result<
         .collect();
 
     let find = |fingerprint: &String| {
-        let found = trust::parse(fingerprint).and_then(|fingerprint| {
+        let matching_pem = trust::parse(fingerprint).and_then(|fingerprint| {
             certificates
                 .iter()
                 .copied()
                 .find(|it| replacement::sha256(it) == Some(fingerprint))
         });
-        found.ok_or_else(|| {
+        matching_pem.ok_or_else(|| {
             Failure::new(
                 Exit::Denied,
                 format!("the node sent another authority than {fingerprint}; nothing was written"),

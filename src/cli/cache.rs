@@ -1,4 +1,5 @@
-//! `ringfort cache`: prints a cached result, and runs a command to compute a missing one.
+//! `ringfort cache`: prints a cached result. On a cache miss, it runs a command to compute the
+//! result.
 
 use std::process::{Command, Stdio};
 
@@ -11,17 +12,18 @@ use crate::output::{Done, Failure};
 use ringfort_base::exit::Exit;
 use ringfort_net::client::full_body;
 
+/// On a miss, the node returns a ticket in this header. The client stores the result with it.
 const TICKET_HEADER: &str = "ringfort-ticket";
-/// Limits how often a result is computed while its sources keep changing.
+/// Limits how often a result is recomputed while the keys that it depends on keep changing.
 const ATTEMPTS_MAX: usize = 5;
 
 #[derive(Args, Debug)]
 pub struct CacheArguments {
-    /// The bucket of the results
+    /// The bucket that holds the cached results
     bucket: String,
     /// The id of this result
     id: String,
-    /// A key that the result depends on; repeat it for each
+    /// A key that the result depends on; may be repeated
     #[arg(long, value_name = "BUCKET/KEY")]
     of: Vec<String>,
     /// How long a new result is kept [default: the bucket's TTL]
@@ -34,22 +36,23 @@ pub struct CacheArguments {
 
 fn compute(command: &[String]) -> Result<Vec<u8>, Failure> {
     let program = command.first().map_or("", String::as_str);
-    let finished = Command::new(program)
+    let process_output = Command::new(program)
         .args(command.iter().skip(1))
         .stderr(Stdio::inherit())
         .output();
-    let finished = finished.map_err(|error| Failure::io(program, &error))?;
+    let process_output = process_output.map_err(|error| Failure::io(program, &error))?;
 
-    if !finished.status.success() {
+    if !process_output.status.success() {
         return Err(Failure::bad_data(format!(
             "{program} failed ({}); nothing was stored",
-            finished.status
+            process_output.status
         )));
     }
-    Ok(finished.stdout)
+    Ok(process_output.stdout)
 }
 
-/// Computes and stores a result. Returns `None` if a source has changed meanwhile.
+/// Computes and stores a result. Returns `None` if a key that the result depends on has changed
+/// meanwhile.
 async fn compute_and_store(
     client: &Client,
     path: &str,

@@ -1,5 +1,5 @@
-//! Sends the requests of commands to a node: over TLS, plain TCP on this machine, or the control
-//! socket. It turns each refusal into a message and an exit status.
+//! The CLI's HTTP client. It reaches a node over TLS, over plain TCP on this machine, or through
+//! the control socket, and turns each error response into a message and an exit status.
 
 use std::ops::Deref;
 use std::path::PathBuf;
@@ -33,14 +33,14 @@ const DEFAULT_PORT: u16 = 7480;
 /// Limits a response that is read into memory, such as a list page, a value or a report.
 const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// How long [`Client::update`] competes with other changes of the same definition.
+/// How long [`Client::update`] retries when concurrent changes to the same definition conflict.
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(30);
 const UPDATE_RETRY_FIRST: Duration = Duration::from_millis(20);
 const UPDATE_RETRY_MAX: Duration = Duration::from_secs(1);
 
 const JSON_BODY: (&str, &str) = ("content-type", "application/json");
 const CONDITION_FAILED: &str = "condition_failed";
-/// Keeps a `PUT` from replacing what somebody has just created.
+/// The header that keeps a `PUT` from overwriting a resource that somebody has just created.
 pub(crate) const IF_ABSENT: (&str, &str) = ("if-none-match", "*");
 
 /// The bytes to escape in a path segment or query value: all but the unreserved characters.
@@ -130,16 +130,19 @@ pub(crate) fn with_segments(base: &str, segments: &[&str]) -> String {
 
 /// Appends the parameters that have a value to `path` as an escaped query.
 pub(crate) fn with_query(path: &str, parameters: &[(&str, Option<&str>)]) -> String {
-    let given = parameters
+    let pairs = parameters
         .iter()
         .filter_map(|(name, value)| Some(format!("{name}={}", escape(value.as_ref()?.as_bytes()))));
-    format!("{path}?{}", given.collect::<Vec<_>>().join("&"))
+    format!("{path}?{}", pairs.collect::<Vec<_>>().join("&"))
 }
 
 /// Parses the value of a flag as an enum of the API. An invalid value gets the same exit status as
 /// if the node had refused it.
-pub(crate) fn choice<T: DeserializeOwned>(flag: &str, given: impl Serialize) -> Result<T, Failure> {
-    T::deserialize(json!(given))
+pub(crate) fn parse_flag_value<T: DeserializeOwned>(
+    flag: &str,
+    value: impl Serialize,
+) -> Result<T, Failure> {
+    T::deserialize(json!(value))
         .map_err(|error| Failure::bad_data(format!("{flag}: {error}; nothing was changed")))
 }
 
@@ -163,7 +166,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// Creates a client. For a TLS target, also call [`Self::trusting`].
+    /// Creates a client. For a TLS target, also call [`Self::with_trust`].
     pub fn new(target: Target, token: Option<Redacted<String>>) -> Self {
         Self {
             target,
@@ -179,7 +182,7 @@ impl Client {
 
     /// Sets how the node's TLS certificate is verified.
     #[must_use]
-    pub fn trusting(self, trust: Trust) -> Self {
+    pub fn with_trust(self, trust: Trust) -> Self {
         Self {
             trust: Some(trust),
             ..self
@@ -187,7 +190,7 @@ impl Client {
     }
 
     /// Returns a client for another node of the same cluster, with the same token and trust.
-    pub fn at(&self, target: Target) -> Self {
+    pub fn with_target(&self, target: Target) -> Self {
         Self {
             target,
             ..self.clone()
@@ -202,7 +205,7 @@ impl Client {
             config.resumption = rustls::client::Resumption::disabled();
             Trust {
                 config: Arc::new(config),
-                whom: trust.whom.clone(),
+                authority_description: trust.authority_description.clone(),
             }
         };
         Self {
@@ -231,7 +234,7 @@ impl Client {
         self.open().await?.send(method, path, headers, body).await
     }
 
-    /// Opens a connection for many requests, one after the other.
+    /// Opens a connection that can send many requests, one after the other.
     pub async fn open(&self) -> Result<Connection, Failure> {
         let stream: Box<dyn Stream> = match &self.target {
             Target::Tcp(host, port) => Box::new(self.connect_tcp(host, *port).await?),
@@ -274,11 +277,11 @@ impl Client {
     }
 
     async fn connect_tls(&self, host: &str, port: u16) -> Result<Box<dyn Stream>, Failure> {
-        let refused = |exit, reason: String| {
+        let tls_failure = |exit, reason: String| {
             Failure::new(exit, format!("{}: {reason}; nothing was sent", self.target))
         };
         let no_trust = || {
-            refused(
+            tls_failure(
                 Exit::Usage,
                 "there is no authority to check it by; give --ca FILE".to_owned(),
             )
@@ -290,7 +293,7 @@ impl Client {
             .trim_end_matches(']')
             .to_owned();
         let name = ServerName::try_from(bare_host)
-            .map_err(|error| refused(Exit::Usage, error.to_string()))?;
+            .map_err(|error| tls_failure(Exit::Usage, error.to_string()))?;
 
         let stream = self.connect_tcp(host, port).await?;
         client::tls_handshake(stream, Arc::clone(&trust.config), name)
@@ -299,7 +302,10 @@ impl Client {
                 if error.kind() == io::ErrorKind::TimedOut {
                     return self.unreachable(&error);
                 }
-                refused(Exit::Denied, trust::explain(&error, host, &trust.whom))
+                tls_failure(
+                    Exit::Denied,
+                    trust::explain(&error, host, &trust.authority_description),
+                )
             })
     }
 
@@ -351,14 +357,14 @@ impl Client {
         self.send_get(path).await?.bytes().await
     }
 
-    /// Sends a `GET`, and prints the response as [`output::answer`] does.
+    /// Sends a `GET`, and prints the response as [`output::print_response`] does.
     pub(crate) async fn show<T: DeserializeOwned>(
         &self,
         path: &str,
         as_json: bool,
         print: impl FnOnce(T),
     ) -> Done {
-        output::answer(&self.request(Method::GET, path).await?, as_json, print)
+        output::print_response(&self.request(Method::GET, path).await?, as_json, print)
     }
 
     pub(crate) async fn delete(&self, path: &str) -> Result<Value, Failure> {
@@ -375,8 +381,8 @@ impl Client {
         self.send_json(Method::PUT, path, body).await?.json().await
     }
 
-    /// Sends the `PUT` of a `create` command, and prints `warning` if the resource existed. That is
-    /// no failure, because scripts repeat `create` to change a definition.
+    /// Sends the `PUT` of a `create` command, and prints `warning` if the resource existed. An
+    /// existing resource is not an error, because scripts repeat `create` to change a definition.
     pub(crate) async fn create(
         &self,
         path: &str,
@@ -390,8 +396,9 @@ impl Client {
         response.json().await
     }
 
-    /// Reads a definition, and replaces it by the result of `change`. If somebody else changes it
-    /// in between, both steps are repeated. Returns the replaced definition and the response.
+    /// Reads a definition, and replaces it with the result of `change`. If somebody else modifies
+    /// the definition in between, both steps are repeated. Returns the old definition and the
+    /// response.
     pub(crate) async fn update<T: DeserializeOwned, D: Serialize>(
         &self,
         path: &str,
@@ -405,7 +412,7 @@ impl Client {
             let etag = response.header("etag").map(str::to_owned);
             let current = response.json().await?;
 
-            // Only a release before 0.6.0 sends no ETag, and it ignores the condition.
+            // Only nodes before release 0.6.0 send no ETag, and they ignore the condition.
             let condition = ("if-match", etag.as_deref().unwrap_or("*"));
             match self
                 .put_if(path, condition, &change(read(&current)?)?)
@@ -414,14 +421,15 @@ impl Client {
                 Err(failure) if failure.has_code(CONDITION_FAILED) && time::mono() < deadline => {
                     let random =
                         rng::nonzero_u64().map_err(|error| Failure::io("randomness", &error))?;
-                    tokio::time::sleep(backoff.wait(random)).await;
+                    tokio::time::sleep(backoff.next_delay(random)).await;
                 }
                 result => return Ok((read(&current)?, result?)),
             }
         }
     }
 
-    /// Sends a `PUT` that does not create what somebody has just removed.
+    /// Sends a `PUT` that fails if the resource does not exist, so that it cannot recreate a
+    /// resource that somebody has just removed.
     pub(crate) async fn put_existing(
         &self,
         path: &str,
@@ -544,7 +552,7 @@ impl NodeResponse {
 }
 
 /// Converts a problem document that is embedded in a response into a failure.
-pub fn refused(problem: &Value) -> Failure {
+pub fn failure_from_problem(problem: &Value) -> Failure {
     let status = read(problem)
         .ok()
         .and_then(|it: ProblemDocument| StatusCode::from_u16(it.status).ok());

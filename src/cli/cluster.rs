@@ -15,7 +15,7 @@ use ringfort_api::cluster::{
 };
 use ringfort_api::ring::PauseRequest;
 use ringfort_base::exit::Exit;
-use ringfort_base::listen::EVERYWHERE;
+use ringfort_base::listen::WILDCARD_URL;
 use ringfort_base::units;
 use ringfort_cluster::join::Invitation;
 use ringfort_cluster::locate::KeyLocation;
@@ -35,20 +35,20 @@ pub struct MembersArguments {
 /// The subcommands of `ringfort members`.
 #[derive(Subcommand, Debug)]
 pub enum MembersCommand {
-    /// List all machines (also without this word)
+    /// List all machines (the default subcommand)
     #[command(visible_alias = "list")]
     Ls,
     /// Show one machine
     Show {
-        /// Its number or name
+        /// The machine's number or name
         node: String,
     },
-    /// Remove a machine that never comes back; `ringfort leave` takes out a running one
+    /// Remove a machine that is permanently lost; for a running machine, use `ringfort leave`
     #[command(visible_alias = "remove")]
     Rm(RemoveArguments),
-    /// Give the new addresses of machines that the others cannot find any more
+    /// Tell the cluster the new addresses of machines that it can no longer reach
     Find {
-        /// HOST or HOST:PORT of each
+        /// The new address of each machine, as HOST or HOST:PORT
         #[arg(required = true, value_name = "ADDRESS")]
         addresses: Vec<String>,
     },
@@ -57,7 +57,7 @@ pub enum MembersCommand {
 /// `ringfort ring`.
 #[derive(Args, Debug)]
 pub struct RingArguments {
-    /// Every partition with its owners
+    /// Also list every partition with its owners
     #[arg(long)]
     partitions: bool,
     #[command(subcommand)]
@@ -69,14 +69,14 @@ pub struct RingArguments {
 pub enum RingCommand {
     /// Pause the copying of data between machines
     Pause {
-        /// Why, for whoever looks at the cluster
+        /// The reason for the pause, which is shown to other operators
         #[arg(long)]
         reason: Option<String>,
-        /// How long, such as 30m, 72h at most
+        /// How long to pause, such as 30m; at most 72h
         #[arg(long = "for", default_value = "1h")]
         lasts: String,
     },
-    /// Continue the copying
+    /// Resume the copying of data between machines
     Resume,
 }
 
@@ -92,19 +92,19 @@ pub struct WhereArguments {
 /// `ringfort leave`.
 #[derive(Args, Debug)]
 pub struct LeaveArguments {
-    /// Its number or name [default: the machine that is asked]
+    /// The machine's number or name [default: the machine that this command connects to]
     node: Option<String>,
 }
 
 /// `ringfort remove`.
 #[derive(Args, Debug)]
 pub struct RemoveArguments {
-    /// Its number or name
+    /// The machine's number or name
     node: String,
-    /// Confirm that it will never come back; needed if it was up within the last hour
+    /// Confirm that the machine will never come back; needed if it was up within the last hour
     #[arg(long)]
     gone_for_good: bool,
-    /// Remove it even if confirmed writes are lost with it
+    /// Remove the machine even if acknowledged writes are lost with it
     #[arg(long)]
     accept_loss: bool,
 }
@@ -112,15 +112,17 @@ pub struct RemoveArguments {
 /// `ringfort replace`.
 #[derive(Args, Debug)]
 pub struct ReplaceArguments {
-    /// The machine that goes, by number or name
+    /// The machine to replace, by number or name
     old: String,
-    /// The new machine, if it has joined already and stores no data yet [default: the machine that
-    /// is asked, if it stores no data; otherwise the command for a new machine is printed]
+    /// The new machine, which must have joined and store no data yet [default: the machine that
+    /// this command connects to, if it stores no data; otherwise print the command with which a new
+    /// machine joins]
     new: Option<String>,
-    /// How long that line is good, such as 24h, 7d at most
+    /// How long the printed join command is valid, such as 24h; at most 7d
     #[arg(long, default_value = "24h")]
     ttl: String,
-    /// The old one never comes back, though it was there within the last ten minutes
+    /// Confirm that the old machine will never come back; needed if it is down but was up within
+    /// the last ten minutes
     #[arg(long)]
     gone_for_good: bool,
 }
@@ -128,12 +130,12 @@ pub struct ReplaceArguments {
 /// `ringfort drain`.
 #[derive(Args, Debug)]
 pub struct DrainArguments {
-    /// Its number or name
+    /// The machine's number or name
     node: String,
-    /// Why, for whoever looks at the cluster
+    /// The reason for the drain, which is shown to other operators
     #[arg(long)]
     reason: Option<String>,
-    /// How long, such as 1h [default: until `ringfort undrain`]
+    /// How long to drain the machine, such as 1h [default: until `ringfort undrain`]
     #[arg(long = "for")]
     lasts: Option<String>,
 }
@@ -141,7 +143,7 @@ pub struct DrainArguments {
 /// `ringfort undrain`.
 #[derive(Args, Debug)]
 pub struct UndrainArguments {
-    /// Its number or name
+    /// The machine's number or name
     node: String,
 }
 
@@ -152,29 +154,32 @@ pub async fn members(client: &Client, arguments: &MembersArguments, as_json: boo
             let member = find_member(client, node)
                 .await?
                 .ok_or_else(|| Failure::not_found("machine", node))?;
-            output::answer(&json!(member), as_json, |member| {
+            output::print_response(&json!(member), as_json, |member| {
                 print_members(Members {
                     members: vec![member],
                 })
             })
         }
         Some(MembersCommand::Rm(arguments)) => remove(client, arguments, as_json).await,
-        Some(MembersCommand::Find { addresses }) => find(client, addresses, as_json).await,
+        Some(MembersCommand::Find { addresses }) => {
+            announce_addresses(client, addresses, as_json).await
+        }
     }
 }
 
 fn print_members(Members { members }: Members) {
-    let is_local = |it: &MemberView| it.loopback_only && it.serving == ServingState::Yes;
+    let is_loopback_only =
+        |member: &MemberView| member.loopback_only && member.serving == ServingState::Yes;
     let loopback_only_names: Vec<String> = members
         .iter()
-        .filter(|it| is_local(it))
-        .map(|it| it.name.clone())
+        .filter(|member| is_loopback_only(member))
+        .map(|member| member.name.clone())
         .collect();
 
     let identity_columns = [
         "ID", "NAME", "ZONE", "WEIGHT", "STATE", "PART", "SERVING", "VOTER",
     ];
-    let head = [
+    let columns = [
         &identity_columns[..],
         &[
             "LOAD %",
@@ -187,19 +192,19 @@ fn print_members(Members { members }: Members) {
         ],
     ]
     .concat();
-    print_fields(members, &head, |member| {
-        let serving = if is_local(&member) {
+    print_fields(members, &columns, |member| {
+        let serving = if is_loopback_only(&member) {
             "local".to_owned()
         } else {
             member.serving.to_string()
         };
         let state = member.state.label().to_owned();
-        let (load, rate) = member
+        let (load, requests_per_s) = member
             .figures
             .as_ref()
             .map(|figures| (figures.load, figures.requests_per_s))
             .unzip();
-        let (free, stored) = member
+        let (disk_free, stored_size) = member
             .figures
             .map(|figures| (units::size(figures.disk_free), units::size(figures.stored)))
             .unzip();
@@ -216,26 +221,39 @@ fn print_members(Members { members }: Members) {
             ..
         } = member;
         (
-            id, name, zone, weight, state, part, serving, voter, load, rate, free, stored, release,
-            since, reason,
+            id,
+            name,
+            zone,
+            weight,
+            state,
+            part,
+            serving,
+            voter,
+            load,
+            requests_per_s,
+            disk_free,
+            stored_size,
+            release,
+            since,
+            reason,
         )
     });
 
     if !loopback_only_names.is_empty() {
         output::note(format_args!(
-            "local: listens on loopback only, so devices on other machines cannot reach {}; `--listen {EVERYWHERE}` changes \
+            "local: listens on loopback only, so devices on other machines cannot reach {}; `--listen {WILDCARD_URL}` changes \
              that",
             loopback_only_names.join(", ")
         ));
     }
 }
 
-async fn find(client: &Client, addresses: &[String], as_json: bool) -> Done {
+async fn announce_addresses(client: &Client, addresses: &[String], as_json: bool) -> Done {
     let request = FindMembersRequest {
         addresses: addresses.to_vec(),
     };
     let response = client.post("/v1/members/find", &request).await?;
-    output::answer(&response, as_json, |FindMembersResponse { addresses }| {
+    output::print_response(&response, as_json, |FindMembersResponse { addresses }| {
         print_fields(
             addresses,
             &["ADDRESS", "NODE", "NAME", "REASON"],
@@ -243,14 +261,14 @@ async fn find(client: &Client, addresses: &[String], as_json: bool) -> Done {
         );
     })?;
 
-    let missing = read::<FindMembersResponse>(&response)?
+    let not_found_count = read::<FindMembersResponse>(&response)?
         .addresses
         .iter()
         .filter(|it| it.node.is_none())
         .count();
-    if missing > 0 {
+    if not_found_count > 0 {
         let reason = format!(
-            "no node of this cluster was found at {missing} of {} addresses",
+            "no node of this cluster was found at {not_found_count} of {} addresses",
             addresses.len()
         );
         return Err(Failure::new(Exit::Unavailable, reason));
@@ -279,7 +297,7 @@ fn print_ring(ring: RingView, with_partitions: bool) {
         both,
         read_next,
     } = ring.phases;
-    let moving =
+    let moving_text =
         format!("{both} written to old and new owners, {read_next} read from the new ones as well");
     print_pairs(&[
         (
@@ -289,7 +307,7 @@ fn print_ring(ring: RingView, with_partitions: bool) {
                 ring.version, ring.planned
             ),
         ),
-        ("partitions", format!("{settled} settled, {moving}")),
+        ("partitions", format!("{settled} settled, {moving_text}")),
         (
             "buckets that always read the newest value",
             describe_health(ring.strict),
@@ -308,7 +326,7 @@ fn print_ring(ring: RingView, with_partitions: bool) {
     }
 
     if !ring.transfers.is_empty() {
-        let head = [
+        let columns = [
             "TO",
             "NAME",
             "UP",
@@ -317,7 +335,7 @@ fn print_ring(ring: RingView, with_partitions: bool) {
             "SECONDS LEFT",
         ];
         let is_paused = ring.pause.is_some();
-        print_fields(ring.transfers.clone(), &head, |transfer| {
+        print_fields(ring.transfers.clone(), &columns, |transfer| {
             let (bytes_per_s, eta_s) = if is_paused {
                 (None, None)
             } else {
@@ -334,8 +352,8 @@ fn print_ring(ring: RingView, with_partitions: bool) {
         });
     }
 
-    let head = ["ID", "NAME", "ZONE", "OWNS", "COMES", "ADOPTED"];
-    print_fields(ring.nodes, &head, |node| {
+    let columns = ["ID", "NAME", "ZONE", "OWNS", "COMES", "ADOPTED"];
+    print_fields(ring.nodes, &columns, |node| {
         (
             node.id,
             node.name,
@@ -347,7 +365,7 @@ fn print_ring(ring: RingView, with_partitions: bool) {
     });
 
     if with_partitions {
-        let head = [
+        let columns = [
             "PARTITION",
             "EPOCH",
             "PHASE",
@@ -357,7 +375,7 @@ fn print_ring(ring: RingView, with_partitions: bool) {
             "NEXT",
             "NEXT SYNCED",
         ];
-        print_fields(ring.partitions, &head, |partition| {
+        print_fields(ring.partitions, &columns, |partition| {
             let (next, next_synced) = partition
                 .next
                 .map(|next| (next.owners, next.synced))
@@ -410,7 +428,7 @@ fn describe_handoff(ring: &RingView) -> String {
     match ring.arriving_at(node) {
         0 if ring.handoff.partitions == 0 => format!("machine {node} has all its data"),
         0 => format!("machine {node} compares its data with the others"),
-        left => format!("machine {node} waits for {left} partitions"),
+        remaining => format!("machine {node} waits for {remaining} partitions"),
     }
 }
 
@@ -419,7 +437,7 @@ pub async fn key_location(client: &Client, arguments: &WhereArguments, as_json: 
     let path = with_segments("/v1/where", &[bucket, key]);
     let response = client.request(Method::GET, &path).await?;
 
-    output::answer(
+    output::print_response(
         &response,
         as_json,
         |KeyLocation {
@@ -433,7 +451,7 @@ pub async fn key_location(client: &Client, arguments: &WhereArguments, as_json: 
                 "partition {} of hash {hash}, epoch {epoch}, {phase}",
                 partition.0
             ));
-            let head = [
+            let columns = [
                 "NODE",
                 "NAME",
                 "LISTS",
@@ -444,13 +462,13 @@ pub async fn key_location(client: &Client, arguments: &WhereArguments, as_json: 
                 "HINT WAITS",
                 "NO ANSWER",
             ];
-            print_fields(owners, &head, |owner| {
+            print_fields(owners, &columns, |owner| {
                 let (values, size) = owner
                     .holds
                     .as_ref()
-                    .map(|held| (held.values, held.size))
+                    .map(|replica| (replica.values, replica.size))
                     .unzip();
-                let context = owner.holds.and_then(|held| held.context);
+                let context = owner.holds.and_then(|replica| replica.context);
                 (
                     owner.node,
                     owner.name,
@@ -467,7 +485,7 @@ pub async fn key_location(client: &Client, arguments: &WhereArguments, as_json: 
     )
 }
 
-pub(crate) fn show_invite(invitation: Invitation, as_json: bool) {
+pub(crate) fn print_invite(invitation: Invitation, as_json: bool) {
     if as_json {
         return output::json(&json!(invitation));
     }
@@ -497,7 +515,7 @@ pub(crate) fn show_invite(invitation: Invitation, as_json: bool) {
     }
 }
 
-fn path(node: &str, action: &str) -> String {
+fn member_action_path(node: &str, action: &str) -> String {
     format!("/v1/members/{}/{action}", escape(node.as_bytes()))
 }
 
@@ -542,7 +560,8 @@ pub(crate) async fn find_member(
         .find(|member| member.id.to_string() == node || member.name == node))
 }
 
-/// At a terminal, has the user confirm the `consequence` by typing the node's name.
+/// If there is a terminal, shows `consequence` and asks the user to confirm by typing the node's
+/// name.
 async fn confirm(client: &Client, node: &str, consequence: &str) -> Done {
     if !prompt::is_interactive() {
         return Ok(());
@@ -561,8 +580,10 @@ pub async fn leave(client: &Client, arguments: &LeaveArguments, as_json: bool) -
     };
 
     confirm(client, &node, "leaves for good when its data is copied").await?;
-    output::answer(
-        &client.request(Method::POST, &path(&node, "leave")).await?,
+    output::print_response(
+        &client
+            .request(Method::POST, &member_action_path(&node, "leave"))
+            .await?,
         as_json,
         print_member_change,
     )
@@ -585,14 +606,16 @@ pub async fn remove(client: &Client, arguments: &RemoveArguments, as_json: bool)
         accept_loss: *accept_loss,
         gone_for_good: *gone_for_good,
     };
-    output::answer(
-        &client.post(&path(node, "remove"), &request).await?,
+    output::print_response(
+        &client
+            .post(&member_action_path(node, "remove"), &request)
+            .await?,
         as_json,
         print_member_change,
     )
 }
 
-/// Returns the number of the connected node if it owns no partition.
+/// Returns the number of the node that `client` connects to, if that node owns no partition.
 async fn connected_node_if_empty(client: &Client) -> Result<Option<String>, Failure> {
     let status: Status = client.get("/v1/status").await?;
     Ok((status.partitions == 0).then(|| status.node.to_string()))
@@ -620,7 +643,7 @@ pub async fn replace(client: &Client, arguments: &ReplaceArguments, as_json: boo
             replaces: Some(old.clone()),
             gone_for_good: *gone_for_good,
         };
-        show_invite(read(&client.post("/v1/invites", &request).await?)?, as_json);
+        print_invite(read(&client.post("/v1/invites", &request).await?)?, as_json);
         if !as_json {
             output::note(format_args!(
                 "it takes the place of `{old}`, which leaves when its data is copied"
@@ -629,7 +652,7 @@ pub async fn replace(client: &Client, arguments: &ReplaceArguments, as_json: boo
         return Ok(());
     };
 
-    let Some(by) = find_member(client, &new).await?.map(|member| member.id) else {
+    let Some(replacement_id) = find_member(client, &new).await?.map(|member| member.id) else {
         return Err(Failure::new(
             Exit::NoInput,
             format!("there is no machine `{new}`; nothing was changed"),
@@ -643,11 +666,13 @@ pub async fn replace(client: &Client, arguments: &ReplaceArguments, as_json: boo
     .await?;
 
     let request = ReplaceMemberRequest {
-        by,
+        by: replacement_id,
         gone_for_good: *gone_for_good,
     };
-    output::answer(
-        &client.post(&path(old, "replace"), &request).await?,
+    output::print_response(
+        &client
+            .post(&member_action_path(old, "replace"), &request)
+            .await?,
         as_json,
         print_member_change,
     )
@@ -663,9 +688,11 @@ pub async fn drain(client: &Client, arguments: &DrainArguments, as_json: bool) -
         reason: reason.clone(),
         lasts: lasts.clone(),
     };
-    let response = client.post(&path(node, "drain"), &request).await?;
+    let response = client
+        .post(&member_action_path(node, "drain"), &request)
+        .await?;
 
-    output::answer(
+    output::print_response(
         &response,
         as_json,
         |MemberChange { name, warnings, .. }| {
@@ -680,9 +707,12 @@ pub async fn drain(client: &Client, arguments: &DrainArguments, as_json: bool) -
 
 pub async fn undrain(client: &Client, arguments: &UndrainArguments, as_json: bool) -> Done {
     let response = client
-        .request(Method::POST, &path(&arguments.node, "undrain"))
+        .request(
+            Method::POST,
+            &member_action_path(&arguments.node, "undrain"),
+        )
         .await?;
-    output::answer(&response, as_json, |MemberChange { name, .. }| {
+    output::print_response(&response, as_json, |MemberChange { name, .. }| {
         output::note(format_args!("{name} takes devices again"))
     })
 }

@@ -1,6 +1,7 @@
-//! Chooses the node and the token of a client command, in this order: `--url` and `--token-file`,
-//! `RINGFORT_URL` and `RINGFORT_TOKEN`, `./ringfort-dev/dev.json`, and the local control socket.
-//! Over HTTPS the authority comes from `--ca`, from `RINGFORT_CA`, or from a node on this machine.
+//! Chooses the node that a command connects to, and its token. The sources are, by priority:
+//! `--url` and `--token-file`, `RINGFORT_URL` and `RINGFORT_TOKEN`, `./ringfort-dev/dev.json`, and
+//! the local control socket. For HTTPS, the CA certificate comes from `--ca`, from `RINGFORT_CA`,
+//! or from a node on this machine.
 
 use std::net::{Ipv4Addr, TcpStream};
 use std::path::{Path, PathBuf};
@@ -28,7 +29,7 @@ struct DevFile {
     admin_token: String,
 }
 
-/// Returns a client for the chosen node. It opens its connections later.
+/// Returns a client for the chosen node. No connection is opened until the first request.
 pub fn connect(global: &Global, config: &Config) -> Result<Client, Failure> {
     let (client, origin) = find_node(global, config)?;
     if global.verbose {
@@ -50,9 +51,9 @@ pub fn has_explicit_url(global: &Global) -> bool {
     !matches!(explicit_url(global), Ok(None))
 }
 
-/// Returns the path of the authority's certificate in a node's data directory.
-pub fn authority_path(data: &Path) -> PathBuf {
-    data.join("identity/ca.pem")
+/// Returns the path of the cluster's CA certificate in a node's data directory.
+pub fn authority_path(data_dir: &Path) -> PathBuf {
+    data_dir.join("identity/ca.pem")
 }
 
 /// Reads an environment variable. A value that is not UTF-8 is an error, because ignoring it would
@@ -69,14 +70,14 @@ fn read_variable(name: &str) -> Result<Option<String>, Failure> {
 
 /// Returns the client, and a description of where its address came from.
 fn find_node(global: &Global, config: &Config) -> Result<(Client, String), Failure> {
-    let token_file = global.token_file.as_deref().map(read_token).transpose()?;
+    let token_from_file = global.token_file.as_deref().map(read_token).transpose()?;
     if let Some(url) = explicit_url(global)? {
         let origin = if global.url.is_some() {
             "--url"
         } else {
             "RINGFORT_URL"
         };
-        let token = token_file.or(read_variable("RINGFORT_TOKEN")?.map(Redacted::new));
+        let token = token_from_file.or(read_variable("RINGFORT_TOKEN")?.map(Redacted::new));
         return Ok((
             client_for_url(&url, token, global, config)?,
             origin.to_owned(),
@@ -84,20 +85,21 @@ fn find_node(global: &Global, config: &Config) -> Result<(Client, String), Failu
     }
 
     // If the configuration names a node of the dev cluster, prefer its control socket to
-    // `dev.json`, because only the socket may change guarded settings.
+    // `dev.json`, because some settings, such as `may_call`, can be changed only through the
+    // socket.
     let dev_dir = Path::new(DEV_FILE).with_file_name("").canonicalize().ok();
     let is_dev_node_configured = config
         .control_socket()
         .canonicalize()
         .ok()
         .zip(dev_dir)
-        .is_some_and(|(it, dir)| it.starts_with(dir));
+        .is_some_and(|(socket, dir)| socket.starts_with(dir));
     if Path::new(DEV_FILE).exists() && !is_dev_node_configured {
-        // The file must be private: another user's file could direct our requests and our token to
-        // their node.
+        // The file must be private. Otherwise another user could use it to send our requests and
+        // our token to their own node.
         let text = file::read(Path::new(DEV_FILE), SECRET_FILE_BYTES_MAX, Privacy::Secret)
             .map_err(|error| Failure::new(Exit::Config, format!("{error}; nothing was sent")))?;
-        let dev: DevFile = serde_json::from_slice(&text).map_err(|error| {
+        let dev_file: DevFile = serde_json::from_slice(&text).map_err(|error| {
             Failure::bad_data(format!("{DEV_FILE}: {error}; start `ringfort dev` again"))
         })?;
 
@@ -105,16 +107,16 @@ fn find_node(global: &Global, config: &Config) -> Result<(Client, String), Failu
             let port = url
                 .rsplit_once("//127.0.0.1:")
                 .and_then(|(_, port)| port.parse().ok());
-            dev.endpoints.len() > 1
+            dev_file.endpoints.len() > 1
                 && port.is_some_and(|port: u16| {
                     TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_ok()
                 })
         };
-        if let Some(url) = dev
+        if let Some(url) = dev_file
             .endpoints
             .iter()
             .find(is_listening)
-            .or(dev.endpoints.first())
+            .or(dev_file.endpoints.first())
         {
             if std::env::var_os("RINGFORT_DATA").is_some() {
                 let message = format!(
@@ -125,7 +127,7 @@ fn find_node(global: &Global, config: &Config) -> Result<(Client, String), Failu
             }
 
             // `RINGFORT_TOKEN` is ignored, because it belongs to the node of `RINGFORT_URL`.
-            let token = token_file.unwrap_or_else(|| Redacted::new(dev.admin_token));
+            let token = token_from_file.unwrap_or_else(|| Redacted::new(dev_file.admin_token));
             return Ok((
                 client_for_url(url, Some(token), global, config)?,
                 format!("./{DEV_FILE}"),
@@ -137,7 +139,7 @@ fn find_node(global: &Global, config: &Config) -> Result<(Client, String), Failu
     if control_socket.exists() {
         let target = Target::Socket(control_socket);
         return Ok((
-            Client::new(target, token_file),
+            Client::new(target, token_from_file),
             "local control socket".to_owned(),
         ));
     }
@@ -154,7 +156,7 @@ fn find_node(global: &Global, config: &Config) -> Result<(Client, String), Failu
 }
 
 fn read_token(path: &Path) -> Result<Redacted<String>, Failure> {
-    secret::warn_if_open(path);
+    secret::warn_if_world_readable(path);
     Ok(Redacted::new(
         secret::read(path)?.reveal().trim().to_owned(),
     ))
@@ -169,7 +171,7 @@ fn client_for_url(
     let target = Target::parse(url)?;
     let client = Client::new(target, token);
     match client.target() {
-        Target::Tls(..) => Ok(client.trusting(load_trust(global, config)?)),
+        Target::Tls(..) => Ok(client.with_trust(load_trust(global, config)?)),
         Target::Tcp(..) | Target::Socket(_) => Ok(client),
     }
 }
@@ -182,9 +184,9 @@ fn load_trust(global: &Global, config: &Config) -> Result<Trust, Failure> {
         return Trust::file(Path::new(&path));
     }
 
-    let local = authority_path(&config.data());
-    if std::fs::File::open(&local).is_ok() {
-        return Trust::file(&local);
+    let local_ca_path = authority_path(&config.data_dir());
+    if std::fs::File::open(&local_ca_path).is_ok() {
+        return Trust::file(&local_ca_path);
     }
 
     Err(Failure::usage(

@@ -7,24 +7,24 @@ use serde_json::Value;
 use crate::client::{Client, with_query};
 use crate::output;
 use crate::output::{Done, Failure};
-use crate::table::{print_fields, shown};
+use crate::table::{format_field, print_fields};
 use ringfort_diagnostics::crashes::view::{CrashView, CrashesView, SilentNode};
 use ringfort_observe::crash::Report;
 
 /// `ringfort crashes …`.
 #[derive(Subcommand, Debug)]
 pub enum CrashesCommand {
-    /// Crash reports that the cluster keeps, the newest first
+    /// List the cluster's crash reports, the newest first
     #[command(visible_alias = "list")]
     Ls(ListArguments),
-    /// One report, to read
+    /// Show one crash report
     Show {
-        /// Of the list
+        /// The report's id, as `ringfort crashes ls` prints it
         id: String,
     },
-    /// One report as JSON, to send to somebody
+    /// Print one crash report as JSON, for sharing
     Export {
-        /// Of the list
+        /// The report's id, as `ringfort crashes ls` prints it
         id: String,
     },
 }
@@ -32,24 +32,24 @@ pub enum CrashesCommand {
 /// `ringfort crashes ls`.
 #[derive(Args, Debug, Default)]
 pub struct ListArguments {
-    /// Only of this kind: panic, signal, oom, watchdog, exit or power
+    /// Only reports of this kind: panic, signal, oom, watchdog, exit or power
     #[arg(long)]
     kind: Option<String>,
-    /// Only of this machine, by number or name
+    /// Only reports of this machine, by number or name
     #[arg(long)]
     node: Option<String>,
-    /// Only from this time on: a day (2026-11-29), a time (2026-11-29T06:00:00Z), or how long ago
-    /// (10m)
+    /// Start time: a date (2026-11-29), a timestamp (2026-11-29T06:00:00Z), or a duration before
+    /// now (10m)
     #[arg(long)]
     since: Option<String>,
-    /// Up to then, written as for --since; a day is meant whole
+    /// End time, in the same formats as --since; a date includes that whole day
     #[arg(long)]
     until: Option<String>,
-    /// Only reports in which a line of kind, reason, backtrace or log matches this regular
+    /// Only reports whose kind, reason, backtrace or log has a line that matches this regular
     /// expression
     #[arg(long, value_name = "RE")]
     grep: Option<String>,
-    /// Reports that say this somewhere, whatever the case of its letters
+    /// Only reports that contain this text, ignoring case
     #[arg(long)]
     text: Option<String>,
 }
@@ -59,7 +59,7 @@ pub async fn crashes(client: &Client, command: Option<&CrashesCommand>, as_json:
         None => list(client, &ListArguments::default(), as_json).await,
         Some(CrashesCommand::Ls(arguments)) => list(client, arguments, as_json).await,
         Some(CrashesCommand::Show { id }) => {
-            output::answer(&fetch_report(client, id).await?, as_json, print_report)
+            output::print_response(&fetch_report(client, id).await?, as_json, print_report)
         }
         Some(CrashesCommand::Export { id }) => {
             output::json(&fetch_report(client, id).await?);
@@ -83,7 +83,7 @@ async fn list(client: &Client, arguments: &ListArguments, as_json: bool) -> Done
     );
 
     let response = client.request(Method::GET, &path).await?;
-    output::answer(
+    output::print_response(
         &response,
         as_json,
         |CrashesView {
@@ -160,8 +160,8 @@ fn print_report(report: Report) {
     ));
     output::line(format_args!(
         "thread {}, task {}, had run {uptime_ms} ms",
-        shown(thread),
-        shown(task)
+        format_field(thread),
+        format_field(task)
     ));
 
     let sections = [

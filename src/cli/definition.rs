@@ -1,16 +1,16 @@
-//! What `create` and `set` have in common for fleets, sinks, sources and tasks.
+//! Helpers for the `create` and `set` commands of fleets, sinks, sources and tasks.
 //!
-//! The API replaces these definitions as a whole. So `create` applies its options to an empty
-//! definition, and `set` applies them to the one that it has just read.
+//! The API can only replace a whole definition. So `create` applies its options to an empty
+//! definition, and `set` reads the current definition and applies its options to it.
 
 use clap::{Arg, Args};
 
 #[derive(Args, Debug, Clone)]
 pub(crate) struct Schedule {
-    /// An interval, such as 10m; at least 10s
+    /// Run at this interval, such as 10m; at least 10s
     #[arg(long, value_name = "DURATION", conflicts_with = "cron")]
     pub every: Option<String>,
-    /// Minute, hour, day, month and weekday, such as "0 2 * * *"
+    /// Run on this cron schedule (minute, hour, day, month, weekday), such as "0 2 * * *"
     #[arg(long, value_name = "EXPRESSION")]
     pub cron: Option<String>,
     /// The time zone of --cron, such as Europe/Stockholm [default: UTC]
@@ -19,8 +19,8 @@ pub(crate) struct Schedule {
 }
 
 impl Schedule {
-    /// An interval replaces a cron expression with its zone, and a cron expression replaces an
-    /// interval.
+    /// Returns `current` with these options applied. `--every` clears the cron expression and its
+    /// time zone, and `--cron` clears the interval.
     pub(crate) fn apply_to(&self, current: Self) -> Self {
         if self.every.is_some() {
             return self.clone();
@@ -38,17 +38,18 @@ impl Schedule {
     }
 }
 
-/// Returns the values of a repeatable option if it has any, because they replace the whole list.
-pub(crate) fn given_or(given: &[String], current: Vec<String>) -> Vec<String> {
-    if given.is_empty() {
+/// Returns the values of a repeatable option, which replace the whole list. If the option was not
+/// used, returns `current`.
+pub(crate) fn option_values_or(option_values: &[String], current: Vec<String>) -> Vec<String> {
+    if option_values.is_empty() {
         current
     } else {
-        given.to_vec()
+        option_values.to_vec()
     }
 }
 
-/// Removes the default from the help of an option that `set` shares with `create`, because `set`
-/// applies no defaults.
+/// Removes `[default: …]` from the help text of an option that `set` shares with `create`, because
+/// `set` applies no defaults.
 pub(crate) fn hide_default(option: Arg) -> Arg {
     let help = option
         .get_help()

@@ -1,6 +1,6 @@
-//! `ringfort dev`: a trial cluster with everything under one directory. Its nodes are ordinary
-//! ones, each in its own process group. `dev` only starts them, imports files, writes `dev.json`
-//! and stops them again. It prints a few lines of its own, and each node's output goes to a log
+//! `ringfort dev` runs a local cluster for development, with all its files under one directory. The
+//! nodes are ordinary Ringfort processes, each in its own process group. The command only starts
+//! them, imports files, writes `dev.json` and stops them again. Each node's output goes to a log
 //! file.
 
 use std::ffi::{OsStr, OsString};
@@ -53,7 +53,7 @@ const SOCKET_PATH_BYTES_MAX: usize = 107;
 const DEV_FILE: &str = "dev.json";
 /// Holds the previous run's `dev.json` until the new one is written.
 const PREVIOUS_DEV_FILE: &str = "dev.json.before";
-/// The user whom the console's link signs in.
+/// The user that the printed console link signs in as.
 const DEV_USER: &str = "dev";
 /// The default of `--data`.
 const DEV_DIR: &str = "./ringfort-dev";
@@ -61,48 +61,48 @@ const DEV_DIR: &str = "./ringfort-dev";
 /// `ringfort dev`.
 #[derive(Args, Debug)]
 pub struct DevArguments {
-    /// How many machines [default: as many as the directory has, or one]
+    /// Number of nodes [default: the number already in the directory, or 1]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=i64::from(NODES_MAX)))]
     nodes: Option<u8>,
-    /// Directory for everything; made where it is missing
+    /// Directory for the data and logs of all nodes; created if missing
     #[arg(long, value_name = "DIR", default_value = DEV_DIR)]
     data: PathBuf,
-    /// Port of the first machine for devices and programs; those of the others, among machines and
-    /// of the app's pages follow
+    /// Client port of the first node; the other client ports, the peer ports and the app's web
+    /// ports follow it
     #[arg(long, default_value_t = 7480)]
     port: u16,
-    /// Import a file after the start; may be repeated
+    /// Import a file once the cluster has started; may be repeated
     #[arg(long, value_name = "BUCKET=FILE[:KEYFIELD]", value_parser = OsStringValueParser::new().try_map(parse_import))]
     import: Vec<ImportArguments>,
-    /// Run the app in this directory, apply each change, and print its log
+    /// Run the app in this directory, redeploy it whenever a file changes, and print its log
     #[arg(long, value_name = "DIR")]
     app: Option<PathBuf>,
 }
 
-/// An `--import` without an equals sign.
+/// The error for an `--import` value without an equals sign.
 #[derive(Debug, thiserror::Error)]
 #[error("write it as BUCKET=FILE or BUCKET=FILE:KEYFIELD")]
 struct ParseImportError;
 
 /// Parses `BUCKET=FILE[:KEYFIELD]`.
 fn parse_import(argument: OsString) -> Result<ImportArguments, ParseImportError> {
-    let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
-    let path = |bytes| PathBuf::from(OsStr::from_bytes(bytes));
+    let to_text = |bytes| String::from_utf8_lossy(bytes).into_owned();
+    let to_path = |bytes| PathBuf::from(OsStr::from_bytes(bytes));
     let mut parts = argument.as_bytes().splitn(2, |byte| *byte == b'=');
     let (bucket, rest) = parts.next().zip(parts.next()).ok_or(ParseImportError)?;
 
     let mut parts = rest.rsplitn(2, |byte| *byte == b':');
     let (file, key) = match parts.next().zip(parts.next()) {
-        // The colon may belong to the name, as in `log-12:00.csv`.
-        Some((key, file)) if !key.contains(&b'/') && !path(rest).exists() => {
-            (file, Some(text(key)))
+        // The colon may be part of the file name, as in `log-12:00.csv`.
+        Some((key, file)) if !key.contains(&b'/') && !to_path(rest).exists() => {
+            (file, Some(to_text(key)))
         }
         Some(_) | None => (rest, None),
     };
 
     Ok(ImportArguments {
-        bucket: text(bucket),
-        file: path(file),
+        bucket: to_text(bucket),
+        file: to_path(file),
         key,
         ..ImportArguments::default()
     })
@@ -124,7 +124,7 @@ struct PreviousTokens {
     device_token: String,
 }
 
-/// The most nodes that one machine is expected to run.
+/// The maximum number of nodes in a dev cluster.
 const NODES_MAX: u8 = 9;
 
 /// Runs `ringfort dev` until it is stopped.
@@ -133,16 +133,17 @@ const NODES_MAX: u8 = 9;
 /// Fails if a node does not start, or if no row of a file can be imported.
 pub async fn dev(arguments: &DevArguments, global: &Global) -> Done {
     let dir = &arguments.data;
-    let failed = |error: io::Error| Failure::io(dir.display(), &error);
+    let io_failure = |error: io::Error| Failure::io(dir.display(), &error);
     let mut nodes: Vec<DevNode> = (1..=node_count(arguments))
         .map(|number| DevNode::new(arguments, number))
         .collect();
 
-    for dir in nodes.iter().map(|node| &node.data).chain([dir]) {
-        data_dir::refuse_root(dir).map_err(|error| Failure::new(Exit::Denied, error))?;
+    for dir in nodes.iter().map(|node| &node.data_dir).chain([dir]) {
+        data_dir::refuse_root_in_foreign_dir(dir)
+            .map_err(|error| Failure::new(Exit::Denied, error))?;
     }
     for node in &nodes {
-        let socket = config::control_socket_of(&node.data);
+        let socket = config::control_socket_of(&node.data_dir);
         if socket.as_os_str().len() > SOCKET_PATH_BYTES_MAX {
             let socket = socket.display();
             let message = format!(
@@ -150,14 +151,15 @@ pub async fn dev(arguments: &DevArguments, global: &Global) -> Done {
             );
             return Err(Failure::usage(message));
         }
-        data_dir::make(&node.data).map_err(failed)?;
+        data_dir::create_private_dir(&node.data_dir).map_err(io_failure)?;
     }
 
-    // Lock the directory before touching any file of another `ringfort dev`.
+    // Lock the directory first, so that the files of another running `ringfort dev` are not
+    // touched.
     let _lock = data_dir::lock(dir).map_err(|error| Failure::new(Exit::Unavailable, error))?;
-    let previous = take_previous_tokens(dir).map_err(failed)?;
+    let previous_tokens = take_previous_tokens(dir).map_err(io_failure)?;
 
-    let not_started = |Failure { exit, message, .. }| {
+    let add_not_started_note = |Failure { exit, message, .. }| {
         Failure::new(exit, format!("{message}; nothing was started"))
     };
     let files = arguments
@@ -165,19 +167,19 @@ pub async fn dev(arguments: &DevArguments, global: &Global) -> Done {
         .iter()
         .map(open_import)
         .collect::<Result<_, _>>()
-        .map_err(not_started)?;
-    check_ports_unchanged(&nodes).map_err(not_started)?;
-    check_ports_free(&nodes).map_err(not_started)?;
-    if let Some(source) = &arguments.app {
-        app::check_directory(source).map_err(not_started)?;
+        .map_err(add_not_started_note)?;
+    check_ports_unchanged(&nodes).map_err(add_not_started_note)?;
+    check_ports_free(&nodes).map_err(add_not_started_note)?;
+    if let Some(app_dir) = &arguments.app {
+        app::check_directory(app_dir).map_err(add_not_started_note)?;
     }
 
     let mut signals = [
-        unix::signal(SignalKind::interrupt()).map_err(failed)?,
-        unix::signal(SignalKind::terminate()).map_err(failed)?,
+        unix::signal(SignalKind::interrupt()).map_err(io_failure)?,
+        unix::signal(SignalKind::terminate()).map_err(io_failure)?,
     ];
     let result = tokio::select! {
-        result = run(arguments, files, &mut nodes, previous, global) => result,
+        result = run(arguments, files, &mut nodes, previous_tokens, global) => result,
         () = wait_for_signal(&mut signals) => Ok(()),
     };
 
@@ -213,19 +215,21 @@ fn check_ports_unchanged(nodes: &[DevNode]) -> Done {
         return Ok(());
     };
     match first.last_url() {
-        Some(old) if old != first.url && !second.is_new() && second.last_url().is_some() => {
+        Some(previous_url)
+            if previous_url != first.url && !second.is_new() && second.last_url().is_some() =>
+        {
             Err(Failure::usage(format!(
-                "this cluster was made at {old}; give that --port, or another --data"
+                "this cluster was made at {previous_url}; give that --port, or another --data"
             )))
         }
         _ => Ok(()),
     }
 }
 
-/// Reports a client port that is in use before any node starts. Peer ports are not checked, because
-/// they may be free again in a moment, and a node retries them by itself.
+/// Fails if a client port is in use, so that no node is started. Peer ports are not checked,
+/// because they may be free again in a moment, and a node retries binding them.
 fn check_ports_free(nodes: &[DevNode]) -> Done {
-    for port in nodes.iter().map(|node| node.http) {
+    for port in nodes.iter().map(|node| node.http_port) {
         if let Err(error) = TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
             let advice = "give another --port, or stop what has it, perhaps another `ringfort dev`";
             return Err(Failure::new(
@@ -237,70 +241,76 @@ fn check_ports_free(nodes: &[DevNode]) -> Done {
     Ok(())
 }
 
-/// Starts and prepares the cluster, and then watches it. Returns only on a failure, such as the end
-/// of the only node.
+/// Starts and prepares the cluster, and then watches its nodes. Returns only on a failure, for
+/// example when the only node exits.
 async fn run(
     arguments: &DevArguments,
     files: Vec<ImportFile>,
     nodes: &mut [DevNode],
-    previous: Option<PreviousTokens>,
+    previous_tokens: Option<PreviousTokens>,
     global: &Global,
 ) -> Done {
     let dir = &arguments.data;
-    let (new, existing): (Vec<&DevNode>, Vec<&DevNode>) =
+    let (new_nodes, existing_nodes): (Vec<&DevNode>, Vec<&DevNode>) =
         nodes.iter().partition(|node| node.is_new());
     let names = |nodes: Vec<&DevNode>| nodes.into_iter().map(DevNode::name).collect::<Vec<_>>();
-    output::note(text::start_message(dir, &names(existing), &names(new)));
+    output::note(text::start_message(
+        dir,
+        &names(existing_nodes),
+        &names(new_nodes),
+    ));
 
     start_all(arguments, nodes, global.verbose).await?;
-    let mut document = prepare(arguments, files, nodes, previous, global.verbose).await?;
+    let mut dev_json = prepare(arguments, files, nodes, previous_tokens, global.verbose).await?;
 
     let mut app = None;
-    if let Some(source) = &arguments.app {
-        app.insert(app::DevApp::start(source, dir, nodes).await?)
-            .describe(&mut document);
+    if let Some(app_dir) = &arguments.app {
+        app.insert(app::DevApp::start(app_dir, dir, nodes).await?)
+            .update_dev_json(&mut dev_json);
     }
 
-    write_dev_file(dir, &document)?;
+    write_dev_file(dir, &dev_json)?;
     // A leftover file is harmless, because the next start replaces it.
     let _ignored = std::fs::remove_file(dir.join(PREVIOUS_DEV_FILE));
 
     if global.json {
-        output::json(&document);
+        output::json(&dev_json);
     } else {
-        print_instructions(arguments, nodes, &document).await;
+        print_instructions(arguments, nodes, &dev_json).await;
     }
 
     let Some(app) = app else {
         return watch_nodes(nodes).await;
     };
     tokio::select! {
-        ended = watch_nodes(nodes) => ended,
-        ended = app.follow(dir, document) => ended,
+        result = watch_nodes(nodes) => result,
+        result = app.watch_and_redeploy(dir, dev_json) => result,
     }
 }
 
-fn write_dev_file(dir: &Path, document: &Value) -> Done {
-    data_dir::write_whole(&dir.join(DEV_FILE), format!("{document:#}\n").as_bytes())
+fn write_dev_file(dir: &Path, dev_json: &Value) -> Done {
+    data_dir::write_atomically(&dir.join(DEV_FILE), format!("{dev_json:#}\n").as_bytes())
         .map_err(|error| Failure::io(dir.display(), &error))
 }
 
-/// Reports each node that ends. Returns only if the cluster has a single node.
+/// Prints a message for each node that exits. Returns only when the node of a single-node cluster
+/// exits.
 async fn watch_nodes(nodes: &mut [DevNode]) -> Done {
     if let [only] = nodes {
-        let status = only.ended().await;
+        let status = only.wait_for_exit().await;
         return Err(Failure::new(
             exit_from_status(status),
-            only.describe_end("the node", status),
+            only.describe_exit("the node", status),
         ));
     }
-    // Users kill one of several nodes to try out a failure, so it stays down and the rest run on.
-    let ends = nodes.iter_mut().map(async |node| {
-        let status = node.ended().await;
-        node.describe_end(&node.name(), status)
+    // A user may kill one node to try out a failure, so that node is not restarted and the others
+    // keep running.
+    let exit_messages = nodes.iter_mut().map(async |node| {
+        let status = node.wait_for_exit().await;
+        node.describe_exit(&node.name(), status)
     });
-    let mut ends: FuturesUnordered<_> = ends.collect();
-    while let Some(message) = ends.next().await {
+    let mut exit_messages: FuturesUnordered<_> = exit_messages.collect();
+    while let Some(message) = exit_messages.next().await {
         output::note(message);
     }
     std::future::pending().await
@@ -309,49 +319,49 @@ async fn watch_nodes(nodes: &mut [DevNode]) -> Done {
 /// Starts the existing nodes, and joins the new ones. Returns when all nodes serve and see each
 /// other, and no data is moving.
 async fn start_all(arguments: &DevArguments, nodes: &mut [DevNode], verbose: bool) -> Done {
-    let failed = |error: io::Error| Failure::io(arguments.data.display(), &error);
+    let io_failure = |error: io::Error| Failure::io(arguments.data.display(), &error);
     for node in nodes
         .iter_mut()
         .filter(|node| node.number == 1 || !node.is_new())
     {
-        node.start(None, verbose).map_err(failed)?;
+        node.start(None, verbose).map_err(io_failure)?;
     }
 
     for node in nodes.iter_mut().filter(|node| node.child.is_some()) {
         wait_until_serving(node).await?;
-        node.save_addresses().map_err(failed)?;
+        node.save_addresses().map_err(io_failure)?;
     }
 
     for index in 1..nodes.len() {
-        let Some((first, rest)) = nodes.split_first_mut() else {
+        let Some((first_node, rest)) = nodes.split_first_mut() else {
             return Ok(());
         };
         let Some(node) = rest.get_mut(index - 1).filter(|node| node.child.is_none()) else {
             continue;
         };
 
-        let token = arguments.data.join(format!("n{}.join", node.number));
+        let token_path = arguments.data.join(format!("n{}.join", node.number));
         let request = CreateInviteRequest {
             ttl: Some("10m".to_owned()),
             replaces: None,
             gone_for_good: false,
         };
-        let client = first.control_client();
+        let client = first_node.control_client();
         let invite: Invitation =
             read(&with_retries(|| client.post("/v1/invites", &request)).await?)?;
-        data_dir::write_whole(&token, invite.token.as_bytes()).map_err(failed)?;
+        data_dir::write_atomically(&token_path, invite.token.as_bytes()).map_err(io_failure)?;
 
-        node.start(Some(&token), verbose).map_err(failed)?;
+        node.start(Some(&token_path), verbose).map_err(io_failure)?;
         wait_until_serving(node).await?;
-        node.save_addresses().map_err(failed)?;
+        node.save_addresses().map_err(io_failure)?;
 
-        // The invitation is used up.
-        std::fs::remove_file(&token).map_err(failed)?;
+        // The invite was valid for one join, so its token is no longer needed.
+        std::fs::remove_file(&token_path).map_err(io_failure)?;
     }
 
     wait_until_settled(nodes).await?;
-    if let [first, _, ..] = nodes {
-        let status: Status = first.control_client().get("/v1/status").await?;
+    if let [first_node, _, ..] = nodes {
+        let status: Status = first_node.control_client().get("/v1/status").await?;
         text::fault_tolerance_message(nodes.len(), status.survives.machines.into())
             .iter()
             .for_each(output::note);
@@ -359,17 +369,17 @@ async fn start_all(arguments: &DevArguments, nodes: &mut [DevNode], verbose: boo
     Ok(())
 }
 
-/// Returns the tokens of the previous run, and renames its `dev.json`, because a script that waits
-/// for that file must not find an old one. The renamed file stays until the new one is written, so
-/// that a failed start loses no token.
+/// Returns the tokens of the previous run, and renames that run's `dev.json`, because a script that
+/// waits for the file must not find a stale copy. The renamed file stays until the new `dev.json`
+/// is written, so that a failed start loses no token.
 fn take_previous_tokens(dir: &Path) -> io::Result<Option<PreviousTokens>> {
     match std::fs::rename(dir.join(DEV_FILE), dir.join(PREVIOUS_DEV_FILE)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         Ok(()) | Err(_) => {}
     }
 
-    let previous = std::fs::read(dir.join(PREVIOUS_DEV_FILE)).ok();
-    Ok(previous.and_then(|text| serde_json::from_slice(&text).ok()))
+    let previous_json = std::fs::read(dir.join(PREVIOUS_DEV_FILE)).ok();
+    Ok(previous_json.and_then(|text| serde_json::from_slice(&text).ok()))
 }
 
 async fn wait_for_signal(signals: &mut [unix::Signal; 2]) {
@@ -385,18 +395,20 @@ async fn prepare(
     arguments: &DevArguments,
     files: Vec<ImportFile>,
     nodes: &[DevNode],
-    previous: Option<PreviousTokens>,
+    previous_tokens: Option<PreviousTokens>,
     verbose: bool,
 ) -> Result<Value, Failure> {
-    let Some(first) = nodes.first() else {
+    let Some(first_node) = nodes.first() else {
         return Ok(Value::Null);
     };
-    let url = &first.url;
-    let control_client = first.control_client();
+    let url = &first_node.url;
+    let control_client = first_node.control_client();
 
-    let valid_tokens = match previous {
-        Some(previous) if with_retries(|| is_token_valid(url, &previous.admin_token)).await? => {
-            Some((previous.admin_token, previous.device_token))
+    let valid_tokens = match previous_tokens {
+        Some(previous_tokens)
+            if with_retries(|| is_token_valid(url, &previous_tokens.admin_token)).await? =>
+        {
+            Some((previous_tokens.admin_token, previous_tokens.device_token))
         }
         Some(_) | None => None,
     };
@@ -430,7 +442,7 @@ async fn prepare(
         output::note(summary?);
     }
 
-    let sign_in = sign_in_path(&control_client).await?;
+    let sign_in_link_path = sign_in_path(&control_client).await?;
     let mut node_documents = Vec::new();
     for node in nodes {
         node_documents.push(describe_node(node).await?);
@@ -441,7 +453,7 @@ async fn prepare(
         "endpoints": endpoints,
         "admin_token": admin_token,
         "device_token": device_token,
-        "console": format!("{url}{sign_in}"),
+        "console": format!("{url}{sign_in_link_path}"),
         "nodes": node_documents,
     }))
 }
@@ -453,8 +465,9 @@ async fn describe_node(node: &DevNode) -> Result<Value, Failure> {
         "name": status.name,
         "pid": node.pid(),
         "worker_pid": status.worker_pid,
-        // The path is absolute, because the reader may run in another directory.
-        "data": std::path::absolute(&node.data).map_err(|error| Failure::io(node.data.display(), &error))?,
+        // The path is absolute, because a program that reads `dev.json` may run in another
+        // directory.
+        "data": std::path::absolute(&node.data_dir).map_err(|error| Failure::io(node.data_dir.display(), &error))?,
         "url": node.url,
     }))
 }
@@ -484,19 +497,20 @@ async fn with_retries<T, F: Future<Output = Result<T, Failure>>>(
     request().await
 }
 
-/// Creates a token. An existing token of this name is replaced, because its secret is lost.
+/// Creates a token and returns its secret. An existing token of this name is replaced, because its
+/// secret cannot be read back.
 async fn create_token(
     control_client: &Client,
     name: &str,
     scopes: &[Scope],
 ) -> Result<String, Failure> {
-    let document = CreateTokenRequest {
+    let request = CreateTokenRequest {
         name: name.to_owned(),
         scopes: scopes.to_vec(),
         only: Vec::new(),
         ttl: None,
     };
-    let create = || control_client.post("/v1/tokens", &document);
+    let create = || control_client.post("/v1/tokens", &request);
     let response = match with_retries(create).await {
         Ok(response) => response,
         Err(_name_in_use) => {
@@ -507,8 +521,8 @@ async fn create_token(
     Ok(read::<CreatedToken>(&response)?.token)
 }
 
-/// Returns the path of a link that signs a browser in once. The user has no password, so none can
-/// be guessed.
+/// Creates the user [`DEV_USER`], and returns the path of a single-use sign-in link. The user has
+/// no password, so there is none to guess.
 async fn sign_in_path(control_client: &Client) -> Result<String, Failure> {
     let user = PutUserRequest {
         password: None,
@@ -527,35 +541,37 @@ async fn sign_in_path(control_client: &Client) -> Result<String, Failure> {
 }
 
 /// Prints the console's link, the paths of the logs, and an example command to paste.
-async fn print_instructions(arguments: &DevArguments, nodes: &[DevNode], document: &Value) {
-    let text = |pointer: &str| {
-        document
+async fn print_instructions(arguments: &DevArguments, nodes: &[DevNode], dev_json: &Value) {
+    let string_at = |pointer: &str| {
+        dev_json
             .pointer(pointer)
             .and_then(Value::as_str)
             .unwrap_or_default()
     };
-    let Some(first) = nodes.first() else { return };
+    let Some(first_node) = nodes.first() else {
+        return;
+    };
 
     let is_default_dir = matches!((std::path::absolute(&arguments.data), std::path::absolute(DEV_DIR)), (Ok(a), Ok(b)) if a == b);
     let data_prefix = if is_default_dir {
         String::new()
     } else {
-        format!("RINGFORT_DATA={} ", first.data.display())
+        format!("RINGFORT_DATA={} ", first_node.data_dir.display())
     };
-    let example = match find_example_key(&first.control_client(), &arguments.import).await {
-        Some((bucket, key)) => text::curl_command(&first.url, text("/device_token"), &bucket, &key),
+    let example = match find_example_key(&first_node.control_client(), &arguments.import).await {
+        Some((bucket, key)) => text::curl_command(&first_node.url, string_at("/device_token"), &bucket, &key),
         None => {
             "nothing is stored yet: make a bucket in the console, or start with --import BUCKET=FILE.csv".to_owned()
         }
     };
-    let others = nodes
+    let other_logs = nodes
         .iter()
         .skip(1)
         .map(|node| format!(", {}.log", node.name()))
         .collect::<String>();
-    let logs = format!("{}{others}", first.log_path().display());
+    let logs = format!("{}{other_logs}", first_node.log_path().display());
 
-    output::line(format_args!("\nConsole:  {}", text("/console")));
+    output::line(format_args!("\nConsole:  {}", string_at("/console")));
     output::line(format_args!(
         "          opens once, signed in; `{data_prefix}ringfort user link {DEV_USER}` prints another link"
     ));

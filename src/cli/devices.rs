@@ -1,4 +1,4 @@
-//! `ringfort device`: the devices of all fleets, with their last contact.
+//! `ringfort device` lists, shows and removes the devices of all fleets.
 
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Subcommand};
@@ -7,7 +7,7 @@ use hyper::Method;
 use crate::client::{Client, escape, with_query};
 use crate::fleets::{self, FleetCommand};
 use crate::output::{self, Done, Failure};
-use crate::table::{print_table, text};
+use crate::table::{print_table, text_or_empty};
 use ringfort_apps::devices::{DeviceList, DeviceRow, Filter};
 
 #[derive(Subcommand, Debug)]
@@ -22,7 +22,7 @@ pub enum DeviceCommand {
         /// The device
         id: String,
     },
-    /// Remove a retired device from the list; its data and its token stay
+    /// Remove a retired device from the list; its data is kept and its token stays valid
     #[command(visible_alias = "remove")]
     Rm {
         /// The fleet
@@ -37,44 +37,44 @@ pub struct ListArguments {
     /// Only the devices of this fleet
     #[arg(long)]
     fleet: Option<String>,
-    /// Only ids that contain this text
+    /// Only devices whose id contains this text
     #[arg(long, value_name = "TEXT")]
     search: Option<String>,
     /// Only the devices in this state
     #[arg(long, value_parser = PossibleValuesParser::new(Filter::ALL.map(Filter::name)))]
     only: Option<String>,
-    /// How long a device is active after a request [default: 15m]
+    /// How long after its last request a device counts as active [default: 15m]
     #[arg(long, value_name = "DURATION")]
     within: Option<String>,
-    /// Continue after this id
+    /// Only devices whose id sorts after this id, for paging
     #[arg(long, value_name = "ID")]
     after: Option<String>,
-    /// The size of the page, at most 500
+    /// Maximum number of devices to list, at most 500
     #[arg(long, default_value_t = 100)]
     limit: usize,
 }
 
 pub async fn run(
     command: &DeviceCommand,
-    client: impl Fn() -> Result<Client, Failure>,
+    connect: impl Fn() -> Result<Client, Failure>,
     as_json: bool,
 ) -> Done {
     match command {
-        DeviceCommand::Ls(arguments) => list(&client()?, arguments, as_json).await,
+        DeviceCommand::Ls(arguments) => list(&connect()?, arguments, as_json).await,
         DeviceCommand::Show { fleet, id } => {
             fleets::run(
                 &FleetCommand::Device {
                     name: fleet.clone(),
                     id: id.clone(),
                 },
-                client,
+                connect,
                 as_json,
             )
             .await
         }
         DeviceCommand::Rm { fleet, id } => {
             let [fleet, escaped_id] = [fleet, id].map(|text| escape(text.as_bytes()));
-            client()?
+            connect()?
                 .delete(&format!("/v1/fleets/{fleet}/devices/{escaped_id}"))
                 .await?;
             output::note(format_args!("{id} is off the list until its next request"));
@@ -96,7 +96,7 @@ async fn list(client: &Client, arguments: &ListArguments, as_json: bool) -> Done
     let path = with_query("/v1/devices", &query);
 
     let response = client.request(Method::GET, &path).await?;
-    output::answer(&response, as_json, |list: DeviceList| {
+    output::print_response(&response, as_json, |list: DeviceList| {
         let row = |device: DeviceRow| {
             let alarms = device.error.map_or_else(
                 || device.alarms.join(","),
@@ -104,9 +104,9 @@ async fn list(client: &Client, arguments: &ListArguments, as_json: bool) -> Done
             );
             [
                 device.id,
-                text(device.fleet),
+                text_or_empty(device.fleet),
                 device.state.to_string(),
-                text(device.last_contact),
+                text_or_empty(device.last_contact),
                 alarms,
             ]
         };
@@ -121,11 +121,10 @@ async fn list(client: &Client, arguments: &ListArguments, as_json: bool) -> Done
             output::note(format_args!("more may follow: --after {next:?}"));
         }
 
-        let mut warnings = Vec::from_iter(
-            list.unanswered
-                .iter()
-                .map(|it| format!("{} is left out: {}", it.machine, it.why)),
-        );
+        let mut warnings =
+            Vec::from_iter(list.unanswered.iter().map(|unanswered| {
+                format!("{} is left out: {}", unanswered.machine, unanswered.why)
+            }));
         if list.is_truncated {
             warnings.push("only the first 1,000 objects of each alarm were searched".to_owned());
         }

@@ -1,4 +1,4 @@
-//! Runs every command but `run`, which starts a node.
+//! Dispatches every command except `ringfort run`, which starts a node.
 
 use crate::client::Client;
 use crate::{
@@ -19,8 +19,8 @@ use crate::{
 use ringfort_manual::legal;
 use ringfort_runtime::program::TARGET;
 
-/// Runs the command and returns its exit status. It is not `async`, because the crate that awaits a
-/// future compiles it.
+/// Runs the command and returns its exit status. This function is not `async`, because the code of
+/// a future is compiled in the crate that awaits it, which would be the caller's crate.
 pub fn run(arguments: &Arguments) -> Result<u8, Failure> {
     let runtime = runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Failure::io("starting", &error))?;
@@ -30,85 +30,85 @@ pub fn run(arguments: &Arguments) -> Result<u8, Failure> {
     }
 
     runtime
-        .block_on(run_client(arguments, &arguments.command))
+        .block_on(run_command(arguments, &arguments.command))
         .map(|()| Exit::Ok.code())
 }
 
-async fn run_client(arguments: &Arguments, command: &Command) -> Done {
+async fn run_command(arguments: &Arguments, command: &Command) -> Done {
     let as_json = arguments.global.json;
-    let client = || connect::connect(&arguments.global, &RunArguments::default().load()?);
+    let connect = || connect::connect(&arguments.global, &RunArguments::default().load()?);
     match command {
         Command::Run(_) | Command::Alone(_) => Ok(()),
         Command::Install(options) => install::install(options, &arguments.global).await,
         Command::Uninstall(options) => install::uninstall(options),
         Command::Dev(options) => dev::dev(options, &arguments.global).await,
-        Command::Status => status::status(&client()?, as_json, arguments.global.verbose).await,
+        Command::Status => status::status(&connect()?, as_json, arguments.global.verbose).await,
         Command::Alarms { command } => {
-            alarms::run(&client()?, command.as_ref(), &arguments.global).await
+            alarms::run(&connect()?, command.as_ref(), &arguments.global).await
         }
-        Command::Members(options) => cluster::members(&client()?, options, as_json).await,
-        Command::Ring(options) => cluster::ring(&client()?, options, as_json).await,
-        Command::Watch(options) => watch::watch(client()?, options, as_json).await,
-        Command::Events(options) => events::events(&client()?, options, as_json).await,
-        Command::Timeline(options) => timeline::timeline(&client()?, options, as_json).await,
+        Command::Members(options) => cluster::members(&connect()?, options, as_json).await,
+        Command::Ring(options) => cluster::ring(&connect()?, options, as_json).await,
+        Command::Watch(options) => watch::watch(connect()?, options, as_json).await,
+        Command::Events(options) => events::events(&connect()?, options, as_json).await,
+        Command::Timeline(options) => timeline::timeline(&connect()?, options, as_json).await,
         Command::Crashes { command } => {
-            crashes::crashes(&client()?, command.as_ref(), as_json).await
+            crashes::crashes(&connect()?, command.as_ref(), as_json).await
         }
-        Command::Bundle(command) => run_bundle_command(command, client, as_json).await,
-        Command::Hub { command } => hub::run(&client()?, command.as_ref(), as_json).await,
-        Command::Mail(command) => bundle::mail(&client()?, command).await,
-        Command::Logs(options) => logs::logs(&client()?, options, as_json).await,
-        Command::LogLevel(options) => logs::log_level(&client()?, options, as_json).await,
-        Command::Shared => shared::shared(&client()?, as_json).await,
-        Command::Where(options) => cluster::key_location(&client()?, options, as_json).await,
-        Command::Invite(options) => invite::run(&client()?, options, as_json).await,
-        Command::Leave(options) => cluster::leave(&client()?, options, as_json).await,
-        Command::Remove(options) => cluster::remove(&client()?, options, as_json).await,
-        Command::Replace(options) => cluster::replace(&client()?, options, as_json).await,
-        Command::Drain(options) => cluster::drain(&client()?, options, as_json).await,
-        Command::Undrain(options) => cluster::undrain(&client()?, options, as_json).await,
-        Command::Plan(command) => plan::plan(&client()?, command, as_json).await,
-        Command::Site(command) => site::site(&client()?, command, as_json).await,
+        Command::Bundle(command) => run_bundle_command(command, connect, as_json).await,
+        Command::Hub { command } => hub::run(&connect()?, command.as_ref(), as_json).await,
+        Command::Mail(command) => bundle::mail(&connect()?, command).await,
+        Command::Logs(options) => logs::logs(&connect()?, options, as_json).await,
+        Command::LogLevel(options) => logs::log_level(&connect()?, options, as_json).await,
+        Command::Shared => shared::shared(&connect()?, as_json).await,
+        Command::Where(options) => cluster::key_location(&connect()?, options, as_json).await,
+        Command::Invite(options) => invite::run(&connect()?, options, as_json).await,
+        Command::Leave(options) => cluster::leave(&connect()?, options, as_json).await,
+        Command::Remove(options) => cluster::remove(&connect()?, options, as_json).await,
+        Command::Replace(options) => cluster::replace(&connect()?, options, as_json).await,
+        Command::Drain(options) => cluster::drain(&connect()?, options, as_json).await,
+        Command::Undrain(options) => cluster::undrain(&connect()?, options, as_json).await,
+        Command::Plan(command) => plan::plan(&connect()?, command, as_json).await,
+        Command::Site(command) => site::site(&connect()?, command, as_json).await,
         Command::Recover(command) => recover::recover(command, as_json).await,
         Command::Rescue(options) => rescue::rescue(options, as_json).await,
-        Command::Index(command) => indexes::run(&client()?, command, as_json).await,
-        Command::Bucket(command) => bucket::bucket(&client()?, command, as_json).await,
-        Command::Kv(command) => kv::kv(&client()?, command, as_json).await,
-        Command::File(command) => files::run(&client()?, command, as_json).await,
-        Command::App(command) => app::run(command, client, as_json).await,
-        Command::Import(options) => transfer::import(&client()?, options, as_json).await,
-        Command::Source(command) => sources::source(&client()?, command, as_json).await,
-        Command::Sink(command) => sinks::sink(&client()?, command, as_json).await,
-        Command::Export(options) => transfer::export(&client()?, options).await,
-        Command::Backup(options) => backup::create(&client()?, options).await,
-        Command::Backups { command } => backup::run(&client()?, command.as_ref(), as_json).await,
-        Command::Restore(options) => backup::restore(&client()?, options, as_json).await,
-        Command::Promote => backup::promote(&client()?, as_json).await,
-        Command::Update { command } => update::update(&client()?, command.as_ref(), as_json).await,
-        Command::Document(command) => documents::document(&client()?, command, as_json).await,
-        Command::Route(command) => documents::route(&client()?, command, as_json).await,
-        Command::Presence(command) => presence::presence(&client()?, command, as_json).await,
-        Command::Register(command) => register::register(&client()?, command, as_json).await,
-        Command::Queue(command) => queues::run(&client, command, as_json).await,
-        Command::Cache(options) => cache::cache(&client()?, options).await,
-        Command::Task(command) => tasks::task(&client()?, command, as_json).await,
-        Command::Programs => tasks::programs(&client()?, as_json).await,
-        Command::Load(options) => load::load(&client()?, options, as_json).await,
-        Command::Audit(options) => audit::audit(&client()?, options, as_json).await,
-        Command::ClaimCode => admin::claim_code(&client()?, as_json).await,
-        Command::Token(command) => admin::token(&client()?, command, as_json).await,
-        Command::Device(command) => devices::run(command, client, as_json).await,
-        Command::Fleet(command) => fleets::run(command, client, as_json).await,
-        Command::User(command) => admin::user(&client()?, command, as_json).await,
+        Command::Index(command) => indexes::run(&connect()?, command, as_json).await,
+        Command::Bucket(command) => bucket::bucket(&connect()?, command, as_json).await,
+        Command::Kv(command) => kv::kv(&connect()?, command, as_json).await,
+        Command::File(command) => files::run(&connect()?, command, as_json).await,
+        Command::App(command) => app::run(command, connect, as_json).await,
+        Command::Import(options) => transfer::import(&connect()?, options, as_json).await,
+        Command::Source(command) => sources::source(&connect()?, command, as_json).await,
+        Command::Sink(command) => sinks::sink(&connect()?, command, as_json).await,
+        Command::Export(options) => transfer::export(&connect()?, options).await,
+        Command::Backup(options) => backup::create(&connect()?, options).await,
+        Command::Backups { command } => backup::run(&connect()?, command.as_ref(), as_json).await,
+        Command::Restore(options) => backup::restore(&connect()?, options, as_json).await,
+        Command::Promote => backup::promote(&connect()?, as_json).await,
+        Command::Update { command } => update::update(&connect()?, command.as_ref(), as_json).await,
+        Command::Document(command) => documents::document(&connect()?, command, as_json).await,
+        Command::Route(command) => documents::route(&connect()?, command, as_json).await,
+        Command::Presence(command) => presence::presence(&connect()?, command, as_json).await,
+        Command::Register(command) => register::register(&connect()?, command, as_json).await,
+        Command::Queue(command) => queues::run(&connect, command, as_json).await,
+        Command::Cache(options) => cache::cache(&connect()?, options).await,
+        Command::Task(command) => tasks::task(&connect()?, command, as_json).await,
+        Command::Programs => tasks::programs(&connect()?, as_json).await,
+        Command::Load(options) => load::load(&connect()?, options, as_json).await,
+        Command::Audit(options) => audit::audit(&connect()?, options, as_json).await,
+        Command::ClaimCode => admin::claim_code(&connect()?, as_json).await,
+        Command::Token(command) => admin::token(&connect()?, command, as_json).await,
+        Command::Device(command) => devices::run(command, connect, as_json).await,
+        Command::Fleet(command) => fleets::run(command, connect, as_json).await,
+        Command::User(command) => admin::user(&connect()?, command, as_json).await,
         Command::Ca(options) => {
             ca::ca(options, &arguments.global, &RunArguments::default().load()?).await
         }
-        Command::Monitoring(command) => monitoring::run(&client()?, command, as_json).await,
-        Command::Restart { machine } => machine::restart(&client()?, machine).await,
-        Command::Certificate(command) => machine::certificate(&client()?, command, as_json).await,
-        Command::Config(command) => config(command, client, as_json).await,
+        Command::Monitoring(command) => monitoring::run(&connect()?, command, as_json).await,
+        Command::Restart { machine } => machine::restart(&connect()?, machine).await,
+        Command::Certificate(command) => machine::certificate(&connect()?, command, as_json).await,
+        Command::Config(command) => run_config_command(command, connect, as_json).await,
         Command::Doctor(options) => doctor::doctor(options, as_json).await,
-        Command::Version { sbom, notices } => version(*sbom, *notices, as_json).await,
+        Command::Version { sbom, notices } => print_version(*sbom, *notices, as_json).await,
         Command::Paths(options) => place::paths(options, as_json),
         Command::Manual => output::print_raw(&install::manual()?),
         Command::Completions { shell } => output::print_raw(&install::completions(*shell)),
@@ -118,7 +118,7 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
 /// Runs `ringfort bundle`. The subcommands that read a file need no running node.
 async fn run_bundle_command(
     command: &BundleCommand,
-    client: impl Fn() -> Result<Client, Failure>,
+    connect: impl Fn() -> Result<Client, Failure>,
     as_json: bool,
 ) -> Done {
     if let BundleCommand::Open {
@@ -136,30 +136,30 @@ async fn run_bundle_command(
         return bundle::summary::print(files, key.as_deref());
     }
 
-    bundle::bundle(&client()?, command, as_json).await
+    bundle::bundle(&connect()?, command, as_json).await
 }
 
 /// Runs `ringfort config`. Its subcommands `show` and `check` need no running node.
-async fn config(
+async fn run_config_command(
     command: &ConfigCommand,
-    client: impl Fn() -> Result<Client, Failure>,
+    connect: impl Fn() -> Result<Client, Failure>,
     as_json: bool,
 ) -> Done {
     match command {
-        ConfigCommand::Shared(command) => settings::run(&client()?, command, as_json).await,
-        ConfigCommand::Reload => place::reload(&client()?, as_json).await,
+        ConfigCommand::Shared(command) => settings::run(&connect()?, command, as_json).await,
+        ConfigCommand::Reload => place::reload(&connect()?, as_json).await,
         ConfigCommand::Show(_) | ConfigCommand::Check(_) => place::config(command, as_json),
     }
 }
 
-async fn version(sbom: bool, notices: bool, as_json: bool) -> Done {
+async fn print_version(sbom: bool, notices: bool, as_json: bool) -> Done {
     if sbom || notices {
         let file = if sbom {
             legal::bill_of_materials(TARGET)
         } else {
             legal::notices(TARGET)
         };
-        let file = file.ok_or_else(|| Failure::new(Exit::NoInput, legal::MISSING))?;
+        let file = file.ok_or_else(|| Failure::new(Exit::NoInput, legal::MISSING_MESSAGE))?;
         return output::print_raw(&file);
     }
 

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::client::Client;
 use crate::output::{Done, Failure, read};
 use crate::place::RunArguments;
-use crate::table::shown;
+use crate::table::format_field;
 use crate::{output, prompt};
 use ringfort_base::exit::Exit;
 use ringfort_diagnostics::doctor::losses::RepairReport;
@@ -20,11 +20,11 @@ use ringfort_diagnostics::doctor::{CheckVerdict, Examination, offline, repair};
 /// `ringfort doctor`.
 #[derive(Args, Debug)]
 pub struct DoctorArguments {
-    /// Where the machine is
+    /// The options that locate the node
     #[command(flatten)]
     place: RunArguments,
-    /// Show the damage, ask you to confirm, repair it and list what is lost; first stop Ringfort on
-    /// this machine
+    /// Show the damage, ask for confirmation, repair it and list the lost data; first stop Ringfort
+    /// on this machine
     #[arg(long)]
     accept_loss: bool,
 }
@@ -32,55 +32,63 @@ pub struct DoctorArguments {
 /// Runs `ringfort doctor`.
 ///
 /// # Errors
-/// Fails with [`Exit::CheckFailed`] if a check failed, with [`Exit::CheckWarned`] if one warned,
-/// and with another status if the checks could not run.
+/// Fails with [`Exit::CheckFailed`] if a check failed, with [`Exit::CheckWarned`] if a check gave a
+/// warning, and with another status if the checks could not run.
 pub async fn doctor(arguments: &DoctorArguments, as_json: bool) -> Done {
     let config = arguments.place.load_to_write()?;
-    let data = config.data();
+    let data_dir = config.data_dir();
     if arguments.accept_loss {
-        return accept_loss(&data, as_json).await;
+        return confirm_and_repair(&data_dir, as_json).await;
     }
 
-    match offline::examine(&data) {
-        Ok(examination) => report(&json!(examination), as_json),
+    match offline::examine(&data_dir) {
+        Ok(examination) => report_checks(&json!(examination), as_json),
         Err(OfflineError::InUse) => {
             let client = Client::for_socket(config.control_socket());
-            report(&client.request(Method::GET, "/v1/doctor").await?, as_json)
+            report_checks(&client.request(Method::GET, "/v1/doctor").await?, as_json)
         }
         Err(OfflineError::Failed(message)) => Err(Failure::new(Exit::Io, message)),
     }
 }
 
-fn report(document: &Value, as_json: bool) -> Done {
-    output::answer(document, as_json, |Examination { checks, damaged }| {
-        let rows = checks
-            .into_iter()
-            .map(|it| vec![shown(it.verdict).to_uppercase(), it.name, it.detail]);
-        output::table(&rows.collect::<Vec<_>>());
-        for key in &damaged {
-            output::line(format_args!(
-                "  corrupt: {}/{}: {}",
-                key.bucket, key.key, key.reason
-            ));
-        }
-    })?;
+fn report_checks(examination_json: &Value, as_json: bool) -> Done {
+    output::print_response(
+        examination_json,
+        as_json,
+        |Examination { checks, damaged }| {
+            let rows = checks.into_iter().map(|check| {
+                vec![
+                    format_field(check.verdict).to_uppercase(),
+                    check.name,
+                    check.detail,
+                ]
+            });
+            output::table(&rows.collect::<Vec<_>>());
+            for key in &damaged {
+                output::line(format_args!(
+                    "  corrupt: {}/{}: {}",
+                    key.bucket, key.key, key.reason
+                ));
+            }
+        },
+    )?;
 
-    match read::<Examination>(document)?.verdict() {
+    match read::<Examination>(examination_json)?.verdict() {
         CheckVerdict::Ok => Ok(()),
         CheckVerdict::Warn => Err(Failure::new(Exit::CheckWarned, "")),
         CheckVerdict::Fail => Err(Failure::new(Exit::CheckFailed, "")),
     }
 }
 
-async fn accept_loss(data: &Path, as_json: bool) -> Done {
-    let failed = |error: OfflineError| match error {
+async fn confirm_and_repair(data_dir: &Path, as_json: bool) -> Done {
+    let to_failure = |error: OfflineError| match error {
         OfflineError::InUse => Failure::new(
             Exit::TryAgain,
             "the node is running; stop it first; nothing was changed",
         ),
         OfflineError::Failed(message) => Failure::new(Exit::Io, message),
     };
-    let examination: Examination = offline::examine(data).map_err(failed)?;
+    let examination: Examination = offline::examine(data_dir).map_err(to_failure)?;
     if examination.verdict() == CheckVerdict::Ok {
         let notes = vec!["nothing was changed".to_owned()];
         return print_losses(
@@ -92,7 +100,8 @@ async fn accept_loss(data: &Path, as_json: bool) -> Done {
         );
     }
 
-    // With `--json`, standard output has only the result.
+    // The findings go to standard error, because with `--json` standard output must contain only
+    // the result.
     for check in examination
         .checks
         .iter()
@@ -100,7 +109,7 @@ async fn accept_loss(data: &Path, as_json: bool) -> Done {
     {
         output::note(format_args!(
             "{}  {}: {}",
-            shown(check.verdict).to_uppercase(),
+            format_field(check.verdict).to_uppercase(),
             check.name,
             check.detail
         ));
@@ -123,15 +132,17 @@ async fn accept_loss(data: &Path, as_json: bool) -> Done {
 
     prompt::require_typed(offline::CONFIRMATION, "standard input")?;
 
-    repair::accept_loss(data, &examination, |report| print_losses(report, as_json))
-        .await
-        .map_err(failed)??;
+    repair::accept_loss(data_dir, &examination, |report| {
+        print_losses(report, as_json)
+    })
+    .await
+    .map_err(to_failure)??;
     output::note("the node can be started again");
     Ok(())
 }
 
 fn print_losses(report: &RepairReport, as_json: bool) -> Done {
-    output::answer(&json!(report), as_json, |RepairReport { lost, notes }| {
+    output::print_response(&json!(report), as_json, |RepairReport { lost, notes }| {
         if lost.is_empty() {
             output::line("nothing is lost");
         }

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::client::{Client, escape, with_query};
 use crate::output::{Done, Failure};
-use crate::table::{print_table, text};
+use crate::table::{print_table, text_or_empty};
 use crate::{output, secret};
 use ringfort_api::documents::{DocumentReceipt, Documents};
 use ringfort_api::routing::RouteTestResult;
@@ -24,7 +24,7 @@ pub enum DocumentCommand {
     /// List all documents
     #[command(visible_alias = "list")]
     Ls,
-    /// Add a version, at once or from a later time
+    /// Add a version, which takes effect now or at a later time
     #[command(visible_alias = "set")]
     Put {
         /// The name of the document
@@ -32,7 +32,7 @@ pub enum DocumentCommand {
         #[command(flatten)]
         upload: UploadArguments,
     },
-    /// Print the version in force
+    /// Print the version that is in effect
     #[command(visible_alias = "show")]
     Get {
         /// The name of the document
@@ -54,11 +54,11 @@ pub enum DocumentCommand {
         #[command(flatten)]
         pair: DiffArguments,
     },
-    /// Cancel a staged version
+    /// Cancel a version that is scheduled for a later time
     Cancel {
         /// The name of the document
         name: String,
-        /// The version
+        /// The version number
         number: u64,
     },
     /// Remove a document; its history stays
@@ -69,22 +69,22 @@ pub enum DocumentCommand {
         #[command(flatten)]
         terms: ChangeArguments,
     },
-    /// Take the seal of history back to the present, after the clocks were wrong
+    /// Make the history after the present time changeable again, after the clocks had been ahead
     ResetSeal,
 }
 
 #[derive(Subcommand, Debug)]
 pub enum RouteCommand {
-    /// Print the table
+    /// Print the routing table
     Show(VersionSelector),
-    /// Replace the whole table, at once or from a later time
+    /// Replace the whole routing table, now or at a later time
     #[command(visible_alias = "set")]
     Put(UploadArguments),
-    /// Show where a path leads, and by which rule
+    /// Show where a request for a path is routed, and which rule matches
     Try {
-        /// What follows /d, such as /stations/EDDF
+        /// The part of the request path after /d, such as /stations/EDDF
         path: String,
-        /// By the table of this time
+        /// Use the routing table that is in effect at this time
         #[arg(long, value_name = "TIME")]
         at: Option<String>,
     },
@@ -92,9 +92,9 @@ pub enum RouteCommand {
     Versions(VersionsArguments),
     /// Show what differs between two versions
     Diff(DiffArguments),
-    /// Cancel a staged table
+    /// Cancel a routing table that is scheduled for a later time
     Cancel {
-        /// The version
+        /// The version number
         number: u64,
     },
 }
@@ -104,7 +104,7 @@ pub struct ChangeArguments {
     /// When the change takes effect, such as 2026-12-20T02:00:00+01:00 [default: at once]
     #[arg(long, value_name = "TIME")]
     from: Option<String>,
-    /// Only if this version is in force, or is the latest staged one
+    /// Make the change only if this version is in effect, or is the latest scheduled version
     #[arg(long, value_name = "VERSION")]
     if_match: Option<u64>,
 }
@@ -115,17 +115,17 @@ pub struct UploadArguments {
     file: PathBuf,
     #[command(flatten)]
     terms: ChangeArguments,
-    /// Its content type [default: JSON for a .json file, else by its content]
+    /// The file's content type [default: JSON for a .json file, else detected from the content]
     #[arg(long = "type", value_name = "TYPE")]
     content_type: Option<String>,
-    /// Confirm that it is empty
+    /// Confirm that the file is meant to be empty
     #[arg(long)]
     empty: bool,
 }
 
 #[derive(Args, Debug)]
 pub struct VersionSelector {
-    /// What is in force at this time, such as 2026-12-18T14:05:00Z
+    /// The version that is in effect at this time, such as 2026-12-18T14:05:00Z
     #[arg(long, value_name = "TIME")]
     at: Option<String>,
     /// The version with this number
@@ -142,7 +142,7 @@ pub struct VersionsArguments {
 
 #[derive(Args, Debug)]
 pub struct DiffArguments {
-    /// The older version [default: the one that the newer replaces]
+    /// The older version [default: the version that the newer version replaces]
     old: Option<String>,
     /// The newer version [default: the latest]
     new: Option<String>,
@@ -160,7 +160,7 @@ pub async fn document(client: &Client, command: &DocumentCommand, as_json: bool)
         }
         DocumentCommand::Get { name, which } => get(client, &document_path(name), which).await,
         DocumentCommand::Versions { name, page } => {
-            versions(client, &document_path(name), page, as_json).await
+            list_versions(client, &document_path(name), page, as_json).await
         }
         DocumentCommand::Diff { name, pair } => diff(client, &document_path(name), pair).await,
         DocumentCommand::Cancel { name, number } => {
@@ -177,7 +177,7 @@ pub async fn document(client: &Client, command: &DocumentCommand, as_json: bool)
             .await?;
             output::note(format_args!(
                 "document {name} is removed{}",
-                text(terms.from.as_ref().map(|from| format!(" from {from}")))
+                text_or_empty(terms.from.as_ref().map(|from| format!(" from {from}")))
             ));
             Ok(())
         }
@@ -191,10 +191,12 @@ pub async fn document(client: &Client, command: &DocumentCommand, as_json: bool)
 
 pub async fn route(client: &Client, command: &RouteCommand, as_json: bool) -> Done {
     match command {
-        RouteCommand::Show(which) => get(client, ROUTES_PATH, which).await,
+        RouteCommand::Show(selector) => get(client, ROUTES_PATH, selector).await,
         RouteCommand::Put(upload) => put(client, ROUTES_PATH, upload, as_json).await,
-        RouteCommand::Versions(page) => versions(client, ROUTES_PATH, page, as_json).await,
-        RouteCommand::Diff(pair) => diff(client, ROUTES_PATH, pair).await,
+        RouteCommand::Versions(arguments) => {
+            list_versions(client, ROUTES_PATH, arguments, as_json).await
+        }
+        RouteCommand::Diff(diff_arguments) => diff(client, ROUTES_PATH, diff_arguments).await,
         RouteCommand::Cancel { number } => cancel(client, ROUTES_PATH, *number).await,
         RouteCommand::Try { path, at } => {
             let path = with_query(
@@ -210,10 +212,12 @@ async fn send_change(
     client: &Client,
     method: Method,
     path: &str,
-    terms: &ChangeArguments,
+    change_options: &ChangeArguments,
     (content_type, body): (&str, Vec<u8>),
 ) -> Result<Value, Failure> {
-    let etag = terms.if_match.map(|number| format!("\"{number}\""));
+    let etag = change_options
+        .if_match
+        .map(|number| format!("\"{number}\""));
     let mut headers = vec![("content-type", content_type)];
     headers.extend(etag.as_deref().map(|etag| ("if-match", etag)));
 
@@ -227,7 +231,7 @@ async fn send_change(
 async fn put(client: &Client, path: &str, upload: &UploadArguments, as_json: bool) -> Done {
     let body = secret::read_whole(&upload.file, routes::SENT_BYTES_MAX)?;
     let default_content_type =
-        if compressed::inner_extension(&upload.file).is_some_and(|it| it == "json") {
+        if compressed::inner_extension(&upload.file).is_some_and(|extension| extension == "json") {
             "application/json"
         } else {
             ""
@@ -255,7 +259,7 @@ async fn put(client: &Client, path: &str, upload: &UploadArguments, as_json: boo
     )
     .await?;
 
-    output::answer(
+    output::print_response(
         &receipt,
         as_json,
         |DocumentReceipt {
@@ -287,7 +291,7 @@ async fn get(client: &Client, path: &str, selector: &VersionSelector) -> Done {
             .map(|next| format!("next: version {next}")),
         response
             .header("ringfort-final")
-            .filter(|it| *it == "false")
+            .filter(|is_final| *is_final == "false")
             .map(|_| "this answer may still change".to_owned()),
     ];
     notes.into_iter().flatten().for_each(output::note);
@@ -295,14 +299,19 @@ async fn get(client: &Client, path: &str, selector: &VersionSelector) -> Done {
     output::print_raw(&response.bytes().await?)
 }
 
-async fn versions(client: &Client, path: &str, page: &VersionsArguments, as_json: bool) -> Done {
+async fn list_versions(
+    client: &Client,
+    path: &str,
+    arguments: &VersionsArguments,
+    as_json: bool,
+) -> Done {
     let path = with_query(
         &format!("{path}/versions"),
-        &[("before", page.before.as_deref())],
+        &[("before", arguments.before.as_deref())],
     );
 
     let response = client.request(Method::GET, &path).await?;
-    output::answer(&response, as_json, |VersionsView { versions, next }| {
+    output::print_response(&response, as_json, |VersionsView { versions, next }| {
         let row = |version: VersionView| {
             let size = if version.removes {
                 "removes it".to_owned()
@@ -330,10 +339,13 @@ async fn versions(client: &Client, path: &str, page: &VersionsArguments, as_json
     })
 }
 
-async fn diff(client: &Client, path: &str, pair: &DiffArguments) -> Done {
+async fn diff(client: &Client, path: &str, arguments: &DiffArguments) -> Done {
     let path = with_query(
         &format!("{path}/diff"),
-        &[("old", pair.old.as_deref()), ("new", pair.new.as_deref())],
+        &[
+            ("old", arguments.old.as_deref()),
+            ("new", arguments.new.as_deref()),
+        ],
     );
     output::print_raw(&client.get_bytes(&path).await?)
 }
@@ -360,8 +372,8 @@ fn print_documents(Documents { documents }: Documents) {
             .collect();
         [
             document.name,
-            text(current),
-            text(document.current.map(|current| current.from)),
+            text_or_empty(current),
+            text_or_empty(document.current.map(|current| current.from)),
             staged.join(", "),
         ]
     };
@@ -383,17 +395,20 @@ fn print_route_test(
         ..
     }: RouteTestResult,
 ) {
-    let matched_rule = text(rule.map(|rule| {
+    let matched_rule = text_or_empty(rule.map(|rule| {
         format!(
             "by rule {} (`{}`) of version {}",
             rule.number,
             rule.path,
-            text(version)
+            text_or_empty(version)
         )
     }));
     output::line(match (location, bucket, version) {
         (Some(location), ..) => format!("307 to {location}, {matched_rule}"),
-        (_, Some(bucket), _) => format!("key `{}` of bucket {bucket}, {matched_rule}", text(key)),
+        (_, Some(bucket), _) => format!(
+            "key `{}` of bucket {bucket}, {matched_rule}",
+            text_or_empty(key)
+        ),
         (.., Some(version)) => format!("404: no rule of version {version} fits"),
         (.., None) => "404: no table is in force".to_owned(),
     });

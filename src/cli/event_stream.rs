@@ -9,7 +9,8 @@ use crate::output::Failure;
 use ringfort_base::exit::Exit;
 use ringfort_net::client::full_body;
 
-/// The limit of one line. It fits a value of 64 KiB in which every byte is escaped.
+/// The maximum length of one line. It is enough for a value of 64 KiB in which every byte is
+/// escaped.
 const LINE_BYTES_MAX: usize = 512 * 1024;
 
 #[derive(Debug)]
@@ -22,8 +23,9 @@ pub struct Event {
 pub struct EventStream {
     response: NodeResponse,
     unread: Bytes,
+    /// The part of the current line that has been read so far.
     line: Vec<u8>,
-    name: String,
+    event_name: String,
     /// The id of the event that is being read.
     id: String,
     /// The id of the last complete event. A reopened stream continues after it.
@@ -56,7 +58,7 @@ impl EventStream {
             response,
             unread: Bytes::new(),
             line: Vec::new(),
-            name: String::new(),
+            event_name: String::new(),
             id,
             last_id,
         })
@@ -71,15 +73,15 @@ impl EventStream {
             if let Some(id) = line.strip_prefix("id: ") {
                 id.clone_into(&mut self.id);
             } else if let Some(name) = line.strip_prefix("event: ") {
-                name.clone_into(&mut self.name);
+                name.clone_into(&mut self.event_name);
             } else if let Some(data) = line.strip_prefix("data: ") {
-                let unreadable = |error| {
+                let to_failure = |error| {
                     Failure::bad_data(format!("the node sent an event that is no JSON: {error}"))
                 };
-                let data = serde_json::from_str(data).map_err(unreadable)?;
+                let data = serde_json::from_str(data).map_err(to_failure)?;
                 self.last_id.clone_from(&self.id);
                 return Ok(Some(Event {
-                    name: std::mem::take(&mut self.name),
+                    name: std::mem::take(&mut self.event_name),
                     data,
                 }));
             } else if line.is_empty() {
@@ -116,17 +118,18 @@ impl EventStream {
         }
     }
 
-    /// Reconnects once a second until the node responds, because it may be restarting.
+    /// Tries to reconnect once a second until the node responds, because the node may be
+    /// restarting.
     ///
     /// # Errors
-    /// Fails if the node refuses for a permanent reason.
+    /// Fails if the node refuses the request with an error that a retry cannot fix.
     pub async fn reopen(&mut self, client: &Client, path: &str) -> Result<(), Failure> {
         loop {
             tokio::time::sleep(std::time::Duration::from_secs(1)).await;
             match Self::open(client, path, &self.last_id).await {
                 Err(failure)
                     if matches!(failure.exit, Exit::Unavailable | Exit::TryAgain | Exit::Io) => {}
-                opened => return opened.map(|stream| *self = stream),
+                result => return result.map(|stream| *self = stream),
             }
         }
     }

@@ -1,4 +1,4 @@
-//! `ringfort events`: what happened in the cluster, as one node saw it.
+//! `ringfort events` prints the cluster's events, as one node saw them.
 
 use clap::Args;
 
@@ -6,13 +6,13 @@ use crate::client::Client;
 use crate::event_stream::EventStream;
 use crate::output;
 use crate::output::{Done, read};
-use crate::table::shown;
+use crate::table::format_field;
 use ringfort_diagnostics::timeline::events::EventView;
 
 /// `ringfort events`.
 #[derive(Args, Debug)]
 pub struct EventsArguments {
-    /// Wait for new events and print them; if the connection breaks, it is made again
+    /// Keep printing new events, and reconnect if the connection breaks
     #[arg(long)]
     follow: bool,
 }
@@ -33,13 +33,13 @@ pub async fn events(client: &Client, arguments: &EventsArguments, as_json: bool)
         match stream.next().await {
             Ok(Some(event)) if as_json => output::line(event.data),
             Ok(Some(event)) if event.name == "missed" => {
-                output::note(shown(event.data.get("text")))
+                output::note(format_field(event.data.get("text")))
             }
             Ok(Some(event)) => {
                 let EventView { at, kind, text, .. } = read(&event.data)?;
                 output::line(format_args!("{at}  {kind:<16}  {text}"));
             }
-            ended if !arguments.follow => return ended.map(drop),
+            result if !arguments.follow => return result.map(drop),
             Ok(None) | Err(_) => stream.reopen(client, path).await?,
         }
     }

@@ -14,7 +14,7 @@ use serde_json::json;
 
 use crate::client::{Client, escape, with_query, with_segments};
 use crate::files::checked::CheckedReader;
-use crate::kv::quoted;
+use crate::kv::parse_etag;
 use crate::output::{self, Done, Failure};
 use crate::table::print_pairs;
 use crate::transfer::source::Source;
@@ -35,8 +35,8 @@ pub enum FileCommand {
         bucket: String,
         /// The key
         key: String,
-        /// The file or directory to write to; `-` is standard output [default: the last part of the
-        /// key]
+        /// The file or directory to write to; `-` is standard output [default: the last path
+        /// segment of the key]
         to: Option<PathBuf>,
     },
     /// List files with size, time and SHA-256
@@ -62,8 +62,8 @@ pub enum FileCommand {
         bucket: String,
         /// The key
         key: String,
-        /// Delete it only if it still has this SHA-256, else exit with 65
-        #[arg(long, value_name = "SHA256", value_parser = quoted)]
+        /// Delete the file only if it still has this SHA-256, else exit with 65
+        #[arg(long, value_name = "SHA256", value_parser = parse_etag)]
         if_match: Option<String>,
     },
 }
@@ -79,13 +79,13 @@ pub struct PutArguments {
     /// The file's content type
     #[arg(long, default_value = "application/octet-stream")]
     content_type: String,
-    /// Store it only if it has this SHA-256, else exit with 65
+    /// Store the file only if the uploaded bytes have this SHA-256, else exit with 65
     #[arg(long)]
     sha256: Option<String>,
-    /// Store it only if the present file has this SHA-256, else exit with 65
-    #[arg(long, value_name = "SHA256", value_parser = quoted)]
+    /// Store the file only if the file that it replaces has this SHA-256, else exit with 65
+    #[arg(long, value_name = "SHA256", value_parser = parse_etag)]
     if_match: Option<String>,
-    /// Store it only if there is no such file, else exit with 65
+    /// Store the file only if the key has no file yet, else exit with 65
     #[arg(long, conflicts_with = "if_match")]
     if_absent: bool,
 }
@@ -117,8 +117,8 @@ pub async fn run(client: &Client, command: &FileCommand, as_json: bool) -> Done 
             key,
             if_match,
         } => {
-            // `If-Match: *` makes a mistyped key fail. Otherwise the user could believe that a bad
-            // file was deleted.
+            // `If-Match: *` makes the request fail if the key does not exist. Otherwise a user who
+            // mistyped the key would believe that the file was deleted.
             let headers = [("if-match", if_match.as_deref().unwrap_or("*"))];
             let response = client
                 .send(
@@ -142,21 +142,21 @@ pub async fn run(client: &Client, command: &FileCommand, as_json: bool) -> Done 
     }
 }
 
-fn output_path(key: &str, to: Option<&Path>) -> Result<PathBuf, Failure> {
-    let to = to.unwrap_or(Path::new("."));
-    if to.as_os_str().as_encoded_bytes().ends_with(b"/") && !to.is_dir() {
+fn output_path(key: &str, destination: Option<&Path>) -> Result<PathBuf, Failure> {
+    let destination = destination.unwrap_or(Path::new("."));
+    if destination.as_os_str().as_encoded_bytes().ends_with(b"/") && !destination.is_dir() {
         return Err(Failure::usage(format!(
             "there is no directory {}; create it first",
-            to.display()
+            destination.display()
         )));
     }
-    if !to.is_dir() || to == Path::new("-") {
-        return Ok(to.to_owned());
+    if !destination.is_dir() || destination == Path::new("-") {
+        return Ok(destination.to_owned());
     }
 
     let no_file_name =
         || Failure::usage("this key does not end in a file name; name the file to write to");
-    Ok(to.join(Path::new(key).file_name().ok_or_else(no_file_name)?))
+    Ok(destination.join(Path::new(key).file_name().ok_or_else(no_file_name)?))
 }
 
 async fn put(client: &Client, arguments: &PutArguments, as_json: bool) -> Done {
@@ -175,11 +175,15 @@ async fn put(client: &Client, arguments: &PutArguments, as_json: bool) -> Done {
     );
     let has_changed = Arc::new(AtomicBool::new(false));
     let Source { reader, len } =
-        open(file, &has_changed).map_err(|error| Failure::io(file.display(), &error))?;
+        open_for_upload(file, &has_changed).map_err(|error| Failure::io(file.display(), &error))?;
 
-    let length = len.map(|len| len.to_string());
+    let content_length = len.map(|len| len.to_string());
     let mut headers = vec![("content-type", content_type.as_str())];
-    headers.extend(length.as_deref().map(|length| ("content-length", length)));
+    headers.extend(
+        content_length
+            .as_deref()
+            .map(|content_length| ("content-length", content_length)),
+    );
     headers.extend(if_match.as_deref().map(|etag| ("if-match", etag)));
     headers.extend(if_absent.then_some(("if-none-match", "*")));
 
@@ -203,7 +207,7 @@ async fn put(client: &Client, arguments: &PutArguments, as_json: bool) -> Done {
     }
 
     let response = response?.json().await?;
-    output::answer(&response, as_json, |FileView { size, sha256, .. }| {
+    output::print_response(&response, as_json, |FileView { size, sha256, .. }| {
         output::note(format_args!(
             "stored {}; SHA-256 {sha256}",
             units::size(size)
@@ -211,7 +215,7 @@ async fn put(client: &Client, arguments: &PutArguments, as_json: bool) -> Done {
     })
 }
 
-fn open(path: &Path, has_changed: &Arc<AtomicBool>) -> io::Result<Source> {
+fn open_for_upload(path: &Path, has_changed: &Arc<AtomicBool>) -> io::Result<Source> {
     let file = user_file::open(path)?;
     let len = file.metadata()?.len();
 
@@ -229,7 +233,8 @@ fn open(path: &Path, has_changed: &Arc<AtomicBool>) -> io::Result<Source> {
 }
 
 async fn show(client: &Client, bucket: &str, key: &str, as_json: bool) -> Done {
-    // A key sorts before all others that begin with it.
+    // A key sorts before all other keys that have it as a prefix, so the first listed file is the
+    // match, if there is one.
     let path = format!(
         "/v1/files/{}?prefix={}&limit=1",
         escape(bucket.as_bytes()),
@@ -239,7 +244,7 @@ async fn show(client: &Client, bucket: &str, key: &str, as_json: bool) -> Done {
     let file = files.iter().find(|file| file.key.as_deref() == Some(key));
     let file = file.ok_or_else(|| Failure::not_found("file", key))?;
 
-    output::answer(&json!(file), as_json, |file: FileView| {
+    output::print_response(&json!(file), as_json, |file: FileView| {
         print_pairs(&[
             ("key", key.to_owned()),
             ("size", units::size(file.size)),
@@ -256,8 +261,8 @@ async fn list(client: &Client, bucket: &str, prefix: &str, as_json: bool) -> Don
         escape(bucket.as_bytes()),
         escape(prefix.as_bytes())
     );
-    let mut after = Some(String::new());
-    while let Some(query) = after {
+    let mut next_page_query = Some(String::new());
+    while let Some(query) = next_page_query {
         let FileList {
             files,
             next,
@@ -266,18 +271,18 @@ async fn list(client: &Client, bucket: &str, prefix: &str, as_json: bool) -> Don
         if as_json {
             files.iter().for_each(|file| output::line(json!(file)));
         } else {
-            output::table(&files.into_iter().map(row).collect::<Vec<_>>());
+            output::table(&files.into_iter().map(table_row).collect::<Vec<_>>());
         }
 
         let cursor = next
             .map(|key| ("after", key))
             .or(next_b64.map(|key| ("after_b64", key)));
-        after = cursor.map(|(name, key)| format!("&{name}={}", escape(key.as_bytes())));
+        next_page_query = cursor.map(|(name, key)| format!("&{name}={}", escape(key.as_bytes())));
     }
     Ok(())
 }
 
-fn row(file: FileView) -> Vec<String> {
+fn table_row(file: FileView) -> Vec<String> {
     let key = file
         .key
         .unwrap_or_else(|| format!("base64:{}", file.key_b64.unwrap_or_default()));

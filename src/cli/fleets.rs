@@ -1,4 +1,6 @@
-//! `ringfort fleet`. `keygen` and `token` need no cluster, so a factory can run them.
+//! `ringfort fleet` manages fleets: groups of devices whose tokens are signed with the fleet's
+//! keys. The subcommands `keygen` and `token` need no cluster, so a device factory can run them
+//! offline.
 
 use std::path::{Path, PathBuf};
 
@@ -9,25 +11,27 @@ use ringfort_base::time::WallTime;
 use serde_json::{Value, json};
 
 use crate::client::{Client, escape};
-use crate::definition::{given_or, replaced_warning};
+use crate::definition::{option_values_or, replaced_warning};
 use crate::output::{Done, Failure};
-use crate::table::{cell, print_pairs, print_table};
+use crate::table::{format_cell, print_pairs, print_table};
 use crate::{output, prompt, secret};
 use ringfort_api::fleets::{BlockedDevices, DeviceDetails, DeviceIds, Fleets};
 use ringfort_apps::devices::DeviceRow;
 use ringfort_base::limits::PEM_BYTES_MAX;
 use ringfort_base::{size, units, user_file};
-use ringfort_features::fleets::jwt::Factory;
+use ringfort_features::fleets::jwt::TokenIssuer;
 use ringfort_features::fleets::keys;
 use ringfort_features::fleets::manage::{Document, FleetView};
 use ringfort_proto::access::fleet::{InvalidSiteName, check_id, check_site_name};
 
-/// This many ids fit into one request, even at their longest and with every byte escaped.
+/// This many device ids fit into one request, even if each has the maximum length and every byte is
+/// escaped.
 const IDS_PER_REQUEST: usize = 240;
 
 #[derive(Subcommand, Debug)]
 pub enum FleetCommand {
-    /// Make a pair of keys: the private one for the factory, the public one for the cluster
+    /// Generate a key pair: the factory signs device tokens with the private key, and the cluster
+    /// verifies them with the public key
     Keygen {
         /// The new file for the private key
         #[arg(long, value_name = "FILE", default_value = "private.pem")]
@@ -38,36 +42,38 @@ pub enum FleetCommand {
     },
     /// Create a fleet, or replace its definition; blocked ids stay blocked
     Create {
-        /// The fleet; its tokens have this name as `iss`
+        /// The fleet's name, which its tokens carry in the `iss` claim
         name: String,
         /// A public key, Ed25519 or P-256; may be repeated
         #[arg(long, value_name = "FILE", required = true)]
         key: Vec<PathBuf>,
-        /// What a device may read, such as 'config/{id}/' or document:hours; may be repeated
+        /// Keys or documents that a device may read, such as 'config/{id}/' or document:hours; may
+        /// be repeated
         #[arg(long, value_name = "PATTERN")]
         read: Vec<String>,
-        /// What a device may write, such as 'readings/{id}/'; may be repeated
+        /// Keys that a device may write, such as 'readings/{id}/'; may be repeated
         #[arg(long, value_name = "PATTERN")]
         write: Vec<String>,
-        /// Requests a second of one device [default: 100]
+        /// Rate limit per device, in requests per second [default: 100]
         #[arg(long, value_name = "COUNT")]
         rate: Option<u32>,
-        /// What one device may write in an hour, such as 1GiB or none [default: as it is; 64MiB for
-        /// a new fleet]
+        /// Limit on the bytes that one device may write per hour, such as 1GiB, or `none` [default:
+        /// unchanged; 64MiB for a new fleet]
         #[arg(long, value_name = "SIZE", value_parser = size::parse_limit)]
         volume: Option<u64>,
     },
-    /// Print the token of a device; for several, a line with the id, a tab and the token
+    /// Print a device's token; for several devices, print one line each with the id, a tab and the
+    /// token
     Token {
         #[command(flatten)]
         devices: DeviceArguments,
         /// The fleet's private key
         #[arg(long, value_name = "FILE", default_value = "private.pem")]
         key: PathBuf,
-        /// How long the tokens are valid, such as 365d [default: for ever]
+        /// How long the tokens are valid, such as 365d [default: no expiry]
         #[arg(long, value_name = "DURATION", value_parser = units::parse_duration_ms)]
         ttl: Option<u64>,
-        /// A text that the app reads in `ctx.device.claims`; may be repeated
+        /// Add a claim to the token, which the app reads from `ctx.device.claims`; may be repeated
         #[arg(long = "claim", value_name = "NAME=TEXT", value_parser = parse_claim)]
         claims: Vec<(String, String)>,
         /// Make the token valid only at the site whose setting `site_name` is NAME
@@ -91,9 +97,9 @@ pub enum FleetCommand {
         /// The device
         id: String,
     },
-    /// Shut devices out on all machines
+    /// Block devices, so that all machines refuse their requests
     Block(DeviceArguments),
-    /// Let devices in again
+    /// Unblock devices, so that their requests are accepted again
     Unblock(DeviceArguments),
     /// Print the ids that are blocked
     Blocked {
@@ -112,25 +118,26 @@ pub enum FleetCommand {
 pub struct SetArguments {
     /// The fleet
     name: String,
-    /// Replace the list of public keys; repeat it for each. Tokens of any other key stop working
+    /// Replace the list of public keys; repeat the option for each key. Tokens signed with any
+    /// other key stop working
     #[arg(long, value_name = "FILE")]
     key: Vec<PathBuf>,
-    /// Replace the list of what a device may read; repeat it for each pattern
+    /// Replace the patterns of keys that a device may read; repeat the option for each pattern
     #[arg(long, value_name = "PATTERN")]
     read: Vec<String>,
     /// Remove all read patterns
     #[arg(long, conflicts_with = "read")]
     no_read: bool,
-    /// Replace the list of what a device may write; repeat it for each pattern
+    /// Replace the patterns of keys that a device may write; repeat the option for each pattern
     #[arg(long, value_name = "PATTERN")]
     write: Vec<String>,
     /// Remove all write patterns
     #[arg(long, conflicts_with = "write")]
     no_write: bool,
-    /// Requests a second of one device
+    /// Rate limit per device, in requests per second
     #[arg(long, value_name = "COUNT")]
     rate: Option<u32>,
-    /// What one device may write in an hour, such as 1GiB or none
+    /// Limit on the bytes that one device may write per hour, such as 1GiB, or `none`
     #[arg(long, value_name = "SIZE", value_parser = size::parse_limit)]
     volume: Option<u64>,
 }
@@ -139,21 +146,22 @@ pub struct SetArguments {
 pub struct DeviceArguments {
     /// The fleet
     name: String,
-    /// The devices
+    /// The ids of the devices
     #[arg(required_unless_present = "ids")]
     id: Vec<String>,
-    /// A file with one id on each line; `-` is standard input
+    /// A file with one device id on each line; `-` is standard input
     #[arg(long, value_name = "FILE", conflicts_with = "id")]
     ids: Option<PathBuf>,
 }
 
-fn bad_data(what: impl std::fmt::Display, reason: impl std::fmt::Display) -> Failure {
-    Failure::bad_data(format!("{what}: {reason}; nothing was changed"))
+fn bad_data(subject: impl std::fmt::Display, reason: impl std::fmt::Display) -> Failure {
+    Failure::bad_data(format!("{subject}: {reason}; nothing was changed"))
 }
 
 impl DeviceArguments {
-    /// Returns all ids. They are all validated before the first one is used.
-    fn read(&self) -> Result<Vec<String>, Failure> {
+    /// Returns the device ids from the command line, or from the `--ids` file. Fails if any id is
+    /// invalid, so that no id of a bad list is used.
+    fn read_ids(&self) -> Result<Vec<String>, Failure> {
         let Some(file) = &self.ids else {
             return self
                 .id
@@ -174,27 +182,28 @@ impl DeviceArguments {
             .zip(text.split(['\n', '\r']).map(str::trim))
             .filter(|(_, id)| !id.is_empty());
 
-        let check_line = |(number, id): (u64, &str)| {
-            let place = || format!("{}, line {number}", file.display());
-            // The rows of a table would match no device, so a stolen device would stay unblocked.
+        let check_line = |(line_number, id): (u64, &str)| {
+            let location = || format!("{}, line {line_number}", file.display());
+            // Reject CSV: each whole line would be taken as an id, so `block` would succeed without
+            // blocking the device.
             if id.contains([',', ';', '"', '\t']) {
                 let reason = "this looks like a table; save only the ids, one on each line";
-                return Err(bad_data(place(), reason));
+                return Err(bad_data(location(), reason));
             }
-            check_id(id).map_err(|error| bad_data(place(), error))?;
+            check_id(id).map_err(|error| bad_data(location(), error))?;
             Ok(id.to_owned())
         };
         lines.map(check_line).collect()
     }
 }
 
-fn path(name: &str) -> String {
+fn fleet_path(name: &str) -> String {
     format!("/v1/fleets/{}", escape(name.as_bytes()))
 }
 
 pub async fn run(
     command: &FleetCommand,
-    client: impl Fn() -> Result<Client, Failure>,
+    connect: impl Fn() -> Result<Client, Failure>,
     as_json: bool,
 ) -> Done {
     let fleet = match command {
@@ -216,33 +225,43 @@ pub async fn run(
             rate,
             volume,
         } => {
-            let document = Document {
+            let definition = Document {
                 keys: public_keys(key)?,
                 read: read.clone(),
                 write: write.clone(),
                 rate: *rate,
                 volume: *volume,
             };
-            let response = client()?
-                .create(&path(name), &document, replaced_warning("fleet", name))
+            let response = connect()?
+                .create(
+                    &fleet_path(name),
+                    &definition,
+                    replaced_warning("fleet", name),
+                )
                 .await?;
             output::warnings(&output::read::<FleetView>(&response)?.warnings);
             response
         }
-        FleetCommand::Ls => return client()?.show("/v1/fleets", as_json, print_fleets).await,
+        FleetCommand::Ls => return connect()?.show("/v1/fleets", as_json, print_fleets).await,
         FleetCommand::Show { name } => {
-            return client()?.show(&path(name), as_json, print_fleet).await;
+            return connect()?
+                .show(&fleet_path(name), as_json, print_fleet)
+                .await;
         }
         FleetCommand::Set(arguments) => {
-            return output::answer(&set(&client()?, arguments).await?, as_json, print_fleet);
+            return output::print_response(
+                &set(&connect()?, arguments).await?,
+                as_json,
+                print_fleet,
+            );
         }
         FleetCommand::Device { name, id } => {
-            let path = format!("{}/devices/{}", path(name), escape(id.as_bytes()));
-            return client()?.show(&path, as_json, print_device).await;
+            let path = format!("{}/devices/{}", fleet_path(name), escape(id.as_bytes()));
+            return connect()?.show(&path, as_json, print_device).await;
         }
-        FleetCommand::Block(devices) => block_or_unblock(&client()?, devices, "block").await?,
-        FleetCommand::Unblock(devices) => block_or_unblock(&client()?, devices, "unblock").await?,
-        FleetCommand::Blocked { name } => return print_blocked(&client()?, name, as_json).await,
+        FleetCommand::Block(devices) => block_or_unblock(&connect()?, devices, "block").await?,
+        FleetCommand::Unblock(devices) => block_or_unblock(&connect()?, devices, "unblock").await?,
+        FleetCommand::Blocked { name } => return print_blocked(&connect()?, name, as_json).await,
         FleetCommand::Rm { name } => {
             prompt::confirm(
                 &format!(
@@ -250,13 +269,13 @@ pub async fn run(
                 ),
                 name,
             )?;
-            client()?.delete(&path(name)).await?;
+            connect()?.delete(&fleet_path(name)).await?;
             output::note(format_args!("fleet {name} is removed"));
             return Ok(());
         }
     };
 
-    output::answer(&fleet, as_json, |fleet| {
+    output::print_response(&fleet, as_json, |fleet| {
         print_fleets(Fleets {
             fleets: vec![fleet],
         })
@@ -276,36 +295,36 @@ async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure
     } = arguments;
     let keys = public_keys(key)?;
 
-    let change = |current: FleetView| {
+    let apply_options = |current: FleetView| {
         Ok(Document {
-            keys: given_or(&keys, current.keys),
+            keys: option_values_or(&keys, current.keys),
             read: if *no_read {
                 Vec::new()
             } else {
-                given_or(read, current.read)
+                option_values_or(read, current.read)
             },
             write: if *no_write {
                 Vec::new()
             } else {
-                given_or(write, current.write)
+                option_values_or(write, current.write)
             },
             rate: Some(rate.unwrap_or(current.rate)),
-            // The node keeps the volume if the request has none.
+            // If the request has no volume limit, the node keeps the current limit.
             volume: *volume,
         })
     };
-    let (_, response) = client.update(&path(name), change).await?;
+    let (_, response) = client.update(&fleet_path(name), apply_options).await?;
     Ok(response)
 }
 
 /// Reads and parses public keys locally, so that a private key is not sent by mistake.
 fn public_keys(files: &[PathBuf]) -> Result<Vec<String>, Failure> {
     let read_keys = |file: &PathBuf| {
-        keys::read_public(&secret::read_whole(file, PEM_BYTES_MAX)?)
+        keys::parse_public_keys(&secret::read_whole(file, PEM_BYTES_MAX)?)
             .map_err(|error| bad_data(file.display(), error))
     };
     let keys = files.iter().map(read_keys).collect::<Result<Vec<_>, _>>()?;
-    Ok(keys.iter().flatten().map(keys::write_public).collect())
+    Ok(keys.iter().flatten().map(keys::public_key_to_pem).collect())
 }
 
 fn keygen(private: &Path, public: &Path) -> Done {
@@ -314,14 +333,14 @@ fn keygen(private: &Path, public: &Path) -> Done {
     }
 
     let key = keys::generate().map_err(|error| Failure::io("randomness", &error))?;
-    let factory =
-        Factory::new(key.reveal().as_bytes()).map_err(|error| bad_data("the new key", error))?;
+    let factory = TokenIssuer::new(key.reveal().as_bytes())
+        .map_err(|error| bad_data("the new key", error))?;
 
     user_file::write_new_secret(private, key.reveal().as_bytes())
         .map_err(|error| Failure::io(private.display(), &error))?;
     user_file::write(
         public,
-        keys::write_public(&factory.public).as_bytes(),
+        keys::public_key_to_pem(&factory.public_key).as_bytes(),
         Privacy::Public,
     )
     .map_err(|error| Failure::io(public.display(), &error))?;
@@ -358,15 +377,15 @@ fn print_tokens(
         .iter()
         .map(|(name, value)| (name.clone(), json!(value)))
         .collect();
-    let mut factory = Factory::new(&secret::read_whole(key, PEM_BYTES_MAX)?)
+    let mut factory = TokenIssuer::new(&secret::read_whole(key, PEM_BYTES_MAX)?)
         .map_err(|error| bad_data(key.display(), error))?;
     factory.site = site;
 
     let expires_ms = ttl_ms.map(|ms| WallTime::now().as_millis().saturating_add(ms));
     let is_single_device = devices.id.len() == 1;
-    for id in devices.read()? {
+    for id in devices.read_ids()? {
         let token = factory
-            .token_with_claims(&devices.name, &id, expires_ms, &claims)
+            .issue_token_with_claims(&devices.name, &id, expires_ms, &claims)
             .map_err(|error| bad_data(&id, error))?;
         let line = match (as_json, is_single_device) {
             (true, _) => format!("{}\n", json!({ "id": id, "token": token })),
@@ -383,10 +402,10 @@ async fn block_or_unblock(
     devices: &DeviceArguments,
     verb: &str,
 ) -> Result<Value, Failure> {
-    let ids = devices.read()?;
-    let path = path(&devices.name);
+    let ids = devices.read_ids()?;
+    let path = fleet_path(&devices.name);
 
-    for (done, batch) in (0..)
+    for (sent_count, batch) in (0..)
         .step_by(IDS_PER_REQUEST)
         .zip(ids.chunks(IDS_PER_REQUEST))
     {
@@ -394,9 +413,9 @@ async fn block_or_unblock(
             ids: batch.to_vec(),
         };
         let result = client.post(&format!("{path}/{verb}"), &request).await;
-        if result.is_err() && done > 0 {
+        if result.is_err() && sent_count > 0 {
             output::note(format_args!(
-                "the first {done} ids are done; the same command continues"
+                "the first {sent_count} ids are done; the same command continues"
             ));
         }
         result?;
@@ -406,13 +425,13 @@ async fn block_or_unblock(
 }
 
 async fn print_blocked(client: &Client, name: &str, as_json: bool) -> Done {
-    let mut after = Some(String::new());
-    while let Some(last) = after {
+    let mut next_cursor = Some(String::new());
+    while let Some(cursor) = next_cursor {
         let page: BlockedDevices = client
             .get(&format!(
                 "{}/blocked?after={}",
-                path(name),
-                escape(last.as_bytes())
+                fleet_path(name),
+                escape(cursor.as_bytes())
             ))
             .await?;
         for id in page.ids {
@@ -422,7 +441,7 @@ async fn print_blocked(client: &Client, name: &str, as_json: bool) -> Done {
                 id
             });
         }
-        after = page.next;
+        next_cursor = page.next;
     }
     Ok(())
 }
@@ -491,26 +510,24 @@ fn print_device(
             last_contact.as_deref().unwrap_or("none")
         ));
         match error {
-            Some(error) => output::line(cell(&format!("alarms: unknown: {error}"))),
+            Some(error) => output::line(format_cell(&format!("alarms: unknown: {error}"))),
             None if alarms.is_empty() => {}
-            None => output::line(cell(&format!("alarms: {}", alarms.join(", ")))),
+            None => output::line(format_cell(&format!("alarms: {}", alarms.join(", ")))),
         }
     }
 
-    output::warnings(&Vec::from_iter(
-        unanswered
-            .iter()
-            .map(|it| format!("{} is left out: {}", it.machine, it.why)),
-    ));
+    output::warnings(&Vec::from_iter(unanswered.iter().map(|missing_node| {
+        format!("{} is left out: {}", missing_node.machine, missing_node.why)
+    })));
 
     for part in device.parts {
-        output::line(cell(&format!(
+        output::line(format_cell(&format!(
             "{}/{} ({})",
             part.bucket,
             part.prefix,
             part.rights()
         )));
-        let present = part.present.iter().map(|presence| {
+        let presence_lines = part.present.iter().map(|presence| {
             format!(
                 "{} is {} since {}, at {}",
                 presence.id,
@@ -519,7 +536,7 @@ fn print_device(
                 presence.machines.join(", ")
             )
         });
-        let keys = part.keys.iter().map(|key| {
+        let key_lines = part.keys.iter().map(|key| {
             format!(
                 "{}, {}, written {}",
                 key.key,
@@ -528,10 +545,10 @@ fn print_device(
             )
         });
 
-        present
-            .chain(keys)
+        presence_lines
+            .chain(key_lines)
             .chain(part.more.then(|| "and more".to_owned()))
             .chain(part.error.clone())
-            .for_each(|line| output::line(format_args!("  {}", cell(&line))));
+            .for_each(|line| output::line(format_args!("  {}", format_cell(&line))));
     }
 }

@@ -3,11 +3,13 @@
 use clap::{Arg, ArgAction, Command};
 
 const EXAMPLES: &str = include_str!("examples.txt");
-/// Limits the examples on the page of a command group. Its subcommands' pages have the rest.
+/// The maximum number of examples on one help page. A command group shows only its first examples,
+/// and the pages of its subcommands show the rest.
 const EXAMPLES_PER_PAGE: usize = 4;
 
-pub(crate) fn complete(root: Command) -> Command {
-    // The built-in flags cannot have a heading.
+pub(crate) fn add_general_options_and_examples(root: Command) -> Command {
+    // Replace clap's built-in `--help` and `--version`, because those cannot be put under a
+    // heading.
     let help = Arg::new("print_help")
         .short('h')
         .long("help")
@@ -33,20 +35,26 @@ pub(crate) fn examples() -> impl Iterator<Item = &'static str> {
         .filter(|line| !line.is_empty() && !line.starts_with('#'))
 }
 
-/// Gives `command` those examples of its parent that begin with `prefix` and its name.
+/// Adds examples to the help pages of `command` and its subcommands. An example belongs to
+/// `command` if it begins with `prefix`, which names the parent commands, followed by the command's
+/// name.
 fn add_examples(command: Command, prefix: &str, parent_examples: &[&str]) -> Command {
     let path = format!("{prefix}{}", command.get_name());
     let prefix = format!("{path} ");
 
-    let is_own = |line: &&str| *line == path || line.starts_with(&prefix);
-    let own: Vec<&str> = parent_examples.iter().copied().filter(is_own).collect();
-    let shown: String = own
+    let is_for_command = |line: &&str| *line == path || line.starts_with(&prefix);
+    let command_examples: Vec<&str> = parent_examples
+        .iter()
+        .copied()
+        .filter(is_for_command)
+        .collect();
+    let examples_text: String = command_examples
         .iter()
         .take(EXAMPLES_PER_PAGE)
         .flat_map(|line| ["\n  ", line])
         .collect();
 
     command
-        .after_help(format!("Examples:{shown}"))
-        .mut_subcommands(|child| add_examples(child, &prefix, &own))
+        .after_help(format!("Examples:{examples_text}"))
+        .mut_subcommands(|child| add_examples(child, &prefix, &command_examples))
 }

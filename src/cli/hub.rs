@@ -1,5 +1,5 @@
-//! `ringfort hub`: this site's check-ins with its vendor, the vendor's requests for bundles, and
-//! its offers.
+//! `ringfort hub` talks to the hub, a server of this site's vendor. The site checks in there
+//! regularly. The vendor can request a support bundle, and can offer new releases and app versions.
 
 use clap::{Subcommand, ValueEnum};
 use hyper::Method;
@@ -20,16 +20,16 @@ pub enum HubCommand {
     /// Show the last check-in, and what the vendor requests and offers
     #[command(visible_alias = "status")]
     Show,
-    /// Check in now
+    /// Check in with the vendor now
     CheckIn,
-    /// Send a bundle for the open request
+    /// Send a support bundle in answer to the vendor's open request
     Send(bundle::BundleSelection),
-    /// Decline the open request
+    /// Decline the vendor's open request for a support bundle
     Decline,
-    /// Download, verify and install an offer
+    /// Download, verify and install a release or app version that the vendor offers
     Install {
         kind: Offered,
-        /// Do not ask at a terminal
+        /// Do not ask for confirmation
         #[arg(long)]
         yes: bool,
     },
@@ -45,11 +45,13 @@ pub enum Offered {
 
 pub async fn run(client: &Client, command: Option<&HubCommand>, as_json: bool) -> Done {
     match command {
-        None | Some(HubCommand::Show) => client.show("/v1/hub", as_json, print).await,
-        Some(HubCommand::CheckIn) => output::answer(&check_in(client).await?, as_json, print),
-        Some(HubCommand::Send(choice)) => send(client, choice).await,
+        None | Some(HubCommand::Show) => client.show("/v1/hub", as_json, print_status).await,
+        Some(HubCommand::CheckIn) => {
+            output::print_response(&check_in(client).await?, as_json, print_status)
+        }
+        Some(HubCommand::Send(selection)) => send(client, selection).await,
         Some(HubCommand::Decline) => {
-            let request = open_request(client).await?;
+            let request = fetch_open_request(client).await?;
             client
                 .request(Method::POST, &request_path(&request, "decline"))
                 .await?;
@@ -71,15 +73,15 @@ async fn check_in(client: &Client) -> Result<Value, Failure> {
     client.request(Method::POST, "/v1/hub/check-in").await
 }
 
-async fn open_request(client: &Client) -> Result<RequestView, Failure> {
+async fn fetch_open_request(client: &Client) -> Result<RequestView, Failure> {
     let view: HubView = client.get("/v1/hub").await?;
-    let missing = || {
+    let no_request_failure = || {
         Failure::new(
             Exit::NoInput,
             "no request is open; `ringfort hub check-in` asks the hub again",
         )
     };
-    view.open_request().cloned().ok_or_else(missing)
+    view.open_request().cloned().ok_or_else(no_request_failure)
 }
 
 fn request_path(request: &RequestView, action: &str) -> String {
@@ -89,30 +91,31 @@ fn request_path(request: &RequestView, action: &str) -> String {
     )
 }
 
-async fn send(client: &Client, choice: &bundle::BundleSelection) -> Done {
-    let request = open_request(client).await?;
-    let created = bundle::find_or_create(client, choice).await?;
-    bundle::save_pseudonyms(&created, None)?;
+async fn send(client: &Client, selection: &bundle::BundleSelection) -> Done {
+    let request = fetch_open_request(client).await?;
+    let created_bundle = bundle::find_or_create(client, selection).await?;
+    bundle::save_pseudonyms(&created_bundle, None)?;
 
     let body = SendBundleRequest {
-        bundle: created.id.clone(),
+        bundle: created_bundle.id.clone(),
     };
     client.post(&request_path(&request, "send"), &body).await?;
     output::line(format_args!(
         "bundle {} is sent for request {}",
-        created.id, request.id
+        created_bundle.id, request.id
     ));
     Ok(())
 }
 
-/// Prints the current offer, and returns the condition that pins it.
+/// Checks in, and prints the vendor's current offer. Returns a precondition with the offer's
+/// version and SHA-256, so that only the printed offer can be installed.
 async fn current_offer(client: &Client, kind: OfferKind) -> Result<OfferCondition, Failure> {
-    // A failed check-in matters only if there is no offer, because it also fails if only its mail
-    // does. The node contacts the vendor again before it installs.
-    let checked_in = check_in(client).await;
+    // A failed check-in is reported only if there is no offer, because a check-in also fails if
+    // just its mail could not be sent. The node contacts the vendor again before it installs.
+    let check_in_result = check_in(client).await;
     let view: HubView = client.get("/v1/hub").await?;
     let Some(offer) = view.offer(kind) else {
-        checked_in?;
+        check_in_result?;
         return Err(Failure::new(
             Exit::NoInput,
             format!("the vendor offers no new {} to this site", kind.name()),
@@ -126,9 +129,9 @@ async fn current_offer(client: &Client, kind: OfferKind) -> Result<OfferConditio
     })
 }
 
-async fn install_release(client: &Client, yes: bool, as_json: bool) -> Done {
+async fn install_release(client: &Client, skip_confirmation: bool, as_json: bool) -> Done {
     let offer = current_offer(client, OfferKind::Release).await?;
-    if !yes {
+    if !skip_confirmation {
         prompt::confirm("Update all machines, one after the other?", "yes")?;
     }
 
@@ -143,18 +146,19 @@ async fn install_release(client: &Client, yes: bool, as_json: bool) -> Done {
     .await
 }
 
-async fn install_app(client: &Client, yes: bool, as_json: bool) -> Done {
+async fn install_app(client: &Client, skip_confirmation: bool, as_json: bool) -> Done {
     let offer = current_offer(client, OfferKind::App).await?;
-    if !yes {
-        let checked: TakenOffer = read(&client.post("/v1/hub/offers/app/check", &offer).await?)?;
-        if !as_json && let Some(plan) = checked.plan {
+    if !skip_confirmation {
+        let checked_offer: TakenOffer =
+            read(&client.post("/v1/hub/offers/app/check", &offer).await?)?;
+        if !as_json && let Some(plan) = checked_offer.plan {
             app::print_plan(plan);
         }
         prompt::confirm("Apply this package?", "yes")?;
     }
 
     let response = client.post("/v1/hub/offers/app/install", &offer).await?;
-    output::answer(&response, as_json, |TakenOffer { plan, .. }| {
+    output::print_response(&response, as_json, |TakenOffer { plan, .. }| {
         if let Some(plan) = plan {
             plan.notes.iter().for_each(output::line);
             output::line(format_args!("{} {} is in force", plan.name, plan.version));
@@ -166,7 +170,7 @@ fn describe_offer(offer: &OfferView) -> Vec<String> {
     let running = offer
         .running
         .as_ref()
-        .map(|it| format!("; this site runs {it}"))
+        .map(|version| format!("; this site runs {version}"))
         .unwrap_or_default();
 
     let mut lines = vec![format!("The vendor offers {}{running}", offer.id)];
@@ -179,7 +183,7 @@ fn describe_offer(offer: &OfferView) -> Vec<String> {
     lines
 }
 
-fn print(view: HubView) {
+fn print_status(view: HubView) {
     let interval = units::duration(view.every_s);
     match (&view.address, &view.site) {
         (Some(address), Some(site)) => output::line(format_args!(
@@ -213,10 +217,10 @@ fn print(view: HubView) {
     }
 
     if let Some(window) = &view.update_window {
-        let state = view
-            .window_waits_for
-            .as_ref()
-            .map_or_else(|| "is open".to_owned(), |it| format!("waits for {it}"));
+        let state = view.window_waits_for.as_ref().map_or_else(
+            || "is open".to_owned(),
+            |condition| format!("waits for {condition}"),
+        );
         output::line(format_args!("The update window, {window}, {state}"));
     }
 

@@ -1,4 +1,4 @@
-//! `ringfort index`.
+//! `ringfort index` manages secondary indexes, which find keys by a field of their JSON values.
 
 use std::time::Duration;
 
@@ -25,28 +25,28 @@ pub enum IndexCommand {
     Create {
         /// The bucket
         bucket: String,
-        /// A name such as country, or a JSON pointer such as /address/city
+        /// The field: a name such as country, or a JSON pointer such as /address/city
         field: String,
-        /// Compare as numbers, also those that are stored as text
+        /// Compare the values as numbers, including numbers that are stored as strings
         #[arg(long)]
         number: bool,
-        /// Compare as numbers whose comma is always the decimal mark, also in 1,250
+        /// Compare the values as numbers, and read a comma as the decimal mark: 1,250 is 1.25
         #[arg(long)]
         decimal_comma: bool,
-        /// The name for queries; by default that of the field
+        /// The name of the index, for use in queries; by default it is derived from the field
         #[arg(long)]
         name: Option<String>,
-        /// Return at once; the machines build it in the background
+        /// Return at once; the machines build the index in the background
         #[arg(long)]
         no_wait: bool,
     },
-    /// List the indexes of a bucket, and how far they are built
+    /// List the indexes of a bucket, with their build progress
     #[command(visible_alias = "list")]
     Ls {
         /// The bucket
         bucket: String,
     },
-    /// Show one index, and how far it is built
+    /// Show one index, with its build progress
     Show {
         /// The bucket
         bucket: String,
@@ -63,7 +63,7 @@ pub enum IndexCommand {
     },
 }
 
-fn path(bucket: &str, name: Option<&str>) -> String {
+fn index_path(bucket: &str, name: Option<&str>) -> String {
     let name = name
         .map(|name| format!("/{}", escape(name.as_bytes())))
         .unwrap_or_default();
@@ -71,8 +71,17 @@ fn path(bucket: &str, name: Option<&str>) -> String {
 }
 
 fn first_build_error(index: &IndexView) -> Option<String> {
-    let mut building = index.machines.iter().filter(|it| it.percent != Some(100));
-    building.find_map(|it| Some(format!("{}: {}", it.name, one_line(it.error.as_ref()?))))
+    let mut unfinished_machines = index
+        .machines
+        .iter()
+        .filter(|machine| machine.percent != Some(100));
+    unfinished_machines.find_map(|machine| {
+        Some(format!(
+            "{}: {}",
+            machine.name,
+            one_line(machine.error.as_ref()?)
+        ))
+    })
 }
 
 pub async fn run(client: &Client, command: &IndexCommand, as_json: bool) -> Done {
@@ -85,8 +94,10 @@ pub async fn run(client: &Client, command: &IndexCommand, as_json: bool) -> Done
             name,
             no_wait,
         } => {
-            let name = name.clone().unwrap_or_else(|| schemas::name_for(field));
-            let path = path(bucket, Some(&name));
+            let name = name
+                .clone()
+                .unwrap_or_else(|| schemas::index_name_for(field));
+            let path = index_path(bucket, Some(&name));
             let of_type = match (decimal_comma, number) {
                 (true, _) => Type::NumberWithComma,
                 (false, true) => Type::Number,
@@ -97,7 +108,8 @@ pub async fn run(client: &Client, command: &IndexCommand, as_json: bool) -> Done
                 of_type,
             };
 
-            // Repeating `create` is how an index is changed, so that deserves no warning.
+            // An index is changed by repeating `create`, so an existing index gets a note instead
+            // of a warning.
             let response = client.send_json(Method::PUT, &path, &definition).await?;
             if response.head.status == StatusCode::OK {
                 output::note(format_args!(
@@ -134,7 +146,7 @@ pub async fn run(client: &Client, command: &IndexCommand, as_json: bool) -> Done
             }
         }
         IndexCommand::Ls { bucket } => match client
-            .get::<Indexes>(&path(bucket, None))
+            .get::<Indexes>(&index_path(bucket, None))
             .await?
             .indexes
             .as_slice()
@@ -147,12 +159,12 @@ pub async fn run(client: &Client, command: &IndexCommand, as_json: bool) -> Done
         },
         IndexCommand::Show { bucket, name } => {
             let index = client
-                .request(Method::GET, &path(bucket, Some(name)))
+                .request(Method::GET, &index_path(bucket, Some(name)))
                 .await?;
-            output::answer(&index, as_json, |index| print_indexes(&[index]))?;
+            output::print_response(&index, as_json, |index| print_indexes(&[index]))?;
         }
         IndexCommand::Rm { bucket, name } => {
-            client.delete(&path(bucket, Some(name))).await?;
+            client.delete(&index_path(bucket, Some(name))).await?;
             output::note(format_args!("index {name} is removed"));
         }
     }
@@ -160,7 +172,7 @@ pub async fn run(client: &Client, command: &IndexCommand, as_json: bool) -> Done
 }
 
 fn print_indexes(indexes: &[IndexView]) {
-    let machine = |MachineView { name, percent, .. }: &MachineView| match percent {
+    let describe_progress = |MachineView { name, percent, .. }: &MachineView| match percent {
         Some(percent) => format!("{name} {percent} %"),
         None => format!("{name} does not answer"),
     };
@@ -171,7 +183,7 @@ fn print_indexes(indexes: &[IndexView]) {
             let progress = index
                 .machines
                 .iter()
-                .map(machine)
+                .map(describe_progress)
                 .collect::<Vec<_>>()
                 .join(", ");
             (

@@ -1,6 +1,7 @@
 //! `ringfort install` sets this program up as a systemd service, and `ringfort uninstall` removes
-//! it. Every path that the installation creates is recorded in `LIST`, so that no other file is
-//! ever removed. The module `package` handles machines that have the Debian package.
+//! it. Every path that the installation creates is recorded in the file [`INSTALLED_LIST`], so that
+//! no other file is ever removed. The module `package` handles machines that have the Debian
+//! package.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -18,8 +19,8 @@ use crate::{Arguments, Global, connect, output};
 use ringfort_api::admin::ClaimCodeResponse;
 use ringfort_api::config::Configuration;
 use ringfort_base::exit::Exit;
-use ringfort_base::listen::EVERYWHERE;
-use ringfort_base::program::{self, INSTALLED_LIST as LIST};
+use ringfort_base::listen::WILDCARD_URL;
+use ringfort_base::program::{self, INSTALLED_LIST};
 use ringfort_config as config;
 use ringfort_config::Config;
 use ringfort_diagnostics::status::Status;
@@ -31,8 +32,9 @@ mod uninstall;
 
 pub use uninstall::{UninstallArguments, uninstall};
 
-const UNIT: &str = "/etc/systemd/system/ringfort.service";
-/// The units through which root updates the program.
+const UNIT_PATH: &str = "/etc/systemd/system/ringfort.service";
+/// The systemd units that replace the installed program during an update, as root. Each entry is a
+/// path and the file's content.
 const UPDATE_UNITS: [(&str, &str); 2] = [
     (
         "/etc/systemd/system/ringfort-update.path",
@@ -45,7 +47,8 @@ const UPDATE_UNITS: [(&str, &str); 2] = [
 ];
 /// The user who runs the service and owns its data.
 const USER: &str = "ringfort";
-const SHELLS: [(clap_complete::Shell, &str); 3] = [
+/// Each supported shell, with the path of its completion script.
+const COMPLETION_PATHS: [(clap_complete::Shell, &str); 3] = [
     (
         clap_complete::Shell::Bash,
         "/usr/local/share/bash-completion/completions/ringfort",
@@ -59,26 +62,25 @@ const SHELLS: [(clap_complete::Shell, &str); 3] = [
         "/usr/local/share/fish/vendor_completions.d/ringfort.fish",
     ),
 ];
-const MANUAL: &str = "/usr/local/share/man/man1/ringfort.1";
+const MAN_PAGE_PATH: &str = "/usr/local/share/man/man1/ringfort.1";
 
 /// Options of `ringfort install`.
 #[derive(Args, Debug, Default)]
 pub struct InstallArguments {
-    /// Address for devices and programs; may be repeated [default: https://0.0.0.0:7480]
+    /// Address on which to serve clients; may be repeated [default: https://0.0.0.0:7480]
     #[arg(long, value_name = "URL")]
     listen: Vec<String>,
-    /// Join a cluster with the token that `ringfort invite` printed there, or with @FILE that
-    /// contains it
+    /// Join a cluster with a token from `ringfort invite`; @FILE reads the token from a file
     #[arg(long, value_name = "TOKEN")]
     join: Option<String>,
-    /// The machine's name for people [default: the host's name]
+    /// The machine's display name [default: the host name]
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
-    /// What fails together with this machine, such as a rack
+    /// The machine's failure domain, such as a rack
     #[arg(long, value_name = "ZONE")]
     zone: Option<String>,
-    /// Add a server to the cluster's `may_call`, which only a machine's owner can do; may be
-    /// repeated
+    /// Allow the cluster to make outbound calls to this server, by adding it to the setting
+    /// `may_call`; may be repeated
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = settings::parse_server)]
     may_call: Vec<String>,
     /// List what would be written and run, and change nothing
@@ -94,7 +96,7 @@ struct InstallFile {
 }
 
 impl InstallFile {
-    /// A file that every user may read, and that is no program.
+    /// A world-readable file that is not executable.
     fn public(path: &'static str, bytes: Vec<u8>) -> Self {
         Self {
             path,
@@ -106,27 +108,27 @@ impl InstallFile {
 
 impl InstallArguments {
     /// Returns the configuration keys that the options set, with their values.
-    fn given_keys(&self) -> Vec<(&'static str, String)> {
-        let place = RunArguments {
+    fn config_entries(&self) -> Vec<(&'static str, String)> {
+        let run_arguments = RunArguments {
             listen: self.listen.clone(),
             name: self.name.clone(),
             zone: self.zone.clone(),
             ..RunArguments::default()
         };
-        place.flags()
+        run_arguments.config_entries()
     }
 }
 
 pub async fn install(options: &InstallArguments, global: &Global) -> Done {
-    let place = RunArguments {
+    let run_arguments = RunArguments {
         join: options.join.clone(),
         ..RunArguments::default()
     };
-    let join = place.join_token()?;
+    let join_token = run_arguments.join_token()?;
 
     let is_packaged = program::is_packaged();
     if is_packaged {
-        package::announce();
+        package::warn_of_conflicts();
     }
     let files = if is_packaged {
         package::install_files(options)
@@ -135,20 +137,20 @@ pub async fn install(options: &InstallArguments, global: &Global) -> Done {
     }?;
 
     if options.dry_run {
-        let own: &[&str] = if is_packaged {
+        let unpackaged_steps: &[&str] = if is_packaged {
             &[]
         } else {
-            &[LIST, "useradd --system ringfort"]
+            &[INSTALLED_LIST, "useradd --system ringfort"]
         };
         let steps = [
-            config::INSTALLED_DATA,
+            config::INSTALLED_DATA_DIR,
             "systemctl enable ringfort",
             "systemctl restart ringfort",
         ];
         for file in &files {
             output::line(file.path);
         }
-        for step in own.iter().copied().chain(steps) {
+        for step in unpackaged_steps.iter().copied().chain(steps) {
             output::line(step);
         }
         for server in &options.may_call {
@@ -157,7 +159,7 @@ pub async fn install(options: &InstallArguments, global: &Global) -> Done {
         return Ok(());
     }
 
-    check_machine()?;
+    require_root_and_systemd()?;
     add_user()?;
 
     let previous_config = fs::read(config::DEFAULT_FILE).ok();
@@ -167,10 +169,14 @@ pub async fn install(options: &InstallArguments, global: &Global) -> Done {
         write_and_record(&files)
     }?;
 
-    let data = Path::new(config::INSTALLED_DATA);
-    let since = data::in_cluster_since(data);
-    data::prepare(data, join.map(|token| token.reveal()).as_deref(), owner())
-        .map_err(|error| Failure::io(data.display(), &error))?;
+    let data = Path::new(config::INSTALLED_DATA_DIR);
+    let joined_at_before = data::in_cluster_since(data);
+    data::prepare(
+        data,
+        join_token.map(|token| token.reveal()).as_deref(),
+        service_user_ids(),
+    )
+    .map_err(|error| Failure::io(data.display(), &error))?;
 
     systemctl(&["daemon-reload"])?;
     systemctl(&["enable", "--quiet", "ringfort"])?;
@@ -179,9 +185,11 @@ pub async fn install(options: &InstallArguments, global: &Global) -> Done {
         output::note("starting Ringfort ...");
         if let Err(failure) = systemctl(&["restart", "ringfort"]) {
             let details = service_log_tail();
-            // A node that already has a cluster deletes the join token if its join fails.
-            let is_dropped = options.join.is_some() && !data.join(config::JOIN_FILE).exists();
-            if is_dropped && data::in_cluster_since(data) == since {
+            // A node that already belongs to a cluster deletes the join token if the join fails. If
+            // the node is also still in its old cluster, restore the old configuration.
+            let join_token_was_deleted =
+                options.join.is_some() && !data.join(config::JOIN_FILE).exists();
+            if join_token_was_deleted && data::in_cluster_since(data) == joined_at_before {
                 return Err(restart_with_previous_config(previous_config, &details));
             }
             return Err(Failure::new(
@@ -213,15 +221,16 @@ pub async fn install(options: &InstallArguments, global: &Global) -> Done {
 
 /// Returns the files to install. An existing configuration is not replaced.
 fn install_files(options: &InstallArguments) -> Result<Vec<InstallFile>, Failure> {
-    let own = program::own()
+    let executable_bytes = program::own_path()
         .and_then(fs::read)
         .map_err(|error| Failure::io("this program's file", &error))?;
-    let file = Path::new(config::DEFAULT_FILE);
-    let is_configured = file.exists()
-        || Path::new(config::INSTALLED_DATA)
-            .join(config::FILE)
+    let config_file = Path::new(config::DEFAULT_FILE);
+    let is_configured = config_file.exists()
+        || Path::new(config::INSTALLED_DATA_DIR)
+            .join(config::CONFIG_FILE_NAME)
             .exists();
-    // A reinstallation without options must keep the capability to bind a port below 1024.
+    // Use the configured addresses, so that a reinstallation without options keeps the capability
+    // to bind a port below 1024.
     let listen = if is_configured {
         RunArguments::default()
             .load()?
@@ -235,29 +244,29 @@ fn install_files(options: &InstallArguments) -> Result<Vec<InstallFile>, Failure
 
     let mut files = vec![
         InstallFile {
-            path: program::INSTALLED,
+            path: program::INSTALLED_PATH,
             mode: 0o755,
-            bytes: own,
+            bytes: executable_bytes,
         },
-        InstallFile::public(UNIT, unit(&listen).into_bytes()),
-        InstallFile::public(MANUAL, manual()?),
+        InstallFile::public(UNIT_PATH, service_unit(&listen).into_bytes()),
+        InstallFile::public(MAN_PAGE_PATH, manual()?),
     ];
     for (path, unit) in UPDATE_UNITS {
         files.push(InstallFile::public(path, unit.into()));
     }
-    for (shell, path) in SHELLS {
+    for (shell, path) in COMPLETION_PATHS {
         files.push(InstallFile::public(path, completions(shell)));
     }
 
     if !is_configured {
         files.push(InstallFile::public(
             config::DEFAULT_FILE,
-            configuration(options)?.into_bytes(),
+            config_file_text(options)?.into_bytes(),
         ));
-    } else if !options.given_keys().is_empty() {
+    } else if !options.config_entries().is_empty() {
         output::note(format_args!(
             "{} exists and stays as it is; write --listen, --name and --zone there",
-            file.display()
+            config_file.display()
         ));
     }
 
@@ -266,12 +275,12 @@ fn install_files(options: &InstallArguments) -> Result<Vec<InstallFile>, Failure
 
 /// Returns the systemd unit. It grants `CAP_NET_BIND_SERVICE` only if an address in `listen` has a
 /// port below 1024.
-fn unit(listen: &[String]) -> String {
+fn service_unit(listen: &[String]) -> String {
     let unit = include_str!("../../installer/ringfort.service");
     if listen.iter().any(|url| is_privileged_port(url)) {
-        let bounds = "CapabilityBoundingSet=CAP_NET_BIND_SERVICE\nAmbientCapabilities=CAP_NET_BIND_SERVICE\n";
+        let capability_lines = "CapabilityBoundingSet=CAP_NET_BIND_SERVICE\nAmbientCapabilities=CAP_NET_BIND_SERVICE\n";
         return unit
-            .replace("CapabilityBoundingSet=\n", bounds)
+            .replace("CapabilityBoundingSet=\n", capability_lines)
             .replace("PrivateUsers=yes\n", "");
     }
     unit.to_owned()
@@ -287,16 +296,16 @@ fn is_privileged_port(url: &str) -> bool {
 }
 
 /// Returns the text of the configuration file, after validating the options as the node would.
-fn configuration(options: &InstallArguments) -> Result<String, Failure> {
-    let mut given = options.given_keys();
+fn config_file_text(options: &InstallArguments) -> Result<String, Failure> {
+    let mut entries = options.config_entries();
     if options.listen.is_empty() {
-        given.insert(0, ("listen", EVERYWHERE.to_owned()));
+        entries.insert(0, ("listen", WILDCARD_URL.to_owned()));
     }
 
-    Config::load(None, std::iter::empty(), &given)
+    Config::load(None, std::iter::empty(), &entries)
         .map_err(|error| Failure::new(Exit::Config, format!("{error}; nothing was installed")))?;
 
-    let lines = given
+    let lines = entries
         .iter()
         .map(|(key, value)| format!("{key} = {}\n", Value::from(value.as_str())));
     Ok(include_str!("../../installer/ringfort.toml").to_owned() + &lines.collect::<String>())
@@ -306,7 +315,7 @@ pub(crate) fn completions(shell: clap_complete::Shell) -> Vec<u8> {
     let mut script = Vec::new();
     clap_complete::generate(
         shell,
-        &mut Arguments::without_help(),
+        &mut Arguments::command_without_help_subcommand(),
         "ringfort",
         &mut script,
     );
@@ -316,14 +325,15 @@ pub(crate) fn completions(shell: clap_complete::Shell) -> Vec<u8> {
 /// Renders one manual page that lists all commands.
 pub(crate) fn manual() -> Result<Vec<u8>, Failure> {
     let mut page = Vec::new();
-    let more = "Each machine serves the whole manual at /manual/. `ringfort COMMAND --help` describes a command.";
+    let footer = "Each machine serves the whole manual at /manual/. `ringfort COMMAND --help` describes a command.";
     let rendered =
-        clap_mangen::Man::new(Arguments::without_help().after_help(more)).render(&mut page);
+        clap_mangen::Man::new(Arguments::command_without_help_subcommand().after_help(footer))
+            .render(&mut page);
     rendered.map_err(|error| Failure::io("the manual page", &error))?;
     Ok(page)
 }
 
-fn check_machine() -> Result<(), Failure> {
+fn require_root_and_systemd() -> Result<(), Failure> {
     if !rustix::process::geteuid().is_root() {
         return Err(Failure::new(
             Exit::Denied,
@@ -332,35 +342,35 @@ fn check_machine() -> Result<(), Failure> {
     }
 
     if !Path::new("/run/systemd/system").exists() {
-        let instead = "`ringfort run --data DIR --listen URL` runs it without";
+        let alternative = "`ringfort run --data DIR --listen URL` runs it without";
         return Err(Failure::new(
             Exit::Unavailable,
-            format!("systemd does not run here; {instead}; nothing was changed"),
+            format!("systemd does not run here; {alternative}; nothing was changed"),
         ));
     }
     Ok(())
 }
 
 fn add_user() -> Result<(), Failure> {
-    if owner().is_some() {
+    if service_user_ids().is_some() {
         return Ok(());
     }
 
-    let home = [
+    let account_options = [
         "--home-dir",
-        config::INSTALLED_DATA,
+        config::INSTALLED_DATA_DIR,
         "--no-create-home",
         "--shell",
         "/usr/sbin/nologin",
     ];
     run_program(
         "useradd",
-        &[&["--system", "--user-group"], &home[..], &[USER]].concat(),
+        &[&["--system", "--user-group"], &account_options[..], &[USER]].concat(),
     )
 }
 
 /// Returns the user id and group id of the service, if its user exists.
-fn owner() -> Option<(u32, u32)> {
+fn service_user_ids() -> Option<(u32, u32)> {
     let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
     let mut fields = users
         .lines()
@@ -370,66 +380,72 @@ fn owner() -> Option<(u32, u32)> {
     Some((fields.next()?.parse().ok()?, fields.next()?.parse().ok()?))
 }
 
-/// Writes the files that differ, and records each newly created path in `LIST`. Returns whether any
-/// of `files` changed.
+/// Writes the files whose content differs from that on disk, and records each newly created path in
+/// [`INSTALLED_LIST`]. Returns whether any of `files` changed.
 fn write_and_record(files: &[InstallFile]) -> Result<bool, Failure> {
-    let listed = fs::read_to_string(LIST).unwrap_or_default();
-    let mut created: Vec<PathBuf> = listed.lines().map(PathBuf::from).collect();
+    let recorded_paths = fs::read_to_string(INSTALLED_LIST).unwrap_or_default();
+    let mut created: Vec<PathBuf> = recorded_paths.lines().map(PathBuf::from).collect();
     let has_changed = write_each(files, &mut created)?;
 
-    record_created(Path::new(LIST), &mut created);
+    record_created(Path::new(INSTALLED_LIST), &mut created);
     let lines: String = created
         .iter()
         .map(|path| format!("{}\n", path.display()))
         .collect();
 
-    let list = InstallFile::public(LIST, lines.into_bytes());
-    write(Path::new(LIST), &list, &mut created).map_err(|error| Failure::io(LIST, &error))?;
+    let list = InstallFile::public(INSTALLED_LIST, lines.into_bytes());
+    write_if_changed(Path::new(INSTALLED_LIST), &list, &mut created)
+        .map_err(|error| Failure::io(INSTALLED_LIST, &error))?;
     Ok(has_changed)
 }
 
 fn write_each(files: &[InstallFile], created: &mut Vec<PathBuf>) -> Result<bool, Failure> {
     let mut has_changed = false;
     for file in files {
-        has_changed |= write(Path::new(file.path), file, created)
+        has_changed |= write_if_changed(Path::new(file.path), file, created)
             .map_err(|error| Failure::io(file.path, &error))?;
     }
     Ok(has_changed)
 }
 
-/// Writes `file` to `path` unless the contents are equal, and returns whether it wrote. Adds each
-/// path that it creates to `created`.
-fn write(path: &Path, file: &InstallFile, created: &mut Vec<PathBuf>) -> io::Result<bool> {
+/// Writes `file` to `path` unless `path` already has that content, and returns whether it wrote.
+/// Adds each path that it creates to `created`.
+fn write_if_changed(
+    path: &Path,
+    file: &InstallFile,
+    created: &mut Vec<PathBuf>,
+) -> io::Result<bool> {
     if fs::read(path).is_ok_and(|existing| existing == file.bytes) {
         return Ok(false);
     }
 
-    let mut missing: Vec<&Path> = path
+    let mut missing_dirs: Vec<&Path> = path
         .ancestors()
         .skip(1)
         .take_while(|directory| !directory.exists())
         .collect();
-    while let Some(directory) = missing.pop() {
+    while let Some(directory) = missing_dirs.pop() {
         fs::create_dir(directory)?;
         record_created(directory, created);
     }
 
-    // A removed package leaves a link to /dev/null in the place of the unit.
+    // Removing the Debian package masks the unit with a symlink to /dev/null. Treat such a link as
+    // absent, so that the new file is recorded as created.
     if !path.is_file() {
         record_created(path, created);
     }
 
     // A running program cannot be overwritten, so write a new file and rename it.
-    let new = path.with_extension("new");
-    fs::write(&new, &file.bytes)?;
-    fs::set_permissions(&new, fs::Permissions::from_mode(file.mode))?;
-    fs::File::open(&new)?.sync_all()?;
-    fs::rename(&new, path)?;
+    let temporary_path = path.with_extension("new");
+    fs::write(&temporary_path, &file.bytes)?;
+    fs::set_permissions(&temporary_path, fs::Permissions::from_mode(file.mode))?;
+    fs::File::open(&temporary_path)?.sync_all()?;
+    fs::rename(&temporary_path, path)?;
     Ok(true)
 }
 
 fn record_created(path: &Path, created: &mut Vec<PathBuf>) {
-    if !created.iter().any(|known| known == path) {
+    if !created.iter().any(|recorded| recorded == path) {
         created.push(path.to_owned());
     }
 }
@@ -456,7 +472,7 @@ fn run_program(program: &str, args: &[&str]) -> Result<(), Failure> {
 }
 
 /// Returns the last log lines of the service, which explain why it exited. They are selected by
-/// identifier, because the last lines of the unit are systemd's own.
+/// syslog identifier instead of by unit, because the unit's last lines are systemd's own messages.
 fn service_log_tail() -> String {
     let args = [
         "--identifier",
@@ -474,33 +490,34 @@ fn service_log_tail() -> String {
         .unwrap_or_default();
 
     let details = String::from_utf8_lossy(&lines);
-    // A refused start logs its reason in one sentence. The lines around it belong to the crash
-    // report.
-    let sentence = details
+    // A node that refuses to start logs the reason in one line with this prefix. The lines around
+    // it belong to the crash report.
+    let reason = details
         .lines()
         .rev()
         .find_map(|line| line.strip_prefix("ringfort: "));
-    sentence.unwrap_or(details.trim()).to_owned()
+    reason.unwrap_or(details.trim()).to_owned()
 }
 
 /// Restores the previous configuration and restarts the service, because a machine that served
 /// before a failed join must keep serving.
 fn restart_with_previous_config(previous_config: Option<Vec<u8>>, details: &str) -> Failure {
-    let before = previous_config.map(|bytes| InstallFile::public(config::DEFAULT_FILE, bytes));
+    let config_file = previous_config.map(|bytes| InstallFile::public(config::DEFAULT_FILE, bytes));
 
-    let started = write_each(before.as_slice(), &mut Vec::new())
+    let restart_result = write_each(config_file.as_slice(), &mut Vec::new())
         .and_then(|_| systemctl(&["restart", "ringfort"]));
-    let now = match started {
+    let restart_message = match restart_result {
         Ok(()) => "Ringfort runs as it did before.".to_owned(),
         Err(failure) => failure.message,
     };
     Failure::new(
         Exit::Unavailable,
-        format!("this machine did not join:\n{details}\n{now}"),
+        format!("this machine did not join:\n{details}\n{restart_message}"),
     )
 }
 
-/// Prints how to claim a new cluster in a browser, or else where clients connect.
+/// Prints how to create the first user of a new cluster in a browser. If the cluster already has a
+/// user, prints the addresses for clients.
 async fn print_next_steps(client: &Client) -> Done {
     let status: Status = client.get("/v1/status").await?;
     output::line("Ringfort runs on this machine, and starts with it.");
@@ -534,7 +551,7 @@ async fn print_next_steps(client: &Client) -> Done {
 mod tests {
     use std::fs;
 
-    use super::{InstallArguments, InstallFile, configuration, unit, write};
+    use super::{InstallArguments, InstallFile, config_file_text, service_unit, write_if_changed};
 
     fn options(listen: &[&str], name: Option<&str>) -> InstallArguments {
         let listen = listen.iter().map(|url| (*url).to_owned()).collect();
@@ -546,27 +563,29 @@ mod tests {
     }
 
     #[test]
-    fn the_configuration_has_what_was_given_and_is_refused_as_a_file_would_be() {
-        let written = configuration(&options(&[], Some("store-1"))).unwrap();
+    fn config_file_contains_the_options_and_invalid_options_are_refused() {
+        let text = config_file_text(&options(&[], Some("store-1"))).unwrap();
         assert!(
-            written.ends_with("listen = \"https://0.0.0.0:7480\"\nname = \"store-1\"\n"),
-            "{written}"
+            text.ends_with("listen = \"https://0.0.0.0:7480\"\nname = \"store-1\"\n"),
+            "{text}"
         );
-        let refused = configuration(&options(&["http://0.0.0.0:80"], None)).unwrap_err();
+        let failure = config_file_text(&options(&["http://0.0.0.0:80"], None)).unwrap_err();
         assert!(
-            refused.message.ends_with("nothing was installed"),
-            "{refused:?}"
+            failure.message.ends_with("nothing was installed"),
+            "{failure:?}"
         );
     }
 
     #[test]
-    fn only_a_low_port_needs_a_right() {
-        let of = |url: &str| unit(&[url.to_owned()]);
-        assert!(!of("https://0.0.0.0:7480").contains("CAP_NET"));
-        assert!(!unit(&[]).contains("CAP_NET"));
-        assert!(of("https://0.0.0.0:443").contains("AmbientCapabilities=CAP_NET_BIND_SERVICE"));
+    fn only_a_privileged_port_needs_a_capability() {
+        let unit_for = |url: &str| service_unit(&[url.to_owned()]);
+        assert!(!unit_for("https://0.0.0.0:7480").contains("CAP_NET"));
+        assert!(!service_unit(&[]).contains("CAP_NET"));
         assert!(
-            !of("https://0.0.0.0").contains("PrivateUsers"),
+            unit_for("https://0.0.0.0:443").contains("AmbientCapabilities=CAP_NET_BIND_SERVICE")
+        );
+        assert!(
+            !unit_for("https://0.0.0.0").contains("PrivateUsers"),
             "a right in a namespace opens no port"
         );
     }
@@ -578,14 +597,14 @@ mod tests {
         fs::create_dir(dir.path().join("share")).unwrap();
         let file = InstallFile::public("", b"1".to_vec());
         let mut created = Vec::new();
-        assert!(write(&path, &file, &mut created).unwrap());
+        assert!(write_if_changed(&path, &file, &mut created).unwrap());
         assert_eq!(created, [dir.path().join("share/man"), path.clone()]);
         assert!(
-            !write(&path, &file, &mut created).unwrap(),
+            !write_if_changed(&path, &file, &mut created).unwrap(),
             "it is the same"
         );
         let changed = InstallFile::public("", b"2".to_vec());
-        assert!(write(&path, &changed, &mut created).unwrap());
+        assert!(write_if_changed(&path, &changed, &mut created).unwrap());
         assert_eq!(
             (created.len(), fs::read(&path).unwrap()),
             (2, b"2".to_vec())

@@ -23,30 +23,30 @@ pub struct InviteArguments {
 
 #[derive(Subcommand, Debug)]
 enum InviteCommand {
-    /// Print the command that adds a machine (also without this word)
+    /// Print the command with which a new machine joins (the default subcommand)
     Create(CreateArguments),
     /// List the invites that can still add a machine
     #[command(visible_alias = "list")]
     Ls,
     /// Show one invite, without its token
     Show {
-        /// Its number in `ringfort invite ls`
+        /// The invite's number, as `ringfort invite ls` prints it
         id: u64,
     },
     /// Remove an invite, so that no machine can join with it
     #[command(visible_alias = "remove")]
     Rm {
-        /// Its number in `ringfort invite ls`
+        /// The invite's number, as `ringfort invite ls` prints it
         id: u64,
     },
 }
 
 #[derive(Args, Debug, Default, PartialEq)]
 struct CreateArguments {
-    /// How long it is good, 7d at most [default: 24h]
+    /// How long the invite is valid, at most 7d [default: 24h]
     #[arg(long)]
     ttl: Option<String>,
-    /// Write the token to this new file, for `--join @FILE`, instead of printing the line
+    /// Write the token to this new file, for `--join @FILE`, instead of printing the join command
     #[arg(long, value_name = "FILE")]
     save: Option<PathBuf>,
     /// With --save: do nothing if the file has a token already
@@ -66,9 +66,9 @@ pub async fn run(client: &Client, arguments: &InviteArguments, as_json: bool) ->
             let Invites { invites } = client.get("/v1/invites").await?;
             let invite = invites
                 .iter()
-                .find(|it| it.id == *id)
+                .find(|invite| invite.id == *id)
                 .ok_or_else(|| Failure::not_found("invite", id))?;
-            output::answer(&json!(invite), as_json, |invite| {
+            output::print_response(&json!(invite), as_json, |invite| {
                 print_invites(Invites {
                     invites: vec![invite],
                 })
@@ -97,7 +97,7 @@ async fn create(client: &Client, arguments: &CreateArguments, as_json: bool) -> 
     let invitation: Invitation = read(&client.post("/v1/invites", &request).await?)?;
 
     let Some(path) = &arguments.save else {
-        cluster::show_invite(invitation, as_json);
+        cluster::print_invite(invitation, as_json);
         return Ok(());
     };
     user_file::write_new_secret(path, invitation.token.as_bytes())
@@ -105,8 +105,15 @@ async fn create(client: &Client, arguments: &CreateArguments, as_json: bool) -> 
 }
 
 fn print_invites(Invites { invites }: Invites) {
-    let head = ["ID", "BY", "VIA", "MADE", "EXPIRES", "REPLACES"];
-    print_fields(invites, &head, |it| {
-        (it.id, it.by, it.via, it.made, it.expires, it.replaces)
+    let columns = ["ID", "BY", "VIA", "MADE", "EXPIRES", "REPLACES"];
+    print_fields(invites, &columns, |invite| {
+        (
+            invite.id,
+            invite.by,
+            invite.via,
+            invite.made,
+            invite.expires,
+            invite.replaces,
+        )
     });
 }

@@ -1,4 +1,4 @@
-//! `ringfort kv`.
+//! `ringfort kv` reads, writes, lists and deletes the values of a bucket.
 
 use std::io::Read;
 
@@ -29,7 +29,7 @@ pub enum KvCommand {
         bucket: String,
         /// The key
         key: String,
-        /// Print its ETag on a line before it, for `--if-match`
+        /// Print the ETag on a line before the value, for use with `--if-match`
         #[arg(long)]
         etag: bool,
     },
@@ -39,22 +39,25 @@ pub enum KvCommand {
         bucket: String,
         /// The key
         key: String,
-        /// The value; read from standard input where it is missing or `-`
+        /// The value; if it is missing or `-`, it is read from standard input
         value: Option<String>,
-        /// Its type [default: application/json if the value is JSON, else application/octet-stream]
+        /// The value's content type [default: application/json if the value is JSON, else
+        /// application/octet-stream]
         #[arg(long)]
         content_type: Option<String>,
         /// Time to live, such as 1h
         #[arg(long)]
         ttl: Option<String>,
-        /// Add this value and keep those that are there; only in buckets of kind `siblings`
+        /// Add this value beside the existing values instead of replacing them; only in buckets of
+        /// kind `siblings`
         #[arg(long)]
         blind: bool,
-        /// Store it only if the key still has this ETag, else exit with 65; for buckets of kind
-        /// `strong`
-        #[arg(long, value_name = "ETAG", value_parser = quoted)]
+        /// Store the value only if the key still has this ETag, else exit with 65; for buckets of
+        /// kind `strong`
+        #[arg(long, value_name = "ETAG", value_parser = parse_etag)]
         if_match: Option<String>,
-        /// Store it only if the key has no value, else exit with 65; for buckets of kind `strong`
+        /// Store the value only if the key has none yet, else exit with 65; for buckets of kind
+        /// `strong`
         #[arg(long, conflicts_with = "if_match")]
         if_absent: bool,
     },
@@ -62,12 +65,13 @@ pub enum KvCommand {
     Append {
         /// The bucket
         bucket: String,
-        /// The value; read from standard input where it is missing or `-`
+        /// The value; if it is missing or `-`, it is read from standard input
         value: Option<String>,
-        /// What the key begins with: the topic
+        /// The prefix of the new key, which serves as the topic
         #[arg(long, default_value = "")]
         prefix: String,
-        /// Its type [default: application/json if the value is JSON, else application/octet-stream]
+        /// The value's content type [default: application/json if the value is JSON, else
+        /// application/octet-stream]
         #[arg(long)]
         content_type: Option<String>,
         /// Time to live, such as 1h
@@ -81,34 +85,35 @@ pub enum KvCommand {
         bucket: String,
         /// The key
         key: String,
-        /// Delete it only if it still has this ETag, else exit with 65; for buckets of kind
+        /// Delete the value only if it still has this ETag, else exit with 65; for buckets of kind
         /// `strong`
-        #[arg(long, value_name = "ETAG", value_parser = quoted)]
+        #[arg(long, value_name = "ETAG", value_parser = parse_etag)]
         if_match: Option<String>,
     },
     /// List keys in byte order; control characters are escaped, and --json gives the exact keys
     #[command(visible_alias = "list")]
     Ls(ListArguments),
-    /// Find keys by an index, in the order of its values; --from and --before are values then
+    /// Find keys through an index, sorted by the indexed field; here --from and --before refer to
+    /// values of that field
     Find(FindArguments),
     #[command(flatten)]
     Field(FieldCommand),
 }
 
-/// Adds the quotes of an ETag, which a shell strips.
-pub(crate) fn quoted(etag: &str) -> Result<String, &'static str> {
+/// Parses an ETag argument, and restores the double quotes that a shell strips.
+pub(crate) fn parse_etag(etag: &str) -> Result<String, &'static str> {
     match etag.trim_matches('"') {
         "" => Err("it is empty; `ringfort kv get --etag` prints a key's ETag"),
         "*" => Ok("*".to_owned()),
-        bare => Ok(format!("\"{bare}\"")),
+        unquoted => Ok(format!("\"{unquoted}\"")),
     }
 }
 
-/// Returns the given content type, or else detects JSON. The type matters because clients decode a
-/// value by it.
-fn content_type_of<'t>(value: &[u8], named: Option<&'t str>) -> &'t str {
+/// Returns `explicit_type` if it is set, and otherwise detects whether the value is JSON. The
+/// content type matters because clients use it to decode the value.
+fn content_type_of<'t>(value: &[u8], explicit_type: Option<&'t str>) -> &'t str {
     let is_json = || embed::Json::of(value).portable().is_some();
-    named.unwrap_or_else(|| {
+    explicit_type.unwrap_or_else(|| {
         if is_json() {
             "application/json"
         } else {
@@ -133,7 +138,7 @@ pub async fn kv(client: &Client, command: &KvCommand, as_json: bool) -> Done {
         } => {
             let query = [("prefix", Some(prefix.as_str())), ("ttl", ttl.as_deref())];
             let path = with_query(&with_segments("/v1/kv", &[bucket]), &query);
-            let value = given(value.as_deref())?;
+            let value = argument_or_stdin(value.as_deref())?;
             let headers = [(
                 "content-type",
                 content_type_of(&value, content_type.as_deref()),
@@ -144,7 +149,7 @@ pub async fn kv(client: &Client, command: &KvCommand, as_json: bool) -> Done {
                 .await?
                 .json()
                 .await?;
-            output::answer(&receipt, as_json, |appended: AppendResponse| {
+            output::print_response(&receipt, as_json, |appended: AppendResponse| {
                 output::line(appended.key)
             })
         }
@@ -158,8 +163,8 @@ pub async fn kv(client: &Client, command: &KvCommand, as_json: bool) -> Done {
             if_match,
             if_absent,
         } => {
-            let value = given(value.as_deref())?;
-            let ttl = ttl
+            let value = argument_or_stdin(value.as_deref())?;
+            let ttl_query = ttl
                 .as_ref()
                 .map(|ttl| format!("?ttl={}", escape(ttl.as_bytes())))
                 .unwrap_or_default();
@@ -171,7 +176,7 @@ pub async fn kv(client: &Client, command: &KvCommand, as_json: bool) -> Done {
             headers.extend(if_match.as_deref().map(|etag| ("if-match", etag)));
             headers.extend(if_absent.then_some(("if-none-match", "*")));
 
-            let path = format!("{}{ttl}", path(bucket, key));
+            let path = format!("{}{ttl_query}", path(bucket, key));
             let receipt = client
                 .send(Method::PUT, &path, &headers, full_body(value))
                 .await?
@@ -207,7 +212,7 @@ fn read_stdin() -> Result<Vec<u8>, Failure> {
 }
 
 /// Returns the value from the command line, or reads standard input if it is missing or `-`.
-pub(crate) fn given(value: Option<&str>) -> Result<Vec<u8>, Failure> {
+pub(crate) fn argument_or_stdin(value: Option<&str>) -> Result<Vec<u8>, Failure> {
     match value {
         None | Some("-") => read_stdin(),
         Some(text) => Ok(text.as_bytes().to_vec()),
@@ -223,7 +228,7 @@ async fn get(client: &Client, bucket: &str, key: &str, with_etag: bool) -> Done 
     } else {
         None
     };
-    let unavailable = response
+    let unavailable_fields = response
         .header("ringfort-unavailable-fields")
         .map(str::to_owned);
     let bytes = response.bytes().await?;
@@ -233,7 +238,7 @@ async fn get(client: &Client, bucket: &str, key: &str, with_etag: bool) -> Done 
     }
     output::print_raw(&bytes)?;
 
-    if let Some(fields) = unavailable {
+    if let Some(fields) = unavailable_fields {
         return Err(Failure::new(
             Exit::CheckWarned,
             format!(
@@ -250,9 +255,9 @@ async fn get(client: &Client, bucket: &str, key: &str, with_etag: bool) -> Done 
     Ok(())
 }
 
-/// Prints a write receipt. `done` is the past participle of the write, such as `stored`.
-fn print_receipt(receipt: &Value, done: &str, as_json: bool) -> Done {
-    output::answer(
+/// Prints the node's response to a write. `past_tense_verb` describes the write, such as `stored`.
+fn print_receipt(receipt: &Value, past_tense_verb: &str, as_json: bool) -> Done {
+    output::print_response(
         receipt,
         as_json,
         |Receipt {
@@ -271,7 +276,7 @@ fn print_receipt(receipt: &Value, done: &str, as_json: bool) -> Done {
                 .unwrap_or_default();
 
             output::note(format_args!(
-                "{done}; on the disk of machine {owners}{etag}"
+                "{past_tense_verb}; on the disk of machine {owners}{etag}"
             ));
             if let Some(count) = siblings {
                 output::note(format_args!(

@@ -1,5 +1,5 @@
-//! The command line has one file for each family of commands. [`client`] talks to a node, and
-//! [`output`] writes to the terminal.
+//! The `ringfort` command line, with one module for each family of commands. [`client`] talks to a
+//! node, and [`output`] writes to the terminal.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -83,10 +83,10 @@ pub mod watch;
 )]
 #[command(color = clap::ColorChoice::Never)]
 pub struct Arguments {
-    /// What to do
+    /// The command to run
     #[command(subcommand)]
     pub command: Command,
-    /// The same for every command
+    /// The options that every command accepts
     #[command(flatten)]
     pub global: Global,
 }
@@ -94,23 +94,23 @@ pub struct Arguments {
 /// Options of every command.
 #[derive(Parser, Debug, Clone, Default)]
 pub struct Global {
-    /// Print JSON for programs
+    /// Print machine-readable JSON
     #[arg(long, global = true)]
     pub json: bool,
-    /// Say more: which machine is asked; every alarm in full; with dev the logs
+    /// Print more: the machine that is contacted, every alarm in full, and the logs of `dev` nodes
     #[arg(short, long, global = true)]
     pub verbose: bool,
     /// The address of a machine, such as `https://host.example:7480`
     #[arg(long, global = true, value_name = "URL")]
     pub url: Option<String>,
-    /// A file with the token in its first line; `-` reads standard input, `credential:NAME` a
-    /// systemd credential
+    /// A file with the token in its first line; `-` reads standard input, and `credential:NAME`
+    /// reads a systemd credential
     #[arg(long, global = true, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
-    /// The certificate of the cluster, as `ringfort ca` prints it
+    /// A file with the cluster's CA certificate, as `ringfort ca` prints it
     #[arg(long, global = true, value_name = "FILE")]
     pub ca: Option<PathBuf>,
-    // Accepted only to be refused with a reason.
+    // These two options exist only so that `check` can explain why they are refused.
     #[arg(long = "token", global = true, hide = true)]
     refused_token: Option<String>,
     #[arg(long = "password", global = true, hide = true)]
@@ -124,10 +124,10 @@ impl Global {
     /// # Errors
     /// Returns a usage failure that does not contain the secret.
     pub fn check(&self) -> Result<(), Failure> {
-        let refuse = |flag: &str, instead: &str| {
+        let refuse = |flag: &str, alternative: &str| {
             let reason = "a secret on a command line can be read by every process of this machine";
             Err(Failure::usage(format!(
-                "{flag}: {reason}; {instead}; nothing was sent"
+                "{flag}: {reason}; {alternative}; nothing was sent"
             )))
         };
 
@@ -232,20 +232,20 @@ impl Arguments {
     }
 
     fn from_argv(argv: Vec<OsString>) -> Result<Self, clap::Error> {
-        let command = Self::grouped();
+        let command = Self::grouped_command();
         let argv = plural::expand(&command, argv);
         Self::from_arg_matches(&command.try_get_matches_from(argv)?)
     }
 
     /// Returns the command tree for completions and the manual page. It omits the `help`
     /// subcommand, which would repeat every command.
-    pub fn without_help() -> clap::Command {
-        Self::grouped().disable_help_subcommand(true)
+    pub fn command_without_help_subcommand() -> clap::Command {
+        Self::grouped_command().disable_help_subcommand(true)
     }
 
     /// Returns the command tree, with help that groups the commands by purpose.
-    pub fn grouped() -> clap::Command {
-        let command = help::complete(Self::command());
+    pub fn grouped_command() -> clap::Command {
+        let command = help::add_general_options_and_examples(Self::command());
 
         let about = |name: &str| {
             command
@@ -253,13 +253,13 @@ impl Arguments {
                 .and_then(clap::Command::get_about)
                 .map(ToString::to_string)
         };
-        let group = |(title, names): (&str, &[&str])| {
+        let format_group = |(title, names): (&str, &[&str])| {
             let lines = names
                 .iter()
                 .map(|name| format!("  {name:<12} {}\n", about(name).unwrap_or_default()));
             format!("{title}:\n{}\n", lines.collect::<String>())
         };
-        let groups: String = GROUPS.into_iter().map(group).collect();
+        let groups: String = GROUPS.into_iter().map(format_group).collect();
 
         let template = format!(
             "{{about}}\n\n{{usage-heading}} {{usage}}\n\nNew here? `install` sets up this machine as root; `dev` tries Ringfort out in one directory.\nEach machine serves the manual at /manual/ of its console.\n\n{groups}General options:\n{{options}}{{after-help}}\n"
@@ -268,7 +268,7 @@ impl Arguments {
     }
 }
 
-/// Commands.
+/// All top-level commands.
 #[derive(Subcommand, Debug)]
 pub enum Command {
     /// Install Ringfort as a service that starts with this machine
@@ -277,62 +277,62 @@ pub enum Command {
     Uninstall(install::UninstallArguments),
     /// Run Ringfort in this terminal
     Run(place::RunArguments),
-    /// Try it out: a cluster on this machine, in one directory
+    /// Try Ringfort out: run a cluster on this machine, in one directory
     Dev(dev::DevArguments),
-    /// The cluster on one screen
+    /// Show an overview of the cluster
     Status,
-    /// The active alarms of all machines
+    /// Show the active alarms of all machines
     #[command(alias = "alarm")]
     Alarms {
         #[command(subcommand)]
         command: Option<alarms::AlarmsCommand>,
     },
-    /// All machines, with their state and figures
+    /// List all machines, with their state, load and disk use
     #[command(aliases = ["member", "machine", "machines", "node", "nodes"])]
     Members(cluster::MembersArguments),
-    /// Where data is, and what is being copied
+    /// Show which machines own the data, and what is being copied
     Ring(cluster::RingArguments),
     /// Print each change of a bucket as it happens
     Watch(watch::WatchArguments),
-    /// What happens, as one machine sees it
+    /// Print the cluster's events, as one machine sees them
     Events(events::EventsArguments),
-    /// What changed, and why
+    /// Show what changed in the cluster, and why
     Timeline(timeline::TimelineArguments),
-    /// Crash reports of all machines
+    /// List and show the crash reports of all machines
     #[command(alias = "crash")]
     Crashes {
-        /// ls, if nothing else is said
+        /// The subcommand; `ls` by default
         #[command(subcommand)]
         command: Option<crashes::CrashesCommand>,
     },
-    /// All that is known of the cluster in one file, for your vendor's support
+    /// Collect the cluster's diagnostics in one file, for your vendor's support
     #[command(subcommand)]
     Bundle(bundle::BundleCommand),
-    /// Check in with your vendor, answer its requests for bundles, and install its offers
+    /// Check in with your vendor, send requested support bundles, and install offered updates
     Hub {
         #[command(subcommand)]
         command: Option<hub::HubCommand>,
     },
     #[command(flatten)]
     Monitoring(monitoring::MonitoringCommand),
-    /// Mail to the operator
+    /// Test the mail that the cluster sends to its operator
     #[command(subcommand)]
     Mail(bundle::MailCommand),
-    /// The logs of all machines
+    /// Print the logs of all machines
     Logs(logs::LogsArguments),
-    /// Change for a while how much is logged
+    /// Change the log level for a limited time
     LogLevel(logs::LogLevelArguments),
-    /// What machines share, and what stops without it
+    /// List the state that machines share, and what depends on each part
     Shared,
-    /// The machines that have a key, and their copies of it
+    /// Show which machines store a key, and the state of each copy
     Where(cluster::WhereArguments),
     /// Print the command that adds a machine; list or remove invites
     Invite(invite::InviteArguments),
-    /// Take a machine out; its data is copied to the others first
+    /// Take a machine out of the cluster; its data is copied to the others first
     Leave(cluster::LeaveArguments),
-    /// Remove a machine that never comes back
+    /// Remove a machine that is permanently lost
     Remove(cluster::RemoveArguments),
-    /// Put a new machine in the place of another
+    /// Replace a machine with a new machine
     Replace(cluster::ReplaceArguments),
     /// Ask devices to use other machines, for maintenance
     Drain(cluster::DrainArguments),
@@ -340,21 +340,21 @@ pub enum Command {
     Undrain(cluster::UndrainArguments),
     /// Restart a machine, if the others can serve without it
     Restart {
-        /// Its name or number
+        /// The machine's name or number
         machine: String,
     },
-    /// Look at what would be copied, and start it
+    /// Review a planned move of data between machines, and start it
     #[command(subcommand)]
     Plan(plan::PlanCommand),
     /// Share buckets with a second cluster
     #[command(subcommand)]
     Site(site::SiteCommand),
-    /// Continue after most machines are lost for ever
+    /// Recover the cluster after most machines are permanently lost
     #[command(subcommand)]
     Recover(recover::RecoverCommand),
-    /// Why Ringfort does not start here, and what to do
+    /// Explain why Ringfort does not start on this machine, and what to do
     Rescue(rescue::RescueArguments),
-    /// Make, list, change and remove buckets
+    /// Create, list, change and remove buckets
     #[command(subcommand)]
     Bucket(bucket::BucketCommand),
     /// Read and write values
@@ -366,12 +366,12 @@ pub enum Command {
     /// Write, sign and deploy the app that runs inside the cluster
     #[command(subcommand)]
     App(app::AppCommand),
-    /// Index fields of values, so that `kv find` finds their keys
+    /// Index a field of JSON values, so that `kv find` can search by it
     #[command(subcommand)]
     Index(indexes::IndexCommand),
     /// Import a CSV, NDJSON or .xlsx file
     Import(transfer::ImportArguments),
-    /// Import a file or URL by a schedule
+    /// Import a file or URL on a schedule
     #[command(subcommand)]
     Source(sources::SourceCommand),
     /// Deliver every change of a bucket to another system
@@ -379,68 +379,68 @@ pub enum Command {
     Sink(sinks::SinkCommand),
     /// Export a bucket to a file
     Export(transfer::ExportArguments),
-    /// Save everything in one file
+    /// Back up the whole cluster to one file
     Backup(backup::BackupArguments),
-    /// List the automatic backups of all machines and in S3
+    /// List the automatic backups on all machines and in S3
     Backups {
         #[command(subcommand)]
         command: Option<backup::BackupsCommand>,
     },
     /// Restore a backup, or one of its buckets
     Restore(backup::RestoreArguments),
-    /// Let a restored copy replace the site, so that it calls servers
+    /// Make a restored cluster the live site, which turns its outbound calls on
     Promote,
     /// Update all machines to another release, one after the other
     Update {
-        /// status, if nothing else is said
+        /// The subcommand; `status` by default
         #[command(subcommand)]
         command: Option<update::UpdateCommand>,
     },
-    /// Configuration with versions that each hold from a given time
+    /// Manage configuration documents, whose versions take effect at set times
     #[command(subcommand)]
     Document(documents::DocumentCommand),
-    /// The table that says where requests of devices go
+    /// Manage the table that routes the requests of devices
     #[command(subcommand)]
     Route(documents::RouteCommand),
     /// Which devices are online, and at which machine
     #[command(subcommand)]
     Presence(presence::PresenceCommand),
-    /// Which program holds which id, and the states that were refused
+    /// Manage registers, which give each id and its state to one program at a time
     #[command(subcommand)]
     Register(register::RegisterCommand),
     /// Print a cached result; on a miss, compute it with a command
     Cache(cache::CacheArguments),
-    /// Put jobs into a queue, work on them, and retry dead ones
+    /// Enqueue jobs, process them, and retry failed jobs
     #[command(subcommand)]
     Queue(queues::QueueCommand),
-    /// Run a command on one machine at a time; another takes over if it fails
+    /// Run a command on one machine at a time; another machine takes over on failure
     Alone(alone::AloneArguments),
-    /// Jobs that run by a schedule, once for the whole cluster
+    /// Manage scheduled tasks, which run once for the whole cluster
     #[command(subcommand)]
     Task(tasks::TaskCommand),
-    /// Programs that run tasks or stand by for them
+    /// List the programs that run tasks or are on standby for them
     Programs,
-    /// Measure how fast the cluster is
+    /// Run a load test, and measure throughput and latency
     Load(load::LoadArguments),
-    /// Make, list and remove tokens of devices and programs
+    /// Create, list and remove tokens of devices and programs
     #[command(subcommand)]
     Token(admin::TokenCommand),
-    /// Devices that each have a token and a part of the data of their own
+    /// Manage fleets: groups of devices that each have their own token and data
     #[command(subcommand)]
     Fleet(fleets::FleetCommand),
     /// List and search the devices of all fleets
     #[command(subcommand)]
     Device(devices::DeviceCommand),
-    /// Create, list, change and remove people who sign in
+    /// Create, list, change and remove users
     #[command(subcommand)]
     User(admin::UserCommand),
-    /// Who changed what
+    /// Show the audit log: who changed what
     Audit(audit::AuditArguments),
-    /// Print the code that makes the first user
+    /// Print the code that is needed to create the first user
     ClaimCode,
     /// Print, fetch or replace the certificate that devices and browsers trust
     Ca(ca::CaArguments),
-    /// Give a machine a certificate of your own for HTTPS
+    /// Give a machine your own certificate for HTTPS
     #[command(subcommand)]
     Certificate(machine::CertificateCommand),
     /// Change the settings of the cluster; show, check or reload those of a machine
@@ -448,16 +448,16 @@ pub enum Command {
     Config(place::ConfigCommand),
     /// Check all files and stored data
     Doctor(doctor::DoctorArguments),
-    /// Print the release
+    /// Print the version of Ringfort
     Version {
         /// Print this program's bill of materials instead, as CycloneDX
         #[arg(long, conflicts_with = "notices")]
         sbom: bool,
-        /// Print the licence notices of its parts instead
+        /// Print the licence notices of its dependencies instead
         #[arg(long)]
         notices: bool,
     },
-    /// Print where files are
+    /// Print the paths of the program, configuration, data and control socket
     Paths(place::RunArguments),
     /// Print completions for a shell
     Completions {

@@ -14,22 +14,22 @@ use ringfort_api::lists::{ListPage, ListRow};
 pub struct ListArguments {
     /// The bucket
     bucket: String,
-    /// Only keys that begin so
+    /// Only keys with this prefix
     #[arg(long, default_value = "")]
     prefix: String,
-    /// Only from this one on
+    /// Start at this key (inclusive)
     #[arg(long, allow_negative_numbers = true)]
     from: Option<String>,
-    /// Only before this one
+    /// Stop before this key (exclusive)
     #[arg(long, allow_negative_numbers = true)]
     before: Option<String>,
-    /// Begin with the last
+    /// List in descending order
     #[arg(long)]
     reverse: bool,
-    /// Print each value behind its key and a tab
+    /// Also print each value, after its key and a tab
     #[arg(long)]
     values: bool,
-    /// Stop after so many keys
+    /// Maximum number of keys to print
     #[arg(long, value_name = "COUNT")]
     limit: Option<usize>,
 }
@@ -40,29 +40,31 @@ pub struct FindArguments {
     list: ListArguments,
     /// The name of the index
     index: String,
-    /// Only this value; the same as --equals
+    /// Only keys whose indexed field has this value; the same as --equals
     #[arg(conflicts_with = "equals", allow_negative_numbers = true)]
     value: Option<String>,
-    /// Only this value
+    /// Only keys whose indexed field has this value
     #[arg(long, allow_negative_numbers = true)]
     equals: Option<String>,
-    /// Only values that begin so
+    /// Only keys whose indexed field starts with this text
     #[arg(long)]
     starts: Option<String>,
 }
 
-fn print(row: &RawValue, with_value: bool, as_json: bool) {
+fn print_row(row: &RawValue, with_value: bool, as_json: bool) {
     let on_one_line = |json: &RawValue| json.get().replace(['\n', '\r', '\t'], " ");
     let key = if as_json {
         None
     } else {
         serde_json::from_str(row.get())
             .ok()
-            .and_then(|it: ListRow| it.key)
+            .and_then(|row: ListRow| row.key)
     };
     let value = serde_json::from_str(row.get())
         .ok()
-        .and_then(|it: EncodedValue| it.value.as_deref().map(on_one_line).or(it.text));
+        .and_then(|encoded: EncodedValue| {
+            encoded.value.as_deref().map(on_one_line).or(encoded.text)
+        });
 
     match (key, value) {
         (Some(key), _) if !with_value => output::line(one_line(&key)),
@@ -100,20 +102,23 @@ async fn list(
     let query = [query.as_slice(), extra_parameters].concat();
     let path = with_query(&with_segments("/v1/kv", &[bucket]), &query);
 
-    let mut after = String::new();
+    let mut cursor_query = String::new();
     let mut remaining = limit.unwrap_or(usize::MAX);
     while remaining > 0 {
-        let path = format!("{path}&limit={}{after}", remaining.min(LIST_PAGE_MAX));
+        let path = format!(
+            "{path}&limit={}{cursor_query}",
+            remaining.min(LIST_PAGE_MAX)
+        );
         let bytes = client.get_bytes(&path).await?;
         let page: ListPage<&RawValue> = serde_json::from_slice(&bytes)
             .map_err(|error| Failure::io("the list", &error.into()))?;
 
         for row in &page.keys {
-            print(row, *values, as_json);
+            print_row(row, *values, as_json);
         }
 
         remaining = remaining.saturating_sub(page.keys.len());
-        after = match (page.next, page.next_b64) {
+        cursor_query = match (page.next, page.next_b64) {
             (Some(next), _) => format!("&after={}", escape(next.as_bytes())),
             (None, Some(next)) => format!("&after_b64={}", escape(next.as_bytes())),
             (None, None) => break,

@@ -1,5 +1,5 @@
-//! `ringfort load` measures a node under a given rate of requests. `plan` schedules the requests,
-//! `lanes` sends them, and `tally` counts the results. The page for users is
+//! `ringfort load` measures a node under a given rate of requests. The module `plan` schedules the
+//! requests, `lanes` sends them, and `tally` counts the results. The user documentation is
 //! docs/operation/load-testing.md.
 
 use std::time::Duration;
@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use crate::client::{Client, Target, escape};
 use crate::load::lanes::{LoadRun, Workload};
 use crate::load::plan::{Plan, PlanOptions};
-use crate::load::tally::{LoadVerdict, Tally, milliseconds};
+use crate::load::tally::{LoadVerdict, Tally, format_milliseconds};
 use crate::output;
 use crate::output::{Done, Failure, read};
 use ringfort_api::bucket::{BucketView, PutBucketRequest};
@@ -30,12 +30,13 @@ mod tally;
 mod timer;
 mod waiters;
 
-/// The highest request rate of a load run. It is more than two of the fastest machines could
-/// exchange.
+/// The highest request rate of a load run, per second. Even a very fast client and server cannot
+/// reach it.
 const LOAD_RATE_MAX: u32 = 1_000_000;
-/// The longest load run is a day, which is the longest cycle of a site's traffic.
+/// A load run lasts at most a day, which covers a whole daily cycle of traffic.
 const LOAD_SECONDS_MAX: u64 = 24 * 3600;
-/// The limit for `--connections` and for `--waiting`, because one address has no more ports.
+/// The limit for `--connections` and for `--waiting`, because one IP address has only about this
+/// many ports.
 const LOAD_CONNECTIONS_MAX: usize = 60_000;
 /// The limit for `--devices`. An id of twelve digits still fits easily into a key.
 const LOAD_DEVICES_MAX: u64 = 1_000_000_000_000;
@@ -44,51 +45,54 @@ const LOAD_DEVICES_MAX: u64 = 1_000_000_000_000;
 /// values start at many offsets and differ.
 const POOL_BYTES: usize = 64 * 1024;
 /// How often the progress bar is updated.
-const BAR_EVERY: Duration = Duration::from_millis(250);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// Without a terminal, a progress line is printed once in this many updates.
-const PLAIN_EVERY: u64 = 20;
+const UPDATES_PER_PROGRESS_LINE: u64 = 20;
 
 /// `ringfort load`.
 #[derive(Args, Debug, Clone)]
 pub struct LoadArguments {
-    /// Per cent of requests that read; the others write
+    /// Percentage of requests that are reads; the rest are writes
     #[arg(long, default_value_t = 95, value_parser = clap::value_parser!(u8).range(..=100))]
     mix: u8,
-    /// Simulated devices: keys device-0, device-1, …, drawn evenly
+    /// Number of simulated devices; each request picks one of the keys device-0, device-1, … at
+    /// random
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..=LOAD_DEVICES_MAX))]
     devices: u64,
-    /// Requests per second; with 0 each connection sends as fast as it gets answers
+    /// Requests per second; with 0, each connection sends its next request as soon as it has a
+    /// response
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(..=i64::from(LOAD_RATE_MAX)))]
     rate: u32,
-    /// Seconds for which requests fall due
+    /// Duration of the run, in seconds
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=LOAD_SECONDS_MAX))]
     seconds: u64,
-    /// Connections, each with one request at a time
+    /// Number of connections; each carries one request at a time
     #[arg(long, default_value_t = 64)]
     connections: usize,
-    /// Bytes of a written value
+    /// Size of each written value, in bytes
     #[arg(long, default_value_t = 100)]
     size: usize,
-    /// The bucket; made as lww where it is missing
+    /// The bucket; if it is missing, it is created with the kind lww
     #[arg(long, default_value = "load")]
     bucket: String,
-    /// First write a value for every device
+    /// Write a value for every device before the run
     #[arg(long)]
     fill: bool,
-    /// Give each device a token of its own, in a fleet that lasts for this run; needs --url and the
-    /// scope admin
+    /// Give each device its own token, from a temporary fleet; needs --url and a token with the
+    /// admin scope
     #[arg(long)]
     fleet: bool,
-    /// Open a new connection for each request, over HTTPS with a full handshake
+    /// Open a new connection for each request; over HTTPS, each has a full TLS handshake
     #[arg(long)]
     new_connections: bool,
-    /// So many further devices connect at once, and then wait in long polls
+    /// Number of additional devices that connect all at once and then wait in long polls
     #[arg(long, default_value_t = 0, value_name = "COUNT")]
     waiting: usize,
-    /// Each device writes once and reads once, in turn; the run ends when all have
+    /// Let each device write its key once and read it back; the run ends when all devices are done
     #[arg(long, conflicts_with = "mix")]
     once: bool,
-    /// Repeat the schedule of an earlier run [default: a new one, printed]
+    /// The random seed; use that of an earlier run to repeat its schedule [default: a new seed,
+    /// which is printed]
     #[arg(long)]
     seed: Option<u64>,
 }
@@ -96,18 +100,18 @@ pub struct LoadArguments {
 impl LoadArguments {
     /// Checks the limits of the options before anything is sent.
     fn check(&self, target: &Target) -> Done {
-        let bad = |what: &str, max: usize| {
-            Failure::usage(format!("{what} may be 1 to {max}; nothing was sent"))
+        let out_of_range = |option: &str, max: usize| {
+            Failure::usage(format!("{option} may be 1 to {max}; nothing was sent"))
         };
 
         if !(1..=LOAD_CONNECTIONS_MAX).contains(&self.connections) {
-            return Err(bad("--connections", LOAD_CONNECTIONS_MAX));
+            return Err(out_of_range("--connections", LOAD_CONNECTIONS_MAX));
         }
         if self.waiting > LOAD_CONNECTIONS_MAX {
-            return Err(bad("--waiting", LOAD_CONNECTIONS_MAX));
+            return Err(out_of_range("--waiting", LOAD_CONNECTIONS_MAX));
         }
         if !(1..=VALUE_BYTES_MAX).contains(&self.size) {
-            return Err(bad("--size", VALUE_BYTES_MAX));
+            return Err(out_of_range("--size", VALUE_BYTES_MAX));
         }
 
         if matches!(target, Target::Socket(_))
@@ -132,7 +136,7 @@ impl LoadArguments {
         Ok(PlanOptions {
             rate: self.rate,
             length,
-            mix: self.mix,
+            read_percent: self.mix,
             devices: self.devices,
             seed,
             is_sequential: self.once,
@@ -145,9 +149,9 @@ impl LoadArguments {
         let pool = Bytes::from(codec::base64(&random));
 
         Ok(Workload {
-            path: format!("/v1/kv/{}/device-", escape(self.bucket.as_bytes())),
+            path_prefix: format!("/v1/kv/{}/device-", escape(self.bucket.as_bytes())),
             pool,
-            size: self.size,
+            value_bytes: self.size,
             fleet: None,
             reconnects: self.new_connections,
             reads_back: self.once,
@@ -206,12 +210,12 @@ pub async fn load(client: &Client, arguments: &LoadArguments, as_json: bool) -> 
         workload.fleet = Some(fleet::Fleet::create(client, &arguments.bucket).await?);
     }
 
-    let devices = client.for_simulated_device(!arguments.fleet);
-    let waiters = waiters::Waiters::new(&devices, &workload);
-    let measured = async {
+    let device_client = client.for_simulated_device(!arguments.fleet);
+    let waiters = waiters::Waiters::new(&device_client, &workload);
+    let measurement = async {
         let plan = Plan::new(plan_options);
         let run = LoadRun::open(
-            &devices,
+            &device_client,
             &workload,
             plan,
             plan_options.length,
@@ -226,23 +230,23 @@ pub async fn load(client: &Client, arguments: &LoadArguments, as_json: bool) -> 
         fleet.remove(client).await;
     }
 
-    let tally = measured?;
+    let tally = measurement?;
     let waiter_stats = waiters.report(arguments.waiting);
     if as_json {
         let mut document = tally.json();
-        if let Some(members) = document.as_object_mut() {
-            members.insert("asked".to_owned(), arguments.options_json(plan_options));
-            members.insert("node".to_owned(), client.target().to_string().into());
-            members.insert("open_loop".to_owned(), (arguments.rate > 0).into());
-            members.insert("bucket_made".to_owned(), is_bucket_new.into());
+        if let Some(fields) = document.as_object_mut() {
+            fields.insert("asked".to_owned(), arguments.options_json(plan_options));
+            fields.insert("node".to_owned(), client.target().to_string().into());
+            fields.insert("open_loop".to_owned(), (arguments.rate > 0).into());
+            fields.insert("bucket_made".to_owned(), is_bucket_new.into());
             if arguments.waiting > 0 {
-                members.insert("waiting".to_owned(), json!(waiter_stats));
+                fields.insert("waiting".to_owned(), json!(waiter_stats));
             }
         }
         output::json(&document);
     } else {
         output::table(&tally.rows());
-        tally.sentences().iter().for_each(output::line);
+        tally.summary_lines().iter().for_each(output::line);
         if arguments.waiting > 0 {
             output::line(waiter_stats);
         }
@@ -255,18 +259,18 @@ pub async fn load(client: &Client, arguments: &LoadArguments, as_json: bool) -> 
     check_result(&tally).and_then(|()| waiter_stats.check_all_served())
 }
 
-/// Creates the bucket if it is missing, and returns whether it did. If the bucket exists, a
-/// device's token is sufficient.
+/// Creates the bucket if it is missing, and returns whether it was created. If the bucket exists, a
+/// device token is sufficient for this check.
 async fn ensure_bucket(client: &Client, bucket: &str) -> Result<bool, Failure> {
     let bucket_path = format!("/v1/buckets/{}", escape(bucket.as_bytes()));
     let response = client.send_get(&bucket_path).await?;
     match response.head.status {
         StatusCode::NOT_FOUND => {
-            let lww = PutBucketRequest {
+            let definition = PutBucketRequest {
                 kind: Some("lww".to_owned()),
                 ..PutBucketRequest::default()
             };
-            client.put(&bucket_path, &lww).await?;
+            client.put(&bucket_path, &definition).await?;
             output::note(format_args!("bucket {bucket} is new, of kind lww"));
             Ok(true)
         }
@@ -274,14 +278,14 @@ async fn ensure_bucket(client: &Client, bucket: &str) -> Result<bool, Failure> {
         // bucket exists.
         StatusCode::FORBIDDEN => {
             let path = format!("/v1/kv/{}/device-0", escape(bucket.as_bytes()));
-            let mut first = client.send_get(&path).await?;
+            let mut probe_response = client.send_get(&path).await?;
             let mut body = Vec::new();
-            while let Some(piece) = first.read_chunk().await? {
-                body.extend_from_slice(&piece);
+            while let Some(chunk) = probe_response.read_chunk().await? {
+                body.extend_from_slice(&chunk);
             }
 
             if serde_json::from_slice(&body)
-                .is_ok_and(|it: ProblemDocument| it.code == "no_such_bucket")
+                .is_ok_and(|problem: ProblemDocument| problem.code == "no_such_bucket")
             {
                 let message = format!(
                     "there is no bucket {bucket}, and this token may not make one; nothing was changed. Make it as an \
@@ -291,7 +295,7 @@ async fn ensure_bucket(client: &Client, bucket: &str) -> Result<bool, Failure> {
             }
             Ok(false)
         }
-        _shown_or_refused => {
+        _other_status => {
             if read::<BucketView>(&response.json().await?)?.kind != "lww" {
                 let message = format!(
                     "a load run needs a bucket of kind lww, which {bucket} is not; nothing was changed. Name another with \
@@ -307,11 +311,11 @@ async fn ensure_bucket(client: &Client, bucket: &str) -> Result<bool, Failure> {
     }
 }
 
-/// Runs to the end or until Ctrl-C, with the figures so far on standard error.
+/// Runs the load until the end or until Ctrl-C, and shows the progress on standard error.
 async fn measure(
     run: LoadRun<'_>,
     waiters: &waiters::Waiters<'_>,
-    waiting: usize,
+    waiter_count: usize,
     length: Duration,
 ) -> Result<Tally, Failure> {
     let interrupted = tokio::select! {
@@ -320,7 +324,7 @@ async fn measure(
             false
         }
         _ = tokio::signal::ctrl_c() => true,
-        never = waiters.run(waiting) => match never {},
+        never = waiters.run(waiter_count) => match never {},
         never = show_progress(&run, length) => match never {},
     };
     Ok(run.end(interrupted))
@@ -331,10 +335,10 @@ async fn show_progress(run: &LoadRun<'_>, length: Duration) -> std::convert::Inf
     if let Ok(style) = ProgressStyle::with_template("[{wide_bar}] {msg} {eta}") {
         bar.set_style(style);
     }
-    let _cleared = ClearOnDrop(bar.clone());
+    let _clear_guard = ClearOnDrop(bar.clone());
 
-    let plain = !output::is_terminal();
-    let mut interval = tokio::time::interval(BAR_EVERY);
+    let prints_progress_lines = !output::is_terminal();
+    let mut interval = tokio::time::interval(PROGRESS_INTERVAL);
     for tick_count in 0..=u64::MAX {
         interval.tick().await;
         if tick_count == 0 {
@@ -343,8 +347,8 @@ async fn show_progress(run: &LoadRun<'_>, length: Duration) -> std::convert::Inf
 
         bar.set_position(time::millis(run.elapsed()));
         let figures = run.with_tally(|tally| {
-            let answers = tally.answers();
-            let p99 = milliseconds(tally.latency_us(99.0));
+            let answers = tally.successes();
+            let p99 = format_milliseconds(tally.latency_us(99.0));
             format!(
                 "{answers} answered, {:.0}/s, p99 {p99}, {} failed",
                 tally.rate(),
@@ -352,7 +356,7 @@ async fn show_progress(run: &LoadRun<'_>, length: Duration) -> std::convert::Inf
             )
         });
 
-        if plain && tick_count.is_multiple_of(PLAIN_EVERY) {
+        if prints_progress_lines && tick_count.is_multiple_of(UPDATES_PER_PROGRESS_LINE) {
             output::note(format_args!("{} s: {figures}", run.elapsed().as_secs()));
         }
         bar.set_message(figures);

@@ -8,7 +8,7 @@ use crate::client::{Client, with_query};
 use crate::event_stream::EventStream;
 use crate::output;
 use crate::output::{Done, Failure, read};
-use crate::table::shown;
+use crate::table::format_field;
 use ringfort_api::logs::{SetLogLevelRequest, SetLogLevelResponse, UnresponsiveNodesEvent};
 use ringfort_base::exit::Exit;
 use ringfort_base::limits::LOG_PAGE_LINES;
@@ -18,31 +18,31 @@ use ringfort_observe::logline::text;
 /// `ringfort logs`.
 #[derive(Args, Debug)]
 pub struct LogsArguments {
-    /// Of this machine, by number or name, or of all
+    /// Only the log of this machine, by number or name, or `all`
     #[arg(long, default_value = "all")]
     node: String,
-    /// This level and more important ones: error, warn, info, debug, trace
+    /// Only lines of this level or a more severe level: error, warn, info, debug, trace
     #[arg(long)]
     level: Option<String>,
-    /// This part of the program and all under it, such as ringfort::store
+    /// Only lines from this module and its submodules, such as ringfort::store
     #[arg(long)]
     target: Option<String>,
-    /// From then on: how long ago, such as 10m, or an instant such as 2026-11-20T15:36:30Z
+    /// Start time: a duration before now, such as 10m, or a timestamp such as 2026-11-20T15:36:30Z
     #[arg(long)]
     since: Option<String>,
-    /// Up to then, written as for --since
+    /// End time, in the same formats as --since
     #[arg(long)]
     until: Option<String>,
-    /// Lines that this expression fits
+    /// Only lines that match this regular expression
     #[arg(long, value_name = "RE")]
     grep: Option<String>,
-    /// Lines with this text
+    /// Only lines that contain this text
     #[arg(long)]
     text: Option<String>,
-    /// How many lines: the last ones, or with --since the first ones
+    /// Maximum number of lines; the last are printed, or with --since the first
     #[arg(long, default_value_t = LOG_PAGE_LINES)]
     lines: usize,
-    /// Go on with new lines as they come
+    /// Keep printing new lines as they are logged
     #[arg(long)]
     follow: bool,
 }
@@ -50,13 +50,13 @@ pub struct LogsArguments {
 /// `ringfort log-level`.
 #[derive(Args, Debug)]
 pub struct LogLevelArguments {
-    /// A part of the program and its level, such as ringfort::store=debug
+    /// A module and its new log level, such as ringfort::store=debug
     #[arg(value_name = "TARGET=LEVEL")]
     change: String,
-    /// How long, such as 10m, 24h at most
+    /// How long the level applies, such as 10m; at most 24h
     #[arg(long = "for", default_value = "10m")]
     lasts: String,
-    /// On this machine, by number or name, or on all
+    /// The machine to change, by number or name, or `all`
     #[arg(long, default_value = "all")]
     node: String,
 }
@@ -81,7 +81,7 @@ pub async fn logs(client: &Client, arguments: &LogsArguments, as_json: bool) -> 
 
     let page: LogPage = client.get(&path).await?;
     page.silent.iter().for_each(warn_of_unresponsive_node);
-    page.lines.iter().for_each(|line| show(line, as_json));
+    page.lines.iter().for_each(|line| print_line(line, as_json));
     if page.next.is_some() && !arguments.follow {
         output::note(
             "there are more lines before these; ask with --until, or for more with --lines",
@@ -95,9 +95,9 @@ pub async fn logs(client: &Client, arguments: &LogsArguments, as_json: bool) -> 
     }
 }
 
-async fn follow(client: &Client, path: &str, last: &str, as_json: bool) -> Done {
+async fn follow(client: &Client, path: &str, last_event_id: &str, as_json: bool) -> Done {
     let path = format!("{path}&follow=true");
-    let mut stream = EventStream::open(client, &path, last).await?;
+    let mut stream = EventStream::open(client, &path, last_event_id).await?;
     loop {
         match stream.next().await {
             Ok(Some(event)) if event.name == "silent" => {
@@ -106,27 +106,27 @@ async fn follow(client: &Client, path: &str, last: &str, as_json: bool) -> Done 
                     .iter()
                     .for_each(warn_of_unresponsive_node)
             }
-            Ok(Some(event)) => show(&read(&event.data)?, as_json),
+            Ok(Some(event)) => print_line(&read(&event.data)?, as_json),
             Ok(None) | Err(_) => stream.reopen(client, &path).await?,
         }
     }
 }
 
 /// Prints a log line, escaped so that it cannot control the terminal.
-fn show(line: &LineView, as_json: bool) {
+fn print_line(line: &LineView, as_json: bool) {
     output::line(if as_json {
         json!(line).to_string()
     } else {
-        text::line(&line.record, &line.name)
+        text::format_line(&line.record, &line.name)
     });
 }
 
-fn warn_of_unresponsive_node(silent: &SilentView) {
-    let name = text::one_line(&silent.name);
-    let reason = text::one_line(&silent.reason);
-    let from = match &silent.from_box_on_name {
+fn warn_of_unresponsive_node(unresponsive: &SilentView) {
+    let name = text::one_line(&unresponsive.name);
+    let reason = text::one_line(&unresponsive.reason);
+    let fallback_text = match &unresponsive.from_box_on_name {
         Some(holder) => {
-            let until = shown(&silent.box_until);
+            let until = format_field(&unresponsive.box_until);
             format!(
                 "its last lines, until {until}, come from the black box on {}",
                 text::one_line(holder)
@@ -134,7 +134,9 @@ fn warn_of_unresponsive_node(silent: &SilentView) {
         }
         None => "no other node has lines of it".to_owned(),
     };
-    output::note(format_args!("{name} did not answer: {reason}; {from}"));
+    output::note(format_args!(
+        "{name} did not answer: {reason}; {fallback_text}"
+    ));
 }
 
 pub async fn log_level(client: &Client, arguments: &LogLevelArguments, as_json: bool) -> Done {
@@ -163,15 +165,15 @@ pub async fn log_level(client: &Client, arguments: &LogLevelArguments, as_json: 
     }
 
     let SetLogLevelResponse { refused, .. } = read(&response)?;
-    let refused: Vec<String> = refused
+    let refusals: Vec<String> = refused
         .iter()
-        .map(|it| format!("machine {}: {}", it.node, it.reason))
+        .map(|refusal| format!("machine {}: {}", refusal.node, refusal.reason))
         .collect();
-    if refused.is_empty() {
+    if refusals.is_empty() {
         return Ok(());
     }
     Err(Failure::new(
         Exit::Unavailable,
-        format!("not on all nodes: {}", refused.join("; ")),
+        format!("not on all nodes: {}", refusals.join("; ")),
     ))
 }

@@ -24,12 +24,12 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Subcommand, Debug)]
 pub enum CertificateCommand {
-    /// Show this certificate to new connections of one machine
+    /// Make one machine present this certificate to new HTTPS connections
     #[command(visible_alias = "upload")]
     Set {
-        /// PEM text, with the intermediate certificates after it
+        /// A PEM file with the certificate, followed by any intermediate certificates
         certificate: PathBuf,
-        /// The private key as PEM text, unless the first file has it too
+        /// A PEM file with the private key, unless the certificate file contains it
         key: Option<PathBuf>,
     },
     /// Go back to the certificate that the cluster issues
@@ -44,17 +44,21 @@ pub async fn certificate(client: &Client, command: &CertificateCommand, as_json:
         return Ok(());
     };
 
-    let read = |path: &Path| {
+    let read_pem = |path: &Path| {
         secret::read_whole(path, PEM_BYTES_MAX)
             .map(|bytes| String::from_utf8_lossy(&bytes).replace('\0', ""))
     };
-    let certificate = read(certificate)?;
-    let files = UploadCertificateRequest {
+    let certificate = read_pem(certificate)?;
+    let request = UploadCertificateRequest {
         certificate,
-        key: key.as_deref().map(read).transpose()?.unwrap_or_default(),
+        key: key
+            .as_deref()
+            .map(read_pem)
+            .transpose()?
+            .unwrap_or_default(),
     };
 
-    let response = client.put("/v1/certificate", &files).await?;
+    let response = client.put("/v1/certificate", &request).await?;
     if as_json {
         output::json(&response)
     } else {
@@ -63,10 +67,11 @@ pub async fn certificate(client: &Client, command: &CertificateCommand, as_json:
     Ok(())
 }
 
-/// Returns when the machine serves again, so that a script can go on with the next one.
+/// Restarts a machine. Returns when it serves again, so that a script can then restart the next
+/// machine.
 ///
 /// # Errors
-/// The restart is refused, or the machine does not come back.
+/// Fails if the restart is refused, or if the machine does not come back in time.
 pub async fn restart(client: &Client, machine: &str) -> Done {
     let path = format!("/v1/members/{}", escape(machine.as_bytes()));
     let requested_at = time::mono();
@@ -93,13 +98,15 @@ pub async fn restart(client: &Client, machine: &str) -> Done {
 /// Whether the machine runs a new process that is up, and is serving or drained. Returns `None` if
 /// its state cannot be read.
 async fn has_restarted(client: &Client, path: &str, since_request: Duration) -> Option<bool> {
-    let inside: Inside = client.get(&format!("{path}/inside")).await.ok()?;
+    let internals: Inside = client.get(&format!("{path}/inside")).await.ok()?;
     let Members { members } = client.get("/v1/members").await.ok()?;
-    let member = members.iter().find(|member| member.id.0 == inside.node)?;
+    let member = members
+        .iter()
+        .find(|member| member.id.0 == internals.node)?;
 
-    let is_new = inside.process.uptime_s <= since_request.as_secs();
+    let is_new_process = internals.process.uptime_s <= since_request.as_secs();
     Some(
-        is_new
+        is_new_process
             && member.state == Liveness::Up
             && (member.serving == ServingState::Yes || member.drain.is_some()),
     )

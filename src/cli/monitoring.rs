@@ -6,9 +6,9 @@ use hyper::Method;
 use crate::client::Client;
 use crate::output;
 use crate::output::Done;
-use crate::table::{cell, print_table, text};
+use crate::table::{format_cell, print_table, text_or_empty};
 use ringfort_admin::access::refusals::table::{RefusalView, RefusalsView};
-use ringfort_base::units::{lasting, latency};
+use ringfort_base::units::{latency, two_unit_duration};
 use ringfort_diagnostics::history::availability::{AvailabilityView, OutageView};
 use ringfort_diagnostics::history::trends::load::{KeyView, LoadView, PoolView};
 use ringfort_diagnostics::history::trends::view::{OutcomesView, SeriesView};
@@ -17,13 +17,13 @@ use ringfort_runtime::outcomes::extremes::SlowRequest;
 
 #[derive(Subcommand, Debug)]
 pub enum MonitoringCommand {
-    /// Refused requests, by code, token and bucket
+    /// List refused requests, by error code, token and bucket
     Refused,
-    /// What clients get, and what has risen, fallen or stopped
+    /// Count the results of client requests, and show which have risen, fallen or stopped
     Outcomes,
-    /// The slowest requests, the busiest keys, and the use of each limit
+    /// Show the slowest requests, the busiest keys, and the use of each limit
     Requests,
-    /// The share of time in which all data could be read and written
+    /// Show the share of time in which all data could be read and written
     Availability,
 }
 
@@ -38,12 +38,12 @@ pub async fn run(client: &Client, command: &MonitoringCommand, as_json: bool) ->
 
 async fn outcomes(client: &Client, as_json: bool) -> Done {
     let response = client.request(Method::GET, "/v1/outcomes").await?;
-    output::answer(&response, as_json, |view: OutcomesView| {
+    output::print_response(&response, as_json, |view: OutcomesView| {
         for change in &view.changes {
             output::line(format_args!(
                 "Since about {}: {}",
-                cell(&change.since),
-                cell(&change.headline())
+                format_cell(&change.since),
+                format_cell(&change.headline())
             ));
             change
                 .errors
@@ -53,16 +53,16 @@ async fn outcomes(client: &Client, as_json: bool) -> Done {
                 .chain(&change.linked)
                 .chain([&change.to_do])
                 .filter(|text| !text.is_empty())
-                .for_each(|text| output::line(format_args!("  {}", cell(text))));
+                .for_each(|text| output::line(format_args!("  {}", format_cell(text))));
             for event in &change.shortly_before {
-                output::line(format_args!("  Shortly before, {}", cell(event)));
+                output::line(format_args!("  Shortly before, {}", format_cell(event)));
             }
         }
 
         match (view.changes.is_empty(), view.caveat.as_str()) {
             (true, _) => output::line(format_args!("There is no lasting change.")),
             (false, "") => {}
-            (false, caveat) => output::line(format_args!("Not known: {}", cell(caveat))),
+            (false, caveat) => output::line(format_args!("Not known: {}", format_cell(caveat))),
         }
 
         output::line(format_args!(""));
@@ -83,9 +83,9 @@ async fn outcomes(client: &Client, as_json: bool) -> Done {
 
 async fn requests(client: &Client, as_json: bool) -> Done {
     let response = client.request(Method::GET, "/v1/requests").await?;
-    output::answer(&response, as_json, |view: LoadView| {
-        let slow = |request: SlowRequest| {
-            let [all, slot, body, work] = [
+    output::print_response(&response, as_json, |view: LoadView| {
+        let slow_request_row = |request: SlowRequest| {
+            let [total, admission, body, work] = [
                 request.time_us,
                 request.admission_us,
                 request.body_us,
@@ -93,8 +93,8 @@ async fn requests(client: &Client, as_json: bool) -> Done {
             ]
             .map(latency);
             [
-                all,
-                slot,
+                total,
+                admission,
                 body,
                 work,
                 request.at,
@@ -103,22 +103,34 @@ async fn requests(client: &Client, as_json: bool) -> Done {
                 request.series.result,
             ]
         };
-        let head = [
+        let columns = [
             "TOOK", "SLOT", "BODY", "WORK", "AT", "MACHINE", "KIND", "RESULT",
         ];
-        print_table(view.slowest, head, slow, "no recent request took 10 ms");
+        print_table(
+            view.slowest,
+            columns,
+            slow_request_row,
+            "no recent request took 10 ms",
+        );
 
         output::line(format_args!(""));
-        let key = |it: KeyView| [it.requests.to_string(), it.bucket, text(it.key), it.hash];
+        let key_row = |busy_key: KeyView| {
+            [
+                busy_key.requests.to_string(),
+                busy_key.bucket,
+                text_or_empty(busy_key.key),
+                busy_key.hash,
+            ]
+        };
         print_table(
             view.busiest,
             ["REQUESTS", "BUCKET", "KEY", "HASH"],
-            key,
+            key_row,
             "no key stands out",
         );
 
         output::line(format_args!(""));
-        let pool = |pool: PoolView| {
+        let pool_row = |pool: PoolView| {
             [
                 pool.machine,
                 pool.what,
@@ -129,7 +141,7 @@ async fn requests(client: &Client, as_json: bool) -> Done {
         print_table(
             view.pools,
             ["MACHINE", "POOL", "USED", "LIMIT"],
-            pool,
+            pool_row,
             "no machine has answered",
         );
         note_unanswered(&view.unanswered);
@@ -138,7 +150,7 @@ async fn requests(client: &Client, as_json: bool) -> Done {
 
 async fn refused(client: &Client, as_json: bool) -> Done {
     let response = client.request(Method::GET, "/v1/refused").await?;
-    output::answer(&response, as_json, |view: RefusalsView| {
+    output::print_response(&response, as_json, |view: RefusalsView| {
         let row = |refusal: RefusalView| {
             let token = refusal.token_label();
             let state = if refusal.keeps_failing {
@@ -150,17 +162,17 @@ async fn refused(client: &Client, as_json: bool) -> Done {
             [
                 refusal.code,
                 token,
-                text(refusal.bucket),
+                text_or_empty(refusal.bucket),
                 refusal.count.to_string(),
                 refusal.first,
                 refusal.last,
-                text(refusal.from),
+                text_or_empty(refusal.from),
                 state,
-                text(refusal.reason),
+                text_or_empty(refusal.reason),
             ]
         };
 
-        let head = [
+        let columns = [
             "CODE",
             "TOKEN",
             "BUCKET",
@@ -173,7 +185,7 @@ async fn refused(client: &Client, as_json: bool) -> Done {
         ];
         print_table(
             view.refused,
-            head,
+            columns,
             row,
             "no request was refused since the machines started",
         );
@@ -183,13 +195,19 @@ async fn refused(client: &Client, as_json: bool) -> Done {
 
 async fn availability(client: &Client, as_json: bool) -> Done {
     let response = client.request(Method::GET, "/v1/availability").await?;
-    output::answer(&response, as_json, |view: AvailabilityView| {
+    output::print_response(&response, as_json, |view: AvailabilityView| {
         let AvailabilityView { percent, since, .. } = view;
         output::line(format_args!(
             "All data could be read and written {percent} % of the time since {since}."
         ));
 
-        let row = |it: OutageView| [it.at, lasting(it.seconds * 1000), it.cause];
+        let row = |outage: OutageView| {
+            [
+                outage.at,
+                two_unit_duration(outage.seconds * 1000),
+                outage.cause,
+            ]
+        };
         print_table(
             view.outages,
             ["OUTAGE AT", "FOR", "CAUSE"],
@@ -200,13 +218,13 @@ async fn availability(client: &Client, as_json: bool) -> Done {
     })
 }
 
-/// Notes each machine that is missing from a result, with the reason.
+/// Prints each machine that is missing from a result, with the reason.
 pub(crate) fn note_unanswered(machines: &[Unanswered]) {
     for unanswered in machines {
         output::note(format_args!(
             "{} is left out: {}",
-            cell(&unanswered.machine),
-            cell(&unanswered.why)
+            format_cell(&unanswered.machine),
+            format_cell(&unanswered.why)
         ));
     }
 }

@@ -18,7 +18,7 @@ pub struct Failure {
     /// What happened, whether anything changed, and what to do. It is empty if the command has
     /// already printed the details.
     pub message: String,
-    /// The code of the problem document, if a node has refused a request.
+    /// The error code from the node's problem document, if a node has refused a request.
     pub code: Option<String>,
 }
 
@@ -45,9 +45,9 @@ impl Failure {
         self.code.as_deref() == Some(code)
     }
 
-    /// Returns a text that is equal for repeats of one failure, although each message has a new
-    /// request id.
-    pub fn identity(&self) -> &str {
+    /// Returns a key that is equal for repeats of the same failure. The error code is preferred,
+    /// because the message of a refused request contains a new request id each time.
+    pub fn deduplication_key(&self) -> &str {
         self.code.as_deref().unwrap_or(&self.message)
     }
 
@@ -55,15 +55,15 @@ impl Failure {
         Self::new(Exit::NoInput, format!("there is no {noun} `{name}`"))
     }
 
-    /// Describes an error in reading or writing `what`.
-    pub fn io(what: impl std::fmt::Display, error: &std::io::Error) -> Self {
+    /// Describes an error in reading or writing `subject`, such as a file's path.
+    pub fn io(subject: impl std::fmt::Display, error: &std::io::Error) -> Self {
         let is_no_file = [
             std::io::ErrorKind::NotFound,
             std::io::ErrorKind::IsADirectory,
         ]
         .contains(&error.kind());
         let exit = if is_no_file { Exit::NoInput } else { Exit::Io };
-        Self::new(exit, format!("{what}: {error}"))
+        Self::new(exit, format!("{subject}: {error}"))
     }
 }
 
@@ -89,15 +89,20 @@ pub fn read<T: DeserializeOwned>(response: &Value) -> Result<T, Failure> {
     })
 }
 
-/// Deserializes a body directly, for content that a [`Value`] would change or reject.
+/// Deserializes a response body without going through a [`Value`], which could reorder, round or
+/// reject some of its content.
 pub(crate) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
     serde_json::from_slice(body)
         .map_err(|error| Failure::bad_data(format!("the answer is not understood: {error}")))
 }
 
-/// Prints a response with `print`. With `--json` it is printed unchanged, including fields that
-/// only a newer node has.
-pub fn answer<T: DeserializeOwned>(response: &Value, as_json: bool, print: impl FnOnce(T)) -> Done {
+/// Deserializes a response and passes it to `print`. With `--json`, prints the response unchanged
+/// instead, including fields that only a newer node has.
+pub fn print_response<T: DeserializeOwned>(
+    response: &Value,
+    as_json: bool,
+    print: impl FnOnce(T),
+) -> Done {
     if as_json {
         json(response)
     } else {
@@ -121,12 +126,12 @@ pub fn raw(bytes: &[u8]) -> std::io::Result<()> {
     out.flush()
 }
 
-/// Like [`raw`], for a command that fails if its result cannot be written.
+/// Like [`raw`], but converts a write error into a [`Failure`].
 pub(crate) fn print_raw(bytes: &[u8]) -> Done {
     raw(bytes).map_err(|error| Failure::io("standard output", &error))
 }
 
-/// Prints a heading and its indented lines, unless there are none.
+/// Prints a heading and its indented lines. Prints nothing if there are no lines.
 pub(crate) fn section(heading: &str, lines: impl IntoIterator<Item = String>) {
     let lines = Vec::from_iter(lines);
     if !lines.is_empty() {
@@ -144,14 +149,16 @@ pub fn print_prompt(text: impl std::fmt::Display) {
     let _best_effort = write!(std::io::stderr(), "{}", escape::lines(text));
 }
 
-/// Prints a failure. If standard error cannot be written, the exit status still reports it.
+/// Prints an error message to standard error. If that write fails, the exit status still shows that
+/// the command failed.
 pub fn error(text: impl std::fmt::Display) {
     let _best_effort = writeln!(std::io::stderr(), "ringfort: {}", escape::lines(text));
 }
 
-/// Prints the `warnings` of a node's answer.
-pub fn warnings(all: &[String]) {
-    all.iter()
+/// Prints the warnings from a node's response to standard error.
+pub fn warnings(messages: &[String]) {
+    messages
+        .iter()
         .for_each(|warning| note(format_args!("warning: {warning}")));
 }
 

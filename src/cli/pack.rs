@@ -21,8 +21,8 @@ use ringfort_base::file::Privacy;
 use ringfort_base::{codec, rng, user_file};
 use ringfort_proto::hub;
 
-/// The source map omits the vendor's source text. Non-ASCII characters stay unescaped, so that the
-/// redaction of reports can find string literals in the code.
+/// The source map omits the app's source code. Non-ASCII characters stay unescaped, so that the
+/// redaction of reports can find the app's string literals in the bundled code.
 const ESBUILD_OPTIONS: [&str; 10] = [
     "--bundle",
     "--format=esm",
@@ -73,9 +73,9 @@ pub(crate) fn keygen(private: &Path, public: &Path) -> Done {
 
 fn read_key(file: &Path) -> Result<SigningKey, Failure> {
     let bytes = read(file)?;
-    let as_text =
+    let parse_as_text =
         || parse_signing_key(manifest::decode_text("", &bytes).ok()?.trim().as_bytes()).ok();
-    let key = parse_signing_key(&bytes).ok().or_else(as_text);
+    let key = parse_signing_key(&bytes).ok().or_else(parse_as_text);
     key.ok_or_else(|| {
         Failure::bad_data(format!(
             "{} is no private key of `ringfort app keygen`",
@@ -84,6 +84,7 @@ fn read_key(file: &Path) -> Result<SigningKey, Failure> {
     })
 }
 
+/// Builds the package of the app in `dir`, signs it if there is a `key`, and writes it to a file.
 pub(crate) async fn write(
     dir: &Path,
     key: Option<&Path>,
@@ -91,14 +92,14 @@ pub(crate) async fn write(
     as_json: bool,
 ) -> Done {
     let package = Arc::new(build(dir, key.map(read_key).transpose()?)?);
-    if package.manifest.leaves_staff_paths_open() {
+    if package.manifest.exposes_user_paths_to_devices() {
         let reason = "this app has pages and fleets, so name the paths that devices may call, such as \
                    `devices = [\"/app/readings\"]`; all others are then for staff";
         return Err(Failure::bad_data(
             package.manifest.error_at(&["web"], reason),
         ));
     }
-    host::try_loading(&package)
+    host::check_code_loads(&package)
         .await
         .map_err(Failure::bad_data)?;
 
@@ -134,7 +135,7 @@ pub(crate) async fn write(
     Ok(())
 }
 
-/// Builds the package. Fails if every cluster would refuse its manifest.
+/// Builds the package. Fails if its manifest has an error that any cluster would reject.
 pub(crate) fn build(dir: &Path, key: Option<SigningKey>) -> Result<Package, Failure> {
     let manifest =
         Manifest::parse(&read(&dir.join(manifest::FILE_NAME))?).map_err(Failure::bad_data)?;
@@ -208,35 +209,35 @@ fn assemble(
     Ok(package)
 }
 
-/// Finds esbuild in the app's directory or its workspace. Anybody can write to a parent such as
-/// /tmp, so a parent counts only if it is a workspace with the same owner.
+/// Finds esbuild in the app's directory or its npm or pnpm workspace. Anybody can write to a parent
+/// directory such as /tmp, so a parent is searched only if it is a workspace with the same owner.
 fn find_esbuild(dir: &Path) -> Option<PathBuf> {
     let owner = dir.metadata().ok()?.uid();
     let is_trusted = |parent: &&Path| {
         *parent == dir
             || parent
                 .metadata()
-                .is_ok_and(|it| it.uid() == owner && it.mode() & 0o002 == 0)
+                .is_ok_and(|metadata| metadata.uid() == owner && metadata.mode() & 0o002 == 0)
     };
 
     let projects = dir
         .ancestors()
         .take_while(is_trusted)
-        .filter(|it| *it == dir || is_workspace(it));
+        .filter(|ancestor| *ancestor == dir || is_workspace(ancestor));
     projects
         .map(|project| project.join("node_modules/.bin/esbuild"))
         .find(|esbuild| esbuild.exists())
 }
 
 fn is_workspace(dir: &Path) -> bool {
-    let package = || {
+    let read_package_json = || {
         serde_json::from_str::<Value>(
             &manifest::decode_text("", &read(&dir.join("package.json")).ok()?).ok()?,
         )
         .ok()
     };
     dir.join("pnpm-workspace.yaml").exists()
-        || package().is_some_and(|it| it.get("workspaces").is_some())
+        || read_package_json().is_some_and(|json| json.get("workspaces").is_some())
 }
 
 /// Returns the package entries for the entry point `main`: its code, bundled if esbuild is
@@ -310,5 +311,5 @@ fn bundle(esbuild: &Path, dir: &Path, main: &str) -> Result<String, Failure> {
 
     stderr.lines().for_each(output::note);
     String::from_utf8(result.stdout)
-        .map_err(|_binary| Failure::bad_data("esbuild wrote no UTF-8 text"))
+        .map_err(|_not_utf8| Failure::bad_data("esbuild wrote no UTF-8 text"))
 }

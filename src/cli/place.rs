@@ -28,30 +28,31 @@ pub struct RunArguments {
     /// Data directory
     #[arg(long, value_name = "DIR")]
     pub data: Option<PathBuf>,
-    /// Configuration file [default: /etc/ringfort/ringfort.toml where it exists]
+    /// Configuration file [default: /etc/ringfort/ringfort.toml if it exists]
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Address for devices and programs; may be repeated [default: http://127.0.0.1:7480]
+    /// Address on which to serve clients; may be repeated [default: http://127.0.0.1:7480]
     #[arg(long, value_name = "URL")]
     pub listen: Vec<String>,
-    /// The machine's name for people [default: the host's name]
+    /// The machine's display name [default: the host name]
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
-    /// Address and port for the other machines of the cluster, or `none` [default: 0.0.0.0:7400]
+    /// Address and port on which to listen for the other machines of the cluster, or `none`
+    /// [default: 0.0.0.0:7400]
     #[arg(long, value_name = "ADDRESS:PORT")]
     pub peer_listen: Option<String>,
     /// If this machine is behind NAT: the address at which the others reach it, HOST or HOST:PORT;
     /// may be repeated
     #[arg(long, value_name = "ADDRESS")]
     pub advertise: Vec<String>,
-    /// Join a cluster with the token that `ringfort invite` printed there, or with @FILE that
-    /// contains it
+    /// Join a cluster with a token from `ringfort invite`; @FILE reads the token from a file
     #[arg(long, value_name = "TOKEN")]
     pub join: Option<String>,
-    /// What fails together with this machine, such as a rack
+    /// The machine's failure domain, such as a rack
     #[arg(long, value_name = "ZONE")]
     pub zone: Option<String>,
-    /// Its share of the data relative to others; 0: none [default: 100]
+    /// The machine's share of the data, relative to the other machines; with 0 it stores none
+    /// [default: 100]
     #[arg(long, value_name = "N")]
     pub weight: Option<u32>,
 }
@@ -62,11 +63,11 @@ impl RunArguments {
     /// # Errors
     /// Fails if the token is malformed, or its file cannot be read.
     pub fn join_token(&self) -> Result<Option<JoinToken>, Failure> {
-        let Some(given) = &self.join else {
+        let Some(argument) = &self.join else {
             return Ok(None);
         };
-        let text = match given.strip_prefix('@') {
-            None => given.clone(),
+        let text = match argument.strip_prefix('@') {
+            None => argument.clone(),
             Some(path) => {
                 let bytes = file::read(Path::new(path), JOIN_TOKEN_CHARS_MAX, Privacy::Secret);
                 let bytes = bytes.map_err(|error| {
@@ -88,18 +89,19 @@ impl RunArguments {
             .map_err(|error| Failure::new(Exit::Config, format!("{error}; nothing was started")))
     }
 
-    /// Loads the configuration for a command that writes to the data directory. Root refuses a file
-    /// that it merely found in another user's data directory, because that user could point `data`
-    /// or `backup_dir` anywhere.
+    /// Loads the configuration for a command that writes to the data directory. When run as root,
+    /// refuses a configuration file that was not named with `--config` but found in another user's
+    /// data directory, because that user could point `data` or `backup_dir` anywhere.
     ///
     /// # Errors
-    /// A configuration failure, or [`Exit::Denied`].
+    /// Fails with [`Exit::Config`] if the configuration is invalid, and with [`Exit::Denied`] if
+    /// root refuses the file.
     pub fn load_to_write(&self) -> Result<Config, Failure> {
         let config = self.load()?;
-        let found = config
+        let discovered_file = config
             .file()
             .filter(|file| self.config.is_none() && *file != Path::new(DEFAULT_FILE));
-        let Some(file) = found else {
+        let Some(file) = discovered_file else {
             return Ok(config);
         };
         if !rustix::process::geteuid().is_root() {
@@ -125,29 +127,38 @@ impl RunArguments {
         Ok(config)
     }
 
-    /// Like [`Self::load`], but returns the plain error, for a node that is already running.
+    /// Like [`Self::load`], but does not add "nothing was started" to the error, so that a running
+    /// node can use it to reload.
     ///
     /// # Errors
     /// Returns a [`ConfigError`] for the first problem.
     pub fn read(&self) -> Result<Config, ConfigError> {
-        Config::load(self.config.as_deref(), std::env::vars_os(), &self.flags())
+        Config::load(
+            self.config.as_deref(),
+            std::env::vars_os(),
+            &self.config_entries(),
+        )
     }
 
     /// Returns the data directory, even if the configuration is invalid.
     pub fn lenient_data_dir(&self) -> PathBuf {
-        lenient::data(self.config.as_deref(), std::env::vars_os(), &self.flags())
+        lenient::find_data_dir(
+            self.config.as_deref(),
+            std::env::vars_os(),
+            &self.config_entries(),
+        )
     }
 
     /// Returns the configuration keys that these flags set, with their values.
-    pub(crate) fn flags(&self) -> Vec<(&'static str, String)> {
-        let list = |items: &[String]| (!items.is_empty()).then(|| items.join(","));
+    pub(crate) fn config_entries(&self) -> Vec<(&'static str, String)> {
+        let join_if_any = |items: &[String]| (!items.is_empty()).then(|| items.join(","));
         let data = self.data.as_ref().map(|data| data.display().to_string());
         let flags = [
             ("data", data),
-            ("listen", list(&self.listen)),
+            ("listen", join_if_any(&self.listen)),
             ("name", self.name.clone()),
             ("peer_listen", self.peer_listen.clone()),
-            ("advertise", list(&self.advertise)),
+            ("advertise", join_if_any(&self.advertise)),
             ("zone", self.zone.clone()),
             ("weight", self.weight.map(|weight| weight.to_string())),
         ];
@@ -165,7 +176,7 @@ pub enum ConfigCommand {
     Shared(crate::settings::SettingCommand),
     /// Print this machine's own configuration, with where each value came from
     Show(RunArguments),
-    /// Check a configuration and the files it names without using them
+    /// Validate a configuration and the files that it names, without applying them
     Check(RunArguments),
     /// Read the configuration and the certificate again, without a restart; connections stay open
     Reload,
@@ -184,15 +195,15 @@ pub fn config(command: &ConfigCommand, as_json: bool) -> Done {
 }
 
 fn check(config: &Config) -> Done {
-    let invalid = |error: &dyn std::fmt::Display| {
+    let to_failure = |error: &dyn std::fmt::Display| {
         Failure::new(Exit::Config, format!("{error}; nothing was changed"))
     };
 
     let mut warnings = config.warnings.clone();
-    if let Some((certificate, key)) = config.tls_files().map_err(|error| invalid(&error))? {
-        let loaded = certificate::load_customer(&Files { certificate, key })
-            .map_err(|error| invalid(&error))?;
-        warnings.extend(loaded.view.warning(WallTime::now().as_millis()));
+    if let Some((certificate, key)) = config.tls_files().map_err(|error| to_failure(&error))? {
+        let loaded_certificate = certificate::load_customer(&Files { certificate, key })
+            .map_err(|error| to_failure(&error))?;
+        warnings.extend(loaded_certificate.view.warning(WallTime::now().as_millis()));
     }
 
     warnings.iter().for_each(output::note);
@@ -206,10 +217,11 @@ fn check(config: &Config) -> Done {
 /// Runs `ringfort config reload`.
 ///
 /// # Errors
-/// Fails if the node cannot be reached or refuses the reload. It then keeps its configuration.
+/// Fails if the node cannot be reached or refuses the reload. The node then keeps its
+/// configuration.
 pub async fn reload(client: &Client, as_json: bool) -> Done {
     let response = client.request(Method::POST, "/v1/config/reload").await?;
-    output::answer(&response, as_json, |reloaded: Reloaded| {
+    output::print_response(&response, as_json, |reloaded: Reloaded| {
         reloaded.warnings.iter().for_each(output::note);
         match reloaded.changed.as_slice() {
             [] => output::note("no value changed"),
@@ -238,8 +250,8 @@ fn show(config: &Config, as_json: bool) {
         return;
     }
 
-    let head = ["KEY", "VALUE", "FROM", "CHANGES", "MEANING"];
-    print_fields(config.rows().collect(), &head, |row| {
+    let columns = ["KEY", "VALUE", "FROM", "CHANGES", "MEANING"];
+    print_fields(config.rows().collect(), &columns, |row| {
         let changes = if row.live { "by reload" } else { "by restart" };
         (
             row.key,
@@ -262,9 +274,9 @@ pub fn paths(arguments: &RunArguments, as_json: bool) -> Done {
             arguments
                 .config
                 .clone()
-                .unwrap_or_else(|| ringfort_config::default_file_for(&config.data())),
+                .unwrap_or_else(|| ringfort_config::default_file_for(&config.data_dir())),
         ),
-        ("data", config.data()),
+        ("data", config.data_dir()),
         ("control_socket", config.control_socket()),
     ];
 

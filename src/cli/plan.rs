@@ -6,7 +6,7 @@ use hyper::Method;
 use crate::client::Client;
 use crate::output;
 use crate::output::Done;
-use crate::table::{print_fields, print_pairs, shown};
+use crate::table::{format_field, print_fields, print_pairs};
 use ringfort_api::ring::{CommitPlanRequest, CommitPlanResponse};
 use ringfort_cluster::plan::{Margins, PlansView};
 use ringfort_proto::control::members::LayoutCommit;
@@ -14,29 +14,29 @@ use ringfort_proto::control::members::LayoutCommit;
 /// `ringfort plan`.
 #[derive(Subcommand, Debug)]
 pub enum PlanCommand {
-    /// Show the plan that waits, and what it would change
+    /// Show the pending plan, and what it would change
     Show,
-    /// Make a plan that uses all machines, even if there are only two
+    /// Create a plan that stores data on all machines, even if there are only two
     Stage,
     /// Start the plan with this number
     Commit {
         /// The number that `ringfort plan show` prints
         number: u64,
-        /// Start it even if data is lost that only removed machines had
+        /// Start the plan even if it loses data that only removed machines had
         #[arg(long)]
         accept_loss: bool,
     },
-    /// Cancel the plan that waits; machines that it would take out stay
+    /// Cancel the pending plan; machines that it would take out stay in the cluster
     Clear,
 }
 
 pub async fn plan(client: &Client, command: &PlanCommand, as_json: bool) -> Done {
     match command {
-        PlanCommand::Show => client.show("/v1/plan", as_json, show).await?,
-        PlanCommand::Stage => output::answer(
+        PlanCommand::Show => client.show("/v1/plan", as_json, print_plan).await?,
+        PlanCommand::Stage => output::print_response(
             &client.request(Method::POST, "/v1/plan").await?,
             as_json,
-            show,
+            print_plan,
         )?,
         PlanCommand::Commit {
             number,
@@ -64,7 +64,7 @@ async fn commit(client: &Client, number: u64, accept_loss: bool, as_json: bool) 
         accept_loss: removed.into_iter().collect(),
     };
     let response = client.post("/v1/plan/commit", &request).await?;
-    output::answer(&response, as_json, |response: CommitPlanResponse| {
+    output::print_response(&response, as_json, |response: CommitPlanResponse| {
         output::note(format_args!(
             "plan {} has begun; `ringfort ring` shows how far it is",
             response.committed
@@ -72,7 +72,7 @@ async fn commit(client: &Client, number: u64, accept_loss: bool, as_json: bool) 
     })
 }
 
-fn show(
+fn print_plan(
     PlansView {
         commit,
         removed,
@@ -82,35 +82,44 @@ fn show(
     if !removed.is_empty() {
         output::note(format_args!(
             "removed and still in some list: machine {}",
-            shown(removed).replace(',', ", machine ")
+            format_field(removed).replace(',', ", machine ")
         ));
     }
 
     let Some(plan) = plan else {
-        let commits = if commit == LayoutCommit::Auto {
+        let auto_commit_note = if commit == LayoutCommit::Auto {
             "; plans commit themselves here"
         } else {
             ""
         };
-        return output::note(format_args!("nothing is staged{commits}"));
+        return output::note(format_args!("nothing is staged{auto_commit_note}"));
     };
 
-    let may_be_lost =
-        |it: Margins| format!("{} machines, {} zones", shown(it.machines), shown(it.zones));
+    let describe_margins = |margins: Margins| {
+        format!(
+            "{} machines, {} zones",
+            format_field(margins.machines),
+            format_field(margins.zones)
+        )
+    };
     print_pairs(&[
         ("plan", plan.version.to_string()),
         ("to be copied", format!("{} partitions", plan.moves.len())),
         (
             "at least",
-            format!("{} bytes, {} s", shown(plan.bytes), shown(plan.seconds)),
+            format!(
+                "{} bytes, {} s",
+                format_field(plan.bytes),
+                format_field(plan.seconds)
+            ),
         ),
-        ("may be lost now", may_be_lost(plan.before)),
-        ("may be lost meanwhile", may_be_lost(plan.during)),
-        ("may be lost then", may_be_lost(plan.after)),
+        ("may be lost now", describe_margins(plan.before)),
+        ("may be lost meanwhile", describe_margins(plan.during)),
+        ("may be lost then", describe_margins(plan.after)),
     ]);
 
-    let head = ["ID", "NAME", "NOW", "THEN", "GAINS", "LOSES"];
-    print_fields(plan.nodes, &head, |node| {
+    let columns = ["ID", "NAME", "NOW", "THEN", "GAINS", "LOSES"];
+    print_fields(plan.nodes, &columns, |node| {
         (
             node.id,
             node.name,

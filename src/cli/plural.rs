@@ -1,15 +1,17 @@
 //! Accepts the plural of each noun: `buckets` is `bucket ls`, and `buckets show NAME` is
 //! `bucket show NAME`.
 //!
-//! An alias cannot do this, because `invites` would then create an invite.
+//! A clap alias cannot do this: `invite` without a subcommand creates an invite, so its alias
+//! `invites` would too.
 
 use std::ffi::OsString;
 
 use clap::Command;
 
-/// Rewrites a command line whose command is a plural. Returns any other unchanged.
+/// Rewrites a command line whose command is a plural, and `app server VERB` to `app servers VERB`.
+/// Returns any other command line unchanged.
 pub(crate) fn expand(root: &Command, mut argv: Vec<OsString>) -> Vec<OsString> {
-    if let Some((index, replacement)) = replacement(root, &argv) {
+    if let Some((index, replacement)) = resolve_plural(root, &argv) {
         argv.splice(
             index..=index,
             replacement
@@ -23,8 +25,9 @@ pub(crate) fn expand(root: &Command, mut argv: Vec<OsString>) -> Vec<OsString> {
     argv
 }
 
-/// The index of `server` in `app server VERB`. In `app server NAME URL` and
-/// `app server NAME --remove`, a verb is a name.
+/// Returns the index of `server` if the command line is `app server VERB`, such as `app server ls`.
+/// Returns `None` for `app server NAME URL` and `app server NAME --remove`, even if the name is
+/// also a verb.
 fn server_with_verb(root: &Command, argv: &[OsString]) -> Option<usize> {
     let (index, _) = next_operand(root, argv, 1).filter(|(_, noun)| *noun == "app")?;
     let (index, _) = next_operand(root, argv, index + 1).filter(|(_, noun)| *noun == "server")?;
@@ -38,8 +41,8 @@ fn server_with_verb(root: &Command, argv: &[OsString]) -> Option<usize> {
         .then_some(index)
 }
 
-/// The index of the plural, and the commands that it stands for.
-fn replacement<'a>(root: &'a Command, argv: &[OsString]) -> Option<(usize, Vec<&'a Command>)> {
+/// If the command is a plural, returns its index in `argv` and the commands that replace it.
+fn resolve_plural<'a>(root: &'a Command, argv: &[OsString]) -> Option<(usize, Vec<&'a Command>)> {
     let (index, argument) = next_operand(root, argv, 1)?;
     if root.find_subcommand(argument).is_some() {
         return None;

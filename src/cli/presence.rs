@@ -1,4 +1,4 @@
-//! `ringfort presence`.
+//! `ringfort presence` shows and changes which ids, such as those of devices, are currently online.
 
 use clap::Subcommand;
 use hyper::Method;
@@ -18,10 +18,10 @@ pub enum PresenceCommand {
     Ls {
         /// The bucket
         bucket: String,
-        /// Only ids that begin so
+        /// Only ids with this prefix
         #[arg(long)]
         prefix: Option<String>,
-        /// Only ids behind this one
+        /// Only ids that sort after this id, for paging
         #[arg(long, value_name = "ID")]
         after: Option<String>,
     },
@@ -29,7 +29,7 @@ pub enum PresenceCommand {
     Count {
         /// The bucket
         bucket: String,
-        /// Only ids that begin so
+        /// Only ids with this prefix
         #[arg(long)]
         prefix: Option<String>,
     },
@@ -40,20 +40,20 @@ pub enum PresenceCommand {
         /// The id
         id: String,
     },
-    /// Let an id arrive, or stay for another TTL
+    /// Mark an id as present, or renew it for another TTL
     #[command(visible_alias = "set")]
     Put {
         /// The bucket
         bucket: String,
         /// The id
         id: String,
-        /// JSON or text that others see beside the id
+        /// JSON or text that is shown with the id
         value: Option<String>,
-        /// How long it stays without a renewal [default: 90s]
+        /// How long the id stays present without a renewal [default: 90s]
         #[arg(long)]
         ttl: Option<String>,
     },
-    /// Let an id depart at once
+    /// Mark an id as absent, without waiting for its TTL
     #[command(visible_alias = "remove")]
     Rm {
         /// The bucket

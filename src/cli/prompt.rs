@@ -1,5 +1,5 @@
-//! Prompts at a terminal for a hidden secret or a confirmation. Without a terminal it asks nothing,
-//! and reads a secret from the first line of standard input.
+//! Prompts at a terminal for a hidden secret or a confirmation. Without a terminal there is no
+//! prompt, and a secret is read from the first line of standard input.
 
 use std::io;
 use std::io::{IsTerminal, Read};
@@ -16,7 +16,7 @@ const CTRL_D: u8 = 4;
 const CTRL_U: u8 = 21;
 const BACKSPACE: [u8; 2] = [8, 127];
 
-/// Asks for a new password, on a terminal twice.
+/// Asks for a new password. At a terminal, the user must type it twice.
 ///
 /// # Errors
 /// Fails if the two entries differ, the user cancels, or the input cannot be read.
@@ -26,9 +26,9 @@ pub fn new_password() -> Result<String, Failure> {
         return Ok(line.trim_end_matches(['\n', '\r']).to_owned());
     }
 
-    let first = hidden("password (it is not shown): ")?;
-    if hidden("the same again: ")? == first {
-        return Ok(first);
+    let password = read_hidden_line("password (it is not shown): ")?;
+    if read_hidden_line("the same again: ")? == password {
+        return Ok(password);
     }
     Err(Failure::bad_data("the two differ; nothing was changed"))
 }
@@ -39,23 +39,24 @@ pub fn is_interactive() -> bool {
     io::stdin().is_terminal() && output::is_terminal()
 }
 
-/// Asks the user to type `confirmation` before an irreversible action, which `what` describes.
-/// Without a terminal it succeeds at once, so that scripts can run.
+/// Shows `warning`, and asks the user to type `confirmation` before an irreversible action. Without
+/// a terminal it succeeds at once, so that scripts can run.
 ///
 /// # Errors
 /// Fails if the user types anything else.
-pub fn confirm(what: &str, confirmation: &str) -> Done {
+pub fn confirm(warning: &str, confirmation: &str) -> Done {
     if !is_interactive() {
         return Ok(());
     }
 
-    output::print_prompt(format_args!("{what}\nType `{confirmation}` to go on: "));
+    output::print_prompt(format_args!("{warning}\nType `{confirmation}` to go on: "));
     require_typed(confirmation, "the terminal")
 }
 
-/// Reads a line, and fails unless it is `confirmation`. `source` names standard input in an error.
-pub(crate) fn require_typed(confirmation: &str, source: &str) -> Done {
-    if read_line(source)?.trim() == confirmation {
+/// Reads a line from standard input, and fails unless it is `confirmation`. `input_name` is what an
+/// error message calls the input.
+pub(crate) fn require_typed(confirmation: &str, input_name: &str) -> Done {
+    if read_line(input_name)?.trim() == confirmation {
         return Ok(());
     }
     Err(Failure::new(
@@ -64,35 +65,36 @@ pub(crate) fn require_typed(confirmation: &str, source: &str) -> Done {
     ))
 }
 
-fn read_line(source: &str) -> Result<String, Failure> {
+fn read_line(input_name: &str) -> Result<String, Failure> {
     let mut line = String::new();
     io::stdin()
         .read_line(&mut line)
-        .map_err(|error| Failure::io(source, &error))?;
+        .map_err(|error| Failure::io(input_name, &error))?;
     Ok(line)
 }
 
 /// Reads a line from the terminal without echoing it.
-pub(crate) fn hidden(prompt: &str) -> Result<String, Failure> {
-    let failed = |error: io::Error| Failure::io("the terminal", &error);
+pub(crate) fn read_hidden_line(prompt: &str) -> Result<String, Failure> {
+    let io_failure = |error: io::Error| Failure::io("the terminal", &error);
     output::print_prompt(prompt);
-    let no_echo = NoEchoGuard::new().map_err(failed)?;
+    let no_echo = NoEchoGuard::new().map_err(io_failure)?;
     let typed = read_keys(&mut io::stdin().lock());
     drop(no_echo);
     output::note("");
 
-    let typed = typed.map_err(failed)?;
+    let typed = typed.map_err(io_failure)?;
     let typed = typed.ok_or_else(|| Failure::usage("broken off; nothing was changed"))?;
     String::from_utf8(typed)
-        .map_err(|_binary| Failure::bad_data("this is not UTF-8; nothing was changed"))
+        .map_err(|_not_utf8| Failure::bad_data("this is not UTF-8; nothing was changed"))
 }
 
-/// Reads keys up to the end of the line. Returns `None` if the user cancels or the input ends.
-fn read_keys(from: &mut impl Read) -> io::Result<Option<Vec<u8>>> {
+/// Reads key presses up to the end of the line, and handles Backspace and Ctrl-U. Returns `None` if
+/// the user cancels or the input ends.
+fn read_keys(input: &mut impl Read) -> io::Result<Option<Vec<u8>>> {
     let mut typed: Vec<u8> = Vec::new();
     let mut key = [0];
     loop {
-        if from.read(&mut key)? == 0 {
+        if input.read(&mut key)? == 0 {
             return Ok(None);
         }
         let [byte] = key;
@@ -117,22 +119,22 @@ struct NoEchoGuard(Termios);
 
 impl NoEchoGuard {
     fn new() -> io::Result<Self> {
-        let before = termios::tcgetattr(io::stdin())?;
-        let mut no_echo = before.clone();
+        let original_settings = termios::tcgetattr(io::stdin())?;
+        let mut no_echo = original_settings.clone();
         // Without ISIG, Ctrl-C arrives as a key instead of killing the process, so the echo is
         // always restored.
         no_echo
             .local_modes
             .remove(LocalModes::ECHO | LocalModes::ICANON | LocalModes::ISIG);
         termios::tcsetattr(io::stdin(), OptionalActions::Flush, &no_echo)?;
-        Ok(Self(before))
+        Ok(Self(original_settings))
     }
 }
 
 impl Drop for NoEchoGuard {
     fn drop(&mut self) {
         // This fails only if the terminal is gone, and then nothing needs to be restored.
-        let _gone = termios::tcsetattr(io::stdin(), OptionalActions::Now, &self.0);
+        let _best_effort = termios::tcsetattr(io::stdin(), OptionalActions::Now, &self.0);
     }
 }
 
@@ -141,18 +143,24 @@ mod tests {
     use super::read_keys;
 
     #[test]
-    fn keys_are_taken_back_by_the_character() {
-        let typed = |keys: &[u8]| {
+    fn backspace_erases_whole_characters_and_control_keys_clear_or_cancel() {
+        let line_from = |keys: &[u8]| {
             read_keys(&mut &keys[..])
                 .unwrap()
                 .map(|bytes| String::from_utf8(bytes).unwrap())
         };
-        assert_eq!(typed(b"tall ships\nrest"), Some("tall ships".to_owned()));
-        assert_eq!(typed("aż€\u{7f}\u{8}b\n".as_bytes()), Some("ab".to_owned()));
-        assert_eq!(typed(b"wrong\x15right\r"), Some("right".to_owned()));
-        assert_eq!(typed(b"\x7f\x7fa\n"), Some("a".to_owned()));
-        for broken_off in [&b"abc\x03\n"[..], b"\x04", b"abc"] {
-            assert_eq!(typed(broken_off), None);
+        assert_eq!(
+            line_from(b"tall ships\nrest"),
+            Some("tall ships".to_owned())
+        );
+        assert_eq!(
+            line_from("aż€\u{7f}\u{8}b\n".as_bytes()),
+            Some("ab".to_owned())
+        );
+        assert_eq!(line_from(b"wrong\x15right\r"), Some("right".to_owned()));
+        assert_eq!(line_from(b"\x7f\x7fa\n"), Some("a".to_owned()));
+        for cancelled_input in [&b"abc\x03\n"[..], b"\x04", b"abc"] {
+            assert_eq!(line_from(cancelled_input), None);
         }
     }
 }

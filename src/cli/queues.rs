@@ -1,5 +1,6 @@
 //! `ringfort queue`: enqueues, lists, retries and removes jobs. `work` runs a command for each job.
-//! A dead job has failed for good or has expired, and runs again only on request.
+//! A job is dead once it has failed permanently or has expired, and then it runs again only on
+//! request.
 
 mod manage;
 mod work;
@@ -20,11 +21,11 @@ use ringfort_net::client::full_body;
 
 #[derive(Subcommand, Debug)]
 pub enum QueueCommand {
-    /// Put a job, and print its id
+    /// Enqueue a job, and print its id
     Put(PutArguments),
     /// Run a command for each job, with the job on its standard input
     Work(work::WorkArguments),
-    /// Count the jobs of all queues or of one, or list those of a group
+    /// Count the jobs of all queues or of one queue; with --group, list the jobs of that group
     #[command(visible_alias = "list")]
     Ls {
         /// The queue
@@ -35,19 +36,19 @@ pub enum QueueCommand {
     },
     #[command(flatten)]
     Manage(manage::ManageCommand),
-    /// List the jobs that are not dead, those in a back-off first
+    /// List the jobs that are not dead, starting with those that wait for a retry
     Waiting {
         /// The queue
         queue: String,
     },
-    /// End the back-off or delay of waiting jobs
+    /// Make delayed jobs, and jobs that wait for a retry, ready now
     RetryNow(LiveSelection),
-    /// List dead jobs with their last errors
+    /// List dead jobs (permanently failed or expired) with their last errors
     Dead {
         /// The queue
         queue: String,
     },
-    /// Requeue dead jobs at the end of their group, and reset their try count and TTL
+    /// Requeue dead jobs at the end of their group, and reset their attempt count and TTL
     Retry(Selection),
     /// Remove dead jobs
     Drop(Selection),
@@ -60,7 +61,7 @@ pub enum QueueCommand {
 pub struct LiveSelection {
     /// The queue
     queue: String,
-    /// One job
+    /// The job with this id
     #[arg(long)]
     id: Option<String>,
     /// The jobs of one group
@@ -91,27 +92,27 @@ enum Listing<'g> {
 pub struct PutArguments {
     /// A bucket of kind `queue`
     queue: String,
-    /// The job; without it, or with `-`, the standard input
+    /// The job's body; if it is missing or `-`, it is read from standard input
     value: Option<String>,
-    /// Jobs of one group keep their order
+    /// The job's group; jobs of the same group run in order
     #[arg(long)]
     group: Option<String>,
-    /// The job waits this long, such as 10m
+    /// How long to wait before the job may run, such as 10m
     #[arg(long, value_name = "DURATION")]
     delay: Option<String>,
     /// The job dies this long after the put
     #[arg(long, value_name = "DURATION")]
     ttl: Option<String>,
-    /// The maximum number of tries [default: 5]
+    /// The maximum number of attempts [default: 5]
     #[arg(long)]
     tries: Option<String>,
-    /// The first retry delay, which then doubles [default: 1s]
+    /// The delay before the first retry; it doubles with each further retry [default: 1s]
     #[arg(long, value_name = "DURATION")]
     backoff: Option<String>,
-    /// An idempotency key: repeating the put with it adds no second job
+    /// An idempotency key: repeating the command with the same key adds no second job
     #[arg(long, value_name = "KEY")]
     once: Option<String>,
-    /// The job's content type; by default JSON, text or bytes, whichever fits
+    /// The job's content type; by default it is detected as JSON, text or binary
     #[arg(long = "type", value_name = "TYPE")]
     content_type: Option<String>,
 }
@@ -121,7 +122,7 @@ pub struct PutArguments {
 pub struct Selection {
     /// The queue
     queue: String,
-    /// One job
+    /// The job with this id
     #[arg(long)]
     id: Option<String>,
     /// The jobs of one group
@@ -221,7 +222,7 @@ async fn put(client: &Client, job: &PutArguments, as_json: bool) -> Done {
         &options.map(|(name, value)| (name, value.as_deref())),
     );
 
-    let body = kv::given(value.as_deref())?;
+    let body = kv::argument_or_stdin(value.as_deref())?;
     let mut headers = vec![(
         "content-type",
         content_type.as_deref().unwrap_or(guess_content_type(&body)),
@@ -233,7 +234,7 @@ async fn put(client: &Client, job: &PutArguments, as_json: bool) -> Done {
         .await?
         .json()
         .await?;
-    output::answer(&response, as_json, |PutJobResponse { id, duplicate }| {
+    output::print_response(&response, as_json, |PutJobResponse { id, duplicate }| {
         output::line(id);
         if duplicate {
             output::note("this job was put before");
@@ -263,11 +264,11 @@ async fn print_counts(client: &Client, queue: Option<&str>, as_json: bool) -> Do
             running,
             delayed,
             dead + &displaced,
-            table::text(queue.oldest),
+            table::text_or_empty(queue.oldest),
         ]
     };
     let empty_message = "There is no queue. Create one with `ringfort queue create NAME`.";
-    output::answer(&response, as_json, |QueueList { queues, uncounted }| {
+    output::print_response(&response, as_json, |QueueList { queues, uncounted }| {
         let empty_message = if uncounted.is_empty() {
             empty_message
         } else {
@@ -300,17 +301,17 @@ async fn list(client: &Client, queue: &str, listing: Listing<'_>, as_json: bool)
         Listing::Dead => ("/dead", None, "No job is dead."),
     };
 
-    let mut all = Jobs::default();
+    let mut all_pages = Jobs::default();
     loop {
         let path = queue_api_path(
             queue,
             suffix,
-            &[("group", group), ("after", all.next.as_deref())],
+            &[("group", group), ("after", all_pages.next.as_deref())],
         );
         let page = parse_jobs(client.send_get(&path).await?).await?;
-        all.jobs.extend(page.jobs);
-        all.next = page.next;
-        if all.next.is_none() {
+        all_pages.jobs.extend(page.jobs);
+        all_pages.next = page.next;
+        if all_pages.next.is_none() {
             break;
         }
     }
@@ -329,28 +330,28 @@ async fn list(client: &Client, queue: &str, listing: Listing<'_>, as_json: bool)
         let state = job
             .state
             .map(|state| format!("{state}{}", detail.unwrap_or_default()));
-        let tries = format!("{} of {}", job.nth_try, job.tries);
+        let attempts = format!("{} of {}", job.nth_try, job.tries);
         [
             job.id,
-            table::text(job.group),
-            table::text(state),
-            tries,
+            table::text_or_empty(job.group),
+            table::text_or_empty(state),
+            attempts,
             job.put_at,
-            table::text(job.expires_at),
+            table::text_or_empty(job.expires_at),
             preview,
-            table::text(job.error),
+            table::text_or_empty(job.error),
         ]
     };
 
     if as_json {
         output::line(
-            serde_json::to_string(&all)
+            serde_json::to_string(&all_pages)
                 .unwrap_or_default()
                 .replace(['\n', '\r', '\t'], " "),
         );
     } else {
         table::print_table(
-            all.jobs,
+            all_pages.jobs,
             [
                 "ID",
                 "GROUP",
@@ -382,7 +383,7 @@ async fn change_jobs(
     let response = client
         .post(&queue_api_path(&arguments.queue, suffix, &[]), &selection)
         .await?;
-    output::answer(&response, as_json, |JobsChanged { jobs, .. }| {
+    output::print_response(&response, as_json, |JobsChanged { jobs, .. }| {
         output::line(format_args!(
             "{jobs} {} {verb}",
             if jobs == 1 { "job" } else { "jobs" }
@@ -391,10 +392,11 @@ async fn change_jobs(
 
     match output::read(&response)? {
         JobsChanged {
-            left: left @ 1.., ..
+            left: still_dead @ 1..,
+            ..
         } => Err(Failure::new(
             Exit::TryAgain,
-            format!("{left} stay dead, because their group is full"),
+            format!("{still_dead} stay dead, because their group is full"),
         )),
         JobsChanged { jobs: 0, .. } if arguments.id.is_some() => Err(Failure::new(
             Exit::NoInput,

@@ -1,5 +1,5 @@
-//! `ringfort recover control` lets a surviving node continue alone after the majority of the voters
-//! is permanently lost.
+//! `ringfort recover control` lets a surviving node continue alone after a majority of the voters
+//! in the cluster's Raft group is permanently lost.
 
 use clap::{Args, Subcommand};
 
@@ -15,18 +15,19 @@ use ringfort_diagnostics::recover::{RecoveryOutcome, Survey};
 /// `ringfort recover`.
 #[derive(Subcommand, Debug)]
 pub enum RecoverCommand {
-    /// Make it possible again to change settings, after most machines that decide on them are lost
-    /// for ever
+    /// Make settings changeable again, after most of the machines that vote on them are permanently
+    /// lost
     Control(RecoverArguments),
 }
 
 /// `ringfort recover control`.
 #[derive(Args, Debug)]
 pub struct RecoverArguments {
-    /// Where the machine is
+    /// The options that locate the node
     #[command(flatten)]
     place: RunArguments,
-    /// Do it; without this, only show what would be lost. First stop Ringfort on this machine
+    /// Perform the recovery; without this option, only show what would be lost. First stop Ringfort
+    /// on this machine
     #[arg(long)]
     accept_loss: bool,
 }
@@ -35,11 +36,11 @@ pub struct RecoverArguments {
 ///
 /// # Errors
 /// The exit status is 77 if the loss was only previewed, and 69 if the recovery is refused on this
-/// node. Other statuses mean that it could not run.
+/// node. Other statuses mean that the recovery could not run.
 pub async fn recover(command: &RecoverCommand, as_json: bool) -> Done {
     let RecoverCommand::Control(RecoverArguments { place, accept_loss }) = command;
-    let data = place.load_to_write()?.data();
-    let failed = |error| match error {
+    let data_dir = place.load_to_write()?.data_dir();
+    let to_failure = |error| match error {
         OfflineError::InUse => Failure::new(
             Exit::TryAgain,
             "the node is running; stop it first; nothing was changed",
@@ -50,16 +51,18 @@ pub async fn recover(command: &RecoverCommand, as_json: bool) -> Done {
     };
 
     let needs_confirmation = *accept_loss && prompt::is_interactive();
-    let mut outcome = recover::recover(&data, *accept_loss && !needs_confirmation)
+    let mut outcome = recover::recover(&data_dir, *accept_loss && !needs_confirmation)
         .await
-        .map_err(failed)?;
+        .map_err(to_failure)?;
     if needs_confirmation && let RecoveryOutcome::Surveyed(survey) = &outcome {
-        show(survey, "will be given up", false);
+        print_survey(survey, "will be given up", false);
         prompt::confirm(
             "After this, never start any of the lost machines again.",
             offline::CONFIRMATION,
         )?;
-        outcome = recover::recover(&data, true).await.map_err(failed)?;
+        outcome = recover::recover(&data_dir, true)
+            .await
+            .map_err(to_failure)?;
     }
 
     match outcome {
@@ -67,12 +70,12 @@ pub async fn recover(command: &RecoverCommand, as_json: bool) -> Done {
             Exit::Unavailable,
             format!("{reason}; nothing was changed"),
         )),
-        RecoveryOutcome::Finished => {
+        RecoveryOutcome::CompletedInterrupted => {
             output::note("an earlier recovery had not come to its end; it has now; start the node");
             Ok(())
         }
         RecoveryOutcome::Surveyed(survey) => {
-            show(&survey, "would be given up", as_json);
+            print_survey(&survey, "would be given up", as_json);
             let advice = if survey.lost.is_empty() {
                 "nothing was changed. To give this up, run this command again with --accept-loss"
             } else {
@@ -83,9 +86,9 @@ pub async fn recover(command: &RecoverCommand, as_json: bool) -> Done {
             Err(Failure::new(Exit::Denied, advice))
         }
         RecoveryOutcome::Recovered(survey) => {
-            show(&survey, "given up", as_json);
+            print_survey(&survey, "given up", as_json);
             let generation = survey.generation.saturating_add(1);
-            let lost: Vec<String> = survey
+            let remove_commands: Vec<String> = survey
                 .lost
                 .iter()
                 .map(|node| format!("ringfort remove {node} --accept-loss"))
@@ -95,11 +98,11 @@ pub async fn recover(command: &RecoverCommand, as_json: bool) -> Done {
                  {}\nnow start this machine",
                 survey.kept_as.as_deref().unwrap_or("?"),
             ));
-            if !lost.is_empty() {
+            if !remove_commands.is_empty() {
                 output::note(format_args!(
                     "then remove the lost machines, and with them the data that only they had: {}\n\
                      then add new machines with `ringfort invite`",
-                    lost.join("; "),
+                    remove_commands.join("; "),
                 ));
             }
             Ok(())
@@ -107,7 +110,7 @@ pub async fn recover(command: &RecoverCommand, as_json: bool) -> Done {
     }
 }
 
-fn show(survey: &Survey, heading: &str, as_json: bool) {
+fn print_survey(survey: &Survey, heading: &str, as_json: bool) {
     if as_json {
         output::json(&serde_json::to_value(survey).unwrap_or_default());
         return;

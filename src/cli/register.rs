@@ -1,4 +1,7 @@
-//! `ringfort register`.
+//! `ringfort register` inspects and repairs registers. A register is a bucket that gives each id to
+//! one program at a time, the holder, which saves state under that id. A refused state is a state
+//! that a program tried to save after it had lost the id. It is stored so that an operator can
+//! restore or discard it.
 
 use clap::{Args, Subcommand};
 use hyper::Method;
@@ -7,7 +10,7 @@ use serde_json::json;
 use crate::client::{Client, escape, with_query, with_segments};
 use crate::output;
 use crate::output::{Done, Failure};
-use crate::table::{print_table, text};
+use crate::table::{print_table, text_or_empty};
 use ringfort_api::register::{RefusedStates, RegisterIds};
 use ringfort_base::exit::Exit;
 use ringfort_base::units;
@@ -15,38 +18,39 @@ use ringfort_features::register::{IdView, RefusedView};
 
 #[derive(Subcommand, Debug)]
 pub enum RegisterCommand {
-    /// List the ids, with their holders
+    /// List the ids, with the program that holds each
     #[command(visible_alias = "list")]
     Ls {
         /// The register
         name: String,
-        /// Only ids that begin so
+        /// Only ids with this prefix
         #[arg(long)]
         prefix: Option<String>,
         /// Only ids that this program holds
         #[arg(long, value_name = "PROGRAM")]
         by: Option<String>,
     },
-    /// Show who holds an id, and who is next
+    /// Show which program holds an id, and which program gets it next
     Show {
         #[command(flatten)]
         id: IdArguments,
-        /// Print its state instead
+        /// Print the state that is saved under the id instead
         #[arg(long)]
         state: bool,
     },
     /// Take an id away from its holder
     Free(IdArguments),
-    /// List refused states, or print one
+    /// List refused states, which programs tried to save after they had lost the id, or print one
+    /// of them
     Refused {
         /// The register
         name: String,
-        /// Only those of this id
+        /// Only the refused states of this id
         id: Option<String>,
-        /// Print the state of this name
+        /// Print the refused state that has this name
         kept: Option<String>,
     },
-    /// Make a refused state the present one, and free the id
+    /// Make a refused state the current state, and free the id
     Restore(RefusedStateArguments),
     /// Remove a refused state
     Discard(RefusedStateArguments),
@@ -64,7 +68,7 @@ pub struct IdArguments {
 pub struct RefusedStateArguments {
     #[command(flatten)]
     id: IdArguments,
-    /// The name of the refused state [default: the only one of this id]
+    /// The name of the refused state [default: the id's only refused state]
     kept: Option<String>,
 }
 
@@ -73,17 +77,17 @@ fn path_of(parts: &[&str]) -> String {
 }
 
 impl IdArguments {
-    fn path(&self, rest: &str) -> String {
-        path_of(&[&self.name, &self.id]) + rest
+    fn path(&self, suffix: &str) -> String {
+        path_of(&[&self.name, &self.id]) + suffix
     }
 }
 
 impl RefusedStateArguments {
-    /// Returns the name of the refused state, escaped for a URL. If none was given, the id must
-    /// have exactly one.
+    /// Returns the name of the refused state, escaped for a URL. If the user gave no name, the id
+    /// must have exactly one refused state.
     async fn name(&self, client: &Client) -> Result<String, Failure> {
-        if let Some(kept) = &self.kept {
-            return Ok(escape(kept.as_bytes()));
+        if let Some(name) = &self.kept {
+            return Ok(escape(name.as_bytes()));
         }
 
         match all_refused(client, &self.id.path("/refused"))
@@ -95,9 +99,9 @@ impl RefusedStateArguments {
                 Exit::NoInput,
                 "this id has no refused state; nothing was changed",
             )),
-            all => Err(Failure::usage(format!(
+            states => Err(Failure::usage(format!(
                 "this id has {} refused states; name one of `ringfort register refused`; nothing was changed",
-                all.len()
+                states.len()
             ))),
         }
     }
@@ -108,8 +112,8 @@ pub async fn register(client: &Client, command: &RegisterCommand, as_json: bool)
         RegisterCommand::Ls { name, prefix, by } => {
             let filter = [("prefix", prefix.as_deref()), ("by", by.as_deref())];
             let ids = all_ids(client, &path_of(&[name]), &filter).await?;
-            output::answer(&json!({ "ids": ids }), as_json, |all: RegisterIds| {
-                print_ids(all.ids)
+            output::print_response(&json!({ "ids": ids }), as_json, |listing: RegisterIds| {
+                print_ids(listing.ids)
             })
         }
         RegisterCommand::Show { id, state: true } => print_state(client, &id.path("/state")).await,
@@ -121,25 +125,25 @@ pub async fn register(client: &Client, command: &RegisterCommand, as_json: bool)
         RegisterCommand::Refused {
             name,
             id: Some(id),
-            kept: Some(kept),
-        } => print_state(client, &path_of(&[name, id, "refused", kept])).await,
+            kept: Some(state_name),
+        } => print_state(client, &path_of(&[name, id, "refused", state_name])).await,
         RegisterCommand::Refused { name, id, .. } => {
             let path_for_all_ids = || format!("/v1/buckets/{}/refused", escape(name.as_bytes()));
             let path = id
                 .as_ref()
                 .map_or_else(path_for_all_ids, |id| path_of(&[name, id, "refused"]));
-            output::answer(
+            output::print_response(
                 &json!({ "refused": all_refused(client, &path).await? }),
                 as_json,
                 print_refused,
             )
         }
         RegisterCommand::Free(id) => {
-            change(client, Method::POST, id.path("/free"), "the id is free").await
+            send_change(client, Method::POST, id.path("/free"), "the id is free").await
         }
-        RegisterCommand::Restore(kept) => {
-            let path = kept.id.path("/restore?kept=") + &kept.name(client).await?;
-            change(
+        RegisterCommand::Restore(arguments) => {
+            let path = arguments.id.path("/restore?kept=") + &arguments.name(client).await?;
+            send_change(
                 client,
                 Method::POST,
                 path,
@@ -147,9 +151,9 @@ pub async fn register(client: &Client, command: &RegisterCommand, as_json: bool)
             )
             .await
         }
-        RegisterCommand::Discard(kept) => {
-            let path = kept.id.path("/refused/") + &kept.name(client).await?;
-            change(
+        RegisterCommand::Discard(arguments) => {
+            let path = arguments.id.path("/refused/") + &arguments.name(client).await?;
+            send_change(
                 client,
                 Method::DELETE,
                 path,
@@ -165,22 +169,22 @@ async fn all_ids(
     path: &str,
     filter: &[(&str, Option<&str>)],
 ) -> Result<Vec<IdView>, Failure> {
-    let mut all: RegisterIds = client.get(&with_query(path, filter)).await?;
-    while all.next.is_some() || all.next_b64.is_some() {
+    let mut all_pages: RegisterIds = client.get(&with_query(path, filter)).await?;
+    while all_pages.next.is_some() || all_pages.next_b64.is_some() {
         let after = [
-            ("after", all.next.as_deref()),
-            ("after_b64", all.next_b64.as_deref()),
+            ("after", all_pages.next.as_deref()),
+            ("after_b64", all_pages.next_b64.as_deref()),
         ];
         let page: RegisterIds = client
             .get(&with_query(path, &[filter, &after].concat()))
             .await?;
-        all.ids.extend(page.ids);
-        all = RegisterIds {
-            ids: all.ids,
+        all_pages.ids.extend(page.ids);
+        all_pages = RegisterIds {
+            ids: all_pages.ids,
             ..page
         };
     }
-    Ok(all.ids)
+    Ok(all_pages.ids)
 }
 
 async fn all_refused(client: &Client, path: &str) -> Result<Vec<RefusedView>, Failure> {
@@ -198,9 +202,9 @@ async fn all_refused(client: &Client, path: &str) -> Result<Vec<RefusedView>, Fa
     Ok(refused)
 }
 
-async fn change(client: &Client, method: Method, path: String, done: &str) -> Done {
+async fn send_change(client: &Client, method: Method, path: String, success_message: &str) -> Done {
     client.request(method, &path).await?;
-    output::note(done);
+    output::note(success_message);
     Ok(())
 }
 
@@ -210,20 +214,20 @@ async fn print_state(client: &Client, path: &str) -> Done {
 }
 
 fn id_text(id: Option<String>, base64: Option<String>) -> String {
-    id.unwrap_or_else(|| format!("base64:{}", text(base64)))
+    id.unwrap_or_else(|| format!("base64:{}", text_or_empty(base64)))
 }
 
 fn print_ids(ids: Vec<IdView>) {
     let row = |view: IdView| {
-        let [holder, next] =
-            [view.holder, view.next].map(|program| text(program.map(|it| it.name)));
+        let [holder, next] = [view.holder, view.next]
+            .map(|program| text_or_empty(program.map(|program| program.name)));
         [
             id_text(view.id, view.id_b64),
             holder,
-            text(view.since),
+            text_or_empty(view.since),
             view.fence.to_string(),
             next,
-            text(view.size.map(units::size)),
+            text_or_empty(view.size.map(units::size)),
         ]
     };
     print_table(

@@ -1,6 +1,6 @@
-//! `ringfort rescue` explains why a node does not start, and what to do. It uses the control socket
-//! if a node or its rescue console responds, and otherwise reads the data directory. It needs no
-//! network.
+//! `ringfort rescue` explains why a node does not start, and what to do. It asks the control
+//! socket, which is served by the node or, after repeated failed starts, by its rescue console. If
+//! neither responds, it reads the data directory. It needs no network.
 
 use clap::Args;
 use hyper::Method;
@@ -10,7 +10,7 @@ use crate::client::Client;
 use crate::output;
 use crate::output::{Done, Failure, read};
 use crate::place::RunArguments;
-use crate::table::shown;
+use crate::table::format_field;
 use ringfort_api::rescue::RescueView;
 use ringfort_base::exit::Exit;
 use ringfort_config::Config;
@@ -20,13 +20,13 @@ use ringfort_store::data_dir;
 /// `ringfort rescue`.
 #[derive(Args, Debug)]
 pub struct RescueArguments {
-    /// Where the machine is
+    /// The options that locate the node
     #[command(flatten)]
     place: RunArguments,
-    /// Have the machine tried again now, instead of waiting for the next try
+    /// Try to start the node now, instead of waiting for the next automatic attempt
     #[arg(long)]
     again: bool,
-    /// Take this machine back to the release that it ran before the last update
+    /// Roll this machine back to the release that it ran before the last update
     #[arg(long, conflicts_with = "again")]
     back: bool,
 }
@@ -51,11 +51,11 @@ pub async fn rescue(arguments: &RescueArguments, as_json: bool) -> Done {
         return retry_start(&config, state).await;
     }
 
-    output::answer(&view, as_json, show)
+    output::print_response(&view, as_json, print_report)
 }
 
-/// Requests the rescue view through the control socket. If nothing responds, builds it from the
-/// files.
+/// Requests the node's rescue report through the control socket. If nothing responds, builds the
+/// report from the files in the data directory.
 async fn fetch_view(config: &Config) -> Result<Value, Failure> {
     let client = Client::for_socket(config.control_socket());
     if config.control_socket().exists()
@@ -64,7 +64,7 @@ async fn fetch_view(config: &Config) -> Result<Value, Failure> {
         return response.json().await;
     }
 
-    let data = config.data();
+    let data = config.data_dir();
     if !data.join("identity").is_dir() {
         return Err(Failure::new(
             Exit::NoInput,
@@ -79,7 +79,7 @@ async fn fetch_view(config: &Config) -> Result<Value, Failure> {
         data,
         reserve: config.disk_reserve(),
     }
-    .stopped();
+    .overview_of_stopped_node();
     serde_json::to_value(view).map_err(|error| Failure::new(Exit::Internal, error))
 }
 
@@ -102,7 +102,7 @@ async fn retry_start(config: &Config, state: RescueState) -> Done {
 }
 
 async fn roll_back(config: &Config, state: RescueState) -> Done {
-    let data = config.data();
+    let data = config.data_dir();
     match state {
         RescueState::Rescue => {
             Client::for_socket(config.control_socket())
@@ -111,22 +111,23 @@ async fn roll_back(config: &Config, state: RescueState) -> Done {
             output::note("this machine starts the previous release now");
         }
         RescueState::Well => {
-            let instead = "this machine runs; nothing was changed; `ringfort update rollback` takes all machines back";
-            return Err(Failure::bad_data(instead));
+            let message = "this machine runs; nothing was changed; `ringfort update rollback` takes all machines back";
+            return Err(Failure::bad_data(message));
         }
         RescueState::Stopped => {
-            data_dir::refuse_root(&data).map_err(|error| Failure::new(Exit::Denied, error))?;
-            let previous = DataLocation { data, reserve: 0 }.go_back();
-            let previous = previous.map_err(Failure::bad_data)?;
+            data_dir::refuse_root_in_foreign_dir(&data)
+                .map_err(|error| Failure::new(Exit::Denied, error))?;
+            let previous_release = DataLocation { data, reserve: 0 }.roll_back_release();
+            let previous_release = previous_release.map_err(Failure::bad_data)?;
             output::note(format_args!(
-                "this machine runs release {previous} from its next start on"
+                "this machine runs release {previous_release} from its next start on"
             ));
         }
     }
     Ok(())
 }
 
-fn show(view: RescueView) {
+fn print_report(view: RescueView) {
     let view = match view {
         RescueView::Rescued(overview) => *overview,
         RescueView::Well(Well { name, .. }) => {
@@ -138,14 +139,14 @@ fn show(view: RescueView) {
 
     let machine = format!("machine `{}`", view.name);
     output::line(if view.state == RescueState::Rescue {
-        let failed = format!(
+        let failure_text = format!(
             "failed to start {} times in a row since {}",
             view.ends,
-            shown(view.since)
+            format_field(view.since)
         );
         format!(
-            "RESCUE: {machine} {failed}; devices get no answer from it; the next try is at {}",
-            shown(view.next_try)
+            "RESCUE: {machine} {failure_text}; devices get no answer from it; the next try is at {}",
+            format_field(view.next_try)
         )
     } else {
         format!(
@@ -171,9 +172,14 @@ fn show(view: RescueView) {
     );
     output::section(
         "Disk",
-        view.checks
-            .iter()
-            .map(|it| format!("{:<5} {}: {}", shown(it.verdict), it.name, it.detail)),
+        view.checks.iter().map(|check| {
+            format!(
+                "{:<5} {}: {}",
+                format_field(check.verdict),
+                check.name,
+                check.detail
+            )
+        }),
     );
 
     let crashes = view.crashes.iter().map(|crash| {

@@ -1,5 +1,5 @@
-//! Reads secrets from a file, a credential of the service manager or standard input. They are never
-//! taken from an argument, which every process on the machine can read.
+//! Reads secrets from a file, a systemd credential or standard input. They are never taken from an
+//! argument, which every process on the machine can read.
 
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
@@ -13,27 +13,28 @@ use ringfort_base::redact::Redacted;
 use ringfort_base::{file, text, user_file};
 use ringfort_proto::secret::Secret;
 
-/// Reads the first line of a file. `-` is standard input, and `credential:NAME` is a credential of
-/// the service manager.
+/// Reads the first line of a file. `-` is standard input, and `credential:NAME` is a systemd
+/// credential.
 pub fn read(path: &Path) -> Result<Redacted<String>, Failure> {
-    let bad = |reason| Failure::bad_data(format!("{} {reason}; nothing was sent", path.display()));
+    let bad_file_failure =
+        |reason| Failure::bad_data(format!("{} {reason}; nothing was sent", path.display()));
 
     let text = read_text(path, SECRET_FILE_BYTES_MAX)?;
     match text.lines().next().unwrap_or_default() {
-        "" => Err(bad("has nothing in its first line")),
+        "" => Err(bad_file_failure("has nothing in its first line")),
         line => Ok(Redacted::new(line.to_owned())),
     }
 }
 
-/// Reads a secret that the cluster will store, and warns if others can read its file.
+/// Reads a secret that the cluster will store, and warns if the file is world-readable.
 pub(crate) fn read_to_store(path: &Path) -> Result<Secret, Failure> {
-    warn_if_open(path);
+    warn_if_world_readable(path);
     Ok(Secret::new(read(path)?.reveal().clone()))
 }
 
 /// Reads a whole file as text, without its byte order mark.
-pub fn read_text(path: &Path, max: usize) -> Result<String, Failure> {
-    let bytes = read_whole(path, max)?;
+pub fn read_text(path: &Path, bytes_max: usize) -> Result<String, Failure> {
+    let bytes = read_whole(path, bytes_max)?;
 
     let advice = if bytes.starts_with(b"\x30\x82") {
         "; convert DER to PEM with `openssl x509 -inform der`"
@@ -47,22 +48,22 @@ pub fn read_text(path: &Path, max: usize) -> Result<String, Failure> {
     Ok(text.into_owned())
 }
 
-/// Reads a whole file of at most `max` bytes. A pipe, such as a shell's `<(…)`, is accepted,
+/// Reads a whole file of at most `bytes_max` bytes. A pipe, such as a shell's `<(…)`, is accepted,
 /// because the user chose it.
-pub fn read_whole(path: &Path, max: usize) -> Result<Vec<u8>, Failure> {
-    let io = |error: std::io::Error| Failure::io(path.display(), &error);
+pub fn read_whole(path: &Path, bytes_max: usize) -> Result<Vec<u8>, Failure> {
+    let io_failure = |error: std::io::Error| Failure::io(path.display(), &error);
     let mut bytes = Vec::new();
-    let limit = max as u64 + 1;
-    let located = path.to_str().map_or(Ok(path.to_owned()), file::locate);
-    let located = located.map_err(|error| Failure::new(Exit::NoInput, error))?;
+    let limit = bytes_max as u64 + 1;
+    let resolved_path = path.to_str().map_or(Ok(path.to_owned()), file::locate);
+    let resolved_path = resolved_path.map_err(|error| Failure::new(Exit::NoInput, error))?;
 
-    user_file::open(&located)
+    user_file::open(&resolved_path)
         .and_then(|file| file.take(limit).read_to_end(&mut bytes))
-        .map_err(io)?;
+        .map_err(io_failure)?;
 
-    if bytes.len() > max {
+    if bytes.len() > bytes_max {
         return Err(Failure::bad_data(format!(
-            "{} has more than {max} bytes; nothing was sent",
+            "{} has more than {bytes_max} bytes; nothing was sent",
             path.display()
         )));
     }
@@ -70,7 +71,7 @@ pub fn read_whole(path: &Path, max: usize) -> Result<Vec<u8>, Failure> {
 }
 
 /// Warns if every user of the machine can read a file that holds a secret.
-pub fn warn_if_open(path: &Path) {
+pub fn warn_if_world_readable(path: &Path) {
     let is_world_readable = std::fs::metadata(path)
         .is_ok_and(|metadata| metadata.is_file() && metadata.mode() & 0o004 != 0);
     if is_world_readable {

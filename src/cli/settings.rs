@@ -8,7 +8,7 @@ use hyper::Method;
 
 use crate::client::{Client, escape};
 use crate::output::{Done, Failure, read};
-use crate::table::{cell, print_table};
+use crate::table::{format_cell, print_table};
 use crate::{output, prompt, secret};
 use ringfort_api::settings::{PutSettingRequest, SettingChanged, SettingsTestResult};
 use ringfort_base::exit::Exit;
@@ -25,25 +25,25 @@ use ringfort_runtime::settings::shared::{Lock, SettingView, SettingsView};
 pub enum SettingCommand {
     /// Change a setting on all machines at once
     Set {
-        /// Such as backup_dir or mail_to; `config ls` shows all
+        /// The setting, such as backup_dir or mail_to; `config ls` lists all settings
         key: String,
-        /// Lists have commas. Leave it out for mail_password, oidc_secret and backup_s3_secret,
-        /// which are asked for or read from standard input
+        /// The new value; separate the entries of a list with commas. Omit it for mail_password,
+        /// oidc_secret and backup_s3_secret, which are prompted for or read from standard input
         #[arg(allow_hyphen_values = true)]
         value: Option<String>,
         /// Take the value from this file, such as the PEM text of mail_ca
         #[arg(long, value_name = "FILE", conflicts_with = "value")]
         file: Option<PathBuf>,
     },
-    /// Add to a list of the cluster, and keep its other entries
+    /// Add an entry to a list setting of the cluster, and keep its other entries
     Add {
-        /// The list
+        /// The list setting
         #[arg(value_parser = ["may_call", "update_keys"])]
         key: String,
-        /// HOST:PORT, or the file of a public key
+        /// HOST:PORT for may_call, or the file of a public key for update_keys
         value: String,
     },
-    /// Remove a setting of the cluster, so that its default holds
+    /// Remove a setting of the cluster, so that its default applies
     #[command(visible_aliases = ["remove", "unset"])]
     Rm {
         /// The setting
@@ -54,15 +54,15 @@ pub enum SettingCommand {
         /// The setting
         key: String,
     },
-    /// List the settings of the cluster, and the machines whose own file wins
+    /// List the settings of the cluster, and the machines that override them locally
     #[command(visible_alias = "list")]
     Ls,
     /// List every address that the cluster may contact
     Contacts,
     /// Test a group of settings on every machine
     Test {
-        /// backups, s3, mail, hub, support, updates, snmp, address, web, cors, calls, syslog, oidc
-        /// or guards, or one of their keys
+        /// The group, or any setting in it. The groups are backups, s3, mail, hub, support,
+        /// updates, snmp, address, web, cors, calls, syslog, oidc and guards
         group: String,
     },
 }
@@ -75,20 +75,20 @@ fn short_value(setting: &SettingView) -> String {
     }
 }
 
-fn note_locks(setting: &SettingView) {
+fn note_local_overrides(setting: &SettingView) {
     for Lock {
         machine,
         value,
         source,
     } in &setting.locked
     {
-        output::note(cell(&format!(
+        output::note(format_cell(&format!(
             "{machine} keeps its own value, {value}, from {source}"
         )));
     }
 }
 
-fn path(key: &str) -> String {
+fn setting_path(key: &str) -> String {
     format!("/v1/settings/{}", escape(key.as_bytes()))
 }
 
@@ -96,8 +96,10 @@ pub async fn run(client: &Client, command: &SettingCommand, as_json: bool) -> Do
     match command {
         SettingCommand::Set { key, value, file } => {
             let value = read_value(key, value.as_deref(), file.as_ref())?.into();
-            output::answer(
-                &client.put(&path(key), &PutSettingRequest { value }).await?,
+            output::print_response(
+                &client
+                    .put(&setting_path(key), &PutSettingRequest { value })
+                    .await?,
                 as_json,
                 print_change,
             )?;
@@ -110,19 +112,25 @@ pub async fn run(client: &Client, command: &SettingCommand, as_json: bool) -> Do
         SettingCommand::Add { key, value } => {
             add(client, key, &read_value(key, Some(value), None)?, as_json).await
         }
-        SettingCommand::Rm { key } => {
-            output::answer(&client.delete(&path(key)).await?, as_json, print_change)
+        SettingCommand::Rm { key } => output::print_response(
+            &client.delete(&setting_path(key)).await?,
+            as_json,
+            print_change,
+        ),
+        SettingCommand::Get { key } => {
+            client
+                .show(&setting_path(key), as_json, print_setting)
+                .await
         }
-        SettingCommand::Get { key } => client.show(&path(key), as_json, print_one).await,
         SettingCommand::Contacts => client.show("/v1/contacts", as_json, print_contacts).await,
-        SettingCommand::Ls => client.show("/v1/settings", as_json, print_all).await,
+        SettingCommand::Ls => client.show("/v1/settings", as_json, print_settings).await,
         SettingCommand::Test { group } => {
-            let test = client
-                .request(Method::POST, &format!("{}/test", path(group)))
+            let response = client
+                .request(Method::POST, &format!("{}/test", setting_path(group)))
                 .await?;
-            output::answer(&test, as_json, print_trials)?;
+            output::print_response(&response, as_json, print_test_results)?;
 
-            if read::<SettingsTestResult>(&test)?.ok {
+            if read::<SettingsTestResult>(&response)?.ok {
                 Ok(())
             } else {
                 Err(Failure::new(Exit::CheckFailed, "the test failed"))
@@ -137,8 +145,8 @@ pub(crate) fn parse_server(text: &str) -> Result<String, &'static str> {
         .ok_or("write HOST:PORT, such as erp.example:443")
 }
 
-/// Keeps the servers that are allowed already, because a machine that joins must not stop the jobs
-/// of its cluster.
+/// Adds `servers` to the setting `may_call`. Existing entries are kept, because installing a new
+/// machine must not block the outbound calls of the cluster's jobs.
 pub(crate) async fn allow_calls(client: &Client, servers: &[String]) -> Done {
     if servers.is_empty() {
         return Ok(());
@@ -147,25 +155,25 @@ pub(crate) async fn allow_calls(client: &Client, servers: &[String]) -> Done {
 }
 
 async fn add(client: &Client, key: &str, entries: &str, as_json: bool) -> Done {
-    let change = |current: SettingView| {
-        let before = current.value.unwrap_or_default();
-        let all: BTreeSet<&str> = before
+    let add_entries = |current: SettingView| {
+        let old_entries = current.value.unwrap_or_default();
+        let all_entries: BTreeSet<&str> = old_entries
             .split(',')
             .chain(entries.split(','))
             .map(str::trim)
             .filter(|it| !it.is_empty())
             .collect();
         Ok(PutSettingRequest {
-            value: all.into_iter().collect(),
+            value: all_entries.into_iter().collect(),
         })
     };
 
-    let (_, response) = client.update(&path(key), change).await?;
-    output::answer(&response, as_json, print_change)
+    let (_, response) = client.update(&setting_path(key), add_entries).await?;
+    output::print_response(&response, as_json, print_change)
 }
 
-/// Warns of each address that the cluster needs but may not call. Setting `may_call` replaces the
-/// whole list, so an entry is easily lost.
+/// Warns of each address that the cluster needs to call, but that `may_call` does not allow.
+/// Setting `may_call` replaces the whole list, so an entry is easily lost.
 async fn warn_of_blocked_contacts(client: &Client) {
     let Ok(ContactList { contacts, .. }) = client.get("/v1/contacts").await else {
         return;
@@ -175,19 +183,19 @@ async fn warn_of_blocked_contacts(client: &Client) {
         address, purpose, ..
     } in contacts.iter().filter(|it| !it.allowed)
     {
-        output::note(cell(&format!(
+        output::note(format_cell(&format!(
             "warning: {purpose} needs {address}, which is not in the list"
         )));
     }
 }
 
 fn read_value(key: &str, value: Option<&str>, file: Option<&PathBuf>) -> Result<String, Failure> {
-    let bad = |why: String| Failure::bad_data(format!("{why}; nothing was changed"));
+    let bad_value_failure = |why: String| Failure::bad_data(format!("{why}; nothing was changed"));
     let value = match (key, value, file) {
         (MAIL_PASSWORD | OIDC_SECRET | S3_SECRET, None, None) => {
             let password = prompt::new_password()?;
             if password.is_empty() {
-                return Err(bad("the password is empty".to_owned()));
+                return Err(bad_value_failure("the password is empty".to_owned()));
             }
             password
         }
@@ -210,9 +218,10 @@ fn read_value(key: &str, value: Option<&str>, file: Option<&PathBuf>) -> Result<
         }
     };
 
-    // Send the keys themselves, because the service may not be allowed to read this user's files.
+    // Send the public keys instead of their paths, because the service may not be allowed to read
+    // this user's files.
     if key == "update_keys" {
-        release_keys::inline(&value).map_err(|error| bad(error.to_string()))
+        release_keys::inline(&value).map_err(|error| bad_value_failure(error.to_string()))
     } else {
         Ok(value)
     }
@@ -233,7 +242,7 @@ fn print_change(
             "not set any more"
         }
     ));
-    note_locks(&setting);
+    note_local_overrides(&setting);
 
     if dropped_password && setting.group == "oidc" {
         output::note(
@@ -250,17 +259,17 @@ fn print_change(
     }
 }
 
-fn print_one(setting: SettingView) {
+fn print_setting(setting: SettingView) {
     output::line(
         setting
             .value
             .clone()
             .unwrap_or_else(|| short_value(&setting)),
     );
-    note_locks(&setting);
+    note_local_overrides(&setting);
 }
 
-fn print_all(all: SettingsView) {
+fn print_settings(view: SettingsView) {
     let row = |setting: SettingView| {
         let value = short_value(&setting);
         let locked = setting
@@ -278,15 +287,15 @@ fn print_all(all: SettingsView) {
         ]
     };
     print_table(
-        all.settings,
+        view.settings,
         ["GROUP", "KEY", "VALUE", "FROM", "LOCKED ON"],
         row,
         "",
     );
-    crate::monitoring::note_unanswered(&all.unanswered);
+    crate::monitoring::note_unanswered(&view.unanswered);
 }
 
-fn print_contacts(all: ContactList) {
+fn print_contacts(list: ContactList) {
     let row = |contact: Contact| {
         [
             contact.address.clone(),
@@ -296,15 +305,15 @@ fn print_contacts(all: ContactList) {
         ]
     };
     print_table(
-        all.contacts,
+        list.contacts,
         ["ADDRESS", "ROUTE", "FROM", "FOR"],
         row,
         "the cluster contacts no address",
     );
-    crate::monitoring::note_unanswered(&all.unanswered);
+    crate::monitoring::note_unanswered(&list.unanswered);
 }
 
-fn print_trials(all: SettingsTestResult) {
+fn print_test_results(result: SettingsTestResult) {
     let row = |trial: Trial| {
         [
             trial.machine,
@@ -312,5 +321,5 @@ fn print_trials(all: SettingsTestResult) {
             trial.text,
         ]
     };
-    print_table(all.machines, ["MACHINE", "RESULT", "DETAILS"], row, "")
+    print_table(result.machines, ["MACHINE", "RESULT", "DETAILS"], row, "")
 }

@@ -1,16 +1,16 @@
-//! `ringfort shared` lists all state that the machines share, and what a change of it costs.
+//! `ringfort shared` lists all state that the machines share, and the cost of changing each kind.
 
 use hyper::Method;
 
 use crate::client::Client;
 use crate::output;
 use crate::output::Done;
-use crate::table::{print_fields, shown};
+use crate::table::{format_field, print_fields};
 use ringfort_diagnostics::shared::SharedView;
 
 pub async fn shared(client: &Client, as_json: bool) -> Done {
     let response = client.request(Method::GET, "/v1/shared").await?;
-    output::answer(
+    output::print_response(
         &response,
         as_json,
         |SharedView { kinds, pieces, .. }| {
@@ -21,11 +21,11 @@ pub async fn shared(client: &Client, as_json: bool) -> Done {
             );
 
             for kind in &kinds {
-                output::note(format_args!("{}: {}", shown(kind.kind), kind.now));
+                output::note(format_args!("{}: {}", format_field(kind.kind), kind.now));
             }
 
-            let head = ["PIECE", "KIND", "ENTRIES", "BYTES", "STOPS WITHOUT IT"];
-            print_fields(pieces, &head, |piece| {
+            let headings = ["PIECE", "KIND", "ENTRIES", "BYTES", "STOPS WITHOUT IT"];
+            print_fields(pieces, &headings, |piece| {
                 (
                     piece.name,
                     piece.kind,

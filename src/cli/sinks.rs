@@ -1,4 +1,4 @@
-//! `ringfort sink`.
+//! `ringfort sink` manages sinks, which deliver every change of their buckets to another system.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -9,9 +9,9 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::client::{Client, escape};
-use crate::definition::{given_or, hide_default, replaced_warning};
+use crate::definition::{hide_default, option_values_or, replaced_warning};
 use crate::output::{Done, Failure, read};
-use crate::table::{print_pairs, print_table, text};
+use crate::table::{print_pairs, print_table, text_or_empty};
 use crate::{output, secret};
 use ringfort_api::sinks::{
     ParkRequest, ParkedEventsPage, ParkedSelection, ResendRequest, Sinks, WaitingEventsPage,
@@ -34,21 +34,21 @@ pub enum SinkCommand {
     /// List all sinks, with their backlog
     #[command(visible_alias = "list")]
     Ls,
-    /// Make a sink, which first sends what its buckets hold, or replace its definition
+    /// Create a sink, or replace its definition; a new sink first sends all existing values
     Create(CreateArguments),
     /// Show one sink
     Show(SinkName),
     /// Change the given options of a sink, and keep the others
     Set(SetArguments),
-    /// Deliver nothing; changes wait in the log
+    /// Pause delivery; changes wait in the change log
     Pause(SinkName),
-    /// End a pause
+    /// Resume delivery after a pause
     Resume(SinkName),
-    /// Send all values of its buckets again
+    /// Send all current values of the sink's buckets again
     Copy(SinkName),
     /// Fetch the events of a pull sink into NDJSON files
     Pull(pull::PullArguments),
-    /// Count each hour's changes, and find the ids that a receiver lacks
+    /// Count the changes per hour, or find the delivered events that the receiver lacks
     Balance(balance::BalanceArguments),
     /// Send delivered events again
     Resend(ResendArguments),
@@ -56,7 +56,7 @@ pub enum SinkCommand {
     Waiting {
         #[command(flatten)]
         sink: SinkName,
-        /// List so many at most
+        /// Maximum number of events to list
         #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
         limit: u32,
     },
@@ -64,22 +64,22 @@ pub enum SinkCommand {
     Park {
         #[command(flatten)]
         sink: SinkName,
-        /// The ids, as `sink waiting` lists them
+        /// The event ids, as `sink waiting` lists them
         #[arg(required = true)]
         id: Vec<String>,
     },
-    /// List the events that the receiver rejected, or that were set aside
+    /// List the parked events: those that the receiver rejected or `sink park` set aside
     Parked(SinkName),
     /// Send parked events again
     Retry(ParkedArguments),
-    /// Give up parked events for good
+    /// Discard parked events permanently
     Drop(ParkedArguments),
     /// Remove a sink; its buckets stay
     #[command(visible_alias = "remove")]
     Rm {
         #[command(flatten)]
         sink: SinkName,
-        /// Also if changes wait or are parked; they are never delivered
+        /// Remove the sink even if events are waiting or parked; they are never delivered
         #[arg(long)]
         accept_loss: bool,
     },
@@ -95,10 +95,11 @@ pub struct SinkName {
 pub struct CreateArguments {
     #[command(flatten)]
     sink: SinkName,
-    /// A bucket whose changes it delivers; repeat it for each
+    /// A bucket whose changes the sink delivers; may be repeated
     #[arg(long, required = true)]
     bucket: Vec<String>,
-    /// The receiver's URL, `app:NAME` for an export of the app, or `pull` if consumers fetch
+    /// The receiver's URL, `app:NAME` for a function that the app exports, or `pull` if consumers
+    /// fetch the events
     #[arg(long, value_name = "URL|pull")]
     to: String,
     #[command(flatten)]
@@ -110,7 +111,7 @@ pub struct CreateArguments {
 pub struct SetArguments {
     #[command(flatten)]
     sink: SinkName,
-    /// Replace the list of buckets whose changes it delivers; repeat it for each
+    /// Replace the sink's list of buckets; repeat the option for each bucket
     #[arg(long)]
     bucket: Vec<String>,
     /// The receiver's URL, `app:NAME` or `pull`; a change of server removes the stored
@@ -129,18 +130,18 @@ struct SinkOptions {
     /// Send one event in each request, not a batch
     #[arg(long)]
     single: bool,
-    /// How long delivered events can be sent again, at most 30d [default: 1d]
+    /// How long delivered events are retained for `sink resend`, at most 30d [default: 1d]
     #[arg(long, value_name = "DURATION")]
     keep: Option<String>,
-    /// Raise an alarm when a change has waited so long [default: 5m]
+    /// Raise an alarm when a change has waited longer than this [default: 5m]
     #[arg(long, value_name = "DURATION")]
     behind: Option<String>,
     /// A file with the signing secret (whsec_…) in its first line [default: keep the stored one, or
-    /// make one]
+    /// generate one]
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
-    /// A file with a token, or the whole Authorization value, in its first line [default: keep it
-    /// while the server stays]
+    /// A file with a token, or the whole Authorization value, in its first line [default: keep the
+    /// stored value, unless the receiver's server changes]
     #[arg(long, value_name = "FILE")]
     authorization_file: Option<PathBuf>,
     /// Remove the stored Authorization value
@@ -153,13 +154,13 @@ struct SinkOptions {
 pub struct ResendArguments {
     #[command(flatten)]
     sink: SinkName,
-    /// All events from this hour on, such as 2026-12-01 or 2026-12-01T14 (UTC)
+    /// Resend all events from this date or hour on, such as 2026-12-01 or 2026-12-01T14 (UTC)
     #[arg(long, value_name = "TIME")]
     from: Option<String>,
     /// Up to and including this date or hour [default: now]
     #[arg(long, value_name = "TIME", conflicts_with = "ids")]
     to: Option<String>,
-    /// A file with one id in each line, as `balance --have` prints them; - is standard input
+    /// A file with one event id per line, as `balance --have` prints them; - is standard input
     #[arg(long, value_name = "FILE")]
     ids: Option<PathBuf>,
 }
@@ -172,7 +173,7 @@ pub struct ResendArguments {
 pub struct ParkedArguments {
     #[command(flatten)]
     sink: SinkName,
-    /// The ids, as `sink parked` lists them
+    /// The event ids, as `sink parked` lists them
     id: Vec<String>,
     /// All parked events
     #[arg(long)]
@@ -180,8 +181,8 @@ pub struct ParkedArguments {
 }
 
 impl SinkName {
-    fn path(&self, rest: &str) -> String {
-        format!("/v1/sinks/{}{rest}", escape(self.name.as_bytes()))
+    fn path(&self, suffix: &str) -> String {
+        format!("/v1/sinks/{}{suffix}", escape(self.name.as_bytes()))
     }
 }
 
@@ -210,7 +211,8 @@ impl SinkOptions {
     }
 }
 
-/// The secrets that the options name. They are read once, because they may come from a pipe.
+/// The secrets from the files that the options name. Each file is read only once, because it may be
+/// a pipe.
 #[derive(Clone)]
 struct Secrets {
     signing: Option<Secret>,
@@ -232,18 +234,18 @@ pub async fn sink(client: &Client, command: &SinkCommand, as_json: bool) -> Done
         }
         SinkCommand::Resend(arguments) => return resend(client, arguments, as_json).await,
         SinkCommand::Waiting { sink, limit } => {
-            return waiting(client, sink, *limit as usize, as_json).await;
+            return show_waiting(client, sink, *limit as usize, as_json).await;
         }
         SinkCommand::Park { sink, id } => {
             let ids = distinct(id);
-            return report(
+            return report_affected(
                 post_ids(client, &sink.path("/park"), &ids).await?,
                 (ids.len(), "waiting"),
                 "parked",
                 as_json,
             );
         }
-        SinkCommand::Parked(sink) => return parked(client, sink, as_json).await,
+        SinkCommand::Parked(sink) => return show_parked(client, sink, as_json).await,
         SinkCommand::Retry(arguments) => {
             return change_parked(client, arguments, ("retry", "to send again"), as_json).await;
         }
@@ -262,7 +264,7 @@ pub async fn sink(client: &Client, command: &SinkCommand, as_json: bool) -> Done
         }
     };
 
-    output::answer(&response, as_json, print_sink)
+    output::print_response(&response, as_json, print_sink)
 }
 
 async fn create(client: &Client, arguments: &CreateArguments) -> Result<Value, Failure> {
@@ -272,12 +274,12 @@ async fn create(client: &Client, arguments: &CreateArguments) -> Result<Value, F
         to,
         options,
     } = arguments;
-    let required = Document {
+    let base_document = Document {
         buckets: bucket.clone(),
         to: to.clone(),
         ..Document::default()
     };
-    let document = options.apply_to(required, options.read_secrets()?);
+    let document = options.apply_to(base_document, options.read_secrets()?);
     client
         .create(
             &sink.path(""),
@@ -299,16 +301,16 @@ async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure
 
     let change = |current: SinkView| {
         let mut document = options.apply_to(current.definition, secrets.clone());
-        document.buckets = given_or(bucket, document.buckets);
+        document.buckets = option_values_or(bucket, document.buckets);
         document.to = to.clone().unwrap_or(document.to);
         if *no_single {
             document.single = false;
         }
         Ok(document)
     };
-    let (replaced, response) = client.update(&sink.path(""), change).await?;
+    let (previous_sink, response) = client.update(&sink.path(""), change).await?;
 
-    if replaced.has_authorization
+    if previous_sink.has_authorization
         && !options.no_authorization
         && !read::<SinkView>(&response)?.has_authorization
     {
@@ -319,7 +321,7 @@ async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure
     Ok(response)
 }
 
-fn events(count: u64) -> String {
+fn format_event_count(count: u64) -> String {
     format!("{count} event{}", if count == 1 { "" } else { "s" })
 }
 
@@ -328,10 +330,10 @@ async fn post_ids(client: &Client, path: &str, ids: &[&str]) -> Result<Affected,
     let mut total = Affected::default();
     for ids in ids.chunks(IDS_PER_REQUEST) {
         let ids = ids.iter().map(|id| (*id).to_owned()).collect();
-        let part: Affected = read(&client.post(path, &ParkRequest { ids }).await?)?;
+        let chunk_result: Affected = read(&client.post(path, &ParkRequest { ids }).await?)?;
         total = Affected {
-            events: total.events + part.events,
-            gone: total.gone + part.gone,
+            events: total.events + chunk_result.events,
+            gone: total.gone + chunk_result.gone,
         };
     }
     Ok(total)
@@ -339,25 +341,30 @@ async fn post_ids(client: &Client, path: &str, ids: &[&str]) -> Result<Affected,
 
 /// Prints how many events a request affected. Fails if some of the given ids are no longer in the
 /// log, or were not in `required_state`.
-fn report(
+fn report_affected(
     affected: Affected,
     (id_count, required_state): (usize, &str),
-    done: &str,
+    action_text: &str,
     as_json: bool,
 ) -> Done {
     if as_json {
         output::json(&json!(affected));
     } else {
-        output::line(format_args!("{} {done}", events(affected.events)));
+        output::line(format_args!(
+            "{} {action_text}",
+            format_event_count(affected.events)
+        ));
     }
 
-    let others = (id_count as u64).saturating_sub(affected.events + affected.gone);
-    let message = match (affected.gone, others) {
+    let unmatched_count = (id_count as u64).saturating_sub(affected.events + affected.gone);
+    let message = match (affected.gone, unmatched_count) {
         (0, 0) => return Ok(()),
-        (0, _) => format!("{others} of the ids named no {required_state} event of this sink"),
+        (0, _) => {
+            format!("{unmatched_count} of the ids named no {required_state} event of this sink")
+        }
         (gone, _) => format!(
             "the log no longer keeps {}; `ringfort sink copy` sends all present values",
-            events(gone)
+            format_event_count(gone)
         ),
     };
     Err(Failure::new(Exit::CheckFailed, message))
@@ -378,15 +385,18 @@ async fn resend(client: &Client, arguments: &ResendArguments, as_json: bool) -> 
             ids.len(),
         )
     } else {
-        let span = ResendRequest {
+        let time_range = ResendRequest {
             from: from.clone(),
             to: to.clone(),
             ids: None,
         };
-        (read(&client.post(&sink.path("/resend"), &span).await?)?, 0)
+        (
+            read(&client.post(&sink.path("/resend"), &time_range).await?)?,
+            0,
+        )
     };
 
-    report(affected, (id_count, "delivered"), "to send again", as_json)
+    report_affected(affected, (id_count, "delivered"), "to send again", as_json)
 }
 
 fn distinct(ids: &[String]) -> Vec<&str> {
@@ -400,7 +410,7 @@ fn distinct(ids: &[String]) -> Vec<&str> {
 async fn change_parked(
     client: &Client,
     arguments: &ParkedArguments,
-    (action, done): (&str, &str),
+    (action, action_text): (&str, &str),
     as_json: bool,
 ) -> Done {
     let path = arguments.sink.path(&format!("/parked/{action}"));
@@ -416,44 +426,44 @@ async fn change_parked(
         post_ids(client, &path, &ids).await?
     };
 
-    report(affected, (ids.len(), "parked"), done, as_json)
+    report_affected(affected, (ids.len(), "parked"), action_text, as_json)
 }
 
-/// Returns the first `limit` parked or waiting events. `parts` splits a page into its events and
-/// its cursor.
+/// Returns the first `limit` parked or waiting events. `split_page` splits a page into its events
+/// and its cursor.
 async fn list_events<Page: DeserializeOwned>(
     client: &Client,
     path: &str,
     limit: usize,
-    parts: fn(Page) -> (Vec<ParkedView>, Option<String>),
+    split_page: fn(Page) -> (Vec<ParkedView>, Option<String>),
 ) -> Result<Vec<ParkedView>, Failure> {
-    let mut all = Vec::new();
-    let mut after = String::new();
-    while all.len() < limit {
-        let (events, next) = parts(client.get(&format!("{path}{after}")).await?);
-        all.extend(events);
+    let mut listed_events = Vec::new();
+    let mut cursor_query = String::new();
+    while listed_events.len() < limit {
+        let (events, next) = split_page(client.get(&format!("{path}{cursor_query}")).await?);
+        listed_events.extend(events);
         let Some(next) = next else { break };
-        after = format!("?after={}", escape(next.as_bytes()));
+        cursor_query = format!("?after={}", escape(next.as_bytes()));
     }
 
-    all.truncate(limit);
-    Ok(all)
+    listed_events.truncate(limit);
+    Ok(listed_events)
 }
 
 fn events_to_json(events: &[ParkedView]) -> Result<Value, Failure> {
     serde_json::to_value(events).map_err(|error| Failure::bad_data(format!("an event: {error}")))
 }
 
-async fn waiting(client: &Client, sink: &SinkName, limit: usize, as_json: bool) -> Done {
-    let all = list_events(
+async fn show_waiting(client: &Client, sink: &SinkName, limit: usize, as_json: bool) -> Done {
+    let waiting_events = list_events(
         client,
         &sink.path("/waiting"),
         limit,
         |it: WaitingEventsPage| (it.waiting, it.next),
     )
     .await?;
-    output::answer(
-        &json!({ "waiting": events_to_json(&all)? }),
+    output::print_response(
+        &json!({ "waiting": events_to_json(&waiting_events)? }),
         as_json,
         |WaitingEventsPage { waiting, .. }| {
             print_table(
@@ -466,22 +476,22 @@ async fn waiting(client: &Client, sink: &SinkName, limit: usize, as_json: bool) 
     )
 }
 
-async fn parked(client: &Client, sink: &SinkName, as_json: bool) -> Done {
-    let all = list_events(
+async fn show_parked(client: &Client, sink: &SinkName, as_json: bool) -> Done {
+    let parked_events = list_events(
         client,
         &sink.path("/parked"),
         usize::MAX,
         |it: ParkedEventsPage| (it.parked, it.next),
     )
     .await?;
-    output::answer(
-        &json!({ "parked": events_to_json(&all)? }),
+    output::print_response(
+        &json!({ "parked": events_to_json(&parked_events)? }),
         as_json,
         |ParkedEventsPage { parked, .. }| {
-            let head = ["ID", "BUCKET", "KEY", "WHY"];
+            let headings = ["ID", "BUCKET", "KEY", "WHY"];
             print_table(
                 parked,
-                head,
+                headings,
                 |it| [it.id, it.bucket, it.key, it.why],
                 "no event is parked",
             );
@@ -501,16 +511,16 @@ fn print_sinks(Sinks { sinks }: Sinks) {
             sink.state.to_string(),
             waiting,
             parked,
-            text(sink.oldest),
-            text(sink.last_error),
+            text_or_empty(sink.oldest),
+            text_or_empty(sink.last_error),
         ]
     };
-    let head = [
+    let headings = [
         "NAME", "BUCKETS", "TO", "STATE", "WAITING", "PARKED", "OLDEST", "ERROR",
     ];
     print_table(
         sinks,
-        head,
+        headings,
         row,
         "there are no sinks; `ringfort sink create` makes one",
     )
@@ -540,20 +550,20 @@ fn print_sink(sink: SinkView) {
         ),
         (
             "secret",
-            text(secret.or(sink.has_secret.then_some("stored"))),
+            text_or_empty(secret.or(sink.has_secret.then_some("stored"))),
         ),
         (
             "authorization",
-            text(sink.has_authorization.then_some("stored")),
+            text_or_empty(sink.has_authorization.then_some("stored")),
         ),
-        ("keep", text(sink.definition.keep)),
-        ("behind", text(sink.definition.behind)),
+        ("keep", text_or_empty(sink.definition.keep)),
+        ("behind", text_or_empty(sink.definition.behind)),
         ("state", sink.state.to_string()),
         ("copying", sink.copying.join(", ")),
         ("waiting", sink.waiting.to_string()),
-        ("oldest", text(sink.oldest)),
+        ("oldest", text_or_empty(sink.oldest)),
         ("parked", sink.parked.to_string()),
-        ("error", text(sink.last_error)),
+        ("error", text_or_empty(sink.last_error)),
         (
             "log",
             format!(
@@ -562,7 +572,7 @@ fn print_sink(sink: SinkView) {
                 units::size(sink.log_bytes_max)
             ),
         ),
-        ("full in", text(sink.hours_left.map(format_hours))),
+        ("full in", text_or_empty(sink.hours_left.map(format_hours))),
         ("not counted", sink.silent.join(", ")),
     ]);
 

@@ -1,11 +1,11 @@
-//! `ringfort site`.
+//! `ringfort site` manages the link that replicates buckets between this cluster and a second one.
 
 use clap::{Args, Subcommand};
 use hyper::Method;
 
-use crate::client::{Client, choice};
+use crate::client::{Client, parse_flag_value};
 use crate::output::{self, Done, Failure, read};
-use crate::table::text;
+use crate::table::text_or_empty;
 use ringfort_base::exit::Exit;
 use ringfort_features::site::view::{
     Backlog, Comparison, InviteRequest, Invited, LinkRequest, SiteView,
@@ -18,18 +18,18 @@ const DIRECTIONS: [&str; 3] = ["both", "send", "receive"];
 pub enum SiteCommand {
     /// Print the command that links another cluster to this one
     Invite(InviteArguments),
-    /// Link this cluster to the one that made the invite
+    /// Link this cluster to the cluster that created the invite
     Link(LinkArguments),
     /// Show the link, with its backlog and last error
     Show,
-    /// Say whether both sites hold the same values; exit status 3 if not
+    /// Check whether both sites hold the same values; exit status 3 if not
     Compare,
     /// Send all keys of the linked buckets again
     Copy,
-    /// Remove the link and an open invite from this site; the buckets stay
+    /// Remove the link and any unused invite from this site; the buckets stay
     #[command(visible_alias = "remove")]
     Rm {
-        /// Remove it although changes still wait
+        /// Remove the link even if some changes have not been sent yet
         #[arg(long)]
         accept_loss: bool,
     },
@@ -40,35 +40,38 @@ pub struct InviteArguments {
     /// A bucket to link; repeat it, or separate names with commas
     #[arg(long, value_delimiter = ',')]
     bucket: Vec<String>,
-    /// What this cluster does with changes [default: both]
+    /// Whether this cluster sends changes, receives them, or both [default: both]
     #[arg(long, value_parser = DIRECTIONS)]
     direction: Option<String>,
-    /// Where the other site reaches this one; may be repeated [default: up to 16 addresses of the
-    /// machines]
+    /// A URL at which the other site reaches this cluster; may be repeated [default: up to 16
+    /// addresses of the machines]
     #[arg(long, value_name = "URL")]
     address: Vec<String>,
-    /// How long the invite works [default: 1h]
+    /// How long the invite is valid [default: 1h]
     #[arg(long, value_name = "DURATION")]
     ttl: Option<String>,
-    /// How long a change may wait, or the link may fail, before an alarm [default: 5m]
+    /// Raise an alarm when a change has waited, or the link has failed, for longer than this
+    /// [default: 5m]
     #[arg(long, value_name = "DURATION")]
     behind: Option<String>,
 }
 
 #[derive(Args, Debug)]
 pub struct LinkArguments {
-    /// The last word of the line that `ringfort site invite` printed
+    /// The invite token: the last word of the command that `ringfort site invite` printed
     invite: String,
-    /// The buckets of the invite
+    /// The buckets to link; must match the invite
     #[arg(long, value_delimiter = ',', required = true)]
     bucket: Vec<String>,
-    /// What this cluster does with changes, as the invite says
+    /// Whether this cluster sends changes, receives them, or both, as in the command that `ringfort
+    /// site invite` printed
     #[arg(long, value_parser = DIRECTIONS)]
     direction: String,
-    /// Where this site reaches the other; may be repeated [default: as in the invite]
+    /// A URL at which this cluster reaches the other site; may be repeated [default: as in the
+    /// invite]
     #[arg(long, value_name = "URL")]
     address: Vec<String>,
-    /// Link a bucket although both sites have values in it
+    /// Link a bucket even if it already has values at both sites
     #[arg(long)]
     merge: bool,
 }
@@ -84,7 +87,7 @@ pub async fn site(client: &Client, command: &SiteCommand, as_json: bool) -> Done
         }) => {
             let request = InviteRequest {
                 buckets: bucket.clone(),
-                direction: choice("--direction", direction)?,
+                direction: parse_flag_value("--direction", direction)?,
                 addresses: address.clone(),
                 ttl: ttl.clone(),
                 behind: behind.clone(),
@@ -101,7 +104,7 @@ pub async fn site(client: &Client, command: &SiteCommand, as_json: bool) -> Done
             let request = LinkRequest {
                 invite: Secret::new(invite.clone()),
                 buckets: bucket.clone(),
-                direction: choice("--direction", direction)?,
+                direction: parse_flag_value("--direction", direction)?,
                 addresses: address.clone(),
                 merge: *merge,
             };
@@ -146,15 +149,15 @@ pub async fn site(client: &Client, command: &SiteCommand, as_json: bool) -> Done
 }
 
 fn print_comparison(comparison: Comparison) {
-    let mut rows = vec![
+    let mut bucket_rows = vec![
         ["BUCKET", "HERE", "THERE", "RESULT"]
             .map(str::to_owned)
             .to_vec(),
     ];
-    let mut keys = vec![["BUCKET", "KEY", "DIFFERENCE"].map(str::to_owned).to_vec()];
+    let mut key_rows = vec![["BUCKET", "KEY", "DIFFERENCE"].map(str::to_owned).to_vec()];
 
     for bucket in comparison.buckets {
-        keys.extend(
+        key_rows.extend(
             bucket
                 .examples
                 .into_iter()
@@ -165,7 +168,7 @@ fn print_comparison(comparison: Comparison) {
         } else {
             format!("{} differing", bucket.differing)
         };
-        rows.push(vec![
+        bucket_rows.push(vec![
             bucket.bucket,
             bucket.keys_here.to_string(),
             bucket.keys_there.to_string(),
@@ -173,44 +176,50 @@ fn print_comparison(comparison: Comparison) {
         ]);
     }
 
-    output::table(&rows);
+    output::table(&bucket_rows);
     if !comparison.equal {
         output::line("");
-        output::table(&keys);
+        output::table(&key_rows);
     }
 }
 
 fn print_site(site: SiteView) {
-    let backlog = |backlog: Backlog| {
+    let format_backlog = |backlog: Backlog| {
         format!(
             "{} waiting{}",
             backlog.waiting,
-            text(backlog.oldest.map(|at| format!(", the oldest since {at}")))
+            text_or_empty(backlog.oldest.map(|at| format!(", the oldest since {at}")))
         )
     };
 
     let mut lines = Vec::new();
     if let Some(link) = site.link {
-        let calls = if link.addresses.is_empty() {
+        let peer_addresses = if link.addresses.is_empty() {
             "nobody; the other site calls".to_owned()
         } else {
             link.addresses.join(" ")
         };
-        let at = text(link.last_error_at.map(|at| format!("{at} ")));
+        let error_time = text_or_empty(link.last_error_at.map(|at| format!("{at} ")));
         lines.extend([
             ("other site", link.cluster),
-            ("calls", calls),
+            ("calls", peer_addresses),
             ("buckets", link.buckets.join(" ")),
             ("direction", link.direction.name().to_owned()),
             ("state", link.state.to_string()),
-            ("outgoing", text(link.outgoing.map(backlog))),
-            ("incoming", text(link.incoming.map(backlog))),
-            ("parked", text((link.parked > 0).then_some(link.parked))),
-            ("last contact", text(link.last_contact)),
-            ("last error", text(link.last_error.map(|error| at + &error))),
+            ("outgoing", text_or_empty(link.outgoing.map(format_backlog))),
+            ("incoming", text_or_empty(link.incoming.map(format_backlog))),
+            (
+                "parked",
+                text_or_empty((link.parked > 0).then_some(link.parked)),
+            ),
+            ("last contact", text_or_empty(link.last_contact)),
+            (
+                "last error",
+                text_or_empty(link.last_error.map(|error| error_time + &error)),
+            ),
             (
                 "clock skew",
-                text(
+                text_or_empty(
                     (link.clock_skew_ms >= 1000)
                         .then(|| format!("{} s", link.clock_skew_ms / 1000)),
                 ),

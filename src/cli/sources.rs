@@ -1,4 +1,4 @@
-//! `ringfort source`.
+//! `ringfort source` manages sources, which import a URL or file into a bucket on a schedule.
 
 use std::path::PathBuf;
 
@@ -6,10 +6,10 @@ use clap::{ArgGroup, Args, Subcommand};
 use hyper::Method;
 use serde_json::Value;
 
-use crate::client::{Client, choice, escape};
+use crate::client::{Client, escape, parse_flag_value};
 use crate::definition::{Schedule, hide_default, replaced_warning};
 use crate::output::{Done, Failure};
-use crate::table::{print_pairs, print_table, shown, text};
+use crate::table::{format_field, print_pairs, print_table, text_or_empty};
 use crate::{output, secret};
 use ringfort_api::sources::{SourceApproval, Sources};
 use ringfort_features::sources::view::{SourceRunView, SourceView};
@@ -23,7 +23,7 @@ pub enum SourceCommand {
     /// List all sources, with their last run
     #[command(visible_alias = "list")]
     Ls,
-    /// Make a source and run it, or replace its definition
+    /// Create a source and run it, or replace its definition
     Create(Box<CreateArguments>),
     /// Show one source with its last runs
     Show(SourceName),
@@ -33,13 +33,14 @@ pub enum SourceCommand {
     Run(SourceName),
     /// Start no further runs
     Pause(SourceName),
-    /// End a pause
+    /// Resume scheduled runs after a pause
     Resume(SourceName),
-    /// Let a mirror follow the file that it holds back
+    /// Approve a file that a safety check has blocked, including the rows that a mirror then
+    /// removes
     Approve {
         #[command(flatten)]
         source: SourceName,
-        /// Only if the file has this SHA-256 [default: the file that is held now]
+        /// Approve only the file with this SHA-256 [default: the file that is blocked now]
         #[arg(long, value_name = "HASH")]
         sha256: Option<String>,
     },
@@ -63,7 +64,7 @@ pub struct CreateArguments {
     /// A URL, or a file in the server's import_dir
     #[arg(long, value_name = "URL|FILE")]
     from: String,
-    /// The bucket; the first run makes it
+    /// The bucket to import into; the first run creates it
     #[arg(long)]
     bucket: String,
     #[command(flatten)]
@@ -78,28 +79,30 @@ pub struct SetArguments {
     /// A URL, or a file in the server's import_dir; a change of server removes the stored secret
     #[arg(long, value_name = "URL|FILE")]
     from: Option<String>,
-    /// The bucket
+    /// The bucket to import into
     #[arg(long)]
     bucket: Option<String>,
     #[command(flatten)]
     options: SourceOptions,
-    /// Keep the rows that vanish from the file
+    /// Stop mirroring: keep stored rows that are no longer in the file
     #[arg(long, conflicts_with_all = ["mirror", "max_removed"])]
     no_mirror: bool,
 }
 
 #[derive(Args, Debug)]
 struct SourceOptions {
-    /// The column or field that is the key; `A,B` joins several, as for an import [default: the
-    /// first column]
+    /// The column or field that is the key; `A,B` joins several fields, as for `ringfort import`
+    /// [default: the first column]
     #[arg(long, value_name = "FIELD")]
     key: Option<String>,
     #[command(flatten)]
     schedule: Schedule,
-    /// Also remove the rows that vanished from the file; nothing else may write the bucket
+    /// Also remove stored rows that are no longer in the file; other writes to the bucket are
+    /// refused
     #[arg(long)]
     mirror: bool,
-    /// The share of its rows that a mirror removes without an approval [default: 10]
+    /// The percentage of rows that a mirror may remove in one run without `source approve`
+    /// [default: 10]
     #[arg(long, value_name = "PERCENT")]
     max_removed: Option<u32>,
     /// A file with the token, or the whole Authorization value, in its first line [default: keep
@@ -109,38 +112,39 @@ struct SourceOptions {
     /// Remove the stored secret
     #[arg(long, conflicts_with = "secret_file")]
     no_secret: bool,
-    /// How rows are written [default: by the file's name or content]
+    /// The format of the file [default: detected from its name or content]
     #[arg(long, value_parser = ["csv", "ndjson"])]
     format: Option<String>,
-    /// The encoding, such as windows-1252 [default: UTF-8]
+    /// The character encoding, such as windows-1252 [default: UTF-8]
     #[arg(long, value_name = "NAME")]
     encoding: Option<String>,
-    /// One character, or `tab` [default: found in the file]
+    /// The column separator: one character, or `tab` [default: detected from the file]
     #[arg(long, value_name = "CHARACTER")]
     separator: Option<String>,
-    /// The sheet of a workbook [default: the first with data]
+    /// The sheet of a workbook [default: the first sheet with data]
     #[arg(long, value_name = "NAME")]
     sheet: Option<String>,
     /// The number of lines above the header
     #[arg(long, value_name = "COUNT")]
     skip_lines: Option<u32>,
-    /// The file has no header, and these are its columns, such as id,name
+    /// The column names for a file without a header row, such as id,name
     #[arg(long, value_name = "NAMES")]
     no_header: Option<String>,
-    /// Rows at the end that are no data; all others are then data [default: a doubtful row is
-    /// rejected]
+    /// The number of footer rows to skip; all other rows then count as data [default: reject rows
+    /// that look like a footer]
     #[arg(long, value_name = "COUNT")]
     skip_footer: Option<u32>,
 }
 
 impl SourceName {
-    fn path(&self, rest: &str) -> String {
-        format!("/v1/sources/{}{rest}", escape(self.name.as_bytes()))
+    fn path(&self, suffix: &str) -> String {
+        format!("/v1/sources/{}{suffix}", escape(self.name.as_bytes()))
     }
 }
 
 impl SourceOptions {
-    /// Reads the secret, which may come from a pipe. An empty one removes the stored secret.
+    /// Reads the secret, which may come from a pipe. With `--no-secret`, returns an empty secret,
+    /// which makes the server remove the stored one.
     fn read_secret(&self) -> Result<Option<Secret>, Failure> {
         let Some(file) = &self.secret_file else {
             return Ok(self.no_secret.then(|| Secret::new(String::new())));
@@ -171,7 +175,7 @@ impl SourceOptions {
             } else {
                 current.mode
             },
-            format: choice::<Option<_>>("--format", &self.format)?.or(current.format),
+            format: parse_flag_value::<Option<_>>("--format", &self.format)?.or(current.format),
             skip_lines: self.skip_lines.or(current.skip_lines),
             no_header: self
                 .no_header
@@ -202,7 +206,7 @@ pub async fn source(client: &Client, command: &SourceCommand, as_json: bool) -> 
         }
         SourceCommand::Approve { source, sha256 } => {
             let view: SourceView = client.get(&source.path("")).await?;
-            let nothing_held = || {
+            let no_blocked_file_error = || {
                 Failure::bad_data(format!(
                     "source {} holds no file back; nothing was changed",
                     view.name
@@ -211,7 +215,7 @@ pub async fn source(client: &Client, command: &SourceCommand, as_json: bool) -> 
             let sha256 = sha256
                 .as_ref()
                 .or(view.held.as_ref())
-                .ok_or_else(nothing_held)?;
+                .ok_or_else(no_blocked_file_error)?;
 
             let approval = SourceApproval {
                 sha256: sha256.clone(),
@@ -228,7 +232,7 @@ pub async fn source(client: &Client, command: &SourceCommand, as_json: bool) -> 
         }
     };
 
-    output::answer(&response, as_json, print_source)
+    output::print_response(&response, as_json, print_source)
 }
 
 async fn create(client: &Client, arguments: &CreateArguments) -> Result<Value, Failure> {
@@ -238,7 +242,7 @@ async fn create(client: &Client, arguments: &CreateArguments) -> Result<Value, F
         bucket,
         options,
     } = arguments;
-    let required = Document {
+    let base_document = Document {
         from: from.clone(),
         bucket: bucket.clone(),
         mode: Some(Mode::Add),
@@ -247,7 +251,7 @@ async fn create(client: &Client, arguments: &CreateArguments) -> Result<Value, F
     client
         .create(
             &source.path(""),
-            &options.apply_to(required, options.read_secret()?)?,
+            &options.apply_to(base_document, options.read_secret()?)?,
             replaced_warning("source", &source.name),
         )
         .await
@@ -272,9 +276,9 @@ async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure
         }
         Ok(document)
     };
-    let (replaced, response) = client.update(&source.path(""), change).await?;
+    let (previous_source, response) = client.update(&source.path(""), change).await?;
 
-    if replaced.has_secret
+    if previous_source.has_secret
         && !options.no_secret
         && !output::read::<SourceView>(&response)?.has_secret
     {
@@ -287,9 +291,9 @@ async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure
 
 fn print_sources(Sources { sources }: Sources) {
     let row = |source: SourceView| {
-        let last = source.runs.first();
+        let last_run = source.runs.first();
         let mode = source.definition.mode.unwrap_or_default().name().to_owned();
-        let result = last.map(|run| {
+        let result = last_run.map(|run| {
             run.failure
                 .clone()
                 .unwrap_or_else(|| run.counts.to_string())
@@ -300,17 +304,17 @@ fn print_sources(Sources { sources }: Sources) {
             mode,
             source.schedule,
             source.state.to_string(),
-            text(last.map(|run| &run.tick)),
-            text(source.failure.or(result)),
+            text_or_empty(last_run.map(|run| &run.tick)),
+            text_or_empty(source.failure.or(result)),
         ]
     };
 
-    let head = [
+    let headings = [
         "NAME", "BUCKET", "MODE", "SCHEDULE", "STATE", "LAST", "RESULT",
     ];
     print_table(
         sources,
-        head,
+        headings,
         row,
         "there are no sources; `ringfort source create` makes one",
     )
@@ -318,7 +322,7 @@ fn print_sources(Sources { sources }: Sources) {
 
 fn print_source(source: SourceView) {
     let definition = source.definition;
-    let node_suffix = text(source.running_on.map(|node| format!(" on {node}")));
+    let node_suffix = text_or_empty(source.running_on.map(|node| format!(" on {node}")));
     let pause_suffix = if source.paused && source.state != TaskState::Paused {
         ", then paused"
     } else {
@@ -329,34 +333,37 @@ fn print_source(source: SourceView) {
         ("name", source.name.clone()),
         ("from", definition.from),
         ("bucket", definition.bucket),
-        ("key", text(definition.key)),
-        ("mode", text(definition.mode.map(shown))),
+        ("key", text_or_empty(definition.key)),
+        ("mode", text_or_empty(definition.mode.map(format_field))),
         (
             "max_removed",
             if definition.mode == Some(Mode::Mirror) {
-                text(definition.max_removed)
+                text_or_empty(definition.max_removed)
             } else {
                 String::new()
             },
         ),
-        ("format", text(definition.format.map(shown))),
-        ("encoding", text(definition.encoding)),
-        ("separator", text(definition.separator)),
-        ("sheet", text(definition.sheet)),
-        ("skip_lines", text(definition.skip_lines)),
-        ("no_header", text(definition.no_header)),
-        ("skip_footer", text(definition.skip_footer)),
-        ("secret", text(source.has_secret.then_some("stored"))),
+        ("format", text_or_empty(definition.format.map(format_field))),
+        ("encoding", text_or_empty(definition.encoding)),
+        ("separator", text_or_empty(definition.separator)),
+        ("sheet", text_or_empty(definition.sheet)),
+        ("skip_lines", text_or_empty(definition.skip_lines)),
+        ("no_header", text_or_empty(definition.no_header)),
+        ("skip_footer", text_or_empty(definition.skip_footer)),
+        (
+            "secret",
+            text_or_empty(source.has_secret.then_some("stored")),
+        ),
         ("schedule", source.schedule),
         (
             "state",
             format!("{}{node_suffix}{pause_suffix}", source.state),
         ),
-        ("next", text(source.next)),
-        ("failure", text(source.failure)),
+        ("next", text_or_empty(source.next)),
+        ("failure", text_or_empty(source.failure)),
         (
             "held",
-            text(source.held.map(|hash| {
+            text_or_empty(source.held.map(|hash| {
                 format!(
                     "{hash}; `ringfort source approve {}` accepts it",
                     source.name
@@ -376,7 +383,7 @@ fn print_source(source: SourceView) {
         } = run.counts;
         let [added, changed, removed, unchanged, rejected] =
             [added, changed, removed, unchanged, rejected].map(|count| count.to_string());
-        let took = run.took();
+        let duration = run.took();
         let remarks = run.remarks();
         [
             run.tick,
@@ -387,12 +394,12 @@ fn print_source(source: SourceView) {
             removed,
             unchanged,
             rejected,
-            took,
+            duration,
             remarks,
         ]
     };
 
-    let head = [
+    let headings = [
         "TICK",
         "OUTCOME",
         "BY",
@@ -406,7 +413,7 @@ fn print_source(source: SourceView) {
     ];
     print_table(
         source.runs,
-        head,
+        headings,
         row,
         &format!(
             "no run has ended yet; see `ringfort source show {}`",

@@ -1,4 +1,4 @@
-//! `status` and `version`.
+//! `ringfort status` and `ringfort version`.
 
 use std::time::Duration;
 
@@ -9,13 +9,13 @@ use crate::client::Client;
 use crate::output;
 use crate::output::{Done, read};
 use crate::place::RunArguments;
-use crate::table::{cell, shown};
+use crate::table::{format_cell, format_field};
 use ringfort_api::cluster::Members;
 use ringfort_api::rescue::RescueView;
 use ringfort_base::id::NodeId;
-use ringfort_base::listen::EVERYWHERE;
+use ringfort_base::listen::WILDCARD_URL;
 use ringfort_base::time::{self, WallTime};
-use ringfort_base::units::lasting;
+use ringfort_base::units::two_unit_duration;
 use ringfort_base::{release, units};
 use ringfort_cluster::members::{MemberView, ServingState};
 use ringfort_diagnostics::alarms::AllAlarms;
@@ -25,17 +25,20 @@ use ringfort_diagnostics::verdict::{ClusterHealth, Verdict};
 use ringfort_observe::alarm::AlarmDocument;
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::control::members::MemberState;
-use ringfort_runtime::program::{COMMIT, LINKED, TARGET};
+use ringfort_runtime::program::{COMMIT, LINKAGE, TARGET};
 
-/// `version` must answer also when the service hangs.
+/// Limits the wait for the service, because `ringfort version` must finish even if the service
+/// hangs.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(2);
 const CAUSES_SHOWN: usize = 3;
 
-/// Runs `ringfort status`: the cluster on one screen, with `verbose` every alarm in full.
+/// Runs `ringfort status`, which summarizes the cluster on one screen. With `verbose`, it prints
+/// every alarm in full.
 pub async fn status(client: &Client, as_json: bool, verbose: bool) -> Done {
     let mut status = client.request(Method::GET, "/v1/status").await?;
     if as_json {
-        // The verdict is null if the node cannot give one, as before release 0.5.0.
+        // The verdict (the cluster's overall health) is null if the node cannot provide it, as in
+        // releases before 0.5.0.
         let verdict = client
             .request(Method::GET, "/v1/verdict")
             .await
@@ -50,22 +53,22 @@ pub async fn status(client: &Client, as_json: bool, verbose: bool) -> Done {
     let status: Status = read(&status)?;
     let Members { members } = client.get("/v1/members").await?;
 
-    // If the others cannot be asked, this machine's alarms are all that is known.
-    let all = client
+    // If the request for all machines' alarms fails, only this machine's alarms are shown.
+    let cluster_alarms = client
         .request(Method::GET, "/v1/alarms")
         .await
         .ok()
-        .map(|all| read::<AllAlarms>(&all))
+        .map(|cluster_alarms| read::<AllAlarms>(&cluster_alarms))
         .transpose()?;
-    let mut alarms: Vec<_> = all
+    let mut alarms: Vec<_> = cluster_alarms
         .iter()
-        .flat_map(|all| &all.alarms)
+        .flat_map(|cluster_alarms| &cluster_alarms.alarms)
         .map(|reported| &reported.alarm)
         .collect();
     if alarms.is_empty() {
         alarms.extend(&status.alarms);
     }
-    let name = |node| {
+    let machine_name = |node| {
         members
             .iter()
             .find(|it| it.id == node)
@@ -73,7 +76,8 @@ pub async fn status(client: &Client, as_json: bool, verbose: bool) -> Done {
     };
 
     match client.get::<Verdict>("/v1/verdict").await {
-        // Another machine's new alarm has not reached this one by gossip yet.
+        // This verdict is stale: gossip has not yet brought another machine's new alarm to this
+        // machine.
         Ok(verdict) if verdict.state == ClusterHealth::Ok && !alarms.is_empty() => {}
         Ok(verdict) => show_verdict(&verdict),
         // Releases before 0.5.0 have no verdict.
@@ -91,10 +95,10 @@ pub async fn status(client: &Client, as_json: bool, verbose: bool) -> Done {
         verbose || alarm.follows_from.is_none() || alarm.code == Code::NoQuorum.name()
     };
     for alarm in alarms.iter().filter(|alarm| is_shown(alarm)) {
-        show_alarm(alarm, alarm.node.map(name).as_deref(), verbose);
+        show_alarm(alarm, alarm.node.map(machine_name).as_deref(), verbose);
     }
 
-    // A machine that has left does not know the state of the others.
+    // A machine that was removed from the cluster does not know the state of the members.
     if status
         .alarms
         .iter()
@@ -103,21 +107,27 @@ pub async fn status(client: &Client, as_json: bool, verbose: bool) -> Done {
         return Ok(());
     }
 
-    for (node, why) in all.iter().flat_map(|all| &all.unanswered) {
+    for (node, why) in cluster_alarms
+        .iter()
+        .flat_map(|cluster_alarms| &cluster_alarms.unanswered)
+    {
         if alarms.iter().all(|alarm| alarm.node != Some(*node)) {
-            output::line(format_args!("{} does not answer: {why}.", name(*node)));
+            output::line(format_args!(
+                "{} does not answer: {why}.",
+                machine_name(*node)
+            ));
         }
     }
 
     output::line("");
-    output::table(&table(&members, NodeId(status.node)));
+    output::table(&machine_table(&members, NodeId(status.node)));
     output::line("");
     show_summary(&status);
     Ok(())
 }
 
 fn show_verdict(verdict: &Verdict) {
-    output::line(cell(&verdict.text));
+    output::line(format_cell(&verdict.text));
     if let Some(crash) = &verdict.crash {
         output::line(format_args!(
             "  `ringfort crashes show {}` has its report.",
@@ -125,7 +135,8 @@ fn show_verdict(verdict: &Verdict) {
         ));
     }
 
-    // Below a failure, a mere change of rate would read as one of its causes.
+    // If there is a fault, hide mere changes of the request rate, which would read as causes of
+    // that fault.
     let has_fault = verdict.causes.iter().any(|it| it.impact != Impact::Changed);
     let causes = verdict
         .causes
@@ -134,10 +145,10 @@ fn show_verdict(verdict: &Verdict) {
     for cause in causes.take(CAUSES_SHOWN) {
         output::line(format_args!(
             "  {}",
-            cell(format!("{} {}", cause.headline(), cause.to_do).trim_end())
+            format_cell(format!("{} {}", cause.headline(), cause.to_do).trim_end())
         ));
         if let Some(error) = cause.errors.first() {
-            output::line(format_args!("    {}", cell(error)));
+            output::line(format_args!("    {}", format_cell(error)));
         }
     }
     if !verdict.causes.is_empty() {
@@ -147,15 +158,15 @@ fn show_verdict(verdict: &Verdict) {
 
 /// Prints an alarm's summary and advice. With `verbose`, it also prints the cause.
 fn show_alarm(alarm: &AlarmDocument, machine: Option<&str>, verbose: bool) {
-    let summary =
-        Code::named(&alarm.code).map_or_else(|| alarm.cause.clone(), |code| code.summary(machine));
+    let summary = Code::from_name(&alarm.code)
+        .map_or_else(|| alarm.cause.clone(), |code| code.summary(machine));
     let severity = alarm.severity.name().to_uppercase();
     output::line(format_args!(
         "{severity}: {summary}, for {}.",
-        ago(&alarm.since)
+        format_age(&alarm.since)
     ));
 
-    // The summary cannot say what an app's alarm is about.
+    // The summary of an app's alarm is generic, so its cause is always printed.
     if verbose || alarm.code.starts_with("app_") {
         output::line(format_args!("  {}", alarm.cause));
     }
@@ -163,9 +174,9 @@ fn show_alarm(alarm: &AlarmDocument, machine: Option<&str>, verbose: bool) {
 }
 
 /// Builds the table of machines. `responder` is the machine that sent the list. It knows its own
-/// uptime, but of the others only when it noticed their state.
-fn table(machines: &[MemberView], responder: NodeId) -> Vec<Vec<String>> {
-    let head = [
+/// uptime, but for other machines only the time at which it noticed their current state.
+fn machine_table(machines: &[MemberView], responder: NodeId) -> Vec<Vec<String>> {
+    let headings = [
         "MACHINE",
         "STATE",
         "REQUESTS",
@@ -182,17 +193,17 @@ fn table(machines: &[MemberView], responder: NodeId) -> Vec<Vec<String>> {
         } else {
             None
         };
-        let serving = if is_reachable && machine.serving != ServingState::Yes {
+        let serving_suffix = if is_reachable && machine.serving != ServingState::Yes {
             format!(", {}", machine.serving)
         } else {
             String::new()
         };
-        let part = match machine.part {
+        let membership_suffix = match machine.part {
             MemberState::Joining => ", joining",
             MemberState::Leaving => ", leaving",
             MemberState::Member | MemberState::Removed => "",
         };
-        let age = ago(&machine.since);
+        let age = format_age(&machine.since);
         let duration = if machine.id == responder {
             format!("for {age}")
         } else {
@@ -201,15 +212,18 @@ fn table(machines: &[MemberView], responder: NodeId) -> Vec<Vec<String>> {
 
         vec![
             machine.name.clone(),
-            format!("{} {duration}{serving}{part}", machine.state.label()),
-            shown(figures.map(|it| format!("{}/s", it.requests_per_s))),
-            shown(figures.map(|it| format!("{} %", it.load))),
-            shown(figures.map(|it| units::size(it.disk_free))),
+            format!(
+                "{} {duration}{serving_suffix}{membership_suffix}",
+                machine.state.label()
+            ),
+            format_field(figures.map(|it| format!("{}/s", it.requests_per_s))),
+            format_field(figures.map(|it| format!("{} %", it.load))),
+            format_field(figures.map(|it| units::size(it.disk_free))),
             machine.release.clone(),
         ]
     };
 
-    std::iter::once(head)
+    std::iter::once(headings)
         .chain(machines.iter().map(row))
         .collect()
 }
@@ -221,8 +235,8 @@ fn show_summary(status: &Status) {
             "The cluster cannot do without any of its machines now. To change that: {}.",
             status.survives.next
         )),
-        more => output::line(format_args!(
-            "If any {more} machines fail, nothing is lost."
+        count => output::line(format_args!(
+            "If any {count} machines fail, nothing is lost."
         )),
     }
 
@@ -237,21 +251,21 @@ fn show_summary(status: &Status) {
     ));
     if status.loopback_only {
         output::line(format_args!(
-            "Only programs on this machine reach it: `--listen {EVERYWHERE}` opens it to others."
+            "Only programs on this machine reach it: `--listen {WILDCARD_URL}` opens it to others."
         ));
     }
 }
 
-fn ago(since: &str) -> String {
-    lasting(
+fn format_age(since: &str) -> String {
+    two_unit_duration(
         WallTime::now()
             .as_millis()
             .saturating_sub(time::parse_rfc3339(since).unwrap_or_default()),
     )
 }
 
-/// Returns the release that the service on this machine runs. After an update it can differ from
-/// that of the installed program.
+/// Returns the release that the service on this machine runs. After an update, that release can
+/// differ from the release of the installed program.
 async fn running_release() -> Option<String> {
     let client = Client::for_socket(RunArguments::default().load().ok()?.control_socket());
     match tokio::time::timeout(VERSION_TIMEOUT, client.get("/v1/rescue"))
@@ -267,18 +281,18 @@ async fn running_release() -> Option<String> {
 pub async fn version(as_json: bool) {
     let running = running_release().await;
     if as_json {
-        let own = release::own();
+        let own_release = release::own();
         output::json(
-            &json!({ "release": own, "running": running, "commit": COMMIT, "linked": LINKED, "target": TARGET }),
+            &json!({ "release": own_release, "running": running, "commit": COMMIT, "linked": LINKAGE, "target": TARGET }),
         );
     } else {
-        let linked = if LINKED == "static" {
+        let linking_note = if LINKAGE == "static" {
             ""
         } else {
             ", linked dynamically: it runs only on systems like this one"
         };
         output::line(format_args!(
-            "ringfort {} ({COMMIT}){linked}",
+            "ringfort {} ({COMMIT}){linking_note}",
             release::own()
         ));
         if let Some(running) = running.filter(|running| running != release::own()) {
@@ -295,24 +309,28 @@ mod tests {
 
     use serde_json::json;
 
-    /// The column STATE, as machine 1 shows itself and a second machine.
-    fn states(second: &str) -> Vec<String> {
+    /// Returns the STATE column for two machines: the responder, and a second machine in the given
+    /// state.
+    fn state_column(second_state: &str) -> Vec<String> {
         let since = (WallTime::now() - Duration::from_secs(59)).rfc3339();
         let machine = |id: u64, state: &str| {
             let machine = json!({ "id": id, "state": state, "serving": "yes", "since": since, "name": "", "zone": "",
                 "weight": 1, "part": "member", "link": "good", "release": "", "reason": "", "addresses": [], "voter": true });
             serde_json::from_value(machine).unwrap()
         };
-        super::table(&[machine(1, "up"), machine(2, second)], super::NodeId(1))
-            .iter()
-            .skip(1)
-            .map(|row| row[1].clone())
-            .collect()
+        super::machine_table(
+            &[machine(1, "up"), machine(2, second_state)],
+            super::NodeId(1),
+        )
+        .iter()
+        .skip(1)
+        .map(|row| row[1].clone())
+        .collect()
     }
 
     #[test]
     fn only_the_machine_that_answers_is_shown_with_an_uptime() {
-        let states = states("up");
+        let states = state_column("up");
         assert!(states[0].starts_with("up for "), "{states:?}");
         assert!(states[1].starts_with("up (noticed "), "{states:?}");
         assert!(states[1].ends_with(" ago)"), "{states:?}");
@@ -322,9 +340,9 @@ mod tests {
     fn a_machine_that_announced_its_stop_is_shown_as_stopped() {
         for state in ["leaving", "gone"] {
             assert!(
-                states(state)[1].starts_with("stopped "),
+                state_column(state)[1].starts_with("stopped "),
                 "{:?}",
-                states(state)
+                state_column(state)
             );
         }
     }

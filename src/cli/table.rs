@@ -1,64 +1,75 @@
-//! Prints the answers of a node as tables.
+//! Prints a node's responses as tables.
 
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::output;
 
-/// Formats a field for a table: the API's name for an enum variant, `yes` or `no`, a list with
-/// commas, or `-` for none.
-pub(crate) fn shown(field: impl Serialize) -> String {
-    of_json(&json!(field))
+/// Formats a field for a table: the API's name for an enum variant, `yes` or `no`, a
+/// comma-separated list, or `-` for null.
+pub(crate) fn format_field(field: impl Serialize) -> String {
+    format_json(&json!(field))
 }
 
-fn of_json(field: &Value) -> String {
+fn format_json(field: &Value) -> String {
     match field {
         Value::String(text) => text.clone(),
-        Value::Array(list) => list.iter().map(of_json).collect::<Vec<_>>().join(","),
+        Value::Array(list) => list.iter().map(format_json).collect::<Vec<_>>().join(","),
         Value::Bool(flag) => if *flag { "yes" } else { "no" }.to_owned(),
         Value::Null => "-".to_owned(),
         Value::Number(_) | Value::Object(_) => field.to_string(),
     }
 }
 
-/// Prints a head, and for each item the tuple of fields that `row` gives.
-pub(crate) fn print_fields<T, R: Serialize>(items: Vec<T>, head: &[&str], row: impl Fn(T) -> R) {
-    let rows = std::iter::once(json!(head)).chain(items.into_iter().map(|item| json!(row(item))));
+/// Prints a table with one row per item. `to_row` returns the item's fields as a tuple.
+pub(crate) fn print_fields<T, R: Serialize>(
+    items: Vec<T>,
+    headings: &[&str],
+    to_row: impl Fn(T) -> R,
+) {
+    let rows =
+        std::iter::once(json!(headings)).chain(items.into_iter().map(|item| json!(to_row(item))));
     output::table(
         &rows
-            .map(|row| row.as_array().into_iter().flatten().map(of_json).collect())
+            .map(|row| {
+                row.as_array()
+                    .into_iter()
+                    .flatten()
+                    .map(format_json)
+                    .collect()
+            })
             .collect::<Vec<_>>(),
     );
 }
 
-/// Prints a table of texts, or the note `none` if there are no items.
+/// Prints a table of strings, or `empty_message` if there are no items.
 pub(crate) fn print_table<T, const N: usize>(
     items: Vec<T>,
-    head: [&str; N],
-    row: fn(T) -> [String; N],
-    none: &str,
+    headings: [&str; N],
+    to_row: fn(T) -> [String; N],
+    empty_message: &str,
 ) {
     if items.is_empty() {
-        return output::note(none);
+        return output::note(empty_message);
     }
-    print_fields(items, &head, |item| {
-        row(item).map(|text| cell(&text)).to_vec()
+    print_fields(items, &headings, |item| {
+        to_row(item).map(|text| format_cell(&text)).to_vec()
     });
 }
 
 /// Prints each name beside its value, and leaves out empty values.
 pub(crate) fn print_pairs(pairs: &[(&str, String)]) {
-    let given = pairs.iter().filter(|(_, value)| !value.is_empty());
+    let nonempty_pairs = pairs.iter().filter(|(_, value)| !value.is_empty());
     output::table(
-        &given
-            .map(|(name, value)| vec![(*name).to_owned(), cell(value)])
+        &nonempty_pairs
+            .map(|(name, value)| vec![(*name).to_owned(), format_cell(value)])
             .collect::<Vec<_>>(),
     );
 }
 
 /// Formats a table cell. Control characters become spaces, so that text from users cannot break the
 /// table or control the terminal.
-pub(crate) fn cell(text: &str) -> String {
+pub(crate) fn format_cell(text: &str) -> String {
     if text.is_empty() {
         "-".to_owned()
     } else {
@@ -66,7 +77,7 @@ pub(crate) fn cell(text: &str) -> String {
     }
 }
 
-/// Formats an optional value, with an empty text for `None`.
-pub(crate) fn text(value: Option<impl ToString>) -> String {
+/// Formats an optional value, with an empty string for `None`.
+pub(crate) fn text_or_empty(value: Option<impl ToString>) -> String {
     value.map(|value| value.to_string()).unwrap_or_default()
 }

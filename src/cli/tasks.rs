@@ -1,14 +1,15 @@
-//! `ringfort task` and `ringfort programs`.
+//! `ringfort task` manages scheduled tasks. `ringfort programs` lists the client programs that send
+//! heartbeats, such as the workers that run tasks.
 
 use clap::{ArgGroup, Args, Subcommand};
 use hyper::Method;
 use serde_json::Value;
 
-use crate::client::{Client, choice, escape, with_query};
+use crate::client::{Client, escape, parse_flag_value, with_query};
 use crate::definition::{Schedule, hide_default, replaced_warning};
 use crate::output;
 use crate::output::{Done, Failure};
-use crate::table::{print_pairs, print_table, shown, text};
+use crate::table::{format_field, print_pairs, print_table, text_or_empty};
 use ringfort_api::tasks::{Programs, Tasks};
 use ringfort_features::task_view::TaskState;
 use ringfort_features::task_view::{RunView, TaskView};
@@ -21,30 +22,30 @@ pub enum TaskCommand {
     /// List all tasks, with their next and last run
     #[command(visible_alias = "list")]
     Ls,
-    /// Make a task, or replace its definition
+    /// Create a task, or replace its definition
     Create(Box<CreateArguments>),
     /// Show one task
     Show(TaskName),
     /// Change the given options of a task, and keep the others
     Set(Box<SetArguments>),
-    /// Show the ledger of a task, the latest run first
+    /// Show a task's run history, newest first
     Runs {
         #[command(flatten)]
         task: TaskName,
-        /// How many rows
+        /// Maximum number of runs to show
         #[arg(long, default_value = "20", value_name = "COUNT")]
         limit: String,
-        /// Go on where an earlier page ended
+        /// Show older runs, from the position that the previous page printed
         #[arg(long, value_name = "POSITION")]
         before: Option<String>,
     },
     /// Start a run now
     Run(TaskName),
-    /// Start no further runs; stop the command of `ringfort alone`
+    /// Start no further runs, and stop any process that `ringfort alone` runs for this task
     Pause(TaskName),
-    /// End a pause
+    /// Resume a paused task
     Resume(TaskName),
-    /// Remove a task and its ledger
+    /// Remove a task and its run history
     #[command(visible_alias = "remove")]
     Rm(TaskName),
 }
@@ -62,10 +63,10 @@ pub struct CreateArguments {
     task: TaskName,
     #[command(flatten)]
     options: TaskOptions,
-    /// No schedule: one program at a time runs it for as long as it lives
+    /// Run continuously, without a schedule: one worker holds the task until that worker exits
     #[arg(long)]
     always: bool,
-    /// Run on one machine, or on each [default: one]
+    /// Whether each run happens on one machine or on every machine [default: one]
     #[arg(long, value_parser = ["one", "each"])]
     on: Option<String>,
 }
@@ -77,7 +78,7 @@ pub struct SetArguments {
     task: TaskName,
     #[command(flatten)]
     options: TaskOptions,
-    /// Call no URL; workers take the runs
+    /// Stop calling a URL; workers then claim the runs
     #[arg(long, conflicts_with = "call")]
     no_call: bool,
 }
@@ -86,20 +87,20 @@ pub struct SetArguments {
 struct TaskOptions {
     #[command(flatten)]
     schedule: Schedule,
-    /// The URL that gets a POST for each run, or `app:NAME` for an export of the app [default:
-    /// workers take the runs]
+    /// The URL that gets a POST for each run, or `app:NAME` for a function that the app exports
+    /// [default: workers claim the runs]
     #[arg(long, value_name = "URL")]
     call: Option<String>,
-    /// How long after its time a run may still begin [default: 1h]
+    /// How long after its scheduled time a run may still begin [default: 1h]
     #[arg(long, value_name = "DURATION")]
     late: Option<String>,
-    /// What a run does while the one before goes on [default: skip]
+    /// What to do if the previous run is still in progress [default: skip]
     #[arg(long, value_parser = ["skip", "wait"])]
     overlap: Option<String>,
-    /// How often a run is tried [default: 3]
+    /// Maximum number of attempts per run [default: 3]
     #[arg(long, value_name = "COUNT")]
     tries: Option<u32>,
-    /// How long one try may take [default: 30m]
+    /// The timeout for one attempt [default: 30m]
     #[arg(long, value_name = "DURATION")]
     limit: Option<String>,
 }
@@ -119,7 +120,7 @@ impl TaskOptions {
             call: self.call.clone().or(current.call),
             late: self.late.clone().or(current.late),
             limit: self.limit.clone().or(current.limit),
-            overlap: choice::<Option<_>>("--overlap", &self.overlap)?.or(current.overlap),
+            overlap: parse_flag_value::<Option<_>>("--overlap", &self.overlap)?.or(current.overlap),
             tries: self.tries.or(current.tries),
             ..current
         })
@@ -127,13 +128,13 @@ impl TaskOptions {
 }
 
 impl TaskName {
-    fn path(&self, rest: &str) -> String {
-        format!("/v1/tasks/{}{rest}", escape(self.name.as_bytes()))
+    fn path(&self, suffix: &str) -> String {
+        format!("/v1/tasks/{}{suffix}", escape(self.name.as_bytes()))
     }
 }
 
 pub async fn task(client: &Client, command: &TaskCommand, as_json: bool) -> Done {
-    let task = match command {
+    let response = match command {
         TaskCommand::Ls => return client.show("/v1/tasks", as_json, print_tasks).await,
         TaskCommand::Create(arguments) => create(client, arguments).await?,
         TaskCommand::Set(arguments) => set(client, arguments).await?,
@@ -159,7 +160,7 @@ pub async fn task(client: &Client, command: &TaskCommand, as_json: bool) -> Done
         }
     };
 
-    output::answer(&task, as_json, print_task)
+    output::print_response(&response, as_json, print_task)
 }
 
 async fn create(client: &Client, arguments: &CreateArguments) -> Result<Value, Failure> {
@@ -171,7 +172,7 @@ async fn create(client: &Client, arguments: &CreateArguments) -> Result<Value, F
     } = arguments;
     let document = options.apply_to(Document {
         always: *always,
-        on: choice("--on", on)?,
+        on: parse_flag_value("--on", on)?,
         ..Document::default()
     })?;
     client
@@ -198,7 +199,7 @@ async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure
 
 pub async fn programs(client: &Client, as_json: bool) -> Done {
     let response = client.request(Method::GET, "/v1/programs").await?;
-    output::answer(&response, as_json, |Programs { programs }| {
+    output::print_response(&response, as_json, |Programs { programs }| {
         let row = |program: ProgramView| {
             let last_heartbeat = format!("{} s ago", program.silent_ms / 1000);
             [
@@ -208,11 +209,11 @@ pub async fn programs(client: &Client, as_json: bool) -> Done {
                 last_heartbeat,
                 program.patience,
                 program.tasks.join(", "),
-                text(program.url),
+                text_or_empty(program.url),
             ]
         };
 
-        let head = [
+        let headings = [
             "NAME",
             "MACHINE",
             "STATE",
@@ -223,7 +224,7 @@ pub async fn programs(client: &Client, as_json: bool) -> Done {
         ];
         print_table(
             programs,
-            head,
+            headings,
             row,
             "no program has sent a heartbeat lately",
         );
@@ -232,46 +233,46 @@ pub async fn programs(client: &Client, as_json: bool) -> Done {
 
 fn print_tasks(Tasks { tasks }: Tasks) {
     let row = |task: TaskView| {
-        let by = text(task.by());
-        let last = task.last.as_ref();
-        let tick = last.map(|run| &run.tick);
-        let result = last.map(RunView::result);
-        let took = last.and_then(RunView::took);
+        let runner = text_or_empty(task.by());
+        let last_run = task.last.as_ref();
+        let scheduled_at = last_run.map(|run| &run.tick);
+        let result = last_run.map(RunView::result);
+        let duration = last_run.and_then(RunView::took);
         [
             task.name,
             task.schedule,
             task.state.to_string(),
-            by,
-            text(task.next),
-            text(tick),
-            text(result),
-            text(took),
+            runner,
+            text_or_empty(task.next),
+            text_or_empty(scheduled_at),
+            text_or_empty(result),
+            text_or_empty(duration),
         ]
     };
 
-    let head = [
+    let headings = [
         "NAME", "SCHEDULE", "STATE", "BY", "NEXT", "LAST", "OUTCOME", "TOOK",
     ];
     print_table(
         tasks,
-        head,
+        headings,
         row,
         "there are no tasks; `ringfort task create` makes one",
     )
 }
 
 fn print_task(task: TaskView) {
-    let run = |run: RunView| {
-        let by = text(
+    let describe_run = |run: RunView| {
+        let runner = text_or_empty(
             run.by
                 .as_ref()
                 .zip(run.fence)
-                .map(|(by, fence)| format!("by {by} with fence {fence}")),
+                .map(|(runner, fence)| format!("by {runner} with fence {fence}")),
         );
         let parts = [
             run.tick.clone(),
-            text(run.outcome.as_ref().map(|_| run.result())),
-            by,
+            text_or_empty(run.outcome.as_ref().map(|_| run.result())),
+            runner,
             run.remarks(),
         ];
         parts
@@ -298,14 +299,14 @@ fn print_task(task: TaskView) {
         ("name", task.name),
         ("schedule", task.schedule),
         ("state", state),
-        ("next", text(task.next)),
-        ("run", text(task.run.map(run))),
-        ("last", text(task.last.map(run))),
-        ("call", text(call)),
-        ("late", text(late)),
-        ("overlap", text(overlap.map(shown))),
-        ("tries", text(tries)),
-        ("limit", text(limit)),
+        ("next", text_or_empty(task.next)),
+        ("run", text_or_empty(task.run.map(describe_run))),
+        ("last", text_or_empty(task.last.map(describe_run))),
+        ("call", text_or_empty(call)),
+        ("late", text_or_empty(late)),
+        ("overlap", text_or_empty(overlap.map(format_field))),
+        ("tries", text_or_empty(tries)),
+        ("limit", text_or_empty(limit)),
     ]);
 }
 
@@ -320,15 +321,15 @@ fn print_runs(
         [
             run.tick.clone(),
             run.result(),
-            text(run.by.as_ref()),
-            text(run.fence),
-            text(run.try_number),
-            text(run.took()),
+            text_or_empty(run.by.as_ref()),
+            text_or_empty(run.fence),
+            text_or_empty(run.try_number),
+            text_or_empty(run.took()),
             run.remarks(),
         ]
     };
 
-    let last = runs
+    let last_output = runs
         .iter()
         .find_map(|it| Some((it.fence?, it.output.clone()?)));
     print_table(
@@ -338,12 +339,12 @@ fn print_runs(
         "no run has ended yet",
     );
 
-    if let Some((fence, last)) = last {
+    if let Some((fence, last_output)) = last_output {
         output::note(format_args!(
             "the last output with fence {fence}; --json has that of every run:"
         ));
-        for line in last.lines() {
-            output::note(format_args!("  {}", crate::table::cell(line)));
+        for line in last_output.lines() {
+            output::note(format_args!("  {}", crate::table::format_cell(line)));
         }
     }
     if let Some(next) = next {

@@ -1,4 +1,4 @@
-//! Rules that hold for the whole tree of commands.
+//! Tests the conventions that all commands and their help pages follow.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,8 @@ use clap::error::ErrorKind;
 
 use crate::{Arguments, GROUPS, help};
 
-/// The regular verbs of each noun. Stored contents are read with `get` and written with `put`.
+/// The standard subcommands (verbs) that each command (noun) must have. Stored contents are read
+/// with `get` and written with `put`.
 const NOUNS: &[(&str, &str)] = &[
     ("alarms", "ls show"),
     ("app", "show rm"),
@@ -37,7 +38,8 @@ const NOUNS: &[(&str, &str)] = &[
     ("user", "ls show create set rm"),
 ];
 
-/// Splits a line as a shell does, if it has only single quotes and a redirection at its end.
+/// Splits a command line into arguments like a shell. It supports only single quotes and a trailing
+/// `>` redirection.
 fn argv(line: &str) -> Vec<&str> {
     let command = line.split(" > ").next().unwrap();
     let parts = command.split('\'').enumerate();
@@ -64,21 +66,21 @@ fn help_page(path: &str) -> String {
 
 /// The path of every visible command, such as `ringfort fleet set`.
 fn all_commands() -> Vec<String> {
-    let mut all = Vec::new();
-    let mut pending = vec![("ringfort".to_owned(), Arguments::grouped())];
+    let mut paths = Vec::new();
+    let mut pending = vec![("ringfort".to_owned(), Arguments::grouped_command())];
     while let Some((path, command)) = pending.pop() {
         let children = command
             .get_subcommands()
             .filter(|child| !child.is_hide_set());
         pending
             .extend(children.map(|child| (format!("{path} {}", child.get_name()), child.clone())));
-        all.push(path);
+        paths.push(path);
     }
-    all
+    paths
 }
 
 #[track_caller]
-fn assert_same(left: &str, right: &str) {
+fn assert_same_command(left: &str, right: &str) {
     let parsed = |line| {
         format!(
             "{:?}",
@@ -89,21 +91,24 @@ fn assert_same(left: &str, right: &str) {
 }
 
 #[test]
-fn each_command_is_in_one_group() {
-    let command = Arguments::grouped();
+fn each_command_is_in_exactly_one_help_group() {
+    let command = Arguments::grouped_command();
     let commands: BTreeSet<&str> = command.get_subcommands().map(Command::get_name).collect();
-    let grouped: Vec<&str> = GROUPS
+    let grouped_names: Vec<&str> = GROUPS
         .iter()
         .flat_map(|(_, names)| *names)
         .copied()
         .collect();
-    assert_eq!(grouped.iter().copied().collect::<BTreeSet<_>>(), commands);
-    assert_eq!(grouped.len(), commands.len());
+    assert_eq!(
+        grouped_names.iter().copied().collect::<BTreeSet<_>>(),
+        commands
+    );
+    assert_eq!(grouped_names.len(), commands.len());
 }
 
 #[test]
-fn every_page_has_examples_that_parse_as_its_command() {
-    let mut unshown: BTreeSet<&str> = help::examples().collect();
+fn every_help_page_has_examples_that_parse_as_its_command() {
+    let mut unused_examples: BTreeSet<&str> = help::examples().collect();
 
     for path in all_commands() {
         let page = help_page(&path);
@@ -114,22 +119,25 @@ fn every_page_has_examples_that_parse_as_its_command() {
         );
 
         for example in examples.lines().map(str::trim) {
-            let parsed = Arguments::grouped().try_get_matches_from(argv(example));
+            let parsed = Arguments::grouped_command().try_get_matches_from(argv(example));
             let mut matches = &parsed.unwrap_or_else(|error| panic!("{example}: {error}"));
             for name in path.split(' ').skip(1) {
                 matches = matches
                     .subcommand_matches(name)
                     .unwrap_or_else(|| panic!("`{example}` is not `{path}`"));
             }
-            unshown.remove(example);
+            unused_examples.remove(example);
         }
     }
 
-    assert!(unshown.is_empty(), "no page shows {unshown:?}");
+    assert!(
+        unused_examples.is_empty(),
+        "no page shows {unused_examples:?}"
+    );
 }
 
 #[test]
-fn every_page_lists_the_general_options_apart() {
+fn every_help_page_lists_general_options_in_their_own_section() {
     for path in all_commands() {
         let page = help_page(&path);
         let section = page
@@ -164,12 +172,12 @@ fn every_page_lists_the_general_options_apart() {
 }
 
 #[test]
-fn each_noun_has_its_verbs_as_primary_names() {
-    let root = Arguments::grouped();
+fn standard_verbs_are_subcommand_names_rather_than_aliases() {
+    let root = Arguments::grouped_command();
     for (noun, verbs) in NOUNS {
         for verb in verbs.split(' ') {
-            let found = root.find_subcommand(noun).unwrap().find_subcommand(verb);
-            assert_eq!(found.map(Command::get_name), Some(verb), "{noun}");
+            let subcommand = root.find_subcommand(noun).unwrap().find_subcommand(verb);
+            assert_eq!(subcommand.map(Command::get_name), Some(verb), "{noun}");
         }
     }
 
@@ -186,7 +194,7 @@ fn each_noun_has_its_verbs_as_primary_names() {
 
 #[test]
 fn list_and_remove_are_aliases_of_ls_and_rm() {
-    for noun in Arguments::grouped().get_subcommands() {
+    for noun in Arguments::grouped_command().get_subcommands() {
         for (verb, alias) in [("ls", "list"), ("rm", "remove")] {
             let resolve = |name| noun.find_subcommand(name).map(Command::get_name);
             assert_eq!(resolve(alias), resolve(verb).and(Some(verb)), "{noun}");
@@ -195,33 +203,33 @@ fn list_and_remove_are_aliases_of_ls_and_rm() {
 }
 
 #[test]
-fn old_and_regular_spellings_are_the_same_command() {
-    assert_same(
+fn aliases_parse_like_the_standard_command() {
+    assert_same_command(
         "user add ann --no-password",
         "user create ann --no-password",
     );
-    assert_same("certificate upload cert.pem", "certificate set cert.pem");
-    assert_same("config unset mail_to", "config rm mail_to");
-    assert_same("kv get b k", "kv show b k");
-    assert_same("document get hours", "document show hours");
-    assert_same("document put hours file", "document set hours file");
-    assert_same("route put file", "route set file");
-    assert_same("presence put b id", "presence set b id");
-    assert_same("update status", "update show");
+    assert_same_command("certificate upload cert.pem", "certificate set cert.pem");
+    assert_same_command("config unset mail_to", "config rm mail_to");
+    assert_same_command("kv get b k", "kv show b k");
+    assert_same_command("document get hours", "document show hours");
+    assert_same_command("document put hours file", "document set hours file");
+    assert_same_command("route put file", "route set file");
+    assert_same_command("presence put b id", "presence set b id");
+    assert_same_command("update status", "update show");
 }
 
 #[test]
-fn a_plural_lists_unless_a_verb_follows() {
-    assert_same("buckets", "bucket ls");
-    assert_same("invites", "invite ls");
-    assert_same("nodes", "members");
-    assert_same("settings", "config ls");
-    assert_same("routes", "route show");
-    assert_same("indexes airports", "index ls airports");
-    assert_same("machines show n2", "members show n2");
-    assert_same("fleets --json show meters", "fleet --json show meters");
-    assert_same("files --prefix rm firmware", "file ls --prefix rm firmware");
-    assert_same(
+fn a_plural_noun_defaults_to_listing_unless_a_verb_follows() {
+    assert_same_command("buckets", "bucket ls");
+    assert_same_command("invites", "invite ls");
+    assert_same_command("nodes", "members");
+    assert_same_command("settings", "config ls");
+    assert_same_command("routes", "route show");
+    assert_same_command("indexes airports", "index ls airports");
+    assert_same_command("machines show n2", "members show n2");
+    assert_same_command("fleets --json show meters", "fleet --json show meters");
+    assert_same_command("files --prefix rm firmware", "file ls --prefix rm firmware");
+    assert_same_command(
         "-v --ca=pem --token-file tokens users",
         "-v --ca=pem --token-file tokens user ls",
     );

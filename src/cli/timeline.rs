@@ -7,32 +7,32 @@ use crate::client::{Client, with_query};
 use crate::cluster::find_member;
 use crate::output;
 use crate::output::{Done, Failure};
-use crate::table::shown;
+use crate::table::format_field;
 use ringfort_diagnostics::timeline::{EntryView, TimelineView};
 
-/// `ringfort timeline`.
+/// The arguments of `ringfort timeline`.
 #[derive(Args, Debug)]
 pub struct TimelineArguments {
-    /// From this time on (RFC 3339), or from so long ago (2h)
+    /// Start time: an RFC 3339 timestamp, or a duration before now, such as 2h
     #[arg(long)]
     since: Option<String>,
-    /// Up to this time, or so long ago
+    /// End time: an RFC 3339 timestamp, or a duration before now
     #[arg(long)]
     until: Option<String>,
     /// Only entries about this machine, by its name or number
     #[arg(long)]
     node: Option<String>,
-    /// Only of this kind, such as alarm_raised
+    /// Only entries of this kind, such as alarm_raised
     #[arg(long)]
     kind: Option<String>,
-    /// Entries at most: the newest ones
+    /// Maximum number of entries; the newest are shown
     #[arg(long)]
     limit: Option<u32>,
 }
 
 pub async fn timeline(client: &Client, arguments: &TimelineArguments, as_json: bool) -> Done {
     let node = match &arguments.node {
-        Some(node) => Some(number_of(client, node).await?),
+        Some(node) => Some(resolve_node_number(client, node).await?),
         None => None,
     };
 
@@ -47,7 +47,7 @@ pub async fn timeline(client: &Client, arguments: &TimelineArguments, as_json: b
     let path = with_query("/v1/timeline", &query);
 
     let response = client.request(Method::GET, &path).await?;
-    output::answer(
+    output::print_response(
         &response,
         as_json,
         |TimelineView {
@@ -58,7 +58,7 @@ pub async fn timeline(client: &Client, arguments: &TimelineArguments, as_json: b
             if more {
                 output::note("older entries that fit are not shown");
             }
-            entries.iter().for_each(line);
+            entries.iter().for_each(print_entry);
             for (node, why) in &unanswered {
                 output::note(format_args!("machine {node} does not answer: {why}"));
             }
@@ -68,30 +68,30 @@ pub async fn timeline(client: &Client, arguments: &TimelineArguments, as_json: b
 
 /// Resolves a machine's name to its number. A number is not checked, because a machine that has
 /// left is known only by its number.
-async fn number_of(client: &Client, node: &str) -> Result<String, Failure> {
+async fn resolve_node_number(client: &Client, node: &str) -> Result<String, Failure> {
     if node.parse::<u64>().is_ok() {
         return Ok(node.to_owned());
     }
 
-    let unknown = || {
+    let unknown_name_error = || {
         Failure::usage(format!(
             "no machine is named {node}; for one that has left, give its number"
         ))
     };
     Ok(find_member(client, node)
         .await?
-        .ok_or_else(unknown)?
+        .ok_or_else(unknown_name_error)?
         .id
         .to_string())
 }
 
-fn line(entry: &EntryView) {
+fn print_entry(entry: &EntryView) {
     let marker = match entry.kind.as_str() {
         "alarm_raised" => "! ",
         "alarm_cleared" => "ok ",
         _ => "",
     };
-    let reporters = format!("[{}]", shown(&entry.told_by));
+    let reporters = format!("[{}]", format_field(&entry.told_by));
     let kind = format!("{marker}{}", entry.code.as_ref().unwrap_or(&entry.kind));
 
     output::line(format_args!(

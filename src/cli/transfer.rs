@@ -1,4 +1,5 @@
-//! `ringfort import` and `ringfort export`: whole files, with progress.
+//! `ringfort import` and `ringfort export`, and the file upload and download with a progress bar
+//! that other commands also use.
 
 use std::io;
 use std::io::{Read, Write};
@@ -41,20 +42,20 @@ pub mod source;
 const CHUNK_BYTES: usize = 64 * 1024;
 /// How many chunks are read ahead of the network.
 const CHUNKS_AHEAD: usize = 4;
-/// How many unstored rows are printed. The file of rejected rows has all of them.
+/// The maximum number of row errors to print. The file of rejected rows lists all of them.
 const ERRORS_SHOWN: usize = 10;
 const NDJSON: &str = "application/x-ndjson";
 /// Extensions of formats that an export cannot write.
 const UNSUPPORTED_EXTENSIONS: &str = "xlsx xlsm xlsb xls ods numbers xml html htm pdf parquet arrow feather avro orc sql sqlite db yaml yml toml tar tgz";
 /// How often a progress line is printed when no bar is shown.
-const PLAIN_EVERY: Duration = Duration::from_secs(5);
+const PLAIN_LINE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How rows are written.
+/// The format of an imported or exported file.
 #[derive(ValueEnum, Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FileFormat {
     /// Columns with a header row
     Csv,
-    /// One JSON value a line; an import reads any JSON
+    /// One JSON value per line; an import also reads other JSON files
     #[value(alias = "json")]
     Ndjson,
 }
@@ -68,80 +69,80 @@ impl FileFormat {
     }
 }
 
-/// For whom a CSV file is.
+/// The kind of program that will open an exported CSV file.
 #[derive(ValueEnum, Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reader {
-    /// Excel, LibreOffice and others, which would change numbers, dates and formulas
+    /// Excel, LibreOffice and others, which would otherwise convert text that looks like a number,
+    /// date or formula
     Spreadsheet,
 }
 
-/// `ringfort import`.
+/// The arguments of `ringfort import`.
 #[derive(Args, Debug, Clone, Default)]
 pub struct ImportArguments {
-    /// The bucket; made where it is missing
+    /// The bucket; created if missing
     pub bucket: String,
     /// The file: CSV, JSON or an .xlsx workbook, plain or gzip; `-` reads standard input
     pub file: PathBuf,
-    /// The field whose text is the key; `A,B` joins several, and `:row` numbers the rows. For JSON
-    /// also a path such as `device.serial`, or `results[].id` for rows inside an object [default:
-    /// CSV: the first column; NDJSON: lines of an export]
+    /// The field to use as the key; `A,B` joins several fields, and `:row` uses the row number.
+    /// JSON also takes a path such as `device.serial`, or `results[].id` for rows inside an object
+    /// [default: the first column of CSV; NDJSON must be in the format of `ringfort export`]
     #[arg(long, value_name = "FIELD")]
     pub key: Option<String>,
-    /// How rows are written [default: by the file's extension; without one, by its content]
+    /// The format of the file [default: detected from its extension, or without one from its
+    /// content]
     #[arg(long)]
     pub format: Option<FileFormat>,
-    /// How letters are written, such as windows-1252 or cp850 [default: UTF-8, or what the file's
-    /// mark says]
+    /// The character encoding, such as windows-1252 or cp850 [default: UTF-8, unless the file has a
+    /// byte order mark]
     #[arg(long, value_name = "NAME")]
     pub encoding: Option<String>,
-    /// What stands between columns: one character, or `tab` [default: what the header row shows]
+    /// The column separator: one character, or `tab` [default: detected from the header row]
     #[arg(long, value_name = "CHARACTER")]
     pub separator: Option<String>,
     /// The sheet of a workbook [default: the first visible sheet with data]
     #[arg(long, value_name = "NAME")]
     pub sheet: Option<String>,
-    /// Lines above the header; 0 takes the first line as the header [default: title lines are
-    /// detected]
+    /// The number of lines above the header; 0 takes the first line as the header [default: title
+    /// lines are detected]
     #[arg(long, value_name = "COUNT")]
     pub skip_lines: Option<u32>,
-    /// The file has no header, and these are its columns, such as id,name
+    /// The column names for a file without a header row, such as id,name
     #[arg(long, value_name = "NAMES")]
     pub no_header: Option<String>,
-    /// Rows at the end that are no data; all others are then data [default: a doubtful row is
-    /// rejected]
+    /// The number of footer rows to skip; all other rows then count as data [default: reject rows
+    /// that look like a footer]
     #[arg(long, value_name = "COUNT")]
     pub skip_footer: Option<u32>,
-    /// Where rows that are not stored are written, with the reason of each [default:
-    /// FILE.rejected.csv]
+    /// The file that lists rejected rows, each with the reason [default: FILE.rejected.csv]
     #[arg(long, value_name = "FILE")]
     pub rejected: Option<PathBuf>,
     /// Continue after an interruption: do not change keys that have a value already
     #[arg(long)]
     pub resume: bool,
-    /// No bar: others write to the terminal meanwhile
+    /// Hides the progress bar, because other output shares the terminal
     #[arg(skip)]
     pub plain: bool,
 }
 
-/// `ringfort export`.
+/// The arguments of `ringfort export`.
 #[derive(Args, Debug)]
 pub struct ExportArguments {
     /// The bucket
     pub bucket: String,
-    /// The file: .csv, .tsv or .ndjson; a name that ends in .gz gets gzip [default: standard
-    /// output]
+    /// The file: .csv, .tsv or .ndjson; compressed with gzip if the name ends in .gz [default:
+    /// standard output]
     pub file: Option<PathBuf>,
-    /// How rows are written [default: by the file's name, else NDJSON]
+    /// The output format [default: detected from the file's name, else NDJSON]
     #[arg(long)]
     pub format: Option<FileFormat>,
-    /// Only keys that begin so
+    /// Only keys with this prefix
     #[arg(long, value_name = "TEXT")]
     pub prefix: Option<String>,
-    /// Write CSV so that its reader leaves every text as it is
+    /// Write CSV that this kind of program opens without altering any value
     #[arg(long = "for", value_name = "READER")]
     pub reader: Option<Reader>,
-    /// What stands between columns of CSV: one character, or `tab` [default: a comma; a tab for
-    /// .tsv]
+    /// The column separator for CSV: one character, or `tab` [default: a comma; a tab for .tsv]
     #[arg(long, value_name = "CHARACTER")]
     pub separator: Option<String>,
 }
@@ -198,9 +199,10 @@ pub async fn import(client: &Client, arguments: &ImportArguments, as_json: bool)
     {
         output::note(format_args!("line {line} column {column}: {reason}"));
     }
-    let more = (rejected + replaced).saturating_sub(errors.len().min(ERRORS_SHOWN) as u64);
-    if more > 0 {
-        output::note(format_args!("and {more} more"));
+    let unlisted_count =
+        (rejected + replaced).saturating_sub(errors.len().min(ERRORS_SHOWN) as u64);
+    if unlisted_count > 0 {
+        output::note(format_args!("and {unlisted_count} more"));
     }
 
     let mut summary =
@@ -252,61 +254,64 @@ pub async fn upload(
     let rejected = arguments.rejected.clone().or(default_rejected);
     send(
         client,
-        Sending {
+        FileUpload {
             path,
             source,
-            what: &arguments.bucket,
+            label: &arguments.bucket,
             plain: arguments.plain,
-            rejected,
-            job: None,
+            rejected_file: rejected,
+            restore_name: None,
         },
     )
     .await
 }
 
 /// Describes the upload of a file to a node.
-pub struct Sending<'f> {
+pub struct FileUpload<'f> {
     /// The path of the request, with its query.
     pub path: String,
     pub source: Source,
     /// The name of what is sent, which is shown beside the progress bar.
-    pub what: &'f str,
+    pub label: &'f str,
     /// Whether to hide the progress bar, because other output shares the terminal.
     pub plain: bool,
-    /// Where rows that are not stored are written.
-    pub rejected: Option<PathBuf>,
+    /// The file to which rejected rows are written.
+    pub rejected_file: Option<PathBuf>,
     /// The name of the restore whose progress is shown.
-    pub job: Option<String>,
+    pub restore_name: Option<String>,
 }
 
-/// Sends a file, shows how far the node is with it, and returns its report.
-pub async fn send(client: &Client, sending: Sending<'_>) -> Result<Value, Failure> {
+/// Sends a file, shows the node's progress, and returns the node's report.
+pub async fn send(client: &Client, file_upload: FileUpload<'_>) -> Result<Value, Failure> {
     let progress = TransferProgress::new(
-        sending.source.len,
-        &format!("sending {}", sending.what),
-        sending.plain,
+        file_upload.source.len,
+        &format!("sending {}", file_upload.label),
+        file_upload.plain,
     );
-    let job = sending.job.clone().map(|name| (name, progress.clone()));
+    let job = file_upload
+        .restore_name
+        .clone()
+        .map(|name| (name, progress.clone()));
     Box::pin(with_job_progress(
         client,
         job,
-        send_and_follow(client, sending, progress),
+        send_and_read_progress(client, file_upload, progress),
     ))
     .await
 }
 
-async fn send_and_follow(
+async fn send_and_read_progress(
     client: &Client,
-    sending: Sending<'_>,
+    file_upload: FileUpload<'_>,
     mut progress: TransferProgress,
 ) -> Result<Value, Failure> {
-    let Sending {
+    let FileUpload {
         path,
         source: Source { reader, len },
-        what,
-        rejected,
+        label: what,
+        rejected_file: rejected,
         ..
-    } = sending;
+    } = file_upload;
     let len_text = len.map(|len| len.to_string());
     let mut headers = vec![("accept", NDJSON)];
     headers.extend(len_text.as_deref().map(|len| ("content-length", len)));
@@ -322,15 +327,15 @@ async fn send_and_follow(
 
     let is_progress_stream =
         response.head.status.is_success() && response.header("content-type") == Some(NDJSON);
-    // A refusal comes as one problem document.
+    // If the node refuses the upload, it sends one JSON error instead of progress lines.
     let report = if is_progress_stream {
         progress.switch_to_rows(&format!("storing {what}"));
         let mut rejected = RejectedRows {
             file: rejected,
             rows: None,
         };
-        let report = follow(response, &mut progress, &mut rejected).await;
-        rejected.end();
+        let report = read_progress_until_report(response, &mut progress, &mut rejected).await;
+        rejected.finish();
         report
     } else {
         response.json().await
@@ -341,17 +346,17 @@ async fn send_and_follow(
 }
 
 /// Reads the progress lines of an import until its report arrives.
-async fn follow(
+async fn read_progress_until_report(
     mut response: NodeResponse,
     progress: &mut TransferProgress,
     rejected: &mut RejectedRows,
 ) -> Result<Value, Failure> {
-    let mut ready = Vec::new();
-    while let Some(piece) = response.read_chunk().await? {
-        ready.extend_from_slice(&piece);
-        while let Some(end) = ready.iter().position(|byte| *byte == b'\n') {
-            let rest = ready.split_off(end + 1);
-            let line = std::mem::replace(&mut ready, rest);
+    let mut buffer = Vec::new();
+    while let Some(chunk) = response.read_chunk().await? {
+        buffer.extend_from_slice(&chunk);
+        while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
+            let rest = buffer.split_off(end + 1);
+            let line = std::mem::replace(&mut buffer, rest);
 
             match output::parse(&line)? {
                 Line::Progress(ImportProgress::Progress { rows: 0, .. }) => {}
@@ -359,9 +364,9 @@ async fn follow(
                     progress.set_rows_done(done, rows)
                 }
                 Line::Progress(ImportProgress::Rejected { error, row }) => {
-                    rejected.note(&error, &row)
+                    rejected.write_row(&error, &row)
                 }
-                Line::Problem(problem) => return Err(client::refused(&problem)),
+                Line::Problem(problem) => return Err(client::failure_from_problem(&problem)),
                 Line::Report(report) => return Ok(report),
             }
         }
@@ -380,10 +385,11 @@ struct RejectedRows {
 }
 
 impl RejectedRows {
-    fn note(&mut self, error: &RowError, row: &str) {
+    fn write_row(&mut self, error: &RowError, row: &str) {
         let Some(file) = &self.file else { return };
-        // People open this file in a spreadsheet, which would evaluate such a cell as a formula.
-        let text = |cell: &str| {
+        // People open this file in a spreadsheet, which would evaluate a cell that starts with one
+        // of these characters as a formula.
+        let escape_formula = |cell: &str| {
             if cell.starts_with(['=', '+', '-', '@', '\t']) {
                 as_formula(cell)
             } else {
@@ -393,11 +399,11 @@ impl RejectedRows {
         let record = [
             error.line.to_string(),
             error.column.to_string(),
-            text(&error.reason),
-            text(row),
+            escape_formula(&error.reason),
+            escape_formula(row),
         ];
 
-        let written = match &mut self.rows {
+        let write_result = match &mut self.rows {
             Some(rows) => rows.write_record(record),
             None => Output::create(file, Privacy::Public)
                 .map_err(csv::Error::from)
@@ -410,7 +416,7 @@ impl RejectedRows {
                 }),
         };
 
-        if let Err(error) = written {
+        if let Err(error) = write_result {
             output::note(format_args!(
                 "rejected rows are not kept: {}: {error}",
                 file.display()
@@ -419,7 +425,7 @@ impl RejectedRows {
         }
     }
 
-    fn end(self) {
+    fn finish(self) {
         if let (Some(rows), Some(file)) = (self.rows, self.file) {
             match rows
                 .into_inner()
@@ -448,21 +454,22 @@ pub(crate) fn upload_body(
     tokio::task::spawn_blocking(move || {
         let mut chunk = vec![0; CHUNK_BYTES];
         loop {
-            let read = reader.read(&mut chunk);
-            let is_last = !matches!(read, Ok(1..));
-            let sent = match read {
+            let read_result = reader.read(&mut chunk);
+            let is_last = !matches!(read_result, Ok(1..));
+            let item = match read_result {
                 Ok(0) => return,
                 Ok(len) => {
-                    progress.sent(len);
+                    progress.add_bytes(len);
                     Ok(Bytes::copy_from_slice(chunk.get(..len).unwrap_or_default()))
                 }
                 Err(error) => {
-                    // The connection reports only that its body has failed.
+                    // Print the cause here, because the HTTP client only reports that the request
+                    // body failed.
                     output::note(format_args!("the file cannot be read to its end: {error}"));
                     Err(error)
                 }
             };
-            if sender.blocking_send(sent).is_err() || is_last {
+            if sender.blocking_send(item).is_err() || is_last {
                 return;
             }
         }
@@ -479,14 +486,14 @@ pub(crate) fn upload_body(
 pub(crate) struct TransferProgress {
     pub(crate) bar: ProgressBar,
     plain: bool,
-    what: String,
-    last_line: std::time::Instant,
-    /// Whether a clone of this value shows a text instead of the counts.
-    has_text: Arc<AtomicBool>,
+    label: String,
+    last_line_at: std::time::Instant,
+    /// Whether a status text has replaced the counts. All clones share this flag.
+    has_status_text: Arc<AtomicBool>,
 }
 
 impl TransferProgress {
-    pub(crate) fn new(len: Option<u64>, what: &str, plain: bool) -> Self {
+    pub(crate) fn new(len: Option<u64>, label: &str, plain: bool) -> Self {
         let bar = match len {
             Some(len) => ProgressBar::new(len),
             None => ProgressBar::no_length(),
@@ -498,7 +505,7 @@ impl TransferProgress {
         if let Ok(style) = ProgressStyle::with_template(style) {
             bar.set_style(style);
         }
-        bar.set_message(what.to_owned());
+        bar.set_message(label.to_owned());
         if plain {
             bar.set_draw_target(ProgressDrawTarget::hidden());
         }
@@ -506,27 +513,27 @@ impl TransferProgress {
         Self {
             bar,
             plain: plain || !output::is_terminal(),
-            what: what.to_owned(),
-            last_line: time::mono(),
-            has_text: Arc::default(),
+            label: label.to_owned(),
+            last_line_at: time::mono(),
+            has_status_text: Arc::default(),
         }
     }
 
-    pub(crate) fn sent(&mut self, len: usize) {
+    pub(crate) fn add_bytes(&mut self, len: usize) {
         self.bar.inc(len as u64);
-        if !self.has_text.load(Ordering::Relaxed) && self.is_due() {
+        if !self.has_status_text.load(Ordering::Relaxed) && self.is_line_due() {
             let rate = self.bar.per_sec() / 1024.0;
             output::note(format_args!(
                 "{}: {} bytes, {rate:.0} KiB/s",
-                self.what,
+                self.label,
                 self.bar.position()
             ));
         }
     }
 
     fn show_text(&mut self, text: String) {
-        self.has_text.store(true, Ordering::Relaxed);
-        if self.is_due() {
+        self.has_status_text.store(true, Ordering::Relaxed);
+        if self.is_line_due() {
             output::note(&text);
         }
         if let Ok(style) = ProgressStyle::with_template("{msg}") {
@@ -535,34 +542,34 @@ impl TransferProgress {
         self.bar.set_message(text);
     }
 
-    /// Whether it is time for a plain line.
-    fn is_due(&mut self) -> bool {
-        let is_due = self.plain && self.last_line.elapsed() >= PLAIN_EVERY;
-        if is_due {
-            self.last_line = time::mono();
+    /// Whether the next plain progress line is due. If so, the interval restarts.
+    fn is_line_due(&mut self) -> bool {
+        let is_line_due = self.plain && self.last_line_at.elapsed() >= PLAIN_LINE_INTERVAL;
+        if is_line_due {
+            self.last_line_at = time::mono();
         }
-        is_due
+        is_line_due
     }
 
     /// Resets the bar to count stored rows instead of sent bytes.
-    fn switch_to_rows(&mut self, what: &str) {
-        what.clone_into(&mut self.what);
+    fn switch_to_rows(&mut self, label: &str) {
+        label.clone_into(&mut self.label);
         self.bar.reset();
         if let Ok(style) =
             ProgressStyle::with_template("{msg} [{wide_bar}] {pos}/{len} rows {per_sec} {eta}")
         {
             self.bar.set_style(style);
         }
-        self.bar.set_message(what.to_owned());
+        self.bar.set_message(label.to_owned());
     }
 
     fn set_rows_done(&mut self, done: u64, rows: u64) {
         self.bar.set_length(rows);
         self.bar.set_position(done);
-        if !self.has_text.load(Ordering::Relaxed) && self.is_due() {
+        if !self.has_status_text.load(Ordering::Relaxed) && self.is_line_due() {
             output::note(format_args!(
                 "{}: {done} of {rows} rows, {:.0} a second",
-                self.what,
+                self.label,
                 self.bar.per_sec()
             ));
         }
@@ -575,24 +582,24 @@ fn export_format<'a>(
     file: &Path,
 ) -> Result<(FileFormat, Option<&'a str>), Failure> {
     let extension = compressed::inner_extension(file).unwrap_or_default();
-    let by_reader = arguments.reader.map(|_| FileFormat::Csv);
+    let format_for_reader = arguments.reader.map(|_| FileFormat::Csv);
     let format = arguments
         .format
-        .or(by_reader)
+        .or(format_for_reader)
         .or_else(|| format_by_extension(file))
         .unwrap_or(FileFormat::Ndjson);
 
     if arguments.format.is_none() {
         if UNSUPPORTED_EXTENSIONS
             .split(' ')
-            .any(|other| other == extension)
+            .any(|unsupported| unsupported == extension)
         {
             let advice = "name the file .csv (with --for spreadsheet for Excel or LibreOffice), .tsv or .ndjson";
-            let what = format!(
+            let message = format!(
                 "{}: Ringfort does not write .{extension}; {advice}",
                 file.display()
             );
-            return Err(Failure::usage(what));
+            return Err(Failure::usage(message));
         }
         if extension == "json" && format == FileFormat::Ndjson {
             output::note(
@@ -624,10 +631,10 @@ pub async fn export(client: &Client, arguments: &ExportArguments) -> Done {
         ],
     );
 
-    let compressor = compressed::named_by(file);
-    if let Some(other) = compressor.filter(|compressor| *compressor != "gzip") {
+    let compressor = compressed::format_from_extension(file);
+    if let Some(unsupported) = compressor.filter(|compressor| *compressor != "gzip") {
         let advice = format!(
-            "Ringfort does not write {other}; name the file .gz, or pipe the export into {other}"
+            "Ringfort does not write {unsupported}; name the file .gz, or pipe the export into {unsupported}"
         );
         return Err(Failure::usage(format!("{}: {advice}", file.display())));
     }
@@ -635,10 +642,10 @@ pub async fn export(client: &Client, arguments: &ExportArguments) -> Done {
     let what = &format!("exporting {}", arguments.bucket);
     receive(
         client,
-        Receiving {
+        FileDownload {
             path: &path,
             file,
-            what,
+            label: what,
             privacy: Privacy::Public,
             gzip: compressor.is_some(),
         },
@@ -647,59 +654,59 @@ pub async fn export(client: &Client, arguments: &ExportArguments) -> Done {
 }
 
 /// Describes the download of a file from a node.
-pub struct Receiving<'f> {
+pub struct FileDownload<'f> {
     /// The path of the request, with its query.
     pub path: &'f str,
     pub file: &'f Path,
-    /// The text beside the bar.
-    pub what: &'f str,
+    /// The text beside the progress bar.
+    pub label: &'f str,
     pub privacy: Privacy,
     /// Whether this command compresses the download with gzip.
     pub gzip: bool,
 }
 
 /// Downloads into a file, or to standard output.
-pub async fn receive(client: &Client, receiving: Receiving<'_>) -> Done {
-    let Receiving {
+pub async fn receive(client: &Client, file_download: FileDownload<'_>) -> Done {
+    let FileDownload {
         path,
         file,
-        what,
+        label: what,
         privacy,
         gzip,
-    } = receiving;
+    } = file_download;
     let is_stdout = user_file::is_stdout(file);
     let name = if is_stdout {
         "standard output".to_owned()
     } else {
         file.display().to_string()
     };
-    let failed = |error: io::Error| Failure::io(&name, &error);
+    let to_io_failure = |error: io::Error| Failure::io(&name, &error);
 
     // Open the file before sending the request, because opening a named pipe waits for its reader.
-    let mut destination = Output::create(file, privacy).map_err(failed)?;
+    let mut destination = Output::create(file, privacy).map_err(to_io_failure)?;
     let mut response = client.send_get(path).await?;
     if !response.head.status.is_success() {
         return response.bytes().await.map(drop);
     }
 
-    // An encoder that wrote to the file would end it when dropped, and a broken download would look
-    // complete.
+    // Compress into a buffer. An encoder that wrote directly to the file would add the gzip trailer
+    // when dropped, so an interrupted download would look complete.
     let mut encoder = gzip.then(|| GzEncoder::new(Vec::new(), Compression::default()));
     let mut progress = (!is_stdout).then(|| TransferProgress::new(None, what, false));
 
-    let attachment = response
+    let attachment_name = response
         .header("content-disposition")
         .and_then(|value| value.split('"').nth(1));
-    let job = attachment
+    let job = attachment_name
         .filter(|name| backup::time_of(name).is_some())
-        .map(|name| backup::plain_name(name).to_owned());
+        .map(|name| backup::without_encrypted_suffix(name).to_owned());
     let job = job.zip(progress.clone());
 
     let mut write = |bytes: &[u8]| {
         if let Some(progress) = &mut progress {
-            progress.sent(bytes.len());
+            progress.add_bytes(bytes.len());
         }
-        // `raw` escapes what a terminal would act on.
+        // `output::raw` escapes control characters that a terminal would interpret.
         if is_stdout {
             output::raw(bytes)
         } else {
@@ -707,7 +714,7 @@ pub async fn receive(client: &Client, receiving: Receiving<'_>) -> Done {
         }
     };
 
-    let broken = |failure: Failure| Failure {
+    let add_advice = |failure: Failure| Failure {
         message: format!(
             "{}; `ringfort status` or `ringfort logs` names the cause",
             failure.message
@@ -715,24 +722,24 @@ pub async fn receive(client: &Client, receiving: Receiving<'_>) -> Done {
         ..failure
     };
     let copy = async {
-        while let Some(piece) = response.read_chunk().await.map_err(broken)? {
-            let written = match &mut encoder {
+        while let Some(chunk) = response.read_chunk().await.map_err(add_advice)? {
+            let write_result = match &mut encoder {
                 Some(encoder) => encoder
-                    .write_all(&piece)
+                    .write_all(&chunk)
                     .and_then(|()| write(&std::mem::take(encoder.get_mut()))),
-                None => write(&piece),
+                None => write(&chunk),
             };
-            written.map_err(failed)?;
+            write_result.map_err(to_io_failure)?;
         }
         Ok::<(), Failure>(())
     };
     Box::pin(with_job_progress(client, job, copy)).await?;
 
     if let Some(encoder) = encoder {
-        let trailer = encoder.finish().map_err(failed)?;
-        write(&trailer).map_err(failed)?;
+        let trailer = encoder.finish().map_err(to_io_failure)?;
+        write(&trailer).map_err(to_io_failure)?;
     }
-    destination.finish().map_err(failed)?;
+    destination.finish().map_err(to_io_failure)?;
 
     if let Some(TransferProgress { bar, .. }) = progress {
         bar.finish_and_clear();

@@ -1,5 +1,6 @@
-//! Decides which HTTPS servers a client trusts: those of the authorities in a file or, on first
-//! contact, of the one authority with a known fingerprint. Verification cannot be turned off.
+//! Decides which HTTPS servers the client trusts. A server's certificate must come from a
+//! certificate authority in a PEM file or, on first contact, from the authority with a known
+//! fingerprint. Verification cannot be turned off.
 
 use std::io;
 use std::path::Path;
@@ -17,7 +18,7 @@ use ringfort_base::codec;
 use ringfort_base::exit::Exit;
 use ringfort_net::tls::verify;
 
-/// The size limit for a file of authorities. The whole list of a Linux distribution is 220 KiB.
+/// The size limit for a file of authorities. The CA bundle of a Linux distribution is 220 KiB.
 const AUTHORITIES_BYTES_MAX: usize = 1024 * 1024;
 
 /// The length of a SHA-256 digest.
@@ -29,27 +30,29 @@ pub struct Trust {
     /// The TLS configuration that performs the check.
     pub config: Arc<ClientConfig>,
     /// Names the trusted authority in error messages, such as `the authority in ca.pem`.
-    pub whom: String,
+    pub authority_description: String,
 }
 
 impl Trust {
     /// Trusts the authorities in a PEM file.
     pub fn file(path: &Path) -> Result<Self, Failure> {
         let text = secret::read_text(path, AUTHORITIES_BYTES_MAX)?;
-        let bad = |reason: String| {
+        let bad_file_error = |reason: String| {
             Failure::bad_data(format!("{}: {reason}; nothing was sent", path.display()))
         };
 
         let mut roots = RootCertStore::empty();
         for certificate in CertificateDer::pem_slice_iter(text.as_bytes()) {
             let certificate =
-                certificate.map_err(|error| bad(format!("is not PEM text: {error}")))?;
+                certificate.map_err(|error| bad_file_error(format!("is not PEM text: {error}")))?;
             roots.add(certificate).map_err(|error| {
-                bad(format!("holds a certificate that cannot be used: {error}"))
+                bad_file_error(format!("holds a certificate that cannot be used: {error}"))
             })?;
         }
         if roots.is_empty() {
-            return Err(bad("holds no certificate in PEM form".to_owned()));
+            return Err(bad_file_error(
+                "holds no certificate in PEM form".to_owned(),
+            ));
         }
 
         let config = builder()?
@@ -57,7 +60,7 @@ impl Trust {
             .with_no_client_auth();
         Ok(Self {
             config: with_http1(config),
-            whom: format!("the authority in {}", path.display()),
+            authority_description: format!("the authority in {}", path.display()),
         })
     }
 
@@ -65,15 +68,15 @@ impl Trust {
     /// chain.
     pub fn fingerprint(text: &str) -> Result<Self, Failure> {
         let fingerprint = parse(text).ok_or_else(|| {
-            let form =
+            let advice =
                 "write the 64 digits that `ringfort ca --fingerprint` prints on the node's machine";
             Failure::usage(format!(
-                "`{text}` is not a fingerprint: {form}; nothing was sent"
+                "`{text}` is not a fingerprint: {advice}; nothing was sent"
             ))
         })?;
 
-        let pinned = verify::servers_by(move |presented_chain| {
-            let roots = Arc::new(presented_chain.authority(fingerprint)?);
+        let pinned_verifier = verify::server_verifier(move |presented_chain| {
+            let roots = Arc::new(presented_chain.pinned_root_store(fingerprint)?);
             let verifier =
                 WebPkiServerVerifier::builder_with_provider(roots, ringfort_net::tls::provider())
                     .build();
@@ -89,11 +92,11 @@ impl Trust {
 
         let config = builder()?
             .dangerous()
-            .with_custom_certificate_verifier(pinned)
+            .with_custom_certificate_verifier(pinned_verifier)
             .with_no_client_auth();
         Ok(Self {
             config: with_http1(config),
-            whom: "the authority with that fingerprint".to_owned(),
+            authority_description: "the authority with that fingerprint".to_owned(),
         })
     }
 }
@@ -122,12 +125,14 @@ pub fn parse(text: &str) -> Option<[u8; DIGEST_BYTES]> {
 }
 
 /// Explains to the user why a TLS handshake failed.
-pub fn explain(error: &io::Error, host: &str, whom: &str) -> String {
+pub fn explain(error: &io::Error, host: &str, authority_description: &str) -> String {
     let inner = error
         .get_ref()
         .and_then(|inner| inner.downcast_ref::<Error>());
     match inner {
-        Some(Error::InvalidCertificate(reason)) => explain_certificate(reason, host, whom),
+        Some(Error::InvalidCertificate(reason)) => {
+            explain_certificate(reason, host, authority_description)
+        }
         Some(Error::InvalidMessage(_)) => {
             "what answers there does not speak HTTPS; is it http://?".to_owned()
         }
@@ -136,14 +141,18 @@ pub fn explain(error: &io::Error, host: &str, whom: &str) -> String {
     }
 }
 
-fn explain_certificate(reason: &CertificateError, host: &str, whom: &str) -> String {
-    let unknown = [
+fn explain_certificate(
+    reason: &CertificateError,
+    host: &str,
+    authority_description: &str,
+) -> String {
+    let untrusted_issuer_errors = [
         CertificateError::UnknownIssuer,
         CertificateError::BadSignature,
     ];
-    if unknown.contains(reason) {
+    if untrusted_issuer_errors.contains(reason) {
         return format!(
-            "its certificate does not come from {whom}: it belongs to another machine, the cluster uses another authority (see `ringfort ca status` there), or somebody intercepts the \
+            "its certificate does not come from {authority_description}: it belongs to another machine, the cluster uses another authority (see `ringfort ca status` there), or somebody intercepts the \
                         connection"
         );
     }
@@ -164,23 +173,23 @@ mod tests {
     use super::parse;
 
     #[test]
-    fn a_fingerprint_is_understood_however_it_was_copied() {
+    fn fingerprint_parsing_ignores_prefix_separators_and_case() {
         let digits = "0123456789abcdef".repeat(4);
         let expected = parse(&digits).unwrap();
         assert_eq!(expected[..3], [0x01, 0x23, 0x45]);
-        let grouped: Vec<String> = digits
+        let digit_pairs: Vec<String> = digits
             .as_bytes()
             .chunks(2)
-            .map(|two| String::from_utf8(two.to_vec()).unwrap())
+            .map(|pair| String::from_utf8(pair.to_vec()).unwrap())
             .collect();
         for form in [
             format!("sha256:{digits}"),
-            grouped.join(":").to_uppercase(),
-            format!(" SHA256:{} ", grouped.join(" ")),
+            digit_pairs.join(":").to_uppercase(),
+            format!(" SHA256:{} ", digit_pairs.join(" ")),
         ] {
             assert_eq!(parse(&form), Some(expected), "{form}");
         }
-        for bad in [
+        for invalid in [
             "",
             "sha256:",
             &digits[1..],
@@ -189,7 +198,7 @@ mod tests {
             &"+1".repeat(32),
             &"é".repeat(32),
         ] {
-            assert_eq!(parse(bad), None, "{bad}");
+            assert_eq!(parse(invalid), None, "{invalid}");
         }
     }
 }

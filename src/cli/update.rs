@@ -12,7 +12,7 @@ use crate::client::Client;
 use crate::output;
 use crate::output::{Done, Failure, read};
 use crate::place::RunArguments;
-use crate::table::{print_fields, text};
+use crate::table::{print_fields, text_or_empty};
 use ringfort_admin::update::view::{MachineState, RolloutState};
 use ringfort_admin::update::view::{RolloutView, UpdateView};
 use ringfort_api::cluster::Members;
@@ -26,15 +26,16 @@ use ringfort_runtime::worker;
 
 /// How often the progress of a rollout is polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How many polls in a row may fail. Some do, because the polled machine restarts too.
+/// How many polls in a row may fail. Some failures are expected, because the polled machine
+/// restarts too.
 const FAILED_POLLS_MAX: u32 = 120;
 
-/// `ringfort update …`.
+/// The subcommands of `ringfort update`.
 #[derive(Subcommand, Debug)]
 pub enum UpdateCommand {
     /// Update all machines, one after the other
     Apply {
-        /// The signed file (`-` reads standard input), or the address of a vendor's list of
+        /// The signed release file (`-` reads standard input), or the address of a vendor's list of
         /// releases [default: the list that `update_url` names]
         #[arg(value_name = "FILE|URL")]
         from: Option<PathBuf>,
@@ -45,21 +46,22 @@ pub enum UpdateCommand {
         #[arg(long)]
         pre_releases: bool,
     },
-    /// Which release runs where, and how the last update stands
+    /// Show each machine's release, and the state of the last update
     #[command(visible_alias = "show")]
     Status,
-    /// Let no further machine restart
+    /// Pause the update, so that no further machine restarts
     Pause,
-    /// Go on, and try again where a machine failed
+    /// Continue the update, and retry it on any machine where it failed
     Resume,
-    /// Drop a release that was checked in the console, but not begun
+    /// Cancel an update that was previewed in the console but has not begun
     Cancel,
-    /// Bring the release back that ran before, on all machines
+    /// Return all machines to the previous release
     Rollback,
-    /// Close the way back; it closes by itself after seven days
+    /// Finalize the update, which makes a rollback impossible; this happens automatically after
+    /// seven days
     Finish,
-    /// Use this release's formats now, instead of at the first use of a new feature; older programs
-    /// are then refused
+    /// Switch to this release's data formats now, instead of at the first use of a new feature;
+    /// older releases are then refused
     Raise,
 }
 
@@ -91,14 +93,14 @@ pub async fn update(client: &Client, command: Option<&UpdateCommand>, as_json: b
     if should_follow {
         follow_to_end(client, view, as_json).await
     } else {
-        output::answer(&view, as_json, show)
+        output::print_response(&view, as_json, print_update)
     }
 }
 
 /// Prints each step of an update that has begun, and its result.
 pub(crate) async fn follow_to_end(client: &Client, view: Value, as_json: bool) -> Done {
     let view = follow(client, view).await?;
-    output::answer(&view, as_json, show)?;
+    output::print_response(&view, as_json, print_update)?;
 
     if read::<UpdateView>(&view)?
         .update
@@ -130,18 +132,23 @@ async fn roll_back(client: &Client) -> Result<Value, Failure> {
         ..
     }) = update
     {
-        let again =
-            text(way_back.map(|way_back| format!("; run this again to go back to {way_back}")));
+        let rollback_hint = text_or_empty(
+            way_back.map(|way_back| format!("; run this again to go back to {way_back}")),
+        );
         output::note(format_args!(
-            "this cancels the update to {release}, which has not begun{again}"
+            "this cancels the update to {release}, which has not begun{rollback_hint}"
         ));
     }
 
     send_action(client, "rollback").await
 }
 
-async fn apply(client: &Client, from: Option<&Path>, channel: Channel) -> Result<Value, Failure> {
-    let Some(from) = from else {
+async fn apply(
+    client: &Client,
+    location: Option<&Path>,
+    channel: Channel,
+) -> Result<Value, Failure> {
+    let Some(location) = location else {
         return send_action(
             client,
             if channel == Channel::Stable {
@@ -153,12 +160,14 @@ async fn apply(client: &Client, from: Option<&Path>, channel: Channel) -> Result
         .await;
     };
 
-    let bytes = match from
+    let bytes = match location
         .to_str()
-        .filter(|from| ringfort_base::address::is_http(from))
+        .filter(|location| ringfort_base::address::is_http(location))
     {
         Some(url) => download(url.to_owned(), channel).await?,
-        None => user_file::read(from).map_err(|error| Failure::io(from.display(), &error))?,
+        None => {
+            user_file::read(location).map_err(|error| Failure::io(location.display(), &error))?
+        }
     };
 
     client
@@ -180,7 +189,7 @@ async fn download(url: String, channel: Channel) -> Result<Vec<u8>, Failure> {
     };
 
     let fetched = worker::block("downloading the release", move || {
-        let failed = NodeError::io("storing the release");
+        let to_io_error = NodeError::io("storing the release");
         let fetched = vendor
             .fetch_newest_release("", channel, None)
             .map_err(|error| NodeError::Unsuitable(error.to_string()))?;
@@ -189,7 +198,7 @@ async fn download(url: String, channel: Channel) -> Result<Vec<u8>, Failure> {
             return Ok(None);
         };
         let mut bytes = Vec::new();
-        file.read_to_end(&mut bytes).map_err(failed)?;
+        file.read_to_end(&mut bytes).map_err(to_io_error)?;
         Ok(Some(bytes))
     });
 
@@ -206,7 +215,7 @@ async fn download(url: String, channel: Channel) -> Result<Vec<u8>, Failure> {
 
 /// Prints each step of an update, and what it waits for, until the update is over.
 async fn follow(client: &Client, mut view: Value) -> Result<Value, Failure> {
-    let mut printed = Vec::new();
+    let mut printed_lines = Vec::new();
     let mut failed_polls = 0;
     while let Some(update) = read::<UpdateView>(&view)?
         .update
@@ -216,26 +225,26 @@ async fn follow(client: &Client, mut view: Value) -> Result<Value, Failure> {
             .machines
             .iter()
             .map(|machine| format!("{}: {}", machine.name, machine.state));
-        // A restart is already printed as a step, so the wait for it is not.
-        let restarts = update
+        // A restart is already printed as a step, so no "waiting for" line is added for it.
+        let is_any_restarting = update
             .machines
             .iter()
             .any(|machine| machine.state == MachineState::Restarting);
-        let waits_for = if restarts {
+        let waits_for = if is_any_restarting {
             None
         } else {
             update.waits_for.as_ref()
         };
-        for line in steps.chain(waits_for.map(|what| format!("waiting for {what}"))) {
-            if !printed.contains(&line) {
+        for line in steps.chain(waits_for.map(|awaited| format!("waiting for {awaited}"))) {
+            if !printed_lines.contains(&line) {
                 output::note(&line);
-                printed.push(line);
+                printed_lines.push(line);
             }
         }
 
-        if let Some(down) = left_out_of_rollback(client, &update).await {
+        if let Some(down_machines) = left_out_of_rollback(client, &update).await {
             output::note(format_args!(
-                "the rollback is done, except on {down}; a machine that is down follows when it returns"
+                "the rollback is done, except on {down_machines}; a machine that is down follows when it returns"
             ));
             break;
         }
@@ -250,7 +259,7 @@ async fn follow(client: &Client, mut view: Value) -> Result<Value, Failure> {
     Ok(view)
 }
 
-/// Returns the names of the machines that are down, once all others have rolled back.
+/// Returns the names of the machines that have not rolled back, if all of them are down.
 async fn left_out_of_rollback(client: &Client, update: &RolloutView) -> Option<String> {
     if !update.is_rollback {
         return None;
@@ -262,16 +271,19 @@ async fn left_out_of_rollback(client: &Client, update: &RolloutView) -> Option<S
             .iter()
             .any(|it| it.name == *name && matches!(it.state, Liveness::Down | Liveness::Gone))
     };
-    let left: Vec<&str> = update
+    let pending_machines: Vec<&str> = update
         .machines
         .iter()
         .filter(|it| it.state != MachineState::Updated)
         .map(|it| &*it.name)
         .collect();
-    left.iter().all(is_down).then(|| left.join(", "))
+    pending_machines
+        .iter()
+        .all(is_down)
+        .then(|| pending_machines.join(", "))
 }
 
-fn show(
+fn print_update(
     UpdateView {
         release,
         update,
@@ -286,7 +298,7 @@ fn show(
         ));
     };
 
-    let what = if update.is_rollback {
+    let action = if update.is_rollback {
         "Rollback"
     } else {
         "Update"
@@ -300,7 +312,7 @@ fn show(
         machines,
         ..
     } = update;
-    output::line(format_args!("{what} from {before} to {release}: {state}"));
+    output::line(format_args!("{action} from {before} to {release}: {state}"));
 
     if is_preview {
         return output::line(
@@ -312,13 +324,13 @@ fn show(
             "The way back to {before} is open until `ringfort update finish`."
         ));
     }
-    if let Some(what) = waits_for
+    if let Some(awaited) = waits_for
         && state == RolloutState::Running
     {
-        output::line(format_args!("It waits for {what}."));
+        output::line(format_args!("It waits for {awaited}."));
     }
 
-    let head = [
+    let headings = [
         "MACHINE",
         "RELEASE",
         "STATE",
@@ -326,7 +338,7 @@ fn show(
         "FAILED REQUESTS",
         "REASON",
     ];
-    print_fields(machines, &head, |machine| {
+    print_fields(machines, &headings, |machine| {
         (
             machine.name,
             machine.release,

@@ -15,15 +15,15 @@ use ringfort_features::watch::event::ChangeEvent;
 /// A stream counts as lost after three missed heartbeats.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// `ringfort watch`.
+/// The arguments of `ringfort watch`.
 #[derive(Args, Debug)]
 pub struct WatchArguments {
     /// The bucket
     bucket: String,
-    /// Only keys that begin so
+    /// Only keys with this prefix
     #[arg(long, default_value = "")]
     prefix: String,
-    /// Print each value of up to 64 KiB too
+    /// Also print each value, if it has at most 64 KiB
     #[arg(long)]
     values: bool,
 }
@@ -55,19 +55,19 @@ pub async fn watch(mut client: Client, arguments: &WatchArguments, as_json: bool
         match event.name.as_str() {
             "beat" => {}
             "end" => match reconnect_to_other_node(&client, &event.data, &path).await {
-                Some(moved) => (client, stream) = moved,
+                Some(new_connection) => (client, stream) = new_connection,
                 None => stream.reopen(&client, &path).await?,
             },
-            _ if output::raw(line(&event, as_json).as_bytes()).is_err() => return Ok(()),
+            _ if output::raw(format_event(&event, as_json).as_bytes()).is_err() => return Ok(()),
             _ => {}
         }
     }
 }
 
-/// Opens a stream at one of the machines that an `end` event names.
+/// Opens a stream at one of the machines that an `end_event` event names.
 async fn reconnect_to_other_node(
     client: &Client,
-    end: &Value,
+    end_event: &Value,
     path: &str,
 ) -> Option<(Client, EventStream)> {
     // A client of the control socket has no token, so no other machine would accept it.
@@ -75,23 +75,23 @@ async fn reconnect_to_other_node(
         return None;
     }
 
-    let urls = end.get("nodes")?.as_array()?;
-    for other in urls
+    let urls = end_event.get("nodes")?.as_array()?;
+    for other_client in urls
         .iter()
         .filter_map(|url| Target::parse(url.as_str()?).ok())
-        .map(|target| client.at(target))
+        .map(|target| client.with_target(target))
     {
-        if let Ok(stream) = EventStream::open(&other, path, "").await {
-            return Some((other, stream));
+        if let Ok(stream) = EventStream::open(&other_client, path, "").await {
+            return Some((other_client, stream));
         }
     }
     None
 }
 
-fn line(Event { name, data }: &Event, as_json: bool) -> String {
-    if as_json && let Some(mut members) = data.as_object().cloned() {
-        members.insert("event".to_owned(), name.as_str().into());
-        return format!("{}\n", Value::Object(members));
+fn format_event(Event { name, data }: &Event, as_json: bool) -> String {
+    if as_json && let Some(mut json_fields) = data.as_object().cloned() {
+        json_fields.insert("event".to_owned(), name.as_str().into());
+        return format!("{}\n", Value::Object(json_fields));
     }
 
     let change = match ChangeEvent::deserialize(data) {
@@ -100,7 +100,7 @@ fn line(Event { name, data }: &Event, as_json: bool) -> String {
     };
 
     let verb = if change.deleted { "deleted" } else { "changed" };
-    // Keys and texts are quoted, so that an event is one line whatever they contain.
+    // Keys and text values are quoted as JSON, so that each event stays on one line.
     let [key, text] = [
         change.key.or(change.key_b64.as_deref()),
         change.text.or(change.value_b64.as_deref()),
@@ -112,6 +112,6 @@ fn line(Event { name, data }: &Event, as_json: bool) -> String {
             .map_or("null".to_owned(), |json| json.to_string())
     });
 
-    let shown = key.into_iter().chain(text.or(json));
-    shown.fold(verb.to_owned(), |line, member| format!("{line} {member}")) + "\n"
+    let fields = key.into_iter().chain(text.or(json));
+    fields.fold(verb.to_owned(), |line, field| format!("{line} {field}")) + "\n"
 }

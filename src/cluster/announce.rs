@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use crate::members::Membership;
-use ringfort_base::limits::{NODE_ADDRESSES_MAX, REPORT_AGAIN};
+use ringfort_base::limits::{NODE_ADDRESSES_MAX, REPORT_RETRY_DELAY};
 use ringfort_base::release;
 use ringfort_base::tick;
 use ringfort_control::consensus::Consensus as _;
@@ -14,9 +14,9 @@ use ringfort_proto::control::members::{Announcement, ClusterChange, LayoutCommit
 use ringfort_proto::message::Notice;
 use ringfort_runtime::error::NodeError;
 
-/// Where other nodes reach this one.
+/// The addresses at which other nodes can reach this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Reached {
+pub enum AdvertisedAddresses {
     /// The node is reached at the addresses that the operator configured, or at its only listening
     /// address. The list is empty if the node does not listen.
     At(Vec<String>),
@@ -24,14 +24,15 @@ pub enum Reached {
     Anywhere { port: u16 },
 }
 
-impl Reached {
-    /// Returns the addresses as `host:port`. The list is empty if this machine currently has none
-    /// that other nodes could use.
-    pub fn addresses(&self, shared: &[IpAddr]) -> Vec<String> {
+impl AdvertisedAddresses {
+    /// Returns the addresses as `host:port`. The list is empty if this machine currently has no
+    /// address that other nodes could use. `shared_ips` are left out, because any node of the
+    /// cluster may hold them.
+    pub fn addresses(&self, shared_ips: &[IpAddr]) -> Vec<String> {
         match self {
             Self::At(addresses) => addresses.clone(),
             Self::Anywhere { port } => {
-                let ips = interfaces::announced(shared)
+                let ips = interfaces::announced(shared_ips)
                     .into_iter()
                     .filter(|ip| !ip.is_loopback());
 
@@ -48,15 +49,15 @@ impl Reached {
 /// The settings that a node announces.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Declaration {
-    pub reached: Reached,
-    /// The addresses that `reached` returned most recently.
+    pub reached: AdvertisedAddresses,
+    /// The most recent result of `reached.addresses()`.
     pub addresses: Vec<String>,
     /// The node's zone. `None` keeps the zone in the control state.
     pub zone: Option<String>,
     /// The node's weight. `None` keeps the weight in the control state.
     pub weight: Option<u32>,
-    /// A cluster-wide setting. It is proposed once per start, so if nodes disagree, the last one to
-    /// start wins.
+    /// Whether layout plans are committed automatically. This cluster-wide setting is proposed once
+    /// per start, so if nodes disagree, the last one to start wins.
     pub layout_commit: Option<LayoutCommit>,
 }
 
@@ -67,43 +68,43 @@ impl Membership {
         self.record_announced_addresses(&declaration);
 
         loop {
-            if declaration.refresh_addresses(&self.addresses.shared()) {
+            if declaration.refresh_addresses(&self.addresses.floating_ips()) {
                 tracing::info!(addresses = ?declaration.addresses, "this machine has other addresses now; it announces them to the other nodes");
                 self.record_announced_addresses(&declaration);
             }
 
             self.notify_one_way_peers(&declaration);
-            let proposed = self.propose_changes(&mut declaration).await;
-            if let Err(error) = &proposed {
+            let proposal_result = self.propose_changes(&mut declaration).await;
+            if let Err(error) = &proposal_result {
                 tracing::debug!(%error, "this node could not announce itself yet");
                 self.broadcast_addresses(&declaration);
             }
 
             let wait_for_next_attempt = async {
-                if proposed.is_err() {
-                    tokio::time::sleep(REPORT_AGAIN).await;
+                if proposal_result.is_err() {
+                    tokio::time::sleep(REPORT_RETRY_DELAY).await;
                     return true;
                 }
 
-                let deadline = tick::next(REPORT_AGAIN).deadline();
+                let deadline = tick::next(REPORT_RETRY_DELAY).deadline();
                 match tokio::time::timeout_at(deadline, index_changes.changed()).await {
                     Ok(changed) => changed.is_ok(),
                     Err(_elapsed) => true,
                 }
             };
             tokio::select! {
-                () = self.stopping.begun() => return,
+                () = self.stopping.wait_until_begun() => return,
                 keep_running = wait_for_next_attempt => if !keep_running { return },
             }
         }
     }
 
-    /// Proposes each change separately, so that a refused one does not block the others.
+    /// Proposes each change separately, so that a refused change does not block the others.
     async fn propose_changes(&self, declaration: &mut Declaration) -> Result<(), NodeError> {
         let mut result = Ok(());
         for change in self.pending_changes(declaration) {
-            let proposed = self.control.group.propose(Command::Cluster(change)).await;
-            match proposed.map_err(NodeError::from) {
+            let proposal_result = self.control.group.propose(Command::Cluster(change)).await;
+            match proposal_result.map_err(NodeError::from) {
                 Ok(_) => {}
                 Err(error @ (NodeError::Control(_) | NodeError::NotFound { .. })) => {
                     tracing::warn!(%error, "the cluster does not take what the configuration says of this node");
@@ -119,8 +120,8 @@ impl Membership {
     }
 
     /// Sends this node's addresses to all members while its announcement is pending. The leader may
-    /// have moved too, and any member that is still at its old address can give each of the two the
-    /// address of the other.
+    /// have moved too, and any member that is still at its old address can then pass the new
+    /// addresses between this node and the leader.
     fn broadcast_addresses(&self, declaration: &Declaration) {
         let is_pending = self
             .pending_changes(declaration)
@@ -130,7 +131,7 @@ impl Membership {
             return;
         }
 
-        let me = self.cluster.who.node;
+        let me = self.cluster.identity.node;
         let notice = Notice::IAmHere {
             addresses: declaration.addresses.clone(),
         };
@@ -141,15 +142,16 @@ impl Membership {
         }
     }
 
-    /// Sends this node's addresses to the peers that do not connect back. Such a peer dials another
-    /// address, perhaps that of a temporary copy of this node. The control state arrives over those
-    /// connections, so nothing else would correct the address.
+    /// Sends this node's addresses to the peers that accept its connections but open none to it.
+    /// Such a peer dials a wrong address, perhaps that of a temporary copy of this node. Control
+    /// state updates arrive over the missing connections, so nothing else would correct the
+    /// address.
     fn notify_one_way_peers(&self, declaration: &Declaration) {
         let notice = Notice::IAmHere {
             addresses: declaration.addresses.clone(),
         };
 
-        for node in self.reach.one_way() {
+        for node in self.link_monitor.one_way_peers() {
             self.cluster.send_notice(node, &notice);
         }
     }
@@ -170,11 +172,11 @@ impl Membership {
     pub(crate) fn former_addresses(&self) -> Vec<String> {
         let state = self.control.state();
         let current = self.announced_addresses();
-        let known = state
-            .member(self.cluster.who.node)
+        let stored_addresses = state
+            .member(self.cluster.identity.node)
             .map(|member| member.addresses.clone())
             .unwrap_or_default();
-        known
+        stored_addresses
             .into_iter()
             .filter(|address| !current.is_empty() && !current.contains(address))
             .collect()
@@ -183,9 +185,9 @@ impl Membership {
     /// The changes that would bring the control state in line with `declaration`.
     fn pending_changes(&self, declaration: &Declaration) -> Vec<ClusterChange> {
         let state = self.control.state();
-        let who = &self.cluster.who;
-        let node = who.node;
-        let Some(known) = state.member(node) else {
+        let identity = &self.cluster.identity;
+        let node = identity.node;
+        let Some(member) = state.member(node) else {
             return Vec::new();
         };
 
@@ -197,8 +199,8 @@ impl Membership {
             ..
         } = declaration.clone();
         let release = release::own().to_owned();
-        let url = self.addresses.first_to_open().or_else(|| known.url.clone());
-        let name = (known.name != who.name).then(|| who.name.clone());
+        let url = self.addresses.display_url().or_else(|| member.url.clone());
+        let name = (member.name != identity.name).then(|| identity.name.clone());
         let announcement = Announcement {
             addresses,
             url,
@@ -207,12 +209,12 @@ impl Membership {
         };
 
         let mut changes = Vec::new();
-        if !is_already_announced(known, &announcement) {
+        if !is_already_announced(member, &announcement) {
             changes.push(ClusterChange::Announce { node, announcement });
         }
 
-        let zone = zone.filter(|zone| known.zone != *zone);
-        let weight = weight.filter(|weight| known.weight != *weight);
+        let zone = zone.filter(|zone| member.zone != *zone);
+        let weight = weight.filter(|weight| member.weight != *weight);
         if zone.is_some() || weight.is_some() {
             changes.push(ClusterChange::Alter { node, zone, weight });
         }
@@ -227,10 +229,10 @@ impl Membership {
 }
 
 impl Declaration {
-    /// Refreshes the addresses and returns whether they changed. If the machine has none at the
-    /// moment, the old ones stay.
-    fn refresh_addresses(&mut self, shared: &[IpAddr]) -> bool {
-        let current = self.reached.addresses(shared);
+    /// Refreshes the addresses and returns whether they changed. If the machine currently has no
+    /// address, the previous addresses are kept.
+    fn refresh_addresses(&mut self, shared_ips: &[IpAddr]) -> bool {
+        let current = self.reached.addresses(shared_ips);
         let has_changed = !current.is_empty() && current != self.addresses;
         if has_changed {
             self.addresses = current;
@@ -239,13 +241,13 @@ impl Declaration {
     }
 }
 
-fn is_already_announced(known: &Member, announcement: &Announcement) -> bool {
-    let same_name = announcement
+fn is_already_announced(member: &Member, announcement: &Announcement) -> bool {
+    let has_same_name = announcement
         .name
         .as_ref()
-        .is_none_or(|name| *name == known.name);
-    known.addresses == announcement.addresses
-        && known.release == announcement.release
-        && known.url == announcement.url
-        && same_name
+        .is_none_or(|name| *name == member.name);
+    member.addresses == announcement.addresses
+        && member.release == announcement.release
+        && member.url == announcement.url
+        && has_same_name
 }

@@ -12,8 +12,8 @@ use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::cluster::purge::sweep::Lane;
 
-/// Failures raise the alarm after this time. A restart of a peer causes failures for less than a
-/// minute.
+/// A job raises the alarm once it has failed continuously for this long. A peer's restart causes
+/// failures for less than a minute.
 const ALARM_AFTER: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -23,7 +23,7 @@ pub(crate) enum CleanupJob {
     Purge(PartitionId, Lane),
 }
 
-/// The times of each job's first and last failure since its last success, on the steady clock.
+/// The times of each job's first and last failure since its last success, on the monotonic clock.
 #[derive(Default)]
 pub(crate) struct CleanupFailures(Mutex<BTreeMap<CleanupJob, Range<SteadyTime>>>);
 
@@ -42,7 +42,7 @@ impl CleanupFailures {
             .0
             .lock()
             .iter()
-            .find(|(_, failed)| failed.end.since(failed.start) >= ALARM_AFTER)?
+            .find(|(_, failure_span)| failure_span.end.since(failure_span.start) >= ALARM_AFTER)?
             .0;
 
         let check_disk = "Check the disk. The machine's log has the details.";
@@ -74,19 +74,19 @@ mod tests {
     fn only_uninterrupted_failures_of_one_job_raise_the_alarm() {
         let failures = CleanupFailures::default();
         let is_raised = || failures.finding(Subject::Node(NodeId(1))).is_some();
-        let [first, second] =
+        let [first_job, second_job] =
             [1, 2].map(|partition| CleanupJob::Purge(PartitionId(partition), Lane::Deleted));
 
-        failures.record(first, SteadyTime::ZERO);
-        failures.record(second, SteadyTime::ZERO + ALARM_AFTER);
-        failures.clear(second);
+        failures.record(first_job, SteadyTime::ZERO);
+        failures.record(second_job, SteadyTime::ZERO + ALARM_AFTER);
+        failures.clear(second_job);
         assert!(!is_raised());
 
-        failures.record(first, SteadyTime::ZERO + ALARM_AFTER);
+        failures.record(first_job, SteadyTime::ZERO + ALARM_AFTER);
         assert!(is_raised());
 
-        failures.clear(first);
-        failures.record(first, SteadyTime::ZERO + 2 * ALARM_AFTER);
+        failures.clear(first_job);
+        failures.record(first_job, SteadyTime::ZERO + 2 * ALARM_AFTER);
         assert!(!is_raised());
     }
 }

@@ -1,16 +1,19 @@
-//! Checks that this node still has all writes that it acknowledged, and refills them if not (ADR
-//! 23). One task drives `proto::cluster::durability` for as long as the process runs.
+//! Checks that this node still has all writes that it acknowledged, and if not, refills them:
+//! copies them back from the other owners (ADR 23). For the check, a starting node compares its
+//! data journal and its control (Raft) journal with the positions that its peers last saw. Until
+//! then a journal is unverified ("in doubt"). One task drives `proto::cluster::durability` for as
+//! long as the process runs.
 //!
 //! Invariants:
-//! - A node in doubt is not [serving](Cluster::is_serving). It does not ack, answer reads, mint,
-//!   vote or report journal positions.
-//! - The node always answers what it remembers of its peers, so nodes that start together do not
-//!   wait for each other.
-//! - A loss is on disk from before the refill until its end, so a killed node resumes.
-//! - The node durably clears its marks of merged partitions before it reports the loss to the
+//! - An unverified node is not [serving](Cluster::is_serving). It does not acknowledge writes,
+//!   create versions of keys, answer reads, vote or report journal positions.
+//! - The node always answers a peer's query for that peer's last seen positions, so nodes that
+//!   start together do not wait for each other.
+//! - A loss is recorded on disk until the refill ends, so a killed node resumes the refill.
+//! - The node durably clears its record of merged partitions before it reports the loss to the
 //!   layout. The layout records the loss before the first partition is merged. All partitions are
 //!   durably merged before the node serves.
-//! - The journal gets a new number before the node reports its position again.
+//! - After a refill, the journal gets a new id before the node reports its position again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +35,7 @@ use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker::{Wake, Worker};
 use ringfort_runtime::{Runtime, worker};
-use ringfort_store::data_dir::unless_disk_is_full;
+use ringfort_store::data_dir::ignore_disk_full;
 use ringfort_store::identity::Identity;
 use ringfort_store::memory::{DurabilityState, JournalState};
 use ringfort_store::partition::open::DiskStore;
@@ -41,34 +44,37 @@ use tokio::sync::Notify;
 
 mod checker;
 
-/// How long a starting node waits for all peers to answer before a majority is enough. It exceeds
-/// the longest redial wait.
-const DOUBT_TIMEOUT: Duration = Duration::from_secs(3);
-/// The interval between checks while the node is in doubt or refilling.
+/// How long a starting node waits for all peers to answer before it accepts the answers of a
+/// majority. This exceeds the longest delay between reconnection attempts.
+const ALL_PEERS_TIMEOUT: Duration = Duration::from_secs(3);
+/// The interval between checks while a journal is unverified or being refilled.
 const DURABILITY_TICK: Duration = Duration::from_millis(100);
 /// How often the peers' journal positions are saved, if they changed. That costs one small file and
-/// a sync that no request waits for. A shorter rollback goes unnoticed if every node that saw more
-/// rolls back too.
+/// a sync that no request waits for. A peer's loss of writes from within this interval goes
+/// unnoticed if every node that saw those writes loses its unsaved positions too.
 const SAVE_POSITIONS_EVERY: Duration = Duration::from_secs(1);
 
-/// The durable positions of both journals when this process started, or when the first run with the
-/// same doubt did.
+/// The durable positions of both journals when this process started. If an earlier run ended before
+/// a journal was verified, its starting position is used instead.
 #[derive(Debug, Clone, Copy)]
-pub struct Opened {
+pub struct StartPositions {
+    /// The incarnation number of this run. Each start has a higher one.
     pub start: u64,
+    /// The last durable commit group of the data journal.
     pub data: u64,
+    /// The last durable commit group of the control journal.
     pub control: u64,
-    pub others_vote: bool,
+    pub has_other_voters: bool,
 }
 
-/// The checks that are still open, for the data journal and for the control journal.
+/// The unfinished checks of the data journal and the control journal.
 #[derive(Default)]
-struct Doubts {
+struct PendingChecks {
     data: Option<JournalCheck>,
     control: Option<JournalCheck>,
 }
 
-/// The state of a node whose data is in doubt or lost.
+/// The state of a node whose data is unverified or lost.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LossView {
     /// The cause of the loss. It is `None` while the node still waits for its peers' responses.
@@ -76,53 +82,61 @@ pub struct LossView {
     /// The number of partitions that are refilled so far.
     pub merged: usize,
     pub partitions: usize,
-    /// The refill cannot end until an operator accepts a loss.
+    /// Whether the refill cannot finish until an operator accepts that writes may be lost.
     pub is_blocked: bool,
 }
 
-fn reach(own: JournalState, opened: u64, group: u64) -> Reach {
+fn journal_position(journal_state: JournalState, opened: u64, group: u64) -> Reach {
     Reach {
-        journal: own.journal,
-        opened,
-        group,
+        journal_id: journal_state.journal_id,
+        group_at_start: opened,
+        last_group: group,
     }
 }
 
-/// Tracks whether this node still has all that it acknowledged.
+/// Tracks whether this node still has all writes that it acknowledged.
 pub struct Durability {
     cluster: Arc<Cluster>,
     control: Arc<Control>,
     store: Arc<DiskStore>,
-    opened: Mutex<Opened>,
-    doubts: Mutex<Doubts>,
+    opened: Mutex<StartPositions>,
+    pending_checks: Mutex<PendingChecks>,
     wakeup: Notify,
     /// The refill's progress at the last check: merged and total partitions.
     refill_progress: Mutex<(usize, usize)>,
     /// The layout version under which this refill has dropped the keys that the node does not own.
-    pruned_at: Mutex<Option<u64>>,
+    pruned_layout_version: Mutex<Option<u64>>,
 }
 
 impl Durability {
-    /// Decides which journals are in doubt, and records that on disk. The data journal is in doubt
-    /// only if other nodes share this node's data, and the control journal only if other nodes
-    /// vote.
-    pub fn open(runtime: &Runtime, opened: Opened, identity: &Identity) -> std::io::Result<Self> {
+    /// Decides which journals must be verified, and records that on disk. The data journal is
+    /// checked only if other nodes hold replicas of this node's data, and the control journal only
+    /// if the control group has other voters.
+    pub fn open(
+        runtime: &Runtime,
+        opened: StartPositions,
+        identity: &Identity,
+    ) -> std::io::Result<Self> {
         let cluster = &runtime.cluster;
         let state = runtime.control.state();
-        let memory = &cluster.memory;
+        let memory = &cluster.durability;
 
-        let shares_data = !state.layout.shares_with(identity.node).is_empty();
+        let shares_data = !state.layout.co_owners_of(identity.node).is_empty();
         // A node that has just joined has not acked anything yet.
-        let checks_data = identity.born && shares_data && memory.read(|known| known.loss.is_none());
-        let checks_control = opened.others_vote && memory.read(|known| !known.pledge_broken);
+        let must_check_data =
+            identity.is_initialized && shares_data && memory.read(|saved| saved.loss.is_none());
+        let must_check_control =
+            opened.has_other_voters && memory.read(|saved| !saved.has_lost_raft_state);
 
-        let recorded = memory.change(|known| {
-            known.data.doubt = checks_data.then(|| known.data.doubt.unwrap_or(opened.data));
-            known.control.doubt =
-                checks_control.then(|| known.control.doubt.unwrap_or(opened.control));
+        let save_result = memory.change(|saved| {
+            saved.data.unconfirmed_group =
+                must_check_data.then(|| saved.data.unconfirmed_group.unwrap_or(opened.data));
+            saved.control.unconfirmed_group = must_check_control
+                .then(|| saved.control.unconfirmed_group.unwrap_or(opened.control));
         });
-        // On a full disk the change holds in memory, and is written as soon as there is room.
-        unless_disk_is_full(recorded)?;
+        // If the disk is full, the change still applies in memory, and is written once there is
+        // space.
+        ignore_disk_full(save_result)?;
 
         let DurabilityState {
             data,
@@ -130,142 +144,158 @@ impl Durability {
             loss,
             ..
         } = memory.read(DurabilityState::clone);
-        let opened = Opened {
-            data: data.doubt.unwrap_or(opened.data),
-            control: control.doubt.unwrap_or(opened.control),
+        let opened = StartPositions {
+            data: data.unconfirmed_group.unwrap_or(opened.data),
+            control: control.unconfirmed_group.unwrap_or(opened.control),
             ..opened
         };
 
-        let deadline = SteadyTime::now() + DOUBT_TIMEOUT;
-        let doubt = |own: JournalState, opened| {
-            JournalCheck::new(reach(own, opened, opened), deadline.as_millis())
+        let deadline = SteadyTime::now() + ALL_PEERS_TIMEOUT;
+        let new_check = |journal_state: JournalState, opened| {
+            JournalCheck::new(
+                journal_position(journal_state, opened, opened),
+                deadline.as_millis(),
+            )
         };
-        cluster.set_whole(!checks_data && loss.is_none());
+        cluster.set_has_all_acknowledged_data(!must_check_data && loss.is_none());
         Ok(Self {
             cluster: runtime.cluster.clone(),
             control: runtime.control.clone(),
             store: runtime.store.clone(),
             opened: Mutex::new(opened),
-            doubts: Mutex::new(Doubts {
-                data: checks_data.then(|| doubt(data, opened.data)),
-                control: checks_control.then(|| doubt(control, opened.control)),
+            pending_checks: Mutex::new(PendingChecks {
+                data: must_check_data.then(|| new_check(data, opened.data)),
+                control: must_check_control.then(|| new_check(control, opened.control)),
             }),
             wakeup: Notify::new(),
             refill_progress: Mutex::default(),
-            pruned_at: Mutex::default(),
+            pruned_layout_version: Mutex::default(),
         })
     }
 
     /// The journal positions that this node reports to its peers.
     pub fn durable_positions(&self) -> Option<DurablePositions> {
-        // Read the positions first. What becomes durable afterwards is in a later report.
+        // Read the positions first. Writes that become durable afterwards are covered by a later
+        // report.
         let data = self.store.journal().durable_group();
         let control = self.control.group.durable_group();
 
-        // A journal that has caught up keeps its old id for a moment. It is left out meanwhile,
-        // because peers would treat a report under that id as a new loss.
-        let (own_data, own_control) = self.cluster.memory.read(|known| {
+        // A journal that has caught up after a loss briefly keeps its old id. Its position is
+        // omitted meanwhile, because peers would treat a report under that id as a new loss.
+        let (own_data, own_control) = self.cluster.durability.read(|saved| {
             (
-                known.loss.is_none().then_some(known.data),
-                (!known.pledge_broken).then_some(known.control),
+                saved.loss.is_none().then_some(saved.data),
+                (!saved.has_lost_raft_state).then_some(saved.control),
             )
         });
 
         let opened = *self.opened.lock();
-        let certain_of_control = self.doubts.lock().control.is_none()
-            && self.control.group.vote_guard() == VoteGuard::Kept;
+        let is_control_verified = self.pending_checks.lock().control.is_none()
+            && self.control.group.vote_guard() == VoteGuard::Unrestricted;
 
         let data = match own_data {
-            Some(own) if self.cluster.is_whole() => Some(reach(own, opened.data, data)),
+            Some(journal_state) if self.cluster.has_all_acknowledged_data() => {
+                Some(journal_position(journal_state, opened.data, data))
+            }
             _ => None,
         };
         let control = match own_control {
-            Some(own) if certain_of_control => Some(reach(own, opened.control, control)),
+            Some(journal_state) if is_control_verified => {
+                Some(journal_position(journal_state, opened.control, control))
+            }
             _ => None,
         };
         Some(DurablePositions {
-            start: opened.start,
+            incarnation: opened.start,
             data,
             control,
         })
     }
 
-    /// Responds with the journal positions that this node remembers of `node`.
-    pub fn remembered(&self, node: NodeId) -> Response {
-        Response::Remembered(self.cluster.memory.read(|known| known.others.of(node)))
+    /// Responds with the last journal positions that `node` has reported to this node.
+    pub fn last_seen_positions(&self, node: NodeId) -> Response {
+        Response::LastSeenPositions(
+            self.cluster
+                .durability
+                .read(|saved| saved.peer_positions.positions_of(node)),
+        )
     }
 
-    /// Handles the notice of a peer that remembers higher journal positions than this run started
-    /// with. That peer was unreachable during the check at the start.
-    pub fn handle_loss_notice(&self, from: NodeId, remembered: Remembered) {
+    /// Handles a peer's notice that it has seen higher journal positions of this node than this run
+    /// started with. That peer was unreachable during the startup check.
+    pub fn handle_loss_notice(&self, from: NodeId, last_seen: Remembered) {
         let opened = *self.opened.lock();
         let (data, control) = self
             .cluster
-            .memory
-            .read(|known| (known.data, known.control));
+            .durability
+            .read(|saved| (saved.data, saved.control));
 
-        let find_gap = |claimed: Option<ClaimedReach>, own: JournalState, opened_at| {
-            let claimed = claimed?;
-            if claimed.start < opened.start && claimed.reach.journal == own.journal {
-                reach(own, opened_at, opened_at).misses(&claimed.reach)
-            } else {
-                None
-            }
-        };
+        let find_gap =
+            |claimed: Option<ClaimedReach>, journal_state: JournalState, start_position| {
+                let claimed = claimed?;
+                if claimed.incarnation < opened.start
+                    && claimed.reach.journal_id == journal_state.journal_id
+                {
+                    journal_position(journal_state, start_position, start_position)
+                        .find_gap(&claimed.reach)
+                } else {
+                    None
+                }
+            };
 
-        let mut doubts = self.doubts.lock();
-        if let Some(gap) = find_gap(remembered.data, data, opened.data) {
+        let mut pending_checks = self.pending_checks.lock();
+        if let Some(gap) = find_gap(last_seen.data, data, opened.data) {
             tracing::error!(%from, gap = gap.describe(), "the journal is not what it was");
-            self.cluster.set_whole(false);
-            doubts.data = Some(doubt_with_gap(
+            self.cluster.set_has_all_acknowledged_data(false);
+            pending_checks.data = Some(check_with_gap(
                 gap,
                 from,
-                reach(data, opened.data, opened.data),
+                journal_position(data, opened.data, opened.data),
             ));
         }
-        if let Some(gap) = find_gap(remembered.control, control, opened.control) {
+        if let Some(gap) = find_gap(last_seen.control, control, opened.control) {
             tracing::error!(%from, gap = gap.describe(), "the control journal is not what it was");
-            self.control.group.set_vote_guard(VoteGuard::Asking);
-            doubts.control = Some(doubt_with_gap(
+            self.control.group.set_vote_guard(VoteGuard::Checking);
+            pending_checks.control = Some(check_with_gap(
                 gap,
                 from,
-                reach(control, opened.control, opened.control),
+                journal_position(control, opened.control, opened.control),
             ));
         }
 
-        drop(doubts);
+        drop(pending_checks);
         self.wakeup.notify_one();
     }
 
-    /// Whether this node must merge its partitions again.
+    /// Whether this node is copying its partitions back from the other owners after a loss.
     pub(crate) fn is_refilling(&self) -> bool {
-        !self.cluster.is_whole()
+        !self.cluster.has_all_acknowledged_data()
             && self
                 .cluster
-                .memory
-                .read(|known| known.loss.as_ref().is_some_and(|loss| loss.begun))
+                .durability
+                .read(|saved| saved.loss.as_ref().is_some_and(|loss| loss.is_refill_begun))
     }
 
-    /// Whether the refill has dropped the unowned keys under this view's layout.
+    /// Whether the refill has dropped the keys that this node does not own in this view's layout.
     pub(crate) fn is_pruned(&self, view: &View) -> bool {
-        *self.pruned_at.lock() == Some(view.state.layout.version)
+        *self.pruned_layout_version.lock() == Some(view.state.layout.version)
     }
 
     pub(crate) fn set_pruned(&self, view: &View) {
-        *self.pruned_at.lock() = Some(view.state.layout.version);
+        *self.pruned_layout_version.lock() = Some(view.state.layout.version);
     }
 
-    /// Returns the state of the check or refill, or `None` unless this node's data is in doubt or
+    /// Returns the state of the check or refill, or `None` unless this node's data is unverified or
     /// lost.
     pub fn loss(&self) -> Option<LossView> {
-        if self.cluster.is_whole() {
+        if self.cluster.has_all_acknowledged_data() {
             return None;
         }
 
         let why = self
             .cluster
-            .memory
-            .read(|known| known.loss.as_ref().map(|loss| loss.why.clone()));
+            .durability
+            .read(|saved| saved.loss.as_ref().map(|loss| loss.description.clone()));
         let (merged, partitions) = *self.refill_progress.lock();
 
         let view = self.control.view();
@@ -282,9 +312,10 @@ impl Durability {
         })
     }
 
-    /// Returns the sources for refilling a partition, or `None` if this node does not own it.
-    pub(crate) fn refill_of(&self, view: &View, assignment: &Assignment) -> Option<Sources> {
-        let me = self.cluster.who.node;
+    /// Returns the replicas from which to refill a partition, or `None` if this node does not own
+    /// the partition.
+    pub(crate) fn refill_sources(&self, view: &View, assignment: &Assignment) -> Option<Sources> {
+        let me = self.cluster.identity.node;
         if !assignment.lists().any(|list| list.owners.contains(&me)) {
             return None;
         }
@@ -294,23 +325,27 @@ impl Durability {
         {
             return Some(sources);
         }
-        Some(assignment.refill(me, &view.state.numbers()))
+        Some(assignment.refill_sources(me, &view.state.numbers()))
     }
 
+    /// Returns the remaining replicas of a partition if they are too few for a complete refill.
     pub(crate) fn partial_refill(&self, view: &View, assignment: &Assignment) -> Option<Sources> {
         let state = &view.state;
         let is_member = |node| state.member(node).is_some();
-        assignment.partial_refill(self.cluster.who.node, &state.numbers(), is_member, |node| {
-            state.layout.is_lost(node)
-        })
+        assignment.partial_refill(
+            self.cluster.identity.node,
+            &state.numbers(),
+            is_member,
+            |node| state.layout.is_lost(node),
+        )
     }
 
     /// Whether an operator has accepted the loss, by `doctor --accept-loss` on this node or by
     /// `remove --accept-loss` of another owner.
     fn is_loss_accepted(&self, view: &View, assignment: &Assignment) -> bool {
-        self.cluster.memory.is_loss_accepted()
+        self.cluster.durability.is_loss_accepted()
             || assignment
-                .now
+                .current
                 .owners
                 .iter()
                 .any(|owner| view.state.gone.contains(owner))
@@ -319,7 +354,9 @@ impl Durability {
     async fn save_peer_positions(self: &Arc<Self>) {
         let state = self.control.state();
         if let Err(error) = self
-            .change_memory(move |known| known.others.keep(|node| !state.is_gone(node)))
+            .update_saved_state(move |saved| {
+                saved.peer_positions.retain(|node| !state.is_gone(node))
+            })
             .await
         {
             tracing::warn!(%error, "the peers' journal positions could not be saved");
@@ -328,46 +365,52 @@ impl Durability {
     }
 
     /// Records that the peers have confirmed one of the journals.
-    async fn end_doubt(
+    async fn mark_verified(
         self: &Arc<Self>,
         journal: fn(&mut DurabilityState) -> &mut JournalState,
     ) -> Result<(), NodeError> {
         match self
-            .change_memory(move |known| journal(known).doubt = None)
+            .update_saved_state(move |saved| journal(saved).unconfirmed_group = None)
             .await
         {
             Err(NodeError::Io { doing, source }) => {
-                unless_disk_is_full(Err(source)).map_err(NodeError::io(doing))
+                ignore_disk_full(Err(source)).map_err(NodeError::io(doing))
             }
-            recorded => recorded,
+            save_result => save_result,
         }
     }
 
-    async fn change_memory(
+    async fn update_saved_state(
         self: &Arc<Self>,
         change: impl FnOnce(&mut DurabilityState) + Send + 'static,
     ) -> Result<(), NodeError> {
         let this = self.clone();
         worker::block("saving the journal positions", move || {
-            let changed = this.cluster.memory.change(change);
-            changed.map_err(NodeError::io("saving the journal positions"))
+            let save_result = this.cluster.durability.change(change);
+            save_result.map_err(NodeError::io("saving the journal positions"))
         })
         .await
     }
 }
 
-/// Builds a doubt in which the peer `from` has already reported the gap.
-fn doubt_with_gap(gap: Gap, from: NodeId, reach: Reach) -> JournalCheck {
+/// Builds a check in which the peer `from` has already reported `gap`.
+fn check_with_gap(gap: Gap, from: NodeId, reach: Reach) -> JournalCheck {
     let group = match gap {
-        Gap::WentBack { from, .. } | Gap::Another { from } => from,
+        Gap::RolledBack { from, .. } | Gap::DifferentJournal { from } => from,
     };
 
-    let mut doubt = JournalCheck::new(reach, 0);
-    doubt.record_report(from, Some(&Reach { group, ..reach }));
-    doubt
+    let mut check = JournalCheck::new(reach, 0);
+    check.record_report(
+        from,
+        Some(&Reach {
+            last_group: group,
+            ..reach
+        }),
+    );
+    check
 }
 
-/// Resolves doubts, refills lost data and saves the peers' positions.
+/// Verifies the journals, refills lost data and saves the peers' journal positions.
 impl Worker<Option<(DurabilityChecker, Instant)>> for Durability {
     const NAME: &str = "durability";
 
@@ -384,7 +427,7 @@ impl Worker<Option<(DurabilityChecker, Instant)>> for Durability {
             self.save_peer_positions().await;
         }
 
-        if checker.is_at_rest() {
+        if checker.is_idle() {
             Wake::Tick(SAVE_POSITIONS_EVERY)
         } else {
             Wake::Tick(DURABILITY_TICK)

@@ -1,6 +1,6 @@
-//! Reaches members that have moved, at addresses that the caller supplies. This stores nothing and
-//! needs no majority. Once a majority is connected, each member announces its own address
-//! (`cluster::announce`).
+//! Reconnects to members whose addresses have changed, at addresses that the caller supplies. This
+//! stores nothing and needs no quorum. Once a majority is connected, each member announces its own
+//! address (`cluster::announce`).
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -14,8 +14,8 @@ use ringfort_proto::cluster::address::is_address;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 
-/// The default peer port, used if neither the address nor this node has one.
-const PORT: u16 = 7400;
+/// The default peer port, used if an address has no port and this node announces none.
+const DEFAULT_PEER_PORT: u16 = 7400;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct FoundView {
@@ -42,11 +42,11 @@ impl Membership {
             .and_then(|address| address.rsplit_once(':')?.1.parse().ok());
         let targets: Vec<String> = addresses
             .iter()
-            .map(|address| with_port(address, own_port.unwrap_or(PORT)))
+            .map(|address| with_port(address, own_port.unwrap_or(DEFAULT_PEER_PORT)))
             .collect();
-        if let Some(bad) = targets.iter().find(|target| !is_address(target)) {
+        if let Some(invalid_target) = targets.iter().find(|target| !is_address(target)) {
             return Err(NodeError::Unsuitable(format!(
-                "`{bad}` is not HOST or HOST:PORT"
+                "`{invalid_target}` is not HOST or HOST:PORT"
             )));
         }
 
@@ -64,7 +64,7 @@ impl Membership {
         let identified =
             guest::identify(&address, self.authority.now().sha256, PEER_DIAL_TIMEOUT).await;
         let node = match identified {
-            Ok(node) if node == self.cluster.who.node => {
+            Ok(node) if node == self.cluster.identity.node => {
                 return not_found("this node itself is there".to_owned());
             }
             Ok(node) => node,
@@ -73,10 +73,7 @@ impl Membership {
 
         let state = self.control.state();
         let Some(member) = state.member(node) else {
-            return not_found(format!(
-                "machine {there} is there, which is no member",
-                there = node
-            ));
+            return not_found(format!("machine {node} is there, which is no member"));
         };
 
         self.cluster.add_address(node, address.clone());

@@ -1,6 +1,7 @@
-//! Keeps this node's data in step with the layout. It adopts each layout, pulls new partitions,
-//! reports progress, drops partitions that it no longer owns, and delivers hints. One task does
-//! this and spawns the long jobs.
+//! Keeps this node's data consistent with the layout, which assigns partitions to nodes. It adopts
+//! each layout version, pulls the partitions that the node gains, reports progress to the control
+//! group, drops the partitions that the node loses, and delivers hints (keys that other owners
+//! missed). One task does this and spawns the long jobs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use crate::cleanup::{CleanupFailures, CleanupJob};
 use crate::durability::Durability;
 use crate::handoff::pull::{PullLimiter, PullTask, Transfer};
 use ringfort_base::id::{NodeId, PartitionId};
-use ringfort_base::limits::REPORT_AGAIN;
+use ringfort_base::limits::REPORT_RETRY_DELAY;
 use ringfort_control::consensus::Consensus as _;
 use ringfort_kv::Keys;
 use ringfort_kv::replica::Replica;
@@ -47,22 +48,22 @@ pub mod removal;
 
 /// How often partitions, reports and hints are checked while the control state does not change.
 const RING_TICK: Duration = Duration::from_millis(250);
-/// The wait after dropping partitions failed. The usual causes, a full disk or a damaged object, do
-/// not end at once.
+/// The retry delay after a failure to drop partitions. The usual causes, a full disk or a damaged
+/// object, do not go away quickly.
 const DROP_RETRY_AFTER: Duration = Duration::from_secs(5);
 /// Handoff counts as stalled if no partition arrives for this time plus ten times the average time
 /// per partition.
 const STALLED_AFTER: Duration = Duration::from_secs(30);
-/// The longest pause of handoff, which covers a weekend. It is limited because a forgotten pause
-/// leaves the cluster degraded.
+/// The longest time for which an operator may pause handoff. It covers a weekend, and is limited
+/// because a forgotten pause leaves the cluster degraded.
 const HANDOFF_PAUSE_MAX: Duration = Duration::from_secs(72 * 3600);
 
 /// This node's progress in pulling its new partitions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct PullProgress {
-    /// The number of partitions that this node still has to merge.
+    /// The number of partitions that this node still has to pull.
     pub partitions: usize,
-    /// Bytes of objects received since the start.
+    /// Bytes of objects received since this process started.
     pub bytes: u64,
     /// The estimated time left, at the rate so far. It is `None` until a partition is merged, and
     /// while handoff is stalled.
@@ -73,17 +74,20 @@ pub struct PullProgress {
 #[derive(Debug, Default)]
 pub struct PullRate {
     /// The start of the measurement, and the partitions left at that time.
-    since: Option<(Instant, usize)>,
+    baseline: Option<(Instant, usize)>,
     remaining: usize,
     changed_at: Option<Instant>,
 }
 
 impl PullRate {
     pub fn record(&mut self, remaining: usize, now: Instant) {
-        self.since = match self.since {
+        self.baseline = match self.baseline {
             _ if remaining == 0 => None,
-            Some((since, all)) if remaining <= self.remaining => Some((since, all)),
-            // This is the first count or the count rose, so a new plan with an unknown rate begins.
+            Some((began_at, initial_count)) if remaining <= self.remaining => {
+                Some((began_at, initial_count))
+            }
+            // The count is the first one, or has risen because of a new plan. Start a new
+            // measurement.
             Some(_) | None => Some((now, remaining)),
         };
 
@@ -93,19 +97,19 @@ impl PullRate {
     }
 
     pub fn eta(&self, now: Instant) -> Option<Duration> {
-        let (since, all) = self.since?;
-        let done = u32::try_from(all.saturating_sub(self.remaining)).ok()?;
-        if done == 0 {
+        let (began_at, initial_count) = self.baseline?;
+        let done_count = u32::try_from(initial_count.saturating_sub(self.remaining)).ok()?;
+        if done_count == 0 {
             return None;
         }
-        let each = now.saturating_duration_since(since) / done;
+        let time_per_partition = now.saturating_duration_since(began_at) / done_count;
 
-        let is_stalled =
-            now.saturating_duration_since(self.changed_at?) > STALLED_AFTER + each * 10;
+        let is_stalled = now.saturating_duration_since(self.changed_at?)
+            > STALLED_AFTER + time_per_partition * 10;
         if is_stalled {
             return None;
         }
-        Some(each * u32::try_from(self.remaining).ok()?)
+        Some(time_per_partition * u32::try_from(self.remaining).ok()?)
     }
 }
 
@@ -113,28 +117,30 @@ impl PullRate {
 #[derive(Default)]
 pub struct HandoffDriver {
     pulls: BTreeMap<PartitionId, PullTask>,
-    /// Partitions that this node is known to have held. For a new list it pulls only the
-    /// differences, even if that list became current before this node reported.
-    held: BTreeSet<PartitionId>,
-    /// The inputs of the last tick that found nothing to pull: the view's index, whether this node
-    /// was refilling, and its synced partitions.
-    nothing_to_pull: Option<(u64, bool, BTreeMap<PartitionId, u64>)>,
+    /// Partitions of which this node has had data. When their owner list changes, the node pulls
+    /// only the differences, even if the new list took effect before the node reported its
+    /// progress.
+    held_partitions: BTreeSet<PartitionId>,
+    /// The inputs of the last tick that found nothing to pull: the control state's log index,
+    /// whether this node was refilling, and its synced partitions.
+    last_idle_inputs: Option<(u64, bool, BTreeMap<PartitionId, u64>)>,
     limiter: Arc<PullLimiter>,
     /// The task that drops unowned keys before a refill.
-    pruning: Option<JoinHandle<()>>,
+    prune_task: Option<JoinHandle<()>>,
     hint_deliveries: BTreeMap<NodeId, JoinHandle<()>>,
     report: Option<JoinHandle<()>>,
     reported_at: Option<Instant>,
-    /// The layout version and the number of unsynced owners for which all unowned partitions were
-    /// dropped. A transition can end before its last owner is synced, and that owner's report
-    /// changes no version.
-    dropped_at: Option<(u64, usize)>,
+    /// The layout version and the number of unsynced owners at the last complete drop of unowned
+    /// partitions. The version alone is not enough: a transition can end before its last owner is
+    /// synced, and that owner's report does not change the version.
+    dropped_for: Option<(u64, usize)>,
     /// The task that drops unowned partitions. On success it returns the layout version and the
     /// number of unsynced owners that it started with, so that later changes are checked again.
-    dropping: Option<JoinHandle<Option<(u64, usize)>>>,
-    /// The layout version for which the actor was already renewed. In that version this node mints
-    /// nothing for the keys that it drops.
-    renewed_for: Arc<Mutex<Option<u64>>>,
+    drop_task: Option<JoinHandle<Option<(u64, usize)>>>,
+    /// The layout version for which this node has already switched to a new actor (its writer id in
+    /// version vectors). Once per version is enough, because in that version the node creates no
+    /// writes for the keys that it drops.
+    actor_renewed_for: Arc<Mutex<Option<u64>>>,
 }
 
 /// Moves partitions to and from this node.
@@ -144,22 +150,22 @@ pub struct Handoff {
     control: Arc<Control>,
     stopping: Stopping,
     store: Arc<DiskStore>,
-    keys: Keys,
+    kv: Keys,
     replica: Arc<Replica>,
     durability: Arc<Durability>,
-    /// Bytes of objects received since the start.
+    /// Bytes of objects received since this process started.
     received_bytes: AtomicU64,
     pull_rate: Mutex<PullRate>,
     pub(crate) cleanup_failures: CleanupFailures,
-    /// Merged partitions that are not yet in the marks, each with the version of its owner list and
-    /// its purged stamp.
-    merged: Mutex<Vec<(PartitionId, u64, Option<Stamp>)>>,
+    /// Merged partitions that are not yet recorded on disk, each with the layout version of its
+    /// owner list and the highest timestamp of its purged tombstones.
+    unsaved_merges: Mutex<Vec<(PartitionId, u64, Option<Stamp>)>>,
 }
 
 impl Handoff {
     pub fn new(
         runtime: &Runtime,
-        keys: Keys,
+        kv: Keys,
         replica: Arc<Replica>,
         durability: Arc<Durability>,
     ) -> Self {
@@ -169,19 +175,19 @@ impl Handoff {
             control: runtime.control.clone(),
             stopping: runtime.stopping.clone(),
             store: runtime.store.clone(),
-            keys,
+            kv,
             replica,
             durability,
             received_bytes: AtomicU64::default(),
             pull_rate: Mutex::default(),
             cleanup_failures: CleanupFailures::default(),
-            merged: Mutex::default(),
+            unsaved_merges: Mutex::default(),
         }
     }
 
     pub fn progress(&self) -> PullProgress {
         let view = self.control.view();
-        let me = self.cluster.who.node;
+        let me = self.cluster.identity.node;
         let numbers = view.state.numbers();
         let partitions = view
             .state
@@ -200,7 +206,7 @@ impl Handoff {
 
     /// Returns the pause in force, if any. Each node decides by its own clock whether the pause has
     /// expired.
-    pub fn pause(&self) -> Option<Pause> {
+    pub fn current_pause(&self) -> Option<Pause> {
         self.control
             .state()
             .pause
@@ -245,18 +251,18 @@ impl Handoff {
     /// Saves new hints, and drops those for nodes that have left.
     async fn save_hints(&self) {
         let must_save = self.cluster.hints.has_unsaved() && !self.store.is_short_of_space();
-        let mut gone = self.cluster.hints.nodes();
-        gone.retain(|node| {
+        let mut departed_nodes = self.cluster.hints.nodes();
+        departed_nodes.retain(|node| {
             self.cluster.is_serving() && self.control.state().member(*node).is_none()
         });
-        if !must_save && gone.is_empty() {
+        if !must_save && departed_nodes.is_empty() {
             return;
         }
 
         let cluster = Arc::clone(&self.cluster);
         let saved = worker::block("saving hints", move || {
-            for node in gone {
-                cluster.hints.forget(node);
+            for node in departed_nodes {
+                cluster.hints.remove_node(node);
             }
             if must_save {
                 cluster.hints.save();
@@ -278,7 +284,7 @@ impl HandoffDriver {
 
         if !handoff.cluster.is_serving() {
             if handoff.durability.is_refilling()
-                && view.state.layout.is_lost(handoff.cluster.who.node)
+                && view.state.layout.is_lost(handoff.cluster.identity.node)
             {
                 self.refill(handoff, &view);
             }
@@ -291,11 +297,12 @@ impl HandoffDriver {
         self.deliver_hints(handoff, &view);
     }
 
-    /// Drops unowned keys, and then pulls. A pull under a newer layout must wait, or its keys could
-    /// be dropped too.
+    /// Advances a refill after data loss: drops the keys that this node does not own, and then
+    /// pulls. No pull starts while a drop is running, because a drop under an older layout could
+    /// remove the pulled keys.
     fn refill(&mut self, handoff: &Arc<Handoff>, view: &Arc<View>) {
         if self
-            .pruning
+            .prune_task
             .as_ref()
             .is_some_and(|task| !task.is_finished())
         {
@@ -307,7 +314,7 @@ impl HandoffDriver {
 
         let handoff = handoff.clone();
         let view = Arc::clone(view);
-        self.pruning = Some(worker::spawn("giving up partitions", async move {
+        self.prune_task = Some(worker::spawn("giving up partitions", async move {
             match anew::drop_unowned(&handoff, &view).await {
                 Ok(()) => handoff.durability.set_pruned(&view),
                 Err(error) => {
@@ -321,52 +328,59 @@ impl HandoffDriver {
     /// Starts a pull for each partition that this node is to own, and cancels the pulls that are no
     /// longer needed.
     fn pull(&mut self, handoff: &Arc<Handoff>, view: &Arc<View>) {
-        self.limiter.pause(handoff.pause().is_some());
+        self.limiter.set_paused(handoff.current_pause().is_some());
         let numbers = view.state.numbers();
-        let me = handoff.cluster.who.node;
+        let me = handoff.cluster.identity.node;
         let is_refilling = handoff.durability.is_refilling();
 
         // If the last tick found nothing to pull and these inputs are the same, the scan below is
         // skipped. Other inputs matter only while there is something to pull.
-        if let Some((index, was_refilling, synced)) = &self.nothing_to_pull
+        if let Some((index, was_refilling, synced)) = &self.last_idle_inputs
             && (*index, *was_refilling) == (view.index, is_refilling)
-            && handoff.cluster.marks.read(|marks| marks.synced == *synced)
+            && handoff
+                .cluster
+                .ring_state
+                .read(|marks| marks.synced == *synced)
         {
             return handoff.pull_rate.lock().record(0, time::mono());
         }
 
-        let synced = handoff.cluster.marks.read(|marks| marks.synced.clone());
+        let synced = handoff
+            .cluster
+            .ring_state
+            .read(|marks| marks.synced.clone());
         let mut remaining = 0;
         for (partition, assignment) in view.state.layout.assignments() {
-            let since = synced.get(&partition).copied().unwrap_or(0);
-            if assignment.now.is_synced(me) || since > 0 || is_refilling {
-                self.held.insert(partition);
+            let merged_version = synced.get(&partition).copied().unwrap_or(0);
+            if assignment.current.is_synced(me) || merged_version > 0 || is_refilling {
+                self.held_partitions.insert(partition);
             }
-            let needed = if is_refilling {
+            let needed_sources = if is_refilling {
                 handoff
                     .durability
-                    .refill_of(view, assignment)
-                    .filter(|sources| sources.since > since)
+                    .refill_sources(view, assignment)
+                    .filter(|sources| sources.target_list > merged_version)
             } else {
                 assignment
                     .sources(me, &numbers)
                     .into_iter()
-                    .find(|sources| sources.since > since)
+                    .find(|sources| sources.target_list > merged_version)
             };
-            remaining += usize::from(needed.is_some());
+            remaining += usize::from(needed_sources.is_some());
 
-            let is_same = self
+            let has_same_sources = self
                 .pulls
                 .get(&partition)
-                .is_some_and(|pull| Some(&pull.sources) == needed.as_ref());
+                .is_some_and(|pull| Some(&pull.sources) == needed_sources.as_ref());
             let has_ended = self.pulls.get(&partition).is_some_and(PullTask::has_ended);
-            if is_same && !has_ended {
+            if has_same_sources && !has_ended {
                 continue;
             }
 
-            let Some(sources) = needed else {
-                // A finished pull is kept while another plan replaces its list. The pull does not
-                // count for the new list, but this node has its data.
+            let Some(sources) = needed_sources else {
+                // Keep a finished pull during a transition, because another plan may replace the
+                // owner list. The pull does not count for the new list, but shows that this node
+                // already has data.
                 if assignment.next.is_none() || !has_ended {
                     self.pulls.remove(&partition);
                 }
@@ -374,8 +388,8 @@ impl HandoffDriver {
             };
 
             let previous = self.pulls.remove(&partition);
-            let local_data = if self.held.contains(&partition) {
-                LocalCopy::Some
+            let local_data = if self.held_partitions.contains(&partition) {
+                LocalCopy::Partial
             } else {
                 LocalCopy::Nothing
             };
@@ -390,14 +404,15 @@ impl HandoffDriver {
             self.pulls.insert(partition, pull);
         }
 
-        self.nothing_to_pull =
+        self.last_idle_inputs =
             (remaining == 0 && self.pulls.is_empty()).then_some((view.index, is_refilling, synced));
         handoff.pull_rate.lock().record(remaining, time::mono());
     }
 
-    /// Reports this node's progress until the control state shows it.
+    /// Reports the adopted layout version and the merged partitions to the control group, until the
+    /// control state contains them.
     fn report(&mut self, handoff: &Arc<Handoff>, view: &View) {
-        let me = handoff.cluster.who.node;
+        let me = handoff.cluster.identity.node;
         let layout = &view.state.layout;
         let is_unreported = |(partition, since): &(PartitionId, u64)| {
             layout
@@ -405,22 +420,32 @@ impl HandoffDriver {
                 .lists()
                 .any(|list| list.since == *since && !list.is_synced(me))
         };
-        let (adopted, synced) = handoff.cluster.marks.read(|marks| {
-            let all = marks
+        let (adopted, synced) = handoff.cluster.ring_state.read(|marks| {
+            let all_synced = marks
                 .synced
                 .iter()
                 .map(|(partition, since)| (*partition, *since));
-            (marks.adopted, all.filter(is_unreported).collect::<Vec<_>>())
+            (
+                marks.adopted_layout_version,
+                all_synced.filter(is_unreported).collect::<Vec<_>>(),
+            )
         });
 
-        let is_new =
-            layout.adopted.get(&me).is_none_or(|known| *known < adopted) || !synced.is_empty();
+        let has_unreported_progress = layout
+            .adopted
+            .get(&me)
+            .is_none_or(|reported_version| *reported_version < adopted)
+            || !synced.is_empty();
         let is_in_flight = self
             .report
             .as_ref()
             .is_some_and(|report| !report.is_finished());
         let was_just_sent = self.reported_at.is_some_and(|at| at.elapsed() < RING_TICK);
-        if !is_new || is_in_flight || was_just_sent || view.state.member(me).is_none() {
+        if !has_unreported_progress
+            || is_in_flight
+            || was_just_sent
+            || view.state.member(me).is_none()
+        {
             return;
         }
 
@@ -434,7 +459,7 @@ impl HandoffDriver {
             });
             if let Err(error) = handoff.control.group.propose(command).await {
                 tracing::debug!(%error, "a report was not accepted, and will be resent");
-                tokio::time::sleep(REPORT_AGAIN).await;
+                tokio::time::sleep(REPORT_RETRY_DELAY).await;
             }
         }));
     }
@@ -442,7 +467,7 @@ impl HandoffDriver {
     /// Starts dropping the partitions that this node no longer owns.
     async fn start_dropping(&mut self, handoff: &Arc<Handoff>, view: &Arc<View>) {
         if self
-            .dropping
+            .drop_task
             .as_ref()
             .is_some_and(|task| !task.is_finished())
         {
@@ -450,10 +475,10 @@ impl HandoffDriver {
         }
 
         let version = view.state.layout.version;
-        if let Some(task) = self.dropping.take()
-            && let Some(began_at) = task.await.ok().flatten()
+        if let Some(task) = self.drop_task.take()
+            && let Some(drop_inputs) = task.await.ok().flatten()
         {
-            self.dropped_at = Some(began_at);
+            self.dropped_for = Some(drop_inputs);
         }
 
         if !view.state.layout.is_at_rest() || view.state.members.len() <= 1 {
@@ -464,7 +489,7 @@ impl HandoffDriver {
             .state
             .layout
             .assignments()
-            .map(|(_, assignment)| &assignment.now);
+            .map(|(_, assignment)| &assignment.current);
         let unsynced = lists
             .map(|list| {
                 list.owners
@@ -474,12 +499,12 @@ impl HandoffDriver {
             })
             .sum();
 
-        if self.dropped_at != Some((version, unsynced)) {
+        if self.dropped_for != Some((version, unsynced)) {
             let handoff = handoff.clone();
             let view = Arc::clone(view);
-            let renewed_for = Arc::clone(&self.renewed_for);
-            self.dropping = Some(worker::spawn("giving up partitions", async move {
-                match drop_moved_keys(&handoff, &view, &renewed_for).await {
+            let actor_renewed_for = Arc::clone(&self.actor_renewed_for);
+            self.drop_task = Some(worker::spawn("giving up partitions", async move {
+                match drop_moved_keys(&handoff, &view, &actor_renewed_for).await {
                     Ok(()) => {
                         handoff.cleanup_failures.clear(CleanupJob::MovedKeys);
                         Some((version, unsynced))
@@ -509,16 +534,16 @@ impl HandoffDriver {
     /// Delivers hints, with one task per node.
     fn deliver_hints(&mut self, handoff: &Arc<Handoff>, view: &View) {
         self.hint_deliveries.retain(|_, task| !task.is_finished());
-        for other in handoff.cluster.hints.nodes() {
-            if view.state.member(other).is_some()
-                && !self.hint_deliveries.contains_key(&other)
-                && !handoff.cluster.is_silent(other)
+        for peer in handoff.cluster.hints.nodes() {
+            if view.state.member(peer).is_some()
+                && !self.hint_deliveries.contains_key(&peer)
+                && !handoff.cluster.is_unresponsive(peer)
             {
                 self.hint_deliveries.insert(
-                    other,
+                    peer,
                     worker::spawn(
                         "telling what was missed",
-                        hinted::run(handoff.clone(), other),
+                        hinted::run(handoff.clone(), peer),
                     ),
                 );
             }
@@ -529,30 +554,39 @@ impl HandoffDriver {
 /// Durably records the adopted layout version, if it changed.
 async fn record_adopted_layout(handoff: &Handoff, view: &View) -> Result<(), NodeError> {
     let version = view.state.layout.version;
-    if handoff.cluster.marks.read(|marks| marks.adopted >= version) {
+    if handoff
+        .cluster
+        .ring_state
+        .read(|marks| marks.adopted_layout_version >= version)
+    {
         return Ok(());
     }
     handoff
         .cluster
-        .change_marks(move |marks| {
-            marks.adopted = marks.adopted.max(version);
-            marks.missed.clear();
+        .change_ring_state(move |marks| {
+            marks.adopted_layout_version = marks.adopted_layout_version.max(version);
+            marks.legacy_hints.clear();
         })
         .await
 }
 
-/// Drops the keys that this node no longer owns. Before the first one it renews the actor, once per
-/// layout version. Returns early if the version changes, and a later tick starts over.
+/// Drops the keys that this node no longer owns. Before the first removal in each layout version,
+/// it switches to a new actor (writer id), because an actor must keep everything that it wrote to a
+/// key. Returns early if the layout version changes; a later tick starts over.
 async fn drop_moved_keys(
     handoff: &Arc<Handoff>,
     view: &Arc<View>,
-    renewed_for: &Mutex<Option<u64>>,
+    actor_renewed_for: &Mutex<Option<u64>>,
 ) -> Result<(), NodeError> {
-    let me = handoff.cluster.who.node;
+    let me = handoff.cluster.identity.node;
     let version = view.state.layout.version;
     for partition in PartitionId::all() {
         for bucket in view.state.buckets.values() {
-            if !view.state.layout.may_forget(me, partition, bucket.numbers) {
+            if !view
+                .state
+                .layout
+                .may_delete_data(me, partition, bucket.numbers)
+            {
                 continue;
             }
 
@@ -561,19 +595,19 @@ async fn drop_moved_keys(
                 continue;
             }
 
-            if *renewed_for.lock() != Some(version) {
-                handoff.store.renew().await?;
-                *renewed_for.lock() = Some(version);
+            if *actor_renewed_for.lock() != Some(version) {
+                handoff.store.renew_actor().await?;
+                *actor_renewed_for.lock() = Some(version);
             }
 
-            let count = handoff
+            let key_count = handoff
                 .store
                 .summaries()
                 .bucket(partition, bucket.id)
                 .map(|totals| totals.keys);
-            tracing::info!(%partition, keys = count, "others own this part now; it is given up here");
+            tracing::info!(%partition, keys = key_count, "others own this part now; it is given up here");
 
-            while let Some(last) = keys.last().cloned() {
+            while let Some(last_key) = keys.last().cloned() {
                 if handoff.control.view().state.layout.version != version {
                     return Ok(());
                 }
@@ -587,7 +621,7 @@ async fn drop_moved_keys(
                 };
                 handoff.remove_keys(keys, is_still_unowned).await?;
                 keys = handoff
-                    .page_of_keys(partition, bucket.id, Some(last))
+                    .page_of_keys(partition, bucket.id, Some(last_key))
                     .await?;
             }
         }
@@ -596,13 +630,13 @@ async fn drop_moved_keys(
 }
 
 /// Whether this node may drop a key, by the current replica counts of its bucket. Returns false if
-/// the bucket is unknown, because the purge of a removed bucket deletes those keys.
+/// the bucket is unknown, because a separate task deletes the keys of removed buckets.
 fn may_drop_key(view: &View, me: NodeId, key: &IndexKey) -> bool {
     let bucket = view.bucket(key.bucket());
     bucket.is_some_and(|bucket| {
         view.state
             .layout
-            .may_forget(me, key.partition(), bucket.numbers)
+            .may_delete_data(me, key.partition(), bucket.numbers)
     })
 }
 
@@ -613,7 +647,7 @@ impl Worker<HandoffDriver> for Handoff {
         self.save_hints().await;
         driver.tick(self).await;
         if self.store.is_actor_blocked()
-            && let Err(error) = self.store.renew().await
+            && let Err(error) = self.store.renew_actor().await
         {
             tracing::debug!(%error, "the actor of a write that the disk refused cannot be renewed yet");
             worker::record_error(&error);
@@ -654,25 +688,28 @@ mod tests {
         assert_eq!(pull_rate.eta(after(200)), None);
     }
 
-    /// Has all nodes adopt and sync until the layout is at rest.
-    fn finish(state: &mut State) {
+    /// Reports for every node that it has adopted the layout and synced, which ends all
+    /// transitions.
+    fn finish_transitions(state: &mut State) {
         let numbers = state.numbers();
         for node in [1, 2, 3, 1, 2, 3] {
             let lists = state
                 .layout
                 .assignments()
-                .flat_map(|(p, assignment)| assignment.lists().map(move |list| (p, list.since)));
+                .flat_map(|(partition, assignment)| {
+                    assignment.lists().map(move |list| (partition, list.since))
+                });
             let synced: Vec<_> = lists.collect();
             let version = state.layout.version;
             state
                 .layout
-                .report(NodeId(node), version, &synced, &numbers);
+                .handle_report(NodeId(node), version, &synced, &numbers);
         }
         assert!(state.layout.is_at_rest());
     }
 
     #[test]
-    fn a_place_is_given_up_by_the_numbers_that_its_bucket_has_now() {
+    fn dropping_a_key_depends_on_the_current_replica_count_of_its_bucket() {
         let mut state = State::default();
         let identity = ClusterIdentity {
             cluster: ClusterId(1),
@@ -682,7 +719,7 @@ mod tests {
         };
         state.apply(Command::Begin(identity)).unwrap();
         state.layout_commit = LayoutCommit::Manual;
-        let put = |n| Command::PutBucket {
+        let put_bucket = |n| Command::PutBucket {
             name: "b".into(),
             definition: Definition {
                 n,
@@ -691,7 +728,7 @@ mod tests {
                 ..Definition::default()
             },
         };
-        state.apply(put(1)).unwrap();
+        state.apply(put_bucket(1)).unwrap();
         let owners: Vec<_> = [1, 2, 3].map(NodeId).into();
         let nodes: BTreeMap<_, _> = owners
             .iter()
@@ -706,29 +743,29 @@ mod tests {
             })
             .collect();
         let plan = Plan {
-            base: state.layout.planned,
+            base_version: state.layout.planned_version,
             nodes,
             lists: vec![owners; PARTITIONS],
         };
         let numbers = state.numbers();
         state.layout.commit(plan, &numbers).unwrap();
-        finish(&mut state);
+        finish_transitions(&mut state);
         let key = IndexKey::new(BucketId(1), &Key::new(b"k".to_vec()).unwrap());
-        let may =
+        let may_drop =
             |state: &State| may_drop_key(&View::new(1, Arc::new(state.clone())), NodeId(3), &key);
-        assert!(may(&state), "one owner is enough");
-        state.apply(put(3)).unwrap();
-        assert!(!may(&state));
-        finish(&mut state);
-        assert!(!may(&state), "it is an owner now");
+        assert!(may_drop(&state), "one owner is enough");
+        state.apply(put_bucket(3)).unwrap();
+        assert!(!may_drop(&state));
+        finish_transitions(&mut state);
+        assert!(!may_drop(&state), "it is an owner now");
         state
             .apply(Command::RemoveBucket { name: "b".into() })
             .unwrap();
-        assert!(!may(&state));
+        assert!(!may_drop(&state));
     }
 
     #[test]
-    fn the_rest_takes_as_long_as_what_came_did() {
+    fn eta_extrapolates_the_rate_so_far_and_resets_for_a_new_plan() {
         let mut pull_rate = PullRate::default();
         let began = time::mono();
         let after = |seconds| began + Duration::from_secs(seconds);

@@ -1,5 +1,6 @@
-//! Adds, lists, checks and removes invites. `proto::access::maker` decides whether an invite is
-//! revoked because the admin who created it has lost access.
+//! Adds, lists, checks and removes invites, each of which lets one machine join the cluster.
+//! `proto::control::maker` decides whether an invite is revoked because the admin who created it
+//! has lost access.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -27,6 +28,7 @@ pub struct InviteView {
     /// The name of the token or user that created the invite.
     pub by: String,
     pub via: Via,
+    /// When the invite was created.
     #[schemars(transform = schema::time)]
     pub made: String,
     #[schemars(transform = schema::time)]
@@ -78,14 +80,14 @@ impl<'g> Invites<'g> {
             .map_err(|_invalid| NodeError::not_found("invite", number))?;
 
         self.group.catch_up().await?;
-        if let Some(used) = self
+        if let Some(redemption) = self
             .group
             .state()
             .invites
             .get(&id)
             .and_then(|invite| invite.used_by)
         {
-            let node = used.node;
+            let node = redemption.node;
             return Err(NodeError::Unsuitable(format!(
                 "machine {node} has already joined with invite {id}; nothing was changed; `ringfort leave {node}` \
                  takes it out"
@@ -104,7 +106,9 @@ impl<'g> Invites<'g> {
 
     /// Stores a new invite and returns its number.
     pub async fn add(&self, caller: &Caller, invite: Invite) -> Result<u64, NodeError> {
-        let record = caller.as_maker(&self.group.state())?.audit_record(&invite);
+        let record = caller
+            .as_issuing_admin(&self.group.state())?
+            .audit_record(&invite);
         self.remove_revoked(caller).await;
 
         let Invite {
@@ -136,7 +140,8 @@ impl<'g> Invites<'g> {
         }
     }
 
-    /// Refuses an invite whose creator has lost access. The state machine checks everything else.
+    /// Refuses an invite whose creator has lost access. The control group's state machine checks
+    /// everything else.
     pub async fn check(&self, hash: &[u8; 32]) -> Result<(), NodeError> {
         self.group.catch_up().await?;
         let state = self.group.state();
@@ -151,8 +156,8 @@ impl<'g> Invites<'g> {
         }
     }
 
-    /// Removes the invites whose creator has lost access. That frees their slots. A failure is only
-    /// logged, because [`Invites::check`] refuses them anyway.
+    /// Removes the invites whose creator has lost access. They then no longer count against the
+    /// limit on invites. A failure is only logged, because [`Invites::check`] refuses them anyway.
     pub async fn remove_revoked(&self, caller: &Caller) {
         let state = self.group.state();
         let now_ms = WallTime::now().as_millis();
@@ -186,7 +191,7 @@ impl<'g> Invites<'g> {
     ) -> Result<Applied, NodeError> {
         Ok(self
             .group
-            .propose(command.with_audit(caller.by(), audit_text, record))
+            .propose(command.with_audit(caller.attribution(), audit_text, record))
             .await?)
     }
 }

@@ -1,5 +1,5 @@
 //! Issues invites, and sends and answers join requests. An admitted node gets its id, its
-//! certificate and the cluster's authority, so it can admit others itself.
+//! certificate and the cluster's certificate authority, so it can admit others itself.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -45,11 +45,12 @@ use ringfort_store::{data_dir, identity};
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 const JOIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// The pause between rounds over the seeds.
+/// The pause between rounds of join requests to the seeds, the addresses in the join token.
 const JOIN_RETRY_AFTER: Duration = Duration::from_millis(500);
 /// How long a node that has just started may take to announce its address.
 const SEEDS_TIMEOUT: Duration = Duration::from_secs(3);
-const SWITCHING: &str = "the machine has yet to switch to the cluster's new certificate authority";
+const AUTHORITY_SWITCH_PENDING: &str =
+    "the machine has yet to switch to the cluster's new certificate authority";
 /// The file that holds the nonce until the node has joined. After a lost response, the cluster
 /// recognises the retry by that nonce.
 pub const NONCE_FILE: &str = "knock";
@@ -81,7 +82,8 @@ pub struct Applicant {
     pub url: Option<String>,
 }
 
-/// Sends the join request to the seeds until one answers, and stores the identity that it issues.
+/// Sends the join request to the token's seed addresses until a node answers, and stores the
+/// identity that the cluster issues.
 pub async fn join(
     dir: &Path,
     token: &JoinToken,
@@ -130,7 +132,7 @@ pub async fn join(
 /// Returns the stored nonce of an earlier attempt to join, or creates and stores a new one.
 fn nonce(dir: &Path) -> Result<[u8; 32], IdentityError> {
     let path = dir.join(NONCE_FILE);
-    let io = |source| IdentityError::Io {
+    let to_io_error = |source| IdentityError::Io {
         path: path.clone(),
         source,
     };
@@ -141,8 +143,8 @@ fn nonce(dir: &Path) -> Result<[u8; 32], IdentityError> {
         return Ok(nonce);
     }
 
-    let nonce = rng::array::<32>().map_err(io)?;
-    data_dir::write_whole(&path, codec::hex(&nonce).as_bytes()).map_err(io)?;
+    let nonce = rng::array::<32>().map_err(to_io_error)?;
+    data_dir::write_atomically(&path, codec::hex(&nonce).as_bytes()).map_err(to_io_error)?;
     Ok(nonce)
 }
 
@@ -180,7 +182,7 @@ async fn request_admission(token: &JoinToken, request: &[u8]) -> Result<Admitted
         for seed in &token.seeds {
             match request_admission_at(seed, token, request).await {
                 Err(error @ JoinError::Unreachable(..)) => last_error = error,
-                other => return other,
+                result => return result,
             }
         }
 
@@ -197,7 +199,8 @@ async fn request_admission_at(
     token: &JoinToken,
     request: &[u8],
 ) -> Result<Admitted, JoinError> {
-    let response = guest::ask(seed, token.authority, request, JOIN_REQUEST_TIMEOUT).await;
+    let response =
+        guest::send_join_request(seed, token.authority, request, JOIN_REQUEST_TIMEOUT).await;
     let bytes = response.map_err(|error| match error {
         guest::GuestError::Refused { .. } => JoinError::Refused(error.to_string()),
         guest::GuestError::Unreachable { .. }
@@ -210,23 +213,25 @@ async fn request_admission_at(
     match JoinResponse::decode(&bytes) {
         Ok(JoinResponse::Admitted(admitted)) => Ok(*admitted),
         Ok(JoinResponse::Refused(reason)) => Err(JoinError::Refused(reason)),
-        Ok(JoinResponse::Later(reason)) => Err(JoinError::Unreachable(reason, seed.to_owned())),
+        Ok(JoinResponse::RetryLater(reason)) => {
+            Err(JoinError::Unreachable(reason, seed.to_owned()))
+        }
         Err(_unreadable) => Err(JoinError::NotUnderstood(seed.to_owned())),
     }
 }
 
 /// The response to a join request while this node is still starting.
-pub fn not_yet() -> Vec<u8> {
-    JoinResponse::Later("the node is still starting".to_owned()).encode()
+pub fn still_starting_response() -> Vec<u8> {
+    JoinResponse::RetryLater("the node is still starting".to_owned()).encode()
 }
 
-/// Picks as many addresses as a token holds: the first of every node, then the second of every
-/// node, and so on.
+/// Picks as many addresses as a token holds: the first address of every node, then the second
+/// address of every node, and so on.
 fn pick_seeds(neighbours: &[Neighbour]) -> Vec<String> {
-    let nth_addresses = |at: usize| {
+    let nth_addresses = |index: usize| {
         neighbours
             .iter()
-            .filter_map(move |neighbour| neighbour.addresses.get(at).cloned())
+            .filter_map(move |neighbour| neighbour.addresses.get(index).cloned())
     };
     (0..NODE_ADDRESSES_MAX)
         .flat_map(nth_addresses)
@@ -244,10 +249,11 @@ pub struct Invitation {
     pub expires_at: String,
     /// The addresses of the cluster that the new machine will contact.
     pub seeds: Vec<String>,
-    /// The command to run on the new machine. It makes that machine serve devices as this one does.
+    /// The command to run on the new machine. With it, that machine accepts clients on the same
+    /// ports as the inviting machine.
     #[serde(default)]
     pub command: String,
-    /// A sentence on whether devices can reach the new machine.
+    /// A sentence for the operator that states whether devices can reach the new machine.
     #[serde(default)]
     pub devices: String,
 }
@@ -255,7 +261,7 @@ pub struct Invitation {
 /// Returns the `command` and `devices` of an [`Invitation`].
 fn join_instructions(token: &str, listen: &[Listen], is_packaged: bool) -> (String, String) {
     let listen_args: String = match listen {
-        [only] if only.to_string() == listen::EVERYWHERE => String::new(),
+        [only] if only.to_string() == listen::WILDCARD_URL => String::new(),
         urls => urls.iter().map(|url| format!(" --listen {url}")).collect(),
     };
 
@@ -267,7 +273,7 @@ fn join_instructions(token: &str, listen: &[Listen], is_packaged: bool) -> (Stri
         format!(
             "the new machine listens on loopback only, as this one does: devices on other machines cannot reach it; for them \
              add `--listen {}` to the line",
-            listen::EVERYWHERE
+            listen::WILDCARD_URL
         )
     } else {
         format!(
@@ -276,9 +282,10 @@ fn join_instructions(token: &str, listen: &[Listen], is_packaged: bool) -> (Stri
         )
     };
 
-    // Nodes that listen on loopback only share one machine and are not installed as services. Any
-    // other new machine gets its program as this one did: by package or download.
-    let install = if is_packaged {
+    // Nodes that listen only on loopback all run on one machine, and are not installed as services.
+    // Otherwise, assume that the new machine gets the program the same way as this one: from a
+    // package or as a download.
+    let install_command = if is_packaged {
         "ringfort install"
     } else {
         "./ringfort install"
@@ -286,12 +293,9 @@ fn join_instructions(token: &str, listen: &[Listen], is_packaged: bool) -> (Stri
     let command = if listen.is_empty() {
         "ringfort run"
     } else {
-        install
+        install_command
     };
-    (
-        format!("{command} --join {token}{words}", words = listen_args),
-        devices,
-    )
+    (format!("{command} --join {token}{listen_args}"), devices)
 }
 
 /// Invites and admits new nodes.
@@ -346,7 +350,7 @@ impl Joins {
     }
 
     /// Creates an invite for one machine, which may replace a node. Refuses if the control group
-    /// cannot do without that node.
+    /// would have too few live voters without the replaced node.
     pub async fn invite(
         &self,
         caller: &Caller,
@@ -357,16 +361,16 @@ impl Joins {
         let authority = self.authority.now().sha256;
         if !self.control.state().may_admit_with(authority) {
             return Err(NodeError::Unsuitable(format!(
-                "{SWITCHING}; nothing was changed; try again"
+                "{AUTHORITY_SWITCH_PENDING}; nothing was changed; try again"
             )));
         }
 
         let replaces = replaces
-            .map(|node_name| self.control.node_named(node_name))
+            .map(|node_name| self.control.find_node(node_name))
             .transpose()?;
-        if let Some(old) = replaces {
-            self.ring.check_replaceable(old, gone_for_good)?;
-            self.ring.check_voters(old)?;
+        if let Some(replaced_node) = replaces {
+            self.ring.check_replaceable(replaced_node, gone_for_good)?;
+            self.ring.check_voters(replaced_node)?;
         }
 
         let seeds = self.seeds().await;
@@ -377,8 +381,8 @@ impl Joins {
             )));
         }
 
-        let no_entropy = NodeError::io("asking for randomness");
-        let secret = Redacted::new(rng::array::<32>().map_err(no_entropy)?);
+        let to_entropy_error = NodeError::io("asking for randomness");
+        let secret = Redacted::new(rng::array::<32>().map_err(to_entropy_error)?);
         let made_ms = WallTime::now().as_millis();
         let expires_ms = made_ms.saturating_add(time::millis(ttl));
         let invite = Invite {
@@ -399,7 +403,7 @@ impl Joins {
         .reveal();
         let (command, devices) = join_instructions(
             &token,
-            &listen::everywhere(self.addresses.listening()),
+            &listen::wildcard_listeners(self.addresses.listening()),
             program::is_packaged(),
         );
         Ok(Invitation {
@@ -420,9 +424,9 @@ impl Joins {
     pub async fn handle_join_request(&self, from: SocketAddr, bytes: &[u8]) -> Vec<u8> {
         let response = match JoinRequest::decode(bytes) {
             Ok(request) => self.admit(from, request).await,
-            Err(_) if let Some(theirs) = JoinRequest::other_architecture(bytes) => {
+            Err(_) if let Some(their_architecture) = JoinRequest::other_architecture(bytes) => {
                 JoinResponse::Refused(format!(
-                    "this machine is {theirs} and the cluster is {}; all its machines need one architecture; move the \
+                    "this machine is {their_architecture} and the cluster is {}; all its machines need one architecture; move the \
                  data with a backup",
                     std::env::consts::ARCH
                 ))
@@ -457,9 +461,9 @@ impl Joins {
             at_ms: WallTime::now().as_millis(),
         };
 
-        let id = match self.propose(from, admission).await {
+        let id = match self.propose_admission(from, admission).await {
             Ok(Applied::Admitted(id) | Applied::AdmittedBefore(id)) => id,
-            Err(error @ NodeError::Control(Refused::Taken { .. })) => {
+            Err(error @ NodeError::Control(Refused::NameTaken { .. })) => {
                 return JoinResponse::Refused(format!(
                     "{error}; start this machine with another --name"
                 ));
@@ -468,28 +472,32 @@ impl Joins {
                 return JoinResponse::Refused(error.to_string());
             }
             Ok(_) | Err(_) => {
-                return JoinResponse::Later("the cluster cannot take a decision now".to_owned());
+                return JoinResponse::RetryLater(
+                    "the cluster cannot take a decision now".to_owned(),
+                );
             }
         };
 
         let state = self.control.state();
         if !state.may_admit_with(self.authority.now().sha256) {
-            return JoinResponse::Later(SWITCHING.to_owned());
+            return JoinResponse::RetryLater(AUTHORITY_SWITCH_PENDING.to_owned());
         }
 
         let dir = self.disk.dir().join("identity");
-        let issued = match identity::issue_credentials(&dir, self.cluster.who.cluster, id) {
+        let issued = match identity::issue_credentials(&dir, self.cluster.identity.cluster, id) {
             Ok(issued) => issued,
             Err(error) => {
                 tracing::error!(%error, "a certificate for a node that is to join could not be made");
-                return JoinResponse::Later("the node cannot make a certificate now".to_owned());
+                return JoinResponse::RetryLater(
+                    "the node cannot make a certificate now".to_owned(),
+                );
             }
         };
 
         tracing::info!(node = %id, name, "a node was let in");
         tracing::debug!(node = %id, %from, "where it came from");
         JoinResponse::Admitted(Box::new(Admitted {
-            cluster: self.cluster.who.cluster,
+            cluster: self.cluster.identity.cluster,
             node: id,
             authority: issued.authority,
             authority_key: issued.authority_key.reveal().clone(),
@@ -499,11 +507,15 @@ impl Joins {
         }))
     }
 
-    async fn propose(&self, from: SocketAddr, admission: Admission) -> Result<Applied, NodeError> {
+    async fn propose_admission(
+        &self,
+        from: SocketAddr,
+        admission: Admission,
+    ) -> Result<Applied, NodeError> {
         self.control.check_membership()?;
         self.invites().check(&admission.secret_hash).await?;
 
-        let by = Attribution {
+        let attribution = Attribution {
             name: "an invite".to_owned(),
             via: Via::Anonymous,
             from: Some(from.ip()),
@@ -517,7 +529,7 @@ impl Joins {
         Ok(self
             .control
             .group
-            .propose(command.with_audit(by, audit_text, record))
+            .propose(command.with_audit(attribution, audit_text, record))
             .await?)
     }
 }
@@ -531,26 +543,31 @@ mod tests {
     use ringfort_proto::cluster::join::Neighbour;
 
     #[test]
-    fn a_new_machine_serves_devices_as_the_one_that_invites() {
-        let of =
-            |url: &str| join_instructions("TOKEN", &listen::everywhere(&[url.to_owned()]), false);
+    fn the_join_command_uses_the_listen_ports_of_the_inviting_machine() {
+        let instructions_for = |url: &str| {
+            join_instructions(
+                "TOKEN",
+                &listen::wildcard_listeners(&[url.to_owned()]),
+                false,
+            )
+        };
         let packaged = join_instructions(
             "TOKEN",
-            &listen::everywhere(&[listen::EVERYWHERE.to_owned()]),
+            &listen::wildcard_listeners(&[listen::WILDCARD_URL.to_owned()]),
             true,
         );
         assert_eq!(packaged.0, "ringfort install --join TOKEN");
-        let (command, devices) = of("https://10.0.0.5:443");
+        let (command, devices) = instructions_for("https://10.0.0.5:443");
         assert_eq!(
             command,
             "./ringfort install --join TOKEN --listen https://0.0.0.0:443"
         );
         assert_eq!(
-            of("https://10.0.0.5:7480").0,
+            instructions_for("https://10.0.0.5:7480").0,
             "./ringfort install --join TOKEN"
         );
         assert!(devices.contains("TCP 443"), "{devices}");
-        let (command, devices) = of("http://127.0.0.1:7481");
+        let (command, devices) = instructions_for("http://127.0.0.1:7481");
         assert_eq!(
             command, "ringfort run --join TOKEN",
             "several on one machine"
@@ -563,7 +580,7 @@ mod tests {
     }
 
     #[test]
-    fn a_join_without_an_answer_names_the_port_and_large_packets() {
+    fn the_unreachable_error_mentions_the_port_and_the_mtu() {
         let message = JoinError::Unreachable("no answer in time".to_owned(), "n1:7400".to_owned())
             .to_string();
         assert!(
@@ -573,12 +590,19 @@ mod tests {
     }
 
     #[test]
-    fn a_token_names_some_address_of_each_node_before_it_names_more_of_one() {
-        let of = |node: u64, count: u64| Neighbour {
+    fn seeds_are_picked_round_robin_from_all_nodes() {
+        let neighbour = |node: u64, address_count: u64| Neighbour {
             node: NodeId(node),
-            addresses: (0..count).map(|at| format!("n{node}-{at}:7400")).collect(),
+            addresses: (0..address_count)
+                .map(|index| format!("n{node}-{index}:7400"))
+                .collect(),
         };
-        let seeds = pick_seeds(&[of(1, 5), of(2, 0), of(3, 5), of(4, 1)]);
+        let seeds = pick_seeds(&[
+            neighbour(1, 5),
+            neighbour(2, 0),
+            neighbour(3, 5),
+            neighbour(4, 1),
+        ]);
         assert_eq!(seeds.len(), NODE_ADDRESSES_MAX);
         assert_eq!(
             seeds[..5],
@@ -590,6 +614,6 @@ mod tests {
                 "n3-1:7400"
             ]
         );
-        assert_eq!(pick_seeds(&[of(1, 2)]), ["n1-0:7400", "n1-1:7400"]);
+        assert_eq!(pick_seeds(&[neighbour(1, 2)]), ["n1-0:7400", "n1-1:7400"]);
     }
 }

@@ -1,6 +1,6 @@
-//! Sends the reason for an exit to the peers, in the notice `LastWords`. The process exits after a
-//! short fixed time, whether or not they received it. This file also tracks why a peer is down,
-//! from that notice or from its crash report.
+//! Notifies the peers of the reason why this process exits. The process exits after a short fixed
+//! time, whether or not they received the notice. This file also tracks why a peer is down, from
+//! that peer's exit notice or crash report.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, mpsc};
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use ringfort_base::flight::cut;
+use ringfort_base::flight::truncate_text;
 use ringfort_base::id::NodeId;
 use ringfort_base::sort;
 use ringfort_base::time::{SteadyTime, WallTime};
@@ -24,30 +24,34 @@ use ringfort_runtime::control::Control;
 
 /// How long an exiting process waits for its message to go out.
 const SEND_TIMEOUT: Duration = Duration::from_millis(150);
-const LAST_WORDS_BYTES_MAX: usize = 512;
+const EXIT_REASON_BYTES_MAX: usize = 512;
 
-/// The notice may arrive this much before the peer's last gossip, because they use different lanes.
-/// The time is shorter than any restart, so the notice is not attributed to the next run.
-const ORDER_SLACK_MS: u64 = 300;
+/// A peer's exit notice may arrive this long before its last gossip, because the two use different
+/// connections. This is shorter than any restart, so the notice is not attributed to the peer's
+/// next run.
+const REORDERING_SLACK_MS: u64 = 300;
 
-static SENDER: OnceLock<Arc<PeerExits>> = OnceLock::new();
+static EXIT_SENDER: OnceLock<Arc<PeerExits>> = OnceLock::new();
 
-/// Registers the node for which [`last_words`] sends its notice. Only the first call counts.
+/// Registers the [`PeerExits`] through which this process sends its exit notice. Only the first
+/// call counts.
 pub fn register_exit_sender(exits: &Arc<PeerExits>) {
-    let _already_set = SENDER.set(exits.clone());
+    let _already_set = EXIT_SENDER.set(exits.clone());
 }
 
-/// Sends all peers the reason why this process exits, and returns within `SEND_TIMEOUT`. It sends
-/// from its own thread, which can hang on a lock without blocking the exit.
-pub fn last_words(reason: &str) {
-    let Some(exits) = SENDER.get() else { return };
-    let reason = cut(reason.to_owned(), LAST_WORDS_BYTES_MAX);
+/// Sends all peers the reason why this process exits, and returns within `SEND_TIMEOUT`. A separate
+/// thread sends the notice, so a held lock cannot block the exit.
+pub fn send_exit_notice(reason: &str) {
+    let Some(exits) = EXIT_SENDER.get() else {
+        return;
+    };
+    let reason = truncate_text(reason.to_owned(), EXIT_REASON_BYTES_MAX);
 
-    let (done_sender, done) = mpsc::sync_channel::<()>(1);
+    let (done_sender, done_receiver) = mpsc::sync_channel::<()>(1);
     let spawned = thread::Builder::new()
         .name("last-words".to_owned())
         .spawn(move || {
-            let notice = Notice::LastWords { reason };
+            let notice = Notice::Exiting { reason };
             let peers = exits.blackbox_peers();
             let has_peers = !peers.is_empty();
             for peer in peers {
@@ -55,30 +59,30 @@ pub fn last_words(reason: &str) {
             }
 
             if has_peers {
-                // Parking makes the caller wait its full time, while the runtime writes the
-                // messages.
+                // Parking keeps `done_sender` alive, so the caller waits for the whole timeout
+                // while the async runtime sends the notices.
                 thread::park();
             }
             drop(done_sender);
         });
 
     if spawned.is_ok() {
-        let _done_or_elapsed = done.recv_timeout(SEND_TIMEOUT);
+        let _done_or_elapsed = done_receiver.recv_timeout(SEND_TIMEOUT);
     }
 }
 
 /// What this node knows about the last exit of a peer.
 #[derive(Debug, Clone, Default)]
 struct PeerExit {
-    /// Gossip after this time, on this node's steady clock, belongs to a later run of the peer.
-    until: SteadyTime,
+    /// Gossip after this time, on this node's monotonic clock, belongs to a later run of the peer.
+    valid_until: SteadyTime,
     /// When this node learned of the exit, on the same clock.
     received_at: SteadyTime,
     /// The time of the exit from a crash report, by the peer's wall clock. It is `None` if the exit
     /// is known from the peer's notice.
     reported_ms: Option<u64>,
     text: String,
-    /// The node serves its rescue console after the exit.
+    /// Whether the peer serves its rescue console after the exit.
     rescue: bool,
 }
 
@@ -86,7 +90,7 @@ struct PeerExit {
 pub struct PeerExits {
     cluster: Arc<Cluster>,
     control: Arc<Control>,
-    known: Mutex<BTreeMap<NodeId, PeerExit>>,
+    last_exits: Mutex<BTreeMap<NodeId, PeerExit>>,
 }
 
 impl PeerExits {
@@ -94,21 +98,21 @@ impl PeerExits {
         Self {
             cluster: runtime.cluster.clone(),
             control: runtime.control.clone(),
-            known: Mutex::default(),
+            last_exits: Mutex::default(),
         }
     }
 
-    pub fn handle_last_words(&self, from: NodeId, reason: String) {
+    pub fn handle_exit_notice(&self, from: NodeId, reason: String) {
         if self.control.state().member(from).is_none() {
             return;
         }
 
-        let reason = crash::line(reason, LAST_WORDS_BYTES_MAX);
+        let reason = crash::printable_line(reason, EXIT_REASON_BYTES_MAX);
         tracing::warn!(%from, reason, "a node ends itself, and says why");
         let text = format!("ended itself and said why: {reason}");
         self.record(
             from,
-            ORDER_SLACK_MS,
+            REORDERING_SLACK_MS,
             PeerExit {
                 text,
                 ..PeerExit::default()
@@ -120,7 +124,7 @@ impl PeerExits {
     /// guesses the cause and the node sent a notice of its exit, the phrase comes from that notice.
     /// Returns `None` if an earlier report covered this exit.
     pub fn record_crash_report(&self, report: &Report) -> Option<(String, CrashCause)> {
-        let cause = report.short().cause();
+        let cause = report.summary().cause();
         let Report {
             node,
             at_ms,
@@ -150,18 +154,18 @@ impl PeerExits {
         }
     }
 
-    /// Returns the known exit of the report's run, if the report only guesses the cause. Clocks
-    /// differ between machines, so this compares ages instead of times. A report that was delayed
-    /// for long can fail to match a short run.
+    /// Returns the already recorded exit of the run that the report describes, if the report only
+    /// guesses the cause. Clocks differ between machines, so this compares ages instead of times. A
+    /// long-delayed report can fail to match a short run.
     fn known_exit(&self, report: &Report) -> Option<PeerExit> {
         let since_ms = report.since_ms?;
-        let run_age_ms = report.id.made_ms().saturating_sub(since_ms);
+        let run_age_ms = report.id.created_ms().saturating_sub(since_ms);
 
         let is_of_that_run = |exit: &&PeerExit| match exit.reported_ms {
             Some(at_ms) => at_ms > since_ms,
             None => exit.received_at.elapsed() < Duration::from_millis(run_age_ms),
         };
-        self.known
+        self.last_exits
             .lock()
             .get(&report.node)
             .filter(is_of_that_run)
@@ -169,108 +173,115 @@ impl PeerExits {
     }
 
     /// Describes how a node that is down exited, according to its notice or a crash report.
-    pub fn reported_exit(&self, node: NodeId, seen: &PeerState) -> Option<String> {
-        self.current_exit(node, seen).map(|exit| exit.text)
+    pub fn reported_exit(&self, node: NodeId, peer_state: &PeerState) -> Option<String> {
+        self.current_exit(node, peer_state).map(|exit| exit.text)
     }
 
     /// Whether a node that is down serves its rescue console, according to its last report.
-    pub fn is_rescued(&self, node: NodeId, seen: &PeerState) -> bool {
-        self.current_exit(node, seen)
+    pub fn serves_rescue_console(&self, node: NodeId, peer_state: &PeerState) -> bool {
+        self.current_exit(node, peer_state)
             .is_some_and(|exit| exit.rescue)
     }
 
-    fn current_exit(&self, node: NodeId, seen: &PeerState) -> Option<PeerExit> {
+    fn current_exit(&self, node: NodeId, peer_state: &PeerState) -> Option<PeerExit> {
         // `Leaving` counts too: a node that announced a restart and then failed does not come back
         // by itself.
-        if !matches!(seen.status, Status::Down | Status::Leaving) {
+        if !matches!(peer_state.status, Status::Down | Status::Leaving) {
             return None;
         }
-        let last_gossip_ms = seen.reported_ms?;
+        let last_gossip_ms = peer_state.reported_ms?;
 
-        self.known
+        self.last_exits
             .lock()
             .get(&node)
-            .filter(|exit| exit.until >= SteadyTime::from_millis(last_gossip_ms))
+            .filter(|exit| exit.valid_until >= SteadyTime::from_millis(last_gossip_ms))
             .cloned()
     }
 
     /// Describes why a node is down, as a phrase to follow its name.
-    pub(crate) fn why_down(&self, node: NodeId, seen: &PeerState) -> String {
-        if let Some(exit) = self.reported_exit(node, seen) {
+    pub(crate) fn why_down(&self, node: NodeId, peer_state: &PeerState) -> String {
+        if let Some(exit) = self.reported_exit(node, peer_state) {
             return exit;
         }
 
-        let last_gossip = match seen.reported_ms {
-            Some(at_ms) if seen.status == Status::Down => {
+        let last_gossip = match peer_state.reported_ms {
+            Some(at_ms) if peer_state.status == Status::Down => {
                 let age = SteadyTime::from_millis(at_ms).elapsed();
                 Some((WallTime::now() - age).rfc3339())
             }
             _ => None,
         };
-        describe_down(seen.reason, last_gossip.as_deref())
+        describe_down(peer_state.reason, last_gossip.as_deref())
     }
 
     fn record(&self, node: NodeId, slack_ms: u64, exit: PeerExit) {
         let received_at = SteadyTime::now();
-        self.known.lock().insert(
+        self.last_exits.lock().insert(
             node,
             PeerExit {
-                until: received_at + Duration::from_millis(slack_ms),
+                valid_until: received_at + Duration::from_millis(slack_ms),
                 received_at,
                 ..exit
             },
         );
     }
 
-    /// Returns the peers that keep this node's black box, in order of preference: owners first,
-    /// among them those in other zones, then by id.
+    /// Returns the peers that may store this node's black box (a copy of its logs and crash
+    /// reports), in order of preference: owners of partitions first, then peers in other zones,
+    /// then by id.
     pub fn blackbox_peers(&self) -> Vec<NodeId> {
         let state = self.control.state();
-        let me = self.cluster.who.node;
+        let me = self.cluster.identity.node;
         let zone = |node: NodeId| state.member(node).map(|member| member.zone.clone());
         let own_zone = zone(me);
 
-        let mut others: Vec<NodeId> = state
+        let mut peers_by_preference: Vec<NodeId> = state
             .members
             .keys()
             .copied()
             .filter(|node| *node != me)
             .collect();
-        others.retain(|node| state.member(*node).is_some());
+        peers_by_preference.retain(|node| state.member(*node).is_some());
 
-        let owns = |node: NodeId| {
+        let owns_partitions = |node: NodeId| {
             state
                 .layout
                 .assignments()
-                .any(|(_, assignment)| assignment.now.owners.contains(&node))
+                .any(|(_, assignment)| assignment.current.owners.contains(&node))
         };
         // The order by id starts after this node's id and wraps around.
-        sort::by_key(&mut others, |node| {
-            (!owns(*node), zone(*node) == own_zone, *node < me, *node)
+        sort::by_key(&mut peers_by_preference, |node| {
+            (
+                !owns_partitions(*node),
+                zone(*node) == own_zone,
+                *node < me,
+                *node,
+            )
         });
-        others
+        peers_by_preference
     }
 }
 
 /// Describes the reason, with the time of the node's last gossip if that is known.
 fn describe_down(reason: Reason, last_gossip: Option<&str>) -> String {
     let description = reason.describe();
-    let Some(at) = last_gossip else {
+    let Some(last_gossip_time) = last_gossip else {
         return description.to_owned();
     };
 
     match reason {
-        // The node announced its stop or is refused, so it did not vanish.
-        Reason::Restarts
-        | Reason::RestartedNot
-        | Reason::Stops
+        // The node announced its stop, or this node refuses it, so it did not disappear without
+        // notice.
+        Reason::RestartAnnounced
+        | Reason::RestartTimedOut
+        | Reason::StopAnnounced
         | Reason::Stopped
         | Reason::Unsupported => {
-            format!("{description}; the last news of it came at {at}")
+            format!("{description}; the last news of it came at {last_gossip_time}")
         }
-        Reason::Answers | Reason::OneProbe | Reason::NoAnswer | Reason::NoContact => {
+        Reason::Responsive | Reason::MissedProbe | Reason::NoAnswer | Reason::NoContact => {
             format!(
-                "vanished without a word: it {description}, and the last news of it came at {at}"
+                "vanished without a word: it {description}, and the last news of it came at {last_gossip_time}"
             )
         }
     }
@@ -281,19 +292,19 @@ mod tests {
     use ringfort_proto::cluster::member::view::Reason;
 
     #[test]
-    fn a_node_that_announced_its_restart_has_not_vanished() {
-        let at = Some("2026-11-29T18:00:00Z");
-        let silent = super::describe_down(Reason::NoAnswer, at);
+    fn a_node_that_announced_its_restart_is_not_described_as_vanished() {
+        let last_gossip_time = Some("2026-11-29T18:00:00Z");
+        let silent = super::describe_down(Reason::NoAnswer, last_gossip_time);
         assert!(
             silent.starts_with("vanished without a word: it gave no answer"),
             "{silent}"
         );
         assert_eq!(
-            super::describe_down(Reason::RestartedNot, at),
+            super::describe_down(Reason::RestartTimedOut, last_gossip_time),
             "announced a restart and has not come back; the last news of it came at 2026-11-29T18:00:00Z"
         );
         assert_eq!(
-            super::describe_down(Reason::Restarts, None),
+            super::describe_down(Reason::RestartAnnounced, None),
             "announced a restart"
         );
     }

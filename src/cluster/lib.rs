@@ -1,5 +1,5 @@
-//! The cluster drivers run membership, joining, ring changes, handoff, repair and the durability
-//! check. `proto::cluster` makes their decisions.
+//! Runs membership, joining, ring changes, handoff, repair and the durability check. This crate
+//! does their I/O; the state machines in `proto::cluster` make the decisions.
 
 pub mod announce;
 mod cleanup;

@@ -1,5 +1,6 @@
-//! Tracks which live members this node can reach, and why it cannot reach the rest. A link may pass
-//! only small messages, or a member may be reachable only from other nodes.
+//! Tracks which live members this node can reach, and why it cannot reach the rest. The link to a
+//! peer has one connection (lane) for each type of traffic. A link may pass only small messages, or
+//! a member may be reachable only from other nodes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -14,13 +15,13 @@ use ringfort_net::peer::{LaneState, LinkView};
 use ringfort_net::wire::Lane;
 use ringfort_proto::cluster::member::view::Link;
 
-/// Reconnects closer together than this count as one break, because each lane reconnects
-/// separately.
+/// Reconnects closer together than this count as one interruption of the link, because each lane
+/// reconnects separately.
 const BREAK_GAP_MIN: Duration = Duration::from_secs(1);
 
 /// The state of the links to the peers.
 #[derive(Debug, Default)]
-pub struct Reach {
+pub struct LinkMonitor {
     broken: Mutex<BTreeMap<NodeId, BrokenLink>>,
     /// Peers that this node connects to but that do not connect back.
     one_way: Mutex<BTreeSet<NodeId>>,
@@ -30,35 +31,36 @@ pub struct Reach {
 /// The recent reconnects to one peer.
 #[derive(Debug, Default)]
 struct Breaks {
-    /// When each lane last came up.
-    up: BTreeMap<Lane, Instant>,
-    /// The times of the breaks. Simultaneous ones count once.
-    at: VecDeque<Instant>,
+    /// When each lane last connected.
+    connected_at: BTreeMap<Lane, Instant>,
+    /// The times at which the link was interrupted. Reconnects within `BREAK_GAP_MIN` count once.
+    times: VecDeque<Instant>,
 }
 
 impl Breaks {
     fn observe(&mut self, view: &LinkView, now: Instant) {
-        let up = view.lanes.iter().filter(|lane| lane.state == LaneState::Up);
+        let connected_lanes = view.lanes.iter().filter(|lane| lane.state == LaneState::Up);
         let mut has_reconnected = false;
-        for lane in up {
-            let before = self.up.insert(lane.lane, lane.since);
-            has_reconnected |= before.is_some_and(|before| before != lane.since);
+        for lane in connected_lanes {
+            let previous_since = self.connected_at.insert(lane.lane, lane.since);
+            has_reconnected |=
+                previous_since.is_some_and(|previous_since| previous_since != lane.since);
         }
 
         let is_new_break = |last: &Instant| now.saturating_duration_since(*last) >= BREAK_GAP_MIN;
-        if has_reconnected && self.at.back().is_none_or(is_new_break) {
-            self.at.push_back(now);
+        if has_reconnected && self.times.back().is_none_or(is_new_break) {
+            self.times.push_back(now);
         }
         self.expire(now);
     }
 
     fn expire(&mut self, now: Instant) {
         while self
-            .at
+            .times
             .front()
             .is_some_and(|at| now.saturating_duration_since(*at) >= FLAPS_WINDOW)
         {
-            self.at.pop_front();
+            self.times.pop_front();
         }
     }
 }
@@ -74,20 +76,20 @@ struct BrokenLink {
     was_mute: bool,
 }
 
-impl Reach {
-    pub(crate) fn one_way(&self) -> BTreeSet<NodeId> {
+impl LinkMonitor {
+    pub(crate) fn one_way_peers(&self) -> BTreeSet<NodeId> {
         self.one_way.lock().clone()
     }
 
     /// Returns how often the link to a node broke and reconnected within [`FLAPS_WINDOW`].
-    pub fn breaks(&self, node: NodeId) -> usize {
+    pub fn break_count(&self, node: NodeId) -> usize {
         let mut breaks = self.breaks.lock();
         let Some(breaks) = breaks.get_mut(&node) else {
             return 0;
         };
 
         breaks.expire(time::mono());
-        breaks.at.len()
+        breaks.times.len()
     }
 
     fn update_one_way(&self, view: &LinkView) {
@@ -101,7 +103,7 @@ impl Reach {
     }
 
     /// Records and classifies the state of a link.
-    pub fn note(&self, view: &LinkView) -> Link {
+    pub fn record_link(&self, view: &LinkView) -> Link {
         self.update_one_way(view);
 
         let mut breaks = self.breaks.lock();
@@ -112,11 +114,11 @@ impl Reach {
         drop(breaks);
 
         let count_lanes = |state| view.lanes.iter().filter(|lane| lane.state == state).count();
-        let up = count_lanes(LaneState::Up);
-        let down = count_lanes(LaneState::Down);
-        if down == 0 {
+        let up_count = count_lanes(LaneState::Up);
+        let down_count = count_lanes(LaneState::Down);
+        if down_count == 0 {
             self.broken.lock().remove(&view.node);
-            return if up == view.lanes.len() {
+            return if up_count == view.lanes.len() {
                 Link::Good
             } else {
                 Link::Unknown
@@ -127,10 +129,10 @@ impl Reach {
             .lanes
             .iter()
             .filter(|lane| lane.state == LaneState::Down)
-            .find_map(|lane| lane.why.clone());
+            .find_map(|lane| lane.last_failure.clone());
         let all_failed_with = |kinds: &[Kind]| {
             view.lanes.iter().all(|lane| {
-                lane.why
+                lane.last_failure
                     .as_ref()
                     .is_some_and(|why| kinds.contains(&why.kind))
             })
@@ -140,15 +142,15 @@ impl Reach {
         let was_mute_before = broken
             .get(&view.node)
             .is_some_and(|previous| previous.was_mute);
-        let was_mute = all_failed_with(&[Kind::Mute])
-            || was_mute_before && all_failed_with(&[Kind::Mute, Kind::NoAnswer]);
+        let was_mute = all_failed_with(&[Kind::HandshakeTimedOut])
+            || was_mute_before && all_failed_with(&[Kind::HandshakeTimedOut, Kind::NoAnswer]);
         // Repeated dials fill the accept queue of a frozen process. Its kernel then drops further
-        // ones, as if the machine were off.
+        // connection attempts, as if the machine were off.
         if was_mute
             && let Some(why) = &mut why
             && why.kind == Kind::NoAnswer
         {
-            why.kind = Kind::Mute;
+            why.kind = Kind::HandshakeTimedOut;
             why.text += "; before, it accepted connections and sent nothing, so its queue of them is likely full";
         }
 
@@ -156,7 +158,7 @@ impl Reach {
             view.node,
             BrokenLink {
                 why,
-                has_lane_up: up > 0,
+                has_lane_up: up_count > 0,
                 was_mute,
             },
         );
@@ -164,7 +166,7 @@ impl Reach {
     }
 
     /// Returns the last dial failure, or `None` if any lane is up.
-    pub fn trouble(&self, node: NodeId) -> Option<Trouble> {
+    pub fn last_dial_failure(&self, node: NodeId) -> Option<Trouble> {
         self.broken
             .lock()
             .get(&node)
@@ -175,7 +177,7 @@ impl Reach {
 
     /// Describes why a node is unreachable, as a sentence with a leading space. The text is empty
     /// if the cause is unknown.
-    pub fn why(&self, node: NodeId) -> String {
+    pub fn describe_failure(&self, node: NodeId) -> String {
         let Some(BrokenLink {
             why, has_lane_up, ..
         }) = self.broken.lock().get(&node).cloned()
@@ -184,7 +186,7 @@ impl Reach {
         };
 
         if let Some(Trouble {
-            kind: Kind::Here,
+            kind: Kind::LocalLimit,
             text,
         }) = &why
         {
@@ -195,11 +197,13 @@ impl Reach {
         }
 
         let why = why.map(|why| format!("the last try to connect ended with \"{why}\""));
-        let passes = "what goes by a connection of before still passes, as where large packets are dropped on the way (MTU), or \
+        let partial_link_text = "what goes by a connection of before still passes, as where large packets are dropped on the way (MTU), or \
                       a firewall keeps new connections out";
         match (has_lane_up, why) {
-            (true, Some(why)) => format!(" Of the links between the two {passes}; {why}."),
-            (true, None) => format!(" Of the links between the two {passes}."),
+            (true, Some(why)) => {
+                format!(" Of the links between the two {partial_link_text}; {why}.")
+            }
+            (true, None) => format!(" Of the links between the two {partial_link_text}."),
             (false, Some(why)) => format!(" Here {why}."),
             (false, None) => String::new(),
         }
@@ -211,7 +215,7 @@ mod tests {
     use std::time::{Duration, Instant};
 
     use super::Breaks;
-    use crate::links::Reach;
+    use crate::links::LinkMonitor;
     use ringfort_base::id::NodeId;
     use ringfort_base::time;
     use ringfort_net::peer::trouble::{Kind, Trouble};
@@ -232,7 +236,7 @@ mod tests {
                 since: time::mono(),
                 address: None,
                 inbound: true,
-                why,
+                last_failure: why,
             }
         };
         let lanes = Lane::ALL.into_iter().zip(states).map(lane).collect();
@@ -246,35 +250,38 @@ mod tests {
 
     #[test]
     fn a_partly_connected_link_is_distinguished_from_a_broken_one() {
-        let reach = Reach::default();
+        let reach = LinkMonitor::default();
         let [up, down] = [LaneState::Up, LaneState::Down];
-        assert_eq!(reach.note(&link([up; 4])), Link::Good);
-        assert_eq!(reach.why(NodeId(2)), "");
+        assert_eq!(reach.record_link(&link([up; 4])), Link::Good);
+        assert_eq!(reach.describe_failure(NodeId(2)), "");
         assert_eq!(
-            reach.note(&link([up, LaneState::Dialling, up, up])),
+            reach.record_link(&link([up, LaneState::Dialling, up, up])),
             Link::Unknown
         );
-        assert_eq!(reach.note(&link([down; 4])), Link::Broken);
-        assert_eq!(reach.trouble(NodeId(2)).unwrap().kind, Kind::NoAnswer);
+        assert_eq!(reach.record_link(&link([down; 4])), Link::Broken);
         assert_eq!(
-            reach.why(NodeId(2)),
+            reach.last_dial_failure(NodeId(2)).unwrap().kind,
+            Kind::NoAnswer
+        );
+        assert_eq!(
+            reach.describe_failure(NodeId(2)),
             " Here the last try to connect ended with \"10.0.0.2:7400 does not answer\"."
         );
-        assert_eq!(reach.note(&link([up, down, down, up])), Link::Broken);
+        assert_eq!(reach.record_link(&link([up, down, down, up])), Link::Broken);
         assert_eq!(
-            reach.trouble(NodeId(2)),
+            reach.last_dial_failure(NodeId(2)),
             None,
             "it is reached by a part of them"
         );
-        let why = reach.why(NodeId(2));
+        let why = reach.describe_failure(NodeId(2));
         assert!(why.contains("large packets"), "{why}");
         assert!(why.contains("does not answer"), "{why}");
-        assert_eq!(reach.note(&link([up; 4])), Link::Good);
-        assert_eq!(reach.why(NodeId(2)), "");
+        assert_eq!(reach.record_link(&link([up; 4])), Link::Good);
+        assert_eq!(reach.describe_failure(NodeId(2)), "");
     }
 
     #[test]
-    fn connections_that_break_off_again_and_again_are_counted_and_those_of_one_moment_once() {
+    fn reconnects_are_counted_and_simultaneous_ones_count_once() {
         let mut breaks = Breaks::default();
         let start = time::mono();
         let at = |seconds: u64| start + Duration::from_secs(seconds);
@@ -287,30 +294,30 @@ mod tests {
             breaks.observe(&view(at(second)), at(second));
             breaks.observe(&link([LaneState::Down; 4]), at(second));
         }
-        assert_eq!(breaks.at.len(), 9, "the first was no break");
+        assert_eq!(breaks.times.len(), 9, "the first was no break");
         breaks.observe(
             &view(at(9) + Duration::from_millis(10)),
             at(9) + Duration::from_millis(10),
         );
-        assert_eq!(breaks.at.len(), 9);
+        assert_eq!(breaks.times.len(), 9);
         breaks.expire(at(65));
-        assert_eq!(breaks.at.len(), 4);
+        assert_eq!(breaks.times.len(), 4);
     }
 
     #[test]
-    fn who_is_called_and_does_not_call_is_known_until_it_does() {
-        let reach = Reach::default();
+    fn a_peer_is_one_way_until_it_connects_back() {
+        let reach = LinkMonitor::default();
         let up = LaneState::Up;
-        let silent = |state| {
+        let outbound_only_link = |state| {
             let mut view = link([state; 4]);
             view.lanes.iter_mut().for_each(|lane| lane.inbound = false);
             view
         };
-        reach.note(&silent(LaneState::Down));
-        assert!(reach.one_way().is_empty(), "nobody hears it");
-        reach.note(&silent(up));
-        assert_eq!(reach.one_way(), [NodeId(2)].into());
-        reach.note(&link([up; 4]));
-        assert!(reach.one_way().is_empty());
+        reach.record_link(&outbound_only_link(LaneState::Down));
+        assert!(reach.one_way_peers().is_empty(), "nobody hears it");
+        reach.record_link(&outbound_only_link(up));
+        assert_eq!(reach.one_way_peers(), [NodeId(2)].into());
+        reach.record_link(&link([up; 4]));
+        assert!(reach.one_way_peers().is_empty());
     }
 }

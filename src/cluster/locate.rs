@@ -13,8 +13,8 @@ use ringfort_proto::cluster::ring::numbers::BucketNumbers;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::partition;
 use ringfort_proto::kv::wire::WireKey;
-use ringfort_proto::message::{Holding, Request, Response, Why};
-use ringfort_runtime::cluster::transport::{Lane, NotAnswered};
+use ringfort_proto::message::{Holding, RefusalReason, Request, Response};
+use ringfort_runtime::cluster::transport::{Lane, NoResponse};
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
@@ -30,10 +30,10 @@ pub struct KeyLocation {
     /// are the partition.
     pub hash: String,
     pub partition: PartitionId,
-    /// The layout version in which the owners or the phase of this partition last changed.
+    /// The layout version in which the owners or the handoff phase of this partition last changed.
     pub epoch: u64,
-    /// `settled`; `both` while writes also go to the new owners; `read_next` once reads have moved
-    /// to them.
+    /// The handoff phase: `settled` if the owners are not changing; `both` while writes also go to
+    /// the new owners; `read_next` once reads have moved to them.
     pub phase: PartitionPhase,
     /// The owners in order of preference, current ones before future ones.
     pub owners: Vec<OwnerView>,
@@ -43,16 +43,19 @@ pub struct KeyLocation {
 pub struct OwnerView {
     pub node: NodeId,
     pub name: String,
-    /// The owner lists that include the node: `now` for the current one, `next` for the new one.
+    /// The owner lists that include the node: `now` for the current list, `next` for the list that
+    /// is replacing it.
     #[schemars(transform = schema::one_of(&["now", "next"]))]
     pub lists: Vec<String>,
-    /// Whether the node is synced in all of those lists. Only then does it count in reads.
+    /// Whether the node has finished copying the partition for all of those lists. Only then does
+    /// the node count towards read quorums.
     pub synced: bool,
+    /// A summary of the node's copy; null if it could not be read.
     pub holds: Option<Held>,
     /// The reason why `holds` is null.
     pub why: Option<String>,
-    /// Whether the reporting node may have an undelivered hint of this key for this owner. Hints on
-    /// disk are not searched.
+    /// Whether the reporting node may have a hint that this owner missed a write of the key. Hints
+    /// on disk are not searched.
     pub hint_pending: bool,
 }
 
@@ -60,8 +63,8 @@ pub struct OwnerView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "HeldCopy")]
 pub struct Held {
-    /// A digest of the causal context and the values' writes; null if there is no copy. Equal
-    /// digests mean equal copies.
+    /// A digest of the causal context and of the write ids of the values; null if there is no copy.
+    /// Equal digests mean equal copies.
     pub context: Option<String>,
     /// The total size of the values, in bytes.
     pub size: u64,
@@ -72,7 +75,7 @@ pub struct Held {
 impl Ring {
     pub async fn key_location(&self, bucket: &str, key: &Key) -> Result<KeyLocation, NodeError> {
         let view = self.control.view_with_bucket(bucket).await?;
-        let bucket = view.of_any_kind(bucket)?;
+        let bucket = view.bucket_of_any_kind(bucket)?;
         let index_key = IndexKey::new(bucket.id, key);
         let assignment = view.assignment(index_key.partition());
 
@@ -96,19 +99,22 @@ impl Ring {
         key: &IndexKey,
     ) -> OwnerView {
         let assignment = view.assignment(key.partition());
-        // A list may be longer than the bucket's `n`, so only its write quorum counts.
-        let counted: Vec<bool> = assignment
-            .writes(numbers)
+        // An owner list may be longer than the bucket's replica count `n`, so a list counts only if
+        // the node is in its write quorum.
+        let in_write_quorum: Vec<bool> = assignment
+            .write_quorums(numbers)
             .map(|quorum| quorum.owners.contains(&owner))
             .collect();
         let mut lists = Vec::new();
-        for ((list, name), is_counted) in assignment.lists().zip(["now", "next"]).zip(counted) {
-            if is_counted {
+        for ((list, name), is_in_quorum) in
+            assignment.lists().zip(["now", "next"]).zip(in_write_quorum)
+        {
+            if is_in_quorum {
                 lists.push((name, list.is_synced(owner)));
             }
         }
 
-        let held = if owner != self.cluster.who.node {
+        let copy_summary = if owner != self.cluster.identity.node {
             self.request_copy_summary(view, owner, key).await
         } else if self.cluster.is_serving() {
             summarize_copy(self.replica.holding(key))
@@ -127,8 +133,8 @@ impl Ring {
                 .unwrap_or_default(),
             lists: lists.iter().map(|(name, _)| (*name).to_owned()).collect(),
             synced: lists.iter().all(|(_, synced)| *synced),
-            why: held.as_ref().err().copied().map(str::to_owned),
-            holds: held.ok(),
+            why: copy_summary.as_ref().err().copied().map(str::to_owned),
+            holds: copy_summary.ok(),
             hint_pending: self.cluster.hints.is_pending(owner, key),
         }
     }
@@ -139,28 +145,36 @@ impl Ring {
         owner: NodeId,
         key: &IndexKey,
     ) -> Result<Held, &'static str> {
-        let request = Request::Where {
+        let request = Request::ReplicaSummary {
             key: WireKey::from(key),
         };
         let body =
-            self.keys
+            self.kv
                 .encode_request(view, key.partition(), time::millis(LOCATE_TIMEOUT), request);
         let call = self
             .cluster
             .send_request(owner, Lane::Requests, body, LOCATE_TIMEOUT);
         let result = tokio::time::timeout(LOCATE_TIMEOUT, call)
             .await
-            .unwrap_or(Err(NotAnswered::Silent));
+            .unwrap_or(Err(NoResponse::Silent));
 
         match result.map(|frame| frame.response) {
-            Ok(Response::Where(holding)) => summarize_copy(holding),
-            Ok(Response::Refused(Why::Stale)) => Err("it knows of a newer layout; ask again"),
-            Ok(Response::Refused(Why::NotOwner)) => Err("it does not take itself for an owner"),
-            Ok(Response::Refused(Why::NotYet | Why::BelowFloor)) => Err(NOT_READY),
-            Ok(Response::Refused(Why::Invalid | Why::Failed)) => Err("it could not read the key"),
+            Ok(Response::ReplicaSummary(holding)) => summarize_copy(holding),
+            Ok(Response::Refused(RefusalReason::Stale)) => {
+                Err("it knows of a newer layout; ask again")
+            }
+            Ok(Response::Refused(RefusalReason::NotOwner)) => {
+                Err("it does not take itself for an owner")
+            }
+            Ok(Response::Refused(RefusalReason::NotYet | RefusalReason::BelowFloor)) => {
+                Err(NOT_READY)
+            }
+            Ok(Response::Refused(RefusalReason::Invalid | RefusalReason::Failed)) => {
+                Err("it could not read the key")
+            }
             Ok(_) => Err("its answer is not understood"),
-            Err(NotAnswered::NotSent) => Err("there is no connection to it"),
-            Err(NotAnswered::Silent) => Err("it did not answer in time"),
+            Err(NoResponse::NotSent) => Err("there is no connection to it"),
+            Err(NoResponse::Silent) => Err("it did not answer in time"),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Drives the failure detector `proto::cluster::member` and builds the member list for display. It
-//! also keeps the lanes in step with the admitted nodes, and has the control group choose its
-//! voters.
+//! also opens and closes peer connections as nodes join and leave, and has the control group choose
+//! its voters.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 
 use crate::durability::Durability;
 use crate::last_words::PeerExits;
-use crate::links::Reach;
+use crate::links::LinkMonitor;
 use crate::peers::{GossipMessage, GossipTransport};
 use crate::repair::nodes::digest_of_members;
 use ringfort_base::id::NodeId;
@@ -48,8 +48,8 @@ use ringfort_runtime::{Runtime, worker};
 /// The number of status changes that are kept for each peer. That covers one night of repeated
 /// failures.
 const STATUS_CHANGES_MAX: usize = 16;
-/// How long the alarm lasts after a duplicate node was last seen. The duplicate redials far more
-/// often.
+/// How long the alarm lasts after a duplicate node was last seen. A duplicate is a second machine
+/// with the same node id; it reconnects far more often than this.
 const DUPLICATE_ALARM_DURATION: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -68,8 +68,8 @@ pub struct MemberView {
     /// The state of the reporting node's connections to the node.
     pub link: PeerLink,
     pub release: String,
-    /// When the reporting node noticed that state. This is never before the reporting node's own
-    /// start, because gossip carries no uptime.
+    /// When the reporting node noticed the current `state`. This is never before the reporting
+    /// node's own start, because gossip carries no uptime.
     #[schemars(transform = schema::time)]
     pub since: String,
     pub reason: String,
@@ -82,11 +82,12 @@ pub struct MemberView {
     pub loopback_only: bool,
     /// Whether the node votes in the control group.
     pub voter: bool,
-    /// The drain that sends the node's devices to other nodes; null if there is none.
+    /// Set while the node is drained, which redirects its devices to other nodes; otherwise null.
     pub drain: Option<DrainView>,
     /// The node's own report of its load; null if it never sent one.
     pub figures: Option<FiguresView>,
-    /// Whether the node owns nothing until a third machine joins. `reason` then explains that.
+    /// Whether the node owns no partitions until a third machine joins. `reason` then explains
+    /// that.
     #[serde(skip)]
     pub waits: bool,
     /// Whether the node is `down` only because it was admitted a moment ago.
@@ -153,11 +154,11 @@ pub struct Membership {
     pub(crate) stopping: Stopping,
     pub(crate) durability: Arc<Durability>,
     pub(crate) exits: Arc<PeerExits>,
-    pub reach: Reach,
+    pub link_monitor: LinkMonitor,
     /// The status changes of each peer, oldest first.
     pub(crate) status_history: Mutex<BTreeMap<NodeId, VecDeque<StatusChange>>>,
-    /// Ids that two machines use, and when that was last seen.
-    twins: Mutex<BTreeMap<NodeId, (Instant, DuplicateNode)>>,
+    /// The node ids that two machines use at once, each with the time of the last sighting.
+    duplicate_nodes: Mutex<BTreeMap<NodeId, (Instant, DuplicateNode)>>,
     /// The addresses that this node announces.
     pub(crate) announced_addresses: Mutex<Vec<String>>,
     pub(crate) lateness: Mutex<Lateness>,
@@ -174,15 +175,15 @@ impl Membership {
             stopping: runtime.stopping.clone(),
             durability,
             exits,
-            reach: Reach::default(),
+            link_monitor: LinkMonitor::default(),
             status_history: Mutex::default(),
-            twins: Mutex::default(),
+            duplicate_nodes: Mutex::default(),
             announced_addresses: Mutex::default(),
             lateness: Mutex::default(),
         }
     }
 
-    /// Runs the failure detector until the node closes.
+    /// Runs the failure detector until the last phase of the node's shutdown.
     pub async fn run(self: Arc<Self>, transport: GossipTransport) {
         // A node that does not listen for peers has nothing to do. It waits anyway, because a
         // finished task would count as failed.
@@ -192,14 +193,14 @@ impl Membership {
             ..
         } = transport
         else {
-            return self.closing.begun().await;
+            return self.closing.wait_until_begun().await;
         };
 
-        let start = self.cluster.marks.read(|marks| marks.starts);
+        let start = self.cluster.ring_state.read(|marks| marks.last_incarnation);
         let setup = Setup {
-            cluster: self.cluster.who.cluster,
-            node: self.cluster.who.node,
-            start,
+            cluster: self.cluster.identity.cluster,
+            node: self.cluster.identity.node,
+            incarnation: start,
             seed: ringfort_runtime::random::draw(),
         };
         let gossiper = Gossiper {
@@ -218,30 +219,32 @@ impl Membership {
     pub fn record_duplicate_node(&self, duplicate: DuplicateNode) -> bool {
         let node = match &duplicate {
             DuplicateNode::Refused { node, .. } => *node,
-            DuplicateNode::Called { .. } | DuplicateNode::Fenced { .. } => self.cluster.who.node,
+            DuplicateNode::Called { .. } | DuplicateNode::Fenced { .. } => {
+                self.cluster.identity.node
+            }
         };
 
-        let mut twins = self.twins.lock();
-        let previous = twins.insert(node, (time::mono(), duplicate));
-        previous.is_none_or(|(seen, _)| seen.elapsed() > DUPLICATE_ALARM_DURATION)
+        let mut duplicates = self.duplicate_nodes.lock();
+        let previous = duplicates.insert(node, (time::mono(), duplicate));
+        previous.is_none_or(|(last_seen_at, _)| last_seen_at.elapsed() > DUPLICATE_ALARM_DURATION)
     }
 
     /// Returns the duplicate nodes that were seen within `DUPLICATE_ALARM_DURATION`.
-    pub fn twins(&self) -> Vec<(NodeId, DuplicateNode)> {
-        self.twins
+    pub fn duplicate_nodes(&self) -> Vec<(NodeId, DuplicateNode)> {
+        self.duplicate_nodes
             .lock()
             .iter()
-            .filter(|(_, (seen, _))| seen.elapsed() <= DUPLICATE_ALARM_DURATION)
+            .filter(|(_, (last_seen_at, _))| last_seen_at.elapsed() <= DUPLICATE_ALARM_DURATION)
             .map(|(node, (_, duplicate))| (*node, duplicate.clone()))
             .collect()
     }
 
     /// Returns the status changes of a node that this node saw, latest first.
-    pub fn past_of(&self, node: NodeId) -> Vec<PastView> {
+    pub fn status_history_of(&self, node: NodeId) -> Vec<PastStatusView> {
         let status_history = self.status_history.lock();
         let changes = status_history.get(&node).into_iter().flatten().rev();
         changes
-            .map(|change| PastView {
+            .map(|change| PastStatusView {
                 state: change.status.into(),
                 reason: change.reason.describe(),
                 since: change.at.rfc3339(),
@@ -250,7 +253,7 @@ impl Membership {
     }
 
     /// Returns how often a node was suspected within [`FLAPS_WINDOW`].
-    pub fn suspicions(&self, node: NodeId) -> usize {
+    pub fn suspicion_count(&self, node: NodeId) -> usize {
         let since = WallTime::now() - FLAPS_WINDOW;
         let is_suspicion =
             |change: &&StatusChange| change.status == Status::Suspect && change.at >= since;
@@ -282,29 +285,29 @@ impl Membership {
         &self,
         id: NodeId,
         member: &Member,
-        seen: Option<&PeerState>,
+        peer_state: Option<&PeerState>,
         voter: bool,
     ) -> MemberView {
-        let is_me = id == self.cluster.who.node;
-        let news = seen.and_then(|seen| seen.news.clone());
+        let is_me = id == self.cluster.identity.node;
+        let news = peer_state.and_then(|peer_state| peer_state.news.clone());
         let figures = if is_me {
             Some(self.cluster.own_load())
         } else {
-            news.as_ref().map(LoadReport::of)
+            news.as_ref().map(LoadReport::from_gossip)
         };
 
         let to_rfc3339 =
             |since_ms| (WallTime::now() - SteadyTime::from_millis(since_ms).elapsed()).rfc3339();
-        let (state, since, reason) = match seen {
+        let (state, since, reason) = match peer_state {
             _ if is_me => (
                 Liveness::Up,
                 (WallTime::now() - Duration::from_millis(self.uptime_ms())).rfc3339(),
                 "it answers you".to_owned(),
             ),
-            Some(seen) => (
-                seen.status.into(),
-                to_rfc3339(seen.since_ms),
-                self.exits.why_down(id, seen),
+            Some(peer_state) => (
+                peer_state.status.into(),
+                to_rfc3339(peer_state.since_ms),
+                self.exits.why_down(id, peer_state),
             ),
             None => (
                 Liveness::Down,
@@ -324,9 +327,9 @@ impl Membership {
         let serving = if is_me {
             self.serving()
         } else {
-            seen.map_or(Serving::No, serving_of)
+            peer_state.map_or(Serving::No, serving_of)
         };
-        let link = match seen.map(|seen| seen.link) {
+        let link = match peer_state.map(|peer_state| peer_state.link) {
             _ if is_me => PeerLink::Good,
             Some(Link::Good) => PeerLink::Good,
             Some(Link::Broken) => PeerLink::Broken,
@@ -338,7 +341,7 @@ impl Membership {
             name: member.name.clone(),
             zone: member.zone.clone(),
             weight: member.weight,
-            is_arriving: state == Liveness::Down && self.cluster.arriving().contains(&id),
+            is_arriving: state == Liveness::Down && self.cluster.arriving_nodes().contains(&id),
             state,
             part: member.state,
             serving: serving.into(),
@@ -365,8 +368,8 @@ impl Membership {
         }
     }
 
-    /// Returns the reason to show for a second node that owns nothing yet. That node waits because
-    /// two owners would survive no more failures than one.
+    /// Returns the reason to show for the second node of a cluster, which owns no partitions yet.
+    /// That node waits for a third, because two owners would survive no more failures than one.
     fn waiting_reason(&self, node: NodeId) -> Option<String> {
         let state = self.control.state();
         let owner = state.only_owner_beside(node)?;
@@ -377,7 +380,7 @@ impl Membership {
     }
 
     fn serving(&self) -> Serving {
-        if self.cluster.sends_away() {
+        if self.cluster.is_draining_or_stopping() {
             Serving::Draining
         } else if self.cluster.is_serving() {
             Serving::Yes
@@ -387,13 +390,13 @@ impl Membership {
     }
 
     fn uptime_ms(&self) -> u64 {
-        time::millis(self.cluster.started.elapsed())
+        time::millis(self.cluster.started_at.elapsed())
     }
 
     /// Returns the percentage of the last seconds in which this node's timers ran late, and the
     /// longest delay in milliseconds.
     pub fn lateness(&self) -> (u64, u64) {
-        self.lateness.lock().late()
+        self.lateness.lock().percent_and_longest_ms()
     }
 }
 
@@ -407,7 +410,7 @@ impl Subsystem for Membership {
 
 /// A past status of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct PastView {
+pub struct PastStatusView {
     /// `up`, `suspect`, `down`, `leaving` or `gone`.
     pub state: Liveness,
     /// A phrase to follow the node's name.
@@ -415,7 +418,7 @@ pub struct PastView {
     pub since: String,
 }
 
-/// The stored form of a [`PastView`].
+/// The stored form of a [`PastStatusView`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StatusChange {
     status: Status,
@@ -441,7 +444,7 @@ impl Liveness {
         matches!(self, Self::Up | Self::Suspect)
     }
 
-    /// The word for people, who would read the API's `leaving` as leaving the cluster.
+    /// The label shown to users. It avoids the API's `leaving`, which reads as leaving the cluster.
     pub fn label(&self) -> &str {
         if matches!(self, Self::Stopping | Self::Gone) {
             "stopped"
@@ -451,11 +454,14 @@ impl Liveness {
     }
 }
 
-/// Returns the peer's own report while it is up or suspect. In any other status that report is
-/// stale.
-fn serving_of(seen: &PeerState) -> Serving {
-    match seen.status {
-        Status::Up | Status::Suspect => seen.news.as_ref().map_or(Serving::No, |news| news.serving),
+/// Returns the serving state that the peer reported, while the peer is up or suspect. In any other
+/// status that report is stale.
+fn serving_of(peer_state: &PeerState) -> Serving {
+    match peer_state.status {
+        Status::Up | Status::Suspect => peer_state
+            .news
+            .as_ref()
+            .map_or(Serving::No, |news| news.serving),
         // A node announces its stop only after it has stopped serving.
         Status::Down | Status::Leaving | Status::Gone => Serving::No,
     }
@@ -477,7 +483,7 @@ struct Gossiper {
     membership: Arc<Membership>,
     peers: Peers,
     detector: Detector,
-    /// The news about this node that the detector last got.
+    /// The status of this node that was last given to the detector to gossip.
     news: News,
     links: BTreeMap<NodeId, Link>,
     reconciliation: Option<tokio::task::JoinHandle<()>>,
@@ -489,7 +495,7 @@ impl Gossiper {
         let mut index_changes = self.membership.control.watch_index();
         let mut link_changes = self.peers.changes();
         let mut tick = Ticks::every(MEMBERS_TICK);
-        self.follow_members();
+        self.sync_members();
 
         loop {
             self.send_gossip();
@@ -500,16 +506,16 @@ impl Gossiper {
 
             tokio::select! {
                 biased;
-                () = self.membership.stopping.begun(), if !self.stopping => {
+                () = self.membership.stopping.wait_until_begun(), if !self.stopping => {
                     self.stopping = true;
                     self.detector.leave(Goodbye::Restart, SteadyTime::now().as_millis());
                 }
                 Some((from, bytes)) = gossip.recv() => self.handle_gossip(from, &bytes),
                 () = tokio::time::sleep(timer) => self.detector.handle_timeout(SteadyTime::now().as_millis()),
-                Ok(()) = index_changes.changed() => self.follow_members(),
+                Ok(()) = index_changes.changed() => self.sync_members(),
                 Ok(()) = link_changes.changed() => self.update_links(),
                 lag = tick.tick() => self.handle_tick(lag),
-                () = self.membership.closing.begun(), if self.stopping => return,
+                () = self.membership.closing.wait_until_begun(), if self.stopping => return,
             }
 
             self.publish();
@@ -518,39 +524,44 @@ impl Gossiper {
 
     fn handle_gossip(&mut self, from: NodeId, bytes: &[u8]) {
         let cluster = &self.membership.cluster;
-        let (stamp, bytes) = message::stamped(bytes);
-        cluster.observe_stamp(stamp);
+        let (stamp, bytes) = message::split_timestamp(bytes);
+        cluster.observe_log_timestamp(stamp);
 
         let now_ms = SteadyTime::now().as_millis();
         if let Err(ignored) = self.detector.handle_message(from, bytes, now_ms) {
             tracing::debug!(%from, ?ignored, "gossip was not taken");
         }
 
-        if let Some(news) = self.detector.news_of(from)
+        if let Some(news) = self.detector.last_report_of(from)
             && let Some(positions) = news.durable_positions
         {
-            cluster.note_durable_positions(from, positions);
+            cluster.record_durable_positions(from, positions);
         }
-        self.report_higher_start(from);
+        self.report_higher_incarnation(from);
     }
 
-    /// Notifies a peer whose start number is lower than that of one of its earlier runs.
-    fn report_higher_start(&self, node: NodeId) {
+    /// Notifies a peer if its incarnation number is lower than that of one of its earlier runs, so
+    /// that it can restart with a higher number.
+    fn report_higher_incarnation(&self, node: NodeId) {
         let Membership {
             cluster, control, ..
         } = &*self.membership;
-        let positions = cluster.memory.read(|known| known.others.of(node));
-        let remembered = positions
+        let positions = cluster
+            .durability
+            .read(|saved| saved.peer_positions.positions_of(node));
+        let highest_incarnation = positions
             .data
             .into_iter()
             .chain(positions.control)
-            .map(|claimed| claimed.start)
+            .map(|claimed| claimed.incarnation)
             .max();
 
-        if let Some(start) = self.detector.higher_start_of(node, remembered)
+        if let Some(start) = self
+            .detector
+            .higher_incarnation_of(node, highest_incarnation)
             && control.state().understands(node, Level::FOUR)
         {
-            cluster.send_notice(node, &Notice::EarlierStart(start));
+            cluster.send_notice(node, &Notice::EarlierIncarnation(start));
         }
     }
 
@@ -560,15 +571,15 @@ impl Gossiper {
             let _lost = self.peers.send(
                 to,
                 Lane::Gossip,
-                &message::stamp(self.membership.cluster.stamp(), &bytes),
+                &message::prepend_timestamp(self.membership.cluster.log_timestamp(), &bytes),
             );
         }
     }
 
     /// Admits, dials and monitors the current members.
-    fn follow_members(&mut self) {
+    fn sync_members(&mut self) {
         let state = self.membership.control.view().state.clone();
-        let me = self.membership.cluster.who.node;
+        let me = self.membership.cluster.identity.node;
         let members: BTreeMap<NodeId, &Member> = state
             .members
             .iter()
@@ -577,29 +588,31 @@ impl Gossiper {
             .collect();
 
         for (id, member) in &members {
-            self.peers.know(*id, member.addresses.clone());
-            self.detector.know(*id, SteadyTime::now().as_millis());
+            self.peers.add_member(*id, member.addresses.clone());
+            self.detector.add_peer(*id, SteadyTime::now().as_millis());
         }
 
         self.forget_gone_nodes();
         self.update_links();
     }
 
-    /// Forgets only nodes that are known to be gone. An unknown node may be the one that brings
-    /// newer state.
+    /// Forgets the nodes that the control state lists as removed. A node that is not listed at all
+    /// is kept, because it may deliver a newer control state.
     fn forget_gone_nodes(&mut self) {
         let state = self.membership.control.view().state.clone();
-        for gone in self.peers.known() {
-            if !state.is_gone(gone) {
+        for node in self.peers.peer_ids() {
+            if !state.is_gone(node) {
                 continue;
             }
 
-            self.detector.forget(gone, SteadyTime::now().as_millis());
-            // The connection stays while the node votes, because it may be the one that delivers
-            // the new set of voters.
-            if !self.membership.control.group.is_voter(gone) {
-                self.peers.forget(gone);
-                // The removed node may have vouched for a node that is not yet known as a member.
+            self.detector
+                .remove_peer(node, SteadyTime::now().as_millis());
+            // The connection stays while the node votes, because that node may deliver the new set
+            // of voters.
+            if !self.membership.control.group.is_voter(node) {
+                self.peers.forget(node);
+                // Also forget peers that are not yet known as members, because they may have been
+                // trusted only on the removed node's signature.
                 self.peers.forget_non_members();
             }
         }
@@ -607,55 +620,56 @@ impl Gossiper {
 
     fn update_links(&mut self) {
         for link in self.peers.links() {
-            let state = self.membership.reach.note(&link);
+            let state = self.membership.link_monitor.record_link(&link);
             if self.links.insert(link.node, state) != Some(state) {
                 self.detector
-                    .link(link.node, state, SteadyTime::now().as_millis());
+                    .set_link(link.node, state, SteadyTime::now().as_millis());
             }
         }
     }
 
     fn handle_tick(&mut self, lag: Duration) {
-        // A change of voters does not trigger `follow_members`, so each tick checks for it.
+        // A change of voters does not trigger `sync_members`, so each tick checks for it.
         self.forget_gone_nodes();
-        self.peers.left(self.membership.former_addresses());
+        self.peers
+            .set_former_addresses(self.membership.former_addresses());
 
         self.detector
-            .health(time::millis(lag), SteadyTime::now().as_millis());
+            .record_lag(time::millis(lag), SteadyTime::now().as_millis());
         self.membership
             .lateness
             .lock()
             .observe(time::millis(MEMBERS_TICK), time::millis(lag));
 
         let view = self.membership.control.view();
-        let figures = self.membership.cluster.own_load();
+        let load_report = self.membership.cluster.own_load();
         let news = News {
             serving: self.membership.serving(),
             release: release::own().to_owned(),
             layout: view.state.layout.version,
             applied: view.index,
-            load: figures.load,
-            requests_per_s: figures.requests_per_s,
-            disk: figures.disk,
-            handoff: figures.handoff,
+            load: load_report.load,
+            requests_per_s: load_report.requests_per_s,
+            disk: load_report.disk,
+            handoff: load_report.handoff,
             durable_positions: self.membership.durability.durable_positions(),
-            wall_ms: figures.wall_ms,
+            wall_ms: load_report.wall_ms,
             alarms: self.membership.cluster.own_alarms().for_level(
                 view.state
                     .level()
-                    .max(Level::of(view.state.agreed_release())),
+                    .max(Level::of_release(view.state.agreed_release())),
             ),
-            // The digest of the members is recomputed, because it changes faster than the rest and
-            // peers compare it with their own.
-            digests: figures.digests.map(|digests| Digests {
-                members: digest_of_members(&view.state, &self.membership.cluster.live()),
+            // The digest of the members is recomputed, because it changes faster than the other
+            // digests and peers compare it with their own.
+            digests: load_report.digests.map(|digests| Digests {
+                members: digest_of_members(&view.state, &self.membership.cluster.live_nodes()),
                 ..digests
             }),
         };
 
         if news != self.news {
-            // The news gets a fresh time, because peers extrapolate the clock from the message's
-            // arrival and the figures may be seconds old.
+            // Send the current time, because peers estimate this node's clock from the message's
+            // arrival, and the load figures may be seconds old.
             self.detector.set_report(
                 News {
                     wall_ms: WallTime::now().as_millis(),
@@ -699,7 +713,7 @@ impl Gossiper {
             if let Err(error) = membership
                 .control
                 .group
-                .reconcile(&members, &membership.cluster.live())
+                .reconcile(&members, &membership.cluster.live_nodes())
                 .await
             {
                 tracing::debug!(
@@ -710,12 +724,12 @@ impl Gossiper {
         }));
     }
 
-    /// Publishes the detector's view.
+    /// Publishes the detector's view of the peers to the rest of the node.
     fn publish(&mut self) {
         let peer_status: PeerStatuses = self
             .detector
             .view()
-            .map(|(node, seen)| (node, seen.clone()))
+            .map(|(node, peer_state)| (node, peer_state.clone()))
             .collect();
         self.record_status_changes(&peer_status);
         self.membership.cluster.publish_peer_status(peer_status);
@@ -726,11 +740,10 @@ impl Gossiper {
         let mut status_history = self.membership.status_history.lock();
         status_history.retain(|node, _| peer_status.contains_key(node));
 
-        for (node, seen) in peer_status {
-            if published
-                .get(node)
-                .is_some_and(|before| (before.status, before.reason) == (seen.status, seen.reason))
-            {
+        for (node, peer_state) in peer_status {
+            if published.get(node).is_some_and(|previous| {
+                (previous.status, previous.reason) == (peer_state.status, peer_state.reason)
+            }) {
                 continue;
             }
 
@@ -739,8 +752,8 @@ impl Gossiper {
                 changes.pop_front();
             }
             changes.push_back(StatusChange {
-                status: seen.status,
-                reason: seen.reason,
+                status: peer_state.status,
+                reason: peer_state.reason,
                 at: WallTime::now(),
             });
         }

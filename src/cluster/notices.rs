@@ -1,4 +1,5 @@
-//! Finds members that have moved, from the addresses that they and others report.
+//! Reconnects to members whose addresses have changed, using the addresses that they or other nodes
+//! report.
 
 use crate::members::Membership;
 use ringfort_base::id::NodeId;
@@ -6,22 +7,23 @@ use ringfort_base::limits::{PEER_ADDRESS_BYTES_MAX, PEER_ADDRESSES_MAX};
 use ringfort_proto::message::Notice;
 
 impl Membership {
-    /// Dials a member at these addresses as well as at those in the control state. This admits no
-    /// new node.
-    pub fn dial_at(&self, node: NodeId, reported: Vec<String>) {
+    /// Dials a member at these addresses as well as at those in the control state. A node that is
+    /// not a member is ignored.
+    pub fn dial_at(&self, node: NodeId, reported_addresses: Vec<String>) {
         let state = self.control.state();
         let Some(member) = state.member(node) else {
             return;
         };
-        if node == self.cluster.who.node {
+        if node == self.cluster.identity.node {
             return;
         }
 
-        let known = &member.addresses;
-        let wire = self.cluster.wire();
-        let is_usable =
-            |address: &String| address.len() <= PEER_ADDRESS_BYTES_MAX && !known.contains(address);
-        let mut addresses: Vec<String> = reported
+        let stored_addresses = &member.addresses;
+        let wire = self.cluster.transport();
+        let is_usable = |address: &String| {
+            address.len() <= PEER_ADDRESS_BYTES_MAX && !stored_addresses.contains(address)
+        };
+        let mut addresses: Vec<String> = reported_addresses
             .into_iter()
             .filter(is_usable)
             .take(PEER_ADDRESSES_MAX / 2)
@@ -30,13 +32,13 @@ impl Membership {
         if let Some(wire) = wire
             && !addresses.is_empty()
         {
-            addresses.extend(known.iter().cloned());
+            addresses.extend(stored_addresses.iter().cloned());
             wire.set_addresses(node, addresses);
         }
     }
 
-    /// Handles a node that cannot reach the leader: dials it at its reported addresses, and sends
-    /// it those of the others.
+    /// Handles the notice of a node that cannot reach the leader: dials that node at its reported
+    /// addresses, and sends it the addresses of all members.
     pub fn handle_address_notice(&self, from: NodeId, addresses: Vec<String>) {
         self.dial_at(from, addresses);
 
@@ -47,14 +49,20 @@ impl Membership {
                 continue;
             }
 
-            // A connected address goes first, because the control state may date from before all
-            // nodes moved.
-            let connected = self
+            // The address of a live connection goes first, because the addresses in the control
+            // state may all be outdated.
+            let connected_address = self
                 .cluster
-                .wire()
+                .transport()
                 .and_then(|wire| wire.connected_address(node));
-            let known = member.addresses.iter().cloned();
-            nodes.push((node, connected.into_iter().chain(known).collect()));
+            let stored_addresses = member.addresses.iter().cloned();
+            nodes.push((
+                node,
+                connected_address
+                    .into_iter()
+                    .chain(stored_addresses)
+                    .collect(),
+            ));
         }
         self.cluster
             .send_notice(from, &Notice::TheyAreHere { nodes });

@@ -11,18 +11,19 @@ use ringfort_net::peer::round_trips::Pings;
 use ringfort_net::peer::{CallError, Peers};
 use ringfort_net::tls::PeerIdentity;
 use ringfort_net::wire;
-use ringfort_proto::message::Vouched;
+use ringfort_proto::message::ControlResponseFrame;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::transport::{Lane, NotAnswered, Waiting, Wire};
+use ringfort_runtime::cluster::transport::{BoxedFuture, Lane, NoResponse, Wire};
 
 pub type GossipMessage = (NodeId, Vec<u8>);
 
-/// Adapts the peer transport for the node and the control group.
+/// Adapts the peer transport for the node and the control group. A lane is the connection to a peer
+/// for one type of traffic.
 pub struct Lanes {
     /// The transport, or `None` if this node does not listen for peers.
     pub peers: Option<Peers>,
-    /// Receives the durable journal positions that come with each response in the control group. It
-    /// is set once the node is open.
+    /// Records the durable journal positions that peers attach to their Raft responses. It is set
+    /// once the node has started.
     pub cluster: OnceLock<Arc<Cluster>>,
 }
 
@@ -42,9 +43,9 @@ impl Wire for Lanes {
         lane: Lane,
         body: &[u8],
         timeout: Duration,
-    ) -> Waiting<Result<Vec<u8>, NotAnswered>> {
+    ) -> BoxedFuture<Result<Vec<u8>, NoResponse>> {
         let Some(peers) = &self.peers else {
-            return Box::pin(std::future::ready(Err(NotAnswered::NotSent)));
+            return Box::pin(std::future::ready(Err(NoResponse::NotSent)));
         };
 
         let lane = match lane {
@@ -55,8 +56,8 @@ impl Wire for Lanes {
         let response = peers.call(to, lane, body, timeout);
         Box::pin(async move {
             response.await.map_err(|error| match error {
-                CallError::NotSent(_) | CallError::Busy => NotAnswered::NotSent,
-                CallError::Lost | CallError::TimedOut | CallError::Failed => NotAnswered::Silent,
+                CallError::NotSent(_) | CallError::Busy => NoResponse::NotSent,
+                CallError::Lost | CallError::TimedOut | CallError::Failed => NoResponse::Silent,
             })
         })
     }
@@ -71,20 +72,20 @@ impl Wire for Lanes {
 
     fn set_addresses(&self, node: NodeId, addresses: Vec<String>) {
         if let Some(peers) = &self.peers {
-            peers.know(node, addresses);
+            peers.add_member(node, addresses);
         }
     }
 
     fn add_address(&self, node: NodeId, address: String) {
         if let Some(peers) = &self.peers {
-            peers.find(node, address);
+            peers.add_address_hint(node, address);
         }
     }
 
     fn connected_address(&self, node: NodeId) -> Option<String> {
         self.peers
             .as_ref()?
-            .reaches_at(node)
+            .connected_address(node)
             .map(|address| address.to_string())
     }
 
@@ -112,7 +113,7 @@ impl Wire for Lanes {
     fn renew(&self, identity: &PeerIdentity) -> std::io::Result<()> {
         self.peers
             .as_ref()
-            .map_or(Ok(()), |peers| peers.renew(identity))
+            .map_or(Ok(()), |peers| peers.renew_certificates(identity))
     }
 
     fn waiting_bytes(&self) -> usize {
@@ -133,14 +134,15 @@ impl RaftLane for Lanes {
                 CallError::Lost | CallError::TimedOut | CallError::Failed => LaneError::NoAnswer,
             })?;
 
-            let Vouched {
+            let ControlResponseFrame {
                 durable_positions,
                 body,
-            } = Vouched::decode(&response).map_err(|_unreadable| LaneError::NoAnswer)?;
+            } = ControlResponseFrame::decode(&response)
+                .map_err(|_unreadable| LaneError::NoAnswer)?;
             if let Some(cluster) = self.cluster.get()
                 && let Some(durable_positions) = durable_positions
             {
-                cluster.note_durable_positions(to, durable_positions);
+                cluster.record_durable_positions(to, durable_positions);
             }
             Ok(body.0.to_vec())
         })

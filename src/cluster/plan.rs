@@ -1,6 +1,7 @@
-//! Carries out operators' orders to stage and commit a plan, and to let nodes leave, remove them or
-//! replace them. The control state decides the consequences (ADR 20). This file checks what only a
-//! node can see: whether enough live voters would remain.
+//! Runs the operator's commands that change the ring: staging and committing a plan (a new
+//! assignment of partitions), and leaving, removing or replacing a node. The control state machine
+//! decides the consequences (ADR 20). This file checks what only a running node can see: whether
+//! enough live voters would remain.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,7 +18,7 @@ use ringfort_proto::cluster::ring::layout::{Assignment, Candidate};
 use ringfort_proto::cluster::ring::survives::Survives;
 use ringfort_proto::cluster::ring::what_if;
 use ringfort_proto::control::members::{ClusterChange, LayoutCommit, MemberState};
-use ringfort_proto::control::part::{Drain, Part};
+use ringfort_proto::control::part::{Drain, NodeDeparture};
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::refusal::Refused;
 use ringfort_runtime::caller::Caller;
@@ -27,10 +28,10 @@ use ringfort_runtime::error::{NodeError, Retirement};
 /// less.
 const REPLACEABLE_AFTER: Duration = Duration::from_secs(600);
 
-/// The most attempts at a departure that races with another. Such races are rare, because only
-/// operators order departures.
+/// The maximum number of attempts at a departure (a leave, removal or replacement) that races with
+/// another departure. Such races are rare, because only operators start departures.
 const DEPARTURE_ATTEMPTS_MAX: usize = 5;
-/// How long this node waits to apply the competing departure.
+/// How long this node waits until its control state contains the competing departure.
 const DEPARTURE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -50,21 +51,23 @@ pub struct PlanView {
     /// The plan's number, which a commit must name.
     pub version: u64,
     pub nodes: Vec<PlannedNode>,
-    /// The partitions that have to be copied at least, each with the node that receives it.
+    /// The minimum set of partitions that must be copied, each with the node that receives it.
     pub moves: Vec<Move>,
     /// The bytes to copy, estimated from the size that each node reports; null if a node has not
     /// reported.
     pub bytes: Option<u64>,
     /// The shortest time that the copying can take, given the highest rate at which a node pulls.
     pub seconds: Option<u64>,
-    /// The failures that the cluster survives before the plan. `during` and `after` have the same
-    /// for the time of the plan and after it.
+    /// The failures that the cluster survives before the plan is committed.
     pub before: Margins,
+    /// The failures that the cluster survives while the plan is carried out.
     pub during: Margins,
+    /// The failures that the cluster survives once the plan is complete.
     pub after: Margins,
 }
 
-/// Counts the partitions in which a node is among the first three owners.
+/// A node's number of partitions before and after a plan. A partition counts if the node is among
+/// its first three owners.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct PlannedNode {
     pub id: NodeId,
@@ -93,8 +96,8 @@ impl From<Survives> for Margins {
     fn from(survives: Survives) -> Self {
         let margins = survives.strict.or(survives.weak);
         Self {
-            machines: margins.and_then(|margins| margins.machines.left),
-            zones: margins.and_then(|margins| margins.zones.left),
+            machines: margins.and_then(|margins| margins.machines.tolerated_failures),
+            zones: margins.and_then(|margins| margins.zones.tolerated_failures),
         }
     }
 }
@@ -116,6 +119,7 @@ pub struct Removal {
 pub struct MemberChange {
     pub id: NodeId,
     pub name: String,
+    /// The node's membership state after the change.
     pub part: MemberState,
     pub reason: String,
     /// The number of the staged plan; null if none waits for a commit.
@@ -130,16 +134,16 @@ impl Ring {
     /// remain.
     pub fn what_if(&self, change: &what_if::RingChange) -> Option<what_if::ChangeOutcome> {
         let state = self.control.state();
-        what_if::attempt(
+        what_if::simulate(
             &state.layout,
-            &self.cluster.live(),
+            &self.cluster.live_nodes(),
             &state.user_numbers(),
             change,
         )
     }
 
-    /// Returns the nodes in the layout, with name, zone and weight.
-    pub fn owners_with_shares(&self) -> Vec<(NodeId, String, Candidate)> {
+    /// Returns the nodes that own partitions, with name, zone and weight.
+    pub fn owners_with_weights(&self) -> Vec<(NodeId, String, Candidate)> {
         let state = self.control.state();
         let name = |node: &NodeId| {
             state
@@ -159,14 +163,14 @@ impl Ring {
         let state = self.control.state();
         PlansView {
             commit: state.layout_commit,
-            removed: removed(&state),
-            plan: self.staged(&state),
+            removed: removed_owners(&state),
+            plan: self.staged_plan_view(&state),
         }
     }
 
-    fn staged(&self, state: &State) -> Option<PlanView> {
+    fn staged_plan_view(&self, state: &State) -> Option<PlanView> {
         let staged = state.staged.as_ref()?;
-        let preview = state.preview(&self.cluster.live())?;
+        let preview = state.preview(&self.cluster.live_nodes())?;
 
         let name = |id: NodeId| {
             state
@@ -175,14 +179,17 @@ impl Ring {
                 .map(|member| member.name.clone())
                 .unwrap_or_default()
         };
-        let nodes = preview.nodes.into_iter().map(|(id, held)| PlannedNode {
-            id,
-            name: name(id),
-            before: held.before,
-            after: held.after,
-            gains: held.gains,
-            loses: held.loses,
-        });
+        let nodes = preview
+            .nodes
+            .into_iter()
+            .map(|(id, partition_counts)| PlannedNode {
+                id,
+                name: name(id),
+                before: partition_counts.before,
+                after: partition_counts.after,
+                gains: partition_counts.gains,
+                loses: partition_counts.loses,
+            });
         let moves: Vec<_> = preview
             .moves
             .into_iter()
@@ -222,7 +229,7 @@ impl Ring {
             let synced_partitions = state
                 .layout
                 .assignments()
-                .filter(|(_, assignment)| assignment.read_from().is_synced(*node))
+                .filter(|(_, assignment)| assignment.read_list().is_synced(*node))
                 .count() as u64;
             if synced_partitions > 0 {
                 bytes = bytes.saturating_add(self.cluster.load_of(*node)?.disk.stored);
@@ -232,7 +239,8 @@ impl Ring {
         bytes.checked_div(replicas)
     }
 
-    /// Stages a plan for all members, even if there are only two.
+    /// Stages a plan that spreads the partitions over all members. Unlike an automatic plan, it
+    /// does so even if there are only two members.
     pub async fn stage_plan(&self, caller: &Caller) -> Result<PlansView, NodeError> {
         self.control
             .submit(caller, Command::Cluster(ClusterChange::StagePlan))
@@ -249,7 +257,7 @@ impl Ring {
     }
 
     /// Commits the staged plan and returns the layout's version. Fails if `version` is not the
-    /// staged one.
+    /// staged plan's version.
     pub async fn commit_plan(
         &self,
         caller: &Caller,
@@ -266,11 +274,12 @@ impl Ring {
         Ok(self.control.state().layout.version)
     }
 
-    /// Has a running node hand off its partitions and leave. Refuses if too few live voters would
+    /// Makes a running node hand off its partitions and leave. Refuses if too few live voters would
     /// remain.
     pub async fn leave(&self, caller: &Caller, node_name: &str) -> Result<MemberChange, NodeError> {
-        let node = self.control.node_named(node_name)?;
-        self.depart(caller, node, Part::Leave { node }).await
+        let node = self.control.find_node(node_name)?;
+        self.depart(caller, node, NodeDeparture::Leave { node })
+            .await
     }
 
     /// Removes a node that is gone for good. Refuses if it may return, if too few live voters would
@@ -281,7 +290,7 @@ impl Ring {
         node_name: &str,
         removal: Removal,
     ) -> Result<MemberChange, NodeError> {
-        let node = self.control.node_named(node_name)?;
+        let node = self.control.find_node(node_name)?;
         let Removal {
             accept_loss,
             gone_for_good,
@@ -289,26 +298,29 @@ impl Ring {
         if self.control.state().member(node).is_some() {
             self.check_gone(node, gone_for_good).await?;
 
-            let partitions = refills_that_need(&self.control.state(), node);
+            let partitions = count_refills_needing(&self.control.state(), node);
             if partitions > 0 && !accept_loss {
-                return Err(NodeError::Control(Refused::WouldLose { node, partitions }));
+                return Err(NodeError::Control(Refused::WouldLoseData {
+                    node,
+                    partitions,
+                }));
             }
         }
 
-        self.depart(caller, node, Part::Remove { node, accept_loss })
+        self.depart(caller, node, NodeDeparture::Remove { node, accept_loss })
             .await
     }
 
     /// Returns why a node may still return, in this node's view, or `None` if it has been down for
     /// long.
     pub fn may_return(&self, node: NodeId) -> Option<MayReturn> {
-        if node == self.cluster.who.node {
+        if node == self.cluster.identity.node {
             return Some(MayReturn::IsUp);
         }
 
         match self.cluster.peer_status().get(&node) {
             Some(seen) => seen.may_return(SteadyTime::now().as_millis()),
-            None => Some(MayReturn::TooEarly { watched_ms: 0 }),
+            None => Some(MayReturn::ObservedTooBriefly { watched_ms: 0 }),
         }
     }
 
@@ -321,7 +333,7 @@ impl Ring {
             // It should leave instead.
             Some(MayReturn::IsUp) => Err(NodeError::StillUp(self.name_of(node))),
             Some(_) if gone_for_good => Ok(()),
-            Some(MayReturn::TooEarly { .. }) if self.is_long_silent(node).await => Ok(()),
+            Some(MayReturn::ObservedTooBriefly { .. }) if self.is_long_silent(node).await => Ok(()),
             Some(why) => Err(NodeError::MayReturn {
                 name: self.name_of(node),
                 why,
@@ -330,7 +342,8 @@ impl Ring {
         }
     }
 
-    /// Returns the name by which commands refer to a node, or its number once it is no member.
+    /// Returns the name by which commands refer to a node, or its number if the control state no
+    /// longer lists it.
     fn name_of(&self, node: NodeId) -> String {
         self.control
             .state()
@@ -339,24 +352,26 @@ impl Ring {
             .map_or_else(|| node.to_string(), |member| member.name.clone())
     }
 
-    /// Whether the newest line in the node's black boxes is older than `GONE_AFTER`. This works
-    /// even if this node has only just started.
+    /// Whether the newest log line in the copies of the node's log (black boxes) on its peers is
+    /// older than `GONE_AFTER`. This works even if this node has only just started.
     async fn is_long_silent(&self, node: NodeId) -> bool {
-        let newest = (self.last_logged)(node).await;
+        let newest_log_time = (self.find_last_logged)(node).await;
         // RFC 3339 strings of the same zone and length sort by time.
-        newest.is_some_and(|newest| newest < (WallTime::now() - GONE_AFTER).rfc3339())
+        newest_log_time.is_some_and(|newest_log_time| {
+            newest_log_time < (WallTime::now() - GONE_AFTER).rfc3339()
+        })
     }
 
     /// Refuses a node that is restarting or was up recently, because it would return only to be
-    /// emptied. A node that is up or has been down for long may be replaced: others get all its
-    /// data before it goes.
+    /// emptied. A node that is up or has been down for long may be replaced: other nodes get all
+    /// its data before it leaves.
     pub(crate) fn check_replaceable(
         &self,
         old: NodeId,
         gone_for_good: bool,
     ) -> Result<(), NodeError> {
         match self.may_return(old) {
-            Some(why) if !gone_for_good && is_expected(why) => Err(NodeError::MayReturn {
+            Some(why) if !gone_for_good && is_expected_back(why) => Err(NodeError::MayReturn {
                 name: self.name_of(old),
                 why,
                 attempt: Retirement::Replacement,
@@ -365,8 +380,8 @@ impl Ring {
         }
     }
 
-    /// Replaces a node with one that owns nothing yet. Refuses if too few live voters would remain,
-    /// or if the old node may return and `gone_for_good` is not set.
+    /// Replaces a node with a node that owns no partitions yet. Refuses if too few live voters
+    /// would remain, or if the old node may return and `gone_for_good` is not set.
     pub async fn replace(
         &self,
         caller: &Caller,
@@ -374,19 +389,20 @@ impl Ring {
         new: NodeId,
         gone_for_good: bool,
     ) -> Result<MemberChange, NodeError> {
-        let old = self.control.node_named(node_name)?;
+        let old = self.control.find_node(node_name)?;
         self.check_replaceable(old, gone_for_good)?;
-        self.depart(caller, old, Part::Replace { old, new }).await
+        self.depart(caller, old, NodeDeparture::Replace { old, new })
+            .await
     }
 
     /// Submits a departure after checking the voters in this node's view. The check is repeated if
-    /// another departure was ordered meanwhile, because two departures may each leave enough
+    /// another departure was submitted meanwhile, because two departures may each leave enough
     /// voters, but too few together.
     async fn depart(
         &self,
         caller: &Caller,
         node: NodeId,
-        part: Part,
+        part: NodeDeparture,
     ) -> Result<MemberChange, NodeError> {
         for _attempt in 0..DEPARTURE_ATTEMPTS_MAX {
             let seen = Some(self.control.state().partings);
@@ -399,7 +415,7 @@ impl Ring {
             };
             match self.control.submit(caller, Command::Cluster(change)).await {
                 Ok(_) => return self.member_change(node),
-                Err(NodeError::Control(Refused::Outrun)) => {
+                Err(NodeError::Control(Refused::ConcurrentLeave)) => {
                     // After a timeout, the next attempt checks the state that this node has.
                     let deadline = SteadyTime::now() + DEPARTURE_TIMEOUT;
                     let _may_time_out = self
@@ -410,18 +426,18 @@ impl Ring {
                 Err(error) => return Err(error),
             }
         }
-        Err(NodeError::Control(Refused::Outrun))
+        Err(NodeError::Control(Refused::ConcurrentLeave))
     }
 
-    /// Starts or ends sending a node's devices to other nodes. The node keeps its partitions and
-    /// all other duties.
-    pub async fn divert(
+    /// Starts a drain, which redirects a node's devices to other nodes, or ends it with `None`. The
+    /// node keeps its partitions and all other duties.
+    pub async fn set_drain(
         &self,
         caller: &Caller,
         node_name: &str,
         drain: Option<(String, Option<Duration>)>,
     ) -> Result<MemberChange, NodeError> {
-        let node = self.control.node_named(node_name)?;
+        let node = self.control.find_node(node_name)?;
         let until = |duration: Duration| (WallTime::now() + duration).as_millis();
         let drain = drain.map(|(reason, duration)| Drain {
             reason,
@@ -437,7 +453,7 @@ impl Ring {
             .await?;
 
         let mut change = self.member_change(node)?;
-        if is_drain && !self.cluster.live().contains(&node) {
+        if is_drain && !self.cluster.live_nodes().contains(&node) {
             change.warnings.push(format!(
                 "machine `{}` is down, and comes back drained",
                 change.name
@@ -457,7 +473,7 @@ impl Ring {
         let state = self.control.state();
         let live = self
             .cluster
-            .live()
+            .live_nodes()
             .into_iter()
             .filter(|node| state.member(*node).is_some())
             .collect();
@@ -484,17 +500,17 @@ impl Ring {
 }
 
 /// Whether a machine that is down is likely to return soon.
-pub fn is_expected(why: MayReturn) -> bool {
+pub fn is_expected_back(why: MayReturn) -> bool {
     match why {
-        MayReturn::Restarts => true,
-        MayReturn::WasThere { ago_ms } => ago_ms < time::millis(REPLACEABLE_AFTER),
-        MayReturn::IsUp | MayReturn::TooEarly { .. } => false,
+        MayReturn::IsLeaving => true,
+        MayReturn::WasUpRecently { ago_ms } => ago_ms < time::millis(REPLACEABLE_AFTER),
+        MayReturn::IsUp | MayReturn::ObservedTooBriefly { .. } => false,
     }
 }
 
 /// Returns the removed nodes that are still in an owner list and whose loss has not been accepted.
-fn removed(state: &State) -> Vec<NodeId> {
-    let listed: BTreeSet<NodeId> = state
+fn removed_owners(state: &State) -> Vec<NodeId> {
+    let listed_owners: BTreeSet<NodeId> = state
         .layout
         .assignments()
         .flat_map(|(_, assignment)| assignment.lists())
@@ -502,24 +518,25 @@ fn removed(state: &State) -> Vec<NodeId> {
         .copied()
         .collect();
     let is_unresolved = |node: &NodeId| state.member(*node).is_none() && !state.gone.contains(node);
-    listed.into_iter().filter(is_unresolved).collect()
+    listed_owners.into_iter().filter(is_unresolved).collect()
 }
 
-/// Counts the partitions that a lost owner cannot refill without `node`. The control state cannot
-/// check that itself, because all releases must apply a removal alike.
-fn refills_that_need(state: &State, node: NodeId) -> usize {
+/// Counts the partitions that an owner that has lost data cannot fully recover without `node`. The
+/// control state machine cannot make this check, because all releases must apply a removal
+/// identically.
+fn count_refills_needing(state: &State, node: NodeId) -> usize {
     let numbers = state.numbers();
     let stays = |owner| owner != node && state.member(owner).is_some();
     let is_lost = |owner| state.layout.is_lost(owner);
 
     let needs_node = |assignment: &Assignment| {
-        let owners = &assignment.now.owners;
-        let mut lost = owners
+        let owners = &assignment.current.owners;
+        let mut lost_owners = owners
             .iter()
             .copied()
             .filter(|&owner| stays(owner) && is_lost(owner));
         owners.contains(&node)
-            && lost.any(|owner| {
+            && lost_owners.any(|owner| {
                 assignment
                     .partial_refill(owner, &numbers, stays, is_lost)
                     .is_some()

@@ -1,4 +1,4 @@
-//! Lists the serving nodes for devices. [`ringfort_proto::cluster::redirect`] orders them.
+//! Lists the nodes to which a device can connect. [`ringfort_proto::cluster::redirect`] sorts them.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::members::Membership;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::LOAD_STEP;
+use ringfort_base::limits::LOAD_STEP_PERCENT;
 use ringfort_base::listen;
 use ringfort_proto::cluster::member::message::Serving;
 use ringfort_proto::cluster::member::view::{PeerState, Status};
@@ -31,11 +31,11 @@ pub struct DeviceNode {
 
 impl Membership {
     /// Returns the serving nodes, in the order in which this device should try them. `zone`
-    /// defaults to this node's.
+    /// defaults to this node's zone.
     pub fn nodes_for(&self, device: Option<IpAddr>, zone: Option<&str>) -> Vec<DeviceNode> {
         let state = self.control.state();
         let peer_status = self.cluster.peer_status();
-        let me = self.cluster.who.node;
+        let me = self.cluster.identity.node;
         let own_addresses = state.member(me).map_or(&[][..], |member| &member.addresses);
 
         let to_candidate = |node: NodeId, member: &Member| {
@@ -60,7 +60,7 @@ impl Membership {
             (None, None) => String::new(),
         };
         let device = device.map_or_else(String::new, |ip| ip.to_string());
-        redirect::order(&mut candidates, &zone, device.as_bytes());
+        redirect::sort_by_preference(&mut candidates, &zone, device.as_bytes());
 
         let to_view = |candidate: Candidate| DeviceNode {
             id: candidate.node,
@@ -69,14 +69,14 @@ impl Membership {
             zone: candidate.zone,
             // The load is rounded to the steps used for ordering, or the list would change every
             // few seconds.
-            load: candidate.load / LOAD_STEP * LOAD_STEP,
+            load: candidate.load / LOAD_STEP_PERCENT * LOAD_STEP_PERCENT,
         };
         candidates.into_iter().map(to_view).collect()
     }
 
     /// Returns this node's load, or `None` if it does not serve devices.
     fn own_load(&self) -> Option<u8> {
-        if self.cluster.sends_away() || !self.cluster.is_serving() {
+        if self.cluster.is_draining_or_stopping() || !self.cluster.is_serving() {
             return None;
         }
         Some(self.cluster.own_load().load)
@@ -95,7 +95,7 @@ fn staying_members(state: &State) -> impl Iterator<Item = (NodeId, &Member)> {
 }
 
 /// Whether this node's devices can reach another node at `url`. A loopback URL works only if both
-/// nodes are on one machine, which a common peer host indicates.
+/// nodes are on one machine, which is assumed if their peer addresses have a host in common.
 fn is_reachable(url: &str, addresses: &[String], own_addresses: &[String]) -> bool {
     !listen::is_loopback(url) || !hosts(addresses).is_disjoint(&hosts(own_addresses))
 }
@@ -108,13 +108,13 @@ fn hosts(addresses: &[String]) -> BTreeSet<&str> {
 }
 
 /// Returns the peer's reported load, if it is up and serving.
-fn load_of(seen: &PeerState) -> Option<u8> {
-    let news = seen.news.as_ref()?;
-    (seen.status == Status::Up && news.serving == Serving::Yes).then_some(news.load)
+fn load_of(peer_state: &PeerState) -> Option<u8> {
+    let news = peer_state.news.as_ref()?;
+    (peer_state.status == Status::Up && news.serving == Serving::Yes).then_some(news.load)
 }
 
 /// Returns `None` for a member that is drained or has no URL. The drain is taken from the control
-/// state, which has it before the node's gossip does.
+/// state, which shows a drain earlier than the node's gossip does.
 fn candidate(node: NodeId, member: &Member, load: u8) -> Option<Candidate> {
     let url = member.url.clone()?;
     if drain_of(member).is_some() {
@@ -134,25 +134,45 @@ mod tests {
     use super::is_reachable;
 
     #[test]
-    fn nobody_is_sent_to_the_loopback_of_another_machine() {
-        let at = |address: &str| vec![address.to_owned()];
-        let here = at("10.0.0.1:7400");
-        let there = at("10.0.0.2:7400");
-        assert!(!is_reachable("http://127.0.0.1:7480", &there, &here));
-        assert!(!is_reachable("https://[::1]:7480", &there, &here));
-        assert!(!is_reachable("http://127.0.0.1:7480", &there, &[]));
-        assert!(is_reachable("https://10.0.0.2:7480", &there, &here));
-        assert!(is_reachable("https://b.example:7480", &there, &here));
+    fn a_loopback_url_is_reachable_only_on_the_same_machine() {
+        let addresses_of = |address: &str| vec![address.to_owned()];
+        let own_addresses = addresses_of("10.0.0.1:7400");
+        let other_addresses = addresses_of("10.0.0.2:7400");
+        assert!(!is_reachable(
+            "http://127.0.0.1:7480",
+            &other_addresses,
+            &own_addresses
+        ));
+        assert!(!is_reachable(
+            "https://[::1]:7480",
+            &other_addresses,
+            &own_addresses
+        ));
+        assert!(!is_reachable(
+            "http://127.0.0.1:7480",
+            &other_addresses,
+            &[]
+        ));
+        assert!(is_reachable(
+            "https://10.0.0.2:7480",
+            &other_addresses,
+            &own_addresses
+        ));
+        assert!(is_reachable(
+            "https://b.example:7480",
+            &other_addresses,
+            &own_addresses
+        ));
         // Several nodes on one machine, as `dev` starts them.
         assert!(is_reachable(
             "http://127.0.0.1:7481",
-            &at("127.0.0.1:7490"),
-            &at("127.0.0.1:7489")
+            &addresses_of("127.0.0.1:7490"),
+            &addresses_of("127.0.0.1:7489")
         ));
         assert!(is_reachable(
             "http://127.0.0.1:7481",
-            &at("[fd00::1]:7401"),
-            &at("[fd00::1]:7400")
+            &addresses_of("[fd00::1]:7401"),
+            &addresses_of("[fd00::1]:7400")
         ));
     }
 }

@@ -1,7 +1,7 @@
 //! Runs anti-entropy on this node. `scrub` checks the disk, `compare` repairs differences with
 //! other owners, and `tombstones` purges. `answer` serves the requests of peers. `view` and `nodes`
-//! report progress for this node and for all. The cores `exchange`, `merkle` and `purge` in
-//! `proto::cluster` make the decisions.
+//! report progress for this node and for all. The state machines `exchange`, `merkle` and `purge`
+//! in `proto::cluster` make the decisions.
 //!
 //! The store keeps the Merkle trees, so equal copies cost no read. Hints, handoff and read repair
 //! act sooner, and anti-entropy finds what they miss.
@@ -20,12 +20,12 @@ use crate::repair::nodes::ControlDigests;
 use crate::repair::scrub::Scrubber;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::limits::{
-    ANSWER_BUDGET, COMPARISONS_AT_ONCE, COMPARISONS_AT_WORK, PARTITIONS, REPAIR_OVERLAY_BYTES,
-    ROOTS_EVERY,
+    ACTIVE_COMPARISONS_MAX, COMPARISONS_AT_ONCE, PARTITIONS, REPAIR_OVERLAY_BYTES,
+    REPLICA_RESPONSE_TIMEOUT, ROOT_COMPARISON_INTERVAL,
 };
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_kv::Keys;
-use ringfort_kv::entries::Unsent;
+use ringfort_kv::entries::UnsentKeys;
 use ringfort_proto::cluster::exchange::ledger::Ledger;
 use ringfort_proto::cluster::exchange::{CompareTotals, Root};
 use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
@@ -51,31 +51,34 @@ pub mod scrub;
 pub mod tombstones;
 pub mod view;
 
-/// The scrub checks a partition that has differed for this long, because a difference that outlasts
-/// its repair may be an error in a summary.
+/// If a partition has differed between two owners for this long, the scrub checks it, because the
+/// cause may be an error in the stored Merkle tree.
 const SCRUB_AFTER_MS: u64 = 2 * 60_000;
 
-/// Finds the tombstones of a partition that a second site has not received yet. Blocks.
-pub type FindUnsent = Box<dyn Fn(PartitionId) -> Unsent + Send + Sync>;
+/// Finds the tombstones of a partition that a linked cluster (second site) has not received yet.
+/// May block on disk I/O.
+pub type FindUnsent = Box<dyn Fn(PartitionId) -> UnsentKeys + Send + Sync>;
 
-/// Totals since the start.
+/// Anti-entropy counters since this process started.
 #[derive(Debug, Default)]
-pub struct Counts {
-    /// Comparisons of a partition's root with another owner's.
+pub struct RepairCounters {
+    /// Comparisons of a partition's Merkle root with another owner's.
     pub compared: AtomicU64,
+    /// Keys that differed from another owner's copy.
     pub differing: AtomicU64,
     /// Keys that a merge of another owner's copy changed on this node.
-    pub brought: AtomicU64,
+    pub pulled: AtomicU64,
     /// Keys that another owner merged from this node.
     pub sent: AtomicU64,
     /// Bytes of objects moved in both directions.
     pub bytes: AtomicU64,
     /// Bytes read to find differing keys.
     pub searched_bytes: AtomicU64,
+    /// Tombstones that were removed.
     pub purged: AtomicU64,
 }
 
-fn count(counter: &AtomicU64, amount: usize) {
+fn add_count(counter: &AtomicU64, amount: usize) {
     counter.fetch_add(amount as u64, Ordering::Relaxed);
 }
 
@@ -88,30 +91,36 @@ pub struct Repair {
     control: Arc<Control>,
     stopping: Stopping,
     store: Arc<DiskStore>,
-    keys: Keys,
+    kv: Keys,
     handoff: Arc<Handoff>,
     pub scrubber: Arc<Scrubber>,
+    /// The state of the comparison of each partition with each other owner.
     ledger: Mutex<Ledger>,
-    /// For each live peer that shares partitions, the time since which no round has received a root
-    /// from it.
+    /// For each live peer that shares partitions with this node but has not been sending its Merkle
+    /// roots, the time when that began.
     uncompared_since: Mutex<BTreeMap<NodeId, SteadyTime>>,
-    /// The time of the next round, on the steady clock.
+    /// The time of the next round, on the monotonic clock.
     next_round_ms: AtomicU64,
     /// Cached digests of the control state.
     control_digests: Mutex<Option<ControlDigests>>,
-    pub counts: Counts,
-    unsent: FindUnsent,
+    pub counts: RepairCounters,
+    find_unsent: FindUnsent,
 }
 
 impl Repair {
-    pub fn new(runtime: &Runtime, keys: Keys, handoff: Arc<Handoff>, unsent: FindUnsent) -> Self {
+    pub fn new(
+        runtime: &Runtime,
+        kv: Keys,
+        handoff: Arc<Handoff>,
+        find_unsent: FindUnsent,
+    ) -> Self {
         Self {
             clock: runtime.clock.clone(),
             cluster: runtime.cluster.clone(),
             control: runtime.control.clone(),
             stopping: runtime.stopping.clone(),
             store: runtime.store.clone(),
-            keys,
+            kv,
             handoff,
             budget: runtime.budget.clone(),
             scrubber: Arc::new(Scrubber::new(runtime)),
@@ -119,34 +128,34 @@ impl Repair {
             uncompared_since: Mutex::default(),
             next_round_ms: AtomicU64::default(),
             control_digests: Mutex::default(),
-            counts: Counts::default(),
-            unsent,
+            counts: RepairCounters::default(),
+            find_unsent,
         }
     }
 
-    /// Returns a test for whether `other` also owns a bucket in this partition, or `None` if this
-    /// node may not be a source of the partition.
-    fn shares(
+    /// Returns a predicate for whether both this node and `peer` own a bucket in this partition.
+    /// Returns `None` if this node's copy is not yet fit to be a source for other nodes.
+    fn shared_bucket_filter(
         &self,
         view: &View,
-        other: NodeId,
+        peer: NodeId,
         partition: PartitionId,
     ) -> Option<impl Fn(BucketId) -> bool> {
         let assignment = view.assignment(partition);
-        let me = self.cluster.who.node;
+        let me = self.cluster.identity.node;
         let is_shared = move |id| {
             view.bucket(id)
-                .is_some_and(|known| assignment.shares(me, other, known.numbers))
+                .is_some_and(|bucket| assignment.are_co_owners(me, peer, bucket.numbers))
         };
         self.handoff
             .may_be_source(view, partition)
             .then_some(is_shared)
     }
 
-    /// Returns the Merkle root over the buckets shared with `other`. Returns `None` if this node
-    /// may not be a source of the partition, or has no summary of it.
-    fn root(&self, view: &View, other: NodeId, partition: PartitionId) -> Option<Root> {
-        let is_shared = self.shares(view, other, partition)?;
+    /// Returns the Merkle root over the buckets shared with `peer`. Returns `None` if this node's
+    /// copy is not yet fit to be a source, or has no Merkle tree.
+    fn root(&self, view: &View, peer: NodeId, partition: PartitionId) -> Option<Root> {
+        let is_shared = self.shared_bucket_filter(view, peer, partition)?;
         let sum = self
             .store
             .summaries()
@@ -157,11 +166,11 @@ impl Repair {
         })
     }
 
-    /// Waits until the summaries include all durable writes, so that two owners differ only by
-    /// writes in flight. Returns `None` if the index stays behind. A longer wait would make this
-    /// node seem silent to a peer.
-    async fn catch_up(&self) -> Option<()> {
-        let durable = self.store.journal().durable();
+    /// Waits until the Merkle trees include all durable writes, so that two owners differ only by
+    /// writes in flight. Returns `None` if the storage index does not catch up in time. The wait is
+    /// short, so that a requesting peer does not time out.
+    async fn wait_for_index(&self) -> Option<()> {
+        let durable = self.store.journal().durable_sequence();
         if self.store.progress().applied() >= durable {
             return Some(());
         }
@@ -170,7 +179,7 @@ impl Repair {
         let wait = move || {
             Ok(store
                 .progress()
-                .wait_for(durable, time::mono() + ANSWER_BUDGET / 4))
+                .wait_for(durable, time::mono() + REPLICA_RESPONSE_TIMEOUT / 4))
         };
         worker::block("waiting for the index", wait)
             .await
@@ -178,10 +187,10 @@ impl Repair {
             .ok()
     }
 
-    /// Sets the peers in `uncompared_since` to the live ones among these. A peer that is already
+    /// Makes `uncompared_since` list exactly the live nodes among `peers`. A peer that is already
     /// listed keeps its time.
     fn expect_roots(&self, peers: impl Iterator<Item = NodeId>) {
-        let live = self.cluster.live();
+        let live = self.cluster.live_nodes();
         let mut since = self.uncompared_since.lock();
         let with_time = |peer| {
             let time = since.get(&peer).copied().unwrap_or_else(SteadyTime::now);
@@ -199,85 +208,85 @@ pub struct RepairRounds {
     comparisons: Vec<JoinHandle<()>>,
     permits: Arc<Semaphore>,
     /// The differing partitions that were handed to the scrub.
-    scrubbed: BTreeSet<PartitionId>,
+    scrub_requested: BTreeSet<PartitionId>,
 }
 
 impl RepairRounds {
-    /// Exchanges roots with all peers that share partitions, and starts comparisons where they
-    /// differ.
-    async fn round(&mut self, repair: &Arc<Repair>) {
+    /// Exchanges Merkle roots with all peers that share partitions with this node, and starts a
+    /// comparison for each partition whose roots differ.
+    async fn run_round(&mut self, repair: &Arc<Repair>) {
         self.comparisons
             .retain(|comparison| !comparison.is_finished());
 
         let view = repair.control.view();
-        let me = repair.cluster.who.node;
+        let me = repair.cluster.identity.node;
         let numbers = view.state.numbers();
-        let shared_partitions = |other: NodeId| {
+        let shared_partitions = |peer: NodeId| {
             let is_shared = |partition: &PartitionId| {
                 let assignment = view.assignment(*partition);
                 numbers
                     .iter()
-                    .any(|numbers| assignment.shares(me, other, *numbers))
+                    .any(|numbers| assignment.are_co_owners(me, peer, *numbers))
             };
             PartitionId::all()
                 .filter(is_shared)
                 .collect::<BTreeSet<_>>()
         };
-        let pairs: BTreeMap<NodeId, BTreeSet<PartitionId>> = view
+        let partitions_by_peer: BTreeMap<NodeId, BTreeSet<PartitionId>> = view
             .state
             .members
             .keys()
-            .filter(|other| **other != me)
-            .map(|&other| (other, shared_partitions(other)))
+            .filter(|peer| **peer != me)
+            .map(|&peer| (peer, shared_partitions(peer)))
             .filter(|(_, partitions)| !partitions.is_empty())
             .collect();
 
-        repair.ledger.lock().keep(|partition, other| {
-            pairs
-                .get(&other)
+        repair.ledger.lock().retain(|partition, peer| {
+            partitions_by_peer
+                .get(&peer)
                 .is_some_and(|partitions| partitions.contains(&partition))
         });
-        repair.expect_roots(pairs.keys().copied());
+        repair.expect_roots(partitions_by_peer.keys().copied());
 
-        let requests = pairs
+        let requests = partitions_by_peer
             .into_iter()
-            .filter(|(other, _)| !repair.cluster.is_silent(*other))
-            .map(|(other, partitions)| request_roots(repair, &view, other, partitions));
-        for (other, roots) in join_all(requests).await {
+            .filter(|(peer, _)| !repair.cluster.is_unresponsive(*peer))
+            .map(|(peer, partitions)| request_roots(repair, &view, peer, partitions));
+        for (peer, roots) in join_all(requests).await {
             if !roots.is_empty() {
-                repair.uncompared_since.lock().remove(&other);
+                repair.uncompared_since.lock().remove(&peer);
             }
-            self.compare(repair, &view, other, roots);
+            self.start_comparisons(repair, &view, peer, roots);
         }
 
-        let lasting = repair
+        let long_differing = repair
             .ledger
             .lock()
             .differing_for(SCRUB_AFTER_MS, SteadyTime::now().as_millis());
-        let lasting: BTreeSet<_> = lasting
+        let long_differing: BTreeSet<_> = long_differing
             .into_iter()
             .map(|(partition, _)| partition)
             .collect();
-        for partition in lasting.difference(&self.scrubbed) {
+        for partition in long_differing.difference(&self.scrub_requested) {
             repair.scrubber.request(*partition);
         }
-        self.scrubbed = lasting;
+        self.scrub_requested = long_differing;
     }
 
-    fn compare(
+    fn start_comparisons(
         &mut self,
         repair: &Arc<Repair>,
         view: &Arc<View>,
-        other: NodeId,
+        peer: NodeId,
         roots: Vec<(PartitionId, (Root, Root))>,
     ) {
-        let me = repair.cluster.who.node;
+        let me = repair.cluster.identity.node;
 
         for (partition, roots) in roots {
-            count(&repair.counts.compared, 1);
-            let Some(mode) = repair.ledger.lock().roots(
+            add_count(&repair.counts.compared, 1);
+            let Some(mode) = repair.ledger.lock().record_roots(
                 me,
-                other,
+                peer,
                 partition,
                 roots,
                 SteadyTime::now().as_millis(),
@@ -286,8 +295,8 @@ impl RepairRounds {
             };
 
             if self.comparisons.len() >= COMPARISONS_AT_ONCE {
-                repair.ledger.lock().ended(
-                    other,
+                repair.ledger.lock().record_comparison_ended(
+                    peer,
                     partition,
                     None,
                     0,
@@ -295,7 +304,7 @@ impl RepairRounds {
                 );
             } else {
                 let comparison =
-                    Comparison::new(repair, view, other, partition, Arc::clone(&self.permits));
+                    Comparison::new(repair, view, peer, partition, Arc::clone(&self.permits));
                 self.comparisons
                     .push(worker::spawn("comparing a partition", comparison.run(mode)));
             }
@@ -303,12 +312,12 @@ impl RepairRounds {
     }
 }
 
-/// Requests a peer's roots of these partitions. Returns the local root and the peer's for each
-/// partition in which both have one.
+/// Requests a peer's roots of these partitions. Returns the local and the peer's root for each
+/// partition for which both nodes have a root.
 async fn request_roots(
     repair: &Repair,
     view: &View,
-    other: NodeId,
+    peer: NodeId,
     partitions: BTreeSet<PartitionId>,
 ) -> (NodeId, Vec<(PartitionId, (Root, Root))>) {
     let epochs = partitions
@@ -317,17 +326,17 @@ async fn request_roots(
         .collect();
     let frame = RequestFrame {
         epoch: view.state.layout.version,
-        view: view.index,
+        view_index: view.index,
         steady_ms: SteadyTime::now().as_millis(),
-        left_ms: time::millis(ANSWER_BUDGET),
-        floor: 0,
-        stamp: repair.cluster.stamp(),
+        time_left_ms: time::millis(REPLICA_RESPONSE_TIMEOUT),
+        purge_floor: 0,
+        log_stamp: repair.cluster.log_timestamp(),
         request: Request::Roots { partitions: epochs },
     };
 
     let response = repair
         .cluster
-        .send_request(other, Lane::Bulk, frame.encode(), ANSWER_BUDGET)
+        .send_request(peer, Lane::Bulk, frame.encode(), REPLICA_RESPONSE_TIMEOUT)
         .await;
     let roots = match response {
         Ok(ResponseFrame {
@@ -337,39 +346,39 @@ async fn request_roots(
         Ok(_) | Err(_) => Vec::new(),
     };
 
-    if repair.catch_up().await.is_none() {
-        return (other, Vec::new());
+    if repair.wait_for_index().await.is_none() {
+        return (peer, Vec::new());
     }
 
-    let pair = |(partition, theirs): (_, Option<Root>)| {
-        Some((partition, (repair.root(view, other, partition)?, theirs?)))
+    let pair = |(partition, peer_root): (_, Option<Root>)| {
+        Some((partition, (repair.root(view, peer, partition)?, peer_root?)))
     };
     let pairs = partitions.into_iter().zip(roots).filter_map(pair).collect();
-    (other, pairs)
+    (peer, pairs)
 }
 
 /// Records the end of a comparison.
 fn record_comparison(
     repair: &Repair,
-    other: NodeId,
+    peer: NodeId,
     partition: PartitionId,
-    ended: Option<CompareTotals>,
+    totals: Option<CompareTotals>,
     pages: u32,
 ) {
-    repair.ledger.lock().ended(
-        other,
+    repair.ledger.lock().record_comparison_ended(
+        peer,
         partition,
-        ended,
+        totals,
         pages,
         SteadyTime::now().as_millis(),
     );
 
-    let Some(ended) = ended.filter(|ended| ended.differing > 0) else {
+    let Some(totals) = totals.filter(|totals| totals.differing > 0) else {
         return;
     };
-    count(&repair.counts.differing, ended.differing);
+    add_count(&repair.counts.differing, totals.differing);
     tracing::info!(
-        %partition, node = %other, keys = ended.differing, brought = ended.brought, sent = ended.sent,
+        %partition, node = %peer, keys = totals.differing, brought = totals.fetched, sent = totals.sent,
         "this partition was not the same on both nodes; it is repaired"
     );
 }
@@ -384,18 +393,18 @@ impl Worker<Option<RepairRounds>> for Repair {
             None => {
                 *rounds = Some(RepairRounds {
                     comparisons: Vec::new(),
-                    scrubbed: BTreeSet::new(),
-                    permits: Arc::new(Semaphore::new(COMPARISONS_AT_WORK)),
+                    scrub_requested: BTreeSet::new(),
+                    permits: Arc::new(Semaphore::new(ACTIVE_COMPARISONS_MAX)),
                 })
             }
             Some(_) if !self.cluster.is_serving() => {}
             Some(_) if self.store.overlay_bytes() >= REPAIR_OVERLAY_BYTES => {}
-            Some(rounds) => rounds.round(self).await,
+            Some(rounds) => rounds.run_round(self).await,
         }
 
-        let next_round = SteadyTime::now() + ROOTS_EVERY;
+        let next_round = SteadyTime::now() + ROOT_COMPARISON_INTERVAL;
         self.next_round_ms
             .store(next_round.as_millis(), Ordering::Relaxed);
-        Wake::After(ROOTS_EVERY)
+        Wake::After(ROOT_COMPARISON_INTERVAL)
     }
 }

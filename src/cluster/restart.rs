@@ -1,5 +1,5 @@
-//! Restarts one machine on request, if the others can serve without it. The launcher starts the
-//! next worker process, and the listening sockets stay open meanwhile, as in an update.
+//! Restarts one machine on request, if the cluster can serve requests without it. As in an update,
+//! the launcher starts a new worker process and keeps the listening sockets open meanwhile.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -16,7 +16,7 @@ use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_proto::message::Request;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::status::{is_synced, margin};
+use ringfort_runtime::cluster::status::{failure_margin, is_synced};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
@@ -26,13 +26,14 @@ use ringfort_runtime::{Runtime, worker};
 /// The timeout of a restart request. The target validates its configuration before it responds.
 const RESTART_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a stopping leader waits for each peer in [`Restarts::wait_for_peers_to_catch_up`].
-const SHARE_VIEW_TIMEOUT: Duration = Duration::from_secs(1);
+const PEER_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Why a machine does not trust its configuration for a restart.
+/// Why the configuration check before a restart failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigCheckError {
     #[error("it would not start again with its configuration ({why})")]
     Invalid { why: String },
+    /// The check itself could not be run.
     #[error(transparent)]
     Unchecked(NodeError),
 }
@@ -41,17 +42,17 @@ pub struct Restarts {
     control: Arc<Control>,
     cluster: Arc<Cluster>,
     configuration: Arc<Configuration>,
-    /// Sending `true` makes this worker process hand over to its successor.
-    switch: watch::Sender<bool>,
+    /// Sending `true` makes this worker process stop and hand over to a new worker process.
+    restart_trigger: watch::Sender<bool>,
 }
 
 impl Restarts {
-    pub fn new(runtime: &Runtime, switch: watch::Sender<bool>) -> Self {
+    pub fn new(runtime: &Runtime, restart_trigger: watch::Sender<bool>) -> Self {
         Self {
             control: runtime.control.clone(),
             cluster: runtime.cluster.clone(),
             configuration: runtime.configuration.clone(),
-            switch,
+            restart_trigger,
         }
     }
 
@@ -69,7 +70,7 @@ impl Restarts {
 
         let refused =
             |why: &dyn Display| NodeError::conflict(format!("{name} does not restart: {why}"));
-        if node == self.cluster.who.node {
+        if node == self.cluster.identity.node {
             return self
                 .restart_on_request()
                 .await
@@ -82,7 +83,8 @@ impl Restarts {
             .map_err(|error| refused(&error))
     }
 
-    /// Claims and audits the restart, unless another machine is restarting.
+    /// Records the restart in the audit log, which also reserves the restart for `node`. Fails if
+    /// another machine is restarting.
     async fn claim_restart(
         &self,
         caller: &Caller,
@@ -104,14 +106,14 @@ impl Restarts {
         ))
     }
 
-    /// Restarts this machine on its own initiative. The caller must have checked that a restart is
-    /// safe. `prepare` runs when nothing else can refuse the restart.
+    /// Restarts this machine without a request from an operator. The caller must have checked that
+    /// a restart is safe. `prepare` runs last, once the restart can no longer be refused.
     pub(crate) async fn restart_self(
         &self,
         purpose: &str,
         prepare: impl Future<Output = Result<(), NodeError>>,
     ) -> Result<(), NodeError> {
-        let who = &self.cluster.who;
+        let who = &self.cluster.identity;
         let caller = Caller {
             name: who.name.as_str().into(),
             ..Caller::local()
@@ -124,37 +126,41 @@ impl Restarts {
         .await?;
 
         prepare.await?;
-        self.switch.send_replace(true);
+        self.restart_trigger.send_replace(true);
         Ok(())
     }
 
-    /// Restarts this machine when a recovery has replaced its history of the control state.
-    pub async fn follow_recovery(self: Arc<Self>) {
-        self.control.group.must_restart().await;
+    /// Waits until a disaster recovery has replaced this machine's history of the control state,
+    /// then restarts the machine.
+    pub async fn restart_after_recovery(self: Arc<Self>) {
+        self.control.group.wait_until_restart_required().await;
         tracing::warn!(
             "this node follows a recovery from another history; it restarts to drop the buckets of its own"
         );
-        self.switch.send_replace(true);
+        self.restart_trigger.send_replace(true);
     }
 
-    /// Restarts this machine with a start number above that of an earlier run. The peers ignore a
-    /// run with a lower number, so they do not rely on the current run.
-    pub fn exceed_start(self: &Arc<Self>, earlier: u64) {
-        if self.cluster.marks.read(|marks| marks.starts) >= earlier {
+    /// Restarts this machine with an incarnation number above `earlier_incarnation`, which an
+    /// earlier process of this node used. Peers ignore a process with a lower number, so no peer
+    /// relies on the current process and the restart needs no safety check.
+    pub fn restart_above_incarnation(self: &Arc<Self>, earlier_incarnation: u64) {
+        if self.cluster.ring_state.read(|marks| marks.last_incarnation) >= earlier_incarnation {
             return;
         }
 
         let this = Arc::clone(self);
         worker::spawn("raising the start number", async move {
-            let raised = this
+            let raise_result = this
                 .cluster
-                .change_marks(move |marks| marks.starts = marks.starts.max(earlier))
+                .change_ring_state(move |marks| {
+                    marks.last_incarnation = marks.last_incarnation.max(earlier_incarnation)
+                })
                 .await;
-            match raised {
+            match raise_result {
                 // A restart was already under way.
-                Ok(()) if this.switch.send_replace(true) => {}
+                Ok(()) if this.restart_trigger.send_replace(true) => {}
                 Ok(()) => tracing::warn!(
-                    earlier,
+                    earlier = earlier_incarnation,
                     "an earlier run of this node had a higher start number, as after a clock went back; it restarts"
                 ),
                 Err(error) => tracing::warn!(%error, "the start number could not be raised"),
@@ -162,24 +168,33 @@ impl Restarts {
         });
     }
 
-    /// Whether the cluster can serve without this node. Unlike [`Self::check_restart`], it makes no
-    /// exception for a cluster that has no spare replica.
+    /// Whether the cluster can serve requests without this node. Unlike [`Self::check_restart`],
+    /// this rejects a cluster that has no spare replica even with all nodes up.
     pub(crate) fn can_spare_this_node(&self) -> bool {
         let state = self.control.state();
-        let mut others = self.cluster.serving();
-        others.remove(&self.cluster.who.node);
+        let mut others = self.cluster.serving_nodes();
+        others.remove(&self.cluster.identity.node);
         self.has_quorums(&state, &others)
             && self
-                .check_restart(&state, self.cluster.who.node, &self.cluster.who.name)
+                .check_restart(
+                    &state,
+                    self.cluster.identity.node,
+                    &self.cluster.identity.name,
+                )
                 .is_ok()
     }
 
     /// Whether the nodes in `up` form a majority of the control group and a quorum for all data.
-    fn has_quorums(&self, state: &State, up: &BTreeSet<NodeId>) -> bool {
+    fn has_quorums(&self, state: &State, up_nodes: &BTreeSet<NodeId>) -> bool {
         let voters = self.control.group.voters();
-        let has_majority =
-            2 * voters.iter().filter(|voter| up.contains(voter)).count() > voters.len();
-        has_majority && margin(state, up).is_none_or(|margin| margin.left.is_some())
+        let has_majority = 2 * voters
+            .iter()
+            .filter(|voter| up_nodes.contains(voter))
+            .count()
+            > voters.len();
+        has_majority
+            && failure_margin(state, up_nodes)
+                .is_none_or(|margin| margin.tolerated_failures.is_some())
     }
 
     fn check_restart(&self, state: &State, node: NodeId, name: &str) -> Result<(), NodeError> {
@@ -198,7 +213,7 @@ impl Restarts {
             .filter(|id| *id != node && state.member(*id).is_some())
             .collect();
         let up: BTreeSet<NodeId> = others
-            .intersection(&self.cluster.serving())
+            .intersection(&self.cluster.serving_nodes())
             .copied()
             .collect();
         if self.has_quorums(state, &up) {
@@ -226,26 +241,26 @@ impl Restarts {
     }
 
     /// Delays a stopping leader until all peers know its last commit. Otherwise a peer that knows
-    /// the commit would send requests that a lagging peer cannot serve before the next election,
-    /// and they would time out.
+    /// the commit could send requests to a peer that does not. Those requests would time out,
+    /// because the lagging peer cannot catch up before the next election.
     pub async fn wait_for_peers_to_catch_up(&self) {
-        let me = self.cluster.who.node;
+        let me = self.cluster.identity.node;
         let is_leader = self.control.group.leader() == Some(me);
         let others = self
             .cluster
-            .serving()
+            .serving_nodes()
             .into_iter()
             .filter(|node| is_leader && *node != me);
 
-        // An empty request is enough, because a node responds to a data request only once it has
-        // the sender's view.
+        // An empty request is enough, because a node responds to a data request only after it has
+        // caught up with the sender's control state.
         join_all(others.map(|node| {
             self.cluster.request(
                 node,
                 Request::Roots {
                     partitions: Vec::new(),
                 },
-                SHARE_VIEW_TIMEOUT,
+                PEER_CATCH_UP_TIMEOUT,
             )
         }))
         .await;
@@ -255,7 +270,7 @@ impl Restarts {
     pub async fn restart_on_request(&self) -> Result<(), ConfigCheckError> {
         self.check_configuration().await?;
         tracing::info!("this machine restarts on request");
-        self.switch.send_replace(true);
+        self.restart_trigger.send_replace(true);
         Ok(())
     }
 

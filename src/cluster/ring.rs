@@ -1,5 +1,6 @@
-//! Builds the ring for display: the owners of each partition, the progress of transitions, and this
-//! node's pending transfers. [`crate::plan`] handles plans and orders.
+//! Builds the ring for display: the owners of each partition, the progress of ownership changes
+//! (transitions), and this node's pending transfers. [`crate::plan`] handles the plans and commands
+//! that change the ring.
 
 use std::sync::Arc;
 
@@ -23,22 +24,22 @@ use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 
 mod arrivals;
 
-/// A node counts as an owner if it is among this many at the front of a list. It is the default `n`
-/// of buckets, as in a plan's preview.
+/// How many nodes at the front of a partition's preference list are shown as its owners. This is
+/// the default replica count `n` of a bucket, which a plan's preview also uses.
 const COUNTED_OWNERS: usize = 3;
 
-/// Finds the time of the newest log line that other nodes keep of a node, in RFC 3339.
+/// Finds the time, in RFC 3339, of a node's newest log line of which other nodes hold a copy.
 pub type FindLastLogged = Box<dyn Fn(NodeId) -> BoxFuture<'static, Option<String>> + Send + Sync>;
 
-/// The layout, as this node knows it.
+/// The assignment of partitions to nodes (the layout), as this node knows it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Ring")]
 pub struct RingView {
     /// The layout's version. It rises with every change of the owners or the phase of a partition.
     pub version: u64,
-    /// The version in which the owners were last planned.
+    /// The layout version in which the owners were last recomputed.
     pub planned: u64,
-    /// Whether no partition is in a transition.
+    /// True if no partition is moving to new owners.
     pub at_rest: bool,
     pub phases: Phases,
     pub nodes: Vec<ShareView>,
@@ -52,7 +53,7 @@ pub struct RingView {
     pub weak: Option<HealthCounts>,
     /// Pending transfers, by receiving node.
     pub transfers: Vec<TransferView>,
-    /// The pause of handoff; null if handoff is not paused.
+    /// The current pause of data transfers between nodes (handoff); null if they are not paused.
     pub pause: Option<PauseView>,
 }
 
@@ -61,7 +62,8 @@ pub struct RingView {
 pub struct HealthCounts {
     /// Partitions whose owners are all up and have all their data.
     pub whole: usize,
-    /// Partitions in which every request succeeds, but with fewer than N owners.
+    /// Partitions in which every request succeeds, although fewer than N owners are up and
+    /// complete.
     pub below: usize,
     /// Partitions in which some requests fail.
     pub lost: usize,
@@ -72,7 +74,7 @@ pub struct TransferView {
     pub to: NodeId,
     pub name: String,
     pub up: bool,
-    /// The number of partitions that the node still has to merge.
+    /// The number of partitions that the node still has to receive from other owners.
     pub partitions: usize,
     /// Bytes of objects that the node has received since it started; null if it has not reported.
     pub bytes: Option<u64>,
@@ -82,14 +84,14 @@ pub struct TransferView {
     pub eta_s: Option<u64>,
 }
 
-/// Copies, summed over all partitions.
+/// Numbers of replicas, summed over all partitions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Copies {
     pub wanted: usize,
     /// Copies that are synced and on a node that is up.
-    pub there: usize,
+    pub available: usize,
     /// Copies wanted per partition.
-    pub each: usize,
+    pub wanted_per_partition: usize,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -128,6 +130,7 @@ pub struct Phases {
     pub read_next: usize,
 }
 
+/// A node's share of the partitions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ShareView {
     pub id: NodeId,
@@ -137,7 +140,8 @@ pub struct ShareView {
     pub owns: usize,
     /// The number of partitions that the node will own and does not own yet.
     pub comes: usize,
-    /// The highest layout version that the node has durably adopted; null before its first report.
+    /// The highest layout version that the node has stored on disk and uses; null before the node's
+    /// first report.
     pub adopted: Option<u64>,
 }
 
@@ -155,7 +159,9 @@ pub struct PartitionView {
     pub strict: Option<ReplicaHealth>,
     /// The health for weak buckets, with the same values.
     pub weak: Option<ReplicaHealth>,
+    /// The current owners.
     pub now: ListView,
+    /// The future owners; null unless the partition is moving.
     pub next: Option<ListView>,
 }
 
@@ -163,40 +169,40 @@ pub struct PartitionView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ListView {
     pub owners: Vec<NodeId>,
-    /// The owners that count in reads.
+    /// The owners that have all the partition's data, and so count towards a read quorum.
     pub synced: Vec<NodeId>,
     /// Whether lost owners were removed from the list. Every request then needs all remaining
     /// owners.
     pub struck: bool,
 }
 
-/// What this node still has to merge.
+/// The data that this node still has to receive from other owners.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct HandoffView {
     /// The reporting node.
     pub node: NodeId,
     pub partitions: usize,
-    /// Bytes of objects received since it started.
+    /// Bytes of objects received since the node started.
     pub bytes: u64,
     /// The estimated seconds left, at the rate so far; null if nothing is left, no partition is
     /// done yet, or handoff is stalled.
     pub eta_s: Option<u64>,
 }
 
-/// Shows the layout, and carries out the orders that change it.
+/// Reports the assignment of partitions to nodes, and runs the operator commands that change it.
 pub struct Ring {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) control: Arc<Control>,
-    pub(crate) keys: Keys,
+    pub(crate) kv: Keys,
     pub(crate) replica: Arc<Replica>,
     pub(crate) handoff: Arc<Handoff>,
-    pub(crate) last_logged: FindLastLogged,
+    pub(crate) find_last_logged: FindLastLogged,
 }
 
 impl Ring {
     pub fn new(
         runtime: &Runtime,
-        keys: Keys,
+        kv: Keys,
         replica: Arc<Replica>,
         handoff: Arc<Handoff>,
         last_logged: FindLastLogged,
@@ -204,27 +210,28 @@ impl Ring {
         Self {
             cluster: runtime.cluster.clone(),
             control: runtime.control.clone(),
-            keys,
+            kv,
             replica,
             handoff,
-            last_logged,
+            find_last_logged: last_logged,
         }
     }
 
-    /// Counts the node's partitions that have no synced copy on another live node.
-    pub fn lost_with(&self, node: NodeId) -> usize {
+    /// Counts the partitions that would be lost with `node`, because no other live node has a
+    /// synced copy.
+    pub fn partitions_lost_with(&self, node: NodeId) -> usize {
         let state = self.control.state();
-        let live = self.cluster.live();
+        let live = self.cluster.live_nodes();
 
         let has_other_copy = |assignment: &Assignment| {
-            assignment.now.owners.iter().any(|owner| {
-                *owner != node && live.contains(owner) && assignment.now.is_synced(*owner)
+            assignment.current.owners.iter().any(|owner| {
+                *owner != node && live.contains(owner) && assignment.current.is_synced(*owner)
             })
         };
         let owned = state
             .layout
             .assignments()
-            .filter(|(_, assignment)| assignment.now.owners.contains(&node));
+            .filter(|(_, assignment)| assignment.current.owners.contains(&node));
         owned
             .filter(|(_, assignment)| !has_other_copy(assignment))
             .count()
@@ -232,19 +239,19 @@ impl Ring {
 
     pub fn copies(&self) -> Copies {
         let state = self.control.state();
-        let live = self.cluster.live();
+        let live = self.cluster.live_nodes();
 
         let mut copies = Copies {
             wanted: 0,
-            there: 0,
-            each: 0,
+            available: 0,
+            wanted_per_partition: 0,
         };
         for (_, assignment) in state.layout.assignments() {
-            let owners = assignment.now.owners.iter().take(COUNTED_OWNERS);
-            copies.each = copies.each.max(owners.len());
+            let owners = assignment.current.owners.iter().take(COUNTED_OWNERS);
+            copies.wanted_per_partition = copies.wanted_per_partition.max(owners.len());
             copies.wanted += owners.len();
-            copies.there += owners
-                .filter(|owner| live.contains(owner) && assignment.now.is_synced(**owner))
+            copies.available += owners
+                .filter(|owner| live.contains(owner) && assignment.current.is_synced(**owner))
                 .count();
         }
         copies
@@ -265,7 +272,7 @@ impl Ring {
                     phase: phase_of(assignment),
                     strict: health.strict.map(Into::into),
                     weak: health.weak.map(Into::into),
-                    now: list_view(&assignment.now),
+                    now: list_view(&assignment.current),
                     next,
                 }
             };
@@ -283,20 +290,20 @@ impl Ring {
             .chain(leaving)
             .collect();
         nodes.sort_unstable();
-        let name = |id: NodeId| {
+        let name_of = |id: NodeId| {
             view.state
                 .members
                 .get(&id)
                 .map(|member| member.name.clone())
                 .unwrap_or_default()
         };
-        let share = |(id, zone): (NodeId, String)| ShareView {
+        let share_view = |(id, zone): (NodeId, String)| ShareView {
             id,
-            name: name(id),
+            name: name_of(id),
             zone,
             owns: partitions
                 .iter()
-                .filter(|partition| is_among(&partition.now, id))
+                .filter(|partition| is_counted_owner(&partition.now, id))
                 .count(),
             comes: partitions
                 .iter()
@@ -304,17 +311,17 @@ impl Ring {
                     partition
                         .next
                         .as_ref()
-                        .is_some_and(|next| is_among(next, id))
+                        .is_some_and(|next| is_counted_owner(next, id))
                 })
-                .filter(|partition| !is_among(&partition.now, id))
+                .filter(|partition| !is_counted_owner(&partition.now, id))
                 .count(),
             adopted: layout.adopted.get(&id).copied(),
         };
-        let nodes = nodes.into_iter().map(share).collect();
+        let nodes = nodes.into_iter().map(share_view).collect();
 
         RingView {
             version: layout.version,
-            planned: layout.planned,
+            planned: layout.planned_version,
             at_rest: layout.is_at_rest(),
             phases: phases_of(layout),
             nodes,
@@ -323,7 +330,7 @@ impl Ring {
             strict: count_health(health.iter().map(|partition| partition.strict)),
             weak: count_health(health.iter().map(|partition| partition.weak)),
             transfers: self.transfers(&view),
-            pause: self.handoff.pause().map(|pause| PauseView {
+            pause: self.handoff.current_pause().map(|pause| PauseView {
                 reason: pause.reason,
                 since: time::rfc3339(pause.since_ms),
                 until: time::rfc3339(pause.until_ms),
@@ -331,10 +338,10 @@ impl Ring {
         }
     }
 
-    /// Lists what each node still has to merge. The layout gives the amount, and the node reports
-    /// the rate.
+    /// Lists the data that each node still has to receive. The number of partitions comes from the
+    /// layout, and the rate from the node's own report.
     fn transfers(&self, view: &View) -> Vec<TransferView> {
-        let numbers = view.state.user_numbers();
+        let quorum_settings = view.state.user_numbers();
         let live = self.cluster.live_or_arriving();
 
         let mut transfers = Vec::new();
@@ -346,7 +353,7 @@ impl Ring {
                 .state
                 .layout
                 .assignments()
-                .filter(|(_, assignment)| !assignment.sources(id, &numbers).is_empty())
+                .filter(|(_, assignment)| !assignment.sources(id, &quorum_settings).is_empty())
                 .count();
             if partitions == 0 {
                 continue;
@@ -369,7 +376,7 @@ impl Ring {
     fn handoff_view(&self) -> HandoffView {
         let progress = self.handoff.progress();
         HandoffView {
-            node: self.cluster.who.node,
+            node: self.cluster.identity.node,
             partitions: progress.partitions,
             bytes: progress.bytes,
             eta_s: progress.eta.map(|eta| eta.as_secs()),
@@ -393,25 +400,26 @@ impl From<Health> for ReplicaHealth {
     }
 }
 
-/// Counts the partitions by health. Returns `None` if no partition has a health of this kind.
-fn count_health(all: impl Iterator<Item = Option<Health>>) -> Option<HealthCounts> {
+/// Counts the partitions by health. Returns `None` if every item is `None`, which means that there
+/// is no bucket of this kind (strict or weak).
+fn count_health(healths: impl Iterator<Item = Option<Health>>) -> Option<HealthCounts> {
     let mut counts = HealthCounts::default();
-    let mut any = false;
-    for health in all.flatten() {
-        any = true;
+    let mut has_any_health = false;
+    for health in healths.flatten() {
+        has_any_health = true;
         match health {
             Health::Whole => counts.whole += 1,
             Health::Below => counts.below += 1,
             Health::Lost => counts.lost += 1,
         }
     }
-    any.then_some(counts)
+    has_any_health.then_some(counts)
 }
 
 pub(crate) fn phase_of(assignment: &Assignment) -> PartitionPhase {
     match &assignment.next {
         None => PartitionPhase::Settled,
-        Some(next) if next.reads.is_none() => PartitionPhase::Both,
+        Some(next) if next.reads_since.is_none() => PartitionPhase::Both,
         Some(_) => PartitionPhase::ReadNext,
     }
 }
@@ -421,7 +429,7 @@ pub fn phases_of(layout: &Layout) -> Phases {
     for (_, assignment) in layout.assignments() {
         match &assignment.next {
             None => phases.settled += 1,
-            Some(next) if next.reads.is_none() => phases.both += 1,
+            Some(next) if next.reads_since.is_none() => phases.both += 1,
             Some(_) => phases.read_next += 1,
         }
     }
@@ -432,12 +440,12 @@ fn list_view(list: &List) -> ListView {
     ListView {
         owners: list.owners.clone(),
         synced: list.synced.clone(),
-        struck: list.struck,
+        struck: list.has_lost_owners,
     }
 }
 
-/// Whether a node is within the first three of a list.
-pub fn is_among(list: &ListView, node: NodeId) -> bool {
+/// Whether a node is among the first three owners of a list.
+pub fn is_counted_owner(list: &ListView, node: NodeId) -> bool {
     list.owners
         .iter()
         .take(COUNTED_OWNERS)

@@ -18,10 +18,11 @@ use ringfort_runtime::cluster::status::is_synced;
 /// How many machine failures this cluster survives.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Survives {
+    /// The number of machines that may fail at once.
     pub machines: u32,
-    /// The reason why the cluster does not survive more failures.
+    /// Why the cluster does not survive more failures.
     pub reason: String,
-    /// The operator's next step to survive more failures.
+    /// What the operator should do next so that the cluster survives more failures.
     pub next: String,
     /// The console page for that step.
     pub page: String,
@@ -35,10 +36,10 @@ struct OperatorStep {
 impl Ring {
     pub fn survives(&self) -> Survives {
         let state = self.control.state();
-        let live = self.cluster.reached();
-        let mut intact = live.clone();
-        intact.retain(|node| !self.is_damaged(&state, *node));
-        let margins = survives::survives(&state.layout, &intact, &state.user_numbers());
+        let live = self.cluster.reachable_nodes();
+        let mut undamaged_live = live.clone();
+        undamaged_live.retain(|node| !self.is_damaged(&state, *node));
+        let margins = survives::survives(&state.layout, &undamaged_live, &state.user_numbers());
         let data_margin = margins
             .strict
             .or(margins.weak)
@@ -63,14 +64,14 @@ impl Ring {
             )
         };
 
-        let data_margin = data_margin.map(|margin| (margin.left, margin.cause));
+        let data_margin = data_margin.map(|margin| (margin.tolerated_failures, margin.cause));
         let (machines, reason) = match (data_margin, spare_voters) {
             _ if state.layout.nodes.len() == 1 => (0, single_owner_reason(&state)),
-            (Some((None | Some(0), _)), _) if intact != live => {
+            (Some((None | Some(0), _)), _) if undamaged_live != live => {
                 (0, "a machine has lost some of its copies to damage".to_owned())
             }
             (Some((None, cause)), _) => (0, data_reason(cause)),
-            (Some((Some(0), _)), Some(_)) if let Some((name, 1)) = self.fewest_copies() => {
+            (Some((Some(0), _)), Some(_)) if let Some((name, 1)) = self.bucket_with_fewest_copies() => {
                 (0, format!("bucket `{name}` has only one copy of each value"))
             }
             (Some((Some(0), _)), Some(_)) => {
@@ -96,8 +97,8 @@ impl Ring {
         }
     }
 
-    /// The name and the `n` of the bucket that keeps the fewest copies.
-    pub fn fewest_copies(&self) -> Option<(String, u8)> {
+    /// The name and the replica count `n` of the bucket with the fewest replicas.
+    pub fn bucket_with_fewest_copies(&self) -> Option<(String, u8)> {
         let state = self.control.state();
         let (name, bucket) = state
             .user_buckets()
@@ -105,16 +106,18 @@ impl Ring {
         Some((name.clone(), bucket.definition.n))
     }
 
-    /// Whether a member lacks some of its copies. `ScrubFailed` and `CorruptRecord` count only
-    /// together, because each alone can outlast the repair.
+    /// Whether a member has lost some of its copies to disk damage. The alarms `ScrubFailed` and
+    /// `CorruptRecord` count only together, because either can stay raised after the data is
+    /// repaired.
     fn is_damaged(&self, state: &State, node: NodeId) -> bool {
-        let has = |code| self.cluster.has_alarm(node, code);
-        state.layout.has_others(node)
-            && ((has(Code::ScrubFailed) && has(Code::CorruptRecord)) || has(Code::FilesGone))
+        let has_alarm = |code| self.cluster.has_alarm(node, code);
+        state.layout.has_co_owners(node)
+            && ((has_alarm(Code::ScrubFailed) && has_alarm(Code::CorruptRecord))
+                || has_alarm(Code::FilesGone))
     }
 
-    /// Returns the operator's next step to survive more failures, which is the first case below
-    /// that applies.
+    /// Returns what the operator should do next so that the cluster survives more failures. The
+    /// first case below that applies wins.
     fn next_step(&self, state: &State, live: &BTreeSet<NodeId>) -> OperatorStep {
         if self.control.check_membership().is_err() {
             return OperatorStep {
@@ -124,7 +127,7 @@ impl Ring {
         }
 
         let is_member = |(_, member): &(&NodeId, &Member)| member.state != MemberState::Removed;
-        let arriving = self.cluster.arriving();
+        let arriving = self.cluster.arriving_nodes();
         let down: Vec<_> = state
             .members
             .iter()
@@ -171,7 +174,7 @@ impl Ring {
         }
 
         if !is_synced(state) {
-            let is_paused = self.handoff.pause().is_some();
+            let is_paused = self.handoff.current_pause().is_some();
             let text = if is_paused {
                 "let copying go on"
             } else {
@@ -187,7 +190,7 @@ impl Ring {
         if state.layout.nodes.len() >= 3
             && let Some((name, _)) = state
                 .user_buckets()
-                .find(|(_, bucket)| needs_all_copies(bucket.numbers.now))
+                .find(|(_, bucket)| needs_all_copies(bucket.numbers.latest))
         {
             let text = format!("let bucket `{name}` keep more copies than a read or a write needs");
             return OperatorStep {

@@ -33,8 +33,8 @@ impl FromStr for AgeKey {
     }
 }
 
-/// Encrypts to all of `keys`, so that any one of them can decrypt. The output is complete only
-/// after `finish`.
+/// Encrypts to all of `keys`, so that the private half of any of them can decrypt. The output is
+/// complete only after [`StreamWriter::finish`].
 pub fn encrypt<W: Write>(keys: &[AgeKey], output: W) -> io::Result<StreamWriter<W>> {
     let recipients = keys.iter().map(|key| match key {
         AgeKey::X25519(key) => key as &dyn age::Recipient,
@@ -45,7 +45,7 @@ pub fn encrypt<W: Write>(keys: &[AgeKey], output: W) -> io::Result<StreamWriter<
         .wrap_output(output)
 }
 
-/// Why a file cannot be decrypted. It never quotes a key.
+/// Why a file cannot be decrypted. No message contains a key.
 #[derive(Debug, thiserror::Error)]
 pub enum DecryptError {
     #[error("the key file has a passphrase; give the output of `age --decrypt FILE` in its place")]
@@ -58,20 +58,20 @@ pub enum DecryptError {
     Unreadable(#[source] age::DecryptError),
 }
 
-/// Decrypts with any of the keys in a file of `age-keygen`.
+/// Decrypts with any of the private keys in a file that `age-keygen` wrote.
 pub fn decrypt<R: Read>(key_file: &[u8], encrypted: R) -> Result<impl Read + use<R>, DecryptError> {
     if key_file.starts_with(MAGIC) || key_file.starts_with(b"-----BEGIN AGE") {
         return Err(DecryptError::Passphrase);
     }
 
     let text = ringfort_base::text::decode_keys(key_file);
-    let classic = text.split_whitespace().filter_map(|word| {
+    let x25519_keys = text.split_whitespace().filter_map(|word| {
         Some(Box::new(word.parse::<x25519::Identity>().ok()?) as Box<dyn Identity>)
     });
-    let post_quantum = text
+    let post_quantum_keys = text
         .split_whitespace()
         .filter_map(|word| Some(Box::new(word.parse::<pq::Identity>().ok()?) as Box<dyn Identity>));
-    let keys: Vec<_> = classic.chain(post_quantum).collect();
+    let keys: Vec<_> = x25519_keys.chain(post_quantum_keys).collect();
     if keys.is_empty() {
         return Err(DecryptError::NoKey);
     }
@@ -79,7 +79,7 @@ pub fn decrypt<R: Read>(key_file: &[u8], encrypted: R) -> Result<impl Read + use
     let decryptor = age::Decryptor::new_buffered(io::BufReader::new(encrypted));
     decryptor
         .and_then(|decryptor| decryptor.decrypt(keys.iter().map(AsRef::as_ref)))
-        .map(Decrypted)
+        .map(DecryptingReader)
         .map_err(|error| {
             if matches!(error, age::DecryptError::NoMatchingKeys) {
                 DecryptError::WrongKey
@@ -89,13 +89,13 @@ pub fn decrypt<R: Read>(key_file: &[u8], encrypted: R) -> Result<impl Read + use
         })
 }
 
-/// The public keys of a file of `age-keygen`. They are of one kind, because `age` does not encrypt
-/// to both at once.
+/// The public keys for a file that `age-keygen` wrote. If the file has both kinds, only the
+/// post-quantum keys are returned, because `age` cannot encrypt to both kinds at once.
 pub fn public_keys(key_file: &[u8]) -> Vec<String> {
     let text = ringfort_base::text::decode_keys(key_file);
-    let post_quantum =
+    let post_quantum_public_key =
         |word: &str| Some(word.parse::<pq::Identity>().ok()?.to_public().to_string());
-    let classic = |word: &str| {
+    let x25519_public_key = |word: &str| {
         Some(
             word.parse::<x25519::Identity>()
                 .ok()?
@@ -104,18 +104,23 @@ pub fn public_keys(key_file: &[u8]) -> Vec<String> {
         )
     };
 
-    let keys: Vec<_> = text.split_whitespace().filter_map(post_quantum).collect();
+    let keys: Vec<_> = text
+        .split_whitespace()
+        .filter_map(post_quantum_public_key)
+        .collect();
     if keys.is_empty() {
-        text.split_whitespace().filter_map(classic).collect()
+        text.split_whitespace()
+            .filter_map(x25519_public_key)
+            .collect()
     } else {
         keys
     }
 }
 
 /// A decrypting reader whose errors name the likely cause.
-struct Decrypted<R>(R);
+struct DecryptingReader<R>(R);
 
-impl<R: Read> Read for Decrypted<R> {
+impl<R: Read> Read for DecryptingReader<R> {
     fn read(&mut self, output: &mut [u8]) -> io::Result<usize> {
         self.0.read(output).map_err(|error| {
             io::Error::new(error.kind(), format!("it is damaged or cut short: {error}"))

@@ -55,7 +55,7 @@ pub(super) fn check_proxy(value: &str) -> Result<(), ValueError> {
     Ok(())
 }
 
-pub(super) fn check_direct(value: &str) -> Result<(), ValueError> {
+pub(super) fn check_proxy_bypass(value: &str) -> Result<(), ValueError> {
     match list_items(value)
         .find(|item| !proxy::is_host(item) && proxy::host_and_port(item).is_none())
     {
@@ -64,8 +64,8 @@ pub(super) fn check_direct(value: &str) -> Result<(), ValueError> {
     }
 }
 
-/// Accepts sizes from the smallest that a client can request (RFC 6066 §4) to the largest that TLS
-/// allows.
+/// Accepts TLS record sizes from the smallest that a client can request (RFC 6066 §4) to the
+/// largest that TLS allows.
 pub(super) fn check_record_bytes(value: &str) -> Result<(), ValueError> {
     let is_valid = value
         .parse::<usize>()
@@ -77,7 +77,7 @@ pub(super) fn check_record_bytes(value: &str) -> Result<(), ValueError> {
         })
 }
 
-pub(super) fn check_volume(value: &str) -> Result<(), ValueError> {
+pub(super) fn check_token_volume(value: &str) -> Result<(), ValueError> {
     ringfort_base::size::parse_limit(value)?;
     Ok(())
 }
@@ -101,16 +101,17 @@ pub(super) fn check_web_url(value: &str) -> Result<(), ValueError> {
         .strip_suffix('/')
         .unwrap_or(value)
         .to_ascii_lowercase();
-    let is_web = address::is_http(&origin);
-    let is_plain = origin
+    let is_http = address::is_http(&origin);
+    let has_safe_characters = origin
         .bytes()
         .all(|byte| byte.is_ascii_alphanumeric() || b":/.-_[]".contains(&byte));
-    (value.is_empty() || (is_web && is_plain && is_origin(&origin)))
+    (value.is_empty() || (is_http && has_safe_characters && is_origin(&origin)))
         .then_some(())
         .ok_or(ValueError::WebUrl)
 }
 
-/// Like [`check_web_url`], but allows a path, because a proxy may serve the console below one.
+/// Like [`check_web_url`], but allows a path, because a proxy may serve the console under a path
+/// prefix.
 pub(super) fn check_web_console_url(value: &str) -> Result<(), ValueError> {
     let path_start = value
         .match_indices('/')
@@ -134,7 +135,8 @@ pub(super) fn check_web_proxies(value: &str) -> Result<(), ValueError> {
     }
 }
 
-/// Whether a browser would send exactly `text` in `Origin`. Any other spelling would never match.
+/// Whether a browser would send exactly `text` in the `Origin` header. An origin that is spelled
+/// differently would never match a request.
 fn is_origin(text: &str) -> bool {
     let Ok(uri) = text.parse::<http::Uri>() else {
         return false;
@@ -181,7 +183,7 @@ pub(super) fn check_connections(value: &str) -> Result<(), ValueError> {
 }
 
 /// Accepts a level, or targets with levels: `warn,ringfort::http=debug`. A bare item that is not a
-/// level is refused, because the filter would take it for a target and mute all others.
+/// level is refused, because the filter would treat it as a target and mute all other targets.
 pub(super) fn check_log(value: &str) -> Result<(), ValueError> {
     let is_level = |item: &str| item.parse::<LevelFilter>().is_ok();
     match list_items(value).find(|item| !item.contains('=') && !is_level(item)) {
@@ -195,8 +197,8 @@ pub(super) fn check_log(value: &str) -> Result<(), ValueError> {
     }
 }
 
-/// Refuses port 0. This applies only to a configuration file, whose ports clients must know. A
-/// program that starts a node may let the system choose the port.
+/// Refuses port 0, because clients must know the port. Only the configuration file is checked: a
+/// program that starts a node may still let the system choose the port.
 pub(super) fn check_ports(value: &str) -> Result<(), ValueError> {
     match list_items(value)
         .find(|url| Listen::parse(url).is_ok_and(|listen| listen.address.port() == 0))
@@ -245,7 +247,7 @@ pub(super) fn check_hub_url(value: &str) -> Result<(), ValueError> {
 }
 
 pub(super) fn check_hub_bundles(value: &str) -> Result<(), ValueError> {
-    Consent::named(value)
+    Consent::from_name(value)
         .map(drop)
         .ok_or_else(|| ValueError::Consent {
             value: value.into(),
@@ -303,7 +305,7 @@ pub(super) fn check_bool(value: &str) -> Result<(), ValueError> {
     })
 }
 
-/// Accepts every value. The code that uses the key reports a bad one.
+/// Accepts every value. The code that uses the setting reports an invalid value.
 pub(super) fn check_any(_value: &str) -> Result<(), ValueError> {
     Ok(())
 }
@@ -340,16 +342,17 @@ pub(super) fn check_s3_url(value: &str) -> Result<(), ValueError> {
 }
 
 pub(super) fn check_s3_folder(value: &str) -> Result<(), ValueError> {
-    let is_plain = value
+    let has_safe_characters = value
         .bytes()
         .all(|byte| byte.is_ascii_alphanumeric() || b"-_./".contains(&byte));
-    let is_valid =
-        is_plain && value.len() <= 512 && !value.split('/').any(|name| name == "." || name == "..");
+    let is_valid = has_safe_characters
+        && value.len() <= 512
+        && !value.split('/').any(|name| name == "." || name == "..");
     is_valid.then_some(()).ok_or(ValueError::S3Folder)
 }
 
-/// Checks a region or an access key. Slashes are refused, because a signature joins these two with
-/// slashes.
+/// Checks an S3 region or access key ID. Slashes are refused, because the request signature uses
+/// them to separate these values.
 pub(super) fn check_s3_word(value: &str) -> Result<(), ValueError> {
     let is_valid = value.len() <= 256
         && value
@@ -374,7 +377,8 @@ pub(super) fn check_buckets(value: &str) -> Result<(), ValueError> {
 }
 
 pub(super) fn check_backup_every(value: &str) -> Result<(), ValueError> {
-    // Machines make backups in rotation, and check only once a minute whether theirs is due.
+    // Machines take turns to make backups, and each checks only once a minute whether its backup is
+    // due. Shorter intervals are therefore refused.
     let is_valid = units::parse_duration_ms(value)? >= 600_000;
     is_valid.then_some(()).ok_or(ValueError::BackupInterval)
 }
@@ -420,7 +424,7 @@ pub(super) fn list_items(value: &str) -> impl Iterator<Item = &str> {
         .filter(|item| !item.is_empty())
 }
 
-pub(super) fn check_names(value: &str) -> Result<(), ValueError> {
+pub(super) fn check_host_names(value: &str) -> Result<(), ValueError> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
     let is_name = |name: &str| {
         name.len() <= 253 && name.chars().all(is_allowed) && !name.starts_with(['.', '-'])
@@ -432,12 +436,13 @@ pub(super) fn check_names(value: &str) -> Result<(), ValueError> {
 }
 
 pub(super) fn check_cluster_names(value: &str) -> Result<(), ValueError> {
-    // A certificate holds 64 names, and the machine's own names must fit too.
+    // A certificate holds at most 64 names, and the machine's own names must fit too.
     if list_items(value).count() > 16 {
         return Err(ValueError::TooManyNames);
     }
 
-    // No certificate can hold such names. A mistyped IP address is one of them.
+    // A certificate cannot hold an unspecified address or an invalid DNS name. A name with a
+    // numeric last label is probably a mistyped IP address.
     let is_unusable = |name: &&str| match name.parse::<IpAddr>() {
         Ok(address) => address.is_unspecified(),
         Err(_) => {
@@ -446,13 +451,13 @@ pub(super) fn check_cluster_names(value: &str) -> Result<(), ValueError> {
                 || name
                     .rsplit('.')
                     .next()
-                    .is_some_and(|last| last.bytes().all(|it| it.is_ascii_digit()))
+                    .is_some_and(|last| last.bytes().all(|byte| byte.is_ascii_digit()))
         }
     };
     if let Some(bad) = list_items(value).find(is_unusable) {
         return Err(ValueError::CertificateName { item: bad.into() });
     }
-    check_names(value)
+    check_host_names(value)
 }
 
 pub(super) fn check_site_name(value: &str) -> Result<(), ValueError> {
@@ -473,8 +478,9 @@ pub(super) fn check_disk_share(value: &str) -> Result<(), ValueError> {
 }
 
 pub(super) fn check_alarm_recipients(value: &str) -> Result<(), ValueError> {
-    let is_valid =
-        |(alarm, to): (&str, &str)| !alarm.is_empty() && !alarm.contains('@') && to.contains('@');
+    let is_valid = |(alarm, recipient): (&str, &str)| {
+        !alarm.is_empty() && !alarm.contains('@') && recipient.contains('@')
+    };
     match list_items(value).find(|item| !item.split_once('=').is_some_and(is_valid)) {
         Some(bad) => Err(ValueError::AlarmRecipient { item: bad.into() }),
         None => Ok(()),

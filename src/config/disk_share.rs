@@ -17,7 +17,7 @@ impl Default for DiskShare {
 }
 
 impl DiskShare {
-    /// The limit on a disk of `disk_bytes`.
+    /// The limit in bytes, for a disk whose size is `disk_bytes`.
     pub fn bytes(self, disk_bytes: u64) -> u64 {
         match self {
             Self::Percent(percent) => disk_bytes / 100 * u64::from(percent),
@@ -30,7 +30,7 @@ impl DiskShare {
     }
 }
 
-/// A text that is neither a percentage nor a size.
+/// The error for a text that is neither a percentage nor a size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("must be a share of the disk such as 20%, or a size such as 50GiB")]
 pub struct ParseDiskShareError;

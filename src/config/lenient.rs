@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 
 use toml_edit::Document;
 
-use crate::{INSTALLED_DATA, find_default_file, given_data, text_of, text_of_file};
+use crate::{INSTALLED_DATA_DIR, explicit_data_dir, find_default_file, read_config_text, text_of};
 
-/// Returns the data directory from the first source that names one: the flags, the environment, or
-/// a line of the file. The default is [`INSTALLED_DATA`].
-pub fn data(
+/// Returns the data directory from the first source that sets it: the flags, the environment, or a
+/// line of the file. The default is [`INSTALLED_DATA_DIR`].
+pub fn find_data_dir(
     file: Option<&Path>,
     environment: impl Iterator<Item = (OsString, OsString)>,
     flags: &[(&'static str, String)],
@@ -20,18 +20,19 @@ pub fn data(
         let file = file
             .map(Path::to_owned)
             .or_else(|| find_default_file(&environment, flags))?;
-        data_in_text(&text_of_file(&file).ok()?)
+        data_dir_in_text(&read_config_text(&file).ok()?)
     };
 
-    given_data(&environment, flags)
+    explicit_data_dir(&environment, flags)
         .or_else(from_file)
-        .unwrap_or_else(|| INSTALLED_DATA.into())
+        .unwrap_or_else(|| INSTALLED_DATA_DIR.into())
 }
 
-/// Parses each line separately, because any other line may be invalid.
-fn data_in_text(text: &str) -> Option<PathBuf> {
-    let value = |line: &str| text_of(Document::parse(line).ok()?.as_table().get("data")?);
-    text.lines().find_map(value).map(PathBuf::from)
+/// Finds the `data` key. Each line is parsed separately, because the file as a whole may be invalid
+/// TOML.
+fn data_dir_in_text(text: &str) -> Option<PathBuf> {
+    let data_value = |line: &str| text_of(Document::parse(line).ok()?.as_table().get("data")?);
+    text.lines().find_map(data_value).map(PathBuf::from)
 }
 
 #[cfg(test)]
@@ -39,7 +40,7 @@ mod tests {
     use std::path::{Path, PathBuf};
 
     #[test]
-    fn the_data_directory_is_found_beside_what_is_wrong() {
+    fn the_data_directory_is_found_in_an_invalid_file() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("bad.toml");
         std::fs::write(
@@ -47,17 +48,18 @@ mod tests {
             "disk_reserv = \"1GiB\"\nname = [\ndata = \"/srv/d\" # here\n",
         )
         .unwrap();
-        let variable = |name: &str| [(name.into(), "/srv/e".into())].into_iter();
-        let found = |name, flags: &[(&'static str, String)]| {
-            super::data(Some(&file), variable(name), flags)
+        let environment_with = |name: &str| [(name.into(), "/srv/e".into())].into_iter();
+        let find_dir = |name, flags: &[(&'static str, String)]| {
+            super::find_data_dir(Some(&file), environment_with(name), flags)
         };
-        assert_eq!(found("OTHER", &[]), Path::new("/srv/d"));
-        assert_eq!(found("RINGFORT_DATA", &[]), Path::new("/srv/e"));
+        assert_eq!(find_dir("OTHER", &[]), Path::new("/srv/d"));
+        assert_eq!(find_dir("RINGFORT_DATA", &[]), Path::new("/srv/e"));
         assert_eq!(
-            found("RINGFORT_DATA", &[("data", "/srv/f".to_owned())]),
+            find_dir("RINGFORT_DATA", &[("data", "/srv/f".to_owned())]),
             Path::new("/srv/f")
         );
-        let nowhere = super::data(Some(&dir.path().join("none")), std::iter::empty(), &[]);
-        assert_eq!(nowhere, PathBuf::from(crate::INSTALLED_DATA));
+        let dir_without_file =
+            super::find_data_dir(Some(&dir.path().join("none")), std::iter::empty(), &[]);
+        assert_eq!(dir_without_file, PathBuf::from(crate::INSTALLED_DATA_DIR));
     }
 }

@@ -1,6 +1,6 @@
-//! The configuration comes from built-in defaults, `ringfort.toml`, `RINGFORT_*` and flags. Each
-//! source overrides the ones before it, and each value records its source. An unknown key is an
-//! error that names its line and the nearest known key.
+//! The configuration comes from built-in defaults, `ringfort.toml`, `RINGFORT_*` environment
+//! variables and flags. Each source overrides the sources before it, and each value records its
+//! source. For an unknown key, the error gives the line and the most similar known key.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -29,7 +29,7 @@ use check::{check_name, check_ports, list_items};
 use disk_share::DiskShare;
 use keys::KEYS;
 use shared::SharedValueError;
-use text::{line_and_column, text_of, text_of_file};
+use text::{line_and_column, read_config_text, text_of};
 
 /// Where a value came from. A later variant overrides an earlier one.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,7 +37,7 @@ pub enum Source {
     Default,
     /// A setting of the whole cluster.
     Cluster,
-    /// A file and its line.
+    /// A file, and the line number in it.
     File(PathBuf, usize),
     Environment(String),
     /// A flag of the command line.
@@ -56,7 +56,7 @@ impl fmt::Display for Source {
     }
 }
 
-/// An error in the configuration. Nothing was started.
+/// An error in the configuration, found before anything is started.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{place}: {reason}")]
 pub struct ConfigError {
@@ -66,20 +66,23 @@ pub struct ConfigError {
     pub reason: String,
 }
 
-/// The configuration file in the data directory. It is read if no other file is named.
-pub const FILE: &str = "ringfort.toml";
-/// The configuration file that is read if none is named and the data directory has none.
+/// The name of the configuration file in the data directory. It is read unless another file is
+/// specified.
+pub const CONFIG_FILE_NAME: &str = "ringfort.toml";
+/// The configuration file that is read if no file is specified and the data directory contains
+/// none.
 pub const DEFAULT_FILE: &str = "/etc/ringfort/ringfort.toml";
 /// The file in the data directory that holds the join token until the machine has joined.
 pub const JOIN_FILE: &str = "join";
 /// The data directory of the installed service.
-pub const INSTALLED_DATA: &str = "/var/lib/ringfort";
+pub const INSTALLED_DATA_DIR: &str = "/var/lib/ringfort";
 /// The control socket of the installed service.
 const INSTALLED_SOCKET: &str = "/run/ringfort/ctl.sock";
 /// The prefix of the environment variables that set keys.
 const ENVIRONMENT_PREFIX: &str = "RINGFORT_";
-/// Variables with that prefix that are not configuration keys, and so cause no warning.
-const OTHER_VARIABLES: [&str; 20] = [
+/// Environment variables that start with `RINGFORT_` but are not configuration keys. They cause no
+/// warning about an unknown key.
+const NON_CONFIG_VARIABLES: [&str; 20] = [
     "RINGFORT_URL",
     "RINGFORT_TOKEN",
     "RINGFORT_CA",
@@ -108,7 +111,7 @@ pub struct ConfigRow<'a> {
     pub key: &'static str,
     pub value: &'a str,
     pub source: &'a Source,
-    /// Whether a reload changes it without a restart.
+    /// Whether a reload applies a new value, so that no restart is needed.
     pub live: bool,
     pub help: &'static str,
 }
@@ -147,7 +150,7 @@ impl Config {
             .map(Path::to_owned)
             .or_else(|| find_default_file(&environment, flags))
         {
-            config.read_file(&file, &text_of_file(&file)?)?;
+            config.read_file(&file, &read_config_text(&file)?)?;
         }
         config.read_environment(environment.into_iter())?;
         for (name, value) in flags {
@@ -161,14 +164,14 @@ impl Config {
         Ok(config)
     }
 
-    /// Whether `backup_dir` is below /tmp or /var/tmp for the installed service, whose unit has
-    /// `PrivateTmp`. The service is recognised by its data directory, so that `config check` gives
-    /// the same result.
+    /// Whether this is the installed service and `backup_dir` is below /tmp or /var/tmp, which
+    /// systemd deletes at each stop (`PrivateTmp`). The service is recognised by its data
+    /// directory, so that `config check` gives the same result outside the service.
     fn has_backups_in_private_tmp(&self) -> bool {
         let is_in_tmp = ["/tmp", "/var/tmp"]
             .iter()
             .any(|tmp| Path::new(self.value("backup_dir")).starts_with(tmp));
-        is_in_tmp && self.data() == Path::new(INSTALLED_DATA)
+        is_in_tmp && self.data_dir() == Path::new(INSTALLED_DATA_DIR)
     }
 
     fn check_backup_dir(&self) -> Result<(), ConfigError> {
@@ -180,13 +183,13 @@ impl Config {
         Err(self.error_at("backup_dir", reason))
     }
 
-    /// Fails if the key `given` is set without the key `other`.
-    fn check_pair(&self, given: &str, other: &str) -> Result<(), ConfigError> {
-        if self.value(given).is_empty() || !self.value(other).is_empty() {
+    /// Fails if `key` is set without `required_key`.
+    fn check_pair(&self, key: &str, required_key: &str) -> Result<(), ConfigError> {
+        if self.value(key).is_empty() || !self.value(required_key).is_empty() {
             return Ok(());
         }
-        let reason = format!("`{given}` needs `{other}` beside it; give both or none");
-        Err(self.error_at(given, reason))
+        let reason = format!("`{key}` needs `{required_key}` beside it; give both or none");
+        Err(self.error_at(key, reason))
     }
 
     /// An error that names the place where the key `name` was set.
@@ -206,18 +209,18 @@ impl Config {
     }
 
     fn read_file(&mut self, path: &Path, text: &str) -> Result<(), ConfigError> {
-        let at = |offset: Option<usize>| {
+        let place_at = |offset: Option<usize>| {
             let (line, column) = line_and_column(text, offset.unwrap_or(0));
             format!("{}:{line}:{column}", path.display())
         };
         let document = Document::parse(text).map_err(|error| ConfigError {
-            place: at(error.span().map(|span| span.start)),
+            place: place_at(error.span().map(|span| span.start)),
             reason: error.message().to_owned(),
         })?;
 
         for (name, item) in document.as_table() {
             let key_span = document.as_table().key(name).and_then(toml_edit::Key::span);
-            let place = at(key_span.map(|span| span.start));
+            let place = place_at(key_span.map(|span| span.start));
             let Some(key) = KEYS.iter().find(|key| key.name == name) else {
                 return Err(ConfigError {
                     place,
@@ -231,11 +234,11 @@ impl Config {
             })?;
             let line = line_and_column(text, item.span().map_or(0, |span| span.start)).0;
 
-            let mut checked = (key.check)(&value);
-            if checked.is_ok() && name == "listen" {
-                checked = check_ports(&value);
+            let mut check_result = (key.check)(&value);
+            if check_result.is_ok() && name == "listen" {
+                check_result = check_ports(&value);
             }
-            checked.map_err(|error| ConfigError {
+            check_result.map_err(|error| ConfigError {
                 place,
                 reason: format!("`{name}`: {}", error.redacted()),
             })?;
@@ -258,7 +261,7 @@ impl Config {
             let Some(name) = variable.strip_prefix(ENVIRONMENT_PREFIX) else {
                 continue;
             };
-            if OTHER_VARIABLES.contains(&variable.as_str()) {
+            if NON_CONFIG_VARIABLES.contains(&variable.as_str()) {
                 continue;
             }
 
@@ -267,11 +270,11 @@ impl Config {
                 .find(|key| key.name == name.to_ascii_lowercase())
             {
                 Some(key) => {
-                    let not_text = |_| ConfigError {
+                    let not_utf8_error = |_| ConfigError {
                         place: variable.clone(),
                         reason: "is not UTF-8 text".to_owned(),
                     };
-                    let value = value.into_string().map_err(not_text)?;
+                    let value = value.into_string().map_err(not_utf8_error)?;
                     self.set(key.name, value, Source::Environment(variable))?;
                 }
                 None => self.warnings.push(format!(
@@ -313,7 +316,7 @@ impl Config {
                 key: key.name,
                 value,
                 source,
-                live: key.live,
+                live: key.is_reloadable,
                 help: key.help,
             })
         })
@@ -322,7 +325,7 @@ impl Config {
     /// Returns a copy in which the keys that a reload may change have the values of `other`.
     pub fn with_live_values_of(&self, other: &Self) -> Self {
         let mut values = self.values.clone();
-        for key in KEYS.iter().filter(|key| key.live) {
+        for key in KEYS.iter().filter(|key| key.is_reloadable) {
             if let Some(value) = other.values.get(key.name) {
                 values.insert(key.name, value.clone());
             }
@@ -333,8 +336,8 @@ impl Config {
         }
     }
 
-    /// The keys that have another value in `other`.
-    pub fn differing(&self, other: &Self) -> Vec<&'static str> {
+    /// The keys whose value differs in `other`.
+    pub fn differing_keys(&self, other: &Self) -> Vec<&'static str> {
         let names = KEYS.iter().map(|key| key.name);
         names
             .filter(|name| self.value(name) != other.value(name))
@@ -342,18 +345,19 @@ impl Config {
     }
 
     /// The data directory.
-    pub fn data(&self) -> PathBuf {
+    pub fn data_dir(&self) -> PathBuf {
         self.value("data").into()
     }
 
-    /// The node's name. It defaults to the host's name, or to `n1` if that is not a valid one.
+    /// The node's name. The default is the host name, or `n1` if the host name is not a valid node
+    /// name.
     pub fn name(&self) -> String {
-        let given = self.value("name");
-        if !given.is_empty() {
-            return given.to_owned();
+        let configured_name = self.value("name");
+        if !configured_name.is_empty() {
+            return configured_name.to_owned();
         }
-        // The kernel is asked instead of /etc/hostname, because an image that starts on many
-        // machines has the same file on all of them, or none.
+        // Read the host name from the kernel. Machines that boot from the same image have the same
+        // /etc/hostname, or none.
 
         let host = rustix::system::uname()
             .nodename()
@@ -378,19 +382,19 @@ impl Config {
         self.list("names")
     }
 
-    /// The servers, as `HOST:PORT`, that may be called besides this machine.
+    /// The external servers, as `HOST:PORT`, to which the node may connect.
     pub fn may_call(&self) -> Vec<String> {
         self.list("may_call")
     }
 
     /// Bytes that a token with only `device:` scopes may write in an hour; 0 is no limit.
-    pub fn token_volume(&self) -> u64 {
+    pub fn token_bytes_per_hour(&self) -> u64 {
         ringfort_base::size::parse_limit(self.value("token_volume")).unwrap_or(0)
     }
 
-    /// The directory whose files sources may import.
+    /// The directory from which import sources may read files.
     pub fn import_dir(&self) -> Option<PathBuf> {
-        self.named("import_dir").map(PathBuf::from)
+        self.non_empty_value("import_dir").map(PathBuf::from)
     }
 
     /// Origins of web pages that may use the data routes.
@@ -398,13 +402,13 @@ impl Config {
         self.list("cors_origins")
     }
 
-    /// The most content that one TLS record carries to a client, if the operator set a limit.
+    /// The maximum payload of a TLS record that is sent to a client, if the operator set a limit.
     pub fn tls_record_bytes(&self) -> Option<usize> {
-        self.given("tls_record_bytes")
+        self.explicit_value("tls_record_bytes")
             .and_then(|bytes| bytes.parse().ok())
     }
 
-    /// The file that values came from, if any did.
+    /// The configuration file, or `None` if no value came from a file.
     pub fn file(&self) -> Option<&Path> {
         self.values.values().find_map(|(_, source)| match source {
             Source::File(path, _) => Some(path.as_path()),
@@ -412,16 +416,16 @@ impl Config {
         })
     }
 
-    /// The paths of the customer's certificate and key, if both are set. Fails if the service
-    /// manager has not passed a credential that they name.
+    /// The paths of the operator's own certificate and key, if both are set. Fails if a value is
+    /// `credential:NAME` and the service manager has not passed that credential.
     pub fn tls_files(&self) -> Result<Option<(PathBuf, PathBuf)>, ConfigError> {
         let locate = |name: &str| {
             file::locate(self.value(name))
                 .map_err(|error| self.error_at(name, format!("`{name}`: {error}")))
         };
 
-        let given = !self.value("tls_cert").is_empty() && !self.value("tls_key").is_empty();
-        if given {
+        let are_both_set = !self.value("tls_cert").is_empty() && !self.value("tls_key").is_empty();
+        if are_both_set {
             Ok(Some((locate("tls_cert")?, locate("tls_key")?)))
         } else {
             Ok(None)
@@ -431,8 +435,8 @@ impl Config {
     /// The local control socket.
     pub fn control_socket(&self) -> PathBuf {
         match self.value("control_socket") {
-            "" => control_socket_of(&self.data()),
-            given => given.into(),
+            "" => control_socket_of(&self.data_dir()),
+            path => path.into(),
         }
     }
 
@@ -441,7 +445,7 @@ impl Config {
         self.value("peer_listen").parse().ok()
     }
 
-    /// The addresses at which other nodes reach this one, if they differ from
+    /// The addresses at which other nodes reach this node, if they differ from
     /// [`Self::peer_listen`].
     pub fn advertise(&self) -> Vec<String> {
         self.list("advertise")
@@ -449,21 +453,24 @@ impl Config {
 
     /// The node's failure zone, if it is set explicitly.
     pub fn zone(&self) -> Option<String> {
-        self.given("zone").map(str::to_owned)
+        self.explicit_value("zone").map(str::to_owned)
     }
 
     /// The node's relative share of the data, if it is set explicitly.
     pub fn weight(&self) -> Option<u32> {
-        self.given("weight").and_then(|weight| weight.parse().ok())
+        self.explicit_value("weight")
+            .and_then(|weight| weight.parse().ok())
     }
 
-    /// Whether layout plans wait for an operator, if `layout_commit` is set explicitly.
-    pub fn plans_wait(&self) -> Option<bool> {
-        self.given("layout_commit").map(|mode| mode == "manual")
+    /// Whether layout changes wait until an operator commits them. `None` unless `layout_commit` is
+    /// set explicitly.
+    pub fn is_layout_commit_manual(&self) -> Option<bool> {
+        self.explicit_value("layout_commit")
+            .map(|mode| mode == "manual")
     }
 
     /// The value of a key, unless it comes from the built-in defaults.
-    fn given(&self, name: &str) -> Option<&str> {
+    fn explicit_value(&self, name: &str) -> Option<&str> {
         self.values
             .get(name)
             .filter(|(_, source)| *source != Source::Default)
@@ -475,24 +482,25 @@ impl Config {
         ringfort_base::size::parse(self.value("disk_reserve")).unwrap_or(DISK_RESERVE_BYTES)
     }
 
-    /// The limit on the size of all change logs. `None` means a share of the disk.
+    /// The limit on the total size of the sinks' change logs. `None` selects the default, a share
+    /// of the disk.
     pub fn log_bytes_max(&self) -> Option<u64> {
         ringfort_base::size::parse(self.value("log_bytes_max")).ok()
     }
 
     /// When and where backups are made, if `backup_dir` names a directory.
     pub fn backups(&self) -> Option<Schedule> {
-        let dir = self.given("backup_dir")?;
+        let dir = self.explicit_value("backup_dir")?;
         if ["", shared::BACKUPS_OFF].contains(&dir) {
             return None;
         }
         self.backup_schedule(dir.into())
     }
 
-    /// Whether backups go into the data directory, because nobody has chosen a place or turned them
-    /// off.
+    /// Whether backups go into the data directory. That is the default until the operator chooses a
+    /// destination or turns backups off.
     pub fn has_default_backups(&self) -> bool {
-        self.given("backup_dir").is_none()
+        self.explicit_value("backup_dir").is_none()
             && self.value("backup_s3_url").is_empty()
             && !self.backup_space().is_zero()
     }
@@ -515,12 +523,12 @@ impl Config {
 
     /// The URL of the vendor's list of releases.
     pub fn update_url(&self) -> Option<String> {
-        self.named("update_url")
+        self.non_empty_value("update_url")
     }
 
     /// Where diagnostics bundles may be sent.
     pub fn support_url(&self) -> Option<String> {
-        self.named("support_url")
+        self.non_empty_value("support_url")
     }
 
     /// The key to which diagnostics bundles are encrypted.
@@ -528,13 +536,17 @@ impl Config {
         self.value("support_key").trim().parse().ok()
     }
 
-    /// The proxy to the vendor and the authorities for the vendor's servers, each if it is set.
+    /// The proxy and the certificate authorities for connections to the vendor. Each is `None` if
+    /// it is not set.
     pub fn vendor_proxy_and_ca(&self) -> (Option<String>, Option<String>) {
-        (self.named("update_proxy"), self.named("update_ca"))
+        (
+            self.non_empty_value("update_proxy"),
+            self.non_empty_value("update_ca"),
+        )
     }
 
     /// The value of a key, unless it is empty.
-    pub fn named(&self, name: &str) -> Option<String> {
+    pub fn non_empty_value(&self, name: &str) -> Option<String> {
         Some(self.value(name))
             .filter(|value| !value.is_empty())
             .map(str::to_owned)
@@ -548,15 +560,15 @@ impl Config {
 
 /// Where the control socket of a data directory is by default.
 pub fn control_socket_of(data: &Path) -> PathBuf {
-    if data == Path::new(INSTALLED_DATA) {
+    if data == Path::new(INSTALLED_DATA_DIR) {
         INSTALLED_SOCKET.into()
     } else {
         data.join("ctl.sock")
     }
 }
 
-/// The data directory that a flag names, or else the environment.
-fn given_data(
+/// The data directory that `--data` specifies, or else `RINGFORT_DATA`.
+fn explicit_data_dir(
     environment: &[(OsString, OsString)],
     flags: &[(&'static str, String)],
 ) -> Option<PathBuf> {
@@ -571,21 +583,21 @@ fn given_data(
     flag.or(variable)
 }
 
-/// The configuration file to read if none is named. `None` if that file does not exist.
+/// The configuration file to read if none is specified. `None` if the default file does not exist.
 fn find_default_file(
     environment: &[(OsString, OsString)],
     flags: &[(&'static str, String)],
 ) -> Option<PathBuf> {
-    let data = given_data(environment, flags).unwrap_or_else(|| INSTALLED_DATA.into());
+    let data = explicit_data_dir(environment, flags).unwrap_or_else(|| INSTALLED_DATA_DIR.into());
     let file = default_file_for(&data);
     file.exists().then_some(file)
 }
 
 /// The configuration file in the data directory if it exists, else [`DEFAULT_FILE`].
 pub fn default_file_for(data: &Path) -> PathBuf {
-    let own = data.join(FILE);
-    if own.exists() {
-        own
+    let file_in_data_dir = data.join(CONFIG_FILE_NAME);
+    if file_in_data_dir.exists() {
+        file_in_data_dir
     } else {
         DEFAULT_FILE.into()
     }
@@ -606,17 +618,21 @@ fn unknown_key_message(name: &str) -> String {
 /// `b`.
 fn edit_distance(a: &str, b: &str) -> usize {
     let b: Vec<char> = b.chars().collect();
-    let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (i, from) in a.chars().enumerate() {
-        let mut next = vec![i + 1];
-        for (j, to) in b.iter().enumerate() {
+    let mut previous_row: Vec<usize> = (0..=b.len()).collect();
+    for (i, a_char) in a.chars().enumerate() {
+        let mut current_row = vec![i + 1];
+        for (j, b_char) in b.iter().enumerate() {
             let cost = |at: usize, row: &[usize]| row.get(at).copied().unwrap_or(usize::MAX - 1);
-            let replace = cost(j, &row) + usize::from(from != *to);
-            next.push(replace.min(cost(j + 1, &row) + 1).min(cost(j, &next) + 1));
+            let replace = cost(j, &previous_row) + usize::from(a_char != *b_char);
+            current_row.push(
+                replace
+                    .min(cost(j + 1, &previous_row) + 1)
+                    .min(cost(j, &current_row) + 1),
+            );
         }
-        row = next;
+        previous_row = current_row;
     }
-    row.last().copied().unwrap_or(0)
+    previous_row.last().copied().unwrap_or(0)
 }
 
 #[cfg(test)]
@@ -637,7 +653,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_key_is_named_with_its_line_and_its_neighbour() {
+    fn an_unknown_key_error_gives_the_line_and_the_most_similar_key() {
         let error =
             read("# a comment\nlisten = \"http://127.0.0.1:1\"\n  dsik_reserve = \"1GiB\"\n")
                 .unwrap_err();
@@ -648,7 +664,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_value_or_syntax_is_refused_with_its_place() {
+    fn an_error_in_a_value_or_the_syntax_names_the_file() {
         for bad in [
             "listen = \"http://0.0.0.0:80\"",
             "listen = \"127.0.0.1:80\"",
@@ -674,7 +690,7 @@ mod tests {
     }
 
     #[test]
-    fn the_service_keeps_no_backups_where_systemd_deletes_them() {
+    fn the_installed_service_refuses_a_backup_dir_in_its_private_tmp() {
         for dir in ["/tmp", "/var/tmp/backups"] {
             let error = read(&format!("backup_dir = '{dir}'")).unwrap_err();
             assert!(
@@ -687,7 +703,7 @@ mod tests {
     }
 
     #[test]
-    fn later_sources_win_and_are_remembered() {
+    fn later_sources_override_earlier_ones_and_each_value_records_its_source() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("r.toml");
         std::fs::write(&path, "name = \"a\"\ndata = \"/a\"\nlog = \"warn\"\n").unwrap();
@@ -702,22 +718,28 @@ mod tests {
             .map(|(name, value)| (name.into(), value.into()));
         let config =
             Config::load(Some(&path), environment, &[("log", "error".to_owned())]).unwrap();
-        let source = |name: &str| {
+        let value_and_source = |name: &str| {
             config
                 .rows()
                 .find(|row| row.key == name)
                 .map(|row| (row.value.to_owned(), row.source.clone()))
         };
         assert_eq!(
-            source("name"),
+            value_and_source("name"),
             Some(("a".into(), Source::File(path.clone(), 1)))
         );
         assert_eq!(
-            source("data"),
+            value_and_source("data"),
             Some(("/b".into(), Source::Environment("RINGFORT_DATA".into())))
         );
-        assert_eq!(source("log"), Some(("error".into(), Source::Flag("log"))));
-        assert_eq!(source("listen").map(|row| row.1), Some(Source::Default));
+        assert_eq!(
+            value_and_source("log"),
+            Some(("error".into(), Source::Flag("log")))
+        );
+        assert_eq!(
+            value_and_source("listen").map(|row| row.1),
+            Some(Source::Default)
+        );
         assert_eq!(
             config.warnings,
             ["RINGFORT_DTA: `dta` is not a key; did you mean `data`?"]

@@ -12,16 +12,16 @@ use ringfort_proto::control::settings::{MAIL_PASSWORD, S3_SECRET, S3_URL, Settin
 use ringfort_proto::level::Level;
 use ringfort_proto::privacy;
 
-/// The value of `backup_dir` that means a directory of this name inside each machine's data
+/// The value of `backup_dir` that selects the directory `backups` inside each machine's data
 /// directory.
 pub const BACKUPS_INSIDE: &str = "backups";
-/// The value of `backup_dir` that turns the machines' backups off. It needs no format level:
-/// release 0.5.0 ignores a relative path in the cluster's settings, and then makes no backups
-/// either.
+/// The value of `backup_dir` that turns the machines' backups off. It is safe in a cluster of mixed
+/// releases: release 0.5.0 ignores a relative path in the cluster's settings, and then makes no
+/// backups either.
 pub const BACKUPS_OFF: &str = "off";
 /// The directory inside the data directory that holds the backups while `backup_dir` is not set.
 pub const DEFAULT_BACKUPS: &str = "default-backups";
-const PEM: &str = "-----BEGIN";
+const PEM_START: &str = "-----BEGIN";
 
 /// Keys that are set and tested together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub struct Group {
     pub keys: &'static [&'static str],
 }
 
-/// These guard a machine from the cluster's admins, so only its owner sets them.
+/// Keys that protect a machine from the cluster's admins. Only the machine's owner may set them.
 pub const GUARDS: Group = Group {
     name: "guards",
     keys: &[
@@ -143,7 +143,7 @@ pub fn keys() -> impl Iterator<Item = (&'static str, Group)> {
         .flat_map(|group| group.keys.iter().map(move |key| (*key, group)))
 }
 
-/// The group of this name, or the one with this key.
+/// The group that is called `name`, or that contains the key `name`.
 pub fn group(name: &str) -> Option<Group> {
     GROUPS
         .into_iter()
@@ -163,8 +163,8 @@ pub fn default_and_help(name: &str) -> (&'static str, &'static str) {
     key.map_or(("", password_help), |key| (key.default, key.help))
 }
 
-/// Why a key cannot be set for the cluster.
-pub fn why_not_shared(name: &str) -> String {
+/// The error message for a key that cannot be set for the whole cluster.
+pub fn not_shared_message(name: &str) -> String {
     if KEYS.iter().any(|key| key.name == name) {
         return format!(
             "`{name}` belongs to one machine; set it in that machine's `ringfort.toml`"
@@ -177,8 +177,8 @@ pub fn why_not_shared(name: &str) -> String {
     format!("there is no such setting; the most similar one is `{nearest}`")
 }
 
-/// The lowest format level at which every machine applies this setting.
-pub fn level(key: &str, value: &str) -> Level {
+/// The lowest format level of the cluster at which every machine's release supports this setting.
+pub fn required_level(key: &str, value: &str) -> Level {
     let is_plain_relay =
         key == "mail_server" && value.starts_with(crate::check::PLAIN_RELAY_SCHEME);
     if is_plain_relay || ["backup_s3_encryption", "backup_s3_kms_key"].contains(&key) {
@@ -188,17 +188,18 @@ pub fn level(key: &str, value: &str) -> Level {
     }
 }
 
-/// Whether a key can be set and never read.
+/// Whether a key is write-only: its value can be set, but is never shown.
 pub fn is_password(key: &str) -> bool {
     [MAIL_PASSWORD, OIDC_SECRET, S3_SECRET].contains(&key)
 }
 
 pub fn is_pem(value: &str) -> bool {
-    value.contains(PEM)
+    value.contains(PEM_START)
 }
 
-/// Returns a value without the passwords and signatures of its URLs, or `None` for a password.
-pub fn public(key: &str, value: &str) -> Option<String> {
+/// Returns a value with passwords and signatures removed from its URLs, or `None` if the key itself
+/// is a password.
+pub fn redacted_value(key: &str, value: &str) -> Option<String> {
     if is_password(key) {
         None
     } else if is_pem(value) {
@@ -208,8 +209,8 @@ pub fn public(key: &str, value: &str) -> Option<String> {
     }
 }
 
-/// Returns a value on one line and without the secrets of its URLs. PEM text is replaced by its
-/// size and fingerprints.
+/// Returns a value as one line, with passwords and signatures removed from its URLs. PEM text is
+/// replaced by its size and fingerprints.
 pub fn short(value: &str) -> String {
     if !is_pem(value) {
         return redact::addresses(value);
@@ -219,7 +220,9 @@ pub fn short(value: &str) -> String {
         .split("-----")
         .skip(2)
         .step_by(4)
-        .filter_map(|it| codec::from_base64(&it.replace(char::is_whitespace, "")));
+        .filter_map(|base64_body| {
+            codec::from_base64(&base64_body.replace(char::is_whitespace, ""))
+        });
     let fingerprints: Vec<_> = bodies
         .map(|der| format!("{:.16}", codec::hex(&checksum::sha256(&[&der]))))
         .collect();
@@ -255,12 +258,12 @@ pub fn describe_change(key: &str, old: &str, new: &str) -> String {
         {
             value.to_owned()
         }
-        _ => privacy::private(&short(value)),
+        _ => privacy::mark_private(&short(value)),
     };
     format!("`{key}` from {} to {}", describe(old), describe(new))
 }
 
-/// Why a value cannot be set for the cluster. It never quotes a secret.
+/// Why a value cannot be set for the cluster. No message contains a secret.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SharedValueError {
     #[error("has a private key; give certificates only")]
@@ -290,14 +293,14 @@ pub enum SharedValueError {
 impl Config {
     /// Checks a value for a shared key.
     pub fn check_shared(&self, key: &str, value: &str) -> Result<(), SharedValueError> {
-        let is_text = key.ends_with("_ca") && is_pem(value);
-        if is_text && value.contains("PRIVATE KEY") {
+        let is_inline_pem = key.ends_with("_ca") && is_pem(value);
+        if is_inline_pem && value.contains("PRIVATE KEY") {
             return Err(SharedValueError::PrivatePemKey);
         }
         if value.contains("AGE-SECRET-KEY-") {
             return Err(SharedValueError::PrivateAgeKey);
         }
-        if !is_text && value.contains(char::is_control) {
+        if !is_inline_pem && value.contains(char::is_control) {
             return Err(SharedValueError::ControlCharacter);
         }
 
@@ -312,7 +315,7 @@ impl Config {
         }
 
         let is_path = ["backup_dir", "import_dir", "snmp_master"].contains(&key)
-            || key.ends_with("_ca") && !is_text;
+            || key.ends_with("_ca") && !is_inline_pem;
         let is_keyword = key == "backup_dir" && [BACKUPS_INSIDE, BACKUPS_OFF].contains(&value);
         if is_path && !Path::new(value).is_absolute() && !is_keyword {
             let alternatives = match key {
@@ -337,13 +340,13 @@ impl Config {
     /// itself. Values that this release rejects are left out.
     pub fn with_cluster(&self, settings: &Settings) -> Self {
         let mut merged = self.clone();
-        for (key, _) in keys().filter(|(key, _)| self.given(key).is_none()) {
+        for (key, _) in keys().filter(|(key, _)| self.explicit_value(key).is_none()) {
             if let Some(value) = settings
                 .get(key)
                 .map(|value| value.reveal())
                 .filter(|value| self.check_shared(key, value).is_ok())
             {
-                // This fails for a password, which is not a key of `Config`.
+                // `set` fails only for a password, which is not a key of `Config` and is skipped.
                 let _fails_for_password = merged.set(key, value.to_owned(), Source::Cluster);
             }
         }
@@ -352,22 +355,22 @@ impl Config {
 
     /// Describes each value that differs in `next`, for the audit log.
     pub fn changes_to(&self, next: &Self) -> Vec<String> {
-        self.differing(next)
+        self.differing_keys(next)
             .into_iter()
             .map(|key| describe_change(key, self.value(key), next.value(key)))
             .collect()
     }
 
-    /// Whether the value in force is the cluster's.
-    pub fn is_of_cluster(&self, key: &str) -> bool {
+    /// Whether the effective value of `key` comes from the cluster's settings.
+    pub fn is_set_by_cluster(&self, key: &str) -> bool {
         self.values
             .get(key)
             .is_some_and(|(_, source)| *source == Source::Cluster)
     }
 }
 
-/// Whether the login of a proxy URL has a character that ends it early, both for parsing and for
-/// redaction.
+/// Whether the `user:password` part of a proxy URL has a character that would make URL parsing and
+/// redaction end that part too early.
 fn has_unescaped_login(url: &str) -> bool {
     let login = url
         .split_once("://")
@@ -377,15 +380,15 @@ fn has_unescaped_login(url: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::{keys, public};
+    use super::{keys, redacted_value};
     use crate::Config;
     use ringfort_proto::control::settings::MAIL_PASSWORD;
     use ringfort_proto::secret::Secret;
 
     #[test]
-    fn a_machine_wins_and_the_cluster_reaches_only_shared_keys() {
+    fn cluster_settings_apply_only_to_shared_keys_that_the_machine_does_not_set() {
         let machine = Config::from_text("backup_keep = 3\nmail_to = \"\"").unwrap();
-        let set = [
+        let cluster_settings = [
             ("backup_keep", "9"),
             ("mail_to", "a@b"),
             ("backup_every", "2h"),
@@ -393,10 +396,11 @@ mod tests {
             ("mail_weekly", "maybe"),
         ];
         let merged = machine.with_cluster(
-            &set.map(|(key, value)| (key.to_owned(), Secret::new(value.to_owned())))
+            &cluster_settings
+                .map(|(key, value)| (key.to_owned(), Secret::new(value.to_owned())))
                 .into(),
         );
-        assert_eq!(machine.differing(&merged), ["backup_every"]);
+        assert_eq!(machine.differing_keys(&merged), ["backup_every"]);
     }
 
     #[test]
@@ -405,13 +409,13 @@ mod tests {
         assert!(has_default(""));
         assert!(has_default("backup_keep = 2"));
 
-        let off = [
+        let disabling_configs = [
             "backup_dir = 'off'",
             "backup_dir = ''",
             "backup_space = '0'",
             "backup_s3_url = 'https://s3.example/b'",
         ];
-        for text in off {
+        for text in disabling_configs {
             assert!(!has_default(text), "{text}");
             assert!(
                 Config::from_text(text).unwrap().backups().is_none(),
@@ -430,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn no_message_and_no_public_value_has_a_secret() {
+    fn error_messages_and_redacted_values_contain_no_secret() {
         for (key, value) in [
             ("update_proxy", "ftp://ann:s3cret@proxy"),
             ("update_proxy", "http://plant:a/s3cret@proxy"),
@@ -439,13 +443,13 @@ mod tests {
             ("mail_ca", "-----BEGIN PRIVATE KEY-----s3cret"),
             (MAIL_PASSWORD, "s3cret\nmore"),
         ] {
-            let why = Config::default().check_shared(key, value).unwrap_err();
-            assert!(!why.to_string().contains("s3cret"), "{why}");
+            let error = Config::default().check_shared(key, value).unwrap_err();
+            assert!(!error.to_string().contains("s3cret"), "{error}");
         }
         assert_eq!(
-            public("support_url", "https://a/b?sig=s3cret").unwrap(),
+            redacted_value("support_url", "https://a/b?sig=s3cret").unwrap(),
             "https://a/b?…"
         );
-        assert_eq!(public(MAIL_PASSWORD, "s3cret"), None);
+        assert_eq!(redacted_value(MAIL_PASSWORD, "s3cret"), None);
     }
 }

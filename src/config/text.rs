@@ -9,7 +9,7 @@ use crate::ConfigError;
 use ringfort_base::file;
 use ringfort_base::file::Privacy;
 
-/// The size limit of a configuration file. A real one has a few thousand bytes.
+/// The size limit of a configuration file. A typical file has a few thousand bytes.
 const CONFIG_BYTES_MAX: usize = 256 * 1024;
 
 pub(super) fn line_and_column(text: &str, offset: usize) -> (usize, usize) {
@@ -42,16 +42,16 @@ pub(super) fn text_of(item: &Item) -> Option<String> {
     Some(list?.join(","))
 }
 
-/// Reads a configuration file. It may be a symbolic link, because it is the operator's own. All
-/// other checks of `file::read` apply.
-pub(super) fn text_of_file(path: &Path) -> Result<String, ConfigError> {
-    let refused = |error: &dyn fmt::Display| ConfigError {
+/// Reads a configuration file. Symbolic links are followed, because the operator chose the path.
+/// All other checks of `file::read` apply.
+pub(super) fn read_config_text(path: &Path) -> Result<String, ConfigError> {
+    let read_error = |error: &dyn fmt::Display| ConfigError {
         place: path.display().to_string(),
         reason: format!("cannot be read: {error}"),
     };
-    let file = std::fs::canonicalize(path).map_err(|error| refused(&error))?;
+    let file = std::fs::canonicalize(path).map_err(|error| read_error(&error))?;
     let bytes =
-        file::read(&file, CONFIG_BYTES_MAX, Privacy::Public).map_err(|error| refused(&error))?;
+        file::read(&file, CONFIG_BYTES_MAX, Privacy::Public).map_err(|error| read_error(&error))?;
 
     String::from_utf8(bytes).map_err(|error| {
         let valid_bytes = error.utf8_error().valid_up_to();

@@ -8,7 +8,7 @@ use axum::http::Uri;
 use crate::alarms::{AlarmView, Names};
 use crate::crashes::Group;
 use crate::logs::LogRow;
-use crate::page::{Answer, Page, Section, Visit};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::{alarms, crashes, logs, page, show};
 use ringfort_base::id::NodeId;
 use ringfort_base::search::Phrase;
@@ -18,9 +18,9 @@ use ringfort_http::query::Query;
 use ringfort_http::query::bad_parameter;
 use ringfort_node::Node;
 
-pub const ACTIVITY: &str = "/activity";
+pub const ACTIVITY_PATH: &str = "/activity";
 
-/// The periods that the form offers, each as its `since` value and its label.
+/// The periods that the form offers, each as its value for the `since` parameter and its label.
 pub const PERIODS: [(&str, &str); 4] = [
     ("1d", "Last day"),
     ("1h", "Last hour"),
@@ -28,7 +28,8 @@ pub const PERIODS: [(&str, &str); 4] = [
     ("30d", "Last 30 days"),
 ];
 
-/// The rows shown of the timeline and of the log. Their own pages list the rest.
+/// The maximum number of rows shown from the timeline and from the log. The timeline page and the
+/// log page list the rest.
 const ROWS_MAX: usize = 15;
 const CRASHES_MAX: usize = 5;
 
@@ -44,7 +45,7 @@ impl Search {
     /// Parses the filters from the URL's query.
     pub fn of(query: &Query) -> Result<Self, Problem> {
         let since = query.non_empty("since")?.unwrap_or("1d").to_owned();
-        Filter::instant(&since).map_err(|why| bad_parameter("since", why))?;
+        Filter::parse_instant_ms(&since).map_err(|why| bad_parameter("since", why))?;
         let node = match query.text("node")? {
             None | Some("") => None,
             Some(_) => query.number("node")?,
@@ -57,7 +58,7 @@ impl Search {
         })
     }
 
-    /// Returns the filters as a query string, which the three detailed pages also accept.
+    /// Returns the filters as a query string, which the timeline, log and crash pages also accept.
     pub fn query(&self) -> String {
         let node = self.node.map(|node| node.to_string()).unwrap_or_default();
         format!(
@@ -77,13 +78,13 @@ impl Search {
 
     /// Builds the query for the page at `path`, without the empty parameters.
     fn query_for(&self, path: &str, level: &str) -> Result<Query, Problem> {
-        let given = [
+        let filters = [
             ("text", self.text.clone()),
             ("since", self.since.clone()),
             ("level", level.to_owned()),
         ];
         let node = self.node.map(|node| ("node", node.to_string()));
-        let pairs = given
+        let pairs = filters
             .into_iter()
             .chain(node)
             .filter(|(_, value)| !value.is_empty());
@@ -115,10 +116,11 @@ struct ActivityView {
     crashes: Vec<Group>,
 }
 
-pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn show(State(node): State<Node>, visit: RequestContext, uri: Uri) -> HandlerResult {
     let search = Search::of(&Query::parse(&uri, &["text", "since", "node"])?)?;
     let page = Page::live(&node, &visit, Section::Diagnostics, "Activity");
-    // A search may read all that is kept, which is too much for every update.
+    // A text search may read the whole stored history, which is too costly to repeat for each live
+    // update of the page.
     let page = Page {
         is_live: page.is_live && search.text.is_empty(),
         ..page
@@ -134,10 +136,10 @@ async fn view(node: &Node, search: Search) -> Result<ActivityView, Problem> {
     let names = node.control.node_names();
     // Without a search text, show only the warnings and errors of the log.
     let level = if search.text.is_empty() { "warn" } else { "" };
-    let (active_alarms, changes, lines, crashes) = tokio::join!(
-        node.alarms.of_all(),
-        changes(node, &search),
-        lines(node, &search, level),
+    let (active_alarms, timeline_entries, lines, crashes) = tokio::join!(
+        node.alarms.collect_from_all_nodes(),
+        timeline_entries(node, &search),
+        log_rows(node, &search, level),
         crash_groups(node, &search)
     );
 
@@ -149,7 +151,7 @@ async fn view(node: &Node, search: Search) -> Result<ActivityView, Problem> {
 
     Ok(ActivityView {
         active_alarms,
-        changes,
+        changes: timeline_entries,
         lines: lines?,
         crashes: crashes?,
         search,
@@ -157,8 +159,8 @@ async fn view(node: &Node, search: Search) -> Result<ActivityView, Problem> {
     })
 }
 
-async fn changes(node: &Node, search: &Search) -> Vec<EntryView> {
-    let since_ms = Filter::instant(&search.since).unwrap_or_default();
+async fn timeline_entries(node: &Node, search: &Search) -> Vec<EntryView> {
+    let since_ms = Filter::parse_instant_ms(&search.since).unwrap_or_default();
     let filter = Filter {
         since_ms,
         node: search.node.map(NodeId),
@@ -176,18 +178,19 @@ async fn changes(node: &Node, search: &Search) -> Vec<EntryView> {
     entries
 }
 
-async fn lines(node: &Node, search: &Search, level: &str) -> Result<Vec<LogRow>, Problem> {
+async fn log_rows(node: &Node, search: &Search, level: &str) -> Result<Vec<LogRow>, Problem> {
     logs::newest_rows(node, &search.query_for(logs::LOGS, level)?, ROWS_MAX).await
 }
 
 async fn crash_groups(node: &Node, search: &Search) -> Result<Vec<Group>, Problem> {
-    // Search all crash reports: their filter takes only whole days, and few reports are kept.
-    let all_days = Search {
+    // Search the crash reports of all days, because their filter accepts only whole days and few
+    // reports are stored.
+    let unlimited_search = Search {
         since: String::new(),
         ..search.clone()
     };
 
-    let mut groups = crashes::groups(node, &all_days.query_for(crashes::LIST, "")?).await?;
+    let mut groups = crashes::groups(node, &unlimited_search.query_for(crashes::LIST, "")?).await?;
     groups.truncate(CRASHES_MAX);
     Ok(groups)
 }

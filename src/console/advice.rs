@@ -1,13 +1,13 @@
-//! Rewrites a message for a reader who has only a browser: a flag becomes the field of the form,
-//! and a command gets the page that does the same. The command stays beside it, because it names
-//! the action on that page.
+//! Rewrites messages that were written for the command line, for a user of the web console. A flag
+//! becomes the matching form field. A command becomes the name of the equivalent page, followed by
+//! the command, which identifies the action on that page.
 
 use crate::form::{self, stale};
 use crate::show;
 use ringfort_http::problem::{METHOD_FAILED, Problem};
 
-/// Each flag with the name and the label of its field.
-const FIELDS: [(&str, &str, &str); 19] = [
+/// Each command-line flag, with the name and the label of the equivalent form field.
+const FIELDS_BY_FLAG: [(&str, &str, &str); 19] = [
     ("--key FILE", "key", "Private key"),
     ("--key", "key", "Column with the keys"),
     ("--encoding", "encoding", "Character encoding"),
@@ -37,8 +37,8 @@ const FIELDS: [(&str, &str, &str); 19] = [
     ("--decimal-comma", "type", "Compare as"),
 ];
 
-/// The prefixes of commands, with the page that does the same. The first match counts.
-const PAGES: [(&[&str], &str); 19] = [
+/// Command prefixes, with the equivalent console page. The first match wins.
+const PAGES_BY_COMMAND: [(&[&str], &str); 19] = [
     (&["app logs"], "App › Log"),
     (
         &[
@@ -82,8 +82,8 @@ const PAGES: [(&[&str], &str); 19] = [
     (&["site"], "Machines › Second site"),
 ];
 
-/// The word before a command or flag, and what it becomes before a page or field.
-const VERBS: [(&str, &str); 6] = [
+/// Words that precede a command or flag, each with its replacement for use before a page or field.
+const VERB_REPLACEMENTS: [(&str, &str); 6] = [
     ("run ", "use "),
     ("Run ", "Use "),
     ("runs ", "uses "),
@@ -94,8 +94,9 @@ const VERBS: [(&str, &str); 6] = [
 
 /// Rewrites a problem's detail as a sentence for the console.
 pub fn of_problem(problem: &Problem) -> String {
-    // These problems quote what users or their code have written, and contain no advice.
-    let is_quotation = [stale::CONFLICT, form::TAKEN, METHOD_FAILED].contains(&problem.code);
+    // These problems quote text from users or their code, which must not be rewritten.
+    let is_quotation =
+        [stale::CONFLICT_CODE, form::NAME_TAKEN_CODE, METHOD_FAILED].contains(&problem.code);
     if is_quotation {
         show::sentence(&problem.detail)
     } else {
@@ -103,7 +104,8 @@ pub fn of_problem(problem: &Problem) -> String {
     }
 }
 
-/// Rewrites a message as a sentence for the console. Flags and commands stand in backticks.
+/// Rewrites a message as a sentence for the console. Flags and commands are recognised by their
+/// backticks.
 pub fn sentence(message: &str) -> String {
     let paired_backticks = message.matches('`').count() / 2 * 2;
     let mut text = String::new();
@@ -111,7 +113,10 @@ pub fn sentence(message: &str) -> String {
         if position % 2 == 0 {
             text += part;
         } else if let Some(description) = describe_field(part).or_else(|| describe_page(part)) {
-            if let Some((old, new)) = VERBS.iter().find(|(old, _)| text.ends_with(old)) {
+            if let Some((old, new)) = VERB_REPLACEMENTS
+                .iter()
+                .find(|(old, _)| text.ends_with(old))
+            {
                 text.replace_range(text.len() - old.len().., new);
             }
             text += &description;
@@ -123,31 +128,33 @@ pub fn sentence(message: &str) -> String {
     show::sentence(&text)
 }
 
-/// The field of the first flag that a message names.
+/// The name of the form field for the first known flag in a message.
 pub fn field(message: &str) -> Option<&'static str> {
     message
         .split('`')
         .skip(1)
         .step_by(2)
-        .find_map(|code| Some(field_of_flag(code)?.1))
+        .find_map(|code_span| Some(field_of_flag(code_span)?.1))
 }
 
-fn field_of_flag(code: &str) -> Option<(&'static str, &'static str, &'static str)> {
-    FIELDS
+fn field_of_flag(code_span: &str) -> Option<(&'static str, &'static str, &'static str)> {
+    FIELDS_BY_FLAG
         .into_iter()
-        .find(|(flag, ..)| code == *flag || code.split(' ').next() == Some(flag))
+        .find(|(flag, ..)| code_span == *flag || code_span.split(' ').next() == Some(flag))
 }
 
-fn describe_field(code: &str) -> Option<String> {
-    let (flag, _, label) = field_of_flag(code)?;
-    Some(match code.strip_prefix(flag)?.trim().trim_matches('\'') {
-        "" => format!("“{label}”"),
-        value => format!("`{value}` in “{label}”"),
-    })
+fn describe_field(code_span: &str) -> Option<String> {
+    let (flag, _, label) = field_of_flag(code_span)?;
+    Some(
+        match code_span.strip_prefix(flag)?.trim().trim_matches('\'') {
+            "" => format!("“{label}”"),
+            value => format!("`{value}` in “{label}”"),
+        },
+    )
 }
 
-fn describe_page(code: &str) -> Option<String> {
-    let command = code.strip_prefix("ringfort ")?;
+fn describe_page(code_span: &str) -> Option<String> {
+    let command = code_span.strip_prefix("ringfort ")?;
 
     // The console has no equivalent of `members find`.
     if command.starts_with("members find") {
@@ -157,12 +164,12 @@ fn describe_page(code: &str) -> Option<String> {
     let begins_with = |prefix: &&str| {
         command
             .strip_prefix(prefix)
-            .is_some_and(|it| it.is_empty() || it.starts_with(' '))
+            .is_some_and(|rest| rest.is_empty() || rest.starts_with(' '))
     };
-    PAGES
+    PAGES_BY_COMMAND
         .iter()
         .find(|(commands, _)| commands.iter().any(begins_with))
-        .map(|(_, page)| format!("the page {page} (`{code}`)"))
+        .map(|(_, page)| format!("the page {page} (`{code_span}`)"))
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ mod help;
 /// The names of the machines, by id.
 pub type Names = BTreeMap<NodeId, String>;
 
-/// An alarm with everything that follows from it.
+/// An alarm, together with the alarms that it caused.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AlarmView {
     /// The id of the alarm's HTML element.
@@ -24,15 +24,15 @@ pub struct AlarmView {
     /// The headline, without a full stop.
     pub summary: String,
     pub since: String,
-    /// The cause, if it is shown outside the details because the summary names no token, bucket or
-    /// job.
+    /// The cause, for alarms that show it outside the collapsed details. Only the cause names the
+    /// affected token, bucket or job; the summary does not.
     pub cause: Option<Prose>,
     /// The first sentence of the advice.
     pub to_do: Prose,
-    /// The cause if `cause` is unset, the rest of the advice, and the alarms that follow from this
-    /// one.
+    /// The collapsed paragraphs: the cause unless `cause` is set, the rest of the advice, and the
+    /// alarms that this alarm caused.
     pub details: Vec<Prose>,
-    /// The link to the manual, or `None` for a code that only a newer release knows.
+    /// The link to the manual, or `None` for an alarm code that only a newer release knows.
     pub help: Option<&'static str>,
     pub remedy: Option<Remedy>,
 }
@@ -43,15 +43,15 @@ pub fn name_of(names: &Names, node: NodeId) -> String {
     name.unwrap_or_else(|| format!("machine {node}"))
 }
 
-/// The alarms that one machine sees.
+/// Builds the views of the alarms that one machine has raised.
 pub fn of(alarms: &[Alarm], names: &Names) -> Vec<AlarmView> {
     let documents: Vec<_> = alarms.iter().map(AlarmDocument::from).collect();
     views(&documents, names)
 }
 
-/// The alarms of all machines.
+/// Builds the views of the alarms that all machines have reported.
 pub fn of_all(reported: &[ReportedAlarm], names: &Names) -> Vec<AlarmView> {
-    let documents: Vec<_> = reported.iter().map(|it| it.alarm.clone()).collect();
+    let documents: Vec<_> = reported.iter().map(|report| report.alarm.clone()).collect();
     views(&documents, names)
 }
 
@@ -62,11 +62,13 @@ fn views(alarms: &[AlarmDocument], names: &Names) -> Vec<AlarmView> {
         .collect()
 }
 
-/// Returns the cause, the advice and the remedy, worded for a reader without a shell.
+/// Returns the cause, the advice and the remedy, worded for the console instead of the command
+/// line.
 fn describe(alarm: &AlarmDocument) -> (String, String, Option<Remedy>) {
-    let remedy = Code::named(&alarm.code).map(|code| Remedy::of(code, alarm.node, &alarm.facts()));
+    let remedy =
+        Code::from_name(&alarm.code).map(|code| Remedy::of(code, alarm.node, &alarm.facts()));
 
-    // An app's own alarm keeps the advice that its vendor wrote.
+    // An alarm that the app raised keeps the advice that the app's vendor wrote.
     let to_do = match &remedy {
         Some(remedy) if alarm.code != Code::AppAlarm.name() => remedy.to_do(&alarm.to_do),
         Some(_) | None => alarm.to_do.clone(),
@@ -76,22 +78,22 @@ fn describe(alarm: &AlarmDocument) -> (String, String, Option<Remedy>) {
 }
 
 fn view(group: &[AlarmDocument], names: &Names) -> Option<AlarmView> {
-    let (root, others) = group.split_first()?;
-    let code = Code::named(&root.code);
+    let (root, caused_alarms) = group.split_first()?;
+    let code = Code::from_name(&root.code);
     let name = match root.node {
         Some(node) if root.also_on.is_empty() => Some(name_of(names, node)),
         Some(_) | None => None,
     };
 
     let (cause, to_do, remedy) = describe(root);
-    let (to_do, more) = first_sentence(&to_do);
-    let consequences = others
+    let (to_do, remaining_advice) = first_sentence(&to_do);
+    let consequences = caused_alarms
         .iter()
         .map(describe)
         .map(|(cause, to_do, _)| format!("{cause} {to_do}"));
 
     let shows_cause = code.is_some_and(|code| {
-        code.is_of_use()
+        code.is_about_usage()
             || code.is_shared()
             || matches!(
                 code,
@@ -101,16 +103,16 @@ fn view(group: &[AlarmDocument], names: &Names) -> Option<AlarmView> {
     let details = (!shows_cause)
         .then(|| cause.clone())
         .into_iter()
-        .chain([more.to_owned()])
+        .chain([remaining_advice.to_owned()])
         .chain(consequences)
         .filter(|text| !text.is_empty());
 
     let is_critical = group
         .iter()
         .any(|alarm| alarm.severity == Severity::Critical);
-    let node = root.node.map(|node| format!("-{node}")).unwrap_or_default();
+    let node_suffix = root.node.map(|node| format!("-{node}")).unwrap_or_default();
     Some(AlarmView {
-        id: format!("alarm-{}{node}", code.map_or("other", Code::name)),
+        id: format!("alarm-{}{node_suffix}", code.map_or("other", Code::name)),
         kind: if is_critical { "bad" } else { "warn" },
         summary: code.map_or_else(
             || {
@@ -132,9 +134,10 @@ fn view(group: &[AlarmDocument], names: &Names) -> Option<AlarmView> {
 
 /// Splits a text after its first sentence.
 fn first_sentence(text: &str) -> (&str, &str) {
-    let ends = |(at, _): &(usize, &str)| text.split_at(at + 2).1.starts_with(char::is_uppercase);
+    let ends_sentence =
+        |(at, _): &(usize, &str)| text.split_at(at + 2).1.starts_with(char::is_uppercase);
     text.match_indices(". ")
-        .find(ends)
+        .find(ends_sentence)
         .map_or((text, ""), |(at, _)| {
             let (first, rest) = text.split_at(at + 1);
             (first, rest.trim_start())
@@ -145,12 +148,12 @@ fn first_sentence(text: &str) -> (&str, &str) {
 mod tests {
     use super::{first_sentence, of};
     use ringfort_base::id::NodeId;
-    use ringfort_observe::alarm::{Alarm, Finding, Subject, fold};
+    use ringfort_observe::alarm::{Alarm, Finding, Subject, group_by_root_cause};
     use ringfort_proto::alarm_code::Code;
 
     #[test]
-    fn a_lost_machine_is_one_sentence_with_the_rest_behind_it() {
-        let found = |code, subject, to_do: &str| {
+    fn alarms_caused_by_a_lost_machine_are_folded_into_one_view() {
+        let alarm = |code, subject, to_do: &str| {
             Alarm::new(
                 Finding::new(
                     code,
@@ -162,14 +165,14 @@ mod tests {
             )
         };
         let node = Subject::Node(NodeId(2));
-        let alarms = fold(vec![
-            found(Code::QuorumAtRisk, Subject::Cluster, "Start it."),
-            found(
+        let alarms = group_by_root_cause(vec![
+            alarm(Code::QuorumAtRisk, Subject::Cluster, "Start it."),
+            alarm(
                 Code::MemberVanished,
                 node,
                 "Start it again: on n2, `systemctl start ringfort`. Or replace it.",
             ),
-            found(Code::MemberDown, node, "Start it."),
+            alarm(Code::MemberDown, node, "Start it."),
         ]);
         let names = [(NodeId(2), "n2".to_owned())].into();
         let views = of(&alarms, &names);
@@ -192,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_ends_no_sentence() {
+    fn a_dot_in_an_address_or_abbreviation_does_not_end_a_sentence() {
         assert_eq!(
             first_sentence("Look at 10.0.0.3. Then go."),
             ("Look at 10.0.0.3.", "Then go.")

@@ -1,5 +1,5 @@
-//! `/application`: the app's versions and health, and deployments. `/app/` belongs to the app
-//! itself.
+//! `/application`: shows the app's versions and health, and deploys packages. The shorter path
+//! `/app/` is reserved for the app's own handlers.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::app::servers::ServerForm;
 use crate::curves::{self, Charts, Curves, Select, TrafficTable};
 use crate::form::Form;
 use crate::overview;
-use crate::page::{self, Answer, Page, Section, Visit};
+use crate::page::{self, HandlerResult, Page, RequestContext, Section};
 use crate::show::{self, Prose};
 use crate::upload::Upload;
 use ringfort_apps::deploy::{ApplyOptions, Plan};
@@ -36,11 +36,11 @@ pub mod log;
 pub mod objects;
 mod servers;
 
-pub const SERVER: &str = "/application/server";
-pub const SECRET: &str = "/application/secret";
+pub const SERVER_PATH: &str = "/application/server";
+pub const SECRET_PATH: &str = "/application/secret";
 pub const PAGE: &str = "/application";
-pub const PLAN: &str = "/application/plan";
-pub const LOG: &str = "/application/log";
+pub const PLAN_PATH: &str = "/application/plan";
+pub const LOG_PATH: &str = "/application/log";
 const SUCCESS_MESSAGES: &[(&str, &str)] = &[
     ("server", "The server is saved."),
     (
@@ -62,15 +62,17 @@ struct AppPage {
     pending: Pending,
     status: AppStatus,
     range: Range,
-    /// The style and the text of an action's result.
+    /// The CSS class and the text of the message about the last action.
     notice: Option<(&'static str, String)>,
+    /// The lasting changes in the cluster's metrics that concern the app.
     causes: Vec<LastingChange>,
-    /// A linked bucket in which the start of a held app could overwrite values.
+    /// A bucket that is linked to the second site, and whose values there could be overwritten if
+    /// the app were started after a restore.
     endangered_bucket: Option<String>,
     charts: Charts,
     exports: TrafficTable,
     servers: TrafficTable,
-    /// One for each server of `status`.
+    /// One form for each server in `status`.
     forms: Vec<ServerForm>,
 }
 
@@ -80,12 +82,13 @@ struct PlanPage {
     page: Page,
     plan: Plan,
     is_applied: bool,
-    /// Set if the package came from the hub, which must confirm its offer before the deployment.
+    /// Set if the package came from the vendor's hub. Before the deployment, the hub must confirm
+    /// that it still offers the package.
     offered_sha256: Option<String>,
 }
 
 impl PlanPage {
-    fn new(node: &Node, visit: &Visit, plan: Plan) -> Self {
+    fn new(node: &Node, visit: &RequestContext, plan: Plan) -> Self {
         Self {
             page: Page::new(node, visit, Section::App, "Plan"),
             plan,
@@ -100,43 +103,43 @@ fn prose(text: &str) -> Prose {
 }
 
 impl AppPage {
-    async fn new(node: &Node, visit: &Visit, range: Range) -> Self {
+    async fn new(node: &Node, visit: &RequestContext, range: Range) -> Self {
         let (status, snapshot) = tokio::join!(node.app.status(), node.trends.snapshot());
         let mut causes = snapshot
             .as_ref()
-            .map(|it| it.view.changes.clone())
+            .map(|snapshot| snapshot.view.changes.clone())
             .unwrap_or_default();
         causes.retain(|cause| cause.resources.contains(&Resource::APP));
 
         let curves = Curves::new(snapshot, range);
         let row = |kind: &str, name: &str| {
-            curves.row(name, Some(curves::url(kind, name)), &|it| {
-                it.kind == kind && it.object == name
+            curves.row(name, Some(curves::url(kind, name)), &|series| {
+                series.kind == kind && series.object == name
             })
         };
         let exports = status
             .exports()
             .iter()
-            .map(|it| row(EXPORT, &it.name))
+            .map(|export| row(EXPORT, &export.name))
             .collect();
         let servers = status
             .servers
             .iter()
-            .map(|it| row(SERVER_KIND, &it.name))
+            .map(|server| row(SERVER_KIND, &server.name))
             .collect();
         let lines: [(_, Select<'_>); 3] = [
-            ("Requests", &|it| it.activity == APP_CALLS),
-            ("Methods", &|it| {
-                it.kind == EXPORT && it.object.contains('.')
+            ("Requests", &|series| series.activity == APP_CALLS),
+            ("Methods", &|series| {
+                series.kind == EXPORT && series.object.contains('.')
             }),
-            ("Jobs", &|it| {
-                it.kind == EXPORT && it.object != HANDLER && !it.object.contains('.')
+            ("Jobs", &|series| {
+                series.kind == EXPORT && series.object != HANDLER && !series.object.contains('.')
             }),
         ];
 
         Self {
             page: Page::live(node, visit, Section::App, "App"),
-            pending: node.hub.pending(),
+            pending: node.vendor_hub.pending(),
             range,
             notice: None,
             causes,
@@ -155,13 +158,13 @@ impl AppPage {
             forms: status
                 .servers
                 .iter()
-                .map(|it| ServerForm::of(node, &it.name))
+                .map(|server| ServerForm::of(node, &server.name))
                 .collect(),
             status,
         }
     }
 
-    /// Each error once, with its count on all machines, the most frequent first.
+    /// Returns each distinct error with its count over all machines, the most frequent first.
     fn errors(&self) -> Vec<(&str, u64)> {
         let mut count_by_reason = BTreeMap::<&str, u64>::new();
         for cause in self
@@ -179,17 +182,21 @@ impl AppPage {
     }
 }
 
-pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn show(State(node): State<Node>, visit: RequestContext, uri: Uri) -> HandlerResult {
     let query = Query::parse(&uri, &["done", "range"])?;
-    let done = page::done_of(&query, SUCCESS_MESSAGES)?;
-    let notice = (!done.is_empty()).then(|| ("ok", done.to_owned()));
+    let success_message = page::success_message_of(&query, SUCCESS_MESSAGES)?;
+    let notice = (!success_message.is_empty()).then(|| ("ok", success_message.to_owned()));
     page::render(&AppPage {
         notice,
-        ..AppPage::new(&node, &visit, overview::range(&query)?).await
+        ..AppPage::new(&node, &visit, overview::parse_range(&query)?).await
     })
 }
 
-pub async fn plan(State(node): State<Node>, visit: Visit, upload: Upload) -> Answer {
+pub async fn plan(
+    State(node): State<Node>,
+    visit: RequestContext,
+    upload: Upload,
+) -> HandlerResult {
     let plan = node
         .deployments
         .plan(receive_package(upload).await?.into())
@@ -197,13 +204,13 @@ pub async fn plan(State(node): State<Node>, visit: Visit, upload: Upload) -> Ans
     page::render(&PlanPage::new(&node, &visit, plan))
 }
 
-/// The page on which an admin confirms an offer that this machine has just planned.
+/// Renders the deployment plan for a package that the vendor's hub offers, for an admin to confirm.
 pub(crate) fn show_offered_plan(
     node: &Node,
-    visit: &Visit,
+    visit: &RequestContext,
     plan: Plan,
     offered_sha256: Option<String>,
-) -> Answer {
+) -> HandlerResult {
     page::render_at(
         PAGE.to_owned(),
         &PlanPage {
@@ -214,7 +221,7 @@ pub(crate) fn show_offered_plan(
 }
 
 async fn receive_package(upload: Upload) -> Result<Vec<u8>, NodeError> {
-    let mut chunks = upload.file();
+    let mut chunks = upload.stream_file();
     let mut bytes = Vec::new();
     while let Some(chunk) = chunks.recv().await {
         bytes
@@ -226,12 +233,17 @@ async fn receive_package(upload: Upload) -> Result<Vec<u8>, NodeError> {
     Ok(bytes)
 }
 
-pub async fn submit_action(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
+pub async fn submit_action(
+    State(node): State<Node>,
+    visit: RequestContext,
+    form: Form,
+) -> HandlerResult {
     let Some(plan) = Box::pin(execute_action(&node, &visit, &form)).await? else {
-        return Ok(page::see_done(PAGE, form.text("do")));
+        return Ok(page::redirect_with_success(PAGE, form.text("do")));
     };
 
-    // The result may show a sink's secret once.
+    // Render the result instead of redirecting, because it may contain a sink's secret, which is
+    // shown only once.
     let page = Page::new(&node, &visit, Section::App, "Deployment");
     page::render_at(
         PAGE.to_owned(),
@@ -246,13 +258,17 @@ pub async fn submit_action(State(node): State<Node>, visit: Visit, form: Form) -
 
 async fn execute_action(
     node: &Node,
-    visit: &Visit,
+    visit: &RequestContext,
     form: &Form,
 ) -> Result<Option<Plan>, NodeError> {
     let deployments = &node.deployments;
-    let stale =
+    let stale_form_error =
         |_unreadable| NodeError::Unsuitable("load the page again; nothing was changed".to_owned());
-    let revision = form.text("revision").parse().map(Some).map_err(stale);
+    let revision = form
+        .text("revision")
+        .parse()
+        .map(Some)
+        .map_err(stale_form_error);
     let is_confirmed = node
         .control
         .state()
@@ -262,12 +278,16 @@ async fn execute_action(
     match form.text("do") {
         "apply" => {
             if let Some((version, sha256)) = form.text("offer").split_once(' ') {
-                Box::pin(node.hub.confirm_offer(OfferKind::App, version, sha256)).await?;
+                Box::pin(
+                    node.vendor_hub
+                        .confirm_offer(OfferKind::App, version, sha256),
+                )
+                .await?;
             }
 
             let options = ApplyOptions {
                 revision: revision?,
-                rolls_back: form.text("no_rollback").is_empty(),
+                rolls_back_on_failure: form.text("no_rollback").is_empty(),
             };
             let package = deployments.planned_package(form.text("sha256")).await?;
             deployments
@@ -290,13 +310,18 @@ async fn execute_action(
     }
 }
 
-pub async fn submit_server(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
+pub async fn submit_server(
+    State(node): State<Node>,
+    visit: RequestContext,
+    form: Form,
+) -> HandlerResult {
     let name = form.text("name");
-    let done = match form.text("do") {
+    let message_key = match form.text("do") {
         "test" => {
-            let tested = servers::test(&node, &visit.caller, name).await;
-            let notice =
-                Some(tested.unwrap_or_else(|error| ("bad", format!("The test failed: {error}."))));
+            let test_result = servers::test(&node, &visit.caller, name).await;
+            let notice = Some(
+                test_result.unwrap_or_else(|error| ("bad", format!("The test failed: {error}."))),
+            );
             return page::render(&AppPage {
                 notice,
                 ..AppPage::new(&node, &visit, Range::Fine).await
@@ -312,18 +337,25 @@ pub async fn submit_server(State(node): State<Node>, visit: Visit, form: Form) -
             .map(|changed| if changed { "server" } else { "unchanged" }),
     };
 
-    Ok(page::see_done(PAGE, done?))
+    Ok(page::redirect_with_success(PAGE, message_key?))
 }
 
-pub async fn submit_secret(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
-    let (value, done) = match (form.text("do"), secrets::from_typed(form.text("value"))) {
+pub async fn submit_secret(
+    State(node): State<Node>,
+    visit: RequestContext,
+    form: Form,
+) -> HandlerResult {
+    let (value, message_key) = match (
+        form.text("do"),
+        secrets::normalize_input(form.text("value")),
+    ) {
         ("remove", _) => (None, "secret-removed"),
         (_, value) if value.is_empty() => {
-            return Ok(page::see_done(PAGE, "unchanged"));
+            return Ok(page::redirect_with_success(PAGE, "unchanged"));
         }
         (_, value) => (Some(Secret::new(value)), "secret"),
     };
 
     secrets::set(&node.control, &visit.caller, form.text("name"), value).await?;
-    Ok(page::see_done(PAGE, done))
+    Ok(page::redirect_with_success(PAGE, message_key))
 }

@@ -19,7 +19,8 @@ use ringfort_http::problem::Problem;
 /// The route of all assets.
 pub const PATH: &str = "/static/{version}/{*file}";
 
-/// The hexadecimal digits of the checksum in a URL. 48 bits are enough for so few files.
+/// The number of hexadecimal checksum digits in an asset's URL. 48 bits are enough for so few
+/// files.
 const VERSION_CHARS: usize = 12;
 
 #[derive(Embed)]
@@ -66,8 +67,8 @@ fn respond(path: &str, headers: &HeaderMap) -> Result<Response, Refused> {
         if compressed.is_some() { "-gzip" } else { "" }
     );
 
-    // A page of another release may request a file that has changed since. It gets this release's
-    // file, which it must not cache.
+    // A page from another release may request a different version of the file. The browser gets
+    // this release's version, and must not cache it under that URL.
     let caching = if requested_version == version {
         "public, max-age=31536000, immutable"
     } else {
@@ -75,7 +76,7 @@ fn respond(path: &str, headers: &HeaderMap) -> Result<Response, Refused> {
     };
     let is_cached = headers
         .get(header::IF_NONE_MATCH)
-        .is_some_and(|known| known.as_bytes() == etag.as_bytes());
+        .is_some_and(|cached_etag| cached_etag.as_bytes() == etag.as_bytes());
     let cache_headers = [
         (header::CACHE_CONTROL, caching),
         (header::ETAG, etag.as_str()),
@@ -98,8 +99,8 @@ fn respond(path: &str, headers: &HeaderMap) -> Result<Response, Refused> {
     })
 }
 
-/// Returns the file in gzip, from its precompressed copy if it has one. Compressing on demand is
-/// cheap, because a browser requests a file once per release.
+/// Returns the gzipped file, from its precompressed copy if there is one. Compressing on demand is
+/// cheap, because a browser requests a file only once per release.
 fn compress(name: &str, file: &EmbeddedFile) -> Option<Cow<'static, [u8]>> {
     if let Some(precompressed) = Static::get(&format!("{name}.gz")) {
         return Some(precompressed.data);
@@ -122,8 +123,8 @@ fn accepts_gzip(headers: &HeaderMap) -> bool {
         .any(|coding| coding.trim().eq_ignore_ascii_case("gzip"))
 }
 
-/// Returns the media type of a file that is served. Large files have a precompressed copy (`.gz`,
-/// made with `gzip -9n`). The other files of the folder are for developers.
+/// Returns the media type of a file, or `None` if the file is not served. Files of other types are
+/// for developers, or are the precompressed copies of large files (`.gz`, made with `gzip -9n`).
 fn media_type(name: &str) -> Option<&'static str> {
     match name.rsplit('.').next() {
         Some("css") => Some("text/css; charset=utf-8"),

@@ -1,5 +1,5 @@
-//! Rebuilds the console when `static` gains a file: rust-embed watches only the files that it has
-//! seen.
+//! Rebuilds the console when a file is added to `static`. rust-embed itself watches only the files
+//! that existed at the last build.
 
 fn main() {
     println!("cargo:rerun-if-changed=../../static");

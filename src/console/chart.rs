@@ -1,5 +1,5 @@
-//! Line charts, drawn as SVG on the server. The paths lie in a box of fixed units that the page
-//! stretches, so the labels around it stay readable at every width. Each chart has a title, a
+//! Line charts, drawn as SVG on the server. The page stretches only the SVG view box with the
+//! lines, so the labels around it stay readable at every width. Each chart has a title, a
 //! description and a table of its values.
 
 use std::fmt::Write as _;
@@ -9,21 +9,23 @@ use ringfort_base::units;
 
 pub mod axis;
 
-/// The width of the box. In a chart of fifteen minutes, a step of five seconds spans several units.
+/// The width of the SVG view box. In a chart of fifteen minutes, a step of five seconds spans
+/// several units.
 const WIDTH: f64 = 900.0;
 const HEIGHT: f64 = 120.0;
 
-/// The shortest span of a chart. A shorter one would jump with each update.
+/// The shortest time span of a chart. With a shorter span, the chart would jump at each update.
 pub const SPAN_MS_MIN: u64 = 60_000;
 
-/// The rows of a chart's table, few enough to follow with a screen reader.
+/// The maximum number of rows in a chart's table, few enough to follow with a screen reader.
 const ROWS_MAX: usize = 15;
 
-/// The points drawn per line. More would exceed a screen's resolution and a page's size budget.
+/// The maximum number of points per line. More would exceed a screen's resolution and a page's size
+/// budget.
 const POINTS_MAX: usize = 180;
 
-/// The unit of a chart's values. The browser's script formats the value under the pointer in the
-/// same way.
+/// The unit of a chart's values. The browser's script formats the value under the mouse pointer in
+/// the same way as [`Unit::format_value`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unit {
     PerSecond,
@@ -71,16 +73,16 @@ pub struct Mark {
     pub text: String,
 }
 
-/// The number of marks that fit side by side. Closer ones are merged.
+/// The number of event marks that fit side by side. Marks that are closer together are merged.
 const MARKS_MAX: u64 = 40;
-/// The limit for the text of merged marks.
+/// The size limit for the combined text of merged marks.
 const MARK_BYTES_MAX: usize = 240;
 
 /// One line of a chart.
 pub struct Line {
     /// The label in the legend.
     pub name: String,
-    /// The CSS class for colour and dashes: `c1` to `c6`, or that of a machine.
+    /// The CSS class for colour and dashes: `c1` to `c6`, or the class assigned to a machine.
     pub class: &'static str,
     /// The value at each instant of the chart, or `None` for a gap.
     pub values: Vec<Option<f64>>,
@@ -116,6 +118,7 @@ pub struct Chart {
     pub ticks: Vec<Tick>,
     /// The value at the upper edge and its unit, for the browser's script.
     pub scale: (f64, Unit),
+    /// The times at the left and the right edge.
     pub ends_ms: (u64, u64),
     pub paths: Vec<DrawnLine>,
     /// The x coordinate and the text of each mark.
@@ -157,13 +160,13 @@ pub fn draw(plot: &Plot) -> Chart {
     let levels = axis::levels(plot.unit, highest);
     let top = levels.first().copied().unwrap_or(1.0);
 
-    let level = |value: f64| {
+    let axis_label = |value: f64| {
         (
             plot.unit.format_value(value).replace(".0", ""),
             format!("{:.1}", HEIGHT - value / top * HEIGHT),
         )
     };
-    let figure = |value: Option<f64>| {
+    let format_figure = |value: Option<f64>| {
         value.map_or_else(|| "–".to_owned(), |value| plot.unit.format_value(value))
     };
 
@@ -171,11 +174,11 @@ pub fn draw(plot: &Plot) -> Chart {
         name: line.name.clone(),
         class: line.class,
         path: path(plot, &line.values, top),
-        last: figure(line.values.last().copied().flatten()),
+        last: format_figure(line.values.last().copied().flatten()),
     });
     let paths: Vec<DrawnLine> = paths.collect();
 
-    let now: Vec<String> = paths
+    let latest_values: Vec<String> = paths
         .iter()
         .map(|drawn| format!("{} {}", drawn.name, drawn.last))
         .collect();
@@ -184,16 +187,16 @@ pub fn draw(plot: &Plot) -> Chart {
         title: plot.title,
         description: format!(
             "Now: {}. Highest: {}.",
-            now.join(", "),
+            latest_values.join(", "),
             plot.unit.format_value(highest)
         ),
-        levels: levels.into_iter().map(level).collect(),
+        levels: levels.into_iter().map(axis_label).collect(),
         ticks: axis::ticks(plot.end_ms.saturating_sub(plot.span_ms), plot.span_ms),
         scale: (top, plot.unit),
         ends_ms: (plot.end_ms.saturating_sub(plot.span_ms), plot.end_ms),
         paths,
         marks: marks(plot),
-        rows: rows(plot, figure),
+        rows: rows(plot, format_figure),
     }
 }
 
@@ -207,26 +210,29 @@ fn marks(plot: &Plot) -> Vec<(String, String)> {
 
     let mut drawn: Vec<(u64, String)> = Vec::new();
     for mark in visible {
-        let after_ms = mark.at_ms - begin_ms;
+        let offset_ms = mark.at_ms - begin_ms;
         match drawn.last_mut() {
-            Some((last, text)) if after_ms.abs_diff(*last) < plot.span_ms / MARKS_MAX => {
+            Some((last_offset_ms, text))
+                if offset_ms.abs_diff(*last_offset_ms) < plot.span_ms / MARKS_MAX =>
+            {
                 if text.len() + mark.text.len() < MARK_BYTES_MAX {
                     text.push_str("; ");
                     text.push_str(&mark.text);
                 }
             }
-            Some(_) | None => drawn.push((after_ms, mark.text.clone())),
+            Some(_) | None => drawn.push((offset_ms, mark.text.clone())),
         }
     }
 
-    let x = |after_ms: u64| after_ms as f64 / plot.span_ms.max(1) as f64 * WIDTH;
+    let x = |offset_ms: u64| offset_ms as f64 / plot.span_ms.max(1) as f64 * WIDTH;
     drawn
         .into_iter()
-        .map(|(after_ms, text)| (format!("{:.1}", x(after_ms)), text))
+        .map(|(offset_ms, text)| (format!("{:.1}", x(offset_ms)), text))
         .collect()
 }
 
-/// The path of one line, with a gap where there is nothing to show.
+/// The SVG path of one line, with a gap wherever a value is missing. `top` is the value at the
+/// upper edge.
 fn path(plot: &Plot, values: &[Option<f64>], top: f64) -> String {
     let begin_ms = plot.end_ms.saturating_sub(plot.span_ms);
     let mut path = String::new();
@@ -258,7 +264,7 @@ fn path(plot: &Plot, values: &[Option<f64>], top: f64) -> String {
     path
 }
 
-fn rows(plot: &Plot, figure: impl Fn(Option<f64>) -> String) -> Vec<ChartRow> {
+fn rows(plot: &Plot, format_figure: impl Fn(Option<f64>) -> String) -> Vec<ChartRow> {
     let stride = plot.instants.len().div_ceil(ROWS_MAX).max(1);
     // Step back from the newest instant, so that the table always includes it.
     let instants = plot.instants.iter().enumerate().rev().step_by(stride);
@@ -267,7 +273,7 @@ fn rows(plot: &Plot, figure: impl Fn(Option<f64>) -> String) -> Vec<ChartRow> {
         figures: plot
             .lines
             .iter()
-            .map(|line| figure(line.values.get(index).copied().flatten()))
+            .map(|line| format_figure(line.values.get(index).copied().flatten()))
             .collect(),
     };
     instants.map(row).collect()
@@ -305,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_lies_in_its_box_and_has_gaps() {
+    fn a_line_is_scaled_to_the_view_box_and_has_gaps_for_missing_values() {
         let chart = draw(&plot(vec![Some(0.0), Some(80.0), None, Some(40.0)]));
         assert_eq!(chart.levels[0].0, "80/s");
         assert_eq!(chart.paths[0].path, "M225.0 120.0h0L450.0 0.0M900.0 60.0h0");
@@ -324,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_history_has_a_short_table_that_ends_now() {
+    fn the_table_of_a_long_history_is_short_and_includes_the_newest_value() {
         let chart = draw(&plot(
             (0..180).map(|value| Some(f64::from(value))).collect(),
         ));
@@ -336,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn a_day_of_minutes_is_drawn_within_bounds_and_keeps_its_peak() {
+    fn a_long_line_is_downsampled_without_losing_its_peak() {
         let mut day: Vec<_> = (0..1440).map(|_| Some(1.0)).collect();
         day[701] = Some(100.0);
         let mut plot = plot(day);
@@ -344,7 +350,7 @@ mod tests {
         let path = &draw(&plot).paths[0].path;
         assert!(path.matches(['M', 'L']).count() <= 180, "{path}");
         assert!(path.contains(" 0.0L"), "{path}");
-        // Thirteen lines of it leave a page light.
+        // Thirteen such lines on one page must stay below 32 KiB.
         assert!(path.len() * 13 < 32 * 1024, "{} bytes", path.len());
     }
 }

@@ -1,12 +1,12 @@
-//! `/support/check-ins`: the last check-in with the vendor, its offers, and the summary that the
-//! site sends.
+//! `/support/check-ins`: shows this site's last check-in with the vendor's hub, the updates that
+//! the hub offers, and the status summary that the site sends.
 
 use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
 
 use crate::form::Form;
-use crate::page::{Answer, Page, Section, Visit};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::settings::updates;
 use crate::{app, page, show};
 use ringfort_http::problem::Problem;
@@ -17,26 +17,26 @@ use ringfort_proto::access::scope::Need;
 use ringfort_proto::hub::{Consent, OfferKind, RequestStatus};
 
 pub const PATH: &str = "/support/check-ins";
-pub const OFFER: &str = "/support/check-ins/offer";
+pub const OFFER_PATH: &str = "/support/check-ins/offer";
 
 #[derive(Template)]
 #[template(path = "bundle/check_ins.html")]
-struct CheckIns {
+struct CheckInsPage {
     page: Page,
     hub: HubView,
     summary: String,
-    done: &'static str,
+    success_message: &'static str,
 }
 
-impl CheckIns {
-    async fn new(node: &Node, visit: &Visit) -> Self {
-        let (hub, summary) = tokio::join!(node.hub.view(), node.hub.summary());
+impl CheckInsPage {
+    async fn new(node: &Node, visit: &RequestContext) -> Self {
+        let (hub, summary) = tokio::join!(node.vendor_hub.view(), node.vendor_hub.summary());
         Self {
             page: Page::new(node, visit, Section::Diagnostics, "Check-ins"),
             hub,
             summary: serde_json::to_string_pretty(&summary)
                 .unwrap_or_else(|error| error.to_string()),
-            done: "",
+            success_message: "",
         }
     }
 
@@ -49,25 +49,32 @@ impl CheckIns {
     }
 }
 
-pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let done = page::done(&uri, &[("checked-in", "The site has checked in.")])?;
-    page::render(&CheckIns {
-        done,
-        ..CheckIns::new(&node, &visit).await
+pub async fn show(State(node): State<Node>, visit: RequestContext, uri: Uri) -> HandlerResult {
+    let success_message =
+        page::success_message(&uri, &[("checked-in", "The site has checked in.")])?;
+    page::render(&CheckInsPage {
+        success_message,
+        ..CheckInsPage::new(&node, &visit).await
     })
 }
 
-pub async fn check_in(State(node): State<Node>) -> Answer {
-    Box::pin(node.hub.check_in_now()).await?;
-    Ok(page::see_done(PATH, "checked-in"))
+pub async fn check_in(State(node): State<Node>) -> HandlerResult {
+    Box::pin(node.vendor_hub.check_in_now()).await?;
+    Ok(page::redirect_with_success(PATH, "checked-in"))
 }
 
-/// Checks an offer, and leads to the same confirmation page as an uploaded file does.
-pub async fn check_offer(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
-    let unknown = || Problem::bad_parameter("`kind` is `release` or `app`; nothing was changed");
-    let kind = OfferKind::named(form.text("kind")).ok_or_else(unknown)?;
+/// Checks a release or app that the hub offers, then shows the same confirmation page as for an
+/// uploaded file.
+pub async fn check_offer(
+    State(node): State<Node>,
+    visit: RequestContext,
+    form: Form,
+) -> HandlerResult {
+    let unknown_kind_error =
+        || Problem::bad_parameter("`kind` is `release` or `app`; nothing was changed");
+    let kind = OfferKind::from_name(form.text("kind")).ok_or_else(unknown_kind_error)?;
 
-    match Box::pin(node.hub.take_offer(
+    match Box::pin(node.vendor_hub.check_or_install_offer(
         &visit.caller,
         kind,
         OfferAction::Check,

@@ -7,7 +7,7 @@ use axum::http::Uri;
 
 use crate::filter_form::FilterForm;
 use crate::logs;
-use crate::page::{Answer, Page, Section, Visit};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::{page, show};
 use ringfort_base::time;
 use ringfort_diagnostics::crashes::view::{CrashQuery, CrashView, CrashesView, SilentNode};
@@ -26,11 +26,12 @@ pub const LIST: &str = "/crashes";
 /// The route of one report.
 pub const REPORT: &str = "/crashes/{id}";
 
-/// The groups that the list shows. With [`ROWS_MAX`], this keeps it within a page's size budget.
+/// The maximum number of groups in the list. With [`ROWS_MAX`], this keeps the list within a page's
+/// size budget.
 const GROUPS_MAX: usize = 50;
-/// The reports shown in each group.
+/// The maximum number of reports shown in each group.
 const ROWS_MAX: usize = 5;
-/// The characters of a reason that the list shows.
+/// The maximum length of a crash reason in the list.
 const REASON_CHARS: usize = 300;
 
 #[derive(Template)]
@@ -43,9 +44,12 @@ struct CrashListPage {
 /// The reports that match a filter, and that filter.
 #[derive(Default)]
 pub(super) struct CrashListView {
+    /// The submitted filter.
     pub(super) asked: FilterForm,
     pub(super) groups: Vec<Group>,
+    /// The number of groups beyond [`GROUPS_MAX`], which are not shown.
     pub(super) more: usize,
+    /// The machines that did not answer.
     pub(super) unheard: Vec<SilentNode>,
     pub(super) damaged: Vec<String>,
     /// Why the filter is invalid, or empty if it is valid.
@@ -60,14 +64,14 @@ struct CrashReportPage {
     parts: Vec<(&'static str, Vec<String>)>,
 }
 
-/// Reports of one cause, the newest first.
+/// The reports that share a cause, the newest first.
 pub(super) struct Group {
     pub(super) cause: String,
     pub(super) count: u64,
     pub(super) rows: Vec<CrashView>,
 }
 
-pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn list(State(node): State<Node>, visit: RequestContext, uri: Uri) -> HandlerResult {
     let query = Query::parse(&uri, &crashes::PARAMETERS)?;
     let view = view(&node, &query).await?;
 
@@ -83,7 +87,7 @@ pub(super) async fn groups(node: &Node, query: &Query) -> Result<Vec<Group>, Pro
 
 async fn view(node: &Node, query: &Query) -> Result<CrashListView, Problem> {
     CrashListView::of(query, async |crash_query| {
-        Ok(node.crash_reports.matching(&crash_query).await)
+        Ok(node.crash_reports.collect_matching(&crash_query).await)
     })
     .await
 }
@@ -95,7 +99,7 @@ impl CrashListView {
         find: impl AsyncFnOnce(CrashQuery) -> Result<CrashesView, Problem>,
     ) -> Result<Self, Problem> {
         let filter = FilterForm::of(query, &crashes::PARAMETERS)?.trimmed();
-        let found = match crashes::read(query) {
+        let matches = match crashes::read(query) {
             Ok(crash_query) => find(crash_query).await?,
             // An invalid filter is explained on the page, beside its form.
             Err(problem) => {
@@ -107,7 +111,7 @@ impl CrashListView {
             }
         };
 
-        let mut groups = group_by_cause(found.crashes);
+        let mut groups = group_by_cause(matches.crashes);
         let more = groups.len().saturating_sub(GROUPS_MAX);
         groups.truncate(GROUPS_MAX);
 
@@ -115,14 +119,14 @@ impl CrashListView {
             asked: filter,
             groups,
             more,
-            unheard: found.unheard,
-            damaged: found.damaged,
+            unheard: matches.unheard,
+            damaged: matches.damaged,
             refused: String::new(),
         })
     }
 }
 
-pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn show(State(node): State<Node>, visit: RequestContext, uri: Uri) -> HandlerResult {
     let report = node
         .crash_reports
         .report(&REPORT_PARAM.extract(&uri)?)
@@ -138,8 +142,8 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 }
 
 impl CrashReportPage {
-    /// The machine's log around the crash. Unlike the report's own lines, it has those of the
-    /// supervisor.
+    /// The URL of the machine's log around the time of the crash. Unlike the log lines in the
+    /// report, that log includes the supervisor's lines.
     fn logs_url(&self) -> String {
         const MARGIN_MS: u64 = 60_000;
 
@@ -171,7 +175,7 @@ pub(super) fn parts(report: &Report) -> Vec<(&'static str, Vec<String>)> {
         .collect()
 }
 
-/// Groups reports by cause. The cause that was seen last comes first.
+/// Groups reports by cause. The most recent cause comes first.
 fn group_by_cause(views: Vec<CrashView>) -> Vec<Group> {
     let mut groups: Vec<Group> = Vec::new();
     for view in views {
@@ -201,7 +205,7 @@ pub fn begin(reason: &str) -> String {
     show::shortened(reason, REASON_CHARS)
 }
 
-/// The first clause of a reason, as the name of its cause.
+/// The first clause of a crash reason, for use as the heading of its group.
 pub fn headline(reason: &str) -> String {
     let clause = reason.split([';', '\n']).next().unwrap_or_default();
     show::sentence(&begin(clause))
@@ -236,8 +240,8 @@ mod tests {
     use ringfort_base::id::NodeId;
 
     #[test]
-    fn the_page_does_not_claim_that_nothing_has_crashed_while_a_machine_is_silent() {
-        let page = |silent_nodes| {
+    fn the_page_does_not_claim_that_nothing_has_crashed_while_a_machine_does_not_answer() {
+        let render_page = |silent_nodes| {
             CrashListPage {
                 page: Page::for_test(Section::Diagnostics),
                 view: CrashListView {
@@ -248,8 +252,8 @@ mod tests {
             .render()
             .unwrap()
         };
-        assert!(page(Vec::new()).contains("nothing has crashed"));
-        let html = page(vec![SilentNode {
+        assert!(render_page(Vec::new()).contains("nothing has crashed"));
+        let html = render_page(vec![SilentNode {
             node: NodeId(3),
             reason: "there is no connection to it".to_owned(),
         }]);

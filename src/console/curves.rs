@@ -1,4 +1,5 @@
-//! Draws outcomes as charts of rate, failures and latency, and as table rows with a small curve.
+//! Draws the recorded outcomes of calls as charts of rate, failures and latency, and as table rows
+//! with a sparkline.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -16,15 +17,17 @@ use ringfort_observe::outcomes::traffic::{Period, duration_text};
 use ringfort_observe::outcomes::{JOB_TRIES, NEW_JOBS, Series, WAITING};
 
 const CHART_POINTS: u64 = 90;
-const SPARK_POINTS: u64 = 30;
-/// The figures of a row cover this time, which is long enough for rare calls to show.
+const SPARKLINE_POINTS: u64 = 30;
+/// The time span of the figures in a table row. It is long enough for rare calls to show.
 pub const ROW_SPAN_S: u64 = 300;
 /// The placeholder for a value that was not measured.
 pub const NONE: &str = "–";
 const COLOURS: [&str; 6] = ["c1", "c2", "c3", "c4", "c5", "c6"];
 
+/// A predicate that selects the time series to include.
 pub type Select<'s> = &'s dyn Fn(&Series) -> bool;
 
+/// Builds charts and table rows from one snapshot of the cluster's metrics.
 pub struct Curves {
     snapshot: Option<Arc<Snapshot>>,
     span_s: u64,
@@ -36,13 +39,13 @@ pub struct Curves {
 #[template(path = "parts/charts.html")]
 pub struct Charts {
     pub charts: Vec<Chart>,
-    /// The outcomes could not be collected in time.
+    /// Whether the metrics could not be collected in time.
     pub is_missing: bool,
 }
 
 impl HtmlSafe for Charts {}
 
-/// A curve without axes, for a table's cell or a tile. Failures are a second line.
+/// A sparkline: a small curve without axes, for a table cell or a tile. Failures are a second line.
 #[derive(Template)]
 #[template(path = "parts/spark.html")]
 pub struct Spark {
@@ -70,7 +73,7 @@ pub struct TrafficTable {
 
 impl HtmlSafe for TrafficTable {}
 
-/// The page with the charts of one export, server, bucket or other resource.
+/// The URL of the page with the charts of one export, server, bucket or other resource.
 pub fn url(kind: &str, object: &str) -> String {
     format!(
         "/outcomes?kind={}&object={}",
@@ -91,7 +94,7 @@ impl Curves {
     pub fn total(&self, select: Select<'_>, span_s: u64) -> Period {
         self.snapshot
             .as_ref()
-            .map(|it| it.traffic.total(select, span_s))
+            .map(|snapshot| snapshot.traffic.total(select, span_s))
             .unwrap_or_default()
     }
 
@@ -99,8 +102,8 @@ impl Curves {
     pub fn unanswered(&self) -> Vec<&str> {
         self.snapshot
             .iter()
-            .flat_map(|it| &it.view.unanswered)
-            .map(|it| it.machine.as_str())
+            .flat_map(|snapshot| &snapshot.view.unanswered)
+            .map(|entry| entry.machine.as_str())
             .collect()
     }
 
@@ -116,7 +119,8 @@ impl Curves {
         )
     }
 
-    /// The rate, the failures and the mean time of each line. Lines without calls are left out.
+    /// Draws three charts: call rate, failure rate and mean latency. Each has one line per entry of
+    /// `lines`, except for entries without calls.
     pub fn charts(&self, title: &'static str, lines: &[(&str, Select<'_>)]) -> Charts {
         self.charts_with_failures(title, lines, None)
     }
@@ -128,43 +132,43 @@ impl Curves {
         lines: &[(&str, Select<'_>)],
         more_failures: Option<(&str, Select<'_>)>,
     ) -> Charts {
-        let load = |((name, select), class): ((&str, Select<'_>), &'static str)| {
+        let load_line = |((name, select), class): ((&str, Select<'_>), &'static str)| {
             (name.to_owned(), class, self.periods(select, CHART_POINTS))
         };
-        let all = Vec::from_iter(lines.iter().copied().zip(COLOURS).map(load));
-        let more = more_failures.zip(COLOURS.last().copied()).map(load);
+        let loaded_lines = Vec::from_iter(lines.iter().copied().zip(COLOURS).map(load_line));
+        let extra_failure_line = more_failures.zip(COLOURS.last().copied()).map(load_line);
         let ages_s = Vec::from_iter(
             self.periods(&|_| false, CHART_POINTS)
                 .iter()
                 .map(|period| period.age_s),
         );
 
-        let draw = |head, more: Option<_>, value: fn(&Period) -> Option<f64>| {
-            let used = all
+        let draw = |id_title_unit, extra_line: Option<_>, value: fn(&Period) -> Option<f64>| {
+            let lines_with_calls = loaded_lines
                 .iter()
-                .chain(more)
+                .chain(extra_line)
                 .filter(|(.., periods)| periods.iter().any(|period| period.calls > 0.0));
-            let lines = used.map(|(name, class, periods)| Line {
+            let lines = lines_with_calls.map(|(name, class, periods)| Line {
                 name: name.clone(),
                 class,
                 values: periods.iter().map(value).collect(),
             });
-            self.draw(head, &ages_s, lines.collect())
+            self.draw(id_title_unit, &ages_s, lines.collect())
         };
 
         let charts = vec![
-            draw(("chart-calls", title, Unit::PerSecond), None, |it| {
-                Some(it.calls_per_s())
+            draw(("chart-calls", title, Unit::PerSecond), None, |period| {
+                Some(period.calls_per_s())
             }),
             draw(
                 ("chart-failures", "Failures", Unit::PerSecond),
-                more.as_ref(),
-                |it| Some(it.failures_per_s()),
+                extra_failure_line.as_ref(),
+                |period| Some(period.failures_per_s()),
             ),
             draw(
                 ("chart-mean", "Mean latency", Unit::Microseconds),
                 None,
-                |it| Some(it.mean_ms()? * 1000.0),
+                |period| Some(period.mean_ms()? * 1000.0),
             ),
         ];
         Charts {
@@ -177,8 +181,8 @@ impl Curves {
         let matches_activity =
             |series: &Series, activity| series.object == name && series.activity == activity;
         let lines: [(_, Select<'_>); 2] = [
-            ("New", &|it| matches_activity(it, NEW_JOBS)),
-            ("Tries", &|it| matches_activity(it, JOB_TRIES)),
+            ("New", &|series| matches_activity(series, NEW_JOBS)),
+            ("Tries", &|series| matches_activity(series, JOB_TRIES)),
         ];
         self.with_backlog(self.charts("Jobs", &lines), ("queue", name), "Waiting jobs")
     }
@@ -194,7 +198,7 @@ impl Curves {
         )
     }
 
-    /// Replaces the latency, which queues and sinks do not record.
+    /// Replaces the latency chart with a backlog chart, because queues and sinks record no latency.
     fn with_backlog(
         &self,
         mut charts: Charts,
@@ -202,8 +206,9 @@ impl Curves {
         title: &'static str,
     ) -> Charts {
         let line = |label: &str, class, result: &str| {
-            let (ages_s, values) =
-                self.levels(&|it| it.kind == kind && it.object == name && it.result == result);
+            let (ages_s, values) = self.levels(&|series| {
+                series.kind == kind && series.object == name && series.result == result
+            });
             (
                 ages_s,
                 Line {
@@ -235,7 +240,7 @@ impl Curves {
     }
 
     pub fn spark(&self, select: Select<'_>) -> Spark {
-        let periods = self.periods(select, SPARK_POINTS);
+        let periods = self.periods(select, SPARKLINE_POINTS);
         let [calls, failures] = [Period::calls_per_s, Period::failures_per_s]
             .map(|rate| Vec::from_iter(periods.iter().map(rate)));
         Spark::new(&calls, &failures)
@@ -250,12 +255,13 @@ impl Curves {
         Spark::new(&Vec::from_iter(peaks), &[])
     }
 
-    /// At most about `count` periods within the range, oldest first.
+    /// The selected series within the chart's time span, merged into at most about `count` periods,
+    /// oldest first.
     fn periods(&self, select: Select<'_>, count: u64) -> Vec<Period> {
         let mut periods = self
             .snapshot
             .as_ref()
-            .map(|it| it.traffic.periods(select))
+            .map(|snapshot| snapshot.traffic.periods(select))
             .unwrap_or_default();
         periods.retain(|period| period.age_s < self.span_s);
 
@@ -264,7 +270,7 @@ impl Curves {
             .map_or(0, Period::began_s)
             .div_ceil(count)
             .max(STEP_S);
-        let slots = periods.chunk_by(|one, other| one.age_s / width_s == other.age_s / width_s);
+        let slots = periods.chunk_by(|newer, older| newer.age_s / width_s == older.age_s / width_s);
         slots.rev().map(|slot| slot.iter().sum()).collect()
     }
 
@@ -273,7 +279,7 @@ impl Curves {
         let points = self
             .snapshot
             .as_ref()
-            .map(|it| it.traffic.levels(select))
+            .map(|snapshot| snapshot.traffic.levels(select))
             .unwrap_or_default();
         points
             .iter()
@@ -292,7 +298,7 @@ impl Curves {
         let end_ms = self
             .snapshot
             .as_ref()
-            .map_or_else(|| WallTime::now().as_millis(), |it| it.at_ms);
+            .map_or_else(|| WallTime::now().as_millis(), |snapshot| snapshot.at_ms);
         let instants = ages_s
             .iter()
             .map(|age_s| end_ms.saturating_sub(age_s * 1000))
@@ -323,8 +329,8 @@ impl Spark {
         let top = highest(values).max(f64::MIN_POSITIVE);
         let points = |values: &[f64]| {
             let mut text = String::new();
-            for (at, value) in values.iter().enumerate() {
-                let x = at * 99 / (values.len() - 1).max(1);
+            for (index, value) in values.iter().enumerate() {
+                let x = index * 99 / (values.len() - 1).max(1);
                 let _infallible = write!(text, "{x},{:.0} ", 20.0 - 20.0 * value / top);
             }
             text
@@ -342,7 +348,7 @@ impl Spark {
 }
 
 impl TrafficRow {
-    /// Per second, or per minute if that reads better.
+    /// The call rate per second, or per minute if it is below 0.5 per second.
     pub fn rate(&self) -> String {
         match self.total.calls_per_s() {
             rate if rate > 0.0 && rate < 0.5 => format!("{:.1}/min", rate * 60.0),

@@ -1,6 +1,6 @@
-//! The pages of buckets, keys and values. This file has what they share: routes, URLs and the
-//! display of keys. A key is arbitrary bytes, so it is percent-encoded in a URL, and escaped on a
-//! page wherever it could mislead.
+//! The pages of buckets, keys and values. This file has their shared parts: routes, URLs and the
+//! display of keys. A key is arbitrary bytes, so it is percent-encoded in URLs, and its invisible
+//! or misleading characters are escaped on pages.
 
 use std::fmt::Write as _;
 
@@ -73,7 +73,7 @@ pub const NEW_KEY: &str = "/data/{bucket}/new";
 pub const KEY: &str = "/data/{bucket}/key";
 /// The bytes of one value.
 pub const RAW: &str = "/data/{bucket}/raw";
-/// Keeps one sibling of a key, and drops the others.
+/// Keeps one of a key's concurrent values (siblings), and drops the others.
 pub const KEEP: &str = "/data/{bucket}/keep";
 /// Deletes a key.
 pub const DELETE: &str = "/data/{bucket}/delete";
@@ -105,11 +105,11 @@ pub fn key_url(bucket: &str, segment: &str, key: &[u8]) -> String {
     format!("{}/{segment}?k={}", bucket_url(bucket), escape(key))
 }
 
-/// How often a key's page repeats the key's URL, apart from the links of its values.
+/// How many times a key's page contains the key's URL, not counting the links of the values.
 const URLS_PER_KEY: usize = 10;
 
 /// Returns the size budget that a key's page has left for its values and an editor.
-pub fn body_bytes(bucket: &str, key: &Key) -> usize {
+pub fn body_budget_bytes(bucket: &str, key: &Key) -> usize {
     PAGE_KEY_BYTES_MAX
         .saturating_sub(URLS_PER_KEY * key_url(bucket, "delete", key.as_bytes()).len())
 }
@@ -125,7 +125,8 @@ pub fn key_of(query: &Query) -> Result<Key, Problem> {
     Key::new(bytes).map_err(|error| NodeError::from(error).into())
 }
 
-/// The problem of an error. A failed condition gets `detail`, because the user has never sent one.
+/// Converts an error to a problem. A failed write condition gets the message `detail`, because the
+/// console added the condition and the user does not know about it.
 pub fn explain_conflict(error: NodeError, detail: &str) -> Problem {
     if !is_conflict(&error) {
         return error.into();
@@ -140,7 +141,7 @@ fn is_conflict(error: &NodeError) -> bool {
     matches!(error, NodeError::Refused(Refusal::ConditionFailed))
 }
 
-/// Parses a typed time to live. Returns `None` if the field is empty.
+/// Parses a time to live from a form field. Returns `None` if the field is empty.
 pub fn ttl_ms(text: &str) -> Result<Option<u64>, Problem> {
     if text.is_empty() {
         return Ok(None);
@@ -148,8 +149,8 @@ pub fn ttl_ms(text: &str) -> Result<Option<u64>, Problem> {
     query::ttl_ms("ttl", text).map(Some)
 }
 
-/// Formats a key for display. Invisible characters, those that affect the text around them, and
-/// invalid UTF-8 are escaped. Different keys never look the same.
+/// Formats a key for display. Invisible characters, characters that affect the surrounding text,
+/// and invalid UTF-8 are escaped, so that different keys never look the same.
 pub fn shown(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
@@ -206,8 +207,8 @@ pub fn push_visible(text: &mut String, character: char) {
     }
 }
 
-/// Whether this is an invisible character that affects others, such as a mark of direction, a
-/// joiner or a tag (Unicode category Cf).
+/// Whether this is an invisible character that affects other characters, such as a bidirectional
+/// mark, a joiner or a tag (Unicode category Cf).
 fn is_format_char(character: char) -> bool {
     matches!(character,
         '\u{ad}' | '\u{600}'..='\u{605}' | '\u{61c}' | '\u{6dd}' | '\u{70f}' | '\u{890}'..='\u{891}' | '\u{8e2}'
@@ -228,7 +229,7 @@ mod tests {
 
     #[test]
     fn invisible_characters_are_escaped_without_ambiguity() {
-        for (key, seen) in [
+        for (key, expected) in [
             (&b"EDDF"[..], "EDDF"),
             ("käse/中".as_bytes(), "käse/中"),
             (b"a\\x00", "a\\\\x00"),
@@ -242,22 +243,22 @@ mod tests {
             ("\u{a0}\u{2028}".as_bytes(), "\\u{a0}\\u{2028}"),
             ("שלום".as_bytes(), "שלום"),
         ] {
-            assert_eq!(shown(key), seen);
+            assert_eq!(shown(key), expected);
         }
         assert_eq!(shown_short(&[b'x'; 121]), format!("{}…", "x".repeat(120)));
         assert_eq!(shown_short("é".repeat(120).as_bytes()), "é".repeat(120));
     }
 
     #[test]
-    fn every_byte_survives_an_address() {
-        let all: Vec<u8> = (0..=u8::MAX).collect();
-        let address = escape(&all);
+    fn every_byte_round_trips_through_a_url() {
+        let all_bytes: Vec<u8> = (0..=u8::MAX).collect();
+        let encoded = escape(&all_bytes);
         assert!(
-            address
+            encoded
                 .bytes()
                 .all(|byte| byte.is_ascii_alphanumeric() || b"%-._~".contains(&byte))
         );
-        assert_eq!(ringfort_http::path::decode(&address), Ok(all));
+        assert_eq!(ringfort_http::path::decode(&encoded), Ok(all_bytes));
         assert_eq!(key_url("a", "key", b"a b+c"), "/data/a/key?k=a%20b%2Bc");
         assert_eq!(
             (bucket_url("new").as_str(), bucket_url("news").as_str()),

@@ -12,7 +12,7 @@ use ringfort_http::problem::Problem;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 
-/// What a visitor may do with sinks or with sources.
+/// What the signed-in user may do with sinks or with sources.
 #[derive(Clone, Copy)]
 pub struct Rights {
     pub operate: bool,
@@ -30,14 +30,14 @@ impl Rights {
     }
 }
 
-/// The fields of a definition that its form has. A secret is none of them, so it never goes back to
-/// the browser.
-pub struct Names {
+/// The names of the definition's fields that its form contains. Secrets are not listed, so that
+/// they are never sent back to the browser.
+pub struct FieldNames {
     pub texts: &'static [&'static str],
     pub numbers: &'static [&'static str],
 }
 
-/// The text in the fields of a form.
+/// The text of each field of a form, by field name.
 #[derive(Default)]
 pub struct Fields(BTreeMap<&'static str, String>);
 
@@ -47,7 +47,7 @@ impl Fields {
     }
 }
 
-impl Names {
+impl FieldNames {
     fn fields(&self, text: impl Fn(&str) -> String) -> Fields {
         Fields(
             self.texts
@@ -58,7 +58,8 @@ impl Names {
         )
     }
 
-    pub fn stored(&self, document: &impl Serialize) -> Fields {
+    /// Returns the form's texts for a stored definition.
+    pub fn fields_from_stored(&self, document: &impl Serialize) -> Fields {
         let json = serde_json::to_value(document).unwrap_or_default();
         self.fields(|field| match json.get(field) {
             None | Some(Value::Null) => String::new(),
@@ -68,13 +69,18 @@ impl Names {
     }
 
     /// Parses a form as a definition. Empty fields are left out.
-    pub fn document<T: DeserializeOwned>(&self, form: &Form) -> Result<T, Problem> {
-        self.edited(form, &Fields::default())
+    pub fn parse_form<T: DeserializeOwned>(&self, form: &Form) -> Result<T, Problem> {
+        self.parse_edited_form(form, &Fields::default())
     }
 
-    /// Like [`Self::document`], but an untouched field keeps its stored text. The name of a sheet
-    /// or a column may end in a space, or contain a line end, which an input drops.
-    pub fn edited<T: DeserializeOwned>(&self, form: &Form, stored: &Fields) -> Result<T, Problem> {
+    /// Like [`Self::parse_form`], but an unchanged field keeps its stored text exactly. That matters
+    /// for the name of a sheet or a column, which may end in a space or contain a line break that a
+    /// browser's input drops.
+    pub fn parse_edited_form<T: DeserializeOwned>(
+        &self,
+        form: &Form,
+        stored: &Fields,
+    ) -> Result<T, Problem> {
         let fields = self.fields(|field| {
             let is_untouched = form.text(field) == stored.get(field).replace(['\r', '\n'], "");
             if is_untouched {
@@ -86,11 +92,11 @@ impl Names {
         });
 
         let mut json = Map::new();
-        let is_given = |field: &&&str| !fields.get(field).is_empty();
+        let is_filled_in = |field: &&&str| !fields.get(field).is_empty();
         json.extend(
             self.texts
                 .iter()
-                .filter(is_given)
+                .filter(is_filled_in)
                 .map(|field| ((*field).to_owned(), fields.get(field).into())),
         );
         for field in self.numbers {

@@ -7,13 +7,13 @@ use askama::filters::HtmlSafe;
 use axum::extract::State;
 use axum::http::Uri;
 
-use crate::page::{self, Answer, Page, Section, Visit};
+use crate::page::{self, HandlerResult, Page, RequestContext, Section};
 use crate::{data, show};
 use ringfort_apps::devices::DeviceState;
 use ringfort_apps::devices::{DeviceList, DeviceQuery, DeviceRow, Filter};
 use ringfort_base::units;
 use ringfort_features::fleets::last_seen::DeviceCounts;
-use ringfort_features::fleets::last_seen::table::ACTIVE_S;
+use ringfort_features::fleets::last_seen::table::ACTIVE_WINDOW_S;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
@@ -29,7 +29,7 @@ struct DevicesPage {
     query: DeviceQuery,
     fleets: Vec<String>,
     list: DeviceList,
-    done: &'static str,
+    success_message: &'static str,
 }
 
 #[derive(Template)]
@@ -45,13 +45,13 @@ pub fn table<'a>(page: &'a Page, list: &'a DeviceList) -> DeviceTable<'a> {
     DeviceTable { page, list }
 }
 
-pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn list(State(node): State<Node>, visit: RequestContext, uri: Uri) -> HandlerResult {
     let parameters = Query::parse(
         &uri,
         &["fleet", "search", "only", "within", "after", "done"],
     )?;
     let query = ringfort_http::devices::parse(&parameters, ROWS_PER_PAGE)?;
-    let done = page::done_of(
+    let success_message = page::success_message_of(
         &parameters,
         &[(
             "removed",
@@ -73,11 +73,12 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         query,
         fleets,
         list,
-        done,
+        success_message,
     })
 }
 
-/// Formats one of the counts. An estimate keeps only two significant digits.
+/// Formats `number`, which is one of the figures in `counts`. If the counts are estimates, it is
+/// rounded to two significant digits.
 pub fn count(counts: &DeviceCounts, number: u64) -> String {
     if counts.is_exact {
         return units::count(number);
@@ -86,7 +87,7 @@ pub fn count(counts: &DeviceCounts, number: u64) -> String {
     format!("≈ {}", units::count((number + unit / 2) / unit * unit))
 }
 
-/// The style and the label of a device's state.
+/// The CSS class and the label of a device's state.
 pub fn state(device: &DeviceRow) -> (&'static str, &'static str) {
     match device.state {
         DeviceState::Online => ("ok", "Online"),
@@ -127,13 +128,14 @@ impl DevicesPage {
     }
 
     fn active_s(&self) -> u32 {
-        self.query.active_s.unwrap_or(ACTIVE_S)
+        self.query.active_s.unwrap_or(ACTIVE_WINDOW_S)
     }
 
-    /// The choices for how long a device counts as active, including a custom one from the URL.
+    /// The choices, in seconds, for how long a device counts as active. They include a custom
+    /// period from the URL.
     fn periods_s(&self) -> BTreeSet<u32> {
         BTreeSet::from([
-            ACTIVE_S,
+            ACTIVE_WINDOW_S,
             2 * 3600,
             2 * 24 * 3600,
             30 * 24 * 3600,
@@ -141,13 +143,13 @@ impl DevicesPage {
         ])
     }
 
-    /// The label and URL of each filter, and whether it is the chosen one.
+    /// The label and URL of each filter, and whether that filter is selected.
     fn filters(&self) -> Vec<(&'static str, String, bool)> {
         let labels = ["All", "Active", "Quiet", "Alarm", "Refused", "Blocked"];
         labels
             .into_iter()
             .zip(Filter::ALL)
-            .map(|(label, it)| (label, self.url(it, ""), it == self.query.filter))
+            .map(|(label, filter)| (label, self.url(filter, ""), filter == self.query.filter))
             .collect()
     }
 

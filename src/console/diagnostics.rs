@@ -1,4 +1,5 @@
-//! Pages about the internals of machines: their convergence, their runtime and the timeline.
+//! Pages about the internals of machines: whether their copies of the data agree, their runtime,
+//! and the timeline of events.
 
 pub mod convergence;
 pub mod last;

@@ -1,4 +1,4 @@
-//! Renders a page of the console on behalf of another request, with that visitor's rights. A
+//! Renders a console page from within another request, with the rights of that request's caller. A
 //! refused form and a live update thus show exactly what a reload would.
 
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use axum::response::Response;
 use tower_service::Service;
 
 use crate::data::imports::Imports;
-use crate::page::{Refused, Snapshot, Visit};
+use crate::page::{Refused, RequestContext, Snapshot};
 use crate::settings::backups;
 use crate::{data, login, logs, page};
 use ringfort_http::peer::Peer;
@@ -24,8 +24,9 @@ use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 
-/// A `GET` of these routes signs in or holds a stream open.
-const NOT_RENDERED: [&str; 5] = [
+/// Routes that must not be rendered for another request, because a `GET` signs the user in or holds
+/// a stream open.
+const NON_PAGE_ROUTES: [&str; 5] = [
     page::LIVE_PATH,
     "/data/{bucket}/changes",
     login::LINK,
@@ -43,15 +44,16 @@ const DOWNLOADS: [&str; 7] = [
     "/settings/about/notices",
 ];
 
-/// The console's handlers, without the gate and the middleware.
+/// Calls the console's handlers directly, bypassing the access middleware and the console's own
+/// middleware.
 pub struct Dispatcher {
     router: Router,
     imports: Arc<Imports>,
 }
 
-/// What handlers read of a request, apart from its URL.
+/// The parts of the original request that are passed on to the handler of the rendered page.
 pub struct Visitor {
-    pub visit: Visit,
+    pub context: RequestContext,
     uri: Uri,
     headers: HeaderMap,
     peer: Option<Peer>,
@@ -60,7 +62,7 @@ pub struct Visitor {
 impl Visitor {
     pub fn of(parts: &Parts) -> Self {
         Self {
-            visit: Visit::of(&parts.uri, &parts.headers, &parts.extensions),
+            context: RequestContext::of(&parts.uri, &parts.headers, &parts.extensions),
             uri: parts.uri.clone(),
             headers: parts.headers.clone(),
             peer: parts.extensions.get().copied(),
@@ -71,12 +73,12 @@ impl Visitor {
 impl Dispatcher {
     pub fn new(node: &Node, imports: Arc<Imports>) -> Self {
         Self {
-            router: route::router_of(crate::route_set().rows).with_state(node.clone()),
+            router: route::router_of(crate::route_set().routes).with_state(node.clone()),
             imports,
         }
     }
 
-    /// The page at `url` as it is now.
+    /// Renders the page at `url` in its current state.
     pub async fn render(&self, visitor: &Visitor, url: &str) -> Result<String, Problem> {
         self.call(visitor, url, Extensions::new()).await
     }
@@ -94,12 +96,16 @@ impl Dispatcher {
         url: &str,
         mut extensions: Extensions,
     ) -> Result<String, Problem> {
-        let caller = &visitor.visit.caller;
-        check_access(caller, page_route(url).ok_or_else(no_page)?)?;
+        let caller = &visitor.context.caller;
+        check_access(caller, page_route(url).ok_or_else(not_a_page_error)?)?;
 
-        // HTTP/2 has the host in the URI.
+        // Keep the original URI's authority, because HTTP/2 sends the host there and not in a
+        // header.
         let mut uri = visitor.uri.clone().into_parts();
-        uri.path_and_query = Some(url.parse::<PathAndQuery>().map_err(|_invalid| no_page())?);
+        uri.path_and_query = Some(
+            url.parse::<PathAndQuery>()
+                .map_err(|_invalid| not_a_page_error())?,
+        );
         extensions.insert(caller.clone());
         extensions.insert(Arc::clone(&self.imports));
         if let Some(peer) = visitor.peer {
@@ -107,7 +113,7 @@ impl Dispatcher {
         }
 
         let mut request = Request::new(Body::empty());
-        *request.uri_mut() = Uri::from_parts(uri).map_err(|_invalid| no_page())?;
+        *request.uri_mut() = Uri::from_parts(uri).map_err(|_invalid| not_a_page_error())?;
         *request.headers_mut() = visitor.headers.clone();
         *request.extensions_mut() = extensions;
 
@@ -115,49 +121,50 @@ impl Dispatcher {
         match response.extensions_mut().remove() {
             Some(Refused(problem)) => Err(problem),
             None if is_html(&response) => read_html(response.into_body()).await,
-            None => Err(no_page()),
+            None => Err(not_a_page_error()),
         }
     }
 }
 
-/// The route of a URL. A fixed segment wins over a parameter, as in the router.
+/// Finds the route that matches a URL. A literal segment wins over a parameter, as in the router.
 pub fn route_of(method: &str, url: &str) -> Option<&'static Route> {
     let path = url.split(['?', '#']).next().unwrap_or_default();
     let matches = |pattern: &str| {
         let mut segments = pattern.split('/').zip(path.split('/'));
         pattern.split('/').count() == path.split('/').count()
-            && segments.all(|(expected, given)| expected == given || expected.starts_with('{'))
+            && segments.all(|(expected, actual)| expected == actual || expected.starts_with('{'))
     };
 
     let routes = crate::route_set()
-        .rows
+        .routes
         .iter()
         .filter(|route| matches(route.path));
-    let best = routes
+    let best_match = routes
         .clone()
         .min_by_key(|route| route.path.matches('{').count())?;
     routes
         .into_iter()
-        .find(|route| route.path == best.path && route.method == method)
+        .find(|route| route.path == best_match.path && route.method == method)
 }
 
-/// The route of a URL, if that may be rendered on behalf of another request.
+/// Finds a URL's route, if its page may be rendered from within another request.
 pub fn page_route(url: &str) -> Option<&'static Route> {
     route_of("GET", url)
-        .filter(|route| !NOT_RENDERED.contains(&route.path) && !DOWNLOADS.contains(&route.path))
+        .filter(|route| !NON_PAGE_ROUTES.contains(&route.path) && !DOWNLOADS.contains(&route.path))
 }
 
 pub fn is_download(url: &str) -> bool {
     route_of("GET", url).is_some_and(|route| DOWNLOADS.contains(&route.path))
 }
 
-/// The gate's check of rights.
+/// Checks the caller's rights for a route, as the access middleware does.
 pub fn check_access(caller: &Caller, route: &Route) -> Result<(), Problem> {
     if route.need == Need::Nothing {
         return Ok(());
     }
     caller.check(route.need)?;
-    // No route of the console opens to a part of the data, so the URL does not matter.
+    // No console route admits a caller who is limited to a part of the data, so the URI is
+    // irrelevant to this check.
     reach::check(caller, route.need, route.touches, &Uri::default())
 }
 
@@ -168,16 +175,16 @@ pub fn is_html(response: &Response) -> bool {
         .is_some_and(|value| value.as_bytes().starts_with(b"text/html"))
 }
 
-/// Takes a rendered page out of its response.
+/// Reads a response body as HTML text.
 pub async fn read_html(body: Body) -> Result<String, Problem> {
-    let internal =
+    let internal_error =
         |error: String| Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "internal", error);
     let bytes = axum::body::to_bytes(body, usize::MAX)
         .await
-        .map_err(|error| internal(error.to_string()))?;
-    String::from_utf8(bytes.into()).map_err(|error| internal(error.to_string()))
+        .map_err(|error| internal_error(error.to_string()))?;
+    String::from_utf8(bytes.into()).map_err(|error| internal_error(error.to_string()))
 }
 
-fn no_page() -> Problem {
+fn not_a_page_error() -> Problem {
     Problem::bad_parameter("this is no page of the console")
 }

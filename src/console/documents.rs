@@ -1,5 +1,6 @@
-//! `/documents` and `/routes`: the past, current and staged versions of a document in the order of
-//! their times, with a diff and an editor.
+//! `/documents` and `/routes`: the past, current and staged (scheduled) versions of a document, in
+//! the order in which they take effect, with a diff and an editor. The routing table is a document
+//! too.
 
 use askama::Template;
 use axum::extract::State;
@@ -8,12 +9,12 @@ use axum::response::Response;
 
 use crate::documents::rules::{RuleForm, Rules};
 use crate::form::{Form, stale};
-use crate::page::{Answer, Page, Section, Visit};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::{form, page, show};
 use ringfort_base::sort;
 use ringfort_features::documents::view::VersionState;
 use ringfort_features::documents::view::{DocumentView, VersionView};
-use ringfort_features::documents::{VersionOptions, content, need_to_change};
+use ringfort_features::documents::{VersionOptions, content, permission_to_change};
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
@@ -33,11 +34,11 @@ pub const LIST: &str = "/documents";
 pub const ONE: &str = "/documents/{name}";
 pub const ROUTES: &str = "/routes";
 
-/// The largest form. Percent-encoding turns a byte into up to three.
+/// The size limit of the form. Percent-encoding turns one byte into up to three.
 pub const FORM_BYTES_MAX: usize = 3 * routes::SENT_BYTES_MAX;
-const VERSIONS_SHOWN: usize = 12;
-const DIFF_LINES_SHOWN: usize = 400;
-const FIRST_TABLE: &str =
+const VERSIONS_SHOWN_MAX: usize = 12;
+const DIFF_LINES_SHOWN_MAX: usize = 400;
+const EXAMPLE_ROUTING_TABLE: &str =
     "{\"rules\":[\n{\"path\":\"/stations/*\",\"to\":\"bucket:stations\"}\n]}\n";
 
 const SUCCESS_MESSAGES: &[(&str, &str)] = &[
@@ -59,8 +60,10 @@ struct Editor {
     name: String,
     text: String,
     content_type: String,
+    /// The time at which the version takes effect, or empty for at once.
     from: String,
-    /// Browsers send every line end as CR LF, so the form remembers which kind the text had.
+    /// Whether the stored text has CR LF line ends. The form carries this flag, because browsers
+    /// send every line end as CR LF.
     has_crlf: bool,
 }
 
@@ -77,23 +80,26 @@ struct DocumentListPage {
 struct DocumentPage {
     page: Page,
     url: String,
-    done: &'static str,
+    success_message: &'static str,
     is_routes: bool,
     may_change: bool,
     /// The listed versions, in the order in which they take effect.
-    line: Vec<VersionView>,
-    /// The highest older version that the list leaves out.
-    older: Option<u64>,
-    chosen: Option<VersionView>,
+    versions: Vec<VersionView>,
+    /// The newest version that is too old to be listed. The link to older versions leads there.
+    older_version: Option<u64>,
+    selected: Option<VersionView>,
     staged: Vec<VersionView>,
+    /// The version number that a save is conditional on, or 0 if the document has no current or
+    /// staged version.
     based_on: u64,
     /// The lines of the diff, each with its CSS class.
     diff: Vec<(&'static str, String)>,
-    is_diff_cut: bool,
+    is_diff_truncated: bool,
     is_text: bool,
     editor: Editor,
-    /// A path that the visitor tried, and where it leads.
-    trial: (String, String),
+    /// The path that the user entered into the path tester, and a description of where it is
+    /// routed.
+    path_test: (String, String),
     rules: Rules,
 }
 
@@ -132,17 +138,17 @@ impl Editor {
         }
     }
 
-    /// Takes the stored bytes of version `shown` if its text is untouched. A browser does not keep
-    /// mixed line ends.
+    /// Replaces the submitted text with the stored text of `shown_version` if the two differ only
+    /// in line ends. A browser does not preserve mixed line ends.
     async fn restore_line_ends(
         &mut self,
         node: &Node,
-        visit: &Visit,
-        shown: u64,
+        context: &RequestContext,
+        shown_version: u64,
     ) -> Result<(), NodeError> {
         let Some(content) = node
             .documents
-            .version(&visit.caller, &self.name, shown)
+            .version(&context.caller, &self.name, shown_version)
             .await?
             .content
         else {
@@ -162,32 +168,37 @@ impl Editor {
     async fn save(
         &self,
         node: &Node,
-        visit: &Visit,
-        terms: VersionOptions,
+        context: &RequestContext,
+        options: VersionOptions,
     ) -> Result<(u64, bool), Problem> {
         let content = content::check(&self.name, &self.content_type, self.text.as_bytes(), false);
-        let content = content.map_err(|error| Problem::from(error).in_field("text"))?;
+        let content = content.map_err(|error| Problem::from(error).with_field("text"))?;
 
         let saved = node
             .documents
-            .put(&visit.caller, &self.name, Some(content), terms)
+            .put(&context.caller, &self.name, Some(content), options)
             .await;
         saved
             .map_err(Problem::from)
             .map_err(|problem| match problem.status {
                 StatusCode::PRECONDITION_FAILED => {
                     let detail = format!("{}; save again to replace that change", problem.detail);
-                    Problem { detail, ..problem }.in_field("text")
+                    Problem { detail, ..problem }.with_field("text")
                 }
                 _ => problem,
             })
     }
 }
 
-fn terms(node: &Node, form: &Form, based_on: Option<u64>) -> Result<VersionOptions, Problem> {
+fn version_options(
+    node: &Node,
+    form: &Form,
+    based_on: Option<u64>,
+) -> Result<VersionOptions, Problem> {
     let from_ms = form.period("from")?.map(|from| from.first_ms);
 
-    // The leader checks this too, but its refusal names no field on other machines.
+    // The control group's leader checks this too, but its error loses the field name when it is
+    // forwarded to another machine.
     if from_ms.is_some_and(|from_ms| from_ms.saturating_add(LATE_MS_MAX) < node.cluster.time_ms()) {
         return Err(form::invalid(
             "from",
@@ -198,15 +209,15 @@ fn terms(node: &Node, form: &Form, based_on: Option<u64>) -> Result<VersionOptio
 }
 
 fn redirect_to_version(name: &str, (number, is_new): (u64, bool)) -> Response {
-    let done = if is_new { "saved" } else { "same" };
-    page::see_done(&format!("{}?v={number}", url_of(name)), done)
+    let success_key = if is_new { "saved" } else { "same" };
+    page::redirect_with_success(&format!("{}?v={number}", url_of(name)), success_key)
 }
 
-pub async fn list(State(node): State<Node>, visit: Visit) -> Answer {
+pub async fn list(State(node): State<Node>, context: RequestContext) -> HandlerResult {
     let mut documents = node.documents.views();
     documents.retain(|document| document.name != routes::NAME);
 
-    let page = Page::new(&node, &visit, Section::Data, "Documents");
+    let page = Page::new(&node, &context, Section::Data, "Documents");
     page::render(&DocumentListPage {
         page,
         documents,
@@ -214,14 +225,18 @@ pub async fn list(State(node): State<Node>, visit: Visit) -> Answer {
     })
 }
 
-pub async fn create(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
+pub async fn create(
+    State(node): State<Node>,
+    context: RequestContext,
+    form: Form,
+) -> HandlerResult {
     let name = form.text("name").trim();
     match Editor::of(&form, name)
-        .save(&node, &visit, terms(&node, &form, Some(0))?)
+        .save(&node, &context, version_options(&node, &form, Some(0))?)
         .await
     {
         Err(problem) if problem.status == StatusCode::PRECONDITION_FAILED => {
-            Err(form::name_is_taken("document", name).into())
+            Err(form::name_taken_error("document", name).into())
         }
         saved => Ok(redirect_to_version(name, saved?)),
     }
@@ -230,15 +245,15 @@ pub async fn create(State(node): State<Node>, visit: Visit, form: Form) -> Answe
 impl DocumentPage {
     async fn of(
         node: &Node,
-        visit: &Visit,
+        context: &RequestContext,
         name: &str,
-        chosen: Option<u64>,
+        selected: Option<u64>,
     ) -> Result<Self, NodeError> {
         let is_routes = name == routes::NAME;
         let mut document_page = Self {
             page: Page::new(
                 node,
-                visit,
+                context,
                 Section::Data,
                 if is_routes {
                     "Routes".to_owned()
@@ -247,19 +262,19 @@ impl DocumentPage {
                 },
             ),
             url: url_of(name),
-            done: "",
+            success_message: "",
             is_routes,
-            may_change: visit.caller.may(need_to_change(name)),
-            line: Vec::new(),
-            older: None,
-            chosen: None,
+            may_change: context.caller.may(permission_to_change(name)),
+            versions: Vec::new(),
+            older_version: None,
+            selected: None,
             staged: Vec::new(),
             based_on: 0,
             diff: Vec::new(),
-            is_diff_cut: false,
+            is_diff_truncated: false,
             is_text: true,
             editor: Editor::default(),
-            trial: Default::default(),
+            path_test: Default::default(),
             rules: Rules::default(),
         };
 
@@ -272,46 +287,49 @@ impl DocumentPage {
                 .all
                 .contains_key(name)
         {
-            FIRST_TABLE.clone_into(&mut document_page.editor.text);
+            EXAMPLE_ROUTING_TABLE.clone_into(&mut document_page.editor.text);
         } else {
-            document_page.read(node, visit, name, chosen).await?;
+            document_page
+                .load_versions(node, context, name, selected)
+                .await?;
         }
         Ok(document_page)
     }
 
-    /// Whether to show the form for one rule. It changes the table in force, so other versions do
-    /// not have it.
+    /// Whether to show the form that edits one rule. That form changes the current routing table,
+    /// so it is hidden on other versions.
     fn has_rule_form(&self) -> bool {
         self.may_change
             && self
-                .chosen
+                .selected
                 .as_ref()
-                .is_none_or(|chosen| chosen.state == VersionState::Current)
+                .is_none_or(|selected| selected.state == VersionState::Current)
     }
 
     /// The first staged version that saving the editor does not replace.
     fn other_staged(&self) -> Option<&VersionView> {
         self.staged
             .iter()
-            .find(|staged| self.chosen.as_ref() != Some(staged))
+            .find(|staged| self.selected.as_ref() != Some(staged))
     }
 
-    /// Saving a past or cancelled version puts its text in force, so the page calls that a restore.
+    /// Whether the selected version is past or cancelled. Saving it makes its text current again,
+    /// so the page offers to "restore" it.
     fn shows_old_version(&self) -> bool {
-        self.chosen.as_ref().is_some_and(|chosen| {
-            !matches!(chosen.state, VersionState::Current | VersionState::Staged)
+        self.selected.as_ref().is_some_and(|selected| {
+            !matches!(selected.state, VersionState::Current | VersionState::Staged)
         })
     }
 
-    async fn read(
+    async fn load_versions(
         &mut self,
         node: &Node,
-        visit: &Visit,
+        context: &RequestContext,
         name: &str,
-        chosen: Option<u64>,
+        selected: Option<u64>,
     ) -> Result<(), NodeError> {
         let documents = &node.documents;
-        let caller = &visit.caller;
+        let caller = &context.caller;
         let DocumentView {
             current, staged, ..
         } = documents.view(caller, name).await?;
@@ -319,42 +337,55 @@ impl DocumentPage {
         // Version numbers may have gaps, so the previous version must be looked up.
         let latest_before = async |before| {
             let page = documents.versions(caller, name, before, 1).await?;
-            Ok::<_, NodeError>(page.versions.first().map(|it| it.version))
+            Ok::<_, NodeError>(page.versions.first().map(|entry| entry.version))
         };
-        let shown = chosen.or(current.as_ref().or(staged.first()).map(|it| it.version));
-        let number = shown.or(latest_before(None).await?).unwrap_or_default();
+        let shown_version = selected.or(current
+            .as_ref()
+            .or(staged.first())
+            .map(|entry| entry.version));
+        let number = shown_version
+            .or(latest_before(None).await?)
+            .unwrap_or_default();
         let page = documents
             .versions(
                 caller,
                 name,
-                Some(number.saturating_add(VERSIONS_SHOWN as u64 / 2)),
-                VERSIONS_SHOWN,
+                Some(number.saturating_add(VERSIONS_SHOWN_MAX as u64 / 2)),
+                VERSIONS_SHOWN_MAX,
             )
             .await?;
-        self.older = if page.next.is_some() {
+        self.older_version = if page.next.is_some() {
             latest_before(page.next).await?
         } else {
             None
         };
 
-        self.line = page.versions;
-        self.line.extend(
+        self.versions = page.versions;
+        self.versions.extend(
             current
                 .iter()
-                .chain(staged.iter().take(VERSIONS_SHOWN))
+                .chain(staged.iter().take(VERSIONS_SHOWN_MAX))
                 .cloned(),
         );
-        sort::by_key(&mut self.line, |entry| {
+        sort::by_key(&mut self.versions, |entry| {
             (parse_time("from", &entry.from).unwrap_or(0), entry.version)
         });
-        self.line.dedup();
-        self.chosen = self.line.iter().find(|it| it.version == number).cloned();
+        self.versions.dedup();
+        self.selected = self
+            .versions
+            .iter()
+            .find(|entry| entry.version == number)
+            .cloned();
 
-        let latest_staged = staged.iter().map(|it| it.version).max();
-        // The higher of the staged and the current version changes with each save, so two editors
-        // do not overwrite each other.
+        let latest_staged = staged.iter().map(|entry| entry.version).max();
+        // Every save changes the highest staged or current version number, so that number detects
+        // concurrent edits.
         self.based_on = latest_staged
-            .max(current.filter(|it| !it.removes).map(|it| it.version))
+            .max(
+                current
+                    .filter(|entry| !entry.removes)
+                    .map(|entry| entry.version),
+            )
             .unwrap_or(0);
         self.staged = staged;
 
@@ -367,15 +398,16 @@ impl DocumentPage {
             if self.is_routes {
                 let table = Table::parse(text.as_bytes())
                     .map_err(|error| Reason::Invalid.because(error.to_string()))?;
-                self.rules.missing = documents.missing_buckets(&table);
+                self.rules.missing_buckets = documents.missing_buckets(&table);
                 self.rules.all = table.rules;
             }
 
-            // Without its time, saving a staged version would put it in force at once.
+            // Prefill the start time of a staged version. Otherwise saving it would make it take
+            // effect at once.
             let staged = self
-                .chosen
+                .selected
                 .as_ref()
-                .filter(|chosen| chosen.state == VersionState::Staged);
+                .filter(|selected| selected.state == VersionState::Staged);
             self.editor = Editor {
                 from: staged.map(|staged| staged.from.clone()).unwrap_or_default(),
                 has_crlf: text.contains("\r\n"),
@@ -390,7 +422,7 @@ impl DocumentPage {
         } else {
             String::new()
         };
-        let class = |line: &str| match line.chars().next() {
+        let css_class = |line: &str| match line.chars().next() {
             Some('+') => "added",
             Some('-') => "removed",
             Some('@') => "muted",
@@ -400,31 +432,31 @@ impl DocumentPage {
             .lines()
             .skip(2)
             .filter(|line| !line.starts_with('\\'))
-            .map(|line| (class(line), line.to_owned()));
-        self.diff = lines.by_ref().take(DIFF_LINES_SHOWN).collect();
-        self.is_diff_cut = lines.next().is_some();
+            .map(|line| (css_class(line), line.to_owned()));
+        self.diff = lines.by_ref().take(DIFF_LINES_SHOWN_MAX).collect();
+        self.is_diff_truncated = lines.next().is_some();
         Ok(())
     }
 }
 
 /// `GET /documents/{name}` and `GET /routes`.
-pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let query = Query::parse(&uri, &["v", "done", "path", "find", "rule"])?;
     let mut document_page =
-        DocumentPage::of(&node, &visit, &name_of(&uri)?, query.number("v")?).await?;
-    document_page.done = page::done_of(&query, SUCCESS_MESSAGES)?;
+        DocumentPage::of(&node, &context, &name_of(&uri)?, query.number("v")?).await?;
+    document_page.success_message = page::success_message_of(&query, SUCCESS_MESSAGES)?;
 
     if let Some(path) = query.text("path")?
         && document_page.is_routes
     {
-        document_page.trial = (path.to_owned(), describe_route(&node, path).await?);
+        document_page.path_test = (path.to_owned(), describe_route(&node, path).await?);
     }
     query
         .text_or_empty("find")?
         .trim()
-        .clone_into(&mut document_page.rules.find);
+        .clone_into(&mut document_page.rules.search_text);
     if let Some(path) = query.text("rule")? {
-        document_page.rules.choose(path)?;
+        document_page.rules.fill_form(path)?;
     }
     page::render(&document_page)
 }
@@ -433,7 +465,7 @@ async fn describe_route(node: &Node, path: &str) -> Result<String, NodeError> {
     let Some((version, table)) = node.documents.current_table().await? else {
         return Ok("No table is in force.".to_owned());
     };
-    let Some((number, rule)) = table.find(&routes::decoded(path)) else {
+    let Some((number, rule)) = table.find(&routes::percent_decode(path)) else {
         return Ok(format!(
             "No rule of version {version} fits. The device gets 404."
         ));
@@ -455,46 +487,59 @@ async fn describe_route(node: &Node, path: &str) -> Result<String, NodeError> {
     ))
 }
 
-/// The version on which a form's change is based. The version in force is a valid basis beside a
-/// staged one, but not if that was staged after the form was shown: it would override a change
-/// whose author has never seen it. The basis is then 0, which the control state refuses.
-fn basis(node: &Node, name: &str, seen: u64) -> u64 {
+/// Returns the `based_on` value for a change whose form showed `seen_version`. The control state
+/// accepts the current version as a base even if a staged version exists. But a version that was
+/// staged after the form was shown would later override this change without the user knowing of it.
+/// In that case, this returns 0, which the control state refuses.
+fn base_version(node: &Node, name: &str, seen_version: u64) -> u64 {
     let state = node.control.state();
     let now_ms = node.cluster.time_ms();
 
     let is_staged_since = state
         .sections
         .documents
-        .named(name)
-        .is_ok_and(|document| document.staged(now_ms).any(|version| version.number > seen));
-    if is_staged_since { 0 } else { seen }
+        .by_name(name)
+        .is_ok_and(|document| {
+            document
+                .staged(now_ms)
+                .any(|version| version.number > seen_version)
+        });
+    if is_staged_since { 0 } else { seen_version }
 }
 
 /// `POST /documents/{name}` and `POST /routes`.
-pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+pub async fn change(
+    State(node): State<Node>,
+    context: RequestContext,
+    uri: Uri,
+    form: Form,
+) -> HandlerResult {
     let name = name_of(&uri)?;
 
-    // A rule's form is bound to the state in which it was checked already.
+    // The stale-form check has already made a rule's edit conditional on the control state, so do
+    // not call `conditional` again.
     if name == routes::NAME && !form.text("rule").is_empty() {
-        return Box::pin(change_rule(&node, &visit, &form)).await;
+        return Box::pin(change_rule(&node, &context, &form)).await;
     }
 
-    let visit = visit.conditional(&node).await;
+    let context = context.conditional(&node).await;
     let based_on = form
         .text("based_on")
         .parse()
         .ok()
-        .map(|seen| basis(&node, &name, seen));
+        .map(|seen_version| base_version(&node, &name, seen_version));
 
     if let Ok(number) = form.text("cancel").parse() {
-        node.documents.cancel(&visit.caller, &name, number).await?;
-        return Ok(page::see_done(&url_of(&name), "cancelled"));
+        node.documents
+            .cancel(&context.caller, &name, number)
+            .await?;
+        return Ok(page::redirect_with_success(&url_of(&name), "cancelled"));
     }
 
     if form.text("remove") == "yes" {
         node.documents
             .put(
-                &visit.caller,
+                &context.caller,
                 &name,
                 None,
                 VersionOptions {
@@ -503,44 +548,49 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
                 },
             )
             .await?;
-        return Ok(page::see_done(&url_of(&name), "removed"));
+        return Ok(page::redirect_with_success(&url_of(&name), "removed"));
     }
 
     let mut editor = Editor::of(&form, &name);
-    let shown = form.number("shown")?;
-    if let Some(shown) = shown {
-        editor.restore_line_ends(&node, &visit, shown).await?;
+    let shown_version = form.number("shown")?;
+    if let Some(shown_version) = shown_version {
+        editor
+            .restore_line_ends(&node, &context, shown_version)
+            .await?;
     }
 
     let replaces = form.number::<u64>("replaces")?;
     let replaced = if form.has("keep") { None } else { replaces };
     if let Some(replaced) = replaced {
-        let staged = node.documents.view(&visit.caller, &name).await?.staged;
-        if staged.iter().all(|it| it.version != replaced) {
-            let others: Vec<_> = staged.iter().map(|it| it.version.to_string()).collect();
-            let others = if others.is_empty() {
+        let staged = node.documents.view(&context.caller, &name).await?.staged;
+        if staged.iter().all(|entry| entry.version != replaced) {
+            let staged_numbers: Vec<_> = staged
+                .iter()
+                .map(|entry| entry.version.to_string())
+                .collect();
+            let staged_numbers = if staged_numbers.is_empty() {
                 "none".to_owned()
             } else {
-                others.join(", ")
+                staged_numbers.join(", ")
             };
             let detail = format!(
                 "version {replaced} has been replaced, has been cancelled or has taken effect since you opened the form; \
-                 nothing was saved; saving again adds a version beside those that are staged now: {others}"
+                 nothing was saved; saving again adds a version beside those that are staged now: {staged_numbers}"
             );
-            return Err(stale::conflict(detail).in_field("text").into());
+            return Err(stale::conflict(detail).with_field("text").into());
         }
     }
 
-    // The new version comes first, so that a refusal of it changes nothing.
+    // Save the new version before cancelling the old one, so that a refused save changes nothing.
     let (number, is_new) = editor
-        .save(&node, &visit, terms(&node, &form, based_on)?)
+        .save(&node, &context, version_options(&node, &form, based_on)?)
         .await?;
     let Some(replaced) = replaced.filter(|replaced| *replaced != number) else {
         return Ok(redirect_to_version(&name, (number, is_new)));
     };
 
     node.documents
-        .cancel(&visit.caller, &name, replaced)
+        .cancel(&context.caller, &name, replaced)
         .await
         .map_err(|error| {
             let detail = format!(
@@ -552,11 +602,11 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
             }
         })?;
     let url = format!("{}?v={number}", url_of(&name));
-    Ok(page::see_done(&url, "replaced"))
+    Ok(page::redirect_with_success(&url, "replaced"))
 }
 
-/// Saves the table in force with one rule added, changed or removed.
-async fn change_rule(node: &Node, visit: &Visit, form: &Form) -> Answer {
+/// Saves the current routing table with one rule added, changed or removed.
+async fn change_rule(node: &Node, context: &RequestContext, form: &Form) -> HandlerResult {
     let rule = RuleForm::of(form);
     let current = node.documents.current_table().await?;
     let (version, table) = current
@@ -576,7 +626,7 @@ async fn change_rule(node: &Node, visit: &Visit, form: &Form) -> Answer {
     let saved = editor
         .save(
             node,
-            visit,
+            context,
             VersionOptions {
                 from_ms: None,
                 based_on: Some(version),

@@ -1,4 +1,4 @@
-//! The filters of the log and of the crash reports, as they were typed.
+//! The filters of the log page and the crash reports page, as the user entered them.
 
 use crate::show;
 use ringfort_base::id::NodeId;
@@ -6,7 +6,7 @@ use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_observe::logline::text;
 
-/// The name and the value of each filter, in the order in which a URL has them.
+/// The name and the value of each filter, in the order in which they appear in a URL.
 #[derive(Clone, Default)]
 pub struct FilterForm(Vec<(&'static str, String)>);
 
@@ -26,10 +26,10 @@ impl FilterForm {
         self
     }
 
-    /// Returns a filter for display. It is reduced to one line, because somebody else may have
-    /// crafted the URL.
+    /// Returns a filter's value for display. The value is reduced to one line, because an attacker
+    /// may have crafted the URL.
     pub fn get(&self, name: &str) -> String {
-        let filter = self.0.iter().find(|(known, _)| *known == name);
+        let filter = self.0.iter().find(|(filter_name, _)| *filter_name == name);
         filter.map_or_else(String::new, |(_, value)| text::one_line(value))
     }
 
@@ -38,6 +38,7 @@ impl FilterForm {
         self.0.iter().all(|(_, value)| value.is_empty())
     }
 
+    /// Whether any filter other than `text` is set.
     pub fn has_more_than_text(&self) -> bool {
         self.has_other_than(&["text"])
     }
@@ -47,8 +48,8 @@ impl FilterForm {
     }
 
     fn has_other_than(&self, names: &[&str]) -> bool {
-        let mut others = self.0.iter().filter(|(name, _)| !names.contains(name));
-        others.any(|(_, value)| !text::one_line(value).is_empty())
+        let mut other_filters = self.0.iter().filter(|(name, _)| !names.contains(name));
+        other_filters.any(|(_, value)| !text::one_line(value).is_empty())
     }
 
     pub fn with_period(&self, since: &str, until: &str) -> Self {
@@ -60,8 +61,12 @@ impl FilterForm {
     }
 
     fn with(mut self, name: &'static str, value: &str) -> Self {
-        match self.0.iter_mut().find(|(known, _)| *known == name) {
-            Some((_, old)) => value.clone_into(old),
+        match self
+            .0
+            .iter_mut()
+            .find(|(filter_name, _)| *filter_name == name)
+        {
+            Some((_, old_value)) => value.clone_into(old_value),
             None => self.0.push((name, value.to_owned())),
         }
         self
@@ -69,8 +74,9 @@ impl FilterForm {
 
     /// Returns the filters as a query string.
     pub fn query(&self) -> String {
-        let given = self.0.iter().filter(|(_, value)| !value.is_empty());
-        let pairs = given.map(|(name, value)| format!("{name}={}", show::escaped(value)));
+        let non_empty_filters = self.0.iter().filter(|(_, value)| !value.is_empty());
+        let pairs =
+            non_empty_filters.map(|(name, value)| format!("{name}={}", show::escaped(value)));
         pairs.collect::<Vec<_>>().join("&")
     }
 }

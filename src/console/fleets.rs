@@ -1,4 +1,5 @@
-//! `/fleets`: all fleets, and one fleet with its devices and its blocked ids.
+//! `/fleets`: all fleets, and one fleet with its devices and its blocked ids. A fleet is a group of
+//! devices that share token signing keys and access rules.
 
 use askama::Template;
 use axum::extract::State;
@@ -8,7 +9,7 @@ use crate::fleets::devices::{Devices, IdPattern, PresenceFilter};
 use crate::form;
 use crate::form::stale;
 use crate::form::{Form, is_same_text};
-use crate::page::{Answer, Page, Section, Visit};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::{data, page, show};
 use ringfort_apps::devices::{DeviceList, DeviceQuery};
 use ringfort_base::size;
@@ -30,8 +31,8 @@ pub const LIST: &str = "/fleets";
 pub const ONE: &str = "/fleets/{name}";
 pub const DEVICE: &str = "/fleets/{name}/device";
 pub const REMOVE: &str = "/fleets/{name}/remove";
-const DEVICES_SHOWN: usize = 10;
-const BLOCKED_SHOWN: usize = 100;
+const DEVICES_SHOWN_MAX: usize = 10;
+const BLOCKED_SHOWN_MAX: usize = 100;
 const SUCCESS_MESSAGES: &[(&str, &str)] = &[
     (
         "create",
@@ -47,49 +48,51 @@ const SUCCESS_MESSAGES: &[(&str, &str)] = &[
 #[template(path = "fleets/page.html")]
 struct FleetsPage {
     page: Page,
-    all: Vec<FleetView>,
+    fleets: Vec<FleetView>,
     /// The selected fleet, or `None` on the list of all fleets.
     fleet: Option<FleetView>,
     /// A page of the fleet's blocked ids, and whether more follow.
     blocked: (Vec<String>, bool),
-    choice: PresenceFilter,
-    /// The devices that presence knows, or `None` if the fleet does not use presence. An error
-    /// leaves the rest of the page usable.
-    devices: Option<Result<Devices, NodeError>>,
+    presence_filter: PresenceFilter,
+    /// The devices that have reported presence (online status), or `None` if the fleet does not use
+    /// presence. An error leaves the rest of the page usable.
+    presence_devices: Option<Result<Devices, NodeError>>,
     /// The first page of the fleet's devices.
-    contacts: Option<DeviceList>,
-    done: &'static str,
+    device_list: Option<DeviceList>,
+    success_message: &'static str,
 }
 
 impl FleetsPage {
     async fn of(
         node: &Node,
-        visit: &Visit,
+        context: &RequestContext,
         name: Option<&str>,
         after: &str,
     ) -> Result<Self, NodeError> {
         let title = name.map_or_else(|| "Fleets".to_owned(), |name| format!("Fleet {name}"));
-        let page = Page::new(node, visit, Section::Devices, title);
+        let page = Page::new(node, context, Section::Devices, title);
         let (fleet, blocked) = match name {
             Some(name) => (
                 Some(node.fleets.view(name).await?),
-                node.fleets.blocked(name, after, BLOCKED_SHOWN).await?,
+                node.fleets
+                    .list_blocked_ids(name, after, BLOCKED_SHOWN_MAX)
+                    .await?,
             ),
             None => Default::default(),
         };
         Ok(Self {
             page,
-            all: node.fleets.views(),
+            fleets: node.fleets.views(),
             fleet,
             blocked,
-            choice: PresenceFilter::default(),
-            devices: None,
-            contacts: None,
-            done: "",
+            presence_filter: PresenceFilter::default(),
+            presence_devices: None,
+            device_list: None,
+            success_message: "",
         })
     }
 
-    fn value(&self, field: &str) -> String {
+    fn field_value(&self, field: &str) -> String {
         match (&self.fleet, field) {
             (Some(fleet), "keys") => fleet.keys.concat(),
             (Some(fleet), "read") => fleet.read.join("\n"),
@@ -100,29 +103,29 @@ impl FleetsPage {
         }
     }
 
-    /// The definition that the form asks for. Untouched fields keep their stored values, because
-    /// the form rounds the volume and trims the patterns.
-    fn edited(&self, form: &Form) -> Result<Document, Problem> {
-        let mut document = document(form)?;
+    /// Builds the new fleet definition from the form. Untouched fields keep their stored values,
+    /// because the form shows the volume rounded and trims the patterns.
+    fn edited_definition(&self, form: &Form) -> Result<Document, Problem> {
+        let mut definition = parse_definition(form)?;
         let Some(fleet) = &self.fleet else {
-            return Ok(document);
+            return Ok(definition);
         };
-        let is_untouched = |field| is_same_text(form.text(field), &self.value(field));
+        let is_untouched = |field| is_same_text(form.text(field), &self.field_value(field));
 
         if is_untouched("volume") || stale::is_untouched(form, "volume") {
-            document.volume = None;
+            definition.volume = None;
         }
         if is_untouched("read") {
-            document.read.clone_from(&fleet.read);
+            definition.read.clone_from(&fleet.read);
         }
         if is_untouched("write") {
-            document.write.clone_from(&fleet.write);
+            definition.write.clone_from(&fleet.write);
         }
-        Ok(document)
+        Ok(definition)
     }
 }
 
-/// The page of the bucket or document that a pattern opens.
+/// Returns the URL of the bucket or document to which an access pattern grants access.
 fn pattern_url(pattern: &str) -> String {
     match pattern.strip_prefix(rights::DOCUMENT) {
         Some(document) => format!("/documents/{}", data::escape(document.as_bytes())),
@@ -134,7 +137,7 @@ fn pattern_url(pattern: &str) -> String {
     }
 }
 
-fn document(form: &Form) -> Result<Document, Problem> {
+fn parse_definition(form: &Form) -> Result<Document, Problem> {
     let lines = |field: &str| {
         form.text(field)
             .lines()
@@ -144,8 +147,8 @@ fn document(form: &Form) -> Result<Document, Problem> {
             .collect()
     };
     let rate = form.number("rate")?;
-    let volume = form.given("volume").map(size::parse_limit).transpose();
-    let volume = volume.map_err(|why| form::invalid("volume", format!("volume: {why}")))?;
+    let volume = form.non_empty("volume").map(size::parse_limit).transpose();
+    let volume = volume.map_err(|reason| form::invalid("volume", format!("volume: {reason}")))?;
     Ok(Document {
         keys: vec![form.text("keys").to_owned()],
         read: lines("read"),
@@ -155,19 +158,19 @@ fn document(form: &Form) -> Result<Document, Problem> {
     })
 }
 
-pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn list(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     page::render(&FleetsPage {
-        done: page::done(&uri, SUCCESS_MESSAGES)?,
-        ..FleetsPage::of(&node, &visit, None, "").await?
+        success_message: page::success_message(&uri, SUCCESS_MESSAGES)?,
+        ..FleetsPage::of(&node, &context, None, "").await?
     })
 }
 
-pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let name = FLEET_PARAM.extract(&uri)?;
     let query = Query::parse(&uri, &["after", "done", "prefix", "only", "from"])?;
     let fleet_page =
-        FleetsPage::of(&node, &visit, Some(&name), query.text_or_empty("after")?).await?;
-    let choice = PresenceFilter::of(&query)?;
+        FleetsPage::of(&node, &context, Some(&name), query.text_or_empty("after")?).await?;
+    let presence_filter = PresenceFilter::of(&query)?;
 
     let buckets = node.presence.bucket_names();
     let patterns = IdPattern::all_of(
@@ -181,70 +184,100 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let uses_presence = patterns
         .iter()
         .any(|pattern| buckets.contains(&pattern.bucket));
-    let devices = if uses_presence {
-        Some(Box::pin(Devices::of(&node, &name, &choice)).await)
+    let presence_devices = if uses_presence {
+        Some(Box::pin(Devices::of(&node, &name, &presence_filter)).await)
     } else {
         None
     };
 
-    let first = DeviceQuery {
+    let first_page_query = DeviceQuery {
         fleet: Some(name),
-        limit: DEVICES_SHOWN,
+        limit: DEVICES_SHOWN_MAX,
         ..DeviceQuery::default()
     };
-    let contacts = Some(Box::pin(node.devices.list(&first)).await?);
+    let device_list = Some(Box::pin(node.devices.list(&first_page_query)).await?);
     page::render(&FleetsPage {
-        done: page::done_of(&query, SUCCESS_MESSAGES)?,
-        choice,
-        devices,
-        contacts,
+        success_message: page::success_message_of(&query, SUCCESS_MESSAGES)?,
+        presence_filter,
+        presence_devices,
+        device_list,
         ..fleet_page
     })
 }
 
-pub async fn create(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
-    let visit = visit.conditional(&node).await;
+pub async fn create(
+    State(node): State<Node>,
+    context: RequestContext,
+    form: Form,
+) -> HandlerResult {
+    let context = context.conditional(&node).await;
     let name = form.text("name").trim();
     if node.fleets.view(name).await.is_ok() {
-        return Err(form::name_is_taken("fleet", name).into());
+        return Err(form::name_taken_error("fleet", name).into());
     }
 
     node.fleets
-        .put(&visit.caller, name, &document(&form)?)
+        .put(&context.caller, name, &parse_definition(&form)?)
         .await?;
-    Ok(page::see_done(&format!("{LIST}/{name}"), "create"))
+    Ok(page::redirect_with_success(
+        &format!("{LIST}/{name}"),
+        "create",
+    ))
 }
 
-pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+pub async fn change(
+    State(node): State<Node>,
+    context: RequestContext,
+    uri: Uri,
+    form: Form,
+) -> HandlerResult {
     let name = FLEET_PARAM.extract(&uri)?;
-    let edited = FleetsPage::of(&node, &visit, Some(&name), "")
+    let definition = FleetsPage::of(&node, &context, Some(&name), "")
         .await?
-        .edited(&form)?;
+        .edited_definition(&form)?;
 
-    node.fleets.put(&visit.caller, &name, &edited).await?;
-    Ok(page::see_done(&format!("{LIST}/{name}"), "change"))
+    node.fleets.put(&context.caller, &name, &definition).await?;
+    Ok(page::redirect_with_success(
+        &format!("{LIST}/{name}"),
+        "change",
+    ))
 }
 
-pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+pub async fn remove(
+    State(node): State<Node>,
+    context: RequestContext,
+    uri: Uri,
+    form: Form,
+) -> HandlerResult {
     let name = FLEET_PARAM.extract(&uri)?;
     form.confirm("confirm", "fleet", &name)?;
-    node.fleets.remove(&visit.caller, &name).await?;
-    Ok(page::see_done(LIST, "remove"))
+    node.fleets.remove(&context.caller, &name).await?;
+    Ok(page::redirect_with_success(LIST, "remove"))
 }
 
 /// `POST /fleets/{name}/device`: blocks or unblocks a device, or removes it from the list.
-pub async fn change_device(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+pub async fn change_device(
+    State(node): State<Node>,
+    context: RequestContext,
+    uri: Uri,
+    form: Form,
+) -> HandlerResult {
     let name = FLEET_PARAM.extract(&uri)?;
     let id = form.text("id");
     if form.text("do") == "remove" {
-        node.devices.forget(&visit.caller, &name, id).await?;
-        return Ok(page::see_done(crate::devices::PATH, "removed"));
+        node.devices
+            .remove_from_list(&context.caller, &name, id)
+            .await?;
+        return Ok(page::redirect_with_success(crate::devices::PATH, "removed"));
     }
 
-    let blocks = form.text("do") != "unblock";
+    let should_block = form.text("do") != "unblock";
     node.fleets
-        .set_blocked(&visit.caller, &name, vec![id.to_owned()], blocks)
+        .set_blocked(&context.caller, &name, vec![id.to_owned()], should_block)
         .await?;
-    let done = if blocks { "block" } else { "unblock" };
-    Ok(page::see_done(&devices::url(&name, id), done))
+    let success_key = if should_block { "block" } else { "unblock" };
+    Ok(page::redirect_with_success(
+        &devices::url(&name, id),
+        success_key,
+    ))
 }

@@ -29,8 +29,8 @@ pub(crate) mod stale;
 /// The media type of a form without files.
 const MEDIA_TYPE: &str = "application/x-www-form-urlencoded";
 
-/// The problem code that [`name_is_taken`] returns.
-pub(crate) const TAKEN: &str = "taken";
+/// The problem code that [`name_taken_error`] returns.
+pub(crate) const NAME_TAKEN_CODE: &str = "taken";
 
 /// The size limit of the rescue console's forms.
 const RESCUE_BYTES_MAX: usize = 8 * 1024;
@@ -41,7 +41,7 @@ const LARGE_FORMS: [(&str, usize); 9] = [
     (data::KEY, data::edit::FORM_BYTES_MAX),
     (data::NEW_KEY, data::edit::FORM_BYTES_MAX),
     (data::selection::PATH, data::selection::FORM_BYTES_MAX),
-    (data::queue::PUT, data::queue::FORM_BYTES_MAX),
+    (data::queue::PUT_JOB_PATH, data::queue::FORM_BYTES_MAX),
     (documents::LIST, documents::FORM_BYTES_MAX),
     (documents::ONE, documents::FORM_BYTES_MAX),
     (documents::ROUTES, documents::FORM_BYTES_MAX),
@@ -49,8 +49,8 @@ const LARGE_FORMS: [(&str, usize); 9] = [
     (app::objects::PAGE, ringfort_apps::objects::CALL_BYTES_MAX),
 ];
 
-/// Limits the number of fields, because each one costs memory beyond its bytes. The console's
-/// largest form edits an object with forty members, and has three fields for each.
+/// Limits the number of fields, because each field takes more memory than its encoded size. The
+/// console's largest form edits an object with forty members, and has three fields per member.
 const FIELDS_MAX: usize = 160;
 
 /// The names and values of a form's fields, in the order of submission.
@@ -74,15 +74,15 @@ async fn read(node: &Node, parts: &mut Parts, body: Body) -> Result<Form, Proble
     let route = dispatch::route_of("POST", parts.uri.path());
     let is_public = route.is_none_or(|route| route.need == Need::Nothing);
 
-    if !is_public && Upload::is_announced(&parts.headers) {
-        let takes_file = route.is_some_and(|route| route.takes_file);
+    if !is_public && Upload::is_multipart(&parts.headers) {
+        let takes_file = route.is_some_and(|route| route.has_file_body);
         let stall_timeout = if takes_file {
             UPLOAD_STALL_TIMEOUT
         } else {
             IMPORT_STALL_TIMEOUT
         };
         let mut upload = Upload::begin(&parts.headers, body::stream(body, stall_timeout))?;
-        let fields = upload.fields().await?;
+        let fields = upload.read_fields().await?;
         upload.store_in(parts);
         return Ok(fields);
     }
@@ -93,7 +93,7 @@ async fn read(node: &Node, parts: &mut Parts, body: Body) -> Result<Form, Proble
         .find(|(path, _)| route.is_some_and(|route| route.path == *path));
     let bytes_max = large_form.map_or(BYTES_MAX, |(_, bytes_max)| *bytes_max);
 
-    let buffered = body::whole(node, &parts.headers, body, bytes_max).await?;
+    let buffered = body::read_all(node, &parts.headers, body, bytes_max).await?;
     Form::from_bytes(&buffered.bytes)
 }
 
@@ -113,10 +113,11 @@ impl FromIterator<(String, String)> for Form {
 }
 
 impl Form {
-    /// Reads a form of the rescue console, where no node accounts for the memory.
+    /// Reads a form for the rescue console. The size limit is small, because no node is running to
+    /// track the memory use.
     pub async fn read_small(headers: &HeaderMap, body: Body) -> Result<Self, Problem> {
         check_media_type(headers)?;
-        let bytes = body::small(body, RESCUE_BYTES_MAX).await?;
+        let bytes = body::read_small(body, RESCUE_BYTES_MAX).await?;
         Self::from_bytes(&bytes)
     }
 
@@ -150,7 +151,7 @@ impl Form {
     }
 
     /// Returns the trimmed value of a field, or `None` if it is empty or missing.
-    pub fn given(&self, name: &str) -> Option<&str> {
+    pub fn non_empty(&self, name: &str) -> Option<&str> {
         Some(self.text(name).trim()).filter(|text| !text.is_empty())
     }
 
@@ -165,7 +166,7 @@ impl Form {
     /// Parses a field as a whole number. Returns `None` if the field is empty.
     pub fn number<T: std::str::FromStr>(&self, name: &str) -> Result<Option<T>, Problem> {
         let invalid = |_| invalid(name, format!("{name}: must be a whole number"));
-        self.given(name)
+        self.non_empty(name)
             .map(str::parse)
             .transpose()
             .map_err(invalid)
@@ -174,7 +175,7 @@ impl Form {
     /// Parses the value of a `parts::time_field`. Returns `None` if the field is empty. A time
     /// without an offset is in UTC, as the field's hint states.
     pub fn period(&self, name: &str) -> Result<Option<Period>, Problem> {
-        let Some(text) = self.given(name) else {
+        let Some(text) = self.non_empty(name) else {
             return Ok(None);
         };
 
@@ -189,16 +190,17 @@ impl Form {
 
     /// Fails unless the user has typed `name` into the field. Destructive actions require this,
     /// because a single click can be an accident.
-    pub fn confirm(&self, field: &str, what: &str, name: &str) -> Result<(), Problem> {
+    pub fn confirm(&self, field: &str, resource_kind: &str, name: &str) -> Result<(), Problem> {
         if self.text(field).trim() == name {
             return Ok(());
         }
 
-        let detail = format!("type the {what}'s name, `{name}`, to confirm; nothing was changed");
-        Err(Problem::unprocessable("not_confirmed", detail).in_field(field))
+        let detail =
+            format!("type the {resource_kind}'s name, `{name}`, to confirm; nothing was changed");
+        Err(Problem::unprocessable("not_confirmed", detail).with_field(field))
     }
 
-    /// All values of a repeated field, such as check boxes.
+    /// Returns all values of a repeated field, such as a group of check boxes.
     pub fn all<'f>(&'f self, name: &'f str) -> impl Iterator<Item = &'f str> {
         self.0
             .iter()
@@ -209,18 +211,20 @@ impl Form {
 
 /// Builds the error for an invalid value in `field`.
 pub fn invalid(field: &str, reason: impl std::fmt::Display) -> Problem {
-    Problem::unprocessable("out_of_range", format!("{reason}; nothing was changed")).in_field(field)
+    Problem::unprocessable("out_of_range", format!("{reason}; nothing was changed"))
+        .with_field(field)
 }
 
 /// Builds the error for a form that would create something under a name that is already in use.
-pub fn name_is_taken(what: &str, name: &str) -> Problem {
-    let detail = format!("there is a {what} `{name}` already; nothing was changed");
-    Problem::new(StatusCode::CONFLICT, TAKEN, detail).in_field("name")
+pub fn name_taken_error(resource_kind: &str, name: &str) -> Problem {
+    let detail = format!("there is a {resource_kind} `{name}` already; nothing was changed");
+    Problem::new(StatusCode::CONFLICT, NAME_TAKEN_CODE, detail).with_field("name")
 }
 
-/// Whether a text area came back as it was shown. A browser sends each kind of line end as CR LF.
-pub fn is_same_text(sent: &str, shown: &str) -> bool {
-    normalize_newlines(sent) == normalize_newlines(shown)
+/// Whether the user left a text area unchanged. Line ends are ignored, because a browser sends them
+/// all as CR LF.
+pub fn is_same_text(submitted: &str, shown: &str) -> bool {
+    normalize_newlines(submitted) == normalize_newlines(shown)
 }
 
 fn normalize_newlines(text: &str) -> String {
@@ -274,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_form_of_thousands_of_fields_is_refused_before_they_are_kept() {
+    fn a_form_with_too_many_fields_is_refused() {
         assert!(Form::parse(&"a&".repeat(60)).is_ok());
         assert!(Form::parse(&"a&".repeat(1_000_000)).is_err());
     }

@@ -12,8 +12,8 @@ use quick_xml::events::{BytesStart, Event};
 use ringfort_base::sort;
 use ringfort_http::problem::Problem;
 
-/// The elements that make up links and forms. All others count as text.
-const TRACKED: [&str; 11] = [
+/// The elements that make up links and forms. All other elements are treated as plain text.
+const TRACKED_TAGS: [&str; 11] = [
     "a", "button", "details", "div", "fieldset", "form", "input", "main", "option", "select",
     "textarea",
 ];
@@ -26,8 +26,8 @@ pub struct Document<'h> {
     html: &'h str,
     /// The tracked elements, in the order of their start tags.
     elements: Vec<Element>,
-    /// Byte ranges of `html` with their replacements. An [`Element`] records changes to its start
-    /// tag itself.
+    /// Byte ranges of `html` with their replacements. Changes to start tags are not listed here,
+    /// because each [`Element`] tracks its own.
     edits: Vec<(Range<usize>, String)>,
 }
 
@@ -74,7 +74,7 @@ impl<'h> Document<'h> {
         std::iter::successors(self[element_id].parent, |id| self[*id].parent).collect()
     }
 
-    /// The content of an element that holds only text.
+    /// Returns the unescaped content of an element that holds only text.
     pub fn text(&self, element_id: ElementId) -> Cow<'h, str> {
         unescape(
             self.html
@@ -98,19 +98,20 @@ impl<'h> Document<'h> {
     }
 
     pub fn render(mut self) -> String {
-        let changed = self.elements.iter().filter(|element| element.is_changed);
-        self.edits
-            .extend(changed.map(|element| (element.start_tag.clone(), element.render_start_tag())));
+        let changed_elements = self.elements.iter().filter(|element| element.is_changed);
+        self.edits.extend(
+            changed_elements.map(|element| (element.start_tag.clone(), element.render_start_tag())),
+        );
         sort::by_key(&mut self.edits, |(range, _)| (range.start, range.end));
 
         let mut output = String::with_capacity(self.html.len());
-        let mut copied = 0;
+        let mut copied_up_to = 0;
         for (range, replacement) in &self.edits {
-            output.push_str(self.html.get(copied..range.start).unwrap_or_default());
+            output.push_str(self.html.get(copied_up_to..range.start).unwrap_or_default());
             output.push_str(replacement);
-            copied = range.end;
+            copied_up_to = range.end;
         }
-        output + self.html.get(copied..).unwrap_or_default()
+        output + self.html.get(copied_up_to..).unwrap_or_default()
     }
 
     fn ids(&self) -> impl Iterator<Item = ElementId> + use<> {
@@ -154,7 +155,7 @@ impl Element {
     pub fn set(&mut self, name: &str, value: &str) {
         self.is_changed = true;
         match self.attributes.iter_mut().find(|(key, _)| key == name) {
-            Some((_, old)) => *old = escape_attribute(value),
+            Some((_, old_value)) => *old_value = escape_attribute(value),
             None => self
                 .attributes
                 .push((name.to_owned(), escape_attribute(value))),
@@ -214,8 +215,9 @@ fn escape_attribute(text: &str) -> String {
         .collect()
 }
 
-/// Resolves character references, or returns `html` unchanged if XML does not know one of them.
-/// Only a template's literal text has such references, and nothing compares that text.
+/// Resolves character references. Returns `html` unchanged if it has a reference that XML does not
+/// define, such as `&nbsp;`. Those occur only in a template's literal text, which is never
+/// compared.
 fn unescape(html: &str) -> Cow<'_, str> {
     quick_xml::escape::unescape(html).unwrap_or(Cow::Borrowed(html))
 }
@@ -231,18 +233,18 @@ fn parse_elements(html: &str) -> Result<Vec<Element>, quick_xml::Error> {
         |reader: &Reader<_>| usize::try_from(reader.buffer_position()).unwrap_or(html.len());
 
     let mut elements: Vec<Element> = Vec::new();
-    let mut open = Vec::new();
+    let mut open_elements = Vec::new();
     loop {
         let start = position(&reader);
         let event = reader.read_event()?;
 
         if let Event::Start(tag) = &event
-            && let Some(name) = TRACKED.into_iter().find(|name| *name == tag.name().0)
+            && let Some(name) = TRACKED_TAGS.into_iter().find(|name| *name == tag.name().0)
         {
             let end = position(&reader);
-            let parent = open.last().copied();
+            let parent = open_elements.last().copied();
             if name != "input" {
-                open.push(ElementId(elements.len()));
+                open_elements.push(ElementId(elements.len()));
             }
 
             let attributes = parse_attributes(tag)?;
@@ -255,8 +257,8 @@ fn parse_elements(html: &str) -> Result<Vec<Element>, quick_xml::Error> {
                 is_changed: false,
             });
         } else if let Event::End(tag) = &event
-            && TRACKED.contains(&tag.name().0)
-            && let Some(element) = open.pop().and_then(|id| elements.get_mut(id.0))
+            && TRACKED_TAGS.contains(&tag.name().0)
+            && let Some(element) = open_elements.pop().and_then(|id| elements.get_mut(id.0))
         {
             element.content_end = start;
         } else if event == Event::Eof {
@@ -279,7 +281,7 @@ mod tests {
     use super::Document;
 
     #[test]
-    fn only_what_is_edited_changes() {
+    fn rendering_changes_only_the_edited_parts() {
         let html = "<!doctype html><p>a &nbsp;& b<br><form  id=\"f\"><div><input name=\"a\" required value=\"&#34;\"></div>\
                     <textarea>\n&#60;x</textarea></form><a href=\"/\">z</a>";
         assert_eq!(Document::parse(html).unwrap().render(), html);

@@ -1,6 +1,6 @@
-//! The web console renders its pages on the server, and a small script keeps them live. A handler
-//! parses the request, calls `Node` and renders the result. It holds no business logic. Each page
-//! has one handler file and one template.
+//! The web console renders its pages on the server, and a small script keeps them up to date. A
+//! handler parses the request, calls `Node` and renders the result. Handlers hold no business
+//! logic. Each page has one handler file and one template.
 
 use std::sync::{Arc, OnceLock};
 
@@ -61,16 +61,16 @@ pub mod upload;
 
 /// The console's routes and middleware, for the HTTP server.
 pub fn route_set() -> RouteSet {
-    static ROWS: OnceLock<Vec<Route>> = OnceLock::new();
+    static ROUTES: OnceLock<Vec<Route>> = OnceLock::new();
     RouteSet {
-        rows: ROWS.get_or_init(routes::all),
-        layers,
+        routes: ROUTES.get_or_init(routes::all),
+        layers: add_middleware,
         refuse: page::rejection_response,
-        under: "/",
+        path_prefix: "/",
     }
 }
 
-fn layers(node: &Node, router: Router<Node>) -> Router<Node> {
+fn add_middleware(node: &Node, router: Router<Node>) -> Router<Node> {
     let imports = Arc::<Imports>::default();
     let responder = Arc::new(Responder::new(node, Arc::clone(&imports)));
 

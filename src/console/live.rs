@@ -1,12 +1,12 @@
-//! `/live`: server-sent events that keep an open page up to date. At every beat of the node's
-//! sampler, the header is rendered again, and so is the page that `?page=` names. The stream ends
-//! when the node stops or the visitor loses a right.
+//! `/live`: server-sent events that keep an open page up to date. Each time the node samples its
+//! metrics (a *beat*), the header is rendered again, and so is the page that `?page=` names. The
+//! stream ends when the node stops or the user loses a right.
 //!
 //! | event | data |
 //! |---|---|
-//! | `frame`, `main` | the content of that part of the page, if it has changed |
-//! | `problem` | why the page cannot be rendered; empty once it can be again |
-//! | `beat` | the current time. It is sent last, so the events before it are current as of then |
+//! | `frame`, `main` | the content of the page's header or `<main>` element, if it has changed |
+//! | `problem` | why the page cannot be rendered; empty once rendering succeeds again |
+//! | `beat` | the current time; sent last, so it dates the events before it |
 //! | `end` | the browser must load the page again |
 
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ use tokio::sync::{OwnedSemaphorePermit, watch};
 
 use crate::advice;
 use crate::dispatch::{self, Visitor};
-use crate::page::{self, Answer, Page, Section, Visit};
+use crate::page::{self, HandlerResult, Page, RequestContext, Section};
 use crate::respond::{self, Responder};
 use ringfort_base::time::WallTime;
 use ringfort_http::problem::Problem;
@@ -46,10 +46,10 @@ struct LiveStream {
     responder: Arc<Responder>,
     visitor: Visitor,
     /// The URL of the page, or `None` if only its header is live.
-    page: Option<String>,
+    page_url: Option<String>,
     /// The data last sent for each kind of event. Unchanged data is not sent again.
-    sent: BTreeMap<&'static str, String>,
-    beat: watch::Receiver<u64>,
+    last_sent: BTreeMap<&'static str, String>,
+    sample_counter: watch::Receiver<u64>,
     has_ended: bool,
     _permit: OwnedSemaphorePermit,
 }
@@ -58,41 +58,41 @@ pub(crate) async fn stream(
     State(node): State<Node>,
     Extension(responder): Extension<Arc<Responder>>,
     request: Request,
-) -> Answer {
+) -> HandlerResult {
     let (parts, _) = request.into_parts();
     let visitor = Visitor::of(&parts);
-    let page = Query::parse(&parts.uri, &["page"])?
+    let page_url = Query::parse(&parts.uri, &["page"])?
         .text("page")?
         .map(str::to_owned);
 
-    if let Some(url) = &page {
-        let unknown = || Problem::bad_parameter("`page` is no page of the console");
-        let route = dispatch::page_route(url).ok_or_else(unknown)?;
+    if let Some(url) = &page_url {
+        let not_a_page_error = || Problem::bad_parameter("`page` is no page of the console");
+        let route = dispatch::page_route(url).ok_or_else(not_a_page_error)?;
         if page::local_path(url) != url {
-            return Err(unknown().into());
+            return Err(not_a_page_error().into());
         }
-        dispatch::check_access(&visitor.visit.caller, route)?;
+        dispatch::check_access(&visitor.context.caller, route)?;
     }
 
-    let permit = node.permits.enter_live(&visitor.visit.caller)?;
-    let beat = node.sampler.sample_counter();
-    let sent = BTreeMap::new();
-    let live = LiveStream {
+    let permit = node.permits.acquire_live_stream(&visitor.context.caller)?;
+    let sample_counter = node.sampler.sample_counter();
+    let last_sent = BTreeMap::new();
+    let live_stream = LiveStream {
         node,
         responder,
         visitor,
-        page,
-        sent,
-        beat,
+        page_url,
+        last_sent,
+        sample_counter,
         has_ended: false,
         _permit: permit,
     };
 
-    let events = stream::unfold(live, |mut live| async {
-        let events = Box::pin(live.next()).await?;
-        Some((Ok::<Bytes, Infallible>(events.into()), live))
+    let events = stream::unfold(live_stream, |mut live_stream| async {
+        let events = Box::pin(live_stream.next()).await?;
+        Some((Ok::<Bytes, Infallible>(events.into()), live_stream))
     });
-    Ok(sse::answer(Body::from_stream(events)))
+    Ok(sse::response(Body::from_stream(events)))
 }
 
 impl LiveStream {
@@ -102,16 +102,16 @@ impl LiveStream {
         let mut events = String::new();
         if self.has_ended {
             return None;
-        } else if self.sent.is_empty() {
+        } else if self.last_sent.is_empty() {
             events += &format!("retry: {RETRY_MS}\n\n");
         } else {
             tokio::select! {
-                beat = self.beat.changed() => beat.ok()?,
-                () = self.node.stopping.begun() => return None,
+                changed = self.sample_counter.changed() => changed.ok()?,
+                () = self.node.stopping.wait_until_begun() => return None,
             }
         }
 
-        let id = *self.beat.borrow_and_update();
+        let id = *self.sample_counter.borrow_and_update();
         if self.has_lost_access() {
             self.has_ended = true;
             write_event(&mut events, id, "end", "signed out");
@@ -119,9 +119,9 @@ impl LiveStream {
         }
 
         for (name, data) in self.render().await {
-            if self.sent.get(name) != Some(&data) {
+            if self.last_sent.get(name) != Some(&data) {
                 write_event(&mut events, id, name, &data);
-                self.sent.insert(name, data);
+                self.last_sent.insert(name, data);
             }
         }
 
@@ -132,7 +132,7 @@ impl LiveStream {
     /// Whether the visitor has lost a right since the stream began. The stream must then end,
     /// because it renders pages with the original rights.
     fn has_lost_access(&self) -> bool {
-        let caller = &self.visitor.visit.caller;
+        let caller = &self.visitor.context.caller;
         let needs = [
             Need::Observe,
             Need::ReadData,
@@ -147,34 +147,34 @@ impl LiveStream {
 
     /// Renders the current data for each kind of event.
     async fn render(&self) -> Vec<(&'static str, String)> {
-        let mut parts = Vec::new();
+        let mut events = Vec::new();
         let mut problem = None;
 
-        if let Some(url) = &self.page {
+        if let Some(url) = &self.page_url {
             match self.render_main(url).await {
-                Ok(main) => parts.push(("main", main)),
+                Ok(main) => events.push(("main", main)),
                 Err(failure) => problem = Some(failure),
             }
         }
         match self.render_frame() {
-            Ok(frame) => parts.push(("frame", frame)),
+            Ok(frame) => events.push(("frame", frame)),
             Err(failure) => problem = Some(failure),
         }
 
-        parts.push((
+        events.push((
             "problem",
             problem.as_ref().map(advice::of_problem).unwrap_or_default(),
         ));
-        parts
+        events
     }
 
     async fn render_main(&self, url: &str) -> Result<String, Problem> {
         let page = self.responder.dispatcher.render(&self.visitor, url).await?;
-        let page = respond::complete(
+        let page = respond::postprocess_page(
             &page,
-            &Visit {
+            &RequestContext {
                 current_url: url.to_owned(),
-                ..self.visitor.visit.clone()
+                ..self.visitor.context.clone()
             },
         )?;
 
@@ -186,11 +186,11 @@ impl LiveStream {
     }
 
     fn render_frame(&self) -> Result<String, Problem> {
-        let visit = &self.visitor.visit;
+        let context = &self.visitor.context;
         let frame = page::to_html(&LiveHeader {
-            page: Page::new(&self.node, visit, Section::Outside, ""),
+            page: Page::new(&self.node, context, Section::Outside, ""),
         })?;
-        respond::complete(&frame, visit)
+        respond::postprocess_page(&frame, context)
     }
 }
 
@@ -211,7 +211,7 @@ mod tests {
     use super::write_event;
 
     #[test]
-    fn data_of_several_lines_cannot_end_its_event() {
+    fn line_breaks_in_data_cannot_end_the_event() {
         let mut events = String::new();
         write_event(
             &mut events,

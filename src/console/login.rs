@@ -1,5 +1,6 @@
-//! `/sign-in`, `/sign-out`, `/claim` and one-time links begin and end sessions. `Node` checks the
-//! credentials. These handlers turn its result into a cookie or a message.
+//! The handlers that begin and end sessions: `/sign-in`, `/sign-out`, one-time links, and `/claim`,
+//! which creates the first user. `Node` checks the credentials, and these handlers turn the result
+//! into a cookie or a message.
 
 pub mod sign_on;
 
@@ -9,7 +10,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, he
 use axum::response::{IntoResponse, Response};
 
 use crate::form::Form;
-use crate::page::{Answer, Page, Section, Visit};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::{form, page, show};
 use ringfort_admin::access::session::{Session, SignInError};
 use ringfort_base::redact::Redacted;
@@ -21,8 +22,9 @@ use ringfort_node::Node;
 
 const CODE_PARAM: Param = Param::from_pattern(LINK);
 
-/// A one-time link's path, as axum matches it.
+/// The route of a one-time sign-in link.
 pub const LINK: &str = "/sign-in/link/{code}";
+/// The route that forwards a signed-in user to the app's web pages.
 pub const TO_APP: &str = web::sign_in::CONSOLE_PATH;
 
 /// A page that forwards the browser with a `Refresh` header, for the cases in which a redirect
@@ -40,26 +42,27 @@ struct SignInPage {
     page: Page,
     /// The name of the app or machine that the visitor signs in to.
     destination: String,
+    /// The path to open after the sign-in.
     next: String,
-    has_provider: bool,
+    has_sso_provider: bool,
     /// Why a single sign-on has failed.
     failure: Option<String>,
 }
 
 impl SignInPage {
-    fn new(node: &Node, visit: &Visit, next: &str) -> Self {
+    fn new(node: &Node, context: &RequestContext, next: &str) -> Self {
         let app = node
             .app
             .package()
             .filter(|app| next.starts_with(TO_APP) && app.manifest.web.is_some());
         Self {
-            page: Page::new(node, visit, Section::Outside, "Sign in"),
+            page: Page::new(node, context, Section::Outside, "Sign in"),
             destination: app.map_or_else(
-                || node.cluster.who.name.clone(),
+                || node.cluster.identity.name.clone(),
                 |app| app.manifest.name.clone(),
             ),
             next: next.to_owned(),
-            has_provider: node.sign_on.is_set_up(),
+            has_sso_provider: node.sign_on.is_set_up(),
             failure: None,
         }
     }
@@ -73,20 +76,20 @@ struct ClaimPage {
 
 pub async fn sign_in_form(
     State(node): State<Node>,
-    visit: Visit,
+    context: RequestContext,
     headers: HeaderMap,
     uri: Uri,
-) -> Answer {
+) -> HandlerResult {
     let query = Query::parse(&uri, &["next"])?;
     let next = page::local_path(query.text("next")?.unwrap_or("/"));
 
-    if visit.is_htmx {
+    if context.is_htmx {
         // htmx requested a fragment after the session ended, so the whole page must be replaced.
         Ok(htmx_sign_in_redirect(&headers))
     } else if node.access.is_unclaimed() && !node.sign_on.is_set_up() {
         Ok(page::see_other("/claim"))
     } else {
-        page::render(&SignInPage::new(&node, &visit, next))
+        page::render(&SignInPage::new(&node, &context, next))
     }
 }
 
@@ -104,28 +107,37 @@ fn htmx_sign_in_redirect(headers: &HeaderMap) -> Response {
     [(HeaderName::from_static("hx-redirect"), location)].into_response()
 }
 
-pub async fn sign_in(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
+pub async fn sign_in(
+    State(node): State<Node>,
+    context: RequestContext,
+    form: Form,
+) -> HandlerResult {
     let password = Redacted::new(form.text("password").to_owned());
     let session = node
         .access
-        .sign_in(form.text("name"), password, visit.caller.from)
+        .sign_in(form.text("name"), password, context.caller.client_ip)
         .await
         .map_err(Problem::from)?;
 
-    Ok(signed_in(
+    Ok(signed_in_response(
         &node,
-        &visit,
+        &context,
         &session,
         page::local_path(form.text("next")),
     ))
 }
 
 /// Renders the sign-in page with the error of a failed single sign-on.
-fn render_sign_on_failure(node: &Node, visit: &Visit, error: SignInError, next: &str) -> Answer {
+fn render_sign_on_failure(
+    node: &Node,
+    context: &RequestContext,
+    error: SignInError,
+    next: &str,
+) -> HandlerResult {
     let problem = Problem::from(error);
-    let visit = Visit {
+    let context = RequestContext {
         current_url: "/sign-in".to_owned(),
-        ..visit.clone()
+        ..context.clone()
     };
     let failure = Some(show::sentence(&problem.detail));
 
@@ -133,7 +145,7 @@ fn render_sign_on_failure(node: &Node, visit: &Visit, error: SignInError, next: 
         &problem,
         &SignInPage {
             failure,
-            ..SignInPage::new(node, &visit, next)
+            ..SignInPage::new(node, &context, next)
         },
     )
 }
@@ -148,43 +160,51 @@ struct LinkPage {
 /// `GET /sign-in/link/{code}`: signs in a person who opened the link directly. Other requests get a
 /// button first, because mail scanners and chat previews also follow links, and because another
 /// site must not be able to choose the visitor's account.
-pub async fn open_link(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
+pub async fn open_link(
+    State(node): State<Node>,
+    context: RequestContext,
+    request: Request,
+) -> HandlerResult {
     if is_opened_directly(&request) {
-        return follow_link(&node, &visit, request.uri()).await;
+        return sign_in_with_link(&node, &context, request.uri()).await;
     }
 
-    let page = Page::new(&node, &visit, Section::Outside, "Sign in");
+    let page = Page::new(&node, &context, Section::Outside, "Sign in");
     page::render(&LinkPage {
         page,
-        action: visit.current_url.clone(),
+        action: context.current_url.clone(),
     })
 }
 
 /// Whether a person opened the link directly. Browsers report the origin of a navigation in
 /// `Sec-Fetch-Site`. A client without that header must be on this machine.
 fn is_opened_directly(request: &Request) -> bool {
-    let site = request
+    let fetch_site = request
         .headers()
         .get("sec-fetch-site")
         .map(HeaderValue::as_bytes);
-    let is_direct = match site {
-        Some(site) => site == b"none" || site == b"same-origin",
+    let is_direct = match fetch_site {
+        Some(fetch_site) => fetch_site == b"none" || fetch_site == b"same-origin",
         None => ringfort_http::peer::is_local(request),
     };
     is_direct && request.method() == Method::GET
 }
 
-pub async fn use_link(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    follow_link(&node, &visit, &uri).await
+pub async fn use_link(
+    State(node): State<Node>,
+    context: RequestContext,
+    uri: Uri,
+) -> HandlerResult {
+    sign_in_with_link(&node, &context, &uri).await
 }
 
-async fn follow_link(node: &Node, visit: &Visit, uri: &Uri) -> Answer {
+async fn sign_in_with_link(node: &Node, context: &RequestContext, uri: &Uri) -> HandlerResult {
     let code = CODE_PARAM.extract(uri)?;
     let next = query::bytes_of(uri, "next")?.unwrap_or_default();
 
     let session = node
         .access
-        .use_link(&code, visit.caller.from)
+        .use_link(&code, context.caller.client_ip)
         .await
         .map_err(|error| match error {
             // A link with an unknown or used code responds like a page that does not exist.
@@ -199,38 +219,39 @@ async fn follow_link(node: &Node, visit: &Visit, uri: &Uri) -> Answer {
             | SignInError::Node(_) => error.into(),
         })?;
 
-    Ok(signed_in(
+    Ok(signed_in_response(
         node,
-        visit,
+        context,
         &session,
         page::local_path(&String::from_utf8_lossy(&next)),
     ))
 }
 
-pub async fn claim_form(State(node): State<Node>, visit: Visit) -> Answer {
+pub async fn claim_form(State(node): State<Node>, context: RequestContext) -> HandlerResult {
     if node.access.is_unclaimed() {
-        let page = Page::new(&node, &visit, Section::Outside, "Welcome");
+        let page = Page::new(&node, &context, Section::Outside, "Welcome");
         page::render(&ClaimPage { page })
     } else {
         Ok(page::see_other("/sign-in"))
     }
 }
 
-pub async fn claim(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
+pub async fn claim(State(node): State<Node>, context: RequestContext, form: Form) -> HandlerResult {
     let session = node
         .access
         .claim(
             form.text("code"),
             form.text("name"),
             confirmed_password(&form)?,
-            visit.caller.from,
+            context.caller.client_ip,
         )
         .await
         .map_err(Problem::from)?;
-    Ok(signed_in(&node, &visit, &session, "/"))
+    Ok(signed_in_response(&node, &context, &session, "/"))
 }
 
-/// Returns the new password if both of its fields match. It is typed twice because it is masked.
+/// Returns the new password if both password fields match. The user types it twice because the
+/// input is masked.
 pub fn confirmed_password(form: &Form) -> Result<Redacted<String>, Problem> {
     if form.text("password") == form.text("again") {
         return Ok(Redacted::new(form.text("password").to_owned()));
@@ -239,23 +260,32 @@ pub fn confirmed_password(form: &Form) -> Result<Redacted<String>, Problem> {
 }
 
 /// Builds the response that sets the cookie of a new session and redirects to `next`.
-pub fn signed_in(node: &Node, visit: &Visit, session: &Session, next: &str) -> Response {
+pub fn signed_in_response(
+    node: &Node,
+    context: &RequestContext,
+    session: &Session,
+    next: &str,
+) -> Response {
     let mut response = page::see_other(next);
     response.headers_mut().insert(
         header::SET_COOKIE,
-        cookie::set(session, visit.secure, node.cluster.who.cluster),
+        cookie::set(session, context.is_https, node.cluster.identity.cluster),
     );
     response
 }
 
-pub async fn continue_to_app(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
+pub async fn continue_to_app(
+    State(node): State<Node>,
+    context: RequestContext,
+    request: Request,
+) -> HandlerResult {
     let url = web::sign_in::return_url(
         &node,
         request.extensions().get().copied(),
         request.headers(),
         request.uri(),
     )?;
-    let page = Page::new(&node, &visit, Section::Outside, "Sign in");
+    let page = Page::new(&node, &context, Section::Outside, "Sign in");
 
     let mut response = page::render(&ForwardPage { page, next: &url })?;
     response.headers_mut().extend(
@@ -265,13 +295,13 @@ pub async fn continue_to_app(State(node): State<Node>, visit: Visit, request: Re
     Ok(response)
 }
 
-pub async fn sign_out(State(node): State<Node>, visit: Visit) -> Answer {
-    node.access.sign_out(&visit.caller).await?;
+pub async fn sign_out(State(node): State<Node>, context: RequestContext) -> HandlerResult {
+    node.access.sign_out(&context.caller).await?;
 
     let mut response = page::see_other("/sign-in");
     response.headers_mut().insert(
         header::SET_COOKIE,
-        cookie::clear(visit.secure, node.cluster.who.cluster),
+        cookie::clear(context.is_https, node.cluster.identity.cluster),
     );
     Ok(response)
 }

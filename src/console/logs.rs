@@ -13,7 +13,7 @@ use axum::response::{IntoResponse, Response};
 use crate::filter_form::FilterForm;
 use crate::members;
 use crate::page;
-use crate::page::{Answer, Page, Refused, Section, Visit};
+use crate::page::{HandlerResult, Page, Refused, RequestContext, Section};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{LOG_PAGE_LINES_MAX, LOG_ROWS_MAX};
 use ringfort_base::time::WallTime;
@@ -33,10 +33,10 @@ use histogram::Histogram;
 use rows::{Group, Repeats};
 
 /// Limits the lines that all machines together send for one page, because a live page repeats its
-/// search at every beat.
+/// search at every update.
 const LINES_READ_MAX: usize = 3 * LOG_PAGE_LINES_MAX;
 
-/// The most machine names that a row of folded repeats shows.
+/// The most machine names shown in a row that combines repeated lines.
 const MACHINES_SHOWN_MAX: usize = 3;
 
 /// The page truncates a line's target, message and details to this size each. The download has the
@@ -65,19 +65,20 @@ struct LogsTemplate {
 
 #[derive(Default)]
 struct LogsView {
-    given: FilterForm,
+    filters: FilterForm,
     nodes: BTreeMap<NodeId, String>,
     groups: Vec<Group>,
     histogram: Option<Histogram>,
-    /// The URL of the page with the lines before the histogram, or empty if there are none.
-    uncounted: String,
-    silent: Vec<SilentView>,
+    /// The URL of the page with the lines that are older than the histogram's period, or empty if
+    /// there are none.
+    uncounted_url: String,
+    unresponsive_nodes: Vec<SilentView>,
     /// The URL of the page with older lines, or empty if there are none.
-    earlier: String,
+    earlier_url: String,
     /// Whether these are the newest lines.
     is_newest: bool,
-    damaged: u64,
-    departed: Option<String>,
+    damaged_lines: u64,
+    departed_note: Option<String>,
 }
 
 /// A line as the page shows it.
@@ -85,6 +86,7 @@ pub(super) struct LogRow {
     pub(super) at: String,
     pub(super) level: Level,
     pub(super) node: u64,
+    /// The name of the machine that wrote the line.
     pub(super) name: String,
     pub(super) target: String,
     pub(super) message: String,
@@ -111,23 +113,23 @@ pub(super) fn row(line: LineView) -> LogRow {
 
     // All audit lines have the same message, so build a useful one from their fields.
     if record.target == AUDIT_TARGET
-        && let (Some(by), Some(what)) = (record.fields.get("by"), record.fields.get("what"))
+        && let (Some(author), Some(action)) = (record.fields.get("by"), record.fields.get("what"))
     {
-        record.message = format!("{by}: {what}");
+        record.message = format!("{author}: {action}");
         record.fields.retain(|name, _| name == "from");
     }
 
-    let shown = |text: &str| {
-        let mut shown = text::one_line(text);
-        text::cut(&mut shown, LOG_SHOWN_BYTES_MAX);
-        shown
+    let shorten = |text: &str| {
+        let mut shortened = text::one_line(text);
+        text::truncate(&mut shortened, LOG_SHOWN_BYTES_MAX);
+        shortened
     };
     let fields: Vec<String> = record
         .fields
         .iter()
         .map(|(name, value)| format!("{name}={value}"))
         .collect();
-    let more = [record.spans.join(" › "), fields.join(" ")]
+    let details = [record.spans.join(" › "), fields.join(" ")]
         .into_iter()
         .filter(|part| !part.is_empty());
 
@@ -136,16 +138,16 @@ pub(super) fn row(line: LineView) -> LogRow {
         level: record.level,
         node: record.node.0,
         name,
-        target: shown(&record.target),
-        message: shown(&record.message),
-        more: shown(&more.collect::<Vec<_>>().join(" · ")),
+        target: shorten(&record.target),
+        message: shorten(&record.message),
+        more: shorten(&details.collect::<Vec<_>>().join(" · ")),
     }
 }
 
 /// Parses the filters, and searches the logs of all machines.
 async fn load_view(node: &Node, query: &Query) -> Result<LogsView, Problem> {
-    let given = FilterForm::of(query, &FILTERS)?;
-    let repeats = match given.get("repeats").as_str() {
+    let filters = FilterForm::of(query, &FILTERS)?;
+    let repeats = match filters.get("repeats").as_str() {
         "" => Repeats::Fold,
         "list" => Repeats::List,
         _ => return Err(Problem::bad_parameter("`repeats` is empty or list")),
@@ -153,14 +155,14 @@ async fn load_view(node: &Node, query: &Query) -> Result<LogsView, Problem> {
     let nodes = node.control.node_names();
     let is_newest = query.text("before")?.is_none_or(str::is_empty);
     let view = LogsView {
-        given,
+        filters,
         nodes,
         is_newest,
         ..LogsView::default()
     };
 
     let mut log_query = logs::read(node, query)?;
-    let departed = match log_query.node {
+    let departed_note = match log_query.node {
         Some(_) => None,
         None => members::departed_note(node, "logs"),
     };
@@ -170,26 +172,29 @@ async fn load_view(node: &Node, query: &Query) -> Result<LogsView, Problem> {
         view.nodes.len().max(1)
     };
     log_query.lines_max = (LINES_READ_MAX / machine_count).clamp(LOG_ROWS_MAX, LOG_PAGE_LINES_MAX);
-    let mut page = search(node, &log_query).await?;
+    let mut log_page = search(node, &log_query).await?;
 
-    rows::remove_copies(&mut page.lines);
-    let histogram = covered_period(&log_query, &page)
-        .map(|period| Histogram::new(&page.lines, period, &view.given));
-    let (groups, cursor) = rows::group(page.lines, repeats, &view.nodes);
+    rows::remove_duplicates(&mut log_page.lines);
+    let histogram = covered_period(&log_query, &log_page)
+        .map(|period| Histogram::new(&log_page.lines, period, &view.filters));
+    let (groups, cursor) = rows::group(log_page.lines, repeats, &view.nodes);
 
-    let link = |cursor: String| {
-        format!("{LOGS}?{}&before={cursor}", view.given.query()).replace("?&", "?")
+    let url_before = |cursor: String| {
+        format!("{LOGS}?{}&before={cursor}", view.filters.query()).replace("?&", "?")
     };
-    let uncounted = page.next.map(link).unwrap_or_default();
-    let earlier = cursor.map_or_else(|| uncounted.clone(), |cursor| link(cursor.to_string()));
+    let uncounted_url = log_page.next.map(url_before).unwrap_or_default();
+    let earlier_url = cursor.map_or_else(
+        || uncounted_url.clone(),
+        |cursor| url_before(cursor.to_string()),
+    );
     Ok(LogsView {
         groups,
         histogram,
-        uncounted,
-        earlier,
-        silent: page.silent,
-        damaged: page.damaged,
-        departed,
+        uncounted_url,
+        earlier_url,
+        unresponsive_nodes: log_page.silent,
+        damaged_lines: log_page.damaged,
+        departed_note,
         ..view
     })
 }
@@ -200,31 +205,32 @@ async fn search(node: &Node, query: &LogQuery) -> Result<LogPage, Problem> {
             SearchError::TooLong { what } => what,
             SearchError::Regex { .. } => "regex",
         };
-        Problem::bad_parameter(text::one_line(&error.to_string())).in_field(field)
+        Problem::bad_parameter(text::one_line(&error.to_string())).with_field(field)
     })
 }
 
-/// Returns the period for which `page` contains all matching lines, or `None` if it has no lines.
+/// Returns the period in which `page` contains every matching line, or `None` if the page has no
+/// lines.
 fn covered_period(log_query: &LogQuery, page: &LogPage) -> Option<RangeInclusive<u64>> {
     const MINUTE_MS: u64 = 60_000;
 
-    // Start at the first line even if `since` is earlier: the search may have stopped there, or the
-    // log was rotated.
+    // Start at the first line even if `since` is earlier. Older lines may be missing, because the
+    // search hit its limit or the log was rotated.
     let first_ms = page.lines.first()?.record.stamp.ms();
     let last_ms = page.lines.last()?.record.stamp.ms();
 
-    // Round down to whole minutes, so that a live page without new lines is not replaced at every
-    // beat.
+    // Round down to whole minutes, so that a live page without new lines is not resent at every
+    // update.
     let now_ms = WallTime::now().as_millis() / MINUTE_MS * MINUTE_MS;
-    let limits = [
+    let upper_bounds_ms = [
         log_query.search.until_ms,
         log_query.before.map(|key| key.stamp.ms()),
     ];
-    let end_ms = limits.into_iter().flatten().fold(now_ms, u64::min);
+    let end_ms = upper_bounds_ms.into_iter().flatten().fold(now_ms, u64::min);
     Some(first_ms..=end_ms.max(last_ms))
 }
 
-/// The newest matching lines, newest first.
+/// Returns the newest matching lines, newest first.
 pub(super) async fn newest_rows(
     node: &Node,
     query: &Query,
@@ -236,7 +242,7 @@ pub(super) async fn newest_rows(
     };
     let mut lines = search(node, &log_query).await?.lines;
 
-    rows::remove_copies(&mut lines);
+    rows::remove_duplicates(&mut lines);
     Ok(lines.into_iter().rev().map(row).collect())
 }
 
@@ -245,22 +251,22 @@ pub fn parameter_names() -> Vec<&'static str> {
     FILTERS.into_iter().chain(["before"]).collect()
 }
 
-pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let query = Query::parse(&uri, &parameter_names())?;
     let view = load_view(&node, &query).await?;
 
-    let mut page = Page::live(&node, &visit, Section::Diagnostics, "Logs");
+    let mut page = Page::live(&node, &context, Section::Diagnostics, "Logs");
     page.is_live &= view.is_newest;
     page::render(&LogsTemplate { page, view })
 }
 
 /// `GET /logs/{file}`: the matching records, untruncated, as one JSON object per line.
-pub async fn download(State(node): State<Node>, uri: Uri) -> Answer {
+pub async fn download(State(node): State<Node>, uri: Uri) -> HandlerResult {
     check_download_name(&uri)?;
     let query = Query::parse(&uri, &[&parameter_names()[..], &["limit"]].concat())?;
 
-    let found = search(&node, &logs::read(&node, &query)?).await?;
-    Ok(download_response(&found))
+    let log_page = search(&node, &logs::read(&node, &query)?).await?;
+    Ok(download_response(&log_page))
 }
 
 pub(super) fn check_download_name(uri: &Uri) -> Result<(), Refused> {
@@ -276,17 +282,17 @@ pub(super) fn check_download_name(uri: &Uri) -> Result<(), Refused> {
     )))
 }
 
-pub(super) fn download_response(found: &LogPage) -> Response {
+pub(super) fn download_response(log_page: &LogPage) -> Response {
     let mut lines = Vec::new();
-    for line in &found.lines {
+    for line in &log_page.lines {
         lines.extend_from_slice(&serde_json::to_vec(line).unwrap_or_default());
         lines.push(b'\n');
     }
 
     // The file name shows that lines were left out, because a note among the lines would break
     // NDJSON parsers.
-    let name_suffix = match found.next {
-        Some(_) => format!("-only-newest-{}", found.lines.len()),
+    let name_suffix = match log_page.next {
+        Some(_) => format!("-only-newest-{}", log_page.lines.len()),
         None => String::new(),
     };
     let disposition = format!("attachment; filename=\"ringfort-log{name_suffix}.ndjson\"");

@@ -14,7 +14,7 @@ use ringfort_diagnostics::history::series::{OperationSample, Range, Sample};
 use ringfort_node::Node;
 use ringfort_runtime::telemetry::OPERATIONS;
 
-/// Names and colours of the operations, in the order of [`OPERATIONS`].
+/// The label and the CSS colour class of each operation, in the order of [`OPERATIONS`].
 const OPERATION_STYLES: [(&str, &str); OPERATIONS.len()] = [
     ("Reads", "c1"),
     ("Writes", "c2"),
@@ -25,7 +25,7 @@ const OPERATION_STYLES: [(&str, &str); OPERATIONS.len()] = [
 ];
 
 /// The indexes of reads and writes in [`OPERATIONS`]. Their lines are shown even without traffic.
-const ALWAYS_SHOWN: [usize; 2] = [0, 1];
+const ALWAYS_SHOWN_OPERATIONS: [usize; 2] = [0, 1];
 /// The most machines that get a line of their own in a chart.
 const MACHINES_MAX: usize = 6;
 
@@ -45,18 +45,18 @@ type SlotSamples = Vec<Option<Sample>>;
 
 impl Slots {
     pub fn of(activity: &Activity, range: Range, now_ms: u64) -> Self {
-        let full_ms = time::millis(range.span());
-        let width_ms = width_ms(range);
+        let range_ms = time::millis(range.span());
+        let width_ms = slot_width_ms(range);
 
-        let first = activity
+        let oldest_ms = activity
             .machines
             .values()
             .filter_map(|machine| machine.samples.first())
-            .map(|first| first.at_ms)
+            .map(|sample| sample.at_ms)
             .min();
-        let covered_ms = first
-            .map_or(0, |first| now_ms.saturating_sub(first))
-            .clamp(SPAN_MS_MIN.max(width_ms * 2), full_ms);
+        let covered_ms = oldest_ms
+            .map_or(0, |oldest_ms| now_ms.saturating_sub(oldest_ms))
+            .clamp(SPAN_MS_MIN.max(width_ms * 2), range_ms);
         let count = usize::try_from(covered_ms.div_ceil(width_ms)).unwrap_or(1);
 
         Self {
@@ -74,7 +74,7 @@ impl Slots {
         self.begin_ms + self.span_ms()
     }
 
-    fn fill(&self, machine: &MachineActivity) -> SlotSamples {
+    fn samples_by_slot(&self, machine: &MachineActivity) -> SlotSamples {
         let mut slots: Vec<Vec<&Sample>> = vec![Vec::new(); self.count];
         for sample in &machine.samples {
             if sample.at_ms <= self.begin_ms {
@@ -89,16 +89,16 @@ impl Slots {
 
         let mut slot_samples: SlotSamples =
             slots.into_iter().map(Sample::merge_consecutive).collect();
-        // A sample that was taken a moment late leaves one slot empty. Fill a gap of a single slot
-        // with the slot before it.
+        // A sample that was taken a moment late leaves one slot empty. Fill such a single-slot gap
+        // with a copy of the previous slot.
         for index in 1..slot_samples.len() {
             if slot_samples.get(index).is_some_and(Option::is_none)
                 && (index + 1 == slot_samples.len()
                     || slot_samples.get(index + 1).is_some_and(Option::is_some))
-                && let Some(before) = slot_samples.get(index - 1).copied()
+                && let Some(previous_sample) = slot_samples.get(index - 1).copied()
                 && let Some(slot) = slot_samples.get_mut(index)
             {
-                *slot = before;
+                *slot = previous_sample;
             }
         }
         slot_samples
@@ -110,9 +110,9 @@ impl Slots {
         let slot_samples: BTreeMap<NodeId, SlotSamples> = activity
             .machines
             .iter()
-            .map(|(node, machine)| (*node, self.fill(machine)))
+            .map(|(node, machine)| (*node, self.samples_by_slot(machine)))
             .collect();
-        let marks = marks(activity);
+        let marks = event_markers(activity);
 
         let plot = |id, title, unit, lines| {
             let instants = (1..=self.count as u64)
@@ -149,7 +149,7 @@ impl Slots {
         ];
 
         if slot_samples.len() > 1 {
-            let requests = |sample: &Sample| {
+            let request_rate = |sample: &Sample| {
                 let counts = sample
                     .operations
                     .iter()
@@ -160,16 +160,16 @@ impl Slots {
                 "chart-machines",
                 "Requests by machine",
                 Unit::PerSecond,
-                by_machine(&slot_samples, names, requests),
+                lines_by_machine(&slot_samples, names, request_rate),
             ));
         }
 
-        let free = |sample: &Sample| sample.disk_free.map(|free| free as f64);
+        let free_bytes = |sample: &Sample| sample.disk_free.map(|bytes| bytes as f64);
         charts.push(plot(
             "chart-disk",
             "Free disk space",
             Unit::Bytes,
-            by_machine(&slot_samples, names, free),
+            lines_by_machine(&slot_samples, names, free_bytes),
         ));
         charts
     }
@@ -202,7 +202,8 @@ impl Slots {
             });
 
         let is_shown = |(index, line): &(usize, Line)| {
-            ALWAYS_SHOWN.contains(index) || line.values.iter().flatten().any(|rate| *rate > 0.0)
+            ALWAYS_SHOWN_OPERATIONS.contains(index)
+                || line.values.iter().flatten().any(|rate| *rate > 0.0)
         };
         lines
             .enumerate()
@@ -219,27 +220,27 @@ impl Slots {
             ("Writes, 99th percentile", "c2", 1, |sample| sample.p99_us),
         ];
 
-        let value = |index: usize, figure: PercentileOf, slot: usize| {
+        let value = |index: usize, percentile_of: PercentileOf, slot: usize| {
             let samples = Self::samples_in(slot_samples, slot)
                 .filter_map(|sample| sample.operations.get(index).copied());
             samples
-                .reduce(|one, other| one.merged_with(&other))
-                .and_then(|all| figure(&all))
+                .reduce(|sum, sample| sum.merged_with(&sample))
+                .and_then(|merged| percentile_of(&merged))
                 .map(f64::from)
         };
 
-        let line = |(name, class, index, figure): (&str, &'static str, usize, _)| Line {
+        let line = |(name, class, index, percentile_of): (&str, &'static str, usize, _)| Line {
             name: name.to_owned(),
             class,
             values: (0..self.count)
-                .map(|slot| value(index, figure, slot))
+                .map(|slot| value(index, percentile_of, slot))
                 .collect(),
         };
         lines.into_iter().map(line).collect()
     }
 }
 
-pub fn marks(activity: &Activity) -> Vec<Mark> {
+pub fn event_markers(activity: &Activity) -> Vec<Mark> {
     activity
         .changes
         .iter()
@@ -256,7 +257,7 @@ pub async fn of_machine(node: &Node, machine: NodeId) -> Charts {
     let machines = recent
         .machines
         .get(&machine)
-        .map(|own| (machine, own.clone()))
+        .map(|machine_activity| (machine, machine_activity.clone()))
         .into_iter()
         .collect();
     let activity = Activity {
@@ -273,10 +274,10 @@ pub async fn of_machine(node: &Node, machine: NodeId) -> Charts {
 }
 
 /// Builds one line for each of the first [`MACHINES_MAX`] machines.
-fn by_machine(
+fn lines_by_machine(
     slot_samples: &BTreeMap<NodeId, SlotSamples>,
     names: &Names,
-    figure: impl Fn(&Sample) -> Option<f64>,
+    value_of: impl Fn(&Sample) -> Option<f64>,
 ) -> Vec<Line> {
     let lines = slot_samples
         .iter()
@@ -286,15 +287,15 @@ fn by_machine(
             class: show::colour(node.0),
             values: slots
                 .iter()
-                .map(|slot| slot.as_ref().and_then(&figure))
+                .map(|slot| slot.as_ref().and_then(&value_of))
                 .collect(),
         });
     lines.collect()
 }
 
-/// Returns the length of a slot: that of one sample, or longer if the range would not fit on a
-/// screen otherwise.
-fn width_ms(range: Range) -> u64 {
+/// Returns the duration of one slot. It equals the sampling interval, unless the range would then
+/// have too many slots for a screen.
+fn slot_width_ms(range: Range) -> u64 {
     match range {
         Range::Fine => 5_000,
         Range::Hour => 60_000,
@@ -334,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn machines_whose_sample_times_differ_by_seconds_are_one_steady_line() {
+    fn samples_with_skewed_times_add_up_to_a_steady_rate() {
         let machines = [(NodeId(1), machine(0, 10)), (NodeId(2), machine(2_600, 30))].into();
         let activity = Activity {
             machines,

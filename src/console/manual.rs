@@ -5,15 +5,15 @@ use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::{Html, IntoResponse, Response};
 
-use crate::page::{Answer, Theme};
+use crate::page::{HandlerResult, Theme};
 use crate::{asset, page};
 use ringfort_http::problem::Problem;
 use ringfort_http::query;
 use ringfort_manual::{Content, Visit};
 
-/// The path as people often type it. It redirects to [`HOME`].
+/// The manual's path without the trailing slash, as people often type it. It redirects to [`HOME`].
 pub const WITHOUT_SLASH: &str = "/manual";
-/// The path of the index, and with `?q=` of the search.
+/// The path of the index. With `?q=`, it shows search results.
 pub const HOME: &str = ringfort_manual::HOME;
 /// The path of any other page or example.
 pub const PAGE: &str = "/manual/{*page}";
@@ -23,20 +23,20 @@ pub async fn add_slash() -> Response {
 }
 
 /// `GET /manual/?q=` and `GET /manual/{page}`.
-pub async fn show(request: Request) -> Answer {
+pub async fn show(request: Request) -> HandlerResult {
     let uri = request.uri();
     let query = query::bytes_of(uri, "q")?.unwrap_or_default();
     let query = String::from_utf8_lossy(&query);
     let url = uri.path_and_query().map_or(HOME, |target| target.as_str());
-    let visit = Visit {
+    let context = Visit {
         path: uri.path(),
         query: &query,
         current_url: url,
         theme: Theme::of(request.headers()).name(),
-        asset: asset::url,
+        asset_url: asset::url,
     };
 
-    let content = ringfort_manual::content(visit).map_err(|error| {
+    let content = ringfort_manual::content(context).map_err(|error| {
         let detail = format!("this page of the manual could not be rendered: {error}");
         Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "internal", detail)
     })?;

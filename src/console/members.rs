@@ -8,11 +8,11 @@ use axum::extract::State;
 use axum::http::Uri;
 
 use crate::form::Form;
-use crate::page::{Answer, Page, Refused, Section, Visit};
+use crate::page::{HandlerResult, Page, Refused, RequestContext, Section};
 use crate::{form, page, show};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::MEMBERS_ROWS_MAX;
-use ringfort_base::listen::EVERYWHERE;
+use ringfort_base::listen::WILDCARD_URL;
 use ringfort_cluster::members::{
     DrainView, FiguresView, Liveness, MemberView, PeerLink, ServingState,
 };
@@ -35,8 +35,7 @@ const INVITES_MAX: usize = 5;
 /// default.
 pub const LIFETIMES: [(&str, &str); 3] = [("24h", "A day"), ("1h", "An hour"), ("7d", "A week")];
 
-/// A disk with less free space than this is flagged, while there is still time to order another
-/// one.
+/// A disk with less free space than this is flagged, early enough to order a new disk.
 const DISK_LOW_PERCENT: u64 = 10;
 
 /// The CPU usage from which requests begin to wait for a processor.
@@ -46,9 +45,9 @@ pub const BUSY_PERCENT: u8 = 90;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct MemberFilter {
     /// The lowercase text that a machine's name or zone must contain.
-    find: String,
+    search_text: String,
     /// Whether to list only machines that need attention.
-    only_troubled: bool,
+    only_needing_attention: bool,
     /// The page begins after the machine with this id.
     after: u64,
 }
@@ -56,7 +55,7 @@ pub struct MemberFilter {
 impl MemberFilter {
     /// Parses the filter from a URL's query.
     pub fn of(query: &Query) -> Result<Self, Refused> {
-        let only_troubled = match query.text("show")? {
+        let only_needing_attention = match query.text("show")? {
             None | Some("all") => false,
             Some("trouble") => true,
             Some(_) => {
@@ -66,28 +65,32 @@ impl MemberFilter {
             }
         };
 
-        let find = query.text_or_empty("find")?.trim().to_lowercase();
+        let search_text = query.text_or_empty("find")?.trim().to_lowercase();
         Ok(Self {
-            find,
-            only_troubled,
+            search_text,
+            only_needing_attention,
             after: query.number("after")?.unwrap_or(0),
         })
     }
 
     /// Formats the filter as a query string for the page that begins after the id `after`.
     fn query(&self, after: u64) -> String {
-        let show = if self.only_troubled { "trouble" } else { "all" };
+        let show = if self.only_needing_attention {
+            "trouble"
+        } else {
+            "all"
+        };
         format!(
             "show={show}&find={}&after={after}",
-            show::escaped(&self.find)
+            show::escaped(&self.search_text)
         )
     }
 
     /// Whether a machine passes the filter, regardless of the page that it is on.
     fn matches(&self, row: &MemberRow) -> bool {
-        let found = row.name.to_lowercase().contains(&self.find)
-            || row.zone.to_lowercase().contains(&self.find);
-        found && (!self.only_troubled || row.needs_attention)
+        let matches_text = row.name.to_lowercase().contains(&self.search_text)
+            || row.zone.to_lowercase().contains(&self.search_text);
+        matches_text && (!self.only_needing_attention || row.needs_attention)
     }
 }
 
@@ -98,11 +101,11 @@ struct MembersPage {
     view: MembersView,
     filter: MemberFilter,
     may_invite: bool,
-    invite: Option<JoinCommands>,
-    /// The preselected number of invites. It is two for a single machine, which makes a cluster of
-    /// three.
-    count: usize,
-    done: &'static str,
+    join_commands: Option<JoinCommands>,
+    /// The preselected number of invites. For a single machine it is two, which results in a
+    /// cluster of three.
+    default_invite_count: usize,
+    success_message: &'static str,
 }
 
 /// The join commands of new invites, one for each machine. They are shown only once.
@@ -119,11 +122,11 @@ pub struct JoinCommands {
 
 struct MembersView {
     sentence: String,
-    kind: &'static str,
+    css_class: &'static str,
     /// Further notes about the cluster as a whole.
     notes: Vec<String>,
     rows: Vec<MemberRow>,
-    all: usize,
+    machine_count: usize,
     /// `None` if all rows fit on one page.
     pages: Option<PageLinks>,
 }
@@ -131,7 +134,7 @@ struct MembersView {
 /// The links to the other pages of the list.
 struct PageLinks {
     /// The range of rows on this page, as in `1 to 50 of 120`.
-    shown: String,
+    range_text: String,
     first: Option<String>,
     previous: Option<String>,
     next: Option<String>,
@@ -139,7 +142,7 @@ struct PageLinks {
 
 /// A status indicator. It has an icon and a word, so that it never depends on colour alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Light {
+pub struct StatusIndicator {
     pub tone: Tone,
     pub icon: &'static str,
     pub word: &'static str,
@@ -155,18 +158,19 @@ pub enum Tone {
     Bad,
 }
 
-/// What the age of a machine's state means for the status that an indicator shows.
+/// How the age of a machine's liveness state relates to the status that an indicator shows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Age {
-    /// The machine is up. Only this status dates from its start.
+    /// The machine is up, so the age is its uptime.
     Uptime,
-    /// The machine does not respond.
+    /// The machine does not respond, so the age is its downtime.
     Absence,
-    /// The status began at another time, as a drain or a leave does.
+    /// The age does not apply, because the status, such as draining or leaving, began at a
+    /// different time.
     Unrelated,
 }
 
-impl Light {
+impl StatusIndicator {
     pub fn new(tone: Tone, icon: &'static str, word: &'static str) -> Self {
         Self {
             tone,
@@ -216,21 +220,21 @@ pub struct MemberRow {
     url: Option<String>,
     /// The address that other machines try first.
     address: Option<String>,
-    state: Light,
-    link: Light,
-    serving: Light,
+    state: StatusIndicator,
+    link: StatusIndicator,
+    serving: StatusIndicator,
     needs_attention: bool,
     /// Whether the machine is serving, but listens on loopback addresses only.
     is_loopback_only: bool,
     /// Whether devices on other hosts can reach the machine.
     is_reachable: bool,
-    /// A sentence on what the machine waits for, if it owns no partitions yet.
-    waits: Option<String>,
+    /// A sentence that explains what the machine is waiting for, if it owns no partitions yet.
+    waiting_reason: Option<String>,
     /// Whether the machine is down or stopped, so that its last report is outdated.
     is_down: bool,
-    /// Whether the machine was just admitted, and has not been heard from yet.
+    /// Whether the machine was just admitted, and has not sent a message yet.
     is_arriving: bool,
-    /// Whether the machine is up, and hands over its data.
+    /// Whether the machine is up, and is handing off its data before it leaves the cluster.
     is_leaving: bool,
     since: String,
     explanation: String,
@@ -240,16 +244,20 @@ pub struct MemberRow {
 }
 
 /// Returns the indicator for a machine's membership state.
-pub fn state(member: &MemberView) -> Light {
-    let absent = |tone, icon, word| Light::new(tone, icon, word).with_age(Age::Absence);
+pub fn state_indicator(member: &MemberView) -> StatusIndicator {
+    let absent = |tone, icon, word| StatusIndicator::new(tone, icon, word).with_age(Age::Absence);
     match (&member.state, member.part) {
-        _ if member.is_arriving => Light::new(Tone::Neutral, "clock", "joining"),
-        (Liveness::Up, MemberState::Leaving) => Light::new(Tone::Warn, "clock", "leaving"),
-        (Liveness::Up, MemberState::Joining) if member.waits => {
-            Light::new(Tone::Neutral, "clock", "waiting")
+        _ if member.is_arriving => StatusIndicator::new(Tone::Neutral, "clock", "joining"),
+        (Liveness::Up, MemberState::Leaving) => {
+            StatusIndicator::new(Tone::Warn, "clock", "leaving")
         }
-        (Liveness::Up, MemberState::Joining) => Light::new(Tone::Neutral, "clock", "joining"),
-        (Liveness::Up, _) => Light::new(Tone::Ok, "ok", "up").with_age(Age::Uptime),
+        (Liveness::Up, MemberState::Joining) if member.waits => {
+            StatusIndicator::new(Tone::Neutral, "clock", "waiting")
+        }
+        (Liveness::Up, MemberState::Joining) => {
+            StatusIndicator::new(Tone::Neutral, "clock", "joining")
+        }
+        (Liveness::Up, _) => StatusIndicator::new(Tone::Ok, "ok", "up").with_age(Age::Uptime),
         (Liveness::Suspect, _) => absent(Tone::Warn, "warn", "not answering"),
         (Liveness::Stopping, _) => absent(Tone::Warn, "clock", "stopped"),
         (Liveness::Gone, _) => absent(Tone::Bad, "bad", "stopped"),
@@ -257,7 +265,7 @@ pub fn state(member: &MemberView) -> Light {
     }
 }
 
-/// Returns the label of an earlier state, in the same terms as [`state`].
+/// Returns the label of an earlier state, in the same terms as [`state_indicator`].
 pub fn past_state(state: &Liveness) -> &str {
     if *state == Liveness::Suspect {
         "not answering"
@@ -267,29 +275,33 @@ pub fn past_state(state: &Liveness) -> &str {
 }
 
 /// Returns the indicator for this node's connection to a machine.
-pub fn link(member: &MemberView) -> Light {
+pub fn link_indicator(member: &MemberView) -> StatusIndicator {
     match member.link {
-        PeerLink::Good => Light::new(Tone::Ok, "ok", "connected"),
-        PeerLink::Broken if !member.is_arriving => Light::new(Tone::Bad, "bad", "not connected"),
+        PeerLink::Good => StatusIndicator::new(Tone::Ok, "ok", "connected"),
+        PeerLink::Broken if !member.is_arriving => {
+            StatusIndicator::new(Tone::Bad, "bad", "not connected")
+        }
         PeerLink::Broken | PeerLink::Unknown | PeerLink::Newer(_) => {
-            Light::new(Tone::Neutral, "clock", "connecting")
+            StatusIndicator::new(Tone::Neutral, "clock", "connecting")
         }
     }
 }
 
 /// Returns the indicator for whether a machine serves devices.
-pub fn serving(member: &MemberView) -> Light {
+pub fn serving_indicator(member: &MemberView) -> StatusIndicator {
     match member.serving {
-        _ if member.is_arriving => Light::new(Tone::Neutral, "clock", "starting"),
+        _ if member.is_arriving => StatusIndicator::new(Tone::Neutral, "clock", "starting"),
         // The last report of a machine that is down no longer applies.
-        _ if !is_running(member) => Light::new(Tone::Bad, "bad", "not serving"),
+        _ if !is_running(member) => StatusIndicator::new(Tone::Bad, "bad", "not serving"),
         ServingState::Yes if member.loopback_only => {
-            Light::new(Tone::Neutral, "lock", "local access only")
+            StatusIndicator::new(Tone::Neutral, "lock", "local access only")
         }
-        ServingState::Yes => Light::new(Tone::Ok, "ok", "serving"),
-        ServingState::Draining => Light::new(Tone::Warn, "pause", "draining"),
-        ServingState::Recovering => Light::new(Tone::Warn, "clock", "recovering"),
-        ServingState::No | ServingState::Newer(_) => Light::new(Tone::Bad, "bad", "not serving"),
+        ServingState::Yes => StatusIndicator::new(Tone::Ok, "ok", "serving"),
+        ServingState::Draining => StatusIndicator::new(Tone::Warn, "pause", "draining"),
+        ServingState::Recovering => StatusIndicator::new(Tone::Warn, "clock", "recovering"),
+        ServingState::No | ServingState::Newer(_) => {
+            StatusIndicator::new(Tone::Bad, "bad", "not serving")
+        }
     }
 }
 
@@ -304,7 +316,8 @@ pub fn explanation(member: &MemberView) -> String {
     )
 }
 
-/// Returns the machine's drain, if it has one and is running.
+/// Returns the machine's drain (the request that devices use other machines), if the machine is
+/// drained and running.
 pub fn drain(member: &MemberView) -> Option<DrainView> {
     if is_running(member) {
         member.drain.clone()
@@ -332,9 +345,9 @@ pub fn used_percent(figures: &FiguresView) -> u64 {
 }
 
 fn row(local_id: NodeId, member: MemberView) -> MemberRow {
-    let state = state(&member);
-    let link = link(&member);
-    let serving = serving(&member);
+    let state = state_indicator(&member);
+    let link = link_indicator(&member);
+    let serving = serving_indicator(&member);
     let explanation = explanation(&member);
     let drain = drain(&member);
 
@@ -351,10 +364,10 @@ fn row(local_id: NodeId, member: MemberView) -> MemberRow {
         needs_attention: is_disk_low
             || [state, link, serving]
                 .into_iter()
-                .any(Light::needs_attention),
+                .any(StatusIndicator::needs_attention),
         is_loopback_only: member.serving == ServingState::Yes && member.loopback_only,
         is_reachable: member.url.is_some() && !member.loopback_only,
-        waits: member
+        waiting_reason: member
             .waits
             .then(|| format!("{} {}.", member.name, member.reason)),
         url: member.url,
@@ -373,7 +386,7 @@ fn row(local_id: NodeId, member: MemberView) -> MemberRow {
 }
 
 fn view(node: &Node, filter: &MemberFilter) -> MembersView {
-    let local_id = node.cluster.who.node;
+    let local_id = node.cluster.identity.node;
     let members = node.membership.list();
     let rows = members
         .into_iter()
@@ -382,22 +395,25 @@ fn view(node: &Node, filter: &MemberFilter) -> MembersView {
     view_of_rows(rows, filter)
 }
 
-/// Builds the page that `filter` selects. `all` must be sorted by id.
-fn view_of_rows(mut all: Vec<MemberRow>, filter: &MemberFilter) -> MembersView {
-    // Warn of a loopback-only machine only if another one is reachable. If all are loopback-only,
-    // they share a host or stand behind proxies.
-    if all.iter().any(|row| row.is_reachable) {
-        for row in all.iter_mut().filter(|row| row.is_loopback_only) {
+/// Builds the page that `filter` selects. `all_rows` must be sorted by id.
+fn view_of_rows(mut all_rows: Vec<MemberRow>, filter: &MemberFilter) -> MembersView {
+    // Warn of a loopback-only machine only if another machine is reachable. If all are
+    // loopback-only, they share a host or run behind proxies.
+    if all_rows.iter().any(|row| row.is_reachable) {
+        for row in all_rows.iter_mut().filter(|row| row.is_loopback_only) {
             row.needs_attention = true;
             row.serving.tone = Tone::Warn;
         }
     }
 
-    let notes = notes(&all);
-    let machines = all.len();
-    let (kind, sentence) = summarize(&all);
+    let notes = notes(&all_rows);
+    let machine_count = all_rows.len();
+    let (css_class, sentence) = summarize(&all_rows);
 
-    let mut rows: Vec<MemberRow> = all.into_iter().filter(|row| filter.matches(row)).collect();
+    let mut rows: Vec<MemberRow> = all_rows
+        .into_iter()
+        .filter(|row| filter.matches(row))
+        .collect();
     let begin = rows.partition_point(|row| row.id <= filter.after);
     let pages = pages(&rows, begin, filter);
     rows.truncate(begin + MEMBERS_ROWS_MAX);
@@ -405,37 +421,40 @@ fn view_of_rows(mut all: Vec<MemberRow>, filter: &MemberFilter) -> MembersView {
 
     MembersView {
         sentence,
-        kind,
+        css_class,
         notes,
         rows,
-        all: machines,
+        machine_count,
         pages,
     }
 }
 
 /// Returns the CSS class and the sentence that sum up the state of all machines.
-fn summarize(all: &[MemberRow]) -> (&'static str, String) {
-    let troubled = all.iter().filter(|row| row.needs_attention).count();
-    let is_full =
+fn summarize(all_rows: &[MemberRow]) -> (&'static str, String) {
+    let attention_count = all_rows.iter().filter(|row| row.needs_attention).count();
+    let has_low_disk =
         |row: &&MemberRow| row.needs_attention && row.figures.as_ref().is_some_and(is_low);
-    let machines = all.len();
-    let full = all.iter().filter(is_full).count();
+    let machine_count = all_rows.len();
+    let low_disk_count = all_rows.iter().filter(has_low_disk).count();
 
-    match (machines, troubled) {
-        (_, 1) if full == 1 => {
-            let name = all.iter().find(is_full).map_or("", |row| row.name.as_str());
+    match (machine_count, attention_count) {
+        (_, 1) if low_disk_count == 1 => {
+            let name = all_rows
+                .iter()
+                .find(has_low_disk)
+                .map_or("", |row| row.name.as_str());
             ("warn", format!("The disk of {name} is nearly full."))
         }
-        (_, troubled @ 2..) if full == troubled => (
+        (_, attention_count @ 2..) if low_disk_count == attention_count => (
             "warn",
-            format!("The disks of {troubled} machines are nearly full."),
+            format!("The disks of {attention_count} machines are nearly full."),
         ),
         (1, 0) => ("ok", "This is the only machine, and it is up.".to_owned()),
-        (_, 0) if let Some(row) = all.iter().find(|row| row.is_arriving) => {
+        (_, 0) if let Some(row) = all_rows.iter().find(|row| row.is_arriving) => {
             ("ok", format!("{} is joining.", row.name))
         }
-        (_, 0) => ("ok", format!("All {machines} machines are up.")),
-        (_, 1) if let Some(row) = all.iter().find(|row| row.needs_attention) => {
+        (_, 0) => ("ok", format!("All {machine_count} machines are up.")),
+        (_, 1) if let Some(row) = all_rows.iter().find(|row| row.needs_attention) => {
             let state = if row.is_down {
                 "is down"
             } else if row.is_leaving {
@@ -445,40 +464,46 @@ fn summarize(all: &[MemberRow]) -> (&'static str, String) {
             };
             ("warn", format!("{} {state}.", row.name))
         }
-        (_, troubled) => (
+        (_, attention_count) => (
             "warn",
-            format!("{troubled} of {machines} machines need attention."),
+            format!("{attention_count} of {machine_count} machines need attention."),
         ),
     }
 }
 
 /// Builds the notes on machines that wait for partitions, and on those that devices cannot reach.
-fn notes(all: &[MemberRow]) -> Vec<String> {
-    let mut notes: Vec<String> = all.iter().filter_map(|row| row.waits.clone()).collect();
+fn notes(all_rows: &[MemberRow]) -> Vec<String> {
+    let mut notes: Vec<String> = all_rows
+        .iter()
+        .filter_map(|row| row.waiting_reason.clone())
+        .collect();
 
-    let loopback_names: Vec<&str> = all
+    let loopback_names: Vec<&str> = all_rows
         .iter()
         .filter(|row| row.is_loopback_only)
         .map(|row| row.name.as_str())
         .collect();
     let subject = match *loopback_names.as_slice() {
         [] => None,
-        [one] => Some(format!("{one}, which listens")),
-        _ if loopback_names.len() == all.len() => Some("these machines, which listen".to_owned()),
-        [one, another] => Some(format!("{one} and {another}, which listen")),
+        [first_name] => Some(format!("{first_name}, which listens")),
+        _ if loopback_names.len() == all_rows.len() => {
+            Some("these machines, which listen".to_owned())
+        }
+        [first_name, second_name] => Some(format!("{first_name} and {second_name}, which listen")),
         _ => Some(format!(
             "{} of these machines, which listen",
             loopback_names.len()
         )),
     };
 
-    // While a machine is down, advice on `--listen` would be mistaken for the cause.
+    // Omit this note while a machine is down, because users would mistake `--listen` for the cause
+    // of the outage.
     if let Some(subject) = subject
-        && !all.iter().any(|row| row.is_down)
+        && !all_rows.iter().any(|row| row.is_down)
     {
         notes.push(format!(
             "Devices on other machines cannot reach {subject} for local connections only. Start with \
-             `--listen {EVERYWHERE}` to change that."
+             `--listen {WILDCARD_URL}` to change that."
         ));
     }
     notes
@@ -490,62 +515,70 @@ fn pages(rows: &[MemberRow], begin: usize, filter: &MemberFilter) -> Option<Page
         return None;
     }
 
-    // A page's URL names the last row of the page before it.
-    let url_from = |index: usize| {
-        let before = index.checked_sub(1).and_then(|before| rows.get(before));
-        format!("{LIST}?{}", filter.query(before.map_or(0, |row| row.id)))
+    // A page's URL contains the id of the last row on the previous page.
+    let url_starting_at = |index: usize| {
+        let previous_row = index.checked_sub(1).and_then(|index| rows.get(index));
+        format!(
+            "{LIST}?{}",
+            filter.query(previous_row.map_or(0, |row| row.id))
+        )
     };
     Some(PageLinks {
-        shown: format!("{} to {end} of {}", (begin + 1).min(end), rows.len()),
-        first: (begin > 0).then(|| url_from(0)),
-        previous: (begin > 0).then(|| url_from(begin.saturating_sub(MEMBERS_ROWS_MAX))),
-        next: (end < rows.len()).then(|| url_from(end)),
+        range_text: format!("{} to {end} of {}", (begin + 1).min(end), rows.len()),
+        first: (begin > 0).then(|| url_starting_at(0)),
+        previous: (begin > 0).then(|| url_starting_at(begin.saturating_sub(MEMBERS_ROWS_MAX))),
+        next: (end < rows.len()).then(|| url_starting_at(end)),
     })
 }
 
-fn new_page(node: &Node, visit: &Visit, filter: MemberFilter) -> MembersPage {
-    let page = Page::live(node, visit, Section::Machines, "Machines");
+fn new_page(node: &Node, context: &RequestContext, filter: MemberFilter) -> MembersPage {
+    let page = Page::live(node, context, Section::Machines, "Machines");
     let view = view(node, &filter);
     MembersPage {
         page,
-        count: if view.all == 1 { 2 } else { 1 },
+        default_invite_count: if view.machine_count == 1 { 2 } else { 1 },
         view,
         filter,
-        may_invite: visit.caller.may(Need::Admin),
-        invite: None,
-        done: "",
+        may_invite: context.caller.may(Need::Admin),
+        join_commands: None,
+        success_message: "",
     }
 }
 
-pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn list(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let query = Query::parse(&uri, &["show", "find", "after", "done"])?;
     let messages = [("removed", "The machine is removed.")];
-    let done = page::done_of(&query, &messages)?;
+    let success_message = page::success_message_of(&query, &messages)?;
     let filter = MemberFilter::of(&query)?;
 
     page::render(&MembersPage {
-        done,
-        ..new_page(&node, &visit, filter)
+        success_message,
+        ..new_page(&node, &context, filter)
     })
 }
 
 /// `POST /members/invite`: creates invites, and shows their join commands once.
-pub async fn invite(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
+pub async fn invite(
+    State(node): State<Node>,
+    context: RequestContext,
+    form: Form,
+) -> HandlerResult {
     let count = form
         .number("count")?
         .filter(|count| (1..=INVITES_MAX).contains(count));
     let count = count
         .ok_or_else(|| form::invalid("count", format!("machines: from 1 to {INVITES_MAX}")))?;
 
-    let join_commands = create_invites(&node, &visit, &form, count, None).await?;
+    let join_commands = create_invites(&node, &context, &form, count, None).await?;
     page::render(&MembersPage {
-        invite: Some(join_commands),
-        ..new_page(&node, &visit, MemberFilter::default())
+        join_commands: Some(join_commands),
+        ..new_page(&node, &context, MemberFilter::default())
     })
 }
 
-/// Returns a note that the history of departed machines is missing, or `None` if none has left.
-pub fn departed_note(node: &Node, history: &str) -> Option<String> {
+/// Returns a note that the data of removed machines is missing, or `None` if no machine was
+/// removed. `data_name` names that data, such as "logs".
+pub fn departed_note(node: &Node, data_name: &str) -> Option<String> {
     const NAMES_MAX: usize = 5;
 
     let state = node.control.state();
@@ -563,7 +596,7 @@ pub fn departed_note(node: &Node, history: &str) -> Option<String> {
     }
 
     Some(format!(
-        "Machines that have left the cluster, such as {}, took their {history} along.",
+        "Machines that have left the cluster, such as {}, took their {data_name} along.",
         names.join(", ")
     ))
 }
@@ -571,7 +604,7 @@ pub fn departed_note(node: &Node, history: &str) -> Option<String> {
 /// Creates `count` invites. If `replaces` names a machine, the new machine takes its place.
 async fn create_invites(
     node: &Node,
-    visit: &Visit,
+    context: &RequestContext,
     form: &Form,
     count: usize,
     replaces: Option<&str>,
@@ -583,7 +616,7 @@ async fn create_invites(
     for _ in 0..count {
         let invitation = node
             .joins
-            .invite(&visit.caller, ttl, replaces, gone_for_good)
+            .invite(&context.caller, ttl, replaces, gone_for_good)
             .await?;
         join_commands.commands.push(invitation.command);
         join_commands.expires = invitation.expires_at;

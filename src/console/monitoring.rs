@@ -1,10 +1,11 @@
-//! `/requests`, `/refused` and `/availability`: how the cluster serves its users.
+//! `/requests`, `/refused` and `/availability`: slow requests and busy keys, refused requests, and
+//! outages.
 
 use askama::Template;
 use axum::extract::State;
 
 use crate::page;
-use crate::page::{Answer, Page, Section, Visit};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::show::Prose;
 use ringfort_admin::access::refusals::table::RefusalsView;
 use ringfort_base::units;
@@ -14,43 +15,43 @@ use ringfort_node::Node;
 
 #[derive(Template)]
 #[template(path = "monitoring/refused.html")]
-struct Refusals {
+struct RefusalsPage {
     page: Page,
     view: RefusalsView,
 }
 
 #[derive(Template)]
 #[template(path = "monitoring/availability.html")]
-struct Availability {
+struct AvailabilityPage {
     page: Page,
     view: AvailabilityView,
 }
 
 #[derive(Template)]
 #[template(path = "monitoring/requests.html")]
-struct Requests {
+struct RequestsPage {
     page: Page,
     view: LoadView,
 }
 
-pub async fn requests(State(node): State<Node>, visit: Visit) -> Answer {
-    let view = node.trends.load(&visit.caller).await;
-    page::render(&Requests {
-        page: Page::new(&node, &visit, Section::Diagnostics, "Slow and busy"),
+pub async fn show_requests(State(node): State<Node>, context: RequestContext) -> HandlerResult {
+    let view = node.trends.load(&context.caller).await;
+    page::render(&RequestsPage {
+        page: Page::new(&node, &context, Section::Diagnostics, "Slow and busy"),
         view,
     })
 }
 
-pub async fn refused(State(node): State<Node>, visit: Visit) -> Answer {
-    page::render(&Refusals {
-        page: Page::new(&node, &visit, Section::Diagnostics, "Refused requests"),
+pub async fn show_refusals(State(node): State<Node>, context: RequestContext) -> HandlerResult {
+    page::render(&RefusalsPage {
+        page: Page::new(&node, &context, Section::Diagnostics, "Refused requests"),
         view: node.refusals.view().await,
     })
 }
 
-pub async fn availability(State(node): State<Node>, visit: Visit) -> Answer {
-    page::render(&Availability {
-        page: Page::new(&node, &visit, Section::Diagnostics, "Availability"),
+pub async fn show_availability(State(node): State<Node>, context: RequestContext) -> HandlerResult {
+    page::render(&AvailabilityPage {
+        page: Page::new(&node, &context, Section::Diagnostics, "Availability"),
         view: node.availability.view().await,
     })
 }

@@ -20,7 +20,7 @@ pub enum Section {
     Outside,
 }
 
-/// A page in the navigation. Its name is its title.
+/// A page in the navigation. `name` equals the title of the page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MenuEntry {
     pub name: &'static str,
@@ -31,13 +31,13 @@ pub struct MenuEntry {
 
 /// The navigation above one page.
 pub struct Tabs {
-    pub shown: Vec<MenuEntry>,
-    /// The tabs of unused features.
-    pub folded: Vec<MenuEntry>,
-    /// The name of the highlighted tab: the page's own, or that of its parent.
+    pub visible: Vec<MenuEntry>,
+    /// The tabs of features that the cluster does not use. They are collapsed into a "More" menu.
+    pub collapsed: Vec<MenuEntry>,
+    /// The name of the highlighted tab: the page's own tab, or the tab that links to the page.
     pub current: &'static str,
     /// The pages that the highlighted tab links to.
-    pub below: Vec<MenuEntry>,
+    pub subpages: Vec<MenuEntry>,
 }
 
 const fn entry(section: Section, name: &'static str, path: &'static str, need: Need) -> MenuEntry {
@@ -93,7 +93,7 @@ const TABS: [MenuEntry; 24] = [
 
 /// Less frequently used pages, each with the name of the tab that links to it. The remaining
 /// settings pages are linked from the cards of `/settings`.
-const BELOW: [(&str, MenuEntry); 6] = [
+const SUBPAGES: [(&str, MenuEntry); 6] = [
     (
         "Machines",
         entry(
@@ -148,20 +148,20 @@ const BELOW: [(&str, MenuEntry); 6] = [
 /// Returns the main menu. Each section links to the first of its pages that the visitor may open.
 pub fn menu(caller: &Caller) -> Vec<MenuEntry> {
     let first_allowed = |entry: &MenuEntry| {
-        let first = [entry]
+        let first_page = [entry]
             .into_iter()
             .chain(&TABS)
             .find(|page| page.section == entry.section && caller.may(page.need))?;
         Some(MenuEntry {
             name: entry.name,
-            ..*first
+            ..*first_page
         })
     };
     MENU.iter().filter_map(first_allowed).collect()
 }
 
-/// The paths of the tabs whose feature the cluster does not use.
-pub fn unused(node: &Node) -> Vec<&'static str> {
+/// Returns the paths of the tabs whose feature the cluster does not use.
+pub fn unused_tab_paths(node: &Node) -> Vec<&'static str> {
     let state = node.control.state();
     let documents = &state.sections.documents.all;
     let sinks = &state.sections.sinks.by_name;
@@ -203,33 +203,38 @@ pub fn unused(node: &Node) -> Vec<&'static str> {
 
 impl Tabs {
     /// Returns the tabs for the page with this title, or `None` if the page belongs to no tab.
-    pub fn of(section: Section, title: &str, caller: &Caller, unused: &[&str]) -> Option<Self> {
+    pub fn of(
+        section: Section,
+        title: &str,
+        caller: &Caller,
+        unused_paths: &[&str],
+    ) -> Option<Self> {
         let is_allowed = |entry: &MenuEntry| entry.section == section && caller.may(entry.need);
         let own_tab = TABS
             .iter()
             .find(|tab| is_allowed(tab) && tab.name == title)
             .map(|tab| tab.name);
-        let parent = BELOW
+        let parent_tab = SUBPAGES
             .iter()
             .find(|(_, page)| is_allowed(page) && page.name == title)
             .map(|(tab, _)| *tab);
         let current = own_tab
-            .or(parent)
+            .or(parent_tab)
             .or((section == Section::Settings).then_some("Settings"))?;
 
-        let (folded, shown) = TABS
+        let (collapsed, visible) = TABS
             .into_iter()
             .filter(is_allowed)
-            .partition(|tab| tab.name != current && unused.contains(&tab.path));
-        let below = BELOW
+            .partition(|tab| tab.name != current && unused_paths.contains(&tab.path));
+        let subpages = SUBPAGES
             .iter()
             .filter(|(tab, page)| *tab == current && is_allowed(page))
             .map(|(_, page)| *page);
         Some(Self {
-            shown,
-            folded,
+            visible,
+            collapsed,
             current,
-            below: below.collect(),
+            subpages: subpages.collect(),
         })
     }
 }

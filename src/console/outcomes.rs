@@ -1,5 +1,5 @@
-//! `/outcomes`: lists the lasting changes and all series. With the parameters `kind` and `object`,
-//! it shows the charts and series of one resource.
+//! `/outcomes`: lists the time series of request results, and the lasting changes detected in them.
+//! With the parameters `kind` and `object`, the page shows the charts and series of one resource.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use axum::http::Uri;
 
 use crate::curves::{self, Charts, Curves, Select, Spark};
 use crate::overview;
-use crate::page::{self, Answer, Page, Section, Visit};
+use crate::page::{self, HandlerResult, Page, RequestContext, Section};
 use ringfort_diagnostics::history::series::Range;
 use ringfort_diagnostics::history::trends::view::{OutcomesView, SeriesView};
 use ringfort_http::query::Query;
@@ -23,40 +23,41 @@ const ROWS_PER_PAGE: usize = 50;
 #[template(path = "monitoring/outcomes.html")]
 struct OutcomesPage {
     page: Page,
-    /// The chosen resource, such as "server erp". Empty for all.
+    /// The selected resource, such as "server erp", or empty if all resources are shown.
     subject: String,
     /// The page's URL, ending in `?` or `&` so that another parameter can be appended.
     url: String,
     range: Range,
     view: OutcomesView,
     charts: Charts,
-    departed: Option<String>,
+    departed_note: Option<String>,
     rows: Vec<(SeriesView, Spark)>,
     first_url: Option<String>,
     next_url: Option<String>,
 }
 
-pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let query = Query::parse(&uri, &["kind", "object", "range", "skip"])?;
-    let chosen = query.text("kind")?.zip(query.text("object")?);
+    let selected_resource = query.text("kind")?.zip(query.text("object")?);
     let skip: usize = query.number("skip")?.unwrap_or(0);
-    let range = overview::range(&query)?;
+    let range = overview::parse_range(&query)?;
 
     let snapshot = node.trends.collect().await?;
     let curves = Curves::new(Some(Arc::clone(&snapshot)), range);
-    let is_chosen = |series: &Series| {
-        chosen.is_none_or(|(kind, object)| series.kind == kind && series.object == object)
+    let is_selected = |series: &Series| {
+        selected_resource
+            .is_none_or(|(kind, object)| series.kind == kind && series.object == object)
     };
-    let charts = match chosen {
+    let charts = match selected_resource {
         None => curves.charts("Requests", &[("All", &Series::is_request as Select<'_>)]),
         Some(("queue", name)) => curves.queue_charts(name),
         Some(("sink", name)) => curves.sink_charts(name),
-        Some(_) => curves.charts("Calls", &[("All", &is_chosen as Select<'_>)]),
+        Some(_) => curves.charts("Calls", &[("All", &is_selected as Select<'_>)]),
     };
 
     let mut view = snapshot.view.clone();
-    view.changes.retain(|change| is_chosen(&change.series));
-    view.series.retain(|row| is_chosen(&row.series));
+    view.changes.retain(|change| is_selected(&change.series));
+    view.series.retain(|row| is_selected(&row.series));
     ringfort_base::sort::by_key(&mut view.series, |row| {
         (row.last_hour == 0.0, !row.series.is_failure())
     });
@@ -67,31 +68,31 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         .skip(skip)
         .take(ROWS_PER_PAGE)
         .map(|row| {
-            let select = |series: &Series| *series == row.series;
-            let spark = if row.series.measure == Measure::Count {
-                curves.spark(&select)
+            let is_row_series = |series: &Series| *series == row.series;
+            let sparkline = if row.series.measure == Measure::Count {
+                curves.spark(&is_row_series)
             } else {
-                curves.level_spark(&select)
+                curves.level_spark(&is_row_series)
             };
-            (row.clone(), spark)
+            (row.clone(), sparkline)
         });
 
-    let url = match chosen {
+    let url = match selected_resource {
         Some((kind, object)) => curves::url(kind, object) + "&",
         None => "/outcomes?".to_owned(),
     };
     let page_url = |skip| format!("{url}range={}&skip={skip}", range.name());
-    let next = skip.saturating_add(ROWS_PER_PAGE);
+    let next_skip = skip.saturating_add(ROWS_PER_PAGE);
 
     page::render(&OutcomesPage {
-        page: Page::new(&node, &visit, Section::Diagnostics, "Outcomes"),
-        subject: chosen
+        page: Page::new(&node, &context, Section::Diagnostics, "Outcomes"),
+        subject: selected_resource
             .map(|(kind, object)| format!("{kind} {object}"))
             .unwrap_or_default(),
         rows: rows.collect(),
-        departed: crate::members::departed_note(&node, "share of these curves"),
+        departed_note: crate::members::departed_note(&node, "share of these curves"),
         first_url: (skip > 0).then(|| page_url(0)),
-        next_url: (next < view.series.len()).then(|| page_url(next)),
+        next_url: (next_skip < view.series.len()).then(|| page_url(next_skip)),
         url,
         range,
         view,

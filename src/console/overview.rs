@@ -1,4 +1,4 @@
-//! `/`: whether the site works, with its traffic, app, devices and machines. It reads only
+//! `/`: the health of the cluster, with its traffic, app, devices and machines. The page reads only
 //! counters, and no stored data.
 
 use std::time::Duration;
@@ -13,9 +13,9 @@ use ringfort_diagnostics::history::availability::AvailabilityView;
 use crate::alarms::AlarmView;
 use crate::curves::{Charts, Curves};
 use crate::machine_charts::{self, Slots};
-use crate::members::{Light, Tone};
+use crate::members::{StatusIndicator, Tone};
 use crate::overview::workload::Workload;
-use crate::page::{Answer, Page, Refused, Section, Visit};
+use crate::page::{HandlerResult, Page, Refused, RequestContext, Section};
 use crate::{alarms, members, page, show};
 use ringfort_base::id::NodeId;
 use ringfort_base::time::WallTime;
@@ -39,8 +39,8 @@ mod workload;
 
 /// The most machines that get a tile. Those that need attention come first.
 const TILES_MAX: usize = 12;
-/// The number of causes under the verdict. More would push the machines off the first screen, and a
-/// link leads to the rest.
+/// The number of causes shown under the health summary. More would push the machines off the first
+/// screen, and a link leads to the rest.
 const CAUSES_SHOWN: usize = 1;
 /// This timeout is short, so that a frozen machine does not delay the page that reports it.
 const DEVICE_COUNT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -55,45 +55,46 @@ struct OverviewPage {
 }
 
 struct OverviewView {
-    /// The vendor's open requests and offers.
-    pending: Pending,
+    /// The software vendor's pending request for a support bundle, and its offers of new versions.
+    vendor_pending: Pending,
     verdict: Verdict,
     alarms: Vec<AlarmView>,
-    /// Whether requests are refused because too few machines are up. The alarms then explain more
-    /// than the causes of the verdict.
+    /// Whether requests are refused because too few machines are up. The page then hides
+    /// `verdict.causes`, because the alarms explain more.
     lacks_quorum: bool,
     has_alarmed_objects: bool,
     workload: Workload,
     devices: DeviceCounts,
-    reads_data: bool,
+    may_read_data: bool,
     availability: AvailabilityView,
     /// An update that has begun and is not finished.
     update: Option<RolloutView>,
     /// Whether this machine listens on loopback addresses only.
     loopback_only: bool,
-    /// If the cluster cannot lose any machine, the advice on what to do and the path of its page.
+    /// If the cluster cannot survive a machine failure: the advice on what to do, and the path of
+    /// the page on which to do it.
     redundancy_advice: Option<(String, String)>,
     is_single_machine: bool,
     /// A bucket that keeps only one copy.
     unreplicated_bucket: Option<String>,
     tiles: Vec<MachineTile>,
-    more_machines: usize,
+    hidden_machine_count: usize,
     totals: Totals,
     /// A note that the charts lack the counts of machines that have left.
-    departed: Option<String>,
+    departed_note: Option<String>,
     charts: Charts,
 }
 
 impl OverviewPage {
-    /// Whether the first steps are shown above the figures. They are while the cluster is not yet
-    /// in use and has no alarm.
-    fn steps_lead(&self) -> bool {
+    /// Whether the setup checklist is shown at the top of the page. That is the case while the
+    /// cluster is not yet in use and has no alarm.
+    fn shows_steps_first(&self) -> bool {
         self.view.alarms.is_empty() && self.steps.as_ref().is_some_and(|steps| !steps.is_in_use())
     }
 }
 
 impl OverviewView {
-    fn kind(&self) -> &'static str {
+    fn health_css_class(&self) -> &'static str {
         match self.verdict.state {
             verdict::ClusterHealth::Ok => "ok",
             verdict::ClusterHealth::Notice => "info",
@@ -109,7 +110,7 @@ struct MachineTile {
     name: String,
     /// Whether this is the machine that serves the page.
     is_local: bool,
-    state: Light,
+    state: StatusIndicator,
     since: String,
     needs_attention: bool,
     release: String,
@@ -135,10 +136,11 @@ struct FirstSteps {
     bucket: Option<String>,
     has_token: bool,
     has_data: bool,
-    /// The pages where backups and alarm mail are set up, each with whether that is done.
-    guards: [(&'static str, &'static str, bool); 2],
-    machines: usize,
-    /// A command that writes a value, once there are a bucket and a token.
+    /// For backups and for alarm mail: the path of the settings page, the label, and whether the
+    /// feature is set up.
+    safeguards: [(&'static str, &'static str, bool); 2],
+    machine_count: usize,
+    /// An example command that writes a value. It works once a bucket and a token exist.
     command: String,
 }
 
@@ -148,10 +150,10 @@ impl FirstSteps {
     }
 }
 
-pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let range = range(&Query::parse(&uri, &["range"])?)?;
-    let is_admin = visit.caller.may(Need::Admin);
-    let page = Page::live(&node, &visit, Section::Overview, "Overview");
+pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
+    let range = parse_range(&Query::parse(&uri, &["range"])?)?;
+    let is_admin = context.caller.may(Need::Admin);
+    let page = Page::live(&node, &context, Section::Overview, "Overview");
     let steps = if is_admin {
         first_steps(&node).await
     } else {
@@ -162,24 +164,24 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         page,
         range,
         steps,
-        view: view(&node, range, visit.caller.may(Need::ReadData)).await,
+        view: view(&node, range, context.caller.may(Need::ReadData)).await,
     })
 }
 
 /// Parses the parameter `range`, which selects the period of the charts.
-pub fn range(query: &Query) -> Result<Range, Refused> {
+pub fn parse_range(query: &Query) -> Result<Range, Refused> {
     let Some(name) = query.text("range")? else {
         return Ok(Range::Fine);
     };
 
-    let known = Range::ALL.into_iter().find(|range| range.name() == name);
-    known.ok_or_else(|| {
+    let range = Range::ALL.into_iter().find(|range| range.name() == name);
+    range.ok_or_else(|| {
         let names = Range::ALL.map(Range::name).join(", ");
         Refused(Problem::bad_parameter(format!("`range` is one of {names}")))
     })
 }
 
-async fn view(node: &Node, range: Range, reads_data: bool) -> OverviewView {
+async fn view(node: &Node, range: Range, may_read_data: bool) -> OverviewView {
     let (activity, availability, alarms, snapshot, devices) = tokio::join!(
         node.activities.recent(range),
         node.availability.recent_view(),
@@ -189,7 +191,7 @@ async fn view(node: &Node, range: Range, reads_data: bool) -> OverviewView {
     );
     let names = node.control.node_names();
 
-    let mut verdict = node.verdicts.evaluate(snapshot.as_deref(), &alarms);
+    let mut verdict = node.health_verdicts.evaluate(snapshot.as_deref(), &alarms);
     if node.stopping.has_begun() {
         verdict.state = verdict::ClusterHealth::Degraded;
         "This machine takes no new requests, because it is stopping.".clone_into(&mut verdict.text);
@@ -206,30 +208,29 @@ async fn view(node: &Node, range: Range, reads_data: bool) -> OverviewView {
     });
 
     let mut curves = Curves::new(snapshot, range);
-    curves.marks = machine_charts::marks(&activity);
+    curves.marks = machine_charts::event_markers(&activity);
     let mut machine_charts =
         Slots::of(&activity, range, WallTime::now().as_millis()).charts(&activity, &names);
-    // The charts of outcomes already show the request rate, with the app's calls on a line of their
-    // own.
+    // The workload charts already show the request rate, with a separate line for the app's calls.
     machine_charts.retain(|chart| chart.id != "chart-rate");
 
-    let survives = node.ring.survives();
+    let fault_tolerance = node.ring.survives();
     let mut tiles: Vec<MachineTile> = node
         .membership
         .list()
         .into_iter()
-        .map(|member| tile(node.cluster.who.node, member))
+        .map(|member| tile(node.cluster.identity.node, member))
         .collect();
-    let machines = tiles.len();
+    let machine_count = tiles.len();
     sort::by_key(&mut tiles, |tile| !tile.needs_attention);
     tiles.truncate(TILES_MAX);
 
     OverviewView {
-        pending: node.hub.pending(),
+        vendor_pending: node.vendor_hub.pending(),
         verdict,
         workload: Workload::of(node, &curves),
         devices,
-        reads_data,
+        may_read_data,
         alarms: alarms::of(&alarms, &names),
         lacks_quorum,
         has_alarmed_objects,
@@ -240,17 +241,17 @@ async fn view(node: &Node, range: Range, reads_data: bool) -> OverviewView {
             .update
             .filter(|update| !update.is_preview && update.state != RolloutState::Finished),
         loopback_only: node.addresses.is_loopback_only(),
-        redundancy_advice: (survives.machines == 0 && !lacks_quorum)
-            .then(|| (show::sentence(&survives.next), survives.page)),
-        is_single_machine: machines == 1,
+        redundancy_advice: (fault_tolerance.machines == 0 && !lacks_quorum)
+            .then(|| (show::sentence(&fault_tolerance.next), fault_tolerance.page)),
+        is_single_machine: machine_count == 1,
         unreplicated_bucket: node
             .ring
-            .fewest_copies()
-            .and_then(|(name, n)| (n == 1).then_some(name)),
-        more_machines: machines - tiles.len(),
+            .bucket_with_fewest_copies()
+            .and_then(|(name, copy_count)| (copy_count == 1).then_some(name)),
+        hidden_machine_count: machine_count - tiles.len(),
         tiles,
         totals: totals(node, &activity),
-        departed: members::departed_note(node, "share of these curves"),
+        departed_note: members::departed_note(node, "share of these curves"),
         charts: Charts {
             charts: machine_charts,
             is_missing: false,
@@ -259,8 +260,8 @@ async fn view(node: &Node, range: Range, reads_data: bool) -> OverviewView {
 }
 
 fn tile(local_id: NodeId, member: MemberView) -> MachineTile {
-    let state = members::state(&member);
-    let serving = members::serving(&member);
+    let state = members::state_indicator(&member);
+    let serving = members::serving_indicator(&member);
     // If a machine is up but does not serve normally, show that instead of its state.
     let state = if state.tone == Tone::Ok && serving.needs_attention() {
         serving
@@ -304,8 +305,8 @@ fn totals(node: &Node, activity: &Activity) -> Totals {
 
     let Copies {
         wanted: expected,
-        there: complete,
-        each: per_key,
+        available: complete,
+        wanted_per_partition: per_key,
     } = node.ring.copies();
     let eta_max_s = node
         .ring
@@ -317,13 +318,13 @@ fn totals(node: &Node, activity: &Activity) -> Totals {
     let copies = match (complete == expected, eta_max_s) {
         (true, _) if per_key == 1 => "One copy of everything, on one machine".to_owned(),
         (true, _)
-            if let Some((name, n)) = node.ring.fewest_copies()
-                && usize::from(n) < per_key =>
+            if let Some((name, copy_count)) = node.ring.bucket_with_fewest_copies()
+                && usize::from(copy_count) < per_key =>
         {
-            format!("Up to {per_key} copies, on different machines; bucket {name} has {n}")
+            format!("Up to {per_key} copies, on different machines; bucket {name} has {copy_count}")
         }
         (true, _) => format!("{per_key} copies of everything, on different machines"),
-        (false, _) if node.handoff.pause().is_some() => "Copying is paused".to_owned(),
+        (false, _) if node.handoff.current_pause().is_some() => "Copying is paused".to_owned(),
         (false, Some(seconds)) => format!("Being copied, about {} to go", units::duration(seconds)),
         (false, None) if node.membership.list().iter().all(members::is_running) => {
             "Being copied".to_owned()
@@ -338,7 +339,7 @@ fn totals(node: &Node, activity: &Activity) -> Totals {
             .checked_div(expected as u64)
             .unwrap_or(100),
         copies,
-        forecast: forecast(&node.sampler.history(Range::Fine).forecast),
+        forecast: describe_forecast(&node.sampler.history(Range::Fine).forecast),
     }
 }
 
@@ -359,30 +360,31 @@ fn describe_update(update: &RolloutView) -> String {
     format!("The {kind} to {} {state}.", update.release)
 }
 
-fn forecast(forecast: &Forecast) -> String {
+fn describe_forecast(forecast: &Forecast) -> String {
     match forecast {
-        Forecast::TooEarly { .. } | Forecast::Steady { .. } => String::new(),
-        Forecast::In { seconds, .. } => {
+        Forecast::NotEnoughHistory { .. } | Forecast::Steady { .. } => String::new(),
+        Forecast::ReachesReserve { seconds, .. } => {
             format!(
                 "At this rate this machine's disk is full in {}.",
                 units::duration(seconds)
             )
         }
-        Forecast::Reached => "This machine's disk is full: new data is refused.".to_owned(),
+        Forecast::ReserveReached => "This machine's disk is full: new data is refused.".to_owned(),
     }
 }
 
-/// A command that writes a value into the first bucket.
+/// Builds an example command that writes a value into the first bucket.
 fn first_command(node: &Node) -> String {
     let buckets = node.control.buckets();
     let bucket = buckets.first().map_or("BUCKET", |(name, _)| name);
-    command(node, "-X PUT -d 'hello' ", &format!("{bucket}/first"))
+    curl_command(node, "-X PUT -d 'hello' ", &format!("{bucket}/first"))
 }
 
 /// Builds an example `curl` command with `options`. `path` begins with the name of a bucket.
-pub fn command(node: &Node, options: &str, path: &str) -> String {
-    let url = node.addresses.first_to_open().unwrap_or_default();
-    // A device does not trust the certificate authority of a new cluster yet.
+pub fn curl_command(node: &Node, options: &str, path: &str) -> String {
+    let url = node.addresses.display_url().unwrap_or_default();
+    // Pass the CA certificate, because a device does not yet trust a new cluster's certificate
+    // authority.
     let ca_option = if url.starts_with("https:") {
         " --cacert ringfort-ca.pem"
     } else {
@@ -392,14 +394,14 @@ pub fn command(node: &Node, options: &str, path: &str) -> String {
     let bucket = node
         .control
         .local_bucket(path.split(['/', '?']).next().unwrap_or_default());
-    let api = if bucket.is_ok_and(|bucket| bucket.definition.kind == Kind::File) {
+    let api_segment = if bucket.is_ok_and(|bucket| bucket.definition.kind == Kind::File) {
         "files"
     } else {
         "kv"
     };
 
     format!(
-        "curl{ca_option} {options}-H \"Authorization: Bearer $RINGFORT_TOKEN\" '{url}/v1/{api}/{path}'"
+        "curl{ca_option} {options}-H \"Authorization: Bearer $RINGFORT_TOKEN\" '{url}/v1/{api_segment}/{path}'"
     )
 }
 
@@ -419,13 +421,13 @@ async fn first_steps(node: &Node) -> Option<FirstSteps> {
         .values()
         .any(|size| size.keys > 0);
 
-    let settings = node.configuration.now();
+    let settings = node.configuration.current();
     let settings = settings.configured();
     let has_mail = settings
         .mail
         .as_ref()
         .is_some_and(|mail| !mail.to.is_empty());
-    let guards = [
+    let safeguards = [
         (
             "/settings/backups",
             "automatic backups",
@@ -438,11 +440,11 @@ async fn first_steps(node: &Node) -> Option<FirstSteps> {
         bucket,
         has_token,
         has_data,
-        guards,
-        machines: node.membership.list().len(),
+        safeguards,
+        machine_count: node.membership.list().len(),
         command: first_command(node),
     };
 
-    let is_complete = steps.is_in_use() && guards.iter().all(|(.., is_set)| *is_set);
+    let is_complete = steps.is_in_use() && safeguards.iter().all(|(.., is_set)| *is_set);
     if is_complete { None } else { Some(steps) }
 }

@@ -1,5 +1,5 @@
-//! The parts that all pages share: the visitor, the frame around the content, the security headers,
-//! and the page of a refusal. A page is one handler file and one template that extends
+//! The parts that all pages share: the request context, the frame around the content, the security
+//! headers, and the error page. A page is one handler file and one template that extends
 //! `layout.html`:
 //!
 //! ```ignore
@@ -7,8 +7,8 @@
 //! #[template(path = "things.html")]
 //! struct Things { page: Page, rows: Vec<Row> }
 //!
-//! pub async fn show(State(node): State<Node>, visit: Visit) -> Answer {
-//!     let page = Page::new(&node, &visit, Section::Data, "Things");
+//! pub async fn show(State(node): State<Node>, context: RequestContext) -> HandlerResult {
+//!     let page = Page::new(&node, &context, Section::Data, "Things");
 //!     page::render(&Things { page, rows: node.things()? })
 //! }
 //! ```
@@ -48,7 +48,7 @@ use ringfort_runtime::error::NodeError;
 pub const LIVE_PATH: &str = "/live";
 
 /// The result of a console handler.
-pub type Answer = Result<Response, Refused>;
+pub type HandlerResult = Result<Response, Refused>;
 
 /// Forbids external and inline content, framing, plug-ins, and forms that submit to another origin.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
@@ -76,7 +76,7 @@ const SECURITY_HEADERS: [(HeaderName, &str); 7] = [
     (header::CACHE_CONTROL, "no-store"),
 ];
 
-/// The cookie that keeps the choice of a theme.
+/// The cookie that stores the selected theme.
 pub const THEME_COOKIE: &str = "ringfort-theme";
 
 /// The colour theme. `Auto` follows the setting of the visitor's system.
@@ -115,34 +115,34 @@ impl Theme {
             .unwrap_or(Self::Auto)
     }
 
-    /// The theme with this name.
+    /// Returns the theme with this name.
     pub fn parse(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|theme| theme.name() == name)
     }
 }
 
-/// Marks a request whose response stands in for the page at this URL, such as the result of a form.
-/// A live update would replace what it shows.
+/// Marks a request whose response is shown in place of the page at this URL, such as the result of
+/// a form. Live updates are off for it, because they would replace that content.
 #[derive(Debug, Clone)]
 pub struct Snapshot(pub String);
 
-/// The visitor and the properties of the request that every page needs.
+/// The caller, and the properties of the request that every page needs.
 #[derive(Debug, Clone)]
-pub struct Visit {
+pub struct RequestContext {
     pub caller: Caller,
     pub theme: Theme,
     /// The path and query of the page, to which forms and links return.
     pub current_url: String,
-    /// See [`Snapshot`].
+    /// Whether the request is marked with [`Snapshot`], which turns live updates off.
     pub is_snapshot: bool,
     /// Whether htmx sent the request, and so expects a fragment of a page.
     pub is_htmx: bool,
     /// Whether the browser uses HTTPS, to this node or to a proxy in front of it.
-    pub secure: bool,
+    pub is_https: bool,
 }
 
-impl Visit {
-    /// Reads the visit from the parts of a request.
+impl RequestContext {
+    /// Reads the context from the parts of a request.
     pub fn of(uri: &Uri, headers: &HeaderMap, extensions: &Extensions) -> Self {
         let snapshot = extensions.get().map(|Snapshot(url)| url.as_str());
         let target = uri.path_and_query().map_or("/", |target| target.as_str());
@@ -151,7 +151,7 @@ impl Visit {
                 .get::<Caller>()
                 .cloned()
                 .unwrap_or_else(|| Caller::anonymous(None)),
-            secure: ringfort_http::peer::is_secure(extensions.get::<Peer>().copied(), headers),
+            is_https: ringfort_http::peer::is_secure(extensions.get::<Peer>().copied(), headers),
             theme: Theme::of(headers),
             current_url: snapshot.unwrap_or(target).to_owned(),
             is_snapshot: snapshot.is_some(),
@@ -159,7 +159,7 @@ impl Visit {
         }
     }
 
-    /// The visit of a request that was rejected before it reached a handler.
+    /// Builds the context of a request that was rejected before it reached a handler.
     pub(crate) fn of_refused(request: &RefusedRequest) -> Self {
         let caller = request.caller.clone();
         Self {
@@ -168,12 +168,13 @@ impl Visit {
             current_url: local_path(&request.path_and_query).to_owned(),
             is_snapshot: true,
             is_htmx: false,
-            secure: false,
+            is_https: false,
         }
     }
 
-    /// Binds the caller to the current control state. A change then fails if somebody else changes
-    /// the same thing, or takes the same name, after the handler has checked it.
+    /// Makes the caller's changes conditional on the current control state. A change then fails if
+    /// somebody else edits the same resource, or takes the same name, after the handler has checked
+    /// it.
     pub async fn conditional(self, node: &Node) -> Self {
         node.control.catch_up_if_possible().await;
         Self {
@@ -183,7 +184,7 @@ impl Visit {
     }
 }
 
-impl FromRequestParts<Node> for Visit {
+impl FromRequestParts<Node> for RequestContext {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _node: &Node) -> Result<Self, Infallible> {
@@ -191,7 +192,7 @@ impl FromRequestParts<Node> for Visit {
     }
 }
 
-impl FromRequestParts<Rescue> for Visit {
+impl FromRequestParts<Rescue> for RequestContext {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _rescue: &Rescue) -> Result<Self, Infallible> {
@@ -206,10 +207,11 @@ pub struct Page {
     pub title: String,
     /// The section that the navigation highlights.
     pub section: Section,
+    /// The name of the node that serves the page.
     pub node: String,
     /// The name of the signed-in user, or empty if nobody is signed in.
     pub user: String,
-    /// The visitor. A page offers only the actions that they may take.
+    /// The caller. A page offers only the actions that the caller may take.
     pub caller: Caller,
     /// Whether the visitor may see the node's status. If not, the page shows only the node's name.
     pub observes: bool,
@@ -218,36 +220,43 @@ pub struct Page {
     pub current_url: String,
     /// Whether the whole page updates itself. Otherwise only its header does.
     pub is_live: bool,
+    /// How many machine failures the cluster can survive.
     pub survives: Survives,
+    /// Whether every machine that is up is drained, so that a load balancer has no target.
     pub is_all_drained: bool,
     /// The active alarms, the most severe first.
     pub alarms: Vec<Alarm>,
     /// The paths of the tabs whose feature this cluster does not use.
-    pub unused: Vec<&'static str>,
+    pub unused_tab_paths: Vec<&'static str>,
     /// The control state when the page was requested.
     pub state: Arc<control::State>,
 }
 
 impl Page {
     /// Builds the frame of a page in which only the header is live.
-    pub fn new(node: &Node, visit: &Visit, section: Section, title: impl Into<String>) -> Self {
-        let observes = visit.caller.may(Need::Observe) && !visit.caller.is_limited();
-        // A device's token opens no page. A signed-in person always gets the links to sign out and
-        // to change the password.
-        let shows_user = observes || visit.caller.via == Via::Session;
+    pub fn new(
+        node: &Node,
+        context: &RequestContext,
+        section: Section,
+        title: impl Into<String>,
+    ) -> Self {
+        let observes = context.caller.may(Need::Observe) && !context.caller.is_limited();
+        // Hide the name of a token that may open no page, such as a device's. A signed-in person
+        // always gets the links to sign out and to change the password.
+        let shows_user = observes || context.caller.via == Via::Session;
         Self {
             title: title.into(),
             section,
-            node: node.cluster.who.name.clone(),
+            node: node.cluster.identity.name.clone(),
             user: if shows_user {
-                visit.caller.name.to_string()
+                context.caller.name.to_string()
             } else {
                 String::new()
             },
-            caller: visit.caller.clone(),
+            caller: context.caller.clone(),
             observes,
-            theme: visit.theme,
-            current_url: visit.current_url.clone(),
+            theme: context.theme,
+            current_url: context.current_url.clone(),
             is_live: false,
             survives: node.ring.survives(),
             is_all_drained: node.cluster.is_all_drained(),
@@ -256,23 +265,24 @@ impl Page {
             } else {
                 Vec::new()
             },
-            unused: navigation::unused(node),
+            unused_tab_paths: navigation::unused_tab_paths(node),
             state: node.control.state(),
         }
     }
 
-    /// The hidden field that refuses a form with `data-edit` if its resource was removed and created
-    /// again.
+    /// Renders the hidden field that makes a form with `data-edit` fail if its resource was removed
+    /// and created again.
     pub fn identity_field(&self, kind: Editable, name: &str) -> Safe<String> {
         stale::version_field(stale::IDENTITY_FIELD, &self.state.identity_tag(kind, name))
     }
 
-    /// The hidden field that refuses such a form if a secret has changed.
+    /// Renders the hidden field that makes a form with `data-edit` fail if a secret of its resource
+    /// has changed.
     pub fn secrets_field(&self, kind: Editable, name: &str) -> Safe<String> {
         stale::version_field(stale::SECRETS_FIELD, &self.state.secrets_tag(kind, name))
     }
 
-    /// Builds the frame that the machine owner of a healthy cluster sees.
+    /// Builds the frame for a healthy cluster and a local caller with all rights.
     #[cfg(test)]
     pub(crate) fn for_test(section: Section) -> Self {
         Self {
@@ -293,20 +303,25 @@ impl Page {
             },
             is_all_drained: false,
             alarms: Vec::new(),
-            unused: Vec::new(),
+            unused_tab_paths: Vec::new(),
             state: Arc::default(),
         }
     }
 
-    /// Builds the frame of a page that is rendered again at every beat.
-    pub fn live(node: &Node, visit: &Visit, section: Section, title: impl Into<String>) -> Self {
+    /// Builds the frame of a page whose whole content updates live.
+    pub fn live(
+        node: &Node,
+        context: &RequestContext,
+        section: Section,
+        title: impl Into<String>,
+    ) -> Self {
         Self {
-            is_live: !visit.is_snapshot,
-            ..Self::new(node, visit, section, title)
+            is_live: !context.is_snapshot,
+            ..Self::new(node, context, section, title)
         }
     }
 
-    /// The URL of the page's events.
+    /// Returns the URL of the page's stream of live updates.
     pub fn stream(&self) -> String {
         if self.is_live {
             format!("{LIVE_PATH}?page={}", show::escaped(&self.current_url))
@@ -315,7 +330,7 @@ impl Page {
         }
     }
 
-    /// The sections that the visitor may open.
+    /// Returns the sections that the visitor may open.
     pub fn menu(&self) -> Vec<MenuEntry> {
         if self.observes {
             navigation::menu(&self.caller)
@@ -324,12 +339,17 @@ impl Page {
         }
     }
 
-    /// The tabs of this page's section. The page of a single item has none.
+    /// Returns the tabs of this page's section, or `None` on the page of a single item.
     pub fn tabs(&self) -> Option<Tabs> {
         if !self.observes {
             return None;
         }
-        Tabs::of(self.section, &self.title, &self.caller, &self.unused)
+        Tabs::of(
+            self.section,
+            &self.title,
+            &self.caller,
+            &self.unused_tab_paths,
+        )
     }
 
     /// Returns the most severe alarm, even if it is the consequence of a less severe one.
@@ -337,8 +357,8 @@ impl Page {
         self.alarms.iter().min_by_key(|alarm| alarm.severity)
     }
 
-    /// Counts the alarms for the header, as at least one. An alarm that follows from another is not
-    /// counted, because it needs no action of its own.
+    /// Returns the number of alarms to show in the header, which is at least 1. An alarm that is a
+    /// consequence of another alarm is not counted, because it needs no action of its own.
     pub fn alarm_count(&self) -> u64 {
         self.alarms
             .iter()
@@ -357,7 +377,7 @@ impl Page {
         match self.survives.machines {
             0 => "Cannot lose a machine now".to_owned(),
             1 => "Can lose any one machine".to_owned(),
-            more => format!("Can lose any {more} machines"),
+            count => format!("Can lose any {count} machines"),
         }
     }
 
@@ -390,12 +410,12 @@ pub fn kind(alarm: &Alarm) -> &'static str {
     }
 }
 
-pub fn render(template: &impl Template) -> Answer {
+pub fn render(template: &impl Template) -> HandlerResult {
     render_as(StatusCode::OK, template)
 }
 
 /// Renders a page with the given status, such as 422 for a form with invalid input.
-pub fn render_as(status: StatusCode, template: &impl Template) -> Answer {
+pub fn render_as(status: StatusCode, template: &impl Template) -> HandlerResult {
     Ok((status, Html(to_html(template)?)).into_response())
 }
 
@@ -409,23 +429,24 @@ pub fn to_html(template: &impl Template) -> Result<String, Problem> {
     })
 }
 
-/// Renders the result of a form so that it appears at `url`, not at the form's own page.
-pub fn render_at(url: String, template: &impl Template) -> Answer {
+/// Renders the result of a form, and makes the browser show it at `url` instead of at the URL of
+/// the form's page.
+pub fn render_at(url: String, template: &impl Template) -> HandlerResult {
     let mut response = render(template)?;
     response.extensions_mut().insert(Snapshot(url));
     Ok(response)
 }
 
-/// Refuses a form, and shows the refusal on `template`. Use it if the form's usual page lacks
-/// something that the user needs to correct the input.
-pub fn refuse_on(problem: Problem, template: &impl Template) -> Answer {
+/// Refuses a form, and shows the reason on `template`. Use this function if the form's usual page
+/// lacks something that the user needs to correct the input.
+pub fn refuse_on(problem: Problem, template: &impl Template) -> HandlerResult {
     let mut response = render(template)?;
     response.extensions_mut().insert(Refused(problem));
     Ok(response)
 }
 
 /// Renders a page that displays `problem` itself, with the problem's status.
-pub fn render_refused(problem: &Problem, template: &impl Template) -> Answer {
+pub fn render_refused(problem: &Problem, template: &impl Template) -> HandlerResult {
     Ok(with_status_of(problem, render(template)?))
 }
 
@@ -441,36 +462,42 @@ pub(crate) fn with_status_of(problem: &Problem, mut response: Response) -> Respo
 
 /// Returns the success message that `?done=` selects from `messages`, or an empty string without
 /// that parameter.
-pub fn done(uri: &Uri, messages: &[(&str, &'static str)]) -> Result<&'static str, Refused> {
-    done_of(&Query::parse(uri, &["done"])?, messages)
+pub fn success_message(
+    uri: &Uri,
+    messages: &[(&str, &'static str)],
+) -> Result<&'static str, Refused> {
+    success_message_of(&Query::parse(uri, &["done"])?, messages)
 }
 
-/// Like [`done`], for a page whose query has other parameters too.
-pub fn done_of(query: &Query, messages: &[(&str, &'static str)]) -> Result<&'static str, Refused> {
-    let Some(done) = query.text("done")? else {
+/// Like [`success_message`], for a page whose query has other parameters too.
+pub fn success_message_of(
+    query: &Query,
+    messages: &[(&str, &'static str)],
+) -> Result<&'static str, Refused> {
+    let Some(success_key) = query.text("done")? else {
         return Ok("");
     };
 
     let message = messages
         .iter()
-        .find(|(key, _)| *key == done)
+        .find(|(key, _)| *key == success_key)
         .map(|(_, message)| *message);
     message.ok_or_else(|| Refused(Problem::bad_parameter("`done` is not a word of this page")))
 }
 
-/// Redirects the browser to `to` after a change, so that a reload does not repeat the change.
-pub fn see_other(to: &str) -> Response {
-    let location = HeaderValue::from_bytes(to.as_bytes()).unwrap_or(HeaderValue::from_static("/"));
+/// Redirects the browser to `url` after a change, so that a reload does not repeat the change.
+pub fn see_other(url: &str) -> Response {
+    let location = HeaderValue::from_bytes(url.as_bytes()).unwrap_or(HeaderValue::from_static("/"));
     (StatusCode::SEE_OTHER, [(header::LOCATION, location)]).into_response()
 }
 
-/// Redirects to the page at `url`, which shows the success message that [`done`] finds for `key`.
-pub fn see_done(url: &str, key: &str) -> Response {
-    see_with_parameter(url, &format!("done={key}"))
+/// Redirects to `url` with `?done=key`, so that the page shows the matching [`success_message`].
+pub fn redirect_with_success(url: &str, key: &str) -> Response {
+    redirect_with_parameter(url, &format!("done={key}"))
 }
 
 /// Redirects to `url` with one more parameter, which is given as `name=value`.
-pub fn see_with_parameter(url: &str, parameter: &str) -> Response {
+pub fn redirect_with_parameter(url: &str, parameter: &str) -> Response {
     let separator = if url.contains('?') { '&' } else { '?' };
     see_other(&format!("{url}{separator}{parameter}"))
 }
@@ -510,10 +537,10 @@ struct RefusedPage<'p> {
     sentence: String,
 }
 
-/// Renders the page of a refusal that belongs to no form.
-pub(crate) fn refuse(node: &Node, visit: &Visit, problem: &Problem) -> Response {
+/// Renders the error page for a refusal that cannot be shown on a form.
+pub(crate) fn refuse(node: &Node, context: &RequestContext, problem: &Problem) -> Response {
     let refused = RefusedPage {
-        page: Page::new(node, visit, Section::Outside, title(problem)),
+        page: Page::new(node, context, Section::Outside, title(problem)),
         problem,
         heading: heading(problem.status),
         sentence: advice::of_problem(problem),
@@ -536,13 +563,13 @@ pub fn rejection_response(node: &Node, problem: Problem, request: &RefusedReques
         return add_security_headers(see_other(&format!("{prefix}/sign-in?next={next}")));
     }
 
-    // A sign-in without a destination leads to `/`. Redirect a user who may open only the app's
-    // pages to those pages.
-    let uses_pages = request
+    // Signing in leads to `/` by default. If the user may open only the app's web pages, redirect
+    // there.
+    let is_app_user = request
         .caller
         .as_ref()
         .is_some_and(|caller| caller.scopes.iter().any(|scope| scope.is_for_pages()));
-    if uses_pages && problem.status == StatusCode::FORBIDDEN && request.path_and_query == "/" {
+    if is_app_user && problem.status == StatusCode::FORBIDDEN && request.path_and_query == "/" {
         return add_security_headers(see_other(&format!("{prefix}{}", crate::login::TO_APP)));
     }
 
@@ -553,8 +580,8 @@ pub fn rejection_response(node: &Node, problem: Problem, request: &RefusedReques
         problem.detail = "your session has ended; nothing was changed; sign in again".to_owned();
     }
 
-    let visit = Visit::of_refused(request);
-    add_security_headers(refuse(node, &visit, &problem))
+    let context = RequestContext::of_refused(request);
+    add_security_headers(refuse(node, &context, &problem))
 }
 
 pub(super) fn title(problem: &Problem) -> &'static str {
@@ -593,9 +620,9 @@ mod tests {
     use super::local_path;
 
     #[test]
-    fn a_way_back_never_leads_elsewhere() {
+    fn a_return_path_cannot_lead_to_another_origin() {
         assert_eq!(local_path("/data/a?prefix=x"), "/data/a?prefix=x");
-        for bad in [
+        for unsafe_path in [
             "",
             "//evil.example",
             "https://evil.example",
@@ -604,7 +631,7 @@ mod tests {
             "/a\r\nb",
             "/ä",
         ] {
-            assert_eq!(local_path(bad), "/", "{bad}");
+            assert_eq!(local_path(unsafe_path), "/", "{unsafe_path}");
         }
     }
 }

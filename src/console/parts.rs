@@ -1,7 +1,7 @@
 //! The parts of the layout and the most used macros of `parts.html`, as templates of their own.
 //!
-//! askama expands a layout into each page and a macro into each call. A template here is compiled
-//! once. Each one escapes its values itself, so its output is [`HtmlSafe`].
+//! askama expands a layout into each page and a macro into each call, whereas a template here is
+//! compiled only once. Each template escapes its own values, so its output is [`HtmlSafe`].
 
 use askama::Template;
 use askama::filters::{HtmlSafe, Safe};
@@ -49,6 +49,7 @@ pub fn tabs(page: &Page) -> Tabs<'_> {
     Tabs { page }
 }
 
+/// The buttons that select the time range of a page's charts.
 #[derive(Template)]
 #[template(path = "parts/ranges.html")]
 pub struct Ranges<'a> {
@@ -63,6 +64,7 @@ pub fn ranges(prefix: &str, range: Range) -> Ranges<'_> {
     Ranges { prefix, range }
 }
 
+/// A lasting change in the request metrics, shown as a list item with advice on what to do.
 #[derive(Template)]
 #[template(path = "parts/cause.html")]
 pub struct Cause<'a> {
@@ -73,8 +75,9 @@ pub struct Cause<'a> {
 impl HtmlSafe for Cause<'_> {}
 
 impl Cause<'_> {
-    /// Returns the URL of a page with details, which everyone who sees the cause may open.
-    fn link(&self) -> Option<String> {
+    /// Returns the URL of a page with details on the change. Everyone who can see the change may
+    /// open that page.
+    fn details_url(&self) -> Option<String> {
         let series = &self.change.series;
         if self.change.resources.contains(&Resource::APP) {
             return Some("/application".to_owned());
@@ -82,7 +85,7 @@ impl Cause<'_> {
         (!series.object.is_empty()).then(|| curves::url(&series.kind, &series.object))
     }
 
-    fn kind(&self) -> &'static str {
+    fn css_class(&self) -> &'static str {
         match self.change.impact {
             Impact::Changed | Impact::ClientRefused => "info",
             Impact::WorkSlow | Impact::WorkFails | Impact::RequestsSlow => "warn",
@@ -129,6 +132,7 @@ pub fn time(at: &str) -> Time<'_> {
     Time { at }
 }
 
+/// A time shown relative to now, as in `2 min ago`.
 #[derive(Template)]
 #[template(path = "parts/ago.html")]
 pub struct Ago<'a> {

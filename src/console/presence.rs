@@ -5,7 +5,7 @@ use axum::extract::State;
 use axum::http::Uri;
 
 use crate::fleets::devices::{self, IdPattern, Standing};
-use crate::page::{Answer, Page, Section, Visit};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::{data, page, show};
 use ringfort_base::limits::PAGE_ROWS_MAX;
 use ringfort_base::{time, units};
@@ -30,28 +30,30 @@ struct PresencePage {
     /// One page of the departed ids.
     departed: Vec<Departure>,
     departed_count: u64,
-    /// The patterns of fleets in this bucket, if the visitor may see fleets.
-    places: Vec<(String, IdPattern)>,
+    /// The access patterns that cover this bucket, each with the name of its fleet. Empty unless
+    /// the visitor may see fleets.
+    fleet_patterns: Vec<(String, IdPattern)>,
     /// The URL of this page with the bucket and the prefix.
     url: String,
-    first: Option<String>,
-    next: Option<String>,
+    first_page_url: Option<String>,
+    next_page_url: Option<String>,
 }
 
 impl PresencePage {
     /// Returns each fleet whose patterns cover `id`, with the URL of the device's page.
     fn devices(&self, id: &str) -> Vec<(&str, String)> {
-        let places = self.places.iter();
-        let mut found: Vec<_> = places
-            .filter_map(|(fleet, place)| {
-                Some((fleet.as_str(), devices::url(fleet, place.device(id)?)))
+        let fleet_patterns = self.fleet_patterns.iter();
+        let mut device_links: Vec<_> = fleet_patterns
+            .filter_map(|(fleet, pattern)| {
+                Some((fleet.as_str(), devices::url(fleet, pattern.device_id(id)?)))
             })
             .collect();
-        found.dedup();
-        found
+        device_links.dedup();
+        device_links
     }
 
-    /// Whether some ids renew at several machines, so that the machines' counts exceed the total.
+    /// Whether some ids report their presence to several machines, so that the counts per machine
+    /// add up to more than the total.
     fn has_overlap(&self) -> bool {
         self.listing
             .machines
@@ -62,19 +64,19 @@ impl PresencePage {
     }
 }
 
-fn places(node: &Node, bucket: &str) -> Vec<(String, IdPattern)> {
+fn fleet_patterns(node: &Node, bucket: &str) -> Vec<(String, IdPattern)> {
     let state = node.control.state();
-    let mut places = Vec::new();
+    let mut fleet_patterns = Vec::new();
     for (name, fleet) in state.sections.fleets.iter() {
-        let in_bucket = IdPattern::all_of(&fleet.definition)
+        let bucket_patterns = IdPattern::all_of(&fleet.definition)
             .into_iter()
-            .filter(|place| place.bucket == bucket);
-        places.extend(in_bucket.map(|place| (name.clone(), place)));
+            .filter(|pattern| pattern.bucket == bucket);
+        fleet_patterns.extend(bucket_patterns.map(|pattern| (name.clone(), pattern)));
     }
-    places
+    fleet_patterns
 }
 
-pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let query = Query::parse(&uri, &["bucket", "prefix", "after", "only", "skip"])?;
     let buckets = node.presence.bucket_names();
     let bucket = query
@@ -94,12 +96,12 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
             node.presence
                 .list(&bucket, prefix, after, PAGE_ROWS_MAX)
                 .await?,
-            node.presence.departed(&bucket, prefix).await?,
+            node.presence.recent_departures(&bucket, prefix).await?,
         )
     };
 
-    // An id that is online again is no longer departed, because the listing is newer than the
-    // departures.
+    // Drop the departures of ids that are online again. The listing wins, because it is newer than
+    // the departures.
     departed.retain(|departure| {
         listing
             .ids
@@ -112,25 +114,25 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         show::escaped(&bucket),
         show::escaped(prefix)
     );
-    let first = if shows_departed {
+    let first_page_url = if shows_departed {
         format!("{url}&only=departed")
     } else {
         url.clone()
     };
-    let next = if shows_departed {
+    let next_page_url = if shows_departed {
         let end = skip.saturating_add(PAGE_ROWS_MAX);
-        (end < departed.len()).then(|| format!("{first}&skip={end}"))
+        (end < departed.len()).then(|| format!("{first_page_url}&skip={end}"))
     } else {
         listing
             .next
             .as_ref()
-            .map(|next| format!("{first}&after={}", show::escaped(next)))
+            .map(|next_id| format!("{first_page_url}&after={}", show::escaped(next_id)))
     };
 
     page::render(&PresencePage {
-        page: Page::new(&node, &visit, Section::Devices, "Presence"),
-        places: if visit.caller.may(Need::Admin) {
-            places(&node, &bucket)
+        page: Page::new(&node, &context, Section::Devices, "Presence"),
+        fleet_patterns: if context.caller.may(Need::Admin) {
+            fleet_patterns(&node, &bucket)
         } else {
             Vec::new()
         },
@@ -146,7 +148,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
             .take(PAGE_ROWS_MAX)
             .collect(),
         url,
-        first: (!after.is_empty() || skip > 0).then_some(first),
-        next,
+        first_page_url: (!after.is_empty() || skip > 0).then_some(first_page_url),
+        next_page_url,
     })
 }

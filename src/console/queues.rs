@@ -5,7 +5,7 @@ use askama::Template;
 use axum::extract::State;
 
 use crate::page;
-use crate::page::{Answer, Page, Section, Visit};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use ringfort_features::queues::check_access;
 use ringfort_features::queues::view::QueueList;
 use ringfort_node::Node;
@@ -19,15 +19,15 @@ struct QueuesPage {
     may_read: bool,
 }
 
-pub async fn list(State(node): State<Node>, visit: Visit) -> Answer {
+pub async fn list(State(node): State<Node>, context: RequestContext) -> HandlerResult {
     let list = node
         .queues
-        .views(|name| check_access(&visit.caller, Need::Observe, name, None).is_ok())
+        .views(|name| check_access(&context.caller, Need::Observe, name, None).is_ok())
         .await;
-    let page = Page::live(&node, &visit, Section::App, "Queues");
+    let page = Page::live(&node, &context, Section::App, "Queues");
     page::render(&QueuesPage {
         page,
         list,
-        may_read: visit.caller.may(Need::ReadData),
+        may_read: context.caller.may(Need::ReadData),
     })
 }

@@ -1,5 +1,5 @@
 //! The rescue console runs in place of a node that fails at every start. It shows the failure,
-//! crash reports, the log, the disk's state and the next steps. It looks like the normal console,
+//! crash reports, the log, the disk's state and the next steps. It resembles the normal console,
 //! but has no scripts or live updates, because no node is running.
 
 use std::sync::OnceLock;
@@ -11,7 +11,7 @@ use axum::middleware;
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
-use crate::page::{Refused, Theme, Visit};
+use crate::page::{Refused, RequestContext, Theme};
 use crate::{asset, crashes, logs, manual, page, show, support};
 use ringfort_diagnostics::doctor::CheckVerdict;
 use ringfort_diagnostics::rescue::Rescue;
@@ -108,13 +108,13 @@ fn routes() -> Vec<Route<Rescue>> {
             DISK,
             Need::Operate,
             "Read and verify all stored data",
-            pages::examine,
+            pages::start_full_check,
         ),
         Route::post(
             support::PATH,
             Need::Observe,
             "Download a support bundle",
-            pages::support,
+            pages::download_support_bundle,
         ),
         Route::get(
             "/sign-in",
@@ -158,9 +158,9 @@ fn routes() -> Vec<Route<Rescue>> {
 
 /// The rescue console's routes and middleware, for the HTTP server.
 pub fn route_set() -> RouteSet {
-    static ROWS: OnceLock<Vec<Route<Rescue>>> = OnceLock::new();
+    static ROUTES: OnceLock<Vec<Route<Rescue>>> = OnceLock::new();
     RouteSet {
-        rows: ROWS.get_or_init(routes),
+        rows: ROUTES.get_or_init(routes),
         layers: |rescue, router| {
             router.layer(middleware::from_fn_with_state(
                 rescue.clone(),
@@ -178,6 +178,7 @@ pub struct RescueFrame {
     pub title: String,
     /// The path of the highlighted tab, or empty if none is highlighted.
     pub tab: &'static str,
+    /// The name of the node that fails to start.
     pub node: String,
     /// The name of the signed-in user, or empty if nobody is signed in.
     pub user: String,
@@ -189,22 +190,22 @@ pub struct RescueFrame {
 impl RescueFrame {
     pub fn new(
         rescue: &Rescue,
-        visit: &Visit,
+        context: &RequestContext,
         tab: &'static str,
         title: impl Into<String>,
     ) -> Self {
-        let is_signed_in = visit.caller.may(Need::SignedIn);
+        let is_signed_in = context.caller.may(Need::SignedIn);
         Self {
             title: title.into(),
             tab,
             node: rescue.name().to_owned(),
             user: if is_signed_in {
-                visit.caller.name.to_string()
+                context.caller.name.to_string()
             } else {
                 String::new()
             },
-            theme: visit.theme,
-            current_url: visit.current_url.clone(),
+            theme: context.theme,
+            current_url: context.current_url.clone(),
         }
     }
 
@@ -214,7 +215,7 @@ impl RescueFrame {
     }
 }
 
-/// The CSS class for a verdict.
+/// Returns the CSS class for the result of a check.
 pub fn verdict_class(verdict: &CheckVerdict) -> &'static str {
     match verdict {
         CheckVerdict::Ok => "ok",
@@ -234,22 +235,22 @@ struct RefusedPage<'p> {
 
 /// Middleware that renders a handler's error as a page, and adds the security headers.
 async fn wrap_response(State(rescue): State<Rescue>, request: Request, next: Next) -> Response {
-    let visit = Visit::of(request.uri(), request.headers(), request.extensions());
+    let context = RequestContext::of(request.uri(), request.headers(), request.extensions());
     let mut response = next.run(request).await;
     if let Some(Refused(problem)) = response.extensions_mut().remove::<Refused>() {
-        response = render_error_page(&rescue, &visit, &problem);
+        response = render_error_page(&rescue, &context, &problem);
     }
     page::add_security_headers(response)
 }
 
-fn render_error_page(rescue: &Rescue, visit: &Visit, problem: &Problem) -> Response {
-    let refused = RefusedPage {
-        page: RescueFrame::new(rescue, visit, "", page::title(problem)),
+fn render_error_page(rescue: &Rescue, context: &RequestContext, problem: &Problem) -> Response {
+    let error_page = RefusedPage {
+        page: RescueFrame::new(rescue, context, "", page::title(problem)),
         problem,
         heading: page::heading(problem.status),
         sentence: show::sentence(&problem.detail),
     };
-    let rendered = page::render_refused(problem, &refused);
+    let rendered = page::render_refused(problem, &error_page);
     rendered.unwrap_or_else(|Refused(problem)| problem.into_response())
 }
 
@@ -265,6 +266,6 @@ fn rejection_response(rescue: &Rescue, problem: Problem, request: &RefusedReques
         return page::add_security_headers(page::see_other(&format!("/sign-in?next={next}")));
     }
 
-    let visit = Visit::of_refused(request);
-    page::add_security_headers(render_error_page(rescue, &visit, &problem))
+    let context = RequestContext::of_refused(request);
+    page::add_security_headers(render_error_page(rescue, &context, &problem))
 }

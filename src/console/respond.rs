@@ -1,9 +1,9 @@
 //! The middleware around every handler of the console. It gives all pages and forms the same
 //! behaviour, so a handler only returns a page, a redirect or a refusal:
 //!
-//! - A refusal is shown on the page of its form, with all input but secrets.
-//! - A form with `data-edit` is refused if what it showed has changed.
-//! - A page that answers a `POST` is reached by a redirect.
+//! - A refusal is shown on the page of its form, which keeps all input except secrets.
+//! - A form with `data-edit` is refused if its stored values have changed since it was shown.
+//! - A page returned for a `POST` is delivered through a redirect (Post/Redirect/Get).
 //! - A link to a page that the visitor may not open becomes plain text.
 
 use std::sync::Arc;
@@ -17,10 +17,10 @@ use axum::response::{Html, IntoResponse, Response};
 use crate::data::imports::Imports;
 use crate::dispatch::{self, Dispatcher, Visitor};
 use crate::form::controls::{ControlKind, PageForm};
-use crate::form::edits::{EditId, Edits};
+use crate::form::edits::{EditId, EditLocks};
 use crate::form::{self, Form, refill, results, stale};
 use crate::html::{self, Document};
-use crate::page::{self, Answer, Refused, Snapshot, Visit};
+use crate::page::{self, HandlerResult, Refused, RequestContext, Snapshot};
 use crate::settings::shared;
 use ringfort_http::origin;
 use ringfort_http::problem::Problem;
@@ -30,20 +30,24 @@ use ringfort_proto::control;
 
 /// The hidden field with the URL of a form's page.
 const PAGE_FIELD: &str = "_page";
-/// Marks a form with `data-value-edit`. Its handler checks a version and then writes, under a lock.
+/// The hidden field that marks a form with `data-value-edit`. The handler of such a form checks a
+/// version and then writes, so the middleware runs it under a lock.
 const VALUE_EDIT_FIELD: &str = "_value_edit";
-/// These parameters report an earlier success, which must not stand beside a later refusal.
+/// The query parameters that show a success message. They are removed from the URL of a form's
+/// page, so that an old success does not appear beside a new refusal.
 const SUCCESS_PARAMETERS: [&str; 5] = ["done", "deleted", "removed", "events", "gone"];
-/// An edit is repeated only after a change that has arrived within milliseconds.
+/// Few attempts suffice, because an edit is retried only if another change arrives in the
+/// milliseconds between the check and the write.
 const EDIT_ATTEMPTS_MAX: usize = 3;
 
+/// The state that the middleware shares between requests.
 pub struct Responder {
     node: Node,
     pub dispatcher: Dispatcher,
-    edits: Edits,
+    edit_locks: EditLocks,
 }
 
-/// A request, described as the submission of a form.
+/// A request, interpreted as the submission of a form.
 struct Submission {
     method: &'static str,
     /// The form's action.
@@ -71,7 +75,7 @@ pub async fn middleware(
 
     let response = match result {
         Ok(response) => response,
-        Err(Refused(problem)) => page::refuse(&responder.node, &visitor.visit, &problem),
+        Err(Refused(problem)) => page::refuse(&responder.node, &visitor.context, &problem),
     };
     page::add_security_headers(response)
 }
@@ -81,24 +85,24 @@ impl Responder {
         Self {
             node: node.clone(),
             dispatcher: Dispatcher::new(node, imports),
-            edits: Edits::default(),
+            edit_locks: EditLocks::default(),
         }
     }
 
-    async fn get(&self, visitor: &Visitor, parts: Parts, next: Next) -> Answer {
+    async fn get(&self, visitor: &Visitor, parts: Parts, next: Next) -> HandlerResult {
         if let Some(result) = results::parse_url(&parts.uri) {
-            return results::show(&self.node, &visitor.visit.caller, result).await;
+            return results::show(&self.node, &visitor.context.caller, result).await;
         }
 
         let uri = parts.uri.clone();
-        if dispatch::is_download(uri.path()) && origin::is_foreign(&parts.headers) {
+        if dispatch::is_download(uri.path()) && origin::is_cross_origin(&parts.headers) {
             let detail = "a page of another origin cannot start a download of the console";
             return Err(Problem::new(StatusCode::FORBIDDEN, "cross_origin", detail).into());
         }
 
         let mut response = next.run(Request::from_parts(parts, ().into())).await;
         let Some(Refused(problem)) = response.extensions_mut().remove() else {
-            return complete_response(response, &visitor.visit).await;
+            return postprocess_response(response, &visitor.context).await;
         };
 
         // Only an invalid filter or a refused download has a form in which the user can correct it.
@@ -125,13 +129,19 @@ impl Responder {
         self.show_refusal(visitor, &submission, problem, None).await
     }
 
-    async fn post(&self, visitor: &Visitor, mut parts: Parts, fields: Form, next: Next) -> Answer {
-        let url = visitor.visit.current_url.clone();
-        let named_page = fields
-            .given(PAGE_FIELD)
+    async fn post(
+        &self,
+        visitor: &Visitor,
+        mut parts: Parts,
+        fields: Form,
+        next: Next,
+    ) -> HandlerResult {
+        let url = visitor.context.current_url.clone();
+        let page_from_field = fields
+            .non_empty(PAGE_FIELD)
             .map(page::local_path)
             .filter(|url| dispatch::page_route(url).is_some());
-        let pages: Vec<_> = named_page
+        let pages: Vec<_> = page_from_field
             .map(str::to_owned)
             .into_iter()
             .chain(candidate_pages(&url))
@@ -156,8 +166,8 @@ impl Responder {
                 }
             }
         } else {
-            let _edit = if submission.fields.has(VALUE_EDIT_FIELD) {
-                Some(self.edits.lock(&submission.url).await)
+            let _edit_guard = if submission.fields.has(VALUE_EDIT_FIELD) {
+                Some(self.edit_locks.lock(&submission.url).await)
             } else {
                 None
             };
@@ -169,9 +179,9 @@ impl Responder {
             .extensions_mut()
             .remove()
             .map_or(current_url, |Snapshot(url)| url);
-        let visit = Visit {
+        let context = RequestContext {
             current_url,
-            ..visitor.visit.clone()
+            ..visitor.context.clone()
         };
 
         match refusal {
@@ -182,16 +192,17 @@ impl Responder {
             }
             Some(Refused(problem)) => self.show_refusal(visitor, &submission, problem, None).await,
             None if response.status() == StatusCode::OK && dispatch::is_html(&response) => {
-                let page = complete(&dispatch::read_html(response.into_body()).await?, &visit)?;
-                results::redirect_to(&self.node, &visit, page)
+                let page =
+                    postprocess_page(&dispatch::read_html(response.into_body()).await?, &context)?;
+                results::redirect_to(&self.node, &context, page)
             }
-            None => complete_response(response, &visit).await,
+            None => postprocess_response(response, &context).await,
         }
     }
 
     /// Runs the handler of an edit, unless the form is stale. If the control group refuses the edit
-    /// because a change has arrived after the check, the form is checked again: that change may be
-    /// the same edit, submitted twice.
+    /// because another change arrived after the check, the form is checked again. That other change
+    /// may be the same edit, submitted twice.
     async fn run_edit(
         &self,
         visitor: &Visitor,
@@ -200,11 +211,11 @@ impl Responder {
         parts: Parts,
         next: Next,
     ) -> Result<Response, Problem> {
-        let mut last_edit = self.edits.lock(&submission.url).await;
+        let mut last_edit = self.edit_locks.lock(&submission.url).await;
         let edit_id = || {
             let audit_seq = self.node.control.state().audit.head().seq;
             EditId::new(
-                &visitor.visit.caller.name,
+                &visitor.context.caller.name,
                 &submission.url,
                 &submission.fields,
                 audit_seq,
@@ -212,15 +223,15 @@ impl Responder {
         };
 
         let mut is_partly_saved = false;
-        let mut conflict = stale::keeps_changing();
+        let mut conflict = stale::repeated_conflict_error();
 
         for _ in 0..EDIT_ATTEMPTS_MAX {
             let caller = match self.check_edit(visitor, submission, url).await {
-                Ok(base) => visitor.visit.caller.based_on(base),
+                Ok(base_state) => visitor.context.caller.based_on(base_state),
                 Err(problem) => {
-                    // A form differs from its own result if the stored spelling is another, as
-                    // `1d` for `24h`.
-                    if let Some(response) = last_edit.response_to(edit_id()) {
+                    // A duplicate submission can appear stale, because a value may be stored in a
+                    // normalized form, such as `1d` for `24h`.
+                    if let Some(response) = last_edit.replay_if_duplicate(edit_id()) {
                         return Ok(response);
                     }
                     conflict = problem;
@@ -234,7 +245,7 @@ impl Responder {
             is_partly_saved |= caller.has_changed_base();
 
             match response.extensions_mut().get_mut() {
-                Some(Refused(problem)) if problem.code == stale::CONFLICT => continue,
+                Some(Refused(problem)) if problem.code == stale::CONFLICT_CODE => continue,
                 Some(Refused(problem)) if is_partly_saved => {
                     *problem = stale::partly_refused(problem)
                 }
@@ -251,8 +262,8 @@ impl Responder {
         })
     }
 
-    /// Fails if the form would undo a change on the page at `url`. Otherwise returns a control
-    /// state that is not newer than the page.
+    /// Fails if the form would undo somebody's change to the page at `url`. Otherwise returns the
+    /// control state from just before the page was rendered, on which the edit must be conditional.
     async fn check_edit(
         &self,
         visitor: &Visitor,
@@ -260,22 +271,22 @@ impl Responder {
         url: &str,
     ) -> Result<Arc<control::State>, Problem> {
         self.node.control.catch_up_if_possible().await;
-        let base = self.node.control.state();
+        let base_state = self.node.control.state();
 
         let page = self.dispatcher.render_snapshot(visitor, url).await?;
         submission.check_not_stale(&page)?;
-        Ok(base)
+        Ok(base_state)
     }
 
-    /// Renders the page of the submitted form with `problem` shown in it. `page` is that page, if
-    /// the handler has rendered it already.
+    /// Renders the page of the submitted form with `problem` shown in it. `page` holds the HTML if
+    /// the handler has already rendered that page.
     async fn show_refusal(
         &self,
         visitor: &Visitor,
         submission: &Submission,
         problem: Problem,
         mut page: Option<String>,
-    ) -> Answer {
+    ) -> HandlerResult {
         let mut current_url = submission.pages.first();
         for url in &submission.pages {
             if page.is_none() {
@@ -287,13 +298,13 @@ impl Responder {
             return Err(problem.into());
         };
 
-        // The digests must be those of the stored values, so they are taken before the form is
-        // filled in.
-        let page = complete(
+        // Add the hidden fields before filling in the submitted values, because the digests must
+        // cover the stored values.
+        let page = postprocess_page(
             &page,
-            &Visit {
+            &RequestContext {
                 current_url: current_url.clone(),
-                ..visitor.visit.clone()
+                ..visitor.context.clone()
             },
         )?;
 
@@ -314,13 +325,15 @@ impl Submission {
 
     fn check_not_stale(&self, page: &str) -> Result<(), Problem> {
         let document = Document::parse(page)?;
-        let form = self.find_form(&document).ok_or_else(stale::form_is_gone)?;
+        let form = self
+            .find_form(&document)
+            .ok_or_else(stale::form_gone_error)?;
         stale::check(&document, &form, &self.fields)
     }
 }
 
-/// Returns the URLs that may be the page of a form with this action: the URL itself, the page of
-/// its group of settings, and its parent paths.
+/// Returns the URLs of the pages that may contain a form with the action `url`: that URL itself,
+/// the page of its settings group, and its parent paths.
 fn candidate_pages(url: &str) -> Vec<String> {
     let path = url.split('?').next().unwrap_or_default();
     let parents = std::iter::successors(Some(path), |path| Some(path.rsplit_once('/')?.0)).skip(1);
@@ -332,23 +345,23 @@ fn candidate_pages(url: &str) -> Vec<String> {
     pages.map(str::to_owned).collect()
 }
 
-async fn complete_response(response: Response, visit: &Visit) -> Answer {
+async fn postprocess_response(response: Response, context: &RequestContext) -> HandlerResult {
     if !dispatch::is_html(&response) {
         return Ok(response);
     }
 
     let (mut parts, body) = response.into_parts();
     parts.headers.remove(header::CONTENT_LENGTH);
-    let page = complete(&dispatch::read_html(body).await?, visit)?;
+    let page = postprocess_page(&dispatch::read_html(body).await?, context)?;
     Ok(Response::from_parts(parts, page.into()))
 }
 
 /// Adds the hidden fields that this middleware reads, and disables the links that the visitor may
 /// not follow.
-pub fn complete(page: &str, visit: &Visit) -> Result<String, Problem> {
+pub fn postprocess_page(page: &str, context: &RequestContext) -> Result<String, Problem> {
     let mut document = Document::parse(page)?;
-    let current_url = without_success_parameters(&visit.current_url);
-    let hidden = |name, value: &str| {
+    let current_url = without_success_parameters(&context.current_url);
+    let hidden_input = |name, value: &str| {
         format!(
             "<input type=\"hidden\" name=\"{name}\" value=\"{}\">",
             html::escape(value)
@@ -366,24 +379,24 @@ pub fn complete(page: &str, visit: &Visit) -> Result<String, Problem> {
             continue;
         }
 
-        // The hidden fields come first, because the fields of an upload are read only up to its
-        // file.
+        // The hidden fields come first, because an upload is parsed only up to its file, and later
+        // fields would be missed.
         let mut fields = String::new();
         if element.get("action").as_deref() != Some(&current_url) {
-            fields += &hidden(PAGE_FIELD, &current_url);
+            fields += &hidden_input(PAGE_FIELD, &current_url);
         }
         let has_version = form
             .controls
             .iter()
             .any(|control| control.kind == ControlKind::Version);
         if is_edit {
-            fields += &hidden(stale::SHOWN_FIELD, &stale::digests(&document, &form));
+            fields += &hidden_input(stale::SHOWN_FIELD, &stale::digests(&document, &form));
         } else if element.has("data-value-edit") {
-            fields += &hidden(VALUE_EDIT_FIELD, "");
+            fields += &hidden_input(VALUE_EDIT_FIELD, "");
         }
 
-        // After Back, a browser would restore old values beside the new page's hidden fields, and a
-        // save would undo somebody's change.
+        // Without this, the Back button would restore old values beside the new page's hidden
+        // fields, and saving would undo somebody's change.
         if is_edit || has_version {
             document[form.element].set("autocomplete", "off");
         }
@@ -391,17 +404,17 @@ pub fn complete(page: &str, visit: &Visit) -> Result<String, Problem> {
     }
 
     // An anonymous visitor keeps all links, because following one leads to the sign-in.
-    if visit.caller.via != Via::Anonymous {
-        disable_forbidden_links(&mut document, visit);
+    if context.caller.via != Via::Anonymous {
+        disable_forbidden_links(&mut document, context);
     }
     Ok(document.render())
 }
 
-fn disable_forbidden_links(document: &mut Document<'_>, visit: &Visit) {
-    let rows = crate::route_set().rows;
-    if rows
+fn disable_forbidden_links(document: &mut Document<'_>, context: &RequestContext) {
+    let routes = crate::route_set().routes;
+    if routes
         .iter()
-        .all(|route| dispatch::check_access(&visit.caller, route).is_ok())
+        .all(|route| dispatch::check_access(&context.caller, route).is_ok())
     {
         return;
     }
@@ -411,9 +424,10 @@ fn disable_forbidden_links(document: &mut Document<'_>, visit: &Visit) {
         let route = link
             .get("href")
             .and_then(|url| dispatch::route_of("GET", &url));
-        if route.is_some_and(|route| dispatch::check_access(&visit.caller, route).is_err()) {
+        if route.is_some_and(|route| dispatch::check_access(&context.caller, route).is_err()) {
             link.remove("href");
-            // Hide buttons and onward links, because their text is useless without the link.
+            // Hide buttons and links of the class `onward` ("see more"), because their text is
+            // useless without the link.
             link.toggle(
                 "hidden",
                 link.has_class("button") || link.has_class("onward"),
@@ -429,10 +443,10 @@ fn without_success_parameters(url: &str) -> String {
 
     let is_success =
         |pair: &&str| SUCCESS_PARAMETERS.contains(&pair.split('=').next().unwrap_or_default());
-    let kept: Vec<_> = query.split('&').filter(|pair| !is_success(pair)).collect();
-    if kept.is_empty() {
+    let remaining_pairs: Vec<_> = query.split('&').filter(|pair| !is_success(pair)).collect();
+    if remaining_pairs.is_empty() {
         path.to_owned()
     } else {
-        format!("{path}?{}", kept.join("&"))
+        format!("{path}?{}", remaining_pairs.join("&"))
     }
 }

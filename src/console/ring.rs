@@ -1,5 +1,6 @@
-//! `/ring`: a diagram of the partitions' owners and health, a lookup of a key's location, the
-//! staged plan and the running transfers. It shows the layout that this node knows.
+//! `/ring`: a diagram of the partitions' owners and health, a form that locates a key, the staged
+//! plan for moving partitions, and the running transfers. The page shows the ring as this node
+//! knows it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,7 +10,7 @@ use axum::extract::State;
 use axum::http::Uri;
 
 use crate::form::Form;
-use crate::page::{Answer, Page, Refused, Section, Visit};
+use crate::page::{HandlerResult, Page, Refused, RequestContext, Section};
 use crate::ring::draw::{Drawing, MachineStyle};
 use crate::ring::what_if::WhatIf;
 use crate::{data, form, page, show};
@@ -35,20 +36,20 @@ pub mod what_if;
 
 /// The path of the ring page.
 pub const RING: &str = "/ring";
-/// The action that stages a plan for all machines.
+/// The action that stages a plan to spread the partitions over all machines.
 pub const STAGE: &str = "/ring/stage";
 /// The action that commits the staged plan.
 pub const COMMIT: &str = "/ring/commit";
 /// The action that discards the staged plan.
 pub const CLEAR: &str = "/ring/clear";
-/// The action that pauses handoff.
+/// The action that pauses handoff, the transfer of partitions between machines.
 pub const PAUSE: &str = "/ring/pause";
 /// The action that resumes handoff.
 pub const RESUME: &str = "/ring/resume";
 
-/// The most buckets in the lookup's list. With more, the user types the name, which keeps the page
-/// small.
-const BUCKETS_OFFERED: usize = 100;
+/// The most buckets that the key lookup offers in a list. If there are more, the user types the
+/// name, which keeps the page small.
+const BUCKETS_OFFERED_MAX: usize = 100;
 
 /// The durations that the pause form offers, each as a value and a label. The first is the default.
 pub const PAUSE_DURATIONS: [(&str, &str); 4] = [
@@ -62,7 +63,7 @@ pub const PAUSE_DURATIONS: [(&str, &str); 4] = [
 const ACCEPT_LOSS: &str = "accept loss";
 
 /// The success messages, by the value of `?done=`.
-const DONE: [(&str, &str); 5] = [
+const SUCCESS_MESSAGES: [(&str, &str); 5] = [
     (
         "staged",
         "There is a plan now. Look at it below, then start it or drop it.",
@@ -97,11 +98,11 @@ struct RingPage {
     view: RingPageView,
     lookup: KeyLookup,
     what_if: WhatIf,
-    done: &'static str,
+    success_message: &'static str,
 }
 
 /// Returns the URL of the ring page with the location of a key.
-pub fn where_url(bucket: &str, key: &[u8]) -> String {
+pub fn key_location_url(bucket: &str, key: &[u8]) -> String {
     format!(
         "{RING}?bucket={}&key={}#where",
         data::escape(bucket.as_bytes()),
@@ -114,7 +115,7 @@ pub fn where_url(bucket: &str, key: &[u8]) -> String {
 struct KeyLookup {
     bucket: String,
     key: String,
-    found: Option<KeyLocation>,
+    location: Option<KeyLocation>,
     /// The URL of the key's page, if the visitor may read data.
     key_url: Option<String>,
     buckets: Vec<String>,
@@ -123,16 +124,16 @@ struct KeyLookup {
 struct RingPageView {
     ring: RingView,
     drawing: Drawing,
-    kind: &'static str,
+    css_class: &'static str,
     sentence: String,
     /// The number of partitions in each state of health. A partition counts with its worst state
     /// over all buckets.
     counts: HealthCounts,
     are_all_up: bool,
     shares: Vec<(ShareView, MachineStyle)>,
-    more_shares: usize,
+    hidden_share_count: usize,
     selected: Option<SelectedPartition>,
-    node: Option<(NodeId, String)>,
+    selected_node: Option<(NodeId, String)>,
     plans: PlansView,
     may_operate: bool,
 }
@@ -168,36 +169,36 @@ fn view(node: &Node, selection: RingSelection, may_operate: bool) -> RingPageVie
         .node
         .map(NodeId)
         .filter(|id| names.contains_key(id));
-    let live = node.cluster.live_or_arriving();
-    let styles = draw::styles(&ring, &live);
+    let live_nodes = node.cluster.live_or_arriving();
+    let styles = draw::styles(&ring, &live_nodes);
     let drawing = draw::draw(&ring, &styles, &names, selected_node);
 
-    let count = |health: Health| {
+    let count_partitions = |health: Health| {
         ring.partitions
             .iter()
             .filter(|partition| draw::worst_health(partition) == health)
             .count()
     };
     let counts = HealthCounts {
-        whole: count(Health::Whole),
-        below: count(Health::Below),
-        lost: count(Health::Lost),
+        whole: count_partitions(Health::Whole),
+        below: count_partitions(Health::Below),
+        lost: count_partitions(Health::Lost),
     };
 
     let are_all_up = styles.values().all(|style| *style != MachineStyle::Down);
-    let (kind, sentence) = summarize(&ring, counts, are_all_up);
+    let (css_class, sentence) = summarize(&ring, counts, are_all_up);
 
-    let down: Vec<&str> = ring
+    let down_names: Vec<&str> = ring
         .nodes
         .iter()
         .filter(|share| styles.get(&share.id) == Some(&MachineStyle::Down))
         .map(|share| share.name.as_str())
         .collect();
-    let sentence = match *down.as_slice() {
+    let sentence = match *down_names.as_slice() {
         [] => sentence,
-        [one] => format!("{one} is down. {sentence}"),
-        [one, other] => format!("{one} and {other} are down. {sentence}"),
-        _ => format!("{} machines are down. {sentence}", down.len()),
+        [first_name] => format!("{first_name} is down. {sentence}"),
+        [first_name, second_name] => format!("{first_name} and {second_name} are down. {sentence}"),
+        _ => format!("{} machines are down. {sentence}", down_names.len()),
     };
 
     let shares = ring.nodes.iter().take(MEMBERS_ROWS_MAX);
@@ -209,21 +210,22 @@ fn view(node: &Node, selection: RingSelection, may_operate: bool) -> RingPageVie
             .iter()
             .find(|partition| partition.id.0 == id)
     });
-    let replicas = node
+    let replica_count = node
         .control
         .state()
         .buckets
         .values()
-        .map(|bucket| bucket.numbers.now.n)
+        .map(|bucket| bucket.numbers.latest.n)
         .fold(3, u8::max)
         .into();
 
     RingPageView {
-        selected: selected.map(|partition| describe_partition(partition, replicas, &names, &live)),
-        node: selected_node.map(|id| (id, names.get(&id).cloned().unwrap_or_default())),
-        more_shares: ring.nodes.len().saturating_sub(MEMBERS_ROWS_MAX),
+        selected: selected
+            .map(|partition| describe_partition(partition, replica_count, &names, &live_nodes)),
+        selected_node: selected_node.map(|id| (id, names.get(&id).cloned().unwrap_or_default())),
+        hidden_share_count: ring.nodes.len().saturating_sub(MEMBERS_ROWS_MAX),
         drawing,
-        kind,
+        css_class,
         sentence,
         counts,
         are_all_up,
@@ -237,47 +239,57 @@ fn view(node: &Node, selection: RingSelection, may_operate: bool) -> RingPageVie
 /// Returns the CSS class and the sentence that sum up the health of all partitions.
 fn summarize(
     ring: &RingView,
-    HealthCounts { below, lost, .. }: HealthCounts,
+    HealthCounts {
+        below: under_replicated,
+        lost: unavailable,
+        ..
+    }: HealthCounts,
     are_all_up: bool,
 ) -> (&'static str, String) {
-    let partitions = |count: usize| show::plural(count as u64, "part", "parts");
-    let moving = ring.moving_partitions();
+    let format_count = |count: usize| show::plural(count as u64, "part", "parts");
+    let moving_count = ring.moving_partitions();
 
-    match (below, lost) {
+    match (under_replicated, unavailable) {
         (_, 1..) => (
             "bad",
             format!(
                 "Too few copies of {} are available: some requests are refused.",
-                partitions(lost)
+                format_count(unavailable)
             ),
         ),
-        (_, 0) if moving > 0 && ring.pause.is_some() && (below == 0 || are_all_up) => (
-            "warn",
-            format!(
-                "All data is available. The move of {} is paused.",
-                partitions(moving)
-            ),
-        ),
+        (_, 0)
+            if moving_count > 0
+                && ring.pause.is_some()
+                && (under_replicated == 0 || are_all_up) =>
+        {
+            (
+                "warn",
+                format!(
+                    "All data is available. The move of {} is paused.",
+                    format_count(moving_count)
+                ),
+            )
+        }
         // A new owner counts as a missing copy until it has compared its data with the others.
-        (_, 0) if moving > 0 && !ring.at_rest && (below == 0 || are_all_up) => (
+        (_, 0) if moving_count > 0 && !ring.at_rest && (under_replicated == 0 || are_all_up) => (
             "ok",
             format!(
                 "All data is available. {} of it are moving to other machines.",
-                partitions(moving)
+                format_count(moving_count)
             ),
         ),
         (1.., 0) if are_all_up => (
             "warn",
             format!(
                 "All data is available. Machines are still completing their copies of {}.",
-                partitions(below)
+                format_count(under_replicated)
             ),
         ),
         (1.., 0) => (
             "warn",
             format!(
                 "All data is available, but copies of {} are missing.",
-                partitions(below)
+                format_count(under_replicated)
             ),
         ),
         (0, 0) => ("ok", "All copies are there.".to_owned()),
@@ -285,31 +297,31 @@ fn summarize(
 }
 
 impl RingPageView {
-    /// Returns the percentage of its partitions that the receiving machine already has.
-    fn progress(&self, transfer: &TransferView) -> usize {
+    /// Returns the percentage of the receiving machine's partitions that have already arrived.
+    fn progress_percent(&self, transfer: &TransferView) -> usize {
         let share = self.ring.nodes.iter().find(|share| share.id == transfer.to);
         let total = share.map_or(0, |share| share.owns + share.comes);
 
-        let left = self.ring.arriving_at(transfer.to);
-        let left_percent = (left * 100).checked_div(total).unwrap_or(0);
-        100 - left_percent.min(100)
+        let remaining = self.ring.arriving_at(transfer.to);
+        let remaining_percent = (remaining * 100).checked_div(total).unwrap_or(0);
+        100 - remaining_percent.min(100)
     }
 }
 
-/// Describes a partition. It lists only the first `replicas` owners, because no bucket uses the
-/// others.
+/// Describes a partition. Only the first `replica_count` owners are listed, because no bucket has
+/// more replicas.
 fn describe_partition(
     partition: &PartitionView,
-    replicas: usize,
+    replica_count: usize,
     names: &BTreeMap<NodeId, String>,
-    live: &BTreeSet<NodeId>,
+    live_nodes: &BTreeSet<NodeId>,
 ) -> SelectedPartition {
     let next = partition.next.as_ref();
-    let current = Vec::from_iter(partition.now.owners.iter().take(replicas));
-    let incoming = next
+    let current_owners = Vec::from_iter(partition.now.owners.iter().take(replica_count));
+    let incoming_owners = next
         .into_iter()
-        .flat_map(|next| next.owners.iter().take(replicas))
-        .filter(|owner| !current.contains(owner));
+        .flat_map(|next| next.owners.iter().take(replica_count))
+        .filter(|owner| !current_owners.contains(owner));
 
     let owner = |id: &NodeId, is_incoming: bool| PartitionOwner {
         id: *id,
@@ -317,7 +329,7 @@ fn describe_partition(
             .get(id)
             .cloned()
             .unwrap_or_else(|| "removed".to_owned()),
-        up: live.contains(id),
+        up: live_nodes.contains(id),
         synced: if is_incoming {
             next.is_some_and(|next| next.synced.contains(id))
         } else {
@@ -325,10 +337,10 @@ fn describe_partition(
         },
         is_incoming,
     };
-    let owners = current
+    let owners = current_owners
         .iter()
         .map(|id| owner(id, false))
-        .chain(incoming.map(|id| owner(id, true)));
+        .chain(incoming_owners.map(|id| owner(id, true)));
 
     SelectedPartition {
         owners: owners.collect(),
@@ -338,21 +350,21 @@ fn describe_partition(
 }
 
 /// Describes how many machines and zones the cluster can lose.
-pub fn margins(margins: &Margins) -> String {
-    let count = |left: Option<usize>, one: &str, many: &str| match left {
-        Some(0) => format!("no {one}"),
-        Some(1) => format!("any one {one}"),
-        Some(left) => format!("any {left} {many}"),
-        None => format!("no {one}: some requests would be refused"),
+pub fn describe_margins(margins: &Margins) -> String {
+    let describe = |tolerated: Option<usize>, singular: &str, plural: &str| match tolerated {
+        Some(0) => format!("no {singular}"),
+        Some(1) => format!("any one {singular}"),
+        Some(tolerated) => format!("any {tolerated} {plural}"),
+        None => format!("no {singular}: some requests would be refused"),
     };
 
     match (margins.machines, margins.zones) {
-        (None, _) => count(None, "machine", "machines"),
+        (None, _) => describe(None, "machine", "machines"),
         (machines, zones) => {
             format!(
                 "{}, {}",
-                count(machines, "machine", "machines"),
-                count(zones, "zone", "zones")
+                describe(machines, "machine", "machines"),
+                describe(zones, "zone", "zones")
             )
         }
     }
@@ -361,54 +373,54 @@ pub fn margins(margins: &Margins) -> String {
 /// Returns the buckets that the lookup offers, or none if there are too many for a list.
 fn offered_buckets(node: &Node) -> Vec<String> {
     let state = node.control.state();
-    let buckets = state.user_buckets().take(BUCKETS_OFFERED + 1);
+    let buckets = state.user_buckets().take(BUCKETS_OFFERED_MAX + 1);
     let names: Vec<String> = buckets.map(|(name, _)| name.clone()).collect();
-    if names.len() > BUCKETS_OFFERED {
+    if names.len() > BUCKETS_OFFERED_MAX {
         Vec::new()
     } else {
         names
     }
 }
 
-pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let parameters = ["p", "node", "bucket", "key", "done"];
     let query = Query::parse(&uri, &[&parameters[..], &what_if::PARAMETERS].concat())?;
     let mut selection = RingSelection::of(&query)?;
-    let done = page::done_of(&query, &DONE)?;
+    let success_message = page::success_message_of(&query, &SUCCESS_MESSAGES)?;
 
     let mut lookup = locate_key(&node, &query).await?;
-    if let Some(found) = &lookup.found {
-        selection.partition = selection.partition.or(Some(found.partition.0));
+    if let Some(location) = &lookup.location {
+        selection.partition = selection.partition.or(Some(location.partition.0));
     }
 
     // Only a visitor who may read data sees the names of buckets, and the link to the value.
-    if visit.caller.may(Need::ReadData) {
+    if context.caller.may(Need::ReadData) {
         lookup.buckets = offered_buckets(&node);
     } else {
         lookup.key_url = None;
     }
 
     page::render(&RingPage {
-        page: Page::live(&node, &visit, Section::Machines, "Ring"),
-        view: view(&node, selection, visit.caller.may(Need::Operate)),
+        page: Page::live(&node, &context, Section::Machines, "Ring"),
+        view: view(&node, selection, context.caller.may(Need::Operate)),
         lookup,
         what_if: WhatIf::of(&node, &query)?,
-        done,
+        success_message,
     })
 }
 
 async fn locate_key(node: &Node, query: &Query) -> Result<KeyLookup, Refused> {
-    let (Some(bucket), Some(bytes)) = (query.text("bucket")?, query.bytes("key")) else {
+    let (Some(bucket), Some(key_bytes)) = (query.text("bucket")?, query.bytes("key")) else {
         return Ok(KeyLookup::default());
     };
     let bucket = bucket.trim().to_owned();
-    let key = String::from_utf8_lossy(bytes).into_owned();
-    if bucket.is_empty() && bytes.is_empty() {
+    let key = String::from_utf8_lossy(key_bytes).into_owned();
+    if bucket.is_empty() && key_bytes.is_empty() {
         return Ok(KeyLookup::default());
     }
 
-    let parsed_key = Key::new(bytes.to_vec()).map_err(|error| form::invalid("key", error))?;
-    let found = node
+    let parsed_key = Key::new(key_bytes.to_vec()).map_err(|error| form::invalid("key", error))?;
+    let location = node
         .ring
         .key_location(&bucket, &parsed_key)
         .await
@@ -420,29 +432,33 @@ async fn locate_key(node: &Node, query: &Query) -> Result<KeyLookup, Refused> {
             }
         })?;
 
-    let key_url = Some(data::key_url(&bucket, "key", bytes));
+    let key_url = Some(data::key_url(&bucket, "key", key_bytes));
     Ok(KeyLookup {
         bucket,
         key,
-        found: Some(found),
+        location: Some(location),
         key_url,
         buckets: Vec::new(),
     })
 }
 
-pub async fn stage(State(node): State<Node>, visit: Visit) -> Answer {
-    node.ring.stage_plan(&visit.caller).await?;
-    Ok(page::see_done(RING, "staged"))
+pub async fn stage(State(node): State<Node>, context: RequestContext) -> HandlerResult {
+    node.ring.stage_plan(&context.caller).await?;
+    Ok(page::redirect_with_success(RING, "staged"))
 }
 
-pub async fn clear(State(node): State<Node>, visit: Visit) -> Answer {
-    node.ring.clear_plan(&visit.caller).await?;
-    Ok(page::see_done(RING, "cleared"))
+pub async fn clear(State(node): State<Node>, context: RequestContext) -> HandlerResult {
+    node.ring.clear_plan(&context.caller).await?;
+    Ok(page::redirect_with_success(RING, "cleared"))
 }
 
 /// `POST /ring/commit`: commits the plan that the page showed. If the user has typed `accept loss`,
-/// data that only removed machines had is given up.
-pub async fn commit(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
+/// data that exists only on removed machines is abandoned.
+pub async fn commit(
+    State(node): State<Node>,
+    context: RequestContext,
+    form: Form,
+) -> HandlerResult {
     let invalid_version = |_no_number| {
         Problem::unprocessable(
             "bad_plan",
@@ -451,7 +467,7 @@ pub async fn commit(State(node): State<Node>, visit: Visit, form: Form) -> Answe
     };
     let version = form.text("version").parse().map_err(invalid_version)?;
 
-    let accept_loss = match form.given("accept") {
+    let accept_loss = match form.non_empty("accept") {
         None => BTreeSet::new(),
         Some(ACCEPT_LOSS) => node.ring.plans().removed.into_iter().collect(),
         Some(_) => {
@@ -462,22 +478,25 @@ pub async fn commit(State(node): State<Node>, visit: Visit, form: Form) -> Answe
     };
 
     node.ring
-        .commit_plan(&visit.caller, version, accept_loss)
+        .commit_plan(&context.caller, version, accept_loss)
         .await?;
-    Ok(page::see_done(RING, "committed"))
+    Ok(page::redirect_with_success(RING, "committed"))
 }
 
-pub async fn pause(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
+pub async fn pause(State(node): State<Node>, context: RequestContext, form: Form) -> HandlerResult {
     let duration = Duration::from_millis(query::ttl_ms("for", form.text("for"))?);
-    let reason = form.given("reason").unwrap_or("no reason given").to_owned();
+    let reason = form
+        .non_empty("reason")
+        .unwrap_or("no reason given")
+        .to_owned();
 
     node.handoff
-        .set_pause(&visit.caller, Some((reason, duration)))
+        .set_pause(&context.caller, Some((reason, duration)))
         .await?;
-    Ok(page::see_done(RING, "paused"))
+    Ok(page::redirect_with_success(RING, "paused"))
 }
 
-pub async fn resume(State(node): State<Node>, visit: Visit) -> Answer {
-    node.handoff.set_pause(&visit.caller, None).await?;
-    Ok(page::see_done(RING, "resumed"))
+pub async fn resume(State(node): State<Node>, context: RequestContext) -> HandlerResult {
+    node.handoff.set_pause(&context.caller, None).await?;
+    Ok(page::redirect_with_success(RING, "resumed"))
 }

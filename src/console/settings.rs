@@ -42,18 +42,19 @@ pub fn about(scope: &Scope) -> &'static str {
     }
 }
 
-/// Returns the scopes whose boxes are ticked. Fails if there is none, or if one is unknown.
-pub fn scopes(form: &Form) -> Result<Vec<Scope>, Problem> {
-    let chosen = form
+/// Returns the scopes whose check boxes are ticked. Fails if none is ticked, or if a scope is
+/// unknown.
+pub fn parse_scopes(form: &Form) -> Result<Vec<Scope>, Problem> {
+    let selected_scopes = form
         .all("scope")
         .map(Scope::parse)
         .collect::<Option<Vec<_>>>()
         .unwrap_or_default();
-    if chosen.is_empty() {
+    if selected_scopes.is_empty() {
         return Err(form::invalid(
             "scope",
             "scopes: choose what it may do, at least one",
         ));
     }
-    Ok(chosen)
+    Ok(selected_scopes)
 }

@@ -11,9 +11,13 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_base::units::{count, duration};
 
 /// Formats a count with its noun, as in `1 machine` or `2 machines`.
-pub fn plural(number: impl Borrow<u64>, one: &str, many: &str) -> String {
+pub fn plural(number: impl Borrow<u64>, singular: &str, plural_form: &str) -> String {
     let number = *number.borrow();
-    format!("{} {}", count(number), if number == 1 { one } else { many })
+    format!(
+        "{} {}",
+        count(number),
+        if number == 1 { singular } else { plural_form }
+    )
 }
 
 /// Formats an RFC 3339 time in UTC as `2026-11-20 15:36:30 UTC`.
@@ -32,7 +36,7 @@ pub fn clock(at: &str) -> &str {
 /// Formats an RFC 3339 time relative to now, as in `2 min ago` or `in 2 min`.
 pub fn ago(at: &str) -> String {
     match time::parse_rfc3339(at) {
-        Some(at_ms) => age(at_ms, WallTime::now().as_millis()),
+        Some(at_ms) => format_relative_time(at_ms, WallTime::now().as_millis()),
         None => at.to_owned(),
     }
 }
@@ -45,10 +49,10 @@ pub fn lasts(at: &str) -> String {
     }
 }
 
-fn age(at_ms: u64, now_ms: u64) -> String {
-    let before = now_ms.saturating_sub(at_ms) / 1000;
-    let after = at_ms.saturating_sub(now_ms) / 1000;
-    match (before, after) {
+fn format_relative_time(at_ms: u64, now_ms: u64) -> String {
+    let seconds_ago = now_ms.saturating_sub(at_ms) / 1000;
+    let seconds_ahead = at_ms.saturating_sub(now_ms) / 1000;
+    match (seconds_ago, seconds_ahead) {
         (0..5, 0..5) => "just now".to_owned(),
         (0, seconds) => format!("in {}", duration(seconds)),
         (seconds, _) => format!("{} ago", duration(seconds)),
@@ -82,31 +86,31 @@ pub fn shortened(text: &str, chars_max: usize) -> String {
     }
 }
 
-/// Capitalises an error message and ends it with a full stop. An author's name before a colon stays
-/// as it is.
+/// Capitalises a message and ends it with a full stop. A first word that ends in a colon is a name,
+/// as in `ann: removes node 4`, and keeps its case.
 pub fn sentence(text: &str) -> String {
-    let is_name = text
+    let starts_with_name = text
         .split(' ')
         .next()
         .is_some_and(|word| word.ends_with(':'));
 
     let mut letters = text.chars();
-    let first = letters
+    let initial = letters
         .next()
-        .map(|first| first.to_uppercase().collect::<String>())
+        .map(|initial| initial.to_uppercase().collect::<String>())
         .unwrap_or_default();
 
-    let stop = if text.ends_with(['.', '!', '?']) {
+    let full_stop = if text.ends_with(['.', '!', '?']) {
         ""
     } else {
         "."
     };
-    let capitalised = if is_name {
+    let capitalised = if starts_with_name {
         text.to_owned()
     } else {
-        format!("{first}{}", letters.as_str())
+        format!("{initial}{}", letters.as_str())
     };
-    capitalised + stop
+    capitalised + full_stop
 }
 
 /// Text that is rendered as HTML with its times in `<time>` elements, and with everything between
@@ -122,9 +126,9 @@ impl Prose {
 
 impl fmt::Display for Prose {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // A last backtick without a partner is ordinary text.
-        let paired = self.0.matches('`').count() / 2 * 2;
-        for (index, part) in self.0.splitn(paired + 1, '`').enumerate() {
+        // A final unpaired backtick is ordinary text.
+        let paired_backticks = self.0.matches('`').count() / 2 * 2;
+        for (index, part) in self.0.splitn(paired_backticks + 1, '`').enumerate() {
             let Ok(escaped) = escape(part, Html);
             if index % 2 == 1 {
                 write!(f, "<code>{escaped}</code>")?;
@@ -132,15 +136,15 @@ impl fmt::Display for Prose {
             }
 
             for word in part.split_inclusive(' ') {
-                let instant = word.trim_end_matches([' ', '.', ',', ';', ':', ')']);
+                let timestamp = word.trim_end_matches([' ', '.', ',', ';', ':', ')']);
                 let Ok(escaped) = escape(word, Html);
-                match time::parse_rfc3339(instant) {
+                match time::parse_rfc3339(timestamp) {
                     Some(_) => {
-                        let rest = word.get(instant.len()..).unwrap_or_default();
+                        let rest = word.get(timestamp.len()..).unwrap_or_default();
                         write!(
                             f,
-                            "<time datetime=\"{instant}\">{}</time>{rest}",
-                            utc(instant)
+                            "<time datetime=\"{timestamp}\">{}</time>{rest}",
+                            utc(timestamp)
                         )?;
                     }
                     None => write!(f, "{escaped}")?,
@@ -159,10 +163,10 @@ pub trait Message {
 }
 
 impl Message for str {
-    /// Unlike [`Prose`], this does not reformat times, because a refusal quotes what was typed and
-    /// shows what to type.
+    /// Unlike [`Prose`], this leaves times as they are, because an error message may quote the
+    /// input or show the expected format.
     fn html(&self) -> String {
-        let paired = self.matches('`').count() / 2 * 2;
+        let paired_backticks = self.matches('`').count() / 2 * 2;
         let part = |(index, part): (usize, &str)| {
             let Ok(escaped) = escape(part, Html);
             if index % 2 == 1 {
@@ -171,7 +175,10 @@ impl Message for str {
                 escaped.to_string()
             }
         };
-        self.splitn(paired + 1, '`').enumerate().map(part).collect()
+        self.splitn(paired_backticks + 1, '`')
+            .enumerate()
+            .map(part)
+            .collect()
     }
 }
 
@@ -200,32 +207,32 @@ pub fn with_code(message: impl Message) -> Safe<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Prose, age, sentence, utc};
+    use super::{Prose, format_relative_time, sentence, utc};
 
     #[test]
-    fn commands_in_a_sentence_are_set_as_such_and_nothing_else_is_markup() {
-        let shown = Prose::of("On machine `n2` run `ls <dir>`; a ` alone & <b>").to_string();
+    fn prose_marks_up_code_and_times_and_escapes_everything_else() {
+        let html = Prose::of("On machine `n2` run `ls <dir>`; a ` alone & <b>").to_string();
         assert_eq!(
-            shown,
+            html,
             "On machine <code>n2</code> run <code>ls &#60;dir&#62;</code>; a ` alone &#38; &#60;b&#62;"
         );
-        let shown = Prose::of("heard at 2026-11-29T18:00:00.123Z.").to_string();
+        let html = Prose::of("heard at 2026-11-29T18:00:00.123Z.").to_string();
         assert!(
-            shown.starts_with("heard at <time datetime=\"2026-11-29T18:00:00.123Z\">2026-11-29 "),
-            "{shown}"
+            html.starts_with("heard at <time datetime=\"2026-11-29T18:00:00.123Z\">2026-11-29 "),
+            "{html}"
         );
     }
 
     #[test]
-    fn instants_are_ages_and_utc() {
+    fn times_are_formatted_in_utc_or_relative_to_now() {
         assert_eq!(utc("2026-11-20T15:36:30.123Z"), "2026-11-20 15:36:30 UTC");
-        assert_eq!(age(1_000_000, 1_000_500), "just now");
-        assert_eq!(age(1_000_000, 1_130_000), "2 min ago");
-        assert_eq!(age(90_000_000, 0), "in 25 h");
+        assert_eq!(format_relative_time(1_000_000, 1_000_500), "just now");
+        assert_eq!(format_relative_time(1_000_000, 1_130_000), "2 min ago");
+        assert_eq!(format_relative_time(90_000_000, 0), "in 25 h");
     }
 
     #[test]
-    fn a_refusal_reads_as_a_sentence() {
+    fn a_message_is_capitalised_and_ends_with_a_full_stop() {
         assert_eq!(
             sentence("the disk is full; nothing was stored"),
             "The disk is full; nothing was stored."

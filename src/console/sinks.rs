@@ -1,5 +1,6 @@
-//! `/sinks`: lists all sinks with the form for a new one, and shows one sink with its parked
-//! events, its hourly balance and its form.
+//! `/sinks`: lists and edits sinks, which deliver the changes of buckets to other systems. The page
+//! of one sink shows its parked (set aside) events, and its balance: the hourly counts of
+//! delivered, waiting, parked and dropped changes.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +13,7 @@ use crate::curves::{Charts, Curves};
 use crate::definition::Rights;
 use crate::form;
 use crate::form::Form;
-use crate::page::{Answer, Page, Section, Visit};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::{page, show};
 use ringfort_base::time::WallTime;
 use ringfort_base::units;
@@ -20,12 +21,12 @@ use ringfort_diagnostics::history::series::Range;
 use ringfort_features::sinks::view::SinkState;
 use ringfort_features::sinks::view::{Affected, HourView, ParkedView, SinkView};
 use ringfort_features::sinks::{
-    EventSelection, Listing, SinkAction, SinkOrder, check_name, may_define,
+    EventCommand, EventListKind, EventSelection, SinkAction, check_name, may_define,
 };
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
-use ringfort_http::sinks::{check_data, name, span};
+use ringfort_http::sinks::{check_data_scope, name, span};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::change_log::sink::{Document, PULL};
@@ -42,11 +43,11 @@ pub const ONE: &str = "/sinks/{name}";
 pub const ACTION: &str = "/sinks/{name}/{action}";
 
 const EVENTS_PER_PAGE: usize = 20;
-/// The most buckets that get a check box in the form. The names of further ones are typed, which
-/// keeps the page small.
-const BUCKETS_OFFERED: usize = 100;
+/// The most buckets that get a check box in the form. The user types the names of further buckets,
+/// which keeps the page small.
+const BUCKETS_OFFERED_MAX: usize = 100;
 
-const DONE: &[(&str, &str)] = &[
+const SUCCESS_MESSAGES: &[(&str, &str)] = &[
     (
         "create",
         "The sink is made. It first sends what its buckets hold.",
@@ -73,8 +74,8 @@ fn can_send(kind: Kind) -> bool {
     }
 }
 
-fn document(form: &Form) -> Document {
-    let text = |field| form.given(field).map(str::to_owned);
+fn parse_definition(form: &Form) -> Document {
+    let text = |field| form.non_empty(field).map(str::to_owned);
     let names = form
         .all("buckets")
         .flat_map(|names| names.split([',', ' ']));
@@ -95,9 +96,9 @@ fn document(form: &Form) -> Document {
 #[template(path = "sinks/page.html")]
 struct SinksPage {
     page: Page,
-    done: String,
-    /// The number of delivered events that a resend could not send again.
-    gone: u64,
+    success_message: String,
+    /// The number of events that could not be resent, because the change log no longer has them.
+    expired_events: u64,
     /// The secret that the cluster has just generated for the sink. It is shown only once.
     secret: Option<String>,
     /// The rendered [`SinkList`] or [`SinkPanel`].
@@ -106,7 +107,7 @@ struct SinksPage {
     /// `None` on the page that lists all sinks.
     detail: Option<SinkDetails>,
     /// The values that the form shows. It never shows the secret.
-    fields: Document,
+    definition: Document,
     /// The buckets that a sink can send.
     buckets: Vec<String>,
 }
@@ -156,30 +157,35 @@ impl SinkDetails {
         let sink = node.sinks.view(name, may_define(caller)).await?;
         let from = query.text_or_empty("from")?;
         let to = query.text_or_empty("to")?;
-        let describe = |problem: Problem| advice::of_problem(&problem);
+        let describe_error = |problem: Problem| advice::of_problem(&problem);
 
         let (from_ms, to_ms) = span(non_empty(from), non_empty(to), WallTime::now().as_millis())?;
         let hours = node.sinks.balance(name, from_ms, to_ms).await;
         let hours = hours
             .map(|hours| hours.into_iter().rev().collect())
-            .map_err(|error| describe(error.into()));
+            .map_err(|error| describe_error(error.into()));
 
         let mut parked = None;
         if sink.parked > 0 && caller.may(Need::Data) {
             let page = node
                 .sinks
-                .list(name, Listing::Parked, query.text("after")?, EVENTS_PER_PAGE)
+                .list(
+                    name,
+                    EventListKind::Parked,
+                    query.text("after")?,
+                    EVENTS_PER_PAGE,
+                )
                 .await;
-            parked = Some(page.map_err(|error| describe(error.into())));
+            parked = Some(page.map_err(|error| describe_error(error.into())));
         }
 
         let mut waiting = None;
         if sink.waiting > 0 && caller.may(Need::Data) {
             let page = node
                 .sinks
-                .list(name, Listing::Waiting, None, EVENTS_PER_PAGE)
+                .list(name, EventListKind::Waiting, None, EVENTS_PER_PAGE)
                 .await;
-            waiting = Some(page.map_err(|error| describe(error.into())));
+            waiting = Some(page.map_err(|error| describe_error(error.into())));
         }
 
         Ok(Self {
@@ -196,13 +202,13 @@ impl SinkDetails {
 impl SinksPage {
     async fn of(
         node: &Node,
-        visit: &Visit,
+        context: &RequestContext,
         name: Option<&str>,
         query: &Query,
     ) -> Result<Self, Problem> {
-        let rights = Rights::of(&visit.caller, may_define);
+        let rights = Rights::of(&context.caller, may_define);
         let (detail, content) = if let Some(name) = name {
-            let detail = Box::pin(SinkDetails::of(node, &visit.caller, name, query)).await?;
+            let detail = Box::pin(SinkDetails::of(node, &context.caller, name, query)).await?;
             let content = page::to_html(&SinkPanel::of(node, &detail.sink, rights).await)?;
             (Some(detail), content)
         } else {
@@ -218,13 +224,13 @@ impl SinksPage {
             .filter(|(_, bucket)| can_send(bucket.definition.kind));
 
         Ok(Self {
-            page: Page::live(node, visit, Section::Data, title),
-            done: String::new(),
-            gone: 0,
+            page: Page::live(node, context, Section::Data, title),
+            success_message: String::new(),
+            expired_events: 0,
             secret: None,
             content,
             rights,
-            fields: detail
+            definition: detail
                 .as_ref()
                 .map(|detail| detail.sink.definition.clone())
                 .unwrap_or_default(),
@@ -235,84 +241,105 @@ impl SinksPage {
 
     /// Returns the buckets that get a check box. They always include the sink's current buckets, so
     /// that saving the form drops none.
-    fn offered(&self) -> BTreeSet<&String> {
+    fn offered_buckets(&self) -> BTreeSet<&String> {
         self.buckets
             .iter()
-            .take(BUCKETS_OFFERED)
-            .chain(&self.fields.buckets)
+            .take(BUCKETS_OFFERED_MAX)
+            .chain(&self.definition.buckets)
             .collect()
     }
 }
 
-pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let done = page::done(&uri, DONE)?.to_owned();
+pub async fn list(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
+    let success_message = page::success_message(&uri, SUCCESS_MESSAGES)?.to_owned();
     page::render(&SinksPage {
-        done,
-        ..SinksPage::of(&node, &visit, None, &Query::default()).await?
+        success_message,
+        ..SinksPage::of(&node, &context, None, &Query::default()).await?
     })
 }
 
-pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let query = Query::parse(&uri, &["done", "events", "gone", "from", "to", "after"])?;
     let events = query
         .number::<u64>("events")?
         .map(|events| format!(" {}.", units::count(events)));
-    let done = page::done_of(&query, DONE)?.to_owned() + &events.unwrap_or_default();
-    let gone = query.number("gone")?.unwrap_or_default();
+    let success_message = page::success_message_of(&query, SUCCESS_MESSAGES)?.to_owned()
+        + &events.unwrap_or_default();
+    let expired_events = query.number("gone")?.unwrap_or_default();
 
     page::render(&SinksPage {
-        done,
-        gone,
-        ..SinksPage::of(&node, &visit, Some(&name(&uri, SINK_PARAM)?), &query).await?
+        success_message,
+        expired_events,
+        ..SinksPage::of(&node, &context, Some(&name(&uri, SINK_PARAM)?), &query).await?
     })
 }
 
-pub async fn create(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
-    let visit = visit.conditional(&node).await;
+pub async fn create(
+    State(node): State<Node>,
+    context: RequestContext,
+    form: Form,
+) -> HandlerResult {
+    let context = context.conditional(&node).await;
     let name = form.text("name").trim();
-    check_name(name).map_err(|refused| Problem::from(refused).in_field("name"))?;
+    check_name(name).map_err(|refused| Problem::from(refused).with_field("name"))?;
     if node.sinks.view(name, false).await.is_ok() {
-        return Err(form::name_is_taken("sink", name).into());
+        return Err(form::name_taken_error("sink", name).into());
     }
 
-    Box::pin(define(&node, visit, name, &form, "create")).await
+    Box::pin(save_sink(&node, context, name, &form, "create")).await
 }
 
-pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+pub async fn change(
+    State(node): State<Node>,
+    context: RequestContext,
+    uri: Uri,
+    form: Form,
+) -> HandlerResult {
     let name = name(&uri, SINK_PARAM)?;
     // A change must not create a sink that somebody has just removed.
     node.sinks.view(&name, false).await?;
-    Box::pin(define(&node, visit, &name, &form, "change")).await
+    Box::pin(save_sink(&node, context, &name, &form, "change")).await
 }
 
-async fn define(node: &Node, visit: Visit, name: &str, form: &Form, done: &str) -> Answer {
+async fn save_sink(
+    node: &Node,
+    context: RequestContext,
+    name: &str,
+    form: &Form,
+    success_key: &str,
+) -> HandlerResult {
     let url = format!("{LIST}/{name}");
     let secret = node
         .sinks
-        .put(&visit.caller, name, document(form))
+        .put(&context.caller, name, parse_definition(form))
         .await?
         .secret;
     let Some(secret) = secret else {
-        return Ok(page::see_done(&url, done));
+        return Ok(page::redirect_with_success(&url, success_key));
     };
 
-    let visit = Visit {
+    let context = RequestContext {
         current_url: url,
-        ..visit
+        ..context
     };
     let sinks_page = SinksPage {
         secret: Some(secret),
-        ..SinksPage::of(node, &visit, Some(name), &Query::default()).await?
+        ..SinksPage::of(node, &context, Some(name), &Query::default()).await?
     };
-    page::render_at(visit.current_url, &sinks_page)
+    page::render_at(context.current_url, &sinks_page)
 }
 
-pub async fn act(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+pub async fn act(
+    State(node): State<Node>,
+    context: RequestContext,
+    uri: Uri,
+    form: Form,
+) -> HandlerResult {
     let name = name(&uri, SINK_PARAM)?;
     let action = ACTION_PARAM.extract(&uri)?;
-    let affected = Box::pin(apply_action(&node, &visit.caller, &name, &action, &form)).await?;
+    let affected = Box::pin(apply_action(&node, &context.caller, &name, &action, &form)).await?;
     if action == "remove" {
-        return Ok(page::see_done(LIST, "remove"));
+        return Ok(page::redirect_with_success(LIST, "remove"));
     }
 
     let counts = affected.map(|Affected { events, gone }| format!("&events={events}&gone={gone}"));
@@ -330,16 +357,24 @@ async fn apply_action(
     form: &Form,
 ) -> Result<Option<Affected>, Problem> {
     if !["pause", "resume", "retry", "park"].contains(&action) {
-        check_data(node, caller, name).await?;
+        check_data_scope(node, caller, name).await?;
     }
 
-    let act = async |action| Ok(node.sinks.act(caller, name, action).await.map(|()| None)?);
-    let order = async |order, selection| {
+    let act = async |action| {
+        Ok(node
+            .sinks
+            .apply_action(caller, name, action)
+            .await
+            .map(|()| None)?)
+    };
+    let run_command = async |command, selection| {
         Ok(Some(
-            node.sinks.order(caller, name, order, selection).await?,
+            node.sinks
+                .apply_command(caller, name, command, selection)
+                .await?,
         ))
     };
-    let parked = || match form.text("id") {
+    let selected_events = || match form.text("id") {
         "all" => EventSelection::All,
         id => EventSelection::Ids(vec![id.to_owned()]),
     };
@@ -350,27 +385,27 @@ async fn apply_action(
         "copy" => act(SinkAction::Copy).await,
         "remove" => {
             act(SinkAction::Remove {
-                accept_loss: form.given("accept_loss").is_some(),
+                accept_loss: form.non_empty("accept_loss").is_some(),
             })
             .await
         }
         "park" => {
-            order(
-                SinkOrder::Park,
+            run_command(
+                EventCommand::Park,
                 EventSelection::Ids(vec![form.text("id").trim().to_owned()]),
             )
             .await
         }
-        "retry" => order(SinkOrder::Retry, parked()).await,
-        "drop" => order(SinkOrder::Drop, parked()).await,
+        "retry" => run_command(EventCommand::Retry, selected_events()).await,
+        "drop" => run_command(EventCommand::Drop, selected_events()).await,
         "resend" => {
             let (from_ms, to_ms) = span(
                 Some(form.text("from")),
-                form.given("to"),
+                form.non_empty("to"),
                 WallTime::now().as_millis(),
             )?;
-            order(
-                SinkOrder::Resend,
+            run_command(
+                EventCommand::Resend,
                 EventSelection::Between { from_ms, to_ms },
             )
             .await
@@ -384,7 +419,7 @@ async fn apply_action(
 }
 
 /// Returns the icon and the label for the state of a sink.
-fn state(sink: &SinkView) -> (&'static str, &'static str) {
+fn state_indicator(sink: &SinkView) -> (&'static str, &'static str) {
     match sink.state {
         SinkState::Paused => ("pause", "Paused"),
         SinkState::Failing => ("bad", "Failing"),

@@ -1,4 +1,5 @@
-//! `/site`: the link to a second site, with the forms that make, compare and remove it.
+//! `/site`: shows the replication link to a second site. Its forms create and remove the link, and
+//! compare the data of the two sites.
 
 use askama::Template;
 use axum::extract::State;
@@ -6,7 +7,7 @@ use axum::http::Uri;
 
 use crate::form;
 use crate::form::Form;
-use crate::page::{self, Answer, Page, Section, Visit};
+use crate::page::{self, HandlerResult, Page, RequestContext, Section};
 use ringfort_features::site::view::LinkState;
 use ringfort_features::site::view::{
     Comparison, InviteRequest, Invited, LinkRequest, LinkView, SiteView,
@@ -17,7 +18,7 @@ use ringfort_proto::secret::Secret;
 use ringfort_proto::site::{Direction, invite};
 
 pub const PATH: &str = "/site";
-const DONE: &[(&str, &str)] = &[
+const SUCCESS_MESSAGES: &[(&str, &str)] = &[
     (
         "link",
         "The sites are linked, and the first copy starts now.",
@@ -36,23 +37,25 @@ const DONE: &[(&str, &str)] = &[
 #[template(path = "site/page.html")]
 struct SitePage {
     page: Page,
-    done: &'static str,
+    success_message: &'static str,
     site: SiteView,
     may_compare: bool,
     may_operate: bool,
+    /// Whether the caller may create an invite or a link.
     may_define: bool,
+    /// The invite that this request has just created.
     invited: Option<Invited>,
     comparison: Option<Comparison>,
 }
 
 impl SitePage {
-    async fn of(node: &Node, visit: &Visit) -> Self {
-        let page = Page::live(node, visit, Section::Machines, "Second site");
-        let site = node.site.view().await;
-        let may = |need| visit.caller.may(need);
+    async fn load(node: &Node, context: &RequestContext) -> Self {
+        let page = Page::live(node, context, Section::Machines, "Second site");
+        let site = node.second_site.view().await;
+        let may = |need| context.caller.may(need);
         Self {
             page,
-            done: "",
+            success_message: "",
             site,
             may_compare: may(Need::ReadData),
             may_operate: may(Need::Operate),
@@ -63,7 +66,7 @@ impl SitePage {
     }
 }
 
-/// Splits the value of a field at commas and white space.
+/// Splits the value of a form field at commas and white space.
 fn list_field(form: &Form, field: &str) -> Vec<String> {
     form.text(field)
         .replace(',', " ")
@@ -72,73 +75,81 @@ fn list_field(form: &Form, field: &str) -> Vec<String> {
         .collect()
 }
 
-pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     page::render(&SitePage {
-        done: page::done(&uri, DONE)?,
-        ..SitePage::of(&node, &visit).await
+        success_message: page::success_message(&uri, SUCCESS_MESSAGES)?,
+        ..SitePage::load(&node, &context).await
     })
 }
 
-pub async fn invite(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
+pub async fn invite(
+    State(node): State<Node>,
+    context: RequestContext,
+    form: Form,
+) -> HandlerResult {
     let buckets = list_field(&form, "buckets");
     let addresses = list_field(&form, "addresses");
     let request = InviteRequest {
         buckets,
         addresses,
-        direction: Direction::named(form.text("direction")),
+        direction: Direction::from_name(form.text("direction")),
         ..Default::default()
     };
 
     let invited = node
-        .site
-        .invite(&visit.caller, request, &node.authority.now())
+        .second_site
+        .invite(&context.caller, request, &node.authority.now())
         .await?;
 
     page::render(&SitePage {
         invited: Some(invited),
-        ..SitePage::of(&node, &visit).await
+        ..SitePage::load(&node, &context).await
     })
 }
 
-pub async fn link(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
+pub async fn link(State(node): State<Node>, context: RequestContext, form: Form) -> HandlerResult {
     let invalid_line = || form::invalid("line", "paste the whole line of the invite");
     let (buckets, direction, code) =
-        invite::split_line(form.text("line")).ok_or_else(invalid_line)?;
+        invite::split_link_command(form.text("line")).ok_or_else(invalid_line)?;
     let invite = Secret::new(code.to_owned());
     let request = LinkRequest {
         invite,
         buckets,
         direction,
         addresses: list_field(&form, "via"),
-        merge: form.given("merge").is_some(),
+        merge: form.non_empty("merge").is_some(),
     };
 
-    node.site.link(&visit.caller, request).await?;
-    Ok(page::see_done(PATH, "link"))
+    node.second_site.link(&context.caller, request).await?;
+    Ok(page::redirect_with_success(PATH, "link"))
 }
 
-pub async fn compare(State(node): State<Node>, visit: Visit) -> Answer {
-    let comparison = node.site.compare(&visit.caller).await?;
+pub async fn compare(State(node): State<Node>, context: RequestContext) -> HandlerResult {
+    let comparison = node.second_site.compare(&context.caller).await?;
     page::render(&SitePage {
         comparison: Some(comparison),
-        ..SitePage::of(&node, &visit).await
+        ..SitePage::load(&node, &context).await
     })
 }
 
-pub async fn copy(State(node): State<Node>, visit: Visit) -> Answer {
-    node.site.copy(&visit.caller).await?;
-    Ok(page::see_done(PATH, "copy"))
+pub async fn copy(State(node): State<Node>, context: RequestContext) -> HandlerResult {
+    node.second_site.copy(&context.caller).await?;
+    Ok(page::redirect_with_success(PATH, "copy"))
 }
 
-pub async fn remove(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
-    node.site
-        .remove(&visit.caller, form.given("accept_loss").is_some())
+pub async fn remove(
+    State(node): State<Node>,
+    context: RequestContext,
+    form: Form,
+) -> HandlerResult {
+    node.second_site
+        .remove(&context.caller, form.non_empty("accept_loss").is_some())
         .await?;
-    Ok(page::see_done(PATH, "remove"))
+    Ok(page::redirect_with_success(PATH, "remove"))
 }
 
 /// Returns the icon and the label for the state of a link.
-fn state(link: &LinkView) -> (&'static str, &'static str) {
+fn state_icon_and_label(link: &LinkView) -> (&'static str, &'static str) {
     match link.state {
         LinkState::Failing => ("bad", "The link fails"),
         LinkState::Connecting => ("clock", "Connecting"),
@@ -148,7 +159,7 @@ fn state(link: &LinkView) -> (&'static str, &'static str) {
     }
 }
 
-fn direction(direction: &Direction) -> &'static str {
+fn direction_label(direction: &Direction) -> &'static str {
     match direction {
         Direction::Both => "Both ways",
         Direction::Send => "This site only sends",

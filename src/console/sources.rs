@@ -1,5 +1,6 @@
-//! `/sources`: lists all sources with the form for a new one, and shows one source with its runs
-//! and its form.
+//! `/sources`: manages sources, which import a URL or file into a bucket on a schedule. One page
+//! lists all sources and can create one. The page of a source shows its runs and edits its
+//! definition.
 
 use std::collections::BTreeSet;
 
@@ -7,11 +8,11 @@ use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
 
-use crate::definition::{Fields, Names, Rights};
+use crate::definition::{FieldNames, Fields, Rights};
 use crate::form;
 use crate::form::Form;
 use crate::page::Refused;
-use crate::page::{Answer, Page, Section, Visit};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::{page, show};
 use ringfort_features::sources::may_define;
 use ringfort_features::sources::view::SourceOutcome;
@@ -25,14 +26,14 @@ use ringfort_proto::control::editable::Editable;
 use ringfort_proto::secret::Secret;
 use ringfort_proto::sources::definition::{Document, Mode};
 
-const SOURCE_PARAM: Param = Param::from_pattern(ONE);
-const ACTION_PARAM: Param = Param::from_pattern(ACTION);
+const SOURCE_PARAM: Param = Param::from_pattern(DETAIL_PATH);
+const ACTION_PARAM: Param = Param::from_pattern(ACTION_PATH);
 
-pub const LIST: &str = "/sources";
-pub const ONE: &str = "/sources/{name}";
-pub const ACTION: &str = "/sources/{name}/{action}";
+pub const LIST_PATH: &str = "/sources";
+pub const DETAIL_PATH: &str = "/sources/{name}";
+pub const ACTION_PATH: &str = "/sources/{name}/{action}";
 
-const FIELDS: Names = Names {
+const FORM_FIELDS: FieldNames = FieldNames {
     texts: &[
         "from",
         "bucket",
@@ -50,7 +51,7 @@ const FIELDS: Names = Names {
     numbers: &["skip_lines", "skip_footer", "max_removed"],
 };
 
-const DONE: &[(&str, &str)] = &[
+const SUCCESS_MESSAGES: &[(&str, &str)] = &[
     (
         "create",
         "The source is made, and its first run starts now.",
@@ -66,16 +67,16 @@ const DONE: &[(&str, &str)] = &[
     ("remove", "The source is removed. Its bucket stays."),
 ];
 
-fn document(form: &Form, stored: &Fields) -> Result<Document, Problem> {
-    let document: Document = FIELDS.edited(form, stored)?;
+fn definition_from_form(form: &Form, stored: &Fields) -> Result<Document, Problem> {
+    let document: Document = FORM_FIELDS.parse_edited_form(form, stored)?;
 
-    // An empty field keeps the stored secret, unless the box that removes it is ticked.
-    let typed = form.text("secret").trim();
-    let keeps_secret = typed.is_empty() && form.text("no_secret").is_empty();
+    // An empty secret field keeps the stored secret, unless the checkbox `no_secret` is ticked.
+    let entered_secret = form.text("secret").trim();
+    let keeps_secret = entered_secret.is_empty() && form.text("no_secret").is_empty();
     let secret = if keeps_secret {
         None
     } else {
-        Some(Secret::new(typed.to_owned()))
+        Some(Secret::new(entered_secret.to_owned()))
     };
     Ok(Document { secret, ..document })
 }
@@ -84,7 +85,7 @@ fn document(form: &Form, stored: &Fields) -> Result<Document, Problem> {
 #[template(path = "sources/page.html")]
 struct SourcesPage {
     page: Page,
-    done: &'static str,
+    success_message: &'static str,
     /// The rendered [`SourceList`] or [`SourcePanel`].
     content: String,
     rights: Rights,
@@ -97,7 +98,8 @@ struct SourcesPage {
 #[template(path = "sources/list.html")]
 struct SourceList {
     sources: Vec<SourceView>,
-    /// The buckets of the sources that exist already. A source creates its bucket in its first run.
+    /// The names of the sources' target buckets that already exist. A source creates its bucket in
+    /// its first run.
     buckets: BTreeSet<String>,
     rights: Rights,
 }
@@ -112,11 +114,11 @@ struct SourcePanel {
 }
 
 fn bucket_exists(node: &Node, bucket: &str) -> bool {
-    node.control.view().of_any_kind(bucket).is_ok()
+    node.control.view().bucket_of_any_kind(bucket).is_ok()
 }
 
-pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let rights = Rights::of(&visit.caller, may_define);
+pub async fn list(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
+    let rights = Rights::of(&context.caller, may_define);
     let sources = node.sources.views(1, rights.define);
     let buckets = sources
         .iter()
@@ -125,8 +127,8 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         .collect();
 
     page::render(&SourcesPage {
-        page: Page::live(&node, &visit, Section::Data, "Sources"),
-        done: page::done(&uri, DONE)?,
+        page: Page::live(&node, &context, Section::Data, "Sources"),
+        success_message: page::success_message(&uri, SUCCESS_MESSAGES)?,
         content: page::to_html(&SourceList {
             sources,
             buckets,
@@ -138,9 +140,9 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     })
 }
 
-pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let name = SOURCE_PARAM.extract(&uri)?;
-    let rights = Rights::of(&visit.caller, may_define);
+    let rights = Rights::of(&context.caller, may_define);
     let source = node.sources.view(&name, rights.define).await?;
     let panel = SourcePanel {
         has_bucket: bucket_exists(&node, &source.definition.bucket),
@@ -149,71 +151,104 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     };
 
     page::render(&SourcesPage {
-        page: Page::live(&node, &visit, Section::Data, format!("Source {name}")),
-        done: page::done(&uri, DONE)?,
+        page: Page::live(&node, &context, Section::Data, format!("Source {name}")),
+        success_message: page::success_message(&uri, SUCCESS_MESSAGES)?,
         content: page::to_html(&panel)?,
         rights,
-        fields: FIELDS.stored(&panel.source.definition),
+        fields: FORM_FIELDS.fields_from_stored(&panel.source.definition),
         source: Some(panel.source),
     })
 }
 
-pub async fn create(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
-    let visit = visit.conditional(&node).await;
+pub async fn create(
+    State(node): State<Node>,
+    context: RequestContext,
+    form: Form,
+) -> HandlerResult {
+    let context = context.conditional(&node).await;
     let name = form.text("name").trim();
     if node.control.state().source(name).is_ok() {
-        return Err(form::name_is_taken("source", name).into());
+        return Err(form::name_taken_error("source", name).into());
     }
 
     node.sources
-        .put(&visit.caller, name, document(&form, &Fields::default())?)
+        .put(
+            &context.caller,
+            name,
+            definition_from_form(&form, &Fields::default())?,
+        )
         .await?;
-    Ok(page::see_done(&format!("{LIST}/{name}"), "create"))
+    Ok(page::redirect_with_success(
+        &format!("{LIST_PATH}/{name}"),
+        "create",
+    ))
 }
 
-pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+pub async fn change(
+    State(node): State<Node>,
+    context: RequestContext,
+    uri: Uri,
+    form: Form,
+) -> HandlerResult {
     let name = SOURCE_PARAM.extract(&uri)?;
-    let source = node.sources.view(&name, may_define(&visit.caller)).await?;
-    let stored = FIELDS.stored(&source.definition);
+    let source = node
+        .sources
+        .view(&name, may_define(&context.caller))
+        .await?;
+    let stored = FORM_FIELDS.fields_from_stored(&source.definition);
 
     node.sources
-        .put(&visit.caller, &name, document(&form, &stored)?)
+        .put(
+            &context.caller,
+            &name,
+            definition_from_form(&form, &stored)?,
+        )
         .await?;
-    Ok(page::see_done(&format!("{LIST}/{name}"), "change"))
+    Ok(page::redirect_with_success(
+        &format!("{LIST_PATH}/{name}"),
+        "change",
+    ))
 }
 
 pub async fn act(
     State(node): State<Node>,
-    visit: Visit,
+    context: RequestContext,
     uri: Uri,
     form: Result<Form, Refused>,
-) -> Answer {
+) -> HandlerResult {
     let name = SOURCE_PARAM.extract(&uri)?;
     let action = ACTION_PARAM.extract(&uri)?;
 
     match action.as_str() {
         "approve" => {
             node.sources
-                .approve(&visit.caller, &name, form?.text("sha256"))
+                .approve(&context.caller, &name, form?.text("sha256"))
                 .await?
         }
         "remove" => {
             node.sources
-                .act(&visit.caller, &name, TaskAction::Remove)
+                .apply_action(&context.caller, &name, TaskAction::Remove)
                 .await?;
-            return Ok(page::see_done(LIST, "remove"));
+            return Ok(page::redirect_with_success(LIST_PATH, "remove"));
         }
-        other => {
+        action_name => {
             node.sources
-                .act(&visit.caller, &name, TaskAction::named(other)?)
+                .apply_action(
+                    &context.caller,
+                    &name,
+                    TaskAction::from_path_segment(action_name)?,
+                )
                 .await?
         }
     }
-    Ok(page::see_done(&format!("{LIST}/{name}"), &action))
+    Ok(page::redirect_with_success(
+        &format!("{LIST_PATH}/{name}"),
+        &action,
+    ))
 }
 
 /// Returns the icon and the label for the state of a source.
-fn state(source: &SourceView) -> (&'static str, &'static str) {
+fn state_icon_and_label(source: &SourceView) -> (&'static str, &'static str) {
     match source.state {
         TaskState::Running => ("play", "Running"),
         TaskState::Paused => ("pause", "Paused"),
@@ -225,7 +260,7 @@ fn state(source: &SourceView) -> (&'static str, &'static str) {
     }
 }
 
-fn icon(run: &SourceRunView) -> &'static str {
+fn outcome_icon(run: &SourceRunView) -> &'static str {
     match run.outcome {
         SourceOutcome::Ok => "ok",
         SourceOutcome::Failed => "bad",

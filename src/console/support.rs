@@ -7,23 +7,23 @@ use ringfort_diagnostics::support::Destination;
 
 use crate::form::Form;
 use crate::page;
-use crate::page::{Answer, Page, Section, Visit};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use ringfort_diagnostics::bundle::history::BundleStep;
 use ringfort_diagnostics::bundle::{BundleOptions, BundleView};
 use ringfort_hub::view::RequestView;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 
-/// The path of the page, and the action that creates a bundle.
+/// The path of the page. A POST to it creates a bundle.
 pub const PATH: &str = "/support";
 
-/// The action that sends a bundle to the vendor.
-pub const SEND: &str = "/support/send";
+/// The path of the form that sends a bundle to the vendor.
+pub const SEND_PATH: &str = "/support/send";
 
-/// The action that accepts or declines the hub's request for a bundle.
-pub const DECIDE: &str = "/support/decide";
+/// The path of the form that accepts or declines the hub's request for a bundle.
+pub const DECIDE_PATH: &str = "/support/decide";
 
-const DONE: &[(&str, &str)] = &[
+const SUCCESS_MESSAGES: &[(&str, &str)] = &[
     (
         "sent",
         "The file is on its way. The table at the end says to whom.",
@@ -37,27 +37,27 @@ struct SupportPage {
     page: Page,
     bundles: Vec<BundleView>,
     history: Vec<BundleStep>,
-    /// The hub's open request.
+    /// The unanswered request for a bundle from the hub (the vendor's cluster).
     request: Option<RequestView>,
-    hub: String,
+    hub_address: String,
     may_send: bool,
     /// Where bundles are sent, or `None` if no destination is configured.
     destination: Option<Destination>,
     /// The current problem with outgoing mail, or empty if there is none.
     mail_problem: String,
-    done: &'static str,
+    success_message: &'static str,
 }
 
-async fn load_page(node: &Node, visit: &Visit) -> SupportPage {
-    let (history, hub) = tokio::join!(node.bundles.history(), node.hub.view());
-    let page = Page::live(node, visit, Section::Diagnostics, "Support");
+async fn load_page(node: &Node, context: &RequestContext) -> SupportPage {
+    let (history, hub) = tokio::join!(node.bundles.history(), node.vendor_hub.view());
+    let page = Page::live(node, context, Section::Diagnostics, "Support");
     let mail_problem = node.outbox.trouble().unwrap_or_default();
-    let may_send = visit.caller.may(Need::Operate);
+    let may_send = context.caller.may(Need::Operate);
     let bundles = node
         .bundles
         .list()
         .iter()
-        .map(|bundle| bundle.view_for(&visit.caller))
+        .map(|bundle| bundle.view_for(&context.caller))
         .collect();
 
     SupportPage {
@@ -65,22 +65,22 @@ async fn load_page(node: &Node, visit: &Visit) -> SupportPage {
         bundles,
         history,
         request: hub.open_request().cloned(),
-        hub: hub.address.unwrap_or_default(),
+        hub_address: hub.address.unwrap_or_default(),
         may_send,
         destination: node.mailer.bundle_destination(),
         mail_problem,
-        done: "",
+        success_message: "",
     }
 }
 
-pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let done = page::done(&uri, DONE)?;
-    let support = load_page(&node, &visit).await;
+pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
+    let success_message = page::success_message(&uri, SUCCESS_MESSAGES)?;
+    let support = load_page(&node, &context).await;
 
     // Do not report success while the mail with the bundle is stuck or refused.
     page::render(&SupportPage {
-        done: if support.mail_problem.is_empty() {
-            done
+        success_message: if support.mail_problem.is_empty() {
+            success_message
         } else {
             ""
         },
@@ -89,33 +89,45 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 }
 
 /// `POST /support`: creates a bundle.
-pub async fn create(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
+pub async fn create(
+    State(node): State<Node>,
+    context: RequestContext,
+    form: Form,
+) -> HandlerResult {
     let is_ticked = |name: &str| !form.text(name).is_empty();
     let options = BundleOptions {
         small: is_ticked("small"),
         hide_names: is_ticked("hide_names"),
     };
 
-    node.bundles.make(&visit.caller, options).await?;
+    node.bundles.make(&context.caller, options).await?;
     Ok(page::see_other(PATH))
 }
 
-pub async fn send(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
+pub async fn send(State(node): State<Node>, context: RequestContext, form: Form) -> HandlerResult {
     node.mailer
-        .send_bundle(&visit.caller, form.text("id"), None)
+        .send_bundle(&context.caller, form.text("id"), None)
         .await?;
-    Ok(page::see_done(PATH, "sent"))
+    Ok(page::redirect_with_success(PATH, "sent"))
 }
 
-/// `POST /support/decide`: sends the form's bundle for a request, or declines the request if it
-/// names none.
-pub async fn decide(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
-    let request = form.text("request");
-    let Some(bundle) = form.given("id") else {
-        node.hub.decline(&visit.caller, request).await?;
-        return Ok(page::see_done(PATH, "declined"));
+/// `POST /support/decide`: answers the hub's request with the selected bundle, or declines the
+/// request if the form has no bundle id.
+pub async fn decide(
+    State(node): State<Node>,
+    context: RequestContext,
+    form: Form,
+) -> HandlerResult {
+    let request_id = form.text("request");
+    let Some(bundle_id) = form.non_empty("id") else {
+        node.vendor_hub
+            .decline_request(&context.caller, request_id)
+            .await?;
+        return Ok(page::redirect_with_success(PATH, "declined"));
     };
 
-    node.hub.send(&visit.caller, request, bundle).await?;
-    Ok(page::see_done(PATH, "sent"))
+    node.vendor_hub
+        .send_bundle(&context.caller, request_id, bundle_id)
+        .await?;
+    Ok(page::redirect_with_success(PATH, "sent"))
 }

@@ -1,14 +1,14 @@
-//! `/tasks`: lists all tasks and programs, shows one task with its ledger, and has the form that
-//! defines a task.
+//! `/tasks`: lists all tasks and the programs that run them, shows one task with its ledger (run
+//! history), and has the form that defines a task.
 
 use crate::form;
 use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
 
-use crate::definition::{Fields, Names};
+use crate::definition::{FieldNames, Fields};
 use crate::form::Form;
-use crate::page::{Answer, Page, Section, Visit};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::{page, show};
 use ringfort_features::task_action::TaskAction;
 use ringfort_features::task_view::{RunOutcome, TaskState};
@@ -22,22 +22,22 @@ use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::editable::Editable;
 
-const TASK_PARAM: Param = Param::from_pattern(ONE);
-const ACTION_PARAM: Param = Param::from_pattern(ACTION);
+const TASK_PARAM: Param = Param::from_pattern(DETAIL_PATH);
+const ACTION_PARAM: Param = Param::from_pattern(ACTION_PATH);
 
-pub const LIST: &str = "/tasks";
-pub const ONE: &str = "/tasks/{name}";
-pub const ACTION: &str = "/tasks/{name}/{action}";
+pub const LIST_PATH: &str = "/tasks";
+pub const DETAIL_PATH: &str = "/tasks/{name}";
+pub const ACTION_PATH: &str = "/tasks/{name}/{action}";
 
 const LEDGER_ROWS_PER_PAGE: usize = 25;
 
-const FIELDS: Names = Names {
+const FORM_FIELDS: FieldNames = FieldNames {
     texts: &[
         "call", "every", "cron", "zone", "on", "overlap", "late", "limit",
     ],
     numbers: &["tries"],
 };
-const DONE: &[(&str, &str)] = &[
+const SUCCESS_MESSAGES: &[(&str, &str)] = &[
     ("create", "The task is created."),
     (
         "change",
@@ -56,12 +56,12 @@ const DONE: &[(&str, &str)] = &[
 #[template(path = "tasks/page.html")]
 struct TasksPage {
     page: Page,
-    done: &'static str,
+    success_message: &'static str,
     /// The rendered [`TaskList`] or [`TaskPanel`].
     content: String,
     /// `None` on the page that lists all tasks.
     task: Option<TaskView>,
-    /// Whether the task belongs to a source, and so is edited on the source's page.
+    /// Whether the task belongs to an import source, and so is edited on the source's page.
     is_source: bool,
     fields: Fields,
 }
@@ -70,7 +70,7 @@ struct TasksPage {
 #[template(path = "tasks/list.html")]
 struct TaskList {
     tasks: Vec<TaskView>,
-    /// `None` if the programs cannot be listed, as while the cluster has no leader.
+    /// `None` if the programs cannot be listed, for example while the cluster has no leader.
     programs: Option<Vec<ProgramView>>,
     may_operate: bool,
 }
@@ -93,8 +93,8 @@ impl TasksPage {
     }
 }
 
-pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let may_operate = visit.caller.may(Need::Operate);
+pub async fn list(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
+    let may_operate = context.caller.may(Need::Operate);
     let list = TaskList {
         programs: node.tasks.programs().await.ok(),
         tasks: node.tasks.views(may_operate),
@@ -102,8 +102,8 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     };
 
     page::render(&TasksPage {
-        page: Page::live(&node, &visit, Section::App, "Tasks"),
-        done: page::done(&uri, DONE)?,
+        page: Page::live(&node, &context, Section::App, "Tasks"),
+        success_message: page::success_message(&uri, SUCCESS_MESSAGES)?,
         content: page::to_html(&list)?,
         task: None,
         is_source: false,
@@ -111,10 +111,10 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     })
 }
 
-pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let name = TASK_PARAM.extract(&uri)?;
     let query = Query::parse(&uri, &["before", "done"])?;
-    let may_operate = visit.caller.may(Need::Operate);
+    let may_operate = context.caller.may(Need::Operate);
     let panel = TaskPanel {
         task: node.tasks.view(&name, may_operate).await?,
         ledger: node
@@ -123,63 +123,89 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
                 &name,
                 query.text("before")?,
                 LEDGER_ROWS_PER_PAGE,
-                visit.caller.may(Need::Data),
+                context.caller.may(Need::Data),
             )
             .await?,
         may_operate,
     };
 
     page::render(&TasksPage {
-        page: Page::live(&node, &visit, Section::App, format!("Task {name}")),
-        done: page::done_of(&query, DONE)?,
+        page: Page::live(&node, &context, Section::App, format!("Task {name}")),
+        success_message: page::success_message_of(&query, SUCCESS_MESSAGES)?,
         content: page::to_html(&panel)?,
         is_source: node.control.state().source(&name).is_ok(),
-        fields: FIELDS.stored(&panel.task.definition),
+        fields: FORM_FIELDS.fields_from_stored(&panel.task.definition),
         task: Some(panel.task),
     })
 }
 
-pub async fn create(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
-    let visit = visit.conditional(&node).await;
+pub async fn create(
+    State(node): State<Node>,
+    context: RequestContext,
+    form: Form,
+) -> HandlerResult {
+    let context = context.conditional(&node).await;
     let name = form.text("name").trim();
     if node.tasks.view(name, false).await.is_ok() {
-        return Err(form::name_is_taken("task", name).into());
+        return Err(form::name_taken_error("task", name).into());
     }
 
     node.tasks
-        .put(&visit.caller, name, &FIELDS.document(&form)?)
+        .put(&context.caller, name, &FORM_FIELDS.parse_form(&form)?)
         .await?;
-    Ok(page::see_done(&format!("{LIST}/{name}"), "create"))
+    Ok(page::redirect_with_success(
+        &format!("{LIST_PATH}/{name}"),
+        "create",
+    ))
 }
 
-pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+pub async fn change(
+    State(node): State<Node>,
+    context: RequestContext,
+    uri: Uri,
+    form: Form,
+) -> HandlerResult {
     let name = TASK_PARAM.extract(&uri)?;
-    let stored = FIELDS.stored(&node.tasks.view(&name, true).await?.definition);
+    let stored = FORM_FIELDS.fields_from_stored(&node.tasks.view(&name, true).await?.definition);
 
     node.tasks
-        .put(&visit.caller, &name, &FIELDS.edited(&form, &stored)?)
+        .put(
+            &context.caller,
+            &name,
+            &FORM_FIELDS.parse_edited_form(&form, &stored)?,
+        )
         .await?;
-    Ok(page::see_done(&format!("{LIST}/{name}"), "change"))
+    Ok(page::redirect_with_success(
+        &format!("{LIST_PATH}/{name}"),
+        "change",
+    ))
 }
 
-pub async fn act(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn act(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let name = TASK_PARAM.extract(&uri)?;
     let action = ACTION_PARAM.extract(&uri)?;
 
     if action == "remove" {
         node.tasks
-            .act(&visit.caller, &name, TaskAction::Remove)
+            .apply_action(&context.caller, &name, TaskAction::Remove)
             .await?;
-        return Ok(page::see_done(LIST, "remove"));
+        return Ok(page::redirect_with_success(LIST_PATH, "remove"));
     }
     node.tasks
-        .act(&visit.caller, &name, TaskAction::named(&action)?)
+        .apply_action(
+            &context.caller,
+            &name,
+            TaskAction::from_path_segment(&action)?,
+        )
         .await?;
-    Ok(page::see_done(&format!("{LIST}/{name}"), &action))
+    Ok(page::redirect_with_success(
+        &format!("{LIST_PATH}/{name}"),
+        &action,
+    ))
 }
 
 /// Returns the icon and the label for the state of a task.
-fn state(task: &TaskView) -> (&'static str, &'static str) {
+fn state_icon_and_label(task: &TaskView) -> (&'static str, &'static str) {
     match task.state {
         TaskState::Running => ("play", "Running"),
         TaskState::Retrying => ("warn", "Waits for another try"),
@@ -190,7 +216,7 @@ fn state(task: &TaskView) -> (&'static str, &'static str) {
     }
 }
 
-fn icon(run: &RunView) -> &'static str {
+fn outcome_icon(run: &RunView) -> &'static str {
     match run.outcome {
         Some(RunOutcome::Ok) => "ok",
         Some(RunOutcome::Failed) => "bad",

@@ -5,15 +5,15 @@ use axum::http::{HeaderValue, header};
 
 use crate::form::Form;
 use crate::page;
-use crate::page::{Answer, THEME_COOKIE, Theme};
+use crate::page::{HandlerResult, THEME_COOKIE, Theme};
 use ringfort_http::problem::Problem;
 
-pub async fn choose(form: Form) -> Answer {
+pub async fn choose(form: Form) -> HandlerResult {
     save_choice(&form)
 }
 
 /// Sets the cookie for the theme in `form`, and redirects to the page that the form was on.
-pub fn save_choice(form: &Form) -> Answer {
+pub fn save_choice(form: &Form) -> HandlerResult {
     let theme = Theme::parse(form.text("theme")).ok_or_else(|| {
         Problem::unprocessable(
             "out_of_range",

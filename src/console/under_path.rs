@@ -24,7 +24,7 @@ pub async fn add_prefix(request: Request, next: Next) -> Response {
     if let Some(location) = parts
         .headers
         .get(header::LOCATION)
-        .and_then(|to| prefix_location(&prefix, to))
+        .and_then(|location| prefix_location(&prefix, location))
     {
         parts.headers.insert(header::LOCATION, location);
     }
@@ -58,13 +58,12 @@ fn parse_prefix(value: &HeaderValue) -> Option<String> {
 }
 
 /// Adds the prefix to the target of a redirect. Returns `None` if the target is not a local path,
-/// or has the prefix already, as the return address of a form does.
-fn prefix_location(prefix: &str, to: &HeaderValue) -> Option<HeaderValue> {
-    let to = to
-        .to_str()
-        .ok()
-        .filter(|to| to.starts_with('/') && !to.starts_with(&format!("{prefix}/")))?;
-    HeaderValue::try_from(format!("{prefix}{to}").into_bytes()).ok()
+/// or already has the prefix, like the return address that a form submits.
+fn prefix_location(prefix: &str, location: &HeaderValue) -> Option<HeaderValue> {
+    let location = location.to_str().ok().filter(|location| {
+        location.starts_with('/') && !location.starts_with(&format!("{prefix}/"))
+    })?;
+    HeaderValue::try_from(format!("{prefix}{location}").into_bytes()).ok()
 }
 
 /// Adds the prefix to the URLs in the attributes of tags. Text and the values of fields stay
@@ -83,20 +82,21 @@ fn prefix_urls(prefix: &str, data: &Bytes) -> Bytes {
             is_in_tag = bracket == "<";
         }
 
-        let Some(before) = piece.strip_suffix("=\"/") else {
+        let Some(before_url) = piece.strip_suffix("=\"/") else {
             break;
         };
-        let is_data = [" value", " placeholder"]
+        let is_field_text = [" value", " placeholder"]
             .iter()
-            .any(|name| before.ends_with(name));
+            .any(|name| before_url.ends_with(name));
 
-        // After a refusal, the form has the address that the browser has sent, with the prefix.
-        let rest = text.get(offset..).unwrap_or_default();
-        let has_prefix = rest
+        // A rejected form is rendered again with the return address that the browser submitted,
+        // which already has the prefix.
+        let after_slash = text.get(offset..).unwrap_or_default();
+        let has_prefix = after_slash
             .strip_prefix(prefix.trim_start_matches('/'))
             .is_some_and(|path| path.starts_with('/'));
-        let is_return_address = before.ends_with("name=\"next\" value") && !has_prefix;
-        if is_in_tag && (!is_data || is_return_address) {
+        let is_return_address = before_url.ends_with("name=\"next\" value") && !has_prefix;
+        if is_in_tag && (!is_field_text || is_return_address) {
             html.insert_str(html.len() - 1, prefix);
         }
     }
@@ -121,13 +121,13 @@ mod tests {
     }
 
     #[test]
-    fn only_a_path_is_put_before_addresses_and_only_once() {
-        let of = |text: &'static str| parse_prefix(&HeaderValue::from_static(text));
+    fn only_a_plain_path_is_a_prefix_and_it_is_added_once() {
+        let parse = |text: &'static str| parse_prefix(&HeaderValue::from_static(text));
         assert_eq!(
-            (of("/store/").as_deref(), of("/a/b").as_deref()),
+            (parse("/store/").as_deref(), parse("/a/b").as_deref()),
             (Some("/store"), Some("/a/b"))
         );
-        for bad in [
+        for invalid_prefix in [
             "",
             "/",
             "store",
@@ -135,12 +135,19 @@ mod tests {
             "/\"><script>",
             "/a b",
         ] {
-            assert_eq!(of(bad), None, "{bad}");
+            assert_eq!(parse(invalid_prefix), None, "{invalid_prefix}");
         }
-        let to = |text: &'static str| prefix_location("/store", &HeaderValue::from_static(text));
-        assert_eq!(to("/data"), Some(HeaderValue::from_static("/store/data")));
+        let redirect =
+            |text: &'static str| prefix_location("/store", &HeaderValue::from_static(text));
         assert_eq!(
-            (to("/store/data"), to("https://elsewhere.example/")),
+            redirect("/data"),
+            Some(HeaderValue::from_static("/store/data"))
+        );
+        assert_eq!(
+            (
+                redirect("/store/data"),
+                redirect("https://elsewhere.example/")
+            ),
             (None, None)
         );
         assert_eq!(

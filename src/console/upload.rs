@@ -25,20 +25,20 @@ use ringfort_runtime::disk::Pieces;
 use ringfort_runtime::worker;
 
 /// Limits the bytes that precede the file. The largest field is a private key in PEM.
-const HEAD_BYTES_MAX: usize = 64 * 1024;
+const BYTES_BEFORE_FILE_MAX: usize = 64 * 1024;
 /// The number of chunks of the file that are buffered for its reader.
 const CHUNKS_BUFFERED_MAX: usize = 4;
-const ENDS_EARLY: &str = "the upload ends too early";
+const TRUNCATED_MESSAGE: &str = "the upload ends too early";
 
 /// A form with a file that is still being received.
 pub struct Upload {
     feed: ParserFeed,
-    form: Multipart<'static>,
+    parser: Multipart<'static>,
     file: Option<Field<'static>>,
 }
 
-/// Carries an upload from the middleware to its handler. The extensions of a request must be
-/// `Clone`.
+/// Carries an upload from the middleware to its handler. The upload is wrapped in an `Arc`, because
+/// request extensions must be `Clone`.
 #[derive(Clone)]
 struct ReceivedUpload(Arc<Mutex<Option<Upload>>>);
 
@@ -50,11 +50,11 @@ impl FromRequestParts<Node> for Upload {
             .extensions
             .get()
             .and_then(|ReceivedUpload(upload)| upload.lock().take());
-        upload.ok_or_else(|| not_an_upload().into())
+        upload.ok_or_else(|| not_an_upload_problem().into())
     }
 }
 
-fn not_an_upload() -> Problem {
+fn not_an_upload_problem() -> Problem {
     let detail = "an upload is sent as multipart/form-data with a boundary; nothing was changed";
     Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "not_an_upload", detail)
 }
@@ -68,13 +68,13 @@ fn boundary(headers: &HeaderMap) -> Option<String> {
 struct ParserFeed {
     chunks: Pieces,
     /// The slot from which the parser takes its next chunk. `Some(None)` marks the end of the body.
-    next: Arc<Mutex<Option<Option<Bytes>>>>,
+    next_chunk: Arc<Mutex<Option<Option<Bytes>>>>,
     /// How many more bytes the parser may consume.
     bytes_left: usize,
 }
 
 impl ParserFeed {
-    /// Drives one step of the parser to its end, feeding it a chunk whenever it is pending.
+    /// Runs the parser operation `step` to completion, and supplies a chunk whenever it is pending.
     async fn run<T>(&mut self, step: impl Future<Output = multer::Result<T>>) -> io::Result<T> {
         let mut step = pin!(step);
         loop {
@@ -95,7 +95,7 @@ impl ParserFeed {
             self.bytes_left = self
                 .bytes_left
                 .saturating_sub(chunk.as_ref().map_or(0, Bytes::len));
-            *self.next.lock() = Some(chunk);
+            *self.next_chunk.lock() = Some(chunk);
         }
     }
 }
@@ -106,41 +106,41 @@ fn describe_error(error: &multer::Error) -> String {
         error,
         IncompleteFieldData { .. } | IncompleteHeaders | IncompleteStream
     ) {
-        return ENDS_EARLY.to_owned();
+        return TRUNCATED_MESSAGE.to_owned();
     }
     format!("the upload is malformed ({error})")
 }
 
 impl Upload {
     /// Whether the headers declare a multipart body with a boundary.
-    pub fn is_announced(headers: &HeaderMap) -> bool {
+    pub fn is_multipart(headers: &HeaderMap) -> bool {
         boundary(headers).is_some()
     }
 
     /// Prepares to read an upload, without reading from the body yet.
     pub fn begin(headers: &HeaderMap, chunks: Pieces) -> Result<Self, Problem> {
-        let boundary = boundary(headers).ok_or_else(not_an_upload)?;
+        let boundary = boundary(headers).ok_or_else(not_an_upload_problem)?;
         let feed = ParserFeed {
             chunks,
-            next: Arc::default(),
-            bytes_left: HEAD_BYTES_MAX,
+            next_chunk: Arc::default(),
+            bytes_left: BYTES_BEFORE_FILE_MAX,
         };
 
-        let next = Arc::clone(&feed.next);
-        let body = stream::poll_fn(move |_| match next.lock().take() {
+        let next_chunk = Arc::clone(&feed.next_chunk);
+        let body = stream::poll_fn(move |_| match next_chunk.lock().take() {
             Some(chunk) => Poll::Ready(chunk.map(Ok::<_, Infallible>)),
             None => Poll::Pending,
         });
 
         Ok(Self {
             feed,
-            form: Multipart::new(body, boundary),
+            parser: Multipart::new(body, boundary),
             file: None,
         })
     }
 
     /// Reads the fields up to the file's first byte.
-    pub async fn fields(&mut self) -> Result<Form, Problem> {
+    pub async fn read_fields(&mut self) -> Result<Form, Problem> {
         let to_problem = |error: io::Error| {
             let code = if error.kind() == io::ErrorKind::InvalidData {
                 "bad_upload"
@@ -153,7 +153,7 @@ impl Upload {
         let mut fields = Vec::new();
         while let Some(field) = self
             .feed
-            .run(self.form.next_field())
+            .run(self.parser.next_field())
             .await
             .map_err(to_problem)?
         {
@@ -187,32 +187,32 @@ impl Upload {
     /// Returns the media type that the browser sent, or `application/octet-stream` if it is missing
     /// or invalid.
     pub fn content_type(&self) -> String {
-        let given = self
+        let media_type = self
             .file
             .as_ref()
             .and_then(Field::content_type)
-            .map(|given| given.essence_str());
-        given
-            .filter(|given| check_content_type(given).is_ok())
+            .map(|mime| mime.essence_str());
+        media_type
+            .filter(|media_type| check_content_type(media_type).is_ok())
             .unwrap_or("application/octet-stream")
             .to_owned()
     }
 
     /// Streams the file's bytes. If the form has no file, the stream yields an error.
-    pub fn file(mut self) -> Pieces {
+    pub fn stream_file(mut self) -> Pieces {
         let (sender, chunks) = mpsc::channel(CHUNKS_BUFFERED_MAX);
         self.feed.bytes_left = usize::MAX;
 
-        worker::feed("import-upload", sender.clone(), async move {
+        worker::spawn_producer("import-upload", sender.clone(), async move {
             let Some(mut file) = self.file else {
-                let error = io::Error::new(io::ErrorKind::UnexpectedEof, ENDS_EARLY);
+                let error = io::Error::new(io::ErrorKind::UnexpectedEof, TRUNCATED_MESSAGE);
                 drop(sender.send(Err(error)).await);
                 return;
             };
 
             while let Some(chunk) = self.feed.run(file.chunk()).await.transpose() {
-                let is_broken = chunk.is_err();
-                if sender.send(chunk).await.is_err() || is_broken {
+                let has_failed = chunk.is_err();
+                if sender.send(chunk).await.is_err() || has_failed {
                     return;
                 }
             }
@@ -230,8 +230,9 @@ mod tests {
     use super::{Form, Upload};
     use ringfort_http::problem::Problem;
 
-    /// Sends a body in pieces of this many bytes.
-    async fn upload(
+    /// Parses `body`, delivered in chunks of `chunk_bytes`. Returns the fields with the file name,
+    /// the bytes of the file, and whether reading the file failed.
+    async fn parse_upload(
         body: &[u8],
         chunk_bytes: usize,
     ) -> (Result<(Form, String), Problem>, Vec<u8>, bool) {
@@ -250,79 +251,87 @@ mod tests {
         );
         let mut upload = Upload::begin(&headers, chunks).unwrap();
         let fields = upload
-            .fields()
+            .read_fields()
             .await
             .map(|fields| (fields, upload.file_name().to_owned()));
         let mut file = Vec::new();
-        let mut broken = false;
-        let mut chunks = upload.file();
+        let mut has_failed = false;
+        let mut chunks = upload.stream_file();
         while let Some(chunk) = chunks.recv().await {
             match chunk {
                 Ok(chunk) => file.extend_from_slice(&chunk),
-                Err(_) => broken = true,
+                Err(_) => has_failed = true,
             }
         }
-        (fields, file, broken)
+        (fields, file, has_failed)
     }
 
     #[tokio::test]
-    async fn a_file_comes_through_whole_however_it_is_cut() {
+    async fn a_file_arrives_intact_at_every_chunk_size() {
         let file = b"a,b\r\n1,2\r\n--XyX\r\n--Xy";
         let head = "--XyZ\r\nContent-Disposition: form-data; name=\"key\"\r\n\r\nicao\r\n--XyZ\r\n\
                     Content-Disposition: form-data; name=\"file\"; filename=\"a.csv\"\r\nContent-Type: text/csv\r\n\r\n";
         let body = [head.as_bytes(), file, b"\r\n--XyZ--\r\n"].concat();
         for chunk_bytes in [1, 2, 3, 7, 64, 4096] {
-            let (fields, received, broken) = upload(&body, chunk_bytes).await;
+            let (fields, received, has_failed) = parse_upload(&body, chunk_bytes).await;
             let (fields, file_name) = fields.unwrap();
             assert_eq!((fields.text("key"), file_name.as_str()), ("icao", "a.csv"));
             assert_eq!(
-                (received.as_slice(), broken),
+                (received.as_slice(), has_failed),
                 (&file[..], false),
                 "{chunk_bytes}"
             );
         }
-        let (_, received, broken) = upload(&body[..body.len() - 6], 5).await;
+        let (_, received, has_failed) = parse_upload(&body[..body.len() - 6], 5).await;
         assert!(
-            broken,
+            has_failed,
             "an upload that breaks off is told from one that ends: {received:?}"
         );
     }
 
     #[tokio::test]
-    async fn what_is_no_upload_is_refused() {
+    async fn a_malformed_upload_is_rejected() {
         for body in [
             &b""[..],
             b"--XyZ",
             b"--other\r\n\r\n",
             b"--XyZ\r\nContent-Disposition: form-data; name=\"key\"\r\n\r\n",
         ] {
-            assert!(upload(body, 3).await.0.is_err());
+            assert!(parse_upload(body, 3).await.0.is_err());
         }
-        let endless = [
+        let oversized_field = [
             &b"--XyZ\r\nContent-Disposition: form-data; name=\"key\"\r\n\r\n"[..],
             &[b'x'; 100_000],
         ]
         .concat();
         assert_eq!(
-            upload(&endless, 1000).await.0.unwrap_err().code,
+            parse_upload(&oversized_field, 1000)
+                .await
+                .0
+                .unwrap_err()
+                .code,
             "bad_upload"
         );
         assert_eq!(
-            upload(b"--XyZ--\r\n", 3).await.0,
+            parse_upload(b"--XyZ--\r\n", 3).await.0,
             Ok(Default::default()),
             "no file at all"
         );
-        let no_boundary =
+        let headers_without_boundary =
             HeaderMap::from_iter([(header::CONTENT_TYPE, HeaderValue::from_static("text/plain"))]);
         assert_eq!(
-            Upload::begin(&no_boundary, mpsc::channel(1).1)
+            Upload::begin(&headers_without_boundary, mpsc::channel(1).1)
                 .err()
                 .unwrap()
                 .code,
             "not_an_upload"
         );
         assert_eq!(
-            upload(&[b'x'; 100_000], 1000).await.0.unwrap_err().code,
+            parse_upload(&[b'x'; 100_000], 1000)
+                .await
+                .0
+                .unwrap_err()
+                .code,
             "bad_upload",
             "no first boundary"
         );

@@ -1,4 +1,5 @@
-//! The interface to the control state lets callers propose a command and read the state.
+//! Defines the interface through which callers propose commands and read the control state (the
+//! replicated metadata of the cluster).
 
 use std::future::Future;
 use std::pin::Pin;
@@ -8,7 +9,8 @@ use ringfort_proto::applied::Applied;
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::refusal::Refused;
 
-/// Why a proposal failed. Only after `Unknown` may the command have taken effect.
+/// Why a proposal failed. After `Unknown` the command may have taken effect. After any other error
+/// it has not.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// The state machine refused the command. Nothing changed.
@@ -34,7 +36,7 @@ impl ProposeError {
 /// The future that [`Consensus::propose`] returns.
 pub type Proposal<'a> = Pin<Box<dyn Future<Output = Result<Applied, ProposeError>> + Send + 'a>>;
 
-/// Orders commands and holds the resulting state.
+/// Puts commands in one agreed order, and holds the resulting state.
 pub trait Consensus: Send + Sync + 'static {
     /// Commits a command. When this returns `Ok`, the change is durable and visible in
     /// [`Consensus::state`].

@@ -1,11 +1,11 @@
 //! Keeps a second copy of the control state beside the control directory, in the format of a
 //! snapshot.
 //!
-//! A log entry does not name the ids that it issues, so after a lost entry the ids of later buckets
-//! would be unknown. The copy is therefore written whenever ids or members change, after each
-//! change by an operator, with each snapshot, and when the group closes. It also replaces a damaged
-//! snapshot, gives a member its peers' addresses and keys, and reveals that the control directory
-//! was replaced with an older version.
+//! Ids are assigned when a log entry is applied, and are not stored in the entry. If an entry is
+//! lost, the ids of later buckets cannot be derived from the log. The copy is therefore written
+//! whenever ids or members change, after each change by an operator, with each snapshot, and when
+//! the group closes. The copy also stands in for a damaged snapshot, preserves the addresses and
+//! keys of the peers, and reveals that the control directory was replaced with an older version.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -30,8 +30,8 @@ pub fn path(dir: &Path) -> PathBuf {
     dir.with_extension("copy")
 }
 
-/// Reads the copy. Returns `None` if it is missing, unreadable or from another cluster. The next
-/// start then writes it again.
+/// Reads the copy. Returns `None` if it is missing, unreadable or from another cluster. The node
+/// then writes a new copy at its next start.
 pub fn read(dir: &Path, cluster: ClusterId) -> Option<Snapshot> {
     let bytes = std::fs::read(path(dir)).ok()?;
     let copy = snapshot::decode(&bytes).ok()?;
@@ -51,7 +51,7 @@ pub fn remove(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Writes the copy of a running node.
+/// Keeps the copy up to date while the node runs.
 pub(crate) struct CopyWriter {
     writer: SnapshotWriter,
     progress: Mutex<CopyProgress>,
@@ -59,33 +59,34 @@ pub(crate) struct CopyWriter {
 
 struct CopyProgress {
     /// The state that the file holds, or will hold after the current write.
-    written: View,
-    /// Whether the next newer state is written even if it has the same ids and members.
-    is_due: bool,
+    written_view: View,
+    /// Whether to write the next state even if it has no essential change
+    /// ([`has_essential_change`]).
+    is_write_requested: bool,
     /// When a failed write is repeated, even if the state has not changed.
     retry_at: Option<Instant>,
     /// Receives the result of the write in progress.
-    writing: Option<oneshot::Receiver<io::Result<()>>>,
+    pending_write: Option<oneshot::Receiver<io::Result<()>>>,
 }
 
 impl CopyWriter {
     pub fn new(dir: &Path, cluster: ClusterId) -> Self {
         let existing = read(dir, cluster).unwrap_or_default();
-        let written = View::new(existing.last, existing.membership, Arc::new(existing.state));
+        let written_view = View::new(existing.last, existing.membership, Arc::new(existing.state));
         Self {
             writer: SnapshotWriter::new(path(dir)),
             progress: Mutex::new(CopyProgress {
-                written,
-                is_due: false,
+                written_view,
+                is_write_requested: false,
                 retry_at: None,
-                writing: None,
+                pending_write: None,
             }),
         }
     }
 
-    /// Makes the next newer state due for writing, even without an essential change.
+    /// Requests a write of the next state, even if that state has no essential change.
     pub fn request_write(&self) {
-        self.progress.lock().is_due = true;
+        self.progress.lock().is_write_requested = true;
     }
 
     /// Starts a write if one is due and none is running.
@@ -93,8 +94,8 @@ impl CopyWriter {
         let mut progress = self.progress.lock();
 
         // Collect the result of the previous write.
-        if let Some(writing) = &mut progress.writing {
-            match writing.try_recv() {
+        if let Some(pending_write) = &mut progress.pending_write {
+            match pending_write.try_recv() {
                 Err(TryRecvError::Empty) => return,
                 Ok(Ok(())) | Err(TryRecvError::Closed) => {}
                 Ok(Err(error)) => {
@@ -102,22 +103,22 @@ impl CopyWriter {
                     progress.retry_at = Some(time::mono() + RETRY_AFTER);
                 }
             }
-            progress.writing = None;
+            progress.pending_write = None;
         }
 
-        let written = &progress.written;
-        let has_changed =
-            view.next > written.next && (progress.is_due || has_essential_change(written, view));
+        let written_view = &progress.written_view;
+        let has_changed = view.next_index > written_view.next_index
+            && (progress.is_write_requested || has_essential_change(written_view, view));
         if has_changed
             || progress
                 .retry_at
                 .is_some_and(|retry_at| time::mono() >= retry_at)
         {
             *progress = CopyProgress {
-                written: view.clone(),
-                is_due: false,
+                written_view: view.clone(),
+                is_write_requested: false,
                 retry_at: None,
-                writing: self.start_write(view),
+                pending_write: self.start_write(view),
             };
         }
     }
@@ -125,7 +126,7 @@ impl CopyWriter {
     /// Writes the final state if the copy is behind, and waits for all writes. Blocks.
     pub fn close(&self, view: &View) {
         let progress = self.progress.lock();
-        if view.next > progress.written.next || progress.retry_at.is_some() {
+        if view.next_index > progress.written_view.next_index || progress.retry_at.is_some() {
             self.start_write(view);
         }
         self.writer.close();
@@ -134,7 +135,7 @@ impl CopyWriter {
     fn start_write(&self, view: &View) -> Option<oneshot::Receiver<io::Result<()>>> {
         let View {
             state,
-            last,
+            last_applied: last,
             membership,
             ..
         } = view.clone();
@@ -157,7 +158,8 @@ fn has_essential_change(old: &View, new: &View) -> bool {
     old.membership != new.membership
         || old.state.next_ids() != new.state.next_ids()
         || old.state.members != new.state.members
-        // An older state would reopen a finished restore, whose remedies then drop the data.
+        // With an older list of buckets, a finished restore would seem unfinished, and an operator
+        // who followed the alarm's advice would drop the restored data.
         || old.state.buckets != new.state.buckets
         // Each change by an operator, such as blocking a device, adds an audit entry.
         || old.state.audit.entries().next_back() != new.state.audit.entries().next_back()

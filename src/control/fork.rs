@@ -1,7 +1,7 @@
-//! The fork file records that this node is switching to another history of the control state. The
-//! file remains until the node has dropped the data of the buckets whose ids have a different
-//! meaning in that history. It is written before the other history's snapshot, and read at the next
-//! start.
+//! The fork file records that this node is switching to another history of the control state. A
+//! bucket id may mean a different bucket in that history, and the file remains until the node has
+//! dropped the data of such buckets. The file is written before the other history's snapshot, and
+//! read at the next start.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,20 +13,20 @@ use ringfort_base::codec;
 use ringfort_store::data_dir;
 
 const VERSION: u8 = 1;
-const CONTEXT: &[u8] = b"control fork";
+const CHECKSUM_CONTEXT: &[u8] = b"control fork";
 
 /// The content of the fork file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fork {
-    /// The generation of the other history. If the control state has a lower generation, the
-    /// snapshot of the other history has not been stored.
+    /// The generation of the other history (a number that rises with each recovery). If the control
+    /// state has a lower generation, the snapshot of the other history has not been stored.
     pub generation: u64,
     /// The data of all buckets from this number on must be dropped.
     pub first_bucket: u32,
 }
 
-/// The file is beside the control directory, because the data must be dropped even if that
-/// directory is replaced.
+/// Returns the path of the fork file. It is beside the control directory `dir`, because the data
+/// must be dropped even if that directory is replaced.
 fn path(dir: &Path) -> PathBuf {
     dir.with_extension("fork")
 }
@@ -38,13 +38,13 @@ impl Fork {
             return Ok(None);
         };
 
-        codec::unseal(VERSION, CONTEXT, &bytes)
+        codec::unseal(VERSION, CHECKSUM_CONTEXT, &bytes)
             .map(Some)
             .map_err(io::Error::other)
     }
 
     pub(crate) fn write(self, dir: &Path) -> io::Result<()> {
-        data_dir::write_whole(&path(dir), &codec::seal(VERSION, CONTEXT, &self))
+        data_dir::write_atomically(&path(dir), &codec::seal(VERSION, CHECKSUM_CONTEXT, &self))
     }
 
     /// Removes the file durably. If it reappeared after a crash, a later start would drop the data

@@ -1,7 +1,7 @@
 //! Runs this node's part of the Raft group, with openraft. A single node is a group of one voter
-//! from its first start, so nothing is converted when others join. This file opens the group and
-//! reports its status. `propose` submits commands, `ticker` runs elections and periodic work, and
-//! `membership` changes the voters.
+//! from its first start, so no migration is needed when other nodes join. This file opens the group
+//! and reports its status. `propose` submits commands, `ticker` runs elections and periodic work,
+//! and `membership` changes the voters.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -22,7 +22,7 @@ use crate::group::divergence::Histories;
 use crate::lane::fragments::IncomingTransfers;
 use crate::lane::replication::Network;
 use crate::lane::{LaneError, Link, RaftLane};
-use crate::level_mark::LevelMark;
+use crate::level_mark::FormatLevelHook;
 use crate::log::Log;
 use crate::machine::{Machine, View};
 use crate::match_index::MatchIndexes;
@@ -54,23 +54,25 @@ mod tests;
 
 pub use membership::ReconcileError;
 
-/// Resources that share one of these locks only wait for each other.
-const TURN_LOCKS: usize = 256;
+/// The number of locks that order conflicting commands. Resources are hashed to a lock, and a
+/// collision only causes a wait.
+const CONFLICT_LOCK_COUNT: usize = 256;
 
 /// A snapshot is triggered after this many bytes have been written to the control journal.
 const CONTROL_SNAPSHOT_BYTES: u64 = 512 * 1024;
 /// The number of log entries that are kept after a snapshot, so that a briefly absent node catches
 /// up without receiving the whole state.
-const CONTROL_LOG_KEEP: u64 = 64;
-/// The size of a snapshot chunk. At the lowest throughput it takes a fifth of its timeout.
+const LOG_ENTRIES_KEPT_AFTER_SNAPSHOT: u64 = 64;
+/// The size of a snapshot chunk. At the lowest supported throughput, sending a chunk takes a fifth
+/// of `CONTROL_CHUNK_TIMEOUT`.
 const CONTROL_CHUNK_BYTES: usize = 64 * 1024;
-/// The limit on pending commands per node. Further ones get 503.
+/// The limit on pending commands per node. Further commands are rejected with HTTP 503.
 const CONTROL_PROPOSALS_MAX: usize = 256;
 /// The leader lease inside openraft. It is shorter than `CONTROL_LEASE`, so that a voter that
 /// grants a pre-vote also grants its vote.
-const CONTROL_LEASE_INNER: Duration = Duration::from_millis(600);
-/// How long a candidate waits for a vote, which the voter syncs before it responds. openraft
-/// requires this to be shorter than its lease.
+const OPENRAFT_LEASE: Duration = Duration::from_millis(600);
+/// How long a candidate waits for a vote, including the voter's disk sync. openraft requires this
+/// timeout to be shorter than `OPENRAFT_LEASE`.
 const CONTROL_VOTE_TIMEOUT: Duration = Duration::from_millis(590);
 /// How long a request waits for this node to catch up over a slow link. The node receives about
 /// 1 MB in that time.
@@ -79,13 +81,13 @@ const CONTROL_CATCH_UP_MAX: Duration = Duration::from_secs(15);
 /// precedes the response to the last chunk.
 const CONTROL_CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Whether a starting node already belongs to a group, founds one or joins one.
+/// Whether a starting node already belongs to a group, creates a new group, or joins a group.
 #[derive(Debug, Clone, Copy)]
 pub enum StartMode {
     /// The node is already a member, so a missing journal is corruption.
-    Known,
-    /// The node founds a group as its only voter.
-    Found(recovery::JournalIdentity),
+    Existing,
+    /// The node creates a group, and is its only voter.
+    Bootstrap(recovery::JournalIdentity),
     /// The node waits for a leader to add it.
     Join(recovery::JournalIdentity),
 }
@@ -102,13 +104,13 @@ struct Inner {
     link: Arc<Link>,
     /// The fragments of large requests from peers.
     transfers: Mutex<IncomingTransfers>,
-    /// Writes the snapshot file.
-    writer: Arc<SnapshotWriter>,
-    copy: OnceLock<copy::CopyWriter>,
+    snapshot_writer: Arc<SnapshotWriter>,
+    copy_writer: OnceLock<copy::CopyWriter>,
     view: watch::Receiver<View>,
     election_timer: Mutex<ElectionTimer>,
     contact: Mutex<LeaderContact>,
-    /// The ballot under which this process has begun a branch of the history.
+    /// The ballot (term and leader) under which this process has begun its branch of the history.
+    /// See [`divergence`].
     branch_ballot: tokio::sync::Mutex<Option<Ballot>>,
     histories: Mutex<Histories>,
     must_restart: watch::Receiver<bool>,
@@ -118,27 +120,28 @@ struct Inner {
     down_since: Mutex<BTreeMap<NodeId, Instant>>,
     /// Limits the pending commands to `CONTROL_PROPOSALS_MAX`.
     proposal_permits: Arc<Semaphore>,
-    /// See [`Self::wait_for_turn`].
-    turns: [tokio::sync::RwLock<()>; TURN_LOCKS],
-    poison: Poison,
+    /// Order the commands that change the same resource. See [`Self::lock_resource`].
+    conflict_locks: [tokio::sync::RwLock<()>; CONFLICT_LOCK_COUNT],
+    fatal_error_handler: FatalErrorHandler,
     closing: AtomicBool,
 }
 
 /// When this node last had contact with a leader that holds a majority.
 #[derive(Default)]
 struct LeaderContact {
-    /// The latest contact for which this node has applied everything that was committed then.
+    /// The time of the latest confirmed contact. A contact is confirmed once this node has applied
+    /// everything that the leader had committed at that time.
     confirmed_at: Option<Instant>,
-    /// A newer contact time and a log index. The time becomes confirmed once this node has applied
-    /// the entries before that index.
+    /// The time of a newer, unconfirmed contact, and a log index. The contact is confirmed once
+    /// this node has applied the entries before that index.
     pending: Option<(Instant, u64)>,
 }
 
 /// Holds the callback that ends the process after a fatal error. Only the first error runs it.
 #[derive(Clone)]
-struct Poison(Arc<Mutex<Option<OnPoison>>>);
+struct FatalErrorHandler(Arc<Mutex<Option<OnPoison>>>);
 
-impl Poison {
+impl FatalErrorHandler {
     fn trigger(&self, error: &JournalError) {
         let on_poison = self.0.lock().take();
         if let Some(on_poison) = on_poison {
@@ -148,37 +151,38 @@ impl Poison {
 }
 
 type Metrics = RaftMetrics<u64, EmptyNode>;
-type CoreState = RaftState<u64, EmptyNode, TokioInstant>;
+type OpenraftState = RaftState<u64, EmptyNode, TokioInstant>;
 
 /// Ends the process, because the group cannot work without the task that failed.
-fn exit_after_task_failure(name: &'static str, why: &str) {
+fn exit_after_task_failure(name: &'static str, reason: &str) {
     tracing::error!(
         task = name,
-        why,
+        why = reason,
         "task {name} failed, and nobody is elected without it; the process exits and restarts"
     );
     exit::die(Exit::Internal)
 }
 
 fn config() -> Config {
-    let ms = time::millis;
+    let millis = time::millis;
     Config {
         cluster_name: "ringfort".to_owned(),
-        heartbeat_interval: ms(CONTROL_HEARTBEAT),
-        election_timeout_min: ms(CONTROL_VOTE_TIMEOUT),
-        election_timeout_max: ms(CONTROL_LEASE_INNER),
+        heartbeat_interval: millis(CONTROL_HEARTBEAT),
+        election_timeout_min: millis(CONTROL_VOTE_TIMEOUT),
+        election_timeout_max: millis(OPENRAFT_LEASE),
         // `ticker` starts elections, after a pre-vote.
         enable_elect: false,
-        install_snapshot_timeout: ms(CONTROL_CHUNK_TIMEOUT),
+        install_snapshot_timeout: millis(CONTROL_CHUNK_TIMEOUT),
         snapshot_max_chunk_size: CONTROL_CHUNK_BYTES as u64,
-        // Snapshots are triggered by bytes, not by entries.
+        // `snapshot_if_due` triggers snapshots by the size of the log, not by its number of
+        // entries.
         snapshot_policy: SnapshotPolicy::Never,
-        max_in_snapshot_log_to_keep: CONTROL_LOG_KEEP,
+        max_in_snapshot_log_to_keep: LOG_ENTRIES_KEPT_AFTER_SNAPSHOT,
         ..Config::default()
     }
 }
 
-fn raft_stopped(error: impl std::fmt::Display) -> JournalError {
+fn raft_stopped_error(error: impl std::fmt::Display) -> JournalError {
     JournalError::Poisoned {
         source: std::io::Error::other(format!("the control group ended: {error}")),
     }
@@ -196,16 +200,16 @@ impl Group {
         on_poison: OnPoison,
     ) -> Result<(Self, Report), JournalError> {
         let stored_snapshot = snapshot::read(dir)?;
-        let poison = Poison(Arc::new(Mutex::new(Some(on_poison))));
+        let fatal_error_handler = FatalErrorHandler(Arc::new(Mutex::new(Some(on_poison))));
         let match_indexes = Arc::new(MatchIndexes::new(me.0));
 
         // Open the log.
         let identity = match mode {
-            StartMode::Known => None,
-            StartMode::Found(identity) | StartMode::Join(identity) => Some(identity),
+            StartMode::Existing => None,
+            StartMode::Bootstrap(identity) | StartMode::Join(identity) => Some(identity),
         };
-        let journal_poison = poison.clone();
-        let on_poison = Box::new(move |error: &JournalError| journal_poison.trigger(error));
+        let journal_error_handler = fatal_error_handler.clone();
+        let on_poison = Box::new(move |error: &JournalError| journal_error_handler.trigger(error));
         let (log, report) = Log::open(
             dir,
             identity,
@@ -223,16 +227,16 @@ impl Group {
         }
 
         // Start Raft, which replays the committed entries into the state machine.
-        let writer = Arc::new(SnapshotWriter::new(dir.join(snapshot::NAME)));
+        let snapshot_writer = Arc::new(SnapshotWriter::new(dir.join(snapshot::FILE_NAME)));
         let machine = Machine::new(
             stored_snapshot,
-            Arc::clone(&writer),
+            Arc::clone(&snapshot_writer),
             Arc::clone(&match_indexes),
-            log.level_mark.clone(),
+            log.format_level_hook.clone(),
         );
         let view = machine.watch();
-        let is_live = machine.live_flag();
-        let must_restart = machine.must_restart();
+        let is_replay_finished = machine.replay_finished_flag();
+        let must_restart = machine.watch_must_restart();
         let link = Arc::new(Link::new(
             lane,
             view.clone(),
@@ -242,15 +246,15 @@ impl Group {
         let network = Network(Arc::clone(&link));
         let raft = Raft::new(me.0, Arc::new(config()), network, log.clone(), machine)
             .await
-            .map_err(raft_stopped)?;
-        is_live.store(true, Ordering::Relaxed);
+            .map_err(raft_stopped_error)?;
+        is_replay_finished.store(true, Ordering::Relaxed);
 
-        if let StartMode::Found(_) = mode
-            && !raft.is_initialized().await.map_err(raft_stopped)?
+        if let StartMode::Bootstrap(_) = mode
+            && !raft.is_initialized().await.map_err(raft_stopped_error)?
         {
             raft.initialize(BTreeMap::from([(me.0, EmptyNode {})]))
                 .await
-                .map_err(raft_stopped)?;
+                .map_err(raft_stopped_error)?;
         }
 
         let election_timer = Mutex::new(ElectionTimer::new(
@@ -266,9 +270,9 @@ impl Group {
             match_indexes,
             link,
             transfers: Mutex::default(),
-            turns: std::array::from_fn(|_| tokio::sync::RwLock::default()),
-            writer,
-            copy: OnceLock::new(),
+            conflict_locks: std::array::from_fn(|_| tokio::sync::RwLock::default()),
+            snapshot_writer,
+            copy_writer: OnceLock::new(),
             view,
             election_timer,
             contact: Mutex::default(),
@@ -278,11 +282,12 @@ impl Group {
             vote_guard: Mutex::default(),
             down_since: Mutex::default(),
             proposal_permits: Arc::new(Semaphore::new(CONTROL_PROPOSALS_MAX)),
-            poison,
+            fatal_error_handler,
             closing: AtomicBool::new(false),
         });
 
-        // The ticker is vital: without it this node would never stand for election again.
+        // The process exits if the ticker fails, because without it this node would never stand for
+        // election again.
         spawn_metered(tasks::vital(
             "campaigns",
             ticker::run(Arc::downgrade(&inner)),
@@ -293,33 +298,35 @@ impl Group {
         Ok((Self(inner), report))
     }
 
-    /// From now on, keeps a [copy] of the state beside the group's directory `dir`.
+    /// From now on, maintains a [copy] of the control state beside the group's directory `dir`.
     pub fn keep_copy(&self, dir: &Path, cluster: ClusterId) {
         self.0
-            .copy
+            .copy_writer
             .get_or_init(|| copy::CopyWriter::new(dir, cluster))
             .write_if_due(&self.0.view.borrow());
     }
 
-    /// Returns the holder of the callback for new format levels. Set the callback before any peer
-    /// can reach the group.
-    pub fn level_mark(&self) -> &LevelMark {
-        &self.0.log.level_mark
+    /// Returns the slot for the callback that runs before a higher format level is stored. Set the
+    /// callback before any peer can reach the group.
+    pub fn format_level_hook(&self) -> &FormatLevelHook {
+        &self.0.log.format_level_hook
     }
 
-    /// Returns a receiver of each new state. The log position of the state never decreases while
-    /// the process runs.
+    /// Subscribes to changes of the control state. The log position of the state never decreases
+    /// while the process runs.
     pub fn watch(&self) -> watch::Receiver<View> {
         self.0.view.clone()
     }
 
-    /// How long ago this node was last in contact with a leader that holds a majority, and had
-    /// everything committed at that time. `None` if it never was.
+    /// How long ago this node was last in contact with a leader that holds a majority, or `None` if
+    /// it never was. A contact counts only once this node has applied everything that was committed
+    /// at that time.
     pub fn contact_age(&self) -> Option<Duration> {
         self.0.contact_age()
     }
 
-    /// Returns the leader, if it is live. This node names itself only while a majority confirms it.
+    /// Returns the leader, if it is live. If this node is the leader, it counts as live only while
+    /// a majority confirms its leadership.
     pub fn leader(&self) -> Option<NodeId> {
         let leader = self.0.leader()?;
         self.0.has_live_leader().then_some(NodeId(leader))
@@ -336,7 +343,7 @@ impl Group {
         Some((ballot, now.saturating_duration_since(confirmed_at)))
     }
 
-    /// The voters that this node knows of. During a membership change, the new set.
+    /// The voters that this node knows of. During a membership change, these are the new voters.
     pub fn voters(&self) -> Vec<NodeId> {
         let members = self.0.members();
         members
@@ -349,11 +356,12 @@ impl Group {
             .collect()
     }
 
-    /// Whether a node is a voter. During a membership change, both sets count.
+    /// Whether a node is a voter. During a membership change, both the old and the new voters
+    /// count.
     pub fn is_voter(&self, node: NodeId) -> bool {
         self.0
             .members()
-            .nodes()
+            .voter_sets()
             .iter()
             .any(|voters| voters.contains(&node))
     }
@@ -373,11 +381,12 @@ impl Group {
 
     /// Whether a wait that began at `since` should go on past its timeout, because large entries
     /// are still arriving.
-    pub fn is_worth_waiting(&self, since: Instant) -> bool {
-        self.0.is_worth_waiting(since)
+    pub fn should_extend_wait(&self, since: Instant) -> bool {
+        self.0.should_extend_wait(since)
     }
 
-    /// The bytes per second of the last large request to a node, if that was recent.
+    /// The throughput of the last large request to `node` in bytes per second, or `None` without a
+    /// recent measurement.
     pub fn throughput(&self, node: NodeId) -> Option<u64> {
         self.0.link.throughput(node)
     }
@@ -398,7 +407,7 @@ impl Inner {
         self.raft.metrics().borrow().clone()
     }
 
-    /// The leader of the last vote, whether or not it is reachable.
+    /// The leader according to this node's last vote, whether or not it is reachable.
     fn leader(&self) -> Option<u64> {
         self.raft.metrics().borrow().current_leader
     }
@@ -414,7 +423,7 @@ impl Inner {
 
     /// The index of the last applied entry plus one.
     fn next_to_apply(&self) -> u64 {
-        self.view.borrow().next
+        self.view.borrow().next_index
     }
 
     /// This node's ballot, if it is the leader.
@@ -428,26 +437,27 @@ impl Inner {
     /// Waits until a sole voter has applied its whole log, all of which is committed. Any other
     /// node returns at once.
     async fn wait_until_applied_if_sole_voter(&self) -> Result<(), JournalError> {
-        let membership =
-            |state: &CoreState| Members::from(state.membership_state.effective().membership());
+        let read_members =
+            |state: &OpenraftState| Members::from(state.membership_state.effective().membership());
         let members = self
             .raft
-            .with_raft_state(membership)
+            .with_raft_state(read_members)
             .await
-            .map_err(raft_stopped)?;
+            .map_err(raft_stopped_error)?;
         if !members.is_sole_voter(self.me) {
             return Ok(());
         }
 
-        let last = self.log.last().map(|id| id.index);
+        let last_index = self.log.last_entry().map(|id| id.index);
         let has_applied_all = move |metrics: &Metrics| {
-            metrics.state == ServerState::Leader && metrics.last_applied.map(|id| id.index) >= last
+            metrics.state == ServerState::Leader
+                && metrics.last_applied.map(|id| id.index) >= last_index
         };
         self.raft
             .wait(None)
             .metrics(has_applied_all, "a sole voter has its whole state")
             .await
-            .map_err(raft_stopped)?;
+            .map_err(raft_stopped_error)?;
         Ok(())
     }
 
@@ -460,9 +470,10 @@ impl Inner {
                 .majority_confirmed_at(ballot, &self.members(), now),
             None => {
                 let mut contact = self.contact.lock();
-                let next = self.next_to_apply();
-                if let Some((contact_at, _)) =
-                    contact.pending.take_if(|(_, required)| *required <= next)
+                let next_index = self.next_to_apply();
+                if let Some((contact_at, _)) = contact
+                    .pending
+                    .take_if(|(_, required_index)| *required_index <= next_index)
                 {
                     contact.confirmed_at = contact.confirmed_at.max(Some(contact_at));
                 }
@@ -485,7 +496,7 @@ impl Inner {
         };
 
         let view = self.view.borrow().clone();
-        let last = self.log.last();
+        let last = self.log.last_entry();
         let members = metrics.membership_config.membership().into();
         let leader = match metrics.current_leader {
             Some(leader) if self.has_live_leader() => Some(leader),
@@ -496,7 +507,7 @@ impl Inner {
             role,
             term: metrics.current_term,
             last,
-            next: view.next,
+            next: view.next_index,
             members,
             leader,
             contact_ms: self.contact_age().map(time::millis),
@@ -504,31 +515,34 @@ impl Inner {
         }
     }
 
-    fn is_worth_waiting(&self, since: Instant) -> bool {
+    fn should_extend_wait(&self, since: Instant) -> bool {
         since.elapsed() < CONTROL_CATCH_UP_MAX
             && self.leader_ballot().is_none()
             && self.transfers.lock().is_active()
     }
 
-    /// Waits until this node has applied everything before `next`, and returns false on timeout.
-    /// The wait continues past the timeout while large entries are still arriving.
-    async fn wait_until_applied(&self, next: u64, mut timeout: Duration) -> bool {
+    /// Waits until this node has applied all entries before `next_index`, and returns false on
+    /// timeout. The wait continues past the timeout while large entries are still arriving.
+    async fn wait_until_applied(&self, next_index: u64, mut timeout: Duration) -> bool {
         let started_at = time::mono();
         let mut view = self.view.clone();
 
         loop {
-            match tokio::time::timeout(timeout, view.wait_for(|view| view.next >= next)).await {
-                Ok(waited) => return waited.is_ok(),
+            match tokio::time::timeout(timeout, view.wait_for(|view| view.next_index >= next_index))
+                .await
+            {
+                Ok(result) => return result.is_ok(),
                 Err(_elapsed) => timeout = CONTROL_HEARTBEAT,
             }
 
-            if !self.is_worth_waiting(started_at) {
+            if !self.should_extend_wait(started_at) {
                 return false;
             }
         }
     }
 
-    /// Starts a snapshot if the log has grown enough, and a write of the copy if that is outdated.
+    /// Starts a snapshot if the log has grown enough, and rewrites the [copy] of the state if it is
+    /// outdated.
     fn snapshot_if_due(self: &Arc<Self>) {
         if self.log.logged_bytes() >= cache_size::scaled(CONTROL_SNAPSHOT_BYTES) {
             self.log.reset_logged_bytes();
@@ -539,24 +553,24 @@ impl Inner {
 
             // The purge after the snapshot may remove the entries that follow the old copy, so
             // renew the copy too.
-            if let Some(copy) = self.copy.get() {
+            if let Some(copy) = self.copy_writer.get() {
                 copy.request_write();
             }
         }
 
-        if let Some(copy) = self.copy.get() {
+        if let Some(copy) = self.copy_writer.get() {
             copy.write_if_due(&self.view.borrow());
         }
     }
 
-    fn last(&self) -> Option<EntryId> {
-        self.log.last()
+    fn last_entry(&self) -> Option<EntryId> {
+        self.log.last_entry()
     }
 
     fn close(&self) {
         self.stop();
-        self.writer.close();
-        if let Some(copy) = self.copy.get() {
+        self.snapshot_writer.close();
+        if let Some(copy) = self.copy_writer.get() {
             let view = self.view.borrow().clone();
             copy.close(&view);
         }

@@ -1,5 +1,5 @@
-//! Defines the transport that the group needs, and sends requests over it. `replication` implements
-//! openraft's network, and `fragments` splits large requests.
+//! Defines the lane (the transport between the nodes of the control group), and sends requests over
+//! it. `replication` implements openraft's network, and `fragments` splits large requests.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -34,6 +34,7 @@ pub enum LaneError {
     NoAnswer,
 }
 
+/// The future that [`RaftLane::call`] returns. It yields the encoded response.
 pub type Call<'a> = Pin<Box<dyn Future<Output = Result<Vec<u8>, LaneError>> + Send + 'a>>;
 
 /// The transport between the group's nodes. The bytes given to [`RaftLane::call`] reach
@@ -56,7 +57,8 @@ pub(crate) fn transfer_time(bytes: usize) -> Duration {
     Duration::from_millis(bytes as u64 * 1000 / CONTROL_THROUGHPUT_MIN)
 }
 
-/// Sends requests over the lane, tagged with the cluster's generation.
+/// Sends requests over the lane. Each request carries the cluster's generation, a number that rises
+/// with each recovery.
 pub struct Link {
     lane: Arc<dyn RaftLane>,
     view: watch::Receiver<View>,
@@ -72,7 +74,7 @@ struct PeerLink {
     /// The duration of the last heartbeat that got a response.
     round_trip: Mutex<Option<Duration>>,
     /// The ballot under which the peer has accepted this node's history.
-    introduced: tokio::sync::Mutex<Option<Ballot>>,
+    introduced_ballot: tokio::sync::Mutex<Option<Ballot>>,
 }
 
 impl Link {
@@ -97,8 +99,8 @@ impl Link {
     }
 
     /// Sends a request and waits for its response. For a large request, the timeout begins after
-    /// the transfer. An invalid response counts as `NoAnswer`, and so does one from an older
-    /// generation unless it belongs to replication.
+    /// the transfer. An invalid response counts as `NoAnswer`. So does a response from an older
+    /// generation, except during replication.
     pub async fn send(
         &self,
         to: NodeId,
@@ -110,8 +112,8 @@ impl Link {
     }
 
     /// Requests a peer's status. The request claims the highest generation, so that a peer of a
-    /// later generation responds too: a voter that has lost entries needs that peer's term before
-    /// it can follow it.
+    /// later generation responds too. A voter that has lost entries needs the peer's term before it
+    /// can accept entries again.
     pub async fn request_status(
         &self,
         to: NodeId,
@@ -120,22 +122,25 @@ impl Link {
         self.call(to, Request::Status.seal(u64::MAX), timeout).await
     }
 
-    /// The bytes per second of the last large request to a peer, if that was recent.
+    /// The throughput of the last large request to a peer in bytes per second, or `None` without a
+    /// recent measurement.
     pub fn throughput(&self, to: NodeId) -> Option<u64> {
         self.peers.lock().get(&to)?.transfers.throughput()
     }
 
-    /// The lineage of this node's log, including the entries that are not applied yet.
+    /// The history of this node's log, for comparison with a peer's. It includes the entries that
+    /// are not applied yet.
     pub(crate) fn lineage(&self) -> Lineage {
         let view = self.view.borrow().clone();
-        self.log.lineage(&view.state, view.next)
+        self.log.lineage(&view.state, view.next_index)
     }
 
     fn peer(&self, node: NodeId) -> Arc<PeerLink> {
         Arc::clone(self.peers.lock().entry(node).or_default())
     }
 
-    /// Whether a peer knows the requests that release 0.6.0 has added.
+    /// Whether a peer supports format level 4 (release 0.6.0), which added the requests for
+    /// fragments and for comparing histories.
     pub(crate) fn supports_level_four(&self, node: NodeId) -> bool {
         self.view.borrow().state.understands(node, Level::FOUR)
     }
@@ -160,16 +165,16 @@ impl Link {
         // Accept replication responses from an older generation, so that such a node can catch up.
         let is_accepted = response.generation >= self.generation()
             || matches!(
-                response.answer,
+                response.response,
                 Response::Appended(_)
-                    | Response::Piece(_)
-                    | Response::PieceFromStart
+                    | Response::SnapshotChunk(_)
+                    | Response::ResendSnapshot
                     | Response::Ack
                     | Response::NotIntroduced
                     | Response::Diverged
             );
         if is_accepted {
-            Ok(response.answer)
+            Ok(response.response)
         } else {
             Err(LaneError::NoAnswer)
         }

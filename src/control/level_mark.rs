@@ -1,27 +1,29 @@
-//! Notifies the node of a higher format level before the log or a snapshot stores it.
+//! Runs a callback before the log or a snapshot stores a higher format level. The level determines
+//! which releases can read the data.
 
 use std::io;
 use std::sync::{Arc, OnceLock};
 
 use ringfort_proto::level::Format;
 
-/// Records a format on disk. It blocks, but a cluster raises its level only once per release.
-pub type MarkCallback = Box<dyn Fn(&Format) -> io::Result<()> + Send + Sync>;
+/// Records a format level on disk. The callback may block, which is acceptable because a cluster
+/// raises its level only once per release.
+pub type FormatLevelCallback = Box<dyn Fn(&Format) -> io::Result<()> + Send + Sync>;
 
 /// Holds the callback that records a new format level. Clones share the callback.
 #[derive(Clone, Default)]
-pub struct LevelMark(Arc<OnceLock<MarkCallback>>);
+pub struct FormatLevelHook(Arc<OnceLock<FormatLevelCallback>>);
 
-impl LevelMark {
+impl FormatLevelHook {
     /// Sets the callback. Only the first call has an effect.
-    pub fn set(&self, mark: MarkCallback) {
-        let _already_set = self.0.set(mark);
+    pub fn set(&self, callback: FormatLevelCallback) {
+        let _already_set = self.0.set(callback);
     }
 
     /// Runs the callback, if one is set. After an error the caller must not store the new level.
     pub(crate) fn before_storing(&self, format: &Format) -> io::Result<()> {
         match self.0.get() {
-            Some(mark) => mark(format),
+            Some(callback) => callback(format),
             None => Ok(()),
         }
     }

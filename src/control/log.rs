@@ -1,11 +1,11 @@
-//! The Raft log has its own journal. Entries, votes, truncations, purges and the commit index are
-//! records in the order of their occurrence. All entries since the last purge stay in memory, and
-//! snapshots bound them.
+//! Stores the Raft log in a journal of its own. Each entry, vote, truncation, purge and commit
+//! index is one record, in the order in which they occur. All entries since the last purge also
+//! stay in memory, and snapshots limit their number.
 //!
 //! Records are written one at a time, and the writer waits until each is durable. Only the commit
-//! index is not awaited, because a node that loses it learns it again. A full disk refuses a record
-//! before writing any of it, so the log retries until there is room. A failed sync is never retried
-//! and ends the process.
+//! index is not awaited, because a node can learn it again from the leader. A full disk refuses a
+//! record before writing any of it, so the log retries until there is room. A failed sync is never
+//! retried and ends the process.
 
 use std::fmt::Debug;
 use std::io;
@@ -23,7 +23,7 @@ use openraft::{
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::level_mark::LevelMark;
+use crate::level_mark::FormatLevelHook;
 use crate::log::kept::LogCache;
 use crate::log::record::{Base, RaftRecord};
 use crate::match_index::MatchIndexes;
@@ -35,7 +35,7 @@ use ringfort_proto::control::history::Lineage;
 use ringfort_store::disk::FsDisk;
 use ringfort_store::journal::recovery::JournalIdentity;
 use ringfort_store::journal::writer::{Journal, NotCommitted, NotSubmitted, OnPoison, Sequence};
-use ringfort_store::journal::{JournalError, Position, Report, Sizes, recovery, writer};
+use ringfort_store::journal::{JournalError, Position, Report, SegmentSizes, recovery, writer};
 
 pub mod kept;
 pub mod record;
@@ -47,12 +47,13 @@ mod tests;
 /// link makes progress every second.
 const CONTROL_APPEND_BYTES_MAX: usize = 64 * 1024;
 /// The retry interval for an entry on a full disk.
-const CONTROL_SPACE_RETRY: Duration = Duration::from_millis(500);
+const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Commands are small and rare, so no segment is larger than the data journal's first.
-pub const SIZES: Sizes = Sizes {
-    first_segment: FIRST_SEGMENT_BYTES / 4,
-    segment: FIRST_SEGMENT_BYTES,
+/// The segment sizes of the control journal. Commands are small and rare, so no segment is larger
+/// than the first segment of the data journal.
+pub const SEGMENT_SIZES: SegmentSizes = SegmentSizes {
+    first_bytes: FIRST_SEGMENT_BYTES / 4,
+    later_bytes: FIRST_SEGMENT_BYTES,
 };
 
 /// Records in the cache where each group of the journal begins. A group is the set of records that
@@ -70,7 +71,7 @@ impl writer::Follower for GroupTracker {
     }
 
     fn refused(&mut self, _records: &[writer::RecordBytes], _last: Sequence) {
-        // Refused records have no group, and their writer retries.
+        // Refused records are in no group, so there is nothing to record. `write_all` retries them.
     }
 }
 
@@ -80,9 +81,10 @@ pub struct Log {
     journal: Arc<Journal<FsDisk>>,
     cache: Arc<Mutex<LogCache>>,
     match_indexes: Arc<MatchIndexes>,
-    /// When the current write began, as [`Uptime`] plus one, or 0 if there is none.
+    /// When the current write began, in milliseconds of [`Uptime`] plus one. It is 0 if no write is
+    /// in progress.
     writing_since: Arc<AtomicU64>,
-    pub(crate) level_mark: LevelMark,
+    pub(crate) format_level_hook: FormatLevelHook,
 }
 
 type RaftStorageError = StorageError<u64>;
@@ -92,27 +94,32 @@ fn write_error(error: impl std::error::Error + 'static) -> RaftStorageError {
 }
 
 impl Log {
-    /// Opens the journal in `dir`. `snapshot` is the last entry in the snapshot. A record that does
-    /// not decode is corruption.
+    /// Opens the journal in `dir`. A record that does not decode is corruption.
     pub fn open(
         dir: &Path,
         identity: Option<JournalIdentity>,
-        snapshot: Option<EntryId>,
+        last_in_snapshot: Option<EntryId>,
         match_indexes: Arc<MatchIndexes>,
         on_poison: OnPoison,
     ) -> Result<(Self, Report), JournalError> {
         // Replay the journal into the cache.
         let disk = Arc::new(FsDisk::new(dir.to_owned()));
-        let mut cache = LogCache::after(snapshot);
-        let (log, report) = recovery::open(disk, SIZES, identity, &mut |records, group_end| {
-            cache.replay(records, group_end)
-        })?;
+        let mut cache = LogCache::for_replay(last_in_snapshot);
+        let (journal_log, report) =
+            recovery::open(disk, SEGMENT_SIZES, identity, &mut |records, group_end| {
+                cache.replay(records, group_end)
+            })?;
         cache.finish_replay()?;
-        cache.opened_at(log.position());
+        cache.record_open_position(journal_log.position());
 
         let cache = Arc::new(Mutex::new(cache));
-        let journal = Journal::spawn("control", log, GroupTracker(Arc::clone(&cache)), on_poison)
-            .map_err(JournalError::io("starting a thread"))?;
+        let journal = Journal::spawn(
+            "control",
+            journal_log,
+            GroupTracker(Arc::clone(&cache)),
+            on_poison,
+        )
+        .map_err(JournalError::io("starting a thread"))?;
 
         let writing_since = Arc::new(AtomicU64::new(0));
         Ok((
@@ -121,15 +128,15 @@ impl Log {
                 cache,
                 match_indexes,
                 writing_since,
-                level_mark: LevelMark::default(),
+                format_level_hook: FormatLevelHook::default(),
             },
             report,
         ))
     }
 
     /// The last entry in the log, or the last purged entry if the log is empty.
-    pub fn last(&self) -> Option<EntryId> {
-        self.cache.lock().last()
+    pub fn last_entry(&self) -> Option<EntryId> {
+        self.cache.lock().last_entry()
     }
 
     /// The last entry known to be committed.
@@ -148,7 +155,8 @@ impl Log {
     }
 
     /// Makes a former leader win a new election before it leads again. Its journal may have been
-    /// rolled back, so in its old term it could reuse the indexes of entries that it has lost.
+    /// rolled back, and if it went on leading in its old term, it could reuse the indexes of
+    /// entries that it has lost.
     pub fn resign(&self) {
         let mut cache = self.cache.lock();
         if let Some(ballot) = &mut cache.ballot
@@ -163,7 +171,7 @@ impl Log {
         self.cache.lock().members().cloned()
     }
 
-    /// The number of the journal's last durable group.
+    /// The number of the journal's last durable group of records.
     pub fn durable_group(&self) -> u64 {
         self.journal.durable_group()
     }
@@ -192,23 +200,27 @@ impl Log {
         }
     }
 
-    /// Pretends that the current write began `for_ms` ago.
+    /// Pretends that the current write began `stalled_ms` ago.
     #[cfg(test)]
-    pub fn pretend_stalled(&self, for_ms: u64) {
+    pub fn pretend_stalled(&self, stalled_ms: u64) {
         self.writing_since.store(
             (Uptime::now().as_millis() + 1)
-                .saturating_sub(for_ms)
+                .saturating_sub(stalled_ms)
                 .max(1),
             Ordering::Relaxed,
         );
     }
 
-    /// Makes room for a command of `len` bytes and returns whether that succeeded, or `None` if the
-    /// journal is closed.
-    pub async fn reserve_space(&self, len: usize) -> Option<bool> {
-        // Leave room for a commit record and a mark.
+    /// Makes room for a command of `command_bytes` and returns whether that succeeded, or `None` if
+    /// the journal is closed.
+    pub async fn reserve_space(&self, command_bytes: usize) -> Option<bool> {
+        // Leave room for a commit record, and for the mark that an idle journal writes after its
+        // last group.
         const OVERHEAD_BYTES: usize = 4096;
-        self.journal.reserve(len + OVERHEAD_BYTES).await.ok()
+        self.journal
+            .reserve(command_bytes + OVERHEAD_BYTES)
+            .await
+            .ok()
     }
 
     /// Flushes pending writes and closes cleanly. Blocks.
@@ -229,9 +241,9 @@ impl Log {
             .map(|record| record.len() as u64)
             .sum::<u64>();
 
-        let written = self.write_all(records).await;
+        let result = self.write_all(records).await;
         self.writing_since.store(0, Ordering::Relaxed);
-        written
+        result
     }
 
     #[expect(
@@ -241,8 +253,8 @@ impl Log {
     async fn write_all(&self, records: Vec<Vec<u8>>) -> Result<Vec<Sequence>, RaftStorageError> {
         let mut sequences = Vec::with_capacity(records.len());
 
-        // After a refusal, resume at the first refused record, because the journal refuses all
-        // later ones with it.
+        // After a refusal, resume at the first refused record, because the journal also refuses all
+        // records after it.
         while sequences.len() < records.len() {
             // Submit as many records as the journal accepts.
             let mut submitted = Vec::new();
@@ -269,7 +281,7 @@ impl Log {
             }
 
             if must_retry {
-                tokio::time::sleep(CONTROL_SPACE_RETRY).await;
+                tokio::time::sleep(DISK_FULL_RETRY_INTERVAL).await;
             }
         }
         Ok(sequences)
@@ -302,7 +314,7 @@ impl RaftLogStorage<Types> for Log {
         let last_purged_log_id = cache.purged.map(Into::into);
         Ok(LogState {
             last_purged_log_id,
-            last_log_id: cache.last().map(Into::into),
+            last_log_id: cache.last_entry().map(Into::into),
         })
     }
 
@@ -332,23 +344,25 @@ impl RaftLogStorage<Types> for Log {
         // Verify openraft's commit index against our own table of match indexes.
         {
             let mut cache = self.cache.lock();
-            let last = cache.last().map(|id| id.index);
-            if let Err(violation) =
-                self.match_indexes
-                    .check_commit(committed, last, cache.ballot, cache.members())
-            {
+            let last_index = cache.last_entry().map(|id| id.index);
+            if let Err(violation) = self.match_indexes.check_commit(
+                committed,
+                last_index,
+                cache.ballot,
+                cache.members(),
+            ) {
                 return Err(write_error(io::Error::other(violation)));
             }
             cache.committed = Some(committed);
         }
 
-        let (ack, _not_waited_for) = oneshot::channel();
+        let (ack, _ack_receiver) = oneshot::channel();
         match self
             .journal
             .submit(RaftRecord::Committed(committed).seal(), ack)
         {
-            // Without this record, the next start only learns the commit index later, from a
-            // leader.
+            // Losing this record is harmless: after a restart, the node learns the commit index
+            // from the leader.
             Ok(_)
             | Err(NotSubmitted::Busy | NotSubmitted::Closed | NotSubmitted::TooLarge { .. }) => {
                 Ok(())
@@ -378,7 +392,7 @@ impl RaftLogStorage<Types> for Log {
             if let openraft::EntryPayload::Normal(command) = &entry.payload
                 && let Some(format) = command.raises_to()
             {
-                self.level_mark
+                self.format_level_hook
                     .before_storing(format)
                     .map_err(write_error)?;
             }
@@ -386,16 +400,16 @@ impl RaftLogStorage<Types> for Log {
 
         let records: Vec<_> = entries
             .iter()
-            .map(|entry| RaftRecord::Line(entry.into()).seal())
+            .map(|entry| RaftRecord::Entry(entry.into()).seal())
             .collect();
         let sizes: Vec<_> = records.iter().map(Vec::len).collect();
-        let first = entries.first().map(|entry| entry.log_id.index);
+        let first_index = entries.first().map(|entry| entry.log_id.index);
         self.cache.lock().append(entries.into_iter().zip(sizes));
 
         match self.write(records).await {
             Ok(sequences) => {
-                if let Some(first) = first {
-                    self.cache.lock().set_sequences(first, &sequences);
+                if let Some(first_index) = first_index {
+                    self.cache.lock().set_sequences(first_index, &sequences);
                 }
                 callback.log_io_completed(Ok(()));
                 Ok(())
@@ -431,11 +445,11 @@ impl RaftLogStorage<Types> for Log {
             }
         };
 
-        // Once the base record is durable, the journal may drop what precedes the oldest position
-        // that a replay needs.
+        // Once the base record is durable, checkpoint the journal at the oldest position that a
+        // replay needs, so that older segments can be removed.
         let sequences = self.write(vec![RaftRecord::Base(base).seal()]).await?;
-        if let Some(position) = self.cache.lock().oldest_needed(&sequences) {
-            self.journal.prove(position);
+        if let Some(position) = self.cache.lock().advance_replay_start(&sequences) {
+            self.journal.checkpoint(position);
         }
         Ok(())
     }

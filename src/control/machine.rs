@@ -19,7 +19,7 @@ use ringfort_proto::access::audit::Chain;
 use tokio::sync::watch;
 
 use crate::fork::Fork;
-use crate::level_mark::LevelMark;
+use crate::level_mark::FormatLevelHook;
 use crate::match_index::MatchIndexes;
 use crate::snapshot;
 use crate::snapshot::SnapshotWriter;
@@ -33,10 +33,10 @@ type RaftStorageError = StorageError<u64>;
 #[derive(Debug, Clone, Default)]
 pub struct View {
     /// The index of the last applied entry plus one, or 0.
-    pub next: u64,
+    pub next_index: u64,
     pub state: Arc<State>,
     /// The last applied entry.
-    pub(crate) last: Option<EntryId>,
+    pub(crate) last_applied: Option<EntryId>,
     pub(crate) membership: MembershipEntry,
 }
 
@@ -47,9 +47,9 @@ impl View {
         state: Arc<State>,
     ) -> Self {
         Self {
-            next: index_after(last),
+            next_index: index_after(last),
             state,
-            last,
+            last_applied: last,
             membership,
         }
     }
@@ -57,43 +57,43 @@ impl View {
 
 /// The state machine that openraft drives.
 pub struct Machine {
-    applied: Option<EntryId>,
+    last_applied: Option<EntryId>,
     membership: MembershipEntry,
     view: watch::Sender<View>,
-    writer: Arc<SnapshotWriter>,
+    snapshot_writer: Arc<SnapshotWriter>,
     match_indexes: Arc<MatchIndexes>,
-    level_mark: LevelMark,
-    /// This flag is false while entries from before the restart are replayed, so that their audit
-    /// entries are not logged again.
-    is_live: Arc<AtomicBool>,
+    format_level_hook: FormatLevelHook,
+    /// False while the entries from before a restart are replayed, so that their audit entries are
+    /// not written to the node's log again.
+    is_replay_finished: Arc<AtomicBool>,
     must_restart: watch::Sender<bool>,
 }
 
 impl Machine {
-    /// Creates a state machine that starts from the snapshot `initial`.
+    /// Creates a state machine that starts from `initial_snapshot`.
     pub fn new(
-        initial: snapshot::Snapshot,
-        writer: Arc<SnapshotWriter>,
+        initial_snapshot: snapshot::Snapshot,
+        snapshot_writer: Arc<SnapshotWriter>,
         match_indexes: Arc<MatchIndexes>,
-        level_mark: LevelMark,
+        format_level_hook: FormatLevelHook,
     ) -> Self {
-        match_indexes.record_snapshot(initial.last.map(|id| id.index));
-        match_indexes.set_members(initial.membership.members.clone());
+        match_indexes.record_snapshot(initial_snapshot.last.map(|id| id.index));
+        match_indexes.set_members(initial_snapshot.membership.members.clone());
 
         let view = View::new(
-            initial.last,
-            initial.membership.clone(),
-            Arc::new(initial.state),
+            initial_snapshot.last,
+            initial_snapshot.membership.clone(),
+            Arc::new(initial_snapshot.state),
         );
         let (view, _) = watch::channel(view);
         Self {
-            applied: initial.last,
-            membership: initial.membership,
+            last_applied: initial_snapshot.last,
+            membership: initial_snapshot.membership,
             view,
-            writer,
+            snapshot_writer,
             match_indexes,
-            level_mark,
-            is_live: Arc::default(),
+            format_level_hook,
+            is_replay_finished: Arc::default(),
             must_restart: watch::Sender::new(false),
         }
     }
@@ -103,13 +103,13 @@ impl Machine {
     }
 
     /// Returns the flag that the caller must set once the replay has finished.
-    pub fn live_flag(&self) -> Arc<AtomicBool> {
-        Arc::clone(&self.is_live)
+    pub fn replay_finished_flag(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.is_replay_finished)
     }
 
     /// Returns a flag that becomes true when the state machine has stored the snapshot of another
     /// history, and has stopped.
-    pub fn must_restart(&self) -> watch::Receiver<bool> {
+    pub fn watch_must_restart(&self) -> watch::Receiver<bool> {
         self.must_restart.subscribe()
     }
 
@@ -119,17 +119,17 @@ impl Machine {
 
     fn publish(&self, state: Arc<State>) {
         self.view
-            .send_replace(View::new(self.applied, self.membership.clone(), state));
+            .send_replace(View::new(self.last_applied, self.membership.clone(), state));
     }
 
     fn apply_entry(&mut self, state: &mut Arc<State>, entry: Entry<Types>) -> ApplyResult {
-        self.applied = Some(entry.log_id.into());
+        self.last_applied = Some(entry.log_id.into());
 
         match entry.payload {
             EntryPayload::Blank => None,
             EntryPayload::Membership(membership) => {
                 self.membership = MembershipEntry {
-                    id: self.applied,
+                    id: self.last_applied,
                     members: (&membership).into(),
                 };
                 self.match_indexes
@@ -138,14 +138,14 @@ impl Machine {
                 None
             }
             EntryPayload::Normal(command) => {
-                let previous_heads = [Chain::All, Chain::Sessions]
+                let previous_audit_heads = [Chain::All, Chain::Sessions]
                     .map(|chain| (chain, state.audit_chain(chain).head().seq));
 
                 // The new state shares the parts that the command does not change.
                 let result = Arc::make_mut(state).apply_entry(entry.log_id.index, command);
 
-                if self.is_live.load(Ordering::Relaxed) {
-                    for (chain, previous_head) in previous_heads {
+                if self.is_replay_finished.load(Ordering::Relaxed) {
+                    for (chain, previous_head) in previous_audit_heads {
                         if let Some(newest) = state.audit_chain(chain).entries().next_back()
                             && newest.seq > previous_head
                         {
@@ -159,8 +159,8 @@ impl Machine {
     }
 }
 
-/// Writes an audit entry to the node's log, which may keep it longer than the audit does. All texts
-/// are quoted, so the entry takes one line.
+/// Writes an audit entry to the node's log, which may retain it longer than the control state does.
+/// All strings are quoted, so the entry takes one line.
 fn log_audit_entry(entry: &audit::AuditEntry) {
     let audit::AuditEntry {
         seq,
@@ -202,8 +202,10 @@ fn write_error(error: impl std::fmt::Display) -> RaftStorageError {
 }
 
 /// Reads the snapshot on disk, if there is one. Blocks.
-fn read_current(writer: &SnapshotWriter) -> Result<Option<Snapshot<Types>>, RaftStorageError> {
-    let Some(bytes) = snapshot::read_bytes(writer.path()).map_err(read_error)? else {
+fn read_stored_snapshot(
+    snapshot_writer: &SnapshotWriter,
+) -> Result<Option<Snapshot<Types>>, RaftStorageError> {
+    let Some(bytes) = snapshot::read_bytes(snapshot_writer.path()).map_err(read_error)? else {
         return Ok(None);
     };
 
@@ -224,7 +226,7 @@ impl RaftStateMachine<Types> for Machine {
             .membership
             .to_stored_membership()
             .ok_or_else(|| read_error("it names no group"))?;
-        Ok((self.applied.map(Into::into), stored))
+        Ok((self.last_applied.map(Into::into), stored))
     }
 
     async fn apply<I>(&mut self, entries: I) -> Result<Vec<ApplyResult>, RaftStorageError>
@@ -244,10 +246,10 @@ impl RaftStateMachine<Types> for Machine {
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         SnapshotBuilder {
-            last: self.applied,
+            last: self.last_applied,
             membership: self.membership.clone(),
             state: self.state(),
-            writer: Arc::clone(&self.writer),
+            snapshot_writer: Arc::clone(&self.snapshot_writer),
             match_indexes: Arc::clone(&self.match_indexes),
         }
     }
@@ -262,16 +264,16 @@ impl RaftStateMachine<Types> for Machine {
         meta: &SnapshotMeta<u64, EmptyNode>,
         snapshot: Box<Cursor<Vec<u8>>>,
     ) -> Result<(), RaftStorageError> {
-        let installed = self.install(meta, snapshot.into_inner()).await;
-        if installed.is_err() {
+        let install_result = self.install(meta, snapshot.into_inner()).await;
+        if install_result.is_err() {
             self.match_indexes.record_snapshot_failure();
         }
-        installed
+        install_result
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<Types>>, RaftStorageError> {
-        let writer = Arc::clone(&self.writer);
-        blocking::run(move || read_current(&writer))
+        let snapshot_writer = Arc::clone(&self.snapshot_writer);
+        blocking::run(move || read_stored_snapshot(&snapshot_writer))
             .await
             .map_err(read_error)?
     }
@@ -294,22 +296,24 @@ impl Machine {
         }
 
         if let Some(format) = &received.state.sections.format {
-            self.level_mark
+            self.format_level_hook
                 .before_storing(format)
                 .map_err(write_error)?;
         }
 
-        // The fork file is written before the snapshot, so that a start with the new state always
-        // knows which buckets to drop.
-        let applied = self.view.borrow().next;
-        let first_bucket = self.state().first_bucket_to_drop(applied, &received.state);
-        let dir = self.writer.path().parent().map(Path::to_owned);
-        if let Some(first_bucket) = first_bucket
+        // The fork file is written before the snapshot, so that a node that starts with the new
+        // state always knows which buckets to drop.
+        let next_index = self.view.borrow().next_index;
+        let first_bucket_to_drop = self
+            .state()
+            .first_bucket_to_drop(next_index, &received.state);
+        let dir = self.snapshot_writer.path().parent().map(Path::to_owned);
+        if let Some(first_bucket_to_drop) = first_bucket_to_drop
             && let Some(dir) = dir
         {
             let fork = Fork {
                 generation: received.state.generation,
-                first_bucket,
+                first_bucket: first_bucket_to_drop,
             };
             blocking::run(move || fork.write(&dir))
                 .await
@@ -317,17 +321,17 @@ impl Machine {
                 .map_err(write_error)?;
         }
 
-        write_snapshot_file(&self.writer, received.last, move || bytes)
+        write_snapshot_file(&self.snapshot_writer, received.last, move || bytes)
             .await
             .map_err(write_error)?;
-        if first_bucket.is_some() {
-            // The new state must not be published: under it, the data on this disk would appear in
-            // other buckets.
+        if first_bucket_to_drop.is_some() {
+            // Do not publish the new state: its bucket ids differ, so the data on this disk would
+            // appear in the wrong buckets.
             self.must_restart.send_replace(true);
             return std::future::pending().await;
         }
 
-        self.applied = received.last;
+        self.last_applied = received.last;
         self.match_indexes
             .record_snapshot(received.last.map(|id| id.index));
         self.match_indexes
@@ -339,11 +343,14 @@ impl Machine {
 }
 
 async fn write_snapshot_file(
-    writer: &SnapshotWriter,
+    snapshot_writer: &SnapshotWriter,
     last: Option<EntryId>,
-    bytes: impl FnOnce() -> Vec<u8> + Send + 'static,
+    encode: impl FnOnce() -> Vec<u8> + Send + 'static,
 ) -> io::Result<()> {
-    writer.begin(last, bytes)?.await.map_err(io::Error::other)?
+    snapshot_writer
+        .begin(last, encode)?
+        .await
+        .map_err(io::Error::other)?
 }
 
 /// Writes a snapshot of one state.
@@ -351,30 +358,30 @@ pub struct SnapshotBuilder {
     last: Option<EntryId>,
     membership: MembershipEntry,
     state: Arc<State>,
-    writer: Arc<SnapshotWriter>,
+    snapshot_writer: Arc<SnapshotWriter>,
     match_indexes: Arc<MatchIndexes>,
 }
 
 impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
-    /// A failed write only leaves the log longer, so it is logged and the previous snapshot is
-    /// returned.
+    /// A failed write only leaves the log longer, so the error is logged and the previous snapshot
+    /// is returned.
     async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, RaftStorageError> {
         let last = self.last;
         let membership = self.membership.clone();
         let state = Arc::clone(&self.state);
-        let written = write_snapshot_file(&self.writer, last, move || {
+        let write_result = write_snapshot_file(&self.snapshot_writer, last, move || {
             snapshot::encode(last, &membership, &state)
         })
         .await;
-        match written {
+        match write_result {
             Ok(()) => self
                 .match_indexes
                 .record_snapshot(self.last.map(|id| id.index)),
             Err(error) => tracing::warn!(%error, "the control snapshot could not be written"),
         }
 
-        let writer = Arc::clone(&self.writer);
-        let stored = blocking::run(move || read_current(&writer))
+        let snapshot_writer = Arc::clone(&self.snapshot_writer);
+        let stored = blocking::run(move || read_stored_snapshot(&snapshot_writer))
             .await
             .map_err(read_error)??;
         Ok(stored.unwrap_or_else(|| Snapshot {

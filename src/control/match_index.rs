@@ -1,7 +1,7 @@
-//! Tracks the match index of each voter, which is the last entry that it is known to have. The
-//! table is filled from responses before openraft sees them, and serves as an independent check: no
-//! entry commits unless a majority in this table has it. This module also tracks which entries the
-//! snapshot on disk covers.
+//! Tracks the match index of each voter, which is the index of the last entry that the voter is
+//! known to have. The table is filled from responses before openraft sees them, and serves as an
+//! independent check: no entry commits unless a majority in this table has it. This module also
+//! tracks which entries the snapshot on disk covers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -26,7 +26,7 @@ struct MatchTable {
     /// The index of the last entry that each node is known to have.
     indexes: BTreeMap<u64, u64>,
     /// For each node, the send time of the latest request to which it responded.
-    last_acked: BTreeMap<u64, Instant>,
+    last_acked_at: BTreeMap<u64, Instant>,
     /// The applied membership.
     members: Members,
 }
@@ -35,24 +35,24 @@ struct MatchTable {
 #[derive(Debug, Clone, Copy, Default)]
 struct SnapshotProgress {
     /// The index of the snapshot's last entry plus one, or 0 if there is no snapshot.
-    next: u64,
-    /// Whether a leader has begun to send a snapshot since the start. From then on a purge waits
-    /// for the snapshot on disk, because openraft may request the purge before the snapshot is
-    /// installed.
-    received: bool,
+    next_index: u64,
+    /// Whether a leader has begun to send a snapshot since this process started. From then on a
+    /// purge waits for the snapshot on disk, because openraft may request the purge before the
+    /// snapshot is installed.
+    has_begun_receiving: bool,
     /// Whether a received snapshot could not be installed.
-    failed: bool,
+    has_install_failed: bool,
 }
 
 /// An entry is about to be committed although no majority is known to have it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "entry {index} counts as committed, but of voters {voters:?} only these have it: {own:?} {match_indexes:?}"
+    "entry {index} counts as committed, but of voters {voters:?} only these have it: {own_last_index:?} {match_indexes:?}"
 )]
 pub struct CommitWithoutMajority {
     index: u64,
     voters: Vec<BTreeSet<u64>>,
-    own: Option<u64>,
+    own_last_index: Option<u64>,
     match_indexes: BTreeMap<u64, u64>,
 }
 
@@ -71,26 +71,35 @@ impl MatchIndexes {
     }
 
     /// Records that `node` responded to a request that was sent at `sent_at` under this ballot, and
-    /// that it has all entries up to `last`.
-    pub fn record_response(&self, ballot: Ballot, node: u64, last: Option<u64>, sent_at: Instant) {
+    /// that it has all entries up to `last_index`.
+    pub fn record_response(
+        &self,
+        ballot: Ballot,
+        node: u64,
+        last_index: Option<u64>,
+        sent_at: Instant,
+    ) {
         let mut table = self.table.lock();
-        // A response may arrive after this node has been elected again.
-        if table.ballot.is_some_and(|known| known.term > ballot.term) {
+        // Ignore a late response from an earlier term in which this node led.
+        if table
+            .ballot
+            .is_some_and(|table_ballot| table_ballot.term > ballot.term)
+        {
             return;
         }
 
         if table.ballot != Some(ballot) {
             table.ballot = Some(ballot);
             table.indexes.clear();
-            table.last_acked.clear();
+            table.last_acked_at.clear();
         }
 
         // Responses may arrive out of order, so neither value may decrease.
-        let last_acked = table.last_acked.entry(node).or_insert(sent_at);
-        *last_acked = sent_at.max(*last_acked);
-        if let Some(last) = last {
+        let last_acked_at = table.last_acked_at.entry(node).or_insert(sent_at);
+        *last_acked_at = sent_at.max(*last_acked_at);
+        if let Some(last_index) = last_index {
             let match_index = table.indexes.entry(node).or_default();
-            *match_index = last.max(*match_index);
+            *match_index = last_index.max(*match_index);
         }
     }
 
@@ -100,12 +109,12 @@ impl MatchIndexes {
     }
 
     /// Checks that a majority has an entry that is about to be committed. Only the leader can check
-    /// this, so it passes on other nodes. `own` is this node's last index, and `members` the latest
-    /// membership in its log.
+    /// this, so the check always succeeds on other nodes. `members` is the latest membership in
+    /// this node's log.
     pub fn check_commit(
         &self,
         committed: EntryId,
-        own: Option<u64>,
+        own_last_index: Option<u64>,
         ballot: Option<Ballot>,
         members: Option<&Members>,
     ) -> Result<(), CommitWithoutMajority> {
@@ -117,7 +126,7 @@ impl MatchIndexes {
         let members = members.unwrap_or(&table.members);
         let has_entry = |node: u64| {
             let match_index = if node == self.me {
-                own
+                own_last_index
             } else if table.ballot == ballot {
                 table.indexes.get(&node).copied()
             } else {
@@ -132,13 +141,13 @@ impl MatchIndexes {
         Err(CommitWithoutMajority {
             index: committed.index,
             voters: members.voters.clone(),
-            own,
+            own_last_index,
             match_indexes: table.indexes.clone(),
         })
     }
 
-    /// Returns when a majority last confirmed this ballot, or `None` if that is unknown. The time
-    /// is that at which the requests were sent, so it is a lower bound.
+    /// Returns when a majority last confirmed this ballot, or `None` if that is unknown. The result
+    /// is a lower bound, because it is the time at which the requests were sent.
     pub fn majority_confirmed_at(
         &self,
         ballot: Ballot,
@@ -150,48 +159,52 @@ impl MatchIndexes {
             if node == self.me {
                 Some(now)
             } else if table.ballot == Some(ballot) {
-                table.last_acked.get(&node).copied()
+                table.last_acked_at.get(&node).copied()
             } else {
                 None
             }
         };
 
-        // With the newest time first, the middle one is the latest that a majority has reached.
+        // Sort the times newest first. A majority has then confirmed at or after the middle time.
         let majority_acked_at = |set: &BTreeSet<u64>| {
             let mut times: Vec<_> = set.iter().filter_map(|node| acked_at(*node)).collect();
             times.sort_unstable_by(|a, b| b.cmp(a));
             times.get(set.len() / 2).copied()
         };
 
-        // Every voter set must confirm. `None` sorts first, so a set without a majority decides.
+        // Every voter set must confirm. `None` sorts first, so the result is `None` if any set
+        // lacks a majority.
         members.voters.iter().map(majority_acked_at).min()?
     }
 
     /// Records the last index of the snapshot on disk.
-    pub fn record_snapshot(&self, last: Option<u64>) {
-        let next = last.map_or(0, |last| last + 1);
+    pub fn record_snapshot(&self, last_index: Option<u64>) {
+        let next_index = last_index.map_or(0, |last_index| last_index + 1);
         self.snapshot
-            .send_modify(|progress| progress.next = next.max(progress.next));
+            .send_modify(|progress| progress.next_index = next_index.max(progress.next_index));
     }
 
     /// Records that a leader has begun to send a snapshot.
     pub fn record_snapshot_incoming(&self) {
         self.snapshot
-            .send_modify(|progress| progress.received = true);
+            .send_modify(|progress| progress.has_begun_receiving = true);
     }
 
     /// Records that a received snapshot could not be installed, which fails a waiting purge.
     pub fn record_snapshot_failure(&self) {
-        self.snapshot.send_modify(|progress| progress.failed = true);
+        self.snapshot
+            .send_modify(|progress| progress.has_install_failed = true);
     }
 
     /// Waits until the incoming snapshot, if any, is on disk and covers `upto`. Fails if it could
     /// not be written.
     pub async fn wait_for_snapshot(&self, upto: u64) -> io::Result<()> {
         let mut watch = self.snapshot.subscribe();
-        let may_purge = |progress: &SnapshotProgress| !progress.received || progress.next > upto;
+        let may_purge = |progress: &SnapshotProgress| {
+            !progress.has_begun_receiving || progress.next_index > upto
+        };
         let result = watch
-            .wait_for(|progress| progress.failed || may_purge(progress))
+            .wait_for(|progress| progress.has_install_failed || may_purge(progress))
             .await;
 
         match result {
@@ -211,13 +224,13 @@ mod tests {
     use crate::types::{Ballot, EntryId, Members};
     use ringfort_base::time;
 
-    const LEAD: Ballot = Ballot {
+    const LEADER_BALLOT: Ballot = Ballot {
         term: 3,
         node: 1,
         committed: true,
     };
 
-    fn id(index: u64) -> EntryId {
+    fn entry_id(index: u64) -> EntryId {
         EntryId {
             term: 3,
             node: 1,
@@ -225,7 +238,7 @@ mod tests {
         }
     }
 
-    fn three() -> Members {
+    fn three_voters() -> Members {
         Members {
             voters: vec![[1, 2, 3].into()],
             learners: [4].into(),
@@ -233,92 +246,152 @@ mod tests {
     }
 
     #[test]
-    fn a_commit_that_no_majority_bears_out_is_a_breach() {
+    fn a_commit_without_a_majority_is_an_error() {
         let match_indexes = MatchIndexes::new(1);
-        let check = |index, own, ballot| {
-            match_indexes.check_commit(id(index), Some(own), Some(ballot), Some(&three()))
+        let check = |index, own_last_index, ballot| {
+            match_indexes.check_commit(
+                entry_id(index),
+                Some(own_last_index),
+                Some(ballot),
+                Some(&three_voters()),
+            )
         };
-        let breach = check(5, 5, LEAD).unwrap_err().to_string();
-        assert!(breach.contains("entry 5"), "{breach}");
-        assert!(breach.contains("{1, 2, 3}"), "{breach}");
-        match_indexes.record_response(LEAD, 4, Some(9), time::mono());
-        match_indexes.record_response(LEAD, 2, Some(4), time::mono());
-        assert!(check(5, 5, LEAD).is_err(), "a learner does not count");
-        assert!(check(4, 5, LEAD).is_ok(), "a learner does not count");
-        match_indexes.record_response(LEAD, 2, Some(5), time::mono());
-        match_indexes.record_response(LEAD, 2, Some(3), time::mono());
+        let violation = check(5, 5, LEADER_BALLOT).unwrap_err().to_string();
+        assert!(violation.contains("entry 5"), "{violation}");
+        assert!(violation.contains("{1, 2, 3}"), "{violation}");
+        match_indexes.record_response(LEADER_BALLOT, 4, Some(9), time::mono());
+        match_indexes.record_response(LEADER_BALLOT, 2, Some(4), time::mono());
         assert!(
-            check(5, 5, LEAD).is_ok(),
+            check(5, 5, LEADER_BALLOT).is_err(),
+            "a learner does not count"
+        );
+        assert!(
+            check(4, 5, LEADER_BALLOT).is_ok(),
+            "a learner does not count"
+        );
+        match_indexes.record_response(LEADER_BALLOT, 2, Some(5), time::mono());
+        match_indexes.record_response(LEADER_BALLOT, 2, Some(3), time::mono());
+        assert!(
+            check(5, 5, LEADER_BALLOT).is_ok(),
             "a late answer takes nothing back"
         );
-        match_indexes.record_response(Ballot { term: 2, ..LEAD }, 3, Some(1), time::mono());
+        match_indexes.record_response(
+            Ballot {
+                term: 2,
+                ..LEADER_BALLOT
+            },
+            3,
+            Some(1),
+            time::mono(),
+        );
         assert!(
-            check(5, 5, LEAD).is_ok(),
+            check(5, 5, LEADER_BALLOT).is_ok(),
             "nor does one to an earlier ballot"
         );
         assert!(
-            check(5, 4, LEAD).is_err(),
+            check(5, 4, LEADER_BALLOT).is_err(),
             "its own disk counts as any other"
         );
         // Responses under another ballot do not count, and a follower trusts the leader's commit
         // index.
-        assert!(check(5, 5, Ballot { term: 4, ..LEAD }).is_err());
-        assert!(check(5, 5, Ballot { node: 2, ..LEAD }).is_ok());
+        assert!(
+            check(
+                5,
+                5,
+                Ballot {
+                    term: 4,
+                    ..LEADER_BALLOT
+                }
+            )
+            .is_err()
+        );
+        assert!(
+            check(
+                5,
+                5,
+                Ballot {
+                    node: 2,
+                    ..LEADER_BALLOT
+                }
+            )
+            .is_ok()
+        );
         // During a membership change each set needs a majority.
-        let both = Members {
+        let joint_members = Members {
             voters: vec![[1, 2, 3].into(), [1, 4, 5].into()],
             learners: [].into(),
         };
-        let check = |index| match_indexes.check_commit(id(index), Some(9), Some(LEAD), Some(&both));
+        let check = |index| {
+            match_indexes.check_commit(
+                entry_id(index),
+                Some(9),
+                Some(LEADER_BALLOT),
+                Some(&joint_members),
+            )
+        };
         assert!(check(5).is_ok());
         assert!(check(6).is_err());
     }
 
     #[test]
-    fn leadership_counts_from_the_start_of_the_requests_that_a_majority_answered() {
+    fn leadership_is_confirmed_as_of_the_send_time_of_answered_requests() {
         let match_indexes = MatchIndexes::new(1);
         let now = time::mono();
         let ago = |ms| now.checked_sub(Duration::from_millis(ms)).unwrap();
-        let held = |members: &Members| match_indexes.majority_confirmed_at(LEAD, members, now);
-        assert_eq!((held(&Members::sole(1)), held(&three())), (Some(now), None));
-        match_indexes.record_response(LEAD, 2, None, ago(50));
-        match_indexes.record_response(LEAD, 3, None, ago(10));
-        match_indexes.record_response(LEAD, 3, None, ago(20));
-        assert_eq!(held(&three()), Some(ago(10)));
-        let both = Members {
+        let confirmed_at =
+            |members: &Members| match_indexes.majority_confirmed_at(LEADER_BALLOT, members, now);
+        assert_eq!(
+            (
+                confirmed_at(&Members::sole(1)),
+                confirmed_at(&three_voters())
+            ),
+            (Some(now), None)
+        );
+        match_indexes.record_response(LEADER_BALLOT, 2, None, ago(50));
+        match_indexes.record_response(LEADER_BALLOT, 3, None, ago(10));
+        match_indexes.record_response(LEADER_BALLOT, 3, None, ago(20));
+        assert_eq!(confirmed_at(&three_voters()), Some(ago(10)));
+        let joint_members = Members {
             voters: vec![[1, 2, 3].into(), [2, 3].into()],
             learners: [].into(),
         };
-        assert_eq!(held(&both), Some(ago(50)), "two of two");
+        assert_eq!(confirmed_at(&joint_members), Some(ago(50)), "two of two");
         assert_eq!(
-            match_indexes.majority_confirmed_at(Ballot { term: 4, ..LEAD }, &three(), now),
+            match_indexes.majority_confirmed_at(
+                Ballot {
+                    term: 4,
+                    ..LEADER_BALLOT
+                },
+                &three_voters(),
+                now
+            ),
             None
         );
     }
 
     #[tokio::test]
-    async fn what_a_sent_snapshot_replaces_stays_until_that_is_on_disk() {
+    async fn a_purge_waits_until_the_received_snapshot_is_on_disk() {
         let match_indexes = MatchIndexes::new(1);
         match_indexes.wait_for_snapshot(7).await.unwrap();
         match_indexes.record_snapshot_incoming();
-        let waits = |upto| {
+        let wait_briefly = |upto| {
             tokio::time::timeout(
                 Duration::from_millis(1),
                 match_indexes.wait_for_snapshot(upto),
             )
         };
-        assert!(waits(7).await.is_err());
+        assert!(wait_briefly(7).await.is_err());
         match_indexes.record_snapshot(Some(7));
-        assert!(waits(7).await.is_ok_and(|held| held.is_ok()));
+        assert!(wait_briefly(7).await.is_ok_and(|result| result.is_ok()));
         match_indexes.record_snapshot_incoming();
-        assert!(waits(7).await.is_ok());
-        assert!(waits(8).await.is_err());
-        // A local snapshot does not stand in for the incoming one.
+        assert!(wait_briefly(7).await.is_ok());
+        assert!(wait_briefly(8).await.is_err());
+        // An older snapshot that this node builds itself does not end the wait.
         match_indexes.record_snapshot(Some(5));
-        assert!(waits(7).await.is_ok());
-        assert!(waits(8).await.is_err());
+        assert!(wait_briefly(7).await.is_ok());
+        assert!(wait_briefly(8).await.is_err());
         match_indexes.record_snapshot_failure();
-        assert!(waits(7).await.is_ok_and(|held| held.is_ok()));
-        assert!(waits(8).await.is_ok_and(|held| held.is_err()));
+        assert!(wait_briefly(7).await.is_ok_and(|result| result.is_ok()));
+        assert!(wait_briefly(8).await.is_ok_and(|result| result.is_err()));
     }
 }

@@ -1,6 +1,6 @@
-//! Defines the requests and responses of the control lane. Each message is versioned and limited in
-//! size. It also carries the cluster's generation, so that a node can reject messages from before a
-//! recovery.
+//! Defines the requests and responses of the control lane, the connection for Raft traffic. Each
+//! message is versioned and limited in size. It also carries the cluster's generation, so that a
+//! node can reject messages from before a recovery.
 
 use serde::{Deserialize, Serialize};
 
@@ -15,10 +15,10 @@ use ringfort_proto::refusal::Refused;
 /// The size limit of a message: a snapshot chunk or the largest command, plus framing.
 pub(crate) const CONTROL_MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 
-/// The wire format. A new variant does not change it.
+/// The version of the wire format. Adding a variant does not change it.
 const VERSION: u8 = 2;
-/// The codec context of a request. It differs from that of a response, so that neither decodes as
-/// the other.
+/// The tag that is included in a request's checksum. Responses have another tag, so that a request
+/// never decodes as a response, or the reverse.
 pub const REQUEST_CONTEXT: &[u8] = b"control request";
 pub const RESPONSE_CONTEXT: &[u8] = b"control answer";
 
@@ -27,7 +27,7 @@ pub const RESPONSE_CONTEXT: &[u8] = b"control answer";
 pub struct RequestFrame {
     /// The cluster's generation, as the sender knows it.
     pub generation: u64,
-    pub ask: Request,
+    pub request: Request,
 }
 
 /// A request to another node of the group. Variants are encoded by position, so append new ones and
@@ -45,14 +45,12 @@ pub enum Request {
     Append {
         ballot: Ballot,
         /// The entry that precedes the new ones in the leader's log.
-        before: Option<EntryId>,
-        /// The entries to append.
-        lines: Vec<LogEntry>,
+        previous_entry: Option<EntryId>,
+        entries: Vec<LogEntry>,
         /// The last entry that the leader has committed.
         committed: Option<EntryId>,
     },
-    /// A chunk of a snapshot.
-    Piece {
+    SnapshotChunk {
         ballot: Ballot,
         /// The last entry in the snapshot.
         last: Option<EntryId>,
@@ -60,8 +58,7 @@ pub enum Request {
         membership: MembershipEntry,
         offset: u64,
         bytes: Blob,
-        /// Whether this is the last chunk.
-        done: bool,
+        is_last_chunk: bool,
     },
     /// Forwards an encoded command to the leader. The receiver never forwards it again.
     Propose(Blob),
@@ -77,12 +74,12 @@ pub enum Request {
     /// Requests the receiver's [`Status`].
     Status,
     /// A heartbeat from a leader whose disk is slow.
-    StillLeads(Ballot),
-    /// Asks whether the receiver has lost its vote with a part of its journal. Releases before
-    /// 0.5.0 respond `Unable`.
+    SlowDiskHeartbeat(Ballot),
+    /// Asks whether the receiver may not vote because it has lost a part of its journal. Releases
+    /// before 0.5.0 respond `Unable`.
     HasLostVote,
-    /// A part of a large request. Releases before 0.6.0 do not know this variant, or the later
-    /// ones.
+    /// A part of a large request. Releases before 0.6.0 know neither this variant nor those below
+    /// it.
     Fragment {
         transfer: u64,
         offset: u32,
@@ -91,7 +88,8 @@ pub enum Request {
     /// Makes the receiver handle the request that it has assembled from the fragments of this
     /// transfer.
     Assembled { transfer: u64 },
-    /// Precedes a leader's entries, so that the receiver can check that they continue its history.
+    /// Presents a leader's history before its first entries, so that the receiver can check that
+    /// those entries continue the receiver's own history.
     Introduce { ballot: Ballot, lineage: Lineage },
     /// Asks how the receiver's history relates to the sender's.
     Compare(Lineage),
@@ -102,7 +100,7 @@ pub enum Request {
 pub struct ResponseFrame {
     /// The cluster's generation, as the responder knows it.
     pub generation: u64,
-    pub answer: Response,
+    pub response: Response,
 }
 
 /// The response to a [`Request`]. Variants are encoded by position, so append new ones and never
@@ -117,10 +115,10 @@ pub enum Response {
         last: Option<EntryId>,
     },
     Appended(Appended),
-    /// Responds to [`Request::Piece`] with the responder's current vote.
-    Piece(Ballot),
+    /// Responds to [`Request::SnapshotChunk`] with the responder's current vote.
+    SnapshotChunk(Ballot),
     /// The leader must send the snapshot again from its first chunk.
-    PieceFromStart,
+    ResendSnapshot,
     Proposed(Proposed),
     /// Whether the pre-vote is granted: the responder has no live leader, and would vote for the
     /// sender.
@@ -137,7 +135,7 @@ pub enum Response {
     /// Acknowledges a request that has no other result.
     Ack,
     /// The sender's generation is outdated.
-    Over,
+    OutdatedGeneration,
     /// The request cannot be served now, for this reason.
     Unable(String),
     HasLostVote(bool),
@@ -153,8 +151,9 @@ pub enum Response {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Comparison {
     pub lineage: Lineage,
-    /// The buckets that the responder has created since the histories forked, if they did.
-    pub own_buckets: Vec<String>,
+    /// The buckets that the responder has created since the histories forked. Empty if they have
+    /// not forked.
+    pub buckets_since_fork: Vec<String>,
     /// The names and ids of all the responder's buckets. The requester's history may have removed
     /// or replaced some.
     pub buckets: Vec<(String, BucketId)>,
@@ -169,13 +168,13 @@ pub enum Appended {
     All,
     /// The entries are durable up to this one.
     UpTo(Option<EntryId>),
-    /// The preceding entry is missing.
+    /// The responder's log lacks the entry that precedes the new ones.
     Conflict,
     /// The responder has a higher vote.
-    Higher(Ballot),
+    HigherVote(Ballot),
 }
 
-/// The outcome of a command. After anything but `Done` and `Unknown`, nothing changed.
+/// The outcome of a command. Every variant except `Done` and `Unknown` means that nothing changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Proposed {
     /// The command is committed, or changes nothing. Its effect is visible on a node that has
@@ -237,7 +236,7 @@ impl Request {
     pub(crate) fn seal(self, generation: u64) -> Vec<u8> {
         RequestFrame {
             generation,
-            ask: self,
+            request: self,
         }
         .seal()
     }

@@ -1,5 +1,5 @@
-//! Inspects and replaces the control directory of a stopped node. [`recover`] makes a survivor the
-//! only voter after its group lost the majority. [`salvage`] deals with damaged files.
+//! Inspects and replaces the control directory of a stopped node. [`recover`] makes a surviving
+//! node the only voter after its group has lost the majority. [`salvage`] deals with damaged files.
 //!
 //! A new group starts from a snapshot far beyond the last known entry, in a far higher term. No
 //! other log reaches that far, so every other node installs the whole snapshot and keeps none of
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::lane::{LaneError, RaftLane};
-use crate::log::SIZES;
+use crate::log::SEGMENT_SIZES;
 use crate::log::kept::LogCache;
 use crate::log::record::{Base, RaftRecord};
 use crate::message::{Comparison, Request, Response, ResponseFrame, Status};
@@ -38,7 +38,7 @@ const INDEX_JUMP: u64 = 1 << 40;
 /// may have seen many more elections.
 const TERM_JUMP: u64 = 1 << 20;
 
-/// What the rest of a data directory shows about lost entries.
+/// What the node's data shows about the effects of lost log entries.
 #[derive(Default)]
 pub struct Evidence {
     pub buckets: StoredBuckets,
@@ -58,16 +58,16 @@ struct ControlFiles {
 }
 
 /// An empty file that marks a control directory as older than the node's data.
-const OUTDATED: &str = "OUTDATED";
+const OUTDATED_MARKER: &str = "OUTDATED";
 
-/// Records that the node's data has ids which this directory has not issued, so that the doctor
-/// repairs the directory.
+/// Records that the node's data has ids which this directory has not issued, so that `ringfort
+/// doctor` repairs the directory.
 pub fn mark_outdated(dir: &Path) -> std::io::Result<()> {
-    data_dir::write_whole(&dir.join(OUTDATED), &[])
+    data_dir::write_atomically(&dir.join(OUTDATED_MARKER), &[])
 }
 
 fn is_outdated(dir: &Path) -> Result<bool, JournalError> {
-    dir.join(OUTDATED)
+    dir.join(OUTDATED_MARKER)
         .try_exists()
         .map_err(JournalError::io("reading the control directory"))
 }
@@ -77,11 +77,11 @@ fn is_outdated(dir: &Path) -> Result<bool, JournalError> {
 fn read_files(dir: &Path) -> Result<ControlFiles, JournalError> {
     if is_outdated(dir)? {
         let reason = "it is older than the stored data, which has buckets that it does not know";
-        return Err(corrupt_directory(reason));
+        return Err(corrupt_directory_error(reason));
     }
 
-    // Read the copy first, because on a running node it could overtake a journal that was read
-    // earlier.
+    // Read the copy before the journal. On a running node, a copy that is read later could be newer
+    // than the journal that was read, which would look like a loss.
     let disk = FsDisk::new(dir.to_owned());
     let last_in_copy = match recovery::owner(&disk)? {
         Some((cluster, _)) => copy::read(dir, cluster).and_then(|copy| copy.last),
@@ -89,7 +89,7 @@ fn read_files(dir: &Path) -> Result<ControlFiles, JournalError> {
     };
 
     let snapshot = snapshot::read(dir)?;
-    let mut cache = LogCache::after(snapshot.last);
+    let mut cache = LogCache::for_replay(snapshot.last);
     let (superblock, report) = recovery::examine(&disk, &mut |records, group_end| {
         cache.replay(records, group_end)
     })?;
@@ -102,13 +102,13 @@ fn read_files(dir: &Path) -> Result<ControlFiles, JournalError> {
         report,
     };
 
-    // The copy holds only applied entries, so a log that ends before it has lost some.
+    // The copy holds only applied entries, so a log that ends before it has lost entries.
     if let Some(last_in_copy) = last_in_copy
         && files
             .last()
             .is_none_or(|last| last.index < last_in_copy.index)
     {
-        return Err(corrupt_directory(format!(
+        return Err(corrupt_directory_error(format!(
             "it ends before entry {}, which this node has applied",
             last_in_copy.index
         )));
@@ -116,7 +116,7 @@ fn read_files(dir: &Path) -> Result<ControlFiles, JournalError> {
     Ok(files)
 }
 
-fn corrupt_directory(reason: impl Into<String>) -> JournalError {
+fn corrupt_directory_error(reason: impl Into<String>) -> JournalError {
     JournalError::Corrupt {
         place: "the control directory".to_owned(),
         reason: reason.into(),
@@ -124,19 +124,19 @@ fn corrupt_directory(reason: impl Into<String>) -> JournalError {
 }
 
 impl ControlFiles {
-    /// Returns the state after all entries. It includes those not known to be committed, because a
-    /// survivor cannot determine whether they were.
+    /// Returns the state after all entries. This includes entries that are not known to be
+    /// committed, because a surviving node cannot rule out that they were.
     fn state(&self) -> State {
-        let mut current = self.snapshot.clone();
-        let next_index = index_after(current.last);
+        let mut snapshot = self.snapshot.clone();
+        let next_index = index_after(snapshot.last);
         for entry in self.cache.entries(next_index.., usize::MAX) {
-            salvage::apply(&mut current, &LogEntry::from(&entry));
+            salvage::apply(&mut snapshot, &LogEntry::from(&entry));
         }
-        current.state
+        snapshot.state
     }
 
     fn last(&self) -> Option<EntryId> {
-        self.cache.last().max(self.snapshot.last)
+        self.cache.last_entry().max(self.snapshot.last)
     }
 }
 
@@ -191,7 +191,7 @@ pub fn read_survivor(dir: &Path) -> Result<SurvivorState, JournalError> {
 pub enum PeerStatus {
     Status(Box<Status>),
     /// The peer has a later generation.
-    Later,
+    NewerGeneration,
 }
 
 /// Requests a peer's status on behalf of a stopped node. An unexpected response counts as
@@ -203,18 +203,18 @@ pub async fn request_status(
     timeout: Duration,
 ) -> Result<PeerStatus, LaneError> {
     let response = call(lane, to, Request::Status.seal(generation), timeout).await?;
-    if response.answer == Response::Over || response.generation > generation {
-        return Ok(PeerStatus::Later);
+    if response.response == Response::OutdatedGeneration || response.generation > generation {
+        return Ok(PeerStatus::NewerGeneration);
     }
 
-    let Response::Status(status) = response.answer else {
+    let Response::Status(status) = response.response else {
         return Err(LaneError::NoAnswer);
     };
     Ok(PeerStatus::Status(status))
 }
 
-/// Whether a peer confirms that it has lost its vote. A peer that does not confirm it counts as a
-/// voter, which is safe because that can only prevent a recovery.
+/// Whether a peer confirms that it may not vote because it has lost data. Any other peer counts as
+/// a voter. That is safe, because an additional voter can only prevent a recovery.
 pub async fn confirms_lost_vote(
     lane: &dyn RaftLane,
     to: NodeId,
@@ -222,7 +222,7 @@ pub async fn confirms_lost_vote(
     timeout: Duration,
 ) -> bool {
     let response = call(lane, to, Request::HasLostVote.seal(generation), timeout).await;
-    response.is_ok_and(|response| response.answer == Response::HasLostVote(true))
+    response.is_ok_and(|response| response.response == Response::HasLostVote(true))
 }
 
 /// Compares a peer's history with that of a stopped node. Returns `None` if the peer does not
@@ -235,7 +235,7 @@ pub async fn compare(
 ) -> Option<Comparison> {
     let body = Request::Compare(survivor.lineage.clone()).seal(survivor.state.generation);
     let response = call(lane, to, body, timeout).await.ok()?;
-    let Response::Compared(comparison) = response.answer else {
+    let Response::Compared(comparison) = response.response else {
         return None;
     };
     Some(*comparison)
@@ -252,13 +252,14 @@ async fn call(
 }
 
 /// Makes this node the only voter of its group, with all its entries, after the majority is
-/// permanently lost. The old directory is moved to `aside`. Nothing changes before the last step.
+/// permanently lost. The old directory is moved to `aside_dir`. Nothing changes before the last
+/// step.
 ///
-/// The caller must first check that no reachable voter knows more, and call
+/// The caller must first check that no reachable voter has a newer log, and call
 /// [`finish_interrupted_replace`].
 pub fn recover(
     dir: &Path,
-    aside: &Path,
+    aside_dir: &Path,
     me: NodeId,
     recovery: Recovery,
 ) -> Result<(), JournalError> {
@@ -281,18 +282,18 @@ pub fn recover(
         generation: files.superblock.generation + 1,
         tag,
     };
-    let start = new_group(me, files.last(), files.cache.ballot, state);
-    replace(dir, aside, identity, &start)
+    let start_snapshot = new_group_snapshot(me, files.last(), files.cache.ballot, state);
+    replace_directory(dir, aside_dir, identity, &start_snapshot)
 }
 
 /// Replaces a damaged control directory, and returns a description of each loss. A single node
-/// keeps all that is readable. A member loses nothing: it gets the rest from its peers. The damaged
-/// files are moved to `aside`.
+/// keeps every readable entry. A node with peers loses nothing, because it gets the missing entries
+/// from them. The damaged files are moved to `aside_dir`.
 ///
 /// `find_evidence` reads the node's data. It is called only if entries are lost.
 pub fn accept_loss(
     dir: &Path,
-    aside: &Path,
+    aside_dir: &Path,
     me: NodeId,
     identity: JournalIdentity,
     find_evidence: &FindEvidence<'_>,
@@ -310,16 +311,21 @@ pub fn accept_loss(
         },
     )?;
     match damaged.member_snapshot()? {
-        Some(start) => {
-            damaged.rejoin(aside, &start)?;
+        Some(start_snapshot) => {
+            damaged.rejoin(aside_dir, &start_snapshot)?;
             Ok(Vec::new())
         }
-        None => damaged.repair_alone(aside, find_evidence),
+        None => damaged.repair_alone(aside_dir, find_evidence),
     }
 }
 
 /// Returns the first snapshot of a new group whose only voter is `me`.
-fn new_group(me: NodeId, last: Option<EntryId>, ballot: Option<Ballot>, state: State) -> Snapshot {
+fn new_group_snapshot(
+    me: NodeId,
+    last: Option<EntryId>,
+    ballot: Option<Ballot>,
+    state: State,
+) -> Snapshot {
     let entry_term = last.map_or(0, |id| id.term);
     let vote_term = ballot.map_or(0, |ballot| ballot.term);
     let term = entry_term.max(vote_term) + TERM_JUMP;
@@ -348,21 +354,21 @@ fn replace_error() -> impl FnOnce(std::io::Error) -> JournalError {
     JournalError::io("setting the old control journal aside")
 }
 
-/// Completes a replacement of `dir` that stopped between its two renames, and returns whether there
-/// was one. The files of a replacement that stopped earlier are removed, so that they cannot
-/// replace a later state.
+/// Completes a replacement of `dir` that stopped between its two renames, and returns whether it
+/// did so. The files of a replacement that stopped earlier are removed, so that they cannot replace
+/// a later state.
 pub fn finish_interrupted_replace(dir: &Path) -> Result<bool, JournalError> {
     let staging_dir = staging_dir(dir);
     if !staging_dir.try_exists().map_err(replace_error())? {
         return Ok(false);
     }
 
-    // An empty directory counts as moved, because the process that takes the lock creates a missing
-    // one.
+    // An empty directory counts as moved, because locking the data directory creates a missing
+    // control directory.
     let is_moved = !dir.exists() || fs::read_dir(dir).map_err(replace_error())?.next().is_none();
     let is_between_renames = is_moved
         && staging_dir
-            .join(snapshot::NAME)
+            .join(snapshot::FILE_NAME)
             .try_exists()
             .map_err(replace_error())?;
 
@@ -383,21 +389,21 @@ fn rename_durably(from: &Path, to: &Path) -> std::io::Result<()> {
     }
 }
 
-/// Replaces `dir` with a directory that starts from the snapshot `start`. The new directory is
-/// built beside the old one and renamed last, so an interruption before the renames leaves the old
-/// one as it was.
-fn replace(
+/// Replaces `dir` with a directory that starts from `start_snapshot`. The new directory is built
+/// beside the old one and renamed last, so an interruption before the renames leaves the old
+/// directory unchanged.
+fn replace_directory(
     dir: &Path,
-    aside: &Path,
+    aside_dir: &Path,
     identity: JournalIdentity,
-    start: &Snapshot,
+    start_snapshot: &Snapshot,
 ) -> Result<(), JournalError> {
     let staging_dir = staging_dir(dir);
-    data_dir::make(&staging_dir).map_err(replace_error())?;
+    data_dir::create_private_dir(&staging_dir).map_err(replace_error())?;
 
     let disk = Arc::new(FsDisk::new(staging_dir.clone()));
-    let (mut log, _) = recovery::open(disk, SIZES, Some(identity), &mut |_, _| Ok(()))?;
-    let base = start.last.map(|last| {
+    let (mut journal, _) = recovery::open(disk, SEGMENT_SIZES, Some(identity), &mut |_, _| Ok(()))?;
+    let base_record = start_snapshot.last.map(|last| {
         // The vote is uncommitted, so the node leads only after an election.
         let ballot = Some(Ballot {
             term: last.term,
@@ -411,17 +417,21 @@ fn replace(
         })
         .seal()
     });
-    log.append(base.as_deref())?;
-    log.sync()?;
-    log.close()?;
+    journal.append(base_record.as_deref())?;
+    journal.sync()?;
+    journal.close()?;
 
     // The snapshot is written last, so its presence shows that the directory is complete.
     snapshot::write(
         &staging_dir,
-        &snapshot::encode(start.last, &start.membership, &start.state),
+        &snapshot::encode(
+            start_snapshot.last,
+            &start_snapshot.membership,
+            &start_snapshot.state,
+        ),
     )
     .map_err(replace_error())?;
 
-    rename_durably(dir, aside).map_err(replace_error())?;
+    rename_durably(dir, aside_dir).map_err(replace_error())?;
     rename_durably(&staging_dir, dir).map_err(replace_error())
 }

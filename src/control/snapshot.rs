@@ -19,10 +19,11 @@ use ringfort_proto::control::State;
 use ringfort_store::data_dir;
 use ringfort_store::journal::JournalError;
 
-pub const NAME: &str = "snapshot";
-/// The format on disk and on the wire. Earlier formats were for a single node without Raft.
+pub const FILE_NAME: &str = "snapshot";
+/// The version of the format on disk and on the wire. Earlier versions were for a single node
+/// without Raft.
 pub const VERSION: u8 = 6;
-const CONTEXT: &[u8] = b"control snapshot";
+const CHECKSUM_CONTEXT: &[u8] = b"control snapshot";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub struct Snapshot {
@@ -43,7 +44,7 @@ struct SnapshotRef<'a> {
 pub fn encode(last: Option<EntryId>, membership: &MembershipEntry, state: &State) -> Vec<u8> {
     codec::seal(
         VERSION,
-        CONTEXT,
+        CHECKSUM_CONTEXT,
         &SnapshotRef {
             last,
             membership,
@@ -53,7 +54,7 @@ pub fn encode(last: Option<EntryId>, membership: &MembershipEntry, state: &State
 }
 
 pub fn decode(bytes: &[u8]) -> Result<Snapshot, DecodeError> {
-    codec::unseal(VERSION, CONTEXT, bytes)
+    codec::unseal(VERSION, CHECKSUM_CONTEXT, bytes)
 }
 
 /// Reads a file, or returns `None` if it does not exist.
@@ -68,21 +69,21 @@ pub fn read_bytes(path: &Path) -> io::Result<Option<Vec<u8>>> {
 /// Reads the snapshot in `dir`, or returns the initial state if there is none. A snapshot that does
 /// not decode is reported as corruption.
 pub fn read(dir: &Path) -> Result<Snapshot, JournalError> {
-    let bytes =
-        read_bytes(&dir.join(NAME)).map_err(JournalError::io("reading the control snapshot"))?;
+    let bytes = read_bytes(&dir.join(FILE_NAME))
+        .map_err(JournalError::io("reading the control snapshot"))?;
     let Some(bytes) = bytes else {
         return Ok(Snapshot::default());
     };
 
     decode(&bytes).map_err(|error| JournalError::Corrupt {
-        place: NAME.to_owned(),
+        place: FILE_NAME.to_owned(),
         reason: error.to_string(),
     })
 }
 
 /// Replaces the file atomically and durably.
 pub fn write(dir: &Path, bytes: &[u8]) -> io::Result<()> {
-    data_dir::write_whole(&dir.join(NAME), bytes)
+    data_dir::write_atomically(&dir.join(FILE_NAME), bytes)
 }
 
 /// Writes snapshots into a file, one at a time.
@@ -118,7 +119,7 @@ impl SnapshotWriter {
     pub fn begin(
         &self,
         last: Option<EntryId>,
-        bytes: impl FnOnce() -> Vec<u8> + Send + 'static,
+        encode: impl FnOnce() -> Vec<u8> + Send + 'static,
     ) -> io::Result<oneshot::Receiver<io::Result<()>>> {
         let mut state = self.state.lock();
         let previous_write = match std::mem::replace(&mut *state, WriterState::Idle) {
@@ -132,7 +133,7 @@ impl SnapshotWriter {
 
         // Each thread first joins its predecessor, so the writes run in order.
         let path = self.path.clone();
-        let newest = Arc::clone(&self.newest_written);
+        let newest_written = Arc::clone(&self.newest_written);
         let (result_sender, result_receiver) = oneshot::channel();
         let thread = thread::Builder::new()
             .name("snapshot".to_owned())
@@ -141,7 +142,7 @@ impl SnapshotWriter {
                     join_writer(previous_write);
                 }
                 let _receiver_dropped =
-                    result_sender.send(write_unless_outdated(&path, &newest, last, bytes));
+                    result_sender.send(write_unless_outdated(&path, &newest_written, last, encode));
             })?;
 
         *state = WriterState::Writing(thread);
@@ -157,21 +158,21 @@ impl SnapshotWriter {
     }
 }
 
-/// Writes the snapshot unless a newer one has been written. Calls never overlap, so `newest` cannot
-/// change during the write.
+/// Writes the snapshot unless a newer one has been written. Calls never overlap, so
+/// `newest_written` cannot change during the write.
 fn write_unless_outdated(
     path: &Path,
-    newest: &Mutex<Option<EntryId>>,
+    newest_written: &Mutex<Option<EntryId>>,
     last: Option<EntryId>,
-    bytes: impl FnOnce() -> Vec<u8>,
+    encode: impl FnOnce() -> Vec<u8>,
 ) -> io::Result<()> {
-    let newest_entry = *newest.lock();
+    let newest_entry = *newest_written.lock();
     if newest_entry > last {
         return Ok(());
     }
 
-    data_dir::write_whole(path, &bytes())?;
-    *newest.lock() = last;
+    data_dir::write_atomically(path, &encode())?;
+    *newest_written.lock() = last;
     Ok(())
 }
 
@@ -185,38 +186,44 @@ fn join_writer(thread: thread::JoinHandle<()>) {
 mod tests {
     use std::sync::mpsc;
 
-    use super::{NAME, SnapshotWriter, encode, read};
+    use super::{FILE_NAME, SnapshotWriter, encode, read};
     use crate::types::{EntryId, MembershipEntry};
     use ringfort_proto::control::State;
 
     #[tokio::test]
     async fn an_older_snapshot_does_not_replace_a_newer_one() {
         let dir = tempfile::tempdir().unwrap();
-        let writer = SnapshotWriter::new(dir.path().join(NAME));
-        let at = |index| {
+        let writer = SnapshotWriter::new(dir.path().join(FILE_NAME));
+        let entry_id = |index| {
             Some(EntryId {
                 term: 2,
                 node: 1,
                 index,
             })
         };
-        let bytes = move |index| encode(at(index), &MembershipEntry::default(), &State::default());
-        let (go_on, wait) = mpsc::sync_channel::<()>(1);
-        let newer = writer.begin(at(9), move || {
-            let _gone = wait.recv();
-            bytes(9)
+        let encode_at = move |index| {
+            encode(
+                entry_id(index),
+                &MembershipEntry::default(),
+                &State::default(),
+            )
+        };
+        let (unblock, unblocked) = mpsc::sync_channel::<()>(1);
+        let newer_write = writer.begin(entry_id(9), move || {
+            let _disconnected = unblocked.recv();
+            encode_at(9)
         });
-        let older = writer.begin(at(4), move || bytes(4)).unwrap();
-        drop(go_on);
-        newer.unwrap().await.unwrap().unwrap();
-        older.await.unwrap().unwrap();
-        assert_eq!(read(dir.path()).unwrap().last, at(9));
+        let older_write = writer.begin(entry_id(4), move || encode_at(4)).unwrap();
+        drop(unblock);
+        newer_write.unwrap().await.unwrap().unwrap();
+        older_write.await.unwrap().unwrap();
+        assert_eq!(read(dir.path()).unwrap().last, entry_id(9));
         writer
-            .begin(at(12), move || bytes(12))
+            .begin(entry_id(12), move || encode_at(12))
             .unwrap()
             .await
             .unwrap()
             .unwrap();
-        assert_eq!(read(dir.path()).unwrap().last, at(12));
+        assert_eq!(read(dir.path()).unwrap().last, entry_id(12));
     }
 }

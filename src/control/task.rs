@@ -2,7 +2,7 @@
 
 use ringfort_base::tasks;
 
-/// Spawns a task that must end with its group or by a deadline.
+/// Spawns a task that must end when the control group closes, or at a deadline.
 pub(crate) fn spawn<T: Send + 'static>(
     name: &'static str,
     task: impl Future<Output = T> + Send + 'static,

@@ -16,7 +16,7 @@ use ringfort_proto::applied::Applied;
 use ringfort_proto::control::Command;
 use ringfort_proto::refusal::Refused;
 
-/// The most voters and learners that a valid membership has together.
+/// The maximum number of voters and learners in a valid membership, in total.
 const CONTROL_MEMBERS_MAX: usize = 256;
 
 /// The type configuration for openraft.
@@ -101,7 +101,8 @@ impl From<Ballot> for Vote<u64> {
 /// The voters and learners of the group.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Members {
-    /// During a membership change there are two sets, and each needs a majority.
+    /// During a membership change there are two sets, the old and the new voters, and each needs a
+    /// majority.
     pub voters: Vec<BTreeSet<u64>>,
     pub learners: BTreeSet<u64>,
 }
@@ -142,7 +143,7 @@ impl Members {
     }
 
     /// Returns the voter sets as `NodeId`s.
-    pub fn nodes(&self) -> Vec<BTreeSet<NodeId>> {
+    pub fn voter_sets(&self) -> Vec<BTreeSet<NodeId>> {
         self.voters
             .iter()
             .map(|set| set.iter().copied().map(NodeId).collect())

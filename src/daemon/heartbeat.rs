@@ -1,4 +1,4 @@
-//! The runtime's heartbeat, for the supervisor's watchdog.
+//! Shows the supervisor's watchdog that the async runtime still runs tasks.
 
 use std::{io, thread};
 
@@ -7,21 +7,21 @@ use ringfort_base::tasks::request_queue;
 use ringfort_base::{flight, tick};
 
 /// Starts the thread that spawns a heartbeat task at each interval. A tokio timer would not work:
-/// while the thread that last drove timers and sockets is stuck in a long poll, the idle threads
-/// keep sleeping, which would look like a deadlock. A task spawned from outside wakes one of them,
-/// which then drives the timers.
+/// while the thread that last drove the timers is stuck in a long poll, the idle threads keep
+/// sleeping, and the watchdog would suspect a deadlock. A task that is spawned from outside the
+/// runtime wakes an idle thread, which then drives the timers.
 pub(super) fn start() -> io::Result<()> {
     let runtime = tokio::runtime::Handle::current();
-    let beat = move || {
+    let heartbeat_loop = move || {
         loop {
             runtime.spawn(async { flight::beat_runtime() });
-            request_queue::relieve();
+            request_queue::spread_if_blocked();
             tick::park(RUNTIME_BEAT);
         }
     };
     thread::Builder::new()
         .name("beat".to_owned())
-        .spawn(beat)
+        .spawn(heartbeat_loop)
         .map(drop)
 }
 
@@ -35,23 +35,23 @@ mod tests {
     use tokio::time::sleep;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn timers_go_on_while_one_thread_is_blocked() {
+    async fn timers_fire_while_one_thread_is_blocked() {
         super::start().unwrap();
 
-        let (blocking, is_blocking) = oneshot::channel();
-        let (release, released) = mpsc::sync_channel(1);
-        let blocked = worker::spawn("blocked", async move {
+        let (started_sender, started_receiver) = oneshot::channel();
+        let (unblock_sender, unblock_receiver) = mpsc::sync_channel(1);
+        let blocking_task = worker::spawn("blocked", async move {
             // A task that a timer wakes runs on the thread that drives the timers.
             sleep(Duration::from_millis(100)).await;
-            blocking.send(()).unwrap();
-            released.recv_timeout(Duration::from_secs(30))
+            started_sender.send(()).unwrap();
+            unblock_receiver.recv_timeout(Duration::from_secs(30))
         });
 
-        // This timer starts after that thread is taken, so only the other thread can fire it.
-        is_blocking.await.unwrap();
+        // This timer starts after that thread is blocked, so only the other thread can fire it.
+        started_receiver.await.unwrap();
         sleep(Duration::from_millis(10)).await;
 
-        release.send(()).unwrap();
-        blocked.await.unwrap().unwrap();
+        unblock_sender.send(()).unwrap();
+        blocking_task.await.unwrap().unwrap();
     }
 }

@@ -1,8 +1,9 @@
-//! The launcher of `ringfort run` chooses the release: this program, or one that an update
-//! installed. It chooses again when another release takes over. It also runs the probation (the
-//! health checks after a new release's first start), so that a new release never validates itself,
-//! and it starts the previous release when the new one keeps crashing together with its supervisor.
-//! When a rollback is no longer possible, the new release becomes the launcher ([`takeover`]).
+//! The launcher is the first process of `ringfort run`. It chooses which release to run: this
+//! program, or a release that an update has installed. It chooses again after each update. The
+//! launcher also runs the probation (the health checks after a new release's first start), so that
+//! a new release never validates itself. If the new release keeps crashing together with its
+//! supervisor, the launcher starts the previous release. When a rollback is no longer possible, the
+//! new release becomes the launcher ([`takeover`]).
 
 use std::ffi::OsString;
 use std::io;
@@ -26,11 +27,11 @@ use ringfort_diagnostics::supervisor;
 use ringfort_diagnostics::supervisor::Signals;
 use ringfort_diagnostics::supervisor::service::SystemdWatchdog;
 use ringfort_http::handover;
-use ringfort_http::handover::Pair;
+use ringfort_http::handover::HandoverSocketPair;
 use ringfort_observe::rescue::{EarlyExits, RestartDecision};
 use ringfort_proto::control::update::CRASH_LOOP;
 use ringfort_store::data_dir::DataDirError;
-use ringfort_store::slots::{Choice, Slots, Trial};
+use ringfort_store::slots::{ProgramChoice, Slots, Trial};
 use ringfort_store::{data_dir, slots};
 
 mod child;
@@ -45,33 +46,34 @@ use takeover::LauncherState;
 /// The environment variable with the launcher's pid. It is set for a supervisor that the launcher
 /// has started.
 pub const LAUNCHER_PID_ENV: &str = "RINGFORT_LAUNCHED_BY";
-/// How often the launcher checks whether a newer release that it runs has settled.
-const TAKEOVER_CHECK: Duration = Duration::from_secs(1);
-/// How often the launcher tries to persist which release runs.
-const SLOT_WRITE_TRIES: u32 = 60;
-const SLOT_WRITE_PAUSE: Duration = Duration::from_secs(1);
+/// How often the launcher checks whether the newer release that it runs can no longer be rolled
+/// back, and so should take over as the launcher.
+const TAKEOVER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How many times the launcher tries to write the record of which release runs.
+const SLOT_WRITE_ATTEMPTS: u32 = 60;
+const SLOT_WRITE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// What the launcher does after a release has ended.
 enum RunOutcome {
     /// The launcher exits with this status.
     Finished(u8),
-    /// Another release is to start.
-    RestartDecision,
+    /// The launcher chooses a release again, and starts it.
+    ChooseAgain,
 }
 
 struct Launcher {
-    data: PathBuf,
-    socket: PathBuf,
-    log: String,
+    data_dir: PathBuf,
+    control_socket: PathBuf,
+    log_filter: String,
     arguments: Vec<OsString>,
-    /// Names the socket pair through which workers hand over the listeners. Every process started
-    /// here inherits it.
-    listeners: Option<String>,
+    /// Identifies the socket pair through which a worker process passes its listening sockets to
+    /// its successor. Every child process inherits this value in an environment variable.
+    handover_sockets: Option<String>,
     signals: Signals,
     /// A release whose program cannot be executed.
-    unusable: Option<String>,
+    unusable_release: Option<String>,
     /// A release that could not take over as the launcher.
-    failed_takeover: Option<String>,
+    failed_takeover_release: Option<String>,
     /// The recent crashes of a release that has passed its probation, to detect a crash loop.
     crash_history: EarlyExits,
 }
@@ -79,14 +81,14 @@ struct Launcher {
 /// Refuses another user's data directory with [`Exit::Denied`]. Call it before [`run`], which
 /// starts programs from there.
 pub fn check_owner(data: &Path) -> Result<(), Failure> {
-    // Create it now, so that nobody else can after the check. The worker reports other errors, with
-    // a crash report.
-    let checked = if data_dir::make(data).is_ok() {
-        data_dir::claim(data)
+    // Create the directory now, so that no other user can create it after the check. Other errors
+    // are left to the worker process, which writes a crash report for them.
+    let check_result = if data_dir::create_private_dir(data).is_ok() {
+        data_dir::verify_and_restrict(data)
     } else {
-        data_dir::refuse_root(data)
+        data_dir::refuse_root_in_foreign_dir(data)
     };
-    match checked {
+    match check_result {
         Err(error @ DataDirError::NotOurs { .. }) => Err(Failure::new(Exit::Denied, error)),
         Ok(()) | Err(DataDirError::InUse { .. } | DataDirError::Io { .. }) => Ok(()),
     }
@@ -95,36 +97,44 @@ pub fn check_owner(data: &Path) -> Result<(), Failure> {
 /// Runs one release after another, until one exits and is neither restarted nor replaced. Returns
 /// the exit status.
 pub async fn run(arguments: Vec<OsString>, config: &Config, logs: &Logs) -> io::Result<u8> {
-    takeover::remove_stale_record(&config.data());
+    takeover::remove_stale_record(&config.data_dir());
 
-    let pair = Pair::new();
+    let socket_pair = HandoverSocketPair::new();
     let state = LauncherState {
         pid: std::process::id(),
-        data: config.data().into(),
+        data: config.data_dir().into(),
         socket: config.control_socket().into(),
         log: config.log().to_owned(),
         supervisor: None,
         output: None,
     };
-    Launcher::new(arguments, state, pair.as_ref().map(Pair::names))?
-        .run(logs)
-        .await
+    Launcher::new(
+        arguments,
+        state,
+        socket_pair.as_ref().map(HandoverSocketPair::env_value),
+    )?
+    .run(logs)
+    .await
 }
 
 /// Like [`run`], but continues the work of an earlier release's launcher in the same process.
 pub async fn resume(arguments: Vec<OsString>, state: LauncherState, logs: &Logs) -> io::Result<u8> {
-    let (supervisor, output) = (state.supervisor, state.output);
-    let mut launcher = Launcher::new(arguments, state, std::env::var(handover::LISTENERS).ok())?;
+    let (supervisor_pid, stderr_fd) = (state.supervisor, state.output);
+    let mut launcher = Launcher::new(
+        arguments,
+        state,
+        std::env::var(handover::SOCKET_PAIR_ENV).ok(),
+    )?;
     tracing::info!(
         release = release::own(),
         "the launcher of this release has taken over"
     );
 
-    if let Some(pid) = supervisor {
+    if let Some(pid) = supervisor_pid {
         let outcome = launcher
             .watch(
                 Child::adopt(pid)?,
-                StderrTail::adopt(output)?,
+                StderrTail::adopt(stderr_fd)?,
                 release::own(),
                 None,
             )
@@ -140,40 +150,42 @@ impl Launcher {
     fn new(
         arguments: Vec<OsString>,
         state: LauncherState,
-        listeners: Option<String>,
+        handover_sockets: Option<String>,
     ) -> io::Result<Self> {
         Ok(Self {
-            data: state.data.into(),
-            socket: state.socket.into(),
-            log: state.log,
+            data_dir: state.data.into(),
+            control_socket: state.socket.into(),
+            log_filter: state.log,
             arguments,
-            listeners,
+            handover_sockets,
             signals: Signals::new()?,
-            unusable: None,
-            failed_takeover: None,
+            unusable_release: None,
+            failed_takeover_release: None,
             crash_history: EarlyExits::default(),
         })
     }
 
     async fn run(mut self, logs: &Logs) -> io::Result<u8> {
         loop {
-            if let Some(release) = self.successor() {
+            if let Some(release) = self.successor_release() {
                 self.hand_over(release, None);
             }
 
             let outcome = match self.choose_release() {
-                Choice::Installed => {
+                ProgramChoice::Installed => {
                     let code =
-                        supervisor::run(&self.arguments, &self.data, logs, &self.environment())
+                        supervisor::run(&self.arguments, &self.data_dir, logs, &self.environment())
                             .await?;
                     if code == Exit::Switched.code() {
-                        RunOutcome::RestartDecision
+                        RunOutcome::ChooseAgain
                     } else {
                         RunOutcome::Finished(code)
                     }
                 }
-                Choice::Slot(release) => self.run_release(&release, None).await?,
-                Choice::Trial(trial) => self.run_release(&trial.release, Some(&trial)).await?,
+                ProgramChoice::Slot(release) => self.run_release(&release, None).await?,
+                ProgramChoice::Trial(trial) => {
+                    self.run_release(&trial.release, Some(&trial)).await?
+                }
             };
             if let Some(code) = self.exit_code_after(&outcome) {
                 return Ok(code);
@@ -181,65 +193,65 @@ impl Launcher {
         }
     }
 
-    /// Returns the launcher's exit status, or `None` if another release is to start.
+    /// Returns the launcher's exit status, or `None` if the launcher should choose a release again.
     fn exit_code_after(&mut self, outcome: &RunOutcome) -> Option<u8> {
         match outcome {
             RunOutcome::Finished(code) => Some(*code),
-            // A stop signal may have arrived while nothing was waiting for one.
-            RunOutcome::RestartDecision => self.stop_requested().then_some(Exit::Ok.code()),
+            // A stop signal may have arrived while no release was running.
+            RunOutcome::ChooseAgain => self.stop_requested().then_some(Exit::Ok.code()),
         }
     }
 
     /// The release that is due to take over as the launcher.
-    fn successor(&self) -> Option<String> {
-        takeover::newer_launcher(&self.data)
-            .filter(|release| self.failed_takeover.as_ref() != Some(release))
+    fn successor_release(&self) -> Option<String> {
+        takeover::newer_launcher(&self.data_dir)
+            .filter(|release| self.failed_takeover_release.as_ref() != Some(release))
     }
 
     /// Replaces this process by the launcher of `release`, which adopts the running supervisor.
     /// Returns only if that fails.
-    fn hand_over(&mut self, release: String, running: Option<(&Child, &StderrTail)>) {
-        let execute = || -> io::Result<io::Error> {
-            if running.is_none() {
-                takeover::probe(&self.data, &release)?;
+    fn hand_over(&mut self, release: String, running_supervisor: Option<(&Child, &StderrTail)>) {
+        let try_hand_over = || -> io::Result<io::Error> {
+            if running_supervisor.is_none() {
+                takeover::check_program_runs(&self.data_dir, &release)?;
             }
 
-            let pipe = running
-                .map(|(_, output)| output.inheritable())
+            let pipe = running_supervisor
+                .map(|(_, stderr_tail)| stderr_tail.inheritable_fd())
                 .transpose()?
                 .flatten();
             let state = LauncherState {
                 pid: std::process::id(),
-                data: self.data.clone().into(),
-                socket: self.socket.clone().into(),
-                log: self.log.clone(),
-                supervisor: running.map(|(child, _)| child.id()),
+                data: self.data_dir.clone().into(),
+                socket: self.control_socket.clone().into(),
+                log: self.log_filter.clone(),
+                supervisor: running_supervisor.map(|(child, _)| child.id()),
                 output: pipe.as_ref().map(AsRawFd::as_raw_fd),
             };
 
             let mut environment = self.environment();
-            environment.push(state.variable()?);
+            environment.push(state.to_env_var()?);
             Ok(takeover::become_launcher(
-                &self.data,
+                &self.data_dir,
                 &release,
                 &self.arguments,
                 &environment,
             ))
         };
 
-        let (Ok(error) | Err(error)) = execute();
+        let (Ok(error) | Err(error)) = try_hand_over();
         tracing::error!(%error, release, "the launcher of this release cannot take over");
-        self.failed_takeover = Some(release);
+        self.failed_takeover_release = Some(release);
     }
 
     /// Chooses the release to start. A release on probation is chosen only if its start can be
     /// recorded on disk.
-    fn choose_release(&self) -> Choice {
-        let mut slots = Slots::read(&self.data);
-        let before = slots.clone();
+    fn choose_release(&self) -> ProgramChoice {
+        let mut slots = Slots::read(&self.data_dir);
+        let stored_slots = slots.clone();
         let mut choice = slots.choose(release::own());
-        if slots != before
-            && let Err(error) = slots.write(&self.data)
+        if slots != stored_slots
+            && let Err(error) = slots.write(&self.data_dir)
         {
             tracing::error!(%error, "cannot record the trial of the new release; the previous one starts");
             slots.trial = None;
@@ -247,19 +259,20 @@ impl Launcher {
         }
 
         match &choice {
-            Choice::Slot(release) if self.is_unusable(release) => {
+            ProgramChoice::Slot(release) if self.is_unusable(release) => {
                 tracing::error!(
                     release,
                     "the program of this release cannot be started; using the installed one"
                 );
-                Choice::Installed
+                ProgramChoice::Installed
             }
-            Choice::Installed | Choice::Slot(_) | Choice::Trial(_) => choice,
+            ProgramChoice::Installed | ProgramChoice::Slot(_) | ProgramChoice::Trial(_) => choice,
         }
     }
 
     fn is_unusable(&self, release: &String) -> bool {
-        self.unusable.as_ref() == Some(release) || !slots::program(&self.data, release).exists()
+        self.unusable_release.as_ref() == Some(release)
+            || !slots::program_path(&self.data_dir, release).exists()
     }
 
     fn stop_requested(&mut self) -> bool {
@@ -272,13 +285,13 @@ impl Launcher {
     }
 
     fn environment(&self) -> Vec<(&'static str, String)> {
-        self.listeners
+        self.handover_sockets
             .iter()
-            .map(|names| (handover::LISTENERS, names.clone()))
+            .map(|names| (handover::SOCKET_PAIR_ENV, names.clone()))
             .collect()
     }
 
-    /// Runs one release to its end.
+    /// Starts a release as a child process, and waits until it exits.
     async fn run_release(
         &mut self,
         release: &str,
@@ -288,7 +301,7 @@ impl Launcher {
             release,
             "starting the release that this machine was updated to"
         );
-        let mut command = Command::new(slots::program(&self.data, release));
+        let mut command = Command::new(slots::program_path(&self.data_dir, release));
         command
             .args(&self.arguments)
             .envs(self.environment())
@@ -298,37 +311,38 @@ impl Launcher {
         command
             .env(LAUNCHER_PID_ENV, std::process::id().to_string())
             .env_remove("WATCHDOG_PID");
-        let output = StderrTail::capture(&mut command);
+        let stderr_tail = StderrTail::capture(&mut command);
 
-        let started = command.spawn();
+        let spawn_result = command.spawn();
         // Close this process's writing end of the pipe, which the command holds, so that the reader
         // can reach EOF.
         drop(command);
-        match started {
+        match spawn_result {
             Ok(child) => {
-                self.watch(Child::adopt(child.id())?, output, release, trial)
+                self.watch(Child::adopt(child.id())?, stderr_tail, release, trial)
                     .await
             }
             Err(error) => {
-                self.unusable = Some(release.to_owned());
+                self.unusable_release = Some(release.to_owned());
                 Ok(self.abandon_release(&format!("its program cannot be started: {error}")))
             }
         }
     }
 
-    /// Tests a running release if it is on probation, and waits for its end.
+    /// Waits until a running release exits, and forwards signals to it. With a `trial`, also runs
+    /// the probation checks.
     async fn watch(
         &mut self,
         mut child: Child,
-        mut output: StderrTail,
+        mut stderr_tail: StderrTail,
         release: &str,
         trial: Option<&Trial>,
     ) -> io::Result<RunOutcome> {
-        let began = time::mono();
-        let mut beat = trial.and_then(|_trial| SystemdWatchdog::start_feeding());
+        let started_at = time::mono();
+        let mut watchdog_feeder = trial.and_then(|_trial| SystemdWatchdog::start_feeding());
         let is_newer = release::is_newer(release, release::own());
 
-        let client = Client::for_socket(self.socket.clone());
+        let client = Client::for_socket(self.control_socket.clone());
         let mut probation_result = std::pin::pin!(probation::run(&client, trial));
         let mut is_probation_over = trial.is_none();
         loop {
@@ -336,15 +350,15 @@ impl Launcher {
                 biased;
                 status = child.wait() => {
                     let status = status?;
-                    let uptime = began.elapsed();
-                    output.wait_for_eof().await;
+                    let uptime = started_at.elapsed();
+                    stderr_tail.wait_for_eof().await;
                     if is_probation_over && !supervisor::is_crash(status) {
                         let code = exit_code(status);
                         self.crash_history = EarlyExits::default();
-                        return Ok(if code == Exit::Switched.code() { RunOutcome::RestartDecision } else { RunOutcome::Finished(code) });
+                        return Ok(if code == Exit::Switched.code() { RunOutcome::ChooseAgain } else { RunOutcome::Finished(code) });
                     }
 
-                    let reason = output.report_crash(&self.data, release, status, uptime);
+                    let reason = stderr_tail.report_crash(&self.data_dir, release, status, uptime);
                     if !is_probation_over {
                         return Ok(self.abandon_release(&format!("it ended by itself ({reason})")));
                     }
@@ -353,20 +367,20 @@ impl Launcher {
                 signal = self.signals.next() => {
                     child.signal(signal);
                     if signal == Signal::TERM {
-                        // A requested stop is no failure, so this start does not count against the
-                        // release.
+                        // A requested stop is no failure, so this start does not count toward the
+                        // release's limit of starts on probation.
                         if !is_probation_over {
                             let uncount_start = |trial: &mut Trial| trial.starts -= 1;
                             self.update_slots(|slots| slots.trial.iter_mut().for_each(uncount_start)).await;
                         }
                         let code = exit_code(child.wait().await?);
-                        output.wait_for_eof().await;
+                        stderr_tail.wait_for_eof().await;
                         return Ok(RunOutcome::Finished(code));
                     }
                 }
                 verdict = &mut probation_result, if !is_probation_over => {
                     is_probation_over = true;
-                    drop(beat.take());
+                    drop(watchdog_feeder.take());
                     if let Err(error) = verdict {
                         child.stop().await;
                         return Ok(self.abandon_release(&error.to_string()));
@@ -374,9 +388,9 @@ impl Launcher {
                     tracing::info!("the new release has proved itself");
                     self.update_slots(Slots::approve).await;
                 }
-                () = tokio::time::sleep(TAKEOVER_CHECK), if is_newer && is_probation_over => {
-                    if let Some(settled) = self.successor().filter(|settled| settled == release) {
-                        self.hand_over(settled, Some((&child, &output)));
+                () = tokio::time::sleep(TAKEOVER_CHECK_INTERVAL), if is_newer && is_probation_over => {
+                    if let Some(successor) = self.successor_release().filter(|successor| successor == release) {
+                        self.hand_over(successor, Some((&child, &stderr_tail)));
                     }
                 }
             }
@@ -396,41 +410,43 @@ impl Launcher {
             .crash_history
             .record_exit(uptime, WallTime::now().as_millis())
         {
-            RestartDecision::Again(pause) => tokio::time::sleep(pause).await,
-            RestartDecision::Rescue if supervisor::fall_back(&self.data, CRASH_LOOP, reason) => {
+            RestartDecision::RestartAfter(pause) => tokio::time::sleep(pause).await,
+            RestartDecision::Rescue
+                if supervisor::fall_back(&self.data_dir, CRASH_LOOP, reason) =>
+            {
                 self.crash_history = EarlyExits::default()
             }
             RestartDecision::Rescue => return RunOutcome::Finished(exit_code(status)),
         }
-        RunOutcome::RestartDecision
+        RunOutcome::ChooseAgain
     }
 
-    /// Records that the release has failed its probation or cannot be executed, so that another one
-    /// starts next.
+    /// Records that the release has failed its probation or cannot be executed, so that the
+    /// previous release starts next.
     fn abandon_release(&self, reason: &str) -> RunOutcome {
         tracing::error!(
             reason,
             "the release is given up; the one before it starts again"
         );
-        let mut slots = Slots::read(&self.data);
-        slots.give_up(reason);
-        if let Err(error) = slots.write(&self.data) {
+        let mut slots = Slots::read(&self.data_dir);
+        slots.fail_trial(reason);
+        if let Err(error) = slots.write(&self.data_dir) {
             tracing::error!(%error, "cannot record the failure; the release may be tried once more");
         }
-        RunOutcome::RestartDecision
+        RunOutcome::ChooseAgain
     }
 
     /// Changes and persists the record of which release runs. Retries for a while, because space
     /// may be freed on a full disk.
     async fn update_slots(&self, change: impl Fn(&mut Slots)) {
-        for _try in 0..SLOT_WRITE_TRIES {
-            let mut slots = Slots::read(&self.data);
+        for _attempt in 0..SLOT_WRITE_ATTEMPTS {
+            let mut slots = Slots::read(&self.data_dir);
             change(&mut slots);
-            match slots.write(&self.data) {
+            match slots.write(&self.data_dir) {
                 Ok(()) => return,
                 Err(error) => tracing::error!(%error, "cannot record which release runs"),
             }
-            tokio::time::sleep(SLOT_WRITE_PAUSE).await;
+            tokio::time::sleep(SLOT_WRITE_RETRY_DELAY).await;
         }
     }
 }

@@ -12,20 +12,21 @@ use ringfort_store::identity;
 
 /// Reads the node's files. The caller has already validated the configuration by loading it.
 pub(super) fn run(config: &Config) -> Result<u8, Failure> {
-    let unreadable = |what: &str, error: &dyn std::fmt::Display| {
-        Failure::new(Exit::BadData, format!("{what}: {error}"))
+    let read_failure = |description: &str, error: &dyn std::fmt::Display| {
+        Failure::new(Exit::BadData, format!("{description}: {error}"))
     };
     config
         .tls_files()
         .map_err(|error| Failure::new(Exit::Config, error))?;
-    identity::read(&config.data().join("identity"))
-        .map_err(|error| unreadable("its identity", &error))?;
-    let (state, _) = recover::examine(&config.data().join("control"))
-        .map_err(|error| unreadable("the settings", &error))?;
+    identity::read(&config.data_dir().join("identity"))
+        .map_err(|error| read_failure("its identity", &error))?;
+    let (state, _) = recover::examine(&config.data_dir().join("control"))
+        .map_err(|error| read_failure("the settings", &error))?;
 
-    // Without the variable, the installed program runs the node itself.
-    let launcher = std::env::var(LAUNCHER_RELEASE).ok();
-    match preflight::check(&state, launcher.as_deref()) {
+    // The variable is unset if the installed program runs the node directly, instead of launching
+    // an updated release.
+    let launcher_release = std::env::var(LAUNCHER_RELEASE).ok();
+    match preflight::check(&state, launcher_release.as_deref()) {
         Ok(()) => Ok(Exit::Ok.code()),
         Err(unsupported) => Err(Failure::new(Exit::CheckFailed, unsupported)),
     }

@@ -21,11 +21,11 @@ use ringfort_http::tls::Tls;
 use ringfort_node::Node;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::certificate::CertificateView;
-use ringfort_runtime::settings::{Machine, Reload, ReloadRequest, Reloaded};
+use ringfort_runtime::settings::{MachineConfig, Reload, ReloadRequest, Reloaded};
 
-/// How often to check that the server certificate needs no renewal. The interval is short, so that
-/// a new DHCP address is soon covered.
-const CERTIFICATE_CHECK_EVERY: Duration = Duration::from_secs(10);
+/// How often to check whether the server certificate needs renewal. The interval is short, so that
+/// the certificate soon covers a new DHCP address.
+const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Changes the log filter.
 pub type SetLogFilter = Box<dyn Fn(&str) + Send + Sync>;
@@ -42,18 +42,19 @@ pub enum ApplyError {
 }
 
 /// The sole owner of the active configuration, and of the TLS certificate and log filter that
-/// follow it.
+/// derive from it.
 pub struct Reloader {
     arguments: RunArguments,
     in_force: Config,
-    /// The configuration as last read. It differs from `in_force` where a restart is needed.
-    read: Config,
+    /// The configuration as last read. It differs from `in_force` in the settings that need a
+    /// restart.
+    last_read: Config,
     node: Node,
     tls: Option<Tls>,
     certificate: Option<CertificateView>,
     /// The whole certificate chain that is served.
     chain: Vec<CertificateDer<'static>>,
-    set_log: SetLogFilter,
+    set_log_filter: SetLogFilter,
 }
 
 impl Reloader {
@@ -62,17 +63,17 @@ impl Reloader {
         arguments: &RunArguments,
         config: &Config,
         node: &Node,
-        set_log: SetLogFilter,
+        set_log_filter: SetLogFilter,
     ) -> Result<Self, ApplyError> {
         let mut reloader = Self {
             arguments: arguments.clone(),
             in_force: config.clone(),
-            read: config.clone(),
+            last_read: config.clone(),
             node: node.clone(),
             tls: None,
             certificate: None,
             chain: Vec::new(),
-            set_log,
+            set_log_filter,
         };
 
         if let Some(server_cert) = reloader
@@ -102,7 +103,7 @@ impl Reloader {
         mut hangup: unix::Signal,
         mut requests: mpsc::Receiver<ReloadRequest>,
     ) {
-        let mut ticker = tokio::time::interval(CERTIFICATE_CHECK_EVERY);
+        let mut ticker = tokio::time::interval(CERTIFICATE_CHECK_INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut last_error = None;
         let mut settings = self.node.configuration.watch();
@@ -122,7 +123,7 @@ impl Reloader {
                 request = requests.recv() => match request {
                     // The requester may be gone.
                     Some((scope, reply)) => {
-                        let _gone = reply.send(self.handle_request(scope).map_err(|error| error.to_string()));
+                        let _requester_gone = reply.send(self.handle_request(scope).map_err(|error| error.to_string()));
                     }
                     None => return,
                 },
@@ -170,14 +171,14 @@ impl Reloader {
     fn publish_error(&self, reason: String) {
         self.node
             .configuration
-            .change_machine(|machine| machine.refused = Some(reason));
+            .change_machine(|machine| machine.last_rejection = Some(reason));
     }
 
     /// Reloads everything. May block on the disk.
     fn reload(&mut self) -> Result<Reloaded, ApplyError> {
-        let done = block_in_place(|| self.try_reload());
-        match &done {
-            Ok(done) => tracing::info!(?done, "the configuration was reloaded"),
+        let result = block_in_place(|| self.try_reload());
+        match &result {
+            Ok(reloaded) => tracing::info!(done = ?reloaded, "the configuration was reloaded"),
             Err(error) => {
                 tracing::error!(
                     "the configuration was not taken: {error}; what ran before runs on"
@@ -185,29 +186,29 @@ impl Reloader {
                 self.publish_error(error.to_string());
             }
         }
-        done
+        result
     }
 
     fn try_reload(&mut self) -> Result<Reloaded, ApplyError> {
-        let read = self.arguments.read()?;
-        let next = self.in_force.with_live_values_of(&read);
-        let server_cert = self.certificate_for(&next)?;
+        let new_config = self.arguments.read()?;
+        let next_in_force = self.in_force.with_live_values_of(&new_config);
+        let server_cert = self.certificate_for(&next_in_force)?;
         let certificate_changed = self.install_certificate(server_cert)?;
 
         // From here on nothing fails.
-        let changed = self.in_force.differing(&next);
-        let changes = self.in_force.changes_to(&next);
-        let needs_restart = next.differing(&read);
-        (self.set_log)(next.log());
-        self.node.disk.set_reserve(next.disk_reserve());
-        (self.in_force, self.read) = (next, read);
+        let changed_keys = self.in_force.differing_keys(&next_in_force);
+        let changes = self.in_force.changes_to(&next_in_force);
+        let needs_restart = next_in_force.differing_keys(&new_config);
+        (self.set_log_filter)(next_in_force.log());
+        self.node.disk.set_reserve(next_in_force.disk_reserve());
+        (self.in_force, self.last_read) = (next_in_force, new_config);
         self.publish();
 
-        let owned = |keys: Vec<&str>| keys.into_iter().map(str::to_owned).collect();
+        let to_strings = |keys: Vec<&str>| keys.into_iter().map(str::to_owned).collect();
         Ok(Reloaded {
-            changed: owned(changed),
+            changed: to_strings(changed_keys),
             changes,
-            needs_restart: owned(needs_restart),
+            needs_restart: to_strings(needs_restart),
             certificate_changed,
             warnings: self.warnings(),
         })
@@ -233,11 +234,12 @@ impl Reloader {
     /// The validated certificate for `config`. Configured files are checked even if no listener
     /// uses HTTPS.
     fn certificate_for(&self, config: &Config) -> Result<Option<ServerCertificate>, ApplyError> {
-        let shared = config
+        let cluster_names = config
             .with_cluster(&self.node.control.state().sections.settings)
             .list("cluster_names");
-        let advertised = Vec::from_iter(self.node.configuration.now().advertised_host.clone());
-        let names = [config.names(), advertised, shared].concat();
+        let advertised_hosts =
+            Vec::from_iter(self.node.configuration.current().advertised_host.clone());
+        let names = [config.names(), advertised_hosts, cluster_names].concat();
 
         let options = CertificateOptions {
             files: customer_cert_files(config)?,
@@ -253,13 +255,13 @@ impl Reloader {
         Ok(uses_tls.then_some(server_cert))
     }
 
-    /// A reload by signal. The outcome is logged, and a successful reload is audited.
+    /// Reloads after SIGHUP. The outcome is logged, and a successful reload is audited.
     async fn reload_on_signal(&mut self) {
-        let Ok(done) = self.reload() else { return };
+        let Ok(reloaded) = self.reload() else { return };
         if let Err(error) = self
             .node
-            .reloads
-            .audit_reload(&Caller::local(), &done)
+            .config_reloads
+            .audit_reload(&Caller::local(), &reloaded)
             .await
         {
             tracing::error!(%error, "the reload is not in the audit");
@@ -283,7 +285,7 @@ impl Reloader {
         Some(server_cert)
     }
 
-    /// Serves the certificate. Returns whether it changed.
+    /// Makes the TLS listeners present `server_cert`. Returns whether the certificate changed.
     fn install_certificate(
         &mut self,
         server_cert: Option<ServerCertificate>,
@@ -291,13 +293,13 @@ impl Reloader {
         let (Some(tls), Some(server_cert)) = (&self.tls, server_cert) else {
             return Ok(false);
         };
-        // Compare the whole chain, because a missing intermediate may have been added.
+        // Compare the whole chain, because a missing intermediate certificate may have been added.
         if self.chain == server_cert.certified.cert {
             return Ok(false);
         }
 
         let chain = server_cert.certified.cert.clone();
-        tls.show(server_cert.certified)?;
+        tls.set_certificate(server_cert.certified)?;
         self.chain = chain;
         self.certificate = Some(server_cert.view);
         Ok(true)
@@ -308,7 +310,7 @@ impl Reloader {
             .certificate
             .as_ref()
             .and_then(|view| view.warning(WallTime::now().as_millis()));
-        self.read
+        self.last_read
             .warnings
             .iter()
             .cloned()
@@ -316,27 +318,28 @@ impl Reloader {
             .collect()
     }
 
-    /// Publishes the current state to the node.
+    /// Publishes the configuration and the certificate to the rest of the node, and clears the last
+    /// error.
     fn publish(&self) {
         let in_force = self.in_force.clone();
-        let read = self.read.clone();
+        let read = self.last_read.clone();
         let certificate = self.certificate.clone();
         self.node.configuration.change_machine(|machine| {
-            *machine = Machine {
+            *machine = MachineConfig {
                 in_force,
-                read,
+                last_read: read,
                 certificate,
-                refused: None,
+                last_rejection: None,
             }
         });
     }
 }
 
-/// The files of the customer's certificate: those named in the configuration file, or else the
-/// uploaded ones.
+/// The files of the customer's certificate: the files that the configuration names, or else the
+/// uploaded files.
 fn customer_cert_files(config: &Config) -> Result<Option<Files>, ConfigError> {
     let files = config.tls_files()?;
     Ok(files
         .map(|(certificate, key)| Files { certificate, key })
-        .or_else(|| certificate::uploaded::files(&config.data())))
+        .or_else(|| certificate::uploaded::files(&config.data_dir())))
 }

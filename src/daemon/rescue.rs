@@ -1,6 +1,7 @@
-//! The rescue console's process: the same binary with the same arguments, in place of a worker
-//! process that fails at every start. It listens where the worker would and does not open the
-//! store. It ends on a stop signal, or when an admin requests another start of the worker.
+//! Runs the rescue console, a diagnostic web console that replaces a worker process that fails at
+//! every start. It is the same binary with the same arguments. It listens where the worker would
+//! and does not open the store. It ends on a stop signal, or when an admin requests another start
+//! of the worker.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -29,27 +30,27 @@ use ringfort_http::{rescue as front, server};
 use ringfort_observe::rescue::RescueHandover;
 use ringfort_runtime::worker;
 
-/// Threads that may wait for a disk at once.
+/// The maximum number of threads that may wait for a disk at the same time.
 const BLOCKING_THREADS_MAX: usize = 4;
 /// Idle threads are kept for the life of the process.
 const THREAD_KEEP_ALIVE: Duration = Duration::from_secs(u32::MAX as u64);
 /// How long the exit waits for threads that are blocked on a disk.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Serves until a stop, or until another start of the worker process is requested. Returns the exit
-/// status.
+/// Serves until a stop signal arrives, or until another start of the worker process is requested.
+/// Returns the exit status.
 pub(super) fn run(config: &Config, logs: &Logs, handover: &str) -> Result<u8, Failure> {
     let runtime = build_runtime().map_err(|error| Failure::io("starting", &error))?;
-    let served = runtime.block_on(serve(config, logs, handover));
+    let result = runtime.block_on(serve(config, logs, handover));
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     logs.close();
-    served.map(Exit::code)
+    result.map(Exit::code)
 }
 
 /// Builds a single-threaded runtime and reserves one blocking thread for disk access. That is
 /// enough for a few browsers, and keeps the console working if the system allows no more threads.
 fn build_runtime() -> io::Result<Runtime> {
-    // The runtime would panic if it could not get even one thread.
+    // Check that a thread can be spawned at all, because the runtime would panic otherwise.
     thread::Builder::new()
         .spawn(|| ())?
         .join()
@@ -78,17 +79,19 @@ async fn serve(config: &Config, logs: &Logs, handover: &str) -> Result<Exit, Fai
         );
         RescueHandover::default()
     });
-    let ends = handover.ends;
-    let data = config.data();
+    let worker_exit_count = handover.ends;
+    let data = config.data_dir();
     let name = config.name();
     let names = config.names();
-    let reserve = config.disk_reserve();
-    let age_key = config.support_key().or_else(|| support::kept_key(&data));
+    let disk_reserve = config.disk_reserve();
+    let age_key = config
+        .support_key()
+        .or_else(|| support::read_saved_key(&data));
     let rescue = Rescue::open(RescueOptions {
         data,
         name,
         names,
-        reserve,
+        reserve: disk_reserve,
         handover,
         age_key,
     });
@@ -103,59 +106,60 @@ async fn serve(config: &Config, logs: &Logs, handover: &str) -> Result<Exit, Fai
         .collect();
     tracing::warn!(
         ?addresses,
-        ends,
+        ends = worker_exit_count,
         "the rescue console is served; nothing is served to devices"
     );
     supervisor::service::notify_ready();
 
-    let (stop, stopped) = watch::channel(false);
+    let (stop_sender, stop_receiver) = watch::channel(false);
     let router = front::assemble(
         rescue.clone(),
         vec![documents::route_set(), pages::route_set()],
     );
-    let serving = worker::vital("serve", listeners.serve(router, None, stopped));
+    let server_task = worker::spawn_vital("serve", listeners.serve(router, None, stop_receiver));
     let mut retry_requested = pin!(rescue.wait_for_retry());
     let exit = loop {
         tokio::select! {
             () = signals.stop.wait() => break Exit::Ok,
             () = &mut retry_requested => break EXIT_RETRY,
-            // The supervisor receives SIGHUP too, and starts a worker process with the current
-            // configuration.
+            // Ignore SIGHUP. The supervisor receives it too, and starts a worker process with the
+            // current configuration.
             _received = signals.hangup.recv() => {}
         }
     };
 
     rescue.close();
-    let _no_receivers = stop.send(true);
-    let _ended = serving.await;
+    let _no_receivers = stop_sender.send(true);
+    let _join_result = server_task.await;
     Ok(exit)
 }
 
-/// Binds everything that the worker would. If that fails, it binds only the control socket.
+/// Binds the same addresses as the worker process would. If that fails, binds only the control
+/// socket.
 async fn bind(config: &Config) -> Result<Listeners, Failure> {
     let files = config
         .tls_files()
         .ok()
         .flatten()
         .map(|(certificate, key)| Files { certificate, key });
-    let files = files.or_else(|| certificate::uploaded::files(&config.data()));
-    let server_cert = certificate::for_stopped_node(&config.data(), files.as_ref());
+    let files = files.or_else(|| certificate::uploaded::files(&config.data_dir()));
+    let server_cert = certificate::for_stopped_node(&config.data_dir(), files.as_ref());
     let tls = server_cert
         .and_then(|server_cert| Tls::new(server_cert.certified, config.tls_record_bytes()).ok());
 
-    let configured = config.listen();
+    let configured_listeners = config.listen();
     let socket = config.control_socket();
-    let (usable, unusable): (Vec<_>, Vec<_>) = configured
+    let (usable_listeners, listeners_without_certificate): (Vec<_>, Vec<_>) = configured_listeners
         .into_iter()
         .partition(|listen| !listen.tls || tls.is_some());
-    if !unusable.is_empty() {
+    if !listeners_without_certificate.is_empty() {
         tracing::error!(
-            cannot = ?unusable,
+            cannot = ?listeners_without_certificate,
             "there is no certificate: the rescue console is not served there"
         );
     }
 
-    match server::bind(&usable, tls.as_ref(), Some(&socket)).await {
+    match server::bind(&usable_listeners, tls.as_ref(), Some(&socket)).await {
         Ok(listeners) => Ok(listeners),
         Err(error) => {
             tracing::error!(%error, "the rescue console is served through the control socket only");

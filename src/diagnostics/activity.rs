@@ -1,5 +1,6 @@
-//! Collects request rates, changes and bucket sizes from all nodes. It refreshes in the background
-//! while somebody watches, at most every few seconds for any number of viewers.
+//! Collects request rates, changes and bucket sizes from all nodes. The figures are refreshed in
+//! the background while a page shows them, at most once every few seconds, however many viewers
+//! there are.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,19 +23,19 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::join::join_all;
 use ringfort_runtime::{Runtime, worker};
 
-/// The maximum age of the figures on a page. It is a little less than the refresh interval of live
-/// pages.
+/// The maximum age of cached figures. It is a little less than the refresh interval of live pages.
 const ACTIVITY_AGE_MAX: Duration = Duration::from_secs(4);
 /// How long a page waits for fresh figures before it shows the previous ones.
 const ACTIVITY_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Timeline entries that charts mark, because they may explain a change in a line.
+/// The kinds of timeline entries that are marked on charts, because they may explain a change in
+/// the figures.
 const MARKED_KINDS: [Kind; 6] = [
     Kind::NodeStarted,
     Kind::MemberDown,
     Kind::MemberUp,
     Kind::LayoutCommitted,
-    Kind::Ordered,
+    Kind::OperatorCommand,
     Kind::ConfigReloaded,
 ];
 
@@ -43,7 +44,7 @@ const MARKED_KINDS: [Kind; 6] = [
 pub struct Activity {
     /// The activity of each machine that responded.
     pub machines: BTreeMap<NodeId, MachineActivity>,
-    /// The events that charts mark, oldest first.
+    /// The events that are marked on charts, oldest first.
     pub changes: Vec<ChartMark>,
     pub sizes: BTreeMap<BucketId, BucketSize>,
     /// The number of partitions that `sizes` does not cover.
@@ -54,11 +55,11 @@ pub struct Activity {
 pub struct MachineActivity {
     /// The samples of the requested range, oldest first.
     pub samples: Vec<Sample>,
-    /// The last minute as one sample.
+    /// One sample that aggregates the last minute.
     pub minute: Option<Sample>,
 }
 
-/// A timeline entry that charts mark.
+/// A timeline entry that is marked on charts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChartMark {
     pub at_ms: u64,
@@ -93,8 +94,8 @@ impl Activities {
         }
     }
 
-    /// The activity as of a few seconds ago. The caller that triggers a refresh waits briefly for
-    /// it.
+    /// Returns the cached activity, and refreshes it if it is too old. The caller that triggers a
+    /// refresh waits briefly for the new result.
     pub async fn recent(self: &Arc<Self>, range: Range) -> Arc<Activity> {
         let cached = self.cache.lock().get(&range).cloned();
         let age_max = if range == Range::Fine {
@@ -102,44 +103,45 @@ impl Activities {
         } else {
             ACTIVITY_AGE_MAX * 5
         };
-        if let Some((started, activity)) = &cached
-            && started.elapsed() < age_max
+        if let Some((started_at, activity)) = &cached
+            && started_at.elapsed() < age_max
         {
             return Arc::clone(activity);
         }
 
-        let previous = cached.map(|(_, activity)| activity).unwrap_or_default();
+        let previous_activity = cached.map(|(_, activity)| activity).unwrap_or_default();
         // Renew the cache entry first, so that concurrent callers get the previous result and start
         // no refresh of their own.
         self.cache
             .lock()
-            .insert(range, (time::mono(), Arc::clone(&previous)));
+            .insert(range, (time::mono(), Arc::clone(&previous_activity)));
 
-        let refresh = worker::spawn(
+        let refresh_task = worker::spawn(
             "looking at all machines",
             self.clone().collect_from_all(range),
         );
-        match tokio::time::timeout(ACTIVITY_TIMEOUT, refresh).await {
+        match tokio::time::timeout(ACTIVITY_TIMEOUT, refresh_task).await {
             Ok(Ok(activity)) => activity,
-            Ok(Err(_)) | Err(_) => previous,
+            Ok(Err(_)) | Err(_) => previous_activity,
         }
     }
 
     /// Like [`Self::recent`], but always collects, and waits for every machine that responds.
     pub(super) async fn collect_from_all(self: Arc<Self>, range: Range) -> Arc<Activity> {
-        let started = time::mono();
-        let me = self.cluster.who.node;
+        let started_at = time::mono();
+        let me = self.cluster.identity.node;
         let span = range.span();
         let mut partitions_by_node: BTreeMap<NodeId, Partitions> = self
             .cluster
-            .live()
+            .live_nodes()
             .into_iter()
             .map(|node| (node, Partitions::default()))
             .collect();
         partitions_by_node.entry(me).or_default();
 
-        // Choose one owner to count each partition. Only the first owners hold every bucket, so
-        // this node counts a partition itself if it is one of them.
+        // Choose one owner (replica node) to count each partition. Prefer this node if it is among
+        // the first `replicas_min` owners, which are the only ones that hold every bucket.
+        // Otherwise take the first live owner.
         let replicas_min = self
             .control
             .state()
@@ -147,7 +149,7 @@ impl Activities {
             .map(|(_, bucket)| usize::from(bucket.definition.n))
             .min();
         for (partition, assignment) in self.control.state().layout.assignments() {
-            let owners = &assignment.now.owners;
+            let owners = &assignment.current.owners;
             let counting_owner = owners
                 .iter()
                 .take(replicas_min.unwrap_or(usize::MAX))
@@ -170,13 +172,13 @@ impl Activities {
             uncounted: PartitionId::all().count(),
             ..Activity::default()
         };
-        for (node, found) in join_all(partitions_by_node.into_iter().map(query_node)).await {
+        for (node, report) in join_all(partitions_by_node.into_iter().map(query_node)).await {
             let Some(ActivityFound {
                 samples,
-                minute,
+                last_minute: minute,
                 sizes,
-                counted,
-            }) = found
+                counted_partitions: counted,
+            }) = report
             else {
                 continue;
             };
@@ -195,8 +197,8 @@ impl Activities {
             );
         }
 
-        // A bucket of files keeps their contents in a bucket of chunks, so show those bytes as its
-        // own.
+        // A file bucket stores its contents in a separate chunk bucket. Report the bytes of the
+        // chunk bucket as the size of the file bucket.
         let state = self.control.state();
         for (_, bucket) in state.user_buckets() {
             if let Some(chunks) = state
@@ -207,23 +209,23 @@ impl Activities {
             }
         }
 
-        activity.changes = self.changes_since(span).await;
+        activity.changes = self.chart_marks_within(span).await;
         let activity = Arc::new(activity);
         self.cache
             .lock()
-            .insert(range, (started, Arc::clone(&activity)));
+            .insert(range, (started_at, Arc::clone(&activity)));
         activity
     }
 
-    async fn changes_since(&self, span: Duration) -> Vec<ChartMark> {
+    async fn chart_marks_within(&self, span: Duration) -> Vec<ChartMark> {
         let entries = self
             .timeline
             .local_entries((WallTime::now() - span).as_millis())
             .await;
-        let marked = entries.into_iter().filter(|entry| {
-            Kind::named(&entry.kind).is_some_and(|kind| MARKED_KINDS.contains(&kind))
+        let marked_entries = entries.into_iter().filter(|entry| {
+            Kind::from_name(&entry.kind).is_some_and(|kind| MARKED_KINDS.contains(&kind))
         });
-        marked
+        marked_entries
             .map(|entry| ChartMark {
                 at_ms: entry.at_ms(),
                 text: entry.text,
@@ -238,12 +240,12 @@ impl Activities {
             .find(|range| range.span().as_secs() >= span_s)
             .unwrap_or(Range::Month);
         let history = self.sampler.history(range);
-        let (sizes, counted) = self.repair.local_bucket_sizes(partitions);
+        let (sizes, counted_partitions) = self.repair.local_bucket_sizes(partitions);
         DiagnosisResponse::Activity(Box::new(ActivityFound {
             samples: Blob(kept::seal(&history.samples).into()),
-            minute: Blob(kept::seal(history.last_minute.as_slice()).into()),
+            last_minute: Blob(kept::seal(history.last_minute.as_slice()).into()),
             sizes: sizes.into_iter().collect(),
-            counted: u32::try_from(counted).unwrap_or(u32::MAX),
+            counted_partitions: u32::try_from(counted_partitions).unwrap_or(u32::MAX),
         }))
     }
 
@@ -261,7 +263,7 @@ impl Activities {
             })
             .await
         {
-            Ok(DiagnosisResponse::Activity(found)) => (node, Some(*found)),
+            Ok(DiagnosisResponse::Activity(report)) => (node, Some(*report)),
             Ok(_) | Err(_) => (node, None),
         }
     }

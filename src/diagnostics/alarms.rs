@@ -1,5 +1,6 @@
-//! Drives `observe::alarm` and collects the alarms of all nodes. The checks run on each query, and
-//! every second from the event task.
+//! Runs the checks that raise alarms, passes their findings to the state machine in
+//! `observe::alarm`, and collects the alarms of all nodes. The checks run on each query, and every
+//! second from the event task.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -19,24 +20,25 @@ use ringfort_admin::access::refusals::table::RefusalView;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{
-    CLOCK_BELIEVED_AFTER, CLOCK_SKEW_MAX, LATE_PERCENT, OVERLAY_BYTES_MAX,
+    CLOCK_SKEW_MAX, CLOCK_TRUSTED_AFTER, LATE_TIMERS_PERCENT, OVERLAY_BYTES_MAX,
 };
 use ringfort_base::time::{self, SteadyTime, WallTime, millis};
-use ringfort_base::units::lasting;
+use ringfort_base::units::two_unit_duration;
 use ringfort_cluster::durability::{Durability, LossView};
 use ringfort_cluster::handoff::Handoff;
 use ringfort_cluster::last_words::PeerExits;
 use ringfort_cluster::members::Membership;
 use ringfort_observe::alarm::detect::{CpuThrottling, PageFaults, RefusedThreads, Stall};
 use ringfort_observe::alarm::{
-    Alarm, AlarmDocument, Board, Finding, Key, Moment, Subject, detect, fold, machine_prefix,
+    Alarm, AlarmDocument, Board, Finding, Key, Moment, Subject, detect, group_by_root_cause,
+    machine_prefix,
 };
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::cluster::member::view::{PeerState, Status};
 use ringfort_proto::control::State;
 use ringfort_proto::control::members::{Member, MemberState};
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
-use ringfort_proto::privacy::private;
+use ringfort_proto::privacy::mark_private;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::clock::WallClock;
 use ringfort_runtime::cluster::Cluster;
@@ -60,24 +62,25 @@ mod refusals;
 mod roots;
 mod twins;
 
-/// How long clocks must differ before the alarm is raised. A clock that is being set is briefly
-/// wrong.
+/// How long clocks must differ before the alarm is raised. The delay avoids an alarm while a clock
+/// is being set.
 const CLOCK_SKEW_GRACE: Duration = Duration::from_secs(15);
-/// A sync that takes longer raises an alarm while it is still running.
+/// A disk sync that has been running for this long raises an alarm, without waiting for its end.
 const SYNC_HUNG_AFTER: Duration = Duration::from_secs(3);
-/// A transfer without progress for this long is stuck. It is a hundred times what an empty
-/// partition takes.
-const TRANSFER_STUCK: Duration = Duration::from_secs(60);
-/// The most alarms in one response to another node. It is enough for every code on each of many
-/// machines.
+/// A transfer without progress for this long is stuck. This is a hundred times as long as the
+/// transfer of an empty partition takes.
+const TRANSFER_STUCK_AFTER: Duration = Duration::from_secs(60);
+/// The maximum number of alarms in one response to another node. It is enough for every code on
+/// each of many machines.
 const RESPONSE_ALARMS_MAX: usize = 256;
-/// A disk that will be full within this time raises an alarm. It leaves a working day to act.
-const FORECAST_ALARM: Duration = Duration::from_secs(24 * 3600);
+/// A disk that will be full within this time raises an alarm. That leaves the operator a day to
+/// act.
+const DISK_FORECAST_HORIZON: Duration = Duration::from_secs(24 * 3600);
 
 /// The store's count of damaged reads at the last check.
 #[derive(Debug, Default)]
 struct ReportedDamage {
-    times: u64,
+    read_count: u64,
     /// Whether the count rose between the last two checks.
     has_grown: bool,
 }
@@ -119,10 +122,11 @@ pub struct Alarms {
     black_box: Arc<BlackBox>,
     sampler: Arc<Sampler>,
     clients: Arc<ClientCounter>,
+    /// Tracks which alarms are raised, from the findings of each check.
     board: Mutex<Board>,
     /// Measures how long incoming handoff has made no progress.
     handoff_stall: Mutex<Stall>,
-    damage: Mutex<ReportedDamage>,
+    reported_damage: Mutex<ReportedDamage>,
     /// The number of dropped log lines at the last check.
     dropped_log_lines: Mutex<u64>,
     cpu_throttling: Mutex<CpuThrottling>,
@@ -130,6 +134,7 @@ pub struct Alarms {
     page_faults: Mutex<PageFaults>,
     /// Why there is no local control socket.
     no_socket_reason: OnceLock<String>,
+    /// When each gossiped alarm first arrived.
     first_gossiped: Mutex<gossiped::FirstReported>,
 }
 
@@ -168,7 +173,7 @@ impl Alarms {
             clients,
             board: Mutex::default(),
             handoff_stall: Mutex::default(),
-            damage: Mutex::default(),
+            reported_damage: Mutex::default(),
             dropped_log_lines: Mutex::default(),
             cpu_throttling: Mutex::default(),
             refused_threads: Mutex::default(),
@@ -178,8 +183,8 @@ impl Alarms {
         }
     }
 
-    /// The current alarms, including those that peers gossip about themselves. Causes precede their
-    /// consequences, and the worst come first.
+    /// The current alarms, including those that peers gossip about themselves. An alarm precedes
+    /// the alarms that it causes, and the most severe alarms come first.
     pub fn list(&self) -> Vec<Alarm> {
         self.merge_shared_alarms(self.unmerged_alarms())
     }
@@ -190,13 +195,13 @@ impl Alarms {
         self.merge_shared_alarms(self.with_causes(self.unmerged_alarms()).await)
     }
 
-    /// Like [`Self::list`], but requests the details from the peers if an alarm's code does not
-    /// identify the affected resource or cause.
+    /// Lists the alarms for the health verdict. Like [`Self::list`], but requests the details from
+    /// the peers if an alarm's code alone does not identify the affected resource or cause.
     pub async fn list_for_verdict(&self) -> Vec<Alarm> {
         let alarms = self.list();
         if alarms
             .iter()
-            .any(|alarm| alarm.code.is_of_use() || alarm.code.is_shared())
+            .any(|alarm| alarm.code.is_about_usage() || alarm.code.is_shared())
         {
             return self.list_with_causes().await;
         }
@@ -206,34 +211,34 @@ impl Alarms {
     /// The local and the gossiped alarms, before alarms with a shared cause are merged.
     pub(crate) fn unmerged_alarms(&self) -> Vec<Alarm> {
         let mut alarms = self.local_alarms();
-        let known: BTreeSet<Key> = alarms.iter().map(Alarm::key).collect();
+        let local_keys: BTreeSet<Key> = alarms.iter().map(Alarm::key).collect();
         alarms.extend(
             self.gossiped_alarms()
                 .into_iter()
-                .filter(|alarm| !known.contains(&alarm.key())),
+                .filter(|alarm| !local_keys.contains(&alarm.key())),
         );
         self.note_cluster_wide(&mut alarms);
-        fold(alarms)
+        group_by_root_cause(alarms)
     }
 
     /// The alarms that this node detects itself.
     pub(crate) fn local_alarms(&self) -> Vec<Alarm> {
-        let found = self.findings();
+        let findings = self.findings();
         let now = Moment {
             steady_ms: SteadyTime::now().as_millis(),
             wall_ms: WallTime::now().as_millis(),
         };
 
         let mut board = self.board.lock();
-        board.update(found, now);
-        let raised = board.alarms();
+        board.update(findings, now);
+        let raised_alarms = board.alarms();
         // Publish under the lock, so that an older result never replaces a newer one.
-        self.cluster.publish_alarms(&raised);
-        raised
+        self.cluster.publish_alarms(&raised_alarms);
+        raised_alarms
     }
 
     /// The alarms of all nodes, without duplicates.
-    pub async fn of_all(&self) -> AllAlarms {
+    pub async fn collect_from_all_nodes(&self) -> AllAlarms {
         let mut all = AllAlarms {
             alarms: Vec::new(),
             unanswered: BTreeMap::new(),
@@ -243,9 +248,9 @@ impl Alarms {
             .diagnose_all(&DiagnosisRequest::Alarms, async { self.alarms_response() })
             .await
         {
-            let alarms = match response.found {
-                // Skip a node whose release is too old. The other machines refuse it, so it wrongly
-                // reports them as down.
+            let alarms = match response.response {
+                // Skip a node whose release is too old. The other machines refuse its connections,
+                // so it wrongly reports them as down.
                 Ok(_) if self.cluster.is_unsupported(response.node) => continue,
                 Ok(DiagnosisResponse::Alarms(alarms)) => alarms,
                 Ok(_) => {
@@ -253,8 +258,8 @@ impl Alarms {
                         .insert(response.node, "its answer is not understood".to_owned());
                     continue;
                 }
-                Err(why) => {
-                    all.unanswered.insert(response.node, why.to_owned());
+                Err(reason) => {
+                    all.unanswered.insert(response.node, reason.to_owned());
                     continue;
                 }
             };
@@ -280,40 +285,40 @@ impl Alarms {
         DiagnosisResponse::Alarms(encoded.map(|encoded| Blob(encoded.into())).collect())
     }
 
-    /// Runs all checks: first those of this node, then those of the cluster.
+    /// Runs all checks: first the checks of this node, then the checks of the cluster.
     fn findings(&self) -> Vec<Finding> {
-        let mut found = self.disk_findings();
-        found.extend(self.missing_file());
-        found.extend(self.store_findings());
-        found.extend(self.process_findings());
+        let mut findings = self.disk_findings();
+        findings.extend(self.missing_file());
+        findings.extend(self.store_findings());
+        findings.extend(self.process_findings());
 
-        let (token_refusals, others): (Vec<_>, Vec<_>) = self
+        let (token_refusals, other_refusals): (Vec<_>, Vec<_>) = self
             .refusals
             .failing_groups()
             .into_iter()
             .partition(RefusalView::is_caused_by_token);
-        found.extend(self.access_refused(&token_refusals));
-        found.extend(self.requests_refused(&others));
+        findings.extend(self.access_refused_finding(&token_refusals));
+        findings.extend(self.requests_refused(&other_refusals));
 
-        found.extend(self.config_refused());
-        found.extend(self.divergence_finding());
-        found.extend(self.node_findings());
-        found.extend(
+        findings.extend(self.config_refused_finding());
+        findings.extend(self.divergence_finding());
+        findings.extend(self.node_findings());
+        findings.extend(
             self.subsystems
                 .iter()
                 .flat_map(|subsystem| subsystem.own_findings(self.own_subject())),
         );
 
         // Name this machine in each finding about it, because other nodes show the finding too.
-        let who = &self.cluster.who;
+        let identity = &self.cluster.identity;
         let name = self
             .control
             .state()
             .members
-            .get(&who.node)
-            .map_or(&who.name, |member| &member.name)
+            .get(&identity.node)
+            .map_or(&identity.name, |member| &member.name)
             .clone();
-        for finding in found
+        for finding in findings
             .iter_mut()
             .filter(|finding| finding.key.subject == self.own_subject())
         {
@@ -321,22 +326,23 @@ impl Alarms {
             finding.facts.machine = Some(name.clone());
         }
 
-        // The members do not respond to a node that has left, so it knows nothing of the cluster.
+        // Skip the cluster checks on a node that has left. The members no longer respond to it, so
+        // its view of the cluster is wrong.
         if self.control.check_membership().is_err() {
-            return found;
+            return findings;
         }
 
-        found.extend(self.cluster_findings());
-        found.extend(
+        findings.extend(self.cluster_findings());
+        findings.extend(
             self.subsystems
                 .iter()
                 .flat_map(|subsystem| subsystem.findings()),
         );
-        found
+        findings
     }
 
     fn own_subject(&self) -> Subject {
-        Subject::Node(self.cluster.who.node)
+        Subject::Node(self.cluster.identity.node)
     }
 
     /// A finding about this machine.
@@ -346,75 +352,75 @@ impl Alarms {
 
     /// This node's label, capitalized for the start of a sentence.
     fn own_label(&self) -> String {
-        quorum::node_label(&self.control.state(), self.cluster.who.node)
+        quorum::node_label(&self.control.state(), self.cluster.identity.node)
     }
 
     fn disk_findings(&self) -> Vec<Finding> {
         let health = self.disk.health();
-        let free = mib(health.space.map_or(0, |space| space.free));
+        let free_mib = to_mib(health.space.map_or(0, |space| space.free));
         let data_dir = self.disk.dir().display();
-        let mut found = Vec::new();
-        if let Some(gone) = &health.gone {
-            found.push(roots::missing_directory(gone, self.own_subject()));
+        let mut findings = Vec::new();
+        if let Some(missing_dir) = &health.missing_directory {
+            findings.push(roots::missing_directory(missing_dir, self.own_subject()));
         }
 
-        if let Some(left) = health.space.and_then(|space| space.short_of_files()) {
+        if let Some(inodes_left) = health.space.and_then(|space| space.free_inodes_if_short()) {
             let cause = format!(
-                "There is no room for more files (inodes): {left} are left, although {free} MiB are free. Some \
+                "There is no room for more files (inodes): {inodes_left} are left, although {free_mib} MiB are free. Some \
                  program makes many small files there. Writes are refused; reads and deletes still work."
             );
             let to_do = format!(
                 "Delete files on the same disk as {data_dir}, but none inside {data_dir}. Writes then work again \
                                  by themselves."
             );
-            found.push(self.own_finding(Code::DiskFull, cause, to_do));
+            findings.push(self.own_finding(Code::DiskFull, cause, to_do));
         } else if health.disk_full {
-            let reserve = mib(self.disk.reserve());
+            let reserve_mib = to_mib(self.disk.reserve_bytes());
             let cause = format!(
-                "The disk is almost full: {free} MiB are free, and {reserve} MiB must stay free. Writes are refused; \
+                "The disk is almost full: {free_mib} MiB are free, and {reserve_mib} MiB must stay free. Writes are refused; \
                  reads and deletes still work."
             );
             let to_do = format!(
                 "Remove a bucket or keys, or delete files on the same disk as {data_dir}, but none inside {data_dir}. \
                  Writes then work again by themselves."
             );
-            found.push(self.own_finding(Code::DiskFull, cause, to_do));
+            findings.push(self.own_finding(Code::DiskFull, cause, to_do));
         }
 
-        if let Forecast::In {
+        if let Forecast::ReachesReserve {
             seconds,
             bytes_per_day,
             ..
         } = self.sampler.forecast()
-            && seconds < FORECAST_ALARM.as_secs()
+            && seconds < DISK_FORECAST_HORIZON.as_secs()
         {
             let hours = seconds / 3600;
             let minutes = seconds / 60 % 60;
             let cause = format!(
                 "If the disk fills as fast as in the last hours ({} MiB a day), it is full in {hours} h {minutes} \
                  min.{}",
-                mib(bytes_per_day),
+                to_mib(bytes_per_day),
                 self.clients.describe_dominant_client()
             );
             let to_do = format!(
                 "Delete files on the same disk as {data_dir}, but none inside {data_dir}; or add machines."
             );
-            found.push(self.own_finding(Code::DiskForecast, cause, to_do));
+            findings.push(self.own_finding(Code::DiskForecast, cause, to_do));
         }
 
-        if let Some(slow) = self.slow_disk() {
+        if let Some(cause) = self.slow_disk_cause() {
             let to_do = "Look at the disk and at what else uses it. Every write waits for it.";
-            found.push(self.own_finding(Code::SlowDisk, slow, to_do));
+            findings.push(self.own_finding(Code::SlowDisk, cause, to_do));
         }
-        found
+        findings
     }
 
-    fn slow_disk(&self) -> Option<String> {
+    fn slow_disk_cause(&self) -> Option<String> {
         let began_ms = self
             .store
             .journal()
             .stats()
-            .began_ms
+            .busy_since_ms
             .load(Ordering::Relaxed);
         let sync_duration = SteadyTime::from_millis(began_ms).elapsed();
         if began_ms > 0 && sync_duration > SYNC_HUNG_AFTER {
@@ -426,10 +432,10 @@ impl Alarms {
 
         let p99_ms = self.sampler.slow_sync_ms()?;
 
-        // A process that lacks processor time also measures slow syncs, so do not blame the disk
-        // then.
+        // Do not blame the disk if the process is starved of CPU time, because that also makes
+        // syncs seem slow.
         let (late_percent, _) = self.membership.lateness();
-        if late_percent >= LATE_PERCENT {
+        if late_percent >= LATE_TIMERS_PERCENT {
             return None;
         }
         Some(format!(
@@ -439,7 +445,7 @@ impl Alarms {
     }
 
     fn store_findings(&self) -> Vec<Finding> {
-        let mut found = Vec::new();
+        let mut findings = Vec::new();
         let progress = self.store.progress();
         if let Some(failure) = progress.failure() {
             let to_do = match self.disk.health().index_lacked_room {
@@ -447,7 +453,7 @@ impl Alarms {
                 false => "Wait: Ringfort restarts and checks it.",
             };
             let cause = format!("The index cannot be changed ({}).", failure.reason);
-            found.push(self.own_finding(Code::IndexFailed, cause, to_do));
+            findings.push(self.own_finding(Code::IndexFailed, cause, to_do));
         }
 
         if self.disk.health().index_slow {
@@ -455,7 +461,7 @@ impl Alarms {
                 "The index is busy with one step for {} s.",
                 progress.busy_for().as_secs()
             );
-            found.push(self.own_finding(Code::IndexSlow, cause, "Look at the disk."));
+            findings.push(self.own_finding(Code::IndexSlow, cause, "Look at the disk."));
         }
 
         if self.store.overlay_bytes() > OVERLAY_BYTES_MAX / 2 {
@@ -463,27 +469,29 @@ impl Alarms {
             let cause = format!(
                 "Writes come faster than they can be indexed. Some may be refused with 503.{top_clients}"
             );
-            found.push(self.own_finding(
+            findings.push(self.own_finding(
                 Code::IndexBehind,
                 cause,
                 "Write more slowly, or add machines.",
             ));
         }
 
-        found.extend(self.corruption());
-        found
+        findings.extend(self.corruption_finding());
+        findings
     }
 
-    fn corruption(&self) -> Option<Finding> {
+    fn corruption_finding(&self) -> Option<Finding> {
         let damage = self.store.damage().summary();
-        let mut reported = self.damage.lock();
-        reported.has_grown = damage.times > reported.times;
-        reported.times = damage.times;
+        let mut reported = self.reported_damage.lock();
+        reported.has_grown = damage.count > reported.read_count;
+        reported.read_count = damage.count;
 
         let is_unreadable = !self.store.gaps().is_empty();
         let (partition, detail) = damage
             .last
-            .map_or((None, String::new()), |(at, detail)| (Some(at), detail));
+            .map_or((None, String::new()), |(partition, detail)| {
+                (Some(partition), detail)
+            });
         let location = match partition {
             Some(partition) if reported.has_grown || is_unreadable => {
                 format!("partition {partition}: {detail}")
@@ -492,24 +500,24 @@ impl Alarms {
             Some(_) | None => return None,
         };
 
-        let copies = match self
+        let copies_note = match self
             .control
             .state()
             .layout
-            .has_others(self.cluster.who.node)
+            .has_co_owners(self.cluster.identity.node)
         {
             true => "The other machines serve it, unless its bucket has only one copy.",
             false => "This machine has the only copy.",
         };
 
-        let cause = format!("Stored data cannot be read ({location}). {copies}");
+        let cause = format!("Stored data cannot be read ({location}). {copies_note}");
         let to_do = "Check the disk. The machine repairs what it can, and another alarm names any keys that are still lost. \
                      This alarm ends a minute after the repair.";
         Some(self.own_finding(Code::CorruptRecord, cause, to_do))
     }
 
     fn node_findings(&self) -> Vec<Finding> {
-        let mut found = self.duplicate_node_findings();
+        let mut findings = self.duplicate_node_findings();
         if let Some(LossView {
             why: Some(why),
             merged,
@@ -521,7 +529,7 @@ impl Alarms {
                 "This machine lost data that it had confirmed: {why}. It copies the data back from the other \
                  machines, and answers no requests until then: {merged} of {partitions} parts are back."
             );
-            let to_do = if self.control.group.vote_guard().is_lost() {
+            let to_do = if self.control.group.vote_guard().has_lost_vote() {
                 "Leave it running; it waits for the other machines to elect a leader. If one of them is recovering \
                  too, or is gone for ever, stop a machine that is intact and run `ringfort recover control` there."
             } else if is_blocked {
@@ -531,43 +539,43 @@ impl Alarms {
                 "Leave it running, and check its disk. It waits while another machine is down or has damaged data. If \
                  that one is gone for ever, run `ringfort remove NODE --accept-loss`."
             };
-            found.push(self.own_finding(Code::Recovering, cause, to_do));
+            findings.push(self.own_finding(Code::Recovering, cause, to_do));
         }
 
         if let Some(why) = self.control.departure_reason.get() {
             let cause = format!("The cluster does not accept this machine any more ({why}).");
             let to_do = "Stop it and rename its data directory. Then let it join as a new machine: `ringfort invite` \
                 prints the command.";
-            found.push(self.own_finding(Code::Removed, cause, to_do));
+            findings.push(self.own_finding(Code::Removed, cause, to_do));
         }
 
         if let Some((cause, to_do)) = self
             .configuration
-            .now()
+            .current()
             .certificate
             .as_ref()
-            .and_then(|view| view.expiry(WallTime::now().as_millis()))
+            .and_then(|view| view.expiry_cause_and_remedy(WallTime::now().as_millis()))
         {
             let cause = format!("{cause}.");
-            found.push(self.own_finding(Code::CertificateEnds, cause, as_sentence(to_do)));
+            findings.push(self.own_finding(Code::CertificateEnds, cause, as_sentence(to_do)));
         }
 
-        found.extend(self.stuck_transfer());
-        found.extend(self.dropped_log_lines());
-        found
+        findings.extend(self.stuck_transfer_finding());
+        findings.extend(self.dropped_log_lines_finding());
+        findings
     }
 
-    fn dropped_log_lines(&self) -> Option<Finding> {
+    fn dropped_log_lines_finding(&self) -> Option<Finding> {
         let LogCounts {
             flooded,
             lost,
             unshown,
         } = self.black_box.logs()?.counts();
-        let mut reported = self.dropped_log_lines.lock();
-        if flooded + lost + unshown <= *reported {
+        let mut reported_count = self.dropped_log_lines.lock();
+        if flooded + lost + unshown <= *reported_count {
             return None;
         }
-        *reported = flooded + lost + unshown;
+        *reported_count = flooded + lost + unshown;
 
         if unshown > 0 && flooded + lost == 0 {
             let cause = format!(
@@ -587,9 +595,9 @@ impl Alarms {
         Some(self.own_finding(Code::LogDropped, cause, to_do))
     }
 
-    fn stuck_transfer(&self) -> Option<Finding> {
+    fn stuck_transfer_finding(&self) -> Option<Finding> {
         let progress = self.handoff.progress();
-        let partitions_left = if self.handoff.pause().is_some() {
+        let partitions_left = if self.handoff.current_pause().is_some() {
             0
         } else {
             progress.partitions
@@ -600,7 +608,7 @@ impl Alarms {
             progress.bytes,
             SteadyTime::now().as_millis(),
         );
-        if stalled_ms < millis(TRANSFER_STUCK) {
+        if stalled_ms < millis(TRANSFER_STUCK_AFTER) {
             return None;
         }
 
@@ -615,29 +623,29 @@ impl Alarms {
     /// Checks the other nodes and the cluster as a whole.
     pub(crate) fn cluster_findings(&self) -> Vec<Finding> {
         let state = self.control.state();
-        let mut found = self.quorum_findings(&state);
-        found.extend(self.peer_findings(&state));
+        let mut findings = self.quorum_findings(&state);
+        findings.extend(self.peer_findings(&state));
 
-        if let Some(pause) = self.handoff.pause()
+        if let Some(pause) = self.handoff.current_pause()
             && !is_synced(&state)
         {
-            let reason = private(&pause.reason);
+            let reason = mark_private(&pause.reason);
             let until = time::rfc3339(pause.until_ms);
             let cause = format!(
                 "Copying is paused until {until} ({reason}), and some machines do not have all of their data."
             );
             let to_do = "Let it go on: `ringfort ring resume`.";
-            found.push(Finding::of_cluster(Code::HandoffPaused, cause, to_do));
+            findings.push(Finding::of_cluster(Code::HandoffPaused, cause, to_do));
         }
 
-        found.extend(self.clock_findings());
-        found
+        findings.extend(self.clock_findings());
+        findings
     }
 
     fn peer_findings(&self, state: &State) -> Vec<Finding> {
         let peer_status = self.cluster.peer_status();
         let own_label = self.own_label();
-        let mut found = Vec::new();
+        let mut findings = Vec::new();
         let mut suspicions = BTreeMap::new();
         for (node, member) in state
             .members
@@ -645,19 +653,19 @@ impl Alarms {
             .filter(|(_, member)| member.state != MemberState::Removed)
         {
             if let Some(peer) = peer_status.get(node)
-                && *node != self.cluster.who.node
+                && *node != self.cluster.identity.node
             {
                 let exit_reason = self.peer_exits.reported_exit(*node, peer);
-                if self.peer_exits.is_rescued(*node, peer) {
-                    found.push(crash_loop(
+                if self.peer_exits.serves_rescue_console(*node, peer) {
+                    findings.push(crash_loop_finding(
                         *node,
                         member,
                         exit_reason.as_deref().unwrap_or_default(),
                     ));
                 }
 
-                let link_cause = self.membership.reach.why(*node);
-                found.extend(links::broken_link(
+                let link_cause = self.membership.link_monitor.describe_failure(*node);
+                findings.extend(links::broken_link(
                     *node,
                     member,
                     peer,
@@ -666,44 +674,48 @@ impl Alarms {
                 ));
                 let round_trip = self.cluster.round_trip(*node);
                 let throughput = self.control.group.throughput(*node);
-                found.extend(links::slow_link(
+                findings.extend(links::slow_link(
                     *node, member, peer, &own_label, round_trip, throughput,
                 ));
 
                 let is_sending = peer.is_sending(SteadyTime::now().as_millis())
                     || self.cluster.has_recent_traffic(*node);
-                let trouble = self.membership.reach.trouble(*node);
+                let trouble = self.membership.link_monitor.last_dial_failure(*node);
                 let evidence = members::PeerEvidence {
                     exit_reason,
-                    trouble,
+                    connect_failure: trouble,
                     is_sending,
                 };
-                found.extend(members::down_findings(*node, member, peer, evidence));
+                findings.extend(members::down_findings(*node, member, peer, evidence));
 
-                let breaks = self.membership.reach.breaks(*node);
-                found.extend(links::flapping_link(
-                    *node, member, peer, &own_label, breaks,
+                let break_count = self.membership.link_monitor.break_count(*node);
+                findings.extend(links::flapping_link(
+                    *node,
+                    member,
+                    peer,
+                    &own_label,
+                    break_count,
                 ));
-                suspicions.insert(*node, self.membership.suspicions(*node));
+                suspicions.insert(*node, self.membership.suspicion_count(*node));
             }
         }
 
-        let name = |node: &NodeId| {
+        let name_of = |node: &NodeId| {
             state
                 .members
                 .get(node)
                 .map_or("", |member| member.name.as_str())
         };
-        found.extend(links::flapping_members(
-            self.cluster.who.node,
+        findings.extend(links::flapping_members(
+            self.cluster.identity.node,
             &suspicions,
-            name,
+            name_of,
         ));
-        found
+        findings
     }
 
     fn clock_findings(&self) -> Vec<Finding> {
-        let me = self.cluster.who.node;
+        let me = self.cluster.identity.node;
         let steady_ms = SteadyTime::now().as_millis();
         let wall_ms = WallTime::now().as_millis();
 
@@ -729,27 +741,27 @@ impl Alarms {
         let jump_finding = self
             .clock
             .jumped_ms()
-            .map(|jumped_ms| clock_jump(me, &self.cluster.who.name, jumped_ms));
+            .map(|jumped_ms| clock_jump_finding(me, &self.cluster.identity.name, jumped_ms));
 
         let has_jump_finding = |node| node == me && jump_finding.is_some();
-        let skewed = detect::skewed(&offsets, me);
+        let skewed = detect::skewed_clocks(&offsets, me);
         let own_behind_ms = skewed
             .iter()
             .find(|(node, _)| *node == me)
             .map_or(0, |(_, offset_ms)| offset_ms.saturating_neg());
         self.cluster
-            .behind_ms
+            .clock_behind_ms
             .store(u64::try_from(own_behind_ms).unwrap_or(0), Ordering::Relaxed);
 
         let skewed = skewed
             .into_iter()
             .filter(|(node, _)| !has_jump_finding(*node));
         let state = self.control.state();
-        let mut found: Vec<Finding> = skewed
-            .map(|(node, offset_ms)| clock_skew(&state, node, offset_ms))
+        let mut findings: Vec<Finding> = skewed
+            .map(|(node, offset_ms)| clock_skew_finding(&state, node, offset_ms))
             .collect();
-        found.extend(jump_finding);
-        found
+        findings.extend(jump_finding);
+        findings
     }
 }
 
@@ -761,9 +773,9 @@ impl AllAlarms {
         self.alarms.retain(|ReportedAlarm { alarm, .. }| {
             let follows_from_vanished =
                 alarm.follows_from.as_deref() == Some(Code::MemberVanished.name());
-            let reports_gone = alarm.code == Code::MemberVanished.name()
+            let reports_vanished = alarm.code == Code::MemberVanished.name()
                 || follows_from_vanished && alarm.code == Code::MemberDown.name();
-            !reports_gone || alarm.node.is_none_or(|node| unanswered.contains_key(&node))
+            !reports_vanished || alarm.node.is_none_or(|node| unanswered.contains_key(&node))
         });
     }
 
@@ -778,7 +790,7 @@ impl AllAlarms {
             other.alarm.code == alarm.code && other.alarm.subject == alarm.subject
         };
         match self.alarms.iter_mut().find(is_same_alarm) {
-            Some(known) => known.told_by.push(node),
+            Some(existing) => existing.told_by.push(node),
             None => self.alarms.push(ReportedAlarm {
                 alarm,
                 told_by: vec![node],
@@ -787,7 +799,7 @@ impl AllAlarms {
     }
 }
 
-fn crash_loop(node: NodeId, member: &Member, exit_reason: &str) -> Finding {
+fn crash_loop_finding(node: NodeId, member: &Member, exit_reason: &str) -> Finding {
     let name = &member.name;
     let cause = format!("Machine `{name}` fails at every start: it {exit_reason}.");
     let to_do = format!(
@@ -796,7 +808,7 @@ fn crash_loop(node: NodeId, member: &Member, exit_reason: &str) -> Finding {
     Finding::of_node(Code::CrashLoop, node, cause, to_do)
 }
 
-fn clock_skew(state: &State, node: NodeId, offset_ms: i64) -> Finding {
+fn clock_skew_finding(state: &State, node: NodeId, offset_ms: i64) -> Finding {
     let seconds = offset_ms.unsigned_abs() / 1000;
     let direction = if offset_ms > 0 { "ahead of" } else { "behind" };
     let cause = format!(
@@ -805,16 +817,17 @@ fn clock_skew(state: &State, node: NodeId, offset_ms: i64) -> Finding {
         CLOCK_SKEW_MAX.as_secs()
     );
     let to_do = "Correct the clock, and use NTP to keep it correct.";
-    // A clock that is being set is briefly wrong, and gossip about it is a few seconds old.
+    // Delay the alarm: a clock that is being set is briefly wrong, and gossip about it is a few
+    // seconds old.
     Finding {
         raise_delay_ms: millis(CLOCK_SKEW_GRACE),
         ..Finding::of_node(Code::ClockSkew, node, cause, to_do)
     }
 }
 
-fn clock_jump(node: NodeId, name: &str, jumped_ms: i64) -> Finding {
+fn clock_jump_finding(node: NodeId, name: &str, jumped_ms: i64) -> Finding {
     let (direction, consequence) = if jumped_ms > 0 {
-        let days = CLOCK_BELIEVED_AFTER.as_secs() / 86_400;
+        let days = CLOCK_TRUSTED_AFTER.as_secs() / 86_400;
         let recovery = format!(
             "values that seem to have expired then come back, because nothing is deleted for {days} days"
         );
@@ -828,7 +841,7 @@ fn clock_jump(node: NodeId, name: &str, jumped_ms: i64) -> Finding {
 
     let cause = format!(
         "The clock of machine `{name}` went {direction} by {}.",
-        lasting(jumped_ms.unsigned_abs())
+        two_unit_duration(jumped_ms.unsigned_abs())
     );
     let to_do = format!(
         "If the clock is correct now, do nothing. If not, correct it, and use NTP to keep it correct: \
@@ -840,13 +853,13 @@ fn clock_jump(node: NodeId, name: &str, jumped_ms: i64) -> Finding {
 /// Capitalizes the first letter and appends a full stop.
 fn as_sentence(text: &str) -> String {
     let mut letters = text.chars();
-    let first = letters
+    let first_letter = letters
         .next()
-        .map(|first| first.to_uppercase().to_string())
+        .map(|first_letter| first_letter.to_uppercase().to_string())
         .unwrap_or_default();
-    format!("{first}{}.", letters.as_str())
+    format!("{first_letter}{}.", letters.as_str())
 }
 
-fn mib(bytes: u64) -> u64 {
+fn to_mib(bytes: u64) -> u64 {
     bytes / (1024 * 1024)
 }

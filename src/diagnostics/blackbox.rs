@@ -1,8 +1,8 @@
-//! The black box keeps a node's logs on other machines (Armstrong: "N streams to N+1"). Each node
-//! sends new lines to its watchers: the next two nodes of the committed layout, preferring other
-//! zones. A watcher stores its copy, called a box, under `blackbox/peers/NODE/LOG`. Sending resumes
-//! after the receiver's last line. New lines go out at once, and an idle machine still sends its
-//! figures.
+//! The black box replicates a node's logs to other machines, so that they survive the loss of the
+//! node. Each node sends new lines to its holders: the next two nodes of the committed layout,
+//! preferring other zones. A holder stores its copy, called a box, under `blackbox/peers/NODE/LOG`.
+//! Sending resumes after the holder's last line. New lines go out at once, and an idle machine
+//! still sends its periodic metrics, called figures.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -22,7 +22,8 @@ use crate::logs::Logs;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{
-    BOX_BYTES_MAX, BOXES_MAX, CRASH_BYTES_PER_NODE_MAX, LOG_AHEAD_MS_MAX, LOG_SEGMENT_BYTES,
+    BLACK_BOX_BYTES_MAX, BLACK_BOXES_MAX, CRASH_BYTES_PER_NODE_MAX, LOG_AHEAD_MS_MAX,
+    LOG_SEGMENT_BYTES,
 };
 use ringfort_base::{sort, time};
 use ringfort_observe::logline;
@@ -40,29 +41,29 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::telemetry::Telemetry;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_runtime::{Runtime, worker};
-use ringfort_store::log_file::read::{Everything, PageQuery, ReadFrom, Reader};
-use ringfort_store::log_file::{Bounds, Writer};
+use ringfort_store::log_file::read::{MatchAll, PageQuery, ReadFrom, Reader};
+use ringfort_store::log_file::{SizeLimits, Writer};
 use ringfort_store::partition::open::DiskStore;
 
-/// The size limit of the main log in one node's box. It holds hundreds of thousands of lines.
+/// The size limit of the main log in one node's box, enough for hundreds of thousands of lines.
 const BOX_LOG_BYTES_MAX: u64 = 31 * 1024 * 1024;
-/// The space reserved for the indexes in one node's box. It is far above what the logs need.
+/// The space reserved for the log indexes in one node's box. The indexes need far less.
 const BOX_INDEX_BYTES_MAX: u64 = 1024 * 1024;
-/// The size limit of the timeline, and of the figures, in one node's box.
-const BOX_OTHER_BYTES_MAX: u64 = 8 * 1024 * 1024;
+/// The size limit of each of the other two logs in one node's box: the timeline and the figures.
+const BOX_SMALL_LOG_BYTES_MAX: u64 = 8 * 1024 * 1024;
 /// The number of nodes that keep a copy of each node's logs.
-const WATCHERS: usize = 2;
-/// The most bytes of a log that go to a watcher per [`SEND_INTERVAL`].
+const HOLDER_COUNT: usize = 2;
+/// The maximum number of bytes of one log that are sent to a holder per [`SEND_INTERVAL`].
 const BOX_PAGE_BYTES_MAX: usize = 256 * 1024;
 /// The pause between two sends. A sudden crash loses only the lines of this last interval.
 const SEND_INTERVAL: Duration = Duration::from_millis(500);
-/// A watcher that is new or far behind gets only this much of the end of a log, so that it receives
-/// the last minutes and not weeks.
+/// A holder that is new or far behind gets only this many bytes from the end of a log, so that it
+/// receives the last minutes and not weeks of backlog.
 const BOX_TAIL_BYTES_MAX: u64 = 4 * 1024 * 1024;
-/// The wait before a retry when a watcher did not accept lines.
+/// The delay before a retry when a holder did not accept lines.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-/// The most lines that are accepted from another node in one request.
-const BOX_LINES_MAX: usize = 4096;
+/// The maximum number of lines in one request between nodes.
+const REQUEST_LINES_MAX: usize = 4096;
 
 /// The directory of the logs, under the data directory.
 pub const DIR: &str = "blackbox";
@@ -71,43 +72,46 @@ pub const TIMELINE_DIR: &str = "timeline";
 /// The directory of other nodes' logs, under `blackbox`.
 pub(super) const PEERS_DIR: &str = "peers";
 
-/// The logs that are sent. Each is a directory under `blackbox`, and the lines of all of them begin
-/// with the same fields as those of the main log.
+/// The logs that are replicated. Each is a directory under `blackbox`. In all of them, a line
+/// begins with the same fields as a line of the main log.
 pub(super) const LOGS: [&str; 3] = [logs::LOG_DIR, TIMELINE_DIR, figures::FIGURES_DIR];
 
 // The logs, indexes and crash reports of one node must fit into its box.
 const _: () = assert!(
-    BOX_LOG_BYTES_MAX + 2 * BOX_OTHER_BYTES_MAX + BOX_INDEX_BYTES_MAX + CRASH_BYTES_PER_NODE_MAX
-        <= BOX_BYTES_MAX
+    BOX_LOG_BYTES_MAX
+        + 2 * BOX_SMALL_LOG_BYTES_MAX
+        + BOX_INDEX_BYTES_MAX
+        + CRASH_BYTES_PER_NODE_MAX
+        <= BLACK_BOX_BYTES_MAX
 );
 
 /// The local copy of another node's log, opened for appending.
 struct OpenCopy {
     writer: Writer,
-    /// The stamp of its last line.
-    last: Option<u64>,
+    /// The hybrid logical clock (HLC) timestamp of the copy's last line.
+    last_stamp: Option<u64>,
 }
 
-/// How much of a log a watcher has.
+/// How much of one log has been sent to one holder.
 #[derive(Debug, Clone, Copy, Default)]
 struct SendProgress {
-    /// The next position to read in the local log. `None` until the watcher has reported its last
+    /// The next position to read in the local log. `None` until the holder has reported its last
     /// line.
     position: Option<u64>,
     /// The earliest time for a retry after a failed send.
-    not_before: Option<Instant>,
+    retry_at: Option<Instant>,
 }
 
 /// One batch of lines to send.
 struct LineBatch {
     lines: Vec<Blob>,
     /// The position at which the next batch begins.
-    next: u64,
+    next_position: u64,
     /// Whether this batch reaches the end of the log.
-    ended: bool,
+    is_at_end: bool,
 }
 
-/// Sends this node's logs to other nodes, and keeps theirs.
+/// Sends this node's logs to other nodes, and stores copies of other nodes' logs.
 pub struct BlackBox {
     cluster: Arc<Cluster>,
     control: Arc<Control>,
@@ -136,30 +140,35 @@ impl BlackBox {
         }
     }
 
-    /// Sends the next batch, unless a recent attempt has failed. Returns whether the watcher then
+    /// Sends the next batch, unless a recent attempt has failed. Returns whether the holder then
     /// has the whole log.
-    async fn send_batch(&self, to: NodeId, log: &'static str, progress: &mut SendProgress) -> bool {
+    async fn send_batch(
+        &self,
+        holder: NodeId,
+        log: &'static str,
+        progress: &mut SendProgress,
+    ) -> bool {
         if progress
-            .not_before
-            .is_some_and(|not_before| time::mono() < not_before)
+            .retry_at
+            .is_some_and(|retry_at| time::mono() < retry_at)
         {
             return false;
         }
 
-        let sent = self.try_send_batch(to, log, progress).await;
-        progress.not_before = sent.is_none().then(|| time::mono() + RETRY_DELAY);
-        if sent.is_none() {
-            // By the next attempt the watcher may have been replaced or have lost its copy.
+        let outcome = self.try_send_batch(holder, log, progress).await;
+        progress.retry_at = outcome.is_none().then(|| time::mono() + RETRY_DELAY);
+        if outcome.is_none() {
+            // By the next attempt, the holder may have been replaced or may have lost its copy.
             progress.position = None;
         }
-        sent.unwrap_or(false)
+        outcome.unwrap_or(false)
     }
 
-    /// Sends the next batch, and returns whether the watcher then has the whole log. Returns `None`
-    /// if the watcher did not respond or refused, or if the local log is unreadable.
+    /// Sends the next batch, and returns whether the holder then has the whole log. Returns `None`
+    /// if the holder did not respond or refused, or if the local log is unreadable.
     async fn try_send_batch(
         &self,
-        to: NodeId,
+        holder: NodeId,
         log: &'static str,
         progress: &mut SendProgress,
     ) -> Option<bool> {
@@ -168,47 +177,60 @@ impl BlackBox {
             return Some(true);
         }
 
-        // If the position is unknown, get the stamp of the last line that the watcher has.
+        // If the position is unknown, ask the holder for the timestamp of its last line.
         let position = progress.position;
         let mut last_stamp = None;
         if position.is_none() {
             let log = log.to_owned();
             last_stamp = self
-                .request_end(to, DiagnosisRequest::LogEnd { log })
+                .request_last_stamp(holder, DiagnosisRequest::LogEnd { log })
                 .await?;
         }
 
-        let read = worker::block_io(READING_LOGS, move || {
+        let read_task = worker::block_io(READING_LOGS, move || {
             let position = match position {
                 Some(position) => Ok(position),
                 None => resume_position(&reader, last_stamp),
             };
             position.and_then(|position| read_batch(&reader, position))
         });
-        let LineBatch { lines, next, ended } = read.await.ok()?;
+        let LineBatch {
+            lines,
+            next_position,
+            is_at_end,
+        } = read_task.await.ok()?;
 
         if !lines.is_empty() {
             let log = log.to_owned();
-            self.request_end(to, DiagnosisRequest::KeepLines { log, lines })
+            self.request_last_stamp(holder, DiagnosisRequest::StoreLines { log, lines })
                 .await?;
         }
 
-        progress.position = Some(next);
-        Some(ended)
+        progress.position = Some(next_position);
+        Some(is_at_end)
     }
 
-    /// Sends a request to a watcher, and returns the stamp of the last line in its copy. The outer
-    /// `None` means that the request failed, and the inner one that the copy is empty.
-    async fn request_end(&self, to: NodeId, request: DiagnosisRequest) -> Option<Option<u64>> {
-        match self.cluster.diagnose(to, &request, DIAGNOSIS_TIMEOUT).await {
-            Ok(DiagnosisResponse::LogEnd(end)) => Some(end),
+    /// Sends a request to a holder, and returns the timestamp of the last line in the holder's
+    /// copy. The outer `None` means that the request failed, and the inner `None` that the copy is
+    /// empty.
+    async fn request_last_stamp(
+        &self,
+        holder: NodeId,
+        request: DiagnosisRequest,
+    ) -> Option<Option<u64>> {
+        match self
+            .cluster
+            .diagnose(holder, &request, DIAGNOSIS_TIMEOUT)
+            .await
+        {
+            Ok(DiagnosisResponse::LogEnd(last_stamp)) => Some(last_stamp),
             Ok(_) | Err(_) => None,
         }
     }
 
     /// Wakes the sender after an append to the timeline or the figures.
     pub(crate) fn wake_sender(&self) {
-        self.appended.send_modify(|times| *times += 1);
+        self.appended.send_modify(|append_count| *append_count += 1);
     }
 
     pub(crate) fn blackbox_dir(&self) -> PathBuf {
@@ -223,106 +245,117 @@ impl BlackBox {
             .join(log)
     }
 
-    /// Reports the last stamp in the local copy of a log of `from`.
-    pub async fn handle_log_end(&self, from: NodeId, log: String) -> DiagnosisResponse {
-        self.with_copy(from, log, |copy| DiagnosisResponse::LogEnd(copy.last))
-            .await
+    /// Responds with the timestamp of the last line in the local copy of the sender's log.
+    pub async fn handle_log_end(&self, sender: NodeId, log: String) -> DiagnosisResponse {
+        self.with_copy(sender, log, |copy| {
+            DiagnosisResponse::LogEnd(copy.last_stamp)
+        })
+        .await
     }
 
     /// Appends lines of another node to the local copy.
     pub async fn handle_keep_lines(
         &self,
-        from: NodeId,
+        sender: NodeId,
         log: String,
         lines: Vec<Blob>,
     ) -> DiagnosisResponse {
-        if lines.len() > BOX_LINES_MAX || self.disk.check_space().is_err() {
+        if lines.len() > REQUEST_LINES_MAX || self.disk.check_space().is_err() {
             return DiagnosisResponse::Refused(
                 "there is no room for lines of others now".to_owned(),
             );
         }
 
         let append = move |copy: &mut OpenCopy| {
-            let not_written = || {
+            let write_failure = || {
                 DiagnosisResponse::Refused("lines of another node could not be written".to_owned())
             };
 
-            // A batch that is sent twice contains the last stored line, so skip all lines up to
-            // that one.
-            let is_last = |line: &Blob| {
-                logs::read_mark(&line.0).is_some_and(|mark| Some(mark.stamp) == copy.last)
+            // A batch that is sent twice contains the last stored line, so skip up to and including
+            // that line.
+            let is_last_stored = |line: &Blob| {
+                logs::read_mark(&line.0).is_some_and(|mark| Some(mark.timestamp) == copy.last_stamp)
             };
-            let stored_lines = lines.iter().position(is_last).map_or(0, |at| at + 1);
+            let duplicate_count = lines
+                .iter()
+                .position(is_last_stored)
+                .map_or(0, |index| index + 1);
 
-            for line in lines.into_iter().skip(stored_lines) {
+            for line in lines.into_iter().skip(duplicate_count) {
                 // Accept only new lines that the sender wrote itself.
-                let mark = logs::read_mark(&line.0)
-                    .filter(|mark| copy.last.is_none_or(|last| is_new_stamp(mark.stamp, last)));
-                let is_own = logline::head(&line.0).is_some_and(|head| head.key.node == from);
+                let mark = logs::read_mark(&line.0).filter(|mark| {
+                    copy.last_stamp
+                        .is_none_or(|last_stamp| is_new_stamp(mark.timestamp, last_stamp))
+                });
+                let is_from_sender =
+                    logline::head(&line.0).is_some_and(|head| head.key.node == sender);
                 let Some(mark) = mark else {
                     continue;
                 };
-                if !is_own {
+                if !is_from_sender {
                     continue;
                 }
 
                 if copy.writer.append(&mark, &line.0).is_err() {
-                    return not_written();
+                    return write_failure();
                 }
-                copy.last = Some(mark.stamp);
+                copy.last_stamp = Some(mark.timestamp);
             }
 
             match copy.writer.flush() {
-                Ok(()) => DiagnosisResponse::LogEnd(copy.last),
-                Err(_full) => not_written(),
+                Ok(()) => DiagnosisResponse::LogEnd(copy.last_stamp),
+                Err(_full) => write_failure(),
             }
         };
-        self.with_copy(from, log, append).await
+        self.with_copy(sender, log, append).await
     }
 
-    /// Runs `work` on the copy of another node's log, and opens it first if needed.
+    /// Runs `work` on the local copy of another node's log. Opens the copy first if needed.
     async fn with_copy(
         &self,
         node: NodeId,
         log: String,
         work: impl FnOnce(&mut OpenCopy) -> DiagnosisResponse + Send + 'static,
     ) -> DiagnosisResponse {
-        let Some(log) = LOGS.into_iter().find(|known| *known == log) else {
-            return DiagnosisResponse::Nothing;
+        let Some(log) = LOGS.into_iter().find(|name| *name == log) else {
+            return DiagnosisResponse::Unavailable;
         };
 
-        let boxes = Arc::clone(&self.open_copies);
+        let open_copies = Arc::clone(&self.open_copies);
         let dir = self.copy_dir(node, log);
-        let peers = self.blackbox_dir().join(PEERS_DIR);
+        let peers_dir = self.blackbox_dir().join(PEERS_DIR);
 
         let result = worker::block("keeping lines of another node", move || {
-            let mut boxes = boxes.lock();
-            if let std::collections::btree_map::Entry::Vacant(vacant) = boxes.entry((node, log)) {
+            let mut open_copies = open_copies.lock();
+            if let std::collections::btree_map::Entry::Vacant(vacant) =
+                open_copies.entry((node, log))
+            {
                 let opened = open_copy(&dir, log).map_err(NodeError::io("opening a black box"))?;
                 vacant.insert(opened);
                 // Remove the oldest box if there are too many.
-                if let Some(removed) = evict_oldest_box(&peers, node) {
-                    boxes.retain(|(owner, _), _| *owner != removed);
+                if let Some(evicted_node) = evict_oldest_box(&peers_dir, node) {
+                    open_copies.retain(|(owner, _), _| *owner != evicted_node);
                 }
             }
-            Ok(boxes
+            Ok(open_copies
                 .get_mut(&(node, log))
-                .map_or(DiagnosisResponse::Nothing, work))
+                .map_or(DiagnosisResponse::Unavailable, work))
         });
-        result.await.unwrap_or(DiagnosisResponse::Nothing)
+        result.await.unwrap_or(DiagnosisResponse::Unavailable)
     }
 
-    /// Starts storing the log of this process in the data directory. Only the first call counts.
-    pub fn keep_log(&self, logs: &Logs) {
-        if let Err(error) = logs.keep(
+    /// Starts writing the log of this process to the data directory. Only the first call has an
+    /// effect.
+    pub fn start_persisting_log(&self, logs: &Logs) {
+        if let Err(error) = logs.start_writing(
             &self.blackbox_dir().join(logs::LOG_DIR),
-            self.cluster.who.node,
+            self.cluster.identity.node,
         ) {
             tracing::error!(%error, "the log cannot be kept on disk; it goes to standard error only");
         }
 
         self.cluster.set_log_clock(Arc::new(logs.clone()));
-        let _already_kept = self.logs.set(logs.clone());
+        let _already_set = self.logs.set(logs.clone());
     }
 
     /// The log of this process, or `None` in tools and tests that keep no log.
@@ -333,20 +366,20 @@ impl BlackBox {
 
 const READING_LOGS: &str = "reading this node's logs";
 
-/// Whether `stamp` is new to a box that ends with `last`. A much lower stamp counts as new, because
-/// it means that the sender's clock was set back.
-fn is_new_stamp(stamp: u64, last: u64) -> bool {
-    stamp > last || Stamp(last - stamp).ms() >= LOG_AHEAD_MS_MAX
+/// Whether a line with the timestamp `stamp` is new to a copy that ends at `last_stamp`. A much
+/// lower timestamp also counts as new, because it means that the sender's clock was set back.
+fn is_new_stamp(stamp: u64, last_stamp: u64) -> bool {
+    stamp > last_stamp || Stamp(last_stamp - stamp).ms() >= LOG_AHEAD_MS_MAX
 }
 
-/// The position at which to resume for a box that ends with `last_stamp`. Only positions order a
-/// log, because a wrong clock disturbs the stamps.
+/// The position in the local log at which to resume sending, for a copy that ends at `last_stamp`.
+/// Sending follows positions and not timestamps, because a wrong clock can put those out of order.
 fn resume_position(reader: &Reader, last_stamp: Option<u64>) -> io::Result<u64> {
     let Some(last_stamp) = last_stamp else {
         return Ok(0);
     };
 
-    // Find that line, or the one before it if a power cut lost it.
+    // Find the line with `last_stamp`, or the preceding line if a power cut lost it.
     for since in [last_stamp, 0] {
         let query = PageQuery {
             since,
@@ -355,7 +388,7 @@ fn resume_position(reader: &Reader, last_stamp: Option<u64>) -> io::Result<u64> 
             ..PageQuery::default()
         };
         if let Some(line) = reader
-            .page(ReadFrom::Before(u64::MAX), &query, &Everything)?
+            .page(ReadFrom::Before(u64::MAX), &query, &MatchAll)?
             .lines
             .first()
         {
@@ -367,17 +400,17 @@ fn resume_position(reader: &Reader, last_stamp: Option<u64>) -> io::Result<u64> 
 
 /// Reads the next batch from `position`, but starts at most [`BOX_TAIL_BYTES_MAX`] before the end.
 fn read_batch(reader: &Reader, position: u64) -> io::Result<LineBatch> {
-    let from = position.max(reader.end()?.saturating_sub(BOX_TAIL_BYTES_MAX));
+    let start = position.max(reader.end()?.saturating_sub(BOX_TAIL_BYTES_MAX));
     let query = PageQuery {
         bytes_max: BOX_PAGE_BYTES_MAX,
-        lines_max: BOX_LINES_MAX,
+        lines_max: REQUEST_LINES_MAX,
         ..PageQuery::default()
     };
-    let page = reader.page(ReadFrom::From(from), &query, &Everything)?;
+    let page = reader.page(ReadFrom::From(start), &query, &MatchAll)?;
     Ok(LineBatch {
         lines: logs::to_blobs(page.lines),
-        next: page.next,
-        ended: page.ended,
+        next_position: page.next,
+        is_at_end: page.is_last,
     })
 }
 
@@ -385,21 +418,25 @@ fn open_copy(dir: &Path, log: &str) -> io::Result<OpenCopy> {
     let total_bytes = if log == logs::LOG_DIR {
         BOX_LOG_BYTES_MAX
     } else {
-        BOX_OTHER_BYTES_MAX
+        BOX_SMALL_LOG_BYTES_MAX
     };
-    let bounds = Bounds {
+    let bounds = SizeLimits {
         segment_bytes: LOG_SEGMENT_BYTES.min(total_bytes / 4),
         total_bytes,
     };
 
     let writer = Writer::open(dir, bounds, logs::read_mark)?;
-    let last = writer.reader().tail(1)?.first().map(|line| line.mark.stamp);
-    Ok(OpenCopy { writer, last })
+    let last_stamp = writer
+        .reader()
+        .tail(1)?
+        .first()
+        .map(|line| line.properties.timestamp);
+    Ok(OpenCopy { writer, last_stamp })
 }
 
-/// If there are too many boxes, removes the least recently written one and returns its node. The
-/// box of `except` is never removed.
-fn evict_oldest_box(peers: &Path, except: NodeId) -> Option<NodeId> {
+/// If there are too many boxes, removes the least recently written box and returns its node. The
+/// box of `protected_node` is never removed.
+fn evict_oldest_box(peers_dir: &Path, protected_node: NodeId) -> Option<NodeId> {
     let last_modified = |dir: &Path| {
         let files = LOGS
             .iter()
@@ -410,116 +447,124 @@ fn evict_oldest_box(peers: &Path, except: NodeId) -> Option<NodeId> {
             .filter_map(|file| file.metadata().ok()?.modified().ok())
             .max()
     };
-    let mut boxes: Vec<_> = std::fs::read_dir(peers)
+    let mut boxes: Vec<_> = std::fs::read_dir(peers_dir)
         .ok()?
         .filter_map(|entry| {
             let node = NodeId(entry.ok()?.file_name().to_str()?.parse().ok()?);
-            Some((last_modified(&peers.join(node.to_string())), node))
+            Some((last_modified(&peers_dir.join(node.to_string())), node))
         })
         .collect();
 
-    if boxes.len() <= BOXES_MAX {
+    if boxes.len() <= BLACK_BOXES_MAX {
         return None;
     }
 
     boxes.sort();
-    let (_, oldest) = boxes.into_iter().find(|(_, node)| *node != except)?;
+    let (_, oldest) = boxes
+        .into_iter()
+        .find(|(_, node)| *node != protected_node)?;
     // A failed removal is retried when the next box opens.
-    let _retried_later = std::fs::remove_dir_all(peers.join(oldest.to_string()));
+    let _retried_later = std::fs::remove_dir_all(peers_dir.join(oldest.to_string()));
     Some(oldest)
 }
 
-/// The nodes that keep the logs of `me`: the next two that own partitions, preferring other zones.
-pub(super) fn watchers(me: NodeId, state: &State) -> Vec<NodeId> {
-    let owns = |node: &NodeId| state.layout.lists(*node);
+/// The nodes that store copies of the logs of `own_node`: the next two that own partitions,
+/// preferring other zones.
+pub(super) fn holders(own_node: NodeId, state: &State) -> Vec<NodeId> {
+    let owns_partitions = |node: &NodeId| state.layout.contains_node(*node);
     let members = state
         .members
         .iter()
         .filter(|(_, member)| member.state != MemberState::Removed);
-    let others: Vec<(NodeId, &str)> = members
-        .filter(|(node, _)| **node != me && owns(node))
+    let candidates: Vec<(NodeId, &str)> = members
+        .filter(|(node, _)| **node != own_node && owns_partitions(node))
         .map(|(node, member)| (*node, member.zone.as_str()))
         .collect();
 
     let zone = state
         .members
-        .get(&me)
+        .get(&own_node)
         .map_or("", |member| member.zone.as_str());
-    choose_watchers(me, zone, &others)
+    choose_holders(own_node, zone, &candidates)
 }
 
-/// Chooses the watchers of `me`, which is in `zone`, among `others`.
-fn choose_watchers(me: NodeId, zone: &str, others: &[(NodeId, &str)]) -> Vec<NodeId> {
-    let mut others = others.to_vec();
-    // Other zones come first. Then higher ids come first, wrapping around to the lowest.
-    sort::by_key(&mut others, |(node, other_zone)| {
-        (*other_zone == zone, *node < me, *node)
+/// Chooses the holders of the logs of `own_node`, which is in `zone`, among `candidates`.
+fn choose_holders(own_node: NodeId, zone: &str, candidates: &[(NodeId, &str)]) -> Vec<NodeId> {
+    let mut candidates = candidates.to_vec();
+    // Sort other zones first. Within that, start at the id after `own_node` and wrap around.
+    sort::by_key(&mut candidates, |(node, other_zone)| {
+        (*other_zone == zone, *node < own_node, *node)
     });
 
     // Take one node of each zone before a second node of any zone.
     let mut zones = BTreeSet::new();
-    let (first, rest): (Vec<_>, Vec<_>) = others
+    let (first_of_zone, remaining): (Vec<_>, Vec<_>) = candidates
         .into_iter()
         .partition(|(_, zone)| zones.insert(*zone));
-    first
+    first_of_zone
         .into_iter()
-        .chain(rest)
+        .chain(remaining)
         .map(|(node, _)| node)
-        .take(WATCHERS)
+        .take(HOLDER_COUNT)
         .collect()
 }
 
-pub struct Sending {
+/// The state of the background worker that sends this node's logs.
+pub struct SenderState {
+    /// Changes after each write to the main log.
     written: watch::Receiver<u64>,
     appended: watch::Receiver<u64>,
     control_changes: watch::Receiver<u64>,
-    by_copy: BTreeMap<(NodeId, &'static str), SendProgress>,
+    progress_by_copy: BTreeMap<(NodeId, &'static str), SendProgress>,
     is_all_sent: bool,
 }
 
-/// Sends new lines of this node's logs to its watchers.
-impl Worker<Option<Sending>> for BlackBox {
+/// Sends new lines of this node's logs to its holders.
+impl Worker<Option<SenderState>> for BlackBox {
     const NAME: &str = "black box";
     const STOP: Stop = Stop::AtClose;
 
-    async fn work(self: &Arc<Self>, sending: &mut Option<Sending>) -> Wake {
+    async fn work(self: &Arc<Self>, sender_state: &mut Option<SenderState>) -> Wake {
         let Some(logs) = self.logs() else {
             return Wake::Never;
         };
-        let sending = sending.get_or_insert_with(|| Sending {
-            written: logs.written(),
+        let sender_state = sender_state.get_or_insert_with(|| SenderState {
+            written: logs.watch_batches_written(),
             appended: self.appended.subscribe(),
             control_changes: self.control.watch_index(),
-            by_copy: BTreeMap::new(),
+            progress_by_copy: BTreeMap::new(),
             is_all_sent: false,
         });
-        sending.written.mark_unchanged();
-        sending.appended.mark_unchanged();
-        sending.control_changes.mark_unchanged();
+        sender_state.written.mark_unchanged();
+        sender_state.appended.mark_unchanged();
+        sender_state.control_changes.mark_unchanged();
 
-        let watchers = watchers(self.cluster.who.node, &self.control.state());
-        sending
-            .by_copy
-            .retain(|(node, _), _| watchers.contains(node));
+        let holders = holders(self.cluster.identity.node, &self.control.state());
+        sender_state
+            .progress_by_copy
+            .retain(|(node, _), _| holders.contains(node));
 
-        sending.is_all_sent = !spare::skips_blackbox();
-        if sending.is_all_sent {
-            for watcher in watchers {
+        sender_state.is_all_sent = !spare::skips_blackbox();
+        if sender_state.is_all_sent {
+            for holder in holders {
                 for log in LOGS {
-                    let progress = sending.by_copy.entry((watcher, log)).or_default();
-                    sending.is_all_sent &= self.send_batch(watcher, log, progress).await;
+                    let progress = sender_state
+                        .progress_by_copy
+                        .entry((holder, log))
+                        .or_default();
+                    sender_state.is_all_sent &= self.send_batch(holder, log, progress).await;
                 }
             }
         }
         Wake::Signal
     }
 
-    async fn signal(&self, sending: &mut Option<Sending>) {
-        if let Some(sending) = sending.as_mut().filter(|it| it.is_all_sent) {
+    async fn signal(&self, sender_state: &mut Option<SenderState>) {
+        if let Some(sender_state) = sender_state.as_mut().filter(|state| state.is_all_sent) {
             tokio::select! {
-                _changed = sending.written.changed() => {}
-                _changed = sending.appended.changed() => {}
-                _changed = sending.control_changes.changed() => {}
+                _changed = sender_state.written.changed() => {}
+                _changed = sender_state.appended.changed() => {}
+                _changed = sender_state.control_changes.changed() => {}
             }
         }
         // Pause, so that the lines of a burst go out in one batch.
@@ -530,12 +575,12 @@ impl Worker<Option<Sending>> for BlackBox {
 #[cfg(test)]
 mod tests {
     use super::{
-        BOX_INDEX_BYTES_MAX, choose_watchers, evict_oldest_box, open_copy, read_batch,
+        BOX_INDEX_BYTES_MAX, choose_holders, evict_oldest_box, open_copy, read_batch,
         resume_position,
     };
     use crate::logs;
     use ringfort_base::id::NodeId;
-    use ringfort_base::limits::{BOX_BYTES_MAX, BOXES_MAX, CRASH_BYTES_PER_NODE_MAX};
+    use ringfort_base::limits::{BLACK_BOX_BYTES_MAX, BLACK_BOXES_MAX, CRASH_BYTES_PER_NODE_MAX};
     use ringfort_observe::logline::LogRecord;
     use ringfort_proto::diagnostics::search::Level;
     use ringfort_proto::diagnostics::stamp::Stamp;
@@ -554,30 +599,30 @@ mod tests {
     }
 
     #[test]
-    fn the_next_two_keep_the_logs_and_those_of_other_zones_before_all() {
-        let next = |me: u64, zone: &str, others: &[(u64, &'static str)]| {
-            let others: Vec<_> = others
+    fn holders_are_the_next_two_nodes_preferring_other_zones() {
+        let holders_of = |own_node: u64, zone: &str, candidates: &[(u64, &'static str)]| {
+            let candidates: Vec<_> = candidates
                 .iter()
                 .map(|(node, zone)| (NodeId(*node), *zone))
                 .collect();
-            choose_watchers(NodeId(me), zone, &others)
+            choose_holders(NodeId(own_node), zone, &candidates)
                 .into_iter()
                 .map(|node| node.0)
                 .collect::<Vec<_>>()
         };
-        assert_eq!(next(2, "a", &[(1, "a"), (3, "a"), (4, "a")]), [3, 4]);
-        assert_eq!(next(4, "a", &[(1, "a"), (2, "a"), (3, "a")]), [1, 2]);
+        assert_eq!(holders_of(2, "a", &[(1, "a"), (3, "a"), (4, "a")]), [3, 4]);
+        assert_eq!(holders_of(4, "a", &[(1, "a"), (2, "a"), (3, "a")]), [1, 2]);
         assert_eq!(
-            next(1, "a", &[(2, "a"), (3, "b"), (4, "b"), (5, "c")]),
+            holders_of(1, "a", &[(2, "a"), (3, "b"), (4, "b"), (5, "c")]),
             [3, 5]
         );
-        assert_eq!(next(1, "a", &[(2, "a"), (3, "b"), (4, "a")]), [3, 2]);
-        assert_eq!(next(1, "a", &[(2, "a")]), [2]);
-        assert_eq!(next(1, "a", &[]), Vec::<u64>::new());
+        assert_eq!(holders_of(1, "a", &[(2, "a"), (3, "b"), (4, "a")]), [3, 2]);
+        assert_eq!(holders_of(1, "a", &[(2, "a")]), [2]);
+        assert_eq!(holders_of(1, "a", &[]), Vec::<u64>::new());
     }
 
     #[test]
-    fn a_tail_goes_on_behind_what_the_other_one_has() {
+    fn sending_starts_at_the_tail_and_resumes_after_the_last_stored_line() {
         let dir = tempfile::tempdir().unwrap();
         let mut log = open_copy(&dir.path().join("log"), "log").unwrap();
         for n in 1..=20_000 {
@@ -586,78 +631,86 @@ mod tests {
         log.writer.flush().unwrap();
         let reader = log.writer.reader();
         let mut position = 0;
-        let mut got = 0;
-        let mut begun = None;
-        let known = loop {
-            let tail = read_batch(&reader, position).unwrap();
-            begun = begun.or_else(|| logs::read_mark(&tail.lines[0].0).map(|mark| mark.stamp));
-            got += tail.lines.len();
-            position = tail.next;
-            if tail.ended {
-                break logs::read_mark(&tail.lines.last().unwrap().0)
+        let mut line_count = 0;
+        let mut first_stamp = None;
+        let last_stamp = loop {
+            let batch = read_batch(&reader, position).unwrap();
+            first_stamp = first_stamp
+                .or_else(|| logs::read_mark(&batch.lines[0].0).map(|mark| mark.timestamp));
+            line_count += batch.lines.len();
+            position = batch.next_position;
+            if batch.is_at_end {
+                break logs::read_mark(&batch.lines.last().unwrap().0)
                     .unwrap()
-                    .stamp;
+                    .timestamp;
             }
         };
-        assert!(begun.unwrap() > 1, "not all weeks");
-        assert_eq!((known, got as u64), (20_000, 20_001 - begun.unwrap()));
-        let again = read_batch(&reader, resume_position(&reader, Some(19_998)).unwrap()).unwrap();
-        assert_eq!((again.lines.len(), again.ended), (2, true));
+        assert!(first_stamp.unwrap() > 1, "not all weeks");
+        assert_eq!(
+            (last_stamp, line_count as u64),
+            (20_000, 20_001 - first_stamp.unwrap())
+        );
+        let resumed_batch =
+            read_batch(&reader, resume_position(&reader, Some(19_998)).unwrap()).unwrap();
+        assert_eq!(
+            (resumed_batch.lines.len(), resumed_batch.is_at_end),
+            (2, true)
+        );
     }
 
     #[test]
     fn box_stays_within_its_limit_however_much_a_node_logs() {
         let dir = tempfile::tempdir().unwrap();
-        let mut kept = 0;
-        for (log, bytes_to_write, bound) in [
+        let mut total_bytes = 0;
+        for (log, bytes_to_write, bytes_max) in [
             ("log", 36 << 20, 31 << 20),
             ("timeline", 9 << 20, 8 << 20),
             ("figures", 9 << 20, 8 << 20),
         ] {
-            let mut open = open_copy(&dir.path().join(log), log).unwrap();
+            let mut copy = open_copy(&dir.path().join(log), log).unwrap();
             let mut n = 0;
             let mut bytes = 0_u64;
-            let of_log = || -> u64 {
+            let log_bytes_on_disk = || -> u64 {
                 let files = std::fs::read_dir(dir.path().join(log)).unwrap();
                 files
                     .map(|file| file.unwrap().metadata().unwrap().len())
                     .sum()
             };
-            let mut most = 0;
+            let mut peak_bytes = 0;
             while bytes < bytes_to_write {
                 n += 1;
                 let record = record(n, 8000);
-                logs::append(&mut open.writer, &record).unwrap();
+                logs::append(&mut copy.writer, &record).unwrap();
                 bytes += record.encode().len() as u64;
                 if n % 100 == 0 {
-                    open.writer.flush().unwrap();
-                    most = most.max(of_log());
+                    copy.writer.flush().unwrap();
+                    peak_bytes = peak_bytes.max(log_bytes_on_disk());
                 }
             }
-            assert!(most > bound / 2, "{log}: {most} bytes");
+            assert!(peak_bytes > bytes_max / 2, "{log}: {peak_bytes} bytes");
             assert!(
-                most <= bound + BOX_INDEX_BYTES_MAX / 3,
-                "{log}: {most} bytes"
+                peak_bytes <= bytes_max + BOX_INDEX_BYTES_MAX / 3,
+                "{log}: {peak_bytes} bytes"
             );
-            kept += most;
+            total_bytes += peak_bytes;
         }
         assert!(
-            kept + CRASH_BYTES_PER_NODE_MAX <= BOX_BYTES_MAX,
-            "{kept} bytes"
+            total_bytes + CRASH_BYTES_PER_NODE_MAX <= BLACK_BOX_BYTES_MAX,
+            "{total_bytes} bytes"
         );
     }
 
     #[test]
     fn least_recently_written_box_is_evicted() {
         let dir = tempfile::tempdir().unwrap();
-        let peers = dir.path().join("peers");
-        for node in 1..=BOXES_MAX as u64 {
-            open_copy(&peers.join(node.to_string()).join("log"), "log").unwrap();
+        let peers_dir = dir.path().join("peers");
+        for node in 1..=BLACK_BOXES_MAX as u64 {
+            open_copy(&peers_dir.join(node.to_string()).join("log"), "log").unwrap();
         }
-        assert_eq!(evict_oldest_box(&peers, NodeId(1)), None);
-        open_copy(&peers.join("99").join("log"), "log").unwrap();
-        let gone = evict_oldest_box(&peers, NodeId(99)).unwrap();
-        assert!(gone != NodeId(99));
-        assert!(!peers.join(gone.to_string()).exists());
+        assert_eq!(evict_oldest_box(&peers_dir, NodeId(1)), None);
+        open_copy(&peers_dir.join("99").join("log"), "log").unwrap();
+        let evicted_node = evict_oldest_box(&peers_dir, NodeId(99)).unwrap();
+        assert!(evicted_node != NodeId(99));
+        assert!(!peers_dir.join(evicted_node.to_string()).exists());
     }
 }

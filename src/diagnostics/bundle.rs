@@ -1,7 +1,7 @@
-//! A diagnostics bundle: the state of the whole cluster in one ZIP file, for people who cannot
-//! reach the site. Any machine can make it, and it also covers machines that are gone. Each part
-//! has its own deadline, and a failed part is reported without stopping the rest. Bundles are made
-//! and kept in memory, so that a full disk does not matter.
+//! A diagnostics bundle: the state of the whole cluster in one ZIP file, for support staff who
+//! cannot reach the site. Any machine can create a bundle, which also covers machines that are
+//! gone. Each part has its own deadline, and a failed part is reported without stopping the rest.
+//! Bundles exist only in memory, so that a full disk does not matter.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{Cursor, Read, Write};
@@ -66,14 +66,14 @@ mod names;
 mod report;
 pub mod sealed;
 
-/// The one document that lies outside `data/`.
+/// The name of the only document that is stored outside `data/` in the ZIP file.
 pub(crate) const SUMMARY: &str = "summary";
-/// The deadline of one part. A hung machine must not hold back the data of the others.
+/// The timeout for collecting one part. A hung machine must not delay the data of the others.
 const PART_TIMEOUT: Duration = Duration::from_secs(20);
 /// How much history a bundle covers.
 const BUNDLE_SPAN: Duration = Duration::from_secs(3 * 24 * 3600);
-/// The most bytes of log lines in a bundle. A bundle contains each line three times, and is made in
-/// memory.
+/// The maximum total size of the log lines in a bundle. The limit is low because a bundle contains
+/// each line three times, and is built in memory.
 const BUNDLE_LOG_BYTES: usize = 32 * 1024 * 1024;
 const BUNDLE_BYTES_MAX: usize = 100 * 1024 * 1024;
 /// The size limit of a small bundle. Most mail servers accept this size after base64 encoding.
@@ -85,7 +85,7 @@ const BUNDLES_KEPT: usize = 2;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct BundleOptions {
-    /// Whether the bundle must be small enough for a mail.
+    /// Whether the bundle must be small enough to send by email.
     pub small: bool,
     /// Whether names and addresses are replaced with pseudonyms.
     pub hide_names: bool,
@@ -97,11 +97,11 @@ pub struct FileView {
     pub path: String,
     pub bytes: usize,
     pub sha256: String,
-    /// The machines that were queried for the file, or the files that it is made from.
+    /// The machines that were queried for the file, or the other files from which it was generated.
     pub source: String,
-    /// How long it took to collect.
+    /// How long it took to collect the file.
     pub took_ms: u64,
-    /// Why it is missing or incomplete.
+    /// Why the file is missing or incomplete.
     pub missing: Option<String>,
 }
 
@@ -110,14 +110,15 @@ pub struct FileView {
 #[schemars(rename = "Bundle")]
 pub struct BundleView {
     pub id: String,
+    /// When the bundle was created.
     #[schemars(transform = schema::time)]
     pub made: String,
     pub bytes: usize,
     /// Whether the bundle is encrypted, so that only the vendor can read it.
     pub encrypted: bool,
     pub files: Vec<FileView>,
-    /// What the pseudonyms stand for. Only the maker and admins see this, and it is empty for
-    /// others.
+    /// The real name behind each pseudonym. Empty unless the caller created the bundle or is an
+    /// admin.
     pub names: BTreeMap<String, String>,
 }
 
@@ -125,31 +126,32 @@ pub struct BundleView {
 pub struct Bundle {
     /// The description without the table of pseudonyms, which [`Self::view_for`] adds.
     pub view: BundleView,
-    names: BTreeMap<String, String>,
-    /// Who made the bundle. It is `None` in the rescue console, which hides no names.
-    maker: Option<Caller>,
+    pseudonym_table: BTreeMap<String, String>,
+    /// Who created the bundle. `None` in the rescue console, whose bundles have no pseudonyms.
+    creator: Option<Caller>,
     /// The ZIP file, encrypted to the vendor's key if there is one.
     pub bytes: Bytes,
     /// The unencrypted ZIP file, for local inspection.
     zip: Bytes,
-    /// The first section of its report as text, with the same pseudonyms.
+    /// The findings section of the bundle's report, as plain text with the same pseudonyms.
     pub(super) findings: String,
-    /// The part size with which it was last mailed.
+    /// The size of the parts into which the bundle was split when it was last emailed.
     pub(super) part_bytes: Mutex<Option<usize>>,
 }
 
 impl Bundle {
-    /// The view, with the table of pseudonyms if the caller is the maker or an admin.
+    /// The bundle's description. It includes the table of pseudonyms only if the caller is the
+    /// creator or an admin.
     pub fn view_for(&self, caller: &Caller) -> BundleView {
-        // The maker may come back from another address, or in another session.
+        // The creator may return from another address, or in another session.
         let identity = |caller: &Caller| Caller {
-            from: None,
+            client_ip: None,
             session: None,
             ..caller.clone()
         };
-        let is_maker = self.maker.as_ref().map(identity) == Some(identity(caller));
-        let names = if is_maker || caller.may(Need::Admin) {
-            self.names.clone()
+        let is_creator = self.creator.as_ref().map(identity) == Some(identity(caller));
+        let names = if is_creator || caller.may(Need::Admin) {
+            self.pseudonym_table.clone()
         } else {
             BTreeMap::new()
         };
@@ -230,11 +232,12 @@ pub struct Bundles {
     status: Arc<StatusReporter>,
     trends: Arc<Trends>,
     summaries: Arc<Summaries>,
-    kept: Mutex<VecDeque<Arc<Bundle>>>,
+    recent_bundles: Mutex<VecDeque<Arc<Bundle>>>,
     make_lock: tokio::sync::Mutex<()>,
-    /// Held while the file of [`history`] is rewritten.
+    /// Held while the local file of unaudited steps (see [`history`]) is rewritten.
     history_lock: Mutex<()>,
-    /// False once the file of unaudited steps is known to be empty.
+    /// False once it is known that no bundle operations are waiting in that local file to be
+    /// written to the audit log.
     may_have_unaudited: AtomicBool,
 }
 
@@ -273,7 +276,7 @@ impl Bundles {
             status,
             trends,
             summaries,
-            kept: Mutex::default(),
+            recent_bundles: Mutex::default(),
             make_lock: tokio::sync::Mutex::default(),
             history_lock: Mutex::default(),
             may_have_unaudited: AtomicBool::new(true),
@@ -282,19 +285,19 @@ impl Bundles {
 
     /// The recent bundles of this node, newest first.
     pub fn list(&self) -> Vec<Arc<Bundle>> {
-        self.kept.lock().iter().cloned().collect()
+        self.recent_bundles.lock().iter().cloned().collect()
     }
 
     pub fn get(&self, id: &str) -> Result<Arc<Bundle>, NodeError> {
-        let missing = || NodeError::not_found("bundle", id);
+        let not_found = || NodeError::not_found("bundle", id);
         self.list()
             .into_iter()
             .find(|bundle| bundle.view.id == id)
-            .ok_or_else(missing)
+            .ok_or_else(not_found)
     }
 
-    /// Makes a bundle, and records that in the audit log if possible. Fails if the bundle would
-    /// contain a secret.
+    /// Creates a bundle, and records its creation in the audit log if possible. Fails if the bundle
+    /// would contain a secret.
     pub async fn make(
         self: &Arc<Self>,
         caller: &Caller,
@@ -311,42 +314,51 @@ impl Bundles {
         } else {
             Names::Shown
         };
-        let secrets = Secrets::of_node(self.disk.dir(), &state, &self.configuration.now());
+        let secrets = Secrets::of_node(self.disk.dir(), &state, &self.configuration.current());
 
-        let me = self.cluster.who.name.clone();
-        let vendor = self.configuration.now().support.key.clone();
-        let packing = move || Ok(pack(parts, names, &secrets, options, &me, vendor.as_ref())?);
+        let own_name = self.cluster.identity.name.clone();
+        let vendor_key = self.configuration.current().support.key.clone();
+        let packing = move || {
+            Ok(pack(
+                parts,
+                names,
+                &secrets,
+                options,
+                &own_name,
+                vendor_key.as_ref(),
+            )?)
+        };
         let packed = worker::block("packing a bundle", packing).await?;
         let bundle = Arc::new(Bundle {
-            maker: Some(caller.clone()),
+            creator: Some(caller.clone()),
             ..packed
         });
 
-        self.keep(&bundle);
-        let what = format!(
+        self.add_to_recent(&bundle);
+        let audit_text = format!(
             "takes diagnostics bundle {}, {} KiB",
             bundle.view.id,
             bundle.view.bytes >> 10
         );
-        self.note_bundle(caller, what).await;
+        self.note_bundle(caller, audit_text).await;
         Ok(bundle)
     }
 
     /// Runs all collectors concurrently.
     async fn collect_parts(self: &Arc<Self>, options: BundleOptions) -> Vec<CollectedPart> {
         let since_ms = (WallTime::now() - BUNDLE_SPAN).as_millis();
-        let lines = if options.small {
+        let lines_max = if options.small {
             BUNDLE_LOG_LINES / 10
         } else {
             BUNDLE_LOG_LINES
         };
-        let crashes = if options.small {
+        let crashes_max = if options.small {
             BUNDLE_CRASHES / 5
         } else {
             BUNDLE_CRASHES
         };
 
-        let recent = Filter {
+        let timeline_filter = Filter {
             since_ms,
             ..Filter::default()
         };
@@ -355,7 +367,7 @@ impl Bundles {
             (
                 "alarms",
                 ALL_MACHINES,
-                async { to_document(self.alarms.of_all().await) }.boxed(),
+                async { to_document(self.alarms.collect_from_all_nodes().await) }.boxed(),
             ),
             (
                 SUMMARY,
@@ -371,7 +383,7 @@ impl Bundles {
             (
                 "timeline",
                 ALL_MACHINES,
-                async { to_document(self.timeline.view(&recent).await) }.boxed(),
+                async { to_document(self.timeline.view(&timeline_filter).await) }.boxed(),
             ),
             (
                 "outcomes",
@@ -386,15 +398,15 @@ impl Bundles {
             (
                 "definitions",
                 THIS_MACHINE,
-                async { Ok(definitions::of(&self.control.state())) }.boxed(),
+                async { Ok(definitions::to_document(&self.control.state())) }.boxed(),
             ),
             (
                 "crashes",
                 ALL_MACHINES,
-                self.full_crash_reports(crashes).boxed(),
+                self.full_crash_reports(crashes_max).boxed(),
             ),
             ("figures", ALL_MACHINES, self.collect_figures().boxed()),
-            ("log", ALL_MACHINES, self.collect_log(lines).boxed()),
+            ("log", ALL_MACHINES, self.collect_log(lines_max).boxed()),
         ];
 
         let subsystem_parts = self
@@ -403,7 +415,7 @@ impl Bundles {
             .filter_map(|subsystem| subsystem.bundle_part());
         let mut parts = Vec::from(parts);
         for part in subsystem_parts {
-            let source = if part.asks_all {
+            let source = if part.is_from_all_machines {
                 ALL_MACHINES
             } else {
                 THIS_MACHINE
@@ -418,26 +430,30 @@ impl Bundles {
         join_all(parts).await
     }
 
-    /// The internal state of each machine, or its last minutes if it is gone.
+    /// Collects the internal state of each machine. For a machine that is gone, collects what other
+    /// machines recorded of its last minutes.
     async fn collect_machines(&self) -> Result<Value, CollectError> {
         let members = self.membership.list();
-        let lookups = members.iter().map(|member| async {
+        let queries = members.iter().map(|member| async {
             let inside = self.last_minutes.inside(&member.id.to_string()).await;
             match inside {
                 Ok(view) => json!(view),
                 Err(error) => json!({ "name": member.name, "why": error.to_string() }),
             }
         });
-        Ok(json!({ "machines": join_all(lookups).await }))
+        Ok(json!({ "machines": join_all(queries).await }))
     }
 
-    /// Collects up to `max` complete crash reports.
-    async fn full_crash_reports(&self, max: usize) -> Result<Value, CollectError> {
-        let found = self.crash_reports.matching(&CrashQuery::default()).await;
-        let reports = found
+    /// Collects up to `count_max` complete crash reports.
+    async fn full_crash_reports(&self, count_max: usize) -> Result<Value, CollectError> {
+        let listing = self
+            .crash_reports
+            .collect_matching(&CrashQuery::default())
+            .await;
+        let reports = listing
             .crashes
             .iter()
-            .take(max)
+            .take(count_max)
             .map(|view| self.crash_reports.report(view.crash.id.as_str()));
         let reports: Vec<_> = join_all(reports)
             .await
@@ -445,9 +461,9 @@ impl Bundles {
             .filter_map(Result::ok)
             .collect();
 
-        let more = found.crashes.len() > max;
+        let has_more = listing.crashes.len() > count_max;
         Ok(
-            json!({ "crashes": reports, "unheard": found.unheard, "damaged": found.damaged, "more": more }),
+            json!({ "crashes": reports, "unheard": listing.unheard, "damaged": listing.damaged, "more": has_more }),
         )
     }
 
@@ -460,7 +476,7 @@ impl Bundles {
         let since_ms = (WallTime::now() - BUNDLE_SPAN).as_millis();
 
         let machines = self.control.node_names().into_iter().map(|(node, name)| {
-            // A coarser range fills in only the time before the finer one.
+            // Use the samples of a coarser range only for the time before the finer range begins.
             let mut samples: Vec<&Sample> = Vec::new();
             for machine in ranges.iter().filter_map(|range| range.machines.get(&node)) {
                 let uncovered = since_ms..samples.last().map_or(u64::MAX, |oldest| oldest.at_ms);
@@ -476,20 +492,20 @@ impl Bundles {
     }
 
     /// Collects the end of the merged log of all machines. It reads whole pages, so it may return
-    /// more than `max` lines.
-    async fn collect_log(&self, max: usize) -> Result<Value, CollectError> {
+    /// more than `count_max` lines.
+    async fn collect_log(&self, count_max: usize) -> Result<Value, CollectError> {
         let mut pages = Vec::new();
-        let mut count = 0;
-        let mut bytes = 0;
+        let mut line_count = 0;
+        let mut text_bytes = 0;
         let mut before = None;
         let started = time::mono();
-        let mut silent = BTreeMap::new();
-        let mut more = true;
+        let mut unresponsive = BTreeMap::new();
+        let mut has_more = true;
 
         // Stop early enough to return a partial result before the deadline.
-        while more
-            && count < max
-            && bytes < BUNDLE_LOG_BYTES
+        while has_more
+            && line_count < count_max
+            && text_bytes < BUNDLE_LOG_BYTES
             && started.elapsed() < PART_TIMEOUT / 2
         {
             let query = LogQuery {
@@ -498,23 +514,23 @@ impl Bundles {
                 ..LogQuery::default()
             };
             let page = self.log_search.page(&query).await?;
-            silent.extend(
+            unresponsive.extend(
                 page.silent
                     .into_iter()
                     .map(|machine| (machine.node, machine)),
             );
 
-            more = page.next.is_some();
-            let Some(first) = page.lines.first() else {
+            has_more = page.next.is_some();
+            let Some(oldest_line) = page.lines.first() else {
                 break;
             };
-            before = Some(first.record.key());
-            count += page.lines.len();
+            before = Some(oldest_line.record.key());
+            line_count += page.lines.len();
             let texts = page
                 .lines
                 .iter()
                 .flat_map(|line| line.record.fields.values().chain([&line.record.message]));
-            bytes += texts.map(String::len).sum::<usize>();
+            text_bytes += texts.map(String::len).sum::<usize>();
             pages.push(page.lines);
         }
 
@@ -526,14 +542,14 @@ impl Bundles {
             .filter(|node| state.is_gone(**node))
             .collect();
         Ok(
-            json!({ "lines": lines, "silent": Vec::from_iter(silent.into_values()), "departed": departed, "more": more }),
+            json!({ "lines": lines, "silent": Vec::from_iter(unresponsive.into_values()), "departed": departed, "more": has_more }),
         )
     }
 
-    fn keep(&self, bundle: &Arc<Bundle>) {
-        let mut kept = self.kept.lock();
-        kept.push_front(Arc::clone(bundle));
-        kept.truncate(BUNDLES_KEPT);
+    fn add_to_recent(&self, bundle: &Arc<Bundle>) {
+        let mut recent_bundles = self.recent_bundles.lock();
+        recent_bundles.push_front(Arc::clone(bundle));
+        recent_bundles.truncate(BUNDLES_KEPT);
     }
 }
 
@@ -554,10 +570,10 @@ fn chart_point(sample: &Sample) -> Value {
 /// Packs documents read from the files of one machine, for use when no node runs.
 pub(super) fn pack_files(
     documents: Vec<(&'static str, Result<Value, CollectError>)>,
-    data: &Path,
+    data_dir: &Path,
     options: BundleOptions,
     machine_name: &str,
-    vendor: Option<&AgeKey>,
+    vendor_key: Option<&AgeKey>,
 ) -> Result<Bundle, PackError> {
     let parts = documents
         .into_iter()
@@ -571,14 +587,14 @@ pub(super) fn pack_files(
     pack(
         parts,
         Names::Shown,
-        &Secrets::of(data, &State::default(), &[]),
+        &Secrets::of(data_dir, &State::default(), &[]),
         options,
         machine_name,
-        vendor,
+        vendor_key,
     )
 }
 
-/// Cleans the parts, renders the report, and packs all files into a ZIP file. Fails if a file
+/// Redacts the parts, renders the report, and packs all files into a ZIP file. Fails if a file
 /// contains one of the `secrets`.
 fn pack(
     parts: Vec<CollectedPart>,
@@ -586,7 +602,7 @@ fn pack(
     secrets: &Secrets,
     options: BundleOptions,
     machine_name: &str,
-    vendor: Option<&AgeKey>,
+    vendor_key: Option<&AgeKey>,
 ) -> Result<Bundle, PackError> {
     let fields = Fields::declared();
     let now_ms = WallTime::now().as_millis();
@@ -598,26 +614,26 @@ fn pack(
             .result
             .as_ref()
             .err()
-            .map(|error| names.show(&fields::without_secrets(&error.to_string())));
+            .map(|error| names.redact_text(&fields::without_secrets(&error.to_string())));
         let origin = Origin {
             source: part.source,
             took_ms: part.took_ms,
-            failed,
+            failure: failed,
         };
         origins.insert(part.name, origin);
 
         if let Ok(mut document) = part.result {
             if part.source == THIS_MACHINE
-                && let Some(members) = document.as_object_mut()
+                && let Some(object) = document.as_object_mut()
             {
-                members.insert("as_seen_by".to_owned(), machine_name.into());
+                object.insert("as_seen_by".to_owned(), machine_name.into());
             }
             fields.clean(&mut document, &mut names);
             documents.insert(part.name, document);
         }
     }
 
-    let machine_name = names.show(machine_name);
+    let machine_name = names.redact_text(machine_name);
     let bytes_max = if options.small {
         SMALL_BUNDLE_BYTES_MAX
     } else {
@@ -637,8 +653,8 @@ fn pack(
             });
         }
 
-        let listed: Vec<FileView> = files.iter().map(|(view, _)| view.clone()).collect();
-        let manifest = json!({ "format": 1, "made": time::rfc3339(now_ms), "by": machine_name, "release": release::own(), "files": listed });
+        let file_views: Vec<FileView> = files.iter().map(|(view, _)| view.clone()).collect();
+        let manifest = json!({ "format": 1, "made": time::rfc3339(now_ms), "by": machine_name, "release": release::own(), "files": file_views });
         let manifest = serde_json::to_vec_pretty(&manifest)?;
         let non_empty = files.iter().filter(|(_, bytes)| !bytes.is_empty());
         let zip = zip_files(
@@ -652,25 +668,27 @@ fn pack(
 
         let id = format!("{}-{now_ms}", machine_name.replace(' ', "-"));
         let zip = Bytes::from(zip);
-        let sealed = vendor.map(|key| sealed::encrypt(key, &zip)).transpose()?;
-        let encrypted = sealed.is_some();
-        let bytes = sealed.map_or_else(|| zip.clone(), Bytes::from);
+        let ciphertext = vendor_key
+            .map(|key| sealed::encrypt(key, &zip))
+            .transpose()?;
+        let encrypted = ciphertext.is_some();
+        let bytes = ciphertext.map_or_else(|| zip.clone(), Bytes::from);
 
         let made = time::rfc3339(now_ms);
-        let names = names.table();
+        let pseudonym_table = names.table();
         let view = BundleView {
             id,
             made,
             bytes: bytes.len(),
             encrypted,
-            files: listed,
+            files: file_views,
             names: BTreeMap::new(),
         };
         let findings = Findings::of(&documents).to_string();
         return Ok(Bundle {
             view,
-            names,
-            maker: None,
+            pseudonym_table,
+            creator: None,
             bytes,
             zip,
             findings,
@@ -692,13 +710,21 @@ fn halve_log(documents: &mut Documents) -> Option<()> {
     Some(())
 }
 
-/// Converts a time to a ZIP date. ZIP names no time zone, so the date is in UTC, like every time in
-/// a bundle. Returns `None` for a year that ZIP cannot hold.
+/// Converts a time to a ZIP date. ZIP dates have no time zone, so this uses UTC, like every time in
+/// a bundle. Returns `None` for a year that ZIP cannot represent.
 fn zip_date(wall_ms: u64) -> Option<DateTime> {
     let text = time::rfc3339(wall_ms);
-    let part = |at: usize| text.get(at..at + 2)?.parse::<u8>().ok();
+    let two_digits = |offset: usize| text.get(offset..offset + 2)?.parse::<u8>().ok();
     let year = text.get(..4)?.parse().ok()?;
-    DateTime::from_date_and_time(year, part(5)?, part(8)?, part(11)?, part(14)?, part(17)?).ok()
+    DateTime::from_date_and_time(
+        year,
+        two_digits(5)?,
+        two_digits(8)?,
+        two_digits(11)?,
+        two_digits(14)?,
+        two_digits(17)?,
+    )
+    .ok()
 }
 
 fn zip_files<'f>(
@@ -726,8 +752,8 @@ mod tests {
     use zip::{DateTime, ZipArchive};
 
     #[test]
-    fn files_are_dated_when_the_bundle_was_made_and_a_wrong_clock_still_gives_a_bundle() {
-        let dated = |now_ms: u64| {
+    fn zip_entries_carry_the_creation_time_or_a_default_if_it_is_out_of_range() {
+        let entry_date = |now_ms: u64| {
             let bytes = super::zip_files(
                 std::iter::once(("report.html", b"page".as_slice())),
                 b"{}",
@@ -738,9 +764,9 @@ mod tests {
             zip.by_name("report.html").unwrap().last_modified()
         };
         assert_eq!(
-            dated(1_795_188_990_123),
+            entry_date(1_795_188_990_123),
             Some(DateTime::from_date_and_time(2026, 11, 20, 15, 36, 30).unwrap())
         );
-        assert_eq!(dated(0), Some(DateTime::default()));
+        assert_eq!(entry_date(0), Some(DateTime::default()));
     }
 }

@@ -1,5 +1,5 @@
-//! Lists every address that the machines may contact, for a firewall's rules and for a review, and
-//! tests the outgoing calls.
+//! Lists every address that the machines may contact, for writing firewall rules and for security
+//! reviews. Also tests the outgoing connections.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use ringfort_runtime::{Runtime, worker};
 
 const SITE_PURPOSE: &str = "the second site";
 
-/// Why the test of the outgoing calls fails.
+/// Why the test of the outgoing connections failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ProbeError {
     #[error(transparent)]
@@ -43,14 +43,16 @@ pub(crate) enum ProbeError {
     Unreached { errors: Vec<ProbeError> },
 }
 
+/// A network address that the cluster's machines may connect to.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 pub struct Contact {
     /// The address as `HOST:PORT`. It is contacted over TCP, and a DNS server also over UDP.
     pub address: String,
+    /// What the address is used for.
     pub purpose: String,
     /// The `HOST:PORT` of the proxy, or null for a direct connection.
     pub proxy: Option<String>,
-    /// False if the address is not contacted, because `may_call` does not list it.
+    /// False if the address is blocked, because the allow list `may_call` does not contain it.
     pub allowed: bool,
     /// The machines to which this entry applies.
     pub machines: BTreeSet<String>,
@@ -67,6 +69,7 @@ impl Contact {
         }
     }
 
+    /// Describes how the address is reached: directly, through a proxy, or not at all.
     pub fn route(&self) -> String {
         match &self.proxy {
             _ if !self.allowed => "not allowed by may_call".to_owned(),
@@ -87,6 +90,7 @@ pub struct ContactList {
     pub unanswered: Vec<Unanswered>,
 }
 
+/// Collects and tests the addresses that the machines may connect to.
 pub struct Contacts {
     cluster: Arc<Cluster>,
     control: Arc<Control>,
@@ -100,24 +104,27 @@ fn parse_server(url: &str) -> Option<(&'static str, String)> {
     let Server { scheme, host, port } = Server::of(url)?;
     let scheme = ["http", "https", "tcp", "tls"]
         .into_iter()
-        .find(|known| *known == scheme)?;
+        .find(|name| *name == scheme)?;
     Some((scheme, ringfort_base::listen::with_port(&host, port?)))
 }
 
-/// Returns the servers in the settings that `may_call` does not restrict.
-fn unguarded_contacts(settings: &Settings) -> Vec<Contact> {
-    let address = |url: &str| parse_server(url).map(|(_, address)| address);
+/// Returns the configured servers that are exempt from the allow list `may_call`.
+fn unrestricted_contacts(settings: &Settings) -> Vec<Contact> {
+    let address_of = |url: &str| parse_server(url).map(|(_, address)| address);
     let relay = settings
         .mail
         .as_ref()
-        .and_then(|it| mail::parse_relay_url(&it.server));
-    let direct = [
+        .and_then(|mail_settings| mail::parse_relay_url(&mail_settings.server));
+    let direct_servers = [
         (
             relay.map(|(host, port, _)| ringfort_base::listen::with_port(&host, port)),
             "the mail relay",
         ),
         (
-            settings.syslog.as_ref().and_then(|it| address(&it.url)),
+            settings
+                .syslog
+                .as_ref()
+                .and_then(|syslog| address_of(&syslog.url)),
             "syslog",
         ),
         (
@@ -127,7 +134,7 @@ fn unguarded_contacts(settings: &Settings) -> Vec<Contact> {
     ];
 
     let mut contacts = Vec::new();
-    for (address, purpose) in direct {
+    for (address, purpose) in direct_servers {
         if let Some(address) = address {
             contacts.push(Contact::direct(address, purpose));
         }
@@ -136,7 +143,7 @@ fn unguarded_contacts(settings: &Settings) -> Vec<Contact> {
     if let Some(backups) = &settings.s3_backups
         && let Ok(mut s3) = Endpoint::from_admin_url(&backups.dir.url)
     {
-        settings.calls.route(&mut s3);
+        settings.calls.apply_proxy(&mut s3);
         let proxy = s3.proxy.as_ref().map(ToString::to_string);
         contacts.push(Contact {
             proxy,
@@ -158,11 +165,11 @@ fn unguarded_contacts(settings: &Settings) -> Vec<Contact> {
             continue;
         };
 
-        let proxy = server.proxy.as_deref().and_then(address);
+        let proxy = server.proxy.as_deref().and_then(address_of);
         if let Some(proxy) = &proxy {
             contacts.push(Contact::direct(proxy.clone(), "the proxy to the vendor"));
         }
-        if let Some(address) = address(&server.url) {
+        if let Some(address) = address_of(&server.url) {
             contacts.push(Contact {
                 proxy,
                 ..Contact::direct(address, purpose)
@@ -207,7 +214,10 @@ impl Contacts {
         ContactList {
             contacts: machines_by_contact
                 .into_iter()
-                .map(|(it, machines)| Contact { machines, ..it })
+                .map(|(contact, machines)| Contact {
+                    machines,
+                    ..contact
+                })
                 .collect(),
             unanswered,
         }
@@ -215,15 +225,15 @@ impl Contacts {
 
     /// Returns the addresses that this machine may contact.
     pub async fn local_contacts(&self) -> Vec<Contact> {
-        let settings = self.configuration.now();
+        let settings = self.configuration.current();
         let state = self.control.state();
 
-        let mut contacts = unguarded_contacts(settings.configured());
-        let guarded = self.guarded_contacts(settings.configured());
-        contacts.extend(guarded.into_iter().map(|(contact, _)| contact));
+        let mut contacts = unrestricted_contacts(settings.configured());
+        let restricted = self.restricted_contacts(settings.configured());
+        contacts.extend(restricted.into_iter().map(|(contact, _)| contact));
 
         for (node, member) in state.members.iter() {
-            if *node == self.cluster.who.node {
+            if *node == self.cluster.identity.node {
                 continue;
             }
             for address in &member.addresses {
@@ -240,13 +250,14 @@ impl Contacts {
         }
 
         for contact in &mut contacts {
-            contact.machines = [self.cluster.who.name.clone()].into();
+            contact.machines = [self.cluster.identity.name.clone()].into();
         }
         contacts
     }
 
-    /// Returns the servers that `may_call` restricts, each with its endpoint if it is allowed.
-    fn guarded_contacts(&self, settings: &Settings) -> Vec<(Contact, Option<Endpoint>)> {
+    /// Returns the servers that are subject to the allow list `may_call`, each with its endpoint if
+    /// the list allows it.
+    fn restricted_contacts(&self, settings: &Settings) -> Vec<(Contact, Option<Endpoint>)> {
         let state = self.control.state();
         let sections = &state.sections;
 
@@ -276,8 +287,15 @@ impl Contacts {
             urls.into_iter()
                 .filter_map(|(url, purpose)| Some((parse_server(url?)?, purpose))),
         );
-        for address in settings.may_call.iter().map(|it| it.to_ascii_lowercase()) {
-            if !servers.iter().any(|((_, used), _)| *used == address) {
+        for address in settings
+            .may_call
+            .iter()
+            .map(|entry| entry.to_ascii_lowercase())
+        {
+            if !servers
+                .iter()
+                .any(|((_, used_address), _)| *used_address == address)
+            {
                 let scheme = if address.ends_with("443") {
                     "https"
                 } else {
@@ -290,15 +308,15 @@ impl Contacts {
             }
         }
 
-        let describe = |((scheme, address), purpose): ((&str, String), String)| {
+        let to_contact = |((scheme, address), purpose): ((&str, String), String)| {
             let mut endpoint =
                 Endpoint::new(&format!("{scheme}://{address}/"), &settings.may_call).ok();
             if let Some(endpoint) = &mut endpoint {
-                settings.calls.route(endpoint);
+                settings.calls.apply_proxy(endpoint);
             }
             let proxy = endpoint
                 .as_ref()
-                .and_then(|it| it.proxy.as_ref())
+                .and_then(|endpoint| endpoint.proxy.as_ref())
                 .map(ToString::to_string);
             (
                 Contact {
@@ -309,12 +327,12 @@ impl Contacts {
                 endpoint,
             )
         };
-        servers.into_iter().map(describe).collect()
+        servers.into_iter().map(to_contact).collect()
     }
 
     /// Connects once to each server that `may_call` allows. Loopback addresses are skipped, because
-    /// such a program may run on one machine only.
-    pub(crate) async fn test(&self, settings: &Settings) -> Result<String, ProbeError> {
+    /// such a server may run on only one of the machines.
+    pub(crate) async fn probe_all(&self, settings: &Settings) -> Result<String, ProbeError> {
         if settings
             .config
             .iter()
@@ -324,7 +342,7 @@ impl Contacts {
         }
 
         let mut servers = BTreeMap::new();
-        for (contact, endpoint) in self.guarded_contacts(settings) {
+        for (contact, endpoint) in self.restricted_contacts(settings) {
             if let Some(endpoint) = endpoint
                 && !endpoint.is_loopback()
             {
@@ -371,7 +389,8 @@ impl Contacts {
             return Ok(server);
         }
 
-        // Without TLS the connection has only reached the proxy. A request tests the server.
+        // Without TLS, the connection has only reached the proxy, so send a request to test the
+        // server.
         match endpoint.head(stream).await {
             Ok(status @ (403 | 502..=504)) => Err(ProbeError::Refused { server, status }),
             Ok(_) => Ok(server),

@@ -29,7 +29,7 @@ use ringfort_observe::event::Event;
 use ringfort_observe::{crash, event};
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use ringfort_proto::diagnostics::search::CrashSearch;
-use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame, Why};
+use ringfort_proto::message::{RefusalReason, Request, RequestFrame, Response, ResponseFrame};
 use ringfort_runtime::admission::Permits;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::queries::DIAGNOSIS_TIMEOUT;
@@ -50,15 +50,17 @@ pub mod stacks;
 pub mod view;
 pub mod whole_program;
 
-/// At most this many panics of one cause are reported per minute. The rest are counted in the next
-/// report.
+/// At most this many panics with the same cause are reported per minute. The rest are counted in
+/// the next report.
 const PANIC_REPORTS_PER_MINUTE: usize = 3;
-/// At most this many causes of panics are tracked at a time. Further ones are not reported.
+/// At most this many causes of panics are tracked at a time. Panics with further causes are not
+/// reported.
 const PANIC_CAUSES_MAX: usize = 64;
 /// The retry interval for undelivered reports.
-const CRASH_DELIVERY_EVERY: Duration = Duration::from_secs(15);
-/// How often the peer list is compared with its file when no change is signalled.
-const PEER_LIST_EVERY: Duration = Duration::from_secs(5);
+const CRASH_DELIVERY_INTERVAL: Duration = Duration::from_secs(15);
+/// How often the crash sender's peer list is checked for changes, in addition to each change of the
+/// control state.
+const PEER_LIST_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 const PANIC_WINDOW: Duration = Duration::from_secs(60);
 
@@ -68,7 +70,7 @@ struct PanicLimiter(BTreeMap<String, PanicCount>);
 
 #[derive(Debug)]
 struct PanicCount {
-    since: Instant,
+    window_start: Instant,
     reported: usize,
     /// The number of panics that were not reported since the last report.
     suppressed: u64,
@@ -78,20 +80,21 @@ impl PanicLimiter {
     /// Returns the number of panics suppressed before this one, or `None` to suppress this one too.
     fn admit(&mut self, cause: &str, now: Instant) -> Option<u64> {
         if self.0.len() >= PANIC_CAUSES_MAX && !self.0.contains_key(cause) {
-            self.0
-                .retain(|_, count| now.saturating_duration_since(count.since) < PANIC_WINDOW);
+            self.0.retain(|_, count| {
+                now.saturating_duration_since(count.window_start) < PANIC_WINDOW
+            });
             if self.0.len() >= PANIC_CAUSES_MAX {
                 return None;
             }
         }
 
         let count = self.0.entry(cause.to_owned()).or_insert(PanicCount {
-            since: now,
+            window_start: now,
             reported: 0,
             suppressed: 0,
         });
-        if now.saturating_duration_since(count.since) >= PANIC_WINDOW {
-            (count.since, count.reported) = (now, 0);
+        if now.saturating_duration_since(count.window_start) >= PANIC_WINDOW {
+            (count.window_start, count.reported) = (now, 0);
         }
 
         if count.reported >= PANIC_REPORTS_PER_MINUTE {
@@ -112,7 +115,7 @@ pub struct CrashReports {
     stopping: Stopping,
     peer_exits: Arc<PeerExits>,
     timeline: Arc<Timeline>,
-    /// The reports of the app whose failures can still repeat.
+    /// The app's crash reports whose failure can still repeat, with their repeat counts.
     tracked_repeats: Mutex<BTreeMap<CrashId, TrackedRepeats>>,
 }
 
@@ -131,30 +134,30 @@ impl CrashReports {
     }
 
     fn crash_files(&self) -> Crashes {
-        Crashes::of(self.disk.dir())
+        Crashes::in_data_dir(self.disk.dir())
     }
 
-    /// Reports panics, delivers pending reports, and keeps the crash sender's peer list current,
-    /// until the node stops.
+    /// Reports panics, delivers pending reports, and keeps the peer list of the [`crash_sender`]
+    /// process current, until the node stops.
     pub async fn run(self: Arc<Self>, mut panics: mpsc::Receiver<PanicRecord>) {
         let mut control_changes = self.control.watch_index();
-        let mut peer_list_check = tokio::time::interval(PEER_LIST_EVERY);
-        let mut delivery = tokio::time::interval(CRASH_DELIVERY_EVERY);
+        let mut peer_list_check = tokio::time::interval(PEER_LIST_CHECK_INTERVAL);
+        let mut delivery = tokio::time::interval(CRASH_DELIVERY_INTERVAL);
         for tick in [&mut peer_list_check, &mut delivery] {
             tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         }
 
         let mut limiter = PanicLimiter::default();
-        let mut written = None;
+        let mut saved_list = None;
         loop {
             tokio::select! {
-                () = self.stopping.begun() => return,
+                () = self.stopping.wait_until_begun() => return,
                 Some(panic) = panics.recv() => {
                     self.report_panic(&panic, &mut limiter).await;
                     flight::note_panics_reported(panic.number);
                 }
-                Ok(()) = control_changes.changed() => self.save_peer_list(&mut written).await,
-                _at = peer_list_check.tick() => self.save_peer_list(&mut written).await,
+                Ok(()) = control_changes.changed() => self.save_peer_list(&mut saved_list).await,
+                _at = peer_list_check.tick() => self.save_peer_list(&mut saved_list).await,
                 _at = delivery.tick() => {
                     self.save_repeats(repeated::SAVE_INTERVAL).await;
                     self.deliver_all().await;
@@ -163,19 +166,20 @@ impl CrashReports {
         }
     }
 
-    /// Writes the crash sender's peer list, unless it equals the one that was last `written`.
-    async fn save_peer_list(&self, written: &mut Option<PeerList>) {
+    /// Writes the crash sender's peer list, unless it equals `saved_list`, which was written last.
+    async fn save_peer_list(&self, saved_list: &mut Option<PeerList>) {
         let list = self.peer_list();
-        if written.as_ref() == Some(&list) {
+        if saved_list.as_ref() == Some(&list) {
             return;
         }
 
-        let data = self.disk.dir().to_owned();
+        let data_dir = self.disk.dir().to_owned();
         let to_write = list.clone();
-        let writing = worker::block_io("saving the peer list", move || to_write.write(&data));
+        let write_task =
+            worker::block_io("saving the peer list", move || to_write.write(&data_dir));
 
-        match writing.await {
-            Ok(()) => *written = Some(list),
+        match write_task.await {
+            Ok(()) => *saved_list = Some(list),
             Err(error) => {
                 tracing::warn!(%error, "the list of peers for crash reports could not be saved")
             }
@@ -184,24 +188,33 @@ impl CrashReports {
 
     async fn report_panic(&self, panic: &PanicRecord, limiter: &mut PanicLimiter) {
         let reason = format!("panic: {}", panic.message);
-        let cause = crash::fingerprint(Kind::Panic, &reason, &crash::frames(&panic.backtrace));
-        let Some(suppressed) = limiter.admit(&cause, time::mono()) else {
+        let fingerprint = crash::fingerprint(
+            Kind::Panic,
+            &reason,
+            &crash::parse_backtrace(&panic.backtrace),
+        );
+        let Some(suppressed) = limiter.admit(&fingerprint, time::mono()) else {
             return;
         };
 
         let crash_context = flight::own_crash_context().unwrap_or_default();
-        let Some(mut report) =
-            classify::report(self.cluster.who.node, Kind::Panic, reason, &crash_context)
-        else {
+        let Some(mut report) = classify::build_report(
+            self.cluster.identity.node,
+            Kind::Panic,
+            reason,
+            &crash_context,
+        ) else {
             return;
         };
 
         classify::add_panic(&mut report, panic);
         report.repeats = suppressed;
-        self.store_and_deliver(&self.complete(report, None)).await;
+        self.store_and_deliver(&self.complete_report(report, None))
+            .await;
     }
 
-    /// Reports a failure of the app. `log` is the app's own, without any text of devices.
+    /// Reports a failure of the app. `log` is the app's own log, without any text that came from
+    /// devices.
     pub async fn report_app(
         &self,
         version: String,
@@ -211,8 +224,8 @@ impl CrashReports {
         stack: Option<StackCopy>,
         repeats: RepeatCounter,
     ) {
-        let Some(report) = classify::report(
-            self.cluster.who.node,
+        let Some(report) = classify::build_report(
+            self.cluster.identity.node,
             Kind::App,
             reason,
             &Default::default(),
@@ -220,7 +233,7 @@ impl CrashReports {
             return;
         };
 
-        let native = match stack {
+        let native_backtrace = match stack {
             Some(stack) => {
                 let unwound =
                     worker::block("unwinding a stack of the app", move || Ok(stack.unwind())).await;
@@ -234,14 +247,14 @@ impl CrashReports {
             None => None,
         };
 
-        let report = self.complete(
+        let report = self.complete_report(
             Report {
                 backtrace,
                 log,
                 app_version: Some(version),
                 ..report
             },
-            native,
+            native_backtrace,
         );
 
         let is_stored = self.store_and_deliver(&report).await;
@@ -252,18 +265,18 @@ impl CrashReports {
     }
 
     /// Completes the report of a failure that this process has survived.
-    fn complete(&self, mut report: Report, native: Option<Backtrace>) -> Report {
+    fn complete_report(&self, mut report: Report, native_backtrace: Option<Backtrace>) -> Report {
         let pid = std::process::id();
-        report.name.clone_from(&self.cluster.who.name);
+        report.name.clone_from(&self.cluster.identity.name);
         report.fatal = false;
-        report.uptime_ms = time::millis(self.cluster.started.elapsed());
+        report.uptime_ms = time::millis(self.cluster.started_at.elapsed());
         report.memory = procfs::memory(pid, cgroup::Group::own().as_ref());
         report.open_files = procfs::open_file_count(pid);
         report.disk = self.disk.space().map(|space| Disk {
             free: space.free,
             total: space.total,
         });
-        stacks::finish_report(report, native)
+        stacks::finish_report(report, native_backtrace)
     }
 
     /// Stores and delivers a report of this node. Returns false if it could not be stored.
@@ -271,10 +284,10 @@ impl CrashReports {
         self.announce_crash(report);
 
         let (crashes, id, report) = (self.crash_files(), report.id.clone(), report.clone());
-        let saving = worker::block_io("keeping a crash report", move || {
-            keep_for_delivery(&crashes, &report)
+        let save_task = worker::block_io("keeping a crash report", move || {
+            store_for_delivery(&crashes, &report)
         });
-        if let Err(error) = saving.await {
+        if let Err(error) = save_task.await {
             tracing::error!(%error, "a crash report could not be kept");
             return false;
         }
@@ -300,15 +313,16 @@ impl CrashReports {
         let copies_needed = CRASH_COPIES.min(blackbox_peers.len());
         let crashes = self.crash_files();
         let report_id = id.clone();
-        let report = worker::block_io("reading a crash report", move || crashes.read(&report_id));
+        let read_task =
+            worker::block_io("reading a crash report", move || crashes.read(&report_id));
 
         let mut copies = 0;
-        match report.await {
-            // Earlier releases made reports without a node if the identity was gone. No peer
-            // accepts those.
-            Ok(Some(report)) if report.node != self.cluster.who.node => copies = copies_needed,
+        match read_task.await {
+            // Earlier releases made reports without a node id if the identity file was missing. No
+            // peer accepts such a report, so treat it as delivered.
+            Ok(Some(report)) if report.node != self.cluster.identity.node => copies = copies_needed,
             Ok(Some(report)) => {
-                let request = DiagnosisRequest::KeepCrash(Blob(report.encode().into()));
+                let request = DiagnosisRequest::StoreCrash(Blob(report.encode().into()));
                 for peer in blackbox_peers {
                     if copies >= copies_needed {
                         break;
@@ -317,7 +331,7 @@ impl CrashReports {
                         .cluster
                         .diagnose(peer, &request, DIAGNOSIS_TIMEOUT)
                         .await;
-                    if response == Ok(DiagnosisResponse::Kept) {
+                    if response == Ok(DiagnosisResponse::Stored) {
                         copies += 1;
                     }
                 }
@@ -331,12 +345,12 @@ impl CrashReports {
         }
 
         if copies >= copies_needed {
-            self.crash_files().delivered(id);
+            self.crash_files().mark_delivered(id);
         }
     }
 
-    /// Logs the report and records an event. The event is skipped if a better report of the same
-    /// exit has recorded one.
+    /// Logs the report and records a timeline event. The event is skipped if a more detailed report
+    /// of the same exit has already recorded an event.
     fn announce_crash(&self, report: &Report) {
         let Report {
             node,
@@ -365,71 +379,71 @@ impl CrashReports {
     }
 
     /// Stores a report from another node. The report must be about the sender.
-    pub async fn keep_crash(&self, from: NodeId, bytes: &[u8]) -> DiagnosisResponse {
+    pub async fn store_peer_report(&self, sender: NodeId, bytes: &[u8]) -> DiagnosisResponse {
         if bytes.len() > CRASH_BYTES_MAX {
-            return DiagnosisResponse::Nothing;
+            return DiagnosisResponse::Unavailable;
         }
         let report = match Report::parse(bytes) {
-            Ok(report) if report.node == from => report,
+            Ok(report) if report.node == sender => report,
             Ok(report) => {
-                tracing::warn!(%from, of = %report.node, "a node sent a crash report of another one; it is not kept");
-                return DiagnosisResponse::Nothing;
+                tracing::warn!(from = %sender, of = %report.node, "a node sent a crash report of another one; it is not kept");
+                return DiagnosisResponse::Unavailable;
             }
             Err(error) => {
-                tracing::warn!(%from, %error, "a node sent a crash report that is none; it is not kept");
-                return DiagnosisResponse::Nothing;
+                tracing::warn!(from = %sender, %error, "a node sent a crash report that is none; it is not kept");
+                return DiagnosisResponse::Unavailable;
             }
         };
 
         // Reports are stored one at a time, because each one may evict others to make room.
         static STORE_LOCK: Mutex<()> = Mutex::new(());
         let crashes = self.crash_files();
-        let saving = worker::block("keeping a crash report", move || {
+        let save_task = worker::block("keeping a crash report", move || {
             let _guard = STORE_LOCK.lock();
-            let io = NodeError::io("keeping a crash report");
-            let is_new = crashes.read(&report.id).map_err(io)?.is_none();
-            crashes.keep(&report).map_err(io)?;
+            let to_node_error = NodeError::io("keeping a crash report");
+            let is_new = crashes.read(&report.id).map_err(to_node_error)?.is_none();
+            crashes.store(&report).map_err(to_node_error)?;
             Ok(is_new.then_some(report))
         });
 
-        match saving.await {
+        match save_task.await {
             Ok(new_report) => {
                 if let Some(report) = &new_report {
                     self.announce_crash(report);
                 }
-                DiagnosisResponse::Kept
+                DiagnosisResponse::Stored
             }
             Err(error) => {
-                tracing::warn!(%from, %error, "a crash report of another node could not be kept");
-                DiagnosisResponse::Nothing
+                tracing::warn!(from = %sender, %error, "a crash report of another node could not be kept");
+                DiagnosisResponse::Unavailable
             }
         }
     }
 
-    /// Handles the request of a crash sender, which is only allowed to store a report.
-    pub async fn handle_crash_sender_request(&self, from: NodeId, bytes: &[u8]) -> Vec<u8> {
+    /// Handles a request from a peer's [`crash_sender`] process, which may only store a report.
+    pub async fn handle_crash_sender_request(&self, sender: NodeId, bytes: &[u8]) -> Vec<u8> {
         let response = match RequestFrame::decode(bytes) {
             Ok(RequestFrame {
                 request: Request::Diagnosis(request),
                 ..
             }) => {
-                if let DiagnosisRequest::KeepCrash(report) = *request {
-                    Response::Diagnosis(Box::new(self.keep_crash(from, &report.0).await))
+                if let DiagnosisRequest::StoreCrash(report) = *request {
+                    Response::Diagnosis(Box::new(self.store_peer_report(sender, &report.0).await))
                 } else {
-                    Response::Refused(Why::NotOwner)
+                    Response::Refused(RefusalReason::NotOwner)
                 }
             }
-            Ok(_) | Err(_) => Response::Refused(Why::NotOwner),
+            Ok(_) | Err(_) => Response::Refused(RefusalReason::NotOwner),
         };
 
         let steady_ms = SteadyTime::now().as_millis();
         ResponseFrame {
-            view: self.control.view().index,
+            view_index: self.control.view().index,
             steady_ms,
             durable_positions: None,
-            floor: 0,
-            purged: None,
-            stamp: self.cluster.stamp(),
+            purge_floor: 0,
+            highest_purged: None,
+            log_stamp: self.cluster.log_timestamp(),
             response,
         }
         .encode()
@@ -449,26 +463,26 @@ impl CrashReports {
         };
 
         // This search takes the permit for log searches, because it also reads the disk and briefly
-        // occupies a core.
-        let Ok(permit) = self.permits.enter_log_search() else {
+        // occupies a CPU core.
+        let Ok(permit) = self.permits.acquire_log_search() else {
             return DiagnosisResponse::Refused("too many look at once".to_owned());
         };
 
         let crashes = self.crash_files();
-        let found = worker::block_io("looking through crash reports", move || {
+        let matches = worker::block_io("looking through crash reports", move || {
             let _permit = permit;
             crashes.find(
                 &|report| filter.matches(report),
                 Some(time::mono() + CRASH_SEARCH_BUDGET),
             )
         });
-        let Ok(found) = found.await else {
-            return DiagnosisResponse::Nothing;
+        let Ok(matches) = matches.await else {
+            return DiagnosisResponse::Unavailable;
         };
 
         DiagnosisResponse::CrashesFound {
-            reports: encode_all(&found.reports),
-            cut: found.cut,
+            reports: encode_all(&matches.reports),
+            is_truncated: matches.is_truncated,
         }
     }
 
@@ -489,20 +503,20 @@ impl CrashReports {
     }
 }
 
-/// Stores a report, and marks it as one that peers have yet to get.
-pub(crate) fn keep_for_delivery(crashes: &Crashes, report: &Report) -> io::Result<()> {
-    crashes.keep(report)?;
-    crashes.to_deliver(&report.id)
+/// Stores a report, and marks it for delivery to peers.
+pub(crate) fn store_for_delivery(crashes: &Crashes, report: &Report) -> io::Result<()> {
+    crashes.store(report)?;
+    crashes.mark_undelivered(&report.id)
 }
 
 fn encode_all(reports: &[Short]) -> Vec<Blob> {
-    Vec::from_iter(reports.iter().map(|short| Blob(short.encode().into())))
+    Vec::from_iter(reports.iter().map(|summary| Blob(summary.encode().into())))
 }
 
-pub async fn list(data: &Path) -> Result<Listing, NodeError> {
-    let crashes = Crashes::of(data);
-    let doing = "listing crash reports";
-    worker::block_io(doing, move || crashes.list()).await
+pub async fn list(data_dir: &Path) -> Result<Listing, NodeError> {
+    let crashes = Crashes::in_data_dir(data_dir);
+    let description = "listing crash reports";
+    worker::block_io(description, move || crashes.list()).await
 }
 
 #[cfg(test)]
@@ -514,35 +528,35 @@ mod tests {
 
     #[test]
     fn repeated_panics_are_counted_in_the_next_report() {
-        let mut repeats = PanicLimiter::default();
+        let mut limiter = PanicLimiter::default();
         let now = time::mono();
         for _ in 0..PANIC_REPORTS_PER_MINUTE {
-            assert_eq!(repeats.admit("a", now), Some(0));
+            assert_eq!(limiter.admit("a", now), Some(0));
         }
         assert_eq!(
             [
-                repeats.admit("a", now),
-                repeats.admit("a", now),
-                repeats.admit("b", now)
+                limiter.admit("a", now),
+                limiter.admit("a", now),
+                limiter.admit("b", now)
             ],
             [None, None, Some(0)]
         );
-        assert_eq!(repeats.admit("a", now + PANIC_WINDOW), Some(2));
+        assert_eq!(limiter.admit("a", now + PANIC_WINDOW), Some(2));
     }
 
     #[test]
-    fn causes_without_end_take_no_memory_without_end() {
-        let mut repeats = PanicLimiter::default();
+    fn number_of_tracked_panic_causes_is_bounded() {
+        let mut limiter = PanicLimiter::default();
         let now = time::mono();
         let reported = (0..10_000)
-            .filter(|cause| repeats.admit(&cause.to_string(), now).is_some())
+            .filter(|cause| limiter.admit(&cause.to_string(), now).is_some())
             .count();
         assert_eq!(
-            (reported, repeats.0.len()),
+            (reported, limiter.0.len()),
             (PANIC_CAUSES_MAX, PANIC_CAUSES_MAX)
         );
         assert_eq!(
-            repeats.admit("new", now + PANIC_WINDOW + Duration::from_millis(1)),
+            limiter.admit("new", now + PANIC_WINDOW + Duration::from_millis(1)),
             Some(0)
         );
     }

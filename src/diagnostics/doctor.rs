@@ -1,5 +1,5 @@
-//! The doctor of a running node reads and checks everything stored, and names what is damaged.
-//! [`offline`] does that for a stopped node.
+//! Implements `ringfort doctor` for a running node: reads and verifies all stored data, and names
+//! what is damaged. [`offline`] does the same for a stopped node.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ pub mod losses;
 pub mod offline;
 pub mod repair;
 
-/// At most this many damaged keys are listed by name. Further ones are only counted.
+/// At most this many damaged keys are listed by name. Further keys are only counted.
 const LISTED_KEYS_MAX: usize = 100;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -79,6 +79,7 @@ pub struct DamagedKey {
     pub reason: String,
 }
 
+/// The result of checking a node's stored data.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Examination {
     /// The checks, in the order in which they ran.
@@ -90,10 +91,10 @@ pub struct Examination {
 impl Examination {
     /// Returns the worst verdict of all checks.
     pub fn verdict(&self) -> CheckVerdict {
-        let has = |verdict| self.checks.iter().any(|check| check.verdict == verdict);
-        if has(CheckVerdict::Fail) {
+        let has_verdict = |verdict| self.checks.iter().any(|check| check.verdict == verdict);
+        if has_verdict(CheckVerdict::Fail) {
             CheckVerdict::Fail
-        } else if has(CheckVerdict::Warn) {
+        } else if has_verdict(CheckVerdict::Warn) {
             CheckVerdict::Warn
         } else {
             CheckVerdict::Ok
@@ -104,15 +105,15 @@ impl Examination {
 /// Counts and names damaged objects during a scan.
 #[derive(Default)]
 struct DamageTally {
-    objects: u64,
-    damaged: u64,
+    object_count: u64,
+    damaged_count: u64,
     listed_keys: Vec<DamagedKey>,
     unreadable: Vec<String>,
 }
 
 impl DamageTally {
     fn check_object(&mut self, state: &State, index_key: &[u8], bytes: &[u8]) {
-        self.objects += 1;
+        self.object_count += 1;
         let result = match IndexKey::parse(index_key) {
             None => Err("it is filed under a partition that is not its own".to_owned()),
             Some(index_key) => Object::decode(&index_key, bytes)
@@ -121,7 +122,7 @@ impl DamageTally {
         };
 
         if let Err(reason) = result {
-            self.damaged += 1;
+            self.damaged_count += 1;
             if self.listed_keys.len() < LISTED_KEYS_MAX {
                 self.listed_keys.push(DamagedKey {
                     bucket: bucket_name(state, index_key),
@@ -136,7 +137,8 @@ impl DamageTally {
         self.unreadable
             .extend(Loss::of_gaps(state, gaps).iter().map(Loss::to_string));
 
-        // If the control state is damaged, no buckets are known, so the gaps cannot be named.
+        // If the control state is damaged, no buckets are known, so the gaps (ranges of lost keys)
+        // cannot be attributed to buckets.
         if state.buckets.is_empty() && !gaps.is_empty() {
             self.unreadable.push("keys of unknown buckets".to_owned());
         }
@@ -144,8 +146,8 @@ impl DamageTally {
 
     fn into_check(self) -> (Check, Vec<DamagedKey>) {
         let Self {
-            objects,
-            damaged,
+            object_count,
+            damaged_count,
             listed_keys,
             unreadable,
         } = self;
@@ -153,22 +155,22 @@ impl DamageTally {
             Check::fail(
                 "objects",
                 format!(
-                    "{objects} objects read, {damaged} damaged; this cannot be read: {}. Such keys answer `corrupt`. \
+                    "{object_count} objects read, {damaged_count} damaged; this cannot be read: {}. Such keys answer `corrupt`. \
                      In a cluster they are refilled. Alone, restore their buckets from a backup, or give them up with \
                      `ringfort doctor --accept-loss`.",
                     unreadable.join("; ")
                 ),
             )
-        } else if damaged > 0 {
+        } else if damaged_count > 0 {
             Check::fail(
                 "objects",
                 format!(
-                    "{damaged} of {objects} objects are damaged and answer `corrupt`. In a cluster they are refilled. \
+                    "{damaged_count} of {object_count} objects are damaged and answer `corrupt`. In a cluster they are refilled. \
                      Alone, restore their buckets from a backup, or give them up with `ringfort doctor --accept-loss`."
                 ),
             )
         } else {
-            Check::ok("objects", format!("{objects} objects read, all whole"))
+            Check::ok("objects", format!("{object_count} objects read, all whole"))
         };
         (check, listed_keys)
     }
@@ -203,30 +205,30 @@ pub struct Doctor {
     disk: Arc<DataDisk>,
     permits: Arc<Permits>,
     store: Arc<DiskStore>,
-    keys: Keys,
+    kv: Keys,
     alarms: Arc<Alarms>,
 }
 
 impl Doctor {
-    pub fn new(runtime: &Runtime, keys: Keys, alarms: Arc<Alarms>) -> Self {
+    pub fn new(runtime: &Runtime, kv: Keys, alarms: Arc<Alarms>) -> Self {
         Self {
             control: runtime.control.clone(),
             disk: runtime.disk.clone(),
             permits: runtime.permits.clone(),
             store: runtime.store.clone(),
-            keys,
+            kv,
             alarms,
         }
     }
 
     /// Reads and checks everything stored. Damage is part of the result, not an error.
     pub async fn examine(self: &Arc<Self>) -> Result<Examination, NodeError> {
-        let permit = self.permits.long_job()?;
+        let permit = self.permits.acquire_long_job()?;
         let this = self.clone();
         worker::block("examining the store", move || {
             let _permit = permit;
-            // An index that has failed is examined as it is.
-            let _index_failed = this.keys.wait_for_whole_index();
+            // Wait for the index to catch up. If the index has failed, examine it as it is.
+            let _index_failed = this.kv.wait_for_index_to_catch_up();
 
             let state = this.control.state();
             let mut tally = DamageTally::default();
@@ -243,9 +245,9 @@ impl Doctor {
                 }
             }
 
-            let (objects, damaged) = tally.into_check();
+            let (objects_check, damaged) = tally.into_check();
             let alarms = this.alarms.local_alarms();
-            let space = match alarms.iter().find(|alarm| alarm.code == Code::DiskFull) {
+            let space_check = match alarms.iter().find(|alarm| alarm.code == Code::DiskFull) {
                 Some(alarm) => Check::fail("disk", alarm.text.clone()),
                 None => Check::ok(
                     "disk",
@@ -259,8 +261,8 @@ impl Doctor {
 
             let mut checks = vec![
                 Check::ok("journal", "open and taking writes"),
-                space,
-                objects,
+                space_check,
+                objects_check,
             ];
             checks.extend(other_alarms.map(|alarm| Check::warn("alarm", alarm.text.clone())));
             Ok(Examination { checks, damaged })

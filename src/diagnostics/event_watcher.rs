@@ -1,5 +1,5 @@
-//! Watches the cluster, and records each change as an event. `observe::event` decides what a change
-//! is.
+//! Watches the cluster, and records each change as an event in the timeline. `observe::event`
+//! compares the snapshots and decides what counts as a change.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use ringfort_proto::access::audit::Chain;
 use ringfort_proto::cluster::member::view::{Reason, Status};
 use ringfort_proto::control::State;
 use ringfort_proto::control::members::Member;
-use ringfort_proto::privacy::private;
+use ringfort_proto::privacy::mark_private;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::status::drain_of;
@@ -36,10 +36,10 @@ use ringfort_runtime::peer_status::PeerStatuses;
 use ringfort_runtime::worker::{Wake, Worker};
 use tokio::sync::watch;
 
-/// How often a node polls for changes that nothing signals, such as its own alarms.
+/// How often a node polls for changes that send no notification, such as its own alarms.
 const EVENTS_TICK: Duration = Duration::from_secs(1);
 
-/// The timeout for reading from disk, at startup, how the previous run ended.
+/// The timeout for finding out from the disk, at startup, how the previous run ended.
 const LAST_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Turns changes of the cluster into events.
@@ -73,10 +73,10 @@ impl EventWatcher {
         }
     }
 
-    /// Records this node's start, and an unclean end of its previous run.
+    /// Records an event for this node's start, and another if its previous run did not end cleanly.
     async fn record_start(&self) {
-        let node = self.cluster.who.node;
-        let name = &self.cluster.who.name;
+        let node = self.cluster.identity.node;
+        let name = &self.cluster.identity.name;
         let unclean_exit =
             tokio::time::timeout(LAST_EXIT_TIMEOUT, self.timeline.last_unclean_exit())
                 .await
@@ -104,7 +104,7 @@ impl EventWatcher {
         let entries = chain.entries_after(*last_seq).map(|(_, entry)| entry);
         let events = entries
             .filter(|entry| Effects::of(entry.record.action).impact != Impact::None)
-            .map(Event::ordered)
+            .map(Event::from_audit_entry)
             .collect();
         *last_seq = chain.head().seq;
         events
@@ -122,10 +122,10 @@ impl EventWatcher {
 
         let state = self.control.state();
         let peer_status = self.cluster.peer_status();
-        let me = self.cluster.who.node;
+        let own_node = self.cluster.identity.node;
         let member_snapshot = |(node, member): (&NodeId, &Member)| {
             let (status, reason) = match peer_status.get(node) {
-                _ if *node == me => (Status::Up, Reason::Answers),
+                _ if *node == own_node => (Status::Up, Reason::Responsive),
                 Some(peer) => (peer.status, peer.reason),
                 None => (Status::Down, Reason::NoContact),
             };
@@ -134,8 +134,8 @@ impl EventWatcher {
                 state: member.state,
                 addresses: member.addresses.clone(),
                 status,
-                reason: reason.describe(),
-                drained: drain_of(member).map(|drain| private(&drain.reason)),
+                status_reason: reason.describe(),
+                drain_reason: drain_of(member).map(|drain| mark_private(&drain.reason)),
             };
             (*node, snapshot)
         };
@@ -144,14 +144,17 @@ impl EventWatcher {
         ClusterSnapshot {
             members: state.members.iter().map(member_snapshot).collect(),
             layout: layout_snapshot(&state),
-            staged: state.staged.as_ref().map(|staged| staged.version),
+            staged_plan: state.staged.as_ref().map(|staged| staged.version),
             leader: leader.map(|leader| (NodeId(leader), term)),
-            paused: self.handoff.pause().map(|pause| private(&pause.reason)),
+            handoff_pause_reason: self
+                .handoff
+                .current_pause()
+                .map(|pause| mark_private(&pause.reason)),
             recovering: self
                 .durability
                 .loss()
                 .and_then(|loss| loss.why)
-                .map(|why| (me, why)),
+                .map(|why| (own_node, why)),
             alarms,
             at_ms: WallTime::now().as_millis(),
         }
@@ -167,12 +170,12 @@ fn alarm_snapshot(alarm: Alarm) -> AlarmSnapshot {
     }
 }
 
-/// Records the members in the crash buffer.
+/// Records the members' states in the crash buffer, so that a crash report includes them.
 fn record_members(snapshot: &ClusterSnapshot) {
     let line = |(node, member): (&NodeId, &MemberSnapshot)| {
         format!(
             "node {node} ({}) {:?}: {}",
-            member.name, member.status, member.reason
+            member.name, member.status, member.status_reason
         )
     };
     flight::note_members(&snapshot.members.iter().map(line).collect::<Vec<_>>());
@@ -201,15 +204,15 @@ fn log_members(presence: &mut Presence, snapshot: &ClusterSnapshot) {
 fn layout_snapshot(state: &State) -> LayoutSnapshot {
     let phases = ring::phases_of(&state.layout);
     LayoutSnapshot {
-        planned: state.layout.planned,
+        reassigned_version: state.layout.planned_version,
         settled: phases.settled,
-        both: phases.both,
-        read_next: phases.read_next,
+        writing_to_both: phases.both,
+        reading_from_new: phases.read_next,
     }
 }
 
-/// What the previous check found.
-pub struct Observed {
+/// The event watcher's state: what its previous check found.
+pub struct PreviousCheck {
     before: ClusterSnapshot,
     presence: Presence,
     repairs: Repairs,
@@ -219,18 +222,18 @@ pub struct Observed {
 }
 
 /// Checks the cluster whenever something may have changed.
-impl Worker<Option<Observed>> for EventWatcher {
+impl Worker<Option<PreviousCheck>> for EventWatcher {
     const NAME: &str = "events";
 
-    async fn work(self: &Arc<Self>, observed: &mut Option<Observed>) -> Wake {
-        let Some(Observed {
+    async fn work(self: &Arc<Self>, previous_check: &mut Option<PreviousCheck>) -> Wake {
+        let Some(PreviousCheck {
             before,
             presence,
             repairs,
             state,
             last_audit_seq,
             ..
-        }) = observed
+        }) = previous_check
         else {
             // Start without alarms, so that the first check reports those that already exist.
             let before = ClusterSnapshot {
@@ -243,7 +246,7 @@ impl Worker<Option<Observed>> for EventWatcher {
             log_members(&mut presence, &before);
 
             let state = self.control.state();
-            *observed = Some(Observed {
+            *previous_check = Some(PreviousCheck {
                 before,
                 presence,
                 repairs: Repairs::default(),
@@ -257,7 +260,8 @@ impl Worker<Option<Observed>> for EventWatcher {
 
         let mut after = self.snapshot();
         after.leader = after.leader.or(before.leader);
-        // The members do not respond to a node that has left, although they are up.
+        // After this node has left the cluster, the members no longer respond to it. Do not record
+        // them as down.
         if self.control.check_membership().is_err() {
             after.members.clone_from(&before.members);
         }
@@ -266,8 +270,9 @@ impl Worker<Option<Observed>> for EventWatcher {
         }
         log_members(presence, &after);
 
-        // A node that joins replays the cluster's past, which must not be dated to now.
-        if !before.members.contains_key(&self.cluster.who.node) {
+        // A joining node replays the cluster's past changes, which must not be recorded as new
+        // events.
+        if !before.members.contains_key(&self.cluster.identity.node) {
             *state = self.control.state();
             *last_audit_seq = state.audit_chain(Chain::All).head().seq;
             *before = ClusterSnapshot {
@@ -281,15 +286,15 @@ impl Worker<Option<Observed>> for EventWatcher {
         let mut events = self.commands_after(last_audit_seq);
         events.extend(event::between(before, &after));
 
-        let earlier = std::mem::replace(state, self.control.state());
-        events.extend(event::data::between(&earlier, state));
+        let previous_state = std::mem::replace(state, self.control.state());
+        events.extend(event::data::between(&previous_state, state));
 
-        let repaired_count = self.repair.counts.brought.load(Ordering::Relaxed);
+        let repaired_count = self.repair.counts.pulled.load(Ordering::Relaxed);
         let repaired = repairs.observe(repaired_count, SteadyTime::now().as_millis());
         if let Some(repaired) = repaired {
             events.push(Event::repaired(
-                self.cluster.who.node,
-                &self.cluster.who.name,
+                self.cluster.identity.node,
+                &self.cluster.identity.name,
                 repaired,
             ));
         }
@@ -299,16 +304,20 @@ impl Worker<Option<Observed>> for EventWatcher {
         Wake::ControlChangeOrTick(EVENTS_TICK)
     }
 
-    async fn signal(&self, observed: &mut Option<Observed>) {
-        if let Some(observed) = observed {
-            let _never_closed = observed.peer_status_changes.changed().await;
+    async fn signal(&self, previous_check: &mut Option<PreviousCheck>) {
+        if let Some(previous_check) = previous_check {
+            let _never_closed = previous_check.peer_status_changes.changed().await;
         }
     }
 
-    async fn finish(self: &Arc<Self>, observed: &mut Option<Observed>) {
-        let (node, name) = (self.cluster.who.node, &self.cluster.who.name);
-        let repaired = observed.as_mut().and_then(|it| it.repairs.end());
-        let mut events = Vec::from_iter(repaired.map(|it| Event::repaired(node, name, it)));
+    async fn finish(self: &Arc<Self>, previous_check: &mut Option<PreviousCheck>) {
+        let (node, name) = (self.cluster.identity.node, &self.cluster.identity.name);
+        let repaired = previous_check
+            .as_mut()
+            .and_then(|check| check.repairs.take_unreported());
+        let mut events = Vec::from_iter(
+            repaired.map(|repair_summary| Event::repaired(node, name, repair_summary)),
+        );
         let text = format!("machine `{name}` stops on request");
         events.push(Event::of_node(Kind::NodeStopped, node, text));
         self.timeline.record_events(events);

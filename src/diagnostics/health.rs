@@ -21,21 +21,21 @@ use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::index::directory;
 use ringfort_store::partition::open::DiskStore;
-use ringfort_store::roots::{Files, Roots};
+use ringfort_store::roots::{Files, WatchedDirs};
 use ringfort_store::space;
 
 mod files;
 
-/// With at most this many requests between two disk checks, including probes and scrapes, the node
-/// is idle and frees the memory of an earlier burst.
+/// A node with at most this many requests between two disk checks, including health probes and
+/// metrics scrapes, counts as idle. It then releases the memory of an earlier burst.
 const IDLE_REQUESTS_MAX: u64 = 20;
-/// An idle node frees memory again after this many disk checks, which take half a minute.
+/// An idle node releases memory again after this many disk checks, which take half a minute.
 const IDLE_CHECKS_PER_RELEASE: u64 = 60;
-/// An alarm is raised if the index writer makes no progress for this long, which is far above any
-/// compaction stall.
+/// An alarm is raised if the index writer makes no progress for this long. Stalls caused by
+/// compaction are far shorter.
 const INDEX_STALL_ALARM: Duration = Duration::from_secs(5);
-/// At full speed about 30 MiB are written between two checks.
-const DISK_CHECK_EVERY: Duration = Duration::from_millis(500);
+/// The interval between disk checks. At full write speed, about 30 MiB are written in this time.
+const DISK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Notices when a burst of requests is over.
 #[derive(Default)]
@@ -46,26 +46,26 @@ pub struct IdleDetector {
 }
 
 impl IdleDetector {
-    /// Returns whether to give memory back to the system. That is due when the node becomes idle
-    /// and then periodically, because work for other nodes takes memory too.
-    fn is_due(&mut self, requests_total: u64) -> bool {
-        let busy = requests_total.saturating_sub(self.last_requests_total) > IDLE_REQUESTS_MAX;
+    /// Returns whether to release free memory to the operating system. A release is due when the
+    /// node becomes idle, and then periodically, because work for other nodes allocates memory too.
+    fn is_release_due(&mut self, requests_total: u64) -> bool {
+        let is_busy = requests_total.saturating_sub(self.last_requests_total) > IDLE_REQUESTS_MAX;
         self.last_requests_total = requests_total;
-        self.idle_checks = if busy { 0 } else { self.idle_checks + 1 };
+        self.idle_checks = if is_busy { 0 } else { self.idle_checks + 1 };
         self.idle_checks % IDLE_CHECKS_PER_RELEASE == 1
     }
 }
 
-/// Watches free space, the index, and whether the files of this node are still there.
+/// Monitors free space, the progress of the index, and whether this node's files still exist.
 pub struct DiskMonitor {
     disk: Arc<DataDisk>,
     stopping: Stopping,
     store: Arc<DiskStore>,
     telemetry: Arc<Telemetry>,
-    roots: Roots,
+    roots: WatchedDirs,
     files: Mutex<Files>,
     cluster: Arc<Cluster>,
-    /// The time on the steady clock until which the disk counts as stalled.
+    /// The time on the monotonic clock until which the disk counts as stalled.
     stalled_until_ms: AtomicU64,
 }
 
@@ -76,7 +76,7 @@ impl DiskMonitor {
             stopping: runtime.stopping.clone(),
             store: runtime.store.clone(),
             telemetry: runtime.telemetry.clone(),
-            roots: Roots::note(runtime.disk.dir()),
+            roots: WatchedDirs::record(runtime.disk.dir()),
             files: Mutex::default(),
             cluster: runtime.cluster.clone(),
             stalled_until_ms: AtomicU64::new(0),
@@ -86,10 +86,10 @@ impl DiskMonitor {
     pub fn check_disk(&self) -> std::io::Result<()> {
         self.check_roots();
         let space = space::measure(self.disk.dir())?;
-        let disk_full = space.is_short(self.disk.reserve());
+        let disk_full = space.is_short(self.disk.reserve_bytes());
         self.store
             .progress()
-            .suspend_checkpoints(!space.has_files_for_checkpoint());
+            .suspend_checkpoints(!space.has_inodes_for_checkpoint());
         self.store.set_short_of_space(disk_full);
 
         let index_slow = self.store.progress().busy_for() > INDEX_STALL_ALARM;
@@ -97,7 +97,7 @@ impl DiskMonitor {
         let mut health = self.disk.health.write();
         if disk_full != health.disk_full {
             let free = space.free;
-            let reserve = self.disk.reserve();
+            let reserve = self.disk.reserve_bytes();
             let files = space.files.map(|files| files.free);
             tracing::warn!(disk_full, free, reserve, files, "the disk's state changed");
         }
@@ -113,37 +113,39 @@ impl DiskMonitor {
 
     /// Checks that the node's directories are still in place.
     fn check_roots(&self) {
-        let gone = self
+        let missing_dir = self
             .roots
-            .gone(self.disk.dir())
+            .first_lost(self.disk.dir())
             .map(|path| path.display().to_string());
 
         let mut health = self.disk.health.write();
-        if gone != health.gone {
+        if missing_dir != health.missing_directory {
             tracing::error!(
-                gone,
+                gone = missing_dir,
                 "whether the directories of this node are there changed"
             );
-            health.gone = gone;
-            self.store.set_files_missing(health.keeps_nothing());
+            health.missing_directory = missing_dir;
+            self.store.set_files_missing(health.would_lose_writes());
         }
     }
 
     /// Marks this node as impaired while its disk is stalled or refuses writes.
     fn publish_fitness(&self) {
-        /// A write that takes longer has stalled.
-        const STALL: Duration = Duration::from_millis(1500);
-        /// A stall counts for this long, so that work does not move back between two slow writes.
+        /// A journal write that takes longer than this counts as stalled.
+        const STALL_THRESHOLD: Duration = Duration::from_millis(1500);
+        /// The disk counts as stalled for this long after a stall, so that work does not move back
+        /// to this node between two slow writes.
         const STALL_HOLD_TIME: Duration = Duration::from_secs(10);
 
         let now = SteadyTime::now();
-        let began_ms = self
+        let write_started_ms = self
             .store
             .journal()
             .stats()
-            .began_ms
+            .busy_since_ms
             .load(Ordering::Relaxed);
-        if began_ms > 0 && now > SteadyTime::from_millis(began_ms) + STALL {
+        if write_started_ms > 0 && now > SteadyTime::from_millis(write_started_ms) + STALL_THRESHOLD
+        {
             self.stalled_until_ms
                 .store((now + STALL_HOLD_TIME).as_millis(), Ordering::Relaxed);
         }
@@ -160,52 +162,52 @@ impl DiskMonitor {
     /// Ends the process if the index has failed or is stuck, so that it restarts.
     fn check_index(&self) {
         let progress = self.store.progress();
-        let index = self.disk.dir().join("index");
+        let index_dir = self.disk.dir().join("index");
 
         if let Some(failure) = progress.failure() {
             let mut health = self.disk.health.write();
-            health.index_lacked_room |= failure.full || health.disk_full;
+            health.index_lacked_room |= failure.is_disk_full || health.disk_full;
             let lacked_room = health.index_lacked_room;
             // A restart does not help until there is room.
             let has_room = health
                 .space
-                .is_some_and(|space| !space.is_short(self.disk.reserve()));
+                .is_some_and(|space| !space.is_short(self.disk.reserve_bytes()));
             drop(health);
 
             if has_room && !self.stopping.has_begun() {
                 if lacked_room {
-                    // The tables are intact and the journal has the rest. So the next start need
-                    // not check them.
+                    // The tables are intact, and the journal has the remaining writes, so the next
+                    // start need not check the tables.
                     tracing::error!(
                         reason = failure.reason,
                         "the index found no room; the process restarts"
                     );
-                    // Skip `last_words`: there is room, so the node would accept writes while it
-                    // sends them.
+                    // Do not notify the peers with `last_words`. The disk has room again, so the
+                    // node would accept writes while it sends the notice.
                     exit::die(Exit::TryAgain);
                 }
-                exit_for_check(&index, &failure.reason);
+                exit_for_index_check(&index_dir, &failure.reason);
             }
         } else if progress.busy_for() > INDEX_STALL_EXIT {
             tracing::error!("the index has made no progress for a minute; the process restarts");
-            last_words::last_words("its index made no progress for a minute");
+            last_words::send_exit_notice("its index made no progress for a minute");
             exit::die(Exit::TryAgain);
         }
     }
 }
 
-/// Exits, so that the next start checks every table. That changes nothing unless one is damaged,
-/// and the journal has all that the index lacks.
-fn exit_for_check(index: &Path, reason: &str) {
+/// Requests a check of every index table at the next start, and exits. The check changes nothing
+/// unless a table is damaged, and the journal has all writes that the index lacks.
+fn exit_for_index_check(index_dir: &Path, reason: &str) {
     tracing::error!(
         reason,
         "the index failed; the process restarts and checks it"
     );
-    if let Err(error) = directory::request_check(index, reason) {
+    if let Err(error) = directory::request_check(index_dir, reason) {
         tracing::error!(%error, "the request for a check could not be recorded");
     }
-    // The crash report gives the reason. `last_words` would only delay the restart that clients
-    // wait for.
+    // The crash report gives the peers the reason. Notifying them with `last_words` would only
+    // delay the restart that clients wait for.
     exit::die(Exit::TryAgain);
 }
 
@@ -214,10 +216,10 @@ impl Worker<IdleDetector> for DiskMonitor {
     const NAME: &str = "health";
     const STOP: Stop = Stop::Never;
 
-    async fn work(self: &Arc<Self>, idle: &mut IdleDetector) -> Wake {
-        if idle.is_due(self.telemetry.requests_total()) {
+    async fn work(self: &Arc<Self>, idle_detector: &mut IdleDetector) -> Wake {
+        if idle_detector.is_release_due(self.telemetry.requests_total()) {
             let _best_effort = worker::block("giving memory back", || {
-                allocator::give_back();
+                allocator::release_free_memory();
                 Ok(())
             })
             .await;
@@ -230,6 +232,6 @@ impl Worker<IdleDetector> for DiskMonitor {
         self.publish_fitness();
         self.check_files().await;
         self.check_index();
-        Wake::Tick(DISK_CHECK_EVERY)
+        Wake::Tick(DISK_CHECK_INTERVAL)
     }
 }

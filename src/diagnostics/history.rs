@@ -1,8 +1,9 @@
-//! Keeps a history in memory, and in a file below `blackbox` so that it survives a restart. The
-//! charts ([`series`]), the outcomes ([`trends`]) and the [`availability`] each have one.
+//! Keeps a history in memory, and in a file under `blackbox` so that it survives a restart. The
+//! charts ([`series`]), the request outcomes ([`trends`]) and the [`availability`] each have such a
+//! history.
 //!
-//! A history only serves diagnosis. Its file is therefore not synced, and an unreadable one starts
-//! a new history.
+//! A history is used only for diagnosis. Its file is therefore not synced, and a new history starts
+//! if the file is unreadable.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -30,13 +31,13 @@ struct HistoryFile<T> {
     path: PathBuf,
     history: Mutex<T>,
     /// This lock is held during a save, so that saves do not overlap.
-    saving: Arc<tokio::sync::Mutex<()>>,
+    save_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl<T: Stored> HistoryFile<T> {
     /// Loads the history from its file. This blocks on disk I/O.
-    fn open(data: &Path, name: &str) -> Arc<Self> {
-        let path = data.join(blackbox::DIR).join(name);
+    fn open(data_dir: &Path, name: &str) -> Arc<Self> {
+        let path = data_dir.join(blackbox::DIR).join(name);
         let loaded = fs::read(&path)
             .and_then(|bytes| T::from_bytes(&bytes).ok_or(io::ErrorKind::InvalidData.into()));
         let history = match loaded {
@@ -51,7 +52,7 @@ impl<T: Stored> HistoryFile<T> {
         Arc::new(Self {
             path,
             history: Mutex::new(history),
-            saving: Arc::default(),
+            save_lock: Arc::default(),
         })
     }
 
@@ -59,39 +60,39 @@ impl<T: Stored> HistoryFile<T> {
         self.history.lock()
     }
 
-    /// Saves in another task, because a hung disk must not stop the samples that reveal it. Returns
-    /// false if the previous save is still running.
+    /// Saves in another task, because a hung disk must not block the sampling that would reveal the
+    /// hang. Returns false if the previous save is still running.
     fn spawn_save(self: &Arc<Self>) -> bool {
-        let Ok(saving) = Arc::clone(&self.saving).try_lock_owned() else {
+        let Ok(guard) = Arc::clone(&self.save_lock).try_lock_owned() else {
             return false;
         };
 
         let this = Arc::clone(self);
         worker::spawn("saving a history", async move {
             this.write().await;
-            drop(saving);
+            drop(guard);
         });
         true
     }
 
     async fn save(self: &Arc<Self>) {
-        let _saving = self.saving.lock().await;
+        let _guard = self.save_lock.lock().await;
         Arc::clone(self).write().await;
     }
 
     async fn write(self: Arc<Self>) {
-        let doing = "saving a history";
+        let description = "saving a history";
         let write = move || {
             let Some(bytes) = self.lock().to_bytes() else {
                 return Ok(());
             };
-            let next = self.path.with_extension("next");
-            fs::write(&next, bytes)
-                .and_then(|()| fs::rename(next, &self.path))
-                .map_err(NodeError::io(doing))
+            let temp_path = self.path.with_extension("next");
+            fs::write(&temp_path, bytes)
+                .and_then(|()| fs::rename(temp_path, &self.path))
+                .map_err(NodeError::io(description))
         };
 
-        if let Err(error) = worker::block(doing, write).await {
+        if let Err(error) = worker::block(description, write).await {
             tracing::debug!(%error, "a history is not saved");
         }
     }

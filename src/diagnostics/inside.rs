@@ -1,6 +1,6 @@
 //! Reports the internals of any node: process, threads, tasks and their load in the last minute,
-//! files, disk and configuration. A report reads `/proc`, so it runs on a blocking thread and at
-//! most once a second.
+//! files, disk and configuration. Building a report reads `/proc`, so it is done on a blocking
+//! thread and at most once a second.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -22,7 +22,7 @@ use crate::inside::peers::PeerView;
 use crate::top_clients::{ClientCounter, ClientView};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::INSIDE_FRESH;
+use ringfort_base::limits::INTERNAL_STATE_CACHE_TTL;
 use ringfort_base::tasks::{Kind, TaskStats, WorkerState};
 use ringfort_cluster::members::Membership;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
@@ -32,11 +32,11 @@ use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::settings::Configuration;
 use ringfort_runtime::{Runtime, procfs, worker};
 
-/// The limit for a node's report. A few hundred tasks and configuration keys take 40 KiB.
-const INSIDE_BYTES_MAX: usize = 1024 * 1024;
-/// A report examines at most this many files of each kind. Beyond this the figure is too low, but
-/// the scan stays short.
-const INSIDE_FILES_MAX: usize = 20_000;
+/// The maximum size of a node's report. A few hundred tasks and configuration keys take 40 KiB.
+const REPORT_BYTES_MAX: usize = 1024 * 1024;
+/// Each scan for a report (open files, threads, a directory) visits at most this many entries. With
+/// more entries the reported number is too low, but the scan stays short.
+const SCAN_ENTRIES_MAX: usize = 20_000;
 
 /// The internal state of a node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -47,14 +47,15 @@ pub struct Inside {
     #[schemars(transform = schema::time)]
     pub at: String,
     pub process: ProcessView,
-    /// The number of seconds that `busy_percent` of the tasks covers. It is 0 just after the start.
+    /// The period in seconds over which each task's `busy_percent` is measured. It is 0 just after
+    /// the node starts.
     pub window_s: u64,
     /// The threads, busiest first.
     pub threads: Vec<ThreadView>,
     /// The internal tasks, busiest first.
     pub tasks: Vec<TaskView>,
-    /// The clients with the most value requests in the last minute. Empty if there were few
-    /// requests in all.
+    /// The clients that sent the most requests for values in the last minute. Empty if the node
+    /// received few requests overall.
     #[serde(default)]
     pub askers: Vec<ClientView>,
     /// This node's view of the other nodes.
@@ -65,11 +66,11 @@ pub struct Inside {
     pub config: Vec<ConfigLine>,
 }
 
-/// The node's worker process. A figure that the kernel does not provide is null.
+/// The node's worker process. A value that the kernel does not provide is null.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ProcessView {
     pub pid: u32,
-    /// The id of the process that started this one and restarts it.
+    /// The id of the supervisor process, which starts and restarts the worker process.
     pub supervisor_pid: Option<u32>,
     pub uptime_s: u64,
     /// The resident memory in bytes.
@@ -88,7 +89,7 @@ pub struct ProcessView {
     /// The percentage of one processor that the node's service or container may use.
     #[serde(default)]
     pub cpu_limit_percent: Option<u64>,
-    /// The percentage of the last seconds for which the node's timers ran late.
+    /// The percentage of time in the last few seconds during which the node's timers ran late.
     #[serde(default)]
     pub late_percent: Option<u64>,
 }
@@ -96,7 +97,7 @@ pub struct ProcessView {
 /// All threads that have the same name.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct ThreadView {
-    /// The threads of the runtime share one name.
+    /// The thread name. All threads of the async runtime have the same name.
     pub name: String,
     pub count: u64,
     /// The state in the kernel: `running`, `sleeping`, `waits for a disk` or `stopped`.
@@ -121,11 +122,12 @@ pub struct TaskView {
     #[serde(default)]
     pub last_error_at: Option<String>,
     pub running: u64,
+    /// How many of these tasks have been started.
     pub begun: u64,
     pub failed: u64,
     /// How often these tasks were restarted.
     pub begun_again: u64,
-    /// When a kept or vital task started.
+    /// When the task started, if its kind is `kept` or `vital`.
     pub since: Option<String>,
     /// When one of these tasks last failed.
     pub failed_at: Option<String>,
@@ -162,7 +164,7 @@ pub struct ConfigLine {
     pub pending: Option<String>,
 }
 
-/// The sizes of these subdirectories are reported.
+/// The subdirectories of the data directory whose sizes are reported.
 const DATA_DIRECTORY_PARTS: [&str; 6] = [
     "journal", "index", "control", "blackbox", "crashes", "bundles",
 ];
@@ -205,11 +207,11 @@ impl Introspection {
     }
 
     pub async fn report_of(self: &Arc<Self>, node: NodeId) -> Result<Arc<Inside>, &'static str> {
-        let DiagnosisResponse::Inside(Blob(json)) = self
+        let DiagnosisResponse::Internals(Blob(json)) = self
             .cluster
             .diagnose_one(
                 node,
-                &DiagnosisRequest::Inside,
+                &DiagnosisRequest::Internals,
                 self.handle_report_request(),
             )
             .await?
@@ -217,7 +219,7 @@ impl Introspection {
             return Err("it sent no report; it may run another release");
         };
 
-        if json.len() > INSIDE_BYTES_MAX {
+        if json.len() > REPORT_BYTES_MAX {
             return Err("its report is too large");
         }
         let inside =
@@ -225,8 +227,8 @@ impl Introspection {
         Ok(Arc::new(inside))
     }
 
-    /// Returns the cached report and the error of the last refresh at once, so that a live page
-    /// never waits. It refreshes an old report in the background.
+    /// Returns the cached report and the error of the last refresh without waiting, so that a live
+    /// page never blocks. Refreshes a stale report in the background.
     pub fn cached_report(
         self: &Arc<Self>,
         node: NodeId,
@@ -247,7 +249,8 @@ impl Introspection {
             is_refreshing: false,
         });
 
-        let is_fresh = cached.inside.is_some() && now.duration_since(cached.at) < INSIDE_FRESH;
+        let is_fresh =
+            cached.inside.is_some() && now.duration_since(cached.at) < INTERNAL_STATE_CACHE_TTL;
         if !is_fresh && !cached.is_refreshing {
             cached.is_refreshing = true;
             worker::spawn("looking inside", self.clone().refresh(node));
@@ -263,11 +266,11 @@ impl Introspection {
     /// Caches a report for live pages.
     pub fn cache_report(&self, node: NodeId, result: &Result<Arc<Inside>, &'static str>) {
         let mut cache = self.cache.lock();
-        let before = cache.remove(&node).and_then(|cached| cached.inside);
+        let previous_report = cache.remove(&node).and_then(|cached| cached.inside);
         let (inside, error) = match result {
             Ok(inside) => (Some(Arc::clone(inside)), None),
             // Keep the last report of a node that has stopped answering.
-            Err(error) => (before, Some(*error)),
+            Err(error) => (previous_report, Some(*error)),
         };
 
         cache.insert(
@@ -289,16 +292,16 @@ impl Introspection {
         if let Ok(inside) = report
             && let Ok(json) = serde_json::to_vec(&inside)
         {
-            DiagnosisResponse::Inside(Blob(json.into()))
+            DiagnosisResponse::Internals(Blob(json.into()))
         } else {
-            DiagnosisResponse::Nothing
+            DiagnosisResponse::Unavailable
         }
     }
 
     fn build_report(&self) -> Inside {
-        let who = &self.cluster.who;
+        let identity = &self.cluster.identity;
         let (tasks, window) = task_views();
-        let settings = self.configuration.now();
+        let settings = self.configuration.current();
         let config = settings.config.iter().map(|entry| ConfigLine {
             key: entry.key.to_owned(),
             value: entry.value.clone(),
@@ -307,11 +310,11 @@ impl Introspection {
         });
 
         Inside {
-            node: who.node.0,
-            name: who.name.clone(),
+            node: identity.node.0,
+            name: identity.name.clone(),
             release: release::own().to_owned(),
             at: WallTime::now().rfc3339(),
-            process: process_view(self.cluster.started, self.membership.lateness().0),
+            process: process_view(self.cluster.started_at, self.membership.lateness().0),
             window_s: window.as_secs(),
             threads: threads(),
             tasks,
@@ -359,14 +362,14 @@ fn process_view(started: Instant, late_percent: u64) -> ProcessView {
     }
 }
 
-/// Counts open files and the sockets among them, up to [`INSIDE_FILES_MAX`].
+/// Counts open files and the sockets among them, up to [`SCAN_ENTRIES_MAX`].
 fn count_open_files() -> (u64, u64) {
     let Ok(files) = fs::read_dir("/proc/self/fd") else {
         return (0, 0);
     };
 
     let (mut open, mut sockets) = (0, 0);
-    for file in files.flatten().take(INSIDE_FILES_MAX) {
+    for file in files.flatten().take(SCAN_ENTRIES_MAX) {
         open += 1;
         let is_socket = fs::read_link(file.path()).is_ok_and(|target| {
             target
@@ -379,7 +382,7 @@ fn count_open_files() -> (u64, u64) {
     (open, sockets)
 }
 
-/// Returns the size of the files under a directory, for up to [`INSIDE_FILES_MAX`] entries.
+/// Returns the size of the files under a directory, for up to [`SCAN_ENTRIES_MAX`] entries.
 fn directory_bytes(dir: &Path) -> u64 {
     let mut pending = vec![dir.to_owned()];
     let mut bytes = 0_u64;
@@ -387,7 +390,7 @@ fn directory_bytes(dir: &Path) -> u64 {
     while let Some(dir) = pending.pop() {
         for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
             visited += 1;
-            if visited > INSIDE_FILES_MAX {
+            if visited > SCAN_ENTRIES_MAX {
                 return bytes;
             }
             match entry.metadata() {
@@ -404,25 +407,28 @@ fn directory_bytes(dir: &Path) -> u64 {
 /// Returns the tasks, busiest first, and the period that their `busy_percent` covers.
 fn task_views() -> (Vec<TaskView>, Duration) {
     let all_stats = tasks::snapshot();
-    let before = tasks::window();
+    let window_start = tasks::oldest_sample();
 
     let now = time::mono();
-    let window = before.as_ref().map_or(Duration::ZERO, |before| {
-        now.saturating_duration_since(before.at)
-    });
-    let busy_since = |stats: &TaskStats| {
-        let before = before
+    let window = window_start
+        .as_ref()
+        .map_or(Duration::ZERO, |window_start| {
+            now.saturating_duration_since(window_start.at)
+        });
+    let busy_in_window = |stats: &TaskStats| {
+        let busy_at_start = window_start
             .as_ref()
-            .and_then(|before| before.busy.get(stats.name))
+            .and_then(|window_start| window_start.busy.get(stats.name))
             .copied()
             .unwrap_or_default();
-        stats.busy.saturating_sub(before)
+        stats.busy.saturating_sub(busy_at_start)
     };
 
     let mut tasks: Vec<TaskView> = all_stats
         .iter()
         .map(|stats| {
-            let percent = busy_since(stats).as_secs_f64() * 100.0 / window.as_secs_f64().max(0.001);
+            let percent =
+                busy_in_window(stats).as_secs_f64() * 100.0 / window.as_secs_f64().max(0.001);
             task_view(stats, if window.is_zero() { 0.0 } else { percent })
         })
         .collect();
@@ -445,16 +451,16 @@ fn task_view(stats: &TaskStats, busy_percent: f64) -> TaskView {
         last_error: stats.error.as_ref().map(|error| error.why.clone()),
         last_error_at: stats.error.as_ref().map(|error| error.at.rfc3339()),
         running: stats.running as u64,
-        begun: stats.begun,
+        begun: stats.starts,
         failed: stats.failed,
-        begun_again: stats.begun_again,
-        since: (stats.since > WallTime::ZERO).then(|| stats.since.rfc3339()),
+        begun_again: stats.restarts,
+        since: (stats.started_at > WallTime::ZERO).then(|| stats.started_at.rfc3339()),
         failed_at: failure.map(|failure| failure.at.rfc3339()),
         failure: failure.map(|failure| failure.why.clone()),
-        polls: stats.turns,
+        polls: stats.polls,
         busy_ms: time::millis(stats.busy),
         busy_percent: (busy_percent * 100.0).round() / 100.0,
-        longest_ms: (stats.longest.as_secs_f64() * 100_000.0).round() / 100.0,
+        longest_ms: (stats.longest_poll.as_secs_f64() * 100_000.0).round() / 100.0,
     }
 }
 
@@ -469,7 +475,7 @@ fn threads() -> Vec<ThreadView> {
         .into_iter()
         .flatten()
         .flatten()
-        .take(INSIDE_FILES_MAX)
+        .take(SCAN_ENTRIES_MAX)
     {
         let stat = cgroup::read(thread.path().join("stat"));
         let Some((name, state, cpu_ms)) = parse_thread_stat(&stat) else {
@@ -507,14 +513,18 @@ fn threads() -> Vec<ThreadView> {
 
 /// Parses a thread's `stat` file into its name, its state and its processor time in milliseconds.
 fn parse_thread_stat(stat: &str) -> Option<(String, &'static str, u64)> {
-    /// The kernel counts in hundredths of a second however it is built: `USER_HZ` is part of its
-    /// interface.
+    /// `/proc` reports processor time in hundredths of a second (`USER_HZ`), regardless of the
+    /// kernel's configured tick rate.
     const TICK_MS: u64 = 10;
 
-    let (front, rest) = stat.rsplit_once(')')?;
-    let name = front.split_once('(')?.1.to_owned();
+    let (pid_and_name, rest) = stat.rsplit_once(')')?;
+    let name = pid_and_name.split_once('(')?.1.to_owned();
     let fields: Vec<&str> = rest.split_whitespace().collect();
-    let number = |at: usize| fields.get(at).and_then(|field| field.parse::<u64>().ok());
+    let number = |index: usize| {
+        fields
+            .get(index)
+            .and_then(|field| field.parse::<u64>().ok())
+    };
 
     let state = match *fields.first()? {
         "R" => RUNNING,
@@ -535,7 +545,7 @@ mod tests {
     use super::{count_open_files, directory_bytes, parse_thread_stat, threads};
 
     #[test]
-    fn a_thread_is_read_whatever_its_name_is() {
+    fn thread_stat_is_parsed_even_if_the_name_has_parentheses() {
         let stat = "17 (a (b) c) S 1 2 3 4 5 6 7 8 9 10 41 2 0 0 20 0 1 0 100";
         assert_eq!(
             parse_thread_stat(stat),
@@ -553,19 +563,22 @@ mod tests {
     }
 
     #[test]
-    fn this_process_is_seen() {
+    fn open_files_and_threads_of_this_process_are_counted() {
         let (open, sockets) = count_open_files();
-        let held = std::os::unix::net::UnixStream::pair().unwrap();
-        let (more_open, more_sockets) = count_open_files();
-        drop(held);
-        assert!(open >= 3, "{open} {sockets} {more_open} {more_sockets}");
+        let socket_pair = std::os::unix::net::UnixStream::pair().unwrap();
+        let (open_with_pair, sockets_with_pair) = count_open_files();
+        drop(socket_pair);
         assert!(
-            more_open >= 2,
-            "{open} {sockets} {more_open} {more_sockets}"
+            open >= 3,
+            "{open} {sockets} {open_with_pair} {sockets_with_pair}"
         );
         assert!(
-            more_sockets >= 2,
-            "{open} {sockets} {more_open} {more_sockets}"
+            open_with_pair >= 2,
+            "{open} {sockets} {open_with_pair} {sockets_with_pair}"
+        );
+        assert!(
+            sockets_with_pair >= 2,
+            "{open} {sockets} {open_with_pair} {sockets_with_pair}"
         );
         let threads = threads();
         assert!(

@@ -1,5 +1,5 @@
-//! Merges the logs of all nodes in causal order, on any node. The lines of a silent node come from
-//! its black box and are marked as such.
+//! Merges the logs of all nodes in causal order, on any node. The lines of an unresponsive node
+//! come from another node's copy of its black box (its diagnostic files), and are marked as such.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,8 +36,8 @@ use ringfort_runtime::join::join_all;
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::log_file::read::{LineFilter, PageQuery, ReadFrom, Reader};
 
-/// How long a node searches its log for one page. With the round trip, this is less than a person
-/// notices. The next page continues the search.
+/// How long a node searches its log for one page. It is short enough that a user notices no delay,
+/// even with the network round trip. The next page continues the search.
 const LOG_SEARCH_BUDGET: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,11 +53,11 @@ pub struct LogQuery {
 }
 
 impl LogQuery {
-    /// The request for a node's own lines. It reads forward from `after` if that is given, and
-    /// otherwise backward.
+    /// Builds the request for a node's own log. The request reads forward from `after` if that is
+    /// given, and otherwise backward.
     pub(crate) fn request(&self, after: Option<Key>) -> LinesRequest {
         LinesRequest {
-            of: None,
+            of_node: None,
             search: self.search.clone(),
             after,
             before: self.before,
@@ -103,11 +103,12 @@ pub struct SilentView {
     pub node: NodeId,
     pub name: String,
     pub reason: String,
-    /// The node whose copy of its black box supplies the lines instead.
+    /// The node that supplied the lines instead, from its copy of the unresponsive node's black
+    /// box.
     pub from_box_on: Option<NodeId>,
-    /// The name of that node.
+    /// The name of the node in `from_box_on`.
     pub from_box_on_name: Option<String>,
-    /// The time of the last line in that copy.
+    /// The time of the last line in the copy of the black box.
     pub box_until: Option<String>,
 }
 
@@ -117,7 +118,7 @@ pub struct LogPage {
     pub lines: Vec<LineView>,
     /// The key from which to continue in the requested direction, or null if nothing more matches.
     pub next: Option<String>,
-    /// The key of the last line. Later lines come after it.
+    /// The key of the page's last line. Lines that are logged later sort after this key.
     pub newest: Option<String>,
     /// Nodes that did not answer.
     pub silent: Vec<SilentView>,
@@ -131,15 +132,15 @@ struct NodeLines {
     found: LinesFound,
     /// The node whose copy of the black box supplied the lines.
     box_holder: Option<NodeId>,
-    /// Why the node itself did not supply them.
-    silent: Option<&'static str>,
+    /// Why the node itself did not supply the lines.
+    failure: Option<&'static str>,
 }
 
 struct QueryFilter<'a>(&'a Filter);
 
 impl LineFilter for QueryFilter<'_> {
     fn may_be_in(&self, block: &[u8]) -> bool {
-        self.0.may_be_in(block)
+        self.0.may_match_block(block)
     }
 
     fn takes(&self, line: &[u8]) -> bool {
@@ -176,9 +177,9 @@ impl LogSearch {
         Ok(self.merge_page(responses, direction_of(query.after), query.lines_max))
     }
 
-    /// The nodes to ask: `only` if it is given, and otherwise all members.
-    fn log_nodes(&self, only: Option<NodeId>) -> Vec<NodeId> {
-        if let Some(node) = only {
+    /// The nodes to ask: `only_node` if it is given, and otherwise all members.
+    fn log_nodes(&self, only_node: Option<NodeId>) -> Vec<NodeId> {
+        if let Some(node) = only_node {
             return vec![node];
         }
 
@@ -186,7 +187,7 @@ impl LogSearch {
         let mut nodes = Vec::from_iter(state.members.keys().copied());
         nodes.retain(|node| state.member(*node).is_some());
         if nodes.is_empty() {
-            nodes.push(self.cluster.who.node);
+            nodes.push(self.cluster.identity.node);
         }
         nodes
     }
@@ -208,7 +209,7 @@ impl LogSearch {
                     node,
                     found: *found,
                     box_holder: None,
-                    silent: None,
+                    failure: None,
                 };
             }
             Ok(_) => "it cannot respond now",
@@ -216,7 +217,7 @@ impl LogSearch {
         };
 
         // The node did not deliver its lines, so search the copies of its black box.
-        request.of = Some(node);
+        request.of_node = Some(node);
         let responses = self
             .cluster
             .diagnose_all(
@@ -224,17 +225,17 @@ impl LogSearch {
                 self.find_lines(request),
             )
             .await;
-        let boxes = responses
+        let copies = responses
             .into_iter()
             .filter(|response| response.node != node)
-            .filter_map(|response| match response.found {
+            .filter_map(|response| match response.response {
                 Ok(DiagnosisResponse::Lines(found)) => {
-                    found.last.map(|last| (last, response.node, *found))
+                    found.last_line.map(|last| (last, response.node, *found))
                 }
                 Ok(_) | Err(_) => None,
             });
 
-        let (box_holder, found) = match boxes.max_by_key(|(last, ..)| *last) {
+        let (box_holder, found) = match copies.max_by_key(|(last, ..)| *last) {
             Some((_, holder, found)) => (Some(holder), found),
             None => (None, LinesFound::default()),
         };
@@ -242,7 +243,7 @@ impl LogSearch {
             node,
             found,
             box_holder,
-            silent: Some(failure),
+            failure: Some(failure),
         }
     }
 
@@ -260,14 +261,14 @@ impl LogSearch {
                 .map_or_else(|| format!("machine {node}"), |member| member.name.clone())
         };
 
-        let mut parts = Vec::new();
-        let mut silent = Vec::new();
+        let mut records_by_node = Vec::new();
+        let mut silent_nodes = Vec::new();
         let mut damaged = 0;
         for NodeLines {
             node,
             found,
             box_holder,
-            silent: reason,
+            failure: reason,
         } in responses
         {
             let records = found
@@ -275,28 +276,28 @@ impl LogSearch {
                 .iter()
                 .filter_map(|line| LogRecord::parse(&line.0))
                 .filter(|record| record.node == node);
-            let records: Vec<LogRecord> = records.map(text::plain_record).collect();
-            damaged += found.damaged + found.lines.len().saturating_sub(records.len()) as u64;
-            parts.push(NodeRecords {
+            let records: Vec<LogRecord> = records.map(text::sanitize_record).collect();
+            damaged += found.damaged_lines + found.lines.len().saturating_sub(records.len()) as u64;
+            records_by_node.push(NodeRecords {
                 records,
-                reached: found.reached.map(Stamp),
+                stopped_at: found.stopped_at.map(Stamp),
             });
 
             if let Some(reason) = reason {
-                silent.push(SilentView {
+                silent_nodes.push(SilentView {
                     node,
                     name: name(node),
                     reason: reason.to_owned(),
                     from_box_on: box_holder,
                     from_box_on_name: box_holder.map(name),
                     box_until: box_holder
-                        .and(found.last)
+                        .and(found.last_line)
                         .map(|last| time::rfc3339(last.stamp.ms())),
                 });
             }
         }
 
-        let merged = merge::merge(parts, direction, lines_max);
+        let merged = merge::merge(records_by_node, direction, lines_max);
         let newest = merged.records.last().map(|record| record.key().to_string());
         let view = |record: LogRecord| LineView {
             at: time::rfc3339(record.stamp.ms()),
@@ -308,38 +309,38 @@ impl LogSearch {
             lines,
             next: merged.next.map(|next| next.to_string()),
             newest,
-            silent,
+            silent: silent_nodes,
             damaged,
         }
     }
 
     /// Searches this node's log, or its copy of the log of the node `request.of`.
     pub async fn find_lines(&self, request: LinesRequest) -> DiagnosisResponse {
-        let dir = match request.of {
+        let dir = match request.of_node {
             Some(node) => self.black_box.copy_dir(node, logs::LOG_DIR),
             None => self.black_box.blackbox_dir().join(logs::LOG_DIR),
         };
 
-        let Ok(permit) = self.permits.enter_log_search() else {
+        let Ok(permit) = self.permits.acquire_log_search() else {
             return DiagnosisResponse::Refused("too many look at once".to_owned());
         };
 
-        let found = worker::block_io(SEARCH_TASK, move || {
+        let search = worker::block_io(SEARCH_TASK, move || {
             let _permit = permit;
             find(&logs::reader(dir), &request)
         });
-        match found.await {
-            Ok(found) => DiagnosisResponse::Lines(Box::new(found)),
-            Err(_) => DiagnosisResponse::Nothing,
+        match search.await {
+            Ok(matches) => DiagnosisResponse::Lines(Box::new(matches)),
+            Err(_) => DiagnosisResponse::Unavailable,
         }
     }
 
-    /// Changes a log level for a time, on one node or on all, after recording that in the audit
-    /// log. The local owner may do so even while the audit log is unwritable, because that may be
-    /// the fault under investigation.
+    /// Changes a log level temporarily, on one node or on all, after recording the change in the
+    /// audit log. A local caller (the machine's owner) may change it even while the audit log is
+    /// unwritable, because that may be the fault under investigation.
     ///
-    /// Returns the nodes that did not comply, with the reason. An error means that nothing was
-    /// changed.
+    /// Returns the nodes that did not apply the level, with the reason. An error means that nothing
+    /// was changed.
     pub async fn set_level(
         &self,
         caller: &Caller,
@@ -395,10 +396,10 @@ impl LogSearch {
 
     pub fn set_local_level(&self, target: &str, level: Level, for_ms: u64) -> DiagnosisResponse {
         let Some(logs) = self.black_box.logs() else {
-            return DiagnosisResponse::Nothing;
+            return DiagnosisResponse::Unavailable;
         };
 
-        match logs.raise(target, level, for_ms) {
+        match logs.set_temporary_level(target, level, for_ms) {
             Ok(raised) => {
                 let until = time::rfc3339(raised.until_ms);
                 tracing::info!(
@@ -433,9 +434,9 @@ pub fn find(reader: &Reader, request: &LinesRequest) -> std::io::Result<LinesFou
     let last = logs::last_head(reader)?.map(|head| head.key);
     let end = match request.search.until_ms {
         Some(_) => u64::MAX,
-        None => logs::open_end(
+        None => logs::open_ended_search_limit(
             request.search.since_ms.unwrap_or(0),
-            request.of.and(last).map(|last| last.stamp),
+            request.of_node.and(last).map(|last| last.stamp),
         ),
     };
 
@@ -443,7 +444,7 @@ pub fn find(reader: &Reader, request: &LinesRequest) -> std::io::Result<LinesFou
         since: filter.since(),
         until: filter.until().min(end),
         level_max: filter.level_max(),
-        marks: filter.marks(),
+        search_bits: filter.target_bits(),
         lines_max: usize::try_from(request.lines_max)
             .unwrap_or(usize::MAX)
             .min(ringfort_base::limits::LOG_PAGE_LINES_MAX),
@@ -460,15 +461,15 @@ pub fn find(reader: &Reader, request: &LinesRequest) -> std::io::Result<LinesFou
         Direction::Backward => filter.until(),
     };
     // A search that stopped before its first line has covered nothing.
-    let reached = match page.reached {
+    let reached = match page.reached_timestamp {
         0 => search_start,
         reached => reached,
     };
     Ok(LinesFound {
         lines: logs::to_blobs(page.lines),
-        reached: (!page.ended).then_some(reached),
-        damaged: page.damaged,
-        last,
+        stopped_at: (!page.is_last).then_some(reached),
+        damaged_lines: page.damaged_lines,
+        last_line: last,
     })
 }
 
@@ -480,11 +481,11 @@ pub struct Follower {
 }
 
 impl Follower {
-    /// Continues after `query.after`, or from now on without it.
+    /// Starts after `query.after`, or at the current time if that is `None`.
     pub fn new(query: LogQuery) -> Self {
         let start = query
             .after
-            .unwrap_or_else(|| Key::at(Stamp::of_ms(WallTime::now().as_millis())));
+            .unwrap_or_else(|| Key::first_at(Stamp::of_ms(WallTime::now().as_millis())));
         Self {
             query,
             positions: BTreeMap::new(),
@@ -504,14 +505,14 @@ impl Follower {
 
         for NodeLines { node, found, .. } in &mut responses {
             let position = self.positions.entry(*node).or_insert(self.start);
-            let last = found
+            let last_returned_key = found
                 .lines
                 .iter()
                 .filter_map(|line| logline::head(&line.0))
                 .map(|head| head.key)
                 .max();
-            *position = last.unwrap_or(*position).max(*position);
-            if let (Some(reached), None) = (found.reached, last) {
+            *position = last_returned_key.unwrap_or(*position).max(*position);
+            if let (Some(reached), None) = (found.stopped_at, last_returned_key) {
                 *position = (*position).max(Key {
                     stamp: Stamp(reached),
                     node: NodeId(u64::MAX),
@@ -519,19 +520,20 @@ impl Follower {
                 });
             }
 
-            // The clock was ahead and has been corrected, so new lines sort before those already
-            // seen.
+            // If the node's clock was ahead and has been corrected, its new lines sort before those
+            // already seen. So move the position back.
             let now_ms = WallTime::now().as_millis();
             let is_future = |key: &Key| dates::is_future(key.stamp.ms(), now_ms);
-            if let Some(end) = found
-                .last
-                .filter(|end| is_future(position) && !is_future(end))
+            if let Some(last_key_in_log) = found
+                .last_line
+                .filter(|last_key_in_log| is_future(position) && !is_future(last_key_in_log))
             {
-                *position = Key::at(end.stamp);
+                *position = Key::first_at(last_key_in_log.stamp);
             }
 
-            // Each node has its own position, so none waits for another.
-            found.reached = None;
+            // Each node has its own position, so the merge need not hold lines back until the
+            // searches of the other nodes have reached the same time.
+            found.stopped_at = None;
         }
 
         search.merge_page(responses, Direction::Forward, usize::MAX)

@@ -1,7 +1,7 @@
 //! Writes `tracing` events to standard error and to the log `blackbox/log`. A bounded queue feeds
 //! the writer thread, so logging never waits for the disk. Dropped lines are counted and reported.
-//! [`ringfort_observe::flood`] limits each call site. Operators can change the level of a target
-//! for a time.
+//! [`ringfort_observe::flood`] rate-limits each call site. Operators can temporarily change the
+//! level of a target. Each line has a [`Stamp`], a hybrid logical clock (HLC) timestamp.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::IsTerminal;
@@ -33,31 +33,31 @@ use ringfort_proto::diagnostics::search::Level;
 use ringfort_proto::diagnostics::stamp::Stamp;
 use ringfort_runtime::cluster::LogClock;
 use ringfort_store::log_file::read::{Line, Reader};
-use ringfort_store::log_file::{Bounds, Mark, Writer};
+use ringfort_store::log_file::{LineProperties, SizeLimits, Writer};
 
 pub mod layer;
 mod stderr;
 
-/// One node's log takes at most this many bytes. That is a million lines, which last months on an
-/// idle node and a day on one in trouble.
+/// The maximum size of one node's log. It holds a million lines: months of logging on an idle node,
+/// and a day on a node in trouble.
 const LOG_BYTES_MAX: u64 = 192 * 1024 * 1024;
-/// The queue holds enough lines for one second of several floods.
+/// Enough for one second of lines from several call sites that flood the log.
 const LOG_QUEUE_LINES_MAX: usize = 8192;
 const LOG_QUEUE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// How long the writer sleeps when idle. Reports of dropped lines and the expiry of changed levels
 /// are at most this late.
 const LOG_TICK: Duration = Duration::from_millis(500);
-/// How often the log is synced while lines arrive. A power cut loses at most this much.
+/// How often the log is synced while lines arrive. A power cut loses at most this period's lines.
 const LOG_SYNC_EVERY: Duration = Duration::from_secs(5);
-/// At most this many levels may be changed at a time.
+/// The maximum number of temporary levels that are in force at once.
 const LOG_LEVELS_MAX: usize = 32;
 /// A level may be changed for at most this long, which is enough to wait overnight for a problem.
 const LOG_LEVEL_FOR_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// These directives precede every filter, so that a filter that names these crates wins. `h2` warns
+/// These directives precede every configured filter, so the filter can override them. `h2` warns
 /// once per bad frame from a client, so anyone who can connect could fill the disk. `openraft` logs
-/// every step, and logs a silent node as an error. The crate `control` logs the important parts
-/// itself.
+/// every step, and logs an unresponsive node as an error. The crate `control` logs the important
+/// Raft events itself.
 const DEFAULT_DIRECTIVES: &str = "h2=error,openraft=off";
 
 /// The target of the log's messages about itself.
@@ -66,11 +66,11 @@ const TARGET: &str = "ringfort::log";
 /// The directory of this node's log, under `blackbox`.
 pub const LOG_DIR: &str = "log";
 
-/// How standard error is written.
+/// The format of the lines on standard error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum StderrStyle {
     Terminal,
-    /// systemd adds the time, and reads the priority.
+    /// For systemd's journal: a priority prefix, and no time, because systemd adds it.
     Journal,
     Plain,
 }
@@ -97,7 +97,7 @@ pub enum LevelError {
     TooMany,
 }
 
-/// Lines that wait for the disk.
+/// Lines that wait to be written to the log file.
 #[derive(Default)]
 struct RecordQueue {
     records: VecDeque<LogRecord>,
@@ -110,14 +110,14 @@ struct RecordQueue {
 struct Inner {
     last_stamp: AtomicU64,
     queue: Mutex<RecordQueue>,
-    filled: Condvar,
+    queue_changed: Condvar,
     flood: Mutex<Flood<CallSite>>,
     /// Total lines that did not reach the log.
     lost: AtomicU64,
     stderr: Mutex<StderrWriter>,
     /// Lines that standard error did not accept.
-    unshown: AtomicU64,
-    written: watch::Sender<u64>,
+    stderr_dropped: AtomicU64,
+    batches_written: watch::Sender<u64>,
     filter: Mutex<FilterState>,
     style: StderrStyle,
     log: OnceLock<LogFile>,
@@ -125,7 +125,7 @@ struct Inner {
 
 struct FilterState {
     base: String,
-    raised: Vec<TemporaryLevel>,
+    temporary_levels: Vec<TemporaryLevel>,
     handle: Option<reload::Handle<EnvFilter, Registry>>,
 }
 
@@ -188,13 +188,13 @@ pub struct LogCounts {
     pub unshown: u64,
 }
 
-/// Extracts from a line what the log's index needs.
-pub fn read_mark(line: &[u8]) -> Option<Mark> {
+/// Extracts the fields of a line that the log's index stores.
+pub fn read_mark(line: &[u8]) -> Option<LineProperties> {
     let head = logline::head(line)?;
-    Some(Mark {
-        stamp: head.key.stamp.0,
+    Some(LineProperties {
+        timestamp: head.key.stamp.0,
         level: head.level.number(),
-        marks: head.marks,
+        search_bits: head.target_bits,
     })
 }
 
@@ -202,7 +202,7 @@ pub fn reader(dir: PathBuf) -> Reader {
     Reader::new(dir, read_mark)
 }
 
-/// The head of the newest line of a log.
+/// Returns the header of a log's newest line.
 pub(crate) fn last_head(reader: &Reader) -> io::Result<Option<Head>> {
     let last = reader.tail(1)?.pop();
     Ok(last.and_then(|line| logline::head(&line.bytes)))
@@ -215,19 +215,20 @@ pub(crate) fn append(writer: &mut Writer, record: &LogRecord) -> io::Result<()> 
     Ok(())
 }
 
-/// Lines in the form in which they are sent to a peer.
+/// Converts lines to the form in which they are sent to a peer.
 pub(crate) fn to_blobs(lines: Vec<Line>) -> Vec<Blob> {
     Vec::from_iter(lines.into_iter().map(|line| Blob(line.bytes.into())))
 }
 
-/// Returns the last stamp for a search without an end. It excludes lines written while a clock was
-/// ahead, unless the search begins there. `box_end` is the last stamp in the black box of another
-/// node, whose clock may have been ahead until it ended.
-pub(super) fn open_end(since_ms: u64, box_end: Option<Stamp>) -> u64 {
+/// Returns the highest HLC timestamp to include in a search that has no end time. This excludes
+/// lines that a fast clock dated in the future, unless `since_ms` is itself that late. When another
+/// node's log is searched in a copy, `copy_last_stamp` is the copy's last timestamp. It extends the
+/// limit, because that node's clock may have been ahead until the node stopped.
+pub(super) fn open_ended_search_limit(since_ms: u64, copy_last_stamp: Option<Stamp>) -> u64 {
     let latest_ms = dates::latest_ms(
         WallTime::now()
             .as_millis()
-            .max(box_end.map_or(0, Stamp::ms)),
+            .max(copy_last_stamp.map_or(0, Stamp::ms)),
     );
 
     match latest_ms {
@@ -237,8 +238,8 @@ pub(super) fn open_end(since_ms: u64, box_end: Option<Stamp>) -> u64 {
 }
 
 impl Logs {
-    /// Creates a log that receives nothing until [`Self::listen`], and writes no file until
-    /// [`Self::keep`].
+    /// Creates a log that receives nothing until it is installed as the global subscriber, and
+    /// writes no file until it is given a directory.
     pub fn new() -> Self {
         let style = match (io::stderr().is_terminal(), is_journal(&io::stderr())) {
             (true, _) => StderrStyle::Terminal,
@@ -247,19 +248,19 @@ impl Logs {
         };
         let filter = FilterState {
             base: "info".to_owned(),
-            raised: Vec::new(),
+            temporary_levels: Vec::new(),
             handle: None,
         };
 
         Self(Arc::new(Inner {
             last_stamp: AtomicU64::new(0),
             queue: Mutex::default(),
-            filled: Condvar::new(),
+            queue_changed: Condvar::new(),
             flood: Mutex::default(),
             lost: AtomicU64::new(0),
             stderr: Mutex::new(StderrWriter::new()),
-            unshown: AtomicU64::new(0),
-            written: watch::Sender::new(0),
+            stderr_dropped: AtomicU64::new(0),
+            batches_written: watch::Sender::new(0),
             filter: Mutex::new(filter),
             style,
             log: OnceLock::new(),
@@ -267,7 +268,7 @@ impl Logs {
     }
 
     /// Installs this log as the global subscriber, with `filter`.
-    pub fn listen(&self, filter: &str) {
+    pub fn install_subscriber(&self, filter: &str) {
         let (env, handle) = reload::Layer::new(build_filter(filter, &[]));
         let subscriber = Registry::default()
             .with(env)
@@ -287,8 +288,8 @@ impl Logs {
         filter_state.apply();
     }
 
-    /// Changes the level of a target for a time.
-    pub fn raise(
+    /// Changes the level of a target for `for_ms` milliseconds.
+    pub fn set_temporary_level(
         &self,
         target: &str,
         level: Level,
@@ -297,62 +298,67 @@ impl Logs {
         check_level(target, for_ms)?;
 
         let until = WallTime::now() + Duration::from_millis(for_ms);
-        let raised = TemporaryLevel {
+        let temporary_level = TemporaryLevel {
             target: target.to_owned(),
             level,
             until_ms: until.as_millis(),
         };
 
         let mut filter_state = self.0.filter.lock();
-        filter_state.raised.retain(|before| before.target != target);
-        if filter_state.raised.len() >= LOG_LEVELS_MAX {
+        filter_state
+            .temporary_levels
+            .retain(|existing| existing.target != target);
+        if filter_state.temporary_levels.len() >= LOG_LEVELS_MAX {
             return Err(LevelError::TooMany);
         }
-        filter_state.raised.push(raised.clone());
+        filter_state.temporary_levels.push(temporary_level.clone());
         filter_state.apply();
-        Ok(raised)
+        Ok(temporary_level)
     }
 
-    pub fn raised(&self) -> Vec<TemporaryLevel> {
-        self.0.filter.lock().raised.clone()
+    pub fn temporary_levels(&self) -> Vec<TemporaryLevel> {
+        self.0.filter.lock().temporary_levels.clone()
     }
 
     /// Ends the temporary levels that have expired.
     fn expire_temporary_levels(&self) {
         let now = WallTime::now();
         // A level that ends after this range was set by a clock that was ahead, so it expires too.
-        let valid_ends = now + Duration::from_millis(1)
+        let valid_end_times = now + Duration::from_millis(1)
             ..=now + LOG_LEVEL_FOR_MAX + Duration::from_millis(dates::AHEAD_MS_MAX);
 
         let mut filter_state = self.0.filter.lock();
-        let (ended, lasting): (Vec<TemporaryLevel>, _) = std::mem::take(&mut filter_state.raised)
-            .into_iter()
-            .partition(|raised| !valid_ends.contains(&WallTime::from_millis(raised.until_ms)));
-        filter_state.raised = lasting;
-        if !ended.is_empty() {
+        let (expired, remaining): (Vec<TemporaryLevel>, _) =
+            std::mem::take(&mut filter_state.temporary_levels)
+                .into_iter()
+                .partition(|temporary_level| {
+                    !valid_end_times.contains(&WallTime::from_millis(temporary_level.until_ms))
+                });
+        filter_state.temporary_levels = remaining;
+        if !expired.is_empty() {
             filter_state.apply();
         }
         drop(filter_state);
 
-        for raised in ended {
-            tracing::info!(part = raised.target, "a level is as it was before");
+        for temporary_level in expired {
+            tracing::info!(part = temporary_level.target, "a level is as it was before");
         }
     }
 
-    /// Returns the stamp for a line that is logged now.
+    /// Returns the HLC timestamp for a line that is logged now.
     pub fn stamp(&self) -> Stamp {
         let wall_ms = WallTime::now().as_millis();
-        let next = |last| Stamp(last).unless_ahead_of(wall_ms).next(wall_ms);
-        let before = self
+        let next = |last| Stamp(last).reset_if_ahead_of(wall_ms).next(wall_ms);
+        let update = self
             .0
             .last_stamp
             .try_update(Ordering::AcqRel, Ordering::Acquire, |last| {
                 Some(next(last).0)
             });
-        next(before.unwrap_or_else(|last| last))
+        next(update.unwrap_or_else(|last| last))
     }
 
-    /// Takes in a stamp from another node, so that later local stamps are higher.
+    /// Merges an HLC timestamp from another node, so that later local timestamps are higher.
     pub fn observe_stamp(&self, stamp: Stamp) {
         let wall_ms = WallTime::now().as_millis();
         let _unchanged =
@@ -366,8 +372,8 @@ impl Logs {
 
     /// Starts writing the log to `dir`, including the lines queued so far. After an error, lines go
     /// to standard error only.
-    pub fn keep(&self, dir: &Path, node: NodeId) -> io::Result<()> {
-        let bounds = Bounds {
+    pub fn start_writing(&self, dir: &Path, node: NodeId) -> io::Result<()> {
+        let bounds = SizeLimits {
             segment_bytes: LOG_SEGMENT_BYTES,
             total_bytes: LOG_BYTES_MAX,
         };
@@ -387,7 +393,7 @@ impl Logs {
                 node,
                 next_number,
                 supervisor_bytes: 0,
-                synced: time::mono(),
+                synced_at: time::mono(),
                 dirty: false,
             }
             .run()
@@ -398,14 +404,14 @@ impl Logs {
             dir: dir.to_owned(),
             writer: Mutex::new(Some(thread)),
         };
-        let _already_kept = self.0.log.set(log);
+        let _already_set = self.0.log.set(log);
         Ok(())
     }
 
     /// Writes the queued lines and stops the writer.
     pub fn close(&self) {
         self.0.queue.lock().closing = true;
-        self.0.filled.notify_all();
+        self.0.queue_changed.notify_all();
 
         let writer = self.0.log.get().and_then(|log| log.writer.lock().take());
         if let Some(writer) = writer {
@@ -414,20 +420,20 @@ impl Logs {
         }
     }
 
-    /// Returns a reader of the log, or `None` before [`Self::keep`].
+    /// Returns a reader of the log file, or `None` if no file is being written yet.
     pub fn log(&self) -> Option<Reader> {
         self.0.log.get().map(|log| reader(log.dir.clone()))
     }
 
     /// Returns a receiver of the number of batches written to the log.
-    pub fn written(&self) -> watch::Receiver<u64> {
-        self.0.written.subscribe()
+    pub fn watch_batches_written(&self) -> watch::Receiver<u64> {
+        self.0.batches_written.subscribe()
     }
 
     pub fn counts(&self) -> LogCounts {
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let lost = count(&self.0.lost);
-        let unshown = count(&self.0.unshown);
+        let unshown = count(&self.0.stderr_dropped);
         LogCounts {
             flooded: self.0.flood.lock().dropped(),
             lost,
@@ -435,7 +441,8 @@ impl Logs {
         }
     }
 
-    /// Decides whether a line of this call site is accepted, and counts those dropped before it.
+    /// Applies the call site's rate limit to a line. If the line is accepted, the verdict also has
+    /// the number of lines that were dropped before it.
     fn admit(&self, metadata: &'static Metadata<'static>) -> FloodVerdict {
         self.0
             .flood
@@ -443,8 +450,9 @@ impl Logs {
             .handle_line(CallSite(metadata), Uptime::now().as_millis())
     }
 
-    /// Takes the queued lines of a process without a log file, to pass them to one that has a file.
-    pub(super) fn take_waiting(&self) -> Vec<LogRecord> {
+    /// Takes the queued lines. A process without a log file uses this to pass its lines to a
+    /// process that has one.
+    pub(super) fn take_queued_records(&self) -> Vec<LogRecord> {
         let mut queue = self.0.queue.lock();
         queue.bytes = 0;
         std::mem::take(&mut queue.records).into()
@@ -458,7 +466,7 @@ impl Logs {
 
     fn enqueue(&self, record: LogRecord) {
         let mut queue = self.0.queue.lock();
-        // The stamp is taken under the lock, so that stamps rise in the log.
+        // Take the timestamp under the lock, so that the log is in timestamp order.
         let record = LogRecord {
             stamp: self.stamp(),
             ..record
@@ -477,7 +485,7 @@ impl Logs {
         queue.bytes += bytes;
         queue.records.push_back(record);
         drop(queue);
-        self.0.filled.notify_one();
+        self.0.queue_changed.notify_one();
     }
 
     fn show(&self, level: Level, body: &str) {
@@ -488,7 +496,7 @@ impl Logs {
 
         let line = format_line(wall_ms, level, body, self.0.style);
         if !self.0.stderr.lock().show(&line) {
-            self.0.unshown.fetch_add(1, Ordering::Relaxed);
+            self.0.stderr_dropped.fetch_add(1, Ordering::Relaxed);
         }
     }
 
@@ -525,7 +533,7 @@ impl Logs {
             "one place logged too much; lines of it were left out",
             fields,
         );
-        let body = text::body(&record);
+        let body = text::format_body(&record);
         self.emit(record, &body);
     }
 }
@@ -553,14 +561,14 @@ impl FilterState {
     fn apply(&self) {
         if let Some(handle) = &self.handle {
             // The reload fails only after logging has ended.
-            let _ended = handle.reload(build_filter(&self.base, &self.raised));
+            let _ended = handle.reload(build_filter(&self.base, &self.temporary_levels));
         }
     }
 }
 
-/// If standard error is systemd's journal, returns the environment variable that marks `pipe` as
-/// the journal for a child.
-pub fn journal_through(pipe: &impl AsFd) -> Option<(&'static str, String)> {
+/// If standard error is systemd's journal, returns the `JOURNAL_STREAM` variable that makes a child
+/// process treat `pipe` as the journal.
+pub fn journal_env_for_pipe(pipe: &impl AsFd) -> Option<(&'static str, String)> {
     let stat = rustix::fs::fstat(pipe).ok()?;
     if !is_journal(&std::io::stderr()) {
         return None;
@@ -569,8 +577,8 @@ pub fn journal_through(pipe: &impl AsFd) -> Option<(&'static str, String)> {
     Some(("JOURNAL_STREAM", format!("{}:{}", stat.st_dev, stat.st_ino)))
 }
 
-/// Returns whether `file` is systemd's journal. The variable alone does not show that, because
-/// processes whose output goes elsewhere inherit it.
+/// Returns whether `file` is systemd's journal. The presence of `JOURNAL_STREAM` is not enough,
+/// because a process inherits the variable even if its output is redirected.
 fn is_journal(file: &impl AsFd) -> bool {
     let matches_variable = |stat: rustix::fs::Stat| {
         std::env::var("JOURNAL_STREAM") == Ok(format!("{}:{}", stat.st_dev, stat.st_ino))
@@ -579,13 +587,14 @@ fn is_journal(file: &impl AsFd) -> bool {
 }
 
 /// Joins the directives into a filter. If they are invalid, `info` replaces `base`.
-fn build_filter(base: &str, raised: &[TemporaryLevel]) -> EnvFilter {
-    let raised: String = raised
+fn build_filter(base: &str, temporary_levels: &[TemporaryLevel]) -> EnvFilter {
+    let overrides: String = temporary_levels
         .iter()
-        .map(|raised| format!(",{}={}", raised.target, raised.level))
+        .map(|it| format!(",{}={}", it.target, it.level))
         .collect();
-    let directives_with =
-        |base: &str| module_name::filter_for_code(&format!("{DEFAULT_DIRECTIVES},{base}{raised}"));
+    let directives_with = |base: &str| {
+        module_name::filter_for_code(&format!("{DEFAULT_DIRECTIVES},{base}{overrides}"))
+    };
     EnvFilter::try_new(directives_with(base))
         .unwrap_or_else(|_invalid| EnvFilter::new(directives_with("info")))
 }
@@ -619,9 +628,9 @@ struct Appender {
     writer: Writer,
     node: NodeId,
     next_number: u64,
-    /// Bytes of the supervisor's log that were copied into this one.
+    /// How many bytes of the supervisor's log have been copied into this log.
     supervisor_bytes: u64,
-    synced: std::time::Instant,
+    synced_at: std::time::Instant,
     dirty: bool,
 }
 
@@ -631,13 +640,13 @@ impl Appender {
             let (batch, dropped, closing) = self.wait();
             if dropped > 0 {
                 let fields = BTreeMap::from([("dropped".to_owned(), dropped.to_string())]);
-                let lost = self.logs.internal_record(
+                let notice = self.logs.internal_record(
                     Level::Warn,
                     "lines did not go into the log: too many came at once",
                     fields,
                 );
-                self.logs.show(lost.level, &text::body(&lost));
-                self.write(vec![lost]);
+                self.logs.show(notice.level, &text::format_body(&notice));
+                self.write(vec![notice]);
             }
 
             self.write(batch);
@@ -659,7 +668,7 @@ impl Appender {
         };
         self.logs
             .0
-            .filled
+            .queue_changed
             .wait_while_for(&mut queue, is_idle, LOG_TICK);
         queue.bytes = 0;
         let batch = std::mem::take(&mut queue.records).into();
@@ -693,7 +702,10 @@ impl Appender {
 
         self.logs.0.lost.fetch_add(lost, Ordering::Relaxed);
         self.dirty = true;
-        self.logs.0.written.send_modify(|batches| *batches += 1);
+        self.logs
+            .0
+            .batches_written
+            .send_modify(|batches| *batches += 1);
     }
 
     /// Reports dropped lines, ends expired levels, copies the supervisor's lines and syncs the log.
@@ -711,15 +723,16 @@ impl Appender {
         self.logs.expire_temporary_levels();
         self.copy_supervisor_log();
 
-        if self.dirty && self.synced.elapsed() >= LOG_SYNC_EVERY {
+        if self.dirty && self.synced_at.elapsed() >= LOG_SYNC_EVERY {
             // The log stays useful even if it cannot be synced.
             let _unsynced = self.writer.sync();
-            (self.synced, self.dirty) = (time::mono(), false);
+            (self.synced_at, self.dirty) = (time::mono(), false);
         }
     }
 
-    /// Stores the supervisor's lines, which it has already shown itself. Each gets a fresh stamp to
-    /// keep the log ordered, and its original time as `said_at`.
+    /// Copies the supervisor's new lines into this log. The supervisor has already written them to
+    /// standard error. Each line gets a new timestamp to keep the log ordered, and its original
+    /// time in the field `said_at`.
     fn copy_supervisor_log(&mut self) {
         let lines = supervisor_log::read_from(self.supervisor_bytes);
         self.supervisor_bytes += lines.len() as u64;

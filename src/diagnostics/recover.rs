@@ -1,7 +1,7 @@
-//! `ringfort recover control` lets a stopped survivor continue alone after a majority of the voters
-//! is lost for good. It first asks all reachable nodes. It does nothing if one of them has a later
-//! log, or if a majority can still vote. Where two histories have diverged, it makes this node's
-//! the one that all follow.
+//! `ringfort recover control` lets a stopped node (the survivor) continue alone after a majority of
+//! the control group's voters is permanently lost. The command first queries all reachable nodes,
+//! and does nothing if one of them has a newer Raft log, or if a majority can still vote. If two
+//! histories have diverged, all nodes follow the survivor's history afterwards.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -15,7 +15,7 @@ use serde::Serialize;
 
 use crate::blackbox::holders;
 use crate::doctor::offline;
-use crate::doctor::offline::{OfflineError, failed};
+use crate::doctor::offline::{OfflineError, to_offline_error};
 use ringfort_base::id::NodeId;
 use ringfort_base::rng;
 use ringfort_base::time;
@@ -36,14 +36,14 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::join::join_all;
 use ringfort_store::data_dir::DataDir;
 use ringfort_store::identity::{Identity, peer};
-use ringfort_store::memory::{JournalState, MemoryFile};
+use ringfort_store::memory::{DurabilityFile, JournalState};
 use ringfort_store::{identity, memory};
 
 #[cfg(test)]
 mod tests;
 
-/// How long to try other nodes before the silent ones count as lost: several connection attempts on
-/// a slow link.
+/// How long to retry an unresponsive node before it counts as lost. This allows several connection
+/// attempts on a slow link.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause between two attempts.
 const PROBE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -53,24 +53,25 @@ const PROBE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 pub struct VoterView {
     pub id: NodeId,
     pub name: String,
+    /// The voter's status, as text.
     pub found: String,
 }
 
-/// What was found, and what a recovery from this node costs.
+/// The status of the voters, and what a recovery from this node would lose.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Survey {
     pub node: NodeId,
     pub cluster: String,
-    /// The generation that the recovery ends.
+    /// The control group's current generation. The recovery starts the next generation.
     pub generation: u64,
     pub voters: Vec<VoterView>,
-    /// Voters that are given up.
+    /// The unreachable voters, which the recovery removes permanently.
     pub lost: Vec<NodeId>,
-    /// What is given up, one sentence each.
+    /// What the recovery loses, one sentence per item.
     pub given_up: Vec<String>,
-    /// The buckets that only another history has. They are deleted with their data.
+    /// The buckets that exist only in a peer's diverged history. They are deleted with their data.
     pub dropped_buckets: BTreeSet<String>,
-    /// Where the old control group is kept. Null if nothing was done.
+    /// The path to which the old control directory was moved. Null if no recovery was done.
     pub kept_as: Option<String>,
 }
 
@@ -82,7 +83,7 @@ pub enum RecoveryOutcome {
     Surveyed(Survey),
     Recovered(Survey),
     /// An earlier attempt was interrupted before its last step, and this call completed it.
-    Finished,
+    CompletedInterrupted,
 }
 
 /// Why this node must not continue alone.
@@ -108,43 +109,44 @@ pub enum Refusal {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum PeerResponse {
-    /// The peer is up, and this is its last entry.
+    /// The peer is up. Holds the id of its last Raft log entry.
     Up(Option<EntryId>),
-    /// The peer is up, but has lost its vote together with a part of its journal.
+    /// The peer is up, but may not vote, because it has lost a part of its journal.
     NotVoting(Option<EntryId>),
-    /// The peer is up, and has another history.
+    /// The peer is up, and its history has diverged from this node's.
     Diverged {
-        own_buckets: Vec<String>,
+        peer_only_buckets: Vec<String>,
         last_change: String,
     },
     /// The peer belongs to a later generation.
-    Later,
+    NewerGeneration,
     /// The peer reports that this node was removed.
     Removed(String),
-    /// The peer names this cluster, but its key or its authority is not trusted.
+    /// The peer claims to be in this cluster, but its key or its certificate authority is not
+    /// trusted.
     Untrusted(String),
     /// The peer did not respond, for this reason.
     Silent(String),
 }
 
-/// Examines the node in `data` and asks the other members. With `accept_loss`, the node then
-/// continues alone. An error means that nothing was changed.
+/// Examines the node in `data` and queries the other members. With `accept_loss`, then makes the
+/// node the only voter. After an error, the control journal may already have a new ID.
 pub async fn recover(data: &Path, accept_loss: bool) -> Result<RecoveryOutcome, OfflineError> {
-    let dir = offline::hold(data)?;
-    let identity = identity::read(&dir.sub("identity")).map_err(failed)?;
+    let dir = offline::lock_data_dir(data)?;
+    let identity = identity::read(&dir.subdir("identity")).map_err(to_offline_error)?;
     let identity = identity
-        .filter(|identity| identity.born)
-        .ok_or_else(|| failed("no node was fully born here"))?;
+        .filter(|identity| identity.is_initialized)
+        .ok_or_else(|| to_offline_error("no node was fully born here"))?;
 
-    if recover::finish_interrupted_replace(&dir.sub("control")).map_err(failed)? {
-        return Ok(RecoveryOutcome::Finished);
+    if recover::finish_interrupted_replace(&dir.subdir("control")).map_err(to_offline_error)? {
+        return Ok(RecoveryOutcome::CompletedInterrupted);
     }
 
-    let survivor = recover::read_survivor(&dir.sub("control")).map_err(failed)?;
+    let survivor = recover::read_survivor(&dir.subdir("control")).map_err(to_offline_error)?;
     let responses = probe_all(&dir, &identity, &survivor).await?;
-    let may_vote = !memory::read(&dir.sub("journal"))
-        .map_err(failed)?
-        .is_some_and(|memory| memory.pledge_broken);
+    let may_vote = !memory::read(&dir.subdir("journal"))
+        .map_err(to_offline_error)?
+        .is_some_and(|metadata| metadata.has_lost_raft_state);
     let lost = match find_lost_voters(identity.node, may_vote, &survivor, &responses) {
         Ok(lost) => lost,
         Err(reason) => return Ok(RecoveryOutcome::Refused(reason)),
@@ -161,49 +163,55 @@ pub async fn recover(data: &Path, accept_loss: bool) -> Result<RecoveryOutcome, 
         return Ok(RecoveryOutcome::Surveyed(survey));
     }
 
-    let by = Caller::local().by();
+    let by = Caller::local().attribution();
     let recovery = Recovery {
         generation: survivor.state.generation.saturating_add(1),
         lost,
         by,
     };
-    let aside = offline::free_name(&dir.sub("control"));
-    renumber_control_journal(&dir).map_err(failed)?;
-    recover::recover(&dir.sub("control"), &aside, identity.node, recovery).map_err(failed)?;
+    let old_control_path = offline::unused_sibling_path(&dir.subdir("control"));
+    renumber_control_journal(&dir).map_err(to_offline_error)?;
+    recover::recover(
+        &dir.subdir("control"),
+        &old_control_path,
+        identity.node,
+        recovery,
+    )
+    .map_err(to_offline_error)?;
     Ok(RecoveryOutcome::Recovered(Survey {
-        kept_as: Some(aside.display().to_string()),
+        kept_as: Some(old_control_path.display().to_string()),
         ..survey
     }))
 }
 
-/// Gives the control journal a new number, because the new journal starts at its first group. Under
-/// the old number, a surviving peer would report that as a rollback, and the only voter would lose
-/// its vote.
+/// Gives the control journal a new ID, because the new journal's positions start again from the
+/// beginning. Under the old ID, a surviving peer would report the lower positions as a rollback,
+/// and the only voter would lose its vote.
 fn renumber_control_journal(dir: &DataDir) -> std::io::Result<()> {
-    let (memory, _) = MemoryFile::open(&dir.sub("journal"))?;
+    let (journal_metadata, _) = DurabilityFile::open(&dir.subdir("journal"))?;
     let renumbered = JournalState {
-        journal: rng::nonzero_u64()?,
-        doubt: None,
+        journal_id: rng::nonzero_u64()?,
+        unconfirmed_group: None,
     };
-    memory.change(|stored| stored.control = renumbered)
+    journal_metadata.change(|stored| stored.control = renumbered)
 }
 
-/// Returns the voters without which this node continues, or the reason why it must not continue
-/// alone.
+/// Returns the unreachable voters that a recovery removes, or the reason why this node must not
+/// continue alone.
 fn find_lost_voters(
-    me: NodeId,
+    this_node: NodeId,
     may_vote: bool,
     survivor: &SurvivorState,
     responses: &BTreeMap<NodeId, PeerResponse>,
 ) -> Result<BTreeSet<NodeId>, Refusal> {
     let members = &survivor.members;
-    if survivor.state.member(me).is_none() {
-        return Err(Refusal::NotAMember { node: me });
+    if survivor.state.member(this_node).is_none() {
+        return Err(Refusal::NotAMember { node: this_node });
     }
 
     for (&peer, response) in responses {
         match response {
-            PeerResponse::Later => return Err(Refusal::LaterGeneration { peer }),
+            PeerResponse::NewerGeneration => return Err(Refusal::LaterGeneration { peer }),
             PeerResponse::Removed(why) => {
                 return Err(Refusal::Removed {
                     peer,
@@ -224,19 +232,22 @@ fn find_lost_voters(
     }
 
     let response_of = |node: u64| responses.get(&NodeId(node));
-    let is_reachable =
-        |node| node == me.0 || !matches!(response_of(node), None | Some(PeerResponse::Silent(_)));
+    let is_reachable = |node| {
+        node == this_node.0 || !matches!(response_of(node), None | Some(PeerResponse::Silent(_)))
+    };
     let has_fork = responses
         .values()
         .any(|response| matches!(response, PeerResponse::Diverged { .. }));
-    let votes = |node| {
-        if node == me.0 {
+    let can_vote = |node| {
+        if node == this_node.0 {
             may_vote
         } else {
             matches!(response_of(node), Some(PeerResponse::Up(_)))
         }
     };
-    if !has_fork && (members.is_majority(votes) || members.is_majority(|node| node == me.0)) {
+    if !has_fork
+        && (members.is_majority(can_vote) || members.is_majority(|node| node == this_node.0))
+    {
         return Err(Refusal::HasMajority);
     }
 
@@ -272,7 +283,7 @@ fn survey(
         .copied()
         .map(NodeId)
         .collect();
-    let found = |node: &NodeId| match responses.get(node) {
+    let describe_status = |node: &NodeId| match responses.get(node) {
         _ if *node == identity.node => "this node".to_owned(),
         Some(PeerResponse::Up(_)) => "is there, and knows no more".to_owned(),
         Some(PeerResponse::NotVoting(_)) => {
@@ -287,12 +298,14 @@ fn survey(
             Some(at) => format!("not reached: {why}; its last message came at {at}"),
             None => format!("not reached: {why}"),
         },
-        Some(PeerResponse::Later | PeerResponse::Removed(_)) | None => "not reached".to_owned(),
+        Some(PeerResponse::NewerGeneration | PeerResponse::Removed(_)) | None => {
+            "not reached".to_owned()
+        }
     };
     let view = |node: &NodeId| VoterView {
         id: *node,
         name: name(node),
-        found: found(node),
+        found: describe_status(node),
     };
 
     let mut given_up = describe_losses(survivor, lost);
@@ -300,7 +313,7 @@ fn survey(
 
     for (node, response) in responses {
         let PeerResponse::Diverged {
-            own_buckets,
+            peer_only_buckets,
             last_change,
         } = response
         else {
@@ -309,7 +322,7 @@ fn survey(
         given_up.push(format!(
             "the other history of machine {node}, whose last change is of {last_change}"
         ));
-        dropped_buckets.extend(own_buckets.iter().cloned());
+        dropped_buckets.extend(peer_only_buckets.iter().cloned());
     }
     given_up.extend(
         dropped_buckets
@@ -329,22 +342,22 @@ fn survey(
     }
 }
 
-/// Lists what a recovery without the `lost` voters gives up, one sentence each.
+/// Lists what a recovery without the `lost` voters loses, one sentence per item.
 fn describe_losses(survivor: &SurvivorState, lost: &BTreeSet<NodeId>) -> Vec<String> {
     let state = &survivor.state;
-    let names = lost
+    let lost_node_ids = lost
         .iter()
         .map(ToString::to_string)
         .collect::<Vec<_>>()
         .join(", ");
-    let last = state.last_change();
-    let unconfirmed = survivor
+    let last_change = state.last_change();
+    let uncommitted_entries = survivor
         .last
         .map_or(0, |id| id.index)
         .saturating_sub(survivor.committed.map_or(0, |id| id.index));
 
     let is_lost = |node: &NodeId| lost.contains(node);
-    let partitions = state
+    let affected_partitions = state
         .layout
         .assignments()
         .filter(|(_, assignment)| {
@@ -354,26 +367,26 @@ fn describe_losses(survivor: &SurvivorState, lost: &BTreeSet<NodeId>) -> Vec<Str
         })
         .count();
 
-    let mut given_up = vec![format!(
+    let mut losses = vec![format!(
         "every change of buckets, tokens, users, nodes and owners that other nodes took and this node did not receive; the \
-         last one it knows is of {last}"
+         last one it knows is of {last_change}"
     )];
     if !lost.is_empty() {
-        given_up.push(format!(
-            "nodes {names} themselves: they are refused for ever, whatever they still have"
+        losses.push(format!(
+            "nodes {lost_node_ids} themselves: they are refused for ever, whatever they still have"
         ));
     }
-    if unconfirmed > 0 {
-        given_up
-            .push(format!("certainty: the last {unconfirmed} entries it has may never have been confirmed; they take effect"));
+    if uncommitted_entries > 0 {
+        losses
+            .push(format!("certainty: the last {uncommitted_entries} entries it has may never have been confirmed; they take effect"));
     }
-    if partitions > 0 {
-        given_up.push(format!(
-            "no value yet: nodes {names} own data in {partitions} of 256 partitions, and what only they had is given up \
+    if affected_partitions > 0 {
+        losses.push(format!(
+            "no value yet: nodes {lost_node_ids} own data in {affected_partitions} of 256 partitions, and what only they had is given up \
              when you say so for each (`ringfort remove NODE --accept-loss`)"
         ));
     }
-    given_up
+    losses
 }
 
 /// Ignores all input except reports that this node was removed.
@@ -395,7 +408,7 @@ impl Inbox for RemovalInbox {
     }
 
     fn is_key_trusted(&self, proof: &Proof) -> bool {
-        proof.holds_in(&self.state)
+        proof.is_trusted_by(&self.state)
     }
 
     fn may_use_control_lane(&self, _node: NodeId) -> bool {
@@ -416,19 +429,19 @@ async fn probe_all(
     survivor: &SurvivorState,
 ) -> Result<BTreeMap<NodeId, PeerResponse>, OfflineError> {
     let state = &survivor.state;
-    let others = state
+    let other_members = state
         .members
         .iter()
         .filter(|(id, _)| **id != identity.node && state.member(**id).is_some());
-    let others: BTreeMap<NodeId, Vec<String>> = others
+    let other_members: BTreeMap<NodeId, Vec<String>> = other_members
         .map(|(id, member)| (*id, member.addresses.clone()))
         .collect();
-    if others.is_empty() {
+    if other_members.is_empty() {
         return Ok(BTreeMap::new());
     }
 
-    let files = peer::read(&dir.sub("identity"), identity).map_err(failed)?;
-    let proof = PeerIdentity {
+    let files = peer::read(&dir.subdir("identity"), identity).map_err(to_offline_error)?;
+    let peer_identity = PeerIdentity {
         cluster: identity.cluster,
         node: identity.node,
         authority: files.authority,
@@ -437,31 +450,33 @@ async fn probe_all(
     };
 
     // This node only makes outgoing calls, and advertises this address to nobody.
-    let settings = Settings::bind(SocketAddr::from(([127, 0, 0, 1], 0))).map_err(failed)?;
+    let settings =
+        Settings::bind(SocketAddr::from(([127, 0, 0, 1], 0))).map_err(to_offline_error)?;
     let inbox = Arc::new(RemovalInbox {
         removals: Mutex::default(),
         state: state.clone(),
     });
-    let peers =
-        Peers::start(settings, &proof, Arc::<RemovalInbox>::clone(&inbox)).map_err(failed)?;
-    for (node, addresses) in &others {
-        peers.know(*node, addresses.clone());
+    let peers = Peers::start(settings, &peer_identity, Arc::<RemovalInbox>::clone(&inbox))
+        .map_err(to_offline_error)?;
+    for (node, addresses) in &other_members {
+        peers.add_member(*node, addresses.clone());
     }
-    // Another node may have been given an address of this machine.
-    peers.left(
+    // A peer may have taken over one of this node's addresses, so also dial those addresses as a
+    // last resort.
+    peers.set_former_addresses(
         state
             .member(identity.node)
-            .map(|me| me.addresses.clone())
+            .map(|member| member.addresses.clone())
             .unwrap_or_default(),
     );
 
     let lanes = Lanes::new(Some(peers.clone()));
-    let probes = others
+    let probes = other_members
         .keys()
         .map(|node| probe_peer(&lanes, &peers, &inbox, *node, survivor));
     let responses = join_all(probes).await;
     peers.close().await;
-    Ok(others.into_keys().zip(responses).collect())
+    Ok(other_members.into_keys().zip(responses).collect())
 }
 
 /// Requests the status of one member, and retries until [`PROBE_TIMEOUT`] has passed.
@@ -475,11 +490,12 @@ async fn probe_peer(
     let generation = survivor.state.generation;
     let deadline = time::mono() + PROBE_TIMEOUT;
     loop {
-        let left = deadline.saturating_duration_since(time::mono());
-        match recover::request_status(lanes, node, generation, left).await {
+        let time_left = deadline.saturating_duration_since(time::mono());
+        match recover::request_status(lanes, node, generation, time_left).await {
             Ok(recover::PeerStatus::Status(status)) => {
-                if let Some(theirs) = recover::compare(lanes, node, survivor, PROBE_TIMEOUT).await
-                    && is_other_history(survivor, status.last, &theirs.lineage)
+                if let Some(peer_history) =
+                    recover::compare(lanes, node, survivor, PROBE_TIMEOUT).await
+                    && has_diverged_history(survivor, status.last, &peer_history.lineage)
                 {
                     let is_missing = |id: &_| {
                         survivor
@@ -488,31 +504,31 @@ async fn probe_peer(
                             .values()
                             .all(|bucket| bucket.id != *id)
                     };
-                    let missing_locally = theirs
+                    let missing_locally = peer_history
                         .buckets
                         .into_iter()
                         .filter(|(_, id)| is_missing(id))
                         .map(|(name, _)| name);
-                    let own_buckets = theirs
-                        .own_buckets
+                    let peer_only_buckets = peer_history
+                        .buckets_since_fork
                         .into_iter()
                         .chain(missing_locally)
                         .collect();
                     return PeerResponse::Diverged {
-                        own_buckets,
-                        last_change: theirs.last_change,
+                        peer_only_buckets,
+                        last_change: peer_history.last_change,
                     };
                 }
 
-                let is_lost =
+                let has_lost_vote =
                     recover::confirms_lost_vote(lanes, node, generation, PROBE_TIMEOUT).await;
-                return if is_lost {
+                return if has_lost_vote {
                     PeerResponse::NotVoting(status.last)
                 } else {
                     PeerResponse::Up(status.last)
                 };
             }
-            Ok(recover::PeerStatus::Later) => return PeerResponse::Later,
+            Ok(recover::PeerStatus::NewerGeneration) => return PeerResponse::NewerGeneration,
             Err(_no_response) => {}
         }
 
@@ -526,30 +542,30 @@ async fn probe_peer(
             .filter(|link| link.node == node)
             .flat_map(|link| link.lanes);
         if let Some(trouble) = lanes
-            .filter_map(|lane| lane.why)
+            .filter_map(|lane| lane.last_failure)
             .find(|why| why.kind == trouble::Kind::Untrusted)
         {
             return PeerResponse::Untrusted(trouble.text);
         }
 
-        if left <= PROBE_RETRY_INTERVAL {
+        if time_left <= PROBE_RETRY_INTERVAL {
             return PeerResponse::Silent(describe_silence(peers, node));
         }
         tokio::time::sleep(PROBE_RETRY_INTERVAL).await;
     }
 }
 
-/// Returns whether the log that would win an election lacks entries that the other node has
-/// applied.
-fn is_other_history(
+/// Returns whether the two histories have diverged: the log that would win an election lacks
+/// entries that the node with the other log has applied.
+fn has_diverged_history(
     survivor: &SurvivorState,
-    their_last: Option<EntryId>,
-    theirs: &Lineage,
+    peer_last_entry: Option<EntryId>,
+    peer_lineage: &Lineage,
 ) -> bool {
-    let (ahead, behind) = if their_last > survivor.last {
-        (theirs, &survivor.lineage)
+    let (ahead, behind) = if peer_last_entry > survivor.last {
+        (peer_lineage, &survivor.lineage)
     } else {
-        (&survivor.lineage, theirs)
+        (&survivor.lineage, peer_lineage)
     };
     ahead.contains(behind) == Some(false)
 }
@@ -566,7 +582,7 @@ fn describe_silence(peers: &Peers, node: NodeId) -> String {
             "it is connected and does not answer".to_owned()
         }
         Some(lane) => lane
-            .why
+            .last_failure
             .map_or_else(|| "no answer".to_owned(), |why| why.text),
         None => "no answer".to_owned(),
     }

@@ -1,4 +1,4 @@
-//! Reads the configuration again, and records that in the timeline and the audit.
+//! Reloads the configuration, and records the reload in the timeline and the audit log.
 
 use std::sync::Arc;
 
@@ -11,13 +11,13 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::{Configuration, Reload, Reloaded};
 
 /// Reloads this node's configuration on behalf of a caller.
-pub struct Reloads {
+pub struct ConfigReloader {
     configuration: Arc<Configuration>,
     control: Arc<Control>,
     timeline: Arc<Timeline>,
 }
 
-impl Reloads {
+impl ConfigReloader {
     pub fn new(runtime: &Runtime, timeline: Arc<Timeline>) -> Self {
         Self {
             configuration: runtime.configuration.clone(),
@@ -50,7 +50,8 @@ impl Reloads {
             changed.join(", ")
         };
 
-        // The timeline gets an entry of its own kind, which also works without a majority.
+        // Write to the timeline directly, because that works without a majority, unlike the audit
+        // log.
         self.timeline.record_reload(&caller.name, &changed);
         self.control
             .record_audit(

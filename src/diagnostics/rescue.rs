@@ -1,6 +1,6 @@
 //! The rescue process replaces a worker that fails at every start ([`crate::supervisor`]). It tells
-//! operators what happened and what to do. It opens no store, peer connection or control group. It
-//! reads the data directory and writes only its own log lines there.
+//! operators what happened and what to do. It opens no store, peer connection or control group. The
+//! process reads the data directory and writes only its own log lines there.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ pub mod examine;
 pub mod people;
 pub mod summary;
 
-use examine::{Examiner, ExaminingView};
+use examine::{ExaminationView, Examiner};
 use people::SignIns;
 use summary::{DataLocation, LOCK_CHECK, Overview};
 
@@ -57,7 +57,7 @@ pub struct RescueOptions {
     /// Bytes of the disk that are kept free.
     pub reserve: u64,
     pub handover: RescueHandover,
-    /// Bundles are encrypted to this key.
+    /// Support bundles are encrypted to this key.
     pub age_key: Option<AgeKey>,
 }
 
@@ -75,15 +75,15 @@ struct Inner {
     sign_ins: SignIns,
     examiner: Mutex<Examiner>,
     disk_permits: Arc<Semaphore>,
-    /// Is notified when an operator requests a new start of the worker.
-    retry: Notify,
+    /// Notified when an operator requests a restart of the worker.
+    restart_requested: Notify,
     age_key: Option<AgeKey>,
     /// The last bundle that was made.
     bundle: Mutex<Option<Arc<Bundle>>>,
 }
 
 impl Rescue {
-    /// Reads the node's identity, and opens without it if it is unreadable. Fails only if the
+    /// Creates the console's state, also if the node's identity is unreadable. Fails only if the
     /// kernel has no entropy yet.
     pub fn open(options: RescueOptions) -> Result<Self, NodeError> {
         let RescueOptions {
@@ -112,7 +112,7 @@ impl Rescue {
             location: DataLocation { data, reserve },
             examiner: Mutex::default(),
             disk_permits: Arc::new(Semaphore::new(DISK_OPERATIONS_MAX)),
-            retry: Notify::new(),
+            restart_requested: Notify::new(),
             age_key,
             bundle: Mutex::default(),
         })))
@@ -126,7 +126,7 @@ impl Rescue {
 
         // Do not create a missing directory.
         if dir.is_dir()
-            && let Err(error) = logs.keep(&dir, node)
+            && let Err(error) = logs.start_writing(&dir, node)
         {
             tracing::error!(%error, "the log cannot be kept on disk; it goes to standard error only");
         }
@@ -151,7 +151,7 @@ impl Rescue {
             .names
             .iter()
             .chain([&self.0.name])
-            .any(|known| known.eq_ignore_ascii_case(name))
+            .any(|candidate| candidate.eq_ignore_ascii_case(name))
     }
 
     pub fn handover(&self) -> &RescueHandover {
@@ -168,7 +168,8 @@ impl Rescue {
             })
             .await?;
 
-        // This console's own examination holds the lock while it runs.
+        // Hide the warning about a locked data directory while this console's own examination holds
+        // the lock.
         overview
             .checks
             .retain(|check| !is_examining || check.name != LOCK_CHECK);
@@ -184,14 +185,14 @@ impl Rescue {
     }
 
     pub async fn crash(&self, id: &str) -> Result<Report, NodeError> {
-        let missing = || NodeError::not_found("crash report", id);
-        let id = CrashId::parse(id).ok_or_else(missing)?;
+        let not_found_error = || NodeError::not_found("crash report", id);
+        let id = CrashId::parse(id).ok_or_else(not_found_error)?;
 
         let read = self.run_on_disk("reading a crash report", move |location| {
-            let read = Crashes::of(&location.data).read(&id);
+            let read = Crashes::in_data_dir(&location.data).read(&id);
             read.map_err(NodeError::io("reading a crash report"))
         });
-        read.await?.ok_or_else(missing)
+        read.await?.ok_or_else(not_found_error)
     }
 
     /// Returns a page of this node's log. Fails if the log is unreadable or the search is invalid.
@@ -203,20 +204,21 @@ impl Rescue {
         .await
     }
 
-    /// Starts an examination of all stored data, unless one is already running.
+    /// Starts an examination (a read-only integrity check) of all stored data, unless one is
+    /// already running.
     pub fn start_examination(&self) {
         self.examiner().start(&self.0.location.data);
     }
 
     /// Returns the progress of the latest examination, or `None` if none was started.
-    pub fn examination(&self) -> Option<ExaminingView> {
+    pub fn examination(&self) -> Option<ExaminationView> {
         self.examiner().view()
     }
 
     /// Ends this process, so that the supervisor starts a worker again. Fails with
     /// [`NodeError::Unsuitable`] if another process has locked the data directory, because no
     /// worker could open it.
-    pub async fn start_again(&self) -> Result<(), NodeError> {
+    pub async fn restart_worker(&self) -> Result<(), NodeError> {
         let was_examining = self.examiner().stop();
         let is_locked = self.run_on_disk("looking who has the directory", move |location| {
             Ok(!was_examining
@@ -226,7 +228,7 @@ impl Rescue {
                 ))
         });
 
-        // A failed check does not prevent the attempt.
+        // If the lock cannot be checked, restart the worker anyway.
         if is_locked.await.unwrap_or(false) {
             let reason = "another process has the data directory, such as `ringfort doctor`; nothing was changed; try again \
                           when it is done";
@@ -234,16 +236,16 @@ impl Rescue {
         }
 
         tracing::warn!("a worker is tried again because an operator asks for it");
-        self.0.retry.notify_one();
+        self.0.restart_requested.notify_one();
         Ok(())
     }
 
     /// Ends this process, so that the previous release starts. Fails with [`NodeError::Unsuitable`]
     /// if a rollback is no longer possible.
-    pub async fn go_back(&self) -> Result<(), NodeError> {
+    pub async fn roll_back_release(&self) -> Result<(), NodeError> {
         let previous = self
             .run_on_disk("choosing the previous release", |location| {
-                location.go_back()
+                location.roll_back_release()
             })
             .await?;
         tracing::warn!(
@@ -252,7 +254,7 @@ impl Rescue {
         );
 
         self.examiner().stop();
-        self.0.retry.notify_one();
+        self.0.restart_requested.notify_one();
         Ok(())
     }
 
@@ -260,7 +262,7 @@ impl Rescue {
     /// full disk has free space again.
     pub async fn wait_for_retry(&self) {
         tokio::select! {
-            () = self.0.retry.notified() => {}
+            () = self.0.restart_requested.notified() => {}
             () = self.wait_for_free_space() => tracing::warn!("there is room on the disk again: a worker is tried"),
         }
     }
@@ -314,7 +316,8 @@ impl Rescue {
             .map_err(|_full| NodeError::Busy)?;
         let location = self.0.location.clone();
         let work = worker::block(doing, move || {
-            // The thread keeps the permit, so an operation that has timed out still counts.
+            // The thread keeps the permit, so an operation that has timed out still counts towards
+            // the limit.
             let _permit = permit;
             work(&location)
         });

@@ -1,7 +1,7 @@
-//! Scans a bundle or a summary for secrets before it may leave the site. It searches for every
-//! secret that this machine knows, as plain text, hex, base64 or part of a URL. Text that is shaped
-//! like a token is masked instead, because anybody can make up such text, and that must not stop a
-//! bundle.
+//! Scans a support bundle or a site summary for secrets before it may leave the site. It searches
+//! for every secret that this machine knows, as plain text, hex, base64 or part of a URL. Text that
+//! is shaped like a token is masked instead, because anybody can make up such text, and must not be
+//! able to block a bundle that way.
 
 use std::fs;
 use std::path::Path;
@@ -18,11 +18,11 @@ use ringfort_proto::control::State;
 use ringfort_proto::control::settings::{OIDC_SECRET, S3_SECRET};
 use ringfort_runtime::settings::Settings;
 
-/// The length of each piece of a secret to search for. It is too long for a chance match, and
-/// shorter than a line of a PEM file.
+/// Secrets are split into pieces of this length, and each piece is searched for. A piece is too
+/// long to match by chance, and shorter than a line of a PEM file.
 const PIECE_BYTES: usize = 12;
-/// The fewest characters after the prefix that make a token.
-const TOKEN_LETTERS_MIN: usize = 40;
+/// The minimum number of characters after the prefix for text to count as a token.
+const TOKEN_CHARS_MIN: usize = 40;
 /// All but the unreserved characters of RFC 3986.
 const URL_ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
@@ -33,13 +33,13 @@ const URL_ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
 /// All known secrets, in every encoding.
 pub struct Secrets {
     patterns: Option<AhoCorasick>,
-    /// The name of the secret for each pattern in `forms`.
+    /// The name of the secret for each pattern in `patterns`.
     names: Vec<String>,
 }
 
 impl Secrets {
-    /// Like [`Self::of`], with the secrets that may come from this machine's own configuration. It
-    /// reads files, so it blocks.
+    /// Like [`Self::of`], but also includes the secrets in this machine's own configuration. This
+    /// blocks on disk I/O.
     pub fn of_node(data: &Path, state: &State, settings: &Settings) -> Self {
         let settings = settings.configured();
         let password = settings
@@ -63,9 +63,9 @@ impl Secrets {
         )
     }
 
-    /// Collects the secrets of a data directory and of the control state. `further` adds others,
-    /// each as its name and its value.
-    pub fn of(data: &Path, state: &State, further: &[(&'static str, &str)]) -> Self {
+    /// Collects the secrets of a data directory and of the control state. `extra_secrets` holds
+    /// additional secrets, as pairs of name and value.
+    pub fn of(data: &Path, state: &State, extra_secrets: &[(&'static str, &str)]) -> Self {
         let files = fs::read_dir(data.join("identity"))
             .into_iter()
             .flatten()
@@ -131,7 +131,7 @@ impl Secrets {
 
         Self::new(
             keys.chain(cluster_secret).chain(sink_keys),
-            further
+            extra_secrets
                 .iter()
                 .copied()
                 .chain(setting(MAIL_PASSWORD).map(|it| ("the password for the mail relay", it)))
@@ -146,7 +146,8 @@ impl Secrets {
         )
     }
 
-    /// Builds the patterns. `secrets` are binary keys, of which any piece matches.
+    /// Builds the search patterns. `secrets` are binary keys, for which any piece counts as a
+    /// match.
     fn new<'p>(
         secrets: impl Iterator<Item = (String, Vec<u8>)>,
         passwords: impl IntoIterator<Item = (&'static str, &'p str)>,
@@ -155,8 +156,8 @@ impl Secrets {
         let mut names = Vec::new();
         for (name, secret) in secrets {
             for piece in secret.as_chunks::<PIECE_BYTES>().0 {
-                for form in encodings_of(piece) {
-                    patterns.push(form);
+                for encoding in encodings_of(piece) {
+                    patterns.push(encoding);
                     names.push(name.clone());
                 }
             }
@@ -184,8 +185,8 @@ impl Secrets {
 
     /// The name of the first secret that `bytes` contain.
     pub fn find(&self, bytes: &[u8]) -> Option<String> {
-        let found = self.patterns.as_ref()?.find(bytes)?;
-        self.names.get(found.pattern().as_usize()).cloned()
+        let first_match = self.patterns.as_ref()?.find(bytes)?;
+        self.names.get(first_match.pattern().as_usize()).cloned()
     }
 }
 
@@ -199,29 +200,29 @@ pub fn mask_tokens(text: &str) -> String {
 
 /// Masks each token that begins with `prefix`.
 fn mask(text: &str, prefix: &str) -> String {
-    let is_letter = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
-    let mut shown = String::with_capacity(text.len());
+    let is_token_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
+    let mut masked = String::with_capacity(text.len());
     let mut rest = text;
     while let Some((before, after_prefix)) = rest.split_once(prefix) {
-        shown.push_str(before);
-        let (letters, after_token) = after_prefix.split_at(
+        masked.push_str(before);
+        let (token_chars, after_token) = after_prefix.split_at(
             after_prefix
-                .find(|c| !is_letter(c))
+                .find(|c| !is_token_char(c))
                 .unwrap_or(after_prefix.len()),
         );
 
-        // `perf_…` may be a long name, but `Bearer%20rf_…` is a token, because names have no
-        // capitals.
-        let is_name = shown.ends_with(is_letter) && !letters.contains(char::is_uppercase);
-        let is_token = letters.len() >= TOKEN_LETTERS_MIN && !is_name;
-        shown.push_str(if is_token { "[masked token]" } else { prefix });
+        // The prefix may occur inside a word: `perf_…` can be a long name, while `Bearer%20rf_…` is
+        // a token. Names have no capitals, which distinguishes the two.
+        let is_name = masked.ends_with(is_token_char) && !token_chars.contains(char::is_uppercase);
+        let is_token = token_chars.len() >= TOKEN_CHARS_MIN && !is_name;
+        masked.push_str(if is_token { "[masked token]" } else { prefix });
         rest = if is_token { after_token } else { after_prefix };
     }
-    shown + rest
+    masked + rest
 }
 
-/// The secret number of a private key, without the parts that every key file or the certificate
-/// also has.
+/// Extracts the 32 secret bytes of a private key. The other bytes are left out, because they also
+/// occur in every key file or in the certificate.
 fn private_key_bytes(pem: &[u8]) -> Option<Vec<u8>> {
     let text = std::str::from_utf8(pem).ok()?;
     let body: String = text
@@ -231,11 +232,12 @@ fn private_key_bytes(pem: &[u8]) -> Option<Vec<u8>> {
     let der = codec::from_base64(&body)?;
 
     // P-256 and Ed25519 both store the key as an octet string of 32 bytes (RFC 5915, RFC 8410).
-    let at = der.windows(2).position(|pair| pair == [0x04, 0x20])?;
-    der.get(at + 2..at + 34).map(<[u8]>::to_vec)
+    let header_offset = der.windows(2).position(|pair| pair == [0x04, 0x20])?;
+    der.get(header_offset + 2..header_offset + 34)
+        .map(<[u8]>::to_vec)
 }
 
-/// A piece as raw bytes, as hex, as base64 at each alignment, and URL-encoded.
+/// Returns the encodings of a piece: raw bytes, hex, base64 at each alignment, and URL encoding.
 fn encodings_of(piece: &[u8]) -> Vec<Vec<u8>> {
     let hex: String = piece.iter().map(|byte| format!("{byte:02x}")).collect();
     let escaped: String = piece.iter().map(|byte| format!("%{byte:02X}")).collect();
@@ -246,13 +248,13 @@ fn encodings_of(piece: &[u8]) -> Vec<Vec<u8>> {
         escaped.clone().into_bytes(),
         escaped.to_lowercase().into_bytes(),
     ];
-    for skipped in 0..3 {
+    for offset in 0..3 {
         // Leave out the characters that depend on neighbouring bytes.
-        let whole = piece.get(skipped..).unwrap_or_default();
-        let whole = whole.get(..whole.len() / 3 * 3).unwrap_or_default();
-        let text = codec::base64(whole);
+        let aligned = piece.get(offset..).unwrap_or_default();
+        let aligned = aligned.get(..aligned.len() / 3 * 3).unwrap_or_default();
+        let text = codec::base64(aligned);
         encodings.extend([
-            codec::base64url(whole).into_bytes(),
+            codec::base64url(aligned).into_bytes(),
             text.replace('+', "%2B").replace('/', "%2F").into_bytes(),
             text.into_bytes(),
         ]);
@@ -270,26 +272,26 @@ mod tests {
     use ringfort_proto::sources::state::Source;
 
     #[test]
-    fn a_secret_is_found_in_every_form_and_place_and_nothing_else_is() {
+    fn secret_is_found_in_every_encoding_and_alignment_without_false_matches() {
         let secret: Vec<u8> = (0..32_u8).map(|n| n.wrapping_mul(37) ^ 0xa5).collect();
         let secrets = Secrets::new([("the key".to_owned(), secret.clone())].into_iter(), None);
         for shift in 0..3 {
             let text = [&b"abc"[..shift], &secret].concat();
             let hex: String = text.iter().map(|byte| format!("{byte:02X}")).collect();
             let escaped: String = text.iter().map(|byte| format!("%{byte:02x}")).collect();
-            for form in [
+            for encoding in [
                 text.clone(),
                 hex.into_bytes(),
                 escaped.into_bytes(),
                 codec::base64(&text).into_bytes(),
                 codec::base64url(&text).into_bytes(),
             ] {
-                let document = [b"{\"x\":\"", &form[..], b"\"}"].concat();
+                let document = [b"{\"x\":\"", &encoding[..], b"\"}"].concat();
                 assert_eq!(
                     secrets.find(&document).as_deref(),
                     Some("the key"),
                     "{shift} {}",
-                    form.escape_ascii()
+                    encoding.escape_ascii()
                 );
             }
         }
@@ -335,10 +337,10 @@ mod tests {
     }
 
     #[test]
-    fn of_a_key_file_the_private_number_is_taken() {
+    fn private_key_bytes_are_extracted_from_a_key_file() {
         let dir = tempfile::tempdir().unwrap();
-        let known = ringfort_store::identity::create(dir.path(), "n").unwrap();
-        ringfort_store::identity::confirm(dir.path(), &known).unwrap();
+        let identity = ringfort_store::identity::create(dir.path(), "n").unwrap();
+        ringfort_store::identity::confirm(dir.path(), &identity).unwrap();
         let key = std::fs::read(dir.path().join("node.key")).unwrap();
         assert_eq!(private_key_bytes(&key).map(|number| number.len()), Some(32));
     }

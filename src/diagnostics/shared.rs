@@ -1,5 +1,5 @@
-//! Lists the state that nodes share. Each piece has a kind, a purpose and a size, and says what
-//! stops without it.
+//! Lists the state that nodes share. For each piece of state, it gives the consistency mechanism
+//! (its kind), its purpose, its size, and what stops working while it is unavailable.
 
 mod pieces;
 
@@ -38,7 +38,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// All kinds, the most expensive first.
+    /// All kinds, in descending order of the cost of a change.
     pub const ALL: [Self; 4] = [Self::Consensus, Self::Quorum, Self::Gossip, Self::Local];
 
     pub fn meaning(self) -> &'static str {
@@ -95,15 +95,17 @@ pub struct KindView {
 pub struct PieceView {
     pub name: String,
     pub kind: Kind,
+    /// What the piece contains.
     pub what: String,
     /// Why the piece is of this kind.
     pub why: String,
+    /// What stops working while the piece is unavailable.
     pub stops: String,
     /// What keeps working while the piece is unavailable.
     pub goes_on: String,
-    /// Current entries, or null if they are not counted.
+    /// The current number of entries, or null if they are not counted.
     pub entries: Option<u64>,
-    /// Current bytes on this node, or null if unknown.
+    /// The current size on this node in bytes, or null if unknown.
     pub bytes: Option<u64>,
 }
 
@@ -169,7 +171,7 @@ impl SharedState {
         };
 
         SharedView {
-            node: self.cluster.who.node.0,
+            node: self.cluster.identity.node.0,
             kinds: Kind::ALL.map(kind_view).into(),
             pieces: PIECES.iter().map(piece_view).collect(),
         }
@@ -186,8 +188,9 @@ impl SharedState {
                     .cluster_findings()
                     .into_iter()
                     .find(is_no_quorum);
-                let healthy = "every partition has enough owners for reads and writes".to_owned();
-                no_quorum.map_or(healthy, |finding| {
+                let healthy_text =
+                    "every partition has enough owners for reads and writes".to_owned();
+                no_quorum.map_or(healthy_text, |finding| {
                     format!("{} {}", finding.cause, finding.to_do)
                 })
             }
@@ -199,10 +202,12 @@ impl SharedState {
                     .count();
                 match peer_status.len() {
                     0 => "there is no other node to talk to".to_owned(),
-                    others => format!("{reachable} of {others} other nodes are reached from here"),
+                    peer_count => {
+                        format!("{reachable} of {peer_count} other nodes are reached from here")
+                    }
                 }
             }
-            Kind::Local => format!("as of machine {}", self.cluster.who.node),
+            Kind::Local => format!("as of machine {}", self.cluster.identity.node),
         }
     }
 

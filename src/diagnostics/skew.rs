@@ -1,5 +1,5 @@
-//! Measures how evenly a bucket's keys spread over the partitions. One large prefix puts its keys
-//! on a few machines.
+//! Measures how evenly a bucket's keys spread over the partitions. Keys that are placed by a common
+//! prefix share a partition, so a prefix with many keys loads only a few machines.
 
 use std::sync::Arc;
 
@@ -11,8 +11,8 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::queries::DIAGNOSIS_TIMEOUT;
 use ringfort_store::partition::open::DiskStore;
 
-/// A bucket is skewed if one partition has this share of its keys. An even spread gives each
-/// partition 0.4 %.
+/// A bucket is skewed if one partition has at least this share of its keys. An even spread gives
+/// each partition 0.4 %.
 const SKEWED_PERCENT: u64 = 10;
 /// A partition with fewer keys never counts as skewed, because it is too small to overload a
 /// machine.

@@ -68,10 +68,10 @@ pub struct ControlView {
     pub term: u64,
     /// Log entries applied to this node's copy.
     pub applied: u64,
-    /// A number that rises when the control group is recovered from a survivor.
+    /// A number that rises each time the control group is recovered from a single surviving node.
     pub generation: u64,
-    /// Milliseconds since contact with a leader that a majority supports. Null if there was none
-    /// since the start.
+    /// Milliseconds since contact with a leader that a majority supports. Null if there was no
+    /// contact since the node started.
     pub contact_ms: Option<u64>,
 }
 
@@ -85,9 +85,9 @@ pub struct RingCounts {
     pub moving: usize,
     /// Partitions with an owner that is not fully synced.
     pub behind: usize,
-    /// Partitions that this node still has to merge.
+    /// Partitions whose data this node still has to fetch from other nodes and merge.
     pub to_merge: usize,
-    /// Bytes of objects received for partitions since the start.
+    /// Bytes of objects that this node has received for such merges since it started.
     pub merged_bytes: u64,
 }
 
@@ -98,17 +98,19 @@ pub struct Disk {
     pub total: u64,
     /// The space that is kept free of new data.
     pub reserve: u64,
+    /// The size of the index.
     pub index: u64,
 }
 
-/// Journal totals since the start.
+/// Journal totals since the node started.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct JournalCounts {
     pub records: u64,
+    /// Commit groups: batches of records that are made durable with one sync.
     pub groups: u64,
     /// Bytes of the records.
     pub bytes: u64,
-    /// Bytes not yet in the index.
+    /// Bytes of writes that are held in memory until they are applied to the index.
     pub overlay_bytes: u64,
 }
 
@@ -155,9 +157,12 @@ impl StatusReporter {
 
     fn owned_partitions(&self) -> usize {
         let state = self.control.state();
-        let me = self.cluster.who.node;
-        let owns =
-            |assignment: &Assignment| assignment.lists().any(|list| list.owners.contains(&me));
+        let this_node = self.cluster.identity.node;
+        let owns = |assignment: &Assignment| {
+            assignment
+                .lists()
+                .any(|list| list.owners.contains(&this_node))
+        };
         state
             .layout
             .assignments()
@@ -208,22 +213,25 @@ impl StatusReporter {
         let space = self.disk.space();
         let stats = self.store.journal().stats();
         Status {
-            node: self.cluster.who.node.0,
-            name: self.cluster.who.name.clone(),
-            cluster: self.cluster.who.cluster.to_string(),
+            node: self.cluster.identity.node.0,
+            name: self.cluster.identity.name.clone(),
+            cluster: self.cluster.identity.cluster.to_string(),
             release: release::own().to_owned(),
             commit: COMMIT.to_owned(),
             worker_pid: std::process::id(),
-            serving: match (self.cluster.sends_away(), self.cluster.is_serving()) {
+            serving: match (
+                self.cluster.is_draining_or_stopping(),
+                self.cluster.is_serving(),
+            ) {
                 (true, _) => "draining".to_owned(),
                 (false, true) => "yes".to_owned(),
                 (false, false) => "recovering".to_owned(),
             },
-            addresses: self.addresses.to_open(),
+            addresses: self.addresses.client_urls(),
             loopback_only: self.addresses.is_loopback_only(),
             restored_copy: self.control.state().is_restored_copy(),
             uptime_s: time::mono()
-                .saturating_duration_since(self.cluster.started)
+                .saturating_duration_since(self.cluster.started_at)
                 .as_secs(),
             partitions: self.owned_partitions(),
             buckets: self.control.state().visible_buckets().count(),
@@ -234,7 +242,7 @@ impl StatusReporter {
             disk: Disk {
                 free: space.map_or(0, |space| space.free),
                 total: space.map_or(0, |space| space.total),
-                reserve: self.disk.reserve(),
+                reserve: self.disk.reserve_bytes(),
                 index: self.store.index_bytes(),
             },
             journal: JournalCounts {
@@ -259,8 +267,8 @@ impl StatusReporter {
                 .copied()
                 .filter(|node| state.member(*node).is_some())
         };
-        let up = members()
-            .filter(|node| *node == self.cluster.who.node || self.cluster.is_up(*node))
+        let up_count = members()
+            .filter(|node| *node == self.cluster.identity.node || self.cluster.is_up(*node))
             .count();
 
         gauges.extend([
@@ -272,7 +280,7 @@ impl StatusReporter {
             gauge(
                 "ringfort_members_up",
                 "Those that are up, as this one sees it.",
-                up as u64,
+                up_count as u64,
             ),
             gauge(
                 "ringfort_connections",
@@ -287,12 +295,12 @@ impl StatusReporter {
                 .flat_map(|subsystem| subsystem.gauges()),
         );
 
-        let process = procfs::prometheus_metrics(SteadyTime::origin().as_millis() / 1000);
+        let process_metrics = procfs::prometheus_metrics(SteadyTime::origin().as_millis() / 1000);
         [
             self.telemetry.prometheus_metrics(&gauges),
             self.refusals.render_prometheus(),
             render_alarm_counts(&status.alarms),
-            process,
+            process_metrics,
         ]
         .concat()
     }
@@ -349,12 +357,12 @@ impl StatusReporter {
             gauge(
                 "ringfort_connections_max",
                 "Connections that this machine takes at once.",
-                self.permits.connections.all as u64,
+                self.permits.connections.total as u64,
             ),
             gauge(
                 "ringfort_tasks",
                 "Tasks running now.",
-                worker::running() as u64,
+                worker::running_count() as u64,
             ),
             gauge(
                 "ringfort_uptime_seconds",

@@ -1,8 +1,9 @@
-//! The summary of a site, which it sends to its vendor's hub and puts into every bundle. It has
-//! only numbers, codes, versions and function names: no stored data, no message, and no name or
-//! address of a machine.
+//! The summary that a site (a customer's installation) sends to its vendor's hub, and puts into
+//! every support bundle. The summary has only numbers, codes, versions and function names: no
+//! stored data, no error message, and no name or address of a machine.
 //!
-//! Hubs and sites may be years apart, so a field is never removed and never changes its meaning.
+//! The releases of a hub and a site may be years apart, so a field is never removed and never
+//! changes its meaning.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use crate::alarms::Alarms;
 use crate::crashes::CrashReports;
 use crate::history::availability::Availability;
 use crate::secrets::Secrets;
-use crate::verdict::{self, Verdicts};
+use crate::verdict::{self, HealthAssessor};
 use ringfort_admin::update::Updates;
 use ringfort_backup::Backups;
 use ringfort_backup::s3::S3Backups;
@@ -38,11 +39,12 @@ use ringfort_runtime::{Runtime, worker};
 
 const FORMAT: u32 = 1;
 pub const SUMMARY_BYTES_MAX: usize = 64 * 1024;
-/// The limit on the crashes in a summary. It leaves 16 KiB to the other fields, whose own limits
-/// add up to far less.
+/// The maximum encoded size of the crashes in a summary. It leaves 16 KiB for the other fields,
+/// whose own limits add up to far less.
 const CRASHES_BYTES_MAX: usize = SUMMARY_BYTES_MAX - 16 * 1024;
 const CRASHES_MAX: usize = 100;
-/// The limit on one stack frame. It cuts off the generic parameters of a long function name.
+/// The maximum length of one stack frame's text. It cuts off the generic parameters of a long
+/// function name.
 const FRAME_BYTES_MAX: usize = 200;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -56,8 +58,9 @@ pub struct Summary {
     pub at: String,
     /// The time until the next summary; null if the site sends none.
     pub every_s: Option<u64>,
-    /// The verdict of the overview.
+    /// The cluster's health, as the console's overview shows it.
     pub health: verdict::ClusterHealth,
+    /// The platform for which the program was built.
     pub target: String,
     /// The releases that the site's machines run, oldest first.
     pub releases: Vec<String>,
@@ -85,6 +88,7 @@ pub struct AppSummary {
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct ClusterDetails {
+    /// The cluster's format level.
     pub level: u8,
     pub machines: usize,
     pub machines_up: usize,
@@ -93,7 +97,7 @@ pub struct ClusterDetails {
     /// The used share of the fullest disk.
     pub disk_used_percent: Option<u64>,
     pub availability_percent: f64,
-    /// The newest automatic backup on a machine that is up, or in S3.
+    /// The time of the newest automatic backup on a machine that is up, or in S3.
     #[schemars(transform = schema::time)]
     pub last_backup: Option<String>,
     /// The last update of Ringfort.
@@ -122,30 +126,30 @@ pub struct CrashGroup {
     /// The app's version for the kind `app`, and otherwise the release. Null if an older release
     /// made the report.
     pub version: Option<String>,
-    /// The failures in the reports that the site still has, with their repeats.
+    /// The number of failures, including repeats, in the reports that the site still stores.
     pub count: u64,
     /// The id of the latest report.
     pub id: CrashId,
-    /// The first and the last of the counted failures.
+    /// The times of the first and the last of the counted failures.
     #[serde(default)]
     #[schemars(transform = schema::time)]
     pub first: String,
     #[schemars(transform = schema::time)]
     pub last: String,
-    /// The innermost functions.
+    /// The innermost functions of the stack trace.
     pub frames: Vec<String>,
 }
 
-/// What the hub needs for its response.
+/// The details that the hub needs to respond to a site's check-in.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct CheckInDetails {
     /// The setting `hub_bundles`.
     pub consent: Consent,
-    /// The latest requests for bundles.
+    /// The status of the hub's latest requests for support bundles.
     pub requests: Vec<RequestOutcome>,
-    /// Whether the site would install an offer in the response by itself.
+    /// Whether the site would automatically install a version that the hub offers in its response.
     pub installs_now: bool,
-    /// The offers that the site does not install by itself.
+    /// The offered versions that the site does not install automatically.
     pub skipped: Vec<VersionId>,
 }
 
@@ -158,7 +162,7 @@ pub struct RequestOutcome {
 impl Summary {
     /// The summary of a machine that fails at every start, from its own crash reports.
     pub(crate) fn of_rescue(cluster: ClusterId, reports: &[Report]) -> Self {
-        let mut crashes = group_crashes(reports.iter().map(Report::short));
+        let mut crashes = group_crashes(reports.iter().map(Report::summary));
         for group in &mut crashes {
             group.frames = reports
                 .iter()
@@ -189,7 +193,7 @@ impl Summary {
     }
 }
 
-/// Collects the summary. It needs neither a majority nor a free disk.
+/// Collects the summary. It needs neither a majority nor free disk space.
 pub struct Summaries {
     cluster: Arc<Cluster>,
     configuration: Arc<Configuration>,
@@ -203,7 +207,7 @@ pub struct Summaries {
     availability: Arc<Availability>,
     crash_reports: Arc<CrashReports>,
     alarms: Arc<Alarms>,
-    verdicts: Arc<Verdicts>,
+    verdicts: Arc<HealthAssessor>,
 }
 
 impl Summaries {
@@ -221,7 +225,7 @@ impl Summaries {
         availability: Arc<Availability>,
         crash_reports: Arc<CrashReports>,
         alarms: Arc<Alarms>,
-        verdicts: Arc<Verdicts>,
+        verdicts: Arc<HealthAssessor>,
     ) -> Self {
         Self {
             cluster: runtime.cluster.clone(),
@@ -246,13 +250,13 @@ impl Summaries {
             tokio::join!(self.verdicts.state(), self.details(), self.crashes());
         let alarms = self.alarms.list();
         let state = self.control.state();
-        let settings = self.configuration.now();
+        let settings = self.configuration.current();
 
         let members = state.members.keys().filter_map(|node| state.member(*node));
         let mut releases = Vec::from_iter(
             members
                 .map(|it| it.release.clone())
-                .filter(|it| release::is_one(it)),
+                .filter(|it| release::is_valid(it)),
         );
         sort::by(&mut releases, |one, other| release::compare(one, other));
         releases.dedup();
@@ -271,12 +275,12 @@ impl Summaries {
                 .client
                 .as_ref()
                 .map(|client| client.site.clone()),
-            cluster: self.cluster.who.cluster.to_string(),
+            cluster: self.cluster.identity.cluster.to_string(),
             at: time::rfc3339(self.cluster.time_ms()),
             every_s: settings
                 .hub
                 .sends_summaries()
-                .then(|| settings.hub.every.as_secs()),
+                .then(|| settings.hub.check_in_interval.as_secs()),
             health,
             target: TARGET.to_owned(),
             releases,
@@ -295,11 +299,11 @@ impl Summaries {
             .map_err(|error| NodeError::Unsuitable(error.to_string()))?;
         let data = self.disk.dir().to_owned();
         let state = self.control.state();
-        let settings = self.configuration.now();
+        let settings = self.configuration.current();
 
         let scan = move || match Secrets::of_node(&data, &state, &settings).find(&bytes) {
-            Some(what) => Err(NodeError::Unsuitable(format!(
-                "the summary would contain {what}, so it was not sent"
+            Some(secret_name) => Err(NodeError::Unsuitable(format!(
+                "the summary would contain {secret_name}, so it was not sent"
             ))),
             None => Ok(bytes),
         };
@@ -335,7 +339,7 @@ impl Summaries {
         ClusterDetails {
             level: self.control.state().level().0,
             machines: members.len(),
-            machines_up: self.cluster.reached().len(),
+            machines_up: self.cluster.reachable_nodes().len(),
             survives: self.ring.survives().machines as u64,
             disk_used_percent: used_percents.max(),
             availability_percent: availability.percent,
@@ -378,7 +382,8 @@ fn summarize_alarms(alarms: &[Alarm]) -> Vec<AlarmSummary> {
         .collect()
 }
 
-/// Groups reports, which come newest first and each once. The groups have no frames yet.
+/// Groups reports by fingerprint and version. `reports` must be newest first and free of
+/// duplicates. The groups have no frames yet.
 fn group_crashes(reports: impl Iterator<Item = Short>) -> Vec<CrashGroup> {
     let mut groups: Vec<CrashGroup> = Vec::new();
     for Short {
@@ -428,7 +433,7 @@ fn group_crashes(reports: impl Iterator<Item = Short>) -> Vec<CrashGroup> {
 fn frames_of(report: &Report) -> Vec<String> {
     let frames = crash::own_frames(report.kind, &report.backtrace);
     frames
-        .map(|frame| crash::line(frame.to_owned(), FRAME_BYTES_MAX))
+        .map(|frame| crash::printable_line(frame.to_owned(), FRAME_BYTES_MAX))
         .collect()
 }
 
@@ -467,9 +472,9 @@ mod tests {
     }
 
     #[test]
-    fn one_fault_has_one_fingerprint_in_any_version_and_no_message() {
+    fn fault_has_the_same_fingerprint_in_every_version_and_its_message_is_omitted() {
         let reports = [(1, "2.0-beta"), (2, "1.0.0"), (3, "1.0.0")]
-            .map(|(at, version)| app_failure(at, version, "f"));
+            .map(|(number, version)| app_failure(number, version, "f"));
         let summary = Summary::of_rescue(ClusterId(1), &reports);
 
         let [newer, older] = summary.crashes.as_slice() else {
@@ -484,10 +489,11 @@ mod tests {
     }
 
     #[test]
-    fn many_long_stacks_fit_and_the_newest_stay() {
-        let reports = Vec::from_iter(
-            (0..300).map(|at| app_failure(at, "1.0.0", &format!("f{at}{}", "\"".repeat(500)))),
-        );
+    fn summary_stays_within_its_size_limit_and_keeps_the_newest_crashes() {
+        let reports =
+            Vec::from_iter((0..300).map(|number| {
+                app_failure(number, "1.0.0", &format!("f{number}{}", "\"".repeat(500)))
+            }));
         let summary = Summary::of_rescue(ClusterId(1), &reports);
 
         assert!(serde_json::to_vec(&summary).unwrap().len() <= SUMMARY_BYTES_MAX);

@@ -1,10 +1,11 @@
 //! The supervisor starts the worker from the same binary, forwards signals and restarts it after a
 //! failure. Both share a process group, and the worker dies with the supervisor. The supervisor
-//! uses no network or store, and a thread only to unwind stacks.
+//! uses neither the network nor the store, and starts a thread only to unwind stacks.
 //!
-//! Every unclean exit becomes a crash report. A crash sender takes it to other nodes while the next
-//! worker starts (ADR 26). If every start fails, the previous release takes over, provided that a
-//! rollback is still possible. Otherwise a rescue console replaces the worker (see `rescue`).
+//! Every unclean exit becomes a crash report. A short-lived child process, the crash sender,
+//! delivers the report to other nodes while the next worker starts (ADR 26). If every start fails,
+//! the previous release takes over, provided that a rollback is still possible. Otherwise a rescue
+//! console replaces the worker (see `rescue`).
 
 use std::ffi::OsString;
 use std::io;
@@ -25,12 +26,12 @@ use crate::rescue::summary::DataLocation;
 use ringfort_admin::update::machine::LAUNCHER_RELEASE;
 use ringfort_base::exit::Exit;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{CRASH_SENDER_BUDGET, RESCUE_AFTER_ENDS, SUPERVISOR_TICK};
+use ringfort_base::limits::{CRASH_SENDER_BUDGET, RESCUE_AFTER_EXITS, SUPERVISOR_TICK};
 use ringfort_observe::crash::Report;
 use ringfort_observe::rescue::{EarlyExits, RestartDecision};
 use ringfort_observe::{crash, rescue as rescue_rules};
 use ringfort_proto::control::update::CRASH_LOOP;
-use ringfort_runtime::program::WORKER_OF;
+use ringfort_runtime::program::WORKER_OF_VAR;
 use ringfort_store::slots;
 use ringfort_store::slots::Slots;
 
@@ -47,7 +48,8 @@ use watch::{UncleanExit, WatchedWorker};
 /// dev`).
 pub const DIE_WITH: &str = "RINGFORT_DIE_WITH";
 
-/// The limit on the last crash's reason, so that the whole text of a fall-back fits into an alarm.
+/// The maximum length of the last crash's reason in the explanation of a rollback, so that the
+/// whole explanation fits into an alarm.
 const FALL_BACK_REASON_BYTES: usize = 300;
 
 /// The limit on concurrent crash senders. Each of them exits by itself after a timeout.
@@ -69,7 +71,7 @@ pub async fn run(
         signals: Signals::new()?,
         marker: Marker::open(data),
         crash_senders: Vec::new(),
-        restarts: EarlyExits::default(),
+        early_exits: EarlyExits::default(),
         last_exit: None,
         refused_start_report: None,
     };
@@ -77,8 +79,9 @@ pub async fn run(
     let _watchdog = SystemdWatchdog::start_feeding();
     loop {
         let exit_code = match supervisor.run_worker().await? {
-            // The previous release may be able to read data that this one considers damaged. That
-            // is too little evidence to roll back the other machines too.
+            // The previous release may be able to read data that this release considers damaged. So
+            // roll back this machine, but do not report a crash loop, which would roll back the
+            // other machines too.
             AfterExit::Exit(code)
                 if code == Exit::BadData.code()
                     && fall_back(data, "could not read its data", supervisor.last_reason()) =>
@@ -86,7 +89,7 @@ pub async fn run(
                 None
             }
             AfterExit::Exit(code) => Some(code),
-            AfterExit::Restart(RestartDecision::Again(pause)) => {
+            AfterExit::Restart(RestartDecision::RestartAfter(pause)) => {
                 supervisor.pause_before_restart(pause).await
             }
             AfterExit::Restart(RestartDecision::Rescue)
@@ -124,12 +127,12 @@ struct Supervisor<'a> {
     /// Additional variables for workers.
     environment: &'a [(&'a str, String)],
     data: &'a Path,
-    /// The supervisor's log. The worker writes it to disk.
+    /// The supervisor's log. Its lines are passed to the worker, which writes them to disk.
     logs: &'a Logs,
     signals: Signals,
     marker: Marker,
     crash_senders: Vec<Child>,
-    restarts: EarlyExits,
+    early_exits: EarlyExits,
     /// The last unclean exit of a worker.
     last_exit: Option<UncleanExit>,
     /// The report of a worker that exited before it locked the data directory, and that is not
@@ -140,99 +143,103 @@ struct Supervisor<'a> {
 impl Supervisor<'_> {
     /// Runs one worker until it exits, and reports an unclean exit.
     async fn run_worker(&mut self) -> io::Result<AfterExit> {
-        let mut watched = WatchedWorker::new(self.data);
-        let mut worker = watched.start(|buffers| self.spawn_worker(buffers))?;
-        let (status, stop_requested) = self.wait_for_exit(&mut worker, &mut watched).await?;
+        let mut watched_worker = WatchedWorker::new(self.data);
+        let mut worker =
+            watched_worker.start(|buffer_variables| self.spawn_worker(buffer_variables))?;
+        let (status, stop_requested) = self.wait_for_exit(&mut worker, &mut watched_worker).await?;
 
-        let code = final_code(status, stop_requested);
+        let code = final_exit_code(status, stop_requested);
         let is_clean = code
             .is_some_and(|code| [Exit::Ok, Exit::Switched].map(Exit::code).contains(&code))
             || stop_requested && is_killed_by_stop_signal(status);
         let after_exit = match code {
             Some(code) => AfterExit::Exit(code),
-            None => AfterExit::Restart(self.decide_restart(&watched)),
+            None => AfterExit::Restart(self.decide_restart(&watched_worker)),
         };
 
         if is_clean {
             self.marker.remove();
         } else {
             tracing::error!(%status, "the worker ended");
-            self.report_exit(&mut watched, status, stop_requested, &after_exit);
+            self.report_exit(&mut watched_worker, status, stop_requested, &after_exit);
         }
         Ok(after_exit)
     }
 
     /// The command that starts this program as a child of the supervisor.
     fn child_command(&self) -> io::Result<Command> {
-        let mut command = Command::new(program::own()?);
+        let mut command = Command::new(program::own_path()?);
         command
             .args(self.arguments)
-            .env(WORKER_OF, std::process::id().to_string())
+            .env(WORKER_OF_VAR, std::process::id().to_string())
             .kill_on_drop(true);
         Ok(command)
     }
 
-    fn spawn_worker(&self, buffers: Vec<(&str, String)>) -> io::Result<Child> {
+    fn spawn_worker(&self, buffer_variables: Vec<(&str, String)>) -> io::Result<Child> {
         let mut command = self.child_command()?;
         // An idle node should use little memory (docs/internals/adr/0009-memory.md).
         command.envs([allocator::settings()]);
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
-        command.envs(buffers);
+        command.envs(buffer_variables);
         command.spawn()
     }
 
     /// Counts an unclean exit, and decides between a restart and the rescue console.
-    fn decide_restart(&mut self, watched: &WatchedWorker) -> RestartDecision {
+    fn decide_restart(&mut self, watched_worker: &WatchedWorker) -> RestartDecision {
         match self
-            .restarts
-            .record_exit(watched.uptime(), WallTime::now().as_millis())
+            .early_exits
+            .record_exit(watched_worker.uptime(), WallTime::now().as_millis())
         {
             // Another process holds the data directory and the node's addresses, so a rescue
             // console could not serve either.
-            RestartDecision::Rescue if !watched.holds_data_dir() && self.is_data_dir_locked() => {
-                RestartDecision::Again(rescue_rules::pause(self.restarts.ends()))
+            RestartDecision::Rescue
+                if !watched_worker.holds_data_dir() && self.is_data_dir_locked() =>
+            {
+                RestartDecision::RestartAfter(rescue_rules::restart_pause(self.early_exits.count()))
             }
-            next @ (RestartDecision::Again(_) | RestartDecision::Rescue) => next,
+            next @ (RestartDecision::RestartAfter(_) | RestartDecision::Rescue) => next,
         }
     }
 
     /// Stores the report about an unclean exit, and starts sending it to other nodes.
     fn report_exit(
         &mut self,
-        watched: &mut WatchedWorker,
+        watched_worker: &mut WatchedWorker,
         status: ExitStatus,
         stop_requested: bool,
         after_exit: &AfterExit,
     ) {
-        // Report a refused start only for the first worker, because peers already know the cause of
-        // an exit that follows another. Do not report bad data, because the identity may belong to
-        // another node.
-        let is_first = self.last_exit.is_none() && !watched.holds_data_dir();
-        let is_refused = is_first
+        // A worker that exits for good before it locks the data directory has refused to start.
+        // Report that only for the first worker, because after an earlier exit the peers already
+        // know the cause. Do not report bad data, because the identity may belong to another node.
+        let is_first_and_never_locked =
+            self.last_exit.is_none() && !watched_worker.holds_data_dir();
+        let is_refused_start = is_first_and_never_locked
             && matches!(after_exit, AfterExit::Exit(code) if *code != Exit::BadData.code());
-        let may_write = watched.holds_data_dir()
-            || matches!(after_exit, AfterExit::Restart(_)) && watched.may_write();
+        let may_write = watched_worker.holds_data_dir()
+            || matches!(after_exit, AfterExit::Restart(_)) && watched_worker.may_write();
 
-        let Some(mut report) = watched.exit_report(status, stop_requested) else {
+        let Some(mut report) = watched_worker.exit_report(status, stop_requested) else {
             return;
         };
         report.rescue = matches!(after_exit, AfterExit::Restart(RestartDecision::Rescue))
             && !may_fall_back(self.data);
-        if is_refused {
+        if is_refused_start {
             self.refused_start_report = Some(report.clone());
         }
 
-        // Retries from the rescue console that fail as before would push out the reports of the
-        // first failures.
-        let repeated = self.last_exit.take().filter(|last_exit| {
-            self.restarts.ends() > RESCUE_AFTER_ENDS && last_exit.has_same_cause(&report)
+        // Store no new report if a retry from the rescue console fails for the same cause. Such
+        // reports would displace those of the first failures.
+        let repeated_exit = self.last_exit.take().filter(|last_exit| {
+            self.early_exits.count() > RESCUE_AFTER_EXITS && last_exit.has_same_cause(&report)
         });
-        let mut last_exit = match repeated {
+        let mut last_exit = match repeated_exit {
             Some(last_exit) => last_exit.record_repeat(&report),
-            // A report without a node could not be attributed.
+            // Store a report only if it has a node id, without which it could not be attributed.
             None => {
                 let has_node_id = report.node != NodeId(0);
-                watched.store_report(report, may_write && has_node_id)
+                watched_worker.store_report(report, may_write && has_node_id)
             }
         };
 
@@ -249,20 +256,22 @@ impl Supervisor<'_> {
     fn last_reason(&self) -> &str {
         self.last_exit
             .as_ref()
-            .map_or("no report could be made", |last_exit| &last_exit.end.reason)
+            .map_or("no report could be made", |last_exit| {
+                &last_exit.details.reason
+            })
     }
 
-    /// Whether the machine has fallen back from this release, perhaps on an operator's order in the
-    /// rescue console. It is false without a launcher, because only a launcher can start the other
-    /// release.
+    /// Whether the machine has rolled back from this release, perhaps at an operator's request in
+    /// the rescue console. It is false without a launcher, because only a launcher can start the
+    /// other release.
     fn has_fallen_back(&self) -> bool {
         std::env::var_os(LAUNCHER_RELEASE).is_some()
-            && Slots::read(self.data).has_left(release::own())
+            && Slots::read(self.data).has_rolled_back_from(release::own())
     }
 
     /// Pauses between two workers. Returns the exit status if a stop is requested.
     async fn pause_before_restart(&mut self, pause: Duration) -> Option<u8> {
-        let ends_in_a_row = self.restarts.ends();
+        let ends_in_a_row = self.early_exits.count();
         tracing::error!(
             pause_ms = time::millis(pause),
             ends_in_a_row,
@@ -271,7 +280,7 @@ impl Supervisor<'_> {
         self.pause(pause).await
     }
 
-    /// Pauses between two children. Returns the exit status if a stop is requested.
+    /// Sleeps before the next child process starts. Returns the exit status if a stop is requested.
     async fn pause(&mut self, pause: Duration) -> Option<u8> {
         tokio::select! {
             () = tokio::time::sleep(pause) => None,
@@ -284,7 +293,7 @@ impl Supervisor<'_> {
     async fn wait_for_exit(
         &mut self,
         worker: &mut Child,
-        watched: &mut WatchedWorker,
+        watched_worker: &mut WatchedWorker,
     ) -> io::Result<(ExitStatus, bool)> {
         let mut stop_requested = false;
         let mut tick = tokio::time::interval(SUPERVISOR_TICK);
@@ -293,22 +302,23 @@ impl Supervisor<'_> {
             let signal = tokio::select! {
                 biased;
                 status = worker.wait() => return Ok((status?, stop_requested)),
-                // A terminal signals both processes. The worker tolerates the second signal.
+                // A terminal signals both the supervisor and the worker, so the worker may get a
+                // signal twice. That is harmless.
                 signal = self.signals.next() => signal,
                 _at = tick.tick() => {
                     self.reap_crash_senders();
 
                     let pid = worker.id().unwrap_or(0);
-                    let previous_run_report = self.marker.write_if_locked(watched.holds_data_dir(), pid, self.data);
+                    let previous_run_report = self.marker.write_if_locked(watched_worker.holds_data_dir(), pid, self.data);
                     if let Some(report) = &previous_run_report {
                         self.start_crash_sender(report);
                     }
-                    watched.forward_logs(self.logs);
+                    watched_worker.forward_logs(self.logs);
 
-                    let Some(signal) = watched.check(pid) else {
+                    let Some(signal) = watched_worker.check(pid) else {
                         continue;
                     };
-                    if let Some(report) = watched.hang_report() {
+                    if let Some(report) = watched_worker.hang_report() {
                         self.start_crash_sender(&report);
                     }
                     signal
@@ -320,23 +330,24 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Sends a report to other nodes. If no process can be started, the next worker delivers it,
-    /// provided that it is on disk.
+    /// Starts a process that sends a report to other nodes. If that fails, the next worker delivers
+    /// the report, provided that the report is on disk.
     fn start_crash_sender(&mut self, report: &Report) {
         if self.crash_senders.len() >= CRASH_SENDERS_MAX {
             return;
         }
 
-        let parcel = flight::parcel(&report.encode());
-        // A limit on file sizes also applies to shared memory.
-        let parcel =
-            parcel.or_else(|_limited| flight::piped(&classify::brief(report.clone()).encode()));
+        let report_input = flight::memory_file_with(&report.encode());
+        // A file size limit also applies to shared memory, so fall back to sending a shortened
+        // report through a pipe.
+        let report_input = report_input
+            .or_else(|_limited| flight::pipe_with(&classify::brief(report.clone()).encode()));
 
-        let started = self.child_command().and_then(|mut command| {
+        let spawn_result = self.child_command().and_then(|mut command| {
             command.env(crash_sender::CRASH_SENDER, report.id.as_str());
-            command.stdin(parcel?).spawn()
+            command.stdin(report_input?).spawn()
         });
-        match started {
+        match spawn_result {
             Ok(crash_sender) => self.crash_senders.push(crash_sender),
             Err(error) => {
                 tracing::warn!(%error, "no crash sender could be started; the next worker delivers the report")
@@ -390,7 +401,7 @@ pub fn fall_back(data: &Path, failure: &str, last_reason: &str) -> bool {
 
     let reason = format!(
         "it {failure} ({})",
-        crash::line(last_reason.to_owned(), FALL_BACK_REASON_BYTES)
+        crash::printable_line(last_reason.to_owned(), FALL_BACK_REASON_BYTES)
     );
     match slots::fall_back(data, &reason) {
         Ok(Some(previous)) => {
@@ -411,7 +422,7 @@ pub fn fall_back(data: &Path, failure: &str, last_reason: &str) -> bool {
 
 /// Whether a restart may help after this exit status.
 pub fn is_crash(status: ExitStatus) -> bool {
-    final_code(status, false).is_none()
+    final_exit_code(status, false).is_none()
 }
 
 /// Whether a stop signal killed the process before it had installed its handler.
@@ -424,10 +435,11 @@ fn is_killed_by_stop_signal(status: ExitStatus) -> bool {
 }
 
 /// Returns the supervisor's exit status, or `None` if a new worker may succeed.
-fn final_code(status: ExitStatus, stop_requested: bool) -> Option<u8> {
+fn final_exit_code(status: ExitStatus, stop_requested: bool) -> Option<u8> {
     let code = status.code().and_then(Exit::from_code);
     match code {
-        // A stop that arrives during a switch applies to all releases.
+        // If a stop is requested during a switch of releases, the next release must not start
+        // either.
         Some(Exit::Switched) if stop_requested => Some(Exit::Ok.code()),
         // The next start would meet the same wrong options, missing rights or damaged data.
         Some(

@@ -1,11 +1,11 @@
-//! Sends bundles to the vendor's support, by upload or by mail, as far as the site allows.
+//! Sends support bundles to the vendor, by upload or by mail, depending on the site's settings.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::notifications::mail::Mailer;
 use ringfort_base::redact;
-use ringfort_proto::privacy::private;
+use ringfort_proto::privacy::mark_private;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
@@ -22,7 +22,7 @@ pub struct Destination {
 impl Mailer {
     /// Returns the recipient of bundles, or `None` if this site cannot send any.
     pub fn bundle_destination(&self) -> Option<Destination> {
-        let settings = self.configuration.now();
+        let settings = self.configuration.current();
         if let Some(vendor) = &settings.support.upload {
             return Some(Destination {
                 to: redact::addresses(&vendor.url),
@@ -52,7 +52,7 @@ impl Mailer {
     ) -> Result<(), NodeError> {
         self.control.state().check_not_copy()?;
         let bundle = self.bundles.get(id)?;
-        let Some(vendor) = self.configuration.now().support.upload.clone() else {
+        let Some(vendor) = self.configuration.current().support.upload.clone() else {
             return self.mail_bundle(caller, id, part).await;
         };
         if part.is_some() {
@@ -61,7 +61,7 @@ impl Mailer {
             ));
         }
 
-        let to = private(&redact::addresses(&vendor.url));
+        let to = mark_private(&redact::addresses(&vendor.url));
         let upload = move || {
             vendor
                 .upload(&bundle.name(), &bundle.bytes)

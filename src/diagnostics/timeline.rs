@@ -1,6 +1,6 @@
 //! Stores this node's events and merges those of all nodes with `observe::timeline`. The latest
-//! events stay in memory, and all but the transient kinds also go to disk. A full or slow disk
-//! loses entries and blocks nothing.
+//! events stay in memory, and all but the transient kinds also go to disk. If the disk is full or
+//! slow, entries are dropped, so that nothing blocks.
 
 pub mod events;
 pub mod files;
@@ -30,7 +30,7 @@ use ringfort_base::{schema, sort};
 use ringfort_observe::event::{Event, Kind, NumberedEvent, RecentEvents};
 use ringfort_observe::logline::LogRecord;
 use ringfort_observe::timeline;
-use ringfort_observe::timeline::{Linked, TimelineEntry};
+use ringfort_observe::timeline::{LinkedEntry, TimelineEntry};
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use ringfort_proto::diagnostics::facts::{self, EventFacts};
@@ -39,11 +39,11 @@ use ringfort_proto::typed_time::{FORMS_OR_AGO, Period};
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::{Runtime, worker};
-use ringfort_store::log_file::read::{Everything, PageQuery, ReadFrom};
-use ringfort_store::log_file::{Bounds, Writer};
+use ringfort_store::log_file::read::{MatchAll, PageQuery, ReadFrom};
+use ringfort_store::log_file::{SizeLimits, Writer};
 
 /// The size of the timeline on disk. At about 300 bytes per entry, it holds tens of thousands of
-/// entries, which are years of changes.
+/// entries, which cover years of changes.
 const TIMELINE_LOG_BYTES: u64 = 16 * 1024 * 1024;
 /// The size of one segment, so that the oldest sixteenth of the timeline is dropped at a time.
 const TIMELINE_SEGMENT_BYTES: u64 = 1024 * 1024;
@@ -51,7 +51,7 @@ const TIMELINE_SEGMENT_BYTES: u64 = 1024 * 1024;
 /// longest disk stall.
 const TIMELINE_QUEUE_MAX: usize = 1000;
 
-const BOUNDS: Bounds = Bounds {
+const BOUNDS: SizeLimits = SizeLimits {
     segment_bytes: TIMELINE_SEGMENT_BYTES,
     total_bytes: TIMELINE_LOG_BYTES,
 };
@@ -60,25 +60,26 @@ const BOUNDS: Bounds = Bounds {
 struct MergedTimeline {
     /// Whether nodes have older entries that were not read.
     is_truncated: bool,
-    linked: Vec<Linked>,
+    linked: Vec<LinkedEntry>,
     unanswered: BTreeMap<NodeId, String>,
 }
 
-/// A search that has not reached the oldest entry after this long reports that there is more.
+/// A search stops after this long. If it has not reached the oldest entry, it reports that more
+/// entries may match.
 const SEARCH_TIME_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Filter {
-    /// Wall milliseconds, inclusive.
+    /// The start of the period in Unix milliseconds, inclusive.
     pub since_ms: u64,
-    /// Wall milliseconds, inclusive.
+    /// The end of the period in Unix milliseconds, inclusive.
     pub until_ms: u64,
     /// Selects the entries about this node, and the cluster-wide entries that only this node has
     /// reported.
     pub node: Option<NodeId>,
     pub kind: Option<String>,
     pub phrase: Phrase,
-    /// The most entries to return. If more match, the newest are returned.
+    /// The maximum number of entries to return. If more match, the newest are returned.
     pub limit: usize,
 }
 
@@ -109,13 +110,15 @@ pub struct EntryView {
     /// The user who requested the change.
     pub by: Option<String>,
     pub text: String,
+    /// The nodes that reported the change.
     pub told_by: Vec<NodeId>,
     /// The id of the entry that caused this one.
     pub cause: Option<String>,
     pub cause_text: Option<String>,
     /// For a cleared alarm, the id of the entry that raised the alarm.
     pub ends: Option<String>,
-    /// Null if a later release has sent facts that this one cannot read.
+    /// Structured details of the change. Null if a later release has sent details that this release
+    /// cannot read.
     #[serde(default, deserialize_with = "facts::deserialize_or_none")]
     pub facts: Option<EventFacts>,
 }
@@ -131,28 +134,29 @@ pub struct TimelineView {
     pub unanswered: BTreeMap<NodeId, String>,
 }
 
-/// A text is in none of the forms in which users may type a time.
+/// The text is not in any of the accepted time formats.
 #[derive(Debug, thiserror::Error)]
 #[error("not {FORMS_OR_AGO}")]
 pub struct InvalidTime;
 
 impl Filter {
-    /// Reads a time as users type it, or a time ago such as `2h`.
-    pub fn period(text: &str) -> Result<Period, InvalidTime> {
+    /// Parses an absolute time as users type it, or a duration before now, such as `2h`.
+    pub fn parse_period(text: &str) -> Result<Period, InvalidTime> {
         Period::parse_or_ago(text, WallTime::now().as_millis()).ok_or(InvalidTime)
     }
 
-    /// Parses a time as [`Self::period`] does, and returns the first millisecond of that period.
-    pub fn instant(text: &str) -> Result<u64, InvalidTime> {
-        Self::period(text).map(|period| period.first_ms)
+    /// Parses an absolute time or a duration before now, and returns the first millisecond of the
+    /// period that the text denotes.
+    pub fn parse_instant_ms(text: &str) -> Result<u64, InvalidTime> {
+        Self::parse_period(text).map(|period| period.first_ms)
     }
 
-    fn matches(&self, link: &Linked) -> bool {
+    fn matches(&self, link: &LinkedEntry) -> bool {
         let entry = &link.entry;
         let is_shared = entry
             .code
             .as_deref()
-            .and_then(Code::named)
+            .and_then(Code::from_name)
             .is_some_and(Code::is_shared);
         let is_about = |node: NodeId| {
             entry.node == Some(node)
@@ -168,7 +172,8 @@ impl Filter {
         self.kind.as_ref().is_none_or(|kind| *kind == entry.kind) && self.phrase.is_in(&entry.text)
     }
 
-    /// Whether matches may be rare, so that the newest entries of each node are not enough.
+    /// Whether the filter selects by kind or text. Matches may then be rare, so the newest entries
+    /// of each node are not enough.
     pub fn is_a_search(&self) -> bool {
         self.kind.is_some() || !self.phrase.is_empty()
     }
@@ -181,14 +186,14 @@ impl MergedTimeline {
             .iter()
             .map(|link| (&*link.entry.id, &*link.entry.text))
             .collect();
-        let matching: Vec<&Linked> = self
+        let matching: Vec<&LinkedEntry> = self
             .linked
             .iter()
             .filter(|link| filter.matches(link))
             .collect();
         let skip = matching.len().saturating_sub(filter.limit);
 
-        let view = |link: &&Linked| {
+        let view = |link: &&LinkedEntry| {
             let link = (*link).clone();
             let at = time::rfc3339(link.entry.at_ms());
             let cause_text = link
@@ -207,7 +212,7 @@ impl MergedTimeline {
                 told_by: link.reporters,
                 cause: link.cause,
                 cause_text,
-                ends: link.ends,
+                ends: link.raise_entry,
                 facts: Some(link.entry.facts),
             }
         };
@@ -227,13 +232,13 @@ pub struct Timeline {
     sender: mpsc::Sender<LogRecord>,
     queue: Mutex<Option<mpsc::Receiver<LogRecord>>>,
     /// The latest events. They serve the event stream, and also timeline requests if the directory
-    /// on disk is gone or hidden.
+    /// on disk cannot be read.
     recent: Mutex<RecentEvents>,
     /// Wakes the subscribers of the event stream.
     last_seq: watch::Sender<u64>,
     last_stamp: AtomicU64,
     /// Entries dropped because the queue was full, since the last entry that was queued.
-    lost: AtomicU64,
+    dropped_entries: AtomicU64,
 }
 
 impl Timeline {
@@ -248,7 +253,7 @@ impl Timeline {
             recent: Mutex::default(),
             last_seq: watch::Sender::default(),
             last_stamp: AtomicU64::default(),
-            lost: AtomicU64::default(),
+            dropped_entries: AtomicU64::default(),
         }
     }
 
@@ -296,11 +301,11 @@ impl Timeline {
     /// Numbers the events and queues the persistent ones for the disk. If the queue is full, they
     /// are counted as lost.
     fn append_to_timeline(&self, events: Vec<Event>) {
-        let node = self.cluster.who.node;
-        let start = self.start_number();
+        let node = self.cluster.identity.node;
+        let incarnation = self.incarnation();
         let mut recent = self.recent.lock();
         for event in events {
-            let seq = recent.last() + 1;
+            let seq = recent.last_seq() + 1;
             let at_ms = WallTime::now().as_millis();
             let mut numbered = NumberedEvent {
                 seq,
@@ -309,24 +314,26 @@ impl Timeline {
                 lost_before: 0,
                 event,
             };
-            if numbered.event.kind.is_kept() {
-                let clock = self.cluster.stamp().max(numbered.stamp.0);
-                let last = Stamp(self.last_stamp.load(Ordering::Relaxed)).unless_ahead_of(at_ms);
-                numbered.stamp = Stamp(timeline::stamp_after(last.0, clock));
+            if numbered.event.kind.is_persistent() {
+                let hlc_now = self.cluster.log_timestamp().max(numbered.stamp.0);
+                let previous_stamp =
+                    Stamp(self.last_stamp.load(Ordering::Relaxed)).reset_if_ahead_of(at_ms);
+                numbered.stamp = Stamp(timeline::stamp_after(previous_stamp.0, hlc_now));
                 self.last_stamp.store(numbered.stamp.0, Ordering::Relaxed);
 
-                numbered.lost_before = self.lost.swap(0, Ordering::Relaxed);
+                numbered.lost_before = self.dropped_entries.swap(0, Ordering::Relaxed);
                 if self
                     .sender
-                    .try_send(record_of(node, start, &numbered))
+                    .try_send(record_of(node, incarnation, &numbered))
                     .is_err()
                 {
-                    self.lost.store(numbered.lost_before + 1, Ordering::Relaxed);
+                    self.dropped_entries
+                        .store(numbered.lost_before + 1, Ordering::Relaxed);
                 }
             }
             recent.push(numbered);
         }
-        self.last_seq.send_replace(recent.last());
+        self.last_seq.send_replace(recent.last_seq());
     }
 
     pub(crate) fn dir(&self) -> PathBuf {
@@ -346,9 +353,9 @@ impl Timeline {
             |node| self.black_box.copy_dir(node, TIMELINE_DIR),
         );
         let is_open_ended = until_ms >= Filter::default().until_ms;
-        let until = move |copy_end| {
+        let end_stamp = move |copy_last_stamp| {
             if is_open_ended {
-                logs::open_end(since_ms, copy_end)
+                logs::open_ended_search_limit(since_ms, copy_last_stamp)
             } else {
                 Stamp::end_of_ms(until_ms).0
             }
@@ -356,22 +363,22 @@ impl Timeline {
 
         let read = worker::block_io("reading the timeline", move || {
             let reader = logs::reader(dir);
-            let copy_end = if of.is_some() {
+            let copy_last_stamp = if of.is_some() {
                 let last_line = reader.tail(1).ok().and_then(|mut lines| lines.pop());
-                last_line.map(|line| Stamp(line.mark.stamp))
+                last_line.map(|line| Stamp(line.properties.timestamp))
             } else {
                 None
             };
 
             let since = Stamp::of_ms(since_ms).0;
-            let until = until(copy_end);
+            let until = end_stamp(copy_last_stamp);
             let query = PageQuery {
                 since,
                 until,
                 lines_max: TIMELINE_PAGE_MAX,
                 ..PageQuery::default()
             };
-            reader.page(ReadFrom::Before(u64::MAX), &query, &Everything)
+            reader.page(ReadFrom::Before(u64::MAX), &query, &MatchAll)
         });
         let read = read
             .await
@@ -380,11 +387,11 @@ impl Timeline {
         let lines = match (read, of) {
             (Ok(page), _) => page.lines.into_iter().map(|line| line.bytes).collect(),
             (Err(_), None) => Vec::new(),
-            (Err(_), Some(_)) => return DiagnosisResponse::Nothing,
+            (Err(_), Some(_)) => return DiagnosisResponse::Unavailable,
         };
 
         let recent = if of.is_none() {
-            self.recent_changes(since_ms, Stamp(until(None)).ms())
+            self.recent_changes(since_ms, Stamp(end_stamp(None)).ms())
         } else {
             Vec::new()
         };
@@ -404,21 +411,21 @@ impl Timeline {
         let DiagnosisResponse::Timeline(lines) = lines else {
             return Vec::new();
         };
-        let mut entries = parse_entries(self.cluster.who.node, &lines);
+        let mut entries = parse_entries(self.cluster.identity.node, &lines);
         sort::by_key(&mut entries, |entry| entry.stamp);
         entries
     }
 
     /// Encodes the persistent events of a period that are still in memory.
     fn recent_changes(&self, since_ms: u64, until_ms: u64) -> Vec<Vec<u8>> {
-        let node = self.cluster.who.node;
-        let start = self.start_number();
+        let node = self.cluster.identity.node;
+        let incarnation = self.incarnation();
         let recent = self.recent.lock();
         let matching = recent
             .persistent()
             .filter(|numbered| (since_ms..=until_ms).contains(&numbered.stamp.ms()));
         matching
-            .map(|numbered| record_of(node, start, numbered).encode())
+            .map(|numbered| record_of(node, incarnation, numbered).encode())
             .collect()
     }
 
@@ -444,8 +451,8 @@ impl Timeline {
                 .iter()
                 .filter(|node_entries| node_entries.len() >= TIMELINE_PAGE_MAX);
             // A full page may lack older entries, so the merged list is complete only from the
-            // latest start of such a page.
-            let cut_ms = full_pages
+            // latest time at which such a page starts.
+            let complete_from_ms = full_pages
                 .filter_map(|node_entries| node_entries.iter().map(TimelineEntry::at_ms).min())
                 .max();
             entries.extend(
@@ -454,22 +461,26 @@ impl Timeline {
                     .map(|entry| (entry.id.clone(), entry)),
             );
 
-            let is_enough = |cut_ms| {
-                let read = entries
+            let has_enough_matches = |complete_from_ms| {
+                let complete_entries = entries
                     .values()
-                    .filter(|entry| (cut_ms..=filter.until_ms).contains(&entry.at_ms()));
-                read.filter(|entry| filter.matches_content(entry)).count() > filter.limit
+                    .filter(|entry| (complete_from_ms..=filter.until_ms).contains(&entry.at_ms()));
+                complete_entries
+                    .filter(|entry| filter.matches_content(entry))
+                    .count()
+                    > filter.limit
             };
-            if let Some(cut_ms) = cut_ms
-                && cut_ms < until_ms
-                && !is_enough(cut_ms)
+            if let Some(complete_from_ms) = complete_from_ms
+                && complete_from_ms < until_ms
+                && !has_enough_matches(complete_from_ms)
                 && time::mono() < deadline
             {
-                until_ms = cut_ms;
+                until_ms = complete_from_ms;
                 continue;
             }
 
-            let is_truncated = cut_ms.is_some_and(|cut_ms| cut_ms >= filter.since_ms);
+            let is_truncated = complete_from_ms
+                .is_some_and(|complete_from_ms| complete_from_ms >= filter.since_ms);
             return MergedTimeline {
                 linked: timeline::link(entries.into_values().collect()),
                 unanswered,
@@ -478,26 +489,27 @@ impl Timeline {
         }
     }
 
-    /// The newest entries of a period, as one list for each node or copy.
+    /// Fetches the newest entries of a period, as one list for each node or for each copy of an
+    /// unresponsive node's timeline.
     async fn gather_page(
         &self,
         since_ms: u64,
         until_ms: u64,
         unanswered: &mut BTreeMap<NodeId, String>,
     ) -> Vec<Vec<TimelineEntry>> {
-        let responses = move |of| async move {
+        let query_all_nodes = move |of| async move {
             let request = DiagnosisRequest::Timeline {
-                of,
+                of_node: of,
                 since_ms,
                 until_ms,
             };
-            let own = self.timeline_response(of, since_ms, until_ms);
-            self.cluster.diagnose_all(&request, own).await
+            let local_response = self.timeline_response(of, since_ms, until_ms);
+            self.cluster.diagnose_all(&request, local_response).await
         };
 
         let mut entries = Vec::new();
-        for response in responses(None).await {
-            match response.found {
+        for response in query_all_nodes(None).await {
+            match response.response {
                 Ok(DiagnosisResponse::Timeline(lines)) => {
                     entries.push(parse_entries(response.node, &lines))
                 }
@@ -512,8 +524,8 @@ impl Timeline {
 
         // For nodes that did not respond, use the copies of their timelines that other nodes keep.
         for node in unanswered.keys() {
-            for response in responses(Some(*node)).await {
-                if let Ok(DiagnosisResponse::Timeline(lines)) = response.found {
+            for response in query_all_nodes(Some(*node)).await {
+                if let Ok(DiagnosisResponse::Timeline(lines)) = response.response {
                     entries.push(parse_entries(*node, &lines));
                 }
             }
@@ -524,7 +536,7 @@ impl Timeline {
 }
 
 /// Converts an event to the form that it has on disk and between nodes.
-fn record_of(reporter: NodeId, start: u64, numbered: &NumberedEvent) -> LogRecord {
+fn record_of(reporter: NodeId, incarnation: u64, numbered: &NumberedEvent) -> LogRecord {
     let event = numbered.event.clone();
     let text = match numbered.lost_before {
         0 => event.text,
@@ -532,7 +544,7 @@ fn record_of(reporter: NodeId, start: u64, numbered: &NumberedEvent) -> LogRecor
     };
     let id = EventId {
         node: reporter,
-        start,
+        start: incarnation,
         seq: numbered.seq,
     };
 
@@ -548,19 +560,19 @@ fn record_of(reporter: NodeId, start: u64, numbered: &NumberedEvent) -> LogRecor
         text,
         facts: event.facts,
     };
-    entry.to_record(start, numbered.seq)
+    entry.to_record(incarnation, numbered.seq)
 }
 
-/// The newest page of the lines from disk and from memory, which overlap. Either may reach further
-/// back than the other.
+/// Merges the lines from disk and from memory, and returns the newest page. The two lists overlap,
+/// and either may reach further back.
 fn newest_page(stored: Vec<Vec<u8>>, recent: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
-    let stamped = |line: Vec<u8>| (logs::read_mark(&line).map(|mark| mark.stamp), line);
-    let by_stamp = BTreeSet::from_iter(stored.into_iter().chain(recent).map(stamped));
+    let with_stamp = |line: Vec<u8>| (logs::read_mark(&line).map(|mark| mark.timestamp), line);
+    let by_stamp = BTreeSet::from_iter(stored.into_iter().chain(recent).map(with_stamp));
 
-    let older = by_stamp.len().saturating_sub(TIMELINE_PAGE_MAX);
+    let excess_count = by_stamp.len().saturating_sub(TIMELINE_PAGE_MAX);
     by_stamp
         .into_iter()
-        .skip(older)
+        .skip(excess_count)
         .map(|(_, line)| line)
         .collect()
 }
@@ -573,11 +585,12 @@ fn parse_entries(node: NodeId, lines: &[Blob]) -> Vec<TimelineEntry> {
         .filter_map(|line| LogRecord::parse(&line.0));
     records
         .filter(|record| record.node == node)
-        .filter_map(TimelineEntry::of_record)
+        .filter_map(TimelineEntry::from_record)
         .collect()
 }
 
-/// Appends and syncs the records, and returns the writer. Opens it first if `log` is `None`.
+/// Appends and syncs the records, and returns the writer. Opens the writer first if `log` is
+/// `None`.
 fn append_records(log: Option<Writer>, dir: &Path, records: &[LogRecord]) -> io::Result<Writer> {
     let mut log = match log {
         Some(log) => log,

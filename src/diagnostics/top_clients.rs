@@ -7,15 +7,16 @@ use parking_lot::Mutex;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use ringfort_base::limits::ASKERS_WINDOW;
+use ringfort_base::limits::TOP_CLIENTS_WINDOW;
 use ringfort_base::time::SteadyTime;
 use ringfort_observe::top_clients::{Client, ClientCounts, TopClients};
 use ringfort_runtime::caller::Caller;
 
-/// One request in this many is sampled. A client that overloads the node makes thousands.
+/// One request in this many is sampled. That suffices, because a client that overloads the node
+/// makes thousands of requests.
 const SAMPLE_EVERY: u64 = 16;
-/// No clients are reported below this many requests in the window, because their shares would not
-/// be significant.
+/// No clients are reported if the last minute had fewer requests than this, because their
+/// percentages would not be significant.
 const REQUESTS_MIN: u64 = 1_000;
 const CLIENTS_SHOWN: usize = 5;
 /// An overload alarm names a client that makes at least this share of the requests.
@@ -24,12 +25,13 @@ const DOMINANT_PERCENT: u64 = 50;
 /// One of the busiest clients of the last minute.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ClientView {
-    /// The address, or `local` for the control socket.
+    /// The client's IP address, or `local` for the control socket.
     pub from: String,
     /// The token's or user's name.
     pub name: String,
     /// The number of requests, estimated from a sample.
     pub requests: u64,
+    /// The client's percentage of all requests.
     pub percent: u64,
 }
 
@@ -43,14 +45,14 @@ pub struct ClientCounter {
 impl ClientCounter {
     /// Counts one data request of this caller.
     pub fn record_request(&self, caller: &Caller) {
-        // Sampling still finds a busy client, and costs the other requests nothing.
+        // Sampling still finds a busy client, and lets most requests skip the lock.
         let request_number = self.requests.fetch_add(1, Ordering::Relaxed);
         if !request_number.is_multiple_of(SAMPLE_EVERY) {
             return;
         }
 
         let client = Client {
-            from: caller.from.map(|from| from.to_canonical()),
+            from: caller.client_ip.map(|from| from.to_canonical()),
             name: caller.name.clone(),
         };
         self.counts
@@ -61,20 +63,23 @@ impl ClientCounter {
     /// The busiest clients of the last minute. Empty if there were few requests.
     pub(crate) fn busiest_clients(&self) -> Vec<ClientView> {
         let mut counts = self.counts.lock();
-        let TopClients { all, most } = counts.top(CLIENTS_SHOWN, SteadyTime::now().as_millis());
-        if all.saturating_mul(SAMPLE_EVERY) < REQUESTS_MIN {
+        let TopClients {
+            total: sampled_total,
+            busiest: top_clients,
+        } = counts.top(CLIENTS_SHOWN, SteadyTime::now().as_millis());
+        if sampled_total.saturating_mul(SAMPLE_EVERY) < REQUESTS_MIN {
             return Vec::new();
         }
 
-        let view = |(client, count): (Client, u64)| ClientView {
+        let to_view = |(client, count): (Client, u64)| ClientView {
             from: client
                 .from
                 .map_or_else(|| "local".to_owned(), |from| from.to_string()),
             name: client.name.to_string(),
             requests: count.saturating_mul(SAMPLE_EVERY),
-            percent: count.saturating_mul(100) / all.max(1),
+            percent: count.saturating_mul(100) / sampled_total.max(1),
         };
-        most.into_iter().map(view).collect()
+        top_clients.into_iter().map(to_view).collect()
     }
 
     /// Returns a sentence about the dominant client, to append to an overload alarm. It is empty if
@@ -94,10 +99,10 @@ fn describe_client(client: &ClientView) -> String {
         requests,
         percent,
     } = client;
-    let per_s = requests / ASKERS_WINDOW.as_secs();
+    let requests_per_s = requests / TOP_CLIENTS_WINDOW.as_secs();
     format!(
         " Of what devices ask of it, {percent} % came from one address in the last minute: {from}, as `{name}`, \
-         {per_s} requests a second."
+         {requests_per_s} requests a second."
     )
 }
 
@@ -107,13 +112,13 @@ mod tests {
 
     #[test]
     fn the_busiest_client_is_described_with_its_rate() {
-        let most = ClientView {
+        let client = ClientView {
             from: "10.0.0.7".into(),
             name: "meters".into(),
             requests: 90_000,
             percent: 93,
         };
         let expected = " Of what devices ask of it, 93 % came from one address in the last minute: 10.0.0.7, as `meters`, 1500 requests a second.";
-        assert_eq!(describe_client(&most), expected);
+        assert_eq!(describe_client(&client), expected);
     }
 }

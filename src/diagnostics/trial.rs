@@ -44,6 +44,7 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(25);
 /// The timeout for a peer's response, which leaves time for its test to time out first.
 const PEER_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The result of testing a group of settings on one machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Trial {
     pub machine: String,
@@ -52,9 +53,9 @@ pub struct Trial {
     pub text: String,
 }
 
-/// Why the test of a group of settings fails.
+/// Why the test of a group of settings failed.
 #[derive(Debug, thiserror::Error)]
-enum TrialError {
+enum SettingsTestError {
     #[error("no result within {} s", TEST_TIMEOUT.as_secs())]
     Timeout,
     #[error("`{key}` is not set")]
@@ -104,8 +105,8 @@ enum TrialError {
     Calls(#[from] ProbeError),
 }
 
-/// Runs the tests of settings.
-pub struct Trials {
+/// Tests groups of settings, such as those for mail or backups.
+pub struct SettingsTester {
     addresses: Arc<Addresses>,
     cluster: Arc<Cluster>,
     configuration: Arc<Configuration>,
@@ -118,7 +119,7 @@ pub struct Trials {
     app_alarms: Arc<dyn AppAlarms>,
 }
 
-impl Trials {
+impl SettingsTester {
     pub fn new(
         runtime: &Runtime,
         outbox: Arc<Outbox>,
@@ -142,23 +143,23 @@ impl Trials {
         }
     }
 
-    /// Tests the group with this name or key, and sorts the results by machine name. Fails if there
-    /// is no such group.
+    /// Tests a group of settings on every machine, and sorts the results by machine name. `name` is
+    /// the group's name or one of its keys. Fails if there is no such group.
     pub async fn test_on_all_machines(
         &self,
         caller: &Caller,
         name: &str,
     ) -> Result<Vec<Trial>, NodeError> {
-        // The proxy settings belong to the guards, but the group `calls` tests them.
+        // The proxy settings belong to the group `guards`, but are tested with the group `calls`.
         let name = if ["call_proxy", "call_direct"].contains(&name) {
             "calls"
         } else {
             name
         };
         let group = shared::group(name)
-            .ok_or_else(|| Reason::NotFound.because(shared::why_not_shared(name)))?;
+            .ok_or_else(|| Reason::NotFound.because(shared::not_shared_message(name)))?;
 
-        // The test must also work while the cluster has no majority.
+        // Skip the audit entry if the cluster has no majority, because the test must still work.
         if self.control.group.catch_up().await.is_ok() {
             self.control
                 .record_audit(
@@ -169,7 +170,7 @@ impl Trials {
                 .await?;
         }
 
-        let request = DiagnosisQuery::Test(group.name.to_owned());
+        let request = DiagnosisQuery::TestSettings(group.name.to_owned());
         let (mut trials, unanswered) = self
             .cluster
             .ask_all(request, PEER_TIMEOUT, self.test_locally(group.name))
@@ -179,60 +180,67 @@ impl Trials {
             ok: false,
             text: peer.why,
         }));
-        sort::by(&mut trials, |one, other| one.machine.cmp(&other.machine));
+        sort::by(&mut trials, |left, right| left.machine.cmp(&right.machine));
         Ok(trials)
     }
 
     /// Tests a group of settings on this machine.
     pub async fn test_locally(&self, group: &str) -> Trial {
-        // The setting may have been saved at another machine a moment ago.
+        // Reload the cluster's settings, because another machine may have just changed them.
         self.control.catch_up_if_possible().await;
         self.configuration.change_machine(|_| {});
 
         let result = tokio::time::timeout(
             TEST_TIMEOUT,
-            Box::pin(self.test_group(&self.configuration.now(), group)),
+            Box::pin(self.test_group(&self.configuration.current(), group)),
         )
         .await
-        .unwrap_or(Err(TrialError::Timeout));
+        .unwrap_or(Err(SettingsTestError::Timeout));
 
         Trial {
-            machine: self.cluster.who.name.clone(),
+            machine: self.cluster.identity.name.clone(),
             ok: result.is_ok(),
             text: result.unwrap_or_else(|error| error.to_string()),
         }
     }
 
-    /// Checks that this machine's certificate covers all names of the cluster.
-    async fn test_cluster_names(&self) -> Result<String, TrialError> {
-        // The names may have changed a moment ago.
+    /// Checks that this machine's certificate covers all names in the setting `cluster_names`.
+    async fn test_cluster_names(&self) -> Result<String, SettingsTestError> {
+        // The names may have just changed, so first reload a certificate that the cluster itself
+        // has issued.
         if self
             .configuration
-            .now()
+            .current()
             .certificate
             .as_ref()
-            .is_some_and(|it| it.is_own())
+            .is_some_and(|certificate| certificate.is_own())
         {
             self.configuration.reload(Reload::Certificate).await?;
         }
 
-        let settings = self.configuration.now();
-        let certificate = settings.certificate.as_ref().ok_or(TrialError::NoHttps)?;
-        let covers =
-            |entry: &str, name: &str| match (name.parse::<IpAddr>(), entry.strip_prefix("*.")) {
-                (Ok(address), _) => entry.parse() == Ok(address),
-                (Err(_), Some(domain)) => name
-                    .split_once('.')
-                    .is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(domain)),
-                (Err(_), None) => entry.eq_ignore_ascii_case(name),
-            };
+        let settings = self.configuration.current();
+        let certificate = settings
+            .certificate
+            .as_ref()
+            .ok_or(SettingsTestError::NoHttps)?;
+        let covers_name = |certificate_name: &str, name: &str| match (
+            name.parse::<IpAddr>(),
+            certificate_name.strip_prefix("*."),
+        ) {
+            (Ok(address), _) => certificate_name.parse() == Ok(address),
+            (Err(_), Some(domain)) => name
+                .split_once('.')
+                .is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(domain)),
+            (Err(_), None) => certificate_name.eq_ignore_ascii_case(name),
+        };
 
-        match settings
-            .cluster_names
-            .iter()
-            .find(|name| !certificate.names.iter().any(|entry| covers(entry, name)))
-        {
-            Some(name) => Err(TrialError::NameNotCovered { name: name.clone() }),
+        match settings.cluster_names.iter().find(|name| {
+            !certificate
+                .names
+                .iter()
+                .any(|certificate_name| covers_name(certificate_name, name))
+        }) {
+            Some(name) => Err(SettingsTestError::NameNotCovered { name: name.clone() }),
             None => Ok(format!(
                 "its certificate has {}",
                 settings.cluster_names.join(", ")
@@ -241,20 +249,20 @@ impl Trials {
     }
 
     /// Checks that this machine listens on the port for the app's pages.
-    async fn test_web(&self, settings: &Settings) -> Result<String, TrialError> {
+    async fn test_web(&self, settings: &Settings) -> Result<String, SettingsTestError> {
         settings
             .web
             .check_urls()
-            .map_err(|reason| TrialError::WebUrls { reason })?;
+            .map_err(|reason| SettingsTestError::WebUrls { reason })?;
 
-        // The port may have changed a moment ago.
+        // Wait for the listener, because the port setting may have just changed.
         let mut listeners = self.addresses.web.subscribe();
         let bind_problem = listeners
-            .wait_for(|it| it.port == settings.web.port)
+            .wait_for(|listener| listener.port == settings.web.port)
             .await
-            .map(|it| it.problem.clone());
+            .map(|listener| listener.problem.clone());
         if let Some(problem) = bind_problem? {
-            return Err(TrialError::WebPort { problem });
+            return Err(SettingsTestError::WebPort { problem });
         }
         Ok(format!(
             "it listens for the app's pages at {}",
@@ -262,7 +270,11 @@ impl Trials {
         ))
     }
 
-    async fn test_group(&self, settings: &Settings, group: &str) -> Result<String, TrialError> {
+    async fn test_group(
+        &self,
+        settings: &Settings,
+        group: &str,
+    ) -> Result<String, SettingsTestError> {
         let contacts_server = [
             "s3", "mail", "support", "hub", "updates", "snmp", "syslog", "calls",
         ]
@@ -277,7 +289,10 @@ impl Trials {
                 Ok(self.s3_backups.test().await?)
             }
             "backups" => {
-                let backups = settings.backups.clone().ok_or(TrialError::BackupsOff)?;
+                let backups = settings
+                    .backups
+                    .clone()
+                    .ok_or(SettingsTestError::BackupsOff)?;
                 Ok(self.backups.test_directory(backups).await?)
             }
             "mail" => self.test_mail(settings).await,
@@ -297,11 +312,11 @@ impl Trials {
             }
             "syslog" => {
                 let server = required("syslog_url", settings.syslog.as_ref())?;
-                Ok(syslog::test_server(server, &self.cluster.who.name).await?)
+                Ok(syslog::test_server(server, &self.cluster.identity.name).await?)
             }
             "oidc" => Ok(self.sign_on.test().await?),
-            "calls" => Ok(self.contacts.test(settings).await?),
-            "address" if settings.cluster_names.is_empty() => Err(TrialError::NotSet {
+            "calls" => Ok(self.contacts.probe_all(settings).await?),
+            "address" if settings.cluster_names.is_empty() => Err(SettingsTestError::NotSet {
                 key: "cluster_names",
             }),
             "address" => self.test_cluster_names().await,
@@ -314,51 +329,53 @@ impl Trials {
         }
     }
 
-    async fn test_mail(&self, settings: &Settings) -> Result<String, TrialError> {
+    async fn test_mail(&self, settings: &Settings) -> Result<String, SettingsTestError> {
         let mail = required("mail_server", settings.mail.as_ref())?;
 
-        let mut alarms = mail
-            .of_alarms
+        let mut alarm_names = mail
+            .alarm_recipients
             .iter()
             .filter_map(|item| Some(item.split_once('=')?.0.trim()));
-        if let Some(name) = alarms.find(|name| *name != "*" && self.app_alarms.is_unknown(name)) {
-            return Err(TrialError::UnknownAlarm {
+        if let Some(name) =
+            alarm_names.find(|name| *name != "*" && self.app_alarms.is_unknown(name))
+        {
+            return Err(SettingsTestError::UnknownAlarm {
                 name: name.to_owned(),
             });
         }
-        Ok(self.outbox.test(mail, &self.cluster.who.name).await?)
+        Ok(self.outbox.test(mail, &self.cluster.identity.name).await?)
     }
 }
 
 /// Checks that `import_dir` can be read, and describes what jobs may call and import.
-async fn test_job_access(settings: &Settings) -> Result<String, TrialError> {
+async fn test_job_access(settings: &Settings) -> Result<String, SettingsTestError> {
     let dir = settings.import_dir.clone();
-    let read = move || {
+    let check_readable = move || {
         Ok(dir
             .map(|dir| std::fs::read_dir(&dir).map(|_| dir))
             .transpose())
     };
-    let dir = worker::block("trying a setting", read)
+    let dir = worker::block("trying a setting", check_readable)
         .await?
-        .map_err(TrialError::ImportDir)?;
+        .map_err(SettingsTestError::ImportDir)?;
 
     let files = dir.map_or_else(
         || "no files".to_owned(),
         |dir| format!("files in {}", dir.display()),
     );
-    let others = if settings.may_call.is_empty() {
+    let other_hosts = if settings.may_call.is_empty() {
         "no other".to_owned()
     } else {
         format_list(&settings.may_call)
     };
     Ok(format!(
-        "jobs may call this machine and {others}, and may import {files}"
+        "jobs may call this machine and {other_hosts}, and may import {files}"
     ))
 }
 
-/// The value of a setting that a test needs.
-fn required<T>(key: &'static str, value: Option<T>) -> Result<T, TrialError> {
-    value.ok_or(TrialError::NotSet { key })
+/// Returns the value of the setting `key`, or an error if it is not set.
+fn required<T>(key: &'static str, value: Option<T>) -> Result<T, SettingsTestError> {
+    value.ok_or(SettingsTestError::NotSet { key })
 }
 
 fn format_list(items: &[String]) -> String {
@@ -369,48 +386,53 @@ fn format_list(items: &[String]) -> String {
     }
 }
 
-/// Tests the address for bundles. It sends no bundle or mail, because a vendor should not get one
-/// from each machine of each site.
-async fn test_support(settings: &Settings) -> Result<String, TrialError> {
+/// Tests the address to which support bundles are sent. The test sends no bundle or mail, because
+/// the vendor would otherwise get one from every machine of every site.
+async fn test_support(settings: &Settings) -> Result<String, SettingsTestError> {
     if let Some(vendor) = settings.support.upload.clone() {
         return probe_vendor(vendor, Vendor::probe_upload_url).await;
     }
-    let to = settings.support.mail.clone();
-    if to.is_empty() {
-        return Err(TrialError::NoSupportAddress);
+    let recipients = settings.support.mail.clone();
+    if recipients.is_empty() {
+        return Err(SettingsTestError::NoSupportAddress);
     }
-    test_recipients(settings, "support_mail", to).await
+    test_recipients(settings, "support_mail", recipients).await
 }
 
-async fn test_hub(settings: &Settings) -> Result<String, TrialError> {
+async fn test_hub(settings: &Settings) -> Result<String, SettingsTestError> {
     if let Some(client) = settings.hub.client.clone() {
         return Ok(worker::block("trying a setting", move || Ok(client.probe())).await??);
     }
-    let to = required("hub_url", settings.hub.mail_to.clone())?;
-    test_recipients(settings, "hub_url", vec![to]).await
+    let recipient = required("hub_url", settings.hub.mail_to.clone())?;
+    test_recipients(settings, "hub_url", vec![recipient]).await
 }
 
-/// Checks that the relay accepts the recipients `to`, which come from the setting `key`.
+/// Checks that the mail relay accepts `recipients`, which come from the setting `key`.
 async fn test_recipients(
     settings: &Settings,
     key: &'static str,
-    to: Vec<String>,
-) -> Result<String, TrialError> {
-    let mail = settings.mail.as_ref().ok_or(TrialError::NoRelay { key })?;
+    recipients: Vec<String>,
+) -> Result<String, SettingsTestError> {
+    let mail = settings
+        .mail
+        .as_ref()
+        .ok_or(SettingsTestError::NoRelay { key })?;
 
-    let accepted = format!(
+    let success_text = format!(
         "the relay accepts mail for {}; none was sent",
-        to.join(", ")
+        recipients.join(", ")
     );
-    Relay::with_session(mail, TEST_TIMEOUT, move |relay| relay.try_recipients(&to))
-        .await
-        .map_err(SendError::Relay)?;
-    Ok(accepted)
+    Relay::with_session(mail, TEST_TIMEOUT, move |relay| {
+        relay.try_recipients(&recipients)
+    })
+    .await
+    .map_err(SendError::Relay)?;
+    Ok(success_text)
 }
 
 async fn probe_vendor(
     vendor: Vendor,
     probe: fn(&Vendor) -> Result<String, VendorError>,
-) -> Result<String, TrialError> {
+) -> Result<String, SettingsTestError> {
     Ok(worker::block("trying a setting", move || Ok(probe(&vendor))).await??)
 }

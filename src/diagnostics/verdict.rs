@@ -1,5 +1,6 @@
-//! Decides whether the site works. The outcomes that callers get weigh most, and alarms come
-//! second. The overview and `ringfort status` both show this verdict.
+//! Computes the verdict: the overall health of the cluster. The results of clients' requests weigh
+//! most, and alarms come second. The console's overview and `ringfort status` both show the
+//! verdict.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,13 +26,13 @@ use ringfort_runtime::control::Control;
 mod tests;
 
 const MINUTE_S: u64 = 60;
-/// This many failures in the latest step decide the verdict before their cause is known, if they
-/// are a tenth of all requests.
+/// This many failures in the latest sampling interval make the state `Failing` before their cause
+/// is known, provided that they are at least 10 % of its requests.
 const SUDDEN_FAILURES_MIN: f64 = 10.0;
-/// This many failures in a minute are mentioned, if they are a hundredth of all requests and have
-/// not stopped.
+/// This many failures in a minute raise a notice, provided that they are at least 1 % of all
+/// requests and are still occurring.
 const NOTABLE_FAILURES_MIN: f64 = 5.0;
-const NOTABLE_SHARE_MIN: f64 = 0.01;
+const NOTABLE_FAILURE_RATIO_MIN: f64 = 0.01;
 
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
@@ -49,12 +50,12 @@ pub enum ClusterHealth {
 #[schemars(rename = "SiteVerdict")]
 pub struct Verdict {
     /// `failing`: requests fail, every machine is drained, or an alarm is critical. `degraded`:
-    /// requests are slow, background work fails, or there is another alarm. `notice`: a few
+    /// requests are slow, background work fails, or a non-critical alarm is active. `notice`: a few
     /// requests fail, traffic has changed or is unknown, or a machine has crashed.
     pub state: ClusterHealth,
     /// The verdict as text. Its first sentence states whether requests succeed.
     pub text: String,
-    /// What fails, is slow or has changed, with failures first.
+    /// The current failures, slowdowns and changes in traffic, with failures first.
     pub causes: Vec<LastingChange>,
     /// The latest crash of a machine within the last day.
     #[serde(default)]
@@ -64,26 +65,26 @@ pub struct Verdict {
     pub all_drained: bool,
 }
 
-/// Collects what the verdict depends on.
-pub struct Verdicts {
+/// Computes the cluster's health from request statistics and alarms.
+pub struct HealthAssessor {
     cluster: Arc<Cluster>,
     control: Arc<Control>,
     alarms: Arc<Alarms>,
     trends: Arc<Trends>,
 }
 
-/// What is known about the site.
+/// The inputs of a verdict.
 #[derive(Default)]
 struct Evidence<'e> {
-    /// The assessment of the outcome counts, or `None` if they could not be collected in time.
+    /// The assessment of the request counts, or `None` if they could not be collected in time.
     counts: Option<Assessment>,
-    /// The names of the machines that are missing from the counts.
-    uncounted: Vec<&'e str>,
+    /// The names of the machines whose request counts are missing.
+    uncounted_machines: Vec<&'e str>,
     alarms: &'e [Alarm],
-    names: BTreeMap<NodeId, String>,
+    machine_names: BTreeMap<NodeId, String>,
     crash: Option<&'e Short>,
     all_drained: bool,
-    /// Whether this machine is no longer a member.
+    /// Whether this machine is no longer a member of the cluster.
     has_left: bool,
 }
 
@@ -92,13 +93,13 @@ struct Evidence<'e> {
 struct Assessment {
     state: ClusterHealth,
     /// One sentence on whether requests succeed.
-    requests: String,
+    requests_summary: String,
     has_failures: bool,
     /// A sentence on what else is wrong or has changed.
     remark: Option<&'static str>,
 }
 
-impl Verdicts {
+impl HealthAssessor {
     pub fn new(runtime: &Runtime, alarms: Arc<Alarms>, trends: Arc<Trends>) -> Self {
         Self {
             cluster: runtime.cluster.clone(),
@@ -114,15 +115,15 @@ impl Verdicts {
         self.evaluate(snapshot.as_deref(), &alarms)
     }
 
-    /// Returns only the state. This is cheaper than [`Self::current`], because the state does not
-    /// depend on what other machines' alarms are about.
+    /// Returns only the state. This is cheaper than [`Self::current`], because it does not fetch
+    /// the details of alarms from other machines.
     pub async fn state(&self) -> ClusterHealth {
         self.evaluate(self.trends.snapshot().await.as_deref(), &self.alarms.list())
             .state
     }
 
     /// Renders the state in Prometheus format, for `/metrics`.
-    pub async fn prometheus(&self) -> String {
+    pub async fn render_prometheus(&self) -> String {
         let current = self.state().await;
         let states = [
             (ClusterHealth::Ok, "ok"),
@@ -137,29 +138,30 @@ impl Verdicts {
             )
         });
 
-        let head = "# HELP ringfort_verdict 1 for the site's state as the overview shows it.\n\
+        let header = "# HELP ringfort_verdict 1 for the site's state as the overview shows it.\n\
                     # TYPE ringfort_verdict gauge\n";
-        head.to_owned() + &samples.concat()
+        header.to_owned() + &samples.concat()
     }
 
-    /// Returns the verdict for a given snapshot and alarms, for a caller that shows those too.
+    /// Computes the verdict from a given snapshot and alarms, so that a caller who also displays
+    /// them gets a matching verdict.
     pub fn evaluate(&self, snapshot: Option<&Snapshot>, alarms: &[Alarm]) -> Verdict {
         let evidence = Evidence {
             counts: snapshot.map(assess_counts),
-            uncounted: snapshot
+            uncounted_machines: snapshot
                 .iter()
-                .flat_map(|it| &it.view.unanswered)
-                .map(|it| it.machine.as_str())
+                .flat_map(|snapshot| &snapshot.view.unanswered)
+                .map(|peer| peer.machine.as_str())
                 .collect(),
             alarms,
-            names: self.control.node_names(),
-            crash: snapshot.and_then(|it| it.crash.as_ref()),
+            machine_names: self.control.node_names(),
+            crash: snapshot.and_then(|snapshot| snapshot.crash.as_ref()),
             all_drained: self.cluster.is_all_drained(),
             has_left: self.control.check_membership().is_err(),
         };
         Verdict {
             causes: snapshot
-                .map(|it| it.view.changes.clone())
+                .map(|snapshot| snapshot.view.changes.clone())
                 .unwrap_or_default(),
             ..evidence.verdict()
         }
@@ -167,10 +169,10 @@ impl Verdicts {
 }
 
 impl Assessment {
-    fn new(state: ClusterHealth, requests: impl Into<String>) -> Self {
+    fn new(state: ClusterHealth, requests_summary: impl Into<String>) -> Self {
         Self {
             state,
-            requests: requests.into(),
+            requests_summary: requests_summary.into(),
             has_failures: false,
             remark: None,
         }
@@ -181,11 +183,11 @@ impl Evidence<'_> {
     fn verdict(&self) -> Verdict {
         let Assessment {
             mut state,
-            requests,
+            requests_summary,
             has_failures,
             remark,
         } = self.assess_requests();
-        let mut sentences = vec![requests];
+        let mut sentences = vec![requests_summary];
 
         if let Some(summary) = self.summarize_alarms() {
             state = state.max(if self.has_critical_alarm() {
@@ -196,7 +198,8 @@ impl Evidence<'_> {
             sentences.push(format!("{summary}."));
         }
 
-        // Beside an alarm, a mere change of traffic would only distract.
+        // A remark about a mere change in traffic is left out if there is an alarm, because it
+        // would distract.
         let is_failure = self
             .counts
             .as_ref()
@@ -225,61 +228,62 @@ impl Evidence<'_> {
         }
     }
 
-    /// Assesses whether requests succeed. Counts lag behind alarms, and lack the requests that had
-    /// no valid token or no connection. So they are trusted if they show failures, and otherwise
-    /// only if no other evidence contradicts them.
+    /// Assesses whether requests succeed. The request counts lag behind alarms, and omit requests
+    /// that had no valid token or could not connect. So counts that show failures are always
+    /// trusted, but counts that show success are trusted only if no other evidence contradicts
+    /// them.
     fn assess_requests(&self) -> Assessment {
         let has_alarm = |code| self.alarms.iter().any(|alarm| alarm.code == code);
-        let unknown = || {
+        let unknown_assessment = || {
             Assessment::new(
                 ClusterHealth::Notice,
                 "Whether requests succeed is not known yet.",
             )
         };
-        let counted = self.counts.clone().unwrap_or_else(unknown);
-        let overridden = |state: ClusterHealth, text: &str| Assessment {
-            state: state.max(counted.state),
-            requests: text.to_owned(),
-            ..counted.clone()
+        let from_counts = self.counts.clone().unwrap_or_else(unknown_assessment);
+        let override_with = |state: ClusterHealth, text: &str| Assessment {
+            state: state.max(from_counts.state),
+            requests_summary: text.to_owned(),
+            ..from_counts.clone()
         };
 
         if self.has_left {
-            overridden(
+            override_with(
                 ClusterHealth::Failing,
                 "Requests to this machine fail, because it is no longer a member of the cluster.",
             )
-        } else if counted.state == ClusterHealth::Failing {
-            counted
+        } else if from_counts.state == ClusterHealth::Failing {
+            from_counts
         } else if has_alarm(Code::NoQuorum) {
-            overridden(
+            override_with(
                 ClusterHealth::Failing,
                 "Requests fail, because too few machines are up.",
             )
         } else if let Some(machine) = self.uncounted_machine_that_refuses() {
-            overridden(
+            override_with(
                 ClusterHealth::Failing,
                 &format!("Requests fail on {machine}, whose counts do not arrive."),
             )
         } else if self.all_drained {
-            overridden(
+            override_with(
                 ClusterHealth::Failing,
                 "Requests through a load balancer fail, because every machine that is up is drained.",
             )
-        } else if counted.has_failures {
-            counted
+        } else if from_counts.has_failures {
+            from_counts
         } else if has_alarm(Code::AccessRefused) || has_alarm(Code::RequestsRefused) {
-            overridden(ClusterHealth::Degraded, "Some requests are refused.")
+            override_with(ClusterHealth::Degraded, "Some requests are refused.")
         } else if has_alarm(Code::AppFailing) || self.has_critical_alarm() {
-            overridden(ClusterHealth::Degraded, "Requests may fail.")
-        } else if self.uncounted.is_empty() {
-            counted
+            override_with(ClusterHealth::Degraded, "Requests may fail.")
+        } else if self.uncounted_machines.is_empty() {
+            from_counts
         } else {
-            let known = counted.requests.trim_end_matches('.');
-            overridden(
+            let sentence = from_counts.requests_summary.trim_end_matches('.');
+            override_with(
                 ClusterHealth::Notice,
                 &format!(
-                    "{known}; the counts of {} are missing.",
-                    self.uncounted.join(", ")
+                    "{sentence}; the counts of {} are missing.",
+                    self.uncounted_machines.join(", ")
                 ),
             )
         }
@@ -292,30 +296,31 @@ impl Evidence<'_> {
     }
 
     fn uncounted_machine_that_refuses(&self) -> Option<&str> {
-        let refusing = self
+        let refusal_alarms = self
             .alarms
             .iter()
             .filter(|alarm| alarm.code == Code::RequestsRefused);
-        let nodes = refusing.flat_map(|alarm| alarm.node.iter().chain(&alarm.also_on));
+        let nodes = refusal_alarms.flat_map(|alarm| alarm.node.iter().chain(&alarm.also_on));
         nodes
-            .filter_map(|node| self.names.get(node))
+            .filter_map(|node| self.machine_names.get(node))
             .map(String::as_str)
-            .find(|name| self.uncounted.contains(name))
+            .find(|name| self.uncounted_machines.contains(name))
     }
 
-    /// Summarizes the alarms that do not follow from another one. Returns `None` if there are none.
+    /// Summarizes the alarms that are not a consequence of another alarm. Returns `None` if there
+    /// are none.
     fn summarize_alarms(&self) -> Option<String> {
         let summarize = |alarm: &Alarm| {
-            let name = |node| {
-                self.names
+            let machine_name = |node| {
+                self.machine_names
                     .get(&node)
                     .cloned()
                     .unwrap_or_else(|| format!("machine {node}"))
             };
 
-            // An alarm that is raised on several machines names none of them.
+            // The summary names no machine if the alarm is raised on several.
             let machine = if alarm.also_on.is_empty() {
-                alarm.node.map(name)
+                alarm.node.map(machine_name)
             } else {
                 None
             };
@@ -329,9 +334,9 @@ impl Evidence<'_> {
         );
         Some(match root_alarms.as_slice() {
             [] => return None,
-            [one] => summarize(one),
-            [one, other] if summarize(one) != summarize(other) => {
-                format!("{}. {}", summarize(one), summarize(other))
+            [alarm] => summarize(alarm),
+            [first, second] if summarize(first) != summarize(second) => {
+                format!("{}. {}", summarize(first), summarize(second))
             }
             several => format!("{} things need attention", several.len()),
         })
@@ -339,62 +344,66 @@ impl Evidence<'_> {
 }
 
 fn assess_counts(Snapshot { view, traffic, .. }: &Snapshot) -> Assessment {
-    let minute = traffic.total(&Series::is_request, MINUTE_S);
-    let step = traffic.total(&Series::is_request, STEP_S);
-    let is_sudden = step.failures >= SUDDEN_FAILURES_MIN && step.failed_share() >= 0.1;
-    let is_notable = step.failures > 0.0
-        && minute.failures >= NOTABLE_FAILURES_MIN
-        && minute.failed_share() >= NOTABLE_SHARE_MIN;
-    // These failures are too few for a notice, but are still mentioned, as at a quiet site.
-    let has_few_failures = minute.failures > 1.0 && minute.failed_share() >= NOTABLE_SHARE_MIN;
-    let share = format!(
+    let last_minute = traffic.total(&Series::is_request, MINUTE_S);
+    let last_interval = traffic.total(&Series::is_request, STEP_S);
+    let is_sudden =
+        last_interval.failures >= SUDDEN_FAILURES_MIN && last_interval.failed_share() >= 0.1;
+    let is_notable = last_interval.failures > 0.0
+        && last_minute.failures >= NOTABLE_FAILURES_MIN
+        && last_minute.failed_share() >= NOTABLE_FAILURE_RATIO_MIN;
+    // Failures that are too few for a notice are still mentioned. This happens at a site with
+    // little traffic.
+    let has_few_failures =
+        last_minute.failures > 1.0 && last_minute.failed_share() >= NOTABLE_FAILURE_RATIO_MIN;
+    let failure_summary = format!(
         "{:.0} of {:.0} in the last minute ({})",
-        minute.failures,
-        minute.calls,
-        minute.failed_percent()
+        last_minute.failures,
+        last_minute.calls,
+        last_minute.failed_percent()
     );
 
-    let worst = view.changes.iter().rev().max_by_key(|change| change.impact);
+    let worst_change = view.changes.iter().rev().max_by_key(|change| change.impact);
     let impact = if is_sudden {
         Some(Impact::RequestsFail)
     } else {
-        worst.map(|change| change.impact)
+        worst_change.map(|change| change.impact)
     };
-    let failing = |state, text: &str| Assessment {
+    let with_failures = |state, text: &str| Assessment {
         has_failures: true,
         ..Assessment::new(state, text)
     };
-    let requests = match impact {
-        Some(Impact::RequestsFail) if minute.failures > 0.0 => {
-            failing(ClusterHealth::Failing, &format!("Requests fail: {share}."))
-        }
-        Some(Impact::RequestsFail) => failing(
+    let assessment = match impact {
+        Some(Impact::RequestsFail) if last_minute.failures > 0.0 => with_failures(
+            ClusterHealth::Failing,
+            &format!("Requests fail: {failure_summary}."),
+        ),
+        Some(Impact::RequestsFail) => with_failures(
             ClusterHealth::Failing,
             "Requests have failed in the last minutes.",
         ),
-        Some(Impact::RequestsSlow) => failing(ClusterHealth::Degraded, "Requests are slow."),
-        _ if is_notable => failing(
+        Some(Impact::RequestsSlow) => with_failures(ClusterHealth::Degraded, "Requests are slow."),
+        _ if is_notable => with_failures(
             ClusterHealth::Notice,
-            &format!("Some requests fail: {share}."),
+            &format!("Some requests fail: {failure_summary}."),
         ),
-        Some(Impact::ClientRefused) => failing(
+        Some(Impact::ClientRefused) => with_failures(
             ClusterHealth::Notice,
             "Some requests of a client are refused.",
         ),
-        _ if has_few_failures => failing(
+        _ if has_few_failures => with_failures(
             ClusterHealth::Ok,
-            &format!("Some requests failed: {share}."),
+            &format!("Some requests failed: {failure_summary}."),
         ),
-        _ if minute.calls > 0.0 => Assessment::new(ClusterHealth::Ok, "Requests succeed."),
+        _ if last_minute.calls > 0.0 => Assessment::new(ClusterHealth::Ok, "Requests succeed."),
         _ => Assessment::new(
             ClusterHealth::Ok,
             "No request was counted in the last minute.",
         ),
     };
 
-    // The handler may survive the failure of a server or a bucket, and then no job or timer is
-    // involved.
-    let is_background_work = worst.is_some_and(|change| {
+    // A failed call to an external server or a bucket is not background work unless it has further
+    // effects, because the app's request handler may have caught the error.
+    let is_background_work = worst_change.is_some_and(|change| {
         !(change.series.kind == SERVER || change.series.is_nested()) || !change.effects.is_empty()
     });
     let is_flood = view.changes.iter().all(|change| change.change == "floods");
@@ -416,12 +425,12 @@ fn assess_counts(Snapshot { view, traffic, .. }: &Snapshot) -> Assessment {
         ),
         Some(Impact::Changed) => (ClusterHealth::Notice, "Traffic has changed."),
         Some(Impact::RequestsFail | Impact::RequestsSlow | Impact::ClientRefused) | None => {
-            return requests;
+            return assessment;
         }
     };
     Assessment {
-        state: state.max(requests.state),
+        state: state.max(assessment.state),
         remark: Some(remark),
-        ..requests
+        ..assessment
     }
 }

@@ -1,14 +1,14 @@
-//! Shares an engine process fairly among devices. A turn is one uninterrupted run of JavaScript.
-//! After a long turn, the device's next turns wait for as long as that turn took, unless the
-//! process is otherwise idle. Other calls can finish during the pause, even if they wait for the
-//! store in between. Many short turns cause no pause, but are continued in the next round of the
-//! event loop.
+//! Shares an engine process fairly among devices. A turn is one uninterrupted run of JavaScript,
+//! and its sender is the device that made the call. After a long turn, the sender is paused for as
+//! long as that turn took, unless the process is otherwise idle. Other calls can finish during the
+//! pause, even if they must wait for the store. A sender with many short turns is only deferred to
+//! the next round of the event loop.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A turn of at least this CPU time pauses its sender. Shorter turns run in arrival order, which
-/// avoids copying their input.
+/// A turn that uses at least this much CPU time pauses its sender. Shorter turns are not queued but
+/// run as they arrive, which avoids copying their input.
 const LONG_TURN: Duration = Duration::from_millis(5);
 /// The CPU time that one sender's short turns may use in one round of the event loop.
 const ROUND_CPU_MAX: Duration = Duration::from_millis(10);
@@ -25,12 +25,13 @@ pub(crate) struct Backlog<T> {
     paused: BTreeMap<u64, PausedSender<T>>,
     /// The CPU time that each sender has used in the current round of the event loop.
     round_cpu: BTreeMap<u64, Duration>,
-    /// Counts the deferred turns, so that those of one call keep their order.
+    /// The number of turns deferred so far. It serves as a sequence number, so that the turns of
+    /// one call keep their order.
     arrivals: u64,
 }
 
 struct PausedSender<T> {
-    until: Duration,
+    pause_ends_at: Duration,
     /// The turns are keyed by call number, then by arrival. The oldest call runs first, because
     /// otherwise all calls would time out together.
     turns: BTreeMap<(u64, u64), T>,
@@ -60,7 +61,7 @@ impl<T> Backlog<T> {
         let round_cpu = self.round_cpu.entry(sender).or_default();
         *round_cpu += cpu;
 
-        let until = if cpu >= LONG_TURN {
+        let pause_ends_at = if cpu >= LONG_TURN {
             now() + cpu
         } else if *round_cpu >= ROUND_CPU_MAX {
             now()
@@ -71,10 +72,10 @@ impl<T> Backlog<T> {
         self.paused
             .entry(sender)
             .or_insert(PausedSender {
-                until,
+                pause_ends_at,
                 turns: BTreeMap::new(),
             })
-            .until = until;
+            .pause_ends_at = pause_ends_at;
     }
 
     /// Queues the turn if its sender is paused. Returns false if the turn may run now.
@@ -88,7 +89,7 @@ impl<T> Backlog<T> {
         true
     }
 
-    pub(crate) fn has_turns_of(&self, sender: Option<u64>) -> bool {
+    pub(crate) fn has_deferred_turns(&self, sender: Option<u64>) -> bool {
         sender
             .and_then(|sender| self.paused.get(&sender))
             .is_some_and(|paused| !paused.turns.is_empty())
@@ -99,7 +100,7 @@ impl<T> Backlog<T> {
         self.paused
             .values()
             .filter(|paused| !paused.turns.is_empty())
-            .map(|paused| paused.until)
+            .map(|paused| paused.pause_ends_at)
             .min()
     }
 
@@ -108,22 +109,22 @@ impl<T> Backlog<T> {
         self.paused
             .values_mut()
             .filter(|paused| !paused.turns.is_empty())
-            .min_by_key(|paused| paused.until)
+            .min_by_key(|paused| paused.pause_ends_at)
     }
 
     pub(crate) fn end_earliest_pause(&mut self) {
-        if let Some(first) = self.earliest_waiting_sender() {
-            first.until = Duration::ZERO;
+        if let Some(earliest) = self.earliest_waiting_sender() {
+            earliest.pause_ends_at = Duration::ZERO;
         }
     }
 
-    /// Takes the next turn of the sender whose pause ends first, if that pause ends by `time`.
-    pub(crate) fn take_due(&mut self, time: Duration) -> Option<T> {
+    /// Takes the next turn of the sender whose pause ends first, if that pause has ended by `now`.
+    pub(crate) fn take_due(&mut self, now: Duration) -> Option<T> {
         self.paused
-            .retain(|_, paused| paused.until > time || !paused.turns.is_empty());
+            .retain(|_, paused| paused.pause_ends_at > now || !paused.turns.is_empty());
 
         let earliest = self.earliest_waiting_sender()?;
-        if earliest.until > time {
+        if earliest.pause_ends_at > now {
             return None;
         }
         let (_, turn) = earliest.turns.pop_first()?;
@@ -139,8 +140,8 @@ mod tests {
     fn only_a_long_turn_pauses_its_sender_and_the_shortest_pause_ends_first() {
         let ms = Duration::from_millis;
         let mut backlog = Backlog::new();
-        for (sender, cpu) in [(1, 600), (2, 20), (3, 1)] {
-            backlog.record_turn(sender, ms(cpu), || ms(1000));
+        for (sender, cpu_ms) in [(1, 600), (2, 20), (3, 1)] {
+            backlog.record_turn(sender, ms(cpu_ms), || ms(1000));
         }
 
         let turns = [(1, 2, "b"), (1, 1, "a"), (2, 3, "c"), (3, 4, "d")];
@@ -149,7 +150,7 @@ mod tests {
         assert_eq!(deferred, [true, true, true, false]);
         assert_eq!(backlog.next_due(), Some(ms(1020)));
 
-        let taken = [1019, 1600, 1599, 1600, 1600, 1600].map(|time| backlog.take_due(ms(time)));
+        let taken = [1019, 1600, 1599, 1600, 1600, 1600].map(|now_ms| backlog.take_due(ms(now_ms)));
         assert_eq!(taken, [None, Some("c"), None, Some("a"), Some("b"), None]);
         assert!(backlog.paused.is_empty());
     }
@@ -159,9 +160,9 @@ mod tests {
         let ms = Duration::from_millis;
         let mut backlog = Backlog::new();
 
-        let deferred = [2, 2, 3].map(|turns| {
+        let deferred = [2, 2, 3].map(|turn_count| {
             backlog.begin_round();
-            for _ in 0..turns {
+            for _ in 0..turn_count {
                 backlog.record_turn(1, ms(4), || ms(1000));
             }
             backlog.defer(Origin { sender: 1, call: 1 }, || ())

@@ -1,6 +1,6 @@
 //! Tracks the open calls with their timers and nested requests (those that the app makes during a
-//! call). JavaScript runs in turns: one message or timer, and all promise jobs that follow. A
-//! turn's processor time counts for the call that caused it.
+//! call). JavaScript runs in turns: a turn handles one message or timer, and all promise jobs that
+//! follow. A turn's CPU time is charged to the call that caused it.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -17,14 +17,14 @@ use crate::wire::{
 };
 use crate::{sandbox, signals};
 
-/// The engine's timeout for jobs. It exceeds the limit of any task, because the node times jobs out
-/// itself.
+/// The engine's timeout for jobs. It is longer than any task may run, because the node enforces the
+/// real timeout.
 const JOB_TIMEOUT: Duration = Duration::from_secs(400 * 24 * 3600);
 /// How much CPU time passes before the watchdog timer for a stuck process is reset. A reset is a
 /// system call, so not every turn does it.
 const REARM_AFTER_CPU: Duration = Duration::from_millis(50);
-/// Once a turn has used this much CPU time, buffered responses are flushed so that it does not
-/// delay them.
+/// Once a turn has used this much CPU time, buffered responses are flushed so that the turn does
+/// not delay them.
 const FLUSH_AFTER_CPU: Duration = Duration::from_millis(1);
 /// A wait this long for the store or the CPU counts as a stall. A timeout after a stall is not
 /// blamed on the app.
@@ -37,22 +37,23 @@ const LOG_MESSAGES_MAX: u32 = 200;
 #[derive(Default)]
 pub(crate) struct Exception {
     pub(crate) thrown: ThrownError,
-    /// The HTTP status, if the exception comes from a nested request and is not this call's fault:
-    /// a transient error, or the failure of a method that it called.
-    pub(crate) excused_status: Option<u16>,
+    /// The HTTP status of the nested request that caused the exception, if this call is not to
+    /// blame: the error was transient, or an object's method failed.
+    pub(crate) upstream_status: Option<u16>,
 }
 
 #[derive(Default)]
 pub(crate) struct Call {
     pub(crate) number: u64,
+    /// Identifies the device that made the call, if any.
     pub(crate) sender: Option<u64>,
     deadline: Duration,
     cpu: Cell<Duration>,
-    log_messages: Cell<u32>,
+    log_message_count: Cell<u32>,
     /// The last error that the call passed to `console.error`.
     logged_error: RefCell<Option<Exception>>,
-    /// The call was cancelled, or it or another call of its device exceeded a limit. None of its
-    /// code may run again.
+    /// Set if the call was cancelled, or if any call of its device exceeded a limit. None of the
+    /// call's code may run again.
     is_stopped: Cell<bool>,
 }
 
@@ -70,11 +71,11 @@ pub(crate) struct Calls {
     pub(crate) output: Output,
     pub(crate) runs_jobs: bool,
     /// Set by the allocator when the heap exceeds its limit.
-    pub(crate) overflowed: Rc<Cell<bool>>,
-    open: BTreeMap<u64, Rc<Call>>,
+    pub(crate) heap_overflowed: Rc<Cell<bool>>,
+    open_calls: BTreeMap<u64, Rc<Call>>,
     requests: BTreeMap<u64, PendingRequest>,
-    /// When the store was last slow or unavailable, or a turn was last queued for long behind other
-    /// devices' calls.
+    /// The time of the last stall: the store was slow or unavailable, or a turn waited long behind
+    /// other devices' calls.
     last_stall: Option<Duration>,
     /// The process has exceeded a limit, and starts no more calls.
     is_draining: bool,
@@ -82,16 +83,17 @@ pub(crate) struct Calls {
     /// id.
     timers: BTreeMap<u64, Rc<Call>>,
     /// The call whose turn is running, or ran last.
-    current: Rc<Call>,
-    /// The thread's CPU time at the end of the previous turn, from which the current turn is
-    /// charged.
+    current_call: Rc<Call>,
+    /// The thread's CPU time at the end of the previous turn. The current turn is charged from this
+    /// point.
     turn_start_cpu: Duration,
-    /// The current turn handles a transient error response.
-    follows_error: bool,
+    /// Whether the current turn delivers a transient error response to the app.
+    is_delivering_error: bool,
     /// The thread's CPU time when the watchdog timer was last reset.
-    watchdog_armed_at: Option<Duration>,
-    /// The limit that the current turn has exceeded, with the exception whose stack shows where.
-    exceeded: Option<(Cause, ThrownError)>,
+    watchdog_armed_cpu: Option<Duration>,
+    /// The limit that the current turn has exceeded, and an exception whose stack trace shows where
+    /// that happened.
+    limit_violation: Option<(Cause, ThrownError)>,
 }
 
 fn read_clock(clock: ClockId) -> Duration {
@@ -126,17 +128,17 @@ impl Calls {
     }
 
     pub(crate) fn cancel(&mut self, call: u64) {
-        if let Some(open) = self.open.remove(&call) {
-            open.is_stopped.set(true);
+        if let Some(cancelled) = self.open_calls.remove(&call) {
+            cancelled.is_stopped.set(true);
             self.output.send(&ToNode::Refused { call, status: 504 });
         }
     }
 
-    /// Registers a new call. A draining process hands the call back to the node instead, and
-    /// returns `None`.
+    /// Registers a new call. If the process is draining, returns `None` and hands the call back to
+    /// the node instead.
     pub(crate) fn open(&mut self, number: u64, sender: Option<u64>) -> Option<Rc<Call>> {
         if self.is_draining {
-            self.output.send(&ToNode::Returned { call: number });
+            self.output.send(&ToNode::NotStarted { call: number });
             return None;
         }
 
@@ -146,7 +148,7 @@ impl Calls {
             deadline: now() + self.time_limit(),
             ..Call::default()
         });
-        self.open.insert(number, Rc::clone(&call));
+        self.open_calls.insert(number, Rc::clone(&call));
         Some(call)
     }
 
@@ -154,62 +156,66 @@ impl Calls {
         signals::RUNNING_CALL.store(call.number, Ordering::Relaxed);
 
         // A job's CPU limit applies between two awaits, so each of its turns starts from zero.
-        if self.runs_jobs && self.open.contains_key(&call.number) {
+        if self.runs_jobs && self.open_calls.contains_key(&call.number) {
             call.cpu.take();
         }
-        self.current = call;
+        self.current_call = call;
 
         if self.runs_jobs
             || self
-                .watchdog_armed_at
+                .watchdog_armed_cpu
                 .is_none_or(|armed_at| self.turn_start_cpu - armed_at >= REARM_AFTER_CPU)
         {
-            self.watchdog_armed_at = Some(self.turn_start_cpu);
+            self.watchdog_armed_cpu = Some(self.turn_start_cpu);
             sandbox::arm_cpu_watchdog(self.cpu_limit() * 3 / 2);
         }
     }
 
-    /// The interrupt handler, which QuickJS calls every few thousand instructions.
+    /// Returns whether the running JavaScript must stop. QuickJS calls this every few thousand
+    /// instructions.
     pub(crate) fn must_interrupt(&mut self) -> bool {
-        let used = read_clock(ClockId::ThreadCPUTime) - self.turn_start_cpu;
-        if used >= FLUSH_AFTER_CPU {
-            // A broken socket also fails the next read, which ends the process.
+        let turn_cpu = read_clock(ClockId::ThreadCPUTime) - self.turn_start_cpu;
+        if turn_cpu >= FLUSH_AFTER_CPU {
+            // Ignoring an error is safe: a broken socket also fails the next read, which ends the
+            // process.
             let _best_effort = self.output.flush();
         }
 
-        if self.current.cpu.get() + used >= self.cpu_limit() && !self.current.is_stopped() {
-            self.exceeded
+        if self.current_call.cpu.get() + turn_cpu >= self.cpu_limit()
+            && !self.current_call.is_stopped()
+        {
+            self.limit_violation
                 .get_or_insert((Cause::OutOfCpu, ThrownError::default()));
         }
-        self.exceeded_limit().is_some()
+        self.check_limits().is_some()
     }
 
     /// Checks for a heap overflow. If the current turn has exceeded any limit, returns the
     /// exception to report for it.
-    fn exceeded_limit(&mut self) -> Option<&mut ThrownError> {
-        if self.overflowed.take() {
-            self.exceeded
+    fn check_limits(&mut self) -> Option<&mut ThrownError> {
+        if self.heap_overflowed.take() {
+            self.limit_violation
                 .get_or_insert((Cause::OutOfMemory, ThrownError::default()));
         }
-        self.exceeded.as_mut().map(|(_, thrown)| thrown)
+        self.limit_violation.as_mut().map(|(_, thrown)| thrown)
     }
 
-    /// Ends the current turn and returns its CPU time. If it exceeded a limit, its call fails and
-    /// the process starts draining.
+    /// Ends the current turn and returns its CPU time. If the turn exceeded a limit, its call fails
+    /// and the process starts draining.
     pub(crate) fn end_turn(&mut self) -> Duration {
         let start_cpu =
             std::mem::replace(&mut self.turn_start_cpu, read_clock(ClockId::ThreadCPUTime));
-        self.current
+        self.current_call
             .cpu
             .update(|cpu| cpu + (self.turn_start_cpu - start_cpu));
-        self.follows_error = false;
+        self.is_delivering_error = false;
 
-        self.exceeded_limit();
-        if let Some((cause, thrown)) = self.exceeded.take() {
-            self.current.is_stopped.set(true);
-            self.open.remove(&self.current.number);
+        self.check_limits();
+        if let Some((cause, thrown)) = self.limit_violation.take() {
+            self.current_call.is_stopped.set(true);
+            self.open_calls.remove(&self.current_call.number);
             self.output.send(&ToNode::Failed {
-                call: self.current.number,
+                call: self.current_call.number,
                 cause,
                 thrown,
             });
@@ -217,9 +223,9 @@ impl Calls {
 
             // Stop the device's other calls too, because each of them could stall the process
             // again.
-            let sender = self.current.sender;
+            let sender = self.current_call.sender;
             for (call, sibling) in self
-                .open
+                .open_calls
                 .extract_if(.., |_, other| sender.is_some() && other.sender == sender)
             {
                 sibling.is_stopped.set(true);
@@ -229,37 +235,37 @@ impl Calls {
         self.turn_start_cpu - start_cpu
     }
 
-    /// Returns whether the current turn has exceeded a limit. If so, the exception is only a
-    /// symptom, and just its stack is kept.
+    /// Returns whether the current turn has exceeded a limit. If so, `exception` is only a symptom,
+    /// so just its stack trace is added to the report.
     fn attribute_to_exceeded_limit(&mut self, exception: &Exception) -> bool {
-        let Some(reported) = self.exceeded_limit() else {
+        let Some(limit_error) = self.check_limits() else {
             return false;
         };
-        if reported.stack.is_empty() {
-            reported.stack.clone_from(&exception.thrown.stack);
+        if limit_error.stack.is_empty() {
+            limit_error.stack.clone_from(&exception.thrown.stack);
         }
         true
     }
 
     pub(crate) fn respond(&mut self, number: u64, status: u16, content: Content<'_>) {
-        let Some(call) = self.open.remove(&number) else {
+        let Some(call) = self.open_calls.remove(&number) else {
             return;
         };
 
         if status == 500 {
             self.report_if_caused_by_other_call(number);
-            let logged = call.logged_error.take().unwrap_or_default();
-            if let Some(status) = logged.excused_status {
+            let logged_error = call.logged_error.take().unwrap_or_default();
+            if let Some(status) = logged_error.upstream_status {
                 return self.output.send(&ToNode::Refused {
                     call: number,
                     status,
                 });
             }
-            if !self.attribute_to_exceeded_limit(&logged) {
+            if !self.attribute_to_exceeded_limit(&logged_error) {
                 self.output.send(&ToNode::Failed {
                     call: number,
                     cause: Cause::Status500,
-                    thrown: logged.thrown,
+                    thrown: logged_error.thrown,
                 });
             }
         }
@@ -273,15 +279,15 @@ impl Calls {
 
     pub(crate) fn fail(&mut self, call: u64, exception: Exception) {
         // If the call has exceeded a limit, `end_turn` reports that instead.
-        if call == self.current.number && self.attribute_to_exceeded_limit(&exception) {
+        if call == self.current_call.number && self.attribute_to_exceeded_limit(&exception) {
             return;
         }
-        if self.open.remove(&call).is_none() {
+        if self.open_calls.remove(&call).is_none() {
             return;
         }
 
         self.report_if_caused_by_other_call(call);
-        self.output.send(&match exception.excused_status {
+        self.output.send(&match exception.upstream_status {
             Some(status) => ToNode::Refused { call, status },
             None => ToNode::Failed {
                 call,
@@ -294,18 +300,18 @@ impl Calls {
     /// Informs the node if `call` fails during a turn that delivers a transient error to another
     /// call. The two calls probably await the same promise.
     fn report_if_caused_by_other_call(&mut self, call: u64) {
-        if self.follows_error && call != self.current.number {
+        if self.is_delivering_error && call != self.current_call.number {
             self.output.send(&ToNode::SharesError {
                 call,
-                of: self.current.number,
+                origin_call: self.current_call.number,
             });
         }
     }
 
     pub(crate) fn report_unhandled(&mut self, exception: Exception) {
-        if !self.attribute_to_exceeded_limit(&exception) && exception.excused_status.is_none() {
+        if !self.attribute_to_exceeded_limit(&exception) && exception.upstream_status.is_none() {
             self.send_within_log_limit(&ToNode::Failed {
-                call: self.current.number,
+                call: self.current_call.number,
                 cause: Cause::Unhandled,
                 thrown: exception.thrown,
             });
@@ -313,33 +319,33 @@ impl Calls {
     }
 
     pub(crate) fn record_logged_error(&self, exception: Exception) {
-        self.current.logged_error.replace(Some(exception));
+        self.current_call.logged_error.replace(Some(exception));
     }
 
     pub(crate) fn log(&mut self, level: &str, parts: &[String]) {
         // Each part also counts one byte for a separator.
         let mut remaining_bytes = TEXT_BYTES_MAX;
-        let mut kept_parts = Vec::new();
+        let mut truncated_parts = Vec::new();
         for part in parts {
             if remaining_bytes == 0 {
                 break;
             }
-            let kept = wire::truncate(part, remaining_bytes - 1);
-            remaining_bytes -= kept.len() + 1;
-            kept_parts.push(kept);
+            let truncated_part = wire::truncate(part, remaining_bytes - 1);
+            remaining_bytes -= truncated_part.len() + 1;
+            truncated_parts.push(truncated_part);
         }
 
         self.send_within_log_limit(&ToNode::Log {
             level,
-            parts: kept_parts,
+            parts: truncated_parts,
         });
     }
 
     fn send_within_log_limit(&mut self, message: &ToNode<'_>) {
-        self.current
-            .log_messages
-            .update(|log_messages| log_messages.saturating_add(1));
-        match self.current.log_messages.get() {
+        self.current_call
+            .log_message_count
+            .update(|log_message_count| log_message_count.saturating_add(1));
+        match self.current_call.log_message_count.get() {
             ..LOG_MESSAGES_MAX => self.output.send(message),
             LOG_MESSAGES_MAX => self.output.send(&ToNode::Log {
                 level: "warn",
@@ -349,16 +355,16 @@ impl Calls {
         }
     }
 
-    /// Sends a nested request. Returns false if the call has already ended, because the request
-    /// would then escape its device's limits.
+    /// Sends a nested request for the call `call_number`. Returns false if that call has already
+    /// ended, because the request would then escape the device's limits.
     pub(crate) fn send_request(
         &mut self,
         request: u64,
-        number: u64,
+        call_number: u64,
         (method, path): (&str, &str),
         content: Content<'_>,
     ) -> bool {
-        let Some(call) = self.open.get(&number) else {
+        let Some(call) = self.open_calls.get(&call_number) else {
             return false;
         };
 
@@ -372,7 +378,7 @@ impl Calls {
         );
         self.output.send(&ToNode::Request {
             request,
-            call: number,
+            call: call_number,
             method,
             path,
             content,
@@ -381,15 +387,15 @@ impl Calls {
     }
 
     pub(crate) fn sender_of(&self, call: u64) -> Option<u64> {
-        self.open.get(&call)?.sender
+        self.open_calls.get(&call)?.sender
     }
 
     pub(crate) fn call_of_request(&self, request: u64) -> Option<&Call> {
         Some(&self.requests.get(&request)?.call)
     }
 
-    /// Returns the senders of the calls that wait for Ringfort, and so will soon run again. Other
-    /// calls wait for an external server or a timer.
+    /// Returns the senders of the calls that wait for a reply from Ringfort itself, and so will
+    /// soon run again. Calls that wait for an external server or a timer are left out.
     pub(crate) fn active_senders(&self) -> impl Iterator<Item = Option<u64>> {
         self.requests
             .values()
@@ -404,39 +410,39 @@ impl Calls {
         }
     }
 
-    /// Removes a nested request whose reply has arrived, and returns its call. A slow, 503 or 504
-    /// reply counts as a stall.
+    /// Removes a nested request whose reply has arrived, and returns its call. A reply that was
+    /// slow, or has status 503 or 504, counts as a stall.
     pub(crate) fn take_request(&mut self, request: u64, status: u16) -> Option<Rc<Call>> {
         let PendingRequest { call, sent_at, .. } = self.requests.remove(&request)?;
         let now = now();
-        self.follows_error = matches!(status, 429 | 503 | 504 | 507);
+        self.is_delivering_error = matches!(status, 429 | 503 | 504 | 507);
         if matches!(status, 503 | 504) || now - sent_at >= STALL_THRESHOLD {
             self.last_stall = Some(now);
         }
         Some(call)
     }
 
-    /// Schedules a timer and returns its id. Returns `None` if the delay reaches a call's timeout;
-    /// such a timer never fires.
-    pub(crate) fn set_timer(&mut self, after: Duration) -> Option<u64> {
+    /// Schedules a timer and returns its id. Returns `None` if the delay is at least a call's
+    /// timeout; such a timer never fires.
+    pub(crate) fn set_timer(&mut self, delay: Duration) -> Option<u64> {
         let now = now();
-        if after >= self.time_limit() {
+        if delay >= self.time_limit() {
             return None;
         }
 
-        let due = now + after;
+        let due = now + delay;
         let id =
             (u64::try_from(due.as_micros()).ok()?..).find(|id| !self.timers.contains_key(id))?;
 
-        // A promise chain that calls share, such as a lock, can outlive the call that started it.
-        // After that call's deadline, the oldest open call owns the timer.
-        let new_owner = if self.current.deadline <= now {
-            self.open.values().next()
+        // A promise chain that several calls share, such as a lock, can outlive the call that
+        // started it. After that call's deadline, the oldest open call owns the timer.
+        let new_owner = if self.current_call.deadline <= now {
+            self.open_calls.values().next()
         } else {
             None
         };
         self.timers
-            .insert(id, Rc::clone(new_owner.unwrap_or(&self.current)));
+            .insert(id, Rc::clone(new_owner.unwrap_or(&self.current_call)));
         Some(id)
     }
 
@@ -451,21 +457,24 @@ impl Calls {
         has_deferred_turns: impl Fn(Option<u64>) -> bool,
     ) -> Vec<(u64, Rc<Call>)> {
         let now = now();
-        for (call, overdue) in self.open.extract_if(.., |_, call| call.deadline <= now) {
-            // The app is not blamed if this process, the backlog or a slow reply has delayed the
-            // call.
-            let is_excused = now - overdue.deadline >= STALL_THRESHOLD
-                || has_deferred_turns(overdue.sender)
+        for (call, overdue_call) in self
+            .open_calls
+            .extract_if(.., |_, call| call.deadline <= now)
+        {
+            // The app is not blamed for a timeout if the call was delayed by a stall of this
+            // process, by other devices' calls or by a slow reply.
+            let was_delayed = now - overdue_call.deadline >= STALL_THRESHOLD
+                || has_deferred_turns(overdue_call.sender)
                 || self
                     .last_stall
-                    .is_some_and(|at| at + CALL_TIMEOUT >= overdue.deadline)
+                    .is_some_and(|stalled_at| stalled_at + CALL_TIMEOUT >= overdue_call.deadline)
                 || self
                     .requests
                     .values()
                     .any(|request| now - request.sent_at >= STALL_THRESHOLD);
-            self.is_draining |= !is_excused;
+            self.is_draining |= !was_delayed;
 
-            let message = if is_excused {
+            let message = if was_delayed {
                 ToNode::Refused { call, status: 504 }
             } else {
                 ToNode::Failed {
@@ -493,7 +502,7 @@ impl Calls {
             .keys()
             .next()
             .map(|id| Duration::from_micros(*id));
-        let deadline = self.open.values().map(|call| call.deadline).min();
+        let deadline = self.open_calls.values().map(|call| call.deadline).min();
         timer
             .into_iter()
             .chain(deadline)

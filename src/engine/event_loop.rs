@@ -59,8 +59,10 @@ const ON_REJECTION: &str = "__ringfortRejection";
 /// early without delaying other calls.
 const IDLE_AFTER: Duration = Duration::from_millis(1);
 
-/// A turn that is deferred in favour of other devices.
+/// A turn (one uninterrupted run of JavaScript) that is deferred so that other devices' calls can
+/// run first.
 enum DeferredTurn {
+    /// An encoded message from the node.
     Frame(Vec<u8>),
     Timer(u64, Rc<Call>),
 }
@@ -78,8 +80,11 @@ struct EventLoop<'js> {
 pub(crate) fn run() -> io::Result<()> {
     let to_io_error = |error: rquickjs::Error| io::Error::other(error.to_string());
     let calls = Rc::new(RefCell::new(Calls::default()));
-    let collector = GcTrigger::default();
-    let heap = Heap::new(Rc::clone(&calls.borrow().overflowed), collector.clone());
+    let gc_trigger = GcTrigger::default();
+    let heap = Heap::new(
+        Rc::clone(&calls.borrow().heap_overflowed),
+        gc_trigger.clone(),
+    );
     let runtime = Runtime::new_with_alloc(heap).map_err(to_io_error)?;
 
     let handler_calls = Rc::clone(&calls);
@@ -99,7 +104,7 @@ pub(crate) fn run() -> io::Result<()> {
     )));
 
     let context = Context::full(&runtime).map_err(to_io_error)?;
-    context.with(|ctx| collector.attach(&ctx));
+    context.with(|ctx| gc_trigger.attach(&ctx));
     let result = context.with(|ctx| match EventLoop::new(ctx.clone(), Rc::clone(&calls)) {
         Ok(event_loop) => event_loop.serve(),
         Err(error) => {
@@ -114,7 +119,7 @@ pub(crate) fn run() -> io::Result<()> {
         }
     });
 
-    // The process ends now, so freeing each object would be wasted.
+    // The process exits now, so freeing each JavaScript object would be wasted work.
     std::mem::forget(context);
     result
 }
@@ -162,11 +167,11 @@ impl<'js> EventLoop<'js> {
             }
             input.drain(..input.len() - rest.len());
 
-            let due = self
+            let due_timers = self
                 .calls
                 .borrow_mut()
-                .take_due(|sender| self.backlog.borrow().has_turns_of(sender));
-            for (timer, call) in due {
+                .take_due(|sender| self.backlog.borrow().has_deferred_turns(sender));
+            for (timer, call) in due_timers {
                 if !self.defer(origin_of(&call), || {
                     DeferredTurn::Timer(timer, Rc::clone(&call))
                 }) {
@@ -178,8 +183,8 @@ impl<'js> EventLoop<'js> {
         }
     }
 
-    /// Returns how long to wait for the node, and whether the backlog holds the only work that is
-    /// left.
+    /// Returns how long to wait for a message from the node, and whether the backlog holds the only
+    /// remaining work.
     fn next_wait(&self) -> (Option<Duration>, bool) {
         let (calls, backlog) = (self.calls.borrow(), self.backlog.borrow());
         let Some(due) = backlog.next_due() else {
@@ -188,7 +193,7 @@ impl<'js> EventLoop<'js> {
 
         let is_uncontended = calls
             .active_senders()
-            .all(|sender| backlog.has_turns_of(sender));
+            .all(|sender| backlog.has_deferred_turns(sender));
         let pause = due.saturating_sub(now());
         let wait = if is_uncontended {
             pause.min(IDLE_AFTER)
@@ -220,14 +225,14 @@ impl<'js> EventLoop<'js> {
         }
     }
 
-    /// Moves the turn to the backlog if its sender is paused. Returns false if the turn may run
-    /// now.
+    /// Moves the turn to the backlog if its sender (the calling device) is paused. Returns false if
+    /// the turn may run now.
     fn defer(&self, origin: Option<Origin>, turn: impl FnOnce() -> DeferredTurn) -> bool {
         origin.is_some_and(|origin| self.backlog.borrow_mut().defer(origin, || (now(), turn())))
     }
 
-    /// Runs the deferred turns that are due. An idle process ends the next pause early. Each sender
-    /// gets at most one long turn.
+    /// Runs the deferred turns that are due. If the process is idle, the earliest pause ends at
+    /// once. Each sender gets at most one long turn per round.
     fn run_backlog(&self, is_idle: bool) -> io::Result<()> {
         let round_start = now();
         if is_idle {
@@ -250,7 +255,7 @@ impl<'js> EventLoop<'js> {
                         self.calls
                             .borrow_mut()
                             .output
-                            .send(&wire::ToNode::Returned { call });
+                            .send(&wire::ToNode::NotStarted { call });
                     }
                     message => self.handle(message.ok_or(io::ErrorKind::InvalidData)?),
                 },
@@ -284,10 +289,10 @@ impl<'js> EventLoop<'js> {
             ToEngine::Load {
                 runs_jobs,
                 code,
-                about,
+                manifest_json,
             } => self.start_call(wire::LOAD_CALL_NUMBER, None, || {
                 self.calls.borrow_mut().runs_jobs = runs_jobs;
-                if let Err(error) = self.load(code, about) {
+                if let Err(error) = self.load(code, manifest_json) {
                     let exception = natives::exception_from_error(&self.ctx, error);
                     self.calls
                         .borrow_mut()
@@ -333,14 +338,14 @@ impl<'js> EventLoop<'js> {
         }
     }
 
-    fn load(&self, code: &str, about: &str) -> Result<()> {
+    fn load(&self, code: &str, manifest_json: &str) -> Result<()> {
         let (module, evaluated) =
             Module::declare(self.ctx.clone(), wire::APP_MODULE_NAME, code)?.eval()?;
         self.host_function("start")?.call((
             wire::LOAD_CALL_NUMBER,
             evaluated,
             module.namespace()?,
-            about,
+            manifest_json,
         ))
     }
 
@@ -357,17 +362,22 @@ impl<'js> EventLoop<'js> {
         }
     }
 
-    fn start_call(&self, number: u64, sender: Option<u64>, begin: impl FnOnce() -> Result<()>) {
+    fn start_call(
+        &self,
+        number: u64,
+        sender: Option<u64>,
+        entry_point: impl FnOnce() -> Result<()>,
+    ) {
         let Some(call) = self.calls.borrow_mut().open(number, sender) else {
             return;
         };
-        self.run_turn(call, begin);
+        self.run_turn(call, entry_point);
     }
 
-    /// Runs one turn of `call`: `begin`, and then all pending promise jobs.
-    fn run_turn(&self, call: Rc<Call>, begin: impl FnOnce() -> Result<()>) {
+    /// Runs one turn of `call`: first `entry_point`, and then all pending promise jobs.
+    fn run_turn(&self, call: Rc<Call>, entry_point: impl FnOnce() -> Result<()>) {
         self.calls.borrow_mut().begin_turn(Rc::clone(&call));
-        if let Err(error) = begin() {
+        if let Err(error) = entry_point() {
             let exception = natives::exception_from_error(&self.ctx, error);
             self.calls.borrow_mut().report_unhandled(exception);
         }
@@ -381,8 +391,8 @@ impl<'js> EventLoop<'js> {
         }
 
         let cpu = self.calls.borrow_mut().end_turn();
-        // If the call exceeded a limit, the device's other calls are refused anyway, so it needs no
-        // pause.
+        // If the call exceeded a limit, the device's other calls are refused anyway, so there is no
+        // need to pause the device.
         if let Some(sender) = call.sender
             && !call.is_stopped()
         {

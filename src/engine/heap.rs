@@ -1,6 +1,6 @@
 //! The allocator that counts and limits JavaScript's memory, and the other unsafe calls into
-//! QuickJS. The built-in limit of QuickJS is not used, because the app can catch its error and it
-//! leaves no memory for a stack trace.
+//! QuickJS. QuickJS's own memory limit is not used, because the app could catch the resulting
+//! error, and no memory would be left for a stack trace.
 #![expect(
     unsafe_code,
     reason = "rquickjs has no safe API for its allocator, array bytes and two setters"
@@ -15,28 +15,29 @@ use rquickjs::{Ctx, Object, TypedArray, qjs};
 
 use crate::wire::HEAP_BYTES_MAX;
 
-/// Headroom above the limit, so that the interrupt can arrive and the other calls can finish.
+/// Extra memory above the limit, so that the offending call can be interrupted and the other calls
+/// can finish.
 const HEADROOM_BYTES: usize = 32 << 20;
-/// Near the limit, the heap grows by at least this much between two collections.
+/// Near the limit, the heap grows by at least this much between two garbage collections.
 const COLLECTION_STEP_BYTES: usize = 2 << 20;
 
 pub(crate) struct Heap {
-    bytes: usize,
+    used_bytes: usize,
     /// The smallest heap size since the last request for a garbage collection.
-    floor_bytes: usize,
-    collector: GcTrigger,
+    low_water_bytes: usize,
+    gc_trigger: GcTrigger,
     /// Set when an allocation crosses the limit or is refused.
     overflowed: Rc<Cell<bool>>,
 }
 
-/// Lets the allocator trigger a garbage collection. By itself QuickJS waits for 1.5 times the live
-/// size, which may exceed the limit.
+/// Lets the allocator trigger a garbage collection. On its own, QuickJS waits until the heap
+/// reaches 1.5 times its live size, which may exceed the limit.
 #[derive(Clone, Default)]
 pub(crate) struct GcTrigger(Rc<Cell<Option<NonNull<qjs::JSRuntime>>>>);
 
 impl GcTrigger {
-    /// Attaches the trigger to the runtime of `ctx`. That must be the runtime that allocates from
-    /// the heap that holds this trigger.
+    /// Attaches the trigger to the runtime of `ctx`. That runtime must allocate from the [`Heap`]
+    /// that holds this trigger.
     pub(crate) fn attach(&self, ctx: &Ctx<'_>) {
         // SAFETY: the context is alive.
         self.0.set(NonNull::new(unsafe {
@@ -54,46 +55,48 @@ impl GcTrigger {
 }
 
 impl Heap {
-    pub(crate) fn new(overflowed: Rc<Cell<bool>>, collector: GcTrigger) -> Self {
+    pub(crate) fn new(overflowed: Rc<Cell<bool>>, gc_trigger: GcTrigger) -> Self {
         Self {
-            bytes: 0,
-            floor_bytes: 0,
-            collector,
+            used_bytes: 0,
+            low_water_bytes: 0,
+            gc_trigger,
             overflowed,
         }
     }
 
-    /// Accounts for a block that changes from `old_bytes` to `new_bytes`, and allocates it unless
-    /// the headroom is used up. `allocate` must return null, or a block of [`RustAllocator`] that
-    /// replaces one of `old_bytes`.
+    /// Accounts for a block that changes from `old_bytes` to `new_bytes`, and calls `allocate`
+    /// unless the headroom is used up. `allocate` must return null, or a block from
+    /// [`RustAllocator`] that replaces the old block.
     fn resize(
         &mut self,
         old_bytes: usize,
         new_bytes: usize,
         allocate: impl FnOnce() -> *mut u8,
     ) -> *mut u8 {
-        let total_bytes = (self.bytes - old_bytes).saturating_add(new_bytes);
+        let total_bytes = (self.used_bytes - old_bytes).saturating_add(new_bytes);
 
-        // Request a collection when the heap has grown halfway from its floor to the limit.
-        self.floor_bytes = self.floor_bytes.min(self.bytes);
+        // Request a collection when the heap has grown halfway from its low-water mark to the
+        // limit.
+        self.low_water_bytes = self.low_water_bytes.min(self.used_bytes);
         let collection_threshold = self
-            .floor_bytes
+            .low_water_bytes
             .midpoint(HEAP_BYTES_MAX)
-            .max(self.floor_bytes + COLLECTION_STEP_BYTES);
+            .max(self.low_water_bytes + COLLECTION_STEP_BYTES);
         if total_bytes > collection_threshold {
-            self.floor_bytes = total_bytes;
-            self.collector.request();
+            self.low_water_bytes = total_bytes;
+            self.gc_trigger.request();
         }
 
         let is_refused = total_bytes > HEAP_BYTES_MAX + HEADROOM_BYTES;
-        if is_refused || (self.bytes..total_bytes).contains(&HEAP_BYTES_MAX) {
+        if is_refused || (self.used_bytes..total_bytes).contains(&HEAP_BYTES_MAX) {
             self.overflowed.set(true);
         }
 
         let block = if is_refused { null_mut() } else { allocate() };
         if !block.is_null() {
             // SAFETY: `allocate` returned the block, so it comes from `RustAllocator`.
-            self.bytes = self.bytes - old_bytes + unsafe { RustAllocator::usable_size(block) };
+            self.used_bytes =
+                self.used_bytes - old_bytes + unsafe { RustAllocator::usable_size(block) };
         }
         block
     }
@@ -114,7 +117,7 @@ unsafe impl Allocator for Heap {
 
     unsafe fn dealloc(&mut self, block: *mut u8) {
         unsafe {
-            self.bytes -= RustAllocator::usable_size(block);
+            self.used_bytes -= RustAllocator::usable_size(block);
             RustAllocator.dealloc(block);
         }
     }

@@ -1,6 +1,6 @@
-//! The engine runs an app's JavaScript in a sandboxed child process, which holds no state and may
-//! die at any moment. Its standard input is a socket to its node, and [`wire`] defines the
-//! messages. The node treats them as untrusted input.
+//! The engine runs an app's JavaScript in a sandboxed child process, which holds no persistent
+//! state and may die at any moment. Its standard input is a socket to its node, and [`wire`]
+//! defines the messages. The node treats the engine's messages as untrusted input.
 
 use std::io;
 
@@ -16,19 +16,19 @@ pub mod wire;
 
 pub use event_loop::PRELUDE;
 
-/// The only argument of an engine process.
+/// The subcommand that starts an engine process. It takes no arguments.
 pub const COMMAND: &str = "engine";
 
-/// Serves until the node closes the socket. It must be the first and only thing that the process
-/// does.
+/// Serves calls until the node closes the socket. The process must do nothing else before or after
+/// this function.
 pub fn run() -> io::Result<()> {
     // The first read of a clock locates the vDSO, which the sandbox would prevent. Without this
-    // early read, every later one would be a system call.
+    // early read, every later clock read would be a system call.
     calls::now();
 
     if let Err(error) = sandbox::enter() {
         let mut output = link::Output::default();
-        output.send(&wire::ToNode::Unconfined {
+        output.send(&wire::ToNode::SandboxFailed {
             why: &error.to_string(),
         });
         return output.flush();

@@ -21,7 +21,8 @@ impl Output {
     pub(crate) fn send(&mut self, message: &ToNode<'_>) {
         wire::write(&mut self.0, message);
         if self.0.len() >= BUFFER_BYTES {
-            // A broken socket also fails the next read, which ends the process.
+            // Ignoring an error is safe: a broken socket also fails the next read, which ends the
+            // process.
             let _best_effort = self.flush();
         }
     }
@@ -40,8 +41,8 @@ impl Output {
     }
 }
 
-/// Appends the bytes that arrive before the timeout, if any. Returns false once the node has closed
-/// the socket.
+/// Appends to `input` any bytes that arrive before the timeout. Returns false once the node has
+/// closed the socket.
 pub(crate) fn receive(input: &mut Vec<u8>, timeout: Option<Duration>) -> io::Result<bool> {
     let socket = io::stdin();
     if let Some(timeout) = timeout.and_then(|timeout| Timespec::try_from(timeout).ok())

@@ -1,5 +1,6 @@
-//! The native functions that the prelude calls; `prelude/globals.d.ts` describes them. They must
-//! not run JavaScript while they borrow [`Calls`], because a nested borrow would panic.
+//! The native functions that the prelude (the built-in JavaScript runtime) calls.
+//! `prelude/globals.d.ts` describes them. They must not run JavaScript while they borrow [`Calls`],
+//! because a nested borrow would panic.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -39,7 +40,7 @@ impl<'js> FromJs<'js> for Text {
     }
 }
 
-/// A `Uint8Array`, or a string in UTF-8.
+/// The bytes of a `Uint8Array`, or of a string encoded as UTF-8.
 struct Bytes(Vec<u8>);
 
 impl<'js> FromJs<'js> for Bytes {
@@ -73,7 +74,7 @@ pub(crate) fn exception_from_error(ctx: &Ctx<'_>, error: Error) -> Exception {
             message: error.to_string(),
             ..ThrownError::default()
         },
-        excused_status: None,
+        upstream_status: None,
     }
 }
 
@@ -84,62 +85,63 @@ pub(crate) fn exception_from_value(value: &Value<'_>) -> Exception {
         ..describe_thrown(value)
     };
 
-    let status: Option<u16> = match member(value, "status") {
+    let status: Option<u16> = match get_property(value, "status") {
         Some(status) if thrown.class == "RingfortError" => {
             status.as_int().and_then(|number| number.try_into().ok())
         }
         _ => None,
     };
 
-    // `method_failed` is not blamed on this call either, because the method's own process has
-    // already reported that failure.
-    let is_excused = |status: &u16| {
-        [429, 503, 504, 507].contains(status) || text_of(member(value, "code")) == "method_failed"
+    // This call is blamed neither for a transient error nor for `method_failed`, which the process
+    // that ran the method has already reported.
+    let is_upstream_error = |status: &u16| {
+        [429, 503, 504, 507].contains(status)
+            || text_of(get_property(value, "code")) == "method_failed"
     };
     Exception {
         thrown,
-        excused_status: status.filter(is_excused),
+        upstream_status: status.filter(is_upstream_error),
     }
 }
 
 fn describe_thrown(value: &Value<'_>) -> ThrownError {
-    let message = match member(value, "message") {
+    let message = match get_property(value, "message") {
         Some(message) => text_of(Some(message)),
         None => describe_value(value),
     };
     ThrownError {
-        class: text_of(member(value, "name")),
+        class: text_of(get_property(value, "name")),
         message,
-        stack: text_of(member(value, "stack")),
+        stack: text_of(get_property(value, "stack")),
         ..ThrownError::default()
     }
 }
 
-/// Describes a thrown value that has no `message`. The cost must not grow with its size, or it
-/// would hide the app's failure behind an exceeded limit.
+/// Describes a thrown value that has no `message`. The cost must not grow with the value's size.
+/// Otherwise the call could exceed a limit here, which would hide the app's real failure.
 fn describe_value(value: &Value<'_>) -> String {
-    const MEMBERS_MAX: usize = 8;
+    const PROPERTIES_MAX: usize = 8;
 
     let object = match value.as_object() {
         Some(object) if !value.is_function() => object,
         _ => return text_of(Some(value.clone())),
     };
-    if let Some(length) = member(value, "length").and_then(|length| length.as_number()) {
+    if let Some(length) = get_property(value, "length").and_then(|length| length.as_number()) {
         return format!("a list of {length} items");
     }
 
-    // The node reads the members from JSON, to distinguish reports.
+    // Use JSON, because the node parses the properties to tell different failures apart.
     let ctx = value.ctx();
     let as_json = || -> Result<Option<rquickjs::String<'_>>> {
         let summary = rquickjs::Object::new(ctx.clone())?;
-        for name in object.keys::<String>().take(MEMBERS_MAX) {
+        for name in object.keys::<String>().take(PROPERTIES_MAX) {
             let name = name?;
             match object.get::<_, Value<'_>>(&name)? {
-                member if member.is_object() => summary.set(name, "…")?,
-                member if member.is_number() || member.is_bool() || member.is_null() => {
-                    summary.set(name, member)?
+                property if property.is_object() => summary.set(name, "…")?,
+                property if property.is_number() || property.is_bool() || property.is_null() => {
+                    summary.set(name, property)?
                 }
-                member => summary.set(name, shorten(&text_of(Some(member))))?,
+                property => summary.set(name, shorten(&text_of(Some(property))))?,
             }
         }
         if summary.is_empty() {
@@ -167,30 +169,32 @@ fn shorten(text: &str) -> String {
     }
 }
 
-/// Collects an error's chain of `cause` and its `errors`, the nearest first. The limit on their
-/// number also ends a cycle.
+/// Collects the errors that are reachable through the properties `cause` and `errors`, the nearest
+/// first. The limit on their number also stops a cycle.
 fn causes_of<'js>(error: &Value<'js>) -> Vec<Value<'js>> {
     const CAUSES_MAX: usize = 4;
 
-    let mut found = vec![error.clone()];
+    let mut chain = vec![error.clone()];
     for position in 0..CAUSES_MAX {
-        let Some(error) = found.get(position).cloned() else {
+        let Some(error) = chain.get(position).cloned() else {
             break;
         };
-        found.extend(member(&error, "cause"));
+        chain.extend(get_property(&error, "cause"));
 
-        if let Some(errors) = member(&error, "errors")
+        if let Some(errors) = get_property(&error, "errors")
             && error.is_error()
         {
-            found.extend((0..CAUSES_MAX).filter_map(|index| member(&errors, &index.to_string())));
+            chain.extend(
+                (0..CAUSES_MAX).filter_map(|index| get_property(&errors, &index.to_string())),
+            );
         }
     }
-    found.into_iter().skip(1).take(CAUSES_MAX).collect()
+    chain.into_iter().skip(1).take(CAUSES_MAX).collect()
 }
 
 /// Reads a property of an object. If its getter throws, this discards the exception and returns
 /// `None`.
-fn member<'js>(value: &Value<'js>, name: &str) -> Option<Value<'js>> {
+fn get_property<'js>(value: &Value<'js>, name: &str) -> Option<Value<'js>> {
     value
         .as_object()?
         .get(name)
@@ -198,6 +202,8 @@ fn member<'js>(value: &Value<'js>, name: &str) -> Option<Value<'js>> {
         .ok()?
 }
 
+/// Converts a value to a string of limited length. A missing or unconvertible value gives an empty
+/// string.
 fn text_of(value: Option<Value<'_>>) -> String {
     let Some(value) = value else {
         return String::new();
@@ -208,15 +214,15 @@ fn text_of(value: Option<Value<'_>>) -> String {
         .unwrap_or_default()
 }
 
-/// Combines headers and body, or throws a `RangeError` if they are too large. `line_bytes` is the
-/// length of a request's method and path.
+/// Combines headers and body, or throws a `RangeError` if they are too large. `request_line_bytes`
+/// is the length of a request's method and path.
 fn checked_content<'c>(
     ctx: &Ctx<'_>,
-    line_bytes: usize,
+    request_line_bytes: usize,
     headers: &'c Text,
     body: &'c Bytes,
 ) -> Result<Content<'c>> {
-    if line_bytes + headers.0.len() > HEAD_BYTES_MAX || body.0.len() > BODY_BYTES_MAX {
+    if request_line_bytes + headers.0.len() > HEAD_BYTES_MAX || body.0.len() > BODY_BYTES_MAX {
         return Err(rquickjs::Exception::throw_range(
             ctx,
             wire::TOO_LARGE_MESSAGE,
@@ -233,15 +239,15 @@ pub(crate) fn create_bindings<'js>(
     ctx: &Ctx<'js>,
     shared_calls: &Rc<RefCell<Calls>>,
 ) -> Result<Object<'js>> {
-    let native = web::create_bindings(ctx)?;
-    crypto::add_to(&native)?;
-    intl::add_to(&native)?;
-    native.set("makeUndetectable", Func::from(heap::make_undetectable))?;
+    let bindings = web::create_bindings(ctx)?;
+    crypto::add_to(&bindings)?;
+    intl::add_to(&bindings)?;
+    bindings.set("makeUndetectable", Func::from(heap::make_undetectable))?;
 
-    native.set("requestsMax", NESTED_REQUESTS_MAX.to_vec())?;
+    bindings.set("requestsMax", NESTED_REQUESTS_MAX.to_vec())?;
 
     let calls = Rc::clone(shared_calls);
-    native.set(
+    bindings.set(
         "senderOf",
         Func::from(move |call: u64| calls.borrow().sender_of(call)),
     )?;
@@ -251,7 +257,7 @@ pub(crate) fn create_bindings<'js>(
         checked_content(&ctx, 0, &headers, &body)
             .map(|content| calls.borrow_mut().respond(call, status, content))
     };
-    native.set("respond", Func::from(respond))?;
+    bindings.set("respond", Func::from(respond))?;
 
     let calls = Rc::clone(shared_calls);
     let request = move |ctx: Ctx<'js>,
@@ -268,22 +274,22 @@ pub(crate) fn create_bindings<'js>(
                 .send_request(request, call, (&method.0, &path.0), content)
         })
     };
-    native.set("request", Func::from(request))?;
+    bindings.set("request", Func::from(request))?;
 
     let calls = Rc::clone(shared_calls);
-    native.set(
+    bindings.set(
         "fail",
         Func::from(move |call: u64, error: Exception| calls.borrow_mut().fail(call, error)),
     )?;
 
     let calls = Rc::clone(shared_calls);
-    native.set(
+    bindings.set(
         "noteUnhandled",
         Func::from(move |error: Exception| calls.borrow_mut().report_unhandled(error)),
     )?;
 
     let calls = Rc::clone(shared_calls);
-    native.set(
+    bindings.set(
         "noteLogged",
         Func::from(move |error: Exception| calls.borrow().record_logged_error(error)),
     )?;
@@ -295,7 +301,7 @@ pub(crate) fn create_bindings<'js>(
             &parts.into_iter().map(|part| part.0).collect::<Vec<_>>(),
         );
     };
-    native.set("log", Func::from(log))?;
+    bindings.set("log", Func::from(log))?;
 
     let calls = Rc::clone(shared_calls);
     let alarm = move |name: Text, is_on: bool| {
@@ -304,7 +310,7 @@ pub(crate) fn create_bindings<'js>(
             is_on,
         })
     };
-    native.set("alarm", Func::from(alarm))?;
+    bindings.set("alarm", Func::from(alarm))?;
 
     let calls = Rc::clone(shared_calls);
     let missing_secret = move |call: u64, name: Text| {
@@ -313,7 +319,7 @@ pub(crate) fn create_bindings<'js>(
             name: &name.0,
         })
     };
-    native.set("missingSecret", Func::from(missing_secret))?;
+    bindings.set("missingSecret", Func::from(missing_secret))?;
 
     let calls = Rc::clone(shared_calls);
     let set_timer = move |ms: f64| {
@@ -321,12 +327,12 @@ pub(crate) fn create_bindings<'js>(
             .borrow_mut()
             .set_timer(Duration::try_from_secs_f64(ms / 1000.0).unwrap_or_default())
     };
-    native.set("setTimer", Func::from(set_timer))?;
+    bindings.set("setTimer", Func::from(set_timer))?;
 
     let calls = Rc::clone(shared_calls);
-    native.set(
+    bindings.set(
         "clearTimer",
         Func::from(move |id: u64| calls.borrow_mut().clear_timer(id)),
     )?;
-    Ok(native)
+    Ok(bindings)
 }

@@ -1,4 +1,5 @@
-//! Confines this process to its socket, memory, clocks and randomness (ADR 38).
+//! Restricts this process to its socket, memory, clocks and randomness, with a seccomp filter (ADR
+//! 38).
 #![expect(
     unsafe_code,
     reason = "system calls that no safe wrapper offers under our systemd unit"
@@ -16,8 +17,8 @@ use seccompiler::{
 
 use crate::signals;
 
-/// Descriptors below this number are closed. The node's worker process inherits a few that stay
-/// open across `exec`, all with low numbers.
+/// File descriptors from 3 up to this number are closed at startup. The node's process holds a few
+/// descriptors that stay open across `exec`, and all have low numbers.
 const INHERITED_FD_MAX: i32 = 256;
 
 /// The system calls that are allowed with any arguments.
@@ -40,8 +41,8 @@ const ALLOWED_SYSCALLS: &[libc::c_long] = &[
 
 /// Installs the seccomp filter, and verifies that opening files and sockets then fails.
 pub(crate) fn enter() -> io::Result<()> {
-    // When memory runs out, the kernel should end this process and not the node. The write fails
-    // where `/proc` is unavailable, which is harmless.
+    // When memory runs out, the kernel should kill this process and not the node. The write fails
+    // if `/proc` is unavailable, which is harmless.
     let _best_effort = std::fs::write("/proc/self/oom_score_adj", "1000");
 
     signals::install_handler()?;
@@ -59,8 +60,8 @@ pub(crate) fn enter() -> io::Result<()> {
         for descriptor in 3..INHERITED_FD_MAX {
             libc::close(descriptor);
         }
-        // These signals go to every process of the service, but the node still needs its engine for
-        // the last requests.
+        // Ignore these signals. They go to every process of the service, but the node still needs
+        // its engine to finish the last requests.
         for signal in [libc::SIGHUP, libc::SIGINT, libc::SIGTERM] {
             libc::signal(signal, libc::SIG_IGN);
         }
@@ -124,20 +125,21 @@ fn build_filter() -> Result<BpfProgram, BackendError> {
     .try_into()
 }
 
-/// Arms a watchdog that ends this process once it has used `time` more CPU time. Calling this again
-/// resets the watchdog. Nothing else stops a built-in function that ignores the interrupt.
-pub(crate) fn arm_cpu_watchdog(time: Duration) {
+/// Arms a watchdog that ends this process once it has used `cpu_time` more CPU time. Calling this
+/// again resets the watchdog. Only the watchdog can stop a built-in function that ignores QuickJS's
+/// interrupt.
+pub(crate) fn arm_cpu_watchdog(cpu_time: Duration) {
     let timer = libc::itimerval {
         it_interval: libc::timeval {
             tv_sec: 0,
             tv_usec: 0,
         },
         it_value: libc::timeval {
-            tv_sec: time.as_secs().cast_signed(),
-            tv_usec: time.subsec_micros().into(),
+            tv_sec: cpu_time.as_secs().cast_signed(),
+            tv_usec: cpu_time.subsec_micros().into(),
         },
     };
-    // SAFETY: the kernel reads `timer`, and writes nothing through a null pointer. After a failure
+    // SAFETY: the kernel only reads `timer`, and accepts null for the old value. If the call fails,
     // the node's own deadline still ends the process.
     unsafe {
         libc::syscall(

@@ -28,8 +28,9 @@ static EMPTY_PAGE: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
 /// The number of the call whose JavaScript is running.
 pub(crate) static RUNNING_CALL: AtomicU64 = AtomicU64::new(0);
 
-/// Set while the socket may hold part of a frame. The node would read the handler's bytes as the
-/// rest of that frame, which may be the body of a response.
+/// Set while a frame may be only partly written to the socket. The signal handler must then write
+/// nothing, because the node would read its bytes as the rest of that frame, such as a response
+/// body.
 pub(crate) static IS_WRITING: AtomicBool = AtomicBool::new(false);
 
 pub(crate) fn install_handler() -> io::Result<()> {
@@ -40,8 +41,8 @@ pub(crate) fn install_handler() -> io::Result<()> {
     // overflow.
     action.sa_flags = libc::SA_SIGINFO | libc::SA_ONSTACK;
 
-    // SAFETY: the set is valid for writes. The handler is async-signal-safe, and has the signature
-    // of `SA_SIGINFO`.
+    // SAFETY: `sa_mask` is valid for writes. The handler is async-signal-safe, and has the
+    // signature that `SA_SIGINFO` requires.
     let is_installed = unsafe {
         libc::sigfillset(&raw mut action.sa_mask) == 0
             && HANDLED_SIGNALS
@@ -67,8 +68,8 @@ extern "C" fn report_and_exit(signal: c_int, info: *mut libc::siginfo_t, context
     if !IS_WRITING.load(Ordering::SeqCst) {
         let registers @ [_, stack_pointer, ..] = registers(context);
         let start = stack_pointer.saturating_sub(RED_ZONE_BYTES) & !(PAGE_BYTES as u64 - 1);
-        // The sandbox lets this process send no signal, so any that the kernel did not raise is
-        // from outside.
+        // The sandbox forbids sending signals, so any signal that the kernel did not raise comes
+        // from another process.
         send_snapshot(&Snapshot {
             signal,
             is_external: code <= 0,
@@ -78,12 +79,12 @@ extern "C" fn report_and_exit(signal: c_int, info: *mut libc::siginfo_t, context
 
         if signal == libc::SIGPROF {
             let frame = wire::stuck_frame(RUNNING_CALL.load(Ordering::Relaxed));
-            write(frame.as_ptr().cast(), frame.len());
+            write_to_node(frame.as_ptr().cast(), frame.len());
         }
     }
 
-    // SAFETY: the call is async-signal-safe. The status is the one that a shell gives for this
-    // signal.
+    // SAFETY: `_exit` is async-signal-safe. Shells also report death by a signal as 128 plus its
+    // number.
     unsafe { libc::_exit(128 + signal) }
 }
 
@@ -92,23 +93,23 @@ fn send_snapshot(snapshot: &Snapshot) {
     let Some(head) = wire::snapshot_frame_head(snapshot, &mut buffer) else {
         return;
     };
-    write(head.as_ptr().cast(), head.len());
+    write_to_node(head.as_ptr().cast(), head.len());
 
-    // Pages beyond the end of the stack are unreadable, and so are the first ones after an
-    // overflow. Zeroes replace them, because the frame has a fixed length.
+    // Pages beyond the end of the stack are unreadable, and after a stack overflow so are the first
+    // pages. Zeroes replace them, because the message has a fixed length.
     for offset in (0..SNAPSHOT_STACK_BYTES as u64).step_by(PAGE_BYTES) {
         let page = snapshot.start.wrapping_add(offset) as *const c_void;
-        if !write(page, PAGE_BYTES) {
-            write(EMPTY_PAGE.as_ptr().cast(), PAGE_BYTES);
+        if !write_to_node(page, PAGE_BYTES) {
+            write_to_node(EMPTY_PAGE.as_ptr().cast(), PAGE_BYTES);
         }
     }
 }
 
-/// Writes to the node, and returns whether that succeeded. The socket blocks and all signals are
-/// masked, so this writes everything or nothing.
-fn write(source: *const c_void, bytes: usize) -> bool {
+/// Writes to the node, and returns whether that succeeded. The socket is blocking and all signals
+/// are masked, so this writes everything or nothing.
+fn write_to_node(source: *const c_void, length: usize) -> bool {
     // SAFETY: only the kernel reads `source`, and it refuses an unreadable address.
-    unsafe { libc::write(libc::STDIN_FILENO, source, bytes) > 0 }
+    unsafe { libc::write(libc::STDIN_FILENO, source, length) > 0 }
 }
 
 #[cfg(target_arch = "x86_64")]
@@ -117,7 +118,7 @@ fn registers(context: &libc::mcontext_t) -> [u64; 4] {
         context
             .gregs
             .get(index.cast_unsigned() as usize)
-            .map_or(0, |it| it.cast_unsigned())
+            .map_or(0, |register| register.cast_unsigned())
     };
     [
         read(libc::REG_RIP),

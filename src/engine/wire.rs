@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// The CPU time limit of one call. A limit this low on wall time would blame the app for a busy
-/// machine.
+/// The CPU time limit of one call. The same limit on wall time would blame the app whenever the
+/// machine is busy.
 pub const CALL_CPU_MAX: Duration = Duration::from_secs(1);
 /// The wall time limit of one call, including its waits.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -25,8 +25,8 @@ pub const BODY_BYTES_MAX: usize = 2 << 20;
 pub const HEAD_BYTES_MAX: usize = 32 << 10;
 pub const TOO_LARGE_MESSAGE: &str = "a body may have 2 MiB, and the path and headers 32 KiB";
 pub const FRAME_TO_NODE_BYTES_MAX: usize = BODY_BYTES_MAX + 2 * HEAD_BYTES_MAX;
-/// The most nested requests in flight to the store, to stored objects, to each external server and
-/// as lookups in the cache, in that order. Further requests wait in the app's heap. The limits are
+/// The most nested requests in flight, in this order: to the store, to the app's objects, to each
+/// external server, and for cache lookups. Further requests wait in the app's heap. The limits are
 /// separate, so that a slow server or computation cannot block access to the store.
 pub const NESTED_REQUESTS_MAX: [usize; 4] = [64, 512, 16, 512];
 /// The size limit of an error message, a stack trace or a log line.
@@ -35,9 +35,10 @@ pub const TEXT_BYTES_MAX: usize = 2048;
 pub const APP_MODULE_NAME: &str = "app.js";
 /// The call number that is reserved for loading the code.
 pub const LOAD_CALL_NUMBER: u64 = 0;
-/// The size of the copy of the native stack. A deeper stack loses its outer frames.
+/// How much of the native stack a [`Snapshot`] copies. A deeper stack loses its outer frames.
 pub const SNAPSHOT_STACK_BYTES: usize = 128 << 10;
 
+/// The headers and body of an HTTP request or response.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub struct Content<'m> {
     /// Alternating names and values, each followed by a line feed. Each character stands for one
@@ -56,11 +57,12 @@ fn serialize_as_bytes<S: serde::Serializer>(
 
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ToEngine<'m> {
-    /// The first message. `about` is JSON with what the manifest declares.
+    /// Loads the app's code. This is the first message.
     Load {
         runs_jobs: bool,
         code: &'m str,
-        about: &'m str,
+        /// What the app's manifest declares, as JSON.
+        manifest_json: &'m str,
     },
     /// An HTTP request for the app's `fetch` handler. Call numbers increase. `device` is the
     /// caller's fleet and id, and `sender` is a number that identifies that device.
@@ -70,8 +72,8 @@ pub enum ToEngine<'m> {
         method: &'m str,
         url: &'m str,
         device: Option<(&'m str, &'m str)>,
-        /// For a device, its token's claims in base64url. For a user or a visitor, JSON. Otherwise
-        /// empty.
+        /// For a device, its token's claims in base64url. For a user or an anonymous visitor of the
+        /// app's pages, JSON. Otherwise empty.
         identity: &'m str,
         content: Content<'m>,
     },
@@ -85,10 +87,12 @@ pub enum ToEngine<'m> {
     Cancel { call: u64 },
     /// A liveness check, which the node needs because a job may send nothing for a long time.
     Ping,
-    /// Replaces the values of `ctx.secret` by those of a JSON object.
+    /// Replaces the values of `ctx.secret` with those in this JSON object.
     SetSecrets { json: &'m str },
-    /// Fault injection or `ringfort app test` has moved the node's wall clock.
+    /// Shifts the app's clock, because fault injection or `ringfort app test` has moved the node's
+    /// wall clock.
     MoveClock { by_ms: i64 },
+    /// The response to a [`ToNode::Request`].
     Reply {
         request: u64,
         status: u16,
@@ -99,7 +103,7 @@ pub enum ToEngine<'m> {
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ToNode<'m> {
     /// The sandbox could not be set up. The process exits without running any code.
-    Unconfined {
+    SandboxFailed {
         why: &'m str,
     },
     Responded {
@@ -107,8 +111,8 @@ pub enum ToNode<'m> {
         status: u16,
         content: Content<'m>,
     },
-    /// Ends a call, unless the cause is [`Cause::Status500`]. A timer can still fail after its call
-    /// has ended.
+    /// Reports a failure of the app. This ends the call, unless the cause is [`Cause::Status500`]
+    /// or [`Cause::Unhandled`]. A timer can still fail after its call has ended.
     Failed {
         call: u64,
         cause: Cause,
@@ -122,20 +126,23 @@ pub enum ToNode<'m> {
     },
     /// The call is handed back unstarted, because the process has exceeded a limit or the call has
     /// waited too long.
-    Returned {
+    NotStarted {
         call: u64,
     },
     Pong,
-    /// `call` is about to fail as a direct result of an error that the call `of` received. The two
-    /// may share a promise.
+    /// `call` is about to fail as a direct result of an error that another call received. The two
+    /// calls may await the same promise.
     SharesError {
         call: u64,
-        of: u64,
+        /// The call that received the error.
+        origin_call: u64,
     },
-    /// The last message of a process whose call ignored the interrupt.
+    /// The last message of a process that the CPU watchdog ends, because a call could not be
+    /// interrupted.
     Stuck {
         call: u64,
     },
+    /// A nested request: the app calls Ringfort or an external server during `call`.
     Request {
         request: u64,
         call: u64,
@@ -151,7 +158,7 @@ pub enum ToNode<'m> {
         name: &'m str,
         is_on: bool,
     },
-    /// The call has read a secret that this site has not set.
+    /// The call has read a secret that has no value in this cluster.
     MissingSecret {
         call: u64,
         name: &'m str,
@@ -182,7 +189,7 @@ pub enum Cause {
     /// The handler returned status 500, as frameworks do for an exception. The response follows in
     /// its own message.
     Status500,
-    /// A timer or a promise that nobody awaits has failed. The call goes on.
+    /// A timer, or a promise that nobody awaits, has failed. The call continues.
     Unhandled,
     OutOfCpu,
     OutOfMemory,
@@ -195,8 +202,8 @@ pub struct ThrownError {
     pub class: String,
     pub message: String,
     pub stack: String,
-    /// The chain of its `cause`, and the `errors` of an `AggregateError`. These have no causes of
-    /// their own.
+    /// The errors in the `cause` chain, and the `errors` of an `AggregateError`. The list is flat,
+    /// so their own `causes` are empty.
     pub causes: Vec<ThrownError>,
     /// The name of the method or job export that threw. Only the node sets it.
     #[serde(skip)]
@@ -226,20 +233,21 @@ pub(crate) fn stuck_frame(call: u64) -> [u8; 16] {
     frame
 }
 
-/// Encodes the frame of [`ToNode::Snapshot`] up to its [`SNAPSHOT_STACK_BYTES`] of stack. A signal
-/// handler calls this, so it must not allocate.
+/// Encodes the start of a [`ToNode::Snapshot`] frame: everything before the
+/// [`SNAPSHOT_STACK_BYTES`] of stack. A signal handler calls this, so it must not allocate.
 pub(crate) fn snapshot_frame_head<'b>(
     snapshot: &Snapshot,
     buffer: &'b mut [u8],
 ) -> Option<&'b [u8]> {
     let (prefix, message) = buffer.split_first_chunk_mut()?;
 
-    // The last byte is the length of the empty stack. Replace it with the real length.
-    let without_stack = ToNode::Snapshot {
+    // Encode the message with an empty stack, whose length is then the last byte. Replace that byte
+    // with the real length.
+    let stackless_message = ToNode::Snapshot {
         snapshot: *snapshot,
         stack: &[],
     };
-    let fields_bytes = postcard::to_slice(&without_stack, message).ok()?.len() - 1;
+    let fields_bytes = postcard::to_slice(&stackless_message, message).ok()?.len() - 1;
     let stack_length =
         postcard::to_slice(&SNAPSHOT_STACK_BYTES, message.get_mut(fields_bytes..)?).ok()?;
     let length = fields_bytes + stack_length.len();
@@ -284,7 +292,7 @@ mod tests {
     use super::{ToNode, read, write};
 
     #[test]
-    fn a_frame_is_read_only_when_it_is_whole_and_within_the_limit() {
+    fn read_accepts_only_a_complete_frame_within_the_size_limit() {
         let mut frame = Vec::new();
         write(
             &mut frame,

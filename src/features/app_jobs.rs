@@ -11,10 +11,10 @@ pub struct AppJob<'j> {
     pub name: &'j str,
     /// The name of the exported function.
     pub export: &'j str,
-    /// The function's argument as JSON: the run of a task, or the events of a sink.
+    /// The function's argument as JSON: a description of the task's run, or the sink's events.
     pub input: String,
-    /// A task's lease, or `None` for a sink. The job's nested requests are served only while the
-    /// lease is valid.
+    /// A task's lease, or `None` for a sink. The requests that the job makes are served only while
+    /// the lease is valid.
     pub lease: Option<LeaseWatch>,
 }
 
@@ -23,8 +23,10 @@ pub struct AppJob<'j> {
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub enum JobError {
+    /// The job did not start.
     NotBegun(&'static str),
     Failed(&'static str),
+    /// The job was interrupted, so its outcome is unknown.
     Unknown(&'static str),
 }
 

@@ -1,7 +1,7 @@
-//! The cache serves results while their sources are unchanged, and issues one ticket at a time for
-//! a missing result. Sources are the keys from which a result is computed. A ticket is the signed
-//! permission to store that result. [`ringfort_proto::cache`] has the rules, `leases` makes the
-//! other callers wait, and `drops` invalidates tickets.
+//! A cache of computed results. A result is served as long as its sources, the keys from which it
+//! was computed, are unchanged. On a miss, one caller at a time gets a ticket: a signed permission
+//! to store the result. [`ringfort_proto::cache`] has the rules, `leases` makes the other callers
+//! wait, and `drops` handles explicit invalidation.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -24,7 +24,7 @@ use ringfort_kv::Keys;
 use ringfort_kv::requests::{Receipt, WriteOptions};
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::cache::{
-    Ask, ComputationId, LastDrop, Leases, SOURCES_MAX, SourcesDigest, Ticket,
+    ComputationId, LastDrop, LeaseAction, Leases, SOURCES_MAX, SourcesDigest, Ticket,
 };
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::coding;
@@ -43,25 +43,26 @@ mod leases;
 pub struct Cache {
     control: Arc<Control>,
     cluster: Arc<Cluster>,
-    keys: Keys,
+    kv: Keys,
     leases: Mutex<Leases>,
     /// Signals that the lease of a computation was released. Several computations may share one
     /// signal.
-    released: [Notify; 32],
+    lease_released: [Notify; 32],
     /// The callers on this node that wait for each computation.
     wait_queues: Mutex<BTreeMap<ComputationId, Arc<leases::WaitQueue>>>,
     hits: AtomicU64,
-    tickets: AtomicU64,
-    outdated: AtomicU64,
+    issued_tickets: AtomicU64,
+    outdated_results: AtomicU64,
 }
 
-/// A request for a result and its sources, all of which the caller may access.
+/// A validated request for a result. The caller may access the result and all its sources.
 pub struct CacheQuery {
     bucket: String,
+    /// The result's key within `bucket`.
     id: Key,
-    key: IndexKey,
-    /// The bucket and key of each source. They are sorted, so that their order in a request does
-    /// not matter.
+    index_key: IndexKey,
+    /// The bucket and key of each source. The list is sorted, so that the order of the sources in a
+    /// request does not matter.
     sources: Vec<(String, Vec<u8>)>,
     /// Whether the caller may write the result, and can therefore get a ticket.
     may_compute: bool,
@@ -71,16 +72,16 @@ impl CacheQuery {
     /// The id of the computation of this result from `basis`.
     fn computation_id(&self, basis: ComputationBasis) -> ComputationId {
         basis
-            .state
-            .job(&self.key, basis.last_drop.unwrap_or_default())
+            .sources_digest
+            .computation_id(&self.index_key, basis.last_drop.unwrap_or_default())
     }
 }
 
-/// The state of the sources and the result's latest drop (explicit invalidation) when a computation
-/// began. The result is stored only if the sources are unchanged and it was not dropped again.
+/// What a computation started from: the versions of the sources, and the result's latest drop
+/// (explicit invalidation). The result is stored only if neither has changed since.
 #[derive(Clone, Copy)]
 pub struct ComputationBasis {
-    state: SourcesDigest,
+    sources_digest: SourcesDigest,
     last_drop: Option<LastDrop>,
 }
 
@@ -93,24 +94,24 @@ pub struct CachedResult {
 pub enum Lookup {
     /// The cached result and its ETag.
     Hit(CachedResult, String),
-    /// No valid result is stored. Holds a ticket if the caller may write.
+    /// No valid result is stored. Contains a ticket if the caller may write the result.
     Miss(Option<String>),
-    /// Another caller has the ticket.
+    /// Another caller holds the ticket and is computing the result.
     Computing(ComputationId),
 }
 
 impl Cache {
-    pub fn new(runtime: &Runtime, keys: Keys) -> Self {
+    pub fn new(runtime: &Runtime, kv: Keys) -> Self {
         Self {
             control: runtime.control.clone(),
             cluster: runtime.cluster.clone(),
-            keys,
+            kv,
             leases: Default::default(),
-            released: Default::default(),
+            lease_released: Default::default(),
             wait_queues: Default::default(),
             hits: Default::default(),
-            tickets: Default::default(),
-            outdated: Default::default(),
+            issued_tickets: Default::default(),
+            outdated_results: Default::default(),
         }
     }
 
@@ -139,16 +140,16 @@ impl Cache {
 
         if !sources
             .iter()
-            .all(|(bucket, key)| caller.reaches(Need::ReadValues, bucket, Target::Key(key)))
+            .all(|(bucket, key)| caller.may_access(Need::ReadValues, bucket, Target::Key(key)))
         {
-            return Err(caller.out_of_reach("a source of this result is outside"));
+            return Err(caller.outside_areas_error("a source of this result is outside"));
         }
 
         let kind = self
             .control
             .view_with_bucket(&bucket)
             .await?
-            .named(&bucket)?
+            .value_bucket(&bucket)?
             .definition
             .kind;
         if matches!(kind, Kind::Map | Kind::Register | Kind::Queue) {
@@ -160,7 +161,7 @@ impl Cache {
         }
 
         let index_key = self.index_key(&bucket, &id).await?;
-        let may_compute = caller.may_at(Need::WriteValues, &bucket, &id);
+        let may_compute = caller.may_at_key(Need::WriteValues, &bucket, &id);
         if may_compute {
             Box::pin(self.create_marker_bucket(caller)).await;
         }
@@ -169,7 +170,7 @@ impl Cache {
             may_compute,
             bucket,
             id,
-            key: index_key,
+            index_key,
             sources,
         })
     }
@@ -185,7 +186,7 @@ impl Cache {
         let key = self.index_key(&bucket, &id).await?;
         let Some(Ticket {
             sources,
-            state,
+            sources_digest: state,
             last_drop,
         }) = Ticket::decode(ticket, self.ticket_secret()?.reveal(), &key)
         else {
@@ -194,11 +195,14 @@ impl Cache {
         };
         Ok((
             self.prepare_query(caller, (bucket, id), sources).await?,
-            ComputationBasis { state, last_drop },
+            ComputationBasis {
+                sources_digest: state,
+                last_drop,
+            },
         ))
     }
 
-    /// Returns the cluster's secret with which tickets are signed.
+    /// Returns the cluster's secret key for signing tickets.
     fn ticket_secret(&self) -> Result<Redacted<HmacKey>, NodeError> {
         Ok(self
             .control
@@ -211,23 +215,21 @@ impl Cache {
 
     async fn index_key(&self, bucket: &str, key: &Key) -> Result<IndexKey, NodeError> {
         let view = self.control.view_with_bucket(bucket).await?;
-        Ok(IndexKey::new(view.named(bucket)?.id, key))
+        Ok(IndexKey::new(view.value_bucket(bucket)?.id, key))
     }
 
     /// Reads all sources, and returns a digest of their versions.
-    async fn source_state(&self, query: &CacheQuery) -> Result<SourcesDigest, NodeError> {
+    async fn read_sources_digest(&self, query: &CacheQuery) -> Result<SourcesDigest, NodeError> {
         let reads = query.sources.iter().map(|(bucket, key)| async move {
             let index_key = self.index_key(bucket, &Key::new(key.clone())?).await?;
-            let object = self.keys.read_key(&index_key, None).await?;
-            let mut parts = vec![(index_key.clone(), object)];
-            if let Some((_, strong)) = self.control.state().strong_fields(index_key.bucket()) {
-                let index_key = IndexKey::new(strong.id, &Key::new(key.clone())?);
-                parts.push((
-                    index_key.clone(),
-                    self.keys.read_key(&index_key, None).await?,
-                ));
+            let object = self.kv.read_key(&index_key, None).await?;
+            let mut objects = vec![(index_key.clone(), object)];
+            if let Some((_, strong_bucket)) = self.control.state().strong_fields(index_key.bucket())
+            {
+                let index_key = IndexKey::new(strong_bucket.id, &Key::new(key.clone())?);
+                objects.push((index_key.clone(), self.kv.read_key(&index_key, None).await?));
             }
-            Ok::<_, NodeError>(parts)
+            Ok::<_, NodeError>(objects)
         });
 
         let sources = try_join_all(reads).await?.concat();
@@ -239,24 +241,26 @@ impl Cache {
         ))
     }
 
-    /// Reads the result and its sources. Breaks with a hit if the result is valid, and otherwise
-    /// continues with the basis for a computation.
+    /// Reads the result and its sources. Returns `Break` with a hit if the result is valid, and
+    /// otherwise `Continue` with the basis for a computation.
     async fn read(
         &self,
         query: &CacheQuery,
     ) -> Result<ControlFlow<Lookup, ComputationBasis>, NodeError> {
-        let (state, stored) = Box::pin(try_join(
-            self.source_state(query),
-            self.keys.read_key(&query.key, None),
+        let (sources_digest, stored) = Box::pin(try_join(
+            self.read_sources_digest(query),
+            self.kv.read_key(&query.index_key, None),
         ))
         .await?;
 
         let stored = stored.unwrap_or_default();
         let now_ms = WallTime::now().as_millis();
         let hit = stored.siblings.iter().find_map(|sibling| {
-            let (marked_type, body) = sibling.live(now_ms)?;
+            let (tagged_content_type, body) = sibling.live(now_ms)?;
             let result = CachedResult {
-                content_type: state.unmark(marked_type)?.to_owned(),
+                content_type: sources_digest
+                    .strip_from_content_type(tagged_content_type)?
+                    .to_owned(),
                 coding: sibling.coding().to_owned(),
                 body: body.clone(),
             };
@@ -267,7 +271,7 @@ impl Cache {
         Ok(match hit {
             Some(hit) => ControlFlow::Break(hit),
             None => ControlFlow::Continue(ComputationBasis {
-                state,
+                sources_digest,
                 last_drop: Box::pin(self.last_drop(query)).await?,
             }),
         })
@@ -282,22 +286,23 @@ impl Cache {
         };
 
         let request = if query.may_compute {
-            Ask::Take
+            LeaseAction::Take
         } else {
-            Ask::Peek
+            LeaseAction::Peek
         };
         if !self.request_lease(query, computation, request).await? {
             return Ok(Lookup::Computing(computation));
         }
 
-        // The lease is also free when its holder has stored the result since the first read.
+        // Read again, because the previous holder of the lease may have stored the result since the
+        // first read.
         let reread = self.read(query).await;
         let is_unchanged = match &reread {
             Ok(ControlFlow::Continue(basis)) => query.computation_id(*basis) == computation,
             Ok(ControlFlow::Break(_)) | Err(_) => false,
         };
         if query.may_compute && !is_unchanged {
-            self.release(query, computation).await;
+            self.release_lease(query, computation).await;
         }
 
         Ok(match reread? {
@@ -307,35 +312,45 @@ impl Cache {
                 // Try only once more, or constantly changing sources would keep this caller
                 // looping.
                 let computation = query.computation_id(basis);
-                if !is_unchanged && !self.request_lease(query, computation, Ask::Take).await? {
+                if !is_unchanged
+                    && !self
+                        .request_lease(query, computation, LeaseAction::Take)
+                        .await?
+                {
                     return Ok(Lookup::Computing(computation));
                 }
 
-                self.tickets.fetch_add(1, Ordering::Relaxed);
+                self.issued_tickets.fetch_add(1, Ordering::Relaxed);
                 let ticket = Ticket {
                     sources: query.sources.clone(),
-                    state: basis.state,
+                    sources_digest: basis.sources_digest,
                     last_drop: basis.last_drop,
                 };
                 Lookup::Miss(Some(
-                    ticket.encode(self.ticket_secret()?.reveal(), &query.key),
+                    ticket.encode(self.ticket_secret()?.reveal(), &query.index_key),
                 ))
             }
         })
     }
 
-    /// Stores the result of a ticket. Returns `None` if its sources have changed or it was dropped.
+    /// Stores a result that was computed under a ticket. Returns `None` if its sources have changed
+    /// or the result was dropped since the ticket was issued.
     pub async fn store(
         &self,
         (query, basis): (CacheQuery, ComputationBasis),
         result: CachedResult,
         ttl_ms: Option<u64>,
     ) -> Result<Option<Receipt>, NodeError> {
-        let content_type = coding::join(&basis.state.mark(&result.content_type), &result.coding)
-            .map_err(|error| out_of_range("Content-Encoding", error))?;
+        let content_type = coding::join(
+            &basis
+                .sources_digest
+                .append_to_content_type(&result.content_type),
+            &result.coding,
+        )
+        .map_err(|error| out_of_range("Content-Encoding", error))?;
 
-        let store = async {
-            if self.source_state(&query).await? != basis.state
+        let store_if_current = async {
+            if self.read_sources_digest(&query).await? != basis.sources_digest
                 || self.was_dropped(&query, basis).await?
             {
                 return Ok(None);
@@ -346,28 +361,30 @@ impl Cache {
                 ttl_ms,
                 ..WriteOptions::default()
             };
-            let stored = self
-                .keys
+            let put_result = self
+                .kv
                 .put(&query.bucket, query.id.clone(), action, options)
                 .await;
 
             if self.undo_if_dropped(&query, basis).await? {
                 Ok(None)
             } else {
-                stored.map(Some)
+                put_result.map(Some)
             }
         };
 
-        let stored = Box::pin(store).await;
-        self.outdated
-            .fetch_add(matches!(stored, Ok(None)).into(), Ordering::Relaxed);
-        self.release(&query, query.computation_id(basis)).await;
-        stored
+        let store_result = Box::pin(store_if_current).await;
+        self.outdated_results
+            .fetch_add(matches!(store_result, Ok(None)).into(), Ordering::Relaxed);
+        self.release_lease(&query, query.computation_id(basis))
+            .await;
+        store_result
     }
 
     /// Releases a ticket without storing a result, so that the next caller can compute it.
     pub async fn release_ticket(&self, (query, basis): (CacheQuery, ComputationBasis)) {
-        self.release(&query, query.computation_id(basis)).await;
+        self.release_lease(&query, query.computation_id(basis))
+            .await;
     }
 }
 
@@ -399,12 +416,12 @@ impl Subsystem for Cache {
             total(
                 "ringfort_cache_tickets_total",
                 "Callers that were asked to compute.",
-                &self.tickets,
+                &self.issued_tickets,
             ),
             total(
                 "ringfort_cache_outdated_total",
                 "Results that were refused because a source had changed or they were dropped.",
-                &self.outdated,
+                &self.outdated_results,
             ),
         ]
     }

@@ -1,6 +1,7 @@
-//! The document service responds from this node's copy of the control state and the cluster's time,
-//! so each node switches to a staged version by itself. A seal is a command that makes the history
-//! up to a given time final. [`ringfort_proto::documents`] has the rules.
+//! The document service serves configuration whose versions each take effect at a given time. It
+//! responds from this node's copy of the control state and the cluster's time, so each node
+//! switches to a staged (future) version by itself. A seal is a command that makes the history up
+//! to a given time final. [`ringfort_proto::documents`] has the rules.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -37,8 +38,8 @@ pub mod content;
 pub mod routing;
 pub mod view;
 
-/// The least time between two seals that a node requests. Each seal is a command of the control
-/// group, and any reader may cause one.
+/// The least time between two seals that a node requests. The limit exists because any reader can
+/// trigger a seal, and each seal is a Raft command.
 const SEAL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a node with a staged version checks the clock, which may jump.
 const CLOCK_POLL_MS: u64 = 250;
@@ -47,27 +48,27 @@ pub struct DocumentService {
     control: Arc<Control>,
     cluster: Arc<Cluster>,
     /// Stores the bodies of old versions, which are moved out of the control state.
-    keys: Keys,
+    kv: Keys,
     stopping: Stopping,
     data_dir: PathBuf,
-    /// The latest version switch that this node has served. It is saved, so that a restart with a
-    /// wrong clock does not bring an older version back.
-    served: Mutex<Served>,
+    /// The time of the latest version switch that this node has served. It is saved to disk, so
+    /// that a restart with a wrong clock does not bring an older version back.
+    last_switch: Mutex<Served>,
     /// When this node last requested a seal, and whether it succeeded. The lock is held during the
     /// request.
     last_seal: tokio::sync::Mutex<Option<(std::time::Instant, bool)>>,
     /// Caches the routing table that was parsed last, with the hash of its text.
-    table: Mutex<Option<([u8; 32], Arc<Table>)>>,
+    cached_routing_table: Mutex<Option<([u8; 32], Arc<Table>)>>,
 }
 
 /// The version in force at one moment.
 #[derive(Debug, Clone)]
 pub struct InForce {
-    /// This is `None` before the first version, and after a removal.
+    /// `None` before the first version, and after the document was removed.
     pub version: Option<Version>,
-    /// The number and the time of the version that follows.
+    /// The number and the start time of the next version.
     pub next: Option<(u64, u64)>,
-    /// Whether the moment is sealed, so that the response for it never changes.
+    /// Whether the history is sealed up to this moment, so that the response never changes.
     pub is_final: bool,
 }
 
@@ -79,8 +80,8 @@ pub struct VersionOptions {
     pub based_on: Option<u64>,
 }
 
-/// Checks that the caller may read a document. The routing table has scopes of its own, whichever
-/// path the request uses.
+/// Checks that the caller may read a document. The routing table needs its own permission,
+/// whichever API path the request uses.
 fn check_read(caller: &Caller, name: &str) -> Result<(), NodeError> {
     caller.check(if name == routes::NAME {
         Need::ReadRoutes
@@ -90,7 +91,7 @@ fn check_read(caller: &Caller, name: &str) -> Result<(), NodeError> {
 }
 
 /// Returns the permission that a change of this document requires.
-pub fn need_to_change(name: &str) -> Need {
+pub fn permission_to_change(name: &str) -> Need {
     if name == routes::NAME {
         Need::Routes
     } else {
@@ -99,18 +100,18 @@ pub fn need_to_change(name: &str) -> Need {
 }
 
 impl DocumentService {
-    pub fn open(runtime: &Runtime, keys: Keys) -> Self {
+    pub fn open(runtime: &Runtime, kv: Keys) -> Self {
         let served = Mutex::new(ringfort_store::documents::read(runtime.disk.dir()));
 
         Self {
             control: runtime.control.clone(),
             cluster: runtime.cluster.clone(),
-            keys,
+            kv,
             stopping: runtime.stopping.clone(),
             data_dir: runtime.disk.dir().to_owned(),
-            served,
+            last_switch: served,
             last_seal: Default::default(),
-            table: Mutex::default(),
+            cached_routing_table: Mutex::default(),
         }
     }
 
@@ -118,8 +119,8 @@ impl DocumentService {
         self.control.state().sections.documents.clone()
     }
 
-    /// Returns all documents. Catches up first if the named one is missing, because another node
-    /// may have just created it.
+    /// Returns all documents. If the document `name` is missing, first refreshes the control state,
+    /// because another node may have just created it.
     async fn documents_for(&self, name: &str) -> Shared<Documents> {
         if !self.documents().all.contains_key(name) {
             self.control.catch_up_if_possible().await;
@@ -127,8 +128,8 @@ impl DocumentService {
         self.documents()
     }
 
-    /// The time that selects the version in force. It never goes back past a version that this node
-    /// has served.
+    /// Returns the time that selects the version in force. It is never earlier than the start of a
+    /// version that this node has served.
     fn now_ms(&self, documents: &Documents) -> u64 {
         let now_ms = self.cluster.time_ms();
         let due_ms = documents
@@ -136,7 +137,7 @@ impl DocumentService {
             .filter(|from_ms| *from_ms <= now_ms)
             .max();
 
-        let mut served = self.served.lock();
+        let mut served = self.last_switch.lock();
         *served = (*served).max(Served {
             resets: documents.resets,
             from_ms: due_ms.unwrap_or(0),
@@ -144,9 +145,9 @@ impl DocumentService {
         now_ms.max(documents.sealed_ms).max(served.from_ms)
     }
 
-    /// Like `now_ms`, but if a version is unsealed, a node that has just started first waits for
-    /// the other nodes' clocks.
-    async fn settled_now_ms(&self, documents: &Documents) -> u64 {
+    /// Like `now_ms`, but a node that has just started first waits for the other nodes' clocks, if
+    /// any version starts after the sealed history.
+    async fn synchronized_now_ms(&self, documents: &Documents) -> u64 {
         while !self.cluster.knows_time() && documents.unsealed().next().is_some() {
             sleep(Duration::from_millis(20)).await;
         }
@@ -163,7 +164,7 @@ impl DocumentService {
         check_read(caller, name)?;
 
         let mut documents = self.documents_for(name).await;
-        // Seal a moment in the past first, so that the response is final.
+        // If the requested moment is in the past, seal it first, so that the response is final.
         if let Some(at_ms) = at_ms
             && documents.is_used()
             && at_ms > documents.sealed_ms
@@ -175,10 +176,10 @@ impl DocumentService {
 
         let moment_ms = match at_ms {
             Some(at_ms) => at_ms,
-            None => self.settled_now_ms(&documents).await,
+            None => self.synchronized_now_ms(&documents).await,
         };
         let document = documents.all.get(name);
-        let version = document.and_then(|it| it.in_force(moment_ms));
+        let version = document.and_then(|document| document.in_force(moment_ms));
 
         let is_staged =
             |version: &Version| at_ms.is_some() && version.from_ms > self.now_ms(&documents);
@@ -190,7 +191,7 @@ impl DocumentService {
         Ok(InForce {
             version: version.filter(|version| version.content.is_some()).cloned(),
             next: document
-                .and_then(|it| it.next(moment_ms))
+                .and_then(|document| document.next(moment_ms))
                 .map(|next| (next.number, next.from_ms)),
             is_final: moment_ms <= documents.sealed_ms,
         })
@@ -205,7 +206,7 @@ impl DocumentService {
 
         if let Some((requested_at, was_sealed)) = *last_seal {
             let delay = SEAL_INTERVAL.saturating_sub(requested_at.elapsed());
-            // Callers that queued behind a failed attempt do not each make their own.
+            // After a recent failure, return at once, so that the queued callers do not each retry.
             if !was_sealed && !delay.is_zero() {
                 return;
             }
@@ -219,9 +220,10 @@ impl DocumentService {
         *last_seal = Some((time::mono(), is_sealed));
     }
 
-    /// Waits until a version other than `seen` is in force (`None`: any), the time is up, the
-    /// caller loses access or the node redirects devices.
-    pub async fn changed(
+    /// Waits until the version in force differs from `known_version` (`None` means no version).
+    /// Also returns after `wait_max`, if the caller loses access, or if this node is drained or
+    /// stopping.
+    pub async fn wait_for_change(
         &self,
         caller: &Caller,
         name: &str,
@@ -230,19 +232,21 @@ impl DocumentService {
     ) {
         let mut control_changes = self.control.watch_index();
         let change = async {
-            while self.control.recheck_access(caller).is_ok() && !self.cluster.sends_away() {
+            while self.control.recheck_access(caller).is_ok()
+                && !self.cluster.is_draining_or_stopping()
+            {
                 let documents = self.documents();
-                let now_ms = self.settled_now_ms(&documents).await;
+                let now_ms = self.synchronized_now_ms(&documents).await;
                 let document = documents.all.get(name);
                 let in_force = document
-                    .and_then(|it| it.in_force(now_ms))
+                    .and_then(|document| document.in_force(now_ms))
                     .filter(|version| version.content.is_some());
                 if in_force.map(|version| version.number) != known_version {
                     return;
                 }
 
                 let due_in_ms = document
-                    .and_then(|it| it.next(now_ms))
+                    .and_then(|document| document.next(now_ms))
                     .map(|next| (next.from_ms - now_ms).min(CLOCK_POLL_MS));
                 let _changed_or_timed_out = timeout(
                     due_in_ms.map_or(wait_max, Duration::from_millis),
@@ -254,7 +258,7 @@ impl DocumentService {
 
         tokio::select! {
             _ = timeout(wait_max, change) => {}
-            () = self.stopping.begun() => {}
+            () = self.stopping.wait_until_begun() => {}
         }
     }
 
@@ -268,7 +272,7 @@ impl DocumentService {
         Ok(self
             .documents_for(name)
             .await
-            .named(name)?
+            .by_name(name)?
             .version(number)
             .ok_or_else(|| missing_version(name, number))?
             .clone())
@@ -280,20 +284,20 @@ impl DocumentService {
         body.ok_or_else(|| corrupt("the body of this old version is missing"))
     }
 
-    /// Like [`Self::body`], but returns `None` if the body was given up after damage.
+    /// Like [`Self::body`], but returns `None` if the body was lost through data damage.
     async fn find_body(&self, content: &Content) -> Result<Option<Blob>, NodeError> {
         if let Some(body) = &content.body {
             return Ok(Some(body.clone()));
         }
         Box::pin(
-            self.keys
+            self.kv
                 .get_internal(BUCKET, &Key::new(content.key().into_bytes())?),
         )
         .await
     }
 
-    /// Adds a version; without content it removes the document. Returns the version's number, and
-    /// whether it is new.
+    /// Adds a version. A version without content removes the document. Returns the version's
+    /// number, and whether the version is new.
     pub async fn put(
         &self,
         caller: &Caller,
@@ -301,7 +305,7 @@ impl DocumentService {
         content: Option<Content>,
         options: VersionOptions,
     ) -> Result<(u64, bool), NodeError> {
-        caller.check(need_to_change(name))?;
+        caller.check(permission_to_change(name))?;
 
         let VersionOptions { from_ms, based_on } = options;
         let draft = Draft {
@@ -324,17 +328,17 @@ impl DocumentService {
             return Ok((number, true));
         }
 
-        // No version was added, because the document already has an equal one.
+        // No version was added, because the document already has an identical version.
         let documents = self.documents();
         let same_version = documents
-            .named(name)?
-            .same_as(&draft, draft.at_ms.max(documents.sealed_ms));
+            .by_name(name)?
+            .duplicate_of(&draft, draft.at_ms.max(documents.sealed_ms));
         Ok((same_version.ok_or(NodeError::Busy)?.number, false))
     }
 
     /// Cancels a staged version. Fails if it has already taken effect.
     pub async fn cancel(&self, caller: &Caller, name: &str, number: u64) -> Result<(), NodeError> {
-        caller.check(need_to_change(name))?;
+        caller.check(permission_to_change(name))?;
         let command = DocumentCommand::Cancel {
             name: name.to_owned(),
             number,
@@ -346,7 +350,8 @@ impl DocumentService {
             .map(drop)
     }
 
-    /// Moves the seal back to the present, after wrong clocks have sealed the future.
+    /// Moves the end of the sealed history back to the present, after wrong clocks have put it in
+    /// the future.
     pub async fn reset_seal(&self, caller: &Caller) -> Result<(), NodeError> {
         let command = DocumentCommand::ResetSeal {
             at_ms: self.command_time_ms().await,
@@ -357,8 +362,8 @@ impl DocumentService {
             .map(drop)
     }
 
-    /// Returns the time for a command, once the cluster's time is known. A command seals the past
-    /// up to its time, so that time must not come from one wrong clock.
+    /// Waits until the cluster's time is known, and returns it for use in a command. A command
+    /// seals the history up to its time, so that time must not come from a single wrong clock.
     async fn command_time_ms(&self) -> u64 {
         while !self.cluster.knows_time() {
             sleep(Duration::from_millis(20)).await;

@@ -1,4 +1,4 @@
-//! Finds the due rows of one strong bucket in this node's own index, by the rules of
+//! Finds the due rows of one strongly consistent bucket in this node's own index, by the rules of
 //! [`ringfort_proto::due`]. A row is due once the time in its `due` field has passed, and is found
 //! repeatedly until that field changes. Rows that are not due cost neither memory nor time.
 
@@ -18,7 +18,7 @@ use ringfort_proto::due::{self, Cursor};
 use ringfort_proto::kv::index::{self, Candidates, Index, IndexResponse, Search, Selection, Type};
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::pointer;
-use ringfort_proto::kv::rows::{Partitions, Way};
+use ringfort_proto::kv::rows::{Partitions, ScanOrder};
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
@@ -37,8 +37,8 @@ pub struct DueRows {
     control: Arc<Control>,
     cluster: Arc<Cluster>,
     store: Arc<DiskStore>,
-    keys: Keys,
-    is_row: RowFilter,
+    kv: Keys,
+    is_valid_row: RowFilter,
 }
 
 /// Checks that a key and value are a row that the handler understands. Any other value with a `due`
@@ -47,16 +47,16 @@ pub type RowFilter = fn(&[u8], &[u8]) -> bool;
 
 /// Periodically searches one bucket for due rows, and tracks those that are being handled.
 pub struct Finder {
-    rows: DueRows,
+    due_rows: DueRows,
     bucket: BucketId,
     permits: Arc<Semaphore>,
     in_flight: Arc<Mutex<BTreeSet<IndexKey>>>,
     /// When the oldest waiting row became due.
-    oldest_ms: Mutex<Option<u64>>,
+    oldest_due_ms: Mutex<Option<u64>>,
 }
 
-/// Removes a row from the in-flight set when dropped, even after a panic, so that it can be handled
-/// again.
+/// Removes a row from the in-flight set when dropped, even after a panic, so that the row can be
+/// handled again.
 struct InFlightGuard(Arc<Mutex<BTreeSet<IndexKey>>>, IndexKey);
 
 impl Drop for InFlightGuard {
@@ -66,52 +66,56 @@ impl Drop for InFlightGuard {
 }
 
 impl DueRows {
-    pub fn new(runtime: &Runtime, keys: Keys, is_row: RowFilter) -> Self {
+    pub fn new(runtime: &Runtime, kv: Keys, is_valid_row: RowFilter) -> Self {
         Self {
             control: runtime.control.clone(),
             cluster: runtime.cluster.clone(),
             store: runtime.store.clone(),
-            keys,
-            is_row,
+            kv,
+            is_valid_row,
         }
     }
 
     pub fn finder_for(&self, bucket: BucketId) -> Finder {
         Finder {
-            rows: self.clone(),
+            due_rows: self.clone(),
             bucket,
             permits: Arc::new(Semaphore::new(CONCURRENT_ROWS_MAX)),
             in_flight: Arc::default(),
-            oldest_ms: Mutex::default(),
+            oldest_due_ms: Mutex::default(),
         }
     }
 
-    /// Builds an index search for rows whose `field` lies within `times`, in the partitions that
-    /// this node owns.
+    /// Builds an index search for rows whose `field` lies within `time_range_ms`, in the partitions
+    /// that this node owns.
     pub(crate) fn build_search(
         &self,
         bucket: BucketId,
         field: &str,
-        times: &RangeInclusive<u64>,
+        time_range_ms: &RangeInclusive<u64>,
     ) -> Option<Search> {
         let view = self.control.view();
         let numbers = view.bucket(bucket)?.numbers;
-        let me = self.cluster.who.node;
+        let me = self.cluster.identity.node;
         let partitions = Partitions::ALL
             .iter()
-            .filter(|it| view.assignment(*it).is_owner(me, numbers))
+            .filter(|partition| view.assignment(*partition).is_owner(me, numbers))
             .collect();
 
-        let [from, before] =
-            [*times.start(), times.end() + 1].map(|ms| Type::Number.value(&ms.to_string()));
+        let [from, before] = [*time_range_ms.start(), time_range_ms.end() + 1]
+            .map(|ms| Type::Number.encode_value(&ms.to_string()));
         let span = Selection {
             from,
             before,
             ..Selection::default()
         }
-        .span(Way::Forward);
+        .span(ScanOrder::Forward);
         let index = Index::new(bucket, &due::time_index(field));
-        let partitions = self.store.fields().built(&index).common(partitions);
+        let partitions = self
+            .store
+            .fields()
+            .built_partitions(&index)
+            .intersection(partitions);
         Some(Search {
             index,
             partitions,
@@ -125,13 +129,14 @@ impl DueRows {
     /// thread.
     pub(crate) fn candidates(&self, search: &mut Search) -> Option<Candidates> {
         loop {
-            // The intact rows beside a lost one must not wait for its repair.
+            // Search even if some rows are lost, so that the intact rows need not wait for the
+            // repair.
             match self.store.search_despite_gaps(search) {
-                IndexResponse::Found(found) => return Some(found),
+                IndexResponse::Found(candidates) => return Some(candidates),
                 // Skip the partitions that this node cannot search. Their other owners find those
                 // rows.
-                IndexResponse::Without(lost) => {
-                    for partition in lost.iter() {
+                IndexResponse::Unavailable(unavailable) => {
+                    for partition in unavailable.iter() {
                         search.partitions.remove(partition);
                     }
                 }
@@ -143,11 +148,11 @@ impl DueRows {
     /// Reads one page of rows with their due times, and returns the search for the next page.
     /// Blocks the thread.
     fn read_page(&self, mut search: Search) -> Result<DuePage, NodeError> {
-        let found = self.candidates(&mut search).ok_or(NodeError::Busy)?;
+        let candidates = self.candidates(&mut search).ok_or(NodeError::Busy)?;
 
-        // The index follows the rows with a delay, so each row is read again.
+        // The index lags behind the rows, so read each row to get its current due time.
         let mut rows = Vec::new();
-        for key in found
+        for key in candidates
             .positions
             .iter()
             .filter_map(|position| index::key_of(&position.0))
@@ -158,17 +163,17 @@ impl DueRows {
                 let due_ms = pointer::find(value, &[due::FIELD.to_owned()])?
                     .parse()
                     .ok()?;
-                (self.is_row)(key.user_key(), value).then_some(due_ms)
+                (self.is_valid_row)(key.user_key(), value).then_some(due_ms)
             });
             rows.extend(due_ms.map(|due_ms| (key, due_ms)));
         }
 
-        if let Some(reached) = &found.reached {
-            search.span.pass(&reached.0);
+        if let Some(last_position) = &candidates.reached {
+            search.span.skip_through(&last_position.0);
         }
         Ok(DuePage {
             rows,
-            rest: found.reached.map(|_| search),
+            next_search: candidates.reached.map(|_| search),
         })
     }
 }
@@ -176,30 +181,33 @@ impl DueRows {
 struct DuePage {
     rows: Vec<(IndexKey, u64)>,
     /// The search for the next page, or `None` after the last page.
-    rest: Option<Search>,
+    next_search: Option<Search>,
 }
 
 impl Finder {
     /// How long the oldest due row has waited.
     pub fn lag_ms(&self) -> u64 {
-        self.oldest_ms.lock().map_or(0, |oldest_ms| {
-            self.rows.cluster.time_ms().saturating_sub(oldest_ms)
+        self.oldest_due_ms.lock().map_or(0, |oldest_due_ms| {
+            self.due_rows
+                .cluster
+                .time_ms()
+                .saturating_sub(oldest_due_ms)
         })
     }
 
-    /// Spawns `handle` for each due row that this node is responsible for, oldest first. Never
+    /// Spawns `handler` for each due row that this node is responsible for, oldest first. Never
     /// returns.
     pub async fn run<F: Future<Output = ()> + Send + 'static>(
         &self,
-        handle: impl Fn(&IndexKey) -> F + Sync,
+        handler: impl Fn(&IndexKey) -> F + Sync,
     ) {
-        let cluster = &self.rows.cluster;
+        let cluster = &self.due_rows.cluster;
         let mut cursor = Cursor::default();
         loop {
             tick::next(SEARCH_INTERVAL).await;
             if cluster.time().is_none()
                 || !cluster.is_serving()
-                || self.search_once(&mut cursor, &handle).await.is_none()
+                || self.search_once(&mut cursor, &handler).await.is_none()
             {
                 cursor = Cursor::default();
             }
@@ -211,28 +219,34 @@ impl Finder {
     async fn search_once<F: Future<Output = ()> + Send + 'static>(
         &self,
         cursor: &mut Cursor,
-        handle: &(impl Fn(&IndexKey) -> F + Sync),
+        handler: &(impl Fn(&IndexKey) -> F + Sync),
     ) -> Option<()> {
-        let times = cursor.advance(self.rows.cluster.time_ms());
-        let mut next = self.rows.build_search(self.bucket, due::FIELD, &times);
+        let time_range_ms = cursor.advance(self.due_rows.cluster.time_ms());
+        let mut next = self
+            .due_rows
+            .build_search(self.bucket, due::FIELD, &time_range_ms);
         while let Some(search) = next {
-            let rows = self.rows.clone();
-            let page = worker::block("finding due rows", move || rows.read_page(search));
-            let DuePage { mut rows, rest } = page
+            let due_rows = self.due_rows.clone();
+            let page = worker::block("finding due rows", move || due_rows.read_page(search));
+            let DuePage {
+                mut rows,
+                next_search,
+            } = page
                 .await
                 .inspect_err(|error| tracing::debug!(%error, "due rows cannot be read now"))
                 .ok()?;
-            rows.retain(|(_, due_ms)| due_ms <= times.end());
-            *self.oldest_ms.lock() = rows.first().map(|(_, due_ms)| *due_ms);
+            rows.retain(|(_, due_ms)| due_ms <= time_range_ms.end());
+            *self.oldest_due_ms.lock() = rows.first().map(|(_, due_ms)| *due_ms);
 
             for (key, due_ms) in rows {
                 cursor.rewind_to(due_ms);
-                // `first_owner` returns `None` if that is this node, or if no owner is responsive.
-                let is_first_owner = self.rows.keys.strong().first_owner(&key).is_none();
-                if due::should_handle(due_ms, *times.end(), is_first_owner)
+                // `first_owner` returns `None` if this node is the first live owner, or if no owner
+                // is responsive.
+                let is_first_owner = self.due_rows.kv.strong().first_owner(&key).is_none();
+                if due::should_handle(due_ms, *time_range_ms.end(), is_first_owner)
                     && self.in_flight.lock().insert(key.clone())
                 {
-                    let work = handle(&key);
+                    let work = handler(&key);
                     let in_flight = InFlightGuard(Arc::clone(&self.in_flight), key);
                     let permit = Arc::clone(&self.permits).acquire_owned().await.ok()?;
                     worker::spawn_for_request("due row", async move {
@@ -241,7 +255,7 @@ impl Finder {
                     });
                 }
             }
-            next = rest;
+            next = next_search;
         }
         Some(())
     }

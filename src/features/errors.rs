@@ -5,8 +5,8 @@ use std::fmt::Display;
 use ringfort_proto::refusal::invalid_field;
 use ringfort_runtime::error::NodeError;
 
-pub(crate) fn invalid(field: &str, why: impl Display) -> NodeError {
-    invalid_field(field, why).into()
+pub(crate) fn invalid(field: &str, reason: impl Display) -> NodeError {
+    invalid_field(field, reason).into()
 }
 
 pub(crate) fn out_of_range(field: &'static str, reason: impl Display) -> NodeError {

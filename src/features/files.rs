@@ -32,7 +32,7 @@ use ringfort_proto::files::{
 };
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::{Action, Condition, Object, Sibling, apply};
-use ringfort_proto::kv::rows::Depth;
+use ringfort_proto::kv::rows::RowDetail;
 use ringfort_proto::paxos::operation;
 use ringfort_proto::paxos::operation::Operation;
 use ringfort_proto::refusal::Reason;
@@ -49,8 +49,8 @@ use ringfort_store::partition::open::DiskStore;
 pub use download::Download;
 pub use upload::{UPLOAD_STALL_TIMEOUT, Upload, UploadOptions};
 
-/// The most chunks that this node writes or deletes concurrently. They share fsyncs, and other
-/// writes wait for at most 2 MiB of chunks.
+/// The most chunks that this node writes or deletes concurrently. Concurrent writes share fsyncs,
+/// and the limit means that other writes queue behind at most 2 MiB of chunks.
 const CONCURRENT_WRITES_MAX: usize = 32;
 
 pub struct Files {
@@ -60,10 +60,10 @@ pub struct Files {
     store: Arc<DiskStore>,
     disk: Arc<DataDisk>,
     permits: Arc<Permits>,
-    keys: Keys,
+    kv: Keys,
     write_permits: Semaphore,
     read_limits: download::Limits,
-    /// Dropped uploads whose deletion failed. The next sweep tries again.
+    /// Discarded uploads whose chunks could not be deleted. The next sweep tries again.
     pending_deletions: Mutex<Vec<(FileRef, Extent)>>,
     health: Health,
 }
@@ -73,8 +73,8 @@ pub struct Files {
 #[derive(Debug)]
 pub struct FileBucket {
     name: String,
-    rows: BucketId,
-    chunks: Bucket,
+    rows_bucket: BucketId,
+    chunks_bucket: Bucket,
 }
 
 /// The address of a file, which need not exist.
@@ -109,7 +109,7 @@ impl FileRef {
     }
 
     fn row_key(&self) -> IndexKey {
-        IndexKey::new(self.bucket.rows, &self.key)
+        IndexKey::new(self.bucket.rows_bucket, &self.key)
     }
 
     fn check_key(&self) -> Result<(), NodeError> {
@@ -130,11 +130,12 @@ pub fn decode_stored_row(value: Option<&Sibling>) -> Result<FileMetadata, NodeEr
         .map_or_else(|| Ok(FileMetadata::default()), |(_, body)| decode_row(body))
 }
 
-/// Derives the id of a write from its idempotency key and its effect. The row that it writes
-/// differs between attempts, so the effect cannot be compared afterwards.
-fn operation_name(idempotency: &[u8], effect: &[u8]) -> OpId {
+/// Derives the id of a write from its idempotency key and its intended effect. The effect is part
+/// of the id because the written row differs between attempts, so rows cannot be compared to detect
+/// a reused key.
+fn derive_operation_id(idempotency_key: &[u8], effect: &[u8]) -> OpId {
     OpId(u128::from_le_bytes(checksum::sha256_16(&[
-        idempotency,
+        idempotency_key,
         b"\0",
         effect,
     ])))
@@ -187,20 +188,20 @@ impl Retries {
         if !is_transient(&error) || time::mono() >= self.deadline {
             return Err(error);
         }
-        sleep(self.backoff.wait(draw())).await;
+        sleep(self.backoff.next_delay(draw())).await;
         Ok(())
     }
 }
 
 impl Files {
-    pub fn new(runtime: &Runtime, keys: Keys) -> Self {
+    pub fn new(runtime: &Runtime, kv: Keys) -> Self {
         Self {
             control: runtime.control.clone(),
             cluster: runtime.cluster.clone(),
             store: runtime.store.clone(),
             disk: runtime.disk.clone(),
             permits: runtime.permits.clone(),
-            keys,
+            kv,
             write_permits: Semaphore::new(CONCURRENT_WRITES_MAX),
             read_limits: download::Limits::new(),
             budget: runtime.budget.clone(),
@@ -212,7 +213,7 @@ impl Files {
     /// Resolves the bucket name in a client's request. Fails unless it is a file bucket.
     pub async fn bucket(&self, name: &str) -> Result<Arc<FileBucket>, NodeError> {
         let view = self.control.view_with_bucket(name).await?;
-        let bucket = view.of_any_kind(name)?;
+        let bucket = view.bucket_of_any_kind(name)?;
         self.bucket_by_id(name, bucket.id).ok_or_else(|| {
             let kind = bucket.definition.kind.name();
             Reason::Invalid
@@ -223,14 +224,14 @@ impl Files {
         })
     }
 
-    /// Resolves a file bucket by id, even if it is closed to clients. `None` if it is removed or of
-    /// another kind.
+    /// Resolves a file bucket by id, even if it is closed to clients. Returns `None` if the bucket
+    /// was removed or is of another kind.
     pub fn bucket_by_id(&self, name: &str, id: BucketId) -> Option<Arc<FileBucket>> {
         let chunks = self.control.view().state.chunks_of(id)?.clone();
         Some(Arc::new(FileBucket {
             name: name.to_owned(),
-            rows: id,
-            chunks,
+            rows_bucket: id,
+            chunks_bucket: chunks,
         }))
     }
 
@@ -238,7 +239,7 @@ impl Files {
         Ok(self.read_row(file).await?.current)
     }
 
-    /// Like [`Self::current_version`], and keeps that version readable for an hour.
+    /// Like [`Self::current_version`], but also keeps that version readable for an hour.
     pub async fn pin(self: &Arc<Self>, file: &FileRef) -> Result<Option<Version>, NodeError> {
         Ok(self.edit(file, &Edit::Pin).await?.current)
     }
@@ -247,10 +248,10 @@ impl Files {
         self: &Arc<Self>,
         file: &FileRef,
         precondition: Precondition,
-        idempotency: Option<&[u8]>,
+        idempotency_key: Option<&[u8]>,
     ) -> Result<(), NodeError> {
-        let name = idempotency.map(|key| operation_name(key, b"delete"));
-        self.edit_once(file, &Edit::Delete(precondition), name)
+        let op_id = idempotency_key.map(|key| derive_operation_id(key, b"delete"));
+        self.edit_once(file, &Edit::Delete(precondition), op_id)
             .await
             .map(drop)
     }
@@ -262,13 +263,13 @@ impl Files {
         limit: usize,
     ) -> Result<FilePage, NodeError> {
         let (page, rows) = self
-            .keys
-            .list_bucket(bucket.rows, range, limit, Depth::Whole)
+            .kv
+            .list_bucket(bucket.rows_bucket, range, limit, RowDetail::Whole)
             .await?;
 
         let mut files = Vec::new();
-        for (listed, row) in page.keys.into_iter().zip(rows) {
-            let file = bucket.file(Key::new(listed.key)?);
+        for (entry, row) in page.keys.into_iter().zip(rows) {
+            let file = bucket.file(Key::new(entry.key)?);
             if let Some(version) = decode_row(&row.unwrap_or_default())?.current {
                 files.push((file, version));
             }
@@ -292,8 +293,8 @@ impl Files {
             rows.push((key.to_vec(), decode_stored_row(object.live(0).next())));
             rows.len() < limit
         };
-        self.keys
-            .visit_objects_at(Some(snapshot), bucket.rows, range, limit, collect)
+        self.kv
+            .visit_objects_at(Some(snapshot), bucket.rows_bucket, range, limit, collect)
             .await?;
 
         let next = if rows.len() == limit {
@@ -313,7 +314,7 @@ impl Files {
 
     async fn read_row(&self, file: &FileRef) -> Result<FileMetadata, NodeError> {
         decode_stored_row(
-            Box::pin(self.keys.strong().read(&file.row_key()))
+            Box::pin(self.kv.strong().read(&file.row_key()))
                 .await?
                 .as_ref(),
         )
@@ -329,40 +330,42 @@ impl Files {
         self.edit_once(file, edit, None).await
     }
 
-    /// Like [`Self::edit`], but changes nothing if the row's key remembers an edit with this name.
+    /// Like [`Self::edit`], but changes nothing if an edit with the same `op_id` was already
+    /// applied.
     async fn edit_once(
         self: &Arc<Self>,
         file: &FileRef,
         edit: &Edit,
-        name: Option<OpId>,
+        op_id: Option<OpId>,
     ) -> Result<FileMetadata, NodeError> {
-        let (old, new) = self.compare_and_set(file, edit, name).await?;
+        let (old, new) = self.compare_and_set(file, edit, op_id).await?;
         self.delete_later(file, old.uploads_dropped_by(&new));
         Ok(new)
     }
 
-    /// Applies an edit, retrying on conflicts, and returns the row before and after it. It does not
-    /// check for free space, because deletes must work on a nearly full disk.
+    /// Applies an edit, retrying on conflicts, and returns the row before and after the edit. Free
+    /// space is not checked, because deletes must work on a nearly full disk.
     async fn compare_and_set(
         &self,
         file: &FileRef,
         edit: &Edit,
-        name: Option<OpId>,
+        op_id: Option<OpId>,
     ) -> Result<(FileMetadata, FileMetadata), NodeError> {
         let key = file.row_key();
         let mut retries = Retries::default();
         loop {
-            let value = Box::pin(self.keys.strong().read(&key)).await?;
+            let value = Box::pin(self.kv.strong().read(&key)).await?;
             let old = decode_stored_row(value.as_ref())?;
             let new = old
                 .with_edit(edit, self.cluster.time_ms())
                 .map_err(refusal_to_error)?;
 
-            // A named edit is written even if it changes nothing, so that its retry is recognised.
-            if new == old && name.is_none() {
-                // An edit that timed out must not take effect after this one, which may be meant to
-                // undo it.
-                if Box::pin(self.keys.strong().read_settled(&key)).await? == value {
+            // An edit with an id is written even if it changes nothing, so that its retry is
+            // recognised.
+            if new == old && op_id.is_none() {
+                // Settle all earlier proposals first. Otherwise an edit that timed out could take
+                // effect after this edit, which may be meant to undo it.
+                if Box::pin(self.kv.strong().read_settled(&key)).await? == value {
                     return Ok((old, new));
                 }
                 retries.wait_or_give_up(NodeError::Busy).await?;
@@ -379,23 +382,23 @@ impl Files {
             let write = Operation::Write {
                 action,
                 condition,
-                name,
+                idempotency_key: op_id,
             };
 
-            match Box::pin(self.keys.strong().write(&key, write)).await {
+            match Box::pin(self.kv.strong().write(&key, write)).await {
                 Err(NodeError::Refused(apply::Refusal::ConditionFailed)) => {
                     retries.wait_or_give_up(NodeError::Busy).await?
                 }
-                // A retry is confirmed without being applied, so only a read shows which uploads
-                // remain in the row.
-                Ok(_) | Err(NodeError::Refused(apply::Refusal::OpReused)) if name.is_some() => {
-                    let stored = self
+                // The retry of an already applied edit succeeds without writing `new`, so only a
+                // read shows which uploads remain in the row.
+                Ok(_) | Err(NodeError::Refused(apply::Refusal::OpReused)) if op_id.is_some() => {
+                    let stored_row = self
                         .read_row(file)
                         .await
                         .map_err(|_unread| NodeError::Unknown)?;
-                    return Ok((old, stored));
+                    return Ok((old, stored_row));
                 }
-                written => return written.map(|_| (old, new)),
+                write_result => return write_result.map(|_| (old, new)),
             }
         }
     }
@@ -408,28 +411,30 @@ impl Files {
         action: Action,
     ) -> Result<(), NodeError> {
         let key = chunk.key(&file.key)?;
-        let chunks = &file.bucket.chunks;
+        let chunks_bucket = &file.bucket.chunks_bucket;
         let _permit = self.write_permits.acquire().await;
         let mut retries = Retries::default();
         loop {
-            // The store rejects all writes when its index lags too far, so chunk writes back off
-            // well before that.
-            let written = if self.store.overlay_bytes() >= REPAIR_OVERLAY_BYTES {
+            // The store rejects all writes when its index lags too far behind the journal, so chunk
+            // writes back off well before that.
+            let write_result = if self.store.overlay_bytes() >= REPAIR_OVERLAY_BYTES {
                 Err(NodeError::Busy)
             } else {
-                Box::pin(
-                    self.keys
-                        .put_internal(&self.control.view(), chunks, &key, action.clone()),
-                )
+                Box::pin(self.kv.put_internal(
+                    &self.control.view(),
+                    chunks_bucket,
+                    &key,
+                    action.clone(),
+                ))
                 .await
             };
 
             // No reader sees a chunk before the commit, so an unknown outcome is a plain failure.
-            let error = match written {
+            let error = match write_result {
                 Ok(()) => return Ok(()),
                 Err(NodeError::OutcomeUnknown { acked_by }) => NodeError::TooFewOwners {
                     answered: acked_by.len(),
-                    need: chunks.definition.w.into(),
+                    need: chunks_bucket.definition.w.into(),
                 },
                 Err(NodeError::Unknown) => NodeError::Stopping,
                 Err(error) => error,

@@ -1,5 +1,6 @@
-//! Authenticates and rate-limits fleet devices, each of which has its own token signed by a
-//! factory. `proto::access::fleet` decides what a device may access.
+//! Authenticates and rate-limits the devices of fleets. Each device has its own token, which its
+//! factory has signed with the fleet's key. `proto::access::fleet` decides what a device may
+//! access.
 
 pub mod jwt;
 pub mod keys;
@@ -26,7 +27,7 @@ use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::fleet::Device;
 use ringfort_proto::control::State;
-use ringfort_proto::control::fleets::Lapse;
+use ringfort_proto::control::fleets::DeviceRejection;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::admission::Permits;
 use ringfort_runtime::caller::Caller;
@@ -37,35 +38,37 @@ use ringfort_runtime::share_owner::Owner;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 
-/// The most verified tokens in the cache, which then takes about 17 MiB. Any other token costs one
-/// signature check.
+/// The most verified tokens in the cache, which then takes about 17 MiB. A token that is not cached
+/// costs one signature check.
 const CACHED_TOKENS_MAX: usize = 16_384;
-/// Prefixes a fleet's name where it is used as a caller's name. No token's name has a colon.
+/// Prefixes a fleet's name where it is used as a caller's name. This cannot collide with a token's
+/// name, which never has a colon.
 pub const NAME_PREFIX: &str = "fleet:";
 
 pub struct Fleets {
     pub last_seen: Arc<LastSeen>,
     control: Arc<Control>,
-    keys: Keys,
+    kv: Keys,
     presence: Arc<Presence>,
     files: Arc<Files>,
     permits: Arc<Permits>,
-    /// Caches verified tokens by their hash. A busy device stays cached, so its share and rate
-    /// limit persist.
+    /// Caches verified tokens by their hash. A busy device stays cached, so the state of its rate
+    /// limit and write quota persists.
     verified_tokens: OnceLock<Cache<[u8; 32], Arc<VerifiedToken>>>,
     signature_checks: AtomicU64,
 }
 
-/// A device's token whose signature is valid. Its times and the block list are still checked on
-/// every request.
+/// A device's token whose signature is valid. Its validity period and the block list are still
+/// checked on every request.
 struct VerifiedToken {
     device: Arc<Device>,
     caller: Caller,
+    /// The device's rate limit and write quota.
     share: Arc<Share>,
     /// The latest second in which a request was admitted.
-    admitted_s: AtomicU64,
+    last_admitted_s: AtomicU64,
     /// The latest second in which a request was refused.
-    refused_s: AtomicU64,
+    last_refused_s: AtomicU64,
 }
 
 /// Why a device's request is not admitted.
@@ -73,23 +76,23 @@ struct VerifiedToken {
 pub enum AdmissionError {
     Invalid(TokenError),
     Blocked,
-    TooFast { rate: u32, wait_s: u64 },
+    RateLimited { rate: u32, wait_s: u64 },
 }
 
-/// Whether a bearer token is a device's JWT. The other secrets of a cluster contain no dots.
+/// Whether a bearer token is a device's JWT. No other kind of Ringfort token contains a dot.
 pub fn is_device_token(bearer: &str) -> bool {
     bearer.contains('.')
 }
 
-/// Charges an admitted request as `operations` requests. Fails if other requests have since used up
-/// the device's rate.
+/// Charges an already admitted batch request as `operations` requests. Fails if other requests have
+/// since used up the device's rate limit.
 pub fn admit_batch(caller: &Caller, operations: usize) -> Result<(), AdmissionError> {
     let Some((device, share)) = caller.device.as_ref().zip(caller.share.as_ref()) else {
         return Ok(());
     };
     share
         .admit_operations(operations)
-        .map_err(|wait_s| AdmissionError::TooFast {
+        .map_err(|wait_s| AdmissionError::RateLimited {
             rate: device.definition.rate,
             wait_s,
         })
@@ -98,7 +101,7 @@ pub fn admit_batch(caller: &Caller, operations: usize) -> Result<(), AdmissionEr
 impl Fleets {
     pub fn new(
         runtime: &Runtime,
-        keys: Keys,
+        kv: Keys,
         presence: Arc<Presence>,
         files: Arc<Files>,
         last_seen: Arc<LastSeen>,
@@ -106,7 +109,7 @@ impl Fleets {
         Self {
             last_seen,
             control: runtime.control.clone(),
-            keys,
+            kv,
             presence,
             files,
             permits: runtime.permits.clone(),
@@ -135,7 +138,7 @@ impl Fleets {
                 let share = self
                     .permits
                     .shares
-                    .of(Owner::device(&device.fleet, &device.id));
+                    .get_or_create(Owner::device(&device.fleet, &device.id));
                 let token = Arc::new(VerifiedToken::new(device, share));
                 self.verified_tokens
                     .get_or_init(|| Cache::new(CACHED_TOKENS_MAX))
@@ -145,20 +148,21 @@ impl Fleets {
         };
 
         let now_ms = WallTime::now().as_millis();
-        let admitted = token.admit(&state, now_ms);
-        self.record_contact(&token, admitted.as_ref().err(), now_ms);
-        admitted.map(|()| Caller {
-            from,
+        let admission = token.admit(&state, now_ms);
+        self.record_contact(&token, admission.as_ref().err(), now_ms);
+        admission.map(|()| Caller {
+            client_ip: from,
             ..token.caller.clone()
         })
     }
 
-    /// Updates the table of contacts for a device's first request and first refusal in each second.
+    /// Updates the device's last-seen record, but only for its first admitted and its first refused
+    /// request in each second.
     fn record_contact(&self, token: &VerifiedToken, error: Option<&AdmissionError>, now_ms: u64) {
         let recorded_s = if error.is_some() {
-            &token.refused_s
+            &token.last_refused_s
         } else {
-            &token.admitted_s
+            &token.last_admitted_s
         };
         if recorded_s.swap(now_ms / 1000, Ordering::Relaxed) == now_ms / 1000 {
             return;
@@ -167,17 +171,18 @@ impl Fleets {
         let refusal = error.map(|error| match error {
             AdmissionError::Invalid(_) => Refusal::Token,
             AdmissionError::Blocked => Refusal::Blocked,
-            AdmissionError::TooFast { .. } => Refusal::RateLimit,
+            AdmissionError::RateLimited { .. } => Refusal::RateLimit,
         });
         self.last_seen.record(&token.device, refusal);
     }
 
-    /// Counts an open stream as a contact, so that a device that only listens stays active.
+    /// Updates the last-seen record of a device with an open stream, so that a device that only
+    /// listens counts as active.
     pub fn record_open_stream(&self, device: &Device) {
         self.last_seen.record(device, None);
     }
 
-    /// Returns the share (the rate and volume account) of a device whose token is cached.
+    /// Returns the rate limit and write quota of a device whose token is cached.
     pub fn share_of(&self, bearer: &str) -> Option<Arc<Share>> {
         Some(Arc::clone(
             &self
@@ -190,9 +195,12 @@ impl Fleets {
         self.verified_tokens.get()?.get(hash)
     }
 
-    /// Returns the caller name of the cached token with this hash, and the reason if it is now
-    /// refused.
-    pub fn recognise(&self, hash: &[u8; 32]) -> Option<(Arc<str>, Option<Lapse>)> {
+    /// Finds the cached token with this hash. Returns its caller name and, if the token is no
+    /// longer accepted, the reason.
+    pub fn identify_cached_token(
+        &self,
+        hash: &[u8; 32],
+    ) -> Option<(Arc<str>, Option<DeviceRejection>)> {
         let token = self.cached_token(hash)?;
         Some((
             Arc::clone(&token.caller.name),
@@ -207,7 +215,7 @@ impl Fleets {
 impl Subsystem for Fleets {
     fn gauges(&self) -> Vec<Gauge> {
         let signature_checks = self.signature_checks.load(Ordering::Relaxed);
-        let blocked = self.control.state().blocked_devices() as u64;
+        let blocked = self.control.state().blocked_device_count() as u64;
         vec![
             Gauge {
                 name: "ringfort_fleet_checks_total",
@@ -255,7 +263,8 @@ impl VerifiedToken {
     fn new(device: Device, share: Arc<Share>) -> Self {
         let device = Arc::new(device);
         let caller = Caller {
-            // The name omits the device's id, or logs and tables would get a row for each device.
+            // The name omits the device's id. Otherwise logs and statistics would get an entry for
+            // each device.
             name: format!("{NAME_PREFIX}{}", device.fleet).into(),
             scopes: device.definition.scopes().into(),
             via: Via::Token,
@@ -267,26 +276,26 @@ impl VerifiedToken {
             device,
             caller,
             share,
-            admitted_s: 0.into(),
-            refused_s: 0.into(),
+            last_admitted_s: 0.into(),
+            last_refused_s: 0.into(),
         }
     }
 
     fn admit(&self, state: &State, now_ms: u64) -> Result<(), AdmissionError> {
         state
             .check_device(&self.device, now_ms)
-            .map_err(|lapse| match lapse {
-                Lapse::Blocked => AdmissionError::Blocked,
-                Lapse::Expired => AdmissionError::Invalid(TokenError::Expired),
-                Lapse::TooEarly => AdmissionError::Invalid(TokenError::TooEarly),
-                Lapse::OtherSite => AdmissionError::Invalid(TokenError::OtherSite),
-                Lapse::Changed => AdmissionError::Invalid(TokenError::FleetChanged),
+            .map_err(|reason| match reason {
+                DeviceRejection::Blocked => AdmissionError::Blocked,
+                DeviceRejection::Expired => AdmissionError::Invalid(TokenError::Expired),
+                DeviceRejection::TooEarly => AdmissionError::Invalid(TokenError::TooEarly),
+                DeviceRejection::OtherSite => AdmissionError::Invalid(TokenError::OtherSite),
+                DeviceRejection::Changed => AdmissionError::Invalid(TokenError::FleetChanged),
             })?;
 
         let rate = self.device.definition.rate;
         let volume = state.fleet_volume(&self.device.fleet);
         self.share
             .admit_request(rate, volume)
-            .map_err(|wait_s| AdmissionError::TooFast { rate, wait_s })
+            .map_err(|wait_s| AdmissionError::RateLimited { rate, wait_s })
     }
 }

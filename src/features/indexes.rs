@@ -1,5 +1,5 @@
-//! Defines indexes on fields, reports each node's build progress, and searches this node's index as
-//! an owner. [`query`] finds keys, and `proto::kv::index` explains how.
+//! Defines indexes on JSON fields, reports each node's build progress, and searches this node's
+//! part of an index on request. [`query`] finds keys, and `proto::kv::index` explains the protocol.
 
 pub mod query;
 mod trial;
@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crate::kv_requests::all_keys;
 use ringfort_base::api_enum;
 use ringfort_base::id::{NodeId, PartitionId};
-use ringfort_base::limits::{ANSWER_BUDGET, PARTITIONS};
+use ringfort_base::limits::{PARTITIONS, REPLICA_RESPONSE_TIMEOUT};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::applied::Applied;
@@ -19,7 +19,7 @@ use ringfort_proto::control::schemas::SchemaCommand;
 use ringfort_proto::control::{Bucket, Command};
 use ringfort_proto::kv::index::{Definition, Index, IndexRequest, IndexResponse, Search};
 use ringfort_proto::kv::rows::Partitions;
-use ringfort_proto::message::{Request, Response, Why};
+use ringfort_proto::message::{RefusalReason, Request, Response};
 use ringfort_runtime::join::join_all;
 use ringfort_store::partition::open::DiskStore;
 use schemars::JsonSchema;
@@ -42,16 +42,18 @@ use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_runtime::{Runtime, worker};
 
-/// The number of keys on whose values a new index is tried.
-const TRIAL_VALUES: usize = 200;
+/// A new index is tested on the values of this many keys, to warn about values that it would leave
+/// out.
+const TEST_SAMPLE_KEYS: usize = 200;
 
-/// The partitions that a machine has built of each index, and why it cannot continue.
+/// For each index, the partitions that a machine has built; and the error that stops the build, if
+/// any.
 type BuildProgress = (Vec<Partitions>, Option<String>);
 
 pub struct Indexes {
     control: Arc<Control>,
     cluster: Arc<Cluster>,
-    keys: Keys,
+    kv: Keys,
     store: Arc<DiskStore>,
     permits: Arc<Permits>,
     queries: AtomicU64,
@@ -66,11 +68,11 @@ pub struct IndexView {
     pub definition: Definition,
     /// `ready` once each machine that responds has built the index, and `building` until then.
     pub state: IndexState,
-    /// The progress of the slowest machine that responds.
+    /// The build progress of the slowest machine that responds.
     pub percent: usize,
     pub machines: Vec<MachineView>,
-    /// Warnings about values that the index leaves out. Present only in the response to the request
-    /// that defines the index.
+    /// Warnings about values that the index leaves out. This field appears only in the response to
+    /// the request that defines the index.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }
@@ -95,16 +97,17 @@ pub struct MachineView {
 #[derive(Debug, Clone)]
 pub struct DefinedIndex {
     pub is_new: bool,
-    /// Warnings about the bucket's first values that the index leaves out.
+    /// Warnings about values that the index leaves out, based on a sample of the bucket's first
+    /// keys.
     pub warnings: Vec<String>,
 }
 
 impl Indexes {
-    pub fn new(runtime: &Runtime, keys: Keys) -> Self {
+    pub fn new(runtime: &Runtime, kv: Keys) -> Self {
         Self {
             control: runtime.control.clone(),
             cluster: runtime.cluster.clone(),
-            keys,
+            kv,
             store: runtime.store.clone(),
             permits: runtime.permits.clone(),
             queries: AtomicU64::new(0),
@@ -123,7 +126,7 @@ impl Indexes {
         self.control.view_with_bucket(bucket).await?;
 
         let values = self.first_values(bucket).await;
-        let index = trial::follow_dots(index, values.as_deref().unwrap_or_default());
+        let index = trial::resolve_dotted_field(index, values.as_deref().unwrap_or_default());
         let mut warnings = trial::warnings(&index, values.as_deref().unwrap_or_default());
         if let Err(error) = values {
             warnings.push(format!(
@@ -145,12 +148,18 @@ impl Indexes {
     }
 
     async fn first_values(&self, bucket: &str) -> Result<Vec<Vec<u8>>, NodeError> {
-        let found = self
-            .keys
-            .list_between(bucket, all_keys(), Bounds::default(), TRIAL_VALUES, true)
+        let page = self
+            .kv
+            .list_between(
+                bucket,
+                all_keys(),
+                Bounds::default(),
+                TEST_SAMPLE_KEYS,
+                true,
+            )
             .await?;
 
-        let siblings = found
+        let siblings = page
             .rows
             .iter()
             .filter_map(|(_, object)| object.as_ref())
@@ -161,7 +170,7 @@ impl Indexes {
     }
 
     pub async fn remove(&self, caller: &Caller, bucket: &str, name: &str) -> Result<(), NodeError> {
-        self.find(bucket, name).await?;
+        self.find_index(bucket, name).await?;
         let command = SchemaCommand::RemoveIndex {
             bucket: bucket.to_owned(),
             name: name.to_owned(),
@@ -172,14 +181,18 @@ impl Indexes {
             .map(drop)
     }
 
-    /// Returns an index's bucket and definition. Catches up if the index is missing, because
-    /// another node may have just created it.
-    async fn find(&self, bucket: &str, name: &str) -> Result<(Bucket, Definition), NodeError> {
+    /// Returns an index's bucket and definition. If the index is missing, first refreshes the
+    /// control state, because another node may have just created the index.
+    async fn find_index(
+        &self,
+        bucket: &str,
+        name: &str,
+    ) -> Result<(Bucket, Definition), NodeError> {
         let bucket = self
             .control
             .view_with_bucket(bucket)
             .await?
-            .named(bucket)?
+            .value_bucket(bucket)?
             .clone();
         let local_definition = || {
             self.control
@@ -199,13 +212,13 @@ impl Indexes {
     }
 
     pub async fn view(&self, bucket: &str, name: &str) -> Result<IndexView, NodeError> {
-        self.find(bucket, name).await?;
-        let found = self
+        self.find_index(bucket, name).await?;
+        let view = self
             .views(bucket)
             .await?
             .into_iter()
             .find(|view| view.name == name);
-        found.ok_or_else(|| NodeError::not_found("index", name))
+        view.ok_or_else(|| NodeError::not_found("index", name))
     }
 
     /// The indexes of a bucket, with the progress of each machine.
@@ -234,18 +247,22 @@ impl Indexes {
         )
         .await;
 
-        let view = |(position, (name, definition)): (usize, (&String, &Definition))| {
-            let machine =
+        let to_index_view = |(position, (name, definition)): (usize, (&String, &Definition))| {
+            let to_machine_view =
                 |((_, member), response): (&(NodeId, &Member), &Option<BuildProgress>)| {
                     MachineView {
                         name: member.name.clone(),
-                        percent: response.as_ref().and_then(|(built, _)| {
-                            Some(built.get(position)?.len() * 100 / PARTITIONS)
+                        percent: response.as_ref().and_then(|(built_partitions, _)| {
+                            Some(built_partitions.get(position)?.len() * 100 / PARTITIONS)
                         }),
                         error: response.as_ref().and_then(|(_, error)| error.clone()),
                     }
                 };
-            let machines: Vec<_> = members.iter().zip(&responses).map(machine).collect();
+            let machines: Vec<_> = members
+                .iter()
+                .zip(&responses)
+                .map(to_machine_view)
+                .collect();
 
             let percent = machines
                 .iter()
@@ -266,16 +283,20 @@ impl Indexes {
                 warnings: Vec::new(),
             }
         };
-        Ok(definitions.iter().enumerate().map(view).collect())
+        Ok(definitions.iter().enumerate().map(to_index_view).collect())
     }
 
     async fn progress_of(&self, node: NodeId, indexes: Vec<Index>) -> Option<BuildProgress> {
         let request = IndexRequest::Progress(indexes);
-        let response = if node == self.cluster.who.node {
+        let response = if node == self.cluster.identity.node {
             self.handle_request(0, request).await
         } else if self.cluster.is_up(node) {
             self.cluster
-                .request(node, Request::Index(Box::new(request)), ANSWER_BUDGET)
+                .request(
+                    node,
+                    Request::Index(Box::new(request)),
+                    REPLICA_RESPONSE_TIMEOUT,
+                )
                 .await?
         } else {
             return None;
@@ -284,20 +305,24 @@ impl Indexes {
         let Response::Index(response) = response else {
             return None;
         };
-        if let IndexResponse::Progress(built, error) = *response {
-            Some((built, error))
+        if let IndexResponse::Progress(built_partitions, error) = *response {
+            Some((built_partitions, error))
         } else {
             None
         }
     }
 
-    /// Handles an index request from a node whose layout has this version.
-    pub async fn handle_request(&self, version: u64, request: IndexRequest) -> Response {
+    /// Handles an index request. `layout_version` is the sender's version of the assignment of
+    /// partitions to nodes.
+    pub async fn handle_request(&self, layout_version: u64, request: IndexRequest) -> Response {
         let fields = self.store.fields();
         let response = match request {
-            IndexRequest::Search(search) => self.search(version, search).await,
-            IndexRequest::Progress(all) => Ok(IndexResponse::Progress(
-                all.iter().map(|index| fields.built(index)).collect(),
+            IndexRequest::Search(search) => self.search(layout_version, search).await,
+            IndexRequest::Progress(indexes) => Ok(IndexResponse::Progress(
+                indexes
+                    .iter()
+                    .map(|index| fields.built_partitions(index))
+                    .collect(),
                 fields.failure(),
             )),
         };
@@ -307,58 +332,66 @@ impl Indexes {
         }
     }
 
-    async fn search(&self, version: u64, search: Search) -> Result<IndexResponse, Why> {
+    async fn search(
+        &self,
+        layout_version: u64,
+        search: Search,
+    ) -> Result<IndexResponse, RefusalReason> {
         let view = self.control.view();
-        let me = self.cluster.who.node;
+        let me = self.cluster.identity.node;
         let partitions = search.partitions;
-        let bucket = view.bucket(search.index.bucket).ok_or(Why::NotYet)?;
+        let bucket = view
+            .bucket(search.index.bucket)
+            .ok_or(RefusalReason::NotYet)?;
         if !self.cluster.is_serving() {
-            return Err(Why::NotYet);
+            return Err(RefusalReason::NotYet);
         }
 
         let is_unowned = |partition: &PartitionId| {
             !view
                 .assignment(*partition)
-                .reads(bucket.numbers)
+                .read_quorum(bucket.numbers)
                 .owners
                 .contains(&me)
         };
         let unowned: Partitions = partitions.iter().filter(is_unowned).collect();
-        let found = if unowned.is_empty() {
+        let response = if unowned.is_empty() {
             let permit = self
                 .permits
                 .wait_for_rows_permit()
                 .await
-                .map_err(|_busy| Why::NotYet)?;
-            let keys = self.keys.clone();
+                .map_err(|_busy| RefusalReason::NotYet)?;
+            let kv = self.kv.clone();
             let store = Arc::clone(&self.store);
-            let found = worker::block("searching an index", move || {
+            let search_task = worker::block("searching an index", move || {
                 let _permit = permit;
-                keys.wait_for_whole_index().map(|()| store.search(&search))
+                kv.wait_for_index_to_catch_up()
+                    .map(|()| store.search(&search))
             });
-            found
+            search_task
                 .await
                 .map_err(|error| PeerError::from(error).into_refusal())?
         } else {
-            IndexResponse::Without(unowned)
+            IndexResponse::Unavailable(unowned)
         };
 
         // If a partition has moved, its rows may have been removed during the search.
-        if has_moved(&self.control.view(), version, partitions) {
-            Err(Why::Stale)
+        if has_moved(&self.control.view(), layout_version, partitions) {
+            Err(RefusalReason::Stale)
         } else {
-            Ok(found)
+            Ok(response)
         }
     }
 
     /// How many indexes there are, and how many of them this machine has not built.
     fn counts(&self) -> (u64, u64) {
-        let is_unbuilt = |index: &Index| self.store.fields().built(index) != Partitions::ALL;
+        let is_unbuilt =
+            |index: &Index| self.store.fields().built_partitions(index) != Partitions::ALL;
         self.control
             .state()
             .indexes()
-            .fold((0, 0), |(all, unbuilt), index| {
-                (all + 1, unbuilt + u64::from(is_unbuilt(&index)))
+            .fold((0, 0), |(total, unbuilt), index| {
+                (total + 1, unbuilt + u64::from(is_unbuilt(&index)))
             })
     }
 
@@ -420,11 +453,11 @@ impl Worker<Option<Shared<Schemas>>> for Indexes {
     const NAME: &str = "indexes";
     const STOP: Stop = Stop::Never;
 
-    async fn work(self: &Arc<Self>, registered: &mut Option<Shared<Schemas>>) -> Wake {
+    async fn work(self: &Arc<Self>, registered_schemas: &mut Option<Shared<Schemas>>) -> Wake {
         let state = self.control.state();
-        if registered.as_ref() != Some(&state.sections.schemas) {
-            self.store.keep_indexes(state.indexes().collect());
-            *registered = Some(state.sections.schemas.clone());
+        if registered_schemas.as_ref() != Some(&state.sections.schemas) {
+            self.store.set_field_indexes(state.indexes().collect());
+            *registered_schemas = Some(state.sections.schemas.clone());
         }
         Wake::ControlChange
     }

@@ -3,7 +3,7 @@
 use ringfort_base::codec::Blob;
 use ringfort_kv::list::Range;
 use ringfort_proto::kv::object::Action;
-use ringfort_proto::kv::rows::Way;
+use ringfort_proto::kv::rows::ScanOrder;
 
 /// All keys of a bucket, in ascending order.
 pub fn all_keys() -> Range {
@@ -15,11 +15,11 @@ pub fn forward_range(prefix: impl Into<Vec<u8>>, after: impl Into<Vec<u8>>) -> R
     Range {
         prefix: prefix.into(),
         after: after.into(),
-        way: Way::Forward,
+        direction: ScanOrder::Forward,
     }
 }
 
-/// A put without a TTL of its own.
+/// Builds a put action that sets no TTL.
 pub fn put_action(content_type: impl Into<String>, body: Blob) -> Action {
     Action::Put {
         content_type: content_type.into(),

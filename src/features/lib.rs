@@ -1,5 +1,6 @@
-//! The features that users see beside plain keys. Each is a struct that builds on `runtime` and
-//! `kv`. They share one crate because tasks, sources and sinks call each other.
+//! The features beyond plain key-value access, such as queues and files. Each is a struct that
+//! builds on the crates `runtime` and `kv`. They share one crate because tasks, sources and sinks
+//! call each other.
 
 pub mod app_jobs;
 pub mod cache;

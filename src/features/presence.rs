@@ -1,5 +1,7 @@
-//! The presence service handles arrivals, renewals and departures. [`ringfort_proto::presence`]
-//! explains the parts, the `sweeper` does the background work, and [`view`] serves queries.
+//! Presence tracks which ids (usually devices) are online. This file handles arrivals, renewals and
+//! departures. Each node at which an id renews stores one row for that id.
+//! [`ringfort_proto::presence`] explains the protocol, `sweeper` does the background work, and
+//! [`view`] serves queries.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +15,7 @@ use crate::watch::Watches;
 use ringfort_base::checksum;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId};
-use ringfort_base::limits::ANSWER_BUDGET;
+use ringfort_base::limits::REPLICA_RESPONSE_TIMEOUT;
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_kv::Keys;
 use ringfort_runtime::caller::Caller;
@@ -50,13 +52,14 @@ pub struct Presence {
     control: Arc<Control>,
     cluster: Arc<Cluster>,
     store: Arc<DiskStore>,
-    keys: Keys,
+    kv: Keys,
     watches: Arc<Watches>,
     stopping: Stopping,
     buckets: Mutex<BTreeMap<BucketId, Arc<TrackedBucket>>>,
-    /// Buckets with this id or a higher one were created after this node's start.
+    /// Buckets with this id or a higher one were created after this node started.
     first_new_bucket: BucketId,
-    /// Makes the first arrivals of a bucket share one control command.
+    /// Held while presence is enabled for a bucket, so that concurrent first arrivals send only one
+    /// control command.
     start_lock: tokio::sync::Mutex<()>,
     renewals: AtomicU64,
     writes: AtomicU64,
@@ -66,30 +69,31 @@ pub struct Presence {
 /// What this node keeps in memory for one bucket with presence.
 struct TrackedBucket {
     bucket: BucketId,
-    /// The internal bucket of its rows.
-    rows: BucketId,
+    /// The internal bucket that stores the presence rows.
+    rows_bucket: BucketId,
     /// The ids that renew at this node.
-    table: Mutex<Table>,
-    /// The ids that are present in the whole cluster. It is `None` before all rows were read, and
-    /// while changes may go unnoticed.
+    local_leases: Mutex<Table>,
+    /// The ids that are present in the whole cluster. This is `None` until all rows have been read,
+    /// and while the watch on the rows is interrupted.
     roster: Mutex<Option<Roster>>,
     departures: Mutex<departures::Departures>,
-    /// An id's lock is held while this node reads and writes its row of that id.
+    /// An id's lock is held while this node reads and writes its own row for that id.
     id_locks: Vec<tokio::sync::Mutex<()>>,
     /// When this node last received a message from each peer, including peers that have left the
     /// cluster.
     last_contact: Mutex<BTreeMap<NodeId, SteadyTime>>,
-    began: SteadyTime,
-    /// The steady time from which the rows of lost nodes may be removed.
-    sweeps_from_ms: AtomicU64,
+    /// When this node began to track the bucket.
+    tracked_since: SteadyTime,
+    /// The monotonic time after which the rows of unreachable nodes may be removed.
+    sweep_not_before_ms: AtomicU64,
 }
 
 impl TrackedBucket {
     fn index_key(&self, id: &str) -> Result<IndexKey, NodeError> {
-        Ok(IndexKey::new(self.rows, &Key::new(id.into())?))
+        Ok(IndexKey::new(self.rows_bucket, &Key::new(id.into())?))
     }
 
-    async fn lock(&self, id: &str) -> Option<tokio::sync::MutexGuard<'_, ()>> {
+    async fn lock_id(&self, id: &str) -> Option<tokio::sync::MutexGuard<'_, ()>> {
         Some(
             self.id_locks
                 .get(checksum::crc32c(&[id.as_bytes()]) as usize % LOCK_STRIPES)?
@@ -100,13 +104,13 @@ impl TrackedBucket {
 }
 
 impl Presence {
-    pub fn new(runtime: &Runtime, keys: Keys, watches: Arc<Watches>) -> Self {
+    pub fn new(runtime: &Runtime, kv: Keys, watches: Arc<Watches>) -> Self {
         let first_new_bucket = BucketId(runtime.control.state().next_bucket);
         Self {
             control: runtime.control.clone(),
             cluster: runtime.cluster.clone(),
             store: runtime.store.clone(),
-            keys,
+            kv,
             watches,
             stopping: runtime.stopping.clone(),
             buckets: Default::default(),
@@ -118,63 +122,70 @@ impl Presence {
         }
     }
 
-    /// Returns the state of a bucket, and starts its sweeper on first use. Returns `None` if the
-    /// bucket has no presence.
-    fn tracked(self: &Arc<Self>, bucket: BucketId) -> Option<Arc<TrackedBucket>> {
+    /// Returns the in-memory state of a bucket, and starts its sweeper on first use. Returns `None`
+    /// if presence is not enabled for the bucket.
+    fn get_or_track_bucket(self: &Arc<Self>, bucket: BucketId) -> Option<Arc<TrackedBucket>> {
         let mut buckets = self.buckets.lock();
         let view = self.control.view();
         if let Some(tracked) = buckets.get(&bucket)
-            && view.bucket(tracked.rows).is_some()
+            && view.bucket(tracked.rows_bucket).is_some()
         {
             return Some(Arc::clone(tracked));
         }
 
         let tracked = Arc::new(TrackedBucket {
             bucket,
-            rows: view.state.buckets.get(&presence::rows_bucket(bucket))?.id,
-            table: Mutex::default(),
+            rows_bucket: view.state.buckets.get(&presence::rows_bucket(bucket))?.id,
+            local_leases: Mutex::default(),
             roster: Mutex::default(),
             departures: Mutex::default(),
             id_locks: std::iter::repeat_with(Default::default)
                 .take(LOCK_STRIPES)
                 .collect(),
             last_contact: Mutex::default(),
-            began: SteadyTime::now(),
-            sweeps_from_ms: AtomicU64::new(u64::MAX),
+            tracked_since: SteadyTime::now(),
+            sweep_not_before_ms: AtomicU64::new(u64::MAX),
         });
         buckets.insert(bucket, Arc::clone(&tracked));
 
         let this = Arc::clone(self);
-        let swept = Arc::clone(&tracked);
-        worker::keep("presence sweeper", move || {
-            Arc::clone(&this).run_sweeper(Arc::clone(&swept))
+        let sweeper_bucket = Arc::clone(&tracked);
+        worker::spawn_supervised("presence sweeper", move || {
+            Arc::clone(&this).run_sweeper(Arc::clone(&sweeper_bucket))
         });
         Some(tracked)
     }
 
-    /// Like [`Self::tracked`], but by name. Catches up if the bucket has no presence, because the
-    /// first id may have just arrived at another node.
-    async fn find(self: &Arc<Self>, bucket: &str) -> Result<Option<Arc<TrackedBucket>>, NodeError> {
+    /// Like [`Self::get_or_track_bucket`], but by name. If presence is not enabled for the bucket, first
+    /// refreshes the control state, because another node may have just enabled it.
+    async fn find_tracked_bucket(
+        self: &Arc<Self>,
+        bucket: &str,
+    ) -> Result<Option<Arc<TrackedBucket>>, NodeError> {
         let id = self
             .control
             .view_with_bucket(bucket)
             .await?
-            .named(bucket)?
+            .value_bucket(bucket)?
             .id;
-        if self.tracked(id).is_none() {
+        if self.get_or_track_bucket(id).is_none() {
             self.control.catch_up_if_possible().await;
         }
-        Ok(self.tracked(id))
+        Ok(self.get_or_track_bucket(id))
     }
 
     /// Enables presence for a bucket, unless a concurrent arrival has done so.
-    async fn start(
+    async fn enable_for_bucket(
         self: &Arc<Self>,
         caller: &Caller,
         bucket: &str,
     ) -> Result<Arc<TrackedBucket>, NodeError> {
         let _guard = self.start_lock.lock().await;
-        let find = || Ok::<_, NodeError>(self.tracked(self.control.view().named(bucket)?.id));
+        let find = || {
+            Ok::<_, NodeError>(
+                self.get_or_track_bucket(self.control.view().value_bucket(bucket)?.id),
+            )
+        };
         if find()?.is_none() {
             self.free_bucket_slot(caller).await?;
             self.control
@@ -190,8 +201,8 @@ impl Presence {
         find()?.ok_or(NodeError::Busy)
     }
 
-    /// Keeps an id present for `ttl_ms` from now. Returns whether that took a write. Fails if the
-    /// TTL is out of range or a limit is reached.
+    /// Keeps an id present for `ttl_ms` from now. Returns whether that required a write. Fails if
+    /// the TTL is out of range or a limit is reached.
     pub async fn renew(
         self: &Arc<Self>,
         caller: &Caller,
@@ -204,16 +215,16 @@ impl Presence {
             return Err(out_of_range("ttl", "it must be between 1s and 24h"));
         }
 
-        let tracked = match self.find(bucket).await? {
+        let tracked = match self.find_tracked_bucket(bucket).await? {
             Some(tracked) => tracked,
-            None => Box::pin(self.start(caller, bucket)).await?,
+            None => Box::pin(self.enable_for_bucket(caller, bucket)).await?,
         };
-        if !tracked.table.lock().has(id) {
+        if !tracked.local_leases.lock().has(id) {
             tracked.check_capacity(id, caller.share.as_deref())?;
         }
 
         let row = PresenceClaim {
-            node: self.cluster.who.node,
+            node: self.cluster.identity.node,
             ttl_ms,
             since_ms: WallTime::now().as_millis(),
             value,
@@ -221,66 +232,74 @@ impl Presence {
         self.renewals.fetch_add(1, Ordering::Relaxed);
         // A renewal that the table can record in memory needs no write.
         if tracked
-            .table
+            .local_leases
             .lock()
             .renew(id, &row, SteadyTime::now().as_millis())
         {
             return Ok(false);
         }
 
-        if let Some(share) = &caller.share {
-            tracked.table.lock().assign(id, share.number());
+        if let Some(caller_quota) = &caller.share {
+            tracked
+                .local_leases
+                .lock()
+                .assign(id, caller_quota.number());
         }
-        let _guard = tracked.lock(id).await;
+        let _guard = tracked.lock_id(id).await;
         // Renew again, because the entry may have expired during a long wait for the lock.
         tracked
-            .table
+            .local_leases
             .lock()
             .renew(id, &row, SteadyTime::now().as_millis());
 
-        tracked.table.lock().begin_check(id);
-        let replaced = Box::pin(self.apply_intent(&tracked, id, Intent::Hold(row.clone()))).await?;
-        tracked.table.lock().stored(id, &row);
-        Ok(replaced.is_some())
+        tracked.local_leases.lock().begin_check(id);
+        let previous_rows =
+            Box::pin(self.apply_intent(&tracked, id, Intent::Hold(row.clone()))).await?;
+        tracked.local_leases.lock().mark_stored(id, &row);
+        Ok(previous_rows.is_some())
     }
 
-    /// Ends the presence of an id at all nodes.
+    /// Ends the presence of an id on all nodes.
     pub async fn sign_off(self: &Arc<Self>, bucket: &str, id: &str) -> Result<(), NodeError> {
-        let Some(tracked) = self.find(bucket).await? else {
+        let Some(tracked) = self.find_tracked_bucket(bucket).await? else {
             return Ok(());
         };
 
         let rows = Box::pin(self.apply_intent(&tracked, id, Intent::Remove))
             .await?
             .unwrap_or_default();
-        self.signed_off(tracked.bucket, id);
+        self.record_sign_off(tracked.bucket, id);
 
-        // Notify the other nodes that had a row. Their watch notifies them too, but a renewal that
-        // arrived before its event would write nothing.
-        let others = rows
+        // Notify the other nodes that had a row directly. Otherwise a renewal that reaches one of
+        // them before its watch event would be handled in memory, and would not recreate the row.
+        let other_nodes = rows
             .iter()
             .map(|row| row.node)
-            .filter(|node| *node != self.cluster.who.node && self.cluster.is_up(*node));
-        let notice = || Request::SignedOff {
+            .filter(|node| *node != self.cluster.identity.node && self.cluster.is_up(*node));
+        let notice = || Request::PresenceRemoved {
             bucket: tracked.bucket,
             id: id.to_owned(),
         };
-        join_all(others.map(|node| self.cluster.request(node, notice(), ANSWER_BUDGET))).await;
+        join_all(other_nodes.map(|node| {
+            self.cluster
+                .request(node, notice(), REPLICA_RESPONSE_TIMEOUT)
+        }))
+        .await;
         Ok(())
     }
 
-    /// Records a departure through this node or another.
-    pub fn signed_off(&self, bucket: BucketId, id: &str) {
+    /// Records in memory that an id has signed off, whether through this node or another node.
+    pub fn record_sign_off(&self, bucket: BucketId, id: &str) {
         let tracked = self.buckets.lock().get(&bucket).cloned();
         if let Some(tracked) = tracked {
             tracked
-                .table
+                .local_leases
                 .lock()
-                .signed_off(id, SteadyTime::now().as_millis());
+                .record_sign_off(id, SteadyTime::now().as_millis());
         }
     }
 
-    /// Returns the time since the last message from a node, or `None` while it is up.
+    /// Returns the time since the last message from a node, or `None` while that node is up.
     fn unreachable_ms(&self, tracked: &TrackedBucket, node: NodeId) -> Option<u64> {
         if self.cluster.is_up(node) {
             return None;
@@ -291,12 +310,12 @@ impl Presence {
             .lock()
             .get(&node)
             .copied()
-            .unwrap_or(tracked.began);
+            .unwrap_or(tracked.tracked_since);
         Some(time::millis(last_contact.elapsed()))
     }
 
-    /// Reads the rows of an id and writes them if needed. After a write it returns the previous
-    /// rows.
+    /// Reads the rows of an id, and changes them if `intent` requires it. Returns the previous
+    /// rows, or `None` if nothing was written.
     async fn apply_intent(
         &self,
         tracked: &TrackedBucket,
@@ -304,7 +323,7 @@ impl Presence {
         intent: Intent,
     ) -> Result<Option<Vec<PresenceClaim>>, NodeError> {
         let key = tracked.index_key(id)?;
-        let stored = self.keys.read_key(&key, None).await?.unwrap_or_default();
+        let stored = self.kv.read_key(&key, None).await?.unwrap_or_default();
         let Some(Write { replaces, row }) =
             presence::plan(&stored, &intent, |node| self.unreachable_ms(tracked, node))
         else {
@@ -314,7 +333,7 @@ impl Presence {
         let put = |row: PresenceClaim| put_action("", Blob(row.encode().into()));
         let bucket = presence::rows_bucket(tracked.bucket);
         let action = row.map_or(Action::Delete, put);
-        self.keys
+        self.kv
             .replace_internal(&bucket, &key, action, replaces)
             .await?;
         self.writes.fetch_add(1, Ordering::Relaxed);
@@ -324,7 +343,7 @@ impl Presence {
 
 impl Subsystem for Presence {
     fn levels(&self) -> Vec<(Series, u64)> {
-        let level = |(name, bucket): (&String, &Bucket)| {
+        let present_count_sample = |(name, bucket): (&String, &Bucket)| {
             let tracked = self.buckets.lock().get(&bucket.id)?.clone();
             let count = tracked.roster.lock().as_ref()?.size();
             Some((
@@ -335,7 +354,7 @@ impl Subsystem for Presence {
         self.control
             .state()
             .visible_buckets()
-            .filter_map(level)
+            .filter_map(present_count_sample)
             .collect()
     }
 
@@ -352,12 +371,12 @@ impl Subsystem for Presence {
             gauge(
                 "ringfort_presence_ids",
                 "Ids that are present in the cluster.",
-                sum(|it| it.roster.lock().as_ref().map_or(0, Roster::size)),
+                sum(|tracked| tracked.roster.lock().as_ref().map_or(0, Roster::size)),
             ),
             gauge(
                 "ringfort_presence_ids_here",
                 "Ids that renew at this machine.",
-                sum(|it| it.table.lock().count()),
+                sum(|tracked| tracked.local_leases.lock().count()),
             ),
             total(
                 "ringfort_presence_renewals_total",
@@ -384,7 +403,7 @@ impl Worker for Presence {
 
     async fn work(self: &Arc<Self>, _: &mut ()) -> Wake {
         for bucket in self.control.view().state.buckets_with_presence() {
-            self.tracked(bucket);
+            self.get_or_track_bucket(bucket);
         }
         Wake::ControlChange
     }

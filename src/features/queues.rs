@@ -1,7 +1,7 @@
 //! Job queues. [`ringfort_proto::queue`] explains the protocol. This file enqueues jobs and handles
-//! workers' reports. A row is the stored value with all jobs of one group, a step is one atomic
-//! change of a row, and a take is a worker's request to lease jobs. `take` finds jobs among the
-//! `offers` of the owners (the nodes that replicate a row), `counts` feeds the console and the
+//! workers' reports. A row is the stored value that holds all jobs of one group. A step is one
+//! atomic change of a row. A take is a worker's request to lease jobs. The module `take` finds jobs
+//! among the `offers` of the nodes that replicate the rows, `counts` feeds the console and the
 //! alarms, and `orders` has the operators' commands.
 
 mod archive;
@@ -41,7 +41,7 @@ use ringfort_proto::kv::strong::cell;
 use ringfort_proto::message::{Request, Response};
 use ringfort_proto::queue::id::{JobId, Receipt, Tag};
 use ringfort_proto::queue::options::{self, JobOptions};
-use ringfort_proto::queue::request::{Counts, QueueRequest, QueueResponse};
+use ringfort_proto::queue::request::{JobCounts, QueueRequest, QueueResponse};
 use ringfort_proto::queue::row::QueueRow;
 use ringfort_proto::queue::step::{LeaseTerms, NewJob, QueueStep, Reply, Report};
 use ringfort_proto::queue::{ERROR_BYTES_MAX, UNGROUPED_PREFIX};
@@ -74,14 +74,15 @@ pub struct Queues {
     clock: Arc<WallClock>,
     permits: Arc<Permits>,
     stopping: Stopping,
-    keys: Keys,
+    kv: Keys,
     watches: Arc<Watches>,
     indexes: Arc<Indexes>,
-    due: DueRows,
-    by_id: Mutex<BTreeMap<BucketId, Arc<Queue>>>,
+    due_rows: DueRows,
+    queues_by_id: Mutex<BTreeMap<BucketId, Arc<Queue>>>,
     /// The latest cluster-wide job counts of each queue.
-    latest_counts: Mutex<BTreeMap<String, Counts>>,
-    /// The most blocked group of each queue, among the partitions that this node counts.
+    latest_counts: Mutex<BTreeMap<String, JobCounts>>,
+    /// For each queue, the group with the most jobs stuck behind a delayed job, among the
+    /// partitions that this node counts.
     blocked_groups: Mutex<BTreeMap<String, blocked::BlockedGroup>>,
     /// The queues whose dead jobs the app handles promptly, and which therefore raise no dead-job
     /// alarm.
@@ -91,28 +92,28 @@ pub struct Queues {
     takes: AtomicU64,
     failures: AtomicU64,
     releases: AtomicU64,
-    /// Archived jobs that this node has deleted after their retention.
-    purged: AtomicU64,
+    /// The number of archived jobs that this node has deleted after their retention period.
+    purged_jobs: AtomicU64,
 }
 
-/// What this node keeps in memory for one queue. None of it is needed after a restart.
+/// What this node keeps in memory for one queue. None of this state has to survive a restart.
 pub struct Queue {
     name: String,
     id: BucketId,
     offers: tokio::sync::Mutex<offers::Offers>,
     owners: Mutex<Arc<offers::Owners>>,
-    /// Long-polling takes wait for this lock, and only its holder polls the owners.
+    /// Long-polling takes wait for this lock, and only its holder polls the replicas.
     poller: tokio::sync::Mutex<take::Poller>,
     waiting_takes: AtomicUsize,
-    /// A round-robin counter that spreads takes over the owners.
+    /// A round-robin counter that spreads takes over the replicas.
     next_owner: AtomicU64,
     /// When a worker last polled this node for a job, in cluster time.
     last_poll_ms: AtomicU64,
-    scan: Arc<tokio::sync::Mutex<Option<counts::CachedScan>>>,
+    cached_scan: Arc<tokio::sync::Mutex<Option<counts::CachedScan>>>,
 }
 
 impl Queue {
-    fn key(&self, key: &str) -> Result<IndexKey, NodeError> {
+    fn row_key(&self, key: &str) -> Result<IndexKey, NodeError> {
         Ok(IndexKey::new(self.id, &Key::new(key.into())?))
     }
 }
@@ -135,15 +136,15 @@ pub fn check_access(
     };
 
     caller.check(need)?;
-    if caller.reaches(need, queue, target) {
+    if caller.may_access(need, queue, target) {
         Ok(())
     } else {
-        Err(caller.out_of_reach(reason))
+        Err(caller.outside_areas_error(reason))
     }
 }
 
-/// Turns `NoSuchBucket` into `NoSuchQueue`, because the former's message suggests creating a bucket
-/// of the wrong kind.
+/// Turns `NoSuchBucket` into `NoSuchQueue`, because the message of `NoSuchBucket` suggests creating
+/// a bucket of the wrong kind.
 fn as_queue_error(name: &str, error: NodeError) -> NodeError {
     if matches!(error, NodeError::NoSuchBucket { .. }) {
         NodeError::NoSuchQueue {
@@ -159,28 +160,23 @@ fn corrupt_row_error() -> NodeError {
 }
 
 impl Queues {
-    pub fn new(
-        runtime: &Runtime,
-        keys: Keys,
-        watches: Arc<Watches>,
-        indexes: Arc<Indexes>,
-    ) -> Self {
+    pub fn new(runtime: &Runtime, kv: Keys, watches: Arc<Watches>, indexes: Arc<Indexes>) -> Self {
         Self {
             control: runtime.control.clone(),
-            outcomes: runtime.outcomes.clone(),
+            outcomes: runtime.request_outcomes.clone(),
             cluster: runtime.cluster.clone(),
             store: runtime.store.clone(),
             disk: runtime.disk.clone(),
             clock: runtime.clock.clone(),
             permits: runtime.permits.clone(),
             stopping: runtime.stopping.clone(),
-            due: DueRows::new(runtime, keys.clone(), |_, value| {
+            due_rows: DueRows::new(runtime, kv.clone(), |_, value| {
                 QueueRow::decode(value).is_some()
             }),
-            keys,
+            kv,
             watches,
             indexes,
-            by_id: Mutex::default(),
+            queues_by_id: Mutex::default(),
             latest_counts: Mutex::default(),
             blocked_groups: Mutex::default(),
             dead_handled_by_app: Mutex::default(),
@@ -189,7 +185,7 @@ impl Queues {
             takes: AtomicU64::new(0),
             failures: AtomicU64::new(0),
             releases: AtomicU64::new(0),
-            purged: AtomicU64::new(0),
+            purged_jobs: AtomicU64::new(0),
         }
     }
 
@@ -200,7 +196,7 @@ impl Queues {
             .view_with_bucket(name)
             .await
             .map_err(|error| as_queue_error(name, error))?;
-        let bucket = view.of_any_kind(name)?;
+        let bucket = view.bucket_of_any_kind(name)?;
         if bucket.definition.kind != Kind::Queue {
             let kind = bucket.definition.kind.name();
             let reason = format!(
@@ -212,7 +208,7 @@ impl Queues {
     }
 
     fn get_or_init_queue(&self, name: &str, id: BucketId) -> Arc<Queue> {
-        let new = || Queue {
+        let new_queue = || Queue {
             name: name.to_owned(),
             id,
             offers: Default::default(),
@@ -221,13 +217,13 @@ impl Queues {
             waiting_takes: AtomicUsize::new(0),
             next_owner: AtomicU64::new(0),
             last_poll_ms: AtomicU64::new(self.cluster.time_ms()),
-            scan: Arc::default(),
+            cached_scan: Arc::default(),
         };
         Arc::clone(
-            self.by_id
+            self.queues_by_id
                 .lock()
                 .entry(id)
-                .or_insert_with(|| Arc::new(new())),
+                .or_insert_with(|| Arc::new(new_queue())),
         )
     }
 
@@ -239,90 +235,96 @@ impl Queues {
             .visible_buckets()
             .filter(|(_, bucket)| bucket.definition.kind == Kind::Queue);
         queues
-            .filter(|(name, _)| view.check_open(name).is_ok())
-            .map(|(name, it)| self.get_or_init_queue(name, it.id))
+            .filter(|(name, _)| view.check_not_restoring(name).is_ok())
+            .map(|(name, bucket)| self.get_or_init_queue(name, bucket.id))
             .collect()
     }
 
     /// Applies a step to a row through consensus, and turns rejections into errors.
     async fn apply_step(&self, key: &IndexKey, step: QueueStep) -> Result<Reply, NodeError> {
         self.cluster.wait_for_time().await?;
-        match self.keys.strong().step(key, step).await? {
+        match self.kv.strong().apply_queue_step(key, step).await? {
             Reply::Full => Err(NodeError::GroupFull),
             Reply::Stale => Err(NodeError::StaleReceipt),
-            Reply::NameReused => Err(Refusal::OpReused.into()),
+            Reply::IdempotencyKeyReused => Err(Refusal::OpReused.into()),
             Reply::Unreadable => Err(corrupt_row_error()),
             reply @ (Reply::Put(_)
             | Reply::Duplicate(_)
             | Reply::Taken(_)
-            | Reply::TakenWith { .. }
-            | Reply::Noted
-            | Reply::Ordered { .. }
+            | Reply::TakenWithExtras { .. }
+            | Reply::ReportApplied
+            | Reply::CommandApplied { .. }
             | Reply::Nothing) => Ok(reply),
         }
     }
 
     /// Charges a large row to the calling device's write quota, because each step rewrites the
-    /// whole row. `done` identifies the lease of a job that the request reports as done; completing
-    /// a job is always free.
+    /// whole row. `completed_lease` is the lease of a job that the request reports as done;
+    /// completing a job is always free.
     pub async fn charge_row_rewrite(
         &self,
         caller: &Caller,
         queue: &str,
         key: &str,
-        done: Option<Tag>,
+        completed_lease: Option<Tag>,
     ) -> Result<(), NodeError> {
-        let Some(share) = caller.share.as_ref().filter(|share| share.is_of_device()) else {
+        let Some(quota) = caller
+            .share
+            .as_ref()
+            .filter(|quota| quota.is_single_client())
+        else {
             return Ok(());
         };
-        if caller.is_app() && done.is_none() {
+        if caller.is_app() && completed_lease.is_none() {
             return match Box::pin(self.excess_bytes(queue, key)).await? {
                 0 => Ok(()),
-                bytes => share.admit_write(bytes),
+                bytes => quota.admit_write(bytes),
             };
         }
 
         let value = Box::pin(
-            self.keys
+            self.kv
                 .strong()
-                .read(&self.by_name(queue).await?.key(key)?),
+                .read(&self.by_name(queue).await?.row_key(key)?),
         )
         .await?;
         let row = value
             .as_ref()
-            .and_then(|it| it.live(0))
+            .and_then(|sibling| sibling.live(0))
             .map_or(&[][..], |(_, body)| &body.0);
         let completes_job = |row: QueueRow| {
             row.jobs
                 .iter()
-                .any(|job| done.is_some() && job.take == done && !job.failed)
+                .any(|job| completed_lease.is_some() && job.take == completed_lease && !job.failed)
         };
         if row.len() <= UNCHARGED_ROW_BYTES || QueueRow::decode(row).is_some_and(completes_job) {
             return Ok(());
         }
-        share.admit_write(row.len() - UNCHARGED_ROW_BYTES)
+        quota.admit_write(row.len() - UNCHARGED_ROW_BYTES)
     }
 
-    /// The bytes beyond [`UNCHARGED_ROW_BYTES`] that a put into this group rewrites. Prefers the
-    /// local replica, which is accurate enough and saves a quorum read.
+    /// Returns how many bytes beyond [`UNCHARGED_ROW_BYTES`] a put into this group rewrites.
+    /// Prefers the local replica, which is accurate enough and saves a quorum read.
     pub async fn excess_bytes(&self, queue: &str, group: &str) -> Result<usize, NodeError> {
-        let key = self.by_name(queue).await?.key(group)?;
+        let key = self.by_name(queue).await?.row_key(group)?;
         let excess = |value: Option<&Sibling>| {
-            value.and_then(|it| it.live(0)).map_or(0, |(_, row)| {
-                row.0.len().saturating_sub(UNCHARGED_ROW_BYTES)
-            })
+            value
+                .and_then(|sibling| sibling.live(0))
+                .map_or(0, |(_, row)| {
+                    row.0.len().saturating_sub(UNCHARGED_ROW_BYTES)
+                })
         };
 
-        if self.keys.owns(&key)
+        if self.kv.owns(&key)
             && let Ok(local) = self.store.read(&key)
         {
             return Ok(excess(local.as_deref().and_then(cell::value)));
         }
-        Ok(excess(self.keys.strong().read(&key).await?.as_ref()))
+        Ok(excess(self.kv.strong().read(&key).await?.as_ref()))
     }
 
-    /// Enqueues a job. `idempotency_key` is scoped to its sender. `parent_run` is set if a running
-    /// job of the app makes the put.
+    /// Enqueues a job. `idempotency_key` is scoped to its sender. `parent_run` is set if the put
+    /// comes from a running job of the app.
     pub async fn put(
         &self,
         queue: &str,
@@ -332,11 +334,11 @@ impl Queues {
         parent_run: Option<&JobRun>,
     ) -> Result<PutJobResponse, NodeError> {
         let queue = self.by_name(queue).await?;
-        let name = idempotency_key.map(|idempotency_key| {
+        let op_id = idempotency_key.map(|idempotency_key| {
             OpId(u128::from_le_bytes(checksum::sha256_16(&[idempotency_key])))
         });
         let job = NewJob {
-            name,
+            idempotency_key: op_id,
             ..options.build_job(content_type, body)?
         };
 
@@ -348,18 +350,18 @@ impl Queues {
             return Err(NodeError::ClockDisputed);
         }
 
-        let random = || rng::u128().map_err(NodeError::io("naming a job"));
+        let random_id = || rng::u128().map_err(NodeError::io("naming a job"));
         let key = match &options.group {
             Some(group) => group.clone(),
             None => format!(
                 "{UNGROUPED_PREFIX}{:032x}",
-                name.map_or_else(random, |name| Ok(name.0))?
+                op_id.map_or_else(random_id, |op_id| Ok(op_id.0))?
             ),
         };
 
-        let row_key = queue.key(&key)?;
-        if options.group.is_none() && name.is_none() {
-            self.keys.strong().claim_unused_key(&row_key);
+        let row_key = queue.row_key(&key)?;
+        if options.group.is_none() && op_id.is_none() {
+            self.kv.strong().claim_unused_key(&row_key);
         }
 
         let reply = match (parent_run, options.device) {
@@ -402,14 +404,14 @@ impl Queues {
             .map(drop)
     }
 
-    /// Applies a report to its job's row. With `next`, the same proposal also leases the next job
-    /// of the group.
+    /// Applies a report to its job's row. If `next_lease` is set, the same step also leases the
+    /// next job of the group.
     async fn apply_report(
         &self,
         queue: &Queue,
         Receipt { take, id }: &Receipt,
         mut report: Report,
-        next: Option<LeaseTerms>,
+        next_lease: Option<LeaseTerms>,
     ) -> Result<Reply, NodeError> {
         match &mut report {
             Report::Fail {
@@ -431,13 +433,13 @@ impl Queues {
 
         let is_failure = matches!(report, Report::Fail { .. } | Report::Charge { .. });
         let is_release = matches!(report, Report::Release | Report::Defer { .. });
-        let ends_try = is_failure || matches!(report, Report::Done);
-        let step = match next {
-            Some(next) => QueueStep::ReportAndTake {
+        let ends_attempt = is_failure || matches!(report, Report::Done);
+        let step = match next_lease {
+            Some(next_lease) => QueueStep::ReportAndTake {
                 job: id.job,
                 take: *take,
                 report,
-                next,
+                next: next_lease,
             },
             None => QueueStep::Report {
                 job: id.job,
@@ -445,7 +447,7 @@ impl Queues {
                 report,
             },
         };
-        let reply = self.apply_step(&queue.key(&id.key)?, step).await?;
+        let reply = self.apply_step(&queue.row_key(&id.key)?, step).await?;
 
         self.releases.fetch_add(
             (is_release && reply.is_a_change()).into(),
@@ -459,16 +461,16 @@ impl Queues {
             queue,
             JOB_TRIES,
             if is_failure { "failed" } else { OK },
-            (ends_try && reply.is_a_change()).into(),
+            (ends_attempt && reply.is_a_change()).into(),
         );
         Ok(reply)
     }
 
     /// Sets whether the app handles this queue's dead jobs itself, which suppresses the dead-job
     /// alarm.
-    pub fn set_app_handles_dead_jobs(&self, name: &str, are_handled: bool) {
+    pub fn set_app_handles_dead_jobs(&self, name: &str, is_handled_by_app: bool) {
         let mut dead_handled_by_app = self.dead_handled_by_app.lock();
-        if are_handled {
+        if is_handled_by_app {
             dead_handled_by_app.insert(name.to_owned());
         } else {
             dead_handled_by_app.remove(name);
@@ -502,7 +504,7 @@ impl Queues {
         request: QueueRequest,
         timeout: Duration,
     ) -> QueueResponse {
-        if node == self.cluster.who.node {
+        if node == self.cluster.identity.node {
             return self.handle_request(queue, request).await;
         }
         match self
@@ -511,23 +513,24 @@ impl Queues {
             .await
         {
             Some(Response::Queue(response)) => *response,
-            _ => QueueResponse::NotNow,
+            _ => QueueResponse::Unavailable,
         }
     }
 
-    /// Handles a request from another node or this one.
+    /// Handles a queue request from a peer or from this node itself.
     pub async fn handle_request(
         self: &Arc<Self>,
         id: BucketId,
         request: QueueRequest,
     ) -> QueueResponse {
-        let known = self.by_id.lock().get(&id).cloned();
-        let queue = known.or_else(|| self.open_queues().into_iter().find(|queue| queue.id == id));
+        let cached_queue = self.queues_by_id.lock().get(&id).cloned();
+        let queue =
+            cached_queue.or_else(|| self.open_queues().into_iter().find(|queue| queue.id == id));
         let Some(queue) = queue else {
-            return QueueResponse::NotNow;
+            return QueueResponse::Unavailable;
         };
         if !self.cluster.is_serving() {
-            return QueueResponse::NotNow;
+            return QueueResponse::Unavailable;
         }
 
         let response = match request {
@@ -542,16 +545,16 @@ impl Queues {
             QueueRequest::Charge { device, bytes } => Ok(self.handle_charge(device, bytes)),
             QueueRequest::Count {
                 partitions,
-                is_wanted_now: is_interactive,
+                is_interactive,
             } => {
                 // Respond before the requester times out, or this node would appear unresponsive. A
                 // slower scan continues in the background, and its result serves the next request.
                 let budget = OPERATION_BUDGET * 4 / 5;
-                let count = worker::spawn(
+                let count_task = worker::spawn(
                     "counting jobs",
                     Arc::clone(self).count_locally(queue, partitions, is_interactive),
                 );
-                let counts = tokio::time::timeout(budget, count)
+                let counts = tokio::time::timeout(budget, count_task)
                     .await
                     .ok()
                     .and_then(Result::ok);
@@ -562,35 +565,36 @@ impl Queues {
         };
         response
             .inspect_err(|error| tracing::debug!(%error, "a queue cannot be read here"))
-            .unwrap_or(QueueResponse::NotNow)
+            .unwrap_or(QueueResponse::Unavailable)
     }
 }
 
-/// Handles due rows and counts jobs. A round lasts until the set of queues changes.
+/// Handles the rows that have a timer due, and counts jobs. Each call of `work` runs until the set
+/// of queues changes.
 impl Worker for Queues {
     const NAME: &str = "queues";
     const STOP: Stop = Stop::Cancel;
 
     async fn work(self: &Arc<Self>, _: &mut ()) -> Wake {
         let mut control_changes = self.control.watch_index();
-        let open = self.open_queues();
-        self.by_id
+        let open_queues = self.open_queues();
+        self.queues_by_id
             .lock()
-            .retain(|id, _| open.iter().any(|queue| queue.id == *id));
+            .retain(|id, _| open_queues.iter().any(|queue| queue.id == *id));
         self.latest_counts
             .lock()
-            .retain(|name, _| open.iter().any(|queue| queue.name == *name));
+            .retain(|name, _| open_queues.iter().any(|queue| queue.name == *name));
         self.blocked_groups
             .lock()
-            .retain(|name, _| open.iter().any(|queue| queue.name == *name));
+            .retain(|name, _| open_queues.iter().any(|queue| queue.name == *name));
 
-        if open.is_empty() {
+        if open_queues.is_empty() {
             return Wake::ControlChange;
         }
 
-        let finders: Vec<_> = open
+        let finders: Vec<_> = open_queues
             .iter()
-            .map(|queue| self.due.finder_for(queue.id))
+            .map(|queue| self.due_rows.finder_for(queue.id))
             .collect();
         let searches = finders
             .iter()
@@ -598,13 +602,13 @@ impl Worker for Queues {
         let queues_unchanged = || {
             self.open_queues()
                 .iter()
-                .map(|it| it.id)
-                .eq(open.iter().map(|it| it.id))
+                .map(|queue| queue.id)
+                .eq(open_queues.iter().map(|queue| queue.id))
         };
         tokio::select! {
             () = async { while queues_unchanged() && control_changes.changed().await.is_ok() {} } => {}
             _ = join_all(searches) => {}
-            () = Box::pin(self.keep_counting(&open)) => {}
+            () = Box::pin(self.count_periodically(&open_queues)) => {}
         }
         Wake::Now
     }

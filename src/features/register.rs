@@ -1,5 +1,6 @@
-//! The register service: programs take, save and release ids. [`ringfort_proto::register`] explains
-//! why only one can save.
+//! The register service. A program acquires (takes) an id, saves state under it and releases it.
+//! [`ringfort_proto::register`] explains how fencing tokens ensure that only the current holder of
+//! an id can save.
 
 mod health;
 mod programs;
@@ -31,7 +32,7 @@ use ringfort_proto::paxos::operation;
 use ringfort_proto::refusal::Reason;
 use ringfort_proto::register::RegisterRow;
 use ringfort_proto::resource::ResourceKind;
-use ringfort_proto::tasks::program::Life;
+use ringfort_proto::tasks::program::ProgramSession;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
@@ -41,14 +42,14 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::outcomes::{Outcome, Outcomes};
 
 pub use refused::RefusedView;
-pub use ringfort_proto::register::Stored;
+pub use ringfort_proto::register::SavedState;
 pub use view::{IdFilter, IdView, ProgramRef};
 
 pub struct Registers {
     control: Arc<Control>,
-    outcomes: Arc<Outcomes>,
+    outcome_metrics: Arc<Outcomes>,
     cluster: Arc<Cluster>,
-    keys: Keys,
+    kv: Keys,
     programs: Programs,
     counts: Mutex<RegisterCounts>,
 }
@@ -57,13 +58,13 @@ pub struct Registers {
 #[derive(Debug, Clone, Default)]
 pub struct RegisterCounts {
     pub takes: u64,
-    /// The number of takes of an id that its holder had not released.
+    /// The number of takes of an id whose previous holder had not released it.
     pub takeovers: u64,
     pub saves: u64,
-    pub refused: u64,
-    /// The number of refused states that newer ones of the same id evicted.
-    pub dropped: u64,
-    /// The register of the last refused save, and its time by the steady clock.
+    pub refused_saves: u64,
+    /// The number of refused states that were deleted to make room for newer ones of the same id.
+    pub evicted_states: u64,
+    /// The register name and the monotonic time of the last refused save.
     pub last_refused: Option<(String, SteadyTime)>,
 }
 
@@ -72,8 +73,9 @@ pub enum TakeOutcome {
     Taken {
         fence: u64,
         etag: String,
-        state: Option<Stored>,
+        state: Option<SavedState>,
     },
+    /// Another running program holds the id.
     Held(Box<IdView>),
 }
 
@@ -82,13 +84,14 @@ pub enum SaveOutcome {
     Saved {
         etag: String,
     },
-    /// The save used an old fence. `fence` is the current one, and `kept` is the name under which
-    /// the refused state is stored.
+    /// The save used an outdated fencing token. `fence` is the current token. The refused state is
+    /// stored for recovery, under the name in the second field.
     Fenced {
         fence: u64,
-        kept: String,
+        refused_state_name: String,
     },
-    /// The fence is current, but another save came in between. `etag` is the current ETag.
+    /// The fencing token is current, but the state has changed since the caller read it. `etag` is
+    /// the current ETag.
     Changed {
         etag: String,
     },
@@ -102,17 +105,19 @@ pub enum ReleaseOutcome {
 
 /// The row of an id, with what is needed to replace it conditionally.
 struct FoundRow {
-    /// The view is taken after the read, so that its fence floor is at least as new as the row.
+    /// A view of the control state from after the read, so that its fence floor is at least as new
+    /// as the row.
     view: Arc<View>,
     key: IndexKey,
-    floor: u64,
+    /// Fencing tokens up to and including this value are void.
+    fence_floor: u64,
     /// The ETag of the row, or `None` if the id has no row yet.
     etag: Option<String>,
     row: RegisterRow,
 }
 
-/// Returns the register's fence floor. Fences up to the floor are void.
-fn floor_of(view: &View, key: &IndexKey) -> u64 {
+/// Returns the register's fence floor: fencing tokens up to and including this value are void.
+fn fence_floor_of(view: &View, key: &IndexKey) -> u64 {
     view.state
         .sections
         .fences
@@ -123,7 +128,7 @@ fn floor_of(view: &View, key: &IndexKey) -> u64 {
 }
 
 fn register_bucket<'v>(view: &'v View, name: &str) -> Result<&'v Bucket, NodeError> {
-    let bucket = view.named(name)?;
+    let bucket = view.value_bucket(name)?;
     if bucket.definition.kind == Kind::Register {
         return Ok(bucket);
     }
@@ -145,7 +150,8 @@ fn json_put_action(value: &impl serde::Serialize) -> Action {
     put_action("application/json", body)
 }
 
-/// Fails once the operation's time is used up, which ends the retries on a row that keeps changing.
+/// Fails once the operation's time budget is spent. This ends the retries on a row that keeps
+/// changing.
 fn check_retry_budget(started_at: SteadyTime) -> Result<(), NodeError> {
     if SteadyTime::now() < started_at + OPERATION_BUDGET {
         Ok(())
@@ -155,17 +161,17 @@ fn check_retry_budget(started_at: SteadyTime) -> Result<(), NodeError> {
 }
 
 impl Registers {
-    pub fn new(runtime: &Runtime, keys: Keys, tasks: Arc<TaskService>) -> Self {
+    pub fn new(runtime: &Runtime, kv: Keys, tasks: Arc<TaskService>) -> Self {
         let programs = Programs::new(
             Arc::clone(&runtime.control),
             tasks,
-            runtime.cluster.who.name.clone(),
+            runtime.cluster.identity.name.clone(),
         );
         Self {
             control: runtime.control.clone(),
-            outcomes: runtime.outcomes.clone(),
+            outcome_metrics: runtime.request_outcomes.clone(),
             cluster: runtime.cluster.clone(),
-            keys,
+            kv,
             programs,
             counts: Mutex::default(),
         }
@@ -182,9 +188,9 @@ impl Registers {
         ))
     }
 
-    async fn find(&self, name: &str, id: &Key) -> Result<FoundRow, NodeError> {
+    async fn read_row(&self, name: &str, id: &Key) -> Result<FoundRow, NodeError> {
         let key = self.index_key(name, id).await?;
-        let value = self.keys.strong().read(&key).await?;
+        let value = self.kv.strong().read(&key).await?;
         let view = self.control.view();
         let row = value
             .as_ref()
@@ -192,7 +198,7 @@ impl Registers {
             .transpose()?
             .unwrap_or_default();
         Ok(FoundRow {
-            floor: floor_of(&view, &key),
+            fence_floor: fence_floor_of(&view, &key),
             view,
             key,
             etag: value.map(|value| operation::etag(value.dot)),
@@ -202,36 +208,43 @@ impl Registers {
 
     /// Stores the row and returns its ETag. Returns `None` if the row or the fence floor has
     /// changed since the read.
-    async fn replace(&self, name: &str, found: &FoundRow) -> Result<Option<String>, NodeError> {
-        let if_match = found.etag.clone().map(|etag| vec![etag]);
+    async fn replace_row(
+        &self,
+        name: &str,
+        current: &FoundRow,
+    ) -> Result<Option<String>, NodeError> {
+        let if_match = current.etag.clone().map(|etag| vec![etag]);
 
         let options = WriteOptions {
             if_absent: if_match.is_none(),
             if_match,
             ..WriteOptions::default()
         };
-        let update = self.keys.update_of(
-            register_bucket(&found.view, name)?,
-            &found.key,
-            json_put_action(&found.row),
+        let update = self.kv.build_update(
+            register_bucket(&current.view, name)?,
+            &current.key,
+            json_put_action(&current.row),
             options,
         )?;
-        match Box::pin(self.keys.write_strong(&found.key, update)).await {
+        match Box::pin(self.kv.write_strong(&current.key, update)).await {
             Err(NodeError::Refused(Refusal::ConditionFailed)) => Ok(None),
-            // A new floor voids the fence of this row, and a lost row may have had the same fence.
-            Ok(_) if floor_of(&self.control.view(), &found.key) != found.floor => Ok(None),
+            // The floor rose during the write, so this row's fencing token is void. It may also
+            // duplicate a token whose row was lost, for example in a restore.
+            Ok(_) if fence_floor_of(&self.control.view(), &current.key) != current.fence_floor => {
+                Ok(None)
+            }
             written => Ok(Some(written?.1)),
         }
     }
 
-    /// Gives an id to a program session, unless another running session holds it. A retry is safe,
-    /// because the holder gets the same fence.
+    /// Grants an id to a program session, unless another running session holds it. A retry is safe,
+    /// because the current holder gets the same fencing token again.
     pub async fn take(
         &self,
         caller: &Caller,
         name: &str,
         id: &Key,
-        session: &Life,
+        session: &ProgramSession,
     ) -> Result<TakeOutcome, NodeError> {
         let started_at = SteadyTime::now();
         let session_id = session.to_string();
@@ -240,23 +253,23 @@ impl Registers {
         }
 
         loop {
-            let mut found = self.find(name, id).await?;
+            let mut current = self.read_row(name, id).await?;
             self.programs
-                .enrol(session, &session_id, found.key.bucket())
+                .enrol(session, &session_id, current.key.bucket())
                 .await?;
 
-            let holder = found.row.holder(found.floor);
-            if let Some(etag) = found.etag.clone()
+            let holder = current.row.holder(current.fence_floor);
+            if let Some(etag) = current.etag.clone()
                 && holder == Some(session_id.as_str())
             {
-                // A release of this holder may have timed out, and must not take effect after this
-                // grant.
-                let settled = Box::pin(self.keys.strong().read_settled(&found.key)).await?;
-                if settled.is_some_and(|value| operation::etag(value.dot) == etag) {
+                // An earlier release by this holder may have timed out and still be in flight. A
+                // settled read ensures that it cannot take effect after this grant.
+                let settled_value = Box::pin(self.kv.strong().read_settled(&current.key)).await?;
+                if settled_value.is_some_and(|value| operation::etag(value.dot) == etag) {
                     return Ok(TakeOutcome::Taken {
-                        fence: found.row.fence,
+                        fence: current.row.fence,
                         etag,
-                        state: found.row.state(),
+                        state: current.row.state(),
                     });
                 }
 
@@ -267,7 +280,7 @@ impl Registers {
             if let Some(holder) = holder
                 && let Some(silent_ms) = Box::pin(self.programs.challenge(holder)).await?
             {
-                let mut view = self.view_of(id, &found).await;
+                let mut view = self.view_of(id, &current).await;
                 if let Some(holder) = &mut view.holder {
                     holder.silent_ms = Some(silent_ms);
                 }
@@ -276,13 +289,15 @@ impl Registers {
             }
 
             let is_takeover = holder.is_some();
-            found.row.take(session, found.floor, self.cluster.time_ms());
-            if let Some(etag) = self.replace(name, &found).await? {
+            current
+                .row
+                .take(session, current.fence_floor, self.cluster.time_ms());
+            if let Some(etag) = self.replace_row(name, &current).await? {
                 let mut counts = self.counts.lock();
                 counts.takes += 1;
                 counts.takeovers += u64::from(is_takeover);
 
-                self.outcomes.add(
+                self.outcome_metrics.add(
                     &Outcome::new(
                         "granted ids",
                         ("register", name),
@@ -291,9 +306,9 @@ impl Registers {
                     1,
                 );
                 return Ok(TakeOutcome::Taken {
-                    fence: found.row.fence,
+                    fence: current.row.fence,
                     etag,
-                    state: found.row.state(),
+                    state: current.row.state(),
                 });
             }
 
@@ -301,8 +316,9 @@ impl Registers {
         }
     }
 
-    /// Saves under a fence. `if_match` keeps a delayed save of the same holder from replacing a
-    /// newer one. Fails if a refused state cannot be kept, so that the program keeps it.
+    /// Saves state under a fencing token. `if_match` prevents a delayed save by the same holder
+    /// from overwriting a newer one. A state with an outdated token is stored for recovery. If
+    /// storing it fails, the call fails, so that the program does not discard its copy.
     pub async fn save(
         &self,
         caller: &Caller,
@@ -310,18 +326,18 @@ impl Registers {
         id: &Key,
         fence: u64,
         if_match: &[String],
-        state: Stored,
+        state: SavedState,
     ) -> Result<SaveOutcome, NodeError> {
         let started_at = SteadyTime::now();
 
         loop {
-            let mut found = self.find(name, id).await?;
-            let etag = match found.etag.clone() {
-                Some(etag) if found.row.may_save(fence, found.floor) => etag,
+            let mut current = self.read_row(name, id).await?;
+            let etag = match current.etag.clone() {
+                Some(etag) if current.row.may_save(fence, current.fence_floor) => etag,
                 _ => {
-                    Box::pin(self.drop_oldest_refused(&found.key, fence, &state)).await?;
-                    let kept = Box::pin(self.store_refused(
-                        &found.key,
+                    Box::pin(self.drop_oldest_refused(&current.key, fence, &state)).await?;
+                    let refused_state_name = Box::pin(self.store_refused(
+                        &current.key,
                         caller.name.to_string(),
                         fence,
                         &state,
@@ -329,16 +345,19 @@ impl Registers {
                     .await?;
 
                     let mut counts = self.counts.lock();
-                    counts.refused += 1;
+                    counts.refused_saves += 1;
                     counts.last_refused = Some((name.to_owned(), SteadyTime::now()));
                     return Ok(SaveOutcome::Fenced {
-                        fence: found.row.fence,
-                        kept,
+                        fence: current.row.fence,
+                        refused_state_name,
                     });
                 }
             };
-            if !if_match.iter().any(|named| named == "*" || *named == etag) {
-                let is_repeat = found.row.state().as_ref() == Some(&state);
+            if !if_match
+                .iter()
+                .any(|expected_etag| expected_etag == "*" || *expected_etag == etag)
+            {
+                let is_repeat = current.row.state().as_ref() == Some(&state);
                 return Ok(if is_repeat {
                     SaveOutcome::Saved { etag }
                 } else {
@@ -346,8 +365,8 @@ impl Registers {
                 });
             }
 
-            found.row.set_state(Some(&state));
-            if let Some(etag) = self.replace(name, &found).await? {
+            current.row.set_state(Some(&state));
+            if let Some(etag) = self.replace_row(name, &current).await? {
                 self.counts.lock().saves += 1;
                 return Ok(SaveOutcome::Saved { etag });
             }
@@ -356,7 +375,7 @@ impl Registers {
         }
     }
 
-    /// Releases an id that is held under `fence`. A retry is safe.
+    /// Releases an id that is held under the fencing token `fence`. A retry is safe.
     pub async fn release(
         &self,
         name: &str,
@@ -367,11 +386,11 @@ impl Registers {
         let started_at = SteadyTime::now();
 
         loop {
-            let mut found = self.find(name, id).await?;
-            let row = &mut found.row;
-            if !row.may_save(fence, found.floor) {
+            let mut current = self.read_row(name, id).await?;
+            let row = &mut current.row;
+            if !row.may_save(fence, current.fence_floor) {
                 let is_repeat = fence == row.fence
-                    && fence > found.floor
+                    && fence > current.fence_floor
                     && !(drops_state && row.size().is_some());
                 return Ok(if is_repeat {
                     ReleaseOutcome::Done
@@ -385,7 +404,7 @@ impl Registers {
                 row.set_state(None);
             }
 
-            if self.replace(name, &found).await?.is_some() {
+            if self.replace_row(name, &current).await?.is_some() {
                 return Ok(ReleaseOutcome::Done);
             }
 
@@ -399,13 +418,13 @@ impl Registers {
         let started_at = SteadyTime::now();
 
         loop {
-            let mut found = self.find(name, id).await?;
-            if found.row.holder(found.floor).is_none() {
+            let mut current = self.read_row(name, id).await?;
+            if current.row.holder(current.fence_floor).is_none() {
                 return Ok(());
             }
 
-            found.row.free();
-            if self.replace(name, &found).await?.is_some() {
+            current.row.free();
+            if self.replace_row(name, &current).await?.is_some() {
                 return Ok(());
             }
 
@@ -413,8 +432,8 @@ impl Registers {
         }
     }
 
-    /// Writes the audit entry, which must precede the change. The entry names the id by its hash,
-    /// because ids may identify people.
+    /// Writes the audit entry, which must precede the change. The entry contains only a hash of the
+    /// id, because ids may identify people.
     async fn audit(
         &self,
         caller: &Caller,

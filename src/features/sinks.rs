@@ -1,7 +1,8 @@
-//! Sinks carry every change of their buckets to other systems. [`ringfort_proto::change_log`] explains the
-//! protocol, and `kv/entries.rs` makes the entries. `tracker` saves progress and frees space;
-//! `push` and `pull` deliver; `copy` logs what a bucket held before; `balance` and `orders` read
-//! and change the progress of all partitions.
+//! Sinks deliver every change of their buckets to other systems. Each change is first written as an
+//! entry to the bucket's change log (see `kv/entries.rs`). [`ringfort_proto::change_log`] explains
+//! the protocol. Here, `tracker` saves the delivery progress and frees log space, `push` and `pull`
+//! deliver entries, and `copy` logs the values that a bucket held before the sink existed.
+//! `balance` reports the progress of all partitions, and `orders` applies operator commands to it.
 
 mod balance;
 mod copy;
@@ -27,9 +28,9 @@ use parking_lot::{Mutex, MutexGuard};
 use ringfort_runtime::join::join_all;
 use tokio::sync::watch;
 
-pub use self::orders::{EventSelection, Listing, SinkOrder};
+pub use self::orders::{EventCommand, EventListKind, EventSelection};
 pub use self::pull::PullOptions;
-use self::view::Defined;
+use self::view::PutSinkOutcome;
 use ringfort_base::id::{BucketId, NodeId};
 use ringfort_base::rng;
 use ringfort_base::time::SteadyTime;
@@ -64,14 +65,14 @@ use ringfort_runtime::outcomes::Outcomes;
 pub const BATCH_EVENTS_MAX: usize = pace::ENTRIES_MAX;
 /// The timeout for a response from another node.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// The most quorum reads or writes that one job runs concurrently.
+/// The maximum number of quorum reads or writes that one operation runs concurrently.
 const CONCURRENCY_MAX: usize = 256;
 
 pub struct SinkService {
     control: Arc<Control>,
-    outcomes: Arc<Outcomes>,
+    outcome_metrics: Arc<Outcomes>,
     cluster: Arc<Cluster>,
-    keys: Keys,
+    kv: Keys,
     app: Arc<dyn AppJobs>,
     store: Arc<DiskStore>,
     disk: Arc<DataDisk>,
@@ -79,20 +80,20 @@ pub struct SinkService {
     stopping: Stopping,
     outboxes: Arc<outboxes::Outboxes>,
     backlog: Mutex<Backlog>,
-    /// The members that were up when the backlog was last arranged.
-    arranged_for: Mutex<Vec<NodeId>>,
+    /// The members that were up when this node last worked out which partitions it delivers.
+    last_seen_members_up: Mutex<Vec<NodeId>>,
     /// Whether the backlog has been loaded from the disk.
     is_loaded: AtomicBool,
-    /// When the last save began. The lock allows one save at a time, so that each replaces the one
-    /// before.
-    saving: tokio::sync::Mutex<SteadyTime>,
-    /// The lock allows one lease at a time, so that two consumers get different entries.
-    leasing: tokio::sync::Mutex<()>,
-    /// Why the last request of each push sink failed.
-    errors: Mutex<BTreeMap<String, String>>,
-    /// The tracker's last count, for alarms and metrics.
+    /// When the last save of the delivery progress began. The lock serializes saves, so that each
+    /// one replaces its predecessor.
+    save_lock: tokio::sync::Mutex<SteadyTime>,
+    /// Serializes leases, so that two pull consumers get different entries.
+    lease_lock: tokio::sync::Mutex<()>,
+    /// The last error of each failing sink, by sink name.
+    last_errors: Mutex<BTreeMap<String, String>>,
+    /// The most recent backlog counts, cached for alarms and metrics.
     status: Mutex<Status>,
-    delivered: AtomicU64,
+    delivered_changes: AtomicU64,
     failed_requests: AtomicU64,
 }
 
@@ -104,7 +105,8 @@ pub enum SinkAction {
     Remove { accept_loss: bool },
 }
 
-/// One bucket of a sink, with the id of its feed and of its change log.
+/// A feed, which is the stream of one bucket's changes to one sink. `id` identifies the feed, and
+/// `log` is the internal bucket that stores the change log.
 #[derive(Debug, Clone)]
 struct BucketFeed {
     bucket: String,
@@ -131,13 +133,15 @@ fn feeds_by_name(state: &State, name: &str) -> Vec<BucketFeed> {
         .unwrap_or_default()
 }
 
-/// All sinks in the order of their names, without the link to the second site.
+/// All sinks in the order of their names, except the internal sink that replicates to the second
+/// site.
 fn user_sinks(state: &State) -> impl Iterator<Item = (&String, &Sink)> {
     let sinks = &state.sections.sinks.by_name;
     sinks.iter().filter(|(name, _)| *name != sink::SITE)
 }
 
-/// Whether a caller may define sinks. A sink sends values out, so `operate` is not enough.
+/// Whether a caller may define sinks. A sink sends stored values out of the cluster, so the caller
+/// needs the `data` scope as well as `operate`.
 pub fn may_define(caller: &Caller) -> bool {
     caller.may(Need::Operate) && caller.may(Need::Data)
 }
@@ -154,26 +158,26 @@ pub fn check_name(name: &str) -> Result<(), NodeError> {
 }
 
 impl SinkService {
-    pub fn new(runtime: &Runtime, keys: Keys, app: Arc<dyn AppJobs>) -> Self {
+    pub fn new(runtime: &Runtime, kv: Keys, app: Arc<dyn AppJobs>) -> Self {
         Self {
             control: runtime.control.clone(),
-            outcomes: runtime.outcomes.clone(),
+            outcome_metrics: runtime.request_outcomes.clone(),
             cluster: runtime.cluster.clone(),
-            outboxes: Arc::new(outboxes::Outboxes::new(runtime, keys.clone())),
-            keys,
+            outboxes: Arc::new(outboxes::Outboxes::new(runtime, kv.clone())),
+            kv,
             app,
             store: runtime.store.clone(),
             disk: runtime.disk.clone(),
             settings: runtime.configuration.watch(),
             stopping: runtime.stopping.clone(),
             backlog: Default::default(),
-            arranged_for: Default::default(),
+            last_seen_members_up: Default::default(),
             is_loaded: Default::default(),
-            saving: Default::default(),
-            leasing: Default::default(),
-            errors: Default::default(),
+            save_lock: Default::default(),
+            lease_lock: Default::default(),
+            last_errors: Default::default(),
             status: Default::default(),
-            delivered: Default::default(),
+            delivered_changes: Default::default(),
             failed_requests: Default::default(),
         }
     }
@@ -184,7 +188,7 @@ impl SinkService {
         caller: &Caller,
         name: &str,
         document: Document,
-    ) -> Result<Defined, NodeError> {
+    ) -> Result<PutSinkOutcome, NodeError> {
         caller.check(Need::Data)?;
         let definition = document.parse()?;
         let authorization = document.authorization(&definition)?;
@@ -193,18 +197,18 @@ impl SinkService {
         let view = self.control.view();
         let mut new_secret = None;
         for bucket in &document.buckets {
-            view.named(bucket)?;
+            view.value_bucket(bucket)?;
         }
 
         let existing = view.state.sink(name).ok();
         if let Some(url) = definition.http_url() {
             Endpoint::new(url, &self.settings.borrow().may_call)
-                .map_err(|why| invalid("to", why))?;
+                .map_err(|reason| invalid("to", reason))?;
             if document.secret.is_none()
                 && existing.is_none_or(|existing| existing.secret.is_none())
             {
                 let key = rng::array::<32>().map_err(NodeError::io("making a secret"))?;
-                new_secret = Some(sink::secret_of(&key));
+                new_secret = Some(sink::encode_secret(&key));
             }
         }
 
@@ -239,21 +243,21 @@ impl SinkService {
         };
 
         let is_new = self.control.submit(caller, Command::Sink(command)).await? == Applied::Made;
-        Ok(Defined {
+        Ok(PutSinkOutcome {
             is_new,
             secret: new_secret,
         })
     }
 
-    /// Pauses, resumes, copies or removes a sink. A removal that would lose changes fails with 409,
-    /// unless it accepts the loss.
-    pub async fn act(
+    /// Pauses, resumes or removes a sink, or starts a new copy of its buckets. A removal that would
+    /// lose changes fails with 409, unless `accept_loss` is set.
+    pub async fn apply_action(
         &self,
         caller: &Caller,
         name: &str,
         action: SinkAction,
     ) -> Result<(), NodeError> {
-        let (_, feeds) = self.find(name).await?;
+        let (_, feeds) = self.find_sink(name).await?;
         if action == (SinkAction::Remove { accept_loss: false }) {
             for bucket_feed in &feeds {
                 self.check_delivered(name, bucket_feed).await?;
@@ -275,8 +279,8 @@ impl SinkService {
             .map(drop)
     }
 
-    /// Fails unless all changes of a bucket are in its log, so that the bucket's rows can be
-    /// removed without a loss to its sinks.
+    /// Fails unless all changes of a bucket have reached its change log, so that the bucket's rows
+    /// can be removed without its sinks missing a change.
     pub async fn wait_for_outboxes(&self, bucket: &str) -> Result<(), NodeError> {
         if self.control.state().log_id(bucket).is_none() || self.count_outboxes(bucket).await? == 0
         {
@@ -289,8 +293,9 @@ impl SinkService {
             .into())
     }
 
-    /// Counts the keys with an outbox. A logged version stays in its outbox for a moment, so a
-    /// count above zero is repeated after a pause.
+    /// Counts the keys with a non-empty outbox. The outbox of a strong key holds its versions until
+    /// they are in the change log, and briefly afterwards, so a count above zero is repeated after
+    /// a pause.
     async fn count_outboxes(&self, bucket: &str) -> Result<u64, NodeError> {
         let mut count = 0;
         for pause_ms in [0, 100, 1000] {
@@ -306,27 +311,28 @@ impl SinkService {
     /// Fails unless the sink has delivered every change of this bucket, and all nodes agree on
     /// which members are up.
     async fn check_delivered(&self, name: &str, bucket_feed: &BucketFeed) -> Result<(), NodeError> {
-        // Count the outboxes before the logs, because their versions move to the log.
+        // Count the outboxes before the logs, so that a version that moves from an outbox to a log
+        // meanwhile is not missed.
         let mut undelivered = self.count_outboxes(&bucket_feed.bucket).await?;
         for (node, response) in self
-            .request_all(SinkRequest::Open {
+            .request_all(SinkRequest::CountOutstanding {
                 feed: bucket_feed.id,
                 log: bucket_feed.log,
             })
             .await
         {
-            let SinkResponse::Open(count, up) = response else {
-                return Err(self.unavailable(node));
+            let SinkResponse::OutstandingCount(count, peer_members_up) = response else {
+                return Err(self.unavailable_error(node));
             };
 
-            if up != self.members_up() {
-                return Err(self.unavailable(node));
+            if peer_members_up != self.members_up() {
+                return Err(self.unavailable_error(node));
             }
 
             undelivered += count;
         }
 
-        let why = format!(
+        let reason = format!(
             "sink `{name}` has not delivered {undelivered} changes of bucket `{}`; wait for them, or give them up with `ringfort sink rm \
              {name} --accept-loss`",
             bucket_feed.bucket
@@ -334,13 +340,13 @@ impl SinkService {
         if undelivered == 0 {
             Ok(())
         } else {
-            Err(Reason::Conflict.because(why).into())
+            Err(Reason::Conflict.because(reason).into())
         }
     }
 
-    /// Returns a sink and its feeds. If this node lacks the sink, it catches up first, because
-    /// another node may just have created it.
-    async fn find(&self, name: &str) -> Result<(Sink, Vec<BucketFeed>), NodeError> {
+    /// Returns a sink and its feeds. If the local control state lacks the sink, this node first
+    /// catches up with the leader, because another node may just have created the sink.
+    async fn find_sink(&self, name: &str) -> Result<(Sink, Vec<BucketFeed>), NodeError> {
         if self.control.state().sink(name).is_err() {
             self.control.catch_up_if_possible().await;
         }
@@ -355,8 +361,8 @@ impl SinkService {
         let mut backlog = self.backlog.lock();
         for event in self.store.log_events().take() {
             match event {
-                (slot, Some(bytes)) => backlog.stored(slot, bytes),
-                (Slot::Entry(id), None) => backlog.removed(id),
+                (slot, Some(bytes)) => backlog.on_stored(slot, bytes),
+                (Slot::Entry(id), None) => backlog.on_removed(id),
                 (Slot::Progress(_), None) => {}
             }
         }
@@ -373,9 +379,9 @@ impl SinkService {
             .collect()
     }
 
-    /// Sends a request to a node, which may be this one. A failure or timeout yields `NotNow`.
+    /// Sends a request to a node, which may be this one. A failure or timeout yields `Unavailable`.
     async fn request_node(&self, node: NodeId, request: SinkRequest) -> SinkResponse {
-        if node == self.cluster.who.node {
+        if node == self.cluster.identity.node {
             return self.handle_request(request).await;
         }
 
@@ -385,11 +391,11 @@ impl SinkService {
             .await
         {
             Some(Response::Sink(response)) => *response,
-            _ => SinkResponse::NotNow,
+            _ => SinkResponse::Unavailable,
         }
     }
 
-    fn unavailable(&self, node: NodeId) -> NodeError {
+    fn unavailable_error(&self, node: NodeId) -> NodeError {
         let machine = self.control.state().machine_label(node);
         NodeError::PeerUnavailable {
             machine,
@@ -412,7 +418,7 @@ impl SinkService {
     /// Handles a request from another node or this one.
     pub async fn handle_request(&self, request: SinkRequest) -> SinkResponse {
         if !self.is_ready().await {
-            return SinkResponse::NotNow;
+            return SinkResponse::Unavailable;
         }
 
         match request {
@@ -420,27 +426,28 @@ impl SinkService {
                 self.read_changed_progress();
                 SinkResponse::Status(self.count_backlog())
             }
-            SinkRequest::Save if self.save().await => SinkResponse::Done,
-            SinkRequest::Save => SinkResponse::NotNow,
-            SinkRequest::Open { feed, log } => {
+            SinkRequest::Save if self.save_progress().await => SinkResponse::Done,
+            SinkRequest::Save => SinkResponse::Unavailable,
+            SinkRequest::CountOutstanding { feed, log } => {
                 self.read_changed_progress();
                 let count = self.backlog().count(feed, log);
-                SinkResponse::Open(
+                SinkResponse::OutstandingCount(
                     count.waiting + count.parked,
-                    self.arranged_for.lock().clone(),
+                    self.last_seen_members_up.lock().clone(),
                 )
             }
-            SinkRequest::Held {
+            SinkRequest::ListStored {
                 log,
                 first_hour,
                 last_hour,
             } => {
                 let backlog = self.backlog();
-                let held = backlog
+                let held_entries = backlog
                     .held(log)
                     .filter(|(segment, _)| (first_hour..=last_hour).contains(&segment.hour));
-                SinkResponse::Held(
-                    held.map(|(segment, held)| (segment, held.clone()))
+                SinkResponse::Stored(
+                    held_entries
+                        .map(|(segment, held_entries)| (segment, held_entries.clone()))
                         .collect(),
                 )
             }
@@ -465,9 +472,9 @@ impl SinkService {
                 .outboxes
                 .page(bucket, after)
                 .await
-                .map_or(SinkResponse::NotNow, SinkResponse::Outboxes),
-            SinkRequest::Learn { segment, progress } => {
-                self.backlog().learn(segment, &progress);
+                .map_or(SinkResponse::Unavailable, SinkResponse::Outboxes),
+            SinkRequest::MergeProgress { segment, progress } => {
+                self.backlog().merge_local_progress(segment, &progress);
                 SinkResponse::Done
             }
             SinkRequest::Release { sink, lease } => {
@@ -478,8 +485,8 @@ impl SinkService {
         }
     }
 
-    /// Returns whether this node has loaded its backlog and is serving. It waits briefly, because
-    /// the backlog is loaded just after the first sink is created.
+    /// Returns whether this node has loaded its backlog and is serving. Waits briefly for the
+    /// backlog, which is loaded only just after the cluster's first sink is created.
     async fn is_ready(&self) -> bool {
         for _ in 0..50 {
             if self.is_loaded.load(Ordering::Acquire) {

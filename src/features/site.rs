@@ -1,7 +1,8 @@
-//! The link to a second site. Each direction is the pull sink [`SITE`] of the sending cluster. The
-//! site that ran `link` makes the calls (modules `driver` and `flow`, over a connection from
-//! `line`), and the other site handles them (`answer`). Both read and merge objects through
-//! `transfer`. [`ringfort_proto::site::exchange`] explains why no deleted value comes back.
+//! Replicates buckets to a second site, which is another cluster. In each direction, the sending
+//! cluster queues its changes in the internal pull sink [`SITE`]. The site on which `ringfort site
+//! link` was run makes all calls (modules `driver` and `flow`, over a connection from `line`), and
+//! the other site handles them (`answer`). Both sites read and merge objects through `transfer`.
+//! [`ringfort_proto::site::exchange`] explains why a deleted value never reappears.
 
 mod answer;
 mod compare;
@@ -22,7 +23,7 @@ use tokio::sync::watch;
 use crate::sinks::SinkService;
 use ringfort_base::id::PartitionId;
 use ringfort_kv::Keys;
-use ringfort_kv::entries::Unsent;
+use ringfort_kv::entries::UnsentKeys;
 #[cfg(doc)]
 use ringfort_proto::change_log::sink::SITE;
 use ringfort_proto::level::Level;
@@ -42,47 +43,48 @@ use ringfort_store::partition::open::DiskStore;
 pub struct SiteService {
     control: Arc<Control>,
     cluster: Arc<Cluster>,
-    keys: Keys,
+    kv: Keys,
     sinks: Arc<SinkService>,
     store: Arc<DiskStore>,
     disk: Arc<DataDisk>,
     permits: Arc<Permits>,
     settings: watch::Receiver<Arc<Settings>>,
     stopping: Stopping,
-    contact: Mutex<health::Contact>,
-    /// Objects that this node has read for the other site, and merged from it.
-    sent: AtomicU64,
-    received: AtomicU64,
+    link_status: Mutex<health::LinkStatus>,
+    /// The number of objects that this node has read for the other site.
+    sent_objects: AtomicU64,
+    /// The number of objects from the other site that this node has merged.
+    received_objects: AtomicU64,
 }
 
 impl SiteService {
-    pub fn new(runtime: &Runtime, keys: Keys, sinks: Arc<SinkService>) -> Self {
+    pub fn new(runtime: &Runtime, kv: Keys, sinks: Arc<SinkService>) -> Self {
         Self {
             control: runtime.control.clone(),
             cluster: runtime.cluster.clone(),
-            keys,
+            kv,
             sinks,
             store: runtime.store.clone(),
             disk: runtime.disk.clone(),
             permits: runtime.permits.clone(),
             settings: runtime.configuration.watch(),
             stopping: runtime.stopping.clone(),
-            contact: Default::default(),
-            sent: Default::default(),
-            received: Default::default(),
+            link_status: Default::default(),
+            sent_objects: Default::default(),
+            received_objects: Default::default(),
         }
     }
 
-    /// Returns the keys that a purge must keep because the other site lacks their changes, in the
-    /// buckets that this node owns. This function blocks.
-    pub fn unsent(&self, partition: PartitionId) -> Unsent {
+    /// Returns the keys of a partition whose changes the other site has not received, and which
+    /// must therefore not be purged. Covers the buckets that this node owns. Blocks the thread.
+    pub fn unsent(&self, partition: PartitionId) -> UnsentKeys {
         let view = self.control.view();
-        let own_id = self.cluster.who.node;
-        let sent = view
+        let own_id = self.cluster.identity.node;
+        let outgoing_link = view
             .state
             .site_link()
             .filter(|link| link.terms.direction.sends());
-        let waiting = |name: &String| {
+        let unsent_keys_of = |name: &String| {
             let bucket = view
                 .state
                 .buckets
@@ -90,16 +92,17 @@ impl SiteService {
                 .filter(|it| view.assignment(partition).is_owner(own_id, it.numbers))?;
             Some((bucket.id, self.sinks.waiting_keys(name, partition)))
         };
-        Unsent(
-            sent.into_iter()
+        UnsentKeys(
+            outgoing_link
+                .into_iter()
                 .flat_map(|link| &link.terms.buckets)
-                .filter_map(waiting)
+                .filter_map(unsent_keys_of)
                 .collect(),
         )
     }
 
     fn current_link(&self) -> Result<Link, NodeError> {
-        let missing = || {
+        let no_link_error = || {
             Reason::NotFound
                 .because("this cluster has no second site; begin with `ringfort site invite`")
         };
@@ -108,7 +111,7 @@ impl SiteService {
             .state()
             .site_link()
             .cloned()
-            .ok_or_else(missing)?)
+            .ok_or_else(no_link_error)?)
     }
 
     /// Returns the highest format level of objects that this site accepts.
@@ -122,7 +125,7 @@ impl SiteService {
 
     fn frame<T>(&self, level: Level, body: T) -> Frame<T> {
         Frame {
-            cluster: self.cluster.who.cluster,
+            cluster: self.cluster.identity.cluster,
             level,
             body,
         }
@@ -130,10 +133,10 @@ impl SiteService {
 }
 
 /// Makes the error for a call that the other site refused or did not receive.
-fn failed(why: impl Into<String>) -> NodeError {
-    NodeError::OtherSite(why.into())
+fn other_site_error(reason: impl Into<String>) -> NodeError {
+    NodeError::OtherSite(reason.into())
 }
 
-fn unexpected() -> NodeError {
-    failed("the other site's response does not fit the request")
+fn unexpected_response_error() -> NodeError {
+    other_site_error("the other site's response does not fit the request")
 }

@@ -1,6 +1,6 @@
-//! Sources import a file by a schedule. [`ringfort_proto::sources`] has their state and rules. The
-//! task service calls the module `run` for each try. It gets the file through `fetch`, and removes
-//! the rows that the file lacks through `mirror`.
+//! A source imports a file into a bucket on a schedule. [`ringfort_proto::sources`] has the state
+//! and the rules. The task service calls the module `run` for each attempt. `run` gets the file
+//! through `fetch`, and uses `mirror` to remove the rows that are no longer in the file.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,20 +34,22 @@ pub mod view;
 
 pub struct Sources {
     control: Arc<Control>,
-    outcomes: Arc<Outcomes>,
+    outcome_metrics: Arc<Outcomes>,
     cluster: Arc<Cluster>,
     imports: Imports,
     settings: watch::Receiver<Arc<Settings>>,
-    /// Tries that this node has ended since its start, and the rows that they wrote or removed.
-    tries: AtomicU64,
+    /// The number of attempts that this node has finished since it started.
+    finished_attempts: AtomicU64,
+    /// The number of rows that those attempts wrote or removed.
     rows_written: AtomicU64,
-    /// Why each source's last try on this node has failed, with its tick. The control state has
-    /// only the full error, which may quote the file.
+    /// For each source whose last attempt on this node failed: the run's scheduled time, and a
+    /// summary that is safe to show. The control state has only the full error, which may quote the
+    /// file.
     failure_summaries: parking_lot::Mutex<BTreeMap<String, (u64, String)>>,
 }
 
-/// Whether a caller may define sources. A source writes values and its errors quote them, so
-/// `operate` is not enough.
+/// Whether a caller may define sources. A source writes values and its errors quote them, so the
+/// caller needs the `data` scope as well as `operate`.
 pub fn may_define(caller: &Caller) -> bool {
     caller.may(Need::Operate) && caller.may(Need::Data)
 }
@@ -56,17 +58,17 @@ impl Sources {
     pub fn new(runtime: &Runtime, imports: Imports) -> Self {
         Self {
             control: runtime.control.clone(),
-            outcomes: runtime.outcomes.clone(),
+            outcome_metrics: runtime.request_outcomes.clone(),
             cluster: runtime.cluster.clone(),
             imports,
             settings: runtime.configuration.watch(),
-            tries: Default::default(),
+            finished_attempts: Default::default(),
             rows_written: Default::default(),
             failure_summaries: Default::default(),
         }
     }
 
-    /// Makes or replaces a source. Returns whether it is new.
+    /// Creates or replaces a source. Returns whether it is new.
     pub async fn put(
         &self,
         caller: &Caller,
@@ -95,25 +97,25 @@ impl Sources {
 
     /// Fails unless this machine can run the source.
     pub fn check(&self, name: &str, definition: &Definition) -> Result<(), NodeError> {
-        if let Some(unknown) = definition
+        if let Some(unknown_encoding) = definition
             .encoding
             .as_ref()
             .filter(|name| Encoding::from_name(name).is_none())
         {
             return Err(invalid(
                 "encoding",
-                format!("`{unknown}` is no encoding such as utf-8 or windows-1252"),
+                format!("`{unknown_encoding}` is no encoding such as utf-8 or windows-1252"),
             )
             .into());
         }
 
-        // Check `from` only when it changes: only some machines may reach the file, but the other
-        // fields can be changed on any.
+        // Check `from` only when it changes. Perhaps only some machines can reach the file, but the
+        // other fields must be editable through any machine.
         if !self
             .control
             .state()
             .source(name)
-            .is_ok_and(|(known, _)| known.definition.from == definition.from)
+            .is_ok_and(|(existing, _)| existing.definition.from == definition.from)
         {
             let settings = Arc::clone(&self.settings.borrow());
             fetch::check_allowed(definition, &settings)
@@ -122,28 +124,34 @@ impl Sources {
         Ok(())
     }
 
-    pub async fn act(
+    pub async fn apply_action(
         &self,
         caller: &Caller,
         name: &str,
         action: TaskAction,
     ) -> Result<(), NodeError> {
-        self.state_with(name).await?;
-        let owned = name.to_owned();
+        self.state_with_source(name).await?;
+        let owned_name = name.to_owned();
         let at_ms = self.cluster.time_ms();
         let (verb, command) = match action {
             TaskAction::Run => (
                 "runs",
-                Command::Source(SourceCommand::Run { name: owned, at_ms }),
+                Command::Source(SourceCommand::Run {
+                    name: owned_name,
+                    at_ms,
+                }),
             ),
-            TaskAction::Pause => ("pauses", Command::Task(TaskChange::Pause.of(name))),
+            TaskAction::Pause => (
+                "pauses",
+                Command::Task(TaskChange::Pause.into_command(name)),
+            ),
             TaskAction::Resume => (
                 "resumes",
-                Command::Task(TaskChange::Resume { at_ms }.of(name)),
+                Command::Task(TaskChange::Resume { at_ms }.into_command(name)),
             ),
             TaskAction::Remove => (
                 "removes",
-                Command::Source(SourceCommand::Remove { name: owned }),
+                Command::Source(SourceCommand::Remove { name: owned_name }),
             ),
         };
         self.control
@@ -152,8 +160,8 @@ impl Sources {
             .map(drop)
     }
 
-    /// Lets a mirror apply the file with this SHA-256, and starts a run. Fails with 409 unless the
-    /// mirror is holding back exactly that file.
+    /// Approves the blocked file with this SHA-256 for a source in mirror mode, and starts a run.
+    /// Fails with 409 unless the source's safety checks are blocking exactly that file.
     pub async fn approve(
         &self,
         caller: &Caller,
@@ -161,7 +169,7 @@ impl Sources {
         sha256: &str,
     ) -> Result<(), NodeError> {
         caller.check(Need::Data)?;
-        self.state_with(name).await?;
+        self.state_with_source(name).await?;
         let hash = codec::from_hex(sha256)
             .ok_or_else(|| invalid("sha256", "must have 64 hexadecimal digits"))?;
         let command = SourceCommand::Approve {

@@ -11,8 +11,8 @@ pub enum TaskAction {
 }
 
 impl TaskAction {
-    /// Parses the last segment of a route.
-    pub fn named(segment: &str) -> Result<Self, NodeError> {
+    /// Parses the action from the last segment of a URL path.
+    pub fn from_path_segment(segment: &str) -> Result<Self, NodeError> {
         match segment {
             "run" => Ok(Self::Run),
             "pause" => Ok(Self::Pause),

@@ -1,5 +1,5 @@
-//! A task and its runs as the API, the console and the commands show them. The view of a source
-//! builds on that of its task.
+//! A task and its runs as the API, the console and the CLI show them. A source's view is built from
+//! the view of the task that runs it.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -7,14 +7,15 @@ use serde::{Deserialize, Serialize};
 use ringfort_base::api_enum;
 use ringfort_base::{schema, time};
 use ringfort_proto::tasks::definition::{Document, On};
-use ringfort_proto::tasks::ledger::{LedgerRow, Try};
+use ringfort_proto::tasks::ledger::{LedgerRow, TaskAttempt};
 use ringfort_proto::tasks::schedule::tick_text;
 use ringfort_proto::tasks::state::{Run, Task};
 
-/// The most tasks or sources that one alarm names.
-const NAMED_MAX: usize = 5;
+/// The maximum number of tasks or sources that one alarm lists.
+const LISTED_FAILURES_MAX: usize = 5;
 
-/// A task. One that runs on each node shows the runs of the node that handles the request.
+/// A task. For a task that runs on each node, the runs shown are those of the node that handles the
+/// request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Task")]
 pub struct TaskView {
@@ -24,12 +25,12 @@ pub struct TaskView {
     pub schedule: String,
     pub state: TaskState,
     pub paused: bool,
-    /// The next tick.
+    /// The next scheduled run time.
     #[schemars(transform = schema::time)]
     pub next: Option<String>,
-    /// The run that is under way.
+    /// The run that is in progress.
     pub run: Option<RunView>,
-    /// The latest row of the task's ledger.
+    /// The latest entry in the task's run history.
     pub last: Option<RunView>,
 }
 
@@ -46,16 +47,22 @@ api_enum! {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Run")]
 pub struct RunView {
+    /// The time for which the run was scheduled.
     #[schemars(transform = schema::time)]
     pub tick: String,
-    /// How many ticks the row stands for, and the last of them.
+    /// How many consecutive scheduled times this entry covers, for example when several were
+    /// missed.
     pub ticks: u64,
+    /// The last of the scheduled times that this entry covers.
     #[schemars(transform = schema::time)]
     pub last_tick: String,
+    /// Whether the run was started manually.
     pub by_hand: bool,
-    /// The node's name, or `PROGRAM on NODE`.
+    /// Who ran the task: a node's name, or `PROGRAM on NODE`.
     pub by: Option<String>,
+    /// The fencing token of the last attempt, a number that increases with every attempt.
     pub fence: Option<u64>,
+    /// The number of the last attempt.
     #[serde(rename = "try")]
     pub try_number: Option<u32>,
     pub taken_over_from: Option<String>,
@@ -64,11 +71,11 @@ pub struct RunView {
     #[schemars(transform = schema::time)]
     pub ended: Option<String>,
     pub took_ms: Option<u64>,
-    /// How the run ended. Null while it is under way.
+    /// How the run ended. Null while it is in progress.
     pub outcome: Option<RunOutcome>,
     pub note: String,
-    /// The last output of a command under `ringfort alone`. Only in the ledger, and only with the
-    /// scope `data`.
+    /// The end of the output of a command that ran under `ringfort alone`. Present only in the run
+    /// history, and only for callers with the scope `data`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub output: Option<String>,
 }
@@ -84,7 +91,7 @@ api_enum! {
 }
 
 impl RunView {
-    fn new(tick_ms: u64, by_hand: bool, attempt: Option<&Try>) -> Self {
+    fn new(tick_ms: u64, by_hand: bool, attempt: Option<&TaskAttempt>) -> Self {
         Self {
             tick: tick_text(tick_ms),
             ticks: 1,
@@ -109,32 +116,32 @@ impl RunView {
         let note = if run.current.is_some() {
             String::new()
         } else {
-            run.end.note_and_output().0.to_owned()
+            run.result.note_and_output().0.to_owned()
         };
         Self {
             note,
             ..Self::new(
                 run.tick_ms,
-                run.by_hand,
-                run.current.as_ref().or(run.last_try.as_ref()),
+                run.is_manual,
+                run.current.as_ref().or(run.last_attempt.as_ref()),
             )
         }
     }
 
     pub(crate) fn of_row(row: &LedgerRow, node: Option<String>) -> Self {
-        let begun = Self::new(row.ticks.first_ms, row.by_hand, row.last_try.as_ref());
+        let base_view = Self::new(row.ticks.first_ms, row.is_manual, row.last_attempt.as_ref());
         Self {
             ticks: row.ticks.count,
             last_tick: tick_text(row.ticks.last_ms),
-            by: begun.by.or(node),
-            ended: Some(time::rfc3339(row.end.at_ms)),
+            by: base_view.by.or(node),
+            ended: Some(time::rfc3339(row.result.at_ms)),
             took_ms: row
-                .last_try
+                .last_attempt
                 .as_ref()
-                .map(|it| row.end.at_ms.saturating_sub(it.began_ms)),
-            outcome: Some(RunOutcome::from_name(row.end.outcome.name())),
-            note: row.end.note_and_output().0.to_owned(),
-            ..begun
+                .map(|it| row.result.at_ms.saturating_sub(it.began_ms)),
+            outcome: Some(RunOutcome::from_name(row.result.outcome.name())),
+            note: row.result.note_and_output().0.to_owned(),
+            ..base_view
         }
     }
 
@@ -148,7 +155,7 @@ impl RunView {
         }
     }
 
-    /// How long the last try took, as text.
+    /// How long the last attempt took, as text.
     pub fn took(&self) -> Option<String> {
         self.took_ms.map(|ms| match ms {
             0..1000 => format!("{ms} ms"),
@@ -158,7 +165,7 @@ impl RunView {
         })
     }
 
-    /// Returns the run's note, preceded by whether it was started by hand or taken over.
+    /// Returns the run's note, preceded by a remark if the run was started manually or taken over.
     pub fn remarks(&self) -> String {
         let by_hand = self.by_hand.then(|| "started by hand".to_owned());
         let taken_over = self
@@ -204,7 +211,7 @@ impl TaskView {
         } else {
             definition.public_call()
         };
-        let each = if definition.on == On::Each {
+        let each_node_suffix = if definition.on == On::Each {
             ", on each machine"
         } else {
             ""
@@ -215,7 +222,7 @@ impl TaskView {
                 call: call.map(str::to_owned),
                 ..definition.document()
             },
-            schedule: format!("{}{each}", definition.schedule),
+            schedule: format!("{}{each_node_suffix}", definition.schedule),
             state,
             paused: *paused,
             next: next_ms.map(tick_text),
@@ -224,15 +231,17 @@ impl TaskView {
         }
     }
 
-    /// The node or program that runs it, or last did.
+    /// The node or program that is running the task, or that ran it last.
     pub fn by(&self) -> Option<&str> {
         self.run.as_ref().or(self.last.as_ref())?.by.as_deref()
     }
 }
 
-/// Joins the sentences about the first failed tasks or sources for an alarm, and counts the rest.
+/// Builds an alarm's text from one sentence per failed task or source. Includes the first few
+/// sentences, and counts the rest.
 pub(crate) fn describe_failures(sentences: impl ExactSizeIterator<Item = String>) -> String {
     let count = sentences.len();
-    let more = (count > NAMED_MAX).then(|| format!("{} more failed.", count - NAMED_MAX));
-    Vec::from_iter(sentences.take(NAMED_MAX).chain(more)).join(" ")
+    let remainder = (count > LISTED_FAILURES_MAX)
+        .then(|| format!("{} more failed.", count - LISTED_FAILURES_MAX));
+    Vec::from_iter(sentences.take(LISTED_FAILURES_MAX).chain(remainder)).join(" ")
 }

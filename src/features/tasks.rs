@@ -1,5 +1,6 @@
-//! The task service passes requests of operators and workers to the scheduler.
-//! [`ringfort_proto::tasks`] defines the terms and makes the decisions.
+//! The task service passes the requests of operators and workers to the scheduler. A task has one
+//! run per scheduled time, and a run has one or more attempts ("tries"). Each attempt has a fencing
+//! token ("fence"). [`ringfort_proto::tasks`] has the scheduling logic.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,8 +26,8 @@ use ringfort_proto::refusal::Reason;
 use ringfort_proto::register;
 use ringfort_proto::tasks::TaskError;
 use ringfort_proto::tasks::definition::{Document, On};
-use ringfort_proto::tasks::ledger::{End, LedgerOutcome};
-use ringfort_proto::tasks::program::{Holder, Life, Program};
+use ringfort_proto::tasks::ledger::{LedgerOutcome, RunResult};
+use ringfort_proto::tasks::program::{AttemptHolder, Program, ProgramSession};
 use ringfort_proto::tasks::scheduler::{Lease, TaskRequest, TaskResponse};
 use ringfort_proto::tasks::state::{FENCE_JUMP, TaskChange, TaskCommand, Tasks};
 use ringfort_runtime::Runtime;
@@ -46,54 +47,50 @@ mod runner;
 pub mod saved;
 pub mod view;
 
-/// The most workers that wait at one node. It is a quarter of the node's requests, so that devices
-/// are still admitted.
+/// The maximum number of workers that may wait for a task at one node. It is a quarter of the
+/// node's limit on concurrent requests, so that requests from devices are still admitted.
 const TASK_WAITERS_MAX: usize = 256;
 
 pub struct TaskService {
     control: Arc<Control>,
     cluster: Arc<Cluster>,
-    /// Reads and writes the ledgers.
-    keys: Keys,
+    /// Reads and writes the ledgers, which are the tasks' run histories.
+    kv: Keys,
     /// Runs the tasks that are sources.
     sources: Arc<Sources>,
     app: Arc<dyn AppJobs>,
     settings: watch::Receiver<Arc<Settings>>,
     stopping: Stopping,
     /// Schedules the tasks that run once for the cluster.
-    shared: Dispatcher,
+    cluster_dispatcher: Dispatcher,
     /// Schedules the tasks that run on each node.
-    local: Dispatcher,
-    waiters: Semaphore,
-    /// Each call to a program holds a read lock.
-    calls: RwLock<()>,
-    /// When and why this node last failed to connect to each task's program. A bundle needs this,
-    /// because a ledger may quote the program.
+    local_dispatcher: Dispatcher,
+    waiter_permits: Semaphore,
+    /// Each call to a program holds a read lock, so that shutdown can wait for all calls by taking
+    /// the write lock.
+    running_calls: RwLock<()>,
+    /// When and why this node last failed to connect to each task's program. Support bundles use
+    /// this instead of the run history, which may quote the program's response.
     connect_errors: parking_lot::Mutex<BTreeMap<String, (SteadyTime, String)>>,
 }
 
-fn no_scheduler() -> NodeError {
+fn no_scheduler_error() -> NodeError {
     NodeError::NoControl {
         reason: "no leader is ready to schedule tasks".to_owned(),
     }
 }
 
 impl TaskService {
-    pub fn open(
-        runtime: &Runtime,
-        keys: Keys,
-        sources: Arc<Sources>,
-        app: Arc<dyn AppJobs>,
-    ) -> Self {
+    pub fn open(runtime: &Runtime, kv: Keys, sources: Arc<Sources>, app: Arc<dyn AppJobs>) -> Self {
         Self {
-            shared: Dispatcher::new(runtime.control.group.clone()),
-            local: Dispatcher::open(runtime.disk.dir().to_owned()),
-            waiters: Semaphore::new(TASK_WAITERS_MAX),
-            calls: RwLock::default(),
+            cluster_dispatcher: Dispatcher::new(runtime.control.group.clone()),
+            local_dispatcher: Dispatcher::open(runtime.disk.dir().to_owned()),
+            waiter_permits: Semaphore::new(TASK_WAITERS_MAX),
+            running_calls: RwLock::default(),
             connect_errors: Default::default(),
             control: runtime.control.clone(),
             cluster: runtime.cluster.clone(),
-            keys,
+            kv,
             sources,
             app,
             settings: runtime.configuration.watch(),
@@ -102,14 +99,14 @@ impl TaskService {
     }
 
     fn is_stopping(&self) -> bool {
-        self.waiters.is_closed()
+        self.waiter_permits.is_closed()
     }
 
     fn dispatcher_of(&self, name: &str) -> &Dispatcher {
-        if self.local.tasks().all.contains_key(name) {
-            &self.local
+        if self.local_dispatcher.tasks().all.contains_key(name) {
+            &self.local_dispatcher
         } else {
-            &self.shared
+            &self.cluster_dispatcher
         }
     }
 
@@ -117,15 +114,15 @@ impl TaskService {
         Endpoint::new(url, &self.settings.borrow().may_call)
     }
 
-    /// Makes or replaces a task. Returns whether it is new.
+    /// Creates or replaces a task. Returns whether it is new.
     pub async fn put(
         &self,
         caller: &Caller,
         name: &str,
         document: &Document,
     ) -> Result<bool, NodeError> {
-        // The control state refuses this too, but the check of the source's internal `call` would
-        // fail first.
+        // The control state would also refuse to change a source's task. Check here, because the
+        // validation of its internal `call` would otherwise fail first, with a less helpful error.
         if self.control.state().source(name).is_ok() {
             let reason = format!("task `{name}` runs a source; use `ringfort source` to change it");
             return Err(Reason::Conflict.because(reason).into());
@@ -133,7 +130,7 @@ impl TaskService {
 
         let definition = Box::new(document.parse()?);
         if let Some(url) = &definition.call
-            && definition.export().is_none()
+            && definition.app_function().is_none()
         {
             self.endpoint(url)
                 .map_err(|reason| TaskError::invalid("call", reason))?;
@@ -148,25 +145,27 @@ impl TaskService {
         Ok(self.submit(caller, command).await? == Applied::Made)
     }
 
-    /// Restores a task, with fences above those that the lost cluster issued after the backup. An
-    /// existing task, such as that of an `alone` that started first, gets only the fences.
+    /// Restores a task, with fencing tokens above any that the original cluster may have issued
+    /// after the backup. If the task already exists, for example because `ringfort alone` created
+    /// it first, only its fencing tokens are raised.
     pub async fn restore(
         &self,
         caller: &Caller,
         name: &str,
         saved: &SavedTask,
     ) -> Result<(), NodeError> {
-        let known = self
+        let existing_definition = self
             .control
             .state()
             .tasks
             .all
             .get(name)
             .map(|task| task.definition.clone());
-        let is_paused = saved.paused && known.is_none();
+        let is_paused = saved.paused && existing_definition.is_none();
         let fence_floor = register::floor_after_restore(saved.fence, self.cluster.time_ms())
             .saturating_add(FENCE_JUMP);
-        let definition = Box::new(known.map_or_else(|| saved.definition.parse(), Ok)?);
+        let definition =
+            Box::new(existing_definition.map_or_else(|| saved.definition.parse(), Ok)?);
         let command = TaskCommand::Put {
             name: name.to_owned(),
             definition,
@@ -175,20 +174,24 @@ impl TaskService {
         };
         self.submit(caller, command).await?;
         if is_paused {
-            self.act(caller, name, TaskAction::Pause).await
+            self.apply_action(caller, name, TaskAction::Pause).await
         } else {
             Ok(())
         }
     }
 
-    /// Creates the task of `ringfort alone` if it is missing. Fails if a task with a schedule has
-    /// that name.
-    pub async fn ensure_always(&self, caller: &Caller, name: &str) -> Result<(), NodeError> {
+    /// Creates the always-running task that `ringfort alone` uses, if it is missing. Fails if a
+    /// task with a schedule has that name.
+    pub async fn ensure_always_running_task(
+        &self,
+        caller: &Caller,
+        name: &str,
+    ) -> Result<(), NodeError> {
         if !self
             .control
             .state()
             .tasks
-            .named(name)
+            .find(name)
             .is_ok_and(|task| task.definition.is_always())
         {
             self.put(caller, name, &Document::always()).await?;
@@ -196,7 +199,7 @@ impl TaskService {
         Ok(())
     }
 
-    pub async fn act(
+    pub async fn apply_action(
         &self,
         caller: &Caller,
         name: &str,
@@ -204,9 +207,9 @@ impl TaskService {
     ) -> Result<(), NodeError> {
         let at_ms = self.cluster.time_ms();
         let command = match action {
-            TaskAction::Run => TaskChange::RunNow { at_ms }.of(name),
-            TaskAction::Pause => TaskChange::Pause.of(name),
-            TaskAction::Resume => TaskChange::Resume { at_ms }.of(name),
+            TaskAction::Run => TaskChange::RunNow { at_ms }.into_command(name),
+            TaskAction::Pause => TaskChange::Pause.into_command(name),
+            TaskAction::Resume => TaskChange::Resume { at_ms }.into_command(name),
             TaskAction::Remove => TaskCommand::Remove {
                 name: name.to_owned(),
             },
@@ -216,55 +219,60 @@ impl TaskService {
 
     async fn submit(&self, caller: &Caller, command: TaskCommand) -> Result<Applied, NodeError> {
         let applied = self.control.submit(caller, Command::Task(command)).await?;
-        self.follow_definitions().await;
+        self.sync_local_definitions().await;
         Ok(applied)
     }
 
-    async fn follow_definitions(&self) {
-        let cluster = &self.shared;
-        let local = &self.local;
-        let _retried_at_next_poll = local.follow(cluster.tasks(), self.cluster.time_ms()).await;
+    async fn sync_local_definitions(&self) {
+        let cluster_dispatcher = &self.cluster_dispatcher;
+        let local = &self.local_dispatcher;
+        let _retried_at_next_poll = local
+            .sync_definitions(cluster_dispatcher.tasks(), self.cluster.time_ms())
+            .await;
     }
 
-    /// Begins a try for a worker. Returns `None` if none is due within `wait`.
+    /// Starts an attempt for a worker. Returns `None` if none is due within `wait`.
     pub async fn take(
         &self,
         name: &str,
-        session: Life,
+        session: ProgramSession,
         wait: Duration,
     ) -> Result<Option<Lease>, NodeError> {
-        let permit = (!wait.is_zero()).then(|| self.waiters.try_acquire());
+        let permit = (!wait.is_zero()).then(|| self.waiter_permits.try_acquire());
         let _permit = permit.transpose().map_err(|_full| NodeError::Busy)?;
-        self.take_try(name, &self.holder(Some(session)), wait).await
+        self.acquire_attempt(name, &self.new_holder(Some(session)), wait)
+            .await
     }
 
-    fn holder(&self, session: Option<Life>) -> Holder {
-        Holder {
-            node: self.cluster.who.name.clone(),
-            life: session,
-            ticket: draw(),
+    fn new_holder(&self, session: Option<ProgramSession>) -> AttemptHolder {
+        AttemptHolder {
+            node: self.cluster.identity.name.clone(),
+            session,
+            poll_id: draw(),
         }
     }
 
-    async fn take_try(
+    async fn acquire_attempt(
         &self,
         name: &str,
-        holder: &Holder,
+        holder: &AttemptHolder,
         wait: Duration,
     ) -> Result<Option<Lease>, NodeError> {
         let started_at = time::mono();
-        let stamp = |tasks: &Tasks| (tasks.leader, tasks.all.get(name).map(|task| task.revision));
+        let version_of =
+            |tasks: &Tasks| (tasks.leader, tasks.all.get(name).map(|task| task.revision));
         let mut is_repeated = false;
         while !self.is_stopping() {
             let dispatcher = self.dispatcher_of(name);
-            let seen = stamp(&dispatcher.tasks());
+            let seen_version = version_of(&dispatcher.tasks());
             let request = TaskRequest::Take {
                 name: name.to_owned(),
                 holder: holder.clone(),
                 is_repeated,
             };
             let response = match self.request_scheduler(dispatcher, request).await {
-                // The try may have begun, and only this holder gets it.
+                // The attempt may have started although the request failed. Only this holder can
+                // receive it, so ask again.
                 Err(NodeError::NoControl { .. }) if started_at.elapsed() < wait => continue,
                 response => response?,
             };
@@ -278,8 +286,8 @@ impl TaskService {
 
             tokio::select! {
                 () = sleep(Duration::from_millis(ms).min(wait.saturating_sub(started_at.elapsed()))) => {}
-                () = dispatcher.wait_until(|tasks| stamp(tasks) != seen) => {}
-                () = self.stopping.begun() => {}
+                () = dispatcher.wait_until(|tasks| version_of(tasks) != seen_version) => {}
+                () = self.stopping.wait_until_begun() => {}
             }
 
             if started_at.elapsed() >= wait {
@@ -291,9 +299,9 @@ impl TaskService {
         Ok(None)
     }
 
-    /// Renews a try. Fails with [`TaskError::Fenced`] if it is over.
-    pub async fn beat(&self, name: &str, fence: u64) -> Result<Lease, NodeError> {
-        let request = TaskRequest::Beat {
+    /// Renews the lease of an attempt. Fails with [`TaskError::Fenced`] if the attempt is over.
+    pub async fn renew_attempt(&self, name: &str, fence: u64) -> Result<Lease, NodeError> {
+        let request = TaskRequest::Renew {
             name: name.to_owned(),
             fence,
         };
@@ -304,70 +312,71 @@ impl TaskService {
         if let TaskResponse::Lease(lease) = response {
             Ok(lease)
         } else {
-            Err(no_scheduler())
+            Err(no_scheduler_error())
         }
     }
 
-    /// Records the end of a try. Repeating the report changes nothing. Fails with
-    /// [`TaskError::Fenced`] if the try was taken away.
-    pub async fn end_try(
+    /// Records the end of an attempt. Repeating the report changes nothing. Fails with
+    /// [`TaskError::Fenced`] if the caller has lost the attempt's lease.
+    pub async fn end_attempt(
         &self,
         name: &str,
         fence: u64,
         outcome: LedgerOutcome,
         note: &str,
     ) -> Result<(), NodeError> {
-        let end = End::new(outcome, note, self.cluster.time_ms());
+        let end = RunResult::new(outcome, note, self.cluster.time_ms());
         self.dispatcher_of(name)
-            .commit(TaskChange::Report { fence, end }.of(name))
+            .commit(TaskChange::Report { fence, end }.into_command(name))
             .await
     }
 
-    /// Renews a program and its tries. Returns the milliseconds of its lease, and its fences by
-    /// task. May fail with [`TaskError::NameTaken`].
-    pub async fn beat_program(
+    /// Handles a program's heartbeat, which renews its session and its attempts. Returns the lease
+    /// duration in milliseconds, and the program's fencing tokens by task name. May fail with
+    /// [`TaskError::NameTaken`].
+    pub async fn renew_program(
         &self,
-        session: Life,
+        session: ProgramSession,
         url: Option<String>,
         is_new: bool,
     ) -> Result<(u64, BTreeMap<String, u64>), NodeError> {
-        let cluster = &self.shared;
-        let local = &self.local;
+        let cluster_dispatcher = &self.cluster_dispatcher;
+        let local = &self.local_dispatcher;
         let request = TaskRequest::Program {
             program: Program {
-                life: session,
-                node: self.cluster.who.name.clone(),
+                session,
+                node: self.cluster.identity.name.clone(),
                 url,
             },
             is_new,
         };
         let started_at = time::mono();
         let mut lease_ms = u64::MAX;
-        let mut all = BTreeMap::new();
+        let mut fences_by_task = BTreeMap::new();
         let dispatchers: &[&Dispatcher] = if !is_new && local.tasks().is_used() {
-            &[local, cluster]
+            &[local, cluster_dispatcher]
         } else {
-            &[cluster]
+            &[cluster_dispatcher]
         };
 
         for dispatcher in dispatchers {
             match self.request_scheduler(dispatcher, request.clone()).await {
                 Ok(TaskResponse::Program {
-                    good_for_ms,
+                    lease_ms: good_for_ms,
                     fences,
                 }) => {
                     lease_ms = lease_ms.min(good_for_ms);
-                    all.extend(fences);
+                    fences_by_task.extend(fences);
                 }
-                // Tries of tasks on each machine go on without a leader.
-                Err(NodeError::NoControl { .. }) if !all.is_empty() => {}
-                other => return Err(other.err().unwrap_or_else(no_scheduler)),
+                // Attempts of tasks that run on each node continue without a control leader.
+                Err(NodeError::NoControl { .. }) if !fences_by_task.is_empty() => {}
+                failure => return Err(failure.err().unwrap_or_else(no_scheduler_error)),
             }
         }
 
         Ok((
             lease_ms.saturating_sub(time::millis(started_at.elapsed())),
-            all,
+            fences_by_task,
         ))
     }
 
@@ -376,11 +385,12 @@ impl TaskService {
         &self,
         request: TaskRequest,
     ) -> Result<TaskResponse, NodeError> {
-        self.request_scheduler(&self.shared, request).await
+        self.request_scheduler(&self.cluster_dispatcher, request)
+            .await
     }
 
-    /// Repeats a request until a scheduler is ready, for as long as an election takes. The time of
-    /// a lease in the response is reduced by the time that the request took.
+    /// Repeats a request until a scheduler is ready, for up to the duration of a leader election.
+    /// If the response is a lease, the time that the request took is subtracted from its duration.
     async fn request_scheduler(
         &self,
         dispatcher: &Dispatcher,
@@ -390,12 +400,11 @@ impl TaskService {
 
         while started_at.elapsed() < CONTROL_TIMEOUT {
             let sent_at = BootTime::now();
-            let other =
-                self.control.group.leader().filter(|leader| {
-                    *leader != self.cluster.who.node && dispatcher.on() == On::One
-                });
+            let remote_leader = self.control.group.leader().filter(|leader| {
+                *leader != self.cluster.identity.node && dispatcher.on() == On::One
+            });
 
-            let mut response = match other {
+            let mut response = match remote_leader {
                 Some(leader) => self.request_leader(leader, request.clone()).await,
                 None => self.dispatch(dispatcher, request.clone()).await,
             };
@@ -404,8 +413,8 @@ impl TaskService {
             }
 
             if let TaskResponse::Lease(lease) = &mut response {
-                lease.good_for_ms = lease
-                    .good_for_ms
+                lease.valid_for_ms = lease
+                    .valid_for_ms
                     .saturating_sub(time::millis(sent_at.elapsed()));
             }
 
@@ -416,15 +425,19 @@ impl TaskService {
             sleep(CONTROL_TICK).await;
         }
 
-        Err(no_scheduler())
+        Err(no_scheduler_error())
     }
 
     async fn request_leader(&self, leader: NodeId, request: TaskRequest) -> TaskResponse {
         let leader_timeout = CONTROL_TIMEOUT + CONTROL_COMMIT_WAIT;
         let frame = self
             .cluster
-            .frame(Request::Task(Box::new(request)), leader_timeout);
-        let body = RequestFrame { view: 0, ..frame }.encode();
+            .request_frame(Request::Task(Box::new(request)), leader_timeout);
+        let body = RequestFrame {
+            view_index: 0,
+            ..frame
+        }
+        .encode();
 
         let mut response = self
             .cluster
@@ -432,7 +445,12 @@ impl TaskService {
 
         // Stop waiting when the leader changes. A frozen leader never responds, and heartbeats must
         // reach its successor in time.
-        while self.control.group.leader().is_none_or(|now| now == leader) {
+        while self
+            .control
+            .group
+            .leader()
+            .is_none_or(|current_leader| current_leader == leader)
+        {
             match timeout(CONTROL_TICK, &mut response).await {
                 Ok(Ok(ResponseFrame {
                     response: Response::Task(response),
@@ -447,7 +465,7 @@ impl TaskService {
     }
 
     pub async fn handle_request(&self, request: TaskRequest) -> TaskResponse {
-        self.dispatch(&self.shared, request).await
+        self.dispatch(&self.cluster_dispatcher, request).await
     }
 
     async fn dispatch(&self, dispatcher: &Dispatcher, request: TaskRequest) -> TaskResponse {

@@ -1,4 +1,6 @@
-//! Makes the keys of appended values.
+//! Generates the increasing, time-based keys for values that are appended to a topic. The file
+//! `appended` stores a time later than every generated key, so that keys keep increasing after a
+//! restart with a clock that was set back.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,16 +14,16 @@ use ringfort_runtime::random::draw;
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::appended;
 
-/// How far the time on disk is ahead of the keys. A busy node writes it once per this interval, and
-/// a restart takes about as long.
+/// How far the time in the file is ahead of the newest key. A busy node rewrites the file once per
+/// this interval, and a restart takes about as long.
 const AHEAD_MS: u64 = 1000;
 
 pub struct Topics {
     cluster: Arc<Cluster>,
     dir: PathBuf,
     sequence: tokio::sync::Mutex<Sequence>,
-    /// The time in the file. It stays locked while the file is written, even if the request is
-    /// dropped.
+    /// The time that is stored in the file. The lock is held until a write of the file ends, even
+    /// if the request is cancelled.
     until_ms: Arc<Mutex<u64>>,
 }
 
@@ -36,14 +38,16 @@ impl Topics {
         }
     }
 
-    /// Returns the next key. It uses the cluster's time, so that one wrong clock among several has
+    /// Returns the next key. Keys use the cluster's time, so that a single node's wrong clock has
     /// no effect.
-    pub async fn next_name(&self) -> Result<String, NodeError> {
+    pub async fn next_key(&self) -> Result<String, NodeError> {
         let mut sequence = self.sequence.lock().await;
-        let (name, ms) = sequence.next(self.cluster.time_ms(), draw());
+        let (key, key_ms) = sequence.next(self.cluster.time_ms(), draw());
 
-        // A file from before a large correction of the clock protects nothing.
-        let is_covered = move |until_ms: u64| (ms + 1..=ms + STEP_BACK_MS_MAX).contains(&until_ms);
+        // The stored time must be later than this key. A stored time that is far ahead predates a
+        // large clock correction and no longer protects anything, so it is replaced too.
+        let is_covered =
+            move |until_ms: u64| (key_ms + 1..=key_ms + STEP_BACK_MS_MAX).contains(&until_ms);
         if !self
             .until_ms
             .try_lock()
@@ -54,9 +58,9 @@ impl Topics {
             let write = move || {
                 let mut until_ms = until_ms.lock();
                 let next_ms = if is_covered(*until_ms) {
-                    (ms + AHEAD_MS).max(*until_ms)
+                    (key_ms + AHEAD_MS).max(*until_ms)
                 } else {
-                    ms + AHEAD_MS
+                    key_ms + AHEAD_MS
                 };
                 appended::write(&dir, next_ms)
                     .map_err(NodeError::io("writing the file `appended`"))?;
@@ -65,6 +69,6 @@ impl Topics {
             };
             worker::block("append", write).await?;
         }
-        Ok(name)
+        Ok(key)
     }
 }

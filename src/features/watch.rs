@@ -1,6 +1,6 @@
-//! The watch service: streams of changed keys, and requests that wait for one key. A bucket has a
-//! `driver` on this node while a client of this node watches it. [`ringfort_proto::watch`] explains
-//! the guarantees.
+//! The watch service: streams of changed keys, and requests that wait for one key to change. While
+//! a client of this node watches a bucket, a background task (module `driver`) polls the bucket's
+//! owners for changes. [`ringfort_proto::watch`] explains the guarantees.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::random::draw;
-use ringfort_runtime::share::{Part, Pool, Share};
+use ringfort_runtime::share::{Pool, Share, SharePermit};
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::subsystem::Subsystem;
 use ringfort_runtime::telemetry::Gauge;
@@ -35,36 +35,37 @@ mod relay;
 pub mod subscription;
 pub mod waiter;
 
-/// The most buckets that the clients of one node may watch. Each has a poll open at every owner.
+/// The maximum number of buckets that the clients of one node may watch. Each watched bucket keeps
+/// a poll open at every owner.
 const WATCHED_BUCKETS_MAX: usize = 64;
 
 /// Notifies this node's clients of changes anywhere in the cluster.
 pub struct Watches {
     control: Arc<Control>,
     cluster: Arc<Cluster>,
-    keys: Keys,
+    kv: Keys,
     stopping: Stopping,
     buckets: Mutex<BTreeMap<BucketId, Arc<WatchedBucket>>>,
-    events: AtomicU64,
-    resets: AtomicU64,
+    event_count: AtomicU64,
+    reset_count: AtomicU64,
 }
 
 struct WatchedBucket {
-    /// A random id. Event numbers are valid only together with it.
+    /// A random id of this watch. Event numbers are meaningful only together with this id.
     id: u64,
     bucket: BucketId,
     clients: Mutex<Clients>,
-    /// Counts the watch against the share of the caller that started it.
-    _started_by: Option<Part>,
+    /// Counts this watch against the quota of the caller that started it, until it is dropped.
+    _started_by: Option<SharePermit>,
 }
 
 #[derive(Default)]
 struct Clients {
     audience: Audience<Arc<event::KeyChange>, watch::Sender<()>>,
-    /// The driver's last read of each key that requests wait for.
+    /// For each key that requests are waiting for, the object that the driver last read.
     waiters: BTreeMap<Vec<u8>, watch::Sender<Option<Arc<Object>>>>,
-    /// When the last of those requests ended.
-    waited_at: SteadyTime,
+    /// When the last waiting request ended.
+    last_wait_ended_at: SteadyTime,
 }
 
 impl Clients {
@@ -85,27 +86,27 @@ impl Clients {
 }
 
 impl Watches {
-    pub fn new(runtime: &Runtime, keys: Keys) -> Self {
+    pub fn new(runtime: &Runtime, kv: Keys) -> Self {
         Self {
             control: runtime.control.clone(),
             cluster: runtime.cluster.clone(),
-            keys,
+            kv,
             stopping: runtime.stopping.clone(),
             buckets: Mutex::default(),
-            events: AtomicU64::new(0),
-            resets: AtomicU64::new(0),
+            event_count: AtomicU64::new(0),
+            reset_count: AtomicU64::new(0),
         }
     }
 
     /// Returns the id of a bucket that may be watched.
     async fn resolve(&self, bucket: &str) -> Result<BucketId, NodeError> {
         let view = self.control.view_with_bucket(bucket).await?;
-        Ok(view.of_any_kind(bucket)?.id)
+        Ok(view.bucket_of_any_kind(bucket)?.id)
     }
 
-    /// Adds a client under the lock that a driver needs in order to end, so that none joins a watch
-    /// that is over.
-    fn join<T>(
+    /// Adds a client to the watch of a bucket, and starts the watch if needed. Holds the same lock
+    /// as [`Self::try_to_end`], so that no client joins a watch that has ended.
+    fn add_client<T>(
         self: &Arc<Self>,
         bucket: BucketId,
         share: Option<&Arc<Share>>,
@@ -118,10 +119,10 @@ impl Watches {
             _ => None,
         };
         if is_new && buckets.len() >= WATCHED_BUCKETS_MAX {
-            let why = format!(
+            let reason = format!(
                 "clients of this machine watch {WATCHED_BUCKETS_MAX} buckets already, which is the most"
             );
-            return Err(ringfort_proto::refusal::Reason::Full.because(why).into());
+            return Err(ringfort_proto::refusal::Reason::Full.because(reason).into());
         }
 
         let watched = buckets.entry(bucket).or_insert_with(|| {
@@ -132,11 +133,11 @@ impl Watches {
                 _started_by: started_by,
             });
             let watches = Arc::clone(self);
-            let driven = Arc::clone(&watched);
+            let watched_bucket = Arc::clone(&watched);
 
-            // After a panic the driver restarts, and begins with a reset.
-            worker::keep("watch", move || {
-                driver::run(Arc::clone(&watches), Arc::clone(&driven))
+            // After a panic the driver is restarted, and first sends its clients a reset event.
+            worker::spawn_supervised("watch", move || {
+                driver::run(Arc::clone(&watches), Arc::clone(&watched_bucket))
             });
             watched
         });
@@ -144,7 +145,8 @@ impl Watches {
         Ok((Arc::clone(watched), added))
     }
 
-    /// Ends the watch of a bucket that is gone, or that nobody has watched for a while.
+    /// Ends the watch of a bucket that has been removed, or that has had no clients for a while.
+    /// Returns whether the watch has ended.
     fn try_to_end(&self, watched: &WatchedBucket, is_gone: bool) -> bool {
         let mut buckets = self.buckets.lock();
         let now = SteadyTime::now();
@@ -153,12 +155,12 @@ impl Watches {
         let is_idle = clients.audience.is_empty()
             && clients.waiters.is_empty()
             && now
-                >= clients.waited_at
+                >= clients.last_wait_ended_at
                     + Duration::from_millis(ringfort_proto::watch::audience::LINGER_MS);
         if is_gone || is_idle {
             buckets.remove(&watched.bucket);
 
-            // This closes every signal, which notifies the clients.
+            // Dropping the senders closes their channels, which notifies the clients.
             *clients = Clients::default();
         }
 
@@ -167,17 +169,17 @@ impl Watches {
 
     /// Waits until this node stops serving a waiting caller. Returns `Ok` if the caller should go
     /// to another node, and `Forbidden` or `NotAMember` if it has lost access.
-    pub async fn dismissed(&self, caller: &Caller) -> Result<(), NodeError> {
+    pub async fn wait_for_dismissal(&self, caller: &Caller) -> Result<(), NodeError> {
         let mut control_changes = self.control.watch_index();
         loop {
             self.control.recheck_access(caller)?;
-            if self.cluster.sends_away() {
+            if self.cluster.is_draining_or_stopping() {
                 return Ok(());
             }
 
             tokio::select! {
                 _never_closed = control_changes.changed() => {}
-                () = self.stopping.begun() => return Ok(()),
+                () = self.stopping.wait_until_begun() => return Ok(()),
             }
         }
     }
@@ -185,7 +187,7 @@ impl Watches {
 
 impl Subsystem for Watches {
     fn levels(&self) -> Vec<(Series, u64)> {
-        let level = |(name, bucket): (&String, &Bucket)| {
+        let client_count = |(name, bucket): (&String, &Bucket)| {
             let watched = self.buckets.lock().get(&bucket.id)?.clone();
             let clients = watched.clients.lock();
             let count = clients.audience.clients() + clients.waiting_requests();
@@ -195,12 +197,12 @@ impl Subsystem for Watches {
             ))
         };
 
-        // The watchers of a queue are its idle workers.
+        // Queues are left out, because the clients that watch a queue are its idle workers.
         self.control
             .state()
             .visible_buckets()
             .filter(|(_, it)| it.definition.kind != Kind::Queue)
-            .filter_map(level)
+            .filter_map(client_count)
             .collect()
     }
 
@@ -232,12 +234,12 @@ impl Subsystem for Watches {
             gauge(
                 "ringfort_watch_events_total",
                 "Changes that were announced.",
-                self.events.load(Ordering::Relaxed),
+                self.event_count.load(Ordering::Relaxed),
             ),
             gauge(
                 "ringfort_watch_resets_total",
                 "Resets of all watchers of a bucket.",
-                self.resets.load(Ordering::Relaxed),
+                self.reset_count.load(Ordering::Relaxed),
             ),
         ]
     }

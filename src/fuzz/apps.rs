@@ -30,20 +30,20 @@ use ringfort_proto::control::sign_on;
 use ringfort_proto::queue::id::{JobId, Receipt};
 use ringfort_proto::{app, files, migrate, queue};
 
-/// Parses the bytes as a manifest, as a package, as the source map in a package, and as messages of
-/// the engine.
+/// Parses the bytes as a manifest, as a package, as the source map in a package, and as messages
+/// from the app's JavaScript engine.
 pub fn apps(bytes: &[u8]) {
-    let _any = Manifest::parse(bytes);
-    let trust = TrustPolicy {
+    let _ignored = Manifest::parse(bytes);
+    let trust_policy = TrustPolicy {
         keys: vec![[9; 32]],
         allows_unsigned: true,
     };
-    let _any = Package::open(bytes.to_vec().into(), &trust);
+    let _ignored = Package::open(bytes.to_vec().into(), &trust_policy);
 
-    // Few mutations of a package pass the checksum of gzip, so compress the bytes here too.
+    // Few mutated packages pass gzip's checksum, so also try the bytes after compressing them here.
     let mut packed = Vec::new();
-    let _from_memory = GzEncoder::new(bytes, Compression::none()).read_to_end(&mut packed);
-    let _any = Package::open(packed.into(), &trust);
+    let _cannot_fail = GzEncoder::new(bytes, Compression::none()).read_to_end(&mut packed);
+    let _ignored = Package::open(packed.into(), &trust_policy);
 
     ringfort_apps::fuzz_engine_output(&String::from_utf8_lossy(bytes));
     if bytes.starts_with(b"{") {
@@ -55,7 +55,8 @@ pub fn apps(bytes: &[u8]) {
         let entries: Entries = files
             .map(|(name, bytes)| (name.to_owned(), bytes.to_vec()))
             .into();
-        let _any = package::pack(&entries, None).map(|packed| Package::open(packed.into(), &trust));
+        let _ignored =
+            package::pack(&entries, None).map(|packed| Package::open(packed.into(), &trust_policy));
     }
 
     let mut rest = bytes;
@@ -69,36 +70,36 @@ pub fn rows(bytes: &[u8]) {
         row.advance(1_800_000_000_000);
         assert!(
             row.encode()
-                .is_none_or(|written| queue::row::QueueRow::decode(&written) == Some(row))
+                .is_none_or(|encoded| queue::row::QueueRow::decode(&encoded) == Some(row))
         );
     }
-    let _any = (
+    let _ignored = (
         queue::row::Head::decode(bytes),
         app::row::ObjectRow::decode(bytes),
         files::Chunk::parse(bytes),
     );
-    let _any = (
+    let _ignored = (
         files::FileMetadata::decode(bytes),
-        History::decode(bytes).map(|it| trends::find(&Merged::of(&[it]))),
+        History::decode(bytes).map(|history| trends::find(&Merged::of(&[history]))),
     );
 
     let text = String::from_utf8_lossy(bytes);
-    if let Some(written) = &JobId::parse(&text).map(|id| id.to_string()) {
+    if let Some(encoded) = &JobId::parse(&text).map(|id| id.to_string()) {
         assert_eq!(
-            JobId::parse(written).map(|id| id.to_string()).as_ref(),
-            Some(written)
+            JobId::parse(encoded).map(|id| id.to_string()).as_ref(),
+            Some(encoded)
         );
     }
-    let _any = (
+    let _ignored = (
         Receipt::parse(&text),
         text.parse::<Proxy>(),
         sign_on::parse_grants(&text),
     );
-    let _any = (
+    let _ignored = (
         ringfort_apps::log::parse_cursor(&text),
         remedy::cause_without_commands(&text),
     );
-    let _any = (
+    let _ignored = (
         ringfort_proto::access::audit::migrate::record(&text),
         migrate::texts::exit_status(&text),
     );
@@ -116,26 +117,26 @@ pub fn rows(bytes: &[u8]) {
 /// machines, and as the head of a file in a backup.
 pub fn answers(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
-    let _any = (
+    let _ignored = (
         verdict::refused(bytes),
         fetch::charset(&text),
         Flow::of_cookie(&text),
         jwt::issuer(&text),
     );
     assert!(jwt::verify(&text, &State::default()).is_err());
-    let _any = (
-        certificate::of_node(bytes),
+    let _ignored = (
+        certificate::parse_peer_certificate(bytes),
         JoinRequest::other_architecture(bytes),
     );
-    let _any = serde_json::from_slice(bytes).map(FileHead::parse);
-    let _any =
-        serde_json::from_slice(bytes).map(|claims| sign_on::groups_among(&[claims], "realm.roles"));
-    let _any = IdToken::parse(&text);
+    let _ignored = serde_json::from_slice(bytes).map(FileHead::parse);
+    let _ignored = serde_json::from_slice(bytes)
+        .map(|claims| sign_on::groups_from_claims(&[claims], "realm.roles"));
+    let _ignored = IdToken::parse(&text);
 
     if let Ok(value) = HeaderValue::from_bytes(bytes) {
         let names = ["authorization", "proxy-status", "digest"].map(HeaderName::from_static);
         let headers = HeaderMap::from_iter(names.map(|name| (name, value.clone())));
-        let _any = (
+        let _ignored = (
             ringfort_http::peer::token(&headers),
             call::proxy_error::from_headers(503, &headers),
         );
@@ -143,16 +144,16 @@ pub fn answers(bytes: &[u8]) {
     }
 
     let values = text.lines().filter_map(|line| line.parse().ok());
-    let wait = call::retry_after(
+    let retry_delay = call::retry_after(
         &[header::RETRY_AFTER, header::DATE]
             .into_iter()
             .zip(values)
             .collect(),
     );
-    assert!(wait.is_none_or(|wait| wait.as_secs() <= 3600));
+    assert!(retry_delay.is_none_or(|retry_delay| retry_delay.as_secs() <= 3600));
 }
 
-/// Searches the manual for the bytes. Anybody can do that without signing in.
+/// Uses the bytes as a search query for the manual, which anybody can search without signing in.
 pub fn search(bytes: &[u8]) {
     let query = &String::from_utf8_lossy(bytes);
     let visit = Visit {
@@ -160,7 +161,7 @@ pub fn search(bytes: &[u8]) {
         query,
         current_url: query,
         theme: "auto",
-        asset: str::to_owned,
+        asset_url: str::to_owned,
     };
     assert!(ringfort_manual::content(visit).is_ok());
 }

@@ -86,8 +86,8 @@ impl Activity {
             need,
             Need::ReadValues | Need::WriteValues | Need::AnyValues | Need::Data | Need::ReadData
         );
-        // A client that follows the log polls this route, which shows nothing about what devices
-        // get.
+        // A client that tails the app's log polls this route. Its outcomes do not reflect the
+        // service that devices get.
         if path == "/v1/app/logs" {
             return None;
         }

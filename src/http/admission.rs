@@ -1,6 +1,7 @@
-//! Gives each request a slot, but only once its whole body has arrived. Otherwise a thousand
-//! clients that send byte by byte would keep everyone else out. A body fails if its sender loses
-//! access or exceeds its share while it arrives.
+//! Admission control: gives each request one of the node's limited request slots, but only once its
+//! whole body has arrived. Otherwise a thousand clients that send byte by byte would keep everyone
+//! else out. Reading a body fails if its sender loses access meanwhile, or exceeds its share (the
+//! per-caller quota of the node's resources).
 
 use std::error::Error;
 use std::pin::Pin;
@@ -18,28 +19,29 @@ use parking_lot::Mutex;
 
 use crate::problem::Problem;
 use crate::route::Route;
-use ringfort_base::limits::SMALL_BYTES;
+use ringfort_base::limits::SMALL_BODY_BYTES_MAX;
 use ringfort_base::time;
 use ringfort_node::Node;
 use ringfort_proto::control::credential::Credential;
 use ringfort_runtime::admission::Slot;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::share::{Part, Pool, Share};
+use ringfort_runtime::share::{Pool, Share, SharePermit};
 
 pub mod download;
 
 /// The permits that a request holds until its response is ready.
 pub struct RequestPermits {
     _slot: Option<Slot>,
-    /// Receives the slot at the end of the body, which may be after this struct is dropped.
+    /// The body stores the slot here when its last byte arrives, which may be after this struct is
+    /// dropped.
     slot_cell: Option<SlotCell>,
-    _request_usage: Option<Part>,
+    _request_usage: Option<SharePermit>,
     slot_wait: Duration,
 }
 
-/// Holds the slot once the body has arrived, together with the body's usage of a share and the
-/// [`WaitTimes`].
+/// Holds the slot once the body has arrived, together with the body's charge against the caller's
+/// share, and the [`WaitTimes`].
 type SlotCell = Arc<Mutex<Option<(Slot, Option<BodyMeter>, WaitTimes)>>>;
 
 /// The times that a request has waited for its slot and for its body. The clock is read only if the
@@ -49,11 +51,11 @@ type WaitTimes = (Duration, Duration);
 impl RequestPermits {
     /// Releases the permits, and returns how long the request has waited.
     pub(super) fn release(mut self) -> WaitTimes {
-        let arrived = self
+        let admitted = self
             .slot_cell
             .take()
             .and_then(|slot_cell| slot_cell.lock().take());
-        arrived.map_or((self.slot_wait, Duration::ZERO), |(.., waits)| waits)
+        admitted.map_or((self.slot_wait, Duration::ZERO), |(.., waits)| waits)
     }
 }
 
@@ -84,16 +86,21 @@ pub async fn take_slot(
     if let Some(share) = &share
         && route.method != "GET"
     {
-        // The response to a write cannot be refused, so earlier ones may have overdrawn the share.
-        share.take(Pool::Answers, 0)?;
-        if !share.is_of_device() {
-            share.set_volume(node.configuration.now().token_volume);
+        // The response to a write cannot be refused, so earlier responses may have overdrawn the
+        // share. Taking zero bytes fails in that case.
+        share.take(Pool::Responses, 0)?;
+        if !share.is_single_client() {
+            share.set_volume(node.configuration.current().token_bytes_per_hour);
         }
     }
 
-    let writer_share = if route.stores { share.as_ref() } else { None };
-    let key_bytes = request.uri().path().len();
-    if route.takes_file {
+    let writer_share = if route.uses_write_quota {
+        share.as_ref()
+    } else {
+        None
+    };
+    let path_bytes = request.uri().path().len();
+    if route.has_file_body {
         return Ok(RequestPermits {
             _slot: None,
             slot_cell: None,
@@ -105,15 +112,15 @@ pub async fn take_slot(
     let reads_no_body = [Method::GET, Method::HEAD, Method::DELETE].contains(request.method());
     if reads_no_body || request.body().is_end_stream() {
         if let Some(share) = writer_share {
-            share.admit_write(key_bytes)?;
+            share.admit_write(path_bytes)?;
         }
 
-        let (slot, slot_wait) = match node.permits.enter(share.as_deref()) {
+        let (slot, slot_wait) = match node.permits.try_acquire_slot(share.as_deref()) {
             Some(slot) => (slot, Duration::ZERO),
             None => {
                 let started = time::mono();
                 (
-                    Box::pin(node.permits.clone().wait_to_enter(share)).await?,
+                    Box::pin(node.permits.clone().wait_for_slot(share)).await?,
                     started.elapsed(),
                 )
             }
@@ -126,8 +133,8 @@ pub async fn take_slot(
         });
     }
 
-    // The write volume and the free slots are checked again at the end of the body. This early
-    // check saves the client from sending the body in vain.
+    // The write quota and the free slots are checked again at the end of the body. This early check
+    // saves the client from sending the body in vain.
     if let Some(share) = writer_share {
         Share::check_volume(share)?;
     }
@@ -141,11 +148,12 @@ pub async fn take_slot(
         body: std::mem::take(request.body_mut()),
         slot_cell: Arc::clone(&slot_cell),
         slot_future: None,
-        arrived: false,
+        has_fully_arrived: false,
         credential: request.extensions().get().and_then(Caller::credential),
         body_wait_since: None,
         slot_wait_since: None,
-        meter: share.map(|share| BodyMeter::new(share, route.stores.then_some(key_bytes))),
+        meter: share
+            .map(|share| BodyMeter::new(share, route.uses_write_quota.then_some(path_bytes))),
     };
     *request.body_mut() = Body::new(admitting_body);
     Ok(RequestPermits {
@@ -160,11 +168,11 @@ pub async fn take_slot(
 /// byte.
 #[derive(Clone)]
 pub(super) struct ResponseUsage {
-    _part: Arc<Part>,
+    _usage: Arc<SharePermit>,
 }
 
-/// Counts a large response in the caller's share. Only a read can be refused here, because anything
-/// else has taken effect.
+/// Charges a large response to the caller's share. Only a read can be refused here, because any
+/// other request has already taken effect.
 pub(super) fn meter_response(
     share: &Arc<Share>,
     route: &Route,
@@ -175,59 +183,60 @@ pub(super) fn meter_response(
         .size_hint()
         .exact()
         .and_then(|bytes| usize::try_from(bytes).ok());
-    let Some(bytes) = bytes.filter(|bytes| *bytes > SMALL_BYTES) else {
+    let Some(bytes) = bytes.filter(|bytes| *bytes > SMALL_BODY_BYTES_MAX) else {
         return response;
     };
 
-    let part = if route.method == "GET" {
-        share.take(Pool::Answers, bytes)
+    let usage = if route.method == "GET" {
+        share.take(Pool::Responses, bytes)
     } else {
-        Ok(share.overdraw(Pool::Answers, bytes))
+        Ok(share.overdraw(Pool::Responses, bytes))
     };
-    match part {
-        Ok(part) => drop(response.extensions_mut().insert(ResponseUsage {
-            _part: Arc::new(part),
+    match usage {
+        Ok(usage) => drop(response.extensions_mut().insert(ResponseUsage {
+            _usage: Arc::new(usage),
         })),
         Err(error) => response = Problem::from(error).into_response(),
     }
     response
 }
 
-/// Counts a body in its sender's share.
+/// Charges a request body to its sender's share.
 struct BodyMeter {
     share: Arc<Share>,
-    small: Part,
-    large: Part,
+    small_body_usage: SharePermit,
+    large_body_usage: SharePermit,
     bytes: usize,
-    /// The length of the path, for a write that has not been counted against the volume yet.
-    key_bytes: Option<usize>,
+    /// The length of the URL path, which stands in for the key's size. `None` unless the request is
+    /// a write that has yet to be charged to the write quota.
+    path_bytes: Option<usize>,
 }
 
 impl BodyMeter {
-    fn new(share: Arc<Share>, key_bytes: Option<usize>) -> Self {
-        let small = share.overdraw(Pool::SmallBodies, 0);
-        let large = share.overdraw(Pool::Bodies, 0);
+    fn new(share: Arc<Share>, path_bytes: Option<usize>) -> Self {
+        let small_body_usage = share.overdraw(Pool::SmallBodies, 0);
+        let large_body_usage = share.overdraw(Pool::Bodies, 0);
         Self {
             share,
-            small,
-            large,
+            small_body_usage,
+            large_body_usage,
             bytes: 0,
-            key_bytes,
+            path_bytes,
         }
     }
 
     fn add(&mut self, bytes: usize) -> Result<(), NodeError> {
         self.bytes += bytes;
         if Pool::of_body(self.bytes) == Pool::SmallBodies {
-            self.small.grow(bytes)
+            self.small_body_usage.grow(bytes)
         } else {
-            self.large.grow(bytes)
+            self.large_body_usage.grow(bytes)
         }
     }
 
-    fn end(&mut self) -> Result<(), NodeError> {
-        match self.key_bytes.take() {
-            Some(key_bytes) => self.share.admit_write(key_bytes + self.bytes),
+    fn charge_write(&mut self) -> Result<(), NodeError> {
+        match self.path_bytes.take() {
+            Some(path_bytes) => self.share.admit_write(path_bytes + self.bytes),
             None => Ok(()),
         }
     }
@@ -242,10 +251,10 @@ struct AdmittingBody {
     slot_cell: SlotCell,
     /// The wait for a slot, which begins when the body has ended and no slot is free.
     slot_future: Option<BoxFuture<'static, Result<Slot, NodeError>>>,
-    arrived: bool,
+    has_fully_arrived: bool,
     credential: Option<Credential>,
-    /// When the request began to wait for its body. From then on the gate's check of the credential
-    /// may be out of date.
+    /// When the request began to wait for its body. From then on the access middleware's check of
+    /// the credential may be out of date.
     body_wait_since: Option<Instant>,
     slot_wait_since: Option<Instant>,
     meter: Option<BodyMeter>,
@@ -254,18 +263,18 @@ struct AdmittingBody {
 impl AdmittingBody {
     fn poll_slot(&mut self, context: &mut Context<'_>) -> Poll<Result<Slot, NodeError>> {
         if let Some(meter) = &mut self.meter {
-            meter.end()?;
+            meter.charge_write()?;
         }
 
         let share = self.meter.as_ref().map(|meter| &meter.share);
         if self.slot_future.is_none()
-            && let Some(slot) = self.node.permits.enter(share.map(Arc::as_ref))
+            && let Some(slot) = self.node.permits.try_acquire_slot(share.map(Arc::as_ref))
         {
             return Poll::Ready(Ok(slot));
         }
 
         self.slot_wait_since.get_or_insert_with(time::mono);
-        let wait = || self.node.permits.clone().wait_to_enter(share.cloned());
+        let wait = || self.node.permits.clone().wait_for_slot(share.cloned());
         self.slot_future
             .get_or_insert_with(|| Box::pin(wait()))
             .as_mut()
@@ -300,9 +309,9 @@ impl AdmittingBody {
             meter.add(bytes.len())?;
         }
 
-        if frame.is_none() && !self.arrived {
+        if frame.is_none() && !self.has_fully_arrived {
             let slot = ready!(self.poll_slot(context));
-            self.arrived = true;
+            self.has_fully_arrived = true;
 
             let slot_wait = self
                 .slot_wait_since
@@ -330,7 +339,7 @@ impl HttpBody for AdmittingBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.arrived && self.body.is_end_stream()
+        self.has_fully_arrived && self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {

@@ -1,5 +1,5 @@
-//! Sends a response in chunks. The bytes that a slow reader has not taken are counted and limited,
-//! and the response can be cut off.
+//! Sends a response in chunks. The bytes that a slow reader has not read yet count against a memory
+//! budget, and the response can be cut off.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -15,11 +15,11 @@ use crate::admission::download::FileBody;
 use crate::connection::Exchange;
 use crate::connections::ConnectionTable;
 use crate::problem::Problem;
-use ringfort_base::limits::{ANSWER_PIECE_BYTES, H2_PIECE_BYTES, SMALL_BYTES};
+use ringfort_base::limits::{H1_PIECE_BYTES, H2_PIECE_BYTES, SMALL_BODY_BYTES_MAX};
 use ringfort_runtime::error::NodeError;
 
-/// Marks a response whose body stays in memory anyway, so that it needs none of the budget for
-/// responses.
+/// Marks a response whose body is shared and stays in memory anyway. It does not count against the
+/// memory budget for responses.
 #[derive(Clone, Copy)]
 pub(super) struct SharedBody;
 
@@ -44,7 +44,7 @@ pub async fn wrap_response(
     let chunk_bytes = if version == Version::HTTP_2 {
         H2_PIECE_BYTES
     } else {
-        ANSWER_PIECE_BYTES
+        H1_PIECE_BYTES
     };
     let bytes = response
         .body()
@@ -60,7 +60,7 @@ pub async fn wrap_response(
     let mut response = response;
     let mut memory_permit = None;
     let mut share_usage = None;
-    if bytes > SMALL_BYTES && response.extensions().get::<SharedBody>().is_none() {
+    if bytes > SMALL_BODY_BYTES_MAX && response.extensions().get::<SharedBody>().is_none() {
         share_usage = response.extensions_mut().remove::<ResponseUsage>();
         memory_permit = Box::pin(connections.reserve_response_memory(bytes)).await;
         if memory_permit.is_none() {
@@ -79,8 +79,8 @@ pub async fn wrap_response(
 }
 
 fn busy_response() -> Response<Body> {
-    // Only a read can be refused here, because the receipt of a write is too small to need a
-    // permit.
+    // Only a read can be refused here, because the response to a write is too small to need a
+    // memory permit.
     Problem::from(NodeError::Busy).into_response()
 }
 
@@ -112,7 +112,7 @@ impl HttpBody for ResponseBody {
         let chunk = if this.unsent.len() > this.chunk_bytes {
             this.unsent.split_to(this.chunk_bytes)
         } else {
-            // The last chunk is copied, so that it does not keep all the others in memory.
+            // The last chunk is copied, so that it does not keep the whole body's buffer in memory.
             Bytes::copy_from_slice(&std::mem::take(&mut this.unsent))
         };
         this.exchange.record_ready(chunk.len() as u64);

@@ -7,9 +7,10 @@ use futures_util::stream;
 
 use ringfort_runtime::disk::Pieces;
 
-/// Sends the chunks as they come. `name` must need no escaping.
-pub fn stream(name: &str, media_type: &'static str, mut chunks: Pieces) -> Response {
-    let disposition = HeaderValue::from_str(&format!("attachment; filename=\"{name}\""));
+/// Streams the chunks as a download. `file_name` is not escaped, so it must be safe inside a quoted
+/// header value.
+pub fn stream(file_name: &str, media_type: &'static str, mut chunks: Pieces) -> Response {
+    let disposition = HeaderValue::from_str(&format!("attachment; filename=\"{file_name}\""));
     let headers = [
         (header::CONTENT_TYPE, HeaderValue::from_static(media_type)),
         (

@@ -1,6 +1,6 @@
 //! Reads request bodies within limits. A body is refused by its announced length before any byte is
-//! read, and cut off if it exceeds the limit anyway. Bodies in memory never exceed the node's
-//! budget.
+//! read, and cut off if it exceeds the limit anyway. All bodies in memory together never exceed the
+//! node's memory budget.
 
 use std::io;
 use std::pin::Pin;
@@ -25,7 +25,8 @@ use ringfort_runtime::{drill, worker};
 
 /// The longest gap between two pieces of a body. A slower sender holds memory for nothing.
 const BODY_STALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// The longest gap on a slow line, which may queue many seconds of data and then lose packets.
+/// The longest gap between two pieces on a slow network link, which may queue many seconds of data
+/// and then lose packets.
 const SLOW_LINE_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a body may take before its rate is checked. Small bodies arrive in bursts over a bad
 /// radio link.
@@ -37,85 +38,87 @@ const BODY_BYTES_PER_S_MIN: u64 = 1024;
 const DOCUMENT_BYTES_MAX: usize = 64 * 1024;
 const JSON_DEPTH_MAX: usize = 64;
 
-/// This many pieces of a streamed body may wait for a slow consumer.
-const PIECES_AHEAD: usize = 4;
-/// After this many bytes the announced length is trusted, and memory for all of it is allocated at
-/// once.
-const TRUSTED_BYTES: usize = 64 * 1024;
+/// The most pieces of a streamed body that are buffered for a slow consumer.
+const BUFFERED_PIECES_MAX: usize = 4;
+/// After this many bytes the announced length is trusted, and memory for the whole body is
+/// allocated at once.
+const PREALLOCATE_AFTER_BYTES: usize = 64 * 1024;
 
 /// A complete body. Its memory permits are released when it is dropped.
-pub struct Whole {
+pub struct BufferedBody {
     pub bytes: Bytes,
     _permits: Vec<Permit>,
 }
 
-/// Reads a body of at most `max` bytes. Memory is reserved as bytes arrive, so a client that
+/// Reads a body of at most `max_bytes` bytes. Memory is reserved as bytes arrive, so a client that
 /// announces much and sends little holds little. Fails with 413, 503, 408, or 400 if the client
 /// disconnects.
-pub async fn whole(
+pub async fn read_all(
     node: &Node,
     headers: &HeaderMap,
     body: Body,
-    max: usize,
-) -> Result<Whole, Problem> {
-    read_whole(node, headers, BodyReader::new(body), max).await
+    max_bytes: usize,
+) -> Result<BufferedBody, Problem> {
+    read_with_limit(node, headers, BodyReader::new(body), max_bytes).await
 }
 
-/// Reads a body like [`whole`], but without a minimum rate. It is meant for a known sender that may
-/// be behind a very slow line.
-pub async fn whole_at_any_rate(
+/// Reads a body like [`read_all`], but without a minimum rate. It is meant for a known sender that
+/// may be behind a very slow network link.
+pub async fn read_all_at_any_rate(
     node: &Node,
     headers: &HeaderMap,
     body: Body,
-    max: usize,
-) -> Result<Whole, Problem> {
-    read_whole(
+    max_bytes: usize,
+) -> Result<BufferedBody, Problem> {
+    read_with_limit(
         node,
         headers,
         BodyReader {
             stall_timeout: Some(SLOW_LINE_STALL_TIMEOUT),
             ..BodyReader::new(body)
         },
-        max,
+        max_bytes,
     )
     .await
 }
 
-async fn read_whole(
+async fn read_with_limit(
     node: &Node,
     headers: &HeaderMap,
     mut reader: BodyReader,
-    max: usize,
-) -> Result<Whole, Problem> {
-    let announced = announced(headers);
-    if announced.is_some_and(|len| len > max as u64) {
-        return Err(too_large(max));
+    max_bytes: usize,
+) -> Result<BufferedBody, Problem> {
+    let announced_bytes = content_length(headers);
+    if announced_bytes.is_some_and(|len| len > max_bytes as u64) {
+        return Err(too_large(max_bytes));
     }
-    let announced = announced
+    let announced_bytes = announced_bytes
         .and_then(|len| usize::try_from(len).ok())
         .unwrap_or_default();
 
     let mut permits: Vec<Permit> = Vec::new();
     let mut buffer = Vec::new();
     while let Some(piece) = reader.next_piece().await? {
-        if buffer.len() + piece.len() > max {
-            return Err(too_large(max));
+        if buffer.len() + piece.len() > max_bytes {
+            return Err(too_large(max_bytes));
         }
 
         let permit = node.permits.reserve_body(buffer.len(), piece.len())?;
         match permits
             .iter_mut()
-            .find(|held| Arc::ptr_eq(held.semaphore(), permit.semaphore()))
+            .find(|held_permit| Arc::ptr_eq(held_permit.semaphore(), permit.semaphore()))
         {
-            Some(held) => held.merge(permit),
+            Some(held_permit) => held_permit.merge(permit),
             None => permits.push(permit),
         }
 
-        if buffer.len() < TRUSTED_BYTES && buffer.len() + piece.len() >= TRUSTED_BYTES {
-            buffer.reserve_exact(announced.saturating_sub(buffer.len()));
+        if buffer.len() < PREALLOCATE_AFTER_BYTES
+            && buffer.len() + piece.len() >= PREALLOCATE_AFTER_BYTES
+        {
+            buffer.reserve_exact(announced_bytes.saturating_sub(buffer.len()));
         }
         // A small body is usually one piece with its own buffer, which is reused.
-        if buffer.is_empty() && piece.len() == announced && piece.is_unique() {
+        if buffer.is_empty() && piece.len() == announced_bytes && piece.is_unique() {
             buffer = piece.into();
             buffer.shrink_to_fit();
         } else {
@@ -123,19 +126,19 @@ async fn read_whole(
         }
     }
 
-    Ok(Whole {
+    Ok(BufferedBody {
         bytes: buffer.into(),
         _permits: permits,
     })
 }
 
 /// Reads a body of a few KiB without reserving memory for it.
-pub async fn small(body: Body, max: usize) -> Result<Vec<u8>, Problem> {
+pub async fn read_small(body: Body, max_bytes: usize) -> Result<Vec<u8>, Problem> {
     let mut reader = BodyReader::new(body);
     let mut buffer = Vec::new();
     while let Some(piece) = reader.next_piece().await? {
-        if buffer.len() + piece.len() > max {
-            return Err(too_large(max));
+        if buffer.len() + piece.len() > max_bytes {
+            return Err(too_large(max_bytes));
         }
         buffer.extend_from_slice(&piece);
     }
@@ -143,20 +146,20 @@ pub async fn small(body: Body, max: usize) -> Result<Vec<u8>, Problem> {
 }
 
 /// Returns the length that the `Content-Length` header announces.
-pub fn announced(headers: &HeaderMap) -> Option<u64> {
+pub fn content_length(headers: &HeaderMap) -> Option<u64> {
     headers
         .get(header::CONTENT_LENGTH)
         .and_then(|length| length.to_str().ok())
         .and_then(|length| length.parse().ok())
 }
 
-pub fn too_large(max: usize) -> Problem {
+pub fn too_large(max_bytes: usize) -> Problem {
     Problem::new(
         StatusCode::PAYLOAD_TOO_LARGE,
         "too_large",
-        format!("the body may have {max} bytes at most; nothing was changed"),
+        format!("the body may have {max_bytes} bytes at most; nothing was changed"),
     )
-    .quoting_nothing()
+    .safe_for_support()
 }
 
 /// An incoming body, with its minimum rate enforced.
@@ -208,9 +211,10 @@ impl BodyReader {
             return stall_timeout;
         }
 
-        let allowed = BODY_GRACE + Duration::from_secs(self.received_bytes / BODY_BYTES_PER_S_MIN);
+        let allowed_time =
+            BODY_GRACE + Duration::from_secs(self.received_bytes / BODY_BYTES_PER_S_MIN);
         BODY_STALL_TIMEOUT
-            .min(allowed.saturating_sub(time::mono().saturating_duration_since(self.started)))
+            .min(allowed_time.saturating_sub(time::mono().saturating_duration_since(self.started)))
     }
 }
 
@@ -237,8 +241,8 @@ fn read_failure(error: axum::Error) -> Problem {
 /// Forwards a body piece by piece through a bounded channel. `stall_timeout` is the longest gap
 /// between two pieces.
 pub fn stream(body: Body, stall_timeout: Duration) -> mpsc::Receiver<Result<Bytes, io::Error>> {
-    let (sender, pieces) = mpsc::channel(PIECES_AHEAD);
-    worker::feed("upload", sender.clone(), async move {
+    let (sender, pieces) = mpsc::channel(BUFFERED_PIECES_MAX);
+    worker::spawn_producer("upload", sender.clone(), async move {
         let mut reader = BodyReader {
             stall_timeout: Some(stall_timeout),
             ..BodyReader::new(body)
@@ -248,8 +252,8 @@ pub fn stream(body: Body, stall_timeout: Duration) -> mpsc::Receiver<Result<Byte
             let piece = match reader.next_piece().await {
                 Ok(Some(bytes)) => Ok(bytes),
                 Ok(None) => return,
-                // The whole body has arrived. The long job that reads it has its own permit and
-                // needs no slot.
+                // `BUSY` means that the whole body has arrived but no request slot is free. The
+                // long job that reads the body has its own permit and needs no slot.
                 Err(problem) if problem.code == BUSY => return,
                 Err(problem) => Err(io::Error::other(problem.detail)),
             };
@@ -270,11 +274,11 @@ pub async fn document<T: DeserializeOwned>(
     headers: &HeaderMap,
     body: Body,
 ) -> Result<T, Problem> {
-    let whole = whole(node, headers, body, DOCUMENT_BYTES_MAX).await?;
-    let bytes = if whole.bytes.is_empty() {
+    let whole_body = read_all(node, headers, body, DOCUMENT_BYTES_MAX).await?;
+    let bytes = if whole_body.bytes.is_empty() {
         &b"{}"[..]
     } else {
-        &whole.bytes
+        &whole_body.bytes
     };
     check_nul(bytes)?;
     from_json(bytes)
@@ -284,8 +288,8 @@ pub async fn document<T: DeserializeOwned>(
 pub fn from_json<'b, T: Deserialize<'b>>(bytes: &'b [u8]) -> Result<T, Problem> {
     check_depth(bytes)?;
     serde_json::from_slice(bytes).map_err(|error| {
-        // serde_json reports a repeated field as a data error. It is ambiguous, so it counts as bad
-        // syntax here.
+        // serde_json reports a repeated field as a data error. Such a document is ambiguous, so it
+        // is treated as a syntax error here.
         let is_duplicate = error.to_string().starts_with("duplicate field");
         // serde_json reports a value of the wrong type in place of an enum's name as a syntax
         // error, although the JSON is valid.
@@ -314,7 +318,8 @@ pub fn from_json<'b, T: Deserialize<'b>>(bytes: &'b [u8]) -> Result<T, Problem> 
     })
 }
 
-/// Returns the field whose value is at this position, which is the last name before it.
+/// Returns the name of the JSON field at this line and column: the last field name before that
+/// position.
 fn field_at(bytes: &[u8], line: usize, column: usize) -> Option<String> {
     let line_offset: usize = bytes
         .split_inclusive(|byte| *byte == b'\n')
@@ -335,11 +340,11 @@ fn field_at(bytes: &[u8], line: usize, column: usize) -> Option<String> {
 /// The bytes of a JSON text that are outside its strings, each with its position.
 fn outside_strings(bytes: &[u8]) -> impl Iterator<Item = (usize, u8)> {
     let mut in_string = false;
-    let mut escaped = false;
+    let mut is_escaped = false;
     bytes.iter().copied().enumerate().filter(move |(_, byte)| {
         match byte {
-            _ if escaped => escaped = false,
-            b'\\' if in_string => escaped = true,
+            _ if is_escaped => is_escaped = false,
+            b'\\' if in_string => is_escaped = true,
             b'"' => in_string = !in_string,
             _ => return !in_string,
         }
@@ -351,7 +356,7 @@ fn outside_strings(bytes: &[u8]) -> impl Iterator<Item = (usize, u8)> {
 /// such a name.
 fn check_nul(bytes: &[u8]) -> Result<(), Problem> {
     const NUL: &[u8] = b"\\u0000";
-    // This also matches after an escaped backslash, but that is no valid name either.
+    // This also matches `u0000` after an escaped backslash, which is not valid in a name either.
     let Some(at) = bytes.windows(NUL.len()).position(|window| window == NUL) else {
         return Ok(());
     };

@@ -20,25 +20,25 @@ use ringfort_runtime::admission::WaitPermit;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::random::draw;
-use ringfort_runtime::share::{Part, Pool};
+use ringfort_runtime::share::{Pool, SharePermit};
 
 /// The interval of heartbeats. A client that misses a few of them knows that its connection is
 /// dead.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
-/// How often an open stream counts as a contact of its device. Each beat would contend for the
-/// table of contacts.
-const CONTACT_INTERVAL: Duration = Duration::from_secs(60);
-/// Events that are ready share one write, up to this size.
-const PIECE_BYTES: usize = 16 * 1024;
+/// How often an open stream updates its device's last-seen time. Recording every heartbeat would
+/// cause contention on the table of last-seen times.
+const LAST_SEEN_INTERVAL: Duration = Duration::from_secs(60);
+/// Events that are ready are batched into one write, up to this size.
+const BATCH_BYTES: usize = 16 * 1024;
 /// How long a browser waits before it connects again.
 const RETRY_MS: u64 = 1000;
-/// Each reconnection to a stream of the app costs a call, so reconnections are spread to about this
-/// rate.
+/// Each reconnection to a stream that the app has granted runs the app's handler, so reconnections
+/// are spread out to about this rate.
 const RECONNECTS_PER_MS: u64 = 2;
 
 pub trait Source: Send + 'static {
-    /// Waits for at least one event, and returns it in wire format. Dropping the future must lose
-    /// none.
+    /// Waits for at least one event, and returns it in wire format. Dropping the future must not
+    /// lose an event.
     fn next(&mut self) -> impl Future<Output = String> + Send;
 }
 
@@ -62,8 +62,8 @@ impl Source for Keys {
                 "id: {}\nevent: {name}\ndata: {data}\n\n",
                 self.subscription.id()
             ));
-            next = if piece.len() < PIECE_BYTES {
-                self.subscription.ready()
+            next = if piece.len() < BATCH_BYTES {
+                self.subscription.try_next()
             } else {
                 None
             };
@@ -78,38 +78,38 @@ struct EventStream<S> {
     source: S,
     grant: Option<Box<LiveGrant>>,
     heartbeats: Interval,
-    contact_due: Instant,
+    next_last_seen_update: Instant,
     _permit: WaitPermit,
 }
 
 /// Responds with the event stream of `source`. Fails with 503 if too many clients wait at this
-/// node, and with 429 if a device has used up its share.
-pub fn answer(node: Node, caller: Caller, source: impl Source) -> Result<Response, Problem> {
-    open(node, caller, source, None)
+/// node, and with 429 if a device has used up its quota of open streams.
+pub fn respond(node: Node, caller: Caller, source: impl Source) -> Result<Response, Problem> {
+    open_stream(node, caller, source, None)
 }
 
-/// Responds like [`answer`] with a stream that the app has granted through `ctx.live`.
-pub fn answer_for_app(
+/// Responds like [`respond`] with a stream that the app has granted through `ctx.live`.
+pub fn respond_for_app(
     node: Node,
     caller: Caller,
     source: Keys,
     grant: LiveGrant,
 ) -> Result<Response, Problem> {
-    open(node, caller, source, Some(Box::new(grant)))
+    open_stream(node, caller, source, Some(Box::new(grant)))
 }
 
-fn open(
+fn open_stream(
     node: Node,
     caller: Caller,
     source: impl Source,
     grant: Option<Box<LiveGrant>>,
 ) -> Result<Response, Problem> {
-    let permit = node.permits.enter_long_poll(&caller)?;
+    let permit = node.permits.acquire_long_poll(&caller)?;
     let first_heartbeat = Instant::now() + HEARTBEAT_INTERVAL;
     let mut heartbeats = tokio::time::interval_at(first_heartbeat, HEARTBEAT_INTERVAL);
     heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
-    let spread_ms = RETRY_MS.max(node.permits.waits_now() as u64 / RECONNECTS_PER_MS);
+    let spread_ms = RETRY_MS.max(node.permits.long_polls_now() as u64 / RECONNECTS_PER_MS);
     let retry_ms = if grant.is_some() {
         RETRY_MS / 2 + draw() % spread_ms
     } else {
@@ -122,7 +122,7 @@ fn open(
         source,
         grant,
         heartbeats,
-        contact_due: first_heartbeat,
+        next_last_seen_update: first_heartbeat,
         _permit: permit,
     };
     let pieces = stream::unfold(
@@ -140,13 +140,13 @@ fn open(
             ))
         },
     );
-    Ok(sse::answer(Body::from_stream(pieces)))
+    Ok(sse::response(Body::from_stream(pieces)))
 }
 
-/// An event text that counts against its caller's share until the connection has sent it.
+/// An event text that counts against its caller's memory quota until the connection has sent it.
 struct ChargedPiece {
     text: String,
-    _usage: Part,
+    _usage: SharePermit,
 }
 
 impl AsRef<[u8]> for ChargedPiece {
@@ -156,14 +156,15 @@ impl AsRef<[u8]> for ChargedPiece {
 }
 
 impl<S: Source> EventStream<S> {
-    /// Charges a large event to a browser's share, or replaces it with a `reset` if it exceeds the
-    /// share. Anybody can open the streams of a public path and then stop reading.
+    /// Charges a large event to a browser's memory quota (its share), or replaces the event with a
+    /// `reset` if it exceeds the quota. The limit is needed because anybody can open the streams of
+    /// a public path and then stop reading.
     fn charge(&self, text: String) -> Bytes {
-        let is_charged = text.len() > 2 * PIECE_BYTES
+        let is_charged = text.len() > 2 * BATCH_BYTES
             && self
                 .grant
                 .as_ref()
-                .is_some_and(|grant| grant.is_of_browser());
+                .is_some_and(|grant| grant.is_for_browser());
         if !is_charged {
             return text.into();
         }
@@ -171,7 +172,7 @@ impl<S: Source> EventStream<S> {
             return text.into();
         };
 
-        match share.take(Pool::Answers, text.len()) {
+        match share.take(Pool::Responses, text.len()) {
             Ok(usage) => Bytes::from_owner(ChargedPiece {
                 text,
                 _usage: usage,
@@ -188,48 +189,48 @@ impl<S: Source> EventStream<S> {
             source,
             grant,
             heartbeats,
-            contact_due,
+            next_last_seen_update,
             ..
         } = self;
 
         let piece = tokio::select! {
             biased;
-            _ = node.watches.dismissed(caller) => None,
+            _ = node.watches.wait_for_dismissal(caller) => None,
             _ = heartbeats.tick() => Some(format!("event: beat\ndata: {}\n\n", json!({ "at": WallTime::now().rfc3339() }))),
             piece = source.next() => Some(piece),
         };
 
         // Access is checked for every piece, because a token can also expire.
-        let end = match (node.control.recheck_access(caller), piece) {
+        let end_event = match (node.control.recheck_access(caller), piece) {
             (Ok(()), Some(piece))
                 if grant
                     .as_ref()
                     .is_none_or(|grant| node.web.is_valid(grant, caller)) =>
             {
                 if let Some(device) = &caller.device
-                    && Instant::now() >= *contact_due
+                    && Instant::now() >= *next_last_seen_update
                 {
                     node.fleets.record_open_stream(device);
-                    *contact_due = Instant::now() + CONTACT_INTERVAL;
+                    *next_last_seen_update = Instant::now() + LAST_SEEN_INTERVAL;
                 }
                 return (piece, true);
             }
             (Ok(()), Some(_)) => json!({ "reason": "renew" }),
             (Err(NodeError::Forbidden(_)), _) => json!({ "reason": "access" }),
-            // A visitor must not learn the addresses of the API.
-            _ if grant.as_ref().is_some_and(|grant| grant.is_of_browser()) => {
+            // A browser on the app's pages must not learn the addresses of the API.
+            _ if grant.as_ref().is_some_and(|grant| grant.is_for_browser()) => {
                 json!({ "reason": "moved", "nodes": [] })
             }
             (Ok(()) | Err(_), _) => {
                 let nodes: Vec<String> = node
                     .membership
-                    .nodes_for(caller.from, None)
+                    .nodes_for(caller.client_ip, None)
                     .into_iter()
-                    .map(|other| other.url)
+                    .map(|other_node| other_node.url)
                     .collect();
                 json!({ "reason": "moved", "nodes": nodes })
             }
         };
-        (format!("event: end\ndata: {end}\n\n"), false)
+        (format!("event: end\ndata: {end_event}\n\n"), false)
     }
 }

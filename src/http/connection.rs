@@ -1,5 +1,5 @@
-//! Tracks whether one connection is idle and which side is waiting. A connection times out if it
-//! idles too long, or if its client does not read a ready response.
+//! Tracks whether one connection is idle and whether the client or the server is waiting. A
+//! connection times out if it idles too long, or if its client does not read a ready response.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -8,16 +8,16 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-use ringfort_base::limits::{ANSWER_TIMEOUT, KEEP_ALIVE_TIMEOUT};
+use ringfort_base::limits::{KEEP_ALIVE_TIMEOUT, RESPONSE_STALL_TIMEOUT};
 use ringfort_base::time;
 
 /// How long a client may read nothing of a ready response before its connection is cut.
-const ANSWER_STALL_TIMEOUT: Duration = Duration::from_secs(30);
+const CLIENT_READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// The stall timeout for a file. At the minimum rate the socket's buffers take minutes to drain.
 const FILE_STALL_TIMEOUT: Duration = Duration::from_secs(300);
-/// The minimum read rate once a client has kept a response waiting for [`ANSWER_STALL_TIMEOUT`] in
-/// total.
-const ANSWER_BYTES_PER_S_MIN: u64 = 1024;
+/// The minimum rate at which a client must read. It applies once the response has waited for the
+/// client for [`CLIENT_READ_TIMEOUT`] in total.
+const RESPONSE_BYTES_PER_S_MIN: u64 = 1024;
 
 /// Why a connection has to end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,19 +31,20 @@ pub enum CloseReason {
 /// The state of one connection, which its task shares with the connection table.
 pub struct OpenConnection {
     state: Mutex<ConnectionState>,
-    /// How often all pending output has been flushed.
-    flushes: AtomicU64,
+    /// The number of times that all pending output has been flushed.
+    flush_count: AtomicU64,
     is_evicted: AtomicBool,
-    changed: Notify,
+    eviction: Notify,
 }
 
 struct ConnectionState {
-    next_number: u64,
+    next_request_number: u64,
     /// When the last request ended.
     idle_since: Instant,
-    /// The value of [`OpenConnection::flushes`] at that time. `None` before the first request ends.
+    /// The value of [`OpenConnection::flush_count`] when the last request ended. `None` before the
+    /// first request ends.
     flushes_at_last_end: Option<u64>,
-    /// The open requests: one, or several with HTTP/2.
+    /// The open requests by number. Only HTTP/2 can have more than one.
     exchanges: Vec<(u64, ReadProgress)>,
 }
 
@@ -51,7 +52,7 @@ impl ConnectionState {
     fn progress(&mut self, number: u64) -> Option<&mut ReadProgress> {
         self.exchanges
             .iter_mut()
-            .find(|(known, _)| *known == number)
+            .find(|(open_number, _)| *open_number == number)
             .map(|(_, progress)| progress)
     }
 }
@@ -67,35 +68,36 @@ struct ReadProgress {
     read_bytes: u64,
     /// The number of bytes that were made ready for the client.
     offered_bytes: u64,
-    reads_file: bool,
+    is_file_download: bool,
 }
 
 impl ReadProgress {
-    /// Returns how long the current wait may last. Bytes that were read earn more time.
+    /// Returns how long the current wait may last. Earlier waits shorten it, and bytes that the
+    /// client has read extend it.
     fn stall_timeout(&self) -> Duration {
-        let earned = Duration::from_secs(self.read_bytes / ANSWER_BYTES_PER_S_MIN);
-        let longest = if self.reads_file {
+        let time_credit = Duration::from_secs(self.read_bytes / RESPONSE_BYTES_PER_S_MIN);
+        let max_timeout = if self.is_file_download {
             FILE_STALL_TIMEOUT
         } else {
-            ANSWER_STALL_TIMEOUT
+            CLIENT_READ_TIMEOUT
         };
-        longest.min((longest + earned).saturating_sub(self.waited))
+        max_timeout.min((max_timeout + time_credit).saturating_sub(self.waited))
     }
 }
 
 impl OpenConnection {
     pub fn new(now: Instant) -> Self {
         let state = ConnectionState {
-            next_number: 0,
+            next_request_number: 0,
             idle_since: now,
             flushes_at_last_end: None,
             exchanges: Vec::new(),
         };
         Self {
             state: Mutex::new(state),
-            flushes: AtomicU64::new(0),
+            flush_count: AtomicU64::new(0),
             is_evicted: AtomicBool::new(false),
-            changed: Notify::new(),
+            eviction: Notify::new(),
         }
     }
 
@@ -105,10 +107,10 @@ impl OpenConnection {
 
     /// Begins a request, which ends when the result is dropped.
     #[must_use]
-    pub fn begin(self: &Arc<Self>) -> Exchange {
+    pub fn begin_request(self: &Arc<Self>) -> Exchange {
         let mut state = self.state();
-        let number = state.next_number;
-        state.next_number += 1;
+        let number = state.next_request_number;
+        state.next_request_number += 1;
         state.exchanges.push((number, ReadProgress::default()));
         drop(state);
         Exchange {
@@ -117,30 +119,32 @@ impl OpenConnection {
         }
     }
 
-    /// Returns since when the connection has had no request, or `None` while it has one.
+    /// Returns the time at which the connection became idle, or `None` while a request is open.
     pub fn idle_since(&self) -> Option<Instant> {
         let state = self.state();
         state.exchanges.is_empty().then_some(state.idle_since)
     }
 
-    /// Notes that all pending output is flushed. Only the task that owns the connection may call
-    /// it.
-    pub fn flushed(&self) {
-        self.flushes
-            .store(self.flushes.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
+    /// Records that all pending output is flushed. Only the task that owns the connection may call
+    /// this.
+    pub fn record_flush(&self) {
+        self.flush_count.store(
+            self.flush_count.load(Ordering::Relaxed) + 1,
+            Ordering::Relaxed,
+        );
     }
 
-    /// Whether every response is flushed to its last byte, so that new output belongs to no request
-    /// that has begun.
+    /// Whether every response is flushed to its last byte, so that any new output cannot be part of
+    /// a response from a handler.
     pub fn is_flushed(&self) -> bool {
         let state = self.state();
         state.exchanges.is_empty()
             && state
                 .flushes_at_last_end
-                .is_none_or(|flushes| self.flushes.load(Ordering::Relaxed) > flushes)
+                .is_none_or(|flush_count| self.flush_count.load(Ordering::Relaxed) > flush_count)
     }
 
-    /// Whether bytes of a response wait for the client to take them.
+    /// Whether bytes of a response are waiting for the client to read them.
     pub fn is_sending(&self) -> bool {
         if self.idle_since().is_some() {
             return !self.is_flushed();
@@ -151,30 +155,30 @@ impl OpenConnection {
             .any(|(_, progress)| progress.pending_since.is_some())
     }
 
-    /// Returns since when a response has been waiting for the client, if that is at least
-    /// [`ANSWER_TIMEOUT`]. Files do not count: they have their own limit, and cutting one frees no
-    /// memory for responses.
-    pub fn stalls_since(&self, now: Instant) -> Option<Instant> {
+    /// Returns the time since which a response has been waiting for the client, if it has waited
+    /// for at least [`RESPONSE_STALL_TIMEOUT`]. File downloads are ignored: they have their own timeout,
+    /// and cutting a download frees no response memory.
+    pub fn stalled_since(&self, now: Instant) -> Option<Instant> {
         let state = self.state();
         let oldest = state
             .exchanges
             .iter()
-            .filter(|(_, progress)| !progress.reads_file)
+            .filter(|(_, progress)| !progress.is_file_download)
             .filter_map(|(_, progress)| progress.pending_since)
             .min();
-        oldest.filter(|since| now.saturating_duration_since(*since) >= ANSWER_TIMEOUT)
+        oldest.filter(|since| now.saturating_duration_since(*since) >= RESPONSE_STALL_TIMEOUT)
     }
 
-    /// Returns since when the connection has been idle or stalled, so that closing it loses no
-    /// work.
+    /// Returns the time since which the connection has been idle or stalled. Only such a connection
+    /// can be closed without losing work.
     pub fn evictable_since(&self, now: Instant) -> Option<Instant> {
-        self.idle_since().or_else(|| self.stalls_since(now))
+        self.idle_since().or_else(|| self.stalled_since(now))
     }
 
     /// Closes the connection because its slot or memory is needed.
     pub fn evict(&self) {
         self.is_evicted.store(true, Ordering::Relaxed);
-        self.changed.notify_one();
+        self.eviction.notify_one();
     }
 
     pub fn is_evicted(&self) -> bool {
@@ -207,23 +211,24 @@ impl OpenConnection {
             let wait = match self.deadline() {
                 Some((at, reason)) if at <= now => return reason,
                 Some((at, CloseReason::Idle)) => at.saturating_duration_since(now),
-                // A response with a shorter timeout may follow a file.
+                // Check again early, because a response with a shorter timeout may follow a file
+                // download.
                 Some((at, CloseReason::Cut)) => {
-                    at.saturating_duration_since(now).min(ANSWER_STALL_TIMEOUT)
+                    at.saturating_duration_since(now).min(CLIENT_READ_TIMEOUT)
                 }
                 // No timeout that starts now can expire sooner.
-                None => ANSWER_STALL_TIMEOUT,
+                None => CLIENT_READ_TIMEOUT,
             };
 
             tokio::select! {
-                () = self.changed.notified() => {}
+                () = self.eviction.notified() => {}
                 () = tokio::time::sleep(wait) => {}
             }
         }
     }
 }
 
-/// A request and its response, until the last byte is passed on.
+/// An open request, from its start until the last byte of its response is passed to the connection.
 pub struct Exchange {
     connection: Arc<OpenConnection>,
     number: u64,
@@ -232,7 +237,7 @@ pub struct Exchange {
 impl Exchange {
     pub fn mark_as_file(&self) {
         if let Some(progress) = self.connection.state().progress(self.number) {
-            progress.reads_file = true;
+            progress.is_file_download = true;
         }
     }
 
@@ -263,7 +268,7 @@ impl Drop for Exchange {
         state.exchanges.retain(|(number, _)| *number != self.number);
         state.idle_since = now;
         // The last bytes may not be flushed yet.
-        state.flushes_at_last_end = Some(self.connection.flushes.load(Ordering::Relaxed));
+        state.flushes_at_last_end = Some(self.connection.flush_count.load(Ordering::Relaxed));
     }
 }
 
@@ -272,55 +277,55 @@ mod tests {
     use std::sync::Arc;
     use std::time::Duration;
 
-    use super::{ANSWER_STALL_TIMEOUT, CloseReason, OpenConnection};
+    use super::{CLIENT_READ_TIMEOUT, CloseReason, OpenConnection};
     use ringfort_base::limits::KEEP_ALIVE_TIMEOUT;
     use ringfort_base::time;
 
     #[test]
-    fn rest_has_an_end_and_work_has_none() {
+    fn idle_connection_has_a_deadline_and_a_busy_one_has_none() {
         let now = time::mono();
         let connection = Arc::new(OpenConnection::new(now));
         assert_eq!(
             connection.deadline(),
             Some((now + KEEP_ALIVE_TIMEOUT, CloseReason::Idle))
         );
-        let first = connection.begin();
-        let second = connection.begin();
+        let first_request = connection.begin_request();
+        let second_request = connection.begin_request();
         assert_eq!(
             (connection.deadline(), connection.idle_since()),
             (None, None)
         );
-        drop(first);
+        drop(first_request);
         assert_eq!(connection.idle_since(), None);
-        drop(second);
+        drop(second_request);
         assert!(connection.idle_since().is_some_and(|since| since >= now));
     }
 
     #[test]
-    fn an_answer_is_out_when_everything_was_flushed_after_its_end() {
+    fn response_counts_as_flushed_only_after_a_flush_that_follows_its_end() {
         let connection = Arc::new(OpenConnection::new(time::mono()));
         assert!(connection.is_flushed(), "nothing was asked");
-        let exchange = connection.begin();
-        connection.flushed();
+        let exchange = connection.begin_request();
+        connection.record_flush();
         assert!(!connection.is_flushed());
         drop(exchange);
         assert!(!connection.is_flushed(), "its last bytes wait");
-        connection.flushed();
+        connection.record_flush();
         assert!(connection.is_flushed());
     }
 
     #[test]
-    fn a_reader_that_takes_nothing_overstays_and_one_that_takes_little_too() {
+    fn client_that_reads_nothing_or_too_slowly_times_out() {
         let connection = Arc::new(OpenConnection::new(time::mono()));
-        let exchange = connection.begin();
+        let exchange = connection.begin_request();
         exchange.record_ready(1);
         let (at, reason) = connection.deadline().unwrap();
         assert_eq!(reason, CloseReason::Cut);
-        assert!(at <= time::mono() + ANSWER_STALL_TIMEOUT);
-        assert_eq!(connection.stalls_since(time::mono()), None, "not yet");
+        assert!(at <= time::mono() + CLIENT_READ_TIMEOUT);
+        assert_eq!(connection.stalled_since(time::mono()), None, "not yet");
         assert!(
             connection
-                .stalls_since(time::mono() + Duration::from_secs(2))
+                .stalled_since(time::mono() + Duration::from_secs(2))
                 .is_some()
         );
         exchange.record_read();
@@ -334,6 +339,6 @@ mod tests {
         }
         assert_eq!(progress.stall_timeout(), Duration::ZERO);
         progress.read_bytes += 100 * 1024;
-        assert_eq!(progress.stall_timeout(), ANSWER_STALL_TIMEOUT);
+        assert_eq!(progress.stall_timeout(), CLIENT_READ_TIMEOUT);
     }
 }

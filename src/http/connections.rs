@@ -1,6 +1,7 @@
 //! The connection table limits open connections, in total and for each address. At a limit it
 //! closes the longest idle connection to admit a new one. When responses need memory, it closes
-//! clients that have stopped reading. It never cuts a client that keeps nobody waiting.
+//! clients that have stopped reading. It never closes a connection whose request is making
+//! progress.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,26 +13,29 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use crate::connection::OpenConnection;
-use ringfort_base::limits::{ANSWER_BYTES_IN_FLIGHT_MAX, ANSWER_TIMEOUT};
+use ringfort_base::limits::{RESPONSE_BYTES_IN_FLIGHT_MAX, RESPONSE_STALL_TIMEOUT};
 use ringfort_base::time;
 use ringfort_node::Node;
 use ringfort_runtime::outcomes::{Outcome, Outcomes};
 
-/// This many responses may wait for the memory budget at once. Each is already in memory.
+/// The most responses that may wait for the memory budget at once. The limit is low because a
+/// waiting response is already in memory.
 const RESPONSES_WAITING_MAX: usize = 32;
 
-/// One in this many connections is closed at a time, because choosing them scans all.
+/// At the total limit, one in this many connections is evicted in one batch, because choosing them
+/// requires a scan of all connections.
 const EVICT_ONE_IN: usize = 150;
-/// This many stalled readers are cut at a time, to free the memory of their responses.
-const CUT_AT_ONCE: usize = 8;
+/// The number of stalled connections that are closed in one batch, to free the memory of their
+/// responses.
+const STALLED_EVICTION_BATCH: usize = 8;
 
 /// The source of a connection, for the limit per address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Origin {
     Loopback,
     V4(u32),
-    /// An IPv6 /64 network. One customer of a provider gets it, and can change addresses within it
-    /// at will.
+    /// An IPv6 /64 network. A provider assigns a whole /64 to one customer, who can use any address
+    /// in it.
     V6(u64),
 }
 
@@ -53,7 +57,7 @@ impl Origin {
 pub struct ConnectionTable(Arc<TableState>);
 
 struct TableState {
-    max: usize,
+    total_limit: usize,
     per_address: usize,
     connection_permits: Arc<Semaphore>,
     outcomes: Option<Arc<Outcomes>>,
@@ -79,10 +83,10 @@ pub struct ConnectionSlot {
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        let mut open = self.connections.open();
-        if let Some(of_origin) = open.by_origin.get_mut(&self.origin) {
-            of_origin.remove(&self.number);
-            if of_origin.is_empty() {
+        let mut open = self.connections.lock_open_connections();
+        if let Some(origin_connections) = open.by_origin.get_mut(&self.origin) {
+            origin_connections.remove(&self.number);
+            if origin_connections.is_empty() {
                 open.by_origin.remove(&self.origin);
             }
         }
@@ -91,15 +95,16 @@ impl Drop for ConnectionSlot {
 
 impl ConnectionTable {
     pub fn new(limits: ConnectionLimits) -> Self {
-        Self::with_permits(limits, Arc::new(Semaphore::new(limits.all)), None)
+        Self::with_permits(limits, Arc::new(Semaphore::new(limits.total)), None)
     }
 
-    /// Creates the table for a node's clients, whose events are counted for the node's diagnostics.
+    /// Creates the table for a node's clients. It reports opened and evicted connections to the
+    /// node's metrics.
     pub fn of_node(node: &Node) -> Self {
         Self::with_permits(
             node.permits.connections,
             node.permits.connection_permits.clone(),
-            Some(node.outcomes.clone()),
+            Some(node.request_outcomes.clone()),
         )
     }
 
@@ -109,21 +114,21 @@ impl ConnectionTable {
         outcomes: Option<Arc<Outcomes>>,
     ) -> Self {
         let ConnectionLimits {
-            all: max,
+            total: total_limit,
             per_address,
         } = limits;
         Self(Arc::new(TableState {
-            max,
+            total_limit,
             per_address,
             connection_permits,
             outcomes,
             open: Mutex::default(),
-            response_memory: Arc::new(Semaphore::new(ANSWER_BYTES_IN_FLIGHT_MAX)),
+            response_memory: Arc::new(Semaphore::new(RESPONSE_BYTES_IN_FLIGHT_MAX)),
             response_waiters: Semaphore::new(RESPONSES_WAITING_MAX),
         }))
     }
 
-    fn count(&self, activity: &'static str, result: &'static str, detail: &str) {
+    fn record_outcome(&self, activity: &'static str, result: &'static str, detail: &str) {
         if let Some(outcomes) = &self.0.outcomes {
             outcomes.add(
                 &Outcome {
@@ -135,7 +140,7 @@ impl ConnectionTable {
         }
     }
 
-    fn open(&self) -> MutexGuard<'_, OpenConnections> {
+    fn lock_open_connections(&self) -> MutexGuard<'_, OpenConnections> {
         self.0.open.lock()
     }
 
@@ -147,7 +152,7 @@ impl ConnectionTable {
         let permit = self.acquire_permit().await?;
 
         let connection = Arc::new(OpenConnection::new(time::mono()));
-        let mut open = self.open();
+        let mut open = self.lock_open_connections();
         let number = open.next_number;
         open.next_number += 1;
         open.by_origin
@@ -156,7 +161,7 @@ impl ConnectionTable {
             .insert(number, Arc::clone(&connection));
         drop(open);
 
-        self.count("connections", "opened", "");
+        self.record_outcome("connections", "opened", "");
         Some(ConnectionSlot {
             connections: self.clone(),
             origin,
@@ -169,20 +174,20 @@ impl ConnectionTable {
     /// Evicts the longest idle connection of an origin that is at its limit. Returns `None` if all
     /// of them are busy.
     fn evict_from_origin(&self, origin: Origin) -> Option<()> {
-        let mut open = self.open();
-        let Some(of_origin) = open.by_origin.get_mut(&origin) else {
+        let mut open = self.lock_open_connections();
+        let Some(origin_connections) = open.by_origin.get_mut(&origin) else {
             return Some(());
         };
-        if origin == Origin::Loopback || of_origin.len() < self.0.per_address {
+        if origin == Origin::Loopback || origin_connections.len() < self.0.per_address {
             return Some(());
         }
 
-        let (_, longest_idle) = of_origin
+        let (_, longest_idle) = origin_connections
             .iter()
             .filter_map(|(number, connection)| Some((connection.idle_since()?, *number)))
             .min()?;
-        of_origin.remove(&longest_idle)?.evict();
-        self.count("idle connections", "no_room", "(`connections_per_address`)");
+        origin_connections.remove(&longest_idle)?.evict();
+        self.record_outcome("idle connections", "no_room", "(`connections_per_address`)");
         Some(())
     }
 
@@ -194,10 +199,10 @@ impl ConnectionTable {
             }
 
             self.evict_idle();
-            // Evicted connections close as soon as their tasks run. If all were busy, one will soon
-            // be idle.
+            // Evicted connections close as soon as their tasks run. If all were busy, retry after
+            // the timeout, by which time some should be idle.
             match timeout(
-                ANSWER_TIMEOUT,
+                RESPONSE_STALL_TIMEOUT,
                 Arc::clone(&self.0.connection_permits).acquire_owned(),
             )
             .await
@@ -210,46 +215,48 @@ impl ConnectionTable {
 
     fn evict_idle(&self) {
         let now = time::mono();
-        let mut open = self.open();
-        let all = open
+        let mut open = self.lock_open_connections();
+        let all_connections = open
             .by_origin
             .iter()
-            .flat_map(|(origin, of_origin)| of_origin.iter().map(|entry| (*origin, entry)));
-        let mut idle: Vec<_> = all
+            .flat_map(|(origin, origin_connections)| {
+                origin_connections.iter().map(|entry| (*origin, entry))
+            });
+        let mut evictable: Vec<_> = all_connections
             .filter_map(|(origin, (number, connection))| {
                 Some((connection.evictable_since(now)?, origin, *number))
             })
             .collect();
 
-        let eviction_count = self.0.max / EVICT_ONE_IN + 1;
-        if idle.len() > eviction_count {
-            idle.select_nth_unstable(eviction_count);
+        let eviction_count = self.0.total_limit / EVICT_ONE_IN + 1;
+        if evictable.len() > eviction_count {
+            evictable.select_nth_unstable(eviction_count);
         }
-        for (_, origin, number) in idle.into_iter().take(eviction_count) {
+        for (_, origin, number) in evictable.into_iter().take(eviction_count) {
             if let Some(connection) = open
                 .by_origin
                 .get_mut(&origin)
-                .and_then(|of_origin| of_origin.remove(&number))
+                .and_then(|origin_connections| origin_connections.remove(&number))
             {
                 connection.evict();
-                self.count("idle connections", "no_room", "(`connections_max`)");
+                self.record_outcome("idle connections", "no_room", "(`connections_max`)");
             }
         }
     }
 
-    /// Reserves memory for a response. If there is none, the longest stalled readers are cut.
-    /// Returns `None` if that does not help in time.
+    /// Reserves memory for a response. If none is free, the connections that have been stalled
+    /// longest are closed. Returns `None` if that does not help in time.
     pub async fn reserve_response_memory(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        let bytes = u32::try_from(bytes.min(ANSWER_BYTES_IN_FLIGHT_MAX)).unwrap_or(u32::MAX);
+        let bytes = u32::try_from(bytes.min(RESPONSE_BYTES_IN_FLIGHT_MAX)).unwrap_or(u32::MAX);
         if let Ok(memory) = Arc::clone(&self.0.response_memory).try_acquire_many_owned(bytes) {
             return Some(memory);
         }
 
-        let _waiting = self.0.response_waiters.try_acquire().ok()?;
+        let _waiter_permit = self.0.response_waiters.try_acquire().ok()?;
         for _attempt in 0..4 {
             self.evict_stalled();
             let memory = Arc::clone(&self.0.response_memory).acquire_many_owned(bytes);
-            match timeout(ANSWER_TIMEOUT / 2, memory).await {
+            match timeout(RESPONSE_STALL_TIMEOUT / 2, memory).await {
                 Ok(memory) => return memory.ok(),
                 Err(_elapsed) => {}
             }
@@ -259,23 +266,23 @@ impl ConnectionTable {
 
     fn evict_stalled(&self) {
         let now = time::mono();
-        let open = self.open();
-        let all = open.by_origin.values().flat_map(BTreeMap::values);
-        let mut stalled: Vec<_> = all
-            .filter_map(|connection| Some((connection.stalls_since(now)?, connection)))
+        let open = self.lock_open_connections();
+        let all_connections = open.by_origin.values().flat_map(BTreeMap::values);
+        let mut stalled: Vec<_> = all_connections
+            .filter_map(|connection| Some((connection.stalled_since(now)?, connection)))
             .collect();
         stalled.sort_unstable_by_key(|(since, _)| *since);
 
-        for (_, connection) in stalled.into_iter().take(CUT_AT_ONCE) {
+        for (_, connection) in stalled.into_iter().take(STALLED_EVICTION_BATCH) {
             connection.evict();
-            self.count("stalled connections", "no_room", "(memory for answers)");
+            self.record_outcome("stalled connections", "no_room", "(memory for answers)");
         }
     }
 
     /// Waits until all connections have closed.
     pub async fn wait_until_empty(&self) {
-        let all = u32::try_from(self.0.max).unwrap_or(u32::MAX);
-        let _all = self.0.connection_permits.acquire_many(all).await;
+        let permit_count = u32::try_from(self.0.total_limit).unwrap_or(u32::MAX);
+        let _all_permits = self.0.connection_permits.acquire_many(permit_count).await;
     }
 }
 
@@ -283,7 +290,7 @@ impl ConnectionTable {
 mod tests {
     use std::net::IpAddr;
 
-    use super::{ANSWER_BYTES_IN_FLIGHT_MAX, ConnectionTable, Origin};
+    use super::{ConnectionTable, Origin, RESPONSE_BYTES_IN_FLIGHT_MAX};
     use ringfort_base::limits::CONNECTIONS_PER_ADDRESS;
 
     fn address(text: &str) -> IpAddr {
@@ -291,42 +298,47 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_one_party_and_so_is_a_network_of_ipv6() {
-        let same = |a: &str, b: &str| Origin::of(address(a)) == Origin::of(address(b));
-        assert!(same("192.0.2.1", "::ffff:192.0.2.1"));
-        assert!(!same("192.0.2.1", "192.0.2.2"));
-        assert!(same("2001:db8:1:2::1", "2001:db8:1:2:ffff::9"));
-        assert!(!same("2001:db8:1:2::1", "2001:db8:1:3::1"));
+    fn origin_is_one_ipv4_address_or_one_ipv6_network() {
+        let is_same_origin = |a: &str, b: &str| Origin::of(address(a)) == Origin::of(address(b));
+        assert!(is_same_origin("192.0.2.1", "::ffff:192.0.2.1"));
+        assert!(!is_same_origin("192.0.2.1", "192.0.2.2"));
+        assert!(is_same_origin("2001:db8:1:2::1", "2001:db8:1:2:ffff::9"));
+        assert!(!is_same_origin("2001:db8:1:2::1", "2001:db8:1:3::1"));
         for local in ["127.0.0.1", "127.9.9.9", "::1", "::ffff:127.0.0.1"] {
             assert_eq!(Origin::of(address(local)), Origin::Loopback, "{local}");
         }
     }
 
     #[tokio::test]
-    async fn past_its_share_an_address_makes_room_among_its_own() {
-        let connections =
-            ConnectionTable::new(super::ConnectionLimits::of(CONNECTIONS_PER_ADDRESS + 10));
-        let other = connections.admit(address("192.0.2.9")).await.unwrap();
+    async fn address_at_its_limit_evicts_its_own_idle_connection() {
+        let connections = ConnectionTable::new(super::ConnectionLimits::with_total(
+            CONNECTIONS_PER_ADDRESS + 10,
+        ));
+        let other_client = connections.admit(address("192.0.2.9")).await.unwrap();
         let mut slots = Vec::new();
         for _ in 0..CONNECTIONS_PER_ADDRESS {
             slots.push(connections.admit(address("192.0.2.1")).await.unwrap());
         }
-        // The first is busy, so the second is closed.
-        let _busy = slots[0].connection.begin();
+        // The oldest connection is busy, so the second oldest is evicted.
+        let _open_request = slots[0].connection.begin_request();
         let _newcomer = connections.admit(address("192.0.2.1")).await.unwrap();
-        let gone = |at: usize| slots[at].connection.is_evicted();
-        assert_eq!((gone(0), gone(1), gone(2)), (false, true, false));
-        assert!(!other.connection.is_evicted());
+        let is_evicted = |at: usize| slots[at].connection.is_evicted();
+        assert_eq!(
+            (is_evicted(0), is_evicted(1), is_evicted(2)),
+            (false, true, false)
+        );
+        assert!(!other_client.connection.is_evicted());
     }
 
     #[tokio::test]
     async fn an_address_whose_connections_are_all_busy_gets_no_more() {
-        let connections =
-            ConnectionTable::new(super::ConnectionLimits::of(CONNECTIONS_PER_ADDRESS + 10));
+        let connections = ConnectionTable::new(super::ConnectionLimits::with_total(
+            CONNECTIONS_PER_ADDRESS + 10,
+        ));
         let mut slots = Vec::new();
         for _ in 0..CONNECTIONS_PER_ADDRESS {
             let slot = connections.admit(address("2001:db8::1")).await.unwrap();
-            slots.push((slot.connection.begin(), slot));
+            slots.push((slot.connection.begin_request(), slot));
         }
         assert!(
             connections.admit(address("2001:db8::2")).await.is_none(),
@@ -336,43 +348,46 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn in_a_full_house_the_idlest_makes_room_and_leaves_at_once() {
-        let connections = ConnectionTable::new(super::ConnectionLimits::of(20));
+    async fn full_table_evicts_the_longest_idle_connection() {
+        let connections = ConnectionTable::new(super::ConnectionLimits::with_total(20));
         let mut slots = Vec::new();
         for _ in 0..20 {
             slots.push(connections.admit(address("127.0.0.1")).await.unwrap());
         }
-        let busy = slots[0].connection.begin();
-        let idlest = slots.remove(1);
+        let open_request = slots[0].connection.begin_request();
+        let longest_idle_slot = slots.remove(1);
         let closing = async {
-            idlest.connection.timed_out().await;
-            drop(idlest);
+            longest_idle_slot.connection.timed_out().await;
+            drop(longest_idle_slot);
         };
-        let (_left, newcomer) = tokio::join!(closing, connections.admit(address("127.0.0.1")));
+        let (_closed, newcomer) = tokio::join!(closing, connections.admit(address("127.0.0.1")));
         assert!(newcomer.is_some());
         assert!(!slots[0].connection.is_evicted());
-        drop((busy, newcomer, slots));
+        drop((open_request, newcomer, slots));
         connections.wait_until_empty().await;
     }
 
     #[tokio::test]
-    async fn an_answer_without_room_cuts_the_reader_that_let_its_own_wait() {
-        let connections = ConnectionTable::new(super::ConnectionLimits::of(20));
+    async fn response_without_memory_evicts_a_stalled_reader() {
+        let connections = ConnectionTable::new(super::ConnectionLimits::with_total(20));
         let slot = connections.admit(address("127.0.0.1")).await.unwrap();
-        let quick = connections.admit(address("127.0.0.1")).await.unwrap();
-        let stalled = slot.connection.begin();
-        let _request = quick.connection.begin();
-        let all = connections
-            .reserve_response_memory(ANSWER_BYTES_IN_FLIGHT_MAX)
+        let healthy_slot = connections.admit(address("127.0.0.1")).await.unwrap();
+        let stalled = slot.connection.begin_request();
+        let _request = healthy_slot.connection.begin_request();
+        let all_memory = connections
+            .reserve_response_memory(RESPONSE_BYTES_IN_FLIGHT_MAX)
             .await
             .unwrap();
         stalled.record_ready(1);
-        let cut = async {
+        let release_on_eviction = async {
             slot.connection.timed_out().await;
-            drop(all);
+            drop(all_memory);
         };
-        let ((), memory) = tokio::join!(cut, connections.reserve_response_memory(20_000));
+        let ((), memory) = tokio::join!(
+            release_on_eviction,
+            connections.reserve_response_memory(20_000)
+        );
         assert!(memory.is_some());
-        assert!(!quick.connection.is_evicted());
+        assert!(!healthy_slot.connection.is_evicted());
     }
 }

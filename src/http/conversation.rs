@@ -19,7 +19,7 @@ use crate::connection::OpenConnection;
 use crate::connections::ConnectionTable;
 use crate::peer::Peer;
 use crate::problem::Problem;
-use crate::served::Served;
+use crate::served::ServedRoutes;
 use crate::{answer, cors, tls};
 use ringfort_base::pulse;
 use ringfort_base::time::WallTime;
@@ -30,25 +30,28 @@ const DATE_MS_MAX: u64 = 253_402_300_799_999;
 
 /// What all requests of a connection have in common.
 pub(super) struct ConnectionContext {
-    pub(super) served: Arc<Served>,
+    pub(super) served: Arc<ServedRoutes>,
     pub(super) connections: ConnectionTable,
     pub(super) connection: Arc<OpenConnection>,
     pub(super) peer: Peer,
-    /// How often the process had paused when the connection was accepted.
-    pub(super) standstills: u64,
+    /// The number of times that the process had been paused (suspended) when the connection was
+    /// accepted.
+    pub(super) pauses_at_accept: u64,
 }
 
 impl ConnectionContext {
-    /// Handles one request. The request counts as begun at once, before the future is polled.
-    pub(super) fn answer(
+    /// Handles one request. The connection records the start of the request at once, before the
+    /// future is polled.
+    pub(super) fn respond(
         &self,
         mut request: Request<Body>,
     ) -> impl Future<Output = io::Result<Response<ResponseBody>>> + Send + use<> {
         // The request may have been waiting since before the process paused, and its client has
-        // given up by now. Only the machine owner at the control socket waits that long.
-        let is_outdated = self.peer != Peer::Local && pulse::standstills() != self.standstills;
+        // given up by now. Only an operator on the local control socket waits that long.
+        let predates_pause =
+            self.peer != Peer::Local && pulse::pause_count() != self.pauses_at_accept;
 
-        let exchange = self.connection.begin();
+        let exchange = self.connection.begin_request();
         let version = request.version();
         let peer = self.peer;
         request.extensions_mut().insert(peer);
@@ -56,7 +59,7 @@ impl ConnectionContext {
         let connections = self.connections.clone();
 
         async move {
-            if is_outdated {
+            if predates_pause {
                 return Err(io::Error::other(
                     "this process stood still; its connections of before are dropped",
                 ));
@@ -64,10 +67,10 @@ impl ConnectionContext {
 
             let origin = served
                 .node()
-                .and_then(|node| cors::allowed_origin(node, &request, served.is_web));
-            let handling = future::lazy(|_| served.answer(request)).flatten();
+                .and_then(|node| cors::allowed_origin(node, &request, served.is_web_port));
+            let handling = future::lazy(|_| served.respond(request)).flatten();
             let response = response_or_500(
-                AssertUnwindSafe(worker::named("request", handling))
+                AssertUnwindSafe(worker::with_name("request", handling))
                     .catch_unwind()
                     .await,
             );
@@ -89,14 +92,14 @@ impl ConnectionContext {
     }
 }
 
-/// Returns the `Date` header. hyper's own is not used, because after the clock is set back it
-/// stands still until the clock has caught up.
+/// Returns the `Date` header. hyper's own is not used, because after the system clock is set back,
+/// hyper's cached date stays frozen until the clock has caught up.
 fn date() -> HeaderValue {
     thread_local! {
-        static LAST: RefCell<(u64, HeaderValue)> = const { RefCell::new((0, HeaderValue::from_static(""))) };
+        static CACHED_DATE: RefCell<(u64, HeaderValue)> = const { RefCell::new((0, HeaderValue::from_static(""))) };
     }
     let second = WallTime::now().as_millis().min(DATE_MS_MAX) / 1000;
-    LAST.with_borrow_mut(|(cached_second, date)| {
+    CACHED_DATE.with_borrow_mut(|(cached_second, date)| {
         if *cached_second != second {
             let text = httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(second));
             (*cached_second, *date) = (
@@ -109,8 +112,10 @@ fn date() -> HeaderValue {
 }
 
 /// Turns a panic into a 500, so that the other requests of the connection continue.
-pub(super) fn response_or_500(caught: std::thread::Result<Response<Body>>) -> Response<Body> {
-    match caught {
+pub(super) fn response_or_500(
+    handler_result: std::thread::Result<Response<Body>>,
+) -> Response<Body> {
+    match handler_result {
         Ok(response) => response,
         Err(_panic) => {
             let detail = "this node failed over the request, and reports why; whether anything was changed is not known; \

@@ -1,6 +1,6 @@
 //! The session cookie. Over TLS its name begins with `__Host-`, which makes browsers restrict it to
-//! this host, this path and TLS. All ports of a host share their cookies, so its name includes the
-//! cluster id.
+//! this host, this path and TLS. All ports of a host share their cookies, so the cookie's name
+//! includes the cluster id.
 
 use axum::http::{HeaderMap, HeaderValue, header};
 
@@ -13,8 +13,8 @@ const FLOW_SUFFIX: &str = "-sign-on";
 /// Each browser tab that is signing in at the provider has its own cookie. A fixed number of names
 /// bounds the browser's `Cookie` header.
 const FLOW_SLOTS: [&str; 4] = ["-1", "-2", "-3", "-4"];
-/// The time for signing in at a provider.
-const FLOW_SECONDS: u64 = 600;
+/// How long a user has to complete a single sign-on at the identity provider.
+const FLOW_TTL_S: u64 = 600;
 
 /// Returns the `Set-Cookie` for a session that has just begun. `secure` is whether the browser uses
 /// HTTPS.
@@ -47,8 +47,8 @@ pub fn clear_rescue(secure: bool, cluster: ClusterId) -> HeaderValue {
     header_value(&rescue_name(secure, cluster), secure, "", 0)
 }
 
-/// Returns the `Set-Cookie` that begins a single sign-on. It takes a free cookie name, or else the
-/// first.
+/// Returns the `Set-Cookie` that begins a single sign-on. It uses a cookie name that the browser
+/// does not have yet, or overwrites the first if all are in use.
 #[must_use]
 pub fn begin_flow(
     flow: &Flow,
@@ -61,7 +61,7 @@ pub fn begin_flow(
         .iter()
         .find(|name| values(headers, name).next().is_none())
         .unwrap_or(&names[0]);
-    header_value(name, secure, &flow.to_cookie(), FLOW_SECONDS)
+    header_value(name, secure, &flow.to_cookie(), FLOW_TTL_S)
 }
 
 /// Returns the single sign-on with this `state`, and the `Set-Cookie` that ends it.
@@ -84,7 +84,8 @@ fn flow_names(secure: bool, cluster: ClusterId) -> [String; FLOW_SLOTS.len()] {
 
 fn header_value(name: &str, secure: bool, value: &str, max_age_s: u64) -> HeaderValue {
     let secure_attribute = if secure { "; Secure" } else { "" };
-    // The browser returns from the provider's site, and would not send a strict cookie then.
+    // The browser returns from the provider's site, and would not send a `SameSite=Strict` cookie
+    // with that request.
     let same_site = if name.ends_with(FLOW_SUFFIX) {
         "Lax"
     } else {
@@ -110,7 +111,7 @@ fn rescue_name(secure: bool, cluster: ClusterId) -> String {
 }
 
 /// Returns the session's secret in a request. Returns `None` if the cookie appears twice, because
-/// one of the two is not ours.
+/// this cluster cannot have set both.
 pub(super) fn read(headers: &HeaderMap, secure: bool, cluster: ClusterId) -> Option<&str> {
     read_named(headers, &name(secure, cluster))
 }
@@ -120,13 +121,13 @@ pub(super) fn read_rescue(headers: &HeaderMap, secure: bool, cluster: ClusterId)
 }
 
 fn read_named<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
-    let mut own = values(headers, name);
-    let secret = own.next()?;
-    own.next().is_none().then_some(secret)
+    let mut cookie_values = values(headers, name);
+    let secret = cookie_values.next()?;
+    cookie_values.next().is_none().then_some(secret)
 }
 
-/// The values of the cookies with this name. Other programs' cookies in the same header may have
-/// any bytes.
+/// The values of the cookies with this name. Other programs' cookies in the same header may contain
+/// bytes that are not UTF-8.
 pub fn values<'h>(headers: &'h HeaderMap, name: &str) -> impl Iterator<Item = &'h str> {
     let pairs = headers
         .get_all(header::COOKIE)
@@ -153,19 +154,19 @@ mod tests {
     const CLUSTER: ClusterId = ClusterId(7);
 
     #[test]
-    fn a_cookie_is_kept_to_its_host_and_away_from_scripts_and_other_sites() {
+    fn session_cookie_is_host_only_http_only_and_same_site() {
         let session = Session {
             secret: Redacted::new("s-3_x".to_owned()),
             user: "ann".to_owned(),
             expires: WallTime::from_millis(1),
         };
-        let secure = set(&session, true, CLUSTER);
+        let secure_cookie = set(&session, true, CLUSTER);
         let expected = format!(
             "__Host-ringfort-{CLUSTER}=s-3_x; Max-Age=43200; Path=/; HttpOnly; SameSite=Strict; Secure"
         );
-        assert_eq!(secure.to_str().unwrap(), expected);
-        let plain = set(&session, false, CLUSTER);
-        let text = plain.to_str().unwrap();
+        assert_eq!(secure_cookie.to_str().unwrap(), expected);
+        let plain_cookie = set(&session, false, CLUSTER);
+        let text = plain_cookie.to_str().unwrap();
         assert!(
             text.starts_with(&format!("ringfort-{CLUSTER}=s-3_x; ")),
             "{text}"
@@ -173,7 +174,7 @@ mod tests {
         assert!(text.ends_with("; SameSite=Strict"), "{text}");
         let cleared = format!("__Host-ringfort-{CLUSTER}=; Max-Age=0; Path=/; ");
         assert!(clear(true, CLUSTER).to_str().unwrap().starts_with(&cleared));
-        assert!(!format!("{secure:?}").contains("s-3_x"));
+        assert!(!format!("{secure_cookie:?}").contains("s-3_x"));
     }
 
     #[test]
@@ -181,8 +182,8 @@ mod tests {
         let mut headers = HeaderMap::new();
         let flows = ["/first", "/second"].map(|next| Flow::new("https://console", next).unwrap());
         for flow in &flows {
-            let set = begin_flow(flow, &headers, true, CLUSTER);
-            let (pair, _) = set.to_str().unwrap().split_once(';').unwrap();
+            let set_cookie = begin_flow(flow, &headers, true, CLUSTER);
+            let (pair, _) = set_cookie.to_str().unwrap().split_once(';').unwrap();
             headers.append(header::COOKIE, pair.parse().unwrap());
         }
 
@@ -199,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn only_one_cookie_of_our_name_is_read() {
+    fn session_cookie_is_read_only_if_it_appears_exactly_once() {
         let read = |lines: &[&str], secure| {
             let mut headers = HeaderMap::new();
             for line in lines {
@@ -210,7 +211,7 @@ mod tests {
             }
             read(&headers, secure, CLUSTER).map(str::to_owned)
         };
-        let own = format!("ringfort-{CLUSTER}=b");
+        let plain_cookie = format!("ringfort-{CLUSTER}=b");
         let secure = format!("__Host-ringfort-{CLUSTER}=x=y");
         let of_another_cluster = format!("__Host-ringfort-{}=z", ClusterId(8));
         assert_eq!(
@@ -220,8 +221,8 @@ mod tests {
             ),
             Some("x=y".to_owned())
         );
-        assert_eq!(read(&["a=1", &own], false), Some("b".to_owned()));
-        assert_eq!(read(&[&own, &of_another_cluster], true), None);
+        assert_eq!(read(&["a=1", &plain_cookie], false), Some("b".to_owned()));
+        assert_eq!(read(&[&plain_cookie, &of_another_cluster], true), None);
         assert_eq!(
             read(&[&secure], false),
             None,

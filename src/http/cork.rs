@@ -1,8 +1,9 @@
-//! Sends the head and the body of an HTTP/2 refusal in one write.
+//! Sends the head and the body of an HTTP/2 error response in one write, by holding back
+//! ("corking") the connection's writes.
 //!
-//! hyper queues the two in the request's task, while the connection's task may flush between them.
-//! If curl 7.88 gets the head alone, it ends its upload short of `Content-Length`. h2 then resets
-//! the stream, and the body with the reason is lost.
+//! hyper queues the head and the body in the request's task, while the connection's task may flush
+//! between them. If curl 7.88 gets the head alone, it ends its upload short of `Content-Length`. h2
+//! then resets the stream, and the body with the reason is lost.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -17,8 +18,8 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 tokio::task_local! {
-    /// A hold lasts for one poll of a request's task, so a response that waits for flow control
-    /// does not block the connection.
+    /// The current task's hold on the connection's writes. It lasts for only one poll of the task,
+    /// so a response that waits for flow control does not block the connection.
     static HOLD: Cell<Option<Hold>>;
 }
 
@@ -28,11 +29,11 @@ pub struct Cork(Arc<Mutex<CorkState>>);
 
 #[derive(Default)]
 struct CorkState {
-    holds: usize,
-    /// A hold has ended since the last write, so the connection may have more frames than it has
-    /// buffered.
+    active_holds: usize,
+    /// Whether a hold has ended since the last write. The writer then yields once, because the
+    /// connection may have queued frames that are not in its write buffer yet.
     is_released: bool,
-    writer: Option<Waker>,
+    writer_waker: Option<Waker>,
 }
 
 impl Cork {
@@ -40,15 +41,15 @@ impl Cork {
     /// [`CorkingExecutor`].
     pub fn hold_until_yield(&self) {
         let _not_http_2 = HOLD.try_with(|hold| {
-            self.0.lock().holds += 1;
+            self.0.lock().active_holds += 1;
             hold.set(Some(Hold(self.clone())));
         });
     }
 
-    fn poll_open(&self, context: &Context<'_>) -> Poll<()> {
+    fn poll_uncorked(&self, context: &Context<'_>) -> Poll<()> {
         let mut state = self.0.lock();
-        if state.holds > 0 {
-            state.writer = Some(context.waker().clone());
+        if state.active_holds > 0 {
+            state.writer_waker = Some(context.waker().clone());
         } else if std::mem::take(&mut state.is_released) {
             context.waker().wake_by_ref();
         } else {
@@ -63,10 +64,10 @@ struct Hold(Cork);
 impl Drop for Hold {
     fn drop(&mut self) {
         let mut state = self.0.0.lock();
-        state.holds -= 1;
+        state.active_holds -= 1;
         state.is_released = true;
-        if let Some(writer) = state.writer.take() {
-            writer.wake();
+        if let Some(writer_waker) = state.writer_waker.take() {
+            writer_waker.wake();
         }
     }
 }
@@ -94,9 +95,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for Corked<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-        to: &mut ReadBuf<'_>,
+        buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(context, to)
+        Pin::new(&mut self.stream).poll_read(context, buffer)
     }
 }
 
@@ -104,19 +105,19 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-        from: &[u8],
+        data: &[u8],
     ) -> Poll<io::Result<usize>> {
-        ready!(self.cork.poll_open(context));
-        Pin::new(&mut self.stream).poll_write(context, from)
+        ready!(self.cork.poll_uncorked(context));
+        Pin::new(&mut self.stream).poll_write(context, data)
     }
 
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-        from: &[io::IoSlice<'_>],
+        data: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        ready!(self.cork.poll_open(context));
-        Pin::new(&mut self.stream).poll_write_vectored(context, from)
+        ready!(self.cork.poll_uncorked(context));
+        Pin::new(&mut self.stream).poll_write_vectored(context, data)
     }
 
     fn is_write_vectored(&self) -> bool {

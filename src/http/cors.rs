@@ -8,15 +8,19 @@ use axum::response::{IntoResponse, Response};
 use ringfort_node::Node;
 
 /// Seconds for which a browser may cache a preflight.
-const MAX_AGE: HeaderValue = HeaderValue::from_static("600");
+const PREFLIGHT_MAX_AGE_S: HeaderValue = HeaderValue::from_static("600");
 
-/// Returns the request's `Origin`, if the configuration names it and the request is for a data
-/// route or the app's pages.
-pub(super) fn allowed_origin(node: &Node, request: &Request, is_web: bool) -> Option<HeaderValue> {
+/// Returns the request's `Origin`, if `cors_origins` lists it and the request is for a data route
+/// or the app's pages.
+pub(super) fn allowed_origin(
+    node: &Node,
+    request: &Request,
+    is_web_port: bool,
+) -> Option<HeaderValue> {
     let origin = request.headers().get(header::ORIGIN)?;
 
     let path = request.uri().path();
-    let is_data = [
+    let is_data_route = [
         "/v1/kv/",
         "/v1/files/",
         "/v1/changes/",
@@ -32,12 +36,18 @@ pub(super) fn allowed_origin(node: &Node, request: &Request, is_web: bool) -> Op
     .iter()
     .any(|prefix| path.starts_with(prefix))
         || matches!(path, "/app" | "/v1/app/call" | "/v1/batch" | "/v1/nodes");
-    if !is_data && !is_web {
+    if !is_data_route && !is_web_port {
         return None;
     }
 
-    let is_origin = |allowed: &String| allowed.as_bytes().eq_ignore_ascii_case(origin.as_bytes());
-    let is_allowed = node.configuration.now().cors_origins.iter().any(is_origin);
+    let matches_origin =
+        |allowed: &String| allowed.as_bytes().eq_ignore_ascii_case(origin.as_bytes());
+    let is_allowed = node
+        .configuration
+        .current()
+        .cors_origins
+        .iter()
+        .any(matches_origin);
     is_allowed.then(|| origin.clone())
 }
 
@@ -51,8 +61,8 @@ pub(super) fn allow(headers: &mut HeaderMap, origin: HeaderValue) {
     headers.append(header::VARY, HeaderValue::from_static("origin"));
 }
 
-/// Responds to the preflight of an allowed origin for a path that takes these methods. Returns
-/// `None` for any other request.
+/// Responds to the preflight of an allowed origin for a path that accepts `methods`. Returns `None`
+/// for any other request.
 pub(super) fn preflight(node: &Node, request: &Request, methods: &str) -> Option<Response> {
     if request.method() != Method::OPTIONS
         || !request
@@ -68,7 +78,7 @@ pub(super) fn preflight(node: &Node, request: &Request, methods: &str) -> Option
         header::ACCESS_CONTROL_ALLOW_METHODS,
         HeaderValue::from_str(methods).ok()?,
     );
-    headers.insert(header::ACCESS_CONTROL_MAX_AGE, MAX_AGE);
+    headers.insert(header::ACCESS_CONTROL_MAX_AGE, PREFLIGHT_MAX_AGE_S);
     // A `*` would not cover `Authorization`.
     if let Some(requested_headers) = request
         .headers()

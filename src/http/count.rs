@@ -1,6 +1,6 @@
-//! Counts each request once, when the gate (the middleware in front of every handler) has its
-//! response. `RequestTracker::finish` feeds every view of that count: the latency histogram, the
-//! outcome series, the table of refusals and the busiest clients.
+//! Counts each request once, when the access middleware has its response. `RequestTracker::finish`
+//! updates all request metrics: the latency histogram, the outcome series, the table of refusals
+//! and the busiest clients.
 //!
 //! A bucket or other name from a request becomes the label of a series only if the cluster has an
 //! object of that name.
@@ -28,8 +28,8 @@ use ringfort_base::time::WallTime;
 use ringfort_features::fleets;
 use ringfort_node::Node;
 use ringfort_observe::outcomes::{
-    APP_CALLS, BROKE_OFF, EMPTY, NOTHING_NEW, OBJECT_CALLS, OK, READS, Series, TASK_POLLS,
-    VISITOR_REFUSED,
+    APP_CALLS, CLIENT_DISCONNECTED, EMPTY, NOTHING_NEW, OBJECT_CALLS, OK, READS, Series,
+    TASK_POLLS, VISITOR_REFUSED,
 };
 use ringfort_observe::refusals::TokenState;
 use ringfort_proto::documents::routes;
@@ -57,13 +57,14 @@ pub(super) struct RequestTracker<'r> {
     node: &'r Node,
     entry: &'r RouteEntry,
     started: Instant,
-    /// This is `None` for console users. Their refusals need no counting, because they see the
-    /// error page.
+    /// `None` for console users. Their refusals are not counted, because they see the error page
+    /// themselves.
     summary: Option<RequestSummary>,
-    /// The app has sent this request. The device's call of the app already counts as traffic.
+    /// Whether the app has sent this request to its own node. It is not counted as traffic, because
+    /// the call that invoked the app already is.
     is_nested: bool,
-    /// A visitor has sent this request. Anybody can be a visitor, so their own errors raise no
-    /// alarm.
+    /// Whether an anonymous visitor of the app's pages has sent this request. Anybody can be a
+    /// visitor, so their client errors raise no alarm.
     is_of_visitor: bool,
     is_finished: bool,
     /// The time that the request has waited for admission (a free request slot).
@@ -75,7 +76,7 @@ pub(super) struct RequestTracker<'r> {
     pub(super) is_long_poll: bool,
 }
 
-/// The parts of a request that the count needs after the handler has consumed it.
+/// The parts of a request that the metrics need after the handler has consumed the request.
 struct RequestSummary {
     route: &'static Route,
     uri: Uri,
@@ -154,8 +155,9 @@ pub fn record_batch_operation(
 /// Counts an outcome whose object name comes from a request. The name is validated before it starts
 /// a new series.
 fn record_outcome(node: &Node, outcome: &Outcome<'_>) {
-    if !node.outcomes.add_to_known(outcome) {
-        node.outcomes.add(&without_unknown_object(node, outcome), 1);
+    if !node.request_outcomes.add_if_series_exists(outcome) {
+        node.request_outcomes
+            .add(&without_unknown_object(node, outcome), 1);
     }
 }
 
@@ -171,7 +173,7 @@ pub(super) fn record_unrouted(node: &Node, request: &Request, code: &'static str
         false => node.access.caller_of(bearer, None).ok(),
     };
     if let Some(caller) = caller {
-        node.outcomes.add(
+        node.request_outcomes.add(
             &Outcome {
                 token: &caller.name,
                 detail,
@@ -215,19 +217,19 @@ impl<'r> RequestTracker<'r> {
         }
     }
 
-    /// Records who has sent the request, after the gate has checked its credential.
+    /// Records who has sent the request, after the access middleware has checked its credential.
     pub(super) fn identify(&mut self, request: &Request) {
         let caller = request.extensions().get::<Caller>();
         let from = peer::socket_ip(request);
         let is_for_devices = is_for_devices(self.entry.route.need);
         if is_for_devices && let Some(caller) = caller {
-            self.node.clients.record_request(caller);
+            self.node.client_counter.record_request(caller);
         }
 
-        let is_program = is_for_devices
+        let is_api_client = is_for_devices
             || request.headers().contains_key(header::AUTHORIZATION)
             || (self.entry.activity.is_some() && from.is_none());
-        if is_program {
+        if is_api_client {
             self.summarize(
                 request,
                 PresentedCredential::from_request(caller, || {
@@ -238,14 +240,19 @@ impl<'r> RequestTracker<'r> {
         }
     }
 
-    /// Records the sender like [`Self::identify`], for a request of the app.
-    pub(super) fn identify_app(&mut self, request: &Request, app: &Caller) {
+    /// Records the sender like [`Self::identify`], for a request that the app sends to its own
+    /// node.
+    pub(super) fn identify_app(&mut self, request: &Request, app_caller: &Caller) {
         self.is_nested = true;
-        self.is_of_visitor = app
+        self.is_of_visitor = app_caller
             .share
             .as_ref()
             .is_some_and(|share| share.is_of_visitor());
-        self.summarize(request, PresentedCredential::Token(app.name.clone()), None);
+        self.summarize(
+            request,
+            PresentedCredential::Token(app_caller.name.clone()),
+            None,
+        );
     }
 
     /// Records the sender like [`Self::identify`], for a call from the app's pages.
@@ -272,16 +279,16 @@ impl<'r> RequestTracker<'r> {
         });
     }
 
-    /// Counts the response. `waited` is the time spent in a deliberate wait, which is subtracted
-    /// from the latency.
-    pub(super) fn finish(&mut self, response: &mut Response, waited: Duration) {
+    /// Counts the response. `deliberate_wait` is the time spent in a long poll or a rate-limit
+    /// delay. It is subtracted from the latency.
+    pub(super) fn finish(&mut self, response: &mut Response, deliberate_wait: Duration) {
         self.is_finished = true;
-        let took = self.started.elapsed().saturating_sub(waited);
+        let took = self.started.elapsed().saturating_sub(deliberate_wait);
         self.count_latency(response.status(), took);
 
         let Some(summary) = &self.summary else { return };
-        let is_visitors_error = self.is_of_visitor && response.status().is_client_error();
-        if !self.is_nested && !response.status().is_success() && !is_visitors_error {
+        let is_visitor_client_error = self.is_of_visitor && response.status().is_client_error();
+        if !self.is_nested && !response.status().is_success() && !is_visitor_client_error {
             refusals::count(self.node, summary, response);
         }
         if let Some(activity) = &self.entry.activity {
@@ -323,8 +330,8 @@ impl<'r> RequestTracker<'r> {
         let refused_token;
         if status != StatusCode::OK || self.is_long_poll || !response.extensions().is_empty() {
             self.classify(&mut outcome, response, &status);
-            // The verdict knows only some codes as a client's fault, and a visitor must not be able
-            // to choose another.
+            // The health check blames the client for only some error codes. Map a visitor's errors
+            // to those, so that a visitor cannot make the cluster appear unhealthy.
             if self.is_of_visitor && response.extensions().get::<ProblemNote>().is_some() {
                 outcome.result = match status.as_u16() {
                     400 | 413..=416 | 422 | 429 if self.is_nested => VISITOR_REFUSED,
@@ -335,15 +342,15 @@ impl<'r> RequestTracker<'r> {
                 };
             }
 
-            let state;
-            (state, refused_token) = node.refusals.identify_token(&summary.credential);
-            // All unauthenticated callers share one series, or they could fill the table. The table
-            // of refusals has the details.
+            let token_state;
+            (token_state, refused_token) = node.refusals.identify_token(&summary.credential);
+            // All unauthenticated callers share one series, or they could fill the table of series.
+            // The table of refusals has the details.
             if status == StatusCode::UNAUTHORIZED
-                && matches!(state, TokenState::None | TokenState::Unknown)
+                && matches!(token_state, TokenState::None | TokenState::Unknown)
             {
                 return node
-                    .outcomes
+                    .request_outcomes
                     .add(&Outcome::new("requests", ("", ""), "no_token"), 1);
             }
             outcome.token = refused_token.as_deref().unwrap_or_default();
@@ -358,7 +365,7 @@ impl<'r> RequestTracker<'r> {
         };
         // A poll for a task run waits inside its handler on purpose, so it is never reported as
         // slow.
-        if node.outcomes.extremes.may_be_slow(took) && activity.name != TASK_POLLS {
+        if node.request_outcomes.extremes.may_be_slow(took) && activity.name != TASK_POLLS {
             self.record_slow_request(&without_unknown_object(node, &outcome), took);
         }
 
@@ -421,7 +428,7 @@ impl<'r> RequestTracker<'r> {
     }
 
     fn record_slow_request(&self, outcome: &Outcome<'_>, took: Duration) {
-        let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
+        let micros = |duration: Duration| u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         let is_same_series = |series: &Series| {
             [
                 &series.activity,
@@ -437,18 +444,19 @@ impl<'r> RequestTracker<'r> {
         };
 
         let admission_us = micros(self.admission_time.min(took));
-        self.node
-            .outcomes
-            .extremes
-            .note_slow(micros(took), is_same_series, || SlowRequest {
+        self.node.request_outcomes.extremes.record_slow_request(
+            micros(took),
+            is_same_series,
+            || SlowRequest {
                 at: WallTime::now().rfc3339(),
-                machine: self.node.cluster.who.name.clone(),
+                machine: self.node.cluster.identity.name.clone(),
                 series: outcome.series(),
                 time_us: micros(took),
                 admission_us,
                 body_us: micros(self.body_time),
                 work_us: micros(took).saturating_sub(admission_us + micros(self.body_time)),
-            });
+            },
+        );
     }
 }
 
@@ -469,7 +477,8 @@ impl Drop for RequestTracker<'_> {
             return record_outcome(self.node, &activity.outcome(summary, "internal"));
         }
 
-        // The client has disconnected. Each range ends just after a common client timeout.
+        // The client has disconnected. Each range of elapsed time ends just after a common client
+        // timeout.
         let detail = match self.started.elapsed().as_millis() {
             0..3_500 => "within 3 s",
             3_500..12_500 => "after 4 to 12 s",
@@ -479,7 +488,7 @@ impl Drop for RequestTracker<'_> {
         };
         let mut outcome = Outcome {
             detail,
-            ..activity.outcome(summary, BROKE_OFF)
+            ..activity.outcome(summary, CLIENT_DISCONNECTED)
         };
         self.label_long_poll(&mut outcome);
 
@@ -487,7 +496,12 @@ impl Drop for RequestTracker<'_> {
         // other routes the client may have requested the wait.
         if [APP_CALLS, OBJECT_CALLS].contains(&activity.name) {
             outcome.took = self.started.elapsed();
-            if self.node.outcomes.extremes.may_be_slow(outcome.took) {
+            if self
+                .node
+                .request_outcomes
+                .extremes
+                .may_be_slow(outcome.took)
+            {
                 self.record_slow_request(&outcome, outcome.took);
             }
         }
@@ -500,8 +514,8 @@ fn sample_key(node: &Node, summary: &RequestSummary, outcome: &Outcome<'_>) {
     if !without_unknown_object(node, outcome).object.is_empty()
         && let Ok((bucket, key)) = path::bucket_and_id(summary.uri.path())
     {
-        node.outcomes
+        node.request_outcomes
             .extremes
-            .note_key((bucket, key.as_bytes().to_vec()));
+            .record_key((bucket, key.as_bytes().to_vec()));
     }
 }

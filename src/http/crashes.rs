@@ -19,9 +19,9 @@ pub fn read(query: &Query) -> Result<CrashQuery, Problem> {
     };
 
     let kind = parameter("kind")?.map(|kind| {
-        let known = Kind::ALL.map(Kind::name).join(", ");
+        let kind_names = Kind::ALL.map(Kind::name).join(", ");
         Kind::parse(kind)
-            .ok_or_else(|| Problem::bad_parameter(format!("`kind` is none of {known}")))
+            .ok_or_else(|| Problem::bad_parameter(format!("`kind` is none of {kind_names}")))
     });
     let owned = |text: Option<&str>| text.map(str::to_owned);
     let search = CrashSearch {
@@ -48,7 +48,7 @@ mod tests {
     const DAY_MS: u64 = 24 * 3600 * 1000;
 
     #[test]
-    fn what_is_given_is_read_and_what_is_no_such_thing_is_named() {
+    fn valid_filters_are_parsed_and_errors_name_the_invalid_parameter() {
         let parse = |query: &str| {
             let uri = format!("/crashes?{query}").parse().unwrap();
             read(
@@ -57,22 +57,32 @@ mod tests {
                     .unwrap(),
             )
         };
-        let all =
+        let full_query =
             parse("kind=panic&node=n2&since=2026-11-29&until=2026-11-29&text=%20slow%20&regex=a.b")
                 .unwrap();
         assert_eq!(
-            (all.kind, all.node.as_deref(), all.search.text.as_deref()),
+            (
+                full_query.kind,
+                full_query.node.as_deref(),
+                full_query.search.text.as_deref()
+            ),
             (Some(Kind::Panic), Some("n2"), Some("slow"))
         );
-        assert_eq!(all.until_ms.unwrap() - all.since_ms.unwrap(), DAY_MS - 1);
+        assert_eq!(
+            full_query.until_ms.unwrap() - full_query.since_ms.unwrap(),
+            DAY_MS - 1
+        );
         assert!(parse("kind=&text=&regex=").unwrap().search.text.is_none());
-        for (bad, expected) in [
+        for (invalid_query, expected) in [
             ("kind=x", "`kind`"),
             ("since=x", "`since`"),
             ("regex=(", "`regex`"),
             ("until=x", "`until`"),
         ] {
-            assert!(parse(bad).unwrap_err().detail.contains(expected), "{bad}");
+            assert!(
+                parse(invalid_query).unwrap_err().detail.contains(expected),
+                "{invalid_query}"
+            );
         }
     }
 }

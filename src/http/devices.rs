@@ -1,14 +1,15 @@
-//! Parses a search for devices, which the API and the console share.
+//! Parses the URL query of a device search, for both the API and the console.
 
 use crate::problem::Problem;
 use crate::query::{self, Query};
 use ringfort_apps::devices::{DeviceQuery, Filter};
 use ringfort_base::units;
-use ringfort_features::fleets::last_seen::table::ACTIVE_S;
+use ringfort_features::fleets::last_seen::table::ACTIVE_WINDOW_S;
 
-/// The longest id of an object.
+/// The size limit of a text parameter, which equals that of the longest object id.
 const TEXT_BYTES_MAX: usize = 1024;
-/// A node forgets a device after this time.
+/// The longest activity period that can be searched. A node deletes a device's last-seen record
+/// after this time.
 const PERIOD_S_MAX: u32 = 180 * 24 * 3600;
 
 pub fn parse(query: &Query, limit: usize) -> Result<DeviceQuery, Problem> {
@@ -19,19 +20,21 @@ pub fn parse(query: &Query, limit: usize) -> Result<DeviceQuery, Problem> {
         ))),
     };
 
-    let only = query.text("only")?.unwrap_or(Filter::All.name());
-    let filter = Filter::ALL.into_iter().find(|filter| filter.name() == only);
+    let filter_name = query.text("only")?.unwrap_or(Filter::All.name());
+    let filter = Filter::ALL
+        .into_iter()
+        .find(|filter| filter.name() == filter_name);
     let filter = filter.ok_or_else(|| {
         let names = Filter::ALL.map(Filter::name).join(", ");
         Problem::bad_parameter(format!("`only` is one of {names}"))
     })?;
 
-    let within = Some(text("within")?).filter(|within| !within.is_empty());
-    let active_s = within
+    let period_text = Some(text("within")?).filter(|period_text| !period_text.is_empty());
+    let active_s = period_text
         .as_deref()
         .map(parse_period)
         .transpose()?
-        .filter(|seconds| *seconds != ACTIVE_S);
+        .filter(|seconds| *seconds != ACTIVE_WINDOW_S);
 
     let fleet = Some(text("fleet")?).filter(|name| !name.is_empty());
     Ok(DeviceQuery {
@@ -48,6 +51,6 @@ fn parse_period(text: &str) -> Result<u32, Problem> {
     let seconds = units::parse_duration_ms(text)
         .ok()
         .and_then(|ms| u32::try_from(ms / 1000).ok());
-    let seconds = seconds.filter(|seconds| (ACTIVE_S..=PERIOD_S_MAX).contains(seconds));
+    let seconds = seconds.filter(|seconds| (ACTIVE_WINDOW_S..=PERIOD_S_MAX).contains(seconds));
     seconds.ok_or_else(|| query::bad_parameter("within", "a duration from 15m to 180d"))
 }

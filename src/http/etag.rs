@@ -1,10 +1,10 @@
-//! Checks whether a client already has the version that an ETag names.
+//! Evaluates the conditional headers `If-Match` and `If-None-Match` against an ETag.
 
 use axum::http::{HeaderMap, header};
 
 /// Whether `If-Match` is present and names only other versions. The comparison is strong (RFC 9110
 /// §13.1.1).
-pub fn is_excluded(headers: &HeaderMap, etag: &[u8]) -> bool {
+pub fn fails_if_match(headers: &HeaderMap, etag: &[u8]) -> bool {
     let lists = headers.get_all(header::IF_MATCH).iter();
     let mut tags = lists
         .flat_map(|list| list.as_bytes().split(|byte| *byte == b','))
@@ -14,7 +14,7 @@ pub fn is_excluded(headers: &HeaderMap, etag: &[u8]) -> bool {
 
 /// Whether `If-None-Match`, a list or `*`, names this ETag. The comparison is weak (RFC 9110
 /// §13.1.2).
-pub fn is_known(headers: &HeaderMap, etag: &[u8]) -> bool {
+pub fn matches_if_none_match(headers: &HeaderMap, etag: &[u8]) -> bool {
     let is_match =
         |tag: &str| tag == "*" || tag.strip_prefix("W/").unwrap_or(tag).as_bytes() == etag;
     let lists = headers

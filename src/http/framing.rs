@@ -4,10 +4,11 @@
 //! other boundaries. This module corrupts an ambiguous request before hyper reads it, so hyper
 //! answers 400 and closes.
 
-/// This many bytes of a line are kept, which is more than the longest name and number that matter.
+/// The number of bytes that are stored of each line. It exceeds the length of any normal
+/// `Content-Length` or `Transfer-Encoding` line.
 pub(super) const LINE_BYTES: usize = 64;
 
-/// The byte that overwrites an ambiguous line. It is never valid in a head or a chunk size.
+/// The byte that overwrites an ambiguous line. It is never valid in a request head or a chunk size.
 const CORRUPT_BYTE: u8 = 0;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,17 +25,17 @@ enum FramingState {
     Corrupted,
 }
 
-/// Follows the bytes of one connection.
+/// Tracks the request boundaries in the input of one connection.
 #[derive(Debug)]
 pub struct Framing {
     state: FramingState,
-    /// The start of the current line.
+    /// The first [`LINE_BYTES`] bytes of the current line.
     line: Vec<u8>,
     line_len: usize,
     /// The last byte of the line so far.
-    last: u8,
-    length: Option<u64>,
-    chunked: bool,
+    last_byte: u8,
+    content_length: Option<u64>,
+    is_chunked: bool,
 }
 
 impl Default for Framing {
@@ -43,14 +44,14 @@ impl Default for Framing {
             state: FramingState::BetweenRequests,
             line: Vec::new(),
             line_len: 0,
-            last: 0,
-            length: None,
-            chunked: false,
+            last_byte: 0,
+            content_length: None,
+            is_chunked: false,
         }
     }
 }
 
-/// The line makes the end of the request ambiguous.
+/// The error for a line that makes the end of the request ambiguous.
 struct Ambiguous;
 
 impl Framing {
@@ -58,15 +59,15 @@ impl Framing {
     pub fn inspect(&mut self, bytes: &mut [u8]) {
         let mut rest = bytes;
         while !rest.is_empty() && self.state != FramingState::Corrupted {
-            let used = match self.state {
-                FramingState::Body(left) => self.skip(
-                    left,
+            let consumed_bytes = match self.state {
+                FramingState::Body(remaining_bytes) => self.skip(
+                    remaining_bytes,
                     rest.len(),
                     FramingState::Body,
                     FramingState::BetweenRequests,
                 ),
-                FramingState::ChunkData(left) => self.skip(
-                    left,
+                FramingState::ChunkData(remaining_bytes) => self.skip(
+                    remaining_bytes,
                     rest.len(),
                     FramingState::ChunkData,
                     FramingState::ChunkEnd,
@@ -79,35 +80,37 @@ impl Framing {
                 FramingState::Corrupted => return,
             };
             rest = rest
-                .split_at_mut_checked(used)
+                .split_at_mut_checked(consumed_bytes)
                 .map_or(&mut [][..], |(_, rest)| rest);
         }
     }
 
-    /// Whether a request was corrupted.
-    pub fn is_over(&self) -> bool {
+    /// Whether this check has corrupted an ambiguous request, so that hyper rejects it.
+    pub fn has_corrupted_request(&self) -> bool {
         self.state == FramingState::Corrupted
     }
 
-    /// Skips up to `left` bytes of a body or chunk, and returns how many it has skipped.
+    /// Skips up to `remaining_bytes` bytes of a body or chunk, and returns how many it has skipped.
     fn skip(
         &mut self,
-        left: u64,
+        remaining_bytes: u64,
         available: usize,
-        unfinished: fn(u64) -> FramingState,
-        finished: FramingState,
+        unfinished_state: fn(u64) -> FramingState,
+        finished_state: FramingState,
     ) -> usize {
-        let used = usize::try_from(left).unwrap_or(usize::MAX).min(available);
-        let left = left.saturating_sub(used as u64);
-        self.state = if left == 0 {
-            finished
+        let consumed_bytes = usize::try_from(remaining_bytes)
+            .unwrap_or(usize::MAX)
+            .min(available);
+        let remaining_bytes = remaining_bytes.saturating_sub(consumed_bytes as u64);
+        self.state = if remaining_bytes == 0 {
+            finished_state
         } else {
-            unfinished(left)
+            unfinished_state(remaining_bytes)
         };
-        used
+        consumed_bytes
     }
 
-    /// Reads to the end of the line or of the bytes.
+    /// Consumes input up to the end of the current line, and returns the number of bytes consumed.
     fn read_line(&mut self, rest: &mut [u8]) -> usize {
         let end = rest.iter().position(|byte| *byte == b'\n');
         let line = rest.get(..end.unwrap_or(rest.len())).unwrap_or_default();
@@ -115,16 +118,16 @@ impl Framing {
         self.line
             .extend_from_slice(line.get(..capacity.min(line.len())).unwrap_or_default());
         self.line_len += line.len();
-        self.last = line.last().copied().unwrap_or(self.last);
+        self.last_byte = line.last().copied().unwrap_or(self.last_byte);
 
         let Some(end) = end else { return rest.len() };
-        let ended = if self.last == b'\r' {
+        let line_check = if self.last_byte == b'\r' {
             self.end_of_line()
         } else {
             Err(Ambiguous)
         };
-        if ended.is_err() {
-            // Spare the line ending if possible, because hyper answers only once it has the end of
+        if line_check.is_err() {
+            // Avoid overwriting the line ending, because hyper answers only once it has the end of
             // the head.
             let at = if matches!(rest.first(), Some(b'\r' | b'\n')) {
                 end
@@ -138,7 +141,7 @@ impl Framing {
         }
 
         self.line.clear();
-        (self.line_len, self.last) = (0, 0);
+        (self.line_len, self.last_byte) = (0, 0);
         end + 1
     }
 
@@ -147,11 +150,11 @@ impl Framing {
         match self.state {
             FramingState::BetweenRequests if is_empty => {}
             FramingState::BetweenRequests => {
-                (self.length, self.chunked) = (None, false);
+                (self.content_length, self.is_chunked) = (None, false);
                 self.state = FramingState::Head;
             }
             FramingState::Head if is_empty => {
-                self.state = match (self.chunked, self.length) {
+                self.state = match (self.is_chunked, self.content_length) {
                     (true, _) => FramingState::ChunkSize,
                     (false, Some(length)) if length > 0 => FramingState::Body(length),
                     (false, _) => FramingState::BetweenRequests,
@@ -184,26 +187,26 @@ impl Framing {
         let name = name.trim_ascii();
         let value = value.get(1..).unwrap_or_default().trim_ascii();
 
-        let is_length = name.eq_ignore_ascii_case(b"content-length");
-        let is_coding = name.eq_ignore_ascii_case(b"transfer-encoding");
-        if !is_length && !is_coding {
+        let is_content_length = name.eq_ignore_ascii_case(b"content-length");
+        let is_transfer_encoding = name.eq_ignore_ascii_case(b"transfer-encoding");
+        if !is_content_length && !is_transfer_encoding {
             return Ok(());
         }
 
-        let first = self.length.is_none() && !self.chunked;
-        if !first || self.line_len > LINE_BYTES {
+        let is_first_length_field = self.content_length.is_none() && !self.is_chunked;
+        if !is_first_length_field || self.line_len > LINE_BYTES {
             return Err(Ambiguous);
         }
 
-        if is_coding {
-            self.chunked = true;
+        if is_transfer_encoding {
+            self.is_chunked = true;
             return if value.eq_ignore_ascii_case(b"chunked") {
                 Ok(())
             } else {
                 Err(Ambiguous)
             };
         }
-        self.length = Some(parse_number(value, 10).ok_or(Ambiguous)?);
+        self.content_length = Some(parse_number(value, 10).ok_or(Ambiguous)?);
         Ok(())
     }
 }
@@ -240,11 +243,11 @@ mod tests {
     use super::{Framing, FramingState};
 
     /// Whether anything is corrupted if the bytes arrive in pieces of this size.
-    fn is_corrupted(text: &str, piece: usize) -> bool {
+    fn is_corrupted(text: &str, piece_bytes: usize) -> bool {
         let mut framing = Framing::default();
         let mut bytes = text.as_bytes().to_vec();
         bytes
-            .chunks_mut(piece)
+            .chunks_mut(piece_bytes)
             .for_each(|piece| framing.inspect(piece));
         assert_eq!(
             bytes != text.as_bytes(),
@@ -255,27 +258,30 @@ mod tests {
     }
 
     fn requests() -> Vec<String> {
-        let long = "x".repeat(200);
+        let padding = "x".repeat(200);
         vec![
             "GET / HTTP/1.1\r\nhost: a\r\n\r\n".to_owned(),
             "\r\n\r\nPUT / HTTP/1.1\r\ncontent-length: 12\r\n\r\ncontent-len:".to_owned(),
             "POST / HTTP/1.1\r\nContent-Length:0\r\n\r\n".to_owned(),
             "POST / HTTP/1.1\r\nTransfer-Encoding:\tChunked\r\n\r\n5;a=\"b\"\r\n\n\n\n\n\n\r\nA \r\n0123456789\r\n0\r\nx: y\r\n\r\n".to_owned(),
-            format!("GET /{long} HTTP/1.1\r\nx-content-length: {long}\r\n\r\n"),
+            format!("GET /{padding} HTTP/1.1\r\nx-content-length: {padding}\r\n\r\n"),
         ]
     }
 
     #[test]
-    fn what_is_clear_is_left_alone_however_it_arrives() {
-        let all: String = requests().concat();
-        for piece in 1..80 {
-            assert!(!is_corrupted(&all, piece), "in pieces of {piece}");
+    fn unambiguous_requests_are_unchanged_for_any_read_size() {
+        let valid_requests: String = requests().concat();
+        for piece_bytes in 1..80 {
+            assert!(
+                !is_corrupted(&valid_requests, piece_bytes),
+                "in pieces of {piece_bytes}"
+            );
         }
     }
 
     #[test]
-    fn what_is_ambiguous_is_spoilt_however_it_arrives() {
-        let long = " ".repeat(100);
+    fn ambiguous_requests_are_corrupted_for_any_read_size() {
+        let padding = " ".repeat(100);
         let ambiguous = [
             "content-length: 5\r\ntransfer-encoding: chunked\r\n",
             "transfer-encoding: chunked\r\nContent-Length: 5\r\n",
@@ -289,7 +295,7 @@ mod tests {
             "transfer-encoding: identity\r\n",
             "transfer-encoding: chunked\r\ntransfer-encoding: chunked\r\n",
             "content-length : 5\r\ncontent-length: 6\r\n",
-            &format!("content-length:{long}5\r\n"),
+            &format!("content-length:{padding}5\r\n"),
             "x: y\n",
             "transfer-encoding: chunked\r\n\r\n5\nhello\r\n",
             "transfer-encoding: chunked\r\n\r\n\r\n",
@@ -299,12 +305,12 @@ mod tests {
             "transfer-encoding: chunked\r\n\r\n5\r\nhello!\r\n",
         ];
         for fields in ambiguous {
-            for before in ["".to_owned(), requests().concat()] {
-                let text = format!("{before}POST / HTTP/1.1\r\nhost: a\r\n{fields}\r\n");
-                for piece in [1, 2, 7, 4096] {
+            for earlier_requests in ["".to_owned(), requests().concat()] {
+                let text = format!("{earlier_requests}POST / HTTP/1.1\r\nhost: a\r\n{fields}\r\n");
+                for piece_bytes in [1, 2, 7, 4096] {
                     assert!(
-                        is_corrupted(&text, piece),
-                        "{fields:?} in pieces of {piece}"
+                        is_corrupted(&text, piece_bytes),
+                        "{fields:?} in pieces of {piece_bytes}"
                     );
                 }
             }
@@ -313,14 +319,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn pieces_make_no_difference(
+        fn result_is_independent_of_read_size(
             parts in prop::collection::vec(prop::sample::select(vec![
                 "GET / HTTP/1.1\r\n", "content-length: ", "transfer-encoding: chunked", "\r\n", "\n", "\r", "5", "0", "a:b", ";",
             ]), 0..30),
-            piece in 1_usize..20,
+            piece_bytes in 1_usize..20,
         ) {
             let text = parts.concat();
-            prop_assert_eq!(is_corrupted(&text, piece), is_corrupted(&text, 4096));
+            prop_assert_eq!(is_corrupted(&text, piece_bytes), is_corrupted(&text, 4096));
         }
     }
 }

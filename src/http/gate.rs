@@ -1,7 +1,7 @@
-//! The middleware in front of every handler. It checks the host, identifies the caller, checks its
-//! rights, takes a request slot, and counts the response. It denies by default: a route that is not
-//! in the table is not served. The caller is identified once, for the matched route, in this order:
-//! control socket, bearer token, session cookie.
+//! The access middleware ("gate"), which runs before every handler. It checks the host, identifies
+//! the caller, checks its rights, takes a request slot, and counts the response. It denies by
+//! default: a route that is not in the table is not served. The caller is identified once, for the
+//! matched route, in this order: control socket, bearer token, session cookie.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -30,25 +30,25 @@ use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::drill;
-use ringfort_runtime::share::{Part, Pool};
+use ringfort_runtime::share::{Pool, SharePermit};
 use ringfort_runtime::telemetry::Operation;
 
 /// A device in a tight loop ignores `Retry-After`. This delay keeps its refusals from costing as
 /// much as its requests would.
 pub(super) const RATE_LIMIT_DELAY: Duration = Duration::from_millis(200);
-/// Updaters that read a file in small ranges give up at a 429, so a range request waits up to this
-/// long for the device's rate limit to admit it.
+/// Firmware updaters that read a file in small ranges give up at a 429, so a range request waits up
+/// to this long for the device's rate limit to admit it.
 const RANGE_WAIT_MAX: Duration = Duration::from_secs(10);
-/// The most nodes listed in [`NODES_HEADER`]: enough that one of them is up, and few enough for any
-/// client's header limit.
+/// The most nodes listed in [`NODES_HEADER`]: enough that one of them is likely to be up, and few
+/// enough for any client's header limit.
 const NODES_LISTED_MAX: usize = 4;
 
-/// This header has the milliseconds since the node's last contact with the control group. It is
-/// sent only if that is too long ago.
+/// This header has the milliseconds since the node's last contact with the control group (the Raft
+/// group that holds tokens and users). It is sent only while the node is cut off from that group.
 const CONTROL_AGE_HEADER: HeaderName = HeaderName::from_static("ringfort-control-age-ms");
 
-/// This header lists where a device should go instead: URLs of nodes that serve, separated by
-/// commas, the best first.
+/// This header lists the nodes that a device should use instead, as comma-separated URLs, best
+/// first.
 const NODES_HEADER: HeaderName = HeaderName::from_static("ringfort-nodes");
 
 #[derive(Clone)]
@@ -69,11 +69,11 @@ pub async fn enter(State(gate): State<Gate>, mut request: Request, next: Next) -
         return wrong_host_response(problem);
     }
 
-    let Some(matched) = request.extensions().get::<MatchedPath>().cloned() else {
+    let Some(matched_path) = request.extensions().get::<MatchedPath>().cloned() else {
         return no_such_path(&gate, &request);
     };
-    let Some(entry) = gate.table.find(request.method(), matched.as_str()) else {
-        return method_not_allowed(&gate, matched.as_str(), &request);
+    let Some(entry) = gate.table.find(request.method(), matched_path.as_str()) else {
+        return method_not_allowed(&gate, matched_path.as_str(), &request);
     };
     gate.admit_and_run(entry, started, request, |request| next.run(request))
         .await
@@ -102,7 +102,7 @@ impl Gate {
         entry: &RouteEntry,
         started: Instant,
         mut request: Request,
-        run: impl FnOnce(Request) -> F,
+        run_handler: impl FnOnce(Request) -> F,
     ) -> Response {
         let gate = self;
         let route = entry.route;
@@ -110,28 +110,29 @@ impl Gate {
         if let Some(NestedCaller(caller)) = request.extensions().get() {
             tracker.identify_app(&request, caller);
             let mut response = match admit_app_request(&mut request, route) {
-                Ok(()) => run(request).await,
+                Ok(()) => run_handler(request).await,
                 Err(problem) => problem.into_response(),
             };
             tracker.finish(&mut response, Duration::ZERO);
             return response;
         }
 
-        let work = flight::begin_work(route.operation as usize);
+        let work_guard = flight::begin_work(route.operation as usize);
         drill::maybe_panic_in_request();
         let from = peer::socket_ip(&request);
 
         // A deliberate wait does not count as latency.
-        let mut waited = Duration::ZERO;
-        let (slot_need, admitted) = if let Some(caller) = request.extensions().get::<WebCaller>() {
-            // The web port has checked this caller.
+        let mut deliberate_wait = Duration::ZERO;
+        let (slot_need, is_admitted) = if let Some(caller) = request.extensions().get::<WebCaller>()
+        {
+            // The handler of the app's web port has already authorized this caller.
             tracker.identify_browser(&request, caller);
             (Ok(SlotNeed::Required), false)
         } else {
-            let slot_need = admit(&gate.node, &mut request, route, &mut waited).await;
+            let slot_need = admit(&gate.node, &mut request, route, &mut deliberate_wait).await;
             tracker.identify(&request);
-            let admitted = slot_need.is_ok();
-            (slot_need, admitted)
+            let is_admitted = slot_need.is_ok();
+            (slot_need, is_admitted)
         };
 
         let slot = match slot_need {
@@ -147,28 +148,28 @@ impl Gate {
                 let caller = request.extensions().get::<Caller>();
                 let credential = caller.and_then(Caller::credential);
                 let share = caller.and_then(|caller| caller.share.clone());
-                let mut response = run(request).await;
+                let mut response = run_handler(request).await;
                 (tracker.admission_time, tracker.body_time) =
                     slot.map(RequestPermits::release).unwrap_or_default();
 
-                if let Some(pending) = long_poll::take(&response) {
-                    let began = time::mono();
-                    drop(work);
+                if let Some(deferred_response) = long_poll::take_deferred(&response) {
+                    let wait_started = time::mono();
+                    drop(work_guard);
                     tracker.is_long_poll = true;
-                    response = pending.await;
-                    waited = began.elapsed();
+                    response = deferred_response.await;
+                    deliberate_wait = wait_started.elapsed();
                 }
 
                 if let Some(share) = share {
                     response = admission::meter_response(&share, route, response);
                 }
-                admission::download::guard(&gate.node, credential, response)
+                admission::download::abort_on_access_loss(&gate.node, credential, response)
             }
             Err(problem) => (entry.refuse)(&gate.node, problem, &RefusedRequest::of(&request)),
         };
 
-        add_headers(&gate.node, route, (from, admitted), &mut response);
-        tracker.finish(&mut response, waited);
+        add_headers(&gate.node, route, (from, is_admitted), &mut response);
+        tracker.finish(&mut response, deliberate_wait);
         response
     }
 }
@@ -176,12 +177,17 @@ impl Gate {
 fn add_headers(
     node: &Node,
     route: &Route,
-    (from, admitted): (Option<IpAddr>, bool),
+    (from, is_admitted): (Option<IpAddr>, bool),
     response: &mut Response,
 ) {
     add_security_headers(response, cache_control(route));
-    if node.cluster.sends_away() {
-        steer_to_other_nodes(node, from, admitted && is_for_devices(route.need), response);
+    if node.cluster.is_draining_or_stopping() {
+        steer_to_other_nodes(
+            node,
+            from,
+            is_admitted && is_for_devices(route.need),
+            response,
+        );
     }
     if route.need != Need::Nothing {
         add_control_age(node, response);
@@ -201,7 +207,7 @@ fn is_rate_limited(problem: &Problem) -> bool {
 
 /// Takes one of the device's permits for waiting requests. Returns `None` if the device has no
 /// permit left.
-fn take_wait_permit(node: &Node, request: &Request) -> Option<Part> {
+fn take_wait_permit(node: &Node, request: &Request) -> Option<SharePermit> {
     node.fleets
         .share_of(&peer::token(request.headers())?)?
         .take(Pool::Waits, 1)
@@ -209,16 +215,17 @@ fn take_wait_permit(node: &Node, request: &Request) -> Option<Part> {
 }
 
 /// Identifies the caller, checks its rights and attaches it to the request. Adds rate-limit delays
-/// to `waited`. Public routes need no slot, so that a busy node still passes health probes.
+/// to `deliberate_wait`. Public routes need no slot, so that a busy node still passes health
+/// probes.
 async fn admit(
     node: &Node,
     request: &mut Request,
     route: &Route,
-    waited: &mut Duration,
+    deliberate_wait: &mut Duration,
 ) -> Result<SlotNeed, Problem> {
     let peer = request.extensions().get::<Peer>().copied();
     if route.need == Need::Site
-        && bearer(request.headers()).is_some_and(|secret| node.site.admits(secret))
+        && bearer(request.headers()).is_some_and(|secret| node.second_site.admits(secret))
     {
         request
             .extensions_mut()
@@ -250,14 +257,14 @@ async fn admit(
             None
         };
         Box::pin(tokio::time::sleep(RATE_LIMIT_DELAY)).await;
-        *waited += RATE_LIMIT_DELAY;
-        if *waited >= RANGE_WAIT_MAX || permit.is_none() {
+        *deliberate_wait += RATE_LIMIT_DELAY;
+        if *deliberate_wait >= RANGE_WAIT_MAX || permit.is_none() {
             return Err(problem);
         }
     };
 
-    let allowed = check_rights(node, &caller, need, route, request);
-    let authorized = match allowed {
+    let rights_check = check_rights(node, &caller, need, route, request);
+    let authorization = match rights_check {
         Ok(()) => node
             .control
             .check_contact(&caller, need)
@@ -270,9 +277,8 @@ async fn admit(
     };
 
     request.extensions_mut().insert(caller);
-    authorized?;
-    // The machine owner, who uses the control socket, is admitted even when all request slots are
-    // taken.
+    authorization?;
+    // An operator on the local control socket is admitted even when all request slots are taken.
     let is_exempt = route.need == Need::Nothing || peer == Some(Peer::Local);
     Ok(if is_exempt {
         SlotNeed::Exempt
@@ -281,7 +287,7 @@ async fn admit(
     })
 }
 
-/// Checks that the caller has the rights in `need`, and may reach the data that the request names.
+/// Checks that the caller has the rights in `need`, and may access the data that the request names.
 fn check_rights(
     node: &Node,
     caller: &Caller,
@@ -291,7 +297,7 @@ fn check_rights(
 ) -> Result<(), Problem> {
     caller
         .check(need)
-        .map_err(|error| Problem::from(error).quoting_nothing())?;
+        .map_err(|error| Problem::from(error).safe_for_support())?;
     reach::check(caller, route.need, route.touches, request.uri())?;
     reach::check_rows_in_path(node, caller, route.need, route.touches, request.uri())
 }
@@ -306,11 +312,13 @@ fn admit_app_request(request: &mut Request, route: &Route) -> Result<(), Problem
     caller.check(route.need)?;
     reach::check(&caller, route.need, route.touches, request.uri())?;
 
-    // Routes that need `Need::Data` are not marked `stores`, because a device reaches them only
-    // through an app. The handlers of batches and files charge their own bytes.
-    let stores = route.stores || (route.need == Need::Data && route.method != "GET");
-    if stores
-        && !route.takes_file
+    // Routes that need `Need::Data` are not marked `uses_write_quota`, because a device reaches
+    // them only through an app. Charge those writes here too. The handlers of batches and files
+    // charge the write quota themselves.
+    let uses_write_quota =
+        route.uses_write_quota || (route.need == Need::Data && route.method != "GET");
+    if uses_write_quota
+        && !route.has_file_body
         && let Some(share) = &caller.share
     {
         share.admit_write(
@@ -325,7 +333,7 @@ fn admit_app_request(request: &mut Request, route: &Route) -> Result<(), Problem
 /// If this node is cut off from the control group, reports how stale its copy of tokens and users
 /// is.
 fn add_control_age(node: &Node, response: &mut Response) {
-    if let Some(age) = node.control.age() {
+    if let Some(age) = node.control.contact_age_if_stale() {
         // Rounded up, so that the header never understates the age.
         let age_ms = u64::try_from(age.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX);
         response
@@ -340,13 +348,13 @@ fn add_control_age(node: &Node, response: &mut Response) {
 fn steer_to_other_nodes(
     node: &Node,
     from: Option<IpAddr>,
-    lists_nodes: bool,
+    include_node_urls: bool,
     response: &mut Response,
 ) {
     response
         .headers_mut()
         .insert(header::CONNECTION, HeaderValue::from_static("close"));
-    if !lists_nodes {
+    if !include_node_urls {
         return;
     }
 
@@ -371,7 +379,7 @@ fn has_unknown_session(node: &Node, request: &Request, peer: Option<Peer>) -> bo
         && cookie::read(
             headers,
             peer::is_secure(peer, headers),
-            node.cluster.who.cluster,
+            node.cluster.identity.cluster,
         )
         .is_some_and(|secret| node.access.caller_of_session(secret, None).is_err())
 }
@@ -391,11 +399,11 @@ fn identify(
     let headers = request.headers();
     let from = peer::client_ip(node, request);
     let secure = || peer::is_secure(peer, headers);
-    let is_change = !request.method().is_safe();
+    let is_modifying = !request.method().is_safe();
     if need == Need::Nothing {
         // Public routes need CSRF protection too: another site must not submit a sign-in through a
         // visitor's browser.
-        if is_change {
+        if is_modifying {
             check_origin(request, secure())?;
         }
         return Ok(Caller::anonymous(from));
@@ -416,18 +424,19 @@ fn identify(
             .map_err(|reason| reject_credential(node, reason, "this token is not valid here"));
     }
 
-    let secret = cookie::read(headers, secure(), node.cluster.who.cluster).ok_or_else(no_token)?;
+    let secret =
+        cookie::read(headers, secure(), node.cluster.identity.cluster).ok_or_else(no_token)?;
     let caller = node.access.caller_of_session(secret, from);
     let caller = caller.map_err(|reason| {
         reject_credential(node, reason, "this session has ended; sign in again")
     })?;
-    if is_change {
+    if is_modifying {
         check_origin(request, secure())?;
     }
 
     // Another origin may link to a page of the console, but neither embed data nor start a
     // download.
-    if origin::is_foreign(headers)
+    if origin::is_cross_origin(headers)
         && (!origin::is_top_level(headers) || request.uri().path().starts_with("/v1/"))
     {
         let detail = "a page of another origin cannot use the console's session; programs use a token instead";
@@ -437,11 +446,11 @@ fn identify(
 }
 
 pub(super) fn unauthorized(detail: &str) -> Problem {
-    Problem::new(StatusCode::UNAUTHORIZED, "unauthorized", detail.to_owned()).quoting_nothing()
+    Problem::new(StatusCode::UNAUTHORIZED, "unauthorized", detail.to_owned()).safe_for_support()
 }
 
 fn reject_credential(node: &Node, reason: BadToken, detail: &str) -> Problem {
-    if let Some(dropped) = node.refusals.unknown.admit(time::mono()) {
+    if let Some(dropped) = node.refusals.unknown_credential_log.admit(time::mono()) {
         tracing::info!(?reason, dropped, "a token or session was refused");
     }
     unauthorized(detail)
@@ -458,13 +467,13 @@ pub fn device_refusal(node: &Node, reason: AdmissionError) -> Problem {
             "device_blocked",
             "an admin has blocked this device",
         ),
-        AdmissionError::TooFast { rate, wait_s } => {
+        AdmissionError::RateLimited { rate, wait_s } => {
             let detail =
                 format!("this device may send {rate} requests a second; nothing was changed");
             Problem {
                 retry_after_s: wait_s.try_into().ok(),
                 ..Problem::new(StatusCode::TOO_MANY_REQUESTS, "too_many_requests", detail)
-                    .quoting_nothing()
+                    .safe_for_support()
             }
         }
     }
@@ -475,7 +484,7 @@ fn log_forbidden(node: &Node, caller: &Caller, route: &Route) {
         method, path, need, ..
     } = route;
 
-    if let Some(dropped) = node.refusals.not_enough.admit(time::mono()) {
+    if let Some(dropped) = node.refusals.forbidden_log.admit(time::mono()) {
         let via = caller.via;
         let caller = &*caller.name;
         tracing::info!(
@@ -495,12 +504,12 @@ fn log_forbidden(node: &Node, caller: &Caller, route: &Route) {
 pub(super) fn check_origin(request: &Request, secure: bool) -> Result<(), Problem> {
     let has_body = !request.body().is_end_stream();
     let cross_origin = |detail| Err(Problem::new(StatusCode::FORBIDDEN, "cross_origin", detail));
-    if !origin::is_same(request.headers(), request.uri(), secure) {
+    if !origin::is_same_origin(request.headers(), request.uri(), secure) {
         return cross_origin(
             "this was not sent by a page of this node; nothing was changed; programs use a token instead",
         );
     }
-    if !origin::is_form(request.headers(), has_body) {
+    if !origin::has_allowed_body_type(request.headers(), has_body) {
         return cross_origin("a browser must send a form or a JSON document; nothing was changed");
     }
     Ok(())
@@ -508,13 +517,13 @@ pub(super) fn check_origin(request: &Request, secure: bool) -> Result<(), Proble
 
 /// Adds the default security headers, unless the handler has set them: no type sniffing, no
 /// referrer for other sites, and no caching of private responses.
-pub(super) fn add_security_headers(response: &mut Response, cache: Option<HeaderValue>) {
-    // A 304 stands for the client's cached 200, and a different `Cache-Control` would replace the
-    // cached one.
+pub(super) fn add_security_headers(response: &mut Response, cache_header: Option<HeaderValue>) {
+    // A 304 gets the same `Cache-Control` as a 200, because its headers replace those of the
+    // client's cached response.
     let is_cacheable =
         response.status().is_success() || response.status() == StatusCode::NOT_MODIFIED;
-    let cache = if is_cacheable {
-        cache
+    let cache_header = if is_cacheable {
+        cache_header
     } else {
         Some(const { HeaderValue::from_static("no-store") })
     };
@@ -530,8 +539,8 @@ pub(super) fn add_security_headers(response: &mut Response, cache: Option<Header
             .entry(header::REFERRER_POLICY)
             .or_insert(const { HeaderValue::from_static("same-origin") });
     }
-    if let Some(cache) = cache {
-        headers.entry(header::CACHE_CONTROL).or_insert(cache);
+    if let Some(cache_header) = cache_header {
+        headers.entry(header::CACHE_CONTROL).or_insert(cache_header);
     }
 }
 
@@ -569,8 +578,8 @@ fn no_such_path(gate: &Gate, request: &Request) -> Response {
     response
 }
 
-/// The refusal for a wrong host. It is always the problem document, because an HTML page would run
-/// in that host's origin.
+/// The refusal for a wrong host. It is always a JSON problem document, because an HTML page would
+/// run in that host's origin.
 pub(super) fn wrong_host_response(problem: Problem) -> Response {
     let mut response = problem.into_response();
     add_security_headers(&mut response, None);

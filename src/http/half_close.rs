@@ -2,9 +2,9 @@
 //! hyper alike.
 //!
 //! A client may close its sending side and still wait for the response (RFC 9112 §9.6), as `nc -N`
-//! does. A client that timed out looks the same, but its waiting write must not replace what it
-//! writes next through another node. Only the timing tells them apart: a half-close follows the
-//! request at once.
+//! does. A client that timed out looks the same, but its request must be cancelled: a delayed write
+//! could overwrite what the client writes next through another node. Only the timing tells the two
+//! cases apart: a half-close follows the request at once.
 
 use std::time::Duration;
 
@@ -12,10 +12,10 @@ use ringfort_base::limits::LINGER_TIMEOUT;
 
 /// An end of input within this time is a half-close. It is long enough for TCP to resend a lost
 /// FIN, and shorter than the usual timeouts of clients.
-const WINDOW: Duration = Duration::from_millis(500);
+const HALF_CLOSE_WINDOW: Duration = Duration::from_millis(500);
 
-/// Returns how long the request may still run, if the input ended `silence` after its last byte.
-/// Returns `None` if the client has given up.
+/// Returns how long the request may still run, given the `silence` between the client's last byte
+/// and the end of its input. Returns `None` if the client has given up.
 pub(super) fn grace_period(silence: Duration) -> Option<Duration> {
-    (silence < WINDOW).then_some(LINGER_TIMEOUT)
+    (silence < HALF_CLOSE_WINDOW).then_some(LINGER_TIMEOUT)
 }

@@ -1,6 +1,7 @@
-//! Passes listening sockets to the next worker, so no client is refused while another release
-//! starts. The listeners wait inside a socket pair, whose two ends every Ringfort process inherits
-//! from the first. The kernel keeps them open and queues connections meanwhile.
+//! Passes listening sockets to the next worker process, so that no client is refused while a new
+//! release starts. The listeners are sent into a Unix socket pair (`SCM_RIGHTS`), whose two ends
+//! every Ringfort process inherits from the first process. Until they are received, the kernel
+//! keeps the listeners open and queues their connections.
 
 use std::io::{IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -15,16 +16,17 @@ use rustix::net::{
 
 use ringfort_base::memory;
 
-/// The environment variable that passes both ends to a child process.
-pub const LISTENERS: &str = "RINGFORT_LISTENERS";
+/// The environment variable that passes the descriptors of both ends of the socket pair to a child
+/// process.
+pub const SOCKET_PAIR_ENV: &str = "RINGFORT_LISTENERS";
 /// The most listeners that are passed on, which is more than anyone configures. One message can
 /// carry 253 descriptors.
 const LISTENERS_MAX: usize = 64;
 
 /// The socket pair, open for as long as this process runs.
-pub struct Pair(OwnedFd, OwnedFd);
+pub struct HandoverSocketPair(OwnedFd, OwnedFd);
 
-impl Pair {
+impl HandoverSocketPair {
     /// Creates a pair that child processes inherit. Returns `None` if the system refuses.
     pub fn new() -> Option<Self> {
         let pair = socketpair(
@@ -36,27 +38,27 @@ impl Pair {
         pair.ok().map(|(sender, receiver)| Self(sender, receiver))
     }
 
-    /// The value for [`LISTENERS`].
-    pub fn names(&self) -> String {
+    /// Returns the two descriptor numbers, as the value for [`SOCKET_PAIR_ENV`].
+    pub fn env_value(&self) -> String {
         format!("{},{}", self.0.as_raw_fd(), self.1.as_raw_fd())
     }
 
     fn inherited() -> Option<&'static Self> {
-        static PAIR: OnceLock<Option<Pair>> = OnceLock::new();
+        static PAIR: OnceLock<Option<HandoverSocketPair>> = OnceLock::new();
         let adopt = || {
-            let names = std::env::var(LISTENERS).ok()?;
-            let (sender, receiver) = names.split_once(',')?;
-            let end = |name: &str| memory::inherited_socket(name.parse().ok()?);
-            Some(Self(end(sender)?, end(receiver)?))
+            let fd_numbers = std::env::var(SOCKET_PAIR_ENV).ok()?;
+            let (sender, receiver) = fd_numbers.split_once(',')?;
+            let open_end = |fd_number: &str| memory::inherited_socket(fd_number.parse().ok()?);
+            Some(Self(open_end(sender)?, open_end(receiver)?))
         };
         PAIR.get_or_init(adopt).as_ref()
     }
 }
 
-/// Leaves listeners for the next worker. Without a socket pair they close, and that worker binds
-/// again.
-pub fn leave(listeners: &[OwnedFd]) {
-    let Some(pair) = Pair::inherited() else {
+/// Sends the listeners into the socket pair for the next worker process. Without a socket pair the
+/// listeners close, and the next worker binds new ones.
+pub fn store_listeners(listeners: &[OwnedFd]) {
+    let Some(pair) = HandoverSocketPair::inherited() else {
         return;
     };
 
@@ -66,8 +68,9 @@ pub fn leave(listeners: &[OwnedFd]) {
         .map(AsFd::as_fd)
         .collect();
 
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(LISTENERS_MAX))];
-    let mut message = SendAncillaryBuffer::new(&mut space);
+    let mut ancillary_space =
+        [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(LISTENERS_MAX))];
+    let mut message = SendAncillaryBuffer::new(&mut ancillary_space);
     message.push(SendAncillaryMessage::ScmRights(&fds));
 
     if let Err(error) = sendmsg(
@@ -81,13 +84,14 @@ pub fn leave(listeners: &[OwnedFd]) {
 }
 
 /// Takes the listeners that the previous worker left.
-pub fn take() -> Vec<TcpListener> {
-    let Some(pair) = Pair::inherited() else {
+pub fn take_listeners() -> Vec<TcpListener> {
+    let Some(pair) = HandoverSocketPair::inherited() else {
         return Vec::new();
     };
 
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(LISTENERS_MAX))];
-    let mut message = RecvAncillaryBuffer::new(&mut space);
+    let mut ancillary_space =
+        [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(LISTENERS_MAX))];
+    let mut message = RecvAncillaryBuffer::new(&mut ancillary_space);
     let flags = RecvFlags::DONTWAIT | RecvFlags::CMSG_CLOEXEC;
     let received = recvmsg(
         &pair.1,

@@ -1,5 +1,6 @@
-//! Spells the headers of a download as nginx and S3 do, because small updaters compare them byte
-//! for byte. All others stay in lower case, which scripts compare in the same way.
+//! Capitalizes the header names of a download as nginx and S3 do, because minimal firmware updaters
+//! compare them case-sensitively. All other names stay in lower case, because scripts may compare
+//! those case-sensitively too.
 
 use axum::body::Body;
 use axum::http::{Extensions, Request};
@@ -8,7 +9,7 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::OnceCell;
 
-const NAMES: [&str; 6] = [
+const CAPITALIZED_NAMES: [&str; 6] = [
     "Accept-Ranges",
     "Connection",
     "Content-Length",
@@ -18,9 +19,9 @@ const NAMES: [&str; 6] = [
 ];
 
 pub(super) fn spelling_of(name: &str) -> &str {
-    NAMES
+    CAPITALIZED_NAMES
         .into_iter()
-        .find(|known| known.eq_ignore_ascii_case(name))
+        .find(|capitalized| capitalized.eq_ignore_ascii_case(name))
         .unwrap_or(name)
 }
 
@@ -32,12 +33,14 @@ pub(super) async fn extension() -> &'static Extensions {
         .await
 }
 
-/// Lets hyper parse a sample response. Its map of spellings is private, so it can only be taken
-/// from a message that hyper has parsed.
+/// Lets hyper parse a sample response. hyper's type for header spellings is private, so a value can
+/// only be taken from a message that hyper has parsed.
 async fn parse_sample() -> Option<Extensions> {
     let sample = format!(
         "HTTP/1.1 200 OK\r\n{}\r\n",
-        NAMES.map(|name| format!("{name}: 0\r\n")).concat()
+        CAPITALIZED_NAMES
+            .map(|name| format!("{name}: 0\r\n"))
+            .concat()
     );
     let (client_end, mut server_end) = tokio::io::duplex(1024);
     let (mut client, connection) = http1::Builder::new()

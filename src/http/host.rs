@@ -1,8 +1,8 @@
 //! Checks the host of a request, against DNS rebinding. Over TLS the certificate proves the
-//! server's identity. Over plain HTTP a foreign page can point its own name at a loopback address,
-//! and the browser then treats this node as that page's origin. So plain HTTP accepts only
-//! addresses, `localhost`, this node's name and the configured `names`. An attacker's page has none
-//! of those.
+//! server's identity. Over plain HTTP an attacker's page can point its own DNS name at a loopback
+//! address, and the browser then treats this node as that page's origin. So plain HTTP accepts only
+//! addresses, `localhost`, this node's name and the configured `names`. An attacker's page cannot
+//! have any of those as its host.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddrV4};
 
@@ -22,22 +22,23 @@ const HOST_BYTES_MAX: usize = 259;
 /// The host that a request names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RequestHost<'r> {
-    /// The request names no host, which an old probe may do, but never a browser.
+    /// The request names no host, which an old health probe may do, but a browser never does.
     Nobody,
     Single(&'r str),
-    /// The request has a repeated field, two different hosts, or one that is not text.
+    /// The request has several `Host` headers, two different hosts, or a host that is not text.
     Unclear,
 }
 
-/// HTTP/2 names the host in the URI, HTTP/1 in a header, and a proxy's client in both.
+/// Returns the host of a request. HTTP/2 has it in the URI, HTTP/1 in the `Host` header, and a
+/// request in proxy form in both.
 fn request_host<'r>(headers: &'r HeaderMap, uri: &'r Uri) -> RequestHost<'r> {
-    let mut fields = headers.get_all(header::HOST).iter();
-    let field = fields.next().map(|value| value.to_str().ok());
-    if fields.next().is_some() {
+    let mut host_headers = headers.get_all(header::HOST).iter();
+    let host_header = host_headers.next().map(|value| value.to_str().ok());
+    if host_headers.next().is_some() {
         return RequestHost::Unclear;
     }
 
-    match (uri.authority().map(Authority::as_str), field) {
+    match (uri.authority().map(Authority::as_str), host_header) {
         (None, None) => RequestHost::Nobody,
         (None, Some(Some(host))) | (Some(host), None) => RequestHost::Single(host),
         (Some(host), Some(Some(header_host))) if host.eq_ignore_ascii_case(header_host) => {
@@ -49,19 +50,19 @@ fn request_host<'r>(headers: &'r HeaderMap, uri: &'r Uri) -> RequestHost<'r> {
 
 /// Refuses a plain HTTP request for another host with a 421. Allocates nothing on success.
 pub(super) fn check(node: &Node, request: &Request) -> Result<(), Problem> {
-    check_by(request, |name| node.configuration.has_name(name)).inspect_err(|problem| {
+    check_with_names(request, |name| node.configuration.has_name(name)).inspect_err(|problem| {
         let from = socket_ip(request);
         let message = "it names another host than this node";
         node.refusals.record_connection(problem.code, message, from);
 
-        if let Some(dropped) = node.refusals.misdirected.admit(time::mono()) {
+        if let Some(dropped) = node.refusals.misdirected_log.admit(time::mono()) {
             tracing::info!(dropped, "a request over plain HTTP named another host");
         }
     })
 }
 
 /// Checks like [`check`], but without a node. `is_own_name` recognises this machine's names.
-pub(super) fn check_by(
+pub(super) fn check_with_names(
     request: &Request,
     is_own_name: impl Fn(&str) -> bool,
 ) -> Result<(), Problem> {
@@ -90,7 +91,8 @@ pub(super) fn check_by(
     ))
 }
 
-/// Whether a host, with its port or without, is an address, `localhost`, or one of our own.
+/// Whether a host, with or without a port, is an IP address, `localhost`, or one of this node's
+/// names.
 fn is_own_host(host: &str, is_own_name: impl Fn(&str) -> bool) -> bool {
     if let Some(rest) = host.strip_prefix('[') {
         let Some((address, port)) = rest.split_once(']') else {
@@ -103,21 +105,22 @@ fn is_own_host(host: &str, is_own_name: impl Fn(&str) -> bool) -> bool {
     let (name, port) = host.split_once(':').unwrap_or((host, ""));
     // A trailing dot does not change the name.
     let name = name.strip_suffix('.').unwrap_or(name);
-    let is_known = || {
+    let is_accepted_name = || {
         name.parse::<Ipv4Addr>().is_ok()
             || name.eq_ignore_ascii_case("localhost")
             || is_own_name(name)
     };
-    is_port(port) && !name.is_empty() && is_known()
+    is_port(port) && !name.is_empty() && is_accepted_name()
 }
 
-/// Any port is accepted, because it may be forwarded.
+/// Any port number is accepted, because the request may have come through port forwarding.
 fn is_port(port: &str) -> bool {
     port.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// The origin under which the visitor reaches this node, such as `https://store.example:7480`. It
-/// uses the host that the gate has checked, or that the certificate proved to the browser.
+/// The origin under which the browser reaches this node, such as `https://store.example:7480`. It
+/// uses the host that the access middleware has checked, or that the certificate proved to the
+/// browser.
 pub fn origin(node: &Node, parts: &Parts) -> String {
     let peer = parts
         .extensions
@@ -129,31 +132,31 @@ pub fn origin(node: &Node, parts: &Parts) -> String {
         "http"
     };
 
-    match peer.and(plausible(&parts.headers, &parts.uri)) {
+    match peer.and(url_safe_host(&parts.headers, &parts.uri)) {
         Some(host) => format!("{scheme}://{host}"),
         None => node
             .addresses
-            .first_to_open()
+            .display_url()
             .unwrap_or_else(|| "http://127.0.0.1:7480".to_owned()),
     }
 }
 
 /// Returns the request's host with its port, if that is safe to put into a URL.
-pub(super) fn plausible<'r>(headers: &'r HeaderMap, uri: &'r Uri) -> Option<&'r str> {
+pub(super) fn url_safe_host<'r>(headers: &'r HeaderMap, uri: &'r Uri) -> Option<&'r str> {
     let RequestHost::Single(host) = request_host(headers, uri) else {
         return None;
     };
-    (is_plausible(host) && fits_into_url(host)).then_some(host)
+    (is_plausible(host) && is_valid_in_url(host)).then_some(host)
 }
 
 /// Whether the host can be part of a URL. An app fails if it cannot parse the URL of its request.
-/// The parser is slow, so the usual IPv4 address with a port skips it.
-fn fits_into_url(host: &str) -> bool {
+/// The URL parser is slow, so it is skipped for the common case of an IPv4 address with a port.
+fn is_valid_in_url(host: &str) -> bool {
     host.parse::<SocketAddrV4>().is_ok() || url::Url::parse(&format!("http://{host}")).is_ok()
 }
 
-/// Whether the text looks like a host. It comes from the client, and is inserted into pages and
-/// scripts.
+/// Whether the text has only the characters of a host. This matters because the text comes from the
+/// client, and is inserted into pages and scripts.
 fn is_plausible(host: &str) -> bool {
     let is_host_byte = |byte: u8| {
         byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_' | b':' | b'[' | b']')
@@ -168,8 +171,8 @@ mod tests {
     use super::{RequestHost, is_own_host, is_plausible, request_host};
 
     #[test]
-    fn only_addresses_and_names_of_our_own_are_ours() {
-        let ours = |host: &str| is_own_host(host, |name| name.eq_ignore_ascii_case("n1"));
+    fn only_ip_addresses_localhost_and_own_names_are_accepted() {
+        let is_accepted = |host: &str| is_own_host(host, |name| name.eq_ignore_ascii_case("n1"));
         for host in [
             "127.0.0.1",
             "10.0.0.5:7480",
@@ -180,7 +183,7 @@ mod tests {
             "N1:80",
             "n1.:1",
         ] {
-            assert!(ours(host), "{host}");
+            assert!(is_accepted(host), "{host}");
         }
         for host in [
             "",
@@ -196,7 +199,7 @@ mod tests {
             "n1:1:1",
             "n1:x",
         ] {
-            assert!(!ours(host), "{host}");
+            assert!(!is_accepted(host), "{host}");
         }
         for host in [
             "evil.example",
@@ -206,16 +209,16 @@ mod tests {
             "0x7f.1",
             "127.1",
         ] {
-            assert!(!ours(host), "{host}");
+            assert!(!is_accepted(host), "{host}");
         }
     }
 
     #[test]
-    fn a_host_is_named_once_or_twice_the_same() {
-        let host_of = |uri: &'static str, fields: &[&'static str]| {
+    fn uri_host_and_host_header_must_agree() {
+        let host_of = |uri: &'static str, host_headers: &[&'static str]| {
             let mut headers = HeaderMap::new();
-            for field in fields {
-                headers.append(header::HOST, HeaderValue::from_static(field));
+            for host_header in host_headers {
+                headers.append(header::HOST, HeaderValue::from_static(host_header));
             }
             match request_host(&headers, &Uri::from_static(uri)) {
                 RequestHost::Single(host) => host.to_owned(),
@@ -231,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_could_not_be_one_goes_into_no_page_or_program() {
+    fn host_with_unsafe_characters_or_length_is_implausible() {
         for host in [
             "10.0.0.5:7480",
             "localhost:7481",

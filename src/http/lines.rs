@@ -18,8 +18,8 @@ use ringfort_transfer::import::ImportProgress;
 
 const NDJSON: &str = "application/x-ndjson";
 
-/// This many lines may wait for a slow reader.
-const LINES_AHEAD: usize = 64;
+/// The most lines that are buffered for a slow reader.
+const BUFFERED_LINES_MAX: usize = 64;
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -45,31 +45,31 @@ where
     R: Serialize + Send,
     F: Future<Output = Result<R, NodeError>> + Send,
 {
-    let (lines, body) = mpsc::channel::<io::Result<Bytes>>(LINES_AHEAD);
-    worker::feed("long job", lines.clone(), async move {
-        let (progress_sender, mut progress_receiver) = mpsc::channel(LINES_AHEAD);
-        let line = |line: Line<R>| Ok(Bytes::from(format!("{}\n", json!(line))));
+    let (line_sender, body) = mpsc::channel::<io::Result<Bytes>>(BUFFERED_LINES_MAX);
+    worker::spawn_producer("long job", line_sender.clone(), async move {
+        let (progress_sender, mut progress_receiver) = mpsc::channel(BUFFERED_LINES_MAX);
+        let encode = |line: Line<R>| Ok(Bytes::from(format!("{}\n", json!(line))));
 
         let forward_until_closed = async {
             let forward = async {
                 while let Some(progress) = progress_receiver.recv().await {
-                    let _disconnected = lines.send(line(Line::Progress(progress))).await;
+                    let _disconnected = line_sender.send(encode(Line::Progress(progress))).await;
                 }
             };
             tokio::select! {
                 () = forward => {}
-                () = lines.closed() => {}
+                () = line_sender.closed() => {}
             }
             // Closing the channel tells the job that the client is gone.
             progress_receiver.close();
         };
 
         let (result, ()) = tokio::join!(run(progress_sender), forward_until_closed);
-        let last = match result {
+        let final_line = match result {
             Ok(report) => Line::Report(report),
             Err(error) => Line::Problem(Problem::from(error).document("")),
         };
-        let _disconnected = lines.send(line(last)).await;
+        let _disconnected = line_sender.send(encode(final_line)).await;
     });
 
     let body = Body::from_stream(stream::unfold(body, async |mut body| {

@@ -16,12 +16,12 @@ use tokio::sync::watch;
 use tokio::time::{Instant, Sleep};
 
 use crate::connection::OpenConnection;
-use crate::frames::Frames;
+use crate::frames::ControlFrameLimiter;
 use crate::framing::Framing;
 use crate::{half_close, malformed};
 use ringfort_base::limits::{HEAD_READ_TIMEOUT, LINGER_TIMEOUT};
 
-/// This many bytes of input are discarded at a time.
+/// The size of the buffer into which unread input is discarded.
 const DISCARD_BYTES: usize = 16 * 1024;
 
 /// The start of an HTTP/2 connection. The first byte that differs identifies HTTP/1.
@@ -37,32 +37,33 @@ enum Protocol {
 
 /// A stream with deadlines for its first bytes and for each HTTP/1 request head. It lingers on
 /// shutdown, unless the node is stopping.
-pub struct Lingering<S> {
+pub struct LingeringStream<S> {
     stream: S,
     /// Bytes that were already read from the stream.
     buffered: BytesMut,
     protocol: Protocol,
     framing: Framing,
-    frames: Frames,
+    frames: ControlFrameLimiter,
     connection: Arc<OpenConnection>,
     /// The deadline for the current request head. hyper has a single limit for a head and the idle
     /// time before it, and none until it knows the protocol.
     head_deadline: Option<Pin<Box<Sleep>>>,
     stop: watch::Receiver<bool>,
     /// The unsent part of the response to a malformed request.
-    refusal: Bytes,
+    error_response: Bytes,
     closed_for_writing: bool,
     /// The deadline for discarding input after the shutdown.
     linger_deadline: Option<Pin<Box<Sleep>>>,
-    /// hyper learns of the end of the input only after the next flush.
-    ends_after_flush: bool,
+    /// Whether the input has ended while a response is being sent. hyper learns of the end only
+    /// after the next flush.
+    reports_eof_after_flush: bool,
     /// When the last bytes arrived.
     last_received_at: Instant,
     /// The end of the input is hidden from hyper until this deadline.
     half_close_deadline: Option<Pin<Box<Sleep>>>,
 }
 
-impl<S> Lingering<S> {
+impl<S> LingeringStream<S> {
     pub fn new(stream: S, connection: Arc<OpenConnection>, stop: watch::Receiver<bool>) -> Self {
         let head_deadline = Some(head_timer());
         Self {
@@ -70,14 +71,14 @@ impl<S> Lingering<S> {
             buffered: BytesMut::new(),
             protocol: Protocol::Preface(0),
             framing: Framing::default(),
-            frames: Frames::default(),
+            frames: ControlFrameLimiter::default(),
             connection,
             head_deadline,
             stop,
-            refusal: Bytes::new(),
+            error_response: Bytes::new(),
             closed_for_writing: false,
             linger_deadline: None,
-            ends_after_flush: false,
+            reports_eof_after_flush: false,
             last_received_at: Instant::now(),
             half_close_deadline: None,
         }
@@ -90,54 +91,54 @@ impl<S> Lingering<S> {
     }
 
     /// Inspects incoming bytes, and updates the deadline for the head.
-    fn inspect_input(&mut self, new: &mut [u8]) {
-        if !new.is_empty() {
+    fn inspect_input(&mut self, input: &mut [u8]) {
+        if !input.is_empty() {
             self.last_received_at = Instant::now();
         }
 
-        // The offset after the preface, if it ends in these bytes.
-        let mut begin = 0;
-        if let Protocol::Preface(seen) = self.protocol {
-            let rest = H2_PREFACE.get(seen..).unwrap_or_default();
-            self.protocol = if new.starts_with(rest) {
-                begin = rest.len();
+        // The offset in `input` after the HTTP/2 preface, if the preface ends there.
+        let mut frames_start = 0;
+        if let Protocol::Preface(matched_bytes) = self.protocol {
+            let rest = H2_PREFACE.get(matched_bytes..).unwrap_or_default();
+            self.protocol = if input.starts_with(rest) {
+                frames_start = rest.len();
                 Protocol::Http2
-            } else if rest.starts_with(new) {
-                Protocol::Preface(seen + new.len())
+            } else if rest.starts_with(input) {
+                Protocol::Preface(matched_bytes + input.len())
             } else {
                 // The bytes that matched the preface were the start of an HTTP/1 request.
                 self.framing
-                    .inspect(&mut H2_PREFACE.get(..seen).unwrap_or_default().to_vec());
+                    .inspect(&mut H2_PREFACE.get(..matched_bytes).unwrap_or_default().to_vec());
                 Protocol::Http1
             };
         }
 
         match self.protocol {
             Protocol::Preface(_) => {}
-            Protocol::Http1 => self.framing.inspect(new),
+            Protocol::Http1 => self.framing.inspect(input),
             Protocol::Http2 => self
                 .frames
-                .inspect(new.get_mut(begin..).unwrap_or_default()),
+                .inspect(input.get_mut(frames_start..).unwrap_or_default()),
         }
 
-        let head_follows =
+        let expects_head =
             self.protocol == Protocol::Http1 && self.connection.idle_since().is_some();
 
         match self.protocol {
             Protocol::Preface(_) => {}
-            Protocol::Http1 if head_follows && !new.is_empty() => {
+            Protocol::Http1 if expects_head && !input.is_empty() => {
                 self.head_deadline.get_or_insert_with(head_timer);
             }
             Protocol::Http1 | Protocol::Http2 => self.head_deadline = None,
         }
     }
 
-    /// Whether a client whose input has ended still waits for its response ([`half_close`]). hyper
-    /// would give up at once.
+    /// Whether a client whose input has ended still waits for its response ([`half_close`]). On its
+    /// own, hyper would drop the request at once.
     fn awaits_response(&mut self, context: &mut Context<'_>) -> bool {
         if self.protocol == Protocol::Http1 && self.connection.is_sending() {
             // hyper would drop the rest of the response. If the client is gone, the write fails.
-            self.ends_after_flush = true;
+            self.reports_eof_after_flush = true;
             return true;
         }
         if self.protocol != Protocol::Http1 || self.connection.idle_since().is_some() {
@@ -160,7 +161,7 @@ impl<S> Lingering<S> {
             return false;
         };
         if self.connection.idle_since().is_none() {
-            // The head became a request.
+            // The head has arrived in full, and its request is running.
             self.head_deadline = None;
             return false;
         }
@@ -172,7 +173,7 @@ fn head_timer() -> Pin<Box<Sleep>> {
     Box::pin(tokio::time::sleep(HEAD_READ_TIMEOUT))
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Lingering<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for LingeringStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -203,11 +204,13 @@ impl<S: AsyncRead + Unpin> AsyncRead for Lingering<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> Lingering<S> {
-    /// Replaces a refusal that hyper generated with one that has a problem document, and returns
-    /// whether it did. hyper writes nothing after a refusal.
-    fn replace_refusal(&mut self, output: &[u8]) -> bool {
-        // The bytes of a value may look like a refusal, so no other response may be in progress.
+impl<S: AsyncWrite + Unpin> LingeringStream<S> {
+    /// If `output` is hyper's own error response to a malformed request, replaces it with a
+    /// response that has a problem document. Returns whether it did. hyper writes nothing after
+    /// such a response.
+    fn replace_error_response(&mut self, output: &[u8]) -> bool {
+        // The body of a stored value may look like an error response, so replace only while no
+        // other response is in progress.
         if !malformed::may_be_refusal(output)
             || self.protocol != Protocol::Http1
             || !self.connection.is_flushed()
@@ -215,32 +218,35 @@ impl<S: AsyncWrite + Unpin> Lingering<S> {
             return false;
         }
 
-        let Some(explained) = malformed::explain(output, self.framing.is_over()) else {
+        let Some(explained_response) =
+            malformed::add_problem_document(output, self.framing.has_corrupted_request())
+        else {
             return false;
         };
-        self.refusal = explained.into();
+        self.error_response = explained_response.into();
         true
     }
 
-    fn poll_refusal(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while !self.refusal.is_empty() {
-            let written = ready!(Pin::new(&mut self.stream).poll_write(context, &self.refusal))?;
+    fn poll_write_error_response(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.error_response.is_empty() {
+            let written =
+                ready!(Pin::new(&mut self.stream).poll_write(context, &self.error_response))?;
             if written == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
-            self.refusal.advance(written);
+            self.error_response.advance(written);
         }
         Poll::Ready(Ok(()))
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Lingering<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for LingeringStream<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         data: &[u8],
     ) -> Poll<io::Result<usize>> {
-        if self.replace_refusal(data) {
+        if self.replace_error_response(data) {
             return Poll::Ready(Ok(data.len()));
         }
         Pin::new(&mut self.stream).poll_write(context, data)
@@ -252,7 +258,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Lingering<S> {
         data: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         if let Some(first) = data.first()
-            && self.replace_refusal(first)
+            && self.replace_error_response(first)
         {
             return Poll::Ready(Ok(first.len()));
         }
@@ -264,11 +270,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Lingering<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(self.poll_refusal(context))?;
+        ready!(self.poll_write_error_response(context))?;
         let flushed = Pin::new(&mut self.stream).poll_flush(context);
         if flushed.is_ready() {
-            self.connection.flushed();
-            if std::mem::take(&mut self.ends_after_flush) {
+            self.connection.record_flush();
+            if std::mem::take(&mut self.reports_eof_after_flush) {
                 context.waker().wake_by_ref();
             }
         }
@@ -278,7 +284,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Lingering<S> {
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         if !this.closed_for_writing {
-            ready!(this.poll_refusal(context))?;
+            ready!(this.poll_write_error_response(context))?;
             ready!(Pin::new(&mut this.stream).poll_shutdown(context))?;
             this.closed_for_writing = true;
         }
@@ -309,33 +315,33 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
     use tokio::sync::watch;
 
-    use super::Lingering;
+    use super::LingeringStream;
     use crate::connection::OpenConnection;
     use ringfort_base::time;
 
-    struct Line {
+    struct TestConnection {
         client: DuplexStream,
-        server: Lingering<DuplexStream>,
+        server: LingeringStream<DuplexStream>,
         connection: Arc<OpenConnection>,
         _stop: watch::Sender<bool>,
     }
 
-    fn line() -> Line {
+    fn connect() -> TestConnection {
         let (client, server) = tokio::io::duplex(64);
-        let (stop, stopped) = watch::channel(false);
+        let (stop, stop_receiver) = watch::channel(false);
         let connection = Arc::new(OpenConnection::new(time::mono()));
-        Line {
+        TestConnection {
             client,
-            server: Lingering::new(server, Arc::clone(&connection), stopped),
+            server: LingeringStream::new(server, Arc::clone(&connection), stop_receiver),
             connection,
             _stop: stop,
         }
     }
 
-    async fn end(line: &mut Line) -> io::ErrorKind {
-        let mut read = vec![0; 64];
+    async fn read_until_error(link: &mut TestConnection) -> io::ErrorKind {
+        let mut buffer = vec![0; 64];
         loop {
-            match line.server.read(&mut read).await {
+            match link.server.read(&mut buffer).await {
                 Ok(_) => {}
                 Err(error) => break error.kind(),
             }
@@ -343,95 +349,99 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_connection_that_does_not_begin_to_speak_or_not_end_its_head_is_given_up() {
-        for begun in [&b""[..], b"PRI * HT", b"GET / HTTP/1.1\r\nhost:"] {
-            let mut line = line();
-            line.client.write_all(begun).await.unwrap();
-            assert_eq!(end(&mut line).await, io::ErrorKind::TimedOut);
+    async fn connection_times_out_without_a_complete_request_head() {
+        for initial_bytes in [&b""[..], b"PRI * HT", b"GET / HTTP/1.1\r\nhost:"] {
+            let mut link = connect();
+            link.client.write_all(initial_bytes).await.unwrap();
+            assert_eq!(read_until_error(&mut link).await, io::ErrorKind::TimedOut);
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_head_that_comes_byte_by_byte_is_given_up_too() {
-        let Line {
+    async fn request_head_that_trickles_in_times_out() {
+        let TestConnection {
             mut client,
             mut server,
             ..
-        } = line();
-        let began = tokio::time::Instant::now();
+        } = connect();
+        let started = tokio::time::Instant::now();
         let trickle = async {
             while client.write_all(b"G").await.is_ok() {
                 tokio::time::sleep(super::HEAD_READ_TIMEOUT / 5).await;
             }
         };
-        let read = async {
-            let mut read = [0; 1];
-            while server.read_exact(&mut read).await.is_ok() {}
+        let reading = async {
+            let mut buffer = [0; 1];
+            while server.read_exact(&mut buffer).await.is_ok() {}
         };
-        tokio::select! { () = trickle => {}, () = read => {} }
-        assert_eq!(began.elapsed(), super::HEAD_READ_TIMEOUT);
+        tokio::select! { () = trickle => {}, () = reading => {} }
+        assert_eq!(started.elapsed(), super::HEAD_READ_TIMEOUT);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_connection_in_a_request_or_speaking_http2_may_take_its_time() {
-        for begun in [&b"PUT /"[..], super::H2_PREFACE] {
-            let mut line = line();
-            line.client.write_all(begun).await.unwrap();
-            let mut read = vec![0; begun.len()];
-            line.server.read_exact(&mut read).await.unwrap();
-            let _request = line.connection.begin();
-            let late =
-                tokio::time::timeout(3 * super::HEAD_READ_TIMEOUT, line.server.read(&mut read))
+    async fn head_deadline_does_not_apply_during_a_request_or_to_http2() {
+        for initial_bytes in [&b"PUT /"[..], super::H2_PREFACE] {
+            let mut link = connect();
+            link.client.write_all(initial_bytes).await.unwrap();
+            let mut buffer = vec![0; initial_bytes.len()];
+            link.server.read_exact(&mut buffer).await.unwrap();
+            let _request = link.connection.begin_request();
+            let timed_read =
+                tokio::time::timeout(3 * super::HEAD_READ_TIMEOUT, link.server.read(&mut buffer))
                     .await;
-            assert!(late.is_err(), "nothing more came, and nothing is wrong");
+            assert!(
+                timed_read.is_err(),
+                "nothing more came, and nothing is wrong"
+            );
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_ends_its_side_behind_a_request_is_waited_with_for_a_while() {
-        for answered in [true, false] {
-            let mut line = line();
-            line.client.write_all(b"a whole head").await.unwrap();
-            line.client.shutdown().await.unwrap();
-            let mut read = vec![0; 12];
-            line.server.read_exact(&mut read).await.unwrap();
-            let request = line.connection.begin();
-            let began = tokio::time::Instant::now();
-            let end =
-                tokio::time::timeout(super::LINGER_TIMEOUT / 2, line.server.read(&mut read)).await;
-            assert!(end.is_err(), "the answer is still to come");
-            if answered {
+    async fn half_close_is_hidden_until_the_response_is_flushed_or_the_grace_period_ends() {
+        for is_answered in [true, false] {
+            let mut link = connect();
+            link.client.write_all(b"a whole head").await.unwrap();
+            link.client.shutdown().await.unwrap();
+            let mut buffer = vec![0; 12];
+            link.server.read_exact(&mut buffer).await.unwrap();
+            let request = link.connection.begin_request();
+            let started = tokio::time::Instant::now();
+            let timed_read =
+                tokio::time::timeout(super::LINGER_TIMEOUT / 2, link.server.read(&mut buffer))
+                    .await;
+            assert!(timed_read.is_err(), "the answer is still to come");
+            if is_answered {
                 drop(request);
-                let end =
-                    tokio::time::timeout(super::LINGER_TIMEOUT / 4, line.server.read(&mut read))
+                let timed_read =
+                    tokio::time::timeout(super::LINGER_TIMEOUT / 4, link.server.read(&mut buffer))
                         .await;
                 assert!(
-                    end.is_err(),
+                    timed_read.is_err(),
                     "the last bytes of the answer are not sent yet"
                 );
-                line.server.flush().await.unwrap();
+                link.server.flush().await.unwrap();
             }
-            assert_eq!(line.server.read(&mut read).await.unwrap(), 0);
-            assert_eq!(began.elapsed() < super::LINGER_TIMEOUT, answered);
+            assert_eq!(link.server.read(&mut buffer).await.unwrap(), 0);
+            assert_eq!(started.elapsed() < super::LINGER_TIMEOUT, is_answered);
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn after_a_request_the_next_head_has_its_own_time() {
-        let mut line = line();
-        line.client.write_all(b"a whole head").await.unwrap();
-        let mut read = vec![0; 12];
-        line.server.read_exact(&mut read).await.unwrap();
-        drop(line.connection.begin());
-        let request = line.connection.begin();
-        let rest =
-            tokio::time::timeout(3 * super::HEAD_READ_TIMEOUT, line.server.read(&mut read)).await;
-        assert!(rest.is_err());
+    async fn deadline_for_the_next_head_starts_with_its_first_byte() {
+        let mut link = connect();
+        link.client.write_all(b"a whole head").await.unwrap();
+        let mut buffer = vec![0; 12];
+        link.server.read_exact(&mut buffer).await.unwrap();
+        drop(link.connection.begin_request());
+        let request = link.connection.begin_request();
+        let timed_read =
+            tokio::time::timeout(3 * super::HEAD_READ_TIMEOUT, link.server.read(&mut buffer)).await;
+        assert!(timed_read.is_err());
         drop(request);
-        let rest =
-            tokio::time::timeout(3 * super::HEAD_READ_TIMEOUT, line.server.read(&mut read)).await;
-        assert!(rest.is_err(), "between two requests it may rest");
-        line.client.write_all(b"G").await.unwrap();
-        assert_eq!(end(&mut line).await, io::ErrorKind::TimedOut);
+        let timed_read =
+            tokio::time::timeout(3 * super::HEAD_READ_TIMEOUT, link.server.read(&mut buffer)).await;
+        assert!(timed_read.is_err(), "between two requests it may rest");
+        link.client.write_all(b"G").await.unwrap();
+        assert_eq!(read_until_error(&mut link).await, io::ErrorKind::TimedOut);
     }
 }

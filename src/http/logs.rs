@@ -18,11 +18,11 @@ pub const PARAMETERS: [&str; 9] = [
 /// Parses the filter. An empty parameter counts as absent, and an error names the invalid
 /// parameter.
 pub fn read(node: &Node, query: &Query) -> Result<LogQuery, Problem> {
-    read_by(query, |name| named(node, name))
+    read_with_node_lookup(query, |name| resolve_node(node, name))
 }
 
 /// Parses like [`read`], with a custom lookup for the `node` parameter.
-pub fn read_by(
+pub fn read_with_node_lookup(
     query: &Query,
     find_node: impl FnOnce(Option<&str>) -> Result<Option<NodeId>, Problem>,
 ) -> Result<LogQuery, Problem> {
@@ -69,39 +69,41 @@ pub fn read_by(
     })
 }
 
-/// Finds a node by id or name, and returns `None` for `all`. Removed nodes count too, because their
-/// last lines may be of interest.
-pub fn named(node: &Node, name: Option<&str>) -> Result<Option<NodeId>, Problem> {
+/// Finds a node by id or name, and returns `None` for `all`. Removed nodes are found too, because
+/// their last log lines may be of interest.
+pub fn resolve_node(node: &Node, name: Option<&str>) -> Result<Option<NodeId>, Problem> {
     let Some(name) = name.filter(|name| *name != "all") else {
         return Ok(None);
     };
 
     let state = node.control.state();
-    let by_name = state
+    let matching_member = state
         .members
         .iter()
         .find(|(id, member)| id.to_string() == name || member.name == name);
-    if let Some((id, _)) = by_name {
+    if let Some((id, _)) = matching_member {
         return Ok(Some(*id));
     }
 
-    let local = &node.cluster.who;
-    if local.node.to_string() == name || local.name == name {
-        return Ok(Some(local.node));
+    let own_identity = &node.cluster.identity;
+    if own_identity.node.to_string() == name || own_identity.name == name {
+        return Ok(Some(own_identity.node));
     }
     Err(bad_parameter("node", "a node's number or name, or all"))
 }
 
-/// Parses a parameter that is a time or an age.
+/// Parses a parameter that is a timestamp or a duration before now.
 pub fn period(query: &Query, name: &'static str) -> Result<Option<Period>, Problem> {
-    let bad = || bad_parameter(name, FORMS_OR_AGO);
+    let invalid_parameter = || bad_parameter(name, FORMS_OR_AGO);
     query
         .non_empty(name)?
-        .map(|text| Period::parse_or_ago(text, WallTime::now().as_millis()).ok_or_else(bad))
+        .map(|text| {
+            Period::parse_or_ago(text, WallTime::now().as_millis()).ok_or_else(invalid_parameter)
+        })
         .transpose()
 }
 
-/// The cursor before all lines logged from now on, where following the log starts.
-pub fn now() -> Key {
-    Key::at(Stamp::of_ms(WallTime::now().as_millis()))
+/// Returns the cursor for the current time, from which a client starts to tail the log.
+pub fn cursor_at_now() -> Key {
+    Key::first_at(Stamp::of_ms(WallTime::now().as_millis()))
 }

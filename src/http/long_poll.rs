@@ -1,6 +1,6 @@
-//! A request that waits for a change holds no request slot, or a thousand devices would block the
-//! node. Its handler returns a placeholder. The gate then releases the slot, and waits for the real
-//! response.
+//! A long poll, which waits for a change, holds no request slot, or a thousand devices would block
+//! the node. Its handler returns a placeholder. The access middleware then releases the slot, and
+//! waits for the real response.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,25 +18,25 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::share_owner::Owner;
 
-/// The longest wait. Proxies and NAT gateways forget connections that are quiet for longer.
+/// The longest wait. Proxies and NAT gateways drop connections that are idle for longer.
 const WAIT_MS_MAX: u64 = 5 * 60_000;
 /// This status marks the placeholder. No client ever gets it.
-const PLACEHOLDER: StatusCode = StatusCode::PROCESSING;
+const PLACEHOLDER_STATUS: StatusCode = StatusCode::PROCESSING;
 
 #[derive(Clone)]
 struct DeferredResponse(Arc<Mutex<Option<BoxFuture<'static, Response>>>>);
 
-/// Returns the wait that the client requests by `?wait=60s` or `Prefer: wait=60` (RFC 7240). Up to
-/// a twentieth is taken off, so that devices that came together do not return together. Fails with
-/// a 422 if `?wait=` is invalid or too long.
-pub fn requested(query: &Query, headers: &HeaderMap) -> Result<Option<Duration>, Problem> {
+/// Returns the wait that the client requests by `?wait=60s` or `Prefer: wait=60` (RFC 7240). The
+/// wait is shortened by a random jitter of up to 5 %, so that devices do not all poll again at the
+/// same moment. Fails with a 422 if `?wait=` is invalid or too long.
+pub fn requested_wait(query: &Query, headers: &HeaderMap) -> Result<Option<Duration>, Problem> {
     let out_of_range =
         |reason: &str| Problem::unprocessable("out_of_range", format!("wait: {reason}"));
     let wait_ms = match query.text("wait")? {
         Some(text) => {
             units::parse_duration_ms(text).map_err(|error| out_of_range(&error.to_string()))?
         }
-        None => preferred_s(headers)
+        None => preferred_wait_s(headers)
             .unwrap_or(0)
             .saturating_mul(1000)
             .min(WAIT_MS_MAX),
@@ -49,7 +49,7 @@ pub fn requested(query: &Query, headers: &HeaderMap) -> Result<Option<Duration>,
     Ok((wait_ms > 0).then(|| Duration::from_millis(wait_ms - jitter_ms())))
 }
 
-fn preferred_s(headers: &HeaderMap) -> Option<u64> {
+fn preferred_wait_s(headers: &HeaderMap) -> Option<u64> {
     let lists = headers
         .get_all("prefer")
         .into_iter()
@@ -61,17 +61,17 @@ fn preferred_s(headers: &HeaderMap) -> Option<u64> {
     seconds.trim().trim_matches('"').parse().ok()
 }
 
-/// Responds with `deferred`. If too many requests already wait, or this node sends devices away, it
-/// responds with `immediate` and a `Retry-After`. A device that has used up its own share is
-/// refused.
-pub fn answer(
+/// Responds with `deferred`. If too many requests already wait, or this node is drained or
+/// stopping, it responds with `immediate` and a `Retry-After`. A device that has used up its own
+/// quota of long polls is refused.
+pub fn respond(
     node: &Node,
     caller: &Caller,
     mut immediate: Response,
     deferred: impl Future<Output = Result<Response, Problem>> + Send + 'static,
 ) -> Response {
-    let permit = match node.permits.enter_long_poll(caller) {
-        Ok(permit) if !node.cluster.sends_away() => permit,
+    let permit = match node.permits.acquire_long_poll(caller) {
+        Ok(permit) if !node.cluster.is_draining_or_stopping() => permit,
         Err(
             error @ NodeError::ShareUsedUp {
                 owner: Owner::Device(_),
@@ -88,16 +88,16 @@ pub fn answer(
         }
     };
 
-    without_slot(Box::pin(async move {
+    respond_without_slot(Box::pin(async move {
         let _permit = permit;
         deferred.await.into_response()
     }))
 }
 
-/// Responds with `deferred` after the request's slot is released. The caller must limit such
-/// futures itself.
-pub fn without_slot(deferred: BoxFuture<'static, Response>) -> Response {
-    let mut placeholder = PLACEHOLDER.into_response();
+/// Responds with `deferred` after the request's slot is released. The caller must limit the number
+/// of such futures itself.
+pub fn respond_without_slot(deferred: BoxFuture<'static, Response>) -> Response {
+    let mut placeholder = PLACEHOLDER_STATUS.into_response();
     placeholder
         .extensions_mut()
         .insert(DeferredResponse(Arc::new(Mutex::new(Some(deferred)))));
@@ -105,8 +105,8 @@ pub fn without_slot(deferred: BoxFuture<'static, Response>) -> Response {
 }
 
 /// Takes the future behind a placeholder. Returns `None` for any other response.
-pub(super) fn take(response: &Response) -> Option<BoxFuture<'static, Response>> {
-    if response.status() != PLACEHOLDER {
+pub(super) fn take_deferred(response: &Response) -> Option<BoxFuture<'static, Response>> {
+    if response.status() != PLACEHOLDER_STATUS {
         return None;
     }
     response

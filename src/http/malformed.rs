@@ -1,5 +1,5 @@
-//! Adds the usual problem document to the response for a malformed request. hyper rejects those
-//! before the gate, with an empty body.
+//! Adds the usual problem document to the response for a malformed request. hyper rejects such a
+//! request with an empty body, before the access middleware runs.
 
 use axum::http::StatusCode;
 
@@ -15,16 +15,20 @@ pub(super) fn may_be_refusal(response: &[u8]) -> bool {
     response.get(9) == Some(&b'4') && response.starts_with(b"HTTP/1.")
 }
 
-/// Adds a problem document to hyper's own refusal, and returns `None` for any other bytes.
-/// `is_ambiguous` is whether `framing` has corrupted the request.
-pub(super) fn explain(response: &[u8], is_ambiguous: bool) -> Option<Vec<u8>> {
+/// Adds a problem document to an error response that hyper generated, and returns `None` for any
+/// other bytes. `has_ambiguous_framing` is true if the `framing` module made hyper reject the
+/// request because its length is ambiguous.
+pub(super) fn add_problem_document(
+    response: &[u8],
+    has_ambiguous_framing: bool,
+) -> Option<Vec<u8>> {
     let head = std::str::from_utf8(response)
         .ok()?
         .strip_suffix("\r\n\r\n")?;
     let (before_length, after_length) = head.split_once("\r\ncontent-length: 0")?;
     let status = StatusCode::from_bytes(head.get(9..12)?.as_bytes()).ok()?;
 
-    let document = problem_for(status, is_ambiguous)
+    let document = problem_for(status, has_ambiguous_framing)
         .document(&problem::request_id())
         .to_string();
     let fields = format!(
@@ -35,13 +39,13 @@ pub(super) fn explain(response: &[u8], is_ambiguous: bool) -> Option<Vec<u8>> {
     Some(format!("{before_length}{after_length}\r\n{fields}\r\n\r\n{document}").into_bytes())
 }
 
-fn problem_for(status: StatusCode, is_ambiguous: bool) -> Problem {
+fn problem_for(status: StatusCode, has_ambiguous_framing: bool) -> Problem {
     let (code, cause) = match status {
         StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE => (
             "head_too_large",
             format!("the head of the request has more than {HEAD_BYTES_MAX} bytes or {FIELDS_MAX} header fields"),
         ),
-        _ if is_ambiguous => (
+        _ if has_ambiguous_framing => (
             "bad_framing",
             "the request leaves open where it ends: it may have one Content-Length, of digits, or one Transfer-Encoding, \
              `chunked`, and its lines end with CR LF"
@@ -58,22 +62,28 @@ fn problem_for(status: StatusCode, is_ambiguous: bool) -> Problem {
 
 #[cfg(test)]
 mod tests {
-    use super::{explain, may_be_refusal};
+    use super::{add_problem_document, may_be_refusal};
 
-    const HYPERS: &str =
+    const HYPER_400_RESPONSE: &str =
         "HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-length: 0\r\ndate: today\r\n\r\n";
 
     #[test]
-    fn hypers_refusal_is_explained_and_keeps_its_fields() {
-        assert!(may_be_refusal(HYPERS.as_bytes()));
-        for (response, is_ambiguous, code) in [
-            (HYPERS.to_owned(), false, "bad_head"),
-            (HYPERS.to_owned(), true, "bad_framing"),
-            (HYPERS.replace("400", "431"), false, "head_too_large"),
+    fn hyper_error_response_gets_a_problem_document_and_keeps_its_headers() {
+        assert!(may_be_refusal(HYPER_400_RESPONSE.as_bytes()));
+        for (response, has_ambiguous_framing, code) in [
+            (HYPER_400_RESPONSE.to_owned(), false, "bad_head"),
+            (HYPER_400_RESPONSE.to_owned(), true, "bad_framing"),
+            (
+                HYPER_400_RESPONSE.replace("400", "431"),
+                false,
+                "head_too_large",
+            ),
         ] {
-            let explained =
-                String::from_utf8(explain(response.as_bytes(), is_ambiguous).unwrap()).unwrap();
-            let (head, body) = explained.split_once("\r\n\r\n").unwrap();
+            let rewritten_response = String::from_utf8(
+                add_problem_document(response.as_bytes(), has_ambiguous_framing).unwrap(),
+            )
+            .unwrap();
+            let (head, body) = rewritten_response.split_once("\r\n\r\n").unwrap();
             let document: serde_json::Value = serde_json::from_str(body).unwrap();
             assert_eq!(document["code"], code);
             assert_eq!(document["status"].to_string(), response[9..12]);
@@ -87,15 +97,19 @@ mod tests {
     }
 
     #[test]
-    fn nothing_else_is() {
-        let ours = "HTTP/1.1 404 Not Found\r\ncontent-type: application/problem+json\r\ncontent-length: 2\r\n\r\n";
+    fn other_responses_are_not_rewritten() {
+        let handler_response = "HTTP/1.1 404 Not Found\r\ncontent-type: application/problem+json\r\ncontent-length: 2\r\n\r\n";
         for response in [
-            ours,
-            &format!("{ours}{{}}"),
+            handler_response,
+            &format!("{handler_response}{{}}"),
             "HTTP/1.1 400 Bad Request\r\n",
             "",
         ] {
-            assert_eq!(explain(response.as_bytes(), false), None, "{response}");
+            assert_eq!(
+                add_problem_document(response.as_bytes(), false),
+                None,
+                "{response}"
+            );
         }
         assert!(!may_be_refusal(b"HTTP/1.1 200 OK\r\n\r\n"));
         assert!(!may_be_refusal(b"a value: 4"));

@@ -13,13 +13,13 @@ use tokio::time::timeout;
 use crate::conversation;
 use crate::long_poll;
 use crate::problem::Problem;
-use crate::served::Served;
+use crate::served::ServedRoutes;
 use ringfort_apps::host::{Api, REPLY_BYTES_MAX, REPLY_TIME};
 use ringfort_features::queues::nested::JobRun;
 
 /// Builds the callback through which the app engine sends its requests. Responses are limited in
 /// time and size.
-pub fn api(served: Served) -> Api {
+pub fn api_callback(served: ServedRoutes) -> Api {
     let served = Arc::new(served);
     Arc::new(move |request| {
         let served = Arc::clone(&served);
@@ -33,14 +33,14 @@ pub fn api(served: Served) -> Api {
             };
 
             // A queue job's request gets a longer timeout, so that a slow object method times out
-            // first. Only that failure uses up one of the job's tries; without it the job would be
-            // retried forever.
-            let limit = if request.extensions().get::<Arc<JobRun>>().is_some() {
+            // first. Only the method's timeout uses up one of the job's attempts. If this timeout
+            // came first, the job would be retried forever.
+            let time_limit = if request.extensions().get::<Arc<JobRun>>().is_some() {
                 3 * REPLY_TIME
             } else {
                 REPLY_TIME
             };
-            match timeout(limit, handle(&served, request))
+            match timeout(time_limit, handle(&served, request))
                 .await
                 .unwrap_or_else(|_elapsed| Err(too_slow()))
             {
@@ -57,15 +57,18 @@ pub fn api(served: Served) -> Api {
     })
 }
 
-async fn handle(served: &Served, request: Request<Bytes>) -> Result<Response<Bytes>, Problem> {
+async fn handle(
+    served: &ServedRoutes,
+    request: Request<Bytes>,
+) -> Result<Response<Bytes>, Problem> {
     let response = conversation::response_or_500(
-        AssertUnwindSafe(served.answer(request.map(Body::from)))
+        AssertUnwindSafe(served.respond(request.map(Body::from)))
             .catch_unwind()
             .await,
     );
 
     // A long poll or an event stream would hold a permit that the requests of other app calls need.
-    if long_poll::take(&response).is_some()
+    if long_poll::take_deferred(&response).is_some()
         || response
             .headers()
             .get(header::CONTENT_TYPE)

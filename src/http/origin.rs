@@ -1,14 +1,14 @@
-//! Checks that a request comes from one of our own pages. A browser sends the session cookie with
-//! requests from foreign pages too. `Sec-Fetch-Site` or `Origin` names the source, and no page can
-//! change them.
+//! Protects against CSRF by checking that a request comes from one of our own pages. A browser
+//! sends the session cookie with requests from pages of other origins too. `Sec-Fetch-Site` or
+//! `Origin` names the source, and no page can forge these headers.
 
 use axum::http::{HeaderMap, HeaderName, Uri, header};
 
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
-/// The media types that our pages send. `text/plain` is absent because a foreign form can send it
-/// without a preflight.
-const FORM_TYPES: [&str; 3] = [
+/// The media types that our pages send. `text/plain` is absent because a cross-site form can send
+/// it without a preflight.
+const ALLOWED_BODY_TYPES: [&str; 3] = [
     "application/x-www-form-urlencoded",
     "multipart/form-data",
     "application/json",
@@ -16,7 +16,7 @@ const FORM_TYPES: [&str; 3] = [
 
 /// Whether the browser reports that a page with the same scheme, host and port sent the request.
 /// False if it reports nothing.
-pub(super) fn is_same(headers: &HeaderMap, uri: &Uri, secure: bool) -> bool {
+pub(super) fn is_same_origin(headers: &HeaderMap, uri: &Uri, secure: bool) -> bool {
     let mut sites = headers.get_all(SEC_FETCH_SITE).iter();
     if let Some(site) = sites.next() {
         return site == "same-origin" && sites.next().is_none();
@@ -35,49 +35,54 @@ pub(super) fn is_same(headers: &HeaderMap, uri: &Uri, secure: bool) -> bool {
 }
 
 /// Whether the browser reports that a page of another origin has sent the request. The app's pages
-/// are such an origin, and `SameSite` does not keep the session cookie from their requests.
-pub fn is_foreign(headers: &HeaderMap) -> bool {
+/// are such an origin, and `SameSite` does not stop the browser from sending the session cookie
+/// with their requests.
+pub fn is_cross_origin(headers: &HeaderMap) -> bool {
     headers
         .get_all(SEC_FETCH_SITE)
         .iter()
         .any(|site| site != "same-origin" && site != "none")
 }
 
-/// Whether the response replaces a whole tab, so that the page which has sent the request cannot
-/// use it.
+/// Whether the request is a top-level navigation. Its response replaces the page that sent the
+/// request, so that page cannot read it.
 pub(super) fn is_top_level(headers: &HeaderMap) -> bool {
     headers
         .get("sec-fetch-dest")
         .is_some_and(|destination| destination == "document")
 }
 
-/// Whether the body has one of the types in [`FORM_TYPES`], or is absent.
-pub(super) fn is_form(headers: &HeaderMap, has_body: bool) -> bool {
+/// Whether the body has one of the types in [`ALLOWED_BODY_TYPES`], or is absent.
+pub(super) fn has_allowed_body_type(headers: &HeaderMap, has_body: bool) -> bool {
     let Some(value) = headers.get(header::CONTENT_TYPE) else {
         return !has_body;
     };
 
     let is_single = headers.get_all(header::CONTENT_TYPE).iter().count() == 1;
-    let essence = value
+    let media_type = value
         .to_str()
         .ok()
         .and_then(|text| text.split(';').next())
         .unwrap_or_default()
         .trim();
     is_single
-        && FORM_TYPES
+        && ALLOWED_BODY_TYPES
             .iter()
-            .any(|form| essence.eq_ignore_ascii_case(form))
+            .any(|allowed_type| media_type.eq_ignore_ascii_case(allowed_type))
 }
 
 /// Returns where to go after a sign-in or a change of theme: `next` if it is a path on this host,
 /// and otherwise `/`.
 pub fn local_path(next: &str) -> &str {
     let is_local = next.starts_with('/') && !next.starts_with("//");
-    let is_plain = next
+    let has_safe_characters = next
         .bytes()
         .all(|byte| byte.is_ascii_graphic() && byte != b'\\');
-    if is_local && is_plain { next } else { "/" }
+    if is_local && has_safe_characters {
+        next
+    } else {
+        "/"
+    }
 }
 
 fn single_value<'h>(headers: &'h HeaderMap, name: &HeaderName) -> Option<&'h str> {
@@ -90,11 +95,11 @@ fn single_value<'h>(headers: &'h HeaderMap, name: &HeaderName) -> Option<&'h str
 mod tests {
     use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri};
 
-    use super::{is_form, is_same};
+    use super::{has_allowed_body_type, is_same_origin};
 
-    fn headers(lines: &[(&str, &str)]) -> HeaderMap {
+    fn headers(header_fields: &[(&str, &str)]) -> HeaderMap {
         let mut headers = HeaderMap::new();
-        for (name, value) in lines {
+        for (name, value) in header_fields {
             headers.append(
                 name.parse::<HeaderName>().unwrap(),
                 HeaderValue::from_str(value).unwrap(),
@@ -104,12 +109,12 @@ mod tests {
     }
 
     #[test]
-    fn only_a_page_of_our_own_is_of_the_same_origin() {
-        let same = |lines: &[(&str, &str)], secure| {
-            is_same(&headers(lines), &Uri::from_static("/x"), secure)
+    fn same_origin_requires_matching_scheme_host_and_port() {
+        let is_accepted = |header_fields: &[(&str, &str)], secure| {
+            is_same_origin(&headers(header_fields), &Uri::from_static("/x"), secure)
         };
         let host = ("host", "node.example:7480");
-        for (lines, secure) in [
+        for (header_fields, secure) in [
             (vec![host, ("sec-fetch-site", "same-origin")], true),
             (vec![host, ("origin", "https://node.example:7480")], true),
             (vec![host, ("origin", "http://NODE.example:7480")], false),
@@ -118,9 +123,9 @@ mod tests {
                 true,
             ),
         ] {
-            assert!(same(&lines, secure), "{lines:?}");
+            assert!(is_accepted(&header_fields, secure), "{header_fields:?}");
         }
-        for lines in [
+        for header_fields in [
             vec![host],
             vec![host, ("sec-fetch-site", "same-site")],
             vec![host, ("sec-fetch-site", "cross-site")],
@@ -149,11 +154,11 @@ mod tests {
             ],
             vec![("origin", "https://node.example:7480")],
         ] {
-            assert!(!same(&lines, true), "{lines:?}");
+            assert!(!is_accepted(&header_fields, true), "{header_fields:?}");
         }
         // HTTP/2 names the host in the URI.
         let uri = Uri::from_static("https://node.example:7480/x");
-        assert!(is_same(
+        assert!(is_same_origin(
             &headers(&[("origin", "https://node.example:7480")]),
             &uri,
             true
@@ -161,22 +166,23 @@ mod tests {
     }
 
     #[test]
-    fn a_body_is_a_form_or_a_document_or_absent() {
-        let form =
-            |content_type, has_body| is_form(&headers(&[("content-type", content_type)]), has_body);
-        assert!(form("application/json", true));
-        assert!(form("multipart/form-data; boundary=x", true));
-        assert!(form(
+    fn body_must_be_a_form_or_json_or_absent() {
+        let is_allowed = |content_type, has_body| {
+            has_allowed_body_type(&headers(&[("content-type", content_type)]), has_body)
+        };
+        assert!(is_allowed("application/json", true));
+        assert!(is_allowed("multipart/form-data; boundary=x", true));
+        assert!(is_allowed(
             "Application/X-WWW-Form-URLencoded;charset=utf-8",
             true
         ));
-        assert!(is_form(&headers(&[]), false));
-        assert!(!form("text/plain", true));
-        assert!(!form("text/plain", false));
-        assert!(!form("", true));
-        assert!(!is_form(&headers(&[]), true));
-        assert!(!form("text/plain; application/json", true));
-        assert!(!is_form(
+        assert!(has_allowed_body_type(&headers(&[]), false));
+        assert!(!is_allowed("text/plain", true));
+        assert!(!is_allowed("text/plain", false));
+        assert!(!is_allowed("", true));
+        assert!(!has_allowed_body_type(&headers(&[]), true));
+        assert!(!is_allowed("text/plain; application/json", true));
+        assert!(!has_allowed_body_type(
             &headers(&[
                 ("content-type", "application/json"),
                 ("content-type", "text/plain")

@@ -1,6 +1,6 @@
 //! Parses names in paths. The raw path is split first and then percent-decoded once, into bytes:
-//! `%2F` in a key is a slash, `%FF` is a byte, and `..` is two dots. A malformed name is a 400, and
-//! a key that is too long is a 414.
+//! `%2F` in a key is a slash, `%FF` is the byte 255, and `..` has no special meaning. A malformed
+//! name is a 400, and a key that is too long is a 414.
 
 use axum::http::Uri;
 use percent_encoding::percent_decode_str;
@@ -10,9 +10,9 @@ use ringfort_proto::kv::key::Key;
 
 const KV_PREFIX: &str = "/v1/kv/";
 pub const REGISTER_PREFIX: &str = "/v1/register/";
-/// Every path below this belongs to the app.
+/// The app handles every path below this prefix.
 pub const APP_PREFIX: &str = "/app/";
-/// A request to this path calls a method of an object.
+/// A request to this path calls a method of one of the app's objects.
 pub const OBJECT_CALL: &str = "/v1/app/call";
 /// The name of the bucket, document or sink in the path of a data route.
 pub const RESOURCE: Param = Param::from_pattern("/v1/{kind}/{name}");
@@ -29,8 +29,8 @@ impl Param {
     /// The parameter at the end of `pattern`, such as `id` in `/v1/tokens/{id}`. It also works for
     /// longer paths that begin with the pattern.
     ///
-    /// # Panics
-    /// If the pattern does not end with a parameter. For a constant, that fails the build.
+    /// # Panics If the pattern does not end with a parameter. In a constant, the panic is a compile
+    /// error.
     pub const fn from_pattern(pattern: &str) -> Self {
         let mut rest = pattern.as_bytes();
         assert!(
@@ -109,8 +109,8 @@ pub fn decode(text: &str) -> Result<Vec<u8>, Problem> {
     }
 
     let mut rest = text;
-    while let Some((_, after)) = rest.split_once('%') {
-        let is_valid_escape = after
+    while let Some((_, after_percent)) = rest.split_once('%') {
+        let is_valid_escape = after_percent
             .as_bytes()
             .first_chunk::<2>()
             .is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit));
@@ -120,7 +120,7 @@ pub fn decode(text: &str) -> Result<Vec<u8>, Problem> {
                 "a `%` must be followed by two hexadecimal digits; `%` itself is `%25`",
             ));
         }
-        rest = after;
+        rest = after_percent;
     }
     Ok(std::borrow::Cow::from(percent_decode_str(text)).into_owned())
 }
@@ -135,7 +135,7 @@ mod tests {
     use super::{Param, bucket_and_key, parse_where_path};
 
     #[test]
-    fn a_key_is_everything_behind_the_bucket_decoded_once() {
+    fn key_is_the_path_after_the_bucket_decoded_once() {
         let key = |path: &str| bucket_and_key(path).map(|(_, key)| key.as_bytes().to_vec());
         assert_eq!(key("/v1/kv/b/a/b"), Ok(b"a/b".to_vec()));
         assert_eq!(key("/v1/kv/b/a%2Fb"), Ok(b"a/b".to_vec()));

@@ -51,8 +51,8 @@ pub(crate) fn socket_ip(request: &Request) -> Option<IpAddr> {
         .and_then(|peer| peer.ip())
 }
 
-/// The address of the client, which may be behind one of `web_proxies`. `None` for the control
-/// socket.
+/// The address of the client, which may be behind one of the proxies in the setting `web_proxies`.
+/// `None` for the control socket.
 pub(crate) fn client_ip(node: &Node, request: &Request) -> Option<IpAddr> {
     let peer = request.extensions().get::<Peer>()?.ip()?;
     if !request.headers().contains_key(FORWARDED_FOR) {
@@ -61,14 +61,14 @@ pub(crate) fn client_ip(node: &Node, request: &Request) -> Option<IpAddr> {
     Some(client_address(
         peer,
         request.headers(),
-        &node.configuration.now().web.proxies,
+        &node.configuration.current().web.proxies,
     ))
 }
 
 /// Whether a program on this machine has sent the request itself. Forwarded requests do not count,
 /// because a proxy on this machine passes on the requests of strangers.
 pub fn is_local(request: &Request) -> bool {
-    let is_forwarded = |name: &HeaderName| {
+    let is_proxy_header = |name: &HeaderName| {
         name.as_str().starts_with("x-forwarded-")
             || ["forwarded", "via", "x-real-ip"].contains(&name.as_str())
     };
@@ -76,11 +76,12 @@ pub fn is_local(request: &Request) -> bool {
         .extensions()
         .get::<Peer>()
         .is_some_and(|peer| peer.is_loopback())
-        && !request.headers().keys().any(is_forwarded)
+        && !request.headers().keys().any(is_proxy_header)
 }
 
-/// Follows `X-Forwarded-For` from its end through the trusted proxies. The client itself may have
-/// written the rest.
+/// Returns the client's address by reading `X-Forwarded-For` from right to left, up to the first
+/// hop that is not a trusted proxy. Earlier entries are ignored, because the client may have forged
+/// them.
 fn client_address(peer: IpAddr, headers: &HeaderMap, proxies: &[IpAddr]) -> IpAddr {
     let lines = headers.get_all(FORWARDED_FOR).into_iter().rev();
     let mut hops = lines
@@ -103,7 +104,7 @@ fn client_address(peer: IpAddr, headers: &HeaderMap, proxies: &[IpAddr]) -> IpAd
 
 /// Whether the browser uses HTTPS, to this node or to a proxy on this machine.
 pub fn is_secure(peer: Option<Peer>, headers: &HeaderMap) -> bool {
-    let forwarded = || {
+    let forwarded_scheme = || {
         Some(
             headers
                 .get("x-forwarded-proto")?
@@ -114,7 +115,7 @@ pub fn is_secure(peer: Option<Peer>, headers: &HeaderMap) -> bool {
                 .trim(),
         )
     };
-    peer.is_some_and(Peer::is_tls) || forwarded() == Some("https")
+    peer.is_some_and(Peer::is_tls) || forwarded_scheme() == Some("https")
 }
 
 /// Returns the credentials if the request has exactly one `Authorization` header, with this scheme.
@@ -129,8 +130,9 @@ pub fn bearer(headers: &HeaderMap) -> Option<&str> {
     credentials(headers, "bearer")
 }
 
-/// Returns the bearer token, or a fleet token that is the Basic password of any user. Browsers
-/// repeat a Basic login by themselves, so tokens with more rights are not accepted in that form.
+/// Returns the bearer token, or a device's fleet token that is sent as the password of HTTP Basic
+/// authentication, with any user name. Browsers resend Basic credentials automatically, so tokens
+/// with more rights are not accepted in that form.
 pub fn token(headers: &HeaderMap) -> Option<Cow<'_, str>> {
     if let Some(token) = bearer(headers) {
         return Some(Cow::Borrowed(token));
@@ -154,7 +156,7 @@ mod tests {
                 "x-forwarded-for".parse().unwrap(),
                 forwarded.parse().unwrap(),
             )]);
-            let proxies = ["10.0.0.1", "10.0.0.2"].map(|it| it.parse().unwrap());
+            let proxies = ["10.0.0.1", "10.0.0.2"].map(|address| address.parse().unwrap());
             super::client_address(peer.parse().unwrap(), &headers, &proxies).to_string()
         };
 

@@ -1,5 +1,5 @@
-//! Renders refusals as RFC 9457 problem documents, which have a stable code for programs, a
-//! sentence for people, and a request id for both.
+//! Renders errors as RFC 9457 problem documents, which have a stable code for programs, a sentence
+//! for people, and a request id for both.
 
 use std::borrow::Cow;
 
@@ -23,7 +23,7 @@ use ringfort_proto::tasks::TaskError;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::share_owner::Owner;
 
-/// The code with which the rescue console refuses devices.
+/// The error code with which a node in rescue mode refuses requests from devices.
 pub(crate) const IN_RESCUE: &str = "rescue";
 pub const METHOD_FAILED: &str = "method_failed";
 
@@ -33,11 +33,11 @@ pub const BUSY: &str = "busy";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
     pub status: StatusCode,
-    /// Stable, for programs.
+    /// A stable error code that programs can match on.
     pub code: &'static str,
-    /// A sentence for people.
+    /// A human-readable explanation.
     pub detail: String,
-    /// The sentence for support, if there is one that quotes nothing of the request.
+    /// An explanation that quotes nothing from the request, and so may appear in support bundles.
     pub reason: Option<Cow<'static, str>>,
     /// The outcome of a write, which is `failed` or `unknown`.
     pub outcome: Option<&'static str>,
@@ -47,20 +47,20 @@ pub struct Problem {
     /// type.
     pub members: Option<Box<Map<String, Value>>>,
     /// The parameter or field of the request that is at fault. The console shows the detail beside
-    /// it.
+    /// that form field.
     pub field: Option<Box<str>>,
 }
 
-/// Every refusal has this form.
+/// The body of every error response (RFC 9457).
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Problem")]
 pub struct ProblemDocument {
     pub r#type: String,
     pub title: String,
     pub status: u16,
-    /// Stable, for programs.
+    /// A stable error code that programs can match on.
     pub code: String,
-    /// A sentence for people.
+    /// A human-readable explanation.
     pub detail: String,
     pub request_id: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -73,14 +73,15 @@ pub struct ProblemDocument {
 /// Cuts the middle out of a long detail, which may quote megabytes of the request. The end is kept,
 /// because it states what happened and what to do.
 fn shorten(detail: String) -> String {
-    const END_BYTES: usize = 4096;
-    if detail.len() <= 2 * END_BYTES {
+    const RETAINED_BYTES_PER_END: usize = 4096;
+    if detail.len() <= 2 * RETAINED_BYTES_PER_END {
         return detail;
     }
 
-    let (begin, _) = detail.split_at(detail.floor_char_boundary(END_BYTES));
-    let (_, end) = detail.split_at(detail.floor_char_boundary(detail.len() - END_BYTES));
-    format!("{begin}…{end}")
+    let (start, _) = detail.split_at(detail.floor_char_boundary(RETAINED_BYTES_PER_END));
+    let (_, end) =
+        detail.split_at(detail.floor_char_boundary(detail.len() - RETAINED_BYTES_PER_END));
+    format!("{start}…{end}")
 }
 
 impl Problem {
@@ -90,7 +91,7 @@ impl Problem {
         detail: impl Into<Cow<'static, str>>,
     ) -> Self {
         let detail = detail.into();
-        // A constant cannot quote the request.
+        // A string constant cannot quote the request, so it is safe for support bundles.
         let reason = matches!(detail, Cow::Borrowed(_)).then(|| detail.clone());
         Self {
             status,
@@ -107,7 +108,7 @@ impl Problem {
     /// Allows the detail in support bundles. The detail must hold only numbers, constants and names
     /// that the cluster defines.
     #[must_use]
-    pub fn quoting_nothing(self) -> Self {
+    pub fn safe_for_support(self) -> Self {
         Self {
             reason: Some(self.detail.clone().into()),
             ..self
@@ -118,7 +119,8 @@ impl Problem {
         Self::new(StatusCode::BAD_REQUEST, code, detail)
     }
 
-    /// Refuses a parameter without naming a field; see also [`crate::query::bad_parameter`].
+    /// Builds a 400 for an invalid parameter, without setting `field`. See also
+    /// [`crate::query::bad_parameter`].
     pub fn bad_parameter(detail: impl Into<Cow<'static, str>>) -> Self {
         Self::bad_request("bad_parameter", detail)
     }
@@ -154,7 +156,7 @@ impl Problem {
     }
 
     #[must_use]
-    pub fn in_field(self, field: &str) -> Self {
+    pub fn with_field(self, field: &str) -> Self {
         Self {
             field: Some(field.into()),
             ..self
@@ -187,7 +189,7 @@ fn title(status: StatusCode) -> &'static str {
     status.canonical_reason().unwrap_or("Refused")
 }
 
-/// Identifies one refusal in the log and in its document.
+/// Returns a random id that links a problem document to its log line.
 pub(super) fn request_id() -> String {
     rng::array::<8>().map_or_else(|_no_entropy| "0".repeat(16), |id| codec::hex(&id))
 }
@@ -197,12 +199,13 @@ impl IntoResponse for Problem {
         let request_id = request_id();
         let body = Body::from(self.document(&request_id).to_string());
 
-        // The app's error may quote a device, so only the caller gets it.
+        // The app's error may contain a device's data, so only the caller gets it and the log does
+        // not.
         if self.code == METHOD_FAILED {
             "a method of the app failed".clone_into(&mut self.detail);
         }
-        // The rescue console refuses every device. A line for each would push the cause of the
-        // crash out of the log.
+        // The rescue console refuses every device. A log line for each refusal would push the cause
+        // of the crash out of the log.
         if self.status.is_server_error() && self.code != IN_RESCUE {
             tracing::warn!(
                 request_id,
@@ -239,31 +242,39 @@ impl IntoResponse for Problem {
 
 fn from_object_error(error: &ObjectError, detail: String) -> Problem {
     use turn::Refusal::{Absent, NewerFormat, OnceReused, Threw, Undelivered, Unreadable};
-    let new = |status, code| Problem::new(status, code, detail.clone()).outcome("failed");
+    let new_problem = |status, code| Problem::new(status, code, detail.clone()).outcome("failed");
 
     match error {
-        ObjectError::Refused(Threw(_)) => new(StatusCode::INTERNAL_SERVER_ERROR, METHOD_FAILED),
-        ObjectError::Refused(NewerFormat(_) | Unreadable) => {
-            new(StatusCode::CONFLICT, "object_unreadable")
+        ObjectError::Refused(Threw(_)) => {
+            new_problem(StatusCode::INTERNAL_SERVER_ERROR, METHOD_FAILED)
         }
-        ObjectError::Refused(OnceReused) => new(StatusCode::CONFLICT, "idempotency_key_reused"),
+        ObjectError::Refused(NewerFormat(_) | Unreadable) => {
+            new_problem(StatusCode::CONFLICT, "object_unreadable")
+        }
+        ObjectError::Refused(OnceReused) => {
+            new_problem(StatusCode::CONFLICT, "idempotency_key_reused")
+        }
         ObjectError::Refused(Absent) | ObjectError::NotFound(_) => {
-            new(StatusCode::NOT_FOUND, "not_found")
+            new_problem(StatusCode::NOT_FOUND, "not_found")
         }
         ObjectError::Refused(Undelivered(_))
         | ObjectError::NotRunning
         | ObjectError::Unavailable(_) => {
-            new(StatusCode::SERVICE_UNAVAILABLE, "object_unavailable").retry_after(1)
+            new_problem(StatusCode::SERVICE_UNAVAILABLE, "object_unavailable").retry_after(1)
         }
         ObjectError::Barred => quota_exceeded(
             "share_used_up",
             detail,
             ringfort_apps::call::DEVICE_BAN_DURATION.as_secs(),
         ),
-        ObjectError::LogFull => new(StatusCode::INSUFFICIENT_STORAGE, "log_full").retry_after(10),
-        ObjectError::DiskFull => new(StatusCode::INSUFFICIENT_STORAGE, "disk_full").retry_after(10),
+        ObjectError::LogFull => {
+            new_problem(StatusCode::INSUFFICIENT_STORAGE, "log_full").retry_after(10)
+        }
+        ObjectError::DiskFull => {
+            new_problem(StatusCode::INSUFFICIENT_STORAGE, "disk_full").retry_after(10)
+        }
         ObjectError::Unknown => {
-            new(StatusCode::GATEWAY_TIMEOUT, "outcome_unknown").outcome("unknown")
+            new_problem(StatusCode::GATEWAY_TIMEOUT, "outcome_unknown").outcome("unknown")
         }
     }
 }
@@ -294,9 +305,9 @@ fn field_at_fault(error: &NodeError) -> Option<&str> {
 
     match refused {
         Refused::OutOfRange(range) => Some(range.field),
-        Refused::BadName(_) | Refused::Taken { .. } | Refused::Task(TaskError::NameTaken(_)) => {
-            Some("name")
-        }
+        Refused::BadName(_)
+        | Refused::NameTaken { .. }
+        | Refused::Task(TaskError::NameTaken(_)) => Some("name"),
         Refused::Task(TaskError::Invalid { field, .. }) => Some(field),
         Refused::LastAdmin(_) => Some("scopes"),
         Refused::Rejected { field, .. } => field.as_deref(),
@@ -308,12 +319,13 @@ impl Problem {
     #[expect(clippy::too_many_lines, reason = "a table")]
     fn from_node_error(error: NodeError) -> Self {
         let detail = error.to_string();
-        let new = |status, code| Self::new(status, code, detail.clone());
-        let unavailable = |code| new(StatusCode::SERVICE_UNAVAILABLE, code).outcome("failed");
+        let new_problem = |status, code| Self::new(status, code, detail.clone());
+        let unavailable =
+            |code| new_problem(StatusCode::SERVICE_UNAVAILABLE, code).outcome("failed");
 
         match error {
-            // The share of a token or of all visitors is used up at this node only, so the client
-            // should try another node, as when this one is busy.
+            // The quota (share) of a token or of all visitors is used up at this node only, so the
+            // client should try another node, as it does when this node is busy.
             NodeError::Busy
             | NodeError::ShareUsedUp {
                 owner: Owner::Token(_) | Owner::AllVisitors,
@@ -323,45 +335,50 @@ impl Problem {
             NodeError::VolumeUsedUp { wait_s, .. } => {
                 quota_exceeded("volume_used_up", detail, wait_s)
             }
-            NodeError::Forbidden(_) => new(StatusCode::FORBIDDEN, "forbidden"),
+            NodeError::Forbidden(_) => new_problem(StatusCode::FORBIDDEN, "forbidden"),
             NodeError::NoSuchBucket { .. } | NodeError::NoSuchQueue { .. } => {
-                new(StatusCode::NOT_FOUND, "no_such_bucket")
+                new_problem(StatusCode::NOT_FOUND, "no_such_bucket")
             }
             NodeError::Restoring { .. } => unavailable("restoring").retry_after(5),
-            // Not 404, because a restore in place gives the name to another bucket.
+            // Not 404, because an in-place restore replaces the bucket with a new bucket of the
+            // same name.
             NodeError::BucketGone => unavailable("bucket_changed").retry_after(1),
-            NodeError::NotFound { .. } => new(StatusCode::NOT_FOUND, "not_found"),
+            NodeError::NotFound { .. } => new_problem(StatusCode::NOT_FOUND, "not_found"),
             NodeError::BadKey(KeyError::TooLong { .. }) => {
-                new(StatusCode::URI_TOO_LONG, "key_too_long")
+                new_problem(StatusCode::URI_TOO_LONG, "key_too_long")
             }
             NodeError::BadKey(KeyError::Empty | KeyError::BucketName) => {
-                new(StatusCode::BAD_REQUEST, "bad_key")
+                new_problem(StatusCode::BAD_REQUEST, "bad_key")
             }
-            NodeError::BadContentType(_) => new(StatusCode::BAD_REQUEST, "bad_content_type"),
-            NodeError::BadContext(_) => new(StatusCode::BAD_REQUEST, "bad_context"),
-            NodeError::OutOfRange { .. } => new(StatusCode::UNPROCESSABLE_ENTITY, "out_of_range"),
+            NodeError::BadContentType(_) => {
+                new_problem(StatusCode::BAD_REQUEST, "bad_content_type")
+            }
+            NodeError::BadContext(_) => new_problem(StatusCode::BAD_REQUEST, "bad_context"),
+            NodeError::OutOfRange { .. } => {
+                new_problem(StatusCode::UNPROCESSABLE_ENTITY, "out_of_range")
+            }
             NodeError::Refused(refusal) => from_write_refusal(refusal, detail),
-            NodeError::BadPatch(_) => new(StatusCode::UNPROCESSABLE_ENTITY, "bad_patch"),
+            NodeError::BadPatch(_) => new_problem(StatusCode::UNPROCESSABLE_ENTITY, "bad_patch"),
             NodeError::Field { fault, .. } => {
                 from_write_refusal(Refusal::Field { edit: None, fault }, detail)
             }
             NodeError::IndexBuilding(_) => {
-                new(StatusCode::SERVICE_UNAVAILABLE, "index_building").retry_after(1)
+                new_problem(StatusCode::SERVICE_UNAVAILABLE, "index_building").retry_after(1)
             }
             NodeError::Corrupt { .. } => {
-                new(StatusCode::INTERNAL_SERVER_ERROR, "corrupt").outcome("failed")
+                new_problem(StatusCode::INTERNAL_SERVER_ERROR, "corrupt").outcome("failed")
             }
             NodeError::WrongDigest { .. } => {
-                new(StatusCode::UNPROCESSABLE_ENTITY, "wrong_digest").outcome("failed")
+                new_problem(StatusCode::UNPROCESSABLE_ENTITY, "wrong_digest").outcome("failed")
             }
             NodeError::UploadBroken(_) => {
-                new(StatusCode::BAD_REQUEST, "body_broken").outcome("failed")
+                new_problem(StatusCode::BAD_REQUEST, "body_broken").outcome("failed")
             }
             NodeError::FileChanged => {
-                new(StatusCode::SERVICE_UNAVAILABLE, "file_changed").retry_after(1)
+                new_problem(StatusCode::SERVICE_UNAVAILABLE, "file_changed").retry_after(1)
             }
             NodeError::TooLarge { .. } | NodeError::FileTooLarge => {
-                new(StatusCode::PAYLOAD_TOO_LARGE, "too_large").outcome("failed")
+                new_problem(StatusCode::PAYLOAD_TOO_LARGE, "too_large").outcome("failed")
             }
             NodeError::Stopping => unavailable("stopping").retry_after(1),
             // Not 401: a device must try another node, not discard its token.
@@ -369,40 +386,40 @@ impl Problem {
             NodeError::IndexFailed { .. } => unavailable("index_failed").retry_after(10),
             NodeError::Control(refused) => from_control_refusal(&refused, detail),
             NodeError::Unknown | NodeError::OutcomeUnknown { .. } => {
-                new(StatusCode::GATEWAY_TIMEOUT, "outcome_unknown").outcome("unknown")
+                new_problem(StatusCode::GATEWAY_TIMEOUT, "outcome_unknown").outcome("unknown")
             }
             NodeError::TooFewOwners { .. } => unavailable("no_quorum").retry_after(1),
             NodeError::NotSettled => {
-                new(StatusCode::SERVICE_UNAVAILABLE, "no_quorum").retry_after(1)
+                new_problem(StatusCode::SERVICE_UNAVAILABLE, "no_quorum").retry_after(1)
             }
             NodeError::NoControl { .. } => unavailable("no_control").retry_after(1),
             NodeError::PeerUnavailable { .. } => {
-                new(StatusCode::SERVICE_UNAVAILABLE, "not_told").retry_after(1)
+                new_problem(StatusCode::SERVICE_UNAVAILABLE, "not_told").retry_after(1)
             }
-            NodeError::StillUp(_) => new(StatusCode::CONFLICT, "still_up"),
-            NodeError::MayReturn { .. } => new(StatusCode::CONFLICT, "may_return"),
+            NodeError::StillUp(_) => new_problem(StatusCode::CONFLICT, "still_up"),
+            NodeError::MayReturn { .. } => new_problem(StatusCode::CONFLICT, "may_return"),
             NodeError::NoContact { .. } => unavailable("no_contact").retry_after(1),
-            NodeError::FewVoters(_) => new(StatusCode::CONFLICT, "too_few_voters"),
+            NodeError::FewVoters(_) => new_problem(StatusCode::CONFLICT, "too_few_voters"),
             NodeError::NoQuorum { .. } => unavailable("no_quorum"),
             NodeError::FilesGone => unavailable("files_gone"),
             NodeError::NoSpace | NodeError::DiskFull { .. } | NodeError::NoFiles { .. } => {
-                new(StatusCode::INSUFFICIENT_STORAGE, "disk_full")
+                new_problem(StatusCode::INSUFFICIENT_STORAGE, "disk_full")
                     .outcome("failed")
                     .retry_after(10)
             }
-            NodeError::LogFull => new(StatusCode::INSUFFICIENT_STORAGE, "log_full")
+            NodeError::LogFull => new_problem(StatusCode::INSUFFICIENT_STORAGE, "log_full")
                 .outcome("failed")
                 .retry_after(10),
             NodeError::OutboxFull => unavailable("outbox_full").retry_after(1),
             NodeError::ClockDisputed => unavailable("clock_disputed").retry_after(5),
-            NodeError::GroupFull => new(StatusCode::TOO_MANY_REQUESTS, "group_full")
+            NodeError::GroupFull => new_problem(StatusCode::TOO_MANY_REQUESTS, "group_full")
                 .outcome("failed")
                 .retry_after(1),
-            NodeError::StaleReceipt => new(StatusCode::CONFLICT, "stale_receipt"),
+            NodeError::StaleReceipt => new_problem(StatusCode::CONFLICT, "stale_receipt"),
             NodeError::TooSlow { .. } => {
-                new(StatusCode::SERVICE_UNAVAILABLE, "too_slow").retry_after(1)
+                new_problem(StatusCode::SERVICE_UNAVAILABLE, "too_slow").retry_after(1)
             }
-            // The outcome of the failed write does not apply to the rows before it.
+            // Omit `outcome`, because the rows before the failed write may have been stored.
             NodeError::Interrupted { source, .. }
             | NodeError::RestoreStopped(source)
             | NodeError::ReplaceStopped(source)
@@ -412,14 +429,14 @@ impl Problem {
                 ..Self::from(*source)
             },
             NodeError::RestoreIncomplete { .. } => {
-                new(StatusCode::UNPROCESSABLE_ENTITY, "restore_incomplete")
+                new_problem(StatusCode::UNPROCESSABLE_ENTITY, "restore_incomplete")
             }
             NodeError::Object(error) => from_object_error(&error, detail),
-            NodeError::OtherSite(_) => new(StatusCode::BAD_GATEWAY, "other_site"),
-            NodeError::S3(_) => new(StatusCode::BAD_GATEWAY, "s3_failed"),
-            NodeError::Unsuitable(_) => new(StatusCode::UNPROCESSABLE_ENTITY, "unsuitable"),
-            NodeError::BadConfig(_) => new(StatusCode::UNPROCESSABLE_ENTITY, "bad_config"),
-            NodeError::Io { .. } => new(StatusCode::INTERNAL_SERVER_ERROR, "internal"),
+            NodeError::OtherSite(_) => new_problem(StatusCode::BAD_GATEWAY, "other_site"),
+            NodeError::S3(_) => new_problem(StatusCode::BAD_GATEWAY, "s3_failed"),
+            NodeError::Unsuitable(_) => new_problem(StatusCode::UNPROCESSABLE_ENTITY, "unsuitable"),
+            NodeError::BadConfig(_) => new_problem(StatusCode::UNPROCESSABLE_ENTITY, "bad_config"),
+            NodeError::Io { .. } => new_problem(StatusCode::INTERNAL_SERVER_ERROR, "internal"),
         }
     }
 }
@@ -431,13 +448,13 @@ impl From<SignInError> for Problem {
         match error {
             // Not 401, because the password is not a credential of the request itself.
             SignInError::Wrong => {
-                Self::new(StatusCode::FORBIDDEN, "wrong_password", detail).in_field("password")
+                Self::new(StatusCode::FORBIDDEN, "wrong_password", detail).with_field("password")
             }
             SignInError::WrongCurrent => {
-                Self::new(StatusCode::FORBIDDEN, "wrong_password", detail).in_field("current")
+                Self::new(StatusCode::FORBIDDEN, "wrong_password", detail).with_field("current")
             }
             SignInError::WrongCode => {
-                Self::new(StatusCode::FORBIDDEN, "wrong_code", detail).in_field("code")
+                Self::new(StatusCode::FORBIDDEN, "wrong_code", detail).with_field("code")
             }
             SignInError::Refused(_) => Self::new(StatusCode::FORBIDDEN, "sign_on_refused", detail),
             SignInError::ProviderFails => {
@@ -494,22 +511,22 @@ fn from_write_refusal(refusal: Refusal, detail: String) -> Problem {
 fn from_control_refusal(refused: &Refused, detail: String) -> Problem {
     let (status, code) = match refused {
         Refused::NotFound { .. } => (StatusCode::NOT_FOUND, "not_found"),
-        Refused::Taken { .. } => (StatusCode::CONFLICT, "taken"),
+        Refused::NameTaken { .. } => (StatusCode::CONFLICT, "taken"),
         Refused::OutOfRange(_) => (StatusCode::UNPROCESSABLE_ENTITY, "out_of_range"),
         Refused::BadName(_) => (StatusCode::UNPROCESSABLE_ENTITY, "bad_name"),
-        Refused::KindFixed(_) => (StatusCode::CONFLICT, "kind_fixed"),
+        Refused::BucketKindImmutable(_) => (StatusCode::CONFLICT, "kind_fixed"),
         Refused::Full { .. } => (StatusCode::CONFLICT, "limit_reached"),
-        Refused::Begun => (StatusCode::CONFLICT, "begun"),
-        Refused::Claimed => (StatusCode::CONFLICT, "claimed"),
+        Refused::AlreadyBootstrapped => (StatusCode::CONFLICT, "begun"),
+        Refused::FirstUserExists => (StatusCode::CONFLICT, "claimed"),
         Refused::LastAdmin(_) => (StatusCode::CONFLICT, "last_admin"),
-        Refused::NotBegun => (StatusCode::CONFLICT, "not_begun"),
+        Refused::NotBootstrapped => (StatusCode::CONFLICT, "not_begun"),
         Refused::NotInvited => (StatusCode::FORBIDDEN, "not_invited"),
         Refused::Layout(_) => (StatusCode::CONFLICT, "layout_busy"),
         Refused::LastNode(_) => (StatusCode::CONFLICT, "last_node"),
-        Refused::WouldLose { .. } => (StatusCode::CONFLICT, "would_lose_data"),
-        Refused::Unfit { .. } => (StatusCode::CONFLICT, "unfit_replacement"),
-        Refused::NoPlan { .. } => (StatusCode::CONFLICT, "no_such_plan"),
-        Refused::Outrun => (StatusCode::CONFLICT, "outrun"),
+        Refused::WouldLoseData { .. } => (StatusCode::CONFLICT, "would_lose_data"),
+        Refused::UnfitReplacement { .. } => (StatusCode::CONFLICT, "unfit_replacement"),
+        Refused::PlanNotStaged { .. } => (StatusCode::CONFLICT, "no_such_plan"),
+        Refused::ConcurrentLeave => (StatusCode::CONFLICT, "outrun"),
         Refused::StillMember(_) => (StatusCode::CONFLICT, "still_member"),
         Refused::OldGeneration { .. } => (StatusCode::CONFLICT, "old_generation"),
         Refused::Update(_) => (StatusCode::CONFLICT, "no_update"),
@@ -536,7 +553,7 @@ fn from_task_error(error: &TaskError, detail: String) -> Problem {
             (StatusCode::CONFLICT, "task_conflict")
         }
         TaskError::NameTaken(_) => (StatusCode::CONFLICT, "name_taken"),
-        TaskError::LifeOver(_) => (StatusCode::CONFLICT, "life_over"),
+        TaskError::SessionEnded(_) => (StatusCode::CONFLICT, "life_over"),
         TaskError::Fenced { latest, .. } => {
             return Problem::new(StatusCode::CONFLICT, "fenced", detail)
                 .with_members(json!({ "fence": latest }));

@@ -12,16 +12,16 @@ use ringfort_base::units;
 pub struct Query(Vec<(String, Vec<u8>)>);
 
 impl Query {
-    /// Fails with a 400 for a name that is not in `known`, a repeated name, or a bad escape.
-    pub fn parse(uri: &Uri, known: &[&str]) -> Result<Self, Problem> {
-        Self::parse_with_list(uri, known.iter().copied(), "")
+    /// Fails with a 400 for a name that is not in `known_names`, a repeated name, or a bad escape.
+    pub fn parse(uri: &Uri, known_names: &[&str]) -> Result<Self, Problem> {
+        Self::parse_with_list(uri, known_names.iter().copied(), "")
     }
 
-    /// Parses like [`Self::parse`], but the parameter that `list` names may be repeated.
+    /// Parses like [`Self::parse`], but the parameter that `repeatable_name` names may be repeated.
     pub fn parse_with_list<'k>(
         uri: &Uri,
-        known: impl Iterator<Item = &'k str> + Clone,
-        list: &str,
+        known_names: impl Iterator<Item = &'k str> + Clone,
+        repeatable_name: &str,
     ) -> Result<Self, Problem> {
         let mut parameters: Vec<(String, Vec<u8>)> = Vec::new();
         for pair in uri
@@ -31,21 +31,22 @@ impl Query {
             .filter(|pair| !pair.is_empty())
         {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            if !known.clone().any(|known| known == name) {
-                let known: Vec<&str> = known.collect();
-                let known = if known.is_empty() {
+            if !known_names.clone().any(|known_name| known_name == name) {
+                let known_names: Vec<&str> = known_names.collect();
+                let known_names = if known_names.is_empty() {
                     "none".to_owned()
                 } else {
-                    known.join(", ")
+                    known_names.join(", ")
                 };
                 let detail = format!(
-                    "`{}` is not a parameter here; known: {known}",
+                    "`{}` is not a parameter here; known: {known_names}",
                     name.escape_default()
                 );
                 return Err(Problem::bad_request("unknown_parameter", detail));
             }
 
-            if name != list && parameters.iter().any(|(parameter, _)| parameter == name) {
+            if name != repeatable_name && parameters.iter().any(|(parameter, _)| parameter == name)
+            {
                 return Err(Problem::bad_request(
                     "repeated_parameter",
                     format!("`{name}` is given twice"),
@@ -80,17 +81,19 @@ impl Query {
             .map_err(|_invalid| bad_parameter(name, "not UTF-8"))
     }
 
-    /// Like [`Self::text`], but a missing parameter is empty.
+    /// Like [`Self::text`], but a missing parameter gives an empty string.
     pub fn text_or_empty(&self, name: &'static str) -> Result<&str, Problem> {
         Ok(self.text(name)?.unwrap_or_default())
     }
 
-    /// Like [`Self::text`], but an empty parameter is missing. A form sends its empty fields too.
+    /// Like [`Self::text`], but an empty parameter counts as missing, because a form sends its
+    /// empty fields too.
     pub fn non_empty(&self, name: &'static str) -> Result<Option<&str>, Problem> {
         Ok(self.text(name)?.filter(|text| !text.is_empty()))
     }
 
-    /// A parameter that is `true` or `false`. A missing one is false, and anything else is a 400.
+    /// A parameter that is `true` or `false`. A missing parameter is false, and anything else is a
+    /// 400.
     pub fn flag(&self, name: &'static str) -> Result<bool, Problem> {
         match self.text(name)? {
             None | Some("false") => Ok(false),
@@ -99,17 +102,18 @@ impl Query {
         }
     }
 
-    /// Parses a parameter as a number. Fails with a 400 if it is none within the type's range.
+    /// Parses a parameter as a number. Fails with a 400 if it is not a number within the type's
+    /// range.
     pub fn number<T: std::str::FromStr>(&self, name: &'static str) -> Result<Option<T>, Problem> {
         let parse = |text: &str| {
-            let bad = || match text {
+            let invalid_number = || match text {
                 "" => bad_parameter(name, "empty, and must be a number"),
                 _ => bad_parameter(
                     name,
                     format!("`{}`, not a number in range", text.escape_default()),
                 ),
             };
-            text.parse().map_err(|_invalid| bad())
+            text.parse().map_err(|_invalid| invalid_number())
         };
         self.text(name)?.map(parse).transpose()
     }
@@ -121,9 +125,9 @@ impl Query {
     }
 }
 
-/// Builds the refusal of a parameter. `description` completes the sentence "`name` is".
+/// Builds the 400 error for an invalid parameter. `description` completes the sentence "`name` is".
 pub fn bad_parameter(name: &str, description: impl std::fmt::Display) -> Problem {
-    Problem::bad_parameter(format!("`{name}` is {description}")).in_field(name)
+    Problem::bad_parameter(format!("`{name}` is {description}")).with_field(name)
 }
 
 fn out_of_range(name: &str, reason: &str) -> Problem {
@@ -131,7 +135,7 @@ fn out_of_range(name: &str, reason: &str) -> Problem {
         "out_of_range",
         format!("{name}: {reason}; nothing was changed"),
     )
-    .in_field(name)
+    .with_field(name)
 }
 
 /// Returns the bytes of one parameter, without validating the others.
@@ -147,7 +151,8 @@ pub fn bytes_of(uri: &Uri, name: &str) -> Result<Option<Vec<u8>>, Problem> {
         .transpose()
 }
 
-/// Percent-decodes a value. `+` becomes a space, because most clients encode it so in a query.
+/// Percent-decodes a value. `+` becomes a space, because most clients encode a space that way in a
+/// query.
 fn decode(value: &str) -> Result<Vec<u8>, Problem> {
     path::decode(&value.replace('+', "%20"))
 }

@@ -1,6 +1,6 @@
-//! The fast path of a connection serves [`simple`] requests for values with one read and one write,
-//! without hyper. At the first request that is not simple, hyper takes over the connection and all
-//! unprocessed bytes.
+//! The fast path of a connection serves [`simple`] requests for values with one socket read and one
+//! socket write, without hyper. At the first request that is not simple, hyper takes over the
+//! connection and all unprocessed bytes.
 
 use std::io;
 use std::mem::MaybeUninit;
@@ -19,7 +19,7 @@ use crate::answer::ResponseBody;
 use crate::connection::CloseReason;
 use crate::conversation::{ConnectionContext, stop_requested};
 use crate::{half_close, header_case, simple};
-use ringfort_base::limits::{HEAD_READ_TIMEOUT, SMALL_BYTES};
+use ringfort_base::limits::{HEAD_READ_TIMEOUT, SMALL_BODY_BYTES_MAX};
 
 /// The size of one read. Most device requests fit, including their values.
 const READ_BYTES: usize = 8 * 1024;
@@ -48,23 +48,23 @@ impl From<CloseReason> for FastPathEnd {
 /// Serves requests as long as they are simple.
 pub(super) async fn serve<S>(
     stream: &mut S,
-    conversation: &ConnectionContext,
+    connection_context: &ConnectionContext,
     mut stop: watch::Receiver<bool>,
 ) -> FastPathEnd
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let mut received = BytesMut::new();
-    let stopped = stop.clone();
-    let mut timed_out = pin!(conversation.connection.timed_out());
+    let stop_flag = stop.clone();
+    let mut timed_out = pin!(connection_context.connection.timed_out());
     let mut stopping = pin!(stop_requested(&mut stop));
-    let mut is_first = true;
+    let mut is_first_request = true;
 
     loop {
         if received.is_empty() {
             let reading = async {
                 // The first request has a deadline. Between requests the connection may idle.
-                if is_first {
+                if is_first_request {
                     timeout(HEAD_READ_TIMEOUT, read(stream, &mut received))
                         .await
                         .unwrap_or(Ok(0))
@@ -72,19 +72,19 @@ where
                     read(stream, &mut received).await
                 }
             };
-            let bytes = tokio::select! {
+            let read_result = tokio::select! {
                 biased;
-                bytes = reading => bytes,
+                read_result = reading => read_result,
                 () = &mut stopping => return FastPathEnd::Close,
                 reason = &mut timed_out => return reason.into(),
             };
-            if bytes.unwrap_or(0) == 0 {
+            if read_result.unwrap_or(0) == 0 {
                 return FastPathEnd::Close;
             }
-            is_first = false;
+            is_first_request = false;
         }
 
-        let request = if conversation.served.is_web {
+        let request = if connection_context.served.is_web_port {
             simple::take_for_web(&mut received)
         } else {
             simple::take(&mut received)
@@ -96,16 +96,16 @@ where
             received = BytesMut::new();
         }
 
-        // The future is boxed, so that an idle connection does not pay for its size.
+        // The future is boxed, so that it takes no memory while the connection is idle.
         let responding = Box::pin(async {
             let mut response = tokio::select! {
                 biased;
-                response = conversation.answer(request) => response?,
-                // A write that still waits must not replace what its client writes next through
-                // another node.
+                response = connection_context.respond(request) => response?,
+                // Cancel the request if the client has given up. A delayed write could otherwise
+                // overwrite what the client writes next through another node.
                 () = client_gone(stream, &mut received) => return Ok(true),
             };
-            if *stopped.borrow() {
+            if *stop_flag.borrow() {
                 response
                     .headers_mut()
                     .insert(header::CONNECTION, HeaderValue::from_static("close"));
@@ -113,17 +113,17 @@ where
             write_response(stream, response, &mut received).await
         });
 
-        let is_last = tokio::select! {
+        let closes_connection = tokio::select! {
             biased;
-            is_last = responding => is_last,
+            closes_connection = responding => closes_connection,
             reason = &mut timed_out => return reason.into(),
         };
 
-        conversation.connection.flushed();
-        if conversation.connection.is_evicted() {
+        connection_context.connection.record_flush();
+        if connection_context.connection.is_evicted() {
             return FastPathEnd::Cut;
         }
-        if is_last.unwrap_or(true) {
+        if closes_connection.unwrap_or(true) {
             return FastPathEnd::Close;
         }
     }
@@ -141,17 +141,17 @@ async fn read<S: AsyncRead + Unpin>(stream: &mut S, received: &mut BytesMut) -> 
     .await
 }
 
-/// Waits until the client no longer waits for the response. A client that has sent its next request
-/// still waits.
+/// Waits until the client no longer waits for the response. A client that has pipelined another
+/// request counts as still waiting.
 async fn client_gone<S: AsyncRead + Unpin>(stream: &mut S, received: &mut BytesMut) {
     if !received.is_empty() {
         return std::future::pending().await;
     }
 
-    let since = Instant::now();
+    let wait_started = Instant::now();
     match read(stream, received).await {
         Ok(0) => {
-            if let Some(grace) = half_close::grace_period(since.elapsed()) {
+            if let Some(grace) = half_close::grace_period(wait_started.elapsed()) {
                 sleep(grace).await;
             }
         }
@@ -173,7 +173,7 @@ where
     let length = body.size_hint().exact();
     let small_length = length
         .and_then(|length| usize::try_from(length).ok())
-        .filter(|length| *length <= SMALL_BYTES);
+        .filter(|length| *length <= SMALL_BODY_BYTES_MAX);
     let mut buffer = Vec::with_capacity(HEAD_BYTES_USUAL + small_length.unwrap_or(0));
 
     let mut append = |text: &[u8]| buffer.extend_from_slice(text);
@@ -199,7 +199,8 @@ where
         parts.status,
         StatusCode::NOT_MODIFIED | StatusCode::NO_CONTENT
     );
-    // A response from the router has its length already, and strict clients reject a second one.
+    // A response from the router already has `Content-Length`, and strict clients reject a
+    // duplicate.
     let needs_framing = has_body && !parts.headers.contains_key(header::CONTENT_LENGTH);
     match length {
         Some(length) if needs_framing => {
@@ -212,7 +213,7 @@ where
     }
     append(b"\r\n");
 
-    let is_last = parts
+    let closes_connection = parts
         .headers
         .get(header::CONNECTION)
         .is_some_and(|value| value == "close");
@@ -223,7 +224,7 @@ where
         drop(buffer);
         return Box::pin(write_streamed(stream, body, needs_framing, received))
             .await
-            .map(|()| is_last);
+            .map(|()| closes_connection);
     }
 
     while let Some(frame) = body.frame().await {
@@ -241,7 +242,7 @@ where
     }
     stream.write_all(&buffer).await?;
     stream.flush().await?;
-    Ok(is_last)
+    Ok(closes_connection)
 }
 
 /// Writes each piece of a file or an event stream as soon as it is ready.
@@ -259,7 +260,8 @@ where
         let frame = tokio::select! {
             biased;
             frame = body.frame() => frame,
-            // A quiet stream would otherwise keep its permit until a write fails.
+            // Without this check, an event stream with no events would hold its permit until a
+            // write fails.
             () = client_gone(stream, received), if is_chunked => return Err(io::ErrorKind::ConnectionAborted.into()),
         };
 

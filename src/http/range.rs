@@ -1,5 +1,5 @@
 //! Decides which bytes a `GET` with `Range` and `If-Range` gets (RFC 9110 §13.1.5 and §14). A
-//! server may ignore a range, and this one does so for several ranges, other units and invalid
+//! server may ignore a range, and this server does so for several ranges, other units and invalid
 //! syntax.
 
 use std::ops::Range;
@@ -12,13 +12,13 @@ use crate::problem::Problem;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RequestedRange {
     Whole,
-    /// These bytes are requested. The range is not empty, and lies within the size.
+    /// These bytes are requested. The range is not empty, and lies within the value's size.
     Part(Range<u64>),
     Unsatisfiable,
 }
 
-/// Decides which bytes of a value with this ETag and size the request gets. The gate has already
-/// removed `Range` from a `HEAD` request.
+/// Decides which bytes of a value with this ETag and size the request gets. The access middleware
+/// has already removed `Range` from a `HEAD` request.
 pub fn requested(headers: &HeaderMap, etag: &[u8], size: u64) -> RequestedRange {
     let mut ranges = headers.get_all(header::RANGE).iter();
     let (Some(range), None) = (ranges.next(), ranges.next()) else {
@@ -55,7 +55,7 @@ fn parse(text: &str, size: u64) -> Option<RequestedRange> {
     };
 
     let bytes = match range.split_once('-')? {
-        // This is satisfiable, but no `Content-Range` can describe it.
+        // A suffix range of an empty value is satisfiable, but no `Content-Range` can describe it.
         ("", length) if size == 0 && parse_position(length)? > 0 => return None,
         ("", length) => size.saturating_sub(parse_position(length)?)..size,
         (first, "") => parse_position(first)?..size,
@@ -75,7 +75,7 @@ fn parse_position(text: &str) -> Option<u64> {
         .then(|| text.parse().unwrap_or(u64::MAX))
 }
 
-pub fn advertise(response: &mut Response) {
+pub fn add_accept_ranges(response: &mut Response) {
     response.headers_mut().insert(
         header::ACCEPT_RANGES,
         const { HeaderValue::from_static("bytes") },

@@ -1,5 +1,5 @@
-//! Enforces tokens that are limited to part of the data. Each route declares which data its URL
-//! names. The check runs before the body is read and the handler starts. A route that declares
+//! Enforces tokens that are limited to part of the data. Each route declares which data it
+//! accesses. The check runs before the body is read and the handler starts. A route that declares
 //! nothing is closed to limited tokens.
 
 use axum::http::Uri;
@@ -36,58 +36,61 @@ pub enum Touches {
     Document,
     /// The sink in the path.
     Sink,
-    /// Several things that the URL does not name. The handler checks each with [`Caller`]. A token
-    /// for sinks reaches none.
-    Each,
+    /// Several resources that the URL does not name. The handler checks each against the
+    /// [`Caller`]. A token that is limited to sinks may access none of them.
+    CheckedByHandler,
 }
 
-/// Refuses a request outside the caller's areas with a 403. A URL that names no valid data is a 400
-/// or 414.
+/// Refuses a request for data outside the caller's permitted areas with a 403. A URL with an
+/// invalid bucket or key gets a 400 or 414.
 pub fn check(caller: &Caller, need: Need, touches: Touches, uri: &Uri) -> Result<(), Problem> {
     if !caller.is_limited() {
         return Ok(());
     }
 
     let bucket = || path::RESOURCE.extract(uri);
-    let reaches_resource = |kind: &str| {
-        bucket().map(|name| caller.reaches(need, &format!("{kind}{name}"), Target::Prefix(b"")))
+    let may_access_resource = |kind: &str| {
+        bucket().map(|name| caller.may_access(need, &format!("{kind}{name}"), Target::Prefix(b"")))
     };
 
-    let (reaches, explanation) = match touches {
+    let (may_access, explanation) = match touches {
         Touches::Nothing => (true, ""),
-        Touches::Each => (!caller.reaches_only_sinks(), "it can only pull"),
+        Touches::CheckedByHandler => (!caller.may_only_pull_sinks(), "it can only pull"),
         Touches::Document => (
-            reaches_resource(rights::DOCUMENT)?,
+            may_access_resource(rights::DOCUMENT)?,
             "this document is outside",
         ),
-        Touches::Sink => (reaches_resource(rights::SINK)?, "this sink is outside"),
+        Touches::Sink => (may_access_resource(rights::SINK)?, "this sink is outside"),
         Touches::Everything => (false, "what was asked for is about the whole cluster"),
         Touches::Key => {
             let (bucket, key) = path::bucket_and_id(uri.path())?;
             (
-                caller.reaches(need, &bucket, Target::Key(key.as_bytes())),
+                caller.may_access(need, &bucket, Target::Key(key.as_bytes())),
                 "this key is outside",
             )
         }
         Touches::Id => {
             let (bucket, id) = path::register_and_id(uri.path())?;
             (
-                caller.reaches(need, &bucket, Target::Key(id.as_bytes())),
+                caller.may_access(need, &bucket, Target::Key(id.as_bytes())),
                 "this id is outside",
             )
         }
         Touches::Keys => {
             let prefix = query::bytes_of(uri, "prefix")?.unwrap_or_default();
             (
-                caller.reaches(need, &bucket()?, Target::Prefix(&prefix)),
+                caller.may_access(need, &bucket()?, Target::Prefix(&prefix)),
                 "ask for keys within that: `--prefix`, in the API `?prefix=`",
             )
         }
         Touches::Bucket => (
-            caller.reaches(need, &bucket()?, Target::Prefix(b"")),
+            caller.may_access(need, &bucket()?, Target::Prefix(b"")),
             "this needs the whole bucket",
         ),
-        Touches::Definition => (caller.reaches_into(&bucket()?), "this bucket is outside"),
+        Touches::Definition => (
+            caller.may_access_any_of(&bucket()?),
+            "this bucket is outside",
+        ),
     };
 
     let explanation = if caller.is_app() && matches!(touches, Touches::Key | Touches::Keys) {
@@ -95,18 +98,18 @@ pub fn check(caller: &Caller, need: Need, touches: Touches, uri: &Uri) -> Result
     } else {
         explanation
     };
-    if reaches {
+    if may_access {
         return Ok(());
     }
 
     let reason = format!("the token is limited to a part of the data; {explanation}");
     Err(Problem {
         reason: Some(reason.into()),
-        ..caller.out_of_reach(explanation).into()
+        ..caller.outside_areas_error(explanation).into()
     })
 }
 
-/// Runs [`check_rows`] for the bucket that a route names. Presence routes are exempt, because
+/// Runs [`check_raw_access`] for the bucket that a route names. Presence routes are exempt, because
 /// presence is kept apart from a bucket's values.
 pub(super) fn check_rows_in_path(
     node: &Node,
@@ -115,17 +118,22 @@ pub(super) fn check_rows_in_path(
     touches: Touches,
     uri: &Uri,
 ) -> Result<(), Problem> {
-    let names_values =
+    let accesses_values =
         matches!(touches, Touches::Key | Touches::Keys) && !uri.path().starts_with("/v1/presence/");
-    if !names_values || caller.may(Need::Data) {
+    if !accesses_values || caller.may(Need::Data) {
         return Ok(());
     }
-    check_rows(node, caller, need, &path::RESOURCE.extract(uri)?)
+    check_raw_access(node, caller, need, &path::RESOURCE.extract(uri)?)
 }
 
 /// Restricts direct access to the buckets in which objects and jobs are stored as values. Otherwise
 /// a device could bypass the app's handler, or read delayed jobs.
-pub fn check_rows(node: &Node, caller: &Caller, need: Need, name: &str) -> Result<(), Problem> {
+pub fn check_raw_access(
+    node: &Node,
+    caller: &Caller,
+    need: Need,
+    name: &str,
+) -> Result<(), Problem> {
     let state = node.control.state();
     let Some(bucket) = state.buckets.get(name) else {
         return Ok(());
@@ -148,8 +156,8 @@ pub fn check_rows(node: &Node, caller: &Caller, need: Need, name: &str) -> Resul
         (Need::WriteValues, Kind::Strong) if !caller.may(Need::Data) && holds_objects() => {
             "this bucket holds the app's objects; change them through the app, or with the scope data"
         }
-        // A row has the results of other callers' calls. A token that names the bucket was meant to
-        // read it.
+        // An object's stored row contains the results of other callers' calls. A limited token is
+        // exempt, because it names the bucket and so was meant to read it.
         (Need::ReadValues, Kind::Strong)
             if !caller.may(Need::ReadData) && !caller.is_limited() && holds_objects() =>
         {
@@ -160,7 +168,7 @@ pub fn check_rows(node: &Node, caller: &Caller, need: Need, name: &str) -> Resul
         }
         _ => return Ok(()),
     };
-    Err(Problem::from(NodeError::Forbidden(explanation.to_owned())).quoting_nothing())
+    Err(Problem::from(NodeError::Forbidden(explanation.to_owned())).safe_for_support())
 }
 
 #[cfg(test)]
@@ -169,10 +177,13 @@ mod tests {
     use ringfort_proto::access::rights::Area;
     use ringfort_runtime::caller::Caller;
 
-    fn status(only: &[&str], touches: Touches, uri: &str) -> u16 {
-        let only = only.iter().map(|text| Area::parse(text).unwrap()).collect();
+    fn status(areas: &[&str], touches: Touches, uri: &str) -> u16 {
+        let areas = areas
+            .iter()
+            .map(|text| Area::parse(text).unwrap())
+            .collect();
         let caller = Caller {
-            only,
+            allowed_areas: areas,
             ..Caller::anonymous(None)
         };
         check(
@@ -185,8 +196,9 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_compared_as_its_handler_reads_it() {
-        let site = |touches, uri: &str| status(&["readings/site-7/", "logs"], touches, uri);
+    fn url_is_checked_after_the_same_decoding_as_in_its_handler() {
+        let limited_status =
+            |touches, uri: &str| status(&["readings/site-7/", "logs"], touches, uri);
         for (uri, expected) in [
             ("/v1/kv/readings/site-7/a", 200),
             ("/v1/kv/readings/site%2d7%2Fa", 200),
@@ -200,7 +212,7 @@ mod tests {
             ("/v1/kv/other/site-7/a", 403),
             ("/v1/kv/readings/", 400),
         ] {
-            assert_eq!(site(Touches::Key, uri), expected, "{uri}");
+            assert_eq!(limited_status(Touches::Key, uri), expected, "{uri}");
         }
         for (uri, expected) in [
             ("/v1/kv/readings?prefix=site-7/", 200),
@@ -215,21 +227,21 @@ mod tests {
             ("/v1/kv/readings?after=site-7/", 403),
             ("/v1/kv/other?prefix=site-7/", 403),
         ] {
-            assert_eq!(site(Touches::Keys, uri), expected, "{uri}");
+            assert_eq!(limited_status(Touches::Keys, uri), expected, "{uri}");
         }
-        for (bucket, whole, definition) in [
+        for (bucket, bucket_status, definition_status) in [
             ("logs", 200, 200),
             ("readings", 403, 200),
             ("other", 403, 403),
         ] {
             assert_eq!(
-                site(Touches::Bucket, &format!("/v1/buckets/{bucket}/import")),
-                whole,
+                limited_status(Touches::Bucket, &format!("/v1/buckets/{bucket}/import")),
+                bucket_status,
                 "{bucket}"
             );
             assert_eq!(
-                site(Touches::Definition, &format!("/v1/buckets/{bucket}")),
-                definition,
+                limited_status(Touches::Definition, &format!("/v1/buckets/{bucket}")),
+                definition_status,
                 "{bucket}"
             );
         }

@@ -5,10 +5,10 @@ use axum::http::StatusCode;
 use crate::problem::Problem;
 use ringfort_node::Node;
 use ringfort_proto::control::part::Drain;
-use ringfort_proto::privacy::private;
+use ringfort_proto::privacy::mark_private;
 
 /// The body of a successful probe.
-pub const READY: &str = "ready\n";
+pub const READY_BODY: &str = "ready\n";
 
 /// Fails with a 503 that gives the reason, if this node should get no requests.
 pub fn check(node: &Node) -> Result<(), Problem> {
@@ -19,10 +19,10 @@ pub fn check(node: &Node) -> Result<(), Problem> {
 
     if node.stopping.has_begun() {
         unavailable("draining", "this node is stopping; use another".to_owned())
-    } else if let Some(Drain { reason, .. }) = node.cluster.diverted() {
+    } else if let Some(Drain { reason, .. }) = node.cluster.active_drain() {
         let detail = format!(
             "this node is drained ({}); it answers, but use another",
-            private(&reason)
+            mark_private(&reason)
         );
         unavailable("draining", detail)
     } else if !node.cluster.is_serving() || !node.cluster.has_seen_majority() {
@@ -40,10 +40,10 @@ pub fn check(node: &Node) -> Result<(), Problem> {
             None => "this node has not caught up with its cluster; use another".to_owned(),
         };
         unavailable("recovering", detail)
-    } else if let missing = node.cluster.misses()
-        && !missing.is_empty()
+    } else if let unreachable_nodes = node.cluster.needed_unreachable_nodes()
+        && !unreachable_nodes.is_empty()
     {
-        let names: Vec<String> = missing
+        let names: Vec<String> = unreachable_nodes
             .iter()
             .map(|node| format!("machine {node}"))
             .collect();

@@ -1,6 +1,7 @@
-//! The gate of the rescue console uses the same listeners and checks as a node's: host, caller and
-//! access. It knows only operators. It refuses all other routes of a node, with a message that says
-//! where to go.
+//! The access middleware ("gate") of the rescue console, which a node serves when it has failed at
+//! every start. It uses the same listeners as a running node, and makes the same checks of host,
+//! caller and rights, but only operators can sign in. All other routes are refused with a message
+//! that explains where to go instead.
 
 use std::sync::Arc;
 
@@ -21,34 +22,38 @@ use ringfort_runtime::caller::Caller;
 /// The `Retry-After` of a refusal, which is long enough that a device tries another node instead of
 /// waiting.
 const RESCUE_RETRY_AFTER_S: u32 = 30;
-/// Renders a refusal of the gate for a route set.
-pub type Refuse = fn(&Rescue, Problem, &RefusedRequest) -> Response;
+/// Renders an error from the access middleware in the format of one route set.
+pub type RescueRefusalRenderer = fn(&Rescue, Problem, &RefusedRequest) -> Response;
 
-/// What a rescue console serves to one audience.
+/// The routes of the rescue console for one audience, such as the API or browsers.
 pub struct RouteSet {
     pub rows: &'static [Route<Rescue>],
-    /// Adds the middleware that all its handlers share.
+    /// Adds the middleware that all handlers of this set share.
     pub layers: fn(&Rescue, Router<Rescue>) -> Router<Rescue>,
-    pub refuse: Refuse,
+    pub refuse: RescueRefusalRenderer,
 }
 
-type RescueEntry = (&'static Route<Rescue>, Refuse);
+type RescueEntry = (&'static Route<Rescue>, RescueRefusalRenderer);
 
 #[derive(Clone)]
 struct RescueGate {
     rescue: Rescue,
     rows: Arc<[RescueEntry]>,
     /// Renders the refusal for a browser that asks for an unknown route.
-    refuse_unknown: Refuse,
+    refuse_unknown: RescueRefusalRenderer,
 }
 
-/// Joins the route sets into one router behind the gate. The last set answers browsers for unknown
-/// routes.
+/// Joins the route sets into one router behind the access middleware. The last set renders the
+/// error page for unknown routes.
 pub fn assemble(rescue: Rescue, sets: Vec<RouteSet>) -> Router {
     let rows = sets
         .iter()
         .flat_map(|set| set.rows.iter().map(|route| (route, set.refuse)));
-    let refuse_unknown = sets.last().map_or(as_document as Refuse, |set| set.refuse);
+    let refuse_unknown = sets
+        .last()
+        .map_or(refuse_as_document as RescueRefusalRenderer, |set| {
+            set.refuse
+        });
     let gate = RescueGate {
         rescue: rescue.clone(),
         rows: rows.collect(),
@@ -61,20 +66,28 @@ pub fn assemble(rescue: Rescue, sets: Vec<RouteSet>) -> Router {
     let router = router
         .route_layer(middleware::from_fn_with_state(gate.clone(), enter))
         .with_state(rescue);
-    router.merge(Router::new().fallback(not_served).with_state(gate))
+    router.merge(
+        Router::new()
+            .fallback(unknown_path_fallback)
+            .with_state(gate),
+    )
 }
 
 /// Renders every refusal as a problem document, which devices and programs expect.
-pub fn as_document(_rescue: &Rescue, problem: Problem, _request: &RefusedRequest) -> Response {
+pub fn refuse_as_document(
+    _rescue: &Rescue,
+    problem: Problem,
+    _request: &RefusedRequest,
+) -> Response {
     problem.into_response()
 }
 
 async fn enter(State(gate): State<RescueGate>, mut request: Request, next: Next) -> Response {
-    if let Err(problem) = host::check_by(&request, |name| gate.rescue.has_name(name)) {
+    if let Err(problem) = host::check_with_names(&request, |name| gate.rescue.has_name(name)) {
         return gate::wrong_host_response(problem);
     }
 
-    let matched = request
+    let matched_path = request
         .extensions()
         .get::<MatchedPath>()
         .map(|path| path.as_str().to_owned());
@@ -84,7 +97,7 @@ async fn enter(State(gate): State<RescueGate>, mut request: Request, next: Next)
         request.method().as_str()
     };
     let is_match = |(route, _): &&RescueEntry| {
-        route.method == method && Some(route.path) == matched.as_deref()
+        route.method == method && Some(route.path) == matched_path.as_deref()
     };
     let Some((route, refuse)) = gate.rows.iter().find(is_match).copied() else {
         return refuse_unserved(&gate, &request);
@@ -130,15 +143,15 @@ fn identify(rescue: &Rescue, request: &Request, need: Need) -> Result<Caller, Pr
         return Ok(Caller::anonymous(from));
     }
 
-    let signed_out = "a rescue console takes no tokens; sign in as an operator at / in a browser, or use `ringfort rescue` on \
+    let sign_in_hint = "a rescue console takes no tokens; sign in as an operator at / in a browser, or use `ringfort rescue` on \
                       this machine";
     let secret = cookie::read_rescue(request.headers(), secure, rescue.cluster());
     let caller = secret.and_then(|secret| rescue.caller_of_session(secret, from));
-    caller.ok_or_else(|| gate::unauthorized(signed_out))
+    caller.ok_or_else(|| gate::unauthorized(sign_in_hint))
 }
 
-async fn not_served(State(gate): State<RescueGate>, request: Request) -> Response {
-    match host::check_by(&request, |name| gate.rescue.has_name(name)) {
+async fn unknown_path_fallback(State(gate): State<RescueGate>, request: Request) -> Response {
+    match host::check_with_names(&request, |name| gate.rescue.has_name(name)) {
         Ok(()) => refuse_unserved(&gate, &request),
         Err(problem) => gate::wrong_host_response(problem),
     }
@@ -146,22 +159,23 @@ async fn not_served(State(gate): State<RescueGate>, request: Request) -> Respons
 
 /// Refuses every route that the rescue console does not serve.
 fn refuse_unserved(gate: &RescueGate, request: &Request) -> Response {
-    let refused = RefusedRequest::of(request);
+    let refused_request = RefusedRequest::of(request);
     let is_for_programs = ["/v1/", "/d/", "/metrics"]
         .iter()
-        .any(|path| refused.path_and_query.starts_with(path));
-    let refuse = if is_for_programs || !refused.accepts_html {
-        as_document
+        .any(|path| refused_request.path_and_query.starts_with(path));
+    let refuse = if is_for_programs || !refused_request.accepts_html {
+        refuse_as_document
     } else {
         gate.refuse_unknown
     };
 
-    let mut response = refuse(&gate.rescue, in_rescue(), &refused);
+    let mut response = refuse(&gate.rescue, in_rescue(), &refused_request);
     gate::add_security_headers(&mut response, None);
     response
 }
 
-/// Returns the refusal of a node in rescue. Strangers get it too, so it omits the cause.
+/// Returns the 503 of a node in rescue mode. Unauthenticated clients get it too, so it omits the
+/// cause of the failure.
 pub fn in_rescue() -> Problem {
     let detail = "this machine failed at every start and serves nothing but its rescue console; nothing was stored or changed by \
                   this request; use another machine; operators find the reason at / in a browser, or with `ringfort rescue`";

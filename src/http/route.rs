@@ -1,5 +1,5 @@
 //! The route table gives each route its handler, required access, metric and summary. The API and
-//! the console each supply rows and an error format.
+//! the console each supply their routes and an error format.
 
 use std::sync::Arc;
 
@@ -35,21 +35,23 @@ pub struct Route<S: 'static = Node> {
     pub touches: Touches,
     pub operation: Operation,
     /// Whether a request counts against the device's write quota.
-    pub stores: bool,
-    /// The body is a file. The handler limits and meters it, and the request takes no slot.
-    pub takes_file: bool,
+    pub uses_write_quota: bool,
+    /// The body is a file. The handler limits it and charges it to the quota, and the request takes
+    /// none of the node's request slots.
+    pub has_file_body: bool,
     /// A one-line description, which appears in the OpenAPI document.
     pub summary: &'static str,
     handler: MethodRouter<S>,
     /// The same handler without the router, for the most frequent device requests.
-    pub direct: Option<DirectHandler>,
+    pub direct_handler: Option<DirectHandler>,
 }
 
-/// A handler that is called without the router, after the gate has admitted the request.
+/// A handler that is called without the router, after the access middleware has admitted the
+/// request.
 pub type DirectHandler = fn(Node, Request) -> BoxFuture<'static, Response>;
 
-/// The path prefixes of the rows that have [`Route::direct`], each with whether its key may span
-/// several segments.
+/// The path prefixes of the routes that have [`Route::direct_handler`]. Each flag is true if the
+/// route's key may contain slashes.
 const DIRECT_PREFIXES: [(&str, bool); 2] = [("/v1/kv/", true), (path::REGISTER_PREFIX, false)];
 
 impl<S: Clone + Send + Sync> Route<S> {
@@ -119,11 +121,11 @@ impl<S: Clone + Send + Sync> Route<S> {
             need,
             touches,
             operation,
-            stores,
-            takes_file: false,
+            uses_write_quota: stores,
+            has_file_body: false,
             summary,
             handler,
-            direct: None,
+            direct_handler: None,
         }
     }
 
@@ -131,16 +133,16 @@ impl<S: Clone + Send + Sync> Route<S> {
     #[must_use]
     pub fn without_write_quota(self) -> Self {
         Self {
-            stores: false,
+            uses_write_quota: false,
             ..self
         }
     }
 
-    /// Marks the route as a file upload; see [`Self::takes_file`].
+    /// Marks the route as a file upload; see [`Self::has_file_body`].
     #[must_use]
     pub fn with_file_body(self) -> Self {
         Self {
-            takes_file: true,
+            has_file_body: true,
             ..self
         }
     }
@@ -155,7 +157,7 @@ impl<S: Clone + Send + Sync> Route<S> {
     #[must_use]
     pub fn with_direct_handler(self, direct: DirectHandler) -> Self {
         Self {
-            direct: Some(direct),
+            direct_handler: Some(direct),
             ..self
         }
     }
@@ -223,13 +225,13 @@ pub fn refuse_as_json(_node: &Node, problem: Problem, _request: &RefusedRequest)
 
 /// The routes for one audience, such as the API or the console.
 pub struct RouteSet {
-    pub rows: &'static [Route],
-    /// Adds the middleware that all its handlers share.
+    pub routes: &'static [Route],
+    /// Adds the middleware that all handlers of this set share.
     pub layers: fn(&Node, Router<Node>) -> Router<Node>,
     pub refuse: RefusalRenderer,
     /// This set renders the 404 for unknown paths below this prefix. The set with the longest
     /// matching prefix wins.
-    pub under: &'static str,
+    pub path_prefix: &'static str,
 }
 
 /// A route, with the error format of its set and the activity under which its requests are counted.
@@ -240,35 +242,35 @@ pub struct RouteEntry {
     pub activity: Option<Activity>,
 }
 
-/// The rows of all route sets.
+/// The routes of all route sets.
 #[derive(Clone)]
 pub struct Table {
     rows: Arc<[RouteEntry]>,
     direct: Arc<[(RouteEntry, DirectHandler)]>,
-    under: Arc<[(&'static str, RefusalRenderer)]>,
+    renderers_by_prefix: Arc<[(&'static str, RefusalRenderer)]>,
 }
 
 impl Table {
     pub(crate) fn of(sets: &[RouteSet]) -> Self {
-        let rows = |set: &RouteSet| {
+        let entries_of = |set: &RouteSet| {
             let refuse = set.refuse;
-            set.rows.iter().map(move |route| RouteEntry {
+            set.routes.iter().map(move |route| RouteEntry {
                 route,
                 refuse,
                 activity: Activity::for_route(route.method, route.path, route.need),
             })
         };
 
-        let under = sets.iter().map(|set| (set.under, set.refuse));
-        let rows: Arc<[RouteEntry]> = sets.iter().flat_map(rows).collect();
+        let renderers = sets.iter().map(|set| (set.path_prefix, set.refuse));
+        let rows: Arc<[RouteEntry]> = sets.iter().flat_map(entries_of).collect();
         let direct = rows
             .iter()
-            .filter_map(|row| Some((*row, row.route.direct?)))
+            .filter_map(|row| Some((*row, row.route.direct_handler?)))
             .collect();
         Self {
             rows,
             direct,
-            under: under.collect(),
+            renderers_by_prefix: renderers.collect(),
         }
     }
 
@@ -284,7 +286,7 @@ impl Table {
             .find(|row| row.route.method == method && row.route.path == path)
     }
 
-    /// The row and handler of a request that can bypass the router.
+    /// Returns the route and direct handler for a request that can bypass the router.
     pub(crate) fn find_direct(&self, request: &Request) -> Option<&(RouteEntry, DirectHandler)> {
         let path = request.uri().path();
         let method = request.method().as_str();
@@ -332,11 +334,11 @@ impl Table {
     /// The refusal format for an unknown path.
     pub fn refusal_for_unknown_path(&self, path: &str) -> RefusalRenderer {
         let matching = self
-            .under
+            .renderers_by_prefix
             .iter()
-            .filter(|(under, _)| path.starts_with(under));
+            .filter(|(prefix, _)| path.starts_with(prefix));
         matching
-            .max_by_key(|(under, _)| under.len())
+            .max_by_key(|(prefix, _)| prefix.len())
             .map_or(refuse_as_json, |(_, refuse)| *refuse)
     }
 }

@@ -1,4 +1,4 @@
-//! Joins the route sets into one router behind the gate.
+//! Joins the route sets into one router behind the access middleware ([`Gate`]).
 
 use axum::extract::Request;
 use axum::response::Response;
@@ -13,30 +13,30 @@ use ringfort_node::Node;
 
 /// The routes that a listener serves.
 #[derive(Clone)]
-pub struct Served {
+pub struct ServedRoutes {
     router: Router,
-    /// This is `None` for the rescue console, whose router has its own gate.
+    /// This is `None` for the rescue console, whose router has its own access middleware.
     gate: Option<Gate>,
-    /// Whether it serves the app's pages, instead of the API and the console.
-    pub(super) is_web: bool,
+    /// Whether the listener serves the app's pages, instead of the API and the console.
+    pub(super) is_web_port: bool,
 }
 
-impl From<Router> for Served {
+impl From<Router> for ServedRoutes {
     fn from(router: Router) -> Self {
         Self {
             router,
             gate: None,
-            is_web: false,
+            is_web_port: false,
         }
     }
 }
 
-impl Served {
+impl ServedRoutes {
     pub(super) fn for_web_port(&self) -> Self {
         Self {
             router: Router::new(),
             gate: self.gate.clone(),
-            is_web: true,
+            is_web_port: true,
         }
     }
 
@@ -44,10 +44,10 @@ impl Served {
         self.gate.as_ref().map(|gate| &gate.node)
     }
 
-    /// Handles a request. This is not an `async fn`, because each of those keeps its own copy of
-    /// the request.
-    pub fn answer(&self, request: Request) -> BoxFuture<'_, Response> {
-        if self.is_web
+    /// Handles a request. This is not an `async fn`, because each nested `async fn` stores another
+    /// copy of the request in its future.
+    pub fn respond(&self, request: Request) -> BoxFuture<'_, Response> {
+        if self.is_web_port
             && let Some(gate) = &self.gate
         {
             return Box::pin(web::respond(gate, request));
@@ -69,14 +69,14 @@ impl Served {
     }
 }
 
-pub fn assemble(node: Node, sets: Vec<RouteSet>) -> Served {
+pub fn assemble(node: Node, sets: Vec<RouteSet>) -> ServedRoutes {
     let gate = Gate {
         node: node.clone(),
         table: Table::of(&sets),
     };
 
     let router = sets.into_iter().fold(Router::new(), |router, set| {
-        router.merge((set.layers)(&node, router_of(set.rows)))
+        router.merge((set.layers)(&node, router_of(set.routes)))
     });
     let router = router
         .route_layer(middleware::from_fn_with_state(gate.clone(), gate::enter))
@@ -87,9 +87,9 @@ pub fn assemble(node: Node, sets: Vec<RouteSet>) -> Served {
             .with_state(gate.clone()),
     );
 
-    Served {
+    ServedRoutes {
         router,
         gate: Some(gate),
-        is_web: false,
+        is_web_port: false,
     }
 }

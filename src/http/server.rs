@@ -32,14 +32,14 @@ use crate::connections::{ConnectionSlot, ConnectionTable};
 use crate::conversation::{ConnectionContext, stop_requested};
 use crate::cork::{Cork, Corked, CorkingExecutor};
 use crate::draining_body::DrainingBody;
-use crate::lingering_close::Lingering;
+use crate::lingering_close::LingeringStream;
 use crate::peer::Peer;
-use crate::served::Served;
+use crate::served::ServedRoutes;
 use crate::tls::{HandshakeError, Tls};
 use crate::{handover, quick};
 use ringfort_base::limits::{
-    ANSWER_TIMEOUT, H2_PIECE_BYTES, HEAD_BYTES_MAX, HEAD_READ_TIMEOUT, KEEP_ALIVE_TIMEOUT,
-    LINGER_TIMEOUT, OWNER_CONNECTIONS_MAX,
+    H2_PIECE_BYTES, HEAD_BYTES_MAX, HEAD_READ_TIMEOUT, KEEP_ALIVE_TIMEOUT, LINGER_TIMEOUT,
+    OWNER_CONNECTIONS_MAX, RESPONSE_STALL_TIMEOUT,
 };
 use ringfort_base::listen::Listen;
 use ringfort_base::socket_path::SocketPath;
@@ -49,25 +49,27 @@ use ringfort_runtime::worker;
 
 /// How long a stop waits for requests in flight.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
-/// Bytes that the kernel holds for one connection before it can send them, plus up to one packet of
-/// as many. A thousand stalled readers then hold 128 MiB instead of the default 4 GiB. A small send
-/// buffer would also slow fast readers.
-const UNSENT_BYTES: u32 = 64 * 1024;
+/// The limit on unsent bytes that the kernel buffers for one connection (`TCP_NOTSENT_LOWAT`). The
+/// kernel may exceed it by one packet of the same size. A thousand stalled readers then hold 128
+/// MiB instead of the default 4 GiB. A small send buffer would save memory too, but would slow fast
+/// readers.
+const UNSENT_BYTES_MAX: u32 = 64 * 1024;
 /// The accept backlog, sized for the connections that arrive while a burst is handled.
-const LISTEN_QUEUE: u32 = 4096;
+const LISTEN_BACKLOG: u32 = 4096;
 
 /// The most HTTP/2 streams that one connection may have open.
 const H2_STREAMS_MAX: u32 = 128;
-/// HTTP/2 streams that a client may open and reset before they are served. Beyond that its
-/// connection is closed. A normal client that gives up has only a few.
+/// The most HTTP/2 streams that a client may open and reset before they are served. Beyond that its
+/// connection is closed. A normal client resets only a few.
 const H2_RESETS_MAX: usize = 16;
-/// HTTP/2 streams that may be reset for a client error before the connection is closed. The remains
-/// of an upload that was refused early count too, so a normal connection reaches hundreds over
-/// days. Each costs an attacker as much as a request.
+/// The most HTTP/2 streams that the server resets for a client's errors before it closes the
+/// connection. Frames that arrive after an upload was refused count too, so a normal connection
+/// reaches hundreds over days. Each reset costs an attacker as much as a request.
 const H2_ERRORS_MAX: usize = 1024;
-/// Bytes that one HTTP/2 stream, and one HTTP/2 connection, may send ahead of being read.
+/// The HTTP/2 flow-control window of one stream: the bytes that a client may send before the server
+/// reads them.
 const H2_STREAM_WINDOW_BYTES: u32 = 128 * 1024;
-/// See [`H2_STREAM_WINDOW_BYTES`].
+/// The HTTP/2 flow-control window of a whole connection.
 const H2_CONNECTION_WINDOW_BYTES: u32 = 512 * 1024;
 
 /// The pause after a failed `accept`, for example with too many open files. Retrying at once would
@@ -79,27 +81,28 @@ pub struct Listeners {
     tcp: Vec<(TcpListener, Option<Tls>)>,
     control: Option<(UnixListener, PathBuf)>,
     /// Why the control socket is missing, if one was requested.
-    no_control: Option<String>,
-    /// Inherited listeners that no configured address has taken. They may be those of the web port.
+    control_socket_error: Option<String>,
+    /// Listeners from the previous process that match no configured address. They may belong to the
+    /// app's web port.
     inherited: Vec<std::net::TcpListener>,
     web: OpenSockets,
 }
 
 /// Duplicates of the listening sockets, for the process that serves next.
-pub struct Duplicates {
-    fixed: Vec<OwnedFd>,
+pub struct DuplicatedListeners {
+    configured_sockets: Vec<OwnedFd>,
     web: OpenSockets,
 }
 
-impl Duplicates {
+impl DuplicatedListeners {
     pub fn hand_over(&mut self) {
-        self.fixed.extend(
+        self.configured_sockets.extend(
             self.web
                 .lock()
                 .iter()
                 .filter_map(|listener| listener.as_fd().try_clone_to_owned().ok()),
         );
-        handover::leave(&self.fixed);
+        handover::store_listeners(&self.configured_sockets);
     }
 }
 
@@ -119,29 +122,29 @@ pub async fn bind(
     control: Option<&Path>,
 ) -> Result<Listeners, BindError> {
     let mut tcp = Vec::with_capacity(addresses.len());
-    let mut inherited = handover::take();
+    let mut inherited = handover::take_listeners();
     for listen in addresses {
-        let failed = |source| BindError {
+        let to_bind_error = |source| BindError {
             address: listen.to_string(),
             source,
         };
         let tls = match (listen.tls, tls) {
             (true, Some(tls)) => Some(tls.clone()),
-            (true, None) => return Err(failed(io::Error::other("there is no certificate"))),
+            (true, None) => return Err(to_bind_error(io::Error::other("there is no certificate"))),
             (false, _) => None,
         };
         tcp.push((
-            inherit_or_bind(listen.address, &mut inherited).map_err(failed)?,
+            inherit_or_bind(listen.address, &mut inherited).map_err(to_bind_error)?,
             tls,
         ));
     }
 
-    let mut no_control = None;
+    let mut control_socket_error = None;
     let control = control.and_then(|path| match bind_control(path) {
         Ok(listener) => Some((listener, path.to_owned())),
         Err(error) => {
             tracing::warn!(%error, path = %path.display(), "there is no local control socket");
-            no_control = Some(format!("{}: {error}", path.display()));
+            control_socket_error = Some(format!("{}: {error}", path.display()));
             None
         }
     });
@@ -149,7 +152,7 @@ pub async fn bind(
     std::future::ready(Ok(Listeners {
         tcp,
         control,
-        no_control,
+        control_socket_error,
         inherited,
         web: OpenSockets::default(),
     }))
@@ -162,12 +165,12 @@ fn inherit_or_bind(
 ) -> io::Result<TcpListener> {
     // Take the first match. If the system has chosen the ports of several listeners, only their
     // order distinguishes them.
-    let found = inherited.iter().position(|listener| {
+    let match_index = inherited.iter().position(|listener| {
         listener
             .local_addr()
             .is_ok_and(|at| matches_address(address, at))
     });
-    let listener = match found.map(|at| inherited.remove(at)) {
+    let listener = match match_index.map(|at| inherited.remove(at)) {
         Some(listener) => listener
             .set_nonblocking(true)
             .and_then(|()| TcpListener::from_std(listener))?,
@@ -193,9 +196,9 @@ fn bind_tcp(address: SocketAddr) -> io::Result<TcpListener> {
     }?;
     socket.set_reuseaddr(true)?;
     // Accepted sockets inherit this limit on unsent bytes.
-    socket2::SockRef::from(&socket).set_tcp_notsent_lowat(UNSENT_BYTES)?;
+    socket2::SockRef::from(&socket).set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
     socket.bind(address)?;
-    socket.listen(LISTEN_QUEUE)
+    socket.listen(LISTEN_BACKLOG)
 }
 
 fn bind_control(path: &Path) -> io::Result<UnixListener> {
@@ -203,15 +206,15 @@ fn bind_control(path: &Path) -> io::Result<UnixListener> {
         .parent()
         .filter(|dir| !dir.as_os_str().is_empty() && !dir.exists())
     {
-        // A service manager creates this directory, but a manual start has none. Only the owner can
-        // use the socket in it.
+        // A service manager creates this directory, but after a manual start it is missing. The
+        // socket's own mode restricts it to this user.
         std::fs::DirBuilder::new().mode(0o755).create(dir)?;
     }
 
     let address = SocketPath::new(path)?;
     match std::fs::symlink_metadata(path) {
-        // A socket that nobody listens on was left by a process that is gone; anything else is not
-        // ours to remove.
+        // A socket that nobody listens on was left by a dead process, and is removed. Any other
+        // file is left in place.
         Ok(metadata) if metadata.file_type().is_socket() => {
             match std::os::unix::net::UnixStream::connect(&address) {
                 Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
@@ -242,18 +245,18 @@ fn bind_control(path: &Path) -> io::Result<UnixListener> {
 
 impl Listeners {
     /// Why the control socket is missing, if one was requested.
-    pub fn no_control(&self) -> Option<&str> {
-        self.no_control.as_deref()
+    pub fn control_socket_error(&self) -> Option<&str> {
+        self.control_socket_error.as_deref()
     }
 
-    pub fn duplicates(&self) -> Duplicates {
-        let fixed = self
+    pub fn duplicate_sockets(&self) -> DuplicatedListeners {
+        let configured_sockets = self
             .tcp
             .iter()
             .filter_map(|(listener, _)| listener.as_fd().try_clone_to_owned().ok())
             .collect();
-        Duplicates {
-            fixed,
+        DuplicatedListeners {
+            configured_sockets,
             web: Arc::clone(&self.web),
         }
     }
@@ -273,7 +276,7 @@ impl Listeners {
     /// Connections that are refused before their first request are reported to `node`.
     pub async fn serve(
         self,
-        served: impl Into<Served>,
+        served: impl Into<ServedRoutes>,
         node: Option<Node>,
         stop: watch::Receiver<bool>,
     ) {
@@ -288,18 +291,18 @@ impl Listeners {
             stop: stop.clone(),
         };
 
-        // The control socket has its own table, so that the machine owner gets in even when all
+        // The control socket has its own table, so that a local operator can connect even when all
         // other connection slots are taken.
-        let owner = Server {
-            connections: ConnectionTable::new(ConnectionLimits::of(OWNER_CONNECTIONS_MAX)),
+        let control_server = Server {
+            connections: ConnectionTable::new(ConnectionLimits::with_total(OWNER_CONNECTIONS_MAX)),
             ..server.clone()
         };
 
         // The web port opens before the other listeners, so that a node which reports that it is
-        // ready also serves the pages.
+        // ready also serves the app's pages.
         let web_port = WebPort::open(&server, &self.tcp, self.web, self.inherited);
-        let mut accepting =
-            Vec::from_iter(web_port.map(|port| worker::vital("web port", port.run())));
+        let mut accept_tasks =
+            Vec::from_iter(web_port.map(|port| worker::spawn_vital("web port", port.run())));
 
         for (listener, tls) in self.tcp {
             let server = server.clone();
@@ -309,27 +312,30 @@ impl Listeners {
                     .clone()
                     .accept_tcp(Arc::clone(&listener), tls.clone())
             };
-            accepting.push(worker::keep("accept", accept));
+            accept_tasks.push(worker::spawn_supervised("accept", accept));
         }
         if let Some((listener, path)) = self.control {
-            let owner = owner.clone();
+            let control_server = control_server.clone();
             let listener = Arc::new(listener);
             let accept = move || {
-                owner
+                control_server
                     .clone()
                     .accept_control(Arc::clone(&listener), path.clone())
             };
-            accepting.push(worker::keep("accept-control", accept));
+            accept_tasks.push(worker::spawn_supervised("accept-control", accept));
         }
 
-        for task in accepting {
+        for task in accept_tasks {
             let _ended = task.await;
         }
-        let ended = async {
+        let all_closed = async {
             server.connections.wait_until_empty().await;
-            owner.connections.wait_until_empty().await;
+            control_server.connections.wait_until_empty().await;
         };
-        if tokio::time::timeout(SHUTDOWN_GRACE, ended).await.is_err() {
+        if tokio::time::timeout(SHUTDOWN_GRACE, all_closed)
+            .await
+            .is_err()
+        {
             tracing::warn!("some requests did not finish in time and were cut off");
         }
     }
@@ -337,7 +343,7 @@ impl Listeners {
 
 #[derive(Clone)]
 struct Server {
-    served: Arc<Served>,
+    served: Arc<ServedRoutes>,
     /// This is `None` for the rescue console.
     node: Option<Node>,
     connections: ConnectionTable,
@@ -353,8 +359,9 @@ impl Server {
             };
 
             match accepted {
-                // A client that connected while this process was paused has moved to another node.
-                Ok(_) if pulse::just_stood_still() => {}
+                // A client that connected while this process was paused has probably moved to
+                // another node, so drop the connection.
+                Ok(_) if pulse::has_just_resumed() => {}
                 Ok((stream, address)) => {
                     let accepted_at = time::mono();
                     let slot = tokio::select! {
@@ -369,7 +376,7 @@ impl Server {
                         );
                         continue;
                     };
-                    if accepted_at.elapsed() >= ANSWER_TIMEOUT {
+                    if accepted_at.elapsed() >= RESPONSE_STALL_TIMEOUT {
                         self.record_refusal(
                             "connections_full",
                             "all connections that may be are busy, and new ones wait",
@@ -399,7 +406,7 @@ impl Server {
             let accepted = tokio::select! {
                 accepted = listener.accept() => accepted,
                 () = stop_requested(&mut self.stop) => {
-                    let _gone = std::fs::remove_file(&path);
+                    let _ignored = std::fs::remove_file(&path);
                     return;
                 }
             };
@@ -431,8 +438,8 @@ impl Server {
         }
     }
 
-    /// The handshake runs in the connection's own task, so a slow one holds a slot but delays
-    /// nobody.
+    /// The handshake runs in the connection's own task, so a slow handshake holds a connection slot
+    /// but delays no other client.
     async fn serve_tls_connection(
         self,
         stream: TcpStream,
@@ -462,30 +469,30 @@ impl Server {
             ..
         } = self;
         let connection = Arc::clone(&slot.connection);
-        let conversation = ConnectionContext {
+        let connection_context = ConnectionContext {
             served,
             connections,
             connection,
             peer,
-            standstills: pulse::standstills(),
+            pauses_at_accept: pulse::pause_count(),
         };
 
         let mut stream = stream;
-        // Everything after the fast path is boxed, so that an idle connection does not pay for its
-        // size.
-        match quick::serve(&mut stream, &conversation, stop.clone()).await {
+        // Everything after the fast path is boxed, so that it takes no memory while the connection
+        // is idle.
+        match quick::serve(&mut stream, &connection_context, stop.clone()).await {
             quick::FastPathEnd::NeedsHyper(buffered) => {
                 Box::pin(Self::serve_with_hyper(
                     Box::new(stream),
                     buffered,
-                    conversation,
+                    connection_context,
                     &slot,
                     stop,
                 ))
                 .await
             }
             quick::FastPathEnd::Close => {
-                let _gone = Box::new(Lingering::new(
+                let _ignored = Box::new(LingeringStream::new(
                     Box::new(stream) as Box<dyn AnyStream>,
                     Arc::clone(&slot.connection),
                     stop,
@@ -500,11 +507,11 @@ impl Server {
     async fn serve_with_hyper(
         stream: Box<dyn AnyStream>,
         buffered: BytesMut,
-        conversation: ConnectionContext,
+        connection_context: ConnectionContext,
         slot: &ConnectionSlot,
         mut stop: watch::Receiver<bool>,
     ) {
-        let spellings = crate::header_case::extension().await;
+        let header_spellings = crate::header_case::extension().await;
         let cork = Cork::default();
         let stream = Corked {
             stream,
@@ -523,32 +530,34 @@ impl Server {
                 }
             });
 
-            conversation.answer(request).map_ok(move |mut response| {
-                // hyper closes the connection after an unread body, but may decide that after it
-                // has sent the head. The client would then lose its next request.
-                if is_http_1 && response.status() == StatusCode::PAYLOAD_TOO_LARGE {
+            connection_context
+                .respond(request)
+                .map_ok(move |mut response| {
+                    // hyper closes the connection after an unread body, but may decide that after it
+                    // has sent the head. The client would then lose its next request.
+                    if is_http_1 && response.status() == StatusCode::PAYLOAD_TOO_LARGE {
+                        response
+                            .headers_mut()
+                            .insert(header::CONNECTION, HeaderValue::from_static("close"));
+                    }
+                    if let Some(cork) = upload_cork
+                        && !response.status().is_success()
+                    {
+                        cork.hold_until_yield();
+                    }
+                    response.extensions_mut().extend(header_spellings.clone());
                     response
-                        .headers_mut()
-                        .insert(header::CONNECTION, HeaderValue::from_static("close"));
-                }
-                if let Some(cork) = upload_cork
-                    && !response.status().is_success()
-                {
-                    cork.hold_until_yield();
-                }
-                response.extensions_mut().extend(spellings.clone());
-                response
-            })
+                })
         });
 
         let builder = builder();
         let stream = TokioIo::new(
-            Lingering::new(stream, Arc::clone(&slot.connection), stop.clone())
+            LingeringStream::new(stream, Arc::clone(&slot.connection), stop.clone())
                 .with_buffered(buffered),
         );
         let mut connection = pin!(builder.serve_connection(stream, service));
-        let ended = tokio::select! {
-            ended = connection.as_mut() => ended,
+        let connection_result = tokio::select! {
+            connection_result = connection.as_mut() => connection_result,
             () = stop_requested(&mut stop) => {
                 connection.as_mut().graceful_shutdown();
                 connection.await
@@ -562,7 +571,7 @@ impl Server {
             }
         };
 
-        if let Err(error) = ended {
+        if let Err(error) = connection_result {
             tracing::debug!(%error, "a connection ended in an error");
         }
     }
@@ -578,8 +587,8 @@ fn builder() -> auto::Builder<CorkingExecutor> {
     builder
         .http1()
         .timer(TokioTimer::new())
-        // Our timeouts are stricter (`lingering_close`, `connection`). hyper's counts idle time
-        // between requests as part of a head.
+        // Our timeouts are stricter (`lingering_close`, `connection`). hyper's timeout counts idle
+        // time between requests as part of a head.
         .header_read_timeout(KEEP_ALIVE_TIMEOUT + HEAD_READ_TIMEOUT)
         // `pipeline_flush` stays off, because with it hyper 1.12 never sends the 400 or 431 for a
         // head that it cannot read.
@@ -599,7 +608,7 @@ fn builder() -> auto::Builder<CorkingExecutor> {
 }
 
 async fn pause_after_accept_error(error: &io::Error) {
-    open_files::note(error);
+    open_files::record_if_limit_hit(error);
     tracing::warn!(%error, "a connection could not be accepted");
     tokio::time::sleep(ACCEPT_PAUSE).await;
 }
@@ -620,7 +629,7 @@ mod tests {
     use super::{ConnectionTable, LINGER_TIMEOUT, Peer, Server, bind_control};
 
     #[tokio::test]
-    async fn only_a_socket_that_nobody_listens_on_makes_room() {
+    async fn control_socket_replaces_only_a_stale_socket() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("run/ctl.sock");
         assert!(bind_control(&path).is_ok(), "its directory is made");
@@ -629,15 +638,16 @@ mod tests {
         assert!(bind_control(&path).is_err());
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "somebody's work");
         std::fs::remove_file(&path).unwrap();
-        let other = UnixListener::bind(&path).unwrap();
+        let other_listener = UnixListener::bind(&path).unwrap();
         assert!(bind_control(&path).is_err());
-        drop(other);
+        drop(other_listener);
         assert!(bind_control(&path).is_ok());
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn the_refusal_of_an_http2_upload_arrives_in_one_piece() {
-        // The connection's task runs while the request's task is between the head and the body.
+    async fn head_and_body_of_an_http2_upload_error_arrive_together() {
+        // The handler blocks between the head and the body, so that the connection's task can run
+        // in that gap.
         let refuse = async || {
             let reason = futures_util::stream::once(async {
                 #[expect(
@@ -654,7 +664,7 @@ mod tests {
         let server = Server {
             served,
             node: None,
-            connections: ConnectionTable::new(super::ConnectionLimits::of(4)),
+            connections: ConnectionTable::new(super::ConnectionLimits::with_total(4)),
             stop,
         };
         let slot = server
@@ -690,7 +700,7 @@ mod tests {
         let server = Server {
             served,
             node: None,
-            connections: ConnectionTable::new(super::ConnectionLimits::of(4)),
+            connections: ConnectionTable::new(super::ConnectionLimits::with_total(4)),
             stop,
         };
         let second = Duration::from_secs(1);
@@ -706,7 +716,7 @@ mod tests {
                     .admit([127, 0, 0, 1].into())
                     .await
                     .unwrap();
-                let began = Instant::now();
+                let started = Instant::now();
                 let closing = async {
                     sleep(closes_after).await;
                     drop(client);
@@ -715,7 +725,7 @@ mod tests {
                     Box::pin(server.clone().serve_connection(stream, Peer::Local, slot)),
                     closing
                 );
-                assert_eq!(began.elapsed().as_secs(), ends_after.as_secs(), "{path}");
+                assert_eq!(started.elapsed().as_secs(), ends_after.as_secs(), "{path}");
             }
         }
     }

@@ -1,6 +1,6 @@
 //! Parses the simple requests of the fast path. A simple request is HTTP/1.1, concerns one value, a
-//! queue or the app, has arrived in full, and has no header that changes how the connection
-//! continues. Everything else is left to hyper, which also refuses malformed requests.
+//! queue or the app, has arrived in full, and has no header that affects the connection or the
+//! body's framing. Everything else is left to hyper, which also refuses malformed requests.
 
 use axum::body::{Body, Bytes};
 use axum::extract::Request;
@@ -60,8 +60,8 @@ fn take_any_path(received: &mut BytesMut) -> Option<Request> {
     Some(request)
 }
 
-/// Returns the length of the head. Returns `None` if it has not ended, or has a bare line feed,
-/// which the parser would take for a line end.
+/// Returns the length of the head. Returns `None` if the head is incomplete, or has a bare line
+/// feed, which the parser would take for a line end.
 fn head_bytes(received: &[u8]) -> Option<usize> {
     let mut last_four = 0_u32;
     let mut rest = received;
@@ -100,7 +100,7 @@ fn parse_head(head: &Bytes) -> Option<(Request, usize)> {
             }
             let length = std::str::from_utf8(field.value).ok()?.parse().ok()?;
 
-            // A padded length is left to `framing`, which refuses it.
+            // An overlong `Content-Length` line is left to the `framing` module, which refuses it.
             let line = head.get(field.name.as_ptr().addr() - head.as_ptr().addr()..)?;
             let is_short = line.iter().take(LINE_BYTES).any(|byte| *byte == b'\n');
             if !is_short || body_bytes.replace(length).is_some() {
@@ -168,8 +168,8 @@ mod tests {
     }
 
     #[test]
-    fn whatever_is_not_simple_is_left_as_it_came() {
-        for other in [
+    fn other_requests_leave_the_buffer_unchanged() {
+        for request_text in [
             PUT.trim_end_matches('c').to_owned(),
             GET.replace("/v1/kv", "/v1/kw"),
             GET.replace("HTTP/1.1", "HTTP/1.0"),
@@ -187,9 +187,9 @@ mod tests {
             GET.replace("Host: a", &"x: y\r\n".repeat(100)),
             "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_owned(),
         ] {
-            let mut received = BytesMut::from(other.as_str());
-            assert!(take(&mut received).is_none(), "{other:?}");
-            assert!(received == other.as_str(), "{other:?}");
+            let mut received = BytesMut::from(request_text.as_str());
+            assert!(take(&mut received).is_none(), "{request_text:?}");
+            assert!(received == request_text.as_str(), "{request_text:?}");
         }
     }
 }

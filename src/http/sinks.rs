@@ -14,7 +14,8 @@ use ringfort_runtime::error::NodeError;
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
 
-/// The sink named by this parameter. Fails if it is not a valid name for a user's sink.
+/// Returns the sink name in this path parameter. Fails if it is not a valid name for a user-defined
+/// sink.
 pub fn name(uri: &Uri, param: path::Param) -> Result<String, Problem> {
     let name = param.extract(uri)?;
     sinks::check_name(&name)?;
@@ -23,7 +24,7 @@ pub fn name(uri: &Uri, param: path::Param) -> Result<String, Problem> {
 
 /// Checks the `data` scope, for actions that need it besides the `operate` scope of their route.
 /// Fails with a 403, or with a 404 if there is no such sink.
-pub async fn check_data(node: &Node, caller: &Caller, name: &str) -> Result<(), NodeError> {
+pub async fn check_data_scope(node: &Node, caller: &Caller, name: &str) -> Result<(), NodeError> {
     if !caller.may(Need::Data) {
         node.sinks.view(name, false).await?;
     }
@@ -38,28 +39,31 @@ fn period(field: &str, text: &str) -> Result<Period, Problem> {
         )
     };
     Period::parse(text)
-        .ok_or_else(|| Problem::unprocessable("out_of_range", invalid()).in_field(field))
+        .ok_or_else(|| Problem::unprocessable("out_of_range", invalid()).with_field(field))
 }
 
-/// A time span that includes both ends. Without `to` it ends an hour from now. Without `from` it
-/// starts 24 hours before `to` or now. Fails with a 422 for an invalid time, or for ends in the
-/// wrong order.
+/// Parses a time span that includes both ends. Without `to` it ends an hour from now. Without
+/// `from` it starts 24 hours before `to`, or before now if `to` is missing too. Fails with a 422
+/// for an invalid time, or for ends in the wrong order.
 pub fn span(from: Option<&str>, to: Option<&str>, now_ms: u64) -> Result<(u64, u64), Problem> {
     let to_ms = to
         .map(|to| period("to", to))
         .transpose()?
         .map(|to| to.last_ms);
-    let day_before = to_ms.map_or(now_ms, |last| last + 1).saturating_sub(DAY_MS);
+    let default_from_ms = to_ms
+        .map_or(now_ms, |last_ms| last_ms + 1)
+        .saturating_sub(DAY_MS);
     let from_ms = from
         .map(|from| period("from", from))
         .transpose()?
-        .map_or(day_before, |from| from.first_ms);
+        .map_or(default_from_ms, |from| from.first_ms);
 
-    // A writer whose clock is ahead may have begun the next hour.
+    // The default end is an hour ahead, because a node whose clock is fast may already be logging
+    // changes for the next hour.
     let to_ms = to_ms.unwrap_or(now_ms.max(from_ms) + HOUR_MS);
     if from_ms > to_ms {
         return Err(
-            Problem::unprocessable("out_of_range", "`from` is later than `to`").in_field("from"),
+            Problem::unprocessable("out_of_range", "`from` is later than `to`").with_field("from"),
         );
     }
     Ok((from_ms, to_ms))
@@ -70,24 +74,34 @@ mod tests {
     use super::{DAY_MS, HOUR_MS, span};
 
     #[test]
-    fn a_date_or_an_hour_counts_whole() {
-        let of = |from, to| span(from, to, 9 * DAY_MS).ok();
+    fn span_includes_the_whole_of_a_date_or_hour() {
+        let span_of = |from, to| span(from, to, 9 * DAY_MS).ok();
         assert_eq!(
-            of(Some("1970-01-02"), Some("1970-01-02")),
+            span_of(Some("1970-01-02"), Some("1970-01-02")),
             Some((DAY_MS, 2 * DAY_MS - 1))
         );
         assert_eq!(
-            of(Some("1970-01-01T03:00:00+01:00"), Some("1970-01-01T02")),
+            span_of(Some("1970-01-01T03:00:00+01:00"), Some("1970-01-01T02")),
             Some((2 * HOUR_MS, 3 * HOUR_MS - 1))
         );
-        assert_eq!(of(None, Some("1970-01-02")), Some((DAY_MS, 2 * DAY_MS - 1)));
-        assert_eq!(of(None, None), Some((8 * DAY_MS, 9 * DAY_MS + HOUR_MS)));
         assert_eq!(
-            of(Some("1970-01-01 02:00"), Some("1970-01-01")),
+            span_of(None, Some("1970-01-02")),
+            Some((DAY_MS, 2 * DAY_MS - 1))
+        );
+        assert_eq!(
+            span_of(None, None),
+            Some((8 * DAY_MS, 9 * DAY_MS + HOUR_MS))
+        );
+        assert_eq!(
+            span_of(Some("1970-01-01 02:00"), Some("1970-01-01")),
             Some((2 * HOUR_MS, DAY_MS - 1))
         );
         for invalid in ["", "1970-02-30", "1970-01-01T24", "ü", "1970-01-04"] {
-            assert_eq!(of(Some(invalid), Some("1970-01-03")), None, "{invalid}");
+            assert_eq!(
+                span_of(Some(invalid), Some("1970-01-03")),
+                None,
+                "{invalid}"
+            );
         }
     }
 }

@@ -4,11 +4,14 @@ use axum::body::Body;
 use axum::http::{HeaderName, header};
 use axum::response::{IntoResponse, Response};
 
-pub fn answer(body: Body) -> Response {
+pub fn response(body: Body) -> Response {
     // This header asks reverse proxies not to buffer the events.
-    let unbuffered = (HeaderName::from_static("x-accel-buffering"), "no");
+    let no_buffering_header = (HeaderName::from_static("x-accel-buffering"), "no");
     (
-        [(header::CONTENT_TYPE, "text/event-stream"), unbuffered],
+        [
+            (header::CONTENT_TYPE, "text/event-stream"),
+            no_buffering_header,
+        ],
         body,
     )
         .into_response()

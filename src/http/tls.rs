@@ -18,18 +18,20 @@ use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use crate::connection::OpenConnection;
-use crate::lingering_close::Lingering;
+use crate::lingering_close::LingeringStream;
 
-/// Time for a TLS handshake: two or three round trips, even by satellite.
+/// The time limit for a TLS handshake, which is enough for two or three round trips, even by
+/// satellite.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The first byte of every TLS connection: a record with a handshake message in it.
 const HANDSHAKE_RECORD: u8 = 0x16;
 
-/// rustls counts the header of a record in its limit; clients count only the content.
+/// The size of a TLS record's header. rustls includes it in the record size limit, but clients
+/// count only the content.
 const RECORD_HEADER_BYTES: usize = 5;
 
-/// Tells a browser to use only TLS for a year.
+/// The HSTS header value, which tells a browser to use only TLS for a year.
 pub const STRICT_TRANSPORT: HeaderValue = HeaderValue::from_static("max-age=31536000");
 
 /// The response to plain HTTP on a TLS port. The client may already have exposed its token, and a
@@ -55,24 +57,29 @@ pub struct Tls(Arc<RwLock<ServerConfigs>>);
 
 /// Two server configurations that differ only in whose cipher order wins.
 struct ServerConfigs {
-    by_client: Arc<ServerConfig>,
-    by_server: Arc<ServerConfig>,
+    client_order: Arc<ServerConfig>,
+    server_order: Arc<ServerConfig>,
 }
 
 impl ServerConfigs {
-    /// Chooses the configuration for a client's cipher suites. AES-128 comes with SHA-256, which
-    /// processors have in hardware. Most clients would choose AES-256 with the slower SHA-384. A
-    /// client that prefers ChaCha20 has no AES hardware, and keeps its choice.
-    fn for_client(&self, offered: &[CipherSuite]) -> Arc<ServerConfig> {
-        let known = &self.by_client.crypto_provider().cipher_suites;
-        let first = offered
-            .iter()
-            .find(|suite| known.iter().any(|it| it.suite() == **suite));
-        Arc::clone(if first == Some(&CipherSuite::TLS13_AES_256_GCM_SHA384) {
-            &self.by_server
-        } else {
-            &self.by_client
-        })
+    /// Chooses the configuration for a client's cipher suites. Most clients prefer AES-256 with
+    /// SHA-384. For them the server's order wins and selects AES-128 with SHA-256, which processors
+    /// compute in hardware. A client that prefers ChaCha20 has no AES hardware, and keeps its
+    /// choice.
+    fn for_client(&self, offered_suites: &[CipherSuite]) -> Arc<ServerConfig> {
+        let supported_suites = &self.client_order.crypto_provider().cipher_suites;
+        let preferred_suite = offered_suites.iter().find(|suite| {
+            supported_suites
+                .iter()
+                .any(|supported| supported.suite() == **suite)
+        });
+        Arc::clone(
+            if preferred_suite == Some(&CipherSuite::TLS13_AES_256_GCM_SHA384) {
+                &self.server_order
+            } else {
+                &self.client_order
+            },
+        )
     }
 }
 
@@ -92,8 +99,8 @@ impl Tls {
 
     /// Presents this certificate from the next handshake on. Earlier sessions are not resumed.
     /// After an error the previous certificate stays.
-    pub fn show(&self, certificate: Arc<CertifiedKey>) -> Result<(), rustls::Error> {
-        let fragment_bytes = self.0.read().by_client.max_fragment_size;
+    pub fn set_certificate(&self, certificate: Arc<CertifiedKey>) -> Result<(), rustls::Error> {
+        let fragment_bytes = self.0.read().client_order.max_fragment_size;
         let config = configure(certificate, fragment_bytes)?;
         *self.0.write() = config;
         Ok(())
@@ -106,9 +113,9 @@ impl Tls {
         connection: Arc<OpenConnection>,
         mut stop: watch::Receiver<bool>,
     ) -> Result<TlsStream<TcpStream>, HandshakeError> {
-        let stopped = stop.clone();
+        let stop_receiver = stop.clone();
         tokio::select! {
-            done = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.accept(stream, connection, stopped)) => done.unwrap_or(Err(HandshakeError::Aborted)),
+            handshake_result = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.accept(stream, connection, stop_receiver)) => handshake_result.unwrap_or(Err(HandshakeError::Aborted)),
             _ = stop.wait_for(|stop| *stop) => Err(HandshakeError::Aborted),
         }
     }
@@ -119,11 +126,11 @@ impl Tls {
         connection: Arc<OpenConnection>,
         stop: watch::Receiver<bool>,
     ) -> Result<TlsStream<TcpStream>, HandshakeError> {
-        let mut first = [0];
-        if stream.peek(&mut first).await.unwrap_or(0) == 0 {
+        let mut first_byte = [0];
+        if stream.peek(&mut first_byte).await.unwrap_or(0) == 0 {
             return Err(HandshakeError::Aborted);
         }
-        if first != [HANDSHAKE_RECORD] {
+        if first_byte != [HANDSHAKE_RECORD] {
             refuse_plain(stream, connection, stop).await;
             return Err(HandshakeError::PlainHttp);
         }
@@ -140,7 +147,7 @@ impl Tls {
 
         result.map_err(|error| {
             tracing::debug!(%error, "a TLS handshake failed");
-            // Report only TLS errors. A disconnect says nothing about its cause.
+            // Report only TLS errors. A disconnect does not reveal why the client left.
             let is_tls_error = error
                 .get_ref()
                 .is_some_and(|inner| inner.is::<rustls::Error>());
@@ -179,11 +186,11 @@ fn configure(
     // One ticket is enough, because a device has one connection at a time.
     config.send_tls13_tickets = 1;
 
-    let by_client = Arc::new(config.clone());
+    let client_order = Arc::new(config.clone());
     config.ignore_client_order = true;
     Ok(ServerConfigs {
-        by_client,
-        by_server: Arc::new(config),
+        client_order,
+        server_order: Arc::new(config),
     })
 }
 
@@ -199,7 +206,7 @@ async fn refuse_plain(
         PLAIN_HTTP_MESSAGE.len()
     );
 
-    let mut stream = Lingering::new(stream, connection, stop);
-    let _gone = stream.write_all(response.as_bytes()).await;
-    let _gone = stream.shutdown().await;
+    let mut stream = LingeringStream::new(stream, connection, stop);
+    let _client_gone = stream.write_all(response.as_bytes()).await;
+    let _client_gone = stream.shutdown().await;
 }

@@ -1,5 +1,6 @@
-//! Serves the port of the app's pages: their files, `/app/`, and the way to the console's sign-in.
-//! It is an origin of its own, with neither the console nor `/v1` (ADR 51).
+//! Serves the app's web port: static files, the `/app/` handlers, and the redirect to the console's
+//! sign-in. The port is a separate browser origin, and serves neither the console nor `/v1` (ADR
+//! 51).
 
 mod files;
 pub mod sign_in;
@@ -29,9 +30,10 @@ use ringfort_runtime::outcomes::Outcome;
 const HANDLER_METHODS: &str = "GET, HEAD, POST, PUT, PATCH, DELETE";
 const READY_PATH: &str = "/_ringfort/ready";
 
-/// Marks a request on the web port, where a response of the app may be a page.
+/// The `Content-Security-Policy` for the app's responses. This extension is set only on requests to
+/// the web port.
 #[derive(Clone)]
-pub struct PagePolicy(pub HeaderValue);
+pub struct PageCsp(pub HeaderValue);
 
 pub(super) async fn respond(gate: &Gate, mut request: Request) -> Response {
     let node = &gate.node;
@@ -52,7 +54,7 @@ pub(super) async fn respond(gate: &Gate, mut request: Request) -> Response {
         });
 
     gate::add_security_headers(&mut response, None);
-    if node.cluster.sends_away() {
+    if node.cluster.is_draining_or_stopping() {
         response
             .headers_mut()
             .insert(header::CONNECTION, HeaderValue::from_static("close"));
@@ -63,28 +65,28 @@ pub(super) async fn respond(gate: &Gate, mut request: Request) -> Response {
     response
 }
 
-/// Counts a request that is refused here. The gate counts the calls of the handler, but never sees
-/// these requests.
+/// Counts a request that this module refuses. The access middleware counts calls of the app, but
+/// never sees these requests.
 fn count_refusal(node: &Node, request: &Request, problem: &Problem) {
     if request.uri().path() == READY_PATH {
         return;
     }
 
     node.web.count_refusal();
-    // A webhook whose path is no longer public gets 401. A browser that is led to the sign-in is
-    // routine.
-    let is_program_refused = problem.status == StatusCode::UNAUTHORIZED
+    // Record a 401 only for clients that are not browsers, such as a webhook whose path is no
+    // longer public. Sending a browser to the sign-in is normal.
+    let is_api_client_unauthorized = problem.status == StatusCode::UNAUTHORIZED
         && is_handler_path(request.uri().path())
-        && !shows_response(request);
-    if problem.status.is_server_error() || is_program_refused {
-        let token = if sign_in::authorize(node, request).is_ok() {
+        && !is_shown_in_browser(request);
+    if problem.status.is_server_error() || is_api_client_unauthorized {
+        let caller_label = if sign_in::authorize(node, request).is_ok() {
             USERS
         } else {
             VISITORS
         };
-        node.outcomes.add(
+        node.request_outcomes.add(
             &Outcome {
-                token,
+                token: caller_label,
                 ..Outcome::new(APP_CALLS, ("", ""), problem.code)
             },
             1,
@@ -103,34 +105,35 @@ async fn dispatch(gate: &Gate, request: &mut Request) -> Result<Response, Proble
         if node.web.pages().is_none() {
             return Err(app_unavailable());
         }
-        return Ok(readiness::READY.into_response());
+        return Ok(readiness::READY_BODY.into_response());
     }
     if path.starts_with(RESERVED_PREFIX) {
         return Box::pin(sign_in::respond(node, request)).await;
     }
 
-    // The browser may have its page from a node that has switched to a new version a moment
-    // earlier.
+    // For an unknown path, check for a newer app version. The browser may have loaded its page from
+    // a node that switched to that version a moment earlier.
     let is_navigation = is_navigation(request);
-    let knows_path = |pages: &Pages| {
+    let has_path = |pages: &Pages| {
         is_handler_path(path) || !matches!(pages.find(path, is_navigation).target, Target::Missing)
     };
     let pages = match node.web.pages() {
-        Some(pages) if knows_path(&pages) => pages,
+        Some(pages) if has_path(&pages) => pages,
         Some(_) | None => Box::pin(node.web.latest_pages())
             .await
-            .map_err(|error| no_pages(&error))?,
+            .map_err(|error| pages_error_to_problem(&error))?,
     };
 
     if is_handler_path(path) {
         return Box::pin(call_handler(gate, &pages, request)).await;
     }
 
-    let found = pages.find(path, is_navigation);
-    if !found.is_public {
+    let lookup = pages.find(path, is_navigation);
+    if !lookup.is_public {
         sign_in::authorize(node, request)?;
     }
-    files::respond(request, &found, pages.policy()).inspect(|_| node.web.count_file())
+    files::respond(request, &lookup, pages.content_security_policy())
+        .inspect(|_| node.web.count_file())
 }
 
 async fn call_handler(
@@ -140,12 +143,13 @@ async fn call_handler(
 ) -> Result<Response, Problem> {
     let node = &gate.node;
     let entry = gate.table.find(request.method(), path::APP_PREFIX);
-    let Some((entry, handler)) = entry.and_then(|entry| Some((entry, entry.route.direct?))) else {
+    let Some((entry, handler)) = entry.and_then(|entry| Some((entry, entry.route.direct_handler?)))
+    else {
         return Ok(cors::preflight(node, request, HANDLER_METHODS)
             .unwrap_or_else(|| wrong_method(HANDLER_METHODS)));
     };
 
-    // The gate checks a program's token as on any other port.
+    // The access middleware checks an API token as on any other port.
     let token = peer::token(request.headers());
     if token.as_deref().is_some_and(fleets::is_device_token) {
         let detail =
@@ -155,7 +159,7 @@ async fn call_handler(
     if token.is_none() {
         let (mut caller, web_caller) = identify(node, pages, request)?;
         match node.web.admit_call(&web_caller).await {
-            Ok(share) => caller.share = Some(share),
+            Ok(caller_quota) => caller.share = Some(caller_quota),
             Err(wait_s) => {
                 Box::pin(tokio::time::sleep(gate::RATE_LIMIT_DELAY)).await;
                 return Err(too_many_calls(wait_s));
@@ -167,9 +171,9 @@ async fn call_handler(
 
     request
         .extensions_mut()
-        .insert(PagePolicy(pages.policy().clone()));
+        .insert(PageCsp(pages.content_security_policy().clone()));
     let needs_error_page =
-        shows_response(request) && !request.headers().contains_key(header::AUTHORIZATION);
+        is_shown_in_browser(request) && !request.headers().contains_key(header::AUTHORIZATION);
     let mut response = gate
         .enter_directly(entry, std::mem::take(request), handler)
         .await;
@@ -177,7 +181,7 @@ async fn call_handler(
     if needs_error_page && let Some(ProblemNote { code, detail, .. }) = response.extensions().get()
     {
         let (page, body) =
-            sign_in::notice(&Problem::new(response.status(), code, detail.clone()), None)
+            sign_in::render_notice(&Problem::new(response.status(), code, detail.clone()), None)
                 .into_parts();
         response.headers_mut().extend(page.headers);
         *response.body_mut() = body;
@@ -185,13 +189,13 @@ async fn call_handler(
     Ok(response)
 }
 
-/// Identifies the user or visitor. On a public path, a request that may not act for a user is a
-/// visitor's, such as a webhook or a foreign form.
+/// Identifies the signed-in user. On a public path, a request that is not authorized as a user,
+/// such as a webhook or a cross-site form post, counts as an anonymous visitor.
 fn identify(node: &Node, pages: &Pages, request: &Request) -> Result<(Caller, WebCaller), Problem> {
     match sign_in::authorize(node, request) {
         Ok(caller) => {
             let user = WebCaller::user(&node.control.state(), &caller.name)
-                .ok_or_else(sign_in::required)?;
+                .ok_or_else(sign_in::sign_in_required)?;
             Ok((caller, user))
         }
         Err(_) if pages.is_public(request.uri().path()) => {
@@ -242,8 +246,8 @@ fn is_navigation(request: &Request) -> bool {
     is_read(request) && accepts_html(request)
 }
 
-/// Whether a person sees the response: that of a navigation, or of a form.
-fn shows_response(request: &Request) -> bool {
+/// Whether a browser displays the response as a page, as after a navigation or a form submission.
+fn is_shown_in_browser(request: &Request) -> bool {
     is_navigation(request)
         || request
             .headers()
@@ -262,10 +266,10 @@ fn remove_body(response: &mut Response) {
     }
 }
 
-fn wrong_method(allowed: &'static str) -> Response {
-    let detail = format!("this path takes {allowed}; nothing was changed");
+fn wrong_method(allowed_methods: &'static str) -> Response {
+    let detail = format!("this path takes {allowed_methods}; nothing was changed");
     (
-        [(header::ALLOW, allowed)],
+        [(header::ALLOW, allowed_methods)],
         Problem::new(StatusCode::METHOD_NOT_ALLOWED, "no_such_method", detail),
     )
         .into_response()
@@ -274,7 +278,7 @@ fn wrong_method(allowed: &'static str) -> Response {
 fn too_many_calls(wait_s: u64) -> Problem {
     let detail = format!(
         "a user or visitor may make {} calls a second; nothing was changed",
-        ringfort_apps::web::RATE
+        ringfort_apps::web::CALLS_PER_SECOND
     );
     let problem = Problem::new(StatusCode::TOO_MANY_REQUESTS, "too_many_requests", detail);
     Problem {
@@ -283,7 +287,7 @@ fn too_many_calls(wait_s: u64) -> Problem {
     }
 }
 
-fn no_pages(error: &CallError) -> Problem {
+fn pages_error_to_problem(error: &CallError) -> Problem {
     if matches!(error, CallError::NoApp) {
         return Problem::new(
             StatusCode::NOT_FOUND,

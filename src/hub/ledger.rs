@@ -1,6 +1,6 @@
-//! Holds the requests and offers, and the result of this machine's last check-in. Support is needed
-//! most when the cluster has no majority, so a change that the control group cannot take stays in
-//! memory until it can.
+//! Holds the vendor's bundle requests and update offers, and the result of this machine's last
+//! check-in. Support is needed most when the cluster has no majority, so a change that the control
+//! group (Raft) cannot commit stays in memory until it can be committed.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -28,10 +28,11 @@ use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::worker;
 
 const SAVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The limit on unsaved commands: twice the requests of a day, each with its decision.
+/// The limit on unsaved commands. It is twice what a day of bundle requests and their decisions
+/// needs.
 const UNSAVED_MAX: usize = 64;
-/// Check-ins must fail for this many intervals to raise the alarm. A vendor's brief outage is no
-/// concern of a site.
+/// Check-ins must fail for this many intervals to raise the alarm. A brief outage at the vendor
+/// should not alarm the site's operators.
 const ALARM_INTERVALS: u32 = 4;
 
 /// A machine's last check-in. It travels between nodes as JSON.
@@ -43,10 +44,10 @@ pub struct LastCheckIn {
     origin: String,
     pub(crate) at_ms: Option<u64>,
     pub(crate) succeeded_ms: Option<u64>,
-    /// The failure of the server's check-in, or else that of the mail.
+    /// The error of the last check-in with the server, or else the error of the last mail.
     pub(crate) failure: Option<String>,
-    /// A site may mail its summary and read the list, and the success of one must not hide the
-    /// failure of the other.
+    /// The error of the last mail. It is separate from `server_failure`, because a site may use
+    /// both routes, and the success of one must not hide the failure of the other.
     #[serde(skip)]
     pub(crate) mail_failure: Option<String>,
     #[serde(skip)]
@@ -71,8 +72,8 @@ pub(crate) struct OfferRefusal {
     pub(crate) offer: Offer,
     pub(crate) at_ms: u64,
     pub(crate) why: String,
-    /// Set if the file is valid but an admin must install it. It is the app's revision at which
-    /// that was decided.
+    /// Set if the file is valid but an admin must install it. The value is the app's revision at
+    /// the time of that decision.
     pub(crate) needs_admin_at: Option<u64>,
 }
 
@@ -80,22 +81,22 @@ pub struct Ledger {
     cluster: Arc<Cluster>,
     configuration: Arc<Configuration>,
     control: Arc<Control>,
-    unsaved: Mutex<Vec<HubCommand>>,
-    saving: tokio::sync::Mutex<()>,
-    last: Mutex<LastCheckIn>,
+    unsaved_commands: Mutex<Vec<HubCommand>>,
+    save_lock: tokio::sync::Mutex<()>,
+    last_record: Mutex<LastCheckIn>,
     failing_since: Mutex<Option<Instant>>,
     check_ins: AtomicU64,
     failures: AtomicU64,
 }
 
 /// Whether the site checks in with its vendor by any route.
-pub(crate) fn is_used(settings: &Settings) -> bool {
+pub(crate) fn has_vendor_route(settings: &Settings) -> bool {
     settings.hub.sends_summaries() || settings.vendor.is_some()
 }
 
-/// Identifies where requests and offers come from. Empty if the site has no such server.
+/// Identifies the server from which bundle requests and offers come. Empty if the site has none.
 pub(crate) fn origin(settings: &Settings) -> String {
-    let of_list = || {
+    let release_list_origin = || {
         settings
             .vendor
             .as_ref()
@@ -106,7 +107,7 @@ pub(crate) fn origin(settings: &Settings) -> String {
         .client
         .as_ref()
         .map(|client| client.origin())
-        .or_else(of_list)
+        .or_else(release_list_origin)
         .unwrap_or_default()
 }
 
@@ -116,9 +117,9 @@ impl Ledger {
             cluster: runtime.cluster.clone(),
             configuration: runtime.configuration.clone(),
             control: runtime.control.clone(),
-            unsaved: Mutex::default(),
-            saving: tokio::sync::Mutex::default(),
-            last: Mutex::default(),
+            unsaved_commands: Mutex::default(),
+            save_lock: tokio::sync::Mutex::default(),
+            last_record: Mutex::default(),
             failing_since: Mutex::default(),
             check_ins: AtomicU64::new(0),
             failures: AtomicU64::new(0),
@@ -129,7 +130,7 @@ impl Ledger {
     /// longer configured have no effect.
     pub(crate) fn state(&self) -> HubState {
         let mut state = self.stored_and_unsaved();
-        if state.origin != origin(&self.configuration.now()) {
+        if state.origin != origin(&self.configuration.current()) {
             state.apply(HubCommand::Receive {
                 response: Default::default(),
                 at_ms: 0,
@@ -145,40 +146,40 @@ impl Ledger {
         let news = after.apply(command.clone());
 
         if after != before {
-            let mut unsaved = self.unsaved.lock();
-            if unsaved.len() == UNSAVED_MAX {
-                unsaved.remove(0);
+            let mut unsaved_commands = self.unsaved_commands.lock();
+            if unsaved_commands.len() == UNSAVED_MAX {
+                unsaved_commands.remove(0);
             }
-            unsaved.push(command);
+            unsaved_commands.push(command);
         }
         self.save().await;
         news
     }
 
-    /// Proposes the unsaved commands in order.
+    /// Proposes the unsaved commands to the control group in order, and stops at the first failure.
     pub(crate) async fn save(&self) {
-        let _saving = self.saving.lock().await;
+        let _save_guard = self.save_lock.lock().await;
         loop {
-            let Some(command) = self.unsaved.lock().first().cloned() else {
+            let Some(command) = self.unsaved_commands.lock().first().cloned() else {
                 return;
             };
-            let proposed = tokio::time::timeout(
+            let proposal = tokio::time::timeout(
                 SAVE_TIMEOUT,
                 self.control.group.propose(Command::Hub(command.clone())),
             );
-            if !matches!(proposed.await, Ok(Ok(_))) {
+            if !matches!(proposal.await, Ok(Ok(_))) {
                 return;
             }
 
-            let mut unsaved = self.unsaved.lock();
-            if unsaved.first() == Some(&command) {
-                unsaved.remove(0);
+            let mut unsaved_commands = self.unsaved_commands.lock();
+            if unsaved_commands.first() == Some(&command) {
+                unsaved_commands.remove(0);
             }
         }
     }
 
     pub fn last_check_in(&self) -> LastCheckIn {
-        self.update(|last| last.clone())
+        self.update_last_check_in(|last_record| last_record.clone())
     }
 
     /// Collects the last check-in of each machine that responds, beginning with this one.
@@ -197,28 +198,28 @@ impl Ledger {
         self.failures
             .fetch_add(failure.is_some().into(), Ordering::Relaxed);
 
-        let has_failed = self.update(|last| {
-            let recorded = match route {
-                Route::Server => &mut last.server_failure,
-                Route::Mail => &mut last.mail_failure,
+        let has_failed = self.update_last_check_in(|last_record| {
+            let recorded_failure = match route {
+                Route::Server => &mut last_record.server_failure,
+                Route::Mail => &mut last_record.mail_failure,
             };
             if let Some(why) = &failure
-                && failure != *recorded
+                && failure != *recorded_failure
             {
                 tracing::warn!(why, "a check-in with the vendor failed");
                 worker::record_error(why);
             }
-            *recorded = failure;
+            *recorded_failure = failure;
 
-            last.failure = last
+            last_record.failure = last_record
                 .server_failure
                 .clone()
-                .or_else(|| last.mail_failure.clone());
-            last.at_ms = Some(now_ms);
-            if last.failure.is_none() {
-                last.succeeded_ms = Some(now_ms);
+                .or_else(|| last_record.mail_failure.clone());
+            last_record.at_ms = Some(now_ms);
+            if last_record.failure.is_none() {
+                last_record.succeeded_ms = Some(now_ms);
             }
-            last.failure.is_some()
+            last_record.failure.is_some()
         });
 
         let mut since = self.failing_since.lock();
@@ -232,30 +233,31 @@ impl Ledger {
 
     /// Changes this machine's record. The record is reset first if the server or the mail address
     /// has changed.
-    pub(crate) fn update<T>(&self, change: impl FnOnce(&mut LastCheckIn) -> T) -> T {
-        let settings = self.configuration.now();
+    pub(crate) fn update_last_check_in<T>(&self, change: impl FnOnce(&mut LastCheckIn) -> T) -> T {
+        let settings = self.configuration.current();
         let origin = format!(
             "{} {}",
             origin(&settings),
             settings.hub.mail_to.as_deref().unwrap_or_default()
         );
 
-        let mut last = self.last.lock();
-        if last.origin != origin {
-            *last = LastCheckIn {
-                machine: self.cluster.who.name.clone(),
+        let mut last_record = self.last_record.lock();
+        if last_record.origin != origin {
+            *last_record = LastCheckIn {
+                machine: self.cluster.identity.name.clone(),
                 origin,
                 ..LastCheckIn::default()
             };
         }
-        change(&mut last)
+        change(&mut last_record)
     }
 
     fn stored_and_unsaved(&self) -> HubState {
-        // Read in this order, so that a command that is being saved is in at least one of the two.
-        let unsaved = self.unsaved.lock().clone();
+        // Read the unsaved commands before the stored state, so that a command that is being saved
+        // is in at least one of the two.
+        let unsaved_commands = self.unsaved_commands.lock().clone();
         let mut state = HubState::clone(&self.control.state().sections.hub);
-        for command in unsaved {
+        for command in unsaved_commands {
             state.apply(command);
         }
         state
@@ -284,40 +286,40 @@ impl Subsystem for Ledger {
         .into()
     }
 
-    fn own_findings(&self, me: Subject) -> Vec<Finding> {
+    fn own_findings(&self, own_subject: Subject) -> Vec<Finding> {
         let Some(since) = *self.failing_since.lock() else {
             return Vec::new();
         };
-        let is_lasting = since.elapsed() >= self.configuration.now().hub.every * ALARM_INTERVALS;
+        let has_failed_long_enough =
+            since.elapsed() >= self.configuration.current().hub.check_in_interval * ALARM_INTERVALS;
 
-        let to_do = "Devices and data are not affected. Fix the cause or tell your vendor, then run `ringfort hub check-in`.";
+        let remedy = "Devices and data are not affected. Fix the cause or tell your vendor, then run `ringfort hub check-in`.";
         let finding = |why| {
             Finding::new(
                 Code::CheckInFailing,
-                me,
+                own_subject,
                 format!("Its check-ins fail: {why}."),
-                to_do,
+                remedy,
             )
         };
         match self.last_check_in().failure {
-            Some(why) if is_lasting => vec![finding(why)],
+            Some(why) if has_failed_long_enough => vec![finding(why)],
             Some(_) | None => Vec::new(),
         }
     }
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
-        let settings = self.configuration.now();
+        let settings = self.configuration.current();
         let document = async {
-            let describe = |last: LastCheckIn| {
-                let refused = last
-                    .refusals
-                    .iter()
-                    .map(|it| json!({ "version": it.offer.id.version, "why": it.why }));
-                json!({ "machine": last.machine, "at": last.at_ms.map(time::rfc3339), "failure": last.failure,
-                    "problem": last.upload_failure, "refused": Vec::from_iter(refused) })
+            let describe = |last_record: LastCheckIn| {
+                let refused_offers = last_record.refusals.iter().map(
+                    |refusal| json!({ "version": refusal.offer.id.version, "why": refusal.why }),
+                );
+                json!({ "machine": last_record.machine, "at": last_record.at_ms.map(time::rfc3339), "failure": last_record.failure,
+                    "problem": last_record.upload_failure, "refused": Vec::from_iter(refused_offers) })
             };
             json!({ "machines": Vec::from_iter(self.last_check_ins().await.0.into_iter().map(describe)) })
         };
-        is_used(&settings).then(|| BundlePart::of_all_machines("check-ins", document))
+        has_vendor_route(&settings).then(|| BundlePart::of_all_machines("check-ins", document))
     }
 }

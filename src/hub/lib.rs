@@ -1,11 +1,11 @@
-//! The site's side of its vendor's hub: it checks in with a summary, and gets requests for bundles
-//! and offers of new versions (ADR 52). `proto::hub` has the rules, and `runtime::hub` the HTTP
-//! client.
+//! The client for the hub, a server with which a vendor monitors its customers' clusters (sites).
+//! A site checks in with a summary of its health, and receives requests for diagnostics bundles and
+//! offers of new versions (ADR 52). `proto::hub` has the rules, and `runtime::hub` the HTTP client.
 //!
 //! Invariants:
-//! - No bundle leaves without an admin's decision, or `hub_bundles = always`.
-//! - Only a signed file of a higher version installs, and only right after the vendor has offered
-//!   it again.
+//! - A bundle is sent only after an admin's decision, or with the setting `hub_bundles = always`.
+//! - Only a signed file of a higher version is installed, and only right after the vendor has
+//!   confirmed that it still offers the file.
 
 mod check_in;
 pub mod ledger;
@@ -46,19 +46,20 @@ pub struct Hub {
     updates: Arc<Updates>,
     deployments: Arc<Deployments>,
     /// Held during a check-in, so that responses are stored in order.
-    checking_in: tokio::sync::Mutex<()>,
-    /// Held while a bundle is uploaded for a request, so that a second click sends no second one.
-    deciding: tokio::sync::Mutex<()>,
-    /// Held while this machine installs an offer or decides a request by itself.
-    acting: Arc<tokio::sync::Mutex<()>>,
+    check_in_lock: tokio::sync::Mutex<()>,
+    /// Held while a bundle is uploaded for a request, so that a double click does not send two
+    /// bundles.
+    decision_lock: tokio::sync::Mutex<()>,
+    /// Held while this machine installs an offer or answers a bundle request automatically.
+    automatic_action_lock: Arc<tokio::sync::Mutex<()>>,
     /// The times of this machine's automatic uploads. A failed upload counts, because the hub may
-    /// have read it.
+    /// still have received the bundle.
     automatic_uploads: Mutex<Vec<Instant>>,
-    /// Whether the last summary had the verdict `failing`, which can end without a change of any
-    /// alarm.
+    /// Whether the last summary reported the cluster as `failing`. The cluster can recover without
+    /// any alarm changing, so early check-ins continue while this is set.
     has_reported_failing: AtomicBool,
-    /// When the update window last tried an offer.
-    last_install: Mutex<Option<Instant>>,
+    /// When this machine last attempted an automatic installation.
+    last_install_attempt: Mutex<Option<Instant>>,
 }
 
 impl Hub {
@@ -88,12 +89,12 @@ impl Hub {
             mailer,
             updates,
             deployments,
-            checking_in: tokio::sync::Mutex::default(),
-            deciding: tokio::sync::Mutex::default(),
-            acting: Arc::default(),
+            check_in_lock: tokio::sync::Mutex::default(),
+            decision_lock: tokio::sync::Mutex::default(),
+            automatic_action_lock: Arc::default(),
             automatic_uploads: Mutex::default(),
             has_reported_failing: AtomicBool::new(false),
-            last_install: Mutex::default(),
+            last_install_attempt: Mutex::default(),
         }
     }
 }

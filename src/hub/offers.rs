@@ -1,5 +1,6 @@
-//! Downloads and installs offers, for an admin or in the update window. Updates and deployments
-//! verify the signatures, and roll back as they do for an uploaded file.
+//! Downloads and installs the versions that the vendor offers, either at an admin's request or
+//! automatically during the update window (the configured maintenance hours). The update and
+//! deployment services verify the signatures, and roll back as they do for an uploaded file.
 
 use std::io::Read;
 use std::path::Path;
@@ -12,8 +13,8 @@ use serde::{Deserialize, Serialize};
 use crate::Hub;
 use crate::ledger::OfferRefusal;
 use ringfort_admin::update::view::UpdateView;
-use ringfort_admin::update::{Download, ExpectedRelease, Order};
-use ringfort_apps::deploy::{ApplyOptions, Plan, Review};
+use ringfort_admin::update::{Download, ExpectedRelease, OperatorCommand};
+use ringfort_apps::deploy::{ApplyOptions, OfferReview, Plan};
 use ringfort_base::limits::RELEASE_FILE_BYTES_MAX;
 use ringfort_base::message::without_outcome;
 use ringfort_base::time::{self, WallTime};
@@ -30,23 +31,23 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::vendor::Channel;
 use ringfort_runtime::worker;
 
-/// The update window retries a refused file after this many check-in intervals, because a key or
-/// the network may have been fixed.
+/// An automatic installation that failed is retried after this many check-in intervals, because a
+/// signing key or the network may have been fixed.
 const RETRY_INTERVALS: u32 = 4;
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(3600);
 
 /// What an admin does with an offer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OfferAction {
-    /// Downloads and verifies the offer. A release then waits for `update resume`, and for a
-    /// package the plan is returned.
+    /// Downloads and verifies the offer without installing it. A Ringfort release then waits for
+    /// `update resume`. For an app package, the deployment plan is returned.
     Check,
     Install,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct TakenOffer {
-    /// For a package: what it would change, or has changed.
+    /// For an app package: the changes that it would make, or has made.
     pub plan: Option<Plan>,
     /// For a release: the state of its update.
     pub update: Option<UpdateView>,
@@ -57,7 +58,7 @@ pub struct TakenOffer {
 impl Hub {
     /// Checks or installs the vendor's current offer. If `sha256` or `version` is given, an offer
     /// that differs from what the admin has seen is refused.
-    pub async fn take_offer(
+    pub async fn check_or_install_offer(
         self: &Arc<Self>,
         caller: &Caller,
         kind: OfferKind,
@@ -70,8 +71,8 @@ impl Hub {
         })?;
         let digest = offer.file.as_ref().map(|file| codec::hex(&file.sha256));
 
-        if version.is_some_and(|it| it != offer.id.version)
-            || sha256.is_some_and(|it| Some(it) != digest.as_deref())
+        if version.is_some_and(|expected| expected != offer.id.version)
+            || sha256.is_some_and(|expected| Some(expected) != digest.as_deref())
         {
             return Err(NodeError::conflict(
                 "the vendor has changed its offer; look at it again",
@@ -79,20 +80,20 @@ impl Hub {
         }
 
         let (hub, caller) = (Arc::clone(self), caller.clone());
-        worker::complete("taking an offer", async move {
-            hub.take(&caller, offer, action, digest).await
+        worker::run_to_completion("taking an offer", async move {
+            hub.apply_offer_action(&caller, offer, action, digest).await
         })
         .await
     }
 
-    async fn take(
+    async fn apply_offer_action(
         &self,
         caller: &Caller,
         offer: Offer,
         action: OfferAction,
         digest: Option<String>,
     ) -> Result<TakenOffer, NodeError> {
-        let taken = match offer.id.kind {
+        let result = match offer.id.kind {
             OfferKind::Release => {
                 let update = self.take_release(caller, &offer, action).await;
                 update.map(|update| TakenOffer {
@@ -110,8 +111,8 @@ impl Hub {
                 })
             }
         };
-        self.record_result(&offer, taken.as_ref().err());
-        taken
+        self.record_result(&offer, result.as_ref().err());
+        result
     }
 
     /// Fails unless the vendor still offers the file that an admin has checked, which may have been
@@ -126,13 +127,13 @@ impl Hub {
             kind,
             version: version.to_owned(),
         };
-        let is_checked = |offer: Offer| {
+        let is_checked_file = |offer: Offer| {
             offer.id == id
                 && offer
                     .file
                     .is_some_and(|file| codec::hex(&file.sha256) == sha256)
         };
-        if self.current_offer(kind).await?.is_some_and(is_checked) {
+        if self.current_offer(kind).await?.is_some_and(is_checked_file) {
             return Ok(());
         }
 
@@ -148,14 +149,14 @@ impl Hub {
         Err(NodeError::conflict(why))
     }
 
-    /// Like `Updates::order`, but a waiting release from the vendor begins only if it is still
-    /// offered.
-    pub async fn order_update(
+    /// Runs an update command like `Updates::order`. Before it resumes a downloaded release from
+    /// the vendor, it checks that the vendor still offers that release.
+    pub async fn run_update_command(
         &self,
         caller: &Caller,
-        order: Order,
+        order: OperatorCommand,
     ) -> Result<UpdateView, NodeError> {
-        if order == Order::Resume {
+        if order == OperatorCommand::Resume {
             self.control.group.catch_up().await?;
             match self.control.state().waiting_origin() {
                 Some((version, Origin::Hub(sha256))) => {
@@ -170,21 +171,21 @@ impl Hub {
                 Some((_, Origin::Upload)) | None => {}
             }
         }
-        self.updates.order(caller, order).await
+        self.updates.run_operator_command(caller, order).await
     }
 
     async fn confirm_listed(&self, version: String) -> Result<(), NodeError> {
         self.control.state().check_not_copy()?;
-        let withdrawn = format!(
+        let withdrawn_message = format!(
             "the list at `update_url` no longer has release {version}, so cancel the update"
         );
 
-        let Some(list) = self.configuration.now().vendor.clone() else {
+        let Some(release_list) = self.configuration.current().vendor.clone() else {
             let why = "`update_url` is not set on this machine; begin the update where it was checked, or cancel it";
             return Err(NodeError::conflict(why));
         };
         let is_listed = worker::block("reading the list of releases", move || {
-            list.lists(&version).map_err(|why| {
+            release_list.is_listed(&version).map_err(|why| {
                 NodeError::Unsuitable(format!(
                     "{why}; nothing was changed; an uploaded file needs no list"
                 ))
@@ -193,14 +194,14 @@ impl Hub {
         if is_listed.await? {
             Ok(())
         } else {
-            Err(NodeError::conflict(withdrawn))
+            Err(NodeError::conflict(withdrawn_message))
         }
     }
 
-    /// Asks the vendor again, because another site may have rolled an offer back since the last
-    /// check-in.
+    /// Fetches the current offer from the vendor, because it may have been withdrawn since the last
+    /// check-in, for example after a rollback at another site.
     async fn current_offer(&self, kind: OfferKind) -> Result<Option<Offer>, NodeError> {
-        self.refresh(&self.configuration.now()).await.map_err(|why| {
+        self.refresh(&self.configuration.current()).await.map_err(|why| {
             NodeError::Unsuitable(format!(
                 "the check-in failed: {why}; nothing was changed; an uploaded file needs no check-in"
             ))
@@ -208,13 +209,13 @@ impl Hub {
         Ok(self.ledger.state().offer(kind).cloned())
     }
 
-    /// Why the update window would install nothing now, as a phrase after "waits for". `None` if it
-    /// would.
+    /// Returns what prevents an automatic installation now, as a phrase that completes "waits for".
+    /// Returns `None` if nothing does.
     pub(crate) fn window_obstacle(&self) -> Option<&'static str> {
         let now_ms = self.cluster.time_ms();
         if !self
             .configuration
-            .now()
+            .current()
             .hub
             .window
             .as_ref()
@@ -224,11 +225,11 @@ impl Hub {
         }
 
         let state = self.control.state();
-        let reached = self.cluster.reached();
+        let reachable_nodes = self.cluster.reachable_nodes();
         if state
             .members
             .keys()
-            .any(|node| state.member(*node).is_some() && !reached.contains(node))
+            .any(|node| state.member(*node).is_some() && !reachable_nodes.contains(node))
         {
             return Some("all machines to be up");
         }
@@ -246,21 +247,22 @@ impl Hub {
         state.install_obstacle(now_ms)
     }
 
-    /// Whether the update window may try an installation now. It tries once per interval, so that a
-    /// hub with ever new offers causes no stream of downloads.
+    /// Whether an automatic installation may be attempted now. There is one attempt per check-in
+    /// interval, so that a hub that keeps changing its offers cannot cause endless downloads.
     pub(crate) fn may_try_install(&self) -> bool {
-        self.last_install
+        self.last_install_attempt
             .lock()
-            .is_none_or(|at| at.elapsed() >= self.configuration.now().hub.every)
+            .is_none_or(|at| at.elapsed() >= self.configuration.current().hub.check_in_interval)
     }
 
-    /// Whether the update window leaves this offer alone.
-    pub(crate) fn skips(&self, offer: &Offer) -> bool {
+    /// Whether automatic installation skips this offer.
+    pub(crate) fn skips_offer(&self, offer: &Offer) -> bool {
         let state = self.control.state();
         let retry_ms = time::millis(
-            (self.configuration.now().hub.every * RETRY_INTERVALS).min(RETRY_DELAY_MAX),
+            (self.configuration.current().hub.check_in_interval * RETRY_INTERVALS)
+                .min(RETRY_DELAY_MAX),
         );
-        let still_holds = |refusal: &OfferRefusal| match refusal.needs_admin_at {
+        let still_applies = |refusal: &OfferRefusal| match refusal.needs_admin_at {
             Some(revision) => revision == state.sections.app.revision,
             None => refusal.at_ms.abs_diff(WallTime::now().as_millis()) < retry_ms,
         };
@@ -272,17 +274,17 @@ impl Hub {
                 .last_check_in()
                 .refusals
                 .iter()
-                .any(|it| it.is_about(offer) && still_holds(it))
+                .any(|refusal| refusal.is_about(offer) && still_applies(refusal))
     }
 
-    /// Installs one offer of the check-in that has just ended. A release comes first, because a
-    /// package may need it.
+    /// Installs one of the offers from the latest check-in. A Ringfort release comes first, because
+    /// an app package may need it.
     pub(crate) async fn install_automatically(&self, offers: &[Offer]) {
-        let candidates = offers.iter().filter(|offer| !self.skips(offer));
+        let candidates = offers.iter().filter(|offer| !self.skips_offer(offer));
         let Some(offer) = candidates.min_by_key(|offer| offer.id.kind) else {
             return;
         };
-        *self.last_install.lock() = Some(time::mono());
+        *self.last_install_attempt.lock() = Some(time::mono());
 
         let caller = Caller::local_named("update window");
         let result = match offer.id.kind {
@@ -301,7 +303,7 @@ impl Hub {
         offer: &Offer,
     ) -> Result<(), NodeError> {
         let preview = self.download_release(offer).await?;
-        self.recheck(offer).await?;
+        self.recheck_offer_and_window(offer).await?;
         self.updates.begin(caller, preview).await?;
         self.record_result(offer, None);
         Ok(())
@@ -309,12 +311,12 @@ impl Hub {
 
     async fn deploy_in_window(&self, caller: &Caller, offer: &Offer) -> Result<(), NodeError> {
         let review = self.download_package(offer).await?;
-        if let Some(why) = review.why_admin_is_needed() {
+        if let Some(why) = review.reason_for_approval() {
             self.record_refusal(offer, why.to_owned(), Some(review.plan.revision));
             return Ok(());
         }
 
-        self.recheck(offer).await?;
+        self.recheck_offer_and_window(offer).await?;
         self.deploy(caller, review).await?;
         self.record_result(offer, None);
         Ok(())
@@ -322,18 +324,21 @@ impl Hub {
 
     /// Checks the offer and the update window again, because during a download the offer can be
     /// withdrawn, the window can close, or the cluster can become unhealthy.
-    async fn recheck(&self, offer: &Offer) -> Result<(), NodeError> {
+    async fn recheck_offer_and_window(&self, offer: &Offer) -> Result<(), NodeError> {
         let offers = self
             .refresh_for_window()
             .await
             .map_err(|error| NodeError::Unsuitable(error.to_string()))?;
-        if !offers.iter().any(|it| is_same_offer(it, offer)) {
-            return Err(withdrawn());
+        if !offers
+            .iter()
+            .any(|current_offer| is_same_offer(current_offer, offer))
+        {
+            return Err(withdrawn_error());
         }
 
         match self.window_obstacle() {
-            Some(what) => Err(NodeError::Unsuitable(format!(
-                "after the download, the update window waits for {what}"
+            Some(obstacle) => Err(NodeError::Unsuitable(format!(
+                "after the download, the update window waits for {obstacle}"
             ))),
             None => Ok(()),
         }
@@ -381,73 +386,74 @@ impl Hub {
 
     async fn confirm_after_download(&self, offer: &Offer) -> Result<(), NodeError> {
         let current = self.current_offer(offer.id.kind).await?;
-        if current.is_some_and(|it| is_same_offer(&it, offer)) {
+        if current.is_some_and(|current_offer| is_same_offer(&current_offer, offer)) {
             Ok(())
         } else {
-            Err(withdrawn())
+            Err(withdrawn_error())
         }
     }
 
     async fn deploy(
         &self,
         caller: &Caller,
-        Review { plan, package, .. }: Review,
+        OfferReview { plan, package, .. }: OfferReview,
     ) -> Result<Plan, NodeError> {
         let options = ApplyOptions {
             revision: Some(plan.revision),
-            rolls_back: true,
+            rolls_back_on_failure: true,
         };
         Box::pin(self.deployments.apply(caller, package, options)).await
     }
 
     async fn download_release(&self, offer: &Offer) -> Result<Preview, NodeError> {
         self.check_upgrade(offer)?;
-        let settings = self.configuration.now();
+        let settings = self.configuration.current();
         let download: Download = match (
             offer.file.clone(),
             settings.hub.client.clone(),
             settings.vendor.clone(),
         ) {
-            (Some(file), Some(client), _) => Box::new(move |data: &Path| {
+            (Some(file), Some(client), _) => Box::new(move |data_dir: &Path| {
                 client
-                    .download(OfferKind::Release, &file, RELEASE_FILE_BYTES_MAX, data)
+                    .download(OfferKind::Release, &file, RELEASE_FILE_BYTES_MAX, data_dir)
                     .map(Some)
                     .map_err(Into::into)
             }),
-            (None, None, Some(list)) => Box::new(move |data: &Path| {
-                list.fetch_newest_release(release::own(), Channel::Stable, Some(data))
+            (None, None, Some(release_list)) => Box::new(move |data_dir: &Path| {
+                release_list
+                    .fetch_newest_release(release::own(), Channel::Stable, Some(data_dir))
                     .map_err(Into::into)
             }),
-            _ => return Err(withdrawn()),
+            _ => return Err(withdrawn_error()),
         };
 
         let expected = ExpectedRelease {
             release: offer.id.version.clone(),
-            sha256: offer.file.as_ref().map(|it| it.sha256),
+            sha256: offer.file.as_ref().map(|offered_file| offered_file.sha256),
         };
         self.updates
             .download(download, Some(expected))
             .await?
-            .ok_or_else(withdrawn)
+            .ok_or_else(withdrawn_error)
     }
 
-    async fn download_package(&self, offer: &Offer) -> Result<Review, NodeError> {
+    async fn download_package(&self, offer: &Offer) -> Result<OfferReview, NodeError> {
         self.check_upgrade(offer)?;
         let (file, client) = offer
             .file
             .clone()
-            .zip(self.configuration.now().hub.client.clone())
-            .ok_or_else(withdrawn)?;
-        let data = self.disk.dir().to_owned();
+            .zip(self.configuration.current().hub.client.clone())
+            .ok_or_else(withdrawn_error)?;
+        let data_dir = self.disk.dir().to_owned();
 
         let download = move || {
             let downloaded =
-                client.download(OfferKind::App, &file, PACKAGE_BYTES_MAX as u64, &data);
+                client.download(OfferKind::App, &file, PACKAGE_BYTES_MAX as u64, &data_dir);
             let mut bytes = Vec::new();
-            let read = downloaded
+            let read_result = downloaded
                 .map_err(|error| NodeError::Unsuitable(error.to_string()))?
                 .read_to_end(&mut bytes);
-            read.map_err(NodeError::io("reading a package"))?;
+            read_result.map_err(NodeError::io("reading a package"))?;
 
             if checksum::sha256(&[&bytes]) != file.sha256 {
                 return Err(NodeError::Unsuitable(
@@ -458,8 +464,8 @@ impl Hub {
         };
         let bytes = worker::block("downloading a package", download).await?;
 
-        // The review names the revision that a deployment replaces, so this order leaves no gap for
-        // another one.
+        // Check the version again after the review. The review fixes the revision that the
+        // deployment replaces, so no other deployment can slip in after this check.
         let review = Box::pin(
             self.deployments
                 .review_offer(bytes.into(), &offer.id.version),
@@ -474,21 +480,22 @@ impl Hub {
             return Ok(());
         }
 
-        let running = state.running_version(offer.id.kind).unwrap_or_default();
+        let running_version = state.running_version(offer.id.kind).unwrap_or_default();
         Err(NodeError::conflict(format!(
-            "{} is not higher than {running}, which runs here",
+            "{} is not higher than {running_version}, which runs here",
             offer.id
         )))
     }
 
-    /// Records or clears the refusal of an offer. A success keeps a refusal that demands an admin,
-    /// because an admin's check does not change whether the window may install the offer.
+    /// Records why an offer was not installed, or clears that record after a success. A record that
+    /// requires an admin stays, because an admin's successful check does not permit an automatic
+    /// installation.
     fn record_result(&self, offer: &Offer, error: Option<&NodeError>) {
         match error {
             Some(error) => self.record_refusal(offer, without_outcome(error), None),
-            None => self.ledger.update(|last| {
+            None => self.ledger.update_last_check_in(|last| {
                 last.refusals
-                    .retain(|it| !it.is_about(offer) || it.needs_admin_at.is_some())
+                    .retain(|refusal| !refusal.is_about(offer) || refusal.needs_admin_at.is_some())
             }),
         }
     }
@@ -500,8 +507,9 @@ impl Hub {
             why,
             needs_admin_at,
         };
-        self.ledger.update(|last| {
-            last.refusals.retain(|it| it.offer.id.kind != offer.id.kind);
+        self.ledger.update_last_check_in(|last| {
+            last.refusals
+                .retain(|earlier_refusal| earlier_refusal.offer.id.kind != offer.id.kind);
             last.refusals.push(refusal);
         });
     }
@@ -514,11 +522,11 @@ impl OfferRefusal {
     }
 }
 
-/// New notes do not make it another offer, but a new file does.
-fn is_same_offer(one: &Offer, other: &Offer) -> bool {
-    one.id == other.id && one.file == other.file
+/// Whether two offers have the same version and file. Their notes may differ.
+fn is_same_offer(first_offer: &Offer, second_offer: &Offer) -> bool {
+    first_offer.id == second_offer.id && first_offer.file == second_offer.file
 }
 
-fn withdrawn() -> NodeError {
+fn withdrawn_error() -> NodeError {
     NodeError::conflict("the vendor no longer offers that version")
 }

@@ -1,5 +1,5 @@
-//! Decides the hub's requests for bundles. Each step enters the history of bundles, which is part
-//! of the audit.
+//! Answers the hub's requests for diagnostics bundles, by sending a bundle or declining. Each step
+//! is recorded in the audit log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use crate::Hub;
 use ringfort_base::time;
 use ringfort_diagnostics::bundle::{Bundle, BundleOptions};
 use ringfort_proto::hub::{AUTOMATIC_BUNDLES_MAX, Consent, HubCommand, RequestStatus};
-use ringfort_proto::privacy::private;
+use ringfort_proto::privacy::mark_private;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
@@ -16,42 +16,43 @@ use ringfort_runtime::worker;
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 impl Hub {
-    /// Uploads a bundle that this machine keeps.
-    pub async fn send(
+    /// Answers a request of the hub by uploading a bundle that is stored on this machine.
+    pub async fn send_bundle(
         self: &Arc<Self>,
         caller: &Caller,
-        request: &str,
-        bundle: &str,
+        request_id: &str,
+        bundle_id: &str,
     ) -> Result<(), NodeError> {
-        let bundle = self.bundles.get(bundle)?;
+        let bundle = self.bundles.get(bundle_id)?;
         // The vendor may have withdrawn the request since the last check-in. If the hub is down,
         // the upload reports that.
-        let _unreachable = Box::pin(self.refresh(&self.configuration.now())).await;
+        let _unreachable = Box::pin(self.refresh(&self.configuration.current())).await;
 
-        self.upload(caller, request, bundle, RequestStatus::Sent)
+        self.upload(caller, request_id, bundle, RequestStatus::Sent)
             .await?;
         self.report_decision();
         Ok(())
     }
 
-    pub async fn decline(
+    pub async fn decline_request(
         self: &Arc<Self>,
         caller: &Caller,
-        request: &str,
+        request_id: &str,
     ) -> Result<(), NodeError> {
-        self.record_decline(caller, request).await?;
+        self.record_decline(caller, request_id).await?;
         self.report_decision();
         Ok(())
     }
 
-    /// Decides the open request if `hub_bundles` has decided in advance.
+    /// Answers the open request without an admin, if the setting `hub_bundles` is `always` or
+    /// `never`.
     pub(crate) async fn decide_automatically(&self) {
-        let open = self
+        let open_request_id = self
             .ledger
             .state()
             .open_request(self.cluster.time_ms())
-            .map(|it| it.request.id.clone());
-        let result = match (open, self.configuration.now().hub.consent) {
+            .map(|record| record.request.id.clone());
+        let result = match (open_request_id, self.configuration.current().hub.consent) {
             (None, _) | (_, Consent::Ask) => Ok(()),
             (Some(id), Consent::Never) => {
                 self.record_decline(&Caller::local_named("hub_bundles = never"), &id)
@@ -59,28 +60,29 @@ impl Hub {
             }
             (Some(id), Consent::Always) => self.send_automatically(&id).await,
         };
-        self.ledger
-            .update(|last| last.upload_failure = result.err().map(|error| error.to_string()));
+        self.ledger.update_last_check_in(|last_check_in| {
+            last_check_in.upload_failure = result.err().map(|error| error.to_string())
+        });
     }
 
-    async fn send_automatically(&self, request: &str) -> Result<(), NodeError> {
+    async fn send_automatically(&self, request_id: &str) -> Result<(), NodeError> {
         if !self.has_current_consent().await? {
             return Ok(());
         }
-        if self.configuration.now().support.key.is_none() {
+        if self.configuration.current().support.key.is_none() {
             let why =
                 "`hub_bundles = always` sends only encrypted bundles, and `support_key` is not set";
             return Err(NodeError::Unsuitable(why.to_owned()));
         }
 
-        let recorded = self
+        let recorded_uploads = self
             .ledger
             .state()
             .automatic_bundles_today(self.cluster.time_ms());
         {
             let mut uploads = self.automatic_uploads.lock();
             uploads.retain(|at| at.elapsed() < DAY);
-            if uploads.len().max(recorded) >= AUTOMATIC_BUNDLES_MAX {
+            if uploads.len().max(recorded_uploads) >= AUTOMATIC_BUNDLES_MAX {
                 let why = format!(
                     "the site has sent or tried its {AUTOMATIC_BUNDLES_MAX} automatic bundles of a day"
                 );
@@ -95,12 +97,17 @@ impl Hub {
         if !bundle.view.encrypted || !self.has_current_consent().await? {
             return Ok(());
         }
-        self.upload(&caller, request, bundle, RequestStatus::SentAutomatically)
-            .await
+        self.upload(
+            &caller,
+            request_id,
+            bundle,
+            RequestStatus::SentAutomatically,
+        )
+        .await
     }
 
-    /// Whether `hub_bundles` is still `always`. It needs a majority, because an admin may have
-    /// withdrawn the consent while this machine was unreachable.
+    /// Whether `hub_bundles` is still `always`. The check needs a majority of the machines, because
+    /// an admin may have withdrawn the consent while this machine was unreachable.
     async fn has_current_consent(&self) -> Result<bool, NodeError> {
         let why =
             "`hub_bundles = always` needs a majority of the machines; an admin can send the bundle";
@@ -111,90 +118,95 @@ impl Hub {
             .map_err(|_no_majority| NodeError::Unsuitable(why.to_owned()))?;
 
         self.configuration.change_machine(|_| {});
-        Ok(self.configuration.now().hub.consent == Consent::Always)
+        Ok(self.configuration.current().hub.consent == Consent::Always)
     }
 
     async fn upload(
         &self,
         caller: &Caller,
-        request: &str,
+        request_id: &str,
         bundle: Arc<Bundle>,
         status: RequestStatus,
     ) -> Result<(), NodeError> {
-        let _deciding = self.deciding.lock().await;
-        let client = self.configuration.now().hub.client.clone();
-        self.check_open(request).await?;
+        let _decision_guard = self.decision_lock.lock().await;
+        let client = self.configuration.current().hub.client.clone();
+        self.check_open(request_id).await?;
         let client = client.ok_or_else(|| NodeError::conflict("`hub_url` names no server"))?;
 
-        // The request names the file, so that the hub can match the two.
-        let name = format!(
-            "{request}.{}",
+        // The file is named after the request's id, so that the hub can match it to the request.
+        let file_name = format!(
+            "{request_id}.{}",
             if bundle.view.encrypted {
                 "zip.age"
             } else {
                 "zip"
             }
         );
-        let what = format!(
-            "diagnostics bundle {} to {} (request {request})",
+        let audit_text = format!(
+            "diagnostics bundle {} to {} (request {request_id})",
             bundle.view.id,
-            private(&client.address())
+            mark_private(&client.address())
         );
-        let explain = |why| {
+        let to_node_error = |why| {
             NodeError::Unsuitable(format!(
                 "{why}; `ringfort config test hub` may name the cause"
             ))
         };
-        let upload = move || client.inbox().upload(&name, &bundle.bytes).map_err(explain);
+        let upload = move || {
+            client
+                .inbox()
+                .upload(&file_name, &bundle.bytes)
+                .map_err(to_node_error)
+        };
         if let Err(error) = worker::block("sending a bundle", upload).await {
             self.bundles
                 .note_bundle(
                     caller,
-                    format!("tries to send {what}; the hub has not confirmed it"),
+                    format!("tries to send {audit_text}; the hub has not confirmed it"),
                 )
                 .await;
             return Err(error);
         }
 
         self.bundles
-            .note_bundle(caller, format!("sends {what}"))
+            .note_bundle(caller, format!("sends {audit_text}"))
             .await;
         self.ledger
             .apply(HubCommand::Decide {
-                id: request.to_owned(),
+                id: request_id.to_owned(),
                 status,
             })
             .await;
         Ok(())
     }
 
-    async fn record_decline(&self, caller: &Caller, request: &str) -> Result<(), NodeError> {
-        let _deciding = self.deciding.lock().await;
-        self.check_open(request).await?;
+    async fn record_decline(&self, caller: &Caller, request_id: &str) -> Result<(), NodeError> {
+        let _decision_guard = self.decision_lock.lock().await;
+        self.check_open(request_id).await?;
 
         self.ledger
             .apply(HubCommand::Decide {
-                id: request.to_owned(),
+                id: request_id.to_owned(),
                 status: RequestStatus::Declined,
             })
             .await;
         self.bundles
             .note_bundle(
                 caller,
-                format!("declines to send a diagnostics bundle (request {request})"),
+                format!("declines to send a diagnostics bundle (request {request_id})"),
             )
             .await;
         Ok(())
     }
 
-    async fn check_open(&self, request: &str) -> Result<(), NodeError> {
+    async fn check_open(&self, request_id: &str) -> Result<(), NodeError> {
         self.control.catch_up_if_possible().await;
         let state = self.ledger.state();
         let record = state
             .requests
             .iter()
-            .find(|record| record.request.id == request);
-        let record = record.ok_or_else(|| NodeError::not_found("request", request))?;
+            .find(|record| record.request.id == request_id);
+        let record = record.ok_or_else(|| NodeError::not_found("request", request_id))?;
 
         match record.status_at(self.cluster.time_ms()) {
             RequestStatus::Open => Ok(()),
@@ -208,12 +220,12 @@ impl Hub {
         }
     }
 
-    /// Reports a decision to the hub at once, because without a majority the machine that checks in
-    /// does not learn of it.
+    /// Reports a decision to the hub from this machine at once. Without a majority, the machine
+    /// that normally checks in would not learn of the decision.
     fn report_decision(self: &Arc<Self>) {
         let this = Arc::clone(self);
         worker::spawn("checking in", async move {
-            let _already_recorded = this.refresh(&this.configuration.now()).await;
+            let _already_recorded = this.refresh(&this.configuration.current()).await;
         });
     }
 }

@@ -17,14 +17,16 @@ pub struct HubView {
     pub address: Option<String>,
     /// This site's name at the hub.
     pub site: Option<String>,
-    /// Whether offers come from the list of `update_url`.
+    /// Whether offers come from the release list at `update_url` instead of a hub.
     pub reads_list: bool,
     pub every_s: u64,
     pub consent: Consent,
     pub update_window: Option<String>,
-    /// What the update window waits for; null if it is not set, or would install now.
+    /// What prevents an automatic installation now. Null if nothing does, or if no update window is
+    /// set.
     pub window_waits_for: Option<String>,
-    /// The latest attempt of any machine since its start.
+    /// The most recent check-in attempt of any machine. A machine forgets its attempts when it
+    /// restarts.
     pub last_check_in: Option<CheckInView>,
     #[schemars(transform = schema::time)]
     pub last_success: Option<String>,
@@ -47,12 +49,12 @@ pub struct CheckInView {
 #[schemars(rename = "BundleRequest")]
 pub struct RequestView {
     pub id: String,
-    /// The text of the vendor's support.
+    /// The reason that the vendor's support gave for the request.
     pub reason: String,
     #[schemars(transform = schema::time)]
     pub received: String,
     pub status: RequestStatus,
-    /// Why `hub_bundles` has not decided it.
+    /// Why the request was not answered automatically, as the setting `hub_bundles` demands.
     pub problem: Option<String>,
 }
 
@@ -63,18 +65,19 @@ pub struct OfferView {
     pub id: VersionId,
     /// The version that runs here.
     pub running: Option<String>,
-    /// The vendor's text.
+    /// The vendor's release notes.
     pub notes: String,
     /// The digest of the offered file; null for a release in the list of `update_url`.
     pub sha256: Option<String>,
-    /// Whether it is higher than the running version. Any other cannot be installed.
+    /// Whether the offered version is higher than the running version. Only a higher version can be
+    /// installed.
     pub is_upgrade: bool,
-    /// Why it was refused, or why the update window leaves it to an admin.
+    /// Why the offer could not be installed, or why only an admin can install it.
     pub problem: Option<String>,
 }
 
-/// The request and offers that wait for an admin. They come from this machine's memory, so a page
-/// can show them at no cost.
+/// The bundle request and offers that wait for an admin. They come from this machine's memory, so a
+/// page can show them at no cost.
 #[derive(Debug, Clone, Default)]
 pub struct Pending {
     pub has_request: bool,
@@ -99,24 +102,26 @@ impl HubView {
 
 impl Hub {
     pub async fn view(&self) -> HubView {
-        let (machines, unanswered) = self.ledger.last_check_ins().await;
-        let settings = self.configuration.now();
-        let (hub, state, now_ms) = (
+        let (check_ins, unanswered) = self.ledger.last_check_ins().await;
+        let settings = self.configuration.current();
+        let (hub_state, state, now_ms) = (
             self.ledger.state(),
             self.control.state(),
             self.cluster.time_ms(),
         );
 
-        let latest = machines.iter().max_by_key(|last| last.at_ms);
-        let last_check_in = latest.and_then(|last| {
+        let latest = check_ins.iter().max_by_key(|check_in| check_in.at_ms);
+        let last_check_in = latest.and_then(|check_in| {
             Some(CheckInView {
-                machine: last.machine.clone(),
-                at: time::rfc3339(last.at_ms?),
-                failure: last.failure.clone(),
+                machine: check_in.machine.clone(),
+                at: time::rfc3339(check_in.at_ms?),
+                failure: check_in.failure.clone(),
             })
         });
 
-        let upload_failure = machines.iter().find_map(|last| last.upload_failure.clone());
+        let upload_failure = check_ins
+            .iter()
+            .find_map(|check_in| check_in.upload_failure.clone());
         let describe_request = |record: &RequestRecord| RequestView {
             id: record.request.id.clone(),
             reason: record.request.reason.clone(),
@@ -129,8 +134,8 @@ impl Hub {
             },
         };
 
-        let refusals = Vec::from_iter(machines.iter().flat_map(|last| &last.refusals));
-        let offers = hub
+        let refusals = Vec::from_iter(check_ins.iter().flat_map(|check_in| &check_in.refusals));
+        let offers = hub_state
             .offers
             .iter()
             .filter(|offer| state.running_version(offer.id.kind) != Some(&offer.id.version));
@@ -141,7 +146,7 @@ impl Hub {
                 .hub
                 .client
                 .as_ref()
-                .map(|it| it.address())
+                .map(|client| client.address())
                 .or_else(|| settings.hub.mail_to.clone()),
             site: settings
                 .hub
@@ -149,7 +154,7 @@ impl Hub {
                 .as_ref()
                 .map(|client| client.site.clone()),
             reads_list: settings.hub.client.is_none() && settings.vendor.is_some(),
-            every_s: settings.hub.every.as_secs(),
+            every_s: settings.hub.check_in_interval.as_secs(),
             consent: settings.hub.consent,
             update_window: window.map(|(_, text)| text.clone()),
             window_waits_for: if window.is_some() {
@@ -158,12 +163,17 @@ impl Hub {
                 None
             },
             last_check_in,
-            last_success: machines
+            last_success: check_ins
                 .iter()
-                .filter_map(|last| last.succeeded_ms)
+                .filter_map(|check_in| check_in.succeeded_ms)
                 .max()
                 .map(time::rfc3339),
-            requests: hub.requests.iter().rev().map(describe_request).collect(),
+            requests: hub_state
+                .requests
+                .iter()
+                .rev()
+                .map(describe_request)
+                .collect(),
             offers: offers
                 .map(|offer| describe_offer(offer, &state, &refusals))
                 .collect(),
@@ -172,22 +182,22 @@ impl Hub {
     }
 
     pub fn pending(&self) -> Pending {
-        let (hub, state) = (self.ledger.state(), self.control.state());
-        let is_under_way = |id: &VersionId| {
+        let (hub_state, state) = (self.ledger.state(), self.control.state());
+        let is_being_installed = |id: &VersionId| {
             id.kind == OfferKind::Release
                 && state
                     .update
                     .rollout
                     .as_ref()
-                    .is_some_and(|it| it.release == id.version)
+                    .is_some_and(|rollout| rollout.release == id.version)
         };
         let awaits_admin = |id: &VersionId| {
-            state.is_upgrade(id) && !hub.rolled_back.contains(id) && !is_under_way(id)
+            state.is_upgrade(id) && !hub_state.rolled_back.contains(id) && !is_being_installed(id)
         };
 
         Pending {
-            has_request: hub.open_request(self.cluster.time_ms()).is_some(),
-            offers: hub
+            has_request: hub_state.open_request(self.cluster.time_ms()).is_some(),
+            offers: hub_state
                 .offers
                 .iter()
                 .map(|offer| offer.id.clone())
@@ -201,8 +211,8 @@ fn describe_offer(offer: &Offer, state: &State, refusals: &[&OfferRefusal]) -> O
     let is_upgrade = state.is_upgrade(&offer.id);
     let refusal = refusals
         .iter()
-        .filter(|it| it.is_about(offer))
-        .max_by_key(|it| it.at_ms);
+        .filter(|refusal| refusal.is_about(offer))
+        .max_by_key(|refusal| refusal.at_ms);
 
     let problem = if !is_upgrade {
         Some(

@@ -1,4 +1,5 @@
-//! Handles the polls of nodes that watch a bucket, and sends this node's own polls.
+//! Long polls for changed keys, which feed watches. This file serves the polls of other nodes, and
+//! sends the polls of this node.
 
 use std::time::Duration;
 
@@ -6,10 +7,10 @@ use tokio::time::timeout;
 
 use super::Keys;
 use ringfort_base::id::{BucketId, NodeId};
-use ringfort_base::limits::ANSWER_BUDGET;
+use ringfort_base::limits::REPLICA_RESPONSE_TIMEOUT;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::strong::cell;
-use ringfort_proto::message::{Request, Response, Why};
+use ringfort_proto::message::{RefusalReason, Request, Response};
 use ringfort_proto::watch::feed::{Cursor, POLL_WAIT_MS, Page};
 use ringfort_runtime::cluster::transport::Lane;
 use ringfort_store::partition::StoreError;
@@ -33,7 +34,7 @@ impl Keys {
 
         let mut polled = poll()?;
         if polled.keys.is_empty() && !polled.has_gap {
-            let _timed_out = timeout(POLL_WAIT, polled.more.changed()).await;
+            let _timed_out = timeout(POLL_WAIT, polled.changed.changed()).await;
             polled = poll()?;
         }
         let Polled {
@@ -48,26 +49,26 @@ impl Keys {
             changes: Vec::with_capacity(keys.len()),
             next,
             has_gap,
-            layout: 0,
+            layout_version: 0,
         };
         for key in keys {
-            let Ok(name) = Key::new(key.0.to_vec()) else {
+            let Ok(user_key) = Key::new(key.0.to_vec()) else {
                 continue;
             };
-            match self.0.store.read(&IndexKey::new(bucket, &name)) {
+            match self.0.store.read(&IndexKey::new(bucket, &user_key)) {
                 Ok(Some(object)) if is_strong => page
                     .changes
-                    .extend(cell::report(&object).map(|context| (key, context))),
+                    .extend(cell::watch_context(&object).map(|context| (key, context))),
                 Ok(object) => page.add(key, object.map(|object| object.context.clone())),
                 // A damaged key is skipped, because the other owners report the same write.
                 Err(StoreError::Corrupt { .. }) => {}
-                // The cursor passes this change, so the poller must resynchronize.
+                // The cursor moves past this unreadable change, so the poller must resynchronize.
                 Err(_) => page.has_gap = true,
             }
         }
 
         Some(Page {
-            layout: self.view().state.layout.version,
+            layout_version: self.view().state.layout.version,
             ..page
         })
     }
@@ -81,12 +82,13 @@ impl Keys {
     ) -> Response {
         match self.poll_local_changes(poller, bucket, after).await {
             Some(page) => Response::Changes(Box::new(page)),
-            None => Response::Refused(Why::NotYet),
+            None => Response::Refused(RefusalReason::NotYet),
         }
     }
 
-    /// Polls any node, including this one.
-    pub async fn changes_at(
+    /// Polls `node`, which may be this node, for the changes of a bucket after the cursor. Returns
+    /// `None` if the poll fails.
+    pub async fn poll_changes(
         &self,
         node: NodeId,
         bucket: BucketId,
@@ -97,11 +99,20 @@ impl Keys {
         }
 
         let request = Request::Changes { bucket, after };
-        let body = self.0.cluster.frame(request, ANSWER_BUDGET).encode();
+        let body = self
+            .0
+            .cluster
+            .request_frame(request, REPLICA_RESPONSE_TIMEOUT)
+            .encode();
         let frame = self
             .0
             .cluster
-            .send_request(node, Lane::Requests, body, POLL_WAIT + ANSWER_BUDGET)
+            .send_request(
+                node,
+                Lane::Requests,
+                body,
+                POLL_WAIT + REPLICA_RESPONSE_TIMEOUT,
+            )
             .await
             .ok()?;
 

@@ -1,4 +1,4 @@
-//! Coordinates client requests across the owners of a key, by driving the cores of
+//! Coordinates client requests across the owners of a key, by driving the state machines of
 //! `proto::kv::quorum` and `proto::kv::forward`. This file holds the types that [`mod@write`],
 //! [`read`] and [`forward`] share.
 
@@ -10,7 +10,7 @@ use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::{Stamp, Update};
 use ringfort_proto::kv::quorum::Quorum;
 use ringfort_proto::message::{Ended, ForwardFailure};
-use ringfort_runtime::control::view::{View, rule};
+use ringfort_runtime::control::view::{View, to_owned_quorum};
 use ringfort_runtime::error::NodeError;
 
 pub mod absorb;
@@ -27,10 +27,11 @@ pub mod write;
 pub struct WriteRequest {
     pub key: IndexKey,
     pub update: Update,
-    /// The client's `?w=`, which the caller has validated.
+    /// The number of acknowledgements that the client requires (`?w=`), already validated.
     pub w: Option<u8>,
     pub deadline: SteadyTime,
-    /// Whether the caller may try the same operation again, as imports and forwarding nodes do.
+    /// Whether the caller may retry the same operation again, as imports and nodes that forward a
+    /// write do.
     pub(crate) may_repeat: bool,
     /// Whether another node forwarded the write. That node may have sent it to a second owner too.
     pub(crate) is_forwarded: bool,
@@ -60,8 +61,8 @@ pub struct CompletedWrite {
 
 /// Returns the quorums that a write to this key needs, raised to `w` if the client requires more.
 /// Returns `None` if the bucket is gone.
-fn write_rules(view: &View, key: &IndexKey, w: Option<u8>) -> Option<Vec<Quorum>> {
-    let known = view.bucket(key.bucket())?;
+fn write_quorums(view: &View, key: &IndexKey, w: Option<u8>) -> Option<Vec<Quorum>> {
+    let bucket_info = view.bucket(key.bucket())?;
     let raise = |quorum: Quorum| {
         let need = quorum
             .need
@@ -72,15 +73,15 @@ fn write_rules(view: &View, key: &IndexKey, w: Option<u8>) -> Option<Vec<Quorum>
 
     Some(
         view.assignment(key.partition())
-            .writes(known.numbers)
-            .map(rule)
+            .write_quorums(bucket_info.numbers)
+            .map(to_owned_quorum)
             .map(raise)
             .collect(),
     )
 }
 
 /// Converts the result of a write into the message for the node that forwarded it.
-pub fn to_ended(result: Result<CompletedWrite, NodeError>) -> Ended {
+pub fn to_forwarded_result(result: Result<CompletedWrite, NodeError>) -> Ended {
     match result {
         Ok(CompletedWrite {
             context,

@@ -1,5 +1,5 @@
-//! Creates the entries of change logs, and knows which logs are full. `features::sinks` reads the
-//! entries.
+//! Creates the entries of change logs, and tracks which logs are full. `features::sinks` delivers
+//! the entries to external systems (sinks).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,25 +21,26 @@ pub struct Entries {
     /// sinks.
     counts: Mutex<BTreeMap<(BucketId, PartitionId, Addressees), u64>>,
     /// The logs that accept no more entries on this node.
-    full: RwLock<BTreeSet<BucketId>>,
+    full_logs: RwLock<BTreeSet<BucketId>>,
 }
 
 /// A log entry that is sent together with its write.
 #[derive(Clone)]
 pub(crate) struct LogEntry {
-    pub to: (BucketId, Addressees),
+    /// The bucket that stores the log, and the sinks that must get the entry.
+    pub log_target: (BucketId, Addressees),
     pub key: IndexKey,
     pub object: Arc<Object>,
 }
 
 impl Keys {
     /// Sets the logs that accept no more entries on this node.
-    pub fn set_full_logs(&self, full: BTreeSet<BucketId>) {
-        *self.0.entries.full.write() = full;
+    pub fn set_full_logs(&self, full_logs: BTreeSet<BucketId>) {
+        *self.0.entries.full_logs.write() = full_logs;
     }
 
     pub fn check_log_room(&self, log: BucketId) -> Result<(), NodeError> {
-        if self.0.entries.full.read().contains(&log) {
+        if self.0.entries.full_logs.read().contains(&log) {
             Err(NodeError::LogFull)
         } else {
             Ok(())
@@ -47,14 +48,14 @@ impl Keys {
     }
 
     /// Fails if the key's bucket has a change log that is full.
-    pub fn check_log_of(&self, key: &IndexKey) -> Result<(), NodeError> {
+    pub fn check_log_room_for_key(&self, key: &IndexKey) -> Result<(), NodeError> {
         match self.view().log_of(key.bucket()) {
             Some((log, _)) => self.check_log_room(log),
             None => Ok(()),
         }
     }
 
-    pub(super) fn next_entry(
+    pub(super) fn next_entry_id(
         &self,
         (log, addressees): (BucketId, Addressees),
         partition: PartitionId,
@@ -77,11 +78,11 @@ impl Keys {
 
     pub(super) fn new_entry(
         &self,
-        to: (BucketId, Addressees),
+        log_target: (BucketId, Addressees),
         partition: PartitionId,
         change: &LoggedChange,
     ) -> LogEntry {
-        let id = self.next_entry(to, partition, change.logged_ms);
+        let id = self.next_entry_id(log_target, partition, change.logged_ms);
         let mut context = Context::new();
         context.add_run(id.number);
 
@@ -97,7 +98,7 @@ impl Keys {
         }];
 
         LogEntry {
-            to,
+            log_target,
             key: id.index_key(),
             object: Arc::new(Object {
                 context,
@@ -108,11 +109,11 @@ impl Keys {
     }
 }
 
-/// The keys of a partition whose tombstones the other site may still need. `None` stands for all
-/// keys of a bucket.
-pub struct Unsent(pub BTreeMap<BucketId, Option<BTreeSet<Vec<u8>>>>);
+/// The keys of one partition, by bucket, whose tombstones may not have been replicated to the
+/// second site yet. `None` stands for all keys of a bucket.
+pub struct UnsentKeys(pub BTreeMap<BucketId, Option<BTreeSet<Vec<u8>>>>);
 
-impl Unsent {
+impl UnsentKeys {
     pub fn contains(&self, key: &IndexKey) -> bool {
         self.0.get(&key.bucket()).is_some_and(|keys| {
             keys.as_ref()

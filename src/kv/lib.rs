@@ -1,6 +1,7 @@
-//! The key-value service, which stores values in buckets. [`Keys`] is its handle: `requests` takes
-//! reads and writes, `mint` creates each new version, and `coordinator` runs them on the owners of
-//! a key. `replica` handles requests as an owner, and `strong` implements linearizable keys.
+//! The key-value service, which stores values in buckets. [`Keys`] is its handle: `requests`
+//! accepts reads and writes, `mint` creates each new version of a key, and `coordinator` runs the
+//! requests on the key's owners (the nodes that replicate it). `replica` handles requests as an
+//! owner, and `strong` implements linearizable keys.
 
 use std::sync::Arc;
 
@@ -87,7 +88,7 @@ impl Keys {
     }
 
     fn me(&self) -> NodeId {
-        self.0.cluster.who.node
+        self.0.cluster.identity.node
     }
 
     pub fn view(&self) -> Arc<View> {
@@ -101,11 +102,11 @@ impl Keys {
     fn is_strong(&self, key: &IndexKey) -> bool {
         self.view()
             .bucket(key.bucket())
-            .is_some_and(|known| known.kind.is_strong())
+            .is_some_and(|bucket_info| bucket_info.kind.is_strong())
     }
 
     /// Encodes a request about a partition, with this view's epoch and the partition's current
-    /// purge floor.
+    /// purge floor. `left_ms` is the time until the request's deadline.
     pub fn encode_request(
         &self,
         view: &View,
@@ -116,18 +117,19 @@ impl Keys {
         self.0.cluster.encode_request(
             view,
             partition,
-            self.0.store.floor(partition),
+            self.0.store.purge_floor(partition),
             left_ms,
             request,
         )
     }
 
     /// Blocks until the storage index has applied every record that is durable in the journal now.
-    pub fn wait_for_whole_index(&self) -> Result<(), NodeError> {
+    pub fn wait_for_index_to_catch_up(&self) -> Result<(), NodeError> {
         let store = &self.0.store;
-        let caught_up = store
-            .progress()
-            .wait_for(store.journal().durable(), time::mono() + OPERATION_BUDGET);
+        let caught_up = store.progress().wait_for(
+            store.journal().durable_sequence(),
+            time::mono() + OPERATION_BUDGET,
+        );
         caught_up.map_err(|_stalled| NodeError::TooSlow {
             budget: OPERATION_BUDGET,
         })

@@ -1,13 +1,14 @@
 //! Lists the keys of a bucket across all partitions, page by page, in ascending or descending byte
-//! order. A page has no gaps, or the request fails. A page may be short or empty, and names the key
-//! at which to resume. [`here`] scans this node's data, and [`walk`] merges the scans of a quorum.
+//! order. A request fails rather than return a page with keys missing. A page may be short or
+//! empty, and names the key at which to resume. [`here`] scans this node's data, and [`walk`]
+//! merges the scans of a quorum.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::Keys;
-use crate::list::joined::Joined;
-use crate::list::walk::{Ready, Walk};
+use crate::list::joined::JoinedWalk;
+use crate::list::walk::{Walk, WalkStep};
 use crate::snapshot::Snapshot;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::BucketId;
@@ -15,7 +16,7 @@ use ringfort_base::limits::{LIST_PAGE_MAX, OPERATION_BUDGET};
 use ringfort_base::time::{SteadyTime, WallTime};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
-use ringfort_proto::kv::rows::{Depth, KeyedObject, Way, key_before};
+use ringfort_proto::kv::rows::{KeyedObject, RowDetail, ScanOrder, key_before};
 use ringfort_runtime::error::NodeError;
 
 pub mod here;
@@ -23,18 +24,18 @@ pub mod joined;
 pub mod walk;
 
 /// The largest value that a list shows beside its key.
-const SHORT_BYTES_MAX: usize = 4096;
+const SHORT_VALUE_BYTES_MAX: usize = 4096;
 
-/// A page that has skipped deleted and expired keys for this long ends early, before common clients
-/// time out.
+/// After skipping deleted and expired keys for this long, a page ends early, so that common clients
+/// do not time out.
 const SKIPPING_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// A page with values ends with the value that takes it past this size.
+/// A page accepts no more values once their total size reaches this limit.
 pub const PAGE_VALUE_BYTES: u64 = 4 * 1024 * 1024;
 
 /// A live key in a list.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Listed {
+pub struct ListedKey {
     pub key: Vec<u8>,
     /// The total bytes of all siblings.
     pub size: u64,
@@ -44,7 +45,7 @@ pub struct Listed {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Page {
-    pub keys: Vec<Listed>,
+    pub keys: Vec<ListedKey>,
     /// Where to resume, if more may follow: the last key, or a deleted or expired key after it.
     pub next: Option<Vec<u8>>,
 }
@@ -55,7 +56,7 @@ pub struct Range {
     /// The exclusive start: a forward list has only greater keys, a backward list only smaller
     /// ones.
     pub after: Vec<u8>,
-    pub way: Way,
+    pub direction: ScanOrder,
 }
 
 /// The bounds of a list. `from` is inclusive and `before` is exclusive, in either direction.
@@ -69,37 +70,37 @@ impl Range {
     /// Extends the prefix to the common prefix of both bounds, which all keys between them share.
     /// That may confine a list to one partition.
     fn narrow_prefix(&mut self, Bounds { from, before }: &Bounds) {
-        let (lower, upper) = match self.way {
-            Way::Forward => (from.iter().chain([&self.after]).max(), before.as_ref()),
-            Way::Back => (from.as_ref(), before.iter().chain([&self.after]).min()),
+        let (lower, upper) = match self.direction {
+            ScanOrder::Forward => (from.iter().chain([&self.after]).max(), before.as_ref()),
+            ScanOrder::Back => (from.as_ref(), before.iter().chain([&self.after]).min()),
         };
         let Some((lower, upper)) = lower.zip(upper) else {
             return;
         };
 
-        let common: Vec<u8> = lower
+        let common_prefix: Vec<u8> = lower
             .iter()
             .zip(upper)
             .take_while(|(a, b)| a == b)
             .map(|(byte, _)| *byte)
             .collect();
-        if common.starts_with(&self.prefix) {
-            self.prefix = common;
+        if common_prefix.starts_with(&self.prefix) {
+            self.prefix = common_prefix;
         }
     }
 
-    /// Moves the start of the range up to the nearer bound. Returns the exclusive end that the
-    /// other bound gives.
+    /// Moves the start of the range to the bound at which the list begins. Returns the other bound,
+    /// as an exclusive end.
     fn apply_bounds(&mut self, Bounds { from, before }: Bounds) -> Option<Vec<u8>> {
-        match self.way {
-            Way::Forward => {
+        match self.direction {
+            ScanOrder::Forward => {
                 let start = from.as_deref().map(key_before).unwrap_or_default();
                 if start > self.after {
                     self.after = start;
                 }
                 before
             }
-            Way::Back => {
+            ScanOrder::Back => {
                 if let Some(start) = before
                     && start < self.after
                 {
@@ -113,9 +114,9 @@ impl Range {
 
 /// A page of a list or a query.
 #[derive(Debug)]
-pub struct Found {
+pub struct ResultPage {
     /// The keys, each with its object if values were requested.
-    pub rows: Vec<(Listed, Option<Arc<Object>>)>,
+    pub rows: Vec<(ListedKey, Option<Arc<Object>>)>,
     /// Where to resume, if more may follow.
     pub next: Option<Vec<u8>>,
     limit: usize,
@@ -123,7 +124,7 @@ pub struct Found {
     value_bytes: Option<u64>,
 }
 
-impl Found {
+impl ResultPage {
     pub fn new(limit: usize, with_values: bool) -> Self {
         Self {
             rows: Vec::new(),
@@ -134,7 +135,7 @@ impl Found {
     }
 
     /// Adds a row. Returns `false`, and adds nothing, if the page is full.
-    pub fn push(&mut self, listed: Listed, object: Arc<Object>) -> bool {
+    pub fn push(&mut self, listed: ListedKey, object: Arc<Object>) -> bool {
         if self.rows.len() >= self.limit || self.value_bytes >= Some(PAGE_VALUE_BYTES) {
             return false;
         }
@@ -146,7 +147,7 @@ impl Found {
 }
 
 /// What a page did with a key that [`Keys::walk_page`] offered to it.
-enum Offer {
+enum OfferOutcome {
     Taken,
     Skipped,
     PageFull,
@@ -156,13 +157,13 @@ impl Keys {
     /// Returns a page of live keys, without their values.
     pub async fn list(&self, bucket: &str, range: Range, limit: usize) -> Result<Page, NodeError> {
         let bucket = self.bucket_id(bucket).await?;
-        self.list_bucket(bucket, range, limit, Depth::Brief)
+        self.list_bucket(bucket, range, limit, RowDetail::Brief)
             .await
             .map(|(page, _)| page)
     }
 
     /// Visits whole objects in order, including tombstones, until `visit` returns false. Fetches
-    /// `batch_len` objects at first, and more in later rounds.
+    /// `batch_len` objects at first, and larger batches afterwards.
     pub async fn visit_objects(
         &self,
         bucket: BucketId,
@@ -185,14 +186,15 @@ impl Keys {
     ) -> Result<(), NodeError> {
         let permit = Arc::new(self.0.permits.wait_for_list_permit().await?);
         Self::visit_walk(
-            Walk::new(self, bucket, range, Depth::Whole, batch_len, permit).at(snapshot),
+            Walk::new(self, bucket, range, RowDetail::Whole, batch_len, permit)
+                .with_snapshot(snapshot),
             visit,
         )
         .await
     }
 
-    /// Like [`Self::visit_objects`], but no earlier write of a strong key can take effect after its
-    /// visit.
+    /// Like [`Self::visit_objects`], but first decides any write of a strong key that is still in
+    /// progress, so that the write cannot take effect after the key was visited.
     pub async fn visit_settled_objects(
         &self,
         bucket: BucketId,
@@ -202,7 +204,8 @@ impl Keys {
     ) -> Result<(), NodeError> {
         let permit = Arc::new(self.0.permits.wait_for_list_permit().await?);
         Self::visit_walk(
-            Walk::new(self, bucket, range, Depth::Whole, batch_len, permit).settling_every_row(),
+            Walk::new(self, bucket, range, RowDetail::Whole, batch_len, permit)
+                .settling_every_row(),
             visit,
         )
         .await
@@ -213,10 +216,10 @@ impl Keys {
         mut visit: impl FnMut(&[u8], &Object) -> bool,
     ) -> Result<(), NodeError> {
         loop {
-            match walk.ready() {
-                Ready::Entry(entry) if visit(entry.key(), &entry.object) => {}
-                Ready::Entry(_) | Ready::End => return Ok(()),
-                Ready::NeedsFill => {
+            match walk.try_next() {
+                WalkStep::Entry(entry) if visit(entry.key(), &entry.object) => {}
+                WalkStep::Entry(_) | WalkStep::End => return Ok(()),
+                WalkStep::NeedsFill => {
                     walk.fill(SteadyTime::now() + OPERATION_BUDGET).await?;
                     walk.grow_limit();
                 }
@@ -224,33 +227,33 @@ impl Keys {
         }
     }
 
-    /// Returns a page of live keys. At [`Depth::Whole`] it also returns the [`short_value`] of
+    /// Returns a page of live keys. At [`RowDetail::Whole`] it also returns the [`short_value`] of
     /// each.
     pub async fn list_bucket(
         &self,
         bucket: BucketId,
         range: Range,
         limit: usize,
-        depth: Depth,
+        depth: RowDetail,
     ) -> Result<(Page, Vec<Option<Blob>>), NodeError> {
         let limit = limit.clamp(1, LIST_PAGE_MAX);
         let mut keys = Vec::new();
         let mut values = Vec::new();
         let wall_ms = WallTime::now().as_millis();
 
-        let take = |entry: KeyedObject, listed| {
+        let add_to_page = |entry: KeyedObject, listed| {
             if keys.len() == limit {
-                return Offer::PageFull;
+                return OfferOutcome::PageFull;
             }
             keys.push(listed);
-            if depth == Depth::Whole {
+            if depth == RowDetail::Whole {
                 values.push(short_value(&entry.object, wall_ms));
             }
-            Offer::Taken
+            OfferOutcome::Taken
         };
 
         let next = self
-            .walk_page(bucket, (range, None), (depth, limit), take)
+            .walk_page(bucket, (range, None), (depth, limit), add_to_page)
             .await?;
         Ok((Page { keys, next }, values))
     }
@@ -264,77 +267,86 @@ impl Keys {
         bounds: Bounds,
         limit: usize,
         with_values: bool,
-    ) -> Result<Found, NodeError> {
+    ) -> Result<ResultPage, NodeError> {
         let bucket = self.bucket_id(bucket).await?;
         range.narrow_prefix(&bounds);
         let end = range.apply_bounds(bounds);
 
-        let mut found = Found::new(limit, with_values);
+        let mut page = ResultPage::new(limit, with_values);
         let depth = if with_values {
-            Depth::Whole
+            RowDetail::Whole
         } else {
-            Depth::Brief
+            RowDetail::Brief
         };
-        let take = |entry: KeyedObject, listed| {
-            if found.push(listed, Arc::new(entry.object)) {
-                Offer::Taken
+        let add_to_page = |entry: KeyedObject, listed| {
+            if page.push(listed, Arc::new(entry.object)) {
+                OfferOutcome::Taken
             } else {
-                Offer::PageFull
+                OfferOutcome::PageFull
             }
         };
 
-        found.next = self
-            .walk_page(bucket, (range, end), (depth, limit), take)
+        page.next = self
+            .walk_page(bucket, (range, end), (depth, limit), add_to_page)
             .await?;
-        Ok(found)
+        Ok(page)
     }
 
-    /// Reads values in key order for a few seconds, and keeps those that pass `test`. Also returns
-    /// how many it read.
+    /// Reads values in key order for a few seconds, and keeps those that pass `filter`. Also
+    /// returns the number of values read.
     pub async fn scan(
         &self,
         bucket: &str,
         range: Range,
         limit: usize,
-        test: impl Fn(&[u8], &Object) -> bool,
-    ) -> Result<(Found, u64), NodeError> {
+        filter: impl Fn(&[u8], &Object) -> bool,
+    ) -> Result<(ResultPage, u64), NodeError> {
         let bucket = self.bucket_id(bucket).await?;
 
-        let mut found = Found::new(limit, true);
-        let mut read = 0;
-        let take = |entry: KeyedObject, listed| {
-            let is_hit = test(entry.key(), &entry.object);
-            if is_hit && !found.push(listed, Arc::new(entry.object)) {
-                return Offer::PageFull;
+        let mut page = ResultPage::new(limit, true);
+        let mut read_count = 0;
+        let add_to_page = |entry: KeyedObject, listed| {
+            let is_match = filter(entry.key(), &entry.object);
+            if is_match && !page.push(listed, Arc::new(entry.object)) {
+                return OfferOutcome::PageFull;
             }
-            read += 1;
-            if is_hit { Offer::Taken } else { Offer::Skipped }
+            read_count += 1;
+            if is_match {
+                OfferOutcome::Taken
+            } else {
+                OfferOutcome::Skipped
+            }
         };
 
-        found.next = self
-            .walk_page(bucket, (range, None), (Depth::Whole, limit), take)
+        page.next = self
+            .walk_page(
+                bucket,
+                (range, None),
+                (RowDetail::Whole, limit),
+                add_to_page,
+            )
             .await?;
-        Ok((found, read))
+        Ok((page, read_count))
     }
 
     async fn bucket_id(&self, name: &str) -> Result<BucketId, NodeError> {
         let view = self.0.control.view_with_bucket(name).await?;
-        Ok(view.named(name)?.id)
+        Ok(view.value_bucket(name)?.id)
     }
 
-    /// Offers each live key before `end` to `take`, until the page is full or skipping takes too
-    /// long. Returns where to resume.
+    /// Offers each live key before `end` to `add_to_page`, until the page is full or skipping takes
+    /// too long. Returns where to resume.
     async fn walk_page(
         &self,
         bucket: BucketId,
         (range, end): (Range, Option<Vec<u8>>),
-        (depth, limit): (Depth, usize),
-        mut take: impl FnMut(KeyedObject, Listed) -> Offer,
+        (depth, limit): (RowDetail, usize),
+        mut add_to_page: impl FnMut(KeyedObject, ListedKey) -> OfferOutcome,
     ) -> Result<Option<Vec<u8>>, NodeError> {
         let permit = Arc::new(self.0.permits.wait_for_list_permit().await?);
         let deadline = SteadyTime::now() + OPERATION_BUDGET;
         let skip_until = SteadyTime::now() + SKIPPING_TIME_MAX;
-        let way = range.way;
+        let direction = range.direction;
         let wall_ms = WallTime::now().as_millis();
         let mut has_skipped = false;
         let mut last_visited = None;
@@ -342,42 +354,44 @@ impl Keys {
         let user_key = |key: &IndexKey| key.user_key().to_vec();
 
         // One extra row shows whether more follow.
-        let mut walk = Joined::new(self, bucket, range, depth, limit + 1, permit);
+        let mut walk = JoinedWalk::new(self, bucket, range, depth, limit + 1, permit);
         loop {
-            match walk.ready() {
-                Ready::Entry(entry)
+            match walk.try_next() {
+                WalkStep::Entry(entry)
                     if end
                         .as_ref()
-                        .is_none_or(|end| way.is_before(entry.key(), end)) =>
+                        .is_none_or(|end| direction.is_before(entry.key(), end)) =>
                 {
                     let key = entry.key.clone();
-                    let listed = entry.live(wall_ms).map(|(size, at_ms)| Listed {
-                        key: user_key(&key),
-                        size,
-                        at_ms,
-                    });
+                    let listed = entry
+                        .live_size_and_time(wall_ms)
+                        .map(|(size, at_ms)| ListedKey {
+                            key: user_key(&key),
+                            size,
+                            at_ms,
+                        });
 
-                    let offer = match listed {
-                        Some(listed) => take(*entry, listed),
-                        None => Offer::Skipped,
+                    let outcome = match listed {
+                        Some(listed) => add_to_page(*entry, listed),
+                        None => OfferOutcome::Skipped,
                     };
-                    match offer {
-                        Offer::PageFull => return Ok(last_taken.as_ref().map(user_key)),
-                        Offer::Taken => last_taken = Some(key.clone()),
-                        Offer::Skipped => has_skipped = true,
+                    match outcome {
+                        OfferOutcome::PageFull => return Ok(last_taken.as_ref().map(user_key)),
+                        OfferOutcome::Taken => last_taken = Some(key.clone()),
+                        OfferOutcome::Skipped => has_skipped = true,
                     }
                     last_visited = Some(key);
                 }
-                Ready::Entry(_) | Ready::End => return Ok(None),
-                Ready::NeedsFill if has_skipped && SteadyTime::now() >= skip_until => {
+                WalkStep::Entry(_) | WalkStep::End => return Ok(None),
+                WalkStep::NeedsFill if has_skipped && SteadyTime::now() >= skip_until => {
                     return Ok(last_visited.as_ref().map(user_key));
                 }
-                Ready::NeedsFill => {
+                WalkStep::NeedsFill => {
                     if has_skipped {
                         walk.grow_limit();
                     }
                     match walk.fill(deadline).await {
-                        // The page is complete up to the last visited key, so return it short.
+                        // The page is complete up to the last visited key, so return a short page.
                         Err(NodeError::TooSlow { .. }) if last_visited.is_some() => {
                             return Ok(last_visited.as_ref().map(user_key));
                         }
@@ -389,7 +403,8 @@ impl Keys {
     }
 }
 
-/// Returns the value of a key if it has exactly one, of at most `SHORT_BYTES_MAX` bytes.
+/// Returns the value of a key if it has exactly one live sibling, of at most
+/// `SHORT_VALUE_BYTES_MAX` bytes.
 pub fn short_value(object: &Object, wall_ms: u64) -> Option<Blob> {
     let mut bodies = object
         .siblings
@@ -397,7 +412,7 @@ pub fn short_value(object: &Object, wall_ms: u64) -> Option<Blob> {
         .filter_map(|sibling| Some(sibling.live(wall_ms)?.1));
 
     let body = bodies.next()?;
-    if body.0.len() <= SHORT_BYTES_MAX && bodies.next().is_none() {
+    if body.0.len() <= SHORT_VALUE_BYTES_MAX && bodies.next().is_none() {
         Some(body.clone())
     } else {
         None

@@ -1,5 +1,5 @@
-//! Writes the objects of a change log that travel with no value: entries of their own, and the
-//! progress records of sinks.
+//! Writes the objects of a change log that are not replicated together with a value: standalone
+//! entries, and the records of each sink's delivery progress.
 
 use crate::Keys;
 use crate::coordinator::WriteRequest;
@@ -18,20 +18,21 @@ use ringfort_proto::kv::partition;
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 
-/// How long progress records, and so the balance of a sink, are kept.
+/// How long progress records are retained: 62 days. A sink's delivery totals are computed from
+/// them.
 const PROGRESS_TTL_MS: u64 = 62 * 86_400_000;
 
 impl Keys {
-    /// Writes a log entry without a value write, for these sinks of a bucket. Returns when a quorum
-    /// holds it.
-    pub async fn log_for(
+    /// Writes a standalone change log entry about `bucket`. `log_target` names the log and the
+    /// sinks that must get the entry. Returns when a quorum holds the entry.
+    pub async fn write_log_entry(
         &self,
-        to: (BucketId, Addressees),
+        log_target: (BucketId, Addressees),
         bucket: BucketId,
         change: LoggedChange,
     ) -> Result<(), NodeError> {
-        let id = self.next_entry(
-            to,
+        let id = self.next_entry_id(
+            log_target,
             partition::partition_of(bucket, &change.key.0),
             change.logged_ms,
         );
@@ -39,22 +40,23 @@ impl Keys {
             .await
     }
 
-    /// Calls [`Self::log_for`] for all sinks of a bucket, if it has any. Fails if the log is full.
-    pub async fn log_entry(
+    /// Calls [`Self::write_log_entry`] for all sinks of a bucket, if it has any. Fails if the log is full.
+    pub async fn log_for_all_sinks(
         &self,
         view: &View,
         bucket: BucketId,
         change: LoggedChange,
     ) -> Result<(), NodeError> {
-        let Some(to) = view.log_of(bucket) else {
+        let Some(log_target) = view.log_of(bucket) else {
             return Ok(());
         };
 
-        self.check_log_room(to.0)?;
-        self.log_for(to, bucket, change).await
+        self.check_log_room(log_target.0)?;
+        self.write_log_entry(log_target, bucket, change).await
     }
 
-    /// Writes a progress record that includes the siblings in `replaced`.
+    /// Writes a progress record. It replaces the siblings that `replaced` covers, so `progress`
+    /// must include their content.
     pub async fn save_progress(
         &self,
         segment: Segment,
@@ -87,7 +89,7 @@ impl Keys {
             basis: Basis::Read(Some(replaced)),
             condition: Condition::None,
             op: self.0.op_ids.next(),
-            keyed: false,
+            has_idempotency_key: false,
             op_until_ms: Some((SteadyTime::now() + OPERATION_BUDGET).as_millis()),
         };
 

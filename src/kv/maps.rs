@@ -1,6 +1,6 @@
-//! Reads and writes the records of `map` buckets. Their merged fields are one object, which the
-//! coordinator writes as any other. Their strong fields are one value under the same key of an
-//! internal strong bucket.
+//! Reads and writes the records of `map` buckets. A record has two parts. Its merged fields, whose
+//! concurrent changes are merged, are one ordinary object. Its strong (linearizable) fields are one
+//! value under the same key in an internal strong bucket.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,15 +28,22 @@ use ringfort_runtime::error::NodeError;
 pub(super) const OPTIONAL_QUORUM_BUDGET: Duration = Duration::from_millis(500);
 
 /// Whether a patch changes strong fields. Fails if it mixes strong and merged fields, or sets
-/// bounds on a merged one.
-fn is_strong(patch: &Patch, names: Option<&BTreeSet<String>>) -> Result<bool, NodeError> {
-    let is_named = |path: &[String]| {
-        names
+/// bounds on a merged field.
+fn changes_strong_fields(
+    patch: &Patch,
+    strong_field_names: Option<&BTreeSet<String>>,
+) -> Result<bool, NodeError> {
+    let is_strong_field = |path: &[String]| {
+        strong_field_names
             .zip(path.first())
-            .is_some_and(|(names, first)| names.contains(first))
+            .is_some_and(|(strong_field_names, top_level_field)| {
+                strong_field_names.contains(top_level_field)
+            })
     };
-    let (strong, merged): (Vec<_>, Vec<_>) =
-        patch.edits.iter().partition(|(path, _)| is_named(path));
+    let (strong, merged): (Vec<_>, Vec<_>) = patch
+        .edits
+        .iter()
+        .partition(|(path, _)| is_strong_field(path));
 
     if let Some(((strong, _), (merged, _))) = strong.first().zip(merged.first()) {
         let [strong, merged] = [strong, merged].map(|path| patch::named(path));
@@ -93,7 +100,10 @@ impl Keys {
         };
         match (&action, strong) {
             (Action::Patch(patch), _) => {
-                let is_strong = is_strong(patch, strong.map(|(names, _)| names))?;
+                let is_strong = changes_strong_fields(
+                    patch,
+                    strong.map(|(strong_field_names, _)| strong_field_names),
+                )?;
                 let written = if is_strong && let Some((_, strong)) = strong {
                     self.put_into(view, strong, key, action.clone(), strong_options)
                         .await
@@ -115,8 +125,12 @@ impl Keys {
                 };
                 written.map_err(|error| add_field_name(error, patch))
             }
-            (Action::Put { body, .. }, Some((names, _))) => {
-                if let Some((path, _)) = map::split(&map::normal(&body.0)?, names).1.edits.first() {
+            (Action::Put { body, .. }, Some((strong_field_names, _))) => {
+                if let Some((path, _)) = map::split(&map::normalize(&body.0)?, strong_field_names)
+                    .1
+                    .edits
+                    .first()
+                {
                     let field = patch::named(path);
                     return Err(NodeError::BadPatch(format!(
                         "{field} is strong, and a PUT replaces only the other fields; PATCH it"
@@ -125,9 +139,9 @@ impl Keys {
                 self.put_into(view, bucket, key, action, options).await
             }
             (Action::Delete, Some((_, strong))) => {
-                // The merged fields are deleted first, because many things can refuse that half,
-                // such as a full log. The strong half needs only a majority, and this read shows
-                // that there is one.
+                // The merged fields are deleted first, because that delete can fail for many
+                // reasons, such as a full change log. Deleting the strong fields needs only a
+                // majority, and this read checks that a majority is reachable.
                 self.read_strong(&IndexKey::new(strong.id, key)).await?;
                 let receipt = self.put_into(view, bucket, key, action, options).await?;
 
@@ -147,7 +161,7 @@ impl Keys {
     }
 
     /// Reads a record with its strong fields. Without a majority, it returns only the merged fields
-    /// and names the strong ones as unavailable.
+    /// and lists the strong fields as unavailable.
     pub(super) async fn get_record(
         &self,
         view: &View,
@@ -157,22 +171,22 @@ impl Keys {
     ) -> Result<Option<Value>, NodeError> {
         let index_key = IndexKey::new(bucket.id, key);
         let merged = self.get_from(view, bucket, key, options);
-        let Some((names, strong)) = view.state.strong_fields(bucket.id) else {
+        let Some((strong_field_names, strong)) = view.state.strong_fields(bucket.id) else {
             return merged.await;
         };
 
         let (merged, strong) = join(merged, self.read_strong(&IndexKey::new(strong.id, key))).await;
-        let merged = merged?.unwrap_or_else(|| self.value_of(&index_key, Arc::default()));
+        let merged = merged?.unwrap_or_else(|| self.to_read_result(&index_key, Arc::default()));
         let (strong, unavailable) = match strong {
             Ok(strong) => (strong, Vec::new()),
             Err(error) if merged.object.live(merged.now_ms).next().is_none() => return Err(error),
-            Err(_) => (None, names.iter().cloned().collect()),
+            Err(_) => (None, strong_field_names.iter().cloned().collect()),
         };
 
-        let object = map::joined(
+        let object = map::with_strong_fields(
             Some(&merged.object),
             strong.as_deref(),
-            names,
+            strong_field_names,
             merged.now_ms,
         );
         Ok(Some(Value {
@@ -182,23 +196,26 @@ impl Keys {
         }))
     }
 
-    /// Whether so many owners are known to be down that a quorum read would only cost time.
+    /// Whether so many owners are known to be down that a quorum read would only time out.
     pub(super) fn lacks_read_quorum(&self, key: &IndexKey) -> bool {
         let view = self.view();
-        let Some(known) = view.bucket(key.bucket()) else {
+        let Some(bucket_info) = view.bucket(key.bucket()) else {
             return false;
         };
 
-        let rule = view.assignment(key.partition()).reads(known.numbers);
-        let live_owners = rule
+        let quorum = view
+            .assignment(key.partition())
+            .read_quorum(bucket_info.numbers);
+        let live_owners = quorum
             .owners
             .iter()
             .filter(|owner| self.0.cluster.is_up(**owner));
-        live_owners.count() < rule.need
+        live_owners.count() < quorum.required
     }
 
-    /// Reads from a bucket whose reads may miss a write anyway. Falls back to one owner, so that a
-    /// minority can read what it writes.
+    /// Reads from a bucket with R + W <= N, whose reads may miss a write anyway. Without a quorum
+    /// it reads one owner, so that the minority side of a network partition can read its own
+    /// writes.
     pub(super) async fn read_weak_record(
         &self,
         key: &IndexKey,
@@ -213,46 +230,46 @@ impl Keys {
                 .await
             {
                 Err(NodeError::TooFewOwners { .. } | NodeError::NotSettled) => {}
-                found => return found,
+                result => return result,
             }
         }
-        self.read_one(key, SteadyTime::now() + OPERATION_BUDGET)
+        self.read_from_one_owner(key, SteadyTime::now() + OPERATION_BUDGET)
             .await
     }
 
     /// Reads a key so that it sees every acknowledged write, even in a bucket whose normal reads
-    /// may miss one. It reads all live owners if the first result lacks one of `writes`, because a
-    /// log entry can be taken before its write has reached a quorum.
+    /// may miss one. If the first result lacks one of `writes`, all live owners are read, because a
+    /// sink can get a change log entry before the write has reached a quorum.
     pub async fn read_acknowledged(
         &self,
         bucket: &Bucket,
         key: &IndexKey,
         writes: &[Dot],
     ) -> Result<Option<Arc<Object>>, NodeError> {
-        let owners = self
+        let owner_count = self
             .view()
             .assignment(key.partition())
-            .reads(bucket.numbers)
+            .read_quorum(bucket.numbers)
             .owners
             .len();
 
         // A read of this many owners overlaps every write quorum.
-        let overlapping = (owners + 1).saturating_sub(bucket.definition.w.into());
+        let overlapping_count = (owner_count + 1).saturating_sub(bucket.definition.w.into());
         let read = |owners_min: usize| {
             let level = ReadLevel {
-                r: u8::try_from(overlapping.max(owners_min).min(owners)).ok(),
+                r: u8::try_from(overlapping_count.max(owners_min).min(owner_count)).ok(),
                 ..ReadLevel::default()
             };
             self.read_object(key, level, SteadyTime::now() + OPERATION_BUDGET)
         };
 
-        let found = read(0).await?;
+        let first_result = read(0).await?;
         if writes.iter().all(|dot| {
-            found
+            first_result
                 .as_ref()
                 .is_some_and(|object| object.context.covers(*dot))
         }) {
-            return Ok(found);
+            return Ok(first_result);
         }
 
         read(self.0.cluster.live_owners(key).len()).await

@@ -1,5 +1,5 @@
-//! Creates every new version of a key. Single-node writes, coordinated writes, their second rounds
-//! and imported rows all go through `Keys::mint`.
+//! Creates ("mints") every new version of a key. Single-node writes, coordinated writes, their
+//! retries with a higher timestamp, and imported rows all go through `Keys::mint`.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use crate::Keys;
 use crate::entries::LogEntry;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, Incarnation, NodeId};
-use ringfort_base::limits::{KEYED_OP_TTL, OP_ID_GRACE};
+use ringfort_base::limits::{IDEMPOTENCY_KEY_TTL, OP_ID_GRACE};
 use ringfort_base::rng;
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_proto::change_log::change::{Cause, LoggedChange};
@@ -19,23 +19,23 @@ use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::map::KeyedAdds;
 use ringfort_proto::kv::object::apply::ApplyOutcome;
 use ringfort_proto::kv::object::{
-    Action, Memory, NewVersion, Object, Stamp, Update, apply, restored,
+    Action, DedupClock, NewVersion, Object, Stamp, Update, apply, restored,
 };
 use ringfort_proto::level::Level;
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
-use ringfort_store::partition::{Decision, Next, Pending};
+use ringfort_store::partition::{Decision, NextVersion, Pending};
 
 /// How an update is applied.
 #[derive(Clone, Copy)]
 pub enum MintRule<'a> {
     Always,
-    /// Apply the update with this stamp, even below the stored version.
+    /// Apply the update with this timestamp, even if the stored version has a higher one.
     At(Stamp),
     /// Skip the update if the stored object passes this test.
     Unless(&'a dyn Fn(&Object) -> bool),
-    /// Apply the update again, above a higher stamp that another owner holds. `repeats` is the
-    /// version that the first round found, if that round was itself a retry.
+    /// Apply the update again, with a timestamp above `stamp`, which another owner holds. If the
+    /// write is a retry, `repeats` is the version that its earlier attempt created.
     Above {
         stamp: Stamp,
         repeats: Option<Dot>,
@@ -60,10 +60,10 @@ pub struct Version {
 
 impl Version {
     /// Describes this version for the change log.
-    fn change(&self, index_key: &IndexKey, update: &Update) -> LoggedChange {
+    fn to_logged_change(&self, index_key: &IndexKey, update: &Update) -> LoggedChange {
         if update.kind == Kind::Map {
             let key = Blob(index_key.user_key().to_vec().into());
-            return LoggedChange::of_record(
+            return LoggedChange::for_map_write(
                 key,
                 (self.stamp, self.dot),
                 Cause::Write(update.op),
@@ -71,7 +71,7 @@ impl Version {
             );
         }
 
-        let stored = self
+        let stored_sibling = self
             .object
             .siblings
             .iter()
@@ -79,8 +79,8 @@ impl Version {
             .cloned();
         LoggedChange {
             key: Blob(index_key.user_key().to_vec().into()),
-            version: stored.unwrap_or_else(|| {
-                apply::written(update, self.dot, self.stamp, self.stamp.0 >> 16)
+            version: stored_sibling.unwrap_or_else(|| {
+                apply::new_sibling(update, self.dot, self.stamp, self.stamp.0 >> 16)
             }),
             replaces: self.replaces.clone(),
             cause: Cause::Write(update.op),
@@ -90,7 +90,7 @@ impl Version {
 }
 
 /// Returns the siblings of `old` that `new` no longer has.
-fn replaced(old: &Object, new: &Object) -> Vec<(Stamp, Dot)> {
+fn replaced_siblings(old: &Object, new: &Object) -> Vec<(Stamp, Dot)> {
     let removed = old
         .siblings
         .iter()
@@ -110,8 +110,8 @@ pub(super) struct Minted {
 
 impl Keys {
     /// Reads the key, applies the update and queues the result for the journal, all under the
-    /// partition's lock. The version gets a log entry for the sinks that `view` knows, so the write
-    /// must count under that view's epoch.
+    /// partition's lock. The change log entry is addressed to the sinks in `view`, so the write
+    /// must reach its quorum in that view's epoch.
     pub(crate) fn mint(
         &self,
         view: &View,
@@ -120,18 +120,24 @@ impl Keys {
         rule: MintRule<'_>,
     ) -> Result<Minted, NodeError> {
         let log = view.log_of(key.bucket());
-        let space = self.check_space_for_write(key, update, rule, log.map(|(log, _)| log));
+        let space_check = self.check_space_for_write(key, update, rule, log.map(|(log, _)| log));
 
         let (pending, version) = self.0.store.update(key, |old, next| {
-            let above = next.above.max(view.state.stamp_floor(key.bucket()));
-            let fixed = if let MintRule::At(stamp) = rule {
+            let above = next
+                .highest_purged
+                .max(view.state.stamp_floor(key.bucket()));
+            let fixed_stamp = if let MintRule::At(stamp) = rule {
                 Some(stamp)
             } else {
                 None
             };
+            let next = NextVersion {
+                highest_purged: above,
+                ..next
+            };
             let new = NewVersion {
-                fixed,
-                ..self.next_version(view, key, update, Next { above, ..next })
+                fixed_stamp,
+                ..self.next_version(view, key, update, next)
             };
             let dot = Dot {
                 actor: new.actor,
@@ -139,8 +145,8 @@ impl Keys {
             };
 
             let outcome = match rule {
-                MintRule::Unless(is_present) if old.is_some_and(is_present) => {
-                    return Decision::Confirm(Ok(None));
+                MintRule::Unless(should_skip) if old.is_some_and(should_skip) => {
+                    return Decision::AwaitDurable(Ok(None));
                 }
                 MintRule::Always | MintRule::At(_) | MintRule::Unless(_) => {
                     apply::apply(old, update, new)
@@ -148,8 +154,10 @@ impl Keys {
                 MintRule::Above { stamp, repeats } => {
                     let empty = Object::default();
                     let old = old.unwrap_or(&empty);
-                    if repeats.is_some_and(|first| !apply::may_remint_repeat(old, update, first)) {
-                        return Decision::Leave(Ok(None));
+                    if repeats.is_some_and(|earlier_dot| {
+                        !apply::may_remint_repeat(old, update, earlier_dot)
+                    }) {
+                        return Decision::Keep(Ok(None));
                     }
                     let (object, context, stamp) = apply::remint(old, update, stamp, new);
                     ApplyOutcome::Applied {
@@ -160,10 +168,10 @@ impl Keys {
                 }
             };
 
-            match (outcome, space) {
-                // A lack of space counts only now, so that a retry of a stored write succeeds even
-                // on a full disk.
-                (ApplyOutcome::Applied { .. }, Err(full)) => Decision::Leave(Err(full)),
+            match (outcome, space_check) {
+                // A lack of space fails only a write that changes the object, so that a retry of a
+                // stored write succeeds even on a full disk.
+                (ApplyOutcome::Applied { .. }, Err(no_space)) => Decision::Keep(Err(no_space)),
                 (
                     ApplyOutcome::Applied {
                         object,
@@ -175,7 +183,7 @@ impl Keys {
                     let object = Arc::new(object);
                     let replaces = match old {
                         Some(old) if log.is_some() && update.kind == Kind::Siblings => {
-                            replaced(old, &object)
+                            replaced_siblings(old, &object)
                         }
                         Some(_) | None => Vec::new(),
                     };
@@ -188,17 +196,11 @@ impl Keys {
                         replaces,
                         entry: None,
                     };
-                    self.decide(key, update, log, version)
+                    self.store_decision(key, update, log, version)
                 }
                 (ApplyOutcome::Duplicate { context, stamp }, _) => {
-                    let seen = old.and_then(|old| {
-                        Some((
-                            Arc::new(old.clone()),
-                            old.ops.iter().find(|seen| seen.id == update.op)?.dot,
-                        ))
-                    });
-                    let Some((object, dot)) = seen else {
-                        return Decision::Confirm(Err(NodeError::Unknown));
+                    let Some((object, dot)) = old.and_then(|old| earlier_write(old, update)) else {
+                        return Decision::AwaitDurable(Err(NodeError::Unknown));
                     };
                     let version = Version {
                         object,
@@ -216,9 +218,9 @@ impl Keys {
                         Some(_) if self.0.recent_responses.find(op).is_some() => None,
                         log => log,
                     };
-                    self.decide(key, update, log, version)
+                    self.store_decision(key, update, log, version)
                 }
-                (ApplyOutcome::Refused(refusal), _) => Decision::Leave(Err(refusal.into())),
+                (ApplyOutcome::Refused(refusal), _) => Decision::Keep(Err(refusal.into())),
             }
         })?;
 
@@ -235,7 +237,7 @@ impl Keys {
         rule: MintRule<'_>,
         log: Option<BucketId>,
     ) -> Result<(), NodeError> {
-        // A write whose first round is stored must continue.
+        // A write whose first version is already stored must finish, even without space.
         if matches!(rule, MintRule::Above { .. }) {
             return Ok(());
         }
@@ -254,10 +256,10 @@ impl Keys {
         }
     }
 
-    /// Decides what the store writes: the object unless it is a repeat, and an entry if `log` is
-    /// given. A retry to which this node has not responded gets an entry too, because its value may
-    /// have arrived by repair, without one.
-    fn decide(
+    /// Decides what the store writes: the object, unless an earlier attempt stored it, and a change
+    /// log entry if `log` is given. A retry gets an entry too unless this node responded to an
+    /// earlier attempt, because the value may have arrived by repair, which carries no entry.
+    fn store_decision(
         &self,
         key: &IndexKey,
         update: &Update,
@@ -265,14 +267,18 @@ impl Keys {
         mut version: Version,
     ) -> Decision<Result<Option<Version>, NodeError>> {
         let object = (!version.is_repeat).then(|| Arc::clone(&version.object));
-        let Some(to) = log else {
+        let Some(log_target) = log else {
             return match object {
                 Some(object) => Decision::Store(object, Ok(Some(version))),
-                None => Decision::Confirm(Ok(Some(version))),
+                None => Decision::AwaitDurable(Ok(Some(version))),
             };
         };
 
-        let log_entry = self.new_entry(to, key.partition(), &version.change(key, update));
+        let log_entry = self.new_entry(
+            log_target,
+            key.partition(),
+            &version.to_logged_change(key, update),
+        );
         let entry = Box::new((log_entry.key.clone(), Arc::clone(&log_entry.object)));
         version.entry = Some(Box::new(log_entry));
         Decision::Log(entry, object, Ok(Some(version)))
@@ -281,12 +287,16 @@ impl Keys {
     /// Gives a version a new log entry, for sinks that were added after it was created.
     pub(super) fn log_again(
         &self,
-        to: (BucketId, Addressees),
+        log_target: (BucketId, Addressees),
         key: &IndexKey,
         update: &Update,
         version: &mut Version,
     ) -> Result<Option<Pending>, NodeError> {
-        let log_entry = self.new_entry(to, key.partition(), &version.change(key, update));
+        let log_entry = self.new_entry(
+            log_target,
+            key.partition(),
+            &version.to_logged_change(key, update),
+        );
         let (pending, ()) = self.0.store.update(&log_entry.key, |_, _| {
             Decision::Store(Arc::clone(&log_entry.object), ())
         })?;
@@ -294,8 +304,8 @@ impl Keys {
         Ok(pending)
     }
 
-    /// Builds the object of a restored key, for a merge. It has an actor of its own, because no
-    /// partition counts its dots.
+    /// Builds the object of a restored key, to be merged into its owners. It gets a new random
+    /// actor (writer id), because its dots do not come from a partition's counter.
     pub(super) fn mint_restored(
         &self,
         key: &IndexKey,
@@ -310,10 +320,13 @@ impl Keys {
 
         let now_ms = WallTime::now().as_millis();
         let view = self.view();
-        let floor = view.state.stamp_floor(key.bucket());
+        let stamp_floor = view.state.stamp_floor(key.bucket());
         let stamp = Stamp::after(
             self.stamp_ms(&view, key.bucket()),
-            self.0.store.purged(key.partition()).max(floor),
+            self.0
+                .store
+                .highest_purged(key.partition())
+                .max(stamp_floor),
         );
         Ok(restored::object(kind, values, actor, stamp, now_ms)?)
     }
@@ -323,21 +336,24 @@ impl Keys {
         view: &View,
         key: &IndexKey,
         update: &Update,
-        Next { counter, above }: Next,
+        NextVersion {
+            counter,
+            highest_purged: above,
+        }: NextVersion,
     ) -> NewVersion {
         NewVersion {
             actor: self.0.store.actor().in_bucket(key.bucket()),
             counter,
             stamp_ms: self.stamp_ms(view, key.bucket()),
-            fixed: None,
+            fixed_stamp: None,
             now_ms: WallTime::now().as_millis(),
-            behind_ms: if update.action.ttl_ms().is_some() {
+            clock_lag_ms: if update.action.ttl_ms().is_some() {
                 self.0.cluster.own_clock_behind_ms()
             } else {
                 0
             },
-            above,
-            memory: memory(),
+            highest_purged: above,
+            dedup_clock: op_expiry_clock(),
             keyed_adds: if update.kind == Kind::Map {
                 self.keyed_adds(view, key)
             } else {
@@ -346,7 +362,7 @@ impl Keys {
         }
     }
 
-    /// Returns the time that orders new versions in a bucket.
+    /// Returns the time from which the timestamps of new versions in a bucket are made.
     pub fn stamp_ms(&self, view: &View, bucket: BucketId) -> u64 {
         let offset_ms = if view.is_linked(bucket) {
             view.state.sections.site.clock_offset_ms
@@ -356,18 +372,20 @@ impl Keys {
         self.0.cluster.stamp_ms().saturating_add_signed(offset_ms)
     }
 
+    /// Decides how long a record tracks the adds that have an idempotency key, so that a retry
+    /// counts only once.
     fn keyed_adds(&self, view: &View, key: &IndexKey) -> KeyedAdds {
-        let Some(known) = view.bucket(key.bucket()) else {
+        let Some(bucket_info) = view.bucket(key.bucket()) else {
             return KeyedAdds::Unnoted;
         };
         if view.state.level() < Level::FOUR {
             return KeyedAdds::Unnoted;
         }
 
-        // An owner that has been up for this long has passed on the writes that only it had.
+        // An owner that has been up for this long has replicated any writes that it alone held.
         let up_since_ms = SteadyTime::now()
             .as_millis()
-            .saturating_sub(time::millis(KEYED_OP_TTL));
+            .saturating_sub(time::millis(IDEMPOTENCY_KEY_TTL));
         let peers = self.0.cluster.peer_status();
         let is_stable = |owner: NodeId| {
             owner == self.me()
@@ -378,7 +396,7 @@ impl Keys {
 
         let are_all_stable = view
             .assignment(key.partition())
-            .write_owners(known.numbers)
+            .write_owners(bucket_info.numbers)
             .all(is_stable);
         if are_all_stable && !view.is_linked(key.bucket()) {
             KeyedAdds::Noted
@@ -388,12 +406,18 @@ impl Keys {
     }
 }
 
-/// Returns the time by which stored operation ids expire, and whether this process has only just
-/// started.
-pub fn memory() -> Memory {
+/// Returns what decides whether stored operation ids have expired: the current steady time, and
+/// whether this process has only just started.
+pub fn op_expiry_clock() -> DedupClock {
     let now = SteadyTime::now();
-    Memory {
+    DedupClock {
         now_ms: now.as_millis(),
         has_just_started: now.since(SteadyTime::origin()) < OP_ID_GRACE,
     }
+}
+
+/// Returns the stored object and the dot of the write that `update` repeats.
+fn earlier_write(stored: &Object, update: &Update) -> Option<(Arc<Object>, Dot)> {
+    let earlier_op = stored.ops.iter().find(|op| op.id == update.op)?;
+    Some((Arc::new(stored.clone()), earlier_op.dot))
 }

@@ -1,6 +1,7 @@
-//! Writes the strong keys of a bucket with a sink, and moves their versions to its log.
-//! [`ringfort_proto::kv::strong::outbox`] explains the steps, and `features/sinks/outboxes.rs` logs
-//! the versions that a writer has left behind.
+//! Writes the strong keys of a bucket that has a sink. Each new version is stored in the key's
+//! outbox, and then moved to the bucket's change log. [`ringfort_proto::kv::strong::outbox`]
+//! explains the steps. `features/sinks/outboxes.rs` logs the versions that their writer failed to
+//! move.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,8 +11,8 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{sleep, timeout};
 
 use crate::Keys;
-use crate::strong::Written;
-use ringfort_base::limits::ANSWER_BUDGET;
+use crate::strong::StrongWrite;
+use ringfort_base::limits::REPLICA_RESPONSE_TIMEOUT;
 use ringfort_base::time::WallTime;
 use ringfort_proto::change_log::change::LoggedChange;
 use ringfort_proto::change_log::entry::Addressees;
@@ -26,8 +27,8 @@ use ringfort_runtime::worker;
 /// version is logged. Writers therefore cannot outrun the log.
 pub(crate) const UNLOGGED_PERMITS: usize = 1024;
 const BYTES_PER_PERMIT: usize = 16 << 10;
-/// The delays between the attempts of a write that has met a full outbox. The outbox's writers
-/// empty it within a few syncs.
+/// The delays between the attempts of a write that finds the key's outbox full. The earlier writers
+/// empty the outbox within a few syncs.
 const RETRY_DELAYS_MS: [u64; 7] = [10, 20, 50, 100, 250, 500, 1000];
 
 impl Keys {
@@ -36,7 +37,7 @@ impl Keys {
         &self,
         key: &IndexKey,
         write: Operation,
-    ) -> Result<Written, NodeError> {
+    ) -> Result<StrongWrite, NodeError> {
         let (bytes, content) = match &write {
             Operation::Write {
                 action: Action::Put {
@@ -54,7 +55,7 @@ impl Keys {
                 action: Action::Delete,
                 ..
             } => (0, Content::Tombstone),
-            // Only the owners know the value that these operations leave, so they log it.
+            // Only the owners know the value that results from these operations, so they log it.
             Operation::Write { .. }
             | Operation::Read
             | Operation::Trim(_)
@@ -65,7 +66,7 @@ impl Keys {
 
         let permits = Arc::clone(&self.0.unlogged_permits)
             .acquire_many_owned((1 + bytes / BYTES_PER_PERMIT).try_into().unwrap_or(1));
-        let permits = timeout(ANSWER_BUDGET, permits)
+        let permits = timeout(REPLICA_RESPONSE_TIMEOUT, permits)
             .await
             .ok()
             .and_then(Result::ok)
@@ -102,35 +103,33 @@ impl Keys {
         });
     }
 
-    /// Logs chosen versions, and trims them from their outbox. Even a full log accepts them,
-    /// because they are already acknowledged.
+    /// Writes versions that Paxos has chosen to the change log, and removes them from the key's
+    /// outbox. Even a full log accepts them, because their writes are already acknowledged.
     pub async fn log_versions(
         &self,
         key: &IndexKey,
         versions: Vec<Sibling>,
     ) -> Result<(), NodeError> {
-        let to = self
+        let log_and_last_sink = self
             .view()
             .logs
             .get(&key.bucket())
             .and_then(|log| Some((log.id, log.sinks.last()?)));
         let trim = Trim {
             logged: versions.iter().map(|version| version.dot).collect(),
-            sink: to.map(|(_, sink)| sink),
+            sink: log_and_last_sink.map(|(_, sink)| sink),
         };
 
-        if let Some((log, sink)) = to {
+        if let Some((log, sink)) = log_and_last_sink {
             let changes = versions.into_iter().map(|version| {
-                LoggedChange::of_strong(key.user_key(), version, WallTime::now().as_millis())
+                LoggedChange::for_strong_write(key.user_key(), version, WallTime::now().as_millis())
             });
-            try_join_all(
-                changes.map(|change| {
-                    self.log_for((log, Addressees::UpTo(sink)), key.bucket(), change)
-                }),
-            )
+            try_join_all(changes.map(|change| {
+                self.write_log_entry((log, Addressees::UpTo(sink)), key.bucket(), change)
+            }))
             .await?;
         }
 
-        self.0.strong.trim(key, trim).await.map(drop)
+        self.0.strong.trim_outbox(key, trim).await.map(drop)
     }
 }

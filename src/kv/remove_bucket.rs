@@ -10,8 +10,9 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
 impl Keys {
-    /// Removes a bucket and all its data, and cancels an unfinished restore of it. Refuses one of
-    /// the app's `declared` buckets, which the control state knows only from format level 4 on.
+    /// Removes a bucket and all its data, and cancels an unfinished restore of it. Refuses to
+    /// remove a bucket that the app declares. The caller passes those as `declared`, because the
+    /// control state records them only from format level 4 on.
     pub async fn remove_bucket(
         &self,
         caller: &Caller,

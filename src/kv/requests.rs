@@ -16,15 +16,15 @@ use crate::Keys;
 use crate::coordinator::read::ReadLevel;
 use crate::coordinator::{CompletedWrite, WriteRequest};
 use crate::mint::{MintRule, Minted, Version};
-use crate::strong::Written;
+use crate::strong::StrongWrite;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{NodeId, OpId, PartitionId};
-use ringfort_base::limits::{KEYED_OP_TTL, OPERATION_BUDGET};
+use ringfort_base::limits::{IDEMPOTENCY_KEY_TTL, OPERATION_BUDGET};
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_base::{checksum, rng, schema};
 use ringfort_proto::cluster::ring::layout::Assignment;
 use ringfort_proto::control::Bucket;
-use ringfort_proto::kv::bucket::{Kind, NO_TTL};
+use ringfort_proto::kv::bucket::{Kind, NO_TTL_MESSAGE};
 use ringfort_proto::kv::causal::{Context, token};
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::apply::Refusal;
@@ -57,8 +57,8 @@ impl OpIds {
     }
 }
 
-/// How long a receipt waits for the number of siblings.
-const COUNT_BUDGET: Duration = Duration::from_millis(100);
+/// How long a write's response may be delayed to count the key's siblings.
+const SIBLING_COUNT_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The options of a write, from the headers and the query of its request.
 #[derive(Debug, Clone, Default)]
@@ -83,7 +83,7 @@ pub struct WriteOptions {
 /// How many owners must respond to a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Consistency {
-    /// Only the nearest synced owner is read, which is fast but may be stale.
+    /// Only the nearest owner with a complete copy is read, which is fast but may be stale.
     Local,
     /// As many owners as the bucket's R must respond.
     #[default]
@@ -99,25 +99,25 @@ pub struct ReadOptions {
     pub consistency: Consistency,
 }
 
-/// The response to a write that is on disk.
+/// The response to a durable write.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Receipt {
     /// Always `ok`.
     #[schemars(transform = schema::one_of(&["ok"]))]
     pub outcome: Cow<'static, str>,
-    /// The context for a following write by a client that has seen only this one.
+    /// The causal context of this write. Send it with the next write to replace this version.
     pub context: String,
     /// The owners that have the write on disk.
     pub acked_by: Vec<NodeId>,
     pub owners: Vec<NodeId>,
-    /// The write is synced to disk, not only written.
+    /// Whether the write was synced to disk (fsync).
     pub synced: bool,
     #[schemars(transform = schema::time)]
     pub at: String,
     /// The number of siblings, if concurrent writes have left more than one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub siblings: Option<usize>,
-    /// The bucket's R and W allow a later read to miss this write.
+    /// Whether the bucket's read and write quorums (R and W) allow a later read to miss this write.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub weak: bool,
     /// The ETag of the value stored in a strong bucket, for the next conditional write.
@@ -154,7 +154,7 @@ impl Keys {
     ) -> Result<Receipt, NodeError> {
         let view = self.0.control.view_with_bucket(bucket).await?;
         view.check_writable(bucket)?;
-        let bucket = view.named(bucket)?;
+        let bucket = view.value_bucket(bucket)?;
 
         if bucket.definition.kind == Kind::Map || matches!(action, Action::Patch(_)) {
             return Box::pin(self.put_record(&view, bucket, &key, action, options)).await;
@@ -177,7 +177,7 @@ impl Keys {
             return Err(NodeError::OutOfRange { field: "w", reason });
         }
 
-        check_raised(
+        check_requested_quorum(
             "w",
             options.w,
             bucket.definition.w,
@@ -187,8 +187,8 @@ impl Keys {
         Ok(owners)
     }
 
-    /// Writes one key of a resolved bucket. For a record, this is only its merged or only its
-    /// strong fields.
+    /// Writes one key of `bucket`. For a record of a `map` bucket, one call writes either the
+    /// merged fields or the strong fields.
     pub(super) async fn put_into(
         &self,
         view: &View,
@@ -201,7 +201,7 @@ impl Keys {
         let owners = Self::check_write(view, bucket, &index_key, &options)?;
 
         let w = options.w;
-        let update = self.update_of(bucket, &index_key, action, options)?;
+        let update = self.build_update(bucket, &index_key, action, options)?;
 
         let (
             CompletedWrite {
@@ -213,8 +213,8 @@ impl Keys {
             siblings,
         ) = if bucket.definition.kind.is_strong() {
             let stores_value = update.action != Action::Delete;
-            let (done, etag) = Box::pin(self.write_strong(&index_key, update)).await?;
-            (done, stores_value.then_some(etag), None)
+            let (completed, etag) = Box::pin(self.write_strong(&index_key, update)).await?;
+            (completed, stores_value.then_some(etag), None)
         } else {
             let request = WriteRequest {
                 may_repeat: false,
@@ -222,14 +222,14 @@ impl Keys {
             };
             let deadline = request.deadline;
             let has_siblings = bucket.definition.kind == Kind::Siblings;
-            let done = self.write(view, request).await?;
+            let completed = self.write(view, request).await?;
 
             let siblings = if has_siblings {
                 Box::pin(self.count_siblings(&index_key, deadline)).await
             } else {
                 None
             };
-            (done, None, siblings)
+            (completed, None, siblings)
         };
 
         Ok(Receipt {
@@ -251,7 +251,7 @@ impl Keys {
         key: &IndexKey,
         update: Update,
     ) -> Result<(CompletedWrite, String), NodeError> {
-        self.check_log_of(key)?;
+        self.check_log_room_for_key(key)?;
         self.write_strong_despite_a_full_log(key, update).await
     }
 
@@ -266,7 +266,7 @@ impl Keys {
             action,
             condition,
             op,
-            keyed,
+            has_idempotency_key,
             ..
         } = update;
 
@@ -276,7 +276,7 @@ impl Keys {
             } => {
                 return Err(NodeError::OutOfRange {
                     field: "ttl",
-                    reason: NO_TTL.to_owned(),
+                    reason: NO_TTL_MESSAGE.to_owned(),
                 });
             }
             Action::Put { .. } | Action::Patch(_) => self.0.disk.check_space()?,
@@ -292,11 +292,11 @@ impl Keys {
         let operation = Operation::Write {
             action,
             condition,
-            name: keyed.then_some(op),
+            idempotency_key: has_idempotency_key.then_some(op),
         };
 
         let log = self.view().log_of(key.bucket());
-        let Written {
+        let StrongWrite {
             dot,
             stamp,
             accepted_by,
@@ -324,7 +324,7 @@ impl Keys {
     }
 
     /// Returns the key and the ETag of the archive of an app's object, if one is stored. The
-    /// archive holds results of the object's calls.
+    /// archive holds the results of past method calls on that object.
     async fn stored_archive(
         &self,
         row: &IndexKey,
@@ -337,28 +337,28 @@ impl Keys {
         Ok(value.map(|value| (key, operation::etag(value.dot))))
     }
 
-    /// Deletes the archive of a deleted row. The delete is conditional, so that it spares the
-    /// archive of an object that has been created again.
+    /// Deletes the archive of a deleted row. The delete is conditional, so that it does not remove
+    /// the archive of an object that was recreated meanwhile.
     async fn delete_archive(
         &self,
         row: &IndexKey,
         archive: (IndexKey, String),
     ) -> Result<(), NodeError> {
-        let mut stored = Some(archive);
-        while let Some((key, etag)) = stored {
+        let mut next_archive = Some(archive);
+        while let Some((key, etag)) = next_archive {
             let condition = Condition::Matches(vec![etag]);
             let delete = Operation::Write {
                 action: Action::Delete,
                 condition,
-                name: None,
+                idempotency_key: None,
             };
             match self.0.strong.write(&key, delete).await {
-                // A call writes the archive after its response, so the last call may have changed
-                // it just now.
+                // A method call writes the archive after it has responded, so the object's last
+                // call may have just changed the archive. Read its new ETag and retry.
                 Err(NodeError::Refused(Refusal::ConditionFailed)) => {
-                    stored = self.stored_archive(row).await?
+                    next_archive = self.stored_archive(row).await?
                 }
-                done => return done.map(drop),
+                result => return result.map(drop),
             }
 
             if self.0.strong.read(row).await?.is_some() {
@@ -374,7 +374,7 @@ impl Keys {
         key: &IndexKey,
     ) -> Result<Option<Arc<Object>>, NodeError> {
         let value = self.0.strong.read(key).await?;
-        Ok(value.map(|value| Arc::new(cell::plain(value))))
+        Ok(value.map(|value| Arc::new(cell::value_to_object(value))))
     }
 
     /// Stores a value in an internal bucket, which clients cannot address.
@@ -386,7 +386,7 @@ impl Keys {
         action: Action,
     ) -> Result<(), NodeError> {
         let index_key = IndexKey::new(bucket.id, key);
-        let update = self.update_of(bucket, &index_key, action, WriteOptions::default())?;
+        let update = self.build_update(bucket, &index_key, action, WriteOptions::default())?;
         self.write(view, WriteRequest::new(index_key, update, None))
             .await
             .map(drop)
@@ -409,7 +409,7 @@ impl Keys {
 
         let update = Update {
             basis: Basis::Read(Some(replaced)),
-            ..self.update_of(bucket, key, action, WriteOptions::default())?
+            ..self.build_update(bucket, key, action, WriteOptions::default())?
         };
 
         self.write(
@@ -440,25 +440,26 @@ impl Keys {
         Ok(object.and_then(|object| Some(object.live(wall_ms).next()?.live(wall_ms)?.1.clone())))
     }
 
-    /// Reads a key from a read quorum, which includes the owner `including` if one is given.
+    /// Reads a key from a read quorum, which includes the owner `required_owner` if one is given.
     pub async fn read_key(
         &self,
         key: &IndexKey,
-        including: Option<NodeId>,
+        required_owner: Option<NodeId>,
     ) -> Result<Option<Arc<Object>>, NodeError> {
         if self.is_strong(key) {
-            let value = Box::pin(self.0.strong.read_including(key, including.as_slice())).await?;
-            return Ok(value.map(|value| Arc::new(cell::plain(value))));
+            let value =
+                Box::pin(self.0.strong.read_including(key, required_owner.as_slice())).await?;
+            return Ok(value.map(|value| Arc::new(cell::value_to_object(value))));
         }
 
-        if self.is_alone(self.view().assignment(key.partition())) {
+        if self.is_sole_owner(self.view().assignment(key.partition())) {
             return Ok(self.0.store.read(key)?);
         }
 
         self.read_object(
             key,
             ReadLevel {
-                including,
+                required_owner,
                 ..ReadLevel::default()
             },
             SteadyTime::now() + OPERATION_BUDGET,
@@ -469,10 +470,13 @@ impl Keys {
     /// Returns the number of siblings on the nearest owner, if there are several.
     async fn count_siblings(&self, key: &IndexKey, deadline: SteadyTime) -> Option<usize> {
         // The write is done, so the count is not worth a long wait.
-        let object = timeout(COUNT_BUDGET, self.read_one(key, deadline))
-            .await
-            .ok()?
-            .ok()??;
+        let object = timeout(
+            SIBLING_COUNT_TIMEOUT,
+            self.read_from_one_owner(key, deadline),
+        )
+        .await
+        .ok()?
+        .ok()??;
 
         let count = object.live(WallTime::now().as_millis()).count();
         (count > 1).then_some(count)
@@ -486,26 +490,26 @@ impl Keys {
     ) -> Result<CompletedWrite, NodeError> {
         let key = &request.key;
         let assignment = view.assignment(key.partition());
-        let Some(known) = view.bucket(key.bucket()) else {
+        let Some(bucket_info) = view.bucket(key.bucket()) else {
             return Err(NodeError::BucketGone);
         };
 
-        if known.kind.is_strong() {
+        if bucket_info.kind.is_strong() {
             return Ok(Box::pin(self.write_strong(&request.key, request.update))
                 .await?
                 .0);
         }
 
         let me = self.me();
-        let is_only_owner = self.is_alone(assignment);
-        // A busy record may have forgotten the operation by the time of a second attempt, and an
-        // add would then count twice.
-        let must_not_repeat =
-            matches!(request.update.action, Action::Patch(_)) && !request.update.keyed;
+        let is_only_owner = self.is_sole_owner(assignment);
+        // A frequently written record may have dropped the operation id before a second attempt
+        // arrives, and an add would then count twice.
+        let must_not_repeat = matches!(request.update.action, Action::Patch(_))
+            && !request.update.has_idempotency_key;
 
         if is_only_owner {
             if must_not_repeat {
-                request.update.never_repeats();
+                request.update.mark_as_never_repeated();
             }
             let Minted { version, pending } =
                 self.mint(view, key, &request.update, MintRule::Always)?;
@@ -528,19 +532,20 @@ impl Keys {
             }
         }
 
-        let can_coordinate = self.0.cluster.is_serving() && assignment.is_owner(me, known.numbers);
+        let can_coordinate =
+            self.0.cluster.is_serving() && assignment.is_owner(me, bucket_info.numbers);
         let has_other_owner = || {
             assignment
-                .write_owners(known.numbers)
+                .write_owners(bucket_info.numbers)
                 .any(|owner| owner != me)
         };
-        let written = if can_coordinate {
+        let result = if can_coordinate {
             let op_until_ms = request.update.op_until_ms;
             if !request.may_repeat && !is_only_owner {
-                request.update.never_repeats();
+                request.update.mark_as_never_repeated();
             }
             match self.write_locally(&request).await {
-                Ok(local) => self.finish_write(request, local).await,
+                Ok(local_write) => self.finish_write(request, local_write).await,
                 Err(NodeError::Corrupt { .. }) if has_other_owner() => {
                     // A forwarded write may be repeated.
                     request.update.op_until_ms = op_until_ms;
@@ -552,37 +557,37 @@ impl Keys {
             Box::pin(self.forward(&request)).await
         };
 
-        match written {
+        match result {
             // A write that is already on this disk must not be reported as having changed nothing.
-            Err(NodeError::OutcomeUnknown { .. }) | Ok(_) => written,
+            Err(NodeError::OutcomeUnknown { .. }) | Ok(_) => result,
             Err(_) if is_only_owner => Err(NodeError::OutcomeUnknown { acked_by: vec![me] }),
-            Err(_) => written,
+            Err(_) => result,
         }
     }
 
     /// Whether this node is an owner of the key in the current view.
     pub fn owns(&self, key: &IndexKey) -> bool {
         let view = self.view();
-        let known = view.bucket(key.bucket());
-        known.is_some_and(|known| {
+        let bucket_info = view.bucket(key.bucket());
+        bucket_info.is_some_and(|bucket_info| {
             view.assignment(key.partition())
-                .is_owner(self.me(), known.numbers)
+                .is_owner(self.me(), bucket_info.numbers)
         })
     }
 
-    /// Whether this node is the partition's only owner, is synced and serving, and no move is
-    /// planned.
-    pub fn is_alone(&self, assignment: &Assignment) -> bool {
+    /// Whether this node is the partition's only owner, has a complete copy and is serving, and no
+    /// move of the partition is planned.
+    pub fn is_sole_owner(&self, assignment: &Assignment) -> bool {
         let me = self.me();
         assignment.next.is_none()
-            && assignment.now.owners == [me]
-            && assignment.now.is_synced(me)
+            && assignment.current.owners == [me]
+            && assignment.current.is_synced(me)
             && self.0.cluster.is_serving()
     }
 
     /// Returns a tag that identifies the live values of a key, for [`Keys::put_unchanged`]. The tag
     /// is empty if there are none.
-    pub fn state_of(value: Option<&Value>) -> String {
+    pub fn state_tag(value: Option<&Value>) -> String {
         match value {
             Some(value) if value.object.live(value.now_ms).next().is_some() => {
                 value.object.etag(value.now_ms)
@@ -591,16 +596,16 @@ impl Keys {
         }
     }
 
-    /// Stores or deletes only if the key's live values still match `state`, which a user saw.
-    /// Otherwise it fails with [`Refusal::ConditionFailed`]. An `lww` or `map` bucket has no
-    /// conditional writes, so the state is checked just before the write, and the later of two
-    /// concurrent writes wins.
+    /// Stores or deletes only if the key's live values still match the tag `expected_tag` from
+    /// [`Keys::state_tag`]. Otherwise it fails with [`Refusal::ConditionFailed`]. An `lww` or `map`
+    /// bucket has no conditional writes, so the state is checked just before the write, and the
+    /// later of two concurrent writes wins.
     pub async fn put_unchanged(
         &self,
         bucket: &str,
         key: Key,
         action: Action,
-        state: String,
+        expected_tag: String,
         options: WriteOptions,
     ) -> Result<Receipt, NodeError> {
         let options = match self
@@ -608,23 +613,23 @@ impl Keys {
             .control
             .view_with_bucket(bucket)
             .await?
-            .named(bucket)?
+            .value_bucket(bucket)?
             .definition
             .kind
         {
             Kind::Lww | Kind::Map => {
-                let is_unchanged = Self::state_of(
+                let is_unchanged = Self::state_tag(
                     self.get(bucket, &key, ReadOptions::default())
                         .await?
                         .as_ref(),
-                ) == state;
+                ) == expected_tag;
                 if !is_unchanged {
                     return Err(Refusal::ConditionFailed.into());
                 }
                 options
             }
             Kind::Siblings | Kind::Strong | Kind::Register | Kind::File | Kind::Queue
-                if state.is_empty() =>
+                if expected_tag.is_empty() =>
             {
                 WriteOptions {
                     if_absent: true,
@@ -633,7 +638,7 @@ impl Keys {
             }
             Kind::Siblings | Kind::Strong | Kind::Register | Kind::File | Kind::Queue => {
                 WriteOptions {
-                    if_match: Some(vec![state]),
+                    if_match: Some(vec![expected_tag]),
                     ..options
                 }
             }
@@ -644,7 +649,7 @@ impl Keys {
 
     /// Builds the update for a write from the client's options. Fails if the context token is
     /// invalid.
-    pub fn update_of(
+    pub fn build_update(
         &self,
         bucket: &Bucket,
         key: &IndexKey,
@@ -664,11 +669,15 @@ impl Keys {
                 .map_or(Condition::None, Condition::OlderThan),
         };
 
-        let action = action.living(options.ttl_ms.or(bucket.definition.ttl_ms));
-        let (op, keyed, op_ttl) = match options.idempotency {
-            Some(name) => {
-                let id = checksum::sha256_16(&[&self.view().operation_scope(key), b"\0", &name]);
-                (OpId(u128::from_le_bytes(id)), true, KEYED_OP_TTL)
+        let action = action.with_ttl(options.ttl_ms.or(bucket.definition.ttl_ms));
+        let (op, has_idempotency_key, op_ttl) = match options.idempotency {
+            Some(idempotency_key) => {
+                let id = checksum::sha256_16(&[
+                    &self.view().operation_scope(key),
+                    b"\0",
+                    &idempotency_key,
+                ]);
+                (OpId(u128::from_le_bytes(id)), true, IDEMPOTENCY_KEY_TTL)
             }
             None => (self.0.op_ids.next(), false, OPERATION_BUDGET),
         };
@@ -681,7 +690,7 @@ impl Keys {
             basis,
             condition,
             op,
-            keyed,
+            has_idempotency_key,
             op_until_ms,
         })
     }
@@ -695,7 +704,7 @@ impl Keys {
         options: ReadOptions,
     ) -> Result<Option<Value>, NodeError> {
         let view = self.0.control.view_with_bucket(bucket).await?;
-        let bucket = view.named(bucket)?;
+        let bucket = view.value_bucket(bucket)?;
 
         if bucket.definition.kind == Kind::Map {
             return Box::pin(self.get_record(&view, bucket, key, options)).await;
@@ -709,7 +718,7 @@ impl Keys {
         let view = self.0.control.view_with_bucket(bucket).await?;
         self.get_from(
             &view,
-            view.of_any_kind(bucket)?,
+            view.bucket_of_any_kind(bucket)?,
             key,
             ReadOptions::default(),
         )
@@ -729,7 +738,7 @@ impl Keys {
                 .assignment(index_key.partition())
                 .write_owners(bucket.numbers)
                 .count();
-            check_raised(
+            check_requested_quorum(
                 "r",
                 options.r,
                 bucket.definition.r,
@@ -740,7 +749,7 @@ impl Keys {
 
         let object = if bucket.definition.kind.is_strong() {
             Box::pin(self.read_strong(&index_key)).await?
-        } else if self.is_alone(view.assignment(index_key.partition())) {
+        } else if self.is_sole_owner(view.assignment(index_key.partition())) {
             self.0.store.read(&index_key)?
         } else if bucket.definition.kind == Kind::Map
             && bucket.definition.is_weak()
@@ -750,38 +759,45 @@ impl Keys {
         } else {
             let level = ReadLevel {
                 r: options.r,
-                all: options.consistency == Consistency::All,
-                including: None,
+                needs_all_owners: options.consistency == Consistency::All,
+                required_owner: None,
             };
             let deadline = SteadyTime::now() + OPERATION_BUDGET;
             match options.consistency {
-                Consistency::Local => self.read_one(&index_key, deadline).await?,
+                Consistency::Local => self.read_from_one_owner(&index_key, deadline).await?,
                 Consistency::Quorum | Consistency::All => {
                     self.read_object(&index_key, level, deadline).await?
                 }
             }
         };
 
-        Ok(object.map(|object| self.value_of(&index_key, object)))
+        Ok(object.map(|object| self.to_read_result(&index_key, object)))
     }
 
-    /// Whether `object` is the same state of the key as `known`, or a later one.
-    pub fn is_not_older(&self, key: &IndexKey, object: &Object, known: Option<&Object>) -> bool {
-        match known {
-            Some(known) if object.context.includes(&known.context) => true,
+    /// Whether `object` is the same state of the key as `reference`, or a later state.
+    pub fn is_not_older(
+        &self,
+        key: &IndexKey,
+        object: &Object,
+        reference: Option<&Object>,
+    ) -> bool {
+        match reference {
+            Some(reference) if object.context.includes(&reference.context) => true,
             // An absent strong key has no history to compare with.
             None => !self.is_strong(key),
-            Some(known) => {
-                self.is_strong(key) && object.top().map(|top| top.0) > known.top().map(|top| top.0)
+            Some(reference) => {
+                self.is_strong(key)
+                    && object.highest_version().map(|newest| newest.0)
+                        > reference.highest_version().map(|newest| newest.0)
             }
         }
     }
 
     /// Wraps an object as the result of a read. All strong fields of a record count as unavailable,
-    /// because the object holds only the merged ones.
-    pub fn value_of(&self, key: &IndexKey, object: Arc<Object>) -> Value {
+    /// because the object holds only the merged fields.
+    pub fn to_read_result(&self, key: &IndexKey, object: Arc<Object>) -> Value {
         let encode = |context| token::encode(&self.0.context_secret, key, context);
-        let (context, unavailable) = if map::top(&object).is_some() {
+        let (context, unavailable) = if map::latest_write(&object).is_some() {
             (
                 encode(&map::client_context(&object)),
                 self.view()
@@ -806,7 +822,7 @@ impl Keys {
 
     pub fn key_owners(&self, bucket: &str, key: &Key) -> Result<KeyOwners, NodeError> {
         let view = self.view();
-        let bucket = view.named(bucket)?;
+        let bucket = view.value_bucket(bucket)?;
         let index_key = IndexKey::new(bucket.id, key);
         Ok(KeyOwners {
             partition: index_key.partition(),
@@ -821,34 +837,34 @@ fn owners_of(view: &View, bucket: &Bucket, key: &IndexKey) -> Vec<NodeId> {
         .collect()
 }
 
-/// Checks that `?w=` or `?r=` lies between the bucket's own number and its N, and that enough
-/// owners exist.
-fn check_raised(
+/// Checks that `?w=` or `?r=` lies between the bucket's configured W or R and its replica count N,
+/// and that enough owners exist.
+fn check_requested_quorum(
     field: &'static str,
     requested: Option<u8>,
-    least: u8,
-    most: u8,
-    owners: usize,
+    configured: u8,
+    replica_count: u8,
+    owner_count: usize,
 ) -> Result<(), NodeError> {
     let Some(requested) = requested else {
         return Ok(());
     };
 
-    if requested < least || requested > most {
+    if requested < configured || requested > replica_count {
         return Err(NodeError::OutOfRange {
             field,
             reason: format!(
-                "{requested} is not within {least} to {most}; it may only raise the bucket's number"
+                "{requested} is not within {configured} to {replica_count}; it may only raise the bucket's number"
             ),
         });
     }
 
-    // With fewer than N nodes, all are owners and the bucket's number shrinks to their majority. A
-    // number above the bucket's is taken literally.
-    if requested > least && usize::from(requested) > owners {
+    // With fewer than N nodes, all nodes are owners, and the configured W or R shrinks to their
+    // majority. A higher requested number does not shrink, so it can exceed the owners.
+    if requested > configured && usize::from(requested) > owner_count {
         return Err(NodeError::NoQuorum {
             wanted: requested,
-            owners: u8::try_from(owners).unwrap_or(u8::MAX),
+            owners: u8::try_from(owner_count).unwrap_or(u8::MAX),
         });
     }
     Ok(())

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 
 use crate::Keys;
 use crate::coordinator::WriteRequest;
-use crate::coordinator::absorb::Foreign;
+use crate::coordinator::absorb::ForeignObject;
 use crate::coordinator::write::PendingWrite;
 use crate::mint::{MintRule, Minted};
 use ringfort_base::limits::{IMPORT_BYTES_IN_FLIGHT, OPERATION_BUDGET};
@@ -26,17 +26,19 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_store::partition::Pending;
 
-/// The bytes that a row counts for, in addition to its value.
-const IMPORT_ROW_WEIGHT: usize = 1024;
-/// The bytes that a row counts for if it sends its own messages. They limit an import to 512 such
-/// rows, which leaves room for client requests.
-const IMPORT_TASK_WEIGHT: usize = IMPORT_BYTES_IN_FLIGHT / 512;
+/// The overhead that each row adds to an import's bytes in flight, on top of its value.
+const ROW_OVERHEAD_BYTES: usize = 1024;
+/// The overhead of a row that is written by its own task. It limits an import to 512 such rows in
+/// flight, which leaves capacity for client requests.
+const TASK_ROW_OVERHEAD_BYTES: usize = IMPORT_BYTES_IN_FLIGHT / 512;
 
 /// The delay between two attempts to write a row.
 const ROW_RETRY_DELAY: Duration = Duration::from_millis(200);
-/// Expiry times this close count as equal, because a row's TTL starts only when the row is written.
+/// Expiry times that differ by at most this much count as equal, because a row's TTL starts only
+/// when the row is written.
 const EXPIRY_TOLERANCE_MS: u64 = 1000;
-/// How long to retry a row that can only be written as a merge. Such a row may have dozens of MiB.
+/// How long to retry a row that can only be written as a merge. Such a row may be dozens of MiB in
+/// size.
 const MERGED_ROW_BUDGET: Duration = Duration::from_secs(60);
 
 /// What a row did to its key.
@@ -51,14 +53,16 @@ pub enum RowEffect {
 #[derive(Clone, Copy)]
 struct Comparison {
     effect: RowEffect,
-    /// An unchanged row is still written if its expiry differs.
+    /// Whether the row must be written. This is also true for an unchanged value whose expiry
+    /// differs.
     must_write: bool,
 }
 
 impl Comparison {
     fn of(old: Option<&Object>, row: &Action, existing: ExistingRow) -> Self {
         let now_ms = WallTime::now().as_millis();
-        let live: Vec<&Sibling> = old.into_iter().flat_map(|old| old.live(now_ms)).collect();
+        let live_siblings: Vec<&Sibling> =
+            old.into_iter().flat_map(|old| old.live(now_ms)).collect();
 
         let has_content = |sibling: &&&Sibling| match (&sibling.content, row) {
             (
@@ -79,15 +83,15 @@ impl Comparison {
             (old_ms, ttl_ms) => old_ms == ttl_ms,
         };
 
-        let (effect, must_write) = match (existing, live.iter().find(has_content)) {
-            _ if live.is_empty() => (RowEffect::Added, true),
-            (ExistingRow::Keep, _) | (ExistingRow::Beside, Some(_)) => {
+        let (effect, must_write) = match (existing, live_siblings.iter().find(has_content)) {
+            _ if live_siblings.is_empty() => (RowEffect::Added, true),
+            (ExistingRow::Keep, _) | (ExistingRow::AddSibling, Some(_)) => {
                 (RowEffect::Unchanged, false)
             }
-            (ExistingRow::Replace, Some(same)) if live.len() == 1 => {
-                (RowEffect::Unchanged, !has_same_expiry(same))
+            (ExistingRow::Replace, Some(matching_sibling)) if live_siblings.len() == 1 => {
+                (RowEffect::Unchanged, !has_same_expiry(matching_sibling))
             }
-            (ExistingRow::Replace | ExistingRow::Beside, _) => (RowEffect::Changed, true),
+            (ExistingRow::Replace | ExistingRow::AddSibling, _) => (RowEffect::Changed, true),
         };
         Self { effect, must_write }
     }
@@ -110,9 +114,9 @@ struct StrongFields {
 
 /// A row that is being written.
 pub enum RowWrite {
-    /// The row has ended, and there is nothing to wait for.
+    /// The write has completed, and there is nothing to wait for.
     Stored(RowEffect),
-    /// The row is queued for the journal of this node, which was the only owner in that epoch.
+    /// The row is queued for the journal of this node, which was the only owner in `epoch`.
     Alone {
         effect: RowEffect,
         pending: Pending,
@@ -130,25 +134,25 @@ pub enum RowWrite {
 }
 
 impl RowWrite {
-    /// Returns how much the row counts towards an import's bytes in flight.
-    pub fn weight(&self, action: &Action) -> usize {
-        let value = if let Action::Put { body, .. } = action {
+    /// Returns the bytes that the row counts towards an import's bytes in flight.
+    pub fn bytes_in_flight(&self, action: &Action) -> usize {
+        let value_bytes = if let Action::Put { body, .. } = action {
             body.0.len()
         } else {
             0
         };
         let overhead = if matches!(self, Self::InTask(_)) {
-            IMPORT_TASK_WEIGHT
+            TASK_ROW_OVERHEAD_BYTES
         } else {
-            IMPORT_ROW_WEIGHT
+            ROW_OVERHEAD_BYTES
         };
 
         // The cap lets even the largest rows share a sync with some others.
-        value.min(IMPORT_BYTES_IN_FLIGHT / 8) + overhead
+        value_bytes.min(IMPORT_BYTES_IN_FLIGHT / 8) + overhead
     }
 
     /// Blocks until the row's batch ends, and starts a retry after a transient failure.
-    pub fn after_first_try(self, kv: &Keys) -> Result<Self, NodeError> {
+    pub fn wait_for_first_attempt(self, kv: &Keys) -> Result<Self, NodeError> {
         let Self::Batched {
             effect,
             pending,
@@ -185,7 +189,7 @@ impl RowWrite {
                 }
                 Ok(effect)
             }
-            Self::Batched { .. } => self.after_first_try(kv)?.durable_blocking(kv),
+            Self::Batched { .. } => self.wait_for_first_attempt(kv)?.durable_blocking(kv),
             Self::InTask(receiver) => receiver.blocking_recv().unwrap_or(Err(NodeError::Unknown)),
         }
     }
@@ -209,7 +213,7 @@ impl Keys {
     ) -> Result<RowWrite, NodeError> {
         let index_key = IndexKey::new(bucket.id, key);
         let ttl_ms = action.ttl_ms().or(bucket.definition.ttl_ms);
-        let update = self.row_update(bucket.definition.kind, action.living(ttl_ms), existing);
+        let update = self.row_update(bucket.definition.kind, action.with_ttl(ttl_ms), existing);
         let view = self.view();
         let assignment = view.assignment(index_key.partition());
 
@@ -236,21 +240,21 @@ impl Keys {
             return Ok(self.write_row_in_task(request, RowCheck::ReadOwners(existing)));
         }
 
-        if !self.is_alone(assignment) {
+        if !self.is_sole_owner(assignment) {
             return Ok(self.replicate_row(WriteRequest::new(index_key, update, None), existing));
         }
 
         // This node is the only owner, so it compares and writes under the partition's lock.
-        let written = Cell::new(RowEffect::Added);
-        let is_present = |old: &Object| {
+        let observed_effect = Cell::new(RowEffect::Added);
+        let should_skip = |old: &Object| {
             let comparison = Comparison::of(Some(old), &update.action, existing);
-            written.set(comparison.effect);
+            observed_effect.set(comparison.effect);
             !comparison.must_write
         };
         let Minted { version, pending } =
-            self.mint(&view, &index_key, &update, MintRule::Unless(&is_present))?;
+            self.mint(&view, &index_key, &update, MintRule::Unless(&should_skip))?;
         let effect = if version.is_some_and(|version| !version.is_repeat) {
-            written.get()
+            observed_effect.get()
         } else {
             RowEffect::Unchanged
         };
@@ -274,34 +278,34 @@ impl Keys {
             action,
             basis: match existing {
                 ExistingRow::Replace | ExistingRow::Keep => Basis::Current,
-                ExistingRow::Beside => Basis::Read(Some(Context::default())),
+                ExistingRow::AddSibling => Basis::Read(Some(Context::default())),
             },
             condition: Condition::None,
             op: self.0.op_ids.next(),
-            keyed: false,
+            has_idempotency_key: false,
             op_until_ms: Some((SteadyTime::now() + OPERATION_BUDGET).as_millis()),
         }
     }
 
     /// Implements [`Self::put_row`] for a key with several owners.
     fn replicate_row(&self, request: WriteRequest, existing: ExistingRow) -> RowWrite {
-        // A replacing row that differs from the local value is written whatever the others hold, so
-        // skip the read.
+        // A row that replaces a different local value must be written whatever the other owners
+        // hold, so they need not be read.
         let trusts_local_copy = existing == ExistingRow::Replace && self.owns(&request.key);
         let compare =
             |local: Option<&Object>| Comparison::of(local, &request.update.action, existing);
 
-        // Only `lww` can skip the task, because a write to a `siblings` bucket first reads what it
-        // replaces.
+        // Only a last-write-wins (`lww`) row can be written without a task, because a write to a
+        // `siblings` bucket must first read the versions that it replaces.
         if trusts_local_copy && request.update.kind == Kind::Lww && self.0.cluster.is_serving() {
             let effect = Cell::new(RowEffect::Added);
-            let is_present = |local: &Object| {
+            let should_skip = |local: &Object| {
                 let comparison = compare(Some(local));
                 effect.set(comparison.effect);
                 !comparison.must_write
             };
 
-            match self.start_write(request.clone(), MintRule::Unless(&is_present)) {
+            match self.start_write(request.clone(), MintRule::Unless(&should_skip)) {
                 Ok(Some(pending)) => {
                     return RowWrite::Batched {
                         effect: effect.get(),
@@ -354,16 +358,16 @@ impl Keys {
         let kind = bucket.definition.kind;
         spawn_row_task(async move {
             let strong = match values.first_mut() {
-                Some(first) => kv.take_strong_fields(&index_key, first)?,
+                Some(first_value) => kv.take_strong_fields(&index_key, first_value)?,
                 None => None,
             };
 
-            let is_kept = existing == ExistingRow::Keep
+            let keeps_existing = existing == ExistingRow::Keep
                 && kv
                     .read_key(&index_key, None)
                     .await?
                     .is_some_and(|old| old.live(WallTime::now().as_millis()).next().is_some());
-            if !is_kept {
+            if !keeps_existing {
                 kv.merge_row(
                     index_key.clone(),
                     kv.mint_restored(&index_key, kind, &values)?,
@@ -371,7 +375,7 @@ impl Keys {
                 .await?;
             }
 
-            let effect = if is_kept {
+            let effect = if keeps_existing {
                 RowEffect::Unchanged
             } else {
                 RowEffect::Added
@@ -382,15 +386,15 @@ impl Keys {
 
     async fn merge_row(&self, key: IndexKey, object: Object) -> Result<(), NodeError> {
         let deadline = SteadyTime::now() + MERGED_ROW_BUDGET;
-        let mut row = [Foreign {
+        let mut row = [ForeignObject {
             key,
             object,
             floor: 0,
         }];
         loop {
             self.0.disk.check_space()?;
-            row[0].floor = self.0.store.floor(row[0].key.partition());
-            match self.absorb(&self.view(), &row).await.pop() {
+            row[0].floor = self.0.store.purge_floor(row[0].key.partition());
+            match self.merge_foreign_objects(&self.view(), &row).await.pop() {
                 Some(Ok(true)) => return Ok(()),
                 _ if SteadyTime::now() < deadline => tokio::time::sleep(ROW_RETRY_DELAY).await,
                 Some(Err(error)) => return Err(error),
@@ -406,20 +410,21 @@ impl Keys {
         record: &mut Action,
     ) -> Result<Option<StrongFields>, NodeError> {
         let view = self.view();
-        let (Some((names, strong)), Action::Put { body, .. }) =
+        let (Some((strong_field_names, strong_bucket)), Action::Put { body, .. }) =
             (view.state.strong_fields(key.bucket()), record)
         else {
             return Ok(None);
         };
 
-        let (merged, patch) = map::split(&String::from_utf8_lossy(&body.0), names);
+        let (merged, patch) = map::split(&String::from_utf8_lossy(&body.0), strong_field_names);
         *body = Blob(merged.into_bytes().into());
-        let key = IndexKey::new(strong.id, &Key::new(key.user_key().to_vec())?);
+        let key = IndexKey::new(strong_bucket.id, &Key::new(key.user_key().to_vec())?);
         Ok((!patch.edits.is_empty()).then_some(StrongFields { key, patch }))
     }
 
-    /// Writes the strong fields of a row, and keeps stored ones that the row lacks. `effect` is the
-    /// row's effect on the merged fields, and the result is its effect on the whole record.
+    /// Writes the strong fields of a row, and leaves stored fields that the row lacks unchanged.
+    /// `effect` is the row's effect on the merged fields, and the result is its effect on the whole
+    /// record.
     async fn write_strong_fields(
         &self,
         fields: Option<StrongFields>,
@@ -431,12 +436,15 @@ impl Keys {
         };
 
         let stored = self.read_key(&key, None).await?;
-        let old = stored
+        let old_body = stored
             .as_ref()
             .and_then(|stored| Some(&*stored.siblings.first()?.live(0)?.1.0));
-        if old.is_some()
+        if old_body.is_some()
             && (existing == ExistingRow::Keep
-                || map::patch_plain(old, &patch)?.as_deref().map(str::as_bytes) == old)
+                || map::patch_plain(old_body, &patch)?
+                    .as_deref()
+                    .map(str::as_bytes)
+                    == old_body)
         {
             return Ok(effect);
         }
@@ -472,8 +480,9 @@ impl Keys {
             }
         };
 
-        // The budget starts here, because the importer may reach a failed row late. The operation
-        // id stays the same.
+        // The retry deadline starts only now, because the importer may notice a failed row long
+        // after it was started. The operation id stays the same, so that the row is applied only
+        // once.
         let deadline = SteadyTime::now() + OPERATION_BUDGET;
         let update = Update {
             op_until_ms: Some(deadline.as_millis()),
@@ -526,12 +535,12 @@ fn is_transient(error: &NodeError) -> bool {
 /// What an import does with a key that has a value already.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExistingRow {
-    /// Replaces it, unless the value and its expiry are the same.
+    /// Replaces the existing value, unless the new value and its expiry are the same.
     Replace,
-    /// Keeps it. An import that resumes after an interruption preserves what others changed
+    /// Keeps the existing value, so that a resumed import preserves what other clients changed
     /// meanwhile.
     Keep,
-    /// Adds the new value as a sibling, unless it is already there. The values were concurrent at
-    /// their source.
-    Beside,
+    /// Adds the new value as a sibling, unless it is already there. This is for values that were
+    /// siblings at their source.
+    AddSibling,
 }

@@ -1,13 +1,14 @@
 //! A snapshot is the cluster's data as a power cut at one moment would leave it (ADR 43).
 //!
 //! 1. Each node stops acknowledging writes, and freezes its durable data.
-//! 2. Once they have responded, the coordinator lets them resume. Only nodes that were still paused
-//!    take part.
-//! 3. A walk merges the frozen data of a read quorum, under the layout of that moment.
+//! 2. Once the nodes have responded, the coordinator lets them resume. The snapshot includes only
+//!    the nodes that were still paused then.
+//! 3. Reading the snapshot merges the frozen data of a read quorum, under the layout of that
+//!    moment.
 //!
-//! If the snapshot has a write, then that write began before step 2. Any write that had completed
-//! before it was thus acknowledged by a node of the read quorum before its pause, and is in the
-//! snapshot too.
+//! The snapshot is consistent. If it contains a write B, then B began before step 2. A write A that
+//! completed before B began was acknowledged by a node of the read quorum before that node paused,
+//! so the snapshot contains A too.
 
 pub(crate) mod local;
 
@@ -19,11 +20,11 @@ use tokio::time::{sleep, timeout};
 
 use crate::Keys;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{ANSWER_BUDGET, OPERATION_BUDGET};
+use ringfort_base::limits::{OPERATION_BUDGET, REPLICA_RESPONSE_TIMEOUT};
 use ringfort_base::pulse;
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_proto::control::State;
-use ringfort_proto::message::{Request, Response, SnapshotRequest, Why};
+use ringfort_proto::message::{RefusalReason, Request, Response, SnapshotRequest};
 use ringfort_runtime::cluster::transport::Lane;
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
@@ -31,7 +32,7 @@ use ringfort_runtime::join::join_all;
 use ringfort_runtime::random::draw;
 use ringfort_runtime::worker;
 
-/// A node resumes by itself after this time. It is below [`ANSWER_BUDGET`], so that no write fails.
+/// A node resumes by itself after this time. It is below [`REPLICA_RESPONSE_TIMEOUT`], so that no write fails.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// A node that takes longer to freeze its data is left out of the snapshot.
 const FREEZE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -48,7 +49,8 @@ pub struct Snapshot {
     _in_use: oneshot::Sender<()>,
 }
 
-/// Whether data that was frozen between these states can be read, and restored, with either.
+/// Whether both control states have the same layout, buckets and app. Data that was frozen between
+/// them can then be read and restored with either.
 fn is_same_setup(before: &State, after: &State) -> bool {
     before.layout.version == after.layout.version
         && before.buckets == after.buckets
@@ -62,10 +64,10 @@ fn check_quorums(view: &View, nodes: &[NodeId]) -> Result<(), NodeError> {
 }
 
 impl Keys {
-    /// Takes a snapshot. Fails at once if the live nodes are no read quorum, and retries other
-    /// failures for [`OPERATION_BUDGET`].
+    /// Takes a snapshot. Fails at once if the live nodes do not form a read quorum, and retries
+    /// other failures for [`OPERATION_BUDGET`].
     pub async fn snapshot(&self) -> Result<Arc<Snapshot>, NodeError> {
-        let began = time::mono();
+        let started_at = time::mono();
         loop {
             let view = self.view();
             let members = view
@@ -78,7 +80,7 @@ impl Keys {
             check_quorums(&view, &nodes)?;
 
             match self.try_snapshot(&view, nodes).await {
-                Err(_) if began.elapsed() < OPERATION_BUDGET => sleep(RETRY_DELAY).await,
+                Err(_) if started_at.elapsed() < OPERATION_BUDGET => sleep(RETRY_DELAY).await,
                 outcome => return outcome.map(Arc::new),
             }
         }
@@ -86,7 +88,7 @@ impl Keys {
 
     async fn try_snapshot(
         &self,
-        before: &View,
+        initial_view: &View,
         candidates: Vec<NodeId>,
     ) -> Result<Snapshot, NodeError> {
         let id = draw();
@@ -96,26 +98,43 @@ impl Keys {
             self.clone().keep_alive(id, candidates.clone(), dropped),
         );
 
-        let frozen = self
+        let frozen_nodes = self
             .broadcast(&candidates, id, SnapshotRequest::Freeze, FREEZE_TIMEOUT)
             .await;
-        let resumed = self
-            .broadcast(&candidates, id, SnapshotRequest::Resume, ANSWER_BUDGET)
+        let resumed_nodes = self
+            .broadcast(
+                &candidates,
+                id,
+                SnapshotRequest::Resume,
+                REPLICA_RESPONSE_TIMEOUT,
+            )
             .await;
 
-        let mut nodes: Vec<_> = frozen.iter().map(|(node, _)| *node).collect();
-        nodes.retain(|node| resumed.iter().any(|(other, _)| other == node));
-        check_quorums(before, &nodes)?;
+        let mut nodes: Vec<_> = frozen_nodes.iter().map(|(node, _)| *node).collect();
+        nodes.retain(|node| {
+            resumed_nodes
+                .iter()
+                .any(|(resumed_node, _)| resumed_node == node)
+        });
+        check_quorums(initial_view, &nodes)?;
 
-        // Another node may already have acted on a change that this one has not seen.
-        let newest = frozen.iter().map(|(_, view)| *view).max().unwrap_or(0);
+        // Another node may already have acted on a change of the control state that this node has
+        // not seen.
+        let newest_view_index = frozen_nodes
+            .iter()
+            .map(|(_, view)| *view)
+            .max()
+            .unwrap_or(0);
         let has_caught_up = self
             .0
             .control
-            .wait_for_index(newest, SteadyTime::now() + ANSWER_BUDGET)
+            .wait_for_index(
+                newest_view_index,
+                SteadyTime::now() + REPLICA_RESPONSE_TIMEOUT,
+            )
             .await;
         let view = self.view();
-        if !has_caught_up || !is_same_setup(&before.state, &view.state) {
+        if !has_caught_up || !is_same_setup(&initial_view.state, &view.state) {
             return Err(NodeError::Busy);
         }
 
@@ -130,42 +149,56 @@ impl Keys {
     /// Keeps the snapshot alive on all nodes until its handle is dropped, and then releases it.
     async fn keep_alive(self, id: u64, nodes: Vec<NodeId>, mut dropped: oneshot::Receiver<()>) {
         while timeout(KEEP_ALIVE_INTERVAL, &mut dropped).await.is_err() {
-            self.broadcast(&nodes, id, SnapshotRequest::KeepAlive, ANSWER_BUDGET)
-                .await;
-        }
-        self.broadcast(&nodes, id, SnapshotRequest::Release, ANSWER_BUDGET)
+            self.broadcast(
+                &nodes,
+                id,
+                SnapshotRequest::KeepAlive,
+                REPLICA_RESPONSE_TIMEOUT,
+            )
             .await;
+        }
+        self.broadcast(
+            &nodes,
+            id,
+            SnapshotRequest::Release,
+            REPLICA_RESPONSE_TIMEOUT,
+        )
+        .await;
     }
 
-    /// Returns the nodes that have carried the request out, each with the index of its view.
+    /// Sends `request` to the nodes. Returns those that carried it out, each with the log index of
+    /// its view.
     async fn broadcast(
         &self,
         nodes: &[NodeId],
         id: u64,
         request: SnapshotRequest,
-        budget: Duration,
+        time_limit: Duration,
     ) -> Vec<(NodeId, u64)> {
         let cluster = &self.0.cluster;
         let request = &request;
         let send = |node| async move {
-            let (response, view) = if node == self.me() {
+            let (response, view_index) = if node == self.me() {
                 (
-                    timeout(budget, self.handle_snapshot_request(id, request.clone()))
-                        .await
-                        .ok()?,
+                    timeout(
+                        time_limit,
+                        self.handle_snapshot_request(id, request.clone()),
+                    )
+                    .await
+                    .ok()?,
                     0,
                 )
             } else {
                 let body = cluster
-                    .frame(Request::Snapshot(id, request.clone()), budget)
+                    .request_frame(Request::Snapshot(id, request.clone()), time_limit)
                     .encode();
                 let frame = cluster
-                    .send_request(node, Lane::Requests, body, budget)
+                    .send_request(node, Lane::Requests, body, time_limit)
                     .await
                     .ok()?;
-                (frame.response, frame.view)
+                (frame.response, frame.view_index)
             };
-            matches!(response, Response::Received).then_some((node, view))
+            matches!(response, Response::Received).then_some((node, view_index))
         };
 
         join_all(nodes.iter().copied().map(send))
@@ -178,10 +211,11 @@ impl Keys {
     pub async fn handle_snapshot_request(&self, id: u64, request: SnapshotRequest) -> Response {
         let local = &self.0.snapshots;
         let is_done = match request {
-            // After a pause of this process, the coordinator has continued without this node.
+            // If this process was just suspended or stalled, the coordinator has already continued
+            // without this node.
             SnapshotRequest::Freeze => {
                 self.0.cluster.is_serving()
-                    && !pulse::just_stood_still()
+                    && !pulse::has_just_resumed()
                     && local.freeze(id).await.is_ok()
             }
             SnapshotRequest::Resume => self.0.store.journal().resume(id),
@@ -199,7 +233,7 @@ impl Keys {
         if is_done {
             Response::Received
         } else {
-            Response::Refused(Why::NotYet)
+            Response::Refused(RefusalReason::NotYet)
         }
     }
 }

@@ -1,6 +1,7 @@
-//! Reads and writes strong keys with the cores of [`ringfort_proto::paxos`]. A key that has
-//! requests on this node has a queue in `proposer`, which proposes them. The `batcher` sends the
-//! messages of all keys to their owners, where the `acceptor` votes.
+//! Reads and writes strong (linearizable) keys with the Paxos state machines of
+//! [`ringfort_proto::paxos`]. Each key with requests on this node has a queue in `proposer`, which
+//! proposes those requests. `batcher` sends the messages of all keys to their owners, where
+//! `acceptor` votes. A *cell* is the stored Paxos state of one key: its ballots and its value.
 
 mod acceptor;
 mod batcher;
@@ -36,18 +37,18 @@ use ringfort_proto::kv::object::{Action, Object, Sibling, Stamp};
 use ringfort_proto::kv::strong::cell::{self, Ballot, Cell};
 use ringfort_proto::kv::wire::WireKey;
 use ringfort_proto::message;
-use ringfort_proto::message::{Response, Why};
-use ringfort_proto::paxos::Rules;
+use ringfort_proto::message::{RefusalReason, Response};
+use ringfort_proto::paxos::PaxosQuorums;
 use ringfort_proto::paxos::operation::{Operation, OperationOutcome, Request};
 use ringfort_proto::paxos::promise::Promise;
-use ringfort_proto::paxos::proposer::End;
+use ringfort_proto::paxos::proposer::ProposalOutcome;
 use ringfort_proto::paxos::read::{FastRead, ReadVerdict};
 use ringfort_proto::paxos::wire::{Decided, PaxosStep, StrongRequest};
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::transport::{Lane, NotAnswered};
+use ringfort_runtime::cluster::transport::{Lane, NoResponse};
 use ringfort_runtime::control::Control;
-use ringfort_runtime::control::view::{View, rule};
+use ringfort_runtime::control::view::{View, to_owned_quorum};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::subsystem::Subsystem;
 use ringfort_runtime::telemetry::Gauge;
@@ -55,23 +56,24 @@ use ringfort_store::partition::open::DiskStore;
 
 /// How long a request waits for an unreachable majority.
 const NO_MAJORITY_WAIT: Duration = Duration::from_millis(1500);
-/// How long a request waits for a slow majority. A node that has handed the request over waits a
-/// little longer.
+/// How long a request waits for a slow majority. A node that forwarded the request here waits a
+/// little longer, so that it still gets the result.
 const SLOW_MAJORITY_WAIT: Duration = Duration::from_secs(OPERATION_BUDGET.as_secs() - 1);
-/// The bytes of large values that a node proposes at a time. With more, the rounds of all of them
-/// would time out together.
-const LARGE_BYTES_AT_ONCE: usize = 4 * 1024 * 1024;
+/// The bytes of large values that a node proposes at a time. With more, the proposals would slow
+/// each other down until all of them time out.
+const LARGE_BYTES_IN_FLIGHT_MAX: usize = 4 * 1024 * 1024;
 /// A value of at least this size counts as large.
 const LARGE_BYTES_MIN: usize = 16 * 1024;
-/// How long a node hands over a key's requests immediately, after it has met a competing proposer.
+/// After a node detects a competing proposer for a key, it forwards the key's requests to the first
+/// owner for this long, without proposing them.
 const CONTENTION_TTL: Duration = Duration::from_secs(1);
 /// A node that has sent nothing for this long is unreachable. Connections ping twice as often.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
-/// How often a waiting request checks that the nodes it waits for are reachable.
+/// How often a waiting request checks that the nodes that it waits for are reachable.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// A doubtful read usually means that a write is in progress. The read waits this long before it
-/// tries again, because a proposal would preempt that write.
-const DOUBT_RETRY_DELAY: Duration = Duration::from_millis(2);
+/// An inconclusive read usually means that a write is in progress. The read retries after this
+/// delay before it falls back to a proposal, which would preempt that write.
+const INCONCLUSIVE_READ_RETRY_DELAY: Duration = Duration::from_millis(2);
 
 /// Reads and writes strong keys, and votes on them as an owner.
 pub struct Strong {
@@ -83,9 +85,10 @@ pub struct Strong {
     promises: Arc<Promises>,
     /// The mailbox of each key that has requests on this node.
     queues: Mutex<HashMap<IndexKey, mpsc::Sender<ProposerMessage>>>,
-    /// The time until which the requests of a key are handed over to its first owner.
-    contended: Mutex<HashMap<IndexKey, SteadyTime>>,
-    /// The last dot that a proposal of this process has reserved.
+    /// The time until which the requests of a key are forwarded to its first owner (see
+    /// [`Self::first_owner`]).
+    contended_until: Mutex<HashMap<IndexKey, SteadyTime>>,
+    /// The highest dot counter (write id) that a proposal of this process has reserved.
     last_dot: AtomicU64,
     /// Limits the large values in flight, with one permit for each byte.
     large_value_bytes: Semaphore,
@@ -101,24 +104,27 @@ struct Counts {
     failures: AtomicU64,
 }
 
-fn count(counter: &AtomicU64) {
+fn increment(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
 /// A write that the owners have agreed on.
-pub struct Written {
+pub struct StrongWrite {
     pub dot: Dot,
     pub stamp: Stamp,
     pub(crate) accepted_by: Vec<NodeId>,
 }
 
 /// Returns the quorum rules and the epoch of a key, or `None` if its bucket is gone.
-fn rules_of(view: &View, key: &IndexKey) -> Option<(Rules, u64)> {
+fn quorums_and_epoch(view: &View, key: &IndexKey) -> Option<(PaxosQuorums, u64)> {
     let numbers = view.bucket(key.bucket())?.numbers;
     let assignment = view.assignment(key.partition());
-    let rules = Rules {
-        writes: assignment.writes(numbers).map(rule).collect(),
-        reads: rule(assignment.reads(numbers)),
+    let rules = PaxosQuorums {
+        writes: assignment
+            .write_quorums(numbers)
+            .map(to_owned_quorum)
+            .collect(),
+        reads: to_owned_quorum(assignment.read_quorum(numbers)),
     };
     Some((rules, assignment.epoch))
 }
@@ -141,9 +147,9 @@ impl Strong {
             batcher,
             promises,
             queues: Default::default(),
-            contended: Default::default(),
+            contended_until: Default::default(),
             last_dot: Default::default(),
-            large_value_bytes: Semaphore::new(LARGE_BYTES_AT_ONCE),
+            large_value_bytes: Semaphore::new(LARGE_BYTES_IN_FLIGHT_MAX),
             counts: Default::default(),
         }
     }
@@ -154,8 +160,8 @@ impl Strong {
     }
 
     /// Like [`Self::read`], but also decides every earlier proposal, so that none takes effect
-    /// later. That costs a proposal, because a read in one round misses a write that is still in
-    /// the network or waiting for a disk.
+    /// later. This needs a proposal of its own, because a single-round read misses a write that is
+    /// still in the network or waiting for a disk.
     pub async fn read_settled(
         self: &Arc<Self>,
         key: &IndexKey,
@@ -163,23 +169,24 @@ impl Strong {
         self.read_by_proposal(key, SteadyTime::now()).await
     }
 
-    /// Like [`Self::read_settled`], but the owner that made the key's last proposal needs only a
-    /// majority. No other node can have skipped a first round since then, and its own proposals
-    /// show in its replica or its cache.
+    /// Like [`Self::read_settled`], but uses a single-round read if this node is an owner and made
+    /// the key's last proposal. That is safe because no other node can have skipped the prepare
+    /// round since then, and this node's own proposals are visible in its replica or its promise
+    /// cache.
     pub async fn read_settled_as_writer(
         self: &Arc<Self>,
         key: &IndexKey,
     ) -> Result<Option<Sibling>, NodeError> {
-        let is_own = |cell: Option<&Object>| {
+        let is_own_proposal = |cell: Option<&Object>| {
             cell.is_none() || cell::ballots(cell).1.dot.actor == self.store.actor()
         };
         if self
             .local_cell(key)
-            .is_some_and(|local| is_own(local.as_deref()))
+            .is_some_and(|local| is_own_proposal(local.as_deref()))
             && !self.promises.is_spent(key)
             && let ReadVerdict::Chosen(chosen) =
-                self.fast_read(key, &[self.cluster.who.node]).await?
-            && is_own(chosen.as_deref())
+                self.fast_read(key, &[self.cluster.identity.node]).await?
+            && is_own_proposal(chosen.as_deref())
         {
             return Ok(chosen.as_deref().and_then(cell::value).cloned());
         }
@@ -200,7 +207,7 @@ impl Strong {
         if !self.cluster.is_serving()
             || !view
                 .assignment(key.partition())
-                .is_owner(self.cluster.who.node, numbers)
+                .is_owner(self.cluster.identity.node, numbers)
         {
             return None;
         }
@@ -212,27 +219,27 @@ impl Strong {
     pub(crate) async fn read_including(
         self: &Arc<Self>,
         key: &IndexKey,
-        included: &[NodeId],
+        required_owners: &[NodeId],
     ) -> Result<Option<Sibling>, NodeError> {
-        let began = SteadyTime::now();
-        let mut verdict = self.fast_read(key, included).await?;
-        if verdict == ReadVerdict::Doubt && !self.is_contended(key) {
-            sleep(DOUBT_RETRY_DELAY).await;
-            verdict = self.fast_read(key, included).await?;
+        let started_at = SteadyTime::now();
+        let mut verdict = self.fast_read(key, required_owners).await?;
+        if verdict == ReadVerdict::Uncertain && !self.is_contended(key) {
+            sleep(INCONCLUSIVE_READ_RETRY_DELAY).await;
+            verdict = self.fast_read(key, required_owners).await?;
         }
 
         if let ReadVerdict::Chosen(object) = verdict {
             return Ok(object.and_then(|object| cell::value(&object).cloned()));
         }
-        self.read_by_proposal(key, began).await
+        self.read_by_proposal(key, started_at).await
     }
 
     async fn read_by_proposal(
         self: &Arc<Self>,
         key: &IndexKey,
-        began: SteadyTime,
+        started_at: SteadyTime,
     ) -> Result<Option<Sibling>, NodeError> {
-        match Box::pin(self.decide(key, Operation::Read, began)).await? {
+        match Box::pin(self.decide(key, Operation::Read, started_at)).await? {
             (OperationOutcome::Found(value), _) => Ok(value),
             _ => Err(NodeError::Unknown),
         }
@@ -242,14 +249,14 @@ impl Strong {
         self: &Arc<Self>,
         key: &IndexKey,
         operation: Operation,
-    ) -> Result<Written, NodeError> {
-        let began = SteadyTime::now();
+    ) -> Result<StrongWrite, NodeError> {
+        let started_at = SteadyTime::now();
         let _permit = match &operation {
             Operation::Write {
                 action: Action::Put { body, .. },
                 ..
             } if body.0.len() >= LARGE_BYTES_MIN => {
-                Some(Box::pin(self.reserve_large_value(key, body.0.len(), began)).await?)
+                Some(Box::pin(self.reserve_large_value(key, body.0.len(), started_at)).await?)
             }
             Operation::Write { .. }
             | Operation::Read
@@ -257,8 +264,8 @@ impl Strong {
             | Operation::Queue(_) => None,
         };
 
-        match self.decide(key, operation, began).await? {
-            (OperationOutcome::Written { dot, stamp }, accepted_by) => Ok(Written {
+        match self.decide(key, operation, started_at).await? {
+            (OperationOutcome::Written { dot, stamp }, accepted_by) => Ok(StrongWrite {
                 dot,
                 stamp,
                 accepted_by,
@@ -269,24 +276,24 @@ impl Strong {
         }
     }
 
-    /// Lets the first write of a key take one round. The key must meet the terms of
-    /// [`Promise::of_unused_key`].
+    /// Lets the first write of a new key skip the prepare round. The key must meet the conditions
+    /// of [`Promise::of_unused_key`].
     pub fn claim_unused_key(&self, key: &IndexKey) {
         let view = self.control.view();
         let assignment = view.assignment(key.partition());
 
-        // Only a serving owner knows the stamps that were purged. A ballot below them would leave a
-        // retry's outcome unknown.
-        let is_owner = view
-            .bucket(key.bucket())
-            .is_some_and(|known| assignment.is_owner(self.cluster.who.node, known.numbers));
+        // Only a serving owner knows the timestamps of purged tombstones. With a ballot below them,
+        // the outcome of a retry could not be determined.
+        let is_owner = view.bucket(key.bucket()).is_some_and(|bucket_info| {
+            assignment.is_owner(self.cluster.identity.node, bucket_info.numbers)
+        });
 
         if is_owner && self.cluster.is_serving() {
-            let basis = (assignment.epoch, self.store.floor(key.partition()));
+            let epoch_and_floor = (assignment.epoch, self.store.purge_floor(key.partition()));
             self.promises.insert(
                 key,
                 CachedPromise {
-                    promise: Promise::of_unused_key(basis),
+                    promise: Promise::of_unused_key(epoch_and_floor),
                     cell: None,
                 },
             );
@@ -294,7 +301,7 @@ impl Strong {
     }
 
     /// Applies one step to a key of a job queue.
-    pub async fn step(
+    pub async fn apply_queue_step(
         self: &Arc<Self>,
         key: &IndexKey,
         step: step::QueueStep,
@@ -303,24 +310,24 @@ impl Strong {
             .decide(key, Operation::Queue(Box::new(step)), SteadyTime::now())
             .await?
         {
-            (OperationOutcome::Stepped { reply, .. }, _) => Ok(*reply),
+            (OperationOutcome::QueueReply { reply, .. }, _) => Ok(*reply),
             _ => Err(NodeError::Unknown),
         }
     }
 
     /// Returns the chosen versions of a key that may not be in the log yet.
-    pub async fn outbox(self: &Arc<Self>, key: &IndexKey) -> Result<Vec<Sibling>, NodeError> {
-        // An owner calls this for the versions in its replica, which stay there until their
-        // proposal is decided.
-        let me = self.read_local(key).map(|_| self.cluster.who.node);
-        match self.fast_read(key, me.as_slice()).await? {
+    pub async fn read_outbox(self: &Arc<Self>, key: &IndexKey) -> Result<Vec<Sibling>, NodeError> {
+        // Include this node's replica in the read. An owner calls this function for versions that
+        // it found there, and they stay there until their proposal is decided.
+        let local_owner = self.read_local(key).map(|_| self.cluster.identity.node);
+        match self.fast_read(key, local_owner.as_slice()).await? {
             ReadVerdict::Chosen(object) => Ok(Cell::of(object.as_deref()).state.outbox.0),
-            ReadVerdict::Doubt => self.trim(key, Trim::default()).await,
+            ReadVerdict::Uncertain => self.trim_outbox(key, Trim::default()).await,
         }
     }
 
     /// Removes logged versions from a key's outbox.
-    pub(crate) async fn trim(
+    pub(crate) async fn trim_outbox(
         self: &Arc<Self>,
         key: &IndexKey,
         trim: Trim,
@@ -334,23 +341,24 @@ impl Strong {
         }
     }
 
-    /// Waits behind other large values, but leaves a third of the request's time for the proposal.
+    /// Waits for permits to propose a large value. Gives up in time to leave a third of the
+    /// request's time for the proposal.
     async fn reserve_large_value(
         &self,
         key: &IndexKey,
         bytes: usize,
-        began: SteadyTime,
+        started_at: SteadyTime,
     ) -> Result<SemaphorePermit<'_>, NodeError> {
         let mut acquire = pin!(
             self.large_value_bytes
-                .acquire_many(u32::try_from(bytes.min(LARGE_BYTES_AT_ONCE)).unwrap_or(0))
+                .acquire_many(u32::try_from(bytes.min(LARGE_BYTES_IN_FLIGHT_MAX)).unwrap_or(0))
         );
         loop {
             if let Ok(permit) = timeout(CHECK_INTERVAL, &mut acquire).await {
                 return permit.map_err(|_closed| NodeError::Stopping);
             }
 
-            match began.elapsed() {
+            match started_at.elapsed() {
                 waited if waited >= SLOW_MAJORITY_WAIT / 3 * 2 => return Err(NodeError::Busy),
                 waited if waited >= NO_MAJORITY_WAIT && !self.reaches_majority(key, &[]) => {
                     return Err(self.failure_reason(key));
@@ -365,25 +373,28 @@ impl Strong {
     async fn fast_read(
         &self,
         key: &IndexKey,
-        included: &[NodeId],
+        required_owners: &[NodeId],
     ) -> Result<ReadVerdict, NodeError> {
-        let (rules, epoch) = rules_of(&self.control.view(), key).ok_or(NodeError::BucketGone)?;
-        let me = self.cluster.who.node;
+        let (rules, epoch) =
+            quorums_and_epoch(&self.control.view(), key).ok_or(NodeError::BucketGone)?;
+        let me = self.cluster.identity.node;
         let owners = rules.owners();
-        let mut core =
-            FastRead::new(rules, SteadyTime::now().as_millis()).including(included.into());
-        let mut known = None;
+        let mut state_machine =
+            FastRead::new(rules, SteadyTime::now().as_millis()).including(required_owners.into());
+        let mut known_cell = None;
 
         if owners.contains(&me) {
             let verdict = match self.acceptor.read_locally(key, epoch) {
-                Ok(own) => {
-                    known = own.clone().filter(|own| cell::settled(Some(own)).is_some());
-                    core.holds(me, own, SteadyTime::now().as_millis())
+                Ok(local_cell) => {
+                    known_cell = local_cell
+                        .clone()
+                        .filter(|local_cell| cell::settled_ballot(Some(local_cell)).is_some());
+                    state_machine.handle_response(me, local_cell, SteadyTime::now().as_millis())
                 }
                 Err(damaged @ NodeError::Corrupt { .. }) if owners.len() == 1 => {
                     return Err(damaged);
                 }
-                Err(_) => core.fails(me, SteadyTime::now().as_millis()),
+                Err(_) => state_machine.handle_failure(me, SteadyTime::now().as_millis()),
             };
             if let Some(verdict) = verdict {
                 return Ok(verdict);
@@ -391,12 +402,14 @@ impl Strong {
         }
 
         let step = PaxosStep::Read {
-            known: known.as_deref().and_then(|own| cell::settled(Some(own))),
+            known_ballot: known_cell
+                .as_deref()
+                .and_then(|local_cell| cell::settled_ballot(Some(local_cell))),
         };
         let body = StrongRequest {
             key: WireKey::from(key),
             epoch,
-            floor: 0,
+            purge_floor: 0,
             step,
         };
 
@@ -406,25 +419,25 @@ impl Strong {
             to,
             body,
             ballot: Ballot::ZERO,
-            known,
+            known_cell,
             reply_to,
         });
         while let Ok(Some(ProposerMessage::VoteReply(VoteReply { from, vote, .. }))) = timeout(
-            SteadyTime::from_millis(core.until_ms()).remaining(),
+            SteadyTime::from_millis(state_machine.deadline_ms()).remaining(),
             replies.recv(),
         )
         .await
         {
             let verdict = if let OwnerVote::Holds(object) = vote {
-                core.holds(from, object, SteadyTime::now().as_millis())
+                state_machine.handle_response(from, object, SteadyTime::now().as_millis())
             } else {
-                core.fails(from, SteadyTime::now().as_millis())
+                state_machine.handle_failure(from, SteadyTime::now().as_millis())
             };
             if let Some(verdict) = verdict {
                 return Ok(verdict);
             }
         }
-        Ok(ReadVerdict::Doubt)
+        Ok(ReadVerdict::Uncertain)
     }
 
     /// Runs an operation through a proposal, on this node or on the key's first owner. Also returns
@@ -433,28 +446,30 @@ impl Strong {
         self: &Arc<Self>,
         key: &IndexKey,
         operation: Operation,
-        began: SteadyTime,
+        started_at: SteadyTime,
     ) -> Result<(OperationOutcome, Vec<NodeId>), NodeError> {
-        let mut result = self.enqueue(key, operation.into(), began, false).await;
+        let mut result = self.enqueue(key, operation.into(), started_at, false).await;
         if let Some(RequestResult::HandOver(to, request)) = result {
-            result = match Box::pin(self.hand_over(to, key, &request)).await {
+            result = match Box::pin(self.forward_to_owner(to, key, &request)).await {
                 Ok(decided) => Some(RequestResult::Decided(decided)),
-                // The silent owner may have applied the write, so its outcome is unknown.
-                Err(NotAnswered::Silent) if request.operation != Operation::Read => None,
-                Err(_) => self.enqueue(key, *request, began, true).await,
+                // The owner did not respond but may have applied the write, so the outcome is
+                // unknown.
+                Err(NoResponse::Silent) if request.operation != Operation::Read => None,
+                Err(_) => self.enqueue(key, *request, started_at, true).await,
             };
         }
 
         let error = match result {
             Some(RequestResult::Decided(Decided {
-                end: End::Done(outcome),
+                outcome: ProposalOutcome::Done(outcome),
                 accepted_by,
                 ..
             })) => {
                 return Ok((outcome, accepted_by));
             }
             Some(RequestResult::Decided(Decided {
-                end: End::Failed, ..
+                outcome: ProposalOutcome::Failed,
+                ..
             })) => self.failure_reason(key),
             _ if self.control.view().bucket(key.bucket()).is_none() => NodeError::BucketGone,
             Some(_) | None => NodeError::OutcomeUnknown {
@@ -462,28 +477,29 @@ impl Strong {
             },
         };
 
-        count(&self.counts.failures);
+        increment(&self.counts.failures);
         Err(error)
     }
 
     fn failure_reason(&self, key: &IndexKey) -> NodeError {
-        let Some((rules, _)) = rules_of(&self.control.view(), key) else {
+        let Some((rules, _)) = quorums_and_epoch(&self.control.view(), key) else {
             return NodeError::BucketGone;
         };
 
         let need = rules.reads.need;
-        let reached = rules
+        let reachable_count = rules
             .reads
             .owners
             .iter()
-            .filter(|owner| self.reaches(**owner))
+            .filter(|owner| self.is_reachable(**owner))
             .count();
 
         match self.store.read(key) {
-            Err(damaged) if rules.reads.owners == [self.cluster.who.node] => damaged.into(),
-            // Reachable owners may have refused, so it is not known which of them failed.
+            Err(damaged) if rules.reads.owners == [self.cluster.identity.node] => damaged.into(),
+            // An owner may be reachable and still have refused, so report at most `need - 1`
+            // responses.
             Ok(_) | Err(_) => NodeError::TooFewOwners {
-                answered: reached.min(need.saturating_sub(1)),
+                answered: reachable_count.min(need.saturating_sub(1)),
                 need,
             },
         }
@@ -495,13 +511,13 @@ impl Strong {
         self: &Arc<Self>,
         key: &IndexKey,
         request: Request,
-        began: SteadyTime,
+        started_at: SteadyTime,
         must_stay_local: bool,
     ) -> Option<RequestResult> {
         let (sender, receiver) = oneshot::channel();
         let ticket = Ticket {
             sender,
-            began,
+            started_at,
             is_write: request.operation != Operation::Read,
         };
         proposer::push(
@@ -517,14 +533,14 @@ impl Strong {
     }
 
     /// Sends a request to the key's first owner, and waits for as long as that owner is reachable.
-    async fn hand_over(
+    async fn forward_to_owner(
         &self,
         to: NodeId,
         key: &IndexKey,
         request: &Request,
-    ) -> Result<Decided, NotAnswered> {
-        count(&self.counts.hand_overs);
-        let request = message::Request::HandOver {
+    ) -> Result<Decided, NoResponse> {
+        increment(&self.counts.hand_overs);
+        let request = message::Request::ForwardProposal {
             key: WireKey::from(key),
             request: Box::new(request.clone()),
         };
@@ -543,103 +559,116 @@ impl Strong {
         let frame = loop {
             match timeout(CHECK_INTERVAL, &mut response).await {
                 Ok(frame) => break frame?,
-                // Keep handing over, because a further proposal of this node would hide whether an
-                // earlier attempt of the request took effect.
-                Err(_) if self.reaches(to) => self.mark_contended(key),
-                Err(_) => return Err(NotAnswered::Silent),
+                // Keep forwarding the key's requests. A new proposal from this node would make it
+                // impossible to determine whether an earlier attempt of this request took effect.
+                Err(_) if self.is_reachable(to) => self.mark_contended(key),
+                Err(_) => return Err(NoResponse::Silent),
             }
         };
 
         let Response::Decided(decided) = frame.response else {
-            return Err(NotAnswered::NotSent);
+            return Err(NoResponse::NotSent);
         };
-        if decided.was_crowded {
+        if decided.was_contended {
             self.mark_contended(key);
         }
         Ok(*decided)
     }
 
-    /// Proposes a request that another node has handed over.
-    pub async fn take_over(self: &Arc<Self>, key: &WireKey, request: Request) -> Response {
-        let lacks_time =
+    /// Proposes a request that another node has forwarded.
+    pub async fn handle_forwarded_request(
+        self: &Arc<Self>,
+        key: &WireKey,
+        request: Request,
+    ) -> Response {
+        let lacks_cluster_time =
             matches!(request.operation, Operation::Queue(_)) && self.cluster.time().is_none();
         let Some(key) = key.get() else {
-            return Response::Refused(Why::NotYet);
+            return Response::Refused(RefusalReason::NotYet);
         };
 
-        // After a pause of this process the sender has given up, and its client may have written
-        // again.
-        if pulse::just_stood_still() || lacks_time {
-            return Response::Refused(Why::NotYet);
+        // If this process was just suspended or stalled, the sender has given up, and its client
+        // may have written again.
+        if pulse::has_just_resumed() || lacks_cluster_time {
+            return Response::Refused(RefusalReason::NotYet);
         }
 
         let decided = match self.enqueue(&key, request, SteadyTime::now(), true).await {
             Some(RequestResult::Decided(decided)) => decided,
             Some(RequestResult::HandOver(..)) | None => Decided {
-                end: End::Unknown,
+                outcome: ProposalOutcome::Unknown,
                 accepted_by: Vec::new(),
-                was_crowded: false,
+                was_contended: false,
             },
         };
         Response::Decided(Box::new(decided))
     }
 
     /// Votes on another node's requests. `sent_ms` is on the sender's steady clock.
-    pub async fn answer(&self, mut requests: Vec<StrongRequest>, sent_ms: u64) -> Response {
+    pub async fn handle_vote_requests(
+        &self,
+        mut requests: Vec<StrongRequest>,
+        sent_ms: u64,
+    ) -> Response {
         for request in &mut requests {
             if let PaxosStep::Accept(proposal) = &mut request.step {
-                proposal.rebase(sent_ms, SteadyTime::now().as_millis());
+                proposal.convert_op_expiry(sent_ms, SteadyTime::now().as_millis());
             }
         }
         Response::Votes(self.acceptor.handle_requests(requests).await)
     }
 
     /// Whether `node` is this node, or has sent something within `SILENCE_MAX`.
-    pub fn reaches(&self, node: NodeId) -> bool {
-        node == self.cluster.who.node
+    pub fn is_reachable(&self, node: NodeId) -> bool {
+        node == self.cluster.identity.node
             || self
                 .cluster
-                .wire()
+                .transport()
                 .and_then(|wire| wire.time_since_received(node))
-                .is_some_and(|ago| ago < SILENCE_MAX)
+                .is_some_and(|silence| silence < SILENCE_MAX)
     }
 
-    fn reaches_majority(&self, key: &IndexKey, without: &[NodeId]) -> bool {
-        rules_of(&self.control.view(), key)
-            .is_some_and(|(rules, _)| self.reaches_quorums(&rules, without))
+    fn reaches_majority(&self, key: &IndexKey, excluded: &[NodeId]) -> bool {
+        quorums_and_epoch(&self.control.view(), key)
+            .is_some_and(|(rules, _)| self.reaches_quorums(&rules, excluded))
     }
 
-    fn reaches_quorums(&self, rules: &Rules, without: &[NodeId]) -> bool {
+    fn reaches_quorums(&self, rules: &PaxosQuorums, excluded: &[NodeId]) -> bool {
         // An owner that sends to this node but cannot be called, as behind a firewall that blocks
         // one direction, counts as unreachable and not as slow.
         let is_down = |node| {
-            node != self.cluster.who.node
-                && self.cluster.wire().is_none_or(|wire| wire.is_down(node))
+            node != self.cluster.identity.node
+                && self
+                    .cluster
+                    .transport()
+                    .is_none_or(|wire| wire.is_down(node))
         };
 
         let mut owners = rules.owners();
-        owners.retain(|owner| self.reaches(*owner) && !is_down(*owner) && !without.contains(owner));
+        owners.retain(|owner| {
+            self.is_reachable(*owner) && !is_down(*owner) && !excluded.contains(owner)
+        });
         rules.can_read(&owners)
     }
 
-    /// Returns the node that proposes for a contended key, and runs its calls and timers. Returns
-    /// `None` if this node does, or if no owner is responsive.
+    /// Returns the key's first responsive owner. That node proposes for the key when it is
+    /// contended, and runs the calls and timers of an app's object with that key. Returns `None` if
+    /// it is this node, or if no owner is responsive.
     pub fn first_owner(&self, key: &IndexKey) -> Option<NodeId> {
-        let me = self.cluster.who.node;
+        let me = self.cluster.identity.node;
         self.responsive_owners(key)
             .first()
             .copied()
             .filter(|first| *first != me)
     }
 
-    /// Returns the owners that would respond to this node at once, in the order in which they take
-    /// work.
+    /// Returns the owners that would respond to this node at once, with the preferred owner first.
     pub fn responsive_owners(&self, key: &IndexKey) -> Vec<NodeId> {
-        let Some((rules, _)) = rules_of(&self.control.view(), key) else {
+        let Some((rules, _)) = quorums_and_epoch(&self.control.view(), key) else {
             return Vec::new();
         };
         let peer_status = self.cluster.peer_status();
-        let me = self.cluster.who.node;
+        let me = self.cluster.identity.node;
         let is_up = |node| {
             peer_status
                 .get(&node)
@@ -648,28 +677,31 @@ impl Strong {
 
         let mut owners = rules.reads.owners;
         owners.retain(|node| {
-            *node == me || (is_up(*node) && self.reaches(*node) && !self.cluster.is_silent(*node))
+            *node == me
+                || (is_up(*node)
+                    && self.is_reachable(*node)
+                    && !self.cluster.is_unresponsive(*node))
         });
-        self.cluster.by_fitness(owners)
+        self.cluster.live_by_fitness(owners)
     }
 
     fn is_contended(&self, key: &IndexKey) -> bool {
-        self.contended
+        self.contended_until
             .lock()
             .get(key)
             .is_some_and(|until| *until > SteadyTime::now())
     }
 
     fn mark_contended(&self, key: &IndexKey) {
-        let mut contended = self.contended.lock();
+        let mut contended_until = self.contended_until.lock();
         let now = SteadyTime::now();
 
         // Drop expired entries only when the map would otherwise have to grow.
-        if contended.len() == contended.capacity() {
-            contended.retain(|_, until| *until > now);
+        if contended_until.len() == contended_until.capacity() {
+            contended_until.retain(|_, until| *until > now);
         }
 
-        contended.insert(key.clone(), now + CONTENTION_TTL);
+        contended_until.insert(key.clone(), now + CONTENTION_TTL);
     }
 }
 

@@ -1,5 +1,5 @@
-//! Rebuilds the manual when a folder gains a page: rust-embed watches only the files that it has
-//! seen.
+//! Rebuilds the manual when a page is added to a folder, because rust-embed watches only the files
+//! that it has already embedded.
 
 fn main() {
     // Watch all of `static`, because its folder `legal` may not exist yet.

@@ -1,5 +1,5 @@
-//! The files that the binary carries, their addresses below `/manual/`, and where a link between
-//! them leads.
+//! Embeds the manual's files in the binary, maps them to addresses below `/manual/`, and resolves
+//! the links between them.
 //!
 //! A *file* is a path in the repository, such as `docs/guides/start.md`. Its *address* is
 //! `guides/start`.
@@ -30,7 +30,7 @@ struct Reference;
 #[prefix = "docs/internals/"]
 struct Internals;
 
-/// Pages outside the four folders.
+/// The pages that are not in one of the folders above, each as its file and its Markdown.
 static OTHER_PAGES: [(&str, &str); 7] = [
     ("docs/README.md", include_str!("../../docs/README.md")),
     (
@@ -56,8 +56,8 @@ static OTHER_PAGES: [(&str, &str); 7] = [
     ("CHANGELOG.md", include_str!("../../CHANGELOG.md")),
 ];
 
-/// The examples that pages link to, by address. They are listed one by one because people run them
-/// in their folder, and what a run leaves there must not get into the binary.
+/// The examples that pages link to, by address. They are listed one by one because running an
+/// example creates files in its folder, and those must not be embedded.
 static EXAMPLES: [(&str, &str); 17] = [
     (
         "examples/gateway.py",
@@ -134,31 +134,31 @@ static EXAMPLES: [(&str, &str); 17] = [
 pub enum Target {
     /// A page or an example: its path from `/manual/` on, with the link's anchor.
     Served(String),
-    /// Another site.
+    /// An external web site.
     Web(String),
-    /// A file of the repository that the binary does not carry.
+    /// A file of the repository that is not embedded in the binary.
     Unserved(String),
 }
 
 /// Returns the file and the Markdown of each page.
 pub fn pages() -> impl Iterator<Item = (Cow<'static, str>, String)> {
-    let others = OTHER_PAGES.iter().map(|(file, _)| Cow::Borrowed(*file));
+    let other_files = OTHER_PAGES.iter().map(|(file, _)| Cow::Borrowed(*file));
     let files = Guides::iter()
         .chain(Operation::iter())
         .chain(Reference::iter())
         .chain(Internals::iter())
-        .chain(others);
+        .chain(other_files);
     files.filter_map(|file| {
-        let text = String::from_utf8_lossy(&markdown(&file)?).into_owned();
+        let text = String::from_utf8_lossy(&read_markdown(&file)?).into_owned();
         Some((file, text))
     })
 }
 
-fn markdown(file: &str) -> Option<Cow<'static, [u8]>> {
-    if let Some((_, text)) = OTHER_PAGES.iter().find(|(other, _)| *other == file) {
+fn read_markdown(file: &str) -> Option<Cow<'static, [u8]>> {
+    if let Some((_, text)) = OTHER_PAGES.iter().find(|(page_file, _)| *page_file == file) {
         return Some(Cow::Borrowed(text.as_bytes()));
     }
-    // An editor may have left its own files in a folder.
+    // Skip other files, such as the backup files of a text editor.
     file.strip_suffix(".md")?;
     [Guides::get, Operation::get, Reference::get, Internals::get]
         .iter()
@@ -169,7 +169,7 @@ fn markdown(file: &str) -> Option<Cow<'static, [u8]>> {
 pub fn example(address: &str) -> Option<&'static str> {
     EXAMPLES
         .iter()
-        .find(|(known, _)| *known == address)
+        .find(|(example_address, _)| *example_address == address)
         .map(|(_, source)| *source)
 }
 
@@ -183,30 +183,30 @@ pub fn address(file: &str) -> String {
     name.trim_end_matches('/').to_ascii_lowercase()
 }
 
-/// Resolves a link in the file `from`.
-pub fn target(from: &str, link: &str) -> Target {
+/// Resolves a link in the file `linking_file`.
+pub fn resolve_link(linking_file: &str, link: &str) -> Target {
     if link.starts_with("https://") || link.starts_with("http://") {
         return Target::Web(link.to_owned());
     }
 
     let (path, anchor) = link.split_at(link.find('#').unwrap_or(link.len()));
     let file = if path.is_empty() {
-        from.to_owned()
+        linking_file.to_owned()
     } else {
-        resolve(from, path)
+        resolve(linking_file, path)
     };
 
     let address = address(&file);
-    if markdown(&file).is_some() || example(&address).is_some() {
+    if read_markdown(&file).is_some() || example(&address).is_some() {
         Target::Served(format!("{HOME}{address}{anchor}"))
     } else {
         Target::Unserved(file)
     }
 }
 
-/// The file that a relative path in the file `from` names.
-fn resolve(from: &str, path: &str) -> String {
-    let mut parts: Vec<&str> = from.split('/').collect();
+/// Resolves `path` relative to the file `linking_file`.
+fn resolve(linking_file: &str, path: &str) -> String {
+    let mut parts: Vec<&str> = linking_file.split('/').collect();
     parts.pop();
     for part in path.split('/') {
         match part {

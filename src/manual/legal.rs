@@ -1,11 +1,11 @@
-//! The bill of materials and the licence notices, if `installer/bill-of-materials` ran before the
-//! build.
+//! The bill of materials and the licence notices, which are embedded only if
+//! `installer/bill-of-materials` ran before the build.
 
 use std::borrow::Cow;
 
 use rust_embed::Embed;
 
-pub const MISSING: &str =
+pub const MISSING_MESSAGE: &str =
     "this build has none, because `installer/bill-of-materials` did not run before it";
 
 #[derive(Embed)]

@@ -1,10 +1,10 @@
 //! The manual as web pages: the Markdown of `docs`, compiled into the binary, with navigation and a
 //! search.
 //!
-//! The crate knows neither HTTP nor the node, so the console and the rescue console serve the same
-//! pages. Anybody may ask for them without signing in. The first request therefore renders all
-//! pages once, and later requests only put a frame around one. Until then the manual takes no
-//! memory and no time.
+//! The crate depends on neither HTTP nor the node, so the console and the rescue console can serve
+//! the same pages. Anybody may request them without signing in, so requests must be cheap: the
+//! first request renders all pages, and later requests only add the header and navigation. Before
+//! the first request the manual uses no memory or time.
 
 use std::sync::LazyLock;
 
@@ -27,11 +27,11 @@ static PAGES: LazyLock<Vec<Page>> = LazyLock::new(|| {
     let mut pages: Vec<Page> = files::pages()
         .map(|(file, text)| markdown::render(&file, &text))
         .collect();
-    pages.sort_by(|one, other| one.address.cmp(&other.address));
+    pages.sort_by(|left, right| left.address.cmp(&right.address));
     pages
 });
 
-/// A visitor's request, with what the console adds to each page.
+/// A request for a manual page, with the values that the console supplies for the page's header.
 #[derive(Debug, Clone, Copy)]
 pub struct Visit<'v> {
     /// The requested path, such as `/manual/guides/start`.
@@ -42,8 +42,8 @@ pub struct Visit<'v> {
     pub current_url: &'v str,
     /// The colour theme: `auto`, `light` or `dark`.
     pub theme: &'v str,
-    /// Gives the address of one of the console's static files.
-    pub asset: fn(&str) -> String,
+    /// Returns the URL of one of the console's static files.
+    pub asset_url: fn(&str) -> String,
 }
 
 /// What the manual has at a path.

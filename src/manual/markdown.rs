@@ -1,7 +1,7 @@
 //! Renders one Markdown file as HTML that obeys the console's content security policy.
 //!
 //! The output loads nothing and has no inline style. Raw HTML becomes text, an image becomes its
-//! description, and a link to a file that is not served becomes its words.
+//! description, and a link to a file that is not served becomes its link text.
 
 use pulldown_cmark::{Alignment, Event, HeadingLevel, Options, Parser, Tag, TagEnd, html};
 
@@ -30,7 +30,7 @@ pub fn render(file: &str, markdown: &str) -> Page {
     page
 }
 
-fn section(file: &str, events: &[Event<'_>], earlier: &[Section]) -> Section {
+fn section(file: &str, events: &[Event<'_>], earlier_sections: &[Section]) -> Section {
     let level = if let Some(Event::Start(Tag::Heading { level, .. })) = events.first() {
         *level
     } else {
@@ -41,7 +41,7 @@ fn section(file: &str, events: &[Event<'_>], earlier: &[Section]) -> Section {
             .iter()
             .take_while(|event| !matches!(event, Event::End(TagEnd::Heading(_)))),
     );
-    let anchor = anchor(&heading, earlier);
+    let anchor = anchor(&heading, earlier_sections);
 
     let text = plain_text(events.iter());
     let lowercase = text.to_ascii_lowercase();
@@ -56,17 +56,23 @@ fn section(file: &str, events: &[Event<'_>], earlier: &[Section]) -> Section {
 }
 
 /// The anchor that GitHub gives a heading, so that one link works in the repository and here.
-fn anchor(heading: &str, earlier: &[Section]) -> String {
-    let kept = heading
+fn anchor(heading: &str, earlier_sections: &[Section]) -> String {
+    let allowed_chars = heading
         .chars()
         .filter(|c| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_'));
-    let plain = kept.collect::<String>().to_lowercase().replace(' ', "-");
+    let base_anchor = allowed_chars
+        .collect::<String>()
+        .to_lowercase()
+        .replace(' ', "-");
 
-    let mut anchor = plain.clone();
+    let mut anchor = base_anchor.clone();
     let mut repeats = 0;
-    while earlier.iter().any(|section| section.anchor == anchor) {
+    while earlier_sections
+        .iter()
+        .any(|section| section.anchor == anchor)
+    {
         repeats += 1;
-        anchor = format!("{plain}-{repeats}");
+        anchor = format!("{base_anchor}-{repeats}");
     }
     anchor
 }
@@ -82,7 +88,7 @@ fn links(file: &str, events: &[Event<'_>]) -> Vec<Link> {
             );
             links.push(Link {
                 text,
-                target: files::target(file, dest_url),
+                target: files::resolve_link(file, dest_url),
             });
         }
     }
@@ -116,40 +122,40 @@ fn is_inline_markup(event: &Event<'_>) -> bool {
     )
 }
 
-/// Returns the events of one section, with our own HTML in place of the library's where that
-/// differs.
+/// Returns the events of one section, replacing those for which pulldown-cmark's default HTML is
+/// not suitable.
 #[expect(
     clippy::wildcard_enum_match_arm,
     reason = "the library renders all other events"
 )]
 fn rewrite<'e>(file: &str, anchor: &str, events: &[Event<'e>]) -> Vec<Event<'e>> {
-    let raw = |html: String| Event::InlineHtml(html.into());
+    let raw_html = |html: String| Event::InlineHtml(html.into());
     let mut rewritten = Vec::with_capacity(events.len());
     let mut link_end = "";
     for event in events {
         match event {
             Event::Text(text) | Event::Html(text) | Event::InlineHtml(text) => {
-                rewritten.push(raw(escape(text)))
+                rewritten.push(raw_html(escape(text)))
             }
-            Event::Code(code) => rewritten.push(raw(format!("<code>{}</code>", escape(code)))),
+            Event::Code(code) => rewritten.push(raw_html(format!("<code>{}</code>", escape(code)))),
             Event::Start(Tag::Heading { level, .. }) => {
-                rewritten.push(raw(format!("<{level} id=\"{anchor}\">")))
+                rewritten.push(raw_html(format!("<{level} id=\"{anchor}\">")))
             }
-            Event::Start(Tag::Link { dest_url, .. }) => match files::target(file, dest_url) {
-                Target::Served(to) | Target::Web(to) => {
-                    rewritten.push(raw(format!("<a href=\"{}\">", escape(&to))));
+            Event::Start(Tag::Link { dest_url, .. }) => match files::resolve_link(file, dest_url) {
+                Target::Served(url) | Target::Web(url) => {
+                    rewritten.push(raw_html(format!("<a href=\"{}\">", escape(&url))));
                     link_end = "</a>";
                 }
                 Target::Unserved(_) => link_end = "",
             },
-            Event::End(TagEnd::Link) => rewritten.push(raw(link_end.to_owned())),
+            Event::End(TagEnd::Link) => rewritten.push(raw_html(link_end.to_owned())),
             Event::Start(Tag::Image { .. }) | Event::End(TagEnd::Image) => {}
             // An element that scrolls sideways must be focusable, or a keyboard cannot scroll it.
             Event::Start(Tag::CodeBlock(_)) => {
-                rewritten.push(raw("<pre tabindex=\"0\"><code>".to_owned()))
+                rewritten.push(raw_html("<pre tabindex=\"0\"><code>".to_owned()))
             }
             Event::Start(Tag::Table(columns)) => {
-                rewritten.push(raw("<div class=\"scroll\" tabindex=\"0\">".to_owned()));
+                rewritten.push(raw_html("<div class=\"scroll\" tabindex=\"0\">".to_owned()));
                 // The alignment is dropped, because the library would render it as inline styles.
                 rewritten.push(Event::Start(Tag::Table(vec![
                     Alignment::None;
@@ -157,7 +163,7 @@ fn rewrite<'e>(file: &str, anchor: &str, events: &[Event<'e>]) -> Vec<Event<'e>>
                 ])));
             }
             Event::End(TagEnd::Table) => {
-                rewritten.extend([event.clone(), raw("</div>".to_owned())])
+                rewritten.extend([event.clone(), raw_html("</div>".to_owned())])
             }
             other => rewritten.push(other.clone()),
         }
@@ -165,8 +171,9 @@ fn rewrite<'e>(file: &str, anchor: &str, events: &[Event<'e>]) -> Vec<Event<'e>>
     rewritten
 }
 
-/// Escapes text for HTML, and unlike the library also its quotes. Behind a proxy the console takes
-/// each `="/` for the start of an address and rewrites it, which would change the examples.
+/// Escapes text for HTML, including quotes, which pulldown-cmark leaves as they are. Behind a
+/// proxy, the console treats each `="/` as the start of a URL and rewrites it, which would change
+/// the code examples.
 fn escape(text: &str) -> String {
     text.replace('&', "&amp;")
         .replace('<', "&lt;")

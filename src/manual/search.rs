@@ -1,7 +1,7 @@
 //! Finds the sections that contain all words of a query, and cuts an excerpt from each.
 //!
-//! The manual has half a megabyte, so a scan is fast enough and needs no index. A word of the query
-//! matches the beginning of a word in the text, in either case of ASCII letters.
+//! The manual is about half a megabyte, so a scan is fast enough and needs no index. A word of the
+//! query matches the beginning of a word in the text, ignoring ASCII case.
 
 use std::cmp::Reverse;
 
@@ -11,19 +11,21 @@ use crate::page::{Page, Section};
 pub const QUERY_CHARS_MAX: usize = 100;
 /// Only this many words of a query count. Each costs at most one scan of the manual.
 const WORDS_MAX: usize = 8;
-/// People type whole questions, and a section need not contain these words of them.
+/// Common words that are dropped from a query, because people type whole questions.
 const STOP_WORDS: [&str; 12] = [
     "a", "an", "can", "do", "does", "how", "i", "is", "my", "the", "to", "which",
 ];
 /// The most results that are shown. A user who gets more can add a word.
 const HITS_MAX: usize = 30;
-/// Occurrences of a word that raise a section's rank, so that long sections do not always win.
+/// At most this many occurrences of a word raise a section's rank, so that long sections do not
+/// always win.
 const OCCURRENCES_MAX: usize = 4;
-/// What a word in a heading, or the whole query in one piece, adds to the rank: more than any
-/// number of occurrences.
-const BONUS: usize = 2 * OCCURRENCES_MAX;
-/// Bytes of an excerpt before the first match, and in all: about two lines.
+/// The rank added for a word that is in a heading, or in an exact match of the whole query. It
+/// outweighs any number of occurrences.
+const RANK_BONUS: usize = 2 * OCCURRENCES_MAX;
+/// The bytes of an excerpt that precede the first match.
 const EXCERPT_LEAD_BYTES: usize = 60;
+/// The approximate length of an excerpt: about two lines.
 const EXCERPT_BYTES: usize = 240;
 
 #[derive(Debug)]
@@ -75,7 +77,7 @@ pub fn find<'m>(pages: &'m [Page], query: &str) -> SearchResults<'m> {
     let mut ranked: Vec<_> = sections
         .filter_map(|(page, section)| Some((rank(page, section, &words, &phrase)?, page, section)))
         .collect();
-    ranked.sort_by_key(|(rank, page, _)| (is_background(page), Reverse(*rank)));
+    ranked.sort_by_key(|(rank, page, _)| (ranks_last(page), Reverse(*rank)));
 
     let best = ranked.iter().take(HITS_MAX);
     let hits = best
@@ -92,8 +94,9 @@ pub fn find<'m>(pages: &'m [Page], query: &str) -> SearchResults<'m> {
     }
 }
 
-/// Most readers use or operate Ringfort, so its internals and its history come last.
-fn is_background(page: &Page) -> bool {
+/// Whether a page is about internals or is the changelog. Such pages rank last, because most
+/// readers use or operate Ringfort.
+fn ranks_last(page: &Page) -> bool {
     page.address.starts_with("internals/") || page.address == "changelog"
 }
 
@@ -101,7 +104,7 @@ fn is_background(page: &Page) -> bool {
 fn rank(page: &Page, section: &Section, words: &[&str], phrase: &str) -> Option<usize> {
     let mut rank = 0;
     for word in words {
-        let occurrences = matches(&section.lowercase, word)
+        let occurrences = match_offsets(&section.lowercase, word)
             .take(OCCURRENCES_MAX)
             .count();
         if occurrences == 0 {
@@ -109,30 +112,30 @@ fn rank(page: &Page, section: &Section, words: &[&str], phrase: &str) -> Option<
         }
 
         let has_word = |heading: &&str| {
-            matches(&heading.to_ascii_lowercase(), word)
+            match_offsets(&heading.to_ascii_lowercase(), word)
                 .next()
                 .is_some()
         };
         let headings = [section.heading.as_str(), page.title()];
         let heading_matches = headings.into_iter().filter(has_word).count();
-        rank += occurrences + BONUS * heading_matches;
+        rank += occurrences + RANK_BONUS * heading_matches;
     }
 
     if words.len() > 1 && section.lowercase.contains(phrase) {
-        rank += BONUS * words.len();
+        rank += RANK_BONUS * words.len();
     }
     (rank > 0).then_some(rank)
 }
 
 /// The offsets at which a word of the text begins with `word`.
-fn matches<'t>(text: &'t str, word: &'t str) -> impl Iterator<Item = usize> + 't {
+fn match_offsets<'t>(text: &'t str, word: &'t str) -> impl Iterator<Item = usize> + 't {
     text.match_indices(word)
-        .map(|(at, _)| at)
-        .filter(|at| begins_word(text, *at))
+        .map(|(offset, _)| offset)
+        .filter(|offset| begins_word(text, *offset))
 }
 
-fn begins_word(text: &str, at: usize) -> bool {
-    !text.split_at(at).0.ends_with(char::is_alphanumeric)
+fn begins_word(text: &str, offset: usize) -> bool {
+    !text.split_at(offset).0.ends_with(char::is_alphanumeric)
 }
 
 /// The text around the first match of the longest word, which is likely the rarest.
@@ -147,12 +150,12 @@ fn excerpt<'m>(section: &'m Section, words: &[&str]) -> Vec<ExcerptPart<'m>> {
         .split_at(section.text.len() - text.len())
         .1;
 
-    let longest = words.iter().max_by_key(|word| word.len());
-    let first = longest
-        .and_then(|word| matches(lowercase, word).next())
+    let longest_word = words.iter().max_by_key(|word| word.len());
+    let first_match = longest_word
+        .and_then(|word| match_offsets(lowercase, word).next())
         .unwrap_or(0);
-    let start =
-        space_before(text, first.saturating_sub(EXCERPT_LEAD_BYTES)).map_or(0, |space| space + 1);
+    let start = space_before(text, first_match.saturating_sub(EXCERPT_LEAD_BYTES))
+        .map_or(0, |space| space + 1);
     let end = space_after(text, start + EXCERPT_BYTES).unwrap_or(text.len());
 
     let plain = |text| ExcerptPart {
@@ -161,23 +164,25 @@ fn excerpt<'m>(section: &'m Section, words: &[&str]) -> Vec<ExcerptPart<'m>> {
     };
     let mut pieces = Vec::from_iter((start > 0).then(|| plain("… ")));
     let mut copied_to = start;
-    for at in (start..end).filter(|at| text.is_char_boundary(*at) && begins_word(text, *at)) {
-        let found = words
+    for offset in
+        (start..end).filter(|offset| text.is_char_boundary(*offset) && begins_word(text, *offset))
+    {
+        let match_len = words
             .iter()
-            .filter(|word| lowercase[at..end].starts_with(**word))
+            .filter(|word| lowercase[offset..end].starts_with(**word))
             .map(|word| word.len())
             .max();
-        if let Some(length) = found
-            && at >= copied_to
+        if let Some(length) = match_len
+            && offset >= copied_to
         {
             pieces.extend([
-                plain(&text[copied_to..at]),
+                plain(&text[copied_to..offset]),
                 ExcerptPart {
-                    text: &text[at..at + length],
+                    text: &text[offset..offset + length],
                     is_match: true,
                 },
             ]);
-            copied_to = at + length;
+            copied_to = offset + length;
         }
     }
 
@@ -186,13 +191,13 @@ fn excerpt<'m>(section: &'m Section, words: &[&str]) -> Vec<ExcerptPart<'m>> {
     pieces
 }
 
-fn space_before(text: &str, at: usize) -> Option<usize> {
-    text.bytes().take(at).rposition(|byte| byte == b' ')
+fn space_before(text: &str, offset: usize) -> Option<usize> {
+    text.bytes().take(offset).rposition(|byte| byte == b' ')
 }
 
-fn space_after(text: &str, at: usize) -> Option<usize> {
+fn space_after(text: &str, offset: usize) -> Option<usize> {
     text.bytes()
-        .skip(at)
+        .skip(offset)
         .position(|byte| byte == b' ')
-        .map(|distance| at + distance)
+        .map(|distance| offset + distance)
 }

@@ -13,7 +13,7 @@ fn request(path: &str, query: &str) -> Content {
         query,
         current_url: path,
         theme: "dark",
-        asset: |name| format!("/static/0/{name}"),
+        asset_url: |name| format!("/static/0/{name}"),
     })
     .unwrap()
 }
@@ -54,19 +54,19 @@ fn attributes<'h>(html: &'h str, name: &str) -> Vec<&'h str> {
 
 #[test]
 fn every_link_and_anchor_resolves() {
-    let read = |file| {
+    let render_file = |file| {
         markdown::render(
             file,
             &std::fs::read_to_string(repository().join(file)).unwrap(),
         )
     };
-    let unserved = ["README.md", "ARCHITECTURE.md", "installer/README.md"].map(read);
+    let unserved_pages = ["README.md", "ARCHITECTURE.md", "installer/README.md"].map(render_file);
     let links = PAGES
         .iter()
-        .chain(&unserved)
+        .chain(&unserved_pages)
         .flat_map(|page| targets(page).map(|target| (page.title(), target)));
-    let dead: Vec<_> = links.filter(|(_, target)| is_dead(target)).collect();
-    assert!(dead.is_empty(), "{dead:#?}");
+    let dead_links: Vec<_> = links.filter(|(_, target)| is_dead(target)).collect();
+    assert!(dead_links.is_empty(), "{dead_links:#?}");
 }
 
 #[test]
@@ -79,7 +79,7 @@ fn a_dead_link_would_be_noticed() {
 }
 
 #[test]
-fn all_that_pages_link_to_in_docs_is_served() {
+fn every_linked_file_in_docs_is_served() {
     for page in PAGES.iter() {
         for target in targets(page) {
             let is_left_out = matches!(target, Target::Unserved(file) if file.starts_with("docs/"));
@@ -92,18 +92,18 @@ fn all_that_pages_link_to_in_docs_is_served() {
 fn every_page_is_in_the_index() {
     let indexes = ["", "internals/adr"].map(|address| page_at(address).unwrap());
     for page in PAGES.iter().filter(|page| !page.address.is_empty()) {
-        let own = Target::Served(format!("{HOME}{}", page.address));
+        let page_link = Target::Served(format!("{HOME}{}", page.address));
         assert!(
             indexes
                 .iter()
-                .any(|index| targets(index).any(|target| *target == own)),
-            "{own:?}"
+                .any(|index| targets(index).any(|target| *target == page_link)),
+            "{page_link:?}"
         );
     }
 }
 
 #[test]
-fn no_page_lies_outside_the_folders() {
+fn docs_contains_only_the_expected_folders_and_files() {
     let entries = std::fs::read_dir(repository().join("docs")).unwrap();
     let names: BTreeSet<_> = entries
         .map(|entry| entry.unwrap().file_name().into_string().unwrap())
@@ -144,10 +144,10 @@ fn every_page_has_one_title_and_unique_ids_and_loads_nothing_from_outside() {
             assert!(!tag.starts_with("script"), "<{tag}>");
             assert!(!tag.contains(" src="), "<{tag}>");
             assert!(!tag.contains(" style="), "<{tag}>");
-            let is_ours = attributes(tag, "href")
+            let loads_only_static_files = attributes(tag, "href")
                 .iter()
                 .all(|address| address.starts_with("/static/"));
-            assert!(tag.starts_with("a ") || is_ours, "<{tag}>");
+            assert!(tag.starts_with("a ") || loads_only_static_files, "<{tag}>");
         }
     }
 }
@@ -157,8 +157,11 @@ fn markup_that_would_load_or_run_something_becomes_text() {
     let source = "# T\n\n<script>x()</script>\n\n![a picture](https://example.com/a.png) <img src=x> \
                   [run](javascript:x()) [source](../../src/lib.rs) `a=\"/b\"`\n\n| a |\n|--:|\n| 1 |\n";
     let html = markdown::render("docs/guides/new.md", source).html;
-    for banned in ["<script", "<img", "<a ", "</a>", "style=", "=\"/"] {
-        assert!(!html.contains(banned), "{banned}: {html}");
+    for forbidden_markup in ["<script", "<img", "<a ", "</a>", "style=", "=\"/"] {
+        assert!(
+            !html.contains(forbidden_markup),
+            "{forbidden_markup}: {html}"
+        );
     }
     assert!(
         html.contains("a picture &lt;img src=x&gt; run source <code>a=&quot;/b&quot;</code>"),
@@ -181,14 +184,14 @@ fn headings_get_the_anchors_that_github_gives_them() {
 }
 
 #[test]
-fn a_path_gives_a_page_an_example_or_nothing() {
-    let start = html("/manual/guides/start", "");
+fn a_path_resolves_to_a_page_an_example_or_not_found() {
+    let start_page = html("/manual/guides/start", "");
     assert!(
-        start.contains("<a href=\"/manual/guides/start\" aria-current=\"page\">"),
-        "{start}"
+        start_page.contains("<a href=\"/manual/guides/start\" aria-current=\"page\">"),
+        "{start_page}"
     );
-    assert!(start.contains("data-theme=\"dark\""));
-    assert!(start.contains("value=\"dark\" aria-pressed=\"true\""));
+    assert!(start_page.contains("data-theme=\"dark\""));
+    assert!(start_page.contains("value=\"dark\" aria-pressed=\"true\""));
     assert_eq!(
         request("/manual/examples/gateway.py", ""),
         Content::Example(files::example("examples/gateway.py").unwrap())
@@ -234,7 +237,7 @@ fn the_search_puts_the_section_about_a_subject_first() {
 }
 
 #[test]
-fn the_search_needs_all_words_at_the_beginning_of_words() {
+fn every_query_word_must_match_the_start_of_a_word() {
     let pages = [markdown::render(
         "docs/guides/new.md",
         "# One\nA **re**store.\n## Two\nA store, größer als ä.",
@@ -248,13 +251,19 @@ fn the_search_needs_all_words_at_the_beginning_of_words() {
 
 #[test]
 fn the_search_escapes_the_query_and_the_excerpts() {
-    let hostile = html(HOME, "\"><script>alert(1)</script>");
-    assert!(!hostile.contains("<script"), "{hostile}");
-    assert!(hostile.contains("No section has all"), "{hostile}");
-    let found = html(HOME, "ringfort ca ca.pem");
+    let injection_results = html(HOME, "\"><script>alert(1)</script>");
     assert!(
-        found.contains("<mark>ca</mark> &#62; <mark>ca.pem</mark>"),
-        "{found}"
+        !injection_results.contains("<script"),
+        "{injection_results}"
+    );
+    assert!(
+        injection_results.contains("No section has all"),
+        "{injection_results}"
+    );
+    let matching_results = html(HOME, "ringfort ca ca.pem");
+    assert!(
+        matching_results.contains("<mark>ca</mark> &#62; <mark>ca.pem</mark>"),
+        "{matching_results}"
     );
 }
 
@@ -271,7 +280,7 @@ fn a_long_query_and_a_frequent_word_give_a_short_page() {
         search::find(&PAGES, &"a ".repeat(50_000)).query,
         "a a a a a a a a"
     );
-    // Among them letters of several bytes, at whose middle no excerpt may be cut.
+    // Some queries have multi-byte characters, which an excerpt must not split.
     for query in ["a", "the a t e", "µ", "µs ÷", "1"] {
         assert!(html(HOME, query).len() < 40_000, "{query}");
     }

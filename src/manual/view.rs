@@ -1,5 +1,5 @@
-//! Puts the frame around a page or the search results. The navigation repeats the chapters and
-//! links of the index.
+//! Wraps a page or the search results in the common frame: the header and the navigation. The
+//! navigation is built from the chapters and links of the index page.
 
 use askama::Template;
 
@@ -20,7 +20,7 @@ struct ManualFrame<'f> {
     groups: Vec<NavigationGroup>,
 }
 
-/// A group of the navigation, which repeats one chapter of the index.
+/// A group of the navigation, built from one chapter of the index page.
 struct NavigationGroup {
     heading: &'static str,
     entries: Vec<NavigationEntry>,
@@ -94,16 +94,16 @@ impl<'f> ManualFrame<'f> {
     }
 
     fn asset(&self, name: &str) -> String {
-        (self.visit.asset)(name)
+        (self.visit.asset_url)(name)
     }
 }
 
 impl NavigationGroup {
-    fn new(chapter: &'static Section, current: &str) -> Self {
+    fn new(chapter: &'static Section, current_path: &str) -> Self {
         let entries = chapter
             .links
             .iter()
-            .filter_map(|link| NavigationEntry::new(link, current));
+            .filter_map(|link| NavigationEntry::new(link, current_path));
         Self {
             heading: &chapter.heading,
             entries: entries.collect(),
@@ -116,12 +116,13 @@ impl NavigationGroup {
 }
 
 impl NavigationEntry {
-    /// Only a link to a whole page is an entry. It is also the current one on the pages below it.
-    fn new(link: &'static Link, current: &str) -> Option<Self> {
+    /// Returns an entry if the link leads to a whole page other than the index. The entry is marked
+    /// as current on that page and on the pages below it.
+    fn new(link: &'static Link, current_path: &str) -> Option<Self> {
         let Target::Served(path) = &link.target else {
             return None;
         };
-        let is_current = current
+        let is_current = current_path
             .strip_prefix(path)
             .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
         (!path.contains('#') && path != HOME).then_some(Self {

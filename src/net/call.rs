@@ -1,6 +1,7 @@
-//! Sends a node's HTTP requests to other servers. Users configure the URLs, and must not gain
-//! access to this machine's network that way (SSRF). So a request goes only to loopback or to a
-//! host that the configuration names. Only sources and downloads of releases follow redirects.
+//! Sends a node's HTTP requests to other servers. Users configure the URLs, which must not give
+//! them access to this machine's network (server-side request forgery). A request therefore goes
+//! only to loopback or to a host that the configuration names. Only scheduled imports (sources) and
+//! release downloads follow redirects.
 
 mod pinned;
 pub mod proxy_error;
@@ -33,14 +34,14 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
 /// Parses `Retry-After` (RFC 9110, 10.2.3). A date is relative to the response's `Date` header, if
 /// there is one.
 pub fn retry_after(headers: &HeaderMap) -> Option<Duration> {
-    let text = |name| Some(headers.get(name)?.to_str().ok()?.trim());
-    let date = |name| httpdate::parse_http_date(text(name)?).ok();
-    let wait = if let Ok(seconds) = text(header::RETRY_AFTER)?.parse() {
+    let header_text = |name| Some(headers.get(name)?.to_str().ok()?.trim());
+    let header_date = |name| httpdate::parse_http_date(header_text(name)?).ok();
+    let wait = if let Ok(seconds) = header_text(header::RETRY_AFTER)?.parse() {
         Duration::from_secs(seconds)
     } else {
-        let now = date(header::DATE)
+        let now = header_date(header::DATE)
             .unwrap_or(UNIX_EPOCH + Duration::from_millis(WallTime::now().as_millis()));
-        date(header::RETRY_AFTER)?.duration_since(now).ok()?
+        header_date(header::RETRY_AFTER)?.duration_since(now).ok()?
     };
     Some(wait.min(RETRY_AFTER_MAX))
 }
@@ -49,11 +50,11 @@ pub fn is_redirect(response: &Response) -> bool {
     matches!(response.head.status.as_u16(), 301..=303 | 307 | 308)
 }
 
-/// Resolves the `Location` of a response to a request for `from`.
-pub fn location(from: &str, response: &Response) -> Option<String> {
+/// Resolves the `Location` of a response to a request for `request_url`.
+pub fn location(request_url: &str, response: &Response) -> Option<String> {
     let location =
         std::str::from_utf8(response.head.headers.get(header::LOCATION)?.as_bytes()).ok()?;
-    let mut url = Url::parse(from).ok()?.join(location).ok()?;
+    let mut url = Url::parse(request_url).ok()?.join(location).ok()?;
     url.set_fragment(None);
     Some(url.into())
 }
@@ -69,7 +70,7 @@ pub struct Endpoint {
     pub proxy: Option<Proxy>,
 }
 
-/// Why a URL is no [`Endpoint`]. The message quotes at most its host and port.
+/// Why a URL is not a valid [`Endpoint`]. The message quotes at most its host and port.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EndpointError {
     #[error("the address is not a URL")]
@@ -199,8 +200,8 @@ impl Endpoint {
         })
     }
 
-    /// Parses a URL that an admin has configured. Like the mail relay, it needs no entry in
-    /// `may_call`, but it must not be link-local.
+    /// Parses a URL that an admin has configured. The URL needs no entry in the allowlist
+    /// `may_call`, but must not be link-local.
     pub fn from_admin_url(url: &str) -> Result<Self, EndpointError> {
         let uri: Uri = url.parse().map_err(|_invalid| EndpointError::NotUrl)?;
         let default_port = if uri.scheme_str() == Some("https") {
@@ -233,15 +234,15 @@ impl Endpoint {
     /// The target of a redirect from this server. The error message quotes only the host and port
     /// of `url`.
     pub fn redirect_target(&self, url: &str, may_call: &[String]) -> Result<Self, RedirectError> {
-        let next = Self::new(url, may_call)?;
-        if self.is_tls && !next.is_tls {
+        let target = Self::new(url, may_call)?;
+        if self.is_tls && !target.is_tls {
             return Err(RedirectError::Downgrade);
         }
         // Otherwise a remote server could have this machine read from its local services.
-        if is_loopback(&next.host) && !is_loopback(&self.host) {
+        if is_loopback(&target.host) && !is_loopback(&self.host) {
             return Err(RedirectError::Loopback);
         }
-        Ok(next)
+        Ok(target)
     }
 
     pub fn has_origin_of(&self, other: &Self) -> bool {
@@ -263,13 +264,13 @@ impl Endpoint {
         self.connect_with_tls_name(&self.host, authorities).await
     }
 
-    /// Like [`Self::connect`], but the server's certificate must be valid for `name`.
+    /// Like [`Self::connect`], but the server's certificate must be valid for `server_name`.
     pub async fn connect_with_tls_name(
         &self,
-        name: &str,
+        server_name: &str,
         authorities: Arc<RootCertStore>,
     ) -> Result<Box<dyn Stream>, ConnectError> {
-        self.wrap_in_tls(self.connect_tcp().await?, name, authorities)
+        self.wrap_in_tls(self.connect_tcp().await?, server_name, authorities)
             .await
     }
 
@@ -290,7 +291,7 @@ impl Endpoint {
     async fn wrap_in_tls(
         &self,
         stream: impl Stream + 'static,
-        name: &str,
+        server_name: &str,
         authorities: Arc<RootCertStore>,
     ) -> Result<Box<dyn Stream>, ConnectError> {
         if !self.is_tls {
@@ -310,9 +311,9 @@ impl Endpoint {
                 .with_no_client_auth(),
         );
 
-        let name = ServerName::try_from(name.to_owned())
+        let server_name = ServerName::try_from(server_name.to_owned())
             .map_err(|error| self.io_error(io::Error::other(error)))?;
-        client::tls_handshake(stream, config, name)
+        client::tls_handshake(stream, config, server_name)
             .await
             .map_err(|error| self.io_error(error))
     }
@@ -363,16 +364,17 @@ impl Endpoint {
             Some(rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer)) => {
                 ConnectError::UnknownIssuer { address, source }
             }
-            // The library's text has the current time, so each attempt would count as another
-            // error.
+            // The message of rustls contains the current time, so each attempt would look like a
+            // different error. Use a message that stays the same.
             Some(rustls::Error::InvalidCertificate(rustls::CertificateError::ExpiredContext {
                 not_after,
                 ..
             })) => {
-                let ended = ringfort_base::time::rfc3339(not_after.as_secs().saturating_mul(1000));
+                let expired_at =
+                    ringfort_base::time::rfc3339(not_after.as_secs().saturating_mul(1000));
                 ConnectError::Io {
                     address,
-                    source: io::Error::other(format!("its certificate expired at {ended}")),
+                    source: io::Error::other(format!("its certificate expired at {expired_at}")),
                 }
             }
             _ if source.kind() == io::ErrorKind::TimedOut => ConnectError::Timeout { address },
@@ -398,8 +400,8 @@ impl Endpoint {
             .uri
             .authority()
             .map_or("", |authority| authority.as_str());
-        // Proxies allow CONNECT only to the ports of TLS, so they get a plain request with its
-        // whole URL.
+        // Proxies usually allow CONNECT only to TLS ports, so a plain HTTP request is sent to the
+        // proxy itself, with an absolute URL.
         let proxy = if self.is_tls {
             None
         } else {
@@ -477,8 +479,8 @@ impl Endpoint {
             .await?;
 
         let mut text = Vec::new();
-        // Read to the end even when `text` is full, because a program may stream its progress until
-        // it has finished.
+        // Read to the end even when `text` is full, because the called program may stream progress
+        // output until it has finished.
         while let Some(chunk) = response.next_chunk().await? {
             text.extend(chunk.iter().take(TASK_TEXT_BYTES_MAX - text.len()));
         }
@@ -498,22 +500,22 @@ mod tests {
     use super::{Endpoint, retry_after};
 
     #[tokio::test]
-    async fn an_answer_without_a_length_may_end_with_an_unclean_close() {
+    async fn only_a_response_without_content_length_may_end_with_a_reset() {
         use tokio::io::{AsyncReadExt, AsyncWriteExt};
-        for (length, is_whole) in [("", true), ("content-length: 9\r\n", false)] {
+        for (length_header, is_complete) in [("", true), ("content-length: 9\r\n", false)] {
             let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
             let endpoint =
                 Endpoint::new(&format!("http://{}", listener.local_addr().unwrap()), &[]).unwrap();
-            let program = async {
+            let server = async {
                 let (mut stream, _) = listener.accept().await.unwrap();
                 // A socket with unread bytes closes with a reset.
                 stream.read_u8().await.unwrap();
                 stream
-                    .write_all(format!("HTTP/1.0 200 OK\r\n{length}\r\nfine").as_bytes())
+                    .write_all(format!("HTTP/1.0 200 OK\r\n{length_header}\r\nfine").as_bytes())
                     .await
                     .unwrap();
             };
-            let (answer, ()) = tokio::join!(
+            let (post_result, ()) = tokio::join!(
                 endpoint.post(
                     endpoint
                         .connect(crate::roots::store(Vec::new()))
@@ -521,9 +523,9 @@ mod tests {
                         .unwrap(),
                     &[]
                 ),
-                program
+                server
             );
-            assert_eq!(answer.is_ok(), is_whole, "{answer:?}");
+            assert_eq!(post_result.is_ok(), is_complete, "{post_result:?}");
         }
     }
 
@@ -555,7 +557,7 @@ mod tests {
     }
 
     #[test]
-    fn only_loopback_and_named_hosts_are_endpoints() {
+    fn only_loopback_and_allowlisted_hosts_are_endpoints() {
         let may_call = ["erp.example:443".to_owned()];
         for url in [
             "http://127.0.0.1:8000/a?b",
@@ -565,13 +567,13 @@ mod tests {
         ] {
             assert!(Endpoint::new(url, &may_call).is_ok(), "{url}");
         }
-        let others = [
+        let unlisted_urls = [
             "http://erp.example",
             "https://erp.example:444",
             "http://192.0.2.1",
             "http://localhost.example",
         ];
-        for url in others.into_iter().chain([
+        for url in unlisted_urls.into_iter().chain([
             "http://a:b@127.0.0.1",
             "http://127.0.0.1:99999",
             "ftp://127.0.0.1",
@@ -582,9 +584,9 @@ mod tests {
         }
         assert!(Endpoint::from_admin_url("https://s3.example/b").is_ok());
         assert!(Endpoint::from_admin_url("http://[fe80::1]/b").is_err());
-        let named = Endpoint::new("https://erp.example", &may_call).unwrap();
-        let leads_to = ["192.0.2.1:443", "169.254.0.7:443", "[fe80::1]:443"]
-            .map(|it| named.may_resolve_to(&it.parse().unwrap()));
-        assert_eq!(leads_to, [true, false, false]);
+        let listed_endpoint = Endpoint::new("https://erp.example", &may_call).unwrap();
+        let is_allowed = ["192.0.2.1:443", "169.254.0.7:443", "[fe80::1]:443"]
+            .map(|address| listed_endpoint.may_resolve_to(&address.parse().unwrap()));
+        assert_eq!(is_allowed, [true, false, false]);
     }
 }

@@ -1,5 +1,5 @@
 //! The HTTP/1.1 client of the command line and of a node's outgoing calls. The caller decides which
-//! addresses it may reach, and which certificates it trusts.
+//! addresses are allowed, and which certificates are trusted.
 
 use std::io;
 use std::net::SocketAddr;
@@ -112,12 +112,12 @@ impl Connection {
     }
 }
 
-/// The body of a response has broken off, or is malformed.
+/// The body of a response is truncated or malformed.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
 pub struct BodyError(hyper::Error);
 
-/// A response whose body is still on its way.
+/// A response whose body has not been read yet.
 pub struct Response {
     pub head: Parts,
     body: Incoming,

@@ -1,5 +1,5 @@
-//! Finds half-open TCP connections to this machine. They reveal peers whose packets arrive but who
-//! get no replies.
+//! Finds half-open TCP connections to this machine. Such a connection reveals a peer whose packets
+//! arrive here, but which does not receive this machine's replies.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -9,14 +9,16 @@ use std::net::IpAddr;
 /// The read limit for each of the kernel's lists of connections: about 25,000 entries.
 const CONNECTIONS_LIST_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
-const LISTS: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
-/// `TCP_SYN_RECV`, as those lists write it.
+const CONNECTION_LIST_PATHS: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
+/// `TCP_SYN_RECV`, as it appears in those lists.
 const SYN_RECEIVED: &str = "03";
 
 /// The remote addresses of half-open connections. The set is empty if the kernel's lists cannot be
 /// read. This function blocks.
-pub fn callers() -> BTreeSet<IpAddr> {
-    let lists = LISTS.into_iter().filter_map(|list| File::open(list).ok());
+pub fn remote_addresses() -> BTreeSet<IpAddr> {
+    let lists = CONNECTION_LIST_PATHS
+        .into_iter()
+        .filter_map(|list| File::open(list).ok());
     let lines = lists.flat_map(|list| {
         BufReader::new(list.take(CONNECTIONS_LIST_BYTES_MAX))
             .lines()
@@ -54,7 +56,7 @@ mod tests {
     use super::parse_caller;
 
     #[test]
-    fn only_a_half_open_connection_names_its_caller() {
+    fn only_half_open_connections_yield_a_remote_address() {
         let address = Some([10, 77, 0, 2].into());
         assert_eq!(
             parse_caller("  1: 01004D0A:1CE8 02004D0A:9C40 03 00000000:00000000"),

@@ -1,6 +1,6 @@
 //! Reads this machine's addresses from `/proc/net`, because libc's `getifaddrs` would need
-//! `unsafe`. If a list is missing, as in gVisor or an empty root, it uses the source address of the
-//! default route.
+//! `unsafe`. If a file is missing, as in gVisor or a chroot without `/proc`, the source address of
+//! the default route is used instead.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
@@ -8,8 +8,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 /// such an address.
 const UNSTABLE_FLAGS: u32 = 0x01 | 0x20 | 0x40;
 
-/// The name prefixes of container bridges, on which many machines have the same address. A site
-/// without a default route needs this list.
+/// The name prefixes of container bridges. Many machines have the same address on such a bridge, so
+/// it should not be announced. Without a default route, only the name identifies a bridge.
 const CONTAINER_BRIDGES: [&str; 7] = [
     "cni", "docker", "incusbr", "lxcbr", "lxdbr", "podman", "virbr",
 ];
@@ -28,44 +28,52 @@ pub fn addresses() -> Vec<IpAddr> {
     let ipv6_addresses = read("/proc/net/if_inet6")
         .map(|list| parse_ipv6(&list).map(IpAddr::from).collect::<Vec<_>>());
 
-    let mut all =
+    let mut all_ips =
         ipv4_addresses.unwrap_or_else(|| source_address(REMOTE_IPV4).into_iter().collect());
-    all.extend(ipv6_addresses.unwrap_or_else(|| source_address(REMOTE_IPV6).into_iter().collect()));
-    all.sort_unstable();
-    all.dedup();
-    all
+    all_ips.extend(
+        ipv6_addresses.unwrap_or_else(|| source_address(REMOTE_IPV6).into_iter().collect()),
+    );
+    all_ips.sort_unstable();
+    all_ips.dedup();
+    all_ips
 }
 
-/// The addresses that this machine announces to others, with that of the default route first.
+/// The addresses that this machine announces to its peers, starting with the source address of the
+/// default route. `shared` lists addresses that any node of the cluster may hold.
 pub fn announced(shared: &[IpAddr]) -> Vec<IpAddr> {
-    let routed = Vec::from_iter(
+    let default_route_ips = Vec::from_iter(
         [REMOTE_IPV4, REMOTE_IPV6]
             .into_iter()
             .filter_map(source_address),
     );
-    let all = addresses();
+    let all_ips = addresses();
     let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
-    choose(all, &routed, shared, &routes)
+    select_announced(all_ips, &default_route_ips, shared, &routes)
 }
 
-/// Selects the addresses to announce. Those on container bridges and shared ones count only if the
-/// machine has no other.
-fn choose(mut all: Vec<IpAddr>, routed: &[IpAddr], shared: &[IpAddr], routes: &str) -> Vec<IpAddr> {
+/// Selects the addresses to announce. An address that is on a container bridge or in `shared` is
+/// selected only if the machine has no better address.
+fn select_announced(
+    mut all_ips: Vec<IpAddr>,
+    default_route_ips: &[IpAddr],
+    shared: &[IpAddr],
+    routes: &str,
+) -> Vec<IpAddr> {
     let penalty = |ip: &IpAddr| {
         (
-            !routed.contains(ip) && is_on_container_bridge(*ip, routes),
+            !default_route_ips.contains(ip) && is_on_container_bridge(*ip, routes),
             shared.contains(ip),
         )
     };
-    let penalty_min = all.iter().map(penalty).min();
+    let penalty_min = all_ips.iter().map(penalty).min();
 
-    all.retain(|ip| Some(penalty(ip)) == penalty_min);
-    all.sort_by_key(|ip| !routed.contains(ip));
-    all
+    all_ips.retain(|ip| Some(penalty(ip)) == penalty_min);
+    all_ips.sort_by_key(|ip| !default_route_ips.contains(ip));
+    all_ips
 }
 
-/// Whether a route of a container bridge covers `ip`. A route has device, destination, five other
-/// columns, and mask. Its addresses are hexadecimal, in the machine's byte order.
+/// Whether a route of a container bridge covers `ip`. Each line of `routes` has the columns device,
+/// destination, five others, and mask. The addresses are hexadecimal, in the machine's byte order.
 fn is_on_container_bridge(ip: IpAddr, routes: &str) -> bool {
     let IpAddr::V4(ip) = ip else { return false };
     let is_bridge = |device: &str| {
@@ -90,38 +98,41 @@ fn is_on_container_bridge(ip: IpAddr, routes: &str) -> bool {
     routes.lines().any(|route| covers(route) == Some(true))
 }
 
-/// The source address for packets to `to`. Connecting a UDP socket selects it and sends nothing
-/// (udp(7)).
-fn source_address(to: IpAddr) -> Option<IpAddr> {
-    let any = if to.is_ipv4() {
+/// The source address for packets to `destination`. Connecting a UDP socket selects it and sends
+/// nothing (udp(7)).
+fn source_address(destination: IpAddr) -> Option<IpAddr> {
+    let unspecified = if destination.is_ipv4() {
         IpAddr::from(Ipv4Addr::UNSPECIFIED)
     } else {
         IpAddr::from(Ipv6Addr::UNSPECIFIED)
     };
-    let socket = UdpSocket::bind(SocketAddr::new(any, 0)).ok()?;
+    let socket = UdpSocket::bind(SocketAddr::new(unspecified, 0)).ok()?;
     // The port does not matter.
-    socket.connect(SocketAddr::new(to, 9)).ok()?;
+    socket.connect(SocketAddr::new(destination, 9)).ok()?;
 
-    let from = socket.local_addr().ok()?.ip();
-    let is_link_local = match from {
-        IpAddr::V4(from) => from.is_link_local(),
-        IpAddr::V6(from) => from.is_unicast_link_local(),
+    let source = socket.local_addr().ok()?.ip();
+    let is_link_local = match source {
+        IpAddr::V4(source) => source.is_link_local(),
+        IpAddr::V6(source) => source.is_unicast_link_local(),
     };
-    (!is_link_local && !from.is_unspecified()).then_some(from)
+    (!is_link_local && !source.is_unspecified()).then_some(source)
 }
 
-/// A local address is a line such as `|-- 10.0.0.5` followed by `/32 host LOCAL`.
+/// Parses `/proc/net/fib_trie`, where a local address is a line such as `|-- 10.0.0.5` followed by
+/// `/32 host LOCAL`.
 fn parse_ipv4(fib_trie: &str) -> impl Iterator<Item = Ipv4Addr> {
     let lines = fib_trie.lines().map(str::trim_start);
     let pairs = lines
         .clone()
         .zip(lines.skip(1))
         .filter(|(_, next)| next.starts_with("/32 host LOCAL"));
-    let found = pairs.filter_map(|(line, _)| line.strip_prefix("|-- ")?.parse::<Ipv4Addr>().ok());
-    found.filter(|address| !address.is_loopback() && !address.is_link_local())
+    let local_addresses =
+        pairs.filter_map(|(line, _)| line.strip_prefix("|-- ")?.parse::<Ipv4Addr>().ok());
+    local_addresses.filter(|address| !address.is_loopback() && !address.is_link_local())
 }
 
-/// The columns are address (32 hex digits), device number, prefix length, scope, flags and device.
+/// Parses `/proc/net/if_inet6`. The columns are address (32 hex digits), device number, prefix
+/// length, scope, flags and device.
 fn parse_ipv6(if_inet6: &str) -> impl Iterator<Item = Ipv6Addr> {
     if_inet6.lines().filter_map(|line| {
         let mut columns = line.split_whitespace();
@@ -136,47 +147,53 @@ fn parse_ipv6(if_inet6: &str) -> impl Iterator<Item = Ipv6Addr> {
 
 #[cfg(test)]
 mod tests {
-    use super::{choose, parse_ipv4, parse_ipv6, source_address};
+    use super::{parse_ipv4, parse_ipv6, select_announced, source_address};
 
     #[test]
-    fn the_default_route_leads_and_bridges_and_shared_addresses_are_left_out() {
+    fn default_route_address_comes_first_and_bridge_and_shared_addresses_are_omitted() {
         let all = ["10.0.0.5", "172.17.0.1", "192.168.7.10", "192.168.7.11"]
             .map(|ip| ip.parse().unwrap());
         let [other, docker, shared, own] = all;
         let routes = "Iface Destination\ndocker0 000011AC 00000000 0001 0 0 0 0000FFFF 0 0 0\n";
 
         assert_eq!(
-            choose(all.to_vec(), &[own], &[shared], routes),
+            select_announced(all.to_vec(), &[own], &[shared], routes),
             [own, other]
         );
         assert_eq!(
-            choose(vec![docker, shared, own], &[], &[shared], routes),
+            select_announced(vec![docker, shared, own], &[], &[shared], routes),
             [own]
         );
         assert_eq!(
-            choose(vec![shared, own], &[shared], &[shared], routes),
+            select_announced(vec![shared, own], &[shared], &[shared], routes),
             [own]
         );
-        assert_eq!(choose(vec![docker, own], &[], &[own], routes), [own]);
+        assert_eq!(
+            select_announced(vec![docker, own], &[], &[own], routes),
+            [own]
+        );
     }
 
     #[test]
-    fn the_address_that_is_sent_from_is_known_without_the_kernels_lists() {
+    fn source_address_is_found_without_proc_files() {
         assert_eq!(
             source_address([127, 0, 0, 9].into()),
             Some([127, 0, 0, 1].into())
         );
         // A machine may have no IPv6 at all.
-        let six = source_address(std::net::Ipv6Addr::LOCALHOST.into());
-        assert!(six.is_none_or(|from| from.is_loopback()), "{six:?}");
+        let ipv6_source = source_address(std::net::Ipv6Addr::LOCALHOST.into());
+        assert!(
+            ipv6_source.is_none_or(|from| from.is_loopback()),
+            "{ipv6_source:?}"
+        );
     }
 
     #[test]
-    fn the_kernels_lists_are_understood() {
+    fn parses_fib_trie_and_if_inet6() {
         let fib_trie = "Main:\n  +-- 0.0.0.0/0 3 0 5\n     |-- 0.0.0.0\n        /0 universe UNICAST\n     +-- 10.0.0.0/24 2 0 2\n        |-- 10.0.0.0\n           /24 link UNICAST\n        |-- 10.0.0.5\n           /32 host LOCAL\n        |-- 10.0.0.255\n           /32 link BROADCAST\n        |-- 127.0.0.1\n           /32 host LOCAL\n        |-- 169.254.1.1\n           /32 host LOCAL\n";
         assert_eq!(
             parse_ipv4(fib_trie)
-                .map(|a| a.to_string())
+                .map(|address| address.to_string())
                 .collect::<Vec<_>>(),
             ["10.0.0.5"]
         );
@@ -184,7 +201,7 @@ mod tests {
             fd000000000000000000000000000005 02 40 00 80     eth0\nfd000000000000001111222233334444 02 40 00 01     eth0\nshort\n";
         assert_eq!(
             parse_ipv6(if_inet6)
-                .map(|a| a.to_string())
+                .map(|address| address.to_string())
                 .collect::<Vec<_>>(),
             ["fd00::5"]
         );

@@ -1,4 +1,5 @@
-//! Reads the kernel's neighbour table to see whether any machine on a local network has an address.
+//! Reads the kernel's neighbour (ARP) table to find out whether a given address is in use on a
+//! local network.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -6,9 +7,9 @@ use std::net::IpAddr;
 
 /// The read limit for the neighbour table. The kernel keeps at most about a thousand entries of 80
 /// bytes.
-const NEIGHBOURS_BYTES_MAX: u64 = 128 * 1024;
+const ARP_TABLE_BYTES_MAX: u64 = 128 * 1024;
 
-const ARP_TABLE: &str = "/proc/net/arp";
+const ARP_TABLE_PATH: &str = "/proc/net/arp";
 
 /// Whether the kernel's ARP request for this address got no reply. ARP covers only IPv4 addresses
 /// on directly attached networks.
@@ -20,8 +21,8 @@ pub fn is_unassigned(address: IpAddr) -> bool {
 /// Returns an empty text if the table cannot be read, so that no address counts as unassigned.
 fn read_table() -> String {
     let mut table = String::new();
-    let result = File::open(ARP_TABLE)
-        .and_then(|file| file.take(NEIGHBOURS_BYTES_MAX).read_to_string(&mut table));
+    let result = File::open(ARP_TABLE_PATH)
+        .and_then(|file| file.take(ARP_TABLE_BYTES_MAX).read_to_string(&mut table));
     match result {
         Ok(_) => table,
         Err(_) => String::new(),
@@ -43,7 +44,7 @@ mod tests {
     use super::is_unanswered;
 
     #[test]
-    fn who_was_asked_for_in_vain_is_nobody() {
+    fn only_an_arp_entry_without_flags_counts_as_unanswered() {
         let table = "IP address       HW type     Flags       HW address            Mask     Device\n\
                     10.99.7.1        0x1         0x2         6e:0f:5e:00:00:01     *        eth0\n\
                     10.99.7.3        0x1         0x0         00:00:00:00:00:00     *        eth0\n";

@@ -1,6 +1,7 @@
-//! The peer transport has one listener, and one connection for each lane to each known node. The
-//! sender dials, and a response returns on the connection of its request. Unknown nodes are
-//! refused. A caller without a certificate reaches only [`Inbox::guest`].
+//! The peer transport has one listener, and one connection to each known node for each lane (class
+//! of traffic). The sender dials, and a response returns on the connection of its request. Unknown
+//! nodes are refused. A caller without a certificate (a *guest*) can only ask to join, through
+//! [`Inbox::guest`].
 //!
 //! The transport never retries or stores a message. It drops what it cannot send and reports that
 //! to the caller. Queues are bounded: a full gossip queue drops its oldest message, and the other
@@ -20,7 +21,7 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::peer::arrive::Arrivals;
 use crate::peer::call::PendingCall;
-use crate::peer::count::{Count, Counters};
+use crate::peer::count::{Counters, TransportEvent};
 use crate::peer::cut::Cuts;
 use crate::peer::incarnations::Incarnations;
 use crate::peer::lane::{OutLane, PerLane};
@@ -56,26 +57,28 @@ mod waiting;
 #[cfg(test)]
 mod tests;
 
-/// The timeout of the handshake. For a guest or a crash sender it also covers the request and the
-/// response.
-const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(10);
-/// The limit on concurrent guest requests, each of which costs a command of the control group.
-const GUESTS_MAX: usize = 8;
-/// How long the later of two incarnations of a node must be silent before the earlier one is
-/// admitted again. It exceeds any restart, so that the two do not alternate.
-const TWIN_TIMEOUT: Duration = Duration::from_secs(60);
-/// The limit on concurrent crash senders, each of which costs a synced file.
+/// The timeout of the handshake. For a join request or a crash report, it also covers the request
+/// and the response.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The limit on concurrent join requests, each of which costs a Raft command.
+const JOIN_REQUESTS_MAX: usize = 8;
+/// If two processes run with the same node id, only the later one is admitted. The earlier one is
+/// admitted again once the later one has been silent for this long. The time exceeds any restart,
+/// so that the two do not alternate.
+const DUPLICATE_NODE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The limit on crash reports that are received concurrently. Each is written to a file and synced.
 const CRASH_SENDERS_MAX: usize = 4;
 
 #[derive(Debug)]
 pub struct Settings {
     pub listener: std::net::TcpListener,
-    /// The supported protocol versions. Only tests use others than [`VERSIONS`].
+    /// The supported protocol versions. Only tests override the default, [`VERSIONS`].
     pub versions: Versions,
-    /// Only tests use another value than `ARRIVAL_TIMEOUT`.
-    pub arrival_timeout: Duration,
-    /// Only tests use another value than `TWIN_TIMEOUT`.
-    pub twin_timeout: Duration,
+    /// The timeout of an incoming handshake. Only tests override the default, `HANDSHAKE_TIMEOUT`.
+    pub handshake_timeout: Duration,
+    /// How long the later of two processes with one node id must be silent before the earlier one
+    /// is admitted again. Only tests override the default, `DUPLICATE_NODE_TIMEOUT`.
+    pub duplicate_node_timeout: Duration,
     pub incarnation: Option<Incarnation>,
 }
 
@@ -85,8 +88,8 @@ impl Settings {
         Ok(Self {
             listener,
             versions: VERSIONS,
-            arrival_timeout: ARRIVAL_TIMEOUT,
-            twin_timeout: TWIN_TIMEOUT,
+            handshake_timeout: HANDSHAKE_TIMEOUT,
+            duplicate_node_timeout: DUPLICATE_NODE_TIMEOUT,
             incarnation: None,
         })
     }
@@ -106,24 +109,24 @@ pub trait Inbox: Send + Sync + 'static {
     /// timeout.
     fn guest(&self, from: SocketAddr, body: Vec<u8>) -> BoxFuture<'_, Vec<u8>>;
 
-    /// Handles the single request of an admitted node's crash sender. The future is dropped on
-    /// timeout.
+    /// Handles a crash report from an admitted node. The future is dropped on timeout.
     fn crash_sender(&self, _from: NodeId, _body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
         Box::pin(std::future::ready(Vec::new()))
     }
 
-    /// Whether a peer with a valid certificate also has the key of the node that it names.
+    /// Whether a peer with a valid certificate also has the key that is trusted for the node named
+    /// in the certificate.
     fn is_key_trusted(&self, proof: &Proof) -> bool;
 
     /// Whether an unknown node may use the control lane. The local member list may be stale, and
-    /// its updates arrive on that lane. It returns false for a node that is known to be removed and
-    /// to have lost its vote.
+    /// its updates arrive on that lane. Returns false for a node that is known to be removed and is
+    /// no longer a Raft voter.
     fn may_use_control_lane(&self, node: NodeId) -> bool;
 
     /// Reports two machines with one node id, which may be this node's.
     fn twin(&self, twin: DuplicateNode);
 
-    /// Why an unknown node is refused for good, as a message for that node. `None` if it may be
+    /// Why an unknown node is refused permanently, as a message for that node. `None` if it may be
     /// admitted later.
     fn removed(&self, _node: NodeId) -> Option<String> {
         None
@@ -170,8 +173,8 @@ pub enum CallError {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LaneState {
-    /// The lane dials for the first time, or redials at once after a healthy connection ended.
-    /// Messages are queued.
+    /// The lane is dialling for the first time, or redialling at once after a healthy connection
+    /// ended. Messages are queued.
     Dialling,
     Up,
     /// Dialling failed and is retried. Messages are refused.
@@ -186,10 +189,10 @@ pub struct LaneView {
     pub since: Instant,
     /// The remote address while connected.
     pub address: Option<SocketAddr>,
-    /// The peer has a connection to this node.
+    /// Whether the peer has an incoming connection to this node on this lane.
     pub inbound: bool,
     /// The last failure while disconnected.
-    pub why: Option<Trouble>,
+    pub last_failure: Option<Trouble>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -209,21 +212,21 @@ pub struct Peers(Arc<Shared>);
 struct Shared {
     node: NodeId,
     versions: Versions,
-    arrival_timeout: Duration,
-    twin_timeout: Duration,
+    handshake_timeout: Duration,
+    duplicate_node_timeout: Duration,
     incarnation: Option<Incarnation>,
     tls: RwLock<PeerTls>,
     inbox: Arc<dyn Inbox>,
     counters: Counters,
     peers: RwLock<PeerMap>,
     cuts: Mutex<Cuts>,
-    /// The share of incoming frames that a drill drops. See [`Peers::lose`].
+    /// The percentage of incoming frames that a test or a failure drill drops. See [`Peers::set_loss_percent`].
     loss_percent: AtomicU8,
     /// This node's former addresses. A peer that moved may have been given one of them.
     former_addresses: Mutex<Vec<String>>,
     arrivals: Arrivals,
-    guests: Arc<Semaphore>,
-    crash_senders: Arc<Semaphore>,
+    join_permits: Arc<Semaphore>,
+    crash_report_permits: Arc<Semaphore>,
     tasks: Tasks,
     address: SocketAddr,
     changes: watch::Sender<u64>,
@@ -231,18 +234,19 @@ struct Shared {
 
 struct Peer {
     node: NodeId,
-    /// Whether [`Peers::know`] declared it a member. Otherwise it may use only the control lane.
+    /// Whether [`Peers::add_member`] declared the peer a member. A non-member may use only the control
+    /// lane.
     is_member: AtomicBool,
     addresses: Mutex<Vec<String>>,
-    /// An address hint from [`Peers::find`], or from a dial for another node that reached this
-    /// peer.
+    /// An address to dial first. It comes from [`Peers::add_address_hint`], or from a dial that was meant for
+    /// another node but reached this peer.
     address_hint: Mutex<Option<String>>,
-    out: PerLane<OutLane>,
+    outbound: PerLane<OutLane>,
     inbound: PerLane<InLane>,
     /// Becomes true in [`Peers::forget`], which ends the tasks of this peer's lanes.
     forgotten: watch::Sender<bool>,
     incarnations: Incarnations,
-    /// Where the previous incarnation listened.
+    /// The address at which the peer listened before its last restart.
     previous_address: Mutex<Option<SocketAddr>>,
 }
 
@@ -260,8 +264,8 @@ impl Peers {
         let shared = Arc::new(Shared {
             node: identity.node,
             versions: settings.versions,
-            arrival_timeout: settings.arrival_timeout,
-            twin_timeout: settings.twin_timeout,
+            handshake_timeout: settings.handshake_timeout,
+            duplicate_node_timeout: settings.duplicate_node_timeout,
             incarnation: settings.incarnation,
             tls: RwLock::new(tls),
             inbox,
@@ -271,8 +275,8 @@ impl Peers {
             loss_percent: AtomicU8::new(0),
             former_addresses: Mutex::default(),
             arrivals: Arrivals::default(),
-            guests: Arc::new(Semaphore::new(GUESTS_MAX)),
-            crash_senders: Arc::new(Semaphore::new(CRASH_SENDERS_MAX)),
+            join_permits: Arc::new(Semaphore::new(JOIN_REQUESTS_MAX)),
+            crash_report_permits: Arc::new(Semaphore::new(CRASH_SENDERS_MAX)),
             tasks: Tasks::new(),
             address: listener.local_addr()?,
             changes: watch::Sender::new(0),
@@ -284,8 +288,9 @@ impl Peers {
         Ok(Self(shared))
     }
 
-    /// Uses these certificates for new connections. Open ones stay, because their keys are pinned.
-    pub fn renew(&self, identity: &PeerIdentity) -> io::Result<()> {
+    /// Uses these certificates for new connections. Open connections stay, because their keys are
+    /// pinned.
+    pub fn renew_certificates(&self, identity: &PeerIdentity) -> io::Result<()> {
         *self.0.tls.write() = PeerTls::new(identity).map_err(io::Error::other)?;
         Ok(())
     }
@@ -294,10 +299,10 @@ impl Peers {
         self.0.address
     }
 
-    /// Admits a node and keeps dialling it at `addresses` (`host:port`, the likeliest first). A
+    /// Admits a node and keeps dialling it at `addresses` (`host:port`, the most likely first). A
     /// later call replaces the addresses. Returns false for this node itself, if there are too many
     /// peers, or while stopping.
-    pub fn know(&self, node: NodeId, mut addresses: Vec<String>) -> bool {
+    pub fn add_member(&self, node: NodeId, mut addresses: Vec<String>) -> bool {
         addresses.truncate(PEER_ADDRESSES_MAX);
 
         let shared = &self.0;
@@ -305,11 +310,11 @@ impl Peers {
 
         if let Some(peer) = peers.get(&node) {
             peer.is_member.store(true, Ordering::Relaxed);
-            let mut known = peer.addresses.lock();
-            if *known != addresses {
-                *known = addresses;
+            let mut current_addresses = peer.addresses.lock();
+            if *current_addresses != addresses {
+                *current_addresses = addresses;
                 for lane in Lane::ALL {
-                    peer.out.of(lane).redial.notify_one();
+                    peer.outbound.of(lane).redial.notify_one();
                 }
             }
             return true;
@@ -319,17 +324,17 @@ impl Peers {
     }
 
     /// Adds a hint (`host:port`) of where a known node is. The next dial tries that address first.
-    pub fn find(&self, node: NodeId, address: String) {
-        self.0.find(node, address);
+    pub fn add_address_hint(&self, node: NodeId, address: String) {
+        self.0.add_address_hint(node, address);
     }
 
     /// Sets this node's former addresses, where unreachable peers are dialled as a last resort.
-    pub fn left(&self, addresses: Vec<String>) {
+    pub fn set_former_addresses(&self, addresses: Vec<String>) {
         *self.0.former_addresses.lock() = addresses;
     }
 
     /// The remote address of this node's connections to `node`.
-    pub fn reaches_at(&self, node: NodeId) -> Option<SocketAddr> {
+    pub fn connected_address(&self, node: NodeId) -> Option<SocketAddr> {
         self.0.peer(node)?.listen_address()
     }
 
@@ -339,16 +344,16 @@ impl Peers {
         if let Some(peer) = peer {
             peer.forgotten.send_replace(true);
             for lane in Lane::ALL {
-                peer.out.of(lane).end();
+                peer.outbound.of(lane).close_and_discard();
             }
-            self.0.changed();
+            self.0.notify_connection_change();
         }
     }
 
-    /// Forgets the peers that [`Peers::know`] has not declared members, so that they must pass
+    /// Forgets the peers that [`Peers::add_member`] has not declared members, so that they must pass
     /// admission again.
     pub fn forget_non_members(&self) {
-        for node in self.known() {
+        for node in self.peer_ids() {
             let is_non_member = self
                 .0
                 .peer(node)
@@ -360,7 +365,7 @@ impl Peers {
     }
 
     /// The ids of all peers, in ascending order.
-    pub fn known(&self) -> Vec<NodeId> {
+    pub fn peer_ids(&self) -> Vec<NodeId> {
         self.0.peers.read().keys().copied().collect()
     }
 
@@ -368,7 +373,7 @@ impl Peers {
     pub fn send(&self, to: NodeId, lane: Lane, body: &[u8]) -> Result<(), NotSent> {
         let peer = self.0.peer(to).ok_or(NotSent::Unknown)?;
         let dropped = peer
-            .out
+            .outbound
             .of(lane)
             .send_message(body)
             .inspect_err(|error| self.0.count_unsent(*error))?;
@@ -391,7 +396,7 @@ impl Peers {
         async move {
             let response = pending?.wait(timeout).await;
             if response == Err(CallError::TimedOut) {
-                shared.counters.add(Count::CallTimedOut);
+                shared.counters.add(TransportEvent::CallTimedOut);
             }
             response
         }
@@ -400,7 +405,7 @@ impl Peers {
     fn queue_request(&self, to: NodeId, lane: Lane, body: &[u8]) -> Result<PendingCall, NotSent> {
         let peer = self.0.peer(to).ok_or(NotSent::Unknown)?;
         let (id, receiver, dropped) = peer
-            .out
+            .outbound
             .of(lane)
             .send_request(body)
             .inspect_err(|error| self.0.count_unsent(*error))?;
@@ -418,7 +423,7 @@ impl Peers {
     /// samples.
     pub fn round_trip(&self, node: NodeId) -> Option<Duration> {
         let peers = self.0.peers.read();
-        peers.get(&node)?.out.of(dial::TIMED_LANE).round_trip()
+        peers.get(&node)?.outbound.of(dial::TIMED_LANE).round_trip()
     }
 
     pub fn pings(&self, node: NodeId) -> round_trips::Pings {
@@ -426,7 +431,7 @@ impl Peers {
             .peers
             .read()
             .get(&node)
-            .map(|peer| peer.out.of(dial::TIMED_LANE).pings())
+            .map(|peer| peer.outbound.of(dial::TIMED_LANE).pings())
             .unwrap_or_default()
     }
 
@@ -440,7 +445,7 @@ impl Peers {
     pub fn is_down(&self, node: NodeId, lane: Lane) -> bool {
         self.0
             .peer(node)
-            .is_none_or(|peer| peer.out.of(lane).status().state == LaneState::Down)
+            .is_none_or(|peer| peer.outbound.of(lane).status().state == LaneState::Down)
     }
 
     /// The number of bytes that are queued on all outgoing lanes.
@@ -448,7 +453,7 @@ impl Peers {
         let peers = self.0.peers.read();
         peers
             .values()
-            .flat_map(|peer| Lane::ALL.map(|lane| peer.out.of(lane).waiting_bytes()))
+            .flat_map(|peer| Lane::ALL.map(|lane| peer.outbound.of(lane).queued_bytes()))
             .sum()
     }
 
@@ -463,7 +468,7 @@ impl Peers {
 
     /// For tests and drills: starts or stops silently dropping the traffic with `node` on `lane`,
     /// in both directions. `None` means all nodes or all lanes.
-    pub fn cut(&self, lane: Option<Lane>, node: Option<NodeId>, cut: bool) {
+    pub fn set_cut(&self, lane: Option<Lane>, node: Option<NodeId>, cut: bool) {
         // Lock in the same order as `know`, to avoid a deadlock.
         let peers = self.0.peers.read();
         let mut cuts = self.0.cuts.lock();
@@ -471,7 +476,7 @@ impl Peers {
 
         for peer in peers.values() {
             for lane in Lane::ALL {
-                let out = peer.out.of(lane);
+                let out = peer.outbound.of(lane);
                 out.cut
                     .store(cuts.is_cut(lane, peer.node), Ordering::Relaxed);
                 out.redial.notify_one();
@@ -481,7 +486,7 @@ impl Peers {
 
     /// For tests and drills: drops each incoming request, response and message with this
     /// probability.
-    pub fn lose(&self, percent: u8) {
+    pub fn set_loss_percent(&self, percent: u8) {
         self.0
             .loss_percent
             .store(percent.min(100), Ordering::Relaxed);
@@ -490,7 +495,7 @@ impl Peers {
     /// Stops accepting, flushes the queues, and briefly waits for running requests.
     pub async fn close(&self) {
         self.0.tasks.close().await;
-        self.0.changed();
+        self.0.notify_connection_change();
     }
 }
 
@@ -532,7 +537,7 @@ impl Shared {
             is_member: AtomicBool::new(is_member),
             addresses: Mutex::new(addresses),
             address_hint: Mutex::default(),
-            out: PerLane::new(|lane| OutLane::new(lane, cuts.is_cut(lane, node))),
+            outbound: PerLane::new(|lane| OutLane::new(lane, cuts.is_cut(lane, node))),
             inbound: PerLane::new(|_| InLane::default()),
             forgotten: watch::Sender::new(false),
             incarnations: Incarnations::default(),
@@ -561,14 +566,14 @@ impl Shared {
         self.former_addresses.lock().clone()
     }
 
-    /// Records an address hint. It need not be trusted, because the handshake verifies who is at
-    /// that address.
-    fn find(&self, node: NodeId, address: String) {
+    /// Records an address hint. The hint may be wrong without harm, because the handshake verifies
+    /// who is at that address.
+    fn add_address_hint(&self, node: NodeId, address: String) {
         let Some(peer) = self.peer(node) else { return };
         let previous_hint = peer.address_hint.lock().replace(address);
 
-        // Only the first hint triggers a redial. Otherwise two peers that refuse, each found while
-        // dialling the other, would trigger redials without a pause.
+        // Only the first hint triggers a redial. Otherwise, if a dial for peer A reaches B and a
+        // dial for B reaches A, and both refuse, each dial would trigger the next without a pause.
         if previous_hint.is_none() {
             peer.redial_down_lanes();
         }
@@ -583,30 +588,31 @@ impl Shared {
         }
     }
 
-    fn changed(&self) {
+    fn notify_connection_change(&self) {
         self.changes.send_modify(|changes| *changes += 1);
     }
 
     fn count_unsent(&self, error: NotSent) {
         if error == NotSent::Full {
-            self.counters.add(Count::QueueFull);
+            self.counters.add(TransportEvent::QueueFull);
         }
     }
 
     fn count_dropped(&self, dropped: usize) {
         if dropped > 0 {
-            self.counters.add_all(Count::GossipDropped, dropped);
+            self.counters
+                .add_many(TransportEvent::GossipDropped, dropped);
         }
     }
 
-    fn count_disconnect(&self, ended: &Disconnect) {
-        match ended {
-            Disconnect::Frame(error) => self.counters.add(Count::from(*error)),
-            Disconnect::Silent => self.counters.add(Count::IdleTimedOut),
+    fn count_disconnect(&self, disconnect: &Disconnect) {
+        match disconnect {
+            Disconnect::Frame(error) => self.counters.add(TransportEvent::from(*error)),
+            Disconnect::Silent => self.counters.add(TransportEvent::IdleTimedOut),
             Disconnect::Closed
             | Disconnect::Io(_)
             | Disconnect::Replaced
-            | Disconnect::Unneeded => {}
+            | Disconnect::ClosedLocally => {}
         }
     }
 }
@@ -632,7 +638,7 @@ impl Peer {
     /// Makes every lane that is down redial at once.
     fn redial_down_lanes(&self) {
         for lane in Lane::ALL {
-            let out = self.out.of(lane);
+            let out = self.outbound.of(lane);
             if out.status().state == LaneState::Down {
                 out.redial.notify_one();
             }
@@ -641,7 +647,7 @@ impl Peer {
 
     fn last_received(&self) -> Option<Instant> {
         let per_lane = Lane::ALL.map(|lane| {
-            let outgoing = self.out.of(lane).last_received.last();
+            let outgoing = self.outbound.of(lane).last_received.last();
             let incoming = self.inbound.of(lane).last_received.last();
             outgoing.max(incoming)
         });
@@ -650,7 +656,7 @@ impl Peer {
 
     fn view(&self) -> LinkView {
         let lanes = Lane::ALL.map(|lane| {
-            let status = self.out.of(lane).status();
+            let status = self.outbound.of(lane).status();
             let inbound = self.inbound.of(lane).is_connected();
             LaneView {
                 lane,
@@ -658,7 +664,7 @@ impl Peer {
                 since: status.since,
                 address: status.address,
                 inbound,
-                why: status.trouble,
+                last_failure: status.trouble,
             }
         });
 

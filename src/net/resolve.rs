@@ -21,51 +21,54 @@ pub(crate) fn split_port(address: &str) -> Option<(&str, u16)> {
     Some((host, port.parse().ok()?))
 }
 
-/// Returns at least one address, the best first.
+/// Resolves `host`. Returns at least one address, in order of preference.
 pub async fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, ResolveError> {
-    let bare = host.trim_start_matches('[').trim_end_matches(']');
-    if let Ok(address) = bare.parse::<IpAddr>() {
+    let unbracketed_host = host.trim_start_matches('[').trim_end_matches(']');
+    if let Ok(address) = unbracketed_host.parse::<IpAddr>() {
         return Ok(vec![SocketAddr::new(address, port)]);
     }
-    if bare.eq_ignore_ascii_case("localhost") {
+    if unbracketed_host.eq_ignore_ascii_case("localhost") {
         return Ok(vec![SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port)]);
     }
 
-    let listed = match Hosts::from_system() {
-        Ok(hosts) => lookup_in_hosts(&hosts, bare),
+    let hosts_file_addresses = match Hosts::from_system() {
+        Ok(hosts) => lookup_in_hosts(&hosts, unbracketed_host),
         Err(_unreadable) => Vec::new(),
     };
-    if !listed.is_empty() {
-        return Ok(listed
+    if !hosts_file_addresses.is_empty() {
+        return Ok(hosts_file_addresses
             .into_iter()
             .map(|address| SocketAddr::new(address, port))
             .collect());
     }
 
-    let failed = |reason: String| ResolveError {
+    let resolve_error = |reason: String| ResolveError {
         name: host.to_owned(),
         reason,
     };
-    let builder = TokioResolver::builder_tokio().map_err(|error| failed(error.to_string()))?;
-    let resolver = builder.build().map_err(|error| failed(error.to_string()))?;
-    let found = resolver
-        .lookup_ip(bare)
+    let builder =
+        TokioResolver::builder_tokio().map_err(|error| resolve_error(error.to_string()))?;
+    let resolver = builder
+        .build()
+        .map_err(|error| resolve_error(error.to_string()))?;
+    let dns_addresses = resolver
+        .lookup_ip(unbracketed_host)
         .await
-        .map_err(|error| failed(error.to_string()))?;
+        .map_err(|error| resolve_error(error.to_string()))?;
 
-    let addresses: Vec<_> = found
+    let addresses: Vec<_> = dns_addresses
         .iter()
         .map(|address| SocketAddr::new(address, port))
         .collect();
     if addresses.is_empty() {
-        Err(failed("it has no address".to_owned()))
+        Err(resolve_error("it has no address".to_owned()))
     } else {
         Ok(addresses)
     }
 }
 
-/// The DNS servers that [`resolve`] queries. There are none if their list cannot be read. This
-/// function blocks.
+/// The DNS servers that [`resolve`] queries. The list is empty if the system's resolver
+/// configuration cannot be read. This function blocks.
 pub fn servers() -> Vec<SocketAddr> {
     let Ok((config, _)) = hickory_resolver::system_conf::read_system_conf() else {
         return Vec::new();
@@ -77,8 +80,9 @@ pub fn servers() -> Vec<SocketAddr> {
         .collect()
 }
 
-/// Looks up a name in the hosts file. The resolver does that too, but it queries DNS for the
-/// address family that the file lacks, and does not start without a configured server.
+/// Looks up a name in the hosts file. Hickory's resolver reads that file too, but it still queries
+/// DNS for an address family that the file lacks, and it cannot be created without a configured DNS
+/// server.
 fn lookup_in_hosts(hosts: &Hosts, name: &str) -> Vec<IpAddr> {
     let Ok(name) = Name::from_utf8(name) else {
         return Vec::new();
@@ -101,22 +105,26 @@ mod tests {
     use super::lookup_in_hosts;
 
     #[test]
-    fn a_name_in_the_hosts_file_has_the_addresses_that_are_there() {
+    fn names_and_aliases_are_resolved_from_the_hosts_file() {
         let mut hosts = Hosts::default();
         let file = "192.0.2.2 box2.example box2 # the second\n2001:db8::3 Box3\n192.0.2.4 box4\n2001:db8::4 box4\n";
         hosts.read_hosts_conf(file.as_bytes()).unwrap();
-        let found = |name: &str| {
+        let addresses_of = |name: &str| {
             lookup_in_hosts(&hosts, name)
                 .iter()
                 .map(ToString::to_string)
                 .collect::<Vec<_>>()
         };
-        assert_eq!(found("box2"), ["192.0.2.2"]);
-        assert_eq!(found("BOX2.example."), ["192.0.2.2"]);
-        assert_eq!(found("box3"), ["2001:db8::3"]);
-        assert_eq!(found("box4"), ["192.0.2.4", "2001:db8::4"]);
+        assert_eq!(addresses_of("box2"), ["192.0.2.2"]);
+        assert_eq!(addresses_of("BOX2.example."), ["192.0.2.2"]);
+        assert_eq!(addresses_of("box3"), ["2001:db8::3"]);
+        assert_eq!(addresses_of("box4"), ["192.0.2.4", "2001:db8::4"]);
         assert_eq!(
-            (found("box5").len(), found("").len(), found("a..b").len()),
+            (
+                addresses_of("box5").len(),
+                addresses_of("").len(),
+                addresses_of("a..b").len()
+            ),
             (0, 0, 0)
         );
     }

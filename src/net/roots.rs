@@ -18,34 +18,35 @@ pub enum RootsError {
     System,
 }
 
+/// Builds a root store from `certificates`, and skips those that cannot be parsed.
 pub fn store(certificates: Vec<CertificateDer<'static>>) -> Arc<RootCertStore> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(certificates);
     Arc::new(roots)
 }
 
-/// Loads `given`, which is PEM text or the path of a PEM file, or else the system's authorities.
-/// `SSL_CERT_FILE` and `SSL_CERT_DIR` replace the system's. This function blocks, and fails if it
-/// finds no authority.
-pub fn load(given: Option<&str>) -> Result<Vec<CertificateDer<'static>>, RootsError> {
-    if let Some(text) = given.filter(|text| text.contains("-----BEGIN")) {
-        let found = CertificateDer::pem_slice_iter(text.as_bytes())
+/// Loads the authorities from `pem_or_path`, which is PEM text or the path of a PEM file. With
+/// `None`, loads the system's authorities, which `SSL_CERT_FILE` and `SSL_CERT_DIR` override. This
+/// function blocks, and fails if it finds no authority.
+pub fn load(pem_or_path: Option<&str>) -> Result<Vec<CertificateDer<'static>>, RootsError> {
+    if let Some(text) = pem_or_path.filter(|text| text.contains("-----BEGIN")) {
+        let certificates = CertificateDer::pem_slice_iter(text.as_bytes())
             .collect::<Result<Vec<_>, _>>()
             .unwrap_or_default();
-        return if found.is_empty() {
+        return if certificates.is_empty() {
             Err(RootsError::Pem)
         } else {
-            Ok(found)
+            Ok(certificates)
         };
     }
 
-    let file = given.map(Path::new);
-    let found = match file {
+    let file = pem_or_path.map(Path::new);
+    let load_result = match file {
         Some(file) => rustls_native_certs::load_certs_from_paths(Some(file), None),
         None => rustls_native_certs::load_native_certs(),
     };
-    if !found.certs.is_empty() {
-        return Ok(found.certs);
+    if !load_result.certs.is_empty() {
+        return Ok(load_result.certs);
     }
 
     match file {

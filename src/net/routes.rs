@@ -1,4 +1,4 @@
-//! Finds the interface that leads to an address. This reveals a VPN or route that diverts the
+//! Finds the interface that leads to an address. This reveals a VPN or a route that diverts the
 //! traffic.
 
 use std::fs::File;
@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr};
 const ROUTES_BYTES_MAX: u64 = 128 * 1024;
 
 /// The kernel's main table of IPv4 routes.
-const TABLE: &str = "/proc/net/route";
+const ROUTE_TABLE_PATH: &str = "/proc/net/route";
 /// `RTF_UP` in `linux/route.h`.
 const FLAG_UP: u32 = 1;
 
@@ -21,7 +21,7 @@ pub fn interface_to(address: IpAddr) -> Option<String> {
     };
 
     let mut table = String::new();
-    File::open(TABLE)
+    File::open(ROUTE_TABLE_PATH)
         .ok()?
         .take(ROUTES_BYTES_MAX)
         .read_to_string(&mut table)
@@ -29,17 +29,17 @@ pub fn interface_to(address: IpAddr) -> Option<String> {
     select_interface(&table, address).map(ToOwned::to_owned)
 }
 
-/// After a header line, the columns are interface, destination, gateway, flags, two counts, metric,
-/// mask and more. Addresses are in native byte order. The longest prefix wins, then the lowest
-/// metric.
+/// Selects the interface for `address` from the text of the routing table. After a header line, the
+/// columns are interface, destination, gateway, flags, reference count, use count, metric, mask and
+/// more. Addresses are in native byte order. The longest prefix wins, then the lowest metric.
 fn select_interface(table: &str, address: Ipv4Addr) -> Option<&str> {
     let address = u32::from_ne_bytes(address.octets());
     let routes = table.lines().skip(1).filter_map(|line| {
         let columns: Vec<&str> = line.split_whitespace().collect();
-        let number = |index: usize| u32::from_str_radix(columns.get(index)?, 16).ok();
-        let destination = number(1)?;
-        let flags = number(3)?;
-        let mask = number(7)?;
+        let hex_column = |index: usize| u32::from_str_radix(columns.get(index)?, 16).ok();
+        let destination = hex_column(1)?;
+        let flags = hex_column(3)?;
+        let mask = hex_column(7)?;
         let metric: u32 = columns.get(6)?.parse().ok()?;
 
         if flags & FLAG_UP == 0 || address & mask != destination {
@@ -49,7 +49,7 @@ fn select_interface(table: &str, address: Ipv4Addr) -> Option<&str> {
     });
 
     routes
-        .max_by_key(|(_, bits, metric)| (*bits, std::cmp::Reverse(*metric)))
+        .max_by_key(|(_, prefix_len, metric)| (*prefix_len, std::cmp::Reverse(*metric)))
         .map(|(interface, ..)| interface)
 }
 
@@ -58,16 +58,21 @@ mod tests {
     use super::select_interface;
 
     #[test]
-    fn the_narrowest_route_in_force_wins_and_of_those_the_cheapest() {
+    fn the_active_route_with_the_longest_prefix_and_then_lowest_metric_wins() {
         let table = "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n\
                      eth0\t00000000\t0100000A\t0003\t0\t0\t100\t00000000\t0\t0\t0\n\
                      eth1\t00000000\t0100000A\t0003\t0\t0\t50\t00000000\t0\t0\t0\n\
                      eth0\t0000000A\t00000000\t0001\t0\t0\t0\t00FFFFFF\t0\t0\t0\n\
                      vpn0\t0300000A\t00000000\t0005\t0\t0\t0\tFFFFFFFF\t0\t0\t0\n\
                      old0\t0400000A\t00000000\t0000\t0\t0\t0\tFFFFFFFF\t0\t0\t0\n";
-        let to = |last: u8| select_interface(table, [10, 0, 0, last].into());
+        let interface_for_host =
+            |last_octet: u8| select_interface(table, [10, 0, 0, last_octet].into());
         assert_eq!(
-            (to(2), to(3), to(4)),
+            (
+                interface_for_host(2),
+                interface_for_host(3),
+                interface_for_host(4)
+            ),
             (Some("eth0"), Some("vpn0"), Some("eth0"))
         );
         assert_eq!(select_interface(table, [192, 0, 2, 1].into()), Some("eth1"));

@@ -1,5 +1,5 @@
 //! Spawns the named tasks of this crate, and stops and awaits them together. No other file in the
-//! crate spawns.
+//! crate spawns tasks.
 
 use std::sync::Arc;
 
@@ -35,24 +35,24 @@ impl Tasks {
         }
     }
 
-    /// Spawns a task that [`Tasks::close`] waits for. It must end by itself when [`Tasks::stopped`]
-    /// returns.
+    /// Spawns a task that [`Tasks::close`] waits for. The task must end by itself when
+    /// [`Tasks::stopped`] returns.
     pub(super) fn spawn(
         &self,
         name: &'static str,
         task: impl Future<Output = ()> + Send + 'static,
     ) -> JoinHandle<()> {
-        spawn_on_runtime(self.counted(tasks::once(name, task)))
+        spawn_on_runtime(self.track_running(tasks::once(name, task)))
     }
 
-    /// Like [`Tasks::spawn`], for a task that this node needs to reach a peer. A panic in it
+    /// Like [`Tasks::spawn`], for a task that this node needs to reach a peer. A panic in the task
     /// restarts the process.
     pub(super) fn spawn_vital(
         &self,
         name: &'static str,
         task: impl Future<Output = ()> + Send + 'static,
     ) -> JoinHandle<()> {
-        spawn_on_runtime(self.counted(tasks::vital(name, task, exit_after_failure)))
+        spawn_on_runtime(self.track_running(tasks::vital(name, task, exit_after_failure)))
     }
 
     /// Like [`Tasks::spawn_vital`], for the task of an outgoing lane.
@@ -63,7 +63,7 @@ impl Tasks {
     ) {
         spawn_for_lane(
             lane,
-            self.counted(tasks::vital("lane to a peer", task, exit_after_failure)),
+            self.track_running(tasks::vital("lane to a peer", task, exit_after_failure)),
         );
     }
 
@@ -73,10 +73,14 @@ impl Tasks {
         lane: Lane,
         task: impl Future<Output = ()> + Send + 'static,
     ) {
-        spawn_for_lane(lane, self.counted(tasks::once("lane from a peer", task)));
+        spawn_for_lane(
+            lane,
+            self.track_running(tasks::once("lane from a peer", task)),
+        );
     }
 
-    fn counted(&self, task: Metered<()>) -> impl Future<Output = ()> + Send + 'static {
+    /// Wraps `task` so that it counts as running until it ends or is aborted.
+    fn track_running(&self, task: Metered<()>) -> impl Future<Output = ()> + Send + 'static {
         self.running.send_modify(|running| *running += 1);
         let guard = RunningGuard(Arc::clone(&self.running));
         async move {
@@ -117,8 +121,8 @@ pub(super) fn spawn_handler(lane: Lane, task: impl Future<Output = ()> + Send + 
     spawn_for_lane(lane, tasks::once("answer to a peer", task));
 }
 
-/// Only tasks of the request lane join the request queue, because gossip and the control group must
-/// not wait behind the requests of clients.
+/// Spawns a task for `lane`. Only tasks of the request lane share the run queue of client requests,
+/// because gossip and the control group must not wait behind those requests.
 fn spawn_for_lane(lane: Lane, task: impl Future<Output = ()> + Send + 'static) {
     match lane {
         Lane::Requests => tasks::request_queue::spawn(task),
@@ -126,10 +130,10 @@ fn spawn_for_lane(lane: Lane, task: impl Future<Output = ()> + Send + 'static) {
     }
 }
 
-fn exit_after_failure(name: &'static str, why: &str) {
+fn exit_after_failure(name: &'static str, reason: &str) {
     tracing::error!(
         task = name,
-        why,
+        why = reason,
         "task {name} failed, and no other node is reached without it; the process exits and restarts"
     );
     exit::die(Exit::Internal)

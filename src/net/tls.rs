@@ -1,7 +1,8 @@
-//! Authenticates peers with TLS 1.3. The cluster's authority issues certificates that name cluster
-//! and node, and the dialler checks that it reached the intended node. The listener admits callers
-//! without a certificate as guests. An invalid certificate ends the handshake. Sessions never
-//! resume, so every connection is checked.
+//! Authenticates peers with TLS 1.3. The cluster's certificate authority issues certificates that
+//! name the cluster and the node, and the dialling side checks that it reached the intended node.
+//! The listener admits a caller without a certificate as a guest, which may only ask to join. An
+//! invalid certificate fails the handshake. Sessions are never resumed, so every connection is
+//! checked.
 
 use std::io;
 use std::sync::Arc;
@@ -37,9 +38,11 @@ const PROTOCOL: &[u8] = b"ringfort-peer";
 pub struct PeerIdentity {
     pub cluster: ClusterId,
     pub node: NodeId,
-    /// The authority's certificate. During a replacement, that of the other authority follows it.
+    /// The certificate of the cluster's authority. While the authority is being replaced, the
+    /// certificate of the second trusted authority follows it.
     pub authority: String,
-    /// The certificate that names the cluster and the node, followed by its vouchers.
+    /// The certificate that names the cluster and the node, followed by its vouchers: certificates
+    /// in which the member that admitted a node has signed that node's key.
     pub certificate: String,
     pub key: Redacted<String>,
 }
@@ -53,9 +56,9 @@ pub struct PeerTls {
 
 impl PeerTls {
     pub fn new(identity: &PeerIdentity) -> Result<Self, Error> {
-        let authority = certificate(&identity.authority)?;
-        let own = certificate(&identity.certificate)?;
-        if node_identity(&own) != Some((identity.cluster, identity.node)) {
+        let authority = parse_certificate(&identity.authority)?;
+        let own_certificate = parse_certificate(&identity.certificate)?;
+        if node_identity(&own_certificate) != Some((identity.cluster, identity.node)) {
             return Err(Error::InvalidCertificate(CertificateError::NotValidForName));
         }
         let key = PrivateKeyDer::from_pem_slice(identity.key.reveal().as_bytes())
@@ -63,17 +66,17 @@ impl PeerTls {
 
         let mut roots = RootCertStore::empty();
         roots.add(authority.clone())?;
-        for other in remaining_certificates(&identity.authority)? {
-            roots.add(other)?;
+        for other_authority in remaining_certificates(&identity.authority)? {
+            roots.add(other_authority)?;
         }
         let node_verifier = Arc::new(NodeVerifier {
             cluster: Some(identity.cluster),
-            authority: chain_verifier(roots)?,
+            chain_verifier: chain_verifier(roots)?,
         });
 
-        // Include the authority, because a guest knows only its fingerprint.
+        // Include the authority, because a joining machine knows only the authority's fingerprint.
         let chain = [
-            vec![own, authority],
+            vec![own_certificate, authority],
             remaining_certificates(&identity.certificate)?,
         ]
         .concat();
@@ -92,7 +95,7 @@ impl PeerTls {
             ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13])?;
         let client = client
             .dangerous()
-            .with_custom_certificate_verifier(verify::servers_by(move |presented| {
+            .with_custom_certificate_verifier(verify::server_verifier(move |presented| {
                 node_verifier.check_server(presented)
             }))
             .with_client_auth_cert(chain, key)?;
@@ -139,23 +142,23 @@ impl PeerTls {
     }
 }
 
-/// Performs the handshake without a client certificate. Accepts any node of the cluster whose
-/// authority has this SHA-256.
+/// Performs the handshake without a client certificate. Accepts any node that is certified by the
+/// authority with the fingerprint `sha256`.
 pub(super) async fn dial_as_guest(
     tcp: TcpStream,
     sha256: [u8; 32],
 ) -> io::Result<client::TlsStream<TcpStream>> {
     let client = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]);
     let client = client.map_err(io::Error::other)?.dangerous();
-    let pinned = verify::servers_by(move |presented| {
+    let pinned_verifier = verify::server_verifier(move |presented| {
         let node_verifier = NodeVerifier {
             cluster: None,
-            authority: chain_verifier(presented.authority(sha256)?)?,
+            chain_verifier: chain_verifier(presented.pinned_root_store(sha256)?)?,
         };
         node_verifier.check_server(presented)
     });
     let client = client
-        .with_custom_certificate_verifier(pinned)
+        .with_custom_certificate_verifier(pinned_verifier)
         .with_no_client_auth();
 
     let name = ServerName::try_from("join.peer.ringfort").map_err(io::Error::other)?;
@@ -167,18 +170,20 @@ pub(super) async fn dial_as_guest(
     .await
 }
 
-/// The node that a failed dial reached instead, according to its certificate. It has not proved
-/// that it has the key.
+/// The node that a failed dial reached instead, according to its certificate. The result is
+/// unverified, because the handshake ended before that node proved that it holds the private key.
 pub(super) fn other_node(error: &io::Error) -> Option<NodeId> {
     match tls_error(error) {
-        Some(Error::InvalidCertificate(CertificateError::Other(OtherError(other)))) => {
-            other.downcast_ref::<OtherNode>().map(|other| other.0)
+        Some(Error::InvalidCertificate(CertificateError::Other(OtherError(inner_error)))) => {
+            inner_error
+                .downcast_ref::<OtherNode>()
+                .map(|reached| reached.0)
         }
         _ => None,
     }
 }
 
-/// The authenticated node on the other side.
+/// The id of the authenticated node at the other end of `stream`.
 pub(super) fn node_of(stream: &client::TlsStream<TcpStream>) -> Option<NodeId> {
     let (_, session) = stream.get_ref();
     session
@@ -196,11 +201,12 @@ struct OtherNode(NodeId);
 #[error("another authority")]
 struct OtherAuthority;
 
-/// Whether a failed dial reached a machine that names this cluster, but has another authority.
+/// Whether a failed dial reached a machine that names this cluster, but whose certificate is from
+/// an unknown authority.
 pub(super) fn has_other_authority(error: &io::Error) -> bool {
     match tls_error(error) {
-        Some(Error::InvalidCertificate(CertificateError::Other(OtherError(other)))) => {
-            other.is::<OtherAuthority>()
+        Some(Error::InvalidCertificate(CertificateError::Other(OtherError(inner_error)))) => {
+            inner_error.is::<OtherAuthority>()
         }
         _ => false,
     }
@@ -226,7 +232,7 @@ async fn connect(
     Ok(stream)
 }
 
-/// The cryptography of every TLS connection.
+/// The crypto provider for every TLS connection.
 #[expect(
     deprecated,
     reason = "ring has no post-quantum key exchange, but the binary has only this provider (ADR 2)"
@@ -243,26 +249,27 @@ fn configure_client(mut client: ClientConfig) -> ClientConfig {
     client
 }
 
-fn certificate(pem: &str) -> Result<CertificateDer<'static>, Error> {
+fn parse_certificate(pem: &str) -> Result<CertificateDer<'static>, Error> {
     CertificateDer::from_pem_slice(pem.as_bytes())
         .map_err(|error| Error::General(format!("a certificate: {error}")))
 }
 
 /// Parses all certificates but the first.
 fn remaining_certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, Error> {
-    let all = CertificateDer::pem_slice_iter(pem.as_bytes())
+    let certificates = CertificateDer::pem_slice_iter(pem.as_bytes())
         .skip(1)
         .collect::<Result<_, _>>();
-    all.map_err(|error| Error::General(format!("a certificate: {error}")))
+    certificates.map_err(|error| Error::General(format!("a certificate: {error}")))
 }
 
 /// The cluster and the node that a certificate names.
 fn node_identity(der: &CertificateDer<'_>) -> Option<(ClusterId, NodeId)> {
-    certificate::read(der).and_then(|facts| certificate::peer(&facts))
+    certificate::read(der).and_then(|facts| certificate::peer_identity(&facts))
 }
 
-/// Builds a verifier of chain, validity period and usage. Peer certificates are client certificates
-/// on both sides of a connection.
+/// Builds a verifier that checks the chain, the validity period and the key usage. Peer
+/// certificates have the client-authentication usage, so this client verifier checks both ends of a
+/// connection.
 fn chain_verifier(roots: RootCertStore) -> Result<Arc<dyn ClientCertVerifier>, Error> {
     let builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider());
     builder
@@ -276,7 +283,7 @@ fn chain_verifier(roots: RootCertStore) -> Result<Arc<dyn ClientCertVerifier>, E
 #[derive(Debug)]
 struct NodeVerifier {
     cluster: Option<ClusterId>,
-    authority: Arc<dyn ClientCertVerifier>,
+    chain_verifier: Arc<dyn ClientCertVerifier>,
 }
 
 impl NodeVerifier {
@@ -286,11 +293,15 @@ impl NodeVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(ClusterId, NodeId), Error> {
-        self.authority
+        self.chain_verifier
             .verify_client_cert(end_entity, intermediates, now)?;
 
         match node_identity(end_entity) {
-            Some((cluster, node)) if self.cluster.is_none_or(|own| own == cluster) => {
+            Some((cluster, node))
+                if self
+                    .cluster
+                    .is_none_or(|own_cluster| own_cluster == cluster) =>
+            {
                 Ok((cluster, node))
             }
             _ => Err(Error::InvalidCertificate(
@@ -309,21 +320,23 @@ impl NodeVerifier {
             .map_err(|error| {
                 let names_this_cluster = node_identity(presented.certificate)
                     .is_some_and(|(cluster, _)| Some(cluster) == self.cluster);
-                let is_replaced =
+                let is_from_other_authority =
                     names_this_cluster && error == CertificateError::UnknownIssuer.into();
-                if is_replaced {
+                if is_from_other_authority {
                     CertificateError::Other(OtherError(Arc::new(OtherAuthority))).into()
                 } else {
                     error
                 }
             })?;
 
-        // A guest accepts any node, but a member must reach the one that it dialled.
+        // A guest accepts any node, but a member must reach the node that it dialled.
         if self.cluster.is_some()
             && presented.name.to_str() != certificate::peer_name(cluster, node)
         {
-            let other = OtherError(Arc::new(OtherNode(node)));
-            return Err(Error::InvalidCertificate(CertificateError::Other(other)));
+            let wrong_node = OtherError(Arc::new(OtherNode(node)));
+            return Err(Error::InvalidCertificate(CertificateError::Other(
+                wrong_node,
+            )));
         }
         Ok(ServerCertVerified::assertion())
     }
@@ -354,7 +367,7 @@ impl ClientCertVerifier for NodeVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.authority
+        self.chain_verifier
             .verify_tls12_signature(message, certificate, signature)
     }
 
@@ -364,11 +377,11 @@ impl ClientCertVerifier for NodeVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.authority
+        self.chain_verifier
             .verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.authority.supported_verify_schemes()
+        self.chain_verifier.supported_verify_schemes()
     }
 }

@@ -6,15 +6,16 @@
 //!  4  u8   version of this layout
 //!  5  u8   kind
 //!  6  u64  request id                          kinds Request, Response and NoResponse only
-//!  …  u32  CRC32C of everything before and behind it
+//!  …  u32  CRC32C of all other bytes of the frame
 //!  …       body
 //! ```
 //!
-//! A long message spans consecutive frames. The last has the message's kind, and the others have
-//! the kind Part.
+//! A long message spans consecutive frames. The last frame has the message's kind, and the earlier
+//! frames have the kind `Part`.
 //!
-//! The checksum detects corruption before encryption, which TLS cannot. This layout never changes
-//! for Hello and Refusal, so any two releases can report to each other why they are incompatible.
+//! The checksum detects corruption that happens before encryption, which TLS cannot detect. This
+//! layout never changes for Hello and Refusal, so any two releases can report to each other why
+//! they are incompatible.
 
 use ringfort_base::checksum;
 use ringfort_base::limits::{PEER_FRAME_BYTES_MAX, PEER_MESSAGE_BYTES_MAX};
@@ -26,16 +27,17 @@ pub mod hello;
 mod tests;
 
 /// The version of the frame layout.
-pub const LAYOUT: u8 = 1;
+pub const LAYOUT_VERSION: u8 = 1;
 const LENGTH_BYTES: usize = 4;
-/// The size of a head without a request id: length, version, kind and checksum.
-const SHORT_HEAD: usize = 10;
-/// The size of a head with a request id.
-const LONG_HEAD: usize = 18;
+/// The size of a frame header without a request id: length, version, kind and checksum.
+const SHORT_HEAD_BYTES: usize = 10;
+/// The size of a frame header with a request id.
+const LONG_HEAD_BYTES: usize = 18;
 /// The longest body that fits in one frame of any kind.
-pub const BODY_BYTES_MAX: usize = PEER_FRAME_BYTES_MAX + LENGTH_BYTES - LONG_HEAD;
+pub const BODY_BYTES_MAX: usize = PEER_FRAME_BYTES_MAX + LENGTH_BYTES - LONG_HEAD_BYTES;
 
-/// Each lane has its own connection, so that slow traffic does not delay urgent traffic.
+/// A class of traffic between two nodes. Each lane has its own connection, so that slow traffic
+/// does not delay urgent traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Lane {
     Gossip,
@@ -117,7 +119,11 @@ impl Kind {
 
     /// The number of bytes before the body.
     fn head_len(self) -> usize {
-        if self.has_id() { LONG_HEAD } else { SHORT_HEAD }
+        if self.has_id() {
+            LONG_HEAD_BYTES
+        } else {
+            SHORT_HEAD_BYTES
+        }
     }
 }
 
@@ -138,7 +144,7 @@ impl NoResponseReason {
         }
     }
 
-    /// An unknown code counts as `Failed`, the safer assumption.
+    /// An unknown code counts as `Failed`, which makes no claim about the outcome.
     pub fn decode(body: &[u8]) -> Self {
         if body == Self::Busy.encode() {
             Self::Busy
@@ -148,7 +154,7 @@ impl NoResponseReason {
     }
 }
 
-/// A decoded frame, with its parts joined.
+/// A decoded frame. For a long message, `body` includes the bodies of the preceding `Part` frames.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Frame {
     pub kind: Kind,
@@ -185,13 +191,13 @@ pub enum FrameError {
 
 /// One frame: `head[..head_len]`, then the body.
 struct EncodedFrame<'a> {
-    head: [u8; LONG_HEAD],
+    head: [u8; LONG_HEAD_BYTES],
     head_len: usize,
     body: &'a [u8],
 }
 
 impl<'a> EncodedFrame<'a> {
-    /// Builds the head. `None` if the body is longer than [`BODY_BYTES_MAX`].
+    /// Builds the header. `None` if the body is longer than [`BODY_BYTES_MAX`].
     fn new(kind: Kind, id: u64, body: &'a [u8]) -> Option<Self> {
         let head_len = kind.head_len();
         if body.len() > BODY_BYTES_MAX {
@@ -199,19 +205,19 @@ impl<'a> EncodedFrame<'a> {
         }
 
         let length = u32::try_from(head_len - LENGTH_BYTES + body.len()).ok()?;
-        let mut head = [0; LONG_HEAD];
-        let (before, checksum) = head.get_mut(..head_len)?.split_last_chunk_mut::<4>()?;
+        let mut head = [0; LONG_HEAD_BYTES];
+        let (head_fields, checksum) = head.get_mut(..head_len)?.split_last_chunk_mut::<4>()?;
 
-        // A short head has no room for the id, so `zip` ends before it.
+        // A short header has no room for the id, so `zip` stops before the id's bytes.
         let fields = length
             .to_le_bytes()
             .into_iter()
-            .chain([LAYOUT, kind.code()])
+            .chain([LAYOUT_VERSION, kind.code()])
             .chain(id.to_le_bytes());
-        for (slot, byte) in before.iter_mut().zip(fields) {
+        for (slot, byte) in head_fields.iter_mut().zip(fields) {
             *slot = byte;
         }
-        *checksum = checksum::crc32c(&[before, body]).to_le_bytes();
+        *checksum = checksum::crc32c(&[head_fields, body]).to_le_bytes();
 
         Some(Self {
             head,
@@ -230,16 +236,16 @@ impl<'a> EncodedFrame<'a> {
     }
 }
 
-/// A message split into frames, ready to be queued. The heads are built outside the queue's lock,
+/// A message split into frames, ready to be queued. The headers are built outside the queue's lock,
 /// and the body is copied once.
 pub struct EncodedMessage<'a> {
-    /// The leading frames. There are none unless the body is longer than one frame.
+    /// The leading `Part` frames. Empty if the body fits in one frame.
     parts: Vec<EncodedFrame<'a>>,
     last: EncodedFrame<'a>,
 }
 
 impl<'a> EncodedMessage<'a> {
-    /// Splits `body` into frames. `None` if it is too long for this kind.
+    /// Splits `body` into frames. `None` if the body is too long for `kind`.
     pub fn new(kind: Kind, id: u64, mut body: &'a [u8]) -> Option<Self> {
         if body.len() > PEER_MESSAGE_BYTES_MAX {
             return None;
@@ -288,8 +294,9 @@ pub fn encode(kind: Kind, id: u64, body: &[u8]) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-/// The length of the first of these locally encoded frames, if there is one.
-pub fn first_len(frames: &[u8]) -> Option<usize> {
+/// The total length of the first frame in `frames`, or `None` if there is no frame. The length is
+/// not validated, so this node must have encoded the frames.
+pub fn first_frame_len(frames: &[u8]) -> Option<usize> {
     let length = frames
         .first_chunk::<LENGTH_BYTES>()
         .map(|bytes| u32::from_le_bytes(*bytes))?;

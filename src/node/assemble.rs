@@ -24,7 +24,7 @@ use ringfort_backup::Backups;
 use ringfort_backup::s3::S3Backups;
 use ringfort_base::checksum::HmacKey;
 use ringfort_base::redact::Redacted;
-use ringfort_cluster::durability::{Durability, Opened};
+use ringfort_cluster::durability::{Durability, StartPositions};
 use ringfort_cluster::handoff::Handoff;
 use ringfort_cluster::join::Joins;
 use ringfort_cluster::last_words::PeerExits;
@@ -53,7 +53,7 @@ use ringfort_diagnostics::notifications::mail::Mailer;
 use ringfort_diagnostics::notifications::mail::outbox::Outbox;
 use ringfort_diagnostics::notifications::snmp::{SnmpAgent, SnmpFailure};
 use ringfort_diagnostics::notifications::syslog::Syslog;
-use ringfort_diagnostics::reload::Reloads;
+use ringfort_diagnostics::reload::ConfigReloader;
 use ringfort_diagnostics::shared::SharedState;
 use ringfort_diagnostics::skew::Skew;
 use ringfort_diagnostics::status::StatusReporter;
@@ -61,8 +61,8 @@ use ringfort_diagnostics::summary::Summaries;
 use ringfort_diagnostics::timeline::Timeline;
 use ringfort_diagnostics::timeline::files::FileChanges;
 use ringfort_diagnostics::top_clients::ClientCounter;
-use ringfort_diagnostics::trial::Trials;
-use ringfort_diagnostics::verdict::Verdicts;
+use ringfort_diagnostics::trial::SettingsTester;
+use ringfort_diagnostics::verdict::HealthAssessor;
 use ringfort_features::cache::Cache;
 use ringfort_features::documents::DocumentService;
 use ringfort_features::files::Files;
@@ -88,7 +88,7 @@ use ringfort_runtime::admission::Permits;
 use ringfort_runtime::certificate::{Authority, CurrentAuthority};
 use ringfort_runtime::clock::WallClock;
 use ringfort_runtime::cluster::hints::Hints;
-use ringfort_runtime::cluster::{Cluster, Who};
+use ringfort_runtime::cluster::{Cluster, NodeIdentity};
 use ringfort_runtime::connections::ConnectionLimits;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
@@ -98,7 +98,7 @@ use ringfort_runtime::subsystem::{Subsystem, Subsystems};
 use ringfort_store::hints::HintFiles;
 use ringfort_store::identity::Identity;
 use ringfort_store::marks::MarksFile;
-use ringfort_store::memory::MemoryFile;
+use ringfort_store::memory::DurabilityFile;
 use ringfort_store::partition::open::DiskStore;
 use ringfort_transfer::export::Exports;
 use ringfort_transfer::import::Imports;
@@ -109,10 +109,15 @@ use tokio::sync::watch;
 pub(crate) struct OpenedStorage {
     pub(crate) store: DiskStore,
     pub(crate) group: Group,
+    /// This node's persistent state in the ring, such as its synced partitions and purge
+    /// watermarks.
     pub(crate) marks: MarksFile,
-    pub(crate) memory: MemoryFile,
-    pub(crate) opened: Opened,
+    /// The persistent state of the check that detects lost writes.
+    pub(crate) memory: DurabilityFile,
+    /// The incarnation number and the journal positions at this start.
+    pub(crate) opened: StartPositions,
     pub(crate) clock: WallClock,
+    /// The key that authenticates the causal contexts given to clients.
     pub(crate) context_secret: Redacted<HmacKey>,
 }
 
@@ -141,7 +146,7 @@ pub(crate) fn assemble(
         source,
     };
 
-    let who = Who {
+    let node_identity = NodeIdentity {
         cluster: identity.cluster,
         node: identity.node,
         name: identity.name.clone(),
@@ -150,12 +155,12 @@ pub(crate) fn assemble(
     let peer_status = watch::Sender::default();
     let control = Arc::new(Control::new(
         group,
-        departure::remembered(&options.data),
+        departure::recorded_reason(&options.data_dir),
         peer_status.subscribe(),
     ));
-    let hints = Hints::open(HintFiles::new(options.data.join("index/hints")));
+    let hints = Hints::open(HintFiles::new(options.data_dir.join("index/hints")));
     let cluster = Cluster::new(
-        who,
+        node_identity,
         control.clone(),
         stopping.clone(),
         marks,
@@ -171,7 +176,7 @@ pub(crate) fn assemble(
     ))));
     let configuration = Arc::new(Configuration::new(
         options.config,
-        options.data.clone(),
+        options.data_dir.clone(),
         control.clone(),
         cluster.clone(),
     ));
@@ -181,25 +186,28 @@ pub(crate) fn assemble(
         authority: Arc::new(CurrentAuthority::new(authority)),
         budget: Arc::default(),
         clock: Arc::new(clock),
-        disk: Arc::new(DataDisk::new(options.data.clone(), options.disk_reserve)),
+        disk: Arc::new(DataDisk::new(
+            options.data_dir.clone(),
+            options.disk_reserve_bytes,
+        )),
         permits,
         configuration,
         cluster,
         control,
         store: Arc::new(store),
         telemetry: Arc::default(),
-        outcomes: Arc::default(),
+        request_outcomes: Arc::default(),
         stopping,
         closing: Stopping::default(),
     };
 
-    let keys = Keys::new(runtime, context_secret).map_err(rng_error)?;
-    let replica = Arc::new(Replica::new(runtime, keys.clone()));
+    let kv = Keys::new(runtime, context_secret).map_err(rng_error)?;
+    let replica = Arc::new(Replica::new(runtime, kv.clone()));
 
-    let imports = Imports::new(runtime, keys.clone());
+    let imports = Imports::new(runtime, kv.clone());
     let sources = Arc::new(Sources::new(runtime, imports.clone()));
 
-    let files = Arc::new(Files::new(runtime, keys.clone()));
+    let files = Arc::new(Files::new(runtime, kv.clone()));
     let packages = Arc::new(PackageStore::new(runtime, files.clone()));
     let app_servers = Arc::new(Servers::new(runtime));
     let app = Arc::new(Host::new(runtime, packages.clone(), app_servers.clone()));
@@ -207,17 +215,17 @@ pub(crate) fn assemble(
 
     let tasks = Arc::new(TaskService::open(
         runtime,
-        keys.clone(),
+        kv.clone(),
         sources.clone(),
         app.clone(),
     ));
-    let documents = Arc::new(DocumentService::open(runtime, keys.clone()));
-    let watches = Arc::new(Watches::new(runtime, keys.clone()));
-    let sinks = Arc::new(SinkService::new(runtime, keys.clone(), app.clone()));
+    let documents = Arc::new(DocumentService::open(runtime, kv.clone()));
+    let watches = Arc::new(Watches::new(runtime, kv.clone()));
+    let sinks = Arc::new(SinkService::new(runtime, kv.clone(), app.clone()));
 
     let backups = Arc::new(Backups::new(
         runtime,
-        keys.clone(),
+        kv.clone(),
         tasks.clone(),
         documents.clone(),
         sinks.clone(),
@@ -226,37 +234,37 @@ pub(crate) fn assemble(
     ));
     let s3_backups = Arc::new(S3Backups::new(backups.clone()));
 
-    let presence = Arc::new(Presence::new(runtime, keys.clone(), watches.clone()));
+    let presence = Arc::new(Presence::new(runtime, kv.clone(), watches.clone()));
     let last_seen = Arc::new(LastSeen::new(
         runtime,
-        options.data.join(blackbox::DIR).join("devices"),
+        options.data_dir.join(blackbox::DIR).join("devices"),
     ));
     let fleets = Arc::new(Fleets::new(
         runtime,
-        keys.clone(),
+        kv.clone(),
         presence.clone(),
         files.clone(),
         last_seen.clone(),
     ));
 
-    let site = Arc::new(SiteService::new(runtime, keys.clone(), sinks.clone()));
-    let indexes = Arc::new(Indexes::new(runtime, keys.clone()));
+    let second_site = Arc::new(SiteService::new(runtime, kv.clone(), sinks.clone()));
+    let indexes = Arc::new(Indexes::new(runtime, kv.clone()));
     let queues = Arc::new(Queues::new(
         runtime,
-        keys.clone(),
+        kv.clone(),
         watches.clone(),
         indexes.clone(),
     ));
     let app_workers = Arc::new(Workers::new(runtime, queues.clone(), app.clone()));
     let objects = Arc::new(Objects::new(
         runtime,
-        keys.clone(),
+        kv.clone(),
         indexes.clone(),
         queues.clone(),
         app.clone(),
     ));
-    let registers = Arc::new(Registers::new(runtime, keys.clone(), tasks.clone()));
-    let cache = Arc::new(Cache::new(runtime, keys.clone()));
+    let registers = Arc::new(Registers::new(runtime, kv.clone(), tasks.clone()));
+    let cache = Arc::new(Cache::new(runtime, kv.clone()));
 
     let durability =
         Durability::open(runtime, opened, &identity).map_err(|source| NodeOpenError::Io {
@@ -268,21 +276,25 @@ pub(crate) fn assemble(
 
     let handoff = Arc::new(Handoff::new(
         runtime,
-        keys.clone(),
+        kv.clone(),
         replica.clone(),
         durability.clone(),
     ));
     let repair = Arc::new(Repair::new(
         runtime,
-        keys.clone(),
+        kv.clone(),
         handoff.clone(),
-        unsent_finder(site.clone()),
+        unsent_finder(second_site.clone()),
     ));
-    let ends = Arc::new(PeerExits::new(runtime));
-    let membership = Arc::new(Membership::new(runtime, durability.clone(), ends.clone()));
+    let peer_exits = Arc::new(PeerExits::new(runtime));
+    let membership = Arc::new(Membership::new(
+        runtime,
+        durability.clone(),
+        peer_exits.clone(),
+    ));
     let ring = Arc::new(Ring::new(
         runtime,
-        keys.clone(),
+        kv.clone(),
         replica.clone(),
         handoff.clone(),
         last_logged_finder(black_box.clone()),
@@ -290,14 +302,14 @@ pub(crate) fn assemble(
 
     let refusals = Arc::new(Refusals::new(runtime, fleets.clone()));
     let updates = Arc::new(Updates::new(runtime));
-    let restarts = Arc::new(Restarts::new(runtime, updates.switches.clone()));
+    let restarts = Arc::new(Restarts::new(runtime, updates.restart_requested.clone()));
     let rebuilder = Arc::new(Rebuilder::new(runtime, restarts.clone()));
     let trust = Arc::new(TrustService::new(runtime, identity.clone()));
     let access = Arc::new(Access::new(runtime).map_err(NodeOpenError::SignIns)?);
     let sign_on = Arc::new(SignOn::new(runtime, access.clone()));
 
     let availability = Arc::new(Availability::open(runtime, sinks.clone()));
-    let outbox = Arc::new(Outbox::new(&options.data, runtime.stopping.clone()));
+    let outbox = Arc::new(Outbox::new(&options.data_dir, runtime.stopping.clone()));
     let snmp_failure = Arc::new(SnmpFailure::default());
     let syslog = Arc::new(Syslog::new(runtime));
     let contacts = Arc::new(Contacts::new(runtime, sign_on.clone()));
@@ -309,7 +321,7 @@ pub(crate) fn assemble(
         sources.clone(),
         sinks.clone(),
         watches.clone(),
-        site.clone(),
+        second_site.clone(),
         cache.clone(),
         presence.clone(),
         registers.clone(),
@@ -320,7 +332,7 @@ pub(crate) fn assemble(
         queues.clone(),
         fleets.clone(),
         indexes.clone(),
-        keys.strong().clone(),
+        kv.strong().clone(),
         tasks.clone(),
         backups.clone(),
         s3_backups.clone(),
@@ -341,9 +353,13 @@ pub(crate) fn assemble(
 
     let log_search = Arc::new(LogSearch::new(runtime, black_box.clone()));
     let timeline = Arc::new(Timeline::new(runtime, black_box.clone()));
-    let crash_reports = Arc::new(CrashReports::new(runtime, ends.clone(), timeline.clone()));
+    let crash_reports = Arc::new(CrashReports::new(
+        runtime,
+        peer_exits.clone(),
+        timeline.clone(),
+    ));
     let sampler = Arc::new(Sampler::new(runtime, handoff.clone(), repair.clone()));
-    let clients = Arc::new(ClientCounter::default());
+    let client_counter = Arc::new(ClientCounter::default());
 
     let alarms = Arc::new(Alarms::new(
         runtime,
@@ -351,16 +367,16 @@ pub(crate) fn assemble(
         refusals.clone(),
         durability.clone(),
         handoff.clone(),
-        ends.clone(),
+        peer_exits.clone(),
         membership.clone(),
         black_box.clone(),
         sampler.clone(),
-        clients.clone(),
+        client_counter.clone(),
     ));
     let introspection = Arc::new(Introspection::new(
         runtime,
         membership.clone(),
-        clients.clone(),
+        client_counter.clone(),
     ));
     let last_minutes = Arc::new(LastMinutes::new(
         runtime,
@@ -391,7 +407,7 @@ pub(crate) fn assemble(
         timeline.clone(),
         crash_reports.clone(),
     ));
-    let verdicts = Arc::new(Verdicts::new(runtime, alarms.clone(), trends.clone()));
+    let verdicts = Arc::new(HealthAssessor::new(runtime, alarms.clone(), trends.clone()));
     let summaries = Arc::new(Summaries::new(
         runtime,
         membership.clone(),
@@ -444,7 +460,7 @@ pub(crate) fn assemble(
         deployments.clone(),
     ));
 
-    // Subsystems on which no other one depends are built in place.
+    // Subsystems that no other subsystem depends on are built inline here.
     Ok(Node(Arc::new(Parts {
         store: runtime.store.clone(),
         clock: runtime.clock.clone(),
@@ -456,16 +472,16 @@ pub(crate) fn assemble(
         disk: runtime.disk.clone(),
         permits: runtime.permits.clone(),
         telemetry: runtime.telemetry.clone(),
-        outcomes: runtime.outcomes.clone(),
+        request_outcomes: runtime.request_outcomes.clone(),
         trends,
-        verdicts,
+        health_verdicts: verdicts,
         stopping: runtime.stopping.clone(),
         closing: runtime.closing.clone(),
         topics: Topics::open(runtime),
-        exports: Exports::new(runtime, keys.clone()),
+        exports: Exports::new(runtime, kv.clone()),
         restarts,
         rebuilder,
-        uploads: Uploads::new(runtime),
+        certificate_uploads: Uploads::new(runtime),
         access,
         certificates: Arc::new(Certificates::new(runtime, identity)),
         snmp: Arc::new(SnmpAgent::new(
@@ -486,17 +502,17 @@ pub(crate) fn assemble(
             timeline.clone(),
             alarms.clone(),
         )),
-        shared_state: Arc::new(SharedState::new(
+        shared_state_report: Arc::new(SharedState::new(
             runtime,
             repair.clone(),
             timeline.clone(),
             alarms.clone(),
         )),
         mailer,
-        hub,
-        doctor: Arc::new(Doctor::new(runtime, keys.clone(), alarms.clone())),
-        skew: Arc::new(Skew::new(runtime)),
-        trials: Arc::new(Trials::new(
+        vendor_hub: hub,
+        doctor: Arc::new(Doctor::new(runtime, kv.clone(), alarms.clone())),
+        key_skew: Arc::new(Skew::new(runtime)),
+        settings_tests: Arc::new(SettingsTester::new(
             runtime,
             outbox.clone(),
             backups.clone(),
@@ -505,7 +521,7 @@ pub(crate) fn assemble(
             contacts.clone(),
             objects.clone(),
         )),
-        reloads: Arc::new(Reloads::new(runtime, timeline.clone())),
+        config_reloads: Arc::new(ConfigReloader::new(runtime, timeline.clone())),
         deployments,
         devices: Devices::new(runtime, last_seen, presence.clone(), objects.clone()),
         file_changes: FileChanges::new(runtime, files.clone(), timeline.clone()),
@@ -515,7 +531,7 @@ pub(crate) fn assemble(
         objects,
         queues,
         app_workers,
-        keys,
+        kv,
         replica,
         imports,
         sources,
@@ -527,7 +543,7 @@ pub(crate) fn assemble(
         s3_backups,
         presence,
         fleets,
-        site,
+        second_site,
         indexes,
         registers,
         files,
@@ -535,7 +551,7 @@ pub(crate) fn assemble(
         durability,
         handoff,
         repair,
-        ends,
+        peer_exits,
         membership,
         ring,
         form_results: FormResults::new(runtime),
@@ -545,14 +561,14 @@ pub(crate) fn assemble(
         outbox,
         syslog,
         trust,
-        contacts,
+        contacted_addresses: contacts,
         sign_on,
         black_box,
         log_search,
         timeline,
         crash_reports,
         sampler,
-        clients,
+        client_counter,
         alarms,
         introspection,
         last_minutes,
@@ -562,12 +578,14 @@ pub(crate) fn assemble(
     })))
 }
 
-/// Lets `Repair` query the link to the second site, although its crate cannot depend on `features`.
-fn unsent_finder(site: Arc<SiteService>) -> FindUnsent {
-    Box::new(move |partition| site.unsent(partition))
+/// Lets `Repair` ask which changes have not yet been replicated to the second site. A callback is
+/// needed because the crate of `Repair` cannot depend on `features`.
+fn unsent_finder(second_site: Arc<SiteService>) -> FindUnsent {
+    Box::new(move |partition| second_site.unsent(partition))
 }
 
-/// Lets `Ring` query the black box, although its crate cannot depend on `diagnostics`.
+/// Lets `Ring` ask the black box (the store of other nodes' logs) when a node last logged. A
+/// callback is needed because the crate of `Ring` cannot depend on `diagnostics`.
 fn last_logged_finder(black_box: Arc<BlackBox>) -> FindLastLogged {
     Box::new(move |node| {
         let black_box = black_box.clone();

@@ -8,7 +8,7 @@ use crate::Node;
 use futures_util::future::OptionFuture;
 use ringfort_admin::access::departure::Departure;
 use ringfort_apps::host::{HealthPeriod, Host};
-use ringfort_backup::scheduler::{AttemptHistory, LastTidying};
+use ringfort_backup::scheduler::{AttemptHistory, LastCleanup};
 use ringfort_base::tasks::{self, Kind, WorkerState};
 use ringfort_base::tick;
 use ringfort_cluster::handoff::HandoffDriver;
@@ -20,19 +20,19 @@ use ringfort_diagnostics::blackbox::figures::FigureSampling;
 use ringfort_diagnostics::crashes::CrashReports;
 use ringfort_diagnostics::crashes::stacks::StackCopy;
 use ringfort_diagnostics::notifications::syslog::SyslogSender;
-use ringfort_features::files::collector::Collections;
+use ringfort_features::files::collector::CollectorState;
 use ringfort_features::files::sweeper::SweepProgress;
 use ringfort_runtime::settings::Settings;
 use ringfort_runtime::worker::{self, Stop, Wake, Worker};
 
-/// Starts the workers without which this node neither follows the control group nor votes in it.
-pub fn keep_membership(node: &Node) {
+/// Starts the workers that this node needs in order to follow the control group and to vote in it.
+pub fn start_membership_workers(node: &Node) {
     spawn(node, &node.control);
     spawn(node, &node.durability);
 }
 
-/// Starts all workers that [`keep_membership`] does not start.
-pub fn keep_services(node: &Node) {
+/// Starts all workers that [`start_membership_workers`] does not start.
+pub fn start_service_workers(node: &Node) {
     spawn(node, &node.sampler);
     spawn(node, &node.trends);
     spawn(node, &node.fleets.last_seen);
@@ -55,7 +55,7 @@ pub fn keep_services(node: &Node) {
     spawn(node, &node.clock);
 
     spawn::<Option<AttemptHistory>>(node, &node.backups);
-    spawn::<LastTidying>(node, &node.backups);
+    spawn::<LastCleanup>(node, &node.backups);
     spawn::<()>(node, &node.backups);
     spawn(node, &node.s3_backups);
     spawn::<Option<_>>(node, &node.black_box);
@@ -70,7 +70,7 @@ pub fn keep_services(node: &Node) {
     spawn::<()>(node, &node.documents);
     spawn(node, &node.indexes);
     spawn::<SweepProgress>(node, &node.files);
-    spawn::<Collections>(node, &node.files);
+    spawn::<CollectorState>(node, &node.files);
 
     spawn::<Option<_>>(node, &node.app);
     spawn::<HealthPeriod>(node, &node.app);
@@ -80,24 +80,25 @@ pub fn keep_services(node: &Node) {
 
     spawn(node, &node.presence);
     spawn(node, &node.sinks);
-    spawn(node, &node.site);
+    spawn(node, &node.second_site);
 
     spawn(node, &node.mailer);
-    spawn(node, &node.hub);
+    spawn(node, &node.vendor_hub);
     spawn(node, &node.snmp);
     spawn(
         node,
         &Arc::new(SyslogSender(node.syslog.clone(), node.alarms.clone())),
     );
 
-    // These tasks wait for single events, and have no rounds.
+    // These are plain tasks instead of `Worker`s, because they wait for individual events and have
+    // no work loop.
     let (app, reports) = (node.app.clone(), node.crash_reports.clone());
-    worker::keep("app failures", move || {
+    worker::spawn_supervised("app failures", move || {
         report_app_failures(app.clone(), reports.clone())
     });
     worker::spawn(
         "following a recovery",
-        node.restarts.clone().follow_recovery(),
+        node.restarts.clone().restart_after_recovery(),
     );
     worker::spawn(
         "trusted time",
@@ -109,57 +110,61 @@ pub fn keep_services(node: &Node) {
     );
 }
 
+/// Starts a worker of `subsystem`. The progress type `P` selects the worker if the subsystem has
+/// several.
 fn spawn<P: Default + Send + 'static>(node: &Node, subsystem: &Arc<impl Worker<P>>) {
     fn name_of<P: Default + Send, W: Worker<P>>(_: &W) -> &'static str {
         W::NAME
     }
 
     let (node, subsystem) = (node.clone(), subsystem.clone());
-    worker::keep(name_of(&*subsystem), move || {
+    worker::spawn_supervised(name_of(&*subsystem), move || {
         run(node.clone(), subsystem.clone())
     });
 }
 
-/// Runs the rounds of a worker until the node stops.
+/// Runs a worker's loop until the node stops. Each round waits for a reason to wake up, and then
+/// calls `work`.
 async fn run<P: Default + Send, W: Worker<P>>(node: Node, subsystem: Arc<W>) {
-    let group = tasks::group_named(W::NAME, Kind::Kept);
+    let task_group = tasks::group_named(W::NAME, Kind::Kept);
     let mut changes = Changes {
         control: node.control.watch_index(),
         settings: node.configuration.watch(),
     };
-    let mut stop = std::pin::pin!(stop(&node, W::STOP));
+    let mut stop_signal = std::pin::pin!(wait_for_stop(&node, W::STOP));
     let mut progress = P::default();
     let mut wake = W::START;
 
     while wake != Wake::Never {
         if wake != Wake::Now {
-            group.set_state(WorkerState::Idle);
+            task_group.set_state(WorkerState::Idle);
         }
         tokio::select! {
             biased;
-            () = &mut stop => break,
+            () = &mut stop_signal => break,
             () = changes.wait(wake) => {}
             () = subsystem.signal(&mut progress) => {}
         }
 
-        group.set_state(WorkerState::Active);
+        task_group.set_state(WorkerState::Active);
         changes.control.mark_unchanged();
         changes.settings.mark_unchanged();
         wake = tokio::select! {
             biased;
-            () = &mut stop, if W::STOP != Stop::AfterRound => break,
-            next = subsystem.work(&mut progress) => next,
+            () = &mut stop_signal, if W::STOP != Stop::AfterRound => break,
+            next_wake = subsystem.work(&mut progress) => next_wake,
         };
     }
 
     subsystem.finish(&mut progress).await;
-    group.set_state(WorkerState::Stopped);
+    task_group.set_state(WorkerState::Stopped);
 }
 
-async fn stop(node: &Node, stop: Stop) {
-    match stop {
-        Stop::AfterRound | Stop::Cancel => node.stopping.begun().await,
-        Stop::AtClose => node.closing.begun().await,
+/// Returns when the shutdown reaches the phase in which a worker with this policy must stop.
+async fn wait_for_stop(node: &Node, policy: Stop) {
+    match policy {
+        Stop::AfterRound | Stop::Cancel => node.stopping.wait_until_begun().await,
+        Stop::AtClose => node.closing.wait_until_begun().await,
         Stop::Never => std::future::pending().await,
     }
 }
@@ -180,13 +185,14 @@ impl Changes {
             | Wake::SettingsChangeOrTick(period) => Some(tick::next(period)),
             Wake::ControlChange | Wake::SettingsChange | Wake::Signal | Wake::Never => None,
         };
-        let on_control = matches!(wake, Wake::ControlChange | Wake::ControlChangeOrTick(_));
-        let on_settings = matches!(wake, Wake::SettingsChange | Wake::SettingsChangeOrTick(_));
+        let wakes_on_control = matches!(wake, Wake::ControlChange | Wake::ControlChangeOrTick(_));
+        let wakes_on_settings =
+            matches!(wake, Wake::SettingsChange | Wake::SettingsChangeOrTick(_));
 
         tokio::select! {
             Some(()) = OptionFuture::from(timer) => {}
-            Ok(()) = self.control.changed(), if on_control => {}
-            Ok(()) = self.settings.changed(), if on_settings => {}
+            Ok(()) = self.control.changed(), if wakes_on_control => {}
+            Ok(()) = self.settings.changed(), if wakes_on_settings => {}
             else => std::future::pending().await,
         }
     }

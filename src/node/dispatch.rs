@@ -1,4 +1,4 @@
-//! Passes each message of another node to the subsystem that handles it.
+//! Passes each message from another node to the subsystem that handles it.
 
 use std::time::Duration;
 
@@ -9,9 +9,9 @@ use ringfort_base::time::SteadyTime;
 use ringfort_proto::control::history::HistoryMark;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisQuery, DiagnosisRequest, DiagnosisResponse};
 use ringfort_proto::message::{
-    Merge, Merged, Notice, Request, RequestFrame, Response, ResponseFrame, Why,
+    Merge, MergeResult, Notice, RefusalReason, Request, RequestFrame, Response, ResponseFrame,
 };
-use ringfort_runtime::cluster::queries::answer;
+use ringfort_runtime::cluster::queries::json_response;
 
 pub(crate) mod inbox;
 
@@ -24,7 +24,7 @@ fn spans_partitions(request: &Request) -> bool {
             | Request::Merges(_)
             | Request::Changes { .. }
             | Request::Votes(_)
-            | Request::HandOver { .. }
+            | Request::ForwardProposal { .. }
             | Request::Index(_)
             | Request::Contexts(_)
             | Request::Call(..)
@@ -38,36 +38,38 @@ fn spans_partitions(request: &Request) -> bool {
 fn is_served_in_any_state(request: &Request) -> bool {
     matches!(
         request,
-        Request::Remember
+        Request::LastSeenPositions
             | Request::Diagnosis(_)
             | Request::Task(_)
             | Request::Lease { .. }
-            | Request::SignedOff { .. }
+            | Request::PresenceRemoved { .. }
             | Request::Sink(_)
     )
 }
 
-/// Whether a request copies data for a handoff. `Handoff` decides itself whether a node that is not
-/// serving responds to it.
+/// Whether a request copies data for a handoff. Such a request is dispatched even while this node
+/// is not serving, and `Handoff` decides whether to answer it.
 fn is_for_handoff(request: &Request) -> bool {
     matches!(
         request,
-        Request::PageOfObjects { .. } | Request::PageOfDigests { .. } | Request::These { .. }
+        Request::PageOfObjects { .. }
+            | Request::PageOfDigests { .. }
+            | Request::ObjectsByKey { .. }
     )
 }
 
-/// When this node stops waiting on behalf of a request: after the time that the sender has left,
-/// but at most [`OPERATION_BUDGET`].
+/// The deadline for handling a request: the sender's remaining time budget from now, but at most
+/// [`OPERATION_BUDGET`].
 fn request_deadline(frame: &RequestFrame) -> SteadyTime {
-    SteadyTime::now() + Duration::from_millis(frame.left_ms).min(OPERATION_BUDGET)
+    SteadyTime::now() + Duration::from_millis(frame.time_left_ms).min(OPERATION_BUDGET)
 }
 
 /// The response of a node that cannot handle a request now.
-fn refusal(request: &Request) -> Response {
+fn refusal_for(request: &Request) -> Response {
     if let Request::Merges(merges) = request {
-        return Response::Merged(vec![Merged::Refused; merges.len()]);
+        return Response::Merged(vec![MergeResult::Refused; merges.len()]);
     }
-    Response::Refused(Why::NotYet)
+    Response::Refused(RefusalReason::NotYet)
 }
 
 /// The response of a node that is still opening its data. It tells the sender that the request had
@@ -75,103 +77,113 @@ fn refusal(request: &Request) -> Response {
 fn refusal_while_starting(bytes: &[u8]) -> Vec<u8> {
     let request = RequestFrame::decode(HistoryMark::split(bytes).1);
     let response = match request {
-        Ok(frame) => refusal(&frame.request),
-        Err(_) => Response::Refused(Why::NotYet),
+        Ok(frame) => refusal_for(&frame.request),
+        Err(_) => Response::Refused(RefusalReason::NotYet),
     };
 
     let steady_ms = SteadyTime::now().as_millis();
     ResponseFrame {
-        view: 0,
+        view_index: 0,
         steady_ms,
         durable_positions: None,
-        floor: 0,
-        purged: None,
-        stamp: 0,
+        purge_floor: 0,
+        highest_purged: None,
+        log_stamp: 0,
         response,
     }
     .encode()
 }
 
 impl Node {
-    /// Handles a request of another node, and returns the encoded response.
+    /// Handles a request from another node, and returns the encoded response.
     pub async fn handle_request(&self, from: NodeId, bytes: &[u8]) -> Vec<u8> {
-        let (mark, bytes) = HistoryMark::split(bytes);
-        let (partition, floor, response) = match RequestFrame::decode(bytes) {
+        let (history_mark, bytes) = HistoryMark::split(bytes);
+        let (partition, purge_floor, response) = match RequestFrame::decode(bytes) {
             Ok(frame)
                 if self.cluster.is_unsupported(from)
-                    || !self.shares_history(mark, &frame).await =>
+                    || !self.shares_history(history_mark, &frame).await =>
             {
-                (None, 0, refusal(&frame.request))
+                (None, 0, refusal_for(&frame.request))
             }
             Ok(frame) => {
-                self.cluster.observe_stamp(frame.stamp);
+                self.cluster.observe_log_timestamp(frame.log_stamp);
 
-                // Take the purge floor before anything is read, so that the response's data is at
-                // least as new as the floor.
+                // Read the purge floor (the watermark of tombstone purging) before any data, so
+                // that the data in the response is at least as new as the floor that it reports.
                 let partition = frame.partition();
-                let floor = partition.map_or(0, |partition| self.floor_for(partition, &frame));
-                (partition, floor, self.dispatch(from, frame).await)
+                let purge_floor =
+                    partition.map_or(0, |partition| self.purge_floor_for(partition, &frame));
+                (partition, purge_floor, self.dispatch(from, frame).await)
             }
             Err(error) => {
                 tracing::debug!(%from, %error, "a request of another node is not understood");
-                (None, 0, Response::Refused(Why::NotYet))
+                (None, 0, Response::Refused(RefusalReason::NotYet))
             }
         };
 
-        let view = self.control.view().index;
+        let view_index = self.control.view().index;
         let steady_ms = SteadyTime::now().as_millis();
         let durable_positions = self.durability.durable_positions();
-        let purged = partition.and_then(|partition| self.store.purged(partition));
+        let purged = partition.and_then(|partition| self.store.highest_purged(partition));
         ResponseFrame {
-            view,
+            view_index,
             steady_ms,
             durable_positions,
-            floor,
-            purged,
-            stamp: self.cluster.stamp(),
+            purge_floor,
+            highest_purged: purged,
+            log_stamp: self.cluster.log_timestamp(),
             response,
         }
         .encode()
     }
 
-    /// Whether the ids in a request mean the same on this node as on the sender. For a request
-    /// about data, this node first waits until it has applied enough of the control log to compare
-    /// the histories, and returns false if it cannot.
-    async fn shares_history(&self, mark: Option<HistoryMark>, frame: &RequestFrame) -> bool {
-        let has_ids = !matches!(frame.request, Request::Remember | Request::Diagnosis(_));
-        let mark = match mark {
-            Some(mark) if has_ids => mark,
+    /// Whether this node and the sender have the same history of the control state, so that ids in
+    /// the request, such as bucket ids, mean the same on both. For a request about data, this node
+    /// first waits until it has applied enough of the control log to compare the histories. Returns
+    /// false if that wait fails.
+    async fn shares_history(
+        &self,
+        history_mark: Option<HistoryMark>,
+        frame: &RequestFrame,
+    ) -> bool {
+        let has_ids = !matches!(
+            frame.request,
+            Request::LastSeenPositions | Request::Diagnosis(_)
+        );
+        let history_mark = match history_mark {
+            Some(history_mark) if has_ids => history_mark,
             _ => return true,
         };
 
         let mut view = self.control.view();
-        if view.index < mark.next && !is_served_in_any_state(&frame.request) {
+        if view.index < history_mark.next && !is_served_in_any_state(&frame.request) {
             let deadline = request_deadline(frame);
             if !self.cluster.is_serving()
-                || !Box::pin(self.control.wait_for_index(mark.next, deadline)).await
+                || !Box::pin(self.control.wait_for_index(history_mark.next, deadline)).await
             {
                 return false;
             }
             view = self.control.view();
         }
 
-        !mark.contradicts(&view.state.sections.history, view.index)
+        !history_mark.contradicts(&view.state.sections.history, view.index)
     }
 
-    /// Returns this node's purge floor for a partition. A request for objects first raises it,
-    /// because the sender would not store objects that were read below its own floor.
-    fn floor_for(&self, partition: PartitionId, frame: &RequestFrame) -> u64 {
+    /// Returns this node's purge floor (the watermark of tombstone purging) for a partition. A
+    /// request for objects first raises it to the sender's floor, because the sender discards
+    /// objects that were read under a lower floor than its own.
+    fn purge_floor_for(&self, partition: PartitionId, frame: &RequestFrame) -> u64 {
         if matches!(
             frame.request,
-            Request::These { .. } | Request::PageOfObjects { .. }
+            Request::ObjectsByKey { .. } | Request::PageOfObjects { .. }
         ) {
-            self.store.raise_floor(partition, frame.floor);
+            self.store.raise_floor(partition, frame.purge_floor);
         }
-        self.store.floor(partition)
+        self.store.purge_floor(partition)
     }
 
     /// Handles the requests that [`is_served_in_any_state`] accepts. The last branch is for
-    /// `Request::Remember`.
+    /// `Request::LastSeenPositions`.
     async fn dispatch_in_any_state(&self, from: NodeId, request: Request) -> Response {
         if let Request::Diagnosis(request) = request {
             Response::Diagnosis(Box::new(
@@ -181,20 +193,25 @@ impl Node {
             Response::Task(Box::new(self.tasks.handle_request(*request).await))
         } else if let Request::Sink(request) = request {
             Response::Sink(Box::new(self.sinks.handle_request(*request).await))
-        } else if let Request::Lease { job, ask } = request {
-            Response::Lease(self.cache.handle_request(job, ask).await)
-        } else if let Request::SignedOff { bucket, id } = request {
-            self.presence.signed_off(bucket, &id);
+        } else if let Request::Lease {
+            computation_id: job,
+            lease_action: ask,
+        } = request
+        {
+            Response::Lease(self.cache.handle_lease_request(job, ask).await)
+        } else if let Request::PresenceRemoved { bucket, id } = request {
+            self.presence.record_sign_off(bucket, &id);
             Response::Received
         } else {
-            self.durability.remembered(from)
+            self.durability.last_seen_positions(from)
         }
     }
 
-    /// Checks that this node can serve a request, and passes it to its subsystem.
+    /// Checks that this node can serve a request, and passes the request to the responsible
+    /// subsystem.
     ///
-    /// The futures of rare requests are boxed, because every read and write allocates and moves a
-    /// future as large as the largest branch.
+    /// The futures of rare requests are boxed. Otherwise every read and write would allocate and
+    /// move a future as large as the largest branch.
     #[expect(clippy::too_many_lines, reason = "a list: one arm for each request")]
     async fn dispatch(&self, from: NodeId, frame: RequestFrame) -> Response {
         if is_served_in_any_state(&frame.request) {
@@ -203,20 +220,26 @@ impl Node {
 
         let partition = frame.partition();
         if partition.is_none() && !spans_partitions(&frame.request) {
-            return Response::Refused(Why::NotYet);
+            return Response::Refused(RefusalReason::NotYet);
         }
 
         let deadline = request_deadline(&frame);
         let may_respond = self.cluster.is_serving()
-            || (is_for_handoff(&frame.request) && frame.view <= self.control.view().index);
-        // A request from a newer view waits until this node has that view.
-        if !may_respond || !self.control.wait_for_index(frame.view, deadline).await {
-            return refusal(&frame.request);
+            || (is_for_handoff(&frame.request) && frame.view_index <= self.control.view().index);
+        // If the sender has a newer view of the control state, wait until this node has caught up.
+        if !may_respond
+            || !self
+                .control
+                .wait_for_index(frame.view_index, deadline)
+                .await
+        {
+            return refusal_for(&frame.request);
         }
 
         let view = self.control.view();
-        if partition.is_some_and(|partition| view.assignment(partition).is_over(frame.epoch)) {
-            return Response::Refused(Why::Stale);
+        if partition.is_some_and(|partition| view.assignment(partition).is_stale_epoch(frame.epoch))
+        {
+            return Response::Refused(RefusalReason::Stale);
         }
 
         match frame.request {
@@ -225,14 +248,14 @@ impl Node {
                     key,
                     object,
                     epoch: frame.epoch,
-                    floor: frame.floor,
+                    purge_floor: frame.purge_floor,
                 }];
                 let merged = self
                     .replica
                     .merge(&view, merges, frame.steady_ms)
                     .await
                     .pop();
-                merged.unwrap_or(Merged::Refused).response(round)
+                merged.unwrap_or(MergeResult::Refused).response(round)
             }
             Request::Index(request) => {
                 Box::pin(self.indexes.handle_request(frame.epoch, *request)).await
@@ -269,11 +292,13 @@ impl Node {
                 )
                 .await
             }
-            Request::These { partition, keys } => {
+            Request::ObjectsByKey { partition, keys } => {
                 Box::pin(self.handoff.handle_objects_by_key(&view, partition, keys)).await
             }
-            Request::Where { key } => self.replica.show(&view, &key),
-            Request::Rows(request) => Box::pin(self.keys.rows(&view, frame.epoch, *request)).await,
+            Request::ReplicaSummary { key } => self.replica.report_holding(&view, &key),
+            Request::Rows(request) => {
+                Box::pin(self.kv.handle_rows_request(&view, frame.epoch, *request)).await
+            }
             Request::Roots { partitions } => {
                 Box::pin(self.repair.handle_roots(&view, from, &partitions)).await
             }
@@ -287,7 +312,7 @@ impl Node {
                 Box::pin(self.repair.handle_digests_by_key(&view, partition, keys)).await
             }
             Request::Changes { bucket, after } => {
-                Box::pin(self.keys.handle_changes_request(from, bucket, after)).await
+                Box::pin(self.kv.handle_changes_request(from, bucket, after)).await
             }
             Request::Call(revision, call) => {
                 Box::pin(self.objects.handle_forwarded_call(revision, *call)).await
@@ -300,21 +325,26 @@ impl Node {
                 Box::pin(self.queues.handle_request(id, request)).await,
             )),
             Request::Snapshot(id, request) => {
-                Box::pin(self.keys.handle_snapshot_request(id, request)).await
+                Box::pin(self.kv.handle_snapshot_request(id, request)).await
             }
             Request::Votes(request) => {
-                Box::pin(self.keys.strong().answer(request, frame.steady_ms)).await
+                Box::pin(
+                    self.kv
+                        .strong()
+                        .handle_vote_requests(request, frame.steady_ms),
+                )
+                .await
             }
-            Request::HandOver { key, request } => {
-                Box::pin(self.keys.strong().take_over(&key, *request)).await
+            Request::ForwardProposal { key, request } => {
+                Box::pin(self.kv.strong().handle_forwarded_request(&key, *request)).await
             }
             // `dispatch_in_any_state` has handled these above.
-            Request::Remember
+            Request::LastSeenPositions
             | Request::Diagnosis(_)
             | Request::Task(_)
             | Request::Lease { .. }
-            | Request::SignedOff { .. }
-            | Request::Sink(_) => Response::Refused(Why::NotYet),
+            | Request::PresenceRemoved { .. }
+            | Request::Sink(_) => Response::Refused(RefusalReason::NotYet),
             Request::Tombstones {
                 partition,
                 floor,
@@ -340,14 +370,17 @@ impl Node {
         }
     }
 
-    /// Handles a one-way message of another node.
+    /// Handles a one-way message from another node.
     pub fn handle_notice(&self, from: NodeId, bytes: &[u8]) {
         if self.cluster.is_unsupported(from) {
             return;
         }
 
         match Notice::decode(bytes) {
-            Ok(Notice::Ended { job, ended }) => self.cluster.forward_ended(job, from, ended),
+            Ok(Notice::Ended {
+                write_id: job,
+                ended,
+            }) => self.cluster.deliver_forward_result(job, from, ended),
             Ok(Notice::IAmHere { addresses }) => {
                 self.membership.handle_address_notice(from, addresses)
             }
@@ -356,18 +389,22 @@ impl Node {
                     self.membership.dial_at(node, addresses);
                 }
             }
-            Ok(Notice::Site(news)) => self.site.handle_news(*news),
-            Ok(Notice::YouHad(remembered)) => self.durability.handle_loss_notice(from, remembered),
-            Ok(Notice::EarlierStart(start)) => self.restarts.exceed_start(start),
-            Ok(Notice::LastWords { reason }) => self.ends.handle_last_words(from, reason),
+            Ok(Notice::Site(news)) => self.second_site.handle_news(*news),
+            Ok(Notice::DataLossDetected(positions)) => {
+                self.durability.handle_loss_notice(from, positions)
+            }
+            Ok(Notice::EarlierIncarnation(incarnation)) => {
+                self.restarts.restart_above_incarnation(incarnation)
+            }
+            Ok(Notice::Exiting { reason }) => self.peer_exits.handle_exit_notice(from, reason),
             Err(error) => {
                 tracing::debug!(%from, %error, "a word of another node is not understood")
             }
         }
     }
 
-    /// Handles a diagnostic request. A node does so in every state, because these requests are sent
-    /// when something is wrong.
+    /// Handles a diagnostic request. These are answered even while the node is not serving, because
+    /// they are sent when something is wrong.
     async fn handle_diagnosis_request(
         &self,
         from: NodeId,
@@ -376,13 +413,13 @@ impl Node {
         match request {
             DiagnosisRequest::Crashes => self.crash_reports.find_crashes().await,
             DiagnosisRequest::Crash { id } => self.crash_reports.find_crash(&id).await,
-            DiagnosisRequest::KeepCrash(report) => {
-                self.crash_reports.keep_crash(from, &report.0).await
+            DiagnosisRequest::StoreCrash(report) => {
+                self.crash_reports.store_peer_report(from, &report.0).await
             }
-            DiagnosisRequest::Inside => self.introspection.handle_report_request().await,
+            DiagnosisRequest::Internals => self.introspection.handle_report_request().await,
             DiagnosisRequest::Lines(request) => self.log_search.find_lines(*request).await,
             DiagnosisRequest::LogEnd { log } => self.black_box.handle_log_end(from, log).await,
-            DiagnosisRequest::KeepLines { log, lines } => {
+            DiagnosisRequest::StoreLines { log, lines } => {
                 self.black_box.handle_keep_lines(from, log, lines).await
             }
             DiagnosisRequest::SetLevel {
@@ -391,21 +428,23 @@ impl Node {
                 for_ms,
             } => self.log_search.set_local_level(&target, level, for_ms),
             DiagnosisRequest::Alarms => self.alarms.alarms_response(),
-            DiagnosisRequest::LogTail { of, log, lines_max } => {
-                self.black_box.log_tail(of, &log, lines_max).await
-            }
+            DiagnosisRequest::LogTail {
+                of_node: of,
+                log,
+                lines_max,
+            } => self.black_box.log_tail(of, &log, lines_max).await,
             DiagnosisRequest::FindCrashes(search) => {
                 self.crash_reports.search_crashes(&search).await
             }
             DiagnosisRequest::Activity { span_s, partitions } => {
                 self.activities.activity_response(span_s, partitions)
             }
-            DiagnosisRequest::Boxes => self.black_box.boxes_response().await,
+            DiagnosisRequest::BlackBoxes => self.black_box.boxes_response().await,
             DiagnosisRequest::ReleasePiece { release, offset } => {
                 self.updates.release_piece(release, offset).await
             }
             DiagnosisRequest::Timeline {
-                of,
+                of_node: of,
                 since_ms,
                 until_ms,
             } => {
@@ -413,7 +452,7 @@ impl Node {
                     .timeline_response(of, since_ms, until_ms)
                     .await
             }
-            DiagnosisRequest::Ask(query) => {
+            DiagnosisRequest::Query(query) => {
                 Box::pin(self.handle_diagnostic_query(from, query)).await
             }
         }
@@ -425,43 +464,49 @@ impl Node {
         query: DiagnosisQuery,
     ) -> DiagnosisResponse {
         match query {
-            DiagnosisQuery::Refusals => answer(&self.refusals.local_refusal_rows()),
-            DiagnosisQuery::Availability => answer(&self.availability.record()),
-            DiagnosisQuery::Backups => answer(&self.backups.local_status().await),
+            DiagnosisQuery::Refusals => json_response(&self.refusals.local_refusal_rows()),
+            DiagnosisQuery::Availability => json_response(&self.availability.record()),
+            DiagnosisQuery::Backups => json_response(&self.backups.local_status().await),
             DiagnosisQuery::BackupChunk { name, offset } => {
                 self.backups.handle_chunk_request(&name, offset).await
             }
             DiagnosisQuery::FormResult { user, id } => {
-                answer(&self.form_results.take_local(&user, &id))
+                json_response(&self.form_results.take_local(&user, &id))
             }
             DiagnosisQuery::PlannedPackage(sha256) => {
                 self.deployments.handle_package_request(&sha256)
             }
             DiagnosisQuery::CrashesSince(since_ms) => {
-                answer(&self.crash_reports.local_reports_since(since_ms).await)
+                json_response(&self.crash_reports.local_reports_since(since_ms).await)
             }
-            DiagnosisQuery::KeyCounts(bucket) => answer(&self.skew.local_key_counts(bucket)),
-            DiagnosisQuery::S3Upload => answer(&self.s3_backups.announcement()),
-            DiagnosisQuery::Locks => answer(&self.configuration.locks()),
-            DiagnosisQuery::Outcomes(part) => answer(&self.trends.part(part)),
-            DiagnosisQuery::TrustedTime => answer(&self.clock.trusted_ms()),
+            DiagnosisQuery::KeyCounts(bucket) => {
+                json_response(&self.key_skew.local_key_counts(bucket))
+            }
+            DiagnosisQuery::S3Upload => json_response(&self.s3_backups.announcement()),
+            DiagnosisQuery::Locks => json_response(&self.configuration.local_overrides()),
+            DiagnosisQuery::Outcomes(part) => json_response(&self.trends.part(part)),
+            DiagnosisQuery::TrustedTime => json_response(&self.clock.trusted_ms()),
             DiagnosisQuery::TablesIntact { max_age_ms } => {
-                answer(&self.repair.scrubber.are_tables_intact(max_age_ms))
+                json_response(&self.repair.scrubber.are_tables_intact(max_age_ms))
             }
-            DiagnosisQuery::Dependencies => answer(&self.trends.local_dependencies()),
+            DiagnosisQuery::Dependencies => json_response(&self.trends.local_dependencies()),
             DiagnosisQuery::Devices(request) => {
                 self.fleets.last_seen.handle_peer_request(request).await
             }
-            DiagnosisQuery::Load => answer(&self.trends.own_load()),
-            DiagnosisQuery::CheckIn => answer(&self.hub.ledger.last_check_in()),
-            DiagnosisQuery::Contacts => answer(&self.contacts.local_contacts().await),
+            DiagnosisQuery::Load => json_response(&self.trends.local_load()),
+            DiagnosisQuery::CheckIn => json_response(&self.vendor_hub.ledger.last_check_in()),
+            DiagnosisQuery::Contacts => {
+                json_response(&self.contacted_addresses.local_contacts().await)
+            }
             DiagnosisQuery::NewAuthority(sha256) => {
                 self.trust.handle_new_authority_request(from, sha256).await
             }
             DiagnosisQuery::App(request) => self.app.handle_peer_request(request).await,
-            DiagnosisQuery::Test(group) => answer(&self.trials.test_locally(&group).await),
+            DiagnosisQuery::TestSettings(group) => {
+                json_response(&self.settings_tests.test_locally(&group).await)
+            }
             DiagnosisQuery::Restart => match self.restarts.restart_on_request().await {
-                Ok(()) => answer(&()),
+                Ok(()) => json_response(&()),
                 Err(reason) => DiagnosisResponse::Refused(reason.to_string()),
             },
         }

@@ -14,7 +14,7 @@ use ringfort_store::journal::JournalError;
 use ringfort_store::marks::MarksError;
 use ringfort_store::partition::open::OpenError;
 
-/// Why a node could not be opened. [`Self::exit`] maps each cause to an exit code.
+/// Why a node could not be opened. [`Self::exit_code`] maps each cause to an exit code.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeOpenError {
     #[error(transparent)]
@@ -27,15 +27,15 @@ pub enum NodeOpenError {
     Store(#[from] OpenError),
     #[error(transparent)]
     Join(#[from] JoinError),
-    /// The join token is for another cluster, and this node must stay in its own. `holds` gives the
-    /// reason.
+    /// The join token is for another cluster, and this node must stay in its current cluster.
+    /// `reason_to_stay` explains why.
     #[error(
         "this directory is of cluster {cluster}, and the join token of another one; only an unused machine can join, and \
-         {holds}; nothing was changed; start the machine with an empty --data to have it join, or without --join to go on"
+         {reason_to_stay}; nothing was changed; start the machine with an empty --data to have it join, or without --join to go on"
     )]
     OtherCluster {
         cluster: ClusterId,
-        holds: &'static str,
+        reason_to_stay: &'static str,
     },
     /// Another machine runs with this node's id.
     #[error(
@@ -49,26 +49,29 @@ pub enum NodeOpenError {
          joined; it was not started; start this machine with an empty --data to have it join as a new node"
     )]
     OutdatedCopy(NodeId),
-    /// The node has peers but no listener for them. `is_transient` is true if a later start may
-    /// succeed with the same configuration.
+    /// The node has peers, but does not listen for their connections. `is_transient` is true if a
+    /// later start may succeed with the same configuration.
     #[error(
         "this node is one of a cluster and must be reached by the others, but {why}; nothing was started; choose another \
          address with --peer-listen"
     )]
     NoPeerListener { why: String, is_transient: bool },
+    /// The address for peers could not be bound.
     #[error("{address}: {source}; nothing was started; choose another with --peer-listen")]
     PeerListen {
         address: SocketAddr,
         source: std::io::Error,
     },
+    /// The file with this node's persistent state in the ring could not be opened.
     #[error(transparent)]
     Marks(#[from] MarksError),
     /// The control group's first command failed.
     #[error("the cluster could not begin: {0}")]
-    Begin(ProposeError),
+    Bootstrap(ProposeError),
     /// The sign-in service could not be set up.
     #[error("signing in: {0}")]
     SignIns(NodeError),
+    /// An I/O error. `doing` describes the step that failed.
     #[error("{doing}: {source}")]
     Io {
         doing: &'static str,
@@ -83,9 +86,10 @@ impl NodeOpenError {
     }
 
     /// The exit code, which says whether another start may help and, if not, what must be fixed.
-    pub fn exit(&self) -> Exit {
+    pub fn exit_code(&self) -> Exit {
         match self {
-            // `lock_data_dir` has already waited, so another process is keeping the lock.
+            // `lock_data_dir` has already waited for the lock, so another process holds it for the
+            // long term.
             Self::DataDir(DataDirError::InUse { .. }) => Exit::Unavailable,
             Self::DataDir(DataDirError::NotOurs { .. }) => Exit::Denied,
             Self::DataDir(DataDirError::Io { source, .. })
@@ -101,7 +105,7 @@ impl NodeOpenError {
             | Self::Control(JournalError::Corrupt { .. })
             | Self::Store(
                 OpenError::Journal(JournalError::Corrupt { .. })
-                | OpenError::Foreign { .. }
+                | OpenError::WrongOwner { .. }
                 | OpenError::Index(IndexError::Corrupt { .. }),
             )
             | Self::DuplicateNode { .. }
@@ -119,7 +123,7 @@ impl NodeOpenError {
             | Self::Control(_)
             | Self::Store(_)
             | Self::Marks(_)
-            | Self::Begin(_)
+            | Self::Bootstrap(_)
             | Self::PeerListen { .. }
             | Self::SignIns(_)
             | Self::Io { .. } => Exit::TryAgain,

@@ -52,15 +52,15 @@ use ringfort_diagnostics::notifications::mail::Mailer;
 use ringfort_diagnostics::notifications::mail::outbox::Outbox;
 use ringfort_diagnostics::notifications::snmp::SnmpAgent;
 use ringfort_diagnostics::notifications::syslog::Syslog;
-use ringfort_diagnostics::reload::Reloads;
+use ringfort_diagnostics::reload::ConfigReloader;
 use ringfort_diagnostics::shared::SharedState;
 use ringfort_diagnostics::skew::Skew;
 use ringfort_diagnostics::status::StatusReporter;
 use ringfort_diagnostics::timeline::Timeline;
 use ringfort_diagnostics::timeline::files::FileChanges;
 use ringfort_diagnostics::top_clients::ClientCounter;
-use ringfort_diagnostics::trial::Trials;
-use ringfort_diagnostics::verdict::Verdicts;
+use ringfort_diagnostics::trial::SettingsTester;
+use ringfort_diagnostics::verdict::HealthAssessor;
 use ringfort_features::cache::Cache;
 use ringfort_features::documents::DocumentService;
 use ringfort_features::files::Files;
@@ -101,12 +101,12 @@ pub mod migrate;
 pub mod open;
 pub mod options;
 
-/// Holds the subsystems of one node. A new subsystem is a struct of its own with a field in
-/// [`Parts`], as [`Backups`] is.
+/// Holds the subsystems of one node. To add a subsystem, define a struct for it, like [`Backups`],
+/// and add a field to [`Parts`].
 ///
-/// The trait object hides the parts' types from the compiler, which would otherwise walk all of
-/// them to prove each handler `Send`, and instantiate their destructors in each crate that drops a
-/// `Node`.
+/// The trait object hides the subsystems' types from the compiler. Otherwise the compiler would
+/// inspect all of them to prove that each handler is `Send`, and would instantiate their
+/// destructors in each crate that drops a `Node`.
 #[derive(Clone)]
 pub struct Node(Arc<dyn Borrow<Parts> + Send + Sync>);
 
@@ -128,13 +128,17 @@ pub struct Parts {
     pub configuration: Arc<Configuration>,
     pub control: Arc<Control>,
     pub disk: Arc<DataDisk>,
+    /// The limits on concurrent client requests and connections.
     pub permits: Arc<Permits>,
     pub telemetry: Arc<Telemetry>,
-    pub outcomes: Arc<Outcomes>,
+    /// Counts the outcomes of client requests.
+    pub request_outcomes: Arc<Outcomes>,
+    /// The first phase of a shutdown: the node takes no new work.
     pub stopping: Stopping,
+    /// The second phase of a shutdown: all requests have finished.
     pub closing: Stopping,
 
-    pub keys: Keys,
+    pub kv: Keys,
     replica: Arc<Replica>,
     pub imports: Imports,
     pub exports: Exports,
@@ -150,7 +154,8 @@ pub struct Parts {
     pub fleets: Arc<Fleets>,
     pub devices: Devices,
     pub file_changes: FileChanges,
-    pub site: Arc<SiteService>,
+    /// Replicates buckets to another cluster.
+    pub second_site: Arc<SiteService>,
     pub indexes: Arc<Indexes>,
     pub registers: Arc<Registers>,
     pub files: Arc<Files>,
@@ -158,16 +163,18 @@ pub struct Parts {
     pub app: Arc<Host>,
     pub app_servers: Arc<Servers>,
     pub web: Arc<Web>,
+    /// The app's stateful objects.
     pub objects: Arc<Objects>,
     pub queues: Arc<Queues>,
     pub app_workers: Arc<Workers>,
     pub deployments: Arc<Deployments>,
-    pub hub: Arc<Hub>,
+    /// The client for the vendor's monitoring server.
+    pub vendor_hub: Arc<Hub>,
 
     pub durability: Arc<Durability>,
     pub handoff: Arc<Handoff>,
     pub repair: Arc<Repair>,
-    pub ends: Arc<PeerExits>,
+    pub peer_exits: Arc<PeerExits>,
     pub membership: Arc<Membership>,
     pub ring: Arc<Ring>,
     pub joins: Arc<Joins>,
@@ -176,46 +183,60 @@ pub struct Parts {
 
     pub access: Arc<Access>,
     pub certificates: Arc<Certificates>,
-    pub uploads: Uploads,
+    pub certificate_uploads: Uploads,
     identity_files: Arc<IdentityFiles>,
     pub form_results: FormResults,
+    /// Records the requests that this node has refused.
     pub refusals: Arc<Refusals>,
     pub updates: Arc<Updates>,
 
     pub availability: Arc<Availability>,
+    /// The mail that waits to be sent.
     pub outbox: Arc<Outbox>,
+    /// Copies this node's logs to other nodes, and stores copies of theirs.
     pub black_box: Arc<BlackBox>,
     pub log_search: Arc<LogSearch>,
     pub timeline: Arc<Timeline>,
     pub crash_reports: Arc<CrashReports>,
+    /// Samples this node's counters for charts and load reports.
     pub sampler: Arc<Sampler>,
-    pub clients: Arc<ClientCounter>,
+    pub client_counter: Arc<ClientCounter>,
     pub disk_monitor: Arc<DiskMonitor>,
     pub alarms: Arc<Alarms>,
     event_watcher: Arc<EventWatcher>,
     pub introspection: Arc<Introspection>,
+    /// Reconstructs the last minutes of an unresponsive node from the copies of its logs.
     pub last_minutes: Arc<LastMinutes>,
+    /// Collects request rates and bucket sizes from all nodes.
     pub activities: Arc<Activities>,
     pub status: Arc<StatusReporter>,
-    pub shared_state: Arc<SharedState>,
+    /// Lists, for operators, the state that nodes share.
+    pub shared_state_report: Arc<SharedState>,
+    /// Creates diagnostic bundles for support.
     pub bundles: Arc<Bundles>,
     pub mailer: Arc<Mailer>,
     snmp: Arc<SnmpAgent>,
+    /// Checks the integrity of everything that this node stores.
     pub doctor: Arc<Doctor>,
-    pub skew: Arc<Skew>,
-    pub trials: Arc<Trials>,
+    /// Measures how evenly a bucket's keys spread over the partitions.
+    pub key_skew: Arc<Skew>,
+    /// Tests groups of settings, such as those for mail or backups.
+    pub settings_tests: Arc<SettingsTester>,
     pub trends: Arc<Trends>,
-    pub verdicts: Arc<Verdicts>,
+    /// Computes the overall health of the cluster.
+    pub health_verdicts: Arc<HealthAssessor>,
     pub trust: Arc<TrustService>,
-    pub contacts: Arc<Contacts>,
+    /// Lists and tests the addresses that the machines may connect to.
+    pub contacted_addresses: Arc<Contacts>,
     pub sign_on: Arc<SignOn>,
     pub syslog: Arc<Syslog>,
-    pub reloads: Arc<Reloads>,
+    pub config_reloads: Arc<ConfigReloader>,
 }
 
 impl Node {
-    /// Flushes queued writes, checkpoints the index, and closes the store, the hints and then the
-    /// control group. This blocks the thread. Call it when no request is left.
+    /// Flushes queued writes, checkpoints the index, and closes the store, the hinted-handoff files
+    /// and then the control group. This blocks the thread. Call it after the last request has
+    /// finished.
     pub fn close(&self) {
         self.store.close();
         self.cluster.hints.close();

@@ -1,5 +1,6 @@
-//! Raises the format level of a cluster that was stopped on release 0.1.0 to 0.4.0, or on 0.5.0
-//! below level 3, before this node serves. `proto::migrate::raise` decides each step.
+//! Raises the cluster's format level (the version of its stored and exchanged data) before this
+//! node serves. This is needed if the cluster was stopped on a release from 0.1.0 to 0.4.0, or on
+//! 0.5.0 below level 3. `proto::migrate::raise` decides each step.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -19,9 +20,9 @@ use ringfort_runtime::error::NodeError;
 
 /// The pause between two attempts to take the next step.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The other nodes continue without a member that has been down, or up without announcing itself,
-/// for this long.
-const SETTLED_AFTER: Duration = Duration::from_secs(15);
+/// The migration stops waiting for a member that has been down for this long, or up for this long
+/// without announcing its release.
+const LIVENESS_SETTLE_TIME: Duration = Duration::from_secs(15);
 /// How often this node logs what it waits for.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(20);
 const FIRST_REMINDER_AFTER: Duration = Duration::from_secs(5);
@@ -39,10 +40,10 @@ pub struct OlderPeer {
 }
 
 /// Returns when the cluster has a format level at which this node serves. The caller must have
-/// started the tasks of [`keep_membership`](crate::background::keep_membership), gossip and this
-/// node's announcement.
+/// started the membership workers of [`background`](crate::background), gossip and this node's
+/// announcement.
 pub async fn raise_level(node: &Node) -> Result<(), OlderPeer> {
-    // This map records whether each member is up, and since when.
+    // Whether each member is up, and since when.
     let mut peer_states = BTreeMap::<NodeId, (bool, Instant)>::new();
     let mut remind_at = time::mono() + FIRST_REMINDER_AFTER;
 
@@ -61,7 +62,7 @@ pub async fn raise_level(node: &Node) -> Result<(), OlderPeer> {
 
         let liveness = |peer| match peer_states
             .get(&peer)
-            .filter(|(_, since)| since.elapsed() >= SETTLED_AFTER)
+            .filter(|(_, since)| since.elapsed() >= LIVENESS_SETTLE_TIME)
         {
             Some((true, _)) => Liveness::Up,
             Some((false, _)) => Liveness::Absent,
@@ -74,8 +75,8 @@ pub async fn raise_level(node: &Node) -> Result<(), OlderPeer> {
         if let Some(obstacle) = obstacle
             && time::mono() >= remind_at
         {
-            // Otherwise `systemctl start` would block until the operator has started the next
-            // machine.
+            // Report readiness to systemd now. Otherwise `systemctl start` would block until the
+            // operator has started the next machine.
             service::notify_ready();
             remind_at = time::mono() + REMINDER_INTERVAL;
             tracing::warn!(
@@ -127,7 +128,7 @@ async fn take_step(
                 "node {peer} has not announced a newer release"
             )));
         }
-        RaiseStep::WayBackOpen(peer) => {
+        RaiseStep::RollbackStillPossible(peer) => {
             return Ok(Some(format!(
                 "the last update is open on node {peer}; run `ringfort update finish` there, or start it with this release"
             )));
@@ -137,7 +138,8 @@ async fn take_step(
 
     let applied = control.group.propose(command.clone()).await?;
     if matches!(command, Command::RaiseLevel(_)) && applied == Applied::Changed {
-        // An audited command needs the level that this one has just set.
+        // The audit record is written separately, because auditing a command requires the level
+        // that this command has just set.
         control
             .record_audit(
                 &Caller::local(),

@@ -16,8 +16,8 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::NODE_WEIGHT_DEFAULT;
 use ringfort_base::listen::with_port;
 use ringfort_base::{flight, rng, time};
-use ringfort_cluster::announce::{Declaration, Reached};
-use ringfort_cluster::durability::Opened;
+use ringfort_cluster::announce::{AdvertisedAddresses, Declaration};
+use ringfort_cluster::durability::StartPositions;
 use ringfort_cluster::join;
 use ringfort_cluster::join::Applicant;
 use ringfort_cluster::peers::{GossipTransport, Lanes};
@@ -43,7 +43,7 @@ use ringfort_store::identity::{Identity, IdentityError, peer};
 use ringfort_store::journal::writer::OnPoison;
 use ringfort_store::journal::{Report, recovery};
 use ringfort_store::marks::MarksFile;
-use ringfort_store::memory::MemoryFile;
+use ringfort_store::memory::DurabilityFile;
 use ringfort_store::partition::open::{DiskStore, Owner, check_owner};
 
 mod control_files;
@@ -56,9 +56,9 @@ mod tests;
 mod unused;
 
 /// How long a start waits for a data directory that another process has locked. A killed process
-/// releases the lock only when its last disk write has ended.
+/// releases the lock only when its last disk write has completed.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often a start retries the lock during that time.
+/// How often the lock is retried within [`LOCK_TIMEOUT`].
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// An open node and the lock on its directory.
@@ -67,7 +67,7 @@ pub struct OpenNode {
     /// The lock on the directory. The caller must keep it until the process exits.
     pub dir: DataDir,
     /// The connections to other nodes, for `Membership::run`.
-    pub way: GossipTransport,
+    pub transport: GossipTransport,
     /// This node's addresses, zone and weight, for `Membership::announce`.
     pub declaration: Declaration,
 }
@@ -77,15 +77,15 @@ pub async fn open(
     options: NodeOptions,
     on_poison: impl Fn() -> OnPoison,
 ) -> Result<OpenNode, NodeOpenError> {
-    let dir = lock_data_dir(&options.data).await?;
+    let dir = lock_data_dir(&options.data_dir).await?;
     unused::finish_cluster_change(&dir)?;
 
-    let identity_dir = dir.sub("identity");
-    // A copied directory would act under another machine's identity. So check before any peer
-    // connection, and before `Stage::Holds` makes the supervisor treat the directory as this
-    // node's. The supervisor does not report an earlier exit to peers.
+    let identity_dir = dir.subdir("identity");
+    // A copied directory would act under another machine's identity, so check for a copy before any
+    // peer connection. The check must also precede the stage recorded below: from that stage on,
+    // the supervisor treats the directory as this node's and reports an exit to the peers.
     let other_nodes = check_not_copied(&options, &dir, &identity_dir).await?;
-    flight::note_stage(Stage::Holds);
+    flight::note_stage(Stage::HoldsDataDir);
 
     let ResolvedIdentity {
         identity,
@@ -101,67 +101,70 @@ pub async fn open(
     let authority = Authority::read(&identity_dir)?;
 
     let io_error = |doing| move |source| NodeOpenError::Io { doing, source };
-    let tag = rng::nonzero_u64().map_err(io_error("asking for randomness"))?;
     let journal_identity = recovery::JournalIdentity {
         cluster: identity.cluster,
         node: identity.node,
         generation: 0,
-        tag,
+        tag: rng::nonzero_u64().map_err(io_error("asking for randomness"))?,
     };
     control_files::prepare(&dir, &identity, journal_identity)?;
     let (memory, marks) = damaged_files::open_memory_and_marks(&dir, &identity)?;
 
-    let last_start_ms = identity.born.then(|| marks.read(|marks| marks.starts));
-    let start = incarnation::next_start(&marks);
-    if identity.born {
-        incarnation::record_start(&marks, start);
+    let last_start_ms = identity
+        .is_initialized
+        .then(|| marks.read(|marks| marks.last_incarnation));
+    let incarnation_number = incarnation::next_number(&marks);
+    if identity.is_initialized {
+        incarnation::save_number(&marks, incarnation_number);
     }
     let incarnation = Incarnation {
-        start,
-        draw: rng::nonzero_u64().map_err(io_error("asking for randomness"))?,
+        number: incarnation_number,
+        tie_breaker: rng::nonzero_u64().map_err(io_error("asking for randomness"))?,
     };
 
-    let (way, inbox) = start_transport(&identity_dir, &identity, listener, incarnation)?;
-    let lanes = Arc::new(Lanes::new(way.peers.clone()));
-    let (group, report) =
+    let (transport, inbox) = start_transport(&identity_dir, &identity, listener, incarnation)?;
+    let lanes = Arc::new(Lanes::new(transport.peers.clone()));
+    let (group, control_report) =
         open_group(&dir, &identity, journal_identity, &lanes, on_poison()).await?;
-    let opened = Opened {
-        start,
+    let opened = StartPositions {
+        start: incarnation_number,
         data: 0,
-        control: report.last,
-        others_vote: hold_vote_guard(&group, &identity, &memory),
+        control: control_report.last_group,
+        has_other_voters: hold_vote_guard(&group, &identity, &memory),
     };
 
-    require_peer_listener(&options, &way, &group.state())?;
+    require_peer_listener(&options, &transport, &group.state())?;
     copies::refuse_outdated_copy(identity.node, &other_nodes, &group.state())?;
 
     inbox.set_group(group.clone());
-    if let Some(peers) = &way.peers {
+    if let Some(peers) = &transport.peers {
         register_peers(peers, neighbours, &group.state());
         drill::begin(peers, identity.node);
     }
     drill::kept::begin();
-    log_replay("control", &report);
+    log_replay("control", &control_report);
 
     let owner = Owner {
         cluster: identity.cluster,
         node: identity.node,
-        is_first_start: !identity.born,
+        is_first_start: !identity.is_initialized,
     };
     let state = group.state();
     let open_store =
         || damaged_files::open_store(&dir, &identity, owner, &state, &memory, &on_poison);
     control_files::drop_disputed_buckets(&dir, &state, owner, || Ok(open_store()?.0))?;
-    let (store, report) = open_store()?;
-    log_replay("store", &report);
+    let (store, store_report) = open_store()?;
+    log_replay("store", &store_report);
     control_files::refuse_older_state(&dir, &group.state(), &store)?;
 
-    // At the first start, the journal's directory must stay empty until here.
-    begin_incarnation(&marks, start, &store);
+    // This writes to the journal's directory, which at the first start must stay empty until the
+    // store has been opened.
+    begin_incarnation(&marks, incarnation_number, &store);
 
-    // A joining node receives values that are older than itself.
-    let before_ms = last_start_ms.or(identity.joined.then_some(0));
-    let clock = WallClock::open(&dir.sub("journal"), before_ms)
+    // The time of the previous start. A node that has just joined uses 0, because it receives
+    // values that were written before its first start.
+    let previous_start_ms = last_start_ms.or(identity.joined.then_some(0));
+    let clock = WallClock::open(&dir.subdir("journal"), previous_start_ms)
         .map_err(io_error("reading what is known of the clock"))?;
 
     let context_secret = first::initialize(&group, &identity).await?.context_secret();
@@ -172,8 +175,8 @@ pub async fn open(
         group,
         marks,
         memory,
-        opened: Opened {
-            data: report.last,
+        opened: StartPositions {
+            data: store_report.last_group,
             ..opened
         },
         clock,
@@ -185,12 +188,12 @@ pub async fn open(
         .map_err(io_error("looking at free space"))?;
 
     lanes.cluster.get_or_init(|| node.cluster.clone());
-    node.cluster.set_wire(lanes);
+    node.cluster.set_transport(lanes);
     inbox.set_node(node.clone());
     Ok(OpenNode {
         node,
         dir,
-        way,
+        transport,
         declaration,
     })
 }
@@ -204,46 +207,47 @@ async fn check_not_copied(
 ) -> Result<BTreeSet<NodeId>, NodeOpenError> {
     // `resolve_identity` reports an identity that cannot be read.
     let identity = match identity::read(identity_dir) {
-        Ok(Some(identity)) if identity.born => identity,
+        Ok(Some(identity)) if identity.is_initialized => identity,
         Ok(_) | Err(_) => return Ok(BTreeSet::new()),
     };
 
     check_owner(
-        &[dir.sub("journal"), dir.sub("control")],
+        &[dir.subdir("journal"), dir.subdir("control")],
         identity.cluster,
         identity.node,
     )?;
-    copies::probe_other_nodes(&identity, identity_dir, options.join.as_ref()).await
+    copies::probe_other_nodes(&identity, identity_dir, options.join_token.as_ref()).await
 }
 
-/// Writes this node's id and name, and the names of the counted operations, to the crash buffer.
+/// Writes this node's id and name, and the names of the counted operations, to the buffer from
+/// which crash reports are made.
 fn record_worker_identity(identity: &Identity) {
     let operations = OPERATIONS
         .iter()
         .map(|(_, name)| (*name).to_owned())
         .collect();
-    flight::note_who(&WorkerIdentity {
+    flight::note_identity(&WorkerIdentity {
         node: identity.node.0,
         name: identity.name.clone(),
         work: operations,
     });
 }
 
-/// Removes the access of other users to the identity files, and logs each file that had it.
+/// Makes the identity files unreadable for other users, and logs each file that was readable.
 fn restrict_identity_files(identity_dir: &Path) -> Result<(), NodeOpenError> {
-    for path in identity::close_to_others(identity_dir)? {
+    for path in identity::restrict_to_owner(identity_dir)? {
         tracing::warn!(path = %path.display(), "other users could read this file; it is closed to them now (mode 0600)");
     }
     Ok(())
 }
 
-/// This node's identity, listener and addresses, and the peers that a join response named. All are
-/// known before the stored data is opened.
+/// This node's identity, listener and addresses, and the peers that a join response named. All of
+/// these are known before the stored data is opened.
 struct ResolvedIdentity {
     identity: Identity,
     neighbours: Vec<Neighbour>,
     listener: Option<Settings>,
-    reached: Reached,
+    reached: AdvertisedAddresses,
     advertised: Vec<String>,
 }
 
@@ -253,23 +257,23 @@ async fn resolve_identity(
     dir: &DataDir,
     identity_dir: &Path,
 ) -> Result<ResolvedIdentity, NodeOpenError> {
-    let existing = identity::read(identity_dir)?;
+    let stored_identity = identity::read(identity_dir)?;
 
     // Bind before anything is created or requested, because a port in use is the most common
     // mistake.
-    let listener = bind_peer_listener(options, existing.as_ref())?;
+    let listener = bind_peer_listener(options, stored_identity.as_ref())?;
     let reached = reachability(options, listener.as_ref());
     let advertised = advertised_addresses(&reached);
 
-    let (identity, neighbours) = match (existing, &options.join) {
+    let (identity, neighbours) = match (stored_identity, &options.join_token) {
         (Some(identity), Some(token))
-            if !identity::replacement::is_or_was(identity_dir, token.authority)? =>
+            if !identity::replacement::is_current_or_former(identity_dir, token.authority)? =>
         {
             unused::join_instead(dir, &identity, token, &applicant(options, &advertised)).await?
         }
-        // The node was admitted, but exited before the cluster's state arrived. Its advertised
-        // address may have been wrong.
-        (Some(identity), Some(token)) if identity.joined && !identity.born => {
+        // The node was admitted, but exited before the cluster's state arrived. Join again, because
+        // its advertised address may have been wrong.
+        (Some(identity), Some(token)) if identity.joined && !identity.is_initialized => {
             join::join(identity_dir, token, &applicant(options, &advertised)).await?
         }
         (Some(identity), join) => {
@@ -279,11 +283,11 @@ async fn resolve_identity(
             (identity, Vec::new())
         }
         (None, None) => {
-            check_unused(dir)?;
+            check_has_no_data(dir)?;
             (identity::create(identity_dir, &options.name)?, Vec::new())
         }
         (None, Some(token)) => {
-            check_unused(dir)?;
+            check_has_no_data(dir)?;
             join::join(identity_dir, token, &applicant(options, &advertised)).await?
         }
     };
@@ -310,20 +314,21 @@ fn applicant(options: &NodeOptions, advertised: &[String]) -> Applicant {
     }
 }
 
-/// Binds the address for peers. A node that neither joins nor has joined a cluster starts even if
-/// that fails, because another node on this machine may have the port.
+/// Binds the address for peers. A standalone node starts even if binding fails, because another
+/// node on this machine may be using the port.
 fn bind_peer_listener(
     options: &NodeOptions,
-    existing: Option<&Identity>,
+    stored_identity: Option<&Identity>,
 ) -> Result<Option<Settings>, NodeOpenError> {
     let Some(address) = options.peer_listen else {
         return Ok(None);
     };
 
-    let joins = options.join.is_some() || existing.is_some_and(|identity| identity.joined);
+    let needs_peers =
+        options.join_token.is_some() || stored_identity.is_some_and(|identity| identity.joined);
     match Settings::bind(address) {
         Ok(settings) => Ok(Some(settings)),
-        Err(source) if joins => Err(NodeOpenError::PeerListen { address, source }),
+        Err(source) if needs_peers => Err(NodeOpenError::PeerListen { address, source }),
         Err(source) => {
             tracing::warn!(%address, %source, "no other node can be let in: this address is not to be had");
             Ok(None)
@@ -333,27 +338,27 @@ fn bind_peer_listener(
 
 /// Marks the first start as complete.
 fn confirm_first_start(identity_dir: &Path, identity: &Identity) -> Result<(), IdentityError> {
-    if identity.born {
+    if identity.is_initialized {
         return Ok(());
     }
 
     identity::confirm(identity_dir, identity)?;
     join::forget_join_request(identity_dir);
 
-    let what = if identity.joined {
+    let message = if identity.joined {
         "this node is one of a cluster now"
     } else {
         "a new cluster of one begins"
     };
-    tracing::info!(cluster = %identity.cluster, "{what}");
+    tracing::info!(cluster = %identity.cluster, "{message}");
     Ok(())
 }
 
-/// Refuses to start a cluster member without a peer listener. It would look healthy and take part
-/// in nothing.
+/// Refuses to start a cluster member without a peer listener. Such a node would appear healthy
+/// without participating in the cluster.
 fn require_peer_listener(
     options: &NodeOptions,
-    way: &GossipTransport,
+    transport: &GossipTransport,
     state: &control::State,
 ) -> Result<(), NodeOpenError> {
     let has_other_members = state
@@ -362,7 +367,7 @@ fn require_peer_listener(
         .filter(|node| state.member(**node).is_some())
         .count()
         > 1;
-    if way.peers.is_some() || !has_other_members {
+    if transport.peers.is_some() || !has_other_members {
         return Ok(());
     }
 
@@ -370,8 +375,8 @@ fn require_peer_listener(
         Some(address) => format!("{address} is taken, or not an address of this machine"),
         None => "peer_listen is `none`".to_owned(),
     };
-    // An address may appear late after a boot, and systemd does not restart after a configuration
-    // error.
+    // A configured address may be assigned only some time after a boot. So report that case as
+    // transient, because systemd does not restart the service after a configuration error.
     Err(NodeOpenError::NoPeerListener {
         why,
         is_transient: options.peer_listen.is_some(),
@@ -379,8 +384,12 @@ fn require_peer_listener(
 }
 
 /// Collects what this node announces about itself to the cluster.
-fn declaration(options: &NodeOptions, reached: Reached, addresses: Vec<String>) -> Declaration {
-    let layout_commit = match options.plans_wait {
+fn declaration(
+    options: &NodeOptions,
+    reached: AdvertisedAddresses,
+    addresses: Vec<String>,
+) -> Declaration {
+    let layout_commit = match options.is_layout_commit_manual {
         Some(true) => Some(LayoutCommit::Manual),
         Some(false) => Some(LayoutCommit::Auto),
         None => None,
@@ -395,56 +404,59 @@ fn declaration(options: &NodeOptions, reached: Reached, addresses: Vec<String>) 
     }
 }
 
-/// Where others reach this node: at the advertised addresses, or else at the listener's. A wildcard
-/// listener stands for all addresses of this machine.
-fn reachability(options: &NodeOptions, listener: Option<&Settings>) -> Reached {
-    let bound = listener.and_then(|settings| settings.listener.local_addr().ok());
-    let Some(bound) = bound else {
-        return Reached::At(Vec::new());
+/// Where other nodes reach this node: at the configured `advertise` addresses, or else at the
+/// listener's address. A wildcard listener stands for all addresses of this machine.
+fn reachability(options: &NodeOptions, listener: Option<&Settings>) -> AdvertisedAddresses {
+    let bound_address = listener.and_then(|settings| settings.listener.local_addr().ok());
+    let Some(bound_address) = bound_address else {
+        return AdvertisedAddresses::At(Vec::new());
     };
 
     if !options.advertise.is_empty() {
-        return Reached::At(
+        return AdvertisedAddresses::At(
             options
                 .advertise
                 .iter()
-                .map(|name| with_port(name, bound.port()))
+                .map(|name| with_port(name, bound_address.port()))
                 .collect(),
         );
     }
 
-    if bound.ip().is_unspecified() {
-        Reached::Anywhere { port: bound.port() }
+    if bound_address.ip().is_unspecified() {
+        AdvertisedAddresses::Anywhere {
+            port: bound_address.port(),
+        }
     } else {
-        Reached::At(vec![bound.to_string()])
+        AdvertisedAddresses::At(vec![bound_address.to_string()])
     }
 }
 
 /// The addresses that this node gives to its peers.
-fn advertised_addresses(reached: &Reached) -> Vec<String> {
+fn advertised_addresses(reached: &AdvertisedAddresses) -> Vec<String> {
     match reached {
-        // The network may come up later. Until then only nodes on this machine can reach it.
-        Reached::Anywhere { port } if reached.addresses(&[]).is_empty() => {
+        // The network may come up later. Until then only nodes on this machine can reach this node.
+        AdvertisedAddresses::Anywhere { port } if reached.addresses(&[]).is_empty() => {
             vec![format!("127.0.0.1:{port}")]
         }
-        Reached::Anywhere { .. } | Reached::At(_) => reached.addresses(&[]),
+        AdvertisedAddresses::Anywhere { .. } | AdvertisedAddresses::At(_) => reached.addresses(&[]),
     }
 }
 
-/// Records the start, and restores the purge floors before any merge can bring purged data back.
-fn begin_incarnation(marks: &MarksFile, start: u64, store: &DiskStore) {
-    incarnation::record_start(marks, start);
+/// Saves the incarnation number, and restores the purge floors (the watermarks of tombstone
+/// purging) before any merge can resurrect purged data.
+fn begin_incarnation(marks: &MarksFile, incarnation_number: u64, store: &DiskStore) {
+    incarnation::save_number(marks, incarnation_number);
     marks.read(|marks| {
-        for (partition, floor) in &marks.floors {
+        for (partition, floor) in &marks.purge_floors {
             store.raise_floor(*partition, *floor);
         }
-        for (partition, stamp) in &marks.purged {
-            store.raise_purged(*partition, Some(*stamp));
+        for (partition, purged_timestamp) in &marks.highest_purged {
+            store.raise_highest_purged(*partition, Some(*purged_timestamp));
         }
     });
 }
 
-/// Creates the inbox and, if there is a listener, starts the transport that delivers to it.
+/// Creates the inbox and, if there is a listener, starts the transport that delivers to the inbox.
 fn start_transport(
     identity_dir: &Path,
     identity: &Identity,
@@ -477,7 +489,7 @@ fn start_transport(
     };
 
     let receiver = Arc::clone(&inbox) as Arc<dyn Inbox>;
-    let started = Peers::start(
+    let start_result = Peers::start(
         Settings {
             incarnation: Some(incarnation),
             ..listener
@@ -485,7 +497,7 @@ fn start_transport(
         &peer_identity,
         receiver,
     );
-    let peers = started.map_err(|source| NodeOpenError::Io {
+    let peers = start_result.map_err(|source| NodeOpenError::Io {
         doing: "listening to other nodes",
         source,
     })?;
@@ -507,56 +519,57 @@ async fn open_group(
     lanes: &Arc<Lanes>,
     on_poison: OnPoison,
 ) -> Result<(Group, Report), NodeOpenError> {
-    let journal_identity = match (identity.born, identity.joined) {
-        (true, _) => group::StartMode::Known,
-        (false, false) => group::StartMode::Found(journal_identity),
+    let start_mode = match (identity.is_initialized, identity.joined) {
+        (true, _) => group::StartMode::Existing,
+        (false, false) => group::StartMode::Bootstrap(journal_identity),
         (false, true) => group::StartMode::Join(journal_identity),
     };
 
     let lane = Arc::clone(lanes) as Arc<dyn RaftLane>;
-    let opened = Group::open(
-        &dir.sub("control"),
+    let open_result = Group::open(
+        &dir.subdir("control"),
         identity.node,
-        journal_identity,
+        start_mode,
         lane,
         on_poison,
     )
     .await;
-    let (group, report) = opened.map_err(NodeOpenError::Control)?;
+    let (group, report) = open_result.map_err(NodeOpenError::Control)?;
 
-    group.keep_copy(&dir.sub("control"), identity.cluster);
-    let identity_dir = dir.sub("identity");
-    group.level_mark().set(Box::new(move |format| {
-        identity::mark(&identity_dir, format).map_err(std::io::Error::other)
+    group.keep_copy(&dir.subdir("control"), identity.cluster);
+    let identity_dir = dir.subdir("identity");
+    group.format_level_hook().set(Box::new(move |format| {
+        identity::record_format_level(&identity_dir, format).map_err(std::io::Error::other)
     }));
     Ok((group, report))
 }
 
-/// Keeps a voter from voting until `cluster::durability` has confirmed that it has lost no earlier
-/// promise. Call it before the group handles messages. Returns whether there are other voters.
-fn hold_vote_guard(group: &Group, identity: &Identity, memory: &MemoryFile) -> bool {
-    let others_vote = identity.born && group.has_other_voters();
-    if others_vote {
-        let is_broken = memory.read(|memory| memory.pledge_broken);
-        group.set_vote_guard(if is_broken {
-            VoteGuard::Broken
+/// Keeps a voter from voting until `cluster::durability` has confirmed that the node has lost no
+/// earlier vote or log entry. Call this function before the group handles messages. Returns whether
+/// there are other voters.
+fn hold_vote_guard(group: &Group, identity: &Identity, memory: &DurabilityFile) -> bool {
+    let has_other_voters = identity.is_initialized && group.has_other_voters();
+    if has_other_voters {
+        let has_lost_vote_state = memory.read(|memory| memory.has_lost_raft_state);
+        group.set_vote_guard(if has_lost_vote_state {
+            VoteGuard::CollectingTerms
         } else {
-            VoteGuard::Asking
+            VoteGuard::Checking
         });
     }
-    others_vote
+    has_other_voters
 }
 
-/// Gives the transport the peers that the join response named, and the members in the control
-/// state.
+/// Registers peers with the transport: those named in the join response, and the members in the
+/// control state.
 fn register_peers(peers: &Peers, neighbours: Vec<Neighbour>, state: &control::State) {
     for neighbour in neighbours {
-        peers.know(neighbour.node, neighbour.addresses);
+        peers.add_member(neighbour.node, neighbour.addresses);
     }
 
     for (id, member) in state.members.iter() {
         if state.member(*id).is_some() {
-            peers.know(*id, member.addresses.clone());
+            peers.add_member(*id, member.addresses.clone());
         }
     }
 }
@@ -574,15 +587,15 @@ async fn lock_data_dir(path: &Path) -> Result<DataDir, DataDirError> {
     }
 }
 
-/// Refuses to create a node over the data of one whose identity file is lost, because that would
-/// recreate its index.
-fn check_unused(dir: &DataDir) -> Result<(), IdentityError> {
-    let path = dir.sub("identity").join("node.json");
+/// Refuses to create a new node in a directory that holds data but has lost its identity file,
+/// because a first start would recreate the index.
+fn check_has_no_data(dir: &DataDir) -> Result<(), IdentityError> {
+    let path = dir.subdir("identity").join("node.json");
     for name in ["journal", "control", "index"] {
-        let has_files = std::fs::read_dir(dir.sub(name))
+        let has_files = std::fs::read_dir(dir.subdir(name))
             .map(|mut files| files.next().is_some())
             .map_err(|source| IdentityError::Io {
-                path: dir.sub(name),
+                path: dir.subdir(name),
                 source,
             })?;
         if has_files {
@@ -596,7 +609,7 @@ fn check_unused(dir: &DataDir) -> Result<(), IdentityError> {
 
 /// Logs what the replay of a journal has read, cut off and repaired.
 fn log_replay(journal: &'static str, report: &Report) {
-    if let Some(cut) = &report.cut {
+    if let Some(cut) = &report.truncated {
         tracing::warn!(
             journal,
             group = cut.group,
@@ -605,8 +618,8 @@ fn log_replay(journal: &'static str, report: &Report) {
             "an unfinished last write was cut off; it was never acked"
         );
     }
-    for repaired in &report.repairs {
-        tracing::warn!(journal, "{repaired}");
+    for repair in &report.repairs {
+        tracing::warn!(journal, "{repair}");
     }
     tracing::info!(
         journal,

@@ -9,25 +9,26 @@ use ringfort_proto::cluster::invite::JoinToken;
 /// The settings with which [`open`](crate::open::open) starts a node.
 #[derive(Debug, Clone)]
 pub struct NodeOptions {
-    pub data: PathBuf,
+    /// The data directory.
+    pub data_dir: PathBuf,
     /// The display name of a new node.
     pub name: String,
     /// The node refuses writes when the disk has fewer free bytes than this.
-    pub disk_reserve: u64,
+    pub disk_reserve_bytes: u64,
     /// The address on which the node listens for other nodes. With `None`, it does not listen.
     pub peer_listen: Option<SocketAddr>,
-    /// Where other nodes reach this one, if that differs from `peer_listen`.
+    /// The addresses at which other nodes reach this node, if they differ from `peer_listen`.
     pub advertise: Vec<String>,
-    /// The node's zone. `None` keeps the zone that the cluster has recorded.
+    /// The node's zone (failure domain). `None` keeps the zone that the cluster has recorded.
     pub zone: Option<String>,
     /// The node's relative share of the data. `None` keeps the recorded weight.
     pub weight: Option<u32>,
-    /// Whether layout plans wait for an operator, in the whole cluster. `None` keeps the cluster's
-    /// setting.
-    pub plans_wait: Option<bool>,
+    /// Whether an operator must commit each plan to reassign partitions. This applies to the whole
+    /// cluster. `None` keeps the cluster's setting.
+    pub is_layout_commit_manual: Option<bool>,
     /// The rest of the machine's own configuration.
     pub config: Config,
     /// The token of a cluster to join. If the node is in that cluster already, the token serves
     /// only to detect a copied directory.
-    pub join: Option<JoinToken>,
+    pub join_token: Option<JoinToken>,
 }

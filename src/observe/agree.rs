@@ -1,8 +1,9 @@
-//! Compares the digests that nodes report. A node that is a few commands behind is only late. Two
-//! nodes with different state after the same commands have diverged, which must never happen.
+//! Compares the digests of control state that nodes report. A node that is a few commands behind is
+//! merely lagging. Two nodes with different state after the same commands have diverged, which must
+//! never happen.
 //!
-//! Digests are comparable only within one release and at one log index. Stored values are left to
-//! anti-entropy, because nodes own different partitions.
+//! Digests are comparable only within one release and at one log index. Stored values are not
+//! compared here but by anti-entropy, because nodes own different partitions.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -55,7 +56,8 @@ pub struct NodeClaim<'a> {
     pub release: &'a str,
     /// The index of the last control command that the node has applied.
     pub applied: u64,
-    /// The digests may be slightly older than `applied`.
+    /// The digests of the node's state. They may have been computed at a slightly lower index than
+    /// `applied`.
     pub digests: Digests,
 }
 
@@ -64,7 +66,7 @@ pub struct NodeClaim<'a> {
 pub struct Comparison {
     pub verdict: AgreementVerdict,
     pub differs_in: Vec<Part>,
-    /// The number of commands that another node has applied and this one has not.
+    /// The number of commands that another node has applied and this node has not.
     pub behind: u64,
 }
 
@@ -77,7 +79,8 @@ pub fn digest(value: &impl Serialize) -> u64 {
     checksum::sha256_u64(&[&bytes])
 }
 
-/// Compares each node with the others. A claim is `None` if the node has not reported recently.
+/// Compares each node with the others. An element of `claims` is `None` if the node has not
+/// reported recently.
 pub fn classify(claims: &[Option<NodeClaim<'_>>]) -> Vec<Comparison> {
     let applied_max = claims
         .iter()
@@ -134,24 +137,25 @@ fn compare_with_peers(
 }
 
 /// Whether at most half of the comparable nodes share the digest of `claim`. If there are only two
-/// and they differ, this holds for both.
+/// nodes and they differ, both lack a majority.
 fn lacks_majority(
     claim: &NodeClaim<'_>,
     claims: &[Option<NodeClaim<'_>>],
-    digest: impl Fn(&Digests) -> u64,
+    select_digest: impl Fn(&Digests) -> u64,
 ) -> bool {
     let is_comparable = |other: &&NodeClaim<'_>| {
         other.release == claim.release && other.digests.applied == claim.digests.applied
     };
     let peers = claims.iter().flatten().filter(is_comparable);
 
-    let mut agreeing = 0;
-    let mut compared = 0;
+    let mut agreeing_count = 0;
+    let mut compared_count = 0;
     for other in peers {
-        compared += 1;
-        agreeing += usize::from(digest(&other.digests) == digest(&claim.digests));
+        compared_count += 1;
+        agreeing_count +=
+            usize::from(select_digest(&other.digests) == select_digest(&claim.digests));
     }
-    agreeing < compared && agreeing * 2 <= compared
+    agreeing_count < compared_count && agreeing_count * 2 <= compared_count
 }
 
 #[cfg(test)]
@@ -176,12 +180,12 @@ mod tests {
     fn verdicts(claims: &[Option<NodeClaim<'_>>]) -> Vec<AgreementVerdict> {
         classify(claims)
             .into_iter()
-            .map(|compared| compared.verdict)
+            .map(|comparison| comparison.verdict)
             .collect()
     }
 
     #[test]
-    fn who_applied_the_same_and_holds_the_same_is_the_same() {
+    fn nodes_with_equal_digests_at_the_same_index_agree() {
         assert_eq!(
             verdicts(&[Some(claim(7, 1)), Some(claim(7, 1)), Some(claim(7, 1))]),
             [AgreementVerdict::Same; 3]
@@ -195,18 +199,18 @@ mod tests {
     }
 
     #[test]
-    fn who_applied_the_same_and_holds_something_else_differs() {
-        let compared = classify(&[Some(claim(7, 1)), Some(claim(7, 2)), Some(claim(7, 1))]);
-        let differs_in: Vec<_> = compared
+    fn a_node_with_another_digest_at_the_same_index_differs() {
+        let comparisons = classify(&[Some(claim(7, 1)), Some(claim(7, 2)), Some(claim(7, 1))]);
+        let differs_in: Vec<_> = comparisons
             .iter()
-            .map(|compared| compared.differs_in.as_slice())
+            .map(|comparison| comparison.differs_in.as_slice())
             .collect();
         assert_eq!(
             differs_in,
             [&[][..], &[Part::Control, Part::Layout], &[]],
             "the one that most do not agree with"
         );
-        assert_eq!(compared[1].verdict, AgreementVerdict::Differs);
+        assert_eq!(comparisons[1].verdict, AgreementVerdict::Differs);
         assert_eq!(
             verdicts(&[Some(claim(7, 1)), Some(claim(7, 2))]),
             [AgreementVerdict::Differs; 2],
@@ -215,23 +219,23 @@ mod tests {
     }
 
     #[test]
-    fn who_applied_less_is_behind_and_not_compared() {
-        let compared = classify(&[Some(claim(7, 1)), Some(claim(4, 2)), None]);
+    fn a_node_at_a_lower_index_is_behind_and_not_compared() {
+        let comparisons = classify(&[Some(claim(7, 1)), Some(claim(4, 2)), None]);
         assert_eq!(
-            compared
+            comparisons
                 .iter()
-                .map(|compared| compared.behind)
+                .map(|comparison| comparison.behind)
                 .collect::<Vec<_>>(),
             [0, 3, 0]
         );
-        assert_eq!(compared[1].verdict, AgreementVerdict::Behind);
-        // Its digests are a moment older than what it has applied.
-        let late = NodeClaim {
+        assert_eq!(comparisons[1].verdict, AgreementVerdict::Behind);
+        // This node has applied command 7, but its digests are still those of command 4.
+        let with_stale_digests = NodeClaim {
             applied: 7,
             ..claim(4, 2)
         };
         assert_eq!(
-            verdicts(&[Some(claim(7, 1)), Some(late)]),
+            verdicts(&[Some(claim(7, 1)), Some(with_stale_digests)]),
             [AgreementVerdict::Same; 2]
         );
     }
@@ -245,39 +249,39 @@ mod tests {
     }
 
     #[test]
-    fn another_release_may_store_the_same_in_another_form() {
-        let other = NodeClaim {
+    fn digests_of_different_releases_are_not_compared() {
+        let newer_release = NodeClaim {
             release: "1.2.0",
             ..claim(7, 2)
         };
         assert_eq!(
-            verdicts(&[Some(claim(7, 1)), Some(other)]),
+            verdicts(&[Some(claim(7, 1)), Some(newer_release)]),
             [AgreementVerdict::Same; 2]
         );
     }
 
     #[test]
-    fn members_and_data_differ_each_for_itself() {
-        let mut one = claim(7, 1);
-        let mut two = claim(7, 1);
-        (one.digests.members, two.digests.differing) = (9, 1);
-        let compared = classify(&[Some(claim(7, 1)), Some(one), Some(two)]);
+    fn differences_in_members_and_in_data_are_reported_separately() {
+        let mut first_claim = claim(7, 1);
+        let mut second_claim = claim(7, 1);
+        (first_claim.digests.members, second_claim.digests.differing) = (9, 1);
+        let comparisons = classify(&[Some(claim(7, 1)), Some(first_claim), Some(second_claim)]);
         assert_eq!(
-            [&compared[1].differs_in[..], &compared[2].differs_in],
+            [&comparisons[1].differs_in[..], &comparisons[2].differs_in],
             [&[Part::Members][..], &[Part::Data]]
         );
-        assert_eq!(compared[0].verdict, AgreementVerdict::Same);
+        assert_eq!(comparisons[0].verdict, AgreementVerdict::Same);
         // Stored data is not compared, because the nodes own different partitions.
-        (one, two) = (claim(7, 1), claim(7, 1));
-        (one.digests.data, two.digests.data) = (Some(1), Some(2));
+        (first_claim, second_claim) = (claim(7, 1), claim(7, 1));
+        (first_claim.digests.data, second_claim.digests.data) = (Some(1), Some(2));
         assert_eq!(
-            verdicts(&[Some(one), Some(two)]),
+            verdicts(&[Some(first_claim), Some(second_claim)]),
             [AgreementVerdict::Same; 2]
         );
     }
 
     #[test]
-    fn a_digest_is_of_what_is_stored() {
+    fn a_digest_depends_only_on_the_value() {
         assert_eq!(digest(&(1_u8, "a")), digest(&(1_u8, "a")));
         assert_ne!(digest(&(1_u8, "a")), digest(&(2_u8, "a")));
     }

@@ -1,6 +1,7 @@
-//! The alarm board turns findings into alarms. It raises an alarm once a finding has lasted long
-//! enough, and clears it once the finding has been absent long enough. It folds an alarm under the
-//! alarm that caused it. The caller supplies findings and time.
+//! The alarm board turns findings (problems that a check has detected) into alarms. It raises an
+//! alarm once a finding has lasted long enough, and clears the alarm once the finding has been
+//! absent long enough. An alarm that another alarm has caused is grouped under that cause. The
+//! caller supplies the findings and the time.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -31,7 +32,7 @@ pub enum Subject {
     Cluster,
     Node(NodeId),
     Partition(PartitionId),
-    /// One of the app's own alarms, by a hash of its name.
+    /// An alarm that the app defines, identified by a hash of the alarm's name.
     App(u32),
 }
 
@@ -69,15 +70,16 @@ pub struct Finding {
     pub cause: String,
     /// What to do, in one sentence.
     pub to_do: String,
-    /// How long the finding must last to become an alarm. The delay of its code applies if that is
-    /// longer.
+    /// How long the finding must last to become an alarm. If the alarm code has a longer delay,
+    /// that delay applies instead.
     pub raise_delay_ms: u64,
     pub facts: AlarmFacts,
 }
 
 impl Finding {
     pub fn new(code: Code, subject: Subject, cause: String, to_do: impl Into<String>) -> Self {
-        let app = matches!(code, Code::AppFailing | Code::AppBehind).then_some(Resource::APP);
+        let app_resource =
+            matches!(code, Code::AppFailing | Code::AppBehind).then_some(Resource::APP);
         Self {
             key: Key { code, subject },
             facts: AlarmFacts::from_cause(&cause),
@@ -85,7 +87,7 @@ impl Finding {
             to_do: to_do.into(),
             raise_delay_ms: 0,
         }
-        .about(app)
+        .with_resources(app_resource)
     }
 
     /// A finding about one machine.
@@ -100,7 +102,7 @@ impl Finding {
 
     /// Adds the resources that the problem is about, the most important first.
     #[must_use]
-    pub fn about(mut self, resources: impl IntoIterator<Item = Resource>) -> Self {
+    pub fn with_resources(mut self, resources: impl IntoIterator<Item = Resource>) -> Self {
         for resource in resources {
             if self.facts.resources.len() < RESOURCES_MAX
                 && !self.facts.resources.contains(&resource)
@@ -130,14 +132,14 @@ pub struct Alarm {
     pub since_ms: u64,
     /// The code of the active alarm that caused this one.
     pub follows_from: Option<Code>,
-    /// How many alarms follow from this one.
-    pub follow: usize,
+    /// For a root cause, the number of alarms that it has caused directly or indirectly.
+    pub consequence_count: usize,
     /// Other nodes that have raised the same alarm.
     pub also_on: Vec<NodeId>,
     pub facts: AlarmFacts,
 }
 
-/// An active alarm. Its codes are strings, because a newer release may add codes.
+/// An active alarm. Alarm codes are strings, because a newer release may add codes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Alarm")]
 pub struct AlarmDocument {
@@ -149,15 +151,18 @@ pub struct AlarmDocument {
     pub to_do: String,
     pub subject: String,
     pub node: Option<NodeId>,
+    /// The peer that reported this alarm. Null if the responding node detected it.
     pub said_by: Option<NodeId>,
     #[schemars(transform = schema::time)]
     pub since: String,
+    /// The code of the active alarm that caused this one.
     pub follows_from: Option<String>,
+    /// For a root cause, the number of alarms that it has caused directly or indirectly.
     pub follow: usize,
     /// Other nodes that have raised the same alarm.
     #[serde(default)]
     pub also_on: Vec<NodeId>,
-    /// Null if a later release has sent facts that this one cannot read.
+    /// Structured details. Null if a newer release has sent details that this release cannot read.
     #[serde(default, deserialize_with = "facts::deserialize_or_none")]
     pub facts: Option<AlarmFacts>,
 }
@@ -170,8 +175,8 @@ impl AlarmDocument {
     }
 }
 
-/// The prefix for the cause of an alarm that a machine raises about itself. It names the machine,
-/// because other machines show the alarm too.
+/// The prefix for the `cause` text of an alarm that a machine raises about itself. The prefix names
+/// the machine, because other machines show the alarm too.
 pub fn machine_prefix(name: &str) -> String {
     format!("Machine `{name}`: ")
 }
@@ -189,7 +194,7 @@ impl From<&Alarm> for AlarmDocument {
             said_by: alarm.gossiped_by,
             since: alarm.since(),
             follows_from: alarm.follows_from.map(|code| code.to_string()),
-            follow: alarm.follow,
+            follow: alarm.consequence_count,
             also_on: alarm.also_on.clone(),
             facts: Some(alarm.facts.clone()),
         }
@@ -205,11 +210,12 @@ pub struct Board {
 #[derive(Debug, Clone)]
 struct BoardEntry {
     finding: Finding,
-    /// When the problem was first and last found, on the monotonic clock.
-    first_ms: u64,
-    last_ms: u64,
+    /// When the problem was first found, on the monotonic clock.
+    first_found_ms: u64,
+    /// When the problem was last found, on the monotonic clock.
+    last_found_ms: u64,
     /// The wall time of the first finding, set once the alarm is raised.
-    raised_at_ms: Option<u64>,
+    raised_since_ms: Option<u64>,
 }
 
 /// One instant, on both the monotonic clock and the wall clock.
@@ -225,7 +231,7 @@ impl Board {
     pub fn update(&mut self, findings: Vec<Finding>, now: Moment) {
         let Moment { steady_ms, wall_ms } = now;
         for finding in findings {
-            let wait_ms = finding
+            let delay_ms = finding
                 .key
                 .code
                 .delays()
@@ -236,43 +242,44 @@ impl Board {
                 .entry(finding.key)
                 .or_insert_with(|| BoardEntry {
                     finding: finding.clone(),
-                    first_ms: steady_ms,
-                    last_ms: steady_ms,
-                    raised_at_ms: None,
+                    first_found_ms: steady_ms,
+                    last_found_ms: steady_ms,
+                    raised_since_ms: None,
                 });
-            entry.last_ms = entry.last_ms.max(steady_ms);
+            entry.last_found_ms = entry.last_found_ms.max(steady_ms);
             entry.finding = finding;
 
-            let lasted_ms = steady_ms.saturating_sub(entry.first_ms);
-            if entry.raised_at_ms.is_none() && lasted_ms >= wait_ms {
-                entry.raised_at_ms = Some(wall_ms.saturating_sub(lasted_ms));
+            let lasted_ms = steady_ms.saturating_sub(entry.first_found_ms);
+            if entry.raised_since_ms.is_none() && lasted_ms >= delay_ms {
+                entry.raised_since_ms = Some(wall_ms.saturating_sub(lasted_ms));
             }
         }
 
         self.entries.retain(|key, entry| {
-            let absent_ms = steady_ms.saturating_sub(entry.last_ms);
-            // A finding that is not an alarm yet starts over once it is missing from a check.
+            let absent_ms = steady_ms.saturating_sub(entry.last_found_ms);
+            // A finding that is not an alarm yet is dropped as soon as a check misses it, so its
+            // delay starts over.
             absent_ms == 0
-                || (entry.raised_at_ms.is_some() && absent_ms < key.code.delays().clear_ms)
+                || (entry.raised_since_ms.is_some() && absent_ms < key.code.delays().clear_ms)
         });
 
         for entry in self.entries.values_mut() {
             // If the wall clock has jumped, recompute the alarm's start from the new time.
-            let since_ms = wall_ms.saturating_sub(steady_ms.saturating_sub(entry.first_ms));
+            let since_ms = wall_ms.saturating_sub(steady_ms.saturating_sub(entry.first_found_ms));
             if entry
-                .raised_at_ms
+                .raised_since_ms
                 .is_some_and(|at_ms| at_ms.abs_diff(since_ms) >= millis(CLOCK_SKEW_MAX))
             {
-                entry.raised_at_ms = Some(since_ms);
+                entry.raised_since_ms = Some(since_ms);
             }
         }
     }
 
-    /// The active alarms, worst first, each root before its consequences.
+    /// The active alarms, most severe first, with each root cause before its consequences.
     pub fn alarms(&self) -> Vec<Alarm> {
-        let raised =
-            |entry: &BoardEntry| Some(Alarm::new(entry.finding.clone(), entry.raised_at_ms?));
-        fold(self.entries.values().filter_map(raised).collect())
+        let alarm_if_raised =
+            |entry: &BoardEntry| Some(Alarm::new(entry.finding.clone(), entry.raised_since_ms?));
+        group_by_root_cause(self.entries.values().filter_map(alarm_if_raised).collect())
     }
 }
 
@@ -297,7 +304,7 @@ impl Alarm {
             gossiped_by: None,
             since_ms,
             follows_from: None,
-            follow: 0,
+            consequence_count: 0,
             also_on: Vec::new(),
             facts,
         }
@@ -310,8 +317,8 @@ impl Alarm {
         }
     }
 
-    /// Like [`Self::key`], but a shared alarm has the same key on every node, so that it causes
-    /// only one SNMP trap.
+    /// Like [`Self::key`], but an alarm that several nodes raise for one cause gets the same key on
+    /// all of them, so that only one SNMP trap is sent.
     pub fn key_of_cause(&self) -> Key {
         let is_merged = self.code.is_shared() && self.node.is_some() && self.follows_from.is_none();
 
@@ -327,7 +334,7 @@ impl Alarm {
     }
 
     /// Whether both alarms have the same cause, and should be shown as one.
-    pub fn has_cause_of(&self, other: &Self) -> bool {
+    pub fn has_same_cause_as(&self, other: &Self) -> bool {
         self.key_of_cause() == other.key_of_cause()
             && (self.lacks_details()
                 || other.lacks_details()
@@ -339,13 +346,13 @@ impl Alarm {
         self.facts.digest.is_none()
     }
 
-    /// The start in RFC 3339 form.
+    /// When the problem began, in RFC 3339 form.
     pub fn since(&self) -> String {
         time::rfc3339(self.since_ms)
     }
 
-    /// The alarm among `all` that caused this one.
-    fn parent(&self, all: &[Self]) -> Option<Key> {
+    /// The alarm among `active_alarms` that caused this one.
+    fn parent(&self, active_alarms: &[Self]) -> Option<Key> {
         let has_matching_subject = |other: &&Self| match (self.subject, other.subject) {
             (Subject::Node(own_node), Subject::Node(other_node)) => own_node == other_node,
             (Subject::Cluster | Subject::Partition(_) | Subject::App(_), _) => true,
@@ -356,7 +363,8 @@ impl Alarm {
         causes
             .iter()
             .find_map(|cause| {
-                all.iter()
+                active_alarms
+                    .iter()
                     .filter(has_matching_subject)
                     .find(|other| other.code == *cause)
             })
@@ -364,10 +372,10 @@ impl Alarm {
     }
 }
 
-/// Whether two nodes' facts for one shared code describe the same cause.
+/// Whether two nodes that raised an alarm with `code` did so for the same cause.
 pub fn is_same_cause(code: Code, one: &AlarmFacts, other: &AlarmFacts) -> bool {
-    // These alarms name no resource, such as a sink or a bucket, so compare the digests of their
-    // causes.
+    // These alarms have no resource (such as a sink or a bucket) to compare, so compare the digests
+    // of their `cause` texts.
     if matches!(
         code,
         Code::BackupFailed
@@ -383,43 +391,47 @@ pub fn is_same_cause(code: Code, one: &AlarmFacts, other: &AlarmFacts) -> bool {
 }
 
 /// Merges the alarms that several nodes raise for one cause, and keeps the most detailed text.
-pub fn merge_shared(folded: Vec<Alarm>) -> Vec<Alarm> {
+pub fn merge_shared(alarms: Vec<Alarm>) -> Vec<Alarm> {
     let mut merged: Vec<Alarm> = Vec::new();
-    for mut alarm in folded {
-        let Some(known) = merged.iter_mut().find(|known| known.has_cause_of(&alarm)) else {
+    for mut alarm in alarms {
+        let Some(existing) = merged
+            .iter_mut()
+            .find(|existing| existing.has_same_cause_as(&alarm))
+        else {
             merged.push(alarm);
             continue;
         };
 
-        if known.lacks_details()
-            || !resource::contains_all(&known.facts.resources, &alarm.facts.resources)
+        if existing.lacks_details()
+            || !resource::contains_all(&existing.facts.resources, &alarm.facts.resources)
         {
-            std::mem::swap(known, &mut alarm);
+            std::mem::swap(existing, &mut alarm);
         }
-        known.since_ms = known.since_ms.min(alarm.since_ms);
-        known
+        existing.since_ms = existing.since_ms.min(alarm.since_ms);
+        existing
             .also_on
             .extend(alarm.node.into_iter().chain(alarm.also_on));
     }
     merged
 }
 
-/// Splits the result of [`fold`] into groups of a root and its consequences.
+/// Splits the result of [`group_by_root_cause`] into groups, each with a root cause and its consequences.
 pub fn groups(alarms: &[Alarm]) -> Vec<&[Alarm]> {
     alarms
         .chunk_by(|_, next| next.follows_from.is_some())
         .collect()
 }
 
-/// Sorts each alarm after its root cause. A root ranks by the worst severity in its group.
-pub fn fold(mut alarms: Vec<Alarm>) -> Vec<Alarm> {
+/// Links each alarm to the alarm that caused it, and sorts the alarms so that consequences follow
+/// their root cause. Each such group ranks by its worst severity.
+pub fn group_by_root_cause(mut alarms: Vec<Alarm>) -> Vec<Alarm> {
     sort::by_key(&mut alarms, Alarm::key);
     let parents: BTreeMap<Key, Key> = alarms
         .iter()
         .filter_map(|alarm| Some((alarm.key(), alarm.parent(&alarms)?)))
         .collect();
     let root_of = |key: Key| {
-        // The causes have no cycle, so no chain is longer than the number of codes.
+        // The cause relation has no cycle, so no chain is longer than the number of codes.
         (0..CODES.len()).fold(key, |ancestor, _| {
             parents.get(&ancestor).copied().unwrap_or(ancestor)
         })
@@ -428,17 +440,19 @@ pub fn fold(mut alarms: Vec<Alarm>) -> Vec<Alarm> {
     // Find the worst severity and the size of each group.
     let mut by_root: BTreeMap<Key, (Severity, usize)> = BTreeMap::new();
     for alarm in &alarms {
-        let (severity, members) = by_root
+        let (severity, group_size) = by_root
             .entry(root_of(alarm.key()))
             .or_insert((alarm.severity, 0));
         *severity = (*severity).min(alarm.severity);
-        *members += 1;
+        *group_size += 1;
     }
 
     for alarm in &mut alarms {
         alarm.follows_from = parents.get(&alarm.key()).map(|parent| parent.code);
-        let members = by_root.get(&alarm.key()).map_or(0, |(_, members)| *members);
-        alarm.follow = members.saturating_sub(1);
+        let group_size = by_root
+            .get(&alarm.key())
+            .map_or(0, |(_, group_size)| *group_size);
+        alarm.consequence_count = group_size.saturating_sub(1);
     }
 
     sort::by_key(&mut alarms, |alarm| {

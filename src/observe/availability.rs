@@ -1,22 +1,22 @@
 //! Measures the share of time in which all data could be read and written. Each machine records
-//! what it observes. A moment counts as up if any machine observed that, because the smaller side
-//! of a network split cannot know whether the other side serves. A moment that no machine observed
-//! counts as down.
+//! what it observes. A moment counts as up if any machine observed the cluster as up, because the
+//! smaller side of a network split cannot know whether the other side serves. A moment that no
+//! machine observed counts as down.
 
 use ringfort_base::sort;
 use serde::{Deserialize, Serialize};
 
 /// Availability is measured over the last 30 days.
 pub const WINDOW_MS: u64 = 30 * 86_400_000;
-/// The most spans in the record of one machine, which then takes about 200 KiB. With more changes
-/// than this in 30 days, the record covers less time.
+/// The maximum number of spans in one machine's record. A full record takes about 200 KiB. With
+/// more changes than this in 30 days, the record covers less time.
 const SPANS_MAX: usize = 2000;
-/// A machine checks each second, so one whose last check is older than this has stopped.
+/// A machine checks each second, so a machine whose last check is older than this has stopped.
 const CHECK_AGE_MS_MAX: u64 = 2000;
 const UNOBSERVED_CAUSE: &str =
     "no machine was running, or none that answers now has a record of this time";
 
-/// A period in which a machine saw the same state, in wall milliseconds.
+/// A period in which the availability did not change. Times are wall-clock milliseconds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Span {
     pub from_ms: u64,
@@ -51,10 +51,16 @@ pub struct Summary {
 
 impl AvailabilityRecord {
     /// Records the result of a check. Returns whether it begins a new span.
-    pub fn observe(&mut self, now_ms: u64, since: SinceLastCheck, cause: Option<String>) -> bool {
-        // A step of the clock while the machine runs is not a gap.
+    pub fn observe(
+        &mut self,
+        now_ms: u64,
+        since_last_check: SinceLastCheck,
+        cause: Option<String>,
+    ) -> bool {
+        // Extend the last span if the machine kept running, so that a forward jump of the clock
+        // leaves no gap.
         if let Some(last) = self.spans.last_mut()
-            && since == SinceLastCheck::Running
+            && since_last_check == SinceLastCheck::Running
             && last.from_ms <= now_ms
         {
             last.to_ms = now_ms;
@@ -138,7 +144,8 @@ impl Summary {
             .sum()
     }
 
-    /// The availability in percent. It is rounded down to three decimals, so that any outage shows.
+    /// The availability in percent. It is rounded down to three decimals, so that even the shortest
+    /// outage gives less than 100.
     pub fn percent(&self) -> f64 {
         let total_ms = self.to_ms.saturating_sub(self.from_ms);
         let thousandths = (total_ms.saturating_sub(self.down_ms()) * 100_000)
@@ -148,9 +155,10 @@ impl Summary {
     }
 }
 
-/// The cause that a machine observed for longest, unless no machine observed most of the outage.
+/// The cause of the span that overlaps the outage longest. Returns `UNOBSERVED_CAUSE` if more than
+/// half of the outage was not observed by any machine.
 fn outage_cause(spans: &[&Span], from_ms: u64, to_ms: u64) -> String {
-    let overlap = |span: &Span| {
+    let overlap_ms = |span: &Span| {
         span.to_ms
             .min(to_ms)
             .saturating_sub(span.from_ms.max(from_ms))
@@ -158,7 +166,7 @@ fn outage_cause(spans: &[&Span], from_ms: u64, to_ms: u64) -> String {
 
     let mut covered_until_ms = from_ms;
     let mut unobserved_ms = 0;
-    for span in spans.iter().filter(|span| overlap(span) > 0) {
+    for span in spans.iter().filter(|span| overlap_ms(span) > 0) {
         unobserved_ms += span.from_ms.saturating_sub(covered_until_ms);
         covered_until_ms = covered_until_ms.max(span.to_ms);
     }
@@ -168,7 +176,7 @@ fn outage_cause(spans: &[&Span], from_ms: u64, to_ms: u64) -> String {
         return UNOBSERVED_CAUSE.to_owned();
     }
 
-    let longest = spans.iter().max_by_key(|span| overlap(span));
+    let longest = spans.iter().max_by_key(|span| overlap_ms(span));
     longest
         .and_then(|span| span.cause.clone())
         .unwrap_or_else(|| UNOBSERVED_CAUSE.to_owned())
@@ -178,19 +186,20 @@ fn outage_cause(spans: &[&Span], from_ms: u64, to_ms: u64) -> String {
 mod tests {
     use super::{AvailabilityRecord, SinceLastCheck, Summary, UNOBSERVED_CAUSE, WINDOW_MS};
 
-    /// One letter for each second: `u` up, `d` down, a blank for a machine that is off.
+    /// Builds a record from one letter per second: `u` up, `d` down, a blank for a machine that is
+    /// off.
     fn record(seconds: &str) -> AvailabilityRecord {
         let mut record = AvailabilityRecord::default();
-        let mut since = SinceLastCheck::Stopped;
+        let mut since_last_check = SinceLastCheck::Stopped;
         for (second, letter) in (0..).zip(seconds.chars()) {
             if letter != ' ' {
                 record.observe(
                     second * 1000,
-                    since,
+                    since_last_check,
                     (letter == 'd').then(|| "too few".to_owned()),
                 );
             }
-            since = if letter == ' ' {
+            since_last_check = if letter == ' ' {
                 SinceLastCheck::Stopped
             } else {
                 SinceLastCheck::Running
@@ -199,20 +208,29 @@ mod tests {
         record
     }
 
-    fn outages(machines: &[&str]) -> Vec<(u64, u64, String)> {
+    fn outages(timelines: &[&str]) -> Vec<(u64, u64, String)> {
         let summary = Summary::of(
-            &machines.iter().map(|it| record(it)).collect::<Vec<_>>(),
+            &timelines
+                .iter()
+                .map(|seconds| record(seconds))
+                .collect::<Vec<_>>(),
             60_000,
         );
         summary
             .outages
             .into_iter()
-            .map(|it| (it.from_ms / 1000, it.to_ms / 1000, it.cause.unwrap()))
+            .map(|outage| {
+                (
+                    outage.from_ms / 1000,
+                    outage.to_ms / 1000,
+                    outage.cause.unwrap(),
+                )
+            })
             .collect()
     }
 
     #[test]
-    fn one_machine_that_saw_all_data_served_is_enough() {
+    fn the_cluster_is_up_if_any_machine_observed_it_as_up() {
         assert_eq!(outages(&["uuddddduuu", "uuuuuuuuuu"]), []);
         assert_eq!(outages(&["uuu   uuuu", "uuuuuuu   "]), []);
     }
@@ -223,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn time_that_nobody_saw_is_down() {
+    fn unobserved_time_counts_as_down() {
         assert_eq!(
             outages(&["uuu    duu", "uu     duu"]),
             [(2, 8, UNOBSERVED_CAUSE.to_owned())]
@@ -249,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outage_leaves_the_window_and_a_step_of_the_clock_is_none() {
+    fn an_old_outage_leaves_the_window_and_a_clock_jump_is_not_an_outage() {
         let mut record = record("uudduu");
         record.observe(WINDOW_MS + 3000, SinceLastCheck::Running, None);
         assert_eq!(
@@ -262,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn golden_json_of_a_record() {
+    fn a_record_matches_its_golden_json() {
         let golden = r#"{"spans":[{"from_ms":0,"to_ms":1000},{"from_ms":1000,"to_ms":2000,"cause":"too few"}]}"#;
         assert_eq!(serde_json::to_string(&record("udd")).unwrap(), golden);
         assert_eq!(

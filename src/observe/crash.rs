@@ -1,13 +1,13 @@
-//! A crash report records what ended, when, on which node and why, with the evidence. It is JSON on
-//! disk and between nodes. Its size is bounded by construction, and it lists what was cut.
+//! A crash report records which process failed, when, on which node and why, with the evidence. It
+//! is JSON on disk and between nodes. Its size is bounded, and it lists what was truncated to fit.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use ringfort_base::exit::Exit;
-use ringfort_base::flight::{WorkInProgress, cut};
+use ringfort_base::flight::{WorkInProgress, truncate_text};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{CRASH_BACKTRACE_BYTES, CRASH_BYTES_MAX, CRASH_ROWS};
+use ringfort_base::limits::{CRASH_BACKTRACE_BYTES, CRASH_BYTES_MAX, CRASH_LIST_ENTRIES_MAX};
 use ringfort_base::{checksum, codec, module_name, schema};
 use ringfort_proto::diagnostics::dates;
 use ringfort_proto::diagnostics::facts::CrashCause;
@@ -18,23 +18,24 @@ pub mod repeats;
 #[cfg(test)]
 mod tests;
 
-/// The log lines that a report keeps. The cause is usually in the last few.
-const CRASH_LOG_LINES: usize = 50;
-const CRASH_EVENTS: usize = 50;
+/// The maximum number of log lines in a report. The cause is usually in the last few.
+const LOG_LINES_MAX: usize = 50;
+const EVENTS_MAX: usize = 50;
 /// The limit on one line of a report, which is enough for a long log line.
-const CRASH_LINE_BYTES: usize = 2048;
+const LINE_BYTES_MAX: usize = 2048;
 
-/// The version of the format. Later versions only add members.
+/// The version of the format. Later versions only add fields.
 pub const VERSION: u32 = 1;
-/// The digits of the time in an id. They suffice until the year 2286.
+/// The number of digits of the timestamp in an id. They suffice until the year 2286.
 const TIME_DIGITS: usize = 13;
 /// The number of random hex digits in an id.
 const RANDOM_DIGITS: usize = 8;
-/// The number of Ringfort's or the app's own frames that go into the fingerprint.
-const OWN_FRAMES: usize = 5;
-/// The start of a reason that is a guess, because nothing recorded how the run ended.
+/// The number of stack frames from Ringfort's or the app's code that go into the fingerprint.
+const FINGERPRINT_FRAMES: usize = 5;
+/// The prefix of `reason` when nothing recorded how the process ended, so that the rest of the
+/// reason is a guess.
 pub const UNRECORDED_EXIT_REASON: &str = "it ended without a note on its disk";
-const UNPRINTABLE: char = '\u{fffd}';
+const REPLACEMENT_CHAR: char = '\u{fffd}';
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
@@ -48,7 +49,7 @@ pub enum Kind {
     Watchdog,
     /// The process exited with a status.
     Exit,
-    /// The worker and its supervisor ended at once.
+    /// The worker and its supervisor ended together, as in a power failure.
     Power,
     /// The vendor's app failed. The node keeps running.
     App,
@@ -82,7 +83,8 @@ impl Kind {
     }
 }
 
-/// `MILLISECONDS-NODE-RANDOM`. Ids are unique and sort by time.
+/// The id of a crash report, in the form `MILLISECONDS-NODE-RANDOM`. Ids are unique and sort by
+/// time.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "String", into = "String")]
 #[schemars(inline)]
@@ -123,19 +125,20 @@ impl CrashId {
     }
 
     /// The key by which reports are sorted, the oldest first. A report that is dated more than a
-    /// day ahead comes from a wrong clock and counts as old. Otherwise it would stay the newest,
-    /// and evict real ones. A peer in the wrong time zone is less than a day ahead.
-    pub fn rank(&self, now_ms: u64) -> (bool, Self) {
+    /// day ahead comes from a wrong clock and counts as old. Otherwise it would remain the newest,
+    /// and evict reports that really are newer. The margin of a day tolerates a peer whose clock is
+    /// set to the wrong time zone.
+    pub fn sort_key(&self, now_ms: u64) -> (bool, Self) {
         const DAY_MS: u64 = 24 * 3_600_000;
         (
-            !dates::is_future(self.made_ms().saturating_sub(DAY_MS), now_ms),
+            !dates::is_future(self.created_ms().saturating_sub(DAY_MS), now_ms),
             self.clone(),
         )
     }
 
-    /// When the report was made. For a run whose end was not recorded, that is the next start, long
-    /// after [`Report::at`].
-    pub fn made_ms(&self) -> u64 {
+    /// When the report was created. If the process's exit was not recorded, the report is created
+    /// at the next start, possibly long after [`Report::at`].
+    pub fn created_ms(&self) -> u64 {
         self.0
             .get(..TIME_DIGITS)
             .and_then(|time| time.parse().ok())
@@ -171,7 +174,7 @@ impl From<CrashId> for String {
     }
 }
 
-/// The last measurement of the memory of the process and its machine, in bytes.
+/// The last measured memory use of the process and free memory of its machine, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Memory {
@@ -183,7 +186,7 @@ pub struct Memory {
     pub machine_free: Option<u64>,
 }
 
-/// The disk of the data directory, in bytes.
+/// The free and total space of the data directory's disk, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 #[schemars(rename = "CrashDisk")]
@@ -198,15 +201,16 @@ pub struct Report {
     pub version: u32,
     pub id: CrashId,
     pub node: NodeId,
+    /// The name of the node.
     pub name: String,
-    /// When the crash happened, by that machine's wall clock. For a run whose end was not recorded,
-    /// this is the last time at which it is known to have been running.
+    /// When the crash happened, by that machine's wall clock. If the exit was not recorded, this is
+    /// the last time at which the process is known to have been running.
     #[schemars(transform = schema::time)]
     pub at: String,
     /// The time of `at`, in milliseconds since 1970.
     pub at_ms: u64,
     pub release: String,
-    /// The commit that was built.
+    /// The source commit from which the program was built.
     pub build: String,
     /// For a failure of the app, the app's version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -249,13 +253,13 @@ pub struct Report {
     /// The node's work in progress, by kind of request.
     #[serde(default)]
     pub doing: Vec<WorkInProgress>,
-    /// The process's threads and what each waited for, if they could be inspected.
+    /// The process's threads and what each was waiting for, if the threads could be inspected.
     #[serde(default)]
     pub threads: Vec<String>,
     #[serde(default)]
     pub uptime_ms: u64,
-    /// For a run whose end was not recorded, its start in milliseconds since 1970 by that machine's
-    /// clock.
+    /// When the process started, in milliseconds since 1970 by that machine's clock. Present only
+    /// if the exit was not recorded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since_ms: Option<u64>,
     #[serde(default)]
@@ -267,7 +271,7 @@ pub struct Report {
     /// The kernel's messages about memory.
     #[serde(default)]
     pub kernel: Vec<String>,
-    /// What was cut to keep the report within its limits.
+    /// Notes on what was dropped to keep the report within its limits.
     #[serde(default)]
     pub cut: Vec<String>,
 }
@@ -278,7 +282,9 @@ pub struct Report {
 pub struct Short {
     pub id: CrashId,
     pub node: NodeId,
+    /// The name of the node.
     pub name: String,
+    /// When the crash happened, by that machine's wall clock.
     #[schemars(transform = schema::time)]
     pub at: String,
     pub kind: Kind,
@@ -293,10 +299,12 @@ pub struct Short {
     /// For a failure of the app, the app's version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub app_version: Option<String>,
+    /// Whether the node switched to its rescue console, after too many failed starts in a row.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rescue: bool,
     #[serde(default)]
     pub task: Option<String>,
+    /// The number of further failures with this cause that got no report of their own.
     #[serde(default)]
     pub repeats: u64,
     /// When the last of the repeats happened, if that was after this report.
@@ -312,7 +320,7 @@ pub enum CrashError {
     #[error("it is not a crash report: {0}")]
     Content(String),
     #[error("its id is of another node than it says")]
-    OtherNode,
+    NodeMismatch,
 }
 
 impl Short {
@@ -366,10 +374,11 @@ impl Report {
         }
     }
 
-    /// Adds the fingerprint, and makes the report printable and bounded.
+    /// Adds the fingerprint, replaces unprintable characters, and truncates the fields to their
+    /// limits.
     #[must_use]
     pub fn finish(self) -> Self {
-        // The reason names the app's version, and `2.0` or `2.0.0-beta` must give the same
+        // Normalize the app's version in the reason, so that `2.0` or `2.0.0-beta` gives the same
         // fingerprint as `1.0.0`.
         let reason = match &self.app_version {
             Some(version) => self
@@ -383,29 +392,30 @@ impl Report {
             fingerprint,
             ..self
         }
-        .bounded()
+        .truncated_to_limits()
     }
 
-    /// Encodes the report as JSON. A bounded report takes at most [`CRASH_BYTES_MAX`] bytes.
+    /// Encodes the report as JSON. A report that was truncated to its limits takes at most
+    /// [`CRASH_BYTES_MAX`] bytes.
     pub fn encode(&self) -> Vec<u8> {
         serde_json::to_vec_pretty(self).unwrap_or_default()
     }
 
-    /// Parses and bounds a report from an untrusted source.
+    /// Parses a report from an untrusted source, and truncates its fields to their limits.
     pub fn parse(bytes: &[u8]) -> Result<Self, CrashError> {
         if bytes.len() > CRASH_BYTES_MAX {
             return Err(CrashError::TooLarge(bytes.len()));
         }
 
         let report: Self = serde_json::from_slice(bytes)
-            .map_err(|error| CrashError::Content(cut(error.to_string(), 200)))?;
+            .map_err(|error| CrashError::Content(truncate_text(error.to_string(), 200)))?;
         if report.id.node() != report.node {
-            return Err(CrashError::OtherNode);
+            return Err(CrashError::NodeMismatch);
         }
-        Ok(report.bounded())
+        Ok(report.truncated_to_limits())
     }
 
-    pub fn short(&self) -> Short {
+    pub fn summary(&self) -> Short {
         Short {
             exit_status: self
                 .exit_status
@@ -429,41 +439,56 @@ impl Report {
 
     /// Makes all texts printable, cuts them to their limits, and notes in `cut` which rows and
     /// frames were dropped.
-    fn bounded(mut self) -> Self {
+    fn truncated_to_limits(mut self) -> Self {
         let mut notes = std::mem::take(&mut self.cut);
-        notes.truncate(CRASH_ROWS);
+        notes.truncate(CRASH_LIST_ENTRIES_MAX);
 
         let mut limit_rows =
-            |what: &str, rows: &mut Vec<String>, count: usize, keep_newest: bool| {
-                let excess = rows.len().saturating_sub(count);
+            |section_name: &str, rows: &mut Vec<String>, rows_max: usize, keep_newest: bool| {
+                let excess = rows.len().saturating_sub(rows_max);
                 if excess > 0 {
-                    notes.push(format!("{excess} of {} rows of {what}", rows.len()));
+                    notes.push(format!("{excess} of {} rows of {section_name}", rows.len()));
                     let dropped = if keep_newest {
                         0..excess
                     } else {
-                        count..rows.len()
+                        rows_max..rows.len()
                     };
                     drop(rows.drain(dropped));
                 }
                 for row in rows {
-                    *row = line(std::mem::take(row), CRASH_LINE_BYTES);
+                    *row = printable_line(std::mem::take(row), LINE_BYTES_MAX);
                 }
             };
 
         self.log.iter_mut().for_each(redact_setup_code);
         migrate::quotes::remove_from_events(&mut self.events);
 
-        limit_rows("the log", &mut self.log, CRASH_LOG_LINES, true);
-        limit_rows("the events", &mut self.events, CRASH_EVENTS, true);
-        limit_rows("the members", &mut self.members, CRASH_ROWS, false);
-        limit_rows("the threads", &mut self.threads, CRASH_ROWS, false);
-        limit_rows("the kernel's log", &mut self.kernel, CRASH_ROWS, true);
+        limit_rows("the log", &mut self.log, LOG_LINES_MAX, true);
+        limit_rows("the events", &mut self.events, EVENTS_MAX, true);
+        limit_rows(
+            "the members",
+            &mut self.members,
+            CRASH_LIST_ENTRIES_MAX,
+            false,
+        );
+        limit_rows(
+            "the threads",
+            &mut self.threads,
+            CRASH_LIST_ENTRIES_MAX,
+            false,
+        );
+        limit_rows(
+            "the kernel's log",
+            &mut self.kernel,
+            CRASH_LIST_ENTRIES_MAX,
+            true,
+        );
 
         let mut bytes_left = CRASH_BACKTRACE_BYTES;
         let frame_count = self.backtrace.len();
         self.backtrace = std::mem::take(&mut self.backtrace)
             .into_iter()
-            .map(|frame| line(frame, CRASH_LINE_BYTES))
+            .map(|frame| printable_line(frame, LINE_BYTES_MAX))
             .take_while(|frame| {
                 let fits = frame.len() < bytes_left;
                 bytes_left = bytes_left.saturating_sub(frame.len() + 1);
@@ -477,13 +502,14 @@ impl Report {
             ));
         }
 
-        self.doing.truncate(CRASH_ROWS);
+        self.doing.truncate(CRASH_LIST_ENTRIES_MAX);
         for work in &mut self.doing {
-            work.what = line(std::mem::take(&mut work.what), 64);
+            work.what = printable_line(std::mem::take(&mut work.what), 64);
         }
 
-        let limit_text = |text: &mut String, max| *text = line(std::mem::take(text), max);
-        limit_text(&mut self.reason, CRASH_LINE_BYTES);
+        let limit_text =
+            |text: &mut String, max_bytes| *text = printable_line(std::mem::take(text), max_bytes);
+        limit_text(&mut self.reason, LINE_BYTES_MAX);
         for text in [
             &mut self.name,
             &mut self.at,
@@ -493,36 +519,41 @@ impl Report {
         ] {
             limit_text(text, 256);
         }
-        self.thread = self.thread.map(|text| line(text, 256));
-        self.task = self.task.map(|text| line(text, 256));
-        self.app_version = self.app_version.map(|text| line(text, 256));
-        self.repeated_at = self.repeated_at.map(|text| line(text, 256));
+        self.thread = self.thread.map(|text| printable_line(text, 256));
+        self.task = self.task.map(|text| printable_line(text, 256));
+        self.app_version = self.app_version.map(|text| printable_line(text, 256));
+        self.repeated_at = self.repeated_at.map(|text| printable_line(text, 256));
 
-        self.cut = notes.into_iter().map(|text| line(text, 256)).collect();
+        self.cut = notes
+            .into_iter()
+            .map(|text| printable_line(text, 256))
+            .collect();
         self.cut.dedup();
         self
     }
 }
 
 impl Short {
-    /// Parses and bounds a summary from another node.
+    /// Parses a summary from another node, and truncates its fields to their limits.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
-        // The limit follows from that of the reason, which is the longest field.
-        if bytes.len() > 8 * CRASH_LINE_BYTES {
+        // This limit is derived from the limit on `reason`, which is the longest field.
+        if bytes.len() > 8 * LINE_BYTES_MAX {
             return None;
         }
 
-        let short: Self = serde_json::from_slice(bytes).ok()?;
-        (short.id.node() == short.node).then(|| Self {
-            name: line(short.name, 256),
-            at: line(short.at, 256),
-            reason: line(short.reason, CRASH_LINE_BYTES),
-            fingerprint: line(short.fingerprint, 256),
-            release: line(short.release, 256),
-            app_version: short.app_version.map(|version| line(version, 256)),
-            task: short.task.map(|task| line(task, 256)),
-            repeated_at: short.repeated_at.map(|at| line(at, 256)),
-            ..short
+        let summary: Self = serde_json::from_slice(bytes).ok()?;
+        (summary.id.node() == summary.node).then(|| Self {
+            name: printable_line(summary.name, 256),
+            at: printable_line(summary.at, 256),
+            reason: printable_line(summary.reason, LINE_BYTES_MAX),
+            fingerprint: printable_line(summary.fingerprint, 256),
+            release: printable_line(summary.release, 256),
+            app_version: summary
+                .app_version
+                .map(|version| printable_line(version, 256)),
+            task: summary.task.map(|task| printable_line(task, 256)),
+            repeated_at: summary.repeated_at.map(|at| printable_line(at, 256)),
+            ..summary
         })
     }
 
@@ -531,47 +562,47 @@ impl Short {
     }
 }
 
-/// Removes the code that creates the first user. It appears on standard error, and reports leave
-/// the site for support. This also runs when a report is read, because older releases stored the
-/// code.
-fn redact_setup_code(line: &mut String) {
-    if let Some((before, rest)) = line.split_once(" code=\"") {
-        *line = format!(
+/// Redacts the setup code, the secret with which the first user is created. The code appears on
+/// standard error, and reports are sent to the vendor's support. This also runs when a report is
+/// read, because older releases stored the code.
+fn redact_setup_code(log_line: &mut String) {
+    if let Some((before, rest)) = log_line.split_once(" code=\"") {
+        *log_line = format!(
             "{before} code=(not written){}",
             rest.split_once('"').map_or("", |(_code, after)| after)
         );
     }
 }
 
-/// Makes one printable line of at most `max` bytes. Nothing in it moves a cursor, changes the
-/// direction of text, or needs more than one escape byte in JSON.
-pub fn line(text: String, max: usize) -> String {
+/// Turns `text` into one printable line of at most `max_bytes`. Nothing in the result moves a
+/// cursor, changes the direction of text, or needs more than one escape byte in JSON.
+pub fn printable_line(text: String, max_bytes: usize) -> String {
     let is_unprintable = |c: char| {
         c.is_control()
             || matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' | '\u{2028}' | '\u{2029}')
     };
 
-    let text = cut(text, max);
+    let text = truncate_text(text, max_bytes);
     if text.contains(is_unprintable) {
-        let clean: String = text
+        let printable: String = text
             .chars()
             .map(|c| {
                 if c == '\t' {
                     ' '
                 } else if is_unprintable(c) {
-                    UNPRINTABLE
+                    REPLACEMENT_CHAR
                 } else {
                     c
                 }
             })
             .collect();
-        return cut(clean, max);
+        return truncate_text(printable, max_bytes);
     }
     text
 }
 
-/// Identifies a cause by the kind, the reason without its numbers, and the innermost frames of
-/// Ringfort or the app.
+/// Computes a hash that identifies the cause of a crash. It covers the kind, the reason without its
+/// numbers, and the innermost frames of Ringfort or the app.
 pub fn fingerprint(kind: Kind, reason: &str, backtrace: &[String]) -> String {
     let frames = own_frames(kind, backtrace).map(|frame| {
         if kind == Kind::App {
@@ -592,14 +623,14 @@ pub fn fingerprint(kind: Kind, reason: &str, backtrace: &[String]) -> String {
     codec::hex(digest.get(..8).unwrap_or_default())
 }
 
-/// The innermost frames of Ringfort, or for a failure of the app those of the app.
+/// The innermost stack frames in Ringfort's code, or in the app's code for a failure of the app.
 pub fn own_frames(kind: Kind, backtrace: &[String]) -> impl Iterator<Item = &str> {
     let frames = backtrace
         .iter()
         .filter(move |frame| kind == Kind::App || frame.contains("ringfort::"));
     let frames = frames
         .filter(|frame| !is_panic_hook(frame))
-        .take(OWN_FRAMES);
+        .take(FINGERPRINT_FRAMES);
     frames.map(move |frame| {
         if kind == Kind::App {
             frame.as_str()
@@ -614,8 +645,8 @@ fn is_panic_hook(frame: &str) -> bool {
     frame.contains("::crashes::panic_hook::")
 }
 
-/// Reduces `NAME (FILE:LINE:COLUMN)` to the function and the file, because any edit above a fault
-/// moves its line.
+/// Reduces `NAME (FILE:LINE:COLUMN)` to the function and the file, because any edit higher up in
+/// the file changes the line number.
 fn without_position(frame: &str) -> &str {
     frame.rsplitn(3, ':').last().unwrap_or(frame)
 }
@@ -637,20 +668,20 @@ fn without_number_and_hash(frame: &str) -> &str {
 fn without_numbers(reason: &str) -> String {
     let mut normalized = String::new();
     for word in reason.split_inclusive(|c: char| !c.is_alphanumeric()) {
-        let (word, end) = match word.char_indices().last() {
+        let (word, separator) = match word.char_indices().last() {
             Some((at, c)) if !c.is_alphanumeric() => word.split_at(at),
             Some(_) | None => (word, ""),
         };
-        let varies = word.bytes().any(|byte| byte.is_ascii_digit());
-        normalized.push_str(if varies { "#" } else { word });
-        normalized.push_str(end);
+        let has_digit = word.bytes().any(|byte| byte.is_ascii_digit());
+        normalized.push_str(if has_digit { "#" } else { word });
+        normalized.push_str(separator);
     }
     normalized
 }
 
 /// Extracts the function names from a backtrace of the standard library, without source locations.
-/// Ringfort's crates get the names that users know.
-pub fn frames(backtrace: &str) -> Vec<String> {
+/// Crate names such as `ringfort_store` become module paths such as `ringfort::store`.
+pub fn parse_backtrace(backtrace: &str) -> Vec<String> {
     let is_frame = |line: &&str| {
         let number = line.split(':').next().unwrap_or_default();
         !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit())

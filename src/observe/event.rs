@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use crate::alarm::Key;
 use ringfort_base::id::NodeId;
-use ringfort_base::units::lasting;
+use ringfort_base::units::two_unit_duration;
 use ringfort_proto::access::audit;
 use ringfort_proto::cluster::member::view::Status;
 use ringfort_proto::control::members::MemberState;
@@ -20,14 +20,14 @@ pub mod presence;
 #[cfg(test)]
 mod tests;
 
-/// Events kept for subscribers that reconnect: about a day's worth in a changing cluster, or 300
-/// KiB.
+/// The number of events that are kept for subscribers that reconnect: about a day's worth in a
+/// changing cluster, or 300 KiB.
 const EVENTS_KEPT: usize = 1000;
 /// Repairs are reported after this many consecutive checks without a new repair.
 const REPAIR_IDLE_CHECKS: u8 = 3;
 /// A node's repairs within this time become one timeline entry. That allows thirty entries an hour,
-/// so a page of the timeline spans hours even if all nodes repair constantly. The delay is short
-/// enough for the entry to be linked to its cause (`TIMELINE_CAUSE_MS`).
+/// so a page of the timeline spans hours even if all nodes repair constantly. The interval is still
+/// short enough for the timeline to link the entry to its cause (`TIMELINE_CAUSE_MS`).
 const REPAIR_REPORT_INTERVAL_MS: u64 = 2 * 60 * 1000;
 
 /// The cluster as one node sees it at one moment.
@@ -36,15 +36,15 @@ pub struct ClusterSnapshot {
     /// All nodes that were ever admitted and are not forgotten.
     pub members: BTreeMap<NodeId, MemberSnapshot>,
     pub layout: LayoutSnapshot,
-    /// The number of the staged plan.
-    pub staged: Option<u64>,
+    /// The number of the layout plan that waits to be committed, if there is one.
+    pub staged_plan: Option<u64>,
     pub alarms: BTreeMap<Key, AlarmSnapshot>,
     /// The wall time of the snapshot. It serves to report how long an alarm lasted.
     pub at_ms: u64,
-    /// The leader of the control group and its term, or the last known one.
+    /// The current or last known leader of the control group, and its term.
     pub leader: Option<(NodeId, u64)>,
     /// The reason why handoff is paused, if it is.
-    pub paused: Option<String>,
+    pub handoff_pause_reason: Option<String>,
     /// While this node recovers lost data: its id, and why the data was lost.
     pub recovering: Option<(NodeId, String)>,
 }
@@ -55,21 +55,23 @@ pub struct MemberSnapshot {
     pub state: MemberState,
     pub addresses: Vec<String>,
     pub status: Status,
-    pub reason: &'static str,
-    /// Why devices are sent to other nodes.
-    pub drained: Option<String>,
+    /// Explains `status`, as a verb phrase such as "gave no answer".
+    pub status_reason: &'static str,
+    /// If the node is drained (it sends devices to other nodes), the reason.
+    pub drain_reason: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LayoutSnapshot {
     /// The layout version that last reassigned partitions.
-    pub planned: u64,
-    /// Partitions that are not moving.
+    pub reassigned_version: u64,
+    /// The number of partitions that are not moving.
     pub settled: usize,
-    /// Partitions that write to old and new owners and read from the old ones.
-    pub both: usize,
-    /// Partitions that read from their new owners.
-    pub read_next: usize,
+    /// The number of partitions whose writes go to the old and the new owners, and whose reads go
+    /// to the old owners.
+    pub writing_to_both: usize,
+    /// The number of moving partitions whose reads already go to the new owners.
+    pub reading_from_new: usize,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -90,16 +92,17 @@ pub enum Kind {
     /// A node hands its data to the others.
     MemberLeaving,
     MemberRemoved,
-    /// Devices are sent to other nodes.
+    /// A node was drained, so it sends devices to other nodes.
     MemberDrained,
     MemberUndrained,
     PlanStaged,
     /// The staged plan was dropped.
     PlanCleared,
-    /// Ownership was reassigned.
+    /// The ownership of partitions was reassigned.
     LayoutCommitted,
     /// Partitions entered another phase of a transition.
     LayoutPhase,
+    /// All partitions have finished moving.
     LayoutAtRest,
     /// A node's process crashed.
     Crash,
@@ -110,7 +113,7 @@ pub enum Kind {
     /// Something in a node failed, and the node kept running.
     Failure,
     /// An operator changed the cluster.
-    Ordered,
+    OperatorCommand,
     /// A node reloaded its configuration.
     ConfigReloaded,
     HandoffPaused,
@@ -121,7 +124,7 @@ pub enum Kind {
     RecoveryBegun,
     RecoveryEnded,
     LeaderChanged,
-    /// A staged version came into force, or a source changed its rows.
+    /// A scheduled version of a document took effect, or an import from a source changed rows.
     DataChanged,
 }
 
@@ -148,7 +151,7 @@ pub const KINDS: [Kind; 31] = [
     Kind::AlarmCleared,
     Kind::NodeStopped,
     Kind::Failure,
-    Kind::Ordered,
+    Kind::OperatorCommand,
     Kind::ConfigReloaded,
     Kind::HandoffPaused,
     Kind::HandoffResumed,
@@ -184,7 +187,7 @@ impl Kind {
             Self::AlarmCleared => "alarm_cleared",
             Self::NodeStopped => "node_stopped",
             Self::Failure => "failure",
-            Self::Ordered => "ordered",
+            Self::OperatorCommand => "ordered",
             Self::ConfigReloaded => "config_reloaded",
             Self::HandoffPaused => "handoff_paused",
             Self::HandoffResumed => "handoff_resumed",
@@ -196,12 +199,12 @@ impl Kind {
         }
     }
 
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         KINDS.into_iter().find(|kind| kind.name() == name)
     }
 
     /// Whether events of this kind are stored on disk.
-    pub fn is_kept(self) -> bool {
+    pub fn is_persistent(self) -> bool {
         !matches!(self, Self::LayoutPhase)
     }
 }
@@ -212,8 +215,8 @@ pub struct Event {
     pub node: Option<NodeId>,
     pub code: Option<&'static str>,
     pub text: String,
-    /// Identifies the change on all nodes, so that their reports can be merged: a term or a plan's
-    /// number, for example. 0 if there is no such number.
+    /// A number that identifies the change on all nodes, such as a Raft term or a plan's number, so
+    /// that their reports can be merged. 0 if there is no such number.
     pub epoch: u64,
     /// The user who requested the change.
     pub by: Option<String>,
@@ -241,8 +244,11 @@ impl Event {
     }
 
     /// Creates the event for an operator's command.
-    pub fn ordered(entry: &audit::AuditEntry) -> Self {
-        let event = Self::of_cluster(Kind::Ordered, format!("{}: {}", entry.by.name, entry.what));
+    pub fn from_audit_entry(entry: &audit::AuditEntry) -> Self {
+        let event = Self::of_cluster(
+            Kind::OperatorCommand,
+            format!("{}: {}", entry.by.name, entry.what),
+        );
         Self {
             epoch: entry.seq,
             by: Some(entry.by.name.clone()),
@@ -254,8 +260,8 @@ impl Event {
     pub fn repaired(node: NodeId, name: &str, repaired: Repaired) -> Self {
         let Repaired {
             keys,
-            times,
-            over_ms,
+            bursts: times,
+            duration_ms: over_ms,
         } = repaired;
         let keys = if keys == 1 {
             "1 key".to_owned()
@@ -263,7 +269,7 @@ impl Event {
             format!("{keys} keys")
         };
         let times = if times > 1 {
-            format!(", {times} times in {}", lasting(over_ms))
+            format!(", {times} times in {}", two_unit_duration(over_ms))
         } else {
             String::new()
         };
@@ -275,11 +281,12 @@ impl Event {
     }
 }
 
-/// The events between two snapshots. Members come first, because they often cause the rest.
+/// The events between two snapshots. Member events come first, because they often cause the other
+/// events.
 pub fn between(before: &ClusterSnapshot, after: &ClusterSnapshot) -> Vec<Event> {
     let mut events = Vec::new();
-    for (node, now) in &after.members {
-        member_events(*node, before.members.get(node), now, &mut events);
+    for (node, member) in &after.members {
+        member_events(*node, before.members.get(node), member, &mut events);
     }
     plan_events(before, after, &mut events);
     layout_events(before.layout, after.layout, &mut events);
@@ -289,7 +296,7 @@ pub fn between(before: &ClusterSnapshot, after: &ClusterSnapshot) -> Vec<Event> 
 }
 
 fn control_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut Vec<Event>) {
-    let machine = |node: NodeId| {
+    let label_of = |node: NodeId| {
         let member = after
             .members
             .get(&node)
@@ -302,8 +309,8 @@ fn control_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mu
     {
         let text = format!(
             "{} now manages the settings instead of {}, in term {term}",
-            machine(current),
-            machine(previous)
+            label_of(current),
+            label_of(previous)
         );
         let facts = EventFacts {
             node: Some(previous),
@@ -316,7 +323,7 @@ fn control_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mu
         });
     }
 
-    match (&before.paused, &after.paused) {
+    match (&before.handoff_pause_reason, &after.handoff_pause_reason) {
         (previous, Some(reason)) if previous.as_ref() != Some(reason) => {
             events.push(Event::of_cluster(
                 Kind::HandoffPaused,
@@ -336,7 +343,7 @@ fn control_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mu
         (None, Some((node, reason))) => {
             let text = format!(
                 "{} lost data and gets it back from the others: {reason}",
-                machine(*node)
+                label_of(*node)
             );
             events.push(Event::of_node(Kind::RecoveryBegun, *node, text));
         }
@@ -344,7 +351,7 @@ fn control_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mu
             events.push(Event::of_node(
                 Kind::RecoveryEnded,
                 *node,
-                format!("{} has its data back", machine(*node)),
+                format!("{} has its data back", label_of(*node)),
             ));
         }
         (_, _) => {}
@@ -356,13 +363,13 @@ fn control_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mu
 pub struct Repaired {
     pub keys: u64,
     /// The number of separate bursts.
-    pub times: u64,
+    pub bursts: u64,
     /// The time from the first repair to the last.
-    pub over_ms: u64,
+    pub duration_ms: u64,
 }
 
-/// Counts repairs until they pause. Recurring repairs are reported together, so that they do not
-/// fill the timeline.
+/// Accumulates repaired keys until the repairs pause. Recurring repairs are reported together, so
+/// that they do not fill the timeline.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Repairs {
     last_total: u64,
@@ -374,16 +381,16 @@ pub struct Repairs {
 }
 
 impl Repairs {
-    /// Records the total of repaired keys. Returns the unreported repairs once they pause, unless
-    /// the last report was recent.
-    pub fn observe(&mut self, count: u64, now_ms: u64) -> Option<Repaired> {
-        let new_keys = count.saturating_sub(self.last_total);
+    /// Records the total number of repaired keys. Returns the unreported repairs once they pause,
+    /// unless the last report was recent.
+    pub fn observe(&mut self, repaired_total: u64, now_ms: u64) -> Option<Repaired> {
+        let new_keys = repaired_total.saturating_sub(self.last_total);
         if new_keys > 0 {
             let is_new_burst = self.unreported.is_none() || self.idle_checks >= REPAIR_IDLE_CHECKS;
             let (pending, since_ms) = self.unreported.get_or_insert((Repaired::default(), now_ms));
             pending.keys += new_keys;
-            pending.times += u64::from(is_new_burst);
-            pending.over_ms = now_ms.saturating_sub(*since_ms);
+            pending.bursts += u64::from(is_new_burst);
+            pending.duration_ms = now_ms.saturating_sub(*since_ms);
         }
 
         self.idle_checks = if new_keys == 0 {
@@ -391,7 +398,7 @@ impl Repairs {
         } else {
             0
         };
-        self.last_total = count;
+        self.last_total = repaired_total;
 
         let was_just_reported = self.reported_ms.is_some_and(|reported_ms| {
             now_ms.saturating_sub(reported_ms) < REPAIR_REPORT_INTERVAL_MS
@@ -400,13 +407,13 @@ impl Repairs {
             return None;
         }
 
-        let report = self.end()?;
+        let report = self.take_unreported()?;
         self.reported_ms = Some(now_ms);
         Some(report)
     }
 
     /// Takes the unreported repairs at once, as at shutdown.
-    pub fn end(&mut self) -> Option<Repaired> {
+    pub fn take_unreported(&mut self) -> Option<Repaired> {
         self.unreported.take().map(|(repaired, _)| repaired)
     }
 }
@@ -422,8 +429,8 @@ fn member_events(
         state,
         addresses,
         status,
-        reason,
-        drained,
+        status_reason: reason,
+        drain_reason: drained,
     } = current;
     let mut emit = |kind, text: String| {
         events.push(Event::of_node(
@@ -463,13 +470,13 @@ fn member_events(
         && previous.state != MemberState::Removed
         && previous.addresses != *addresses
     {
-        let list = |addresses: &[String]| addresses.join(", ");
+        let join_addresses = |addresses: &[String]| addresses.join(", ");
         emit(
             Kind::MemberMoved,
             format!(
                 "has another address: {}, before {}",
-                list(addresses),
-                list(&previous.addresses)
+                join_addresses(addresses),
+                join_addresses(&previous.addresses)
             ),
         );
     }
@@ -488,7 +495,7 @@ fn member_events(
     }
 
     match (
-        previous.and_then(|previous| previous.drained.as_ref()),
+        previous.and_then(|previous| previous.drain_reason.as_ref()),
         drained,
     ) {
         (before, Some(reason)) if before != Some(reason) => {
@@ -500,7 +507,7 @@ fn member_events(
 }
 
 fn plan_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut Vec<Event>) {
-    match (before.staged, after.staged) {
+    match (before.staged_plan, after.staged_plan) {
         (previous, Some(number)) if previous != Some(number) => {
             let text = format!("plan {number} waits to be committed");
             events.push(Event {
@@ -508,7 +515,9 @@ fn plan_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut V
                 ..Event::of_cluster(Kind::PlanStaged, text)
             });
         }
-        (Some(number), None) if before.layout.planned == after.layout.planned => {
+        (Some(number), None)
+            if before.layout.reassigned_version == after.layout.reassigned_version =>
+        {
             events.push(Event::of_cluster(
                 Kind::PlanCleared,
                 format!("plan {number} was dropped"),
@@ -520,12 +529,12 @@ fn plan_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut V
 
 fn layout_events(previous: LayoutSnapshot, current: LayoutSnapshot, events: &mut Vec<Event>) {
     let LayoutSnapshot {
-        planned,
+        reassigned_version: planned,
         settled,
-        both,
-        read_next,
+        writing_to_both: both,
+        reading_from_new: read_next,
     } = current;
-    if previous.planned != planned {
+    if previous.reassigned_version != planned {
         let text = format!("data is redistributed, in layout version {planned}");
         events.push(Event {
             epoch: planned,
@@ -533,9 +542,10 @@ fn layout_events(previous: LayoutSnapshot, current: LayoutSnapshot, events: &mut
         });
     }
 
-    let phases = |layout: LayoutSnapshot| (layout.both > 0, layout.read_next > 0);
+    let active_phases =
+        |layout: LayoutSnapshot| (layout.writing_to_both > 0, layout.reading_from_new > 0);
     let is_moving = both + read_next > 0;
-    if is_moving && phases(previous) != phases(current) {
+    if is_moving && active_phases(previous) != active_phases(current) {
         let text = format!(
             "{settled} of 256 parts of the data are in place, {both} are being copied, {read_next} are read from \
              their new machines already"
@@ -544,7 +554,10 @@ fn layout_events(previous: LayoutSnapshot, current: LayoutSnapshot, events: &mut
     }
 
     // This also reports a transition that began and ended between two snapshots.
-    if !is_moving && (previous.both + previous.read_next > 0 || previous.planned != planned) {
+    if !is_moving
+        && (previous.writing_to_both + previous.reading_from_new > 0
+            || previous.reassigned_version != planned)
+    {
         events.push(Event::of_cluster(
             Kind::LayoutAtRest,
             "all parts of the data are read from their new machines".to_owned(),
@@ -553,7 +566,7 @@ fn layout_events(previous: LayoutSnapshot, current: LayoutSnapshot, events: &mut
 }
 
 fn alarm_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut Vec<Event>) {
-    let event = |kind, key: &Key, alarm: &AlarmSnapshot, text: String| {
+    let alarm_event = |kind, key: &Key, alarm: &AlarmSnapshot, text: String| {
         let facts = EventFacts {
             resources: alarm.resources.clone(),
             ..EventFacts::default()
@@ -571,7 +584,7 @@ fn alarm_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut 
         .iter()
         .filter(|(key, _)| !before.alarms.contains_key(key))
     {
-        events.push(event(
+        events.push(alarm_event(
             Kind::AlarmRaised,
             key,
             alarm,
@@ -585,8 +598,8 @@ fn alarm_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut 
         .filter(|(key, _)| !after.alarms.contains_key(key))
     {
         // The advice is left out, because nothing is left to do.
-        let duration = lasting(after.at_ms.saturating_sub(alarm.since_ms));
-        events.push(event(
+        let duration = two_unit_duration(after.at_ms.saturating_sub(alarm.since_ms));
+        events.push(alarm_event(
             Kind::AlarmCleared,
             key,
             alarm,
@@ -610,7 +623,7 @@ pub struct NumberedEvent {
     /// The sequence number. It starts at 1 and has no gaps.
     pub seq: u64,
     pub at_ms: u64,
-    /// The event's position in the timeline.
+    /// The hybrid logical clock timestamp that orders the event in the timeline.
     pub stamp: Stamp,
     /// How many entries directly before this event were dropped because the queue to the disk was
     /// full.
@@ -622,61 +635,65 @@ pub struct NumberedEvent {
 /// `EVENTS_KEPT` persistent events.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RecentEvents {
-    last: u64,
+    last_seq: u64,
     events: VecDeque<NumberedEvent>,
 }
 
 /// The events for a subscriber that reconnects.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct EventReplay {
-    /// Some events are no longer available.
+    /// Whether some of the requested events are no longer available.
     pub missed: bool,
     pub events: Vec<NumberedEvent>,
 }
 
 impl RecentEvents {
-    /// Adds the event that follows [`Self::last`]. Transient events never evict persistent events,
+    /// Adds the event that follows [`Self::last_seq`]. Transient events never evict persistent events,
     /// which may not have reached the disk.
     pub fn push(&mut self, event: NumberedEvent) {
-        self.last = event.seq;
+        self.last_seq = event.seq;
         self.events.push_back(event);
 
-        let expired = self.expired();
+        let expired_seq = self.newest_expired_seq();
         self.events
-            .retain(|numbered| numbered.seq > expired || numbered.event.kind.is_kept());
+            .retain(|numbered| numbered.seq > expired_seq || numbered.event.kind.is_persistent());
         if self.persistent().count() > EVENTS_KEPT {
             self.events.pop_front();
         }
     }
 
-    /// The events of the kinds that go to disk, oldest first.
+    /// The events of the kinds that are stored on disk, oldest first.
     pub fn persistent(&self) -> impl Iterator<Item = &NumberedEvent> {
         self.events
             .iter()
-            .filter(|numbered| numbered.event.kind.is_kept())
+            .filter(|numbered| numbered.event.kind.is_persistent())
     }
 
     /// The sequence number of the newest event that is too old to be replayed.
-    fn expired(&self) -> u64 {
-        self.last.saturating_sub(EVENTS_KEPT as u64)
+    fn newest_expired_seq(&self) -> u64 {
+        self.last_seq.saturating_sub(EVENTS_KEPT as u64)
     }
 
     /// The sequence number of the newest event, or 0 if there is none.
-    pub fn last(&self) -> u64 {
-        self.last
+    pub fn last_seq(&self) -> u64 {
+        self.last_seq
     }
 
-    /// The events after `seq`. A number that was never issued comes from another node or run, and
-    /// counts as a gap.
+    /// The events after `seq`. A number that was never issued comes from another node or an earlier
+    /// process, and is treated as if events were missed.
     pub fn after(&self, seq: u64) -> EventReplay {
-        let missed = seq > self.last || seq < self.expired();
-        let from = if missed { self.expired() } else { seq };
+        let missed = seq > self.last_seq || seq < self.newest_expired_seq();
+        let after_seq = if missed {
+            self.newest_expired_seq()
+        } else {
+            seq
+        };
         EventReplay {
             missed,
             events: self
                 .events
                 .iter()
-                .filter(|numbered| numbered.seq > from)
+                .filter(|numbered| numbered.seq > after_seq)
                 .cloned()
                 .collect(),
         }

@@ -1,6 +1,6 @@
-//! Defines the measurements that explain a node's last minutes. A sample is a log [`LogRecord`] with
-//! the target [`TARGET`], so the black box stores it like any line. It omits values that are zero
-//! or unknown.
+//! Defines the metrics ("figures") that explain a node's last minutes before a failure. A sample is
+//! a [`LogRecord`] with the target [`TARGET`], so it is stored and copied to other nodes like any
+//! log line. A sample omits values that are zero or unknown.
 
 use std::collections::BTreeMap;
 
@@ -24,36 +24,37 @@ pub enum Figure {
     OpenFiles,
     /// Free bytes of the disk.
     DiskFree,
-    /// The change of the free bytes per second.
+    /// The change of the disk's free space, in bytes per second.
     DiskRate,
     /// The load, as a percentage of the machine's processors.
     Load,
-    /// Reads per second. The other requests are counted likewise.
+    /// Reads per second. The next five variants are the rates of the other kinds of request.
     Gets,
     Puts,
     Deletes,
     Lists,
     Batches,
-    Others,
+    OtherRequests,
     /// 4xx responses per second.
     Refused,
     /// 5xx responses per second.
     Failed,
-    /// Latency in microseconds, as are the next three.
+    /// The median latency of reads. This and the next three latencies are in microseconds.
     GetP50,
     GetP99,
     PutP50,
     PutP99,
     /// The 99th percentile of journal syncs, in milliseconds.
     SyncP99,
-    /// Bytes that wait for the index.
-    Overlay,
-    /// The requests in progress.
-    Inside,
-    /// Bytes that wait for other nodes.
-    Lanes,
+    /// Bytes of writes that are not yet in the storage index.
+    UnindexedBytes,
+    /// The number of requests in progress.
+    RequestsInProgress,
+    /// Bytes that are queued for sending to other nodes.
+    QueuedPeerBytes,
+    /// The number of running async tasks.
     Tasks,
-    /// The longest delay of the runtime, in milliseconds.
+    /// The longest scheduling delay of the async runtime, in milliseconds.
     Lag,
 }
 
@@ -70,7 +71,7 @@ pub const FIGURES: [(Figure, &str); 24] = [
     (Figure::Deletes, "delete_per_s"),
     (Figure::Lists, "list_per_s"),
     (Figure::Batches, "batch_per_s"),
-    (Figure::Others, "other_per_s"),
+    (Figure::OtherRequests, "other_per_s"),
     (Figure::Refused, "refused_per_s"),
     (Figure::Failed, "failed_per_s"),
     (Figure::GetP50, "get_p50_us"),
@@ -78,9 +79,9 @@ pub const FIGURES: [(Figure, &str); 24] = [
     (Figure::PutP50, "put_p50_us"),
     (Figure::PutP99, "put_p99_us"),
     (Figure::SyncP99, "sync_p99_ms"),
-    (Figure::Overlay, "overlay_bytes"),
-    (Figure::Inside, "requests_inside"),
-    (Figure::Lanes, "lanes_bytes"),
+    (Figure::UnindexedBytes, "overlay_bytes"),
+    (Figure::RequestsInProgress, "requests_inside"),
+    (Figure::QueuedPeerBytes, "lanes_bytes"),
     (Figure::Tasks, "tasks"),
     (Figure::Lag, "lag_ms"),
 ];
@@ -93,37 +94,37 @@ pub struct FigureSample {
 }
 
 impl FigureSample {
-    pub fn of(&self, figure: Figure) -> f64 {
+    pub fn value(&self, figure: Figure) -> f64 {
         self.figures.get(&figure).copied().unwrap_or_default()
     }
 
-    pub fn to_record(&self, node: NodeId, n: u64) -> LogRecord {
+    pub fn to_record(&self, node: NodeId, sequence: u64) -> LogRecord {
         let values = FIGURES
             .iter()
-            .map(|(figure, name)| (*name, self.of(*figure)));
+            .map(|(figure, name)| (*name, self.value(*figure)));
         let significant = values.filter(|(_, value)| value.is_finite() && value.abs() >= VALUE_MIN);
         LogRecord {
             stamp: self.stamp,
             node,
-            n,
+            n: sequence,
             level: Level::Info,
             target: TARGET.to_owned(),
             message: String::new(),
             fields: significant
-                .map(|(name, value)| (name.to_owned(), text(value)))
+                .map(|(name, value)| (name.to_owned(), format_value(value)))
                 .collect(),
             spans: Vec::new(),
         }
     }
 
-    /// Reads a sample from a log record, or returns `None` if the record is not one. Unknown fields
-    /// are ignored, because a later release may measure more.
+    /// Reads a sample from a log record, or returns `None` if the record is not a sample. Unknown
+    /// fields are ignored, because a later release may measure more.
     pub fn of_record(record: &LogRecord) -> Option<Self> {
-        let read = |(figure, name): &(Figure, &str)| {
+        let parse_figure = |(figure, name): &(Figure, &str)| {
             let value: f64 = record.fields.get(*name)?.parse().ok()?;
             value.is_finite().then_some((*figure, value))
         };
-        let figures = FIGURES.iter().filter_map(read).collect();
+        let figures = FIGURES.iter().filter_map(parse_figure).collect();
         (record.target == TARGET).then_some(Self {
             stamp: record.stamp,
             figures,
@@ -135,7 +136,7 @@ impl FigureSample {
 const VALUE_MIN: f64 = 0.05;
 
 /// Formats a value with one decimal, which is left out if it is 0.
-pub fn text(value: f64) -> String {
+pub fn format_value(value: f64) -> String {
     let text = format!("{value:.1}");
     text.strip_suffix(".0").map_or(text.clone(), str::to_owned)
 }
@@ -152,21 +153,21 @@ mod tests {
         let values = FIGURES
             .iter()
             .enumerate()
-            .map(|(at, (figure, _))| (*figure, at as f64 * -1234.5 - 1.0));
+            .map(|(index, (figure, _))| (*figure, index as f64 * -1234.5 - 1.0));
         let sample = FigureSample {
             stamp: Stamp::of_ms(1_790_000_000_000),
             figures: values.collect(),
         };
         let line = sample.to_record(NodeId(3), 7).encode();
         assert!(head(&line).is_some_and(|head| head.key.node == NodeId(3) && head.key.n == 7));
-        let read = LogRecord::parse(&line).unwrap();
-        assert_eq!(FigureSample::of_record(&read), Some(sample), "{read:?}");
+        let parsed = LogRecord::parse(&line).unwrap();
+        assert_eq!(FigureSample::of_record(&parsed), Some(sample), "{parsed:?}");
         assert!(FIGURES.len() <= LOG_FIELDS_MAX, "{} bytes", line.len());
         assert!(line.len() < 1024, "{} bytes", line.len());
     }
 
     #[test]
-    fn nothing_is_not_written_and_what_is_no_figure_is_not_read() {
+    fn zero_values_are_not_written_and_invalid_fields_are_not_read() {
         let figures = [
             (Figure::Gets, 0.0),
             (Figure::Lag, f64::NAN),
@@ -185,12 +186,12 @@ mod tests {
         for (name, value) in [("get_per_s", "many"), ("lag_ms", "inf"), ("of_later", "1")] {
             record.fields.insert(name.to_owned(), value.to_owned());
         }
-        let read = FigureSample::of_record(&record).unwrap();
+        let parsed = FigureSample::of_record(&record).unwrap();
         assert_eq!(
             (
-                read.figures.len(),
-                read.of(Figure::Tasks),
-                read.of(Figure::Lag)
+                parsed.figures.len(),
+                parsed.value(Figure::Tasks),
+                parsed.value(Figure::Lag)
             ),
             (1, 60.0, 0.0)
         );

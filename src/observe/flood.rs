@@ -1,14 +1,16 @@
-//! Limits the log rate of each call site with a token bucket, and counts the dropped lines. The
-//! count is reported at intervals with a line that passes, or once the site is quiet.
+//! Limits the log rate of each call site with a token bucket, and counts the dropped lines. That
+//! count is reported periodically, along with a line that is let through, or on its own once the
+//! call site has gone quiet.
 
 use std::collections::BTreeMap;
 
-/// The lines that one call site may log at once. A burst of this size is still readable.
+/// The number of lines that one call site may log in a burst. A burst of this size is still
+/// readable.
 const LOG_SITE_BURST: u32 = 500;
-/// The sustained rate of one call site. Lines beyond it are only counted.
+/// The sustained rate of one call site. Further lines are dropped and counted.
 const LOG_SITE_PER_SECOND: u32 = 50;
-/// The shortest interval between reports of a site's dropped lines, and the quiet time after which
-/// they are reported without a line.
+/// The shortest interval between two reports of a call site's dropped lines. After a call site has
+/// been quiet for this long, its dropped lines are reported on their own.
 const LOG_SITE_REPORT_MS: u64 = 1000;
 
 const TOKENS_PER_LINE: u64 = 1000;
@@ -17,7 +19,7 @@ const TOKENS_PER_LINE: u64 = 1000;
 struct Bucket {
     /// The remaining budget, in thousandths of a line.
     tokens: u64,
-    at_ms: u64,
+    refilled_at_ms: u64,
     dropped: u64,
     /// When dropped lines were last reported.
     reported_ms: Option<u64>,
@@ -25,14 +27,16 @@ struct Bucket {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FloodVerdict {
-    /// The line is logged. The caller reports `dropped` earlier lines.
-    Taken {
+    /// The line may be logged. The caller must also report that `dropped` earlier lines were
+    /// dropped.
+    Allowed {
         dropped: u64,
     },
     Dropped,
 }
 
-/// The buckets of all call sites. The program's code bounds their number.
+/// The token buckets of all call sites, which `P` identifies. The map stays small, because the
+/// program has a fixed number of call sites.
 #[derive(Debug)]
 pub struct Flood<P> {
     sites: BTreeMap<P, Bucket>,
@@ -53,22 +57,23 @@ impl<P: Ord + Copy> Flood<P> {
         let capacity = u64::from(LOG_SITE_BURST) * TOKENS_PER_LINE;
         let bucket = self.sites.entry(site).or_insert(Bucket {
             tokens: capacity,
-            at_ms: now_ms,
+            refilled_at_ms: now_ms,
             dropped: 0,
             reported_ms: None,
         });
 
-        let elapsed_ms = now_ms.saturating_sub(bucket.at_ms);
+        let elapsed_ms = now_ms.saturating_sub(bucket.refilled_at_ms);
         bucket.tokens = capacity.min(
             bucket
                 .tokens
                 .saturating_add(elapsed_ms.saturating_mul(u64::from(LOG_SITE_PER_SECOND))),
         );
-        bucket.at_ms = now_ms.max(bucket.at_ms);
+        bucket.refilled_at_ms = now_ms.max(bucket.refilled_at_ms);
 
         if let Some(tokens) = bucket.tokens.checked_sub(TOKENS_PER_LINE) {
             bucket.tokens = tokens;
-            // In a flood few lines pass, and reporting a count with each would double the volume.
+            // Limit the reports too, because a report with every line that is let through would
+            // double the volume.
             let is_report_due = bucket
                 .reported_ms
                 .is_none_or(|reported_ms| now_ms.saturating_sub(reported_ms) >= LOG_SITE_REPORT_MS);
@@ -80,7 +85,7 @@ impl<P: Ord + Copy> Flood<P> {
             if dropped > 0 {
                 bucket.reported_ms = Some(now_ms);
             }
-            return FloodVerdict::Taken { dropped };
+            return FloodVerdict::Allowed { dropped };
         }
 
         bucket.dropped += 1;
@@ -88,11 +93,14 @@ impl<P: Ord + Copy> Flood<P> {
         FloodVerdict::Dropped
     }
 
-    /// The call sites that have gone quiet, each with its unreported dropped lines.
+    /// Returns the call sites that have gone quiet, each with its unreported number of dropped
+    /// lines.
     pub fn handle_timeout(&mut self, now_ms: u64) -> Vec<(P, u64)> {
         let mut reports = Vec::new();
         for (site, bucket) in &mut self.sites {
-            if bucket.dropped > 0 && now_ms.saturating_sub(bucket.at_ms) >= LOG_SITE_REPORT_MS {
+            if bucket.dropped > 0
+                && now_ms.saturating_sub(bucket.refilled_at_ms) >= LOG_SITE_REPORT_MS
+            {
                 reports.push((*site, std::mem::take(&mut bucket.dropped)));
             }
         }
@@ -111,37 +119,40 @@ mod tests {
     #[test]
     fn a_site_gets_its_burst_then_its_rate_and_drops_are_reported_once() {
         let mut flood = Flood::default();
-        let taken = |flood: &mut Flood<u8>, site, now_ms| {
+        let is_logged = |flood: &mut Flood<u8>, site, now_ms| {
             flood.handle_line(site, now_ms) != FloodVerdict::Dropped
         };
-        let taken_of_1000 = |flood: &mut Flood<u8>, now_ms: u64| -> usize {
+        let logged_of_1000 = |flood: &mut Flood<u8>, now_ms: u64| -> usize {
             (0..1000)
-                .map(|_| usize::from(taken(flood, 1, now_ms)))
+                .map(|_| usize::from(is_logged(flood, 1, now_ms)))
                 .sum()
         };
-        assert_eq!(taken_of_1000(&mut flood, 0), LOG_SITE_BURST as usize);
-        assert!(taken(&mut flood, 2, 0), "another place is not harmed");
+        assert_eq!(logged_of_1000(&mut flood, 0), LOG_SITE_BURST as usize);
+        assert!(is_logged(&mut flood, 2, 0), "another place is not harmed");
         assert_eq!(
             flood.handle_line(1, 1000),
-            FloodVerdict::Taken { dropped: 500 }
+            FloodVerdict::Allowed { dropped: 500 }
         );
-        let more = taken_of_1000(&mut flood, 1000);
-        assert_eq!(more, LOG_SITE_PER_SECOND as usize - 1);
-        assert_eq!(flood.dropped(), 500 + 1000 - more as u64);
+        let logged_after_burst = logged_of_1000(&mut flood, 1000);
+        assert_eq!(logged_after_burst, LOG_SITE_PER_SECOND as usize - 1);
+        assert_eq!(flood.dropped(), 500 + 1000 - logged_after_burst as u64);
         assert_eq!(flood.handle_timeout(1500), []);
-        assert_eq!(flood.handle_timeout(2000), [(1, 1000 - more as u64)]);
+        assert_eq!(
+            flood.handle_timeout(2000),
+            [(1, 1000 - logged_after_burst as u64)]
+        );
         assert_eq!(flood.handle_timeout(9000), []);
     }
 
     #[test]
-    fn a_storm_that_goes_on_is_counted_once_a_second() {
+    fn a_sustained_flood_is_reported_once_a_second() {
         let mut flood = Flood::default();
         let lines = (0..5000).flat_map(|now_ms| std::iter::repeat_n(now_ms, 100));
-        let mut taken = 0;
+        let mut logged_count = 0;
         let mut reports = Vec::new();
         for now_ms in lines {
-            if let FloodVerdict::Taken { dropped } = flood.handle_line(1, now_ms) {
-                taken += 1;
+            if let FloodVerdict::Allowed { dropped } = flood.handle_line(1, now_ms) {
+                logged_count += 1;
                 reports.extend((dropped > 0).then_some(dropped));
             }
         }
@@ -152,18 +163,22 @@ mod tests {
                 .iter()
                 .map(|(_, dropped)| dropped),
         );
-        assert_eq!(taken + reports.iter().sum::<u64>(), 500_000, "{reports:?}");
+        assert_eq!(
+            logged_count + reports.iter().sum::<u64>(),
+            500_000,
+            "{reports:?}"
+        );
     }
 
     #[test]
-    fn a_clock_that_goes_back_gives_nothing_and_takes_nothing() {
+    fn a_backward_clock_jump_neither_adds_nor_removes_tokens() {
         let mut flood = Flood::default();
         while flood.handle_line(1, 5000) != FloodVerdict::Dropped {}
         assert_eq!(flood.handle_line(1, 0), FloodVerdict::Dropped);
         assert_eq!(flood.handle_line(1, 5000), FloodVerdict::Dropped);
         assert_eq!(
             flood.handle_line(1, 5020),
-            FloodVerdict::Taken { dropped: 3 }
+            FloodVerdict::Allowed { dropped: 3 }
         );
     }
 }

@@ -1,8 +1,8 @@
-//! Pure cores that turn observations into alarms, events, timeline entries, crash reports and log
-//! records. The crate `diagnostics` drives them.
+//! Pure state machines that turn observations into alarms, events, timeline entries, crash reports
+//! and log records. The crate `diagnostics` drives them.
 //!
-//! Like `proto`, this crate does no I/O and reads no clock. It is separate because the simulator
-//! does not need it.
+//! Like `proto`, this crate does no I/O and reads no clock. It is separate from `proto` because the
+//! simulator does not need it.
 
 pub mod agree;
 pub mod alarm;

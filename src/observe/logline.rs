@@ -5,8 +5,8 @@
 //! {"stamp":"019ac2…0001","node":1,"n":12,"level":"info","target":"a::b","message":"…","fields":{"k":"v"},"spans":["s"]}
 //! ```
 //!
-//! The order of the members is part of the format, because the first five are read without a
-//! parser. Empty fields and spans are omitted.
+//! The order of the JSON members is part of the format, because [`head`] reads the first five
+//! without a JSON parser. `fields` and `spans` are omitted if they are empty.
 
 use std::collections::BTreeMap;
 
@@ -25,19 +25,20 @@ pub mod merge;
 mod tests;
 pub mod text;
 
-/// A longer message is cut, with a note. Twice this still fits a line, which leaves room for
-/// escapes.
+/// The limit on a message. A longer message is truncated and marked as such. Twice this size still
+/// fits in a line, which leaves room for JSON escapes.
 const LOG_MESSAGE_BYTES_MAX: usize = 12 * 1024;
-/// The limit on the fields of a record, and on its spans. No call site has half as many.
+/// The maximum number of fields in a record, and also of spans. No call site has half as many.
 pub(crate) const LOG_FIELDS_MAX: usize = 24;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Record")]
 pub struct LogRecord {
-    /// A hybrid stamp, so that causes sort before their effects.
+    /// A hybrid logical clock timestamp, so that causes sort before their effects.
     #[schemars(with = "String")]
     pub stamp: Stamp,
     pub node: NodeId,
+    /// The sequence number that the node gave to this line.
     pub n: u64,
     pub level: Level,
     /// The module path.
@@ -50,13 +51,13 @@ pub struct LogRecord {
     pub spans: Vec<String>,
 }
 
-/// The part of a line that is read without a parser.
+/// The leading members of a line, which are read without a JSON parser.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Head {
     pub key: Key,
     pub level: Level,
-    /// The [`target_marks`] of its target.
-    pub marks: u128,
+    /// The Bloom filter bits of the line's target. See [`target_bits`].
+    pub target_bits: u128,
 }
 
 impl LogRecord {
@@ -69,7 +70,7 @@ impl LogRecord {
     }
 
     /// Encodes the record as a line of at most [`LOG_LINE_BYTES_MAX`] bytes, without a newline.
-    /// Text that is too long is cut, with a note.
+    /// Text that is too long is truncated and marked as such.
     pub fn encode(&self) -> Vec<u8> {
         let mut record = self.clone();
         record.truncate(LOG_MESSAGE_BYTES_MAX, LOG_FIELD_BYTES_MAX);
@@ -86,19 +87,19 @@ impl LogRecord {
     }
 
     fn truncate(&mut self, message_max: usize, field_max: usize) {
-        text::cut(&mut self.target, LOG_TARGET_BYTES_MAX);
-        text::cut(&mut self.message, message_max);
+        text::truncate(&mut self.target, LOG_TARGET_BYTES_MAX);
+        text::truncate(&mut self.message, message_max);
 
         let fields = std::mem::take(&mut self.fields);
         for (mut name, mut value) in fields.into_iter().take(LOG_FIELDS_MAX) {
-            text::cut(&mut name, LOG_TARGET_BYTES_MAX / 2);
-            text::cut(&mut value, field_max);
+            text::truncate(&mut name, LOG_TARGET_BYTES_MAX / 2);
+            text::truncate(&mut value, field_max);
             self.fields.insert(name, value);
         }
 
         self.spans.truncate(LOG_FIELDS_MAX);
         for span in &mut self.spans {
-            text::cut(span, field_max);
+            text::truncate(span, field_max);
         }
     }
 
@@ -111,14 +112,14 @@ impl LogRecord {
     }
 }
 
-/// Reads only a line's first members. `None` if the line is invalid.
+/// Reads only the leading JSON members of a line. `None` if the line is invalid.
 pub fn head(line: &[u8]) -> Option<Head> {
     let rest = line.strip_prefix(b"{\"stamp\":\"")?;
     let (stamp, rest) = rest.split_at_checked(16)?;
     let stamp = Stamp::parse(std::str::from_utf8(stamp).ok()?)?;
 
     let (node, rest) = parse_number(rest.strip_prefix(b"\",\"node\":")?)?;
-    let (n, rest) = parse_number(rest.strip_prefix(b",\"n\":")?)?;
+    let (sequence, rest) = parse_number(rest.strip_prefix(b",\"n\":")?)?;
 
     let rest = rest.strip_prefix(b",\"level\":\"")?;
     let level = Level::ALL
@@ -128,17 +129,17 @@ pub fn head(line: &[u8]) -> Option<Head> {
     let rest = rest
         .get(level.name().len()..)?
         .strip_prefix(b"\",\"target\":\"")?;
-    let end = rest.iter().position(|byte| *byte == b'"')?;
-    let target = std::str::from_utf8(rest.get(..end)?).ok()?;
+    let target_len = rest.iter().position(|byte| *byte == b'"')?;
+    let target = std::str::from_utf8(rest.get(..target_len)?).ok()?;
 
     line.ends_with(b"}").then(|| Head {
         key: Key {
             stamp,
             node: NodeId(node),
-            n,
+            n: sequence,
         },
         level,
-        marks: target_marks(target),
+        target_bits: target_bits(target),
     })
 }
 
@@ -152,19 +153,19 @@ fn parse_number(bytes: &[u8]) -> Option<(u64, &[u8])> {
     Some((std::str::from_utf8(number).ok()?.parse().ok()?, rest))
 }
 
-/// One bit for the target and one for each parent path, so that a search by any of them can skip
-/// blocks.
-pub fn target_marks(target: &str) -> u128 {
+/// The Bloom filter bits of a log target: one bit for the target and one for each parent module
+/// path. A search for any of these paths can skip the blocks of lines that lack its bit.
+pub fn target_bits(target: &str) -> u128 {
     let parents = target
         .match_indices("::")
         .filter_map(|(at, _)| target.get(..at));
     parents
         .chain([target])
-        .map(path_mark)
-        .fold(0, |marks, bit| marks | bit)
+        .map(path_bit)
+        .fold(0, |bits, bit| bits | bit)
 }
 
-/// The bit that every line under this path has.
-pub fn path_mark(path: &str) -> u128 {
+/// The Bloom filter bit that is set for every line whose target is `path` or one of its submodules.
+pub fn path_bit(path: &str) -> u128 {
     1_u128 << (xxh3_64(path.as_bytes()) % 128)
 }

@@ -1,5 +1,5 @@
-//! Tests that the crash reports of release 0.1.0 are read. `proto::migrate` has the conversions
-//! that old records need.
+//! Tests that crash reports of release 0.1.0 can still be read. The conversions for old records are
+//! in `proto::migrate`.
 
 use serde_json::Value;
 
@@ -8,9 +8,9 @@ use ringfort_base::flight::WorkInProgress;
 use ringfort_base::id::NodeId;
 
 #[test]
-fn a_report_of_version_one_is_read_for_ever() {
+fn a_version_1_crash_report_stays_readable() {
     let id = CrashId::new(1_795_188_990_123, NodeId(2), 0xab);
-    let full = Report {
+    let report = Report {
         name: "n2".to_owned(),
         release: "0.1.0".to_owned(),
         build: "8eba115".to_owned(),
@@ -32,14 +32,14 @@ fn a_report_of_version_one_is_read_for_ever() {
             "index 7 of 3".to_owned(),
         )
     };
-    let full = full.finish();
+    let report = report.finish();
     let golden = include_str!("migrate/crash_report_v1.json");
-    assert_eq!(Report::parse(golden.as_bytes()).unwrap(), full);
-    let mut written: Value = serde_json::from_str(golden).unwrap();
-    let unused = written.as_object_mut().unwrap().remove("recorder");
-    assert!(unused.is_some());
+    assert_eq!(Report::parse(golden.as_bytes()).unwrap(), report);
+    let mut expected_json: Value = serde_json::from_str(golden).unwrap();
+    let obsolete_field = expected_json.as_object_mut().unwrap().remove("recorder");
+    assert!(obsolete_field.is_some());
     assert_eq!(
-        written,
-        serde_json::from_slice::<Value>(&full.encode()).unwrap()
+        expected_json,
+        serde_json::from_slice::<Value>(&report.encode()).unwrap()
     );
 }

@@ -1,7 +1,8 @@
-//! Time series of outcomes: the results that clients got for their requests. Each machine keeps a
-//! [`history`]. `shift` compares one series of the whole cluster with its own past, and [`trends`]
-//! chooses which shifts to report. [`faults`] finds what fails or has slowed down, and [`causes`]
-//! orders all of these along their [`dependencies`].
+//! Time series of outcomes, which are the results that clients got for their requests. Each machine
+//! records a [`history`] of them. `shift` detects a lasting rise or fall in one cluster-wide
+//! series, and [`trends`] chooses which of those to report. [`faults`] finds calls that fail or
+//! have slowed down. [`causes`] groups trends and faults by root cause, using the graph of
+//! [`dependencies`].
 
 pub mod causes;
 pub mod dependencies;
@@ -18,8 +19,8 @@ use serde::{Deserialize, Serialize};
 
 use ringfort_proto::resource::{CallerName, Resource, ResourceKind, VISITORS};
 
-// The activity names that some rule depends on. Histories store these names and programs match
-// them, so they must not change.
+// The activity names that the analysis treats specially. They are stored in histories and matched
+// by external programs, so they must not change.
 pub const APP_CALLS: &str = "calls of the app";
 pub const DELETES: &str = "deletes";
 pub const OTHER_REQUESTS: &str = "other requests for data";
@@ -35,33 +36,33 @@ pub const NEW_JOBS: &str = "new jobs";
 pub const METHOD_CALLS: &str = "method calls";
 pub const TASK_POLLS: &str = "requests for a run";
 
-/// The kind of a series about one function of the app.
+/// The `kind` of a series about an export, which is a function that the app exports.
 pub const EXPORT: &str = "export";
-/// The export that responds to calls of the app.
+/// The name of the export that handles HTTP requests to the app.
 pub const HANDLER: &str = "fetch";
-/// The kind of a series about a server that the app calls.
+/// The `kind` of a series about an external server that the app calls.
 pub const SERVER: &str = "server";
 
 pub const OK: &str = "ok";
-/// A list or a query without rows.
+/// The `result` of a list or a query that returned no rows.
 pub const EMPTY: &str = "empty";
 /// A client polled for work or waited for a change, and there was none.
 pub const NOTHING_NEW: &str = "nothing_new";
 /// The client closed its connection before the end of the response.
-pub const BROKE_OFF: &str = "broke_off";
-/// The app's work for a visitor was refused for that visitor's input or limits. Anybody can cause
-/// this.
+pub const CLIENT_DISCONNECTED: &str = "broke_off";
+/// The app refused a visitor (a caller who is not signed in) because of the visitor's input or
+/// limits. Anybody can cause this result.
 pub const VISITOR_REFUSED: &str = "visitor_refused";
-/// The `detail` of a call to a server that has no address, or one that the setting `may_call`
-/// forbids.
+/// The `detail` of a call to a server whose address is missing, or is forbidden by the setting
+/// `may_call`.
 pub const NO_ADDRESS: &str = "no_address";
 /// The `result` of a gauge that is reported when it falls, such as the number of present devices.
 pub const PRESENT: &str = "present";
 /// The `result` of a gauge that is reported when it rises, such as the number of waiting jobs.
 pub const WAITING: &str = "waiting";
 
-/// Whether a series is a counter or a gauge. Histories store this, so variants are appended, never
-/// reordered.
+/// Whether a series is a counter or a gauge. The value is stored in histories, so variants are
+/// appended, never reordered.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize, JsonSchema,
 )]
@@ -76,7 +77,7 @@ pub enum Measure {
     ClusterLevel,
 }
 
-/// Identifies one series. Its texts come from the program or from configured names, never from a
+/// Identifies one time series. Its fields hold fixed strings or configured names, never text from a
 /// request. Any of them may be empty.
 #[derive(
     Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize, JsonSchema,
@@ -89,7 +90,7 @@ pub struct Series {
     pub object: String,
     /// A token's name, `fleet:NAME`, `app:NAME`, `web:users` or `web:visitors`.
     pub token: String,
-    /// `ok`, the code of a problem, or another word such as `empty`.
+    /// `ok`, an error code, or another word such as `empty`.
     pub result: String,
     /// Refines the result, for example with the target of a redirect.
     pub detail: String,
@@ -106,10 +107,10 @@ enum Meaning {
     Backlog,
     Present,
     Served,
-    /// The series measures work for the cluster. Only a rise is reported.
+    /// The series measures load on the cluster. Only a rise is reported.
     Load,
     /// Neither a rise nor a fall is reported.
-    Idle,
+    Ignored,
 }
 
 impl Series {
@@ -135,16 +136,15 @@ impl Series {
         Self::new("other outcomes", ("", ""), "uncounted", Measure::Count)
     }
 
-    /// The meaning of the result, and a verb phrase that describes it. A plain problem code has no
-    /// phrase.
+    /// The meaning of the result, and a verb phrase that describes it. An error code has no phrase.
     fn interpret(&self) -> (Meaning, Option<&'static str>) {
         let (meaning, phrase) = match self.result.as_str() {
             // Tools and standby instances of a program poll at arbitrary rates, so a change of rate
             // means nothing.
-            OK if self.activity == OTHER_REQUESTS => (Meaning::Idle, "succeed"),
-            // The calls of the app show the same change, and name the caller.
-            OK if self.kind == EXPORT && self.object == HANDLER => (Meaning::Idle, "succeed"),
-            NOTHING_NEW if self.kind == "task" => (Meaning::Idle, "find nothing new"),
+            OK if self.activity == OTHER_REQUESTS => (Meaning::Ignored, "succeed"),
+            // The `APP_CALLS` series show the same change, and also name the caller.
+            OK if self.kind == EXPORT && self.object == HANDLER => (Meaning::Ignored, "succeed"),
+            NOTHING_NEW if self.kind == "task" => (Meaning::Ignored, "find nothing new"),
             OK if self.activity == SIGN_OFFS => (Meaning::Load, "succeed"),
             OK => (Meaning::Served, "succeed"),
             "not_modified" => (Meaning::Served, "send a current ETag (304)"),
@@ -157,12 +157,15 @@ impl Series {
             "opened" => (Meaning::Load, "are opened"),
             "open" => (Meaning::Load, "are open"),
             NOTHING_NEW => (Meaning::Load, "find nothing new"),
-            "uncounted" => (Meaning::Idle, "find no room in the table"),
-            "no_token" => (Meaning::Idle, "have no token of this cluster"),
-            VISITOR_REFUSED => (Meaning::Idle, "are refused for a visitor's input or limits"),
-            "first" => (Meaning::Idle, "are first tries"),
+            "uncounted" => (Meaning::Ignored, "find no room in the table"),
+            "no_token" => (Meaning::Ignored, "have no token of this cluster"),
+            VISITOR_REFUSED => (
+                Meaning::Ignored,
+                "are refused for a visitor's input or limits",
+            ),
+            "first" => (Meaning::Ignored, "are first tries"),
             "free" => (Meaning::Load, "were free"),
-            "unchanged" => (Meaning::Idle, "are unchanged"),
+            "unchanged" => (Meaning::Ignored, "are unchanged"),
             "no_such_key" => (Meaning::Missed, "find no such key"),
             EMPTY => (Meaning::Missed, "come back empty"),
             "cache_miss" => (Meaning::Missed, "find no cached result"),
@@ -172,7 +175,7 @@ impl Series {
             }
             "condition_failed" => (Meaning::Failed, "fail their condition (412)"),
             "siblings" => (Meaning::Failed, "find conflicting values (300)"),
-            BROKE_OFF => (Meaning::Failed, "get broken off by the client or a proxy"),
+            CLIENT_DISCONNECTED => (Meaning::Failed, "get broken off by the client or a proxy"),
             "no_room" => (Meaning::Failed, "get closed for lack of room"),
             "failed" => (Meaning::Failed, "fail"),
             "status" if self.detail == "404" => (Meaning::Missed, "get the status"),
@@ -201,8 +204,8 @@ impl Series {
         [app, object, caller].into_iter().flatten().collect()
     }
 
-    /// The part of the site in which the series is counted. Its name is empty if there is no such
-    /// object.
+    /// The component in which the series is counted, such as a bucket or the app. The name is empty
+    /// if the request named a component that does not exist.
     pub fn component(&self) -> Option<Resource> {
         match self.activity.as_str() {
             APP_CALLS => Some(Resource::APP),
@@ -216,14 +219,16 @@ impl Series {
         self.token.starts_with("app:")
     }
 
-    /// Whether the series counts requests of devices or programs. A batch counts as its operations.
+    /// Whether the series counts requests of devices or programs. A successful batch is excluded,
+    /// because its operations are counted separately.
     pub fn is_request(&self) -> bool {
         let is_batch = self.activity == "batches" && self.result == OK;
         !self.token.is_empty() && !self.is_nested() && !is_batch
     }
 
-    /// How far the counted work is from the request that causes it. When several rates fall
-    /// together, the lowest stage is the origin.
+    /// The position of the counted work in the processing chain, from 0 for a client's request to 4
+    /// for the most indirect work. When several rates fall together, the lowest stage is the
+    /// origin.
     fn stage(&self) -> u8 {
         match self.activity.as_str() {
             JOB_TAKES | JOB_REPORTS | JOB_TRIES | "starts of jobs" | "job runs" => 3,
@@ -241,7 +246,9 @@ impl Series {
     pub fn is_failure(&self) -> bool {
         match self.result.as_str() {
             // Anybody can send bad requests as a visitor, so they do not show a fault of the site.
-            _ if self.token == VISITORS && (self.is_client_error() || self.result == BROKE_OFF) => {
+            _ if self.token == VISITORS
+                && (self.is_client_error() || self.result == CLIENT_DISCONNECTED) =>
+            {
                 false
             }
             "failed" => true,
@@ -252,14 +259,16 @@ impl Series {
                 self.kind == SERVER
                     && ["401", "403", "407", "408", "429"].contains(&self.detail.as_str())
             }
-            BROKE_OFF => [APP_CALLS, OBJECT_CALLS, READS, WRITES].contains(&self.activity.as_str()),
+            CLIENT_DISCONNECTED => {
+                [APP_CALLS, OBJECT_CALLS, READS, WRITES].contains(&self.activity.as_str())
+            }
             "too_low" | "too_high" | "sources_changed" | "device_blocked" => false,
             _ => self.is_refusal() && self.meaning() == Meaning::Failed,
         }
     }
 
-    /// Whether a device or program has sent a request that is invalid, or beyond its rights or
-    /// limits.
+    /// Whether a device or program has sent a request that is invalid, or that exceeds the client's
+    /// rights or limits.
     pub fn is_client_error(&self) -> bool {
         self.has_client_error_code() && self.is_request()
     }
@@ -271,7 +280,7 @@ impl Series {
     }
 
     fn has_client_error_code(&self) -> bool {
-        const FAMILIES: [&str; 3] = ["bad_", "no_such_", "too_many_"];
+        const PREFIXES: [&str; 3] = ["bad_", "no_such_", "too_many_"];
         const CODES: [&str; 5] = [
             "unauthorized",
             "forbidden",
@@ -281,13 +290,13 @@ impl Series {
         ];
 
         let code = self.result.as_str();
-        FAMILIES.iter().any(|family| code.starts_with(family))
+        PREFIXES.iter().any(|prefix| code.starts_with(prefix))
             || code.ends_with("_used_up")
             || CODES.contains(&code)
     }
 
-    /// Whether the result comes from the state of the machines, and from nothing that a user has
-    /// defined or written.
+    /// Whether the result is caused by the state of the machines, rather than by a user's
+    /// configuration or data.
     pub fn is_outage(&self) -> bool {
         [
             "no_quorum",
@@ -298,7 +307,7 @@ impl Series {
         .contains(&self.result.as_str())
     }
 
-    /// Whether the result is the code of a problem document.
+    /// Whether the result is an error code of the API, such as `no_quorum`.
     pub fn is_refusal(&self) -> bool {
         self.interpret().1.is_none()
     }
@@ -315,8 +324,8 @@ impl Series {
     /// The activity with its object and caller, such as "Reads of bucket `a` by token `b`".
     pub fn subject(&self) -> String {
         let subject = self.lowercase_subject();
-        let (first, rest) = subject.split_at_checked(1).unwrap_or_default();
-        first.to_uppercase() + rest
+        let (first_letter, rest) = subject.split_at_checked(1).unwrap_or_default();
+        first_letter.to_uppercase() + rest
     }
 
     pub fn lowercase_subject(&self) -> String {
@@ -335,7 +344,7 @@ impl Series {
         format!("{}{object}{caller}", self.activity)
     }
 
-    /// The [`Self::subject`] with the result.
+    /// Describes the series: its [`Self::subject`], followed by the result.
     pub fn describe(&self) -> String {
         if self.result == OK {
             return format!("Successful {} {}", self.lowercase_subject(), self.detail)

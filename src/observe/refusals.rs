@@ -1,6 +1,6 @@
-//! Counts refused requests by code, token and bucket, and decides which of these groups keep
+//! Counts refused requests in groups by error code, token and bucket, and decides which groups keep
 //! failing. A group's share of the traffic does not matter: ten broken meters among a million are
-//! still broken. The table also keeps the [`recent`] refusals, whose share does matter.
+//! still broken. The [`recent`] module separately tracks the share of all requests that is refused.
 
 use core::net::IpAddr;
 use std::borrow::Cow;
@@ -15,18 +15,18 @@ use crate::refusals::recent::{Fault, Recent};
 
 pub mod recent;
 
-/// The most groups in one machine's table, which then takes about 64 KiB. Its metrics have as many
-/// series.
+/// The maximum number of groups in one machine's table, which then takes about 64 KiB. This also
+/// bounds the number of metric series.
 pub const GROUPS_MAX: usize = 256;
-/// After a longer pause, the next refusal of a group begins a new streak.
+/// The longest pause within a streak of refusals. After a longer pause, a new streak begins.
 const PAUSE_MS_MAX: u64 = 5 * 60_000;
-/// A group has stopped failing after three of its longest pauses, but not sooner than this.
-const OVER_MS_MIN: u64 = 15_000;
-/// A streak with this many refusals over this many milliseconds comes from a program, not from a
-/// person who mistypes.
+/// A streak ends after a quiet period of three times its longest pause, but at least this long.
+const QUIET_MS_MIN: u64 = 15_000;
+/// The minimum number of refusals and of milliseconds of a long streak. Such a streak comes from a
+/// program, not from a person who mistypes.
 const LONG_STREAK: (u64, u64) = (20, 30_000);
-/// The lower threshold for a token that the cluster has issued. One device that retries every half
-/// minute reaches it.
+/// The same thresholds for requests with a token that the cluster has issued. A single device that
+/// retries every 30 seconds reaches them.
 const LONG_STREAK_WITH_TOKEN: (u64, u64) = (5, 120_000);
 
 /// What the cluster knows of a request's token.
@@ -58,7 +58,8 @@ impl TokenState {
 #[derive(Debug, Clone, Default)]
 pub struct Refusal<'r> {
     pub code: &'static str,
-    /// `None` if the refusal counts only for its group.
+    /// What caused the refusal. With `None`, the refusal counts for its group, but not in
+    /// [`Recent`].
     pub fault: Option<Fault>,
     /// The response's message, which may quote the request.
     pub message: &'r str,
@@ -68,7 +69,8 @@ pub struct Refusal<'r> {
 }
 
 impl<'r> Refusal<'r> {
-    /// A refusal before routing, such as a failed TLS handshake. `message` must quote nothing.
+    /// A refusal before routing, such as a failed TLS handshake. `message` must not contain data
+    /// from the client.
     pub fn of_connection(code: &'static str, message: &'r str, from: Option<IpAddr>) -> Self {
         Self {
             code,
@@ -97,7 +99,7 @@ pub struct Group {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupStats {
     pub count: u64,
-    /// The times of the first and the last refusal, in wall milliseconds.
+    /// The times of the first and the last refusal, in wall-clock milliseconds.
     pub first_ms: u64,
     pub last_ms: u64,
     pub last: LastRefusal,
@@ -107,10 +109,11 @@ pub struct GroupStats {
 /// What is known of a group's last refusal.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct LastRefusal {
+    /// The client's address.
     pub from: Option<IpAddr>,
-    /// The method, and the path with its placeholders.
+    /// The HTTP method, and the route's path template.
     pub route: Option<(&'static str, &'static str)>,
-    /// Why the request was refused. The text quotes nothing of the request.
+    /// Why the request was refused. The text contains no data from the request.
     pub reason: Option<Cow<'static, str>>,
 }
 
@@ -141,10 +144,10 @@ impl Streak {
 
     fn is_over(self, group: &Group, now_ms: u64) -> bool {
         // After many refusals the interval between retries is known. Until then, allow for a slow
-        // device that needs minutes for its next try.
+        // device that waits minutes between attempts.
         let is_interval_known = self.is_long(group) || self.count >= LONG_STREAK.0;
         let allowed_ms = if is_interval_known {
-            (3 * self.longest_pause_ms).clamp(OVER_MS_MIN, PAUSE_MS_MAX)
+            (3 * self.longest_pause_ms).clamp(QUIET_MS_MIN, PAUSE_MS_MAX)
         } else {
             PAUSE_MS_MAX
         };
@@ -158,7 +161,7 @@ impl GroupStats {
     }
 }
 
-/// The refusals of one machine since its start.
+/// The refusals on one machine since it started.
 #[derive(Debug, Clone, Default)]
 pub struct Table {
     pub rows: BTreeMap<Group, GroupStats>,
@@ -168,10 +171,10 @@ pub struct Table {
 }
 
 impl Table {
-    /// Counts a refusal. `requests` is the total of requests since the start.
-    pub fn count(&mut self, group: &Group, refusal: Refusal<'_>, requests: u64, now: Moment) {
+    /// Counts a refusal. `total_requests` is the number of all requests since the node started.
+    pub fn count(&mut self, group: &Group, refusal: Refusal<'_>, total_requests: u64, now: Moment) {
         let Moment { steady_ms, wall_ms } = now;
-        self.recent.count(&refusal, requests, steady_ms);
+        self.recent.count(&refusal, total_requests, steady_ms);
 
         if !self.rows.contains_key(group) {
             self.make_room(steady_ms);
@@ -204,8 +207,8 @@ impl Table {
         streak.last_ms = streak.last_ms.max(steady_ms);
     }
 
-    /// Evicts a group that has stopped failing, or else the smallest, if the table is full. A
-    /// client that invents names therefore evicts only its own rows.
+    /// If the table is full, evicts a group that has stopped failing, or else the group with the
+    /// fewest refusals. A client that sends ever new names therefore evicts only its own groups.
     fn make_room(&mut self, steady_ms: u64) {
         if self.rows.len() < GROUPS_MAX {
             return;
@@ -247,57 +250,66 @@ mod tests {
         }
     }
 
-    fn at(second: u64) -> Moment {
+    fn moment_at(second: u64) -> Moment {
         Moment {
             steady_ms: second * 1000,
             wall_ms: 1_000_000 + second * 1000,
         }
     }
 
-    fn fails(group: &Group, seconds: impl IntoIterator<Item = u64>, now: u64) -> bool {
+    fn is_failing(group: &Group, seconds: impl IntoIterator<Item = u64>, now_s: u64) -> bool {
         let mut table = Table::default();
         seconds
             .into_iter()
-            .for_each(|second| table.count(group, Refusal::default(), 0, at(second)));
-        table.rows[group].keeps_failing(group, now * 1000)
+            .for_each(|second| table.count(group, Refusal::default(), 0, moment_at(second)));
+        table.rows[group].keeps_failing(group, now_s * 1000)
     }
 
     #[test]
     fn a_group_fails_when_it_is_refused_again_and_again() {
-        let named = group(Some("meters"), "b");
-        let stranger = group(None, "b");
-        assert!(fails(&stranger, 0..=30, 31));
-        assert!(fails(&named, (0..=120).step_by(30), 140), "one slow device");
-        assert!(!fails(&stranger, (0..=120).step_by(30), 140), "a scanner");
-        assert!(!fails(&named, [0, 10, 25, 40, 50], 51), "a person");
-        assert!(!fails(&named, [5; 1000], 6), "a burst");
+        let with_token = group(Some("meters"), "b");
+        let without_token = group(None, "b");
+        assert!(is_failing(&without_token, 0..=30, 31));
         assert!(
-            !fails(&named, [5; 1000].into_iter().chain([200]), 201),
+            is_failing(&with_token, (0..=120).step_by(30), 140),
+            "one slow device"
+        );
+        assert!(
+            !is_failing(&without_token, (0..=120).step_by(30), 140),
+            "a scanner"
+        );
+        assert!(
+            !is_failing(&with_token, [0, 10, 25, 40, 50], 51),
+            "a person"
+        );
+        assert!(!is_failing(&with_token, [5; 1000], 6), "a burst");
+        assert!(
+            !is_failing(&with_token, [5; 1000].into_iter().chain([200]), 201),
             "a burst and a straggler"
         );
-        assert!(!fails(&named, 0..=60, 80), "it has stopped");
+        assert!(!is_failing(&with_token, 0..=60, 80), "it has stopped");
         assert!(
-            !fails(&named, (0..=60).chain([100]), 101),
+            !is_failing(&with_token, (0..=60).chain([100]), 101),
             "one more does not bring it back"
         );
     }
 
     #[test]
-    fn invented_names_do_not_push_out_a_group_that_keeps_failing() {
+    fn invented_names_do_not_evict_a_group_that_keeps_failing() {
         let mut table = Table::default();
-        let real = group(Some("meters"), "reedings");
+        let failing_group = group(Some("meters"), "reedings");
         for second in 0..100 {
-            table.count(&real, Refusal::default(), 0, at(second));
+            table.count(&failing_group, Refusal::default(), 0, moment_at(second));
             (0..100).for_each(|number| {
                 table.count(
                     &group(Some("fuzzer"), &format!("b{second}-{number}")),
                     Refusal::default(),
                     0,
-                    at(second),
+                    moment_at(second),
                 )
             });
         }
-        let row = &table.rows[&real];
+        let row = &table.rows[&failing_group];
         assert_eq!(
             (table.rows.len(), row.count, row.first_ms, row.last_ms),
             (GROUPS_MAX, 100, 1_000_000, 1_099_000)

@@ -1,5 +1,6 @@
-//! Decides when the rescue console replaces a worker that fails at every start. Also defines what
-//! the supervisor passes to the console, and the advice for each cause.
+//! Decides when the supervisor stops restarting a worker process that fails at every start, and
+//! runs the rescue console instead. Also defines the data that the supervisor passes to that
+//! console, and the advice for each cause of failure.
 
 use std::time::Duration;
 
@@ -7,17 +8,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::crash::Kind;
 use ringfort_base::exit::Exit;
-use ringfort_base::flight::cut;
-use ringfort_base::limits::RESCUE_AFTER_ENDS;
+use ringfort_base::flight::truncate_text;
+use ringfort_base::limits::RESCUE_AFTER_EXITS;
 
-/// A worker that ran this long counts as healthy. Only a start with a very long replay takes
-/// longer.
+/// A worker process that ran this long counts as healthy. Startup takes longer only if the journal
+/// replay is very long.
 const HEALTHY_AFTER: Duration = Duration::from_secs(30);
-/// The limit on the encoded [`RescueHandover`], which holds some numbers and one reason.
+/// The size limit of an encoded [`RescueHandover`], which holds a few numbers and the exit reason.
 const RESCUE_HANDOVER_BYTES_MAX: usize = 16 * 1024;
 const RESCUE_REASON_BYTES_MAX: usize = 2048;
 
-/// The first restart is quick; each further one in a row waits longer, up to five seconds.
+/// The pauses before consecutive restarts.
 const BACKOFF: [Duration; 5] = [
     Duration::from_millis(200),
     Duration::from_secs(1),
@@ -26,11 +27,11 @@ const BACKOFF: [Duration; 5] = [
     Duration::from_secs(5),
 ];
 
-/// The pause before a restart after this many exits in a row.
-pub fn pause(earlier_exits: u32) -> Duration {
-    let at = usize::try_from(earlier_exits).unwrap_or(usize::MAX);
+/// The pause before a restart, given the number of consecutive exits before the latest one.
+pub fn restart_pause(earlier_exits: u32) -> Duration {
+    let index = usize::try_from(earlier_exits).unwrap_or(usize::MAX);
     BACKOFF
-        .get(at)
+        .get(index)
         .or(BACKOFF.last())
         .copied()
         .unwrap_or_default()
@@ -39,12 +40,12 @@ pub fn pause(earlier_exits: u32) -> Duration {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RestartDecision {
     /// Start another worker after this pause.
-    Again(Duration),
+    RestartAfter(Duration),
     /// Start the rescue console, because another worker would fail the same way.
     Rescue,
 }
 
-/// Counts the early exits of one supervisor's workers.
+/// Counts consecutive early exits, in which a worker process ran for less than `HEALTHY_AFTER`.
 #[derive(Debug, Clone, Default)]
 pub struct EarlyExits {
     count: u32,
@@ -56,7 +57,7 @@ impl EarlyExits {
     pub fn record_exit(&mut self, uptime: Duration, now_ms: u64) -> RestartDecision {
         if uptime >= HEALTHY_AFTER {
             self.count = 0;
-            return RestartDecision::Again(pause(0));
+            return RestartDecision::RestartAfter(restart_pause(0));
         }
 
         if self.count == 0 {
@@ -65,15 +66,15 @@ impl EarlyExits {
         let earlier_exits = self.count;
         self.count = self.count.saturating_add(1);
 
-        if self.count >= RESCUE_AFTER_ENDS {
+        if self.count >= RESCUE_AFTER_EXITS {
             RestartDecision::Rescue
         } else {
-            RestartDecision::Again(pause(earlier_exits))
+            RestartDecision::RestartAfter(restart_pause(earlier_exits))
         }
     }
 
     /// The number of consecutive early exits.
-    pub fn ends(&self) -> u32 {
+    pub fn count(&self) -> u32 {
         self.count
     }
 
@@ -100,10 +101,11 @@ pub struct LastExit {
 /// the disk may be full.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RescueHandover {
+    /// The number of consecutive early exits.
     pub ends: u32,
     /// The time of the first early exit.
     pub since_ms: u64,
-    /// When a worker is tried again.
+    /// When the supervisor will next start a worker process, in wall-clock milliseconds.
     pub next_ms: u64,
     pub last: Option<LastExit>,
 }
@@ -113,7 +115,7 @@ impl RescueHandover {
     pub fn encode(&self) -> String {
         let mut handover = self.clone();
         if let Some(last) = &mut handover.last {
-            last.reason = cut(std::mem::take(&mut last.reason), RESCUE_REASON_BYTES_MAX);
+            last.reason = truncate_text(std::mem::take(&mut last.reason), RESCUE_REASON_BYTES_MAX);
         }
         serde_json::to_string(&handover).unwrap_or_default()
     }
@@ -127,19 +129,20 @@ impl RescueHandover {
     }
 }
 
-/// Why a node fails to start, as far as that changes the advice.
+/// Why a node fails to start. Causes are distinguished only if they need different advice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cause {
     DiskFull,
     OutOfMemory,
     /// Reading or writing the disk failed.
     Store,
-    /// The node could not start, and has logged the reason.
-    NotYet,
+    /// The node exited with the status for a temporary failure, and has logged the reason.
+    TemporaryFailure,
     /// The node exited with another status.
     Exit,
     Panic,
     Signal,
+    /// The watchdog killed the process because it hung.
     Stuck,
     Unknown,
 }
@@ -147,6 +150,7 @@ pub enum Cause {
 /// One step of the advice that the rescue console gives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct RescueStep {
+    /// The instruction for the operator.
     pub words: &'static str,
     /// A command that performs the step or shows details. It may be empty.
     pub command: &'static str,
@@ -174,10 +178,10 @@ const RUN_DOCTOR: RescueStep = step(
 const START_AGAIN: RescueStep = step("Then start it again at once.", "ringfort rescue --again");
 
 impl Cause {
-    /// Derives the cause from the last exit. `lacks_room` means that the disk has less free space
-    /// than the reserve.
-    pub fn classify(last: Option<&LastExit>, lacks_room: bool) -> Self {
-        if lacks_room {
+    /// Derives the cause from the last exit. `is_disk_full` means that the free disk space is below
+    /// the reserve.
+    pub fn classify(last: Option<&LastExit>, is_disk_full: bool) -> Self {
+        if is_disk_full {
             return Self::DiskFull;
         }
 
@@ -196,7 +200,7 @@ impl Cause {
             Kind::Watchdog => Self::Stuck,
             Kind::Power | Kind::App => Self::Unknown,
             Kind::Exit if exit == Some(Exit::Io) => Self::Store,
-            Kind::Exit if exit == Some(Exit::TryAgain) => Self::NotYet,
+            Kind::Exit if exit == Some(Exit::TryAgain) => Self::TemporaryFailure,
             Kind::Exit => Self::Exit,
         }
     }
@@ -208,7 +212,7 @@ impl Cause {
             Self::Store => {
                 "The disk takes a write and does not make it durable, or cannot be read."
             }
-            Self::NotYet => "It cannot start as things are, and says why in its log.",
+            Self::TemporaryFailure => "It cannot start as things are, and says why in its log.",
             Self::Exit => "It ends itself with a status.",
             Self::Panic => "The program comes upon something that it was not made for.",
             Self::Signal => {
@@ -293,7 +297,7 @@ impl Cause {
             Self::DiskFull => DISK_FULL,
             Self::OutOfMemory => OUT_OF_MEMORY,
             Self::Store => STORE,
-            Self::NotYet => NOT_YET,
+            Self::TemporaryFailure => NOT_YET,
             Self::Exit | Self::Unknown => EXIT,
             Self::Panic | Self::Signal => BUG,
             Self::Stuck => STUCK,
@@ -307,14 +311,14 @@ mod tests {
 
     use super::{
         Cause, EarlyExits, HEALTHY_AFTER, LastExit, RESCUE_HANDOVER_BYTES_MAX, RescueHandover,
-        RestartDecision, pause,
+        RestartDecision, restart_pause,
     };
     use crate::crash::Kind;
-    use ringfort_base::limits::RESCUE_AFTER_ENDS;
+    use ringfort_base::limits::RESCUE_AFTER_EXITS;
 
-    const SHORT: Duration = Duration::from_millis(29_999);
+    const SHORT_UPTIME: Duration = Duration::from_millis(29_999);
 
-    fn ends(exits: &mut EarlyExits, uptime: &[Duration]) -> Vec<RestartDecision> {
+    fn record_exits(exits: &mut EarlyExits, uptime: &[Duration]) -> Vec<RestartDecision> {
         uptime
             .iter()
             .map(|uptime| exits.record_exit(*uptime, 7))
@@ -322,47 +326,56 @@ mod tests {
     }
 
     #[test]
-    fn five_ends_in_a_row_each_soon_after_its_start_lead_to_the_rescue_console() {
+    fn five_consecutive_early_exits_start_the_rescue_console() {
         let mut exits = EarlyExits::default();
-        let pauses =
-            [200, 1000, 2000, 4000].map(|ms| RestartDecision::Again(Duration::from_millis(ms)));
-        assert_eq!(ends(&mut exits, &[SHORT; 4]), pauses);
-        assert_eq!(ends(&mut exits, &[SHORT]), [RestartDecision::Rescue]);
-        assert_eq!((exits.ends(), exits.since_ms()), (RESCUE_AFTER_ENDS, 7));
-        let until_then: Duration = (0..RESCUE_AFTER_ENDS).map(pause).sum();
-        assert!(until_then < Duration::from_secs(60), "{until_then:?}");
-        assert!(pause(1000) == Duration::from_secs(5), "{until_then:?}");
+        let pauses = [200, 1000, 2000, 4000]
+            .map(|ms| RestartDecision::RestartAfter(Duration::from_millis(ms)));
+        assert_eq!(record_exits(&mut exits, &[SHORT_UPTIME; 4]), pauses);
+        assert_eq!(
+            record_exits(&mut exits, &[SHORT_UPTIME]),
+            [RestartDecision::Rescue]
+        );
+        assert_eq!((exits.count(), exits.since_ms()), (RESCUE_AFTER_EXITS, 7));
+        let total_pause: Duration = (0..RESCUE_AFTER_EXITS).map(restart_pause).sum();
+        assert!(total_pause < Duration::from_secs(60), "{total_pause:?}");
+        assert!(
+            restart_pause(1000) == Duration::from_secs(5),
+            "{total_pause:?}"
+        );
     }
 
     #[test]
     fn a_healthy_run_resets_the_count_of_early_exits() {
         let mut exits = EarlyExits::default();
-        ends(&mut exits, &[SHORT; 4]);
+        record_exits(&mut exits, &[SHORT_UPTIME; 4]);
         assert_eq!(
-            ends(&mut exits, &[HEALTHY_AFTER]),
-            [RestartDecision::Again(pause(0))]
+            record_exits(&mut exits, &[HEALTHY_AFTER]),
+            [RestartDecision::RestartAfter(restart_pause(0))]
         );
-        assert_eq!(exits.ends(), 0);
+        assert_eq!(exits.count(), 0);
         assert!(
-            ends(&mut exits, &[SHORT; 4])
+            record_exits(&mut exits, &[SHORT_UPTIME; 4])
                 .iter()
-                .all(|next| *next != RestartDecision::Rescue)
+                .all(|decision| *decision != RestartDecision::Rescue)
         );
-        assert_eq!(ends(&mut exits, &[SHORT]), [RestartDecision::Rescue]);
+        assert_eq!(
+            record_exits(&mut exits, &[SHORT_UPTIME]),
+            [RestartDecision::Rescue]
+        );
     }
 
     #[test]
-    fn a_try_from_the_rescue_console_that_ends_early_leads_back_at_once_and_a_long_one_out_of_it() {
+    fn after_the_rescue_console_an_early_exit_returns_to_it_and_a_long_run_does_not() {
         let mut exits = EarlyExits::default();
-        ends(&mut exits, &[SHORT; 5]);
+        record_exits(&mut exits, &[SHORT_UPTIME; 5]);
         assert_eq!(
-            ends(&mut exits, &[SHORT, Duration::ZERO]),
+            record_exits(&mut exits, &[SHORT_UPTIME, Duration::ZERO]),
             [RestartDecision::Rescue; 2]
         );
-        assert_eq!((exits.ends(), exits.since_ms()), (7, 7));
+        assert_eq!((exits.count(), exits.since_ms()), (7, 7));
         assert_eq!(
-            ends(&mut exits, &[HEALTHY_AFTER, SHORT]),
-            [RestartDecision::Again(pause(0)); 2]
+            record_exits(&mut exits, &[HEALTHY_AFTER, SHORT_UPTIME]),
+            [RestartDecision::RestartAfter(restart_pause(0)); 2]
         );
     }
 
@@ -383,14 +396,14 @@ mod tests {
         };
         let value = handover.encode();
         assert!(value.len() <= RESCUE_HANDOVER_BYTES_MAX, "{}", value.len());
-        let read = RescueHandover::parse(&value).unwrap();
-        assert_eq!((read.ends, read.since_ms, read.next_ms), (5, 1, 2));
+        let parsed = RescueHandover::parse(&value).unwrap();
+        assert_eq!((parsed.ends, parsed.since_ms, parsed.next_ms), (5, 1, 2));
         assert!(
             handover
                 .last
                 .unwrap()
                 .reason
-                .starts_with(read.last.unwrap().reason.trim_end_matches('…'))
+                .starts_with(parsed.last.unwrap().reason.trim_end_matches('…'))
         );
         assert_eq!(RescueHandover::parse(""), None);
         assert_eq!(
@@ -400,8 +413,8 @@ mod tests {
     }
 
     #[test]
-    fn what_to_do_is_chosen_by_the_reason_and_always_ends_with_a_start() {
-        let of = |kind, exit_status, lacks_room| {
+    fn the_advice_depends_on_the_cause_and_always_ends_with_a_restart() {
+        let classify_exit = |kind, exit_status, is_disk_full| {
             let last = LastExit {
                 exit_status,
                 id: None,
@@ -409,16 +422,19 @@ mod tests {
                 reason: String::new(),
                 at_ms: 0,
             };
-            Cause::classify(Some(&last), lacks_room)
+            Cause::classify(Some(&last), is_disk_full)
         };
         let cases = [
-            (of(Kind::Exit, Some(74), false), Cause::Store),
-            (of(Kind::Exit, Some(74), true), Cause::DiskFull),
-            (of(Kind::Exit, Some(75), false), Cause::NotYet),
-            (of(Kind::Exit, Some(1), false), Cause::Exit),
-            (of(Kind::Oom, None, false), Cause::OutOfMemory),
-            (of(Kind::Panic, None, false), Cause::Panic),
-            (of(Kind::Watchdog, None, false), Cause::Stuck),
+            (classify_exit(Kind::Exit, Some(74), false), Cause::Store),
+            (classify_exit(Kind::Exit, Some(74), true), Cause::DiskFull),
+            (
+                classify_exit(Kind::Exit, Some(75), false),
+                Cause::TemporaryFailure,
+            ),
+            (classify_exit(Kind::Exit, Some(1), false), Cause::Exit),
+            (classify_exit(Kind::Oom, None, false), Cause::OutOfMemory),
+            (classify_exit(Kind::Panic, None, false), Cause::Panic),
+            (classify_exit(Kind::Watchdog, None, false), Cause::Stuck),
             (Cause::classify(None, false), Cause::Unknown),
         ];
         for (classified, cause) in cases {

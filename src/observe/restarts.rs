@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use ringfort_base::time;
 
-/// How often a task may fail within [`RESTARTS_WITHIN`] before the process restarts. The pauses add
-/// up to 1.5 s, which is enough for a transient fault.
+/// How often a task may fail within [`RESTARTS_WITHIN`] before the process restarts. The pauses
+/// between these restarts add up to 1.5 s, which is enough for a transient fault to pass.
 const RESTARTS_MAX: usize = 5;
 const RESTARTS_WITHIN: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RestartVerdict {
     /// Restart the task after this pause.
-    Again(Duration),
+    RestartAfter(Duration),
     /// The task failed too often, so the process must restart.
     GiveUp,
 }
@@ -25,30 +25,30 @@ pub enum RestartVerdict {
 /// The recent failures of one task.
 #[derive(Debug, Clone, Default)]
 pub struct Restarts {
-    failed_ms: VecDeque<u64>,
+    failure_times_ms: VecDeque<u64>,
 }
 
 impl Restarts {
     /// Records a failure, and decides whether the task is restarted.
-    pub fn failed(&mut self, now_ms: u64) -> RestartVerdict {
+    pub fn record_failure(&mut self, now_ms: u64) -> RestartVerdict {
         let window_start_ms = now_ms.saturating_sub(time::millis(RESTARTS_WITHIN));
         while self
-            .failed_ms
+            .failure_times_ms
             .front()
-            .is_some_and(|failed| *failed < window_start_ms)
+            .is_some_and(|time_ms| *time_ms < window_start_ms)
         {
-            self.failed_ms.pop_front();
+            self.failure_times_ms.pop_front();
         }
-        self.failed_ms.push_back(now_ms);
+        self.failure_times_ms.push_back(now_ms);
 
-        let failures = self.failed_ms.len();
+        let failures = self.failure_times_ms.len();
         if failures > RESTARTS_MAX {
             return RestartVerdict::GiveUp;
         }
 
         // The first restart has no pause, and the next ones wait 100, 200, 400 and 800 ms.
         let doublings = u32::try_from(failures).unwrap_or(u32::MAX).checked_sub(2);
-        RestartVerdict::Again(doublings.map_or(Duration::ZERO, |doublings| {
+        RestartVerdict::RestartAfter(doublings.map_or(Duration::ZERO, |doublings| {
             Duration::from_millis(ringfort_base::backoff::doubled_ms(100, doublings, 1600))
         }))
     }
@@ -65,33 +65,33 @@ mod tests {
     fn the_first_restart_is_immediate_and_frequent_failures_give_up() {
         let mut restarts = Restarts::default();
         let verdicts: Vec<_> = (0..=RESTARTS_MAX as u64)
-            .map(|at| restarts.failed(at))
+            .map(|now_ms| restarts.record_failure(now_ms))
             .collect();
-        assert_eq!(verdicts[0], RestartVerdict::Again(Duration::ZERO));
+        assert_eq!(verdicts[0], RestartVerdict::RestartAfter(Duration::ZERO));
         let pauses =
-            [100, 200, 400, 800].map(|ms| RestartVerdict::Again(Duration::from_millis(ms)));
+            [100, 200, 400, 800].map(|ms| RestartVerdict::RestartAfter(Duration::from_millis(ms)));
         assert_eq!(verdicts[1..5], pauses);
         assert_eq!(verdicts[RESTARTS_MAX], RestartVerdict::GiveUp);
     }
 
     #[test]
-    fn failures_of_long_ago_do_not_count() {
+    fn failures_outside_the_window_do_not_count() {
         let mut restarts = Restarts::default();
-        let apart = time::millis(RESTARTS_WITHIN) + 1;
-        for at in 0..20 {
+        let interval_ms = time::millis(RESTARTS_WITHIN) + 1;
+        for attempt in 0..20 {
             assert_eq!(
-                restarts.failed(at * apart),
-                RestartVerdict::Again(Duration::ZERO),
-                "{at}"
+                restarts.record_failure(attempt * interval_ms),
+                RestartVerdict::RestartAfter(Duration::ZERO),
+                "{attempt}"
             );
         }
         // Failures at the very edge of the window count.
         let mut restarts = Restarts::default();
         for _ in 0..RESTARTS_MAX {
-            restarts.failed(0);
+            restarts.record_failure(0);
         }
         assert_eq!(
-            restarts.failed(time::millis(RESTARTS_WITHIN)),
+            restarts.record_failure(time::millis(RESTARTS_WITHIN)),
             RestartVerdict::GiveUp
         );
     }

@@ -1,6 +1,6 @@
-//! The timeline lists changes and links each to its cause. Every node records what it sees, and the
-//! queried node merges the records. Reports of the same change become one entry. Rules find causes
-//! across nodes.
+//! The timeline lists changes in the cluster and links each to its cause. Every node records the
+//! changes that it sees, and the node that gets a query merges all records. Reports of the same
+//! change become one entry. A set of rules then finds the cause of each entry.
 
 use std::collections::BTreeMap;
 
@@ -23,25 +23,26 @@ mod tests;
 /// Reports of the same change within this time become one entry. The last node sees a change a few
 /// seconds after the first.
 const TIMELINE_MERGE_MS: u64 = 10_000;
-/// A condition that ended longer than this before an event is not its cause. The margin is needed
-/// because an alarm is raised a few seconds after its cause.
+/// A condition that ended more than this long before an event is not the event's cause. The margin
+/// is needed because an alarm is raised a few seconds after its cause.
 const TIMELINE_END_MARGIN_MS: u64 = 5_000;
-/// How long after its alarms a machine's failure may be recorded. Separate tasks do the two, and on
-/// a busy node they drift apart.
+/// How long after an alarm the machine failure that caused it may be recorded. Separate tasks
+/// record the two, and on a busy node either can be late.
 const TIMELINE_LAG_MS: u64 = 2_000;
 
-/// The log target of entries.
+/// The log target under which timeline entries are stored.
 pub const TARGET: &str = "timeline";
 
-/// The id of an entry, in the form `NODE.RUN.NUMBER`. `NODE` is the reporting node.
+/// The id of an entry, in the form `NODE.RUN.NUMBER`: the reporting node, its incarnation number
+/// (which rises with each start), and a sequence number.
 pub type EntryId = String;
 
-/// A change as one node saw it. On disk and on the wire it is a log [`LogRecord`] with the target
-/// [`TARGET`], so the black box stores it like any line.
+/// A change as one node saw it. On disk and on the wire it is a [`LogRecord`] with the target
+/// [`TARGET`], so it is stored and replicated like any log line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TimelineEntry {
     pub id: EntryId,
-    /// A hybrid stamp, so that causes sort before their effects.
+    /// A hybrid logical clock (HLC) timestamp, so that causes sort before their effects.
     pub stamp: Stamp,
     pub reporter: NodeId,
     /// The name of a [`Kind`]. It is a string because a later release may report other kinds.
@@ -49,8 +50,8 @@ pub struct TimelineEntry {
     /// The node that the entry is about, or `None` for the whole cluster.
     pub node: Option<NodeId>,
     pub code: Option<String>,
-    /// Identifies the change on all nodes, so that their reports can be merged: a term or a plan's
-    /// number, for example. 0 if there is no such number.
+    /// A number that identifies the change on all nodes, so that their reports can be merged, such
+    /// as a Raft term or the number of a plan. 0 if there is no such number.
     pub epoch: u64,
     /// The user who requested the change.
     pub by: Option<String>,
@@ -58,16 +59,16 @@ pub struct TimelineEntry {
     pub facts: EventFacts,
 }
 
-/// A merged entry with its links.
+/// An entry merged from all reports of one change, with the link to its cause.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Linked {
+pub struct LinkedEntry {
     /// The first report of the change.
     pub entry: TimelineEntry,
     /// All reporting nodes, in order.
     pub reporters: Vec<NodeId>,
     pub cause: Option<EntryId>,
     /// For a cleared alarm, the entry that raised it.
-    pub ends: Option<EntryId>,
+    pub raise_entry: Option<EntryId>,
 }
 
 impl TimelineEntry {
@@ -75,12 +76,12 @@ impl TimelineEntry {
         self.stamp.ms()
     }
 
-    /// Converts the entry to a log record. `start_number` and `n` are the `RUN` and the `NUMBER` of
+    /// Converts the entry to a log record. `incarnation` and `n` are the `RUN` and the `NUMBER` of
     /// its [`EntryId`].
-    pub fn to_record(&self, start_number: u64, n: u64) -> LogRecord {
+    pub fn to_record(&self, incarnation: u64, n: u64) -> LogRecord {
         let fields = [
             ("kind", Some(self.kind.clone())),
-            ("life", Some(start_number.to_string())),
+            ("life", Some(incarnation.to_string())),
             ("about", self.node.map(|node| node.to_string())),
             ("code", self.code.clone()),
             ("epoch", (self.epoch > 0).then(|| self.epoch.to_string())),
@@ -113,8 +114,9 @@ impl TimelineEntry {
         }
     }
 
-    /// Reads an entry, and escapes unsafe characters. Returns `None` for any other record.
-    pub fn of_record(record: LogRecord) -> Option<Self> {
+    /// Parses an entry from a log record, and escapes unsafe characters. Returns `None` if the
+    /// record is not a timeline entry.
+    pub fn from_record(record: LogRecord) -> Option<Self> {
         let LogRecord {
             stamp,
             node,
@@ -123,23 +125,26 @@ impl TimelineEntry {
             message,
             mut fields,
             ..
-        } = text::plain_record(record);
-        let number = |text: String| text.parse::<u64>().ok();
+        } = text::sanitize_record(record);
+        let parse_number = |text: String| text.parse::<u64>().ok();
         let kind = fields.remove("kind")?;
-        let start_number = number(fields.remove("life")?)?;
+        let incarnation = parse_number(fields.remove("life")?)?;
         let facts = fields
             .remove("facts")
             .and_then(|json| serde_json::from_str(&json).ok());
         let facts = facts.unwrap_or_else(|| migrate::texts::event_facts(&kind, &message));
 
         (target == TARGET).then(|| Self {
-            id: format!("{node}.{start_number}.{n}"),
+            id: format!("{node}.{incarnation}.{n}"),
             stamp,
             reporter: node,
             kind,
-            node: fields.remove("about").and_then(number).map(NodeId),
+            node: fields.remove("about").and_then(parse_number).map(NodeId),
             code: fields.remove("code"),
-            epoch: fields.remove("epoch").and_then(number).unwrap_or_default(),
+            epoch: fields
+                .remove("epoch")
+                .and_then(parse_number)
+                .unwrap_or_default(),
             by: fields.remove("by"),
             text: message,
             facts,
@@ -147,11 +152,11 @@ impl TimelineEntry {
     }
 
     fn kind(&self) -> Option<Kind> {
-        Kind::named(&self.kind)
+        Kind::from_name(&self.kind)
     }
 
     fn code(&self) -> Option<Code> {
-        self.code.as_deref().and_then(Code::named)
+        self.code.as_deref().and_then(Code::from_name)
     }
 
     /// Whether this is a crash that the node inferred at its next start, without knowing the cause.
@@ -167,8 +172,8 @@ impl TimelineEntry {
                 || resource::contains_all(&self.facts.resources, &other.facts.resources))
     }
 
-    /// The node by which reports are matched. `None` for a shared alarm, which many nodes raise for
-    /// one cause.
+    /// The node that two reports must both be about in order to be merged. `None` for a shared
+    /// alarm, which many nodes raise for the same cause.
     fn merge_node(&self) -> Option<NodeId> {
         if self.code().is_some_and(Code::is_shared) {
             None
@@ -178,31 +183,31 @@ impl TimelineEntry {
     }
 }
 
-/// The next stamp after `last`.
+/// The timestamp for a new entry: the `clock` reading, but at least `last` + 1.
 pub fn stamp_after(last: u64, clock: u64) -> u64 {
     clock.max(last.saturating_add(1))
 }
 
 /// Merges the entries of all nodes, oldest first, and links each to its cause.
-pub fn link(mut entries: Vec<TimelineEntry>) -> Vec<Linked> {
-    sort::by(&mut entries, |one, other| {
-        (one.stamp, &one.id).cmp(&(other.stamp, &other.id))
+pub fn link(mut entries: Vec<TimelineEntry>) -> Vec<LinkedEntry> {
+    sort::by(&mut entries, |left, right| {
+        (left.stamp, &left.id).cmp(&(right.stamp, &right.id))
     });
-    entries.dedup_by(|one, other| one.id == other.id);
+    entries.dedup_by(|left, right| left.id == right.id);
 
     let mut linked = merge_reports(entries);
-    let found: Vec<_> = (0..linked.len())
-        .map(|at| (find_cause(&linked, at), find_raise(&linked, at)))
+    let relations: Vec<_> = (0..linked.len())
+        .map(|index| (find_cause(&linked, index), find_raise(&linked, index)))
         .collect();
-    for (link, (cause, ends)) in linked.iter_mut().zip(found) {
-        (link.cause, link.ends) = (cause, ends);
+    for (link, (cause, raise_entry)) in linked.iter_mut().zip(relations) {
+        (link.cause, link.raise_entry) = (cause, raise_entry);
     }
     linked
 }
 
 /// For a cleared alarm, the nearest earlier entry that raised it, however old.
-fn find_raise(linked: &[Linked], at: usize) -> Option<EntryId> {
-    let end = &linked.get(at)?.entry;
+fn find_raise(linked: &[LinkedEntry], index: usize) -> Option<EntryId> {
+    let end = &linked.get(index)?.entry;
     if end.kind() != Some(Kind::AlarmCleared) {
         return None;
     }
@@ -213,17 +218,17 @@ fn find_raise(linked: &[Linked], at: usize) -> Option<EntryId> {
             && entry.merge_node() == end.merge_node()
     };
     let raise = linked
-        .get(..at)?
+        .get(..index)?
         .iter()
         .rev()
         .find(|link| is_raise(&link.entry));
     raise.map(|link| link.entry.id.clone())
 }
 
-/// Merges different nodes' reports of one change. A second report from the same node means that it
-/// happened again.
-fn merge_reports(entries: Vec<TimelineEntry>) -> Vec<Linked> {
-    let mut linked: Vec<Linked> = Vec::new();
+/// Merges different nodes' reports of one change. A second report from the same node means that the
+/// change happened again.
+fn merge_reports(entries: Vec<TimelineEntry>) -> Vec<LinkedEntry> {
+    let mut linked: Vec<LinkedEntry> = Vec::new();
     let mut latest_by_key: BTreeMap<(String, Option<NodeId>, Option<String>, u64), usize> =
         BTreeMap::new();
     for entry in entries {
@@ -233,26 +238,26 @@ fn merge_reports(entries: Vec<TimelineEntry>) -> Vec<Linked> {
             entry.code.clone(),
             entry.epoch,
         );
-        let known = match latest_by_key.get(&key) {
-            Some(&at) if is_duplicate(&linked, at, &entry) => linked.get_mut(at),
+        let existing = match latest_by_key.get(&key) {
+            Some(&index) if is_duplicate(&linked, index, &entry) => linked.get_mut(index),
             Some(_) | None => None,
         };
 
-        match known {
-            Some(known) => {
-                known.reporters.push(entry.reporter);
-                if known.entry.is_presumed_crash() {
-                    known.entry.text = entry.text;
-                    known.entry.facts = entry.facts;
+        match existing {
+            Some(existing) => {
+                existing.reporters.push(entry.reporter);
+                if existing.entry.is_presumed_crash() {
+                    existing.entry.text = entry.text;
+                    existing.entry.facts = entry.facts;
                 }
             }
             None => {
                 latest_by_key.insert(key, linked.len());
-                linked.push(Linked {
+                linked.push(LinkedEntry {
                     reporters: vec![entry.reporter],
                     entry,
                     cause: None,
-                    ends: None,
+                    raise_entry: None,
                 });
             }
         }
@@ -260,29 +265,30 @@ fn merge_reports(entries: Vec<TimelineEntry>) -> Vec<Linked> {
     linked
 }
 
-/// Whether `entry` reports the same change as `linked[at]`.
-fn is_duplicate(linked: &[Linked], at: usize, entry: &TimelineEntry) -> bool {
-    let Some(known) = linked.get(at) else {
+/// Whether `entry` reports the same change as `linked[index]`.
+fn is_duplicate(linked: &[LinkedEntry], index: usize, entry: &TimelineEntry) -> bool {
+    let Some(existing) = linked.get(index) else {
         return false;
     };
-    let apart_ms = |before: &Linked| entry.at_ms().saturating_sub(before.entry.at_ms());
-    let is_near = entry.epoch > 0 || apart_ms(known) <= TIMELINE_MERGE_MS;
+    let apart_ms = |before: &LinkedEntry| entry.at_ms().saturating_sub(before.entry.at_ms());
+    let is_in_merge_window = entry.epoch > 0 || apart_ms(existing) <= TIMELINE_MERGE_MS;
 
-    // A node reports a presumed crash at its next start. If it has also started in between, the
-    // known entry describes an earlier crash.
-    let is_restart = |link: &Linked| {
+    // A node reports a presumed crash at its next start. If the node also started between the two
+    // reports, the existing entry describes an earlier crash.
+    let is_restart = |link: &LinkedEntry| {
         let is_start = matches!(link.entry.kind(), Some(Kind::NodeStarted | Kind::MemberUp));
         is_start && link.entry.node == entry.node && apart_ms(link) > TIMELINE_END_MARGIN_MS
     };
-    let is_latest_crash =
-        || apart_ms(known) <= TIMELINE_CAUSE_MS && !linked.iter().skip(at + 1).any(is_restart);
+    let is_latest_crash = || {
+        apart_ms(existing) <= TIMELINE_CAUSE_MS && !linked.iter().skip(index + 1).any(is_restart)
+    };
 
-    (is_near || entry.is_presumed_crash() && is_latest_crash())
-        && !known.reporters.contains(&entry.reporter)
-        && known.entry.is_same_change(entry)
+    (is_in_merge_window || entry.is_presumed_crash() && is_latest_crash())
+        && !existing.reporters.contains(&entry.reporter)
+        && existing.entry.is_same_change(entry)
 }
 
-/// Selects the entries that may be the cause of another.
+/// Selects the entries that may be the cause of a given entry, the effect.
 struct CauseRule {
     kind: Kind,
     code: Option<Code>,
@@ -290,15 +296,15 @@ struct CauseRule {
     same_node: bool,
     /// The cause may be reported after its effect, until the node is up again.
     may_follow_until_up: bool,
-    /// The cause may be reported shortly after its effect. It may not precede the node's last
-    /// suspicion or failure.
+    /// The cause may be reported shortly after its effect. An entry from before the node was last
+    /// suspected or down is not a candidate.
     may_follow_shortly: bool,
     /// If set, only the entries within this time after the effect are searched.
     lag_ms: Option<u64>,
 }
 
 impl CauseRule {
-    fn of(kind: Kind) -> Self {
+    fn of_kind(kind: Kind) -> Self {
         Self {
             kind,
             code: None,
@@ -312,11 +318,11 @@ impl CauseRule {
     fn on_same_node(kind: Kind) -> Self {
         Self {
             same_node: true,
-            ..Self::of(kind)
+            ..Self::of_kind(kind)
         }
     }
 
-    /// A node's start or admission, which peers may see just before the node reports it.
+    /// Matches a node's start or admission, which peers may see just before the node reports it.
     fn arrival(kind: Kind) -> Self {
         Self {
             may_follow_shortly: true,
@@ -324,33 +330,33 @@ impl CauseRule {
         }
     }
 
-    /// A crash, which is often reported only afterwards.
+    /// Matches a crash, which is often reported only after its effects.
     fn crash() -> Self {
-        Self::later(Kind::Crash)
+        Self::reported_late(Kind::Crash)
     }
 
-    /// A cause on the same node that may be reported afterwards.
-    fn later(kind: Kind) -> Self {
+    /// Matches a cause on the same node that may be reported after its effect.
+    fn reported_late(kind: Kind) -> Self {
         Self {
             may_follow_until_up: true,
             ..Self::on_same_node(kind)
         }
     }
 
-    /// A machine's failure that is recorded just after the alarm that it caused.
+    /// Matches a machine's failure that is recorded just after the alarm that it caused.
     fn member_down_soon_after(same_node: bool) -> Self {
         Self {
             same_node,
             lag_ms: Some(TIMELINE_LAG_MS),
-            ..Self::of(Kind::MemberDown)
+            ..Self::of_kind(Kind::MemberDown)
         }
     }
 
-    fn raised(code: Code, same_node: bool) -> Self {
+    fn alarm_raised(code: Code, same_node: bool) -> Self {
         Self {
             code: Some(code),
             same_node,
-            ..Self::of(Kind::AlarmRaised)
+            ..Self::of_kind(Kind::AlarmRaised)
         }
     }
 
@@ -358,7 +364,7 @@ impl CauseRule {
         cause.kind() == Some(self.kind)
             && self.code.is_none_or(|code| cause.code() == Some(code))
             && (!self.same_node || cause.node == effect.node)
-            && (self.kind != Kind::Ordered || changes::has_caused(&cause.facts, effect))
+            && (self.kind != Kind::OperatorCommand || changes::has_caused(&cause.facts, effect))
             && (effect.kind() != Some(Kind::LeaderChanged)
                 || cause
                     .node
@@ -368,20 +374,23 @@ impl CauseRule {
 }
 
 /// Whether the cause had ended before the effect: the machine was up again, the alarm was cleared,
-/// or the machine that raised it had restarted.
-fn cause_has_ended(linked: &[Linked], cause_at: usize, effect_at: usize) -> bool {
-    let Some(cause) = linked.get(cause_at).map(|link| &link.entry) else {
+/// or the machine that raised the alarm had restarted.
+fn cause_has_ended(linked: &[LinkedEntry], cause_index: usize, effect_index: usize) -> bool {
+    let Some(cause) = linked.get(cause_index).map(|link| &link.entry) else {
         return true;
     };
-    let between = linked.get(cause_at + 1..effect_at).unwrap_or_default();
-    let effect = linked.get(effect_at).map(|link| &link.entry);
+    let between = linked
+        .get(cause_index + 1..effect_index)
+        .unwrap_or_default();
+    let effect = linked.get(effect_index).map(|link| &link.entry);
     let effect_ms = effect.map_or(0, TimelineEntry::at_ms);
     let is_arrival = effect.is_some_and(|effect| effect.kind() == Some(Kind::MemberUp));
 
-    // An effect that is seen just after its cause ended may have begun earlier.
+    // Ignore an end just before the effect, because the effect may have begun before it was
+    // recorded.
     let is_beyond_margin =
-        |link: &&Linked| effect_ms.saturating_sub(link.entry.at_ms()) > TIMELINE_END_MARGIN_MS;
-    let mut ends = between
+        |link: &&LinkedEntry| effect_ms.saturating_sub(link.entry.at_ms()) > TIMELINE_END_MARGIN_MS;
+    let mut possible_ends = between
         .iter()
         .take_while(|link| is_beyond_margin(link))
         .map(|link| &link.entry);
@@ -393,8 +402,8 @@ fn cause_has_ended(linked: &[Linked], cause_at: usize, effect_at: usize) -> bool
             | Kind::MemberGone
             | Kind::MemberStopping
             | Kind::NodeStopped,
-        ) => ends.any(|end| end.kind() == Some(Kind::MemberUp) && end.node == cause.node),
-        Some(Kind::AlarmRaised) => ends.any(|end| {
+        ) => possible_ends.any(|end| end.kind() == Some(Kind::MemberUp) && end.node == cause.node),
+        Some(Kind::AlarmRaised) => possible_ends.any(|end| {
             let cleared = end.kind() == Some(Kind::AlarmCleared)
                 && end.code == cause.code
                 && end.node == cause.node;
@@ -404,7 +413,7 @@ fn cause_has_ended(linked: &[Linked], cause_at: usize, effect_at: usize) -> bool
         }),
         // A node that restarts sees its peers come up again, long after their own start.
         Some(Kind::NodeStarted) if is_arrival => {
-            ends.any(|end| end.kind() == Some(Kind::MemberUp) && end.node == cause.node)
+            possible_ends.any(|end| end.kind() == Some(Kind::MemberUp) && end.node == cause.node)
         }
         Some(_) | None => false,
     }
@@ -420,71 +429,72 @@ fn explains_crash(crash: &TimelineEntry, alarm: &TimelineEntry) -> bool {
     }
 }
 
-/// Finds the cause of `linked[at]`: tries the rules in order, and returns the nearest entry that
-/// matches.
-fn find_cause(linked: &[Linked], at: usize) -> Option<EntryId> {
-    let effect = &linked.get(at)?.entry;
-    let mut found = rules::for_effect(effect)
+/// Finds the cause of `linked[index]`. Tries the rules in order, and returns the matching entry
+/// that is nearest in time.
+fn find_cause(linked: &[LinkedEntry], index: usize) -> Option<EntryId> {
+    let effect = &linked.get(index)?.entry;
+    let mut candidates = rules::for_effect(effect)
         .into_iter()
-        .filter_map(|rule| rule.find(linked, at, effect));
+        .filter_map(|rule| rule.find(linked, index, effect));
 
-    // A layout follows its cause at once, so a bucket that was defined before a join has not caused
-    // it.
+    // A new layout is committed right after its cause, so take the latest candidate. For example, a
+    // join is the cause rather than a bucket that was defined before the join.
     let is_layout = effect.kind() == Some(Kind::LayoutCommitted);
     let cause = if is_layout {
-        found.rev().max_by_key(|link| link.entry.at_ms())
+        candidates.rev().max_by_key(|link| link.entry.at_ms())
     } else {
-        found.next()
+        candidates.next()
     };
     cause.map(|link| link.entry.id.clone())
 }
 
 impl CauseRule {
-    /// Finds the entry that this rule selects as the cause of `effect`, which is `linked[at]`.
+    /// Finds the entry that this rule selects as the cause of `effect`, which is `linked[index]`.
     fn find<'l>(
         &self,
-        linked: &'l [Linked],
-        at: usize,
+        linked: &'l [LinkedEntry],
+        index: usize,
         effect: &TimelineEntry,
-    ) -> Option<&'l Linked> {
-        let is_node_event =
-            |link: &Linked, kind| link.entry.kind() == Some(kind) && link.entry.node == effect.node;
-        let apart_ms = |link: &Linked| effect.at_ms().abs_diff(link.entry.at_ms());
+    ) -> Option<&'l LinkedEntry> {
+        let is_node_event = |link: &LinkedEntry, kind| {
+            link.entry.kind() == Some(kind) && link.entry.node == effect.node
+        };
+        let apart_ms = |link: &LinkedEntry| effect.at_ms().abs_diff(link.entry.at_ms());
         if let Some(lag_ms) = self.lag_ms {
-            let mut soon = linked
-                .get(at + 1..)?
+            let mut entries_soon_after = linked
+                .get(index + 1..)?
                 .iter()
                 .take_while(|link| apart_ms(link) <= lag_ms);
-            return soon.find(|link| self.matches(effect, &link.entry));
+            return entries_soon_after.find(|link| self.matches(effect, &link.entry));
         }
 
         // Search backwards from the effect first.
-        let is_near = |link: &&Linked| apart_ms(link) <= TIMELINE_CAUSE_MS;
-        let is_failure = |link: &&Linked| {
+        let is_near = |link: &&LinkedEntry| apart_ms(link) <= TIMELINE_CAUSE_MS;
+        let is_failure = |link: &&LinkedEntry| {
             is_node_event(link, Kind::MemberDown) || is_node_event(link, Kind::MemberSuspect)
         };
-        let is_boundary = |link: &&Linked| self.may_follow_shortly && is_failure(link);
+        let is_boundary = |link: &&LinkedEntry| self.may_follow_shortly && is_failure(link);
         let earlier = linked
-            .get(..at)?
+            .get(..index)?
             .iter()
             .enumerate()
             .rev()
             .take_while(|(_, link)| is_near(link) && !is_boundary(link));
-        let matches = |(cause_at, link): &(usize, &Linked)| {
-            self.matches(effect, &link.entry) && !cause_has_ended(linked, *cause_at, at)
+        let matches = |(cause_index, link): &(usize, &LinkedEntry)| {
+            self.matches(effect, &link.entry) && !cause_has_ended(linked, *cause_index, index)
         };
-        let before = earlier.into_iter().find(matches).map(|(_, link)| link);
-        if before.is_some() || !(self.may_follow_until_up || self.may_follow_shortly) {
-            return before;
+        let earlier_cause = earlier.into_iter().find(matches).map(|(_, link)| link);
+        if earlier_cause.is_some() || !(self.may_follow_until_up || self.may_follow_shortly) {
+            return earlier_cause;
         }
 
         // Then search forwards, for a cause that was reported late.
         let mut up_ms = None;
-        let mut is_too_late = |link: &&Linked| {
+        let mut is_too_late = |link: &&LinkedEntry| {
             if !self.may_follow_until_up {
                 return apart_ms(link) > TIMELINE_MERGE_MS;
             }
-            // Peers see that the node is up before it reports how it crashed.
+            // After a restart, peers see that the node is up before the node reports its crash.
             if up_ms.is_none() && is_node_event(link, Kind::MemberUp) {
                 up_ms = Some(link.entry.at_ms());
             }
@@ -493,7 +503,7 @@ impl CauseRule {
             })
         };
         let following = linked
-            .get(at + 1..)?
+            .get(index + 1..)?
             .iter()
             .take_while(|link| !is_too_late(link));
         following

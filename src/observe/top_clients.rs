@@ -1,20 +1,20 @@
 //! Finds the clients with the highest recent request counts, such as a runaway device. Memory is
-//! bounded for any number of clients. The count of a heavy client misses at most one in
-//! `CLIENTS_KEPT` requests.
+//! bounded for any number of clients. A client's count is too low by at most the total number of
+//! requests divided by `TRACKED_CLIENTS_MAX`.
 
 use core::net::IpAddr;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringfort_base::limits::ASKERS_WINDOW;
+use ringfort_base::limits::TOP_CLIENTS_WINDOW;
 use ringfort_base::sort;
 use ringfort_base::time::millis;
 
 const STEP_DURATION: Duration = Duration::from_secs(10);
-/// Clients that are counted separately in each step. Any client with a fiftieth of the requests is
-/// among them.
-const CLIENTS_KEPT: usize = 64;
+/// The maximum number of clients that are counted in one step. Any client that sends at least 2 %
+/// of the requests is among them.
+const TRACKED_CLIENTS_MAX: usize = 64;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Client {
@@ -24,7 +24,7 @@ pub struct Client {
     pub name: Arc<str>,
 }
 
-/// The requests within [`ASKERS_WINDOW`], by client.
+/// The requests within [`TOP_CLIENTS_WINDOW`], by client.
 #[derive(Debug, Clone, Default)]
 pub struct ClientCounts {
     steps: VecDeque<WindowStep>,
@@ -33,38 +33,41 @@ pub struct ClientCounts {
 #[derive(Debug, Clone, Default)]
 struct WindowStep {
     began_ms: u64,
-    all: u64,
-    /// The counts follow the Misra-Gries algorithm: a client that finds no room decrements every
-    /// count.
+    total: u64,
+    /// Counted with the Misra-Gries algorithm: when the map is full, a request of an untracked
+    /// client decrements every count.
     by_client: BTreeMap<Client, u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TopClients {
-    pub all: u64,
-    /// The heaviest client first, each with a lower bound on its requests.
-    pub most: Vec<(Client, u64)>,
+    pub total: u64,
+    /// The busiest clients first, each with a lower bound on its number of requests.
+    pub busiest: Vec<(Client, u64)>,
 }
 
 impl ClientCounts {
     pub fn record(&mut self, client: Client, now_ms: u64) {
         self.drop_old_steps(now_ms);
-        let is_new =
+        let has_ended =
             |last: &WindowStep| now_ms.saturating_sub(last.began_ms) >= millis(STEP_DURATION);
-        if self.steps.back().is_none_or(is_new) {
+        if self.steps.back().is_none_or(has_ended) {
             self.steps.push_back(WindowStep {
                 began_ms: now_ms,
                 ..WindowStep::default()
             });
         }
 
-        let Some(WindowStep { all, by_client, .. }) = self.steps.back_mut() else {
+        let Some(WindowStep {
+            total, by_client, ..
+        }) = self.steps.back_mut()
+        else {
             return;
         };
-        *all += 1;
+        *total += 1;
         if let Some(count) = by_client.get_mut(&client) {
             *count += 1;
-        } else if by_client.len() < CLIENTS_KEPT {
+        } else if by_client.len() < TRACKED_CLIENTS_MAX {
             by_client.insert(client, 1);
         } else {
             by_client.retain(|_, count| {
@@ -76,7 +79,7 @@ impl ClientCounts {
 
     fn drop_old_steps(&mut self, now_ms: u64) {
         let is_old =
-            |step: &WindowStep| now_ms.saturating_sub(step.began_ms) >= millis(ASKERS_WINDOW);
+            |step: &WindowStep| now_ms.saturating_sub(step.began_ms) >= millis(TOP_CLIENTS_WINDOW);
         while self.steps.front().is_some_and(is_old) {
             self.steps.pop_front();
         }
@@ -92,22 +95,22 @@ impl ClientCounts {
             *sums.entry(client).or_default() += count;
         }
 
-        let mut most: Vec<_> = sums
+        let mut busiest: Vec<_> = sums
             .into_iter()
             .map(|(client, count)| (client.clone(), count))
             .collect();
-        sort::by_key(&mut most, |(_, count)| std::cmp::Reverse(*count));
-        most.truncate(count);
+        sort::by_key(&mut busiest, |(_, count)| std::cmp::Reverse(*count));
+        busiest.truncate(count);
         TopClients {
-            all: self.steps.iter().map(|step| step.all).sum(),
-            most,
+            total: self.steps.iter().map(|step| step.total).sum(),
+            busiest,
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{CLIENTS_KEPT, Client, ClientCounts};
+    use super::{Client, ClientCounts, TRACKED_CLIENTS_MAX};
 
     fn client(number: u32) -> Client {
         Client {
@@ -119,34 +122,38 @@ mod tests {
     #[test]
     fn a_heavy_client_is_found_among_many_in_bounded_memory() {
         let mut counts = ClientCounts::default();
-        // One request in ten comes from the runaway device. Each of the others comes from a
-        // different one.
-        for at in 0..50_000_u32 {
-            let from = if at % 10 == 0 { 7 } else { 1_000 + at };
-            counts.record(client(from), u64::from(at));
+        // One request in ten comes from the runaway device. Every other request comes from a device
+        // of its own.
+        for request in 0..50_000_u32 {
+            let device = if request % 10 == 0 {
+                7
+            } else {
+                1_000 + request
+            };
+            counts.record(client(device), u64::from(request));
             assert!(
                 counts
                     .steps
                     .iter()
-                    .all(|step| step.by_client.len() <= CLIENTS_KEPT)
+                    .all(|step| step.by_client.len() <= TRACKED_CLIENTS_MAX)
             );
         }
         let top = counts.top(3, 50_000);
-        let (who, count) = top.most.first().unwrap();
-        assert_eq!((top.all, who), (50_000, &client(7)));
+        let (top_client, count) = top.busiest.first().unwrap();
+        assert_eq!((top.total, top_client), (50_000, &client(7)));
         assert!(
-            (5_000 - 50_000 / CLIENTS_KEPT as u64..=5_000).contains(count),
+            (5_000 - 50_000 / TRACKED_CLIENTS_MAX as u64..=5_000).contains(count),
             "{top:?}"
         );
     }
 
     #[test]
-    fn what_is_over_is_forgotten() {
+    fn requests_outside_the_window_are_not_counted() {
         let mut counts = ClientCounts::default();
-        (0..100).for_each(|at| counts.record(client(1), at));
-        (0..20).for_each(|at| counts.record(client(2), 30_000 + at));
-        assert_eq!(counts.top(1, 59_999).most, [(client(1), 100)]);
-        assert_eq!(counts.top(5, 60_000).most, [(client(2), 20)]);
-        assert_eq!(counts.top(5, 90_000).all, 0);
+        (0..100).for_each(|offset_ms| counts.record(client(1), offset_ms));
+        (0..20).for_each(|offset_ms| counts.record(client(2), 30_000 + offset_ms));
+        assert_eq!(counts.top(1, 59_999).busiest, [(client(1), 100)]);
+        assert_eq!(counts.top(5, 60_000).busiest, [(client(2), 20)]);
+        assert_eq!(counts.top(5, 90_000).total, 0);
     }
 }

@@ -1,6 +1,6 @@
-//! The watchdog detects a hung process: its heartbeat continues while its runtime makes no
-//! progress. A process without a heartbeat is stopped or starved. The watchdog does not kill such a
-//! process, because it may only be slow.
+//! The watchdog detects a hung process: one whose heartbeat continues while its async runtime makes
+//! no progress. A process without a heartbeat is stopped or starved of CPU. The watchdog does not
+//! kill such a process, because it may only be slow.
 
 use std::time::Duration;
 
@@ -8,13 +8,13 @@ use ringfort_base::flight::Beats;
 use ringfort_base::limits::RUNTIME_SILENCE_MAX;
 use ringfort_base::time::millis;
 
-/// After a longer gap between checks, the supervisor itself was paused and knows nothing of that
-/// time.
+/// A longer gap between two checks means that the supervisor itself was paused, so that time does
+/// not count as a hang.
 const CHECK_GAP_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Default)]
 pub struct Watchdog {
-    last: Option<(u64, Beats)>,
+    last_check: Option<(u64, Beats)>,
     /// How long the heartbeat has continued without progress of the runtime.
     hung_ms: u64,
 }
@@ -22,7 +22,7 @@ pub struct Watchdog {
 impl Watchdog {
     /// Records the current heartbeats, and returns whether to kill the process.
     pub fn observe(&mut self, now_ms: u64, beats: Beats) -> bool {
-        let Some((previous_ms, previous)) = self.last.replace((now_ms, beats)) else {
+        let Some((previous_ms, previous)) = self.last_check.replace((now_ms, beats)) else {
             return false;
         };
 
@@ -48,7 +48,8 @@ mod tests {
         Beats { process, runtime }
     }
 
-    /// Checks every 250 ms with the given beats in between. Returns the check that kills.
+    /// Runs a check every 250 ms. Each item gives the numbers of process and runtime heartbeats
+    /// since the previous check. Returns the index of the first check that would kill the process.
     fn first_kill(checks: impl Iterator<Item = (u64, u64)>) -> Option<usize> {
         let mut watchdog = Watchdog::default();
         let mut total = beats(1, 1);
@@ -63,15 +64,15 @@ mod tests {
     }
 
     #[test]
-    fn a_runtime_that_stands_while_its_process_beats_is_dead_after_three_seconds() {
+    fn a_process_with_a_heartbeat_but_a_stalled_runtime_is_killed_after_three_seconds() {
         assert_eq!(first_kill(std::iter::repeat_n((2, 0), 100)), Some(12));
         assert_eq!(first_kill(std::iter::repeat_n((2, 1), 100)), None);
     }
 
     #[test]
-    fn a_process_that_does_not_beat_is_left_alone_however_long() {
+    fn a_process_without_a_heartbeat_is_never_killed() {
         assert_eq!(first_kill(std::iter::repeat_n((0, 0), 1000)), None);
-        // A thawed process needs a moment, which is not added to its silence before the freeze.
+        // The stalls before and after the process was frozen are not added together.
         let frozen = std::iter::repeat_n((2, 0), 8).chain(std::iter::repeat_n((0, 0), 40));
         assert_eq!(
             first_kill(frozen.chain(std::iter::repeat_n((2, 0), 8))),
@@ -80,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_never_turned_is_still_starting() {
+    fn a_process_whose_runtime_has_not_started_is_not_killed() {
         let mut watchdog = Watchdog::default();
         assert!((0..100).all(|tick| !watchdog.observe(tick * 250, beats(tick, 0))));
     }

@@ -1,5 +1,4 @@
-//! The alarm codes form a closed set. One row for each code gives its name, severity, delays and
-//! possible causes.
+//! Defines all alarm codes. A table gives each code's name, severity, delays and possible causes.
 
 use std::fmt;
 
@@ -8,23 +7,23 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use crate::level::Level;
 
-/// Ordered by importance within a severity.
+/// The type of an alarm. Codes of the same severity are declared in order of importance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Code {
     /// The cluster has removed this node for good.
     Removed,
     /// Two machines use the same node id.
     Twin,
-    /// A node's control state has another history than the cluster's.
+    /// The history of a node's control state differs from the cluster's.
     ControlDiverged,
-    /// A node has lost acked data.
+    /// A node has lost acknowledged data, and is copying it back from other nodes.
     Recovering,
     /// The files of a running node were removed or renamed.
     FilesGone,
     DiskFull,
-    /// The index does not accept changes.
+    /// The storage index does not accept changes.
     IndexFailed,
-    /// A partition has too few owners.
+    /// Too few replicas of a partition are available.
     NoQuorum,
     /// The control group has no majority.
     NoControl,
@@ -32,6 +31,7 @@ pub enum Code {
     RestoreUnfinished,
     /// A node fails at every start.
     CrashLoop,
+    /// A node stopped responding without announcing a shutdown.
     MemberVanished,
     MemberDown,
     /// A node cannot open more files or connections.
@@ -40,7 +40,7 @@ pub enum Code {
     ThreadsUsedUp,
     /// A node waits for memory to be paged in.
     MemoryShort,
-    /// A node gets too little processor time.
+    /// A node gets too little CPU time.
     Starved,
     /// Many requests are refused because of their token.
     AccessRefused,
@@ -53,35 +53,37 @@ pub enum Code {
     VoterLost,
     /// The disk will be full soon.
     DiskForecast,
-    /// Syncs take too long.
+    /// Disk syncs take too long.
     SlowDisk,
-    /// The index hangs on one step.
+    /// One operation of the storage index takes very long.
     IndexSlow,
-    /// The index does not keep up.
+    /// The storage index does not keep up with the writes.
     IndexBehind,
-    /// Handoff makes no progress.
+    /// The copying of partitions to new owners (handoff) makes no progress.
     TransferStuck,
     HandoffPaused,
-    /// A node's clock is wrong, or was set.
+    /// A node's clock is wrong, or has jumped.
     ClockSkew,
     LinkBroken,
     LinkFlaps,
     LinkSlow,
     MemberFlaps,
+    /// A changed configuration file is invalid, so the old configuration stays in use.
     ConfigRefused,
-    /// The program of a running node was removed or replaced.
+    /// The executable of a running node was removed or replaced.
     ProgramReplaced,
-    /// A certificate is near its end.
+    /// A certificate expires soon.
     CertificateEnds,
     BackupFailed,
     /// The cluster has data and no recent backup.
     BackupMissing,
-    /// The cluster was restored from a backup, and has not replaced the site.
+    /// The cluster was restored from a backup, and has not been promoted to replace the original.
     RestoredCopy,
     /// The last run of a task did not succeed.
     TaskFailing,
     MailFailing,
     SnmpFailing,
+    /// A node cannot complete its step in replacing the certificate authority.
     AuthorityStuck,
     SignOnFailing,
     SyslogFailing,
@@ -92,11 +94,11 @@ pub enum Code {
     /// The clocks of the two sites differ.
     SiteClockSkew,
     SinkBehind,
-    /// A receiver has rejected changes.
+    /// A sink's receiver has rejected changes, which are set aside (parked).
     SinkParked,
-    /// A program saved an id of a register under an old fence.
+    /// A register refused a program's save, because the program's fencing token was outdated.
     SavesFenced,
-    /// A machine cannot build or keep its indexes on fields.
+    /// A machine cannot build or maintain its secondary indexes on JSON fields.
     IndexFailing,
     /// A stored file lacks a chunk, or the space of old uploads cannot be freed.
     FileBucketFailing,
@@ -108,29 +110,30 @@ pub enum Code {
     AppBehind,
     /// A machine cannot listen on the port of the app's pages.
     WebPortFailing,
-    /// A queue has dead jobs.
+    /// A queue has dead jobs: jobs that expired or used up their attempts.
     JobsDead,
     /// Jobs wait, and no worker asks for them.
     QueueUnattended,
     /// Anti-entropy does not make the copies of a partition equal.
     CopiesDiffer,
-    /// The scrub cannot read a partition, or has found other data than was written.
+    /// The scrub (the daily check of stored data) cannot read a partition, or has found data that
+    /// differs from what was written.
     ScrubFailed,
-    /// Purges or other removals keep failing.
+    /// Purges of tombstones or other removals of old data keep failing.
     CleanupFailing,
     /// The change log has reached its limit.
     LogFull,
     /// A new release failed on a node.
     UpdateFailed,
-    /// A node's launcher or installed program is older than its release.
+    /// A node's launcher or installed executable is older than the release that the node runs.
     ProgramOutdated,
     /// The vendor's hub or list of releases stays unreachable.
     CheckInFailing,
-    /// Lines of the log were dropped, or the device contacts cannot be saved.
+    /// Log lines were dropped, or the records of when devices were last seen cannot be saved.
     LogDropped,
 }
 
-/// In the order of the enum.
+/// All codes, in the order of the enum.
 pub const CODES: [Code; 67] = [
     Code::Removed,
     Code::Twin,
@@ -201,16 +204,17 @@ pub const CODES: [Code; 67] = [
     Code::LogDropped,
 ];
 
-/// A set of codes for gossip. Each code keeps its bit in all releases.
+/// A bit set of codes, as sent in gossip. Each code has the same bit in all releases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct CodeSet(u128);
 
 impl CodeSet {
-    /// Not an alarm: the node asks others to take over its work.
+    /// A flag rather than an alarm: the node asks other nodes to take over its work.
     const IMPAIRED: u128 = 1 << 63;
 
-    /// The codes that gossip may carry at this level. Below level 4 a peer may decode the set as a
-    /// `u64`, which postcard encodes as the same varint.
+    /// Removes the codes that gossip cannot carry at this format level. Below level 4, a peer may
+    /// decode the set as a `u64`, so only the low 64 bits may be set. Postcard encodes such a value
+    /// identically for both types.
     #[must_use]
     pub fn for_level(self, level: Level) -> Self {
         if level >= Level::FOUR {
@@ -221,7 +225,7 @@ impl CodeSet {
     }
 
     #[must_use]
-    pub fn impaired(self) -> Self {
+    pub fn with_impaired_flag(self) -> Self {
         Self(self.0 | Self::IMPAIRED)
     }
 
@@ -229,7 +233,7 @@ impl CodeSet {
         self.0 & Self::IMPAIRED != 0
     }
 
-    /// Skips bits that this release does not know.
+    /// The codes in the set. Bits that this release does not know are skipped.
     pub fn iter(self) -> impl Iterator<Item = Code> {
         CODES
             .into_iter()
@@ -253,7 +257,8 @@ pub enum Severity {
     Warning,
 }
 
-/// How long a finding must last to raise an alarm, and be absent to clear it.
+/// How long a condition must be present to raise an alarm, and how long it must be absent to clear
+/// the alarm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AlarmDelays {
     pub raise_ms: u64,
@@ -320,7 +325,8 @@ impl Code {
                 "removed",
                 "was removed from the cluster and cannot come back",
             ),
-            // Here and below, a returning node must respond once or twice before its alarm clears.
+            // The clear delay, here and below, makes a returning node respond once or twice before
+            // its alarm clears.
             Self::Twin => critical(
                 1,
                 "twin",
@@ -349,8 +355,8 @@ impl Code {
             Self::IndexFailed => {
                 critical(5, "index_failed", "cannot update its index").causes(&[Self::FilesGone])
             }
-            // Here and for `NoControl`: a starting node has not reached the others yet, and a
-            // change of voters or owners takes a moment.
+            // The raise delay, here and for `NoControl`, covers a starting node that has not
+            // reached the others yet, and a change of voters or owners.
             Self::NoQuorum => critical(
                 6,
                 "no_quorum",
@@ -377,12 +383,12 @@ impl Code {
             Self::MemberDown => warning(10, "member_down", "is down")
                 .delays_ms(0, 2_000)
                 .causes(&[Self::CrashLoop, Self::MemberVanished, Self::MemberFlaps]),
-            // One burst of connections is no alarm. A real shortage recurs.
+            // The raise delay ignores a single burst of connections. A real shortage recurs.
             Self::FilesUsedUp => {
                 critical(11, "files_used_up", "can open no more files or connections")
                     .delays_ms(2_000, 30_000)
             }
-            // Measured over a minute.
+            // No raise delay, because the condition is already measured over a minute.
             Self::ThreadsUsedUp => critical(
                 32,
                 "threads_used_up",
@@ -391,18 +397,19 @@ impl Code {
             Self::MemoryShort => {
                 warning(34, "memory_short", "is short of memory").delays_ms(0, 30_000)
             }
-            // Brief load is no alarm. A process that waits for memory also runs late.
+            // The raise delay ignores brief load. `MemoryShort` is a possible cause, because a
+            // process that waits for memory also runs late.
             Self::Starved => warning(12, "starved", "gets too little processor time")
                 .delays_ms(5_000, 30_000)
                 .causes(&[Self::MemoryShort]),
-            // Counted over a minute.
+            // No raise delay, because the refusals are already counted over a minute.
             Self::AccessRefused => warning(
                 13,
                 "access_refused",
                 "refuses requests because of their token",
             )
             .delays_ms(0, 10_000),
-            // Counted over a minute.
+            // No raise delay, because the refusals are already counted over a minute.
             Self::RequestsRefused => warning(28, "requests_refused", "refuses many requests")
                 .delays_ms(0, 10_000)
                 .causes(&[
@@ -417,8 +424,8 @@ impl Code {
                     Self::MemoryShort,
                     Self::Starved,
                 ]),
-            // Requests hit the record only now and then, so the alarm stays until none has for a
-            // long time.
+            // Requests read the corrupt record only occasionally, so the alarm clears only after a
+            // minute without such a read.
             Self::CorruptRecord => critical(
                 14,
                 "corrupt_record",
@@ -466,24 +473,25 @@ impl Code {
                     .causes(&[Self::MemberDown, Self::DiskFull, Self::SlowDisk])
             }
             Self::HandoffPaused => warning(22, "handoff_paused", "has the copying of data paused"),
-            // A jump is an alarm at once. The check for differing clocks has its own delay.
+            // No raise delay, so that a clock jump is reported at once. The comparison of the
+            // nodes' clocks has its own delay.
             Self::ClockSkew => warning(23, "clock_skew", "has a wrong clock, or one that was set")
                 .delays_ms(0, 15_000),
-            // A broken connection is restored within a second or two.
+            // The raise delay ignores a broken connection that is restored within a second or two.
             Self::LinkBroken => warning(
                 24,
                 "link_broken",
                 "is up, and another machine cannot reach it",
             )
             .delays_ms(5_000, 5_000),
-            // Counted over a minute.
+            // No raise delay, because the disconnects are already counted over a minute.
             Self::LinkFlaps => warning(31, "link_flaps", "loses its connections again and again")
                 .delays_ms(0, 10_000)
                 .causes(&[Self::MemberFlaps]),
             Self::LinkSlow => warning(30, "link_slow", "has a slow connection")
                 .delays_ms(5_000, 15_000)
                 .causes(&[Self::ThreadsUsedUp, Self::MemoryShort, Self::Starved]),
-            // Counted over a minute.
+            // No raise delay, because the condition is already counted over a minute.
             Self::MemberFlaps => warning(25, "member_flaps", "answers only now and then")
                 .delays_ms(0, 10_000)
                 .causes(&[Self::ThreadsUsedUp, Self::MemoryShort, Self::Starved]),
@@ -492,7 +500,7 @@ impl Code {
                 "config_refused",
                 "did not accept its last configuration",
             ),
-            // An update restarts the node within moments.
+            // The raise delay covers an update, which replaces the file and then restarts the node.
             Self::ProgramReplaced => warning(
                 33,
                 "program_replaced",
@@ -511,12 +519,12 @@ impl Code {
                 "restored_copy",
                 "is a restored copy, and calls no server",
             ),
-            // A task that runs every few seconds may fail once.
+            // The raise delay ignores a single failure of a task that runs every few seconds.
             Self::TaskFailing => {
                 warning(46, "task_failing", "has a task that fails").delays_ms(20_000, 0)
             }
             Self::MailFailing => warning(47, "mail_failing", "cannot send mail"),
-            // `snmpd` may be restarting.
+            // The raise delay covers a restart of `snmpd`.
             Self::SnmpFailing => {
                 warning(48, "snmp_failing", "cannot reach its snmpd").delays_ms(60_000, 0)
             }
@@ -609,7 +617,8 @@ impl Code {
             Self::CheckInFailing => {
                 warning(62, "check_in_failing", "cannot check in with the vendor")
             }
-            // Drops are counted only now and then, so the alarm clears after a minute without any.
+            // Dropped records are counted only periodically, so the alarm clears after a minute
+            // without any.
             Self::LogDropped => warning(27, "log_dropped", "loses diagnostic records")
                 .delays_ms(0, 60_000)
                 .causes(&[Self::DiskFull, Self::SlowDisk]),
@@ -620,7 +629,7 @@ impl Code {
         self.properties().name
     }
 
-    /// A phrase to follow the node's name.
+    /// A verb phrase that follows the node's name, such as "is down".
     pub fn description(self) -> &'static str {
         self.properties().description
     }
@@ -650,9 +659,9 @@ impl Code {
         }
     }
 
-    /// Whether it concerns how the cluster is used, not a fault of a machine. Only its cause names
-    /// the token, bucket or job.
-    pub fn is_of_use(self) -> bool {
+    /// Whether the alarm concerns how the cluster is used, rather than a fault of a machine. The
+    /// code alone does not name the affected token, bucket or job; only the alarm's cause does.
+    pub fn is_about_usage(self) -> bool {
         matches!(
             self,
             Self::AccessRefused
@@ -674,9 +683,10 @@ impl Code {
         )
     }
 
-    /// Whether machines that raise it together usually have one cause, outside all of them.
+    /// Whether this alarm, when several machines raise it together, usually has one common cause
+    /// outside those machines.
     pub fn is_shared(self) -> bool {
-        (self.is_of_use() && !matches!(self, Self::SnmpFailing | Self::AuthorityStuck))
+        (self.is_about_usage() && !matches!(self, Self::SnmpFailing | Self::AuthorityStuck))
             || matches!(
                 self,
                 Self::LogFull
@@ -688,11 +698,11 @@ impl Code {
             )
     }
 
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         CODES.into_iter().find(|code| code.name() == name)
     }
 
-    /// Its bit in a [`CodeSet`]. A new code takes the next number, and no number is reused.
+    /// The code's bit in a [`CodeSet`]. A new code takes the next free bit, and no bit is reused.
     fn bit(self) -> u128 {
         1 << self.properties().bit
     }
@@ -701,13 +711,13 @@ impl Code {
         self.properties().severity
     }
 
-    /// A finding that was already measured over time is raised at once. A yes-or-no condition is
-    /// cleared at once.
+    /// The delays for raising and clearing the alarm. A condition that is already measured over
+    /// time has no raise delay. A yes-or-no condition has no clear delay.
     pub fn delays(self) -> AlarmDelays {
         self.properties().delays
     }
 
-    /// Its possible causes, the likeliest first.
+    /// The alarms that can cause this alarm, the likeliest first.
     pub fn follows_from(self) -> &'static [Self] {
         self.properties().follows_from
     }
@@ -747,7 +757,7 @@ mod tests {
 
     #[test]
     fn below_level_four_a_set_decodes_as_64_bits() {
-        let set = CodeSet::from_iter([Code::DiskFull, Code::ControlDiverged]).impaired();
+        let set = CodeSet::from_iter([Code::DiskFull, Code::ControlDiverged]).with_impaired_flag();
         let bytes = postcard::to_vec(&set.for_level(Level::OLDEST)).unwrap();
 
         assert_eq!(postcard::from_bytes::<u64>(&bytes), Ok(1 << 63 | 1 << 4));
@@ -755,14 +765,14 @@ mod tests {
     }
 
     #[test]
-    fn each_code_has_a_bit_of_its_own_and_what_is_not_known_is_left_out() {
-        for (at, code) in CODES.into_iter().enumerate() {
+    fn each_code_has_a_unique_bit_and_unknown_bits_are_skipped() {
+        for (index, code) in CODES.into_iter().enumerate() {
             assert_eq!(
                 CodeSet::from_iter([code]).iter().collect::<Vec<_>>(),
                 [code]
             );
             assert!(
-                CODES[..at].iter().all(|other| other.bit() != code.bit()),
+                CODES[..index].iter().all(|other| other.bit() != code.bit()),
                 "{code}"
             );
         }

@@ -19,9 +19,9 @@ pub mod tally;
 mod tests;
 pub mod turn;
 
-/// The internal file bucket of packages. A key is a SHA-256 in hex.
+/// The internal file bucket that stores the packages. Each key is a package's SHA-256 in hex.
 pub const BUCKET: &str = "~app";
-/// The most versions that are kept: the active one, and earlier ones for rollbacks.
+/// The maximum number of stored versions: the active one, and earlier ones for rollbacks.
 pub const VERSIONS_MAX: usize = 5;
 pub const PACKAGE_BYTES_MAX: usize = 8 << 20;
 pub const ALARMS_MAX: usize = 32;
@@ -61,19 +61,19 @@ pub struct App {
     pub servers: BTreeMap<String, Server>,
 }
 
-/// The site's own part of the app state. It is separate because the stored encoding of [`App`]
-/// cannot be extended.
+/// The part of the app state that is specific to this site. It is a separate type because the
+/// stored encoding of [`App`] cannot be extended.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppStateV3 {
-    /// Whether a restore has put the app on hold. None of its code runs until an admin starts it.
+    /// Whether a restore has put the app on hold. No code of the app runs until an admin starts it.
     pub is_held: bool,
-    /// Buckets that some version could write through `me.put` or `me.enqueue`. Stored objects may
-    /// still hold undelivered puts for them.
+    /// Buckets that any version of the app could write through `me.put` or `me.enqueue`. The app's
+    /// stored objects may still hold undelivered writes for these buckets.
     pub outputs: BTreeSet<String>,
 }
 
-/// The buckets that a package's manifest declares. The control state has them only to refuse their
-/// removal, and grants no permission by them.
+/// The buckets that a package's manifest declares. The control state records them only to refuse
+/// their removal. The record grants no permissions.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeclaredBuckets {
     pub all: BTreeSet<String>,
@@ -143,27 +143,28 @@ pub struct AppAlarmState {
 /// appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AppCommand {
-    /// Adds [`BUCKET`].
+    /// Creates [`BUCKET`].
     Prepare,
     Activate {
         revision: u64,
         version: Box<DeployedVersion>,
         is_on_trial: bool,
         fleet_keys: FleetKeys,
-        /// The paused jobs, if the app is restored from a backup; see [`App::paused`].
+        /// The paused tasks, sources and sink consumers, if the app is restored from a backup; see
+        /// [`App::paused`].
         paused: BTreeSet<String>,
     },
     RollBack {
         revision: u64,
         rollback: Rollback,
     },
-    /// Stops the app. The resources that it has created are kept.
+    /// Stops the app. The resources that it has created are not removed.
     Remove {
         revision: u64,
     },
     SetAlarms(BTreeMap<String, AppAlarmState>),
     /// Sets or removes a server's address. If no secret is given and the URL is unchanged, the
-    /// stored secret is kept. An empty secret removes it.
+    /// stored secret stays. An empty secret removes the stored secret.
     SetServer {
         name: String,
         server: Option<Server>,
@@ -172,7 +173,7 @@ pub enum AppCommand {
     Hold(bool),
     /// Adds to [`AppStateV3::outputs`].
     AddOutputs(BTreeSet<String>),
-    /// Sets or removes a value of `ctx.secret`.
+    /// Sets or removes a secret that the app reads with `ctx.secret`.
     SetSecret {
         name: String,
         value: Option<Secret>,
@@ -193,7 +194,8 @@ pub enum AppRequest {
     Stage(PackageId),
     /// Requests the node's status. The node first waits briefly to reach this revision.
     Status { revision: u64 },
-    /// Requests the log lines after these sequence numbers, which are keyed by node id.
+    /// Requests the app's log lines. The map gives, for each node id, the sequence number after
+    /// which to start.
     Log(BTreeMap<u64, u64>),
     /// Requests the call and failure counts of this revision.
     Tally { revision: u64 },
@@ -217,8 +219,8 @@ impl App {
                 .is_some_and(|current| current.at_ms.abs_diff(now_ms) < TRIAL_MS)
     }
 
-    /// Whether a node's local state of an alarm is newer than the cluster's and differs from it, so
-    /// must replace it.
+    /// Whether a node's `local` state of an alarm should replace the cluster's state: it differs
+    /// and is newer.
     pub fn should_publish_alarm(&self, alarm: &str, local: AppAlarmState, now_ms: u64) -> bool {
         let published = self.alarms.get(alarm).copied().unwrap_or_default();
 

@@ -1,4 +1,4 @@
-//! The result of a control command that has succeeded, whichever part of the state it has changed.
+//! The result of a successful command on the control state, common to all kinds of commands.
 
 use serde::{Deserialize, Serialize};
 
@@ -33,7 +33,7 @@ impl Applied {
         }
     }
 
-    /// Sets a field of the state, and returns whether that has changed it.
+    /// Sets a field of the state, and returns whether its value has changed.
     pub(crate) fn assign<T: PartialEq>(field: &mut T, value: T) -> Self {
         let applied = Self::changed_if(*field != value);
         *field = value;

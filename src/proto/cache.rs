@@ -1,6 +1,7 @@
-//! The cache keeps a result together with the [`SourcesDigest`] of its sources. A result is a hit only
-//! while quorum reads give the same state, so there is no invalidation that could be lost.
-//! [`Leases`] let one caller compute while the others wait.
+//! The cache stores each computed result together with a [`SourcesDigest`] of the keys that it was
+//! computed from, its sources. A result is a hit only while quorum reads of the sources give the
+//! same digest, so there is no invalidation message that could be lost. [`Leases`] let one caller
+//! compute a result while the others wait.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,61 +9,65 @@ use serde::{Deserialize, Serialize};
 
 use crate::kv::key::IndexKey;
 use crate::kv::object::Object;
-use ringfort_base::checksum::{self, HmacKey, Running};
+use ringfort_base::checksum::{self, HmacKey, IncrementalSha256};
 use ringfort_base::codec;
 
 pub const SOURCES_MAX: usize = 8;
-/// The longest content type of a result. The [`SourcesDigest`] takes the rest of the stored content type.
+/// The maximum length of a result's content type. The rest of the stored content type is needed for
+/// the [`SourcesDigest`].
 pub const CONTENT_TYPE_BYTES_MAX: usize = 200;
-/// How long a lease lasts. After that the next caller gets a ticket.
+/// How long a lease lasts. After that, the next caller gets a [`Ticket`] to compute the result.
 pub const LEASE_MS: u64 = 30_000;
-/// The most leases that one node remembers. Beyond it the oldest ends early, and its result may be
-/// computed twice.
+/// The maximum number of leases on one node. Beyond it, the oldest lease ends early, and its result
+/// may be computed twice.
 const LEASES_MAX: usize = 100_000;
-/// The internal bucket that has a key for each dropped result.
+/// The internal bucket that has a marker key for each result that was dropped (explicitly removed
+/// from the cache).
 pub const DROPS_BUCKET: &str = "~cache-drops";
-/// How long a drop is remembered. A computation that takes longer can miss it.
-pub const DROP_KEPT_MS: u64 = 86_400_000;
-const PARAMETER: &str = "; ringfort-sources=";
+/// How long the marker of a drop is retained. A computation that takes longer can miss the drop.
+pub const DROP_RETENTION_MS: u64 = 86_400_000;
+const DIGEST_PARAMETER: &str = "; ringfort-sources=";
 
 /// A digest of the versions of all sources.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SourcesDigest([u8; 16]);
 
-/// Names the computation of one result from one state.
+/// Identifies the computation of one result from one version of its sources.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ComputationId(pub u64);
 
-/// Names the latest drop of a result. The result's own tombstone would not do: a later result
-/// replaces it, and a purge removes it within seconds.
+/// Identifies the latest drop of a result. The result's own tombstone cannot serve for this: a
+/// later result replaces the tombstone, and a purge removes it within seconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastDrop(u64);
 
 impl LastDrop {
-    /// The key of a result in [`DROPS_BUCKET`].
+    /// The key of a result's drop marker in [`DROPS_BUCKET`].
     pub fn key_of(result: &IndexKey) -> Vec<u8> {
         checksum::sha256_16(&[result.as_bytes()]).to_vec()
     }
 
-    /// Computed from that key's object. Its expiry is ignored, so no clock matters.
+    /// Derives the value from the result's drop marker. The marker's expiry is ignored, so the
+    /// value does not depend on any clock.
     pub fn of(marker: Option<&Object>) -> Self {
         Self(marker.map_or(0, |marker| marker.fingerprint() | 1))
     }
 
-    /// Whether the result was dropped since `earlier` was read. A missing marker belonged to an old
-    /// drop.
+    /// Whether the result was dropped since `earlier` was read. A marker that has disappeared since
+    /// then has merely expired, and is not a new drop.
     pub fn is_after(self, earlier: Self) -> bool {
         self != earlier && self != Self::default()
     }
 }
 
 impl SourcesDigest {
-    /// ETags alone are not enough, because they repeat after a value has been created and deleted.
+    /// Hashes the versions of the sources. ETags alone are not enough, because they repeat after a
+    /// value has been created and deleted.
     pub fn of<'s>(
         sources: impl Iterator<Item = (&'s IndexKey, Option<&'s Object>)>,
         now_ms: u64,
     ) -> Self {
-        let mut sum = Running::default();
+        let mut sum = IncrementalSha256::default();
         for (key, object) in sources {
             sum.add(&checksum::sha256(&[key.as_bytes()]));
             let version = object
@@ -73,38 +78,40 @@ impl SourcesDigest {
         Self(checksum::sha256_16(&[&sum.sum()]))
     }
 
-    /// A drop changes the job, so the next caller does not wait for a result that will be refused.
-    pub fn job(self, result: &IndexKey, last_drop: LastDrop) -> ComputationId {
+    /// The id of the computation of `result` from these sources. A drop changes the id, so that the
+    /// next caller does not wait for a result that will be refused.
+    pub fn computation_id(self, result: &IndexKey, last_drop: LastDrop) -> ComputationId {
         ComputationId(checksum::sha256_u64(&[&self.0, result.as_bytes()]) ^ last_drop.0)
     }
 
-    /// The content type under which a result is stored. So a result stays an ordinary value, also
-    /// in exports and backups.
-    pub fn mark(self, content_type: &str) -> String {
+    /// Appends the digest to a result's content type as a parameter. The stored result thus stays
+    /// an ordinary value, also in exports and backups.
+    pub fn append_to_content_type(self, content_type: &str) -> String {
         let content_type = if content_type.is_empty() {
             "application/octet-stream"
         } else {
             content_type
         };
-        format!("{content_type}{PARAMETER}{}", codec::hex(&self.0))
+        format!("{content_type}{DIGEST_PARAMETER}{}", codec::hex(&self.0))
     }
 
-    /// Reverses [`Self::mark`]; none for a value that is no result of this state.
-    pub fn unmark(self, stored: &str) -> Option<&str> {
+    /// Returns the `stored` content type without the digest parameter, or `None` if it does not end
+    /// with this digest.
+    pub fn strip_from_content_type(self, stored: &str) -> Option<&str> {
         stored
             .strip_suffix(&codec::hex(&self.0))?
-            .strip_suffix(PARAMETER)
+            .strip_suffix(DIGEST_PARAMETER)
     }
 }
 
-/// The right to store one result. Any node accepts it, because it is signed with the cluster's
-/// secret.
+/// The permission to store one result. Any node accepts a ticket, because it is signed with the
+/// cluster's secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ticket {
     /// The bucket and key of each source.
     pub sources: Vec<(String, Vec<u8>)>,
-    pub state: SourcesDigest,
-    /// None if the cluster had no [`DROPS_BUCKET`].
+    pub sources_digest: SourcesDigest,
+    /// `None` if the cluster had no [`DROPS_BUCKET`] when it issued the ticket.
     pub last_drop: Option<LastDrop>,
 }
 
@@ -120,7 +127,7 @@ impl Ticket {
     pub fn encode(&self, secret: &HmacKey, result: &IndexKey) -> String {
         let Self {
             sources,
-            state,
+            sources_digest: state,
             last_drop,
         } = self;
         let body = match last_drop {
@@ -130,7 +137,7 @@ impl Ticket {
         codec::base64url(&[&body[..], &Self::signature(secret, result, &body)].concat())
     }
 
-    /// `None` unless this cluster issued the ticket for this result.
+    /// Decodes a ticket. Returns `None` unless this cluster issued it for this result.
     pub fn decode(text: &str, secret: &HmacKey, result: &IndexKey) -> Option<Self> {
         let bytes = codec::from_base64url(text)?;
         let (body, signature) = bytes.split_last_chunk::<16>()?;
@@ -142,14 +149,14 @@ impl Ticket {
         let ticket = if let Ok((sources, state, last_drop)) = codec::unseal(2, b"", body) {
             Self {
                 sources,
-                state,
+                sources_digest: state,
                 last_drop: Some(last_drop),
             }
         } else {
             let (sources, state) = codec::unseal(1, b"", body).ok()?;
             Self {
                 sources,
-                state,
+                sources_digest: state,
                 last_drop: None,
             }
         };
@@ -157,46 +164,49 @@ impl Ticket {
     }
 }
 
-/// A request to the owner of a lease. The response is whether the lease was free. Variants are
-/// appended, never reordered.
+/// A request to the node that manages a lease. The response is whether the lease was free. Variants
+/// are appended, never reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Ask {
+pub enum LeaseAction {
     Take,
+    /// Only checks whether the lease is free.
     Peek,
-    /// Waits until the lease is released, or for a short time. It does not take the lease, so the
-    /// caller may give up meanwhile.
+    /// Waits until the lease is released or a short timeout passes. This does not take the lease,
+    /// so the caller may give up meanwhile.
     Await,
     Release,
 }
 
-/// The running computations of the results whose first live owner is this node.
+/// The leases for running computations. Each result's lease is managed by the first live owner of
+/// the result's key.
 #[derive(Debug, Default)]
 pub struct Leases {
     until_ms: BTreeMap<ComputationId, u64>,
-    /// Ordered by expiry, including released leases.
-    ends: VecDeque<(ComputationId, u64)>,
+    /// The leases in order of expiry, including those that were released.
+    expiry_queue: VecDeque<(ComputationId, u64)>,
 }
 
 impl Leases {
-    /// Returns whether the lease was free.
-    pub fn ask(&mut self, job: ComputationId, ask: Ask, now_ms: u64) -> bool {
-        while let Some(&(old, until_ms)) = self.ends.front()
-            && (until_ms <= now_ms || self.ends.len() > LEASES_MAX)
+    /// Performs a lease action, and returns whether the lease was free beforehand.
+    pub fn apply(&mut self, computation: ComputationId, action: LeaseAction, now_ms: u64) -> bool {
+        while let Some(&(oldest, until_ms)) = self.expiry_queue.front()
+            && (until_ms <= now_ms || self.expiry_queue.len() > LEASES_MAX)
         {
-            self.ends.pop_front();
-            if self.until_ms.get(&old) == Some(&until_ms) {
-                self.until_ms.remove(&old);
+            self.expiry_queue.pop_front();
+            if self.until_ms.get(&oldest) == Some(&until_ms) {
+                self.until_ms.remove(&oldest);
             }
         }
 
-        let is_free = !self.until_ms.contains_key(&job);
-        match ask {
-            Ask::Take if is_free => {
-                self.until_ms.insert(job, now_ms + LEASE_MS);
-                self.ends.push_back((job, now_ms + LEASE_MS));
+        let is_free = !self.until_ms.contains_key(&computation);
+        match action {
+            LeaseAction::Take if is_free => {
+                self.until_ms.insert(computation, now_ms + LEASE_MS);
+                self.expiry_queue
+                    .push_back((computation, now_ms + LEASE_MS));
             }
-            Ask::Release => drop(self.until_ms.remove(&job)),
-            Ask::Take | Ask::Peek | Ask::Await => {}
+            LeaseAction::Release => drop(self.until_ms.remove(&computation)),
+            LeaseAction::Take | LeaseAction::Peek | LeaseAction::Await => {}
         }
         is_free
     }
@@ -210,7 +220,7 @@ mod tests {
     use crate::kv::object::{Content, Sibling, Stamp};
     use ringfort_base::id::{BucketId, Incarnation, NodeId};
 
-    fn place(key: &str) -> IndexKey {
+    fn index_key(key: &str) -> IndexKey {
         IndexKey::new(BucketId(1), &Key::new(key.into()).unwrap())
     }
 
@@ -234,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn every_change_of_a_source_changes_the_state() {
+    fn every_change_of_a_source_changes_the_digest() {
         let value = |counter| {
             object(
                 counter,
@@ -244,87 +254,98 @@ mod tests {
                 },
             )
         };
-        let state = |key, object: Option<Object>, now_ms| {
-            SourcesDigest::of([(&place(key), object.as_ref())].into_iter(), now_ms)
+        let digest = |key, object: Option<Object>, now_ms| {
+            SourcesDigest::of([(&index_key(key), object.as_ref())].into_iter(), now_ms)
         };
-        let all = [
-            state("a", None, 0),
-            state("b", None, 0),
-            state("a", Some(value(1)), 0),
-            state("a", Some(value(2)), 0),
-            state("a", Some(value(2)), 10),
-            state("a", Some(object(3, Content::Tombstone)), 0),
+        let digests = [
+            digest("a", None, 0),
+            digest("b", None, 0),
+            digest("a", Some(value(1)), 0),
+            digest("a", Some(value(2)), 0),
+            digest("a", Some(value(2)), 10),
+            digest("a", Some(object(3, Content::Tombstone)), 0),
         ];
         assert!(
-            all.iter()
-                .all(|one| all.iter().filter(|other| *other == one).count() == 1)
+            digests.iter().all(|candidate| digests
+                .iter()
+                .filter(|other| *other == candidate)
+                .count()
+                == 1)
         );
-        assert_eq!(state("a", Some(value(1)), 9), all[2]);
+        assert_eq!(digest("a", Some(value(1)), 9), digests[2]);
     }
 
     #[test]
-    fn a_mark_has_golden_text_and_fits_only_its_state() {
-        let marked = SourcesDigest([1; 16]).mark("text/csv");
+    fn a_stored_content_type_has_the_golden_text_and_matches_only_its_digest() {
+        let stored_type = SourcesDigest([1; 16]).append_to_content_type("text/csv");
         assert_eq!(
-            marked,
+            stored_type,
             "text/csv; ringfort-sources=01010101010101010101010101010101"
         );
         assert_eq!(
             (
-                SourcesDigest([1; 16]).unmark(&marked),
-                SourcesDigest([2; 16]).unmark(&marked)
+                SourcesDigest([1; 16]).strip_from_content_type(&stored_type),
+                SourcesDigest([2; 16]).strip_from_content_type(&stored_type)
             ),
             (Some("text/csv"), None)
         );
         assert!(
             crate::kv::object::check_content_type(
-                &SourcesDigest([1; 16]).mark(&"x".repeat(CONTENT_TYPE_BYTES_MAX))
+                &SourcesDigest([1; 16]).append_to_content_type(&"x".repeat(CONTENT_TYPE_BYTES_MAX))
             )
             .is_ok()
         );
     }
 
     #[test]
-    fn a_ticket_fits_one_result_of_one_cluster() {
+    fn a_ticket_is_valid_only_for_its_result_and_its_cluster() {
         let secret = HmacKey::new(&[1; 32]);
-        let older = Ticket {
+        let version_1_ticket = Ticket {
             sources: vec![("b".into(), "k".into())],
-            state: SourcesDigest([7; 16]),
+            sources_digest: SourcesDigest([7; 16]),
             last_drop: None,
         };
         assert_eq!(
-            Ticket::decode(&older.encode(&secret, &place("a")), &secret, &place("a")).as_ref(),
-            Some(&older)
+            Ticket::decode(
+                &version_1_ticket.encode(&secret, &index_key("a")),
+                &secret,
+                &index_key("a")
+            )
+            .as_ref(),
+            Some(&version_1_ticket)
         );
         let ticket = Ticket {
             last_drop: Some(LastDrop(9)),
-            ..older
+            ..version_1_ticket
         };
-        let text = ticket.encode(&secret, &place("a"));
-        assert_eq!(Ticket::decode(&text, &secret, &place("a")), Some(ticket));
-        assert_eq!(Ticket::decode(&text, &secret, &place("b")), None);
+        let text = ticket.encode(&secret, &index_key("a"));
         assert_eq!(
-            Ticket::decode(&text, &HmacKey::new(&[2; 32]), &place("a")),
+            Ticket::decode(&text, &secret, &index_key("a")),
+            Some(ticket)
+        );
+        assert_eq!(Ticket::decode(&text, &secret, &index_key("b")), None);
+        assert_eq!(
+            Ticket::decode(&text, &HmacKey::new(&[2; 32]), &index_key("a")),
             None
         );
-        assert_eq!(Ticket::decode(&text[4..], &secret, &place("a")), None);
+        assert_eq!(Ticket::decode(&text[4..], &secret, &index_key("a")), None);
     }
 
     #[test]
-    fn one_caller_has_a_lease_until_it_is_released_or_over() {
+    fn a_lease_is_exclusive_until_it_is_released_or_expires() {
         let mut leases = Leases::default();
-        let job = ComputationId(1);
-        assert!(leases.ask(job, Ask::Peek, 0));
-        assert!(leases.ask(job, Ask::Take, 0));
-        assert!(leases.ask(ComputationId(2), Ask::Take, 0));
-        assert!(!leases.ask(job, Ask::Take, 1));
-        leases.ask(job, Ask::Release, 2);
-        assert!(leases.ask(job, Ask::Take, 5));
+        let computation = ComputationId(1);
+        assert!(leases.apply(computation, LeaseAction::Peek, 0));
+        assert!(leases.apply(computation, LeaseAction::Take, 0));
+        assert!(leases.apply(ComputationId(2), LeaseAction::Take, 0));
+        assert!(!leases.apply(computation, LeaseAction::Take, 1));
+        leases.apply(computation, LeaseAction::Release, 2);
+        assert!(leases.apply(computation, LeaseAction::Take, 5));
         assert!(
-            !leases.ask(job, Ask::Take, LEASE_MS + 4),
+            !leases.apply(computation, LeaseAction::Take, LEASE_MS + 4),
             "the end of the first lease is not that of the second"
         );
-        assert!(leases.ask(job, Ask::Take, LEASE_MS + 5));
+        assert!(leases.apply(computation, LeaseAction::Take, LEASE_MS + 5));
         assert_eq!(leases.until_ms.len(), 1);
     }
 }

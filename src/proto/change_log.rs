@@ -1,17 +1,19 @@
 //! The change log delivers every acknowledged change of a bucket to each of its sinks at least
-//! once. `features::sinks` drives these cores, and so does the simulator (`tests/sim/node/log.rs`).
+//! once. This module has the state machines, without I/O. `features::sinks` drives them, and so
+//! does the simulator (`tests/sim/node/log.rs`).
 //!
-//! 1. The node that mints a version also creates an [`entry`]: an immutable object in the key's
-//!    partition, with the same owners. An owner counts for the write only if it holds both, even if
-//!    a later write has replaced the value. A second round and a retry create an entry too. Hints,
-//!    repair, handoff and refill move entries like any object.
-//! 2. A new sink raises all epochs. So a write either ends before the sink's first copy reads its
-//!    key, or restarts with an entry that names the sink.
-//! 3. The first live owner of a partition sends what it holds ([`delivery`]), and saves its
-//!    [`progress`] as an object.
-//! 4. An entry is *done* when a saved progress shows that no sink needs it. Each owner then removes
-//!    it independently, and again if a repair brings it back. No other member needs to be up for
-//!    that.
+//! 1. The node that creates a new version of a key also creates an [`entry`]: an immutable object
+//!    in the key's partition, with the same owners. An owner counts towards the write's quorum only
+//!    if it holds both the version and the entry, even if a later write has replaced the value. A
+//!    second round of the write and a retry each create an entry too. Hinted handoff, repair,
+//!    partition handoff and recovery move entries like any other object.
+//! 2. Adding a sink raises the epochs of all partitions. So a write either ends before the sink's
+//!    initial copy reads its key, or restarts with an entry that names the sink.
+//! 3. The first live owner of a partition sends the entries that it holds ([`delivery`]), and saves
+//!    its [`progress`] as an object.
+//! 4. An entry is *done* when the saved progress shows that no sink needs it. Each owner then
+//!    removes the entry on its own, even if all other members are down, and removes it again if a
+//!    repair brings it back.
 
 pub mod backlog;
 pub mod change;

@@ -1,5 +1,5 @@
-//! The cluster cores decide on membership, ring transitions, handoff, anti-entropy and the purge of
-//! tombstones. The crate `cluster` drives them.
+//! State machines without I/O for membership, changes of partition ownership, handoff, anti-entropy
+//! and the purge of tombstones. The crate `cluster` drives them.
 
 pub mod address;
 pub mod clock;

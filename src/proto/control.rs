@@ -1,6 +1,6 @@
 //! The control state is the replicated state machine of the cluster. It holds everything that must
 //! be equal on all nodes: the cluster's identity, members, layout, buckets, tokens, users,
-//! sessions, tasks and the audit log. The layer `control` orders its commands.
+//! sessions, tasks and the audit log. The crate `control` orders its commands with Raft.
 //!
 //! The state validates a command when applying it, so every node reaches the same result.
 
@@ -18,7 +18,7 @@ use crate::applied::Applied;
 use crate::change_log::sink::SinkCommand;
 use crate::cluster::ring::layout::Layout;
 use crate::cluster::ring::numbers::BucketNumbers;
-use crate::control::layout::Staged;
+use crate::control::layout::StagedPlan;
 use crate::control::members::{ClusterChange, Invite, LayoutCommit, Member};
 use crate::control::part::Pause;
 use crate::control::stored::Sections;
@@ -124,26 +124,27 @@ pub struct User {
     pub made_ms: u64,
 }
 
-/// Replaces the hash for a user who signs in only with one-time links.
+/// The value of [`User::password_hash`] for a user who signs in only with one-time links.
 pub const NO_PASSWORD: &str = "!";
 
-/// A signed-in browser. Only the hash of its secret is kept, as its key.
+/// The session of a signed-in browser. Its secret is stored only as a hash, the [`SessionKey`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Session {
     /// Each request gets this user's current scopes.
     pub user: String,
-    /// The cluster's time at its creation. Sessions that have expired by then are removed.
+    /// The cluster's time when the session was created. Adding the session removes all sessions
+    /// that had expired by that time.
     pub made_ms: u64,
     /// The wall time after which the session is refused.
     pub expires_ms: u64,
 }
 
 impl Session {
-    /// Whether the session is unexpired. One that was created under a clock far ahead is refused
-    /// too, because it would outlast its TTL by as much.
+    /// Whether the session has not expired. A session that was created under a clock far ahead is
+    /// invalid too, because it would outlast its TTL by the clock's error.
     pub fn is_valid_at(&self, now_ms: u64) -> bool {
-        let left = std::time::Duration::from_millis(self.expires_ms.saturating_sub(now_ms));
-        !left.is_zero() && left <= 2 * ringfort_base::limits::SESSION_TTL
+        let remaining = std::time::Duration::from_millis(self.expires_ms.saturating_sub(now_ms));
+        !remaining.is_zero() && remaining <= 2 * ringfort_base::limits::SESSION_TTL
     }
 }
 
@@ -161,35 +162,36 @@ pub struct State {
     /// The next bucket id. Ids are never reused, so old data cannot appear in a new bucket.
     pub next_bucket: u32,
     pub tokens: Shared<BTreeMap<u64, Token>>,
-    /// Token numbers by hash, for the lookup in every request.
+    /// Token ids by the hash of their secret, for the lookup in every request.
     pub tokens_by_hash: Shared<BTreeMap<[u8; 32], u64>>,
     pub next_token: u64,
     pub users: Shared<BTreeMap<String, User>>,
     pub sessions: Shared<BTreeMap<SessionKey, Session>>,
     pub audit: Log,
-    /// A second copy of the entries about access. It has its own chain and size limit, so only
-    /// those who grant access can push entries out.
+    /// A second copy of the audit entries about access. It has its own hash chain and size limit,
+    /// so only users who may grant access can cause its entries to be evicted.
     pub access_audit: Log,
-    /// Every node that was ever admitted and is not forgotten, including removed ones.
+    /// Every node that was ever admitted, including removed nodes until they are forgotten.
     pub members: Shared<BTreeMap<NodeId, Member>>,
     /// The next node id. Ids are never reused.
     pub next_node: u64,
-    /// Rises when the control group is rebuilt from a survivor. Nodes of an older generation are
-    /// refused.
+    /// Rises when the control group is rebuilt from a surviving voter. Nodes of an older generation
+    /// are refused.
     pub generation: u64,
     pub layout: Shared<Layout>,
     /// A layout plan that waits for an operator to commit it.
-    pub staged: Shared<Option<Staged>>,
+    pub staged: Shared<Option<StagedPlan>>,
     pub next_plan: u64,
     pub layout_commit: LayoutCommit,
-    /// Removed nodes that are still in a preference list, and whose data loss was accepted.
+    /// Removed nodes that are still listed as owners of a partition, and whose data loss an
+    /// operator has accepted.
     pub gone: BTreeSet<NodeId>,
     pub invites: Shared<BTreeMap<u64, Invite>>,
     pub next_invite: u64,
-    /// Counts the commands to leave, remove or replace a node, so that two concurrent ones can be
-    /// detected.
+    /// Counts the commands that make a node leave, remove it or replace it, so that two concurrent
+    /// commands can be detected.
     pub partings: u64,
-    /// Pauses handoff on every node.
+    /// Set while the copying of partitions to new owners (handoff) is paused on all nodes.
     pub pause: Option<Pause>,
     /// This field and those below it are serialized by [`stored`]. A new part of the state goes
     /// into `sections`.
@@ -234,8 +236,9 @@ impl ClusterIdentity {
 /// appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
+    /// Bootstraps the cluster. It is the first command.
     Begin(ClusterIdentity),
-    /// Creates or changes a bucket. The same definition again changes nothing.
+    /// Creates or changes a bucket. Repeating the same definition changes nothing.
     PutBucket {
         name: String,
         definition: Definition,
@@ -244,7 +247,7 @@ pub enum Command {
     RemoveBucket {
         name: String,
     },
-    /// Remembers the header of a CSV import.
+    /// Stores the header of a CSV import.
     SetColumns {
         bucket: String,
         columns: Vec<String>,
@@ -273,7 +276,8 @@ pub enum Command {
         name: String,
         scopes: Vec<Scope>,
     },
-    /// Signs a user in. Removes expired sessions, and the user's oldest if there are too many.
+    /// Signs a user in. Also removes expired sessions, and the user's oldest session if the user
+    /// has too many.
     AddSession {
         key: SessionKey,
         session: Session,
@@ -283,8 +287,9 @@ pub enum Command {
     },
     /// Changes nothing, but leaves an audit entry.
     Note,
-    /// A command with its author. A change leaves an audit entry. Unless it comes through the
-    /// control socket, it may not remove the last admin.
+    /// A command with its author, from before [`Command::Audited`]. If the command changes
+    /// anything, it leaves an audit entry. Unless it comes through the local control socket, it may
+    /// not remove the last admin.
     Ordered {
         by: Attribution,
         /// The audit text. It is part of the command, so that every release computes the same hash
@@ -298,16 +303,16 @@ pub enum Command {
         /// argon2id in PHC text form.
         password_hash: String,
     },
-    /// [`Command::AddSession`] after a password check. It is refused if the password has changed
-    /// since.
+    /// Like [`Command::AddSession`], after a password check. It is refused if the password has
+    /// changed since the check.
     SignIn {
         key: SessionKey,
         session: Session,
         /// The hash that the password was checked against.
         password_hash: String,
     },
-    /// Replaces the password of a user who gave the old one, ends all its sessions and starts this
-    /// one. It is refused if the password has changed since.
+    /// Replaces the password of a user who gave the old password, ends all the user's sessions and
+    /// starts `session`. It is refused if the password has changed since the check.
     ChangePassword {
         /// Hash of the new session's secret.
         key: SessionKey,
@@ -319,17 +324,17 @@ pub enum Command {
     },
     /// Like [`Command::Note`], but the entry also goes into [`State::access_audit`].
     NoteAccess,
-    /// Changes nodes or layout.
+    /// Changes the members or the layout.
     Cluster(ClusterChange),
-    /// The control group continues without voters that are gone for good.
+    /// Records that the control group was rebuilt without voters that are gone for good.
     Recovered {
         generation: u64,
     },
     /// Controls the rolling update to another release.
     Update(UpdateCommand),
     Task(TaskCommand),
-    /// Lets the cluster use newer formats. Every variant below this one needs a level: see
-    /// [`Command::level`].
+    /// Raises the format level, which lets the cluster use newer data formats. Every variant below
+    /// this one requires a minimum level: see [`Command::level`].
     RaiseLevel(Format),
     Document(DocumentCommand),
     Source(SourceCommand),
@@ -346,6 +351,7 @@ pub enum Command {
         floor: u64,
     },
     Schema(schemas::SchemaCommand),
+    /// Changes the cluster's settings.
     Set(settings::Changes),
     Fleet(fleets::FleetCommand),
     /// Records that a full backup was restored at `at_ms`, so that new fencing tokens and version
@@ -355,13 +361,15 @@ pub enum Command {
     },
     /// Adds the internal bucket that records invalidated cache entries.
     StartCacheDrops,
-    /// Removes what [`Command::StartPresence`] has added, to make room for another bucket.
+    /// Removes the internal bucket that [`Command::StartPresence`] added, to make room for another
+    /// bucket.
     StopPresence {
         bucket: String,
     },
     App(AppCommand),
     Trust(trust::TrustCommand),
-    /// Makes new versions in a bucket newer than the restored ones. See [`State::stamp_floor`].
+    /// Makes the timestamps of new versions in a bucket exceed those of its restored versions. See
+    /// [`State::stamp_floor`].
     RaiseStamps {
         bucket: String,
         floor_ms: u64,
@@ -384,15 +392,16 @@ pub enum Command {
         name: String,
         groups: BTreeSet<String>,
     },
-    /// Gives a user the creation time, and thus the [`User::id`], that it has in a backup.
+    /// Restores a user's creation time from a backup, and with it the [`User::id`], which derives
+    /// from that time.
     RestoreUserId {
         name: String,
         made_ms: u64,
     },
     Hub(HubCommand),
     Restore(restore::RestoreCommand),
-    /// The first entry of a new leader, with a random id. It has an effect only in
-    /// [`State::apply_entry`].
+    /// The first log entry of a new leader. Its random id identifies this branch of the log's
+    /// [`history`]. It has an effect only in [`State::apply_entry`].
     BeginBranch {
         id: u64,
     },
@@ -405,7 +414,7 @@ pub enum Command {
 }
 
 impl Command {
-    /// The command that this one wraps.
+    /// Returns the wrapped command, if this command is a wrapper.
     pub fn inner(&self) -> Option<&Self> {
         if let Self::Ordered { command, .. }
         | Self::Audited { command, .. }
@@ -424,7 +433,7 @@ impl Command {
 }
 
 impl Applied {
-    fn outcome(self) -> Option<AuditOutcome> {
+    fn audit_outcome(self) -> Option<AuditOutcome> {
         match self {
             Self::Made
             | Self::TokenAdded(_)
@@ -439,7 +448,8 @@ impl Applied {
     }
 }
 
-/// Precedes the buckets and key prefixes of a limited token, which end its audit text.
+/// The audit text of a restricted token ends with this marker, followed by the token's buckets and
+/// key prefixes.
 pub const TOKEN_AREAS: &str = ", only in `";
 
 impl State {
@@ -460,7 +470,7 @@ impl State {
                 if self.users.is_empty() {
                     self.put_user(name, user)
                 } else {
-                    Err(Refused::Claimed)
+                    Err(Refused::FirstUserExists)
                 }
             }
             Command::SetScopes { name, scopes } => self.set_scopes(name, scopes),
@@ -495,13 +505,13 @@ impl State {
                 None => Ok(Applied::Unchanged),
             },
             Command::Note | Command::NoteAccess => Ok(Applied::Noted),
-            Command::Cluster(change) => self.change(change),
+            Command::Cluster(change) => self.apply_to_cluster(change),
             Command::Recovered { generation } if generation > self.generation => {
                 self.generation = generation;
                 Ok(Applied::Changed)
             }
             Command::Recovered { .. } | Command::BeginBranch { .. } => Ok(Applied::Unchanged),
-            Command::Update(command) => self.update(command),
+            Command::Update(command) => self.apply_to_update(command),
             Command::Task(command) => self.apply_to_tasks(command),
             Command::RaiseLevel(format) => self.raise_level(format),
             Command::Document(command) => self.apply_to_documents(command),
@@ -513,7 +523,7 @@ impl State {
             Command::Set(changes) => self.change_settings(changes),
             Command::StartPresence { bucket } => self.start_presence(bucket),
             Command::RaiseFences { register, floor } => self.raise_fences(register, floor),
-            Command::RaiseStamps { bucket, floor_ms } => self.raise_stamps(bucket, floor_ms),
+            Command::RaiseStamps { bucket, floor_ms } => self.raise_stamp_floor(bucket, floor_ms),
             Command::UpdateRestore { old, new } => self.update_restore(&old, &new),
             Command::RaiseFloors { at_ms } => Ok(self.raise_floors(at_ms)),
             Command::StopPresence { bucket } => Ok(self.stop_presence(&bucket)),
@@ -549,7 +559,7 @@ impl State {
 
         let concerns_access = command.concerns_access();
         let is_audited = command.is_audited();
-        let is_of_session = self.level() >= Level::FOUR
+        let goes_to_session_audit = self.level() >= Level::FOUR
             && !concerns_access
             && (record
                 .as_ref()
@@ -557,7 +567,7 @@ impl State {
                 || self.is_reader(&by));
         let applied = self.apply(command)?;
 
-        if is_audited && let Some(outcome) = applied.outcome() {
+        if is_audited && let Some(outcome) = applied.audit_outcome() {
             let anchors = (self.audit.anchor(), self.access_audit.anchor());
             if concerns_access {
                 let entry =
@@ -565,16 +575,18 @@ impl State {
                         .push(by.clone(), what.clone(), record.clone(), outcome);
                 self.sections
                     .operations
-                    .follow_access_change(&entry, &self.invites);
+                    .apply_access_audit_entry(&entry, &self.invites);
             }
-            if is_of_session {
+            if goes_to_session_audit {
                 self.sections.session_audit.push(by, what, record, outcome);
             } else {
                 let entry = self.audit.push(by, what, record, outcome);
-                self.sections.operations.follow_change(&entry);
+                self.sections.operations.apply_audit_entry(&entry);
             }
 
-            // A restarted node would derive the operations without the dropped entries.
+            // Below format level 4, a restarted node derives the pending admin operations from the
+            // audit logs. If entries were just evicted, derive them here too, so that all nodes
+            // agree.
             if self.level() < Level::FOUR
                 && anchors != (self.audit.anchor(), self.access_audit.anchor())
             {
@@ -584,7 +596,8 @@ impl State {
         Ok(applied)
     }
 
-    /// Whether a user or a token has no scope that changes the cluster or all its data.
+    /// Whether the author is a user or token without any scope that can change the cluster or all
+    /// its data.
     fn is_reader(&self, by: &Attribution) -> bool {
         let scopes = match by.via {
             Via::Session => self.users.get(&by.name).map(|user| &user.scopes),
@@ -606,12 +619,12 @@ impl State {
 
     fn bootstrap(&mut self, identity: ClusterIdentity) -> Result<Applied, Refused> {
         if self.cluster_identity.is_some() {
-            return Err(Refused::Begun);
+            return Err(Refused::AlreadyBootstrapped);
         }
 
         self.cluster_identity = Some(identity);
-        // Keep higher counters: after a loss of the control state they already exceed every id that
-        // it may have issued.
+        // Do not lower the counters: after a loss of the control state, they were set above every
+        // id that the lost state may have issued.
         self.next_bucket = self.next_bucket.max(1);
         self.next_token = self.next_token.max(1);
         self.add_first_member();

@@ -1,9 +1,11 @@
 //! Documents are configuration whose versions each apply from a given time.
 //!
-//! The version *in force* at a moment has the latest `from` that is not after it; on a tie, the
-//! higher number. The past is *sealed* up to one moment for all documents. No command changes what
-//! was in force up to then, so a query about it has the same answer on every node. Only
-//! [`DocumentCommand::ResetSeal`] breaks that rule, to undo the effect of wrong clocks.
+//! Each version has a start time, `from`. The version *in force* at a moment is the one that
+//! started last; on a tie, the higher version number wins. A version that starts in the future is
+//! *staged*. The history of all documents is *sealed* up to one common moment: no command changes
+//! which versions were in force until then, so a query about that period has the same answer on
+//! every node. Only [`DocumentCommand::ResetSeal`] breaks that rule, to undo the effect of wrong
+//! clocks.
 
 use std::collections::BTreeMap;
 
@@ -22,22 +24,28 @@ pub mod routes;
 #[cfg(test)]
 mod tests;
 
-/// Holds the bodies that are neither in force nor staged, each under its SHA-256.
+/// The internal bucket that archives the bodies of versions that are neither in force nor staged,
+/// each under its SHA-256.
 pub const BUCKET: &str = "~documents";
-/// A version travels in one control command.
+/// The maximum size of a body. A version must fit into one control command.
 pub const BODY_BYTES_MAX: usize = 192 * 1024;
-/// The most documents, not counting removed ones.
+/// The maximum number of documents, not counting removed ones.
 pub const DOCUMENTS_MAX: usize = 64;
-/// Every node holds the bodies of current and staged versions in memory.
-const HELD_BYTES_MAX: u64 = 8 * 1024 * 1024;
-/// Versions of all documents: thirteen years of ten changes a day, in about 5 MB of control state.
+/// The maximum total size of the bodies of current and staged versions, which every node holds in
+/// memory.
+const IN_MEMORY_BYTES_MAX: u64 = 8 * 1024 * 1024;
+/// The maximum number of versions of all documents together: thirteen years of ten changes a day,
+/// in about 5 MB of control state.
 const VERSIONS_MAX: usize = 50_000;
-/// A `from` that lies this little in the past means "now": a request takes time, and clocks differ.
+/// A `from` that is at most this far in the past means "now", because a request takes time, and
+/// clocks differ.
 pub const LATE_MS_MAX: u64 = 10_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Documents {
+    /// The documents by name.
     pub all: BTreeMap<String, Shared<Document>>,
+    /// The time up to which the history is sealed, in milliseconds since 1970.
     pub sealed_ms: u64,
     /// How often an admin has reset the seal.
     pub resets: u64,
@@ -45,17 +53,20 @@ pub struct Documents {
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Document {
-    /// By number. The numbers begin at 1, and have a gap after a restore or a recovery.
+    /// The versions, sorted by number. The numbers begin at 1, and have a gap after a restore or a
+    /// recovery.
     pub versions: Vec<Version>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Version {
     pub number: u64,
+    /// When the version comes into force.
     pub from_ms: u64,
+    /// When the version was created.
     pub made_ms: u64,
     pub author: String,
-    /// Whether its author specified a `from`.
+    /// Whether the author scheduled the version for a future time.
     pub was_staged: bool,
     pub is_cancelled: bool,
     /// `None` if this version removes the document.
@@ -71,6 +82,7 @@ pub struct Content {
     pub body: Option<Blob>,
 }
 
+/// A proposed version, which has no number yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Draft {
     pub content: Option<Content>,
@@ -79,6 +91,7 @@ pub struct Draft {
     /// The version that the author has seen; 0 if the document had none.
     pub based_on: Option<u64>,
     pub author: String,
+    /// When the draft was submitted.
     pub at_ms: u64,
 }
 
@@ -100,12 +113,12 @@ pub enum DocumentCommand {
     ResetSeal {
         at_ms: u64,
     },
-    /// The body of this version is in [`BUCKET`].
+    /// Drops this version's body from the control state, after it was copied to [`BUCKET`].
     Archive {
         name: String,
         number: u64,
     },
-    /// Appends a version from a backup as it was.
+    /// Appends a version from a backup, with its original number and times.
     Restore {
         name: String,
         version: Box<Version>,
@@ -156,7 +169,7 @@ impl Content {
         }
     }
 
-    /// Its key in [`BUCKET`].
+    /// The body's key in [`BUCKET`].
     pub fn key(&self) -> String {
         codec::hex(&self.sha256)
     }
@@ -173,7 +186,7 @@ impl Version {
         content.map(|content| (content.content_type.as_str(), &content.sha256))
     }
 
-    /// Whether both are the same version, one perhaps from a backup.
+    /// Whether `self` and `other` are the same version, even if one of them was read from a backup.
     pub fn is_copy_of(&self, other: &Self) -> bool {
         (
             self.number,
@@ -188,7 +201,7 @@ impl Version {
 }
 
 impl Document {
-    fn valid(&self) -> impl Iterator<Item = &Version> {
+    fn uncancelled_versions(&self) -> impl Iterator<Item = &Version> {
         self.versions.iter().filter(|version| !version.is_cancelled)
     }
 
@@ -213,14 +226,15 @@ impl Document {
     }
 
     pub fn in_force(&self, at_ms: u64) -> Option<&Version> {
-        self.valid()
+        self.uncancelled_versions()
             .filter(|version| version.from_ms <= at_ms)
             .max_by_key(|version| (version.from_ms, version.number))
     }
 
-    /// The versions whose time is after this moment.
+    /// The versions that come into force after `at_ms`.
     pub fn staged(&self, at_ms: u64) -> impl Iterator<Item = &Version> {
-        self.valid().filter(move |version| version.from_ms > at_ms)
+        self.uncancelled_versions()
+            .filter(move |version| version.from_ms > at_ms)
     }
 
     /// The version that comes into force next.
@@ -228,7 +242,7 @@ impl Document {
         self.in_force(self.staged(at_ms).map(|version| version.from_ms).min()?)
     }
 
-    /// Whether it has content now or will have.
+    /// Whether the document has content at `at_ms`, or a staged version with content.
     pub fn is_in_use(&self, at_ms: u64) -> bool {
         self.in_force(at_ms)
             .into_iter()
@@ -236,21 +250,26 @@ impl Document {
             .any(|version| version.content.is_some())
     }
 
-    /// The existing version that this draft would only repeat.
-    pub fn same_as(&self, draft: &Draft, now_ms: u64) -> Option<&Version> {
+    /// The existing version that `draft` duplicates, if there is one.
+    pub fn duplicate_of(&self, draft: &Draft, now_ms: u64) -> Option<&Version> {
         let current = self.in_force(draft.from_ms.unwrap_or(0).max(now_ms))?;
-        let is_timed_alike = draft
+        let has_same_start = draft
             .from_ms
             .is_none_or(|from_ms| from_ms <= now_ms || from_ms == current.from_ms);
-        (is_timed_alike
+        (has_same_start
             && Version::identity(current.content.as_ref())
                 == Version::identity(draft.content.as_ref()))
         .then_some(current)
     }
 
-    /// A staged version will override a change made before its time, so the author must show that
-    /// they know of it.
-    fn check_basis(&self, name: &str, based_on: Option<u64>, now_ms: u64) -> Result<(), Refused> {
+    /// Checks `based_on`, the version that the author has seen. A staged version will override a
+    /// change made before it starts, so the author must name a version whenever one is staged.
+    fn check_based_on(
+        &self,
+        name: &str,
+        based_on: Option<u64>,
+        now_ms: u64,
+    ) -> Result<(), Refused> {
         let current = self
             .in_force(now_ms)
             .filter(|version| version.content.is_some())
@@ -265,9 +284,9 @@ impl Document {
             (Some(0), None) if current == 0 => Ok(()),
             (Some(seen), _) if seen > 0 && (seen == current || staged.is_some_and(|staged| staged.number == seen)) => Ok(()),
             (Some(_), _) => {
-                let holds = if current == 0 { "no version".to_owned() } else { format!("version {current}") };
-                let comes = staged.map(|staged| format!(", and version {} is staged", staged.number)).unwrap_or_default();
-                Err(Reason::VersionChanged.because(format!("`{name}` is not as you saw it: {holds} is in force{comes}")))
+                let current_text = if current == 0 { "no version".to_owned() } else { format!("version {current}") };
+                let staged_text = staged.map(|staged| format!(", and version {} is staged", staged.number)).unwrap_or_default();
+                Err(Reason::VersionChanged.because(format!("`{name}` is not as you saw it: {current_text} is in force{staged_text}")))
             }
         }
     }
@@ -278,11 +297,11 @@ impl Documents {
         !self.all.is_empty()
     }
 
-    pub fn named(&self, name: &str) -> Result<&Document, Refused> {
+    pub fn by_name(&self, name: &str) -> Result<&Document, Refused> {
         self.all
             .get(name)
             .map(|document| &**document)
-            .ok_or_else(|| missing(name))
+            .ok_or_else(|| missing_document(name))
     }
 
     fn versions(&self) -> impl Iterator<Item = &Version> {
@@ -297,13 +316,14 @@ impl Documents {
             .map(|version| version.from_ms)
     }
 
-    /// The versions whose body is still held although they will never be in force again.
+    /// The versions whose body is still in the control state although they will never be in force
+    /// again.
     pub fn to_archive(&self) -> impl Iterator<Item = (&String, &Version)> {
         self.all.iter().flat_map(move |(name, document)| {
             let current = document
                 .in_force(self.sealed_ms)
                 .map(|version| version.number);
-            let is_over = move |version: &&Version| {
+            let is_obsolete = move |version: &&Version| {
                 version.is_cancelled
                     || (version.from_ms <= self.sealed_ms && Some(version.number) != current)
             };
@@ -311,15 +331,19 @@ impl Documents {
                 .versions
                 .iter()
                 .filter(|version| version.body().is_some())
-                .filter(is_over)
+                .filter(is_obsolete)
                 .map(move |version| (name, version))
         })
     }
 
-    /// A new version gets a number above `floor`. An error leaves the state unchanged.
-    pub fn apply(&mut self, command: DocumentCommand, floor: u64) -> Result<Applied, Refused> {
+    /// A new version gets a number above `version_floor`. An error leaves the state unchanged.
+    pub fn apply(
+        &mut self,
+        command: DocumentCommand,
+        version_floor: u64,
+    ) -> Result<Applied, Refused> {
         match command {
-            DocumentCommand::Put { name, draft } => self.put(name, *draft, floor),
+            DocumentCommand::Put { name, draft } => self.put(name, *draft, version_floor),
             DocumentCommand::Cancel {
                 name,
                 number,
@@ -354,27 +378,27 @@ impl Documents {
         }
     }
 
-    fn put(&mut self, name: String, draft: Draft, floor: u64) -> Result<Applied, Refused> {
+    fn put(&mut self, name: String, draft: Draft, version_floor: u64) -> Result<Applied, Refused> {
         check_name(&name)?;
 
         let empty = Document::default();
         let now_ms = draft.at_ms.max(self.sealed_ms);
         let document = if draft.content.is_some() {
-            self.named(&name).unwrap_or(&empty)
+            self.by_name(&name).unwrap_or(&empty)
         } else {
-            self.named(&name)?
+            self.by_name(&name)?
         };
-        if document.same_as(&draft, now_ms).is_some() {
+        if document.duplicate_of(&draft, now_ms).is_some() {
             return Ok(Applied::Unchanged);
         }
 
         self.check_from(&draft)?;
-        document.check_basis(&name, draft.based_on, now_ms)?;
+        document.check_based_on(&name, draft.based_on, now_ms)?;
         if let Some(content) = &draft.content {
-            self.check_room(content, !document.is_in_use(now_ms), now_ms)?;
+            self.check_limits(content, !document.is_in_use(now_ms), now_ms)?;
         }
 
-        let number = document.last_number().max(floor) + 1;
+        let number = document.last_number().max(version_floor) + 1;
         let from_ms = draft
             .from_ms
             .unwrap_or(0)
@@ -383,7 +407,8 @@ impl Documents {
         let was_staged = draft
             .from_ms
             .is_some_and(|requested_ms| requested_ms > now_ms);
-        // The seal puts a version for "now" in force also on a node whose clock is behind.
+        // Sealing up to `from_ms` puts an immediate version in force even on a node whose clock is
+        // behind.
         self.sealed_ms = if was_staged { now_ms } else { from_ms };
 
         let Draft {
@@ -428,13 +453,13 @@ impl Documents {
         Ok(())
     }
 
-    fn check_room(&self, content: &Content, is_new: bool, now_ms: u64) -> Result<(), Refused> {
-        let held: u64 = self
+    fn check_limits(&self, content: &Content, is_new: bool, now_ms: u64) -> Result<(), Refused> {
+        let in_memory_bytes: u64 = self
             .versions()
             .filter_map(Version::body)
             .map(|body| body.0.len() as u64)
             .sum();
-        let full = |text: String| Err(Reason::Full.because(text));
+        let full_error = |text: String| Err(Reason::Full.because(text));
         if is_new
             && self
                 .all
@@ -443,18 +468,18 @@ impl Documents {
                 .count()
                 >= DOCUMENTS_MAX
         {
-            return full(format!(
+            return full_error(format!(
                 "there are {DOCUMENTS_MAX} documents already, which is the most; remove one first"
             ));
         }
-        if held + content.bytes > HELD_BYTES_MAX {
-            return full(format!(
+        if in_memory_bytes + content.bytes > IN_MEMORY_BYTES_MAX {
+            return full_error(format!(
                 "the current and staged versions of all documents may have {} MiB together",
-                HELD_BYTES_MAX >> 20
+                IN_MEMORY_BYTES_MAX >> 20
             ));
         }
         if self.versions().count() >= VERSIONS_MAX {
-            return full(format!(
+            return full_error(format!(
                 "all documents together may have {VERSIONS_MAX} versions"
             ));
         }
@@ -464,7 +489,7 @@ impl Documents {
 
     fn cancel(&mut self, name: &str, number: u64, at_ms: u64) -> Result<Applied, Refused> {
         let version = self
-            .named(name)?
+            .by_name(name)?
             .version(number)
             .ok_or_else(|| missing_version(name, number))?;
         if version.is_cancelled {
@@ -487,8 +512,8 @@ impl Documents {
         Ok(Applied::Removed)
     }
 
-    /// Versions that were meant for "now" under the wrong clock stay in force; staged ones wait for
-    /// their time again.
+    /// Moves the seal back to `at_ms`. Immediate versions that a wrong clock dated later start at
+    /// `at_ms` instead, so they stay in force. Staged versions wait for their start time again.
     fn reset_seal(&mut self, at_ms: u64) -> Applied {
         if !self.is_used() {
             return Applied::Unchanged;
@@ -514,7 +539,7 @@ impl Documents {
         sealed_ms: u64,
     ) -> Result<Applied, Refused> {
         check_name(&name)?;
-        if self.named(&name).map_or(0, Document::last_number) >= version.number {
+        if self.by_name(&name).map_or(0, Document::last_number) >= version.number {
             return Err(Reason::Conflict
                 .because(format!("document `{name}` was changed during the restore")));
         }
@@ -529,10 +554,10 @@ fn check_name(name: &str) -> Result<(), Refused> {
     let rule = format!(
         "a document's name has 1 to {BUCKET_NAME_BYTES_MAX} of a-z 0-9 . _ - and begins with a letter or digit"
     );
-    key::check_bucket_name(name).map_err(|_of_buckets| Refused::BadName(rule))
+    key::check_bucket_name(name).map_err(|_bucket_name_error| Refused::BadName(rule))
 }
 
-fn missing(name: &str) -> Refused {
+fn missing_document(name: &str) -> Refused {
     Reason::NotFound.because(format!("there is no document `{name}`"))
 }
 
@@ -542,7 +567,8 @@ pub fn missing_version(name: &str, number: u64) -> Refused {
 
 /// Parses an RFC 3339 time, which must have an offset.
 pub fn parse_time(field: &str, text: &str) -> Result<u64, Refused> {
-    // A tariff that begins an hour early is costly, so UTC is not assumed.
+    // UTC is not assumed, because a wrong guess could, for example, put a tariff in force an hour
+    // early.
     let period = crate::typed_time::Period::parse(text).filter(|period| period.has_offset);
     period.map(|period| period.first_ms).ok_or_else(|| {
         Reason::Invalid.because(format!(

@@ -8,9 +8,9 @@ use crate::kv::index::{Definition, Type};
 
 /// The name of the field, and of its index.
 pub const FIELD: &str = "due";
-/// A row's owners are the nodes that replicate it, and the first live one normally handles it. The
-/// others take over once it is overdue by this long, because that first owner may be frozen or may
-/// have missed the write.
+/// A row's owners are the nodes that replicate it, and the first live owner normally handles it.
+/// The other owners take over once the row is overdue by this long, because the first owner may be
+/// frozen or may have missed the write.
 const TAKE_OVER_AFTER_MS: u64 = 5_000;
 /// Searches overlap by this much, because a row reaches the index some time after its `due` was
 /// chosen.
@@ -31,21 +31,21 @@ pub fn time_index(field: &str) -> Definition {
     }
 }
 
-/// Whether this node should handle a row now: the first owner does as soon as it is due, other
-/// owners after a delay.
+/// Whether this node should handle a row now: the first owner handles a row as soon as it is due,
+/// and the other owners after a delay.
 pub fn should_handle(due_ms: u64, now_ms: u64, is_first_owner: bool) -> bool {
     now_ms
         .checked_sub(due_ms)
         .is_some_and(|late_ms| is_first_owner || late_ms >= TAKE_OVER_AFTER_MS)
 }
 
-/// Where the next search starts. It lets most searches avoid the tombstones at the start of the
-/// index, which are slow to skip.
+/// Tracks where the next search starts, which lets most searches avoid the tombstones at the start
+/// of the index, which are slow to skip.
 #[derive(Debug, Default)]
 pub struct Cursor {
     from_ms: u64,
-    swept_ms: u64,
-    searched_ms: u64,
+    last_sweep_ms: u64,
+    last_search_ms: u64,
     /// The times before and after the clock last jumped forward.
     jump_ms: Option<(u64, u64)>,
 }
@@ -53,13 +53,15 @@ pub struct Cursor {
 impl Cursor {
     /// Returns the time range for the next search, and moves the cursor forward.
     pub fn advance(&mut self, now_ms: u64) -> RangeInclusive<u64> {
-        if now_ms.abs_diff(self.swept_ms) >= SWEEP_EVERY_MS {
-            (self.from_ms, self.swept_ms) = (0, now_ms);
+        if now_ms.abs_diff(self.last_sweep_ms) >= SWEEP_EVERY_MS {
+            (self.from_ms, self.last_sweep_ms) = (0, now_ms);
         }
 
-        // A row that was written just before a jump is long overdue when it reaches the index.
-        // The first search may follow a jump too.
-        let before_ms = std::mem::replace(&mut self.searched_ms, now_ms);
+        // After the clock jumps forward, a row that was written just before the jump is long
+        // overdue when it reaches the index. So the searches of the next few seconds start before
+        // the jump. The very first search is treated the same way, because it may follow a jump
+        // too.
+        let before_ms = std::mem::replace(&mut self.last_search_ms, now_ms);
         if now_ms >= before_ms + SWEEP_EVERY_MS {
             self.jump_ms = Some((before_ms, now_ms));
         }
@@ -73,7 +75,7 @@ impl Cursor {
         std::mem::replace(&mut self.from_ms, recent_ms).min(recent_ms)..=now_ms
     }
 
-    /// Holds the cursor back, so that the next search covers `due_ms` again.
+    /// Moves the cursor back, so that the next search covers `due_ms` again.
     pub fn rewind_to(&mut self, due_ms: u64) {
         self.from_ms = self.from_ms.min(due_ms);
     }
@@ -92,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_from_before_a_jump_of_the_clock_may_reach_the_index_after_it() {
+    fn searches_just_after_a_clock_jump_also_cover_the_time_before_it() {
         let mut cursor = super::Cursor::default();
         let starts =
             [100, 9_000, 9_001, 9_004, 9_005].map(|now| cursor.advance(now * 1000).start() / 1000);

@@ -1,19 +1,19 @@
-//! A file consists of a [`FileMetadata`] in a strongly consistent bucket, which refers to an upload, and
-//! that upload's chunks in an internal last-write-wins bucket.
+//! A file has two parts. Its *row* is a [`FileMetadata`] in a strongly consistent bucket, and
+//! refers to an upload. The chunks of that upload are in an internal last-write-wins bucket.
 //!
 //! 1. An uploader picks a random id and records it in the row ([`Edit::Begin`]). Each edit is a
 //!    compare-and-set.
-//! 2. It writes the chunks. They never change, so no replica of a chunk can be stale.
-//! 3. [`Edit::Commit`] makes the upload current, if the row still names it. The old version stays
-//!    for its downloads.
+//! 2. The uploader writes the chunks. They never change, so no replica of a chunk can be stale.
+//! 3. [`Edit::Commit`] makes the upload current, if the row still names it. The old version is
+//!    retained, so that running downloads can finish.
 //! 4. [`Edit::Expire`] drops old versions and stalled uploads. Whoever drops an upload deletes its
 //!    chunks.
-//! 5. A sweeper finds the chunks that a crash left: it lists chunks, **then** reads their row, and
-//!    deletes those that the row does not name.
+//! 5. A sweeper finds the chunks that a crash orphaned: it lists chunks, **then** reads their row,
+//!    and deletes those that the row does not name.
 //!
-//! An id enters its row before its first chunk exists, and never returns once it has left. So no
-//! chunk of a current file is deleted, whatever the clocks say. `features::files` drives this, and
-//! so does `tests/sim/world/files.rs`.
+//! An upload id is added to its row before its first chunk exists, and is never added again once it
+//! was dropped. So no chunk of a current file is deleted, even if clocks are wrong.
+//! `features::files` performs these steps, and so does the simulator in `tests/sim/world/files.rs`.
 
 use serde::{Deserialize, Serialize};
 
@@ -27,14 +27,15 @@ mod tests;
 
 pub const FILE_BYTES_MAX: u64 = 1 << 30;
 /// The chunk size, which is part of the stored format. It is small because each slow download holds
-/// one chunk in memory, and a scan of a neighbouring bucket reads one chunk too.
+/// one chunk in memory, and a scan of a bucket that is stored next to the chunks reads one chunk
+/// too.
 pub const CHUNK_BYTES: usize = 64 * 1024;
 /// The longest file key. A chunk's key includes the file's key, and must fit into 1 KiB.
 pub const KEY_BYTES_MAX: usize = 1000;
-/// The most unfinished uploads of one key. The limit keeps the row small.
+/// The maximum number of unfinished uploads of one key. The limit keeps the row small.
 pub const UPLOADS_MAX: usize = 32;
-/// The most replaced versions that one key retains. This bounds the space used by a client that
-/// uploads in a loop.
+/// The maximum number of replaced versions that one key retains. This bounds the space used by a
+/// client that uploads in a loop.
 pub const REPLACED_VERSIONS_MAX: usize = 4;
 /// How long a download or a backup can go on reading a replaced version.
 pub const VERSION_RETENTION_MS: u64 = 60 * 60_000;
@@ -42,7 +43,7 @@ pub const VERSION_RETENTION_MS: u64 = 60 * 60_000;
 pub const UPLOAD_STALL_TIMEOUT_MS: u64 = 15 * 60_000;
 
 const ROW_VERSION: u8 = 1;
-const ROW_CONTEXT: &[u8] = b"file";
+const ROW_CHECKSUM_TAG: &[u8] = b"file";
 
 /// The name of the internal bucket that holds the chunks of a file bucket.
 pub fn chunks_bucket(file_bucket: BucketId) -> String {
@@ -57,6 +58,7 @@ pub fn chunk_count(bytes: u64) -> u32 {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct UploadId(pub u128);
 
+/// Identifies one chunk of an upload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Chunk {
     pub upload: UploadId,
@@ -132,7 +134,7 @@ impl Extent {
 pub struct FileMetadata {
     pub current: Option<Version>,
     /// Unfinished, replaced and pinned uploads whose chunks must be retained, oldest first.
-    kept: Vec<RetainedUpload>,
+    retained: Vec<RetainedUpload>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -202,12 +204,12 @@ pub enum Refusal {
 
 impl FileMetadata {
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        codec::unseal(ROW_VERSION, ROW_CONTEXT, bytes)
+        codec::unseal(ROW_VERSION, ROW_CHECKSUM_TAG, bytes)
     }
 
     /// Returns `None` if the row refers to no upload, in which case its key is deleted.
     pub fn encode(&self) -> Option<Vec<u8>> {
-        (*self != Self::default()).then(|| codec::seal(ROW_VERSION, ROW_CONTEXT, self))
+        (*self != Self::default()).then(|| codec::seal(ROW_VERSION, ROW_CHECKSUM_TAG, self))
     }
 
     /// Whether the row refers to this upload, which protects its chunks from deletion.
@@ -219,7 +221,7 @@ impl FileMetadata {
         self.current
             .iter()
             .map(Version::extent)
-            .chain(self.kept.iter().map(|kept| kept.extent))
+            .chain(self.retained.iter().map(|retained| retained.extent))
     }
 
     /// The uploads whose chunks may be deleted once `next` has replaced this row.
@@ -231,17 +233,19 @@ impl FileMetadata {
 
     /// Whether [`Edit::Expire`] would change the row.
     pub fn has_expired(&self, now_ms: u64) -> bool {
-        self.kept.iter().any(|kept| kept.has_expired(now_ms))
+        self.retained
+            .iter()
+            .any(|retained| retained.has_expired(now_ms))
     }
 
-    pub fn keeps_uploads(&self) -> bool {
-        !self.kept.is_empty()
+    pub fn has_retained_uploads(&self) -> bool {
+        !self.retained.is_empty()
     }
 
     /// Returns a copy of the row with `edit` applied.
     pub fn with_edit(&self, edit: &Edit, now_ms: u64) -> Result<Self, Refusal> {
         let mut row = self.clone();
-        let kept = |extent, reason| RetainedUpload {
+        let retain_from_now = |extent, reason| RetainedUpload {
             extent,
             reason,
             since_ms: now_ms,
@@ -251,14 +255,16 @@ impl FileMetadata {
         match edit {
             Edit::Begin(extent, precondition) => {
                 precondition.check(current)?;
-                if self.count(RetentionReason::Uploading) >= UPLOADS_MAX {
+                if self.count_retained(RetentionReason::Uploading) >= UPLOADS_MAX {
                     return Err(Refusal::TooManyUploads);
                 }
-                row.kept.push(kept(*extent, RetentionReason::Uploading));
+                row.retained
+                    .push(retain_from_now(*extent, RetentionReason::Uploading));
             }
             Edit::Renew(upload) => {
                 let extent = row.take_unfinished(*upload).ok_or(Refusal::Dropped)?;
-                row.kept.push(kept(extent, RetentionReason::Uploading));
+                row.retained
+                    .push(retain_from_now(extent, RetentionReason::Uploading));
             }
             Edit::Commit(version, precondition) => {
                 if row.take_unfinished(version.upload).is_none()
@@ -268,55 +274,63 @@ impl FileMetadata {
                 }
                 precondition.check(current)?;
                 row.current = Some(version.clone());
-                row.kept
-                    .extend(current.map(|old| kept(old.extent(), RetentionReason::Replaced)));
+                row.retained.extend(
+                    current.map(|old| retain_from_now(old.extent(), RetentionReason::Replaced)),
+                );
                 row.drop_excess(RetentionReason::Replaced);
             }
             Edit::Abort(upload) => _ = row.take_unfinished(*upload),
             Edit::Delete(precondition) => {
                 precondition.check(current)?;
                 row.current = None;
-                row.kept
-                    .retain(|kept| kept.reason != RetentionReason::Replaced);
+                row.retained
+                    .retain(|retained| retained.reason != RetentionReason::Replaced);
             }
             Edit::Pin => {
-                row.kept
-                    .extend(current.map(|version| kept(version.extent(), RetentionReason::Pinned)));
+                row.retained.extend(
+                    current
+                        .map(|version| retain_from_now(version.extent(), RetentionReason::Pinned)),
+                );
                 row.drop_excess(RetentionReason::Pinned);
             }
-            Edit::Expire => row.kept.retain(|kept| !kept.has_expired(now_ms)),
+            Edit::Expire => row
+                .retained
+                .retain(|retained| !retained.has_expired(now_ms)),
         }
         Ok(row)
     }
 
-    fn count(&self, reason: RetentionReason) -> usize {
-        self.kept
+    fn count_retained(&self, reason: RetentionReason) -> usize {
+        self.retained
             .iter()
-            .filter(|kept| kept.reason == reason)
+            .filter(|retained| retained.reason == reason)
             .count()
     }
 
     fn take_unfinished(&mut self, upload: UploadId) -> Option<Extent> {
-        let index = self.kept.iter().position(|kept| {
-            kept.reason == RetentionReason::Uploading && kept.extent.upload == upload
+        let index = self.retained.iter().position(|retained| {
+            retained.reason == RetentionReason::Uploading && retained.extent.upload == upload
         })?;
-        Some(self.kept.remove(index).extent)
+        Some(self.retained.remove(index).extent)
     }
 
     /// Drops the oldest upload that is retained for `reason`, if there are more than
     /// [`REPLACED_VERSIONS_MAX`] of them.
     fn drop_excess(&mut self, reason: RetentionReason) {
-        if self.count(reason) > REPLACED_VERSIONS_MAX
-            && let Some(oldest) = self.kept.iter().position(|kept| kept.reason == reason)
+        if self.count_retained(reason) > REPLACED_VERSIONS_MAX
+            && let Some(oldest) = self
+                .retained
+                .iter()
+                .position(|retained| retained.reason == reason)
         {
-            self.kept.remove(oldest);
+            self.retained.remove(oldest);
         }
     }
 }
 
 impl RetainedUpload {
-    /// A timestamp far in the future also counts as expired. Otherwise an entry written by a wrong
-    /// clock would hold its space until that time.
+    /// Whether the retention has ended. A `since_ms` far in the future also counts as expired.
+    /// Otherwise an entry written by a wrong clock would hold its space until that time.
     fn has_expired(&self, now_ms: u64) -> bool {
         let limit_ms = if self.reason == RetentionReason::Uploading {
             UPLOAD_STALL_TIMEOUT_MS

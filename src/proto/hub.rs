@@ -1,7 +1,9 @@
-//! What a site knows of its vendor: requests for bundles, offered versions, and the versions that
-//! it has rolled back (ADR 52). The crate `hub` drives these rules.
+//! The state that a site (a customer's cluster) keeps about its vendor's server, the hub: requests
+//! for support bundles, offered versions, and the versions that the site has rolled back (ADR 52).
+//! The crate `hub` applies these rules.
 //!
-//! The hub is not trusted. Its responses are bounded here, and none of them is a command.
+//! The hub is not trusted. This module limits how much its responses can store or trigger, and the
+//! site treats no response as a command.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -14,17 +16,18 @@ pub mod version;
 pub mod window;
 
 const DAY_MS: u64 = 24 * 3_600_000;
-/// The most entries in each list of [`HubState`]. It is also the most requests that a site accepts
+/// The maximum number of entries in each list of [`HubState`], and of requests that a site accepts
 /// in a day.
 pub const RECORDS_MAX: usize = 16;
-/// A request that nobody has decided expires after this time, even if the hub has gone.
+/// A request for a bundle that was neither granted nor declined expires after this time, even if
+/// the hub is no longer reachable.
 pub const REQUEST_LIFETIME_MS: u64 = 14 * DAY_MS;
-/// The most bundles that are sent in a day without an admin's decision.
+/// The maximum number of bundles that are sent in a day without an admin's decision.
 pub const AUTOMATIC_BUNDLES_MAX: usize = 4;
-/// The most new offers in a day that are announced by mail.
+/// The maximum number of new offers in a day that are announced by mail.
 const OFFER_MAILS_MAX: usize = 4;
 
-/// Stored: variants are appended, never reordered.
+/// The kind of software that is offered. This is stored, so variants are appended, never reordered.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
@@ -47,7 +50,7 @@ pub struct VersionId {
 pub struct Offer {
     pub id: VersionId,
     pub notes: String,
-    /// The offered file, or `None` for a release in the list of `update_url`.
+    /// The offered file, or `None` for a release from the release list at `update_url`.
     pub file: Option<OfferFile>,
 }
 
@@ -64,17 +67,18 @@ pub struct BundleRequest {
     pub reason: String,
 }
 
-/// Stored: variants are appended, never reordered.
+/// The status of a request for a support bundle. This is stored, so variants are appended, never
+/// reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 #[schemars(rename = "BundleRequestStatus")]
 pub enum RequestStatus {
     Open,
     Sent,
-    /// Sent because `hub_bundles` is `always`.
+    /// The bundle was sent without asking an admin, because the setting `hub_bundles` is `always`.
     SentAutomatically,
     Declined,
-    /// The hub no longer asks for it, or it has expired.
+    /// The hub no longer asks for the bundle, or the request has expired.
     Withdrawn,
 }
 
@@ -85,10 +89,10 @@ pub struct RequestRecord {
     pub status: RequestStatus,
 }
 
-/// A validated response of the hub, or what the list of releases offers.
+/// A validated response of the hub, or the offers from the release list at `update_url`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HubResponse {
-    /// Identifies the server, without a secret.
+    /// Identifies the server that responded. It contains no credentials.
     pub origin: String,
     pub request: Option<BundleRequest>,
     /// The offers, at most one of each kind.
@@ -125,7 +129,7 @@ pub struct News {
     pub offers: Vec<Offer>,
 }
 
-/// The setting `hub_bundles`.
+/// Whether the site sends a support bundle when the hub requests one: the setting `hub_bundles`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 #[schemars(rename = "BundleConsent")]
@@ -137,7 +141,7 @@ pub enum Consent {
 }
 
 impl Consent {
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         [Self::Ask, Self::Always, Self::Never]
             .into_iter()
             .find(|consent| consent.name() == name)
@@ -153,7 +157,7 @@ impl Consent {
 }
 
 impl OfferKind {
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         [Self::Release, Self::App]
             .into_iter()
             .find(|kind| kind.name() == name)
@@ -203,7 +207,8 @@ impl HubState {
     pub fn apply(&mut self, command: HubCommand) -> News {
         match command {
             HubCommand::Receive { response, at_ms } => {
-                // Another hub must learn nothing of this one's requests, and may use the same ids.
+                // If the hub has changed, forget the old hub's requests. The new hub must not learn
+                // of them, and may use the same ids.
                 if self.origin != response.origin {
                     self.requests.clear();
                 }
@@ -260,8 +265,8 @@ impl HubState {
         request: Option<BundleRequest>,
         at_ms: u64,
     ) -> Option<BundleRequest> {
-        // A withdrawn request reopens, because an older response may have been stored late. It
-        // keeps its first reason.
+        // A withdrawn request reopens if the hub repeats it, because the withdrawal may have come
+        // from an older response that was stored late. The request keeps its original reason.
         let undecided = [RequestStatus::Open, RequestStatus::Withdrawn];
         for record in &mut self.requests {
             if !undecided.contains(&record.status) {
@@ -270,13 +275,13 @@ impl HubState {
 
             let is_requested = request
                 .as_ref()
-                .is_some_and(|it| it.id == record.request.id);
+                .is_some_and(|incoming| incoming.id == record.request.id);
             record.status = if is_requested {
                 RequestStatus::Open
             } else {
                 RequestStatus::Withdrawn
             };
-            // The hub ends its requests by its own clock, and this site's clock may have been
+            // The hub expires its requests by its own clock, and this site's clock may have been
             // wrong. So a request that the hub repeats is renewed if it has expired here.
             if is_requested && record.status_at(at_ms) != RequestStatus::Open {
                 record.received_ms = at_ms;
@@ -287,7 +292,7 @@ impl HubState {
         if self
             .requests
             .iter()
-            .any(|known| known.request.id == request.id)
+            .any(|record| record.request.id == request.id)
         {
             return None;
         }

@@ -1,5 +1,6 @@
-//! The key-value cores define keys, buckets and objects. They merge concurrent writes, decide
-//! quorums and merge the rows of lists. The crate `kv` drives them.
+//! The pure logic of the key-value store. These modules define keys, buckets and objects, merge
+//! concurrent writes, decide quorums and merge the rows of lists. The crate `kv` performs the I/O
+//! for them.
 
 pub mod backup;
 pub mod bucket;

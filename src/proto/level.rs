@@ -1,5 +1,7 @@
-//! The format levels, and the first release of each. [`crate::control::format`] decides what needs
-//! a level, and when a cluster may raise its own.
+//! A format level numbers the stored and wire formats that a cluster uses, and so decides which
+//! releases can read its data. This file lists the levels and the first release of each.
+//! [`crate::control::format`] decides which level a change needs, and when a cluster may raise its
+//! level.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,15 +10,15 @@ use ringfort_base::release::{self, OLDEST_PEER};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct Level(pub u8);
 
-/// The first format level. Before it a cluster had none, which counts as level 0.
+/// The first format level. A cluster from before format levels existed counts as level 0.
 pub(crate) const LEVEL_ONE: Level = Level(1);
 
-/// Each level at which this program serves, with its first release.
+/// Each level that this program can run a cluster at, with the first release that reads that level.
 const FIRST_RELEASES: [(Level, &str); 2] = [(Level::OLDEST, OLDEST_PEER), (Level::FOUR, "0.6.0")];
 
 impl Level {
-    /// The highest level that the [oldest peer](OLDEST_PEER) reads. A cluster below it [is
-    /// migrated](crate::migrate) before it serves.
+    /// The highest level that the [oldest peer](OLDEST_PEER) reads. A cluster at a lower level [is
+    /// migrated](crate::migrate) before it serves requests.
     pub const OLDEST: Self = Self(3);
     /// The level with the formats that release 0.6.0 adds.
     pub const FOUR: Self = Self(4);
@@ -25,21 +27,25 @@ impl Level {
 
     /// Returns the highest level that a release reads, as far as this program knows. An unsupported
     /// release gets the default level.
-    pub fn of(name: &str) -> Self {
-        let reached = FIRST_RELEASES
+    pub fn of_release(name: &str) -> Self {
+        let readable_levels = FIRST_RELEASES
             .into_iter()
-            .filter(|(_, first)| !release::is_newer(first, name));
-        reached.map(|(level, _)| level).max().unwrap_or_default()
+            .filter(|(_, first_release)| !release::is_newer(first_release, name));
+        readable_levels
+            .map(|(level, _)| level)
+            .max()
+            .unwrap_or_default()
     }
 
-    /// This level with its first release. `None` for a level at which this program does not serve.
+    /// This level with its first release. `None` if this program cannot run a cluster at this
+    /// level.
     pub fn format(self) -> Option<Format> {
-        let (level, first) = FIRST_RELEASES
+        let (level, first_release) = FIRST_RELEASES
             .into_iter()
             .find(|(level, _)| *level == self)?;
         Some(Format {
             level,
-            release: first.to_owned(),
+            release: first_release.to_owned(),
         })
     }
 }

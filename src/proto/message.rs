@@ -1,17 +1,17 @@
 //! The peer protocol defines the requests, responses and notices about data. `net` carries them,
 //! and `node` acts on them.
 //!
-//! A request carries the partition's epoch, the control log index of the sender's view, the
-//! sender's steady clock and the time left. The receiver uses the clock to rebase remembered
-//! operations. A response carries the index and the clock of its own node. A version byte and a
-//! checksum wrap every message.
+//! A request carries the partition's epoch, the control log index of the sender's view of the
+//! cluster, the sender's steady (monotonic) clock and the time left. The receiver uses that clock
+//! to convert the expiry times of deduplication records to its own clock. A response carries the
+//! responder's log index and clock. A version byte and a checksum wrap every message.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::app::call::{ObjectCall, ObjectResponse};
 use crate::app::once::OnceScope;
-use crate::cache::{Ask, ComputationId};
+use crate::cache::{ComputationId, LeaseAction};
 use crate::change_log::request::{SinkRequest, SinkResponse};
 use crate::cluster::durability::{DurablePositions, Remembered};
 use crate::cluster::exchange::Root;
@@ -27,34 +27,36 @@ use crate::paxos::operation;
 use crate::paxos::wire::{Answer, Decided, StrongRequest};
 use crate::queue::request::{QueueRequest, QueueResponse};
 use crate::retired::Retired;
-use crate::site::exchange::News;
+use crate::site::exchange::SiteBroadcast;
 use crate::tasks::scheduler::{TaskRequest, TaskResponse};
 use crate::watch::feed::{Cursor, Page};
 use ringfort_base::codec;
 use ringfort_base::codec::{Blob, DecodeError};
 use ringfort_base::id::{BucketId, NodeId, OpId, PartitionId};
 
-/// The format of requests and responses. Version 2 added the stamp.
+/// The format version of requests and responses. Version 2 added the hybrid logical clock (HLC)
+/// timestamp.
 const VERSION: u8 = 2;
-/// These tags enter the checksum, so that one kind of message never decodes as another.
+/// These tags are included in the checksum, so that one kind of message never decodes as another.
 const REQUEST_TAG: &[u8] = b"question";
 const RESPONSE_TAG: &[u8] = b"answer";
 const NOTICE_TAG: &[u8] = b"word";
-const VOUCHED_TAG: &[u8] = b"vouched";
+const CONTROL_RESPONSE_TAG: &[u8] = b"vouched";
 
-/// A write that is forwarded to an owner, which may mint its version.
+/// A write that is forwarded to an owner (a replica) of its key, because only an owner may create a
+/// new version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Forwarded {
+pub struct ForwardedWrite {
     /// The forwarding node's id for this write. [`Notice::Ended`] repeats it.
-    pub job: u64,
+    pub write_id: u64,
     pub key: WireKey,
     pub action: Action,
-    /// Which earlier values it replaces.
+    /// Which earlier values the write replaces.
     pub basis: Basis,
     pub condition: Condition,
     pub op: OpId,
     /// Whether `op` comes from an `Idempotency-Key`.
-    pub keyed: bool,
+    pub has_idempotency_key: bool,
     /// The write quorum, if the client chose one with `?w=`.
     pub w: Option<u8>,
 }
@@ -66,12 +68,12 @@ pub struct Merge {
     pub object: Sealed,
     /// See [`RequestFrame::epoch`].
     pub epoch: u64,
-    /// See [`RequestFrame::floor`].
-    pub floor: u64,
+    /// See [`RequestFrame::purge_floor`].
+    pub purge_floor: u64,
 }
 
 impl Merge {
-    /// An upper bound on its bytes on the wire.
+    /// An upper bound on the encoded size in bytes.
     pub fn approx_size(&self) -> usize {
         self.key.len() + self.object.len() + 32
     }
@@ -79,23 +81,27 @@ impl Merge {
 
 /// The result of a [`Merge`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Merged {
-    /// The merge is durable. In an `lww` bucket this carries the winner.
+pub enum MergeResult {
+    /// The merge is durable. In a last-write-wins (`lww`) bucket, this carries the timestamp and
+    /// dot of the winning version.
     Held(Option<(Stamp, Dot)>),
     Stale,
-    /// [`Why::BelowFloor`], with the owner's floor.
+    /// See [`RefusalReason::BelowFloor`]. Carries the owner's purge floor.
     BelowFloor(u64),
     Refused,
 }
 
-impl Merged {
+impl MergeResult {
     /// Converts this result into the response to a single [`Request::Merge`].
     pub fn response(self, round: u32) -> Response {
         match self {
-            Self::Held(top) => Response::Held { top, round },
-            Self::Stale => Response::Refused(Why::Stale),
-            Self::BelowFloor(_) => Response::Refused(Why::BelowFloor),
-            Self::Refused => Response::Refused(Why::NotYet),
+            Self::Held(top) => Response::Held {
+                lww_winner: top,
+                round,
+            },
+            Self::Stale => Response::Refused(RefusalReason::Stale),
+            Self::BelowFloor(_) => Response::Refused(RefusalReason::BelowFloor),
+            Self::Refused => Response::Refused(RefusalReason::NotYet),
         }
     }
 }
@@ -107,7 +113,8 @@ pub enum Request {
     Merge {
         key: WireKey,
         object: Sealed,
-        /// The response repeats it.
+        /// The response repeats this number, so that the sender can ignore responses to an earlier
+        /// round.
         round: u32,
     },
     Retired1(Retired),
@@ -115,32 +122,33 @@ pub enum Request {
         key: WireKey,
     },
     /// Asks the owner to coordinate this write. The result comes as a [`Notice`].
-    Forward(Box<Forwarded>),
+    Forward(Box<ForwardedWrite>),
     /// The next page of a partition's objects.
     PageOfObjects {
         partition: PartitionId,
-        /// Where the last page ended.
+        /// The last key of the previous page.
         after: Option<WireKey>,
     },
     /// The next page of a partition's fingerprints.
     PageOfDigests {
         partition: PartitionId,
-        /// Where the last page ended.
+        /// The last key of the previous page.
         after: Option<WireKey>,
     },
-    These {
+    /// Asks for the objects with these keys.
+    ObjectsByKey {
         partition: PartitionId,
         keys: Vec<WireKey>,
     },
     /// Asks for a summary of the owner's copy, for display.
-    Where {
+    ReplicaSummary {
         key: WireKey,
     },
-    /// Rows of many partitions, in key order. The request's epoch is the version of the sender's
-    /// layout, so a partition that changed since has a later one.
+    /// Asks for the rows of many partitions, in key order. The frame's epoch is the sender's layout
+    /// version. A partition with a higher epoch has changed since that layout.
     Rows(Box<rows::RowsRequest>),
-    /// The Merkle roots of these partitions, each with the sender's epoch, over the buckets that
-    /// both nodes own.
+    /// Asks for the Merkle roots of these partitions, over the buckets that both nodes own. Each
+    /// partition comes with its epoch in the sender's view.
     Roots {
         partitions: Vec<(PartitionId, u64)>,
     },
@@ -151,18 +159,18 @@ pub enum Request {
         partition: PartitionId,
         keys: Vec<WireKey>,
     },
-    /// Requests the journal positions that the node remembers of the sender. A node serves this
-    /// request before it serves any other.
-    Remember,
-    /// Asks which of these tombstones may be purged. The node raises its floor, or refuses if it is
-    /// already that high.
+    /// Asks for the journal positions that the sender last reported to the receiver, by which the
+    /// sender detects its own data loss. A starting node serves this request before any other.
+    LastSeenPositions,
+    /// Asks which of these tombstones may be purged. The receiver raises its purge floor to
+    /// `floor`, or refuses if its floor is already that high.
     Tombstones {
         partition: PartitionId,
         floor: u64,
         tombstones: Vec<(WireKey, u64)>,
     },
-    /// All members have raised their floors, so the owner removes those of these tombstones that
-    /// are unchanged.
+    /// Removes each of these tombstones that is unchanged. Sent after all members have raised their
+    /// purge floors.
     Purge {
         partition: PartitionId,
         floor: u64,
@@ -170,61 +178,62 @@ pub enum Request {
     },
     /// Requests diagnostic data. A node responds to this in every state.
     Diagnosis(Box<DiagnosisRequest>),
-    /// For the scheduler of tasks, on the leader of the control group.
+    /// A request for the task scheduler, which runs on the leader of the control group.
     Task(Box<TaskRequest>),
-    /// Several merges, of any partitions. The response is always [`Response::Merged`].
+    /// Several merges, of any partitions. The response is always `Response::Merged`.
     Merges(Vec<Merge>),
-    /// Asks which keys of this bucket became durable after this position, and waits briefly for
-    /// one.
+    /// Asks which keys of this bucket became durable after this position, and waits briefly if
+    /// there are none yet.
     Changes {
         bucket: BucketId,
         after: Option<Cursor>,
     },
     /// A request for the lease on the computation of a cached result.
     Lease {
-        job: ComputationId,
-        ask: Ask,
+        computation_id: ComputationId,
+        lease_action: LeaseAction,
     },
-    /// Reports that the receiver's row for this present id was removed.
-    SignedOff {
+    /// Reports that the receiver's presence record for this id was removed.
+    PresenceRemoved {
         bucket: BucketId,
         id: String,
     },
     Sink(Box<SinkRequest>),
     /// Paxos requests for strong keys of any partitions. The response is [`Response::Votes`].
     Votes(Vec<StrongRequest>),
-    /// Asks the receiver to propose this request. The response is [`Response::Decided`].
-    HandOver {
+    /// Asks the receiver to run Paxos for this operation. The response is [`Response::Decided`].
+    ForwardProposal {
         key: WireKey,
         request: Box<operation::Request>,
     },
     /// A request for an index. Its epoch has the same meaning as in [`Request::Rows`].
     Index(Box<IndexRequest>),
-    /// Asks for the contexts of the owner's copies, for keys of any partitions, each with the
-    /// sender's epoch.
+    /// Asks for the causal contexts of the owner's copies, for keys of any partitions, each with
+    /// the sender's epoch.
     Contexts(Vec<(WireKey, u64)>),
-    /// A call of an object, with the app's revision at the sender.
+    /// Calls a method of one of the app's objects. The number is the app's revision at the sender.
     Call(u64, Box<ObjectCall>),
     Queue(BucketId, QueueRequest),
     /// A step of the snapshot with this id.
     Snapshot(u64, SnapshotRequest),
-    /// The tree of each bucket that both nodes own.
+    /// Asks for the partition's Merkle tree of each bucket that both nodes own.
     Trees {
         partition: PartitionId,
     },
-    /// The response is [`Response::Received`] if the receiver has the same sum, and else a page of
-    /// [`Response::Digests`]. If more follow, its last key is the cursor, and may lie in another
-    /// leaf.
+    /// Compares the checksum of a key range. The response is [`Response::Received`] on a match, and
+    /// otherwise a page of [`Response::Digests`]. If more pages follow, the page's last key is the
+    /// next cursor, and may lie outside the requested Merkle leaf.
     Range {
         partition: PartitionId,
         range: Box<RangeSum>,
     },
-    /// [`Self::Call`] with the scope of its `once` key. Only for a node that understands format
-    /// level 4.
+    /// [`Self::Call`] with the scope of its deduplication key (`once`). Only for a node that
+    /// understands format level 4.
     ScopedCall(u64, Box<ObjectCall>, OnceScope),
 }
 
-/// The sum of the Merkle entries that a scope has in a range of keys.
+/// The checksum of a key range: the sum of the Merkle entries of the keys that are both in the
+/// range and in `scope`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RangeSum {
     pub scope: Scope,
@@ -237,7 +246,7 @@ pub struct RangeSum {
 /// The steps of a snapshot, in their order. Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotRequest {
-    /// Stop acknowledging writes, and keep the data of this moment.
+    /// Stop acknowledging writes, and retain the current data for the snapshot.
     Freeze,
     /// Acknowledge writes again. Refused if the pause has timed out.
     Resume,
@@ -251,28 +260,29 @@ pub struct RequestFrame {
     /// The partition's epoch in the sender's view.
     pub epoch: u64,
     /// The control log index of the sender's view.
-    pub view: u64,
+    pub view_index: u64,
     /// The sender's steady clock.
     pub steady_ms: u64,
     /// How long the sender waits for the response.
-    pub left_ms: u64,
-    /// The sender's floor for the partition when it read the enclosed object, or its current floor
-    /// if it asks for objects. See [`purge`](crate::cluster::purge).
-    pub floor: u64,
-    /// The hybrid stamp of the request. Whatever the receiver logs afterwards has a later one.
-    pub stamp: u64,
+    pub time_left_ms: u64,
+    /// The sender's purge floor for the partition when it read the enclosed object, or its current
+    /// floor if it asks for objects. See [`purge`](crate::cluster::purge).
+    pub purge_floor: u64,
+    /// The request's HLC timestamp. The receiver's later log lines have higher timestamps.
+    pub log_stamp: u64,
     pub request: Request,
 }
 
-/// Why a node refused a request. It has done nothing.
+/// Why a node refused a request. The node has changed nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Why {
-    /// The request has an older epoch.
+pub enum RefusalReason {
+    /// The request's epoch is older than the partition's epoch at the receiver.
     Stale,
     NotOwner,
-    /// The node cannot do it at the moment.
+    /// The node cannot serve the request at the moment.
     NotYet,
-    /// The object was read below the floor that the response carries.
+    /// The sender read the object under a lower purge floor than the one in the response, so the
+    /// object may contain values that were purged since.
     BelowFloor,
     /// The request is malformed, or exceeds a limit.
     Invalid,
@@ -298,15 +308,16 @@ pub enum Holding {
 /// The response to a [`Request`]. Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Response {
+    /// The merge is durable.
     Held {
-        /// The winner after the merge, in an `lww` bucket.
-        top: Option<(Stamp, Dot)>,
+        /// In an `lww` bucket, the timestamp and dot of the winning version after the merge.
+        lww_winner: Option<(Stamp, Dot)>,
         round: u32,
     },
     Retired1(Retired),
     Object(Option<Sealed>),
     Received,
-    Refused(Why),
+    Refused(RefusalReason),
     Objects {
         /// In key order.
         objects: Vec<(WireKey, Sealed)>,
@@ -317,26 +328,27 @@ pub enum Response {
         digests: Vec<(WireKey, u64)>,
         more: bool,
     },
-    Where(Holding),
+    ReplicaSummary(Holding),
     Rows {
         /// In the requested order.
         rows: Vec<rows::WireRow>,
         more: bool,
         /// Partitions that this node cannot serve. If there are any, the rows must be ignored.
-        without: rows::Partitions,
+        unavailable_partitions: rows::Partitions,
     },
     /// In request order. `None` for a root that is not available at the moment.
     Roots(Vec<Option<Root>>),
     Retired2(Retired),
-    /// What the node remembers of the sender's journals.
-    Remembered(Remembered),
-    /// The floor is raised. For each tombstone, in request order, whether it may be purged.
-    Agreed(Vec<bool>),
+    /// The journal positions that the requester last reported to this node.
+    LastSeenPositions(Remembered),
+    /// The node has raised its purge floor. Holds one flag for each tombstone, in request order,
+    /// which is true if the tombstone may be purged.
+    Purgeable(Vec<bool>),
     Removed,
     Diagnosis(Box<DiagnosisResponse>),
     Task(Box<TaskResponse>),
     /// In the order of [`Request::Merges`].
-    Merged(Vec<Merged>),
+    Merged(Vec<MergeResult>),
     Changes(Box<Page>),
     /// Whether the lease was free.
     Lease(bool),
@@ -346,7 +358,7 @@ pub enum Response {
     Decided(Box<Decided>),
     Index(Box<IndexResponse>),
     /// In the order of [`Request::Contexts`].
-    Contexts(Vec<Result<Option<Context>, Why>>),
+    Contexts(Vec<Result<Option<Context>, RefusalReason>>),
     Called(Box<ObjectResponse>),
     Queue(Box<QueueResponse>),
     Trees(Vec<BucketTree>),
@@ -355,16 +367,16 @@ pub enum Response {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResponseFrame {
     /// The control log index of this node's view.
-    pub view: u64,
+    pub view_index: u64,
     pub steady_ms: u64,
-    /// `None` while the node is in doubt about its journals.
+    /// `None` until the node has verified that its journals lost no durable writes.
     pub durable_positions: Option<DurablePositions>,
-    /// The node's floor for the partition before it read the data in the response.
-    pub floor: u64,
-    /// The highest stamp that the node knows to be purged in the partition.
-    pub purged: Option<Stamp>,
-    /// The hybrid stamp of the response.
-    pub stamp: u64,
+    /// The node's purge floor for the partition before it read the data in the response.
+    pub purge_floor: u64,
+    /// The highest version timestamp that the node knows to be purged in the partition.
+    pub highest_purged: Option<Stamp>,
+    /// The response's HLC timestamp, which orders log lines.
+    pub log_stamp: u64,
     pub response: Response,
 }
 
@@ -386,7 +398,7 @@ pub enum ForwardFailure {
         answered: u8,
         need: u8,
     },
-    /// The bucket's log is full on the owner.
+    /// The bucket's change log is full on the owner.
     LogFull,
 }
 
@@ -397,12 +409,12 @@ pub enum Ended {
         /// The context of a client that has seen only this write.
         context: Context,
         stamp: Stamp,
-        /// The owners that hold it durably.
+        /// The owners that hold the write durably.
         acked_by: Vec<NodeId>,
     },
     Failed(ForwardFailure),
     Unknown {
-        /// The owners that are known to hold it durably.
+        /// The owners that are known to hold the write durably.
         acked_by: Vec<NodeId>,
     },
 }
@@ -411,8 +423,8 @@ pub enum Ended {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Notice {
     Ended {
-        /// [`Forwarded::job`].
-        job: u64,
+        /// The id that the forwarding node gave the write.
+        write_id: u64,
         ended: Ended,
     },
     /// The sender cannot reach the leader, and its address or the leader's may have changed.
@@ -420,33 +432,31 @@ pub enum Notice {
         /// The sender's addresses.
         addresses: Vec<String>,
     },
-    /// The reply to [`Notice::IAmHere`]: the addresses that the sender knows. A node found at one
-    /// must still authenticate.
-    TheyAreHere {
-        nodes: Vec<(NodeId, Vec<String>)>,
-    },
-    /// The receiver has reported less than the sender remembers of it, so it has lost data.
-    YouHad(Remembered),
-    LastWords {
-        reason: String,
-    },
+    /// The reply to [`Notice::IAmHere`]: the addresses that the sender knows. A node at such an
+    /// address must still authenticate.
+    TheyAreHere { nodes: Vec<(NodeId, Vec<String>)> },
+    /// The receiver has reported lower journal positions than it did before, so it has lost data.
+    /// Carries the earlier positions.
+    DataLossDetected(Remembered),
+    /// The sender's process is about to exit.
+    Exiting { reason: String },
     /// An update on the link to a second site.
-    Site(Box<News>),
-    /// An earlier run of the receiver had this start number, which is higher than that of its
-    /// current run. Releases before 0.6.0 do not know this variant.
-    EarlierStart(u64),
+    Site(Box<SiteBroadcast>),
+    /// The receiver once had this incarnation number, which is higher than its current one.
+    /// Releases before 0.6.0 do not know this variant.
+    EarlierIncarnation(u64),
 }
 
 macro_rules! impl_codec {
-    ($type:ty, $context:expr, $body_bytes:expr) => {
+    ($type:ty, $tag:expr, $body_bytes:expr) => {
         impl $type {
             pub fn encode(&self) -> Vec<u8> {
                 let body_bytes: fn(&Self) -> usize = $body_bytes;
-                codec::seal_about(VERSION, $context, self, 128 + body_bytes(self))
+                codec::seal_with_capacity(VERSION, $tag, self, 128 + body_bytes(self))
             }
 
             pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-                read($context, bytes)
+                decode_tagged($tag, bytes)
             }
         }
     };
@@ -480,32 +490,35 @@ impl_codec!(
 );
 impl_codec!(Notice, NOTICE_TAG, |_| 0);
 
-/// A response on the control lane with the node's journal positions, which the control layer itself
-/// does not know.
+/// Wraps a response of the control group with the node's journal positions, which the control layer
+/// itself does not know.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Vouched {
+pub struct ControlResponseFrame {
     /// See [`ResponseFrame::durable_positions`].
     pub durable_positions: Option<DurablePositions>,
     pub body: Blob,
 }
 
-impl_codec!(Vouched, VOUCHED_TAG, |vouched| vouched.body.0.len());
+impl_codec!(ControlResponseFrame, CONTROL_RESPONSE_TAG, |frame| frame
+    .body
+    .0
+    .len());
 
-fn read<T: DeserializeOwned>(context: &[u8], bytes: &[u8]) -> Result<T, DecodeError> {
-    codec::unseal(VERSION, context, bytes)
+fn decode_tagged<T: DeserializeOwned>(tag: &[u8], bytes: &[u8]) -> Result<T, DecodeError> {
+    codec::unseal(VERSION, tag, bytes)
 }
 
 impl RequestFrame {
     /// `None` if the key is invalid or the request is not about a single partition.
     pub fn partition(&self) -> Option<PartitionId> {
         match &self.request {
-            Request::Merge { key, .. } | Request::Object { key } | Request::Where { key } => {
-                key.get().map(|key| key.partition())
-            }
+            Request::Merge { key, .. }
+            | Request::Object { key }
+            | Request::ReplicaSummary { key } => key.get().map(|key| key.partition()),
             Request::Forward(forwarded) => forwarded.key.get().map(|key| key.partition()),
             Request::PageOfObjects { partition, .. }
             | Request::PageOfDigests { partition, .. }
-            | Request::These { partition, .. }
+            | Request::ObjectsByKey { partition, .. }
             | Request::Trees { partition }
             | Request::Range { partition, .. }
             | Request::DigestsOf { partition, .. }
@@ -513,15 +526,15 @@ impl RequestFrame {
             | Request::Purge { partition, .. } => Some(*partition),
             Request::Rows(_)
             | Request::Roots { .. }
-            | Request::Remember
+            | Request::LastSeenPositions
             | Request::Diagnosis(_)
             | Request::Task(_)
             | Request::Changes { .. }
             | Request::Lease { .. }
-            | Request::SignedOff { .. }
+            | Request::PresenceRemoved { .. }
             | Request::Sink(_)
             | Request::Votes(_)
-            | Request::HandOver { .. }
+            | Request::ForwardProposal { .. }
             | Request::Index(_)
             | Request::Contexts(_)
             | Request::Call(..)

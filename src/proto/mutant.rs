@@ -1,19 +1,23 @@
-//! Each mutant breaks one rule, to prove that the simulator notices. Only the simulator's crate has
-//! the feature `mutants`. In the product the switches are constants and compile away.
+//! A mutant is a deliberate bug that breaks one protocol rule, to prove that the simulator detects
+//! the violation. Only the simulator's crate enables the feature `mutants`. In production builds
+//! the switches are constants and compile away.
 
+/// Each variant's comment describes the faulty behaviour. An owner is a node that holds a replica
+/// of a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mutant {
     /// A write is acked with one owner too few.
     AckAtWMinusOne,
     /// A replica acks what it has not synced.
     SkipTheFsync,
-    /// A restarted node reuses its actor.
+    /// A restarted node reuses its actor id (node and incarnation), under which it numbers its
+    /// writes.
     ReuseAnIncarnation,
     /// A read is answered with one owner too few.
     ReadAtRMinusOne,
     /// Reads ask the new owners before they are synced.
     ReadOnlyTheNewLayout,
-    /// A replica takes requests of an older epoch.
+    /// A replica accepts requests from an older epoch.
     AcceptAStaleEpoch,
     /// A replica acks a write that became durable after it handed the partition to its new owners.
     CountWhatCameTooLate,
@@ -23,17 +27,18 @@ pub enum Mutant {
     ForgetBeforeTheReceiverIsDurable,
     /// A value that fewer than R owners hold is answered without writing it back.
     NoWriteBack,
-    /// Of two concurrent values a merge keeps one.
+    /// A merge keeps only one of two concurrent values.
     MergeDropsASibling,
-    /// A write that lost to a higher stamp is acked.
+    /// A write that lost to a version with a higher timestamp is acked.
     LwwAcksALoser,
-    /// A node stamps versions by its own clock.
+    /// A node timestamps versions with its own clock instead of the cluster's time.
     StampByTheOwnClock,
-    /// The second copy of a retried write is stamped above whatever it meets.
+    /// The second copy of a retried write gets a timestamp above that of the stored version.
     RaiseALateCopy,
-    /// An add that two owners have applied counts twice.
+    /// A counter increment that two owners have applied counts twice.
     CountBothCopies,
-    /// An owner that only got a hint counts as holding the write.
+    /// An owner for which only a hint (a note of the missed write) was stored counts as holding the
+    /// write.
     CountAHint,
     /// A tombstone is purged before all owners have it.
     CollectATombstoneEarly,
@@ -43,21 +48,22 @@ pub enum Mutant {
     ObeyADeposedLeader,
     /// A decision about a task counts although the task has changed since.
     DecideOnAnOldRevision,
-    /// A try is renewed while the command that revokes it is in flight.
+    /// The lease of a task attempt is renewed while the command that revokes the attempt is in
+    /// flight.
     RenewARevokedTry,
     /// A lease counts from now, not from when a majority confirmed the leader.
     LeaseWithoutAMajority,
     /// A watch announces what one owner holds, before a quorum has it.
     AnnounceBeforeItIsSettled,
-    /// An owner counts for a write although it was not sent the log entry.
+    /// An owner counts towards a write quorum although it was not sent the change log entry.
     AckWithoutTheEntry,
     /// An owner that holds a later write of the key does not store the log entry.
     SkipTheEntryOfAnOvertakenWrite,
-    /// A log entry is removed when one sink has it.
+    /// A change log entry is removed as soon as one sink has received it.
     TrimTooEarly,
-    /// A new sink's copy begins without new epochs.
+    /// The initial copy for a new sink begins without raising the partitions' epochs.
     CopyInTheOldEpoch,
-    /// A node that lost its disk serves after merging one other owner.
+    /// A node that lost its disk serves after copying from only one other owner.
     RefillFromOneOwner,
     /// A proposer counts an owner that has promised a higher ballot.
     CountAnyAccept,
@@ -65,22 +71,23 @@ pub enum Mutant {
     ReadIgnoresPromise,
     /// A proposal that changes nothing is answered after its first round.
     RefuseWithoutAccept,
-    /// The purge floor is checked only where nothing is held.
+    /// The purge floor, which rejects copies read before a purge, is checked only for keys that the
+    /// owner does not hold.
     FloorOnlyWhereEmpty,
     /// The promise of a purged key is ignored.
     PurgeForgetsPromise,
-    /// A new or refilled owner takes values without their promises.
+    /// A new or refilled owner copies values without their Paxos promises.
     RefillWithoutPromise,
     /// An owner answers with a promise that it has not synced.
     UnsyncedPromise,
     /// A request is applied again although an earlier proposal of it may have taken effect.
     RetryBlindly,
-    /// An accept stores the promise for the next ballot, which a read takes for a proposal in
+    /// An accept stores the promise for the next ballot, which a read mistakes for a proposal in
     /// progress.
     StoreTheNextPromise,
     /// A proposal that changes nothing is answered from the cached state alone.
     AnswerFromTheCache,
-    /// A proposal without a first round has the ballot of the previous one.
+    /// A proposal without a first round reuses the previous proposal's ballot.
     ReuseABallot,
     /// A node keeps its promise although a later proposal has timed out.
     PromiseOutlivesATimeout,
@@ -94,17 +101,18 @@ pub enum Mutant {
     VersionFromTheBallot,
     /// The merge of two records keeps an item that one side has removed.
     MergeRevivesAnItem,
-    /// An add that is concurrent with a removal brings the whole removed total back.
+    /// A counter increment that is concurrent with a removal brings the whole removed total back.
     ForgetARemovedTotal,
-    /// A write to a record goes to a second owner while the first may have it.
+    /// A write to a record is forwarded to a second owner although the first may have applied it.
     ForwardTwice,
-    /// A strong field ignores `least`.
+    /// A strongly consistent counter field ignores its lower bound, `least`.
     IgnoreABound,
     /// A node writes as the same actor in a bucket and in its successor of the same name.
     OneActorForAllBuckets,
-    /// A first link takes a bucket with only deleted keys for an empty one.
+    /// The first link between two sites treats a bucket with only deleted keys as empty.
     LinkIgnoresDeletes,
-    /// A site purges a deleted record while the other may still add to its counter.
+    /// A site purges a deleted record while the other site may still increment the record's
+    /// counter.
     PurgeARemovedCounter,
     /// The sweeper of files reads a row before it lists the chunks.
     SweepReadsTheRowFirst,
@@ -112,17 +120,17 @@ pub enum Mutant {
     CommitADroppedUpload,
     /// An uploader deletes its chunks although its commit may have taken effect.
     DeleteAfterAnUnknownCommit,
-    /// An object's row is written whatever it has become since the read.
+    /// An object's row is overwritten even if it has changed since it was read.
     CommitWithoutTheETag,
     /// A call of an object is answered before its row is written.
     AnswerBeforeTheCommit,
-    /// An object's puts leave its row although they are not delivered.
+    /// An object's outgoing puts are removed from its row before they are delivered.
     ClearPutsEarly,
-    /// A `wake` that throws uses the timer up.
+    /// An object's timer is cleared although its `wake` method has thrown.
     LoseAFailedTimer,
     /// An object with undelivered puts refuses even the call that would make room for them.
     BacklogRefusesEveryCall,
-    /// A repeated call runs again in spite of its `once` key.
+    /// A repeated call runs again despite its idempotency key (`once`).
     ForgetAOnceKey,
     /// A call that writes nothing is answered from the local replica alone.
     TrustTheLocalRow,
@@ -130,13 +138,14 @@ pub enum Mutant {
     TakeFromTheOwnCopy,
     /// A receipt stays valid after its job was handed out again.
     CountAStaleReceipt,
-    /// A take passes over the first job of a group while that runs or is delayed.
+    /// A dequeue skips the first job of a group while that job is running or delayed.
     SkipTheFirstJob,
-    /// A put starts the lease of the group's running job again.
+    /// Enqueuing a job restarts the lease of the group's running job.
     PutRenewsTheLease,
-    /// An owner logs the outbox of its own copy, which may never be chosen.
+    /// An owner moves the outbox (versions waiting for the change log) of its own copy to the log,
+    /// although Paxos may never choose that copy.
     LogWhatIsOnlyAccepted,
-    /// A trim empties the whole outbox.
+    /// A trim empties the whole outbox, including versions that are not logged yet.
     TrimWhatIsNotLogged,
     /// A deleted strong key is purged with its outbox.
     PurgeWithAnOutbox,
@@ -156,7 +165,7 @@ impl Mutant {
 
 #[cfg(feature = "mutants")]
 thread_local! {
-    static ON: std::cell::Cell<Option<Mutant>> = const { std::cell::Cell::new(None) };
+    static ACTIVE_MUTANT: std::cell::Cell<Option<Mutant>> = const { std::cell::Cell::new(None) };
 }
 
 #[cfg(feature = "mutants")]
@@ -164,11 +173,11 @@ impl Mutant {
     /// Whether this rule is broken in this thread's simulation.
     #[inline]
     pub fn is_on(self) -> bool {
-        ON.with(|on| on.get() == Some(self))
+        ACTIVE_MUTANT.with(|active| active.get() == Some(self))
     }
 
-    /// Breaks one rule, or none, in this thread from now on.
-    pub fn switch(which: Option<Self>) {
-        ON.with(|on| on.set(which));
+    /// Activates a mutant in this thread, or none.
+    pub fn set_active(mutant: Option<Self>) {
+        ACTIVE_MUTANT.with(|active| active.set(mutant));
     }
 }

@@ -1,18 +1,19 @@
 //! Keys of a `strong` bucket are linearizable. Each key is its own instance of CASPaxos (Rystsov
-//! 2018), so there is no leader and no log. `kv::strong` drives these cores, and the simulator does
-//! the same in `tests/sim/node/strong.rs`.
+//! 2018), so there is no leader and no log. `kv::strong` drives these state machines, and the
+//! simulator does the same in `tests/sim/node/strong.rs`.
 //!
-//! 1. A [`proposer`] asks the owners to promise a new ballot, and takes the state with the highest
-//!    accepted ballot.
-//! 2. It applies its [`operation`]s to that state and has the owners accept the result, also if
-//!    nothing changed.
-//! 3. Both rounds need a majority of every list of owners, and the first one also of the synced
-//!    owners. Both use one epoch and one purge floor, which the driver sends along; an owner
-//!    refuses older ones, and answers only what is durable.
+//! 1. A [`proposer`] asks the owners (the key's replicas) to promise a new ballot in the first
+//!    round, and takes the state with the highest accepted ballot.
+//! 2. In the second round, the proposer applies its [`operation`]s to that state and asks the
+//!    owners to accept the result, even if nothing changed.
+//! 3. Both rounds need a majority of every owner list, of which there are several during
+//!    rebalancing. The first round also needs a quorum of the synced owners. Every message carries
+//!    the proposal's layout epoch and purge floor (a number that rises when tombstones are purged).
+//!    An owner refuses a message in which either is outdated, and responds only with durable state.
 //! 4. A [`read`] needs one round if such a majority holds the same accepted ballot and has promised
 //!    nothing since.
-//! 5. A chosen proposal leaves its node a [`promise`], with which the next proposal skips the first
-//!    round.
+//! 5. After a proposal is chosen, its node holds a [`promise`], with which the node's next proposal
+//!    skips the first round.
 //!
 //! [`crate::kv::strong`] defines what an owner holds.
 
@@ -27,29 +28,29 @@ use ringfort_base::id::NodeId;
 
 /// The quorums of one epoch.
 #[derive(Debug, Clone)]
-pub struct Rules {
+pub struct PaxosQuorums {
     /// A majority of each list of owners.
     pub writes: Vec<Quorum>,
-    /// A quorum of the synced owners, which hold all that was accepted before their list took
-    /// effect.
+    /// A quorum of the synced owners, which have copied everything that was accepted before they
+    /// became owners.
     pub reads: Quorum,
 }
 
-impl Rules {
+impl PaxosQuorums {
     pub fn owners(&self) -> Owners {
         owners_of(&self.writes)
     }
 
-    fn can_accept(&self, by: &[NodeId]) -> bool {
-        self.writes.iter().all(|rule| rule.is_met(by, 0))
+    fn can_accept(&self, responders: &[NodeId]) -> bool {
+        self.writes.iter().all(|rule| rule.is_met(responders, 0))
     }
 
     /// Whether these owners are enough for a first round.
-    pub fn can_read(&self, by: &[NodeId]) -> bool {
-        self.can_accept(by) && self.reads.is_met(by, 0)
+    pub fn can_read(&self, responders: &[NodeId]) -> bool {
+        self.can_accept(responders) && self.reads.is_met(responders, 0)
     }
 
-    fn without(&self, excluded: &[NodeId]) -> Owners {
+    fn owners_except(&self, excluded: &[NodeId]) -> Owners {
         self.owners()
             .into_iter()
             .filter(|owner| !excluded.contains(owner))

@@ -1,11 +1,12 @@
 //! Presence tracks which ids of a bucket are online.
 //!
-//! 1. The node that gets a renewal notes it in its [`table`], in memory.
-//! 2. An id is a key in an internal `siblings` bucket, with one [`PresenceClaim`] for each node that holds
-//!    it. [`plan`] decides each write. One read gives all rows of an id, so a move between nodes is
-//!    never seen as a departure.
-//! 3. Every node watches that bucket and keeps a [`roster`]. It gives counts and events, and finds
-//!    the rows of lost nodes.
+//! 1. A device renews its id periodically. The node that receives a renewal records it in its
+//!    in-memory [`table`].
+//! 2. An id is a key in an internal `siblings` bucket, with one row (a [`PresenceClaim`]) for each
+//!    node at which it renews. [`plan`] decides each write. One read returns all rows of an id, so
+//!    a move between nodes is never seen as a departure.
+//! 3. Every node watches that bucket and keeps a [`roster`]. The roster provides counts and events,
+//!    and finds the rows of unreachable nodes.
 
 use serde::{Deserialize, Serialize};
 
@@ -26,30 +27,34 @@ pub const TTL_MS_MAX: u64 = 24 * 3_600_000;
 pub const TTL_MS_DEFAULT: u64 = 90_000;
 /// The most ids in one bucket. Every node keeps all of them in memory.
 pub const IDS_MAX: usize = 500_000;
-/// Ids of one bucket that one device renews at one node. A token that devices share may go on up to
-/// [`IDS_OF_TOKENS_MAX`].
-pub const IDS_OF_A_DEVICE_MAX: u32 = 1000;
-pub const IDS_OF_TOKENS_MAX: usize = IDS_MAX / 8 * 7;
-/// The most buckets with presence. Each takes one of every node's watches.
+/// The most ids of one bucket that one device may renew at one node. A token that devices share may
+/// exceed this limit while the bucket has fewer than [`IDS_FOR_SHARED_TOKENS_MAX`] ids.
+pub const IDS_PER_DEVICE_MAX: u32 = 1000;
+pub const IDS_FOR_SHARED_TOKENS_MAX: usize = IDS_MAX / 8 * 7;
+/// The most buckets with presence. Each such bucket uses one watch on every node.
 pub const BUCKETS_MAX: usize = 16;
-/// A device token that reaches every bucket starts presence only while fewer than these have it.
-pub const BUCKETS_OF_TOKENS_MAX: usize = BUCKETS_MAX / 8 * 7;
+/// A device token with access to every bucket may enable presence only while fewer buckets than
+/// this have it enabled.
+pub const BUCKETS_FOR_UNSCOPED_TOKENS_MAX: usize = BUCKETS_MAX / 8 * 7;
 
 /// A node responds to a watch once a second, so it may have accepted renewals for that long after
 /// its last response.
 const RESPONSE_INTERVAL_MS: u64 = 1000;
-const ROWS_BUCKET: &str = "~presence-";
+const ROWS_BUCKET_PREFIX: &str = "~presence-";
 const VERSION: u8 = 1;
-const SEAL: &[u8] = b"presence";
+const CHECKSUM_CONTEXT: &[u8] = b"presence";
 
-/// The name of the internal bucket with the rows of a bucket.
+/// The name of the internal bucket that holds the presence rows of `bucket`.
 pub fn rows_bucket(bucket: BucketId) -> String {
-    format!("{ROWS_BUCKET}{}", bucket.0)
+    format!("{ROWS_BUCKET_PREFIX}{}", bucket.0)
 }
 
 /// Reverses [`rows_bucket`].
 pub fn bucket_of_rows(name: &str) -> Option<BucketId> {
-    name.strip_prefix(ROWS_BUCKET)?.parse().ok().map(BucketId)
+    name.strip_prefix(ROWS_BUCKET_PREFIX)?
+        .parse()
+        .ok()
+        .map(BucketId)
 }
 
 /// One node's statement that an id is present.
@@ -57,45 +62,50 @@ pub fn bucket_of_rows(name: &str) -> Option<BucketId> {
 pub struct PresenceClaim {
     pub node: NodeId,
     pub ttl_ms: u64,
-    /// The wall time of the arrival. A move keeps it.
+    /// The wall-clock time at which the id came online. A move to another node does not change it.
     pub since_ms: u64,
     pub value: Blob,
 }
 
 impl PresenceClaim {
     pub fn encode(&self) -> Vec<u8> {
-        codec::seal(VERSION, SEAL, self)
+        codec::seal(VERSION, CHECKSUM_CONTEXT, self)
     }
 
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        codec::unseal(VERSION, SEAL, bytes).ok()
+        codec::unseal(VERSION, CHECKSUM_CONTEXT, bytes).ok()
     }
 
-    /// Equal for rows that differ only in node and time, so that one can renew the other.
+    /// A hash of the value and the TTL. A renewal with the same digest as the stored row needs no
+    /// write.
     pub fn digest(&self) -> u64 {
         xxhash_rust::xxh3::xxh3_64_with_seed(&self.value.0, self.ttl_ms)
     }
 
-    fn of(sibling: &Sibling) -> Option<Self> {
+    fn from_sibling(sibling: &Sibling) -> Option<Self> {
         // Rows have no expiry, so any time will do.
         Self::decode(&sibling.live(0)?.1.0)
     }
 
     pub fn all_of(object: &Object) -> Vec<Self> {
-        object.siblings.iter().filter_map(Self::of).collect()
+        object
+            .siblings
+            .iter()
+            .filter_map(Self::from_sibling)
+            .collect()
     }
 }
 
-/// Returns since when an id is present and its value, or `None` if it has no row.
-pub fn fold(rows: &[PresenceClaim]) -> Option<(u64, &Blob)> {
+/// Returns the time at which an id came online and its value, or `None` if it has no row.
+pub fn arrival_and_value(rows: &[PresenceClaim]) -> Option<(u64, &Blob)> {
     Some((
         rows.iter().map(|row| row.since_ms).min()?,
         &rows.last()?.value,
     ))
 }
 
-/// Whether a row has timed out. `away_ms` is how long its node has been silent; `None` while it is
-/// up.
+/// Whether a row has timed out. `away_ms` is how long the row's node has been unreachable, or
+/// `None` while the node is up.
 pub fn is_abandoned(ttl_ms: u64, away_ms: Option<u64>) -> bool {
     away_ms.is_some_and(|away_ms| away_ms >= ttl_ms + RESPONSE_INTERVAL_MS)
 }
@@ -109,19 +119,19 @@ pub enum Intent {
     Release(NodeId),
     /// Removes the rows that are [abandoned](is_abandoned).
     Sweep,
-    /// The id has signed off, so all rows are removed.
+    /// The device has signed off, so all rows are removed.
     Remove,
 }
 
-/// One write: it replaces these siblings by a row, or by nothing.
+/// A write that replaces the siblings in `replaces` with `row`, or deletes them if `row` is `None`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Write {
     pub replaces: Context,
     pub row: Option<PresenceClaim>,
 }
 
-/// The write that makes this change; `None` if `stored` needs none. It names the siblings that it
-/// replaces, so a row that another node writes meanwhile stays.
+/// Returns the write that carries out `intent`, or `None` if `stored` needs no change. The write
+/// names the siblings that it replaces, so a row that another node writes concurrently survives.
 pub fn plan(
     stored: &Object,
     intent: &Intent,
@@ -145,7 +155,7 @@ pub fn plan(
             return None;
         }
         Some(PresenceClaim {
-            since_ms: fold(&rows).map_or(new.since_ms, |(since_ms, _)| since_ms),
+            since_ms: arrival_and_value(&rows).map_or(new.since_ms, |(since_ms, _)| since_ms),
             ..new.clone()
         })
     } else if rows.iter().any(is_replaced) {
@@ -159,7 +169,7 @@ pub fn plan(
     let replaced = stored
         .siblings
         .iter()
-        .filter(|sibling| PresenceClaim::of(sibling).is_none_or(|old| is_replaced(&old)));
+        .filter(|sibling| PresenceClaim::from_sibling(sibling).is_none_or(|old| is_replaced(&old)));
     for sibling in replaced {
         replaces.add(sibling.dot);
     }

@@ -1,13 +1,13 @@
 //! A job queue is a strong bucket (ADR 40). These modules hold its pure logic, which both
 //! `features::queues` and `tests/sim/world/queues.rs` drive.
 //!
-//! 1. A group is one key, and its [`row`] holds all its jobs. A job without a group has a key of
-//!    its own.
+//! 1. A group of jobs that run in order is stored under one key, whose value is the group's
+//!    [`row`]. A job without a group has a key of its own.
 //! 2. Each operation, or [`step`], is a pure function of the row and the cluster's time. It runs
 //!    inside a Paxos proposal, so steps never conflict.
 //! 3. Each replica keeps a [`window`] of the next ready rows, and offers them to workers. An offer
 //!    is only a hint, because the step checks the row again.
-//! 4. A row whose job must be declared dead is due, like the timer of an object ([`crate::due`]).
+//! 4. A row becomes due for maintenance ([`crate::due`]) when one of its jobs must be marked dead.
 //! 5. A row with too many dead jobs is also due, until the oldest have moved to the [`archive`].
 
 pub mod archive;

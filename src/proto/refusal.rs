@@ -1,5 +1,5 @@
-//! Why a control command was refused. Most commands give a [`Reason`] for programs, and a sentence
-//! for people.
+//! Why a control command was refused. Most refusals have a machine-readable [`Reason`] and a
+//! human-readable message.
 
 use serde::{Deserialize, Serialize};
 
@@ -19,7 +19,7 @@ pub enum Refused {
         name: String,
     },
     #[error("there is already a {what} `{name}`")]
-    Taken {
+    NameTaken {
         #[serde(deserialize_with = "word")]
         what: Word,
         name: String,
@@ -31,7 +31,7 @@ pub enum Refused {
     #[error(
         "bucket `{0}` keeps its kind: what is stored in it would change its meaning; make a new bucket"
     )]
-    KindFixed(String),
+    BucketKindImmutable(String),
     #[error("there are {max} {what} already, which is the most; remove one first")]
     Full {
         #[serde(deserialize_with = "word")]
@@ -40,17 +40,17 @@ pub enum Refused {
     },
     /// The cluster is already bootstrapped.
     #[error("this cluster is already bootstrapped")]
-    Begun,
+    AlreadyBootstrapped,
     /// The first user already exists.
     #[error("this cluster has a user already; sign in, or have an admin add you")]
-    Claimed,
+    FirstUserExists,
     #[error(
         "user `{0}` is the last admin; make another one first, or use `ringfort user` as the node's owner on its own \
          machine"
     )]
     LastAdmin(String),
     #[error("this cluster has not been created yet; nothing was changed; start its first node")]
-    NotBegun,
+    NotBootstrapped,
     /// Unknown, used and expired invites share this error, so that an unauthenticated caller cannot
     /// distinguish them.
     #[error(
@@ -69,23 +69,23 @@ pub enum Refused {
         "in {partitions} of 256 partitions too few others have what was acked; without machine {node} it would be lost; \
          nothing was changed; bring the node back, or remove it with `--accept-loss`"
     )]
-    WouldLose { node: NodeId, partitions: usize },
+    WouldLoseData { node: NodeId, partitions: usize },
     #[error(
         "machine {new} cannot take the place of machine {old}: the old one has to own data, the new one must not own any yet \
          and needs a weight; nothing was changed; see `ringfort members`"
     )]
-    Unfit { old: NodeId, new: NodeId },
+    UnfitReplacement { old: NodeId, new: NodeId },
     #[error(
         "plan {given} is not what is staged now ({}); nothing was changed; look at `ringfort plan show` and \
          commit that",
         staged.map_or_else(|| "nothing is".to_owned(), |staged| format!("plan {staged} is"))
     )]
-    NoPlan { given: u64, staged: Option<u64> },
+    PlanNotStaged { given: u64, staged: Option<u64> },
     /// Another node was ordered to leave meanwhile, so the operator must check again.
     #[error(
         "another node was ordered to leave concurrently; nothing was changed; check `ringfort members` and try again"
     )]
-    Outrun,
+    ConcurrentLeave,
     #[error(
         "machine {0} is still a member; nothing was changed; remove it first if it is gone for ever"
     )]
@@ -104,13 +104,15 @@ pub enum Refused {
     Rejected {
         reason: Reason,
         text: String,
-        /// The input that is at fault. Only the node that found the fault knows it.
+        /// The name of the invalid input field. It is not serialized, so only the node that found
+        /// the error knows it.
         #[serde(skip)]
         field: Option<Box<str>>,
     },
 }
 
-/// What the caller can do next. Sent between nodes: variants are appended, never reordered.
+/// The category of a refusal, from which the caller can decide what to do next. Sent between nodes:
+/// variants are appended, never reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reason {
     Invalid,
@@ -132,6 +134,7 @@ impl Refused {
 }
 
 impl Reason {
+    /// Builds a refusal with this reason and message.
     pub fn because(self, text: impl Into<String>) -> Refused {
         Refused::Rejected {
             reason: self,
@@ -142,10 +145,10 @@ impl Reason {
 }
 
 /// The refusal of one field of a request.
-pub fn invalid_field(field: &str, why: impl std::fmt::Display) -> Refused {
+pub fn invalid_field(field: &str, reason: impl std::fmt::Display) -> Refused {
     Refused::Rejected {
         reason: Reason::Invalid,
-        text: format!("{field}: {why}"),
+        text: format!("{field}: {reason}"),
         field: Some(field.into()),
     }
 }
@@ -155,7 +158,7 @@ mod tests {
     use super::Refused;
 
     #[test]
-    fn a_refusal_from_the_leader_keeps_its_noun() {
+    fn not_found_keeps_its_resource_kind_through_serialization() {
         for what in ["machine", "invite", "nodes", "weight"] {
             let refused = Refused::not_found(what, "7");
             let bytes = postcard::to_vec(&refused).unwrap();

@@ -1,10 +1,11 @@
-//! A register gives each id one holder. An id is a strong key whose value is a [`RegisterRow`], and every
-//! change is a compare-and-set on it. So only the holder of the latest fence can save, whatever the
-//! clocks and heartbeats say. Those only decide when a rival may take the id (`tasks::lives`).
+//! A register lets one program at a time hold an id and save state under it. An id is a strong
+//! (linearizable) key whose value is a [`RegisterRow`], and every change is a compare-and-set on
+//! it. So only the holder of the latest fencing token can save, regardless of clocks and
+//! heartbeats, which only decide when another program may take the id over (`tasks::lives`).
 //!
-//! Rows are never removed, so their fences only rise. Where rows may have gone back, as after a
-//! restore, the register's *floor* jumps: a fence at or below it is void, and the next one is above
-//! it.
+//! Rows are never removed, so their fencing tokens only rise. When rows may have been rolled back,
+//! as after a restore, the register's *floor* is raised: tokens at or below the floor are invalid,
+//! and new tokens are above it.
 
 #[cfg(test)]
 mod tests;
@@ -15,15 +16,15 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
 use crate::kv::object::coding;
-use crate::tasks::program::Life;
+use crate::tasks::program::ProgramSession;
 use ringfort_base::codec::{self, Blob};
 use ringfort_base::id::BucketId;
 use ringfort_base::time;
 
-/// How long a refused state is kept.
+/// How long a state whose save was refused stays available for recovery.
 pub const REFUSED_TTL_MS: u64 = 30 * 86_400_000;
 
-/// The most refused states of one id. A further one replaces the oldest.
+/// The most refused states of one id. Beyond this limit, a new state replaces the oldest.
 pub const REFUSED_MAX: usize = 16;
 
 /// The internal bucket with the refused states of a register.
@@ -31,24 +32,26 @@ pub fn refused_bucket(register: BucketId) -> String {
     format!("~refused.{}", register.0)
 }
 
-/// The lowest floor of a restored register or task. The backup does not know which fences an
-/// earlier restore of it issued, but the clock advances faster than fences are taken. The fences
-/// stay below 2^53, so JavaScript represents them exactly.
-pub fn floor_after_restore(saved: u64, wall_ms: u64) -> u64 {
-    saved.max(wall_ms.saturating_mul(1000))
+/// Returns the lowest safe fencing token floor for a restored register or task. The backup does not
+/// know which tokens were issued after an earlier restore of it, so the floor is derived from the
+/// clock, which advances faster than tokens are issued. Tokens stay below 2^53, so JavaScript
+/// represents them exactly.
+pub fn floor_after_restore(saved_floor: u64, wall_ms: u64) -> u64 {
+    saved_floor.max(wall_ms.saturating_mul(1000))
 }
 
+/// The fencing token floors of all registers.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Fences {
-    /// The floor of a new register: above all fences of removed ones.
+pub struct FenceFloors {
+    /// The floor of a new register, which is above all fencing tokens of removed registers.
     pub first_floor: u64,
     pub floors: BTreeMap<BucketId, u64>,
 }
 
 /// A state as its program saved it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Stored {
-    /// Joined with the coding of the body: see [`coding`].
+pub struct SavedState {
+    /// The content type, combined with the body's content encoding: see [`coding`].
     pub content_type: String,
     pub body: Blob,
 }
@@ -57,10 +60,12 @@ pub struct Stored {
 /// any value.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct RegisterRow {
+    /// The fencing token of the latest holder.
     pub fence: u64,
     /// The id of the holder's program session, which may have ended.
     #[serde(skip_serializing_if = "Option::is_none")]
     holder: Option<String>,
+    /// When the holder took the id, in RFC 3339.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub since: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -69,7 +74,7 @@ pub struct RegisterRow {
     content_encoding: Option<String>,
     #[serde(
         default,
-        deserialize_with = "also_null",
+        deserialize_with = "null_as_state",
         skip_serializing_if = "Option::is_none"
     )]
     state: Option<Box<RawValue>>,
@@ -78,15 +83,15 @@ pub struct RegisterRow {
 }
 
 /// Deserializes JSON `null` as a state, instead of as a missing state.
-fn also_null<'de, D: Deserializer<'de>>(
+fn null_as_state<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<Box<RawValue>>, D::Error> {
     Box::deserialize(deserializer).map(Some)
 }
 
 impl RegisterRow {
-    /// The program session that took the id last, unless it has released the id or its fence is
-    /// void.
+    /// The program session that took the id last, unless it has released the id or its fencing
+    /// token is at or below `floor`.
     pub fn holder(&self, floor: u64) -> Option<&str> {
         if self.fence > floor {
             self.holder.as_deref()
@@ -99,9 +104,9 @@ impl RegisterRow {
         fence == self.fence && self.holder(floor).is_some()
     }
 
-    pub fn take(&mut self, life: &Life, floor: u64, wall_ms: u64) {
+    pub fn take(&mut self, session: &ProgramSession, floor: u64, wall_ms: u64) {
         self.fence = self.fence.max(floor) + 1;
-        self.holder = Some(life.to_string());
+        self.holder = Some(session.to_string());
         self.since = Some(time::rfc3339(wall_ms));
     }
 
@@ -110,7 +115,7 @@ impl RegisterRow {
         self.since = None;
     }
 
-    pub fn state(&self) -> Option<Stored> {
+    pub fn state(&self) -> Option<SavedState> {
         let json = self
             .state
             .as_ref()
@@ -119,13 +124,13 @@ impl RegisterRow {
 
         let [content_type, encoding] = [&self.content_type, &self.content_encoding]
             .map(|field| field.as_deref().unwrap_or_default());
-        Some(Stored {
+        Some(SavedState {
             content_type: coding::join(content_type, encoding).ok()?,
             body: Blob(body.into()),
         })
     }
 
-    /// Bytes of the state.
+    /// The size of the state in bytes.
     pub fn size(&self) -> Option<u64> {
         let size = match &self.state {
             Some(json) => json.get().len(),
@@ -134,21 +139,21 @@ impl RegisterRow {
         Some(size as u64)
     }
 
-    pub fn set_state(&mut self, state: Option<&Stored>) {
+    pub fn set_state(&mut self, state: Option<&SavedState>) {
         self.content_type = None;
         self.content_encoding = None;
         self.state = None;
         self.state_b64 = None;
 
-        let Some(Stored { content_type, body }) = state else {
+        let Some(SavedState { content_type, body }) = state else {
             return;
         };
         let (content_type, encoding) = coding::split(content_type);
         self.content_type = Some(content_type.to_owned());
         self.content_encoding = Some(encoding.to_owned()).filter(|encoding| !encoding.is_empty());
 
-        // The state must come back byte for byte, also from a backup, which has one line for each
-        // row.
+        // Embed the state as JSON only if it round-trips byte for byte, even through a backup,
+        // which stores each row on one line.
         let is_exact = |json: &&RawValue| {
             json.get().len() == body.0.len() && !json.get().contains(['\n', '\r'])
         };
@@ -164,8 +169,10 @@ impl RegisterRow {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RefusedState {
     pub id_b64: String,
+    /// Who sent the state.
     pub by: String,
+    /// When the state was refused or replaced, in RFC 3339.
     pub at: String,
-    /// The state, with the fence under which it was to be saved.
+    /// The state, with the fencing token under which it was to be saved.
     pub row: RegisterRow,
 }

@@ -1,4 +1,4 @@
-//! Identifies the signed file of a release, as a rollout and an audit record store it.
+//! Identifies the signed file of a release. Rollouts and audit records store this identity.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! Identifies what an audit entry, an alarm or a trend is about. Diagnostics link two of them if
+//! Identifies what an audit entry, an alarm or a trend is about. Diagnostics link such records if
 //! they share a resource.
 
 use std::fmt;
@@ -45,8 +45,8 @@ pub struct Resource {
 }
 
 impl ResourceKind {
-    /// The resource of this kind with this name. The internal sink that feeds the second site
-    /// stands for that site.
+    /// The resource of this kind with this name. The internal sink that feeds the second site maps
+    /// to [`Resource::SITE`].
     pub fn named(self, name: &str) -> Resource {
         if self == Self::App {
             Resource::APP
@@ -171,7 +171,7 @@ impl fmt::Display for CallerName<'_> {
     }
 }
 
-/// Whether `all` has every resource of `some`.
-pub fn contains_all(all: &[Resource], some: &[Resource]) -> bool {
-    some.iter().all(|resource| all.contains(resource))
+/// Whether `resources` contains every resource in `subset`.
+pub fn contains_all(resources: &[Resource], subset: &[Resource]) -> bool {
+    subset.iter().all(|resource| resources.contains(resource))
 }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Fills a variant that is no longer sent, because variants are numbered by position. It never
-/// decodes.
+/// The payload of an enum variant that is no longer sent. The variant must stay, because variants
+/// are numbered by position. Decoding it always fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Retired {}

@@ -1,7 +1,8 @@
-//! The id of a sink, which both log entries and the outboxes of strong keys store.
+//! The id of a sink (a receiver of a bucket's changes). Change log entries and the outboxes of
+//! strong keys both store it.
 
 use serde::{Deserialize, Serialize};
 
-/// Identifies one bucket of one sink. Ids rise and are never reused.
+/// Identifies a pair of a sink and one of its buckets. Ids rise and are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SinkId(pub u32);

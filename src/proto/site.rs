@@ -1,6 +1,6 @@
-//! A second site is another cluster that shares chosen buckets with this one. This file has the
-//! link as the control state keeps it. [`invite`] is the command line that creates a link, and
-//! [`exchange`] has the messages between the sites.
+//! A second site is another cluster that shares chosen buckets with this one. This file defines the
+//! link between the sites, as stored in the control state. [`invite`] is the command line that
+//! creates a link, and [`exchange`] has the messages between the sites.
 
 pub mod exchange;
 pub mod first_link;
@@ -18,7 +18,7 @@ use crate::secret::Secret;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::ClusterId;
 
-/// Why a linked map has no time to live.
+/// The error text that explains why a linked map bucket cannot have a TTL.
 pub const NO_TTL: &str =
     "a linked map takes no ttl, because one site could end a record that the other still writes";
 
@@ -42,7 +42,7 @@ impl Direction {
         }
     }
 
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         [Self::Both, Self::Send, Self::Receive]
             .into_iter()
             .find(|direction| direction.name() == name)
@@ -72,8 +72,8 @@ impl Direction {
 pub struct Terms {
     pub buckets: BTreeSet<String>,
     pub direction: Direction,
-    /// How long a change may wait, or the link may fail, before an alarm.
-    pub behind_ms: u64,
+    /// How long a change may stay undelivered, or the link may be down, before an alarm is raised.
+    pub lag_alarm_ms: u64,
 }
 
 impl Terms {
@@ -107,9 +107,9 @@ pub struct Invite {
     pub terms: Terms,
 }
 
-/// How the calling site reaches the other.
+/// The addresses and credentials with which the calling site connects to the other site.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Dial {
+pub struct DialConfig {
     /// URLs without a path.
     pub addresses: Vec<String>,
     /// The other cluster's certificate authority in DER. If it is `None`, the system's authorities
@@ -121,21 +121,21 @@ pub struct Dial {
 /// Only one site opens connections, so the other needs no open port.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Role {
-    Calls(Dial),
+    Calls(DialConfig),
     /// This site accepts calls, and keeps the SHA-256 of the caller's secret.
     Answers([u8; 32]),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Link {
-    pub other: ClusterId,
+    pub remote_cluster: ClusterId,
     pub terms: Terms,
     pub role: Role,
     pub since_ms: u64,
 }
 
 impl Link {
-    pub fn dial(&self) -> Option<&Dial> {
+    pub fn dial(&self) -> Option<&DialConfig> {
         if let Role::Calls(dial) = &self.role {
             Some(dial)
         } else {
@@ -149,12 +149,13 @@ impl Link {
 pub struct Site {
     pub invite: Option<Invite>,
     pub link: Option<Link>,
-    /// The linked maps that take no TTL. A map that an earlier release has linked is not among
-    /// them, and may keep one.
+    /// The linked map buckets in which TTLs are forbidden. A map that an earlier release has linked
+    /// is not in this set, and may keep its TTL.
     #[serde(skip)]
     pub without_ttl: BTreeSet<String>,
-    /// How far the answering site's time is ahead of this one's. The calling site stamps the
-    /// versions of linked buckets by that time, so that the later write wins a conflict.
+    /// How far the answering site's time is ahead of this site's. The calling site uses the
+    /// answering site's time for the timestamps in linked buckets, so that the later write wins a
+    /// conflict.
     #[serde(skip)]
     pub clock_offset_ms: i64,
 }
@@ -166,18 +167,19 @@ pub enum SiteCommand {
     Invite(Invite),
     Link {
         link: Box<Link>,
-        /// The other site's buckets. Those that are missing here are created.
-        theirs: BTreeMap<String, Definition>,
-        /// The hash of the invite that this uses up, on the site that made it.
+        /// The other site's buckets. Buckets that this site lacks are created.
+        remote_buckets: BTreeMap<String, Definition>,
+        /// The hash of the invite that this command consumes. Set only on the site that issued the
+        /// invite.
         invite: Option<[u8; 32]>,
-        /// The other site has no link yet, so it needs a copy even if this one still has a link to
-        /// it.
-        is_new_there: bool,
+        /// The other site has no link yet, so it needs a full copy of the data even if this site is
+        /// still linked to it.
+        is_remote_unlinked: bool,
     },
     /// Removes the link and an open invite.
     Remove,
     /// Sets [`Site::clock_offset_ms`].
-    FollowClock { offset_ms: i64 },
+    SetClockOffset { offset_ms: i64 },
 }
 
 impl SiteCommand {
@@ -187,10 +189,14 @@ impl SiteCommand {
                 format!("invites a second site for {}", invite.terms.describe())
             }
             Self::Link { link, .. } => {
-                format!("links site {} for {}", link.other, link.terms.describe())
+                format!(
+                    "links site {} for {}",
+                    link.remote_cluster,
+                    link.terms.describe()
+                )
             }
             Self::Remove => "removes the link and the invite for a second site".to_owned(),
-            Self::FollowClock { offset_ms } => {
+            Self::SetClockOffset { offset_ms } => {
                 format!("follows the second site's clock, at {offset_ms:+} ms")
             }
         }

@@ -1,11 +1,12 @@
 //! Tasks: work that one machine does for the whole cluster.
 //!
 //! A *tick* is a moment at which a task is due ([`schedule`]). A *run* is the work for one tick,
-//! and has one *try* or more. Each try has a *holder* ([`program`]) and a *fence*, a number that
-//! rises with every try. Each tick ends in exactly one row of the [`ledger`].
+//! and consists of one or more *attempts*. Each attempt has a *holder*, the node or [`program`]
+//! that executes it, and a fencing token, which rises with every attempt. Each tick ends in exactly
+//! one row of the [`ledger`], the task's history.
 //!
 //! [`state`] is the replicated part, changed by commands of the control group. The [`scheduler`]
-//! runs on the group's leader: it gets the heartbeats and chooses the commands.
+//! runs on the group's leader: it receives the heartbeats and proposes those commands.
 
 pub mod definition;
 pub mod health;
@@ -31,7 +32,7 @@ pub enum TaskError {
     Invalid { field: String, reason: String },
     #[error("there are {max} {what} already, which is the most")]
     Full { what: String, max: usize },
-    /// The request does not fit the task as it is now.
+    /// The request conflicts with the task's current state.
     #[error("task `{task}` {reason}")]
     Conflict { task: String, reason: String },
     #[error("the try with fence {given} is over, so stop its work; the latest fence is {latest}")]
@@ -43,13 +44,13 @@ pub enum TaskError {
     /// The leader decided on a state that has changed since.
     #[error("the task changed at the same moment")]
     Stale,
-    /// Only for the replay of an old log.
+    /// Occurs only while the control log of an old release is replayed.
     #[error("a machine runs release {0}, which has no tasks")]
     OldRelease(String),
     #[error(
         "this life of program `{0}` is over, and others may hold its ids; forget them all, and begin a new life"
     )]
-    LifeOver(String),
+    SessionEnded(String),
 }
 
 impl TaskError {

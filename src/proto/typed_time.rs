@@ -1,5 +1,5 @@
-//! Reads every time that a user types: a day, an hour or an instant, with a `T` or a blank, and
-//! with or without an offset.
+//! Reads every time that a user types: a day, an hour or an instant, with a `T` or a space before
+//! the time, and with or without an offset.
 
 use jiff::fmt::temporal::Pieces;
 use jiff::tz::Offset;
@@ -19,14 +19,14 @@ const DATE_LEN: usize = "2026-12-20".len();
 pub struct Period {
     pub first_ms: u64,
     pub last_ms: u64,
-    /// Whether the text had an offset. Without one it was read as UTC.
+    /// Whether the text had an offset. Text without an offset is read as UTC.
     pub has_offset: bool,
 }
 
 impl Period {
     /// Returns `None` for text in none of the [`FORMS`], and for a time before 1970.
     pub fn parse(text: &str) -> Option<Self> {
-        let text = with_plain_offset(text.trim());
+        let text = normalize_offset(text.trim());
         let pieces = Pieces::parse(text.as_str()).ok()?;
         let offset = pieces.to_numeric_offset();
         // The name of a zone without its offset would be misread as UTC.
@@ -62,7 +62,7 @@ impl Period {
         })
     }
 
-    /// Like [`Self::parse`], but also accepts how long ago, such as `10m`.
+    /// Like [`Self::parse`], but also accepts a duration before now, such as `10m`.
     pub fn parse_or_ago(text: &str, now_ms: u64) -> Option<Self> {
         let Ok(ago_ms) = units::parse_duration_ms(text.trim()) else {
             return Self::parse(text);
@@ -76,17 +76,19 @@ impl Period {
     }
 }
 
-/// Removes a blank before the offset, as `date` and `git` print it. In a URL's query the `+` itself
-/// arrives as a blank.
-fn with_plain_offset(text: &str) -> String {
+/// Removes a space before the UTC offset, which `date` and `git` print. Also restores the offset's
+/// `+`, which arrives as a space in a URL's query.
+fn normalize_offset(text: &str) -> String {
     match text
         .rsplit_once(' ')
-        .filter(|(before, _)| before.len() > DATE_LEN)
+        .filter(|(date_and_time, _)| date_and_time.len() > DATE_LEN)
     {
         None => text.to_owned(),
-        Some((before, "UTC" | "GMT" | "Z")) => format!("{before}Z"),
-        Some((before, offset)) if offset.starts_with(['+', '-']) => format!("{before}{offset}"),
-        Some((before, offset)) => format!("{}+{offset}", before.trim_end()),
+        Some((date_and_time, "UTC" | "GMT" | "Z")) => format!("{date_and_time}Z"),
+        Some((date_and_time, offset)) if offset.starts_with(['+', '-']) => {
+            format!("{date_and_time}{offset}")
+        }
+        Some((date_and_time, offset)) => format!("{}+{offset}", date_and_time.trim_end()),
     }
 }
 
@@ -94,15 +96,15 @@ fn with_plain_offset(text: &str) -> String {
 mod tests {
     use super::{HOUR_MS, Period};
 
-    const AT_MS: u64 = 1_795_188_960_000;
+    const NOW_MS: u64 = 1_795_188_960_000;
 
-    fn ends(text: &str) -> Option<(u64, u64)> {
-        Period::parse_or_ago(text, AT_MS).map(|period| (period.first_ms, period.last_ms))
+    fn parse_bounds(text: &str) -> Option<(u64, u64)> {
+        Period::parse_or_ago(text, NOW_MS).map(|period| (period.first_ms, period.last_ms))
     }
 
     #[test]
     fn an_instant_is_read_in_every_usual_form() {
-        for same in [
+        for text in [
             "2026-11-20T15:36:00.000Z",
             "2026-11-20t15:36z",
             "2026-11-20T15:36",
@@ -116,26 +118,35 @@ mod tests {
             "2026-11-20T16:36+01:00[Europe/Berlin]",
             "0s",
         ] {
-            assert_eq!(ends(same), Some((AT_MS, AT_MS)), "{same}");
+            assert_eq!(parse_bounds(text), Some((NOW_MS, NOW_MS)), "{text}");
         }
-        assert_eq!(ends("10m"), Some((AT_MS - 600_000, AT_MS - 600_000)));
+        assert_eq!(
+            parse_bounds("10m"),
+            Some((NOW_MS - 600_000, NOW_MS - 600_000))
+        );
     }
 
     #[test]
-    fn a_day_and_an_hour_count_whole() {
-        assert_eq!(ends("1970-01-02"), Some((24 * HOUR_MS, 48 * HOUR_MS - 1)));
-        assert_eq!(ends("1970-01-01 02"), Some((2 * HOUR_MS, 3 * HOUR_MS - 1)));
+    fn day_and_hour_cover_their_whole_period() {
+        assert_eq!(
+            parse_bounds("1970-01-02"),
+            Some((24 * HOUR_MS, 48 * HOUR_MS - 1))
+        );
+        assert_eq!(
+            parse_bounds("1970-01-01 02"),
+            Some((2 * HOUR_MS, 3 * HOUR_MS - 1))
+        );
     }
 
     #[test]
-    fn what_could_be_misread_is_refused() {
-        let unclear = [
+    fn invalid_and_ambiguous_times_are_refused() {
+        let ambiguous = [
             "2026-11-20 15:36 CET",
             "2026-11-20T15:36[Europe/Berlin]",
             "2026-11-20 3:36 PM",
             "20.11.2026",
         ];
-        for wrong in [
+        for text in [
             "",
             "yesterday",
             "10",
@@ -145,9 +156,9 @@ mod tests {
             "1969-12-31",
         ]
         .into_iter()
-        .chain(unclear)
+        .chain(ambiguous)
         {
-            assert_eq!(ends(wrong), None, "{wrong}");
+            assert_eq!(parse_bounds(text), None, "{text}");
         }
     }
 }

@@ -1,14 +1,14 @@
 //! A watch notifies clients of the keys that change in a bucket.
 //!
-//! 1. Each owner keeps a [`feed`] of the keys that became durable on its disk, while somebody polls
-//!    it.
-//! 2. A node with watchers polls the feeds of all owners. Its [`tracker`] reads each reported key
-//!    by quorum, together with the reporter's copy. That read settles the value, so a client that
-//!    reads after the event gets it or a newer one.
+//! 1. Each owner (replica) keeps a [`feed`] of the keys whose changes became durable on its disk,
+//!    for as long as another node polls that feed.
+//! 2. A node with watching clients polls the feeds of all owners. Its [`tracker`] reads each
+//!    reported key from a quorum that includes the reporting owner. That read settles the value, so
+//!    a client that reads after the event gets that value or a newer one.
 //! 3. The [`audience`] holds the events for that node's clients.
 //!
-//! Whenever one of the three may have lost a change, the clients get a *reset* and forget what they
-//! know.
+//! Whenever any of these three stages may have lost a change, the clients get a *reset* event and
+//! must discard their cached state.
 
 pub mod audience;
 pub mod feed;

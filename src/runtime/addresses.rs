@@ -42,10 +42,11 @@ impl Addresses {
         }
     }
 
-    /// The IP addresses in `cluster_names`. Any node may hold them, so none announces them.
-    pub fn shared(&self) -> Vec<IpAddr> {
+    /// The IP addresses in `cluster_names`. They can move between nodes, so no node announces them
+    /// as its own.
+    pub fn floating_ips(&self) -> Vec<IpAddr> {
         self.configuration
-            .now()
+            .current()
             .cluster_names
             .iter()
             .filter_map(|name| name.parse().ok())
@@ -53,7 +54,7 @@ impl Addresses {
     }
 
     /// Records the URLs of the bound listeners. Only the first call has an effect.
-    pub fn set(&self, urls: Vec<String>) {
+    pub fn set_listening(&self, urls: Vec<String>) {
         let _already_set = self.listening.set(urls);
     }
 
@@ -63,26 +64,27 @@ impl Addresses {
     }
 
     /// The listeners' URLs in a form that a client can open.
-    pub fn to_open(&self) -> Vec<String> {
-        self.openable(self.listening())
+    pub fn client_urls(&self) -> Vec<String> {
+        self.replace_wildcard_hosts(self.listening())
     }
 
     /// Where a browser finds the app's pages on this node.
     pub fn web_url(&self) -> Option<String> {
-        let first = self.web.borrow().bound.first()?.listen.to_string();
+        let first_listener = self.web.borrow().bound.first()?.listen.to_string();
         self.configuration
-            .now()
+            .current()
             .web
             .url
             .clone()
-            .or_else(|| self.openable(&[first]).pop())
+            .or_else(|| self.replace_wildcard_hosts(&[first_listener]).pop())
     }
 
-    /// Replaces wildcard hosts with ones that a client can open. Shared addresses sort last.
-    fn openable(&self, listening: &[String]) -> Vec<String> {
-        let settings = self.configuration.now();
-        let shared = self.shared();
-        let announced = interfaces::announced(&shared);
+    /// Replaces wildcard hosts with hosts that a client can connect to. The addresses in
+    /// `cluster_names` sort last.
+    fn replace_wildcard_hosts(&self, listening: &[String]) -> Vec<String> {
+        let settings = self.configuration.current();
+        let floating_ips = self.floating_ips();
+        let announced = interfaces::announced(&floating_ips);
 
         let mut urls = Vec::from_iter(listening.iter().map(|url| {
             match (Listen::parse(url), &settings.advertised_host) {
@@ -92,27 +94,27 @@ impl Addresses {
                 {
                     format!("https://{}", listen::with_port(host, address.port()))
                 }
-                _ => listen::to_open(url, &announced),
+                _ => listen::connectable_url(url, &announced),
             }
         }));
         urls.sort_by_key(|url| {
-            Listen::parse(url).is_ok_and(|listener| shared.contains(&listener.address.ip()))
+            Listen::parse(url).is_ok_and(|listener| floating_ips.contains(&listener.address.ip()))
         });
         urls
     }
 
-    /// The URL to display: the first that other machines can reach, or else the first of all.
-    pub fn first_to_open(&self) -> Option<String> {
-        let all = self.to_open();
-        all.iter()
+    /// The URL to display: the first URL that is not a loopback address, or else the first URL.
+    pub fn display_url(&self) -> Option<String> {
+        let urls = self.client_urls();
+        urls.iter()
             .find(|url| !listen::is_loopback(url))
-            .or(all.first())
+            .or(urls.first())
             .cloned()
     }
 
     /// Whether devices on other machines cannot reach this node.
     pub fn is_loopback_only(&self) -> bool {
-        self.first_to_open()
+        self.display_url()
             .is_some_and(|url| listen::is_loopback(&url))
     }
 }

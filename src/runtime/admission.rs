@@ -1,6 +1,6 @@
 //! Limits a node's concurrent work: running requests, memory for bodies, lists, streams and long
-//! jobs. A permit is released when dropped. The code that does the work holds it, so that a client
-//! that disconnects does not release it early.
+//! jobs. A permit is released when dropped. The code that does the work holds the permit, so that a
+//! client's disconnect does not release it early.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,39 +15,42 @@ use crate::pool_sizes::{
     BODY_BYTES_IN_FLIGHT_MAX, REQUESTS_MAX, REQUESTS_WAITING_MAX, SMALL_BODY_BYTES_IN_FLIGHT_MAX,
     UPLOADS_MAX, downloads_max, waits_max,
 };
-use crate::share::{Part, Pool, Share, Shares};
+use crate::share::{Pool, Share, SharePermit, Shares};
 use ringfort_base::limits::OWNER_CONNECTIONS_MAX;
-use ringfort_base::limits::{LIVE_STREAMS_MAX, OPERATION_BUDGET, ROWS_BUDGET, SMALL_BYTES};
+use ringfort_base::limits::{
+    LIVE_STREAMS_MAX, OPERATION_BUDGET, ROWS_BUDGET, SMALL_BODY_BYTES_MAX,
+};
 use ringfort_base::pulse;
 use ringfort_proto::access::audit::Via;
 
-/// Concurrent event streams: a few programs for each operator. The console has its own pool, so
-/// neither starves the other.
+/// The most concurrent event streams, enough for a few programs per operator. The console has its
+/// own pool, so neither starves the other.
 pub const EVENT_STREAMS_MAX: usize = 64;
-/// Concurrent log searches. Each reads the disk and briefly uses a core.
+/// Concurrent log searches. Each reads the disk and briefly uses a CPU core.
 const LOG_SEARCHES_MAX: usize = 4;
-/// Event and live-page streams on the control socket. A stream keeps its connection while someone
-/// watches, so half of the connections are left for the owner's other requests, including long
-/// jobs.
+/// The most event and live-page streams on the local control socket, which the machine's owner
+/// uses. A stream occupies a connection for as long as it is open, so half of the connections are
+/// reserved for other requests, including long jobs.
 pub const OWNER_STREAMS_MAX: usize = OWNER_CONNECTIONS_MAX / 2;
 /// How long a request is queued before it gets 503. A refusal costs about as much as a write, and
 /// many clients retry at once, so without the wait a node would do little but refuse.
 pub const REQUEST_WAIT_MAX: Duration = Duration::from_secs(1);
-/// How long a device's request waits for that device's earlier ones. A device may send its whole
-/// backlog after an outage.
+/// How long a device's request waits for that device's earlier requests. A device may send its
+/// whole backlog after an outage.
 const DEVICE_WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// Concurrent lists. Each scans all partitions and occupies a thread. Further ones wait.
+/// Concurrent lists. Each scans all partitions and occupies a thread. Further lists wait.
 const LISTS_MAX: usize = 32;
 /// Concurrent row requests from other nodes. If they shared a pool with this node's own lists, two
 /// nodes full of lists would wait for each other.
-const ROWS_ANSWERED_MAX: usize = 32;
-/// Concurrent exports, imports and examinations. Long jobs must leave threads for short work.
+const PEER_ROW_REQUESTS_MAX: usize = 32;
+/// Concurrent exports, imports and integrity checks. Long jobs must leave threads for short work.
 const LONG_JOBS_MAX: usize = 16;
 
 pub type Permit = OwnedSemaphorePermit;
 
-/// The permits of a running request: one of the node's pool, and one of the caller's share.
+/// The permits of a running request: one from the node's pool, and one from the caller's share (its
+/// own quota on this node).
 pub struct Slot {
     _node_permit: Permit,
     _share_permit: Option<Permit>,
@@ -56,7 +59,7 @@ pub struct Slot {
 /// The permits of a long poll, a stream or the transfer of a file.
 pub struct WaitPermit {
     _node_permit: Permit,
-    _share_permit: Option<Part>,
+    _share_permit: Option<SharePermit>,
 }
 
 pub struct Permits {
@@ -65,14 +68,14 @@ pub struct Permits {
     pub connection_permits: Arc<Semaphore>,
     pub shares: Shares,
     requests: Arc<Semaphore>,
-    waiting: Arc<Semaphore>,
+    queued_requests: Arc<Semaphore>,
     small_bodies: Arc<Semaphore>,
     bodies: Arc<Semaphore>,
     lists: Arc<Semaphore>,
-    rows: Arc<Semaphore>,
+    peer_row_requests: Arc<Semaphore>,
     long_jobs: Arc<Semaphore>,
-    live: Arc<Semaphore>,
-    events: Arc<Semaphore>,
+    live_streams: Arc<Semaphore>,
+    event_streams: Arc<Semaphore>,
     owner_streams: Arc<Semaphore>,
     log_searches: Arc<Semaphore>,
     long_polls: Arc<Semaphore>,
@@ -84,23 +87,23 @@ impl Permits {
     pub fn new(connections: ConnectionLimits) -> Self {
         let semaphore = |permits| Arc::new(Semaphore::new(permits));
 
-        let waits = waits_max(connections.all);
+        let waits = waits_max(connections.total);
         Self {
-            shares: Shares::new(connections.all, waits),
-            connection_permits: semaphore(connections.all),
+            shares: Shares::new(connections.total, waits),
+            connection_permits: semaphore(connections.total),
             requests: semaphore(REQUESTS_MAX),
-            waiting: semaphore(REQUESTS_WAITING_MAX),
+            queued_requests: semaphore(REQUESTS_WAITING_MAX),
             small_bodies: semaphore(SMALL_BODY_BYTES_IN_FLIGHT_MAX),
             bodies: semaphore(BODY_BYTES_IN_FLIGHT_MAX),
             lists: semaphore(LISTS_MAX),
-            rows: semaphore(ROWS_ANSWERED_MAX),
+            peer_row_requests: semaphore(PEER_ROW_REQUESTS_MAX),
             long_jobs: semaphore(LONG_JOBS_MAX),
-            live: semaphore(LIVE_STREAMS_MAX),
-            events: semaphore(EVENT_STREAMS_MAX),
+            live_streams: semaphore(LIVE_STREAMS_MAX),
+            event_streams: semaphore(EVENT_STREAMS_MAX),
             owner_streams: semaphore(OWNER_STREAMS_MAX),
             log_searches: semaphore(LOG_SEARCHES_MAX),
             long_polls: semaphore(waits),
-            downloads: semaphore(downloads_max(connections.all)),
+            downloads: semaphore(downloads_max(connections.total)),
             uploads: semaphore(UPLOADS_MAX),
             connections,
         }
@@ -111,7 +114,7 @@ impl Permits {
     /// `pause_count` returns how often the process has been paused. A request that waited through a
     /// pause is refused, because its client may have written a newer value through another node.
     async fn wait_in_queue(&self, pause_count: impl Fn() -> u64) -> Result<Permit, NodeError> {
-        let _queue_permit = take(&self.waiting, 1)?;
+        let _queue_permit = take(&self.queued_requests, 1)?;
         let pauses_before = pause_count();
 
         match wait_for_permit(&self.requests, REQUEST_WAIT_MAX).await {
@@ -140,9 +143,9 @@ fn take_wait_permit(
 
 async fn wait_for_permit(
     semaphore: &Arc<Semaphore>,
-    within: Duration,
+    wait_max: Duration,
 ) -> Result<Permit, NodeError> {
-    match timeout(within, Arc::clone(semaphore).acquire_owned()).await {
+    match timeout(wait_max, Arc::clone(semaphore).acquire_owned()).await {
         Ok(Ok(permit)) => Ok(permit),
         _ => Err(NodeError::Busy),
     }
@@ -157,78 +160,83 @@ fn take(semaphore: &Arc<Semaphore>, count: usize) -> Result<Permit, NodeError> {
 
 impl Permits {
     /// A permit for one live stream of the console.
-    pub fn enter_live(&self, caller: &Caller) -> Result<Permit, NodeError> {
-        take(self.stream_pool(caller, &self.live), 1)
+    pub fn acquire_live_stream(&self, caller: &Caller) -> Result<Permit, NodeError> {
+        take(self.stream_pool(caller, &self.live_streams), 1)
     }
 
     /// A permit for a long poll or a change stream. It also counts against the caller's share.
-    pub fn enter_long_poll(&self, caller: &Caller) -> Result<WaitPermit, NodeError> {
+    pub fn acquire_long_poll(&self, caller: &Caller) -> Result<WaitPermit, NodeError> {
         take_wait_permit(&self.long_polls, caller, Pool::Waits)
     }
 
-    pub fn enter_download(&self, caller: &Caller) -> Result<WaitPermit, NodeError> {
+    pub fn acquire_download(&self, caller: &Caller) -> Result<WaitPermit, NodeError> {
         take_wait_permit(&self.downloads, caller, Pool::Downloads)
     }
 
-    pub fn enter_upload(&self, caller: &Caller) -> Result<WaitPermit, NodeError> {
+    pub fn acquire_upload(&self, caller: &Caller) -> Result<WaitPermit, NodeError> {
         take_wait_permit(&self.uploads, caller, Pool::Uploads)
     }
 
-    pub fn waits_now(&self) -> usize {
-        waits_max(self.connections.all) - self.long_polls.available_permits()
+    pub fn long_polls_now(&self) -> usize {
+        waits_max(self.connections.total) - self.long_polls.available_permits()
     }
 
     pub fn downloads_now(&self) -> usize {
-        downloads_max(self.connections.all) - self.downloads.available_permits()
+        downloads_max(self.connections.total) - self.downloads.available_permits()
     }
 
     pub fn uploads_now(&self) -> usize {
         UPLOADS_MAX - self.uploads.available_permits()
     }
 
-    pub fn enter_log_search(&self) -> Result<Permit, NodeError> {
+    pub fn acquire_log_search(&self) -> Result<Permit, NodeError> {
         take(&self.log_searches, 1)
     }
 
     /// A permit for one event stream.
-    pub fn enter_events(&self, caller: &Caller) -> Result<Permit, NodeError> {
-        take(self.stream_pool(caller, &self.events), 1)
+    pub fn acquire_event_stream(&self, caller: &Caller) -> Result<Permit, NodeError> {
+        take(self.stream_pool(caller, &self.event_streams), 1)
     }
 
-    /// The owner's streams have their own pool. Others cannot exhaust it, and it leaves room on the
-    /// control socket.
+    /// Selects the pool for a stream. Streams on the local control socket have their own pool,
+    /// which remote clients cannot exhaust, and whose limit leaves connections free for other local
+    /// requests.
     fn stream_pool<'a>(
         &'a self,
         caller: &Caller,
-        others: &'a Arc<Semaphore>,
+        remote_pool: &'a Arc<Semaphore>,
     ) -> &'a Arc<Semaphore> {
         if caller.via == Via::Local {
             &self.owner_streams
         } else {
-            others
+            remote_pool
         }
     }
 
     pub fn connections_now(&self) -> usize {
-        self.connections.all - self.connection_permits.available_permits()
+        self.connections.total - self.connection_permits.available_permits()
     }
 
-    /// The name, the use and the limit of each pool that clients can fill.
+    /// The name, the current usage and the limit of each pool that clients can fill.
     pub fn pools(&self) -> [(&'static str, usize, usize); 5] {
-        let all = self.connections.all;
+        let connections_max = self.connections.total;
         [
             (
                 "Connections (`connections_max`)",
                 self.connections_now(),
-                all,
+                connections_max,
             ),
             ("Requests at once", self.requests_now(), REQUESTS_MAX),
             (
                 "Waiting requests and streams",
-                self.waits_now(),
-                waits_max(all),
+                self.long_polls_now(),
+                waits_max(connections_max),
             ),
-            ("Downloads", self.downloads_now(), downloads_max(all)),
+            (
+                "Downloads",
+                self.downloads_now(),
+                downloads_max(connections_max),
+            ),
             ("Uploads", self.uploads_now(), UPLOADS_MAX),
         ]
     }
@@ -239,9 +247,9 @@ impl Permits {
 
     /// A slot for one request, or `None` if the request has to wait.
     #[must_use]
-    pub fn enter(&self, share: Option<&Share>) -> Option<Slot> {
+    pub fn try_acquire_slot(&self, share: Option<&Share>) -> Option<Slot> {
         let share_permit = match share {
-            Some(share) => Some(take(&share.running, 1).ok()?),
+            Some(share) => Some(take(&share.request_slots, 1).ok()?),
             None => None,
         };
 
@@ -253,49 +261,49 @@ impl Permits {
 
     /// Waits briefly for a slot: first behind the caller's own requests ([`NodeError::ShareUsedUp`]
     /// on a timeout), then in the common queue ([`NodeError::Busy`] if it is full or too slow).
-    pub async fn wait_to_enter(
+    pub async fn wait_for_slot(
         self: Arc<Self>,
         share: Option<Arc<Share>>,
     ) -> Result<Slot, NodeError> {
-        let pauses_before = pulse::standstills();
+        let pauses_before = pulse::pause_count();
 
         let mut share_permit = None;
         if let Some(share) = share {
-            let wait_max = if share.is_of_device() {
+            let wait_max = if share.is_single_client() {
                 DEVICE_WAIT_MAX
             } else {
                 REQUEST_WAIT_MAX
             };
-            let Ok(permit) = wait_for_permit(&share.running, wait_max).await else {
+            let Ok(permit) = wait_for_permit(&share.request_slots, wait_max).await else {
                 return Err(share.refuse_queued_request());
             };
             share_permit = Some(permit);
         }
 
         // A pause during the wait for the share counts too. See `wait_in_queue`.
-        if pulse::standstills() != pauses_before {
+        if pulse::pause_count() != pauses_before {
             return Err(NodeError::Busy);
         }
 
         Ok(Slot {
-            _node_permit: self.wait_in_queue(pulse::standstills).await?,
+            _node_permit: self.wait_in_queue(pulse::pause_count).await?,
             _share_permit: share_permit,
         })
     }
 
     /// Whether the request queue is full.
     pub fn is_full(&self) -> bool {
-        self.waiting.available_permits() == 0
+        self.queued_requests.available_permits() == 0
     }
 
-    /// Reserves `more` bytes for a request body that already has `before` bytes in memory.
-    pub fn reserve_body(&self, before: usize, more: usize) -> Result<Permit, NodeError> {
-        let pool = if before + more <= SMALL_BYTES {
+    /// Reserves `extra_bytes` for a request body that already has `bytes_held` in memory.
+    pub fn reserve_body(&self, bytes_held: usize, extra_bytes: usize) -> Result<Permit, NodeError> {
+        let pool = if bytes_held + extra_bytes <= SMALL_BODY_BYTES_MAX {
             &self.small_bodies
         } else {
             &self.bodies
         };
-        take(pool, more)
+        take(pool, extra_bytes)
     }
 
     /// Waits for a permit to list keys.
@@ -305,11 +313,11 @@ impl Permits {
 
     /// Waits for a permit to send rows to another node, for as long as that node waits.
     pub async fn wait_for_rows_permit(&self) -> Result<Permit, NodeError> {
-        wait_for_permit(&self.rows, ROWS_BUDGET).await
+        wait_for_permit(&self.peer_row_requests, ROWS_BUDGET).await
     }
 
-    /// A permit for an export, an import or an examination.
-    pub fn long_job(&self) -> Result<Permit, NodeError> {
+    /// A permit for a long job, such as an export, an import or an integrity check.
+    pub fn acquire_long_job(&self) -> Result<Permit, NodeError> {
         take(&self.long_jobs, 1)
     }
 }
@@ -324,8 +332,8 @@ mod tests {
     use super::{Permits, REQUEST_WAIT_MAX, REQUESTS_MAX, REQUESTS_WAITING_MAX, take, timeout};
 
     #[tokio::test(start_paused = true)]
-    async fn requests_wait_in_order_for_a_while_and_in_a_bounded_line() {
-        let permits = Permits::new(super::ConnectionLimits::of(1));
+    async fn request_queue_is_ordered_bounded_and_times_out() {
+        let permits = Permits::new(super::ConnectionLimits::with_total(1));
         let pauses = Cell::new(0);
         let wait = || permits.wait_in_queue(|| pauses.get());
         let mut running = take(&permits.requests, REQUESTS_MAX).unwrap();
@@ -333,9 +341,9 @@ mod tests {
         let mut second = pin!(wait());
         assert!(first.as_mut().now_or_never().is_none());
         assert!(second.as_mut().now_or_never().is_none());
-        let others = take(&permits.waiting, REQUESTS_WAITING_MAX - 2).unwrap();
+        let other_queue_permits = take(&permits.queued_requests, REQUESTS_WAITING_MAX - 2).unwrap();
         assert!(wait().now_or_never().unwrap().is_err(), "the line is full");
-        drop((others, running.split(1)));
+        drop((other_queue_permits, running.split(1)));
         assert!(
             take(&permits.requests, 1).is_err(),
             "a newcomer does not pass the line"

@@ -11,16 +11,18 @@ use ringfort_observe::alarm::Subject;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppAlarm {
     pub name: String,
-    /// `None` if the app has raised it for the whole cluster.
+    /// The class of the app objects that have the alarm.
+    /// `None` if the app has raised the alarm for the whole cluster.
     pub class: Option<String>,
     pub text: String,
+    /// What an operator should do about the alarm.
     pub to_do: String,
     pub subject: Subject,
 }
 
 pub struct IdPage {
     pub ids: Vec<String>,
-    /// `None` at the end.
+    /// The cursor of the next page, or `None` on the last page.
     pub next: Option<Vec<u8>>,
 }
 

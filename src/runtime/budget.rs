@@ -13,19 +13,20 @@ use ringfort_base::time;
 pub enum Priority {
     /// Repairs a copy or frees space.
     Urgent,
-    /// Checks data that should be intact. It waits while urgent work uses up its share.
+    /// Checks data that should be intact. Routine work waits while urgent work is near its own
+    /// limit.
     Routine,
 }
 
-/// Each priority may work for 1/N of the time, where N is its constant here.
-const URGENT_SHARE: u32 = 3;
-const ROUTINE_SHARE: u32 = 50;
-/// A priority may use its share of this much time at once, so that small jobs never wait.
+/// Each priority may work for 1/N of the time, where N is the priority's divisor below.
+const URGENT_TIME_DIVISOR: u32 = 3;
+const ROUTINE_TIME_DIVISOR: u32 = 50;
+/// A priority may run this far ahead of its budget, so that small jobs never wait.
 const BURST: Duration = Duration::from_secs(5);
 /// The most that one step is charged. A longer step points to a stalled disk or a suspend.
 const CHARGE_MAX: Duration = Duration::from_secs(1);
 
-/// The times until which each priority has used its share.
+/// For each priority, the time up to which its budget is already spent.
 #[derive(Debug)]
 struct SpentUntil {
     urgent: Instant,
@@ -34,11 +35,11 @@ struct SpentUntil {
 
 impl SpentUntil {
     fn charge(&mut self, priority: Priority, started: Instant, elapsed: Duration) {
-        let (until, share) = match priority {
-            Priority::Urgent => (&mut self.urgent, URGENT_SHARE),
-            Priority::Routine => (&mut self.routine, ROUTINE_SHARE),
+        let (until, time_divisor) = match priority {
+            Priority::Urgent => (&mut self.urgent, URGENT_TIME_DIVISOR),
+            Priority::Routine => (&mut self.routine, ROUTINE_TIME_DIVISOR),
         };
-        *until = started.max(*until) + elapsed.min(CHARGE_MAX) * share;
+        *until = started.max(*until) + elapsed.min(CHARGE_MAX) * time_divisor;
     }
 
     fn wait(&self, priority: Priority, now: Instant) -> Duration {
@@ -77,18 +78,19 @@ impl Budget {
         self.run_now(priority, name, step).await
     }
 
-    /// Charges a step that cannot wait, because a peer has requested it.
+    /// Runs a step at once and charges it to the budget. This is for steps that a peer has
+    /// requested, which cannot wait.
     pub async fn run_now<T: Send + 'static>(
         &self,
         priority: Priority,
         name: &'static str,
         step: impl FnOnce() -> Result<T, NodeError> + Send + 'static,
     ) -> Result<T, NodeError> {
-        let timed = worker::block(name, move || {
+        let timed_step = worker::block(name, move || {
             let started = time::mono();
             Ok((step(), started, started.elapsed()))
         });
-        let (result, started, elapsed) = timed.await?;
+        let (result, started, elapsed) = timed_step.await?;
         self.0.lock().charge(priority, started, elapsed);
         result
     }
@@ -99,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_work_keeps_to_its_share_and_only_urgent_work_delays_the_other_kind() {
+    fn each_priority_keeps_to_its_time_share_and_only_urgent_work_delays_the_other() {
         for (priority, other, seconds) in [
             (Priority::Urgent, Priority::Routine, 295),
             (Priority::Routine, Priority::Urgent, 4995),

@@ -1,5 +1,6 @@
-//! Gives the program its commit and target, and whether it is linked statically. The flags in
-//! `.cargo/config.toml` do not apply to `cargo install`, or when `RUSTFLAGS` is set.
+//! Embeds the commit, the target and the kind of linking in the binary. Static linking must be
+//! detected, because the flags in `.cargo/config.toml` do not apply to `cargo install`, or when
+//! `RUSTFLAGS` is set.
 
 use std::env;
 use std::process::Command;
@@ -9,7 +10,7 @@ fn main() {
     println!("cargo:rerun-if-env-changed=CARGO_ENCODED_RUSTFLAGS");
     println!("cargo:rerun-if-env-changed=RINGFORT_COMMIT");
     println!("cargo:rerun-if-changed=build.rs");
-    // A new file there is compiled into the binary.
+    // A new key file in this directory is compiled into the binary.
     println!("cargo:rerun-if-changed=../../installer/keys");
 
     let features = env::var("CARGO_CFG_TARGET_FEATURE").unwrap_or_default();
@@ -28,19 +29,20 @@ fn main() {
     );
 }
 
-/// The commit of the sources, or `unknown` where they are not in a git checkout.
+/// The commit of the sources, or `unknown` if they are not in a git checkout.
 fn commit() -> String {
     if let Ok(commit) = env::var("RINGFORT_COMMIT") {
         return commit;
     }
 
-    // Otherwise each commit would rebuild this crate and all above it.
+    // Debug builds omit the commit, or each commit would rebuild this crate and all that depend on
+    // it.
     if env::var("PROFILE").is_ok_and(|profile| profile == "debug") {
         return "debug".to_owned();
     }
 
-    if let Some(log) = git(&["rev-parse", "--git-path", "logs/HEAD"]) {
-        println!("cargo:rerun-if-changed={log}");
+    if let Some(reflog_path) = git(&["rev-parse", "--git-path", "logs/HEAD"]) {
+        println!("cargo:rerun-if-changed={reflog_path}");
     }
     git(&["rev-parse", "--short=12", "HEAD"]).unwrap_or_else(|| "unknown".to_owned())
 }

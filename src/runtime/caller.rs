@@ -29,20 +29,20 @@ pub struct Caller {
     pub name: Arc<str>,
     pub scopes: Arc<[Scope]>,
     /// The data that the caller may access. Empty means all.
-    pub only: Arc<[Area]>,
+    pub allowed_areas: Arc<[Area]>,
     pub via: Via,
     /// The client's address. `None` for the control socket.
-    pub from: Option<IpAddr>,
+    pub client_ip: Option<IpAddr>,
     pub session: Option<SessionKey>,
     /// The id of the token, if the caller sent one.
     pub token: Option<u64>,
-    /// Set for a fleet token. The device then decides what the caller may access, instead of
-    /// `only`.
+    /// Set for a fleet token. The device's rules then decide what the caller may access, in place
+    /// of the list of areas.
     pub device: Option<Arc<Device>>,
-    /// The limits of a device or a device token on this node.
+    /// The quota of a device or a device token on this node.
     pub share: Option<Arc<Share>>,
-    /// In a nested request of the app, the [identity](Self::token_identity) of the token that has
-    /// called its handler.
+    /// For a request that an app's handler makes, the [identity](Self::token_identity) of the token
+    /// that called the handler.
     pub outer_token: Option<u64>,
     /// See [`Self::based_on`].
     pub base: Option<Arc<BaseState>>,
@@ -70,12 +70,13 @@ impl std::fmt::Debug for BaseState {
 }
 
 impl Caller {
-    /// The owner of this node, through the local control socket.
+    /// The machine's owner, who calls through the local control socket.
     pub fn local() -> Self {
         Self::local_named("local owner")
     }
 
-    /// The owner's rights under the name that the audit shows for an automatic step.
+    /// A caller for an automatic step. It has the machine owner's rights, and the audit log shows
+    /// it as `name`.
     pub fn local_named(name: &str) -> Self {
         Self {
             name: name.into(),
@@ -85,13 +86,13 @@ impl Caller {
         }
     }
 
-    pub fn anonymous(from: Option<IpAddr>) -> Self {
+    pub fn anonymous(client_ip: Option<IpAddr>) -> Self {
         Self {
             name: "anonymous".into(),
             scopes: [].into(),
-            only: [].into(),
+            allowed_areas: [].into(),
             via: Via::Anonymous,
-            from,
+            client_ip,
             session: None,
             token: None,
             device: None,
@@ -101,8 +102,9 @@ impl Caller {
         }
     }
 
-    /// This caller, but its commands are refused if the definition that they replace has changed
-    /// since `state`. Take `state` before reading anything on which the commands depend.
+    /// Returns a copy of this caller with optimistic concurrency control: its commands are refused
+    /// if the definition that they replace has changed since `state`. Take `state` before reading
+    /// anything on which the commands depend.
     #[must_use]
     pub fn based_on(&self, state: Arc<State>) -> Self {
         Self {
@@ -135,14 +137,14 @@ impl Caller {
 
     /// This caller as the issuer of an invite or a link. Fails if it is no longer an admin in
     /// `state`.
-    pub fn as_maker(&self, state: &State) -> Result<IssuingAdmin, NodeError> {
+    pub fn as_issuing_admin(&self, state: &State) -> Result<IssuingAdmin, NodeError> {
         let now_ms = WallTime::now().as_millis();
-        let valid = self
+        let is_credential_valid = self
             .credential()
             .is_none_or(|credential| credential.is_valid(state, now_ms));
 
         match IssuingAdmin::current(state, self.via, &self.name, now_ms) {
-            Some(admin) if valid => Ok(admin),
+            Some(admin) if is_credential_valid => Ok(admin),
             _ => Err(access_revoked_error()),
         }
     }
@@ -157,7 +159,7 @@ impl Caller {
             return Ok(());
         }
 
-        let has = if self.scopes.is_empty() {
+        let own_scopes = if self.scopes.is_empty() {
             "none".to_owned()
         } else {
             scope::describe(&self.scopes)
@@ -169,16 +171,16 @@ impl Caller {
             }
             ([], _) => "only the node's owner may, on its own machine, through the control socket"
                 .to_owned(),
-            (needed, Via::Session) => {
+            (required_scopes, Via::Session) => {
                 format!(
-                    "this needs the scope {}; you have {has}; an admin can change that",
-                    scope::one_of(needed)
+                    "this needs the scope {}; you have {own_scopes}; an admin can change that",
+                    scope::describe_alternatives(required_scopes)
                 )
             }
-            (needed, Via::Local | Via::Anonymous | Via::Token) => {
+            (required_scopes, Via::Local | Via::Anonymous | Via::Token) => {
                 format!(
-                    "this needs the scope {}; this token has {has}",
-                    scope::one_of(needed)
+                    "this needs the scope {}; this token has {own_scopes}",
+                    scope::describe_alternatives(required_scopes)
                 )
             }
         }))
@@ -200,7 +202,8 @@ impl Caller {
     pub fn idempotency_scope(&self) -> Vec<u8> {
         let device = match (&self.device, &self.share) {
             (Some(device), _) => format!("/{}", device.id),
-            // A visitor's address is no identity: a webhook is retried from another one.
+            // All anonymous visitors share one scope, because a webhook may be retried from another
+            // IP address.
             (None, Some(share)) if share.is_of_visitor() => "/visitors".to_owned(),
             (None, Some(share)) if self.is_app() && self.outer_token.is_none() => {
                 format!("/{}", share.number())
@@ -226,18 +229,18 @@ impl Caller {
 
     /// Whether this caller may access only a part of the data.
     pub fn is_limited(&self) -> bool {
-        self.device.is_some() || !self.only.is_empty()
+        self.device.is_some() || !self.allowed_areas.is_empty()
     }
 
     /// Whether this caller may access a key, or all keys with a prefix. A device has separate areas
     /// for reads and writes.
-    pub fn reaches(&self, need: Need, bucket: &str, target: Target<'_>) -> bool {
+    pub fn may_access(&self, need: Need, bucket: &str, target: Target<'_>) -> bool {
         match &self.device {
-            Some(device) => device.reaches(need, bucket, target),
+            Some(device) => device.may_access(need, bucket, target),
             None => {
-                self.only.is_empty()
+                self.allowed_areas.is_empty()
                     || self
-                        .only
+                        .allowed_areas
                         .iter()
                         .any(|area| area.covers(bucket, target.bytes()))
             }
@@ -245,56 +248,62 @@ impl Caller {
     }
 
     /// Whether this caller has the scope and may access the key.
-    pub fn may_at(&self, need: Need, bucket: &str, key: &Key) -> bool {
-        self.may(need) && self.reaches(need, bucket, Target::Key(key.as_bytes()))
+    pub fn may_at_key(&self, need: Need, bucket: &str, key: &Key) -> bool {
+        self.may(need) && self.may_access(need, bucket, Target::Key(key.as_bytes()))
     }
 
     /// Whether this caller may access anything in a bucket, and so may see its definition.
-    pub fn reaches_into(&self, bucket: &str) -> bool {
-        !self.is_limited() || self.only.iter().any(|area| area.bucket == bucket)
+    pub fn may_access_any_of(&self, bucket: &str) -> bool {
+        !self.is_limited() || self.allowed_areas.iter().any(|area| area.bucket == bucket)
     }
 
     /// Whether this caller may do nothing but pull sinks.
-    pub fn reaches_only_sinks(&self) -> bool {
-        !self.only.is_empty()
+    pub fn may_only_pull_sinks(&self) -> bool {
+        !self.allowed_areas.is_empty()
             && self
-                .only
+                .allowed_areas
                 .iter()
                 .all(|area| matches!(area.subject(), Subject::Sink(_)))
     }
 
-    /// Refuses a patch whose `least` or `most` would reveal a number that this caller may not read.
+    /// Refuses a patch whose bounds (`least` or `most`) would reveal a number that this caller may
+    /// not read.
     pub fn check_bounds(&self, action: &Action, bucket: &str, key: &Key) -> Result<(), NodeError> {
         if matches!(action, Action::Patch(patch) if patch.has_bound())
-            && !self.may_at(Need::ReadValues, bucket, key)
+            && !self.may_at_key(Need::ReadValues, bucket, key)
         {
-            let why = "`least` and `most` need the right to read this key, because their response reveals its value";
-            return Err(NodeError::Forbidden(format!("{why}; nothing was changed")));
+            let reason = "`least` and `most` need the right to read this key, because their response reveals its value";
+            return Err(NodeError::Forbidden(format!(
+                "{reason}; nothing was changed"
+            )));
         }
         Ok(())
     }
 
     /// The error for a request outside this caller's areas.
-    pub fn out_of_reach(&self, why: &str) -> NodeError {
+    pub fn outside_areas_error(&self, reason: &str) -> NodeError {
         if self.is_app() {
             return NodeError::Forbidden(format!(
-                "an app reaches only the buckets and documents in its app.toml; {why}"
+                "an app reaches only the buckets and documents in its app.toml; {reason}"
             ));
         }
 
         let limits = match &self.device {
             Some(device) => device.describe(),
-            None => format!("this token reaches only {}", rights::describe(&self.only)),
+            None => format!(
+                "this token reaches only {}",
+                rights::describe(&self.allowed_areas)
+            ),
         };
-        NodeError::Forbidden(format!("{limits}; {why}"))
+        NodeError::Forbidden(format!("{limits}; {reason}"))
     }
 
     /// This caller as recorded in the audit, with the current time.
-    pub fn by(&self) -> Attribution {
+    pub fn attribution(&self) -> Attribution {
         Attribution {
             name: self.name.to_string(),
             via: self.via,
-            from: self.from,
+            from: self.client_ip,
             at_ms: WallTime::now().as_millis(),
         }
     }

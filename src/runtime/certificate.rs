@@ -14,9 +14,9 @@ use sha2::{Digest, Sha256};
 use ringfort_base::{codec, time};
 use ringfort_store::identity::{IdentityError, replacement, server};
 
-/// A customer's certificate that expires sooner than this raises an alarm. Issuing a new one may be
-/// a manual process.
-const CERTIFICATE_WARN: Duration = Duration::from_secs(30 * 24 * 3600);
+/// A customer's certificate that expires sooner than this raises an alarm. Renewing it may be a
+/// manual process.
+const EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(30 * 24 * 3600);
 
 ringfort_base::api_enum! {
     pub enum CertificateOrigin {
@@ -52,18 +52,18 @@ impl CertificateView {
     /// A warning if a customer's certificate expires soon. The cluster renews its own certificates
     /// automatically.
     pub fn warning(&self, now_ms: u64) -> Option<String> {
-        self.expiry(now_ms)
-            .map(|(cause, to_do)| format!("{cause}; {to_do}"))
+        self.expiry_cause_and_remedy(now_ms)
+            .map(|(cause, remedy)| format!("{cause}; {remedy}"))
     }
 
     /// The two parts of [`Self::warning`]: the cause, and what to do.
-    pub fn expiry(&self, now_ms: u64) -> Option<(String, &'static str)> {
-        let left = Duration::from_millis(self.not_after_ms.saturating_sub(now_ms));
-        if self.is_own() || left >= CERTIFICATE_WARN {
+    pub fn expiry_cause_and_remedy(&self, now_ms: u64) -> Option<(String, &'static str)> {
+        let time_left = Duration::from_millis(self.not_after_ms.saturating_sub(now_ms));
+        if self.is_own() || time_left >= EXPIRY_WARNING_PERIOD {
             return None;
         }
 
-        let (which, to_do) = if self.origin == CertificateOrigin::Uploaded {
+        let (certificate_label, remedy) = if self.origin == CertificateOrigin::Uploaded {
             (
                 "uploaded certificate",
                 "upload a new one under Settings, Certificates",
@@ -76,12 +76,14 @@ impl CertificateView {
         };
         let until = time::rfc3339(self.not_after_ms);
 
-        let cause = if left.is_zero() {
-            format!("The {which} ended at {until}, and devices that check it do not connect")
+        let cause = if time_left.is_zero() {
+            format!(
+                "The {certificate_label} ended at {until}, and devices that check it do not connect"
+            )
         } else {
-            format!("The {which} is valid until {until} only")
+            format!("The {certificate_label} is valid until {until} only")
         };
-        Some((cause, to_do))
+        Some((cause, remedy))
     }
 }
 
@@ -93,12 +95,12 @@ pub struct Authority {
     pub fingerprint: String,
     /// The same hash as bytes.
     pub sha256: [u8; 32],
-    /// During a replacement, the certificate that is trusted besides: first the new one, and then
-    /// the old one.
-    pub other: Option<String>,
+    /// While the authority is being replaced, the second trusted certificate: the new certificate
+    /// before the switch, and the old certificate after it.
+    pub also_trusted_pem: Option<String>,
 }
 
-/// The authority in force, which a replacement changes.
+/// The current certificate authority, which can be replaced while the node runs.
 pub struct CurrentAuthority(RwLock<Arc<Authority>>);
 
 impl CurrentAuthority {
@@ -117,8 +119,8 @@ impl CurrentAuthority {
 
 impl Authority {
     pub fn read(identity_dir: &Path) -> Result<Self, IdentityError> {
-        let _settled = replacement::settled(identity_dir)?;
-        let other = replacement::other(identity_dir)?;
+        let _switch_guard = replacement::complete_switch_and_lock(identity_dir)?;
+        let also_trusted_pem = replacement::second_authority(identity_dir)?;
         let pem = server::authority(identity_dir)?;
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|error| {
             IdentityError::Damaged {
@@ -131,18 +133,18 @@ impl Authority {
             fingerprint: fingerprint(&der),
             sha256: Sha256::digest(&der).into(),
             pem,
-            other,
+            also_trusted_pem,
         })
     }
 }
 
 /// SHA-256 of a certificate in groups that can be read aloud: `sha256:9f86:d081:…`.
 pub fn fingerprint(der: &[u8]) -> String {
-    in_groups(&Sha256::digest(der))
+    format_fingerprint(&Sha256::digest(der))
 }
 
 /// Formats a SHA-256 hash as `sha256:` and groups of four hex digits.
-pub fn in_groups(sha256: &[u8]) -> String {
+pub fn format_fingerprint(sha256: &[u8]) -> String {
     let hex = codec::hex(sha256);
     let groups: Vec<String> = hex
         .as_bytes()

@@ -24,9 +24,9 @@ const CLOCK_TICK: Duration = Duration::from_secs(1);
 /// that the machine was off.
 const SAVE_INTERVAL: Duration = Duration::from_secs(3600);
 
-const ADOPT_RETRY: Duration = Duration::from_secs(5);
+const ADOPT_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-const SAVE_TASK: &str = "keeping what is known of the clock";
+const SAVE_TASK_NAME: &str = "keeping what is known of the clock";
 
 pub struct WallClock {
     dir: PathBuf,
@@ -36,20 +36,20 @@ pub struct WallClock {
 }
 
 impl WallClock {
-    /// Loads the saved state from `dir`. If there is none, it checks the clock against the node's
-    /// last start, which is `None` at the first start.
+    /// Loads the saved state from `dir`. Without a saved state, the clock is checked against
+    /// `last_start_ms`: the time of the node's last start, or `None` at the first start.
     pub fn open(dir: &Path, last_start_ms: Option<u64>) -> io::Result<Self> {
-        let name = procfs::boot_id();
-        let boot = if name.is_empty() {
+        let boot_id = procfs::boot_id();
+        let boot = if boot_id.is_empty() {
             0
         } else {
-            checksum::sha256_u64(&[name.as_bytes()])
+            checksum::sha256_u64(&[boot_id.as_bytes()])
         };
 
-        let now = read(boot);
+        let now = read_clocks(boot);
         let state = match (store::clock::read(dir)?, last_start_ms) {
             (Some(clock), _) => clock,
-            (None, Some(last_start_ms)) => Clock::after(last_start_ms, now),
+            (None, Some(last_start_ms)) => Clock::since_last_run(last_start_ms, now),
             (None, None) => Clock::begin(now),
         };
 
@@ -64,7 +64,7 @@ impl WallClock {
     fn refresh(&self) -> Clock {
         let mut state = self.state.lock();
         // The clocks are read under the lock, so that readings are applied in order.
-        let jumped_ms = state.record_reading(read(self.boot));
+        let jumped_ms = state.record_reading(read_clocks(self.boot));
         let clock = *state;
         drop(state);
 
@@ -77,8 +77,8 @@ impl WallClock {
         clock
     }
 
-    /// The time that decides whether something is old enough to remove.
-    pub fn time_to_remove(&self) -> Time {
+    /// The time against which to check whether an expired value may be removed.
+    pub fn time_for_removal(&self) -> Time {
         self.refresh().time()
     }
 
@@ -87,11 +87,12 @@ impl WallClock {
         self.refresh().trusted_ms()
     }
 
-    /// On a node that has joined, takes the earliest time that another member trusts. Until then
-    /// the node agrees to no purge of a value that is older than itself.
+    /// On a node that has joined a cluster, adopts the earliest of the other members' trusted
+    /// times. Until then, this node refuses to purge a value that was written before the node
+    /// joined.
     pub async fn adopt_trusted_time(self: Arc<Self>, cluster: Arc<Cluster>) {
         while self.trusted_ms().is_none() {
-            tick::next(ADOPT_RETRY).await;
+            tick::next(ADOPT_RETRY_INTERVAL).await;
             let (times, _) = cluster
                 .ask_all(DiagnosisQuery::TrustedTime, DIAGNOSIS_TIMEOUT, async {
                     None::<u64>
@@ -109,7 +110,7 @@ impl WallClock {
     }
 }
 
-fn read(boot: u64) -> Reading {
+fn read_clocks(boot: u64) -> Reading {
     let (steady_ms, wall) = drill::age::read_clocks();
     Reading {
         boot,
@@ -118,24 +119,25 @@ fn read(boot: u64) -> Reading {
     }
 }
 
-/// Checks the clock and saves its state. The progress is the time of the last save, and whether the
-/// clock was trusted then.
+/// Checks the clock and saves its state. Between rounds, the worker retains the time of the last
+/// save, and whether the clock was trusted then.
 impl Worker<Option<(Instant, bool)>> for WallClock {
     const NAME: &str = "clock";
 
-    async fn work(self: &Arc<Self>, saved: &mut Option<(Instant, bool)>) -> Wake {
+    async fn work(self: &Arc<Self>, last_save: &mut Option<(Instant, bool)>) -> Wake {
         let clock = self.refresh();
         let is_trusted = clock.trusted_ms().is_some();
-        if saved.is_none_or(|(at, was_trusted)| {
-            at.elapsed() >= SAVE_INTERVAL || was_trusted != is_trusted
+        if last_save.is_none_or(|(saved_at, was_trusted)| {
+            saved_at.elapsed() >= SAVE_INTERVAL || was_trusted != is_trusted
         }) {
             let dir = self.dir.clone();
-            let written = worker::block_io(SAVE_TASK, move || store::clock::write(&dir, &clock));
+            let written =
+                worker::block_io(SAVE_TASK_NAME, move || store::clock::write(&dir, &clock));
             if let Err(error) = written.await {
                 tracing::warn!(%error, "after the next start expired values are removed later");
                 worker::record_error(&error);
             }
-            *saved = Some((time::mono(), is_trusted));
+            *last_save = Some((time::mono(), is_trusted));
         }
         Wake::Tick(CLOCK_TICK)
     }

@@ -11,7 +11,7 @@ use tokio::sync::{mpsc, watch};
 
 use crate::cluster::hints::Hints;
 use crate::cluster::status::{OwnReport, drain_of};
-use crate::cluster::transport::{EndedBy, Lane, NotAnswered, Waiting, Wire};
+use crate::cluster::transport::{BoxedFuture, ForwardReply, Lane, NoResponse, Wire};
 use crate::control::Control;
 use crate::control::view::View;
 use crate::error::NodeError;
@@ -31,7 +31,7 @@ use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::message::{Ended, Notice, Request, RequestFrame, Response, ResponseFrame};
 use ringfort_proto::migrate;
 use ringfort_store::marks::{Marks, MarksFile};
-use ringfort_store::memory::MemoryFile;
+use ringfort_store::memory::DurabilityFile;
 
 mod clocks;
 pub mod fitness;
@@ -40,117 +40,125 @@ pub mod queries;
 pub mod status;
 pub mod transport;
 
-/// How long a node that did not respond is tried last. This is short, because the node may return
-/// at any moment.
-const SILENT_PERIOD: Duration = Duration::from_secs(1);
+/// How long an unresponsive node is contacted only after the other owners. This is short, because
+/// the node may return at any moment.
+const UNRESPONSIVE_PERIOD: Duration = Duration::from_secs(1);
 
 /// This node's identity.
 #[derive(Debug, Clone)]
-pub struct Who {
+pub struct NodeIdentity {
     pub cluster: ClusterId,
     pub node: NodeId,
     pub name: String,
 }
 
-/// The logical clock of the log. Messages carry its stamps, so that the logs of all nodes merge in
-/// causal order.
+/// The hybrid logical clock (HLC) of the diagnostic log. Messages carry its timestamps, so that the
+/// logs of all nodes merge in causal order.
 pub trait LogClock: Send + Sync {
+    /// Returns the timestamp for an outgoing message.
     fn stamp(&self) -> u64;
-    /// Lines logged after this call sort after `stamp`.
+    /// Advances the clock, so that lines logged after this call sort after the timestamp `stamp`.
     fn observe(&self, stamp: u64);
 }
 
-/// This node's state in the cluster. The drivers in the `cluster` crate keep its fields up to date.
+/// This node's state in the cluster. The background tasks of the `cluster` crate keep the fields up
+/// to date.
 pub struct Cluster {
-    pub who: Who,
-    pub started: Instant,
+    pub identity: NodeIdentity,
+    pub started_at: Instant,
     control: Arc<Control>,
     stopping: Stopping,
-    wire: OnceLock<Arc<dyn Wire>>,
+    transport: OnceLock<Arc<dyn Wire>>,
     log_clock: OnceLock<Arc<dyn LogClock>>,
-    /// This node's durable record of its part in the ring.
-    pub marks: MarksFile,
-    /// Held while the marks are written. Without it, each waiting writer would occupy a thread.
-    marks_write_lock: tokio::sync::Mutex<()>,
-    /// How far the journals of this node and of the others were durable.
-    pub memory: MemoryFile,
-    is_whole: AtomicBool,
+    /// This node's durable ring state: the adopted layout version, the merged partitions and the
+    /// purge watermarks.
+    pub ring_state: MarksFile,
+    /// Held while the ring state is written. Without this lock, each waiting writer would occupy a
+    /// thread.
+    ring_state_write_lock: tokio::sync::Mutex<()>,
+    /// The journal positions up to which this node and its peers were last known to be durable.
+    pub durability: DurabilityFile,
+    has_all_acknowledged_data: AtomicBool,
     /// See [`Self::has_seen_majority`].
     seen_majority: AtomicBool,
-    report: Mutex<OwnReport>,
+    own_report: Mutex<OwnReport>,
     /// The bits of [`fitness::Impairment`].
     impairments: AtomicU8,
     pub hints: Hints,
     peer_status: watch::Sender<Arc<PeerStatuses>>,
-    /// How far this node's clock is behind the median, if that is enough for an alarm. Otherwise 0.
-    pub behind_ms: AtomicU64,
-    stamp_clock: clocks::StampClock,
-    forwards: Mutex<BTreeMap<u64, mpsc::Sender<EndedBy>>>,
-    next_job: AtomicU64,
-    /// The nodes that did not respond to a request, and until when each is tried last.
-    silent: Mutex<BTreeMap<NodeId, Instant>>,
+    /// How far this node's clock is behind the median of the nodes' clocks. It is 0 unless the
+    /// difference is large enough for an alarm.
+    pub clock_behind_ms: AtomicU64,
+    version_clock: clocks::VersionClock,
+    /// The channel for the results of each forwarded write, by write id.
+    forwarded_writes: Mutex<BTreeMap<u64, mpsc::Sender<ForwardReply>>>,
+    next_write_id: AtomicU64,
+    /// The nodes that did not respond to a request, each with the end of its
+    /// [`UNRESPONSIVE_PERIOD`].
+    unresponsive_until: Mutex<BTreeMap<NodeId, Instant>>,
     /// Set once the control state has caught up after the start. See [`Self::is_serving`].
     caught_up: AtomicBool,
 }
 
-/// A forwarded write that waits for its result. Dropping it unregisters the job.
-pub struct Forwarding {
+/// A forwarded write that waits for its result. Dropping it unregisters the write.
+pub struct PendingForward {
     cluster: Arc<Cluster>,
-    pub job: u64,
-    pub ended: mpsc::Receiver<EndedBy>,
+    pub write_id: u64,
+    pub results: mpsc::Receiver<ForwardReply>,
 }
 
-impl Drop for Forwarding {
+impl Drop for PendingForward {
     fn drop(&mut self) {
-        self.cluster.forwards.lock().remove(&self.job);
+        self.cluster.forwarded_writes.lock().remove(&self.write_id);
     }
 }
 
 impl Cluster {
     pub fn new(
-        who: Who,
+        identity: NodeIdentity,
         control: Arc<Control>,
         stopping: Stopping,
-        marks: MarksFile,
+        ring_state: MarksFile,
         hints: Hints,
-        memory: MemoryFile,
+        durability: DurabilityFile,
         peer_status: watch::Sender<Arc<PeerStatuses>>,
     ) -> std::io::Result<Self> {
         Ok(Self {
-            who,
-            started: time::mono(),
+            identity,
+            started_at: time::mono(),
             control,
             stopping,
-            wire: OnceLock::new(),
+            transport: OnceLock::new(),
             log_clock: OnceLock::new(),
             hints,
-            marks,
-            marks_write_lock: tokio::sync::Mutex::default(),
-            memory,
-            is_whole: AtomicBool::new(false),
+            ring_state,
+            ring_state_write_lock: tokio::sync::Mutex::default(),
+            durability,
+            has_all_acknowledged_data: AtomicBool::new(false),
             seen_majority: AtomicBool::new(false),
-            report: Mutex::default(),
+            own_report: Mutex::default(),
             impairments: AtomicU8::new(0),
             peer_status,
-            behind_ms: AtomicU64::new(0),
-            stamp_clock: clocks::StampClock::default(),
-            forwards: Mutex::default(),
-            next_job: AtomicU64::new(rng::nonzero_u64()?),
-            silent: Mutex::default(),
+            clock_behind_ms: AtomicU64::new(0),
+            version_clock: clocks::VersionClock::default(),
+            forwarded_writes: Mutex::default(),
+            next_write_id: AtomicU64::new(rng::nonzero_u64()?),
+            unresponsive_until: Mutex::default(),
             caught_up: AtomicBool::new(false),
         })
     }
 
     /// Sets the transport to other nodes. Only the first call has an effect.
-    pub fn set_wire(&self, wire: Arc<dyn Wire>) {
-        let _already_set = self.wire.set(wire);
+    pub fn set_transport(&self, transport: Arc<dyn Wire>) {
+        let _already_set = self.transport.set(transport);
     }
 
-    /// Whether this node may serve the partitions that it owns. It must hold all that it has
-    /// acknowledged, and its view must have reached the layout that it last adopted.
+    /// Whether this node may serve the partitions that it owns. The node must hold all data that it
+    /// has acknowledged, and its copy of the control state must have reached the layout version
+    /// that it last adopted.
     #[must_use]
     pub fn is_serving(&self) -> bool {
-        if self.control.departure_reason.get().is_some() || !self.is_whole() {
+        if self.control.departure_reason.get().is_some() || !self.has_all_acknowledged_data() {
             return false;
         }
         if self.caught_up.load(Ordering::Acquire) {
@@ -158,67 +166,74 @@ impl Cluster {
         }
 
         let state = self.control.state();
-        let serving = self.marks.read(|marks| marks.adopted) <= state.layout.version
+        let is_serving = self
+            .ring_state
+            .read(|ring_state| ring_state.adopted_layout_version)
+            <= state.layout.version
             && !migrate::is_pending(&state);
-        if serving {
+        if is_serving {
             self.caught_up.store(true, Ordering::Release);
         }
-        serving
+        is_serving
     }
 
     /// Sorts owners into the order in which to try them: this node first, and those that recently
     /// did not respond last.
-    pub fn nearest(&self, mut owners: Vec<NodeId>) -> Vec<NodeId> {
-        let me = self.who.node;
+    pub fn in_contact_order(&self, mut owners: Vec<NodeId>) -> Vec<NodeId> {
+        let me = self.identity.node;
         let now = time::mono();
-        let silent = self.silent.lock();
+        let unresponsive_until = self.unresponsive_until.lock();
 
         owners.sort_by_key(|node| {
             let is_remote = *node != me;
-            let is_silent = silent.get(node).is_some_and(|until| *until > now);
-            (is_remote, is_silent)
+            let is_unresponsive = unresponsive_until
+                .get(node)
+                .is_some_and(|until| *until > now);
+            (is_remote, is_unresponsive)
         });
         owners
     }
 
-    /// Records that a message arrived from a node, so that it is no longer tried last.
+    /// Records that a message arrived from a node, which therefore no longer counts as
+    /// unresponsive.
     pub fn mark_responsive(&self, from: NodeId) {
-        self.silent.lock().remove(&from);
+        self.unresponsive_until.lock().remove(&from);
     }
 
     /// Whether a recent request to the node got no response.
-    pub fn is_silent(&self, node: NodeId) -> bool {
-        self.silent
+    pub fn is_unresponsive(&self, node: NodeId) -> bool {
+        self.unresponsive_until
             .lock()
             .get(&node)
             .is_some_and(|until| *until > time::mono())
     }
 
-    fn mark_silent(&self, node: NodeId) {
-        self.silent
+    fn mark_unresponsive(&self, node: NodeId) {
+        self.unresponsive_until
             .lock()
-            .insert(node, time::mono() + SILENT_PERIOD);
+            .insert(node, time::mono() + UNRESPONSIVE_PERIOD);
     }
 
-    /// Encodes a request about a partition. `floor` is the purge floor from before its objects were
-    /// read.
+    /// Encodes a request about a partition. `purge_floor` is the partition's purge watermark (see
+    /// `proto::cluster::purge`) from before the request's objects were read. `left_ms` is the time
+    /// left until the request's deadline.
     pub fn encode_request(
         &self,
         view: &View,
         partition: PartitionId,
-        floor: u64,
+        purge_floor: u64,
         left_ms: u64,
         request: Request,
     ) -> Vec<u8> {
         let epoch = view.assignment(partition).epoch;
-        let stamp = self.stamp();
+        let stamp = self.log_timestamp();
         RequestFrame {
             epoch,
-            view: view.needed,
+            view_index: view.required_index,
             steady_ms: SteadyTime::now().as_millis(),
-            left_ms,
-            floor,
-            stamp,
+            time_left_ms: left_ms,
+            purge_floor,
+            log_stamp: stamp,
             request,
         }
         .encode()
@@ -230,18 +245,23 @@ impl Cluster {
         to: NodeId,
         lane: Lane,
         body: impl AsRef<[u8]>,
-        within: Duration,
-    ) -> Waiting<Result<ResponseFrame, NotAnswered>> {
-        let Some(wire) = self.wire.get() else {
-            return Box::pin(std::future::ready(Err(NotAnswered::NotSent)));
+        timeout: Duration,
+    ) -> BoxedFuture<Result<ResponseFrame, NoResponse>> {
+        let Some(transport) = self.transport.get() else {
+            return Box::pin(std::future::ready(Err(NoResponse::NotSent)));
         };
 
-        // The view is at least as new as the one that the request was made under.
+        // This view of the control state is at least as new as the view that the request was built
+        // from.
         let view = self.control.view();
-        let marked = HistoryMark::of(&view.state.sections.history, view.needed)
-            .map(|mark| mark.before(body.as_ref()));
-        let pending =
-            wire.send_request(to, lane, marked.as_deref().unwrap_or(body.as_ref()), within);
+        let body_with_history = HistoryMark::of(&view.state.sections.history, view.required_index)
+            .map(|mark| mark.prepend_to(body.as_ref()));
+        let pending = transport.send_request(
+            to,
+            lane,
+            body_with_history.as_deref().unwrap_or(body.as_ref()),
+            timeout,
+        );
 
         let this = Arc::clone(self);
         Box::pin(async move {
@@ -249,37 +269,37 @@ impl Cluster {
                 Ok(bytes) => {
                     this.mark_responsive(to);
 
-                    // A response that does not decode is from another release, or is empty.
+                    // A response fails to decode if it is empty or comes from another release.
                     let response =
-                        ResponseFrame::decode(&bytes).map_err(|_unreadable| NotAnswered::Silent)?;
-                    this.observe_stamp(response.stamp);
+                        ResponseFrame::decode(&bytes).map_err(|_unreadable| NoResponse::Silent)?;
+                    this.observe_log_timestamp(response.log_stamp);
 
                     // This must happen before the response counts towards a quorum.
                     if let Some(durable_positions) = response.durable_positions {
-                        this.note_durable_positions(to, durable_positions);
+                        this.record_durable_positions(to, durable_positions);
                     }
                     Ok(response)
                 }
-                Err(why) => {
-                    this.mark_silent(to);
-                    Err(why)
+                Err(error) => {
+                    this.mark_unresponsive(to);
+                    Err(error)
                 }
             }
         })
     }
 
     /// The frame of a request that concerns no single partition.
-    pub fn frame(&self, request: Request, within: Duration) -> RequestFrame {
-        let view = self.control.view().needed;
+    pub fn request_frame(&self, request: Request, timeout: Duration) -> RequestFrame {
+        let view = self.control.view().required_index;
         let steady_ms = SteadyTime::now().as_millis();
-        let left_ms = time::millis(within);
+        let left_ms = time::millis(timeout);
         RequestFrame {
             epoch: 0,
-            view,
+            view_index: view,
             steady_ms,
-            left_ms,
-            floor: 0,
-            stamp: self.stamp(),
+            time_left_ms: left_ms,
+            purge_floor: 0,
+            log_stamp: self.log_timestamp(),
             request,
         }
     }
@@ -289,11 +309,11 @@ impl Cluster {
         self: &Arc<Self>,
         to: NodeId,
         request: Request,
-        within: Duration,
+        timeout: Duration,
     ) -> Option<Response> {
-        let body = self.frame(request, within).encode();
+        let body = self.request_frame(request, timeout).encode();
         let frame = self
-            .send_request(to, Lane::Requests, body, within)
+            .send_request(to, Lane::Requests, body, timeout)
             .await
             .ok()?;
         Some(frame.response)
@@ -301,7 +321,7 @@ impl Cluster {
 
     /// Whether a node is this one, or gossip reports it as up or suspect.
     pub fn is_up(&self, node: NodeId) -> bool {
-        node == self.who.node
+        node == self.identity.node
             || self
                 .peer_status
                 .borrow()
@@ -311,56 +331,60 @@ impl Cluster {
 
     /// Sends a one-way message, which may be lost.
     pub fn send_notice(&self, to: NodeId, notice: &Notice) {
-        if let Some(wire) = self.wire.get() {
-            wire.send_notice(to, notice.encode());
+        if let Some(transport) = self.transport.get() {
+            transport.send_notice(to, notice.encode());
         }
     }
 
     /// The recent round-trip time to another node.
     pub fn round_trip(&self, to: NodeId) -> Option<Duration> {
-        self.wire.get()?.round_trip(to)
+        self.transport.get()?.round_trip(to)
     }
 
     pub fn pings(&self, to: NodeId) -> Pings {
-        self.wire
+        self.transport
             .get()
-            .map(|wire| wire.pings(to))
+            .map(|transport| transport.pings(to))
             .unwrap_or_default()
     }
 
     /// Whether anything arrived from a node recently, on any connection. A node that receives
-    /// nothing sends little gossip, but its connections still ping.
+    /// nothing sends little gossip, but still sends pings on its connections.
     pub fn has_recent_traffic(&self, from: NodeId) -> bool {
-        let ago = self
-            .wire
+        let silence = self
+            .transport
             .get()
-            .and_then(|wire| wire.time_since_received(from));
-        ago.is_some_and(|ago| ago < RECENT_CONTACT)
+            .and_then(|transport| transport.time_since_received(from));
+        silence.is_some_and(|silence| silence < RECENT_CONTACT)
     }
 
     /// Bytes queued for all other nodes.
     pub fn queued_peer_bytes(&self) -> usize {
-        self.wire.get().map_or(0, |wire| wire.waiting_bytes())
+        self.transport
+            .get()
+            .map_or(0, |transport| transport.waiting_bytes())
     }
 
     /// Adds an address at which a member was found.
     pub fn add_address(&self, node: NodeId, address: String) {
-        if let Some(wire) = self.wire.get() {
-            wire.add_address(node, address);
+        if let Some(transport) = self.transport.get() {
+            transport.add_address(node, address);
         }
     }
 
-    /// Registers a forwarded write under a new job id, with which the owner reports the result.
-    pub fn begin_forward(self: &Arc<Self>) -> Forwarding {
-        let job = self.next_job.fetch_add(1, Ordering::Relaxed);
-        // Each owner that may be tried needs a slot. A moving partition has two lists of owners.
-        let (sender, ended) = mpsc::channel(2 * usize::from(REPLICAS_MAX));
-        self.forwards.lock().insert(job, sender);
+    /// Registers a forwarded write under a new id. The owner of the key reports the result with
+    /// that id.
+    pub fn begin_forward(self: &Arc<Self>) -> PendingForward {
+        let write_id = self.next_write_id.fetch_add(1, Ordering::Relaxed);
+        // The channel needs a slot for each owner that may be tried. A moving partition has two
+        // lists of owners.
+        let (sender, results) = mpsc::channel(2 * usize::from(REPLICAS_MAX));
+        self.forwarded_writes.lock().insert(write_id, sender);
 
-        Forwarding {
+        PendingForward {
             cluster: Arc::clone(self),
-            job,
-            ended,
+            write_id,
+            results,
         }
     }
 
@@ -376,84 +400,87 @@ impl Cluster {
         })
     }
 
-    /// Records a hint: an owner missed a write, and gets the key when it returns.
-    pub fn missed(&self, node: NodeId, key: &IndexKey) {
+    /// Records a hint that `node` missed a write to `key`. The key is sent when the node returns.
+    pub fn record_hint(&self, node: NodeId, key: &IndexKey) {
         // The background task of `Handoff` saves the hint to disk.
-        self.hints.miss(node, key);
+        self.hints.record(node, key);
     }
 
-    /// Records how far another node reports its journals to be durable, and notifies it if it
-    /// reported more before.
-    pub fn note_durable_positions(&self, from: NodeId, reported: DurablePositions) {
-        if let Some(refuted) = self.memory.record_report(from, reported) {
+    /// Records the durable journal positions that a peer reports. If the peer reported higher
+    /// positions before, it has lost data and is notified.
+    pub fn record_durable_positions(&self, from: NodeId, reported: DurablePositions) {
+        if let Some(earlier_positions) = self.durability.record_report(from, reported) {
             tracing::warn!(%from, "this node reports an earlier journal position than before, and is notified");
-            self.send_notice(from, &Notice::YouHad(refuted));
+            self.send_notice(from, &Notice::DataLossDetected(earlier_positions));
         }
     }
 
-    /// The log clock's stamp for an outgoing message.
-    pub fn stamp(&self) -> u64 {
+    /// The log clock's timestamp for an outgoing message.
+    pub fn log_timestamp(&self) -> u64 {
         self.log_clock.get().map_or(0, |clock| clock.stamp())
     }
 
-    /// Advances the log clock past the stamp of an incoming message.
-    pub fn observe_stamp(&self, stamp: u64) {
+    /// Advances the log clock past the timestamp of an incoming message.
+    pub fn observe_log_timestamp(&self, timestamp: u64) {
         if let Some(clock) = self.log_clock.get() {
-            clock.observe(stamp);
+            clock.observe(timestamp);
         }
     }
 
-    /// This node's drain, if one is in force.
-    pub fn diverted(&self) -> Option<Drain> {
+    /// This node's drain, if one is in force. A drain directs clients to other nodes.
+    pub fn active_drain(&self) -> Option<Drain> {
         let state = self.control.state();
-        state.member(self.who.node).and_then(drain_of)
+        state.member(self.identity.node).and_then(drain_of)
     }
 
     /// Whether clients should use other nodes, because this one is drained or stopping.
-    pub fn sends_away(&self) -> bool {
-        self.stopping.has_begun() || self.diverted().is_some()
+    pub fn is_draining_or_stopping(&self) -> bool {
+        self.stopping.has_begun() || self.active_drain().is_some()
     }
 
-    /// Changes the marks, and returns when the change is durable.
-    pub async fn change_marks(
+    /// Changes the ring state, and returns when the change is durable.
+    pub async fn change_ring_state(
         self: &Arc<Self>,
         change: impl FnOnce(&mut Marks) + Send + 'static,
     ) -> Result<(), NodeError> {
         let this = Arc::clone(self);
-        let _write_guard = self.marks_write_lock.lock().await;
+        let _write_guard = self.ring_state_write_lock.lock().await;
         worker::block("saving the ring state", move || {
-            this.marks.change(change).map_err(|error| NodeError::Io {
-                doing: "saving this node's ring state",
-                source: std::io::Error::other(error),
-            })
+            this.ring_state
+                .change(change)
+                .map_err(|error| NodeError::Io {
+                    doing: "saving this node's ring state",
+                    source: std::io::Error::other(error),
+                })
         })
         .await
     }
 
-    /// Whether this node still has all that it has acknowledged. It serves only then.
-    pub fn is_whole(&self) -> bool {
-        self.is_whole.load(Ordering::Acquire)
+    /// Whether this node still has all data that it has acknowledged. It serves only then.
+    pub fn has_all_acknowledged_data(&self) -> bool {
+        self.has_all_acknowledged_data.load(Ordering::Acquire)
     }
 
-    pub fn set_whole(&self, is_whole: bool) {
-        self.is_whole.store(is_whole, Ordering::Release);
+    pub fn set_has_all_acknowledged_data(&self, has_all_data: bool) {
+        self.has_all_acknowledged_data
+            .store(has_all_data, Ordering::Release);
     }
 
     /// The connections to the other nodes. `None` until the node is open.
-    pub fn wire(&self) -> Option<&Arc<dyn Wire>> {
-        self.wire.get()
+    pub fn transport(&self) -> Option<&Arc<dyn Wire>> {
+        self.transport.get()
     }
 
-    /// Sets the clock whose stamps messages carry.
+    /// Sets the clock that timestamps messages. Only the first call has an effect.
     pub fn set_log_clock(&self, clock: Arc<dyn LogClock>) {
         let _already_set = self.log_clock.set(clock);
     }
 
     /// Delivers the result of a write that this node forwarded.
-    pub fn forward_ended(&self, job: u64, from: NodeId, ended: Ended) {
-        let waiting = self.forwards.lock().get(&job).cloned();
-        if let Some(waiting) = waiting {
-            let _full_or_gone = waiting.try_send((from, ended));
+    pub fn deliver_forward_result(&self, write_id: u64, from: NodeId, result: Ended) {
+        let sender = self.forwarded_writes.lock().get(&write_id).cloned();
+        if let Some(sender) = sender {
+            let _full_or_gone = sender.try_send((from, result));
         }
     }
 }

@@ -4,64 +4,73 @@ use ringfort_base::limits::{CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS};
 use ringfort_base::{cgroup, open_files};
 use ringfort_config::Config;
 
-/// Files reserved for other uses: journal segments, index tables and the node's own sockets.
+/// File descriptors reserved for journal segments, index tables and the node's own sockets.
 const OPEN_FILES_RESERVE: usize = 512;
 /// The most memory that an idle connection takes, including TLS and its socket in the kernel.
 const CONNECTION_BYTES: u64 = 40 * 1024;
 /// Connections may take the machine's memory divided by this number.
-const MEMORY_SHARE: u64 = 3;
-/// The minimum even on a small machine, because earlier releases accepted this many.
-const BY_MEMORY_MIN: usize = 10_000;
+const MEMORY_DIVISOR: u64 = 3;
+/// The lower bound of the limit that is derived from memory. Earlier releases accepted this many
+/// connections even on a small machine.
+const MEMORY_BASED_CONNECTIONS_MIN: usize = 10_000;
 
-/// At either limit, the longest idle connection is closed to make room.
+/// At either limit, the connection that has been idle longest is closed to make room.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConnectionLimits {
-    pub all: usize,
+    pub total: usize,
     pub per_address: usize,
 }
 
 impl ConnectionLimits {
-    /// Raises the limit of open files as far as the system allows. The rescue console has no
-    /// `config`.
+    /// Raises the limit of open files as far as the system allows, and computes the connection
+    /// limits. `config` is `None` for the rescue console.
     pub fn of_machine(config: Option<&Config>) -> Self {
-        let files = open_files::raise_limit().unwrap_or_else(|error| {
+        let open_files_max = open_files::raise_limit().unwrap_or_else(|error| {
             tracing::warn!(%error, "the limit of open files cannot be raised");
             open_files::limit()
         });
 
-        let number = |key| config?.named(key)?.parse().ok();
-        let configured = number("connections_max");
-        let all = connections_max(configured, cgroup::memory_total(), files);
-        if all < configured.unwrap_or(BY_MEMORY_MIN) {
+        let configured_number = |key| config?.non_empty_value(key)?.parse().ok();
+        let configured = configured_number("connections_max");
+        let total = connections_max(configured, cgroup::memory_total(), open_files_max);
+        if total < configured.unwrap_or(MEMORY_BASED_CONNECTIONS_MIN) {
             tracing::warn!(
-                open_files = files,
-                connections = all,
+                open_files = open_files_max,
+                connections = total,
                 "fewer connections are served, because this process may not open more files; raise LimitNOFILE"
             );
         }
 
         Self {
-            all,
-            per_address: number("connections_per_address").unwrap_or(CONNECTIONS_PER_ADDRESS),
+            total,
+            per_address: configured_number("connections_per_address")
+                .unwrap_or(CONNECTIONS_PER_ADDRESS),
         }
     }
 
-    pub fn of(all: usize) -> Self {
+    pub fn with_total(total: usize) -> Self {
         Self {
-            all,
+            total,
             per_address: CONNECTIONS_PER_ADDRESS,
         }
     }
 }
 
-fn connections_max(configured: Option<usize>, memory: Option<u64>, files: usize) -> usize {
-    let by_memory = usize::try_from(memory.unwrap_or(0) / MEMORY_SHARE / CONNECTION_BYTES)
-        .unwrap_or(CONNECTIONS_MAX);
-    // A small file limit is split evenly between connections and the rest.
-    let by_files = files.saturating_sub(OPEN_FILES_RESERVE).max(files / 2);
+fn connections_max(
+    configured: Option<usize>,
+    memory_bytes: Option<u64>,
+    open_files_max: usize,
+) -> usize {
+    let limit_by_memory =
+        usize::try_from(memory_bytes.unwrap_or(0) / MEMORY_DIVISOR / CONNECTION_BYTES)
+            .unwrap_or(CONNECTIONS_MAX);
+    // A small file limit is split evenly between connections and other files.
+    let limit_by_files = open_files_max
+        .saturating_sub(OPEN_FILES_RESERVE)
+        .max(open_files_max / 2);
     configured
-        .unwrap_or(by_memory.clamp(BY_MEMORY_MIN, CONNECTIONS_MAX))
-        .min(by_files)
+        .unwrap_or(limit_by_memory.clamp(MEMORY_BASED_CONNECTIONS_MIN, CONNECTIONS_MAX))
+        .min(limit_by_files)
 }
 
 #[cfg(test)]
@@ -69,17 +78,17 @@ mod tests {
     use super::connections_max;
 
     #[test]
-    fn the_limit_follows_memory_and_files_unless_it_is_set() {
+    fn the_limit_depends_on_memory_unless_configured_and_is_capped_by_open_files() {
         let gib = 1 << 30;
-        let files = 1 << 20;
+        let open_files_max = 1 << 20;
         assert_eq!(
             [None, Some(gib / 2), Some(4 * gib), Some(32 * gib)]
-                .map(|memory| connections_max(None, memory, files)),
+                .map(|memory_bytes| connections_max(None, memory_bytes, open_files_max)),
             [10_000, 10_000, 34_952, 279_620]
         );
         assert_eq!(
             [
-                connections_max(Some(250_000), Some(gib), files),
+                connections_max(Some(250_000), Some(gib), open_files_max),
                 connections_max(Some(250_000), None, 20_000),
                 connections_max(None, None, 600)
             ],

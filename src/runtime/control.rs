@@ -1,5 +1,6 @@
-//! The control state as subsystems use it: they read this node's copy, and change it on behalf of a
-//! caller, which adds an entry to the audit log.
+//! Gives subsystems access to the control state, which the control group replicates by consensus.
+//! Subsystems read this node's copy, and submit changes on behalf of a caller. Each change adds an
+//! entry to the audit log.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -45,13 +46,13 @@ pub struct Control {
     /// Publishes the log index of `view` whenever it changes.
     index_changes: watch::Sender<u64>,
     catch_ups: CatchUps,
-    /// Held during [`Self::edit`]. Concurrent edits would refuse each other, and each would be
-    /// logged and repeated.
-    edits: tokio::sync::Mutex<()>,
+    /// Held during [`Self::edit`]. Concurrent edits would conflict, and each conflict would be
+    /// logged and retried.
+    edit_lock: tokio::sync::Mutex<()>,
     peer_status: watch::Receiver<Arc<PeerStatuses>>,
-    started: Instant,
-    /// The boot time until which the last contact with the control group counts as recent. See
-    /// [`Self::age`].
+    started_at: Instant,
+    /// The time, on the clock that counts from the machine's boot, until which the last contact
+    /// with the control group is recent enough. See [`Self::contact_age_if_stale`].
     contact_until_ms: AtomicU64,
 }
 
@@ -69,9 +70,9 @@ impl Control {
             view,
             index_changes: watch::Sender::new(index),
             catch_ups: CatchUps::default(),
-            edits: tokio::sync::Mutex::default(),
+            edit_lock: tokio::sync::Mutex::default(),
             peer_status,
-            started: time::mono(),
+            started_at: time::mono(),
             contact_until_ms: AtomicU64::new(0),
         }
     }
@@ -89,15 +90,15 @@ impl Control {
             return cached;
         }
 
-        let next = Arc::new(cached.following(index, state));
+        let new_view = Arc::new(cached.successor(index, state));
         let mut view = self.view.write();
         // Two threads may arrive here in the opposite order of their reads.
         if index >= view.index {
-            *view = Arc::clone(&next);
+            *view = Arc::clone(&new_view);
             self.index_changes
                 .send_if_modified(|published| std::mem::replace(published, index) != index);
         }
-        next
+        new_view
     }
 
     /// A view that contains this bucket. An unknown bucket may just have been created on another
@@ -105,13 +106,13 @@ impl Control {
     /// missing.
     pub async fn view_with_bucket(&self, bucket: &str) -> Result<Arc<View>, NodeError> {
         let view = self.view();
-        if view.of_any_kind(bucket).is_ok() {
+        if view.bucket_of_any_kind(bucket).is_ok() {
             return Ok(view);
         }
 
         self.catch_up_if_possible().await;
         let view = self.view();
-        view.of_any_kind(bucket)?;
+        view.bucket_of_any_kind(bucket)?;
         Ok(view)
     }
 
@@ -123,7 +124,7 @@ impl Control {
             }
         };
         // The future is boxed, because otherwise its size would add to that of every request.
-        Box::pin(self.catch_ups.after_now(catch_up)).await;
+        Box::pin(self.catch_ups.wait_for_fresh_query(catch_up)).await;
     }
 
     /// Subscribes to the log index of this node's view.
@@ -132,42 +133,46 @@ impl Control {
     }
 
     /// Waits until this node's view reaches `index`. Returns false at the deadline.
-    pub async fn wait_for_index(&self, index: u64, until: SteadyTime) -> bool {
+    pub async fn wait_for_index(&self, index: u64, deadline: SteadyTime) -> bool {
         if self.view().index >= index {
             return true;
         }
 
         let mut index_changes = self.watch_index();
-        let left = until.remaining();
-        tokio::time::timeout(left, index_changes.wait_for(|current| *current >= index))
-            .await
-            .is_ok_and(|result| result.is_ok())
+        let time_left = deadline.remaining();
+        tokio::time::timeout(
+            time_left,
+            index_changes.wait_for(|current| *current >= index),
+        )
+        .await
+        .is_ok_and(|result| result.is_ok())
     }
 
     /// Looks up a bucket in this node's copy of the control state.
     pub fn local_bucket(&self, name: &str) -> Result<Bucket, NodeError> {
-        self.view().defined(name).cloned()
+        self.view().user_bucket(name).cloned()
     }
 
     /// Like [`Self::local_bucket`], but catches up with the leader if the bucket is unknown.
     pub async fn find_bucket(&self, name: &str) -> Result<Bucket, NodeError> {
         match self.view_with_bucket(name).await {
-            Ok(view) => view.defined(name).cloned(),
+            Ok(view) => view.user_bucket(name).cloned(),
             Err(error) => self.local_bucket(name).or(Err(error)),
         }
     }
 
-    /// Runs `change` on the newest state, if that passes `check`. `change` gets a caller whose
-    /// commands are conditional on that state. If a concurrent change refuses the first of them,
-    /// both steps are repeated.
+    /// Runs `check` on the newest state, and then `change`. `change` gets a caller whose commands
+    /// are conditional on that state. If the first command is refused because of a concurrent
+    /// change, both steps are repeated.
     pub async fn edit<T, F: Future<Output = Result<T, NodeError>>>(
         &self,
         caller: &Caller,
         check: impl Fn(&State) -> Result<(), NodeError>,
         change: impl Fn(Caller) -> F,
     ) -> Result<T, NodeError> {
-        // Without a majority, the waiting requests fail together and not one after the other.
-        let mut lock = pin!(self.edits.lock());
+        // Each waiting request checks for a leader itself, so that without a majority they all fail
+        // together and not one after the other.
+        let mut lock = pin!(self.edit_lock.lock());
         let _guard = loop {
             self.catch_up_after_election().await?;
             if let Ok(guard) = timeout(CONTROL_TIMEOUT, &mut lock).await {
@@ -175,14 +180,16 @@ impl Control {
             }
         };
 
-        // The loop repeats only after a change through another node has succeeded.
+        // The loop repeats only if a concurrent change on another node has succeeded.
         loop {
             let state = self.state();
             check(&state)?;
 
-            let author = caller.based_on(state);
-            match change(author.clone()).await {
-                Err(error) if error.is_concurrent_change() && !author.has_changed_base() => {
+            let conditional_caller = caller.based_on(state);
+            match change(conditional_caller.clone()).await {
+                Err(error)
+                    if error.is_concurrent_change() && !conditional_caller.has_changed_base() =>
+                {
                     self.group.catch_up().await?;
                 }
                 result => return result,
@@ -190,7 +197,8 @@ impl Control {
         }
     }
 
-    /// Catches up with the leader, and waits for one as long as a proposal does.
+    /// Catches up with the leader. If there is none, waits for an election as long as a proposal
+    /// would.
     async fn catch_up_after_election(&self) -> Result<(), NodeError> {
         let deadline = time::mono() + CONTROL_TIMEOUT;
         loop {
@@ -219,8 +227,8 @@ impl Control {
             .await
     }
 
-    /// [`Self::submit`] with a custom audit record and text, for a command that is only a step of
-    /// what the caller does.
+    /// Like [`Self::submit`], with a custom audit record and text. Use it for a command that is
+    /// only one step of the caller's action.
     pub async fn submit_with_record(
         &self,
         caller: &Caller,
@@ -245,10 +253,10 @@ impl Control {
             .map(drop)
     }
 
-    /// The gate for new formats: raises the cluster's format level to `level` if it is lower. Call
-    /// it before a feature stores or sends anything that the previous release cannot read.
-    /// [`Self::submit`] does so for commands. Fails with a 409 while a machine is down or runs an
-    /// older release, or a rollback to one is still possible.
+    /// Raises the cluster's format level to `level` if it is lower. Call this before a feature
+    /// stores or sends anything that the previous release cannot read. [`Self::submit`] does so for
+    /// commands. Fails with a 409 while a machine is down or runs an older release, or while a
+    /// rollback to an older release is still possible.
     pub async fn require_level(&self, caller: &Caller, level: Level) -> Result<(), NodeError> {
         let Some(format) = level.format() else {
             return Ok(());
@@ -288,11 +296,11 @@ impl Control {
             return Ok(());
         };
 
-        let why = format!(
+        let message = format!(
             "this needs a new format, and {} must be up for its first use; start or remove it",
             member.name
         );
-        Err(NodeError::Control(Refused::Level(why)))
+        Err(NodeError::Control(Refused::Level(message)))
     }
 
     async fn commit(
@@ -303,15 +311,16 @@ impl Control {
         command: Command,
     ) -> Result<Applied, NodeError> {
         let command = match &caller.base {
-            // Editing must stay possible while an update is unfinished.
+            // Conditional commands need format level four. Below that level the command is sent
+            // without a condition, so that editing stays possible during an unfinished update.
             Some(base) if base.state.level() >= Level::FOUR => {
                 command.if_unchanged_since(&base.state)
             }
             Some(_) | None => command,
         };
 
-        let audited = command.with_audit(caller.by(), audit_text, record);
-        let applied = self.group.propose(audited).await?;
+        let audited_command = command.with_audit(caller.attribution(), audit_text, record);
+        let applied = self.group.propose(audited_command).await?;
 
         if let Some(base) = &caller.base
             && applied != Applied::Unchanged
@@ -339,8 +348,8 @@ impl Control {
         }
     }
 
-    /// Fails if this node is no longer a member. It would never learn that a token or user was
-    /// removed, so it must accept no credentials.
+    /// Fails if this node is no longer a member. Such a node would never learn that a token or user
+    /// was removed, so it must accept no credentials.
     pub fn check_membership(&self) -> Result<(), NodeError> {
         if self.departure_reason.get().is_some() {
             Err(NodeError::NotAMember)
@@ -362,9 +371,9 @@ impl Control {
         }
     }
 
-    /// Finds a node by its id, or by its name. A current member comes before a removed one of the
-    /// same name.
-    pub fn node_named(&self, id_or_name: &str) -> Result<NodeId, NodeError> {
+    /// Finds a node by its id or name. A current member takes precedence over a removed member of
+    /// the same name.
+    pub fn find_node(&self, id_or_name: &str) -> Result<NodeId, NodeError> {
         let state = self.state();
         if let Ok(number) = id_or_name.parse()
             && state.members.contains_key(&NodeId(number))
@@ -381,11 +390,11 @@ impl Control {
             }
         }
 
-        let removed = state
+        let removed_member = state
             .members
             .iter()
             .rfind(|(_, member)| member.name == id_or_name);
-        match removed {
+        match removed_member {
             Some((node, _)) => Ok(*node),
             None => Err(NodeError::not_found("machine", id_or_name)),
         }
@@ -401,20 +410,21 @@ impl Control {
     }
 }
 
-/// Builds the view after every change of the control state, which wakes the tasks that wait for it.
+/// Builds a new view after every change of the control state, and so wakes the tasks that wait for
+/// a log index.
 impl Worker<Option<Arc<View>>> for Control {
     const NAME: &str = "views";
     const STOP: Stop = Stop::Never;
 
-    async fn work(self: &Arc<Self>, built: &mut Option<Arc<View>>) -> Wake {
-        *built = Some(self.view());
+    async fn work(self: &Arc<Self>, last_view: &mut Option<Arc<View>>) -> Wake {
+        *last_view = Some(self.view());
         Wake::Signal
     }
 
-    async fn signal(&self, built: &mut Option<Arc<View>>) {
+    async fn signal(&self, last_view: &mut Option<Arc<View>>) {
         let mut changes = self.group.watch();
         let (index, state) = self.group.view();
-        if built
+        if last_view
             .as_ref()
             .is_some_and(|view| view.index >= index && Arc::ptr_eq(&view.state, &state))
         {

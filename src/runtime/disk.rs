@@ -16,17 +16,18 @@ use ringfort_store::data_dir;
 use ringfort_store::roots::LostFile;
 use ringfort_store::space::Space;
 
-/// The most pieces of a body that one blocking call writes.
+/// The maximum number of pieces of a request body that one blocking call writes.
 const PIECES_PER_WRITE: usize = 16;
 
 /// The result of the last disk check.
 #[derive(Debug, Clone, Default)]
 pub struct Health {
     pub space: Option<Space>,
-    /// A directory of this node that has disappeared, worded as the start of a sentence.
-    pub gone: Option<String>,
-    /// A single file that the next start needs and will not find.
-    pub taken: Option<LostFile>,
+    /// Describes a directory of this node that has disappeared. The text is the start of a
+    /// sentence.
+    pub missing_directory: Option<String>,
+    /// A file that has disappeared although the next start needs it.
+    pub missing_file: Option<LostFile>,
     /// Free bytes or inodes are below the reserve.
     pub disk_full: bool,
     /// The index is stuck on one step.
@@ -37,19 +38,19 @@ pub struct Health {
 
 impl Health {
     /// Whether new writes would be lost at the next start.
-    pub fn keeps_nothing(&self) -> bool {
-        self.gone.is_some() || matches!(self.taken, Some(LostFile::Journal(_)))
+    pub fn would_lose_writes(&self) -> bool {
+        self.missing_directory.is_some() || matches!(self.missing_file, Some(LostFile::Journal(_)))
     }
 }
 
-/// The pieces of a body; an error ends it.
+/// The pieces of a request body. An error ends the stream.
 pub type Pieces = mpsc::Receiver<io::Result<Bytes>>;
 
 /// The data disk. The monitor in `diagnostics` measures it twice a second.
 pub struct DataDisk {
     dir: PathBuf,
-    reserve: AtomicU64,
-    reclaimable: AtomicU64,
+    reserve_bytes: AtomicU64,
+    reclaimable_bytes: AtomicU64,
     pub health: RwLock<Health>,
 }
 
@@ -58,11 +59,11 @@ impl DataDisk {
         &self.dir
     }
 
-    pub fn new(dir: PathBuf, reserve: u64) -> Self {
+    pub fn new(dir: PathBuf, reserve_bytes: u64) -> Self {
         Self {
             dir,
-            reserve: AtomicU64::new(reserve),
-            reclaimable: AtomicU64::new(0),
+            reserve_bytes: AtomicU64::new(reserve_bytes),
+            reclaimable_bytes: AtomicU64::new(0),
             health: RwLock::default(),
         }
     }
@@ -71,19 +72,19 @@ impl DataDisk {
     /// gone.
     pub fn check_space(&self) -> Result<(), NodeError> {
         let health = self.health();
-        if health.keeps_nothing() {
+        if health.would_lose_writes() {
             return Err(NodeError::FilesGone);
         }
 
         let Health {
             space, disk_full, ..
         } = health;
-        if let Some(left) = space.and_then(|space| space.short_of_files()) {
+        if let Some(left) = space.and_then(|space| space.free_inodes_if_short()) {
             return Err(NodeError::NoFiles { left });
         }
         if disk_full {
             return Err(NodeError::DiskFull {
-                reserve_mib: self.reserve() / (1024 * 1024),
+                reserve_mib: self.reserve_bytes() / (1024 * 1024),
             });
         }
         Ok(())
@@ -94,35 +95,36 @@ impl DataDisk {
     }
 
     /// Free bytes below which writes are refused.
-    pub fn reserve(&self) -> u64 {
-        self.reserve.load(Ordering::Relaxed)
+    pub fn reserve_bytes(&self) -> u64 {
+        self.reserve_bytes.load(Ordering::Relaxed)
     }
 
     /// Takes effect at the next disk check, within half a second.
     pub fn set_reserve(&self, bytes: u64) {
-        self.reserve.store(bytes, Ordering::Relaxed);
+        self.reserve_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// The size of the default backups, which are deleted when writes need their space.
-    pub fn reclaimable(&self) -> u64 {
-        self.reclaimable.load(Ordering::Relaxed)
+    /// The size of the backups in the default backup directory. They are deleted when writes need
+    /// their space.
+    pub fn reclaimable_bytes(&self) -> u64 {
+        self.reclaimable_bytes.load(Ordering::Relaxed)
     }
 
     pub fn set_reclaimable(&self, bytes: u64) {
-        self.reclaimable.store(bytes, Ordering::Relaxed);
+        self.reclaimable_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// Creates a temporary file, which disappears when it is closed. It blocks.
+    /// Creates a temporary file, which disappears when it is closed. Blocks.
     pub fn unnamed_file(&self) -> std::io::Result<File> {
-        data_dir::unnamed(&self.dir)
+        data_dir::anonymous_file(&self.dir)
     }
 
     /// Writes a body to an unnamed file, which disappears when it is closed.
     pub async fn spool_to_file(&self, mut body: Pieces) -> Result<File, NodeError> {
-        let doing = "keeping the upload";
+        let task_name = "keeping the upload";
 
         let dir = self.dir.clone();
-        let mut file = worker::block_io(doing, move || data_dir::unnamed(&dir)).await?;
+        let mut file = worker::block_io(task_name, move || data_dir::anonymous_file(&dir)).await?;
 
         while let Some(piece) = body.recv().await {
             let upload_error = |error| {
@@ -136,11 +138,11 @@ impl DataDisk {
             }
 
             self.check_space()?;
-            let written = worker::block_io(doing, move || {
+            let write_result = worker::block_io(task_name, move || {
                 pieces.iter().try_for_each(|piece| file.write_all(piece))?;
                 Ok(file)
             });
-            file = written.await?;
+            file = write_result.await?;
         }
 
         Ok(file)

@@ -1,6 +1,7 @@
 //! A drill injects faults into a running node, for tests and for operators. It is active only if an
-//! environment variable names its file. Lanes stay cut and messages are lost while the file has the
-//! matching keywords. Each appearance of a failure's keyword causes that failure once.
+//! environment variable names a drill file. Lanes (channels to peers) stay cut and messages are
+//! dropped while the file has the matching keywords. A keyword that names a failure, such as
+//! `abort`, causes that failure once each time it is added to the file.
 
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -22,13 +23,13 @@ pub mod spare;
 
 pub use fail::{maybe_panic_in_body, maybe_panic_in_feed, maybe_panic_in_request};
 
-const CUT_FILE_BYTES_MAX: u64 = 1024;
+const DRILL_FILE_BYTES_MAX: u64 = 1024;
 
-/// The environment variable that names the file.
+/// The environment variable that names the drill file.
 pub const CUT_FILE: &str = "RINGFORT_TEST_CUT_FILE";
 
-/// Lines of a log storm between two clock checks. That is 100 checks a second at the highest rate
-/// that tests use.
+/// The number of lines that a log storm writes between two readings of the clock. At the highest
+/// rate that tests use, that makes 100 readings a second.
 const STORM_BATCH_LINES: u32 = 1000;
 
 /// Starts to poll the drill file, if the environment names one. A missing file injects nothing. Its
@@ -38,8 +39,8 @@ const STORM_BATCH_LINES: u32 = 1000;
 /// - `loss=50` drops half of the incoming messages.
 /// - `storm=1000` logs that many lines a second.
 /// - `clock=32400` moves the wall clock ahead by that many seconds.
-/// - `age=86400` does so as if that time had passed, so that the node sees no jump (see `age`).
-/// - `no-box` and `no-seats` turn parts off (see `spare`).
+/// - `age=86400` moves the clock as if that many seconds had passed, without a jump (see `age`).
+/// - `no-box` and `no-seats` turn off the black box and voter changes (see `spare`).
 /// - `abort` and similar words make the node fail (see `fail`).
 ///
 /// A suffix such as `@2` limits a word to that node.
@@ -53,14 +54,14 @@ pub fn begin(peers: &Peers, node: NodeId) {
          is to serve"
     );
     let peers = peers.clone();
-    worker::keep("drill", move || {
+    worker::spawn_supervised("drill", move || {
         poll_file(peers.clone(), node, path.clone())
     });
 }
 
 async fn poll_file(peers: Peers, node: NodeId, path: PathBuf) {
-    let mut cut = BTreeSet::new();
-    let mut applied_loss = 0;
+    let mut cut_lanes = BTreeSet::new();
+    let mut applied_loss_percent = 0;
     let mut failures = fail::Failures::begin(&read(&path), node);
 
     loop {
@@ -69,32 +70,35 @@ async fn poll_file(peers: Peers, node: NodeId, path: PathBuf) {
         let text = keywords_for(node, &text);
         spare::apply(&text);
         age::set(number_of(&text, "age="), number_of(&text, "clock="));
-        let lines = number_of(&text, "storm=");
-        let storm = tokio::task::spawn_blocking(move || storm(lines));
-        let requested = named_lanes(&text);
-        let loss: u8 = number_of(&text, "loss=");
+        let lines_per_s = number_of(&text, "storm=");
+        let storm_task = tokio::task::spawn_blocking(move || log_storm(lines_per_s));
+        let requested_lanes = named_lanes(&text);
+        let loss_percent: u8 = number_of(&text, "loss=");
 
-        if loss != applied_loss {
-            tracing::warn!(percent = loss, "a drill changed how many messages are lost");
-            peers.lose(loss);
-            applied_loss = loss;
+        if loss_percent != applied_loss_percent {
+            tracing::warn!(
+                percent = loss_percent,
+                "a drill changed how many messages are lost"
+            );
+            peers.set_loss_percent(loss_percent);
+            applied_loss_percent = loss_percent;
         }
 
         for lane in Lane::ALL {
             let name = lane.name();
-            if requested.contains(name) != cut.contains(name) {
+            if requested_lanes.contains(name) != cut_lanes.contains(name) {
                 tracing::warn!(
                     lane = name,
-                    cut = requested.contains(name),
+                    cut = requested_lanes.contains(name),
                     "a drill changed a lane"
                 );
-                peers.cut(Some(lane), None, requested.contains(name));
+                peers.set_cut(Some(lane), None, requested_lanes.contains(name));
             }
         }
-        cut = requested;
+        cut_lanes = requested_lanes;
 
         tokio::time::sleep(CUT_FILE_EVERY).await;
-        let _ended = storm.await;
+        let _ended = storm_task.await;
     }
 }
 
@@ -111,22 +115,23 @@ fn keywords_for(node: NodeId, text: &str) -> String {
 
 /// The lanes that the text names.
 fn named_lanes(text: &str) -> BTreeSet<&'static str> {
-    let named = |lane: &Lane| text.split_whitespace().any(|word| word == lane.name());
+    let is_named = |lane: &Lane| text.split_whitespace().any(|word| word == lane.name());
     Lane::ALL
         .into_iter()
-        .filter(named)
+        .filter(is_named)
         .map(Lane::name)
         .collect()
 }
 
-/// Logs at this rate for a tenth of a second, from several call sites, as a failing node would.
-fn storm(lines_per_s: u32) {
-    let begun = time::mono();
+/// Logs a tenth of a second's worth of lines at this rate, from several call sites, as a failing
+/// node would.
+fn log_storm(lines_per_s: u32) {
+    let started_at = time::mono();
     for line in 0..lines_per_s / 10 {
         // Spread the lines evenly, like errors that occur on each request.
         if line % STORM_BATCH_LINES == 0 {
             let due = Duration::from_secs(1) * line / lines_per_s;
-            std::thread::park_timeout(due.saturating_sub(begun.elapsed()));
+            std::thread::park_timeout(due.saturating_sub(started_at.elapsed()));
         }
         match line % 4 {
             0 => tracing::info!(line, "a storm of lines"),
@@ -151,7 +156,7 @@ fn read(path: &Path) -> String {
     let mut text = Vec::new();
     let file = std::fs::File::open(path);
     // An unreadable file counts as empty.
-    let _read = file.and_then(|file| file.take(CUT_FILE_BYTES_MAX).read_to_end(&mut text));
+    let _read = file.and_then(|file| file.take(DRILL_FILE_BYTES_MAX).read_to_end(&mut text));
     String::from_utf8_lossy(&text).into_owned()
 }
 
@@ -163,7 +168,7 @@ mod tests {
     use ringfort_base::id::NodeId;
 
     #[test]
-    fn only_lanes_that_are_named_are_cut() {
+    fn the_drill_file_is_parsed_into_lanes_numbers_and_keywords() {
         assert_eq!(named_lanes(""), BTreeSet::new());
         assert_eq!(
             named_lanes("bulk\n control\tcontrols x\n"),

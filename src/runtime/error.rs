@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::share_owner::Owner;
 use ringfort_base::id::NodeId;
 use ringfort_base::message;
-use ringfort_base::units::lasting;
+use ringfort_base::units::two_unit_duration;
 use ringfort_control::consensus::ProposeError;
 use ringfort_proto::app::call::ObjectError;
 use ringfort_proto::cluster::member::view::MayReturn;
@@ -28,7 +28,7 @@ pub enum NodeError {
     )]
     Busy,
     /// A device or token has reached its share: the part of this node's capacity that one caller
-    /// may use. `has` describes what it is using.
+    /// may use. `has` describes what the caller is using, such as "128 requests open".
     #[error("{} has {has} at this machine, which is its share; nothing was changed", owner.label())]
     ShareUsedUp { owner: Owner, has: String },
     /// A device or token has used up its volume: its quota of bytes written per hour.
@@ -76,7 +76,7 @@ pub enum NodeError {
         named.join(". ")
     )]
     RestoreIncomplete { count: u64, named: Vec<String> },
-    /// The text names the required rights and the caller's own.
+    /// The text names the required rights, and the rights that the caller has.
     #[error("{0}")]
     Forbidden(String),
     #[error("{0}; nothing was changed")]
@@ -97,7 +97,7 @@ pub enum NodeError {
     Field { named: String, fault: Fault },
     #[error("index `{0}` is still being built; try again when `ringfort index ls` shows it ready")]
     IndexBuilding(String),
-    /// The damaged stored object is neither served nor replaced.
+    /// The stored object is damaged. It is neither served nor replaced.
     #[error("what is stored for this key is damaged: {detail}")]
     Corrupt { detail: String },
     #[error(
@@ -117,7 +117,8 @@ pub enum NodeError {
         "{detail}; nothing was changed; try again, and check the disk of this machine if it persists"
     )]
     IndexFailed { detail: String },
-    /// The outcome is unknown, because the node or the operation stopped before it was confirmed.
+    /// The outcome is unknown, because the node or the operation stopped before the operation was
+    /// confirmed.
     #[error("the node stopped before this was confirmed; whether it took effect is unknown")]
     Unknown,
     #[error("{}", describe_refusal(.0))]
@@ -143,7 +144,8 @@ pub enum NodeError {
          values are read and written as before; try again when more machines are up (`ringfort members` shows them)"
     )]
     NoControl { reason: String },
-    /// This node cannot know whether the caller's rights have been revoked.
+    /// This node is cut off from the control group, so it cannot know whether the caller's rights
+    /// have been revoked.
     #[error(
         "this machine has had no contact with the machines that decide on settings for {}, so it cannot check \
          whether you may still do this; nothing was changed, and values are read and written as before; use another \
@@ -162,8 +164,8 @@ pub enum NodeError {
         "machine `{0}` is up; nothing was changed; use `ringfort leave {0}`, which first copies its data to the others"
     )]
     StillUp(String),
-    /// The node may return soon. A removed node can never rejoin, and a replaced one would return
-    /// only to be emptied.
+    /// A node that should be removed or replaced may return soon. A removed node can never rejoin,
+    /// and a replaced node would lose its data on its return.
     #[error("{}; nothing was changed; {}", describe_may_return(name, *why), removal_advice(name, *why, *attempt))]
     MayReturn {
         name: String,
@@ -238,7 +240,7 @@ pub enum NodeError {
     WrongDigest { found: String },
     #[error("the upload is incomplete: {0}; nothing was changed")]
     UploadBroken(String),
-    /// The chunks of a version were deleted while it was read.
+    /// The chunks of a file's version were deleted during its download.
     #[error("the file was replaced or deleted during its download; try again")]
     FileChanged,
     /// An import or export cannot be done as requested.
@@ -256,7 +258,8 @@ pub enum NodeError {
 }
 
 impl NodeError {
-    /// Converts an I/O error, for `map_err`.
+    /// Returns a function that wraps an I/O error, for `map_err`. `doing` describes the operation
+    /// that failed.
     pub fn io(doing: &'static str) -> impl Fn(std::io::Error) -> Self + Copy {
         move |source| Self::Io { doing, source }
     }
@@ -267,11 +270,11 @@ impl NodeError {
     }
 
     /// A request that conflicts with the current state.
-    pub fn conflict(why: impl Into<String>) -> Self {
-        Reason::Conflict.because(why).into()
+    pub fn conflict(message: impl Into<String>) -> Self {
+        Reason::Conflict.because(message).into()
     }
 
-    /// Whether a conditional change was refused because another one came first.
+    /// Whether a conditional change was refused because a concurrent change came first.
     pub fn is_concurrent_change(&self) -> bool {
         matches!(
             self,
@@ -319,23 +322,23 @@ impl NodeError {
 fn describe_refusal(refused: &Refused) -> String {
     match refused {
         Refused::NotFound { .. }
-        | Refused::Taken { .. }
+        | Refused::NameTaken { .. }
         | Refused::OutOfRange(_)
         | Refused::BadName(_)
-        | Refused::KindFixed(_)
+        | Refused::BucketKindImmutable(_)
         | Refused::Full { .. }
-        | Refused::Begun
-        | Refused::Claimed
+        | Refused::AlreadyBootstrapped
+        | Refused::FirstUserExists
         | Refused::LastAdmin(_)
         | Refused::Task(_) => format!("{refused}; nothing was changed"),
-        Refused::NotBegun
+        Refused::NotBootstrapped
         | Refused::NotInvited
         | Refused::Layout(_)
         | Refused::LastNode(_)
-        | Refused::WouldLose { .. }
-        | Refused::Unfit { .. }
-        | Refused::NoPlan { .. }
-        | Refused::Outrun
+        | Refused::WouldLoseData { .. }
+        | Refused::UnfitReplacement { .. }
+        | Refused::PlanNotStaged { .. }
+        | Refused::ConcurrentLeave
         | Refused::StillMember(_)
         | Refused::OldGeneration { .. }
         | Refused::Update(_)
@@ -344,20 +347,20 @@ fn describe_refusal(refused: &Refused) -> String {
     }
 }
 
-fn describe_may_return(name: &str, why: MayReturn) -> String {
-    match why {
+fn describe_may_return(name: &str, reason: MayReturn) -> String {
+    match reason {
         MayReturn::IsUp => format!("machine `{name}` is up"),
-        MayReturn::Restarts => format!("machine `{name}` is restarting"),
-        MayReturn::WasThere { ago_ms } => {
+        MayReturn::IsLeaving => format!("machine `{name}` is restarting"),
+        MayReturn::WasUpRecently { ago_ms } => {
             format!(
                 "machine `{name}` was there {} ago and may come back",
-                lasting(ago_ms)
+                two_unit_duration(ago_ms)
             )
         }
-        MayReturn::TooEarly { watched_ms } => {
+        MayReturn::ObservedTooBriefly { watched_ms } => {
             format!(
                 "machine `{name}` may still come back: this machine has waited for it for only {}",
-                lasting(watched_ms)
+                two_unit_duration(watched_ms)
             )
         }
     }
@@ -371,20 +374,26 @@ pub enum Retirement {
 }
 
 /// The advice for a node that should not be removed or replaced yet.
-fn removal_advice(name: &str, why: MayReturn, attempt: Retirement) -> String {
+fn removal_advice(name: &str, reason: MayReturn, attempt: Retirement) -> String {
     const IF_GONE: &str =
         "it never comes back, add `--gone-for-good` (in the API, `\"gone_for_good\": true`)";
 
-    match (why, attempt) {
-        (MayReturn::IsUp | MayReturn::Restarts, _) => {
+    match (reason, attempt) {
+        (MayReturn::IsUp | MayReturn::IsLeaving, _) => {
             format!(
                 "wait until it is back; then `ringfort leave {name}` lets it go with nothing lost; if {IF_GONE}"
             )
         }
-        (MayReturn::WasThere { .. } | MayReturn::TooEarly { .. }, Retirement::Removal) => format!(
+        (
+            MayReturn::WasUpRecently { .. } | MayReturn::ObservedTooBriefly { .. },
+            Retirement::Removal,
+        ) => format!(
             "start it again, or let a new machine take its place (`ringfort replace {name}`); if you know that {IF_GONE}"
         ),
-        (MayReturn::WasThere { .. } | MayReturn::TooEarly { .. }, Retirement::Replacement) => {
+        (
+            MayReturn::WasUpRecently { .. } | MayReturn::ObservedTooBriefly { .. },
+            Retirement::Replacement,
+        ) => {
             format!("start it again; if you know that {IF_GONE}")
         }
     }
@@ -416,9 +425,9 @@ impl From<StoreError> for NodeError {
             StoreError::TooLarge { len } => Self::TooLarge { len },
             // The data was read before this partition's last purge of tombstones. A retry reads it
             // again.
-            StoreError::BelowFloor => Self::Busy,
+            StoreError::BelowPurgeFloor => Self::Busy,
             StoreError::NoSpace => Self::NoSpace,
-            StoreError::Adrift => Self::FilesGone,
+            StoreError::FilesMissing => Self::FilesGone,
             StoreError::Closed => Self::Stopping,
             StoreError::Index(error) => Self::IndexFailed {
                 detail: error.to_string(),

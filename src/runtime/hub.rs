@@ -1,7 +1,9 @@
-//! The client of the vendor's hub. It validates and bounds each response, reaches only paths below
-//! `hub_url`, and follows no redirect. All its requests block.
+//! The client of the vendor's hub: the server that receives this site's status summaries, and
+//! offers releases and apps. The client validates and bounds each response, reaches only paths
+//! below `hub_url`, and follows no redirect. All its requests block.
 //!
-//! No error quotes a response, which would let an admin read from any server on the site's network.
+//! No error quotes a response, because that would let an admin read from any server on the site's
+//! network.
 
 use std::fs::File;
 use std::io;
@@ -13,24 +15,24 @@ use http::response::Parts;
 use http::{Method, StatusCode, header};
 use serde::Deserialize;
 
-use crate::vendor::download::{Download, DownloadError, Partial, SILENCE_MAX};
+use crate::vendor::download::{Download, DownloadError, PartialDownload, SILENCE_MAX};
 use crate::vendor::error::{PartialError, TransferError, explain};
 use crate::vendor::{Redirects, Vendor};
 use ringfort_base::codec;
 use ringfort_base::redact::{self, Redacted};
-use ringfort_observe::crash::line;
+use ringfort_observe::crash::printable_line;
 use ringfort_proto::hub::address::is_plain_name;
 use ringfort_proto::hub::{BundleRequest, HubResponse, Offer, OfferFile, OfferKind, VersionId};
 
 const CHECK_IN_TIMEOUT: Duration = Duration::from_secs(30);
 const RESPONSE_BYTES_MAX: u64 = 1 << 20;
-/// A reason or the notes of an offer. Longer ones are cut.
+/// The size limit of a bundle request's reason, and of an offer's notes. Longer text is truncated.
 const TEXT_BYTES_MAX: usize = 1000;
 const ID_BYTES_MAX: usize = 64;
 const KEY_BYTES_MAX: usize = 200;
-const WRONG_PORT: &str =
+const WRONG_PORT_ADVICE: &str =
     "check that `hub_url` has the port of the hub's API, not that of its pages";
-const BLOCKED: &str =
+const BLOCKED_ADVICE: &str =
     "the response is not that of a hub; check whether a proxy or web filter blocks the address";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,11 +60,11 @@ pub enum HubError {
     },
     #[error("{address} answers {status}{}", likely_cause(*status))]
     Refused { address: String, status: StatusCode },
-    #[error("{address} answers {status}: {BLOCKED}")]
+    #[error("{address} answers {status}: {BLOCKED_ADVICE}")]
     Blocked { address: String, status: StatusCode },
     #[error(
         "{address} takes check-ins, but answers {status} for files; {}",
-        if *is_blocked { BLOCKED } else { WRONG_PORT }
+        if *is_blocked { BLOCKED_ADVICE } else { WRONG_PORT_ADVICE }
     )]
     ServesNoFiles {
         address: String,
@@ -133,31 +135,33 @@ impl HubClient {
         format!("{} at {}", self.site, self.address())
     }
 
-    /// The directory that takes this site's bundles.
+    /// The hub's directory to which this site uploads support bundles.
     pub fn inbox(&self) -> Vendor {
-        self.at(&format!("v1/files/inbox/{}/", self.site))
+        self.server_at(&format!("v1/files/inbox/{}/", self.site))
     }
 
     pub fn check_in(&self, summary: Vec<u8>) -> Result<HubResponse, HubError> {
-        self.call(Method::POST, summary.into())
+        self.request_check_in(Method::POST, summary.into())
     }
 
-    /// Tests the connection and the token, without a summary.
+    /// Tests the connection and the token, without sending a status summary.
     pub fn probe(&self) -> Result<String, HubError> {
-        self.call(Method::GET, Bytes::new())?;
+        self.request_check_in(Method::GET, Bytes::new())?;
 
-        // The port of the pages of a hub on 0.5.0 takes check-ins too, but serves no files.
-        let files = self.at("v1/files/offers?limit=1");
-        let head = files.exchange(
+        // On a hub of release 0.5.0, the port for web pages accepts check-ins too, but serves no
+        // files.
+        let offers_endpoint = self.server_at("v1/files/offers?limit=1");
+        let head = offers_endpoint.exchange(
             Method::GET,
             Bytes::new(),
             CHECK_IN_TIMEOUT,
             RESPONSE_BYTES_MAX,
             &mut io::sink(),
         );
-        let head @ Parts { status, .. } = &head.map_err(|why| self.request_error(why))?;
+        let head @ Parts { status, .. } = &head.map_err(|error| self.request_error(error))?;
 
-        // Only the port of the API knows this path, even if it refuses the site.
+        // Only the API port knows this path. That port responds with 200, or with 403 if it refuses
+        // this site.
         if is_block_page(head) || ![StatusCode::OK, StatusCode::FORBIDDEN].contains(status) {
             return Err(HubError::ServesNoFiles {
                 address: self.address(),
@@ -180,11 +184,11 @@ impl HubClient {
         kind: OfferKind,
         file: &OfferFile,
         bytes_max: u64,
-        data: &Path,
+        data_dir: &Path,
     ) -> Result<File, HubError> {
-        let mut partial = Partial::open(data, kind, &file.sha256)?;
+        let mut partial = PartialDownload::open(data_dir, kind, &file.sha256)?;
         let mut download = |path: &str| {
-            let server = &self.at(&format!("{path}{}", file.key.replace('+', "%2B")));
+            let server = &self.server_at(&format!("{path}{}", file.key.replace('+', "%2B")));
             Download {
                 server,
                 url: &server.url,
@@ -195,7 +199,8 @@ impl HubClient {
             .run(&mut partial.file)
         };
 
-        // The hub of 0.5.0 refuses the first path, and lets every site read its bucket.
+        // A hub of release 0.5.0 refuses the first path, but lets every site read the bucket of
+        // offered files.
         let result = match download("app/offered-file?key=") {
             Err(DownloadError::Refused(head)) if head.status == StatusCode::FORBIDDEN => {
                 download("v1/files/offers/")
@@ -219,8 +224,8 @@ impl HubClient {
         }
     }
 
-    fn call(&self, method: Method, body: Bytes) -> Result<HubResponse, HubError> {
-        let server = self.at(&format!("app/check-in?site={}", self.site));
+    fn request_check_in(&self, method: Method, body: Bytes) -> Result<HubResponse, HubError> {
+        let server = self.server_at(&format!("app/check-in?site={}", self.site));
         let mut response = Vec::new();
         let head = server.exchange(
             method,
@@ -229,7 +234,7 @@ impl HubClient {
             RESPONSE_BYTES_MAX,
             &mut response,
         );
-        let head = head.map_err(|why| self.request_error(why))?;
+        let head = head.map_err(|error| self.request_error(error))?;
 
         let address = self.address();
         match head.status {
@@ -243,7 +248,7 @@ impl HubClient {
         }
     }
 
-    fn at(&self, path: &str) -> Vendor {
+    fn server_at(&self, path: &str) -> Vendor {
         Vendor {
             url: format!("{}/{path}", self.server.url.trim_end_matches('/')),
             ..self.server.clone()
@@ -259,8 +264,8 @@ impl HubClient {
     }
 }
 
-/// Whether something between the site and the hub has refused the request. A hub's own refusals are
-/// JSON.
+/// Whether a proxy or web filter between the site and the hub has refused the request. A hub's own
+/// refusals are JSON.
 fn is_block_page(head: &Parts) -> bool {
     let media_type = head
         .headers
@@ -290,14 +295,14 @@ fn likely_cause(status: StatusCode) -> &'static str {
 
 fn file_advice(status: StatusCode, is_blocked: bool) -> String {
     match status {
-        _ if is_blocked => format!("; {BLOCKED}"),
-        StatusCode::UNAUTHORIZED => format!("; {WRONG_PORT}"),
+        _ if is_blocked => format!("; {BLOCKED_ADVICE}"),
+        StatusCode::UNAUTHORIZED => format!("; {WRONG_PORT_ADVICE}"),
         _ => String::new(),
     }
 }
 
 fn parse(bytes: &[u8], origin: String) -> Result<HubResponse, InvalidResponse> {
-    // A struct also deserializes from an array.
+    // serde would also deserialize the struct from a JSON array.
     let is_object = bytes.trim_ascii_start().starts_with(b"{");
     let response = match serde_json::from_slice::<WireResponse>(bytes) {
         Ok(response) if is_object && response.hub >= 1 => response,
@@ -341,11 +346,15 @@ fn parse_offer(
         notes,
     }: WireOffer,
 ) -> Result<Offer, InvalidResponse> {
-    // A semantic version may have a plus.
-    let is_name =
+    // A semantic version may contain `+`.
+    let is_valid_name =
         |name: &str, bytes_max| name.len() <= bytes_max && is_plain_name(&name.replace('+', "-"));
     let sha256 = match codec::from_hex(&sha256) {
-        Some(sha256) if is_name(&version, ID_BYTES_MAX) && is_name(&key, KEY_BYTES_MAX) => sha256,
+        Some(sha256)
+            if is_valid_name(&version, ID_BYTES_MAX) && is_valid_name(&key, KEY_BYTES_MAX) =>
+        {
+            sha256
+        }
         _ => return Err(InvalidResponse::Offer { kind }),
     };
 
@@ -358,7 +367,7 @@ fn parse_offer(
 }
 
 fn one_line(text: &str) -> String {
-    line(
+    printable_line(
         Vec::from_iter(text.split_whitespace()).join(" "),
         TEXT_BYTES_MAX,
     )
@@ -375,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_no_response_and_is_not_quoted() {
+    fn an_invalid_response_is_rejected_without_being_quoted() {
         let offer = |key: &str| json!({ "hub": 1, "app": { "version": "1.0.0", "key": key, "sha256": "07".repeat(32) } });
         assert_eq!(parse(&offer("app-1.0.0+7.tar.gz")).unwrap().offers.len(), 1);
 
@@ -391,7 +400,7 @@ mod tests {
             offer(".."),
         ] {
             assert!(
-                parse(&response).is_err_and(|why| !why.to_string().contains("s3cret")),
+                parse(&response).is_err_and(|error| !error.to_string().contains("s3cret")),
                 "{response}"
             );
         }

@@ -19,15 +19,15 @@ pub struct LeaseRenewer(watch::Sender<BootTime>);
 pub struct LeaseWatch(watch::Receiver<BootTime>);
 
 impl LeaseRenewer {
-    pub fn new(good_for_ms: u64) -> Self {
+    pub fn new(valid_for_ms: u64) -> Self {
         Self(watch::Sender::new(
-            BootTime::now() + Duration::from_millis(good_for_ms),
+            BootTime::now() + Duration::from_millis(valid_for_ms),
         ))
     }
 
-    pub fn renew(&self, good_for_ms: u64) {
+    pub fn renew(&self, valid_for_ms: u64) {
         self.0
-            .send_replace(BootTime::now() + Duration::from_millis(good_for_ms));
+            .send_replace(BootTime::now() + Duration::from_millis(valid_for_ms));
     }
 
     pub fn watch(&self) -> LeaseWatch {
@@ -36,15 +36,15 @@ impl LeaseRenewer {
 }
 
 impl LeaseWatch {
-    /// Returns once the lease is valid. If it has expired, waits for a renewal, which a new leader
-    /// may still grant. Fails once the attempt has ended, that is, when the [`LeaseRenewer`] is
-    /// dropped.
+    /// Returns once the lease is valid. If the lease has expired, waits for a renewal, which a new
+    /// leader may still grant. Fails once the attempt has ended, that is, when the [`LeaseRenewer`]
+    /// is dropped.
     pub async fn wait_until_valid(&mut self) -> Result<(), NodeError> {
         while self.0.has_changed().is_ok() {
             if BootTime::now() < *self.0.borrow_and_update() {
                 return Ok(());
             }
-            let _renewed_or_over = self.0.changed().await;
+            let _renewed_or_ended = self.0.changed().await;
         }
         Err(NodeError::Unknown)
     }
@@ -65,21 +65,21 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_thread_waits_for_a_lapsed_lease_and_stops_when_the_try_is_over() {
+    async fn a_thread_waits_for_renewal_of_an_expired_lease_and_fails_after_the_attempt_ends() {
         let renewer = LeaseRenewer::new(0);
-        let check = |mut watch: LeaseWatch| {
+        let spawn_check = |mut watch: LeaseWatch| {
             tokio::task::spawn_blocking(move || watch.block_until_valid().is_ok())
         };
-        let mut waiting = check(renewer.watch());
+        let mut blocked_check = spawn_check(renewer.watch());
         assert!(
-            tokio::time::timeout(Duration::from_millis(50), &mut waiting)
+            tokio::time::timeout(Duration::from_millis(50), &mut blocked_check)
                 .await
                 .is_err()
         );
         renewer.renew(60_000);
-        assert!(waiting.await.unwrap());
+        assert!(blocked_check.await.unwrap());
         let watch = renewer.watch();
         drop(renewer);
-        assert!(!check(watch).await.unwrap());
+        assert!(!spawn_check(watch).await.unwrap());
     }
 }

@@ -48,7 +48,7 @@ pub mod telemetry;
 pub mod vendor;
 pub mod worker;
 
-/// The constructor of a subsystem takes what it needs from here.
+/// The shared services of a node. The constructor of each subsystem takes those that it needs.
 pub struct Runtime {
     pub addresses: Arc<Addresses>,
     pub authority: Arc<CurrentAuthority>,
@@ -58,12 +58,14 @@ pub struct Runtime {
     pub configuration: Arc<Configuration>,
     pub control: Arc<Control>,
     pub disk: Arc<DataDisk>,
-    pub outcomes: Arc<outcomes::Outcomes>,
+    pub request_outcomes: Arc<outcomes::Outcomes>,
     pub permits: Arc<Permits>,
     pub store: Arc<DiskStore>,
     pub telemetry: Arc<Telemetry>,
-    /// Begins when the node stops taking new work: `readyz` answers 503, and streams end.
+    /// The first phase of a shutdown. The node stops taking new work: `readyz` answers 503, and
+    /// streams end.
     pub stopping: Stopping,
-    /// Begins later, when no request is left. Gossip and the black box go on until then.
+    /// The second phase of a shutdown, which begins when no request is left. Gossip and the black
+    /// box (the recorder of logs and metrics) run until then.
     pub closing: Stopping,
 }

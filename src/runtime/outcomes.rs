@@ -1,6 +1,6 @@
 //! Counts the outcomes of client requests. The diagnostics collect and reset the counts every ten
-//! seconds. Counting takes one lock, and allocates only for the first outcome of a series in each
-//! interval.
+//! seconds. Counting takes one lock, and allocates only for the first outcome of a series (a
+//! combination of labels) in each interval.
 
 pub mod extremes;
 
@@ -81,7 +81,7 @@ impl<'t> Outcome<'t> {
     }
 
     /// Hashes the static labels by address, for speed. If equal strings have different addresses,
-    /// their series gets two rows, which the history adds up.
+    /// their series gets two rows, which are added up when they enter the history.
     fn hash(&self, seed: u64) -> u64 {
         let seed = seed
             ^ self.activity.as_ptr().addr() as u64
@@ -133,9 +133,9 @@ impl Outcomes {
         sum.add(count, outcome.took);
     }
 
-    /// Counts an outcome only if its series already exists, and returns whether it does. The caller
-    /// then has to validate names only for a new series.
-    pub fn add_to_known(&self, outcome: &Outcome<'_>) -> bool {
+    /// Counts an outcome only if its series already exists, and returns whether it was counted. So
+    /// the caller has to validate labels only for a new series.
+    pub fn add_if_series_exists(&self, outcome: &Outcome<'_>) -> bool {
         let hash = outcome.hash(self.seed);
         let mut counts = self.counts.lock();
         let Some((_, sum)) = counts.get_mut(&hash) else {

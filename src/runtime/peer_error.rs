@@ -2,7 +2,7 @@
 //! cause is logged here.
 
 use crate::error::NodeError;
-use ringfort_proto::message::{Response, Why};
+use ringfort_proto::message::{RefusalReason, Response};
 use ringfort_store::partition::StoreError;
 
 #[derive(Debug, thiserror::Error)]
@@ -25,19 +25,19 @@ impl From<StoreError> for PeerError {
 
 impl PeerError {
     /// Logs the cause, and returns the refusal for the peer.
-    pub fn into_refusal(self) -> Why {
-        let why = match self {
+    pub fn into_refusal(self) -> RefusalReason {
+        let refusal = match self {
             Self::NotReady
             | Self::Failed(NodeError::Busy | NodeError::Stopping | NodeError::TooSlow { .. }) => {
                 tracing::debug!(error = %self, "a peer's request is refused for now");
-                return Why::NotYet;
+                return RefusalReason::NotYet;
             }
-            Self::MalformedKey | Self::TooLarge => Why::Invalid,
-            Self::Failed(_) => Why::Failed,
+            Self::MalformedKey | Self::TooLarge => RefusalReason::Invalid,
+            Self::Failed(_) => RefusalReason::Failed,
         };
 
         tracing::warn!(error = %self, "a peer's request failed");
-        why
+        refusal
     }
 }
 
@@ -48,7 +48,7 @@ pub fn into_peer_response(result: Result<Response, impl Into<PeerError>>) -> Res
 
 #[cfg(test)]
 mod tests {
-    use super::{NodeError, PeerError, StoreError, Why};
+    use super::{NodeError, PeerError, RefusalReason, StoreError};
 
     #[test]
     fn a_failed_read_differs_from_a_busy_node() {
@@ -62,7 +62,11 @@ mod tests {
         ];
         assert_eq!(
             errors.map(PeerError::into_refusal),
-            [Why::NotYet, Why::Invalid, Why::Failed]
+            [
+                RefusalReason::NotYet,
+                RefusalReason::Invalid,
+                RefusalReason::Failed
+            ]
         );
     }
 }

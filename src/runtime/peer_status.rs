@@ -5,5 +5,5 @@ use std::collections::BTreeMap;
 use ringfort_base::id::NodeId;
 use ringfort_proto::cluster::member::view::PeerState;
 
-/// The status of each other node, as this one sees it.
+/// The status of each peer, as this node sees it.
 pub type PeerStatuses = BTreeMap<NodeId, PeerState>;

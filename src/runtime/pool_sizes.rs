@@ -1,7 +1,7 @@
 //! The sizes of the pools that devices and other clients can fill. `admission` enforces them for
 //! the node, and `share` gives each caller a part of them.
 
-/// Requests that run at once. Further ones are queued.
+/// The maximum number of requests that run at once. Further requests are queued.
 pub const REQUESTS_MAX: usize = 1024;
 /// The size of the request queue. Further requests get 503 at once, because they would time out.
 pub(crate) const REQUESTS_WAITING_MAX: usize = 10_000;
@@ -10,15 +10,17 @@ pub(crate) const SMALL_BODY_BYTES_IN_FLIGHT_MAX: usize = 32 * 1024 * 1024;
 /// Bytes of all other request bodies held in memory at once.
 pub(crate) const BODY_BYTES_IN_FLIGHT_MAX: usize = 64 * 1024 * 1024;
 
-/// Concurrent uploads of files. Each holds about 256 KiB.
+/// The maximum number of concurrent file uploads. Each holds about 256 KiB.
 pub(crate) const UPLOADS_MAX: usize = 256;
 
-/// Long polls and streams leave a twentieth of the connections to other requests.
+/// The maximum number of long polls and streams. They leave a twentieth of the connections to other
+/// requests.
 pub(crate) fn waits_max(connections: usize) -> usize {
     connections - connections.div_ceil(20)
 }
 
-/// Concurrent downloads of files. Each takes about as much memory as eight idle connections.
+/// The maximum number of concurrent file downloads. Each takes about as much memory as eight idle
+/// connections.
 pub(crate) fn downloads_max(connections: usize) -> usize {
     (connections / 8).max((connections / 2).clamp(1, 1024))
 }

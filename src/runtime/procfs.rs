@@ -1,5 +1,5 @@
-//! Reads what the kernel reports about a process. All of it is optional: a report omits what cannot
-//! be read.
+//! Reads what the kernel reports about a process. Every value is optional: a crash report omits
+//! what cannot be read.
 
 use std::fs;
 use std::io::Read;
@@ -10,7 +10,7 @@ use procfs::{Current, Meminfo};
 use rustix::fs::OFlags;
 
 use ringfort_base::cgroup::{Group, read};
-use ringfort_base::limits::CRASH_ROWS;
+use ringfort_base::limits::CRASH_LIST_ENTRIES_MAX;
 use ringfort_observe::crash::Memory;
 
 /// The most records to read from `/dev/kmsg`, enough for a full kernel log.
@@ -31,12 +31,12 @@ pub fn no_oom_kill_since(before: Option<u64>) -> bool {
     before.is_some() && before == oom_kills()
 }
 
-pub fn memory(pid: u32, group: Option<&Group>) -> Memory {
+pub fn memory(pid: u32, cgroup: Option<&Group>) -> Memory {
     let status = process(pid).and_then(|process| process.status().ok());
     Memory {
         resident: status_bytes(status.as_ref(), |status| status.vmrss),
         peak: status_bytes(status.as_ref(), |status| status.vmhwm),
-        limit: group.and_then(Group::limit),
+        limit: cgroup.and_then(Group::limit),
         machine_free: Meminfo::current().ok().and_then(|info| info.mem_available),
     }
 }
@@ -53,8 +53,8 @@ fn process(pid: u32) -> Option<Process> {
     Process::new(pid.try_into().ok()?).ok()
 }
 
-fn status_bytes(status: Option<&Status>, kib: fn(&Status) -> Option<u64>) -> Option<u64> {
-    Some(kib(status?)?.saturating_mul(1024))
+fn status_bytes(status: Option<&Status>, field_kib: fn(&Status) -> Option<u64>) -> Option<u64> {
+    Some(field_kib(status?)?.saturating_mul(1024))
 }
 
 /// The major page faults of this process so far.
@@ -75,7 +75,7 @@ pub fn open_file_count(pid: u32) -> Option<u64> {
         .map(|files| files.count() as u64)
 }
 
-/// The usual `process_` metrics of Prometheus. It leaves out what the kernel does not report.
+/// The standard `process_` metrics of Prometheus, without those that the kernel does not report.
 pub fn prometheus_metrics(started_s: u64) -> String {
     let status = Process::myself().and_then(|process| process.status()).ok();
     // Since Linux 6.2 this directory's size is the number of open descriptors, which saves listing
@@ -162,7 +162,7 @@ pub fn describe_threads(pid: u32) -> Vec<String> {
 
     let mut threads: Vec<String> = tasks
         .flatten()
-        .take(CRASH_ROWS)
+        .take(CRASH_LIST_ENTRIES_MAX)
         .filter_map(describe)
         .collect();
     threads.sort_unstable();
@@ -185,8 +185,8 @@ pub fn oom_kill_log_lines(pid: u32) -> Vec<String> {
     let mut lines = Vec::new();
     let kill_message = format!("Killed process {pid} (");
     for _ in 0..KERNEL_RECORDS_MAX {
-        let read = match log.read(&mut record) {
-            Ok(read @ 1..) => read,
+        let bytes_read = match log.read(&mut record) {
+            Ok(bytes_read @ 1..) => bytes_read,
             // The record was overwritten before it was read. Continue with the next one.
             Err(error) if error.raw_os_error() == Some(rustix::io::Errno::PIPE.raw_os_error()) => {
                 continue;
@@ -194,7 +194,7 @@ pub fn oom_kill_log_lines(pid: u32) -> Vec<String> {
             Ok(_) | Err(_) => break,
         };
 
-        let text = String::from_utf8_lossy(record.get(..read).unwrap_or_default());
+        let text = String::from_utf8_lossy(record.get(..bytes_read).unwrap_or_default());
         if text.contains(&kill_message) {
             let text = text.split_once(';').map_or(&*text, |(_, text)| text);
             lines.extend(text.lines().next().map(ToOwned::to_owned));
@@ -218,22 +218,22 @@ mod tests {
 
     #[test]
     fn the_kernel_reports_this_process() {
-        let me = std::process::id();
+        let own_pid = std::process::id();
         assert!(
-            memory(me, None)
+            memory(own_pid, None)
                 .resident
                 .is_some_and(|bytes| bytes > 1024 * 1024)
         );
-        assert!(open_file_count(me).is_some_and(|count| count >= 3));
-        assert!(!is_stopped(me));
+        assert!(open_file_count(own_pid).is_some_and(|count| count >= 3));
+        assert!(!is_stopped(own_pid));
         assert!(super::major_faults().is_some_and(|faults| faults < 1 << 40));
         assert!(super::swapped_bytes().is_some_and(|bytes| bytes < 1 << 40));
         assert!(
-            describe_threads(me)
+            describe_threads(own_pid)
                 .iter()
                 .any(|thread| thread.contains("(running)")),
             "{:?}",
-            describe_threads(me)
+            describe_threads(own_pid)
         );
     }
 }

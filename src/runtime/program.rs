@@ -1,4 +1,4 @@
-//! Facts about this build, and the variable by which a worker knows its supervisor.
+//! Facts about this build, and the environment variable that tells a worker process its supervisor.
 
 pub const COMMIT: &str = env!("RINGFORT_COMMIT");
 
@@ -6,7 +6,7 @@ pub const COMMIT: &str = env!("RINGFORT_COMMIT");
 pub const TARGET: &str = env!("RINGFORT_TARGET");
 
 /// `static`, or `dynamic` for a build that needs the C library of its system.
-pub const LINKED: &str = env!("RINGFORT_LINKED");
+pub const LINKAGE: &str = env!("RINGFORT_LINKED");
 
 /// The environment variable that marks a process as the worker, and names its supervisor.
-pub const WORKER_OF: &str = "RINGFORT_WORKER_OF";
+pub const WORKER_OF_VAR: &str = "RINGFORT_WORKER_OF";

@@ -1,4 +1,5 @@
-//! Random numbers for uses that must not fail, such as seeds and jitter. They are no secrets.
+//! Random numbers for uses that must not fail, such as seeds and jitter. Do not use them as
+//! secrets.
 
 use ringfort_base::rng;
 use ringfort_base::time::SteadyTime;

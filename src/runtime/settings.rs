@@ -1,5 +1,6 @@
-//! The configuration in force: this machine's own, which the daemon reads from its file, overrides
-//! the cluster's settings. Subsystems watch [`Settings`], so a change applies without a restart.
+//! The configuration in force. The daemon reads this machine's own configuration from a file, and
+//! its values override the cluster's settings. Subsystems watch [`Settings`], so a change applies
+//! without a restart.
 
 pub mod calls;
 pub mod hub;
@@ -41,8 +42,9 @@ use ringfort_config::shared::{DEFAULT_BACKUPS, short};
 use ringfort_proto::control::settings::{self, MAIL_PASSWORD};
 use ringfort_proto::kv::backup::Schedule;
 
-/// Queued reload requests. They run one at a time, and more of them would only read the same files.
-const RELOADS_WAITING: usize = 4;
+/// The maximum number of queued reload requests. They run one at a time, so more requests would
+/// only read the same files again.
+const QUEUED_RELOADS_MAX: usize = 4;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ConfigEntry {
@@ -52,7 +54,7 @@ pub struct ConfigEntry {
     pub source: String,
     /// A newer value that needs a restart to take effect.
     pub pending: Option<String>,
-    /// Whether a reload changes it without a restart.
+    /// Whether a reload changes the value without a restart.
     pub live: bool,
     pub help: String,
 }
@@ -60,14 +62,16 @@ pub struct ConfigEntry {
 /// The settings in force on this machine.
 #[derive(Debug, Clone, Default)]
 pub struct Settings {
-    /// Further configured names of this node.
+    /// Additional host names and addresses of this node.
     pub names: Vec<String>,
     /// Names and addresses that all nodes share.
     pub cluster_names: Vec<String>,
-    /// The first host of `advertise` that is this node's alone, and not on loopback.
+    /// The first host in the `advertise` setting that is neither shared with other nodes nor a
+    /// loopback address.
     pub advertised_host: Option<String>,
     /// The `HOST:PORT` addresses that tasks may call besides this machine.
     pub may_call: Vec<String>,
+    /// The proxy and the certificate authorities for outgoing connections.
     pub calls: Arc<calls::Calls>,
     /// The directory whose files sources may import.
     pub import_dir: Option<PathBuf>,
@@ -76,56 +80,57 @@ pub struct Settings {
     /// Origins of web pages that may use the data routes.
     pub cors_origins: Vec<String>,
     pub web: web::WebSettings,
-    /// Bytes that a token with only `device:` scopes may write in an hour; 0 is no limit.
-    pub token_volume: u64,
-    /// The backups into this machine's directory, which may be the default one.
+    /// Bytes that a token with only `device:` scopes may write in an hour. 0 means no limit.
+    pub token_bytes_per_hour: u64,
+    /// The schedule of backups to a directory of this machine, which may be the default directory.
     pub backups: Option<Schedule>,
     /// The interval of automatic backups, even if this machine makes none.
     pub backup_every: Duration,
-    /// The limit of the default directory.
+    /// The size limit of the default backup directory.
     pub backup_space: DiskShare,
     pub s3_backups: Option<Schedule<s3::S3Folder>>,
-    /// If there is one, all backups are encrypted.
+    /// The public keys to which backups are encrypted. Empty if backups are not encrypted.
     pub backup_keys: Vec<AgeKey>,
     /// Buckets whose values automatic backups leave out.
-    pub backup_without: BTreeSet<String>,
+    pub backup_excluded_buckets: BTreeSet<String>,
     pub mail: Option<MailOptions>,
     pub support: Support,
     pub vendor: Option<Vendor>,
     pub hub: hub::HubSettings,
     /// Vendors' public keys, or files that contain one.
     pub update_keys: Vec<String>,
-    pub app_unsigned: bool,
+    pub allows_unsigned_apps: bool,
     /// The socket of this machine's `snmpd`.
     pub snmp: Option<PathBuf>,
     pub syslog: Option<SyslogServer>,
     pub sign_on: Option<sign_on::SignOnOptions>,
-    /// For display, without secrets.
+    /// All configuration entries, for display. Secrets are left out.
     pub config: Vec<ConfigEntry>,
     /// The certificate presented to clients. `None` if no listener uses HTTPS.
     pub certificate: Option<CertificateView>,
     /// Why the last configuration was rejected.
-    pub refused: Option<String>,
-    /// On a restored copy, the settings that its promotion will put in force.
+    pub last_rejection: Option<String>,
+    /// On a restored copy of a cluster, the settings that apply once the copy is promoted.
     pub after_promotion: Option<Arc<Settings>>,
 }
 
 impl Settings {
-    /// The settings as configured, including the servers that a restored copy withholds. Use them
-    /// only to display them, or for what an admin needs on a copy: signing in, and reading backups.
+    /// The settings as configured, including the server addresses that are disabled on a restored
+    /// copy. Use the result only for display, or for what an admin needs on a copy: signing in, and
+    /// reading backups.
     pub fn configured(&self) -> &Self {
         self.after_promotion.as_deref().unwrap_or(self)
     }
 
     /// Removes every address of another server from these settings, for a restored copy. Subsystems
-    /// then wait as if none were set up.
-    fn isolated(self, data: &Path) -> Self {
+    /// then behave as if no server were configured.
+    fn isolated(self, data_dir: &Path) -> Self {
         Self {
             // A directory outside the data directory may be shared with the original site.
             backups: self
                 .backups
                 .clone()
-                .filter(|schedule| schedule.dir.starts_with(data)),
+                .filter(|schedule| schedule.dir.starts_with(data_dir)),
             s3_backups: None,
             calls: Arc::new(calls::Calls::refusing()),
             mail: None,
@@ -153,19 +158,21 @@ pub struct SyslogServer {
     pub url: String,
     /// The authorities that verify the server. `None` uses the system's trust store.
     pub authorities: Option<String>,
-    /// Messages end with a line feed, and have no length in front.
+    /// Whether each message ends with a line feed, instead of beginning with its length.
     pub has_line_ends: bool,
+    /// The number of the audit entry from which to send again.
     pub resend_from: Option<u64>,
 }
 
 /// This machine's own configuration, as the daemon has read it.
 #[derive(Debug, Clone)]
-pub struct Machine {
+pub struct MachineConfig {
     pub in_force: Config,
     /// The configuration as last read. It differs from `in_force` where a restart is needed.
-    pub read: Config,
+    pub last_read: Config,
     pub certificate: Option<CertificateView>,
-    pub refused: Option<String>,
+    /// Why the last configuration was rejected.
+    pub last_rejection: Option<String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -177,7 +184,7 @@ pub struct Reloaded {
     pub changes: Vec<String>,
     /// Keys whose new value needs a restart.
     pub needs_restart: Vec<String>,
-    /// Whether clients get a different certificate.
+    /// Whether the certificate presented to clients has changed.
     pub certificate_changed: bool,
     pub warnings: Vec<String>,
 }
@@ -191,15 +198,17 @@ pub enum Reload {
     Check,
 }
 
-/// The reply says what changed, or why nothing did.
+/// A request to the daemon, with the channel for its reply. The reply lists what changed, or
+/// explains why nothing did.
 pub type ReloadRequest = (Reload, oneshot::Sender<Result<Reloaded, String>>);
 
-/// Combines the machine's configuration with the cluster's settings, and changes the latter.
+/// Combines this machine's configuration with the cluster's settings, and lets callers change the
+/// cluster's settings.
 pub struct Configuration {
     control: Arc<Control>,
     cluster: Arc<Cluster>,
-    data: PathBuf,
-    machine: Mutex<Machine>,
+    data_dir: PathBuf,
+    machine: Mutex<MachineConfig>,
     in_force: watch::Sender<Arc<Settings>>,
     reloads: OnceLock<mpsc::Sender<ReloadRequest>>,
 }
@@ -207,20 +216,20 @@ pub struct Configuration {
 impl Configuration {
     pub fn new(
         config: Config,
-        data: PathBuf,
+        data_dir: PathBuf,
         control: Arc<Control>,
         cluster: Arc<Cluster>,
     ) -> Self {
-        let machine = Mutex::new(Machine {
+        let machine = Mutex::new(MachineConfig {
             in_force: config.clone(),
-            read: config,
+            last_read: config,
             certificate: None,
-            refused: None,
+            last_rejection: None,
         });
         let this = Self {
             control,
             cluster,
-            data,
+            data_dir,
             machine,
             in_force: watch::Sender::default(),
             reloads: OnceLock::new(),
@@ -229,7 +238,7 @@ impl Configuration {
         this
     }
 
-    pub fn now(&self) -> Arc<Settings> {
+    pub fn current(&self) -> Arc<Settings> {
         Arc::clone(&self.in_force.borrow())
     }
 
@@ -239,8 +248,9 @@ impl Configuration {
 
     /// Changes the machine's configuration, combines it with the cluster's latest settings, and
     /// publishes the result.
-    pub fn change_machine(&self, change: impl FnOnce(&mut Machine)) {
-        // The lock is held to the end, so that an older result never replaces a newer one.
+    pub fn change_machine(&self, change: impl FnOnce(&mut MachineConfig)) {
+        // The lock is held until the result is published, so that an older result never replaces a
+        // newer result.
         let mut machine = self.machine.lock();
         change(&mut machine);
 
@@ -248,31 +258,32 @@ impl Configuration {
         let settings = combine(
             &machine,
             &state.sections.settings,
-            &self.data,
-            &self.cluster.who.name,
+            &self.data_dir,
+            &self.cluster.identity.name,
         );
         let settings = if state.is_restored_copy() {
-            settings.isolated(&self.data)
+            settings.isolated(&self.data_dir)
         } else {
             settings
         };
         self.in_force.send_replace(Arc::new(settings));
     }
 
-    /// The queue of reload requests. Only the first caller's receiver gets any.
+    /// Creates the queue of reload requests. Only the receiver from the first call gets any
+    /// requests.
     pub fn reload_requests(&self) -> mpsc::Receiver<ReloadRequest> {
-        let (sender, receiver) = mpsc::channel(RELOADS_WAITING);
+        let (sender, receiver) = mpsc::channel(QUEUED_RELOADS_MAX);
         let _already_set = self.reloads.set(sender);
         receiver
     }
 
     /// Makes the daemon read the configuration again. After [`NodeError::BadConfig`] nothing has
     /// changed.
-    pub async fn reload(&self, what: Reload) -> Result<Reloaded, NodeError> {
+    pub async fn reload(&self, scope: Reload) -> Result<Reloaded, NodeError> {
         let (reply_sender, reply) = oneshot::channel();
         let reloads = self.reloads.get().ok_or(NodeError::Stopping)?;
         reloads
-            .try_send((what, reply_sender))
+            .try_send((scope, reply_sender))
             .map_err(|_full_or_gone| NodeError::Busy)?;
 
         reply
@@ -281,11 +292,11 @@ impl Configuration {
             .map_err(NodeError::BadConfig)
     }
 
-    /// Whether this is the node's own name or one of the configured ones.
+    /// Whether `name` is this node's own name, or one of its configured host names.
     pub fn has_name(&self, name: &str) -> bool {
-        let is_match = |known: &String| known.eq_ignore_ascii_case(name);
-        let settings = self.now();
-        is_match(&self.cluster.who.name)
+        let is_match = |own_name: &String| own_name.eq_ignore_ascii_case(name);
+        let settings = self.current();
+        is_match(&self.cluster.identity.name)
             || settings
                 .names
                 .iter()
@@ -299,13 +310,16 @@ impl Configuration {
 }
 
 fn advertised_host(config: &Config) -> Option<String> {
-    let shared = config.list("cluster_names");
+    let cluster_names = config.list("cluster_names");
     let is_own = |host: &String| {
         let is_local = host == "localhost"
             || host
                 .parse::<IpAddr>()
                 .is_ok_and(|ip| ip.is_loopback() || ip.is_unspecified());
-        !is_local && !shared.iter().any(|name| name.eq_ignore_ascii_case(host))
+        !is_local
+            && !cluster_names
+                .iter()
+                .any(|name| name.eq_ignore_ascii_case(host))
     };
 
     let host_of = |address: &String| {
@@ -317,20 +331,28 @@ fn advertised_host(config: &Config) -> Option<String> {
 }
 
 /// Computes the settings in force from the machine's configuration and the cluster's settings.
-fn combine(machine: &Machine, shared: &settings::Settings, data: &Path, name: &str) -> Settings {
-    let config = machine.in_force.with_cluster(shared);
+fn combine(
+    machine: &MachineConfig,
+    cluster_settings: &settings::Settings,
+    data_dir: &Path,
+    node_name: &str,
+) -> Settings {
+    let config = machine.in_force.with_cluster(cluster_settings);
     let vendor = |key, url: String| {
-        // An admin must not get the owner's secret through a proxy or an authority of their own.
-        let is_owners = !config.is_of_cluster(key);
-        let is_ignored = |route: &&str| {
-            is_owners && config.is_of_cluster(route) && secrets::reveals(route, &url)
+        // A URL from the machine's own file may contain a secret. An admin must not be able to read
+        // that secret by setting a proxy or a certificate authority for the cluster.
+        let is_local_url = !config.is_set_by_cluster(key);
+        let is_ignored = |route_setting: &&str| {
+            is_local_url
+                && config.is_set_by_cluster(route_setting)
+                && secrets::reveals(route_setting, &url)
         };
         let ignored = secrets::ROUTE_SETTINGS.into_iter().find(is_ignored);
-        let unless_ignored = |route| {
-            if ignored == Some(route) {
+        let unless_ignored = |route_setting| {
+            if ignored == Some(route_setting) {
                 None
             } else {
-                config.named(route)
+                config.non_empty_value(route_setting)
             }
         };
 
@@ -342,30 +364,31 @@ fn combine(machine: &Machine, shared: &settings::Settings, data: &Path, name: &s
         }
     };
 
-    let read = machine.read.with_cluster(shared);
+    let last_read = machine.last_read.with_cluster(cluster_settings);
     let entries = config
         .rows()
-        .zip(read.rows())
-        .map(|(row, read)| ConfigEntry {
+        .zip(last_read.rows())
+        .map(|(row, last_read_row)| ConfigEntry {
             key: row.key.to_owned(),
             value: short(row.value),
             source: row.source.to_string(),
-            pending: (read.value != row.value).then(|| short(read.value)),
+            pending: (last_read_row.value != row.value).then(|| short(last_read_row.value)),
             live: row.live,
             help: row.help.to_owned(),
         });
 
-    // For compatibility, a relative path in a machine's file starts at the working directory.
-    let base = if config.is_of_cluster("backup_dir") {
-        data
+    // For compatibility, a relative path in a machine's file is resolved against the working
+    // directory.
+    let base_dir = if config.is_set_by_cluster("backup_dir") {
+        data_dir
     } else {
         Path::new("")
     };
     let backups = if config.has_default_backups() {
-        config.backup_schedule(data.join(DEFAULT_BACKUPS))
+        config.backup_schedule(data_dir.join(DEFAULT_BACKUPS))
     } else {
         config.backups().map(|schedule| Schedule {
-            dir: base.join(schedule.dir),
+            dir: base_dir.join(schedule.dir),
             ..schedule
         })
     };
@@ -383,49 +406,40 @@ fn combine(machine: &Machine, shared: &settings::Settings, data: &Path, name: &s
         log_bytes_max: config.log_bytes_max(),
         cors_origins: config.cors_origins(),
         web: web::WebSettings::of(&config),
-        token_volume: config.token_volume(),
+        token_bytes_per_hour: config.token_bytes_per_hour(),
         backups,
         backup_every: config
             .backup_schedule(())
             .map(|schedule| schedule.every)
             .unwrap_or_default(),
         backup_space: config.backup_space(),
-        s3_backups: s3::S3Folder::of(&config, shared)
+        s3_backups: s3::S3Folder::of(&config, cluster_settings)
             .and_then(|folder| config.backup_schedule(folder)),
         backup_keys: config
             .list("backup_key")
             .iter()
-            .filter_map(|checked| checked.parse().ok())
+            .filter_map(|key| key.parse().ok())
             .collect(),
-        backup_without: config.list("backup_without").into_iter().collect(),
-        mail: MailOptions::of(&config, shared.get(MAIL_PASSWORD), name),
+        backup_excluded_buckets: config.list("backup_without").into_iter().collect(),
+        mail: MailOptions::of(&config, cluster_settings.get(MAIL_PASSWORD), node_name),
         support,
         hub,
         vendor: config.update_url().map(|url| vendor("update_url", url)),
         update_keys: config.list("update_keys"),
-        app_unsigned: config
-            .named("app_unsigned")
+        allows_unsigned_apps: config
+            .non_empty_value("app_unsigned")
             .is_some_and(|value| value == "true"),
-        snmp: config.named("snmp_master").map(Into::into),
-        sign_on: sign_on::SignOnOptions::of(&config, shared),
-        syslog: config.named("syslog_url").map(|url| SyslogServer {
-            url,
-            authorities: config.named("syslog_ca"),
-            has_line_ends: config
-                .named("syslog_framing")
-                .is_some_and(|value| value == "lines"),
-            resend_from: config
-                .named("syslog_resend_from")
-                .and_then(|value| value.parse().ok()),
-        }),
+        snmp: config.non_empty_value("snmp_master").map(Into::into),
+        sign_on: sign_on::SignOnOptions::of(&config, cluster_settings),
+        syslog: syslog_server(&config),
         config: entries.collect(),
         certificate: machine.certificate.clone(),
-        refused: machine.refused.clone(),
+        last_rejection: machine.last_rejection.clone(),
         after_promotion: None,
     }
 }
 
-/// The cluster's settings, and whether it is a restored copy.
+/// The cluster's settings, and whether the cluster is a restored copy.
 type SettingsInputs = (Shared<ringfort_proto::control::settings::Settings>, bool);
 
 /// Publishes new settings whenever the cluster's settings change.
@@ -433,27 +447,42 @@ impl Worker<Option<SettingsInputs>> for Configuration {
     const NAME: &str = "settings";
     const STOP: Stop = Stop::Never;
 
-    async fn work(self: &Arc<Self>, known: &mut Option<SettingsInputs>) -> Wake {
+    async fn work(self: &Arc<Self>, last_inputs: &mut Option<SettingsInputs>) -> Wake {
         let state = self.control.state();
         let inputs = (state.sections.settings.clone(), state.is_restored_copy());
-        if known.as_ref() == Some(&inputs) {
+        if last_inputs.as_ref() == Some(&inputs) {
             return Wake::ControlChange;
         }
         self.change_machine(|_| {});
 
-        let data = self.data.clone();
+        let data_dir = self.data_dir.clone();
         let key = inputs
             .0
             .get("support_key")
             .map(|key| key.reveal().to_owned());
-        let saved = worker::block("saving the vendor's key", move || {
-            support::save_key(&data, key.as_deref())
+        let save_result = worker::block("saving the vendor's key", move || {
+            support::save_key(&data_dir, key.as_deref())
         });
-        if let Err(error) = saved.await {
+        if let Err(error) = save_result.await {
             tracing::warn!(%error, "a rescue console would not know the vendor's key");
             worker::record_error(&error);
         }
-        *known = Some(inputs);
+        *last_inputs = Some(inputs);
         Wake::ControlChange
     }
+}
+
+fn syslog_server(config: &Config) -> Option<SyslogServer> {
+    config
+        .non_empty_value("syslog_url")
+        .map(|url| SyslogServer {
+            url,
+            authorities: config.non_empty_value("syslog_ca"),
+            has_line_ends: config
+                .non_empty_value("syslog_framing")
+                .is_some_and(|value| value == "lines"),
+            resend_from: config
+                .non_empty_value("syslog_resend_from")
+                .and_then(|value| value.parse().ok()),
+        })
 }

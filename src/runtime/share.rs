@@ -3,8 +3,10 @@
 //! A device of a fleet gets a small share. A token with only `device:` scopes may stand for a
 //! million devices, so it gets most of each pool, and leaves the rest to other callers. Programs
 //! and users of the console are not limited, because an admin has trusted them with more. A user or
-//! a visitor of the app's pages counts as a device, and all visitors together get a quarter of each
-//! pool.
+//! an anonymous visitor of the app's pages counts as a device, and all visitors together get a
+//! quarter of each pool.
+//!
+//! A share also has a *volume*: the quota of bytes that its owner may write in an hour.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -23,18 +25,18 @@ use crate::pool_sizes::{
 };
 use crate::share_owner::Owner;
 use crate::telemetry::Gauge;
-use ringfort_base::limits::{ANSWER_BYTES_IN_FLIGHT_MAX, SMALL_BYTES};
+use ringfort_base::limits::{RESPONSE_BYTES_IN_FLIGHT_MAX, SMALL_BODY_BYTES_MAX};
 use ringfort_base::size;
 use ringfort_base::time::SteadyTime;
-use ringfort_proto::access::fleet::{Pace, Volume};
+use ringfort_proto::access::fleet::{RateLimiter, Volume};
 
 const MIB: usize = 1024 * 1024;
 /// Bytes that a write takes on disk in addition to its key and value.
-pub const WRITE_WEIGHT: usize = 256;
-/// How many heavy writers are remembered. Their shares outlive idle periods, or a pause would reset
-/// their volume.
-const WRITERS_MAX: usize = 16_384;
-/// A caller is a heavy writer once it has used its volume divided by this number.
+pub const WRITE_OVERHEAD_BYTES: usize = 256;
+/// The maximum number of heavy writers whose shares are retained while they are idle. Otherwise a
+/// pause would reset the volume that they have used.
+const HEAVY_WRITERS_MAX: usize = 16_384;
+/// A caller is a heavy writer once it has used 1/N of its volume.
 const HEAVY_WRITER_DIVISOR: u64 = 64;
 /// The bytes that all visitors together may write through one node in an hour.
 const ALL_VISITORS_VOLUME: u64 = 1 << 30;
@@ -48,21 +50,22 @@ pub enum Pool {
     Waits,
     /// Bucket watches that the caller has started.
     Watches,
-    /// The first bytes of each body.
+    /// Bytes of request bodies while they are still small.
     SmallBodies,
+    /// Bytes of larger request bodies.
     Bodies,
     /// Bytes of large responses that the caller has not read yet.
-    Answers,
+    Responses,
     Downloads,
     Uploads,
-    /// Calls of the app that wait or run, also after their client has left.
+    /// Calls of the app that are queued or running, even after their client has disconnected.
     AppCalls,
 }
 
 impl Pool {
     /// The pool for the bytes of a body that has reached this length.
     pub fn of_body(bytes: usize) -> Self {
-        if bytes <= SMALL_BYTES {
+        if bytes <= SMALL_BODY_BYTES_MAX {
             Self::SmallBodies
         } else {
             Self::Bodies
@@ -80,7 +83,7 @@ impl Pool {
             Self::SmallBodies | Self::Bodies => {
                 format!("{} MiB of bodies on their way", limit / MIB)
             }
-            Self::Answers => format!("{} MiB of answers on their way", limit / MIB),
+            Self::Responses => format!("{} MiB of answers on their way", limit / MIB),
         }
     }
 }
@@ -88,12 +91,13 @@ impl Pool {
 /// The size of each [`Pool`] in one type of share.
 struct ShareLimits {
     requests: usize,
+    /// Requests that may run at once.
     running: usize,
     waits: usize,
     watches: usize,
     small_bodies: usize,
     bodies: usize,
-    answers: usize,
+    responses: usize,
     downloads: usize,
     uploads: usize,
     app_calls: usize,
@@ -101,27 +105,29 @@ struct ShareLimits {
 
 impl ShareLimits {
     fn of_device(node_waits_max: usize) -> Self {
-        // As many as one HTTP/2 connection can have open.
+        // This is as many requests as one HTTP/2 connection can have open.
         let requests = 128;
         Self {
             requests,
-            // One device can take at most half of the list permits.
+            // With this limit, one device can take at most half of the permits for listing keys.
             running: 16,
             waits: (node_waits_max / 4).clamp(1, 64),
-            // Each pattern may need its own watch.
+            // Each key pattern of a device may need its own watch.
             watches: 16,
-            small_bodies: requests * SMALL_BYTES,
+            small_bodies: requests * SMALL_BODY_BYTES_MAX,
             bodies: BODY_BYTES_IN_FLIGHT_MAX / 4,
-            // The largest batch response fits.
-            answers: ANSWER_BYTES_IN_FLIGHT_MAX / 4,
-            // Twice the connections that a download manager opens, because a broken one lingers.
+            // This is enough for the largest batch response.
+            responses: RESPONSE_BYTES_IN_FLIGHT_MAX / 4,
+            // This is twice the connections that a download manager opens, because a broken
+            // connection lingers.
             downloads: 32,
             uploads: 8,
             app_calls: 16,
         }
     }
 
-    /// Over HTTP/2, a browser requests all images of a page at once, and retries none.
+    /// A user gets more downloads and app calls than a device. Over HTTP/2, a browser requests all
+    /// images of a page at once, and retries none.
     fn of_user(node_waits_max: usize) -> Self {
         let device = Self::of_device(node_waits_max);
         Self {
@@ -131,11 +137,11 @@ impl ShareLimits {
         }
     }
 
-    /// A user's limits, except those with which one address could use up the share of all visitors.
+    /// A user's limits, lowered where one address could otherwise use up the share of all visitors.
     fn of_visitor(node_waits_max: usize) -> Self {
         Self {
             bodies: 4 * MIB,
-            answers: 4 * MIB,
+            responses: 4 * MIB,
             ..Self::of_user(node_waits_max / 4)
         }
     }
@@ -143,13 +149,14 @@ impl ShareLimits {
     fn of_all_visitors(connections: usize, node_waits_max: usize) -> Self {
         Self {
             requests: REQUESTS_MAX.min(connections.div_ceil(4)),
-            // This limit is unused, because a call releases its slot as soon as it is queued.
+            // This limit is unused, because a visitor's call of the app releases its request slot
+            // as soon as the call is queued.
             running: 0,
             waits: node_waits_max.div_ceil(4),
             watches: 16,
             small_bodies: SMALL_BODY_BYTES_IN_FLIGHT_MAX / 4,
             bodies: BODY_BYTES_IN_FLIGHT_MAX / 4,
-            answers: ANSWER_BYTES_IN_FLIGHT_MAX / 4,
+            responses: RESPONSE_BYTES_IN_FLIGHT_MAX / 4,
             downloads: downloads_max(connections).div_ceil(4),
             uploads: UPLOADS_MAX / 4,
             app_calls: 1024,
@@ -157,31 +164,31 @@ impl ShareLimits {
     }
 
     fn of_token(connections: usize, node_waits_max: usize) -> Self {
-        let most = |all: usize| all - all / 8;
+        let seven_eighths = |total: usize| total - total / 8;
         Self {
-            requests: most(connections).max(REQUESTS_WAITING_MAX),
-            running: most(REQUESTS_MAX),
-            waits: most(node_waits_max),
+            requests: seven_eighths(connections).max(REQUESTS_WAITING_MAX),
+            running: seven_eighths(REQUESTS_MAX),
+            waits: seven_eighths(node_waits_max),
             // The node allows 64 watches, of which presence may need 16.
             watches: 40,
-            small_bodies: most(SMALL_BODY_BYTES_IN_FLIGHT_MAX),
-            bodies: most(BODY_BYTES_IN_FLIGHT_MAX),
-            answers: most(ANSWER_BYTES_IN_FLIGHT_MAX),
-            downloads: most(downloads_max(connections)),
-            uploads: most(UPLOADS_MAX),
-            // The app admits no device token.
+            small_bodies: seven_eighths(SMALL_BODY_BYTES_IN_FLIGHT_MAX),
+            bodies: seven_eighths(BODY_BYTES_IN_FLIGHT_MAX),
+            responses: seven_eighths(RESPONSE_BYTES_IN_FLIGHT_MAX),
+            downloads: seven_eighths(downloads_max(connections)),
+            uploads: seven_eighths(UPLOADS_MAX),
+            // The app accepts no calls with a device token.
             app_calls: 0,
         }
     }
 
-    fn of(&self, pool: Pool) -> usize {
+    fn limit_of(&self, pool: Pool) -> usize {
         match pool {
             Pool::Requests => self.requests,
             Pool::Waits => self.waits,
             Pool::Watches => self.watches,
             Pool::SmallBodies => self.small_bodies,
             Pool::Bodies => self.bodies,
-            Pool::Answers => self.answers,
+            Pool::Responses => self.responses,
             Pool::Downloads => self.downloads,
             Pool::Uploads => self.uploads,
             Pool::AppCalls => self.app_calls,
@@ -192,8 +199,8 @@ impl ShareLimits {
 /// The shares that are in use at this node.
 pub struct Shares {
     table: Arc<ShareTable>,
-    /// Keeps the shares of heavy writers alive between their requests. See [`WRITERS_MAX`].
-    writers: Arc<OnceLock<Cache<Owner, Arc<Share>>>>,
+    /// Keeps the shares of heavy writers alive between their requests. See [`HEAVY_WRITERS_MAX`].
+    heavy_writers: Arc<OnceLock<Cache<Owner, Arc<Share>>>>,
 }
 
 struct ShareTable {
@@ -207,26 +214,28 @@ struct ShareTable {
 }
 
 impl Shares {
-    pub(crate) fn new(connections: usize, waits: usize) -> Self {
+    pub(crate) fn new(connections: usize, node_waits_max: usize) -> Self {
         let table = ShareTable {
-            of_device: ShareLimits::of_device(waits),
-            of_token: ShareLimits::of_token(connections, waits),
-            of_user: ShareLimits::of_user(waits),
-            of_visitor: ShareLimits::of_visitor(waits),
-            of_all_visitors: ShareLimits::of_all_visitors(connections, waits),
+            of_device: ShareLimits::of_device(node_waits_max),
+            of_token: ShareLimits::of_token(connections, node_waits_max),
+            of_user: ShareLimits::of_user(node_waits_max),
+            of_visitor: ShareLimits::of_visitor(node_waits_max),
+            of_all_visitors: ShareLimits::of_all_visitors(connections, node_waits_max),
             by_owner: Mutex::default(),
             refusals: AtomicU64::new(0),
         };
         Self {
             table: Arc::new(table),
-            writers: Arc::default(),
+            heavy_writers: Arc::default(),
         }
     }
 
     /// Returns the owner's share, and creates it if none is in use.
-    pub fn of(&self, owner: Owner) -> Arc<Share> {
-        // The recursive call locks the table too, so it must come before the lock below.
-        let group = matches!(owner, Owner::Visitor(_)).then(|| self.of(Owner::AllVisitors));
+    pub fn get_or_create(&self, owner: Owner) -> Arc<Share> {
+        // The recursive call locks the table too, so it must happen before this call takes the
+        // lock.
+        let group =
+            matches!(owner, Owner::Visitor(_)).then(|| self.get_or_create(Owner::AllVisitors));
         if let Some(group) = &group {
             group.set_volume(ALL_VISITORS_VOLUME);
         }
@@ -240,9 +249,9 @@ impl Shares {
             owner,
             group,
             table: Arc::clone(&self.table),
-            writers: Arc::downgrade(&self.writers),
-            held: PoolUsage::default(),
-            running: Arc::new(Semaphore::new(self.table.limits(owner).running)),
+            heavy_writers: Arc::downgrade(&self.heavy_writers),
+            usage: PoolUsage::default(),
+            request_slots: Arc::new(Semaphore::new(self.table.limits(owner).running)),
             rates: Mutex::default(),
         });
         by_owner.insert(owner, Arc::downgrade(&share));
@@ -250,7 +259,7 @@ impl Shares {
     }
 
     /// Finds a device by its [`Share::number`]. Returns `None` if it has not used this node lately.
-    pub fn of_active_device(&self, number: u64) -> Option<Arc<Share>> {
+    pub fn find_active_device(&self, number: u64) -> Option<Arc<Share>> {
         let number = number.checked_sub(1)?;
         let by_owner = self.table.by_owner.lock();
         [Owner::Device, Owner::User, Owner::Visitor]
@@ -280,16 +289,18 @@ impl ShareTable {
     }
 }
 
-/// What one owner holds at this node. It lasts as long as a caller or a [`Part`] refers to it.
+/// The resources that one owner uses at this node. The share exists as long as a caller or a
+/// [`SharePermit`] refers to it.
 pub struct Share {
     owner: Owner,
     /// For a visitor, the share of all visitors, which is charged together with this one.
     group: Option<Arc<Self>>,
     table: Arc<ShareTable>,
-    writers: Weak<OnceLock<Cache<Owner, Arc<Share>>>>,
-    held: PoolUsage,
-    /// Further requests of this owner wait here, and not in the common queue.
-    pub(crate) running: Arc<Semaphore>,
+    heavy_writers: Weak<OnceLock<Cache<Owner, Arc<Share>>>>,
+    usage: PoolUsage,
+    /// Limits the owner's running requests. Further requests of this owner wait here, and not in
+    /// the node's common queue.
+    pub(crate) request_slots: Arc<Semaphore>,
     rates: Mutex<Rates>,
 }
 
@@ -300,7 +311,7 @@ struct PoolUsage {
     watches: AtomicUsize,
     small_bodies: AtomicUsize,
     bodies: AtomicUsize,
-    answers: AtomicUsize,
+    responses: AtomicUsize,
     downloads: AtomicUsize,
     uploads: AtomicUsize,
     app_calls: AtomicUsize,
@@ -310,15 +321,15 @@ struct PoolUsage {
 #[derive(Default)]
 struct Rates {
     requests_per_s: u32,
-    pace: Pace,
-    /// 0 is no limit.
+    request_rate: RateLimiter,
+    /// 0 means no limit.
     bytes_per_hour: u64,
     volume: Volume,
 }
 
 impl Share {
     /// Whether this share belongs to a single client. A token's share may serve many.
-    pub fn is_of_device(&self) -> bool {
+    pub fn is_single_client(&self) -> bool {
         matches!(
             self.owner,
             Owner::Device(_) | Owner::User(_) | Owner::Visitor(_)
@@ -340,54 +351,54 @@ impl Share {
         })
     }
 
-    fn held(&self, pool: Pool) -> &AtomicUsize {
+    fn usage(&self, pool: Pool) -> &AtomicUsize {
         match pool {
-            Pool::Requests => &self.held.requests,
-            Pool::Waits => &self.held.waits,
-            Pool::Watches => &self.held.watches,
-            Pool::SmallBodies => &self.held.small_bodies,
-            Pool::Bodies => &self.held.bodies,
-            Pool::Answers => &self.held.answers,
-            Pool::Downloads => &self.held.downloads,
-            Pool::Uploads => &self.held.uploads,
-            Pool::AppCalls => &self.held.app_calls,
+            Pool::Requests => &self.usage.requests,
+            Pool::Waits => &self.usage.waits,
+            Pool::Watches => &self.usage.watches,
+            Pool::SmallBodies => &self.usage.small_bodies,
+            Pool::Bodies => &self.usage.bodies,
+            Pool::Responses => &self.usage.responses,
+            Pool::Downloads => &self.usage.downloads,
+            Pool::Uploads => &self.usage.uploads,
+            Pool::AppCalls => &self.usage.app_calls,
         }
     }
 
     fn try_hold(&self, pool: Pool, amount: usize) -> Result<(), NodeError> {
-        let limit = self.table.limits(self.owner).of(pool);
-        let add_within_limit = |held: usize| {
-            let sum = held + amount;
+        let limit = self.table.limits(self.owner).limit_of(pool);
+        let add_within_limit = |usage: usize| {
+            let sum = usage + amount;
             (sum <= limit).then_some(sum)
         };
 
-        let held = self.held(pool);
-        match held.try_update(Ordering::Relaxed, Ordering::Relaxed, add_within_limit) {
+        let usage = self.usage(pool);
+        match usage.try_update(Ordering::Relaxed, Ordering::Relaxed, add_within_limit) {
             Ok(_) => Ok(()),
             Err(_) => Err(self.refuse(&pool.describe_limit(limit))),
         }
     }
 
     fn release(&self, pool: Pool, amount: usize) {
-        self.held(pool).fetch_sub(amount, Ordering::Relaxed);
+        self.usage(pool).fetch_sub(amount, Ordering::Relaxed);
     }
 
     /// Takes an amount from a pool, or fails if that would exceed the limit.
-    pub fn take(self: &Arc<Self>, pool: Pool, amount: usize) -> Result<Part, NodeError> {
+    pub fn take(self: &Arc<Self>, pool: Pool, amount: usize) -> Result<SharePermit, NodeError> {
         let mut permit = self.overdraw(pool, 0);
         permit.grow(amount)?;
         Ok(permit)
     }
 
-    /// Takes an amount that can no longer be refused, even beyond the limit. It counts against
-    /// later requests.
+    /// Takes an amount that can no longer be refused, even beyond the limit. The excess counts
+    /// against later requests.
     #[must_use]
-    pub fn overdraw(self: &Arc<Self>, pool: Pool, amount: usize) -> Part {
-        self.held(pool).fetch_add(amount, Ordering::Relaxed);
+    pub fn overdraw(self: &Arc<Self>, pool: Pool, amount: usize) -> SharePermit {
+        self.usage(pool).fetch_add(amount, Ordering::Relaxed);
         if let Some(group) = &self.group {
-            group.held(pool).fetch_add(amount, Ordering::Relaxed);
+            group.usage(pool).fetch_add(amount, Ordering::Relaxed);
         }
-        Part {
+        SharePermit {
             share: Arc::clone(self),
             pool,
             amount,
@@ -398,12 +409,12 @@ impl Share {
         self.table.refusals.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Counts a refusal and returns its error. `has` describes what the owner already holds.
-    pub fn refuse(&self, has: &str) -> NodeError {
+    /// Counts a refusal and returns its error. `usage` describes what the owner already holds.
+    pub fn refuse(&self, usage: &str) -> NodeError {
         self.count_refusal();
         NodeError::ShareUsedUp {
             owner: self.owner,
-            has: has.to_owned(),
+            has: usage.to_owned(),
         }
     }
 
@@ -420,14 +431,14 @@ impl Share {
         let mut rates = self.rates.lock();
 
         if std::mem::replace(&mut rates.requests_per_s, requests_per_s) != requests_per_s {
-            rates.pace = Pace::default();
+            rates.request_rate = RateLimiter::default();
         }
         rates.bytes_per_hour = bytes_per_hour;
 
-        rates.pace.admit(1, requests_per_s, now_us())
+        rates.request_rate.admit(1, requests_per_s, now_us())
     }
 
-    /// Sets the volume of a token, which has no fleet to set it. 0 is no limit.
+    /// Sets the volume of an owner that has no fleet, such as a token. 0 means no limit.
     pub fn set_volume(&self, bytes_per_hour: u64) {
         self.rates.lock().bytes_per_hour = bytes_per_hour;
     }
@@ -437,8 +448,10 @@ impl Share {
     pub fn admit_operations(&self, operations: usize) -> Result<(), u64> {
         let mut rates = self.rates.lock();
         let rate = rates.requests_per_s;
-        rates.pace.refund(rate);
-        rates.pace.admit(operations.max(1) as u64, rate, now_us())
+        rates.request_rate.refund(rate);
+        rates
+            .request_rate
+            .admit(operations.max(1) as u64, rate, now_us())
     }
 
     /// Refuses a write early if the volume is used up, so that its body is not sent in vain.
@@ -446,23 +459,23 @@ impl Share {
         self.use_volume(0)
     }
 
-    /// Refuses a file that exceeds the remaining volume, before its upload uses that up. The error
-    /// has the time until the whole file fits. This check charges nothing.
+    /// Refuses a file that exceeds the remaining volume, before the upload uses the volume up. The
+    /// error has the time until the whole file fits. This check charges nothing.
     pub fn check_fits_volume(&self, bytes: u64) -> Result<(), NodeError> {
-        let per_hour = self.rates.lock().bytes_per_hour;
-        let used = self.rates.lock().volume;
+        let bytes_per_hour = self.rates.lock().bytes_per_hour;
+        let used_volume = self.rates.lock().volume;
 
-        if per_hour == 0 {
+        if bytes_per_hour == 0 {
             return Ok(());
         }
 
-        if bytes <= per_hour {
-            return used
-                .check_fits(bytes, per_hour, SteadyTime::now().as_millis())
-                .map_err(|wait_s| self.refuse_volume(per_hour, wait_s));
+        if bytes <= bytes_per_hour {
+            return used_volume
+                .check_fits(bytes, bytes_per_hour, SteadyTime::now().as_millis())
+                .map_err(|wait_s| self.refuse_volume(bytes_per_hour, wait_s));
         }
 
-        let volume = size::describe_limit(per_hour);
+        let volume = size::describe_limit(bytes_per_hour);
         Err(NodeError::OutOfRange {
             field: "volume",
             reason: format!(
@@ -473,24 +486,24 @@ impl Share {
 
     /// Counts a write against the volume. `bytes` is the size of its key and value.
     pub fn admit_write(self: &Arc<Self>, bytes: usize) -> Result<(), NodeError> {
-        self.use_volume((bytes + WRITE_WEIGHT) as u64)
+        self.use_volume((bytes + WRITE_OVERHEAD_BYTES) as u64)
     }
 
     /// Counts further bytes of a write that was admitted.
     pub fn use_volume(self: &Arc<Self>, bytes: u64) -> Result<(), NodeError> {
         let mut rates = self.rates.lock();
-        let per_hour = rates.bytes_per_hour;
-        if per_hour == 0 {
+        let bytes_per_hour = rates.bytes_per_hour;
+        if bytes_per_hour == 0 {
             return Ok(());
         }
 
-        let admitted = rates
+        let admission = rates
             .volume
-            .admit(bytes, per_hour, SteadyTime::now().as_millis());
+            .admit(bytes, bytes_per_hour, SteadyTime::now().as_millis());
         drop(rates);
 
-        self.remember_if_heavy_writer();
-        admitted.map_err(|wait_s| self.refuse_volume(per_hour, wait_s))?;
+        self.retain_if_heavy_writer();
+        admission.map_err(|wait_s| self.refuse_volume(bytes_per_hour, wait_s))?;
 
         match &self.group {
             Some(group) => group.use_volume(bytes),
@@ -498,45 +511,49 @@ impl Share {
         }
     }
 
-    /// Counts bytes that are written already, even beyond the volume. Later writes are refused
-    /// until they are paid for. Returns the seconds until then.
+    /// Counts bytes that are already written, even beyond the volume. Later writes are refused
+    /// until the volume has recovered. Returns the seconds until then.
     pub fn overdraw_volume(self: &Arc<Self>, bytes: u64) -> u64 {
         let mut rates = self.rates.lock();
-        let per_hour = rates.bytes_per_hour;
-        if per_hour == 0 {
+        let bytes_per_hour = rates.bytes_per_hour;
+        if bytes_per_hour == 0 {
             return 0;
         }
 
         let now_ms = SteadyTime::now().as_millis();
-        rates.volume.overdraw(bytes, per_hour, now_ms);
-        let wait_s = rates.volume.admit(0, per_hour, now_ms).err().unwrap_or(0);
+        rates.volume.overdraw(bytes, bytes_per_hour, now_ms);
+        let wait_s = rates
+            .volume
+            .admit(0, bytes_per_hour, now_ms)
+            .err()
+            .unwrap_or(0);
         drop(rates);
 
-        self.remember_if_heavy_writer();
+        self.retain_if_heavy_writer();
         match &self.group {
             Some(group) => wait_s.max(group.overdraw_volume(bytes)),
             None => wait_s,
         }
     }
 
-    fn remember_if_heavy_writer(self: &Arc<Self>) {
+    fn retain_if_heavy_writer(self: &Arc<Self>) {
         let rates = self.rates.lock();
         let is_heavy = rates.volume.bytes() >= rates.bytes_per_hour / HEAVY_WRITER_DIVISOR;
         drop(rates);
 
-        if is_heavy && let Some(writers) = self.writers.upgrade() {
-            let writers = writers.get_or_init(|| Cache::new(WRITERS_MAX));
-            if writers.get(&self.owner).is_none() {
-                writers.insert(self.owner, Arc::clone(self));
+        if is_heavy && let Some(heavy_writers) = self.heavy_writers.upgrade() {
+            let heavy_writers = heavy_writers.get_or_init(|| Cache::new(HEAVY_WRITERS_MAX));
+            if heavy_writers.get(&self.owner).is_none() {
+                heavy_writers.insert(self.owner, Arc::clone(self));
             }
         }
     }
 
-    fn refuse_volume(&self, per_hour: u64, wait_s: u64) -> NodeError {
+    fn refuse_volume(&self, bytes_per_hour: u64, wait_s: u64) -> NodeError {
         self.count_refusal();
         NodeError::VolumeUsedUp {
             owner: self.owner,
-            volume: size::describe_limit(per_hour),
+            volume: size::describe_limit(bytes_per_hour),
             wait_s,
         }
     }
@@ -549,8 +566,8 @@ fn now_us() -> u64 {
 impl Drop for Share {
     fn drop(&mut self) {
         let mut by_owner = self.table.by_owner.lock();
-        // A new request may have inserted another share since the last reference to this one was
-        // dropped.
+        // A new request may have inserted a new share for this owner since the last reference to
+        // this share was dropped.
         if by_owner
             .get(&self.owner)
             .is_some_and(|share| share.strong_count() == 0)
@@ -575,14 +592,14 @@ impl PartialEq for Share {
 impl Eq for Share {}
 
 /// An amount taken from a share, released when dropped.
-pub struct Part {
+pub struct SharePermit {
     share: Arc<Share>,
     pool: Pool,
     amount: usize,
 }
 
-impl Part {
-    /// Takes `more` from the share and its group. If either is used up, nothing changes.
+impl SharePermit {
+    /// Takes `more` from the share and its group. If either lacks that amount, nothing changes.
     pub fn grow(&mut self, more: usize) -> Result<(), NodeError> {
         let Self {
             share,
@@ -603,7 +620,7 @@ impl Part {
     }
 }
 
-impl Drop for Part {
+impl Drop for SharePermit {
     fn drop(&mut self) {
         self.share.release(self.pool, self.amount);
         if let Some(group) = &self.share.group {
@@ -618,16 +635,16 @@ mod tests {
     use crate::share_owner::{Owner, is_number_of_visitor};
 
     #[test]
-    fn each_owner_has_one_share_and_none_is_kept_without_a_use() {
+    fn each_owner_has_its_own_limit_and_unused_shares_are_dropped() {
         let shares = Shares::new(1000, 800);
-        let wait = |owner| shares.of(owner).take(Pool::Waits, 1).ok();
-        for (owner, most) in [(Owner::device("meters", "a"), 64), (Owner::Token(1), 700)] {
-            let mut held: Vec<_> = std::iter::from_fn(|| wait(owner)).collect();
-            assert_eq!(held.len(), most);
-            assert!(wait(Owner::device("meters", "b")).is_some());
-            assert!(wait(Owner::Token(2)).is_some());
-            held.pop();
-            assert!(wait(owner).is_some());
+        let take_wait = |owner| shares.get_or_create(owner).take(Pool::Waits, 1).ok();
+        for (owner, limit) in [(Owner::device("meters", "a"), 64), (Owner::Token(1), 700)] {
+            let mut permits: Vec<_> = std::iter::from_fn(|| take_wait(owner)).collect();
+            assert_eq!(permits.len(), limit);
+            assert!(take_wait(Owner::device("meters", "b")).is_some());
+            assert!(take_wait(Owner::Token(2)).is_some());
+            permits.pop();
+            assert!(take_wait(owner).is_some());
         }
         assert_eq!(shares.gauge().value, 2);
         assert!(shares.table.by_owner.lock().is_empty());
@@ -636,16 +653,23 @@ mod tests {
     #[test]
     fn all_visitors_together_get_a_quarter() {
         let shares = Shares::new(1000, 800);
-        let visitor = |address: String| shares.of(Owner::visitor(address.parse().unwrap()));
-        let streams = |address: fn(u16) -> String| {
+        let visitor =
+            |address: String| shares.get_or_create(Owner::visitor(address.parse().unwrap()));
+        let count_admitted_streams = |address: fn(u16) -> String| {
             Vec::from_iter(
                 (0..500).filter_map(|number| visitor(address(number)).take(Pool::Waits, 1).ok()),
             )
             .len()
         };
 
-        assert_eq!(streams(|number| format!("2001:db8::{number}")), 50);
-        assert_eq!(streams(|number| format!("2001:db8:{number}::1")), 200);
+        assert_eq!(
+            count_admitted_streams(|number| format!("2001:db8::{number}")),
+            50
+        );
+        assert_eq!(
+            count_admitted_streams(|number| format!("2001:db8:{number}::1")),
+            200
+        );
         assert!(is_number_of_visitor(
             visitor("192.0.2.1".to_owned()).number().get()
         ));
@@ -655,12 +679,12 @@ mod tests {
     #[test]
     fn writes_beyond_the_volume_lock_a_device_out_for_up_to_an_hour() {
         let shares = Shares::new(1000, 800);
-        let share = shares.of(Owner::device("meters", "a"));
+        let share = shares.get_or_create(Owner::device("meters", "a"));
         share.admit_request(100, 4 * MIB as u64).unwrap();
 
         let minutes = [5, 1, 100].map(|mib| {
             shares
-                .of_active_device(share.number().get())
+                .find_active_device(share.number().get())
                 .unwrap()
                 .overdraw_volume(mib * MIB as u64);
             let Err(super::NodeError::VolumeUsedUp { wait_s, .. }) = share.check_volume() else {
@@ -672,10 +696,10 @@ mod tests {
     }
 
     #[test]
-    fn an_idle_device_gets_no_new_volume() {
+    fn an_idle_period_does_not_reset_the_used_volume() {
         let shares = Shares::new(1000, 800);
         let write = || {
-            let share = shares.of(Owner::device("meters", "a"));
+            let share = shares.get_or_create(Owner::device("meters", "a"));
             share.admit_request(100, MIB as u64).unwrap();
             share.admit_write(2 * MIB).is_ok()
         };

@@ -4,7 +4,8 @@ use std::net::IpAddr;
 
 use ringfort_base::checksum;
 
-/// The leading 24 bits of a visitor's `Share::number`, by which other nodes recognise it too.
+/// The leading 24 bits of a visitor's `Share::number`. They let other nodes recognise a visitor
+/// too.
 const VISITOR_PREFIX: u64 = 0x76_6973;
 /// The leading 24 bits of a user's `Share::number`.
 const USER_PREFIX: u64 = 0x75_7372;
@@ -13,7 +14,7 @@ const HASH_BITS: u32 = 40;
 /// The caller, or group of callers, that a share belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Owner {
-    /// The hash of its fleet and id, so that all tokens of a device have one share.
+    /// The hash of the device's fleet and id, so that all tokens of a device have one share.
     Device(u64),
     Token(u64),
     /// A signed-in user of the app's pages.
@@ -39,7 +40,8 @@ impl Owner {
         ))
     }
 
-    /// An IPv6 client counts by its /64 network, within which it can change its address at will.
+    /// An IPv6 client is identified by its /64 network, within which it can change its address at
+    /// will.
     pub fn visitor(address: IpAddr) -> Self {
         let hash = match address.to_canonical() {
             IpAddr::V4(address) => checksum::sha256_u64(&[&address.octets()]),
@@ -76,8 +78,8 @@ pub fn is_number_of_browser(number: u64) -> bool {
     [USER_PREFIX, VISITOR_PREFIX].contains(&(number.saturating_sub(1) >> HASH_BITS))
 }
 
-/// Whether a [`Share::number`](crate::share::Share::number) is a visitor's. The hash of one device
-/// in 16 million matches too.
+/// Whether a [`Share::number`](crate::share::Share::number) is a visitor's. One device in 16
+/// million is a false positive, because its hash begins with the same bits.
 pub fn is_number_of_visitor(number: u64) -> bool {
     number.saturating_sub(1) >> HASH_BITS == VISITOR_PREFIX
 }

@@ -29,8 +29,8 @@ pub fn verify(
         return Ok(SignatureStatus::Trusted);
     };
 
-    // zipsign's error variants are private, so distinguish them by their source. Only "no matching
-    // key" has none.
+    // zipsign's error variants are private, so distinguish them by their source. Only the error for
+    // "no matching key" has no source.
     match error.source() {
         None => Ok(SignatureStatus::Untrusted),
         Some(source) if source.is::<io::Error>() => Err(io::Error::other(error)),

@@ -15,8 +15,8 @@ impl Stopping {
         *self.0.borrow()
     }
 
-    /// Returns when the node stops.
-    pub async fn begun(&self) {
+    /// Returns once the shutdown has begun.
+    pub async fn wait_until_begun(&self) {
         let mut signal = self.0.subscribe();
         let _never_closed = signal.wait_for(|has_begun| *has_begun).await;
     }

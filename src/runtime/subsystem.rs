@@ -1,5 +1,5 @@
 //! The interface through which a subsystem reports to the diagnostics. `node/assemble.rs` lists the
-//! subsystems once, and metrics, alarms and bundles read that list.
+//! subsystems once, and metrics, alarms and support bundles read that list.
 
 use std::sync::Arc;
 
@@ -15,25 +15,27 @@ pub type Subsystems = Arc<[Arc<dyn Subsystem>]>;
 
 /// A subsystem implements only the methods for which it has something to report.
 pub trait Subsystem: Send + Sync {
-    /// Its rows of `/metrics`.
+    /// The subsystem's rows of `/metrics`.
     fn gauges(&self) -> Vec<Gauge> {
         Vec::new()
     }
 
-    /// Its current counts, such as the number of present devices. The report shows lasting changes
-    /// in them.
+    /// The subsystem's current counts, such as the number of present devices. The diagnostics
+    /// report lasting changes in these counts.
     fn levels(&self) -> Vec<(Series, u64)> {
         Vec::new()
     }
 
-    /// Which of its parts use which others, so that a failure can be traced to its cause.
+    /// Which of the subsystem's parts depend on which others, so that a failure can be traced to
+    /// its cause.
     fn dependencies(&self) -> Dependencies {
         Dependencies::default()
     }
 
-    /// Problems of this machine, which is `me`. The alarm puts the machine's name before each
-    /// cause. It is called every second, so it must not block.
-    fn own_findings(&self, _me: Subject) -> Vec<Finding> {
+    /// The subsystem's problems on this machine, which `this_machine` identifies. The alarm puts
+    /// the machine's name before each cause. This method is called every second, so it must not
+    /// block.
+    fn own_findings(&self, _this_machine: Subject) -> Vec<Finding> {
         Vec::new()
     }
 
@@ -42,17 +44,17 @@ pub trait Subsystem: Send + Sync {
         Vec::new()
     }
 
-    /// Its file in a support bundle. It must hold no data of the customer.
+    /// The subsystem's file in a support bundle. The file must hold no customer data.
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         None
     }
 }
 
-/// A JSON document of a bundle. `diagnostics/bundle/fields.txt` must declare its fields.
+/// A JSON document in a support bundle. `diagnostics/bundle/fields.txt` must declare its fields.
 pub struct BundlePart<'s> {
     pub name: &'static str,
-    /// Whether all machines are asked for it, and not only this one.
-    pub asks_all: bool,
+    /// Whether the document is collected from all machines, and not only from this machine.
+    pub is_from_all_machines: bool,
     pub document: BoxFuture<'s, Value>,
 }
 
@@ -60,7 +62,7 @@ impl<'s> BundlePart<'s> {
     pub fn new(name: &'static str, document: impl Future<Output = Value> + Send + 's) -> Self {
         Self {
             name,
-            asks_all: false,
+            is_from_all_machines: false,
             document: Box::pin(document),
         }
     }
@@ -70,7 +72,7 @@ impl<'s> BundlePart<'s> {
         document: impl Future<Output = Value> + Send + 's,
     ) -> Self {
         Self {
-            asks_all: true,
+            is_from_all_machines: true,
             ..Self::new(name, document)
         }
     }

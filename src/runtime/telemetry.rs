@@ -27,7 +27,7 @@ pub const OPERATIONS: [(Operation, &str); OPERATION_COUNT] = [
     (Operation::Other, "other"),
 ];
 
-/// Response classes counted: 1xx to 5xx.
+/// The number of HTTP status classes: 1xx to 5xx.
 const STATUS_CLASS_COUNT: usize = 5;
 
 /// The latency histogram reaches 2^23 microseconds (8.4 s).
@@ -41,7 +41,7 @@ pub const LATENCY_BUCKETS: usize = (LATENCY_POWERS - 1) * BUCKETS_PER_POWER + 1;
 struct OperationCounters {
     classes: [AtomicU64; STATUS_CLASS_COUNT],
     latency: [AtomicU64; LATENCY_BUCKETS],
-    latency_us: AtomicU64,
+    latency_sum_us: AtomicU64,
 }
 
 impl Default for OperationCounters {
@@ -50,17 +50,17 @@ impl Default for OperationCounters {
         Self {
             classes: std::array::from_fn(zero),
             latency: std::array::from_fn(zero),
-            latency_us: AtomicU64::new(0),
+            latency_sum_us: AtomicU64::new(0),
         }
     }
 }
 
 /// The histogram bucket of a latency. Each power of two has four buckets.
-fn bucket_of(us: u64) -> usize {
-    let Some(power) = us.checked_ilog2().filter(|power| *power >= 2) else {
-        return usize::try_from(us).unwrap_or(0);
+fn bucket_of(latency_us: u64) -> usize {
+    let Some(power) = latency_us.checked_ilog2().filter(|power| *power >= 2) else {
+        return usize::try_from(latency_us).unwrap_or(0);
     };
-    let step = (us >> (power - 2)) & 3;
+    let step = (latency_us >> (power - 2)) & 3;
     let bucket = u64::from(power - 1) * 4 + step;
     usize::try_from(bucket).map_or(LATENCY_BUCKETS - 1, |bucket| {
         bucket.min(LATENCY_BUCKETS - 1)
@@ -88,12 +88,12 @@ pub struct Counts {
 }
 
 impl Counts {
-    /// The responses after `earlier`.
+    /// The counts of the responses since the snapshot `earlier`.
     pub fn since(&self, earlier: &Self) -> Self {
         let mut counts = *self;
-        let now = counts.classes.iter_mut().chain(&mut counts.latency);
-        for (now, earlier) in now.zip(earlier.classes.iter().chain(&earlier.latency)) {
-            *now = now.saturating_sub(*earlier);
+        let current = counts.classes.iter_mut().chain(&mut counts.latency);
+        for (current, earlier) in current.zip(earlier.classes.iter().chain(&earlier.latency)) {
+            *current = current.saturating_sub(*earlier);
         }
         counts
     }
@@ -116,7 +116,8 @@ impl Counts {
 #[derive(Default)]
 pub struct Telemetry {
     operations: [OperationCounters; OPERATION_COUNT],
-    /// The part of [`Operation::Other`] that is on routes for devices, such as calls of the app.
+    /// The number of [`Operation::Other`] requests that used routes for devices, such as calls of
+    /// the app.
     other_data_requests: AtomicU64,
 }
 
@@ -131,7 +132,9 @@ pub struct Gauge {
 impl Telemetry {
     /// Records the status and latency of one response.
     pub fn record_response(&self, operation: Operation, status: u16, took: Duration) {
-        let index = OPERATIONS.iter().position(|(known, _)| *known == operation);
+        let index = OPERATIONS
+            .iter()
+            .position(|(listed, _)| *listed == operation);
         let Some(counters) = index.and_then(|index| self.operations.get(index)) else {
             return;
         };
@@ -143,11 +146,13 @@ impl Telemetry {
             counter.fetch_add(1, Ordering::Relaxed);
         }
 
-        let us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
-        if let Some(counter) = counters.latency.get(bucket_of(us)) {
+        let latency_us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+        if let Some(counter) = counters.latency.get(bucket_of(latency_us)) {
             counter.fetch_add(1, Ordering::Relaxed);
         }
-        counters.latency_us.fetch_add(us, Ordering::Relaxed);
+        counters
+            .latency_sum_us
+            .fetch_add(latency_us, Ordering::Relaxed);
     }
 
     /// Marks a request of [`Operation::Other`] as a data request.
@@ -167,11 +172,11 @@ impl Telemetry {
     /// The number of data requests served so far, which excludes the console and the management
     /// API.
     pub fn data_requests_total(&self) -> u64 {
-        let values = OPERATIONS
+        let data_operations = OPERATIONS
             .iter()
             .zip(&self.operations)
-            .filter(|((known, _), _)| *known != Operation::Other);
-        let counters = values
+            .filter(|((listed, _), _)| *listed != Operation::Other);
+        let counters = data_operations
             .flat_map(|(_, counters)| &counters.classes)
             .chain([&self.other_data_requests]);
         counters
@@ -223,7 +228,7 @@ impl Telemetry {
         )?;
         writeln!(text, "# TYPE ringfort_request_seconds histogram")?;
         for ((_, name), counters) in OPERATIONS.iter().zip(&self.operations) {
-            let mut sum = 0;
+            let mut cumulative_count = 0;
             let mut power = 0;
             for (bucket, counter) in counters.latency.iter().enumerate() {
                 // Export only the powers of two. Four times as many series would not help an alert.
@@ -231,24 +236,24 @@ impl Telemetry {
                     let le = format_seconds(1 << power);
                     writeln!(
                         text,
-                        "ringfort_request_seconds_bucket{{operation=\"{name}\",le=\"{le}\"}} {sum}"
+                        "ringfort_request_seconds_bucket{{operation=\"{name}\",le=\"{le}\"}} {cumulative_count}"
                     )?;
                     power += 1;
                 }
-                sum += counter.load(Ordering::Relaxed);
+                cumulative_count += counter.load(Ordering::Relaxed);
             }
             writeln!(
                 text,
-                "ringfort_request_seconds_bucket{{operation=\"{name}\",le=\"+Inf\"}} {sum}"
+                "ringfort_request_seconds_bucket{{operation=\"{name}\",le=\"+Inf\"}} {cumulative_count}"
             )?;
-            let total = format_seconds(counters.latency_us.load(Ordering::Relaxed));
+            let total = format_seconds(counters.latency_sum_us.load(Ordering::Relaxed));
             writeln!(
                 text,
                 "ringfort_request_seconds_sum{{operation=\"{name}\"}} {total}"
             )?;
             writeln!(
                 text,
-                "ringfort_request_seconds_count{{operation=\"{name}\"}} {sum}"
+                "ringfort_request_seconds_count{{operation=\"{name}\"}} {cumulative_count}"
             )?;
         }
 
@@ -279,7 +284,7 @@ mod tests {
     use super::{LATENCY_BUCKETS, Operation, Telemetry, bucket_floor_us, bucket_of};
 
     #[test]
-    fn every_latency_has_the_bucket_that_it_lies_in() {
+    fn every_latency_lies_within_the_bounds_of_its_bucket() {
         for us in (0..70_000).chain([1 << 22, (1 << 23) - 1, 1 << 23, u64::MAX]) {
             let bucket = bucket_of(us);
             assert!(bucket_floor_us(bucket) <= us, "{us}");
@@ -309,7 +314,7 @@ mod tests {
             "ringfort_request_seconds_count{operation=\"get\"} 0",
         ] {
             assert!(
-                text.lines().any(|have| have == line),
+                text.lines().any(|actual_line| actual_line == line),
                 "{line} not in\n{text}"
             );
         }

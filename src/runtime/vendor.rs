@@ -18,7 +18,7 @@ use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use crate::program::TARGET;
-use crate::vendor::download::{Download, DownloadError, Partial, SILENCE_MAX};
+use crate::vendor::download::{Download, DownloadError, PartialDownload, SILENCE_MAX};
 use crate::vendor::error::{NoFile, TransferError, VendorError};
 use ringfort_base::address;
 use ringfort_base::limits::RELEASE_FILE_BYTES_MAX;
@@ -33,7 +33,7 @@ use ringfort_proto::hub::OfferKind;
 pub(crate) mod download;
 pub mod error;
 
-/// The timeout for a whole transfer over a slow line.
+/// The timeout for a whole transfer, long enough for a slow connection.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The timeout for a response's head, in addition to the time that the upload may take.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -64,37 +64,41 @@ pub struct Vendor {
     pub proxy: Option<String>,
     /// The file of CA certificates that verify the server. `None` uses the system's trust store.
     pub authorities: Option<String>,
-    /// The name of a cluster-wide proxy or CA setting that is ignored here. It could expose the
-    /// secret in a URL from this machine's own configuration file.
+    /// The name of a cluster-wide proxy or CA setting that is ignored for this server. That setting
+    /// could expose the secret in a URL from this machine's own configuration file.
     pub ignored: Option<&'static str>,
 }
 
 impl Vendor {
     /// Downloads the newest release above `current`. Returns `None` if there is none. After a
-    /// failure, the next call resumes from the partial file in `data`, if that is given. Blocks.
+    /// failure, the next call resumes from the partial file in `data_dir`, if that is given.
+    /// Blocks.
     pub fn fetch_newest_release(
         &self,
         current: &str,
         channel: Channel,
-        data: Option<&Path>,
+        data_dir: Option<&Path>,
     ) -> Result<Option<File>, VendorError> {
-        let failed = |url: &str, cause: TransferError| VendorError::Fetch {
+        let fetch_error = |url: &str, cause: TransferError| VendorError::Fetch {
             url: Redacted::new(url.to_owned()),
             cause: Box::new(cause),
             ignored: self.ignored,
         };
         let Some((version, url)) = self
-            .newest(current, channel)
-            .map_err(|why| failed(&self.url, why))?
+            .find_newest(current, channel)
+            .map_err(|cause| fetch_error(&self.url, cause))?
         else {
             return Ok(None);
         };
 
-        // The query of a presigned URL differs each time.
+        // The query is left out of the download's identity, because that of a presigned URL differs
+        // each time.
         let identity = format!("{version} {}", url.split('?').next().unwrap_or_default());
-        let mut partial = match data {
-            Some(data) => Partial::open(data, OfferKind::Release, identity.as_bytes())?,
-            None => Partial::in_memory()?,
+        let mut partial = match data_dir {
+            Some(data_dir) => {
+                PartialDownload::open(data_dir, OfferKind::Release, identity.as_bytes())?
+            }
+            None => PartialDownload::in_memory()?,
         };
         let (redirects, bytes_max) = (Redirects::Follow, RELEASE_FILE_BYTES_MAX);
         let download = Download {
@@ -108,35 +112,35 @@ impl Vendor {
         match download.run(&mut partial.file) {
             Ok(()) => {}
             Err(DownloadError::Refused(head)) => {
-                return Err(failed(
+                return Err(fetch_error(
                     &url,
                     TransferError::FileRefused {
                         status: head.status,
                     },
                 ));
             }
-            Err(DownloadError::Broken(why) | DownloadError::Failed(why)) => {
-                return Err(failed(&url, why));
+            Err(DownloadError::Broken(cause) | DownloadError::Failed(cause)) => {
+                return Err(fetch_error(&url, cause));
             }
         }
         let file = partial.finish()?;
 
-        if !self.lists(&version)? {
+        if !self.is_listed(&version)? {
             return Err(VendorError::Withdrawn { version });
         }
         Ok(Some(file))
     }
 
-    /// Whether the list has this release. Blocks.
-    pub fn lists(&self, version: &str) -> Result<bool, VendorError> {
-        let releases = self.releases().map_err(|why| self.list_error(why))?;
+    /// Whether the vendor's list has this release. Blocks.
+    pub fn is_listed(&self, version: &str) -> Result<bool, VendorError> {
+        let releases = self.releases().map_err(|cause| self.list_error(cause))?;
         Ok(releases.iter().any(|listed| listed.version() == version))
     }
 
     /// The version of the newest stable release that is newer than `current`. Blocks.
     pub fn newest_version(&self, current: &str) -> Result<Option<String>, VendorError> {
-        let newest = self.newest(current, Channel::Stable);
-        let newest = newest.map_err(|why| self.list_error(why))?;
+        let newest = self.find_newest(current, Channel::Stable);
+        let newest = newest.map_err(|cause| self.list_error(cause))?;
         Ok(newest.map(|(version, _url)| version))
     }
 
@@ -177,7 +181,7 @@ impl Vendor {
         })?;
         let Some(newest) = releases
             .iter()
-            .max_by(|one, other| release::compare(one.version(), other.version()))
+            .max_by(|left, right| release::compare(left.version(), right.version()))
         else {
             return Ok("the vendor's list has no release".to_owned());
         };
@@ -205,17 +209,17 @@ impl Vendor {
     fn releases(&self) -> Result<Vec<Release>, TransferError> {
         let mut list = Vec::new();
         let final_url = self.get(&self.url, LIST_BYTES_MAX as u64, &mut list)?;
-        // Object stores send a compressed file as it is, whatever the request accepts.
+        // Object stores send a compressed file unchanged, whatever encoding the request accepts.
         if list.starts_with(compressed::GZIP_MAGIC) {
             list = compressed::gunzip(&list, LIST_BYTES_MAX)?;
         }
         let list = String::from_utf8_lossy(&list);
-        let plain = without_version_prefixes(&list);
+        let normalized_list = without_version_prefixes(&list);
 
         // File names are relative to the list's URL after redirects. The query is cut off because
         // it may contain slashes.
         let releases = parse_manifest(
-            plain.as_deref().unwrap_or(&list),
+            normalized_list.as_deref().unwrap_or(&list),
             final_url.split('?').next().unwrap_or_default(),
         );
         // Drop the parser's error. It quotes the response, which would let an admin read from any
@@ -224,21 +228,21 @@ impl Vendor {
     }
 
     /// The version of the newest release above `current`, and the URL of its file.
-    fn newest(
+    fn find_newest(
         &self,
         current: &str,
         channel: Channel,
     ) -> Result<Option<(String, String)>, TransferError> {
         let releases = self.releases()?;
-        let is_candidate = |name: &str| {
-            release::is_newer(name, current)
-                && (channel == Channel::PreReleases || !release::is_pre_release(name))
+        let is_candidate = |version: &str| {
+            release::is_newer(version, current)
+                && (channel == Channel::PreReleases || !release::is_pre_release(version))
         };
         let releases = releases
             .iter()
             .filter(|listed| is_candidate(listed.version()));
         let Some(newest) =
-            releases.max_by(|one, other| release::compare(one.version(), other.version()))
+            releases.max_by(|left, right| release::compare(left.version(), right.version()))
         else {
             return Ok(None);
         };
@@ -249,13 +253,13 @@ impl Vendor {
     /// Uploads a file. A presigned URL for one file is used unchanged; any other URL gets `name`
     /// appended. Blocks.
     pub fn upload(&self, name: &str, bytes: &[u8]) -> Result<(), VendorError> {
-        // S3 and Azure sign the path too. Only a slash at its end says that the signature covers a
-        // directory.
+        // The signatures of S3 and Azure cover the path too. So a name may be appended to a
+        // presigned URL only if its path ends with a slash, which denotes a directory.
         let (path, query) = self
             .url
             .split_at(self.url.find('?').unwrap_or(self.url.len()));
-        let is_exact = !query.is_empty() && !path.ends_with('/');
-        let target = if is_exact {
+        let is_for_one_file = !query.is_empty() && !path.ends_with('/');
+        let target = if is_for_one_file {
             self.url.clone()
         } else {
             format!("{}/{name}{query}", path.trim_end_matches('/'))
@@ -409,7 +413,8 @@ impl Vendor {
     }
 }
 
-/// Rewrites `v1.0.0` as `1.0.0`, because the parser skips such an entry. `None` if this is no list.
+/// Rewrites `v1.0.0` as `1.0.0`, because the parser skips a version with that prefix. `None` if the
+/// text is not a release list.
 fn without_version_prefixes(list: &str) -> Option<String> {
     let mut list: Value = serde_json::from_str(list).ok()?;
     let releases = list.get_mut("releases")?.as_array_mut()?;
@@ -418,11 +423,11 @@ fn without_version_prefixes(list: &str) -> Option<String> {
         .iter_mut()
         .filter_map(|release| release.get_mut("version"))
     {
-        if let Some(plain) = version
+        if let Some(bare_version) = version
             .as_str()
             .and_then(|text| text.strip_prefix(['v', 'V']))
         {
-            *version = plain.into();
+            *version = bare_version.into();
         }
     }
     Some(list.to_string())

@@ -1,9 +1,9 @@
 //! Spawns named, counted and measured tasks. No other code on this layer or above spawns async
 //! tasks. A panic is logged with the task's name and harms no other task.
 //!
-//! [`keep`] restarts a long-lived task after a panic. If restarts do not help, or the task cannot
-//! restart ([`vital`]), the process exits with a message and the supervisor restarts it.
-//! `base::tasks` holds the statistics.
+//! [`spawn_supervised`] restarts a long-lived task after a panic. If restarts do not help, or the
+//! task cannot restart ([`spawn_vital`]), the process exits with a message and the supervisor
+//! restarts it. `base::tasks` holds the statistics.
 
 use std::fmt::Display;
 use std::future::Future;
@@ -16,7 +16,7 @@ use tokio::task::JoinHandle;
 
 use crate::error::NodeError;
 use ringfort_base::exit::Exit;
-use ringfort_base::tasks::{Caught, Kind, Metered};
+use ringfort_base::tasks::{CatchPanic, Kind, Metered};
 use ringfort_base::time::Uptime;
 use ringfort_base::{exit, tasks};
 use ringfort_observe::restarts::{RestartVerdict, Restarts};
@@ -34,19 +34,20 @@ pub fn name() -> Option<&'static str> {
     NAME.try_with(|name| *name).ok()
 }
 
-/// Shows `error` as the last error of the current task. It must quote no key, value or secret.
+/// Records `error` as the last error of the current task, for display. The error must quote no key,
+/// value or secret.
 pub fn record_error(error: &dyn Display) {
     if let Some(name) = name() {
         tasks::record_error(name, error.to_string());
     }
 }
 
-/// Runs a future under its own name.
-pub fn named<T>(name: &'static str, task: impl Future<Output = T>) -> impl Future<Output = T> {
+/// Runs a future under this task name, without spawning it.
+pub fn with_name<T>(name: &'static str, task: impl Future<Output = T>) -> impl Future<Output = T> {
     NAME.scope(name, task)
 }
 
-pub fn running() -> usize {
+pub fn running_count() -> usize {
     tasks::running()
 }
 
@@ -58,13 +59,14 @@ pub fn spawn<T: Send + 'static>(
     start(name, tasks::once(name, task))
 }
 
-/// Runs a task to its end, even if its client disconnects, as a proxy does during a long download.
-pub async fn complete<T: Send + 'static>(
-    doing: &'static str,
+/// Runs a task to its end, even if the client that requested it disconnects, as a proxy does during
+/// a long download.
+pub async fn run_to_completion<T: Send + 'static>(
+    name: &'static str,
     task: impl Future<Output = Result<T, NodeError>> + Send + 'static,
 ) -> Result<T, NodeError> {
-    spawn(doing, task).await.map_err(|panic| NodeError::Io {
-        doing,
+    spawn(name, task).await.map_err(|panic| NodeError::Io {
+        doing: name,
         source: panic.into(),
     })?
 }
@@ -84,17 +86,17 @@ fn start<T: Send + 'static>(name: &'static str, task: Metered<T>) -> JoinHandle<
     tokio::spawn(NAME.scope(name, task))
 }
 
-/// Runs a task that sends pieces to `to`. If it panics, the receiver gets an error, so that it does
-/// not take the truncated stream for a complete one.
-pub fn feed<P: Send + 'static>(
+/// Runs a task that sends the pieces of a stream through `sender`. If the task panics, the receiver
+/// gets an error, so that it does not mistake the truncated stream for a complete stream.
+pub fn spawn_producer<P: Send + 'static>(
     name: &'static str,
-    to: mpsc::Sender<io::Result<P>>,
+    sender: mpsc::Sender<io::Result<P>>,
     task: impl Future<Output = ()> + Send + 'static,
 ) -> JoinHandle<()> {
     spawn(name, async move {
-        if let Err(panic) = Caught::new(task).await {
-            // A receiver that has gone needs no error.
-            let _gone = to
+        if let Err(panic) = CatchPanic::new(task).await {
+            // The send fails only if the receiver was dropped, and then nobody needs the error.
+            let _gone = sender
                 .send(Err(io::Error::other(
                     "this node failed in the middle of it",
                 )))
@@ -106,7 +108,10 @@ pub fn feed<P: Send + 'static>(
 
 /// Runs a long-lived task, and restarts it after a panic. Too many panics end the process. A task
 /// that returns normally is not restarted.
-pub fn keep<F>(name: &'static str, make_task: impl Fn() -> F + Send + 'static) -> JoinHandle<()>
+pub fn spawn_supervised<F>(
+    name: &'static str,
+    make_task: impl Fn() -> F + Send + 'static,
+) -> JoinHandle<()>
 where
     F: Future<Output = ()> + Send + 'static,
 {
@@ -115,16 +120,20 @@ where
 
     let supervised = async move {
         let mut restarts = Restarts::default();
-        while let Err(panic) = Caught::new(make_task()).await {
-            let why = tasks::panic_message(panic.as_ref());
-            stats.failed(&why);
-            match restarts.failed(Uptime::now().as_millis()) {
-                RestartVerdict::Again(pause) => {
-                    tracing::error!(task = name, why, "a task failed and is restarted");
+        while let Err(panic) = CatchPanic::new(make_task()).await {
+            let panic_message = tasks::panic_message(panic.as_ref());
+            stats.record_failure(&panic_message);
+            match restarts.record_failure(Uptime::now().as_millis()) {
+                RestartVerdict::RestartAfter(pause) => {
+                    tracing::error!(
+                        task = name,
+                        why = panic_message,
+                        "a task failed and is restarted"
+                    );
                     tokio::time::sleep(pause).await;
-                    stats.begun_again();
+                    stats.record_restart();
                 }
-                RestartVerdict::GiveUp => exit_process(name, &why, "failed too often"),
+                RestartVerdict::GiveUp => exit_process(name, &panic_message, "failed too often"),
             }
         }
     };
@@ -132,21 +141,26 @@ where
 }
 
 /// Runs a task that the node needs and cannot restart. A panic in it ends the process.
-pub fn vital<T: Send + 'static>(
+pub fn spawn_vital<T: Send + 'static>(
     name: &'static str,
     task: impl Future<Output = T> + Send + 'static,
 ) -> JoinHandle<T> {
-    let on_panic =
-        |name, why: &str| exit_process(name, why, "failed, and the node cannot be without it");
+    let on_panic = |name, panic_message: &str| {
+        exit_process(
+            name,
+            panic_message,
+            "failed, and the node cannot be without it",
+        )
+    };
     start(name, tasks::vital(name, task, on_panic))
 }
 
 /// Ends the process, so that the supervisor restarts it.
-fn exit_process(name: &'static str, why: &str, what: &'static str) -> ! {
+fn exit_process(name: &'static str, panic_message: &str, reason: &'static str) -> ! {
     tracing::error!(
         task = name,
-        why,
-        "task {name} {what}; the process exits and restarts"
+        why = panic_message,
+        "task {name} {reason}; the process exits and restarts"
     );
     exit::die(Exit::Internal)
 }
@@ -167,21 +181,21 @@ pub fn block<T: Send + 'static>(
 
 /// Like [`block`], for work that fails with an I/O error.
 pub fn block_io<T: Send + 'static>(
-    doing: &'static str,
+    name: &'static str,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> impl Future<Output = Result<T, NodeError>> + Send {
-    block(doing, move || work().map_err(NodeError::io(doing)))
+    block(name, move || work().map_err(NodeError::io(name)))
 }
 
 /// The body of [`block`]. It is not generic, so that it is compiled only once.
 async fn run_blocking(name: &'static str, work: Box<dyn FnOnce() + Send>) -> Result<(), NodeError> {
-    let counted = tasks::enter(tasks::group_named(name, Kind::Blocking));
-    let done = tasks::blocking::run(move || {
-        let measurement = counted.turn();
+    let running_task = tasks::enter(tasks::group_named(name, Kind::Blocking));
+    let completion = tasks::blocking::run(move || {
+        let measurement = running_task.start_poll();
         NAME.sync_scope(name, work);
-        measurement.over();
+        measurement.finish();
     });
-    done.await.map_err(|source| NodeError::Io {
+    completion.await.map_err(|source| NodeError::Io {
         doing: name,
         source,
     })

@@ -3,11 +3,16 @@
 
 use std::sync::LazyLock;
 
-static ARE_SMALL: LazyLock<bool> = LazyLock::new(|| {
+static USES_SMALL_CACHES: LazyLock<bool> = LazyLock::new(|| {
     cfg!(debug_assertions) && std::env::var_os("RINGFORT_TEST_SMALL_CACHES").is_some()
 });
 
-/// The limit of a cache or memtable, in bytes or entries.
-pub fn scaled(usual: u64) -> u64 {
-    if *ARE_SMALL { usual / 16 } else { usual }
+/// The limit of a cache or memtable, in bytes or entries: `normal_limit`, or a sixteenth of it in
+/// such a test.
+pub fn scaled(normal_limit: u64) -> u64 {
+    if *USES_SMALL_CACHES {
+        normal_limit / 16
+    } else {
+        normal_limit
+    }
 }

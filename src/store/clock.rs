@@ -8,14 +8,14 @@ use crate::data_dir;
 use ringfort_base::codec;
 use ringfort_proto::cluster::clock::Clock;
 
-const NAME: &str = "clock";
+const FILE_NAME: &str = "clock";
 const VERSION: u8 = 1;
-const CONTEXT: &[u8] = b"clock";
+const CHECKSUM_CONTEXT: &[u8] = b"clock";
 
 /// A damaged file counts as missing. The node then trusts its clock less, but loses no data.
 pub fn read(dir: &Path) -> io::Result<Option<Clock>> {
-    match fs::read(dir.join(NAME)) {
-        Ok(bytes) => Ok(codec::unseal(VERSION, CONTEXT, &bytes).ok()),
+    match fs::read(dir.join(FILE_NAME)) {
+        Ok(bytes) => Ok(codec::unseal(VERSION, CHECKSUM_CONTEXT, &bytes).ok()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
     }
@@ -23,17 +23,20 @@ pub fn read(dir: &Path) -> io::Result<Option<Clock>> {
 
 /// Replaces the file atomically and durably. Blocks.
 pub fn write(dir: &Path, clock: &Clock) -> io::Result<()> {
-    data_dir::write_whole(&dir.join(NAME), &codec::seal(VERSION, CONTEXT, clock))
+    data_dir::write_atomically(
+        &dir.join(FILE_NAME),
+        &codec::seal(VERSION, CHECKSUM_CONTEXT, clock),
+    )
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{NAME, read, write};
+    use super::{FILE_NAME, read, write};
     use ringfort_base::codec;
     use ringfort_proto::cluster::clock::{Clock, Reading};
 
     #[test]
-    fn what_is_written_is_read_also_by_later_releases() {
+    fn the_file_format_is_stable_and_a_damaged_file_counts_as_missing() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(read(dir.path()).unwrap(), None);
         let mut clock = Clock::begin(Reading {
@@ -48,7 +51,7 @@ mod tests {
         });
         write(dir.path(), &clock).unwrap();
         assert_eq!(read(dir.path()).unwrap(), Some(clock));
-        let path = dir.path().join(NAME);
+        let path = dir.path().join(FILE_NAME);
         assert_eq!(
             codec::hex(&std::fs::read(&path).unwrap()),
             "0101ee9c0cc0843dac0291823d91823dc0843da2847a91823d85aeb951"

@@ -1,7 +1,7 @@
 //! Stores the crash reports of this node and its peers as `crashes/ID.json`, each written
-//! atomically and durably. Count and bytes are bounded for each node, and the oldest go first.
-//! `ID.todo` marks a report that peers still need. Reports stay outside the key-value store,
-//! because that may be what failed.
+//! atomically and durably. The number and size of each node's reports are limited, and the oldest
+//! are removed first. `ID.todo` marks a report that peers still need. Reports stay outside the
+//! key-value store, because the store may be what failed.
 
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -15,13 +15,14 @@ use ringfort_base::limits::{CRASH_BYTES_MAX, CRASH_BYTES_PER_NODE_MAX};
 use ringfort_base::time::{self, WallTime};
 use ringfort_observe::crash::{CrashId, Kind, Report, Short};
 
-/// Reports per node that each machine keeps: enough for a bad week.
+/// The maximum number of stored reports per node: enough for a week with many crashes.
 pub const CRASHES_PER_NODE_MAX: usize = 50;
-/// Nodes whose reports are kept: the largest cluster, plus as many removed nodes.
+/// The maximum number of nodes with stored reports: the largest cluster, plus as many removed
+/// nodes.
 const CRASH_NODES_MAX: usize = 128;
 
-const REPORT: &str = "json";
-const TODO: &str = "todo";
+const REPORT_EXTENSION: &str = "json";
+const TODO_EXTENSION: &str = "todo";
 
 /// The directory of reports. Several processes may use it at once.
 #[derive(Debug, Clone)]
@@ -36,13 +37,13 @@ pub struct Listing {
     /// Names of files that cannot be read as reports.
     pub damaged: Vec<String>,
     /// The deadline passed, so the oldest reports are missing.
-    pub cut: bool,
+    pub is_truncated: bool,
 }
 
 impl Crashes {
-    pub fn of(data: &Path) -> Self {
+    pub fn in_data_dir(data_path: &Path) -> Self {
         Self {
-            dir: data.join("crashes"),
+            dir: data_path.join("crashes"),
         }
     }
 
@@ -50,32 +51,33 @@ impl Crashes {
         self.dir.join(format!("{}.{extension}", id.as_str()))
     }
 
-    /// Stores a report, removing the node's oldest ones to make room. A stored report is replaced
-    /// only by one with more repeats. Fails with `QuotaExceeded` if there are reports of too many
-    /// nodes.
-    pub fn keep(&self, report: &Report) -> io::Result<()> {
-        let path = self.path(&report.id, REPORT);
+    /// Stores a report, and removes that node's oldest reports to make room. A stored report is
+    /// replaced only by a version with more repeats. Fails with `QuotaExceeded` if too many nodes
+    /// have reports.
+    pub fn store(&self, report: &Report) -> io::Result<()> {
+        let path = self.path(&report.id, REPORT_EXTENSION);
         if path.exists() {
             let is_newer = report.repeats > 0
                 && self
                     .read(&report.id)?
                     .is_none_or(|stored| stored.repeats < report.repeats);
             if is_newer {
-                data_dir::write_whole(&path, &report.encode())?;
+                data_dir::write_atomically(&path, &report.encode())?;
             }
             return Ok(());
         }
 
-        data_dir::make(&self.dir)?;
+        data_dir::create_private_dir(&self.dir)?;
         let bytes = report.encode();
         if report.kind == Kind::App {
             self.limit_reports_of_app(report.node)?;
         }
         self.make_room(report.node, bytes.len() as u64)?;
-        data_dir::write_whole(&path, &bytes)
+        data_dir::write_atomically(&path, &bytes)
     }
 
-    /// Limits the app to half of a node's reports, so that it cannot push the node's own ones out.
+    /// Limits the app's crashes to half of a node's reports, so that they cannot displace the
+    /// reports of the node itself.
     fn limit_reports_of_app(&self, node: NodeId) -> io::Result<()> {
         let is_of_app = |id: &CrashId| {
             id.node() == node
@@ -87,74 +89,79 @@ impl Crashes {
                     }))
                 )
         };
-        let newest_first = self.names(REPORT)?.into_iter().rev().filter(is_of_app);
+        let newest_first = self
+            .sorted_ids(REPORT_EXTENSION)?
+            .into_iter()
+            .rev()
+            .filter(is_of_app);
 
-        for old in newest_first.skip(CRASHES_PER_NODE_MAX / 2 - 1) {
-            fs::remove_file(self.path(&old, REPORT))?;
-            self.delivered(&old);
+        for old_id in newest_first.skip(CRASHES_PER_NODE_MAX / 2 - 1) {
+            fs::remove_file(self.path(&old_id, REPORT_EXTENSION))?;
+            self.mark_delivered(&old_id);
         }
         Ok(())
     }
 
     fn make_room(&self, node: NodeId, bytes: u64) -> io::Result<()> {
-        let all = self.names(REPORT)?;
-        let nodes: BTreeSet<NodeId> = all.iter().map(CrashId::node).collect();
+        let all_ids = self.sorted_ids(REPORT_EXTENSION)?;
+        let nodes: BTreeSet<NodeId> = all_ids.iter().map(CrashId::node).collect();
         if !nodes.contains(&node) && nodes.len() >= CRASH_NODES_MAX {
             return Err(io::ErrorKind::QuotaExceeded.into());
         }
 
-        let size =
-            |id: &CrashId| fs::metadata(self.path(id, REPORT)).map_or(0, |metadata| metadata.len());
-        let mut of_node: Vec<(CrashId, u64)> = all
+        let size = |id: &CrashId| {
+            fs::metadata(self.path(id, REPORT_EXTENSION)).map_or(0, |metadata| metadata.len())
+        };
+        let mut node_reports: Vec<(CrashId, u64)> = all_ids
             .into_iter()
             .filter(|id| id.node() == node)
             .map(|id| (id.clone(), size(&id)))
             .collect();
-        of_node.reverse();
+        node_reports.reverse();
 
-        let mut total = bytes + of_node.iter().map(|(_, size)| size).sum::<u64>();
-        while of_node.len() >= CRASHES_PER_NODE_MAX || total > CRASH_BYTES_PER_NODE_MAX {
-            let Some((oldest, size)) = of_node.pop() else {
+        let mut total_bytes = bytes + node_reports.iter().map(|(_, size)| size).sum::<u64>();
+        while node_reports.len() >= CRASHES_PER_NODE_MAX || total_bytes > CRASH_BYTES_PER_NODE_MAX {
+            let Some((oldest, size)) = node_reports.pop() else {
                 break;
             };
-            fs::remove_file(self.path(&oldest, REPORT))?;
-            self.delivered(&oldest);
-            total -= size;
+            fs::remove_file(self.path(&oldest, REPORT_EXTENSION))?;
+            self.mark_delivered(&oldest);
+            total_bytes -= size;
         }
         Ok(())
     }
 
     pub fn bytes_of(&self, node: NodeId) -> u64 {
-        let of_node = self
-            .names(REPORT)
+        let node_reports = self
+            .sorted_ids(REPORT_EXTENSION)
             .unwrap_or_default()
             .into_iter()
             .filter(|id| id.node() == node);
-        of_node
-            .filter_map(|id| fs::metadata(self.path(&id, REPORT)).ok())
+        node_reports
+            .filter_map(|id| fs::metadata(self.path(&id, REPORT_EXTENSION)).ok())
             .map(|metadata| metadata.len())
             .sum()
     }
 
     /// Marks a report as still to be sent to peers.
-    pub fn to_deliver(&self, id: &CrashId) -> io::Result<()> {
-        data_dir::write_whole(&self.path(id, TODO), b"")
+    pub fn mark_undelivered(&self, id: &CrashId) -> io::Result<()> {
+        data_dir::write_atomically(&self.path(id, TODO_EXTENSION), b"")
     }
 
-    /// Removes the mark of [`Self::to_deliver`]. If that fails, the report is sent again, which is
-    /// harmless.
-    pub fn delivered(&self, id: &CrashId) {
-        let _missing = fs::remove_file(self.path(id, TODO));
+    /// Removes the mark of [`Self::mark_undelivered`]. If that fails, the report is sent again,
+    /// which is harmless.
+    pub fn mark_delivered(&self, id: &CrashId) {
+        let _missing = fs::remove_file(self.path(id, TODO_EXTENSION));
     }
 
     /// Returns the reports that peers still need, oldest first.
     pub fn undelivered(&self) -> Vec<CrashId> {
-        self.names(TODO).unwrap_or_default()
+        self.sorted_ids(TODO_EXTENSION).unwrap_or_default()
     }
 
     /// Fails with `InvalidData` if the file is damaged.
     pub fn read(&self, id: &CrashId) -> io::Result<Option<Report>> {
-        let file = match fs::File::open(self.path(id, REPORT)) {
+        let file = match fs::File::open(self.path(id, REPORT_EXTENSION)) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error),
@@ -172,14 +179,15 @@ impl Crashes {
         self.find(&|_any| true, None)
     }
 
-    /// Returns the readable reports that were made since `since_ms`. It opens no older file.
+    /// Returns the readable reports that were created since `since_ms`, without opening older
+    /// files.
     pub fn made_since(&self, since_ms: u64) -> io::Result<Vec<Short>> {
         let recent = self
-            .names(REPORT)?
+            .sorted_ids(REPORT_EXTENSION)?
             .into_iter()
-            .filter(|id| id.made_ms() >= since_ms);
+            .filter(|id| id.created_ms() >= since_ms);
         Ok(recent
-            .filter_map(|id| Some(self.read(&id).ok()??.short()))
+            .filter_map(|id| Some(self.read(&id).ok()??.summary()))
             .collect())
     }
 
@@ -190,16 +198,18 @@ impl Crashes {
         deadline: Option<Instant>,
     ) -> io::Result<Listing> {
         let mut listing = Listing::default();
-        for id in self.names(REPORT)?.into_iter().rev() {
+        for id in self.sorted_ids(REPORT_EXTENSION)?.into_iter().rev() {
             if deadline.is_some_and(|deadline| time::mono() >= deadline) {
-                listing.cut = true;
+                listing.is_truncated = true;
                 break;
             }
             match self.read(&id) {
-                Ok(Some(report)) if matches(&report) => listing.reports.push(report.short()),
+                Ok(Some(report)) if matches(&report) => listing.reports.push(report.summary()),
                 // The report does not match, or another process has removed it.
                 Ok(_) => {}
-                Err(_damaged) => listing.damaged.push(format!("{}.{REPORT}", id.as_str())),
+                Err(_damaged) => listing
+                    .damaged
+                    .push(format!("{}.{REPORT_EXTENSION}", id.as_str())),
             }
         }
 
@@ -208,25 +218,25 @@ impl Crashes {
         Ok(listing)
     }
 
-    fn names(&self, extension: &str) -> io::Result<Vec<CrashId>> {
+    fn sorted_ids(&self, extension: &str) -> io::Result<Vec<CrashId>> {
         let files = match fs::read_dir(&self.dir) {
             Ok(files) => files,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             Err(error) => return Err(error),
         };
 
-        let mut names = Vec::new();
+        let mut ids = Vec::new();
         for file in files {
             let name = file?.file_name();
             let id = name
                 .to_str()
                 .and_then(|name| name.strip_suffix(extension)?.strip_suffix('.'));
-            names.extend(id.and_then(CrashId::parse));
+            ids.extend(id.and_then(CrashId::parse));
         }
 
         let now_ms = WallTime::now().as_millis();
-        names.sort_by_cached_key(|id| id.rank(now_ms));
-        Ok(names)
+        ids.sort_by_cached_key(|id| id.sort_key(now_ms));
+        Ok(ids)
     }
 }
 
@@ -251,13 +261,13 @@ mod tests {
     }
 
     #[test]
-    fn reports_of_the_app_do_not_push_out_those_of_the_node() {
+    fn reports_of_the_app_do_not_displace_those_of_the_node() {
         let dir = tempfile::tempdir().unwrap();
-        let crashes = Crashes::of(dir.path());
-        crashes.keep(&report(1, 1)).unwrap();
+        let crashes = Crashes::in_data_dir(dir.path());
+        crashes.store(&report(1, 1)).unwrap();
         (2..60).for_each(|at_ms| {
             crashes
-                .keep(&Report {
+                .store(&Report {
                     kind: Kind::App,
                     ..report(at_ms, 1)
                 })
@@ -271,50 +281,53 @@ mod tests {
     }
 
     #[test]
-    fn a_report_is_kept_once_and_read_as_it_was() {
+    fn a_report_is_stored_once_and_read_back_unchanged() {
         let dir = tempfile::tempdir().unwrap();
-        let crashes = Crashes::of(dir.path());
+        let crashes = Crashes::in_data_dir(dir.path());
         assert!(
             crashes.list().unwrap().reports.is_empty(),
             "before there is a directory"
         );
-        let one = report(2, 1);
-        let other = report(1, 2);
-        [&one, &other, &one]
+        let newer_report = report(2, 1);
+        let older_report = report(1, 2);
+        [&newer_report, &older_report, &newer_report]
             .into_iter()
-            .for_each(|report| crashes.keep(report).unwrap());
+            .for_each(|report| crashes.store(report).unwrap());
         assert_eq!(
             crashes.list().unwrap().reports,
-            [other.short(), one.short()]
+            [older_report.summary(), newer_report.summary()]
         );
-        assert_eq!(crashes.read(&one.id).unwrap(), Some(one));
+        assert_eq!(crashes.read(&newer_report.id).unwrap(), Some(newer_report));
         assert_eq!(crashes.read(&report(3, 1).id).unwrap(), None);
     }
 
     #[test]
-    fn the_oldest_of_a_node_make_room_and_no_other_nodes() {
+    fn making_room_removes_only_the_oldest_reports_of_the_same_node() {
         let dir = tempfile::tempdir().unwrap();
-        let crashes = Crashes::of(dir.path());
-        crashes.keep(&report(0, 2)).unwrap();
+        let crashes = Crashes::in_data_dir(dir.path());
+        crashes.store(&report(0, 2)).unwrap();
         let count = CRASHES_PER_NODE_MAX as u64 + 3;
-        (1..=count).for_each(|at_ms| crashes.keep(&report(at_ms, 1)).unwrap());
-        let kept: Vec<CrashId> = crashes
+        (1..=count).for_each(|at_ms| crashes.store(&report(at_ms, 1)).unwrap());
+        let stored_ids: Vec<CrashId> = crashes
             .list()
             .unwrap()
             .reports
             .into_iter()
-            .map(|short| short.id)
+            .map(|summary| summary.id)
             .collect();
-        assert_eq!(kept.len(), CRASHES_PER_NODE_MAX + 1);
-        assert_eq!((&kept[0], &kept[1]), (&report(0, 2).id, &report(4, 1).id));
+        assert_eq!(stored_ids.len(), CRASHES_PER_NODE_MAX + 1);
+        assert_eq!(
+            (&stored_ids[0], &stored_ids[1]),
+            (&report(0, 2).id, &report(4, 1).id)
+        );
     }
 
     #[test]
-    fn a_damaged_file_is_named_and_harms_no_other() {
+    fn a_damaged_file_is_listed_and_other_reports_stay_readable() {
         let dir = tempfile::tempdir().unwrap();
-        let crashes = Crashes::of(dir.path());
-        crashes.keep(&report(1, 1)).unwrap();
-        crashes.keep(&report(2, 1)).unwrap();
+        let crashes = Crashes::in_data_dir(dir.path());
+        crashes.store(&report(1, 1)).unwrap();
+        crashes.store(&report(2, 1)).unwrap();
         let name = format!("{}.json", report(1, 1).id.as_str());
         fs::write(dir.path().join("crashes").join(&name), "half of").unwrap();
         fs::write(dir.path().join("crashes/README"), "").unwrap();
@@ -324,14 +337,17 @@ mod tests {
     }
 
     #[test]
-    fn what_is_to_be_delivered_is_remembered_until_it_was() {
+    fn a_report_stays_undelivered_until_it_is_marked_delivered() {
         let dir = tempfile::tempdir().unwrap();
-        let crashes = Crashes::of(dir.path());
-        let one = report(1, 1);
-        crashes.keep(&one).unwrap();
-        crashes.to_deliver(&one.id).unwrap();
-        assert_eq!(crashes.undelivered(), std::slice::from_ref(&one.id));
-        crashes.delivered(&one.id);
+        let crashes = Crashes::in_data_dir(dir.path());
+        let stored_report = report(1, 1);
+        crashes.store(&stored_report).unwrap();
+        crashes.mark_undelivered(&stored_report.id).unwrap();
+        assert_eq!(
+            crashes.undelivered(),
+            std::slice::from_ref(&stored_report.id)
+        );
+        crashes.mark_delivered(&stored_report.id);
         assert!(crashes.undelivered().is_empty());
     }
 }

@@ -1,4 +1,4 @@
-//! Counts unreadable data where it is found, so that it can be reported.
+//! Counts the unreadable data that the store encounters, so that it can be reported.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -11,51 +11,51 @@ use ringfort_base::id::PartitionId;
 #[derive(Debug, Default)]
 pub struct Damage {
     summary: Mutex<DamageSummary>,
-    is_known: AtomicBool,
+    is_damaged: AtomicBool,
     repairs: AtomicU64,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DamageSummary {
-    pub times: u64,
+    pub count: u64,
     /// The partition and description of the latest damage.
     pub last: Option<(PartitionId, String)>,
 }
 
 impl Damage {
     /// Records a `Corrupt` error, and ignores all others.
-    pub fn note(&self, partition: PartitionId, error: &StoreError) {
+    pub fn record(&self, partition: PartitionId, error: &StoreError) {
         if let StoreError::Corrupt { detail } = error {
-            self.is_known.store(true, Ordering::Relaxed);
+            self.is_damaged.store(true, Ordering::Relaxed);
             let mut summary = self.summary.lock();
-            summary.times += 1;
+            summary.count += 1;
             summary.last = Some((partition, detail.clone()));
         }
     }
 
-    /// Counts damage that the start has repaired, and that belongs to no single partition.
-    pub(crate) fn note_at_start(&self) {
-        self.summary.lock().times += 1;
+    /// Counts damage that was repaired at startup, and that belongs to no single partition.
+    pub(crate) fn record_at_startup(&self) {
+        self.summary.lock().count += 1;
     }
 
     pub(crate) fn count_repair(&self) {
         self.repairs.fetch_add(1, Ordering::Release);
     }
 
-    /// Counts the repairs. A repair makes keys readable without an event, so a caller that has
-    /// skipped damaged keys must scan again when the count rises.
+    /// The number of repairs. A repair makes keys readable without notifying anyone, so a caller
+    /// that has skipped damaged keys must scan again when the number rises.
     pub fn repairs(&self) -> u64 {
         self.repairs.load(Ordering::Acquire)
     }
 
     /// Records damage that no read has encountered yet, such as a deleted file.
     pub fn anticipate(&self) {
-        self.is_known.store(true, Ordering::Relaxed);
+        self.is_damaged.store(true, Ordering::Relaxed);
     }
 
     /// Whether any damage was found or is anticipated.
-    pub fn is_known(&self) -> bool {
-        self.is_known.load(Ordering::Relaxed)
+    pub fn is_damaged(&self) -> bool {
+        self.is_damaged.load(Ordering::Relaxed)
     }
 
     pub fn summary(&self) -> DamageSummary {

@@ -33,21 +33,22 @@ pub struct DataDir {
 
 impl Drop for DataDir {
     fn drop(&mut self) {
-        // A failure only leaves a stale hint for `is_torn_copy`.
-        let _kept = self.lock.set_len(0);
+        // An empty lock file marks a clean stop. If this fails, `is_torn_copy` may later mistake a
+        // clean copy for a torn copy.
+        let _best_effort = self.lock.set_len(0);
     }
 }
 
 /// Whether this directory was copied while a node ran in it, so that its files are from different
-/// moments. The lock file of such a copy holds an inode number other than its own.
+/// moments. The lock file of such a copy holds the inode number of the original lock file.
 pub fn is_torn_copy(dir: &Path) -> bool {
     let path = dir.join("LOCK");
-    let named = fs::read_to_string(&path)
+    let recorded_inode = fs::read_to_string(&path)
         .ok()
         .and_then(|text| text.parse::<u64>().ok());
-    named
+    recorded_inode
         .zip(fs::metadata(&path).ok())
-        .is_some_and(|(named, file)| named != file.ino())
+        .is_some_and(|(recorded_inode, file)| recorded_inode != file.ino())
 }
 
 const SUBDIRS: [&str; 8] = [
@@ -58,39 +59,39 @@ impl DataDir {
     /// Creates missing directories, restricts their permissions and takes the lock.
     ///
     /// The directory must belong to this user: another owner could not read what the node writes,
-    /// and could replace its files. Root may own it too, because root can do that anyway and
-    /// Kubernetes mounts volumes as root's with group write access. The node cannot change the mode
-    /// of such a directory, so it restricts the subdirectories.
+    /// and could replace its files. Root may own the directory too, because root can replace any
+    /// file anyway, and Kubernetes mounts volumes as owned by root with group write access. The
+    /// node cannot change the mode of such a directory, so it restricts the subdirectories.
     pub fn open(path: &Path) -> Result<Self, DataDirError> {
-        let io = |path: &Path| {
+        let io_error = |path: &Path| {
             let path = path.to_owned();
             move |source| DataDirError::Io { path, source }
         };
-        make(path).map_err(io(path))?;
-        claim(path)?;
+        create_private_dir(path).map_err(io_error(path))?;
+        verify_and_restrict(path)?;
 
-        let me = rustix::process::geteuid().as_raw();
+        let own_uid = rustix::process::geteuid().as_raw();
         let is_root_owned_volume =
-            is_root_owned_volume(path, &fs::metadata(path).map_err(io(path))?);
+            is_root_owned_volume(path, &fs::metadata(path).map_err(io_error(path))?);
         let lock = lock(path)?;
 
         for name in SUBDIRS {
-            let sub = path.join(name);
-            make(&sub).map_err(io(&sub))?;
+            let subdir = path.join(name);
+            create_private_dir(&subdir).map_err(io_error(&subdir))?;
             if is_root_owned_volume {
-                close_to_others(&sub, me)?;
+                restrict_to_owner(&subdir, own_uid)?;
             }
         }
 
         // The lock file records its own inode number, for `is_torn_copy`.
-        unless_disk_is_full(
+        ignore_disk_full(
             lock.metadata()
                 .and_then(|file| write!(&lock, "{}", file.ino())),
         )
-        .map_err(io(path))?;
+        .map_err(io_error(path))?;
         fs::File::open(path)
             .and_then(|dir| dir.sync_all())
-            .map_err(io(path))?;
+            .map_err(io_error(path))?;
         Ok(Self {
             path: path.to_owned(),
             lock,
@@ -101,15 +102,16 @@ impl DataDir {
         &self.path
     }
 
-    pub fn sub(&self, name: &str) -> PathBuf {
+    pub fn subdir(&self, name: &str) -> PathBuf {
         debug_assert!(SUBDIRS.contains(&name));
         self.path.join(name)
     }
 }
 
-/// Checks that this process may trust an existing data directory, and closes it to others.
-pub fn claim(dir: &Path) -> Result<(), DataDirError> {
-    refuse_root(dir)?;
+/// Checks that this process may trust an existing data directory, and denies other users access to
+/// it.
+pub fn verify_and_restrict(dir: &Path) -> Result<(), DataDirError> {
+    refuse_root_in_foreign_dir(dir)?;
     let metadata = fs::metadata(dir).map_err(|source| DataDirError::Io {
         path: dir.to_owned(),
         source,
@@ -117,11 +119,11 @@ pub fn claim(dir: &Path) -> Result<(), DataDirError> {
     if is_root_owned_volume(dir, &metadata) {
         return Ok(());
     }
-    close_to_others(dir, rustix::process::geteuid().as_raw())?;
+    restrict_to_owner(dir, rustix::process::geteuid().as_raw())?;
     if metadata.mode() & 0o077 != 0 {
         tracing::warn!(path = %dir.display(), "other users could enter this directory; it is closed to them now");
-        // They may have replaced something since the first check.
-        refuse_root(dir)?;
+        // Those users may have replaced a file since the first check.
+        refuse_root_in_foreign_dir(dir)?;
     }
     Ok(())
 }
@@ -129,7 +131,7 @@ pub fn claim(dir: &Path) -> Result<(), DataDirError> {
 /// Fails with `NotOurs` if this process is root and another user owns the data directory, a part of
 /// its layout or a release in it. That user could choose what root runs and where root writes.
 /// Changes nothing.
-pub fn refuse_root(dir: &Path) -> Result<(), DataDirError> {
+pub fn refuse_root_in_foreign_dir(dir: &Path) -> Result<(), DataDirError> {
     if !rustix::process::geteuid().is_root() {
         return Ok(());
     }
@@ -149,14 +151,14 @@ pub fn refuse_root(dir: &Path) -> Result<(), DataDirError> {
         .chain(releases)
     {
         let link_and_target = [fs::symlink_metadata(&path), fs::metadata(&path)];
-        if let Some(foreign) = link_and_target
+        if let Some(foreign_entry) = link_and_target
             .into_iter()
             .flatten()
             .find(|metadata| metadata.uid() != 0)
         {
             return Err(DataDirError::NotOurs {
                 path,
-                owner: foreign.uid(),
+                owner: foreign_entry.uid(),
                 me: 0,
             });
         }
@@ -167,27 +169,27 @@ pub fn refuse_root(dir: &Path) -> Result<(), DataDirError> {
 /// Whether root owns the directory and this process may write to it, but not every user may.
 fn is_root_owned_volume(dir: &Path, metadata: &fs::Metadata) -> bool {
     let required = Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK;
-    let is_open = rustix::fs::access(dir, required).is_ok();
+    let has_access = rustix::fs::access(dir, required).is_ok();
     metadata.uid() == 0
         && !rustix::process::geteuid().is_root()
         && metadata.mode() & 0o002 == 0
-        && is_open
+        && has_access
 }
 
-fn close_to_others(dir: &Path, me: u32) -> Result<(), DataDirError> {
-    let io = |source| DataDirError::Io {
+fn restrict_to_owner(dir: &Path, own_uid: u32) -> Result<(), DataDirError> {
+    let io_error = |source| DataDirError::Io {
         path: dir.to_owned(),
         source,
     };
-    let metadata = fs::metadata(dir).map_err(io)?;
-    if metadata.uid() != me {
+    let metadata = fs::metadata(dir).map_err(io_error)?;
+    if metadata.uid() != own_uid {
         return Err(DataDirError::NotOurs {
             path: dir.to_owned(),
             owner: metadata.uid(),
-            me,
+            me: own_uid,
         });
     }
-    fs::set_permissions(dir, fs::Permissions::from_mode(0o700)).map_err(io)
+    fs::set_permissions(dir, fs::Permissions::from_mode(0o700)).map_err(io_error)
 }
 
 /// Whether a write failed for lack of space or quota.
@@ -198,38 +200,39 @@ pub fn is_disk_full(kind: io::ErrorKind) -> bool {
     )
 }
 
-/// Ignores a full disk, for a write that a start can do without. A node must start and serve reads
-/// on a full disk.
-pub fn unless_disk_is_full(written: io::Result<()>) -> io::Result<()> {
-    match written {
+/// Ignores a full disk, for a write that is not essential at startup. A node must start and serve
+/// reads on a full disk.
+pub fn ignore_disk_full(result: io::Result<()>) -> io::Result<()> {
+    match result {
         Err(error) if is_disk_full(error.kind()) => Ok(()),
-        written => written,
+        result => result,
     }
 }
 
-/// Keeps other processes out of a directory for as long as the file is open.
+/// Locks a directory against other processes for as long as the returned file is open.
 pub fn lock(dir: &Path) -> Result<fs::File, DataDirError> {
     let path = dir.join("LOCK");
-    let failed = |source| DataDirError::Io {
+    let io_error = |source| DataDirError::Io {
         path: path.clone(),
         source,
     };
-    // In another user's directory, root must not write. It only checks whether a node runs.
-    let writes = refuse_root(dir).is_ok();
+    // Root must not write in another user's directory. There, root opens the lock file read-only,
+    // to check whether a node runs.
+    let may_write = refuse_root_in_foreign_dir(dir).is_ok();
     let lock = no_follow_options()
         .read(true)
-        .write(writes)
-        .create(writes)
+        .write(may_write)
+        .create(may_write)
         .truncate(false)
         .open(&path)
-        .map_err(failed)?;
+        .map_err(io_error)?;
 
     match rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(lock),
         Err(rustix::io::Errno::WOULDBLOCK) => Err(DataDirError::InUse {
             path: dir.to_owned(),
         }),
-        Err(errno) => Err(failed(errno.into())),
+        Err(errno) => Err(io_error(errno.into())),
     }
 }
 
@@ -240,43 +243,45 @@ fn no_follow_options() -> fs::OpenOptions {
     options
 }
 
-/// Describes what keeps this process from using a data directory. Changes nothing.
-pub fn troubles(dir: &Path) -> Vec<String> {
-    let me = rustix::process::geteuid().as_raw();
-    let mut troubles = Vec::new();
+/// Describes the problems that prevent this process from using a data directory. Changes nothing.
+pub fn access_problems(dir: &Path) -> Vec<String> {
+    let own_uid = rustix::process::geteuid().as_raw();
+    let mut problems = Vec::new();
     for path in [dir.to_owned()]
         .into_iter()
         .chain(SUBDIRS.iter().map(|name| dir.join(name)))
     {
-        let shown = path.display();
+        let shown_path = path.display();
         match fs::metadata(&path) {
-            Err(error) => troubles.push(format!("{shown}: {error}")),
-            Ok(metadata) if !metadata.is_dir() => troubles.push(format!("{shown} is no directory")),
+            Err(error) => problems.push(format!("{shown_path}: {error}")),
+            Ok(metadata) if !metadata.is_dir() => {
+                problems.push(format!("{shown_path} is no directory"))
+            }
             Ok(metadata)
-                if metadata.uid() != me
+                if metadata.uid() != own_uid
                     && !(path == dir && is_root_owned_volume(dir, &metadata)) =>
             {
                 let owner = metadata.uid();
-                troubles.push(format!(
-                    "{shown} belongs to user {owner}, not to user {me}; run `chown {me} {shown}`"
+                problems.push(format!(
+                    "{shown_path} belongs to user {owner}, not to user {own_uid}; run `chown {own_uid} {shown_path}`"
                 ));
             }
             Ok(_) => {
                 let required = Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK;
                 if let Err(error) = rustix::fs::access(&path, required) {
-                    troubles.push(format!(
-                        "{shown} cannot be written to: {}",
+                    problems.push(format!(
+                        "{shown_path} cannot be written to: {}",
                         io::Error::from(error)
                     ));
                 }
             }
         }
     }
-    troubles
+    problems
 }
 
 /// Creates an anonymous file in `dir`. Its space is freed when it is closed, even by a crash.
-pub fn unnamed(dir: &Path) -> io::Result<fs::File> {
+pub fn anonymous_file(dir: &Path) -> io::Result<fs::File> {
     let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
     let mode = Mode::RUSR | Mode::WUSR;
     if let Ok(file) = rustix::fs::open(dir, flags, mode) {
@@ -296,7 +301,7 @@ pub fn unnamed(dir: &Path) -> io::Result<fs::File> {
 }
 
 /// Creates a directory and its missing parents with mode 0700.
-pub fn make(path: &Path) -> io::Result<()> {
+pub fn create_private_dir(path: &Path) -> io::Result<()> {
     fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
@@ -304,7 +309,7 @@ pub fn make(path: &Path) -> io::Result<()> {
 }
 
 /// An unused `.lost-N` name beside a file or directory.
-pub fn aside_name(path: &Path) -> PathBuf {
+pub fn unused_lost_name(path: &Path) -> PathBuf {
     let name = |n: u32| path.with_extension(format!("lost-{n}"));
     (1..)
         .map(name)
@@ -315,14 +320,14 @@ pub fn aside_name(path: &Path) -> PathBuf {
 /// Renames a file or directory to an unused `.lost-N` name, and returns that name.
 pub fn set_aside(path: &Path) -> io::Result<PathBuf> {
     let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
-    let aside = aside_name(path);
-    fs::rename(path, &aside)?;
+    let new_path = unused_lost_name(path);
+    fs::rename(path, &new_path)?;
     sync_dir(dir)?;
-    Ok(aside)
+    Ok(new_path)
 }
 
 /// Replaces a file atomically and durably, with mode 0600.
-pub fn write_whole(path: &Path, bytes: &[u8]) -> io::Result<()> {
+pub fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(".new");

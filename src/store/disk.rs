@@ -1,5 +1,5 @@
-//! The journal's view of a directory. [`FsDisk`] is the real one. Tests implement the same trait
-//! with faults, crashes and simulated machines.
+//! The file operations that the journal needs from a directory. [`FsDisk`] uses the real file
+//! system. Tests implement the same trait to inject faults and crashes, and to simulate machines.
 
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::PathBuf;
@@ -13,7 +13,7 @@ pub trait Disk: Send + Sync + 'static {
     fn create(&self, name: &str) -> io::Result<Self::File>;
     /// Opens a file for reading and writing.
     fn open(&self, name: &str) -> io::Result<Self::File>;
-    /// Renames, replacing what was there. Durable only after [`Disk::sync_dir`].
+    /// Renames a file, replacing any file named `to`. Durable only after [`Disk::sync_dir`].
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     fn remove(&self, name: &str) -> io::Result<()>;
     /// Makes creations, renames and removals durable.
@@ -26,7 +26,8 @@ pub trait DiskFile: Send + 'static {
     fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<usize>;
     /// May write only some of the bytes. Returns how many.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<usize>;
-    /// Makes written data durable. After an error its state is unknown, so never retry.
+    /// Makes written data durable. After an error the state of that data is unknown, so never
+    /// retry.
     fn sync_data(&self) -> io::Result<()>;
     /// Extends the file with reserved blocks that read as zeros, without writing them.
     fn allocate(&self, _size: u64) -> io::Result<()> {
@@ -53,13 +54,13 @@ pub fn write_all_at<F: DiskFile>(file: &F, mut bytes: &[u8], mut offset: u64) ->
 /// Fails with `UnexpectedEof` if the file is too short.
 pub fn read_exact_at<F: DiskFile>(file: &F, offset: u64, len: usize) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; len];
-    let mut done = 0;
-    while let Some(rest) = bytes.get_mut(done..)
+    let mut filled = 0;
+    while let Some(rest) = bytes.get_mut(filled..)
         && !rest.is_empty()
     {
-        match file.read_at(rest, offset + done as u64) {
+        match file.read_at(rest, offset + filled as u64) {
             Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
-            Ok(read) => done += read,
+            Ok(read) => filled += read,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }
@@ -181,8 +182,8 @@ mod tests {
 
         let file = disk.open("segment").unwrap();
         read_exact_at(&file, 0, BYTES).unwrap();
-        let before = dirtied_bytes();
+        let dirtied_before = dirtied_bytes();
         write_all_at(&file, b"group", 20 << 20).unwrap();
-        assert!(dirtied_bytes() - before <= 256 * 1024);
+        assert!(dirtied_bytes() - dirtied_before <= 256 * 1024);
     }
 }

@@ -1,6 +1,6 @@
-//! The file `documents` of the data directory records the time up to which this node has switched
-//! to staged versions. It keeps an isolated node from serving an older version when its clock goes
-//! back.
+//! The file `documents` in the data directory records the time up to which this node has switched
+//! to staged versions of documents. It prevents an isolated node from serving an older version when
+//! its clock goes back.
 
 use std::path::Path;
 use std::{fs, io};
@@ -10,36 +10,42 @@ use serde::{Deserialize, Serialize};
 use crate::data_dir;
 use ringfort_base::codec;
 
-const NAME: &str = "documents";
+const FILE_NAME: &str = "documents";
 const VERSION: u8 = 1;
-const CONTEXT: &[u8] = b"served documents";
+const CHECKSUM_CONTEXT: &[u8] = b"served documents";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct Served {
-    /// A later reset of the seal voids `from_ms`.
+    /// How often the cluster had reset its seal: the time up to which the history of documents is
+    /// final. A later reset invalidates `from_ms`.
     pub resets: u64,
+    /// The time at which the newest version that this node serves took effect.
     pub from_ms: u64,
 }
 
-/// Without a readable file, the node uses the cluster's seal and its clock.
+/// Returns zeros if the file is unreadable. The node then relies on the cluster's seal and its own
+/// clock.
 pub fn read(dir: &Path) -> Served {
-    fs::read(dir.join(NAME))
+    fs::read(dir.join(FILE_NAME))
         .ok()
-        .and_then(|bytes| codec::unseal(VERSION, CONTEXT, &bytes).ok())
+        .and_then(|bytes| codec::unseal(VERSION, CHECKSUM_CONTEXT, &bytes).ok())
         .unwrap_or_default()
 }
 
 /// Replaces the file atomically and durably. Blocks.
 pub fn write(dir: &Path, served: Served) -> io::Result<()> {
-    data_dir::write_whole(&dir.join(NAME), &codec::seal(VERSION, CONTEXT, &served))
+    data_dir::write_atomically(
+        &dir.join(FILE_NAME),
+        &codec::seal(VERSION, CHECKSUM_CONTEXT, &served),
+    )
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{NAME, Served, codec, fs, read, write};
+    use super::{FILE_NAME, Served, codec, fs, read, write};
 
     #[test]
-    fn the_file_has_these_bytes() {
+    fn the_file_format_is_stable() {
         let dir = tempfile::tempdir().unwrap();
         let served = Served {
             resets: 1,
@@ -47,7 +53,7 @@ mod tests {
         };
         write(dir.path(), served).unwrap();
         assert_eq!(
-            codec::hex(&fs::read(dir.path().join(NAME)).unwrap()),
+            codec::hex(&fs::read(dir.path().join(FILE_NAME)).unwrap()),
             "0101ac0263cfbe0c"
         );
         assert_eq!(read(dir.path()), served);

@@ -1,16 +1,17 @@
-//! The keys that the storage index may have lost. Reads of them fail with `corrupt` until other
-//! owners have refilled them, or an operator has accepted the loss. All other keys are served as
-//! usual.
+//! Tracks *gaps*: the keys that the storage index may have lost. Reads of those keys fail with
+//! `corrupt` until other owners have refilled them, or an operator has accepted the loss. All other
+//! keys are served as usual.
 //!
-//! A salvage knows only the range of a lost block or table, so its gaps begin *unverified*. The
-//! partition's summary still describes what was written. The scrub compares the two, and narrows
-//! the gaps to the buckets and Merkle leaves that differ.
+//! The salvage of a damaged table knows only the key range of what was lost, so its gaps begin
+//! *unverified*. The partition's summary still describes what was written. The scrub compares the
+//! summary with the stored keys, and narrows the gaps to the buckets and Merkle leaves that differ.
 //!
 //! ```text
 //! index/unreadable.json = {"ranges": [[from, to], …], "gaps": the sealed list of gaps}          all bytes in base64url
 //! ```
-//! Releases before 0.6.0 write and read only `ranges`. They would serve outdated values, so a file
-//! with such a gap has no `ranges`, and they refuse it.
+//! Releases before 0.6.0 write and read only `ranges`, and would serve the outdated values in a gap
+//! that hides newer values. So a file with such a gap has no `ranges`, which makes those releases
+//! refuse it.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -35,17 +36,17 @@ use ringfort_proto::kv::rows::Partitions;
 #[cfg(test)]
 mod tests;
 
-const NAME: &str = "unreadable.json";
+const FILE_NAME: &str = "unreadable.json";
 const VERSION: u8 = 1;
-const CONTEXT: &[u8] = b"gaps";
+const CHECKSUM_CONTEXT: &[u8] = b"gaps";
 
 /// The keys of one partition that lie in a range and fall into some Merkle leaves.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gap {
     keys: Range<Vec<u8>>,
     pub leaves: Leaves,
-    /// Whether the values that are left may be outdated. Otherwise only absent and damaged keys are
-    /// lost.
+    /// Whether the lost data may have held newer versions, so that the remaining values may be
+    /// outdated. Otherwise only absent and damaged keys are lost.
     pub hides_newer: bool,
     pub extent: Extent,
 }
@@ -53,7 +54,7 @@ pub struct Gap {
 /// What is known about the size of a gap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Extent {
-    /// The scrub has yet to compare the gap with the summary.
+    /// The scrub has not yet compared the gap with the summary.
     Unverified,
     /// There was no summary to compare the gap with.
     Unknown,
@@ -69,7 +70,7 @@ impl Gap {
     }
 
     pub fn contains(&self, key: &[u8]) -> bool {
-        *self.keys.start <= *key && *key < *self.keys.end && self.leaves.has(key)
+        *self.keys.start <= *key && *key < *self.keys.end && self.leaves.contains_key(key)
     }
 
     /// Whether `other` is this gap, or a part of it.
@@ -92,8 +93,9 @@ impl Gap {
         })
     }
 
-    /// The narrowest `after` and `until` of a listing that has all keys of the gap, except `after`
-    /// itself. A bound is `None` if the gap's bound is not a key.
+    /// The narrowest `after` and `until` bounds of a listing that covers all keys of the gap.
+    /// `after` is exclusive, so the listing may lack that one key. A bound is `None` if the gap's
+    /// bound is not a valid key.
     pub fn listing_bounds(&self) -> [Option<IndexKey>; 2] {
         let predecessor = |bound: &[u8]| IndexKey::parse(bound.strip_suffix(&[0])?);
         let Range { start, end } = &self.keys;
@@ -111,14 +113,14 @@ impl Gap {
         *from < *self.keys.end && *self.keys.start < *to
     }
 
-    fn split(lost: &LostRange, extent: Extent) -> impl Iterator<Item = Self> {
+    fn split_by_partition(lost: &LostRange, extent: Extent) -> impl Iterator<Item = Self> {
         PartitionId::all().filter_map(move |partition| {
             let keys = lost.keys.start.clone().max(vec![partition.0])
                 ..lost.keys.end.clone().min(end_of_partition(partition));
             (!keys.is_empty()).then_some(Self {
                 keys,
                 leaves: Leaves::ALL,
-                hides_newer: lost.hides_newer,
+                hides_newer: lost.may_be_outdated,
                 extent,
             })
         })
@@ -133,7 +135,7 @@ pub struct Gaps {
     /// Lets reads skip the lock while there are no gaps.
     has_any: AtomicBool,
     /// Serializes changes, so that `all` need not be locked while the file is written.
-    writing: Mutex<()>,
+    write_lock: Mutex<()>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -146,11 +148,11 @@ struct GapsFile {
 impl Gaps {
     /// Reads the gaps of the index under `dir`. If their file is damaged, every key counts as lost.
     pub fn open(dir: &Path) -> Result<Self, IndexError> {
-        let path = dir.join(NAME);
+        let path = dir.join(FILE_NAME);
         let all = match fs::read(&path) {
             Ok(bytes) => decode(&bytes).unwrap_or_else(|| {
                 tracing::error!(path = %path.display(), "the record of lost keys is damaged, so all keys are in doubt");
-                Gap::split(&LostRange::everything(true), Extent::Unknown).collect()
+                Gap::split_by_partition(&LostRange::everything(true), Extent::Unknown).collect()
             }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             Err(error) => return Err(from_io(&error)),
@@ -160,7 +162,7 @@ impl Gaps {
             path: Some(path),
             has_any: (!all.is_empty()).into(),
             all: all.into(),
-            writing: Mutex::new(()),
+            write_lock: Mutex::new(()),
         })
     }
 
@@ -172,7 +174,7 @@ impl Gaps {
         self.all.read().clone()
     }
 
-    /// The partitions with gaps that the scrub has yet to narrow.
+    /// The partitions with gaps that the scrub has not yet narrowed.
     pub fn unverified(&self) -> Partitions {
         self.all
             .read()
@@ -232,7 +234,7 @@ impl Gaps {
         self.change(|all| {
             all.extend(
                 lost.iter()
-                    .flat_map(|lost| Gap::split(lost, Extent::Unverified)),
+                    .flat_map(|lost| Gap::split_by_partition(lost, Extent::Unverified)),
             )
         })
     }
@@ -263,30 +265,30 @@ impl Gaps {
             let unverified: Vec<_> = all.extract_if(.., is_unverified).collect();
 
             for (bucket, leaves) in differences {
-                let missing = written
+                let missing_keys = written
                     .bucket(bucket)
                     .keys
                     .saturating_sub(stored.bucket(bucket).keys);
-                let joined = unverified
+                let merged_gap = unverified
                     .iter()
                     .filter_map(|gap| gap.in_bucket(bucket))
-                    .reduce(|one, other| Gap {
-                        keys: one.keys.start.min(other.keys.start)
-                            ..one.keys.end.max(other.keys.end),
-                        hides_newer: one.hides_newer || other.hides_newer,
-                        ..one
+                    .reduce(|left, right| Gap {
+                        keys: left.keys.start.min(right.keys.start)
+                            ..left.keys.end.max(right.keys.end),
+                        hides_newer: left.hides_newer || right.hides_newer,
+                        ..left
                     });
-                all.extend(joined.map(|gap| Gap {
+                all.extend(merged_gap.map(|gap| Gap {
                     leaves,
-                    extent: Extent::Missing(missing),
+                    extent: Extent::Missing(missing_keys),
                     ..gap
                 }));
             }
         })
     }
 
-    /// Keeps the unverified gaps of these partitions as they are. A summary that is built from what
-    /// is left proves nothing.
+    /// Marks the unverified gaps of these partitions as [`Extent::Unknown`], without narrowing
+    /// them. A summary that is rebuilt from the remaining keys cannot show what was lost.
     pub(crate) fn give_up_verifying(&self, partitions: Partitions) -> Result<(), IndexError> {
         self.change(|all| {
             for gap in all {
@@ -305,12 +307,15 @@ impl Gaps {
     /// Closes each gap, except for its parts in the buckets that are listed with it.
     pub(crate) fn close(&self, closed: &[(Gap, Vec<BucketId>)]) -> Result<(), IndexError> {
         self.change(|all| {
-            for (gap, kept) in closed {
-                // The gap is replaced in place, so that one that stays the same causes no write.
+            for (gap, open_buckets) in closed {
+                // The gap is replaced in place, so that an unchanged gap causes no write of the
+                // file.
                 if let Some(position) = all.iter().position(|other| other == gap) {
                     all.splice(
                         position..=position,
-                        kept.iter().filter_map(|bucket| gap.in_bucket(*bucket)),
+                        open_buckets
+                            .iter()
+                            .filter_map(|bucket| gap.in_bucket(*bucket)),
                     );
                 }
             }
@@ -323,26 +328,26 @@ impl Gaps {
 
     /// Applies a change durably. Blocks. After an error nothing has changed.
     fn change(&self, change: impl FnOnce(&mut Vec<Gap>)) -> Result<(), IndexError> {
-        let _guard = self.writing.lock();
-        let mut changed = self.all();
-        change(&mut changed);
-        if changed == *self.all.read() {
+        let _guard = self.write_lock.lock();
+        let mut new_gaps = self.all();
+        change(&mut new_gaps);
+        if new_gaps == *self.all.read() {
             return Ok(());
         }
 
         if let Some(path) = &self.path {
-            write(path, &changed).map_err(|error| from_io(&error))?;
+            write(path, &new_gaps).map_err(|error| from_io(&error))?;
         }
         let mut all = self.all.write();
-        self.has_any.store(!changed.is_empty(), Ordering::Release);
-        *all = changed;
+        self.has_any.store(!new_gaps.is_empty(), Ordering::Release);
+        *all = new_gaps;
         Ok(())
     }
 }
 
 fn write(path: &Path, gaps: &[Gap]) -> io::Result<()> {
     if !gaps.is_empty() {
-        return data_dir::write_whole(path, &encode(gaps)?);
+        return data_dir::write_atomically(path, &encode(gaps)?);
     }
 
     fs::remove_file(path)?;
@@ -363,23 +368,27 @@ fn encode(gaps: &[Gap]) -> io::Result<Vec<u8>> {
         Some(gaps.iter().map(encode_range).collect())
     };
 
-    let gaps = Some(codec::base64url(&codec::seal(VERSION, CONTEXT, &gaps)));
+    let gaps = Some(codec::base64url(&codec::seal(
+        VERSION,
+        CHECKSUM_CONTEXT,
+        &gaps,
+    )));
     Ok(serde_json::to_vec(&GapsFile { ranges, gaps })?)
 }
 
 fn decode(bytes: &[u8]) -> Option<Vec<Gap>> {
     let file: GapsFile = serde_json::from_slice(bytes).ok()?;
     if let Some(sealed) = file.gaps {
-        return codec::unseal(VERSION, CONTEXT, &codec::from_base64url(&sealed)?).ok();
+        return codec::unseal(VERSION, CHECKSUM_CONTEXT, &codec::from_base64url(&sealed)?).ok();
     }
 
     let mut gaps = Vec::new();
     for (from, to) in &file.ranges? {
         let lost = LostRange {
             keys: codec::from_base64url(from)?..codec::from_base64url(to)?,
-            hides_newer: false,
+            may_be_outdated: false,
         };
-        gaps.extend(Gap::split(&lost, Extent::Unknown));
+        gaps.extend(Gap::split_by_partition(&lost, Extent::Unknown));
     }
     Some(gaps)
 }

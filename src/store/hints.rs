@@ -1,11 +1,11 @@
-//! The files of hints: keys that other nodes have missed, without their values. They are never
-//! synced, because anti-entropy covers a lost hint.
+//! The files of hints: keys that other nodes have missed, without their values. The files are never
+//! synced, because anti-entropy repairs the key of a lost hint.
 //!
 //! ```text
 //! NODE-SEGMENT = (length u16 little-endian · index key)…
 //! ```
-//! There is no checksum. A damaged key mostly fails to match its partition, and otherwise costs one
-//! needless read.
+//! There is no checksum. A damaged key usually fails to match its partition and is skipped.
+//! Otherwise it costs one needless read.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -26,7 +26,7 @@ pub fn bytes_of(key: &IndexKey) -> u64 {
 }
 
 impl HintFiles {
-    /// The first hint creates the directory.
+    /// The directory is created when the first hint is appended.
     pub fn new(dir: PathBuf) -> Self {
         Self { dir }
     }
@@ -35,7 +35,7 @@ impl HintFiles {
         self.dir.join(format!("{}-{segment}", node.0))
     }
 
-    /// The node, number and bytes of each segment.
+    /// The node, the segment number and the size in bytes of each file.
     pub fn list(&self) -> io::Result<Vec<(NodeId, u64, u64)>> {
         let mut segments = Vec::new();
         if !self.dir.try_exists()? {
@@ -101,7 +101,7 @@ mod tests {
     const GOLDEN: &[u8] = b"\x09\x00\x7b\x00\x00\x00\x01EDDF";
 
     #[test]
-    fn a_file_keeps_its_format_and_a_torn_end_loses_only_that_end() {
+    fn the_file_format_is_stable_and_a_torn_last_key_is_skipped() {
         let dir = tempfile::tempdir().unwrap();
         let files = HintFiles::new(dir.path().to_owned());
         let keys = [IndexKey::new(

@@ -39,7 +39,7 @@ pub struct Identity {
     pub node: NodeId,
     pub name: String,
     /// The first start has finished, so the journals must exist.
-    pub born: bool,
+    pub is_initialized: bool,
     /// The node joined an existing cluster.
     pub joined: bool,
 }
@@ -82,8 +82,8 @@ struct NodeFile {
 #[serde(untagged)]
 enum Version {
     Number(u8),
-    /// Used when there is a format level. A program that knows no levels stops at this text, and
-    /// prints it.
+    /// A message for the operator, used when the file has a format level. A release that predates
+    /// format levels fails to parse this text as a number, and prints it in the error.
     Notice(String),
 }
 
@@ -96,8 +96,9 @@ struct FormatMarker {
 
 const VERSION: u8 = 1;
 
-/// Serializes writes, because the control group may call [`mark`] while startup calls [`confirm`].
-static WRITING: Mutex<()> = Mutex::new(());
+/// Serializes writes, because the control group may call [`record_format_level`] while startup
+/// calls [`confirm`].
+static WRITE_LOCK: Mutex<()> = Mutex::new(());
 
 const AUTHORITY_FILE: &str = "ca.pem";
 const AUTHORITY_KEY_FILE: &str = "ca.key";
@@ -119,7 +120,7 @@ pub fn read(dir: &Path) -> Result<Option<Identity>, IdentityError> {
         format: Some(Format { level, release }),
         ..
     }) = serde_json::from_slice(&text)
-        && level > Level::of(release::own())
+        && level > Level::of_release(release::own())
     {
         return Err(IdentityError::Newer { needs: release });
     }
@@ -129,9 +130,9 @@ pub fn read(dir: &Path) -> Result<Option<Identity>, IdentityError> {
     match &file.version {
         Version::Number(VERSION) => {}
         Version::Notice(_) if file.format.is_some() => {}
-        Version::Number(other) => {
+        Version::Number(version) => {
             return Err(damaged(format!(
-                "version {other} is not known to this release"
+                "version {version} is not known to this release"
             )));
         }
         Version::Notice(_) => return Err(damaged("it has no format level".to_owned())),
@@ -150,30 +151,30 @@ pub fn read(dir: &Path) -> Result<Option<Identity>, IdentityError> {
         cluster: ClusterId(cluster),
         node: NodeId(node),
         name,
-        born,
+        is_initialized: born,
         joined,
     }))
 }
 
 /// Creates the ids, authority and certificate of a new cluster's first node. [`confirm`] completes
-/// it. After an error the next attempt starts over.
+/// the identity. After an error the next attempt starts over.
 pub fn create(dir: &Path, name: &str) -> Result<Identity, IdentityError> {
-    let io = |path: &Path| {
+    let io_error = |path: &Path| {
         let path = path.to_owned();
         move |source| IdentityError::Io { path, source }
     };
-    let cluster = ClusterId(rng::u128().map_err(io(dir))?);
+    let cluster = ClusterId(rng::u128().map_err(io_error(dir))?);
     let identity = Identity {
         cluster,
         node: NodeId(1),
         name: name.to_owned(),
-        born: false,
+        is_initialized: false,
         joined: false,
     };
 
     for (file, content) in make_certificates(&identity)? {
         let path = dir.join(file);
-        data_dir::write_whole(&path, content.as_bytes()).map_err(io(&path))?;
+        data_dir::write_atomically(&path, content.as_bytes()).map_err(io_error(&path))?;
     }
     write(dir, &identity)?;
     Ok(identity)
@@ -189,8 +190,8 @@ pub struct IssuedIdentity {
     pub key: Redacted<String>,
 }
 
-/// Stores the identity of a node that joins a cluster. [`confirm`] completes it. After an error the
-/// next attempt starts over.
+/// Stores the identity of a node that joins a cluster. [`confirm`] completes the identity. After an
+/// error the next attempt starts over.
 pub fn join(
     dir: &Path,
     cluster: ClusterId,
@@ -202,19 +203,20 @@ pub fn join(
         cluster,
         node,
         name: name.to_owned(),
-        born: false,
+        is_initialized: false,
         joined: true,
     };
 
-    // During a replacement of the authority, a second certificate follows: the old one.
-    let second = issued
+    // While the authority is being replaced, the old authority's certificate follows that of the
+    // new authority.
+    let second_start = issued
         .authority
         .match_indices("-----BEGIN")
         .nth(1)
-        .map_or(issued.authority.len(), |(at, _)| at);
-    let (authority, old) = issued.authority.split_at(second);
-    if !old.is_empty() {
-        write_text(dir.join(replacement::OLD_FILE), old)?;
+        .map_or(issued.authority.len(), |(offset, _)| offset);
+    let (authority, old_authority) = issued.authority.split_at(second_start);
+    if !old_authority.is_empty() {
+        write_text(dir.join(replacement::OLD_FILE), old_authority)?;
     }
 
     for (file, content) in [
@@ -224,11 +226,11 @@ pub fn join(
         (peer::CERTIFICATE_FILE, &issued.certificate),
     ] {
         let path = dir.join(file);
-        let io = |source| IdentityError::Io {
+        let io_error = |source| IdentityError::Io {
             path: path.clone(),
             source,
         };
-        data_dir::write_whole(&path, content.as_bytes()).map_err(io)?;
+        data_dir::write_atomically(&path, content.as_bytes()).map_err(io_error)?;
     }
     write(dir, &identity)?;
     Ok(identity)
@@ -240,14 +242,15 @@ pub fn issue_credentials(
     cluster: ClusterId,
     node: NodeId,
 ) -> Result<IssuedIdentity, IdentityError> {
-    let _settled = replacement::settled(dir)?;
+    let _switch_guard = replacement::complete_switch_and_lock(dir)?;
     let peer::PeerFiles {
         authority,
         certificate,
         key,
     } = peer::issue(dir, cluster, node)?;
     let authority_key = Redacted::new(read_text(&dir.join(AUTHORITY_KEY_FILE), Privacy::Secret)?);
-    // A member that was down during the switch still presents a certificate of the old authority.
+    // The old authority is included, because a member that was down during the switch to the new
+    // authority still presents a certificate from the old authority.
     let authority = authority + &replacement::read(dir, replacement::OLD_FILE)?.unwrap_or_default();
     Ok(IssuedIdentity {
         authority,
@@ -263,7 +266,7 @@ pub fn confirm(dir: &Path, identity: &Identity) -> Result<(), IdentityError> {
     write(
         dir,
         &Identity {
-            born: true,
+            is_initialized: true,
             ..identity.clone()
         },
     )
@@ -279,12 +282,12 @@ pub fn level(dir: &Path) -> Level {
 
 /// Records a format level before any data of that level is stored, so that an older release does
 /// not mistake it for damage. Fails with `Newer` if this release is itself below the level.
-pub fn mark(dir: &Path, format: &Format) -> Result<(), IdentityError> {
-    let _guard = WRITING.lock();
+pub fn record_format_level(dir: &Path, format: &Format) -> Result<(), IdentityError> {
+    let _guard = WRITE_LOCK.lock();
     if let Some(identity) = read(dir)?
         && level(dir) < format.level
     {
-        write_with(dir, &identity, Some(format.clone()))?;
+        write_with_format(dir, &identity, Some(format.clone()))?;
     }
 
     // This read fails with `Newer` if the recorded level is above this release's.
@@ -296,12 +299,17 @@ fn format_marker(dir: &Path) -> Option<FormatMarker> {
 }
 
 fn write(dir: &Path, identity: &Identity) -> Result<(), IdentityError> {
-    let _guard = WRITING.lock();
-    let known = format_marker(dir).filter(|marker| marker.cluster == identity.cluster.to_string());
-    write_with(dir, identity, known.and_then(|marker| marker.format))
+    let _guard = WRITE_LOCK.lock();
+    let existing_marker =
+        format_marker(dir).filter(|marker| marker.cluster == identity.cluster.to_string());
+    write_with_format(
+        dir,
+        identity,
+        existing_marker.and_then(|marker| marker.format),
+    )
 }
 
-fn write_with(
+fn write_with_format(
     dir: &Path,
     identity: &Identity,
     format: Option<Format>,
@@ -320,13 +328,13 @@ fn write_with(
         cluster: identity.cluster.to_string(),
         node: identity.node.0,
         name: identity.name.clone(),
-        born: identity.born,
+        born: identity.is_initialized,
         joined: identity.joined,
     };
 
     let text = serde_json::to_string_pretty(&file).map_err(io::Error::other);
-    let written = text.and_then(|text| data_dir::write_whole(&path, text.as_bytes()));
-    written.map_err(|source| IdentityError::Io { path, source })
+    let result = text.and_then(|text| data_dir::write_atomically(&path, text.as_bytes()));
+    result.map_err(|source| IdentityError::Io { path, source })
 }
 
 fn make_certificates(identity: &Identity) -> Result<[(&'static str, String); 4], rcgen::Error> {
@@ -346,9 +354,9 @@ fn make_certificates(identity: &Identity) -> Result<[(&'static str, String); 4],
     ])
 }
 
-/// The authority's certificate does not expire, whatever the clock showed at creation: trust ends
-/// when clients remove it. The parameters must be the same on every call, so that issued
-/// certificates match the authority.
+/// The authority's certificate does not expire, whatever the clock showed at creation. Trust ends
+/// only when clients remove the certificate. The parameters must be the same on every call, so that
+/// issued certificates match the authority.
 fn authority_params(name: String) -> Result<CertificateParams, rcgen::Error> {
     let mut ca = CertificateParams::new(Vec::new())?;
     ca.distinguished_name.push(DnType::CommonName, name);
@@ -364,8 +372,8 @@ fn authority(dir: &Path) -> Result<Issuer<'static, KeyPair>, IdentityError> {
     )
 }
 
-/// Always P-256, whatever rcgen's default is: the pins of peers and the bundle's search for secrets
-/// know only this curve, and small devices verify it fastest.
+/// Always generates a P-256 key, whatever rcgen's default is. The pinning of peers' keys and the
+/// search for secrets in support bundles know only this curve, and small devices verify it fastest.
 fn new_key() -> Result<KeyPair, rcgen::Error> {
     KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
 }
@@ -383,7 +391,7 @@ fn issuer(key: &str, pem: &str) -> Result<Issuer<'static, KeyPair>, IdentityErro
 }
 
 fn write_text(path: PathBuf, text: &str) -> Result<(), IdentityError> {
-    data_dir::write_whole(&path, text.as_bytes())
+    data_dir::write_atomically(&path, text.as_bytes())
         .map_err(|source| IdentityError::Io { path, source })
 }
 
@@ -397,22 +405,23 @@ fn read_text(path: &Path, privacy: Privacy) -> Result<String, IdentityError> {
 
 /// Sets mode 0600 on files that other users could access, as after a careless copy. Returns those
 /// files.
-pub fn close_to_others(dir: &Path) -> Result<Vec<PathBuf>, IdentityError> {
-    let io = |path: &Path| {
+pub fn restrict_to_owner(dir: &Path) -> Result<Vec<PathBuf>, IdentityError> {
+    let io_error = |path: &Path| {
         let path = path.to_owned();
         move |source| IdentityError::Io { path, source }
     };
 
-    let mut closed = Vec::new();
-    for entry in fs::read_dir(dir).map_err(io(dir))? {
-        let path = entry.map_err(io(dir))?.path();
-        let metadata = fs::symlink_metadata(&path).map_err(io(&path))?;
+    let mut restricted_files = Vec::new();
+    for entry in fs::read_dir(dir).map_err(io_error(dir))? {
+        let path = entry.map_err(io_error(dir))?.path();
+        let metadata = fs::symlink_metadata(&path).map_err(io_error(&path))?;
         if metadata.is_file() && metadata.permissions().mode() & 0o077 != 0 {
-            fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).map_err(io(&path))?;
-            closed.push(path);
+            fs::set_permissions(&path, fs::Permissions::from_mode(0o600))
+                .map_err(io_error(&path))?;
+            restricted_files.push(path);
         }
     }
 
-    closed.sort_unstable();
-    Ok(closed)
+    restricted_files.sort_unstable();
+    Ok(restricted_files)
 }

@@ -1,6 +1,6 @@
-//! The index maps sorted keys to sealed objects. It follows the journal, and only a checkpoint
-//! waits for its disk writes. [`fjall`] is the tree, [`chunks`] keeps the chunks of files out of
-//! it, and [`memory`] replaces both in tests.
+//! The index maps sorted keys to sealed (checksummed) objects. Changes reach it after the journal,
+//! and only a checkpoint waits for its disk writes. [`fjall`] is the LSM tree, [`chunks`] stores
+//! the chunks of files outside that tree, and [`memory`] replaces both in tests.
 
 use std::ops::ControlFlow;
 use std::path::PathBuf;
@@ -41,7 +41,7 @@ pub enum IndexError {
     /// The disk is full. The index is intact and can be reopened once there is space.
     #[error("the index found no room: {detail}")]
     Full { detail: String },
-    /// Reading or writing its files failed, or an earlier write did.
+    /// Reading or writing the index's files failed, or an earlier write did.
     #[error("the index's files cannot be used: {detail}")]
     Io { detail: String },
     #[error("the index made no progress within its time")]
@@ -56,7 +56,7 @@ pub struct IndexChange<'a> {
 }
 
 impl<'a> IndexChange<'a> {
-    pub fn all_of(changes: &'a [(&[u8], Option<RecordBytes>)]) -> Vec<Self> {
+    pub fn borrow_all(changes: &'a [(&[u8], Option<RecordBytes>)]) -> Vec<Self> {
         changes
             .iter()
             .map(|(key, object)| Self {
@@ -70,11 +70,11 @@ impl<'a> IndexChange<'a> {
 /// Called with each key and object of a scan.
 pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
-/// [`Index::scan`] over the keys of one moment.
+/// Works like [`Index::scan`], but on a snapshot of the index.
 pub type FrozenScan =
     Box<dyn Fn(&[u8], &[u8], &mut Visit<'_>) -> Result<(), IndexError> + Send + Sync>;
 
-/// A sorted map on disk. Reads from any thread, writes from one at a time.
+/// A sorted map on disk. Any thread may read, but only one thread at a time may write.
 pub trait Index: Send + Sync + 'static {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, IndexError>;
     /// Like [`Self::get`], but a large object may share the index's memory.
@@ -88,32 +88,34 @@ pub trait Index: Send + Sync + 'static {
     }
     /// Applies changes in order. They are visible at once and become durable later.
     fn apply(&self, changes: &[IndexChange<'_>]) -> Result<(), IndexError>;
-    /// Stores one sealed object, or removes the key if that is `None`.
+    /// Stores one sealed object, or removes the key if `object` is `None`.
     fn apply_one(&self, key: &[u8], object: Option<&[u8]>) -> Result<(), IndexError> {
         self.apply(&[IndexChange { key, object }])
     }
-    /// Like [`Self::apply`], for objects that the index may keep instead of copying them. It starts
-    /// no flush, so the caller must call [`Self::seal`] once the index [`Self::is_full`].
+    /// Like [`Self::apply`], for objects that the index may retain instead of copying them. This
+    /// method starts no flush, so the caller must call [`Self::seal`] once [`Self::is_full`]
+    /// returns true.
     fn apply_shared(&self, changes: &[(&[u8], Option<RecordBytes>)]) -> Result<(), IndexError> {
-        self.apply(&IndexChange::all_of(changes))
+        self.apply(&IndexChange::borrow_all(changes))
     }
     /// Visits the keys in `from..to` in order until `visit` breaks.
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), IndexError>;
     /// Like [`Self::scan`], in reverse order.
     fn scan_back(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), IndexError>;
-    /// Takes a snapshot of the index with `pending` applied on top. Its files stay on disk until
-    /// the result is dropped.
+    /// Takes a snapshot of the index with `pending` applied on top. The snapshot's files stay on
+    /// disk until the result is dropped.
     fn freeze(&self, pending: Vec<(Vec<u8>, Option<RecordBytes>)>) -> FrozenScan;
     /// Whether the changes in memory are enough for a flush.
     fn is_full(&self) -> bool;
-    /// Whether there are changes since the last seal.
+    /// Whether there are changes since the last call of [`Self::seal`].
     fn has_unsealed_changes(&self) -> bool;
-    /// Adds the position as a change. The caller seals it next.
+    /// Stores the journal position that the index has reached, as one more change. The caller must
+    /// call [`Self::seal`] next.
     fn record_position(&self, position: IndexPosition);
-    /// The recorded position. `None` also if later changes were made without one, as by a release
-    /// before 0.6.0.
+    /// The recorded position. Also `None` if later changes were made without recording a position,
+    /// as releases before 0.6.0 did.
     fn position(&self) -> Result<Option<IndexPosition>, IndexError>;
-    /// Starts to flush all changes so far.
+    /// Seals all changes so far: closes the memtable, and starts to flush it.
     fn seal(&self);
     /// Returns when all sealed changes are durable in synced tables that the index's manifest
     /// lists.
@@ -123,21 +125,22 @@ pub trait Index: Send + Sync + 'static {
         self.seal();
         self.wait_for_flush(deadline)
     }
-    /// The number of the newest change that the index holds. Each change gets a higher one.
+    /// The sequence number of the newest change that the index holds. Each change gets a higher
+    /// number.
     fn last_change(&self) -> Option<u64>;
-    /// Reports the bytes of values that the latest changes have removed. Enough of them make the
-    /// index reclaim space.
+    /// Reports the bytes of values that the latest changes have removed. Once there is enough
+    /// garbage, the index reclaims space.
     fn add_garbage(&self, bytes: u64);
     /// The garbage that was added since the index last reclaimed space.
     fn garbage_bytes(&self) -> u64;
-    /// Restores the [`Self::garbage_bytes`] of the previous process. Without this call, a start
-    /// measures all tables if any of them has a removal.
+    /// Restores the [`Self::garbage_bytes`] of the previous process. Without this call, the index
+    /// measures all tables at startup if any table contains a deletion.
     fn restore_garbage(&self, bytes: u64);
-    /// While space is short, the index reclaims even small amounts of it.
+    /// While disk space is short, the index reclaims even small amounts of garbage.
     fn set_short_of_space(&self, is_short: bool);
     /// Bytes on disk.
     fn bytes(&self) -> u64;
-    /// The files that the next open needs. If a file is missing and a later call still lists it,
-    /// someone else removed it.
+    /// The files that are needed to open the index again. If a file is missing and a later call
+    /// still lists it, something other than the index removed it.
     fn files(&self) -> Vec<PathBuf>;
 }

@@ -1,13 +1,13 @@
 //! The journal is a node's durable source of truth: append-only, preallocated segments of
-//! hash-chained commit groups. One group is in flight at a time, and it is acked after the
-//! fdatasync that covers it. The caller defines what records mean.
+//! hash-chained commit groups. A commit group (or just group) is a batch of records that is written
+//! and synced together. One group is in flight at a time, and it is acked after the fdatasync that
+//! covers it. The caller defines what records mean.
 //!
 //! - [`mod@format`]: the byte layout of segments and groups.
-//! - [`superblock`]: the journal's owner and the checkpoint (the "proven" position) where replay
-//!   starts.
+//! - [`superblock`]: the journal's owner and the checkpoint where replay starts.
 //! - [`log`]: append, sync, rotate, purge.
 //! - [`recovery`]: opens a log from its files, or refuses them.
-//! - [`writer`]: the thread that owns a log and serves all writers.
+//! - [`writer`]: the thread that owns a log and commits the submitted records.
 //! - [`needed`]: the segments that the next open needs.
 //! - [`salvage`]: reads what is intact, for a repair.
 
@@ -34,13 +34,13 @@ pub struct Position {
     pub offset: u64,
     /// The number of the group that begins here, from 1.
     pub group: u64,
-    /// The chain value that group must carry.
+    /// The hash chain value that this group must carry.
     pub chain: [u8; 16],
 }
 
 #[derive(Debug, thiserror::Error)]
 pub enum JournalError {
-    /// A read failed, or a write before the journal was in use. No stored data changed.
+    /// A read failed, or a write failed before the journal was in use. No stored data changed.
     #[error("the journal failed while {doing}: {source}")]
     Io {
         doing: &'static str,
@@ -78,18 +78,19 @@ pub struct Report {
     pub groups: u64,
     pub records: u64,
     /// The number of the last complete group.
-    pub last: u64,
-    /// An unfinished last group that was cut off. This is normal after a power cut during a write.
-    pub cut: Option<Cut>,
+    pub last_group: u64,
+    /// An unfinished last group that recovery truncated. This is normal after a power cut during a
+    /// write.
+    pub truncated: Option<TruncatedGroup>,
     /// Descriptions of repairs that a power cut does not explain.
     pub repairs: Vec<String>,
 }
 
 /// An unfinished last group that recovery removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Cut {
+pub struct TruncatedGroup {
     pub group: u64,
-    /// Bytes zeroed.
+    /// The number of bytes that were zeroed.
     pub bytes: u64,
     /// The record count, if the header is readable. None of these records was acked.
     pub records: Option<u32>,
@@ -97,7 +98,7 @@ pub struct Cut {
 
 /// Segment sizes in bytes.
 #[derive(Debug, Clone, Copy)]
-pub struct Sizes {
-    pub first_segment: u64,
-    pub segment: u64,
+pub struct SegmentSizes {
+    pub first_bytes: u64,
+    pub later_bytes: u64,
 }

@@ -1,12 +1,14 @@
-//! A log of lines in bounded segments, with an index of time, level and marks for each block of
-//! lines. One [`Writer`] appends. A [`Reader`] works from any process, with or without a writer.
-//! The caller defines what lines mean and supplies a [`Mark`] for each.
+//! A log of lines in bounded segments. An index records the time range, levels and search bits of
+//! each block of lines. One [`Writer`] appends. A [`Reader`] works from any process, with or
+//! without a writer. The caller defines what lines mean, and supplies the indexed properties of
+//! each line as a [`LineProperties`].
 //!
 //! A line's position is the total size of all lines ever written before it. Segments are named by
 //! the position of their first line, so positions stay valid when the oldest segment is removed.
 //!
 //! ```text
-//! 00000000000000000000.log   lines, each ended by a newline          00000000000000000000.idx   entries (block.rs)
+//! 00000000000000000000.log   lines, each ended by a newline
+//! 00000000000000000000.idx   index entries (block.rs)
 //! ```
 //!
 //! The log is best effort: a line torn by a crash is cut off, an unreadable line is counted and
@@ -31,20 +33,21 @@ use read::Reader;
 
 /// The indexed properties of a line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Mark {
-    /// Orders lines in time.
-    pub stamp: u64,
-    /// 0 is the most important. The index treats levels above 7 as 7.
+pub struct LineProperties {
+    /// The line's timestamp, which only needs to order lines in time.
+    pub timestamp: u64,
+    /// The severity, where 0 is the most severe. The index treats levels above 7 as 7.
     pub level: u8,
-    /// Searchable bits. A search skips a block that lacks one of its bits.
-    pub marks: u128,
+    /// Bits to search by, such as a Bloom filter. A search skips a block that lacks any of the
+    /// requested bits.
+    pub search_bits: u128,
 }
 
-/// Reads a line's mark; `None` for a line that is damaged.
-pub type ReadMark = fn(&[u8]) -> Option<Mark>;
+/// Parses a line's indexed properties. Returns `None` for a damaged line.
+pub type ParseLine = fn(&[u8]) -> Option<LineProperties>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Bounds {
+pub struct SizeLimits {
     pub segment_bytes: u64,
     pub total_bytes: u64,
 }
@@ -52,40 +55,42 @@ pub struct Bounds {
 #[derive(Debug)]
 pub struct Writer {
     dir: PathBuf,
-    bounds: Bounds,
-    read: ReadMark,
+    bounds: SizeLimits,
+    parse_line: ParseLine,
     /// The position of the current segment's first line.
     base: u64,
     log: File,
     index: File,
     /// Lines that are not in the file yet.
-    waiting: Vec<u8>,
+    buffer: Vec<u8>,
     /// The block that is being filled.
-    open: Block,
+    open_block: Block,
 }
 
 impl Writer {
     /// Opens or creates a log. Cuts off a torn last line and completes the index.
-    pub fn open(dir: &Path, bounds: Bounds, read: ReadMark) -> io::Result<Self> {
-        data_dir::make(dir)?;
-        let bases = read::bases(dir)?;
-        let (last, sealed) = bases
+    pub fn open(dir: &Path, bounds: SizeLimits, parse_line: ParseLine) -> io::Result<Self> {
+        data_dir::create_private_dir(dir)?;
+        let bases = read::segment_positions(dir)?;
+        let (last_base, full_bases) = bases
             .split_last()
-            .map_or((0, [].as_slice()), |(last, sealed)| (*last, sealed));
-        for base in sealed {
-            complete(dir, *base, read)?;
+            .map_or((0, [].as_slice()), |(last_base, full_bases)| {
+                (*last_base, full_bases)
+            });
+        for base in full_bases {
+            complete_index(dir, *base, parse_line)?;
         }
 
-        let (log, index, open) = reopen(dir, last, read)?;
+        let (log, index, open_block) = open_segment(dir, last_base, parse_line)?;
         let mut writer = Self {
             dir: dir.to_owned(),
             bounds,
-            read,
-            base: last,
+            parse_line,
+            base: last_base,
             log,
             index,
-            waiting: Vec::new(),
-            open,
+            buffer: Vec::new(),
+            open_block,
         };
         writer.make_room()?;
         Ok(writer)
@@ -94,33 +99,35 @@ impl Writer {
     /// Adds a line and returns its position. Readers see it after [`Self::flush`]. Fails with
     /// `InvalidInput` if the line is too long, empty or contains a newline. After another error the
     /// lines since the last flush may be lost.
-    pub fn append(&mut self, mark: &Mark, line: &[u8]) -> io::Result<u64> {
+    pub fn append(&mut self, mark: &LineProperties, line: &[u8]) -> io::Result<u64> {
         if line.is_empty() || line.len() > LOG_LINE_BYTES_MAX || line.contains(&b'\n') {
             return Err(io::ErrorKind::InvalidInput.into());
         }
 
         let length = line.len() + 1;
-        if self.segment_bytes() + length as u64 > self.bounds.segment_bytes && self.open.end() > 0 {
+        if self.segment_bytes() + length as u64 > self.bounds.segment_bytes
+            && self.open_block.end() > 0
+        {
             self.rotate()?;
         }
-        if self.open.bytes as usize + length > LOG_BLOCK_BYTES && self.open.bytes > 0 {
+        if self.open_block.bytes as usize + length > LOG_BLOCK_BYTES && self.open_block.bytes > 0 {
             self.end_block()?;
         }
 
-        let at = self.position();
-        self.waiting.extend_from_slice(line);
-        self.waiting.push(b'\n');
-        self.open.add(length, Some(mark));
-        Ok(at)
+        let position = self.position();
+        self.buffer.extend_from_slice(line);
+        self.buffer.push(b'\n');
+        self.open_block.add_line(length, Some(mark));
+        Ok(position)
     }
 
     /// Makes appended lines visible to readers. An error drops the buffered lines.
     pub fn flush(&mut self) -> io::Result<()> {
-        if self.waiting.is_empty() {
+        if self.buffer.is_empty() {
             return Ok(());
         }
-        let written = self.log.write_all(&self.waiting);
-        self.waiting.clear();
+        let written = self.log.write_all(&self.buffer);
+        self.buffer.clear();
 
         if written.is_err() {
             // The file may hold a partial line, and the block counts lines that were not written.
@@ -140,33 +147,33 @@ impl Writer {
     }
 
     pub fn reader(&self) -> Reader {
-        Reader::new(self.dir.clone(), self.read)
+        Reader::new(self.dir.clone(), self.parse_line)
     }
 
     fn segment_bytes(&self) -> u64 {
-        u64::from(self.open.end())
+        u64::from(self.open_block.end())
     }
 
     fn end_block(&mut self) -> io::Result<()> {
         self.flush()?;
-        if self.open.bytes > 0 {
-            self.index.write_all(&self.open.encode())?;
+        if self.open_block.bytes > 0 {
+            self.index.write_all(&self.open_block.encode())?;
         }
-        self.open = Block::at(self.open.end());
+        self.open_block = Block::empty_at(self.open_block.end());
         Ok(())
     }
 
     fn rotate(&mut self) -> io::Result<()> {
         self.end_block()?;
         let base = self.position();
-        let (log, index, open) = reopen(&self.dir, base, self.read)?;
-        (self.base, self.log, self.index, self.open) = (base, log, index, open);
+        let (log, index, open_block) = open_segment(&self.dir, base, self.parse_line)?;
+        (self.base, self.log, self.index, self.open_block) = (base, log, index, open_block);
         self.make_room()
     }
 
-    /// Removes the oldest segments until a whole new one has room.
+    /// Removes the oldest segments until a full new segment fits within the total size limit.
     fn make_room(&mut self) -> io::Result<()> {
-        let sealed: Vec<u64> = read::bases(&self.dir)?
+        let full_bases: Vec<u64> = read::segment_positions(&self.dir)?
             .into_iter()
             .filter(|base| *base < self.base)
             .collect();
@@ -175,56 +182,60 @@ impl Writer {
             .bounds
             .total_bytes
             .saturating_sub(self.bounds.segment_bytes);
-        for base in sealed {
+        for base in full_bases {
             if self.base.saturating_sub(base) <= limit {
                 break;
             }
             fs::remove_file(log_path(&self.dir, base))?;
-            let _missing = fs::remove_file(index_path(&self.dir, base));
+            let _best_effort = fs::remove_file(index_path(&self.dir, base));
         }
         Ok(())
     }
 
     /// Resumes after the last complete line in the file.
     fn recover(&mut self) -> io::Result<()> {
-        let (log, index, open) = reopen(&self.dir, self.base, self.read)?;
-        (self.log, self.index, self.open) = (log, index, open);
+        let (log, index, open_block) = open_segment(&self.dir, self.base, self.parse_line)?;
+        (self.log, self.index, self.open_block) = (log, index, open_block);
         Ok(())
     }
 }
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        let _lost = self.flush();
+        let _best_effort = self.flush();
     }
 }
 
 /// Opens a segment for appending, cuts off a torn line and completes its index. A last block that
-/// is less than half full stays open.
-fn reopen(dir: &Path, base: u64, read: ReadMark) -> io::Result<(File, File, Block)> {
+/// is less than half full is returned, so that the writer continues to fill it.
+fn open_segment(dir: &Path, base: u64, parse_line: ParseLine) -> io::Result<(File, File, Block)> {
     let log = options().read(true).open(log_path(dir, base))?;
-    let mut blocks = read::blocks(dir, base, &log, read)?;
+    let mut blocks = read::blocks(dir, base, &log, parse_line)?;
     let end = blocks.last().map_or(0, Block::end);
     if log.metadata()?.len() > u64::from(end) {
         log.set_len(u64::from(end))?;
     }
 
-    let open = match blocks.last() {
+    let open_block = match blocks.last() {
         Some(last) if (last.bytes as usize) < LOG_BLOCK_BYTES / 2 => blocks.pop(),
         Some(_) | None => None,
     };
     let index = write_index(dir, base, &blocks)?;
-    Ok((log, index, open.unwrap_or_else(|| Block::at(end))))
+    Ok((
+        log,
+        index,
+        open_block.unwrap_or_else(|| Block::empty_at(end)),
+    ))
 }
 
 /// Rebuilds the index of a full segment if it is incomplete.
-fn complete(dir: &Path, base: u64, read: ReadMark) -> io::Result<()> {
+fn complete_index(dir: &Path, base: u64, parse_line: ParseLine) -> io::Result<()> {
     let log = File::open(log_path(dir, base))?;
-    let known = read::known_blocks(dir, base, log.metadata()?.len());
-    if known.last().map_or(0, |last| u64::from(last.end())) == log.metadata()?.len() {
+    let indexed = read::indexed_blocks(dir, base, log.metadata()?.len());
+    if indexed.last().map_or(0, |last| u64::from(last.end())) == log.metadata()?.len() {
         return Ok(());
     }
-    let blocks = read::blocks(dir, base, &log, read)?;
+    let blocks = read::blocks(dir, base, &log, parse_line)?;
     write_index(dir, base, &blocks).map(|_index| ())
 }
 

@@ -1,5 +1,7 @@
-//! `journal/marks` stores this node's ring state: the adopted layout version, the merged partitions
-//! and the purge floors. The small file is replaced atomically and durably.
+//! The file `journal/marks` stores this node's own state in the partition ring: the layout
+//! (assignment of partitions to owners) that it has adopted, the partitions whose data it has
+//! merged from other owners, and its purge watermarks. The small file is replaced atomically and
+//! durably.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -17,26 +19,29 @@ use ringfort_proto::kv::object::Stamp;
 
 pub const NAME: &str = "marks";
 /// The temporary name during a write.
-const NEXT: &str = "marks.next";
+const TEMPORARY_NAME: &str = "marks.next";
 const VERSION: u8 = 2;
 const CONTEXT: &[u8] = b"marks";
 
+/// The content of the file.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Marks {
     /// The layout version below which this node refuses requests.
-    pub adopted: u64,
-    /// The partitions that this node has merged, each with the layout version that introduced the
-    /// owner list it merged for.
+    pub adopted_layout_version: u64,
+    /// The partitions whose data this node has merged from other owners. Each maps to the layout
+    /// version that introduced the owner list for which the merge was done.
     pub synced: BTreeMap<PartitionId, u64>,
-    /// Identifies the last start and always increases: the wall clock's milliseconds, or the
-    /// previous value plus one.
-    pub starts: u64,
-    /// The hints of releases before 0.5.0, by partition. Anti-entropy covers them.
-    pub missed: BTreeMap<NodeId, BTreeSet<PartitionId>>,
-    /// Floors of partitions (`proto::cluster::purge`) that this node has agreed to.
-    pub floors: BTreeMap<PartitionId, u64>,
-    /// The highest purged stamp of each partition.
-    pub purged: BTreeMap<PartitionId, Stamp>,
+    /// The incarnation number of the node's last start. It always increases: it is the wall clock's
+    /// milliseconds, or the previous value plus one.
+    pub last_incarnation: u64,
+    /// For each owner, the partitions in which it missed writes. Only releases before 0.5.0
+    /// recorded these hints. Anti-entropy repairs those partitions.
+    pub legacy_hints: BTreeMap<NodeId, BTreeSet<PartitionId>>,
+    /// The purge floor (watermark) that this node has agreed to for each partition. See
+    /// `proto::cluster::purge`.
+    pub purge_floors: BTreeMap<PartitionId, u64>,
+    /// The highest timestamp among the purged tombstones of each partition.
+    pub highest_purged: BTreeMap<PartitionId, Stamp>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -71,10 +76,10 @@ fn unseal(bytes: &[u8]) -> Option<Marks> {
         missed,
     } = codec::unseal(VERSION_1, CONTEXT, bytes).ok()?;
     Some(Marks {
-        adopted,
+        adopted_layout_version: adopted,
         synced,
-        starts,
-        missed,
+        last_incarnation: starts,
+        legacy_hints: missed,
         ..Marks::default()
     })
 }
@@ -83,7 +88,7 @@ pub struct MarksFile {
     dir: PathBuf,
     marks: Mutex<Marks>,
     /// Serializes changes, so that `marks` need not be locked while the file is written.
-    writing: Mutex<()>,
+    write_lock: Mutex<()>,
 }
 
 impl MarksFile {
@@ -98,7 +103,7 @@ impl MarksFile {
         Ok(Self {
             dir: dir.to_owned(),
             marks: Mutex::new(marks),
-            writing: Mutex::new(()),
+            write_lock: Mutex::new(()),
         })
     }
 
@@ -109,12 +114,12 @@ impl MarksFile {
     }
 
     /// Copies the marks into a directory that has none yet.
-    pub fn carry_over(from: &Path, to: &Path) -> Result<(), MarksError> {
-        let known = Self::open(from)?.read(Marks::clone);
-        Self::open(to)?.change(|marks| *marks = known)
+    pub fn copy(from: &Path, to: &Path) -> Result<(), MarksError> {
+        let existing = Self::open(from)?.read(Marks::clone);
+        Self::open(to)?.change(|marks| *marks = existing)
     }
 
-    /// Passes the marks to `inspect`, which sees only durable ones.
+    /// Calls `inspect` with the marks. It sees only changes that are already durable.
     pub fn read<T>(&self, inspect: impl FnOnce(&Marks) -> T) -> T {
         inspect(&self.marks.lock())
     }
@@ -122,29 +127,29 @@ impl MarksFile {
     /// Applies a change durably. Blocks on the disk unless nothing changes. After an error the
     /// marks are unchanged.
     pub fn change(&self, change: impl FnOnce(&mut Marks)) -> Result<(), MarksError> {
-        let _guard = self.writing.lock();
-        let before = self.marks.lock().clone();
-        let mut next = before.clone();
-        change(&mut next);
-        if next == before {
+        let _guard = self.write_lock.lock();
+        let old_marks = self.marks.lock().clone();
+        let mut new_marks = old_marks.clone();
+        change(&mut new_marks);
+        if new_marks == old_marks {
             return Ok(());
         }
 
-        self.write(&codec::seal(VERSION, CONTEXT, &next))
+        self.write(&codec::seal(VERSION, CONTEXT, &new_marks))
             .map_err(|source| {
                 let path = self.dir.join(NAME);
                 MarksError::Io { path, source }
             })?;
-        *self.marks.lock() = next;
+        *self.marks.lock() = new_marks;
         Ok(())
     }
 
     fn write(&self, bytes: &[u8]) -> io::Result<()> {
-        let next = self.dir.join(NEXT);
-        let mut file = File::create(&next)?;
+        let temporary_path = self.dir.join(TEMPORARY_NAME);
+        let mut file = File::create(&temporary_path)?;
         file.write_all(bytes)?;
         file.sync_all()?;
-        fs::rename(&next, self.dir.join(NAME))?;
+        fs::rename(&temporary_path, self.dir.join(NAME))?;
         data_dir::sync_dir(&self.dir)
     }
 }
@@ -158,69 +163,65 @@ mod tests {
     use ringfort_base::id::{NodeId, PartitionId};
 
     #[test]
-    fn marks_of_a_release_that_purged_nothing_are_read_and_written_anew() {
+    fn format_1_is_read_and_rewritten_in_the_current_format() {
         let dir = tempfile::tempdir().unwrap();
         let synced = [(PartitionId(3), 5)].into();
         let missed = [(NodeId(2), [PartitionId(9)].into())].into();
-        let before = MarksV1 {
+        let v1 = MarksV1 {
             adopted: 7,
             synced,
             starts: 2,
             missed,
         };
-        fs::write(
-            dir.path().join(NAME),
-            codec::seal(VERSION_1, CONTEXT, &before),
-        )
-        .unwrap();
+        fs::write(dir.path().join(NAME), codec::seal(VERSION_1, CONTEXT, &v1)).unwrap();
         let MarksV1 {
             adopted,
             synced,
             starts,
             missed,
-        } = before;
+        } = v1;
         let expected = Marks {
-            adopted,
+            adopted_layout_version: adopted,
             synced,
-            starts,
-            missed,
+            last_incarnation: starts,
+            legacy_hints: missed,
             ..Marks::default()
         };
         let marks = MarksFile::open(dir.path()).unwrap();
         assert_eq!(marks.read(Marks::clone), expected);
-        marks.change(|marks| marks.starts = 3).unwrap();
+        marks.change(|marks| marks.last_incarnation = 3).unwrap();
         assert_eq!(
             MarksFile::open(dir.path()).unwrap().read(Marks::clone),
             Marks {
-                starts: 3,
+                last_incarnation: 3,
                 ..expected
             }
         );
     }
 
     #[test]
-    fn what_was_marked_is_there_after_a_start_and_damage_is_noticed() {
+    fn changes_survive_reopening_and_damage_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         let marks = MarksFile::open(dir.path()).unwrap();
         assert_eq!(marks.read(Marks::clone), Marks::default());
-        marks.change(|_same| {}).unwrap();
+        marks.change(|_unchanged| {}).unwrap();
         assert!(!dir.path().join(NAME).exists(), "nothing to write");
         marks
             .change(|marks| {
-                marks.adopted = 7;
+                marks.adopted_layout_version = 7;
                 marks.synced.insert(PartitionId(3), 5);
-                marks.floors.insert(PartitionId(3), 2);
+                marks.purge_floors.insert(PartitionId(3), 2);
                 marks
-                    .missed
+                    .legacy_hints
                     .entry(NodeId(2))
                     .or_default()
                     .insert(PartitionId(9));
             })
             .unwrap();
-        let before = marks.read(Marks::clone);
+        let saved = marks.read(Marks::clone);
         assert_eq!(
             MarksFile::open(dir.path()).unwrap().read(Marks::clone),
-            before
+            saved
         );
         let path = dir.path().join(NAME);
         let mut bytes = fs::read(&path).unwrap();
@@ -230,18 +231,18 @@ mod tests {
             MarksFile::open(dir.path()),
             Err(MarksError::Damaged { .. })
         ));
-        let aside = MarksFile::set_aside(dir.path()).unwrap();
-        assert_eq!(fs::read(aside).unwrap(), bytes);
-        let anew = MarksFile::open(dir.path()).unwrap();
-        assert_eq!(anew.read(Marks::clone), Marks::default());
-        anew.change(|marks| *marks = before.clone()).unwrap();
-        let elsewhere = tempfile::tempdir().unwrap();
-        MarksFile::carry_over(dir.path(), elsewhere.path()).unwrap();
+        let damaged_path = MarksFile::set_aside(dir.path()).unwrap();
+        assert_eq!(fs::read(damaged_path).unwrap(), bytes);
+        let empty_file = MarksFile::open(dir.path()).unwrap();
+        assert_eq!(empty_file.read(Marks::clone), Marks::default());
+        empty_file.change(|marks| *marks = saved.clone()).unwrap();
+        let other_dir = tempfile::tempdir().unwrap();
+        MarksFile::copy(dir.path(), other_dir.path()).unwrap();
         assert_eq!(
-            MarksFile::open(elsewhere.path())
+            MarksFile::open(other_dir.path())
                 .unwrap()
                 .read(Marks::clone),
-            before
+            saved
         );
     }
 }

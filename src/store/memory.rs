@@ -1,13 +1,14 @@
-//! `journal/memory` stores the state of the durability check (`proto::cluster::durability`), and is
-//! replaced atomically and durably. For this node's journals it holds their numbers, the start of
-//! the first run in doubt, and any loss not yet refilled. For peers it holds their durable
-//! positions. Those change with every write and are saved lazily.
+//! The file `journal/memory` stores the state of the durability check
+//! (`proto::cluster::durability`), which detects journals that have lost acked writes. The file is
+//! replaced atomically and durably. For this node's journals it holds their ids, any position that
+//! peers have yet to confirm, and any loss that has not been refilled (copied back) from peers. For
+//! peers it holds their durable positions. Those change with every write and are saved lazily.
 //!
-//! If the file is missing or damaged, the journals get new numbers. Peers remember the old ones and
+//! If the file is missing or damaged, the journals get new ids. Peers remember the old ids and
 //! report the difference.
 //!
-//! The empty file `journal/loss-accepted` lets the current refill end with incomplete sources. It
-//! is separate so that older releases can still read `memory`.
+//! The empty file `journal/loss-accepted` lets the current refill finish even if the source
+//! replicas are incomplete. It is a separate file so that older releases can still read `memory`.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,19 +31,20 @@ const CONTEXT: &[u8] = b"memory";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JournalState {
     /// A random id that changes when a loss has been refilled.
-    pub journal: u64,
-    /// The last durable group at the start of the first run that could not confirm it. `None` if
-    /// the last run confirmed it.
-    pub doubt: Option<u64>,
+    pub journal_id: u64,
+    /// The last durable commit group at the first start whose durability check did not finish.
+    /// `None` if the last check passed.
+    pub unconfirmed_group: Option<u64>,
 }
 
 /// Data that this node had acked is lost, or may be.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Loss {
     /// A description for operators.
-    pub why: String,
-    /// Earlier merges have been invalidated, so any merge recorded since counts toward this loss.
-    pub begun: bool,
+    pub description: String,
+    /// Whether the refill has begun. The node has then forgotten which partitions it had merged, so
+    /// any merge recorded since counts toward the refill.
+    pub is_refill_begun: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,17 +53,17 @@ pub struct DurabilityState {
     pub control: JournalState,
     /// A loss that still needs a refill.
     pub loss: Option<Loss>,
-    /// The node has lost votes or entries of the control group.
-    pub pledge_broken: bool,
+    /// The node has lost Raft votes or log entries of the control group.
+    pub has_lost_raft_state: bool,
     /// The durable positions that peers reported.
-    pub others: Memory,
+    pub peer_positions: Memory,
 }
 
-pub struct MemoryFile {
+pub struct DurabilityFile {
     path: PathBuf,
-    known: Mutex<DurabilityState>,
+    state: Mutex<DurabilityState>,
     /// Serializes writers and holds the last written state.
-    writing: Mutex<Option<DurabilityState>>,
+    last_written: Mutex<Option<DurabilityState>>,
     is_loss_accepted: AtomicBool,
 }
 
@@ -75,33 +77,33 @@ pub fn read(dir: &Path) -> io::Result<Option<DurabilityState>> {
     }
 }
 
-impl MemoryFile {
+impl DurabilityFile {
     /// Opens the state. Also returns the new name of a damaged file that was set aside.
     pub fn open(dir: &Path) -> io::Result<(Self, Option<PathBuf>)> {
         let path = dir.join(NAME);
-        let (found, aside) = match fs::read(&path) {
+        let (stored, damaged_path) = match fs::read(&path) {
             Ok(bytes) => match codec::unseal(VERSION, CONTEXT, &bytes) {
-                Ok(known) => (Some(known), None),
+                Ok(state) => (Some(state), None),
                 Err(_damaged) => (None, Some(data_dir::set_aside(&path)?)),
             },
             Err(error) if error.kind() == io::ErrorKind::NotFound => (None, None),
             Err(error) => return Err(error),
         };
 
-        let own = || {
+        let new_journal_state = || {
             Ok::<_, io::Error>(JournalState {
-                journal: rng::nonzero_u64()?,
-                doubt: None,
+                journal_id: rng::nonzero_u64()?,
+                unconfirmed_group: None,
             })
         };
-        let known = match &found {
-            Some(known) => DurabilityState::clone(known),
+        let state = match &stored {
+            Some(state) => DurabilityState::clone(state),
             None => DurabilityState {
-                data: own()?,
-                control: own()?,
+                data: new_journal_state()?,
+                control: new_journal_state()?,
                 loss: None,
-                pledge_broken: false,
-                others: Memory::default(),
+                has_lost_raft_state: false,
+                peer_positions: Memory::default(),
             },
         };
 
@@ -109,17 +111,18 @@ impl MemoryFile {
         Ok((
             Self {
                 path,
-                known: Mutex::new(known),
-                writing: Mutex::new(found),
+                state: Mutex::new(state),
+                last_written: Mutex::new(stored),
                 is_loss_accepted,
             },
-            aside,
+            damaged_path,
         ))
     }
 
-    /// Lets the refill end with incomplete sources. This lasts until the loss is refilled. Blocks.
+    /// Lets the refill finish even if the source replicas are incomplete. This lasts until the
+    /// refill is done. Blocks.
     pub fn accept_loss(&self) -> io::Result<()> {
-        data_dir::write_whole(&self.path.with_file_name(LOSS_ACCEPTED), &[])?;
+        data_dir::write_atomically(&self.path.with_file_name(LOSS_ACCEPTED), &[])?;
         self.is_loss_accepted.store(true, Ordering::Relaxed);
         Ok(())
     }
@@ -129,7 +132,7 @@ impl MemoryFile {
     }
 
     fn lock(&self) -> MutexGuard<'_, DurabilityState> {
-        self.known.lock()
+        self.state.lock()
     }
 
     /// Passes the state to `inspect`. The reports of peers in it may not be durable yet.
@@ -139,7 +142,7 @@ impl MemoryFile {
 
     /// Records a peer's report in memory. See [`Memory`].
     pub fn record_report(&self, node: NodeId, positions: DurablePositions) -> Option<Remembered> {
-        self.lock().others.record_report(node, positions)
+        self.lock().peer_positions.record_report(node, positions)
     }
 
     /// Applies a change durably. Blocks. After an error the change is only in memory.
@@ -150,24 +153,24 @@ impl MemoryFile {
 
     /// Writes the file if anything has changed. Blocks.
     pub fn write(&self) -> io::Result<()> {
-        let mut written = self.writing.lock();
-        let known = self.lock().clone();
-        if known.loss.is_none() && self.is_loss_accepted() {
+        let mut written = self.last_written.lock();
+        let state = self.lock().clone();
+        if state.loss.is_none() && self.is_loss_accepted() {
             fs::remove_file(self.path.with_file_name(LOSS_ACCEPTED))
                 .or_else(data_dir::ignore_not_found)?;
             self.is_loss_accepted.store(false, Ordering::Relaxed);
         }
 
-        if written.as_ref() != Some(&known) {
-            data_dir::write_whole(&self.path, &codec::seal(VERSION, CONTEXT, &known))?;
-            *written = Some(known);
+        if written.as_ref() != Some(&state) {
+            data_dir::write_atomically(&self.path, &codec::seal(VERSION, CONTEXT, &state))?;
+            *written = Some(state);
         }
         Ok(())
     }
 
     /// Writes the file unconditionally, for a directory that was re-created.
-    pub fn write_again(&self) -> io::Result<()> {
-        *self.writing.lock() = None;
+    pub fn force_write(&self) -> io::Result<()> {
+        *self.last_written.lock() = None;
         self.write()
     }
 }
@@ -176,56 +179,63 @@ impl MemoryFile {
 mod tests {
     use std::fs;
 
-    use super::{DurabilityState, MemoryFile, NAME};
+    use super::{DurabilityFile, DurabilityState, NAME};
     use ringfort_base::id::NodeId;
     use ringfort_proto::cluster::durability::{DurablePositions, Reach};
 
     #[test]
-    fn what_was_noted_is_there_after_a_start_and_a_lost_or_damaged_one_numbers_the_journals_anew() {
+    fn state_survives_reopening_and_a_damaged_file_gives_the_journals_new_ids() {
         let dir = tempfile::tempdir().unwrap();
-        let (memory, aside) = MemoryFile::open(dir.path()).unwrap();
-        let own = memory.read(|known| (known.data.journal, known.control.journal));
-        assert!(aside.is_none());
+        let (memory, damaged_path) = DurabilityFile::open(dir.path()).unwrap();
+        let journal_ids = memory.read(|state| (state.data.journal_id, state.control.journal_id));
+        assert!(damaged_path.is_none());
         assert!(!dir.path().join(NAME).exists());
-        memory.change(|known| known.data.doubt = Some(7)).unwrap();
+        memory
+            .change(|state| state.data.unconfirmed_group = Some(7))
+            .unwrap();
         let reach = Reach {
-            journal: 1,
-            opened: 2,
-            group: 3,
+            journal_id: 1,
+            group_at_start: 2,
+            last_group: 3,
         };
         let positions = DurablePositions {
-            start: 1,
+            incarnation: 1,
             data: Some(reach),
             control: None,
         };
         assert_eq!(memory.record_report(NodeId(2), positions), None);
         memory.write().unwrap();
-        let before = memory.read(DurabilityState::clone);
-        let (again, _) = MemoryFile::open(dir.path()).unwrap();
-        assert_eq!(again.read(DurabilityState::clone), before);
+        let saved = memory.read(DurabilityState::clone);
+        let (reopened, _) = DurabilityFile::open(dir.path()).unwrap();
+        assert_eq!(reopened.read(DurabilityState::clone), saved);
         assert_eq!(
-            again.read(|known| (
-                known.data.journal,
-                known.others.of(NodeId(2)).data.map(|report| report.reach)
+            reopened.read(|state| (
+                state.data.journal_id,
+                state
+                    .peer_positions
+                    .positions_of(NodeId(2))
+                    .data
+                    .map(|report| report.reach)
             )),
-            (own.0, Some(reach))
+            (journal_ids.0, Some(reach))
         );
         let path = dir.path().join(NAME);
         let mut bytes = fs::read(&path).unwrap();
         bytes[3] ^= 1;
         fs::write(&path, &bytes).unwrap();
-        let (anew, aside) = MemoryFile::open(dir.path()).unwrap();
-        assert_eq!(fs::read(aside.unwrap()).unwrap(), bytes);
-        let fresh = anew.read(|known| (known.data.journal, known.control.journal));
-        assert!(fresh.0 != own.0);
-        assert!(fresh.1 != own.1);
-        anew.write_again().unwrap();
+        let (after_damage, damaged_path) = DurabilityFile::open(dir.path()).unwrap();
+        assert_eq!(fs::read(damaged_path.unwrap()).unwrap(), bytes);
+        let new_journal_ids =
+            after_damage.read(|state| (state.data.journal_id, state.control.journal_id));
+        assert!(new_journal_ids.0 != journal_ids.0);
+        assert!(new_journal_ids.1 != journal_ids.1);
+        after_damage.force_write().unwrap();
         assert_eq!(
-            MemoryFile::open(dir.path())
+            DurabilityFile::open(dir.path())
                 .unwrap()
                 .0
-                .read(|known| known.data.journal),
-            fresh.0
+                .read(|state| state.data.journal_id),
+            new_journal_ids.0
         );
     }
 }

@@ -1,10 +1,10 @@
 //! Reads and writes the keys of a node's partitions, on top of the journal, the overlay and the
 //! index.
 //!
-//! A write goes to the journal and stays in the partition's overlay until the index has it. A read
-//! returns only durable data. A read-modify-write builds on the newest version, durable or not,
-//! because the journal keeps their order. [`Store::update`] holds the partition's lock while it
-//! reads the old value, computes the new one and queues it.
+//! A write goes to the journal and stays in the partition's overlay, an in-memory map, until the
+//! index has it. A read returns only durable data. A read-modify-write builds on the newest
+//! version, durable or not, because the journal keeps the versions in order. [`Store::update`]
+//! holds the partition's lock while it reads the old value, computes the new one and queues it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,8 +21,8 @@ use crate::disk::Disk;
 use crate::gaps::Gaps;
 use crate::index::{Index, IndexError};
 use crate::journal::writer::{Journal, NotCommitted, NotSubmitted, RecordBytes, Sequence};
-use crate::partition::recent::Recent;
-use crate::partition::summaries::{Before, Summaries};
+use crate::partition::recent::ObjectCache;
+use crate::partition::summaries::{PreviousVersion, Summaries};
 use ringfort_base::id::{Incarnation, PartitionId};
 use ringfort_base::limits::{MERGED_BYTES_MAX, OVERLAY_BYTES_MAX, PARTITIONS, RECORD_BYTES_MAX};
 use ringfort_base::rng;
@@ -64,15 +64,15 @@ pub enum StoreError {
         "the key's values together have {len} bytes, more than one record may have; nothing was stored"
     )]
     TooLarge { len: usize },
-    /// The data was read below this partition's floor, so it may have been deleted and purged
-    /// since.
+    /// The sender read the data before this partition's latest purge of tombstones (its purge floor
+    /// was lower), so the data may have been deleted since.
     #[error("what came is older than what was purged here since; nothing was stored")]
-    BelowFloor,
+    BelowPurgeFloor,
     #[error("the disk is full; nothing was stored")]
     NoSpace,
     /// The store's files are gone, so the next start would not find the write.
     #[error("the files of this node were removed or renamed while it runs; nothing was stored")]
-    Adrift,
+    FilesMissing,
     #[error("the node is stopping; nothing was stored")]
     Closed,
     /// The index cannot be read at all.
@@ -84,11 +84,11 @@ pub enum StoreError {
 
 /// Treats a damaged object as absent, for a scan that must get past it. The store has reported the
 /// damage, and the other replicas process that key. Any other failure stays an error.
-pub fn skip_damaged<T>(read: Result<Option<T>, StoreError>) -> Result<Option<T>, StoreError> {
-    if matches!(read, Err(StoreError::Corrupt { .. })) {
+pub fn skip_damaged<T>(result: Result<Option<T>, StoreError>) -> Result<Option<T>, StoreError> {
+    if matches!(result, Err(StoreError::Corrupt { .. })) {
         Ok(None)
     } else {
-        read
+        result
     }
 }
 
@@ -119,7 +119,7 @@ impl From<NotSubmitted> for StoreError {
 pub struct Pending {
     record_ack: oneshot::Receiver<Result<(), NotCommitted>>,
     /// The ack of the write's change log entry, which goes into the journal first.
-    entry: Option<oneshot::Receiver<Result<(), NotCommitted>>>,
+    entry_ack: Option<oneshot::Receiver<Result<(), NotCommitted>>>,
     sealed: Option<RecordBytes>,
 }
 
@@ -127,13 +127,13 @@ impl Pending {
     fn of(record_ack: oneshot::Receiver<Result<(), NotCommitted>>) -> Self {
         Self {
             record_ack,
-            entry: None,
+            entry_ack: None,
             sealed: None,
         }
     }
 
-    /// The last object of this write as the journal gets it, so that a message need not encode it
-    /// again.
+    /// Takes the write's last object in its encoded form, so that a message to a peer need not
+    /// encode it again.
     pub fn take_sealed(&mut self) -> Option<Sealed> {
         self.sealed
             .take()
@@ -143,30 +143,30 @@ impl Pending {
     /// Waits until the write is durable. Fails with `NoSpace` or `Unknown`.
     pub async fn durable(self) -> Result<(), StoreError> {
         let record_ack = self.record_ack.await.ok();
-        let entry = if let Some(entry) = self.entry {
-            entry.await.ok()
+        let entry_ack = if let Some(entry_ack) = self.entry_ack {
+            entry_ack.await.ok()
         } else {
             record_ack
         };
-        combine_acks(record_ack, entry)
+        combine_acks(record_ack, entry_ack)
     }
 
     pub fn durable_blocking(self) -> Result<(), StoreError> {
         let record_ack = self.record_ack.blocking_recv().ok();
-        let entry = match self.entry {
-            Some(entry) => entry.blocking_recv().ok(),
+        let entry_ack = match self.entry_ack {
+            Some(entry_ack) => entry_ack.blocking_recv().ok(),
             None => record_ack,
         };
-        combine_acks(record_ack, entry)
+        combine_acks(record_ack, entry_ack)
     }
 }
 
 /// Combines the acks of a record and its change log entry. `None` is an ack that never arrived.
 fn combine_acks(
     record_ack: Option<Result<(), NotCommitted>>,
-    entry: Option<Result<(), NotCommitted>>,
+    entry_ack: Option<Result<(), NotCommitted>>,
 ) -> Result<(), StoreError> {
-    match (record_ack, entry) {
+    match (record_ack, entry_ack) {
         (Some(Ok(())), Some(Ok(()))) => Ok(()),
         (Some(Err(NotCommitted::NoSpace)), Some(Err(NotCommitted::NoSpace))) => {
             Err(StoreError::NoSpace)
@@ -179,12 +179,14 @@ fn combine_acks(
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Origin {
     Local,
-    /// Another node created the change, and read its data at this purge floor.
+    /// Another node created the change. The number is the partition's purge floor (see
+    /// `proto::cluster::purge`) on that node when it read the data.
     Remote(u64),
 }
 
 impl Origin {
-    /// A merge may exceed the write limit, because each owner has already accepted its own part.
+    /// A merge may exceed the write limit, because each merged value was already accepted by an
+    /// owner.
     fn record_bytes_max(self) -> usize {
         match self {
             Self::Local => RECORD_BYTES_MAX,
@@ -195,13 +197,15 @@ impl Origin {
 
 /// The inputs for the version of a partition's next write.
 #[derive(Debug, Clone, Copy)]
-pub struct Next {
+pub struct NextVersion {
+    /// The counter for the write's dot (its unique id).
     pub counter: u64,
-    /// See [`NewVersion`](ringfort_proto::kv::object::NewVersion).
-    pub above: Option<Stamp>,
+    /// The highest purged timestamp, which a write to an absent key must exceed. See
+    /// [`NewVersion`](ringfort_proto::kv::object::NewVersion).
+    pub highest_purged: Option<Stamp>,
 }
 
-/// The outcome of a read-modify-write.
+/// What a read-modify-write does with the key. `T` is returned to the caller.
 pub enum Decision<T> {
     Store(Arc<Object>, T),
     /// Store a change log entry in the same partition, then the object if one is given.
@@ -209,19 +213,19 @@ pub enum Decision<T> {
     /// Drop the key, because this node no longer needs to hold it.
     Remove(T),
     /// Leave the key unchanged.
-    Leave(T),
+    Keep(T),
     /// Change nothing, but wait until the current version is durable.
-    Confirm(T),
+    AwaitDurable(T),
 }
 
 /// A version of a key that the index does not have yet.
 struct OverlayEntry {
     sequence: Sequence,
-    /// The sealed object, or `None` for a removal.
+    /// The encoded object with its checksum, or `None` for a removal.
     object: Option<RecordBytes>,
-    /// What the index holds for the key. It is known only if this version directly replaces the one
-    /// in the index, because a version in the overlay may still be refused or skipped.
-    before: Before,
+    /// What the index holds for the key. It is known only if this version directly replaces the
+    /// indexed version, because an earlier version in the overlay may still be refused or skipped.
+    indexed_version: PreviousVersion,
     /// The bytes that this version counts toward the limit of the overlay.
     charged_bytes: usize,
 }
@@ -229,24 +233,28 @@ struct OverlayEntry {
 #[derive(Default)]
 struct Partition {
     overlay: HashMap<IndexKey, SmallVec<OverlayEntry, 1>, ahash::RandomState>,
-    recent: Recent,
+    /// A cache of recently read or written objects.
+    recent: ObjectCache,
     /// Counts changes to the index, so that a reader does not cache a stale value.
-    applied: u64,
-    /// The number of dots that this actor has minted in this partition.
-    minted: u64,
-    /// Data that another node read below this floor is refused: see `proto::cluster::purge`.
+    index_changes: u64,
+    /// The number of dots (write ids) that this node's actor has issued in this partition.
+    dot_count: u64,
+    /// The purge watermark. Data that another node read under a lower floor is refused: see
+    /// `proto::cluster::purge`.
     floor: Floor,
-    /// The highest purged stamp. A write to an absent key gets a higher one.
-    purged: Option<Stamp>,
+    /// The highest timestamp among the purged tombstones. A write to an absent key gets a higher
+    /// timestamp.
+    highest_purged: Option<Stamp>,
 }
 
-/// State shared by the store and the index follower.
+/// State shared by the store and the thread that updates the index.
 struct Shared<I> {
     partitions: Vec<Mutex<Partition>>,
     overlay_bytes: AtomicUsize,
     /// The partitions whose caches were enlarged for a purge, the oldest first.
     enlarged_caches: Mutex<Vec<PartitionId>>,
-    /// This field is declared, and so dropped, before the index, whose directory holds its files.
+    /// This field is declared, and so dropped, before the index, whose directory holds the
+    /// summaries' files.
     summaries: Summaries,
     index: I,
     gaps: Gaps,
@@ -272,21 +280,21 @@ impl<I> Shared<I> {
     }
 
     /// Empties a partition's cache, and keeps reads in progress from refilling it with old values.
-    fn forget_recent(&self, partition: PartitionId) {
+    fn clear_cache(&self, partition: PartitionId) {
         let mut partition = self.lock(partition);
-        partition.applied += 1;
+        partition.index_changes += 1;
         partition.recent.clear();
         partition.overlay.shrink_to_fit();
     }
 
     /// What the index holds for a key that is in the overlay, if that is known without a disk read.
-    fn before(&self, key: &IndexKey) -> Before {
+    fn indexed_version(&self, key: &IndexKey) -> PreviousVersion {
         let partition = self.lock(key.partition());
         if let Some(entries) = partition.overlay.get(key)
             && let Some(oldest) = entries.first()
-            && matches!(oldest.before, Before::Known(_))
+            && matches!(oldest.indexed_version, PreviousVersion::Known(_))
         {
-            return oldest.before;
+            return oldest.indexed_version;
         }
 
         match partition
@@ -294,8 +302,8 @@ impl<I> Shared<I> {
             .get(key)
             .map(|sealed| Footprint::of_verified(&sealed))
         {
-            Some(Ok(cached)) => Before::Known(Some(cached)),
-            Some(Err(_)) | None => Before::Unknown,
+            Some(Ok(cached)) => PreviousVersion::Known(Some(cached)),
+            Some(Err(_)) | None => PreviousVersion::Unknown,
         }
     }
 }
@@ -315,25 +323,26 @@ impl<D: Disk, I: Index> Store<D, I> {
         *self.actor.read()
     }
 
-    /// Switches to a new actor and waits until it is on disk. An actor must know all it ever wrote
-    /// to a key, so the node calls this before it drops keys. On an error the old actor stays.
-    pub async fn renew(&self) -> Result<(), StoreError> {
+    /// Switches to a new actor (the writer id in this node's versions) and waits until it is on
+    /// disk. An actor must know every version that it has written to a key, so the node calls this
+    /// before it drops keys. On an error the old actor stays.
+    pub async fn renew_actor(&self) -> Result<(), StoreError> {
         let incarnation = rng::nonzero_u64()
             .map(Incarnation)
-            .map_err(|_none| StoreError::Busy)?;
+            .map_err(|_no_randomness| StoreError::Busy)?;
 
-        let (ack, acked) = oneshot::channel();
-        let [first, second] = record::encode_start(incarnation);
+        let (ack, ack_receiver) = oneshot::channel();
+        let [first, second] = record::encode_incarnation_start(incarnation);
         self.journal
             .submit_all([(first.into(), ack), (second.into(), oneshot::channel().0)])?;
-        Pending::of(acked).durable().await?;
+        Pending::of(ack_receiver).durable().await?;
 
         self.actor.write().incarnation = incarnation;
         self.shared.is_actor_blocked.store(false, Ordering::Release);
         Ok(())
     }
 
-    /// Whether local writes are blocked until [`Self::renew`], because the journal refused one.
+    /// Whether local writes are blocked until [`Self::renew_actor`], because the journal refused a write.
     pub fn is_actor_blocked(&self) -> bool {
         self.shared.is_actor_blocked.load(Ordering::Acquire)
     }
@@ -379,17 +388,17 @@ impl<D: Disk, I: Index> Store<D, I> {
     pub fn update<T>(
         &self,
         key: &IndexKey,
-        decide: impl FnOnce(Option<&Object>, Next) -> Decision<T>,
+        decide: impl FnOnce(Option<&Object>, NextVersion) -> Decision<T>,
     ) -> Result<(Option<Pending>, T), StoreError> {
         self.change(Origin::Local, key, decide)
     }
 
-    /// Like [`Self::update`], for a proposal that began at `floor`.
-    pub fn vote<T>(
+    /// Like [`Self::update`], for a Paxos proposal, which began under the purge floor `floor`.
+    pub fn update_for_proposal<T>(
         &self,
         key: &IndexKey,
         floor: u64,
-        decide: impl FnOnce(Option<&Object>, Next) -> Decision<T>,
+        decide: impl FnOnce(Option<&Object>, NextVersion) -> Decision<T>,
     ) -> Result<(Option<Pending>, T), StoreError> {
         self.change(Origin::Remote(floor), key, decide)
     }
@@ -398,17 +407,17 @@ impl<D: Disk, I: Index> Store<D, I> {
         &self,
         origin: Origin,
         key: &IndexKey,
-        decide: impl FnOnce(Option<&Object>, Next) -> Decision<T>,
+        decide: impl FnOnce(Option<&Object>, NextVersion) -> Decision<T>,
     ) -> Result<(Option<Pending>, T), StoreError> {
         let (mut partition, old) = self.begin_change(origin, key)?;
-        let next = Next {
-            counter: partition.minted + 1,
-            above: partition.purged,
+        let next = NextVersion {
+            counter: partition.dot_count + 1,
+            highest_purged: partition.highest_purged,
         };
 
         let (entry, record, output) = match decide(old.as_ref(), next) {
-            Decision::Leave(output) => return Ok((None, output)),
-            Decision::Confirm(output) => return Ok((self.confirm(&partition, key)?, output)),
+            Decision::Keep(output) => return Ok((None, output)),
+            Decision::AwaitDurable(output) => return Ok((self.confirm(&partition, key)?, output)),
             // The flag is checked under the partition's lock, because it is set before refused
             // writes leave the overlay.
             Decision::Store(..) | Decision::Log(..)
@@ -448,24 +457,25 @@ impl<D: Disk, I: Index> Store<D, I> {
         origin: Origin,
         key: &IndexKey,
     ) -> Result<(MutexGuard<'_, Partition>, Option<Object>), StoreError> {
-        // This also refuses to confirm existing data, which the caller would count as a replica.
-        self.check_open()?;
+        // Fail even if nothing would be written, because the caller would count the existing data
+        // as a replica.
+        self.check_writable()?;
 
         let partition = self.shared.lock(key.partition());
         let old = self.newest_in(&partition, key)?;
         if let Origin::Remote(floor) = origin
             && partition.floor.refuses(floor, old.is_some())
         {
-            return Err(StoreError::BelowFloor);
+            return Err(StoreError::BelowPurgeFloor);
         }
 
         Ok((partition, old))
     }
 
     /// Fails if the store accepts no writes now, because its files are gone or the overlay is full.
-    fn check_open(&self) -> Result<(), StoreError> {
+    fn check_writable(&self) -> Result<(), StoreError> {
         if self.shared.are_files_missing.load(Ordering::Relaxed) {
-            return Err(StoreError::Adrift);
+            return Err(StoreError::FilesMissing);
         }
         if self.overlay_bytes() > OVERLAY_BYTES_MAX {
             Err(StoreError::Busy)
@@ -490,54 +500,54 @@ impl<D: Disk, I: Index> Store<D, I> {
             return Err(StoreError::TooLarge { len: record.len() });
         }
 
-        let charged_bytes = self.shared.fields.charge(key, &record);
+        let charged_bytes = self.shared.fields.overlay_cost_bytes(key, &record);
         let mut bytes = charged_bytes;
-        let (ack, acked) = oneshot::channel();
+        let (ack, ack_receiver) = oneshot::channel();
         let mut pending = Pending {
             sealed: object.clone(),
-            ..Pending::of(acked)
+            ..Pending::of(ack_receiver)
         };
 
         let sequence = if let Some((key, entry)) = entry {
-            let first = record::encode(&key, &entry);
-            let object = record::object_in(&first);
-            let (entry_ack, entry_acked) = oneshot::channel();
-            let entry_bytes = first.len();
+            let entry_record = record::encode(&key, &entry);
+            let object = record::object_in(&entry_record);
+            let (entry_ack, entry_ack_receiver) = oneshot::channel();
+            let entry_bytes = entry_record.len();
             bytes += entry_bytes;
-            pending.entry = Some(entry_acked);
+            pending.entry_ack = Some(entry_ack_receiver);
 
-            let last = self
+            let last_sequence = self
                 .journal
-                .submit_all([(first, entry_ack), (record, ack)])?;
+                .submit_all([(entry_record, entry_ack), (record, ack)])?;
             partition
                 .overlay
                 .entry(key)
                 .or_default()
                 .push(OverlayEntry {
-                    sequence: last - 1,
+                    sequence: last_sequence - 1,
                     object,
-                    before: Before::Unknown,
+                    indexed_version: PreviousVersion::Unknown,
                     charged_bytes: entry_bytes,
                 });
-            last
+            last_sequence
         } else {
             self.journal.submit(record, ack)?
         };
 
-        partition.minted += 1;
+        partition.dot_count += 1;
         self.shared
             .overlay_bytes
             .fetch_add(bytes, Ordering::Relaxed);
 
         let entries = partition.overlay.entry(key.clone()).or_default();
         let before = match old {
-            Some(old) if entries.is_empty() => Before::Known(old.map(Footprint::of)),
-            Some(_) | None => Before::Unknown,
+            Some(old) if entries.is_empty() => PreviousVersion::Known(old.map(Footprint::of)),
+            Some(_) | None => PreviousVersion::Unknown,
         };
         entries.push(OverlayEntry {
             sequence,
             object,
-            before,
+            indexed_version: before,
             charged_bytes,
         });
         Ok(pending)
@@ -559,19 +569,20 @@ impl<D: Disk, I: Index> Store<D, I> {
         &self.shared.summaries
     }
 
-    /// Whether a partition's summary includes all its writes, and none is recent enough to be in
-    /// flight to other owners.
+    /// Whether a partition's anti-entropy summary includes all its writes, and no write is so
+    /// recent that it may still be in flight to other owners.
     pub fn is_settled(&self, partition: PartitionId) -> bool {
         let is_applied = self.shared.lock(partition).overlay.is_empty();
         is_applied && self.summaries().is_quiet(partition)
     }
 
-    pub fn floor(&self, partition: PartitionId) -> u64 {
+    /// The partition's purge floor: see `proto::cluster::purge`.
+    pub fn purge_floor(&self, partition: PartitionId) -> u64 {
         self.shared.lock(partition).floor.get()
     }
 
-    /// Raises the floor in memory, so that data read below it is refused. Returns whether it was
-    /// lower.
+    /// Raises the purge floor in memory, so that data read under a lower floor is refused. Returns
+    /// whether the floor rose.
     pub fn raise_floor(&self, partition: PartitionId, to: u64) -> bool {
         self.shared.lock(partition).floor.raise(to)
     }
@@ -581,18 +592,19 @@ impl<D: Disk, I: Index> Store<D, I> {
         self.shared.lock(partition).floor.agree(to)
     }
 
-    /// The highest purged stamp of a partition that this node knows of.
-    pub fn purged(&self, partition: PartitionId) -> Option<Stamp> {
-        self.shared.lock(partition).purged
+    /// The highest timestamp among the partition's purged tombstones, as far as this node knows.
+    pub fn highest_purged(&self, partition: PartitionId) -> Option<Stamp> {
+        self.shared.lock(partition).highest_purged
     }
 
-    /// Makes later writes to absent keys use a stamp above `to`.
-    pub fn raise_purged(&self, partition: PartitionId, to: Option<Stamp>) {
-        let purged = &mut self.shared.lock(partition).purged;
+    /// Makes later writes to absent keys use a timestamp above `to`.
+    pub fn raise_highest_purged(&self, partition: PartitionId, to: Option<Stamp>) {
+        let purged = &mut self.shared.lock(partition).highest_purged;
         *purged = (*purged).max(to);
     }
 
-    /// Queues a barrier to wait on, if the newest version of the key is not yet durable.
+    /// If the key's newest version is not yet durable, queues a barrier record, whose ack shows
+    /// that the version has become durable.
     fn confirm(
         &self,
         partition: &Partition,
@@ -602,13 +614,13 @@ impl<D: Disk, I: Index> Store<D, I> {
             .overlay
             .get(key)
             .and_then(|entries| entries.last());
-        if newest.is_none_or(|entry| entry.sequence <= self.journal.durable()) {
+        if newest.is_none_or(|entry| entry.sequence <= self.journal.durable_sequence()) {
             return Ok(None);
         }
 
-        let (ack, acked) = oneshot::channel();
+        let (ack, ack_receiver) = oneshot::channel();
         self.journal.submit(record::encode_barrier(), ack)?;
-        Ok(Some(Pending::of(acked)))
+        Ok(Some(Pending::of(ack_receiver)))
     }
 
     /// The recently committed keys of watched buckets.
@@ -630,9 +642,9 @@ impl<D: Disk, I: Index> Store<D, I> {
         // The barrier lets all submitted records reach the index before it stops. The journal
         // closes last so that it records the checkpoint; otherwise the next start would replay
         // those records.
-        let (ack, acked) = oneshot::channel();
+        let (ack, ack_receiver) = oneshot::channel();
         if self.journal.submit(record::encode_barrier(), ack).is_ok() {
-            let _full_or_poisoned = acked.blocking_recv();
+            let _full_or_poisoned = ack_receiver.blocking_recv();
         }
 
         self.progress.close();
@@ -641,7 +653,7 @@ impl<D: Disk, I: Index> Store<D, I> {
 
     /// Like [`Self::close`], and returns only when the directories can be opened again.
     pub fn close_and_wait(self) {
-        const POLL: Duration = Duration::from_millis(1);
+        const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
         self.close();
         let shared = Arc::clone(&self.shared);
@@ -650,7 +662,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         // The background threads keep the index open for a moment after they have finished their
         // work.
         while Arc::strong_count(&shared) > 1 {
-            std::thread::park_timeout(POLL);
+            std::thread::park_timeout(POLL_INTERVAL);
         }
     }
 }

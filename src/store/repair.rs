@@ -1,7 +1,7 @@
 //! Repairs the store of a stopped node. Each repair first determines what is lost, so that the
-//! caller can record that before anything changes. A repair writes no objects to the index itself.
-//! They go through a journal and the ordinary replay, so that the summaries and the field indexes
-//! follow. Each repair can be interrupted and repeated.
+//! caller can record the loss before anything changes. A repair never writes objects directly to
+//! the index. They go through a journal and the ordinary replay, which also updates the summaries
+//! and the field indexes. Each repair can be interrupted and repeated.
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use crate::disk::FsDisk;
 use crate::gaps::{Gap, Gaps};
-use crate::index::directory::{self, Examined};
+use crate::index::directory::{self, ExamineOutcome};
 use crate::index::position::IndexPosition;
 use crate::index::{Index, IndexError};
 use crate::journal::{JournalError, salvage};
@@ -50,36 +50,37 @@ pub fn replace_missing_index(journal: &Path, index: &Path) -> Result<bool, OpenE
 
 /// Finds the buckets that have readable values in the journal or the index. Blocks.
 pub fn stored_buckets(journal: &Path, index: &Path) -> Result<StoredBuckets, OpenError> {
-    let mut stored = StoredBuckets::default();
-    let mut add = |key: &[u8], sealed: &[u8]| {
+    let mut buckets = StoredBuckets::default();
+    let mut add_bucket_of = |key: &[u8], sealed: &[u8]| {
         if let Some(key) = IndexKey::parse(key)
             && let Ok(object) = Object::decode(&key, sealed)
         {
-            stored.add(key.bucket(), &object);
+            buckets.add(key.bucket(), &object);
         }
     };
 
-    directory::visit_salvaged(index, open::checkpoint_of(journal), &mut add)?;
+    directory::visit_salvaged(index, open::checkpoint_of(journal), &mut add_bucket_of)?;
 
     let salvage = salvage::read(&Arc::new(FsDisk::new(journal.to_owned())))?;
     for bytes in salvage
         .groups
         .values()
-        .chain(salvage.remnants.values())
+        .chain(salvage.damaged_groups.values())
         .flatten()
     {
         if let Some(JournalRecord::Object { key, object }) = record::decode(bytes) {
-            add(key, object);
+            add_bucket_of(key, object);
         }
     }
-    Ok(stored)
+    Ok(buckets)
 }
 
 /// How the position of an index relates to that of its journal.
 #[derive(Debug)]
-pub enum IndexFit {
+pub enum PositionComparison {
+    /// The index is up to date, or a replay of the journal can bring it up to date.
     Current,
-    /// The index lacks groups that the journal no longer has.
+    /// The index lacks groups of records that the journal no longer has.
     IndexIsOlder,
     JournalIsOlder(JournalError),
 }
@@ -89,39 +90,41 @@ pub enum IndexFit {
 pub fn compare_positions(
     journal: &Path,
     index: &Path,
-    examined: &Examined,
+    examined: &ExamineOutcome,
     last_group: u64,
-) -> Result<IndexFit, IndexError> {
+) -> Result<PositionComparison, IndexError> {
     let checkpoint = open::checkpoint_of(journal);
-    let Examined::Intact {
+    let ExamineOutcome::Intact {
         position,
         last_change,
     } = examined
     else {
-        return Ok(IndexFit::Current);
+        return Ok(PositionComparison::Current);
     };
     let Some(checkpoint) = checkpoint else {
-        return Ok(IndexFit::Current);
+        return Ok(PositionComparison::Current);
     };
 
-    let recorded = position.map(|position| position.next_group);
-    if let Err(error) = replay::check_reaches(last_group, recorded.unwrap_or(0)) {
-        return Ok(IndexFit::JournalIsOlder(error));
+    let recorded_next_group = position.map(|position| position.next_group);
+    if let Err(error) =
+        replay::check_journal_reaches_index(last_group, recorded_next_group.unwrap_or(0))
+    {
+        return Ok(PositionComparison::JournalIsOlder(error));
     }
 
-    let next_group =
-        summaries::exact_position(&index.join(directory::DB), *last_change)?.or(recorded);
-    let first = match next_group {
+    let next_group = summaries::exact_position(&index.join(directory::DB_DIR), *last_change)?
+        .or(recorded_next_group);
+    let first_missing_group = match next_group {
         Some(next_group) if replay::is_behind(next_group, checkpoint) => next_group,
-        Some(_) | None => return Ok(IndexFit::Current),
+        Some(_) | None => return Ok(PositionComparison::Current),
     };
 
     // The index is behind the checkpoint, but the journal may still have the groups between them.
     let tail = JournalTail::read(&Arc::new(FsDisk::new(journal.to_owned())), checkpoint)?;
-    if tail.groups_from(first).is_some() {
-        Ok(IndexFit::Current)
+    if tail.groups_from(first_missing_group).is_some() {
+        Ok(PositionComparison::Current)
     } else {
-        Ok(IndexFit::IndexIsOlder)
+        Ok(PositionComparison::IndexIsOlder)
     }
 }
 
@@ -129,18 +132,19 @@ pub fn compare_positions(
 pub struct LostKeys {
     store: DiskStore,
     pub gaps: Vec<Gap>,
-    /// The keys whose objects are known to be lost. The gaps include them.
+    /// The keys whose objects are known to be lost. `gaps`, the key ranges that may be lost,
+    /// includes them.
     pub damaged: Vec<IndexKey>,
 }
 
 impl LostKeys {
     /// Opens the store, and checks every table and object. Blocks.
     pub fn find(journal: &Path, index: &Path, owner: Owner) -> Result<Self, RepairError> {
-        let io = |source| OpenError::Io {
+        let to_open_error = |source| OpenError::Io {
             doing: "requesting a check of the tables",
             source,
         };
-        directory::request_check(index, "doctor").map_err(io)?;
+        directory::request_check(index, "doctor").map_err(to_open_error)?;
         let on_poison = Box::new(|error: &_| tracing::error!(%error, "the journal failed"));
         let (store, _) = open::open_dir(journal, index, owner, on_poison)?;
 
@@ -157,7 +161,8 @@ impl LostKeys {
         }
     }
 
-    /// Accepts the loss: the keys become absent, or keep the older values that are left. Blocks.
+    /// Accepts the loss: each lost key becomes absent, or reverts to an older value that survived.
+    /// Blocks.
     pub fn accept(self, index: &Path) -> Result<(), RepairError> {
         let Self {
             store,
@@ -168,7 +173,8 @@ impl LostKeys {
         store.close_and_wait();
         removed?;
 
-        // The field indexes have no rows for older values that are served again.
+        // The field indexes have no rows for the older values that become visible again, so they
+        // must be rebuilt.
         if gaps.iter().any(|gap| gap.hides_newer) {
             indexer::remove_tree(&index.join(open::FIELDS_DIR)).map_err(OpenError::from)?;
         }
@@ -198,7 +204,8 @@ fn find_damaged(store: &DiskStore) -> Result<Vec<IndexKey>, StoreError> {
 }
 
 fn remove_all(store: &DiskStore, keys: &[IndexKey]) -> Result<(), StoreError> {
-    /// A page stays well below the limit of the journal's queue.
+    /// How many removals are submitted at once. This is well below the limit of the journal's
+    /// queue.
     const PAGE_KEYS: usize = 500;
 
     for page in keys.chunks(PAGE_KEYS) {
@@ -210,27 +217,27 @@ fn remove_all(store: &DiskStore, keys: &[IndexKey]) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// How much of the journal the index under `dir` holds: the first group that it may lack, and
-/// whether its derived data describes exactly that state.
+/// Returns the first journal group that the index in `dir` may lack, and whether the saved
+/// summaries describe exactly that state of the index.
 fn position_of_index(
     dir: &Path,
     checkpoint: Option<u64>,
 ) -> Result<(Option<u64>, bool), IndexError> {
     let index = directory::open(dir, checkpoint)?.index;
-    match summaries::exact_position(&dir.join(directory::DB), index.last_change())? {
+    match summaries::exact_position(&dir.join(directory::DB_DIR), index.last_change())? {
         Some(next_group) => Ok((Some(next_group), true)),
         None => Ok((index.position()?.map(|position| position.next_group), false)),
     }
 }
 
-/// Makes the tables record that they hold all groups before `next_group`. After groups without a
-/// change, only the summaries know that.
+/// Records in the index's tables that they hold all journal groups before `next_group`. If the
+/// latest groups changed no key, only the summaries have that position so far.
 fn advance_position(
     dir: &Path,
     checkpoint: Option<u64>,
     next_group: u64,
 ) -> Result<(), IndexError> {
-    /// The flush writes only one entry.
+    /// The timeout is ample, because the flush writes only one entry.
     const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
 
     let index = directory::open(dir, checkpoint)?.index;
@@ -240,7 +247,7 @@ fn advance_position(
     {
         index.record_position(IndexPosition {
             next_group,
-            fields_list: 0,
+            fields_manifest_version: 0,
         });
         index.settle(time::mono() + FLUSH_TIMEOUT)?;
     }

@@ -1,8 +1,9 @@
-//! The releases that this machine was updated to, and the choice of which one runs.
-//! `slots/RELEASE/` holds the signed file and its program, and `slots/state.json` holds the choice.
-//! The manually installed program is the final fallback.
+//! Stores the releases that this machine was updated to, and chooses which release runs. Each has a
+//! slot, `slots/RELEASE/`, with the signed release file and its program. `slots/state.json` holds
+//! the choice. The manually installed program is the final fallback.
 //!
-//! A start on probation is counted before it happens, so no kind of failure can repeat forever.
+//! A new release is on trial until it is approved. Each start on trial is counted before it
+//! happens, so no kind of failure can repeat forever.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -16,31 +17,34 @@ use ringfort_proto::level::Level;
 
 pub mod launcher;
 
-/// Starts allowed on probation. A machine may lose power during one, but not during each.
-const STARTS_MAX: u32 = 2;
+/// How often a release on trial may be started. A power cut may end one start, but is unlikely to
+/// end both.
+const TRIAL_STARTS_MAX: u32 = 2;
 /// How long an unreferenced release is kept.
 const UNREFERENCED_RETENTION: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Slots {
-    /// The release that runs. `None` means the installed one.
+    /// The release that runs. `None` means the manually installed program.
     pub current: Option<String>,
     pub trial: Option<Trial>,
     pub refused: Option<Refused>,
-    /// When this machine stopped serving for its last release change, in wall milliseconds.
+    /// When this machine stopped serving for its last change of release, in wall-clock
+    /// milliseconds.
     pub stopped_ms: u64,
     /// The release to roll back to, while that is possible.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub previous: Option<String>,
 }
 
-/// A release on probation.
+/// A release that is on trial: it runs, but is not approved yet.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Trial {
     pub release: String,
+    /// How often the release has been started on trial.
     pub starts: u32,
-    /// Bytes of memory that the release before it used.
+    /// Bytes of memory that the previous release used.
     pub memory: u64,
 }
 
@@ -52,65 +56,69 @@ pub struct Refused {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Choice {
+pub enum ProgramChoice {
     Installed,
     Slot(String),
-    /// A slot on probation.
+    /// A slot whose release is on trial.
     Trial(Trial),
 }
 
 impl Slots {
-    /// An unreadable file gives the default, so the installed program runs.
-    pub fn read(data: &Path) -> Self {
-        let bytes = fs::read(state_path(data)).unwrap_or_default();
+    /// Reads the state. If the file is missing or unreadable, returns the default, so that the
+    /// installed program runs.
+    pub fn read(data_path: &Path) -> Self {
+        let bytes = fs::read(state_path(data_path)).unwrap_or_default();
         serde_json::from_slice(&bytes).unwrap_or_default()
     }
 
-    pub fn write(&self, data: &Path) -> io::Result<()> {
-        data_dir::write_whole(&state_path(data), &serde_json::to_vec(self)?)
+    pub fn write(&self, data_path: &Path) -> io::Result<()> {
+        data_dir::write_atomically(&state_path(data_path), &serde_json::to_vec(self)?)
     }
 
-    /// Chooses what to start, and counts a start on probation. `installed` is the release of the
-    /// installed program.
-    pub fn choose(&mut self, installed: &str) -> Choice {
+    /// Chooses the program to start, and counts the start if its release is on trial.
+    /// `installed_release` is the release of the installed program.
+    pub fn choose(&mut self, installed_release: &str) -> ProgramChoice {
         match &mut self.trial {
-            Some(trial) if trial.release == installed => {
+            Some(trial) if trial.release == installed_release => {
                 (self.current, self.trial) = (None, None);
-                return Choice::Installed;
+                return ProgramChoice::Installed;
             }
-            Some(trial) if trial.starts < STARTS_MAX => {
+            Some(trial) if trial.starts < TRIAL_STARTS_MAX => {
                 trial.starts += 1;
-                return Choice::Trial(trial.clone());
+                return ProgramChoice::Trial(trial.clone());
             }
             Some(_) => {
-                self.give_up("the machine or all of Ringfort ended each time before the release had proved itself")
+                self.fail_trial("the machine or all of Ringfort ended each time before the release had proved itself")
             }
             None => {}
         }
 
         match &self.current {
-            Some(current) if release::is_newer(current, installed) => Choice::Slot(current.clone()),
-            Some(_) | None => Choice::Installed,
+            Some(current) if release::is_newer(current, installed_release) => {
+                ProgramChoice::Slot(current.clone())
+            }
+            Some(_) | None => ProgramChoice::Installed,
         }
     }
 
-    /// Makes the release on probation the current one.
+    /// Makes the release on trial the current release.
     pub fn approve(&mut self) {
         if let Some(trial) = self.trial.take() {
             self.current = Some(trial.release);
         }
     }
 
-    /// Whether this machine has rolled back from this release and starts another one next.
-    pub fn has_left(&self, release: &str) -> bool {
+    /// Whether this machine has rolled back from `release`, and will start a different release
+    /// next.
+    pub fn has_rolled_back_from(&self, release: &str) -> bool {
         self.refused
             .as_ref()
             .is_some_and(|refused| refused.release == release)
             && self.current.as_deref() != Some(release)
     }
 
-    /// Ends the probation as failed.
-    pub fn give_up(&mut self, reason: &str) {
+    /// Ends the trial, and records its release as failed.
+    pub fn fail_trial(&mut self, reason: &str) {
         if let Some(trial) = self.trial.take() {
             self.refused = Some(Refused {
                 release: trial.release,
@@ -121,32 +129,33 @@ impl Slots {
 }
 
 /// The release that this machine can roll back to on its own.
-pub fn rollback_release(data: &Path) -> Option<String> {
+pub fn rollback_release(data_path: &Path) -> Option<String> {
     let Slots {
         current,
         previous,
         trial,
         ..
-    } = Slots::read(data);
+    } = Slots::read(data_path);
     let previous = previous?;
     if current.is_none() || trial.is_some() {
         return None;
     }
 
-    // The format level may have risen just before the worker could record that the update is
-    // finished.
-    let can_read_data = Level::of(&previous) >= identity::level(&data.join("identity"));
+    // The previous release must be able to read the data. The data's format level may have risen
+    // just before the worker process could record that the update is finished.
+    let can_read_data =
+        Level::of_release(&previous) >= identity::level(&data_path.join("identity"));
     can_read_data.then_some(previous)
 }
 
 /// Makes the previous release the one that starts next, and returns it. Returns `None` if there is
 /// none to roll back to.
-pub fn fall_back(data: &Path, reason: &str) -> io::Result<Option<String>> {
-    let Some(previous) = rollback_release(data) else {
+pub fn fall_back(data_path: &Path, reason: &str) -> io::Result<Option<String>> {
+    let Some(previous) = rollback_release(data_path) else {
         return Ok(None);
     };
 
-    let mut slots = Slots::read(data);
+    let mut slots = Slots::read(data_path);
     let Some(abandoned) = slots.current.replace(previous.clone()) else {
         return Ok(None);
     };
@@ -156,25 +165,26 @@ pub fn fall_back(data: &Path, reason: &str) -> io::Result<Option<String>> {
     });
     slots.previous = None;
 
-    slots.write(data)?;
+    slots.write(data_path)?;
     Ok(Some(previous))
 }
 
-fn state_path(data: &Path) -> PathBuf {
-    data.join("slots/state.json")
+fn state_path(data_path: &Path) -> PathBuf {
+    data_path.join("slots/state.json")
 }
 
-pub fn directory(data: &Path, release: &str) -> PathBuf {
-    data.join("slots").join(release)
+pub fn directory(data_path: &Path, release: &str) -> PathBuf {
+    data_path.join("slots").join(release)
 }
 
-pub fn program(data: &Path, release: &str) -> PathBuf {
-    directory(data, release).join("ringfort")
+pub fn program_path(data_path: &Path, release: &str) -> PathBuf {
+    directory(data_path, release).join("ringfort")
 }
 
-/// Removes all other releases, except recent uploads that the cluster may not know of yet.
-pub fn keep_only(data: &Path, releases: &[&str]) -> io::Result<()> {
-    for entry in fs::read_dir(data.join("slots"))? {
+/// Removes all slots except those of `releases`, and recent uploads that the cluster may not know
+/// of yet.
+pub fn keep_only(data_path: &Path, releases: &[&str]) -> io::Result<()> {
+    for entry in fs::read_dir(data_path.join("slots"))? {
         let entry = entry?;
         let is_new = entry
             .metadata()?
@@ -194,7 +204,7 @@ pub fn keep_only(data: &Path, releases: &[&str]) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Choice, Level, Refused, Slots, Trial, identity};
+    use super::{Level, ProgramChoice, Refused, Slots, Trial, identity};
 
     fn on_trial(release: &str) -> Slots {
         let trial = Trial {
@@ -209,12 +219,15 @@ mod tests {
     }
 
     #[test]
-    fn a_release_that_never_proves_itself_is_started_twice_and_then_the_one_before() {
+    fn an_unapproved_release_is_started_twice_and_then_rolled_back() {
         let mut slots = on_trial("0.7.0");
         for starts in [1, 2] {
-            std::assert_matches!(slots.choose("0.5.0"), Choice::Trial(trial) if trial.starts == starts);
+            std::assert_matches!(slots.choose("0.5.0"), ProgramChoice::Trial(trial) if trial.starts == starts);
         }
-        assert_eq!(slots.choose("0.5.0"), Choice::Slot("0.6.0".to_owned()));
+        assert_eq!(
+            slots.choose("0.5.0"),
+            ProgramChoice::Slot("0.6.0".to_owned())
+        );
         assert!(slots.trial.is_none());
         assert!(
             slots
@@ -224,24 +237,27 @@ mod tests {
     }
 
     #[test]
-    fn the_installed_program_runs_where_it_is_newer_or_the_way_back() {
+    fn the_installed_program_runs_if_it_is_newer_or_is_the_release_on_trial() {
         let mut slots = on_trial("0.7.0");
         slots.approve();
-        assert_eq!(slots.choose("0.5.0"), Choice::Slot("0.7.0".to_owned()));
+        assert_eq!(
+            slots.choose("0.5.0"),
+            ProgramChoice::Slot("0.7.0".to_owned())
+        );
         assert_eq!(
             slots.choose("0.8.0"),
-            Choice::Installed,
+            ProgramChoice::Installed,
             "installed by hand later"
         );
         let mut slots = on_trial("0.5.0");
         assert_eq!(
             (slots.choose("0.5.0"), slots.current),
-            (Choice::Installed, None)
+            (ProgramChoice::Installed, None)
         );
     }
 
     #[test]
-    fn what_is_written_is_read_and_damage_is_no_decision() {
+    fn the_state_round_trips_and_a_damaged_file_gives_the_default() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("slots")).unwrap();
         assert_eq!(Slots::read(dir.path()), Slots::default());
@@ -252,34 +268,37 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_falls_back_once_and_never_to_a_release_below_its_data() {
+    fn a_machine_falls_back_once_and_only_to_a_release_that_can_read_its_data() {
         let dir = tempfile::tempdir().unwrap();
-        let data = dir.path();
+        let data_path = dir.path();
         let identity_dir = dir.path().join("identity");
-        std::fs::create_dir_all(data.join("slots/0.6.0")).unwrap();
+        std::fs::create_dir_all(data_path.join("slots/0.6.0")).unwrap();
         std::fs::create_dir(&identity_dir).unwrap();
-        let who = identity::create(&identity_dir, "n1").unwrap();
-        let open = Slots {
+        let node_identity = identity::create(&identity_dir, "n1").unwrap();
+        let with_previous = Slots {
             current: Some("0.6.0".to_owned()),
             previous: Some("0.5.0".to_owned()),
             ..Slots::default()
         };
-        open.write(data).unwrap();
+        with_previous.write(data_path).unwrap();
         assert_eq!(
-            [(); 2].map(|()| super::fall_back(data, "why").unwrap()),
+            [(); 2].map(|()| super::fall_back(data_path, "why").unwrap()),
             [Some("0.5.0".to_owned()), None]
         );
-        assert_eq!(Slots::read(data).choose("0.5.0"), Choice::Installed);
-        open.write(data).unwrap();
-        identity::mark(&identity_dir, &Level::FOUR.format().unwrap()).unwrap();
-        identity::confirm(&identity_dir, &who).unwrap();
-        assert_eq!(super::fall_back(data, "why").unwrap(), None);
+        assert_eq!(
+            Slots::read(data_path).choose("0.5.0"),
+            ProgramChoice::Installed
+        );
+        with_previous.write(data_path).unwrap();
+        identity::record_format_level(&identity_dir, &Level::FOUR.format().unwrap()).unwrap();
+        identity::confirm(&identity_dir, &node_identity).unwrap();
+        assert_eq!(super::fall_back(data_path, "why").unwrap(), None);
     }
 
     /// The file must stay readable across releases.
     #[test]
-    fn what_was_written_in_another_release_is_read() {
-        let written = r#"{"current":"0.6.0","trial":{"release":"0.7.0","starts":1,"memory":7},"refused":{"release":"0.6.5","reason":"bad"},"stopped_ms":9}"#;
+    fn the_json_format_of_the_state_is_stable() {
+        let json = r#"{"current":"0.6.0","trial":{"release":"0.7.0","starts":1,"memory":7},"refused":{"release":"0.6.5","reason":"bad"},"stopped_ms":9}"#;
         let slots = Slots {
             stopped_ms: 9,
             ..on_trial("0.7.0")
@@ -298,7 +317,7 @@ mod tests {
             refused: Some(refused),
             ..slots
         };
-        assert_eq!(serde_json::to_string(&slots).unwrap(), written);
-        assert_eq!(serde_json::from_str::<Slots>(written).unwrap(), slots);
+        assert_eq!(serde_json::to_string(&slots).unwrap(), json);
+        assert_eq!(serde_json::from_str::<Slots>(json).unwrap(), slots);
     }
 }

@@ -6,46 +6,46 @@ use std::path::Path;
 /// Writes are refused below this many free inodes, or a tenth of the total if that is less. A node
 /// creates some hundreds of files itself: journal segments, compaction tables, log segments and
 /// crash reports.
-const FILES_RESERVE: u64 = 512;
+const INODE_RESERVE: u64 = 512;
 /// The index stops checkpointing below this many free inodes, because a checkpoint creates some
-/// tables and a list. This is lower than the reserve because a checkpoint also frees old journal
-/// segments.
-const CHECKPOINT_FILES: u64 = 32;
+/// tables and a table list. This is lower than `INODE_RESERVE`, because a checkpoint also frees old
+/// journal segments.
+const CHECKPOINT_INODES_MIN: u64 = 32;
 
 /// Space of a file system, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Space {
-    /// What this process may still use.
+    /// The bytes that this process may still use.
     pub free: u64,
     pub total: u64,
     /// `None` if the file system has no inode limit.
-    pub files: Option<Files>,
+    pub files: Option<Inodes>,
 }
 
 /// Inode counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Files {
+pub struct Inodes {
     pub free: u64,
     pub total: u64,
 }
 
 impl Space {
-    /// Whether free bytes are below `reserve`, or inodes are short.
-    pub fn is_short(&self, reserve: u64) -> bool {
-        self.free < reserve || self.short_of_files().is_some()
+    /// Whether free bytes are below `reserve_bytes`, or inodes are short.
+    pub fn is_short(&self, reserve_bytes: u64) -> bool {
+        self.free < reserve_bytes || self.free_inodes_if_short().is_some()
     }
 
     /// The number of free inodes, if it is too low.
-    pub fn short_of_files(&self) -> Option<u64> {
+    pub fn free_inodes_if_short(&self) -> Option<u64> {
         self.files
-            .filter(|files| files.free < FILES_RESERVE.min(files.total / 10))
+            .filter(|files| files.free < INODE_RESERVE.min(files.total / 10))
             .map(|files| files.free)
     }
 
     /// Whether there are enough inodes for an index checkpoint.
-    pub fn has_files_for_checkpoint(&self) -> bool {
+    pub fn has_inodes_for_checkpoint(&self) -> bool {
         self.files
-            .is_none_or(|files| files.free >= CHECKPOINT_FILES)
+            .is_none_or(|files| files.free >= CHECKPOINT_INODES_MIN)
     }
 }
 
@@ -53,7 +53,7 @@ pub fn measure(path: &Path) -> io::Result<Space> {
     let stat = rustix::fs::statvfs(path)?;
     let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
     // A file system that allocates inodes on demand, such as btrfs, reports 0 of 0.
-    let files = (stat.f_files > 0).then_some(Files {
+    let files = (stat.f_files > 0).then_some(Inodes {
         free: stat.f_favail,
         total: stat.f_files,
     });
@@ -66,30 +66,32 @@ pub fn measure(path: &Path) -> io::Result<Space> {
 
 #[cfg(test)]
 mod tests {
-    use super::{CHECKPOINT_FILES, FILES_RESERVE, Files, Space};
+    use super::{CHECKPOINT_INODES_MIN, INODE_RESERVE, Inodes, Space};
 
     #[test]
-    fn too_few_files_are_as_bad_as_too_few_bytes_and_no_limit_is_none() {
+    fn space_is_short_if_bytes_or_inodes_are_below_their_reserve() {
         let space = |free, files: Option<(u64, u64)>| Space {
             free,
             total: 1 << 40,
-            files: files.map(|(free, total)| Files { free, total }),
+            files: files.map(|(free, total)| Inodes { free, total }),
         };
-        let many = 1 << 20;
+        let total_inodes = 1 << 20;
         assert!(!space(9, None).is_short(9));
         assert!(space(8, None).is_short(9));
-        assert!(!space(9, Some((FILES_RESERVE, many))).is_short(9));
+        assert!(!space(9, Some((INODE_RESERVE, total_inodes))).is_short(9));
         assert_eq!(
-            space(9, Some((FILES_RESERVE - 1, many))).short_of_files(),
-            Some(FILES_RESERVE - 1)
+            space(9, Some((INODE_RESERVE - 1, total_inodes))).free_inodes_if_short(),
+            Some(INODE_RESERVE - 1)
         );
         assert!(
             !space(9, Some((20, 100))).is_short(9),
             "a small file system has fewer from the start"
         );
         assert!(space(9, Some((9, 100))).is_short(9));
-        assert!(!space(9, Some((CHECKPOINT_FILES - 1, many))).has_files_for_checkpoint());
-        assert!(space(9, Some((CHECKPOINT_FILES, many))).has_files_for_checkpoint());
-        assert!(space(9, None).has_files_for_checkpoint());
+        assert!(
+            !space(9, Some((CHECKPOINT_INODES_MIN - 1, total_inodes))).has_inodes_for_checkpoint()
+        );
+        assert!(space(9, Some((CHECKPOINT_INODES_MIN, total_inodes))).has_inodes_for_checkpoint());
+        assert!(space(9, None).has_inodes_for_checkpoint());
     }
 }

@@ -1,4 +1,5 @@
-//! Stores the state of the tasks that run on each node, in the file `tasks` of the data directory.
+//! Stores the state of per-node tasks (those that every node runs for itself) in the file `tasks`
+//! of the data directory.
 
 use std::path::Path;
 use std::{fs, io};
@@ -10,23 +11,25 @@ use ringfort_base::codec;
 use ringfort_base::shared::Shared;
 use ringfort_proto::tasks::state::Tasks;
 
-const NAME: &str = "tasks";
+const FILE_NAME: &str = "tasks";
 const VERSION: u8 = 1;
-const CONTEXT: &[u8] = b"local tasks";
+const CHECKSUM_CONTEXT: &[u8] = b"local tasks";
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct LocalTasks {
     pub tasks: Shared<Tasks>,
-    /// The revision of the cluster's tasks that the local tasks follow. After a start, the control
-    /// state may be older for a moment.
+    /// The revision of the cluster's task definitions that `tasks` was last updated to. Just after
+    /// startup, the node's control state may have an older revision.
     pub followed: u64,
 }
 
-/// Without a readable file, the tasks go on with their next tick.
+/// Reads the state. If the file is missing or unreadable, returns the default, and each task
+/// resumes at its next scheduled time.
 pub fn read(dir: &Path) -> LocalTasks {
-    let read = fs::read(dir.join(NAME))
-        .and_then(|bytes| codec::unseal(VERSION, CONTEXT, &bytes).map_err(io::Error::other));
-    read.unwrap_or_else(|error| {
+    let decoded = fs::read(dir.join(FILE_NAME)).and_then(|bytes| {
+        codec::unseal(VERSION, CHECKSUM_CONTEXT, &bytes).map_err(io::Error::other)
+    });
+    decoded.unwrap_or_else(|error| {
         if error.kind() != io::ErrorKind::NotFound {
             tracing::warn!(%error, "the file `tasks` cannot be read; tasks on this machine go on with their next tick");
         }
@@ -36,5 +39,8 @@ pub fn read(dir: &Path) -> LocalTasks {
 
 /// Replaces the file atomically and durably. Blocks.
 pub fn write(dir: &Path, local: &LocalTasks) -> io::Result<()> {
-    data_dir::write_whole(&dir.join(NAME), &codec::seal(VERSION, CONTEXT, local))
+    data_dir::write_atomically(
+        &dir.join(FILE_NAME),
+        &codec::seal(VERSION, CHECKSUM_CONTEXT, local),
+    )
 }

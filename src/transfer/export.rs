@@ -18,14 +18,14 @@ use ringfort_base::limits::{OPERATION_BUDGET, ROWS_MAX};
 use ringfort_base::time::{SteadyTime, WallTime};
 use ringfort_kv::Keys;
 use ringfort_kv::list::Range;
-use ringfort_kv::list::joined::Joined;
-use ringfort_kv::list::walk::Ready;
+use ringfort_kv::list::joined::JoinedWalk;
+use ringfort_kv::list::walk::WalkStep;
 use ringfort_kv::snapshot::Snapshot;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::bucket::PartitionBy;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::{Object, Sibling, Stamp};
-use ringfort_proto::kv::rows::{Depth, Way};
+use ringfort_proto::kv::rows::{RowDetail, ScanOrder};
 use ringfort_runtime::admission::{Permit, Permits};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::Pieces;
@@ -56,15 +56,15 @@ pub enum ExportFormat {
 
 pub struct Exports {
     control: Arc<Control>,
-    keys: Keys,
+    kv: Keys,
     permits: Arc<Permits>,
 }
 
 impl Exports {
-    pub fn new(runtime: &Runtime, keys: Keys) -> Self {
+    pub fn new(runtime: &Runtime, kv: Keys) -> Self {
         Self {
             control: runtime.control.clone(),
-            keys,
+            kv,
             permits: runtime.permits.clone(),
         }
     }
@@ -73,60 +73,58 @@ impl Exports {
     /// returned; a later one aborts the stream.
     pub async fn export(
         &self,
-        name: &str,
+        bucket_name: &str,
         prefix: Vec<u8>,
-        form: ExportFormat,
+        export_format: ExportFormat,
     ) -> Result<Pieces, NodeError> {
         let bucket = self
             .control
-            .view_with_bucket(name)
+            .view_with_bucket(bucket_name)
             .await?
-            .named(name)?
+            .value_bucket(bucket_name)?
             .clone();
-        let permit = Arc::new(self.permits.long_job()?);
-        let (to, chunks) = mpsc::channel(CHUNKS_AHEAD);
+        let permit = Arc::new(self.permits.acquire_long_job()?);
+        let (sender, chunks) = mpsc::channel(CHUNKS_AHEAD);
 
-        let format = match form {
+        let encoder = match export_format {
             ExportFormat::Ndjson => {
                 let strong_fields = self.control.view().state.schema(bucket.id).strong.clone();
-                let origin = SourceBucket {
+                let source_bucket = SourceBucket {
                     definition: bucket.definition.clone(),
                     strong_fields,
                     partition_by: PartitionBy::of(bucket.id),
                 };
                 Encoder::Lines {
-                    definition: Some(origin)
-                        .filter(|it| !it.definition.is_usual() || !it.partition_by.is_key()),
+                    definition: Some(source_bucket).filter(|source| {
+                        !source.definition.is_default() || !source.partition_by.is_key()
+                    }),
                     spacing: Spacing::Flattened,
                 }
             }
             ExportFormat::Csv(style) => {
-                let found = self
+                let columns = self
                     .find_columns(&bucket, prefix.clone(), Arc::clone(&permit))
                     .await?;
-                Encoder::Table {
-                    columns: found,
-                    style,
-                }
+                Encoder::Table { columns, style }
             }
         };
 
-        let job = ExportState::new(format, walk_all(&self.keys, &bucket, prefix, permit));
-        let (mut chunk, mut job) = next_chunk(job).await?;
-        let name = name.to_owned();
-        worker::feed("export", to.clone(), async move {
+        let export = ExportState::new(encoder, walk_all(&self.kv, &bucket, prefix, permit));
+        let (mut chunk, mut export) = next_chunk(export).await?;
+        let bucket_name = bucket_name.to_owned();
+        worker::spawn_producer("export", sender.clone(), async move {
             while let Some(bytes) = chunk {
                 drill::maybe_panic_in_feed();
-                if to.send(Ok(bytes)).await.is_err() {
+                if sender.send(Ok(bytes)).await.is_err() {
                     return;
                 }
-                match next_chunk(job).await {
-                    Ok(next) => (chunk, job) = next,
+                match next_chunk(export).await {
+                    Ok(next) => (chunk, export) = next,
                     Err(error) => {
-                        tracing::error!(%error, bucket = name, "an export broke off");
+                        tracing::error!(%error, bucket = bucket_name, "an export broke off");
                         // The error aborts the response, and HTTP clients detect the missing final
                         // chunk.
-                        let _gone = to.send(Err(io::Error::other(error))).await;
+                        let _client_disconnected = sender.send(Err(io::Error::other(error))).await;
                         return;
                     }
                 }
@@ -135,28 +133,29 @@ impl Exports {
         Ok(chunks)
     }
 
-    /// Collects the columns of all values. Imported columns come first, in their order.
+    /// Collects the columns of all values. The columns of the imported file come first, in their
+    /// original order.
     async fn find_columns(
         &self,
         bucket: &Bucket,
         prefix: Vec<u8>,
         permit: Arc<Permit>,
     ) -> Result<Columns, NodeError> {
-        let mut walk = walk_all(&self.keys, bucket, prefix, permit);
+        let mut walk = walk_all(&self.kv, bucket, prefix, permit);
         let mut columns = Columns::default();
         loop {
             let scanned = worker::block("exporting", move || {
                 for _ in 0..SCAN_BATCH {
-                    match walk.ready() {
-                        Ready::Entry(entry) => {
+                    match walk.try_next() {
+                        WalkStep::Entry(entry) => {
                             let key = Key::new(entry.key().to_vec())?;
                             let now_ms = WallTime::now().as_millis();
                             if let Some(body) = only_value(&key, &entry.object, now_ms)? {
                                 columns.add_fields(&key, body)?;
                             }
                         }
-                        Ready::NeedsFill => return Ok((NextStep::Fetch, walk, columns)),
-                        Ready::End => return Ok((NextStep::Done, walk, columns)),
+                        WalkStep::NeedsFill => return Ok((NextStep::Fetch, walk, columns)),
+                        WalkStep::End => return Ok((NextStep::Done, walk, columns)),
                     }
                 }
                 Ok((NextStep::Yield, walk, columns))
@@ -176,7 +175,7 @@ impl Exports {
 /// Streams all values of a bucket that are live at `at_ms` as NDJSON lines, for a backup. The lines
 /// are in no particular order, and omit the bucket's definition.
 pub fn backup_lines(
-    keys: &Keys,
+    kv: &Keys,
     snapshot: Option<&Arc<Snapshot>>,
     bucket: &Bucket,
     at_ms: u64,
@@ -185,21 +184,21 @@ pub fn backup_lines(
     let range = Range {
         prefix: Vec::new(),
         after: Vec::new(),
-        way: Way::Forward,
+        direction: ScanOrder::Forward,
     };
-    let walk = Joined::at(
-        keys,
+    let walk = JoinedWalk::with_snapshot(
+        kv,
         snapshot,
         bucket.id,
         range,
-        Depth::Whole,
+        RowDetail::Whole,
         READ_AHEAD_ENTRIES,
         permit,
     )
     .in_any_order();
     Lines(ExportState {
         at_ms: Some(at_ms),
-        retries_pages: true,
+        should_retry_pages: true,
         ..ExportState::new(
             Encoder::Lines {
                 definition: None,
@@ -210,23 +209,23 @@ pub fn backup_lines(
     })
 }
 
-fn walk_all(keys: &Keys, bucket: &Bucket, prefix: Vec<u8>, permit: Arc<Permit>) -> Joined {
+fn walk_all(kv: &Keys, bucket: &Bucket, prefix: Vec<u8>, permit: Arc<Permit>) -> JoinedWalk {
     let range = Range {
         prefix,
         after: Vec::new(),
-        way: Way::Forward,
+        direction: ScanOrder::Forward,
     };
-    Joined::new(
-        keys,
+    JoinedWalk::new(
+        kv,
         bucket.id,
         range,
-        Depth::Whole,
+        RowDetail::Whole,
         READ_AHEAD_ENTRIES,
         permit,
     )
 }
 
-/// The lines of a bucket, for a backup.
+/// A stream of a bucket's NDJSON lines, for a backup.
 pub struct Lines(ExportState);
 
 impl Lines {
@@ -235,39 +234,40 @@ impl Lines {
         self.0.highest_stamp
     }
 
-    /// The next chunk, or `None` at the end, and the remaining lines.
+    /// Returns the next chunk, or `None` at the end, together with the rest of the stream.
     pub async fn next(self) -> Result<(Option<Bytes>, Self), NodeError> {
         next_chunk(self.0)
             .await
-            .map(|(chunk, job)| (chunk, Self(job)))
+            .map(|(chunk, export)| (chunk, Self(export)))
     }
 }
 
-/// The next chunk of a job, or `None` at the end. It holds no thread while it waits for other
-/// nodes.
-async fn next_chunk(mut job: ExportState) -> Result<(Option<Bytes>, ExportState), NodeError> {
+/// Produces the next chunk of an export, or `None` at the end. No thread is held while it waits for
+/// other nodes.
+async fn next_chunk(mut export: ExportState) -> Result<(Option<Bytes>, ExportState), NodeError> {
     let mut chunk = Vec::new();
     loop {
         let written = worker::block("exporting", move || {
-            Ok((job.write(&mut chunk)?, job, chunk))
+            Ok((export.write(&mut chunk)?, export, chunk))
         });
         let next_step;
-        (next_step, job, chunk) = written.await?;
+        (next_step, export, chunk) = written.await?;
         match next_step {
-            NextStep::Fetch => job.fetch_page().await?,
+            NextStep::Fetch => export.fetch_page().await?,
             NextStep::Yield => {}
-            NextStep::Done => return Ok(((!chunk.is_empty()).then(|| chunk.into()), job)),
+            NextStep::Done => return Ok(((!chunk.is_empty()).then(|| chunk.into()), export)),
         }
     }
 }
 
 /// The state of an export between chunks.
 struct ExportState {
-    format: Encoder,
-    walk: Joined,
+    encoder: Encoder,
+    /// The cursor over the bucket's entries, merged from the replicas.
+    walk: JoinedWalk,
     wrote_header: bool,
-    retries_pages: bool,
-    /// The time against which values expire. `None` uses this node's clock.
+    should_retry_pages: bool,
+    /// The time at which expiry is evaluated. `None` uses this node's current time.
     at_ms: Option<u64>,
     highest_stamp: Option<Stamp>,
 }
@@ -294,24 +294,24 @@ enum NextStep {
 }
 
 impl ExportState {
-    fn new(format: Encoder, walk: Joined) -> Self {
+    fn new(encoder: Encoder, walk: JoinedWalk) -> Self {
         Self {
-            format,
+            encoder,
             walk,
             wrote_header: false,
-            retries_pages: false,
+            should_retry_pages: false,
             at_ms: None,
             highest_stamp: None,
         }
     }
 
-    /// Fetches the next page. A retry is safe, because a failed walk resumes after its last
-    /// complete key.
+    /// Fetches the next page. A retry is safe, because after a failure the cursor resumes behind
+    /// its last complete key.
     async fn fetch_page(&mut self) -> Result<(), NodeError> {
         let mut retries = PageRetries::default();
         loop {
             match self.walk.fill(SteadyTime::now() + OPERATION_BUDGET).await {
-                Err(error) if self.retries_pages => retries.wait_or_give_up(error).await?,
+                Err(error) if self.should_retry_pages => retries.wait_or_give_up(error).await?,
                 filled => return filled,
             }
         }
@@ -319,22 +319,22 @@ impl ExportState {
 
     /// Appends the entries that are already fetched to a chunk.
     fn write(&mut self, chunk: &mut Vec<u8>) -> Result<NextStep, NodeError> {
-        if let Encoder::Table { columns, style } = &self.format
+        if let Encoder::Table { columns, style } = &self.encoder
             && !std::mem::replace(&mut self.wrote_header, true)
         {
             style.write_header(columns, chunk)?;
         }
 
         while chunk.len() < CHUNK_BYTES {
-            match self.walk.ready() {
-                Ready::Entry(entry) => {
+            match self.walk.try_next() {
+                WalkStep::Entry(entry) => {
                     let key = Key::new(entry.key().to_vec())?;
                     let now_ms = self.at_ms.unwrap_or_else(|| WallTime::now().as_millis());
                     self.highest_stamp = self.highest_stamp.max(entry.object.highest_stamp());
                     self.write_entry(&key, &entry.object, now_ms, chunk)?;
                 }
-                Ready::NeedsFill => return Ok(NextStep::Fetch),
-                Ready::End => break,
+                WalkStep::NeedsFill => return Ok(NextStep::Fetch),
+                WalkStep::End => break,
             }
         }
         Ok(NextStep::Done)
@@ -345,24 +345,30 @@ impl ExportState {
         key: &Key,
         object: &Object,
         now_ms: u64,
-        to: &mut Vec<u8>,
+        output: &mut Vec<u8>,
     ) -> Result<(), NodeError> {
-        match &mut self.format {
+        match &mut self.encoder {
             Encoder::Lines {
                 definition,
                 spacing,
             } => {
-                let live: Vec<&Sibling> = object.live(now_ms).collect();
-                let definition = if live.is_empty() {
+                let live_siblings: Vec<&Sibling> = object.live(now_ms).collect();
+                let definition = if live_siblings.is_empty() {
                     None
                 } else {
                     definition.take()
                 };
-                exported::write(key, &live, now_ms, (definition.as_ref(), *spacing), to)
-                    .map_err(NodeError::io("writing an export"))
+                exported::write(
+                    key,
+                    &live_siblings,
+                    now_ms,
+                    (definition.as_ref(), *spacing),
+                    output,
+                )
+                .map_err(NodeError::io("writing an export"))
             }
             Encoder::Table { columns, style } => match only_value(key, object, now_ms)? {
-                Some(body) => style.write_row(columns, key, body, to),
+                Some(body) => style.write_row(columns, key, body, output),
                 None => Ok(()),
             },
         }
@@ -376,16 +382,16 @@ fn only_value<'o>(
     now_ms: u64,
 ) -> Result<Option<&'o [u8]>, NodeError> {
     let mut live = object.live(now_ms);
-    let first = live
+    let first_body = live
         .next()
         .and_then(|sibling| sibling.live(now_ms))
         .map(|(_, body)| &*body.0);
     match live.count() {
-        0 => Ok(first),
-        others => Err(NodeError::Unsuitable(format!(
+        0 => Ok(first_body),
+        other_values => Err(NodeError::Unsuitable(format!(
             "key `{}` has {} values side by side, which a CSV row cannot hold; export as NDJSON",
             key.as_bytes().escape_ascii(),
-            others + 1
+            other_values + 1
         ))),
     }
 }

@@ -1,6 +1,7 @@
 //! Imports the rows of a file into a bucket, one key per row. The whole upload goes into an
-//! anonymous file, which is read twice. The first pass changes nothing, and refuses a file that
-//! cannot be read to its end or would silently lose rows.
+//! anonymous temporary file, which is read twice. The first pass (the survey) changes nothing, and
+//! refuses a file that cannot be read to its end or would silently lose rows. The second pass
+//! stores the rows.
 //!
 //! A row whose value is already stored is not written again, so an import can be repeated or
 //! resumed with the same result. If several rows have the same key, the last one wins.
@@ -62,17 +63,17 @@ pub use text::is_web_page;
 
 #[derive(Debug, Clone)]
 pub struct ImportOptions {
-    pub shape: ParseOptions,
-    /// What happens to keys that have a value.
+    pub parse_options: ParseOptions,
+    /// What to do with a row whose key already has a value.
     pub existing: ExistingRow,
 }
 
 /// A row that was not stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RowError {
-    /// The line number, from 1 and counting the header.
+    /// The line number, starting at 1. The header counts as a line.
     pub line: u64,
-    /// CSV: the field, from 1. NDJSON: the character, from 1.
+    /// The position in the line, starting at 1: the field for CSV, and the character for NDJSON.
     pub column: u64,
     pub reason: String,
 }
@@ -82,12 +83,12 @@ pub struct RowError {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct ImportReport {
     pub bucket: String,
-    /// The import created the bucket.
+    /// Whether the import created the bucket.
     pub bucket_made: bool,
     pub rows: u64,
     /// Rows written durably.
     pub stored: u64,
-    /// How many of the `stored` rows replaced another value.
+    /// How many of the `stored` rows overwrote a different value.
     #[serde(skip)]
     pub changed: u64,
     /// Rows whose value was already stored.
@@ -100,12 +101,12 @@ pub struct ImportReport {
     /// Rows skipped because they had expired.
     #[serde(default)]
     pub expired: u64,
-    /// The first rejected or replaced rows.
+    /// The errors of the first rejected or replaced rows. Later errors are only counted.
     pub errors: Vec<RowError>,
     /// Other remarks about the file.
     #[serde(default)]
     pub notes: Vec<String>,
-    /// How the file's columns differ from those of the rows that it replaced.
+    /// How the file's columns differ from the columns of the stored rows that it overwrote.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub columns: Option<String>,
 }
@@ -114,10 +115,9 @@ pub struct ImportReport {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ImportProgress {
-    Progress {
-        done: u64,
-        rows: u64,
-    },
+    /// `done` of the file's `rows` have been processed.
+    Progress { done: u64, rows: u64 },
+    /// A row was not stored. `row` is its text.
     Rejected {
         #[serde(flatten)]
         error: RowError,
@@ -143,7 +143,7 @@ pub struct Import {
 #[derive(Clone)]
 pub struct Imports {
     pub control: Arc<Control>,
-    pub keys: Keys,
+    pub kv: Keys,
     pub disk: Arc<DataDisk>,
     pub permits: Arc<Permits>,
 }
@@ -156,7 +156,7 @@ pub struct SurveyedFile {
     permit: Permit,
 }
 
-/// The digests of a file's keys.
+/// The set of a file's keys, held as hashes, and the file's row counts.
 pub struct FileKeys {
     pub rows: u64,
     pub rejected: u64,
@@ -171,32 +171,35 @@ impl FileKeys {
 }
 
 impl SurveyedFile {
-    /// Describes the changed columns, if the file would take one out of the stored rows of bucket
-    /// `name`.
-    pub async fn lost_column(
+    /// Describes the change of columns if importing the file would remove a column from the rows
+    /// stored in `bucket`. Otherwise returns `None`.
+    pub async fn describe_lost_column(
         &self,
         imports: &Imports,
-        name: &str,
+        bucket_name: &str,
         bucket: &Bucket,
-        keys: &FileKeys,
+        file_keys: &FileKeys,
     ) -> Result<Option<String>, NodeError> {
         let Survey {
             sample, columns, ..
         } = &self.survey;
-        let drift = match sample.compare(&imports.keys, name, &bucket.columns).await? {
+        let drift = match sample
+            .compare(&imports.kv, bucket_name, &bucket.columns)
+            .await?
+        {
             Some(drift) if drift.loses_column => Some(drift),
             Some(_) | None => {
                 drift::find_lost_column(
-                    &imports.keys,
+                    &imports.kv,
                     bucket,
                     columns,
-                    self.options.shape.key.is_none(),
-                    |key| keys.contains(key),
+                    self.options.parse_options.key.is_none(),
+                    |key| file_keys.contains(key),
                 )
                 .await?
             }
         };
-        Ok(drift.map(|drift| drift.text))
+        Ok(drift.map(|drift| drift.description))
     }
 
     pub fn take_keys(&mut self) -> FileKeys {
@@ -216,10 +219,10 @@ impl SurveyedFile {
 }
 
 impl Imports {
-    pub fn new(runtime: &Runtime, keys: Keys) -> Self {
+    pub fn new(runtime: &Runtime, kv: Keys) -> Self {
         Self {
             control: runtime.control.clone(),
-            keys,
+            kv,
             disk: runtime.disk.clone(),
             permits: runtime.permits.clone(),
         }
@@ -229,36 +232,36 @@ impl Imports {
     pub async fn begin(
         &self,
         caller: &Caller,
-        name: &str,
+        bucket_name: &str,
         options: ImportOptions,
         body: Pieces,
     ) -> Result<Import, NodeError> {
-        check_bucket_name(name)
+        check_bucket_name(bucket_name)
             .map_err(|error| NodeError::Control(Refused::BadName(error.to_string())))?;
-        self.control.view().check_writable(name)?;
-        self.control.state().check_no_files(name)?;
-        self.control.state().check_no_objects(name)?;
+        self.control.view().check_writable(bucket_name)?;
+        self.control.state().check_no_files(bucket_name)?;
+        self.control.state().check_no_objects(bucket_name)?;
 
         // Refuse early if busy, but do not hold a permit during a slow upload.
-        drop(self.permits.long_job()?);
+        drop(self.permits.acquire_long_job()?);
         let file = self.disk.spool_to_file(body).await;
         // Check access before the upload's result, because revoked access may be why the upload was
         // aborted.
         self.control.recheck_access(caller)?;
         let mut surveyed = self.survey(file?, options).await?;
-        // Free the key digests. Only a mirroring source needs them, to delete the keys that its
-        // file lacks.
+        // Free the key digests. Only a mirror (a scheduled import that deletes the keys that its
+        // file lacks) needs them.
         drop(surveyed.take_keys());
 
-        // Check again, because a source may have begun to mirror into the bucket during the upload.
-        self.control.view().check_writable(name)?;
-        let import = self.prepare(caller, name, surveyed, None).await?;
+        // Check again, because the bucket may have become the target of a mirror during the upload.
+        self.control.view().check_writable(bucket_name)?;
+        let import = self.prepare(caller, bucket_name, surveyed, None).await?;
         // Write the audit entry before the first row, so that no import goes unrecorded.
         self.control
             .record_audit(
                 caller,
-                AuditAction::WriteData.on(ResourceKind::Bucket, name),
-                format!("imports into bucket `{name}`"),
+                AuditAction::WriteData.on(ResourceKind::Bucket, bucket_name),
+                format!("imports into bucket `{bucket_name}`"),
             )
             .await?;
         Ok(import)
@@ -270,20 +273,27 @@ impl Imports {
         file: File,
         options: ImportOptions,
     ) -> Result<SurveyedFile, FileRefusal> {
-        let permit = self.permits.long_job()?;
-        let shape = options.shape;
+        let permit = self.permits.acquire_long_job()?;
+        let parse_options = options.parse_options;
         let disk = Arc::clone(&self.disk);
-        let read = worker::block("reading a file", move || {
-            let unpack::UnpackedFile { file, shape, notes } = unpack::unpack(file, shape, &disk)?;
-            let scanned = Survey::scan_any_layout(&file, shape);
-            Ok((file, notes, scanned))
+        let first_pass = worker::block("reading a file", move || {
+            let unpack::UnpackedFile {
+                file,
+                parse_options,
+                notes,
+            } = unpack::unpack(file, parse_options, &disk)?;
+            let survey_result = Survey::scan_any_layout(&file, parse_options);
+            Ok((file, notes, survey_result))
         });
-        let (file, notes, scanned) = read.await?;
-        let (shape, mut survey) = scanned?;
+        let (file, notes, survey_result) = first_pass.await?;
+        let (parse_options, mut survey) = survey_result?;
         survey.layout_notes.splice(..0, notes);
 
-        let options = ImportOptions { shape, ..options };
-        survey.check(&options.shape)?;
+        let options = ImportOptions {
+            parse_options,
+            ..options
+        };
+        survey.check(&options.parse_options)?;
         Ok(SurveyedFile {
             options,
             file,
@@ -292,12 +302,12 @@ impl Imports {
         })
     }
 
-    /// Creates the bucket if it is missing. With a lease, the import writes only while the lease is
-    /// valid.
+    /// Creates the bucket if it is missing, and returns the import, ready to run. With a task's
+    /// `lease`, the import writes only while that lease is valid.
     pub async fn prepare(
         &self,
         caller: &Caller,
-        name: &str,
+        bucket_name: &str,
         surveyed: SurveyedFile,
         lease: Option<LeaseWatch>,
     ) -> Result<Import, NodeError> {
@@ -308,41 +318,42 @@ impl Imports {
             permit,
         } = surveyed;
         let creator = caller.based_on(self.control.state());
-        let created = match self.control.view_with_bucket(name).await {
+        let is_bucket_created = match self.control.view_with_bucket(bucket_name).await {
             Ok(_) => false,
             Err(_missing) if caller.is_limited() => {
-                let why =
-                    format!("bucket `{name}` does not exist, and a limited token cannot create it");
-                return Err(caller.out_of_reach(&why));
+                let reason = format!(
+                    "bucket `{bucket_name}` does not exist, and a limited token cannot create it"
+                );
+                return Err(caller.outside_areas_error(&reason));
             }
             Err(_missing) if survey.bucket_options().kind == Some(Kind::Register) => {
-                let why = "this is the export of a register, and an import could make its fences repeat; nothing was \
+                let reason = "this is the export of a register, and an import could make its fences repeat; nothing was \
                     stored; restore a backup instead, or first create a bucket of another kind";
-                return Err(NodeError::Unsuitable(why.to_owned()));
+                return Err(NodeError::Unsuitable(reason.to_owned()));
             }
             Err(_missing) if survey.bucket_options().kind == Some(Kind::Queue) => {
-                let why = "this is the export of a queue; nothing was stored; restore a backup instead, or first \
+                let reason = "this is the export of a queue; nothing was stored; restore a backup instead, or first \
                     create a bucket of another kind";
-                return Err(NodeError::Unsuitable(why.to_owned()));
+                return Err(NodeError::Unsuitable(reason.to_owned()));
             }
             Err(_missing) => match self
                 .control
-                .put_bucket(&creator, name, survey.bucket_options())
+                .put_bucket(&creator, bucket_name, survey.bucket_options())
                 .await
             {
-                // Somebody else has just created it, and their definition stays.
+                // A concurrent request has just created the bucket, so keep its definition.
                 Err(error) if error.is_concurrent_change() => false,
                 result => result?,
             },
         };
 
-        let view = self.control.view_with_bucket(name).await?;
-        view.check_takes_values(name)?;
-        view.state.check_no_objects(name)?;
-        let bucket = view.named(name)?.clone();
+        let view = self.control.view_with_bucket(bucket_name).await?;
+        view.check_accepts_plain_writes(bucket_name)?;
+        view.state.check_no_objects(bucket_name)?;
+        let bucket = view.value_bucket(bucket_name)?.clone();
         let report = ImportReport {
-            bucket: name.to_owned(),
-            bucket_made: created,
+            bucket: bucket_name.to_owned(),
+            bucket_made: is_bucket_created,
             notes: survey.notes(),
             ..ImportReport::default()
         };
@@ -361,9 +372,13 @@ impl Imports {
 }
 
 impl Import {
-    /// Stores the rows and waits until they are durable. Dropping the receiver of `to` ends the
-    /// import. After an error the earlier rows are stored, and repeating the import resumes it.
-    pub async fn run(self, to: mpsc::Sender<ImportProgress>) -> Result<ImportReport, NodeError> {
+    /// Stores the rows and waits until they are durable. Dropping the receiver of `progress_tx`
+    /// ends the import. After an error, the earlier rows remain stored, and repeating the import
+    /// resumes it.
+    pub async fn run(
+        self,
+        progress_tx: mpsc::Sender<ImportProgress>,
+    ) -> Result<ImportReport, NodeError> {
         let Self {
             imports,
             lease,
@@ -376,43 +391,43 @@ impl Import {
             permit,
         } = self;
         let columns = merge_columns(&bucket.columns, &survey.columns);
-        let name = report.bucket.clone();
+        let bucket_name = report.bucket.clone();
         let existing = options.existing;
         if matches!(existing, ExistingRow::Replace) && !report.bucket_made {
             match survey
                 .sample
-                .compare(&imports.keys, &name, &bucket.columns)
+                .compare(&imports.kv, &bucket_name, &bucket.columns)
                 .await
             {
-                Ok(drift) => report.columns = drift.map(|drift| drift.text),
+                Ok(drift) => report.columns = drift.map(|drift| drift.description),
                 Err(error) => report.notes.push(format!(
                     "the columns were not compared with the stored ones: {error}"
                 )),
             }
         }
 
-        let shape = options.shape;
-        let storing = ImportWriter::new(
-            imports.keys,
+        let parse_options = options.parse_options;
+        let writer = ImportWriter::new(
+            imports.kv,
             bucket,
             existing,
             report,
-            ProgressReporter::new(to, survey.rows),
+            ProgressReporter::new(progress_tx, survey.rows),
         )
         .with_lease(lease);
-        let stored = worker::block("importing", move || {
+        let second_pass = worker::block("importing", move || {
             let _permit = permit;
-            store_all(storing, &survey, &file, &shape)
+            store_all(writer, &survey, &file, &parse_options)
         });
-        let report = stored.await?;
+        let report = second_pass.await?;
 
         if let Some(columns) = &report.columns {
             imports
                 .control
                 .record_audit(
                     &caller,
-                    AuditAction::ChangeColumns.on(ResourceKind::Bucket, &name),
-                    format!("changes the columns of bucket `{name}`: {columns}"),
+                    AuditAction::ChangeColumns.on(ResourceKind::Bucket, &bucket_name),
+                    format!("changes the columns of bucket `{bucket_name}`: {columns}"),
                 )
                 .await?;
         }
@@ -424,7 +439,7 @@ impl Import {
                 .submit(
                     &caller,
                     Command::SetColumns {
-                        bucket: name,
+                        bucket: bucket_name,
                         columns,
                     },
                 )
@@ -435,38 +450,38 @@ impl Import {
 
     /// Like [`Import::run`], without progress events.
     pub async fn run_without_progress(self) -> Result<ImportReport, NodeError> {
-        let (to, mut events) = mpsc::channel(1);
+        let (progress_tx, mut events) = mpsc::channel(1);
         let discard = async { while events.recv().await.is_some() {} };
-        tokio::join!(self.run(to), discard).0
+        tokio::join!(self.run(progress_tx), discard).0
     }
 }
 
-/// Appends a file's new columns to those of the bucket. Returns `None` if there are none.
-fn merge_columns(known: &[String], new: &[String]) -> Option<Vec<String>> {
-    let more: Vec<_> = new
+/// Appends a file's new columns to the bucket's columns. Returns `None` if no column is new.
+fn merge_columns(bucket_columns: &[String], file_columns: &[String]) -> Option<Vec<String>> {
+    let added: Vec<_> = file_columns
         .iter()
-        .filter(|column| !known.contains(column))
+        .filter(|column| !bucket_columns.contains(column))
         .cloned()
         .collect();
-    if more.is_empty() {
+    if added.is_empty() {
         return None;
     }
 
-    let all = [known, &more].concat();
-    // If the union exceeds the header limits, record only this file's columns. An export discovers
-    // the others itself.
-    let fits = rows::check_header(&all).is_ok();
-    Some(if fits { all } else { new.to_vec() })
+    let merged = [bucket_columns, &added].concat();
+    // If the merged list exceeds the header limits, record only this file's columns. An export
+    // finds the other columns by scanning the values.
+    let fits = rows::check_header(&merged).is_ok();
+    Some(if fits { merged } else { file_columns.to_vec() })
 }
 
 fn open_rows<'f>(
     mut file: &'f File,
-    shape: &ParseOptions,
+    parse_options: &ParseOptions,
 ) -> io::Result<Rows<Box<dyn io::Read + 'f>>> {
     file.rewind()?;
     Rows::open(
         compressed::gunzipped(file)?,
-        shape,
+        parse_options,
         WallTime::now().as_millis(),
     )
 }
@@ -481,72 +496,74 @@ struct Survey {
     /// The definition of the bucket that an export came from.
     definition: Option<exported::SourceBucket>,
     has_siblings: bool,
+    /// Some rows of the file, to compare with the stored rows and so detect changed columns.
     sample: drift::Sample,
     /// The seed of the key digests. It is random, so that a collision does not recur in the next
     /// import.
     seed: u64,
     /// The digests of all keys.
     digests: HashSet<u64>,
-    /// The row number and line of the last row of each repeated key, by digest. One line may hold
-    /// several rows.
-    repeated: HashMap<u64, (u64, u64)>,
+    /// For each repeated key, by digest: the row number and the line of its last row. The line
+    /// alone does not identify a row, because one line may hold several.
+    repeated_keys: HashMap<u64, (u64, u64)>,
     /// The first line that repeats a key, and that key.
-    first_repeated: Option<(u64, String)>,
-    /// The number of keys with surrounding spaces, and the line of the first.
+    first_repeated_key: Option<(u64, String)>,
+    /// The number of keys with leading or trailing spaces, and the line of the first such key.
     padded_keys: Option<(u64, u64)>,
     /// Which sheet was read, and where its header is.
     layout_notes: Vec<String>,
 }
 
 impl Survey {
-    /// Runs the first pass. If the file is one JSON object that is not itself a row, searches it
-    /// for an array of rows. Returns the shape with which the second pass must read the file.
+    /// Runs the first pass. If the file is one JSON object that is not itself a row, searches that
+    /// object for an array of rows. Also returns the options with which the second pass must read
+    /// the file.
     fn scan_any_layout(
         file: &File,
-        shape: ParseOptions,
+        parse_options: ParseOptions,
     ) -> Result<(ParseOptions, Self), FileRefusal> {
-        let plain = Self::scan(file, &shape);
-        let key = shape.key.as_deref();
-        let is_one_object = match &plain {
+        let direct_scan = Self::scan(file, &parse_options);
+        let key = parse_options.key.as_deref();
+        let is_one_object = match &direct_scan {
             Ok(survey) => {
                 survey.rows == 1 && (survey.rejected == 1 || key == Some(columns::ROW_NUMBER))
             }
             Err(_no_export) => key.is_none(),
         };
-        if shape.format != Format::Ndjson
+        if parse_options.format != Format::Ndjson
             || !is_one_object
             || key.is_some_and(|key| key.contains(wrapper::ARRAY_PATH_SEPARATOR))
         {
-            return Ok((shape, plain?));
+            return Ok((parse_options, direct_scan?));
         }
 
-        let open = || {
+        let open_text_at_start = || {
             let mut file = file;
             file.rewind()?;
-            rows::open_text(compressed::gunzipped(file)?, &shape).map(|(text, _)| text)
+            rows::open_text(compressed::gunzipped(file)?, &parse_options).map(|(text, _)| text)
         };
-        let Some(key) =
-            wrapper::find_nested_key(open, key).map_err(|error| FileRefusal::unreadable(&error))?
+        let Some(key) = wrapper::find_nested_key(open_text_at_start, key)
+            .map_err(|error| FileRefusal::unreadable(&error))?
         else {
-            return Ok((shape, plain?));
+            return Ok((parse_options, direct_scan?));
         };
 
         let note = format!(
             "the file is one object, so the rows inside it were read, as with `--key '{key}'`"
         );
-        let shape = ParseOptions {
+        let parse_options = ParseOptions {
             key: Some(key),
-            ..shape
+            ..parse_options
         };
-        let mut survey = Self::scan(file, &shape)?;
+        let mut survey = Self::scan(file, &parse_options)?;
         survey.layout_notes.push(note);
-        Ok((shape, survey))
+        Ok((parse_options, survey))
     }
 
-    /// Runs the first pass, reading the file only as `shape` specifies.
-    fn scan(file: &File, shape: &ParseOptions) -> Result<Self, FileRefusal> {
-        let failed = |error: io::Error| FileRefusal::unreadable(&error);
-        let mut rows = open_rows(file, shape).map_err(failed)?;
+    /// Runs the first pass exactly as `parse_options` specifies, without searching for nested rows.
+    fn scan(file: &File, parse_options: &ParseOptions) -> Result<Self, FileRefusal> {
+        let to_refusal = |error: io::Error| FileRefusal::unreadable(&error);
+        let mut rows = open_rows(file, parse_options).map_err(to_refusal)?;
         let seed = rng::nonzero_u64().map_err(NodeError::io("reading a file"))?;
         let mut survey = Self {
             columns: rows.columns().to_vec(),
@@ -554,11 +571,11 @@ impl Survey {
             ..Self::default()
         };
 
-        let mut seen = HashSet::new();
-        while let Some(ImportRow { line, entry }) = rows.next_row().map_err(failed)? {
+        let mut seen_digests = HashSet::new();
+        while let Some(ImportRow { line, entry }) = rows.next_row().map_err(to_refusal)? {
             survey.rows += 1;
             match entry {
-                Ok(entry) => survey.add_entry(line, &entry, &mut seen),
+                Ok(entry) => survey.add_entry(line, &entry, &mut seen_digests),
                 Err((column, reason)) => {
                     survey.rejected += 1;
                     survey.first_error.get_or_insert(RowError {
@@ -570,26 +587,26 @@ impl Survey {
             }
         }
 
-        survey.digests = seen;
+        survey.digests = seen_digests;
         survey.layout_notes = rows.notes();
-        if let ([first, _, ..], None) = (survey.columns.as_slice(), &shape.key) {
+        if let ([first_column, _, ..], None) = (survey.columns.as_slice(), &parse_options.key) {
             survey.layout_notes.push(format!(
-                "the keys are from the first column, `{first}`; `--key` chooses another"
+                "the keys are from the first column, `{first_column}`; `--key` chooses another"
             ));
         }
         survey.definition = rows.take_definition();
         Ok(survey)
     }
 
-    fn add_entry(&mut self, line: u64, entry: &ImportEntry, seen: &mut HashSet<u64>) {
+    fn add_entry(&mut self, line: u64, entry: &ImportEntry, seen_digests: &mut HashSet<u64>) {
         self.has_siblings |= entry.values.len() > 1;
         let key = entry.key.as_bytes();
         let digest = self.digest(key);
         self.sample.offer(digest, entry);
 
-        if !seen.insert(digest) {
-            self.repeated.insert(digest, (self.rows, line));
-            self.first_repeated
+        if !seen_digests.insert(digest) {
+            self.repeated_keys.insert(digest, (self.rows, line));
+            self.first_repeated_key
                 .get_or_insert_with(|| (line, key.escape_ascii().to_string()));
         }
         if key.trim_ascii() != key {
@@ -602,17 +619,18 @@ impl Survey {
     }
 
     /// Refuses a file with too few valid rows, or whose default key column is not unique.
-    fn check(&self, shape: &ParseOptions) -> Result<(), FileRefusal> {
+    fn check(&self, parse_options: &ParseOptions) -> Result<(), FileRefusal> {
         if let Some(RowError {
             line,
             column,
             reason,
         }) = &self.first_error
-            && let Some(others) =
-                rows::too_few_valid_message(self.rows, self.rejected, shape.format)
+            && let Some(message_suffix) =
+                rows::too_few_valid_message(self.rows, self.rejected, parse_options.format)
         {
-            let message =
-                format!("line {line}, column {column}: {reason}{others}; nothing was stored");
+            let message = format!(
+                "line {line}, column {column}: {reason}{message_suffix}; nothing was stored"
+            );
             let summary = format!(
                 "{} of its {} rows are invalid, the first in line {line}",
                 self.rejected, self.rows
@@ -620,13 +638,15 @@ impl Survey {
             return Err(FileRefusal::unsuitable(message, summary));
         }
 
-        match (&self.first_repeated, self.columns.split_first()) {
-            (Some((line, key)), Some((first, others))) if shape.key.is_none() => {
-                let others = others.join(", ");
+        match (&self.first_repeated_key, self.columns.split_first()) {
+            (Some((line, key)), Some((first_column, other_columns)))
+                if parse_options.key.is_none() =>
+            {
+                let other_columns = other_columns.join(", ");
                 let message = format!(
-                    "the first column, `{first}`, is not unique: line {line} repeats `{key}`; nothing was stored. \
-                     Choose the column with the keys (`--key`): {others}. `--key A,B` joins several columns, and \
-                     `--key :row` numbers the rows. If you choose `{first}`, the last row of each key is stored"
+                    "the first column, `{first_column}`, is not unique: line {line} repeats `{key}`; nothing was stored. \
+                     Choose the column with the keys (`--key`): {other_columns}. `--key A,B` joins several columns, and \
+                     `--key :row` numbers the rows. If you choose `{first_column}`, the last row of each key is stored"
                 );
                 let summary =
                     format!("no key is set, and line {line} repeats a value of the first column");
@@ -687,53 +707,58 @@ impl Survey {
 
 /// The second pass: stores the rows, and reports those that are invalid or replaced by a later row.
 fn store_all(
-    mut storing: ImportWriter,
+    mut writer: ImportWriter,
     survey: &Survey,
     file: &File,
-    shape: &ParseOptions,
+    parse_options: &ParseOptions,
 ) -> Result<ImportReport, NodeError> {
-    let mut rows = open_rows(file, shape).map_err(|error| FileRefusal::unreadable(&error))?;
-    let mut number = 0;
+    let mut rows =
+        open_rows(file, parse_options).map_err(|error| FileRefusal::unreadable(&error))?;
+    let mut row_number = 0;
     while let Some(ImportRow { line, entry }) = rows
         .next_row()
         .map_err(|error| FileRefusal::unreadable(&error))?
     {
-        number += 1;
-        let text = || rows.text();
+        row_number += 1;
+        let row_text = || rows.text();
         match entry {
-            Ok(entry) => match survey.repeated.get(&survey.digest(entry.key.as_bytes())) {
-                Some((last, at)) if *last != number => {
-                    storing.record_replaced_row(line, *at, &text)?
+            Ok(entry) => match survey
+                .repeated_keys
+                .get(&survey.digest(entry.key.as_bytes()))
+            {
+                Some((last_row_number, last_line)) if *last_row_number != row_number => {
+                    writer.record_replaced_row(line, *last_line, &row_text)?
                 }
-                Some(_) | None => storing.import_entry(line, entry, &text)?,
+                Some(_) | None => writer.import_entry(line, entry, &row_text)?,
             },
-            Err((column, reason)) => storing.record_invalid_row(
+            Err((column, reason)) => writer.record_invalid_row(
                 RowError {
                     line,
                     column,
                     reason,
                 },
-                &text,
+                &row_text,
             )?,
         }
     }
-    storing.finish()
+    writer.finish()
 }
 
 /// Whether a file is valid text in UTF-8, or in the encoding of its byte order mark. It blocks.
 pub fn is_unicode_text(mut file: &File) -> io::Result<bool> {
     file.rewind()?;
-    let plain = compressed::ImportLimit::of_file(file.metadata()?.len()).gunzipped(file)?;
-    // The import reads the file again, and reports what else is wrong with it.
-    Ok(text::TextReader::open(plain, None)
+    let decompressed = compressed::ImportLimit::of_file(file.metadata()?.len()).gunzipped(file)?;
+    // Any error counts as invalid text here. The import reads the file again, and reports the other
+    // problems in detail.
+    Ok(text::TextReader::open(decompressed, None)
         .and_then(|mut text| io::copy(&mut text, &mut io::sink()))
         .is_ok())
 }
 
 /// For the fuzzer: parses a file without a node. Panics if a row's value is not valid JSON.
-pub fn read_all(bytes: &[u8], format: Format, key: Option<&str>) {
+pub fn fuzz_rows(bytes: &[u8], format: Format, key: Option<&str>) {
     let key_name = key.map(str::to_owned);
-    let shape = ParseOptions {
+    let parse_options = ParseOptions {
         format,
         key: key_name,
         encoding: None,
@@ -746,7 +771,7 @@ pub fn read_all(bytes: &[u8], format: Format, key: Option<&str>) {
         let _refused = wrapper::find_nested_key(|| Ok(bytes), key);
     }
 
-    let Ok(mut rows) = Rows::open(bytes, &shape, 0) else {
+    let Ok(mut rows) = Rows::open(bytes, &parse_options, 0) else {
         return;
     };
     while let Ok(Some(row)) = rows.next_row() {
@@ -767,7 +792,7 @@ pub fn read_all(bytes: &[u8], format: Format, key: Option<&str>) {
 }
 
 /// For the fuzzer: parses `bytes` as each kind of workbook part, and as a number format.
-pub fn read_as_workbook(bytes: &[u8]) {
+pub fn fuzz_workbook_parts(bytes: &[u8]) {
     archive::measure_in_all_roles(bytes);
     let _code = digits::format_as_code("2035", &String::from_utf8_lossy(bytes));
 }

@@ -1,4 +1,5 @@
-//! Imports files into buckets, and exports buckets as files. Sources and backups build on both.
+//! Imports files into buckets, and exports buckets as files. Scheduled imports (sources) and
+//! backups use this crate too.
 
 pub mod export;
 pub mod import;

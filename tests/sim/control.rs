@@ -168,7 +168,7 @@ fn change_view(view: &mut View, change: &Change) -> bool {
         Change::Copied(sink, key) => view.to_copy.remove(&(*sink, *key)),
         Change::Lost(node) => {
             let is_news = !view.layout.is_lost(*node);
-            view.layout.lost(*node);
+            view.layout.mark_lost(*node);
             is_news
         }
         Change::Report {
@@ -177,10 +177,10 @@ fn change_view(view: &mut View, change: &Change) -> bool {
             synced,
         } => {
             let before = view.layout.clone();
-            view.layout.report(*node, *adopted, synced, &numbers);
+            view.layout.handle_report(*node, *adopted, synced, &numbers);
             for bucket in &mut view.buckets {
                 if bucket.numbers.old.is_some() && view.layout.is_settled(bucket.numbers) {
-                    bucket.numbers = bucket.numbers.now.into();
+                    bucket.numbers = bucket.numbers.latest.into();
                 }
             }
             view.layout != before
@@ -196,7 +196,7 @@ impl View {
             weight: 1,
         };
         Self {
-            layout: Layout::first(machines[0], candidate),
+            layout: Layout::single_node(machines[0], candidate),
             buckets,
             sinks: Sinks::default(),
             to_copy: BTreeSet::new(),

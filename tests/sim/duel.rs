@@ -17,14 +17,16 @@ use crate::world::strong::value_of;
 use ringfort_base::id::{Incarnation, OpId};
 use ringfort_proto::cluster::purge::Floor;
 use ringfort_proto::kv::causal::{Actor, Dot};
-use ringfort_proto::kv::object::{Action, Condition, Memory, Object, Stamp};
+use ringfort_proto::kv::object::{Action, Condition, DedupClock, Object, Stamp};
 use ringfort_proto::kv::quorum::Quorum;
 use ringfort_proto::kv::strong::cell::{self, Ballot, Cell};
 use ringfort_proto::mutant::Mutant;
-use ringfort_proto::paxos::Rules;
+use ringfort_proto::paxos::PaxosQuorums;
 use ringfort_proto::paxos::operation::{OpRetention, Operation, OperationOutcome, Request, etag};
 use ringfort_proto::paxos::promise::Promise;
-use ringfort_proto::paxos::proposer::{BATCH_MAX, End, Input, Proposer, ProposerEffect, Start};
+use ringfort_proto::paxos::proposer::{
+    AcceptorResponse, BATCH_MAX, ProposalOutcome, ProposalParams, Proposer, ProposerEffect,
+};
 use ringfort_proto::paxos::read::{FastRead, ReadVerdict};
 
 const REQUESTS: usize = 80;
@@ -41,7 +43,7 @@ type Basis = (u64, u64);
 enum Message {
     Prepare(Basis, Ballot),
     Accept(Basis, Arc<Object>),
-    Vote(Basis, Ballot, Input),
+    Vote(Basis, Ballot, AcceptorResponse),
     Look(u64, usize),
     Seen(usize, Held),
     HandOver(usize, Request, u64),
@@ -69,7 +71,7 @@ struct Owner {
     durable: Held,
     newest: Held,
     /// Votes that wait for the next sync.
-    votes: Vec<(usize, u64, Ballot, Input)>,
+    votes: Vec<(usize, u64, Ballot, AcceptorResponse)>,
     epoch: u64,
     floor: Floor,
     /// Until then it hears of no newer epoch, and so takes no message of one.
@@ -124,7 +126,7 @@ struct Duel {
 
 /// Returns how many requests were answered, or the flaw in what the devices saw.
 pub fn run(seed: u64, mutant: Option<Mutant>) -> Result<usize, String> {
-    Mutant::switch(mutant);
+    Mutant::set_active(mutant);
     Ok(run_one(seed, false)? + run_one(seed, true)?)
 }
 
@@ -205,12 +207,12 @@ impl Duel {
         )
     }
 
-    fn rules(&self) -> Rules {
+    fn rules(&self) -> PaxosQuorums {
         let majority = Quorum {
             owners: (0..self.owners.len()).map(node_of).collect(),
             need: self.owners.len() / 2 + 1,
         };
-        Rules {
+        PaxosQuorums {
             writes: vec![majority.clone()],
             reads: majority,
         }
@@ -225,7 +227,7 @@ impl Duel {
     }
 
     fn send_after(&mut self, pause: Us, from: usize, to: usize, message: Message) {
-        if let Message::Vote(_, _, Input::Promised(_)) = message {
+        if let Message::Vote(_, _, AcceptorResponse::Promised(_)) = message {
             self.has_promised = Some(from);
         }
         let is_doubled = !matches!(message, Message::HandOver(..)) && self.rng.chance(30_000);
@@ -277,7 +279,7 @@ impl Duel {
                 owner.durable.clone_from(&owner.newest);
                 for (to, epoch, ballot, input) in std::mem::take(&mut owner.votes) {
                     let input = if epoch < self.owners[at].epoch {
-                        Input::Outdated
+                        AcceptorResponse::Outdated
                     } else {
                         input
                     };
@@ -294,7 +296,7 @@ impl Duel {
                 self.drive(at);
             }
             Event::Request if self.has_requests_left() => self.request(),
-            Event::GiveUp(ticket) => self.end(ticket, End::Unknown),
+            Event::GiveUp(ticket) => self.end(ticket, ProposalOutcome::Unknown),
             Event::Doubt(ticket, at) if self.fast_reads.remove(&ticket).is_some() => self.push(
                 at,
                 ticket,
@@ -357,7 +359,7 @@ impl Duel {
         let ticket = self.begin(None, None);
         let fast_read = FastRead::new(self.rules(), self.queue.now());
         self.queue.after(
-            fast_read.until_ms() - self.queue.now(),
+            fast_read.deadline_ms() - self.queue.now(),
             Event::Doubt(ticket, at),
         );
         self.fast_reads.insert(ticket, fast_read);
@@ -388,7 +390,7 @@ impl Duel {
             Operation::Write {
                 action,
                 condition,
-                name: None,
+                idempotency_key: None,
             }
             .into(),
             self.queue.now() + TIMEOUT,
@@ -403,28 +405,28 @@ impl Duel {
         self.drive(at);
     }
 
-    fn end(&mut self, ticket: usize, end: End) {
+    fn end(&mut self, ticket: usize, end: ProposalOutcome) {
         let (step, has_ended) = &mut self.steps[ticket];
         if std::mem::replace(has_ended, true) {
             return;
         }
-        step.ended = (end != End::Unknown).then(|| self.queue.now());
+        step.ended = (end != ProposalOutcome::Unknown).then(|| self.queue.now());
         match end {
-            End::Done(OperationOutcome::Found(found)) => {
+            ProposalOutcome::Done(OperationOutcome::Found(found)) => {
                 self.last_seen = found.and_then(|sibling| Some((value_of(&sibling)?, sibling.dot)));
                 step.expects = Some(self.last_seen.map(|(op, _)| op));
             }
-            End::Done(OperationOutcome::Written { dot, .. }) => {
+            ProposalOutcome::Done(OperationOutcome::Written { dot, .. }) => {
                 self.last_seen = step.writes.flatten().map(|op| (op, dot))
             }
-            End::Done(OperationOutcome::Refused(_, None)) => {
+            ProposalOutcome::Done(OperationOutcome::Refused(_, None)) => {
                 (step.expects, step.writes) = (Some(None), None)
             }
-            End::Done(OperationOutcome::Refused(..)) | End::Failed => {
+            ProposalOutcome::Done(OperationOutcome::Refused(..)) | ProposalOutcome::Failed => {
                 (step.expects, step.writes) = (None, None)
             }
-            End::Done(other) => unreachable!("{other:?}"),
-            End::Unknown => {}
+            ProposalOutcome::Done(other) => unreachable!("{other:?}"),
+            ProposalOutcome::Unknown => {}
         }
         self.queue
             .after(self.rng.within(1, self.weather.think), Event::Request);
@@ -440,7 +442,7 @@ impl Duel {
                     let rules = self.rules();
                     let basis = self.basis(at);
                     let owner = &mut self.owners[at];
-                    let memory = Memory {
+                    let memory = DedupClock {
                         now_ms: now,
                         has_just_started: false,
                     };
@@ -452,9 +454,9 @@ impl Duel {
                         counter: self.dots,
                     };
                     let keeping = OpRetention {
-                        memory,
+                        clock: memory,
                         proposal_ms: self.weather.think,
-                        name_ms: 0,
+                        idempotency_key_ms: 0,
                     };
                     owner.basis = basis;
                     let promise = if Mutant::PromiseOutlivesATimeout.is_on() {
@@ -463,16 +465,16 @@ impl Duel {
                         owner.promise.take()
                     };
                     owner.proposer.start(
-                        Start {
-                            chosen: promise.and_then(|(promise, held)| {
+                        ProposalParams {
+                            last_chosen: promise.and_then(|(promise, held)| {
                                 promise.redeem(held.as_deref(), dot.actor, basis)
                             }),
-                            rules,
+                            quorums: rules,
                             dot,
                             wall_ms: now + owner.clock_ms,
-                            above: None,
-                            keeping,
-                            around: Default::default(),
+                            stamp_lower_bound: None,
+                            retention: keeping,
+                            context: Default::default(),
                         },
                         now,
                     );
@@ -490,23 +492,23 @@ impl Duel {
                     let promise = Promise {
                         ballot,
                         epoch: basis.0,
-                        floor: basis.1,
+                        purge_floor: basis.1,
                     };
                     self.owners[at].promise = Some((promise, self.owners[at].proposed.take()));
                 }
-                ProposerEffect::HandOver {
+                ProposerEffect::Forward {
                     ticket,
                     request,
                     deadline_ms,
                 } if !self.rng.chance(self.weather.hand_overs) => {
                     self.push(at, ticket, request, deadline_ms, true)
                 }
-                ProposerEffect::HandOver {
+                ProposerEffect::Forward {
                     ticket,
                     request,
                     deadline_ms,
                 } => self.send(at, 0, Message::HandOver(ticket, request, deadline_ms)),
-                ProposerEffect::End(ticket, end) => self.end(ticket, end),
+                ProposerEffect::Respond(ticket, end) => self.end(ticket, end),
             }
         }
         if let Some(due) = self.owners[at].proposer.poll_timeout() {
@@ -535,17 +537,18 @@ impl Duel {
                     at,
                     basis,
                     ballot,
-                    promised.map(|object| (Arc::clone(&object), Input::Promised(object))),
+                    promised
+                        .map(|object| (Arc::clone(&object), AcceptorResponse::Promised(object))),
                 );
             }
             Message::Accept(basis, proposal) => {
                 let accepted = cell::accept(held.as_deref(), &proposal)
-                    .map(|()| (Arc::clone(&proposal), Input::Accepted));
+                    .map(|()| (Arc::clone(&proposal), AcceptorResponse::Accepted));
                 self.vote(from, at, basis, cell::ballots(Some(&proposal)).1, accepted);
             }
             Message::Vote((epoch, floor), ballot, input) => {
                 let owner = &mut self.owners[at];
-                if matches!(input, Input::Outdated) {
+                if matches!(input, AcceptorResponse::Outdated) {
                     owner.epoch = owner.epoch.max(epoch);
                     owner.floor.raise(floor);
                 }
@@ -564,8 +567,8 @@ impl Duel {
                     return;
                 };
                 let Some(verdict) = fast_read
-                    .holds(node_of(from), object, now)
-                    .or((fast_read.until_ms() <= now).then_some(ReadVerdict::Doubt))
+                    .handle_response(node_of(from), object, now)
+                    .or((fast_read.deadline_ms() <= now).then_some(ReadVerdict::Uncertain))
                 else {
                     return;
                 };
@@ -573,11 +576,11 @@ impl Duel {
                 match verdict {
                     ReadVerdict::Chosen(object) => self.end(
                         ticket,
-                        End::Done(OperationOutcome::Found(
+                        ProposalOutcome::Done(OperationOutcome::Found(
                             Cell::of(object.as_deref()).state.value,
                         )),
                     ),
-                    ReadVerdict::Doubt => {
+                    ReadVerdict::Uncertain => {
                         self.push(at, ticket, Operation::Read.into(), now + TIMEOUT, false)
                     }
                 }
@@ -607,14 +610,16 @@ impl Duel {
         at: usize,
         basis: Basis,
         ballot: Ballot,
-        decided: Result<(Arc<Object>, Input), Stamp>,
+        decided: Result<(Arc<Object>, AcceptorResponse), Stamp>,
     ) {
         let input = match decided {
-            _ if self.refuses(at, basis) => Input::Outdated,
-            Err(stamp) => Input::Rejected(stamp),
+            _ if self.refuses(at, basis) => AcceptorResponse::Outdated,
+            Err(stamp) => AcceptorResponse::Rejected(stamp),
             Ok((object, input)) => {
                 self.store(at, Some(object));
-                if !(Mutant::UnsyncedPromise.is_on() && matches!(input, Input::Promised(_))) {
+                if !(Mutant::UnsyncedPromise.is_on()
+                    && matches!(input, AcceptorResponse::Promised(_)))
+                {
                     return self.owners[at].votes.push((to, basis.0, ballot, input));
                 }
                 input
@@ -668,7 +673,7 @@ impl Duel {
             let promise = Promise {
                 ballot,
                 epoch: owner.epoch,
-                floor: owner.floor.get(),
+                purge_floor: owner.floor.get(),
             };
             owner.promise = Some((promise, owner.durable.clone()));
         }

@@ -8,7 +8,7 @@ use crate::queue_model::Model;
 use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::strong::cell::{Ballot, Cell};
 use ringfort_proto::paxos::operation::{Operation, OperationOutcome};
-use ringfort_proto::paxos::proposer::{BATCH_MAX, End};
+use ringfort_proto::paxos::proposer::{BATCH_MAX, ProposalOutcome};
 use ringfort_proto::sink_id::SinkId;
 
 #[derive(Debug, Default)]
@@ -56,7 +56,7 @@ impl Lineage {
     pub fn send<'p>(
         &mut self,
         cell: &Cell,
-        batch: impl Iterator<Item = (&'p Operation, &'p End)>,
+        batch: impl Iterator<Item = (&'p Operation, &'p ProposalOutcome)>,
     ) -> Result<(), Violation> {
         let ballot = cell.accepted.dot;
         let parent = self.proposals[&ballot]
@@ -69,12 +69,12 @@ impl Lineage {
         let mut steps = BTreeMap::new();
         for pair in batch {
             match pair {
-                (_, End::Done(OperationOutcome::Written { dot, .. })) => {
+                (_, ProposalOutcome::Done(OperationOutcome::Written { dot, .. })) => {
                     proposal.versions.push(*dot)
                 }
                 (
                     Operation::Queue(step),
-                    End::Done(OperationOutcome::Stepped { reply, dot, at_ms }),
+                    ProposalOutcome::Done(OperationOutcome::QueueReply { reply, dot, at_ms }),
                 ) if ballot_of(*dot) == ballot => {
                     steps.insert(dot, (step, reply, at_ms));
                 }

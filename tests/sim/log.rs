@@ -94,6 +94,6 @@ pub fn progress_in<'a>(objects: impl IntoIterator<Item = &'a Object>) -> Deliver
     let mut all = DeliveryProgress::default();
     objects
         .into_iter()
-        .for_each(|object| all.merge(&DeliveryProgress::of(Some(object))));
+        .for_each(|object| all.merge(&DeliveryProgress::from_object(Some(object))));
     all
 }

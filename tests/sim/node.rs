@@ -19,10 +19,10 @@ use ringfort_proto::cluster::purge::Floor;
 use ringfort_proto::cluster::ring::layout::Assignment;
 use ringfort_proto::cluster::time::ClusterTime;
 use ringfort_proto::kv::causal::{Actor, Dot};
-use ringfort_proto::kv::object::{Memory, Stamp};
+use ringfort_proto::kv::object::{DedupClock, Stamp};
 use ringfort_proto::kv::strong::cell::Ballot;
 use ringfort_proto::mutant::Mutant;
-use ringfort_proto::paxos::proposer::Input;
+use ringfort_proto::paxos::proposer::AcceptorResponse;
 
 mod coordinate;
 mod handoff;
@@ -70,7 +70,7 @@ pub enum Then {
         job: u64,
         key: KeyId,
         ballot: Ballot,
-        input: Input,
+        input: AcceptorResponse,
     },
     /// The own copy of a write counts.
     OwnHeld {
@@ -234,7 +234,7 @@ impl Node {
             .durable
             .floors
             .iter()
-            .map(|(partition, floor)| (*partition, Floor::at(*floor)))
+            .map(|(partition, floor)| (*partition, Floor::from_stored(*floor)))
             .collect();
         self.highest = self.marks.durable.purged.clone();
         (self.started_ms, self.steady_at_start_ms) = (io.now_ms(), self.wall_ms(io));
@@ -333,14 +333,14 @@ impl Node {
     }
 
     /// Which operations are remembered.
-    fn memory(&self, io: &Io) -> Memory {
+    fn memory(&self, io: &Io) -> DedupClock {
         let grace_ms = if io.tombstones {
             tombstones::MEMORY_MS
         } else {
             OP_ID_GRACE.as_millis() as u64
         };
         let has_just_started = io.now_ms() - self.started_ms < grace_ms;
-        Memory {
+        DedupClock {
             now_ms: self.steady_ms(io),
             has_just_started,
         }
@@ -613,7 +613,7 @@ impl Node {
                     &mut ask
                 };
                 if let Ask::Merge(_, object, _) | Ask::Accept(_, object) = merge {
-                    Arc::make_mut(object).rebase(steady_ms, self.steady_ms(io));
+                    Arc::make_mut(object).convert_op_expiry(steady_ms, self.steady_ms(io));
                 }
                 self.answer(io, from, job, (epoch, floor), ask);
             }
@@ -632,12 +632,13 @@ impl Node {
                 }
                 let mine_ms = self.steady_ms(io);
                 match &mut tell {
-                    Tell::Object(Some(object)) | Tell::Vote(_, Input::Promised(object)) => {
-                        Arc::make_mut(object).rebase(steady_ms, mine_ms)
+                    Tell::Object(Some(object))
+                    | Tell::Vote(_, AcceptorResponse::Promised(object)) => {
+                        Arc::make_mut(object).convert_op_expiry(steady_ms, mine_ms)
                     }
                     Tell::Objects(objects, _) => {
                         objects.iter_mut().for_each(|(_, object)| {
-                            Arc::make_mut(object).rebase(steady_ms, mine_ms)
+                            Arc::make_mut(object).convert_op_expiry(steady_ms, mine_ms)
                         });
                     }
                     _ => {}

@@ -65,10 +65,10 @@ impl Model {
             };
             let taken = match reply {
                 Reply::Taken(_) => reply,
-                Reply::Noted => &Reply::Nothing,
+                Reply::ReportApplied => &Reply::Nothing,
                 _ => return self.follow(&report, reply, now),
             };
-            self.follow(&report, &Reply::Noted, now)?;
+            self.follow(&report, &Reply::ReportApplied, now)?;
             return self.follow(&QueueStep::from(*next), taken, now);
         }
 
@@ -123,7 +123,7 @@ impl Model {
                 });
                 true
             }
-            (QueueStep::Put(new), Reply::Duplicate(_), _) => new.name.is_some(),
+            (QueueStep::Put(new), Reply::Duplicate(_), _) => new.idempotency_key.is_some(),
             (QueueStep::Take { lease_ms }, Reply::Taken(taken), Some(job)) => {
                 *job = Job {
                     used: job.used + 1,
@@ -131,7 +131,7 @@ impl Model {
                     pause: (now, now, *lease_ms),
                     ..*job
                 };
-                (taken.job, taken.nth_try) == (job.id, job.used)
+                (taken.job, taken.attempt_number) == (job.id, job.used)
             }
             (QueueStep::Lease { lease_ms }, Reply::Taken(taken), Some(job)) => {
                 *job = Job {
@@ -139,14 +139,21 @@ impl Model {
                     pause: (now, now, *lease_ms),
                     ..*job
                 };
-                (taken.job, taken.nth_try) == (job.id, job.used + 1)
+                (taken.job, taken.attempt_number) == (job.id, job.used + 1)
             }
             (QueueStep::Take { .. } | QueueStep::Lease { .. }, Reply::Nothing, None)
             | (QueueStep::Advance, Reply::Nothing, _) => true,
             (QueueStep::Report { job, take, report }, ..) => {
                 *reply == self.report(*job, *take, report, now)
             }
-            (QueueStep::Order(order, TargetJobs::All), Reply::Ordered { jobs, left: 0 }, _) => {
+            (
+                QueueStep::Command(order, TargetJobs::All),
+                Reply::CommandApplied {
+                    jobs,
+                    still_dead: 0,
+                },
+                _,
+            ) => {
                 let mut dead = std::mem::take(&mut self.dead);
                 dead.sort_by_key(|job| job.number);
                 let anew = |job: &Job| Job {
@@ -211,6 +218,6 @@ impl Model {
                 unreachable!("no simulated job of an app fails")
             }
         }
-        Reply::Noted
+        Reply::ReportApplied
     }
 }

@@ -79,7 +79,7 @@ struct World<'c> {
 
 /// Returns the broken promise, behind the steps that led to it.
 pub fn run(seed: u64, mutant: Option<Mutant>, counts: &mut Counts) -> Result<(), String> {
-    Mutant::switch(mutant);
+    Mutant::set_active(mutant);
     let mut rng = Rng::new(seed);
     let sites = [1, 2].map(|number| Site::new(number, &mut rng));
     let mut world = World {
@@ -192,7 +192,7 @@ impl World<'_> {
             .map(|partition| self.sites[1 - from].floor(partition).get())
             .collect();
         self.floors[from] = Some(Floors {
-            layout: 0,
+            layout_version: 0,
             by_partition,
         });
     }

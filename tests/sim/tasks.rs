@@ -12,8 +12,8 @@ use crate::rng::Rng;
 use ringfort_proto::cluster::time::ClusterTime;
 use ringfort_proto::mutant::Mutant;
 use ringfort_proto::tasks::definition::{Document, On, Overlap};
-use ringfort_proto::tasks::ledger::{End, LedgerOutcome, LedgerRow};
-use ringfort_proto::tasks::program::{Holder, Life};
+use ringfort_proto::tasks::ledger::{LedgerOutcome, LedgerRow, RunResult};
+use ringfort_proto::tasks::program::{AttemptHolder, ProgramSession};
 use ringfort_proto::tasks::scheduler::{
     Lease, Now, Scheduler, SchedulerStep, TaskRequest, TaskResponse,
 };
@@ -103,7 +103,7 @@ struct World {
 /// # Errors
 /// The promise that was broken.
 pub fn run(seed: u64, mutant: Option<Mutant>) -> Result<Counts, String> {
-    Mutant::switch(mutant);
+    Mutant::set_active(mutant);
     let mut world = World::new(seed);
     while let Some(event) = world.queue.next().filter(|_| world.now() < END_MS) {
         world
@@ -192,7 +192,7 @@ impl World {
             .iter()
             .map(|node| START_MS + self.now() + node.clock * DAY_MS - DAY_MS)
             .collect();
-        ClusterTime::of(0, clocks_ms, self.nodes.len()).map_or(0, |time| time.now_ms)
+        ClusterTime::from_clocks(0, clocks_ms, self.nodes.len()).map_or(0, |time| time.now_ms)
     }
 
     fn after(&mut self, ms: u64, event: Event) {
@@ -323,7 +323,13 @@ impl World {
                         .settled()
                         .last()
                         .map_or(0, |row| row.number);
-                    self.send(Event::Commit(TaskChange::Trim { copied }.of(name), None));
+                    self.send(Event::Commit(
+                        TaskChange::Trim {
+                            last_copied_row: copied,
+                        }
+                        .into_command(name),
+                        None,
+                    ));
                 }
             }
         }
@@ -340,7 +346,7 @@ impl World {
                         TaskChange::Resume {
                             at_ms: self.wall_ms(),
                         }
-                        .of(name),
+                        .into_command(name),
                         None,
                     ),
                 );
@@ -387,7 +393,7 @@ impl World {
                     TaskChange::RunNow { at_ms },
                 ];
                 let change = self.rng.pick(&changes).clone();
-                self.after(0, Event::Commit(change.of(NAMES[node]), None));
+                self.after(0, Event::Commit(change.into_command(NAMES[node]), None));
             }
         }
         let pause_ms = self.rng.within(100, 12_000);
@@ -420,22 +426,22 @@ impl World {
                 return self.send(Event::Commit(
                     TaskChange::Report {
                         fence,
-                        end: End::new(outcome, "", self.wall_ms()),
+                        end: RunResult::new(outcome, "", self.wall_ms()),
                     }
-                    .of(&name),
+                    .into_command(&name),
                     None,
                 ));
             }
-            Some((fence, _)) => TaskRequest::Beat { name, fence },
+            Some((fence, _)) => TaskRequest::Renew { name, fence },
             None => {
                 let life = (name != "called")
-                    .then(|| Life::new(&format!("w{worker}"), 3000, life).unwrap());
+                    .then(|| ProgramSession::new(&format!("w{worker}"), 3000, life).unwrap());
                 TaskRequest::Take {
                     name,
-                    holder: Holder {
+                    holder: AttemptHolder {
                         node: format!("n{node}"),
-                        life,
-                        ticket: self.now(),
+                        session: life,
+                        poll_id: self.now(),
                     },
                     is_repeated: false,
                 }
@@ -463,7 +469,9 @@ impl World {
             .fences
             .entry((asker.worker / 3, lease.fence))
             .or_default();
-        fence.leased_until_ms = fence.leased_until_ms.max(asker.sent_ms + lease.good_for_ms);
+        fence.leased_until_ms = fence
+            .leased_until_ms
+            .max(asker.sent_ms + lease.valid_for_ms);
         fence.check()?;
         if asker.takes && std::mem::replace(&mut fence.is_started, true) {
             return Err(format!("fence {} was given twice", lease.fence));
@@ -481,8 +489,9 @@ impl World {
         command: TaskCommand,
         then: Option<(usize, Asker, TaskRequest)>,
     ) -> Result<(), String> {
-        let tries =
-            |log: &Tasks| NAMES.map(|name| log.all[name].current().map(|current| current.fence));
+        let tries = |log: &Tasks| {
+            NAMES.map(|name| log.all[name].current_attempt().map(|current| current.fence))
+        };
         let is_report = matches!(&command, TaskCommand::Change { change, .. } if matches!(**change, TaskChange::Report { .. }));
         let before = tries(&self.log);
         let now_ms = self.now();
@@ -521,14 +530,14 @@ impl World {
         let decided_ms = self.decided_ms.entry(name.clone()).or_insert(START_MS);
         let (is_allowed, last_ms) = if let Decision::Begin {
             tick_ms,
-            by_hand: false,
+            is_manual: false,
             ..
         } = decision
         {
             (tick_ms > *decided_ms || name == "always", tick_ms)
-        } else if let Decision::Pass {
+        } else if let Decision::SkipTicks {
             ticks,
-            by_hand: false,
+            is_manual: false,
             ..
         } = decision
         {
@@ -562,8 +571,8 @@ impl World {
                     .map(|row| (row.number, row.clone())),
             );
             if !rows.values().any(|row| {
-                row.end.outcome == LedgerOutcome::Ok
-                    && row.end.at_ms + 2 * INTERVAL_MS > self.wall_ms()
+                row.result.outcome == LedgerOutcome::Ok
+                    && row.result.at_ms + 2 * INTERVAL_MS > self.wall_ms()
             }) {
                 return Err(format!(
                     "`{name}` does not run after the faults: {:?}",
@@ -574,14 +583,14 @@ impl World {
                 continue;
             }
             let was_rewound = rows.values().any(|row| row.ticks.count == 0);
-            rows.retain(|_, row| !row.by_hand && row.ticks.count > 0);
+            rows.retain(|_, row| !row.is_manual && row.ticks.count > 0);
             rows.values()
-                .for_each(|row| self.count(row.end.outcome.name()));
+                .for_each(|row| self.count(row.result.outcome.name()));
             *self.counts.entry("rows of ticks").or_default() += rows.len() as u64;
             let open = log.all[name]
                 .run
                 .iter()
-                .filter(|run| !run.by_hand)
+                .filter(|run| !run.is_manual)
                 .map(|run| (run.tick_ms, run.tick_ms, 1));
             let mut spans: Vec<_> = rows
                 .values()

@@ -13,7 +13,7 @@ use ringfort_proto::kv::causal::{Context, Dot};
 use ringfort_proto::kv::object::{Object, Stamp};
 use ringfort_proto::kv::strong::cell::Ballot;
 use ringfort_proto::paxos::operation::{Operation, Request};
-use ringfort_proto::paxos::proposer::{End, Input};
+use ringfort_proto::paxos::proposer::{AcceptorResponse, ProposalOutcome};
 use ringfort_proto::watch::feed::{Cursor, Page};
 
 /// A write as a device sends it.
@@ -135,9 +135,9 @@ pub enum Tell {
     /// The answer to a poll.
     Changes(Box<Page>),
     /// An answer to a proposer.
-    Vote(Ballot, Input),
+    Vote(Ballot, AcceptorResponse),
     /// A request that was handed over has ended.
-    Decided(Box<End>),
+    Decided(Box<ProposalOutcome>),
 }
 
 /// Everything that travels.
@@ -213,7 +213,10 @@ pub enum Word {
         operation: Operation,
     },
     /// It gets the answer.
-    Decided { turn: u64, end: Box<End> },
+    Decided {
+        turn: u64,
+        end: Box<ProposalOutcome>,
+    },
     /// A device gets what it read.
     Found {
         /// Its turn.

@@ -179,7 +179,7 @@ mod vanish;
 
 /// Runs a world to its end.
 pub fn run(plan: &Plan) -> Report {
-    Mutant::switch(plan.mutant);
+    Mutant::set_active(plan.mutant);
     run_world(World::new(plan), plan)
 }
 

@@ -9,7 +9,7 @@ use ringfort_proto::access::audit::{Anchor, AuditEntryView, Chain};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AuditPosition {
-    /// The number of an entry; 0 before the first.
+    /// The sequence number of an entry, or 0 for the position before the first entry.
     pub seq: u64,
     /// The entry's hash, in hexadecimal.
     pub hash: String,
@@ -27,12 +27,12 @@ impl From<Anchor> for AuditPosition {
 /// A page of entries of an audit chain, oldest first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AuditPage {
-    /// The kept entries begin after this one. Older ones were discarded.
+    /// The entry just before the oldest retained entry. It and all older entries were discarded.
     pub anchor: AuditPosition,
     pub entries: Vec<AuditEntryView>,
     /// The newest entry of the chain.
     pub head: AuditPosition,
-    /// The `after` for the next page; null on the last page.
+    /// The value to pass as `after` to get the next page; null on the last page.
     pub next: Option<u64>,
 }
 
@@ -47,7 +47,7 @@ impl Access {
         let entries: Vec<AuditEntryView> = log
             .entries_after(after)
             .take(limit)
-            .map(|(before, entry)| AuditEntryView::new(before, entry))
+            .map(|(previous_hash, entry)| AuditEntryView::new(previous_hash, entry))
             .collect();
         let next = entries
             .last()

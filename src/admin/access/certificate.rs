@@ -1,7 +1,8 @@
-//! Chooses the server certificate: the customer's if files are configured, else the node's own. The
-//! cluster's authority issues the node's own for all its names and addresses, and again before
-//! expiry or when those change. A certificate must parse and match its key. It must also be valid
-//! now, except where a function says otherwise.
+//! Chooses the server certificate: the customer's if certificate files are configured, else the
+//! node's own. The cluster's certificate authority (CA) issues the node's own certificate for all
+//! of the node's names and addresses, and reissues it before it expires or when the names change. A
+//! certificate must parse and match its key. It must also be valid now, unless a function's comment
+//! states otherwise.
 
 pub mod uploaded;
 
@@ -92,8 +93,8 @@ impl Certificates {
         }
     }
 
-    /// The certificate to serve. Reissues the node's own if its names changed or it expires soon.
-    /// Blocks.
+    /// Returns the certificate to serve. Reissues the node's own certificate if the node's names
+    /// changed or the certificate expires soon. Does blocking file I/O.
     pub fn choose(
         &self,
         options: &CertificateOptions,
@@ -120,9 +121,9 @@ impl Certificates {
             let same_names = server_cert
                 .certified
                 .end_entity_cert()
-                .is_ok_and(|der| server::is_for(der, &names));
-            let left_ms = server_cert.view.not_after_ms.saturating_sub(now_ms);
-            if same_names && left_ms > time::millis(SERVER_CERTIFICATE_VALID / 3) {
+                .is_ok_and(|der| server::has_exact_names(der, &names));
+            let remaining_ms = server_cert.view.not_after_ms.saturating_sub(now_ms);
+            if same_names && remaining_ms > time::millis(SERVER_CERTIFICATE_VALID / 3) {
                 return Ok(server_cert);
             }
         }
@@ -137,7 +138,8 @@ impl Certificates {
             })
     }
 
-    /// The names and addresses of this node, the most certain first, up to [`SERVER_NAMES_MAX`].
+    /// Returns up to [`SERVER_NAMES_MAX`] names and addresses of this node. The addresses of
+    /// network interfaces come last, so that the limit drops them first.
     fn names(&self, options: &CertificateOptions) -> Vec<String> {
         let host = rustix::system::uname()
             .nodename()
@@ -148,7 +150,7 @@ impl Certificates {
         let known_names = ["localhost", "127.0.0.1", "::1"]
             .into_iter()
             .chain(configured)
-            .chain([&*host, &*self.cluster.who.name]);
+            .chain([&*host, &*self.cluster.identity.name]);
         let mut names: Vec<String> = known_names.map(canonical).collect();
 
         for address in options
@@ -158,9 +160,9 @@ impl Certificates {
             .map(|listen| listen.address.ip())
         {
             if address.is_unspecified() {
-                let all = interfaces::addresses().into_iter();
-                let listening = all.filter(|found| address.is_ipv6() || found.is_ipv4());
-                names.extend(listening.map(|found| found.to_string()));
+                let interface_ips = interfaces::addresses().into_iter();
+                let listening = interface_ips.filter(|ip| address.is_ipv6() || ip.is_ipv4());
+                names.extend(listening.map(|ip| ip.to_string()));
             } else {
                 names.push(address.to_string());
             }
@@ -174,8 +176,8 @@ impl Certificates {
         names
     }
 
-    /// The last issued certificate, if it is from this authority and valid now. Its names may be
-    /// outdated, so it is a fallback for when no new one can be issued.
+    /// The most recently issued certificate, if the current CA signed it and it is valid now. Its
+    /// names may be outdated, so it is only a fallback for when issuing a new certificate fails.
     pub fn last_issued(&self) -> Option<ServerCertificate> {
         let pem = server::read(&self.disk.dir().join("identity")).ok()??;
         self.parse_issued(&pem, WallTime::now().as_millis())
@@ -211,14 +213,14 @@ impl Certificates {
 /// The certificate for a node that is not running: the customer's, else the last issued one, even
 /// if that has expired. For someone who must inspect a failing node, a browser warning is better
 /// than no access.
-pub fn for_stopped_node(data: &Path, files: Option<&Files>) -> Option<ServerCertificate> {
-    let given = files.and_then(|files| {
+pub fn for_stopped_node(data_dir: &Path, files: Option<&Files>) -> Option<ServerCertificate> {
+    let customer_cert = files.and_then(|files| {
         load_customer(files)
             .inspect_err(|error| tracing::error!(%error, "certificate"))
             .ok()
     });
-    given.or_else(|| {
-        let pem = server::read(&data.join("identity")).ok()??;
+    customer_cert.or_else(|| {
+        let pem = server::read(&data_dir.join("identity")).ok()??;
         parse(&pem, &pem, CertificateOrigin::Own).ok()
     })
 }
@@ -233,7 +235,7 @@ fn canonical(name: &str) -> String {
 pub fn load_customer(files: &Files) -> Result<ServerCertificate, CertificateError> {
     let server_cert = load_customer_ignoring_dates(files)?;
     let now_ms = WallTime::now().as_millis();
-    let unfit = |reason| {
+    let reject = |reason| {
         Err(CertificateError::Unfit {
             path: files.certificate.clone(),
             reason,
@@ -241,14 +243,14 @@ pub fn load_customer(files: &Files) -> Result<ServerCertificate, CertificateErro
     };
 
     if now_ms > server_cert.view.not_after_ms {
-        return unfit(format!(
+        return reject(format!(
             "is out of date since {}; get a new one",
             time::rfc3339(server_cert.view.not_after_ms)
         ));
     }
     if now_ms < server_cert.view.not_before_ms {
         let from = time::rfc3339(server_cert.view.not_before_ms);
-        return unfit(format!(
+        return reject(format!(
             "is valid from {from} only, and this machine's clock says {}",
             time::rfc3339(now_ms)
         ));
@@ -267,8 +269,8 @@ pub fn load_customer_ignoring_dates(files: &Files) -> Result<ServerCertificate, 
         CertificateOrigin::File
     };
 
-    parse(&certificate, &key, origin).map_err(|unfit| {
-        let (path, reason) = match unfit {
+    parse(&certificate, &key, origin).map_err(|invalid_file| {
+        let (path, reason) = match invalid_file {
             InvalidFile::Certificate(reason) => (&files.certificate, reason),
             InvalidFile::Key(reason) => (&files.key, reason),
         };
@@ -296,10 +298,10 @@ fn parse(
     let chain: Vec<_> = CertificateDer::pem_slice_iter(certificate)
         .collect::<Result<_, _>>()
         .map_err(|error| InvalidFile::Certificate(format!("is not PEM text: {error}")))?;
-    let first = chain
+    let leaf = chain
         .first()
         .ok_or_else(|| InvalidFile::Certificate("holds no certificate in PEM form".to_owned()))?;
-    let facts = certificate::read(first);
+    let facts = certificate::read(leaf);
     let facts = facts.ok_or_else(|| {
         InvalidFile::Certificate("holds a certificate that cannot be read".to_owned())
     })?;
@@ -319,7 +321,7 @@ fn parse(
         issuer,
         not_before_ms,
         not_after_ms,
-        fingerprint: fingerprint(first),
+        fingerprint: fingerprint(leaf),
     };
 
     let key = PrivateKeyDer::from_pem_slice(key).map_err(|error| {
@@ -332,8 +334,8 @@ fn parse(
             if let rustls::Error::InvalidCertificate(reason) = error {
                 return InvalidFile::Certificate(format!("cannot be used: {reason}"));
             }
-            let differ = matches!(error, rustls::Error::InconsistentKeys(_));
-            InvalidFile::Key(if differ {
+            let is_key_mismatch = matches!(error, rustls::Error::InconsistentKeys(_));
+            InvalidFile::Key(if is_key_mismatch {
                 "is not the key of that certificate".to_owned()
             } else {
                 format!("cannot be used: {error}")

@@ -1,5 +1,5 @@
-//! Deletes the authority's key when this node has left its cluster or was removed, and records the
-//! departure on disk so that it survives a restart.
+//! Deletes the private key of the cluster's certificate authority (CA) when this node has left its
+//! cluster or was removed. Records the departure on disk, so that it survives a restart.
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -16,17 +16,18 @@ use std::time::Instant;
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// A node that was recovered by mistake reports to the healthy majority that it has been removed.
-/// So a peer's claim of a removal destroys the key only after this long without a control group.
+/// How long this node must be without a control group before it deletes the CA key on a peer's
+/// claim that it was removed. The claim may be false: a node that was recovered by mistake sends it
+/// to the nodes of the healthy majority.
 const WITHOUT_CONTROL_MIN: Duration = Duration::from_secs(10);
 
-/// Contact with a leader can continue for a moment after a real removal. Only contact at least this
-/// long after a peer's claim refutes the claim.
+/// Contact with a leader refutes a peer's claim that this node was removed, but only if the contact
+/// is at least this long after the claim. After a real removal, contact can continue for a moment.
 const REFUTED_AFTER: Duration = Duration::from_secs(5);
 
 /// Why this node is no longer a member, if an earlier run recorded that.
-pub fn remembered(data: &Path) -> OnceLock<String> {
-    removed::reason(&data.join("identity"))
+pub fn recorded_reason(data_dir: &Path) -> OnceLock<String> {
+    removed::reason(&data_dir.join("identity"))
         .map(OnceLock::from)
         .unwrap_or_default()
 }
@@ -38,7 +39,7 @@ fn refutes(contact_age: Option<Duration>, claim_age: Duration) -> bool {
 /// Returns the reason for this node's departure, once it is certain enough to delete the key.
 fn confirmed_reason(identity_files: &IdentityFiles, is_refuted: bool) -> Option<String> {
     let state = identity_files.control.state();
-    let me = state.members.get(&identity_files.cluster.who.node);
+    let me = state.members.get(&identity_files.cluster.identity.node);
     if let Some(me) = me.filter(|me| me.state == MemberState::Removed) {
         return Some(me.reason.clone());
     }
@@ -52,15 +53,15 @@ fn confirmed_reason(identity_files: &IdentityFiles, is_refuted: bool) -> Option<
     let is_confirmed = is_leaving
         || identity_files
             .control
-            .age()
+            .contact_age_if_stale()
             .is_some_and(|age| age >= WITHOUT_CONTROL_MIN);
     is_confirmed.then(|| claim.clone())
 }
 
 async fn mark_removed(identity_files: &IdentityFiles, reason: String) -> Result<(), NodeError> {
     let dir = identity_files.disk.dir().join("identity");
-    let doing = "marking this machine as removed";
-    worker::block_io(doing, move || removed::mark(&dir, &reason)).await
+    let description = "marking this machine as removed";
+    worker::block_io(description, move || removed::mark(&dir, &reason)).await
 }
 
 #[derive(Default)]
@@ -81,8 +82,8 @@ impl Worker<Departure> for IdentityFiles {
             return Wake::Never;
         }
         if self.control.departure_reason.get().is_some() {
-            let claimed_for = progress.claimed_at.get_or_insert_with(time::mono).elapsed();
-            progress.is_refuted |= refutes(self.control.group.contact_age(), claimed_for);
+            let claim_age = progress.claimed_at.get_or_insert_with(time::mono).elapsed();
+            progress.is_refuted |= refutes(self.control.group.contact_age(), claim_age);
         }
 
         if let Some(reason) = confirmed_reason(self, progress.is_refuted) {
@@ -106,7 +107,7 @@ impl Worker<Departure> for IdentityFiles {
     }
 
     async fn finish(self: &Arc<Self>, progress: &mut Departure) {
-        // Operators stop a node right after it has left.
+        // Check once more, because operators stop a node right after it has left the cluster.
         self.work(progress).await;
     }
 }

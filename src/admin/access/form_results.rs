@@ -1,6 +1,6 @@
-//! Keeps the page that answers a form of the console, such as a new token's secret, until the
-//! browser has followed the redirect to it. A load balancer may send that request to another node,
-//! which fetches the page from this one.
+//! Holds the result page of a console form, which may show a new token's secret, until the browser
+//! has followed the redirect to that page. A load balancer may send the redirected request to
+//! another node, which then fetches the page from this node.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,8 +21,8 @@ use ringfort_runtime::error::NodeError;
 /// result may hold a secret.
 const LIFETIME: Duration = Duration::from_secs(60);
 const RESULTS_MAX: usize = 64;
-/// The timeout for fetching a result from another node. It is longer than that of other requests
-/// that are served from memory, because a late response loses the page.
+/// The timeout for fetching a result from another node. It is longer than for other in-memory
+/// queries, because the other node removes the page when it responds: a timeout loses the page.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why a result cannot be fetched from the node that has it.
@@ -37,7 +37,7 @@ pub enum FetchError {
 pub struct FormResults {
     cluster: Arc<Cluster>,
     control: Arc<Control>,
-    waiting: Mutex<VecDeque<FormResult>>,
+    pending_results: Mutex<VecDeque<FormResult>>,
 }
 
 struct FormResult {
@@ -52,21 +52,21 @@ impl FormResults {
         Self {
             cluster: runtime.cluster.clone(),
             control: runtime.control.clone(),
-            waiting: Mutex::default(),
+            pending_results: Mutex::default(),
         }
     }
 
-    /// Returns the result's id, which begins with that of this node.
+    /// Stores a result page and returns its id, which begins with this node's id.
     pub fn store(&self, user: &str, html: String) -> Result<String, NodeError> {
         let random = rng::array::<16>().map_err(NodeError::io("keeping a result"))?;
-        let id = format!("{}-{}", self.cluster.who.node, codec::hex(&random));
+        let id = format!("{}-{}", self.cluster.identity.node, codec::hex(&random));
 
-        let mut waiting = self.waiting.lock();
-        waiting.retain(|result| result.stored_at.elapsed() < LIFETIME);
-        if waiting.len() == RESULTS_MAX {
-            waiting.pop_front();
+        let mut pending_results = self.pending_results.lock();
+        pending_results.retain(|result| result.stored_at.elapsed() < LIFETIME);
+        if pending_results.len() == RESULTS_MAX {
+            pending_results.pop_front();
         }
-        waiting.push_back(FormResult {
+        pending_results.push_back(FormResult {
             id: id.clone(),
             user: user.to_owned(),
             html,
@@ -75,8 +75,8 @@ impl FormResults {
         Ok(id)
     }
 
-    /// Removes a result from the node that has it. `None` if it has been taken, has expired or is
-    /// another user's.
+    /// Removes a result page from the node that holds it, and returns the page. Returns `None` if
+    /// the page was already taken, has expired or belongs to another user.
     pub async fn take(&self, user: &str, id: &str) -> Result<Option<String>, FetchError> {
         let Some(holder) = id
             .split('-')
@@ -86,7 +86,7 @@ impl FormResults {
         else {
             return Ok(None);
         };
-        if holder == self.cluster.who.node {
+        if holder == self.cluster.identity.node {
             return Ok(self.take_local(user, id));
         }
 
@@ -106,11 +106,11 @@ impl FormResults {
     }
 
     pub fn take_local(&self, user: &str, id: &str) -> Option<String> {
-        let mut waiting = self.waiting.lock();
-        waiting.retain(|result| result.stored_at.elapsed() < LIFETIME);
-        let position = waiting
+        let mut pending_results = self.pending_results.lock();
+        pending_results.retain(|result| result.stored_at.elapsed() < LIFETIME);
+        let position = pending_results
             .iter()
             .position(|result| result.id == id && result.user == user)?;
-        waiting.remove(position).map(|result| result.html)
+        pending_results.remove(position).map(|result| result.html)
     }
 }

@@ -1,5 +1,5 @@
-//! Hashes and verifies passwords with argon2id. It limits concurrent hashing to protect memory and
-//! processor.
+//! Hashes and verifies passwords with argon2id. Limits concurrent hashing to bound the use of
+//! memory and CPU.
 
 use std::sync::Arc;
 
@@ -13,12 +13,13 @@ use ringfort_runtime::worker;
 
 /// The limit on concurrent hashes. Each takes 19 MiB and a processor for tens of milliseconds.
 const PASSWORD_HASHES_MAX: usize = 2;
-/// The limit on queued hashes, about a second of work. Further requests get 503. It exceeds the
-/// free attempts of an address, so that one address cannot fill the queue.
+/// The limit on queued hashes, about a second of work. Further requests get 503. The limit exceeds
+/// the sign-in attempts that one IP address may make before it is throttled, so that one address
+/// cannot fill the queue.
 const PASSWORD_HASHES_WAITING_MAX: usize = 32;
 
-/// A dummy hash that matches no password. Verifying it makes an unknown name take as long as a
-/// known one.
+/// A dummy hash that matches no password. Verifying against it makes a sign-in with an unknown user
+/// name take as long as one with a known name.
 const DUMMY_HASH: &str = "$argon2id$v=19$m=19456,t=2,p=1$bm9ib2R5IGluIHRoZXJlIQ$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
 
 pub struct Hasher {
@@ -59,7 +60,7 @@ impl Hasher {
 
     async fn work<T: Send + 'static>(
         &self,
-        doing: &'static str,
+        description: &'static str,
         work: impl FnOnce() -> Result<T, NodeError> + Send + 'static,
     ) -> Result<T, NodeError> {
         let admission_permit = Arc::clone(&self.admitted)
@@ -70,9 +71,10 @@ impl Hasher {
             .await
             .map_err(|_closed| NodeError::Stopping)?;
 
-        // The work holds both permits, because it continues even if the caller gives up.
-        worker::block(doing, move || {
-            let _held = (admission_permit, run_permit);
+        // The blocking task holds both permits, because it keeps running if the caller is
+        // cancelled.
+        worker::block(description, move || {
+            let _permits = (admission_permit, run_permit);
             work()
         })
         .await
@@ -80,24 +82,24 @@ impl Hasher {
 }
 
 fn hash(password: &str) -> Result<String, NodeError> {
-    let failed = NodeError::io("hashing a password");
-    let salt: [u8; 16] = rng::array().map_err(failed)?;
+    let to_node_error = NodeError::io("hashing a password");
+    let salt: [u8; 16] = rng::array().map_err(to_node_error)?;
     let hash = Argon2::default().hash_password_with_salt(password.as_bytes(), &salt);
     hash.map(|hash| hash.to_string())
-        .map_err(|error| failed(std::io::Error::other(error.to_string())))
+        .map_err(|error| to_node_error(std::io::Error::other(error.to_string())))
 }
 
-fn verify(password: &str, known: Option<&str>) -> bool {
-    let parsed = known.and_then(|hash| PasswordHash::new(hash).ok());
-    let is_known = parsed.is_some();
-    let against = parsed.or_else(|| PasswordHash::new(DUMMY_HASH).ok());
+fn verify(password: &str, stored_hash: Option<&str>) -> bool {
+    let parsed = stored_hash.and_then(|hash| PasswordHash::new(hash).ok());
+    let has_valid_hash = parsed.is_some();
+    let hash_to_check = parsed.or_else(|| PasswordHash::new(DUMMY_HASH).ok());
 
     let is_match = |hash: PasswordHash| {
         Argon2::default()
             .verify_password(password.as_bytes(), &hash)
             .is_ok()
     };
-    against.is_some_and(is_match) && is_known
+    hash_to_check.is_some_and(is_match) && has_valid_hash
 }
 
 #[cfg(test)]
@@ -108,7 +110,7 @@ mod tests {
     use ringfort_proto::control::NO_PASSWORD;
 
     #[test]
-    fn a_password_is_kept_as_argon2id_with_a_salt_of_its_own() {
+    fn each_password_is_hashed_with_argon2id_and_its_own_salt() {
         let a = hash("correct horse").unwrap();
         let b = hash("correct horse").unwrap();
         assert!(a.starts_with("$argon2id$"));
@@ -121,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn nobodys_hash_costs_what_a_real_one_costs() {
+    fn dummy_hash_has_the_parameters_of_a_real_hash() {
         let real = hash("correct horse").unwrap();
         let real = PasswordHash::new(&real).unwrap();
         let dummy = PasswordHash::new(DUMMY_HASH).unwrap();

@@ -1,5 +1,6 @@
-//! Copies the operators to `identity/operators` for the rescue console, at the start and after each
-//! change. An operator is a user who has a password and may observe the node.
+//! Copies the operators to the file `identity/operators`, at startup and after each change, so that
+//! they can sign in to the rescue console. An operator is a user who has a password and may observe
+//! the node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,8 +34,8 @@ impl IdentityFiles {
         }
     }
 
-    /// Updates the file unless `written`, its last known content, is current. A node that is no
-    /// longer a member keeps no operators.
+    /// Rewrites the file unless `written`, its last known content, is up to date. On a node that is
+    /// no longer a member, the file lists no operators.
     async fn write_operators(&self, written: &mut Option<Operators>) {
         let current = if self.control.check_membership().is_ok() {
             operators_of(&self.control.state())
@@ -47,8 +48,8 @@ impl IdentityFiles {
 
         let dir = self.disk.dir().join("identity");
         let to_write = current.clone();
-        let done = worker::block_io("saving the operators", move || {
-            // Skip an unchanged file, so that a start costs no write.
+        let write_task = worker::block_io("saving the operators", move || {
+            // Skip an unchanged file, so that startup needs no write.
             if operators::read(&dir).ok().flatten().as_ref() == Some(&to_write) {
                 return Ok(());
             }
@@ -56,7 +57,7 @@ impl IdentityFiles {
             operators::write(&dir, &to_write).map_err(std::io::Error::other)
         });
 
-        match done.await {
+        match write_task.await {
             Ok(()) => *written = Some(current),
             Err(error) => {
                 tracing::warn!(%error, "the operators of the rescue console could not be saved");
@@ -96,7 +97,7 @@ mod tests {
     use ringfort_proto::control::{NO_PASSWORD, State, User};
 
     #[test]
-    fn only_who_has_a_password_and_may_see_the_node_is_noted() {
+    fn only_users_with_a_password_and_the_right_to_observe_are_operators() {
         let user = |hash: &str, scope| User {
             password_hash: hash.to_owned(),
             scopes: vec![scope],

@@ -1,5 +1,5 @@
 //! Logs and counts refused requests. Only a few are logged per minute, with a count of the rest, so
-//! that they cannot fill the disk. The [`table`] counts them all.
+//! that the log cannot fill the disk. The [`table`] counts all refusals.
 
 pub mod table;
 
@@ -37,11 +37,11 @@ pub struct Refusals {
     table: Mutex<Table>,
     fleets: Arc<Fleets>,
     /// Limits the log lines about unknown tokens and sessions.
-    pub unknown: LogLimiter,
+    pub unknown_credential_log: LogLimiter,
     /// Limits the log lines about known callers without the required rights.
-    pub not_enough: LogLimiter,
+    pub forbidden_log: LogLimiter,
     /// Limits the log lines about requests whose `Host` does not name this node.
-    pub misdirected: LogLimiter,
+    pub misdirected_log: LogLimiter,
 }
 
 impl Refusals {
@@ -52,24 +52,28 @@ impl Refusals {
             telemetry: runtime.telemetry.clone(),
             table: Default::default(),
             fleets,
-            unknown: Default::default(),
-            not_enough: Default::default(),
-            misdirected: Default::default(),
+            unknown_credential_log: Default::default(),
+            forbidden_log: Default::default(),
+            misdirected_log: Default::default(),
         }
     }
 
-    /// The refused requests of the last minute, if they are a large share of all.
+    /// Summarizes the refused requests of the last minute, if they are a large share of all
+    /// requests.
     pub fn large_share(&self) -> Option<RefusedShare> {
         let requests = self.telemetry.data_requests_total();
         let now_ms = SteadyTime::now().as_millis();
-        self.table.lock().recent.large_share(requests, now_ms)
+        self.table.lock().recent.alarming_share(requests, now_ms)
     }
 
-    /// The refused tokens of the last minute, if there are many.
+    /// Summarizes the requests of the last minute whose token was refused, if there are many.
     pub fn many_tokens(&self) -> Option<RefusedTokens> {
         let requests = self.telemetry.data_requests_total();
         let now_ms = SteadyTime::now().as_millis();
-        self.table.lock().recent.many_tokens(requests, now_ms)
+        self.table
+            .lock()
+            .recent
+            .alarming_token_refusals(requests, now_ms)
     }
 }
 
@@ -83,29 +87,29 @@ impl Subsystem for Refusals {
 
 #[derive(Default)]
 struct RecentRefusals {
-    since: Option<Instant>,
-    lines: u32,
-    dropped: u64,
+    window_start: Option<Instant>,
+    logged_lines: u32,
+    suppressed_lines: u64,
 }
 
 impl LogLimiter {
-    /// `Some` if this refusal should be logged, with the number suppressed before it.
+    /// Returns `None` if this refusal should not be logged. Otherwise returns how many refusals
+    /// were suppressed since the last logged line.
     pub fn admit(&self, now: Instant) -> Option<u64> {
         let mut recent = self.0.lock();
-        if recent
-            .since
-            .is_none_or(|since| now.saturating_duration_since(since) >= LOG_LIMIT_WINDOW)
-        {
-            recent.since = Some(now);
-            recent.lines = 0;
+        if recent.window_start.is_none_or(|window_start| {
+            now.saturating_duration_since(window_start) >= LOG_LIMIT_WINDOW
+        }) {
+            recent.window_start = Some(now);
+            recent.logged_lines = 0;
         }
 
-        if recent.lines >= LOG_LINES_PER_WINDOW_MAX {
-            recent.dropped += 1;
+        if recent.logged_lines >= LOG_LINES_PER_WINDOW_MAX {
+            recent.suppressed_lines += 1;
             return None;
         }
-        recent.lines += 1;
-        Some(std::mem::take(&mut recent.dropped))
+        recent.logged_lines += 1;
+        Some(std::mem::take(&mut recent.suppressed_lines))
     }
 }
 
@@ -115,20 +119,20 @@ mod tests {
     use ringfort_base::time;
 
     #[test]
-    fn a_few_lines_a_minute_count_what_is_left_out() {
-        let refusals = LogLimiter::default();
+    fn log_lines_are_rate_limited_and_suppressed_lines_are_counted() {
+        let limiter = LogLimiter::default();
         let start = time::mono();
         let mut logged = 0;
         for _ in 0..1000 {
-            if refusals.admit(start).is_some() {
+            if limiter.admit(start).is_some() {
                 logged += 1;
             }
         }
         assert_eq!(logged, LOG_LINES_PER_WINDOW_MAX as usize);
         assert_eq!(
-            refusals.admit(start + LOG_LIMIT_WINDOW),
+            limiter.admit(start + LOG_LIMIT_WINDOW),
             Some(1000 - u64::from(LOG_LINES_PER_WINDOW_MAX))
         );
-        assert_eq!(refusals.admit(start + LOG_LIMIT_WINDOW), Some(0));
+        assert_eq!(limiter.admit(start + LOG_LIMIT_WINDOW), Some(0));
     }
 }

@@ -1,7 +1,7 @@
-//! Signs users in with a password, the claim code of a first run, or a one-time link.
-//! [`ringfort_proto::access::throttle`] slows down guessing. An unknown name takes as long as a
-//! known one. No lockout is total: another address still works, and the node's own machine always
-//! does.
+//! Signs users in with a password, a one-time link, or the claim code that creates the first user.
+//! [`ringfort_proto::access::throttle`] slows down guessing. Checking an unknown user name takes as
+//! long as checking a known one. Throttling never locks a user out completely: the user can still
+//! sign in from another IP address, and always on the node's own machine.
 
 use std::net::IpAddr;
 
@@ -70,8 +70,8 @@ impl Access {
             .await
     }
 
-    /// Creates the first user, an admin, with this run's claim code, and signs it in. Only one of
-    /// several concurrent attempts succeeds.
+    /// Creates the first user, an admin, if `code` is this process's claim code, and signs that
+    /// user in. Only one of several concurrent attempts succeeds.
     pub async fn claim(
         &self,
         code: &str,
@@ -106,11 +106,11 @@ impl Access {
     /// Signs a user in with a one-time link, and consumes the link.
     pub async fn use_link(&self, code: &str, from: Option<IpAddr>) -> Result<Session, SignInError> {
         let attempt = self.attempt(link::THROTTLED_AS, from)?;
-        let taken = self
+        let valid_link = self
             .take_link(code)
             .await
             .inspect_err(|_| self.guard.lock().cancel(&attempt))?;
-        let Some(link) = taken else {
+        let Some(link) = valid_link else {
             self.record_failure(link::THROTTLED_AS, from).await;
             return Err(SignInError::WrongCode);
         };
@@ -125,8 +125,8 @@ impl Access {
         .await
     }
 
-    /// Changes the password of a signed-in user. A wrong `current` counts as a failed sign-in. Ends
-    /// all the user's sessions and sign-in links, and starts a new session.
+    /// Changes the password of a signed-in user. A wrong `current` password counts as a failed
+    /// sign-in. Ends all the user's sessions and sign-in links, and starts a new session.
     pub async fn change_own_password(
         &self,
         caller: &Caller,
@@ -143,7 +143,7 @@ impl Access {
             return Err(NodeError::Unsuitable(reason.to_owned()).into());
         }
 
-        let wrong = |error| {
+        let to_wrong_current = |error| {
             if matches!(error, SignInError::Wrong) {
                 SignInError::WrongCurrent
             } else {
@@ -151,11 +151,11 @@ impl Access {
             }
         };
         let proved_hash = self
-            .check_password(&caller.name, current, caller.from)
+            .check_password(&caller.name, current, caller.client_ip)
             .await
-            .map_err(wrong)?;
+            .map_err(to_wrong_current)?;
 
-        let password_hash = self.hash_new(&caller.name, new).await?;
+        let password_hash = self.hash_new_password(&caller.name, new).await?;
         let (browser_session, key, session) = new_session(&caller.name, self.cluster.time_ms())?;
         let command = Command::ChangePassword {
             key,
@@ -171,7 +171,7 @@ impl Access {
             result => result?,
         };
 
-        self.end_revoked(caller).await;
+        self.discard_revoked_links_and_invites(caller).await;
         Ok(browser_session)
     }
 
@@ -185,7 +185,8 @@ impl Access {
         Ok(())
     }
 
-    /// The session's user, with its current scopes.
+    /// Identifies the caller that presents the session cookie `secret`. The caller gets the user's
+    /// current scopes.
     pub fn caller_of_session(
         &self,
         secret: &str,
@@ -208,14 +209,15 @@ impl Access {
         })
     }
 
-    /// Checks a caller again during a long-running request.
+    /// Checks again, during a long-running request, that the caller still has the right `need`.
     pub fn is_still_allowed(&self, caller: &Caller, need: Need) -> bool {
         let Some(credential) = caller.credential() else {
             return caller.may(need);
         };
 
         let state = self.control.state();
-        // A limited token is refused, because streams are not filtered by a token's limits.
+        // A token that is limited to part of the data is refused, because streams are not filtered
+        // by those limits.
         !caller.is_limited()
             && self.control.check_membership().is_ok()
             && credential
@@ -223,8 +225,8 @@ impl Access {
                 .is_some_and(|scopes| need.met_by(scopes))
     }
 
-    /// Returns the user's hash if the password matches. A wrong password or an unknown name counts
-    /// as a failure.
+    /// Returns the user's password hash if the password matches. A wrong password or an unknown
+    /// name counts as a failed sign-in.
     async fn check_password(
         &self,
         name: &str,
@@ -234,8 +236,8 @@ impl Access {
         self.control.check_membership()?;
         let attempt = self.attempt(name, from)?;
 
-        // Overlong input cannot match. Replace it, so that it takes the time of a wrong password
-        // without being hashed.
+        // Overlong input cannot match. Replace it with empty strings, so that it is not hashed but
+        // the check takes as long as for a wrong password.
         let is_within_limits =
             name.len() <= NAME_BYTES_MAX && password.reveal().len() <= PASSWORD_BYTES_MAX;
         let (name, password) = if is_within_limits {
@@ -266,13 +268,13 @@ impl Access {
         }
     }
 
-    /// Starts a session. If `verified_hash` is given, it must still be the user's password hash,
-    /// which may have changed during the slow check.
+    /// Starts a session. Fails if `verified_hash` is given and is no longer the user's password
+    /// hash: the password may have changed while it was being verified.
     async fn begin_session(
         &self,
         user: &str,
         from: Option<IpAddr>,
-        what: &str,
+        audit_text: &str,
         verified_hash: Option<String>,
     ) -> Result<Session, SignInError> {
         let (browser_session, key, session) = new_session(user, self.cluster.time_ms())?;
@@ -287,7 +289,7 @@ impl Access {
 
         match self
             .control
-            .submit_with_text(&sign_in_caller(user, from), what.to_owned(), command)
+            .submit_with_text(&sign_in_caller(user, from), audit_text.to_owned(), command)
             .await
         {
             // The user was removed or its password changed during the check.

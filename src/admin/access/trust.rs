@@ -1,6 +1,7 @@
-//! Pins this node's key, and carries out the replacement of the cluster's authority.
-//! `proto::control::trust` has the rules, and `store::identity::replacement` the files. No node
-//! coordinates: each reads the control state, performs the current step and reports it.
+//! Pins this node's public key in the control state, and replaces the cluster's certificate
+//! authority (CA). `proto::control::trust` defines the rules, and `store::identity::replacement`
+//! manages the files. There is no coordinator: each node reads the current step from the control
+//! state, performs it and reports completion.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,14 +18,14 @@ use ringfort_control::consensus::Consensus as _;
 use ringfort_net::tls::PeerIdentity;
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::alarm_code::Code;
-use ringfort_proto::control::trust::{Replacement, TrustCommand, TrustStep};
+use ringfort_proto::control::trust::{AuthorityReplacement, TrustCommand, TrustStep};
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisQuery, DiagnosisResponse};
 use ringfort_proto::secret::Secret;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::certificate::{self, Authority, CurrentAuthority};
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::queries::{DIAGNOSIS_TIMEOUT, answer};
+use ringfort_runtime::cluster::queries::{DIAGNOSIS_TIMEOUT, json_response};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::{Configuration, Reload};
@@ -35,21 +36,23 @@ use ringfort_runtime::{Runtime, worker};
 use ringfort_store::identity::peer::{self, PeerFiles};
 use ringfort_store::identity::{Identity, IdentityError, replacement};
 
-/// How long a request waits for the members.
+/// How long a request waits for the members to complete a step.
 const TIMEOUT: Duration = Duration::from_secs(8);
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AuthorityStatus {
-    /// The fingerprint of the authority that this machine uses now.
+    /// The fingerprint of the certificate authority that this machine uses now.
     pub fingerprint: String,
-    /// `prepare`, `switch`, `finish` or `cancel`; null if the authority was never replaced.
+    /// The step of the latest replacement: `prepare`, `switch`, `finish` or `cancel`. Null if the
+    /// authority was never replaced.
     pub step: Option<String>,
     /// The fingerprint of the new authority that this step concerns.
     pub new_fingerprint: Option<String>,
     /// The machines that have yet to do the step.
     pub waiting_for: Vec<String>,
-    /// The machines whose keys are not pinned yet. A lone machine needs no pin.
+    /// The machines whose public keys are not yet pinned (recorded) in the cluster's state. A
+    /// single machine needs no pin.
     pub unpinned: Vec<String>,
     /// What to do next, in sentences.
     pub advice: Vec<String>,
@@ -65,20 +68,20 @@ pub struct TrustService {
     failure: Mutex<Option<String>>,
 }
 
-/// An invite counts as a peer, so that the first node's key is pinned before a second machine gets
-/// the authority's key.
+/// An invite counts as a peer, so that the first node's public key is pinned before a second
+/// machine gets the CA's private key.
 fn has_peers(state: &State) -> bool {
     state.members.len() > 1 || !state.invites.is_empty()
 }
 
-fn last_replacement(state: &State) -> Option<&Replacement> {
+fn last_replacement(state: &State) -> Option<&AuthorityReplacement> {
     state.sections.trust.replacement.as_ref()
 }
 
 fn advice(state: &State) -> Vec<String> {
-    let step = last_replacement(state).map(|it| it.step);
+    let step = last_replacement(state).map(|current| current.step);
     let is_dialed_by_site = state.site_link().is_some_and(|link| link.dial().is_none());
-    let all = [
+    let conditional_advice = [
         (
             step == Some(TrustStep::Prepare),
             "Give every device and program both certificates, which `ringfort ca` prints. For a trust store that imports one at a time, `ringfort ca --new` prints the new one. Then run `ringfort ca switch`.",
@@ -96,7 +99,8 @@ fn advice(state: &State) -> Vec<String> {
             "A device is safe from the old key once it no longer has the old certificate.",
         ),
     ];
-    all.into_iter()
+    conditional_advice
+        .into_iter()
         .filter(|(applies, _)| *applies)
         .map(|(_, text)| text.to_owned())
         .collect()
@@ -120,11 +124,12 @@ impl TrustService {
         let last = last_replacement(&state);
         AuthorityStatus {
             fingerprint: self.authority.now().fingerprint.clone(),
-            step: last.map(|it| it.step.name().to_owned()),
-            new_fingerprint: last.map(|it| certificate::in_groups(&it.authority)),
+            step: last.map(|current| current.step.name().to_owned()),
+            new_fingerprint: last
+                .map(|current| certificate::format_fingerprint(&current.authority)),
             waiting_for: state.behind_in_replacement(),
             unpinned: if has_peers(&state) {
-                state.unpinned()
+                state.unpinned_member_names()
             } else {
                 Vec::new()
             },
@@ -132,30 +137,33 @@ impl TrustService {
         }
     }
 
-    /// The certificate that will be in use after the open replacement, if there is one.
-    pub async fn newest(&self) -> Result<String, NodeError> {
+    /// Returns the new CA's certificate if a replacement is in progress, else the current CA's.
+    pub async fn newest_certificate(&self) -> Result<String, NodeError> {
         self.control.catch_up_if_possible().await;
         let Authority {
-            pem, sha256, other, ..
+            pem,
+            sha256,
+            also_trusted_pem: other,
+            ..
         } = Authority::clone(&self.authority.now());
         let state = self.control.state();
-        let open = last_replacement(&state).filter(|it| !it.step.is_last());
-        let newest_sha256 = open.map_or(sha256, |it| it.authority);
+        let in_progress = last_replacement(&state).filter(|current| !current.step.is_last());
+        let newest_sha256 = in_progress.map_or(sha256, |current| current.authority);
 
-        let found = other
+        let newest_pem = other
             .into_iter()
             .chain([pem])
             .find(|pem| replacement::sha256(pem) == Some(newest_sha256));
-        found.ok_or_else(|| {
+        newest_pem.ok_or_else(|| {
             NodeError::Unsuitable(
                 "this machine has yet to get the new authority; ask another".to_owned(),
             )
         })
     }
 
-    /// Begins a step unless it has begun, and waits up to `TIMEOUT` for the members to complete
-    /// it.
-    pub async fn order(
+    /// Begins a step of the CA replacement unless it has already begun, and waits up to `TIMEOUT`
+    /// for the members to complete it.
+    pub async fn begin_step(
         &self,
         caller: &Caller,
         step: TrustStep,
@@ -171,7 +179,9 @@ impl TrustService {
         state.check_step(step)?;
         let cluster = self.identity.cluster;
         let authority = match &state.sections.trust.replacement {
-            Some(open) if step != TrustStep::Prepare || open.step == step => open.authority,
+            Some(current) if step != TrustStep::Prepare || current.step == step => {
+                current.authority
+            }
             Some(_) | None => {
                 self.with_files(move |dir| replacement::create(dir, cluster))
                     .await?
@@ -202,15 +212,21 @@ impl TrustService {
         &self,
         work: impl FnOnce(&Path) -> Result<T, IdentityError> + Send + 'static,
     ) -> Result<T, NodeError> {
-        let doing = "using the files in identity/";
+        let description = "using the files in identity/";
         let dir = self.dir.clone();
-        worker::block_io(doing, move || work(&dir).map_err(std::io::Error::other)).await
+        worker::block_io(description, move || {
+            work(&dir).map_err(std::io::Error::other)
+        })
+        .await
     }
 
-    /// Performs this node's part of the current step. `done` is the last step that this process has
-    /// checked against its files. Each process checks again, because the files may have been
-    /// restored from a snapshot.
-    async fn follow(&self, done: &mut Option<([u8; 32], TrustStep)>) -> Result<(), NodeError> {
+    /// Performs this node's part of the current step. `verified_step` is the last step that this
+    /// process has checked against its files. The check is repeated after a restart, because the
+    /// files may have been restored from a snapshot.
+    async fn perform_current_step(
+        &self,
+        verified_step: &mut Option<([u8; 32], TrustStep)>,
+    ) -> Result<(), NodeError> {
         let node = self.identity.node;
         let state = self.control.state();
         if state.member(node).is_none() || self.control.check_membership().is_err() {
@@ -222,15 +238,17 @@ impl TrustService {
         }
 
         let is_due = last_replacement(&state).is_some_and(|current| {
-            !current.done.contains(&node) || *done != Some((current.authority, current.step))
+            !current.done.contains(&node)
+                || *verified_step != Some((current.authority, current.step))
         });
         if !is_due {
             return Ok(());
         }
 
-        // A node that replays its log must not repeat an earlier replacement.
+        // Catch up first, so that a node that is replaying its log does not repeat an earlier
+        // replacement.
         self.control.group.catch_up().await?;
-        let Some(Replacement {
+        let Some(AuthorityReplacement {
             authority,
             step,
             done: done_by,
@@ -243,11 +261,11 @@ impl TrustService {
             .with_files(move |dir| replacement::take_step(dir, authority, step))
             .await?
         {
-            let pem_and_key = self.fetch(authority).await?;
+            let pem_and_key = self.fetch_new_authority(authority).await?;
             self.with_files(move |dir| replacement::receive(dir, pem_and_key.reveal()))
                 .await?;
         }
-        self.use_files().await?;
+        self.reload_certificates().await?;
 
         if !done_by.contains(&node) {
             self.control
@@ -263,7 +281,7 @@ impl TrustService {
                 "this machine has done its part in replacing the certificate authority"
             );
         }
-        *done = Some((authority, step));
+        *verified_step = Some((authority, step));
         Ok(())
     }
 
@@ -280,7 +298,7 @@ impl TrustService {
     }
 
     /// Fetches the new authority's certificate and key from any peer that has them.
-    async fn fetch(&self, authority: [u8; 32]) -> Result<Secret, NodeError> {
+    async fn fetch_new_authority(&self, authority: [u8; 32]) -> Result<Secret, NodeError> {
         let (responses, _) = self
             .cluster
             .ask_all::<Option<Secret>>(
@@ -290,25 +308,26 @@ impl TrustService {
             )
             .await;
 
-        let missing = "no machine that answers has the new key; start the one that ran `ringfort ca prepare`, or run `ringfort ca cancel`";
-        let found = responses
+        let missing_key_message = "no machine that answers has the new key; start the one that ran `ringfort ca prepare`, or run `ringfort ca cancel`";
+        let pem_and_key = responses
             .into_iter()
             .flatten()
             .find(|pem_and_key| replacement::sha256(pem_and_key.reveal()) == Some(authority));
-        found.ok_or_else(|| NodeError::Unsuitable(missing.to_owned()))
+        pem_and_key.ok_or_else(|| NodeError::Unsuitable(missing_key_message.to_owned()))
     }
 
-    /// Sends the new authority's certificate and key to a member. A control state that has the
-    /// replacement also has every removal before it, so a node that was removed earlier gets
-    /// nothing.
+    /// Sends the new CA's certificate and key to a member. A node that was removed before the
+    /// replacement began gets nothing: a control state that contains the replacement also contains
+    /// every earlier removal.
     pub async fn handle_new_authority_request(
         &self,
-        to: NodeId,
+        requester: NodeId,
         authority: [u8; 32],
     ) -> DiagnosisResponse {
         let state = self.control.state();
-        let is_open = last_replacement(&state).is_some_and(|it| it.authority == authority);
-        if !is_open || state.member(to).is_none() {
+        let is_current =
+            last_replacement(&state).is_some_and(|current| current.authority == authority);
+        if !is_current || state.member(requester).is_none() {
             return DiagnosisResponse::Refused("it knows no such replacement".to_owned());
         }
 
@@ -317,14 +336,14 @@ impl TrustService {
             .await
         {
             Ok(pem_and_key) => {
-                answer(&pem_and_key.as_ref().map(|pem_and_key| pem_and_key.reveal()))
+                json_response(&pem_and_key.as_ref().map(|pem_and_key| pem_and_key.reveal()))
             }
             Err(error) => DiagnosisResponse::Refused(error.to_string()),
         }
     }
 
-    /// Gives new connections of peers and devices the certificates that are on the disk now.
-    async fn use_files(&self) -> Result<(), NodeError> {
+    /// Makes new connections of peers and devices use the certificates that are on disk now.
+    async fn reload_certificates(&self) -> Result<(), NodeError> {
         let own_identity = self.identity.clone();
         let read = self
             .with_files(move |dir| Ok((Authority::read(dir)?, peer::read(dir, &own_identity)?)));
@@ -344,7 +363,7 @@ impl TrustService {
             key,
         };
 
-        if let Some(wire) = self.cluster.wire() {
+        if let Some(wire) = self.cluster.transport() {
             wire.renew(&identity)
                 .map_err(NodeError::io("renewing the certificate for other machines"))?;
         }
@@ -352,7 +371,7 @@ impl TrustService {
         self.authority.set(current);
         if self
             .configuration
-            .now()
+            .current()
             .certificate
             .as_ref()
             .is_none_or(|served| served.is_own())
@@ -379,17 +398,18 @@ impl Subsystem for TrustService {
         };
 
         let state = self.control.state();
-        let open = last_replacement(&state).filter(|it| !it.done.contains(&self.identity.node));
-        let Some(open) = open else {
+        let unfinished =
+            last_replacement(&state).filter(|current| !current.done.contains(&self.identity.node));
+        let Some(unfinished) = unfinished else {
             return Vec::new();
         };
 
         let cause = format!(
             "It cannot do its part of the step `{}`: {why}.",
-            open.step.name()
+            unfinished.step.name()
         );
-        let to_do = "Correct that; it tries again by itself. The cluster serves meanwhile.";
-        vec![Finding::new(Code::AuthorityStuck, me, cause, to_do)]
+        let advice = "Correct that; it tries again by itself. The cluster serves meanwhile.";
+        vec![Finding::new(Code::AuthorityStuck, me, cause, advice)]
     }
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
@@ -405,13 +425,15 @@ impl Subsystem for TrustService {
     }
 }
 
-/// Pins this node's key, and follows the replacement of the authority.
+/// Pins this node's public key, and performs this node's part of each step of a CA replacement.
 impl Worker<Option<([u8; 32], TrustStep)>> for TrustService {
     const NAME: &str = "trust";
     const STOP: Stop = Stop::Never;
 
-    async fn work(self: &Arc<Self>, done: &mut Option<([u8; 32], TrustStep)>) -> Wake {
-        let failure = Box::pin(self.follow(done)).await.err();
+    async fn work(self: &Arc<Self>, verified_step: &mut Option<([u8; 32], TrustStep)>) -> Wake {
+        let failure = Box::pin(self.perform_current_step(verified_step))
+            .await
+            .err();
         *self.failure.lock() = failure.as_ref().map(ToString::to_string);
         let Some(error) = failure else {
             return Wake::ControlChange;

@@ -21,18 +21,21 @@ use ringfort_runtime::error::NodeError;
 pub struct UserView {
     pub name: String,
     pub scopes: Vec<Scope>,
+    /// When the user was created.
     #[schemars(transform = schema::time)]
     pub made: String,
     /// Whether the user has a password.
     pub password: bool,
-    /// Whether the user signs in at the OpenID provider, whose groups then replace its scopes.
+    /// Whether the user signs in through the OpenID provider. If so, the user's groups at the
+    /// provider determine the scopes.
     #[serde(default)]
     pub single_sign_on: bool,
+    /// The number of the user's unexpired sessions.
     pub sessions: usize,
-    /// The app's `ctx.user.id`.
+    /// The user's id, which the app sees as `ctx.user.id`.
     #[serde(default)]
     pub id: String,
-    /// The app's `ctx.user.groups`.
+    /// The user's groups, which the app sees as `ctx.user.groups`.
     #[serde(default)]
     pub groups: BTreeSet<String>,
 }
@@ -69,7 +72,7 @@ impl Access {
             return Err(NodeError::not_found("user", name));
         }
 
-        let password_hash = self.hash_new(name, password).await?;
+        let password_hash = self.hash_new_password(name, password).await?;
         let command = Command::SetPassword {
             name: name.to_owned(),
             password_hash,
@@ -77,8 +80,9 @@ impl Access {
         self.change_user(caller, command).await.map(drop)
     }
 
-    /// Changes a user's scopes and keeps its sessions. A missing user is added without a password,
-    /// and signs in with one-time links. Returns whether the user is new.
+    /// Changes a user's scopes without ending its sessions. If the user does not exist, adds it
+    /// without a password, so that it signs in with one-time links. Returns whether the user is
+    /// new.
     pub async fn set_scopes(
         &self,
         caller: &Caller,
@@ -142,15 +146,16 @@ impl Access {
             .map(drop)
     }
 
-    /// Commits a change of a user, and discards what it has made invalid.
+    /// Commits a change to a user, and discards the sign-in links and invites that the change
+    /// invalidates.
     async fn change_user(&self, caller: &Caller, command: Command) -> Result<Applied, NodeError> {
         let applied = self.control.submit(caller, command).await?;
-        self.end_revoked(caller).await;
+        self.discard_revoked_links_and_invites(caller).await;
         Ok(applied)
     }
 
-    /// Discards the links and invites that a change of a user has made invalid.
-    pub(super) async fn end_revoked(&self, caller: &Caller) {
+    /// Discards the sign-in links and invites that a change to a user has invalidated.
+    pub(super) async fn discard_revoked_links_and_invites(&self, caller: &Caller) {
         self.drop_invalid_links();
         Invites::new(&self.control.group)
             .remove_revoked(caller)
@@ -162,13 +167,13 @@ impl Access {
         let state = self.control.state();
         let now_ms = WallTime::now().as_millis();
 
-        let mut sessions = BTreeMap::<&str, usize>::new();
+        let mut session_counts = BTreeMap::<&str, usize>::new();
         for session in state
             .sessions
             .values()
             .filter(|session| session.is_valid_at(now_ms))
         {
-            *sessions.entry(&session.user).or_default() += 1;
+            *session_counts.entry(&session.user).or_default() += 1;
         }
 
         let view = |(name, user): (&String, &User)| UserView {
@@ -178,8 +183,11 @@ impl Access {
             groups: state.groups_of(name).clone(),
             made: time::rfc3339(user.made_ms),
             password: user.has_password(),
-            single_sign_on: user.is_of_provider(),
-            sessions: sessions.get(name.as_str()).copied().unwrap_or_default(),
+            single_sign_on: user.is_oidc_user(),
+            sessions: session_counts
+                .get(name.as_str())
+                .copied()
+                .unwrap_or_default(),
         };
         state.users.iter().map(view).collect()
     }
@@ -198,7 +206,7 @@ impl Access {
         password: Redacted<String>,
         scopes: Vec<Scope>,
     ) -> Result<User, NodeError> {
-        let password_hash = self.hash_new(name, password).await?;
+        let password_hash = self.hash_new_password(name, password).await?;
         Ok(User {
             password_hash,
             scopes,
@@ -207,22 +215,23 @@ impl Access {
     }
 
     /// Checks that the password is strong enough, and hashes it.
-    pub(crate) async fn hash_new(
+    pub(crate) async fn hash_new_password(
         &self,
         name: &str,
         password: Redacted<String>,
     ) -> Result<String, NodeError> {
-        // With a password, the provider could no longer take this user's rights away.
+        // A single sign-on user gets no password, because the provider could then no longer revoke
+        // the user's access.
         if self
             .control
             .state()
             .users
             .get(name)
-            .is_some_and(User::is_of_provider)
+            .is_some_and(User::is_oidc_user)
         {
-            let instead = "`ringfort user link` lets them in while the provider is down";
+            let alternative = "`ringfort user link` lets them in while the provider is down";
             return Err(NodeError::Unsuitable(format!(
-                "user `{name}` has single sign-on and gets no password; {instead}"
+                "user `{name}` has single sign-on and gets no password; {alternative}"
             )));
         }
 

@@ -1,6 +1,7 @@
 //! Verifies and unpacks a release file: `ringfort-RELEASE-TARGET.tar.gz`, which contains
-//! `ringfort-RELEASE-TARGET/ringfort` and is signed with zipsign. The signature covers that name,
-//! so a file cannot pass for another release. The name of the uploaded file does not matter.
+//! `ringfort-RELEASE-TARGET/ringfort` and is signed with zipsign. The signature covers that archive
+//! name, so a file cannot pass for another release. The name under which the file was uploaded does
+//! not matter.
 
 use std::fs::{File, Permissions};
 use std::io::{Read, Seek};
@@ -132,8 +133,8 @@ fn check_signature(
     }
 }
 
-/// The name of the directory of the archive's first entry. Reads the whole archive to check that it
-/// is intact.
+/// Returns the top directory in the path of the archive's first entry. Reads the whole archive to
+/// check that it is intact.
 fn read_top_directory_name(path: &Path) -> Result<String, ReleaseError> {
     let mut file = File::open(path).map_err(ReleaseError::Unreadable)?;
     let head = compressed::head(&file).map_err(ReleaseError::Unreadable)?;
@@ -149,7 +150,7 @@ fn read_top_directory_name(path: &Path) -> Result<String, ReleaseError> {
 
     file.rewind().map_err(ReleaseError::Unreadable)?;
     let mut unpacked = GzDecoder::new(file);
-    let damaged = |error: io::Error| {
+    let to_release_error = |error: io::Error| {
         if error.kind() == io::ErrorKind::UnexpectedEof {
             ReleaseError::Truncated
         } else {
@@ -157,12 +158,12 @@ fn read_top_directory_name(path: &Path) -> Result<String, ReleaseError> {
         }
     };
     let mut head = [0; TAR_NAME_FIELD_BYTES];
-    unpacked.read_exact(&mut head).map_err(damaged)?;
-    let rest = io::copy(
+    unpacked.read_exact(&mut head).map_err(to_release_error)?;
+    let remaining_bytes = io::copy(
         &mut (&mut unpacked).take(UNPACKED_BYTES_MAX),
         &mut io::sink(),
     )
-    .map_err(damaged)?;
+    .map_err(to_release_error)?;
 
     let name = head.split(|byte| *byte == 0).next().unwrap_or_default();
     let name = std::str::from_utf8(name)
@@ -171,7 +172,7 @@ fn read_top_directory_name(path: &Path) -> Result<String, ReleaseError> {
         .unwrap_or_default();
     let is_release_name =
         name.starts_with("ringfort-") && name.bytes().all(|byte| byte.is_ascii_graphic());
-    if is_release_name && rest < UNPACKED_BYTES_MAX {
+    if is_release_name && remaining_bytes < UNPACKED_BYTES_MAX {
         Ok(name.to_owned())
     } else {
         Err(ReleaseError::NotARelease)
@@ -190,7 +191,7 @@ fn parse_release_version(name: &str) -> Result<String, ReleaseError> {
             name: name.to_owned(),
         });
     };
-    if release::is_one(release) {
+    if release::is_valid(release) {
         Ok(release.to_owned())
     } else {
         Err(ReleaseError::NotARelease)

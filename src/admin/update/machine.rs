@@ -1,6 +1,9 @@
-//! Does this machine's part of an update: copies the release from another machine, runs its
-//! preflight check, restarts with it when no other machine does, and reports the result.
-//! `proto::control::update` decides each step.
+//! Performs this machine's part of an update: copies the release from another machine, runs the
+//! release's preflight check, restarts with the release while no other machine is restarting, and
+//! reports the result. `proto::control::update` decides each step.
+//!
+//! Each release is stored in its own directory, called a slot. A new release first runs on
+//! probation, during which a failure brings back the previous release.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -22,7 +25,7 @@ use ringfort_proto::cluster::clock::Time;
 use ringfort_proto::control::Command;
 use ringfort_proto::control::members::MemberState;
 use ringfort_proto::control::update::{
-    Action, Local, MachineProgress, Rollout, Stage, UpdateCommand,
+    Action, LocalUpdateStatus, MachineProgress, Rollout, Stage, UpdateCommand,
 };
 use ringfort_proto::diagnostics::dates;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
@@ -32,27 +35,27 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::queries::DIAGNOSIS_TIMEOUT;
 use ringfort_runtime::cluster::status::is_synced;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::program::WORKER_OF;
+use ringfort_runtime::program::WORKER_OF_VAR;
 use ringfort_runtime::telemetry::Operation;
 use ringfort_runtime::worker::{Wake, Worker};
 use ringfort_runtime::{procfs, worker};
 use ringfort_store::slots;
 use ringfort_store::slots::{Slots, Trial};
 
-/// Bytes of a release per request between machines.
+/// How many bytes of a release file one request copies from another machine.
 const RELEASE_PIECE_BYTES: u64 = 1024 * 1024;
 /// A rollback proceeds without a machine that has been missing for this long.
 const DOWN_AFTER: Duration = Duration::from_secs(15);
-/// Replaces [`DOWN_AFTER`] for a machine that may be restarting for the rollout. It is the longest
-/// that a start may take.
+/// Used instead of [`DOWN_AFTER`] for a machine that may be restarting for the rollout. It is the
+/// longest time that a restart may take.
 const RESTART_MAX: Duration = Duration::from_secs(180);
 /// How long a rollback stays possible if nobody finishes the update.
-const ROLLBACK_OPEN: Duration = Duration::from_secs(7 * 24 * 3600);
+const ROLLBACK_WINDOW: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// This variable makes the program check the files and the configuration of a running machine
-/// instead of starting.
+/// This environment variable makes the program check the files and the configuration of a running
+/// machine, instead of starting.
 pub const PREFLIGHT: &str = "RINGFORT_REHEARSAL";
-/// This variable holds the release of the launcher that has started a slot.
+/// This environment variable holds the version of the launcher that started the program in a slot.
 pub const LAUNCHER_RELEASE: &str = "RINGFORT_INSTALLED";
 
 const TICK: Duration = Duration::from_secs(1);
@@ -63,20 +66,20 @@ const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Limit on the error message of a failed preflight.
 const REASON_BYTES_MAX: usize = 500;
 
-/// A lower bound on an update's age. Closing the rollback window is final, so a clock jump does not
-/// count. If a wrong clock dated the update, the uptime is used, because the update restarted this
-/// process.
-fn age(begun_ms: u64, trusted: Time, now_ms: u64, uptime: Duration) -> Duration {
+/// Returns a lower bound on an update's age. A clock jump does not add to the age, because closing
+/// the rollback window cannot be undone. If `begun_ms` came from a wrong clock, returns the uptime,
+/// which is a lower bound because the update restarted this process.
+fn age(begun_ms: u64, trusted_time: Time, now_ms: u64, uptime: Duration) -> Duration {
     if dates::is_too_early(begun_ms) || dates::is_future(begun_ms, now_ms) {
         return uptime;
     }
-    Duration::from_millis(trusted.now_ms(begun_ms).saturating_sub(begun_ms))
+    Duration::from_millis(trusted_time.now_ms(begun_ms).saturating_sub(begun_ms))
 }
 
 /// The result of copying a release from one machine.
 enum CopyResult {
-    Whole,
-    /// The machine has no such file, or another build of the release.
+    Complete,
+    /// The machine does not have the file, or has a different build of the release.
     Missing,
     NoResponse,
 }
@@ -87,7 +90,11 @@ struct MissingPeers(BTreeMap<NodeId, Instant>);
 
 impl MissingPeers {
     /// Records the missing nodes, and returns those that count as down.
-    fn down(&mut self, missing: &BTreeSet<NodeId>, rollout: &Rollout) -> BTreeSet<NodeId> {
+    fn update_and_list_down(
+        &mut self,
+        missing: &BTreeSet<NodeId>,
+        rollout: &Rollout,
+    ) -> BTreeSet<NodeId> {
         self.0.retain(|node, _| missing.contains(node));
         let is_down = |node: &NodeId| {
             let may_restart = matches!(
@@ -101,10 +108,11 @@ impl MissingPeers {
     }
 }
 
-/// The release that this machine could start in place of its own.
-fn local_previous_release(rollout: &Rollout, data: &Path, launcher: &str) -> Option<String> {
-    let is_in_a_slot =
-        |name: &str| release::is_newer(name, launcher) && slots::program(data, name).exists();
+/// The previous release that this machine could fall back to, if it is available locally.
+fn local_previous_release(rollout: &Rollout, data_dir: &Path, launcher: &str) -> Option<String> {
+    let is_in_a_slot = |name: &str| {
+        release::is_newer(name, launcher) && slots::program_path(data_dir, name).exists()
+    };
     rollout
         .previous(release::own())
         .filter(|name| *name == launcher || is_in_a_slot(name))
@@ -113,65 +121,67 @@ fn local_previous_release(rollout: &Rollout, data: &Path, launcher: &str) -> Opt
 
 impl Updates {
     /// Gathers this machine's state and takes the rollout's next action. Returns how long to wait
-    /// before the next check. `away_ms` is how long the machine was down for its last restart.
+    /// before the next check. `away_ms` is how long the machine was down during its last restart.
     async fn advance_rollout(
         &self,
         away_ms: u64,
         missing: &mut MissingPeers,
     ) -> Result<Duration, NodeError> {
         let state = self.control.state();
-        let me = self.cluster.who.node;
+        let me = self.cluster.identity.node;
         let Some(rollout) = &state.update.rollout else {
             return Ok(IDLE_INTERVAL);
         };
 
-        let data = self.disk.dir().to_owned();
+        let data_dir = self.disk.dir().to_owned();
         let (current_rollout, digests) = (rollout.clone(), self.slot_digest.clone());
         let read_slots = move || {
-            let launcher = launcher_release(&data);
+            let launcher = launcher_release(&data_dir);
             let has_release = digests
-                .has_release(&data, &current_rollout)
+                .has_release(&data_dir, &current_rollout)
                 .map_err(io_error)?
                 || current_rollout.release == launcher;
             Ok::<_, NodeError>((
-                Slots::read(&data),
+                Slots::read(&data_dir),
                 has_release,
-                local_previous_release(&current_rollout, &data, &launcher),
+                local_previous_release(&current_rollout, &data_dir, &launcher),
             ))
         };
         let (slots, has_release, previous) =
             worker::block("reading which release runs", read_slots).await?;
 
         let has_previous = previous.is_some();
-        // The launcher writes the same file at the end of a probation.
+        // Do not write during a probation, because the launcher writes the same file when the
+        // probation ends.
         if slots.previous != previous && slots.trial.is_none() {
             self.update_slots(|slots| slots.previous = previous).await?;
         }
 
-        let reached = self.cluster.reached();
+        let reached = self.cluster.reachable_nodes();
         let members = state
             .members
             .keys()
             .copied()
             .filter(|node| state.member(*node).is_some());
-        let away: BTreeSet<_> = members.filter(|node| !reached.contains(node)).collect();
-        let down = missing.down(&away, rollout);
+        let unreachable_nodes: BTreeSet<_> =
+            members.filter(|node| !reached.contains(node)).collect();
+        let down = missing.update_and_list_down(&unreachable_nodes, rollout);
 
         let refused = slots
             .refused
             .as_ref()
             .filter(|refused| refused.release == rollout.release);
-        let local = Local {
+        let local = LocalUpdateStatus {
             running: release::own(),
             on_probation: slots.trial.is_some(),
             has_release,
-            refused: refused.map(|refused| refused.reason.as_str()),
-            is_well: self.cluster.is_serving()
+            failure_reason: refused.map(|refused| refused.reason.as_str()),
+            is_healthy: self.cluster.is_serving()
                 && self.cluster.has_seen_majority()
-                && self.cluster.misses().is_empty(),
-            others_are_well: away.is_empty() && is_synced(&state),
+                && self.cluster.needed_unreachable_nodes().is_empty(),
+            others_are_healthy: unreachable_nodes.is_empty() && is_synced(&state),
             down: &down,
-            nobody_restarts: away == down,
+            nobody_restarts: unreachable_nodes == down,
             has_previous,
         };
 
@@ -183,7 +193,7 @@ impl Updates {
         .await
     }
 
-    /// Returns how long to wait before the next check.
+    /// Performs `action`, and returns how long to wait before the next check.
     async fn act(
         &self,
         action: Action,
@@ -191,7 +201,7 @@ impl Updates {
         away_ms: u64,
     ) -> Result<Duration, NodeError> {
         let state = self.control.state();
-        let me = self.cluster.who.node;
+        let me = self.cluster.identity.node;
 
         match action {
             Action::Wait if rollout.is_complete(&state.members) => {
@@ -204,14 +214,15 @@ impl Updates {
             Action::Fetch => {}
             Action::Report(MachineProgress::Ready) => {
                 self.update_slots(|slots| slots.refused = None).await?;
-                // The start of an update ends the rollback window of the previous one. The new
-                // release needs the previous update's launcher.
+                // Starting an update ends the rollback window of the previous update. So the
+                // launcher of the running release can take over now, and the new release needs that
+                // launcher.
                 let launcher = if state.update.has_settled(release::own()) {
                     self.program.settle().await?
                 } else {
-                    let data = self.disk.dir().to_owned();
+                    let data_dir = self.disk.dir().to_owned();
                     worker::block("reading which release runs", move || {
-                        Ok(launcher_release(&data))
+                        Ok(launcher_release(&data_dir))
                     })
                     .await?
                 };
@@ -226,7 +237,8 @@ impl Updates {
                 self.report(rollout, progress).await?;
             }
             Action::Report(MachineProgress::Updated { .. }) => {
-                // Leave out the 503s of `/readyz`, which the probation itself causes.
+                // Count the failed requests, without `Operation::Other`: it includes the 503s of
+                // `/readyz`, which the probation itself causes.
                 let mut counts = Vec::from(self.telemetry.counts());
                 counts.remove(Operation::Other as usize);
                 let failed = counts
@@ -259,16 +271,16 @@ impl Updates {
                     release = rollout.release,
                     "this machine restarts with another release"
                 );
-                self.switches.send_replace(true);
-                self.stopping.begun().await;
+                self.restart_requested.send_replace(true);
+                self.stopping.wait_until_begun().await;
             }
-            Action::FallBack { with } => {
+            Action::FallBack { crashed_node: with } => {
                 let name = state
                     .member(with)
                     .map_or("another machine", |member| &member.name);
-                let data = self.disk.dir().to_owned();
+                let data_dir = self.disk.dir().to_owned();
                 let reason = format!("it followed {name}, where the release kept crashing");
-                let fall_back = move || slots::fall_back(&data, &reason).map_err(io_error);
+                let fall_back = move || slots::fall_back(&data_dir, &reason).map_err(io_error);
                 let Some(previous) =
                     worker::block("deciding which release runs", fall_back).await?
                 else {
@@ -280,8 +292,8 @@ impl Updates {
                     with = name,
                     "this machine goes back to the previous release"
                 );
-                self.switches.send_replace(true);
-                self.stopping.begun().await;
+                self.restart_requested.send_replace(true);
+                self.stopping.wait_until_begun().await;
             }
         }
         Ok(Duration::ZERO)
@@ -292,42 +304,42 @@ impl Updates {
         &self,
         change: impl FnOnce(&mut Slots) + Send + 'static,
     ) -> Result<(), NodeError> {
-        let data = self.disk.dir().to_owned();
+        let data_dir = self.disk.dir().to_owned();
         worker::block("deciding which release runs", move || {
-            let before = Slots::read(&data);
-            let mut slots = Slots::read(&data);
+            let before = Slots::read(&data_dir);
+            let mut slots = Slots::read(&data_dir);
             change(&mut slots);
             if slots == before {
                 Ok(())
             } else {
-                slots.write(&data).map_err(io_error)
+                slots.write(&data_dir).map_err(io_error)
             }
         })
         .await
     }
 
     async fn report(&self, rollout: &Rollout, progress: MachineProgress) -> Result<(), NodeError> {
-        let me = Caller::local_named(&self.cluster.who.name);
+        let caller = Caller::local_named(&self.cluster.identity.name);
         let command = UpdateCommand::Report {
-            node: self.cluster.who.node,
-            of_ms: rollout.begun_ms,
+            node: self.cluster.identity.node,
+            rollout_begun_ms: rollout.begun_ms,
             progress,
         };
         self.control
-            .submit(&me, Command::Update(command))
+            .submit(&caller, Command::Update(command))
             .await
             .map(|_applied| ())
     }
 
-    /// Finishes the update when the rollback window expires, and then raises the format level. The
-    /// first member does this.
+    /// Finishes the update when the rollback window expires, and then raises the format level. Only
+    /// the member with the lowest id does this.
     async fn finish_if_due(&self, rollout: &Rollout) -> Result<(), NodeError> {
-        let is_over = age(
+        let is_window_over = age(
             rollout.begun_ms,
-            self.clock.time_to_remove(),
+            self.clock.time_for_removal(),
             WallTime::now().as_millis(),
-            self.cluster.started.elapsed(),
-        ) > ROLLBACK_OPEN;
+            self.cluster.started_at.elapsed(),
+        ) > ROLLBACK_WINDOW;
 
         let state = self.control.state();
         let mut members_in_order = state
@@ -336,21 +348,22 @@ impl Updates {
             .filter(|(_, member)| member.state != MemberState::Removed);
         let is_first = members_in_order
             .next()
-            .is_some_and(|(node, _)| *node == self.cluster.who.node);
+            .is_some_and(|(node, _)| *node == self.cluster.identity.node);
 
-        let me = || Caller::local_named(&self.cluster.who.name);
-        if is_over && is_first && rollout.stage != Stage::Finished {
+        let caller = || Caller::local_named(&self.cluster.identity.name);
+        if is_window_over && is_first && rollout.stage != Stage::Finished {
             self.control
-                .submit(&me(), Command::Update(UpdateCommand::Finish))
+                .submit(&caller(), Command::Update(UpdateCommand::Finish))
                 .await?;
         }
 
-        // Some protections need the new formats, so they must not wait for a feature's first use.
-        let may_raise =
-            rollout.stage == Stage::Finished && Level::of(&rollout.release) == Level::NEWEST;
+        // Raise the level now, not at the first use of a new feature, because some safeguards need
+        // the new formats.
+        let may_raise = rollout.stage == Stage::Finished
+            && Level::of_release(&rollout.release) == Level::NEWEST;
         if is_first
             && may_raise
-            && let Err(error) = self.control.require_level(&me(), Level::NEWEST).await
+            && let Err(error) = self.control.require_level(&caller(), Level::NEWEST).await
         {
             tracing::debug!(%error, "the format level cannot rise yet");
         }
@@ -360,19 +373,19 @@ impl Updates {
     /// Removes the releases that no update or rollback needs.
     pub(super) async fn tidy_releases(&self) {
         let state = self.control.state();
-        let data = self.disk.dir().to_owned();
+        let data_dir = self.disk.dir().to_owned();
         let tidy = move || {
-            // The receiver of a release cleans up `incoming` itself.
+            // Keep `incoming`, because the code that receives a release cleans it up.
             let preview = state.waiting_release().map(|(preview, ..)| preview.release);
-            let mut kept = vec![release::own(), "incoming"];
-            kept.extend(preview.as_deref());
+            let mut slots_to_keep = vec![release::own(), "incoming"];
+            slots_to_keep.extend(preview.as_deref());
             if let Some(rollout) = &state.update.rollout {
-                kept.push(&rollout.release);
+                slots_to_keep.push(&rollout.release);
                 if rollout.stage != Stage::Finished {
-                    kept.push(&rollout.before);
+                    slots_to_keep.push(&rollout.previous_release);
                 }
             }
-            slots::keep_only(&data, &kept).map_err(io_error)
+            slots::keep_only(&data_dir, &slots_to_keep).map_err(io_error)
         };
         if let Err(error) = worker::block("removing old releases", tidy).await {
             tracing::warn!(%error, "old releases could not be removed");
@@ -381,7 +394,8 @@ impl Updates {
     }
 
     /// Copies the release from another machine, and reports a failure if it is unusable here.
-    /// Returns false if no machine has supplied it, but one that has not responded may.
+    /// Returns false if the caller should retry: no machine supplied the file, but some machine did
+    /// not respond.
     async fn fetch_from_peers(&self, rollout: &Rollout) -> Result<bool, NodeError> {
         let Some(file) = rollout.file else {
             let reason = format!(
@@ -394,19 +408,19 @@ impl Updates {
         };
 
         let _receiving = self.receiving.lock().await;
-        let (state, reached) = (self.control.state(), self.cluster.reached());
-        let is_other =
-            |node: &NodeId| *node != self.cluster.who.node && state.member(*node).is_some();
+        let (state, reached) = (self.control.state(), self.cluster.reachable_nodes());
+        let is_other_member =
+            |node: &NodeId| *node != self.cluster.identity.node && state.member(*node).is_some();
 
         let mut may_come_later = false;
-        for node in state.members.keys().copied().filter(is_other) {
-            let copied = if reached.contains(&node) {
+        for node in state.members.keys().copied().filter(is_other_member) {
+            let copy_result = if reached.contains(&node) {
                 self.copy_release(node, &rollout.release, file).await?
             } else {
                 CopyResult::NoResponse
             };
-            match copied {
-                CopyResult::Whole => {
+            match copy_result {
+                CopyResult::Complete => {
                     if let Err(error) = self.unpack(None, None).await? {
                         let reason = error.to_string();
                         self.report(rollout, MachineProgress::Failed { reason })
@@ -449,7 +463,7 @@ impl Updates {
                 .await
             {
                 Ok(DiagnosisResponse::ReleasePiece(piece)) if !piece.0.is_empty() => piece,
-                Ok(DiagnosisResponse::ReleasePiece(_) | DiagnosisResponse::Nothing) => {
+                Ok(DiagnosisResponse::ReleasePiece(_) | DiagnosisResponse::Unavailable) => {
                     return Ok(CopyResult::Missing);
                 }
                 Ok(_) | Err(_) => return Ok(CopyResult::NoResponse),
@@ -468,28 +482,29 @@ impl Updates {
             .await?;
         }
 
-        let copied = worker::block("copying a release", move || {
+        let copied_file = worker::block("copying a release", move || {
             describe_file(&path).map_err(io_error)
         })
         .await?;
-        Ok(if copied == expected {
-            CopyResult::Whole
+        Ok(if copied_file == expected {
+            CopyResult::Complete
         } else {
             CopyResult::Missing
         })
     }
 
-    /// A piece of the signed file for another machine, or `Nothing` if this machine lacks it.
+    /// Returns a chunk of the signed release file for another machine, or `Nothing` if this machine
+    /// does not have the file.
     pub async fn release_piece(&self, release: String, offset: u64) -> DiagnosisResponse {
-        let data = self.disk.dir().to_owned();
-        // The name becomes a path, so an invalid one could point anywhere.
-        if !release::is_one(&release) {
-            return DiagnosisResponse::Nothing;
+        let data_dir = self.disk.dir().to_owned();
+        // `release` becomes part of a path, so an invalid version could point anywhere.
+        if !release::is_valid(&release) {
+            return DiagnosisResponse::Unavailable;
         }
 
         let read = move || {
-            let signed = slot_digest::signed_file(&data, &release).map_err(io_error)?;
-            let mut file = File::open(signed.unwrap_or_default()).map_err(io_error)?;
+            let signed_path = slot_digest::signed_file(&data_dir, &release).map_err(io_error)?;
+            let mut file = File::open(signed_path.unwrap_or_default()).map_err(io_error)?;
             file.seek(SeekFrom::Start(offset)).map_err(io_error)?;
             let mut piece = Vec::new();
             file.take(RELEASE_PIECE_BYTES)
@@ -499,17 +514,18 @@ impl Updates {
         };
         worker::block("reading a release", read)
             .await
-            .map_or(DiagnosisResponse::Nothing, |piece| {
+            .map_or(DiagnosisResponse::Unavailable, |piece| {
                 DiagnosisResponse::ReleasePiece(Blob(piece.into()))
             })
     }
 
-    /// Has the new program check this machine's configuration and files before anything stops.
+    /// Runs the new program to check this machine's configuration and files, before the running
+    /// program stops.
     async fn preflight(&self, release: &str, launcher: &str) -> Result<(), PreflightError> {
-        let program = slots::program(self.disk.dir(), release);
+        let program = slots::program_path(self.disk.dir(), release);
         if release == launcher || !program.exists() {
-            // The launcher's own release has already run here. It starts even if a refused upload
-            // has left a slot.
+            // The launcher's own release has already run on this machine. It starts from the
+            // launcher's file, even if a refused upload has left a slot of that version.
             return Ok(());
         }
 
@@ -517,7 +533,7 @@ impl Updates {
         command
             .args(std::env::args_os().skip(1))
             .env(PREFLIGHT, release)
-            .env_remove(WORKER_OF);
+            .env_remove(WORKER_OF_VAR);
         command.env(LAUNCHER_RELEASE, launcher);
         command
             .stdin(Stdio::null())
@@ -532,17 +548,17 @@ impl Updates {
         }
 
         let stderr_text = String::from_utf8_lossy(&result.stderr);
-        let last = stderr_text.lines().last().unwrap_or_default();
-        let last = last
-            .get(..last.floor_char_boundary(REASON_BYTES_MAX))
-            .unwrap_or(last);
-        Err(if last.is_empty() {
+        let last_line = stderr_text.lines().last().unwrap_or_default();
+        let last_line = last_line
+            .get(..last_line.floor_char_boundary(REASON_BYTES_MAX))
+            .unwrap_or(last_line);
+        Err(if last_line.is_empty() {
             PreflightError::Exited {
                 status: result.status,
             }
         } else {
             PreflightError::Refused {
-                last_line: last.to_owned(),
+                last_line: last_line.to_owned(),
             }
         })
     }
@@ -574,7 +590,7 @@ fn spawn_advice(error: &io::Error) -> &'static str {
 
 #[derive(Default)]
 pub struct RolloutProgress {
-    /// How long this machine was down before its start.
+    /// How long this machine was down before this process started.
     away_ms: Option<u64>,
     missing: MissingPeers,
 }
@@ -585,9 +601,11 @@ impl Worker<RolloutProgress> for Updates {
 
     async fn work(self: &Arc<Self>, progress: &mut RolloutProgress) -> Wake {
         if progress.away_ms.is_none() {
-            let data = self.disk.dir().to_owned();
+            let data_dir = self.disk.dir().to_owned();
             let began_ms = WallTime::now().as_millis();
-            let slots = worker::block("reading which release runs", move || Ok(Slots::read(&data)));
+            let slots = worker::block("reading which release runs", move || {
+                Ok(Slots::read(&data_dir))
+            });
             progress.away_ms = slots
                 .await
                 .ok()
@@ -597,7 +615,8 @@ impl Worker<RolloutProgress> for Updates {
         let away_ms = *progress.away_ms.get_or_insert(0);
         match self.advance_rollout(away_ms, &mut progress.missing).await {
             Ok(pause) if pause > TICK => {
-                // Nodes are not watched during a long pause, so these times would be stale.
+                // Peers are not monitored during a long pause, so the times since which they have
+                // been missing would be stale.
                 progress.missing = MissingPeers::default();
                 Wake::ControlChangeOrTick(pause)
             }
@@ -619,7 +638,7 @@ mod tests {
     use ringfort_proto::cluster::clock::{Clock, Reading, Time};
 
     #[test]
-    fn a_wrong_clock_neither_ages_an_update_nor_keeps_it_young() {
+    fn a_wrong_clock_does_not_distort_the_age_of_an_update() {
         const DAY: u64 = 86_400_000;
         let now = 21_000 * DAY;
         let ahead = 21_365 * DAY;
@@ -640,7 +659,7 @@ mod tests {
             Duration::from_millis(DAY)
         );
         let ages = [now - 8 * DAY, ahead, behind]
-            .map(|begun_ms| age(begun_ms, Time::right(now), now, uptime));
+            .map(|begun_ms| age(begun_ms, Time::fully_trusted(now), now, uptime));
         assert_eq!(ages, [Duration::from_millis(8 * DAY), uptime, uptime]);
     }
 }

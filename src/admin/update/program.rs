@@ -1,10 +1,10 @@
-//! Brings the launcher and the installed program to this release, once a rollback from it is no
-//! longer possible.
+//! Updates the launcher and the installed program to this release, once the release has settled: a
+//! rollback from it is no longer possible.
 //!
-//! The worker can replace neither. It records that the release has settled, and the launcher then
-//! takes over (`daemon::launch::takeover`). Under systemd it also asks root to install the signed
-//! file (`cli::install::replace`). If either stays outdated, an alarm names the step that an
-//! operator must take.
+//! The worker process cannot replace either of them. It records that the release has settled, and
+//! this release's launcher then takes over (`daemon::launch::takeover`). Under systemd, the worker
+//! also asks a unit that runs as root to install the signed file (`cli::install::replace`). If the
+//! launcher or the program stays outdated, an alarm names the step that an operator must take.
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -29,41 +29,45 @@ use ringfort_runtime::{Runtime, worker};
 use ringfort_store::slots::launcher::{self, Takeover};
 use ringfort_store::slots::{self, Slots};
 
-/// `ringfort-update.path` starts root's unit when this link to a signed file exists.
+/// A symlink to the signed release file. When it exists, `ringfort-update.path` starts the systemd
+/// unit that installs the release as root.
 const INSTALL_REQUEST: &str = "/run/ringfort/release";
-/// Why root's unit failed last.
+/// The file in which the installing unit records why it last failed.
 const INSTALL_FAILURE: &str = "/run/ringfort-update/failure";
-/// The first release whose launcher lets a newer one take over.
-const FIRST_TO_TAKE_OVER: &str = "0.6.0";
+/// The first release whose launcher lets a newer launcher take over.
+const FIRST_RELEASE_WITH_TAKEOVER: &str = "0.6.0";
 
-const UPDATING: &str = "updating the installed program";
+const UPDATING_THE_PROGRAM: &str = "updating the installed program";
 
 const TICK: Duration = Duration::from_secs(1);
-/// The launcher checks for a settled release every second.
+/// How long to wait for the new launcher to take over. The old launcher checks for a settled
+/// release every second.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Root's unit unpacks the release twice, which takes a few seconds.
+/// How long to wait for the installing unit. It unpacks the release twice, which takes a few
+/// seconds.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_AFTER: Duration = Duration::from_secs(300);
 
-/// The release of the launcher that this worker runs under. Blocks.
-pub(super) fn launcher_release(data: &Path) -> String {
-    let at_start =
+/// Returns the version of the launcher that this worker process runs under. Does blocking file I/O.
+pub(super) fn launcher_release(data_dir: &Path) -> String {
+    let release_at_start =
         std::env::var(LAUNCHER_RELEASE).unwrap_or_else(|_unset| release::own().to_owned());
-    match Takeover::read(data) {
+    match Takeover::read(data_dir) {
         Some(takeover)
-            if can_take_over(&at_start) && release::is_newer(&takeover.release, &at_start) =>
+            if can_take_over(&release_at_start)
+                && release::is_newer(&takeover.release, &release_at_start) =>
         {
             takeover.release
         }
-        Some(_) | None => at_start,
+        Some(_) | None => release_at_start,
     }
 }
 
 fn can_take_over(launcher: &str) -> bool {
-    !release::is_newer(FIRST_TO_TAKE_OVER, launcher)
+    !release::is_newer(FIRST_RELEASE_WITH_TAKEOVER, launcher)
 }
 
-/// What still belongs to an older release.
+/// The part of the installation that still belongs to an older release.
 #[derive(Debug, Clone)]
 enum Outdated {
     Launcher {
@@ -74,15 +78,15 @@ enum Outdated {
         release: String,
         failure: Option<String>,
     },
-    /// An error has ended the attempt.
+    /// The attempt to update failed with this error, so the installed release is unknown.
     Unknown(String),
 }
 
 pub struct InstalledProgram {
     control: Arc<Control>,
-    data: PathBuf,
-    /// What an operator can do instead. It is determined once, because a finding must not wait for
-    /// the disk.
+    data_dir: PathBuf,
+    /// How an operator can install this release by hand. It is computed once, because building an
+    /// alarm must not wait for the disk.
     manual_step: String,
     outdated: Mutex<Option<Outdated>>,
 }
@@ -91,13 +95,14 @@ impl InstalledProgram {
     pub(super) fn new(runtime: &Runtime) -> Self {
         Self {
             control: runtime.control.clone(),
-            data: runtime.disk.dir().to_owned(),
+            data_dir: runtime.disk.dir().to_owned(),
             manual_step: format!("{}. No data changes.", manual_step()),
             outdated: Mutex::default(),
         }
     }
 
-    /// Returns when the launcher and the installed program are of this release.
+    /// Updates the launcher and the installed program, and returns once both belong to this
+    /// release.
     pub(super) async fn update(&self) {
         let mut index_changes = self.control.watch_index();
         while !self.control.state().update.has_settled(release::own()) {
@@ -125,9 +130,11 @@ impl InstalledProgram {
             return Ok(Some(Outdated::Launcher { release: launcher }));
         }
 
-        let takeover = self.with_data(|data| Ok(Takeover::read(data))).await?;
+        let takeover = self
+            .with_data_dir(|data_dir| Ok(Takeover::read(data_dir)))
+            .await?;
         match takeover
-            .map(|it| it.installed)
+            .map(|takeover| takeover.installed)
             .filter(|path| is_installed_by_root(path))
         {
             Some(path) => self.request_installation(path).await,
@@ -135,24 +142,25 @@ impl InstalledProgram {
         }
     }
 
-    /// Lets this release's launcher take over, and returns the launcher's release afterwards. Call
-    /// it only when a rollback from this release is no longer possible.
+    /// Lets this release's launcher take over, and returns the version of the launcher that runs
+    /// afterwards. Call this only when a rollback from this release is no longer possible.
     pub(super) async fn settle(&self) -> Result<String, NodeError> {
-        // A machine that joins after an update has finished still tests the release.
-        let is_on_probation = |data: &Path| {
-            Ok(Slots::read(data)
+        // Wait for the probation to end: a machine that joins after an update has finished still
+        // runs the release on probation first.
+        let is_on_probation = |data_dir: &Path| {
+            Ok(Slots::read(data_dir)
                 .trial
-                .is_some_and(|it| it.release == release::own()))
+                .is_some_and(|trial| trial.release == release::own()))
         };
-        while self.with_data(is_on_probation).await? {
+        while self.with_data_dir(is_on_probation).await? {
             sleep(TICK).await;
         }
 
-        let own = release::own();
-        let in_slot = move |data: &Path| slots::program(data, own).exists();
-        self.with_data(move |data| {
-            if in_slot(data) {
-                launcher::settle(data, own)
+        let own_release = release::own();
+        let in_slot = move |data_dir: &Path| slots::program_path(data_dir, own_release).exists();
+        self.with_data_dir(move |data_dir| {
+            if in_slot(data_dir) {
+                launcher::settle(data_dir, own_release)
             } else {
                 Ok(())
             }
@@ -161,8 +169,10 @@ impl InstalledProgram {
 
         let deadline = time::mono() + TAKEOVER_TIMEOUT;
         loop {
-            let launcher = self.with_data(|data| Ok(launcher_release(data))).await?;
-            if !release::is_newer(own, &launcher)
+            let launcher = self
+                .with_data_dir(|data_dir| Ok(launcher_release(data_dir)))
+                .await?;
+            if !release::is_newer(own_release, &launcher)
                 || !can_take_over(&launcher)
                 || time::mono() >= deadline
             {
@@ -177,11 +187,11 @@ impl InstalledProgram {
             return Ok(None);
         }
 
-        self.with_data(link_signed_file).await?;
-        // The unit removes the link when it ends.
+        self.with_data_dir(link_signed_file).await?;
+        // The installing unit removes the symlink when it exits.
         let deadline = time::mono() + INSTALL_TIMEOUT;
         let is_pending = |_: &Path| Path::new(INSTALL_REQUEST).try_exists();
-        while self.with_data(is_pending).await? && time::mono() < deadline {
+        while self.with_data_dir(is_pending).await? && time::mono() < deadline {
             sleep(TICK).await;
         }
 
@@ -191,7 +201,7 @@ impl InstalledProgram {
             return Ok(None);
         }
         let failure = self
-            .with_data(|_| Ok(fs::read_to_string(INSTALL_FAILURE).ok()))
+            .with_data_dir(|_| Ok(fs::read_to_string(INSTALL_FAILURE).ok()))
             .await?;
         Ok(Some(Outdated::Installed {
             path,
@@ -200,27 +210,28 @@ impl InstalledProgram {
         }))
     }
 
-    async fn with_data<T: Send + 'static>(
+    async fn with_data_dir<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
     ) -> Result<T, NodeError> {
-        let data = self.data.clone();
-        worker::block_io(UPDATING, move || work(&data)).await
+        let data_dir = self.data_dir.clone();
+        worker::block_io(UPDATING_THE_PROGRAM, move || work(&data_dir)).await
     }
 
     pub(super) fn finding(&self, me: Subject) -> Option<Finding> {
         let outdated = self.outdated.lock().clone()?;
-        let (own, by_hand) = (release::own(), &self.manual_step);
-        let retry =
-            format!("Fix the cause; the machine tries again every five minutes. Or {by_hand}");
+        let (own_release, manual_advice) = (release::own(), &self.manual_step);
+        let retry_advice = format!(
+            "Fix the cause; the machine tries again every five minutes. Or {manual_advice}"
+        );
 
-        let (cause, to_do) = match outdated {
+        let (cause, advice) = match outdated {
             Outdated::Launcher { release } => (
                 format!(
-                    "It runs release {own}, but its launcher and its commands are still those of {release}. A later \
+                    "It runs release {own_release}, but its launcher and its commands are still those of {release}. A later \
                      release may refuse that launcher."
                 ),
-                format!("On one machine after another, {by_hand}"),
+                format!("On one machine after another, {manual_advice}"),
             ),
             Outdated::Installed {
                 path,
@@ -228,64 +239,67 @@ impl InstalledProgram {
                 failure,
             } => (
                 format!(
-                    "It runs release {own}, but {} and so its commands are still those of {release}: {}.",
+                    "It runs release {own_release}, but {} and so its commands are still those of {release}: {}.",
                     path.display(),
                     failure
                         .as_deref()
                         .unwrap_or("the unit ringfort-update.path has not installed the release"),
                 ),
-                retry,
+                retry_advice,
             ),
             Outdated::Unknown(error) => (
                 format!(
-                    "It runs release {own}, but its commands may be those of an older one: {error}."
+                    "It runs release {own_release}, but its commands may be those of an older one: {error}."
                 ),
-                retry,
+                retry_advice,
             ),
         };
-        Some(Finding::new(Code::ProgramOutdated, me, cause, to_do))
+        Some(Finding::new(Code::ProgramOutdated, me, cause, advice))
     }
 }
 
 fn io_error(source: io::Error) -> NodeError {
     NodeError::Io {
-        doing: UPDATING,
+        doing: UPDATING_THE_PROGRAM,
         source,
     }
 }
 
-/// Describes how an operator installs this release by hand. It never names the program in a slot,
-/// which root must not run.
+/// Describes how an operator installs this release by hand. The text never names the program in a
+/// slot, because root must not run that program.
 fn manual_step() -> String {
-    let own = release::own();
+    let own_release = release::own();
     if program::is_packaged() {
-        format!("install the Debian package of {own} with `sudo apt install ./FILE.deb`")
+        format!("install the Debian package of {own_release} with `sudo apt install ./FILE.deb`")
     } else if Path::new(program::INSTALLED_LIST).exists() {
-        format!("download release {own} from your vendor, and run `sudo sh install.sh` beside it")
+        format!(
+            "download release {own_release} from your vendor, and run `sudo sh install.sh` beside it"
+        )
     } else {
-        format!("restart it from the container image or the program file of release {own}")
+        format!("restart it from the container image or the program file of release {own_release}")
     }
 }
 
-/// Whether this service is the one of `ringfort install` or of the Debian package.
+/// Whether this service was set up by `ringfort install` or by the Debian package.
 fn is_installed_by_root(path: &Path) -> bool {
     let runtime_directory = std::env::var_os("RUNTIME_DIRECTORY").map(PathBuf::from);
-    [program::INSTALLED, program::PACKAGED]
+    [program::INSTALLED_PATH, program::PACKAGED_PATH]
         .map(Path::new)
         .contains(&path)
         && runtime_directory.as_deref() == Path::new(INSTALL_REQUEST).parent()
 }
 
-fn link_signed_file(data: &Path) -> io::Result<()> {
-    let signed = slot_digest::signed_file(data, release::own())?.ok_or(io::ErrorKind::NotFound)?;
+fn link_signed_file(data_dir: &Path) -> io::Result<()> {
+    let signed_path =
+        slot_digest::signed_file(data_dir, release::own())?.ok_or(io::ErrorKind::NotFound)?;
     match fs::remove_file(INSTALL_REQUEST) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        Ok(()) | Err(_) => symlink(signed.canonicalize()?, INSTALL_REQUEST),
+        Ok(()) | Err(_) => symlink(signed_path.canonicalize()?, INSTALL_REQUEST),
     }
 }
 
-/// Runs a program to learn its release. The program inherits the worker's environment, so it does
-/// not delegate the command to a slot.
+/// Runs a program to get its version. The program inherits the worker's environment, so it does not
+/// delegate the command to the program in a slot.
 async fn release_of(program: &Path) -> Result<String, NodeError> {
     #[derive(Deserialize)]
     struct Version {
@@ -299,7 +313,7 @@ async fn release_of(program: &Path) -> Result<String, NodeError> {
         .kill_on_drop(true);
     let output = timeout(INSTALL_TIMEOUT, command.output())
         .await
-        .map_err(|late| io_error(late.into()))?;
+        .map_err(|elapsed| io_error(elapsed.into()))?;
 
     let version = serde_json::from_slice::<Version>(&output.map_err(io_error)?.stdout);
     Ok(version.map_err(|error| io_error(error.into()))?.release)

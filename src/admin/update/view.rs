@@ -15,17 +15,18 @@ use ringfort_proto::control::update::{MachineProgress, Rollout, Stage};
 use ringfort_proto::release_file::Preview;
 use ringfort_runtime::cluster::status::is_synced;
 
-/// The estimated time for one machine's restart, without the probation.
+/// The estimated time for one machine's restart, without the probation that follows it.
 const RESTART_S: u64 = 5;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Update")]
 pub struct UpdateView {
-    /// The release of the machine that answers.
+    /// The release of the machine that responds to this request.
     pub release: String,
-    /// Every machine that runs this release can read all that the cluster writes.
+    /// The release whose data formats the cluster uses. Any machine that runs it can read
+    /// everything that the cluster writes.
     pub formats: String,
-    /// The format level of the cluster.
+    /// The cluster's format level, which determines the releases that can read its data.
     #[serde(default)]
     pub level: u8,
     /// The release that `rollback` can still bring back.
@@ -35,21 +36,24 @@ pub struct UpdateView {
     pub update: Option<RolloutView>,
 }
 
-/// The last update.
+/// The status of the most recent update.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RolloutView {
     pub release: String,
+    /// The release that ran before this update.
     pub before: String,
+    /// When the update began.
     #[schemars(transform = schema::time)]
     pub begun: String,
-    /// Whether it goes back to an older release.
+    /// Whether the update returns to an older release.
     #[serde(default)]
     pub is_rollback: bool,
-    /// The release was only checked. `resume` begins the update, and `cancel` changes nothing.
+    /// Whether the release was only checked so far. If so, `resume` begins the update, and `cancel`
+    /// discards the release.
     #[serde(default)]
     pub is_preview: bool,
     pub state: RolloutState,
-    /// A phrase that names what the next machine waits for.
+    /// What the next machine is waiting for before it restarts, as a phrase for display.
     pub waits_for: Option<String>,
     /// The estimated time until all machines are updated.
     pub seconds_left: u64,
@@ -73,10 +77,11 @@ pub struct MachineView {
     pub name: String,
     pub release: String,
     pub state: MachineState,
-    /// How long it did not answer during its restart.
+    /// How long the machine was unavailable during its restart.
     pub away_ms: Option<u64>,
-    /// Requests that it answered with an error after its restart.
+    /// The number of requests that the machine answered with an error after its restart.
     pub failed_requests: Option<u64>,
+    /// Why the update failed on this machine.
     pub reason: Option<String>,
 }
 
@@ -93,7 +98,7 @@ api_enum! {
 impl Updates {
     pub fn view(&self) -> UpdateView {
         let state = self.control.state();
-        let last = state.update.rollout.as_ref();
+        let last_rollout = state.update.rollout.as_ref();
         let update = match state.waiting_release() {
             Some((Preview { release, file }, before, begun_ms)) => {
                 let file = Some(file);
@@ -101,10 +106,10 @@ impl Updates {
                 let machines = BTreeMap::new();
                 let planned = Rollout {
                     release,
-                    before,
+                    previous_release: before,
                     file,
-                    file_before: None,
-                    is_back: false,
+                    previous_file: None,
+                    is_rollback: false,
                     begun_ms,
                     stage,
                     machines,
@@ -114,18 +119,18 @@ impl Updates {
                     ..view(&planned, &state)
                 })
             }
-            None => last.map(|rollout| view(rollout, &state)),
+            None => last_rollout.map(|rollout| view(rollout, &state)),
         };
 
         UpdateView {
             release: release::own().to_owned(),
             formats: state.agreed_release().to_owned(),
             level: state.level().0,
-            way_back: last
-                .filter(|last| !last.is_back)
-                .and_then(|last| last.previous(&last.release))
+            way_back: last_rollout
+                .filter(|last_rollout| !last_rollout.is_rollback)
+                .and_then(|last_rollout| last_rollout.previous(&last_rollout.release))
                 .map(str::to_owned),
-            asks_vendor: self.configuration.now().vendor.is_some(),
+            asks_vendor: self.configuration.current().vendor.is_some(),
             update: update.map(|update| RolloutView {
                 waits_for: self.waits_for(&state),
                 ..update
@@ -134,15 +139,15 @@ impl Updates {
     }
 
     fn waits_for(&self, state: &State) -> Option<String> {
-        let reached = self.cluster.reached();
-        let missing = state
+        let reached = self.cluster.reachable_nodes();
+        let unreachable_member = state
             .members
             .iter()
             .find(|(node, member)| member.state != MemberState::Removed && !reached.contains(node));
-        let copying = (!is_synced(state)).then(|| "data that is being copied".to_owned());
-        missing
+        let copying_reason = (!is_synced(state)).then(|| "data that is being copied".to_owned());
+        unreachable_member
             .map(|(_, member)| format!("machine {}, which does not answer", member.name))
-            .or(copying)
+            .or(copying_reason)
     }
 }
 
@@ -197,9 +202,9 @@ fn view(rollout: &Rollout, state: &State) -> RolloutView {
 
     RolloutView {
         release: rollout.release.clone(),
-        before: rollout.before.clone(),
+        before: rollout.previous_release.clone(),
         begun: time::rfc3339(rollout.begun_ms),
-        is_rollback: rollout.is_back,
+        is_rollback: rollout.is_rollback,
         is_preview: false,
         state,
         waits_for: None,

@@ -18,7 +18,7 @@ use ringfort_http::path::APP_PREFIX;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
-use ringfort_http::web::PagePolicy;
+use ringfort_http::web::PageCsp;
 use ringfort_http::{body, host, long_poll, peer};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
@@ -26,8 +26,8 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
 const ANY_PATH: &str = "/app/{*path}";
-/// JavaScript routers with a base path expect their root route at this path, which has no trailing
-/// slash.
+/// A JavaScript router with the base path `/app` expects its root route at this path, without a
+/// trailing slash.
 const ROOT_WITHOUT_SLASH: &str = "/app";
 
 pub(crate) fn routes() -> Routes {
@@ -42,7 +42,7 @@ pub(crate) fn routes() -> Routes {
             Route::delete,
         ] {
             let route = new_route(path, Need::AnyValues, SUMMARY, call)
-                .touching(Touches::Each)
+                .touching(Touches::CheckedByHandler)
                 .with_direct_handler(|node, request| Box::pin(call(State(node), request)));
             let has_body = !["GET", "DELETE"].contains(&route.method);
             endpoints.push(route.described(if has_body {
@@ -55,7 +55,7 @@ pub(crate) fn routes() -> Routes {
 
     Routes {
         endpoints,
-        in_path: vec![parameter::path(
+        path_parameters: vec![parameter::path(
             "path",
             "Any path; the app decides what it means",
             ParameterType::KEY,
@@ -81,8 +81,8 @@ async fn call(State(node): State<Node>, request: Request) -> Response {
     start_call(node, request).await.into_response()
 }
 
-/// Admits the request, reads its body and passes it to the app. The returned response is a
-/// placeholder, which is replaced once the handler has responded.
+/// Admits the request, reads its body and passes it to the app. Returns a placeholder response,
+/// which is replaced by the handler's response once that is ready.
 async fn start_call(node: Node, request: Request) -> Result<Response, Problem> {
     let (mut head, body) = request.into_parts();
     let caller: Caller = head.extensions.remove().ok_or(NodeError::Unknown)?;
@@ -95,15 +95,16 @@ async fn start_call(node: Node, request: Request) -> Result<Response, Problem> {
     }
     let bytes_max = admission.map_err(call_error_to_problem)?;
 
-    let encoded = body::whole(&node, &head.headers, body, bytes_max).await?;
+    let encoded = body::read_all(&node, &head.headers, body, bytes_max).await?;
     let body = content_coding::decode(&mut head.headers, encoded.bytes, bytes_max)
         .map_err(|error| coding_error_to_problem(&error, bytes_max))?;
 
-    // Only requests on the web port have a page policy. Behind a proxy, a page's redirects must
-    // lead back to the proxy.
-    let page_policy = head.extensions.remove::<PagePolicy>();
+    // Only requests on the web port, which serves the app's pages, have a page policy (a
+    // Content-Security-Policy). They use the configured public URL, so that behind a proxy a page's
+    // redirects lead back to the proxy.
+    let page_policy = head.extensions.remove::<PageCsp>();
     let public_origin = if page_policy.is_some() {
-        node.configuration.now().web.url.clone()
+        node.configuration.current().web.url.clone()
     } else {
         None
     };
@@ -113,8 +114,8 @@ async fn start_call(node: Node, request: Request) -> Result<Response, Problem> {
             .path_and_query()
             .map_or(APP_PREFIX, |path| path.as_str());
 
-    // The app receives only the payload of a device's token. Without the signature, the payload
-    // cannot be used as a credential.
+    // The app receives only the claims of a device's JWT, without the signature, so that it cannot
+    // use them as a credential.
     let token = if caller.device.is_some() {
         peer::token(&head.headers)
     } else {
@@ -130,8 +131,9 @@ async fn start_call(node: Node, request: Request) -> Result<Response, Problem> {
         .fetch(&caller, &head, url, body, claims)
         .map_err(call_error_to_problem)?;
 
-    // A slow app must not hold the admission slots that key-value requests need.
-    Ok(long_poll::without_slot(Box::pin(async move {
+    // Release the admission slot (a place among the node's concurrent requests) before waiting, so
+    // that a slow app cannot starve key-value requests.
+    Ok(long_poll::respond_without_slot(Box::pin(async move {
         let mut response = match pending_response.await {
             Ok(response) => response,
             Err(error) => return call_error_to_problem(error).into_response(),
@@ -149,10 +151,10 @@ async fn start_call(node: Node, request: Request) -> Result<Response, Problem> {
             .into_response();
         }
 
-        // On all ports but the web port the app shares the console's origin, so browsers must not
-        // execute its responses there.
+        // On every port except the web port, the app has the same origin as the console, so
+        // browsers must not execute the app's responses there.
         match page_policy {
-            Some(PagePolicy(policy)) => {
+            Some(PageCsp(policy)) => {
                 response
                     .headers_mut()
                     .entry(header::CONTENT_SECURITY_POLICY)
@@ -209,7 +211,7 @@ fn call_error_to_problem(error: CallError) -> Problem {
         CallError::Busy | CallError::Deferred | CallError::Unconfirmed(_) => {
             unavailable("the app has too many calls")
         }
-        CallError::Barred => {
+        CallError::DeviceBanned => {
             let detail =
                 "an earlier call of this client broke a limit of the app; nothing was changed";
             Problem {
@@ -218,7 +220,7 @@ fn call_error_to_problem(error: CallError) -> Problem {
             }
         }
         CallError::Interrupted => unavailable("the app's process ended"),
-        CallError::Failed(_) | CallError::Store { status: 500 } => unfinished(
+        CallError::Failed(_) | CallError::NestedRequestFailed { status: 500 } => unfinished(
             StatusCode::INTERNAL_SERVER_ERROR,
             "app_failed",
             "the app failed, and `ringfort app logs` says why",
@@ -228,17 +230,17 @@ fn call_error_to_problem(error: CallError) -> Problem {
             "app_unfinished",
             "the app did not answer",
         ),
-        CallError::Store { status: 429 } => retryable(unfinished(
+        CallError::NestedRequestFailed { status: 429 } => retryable(unfinished(
             StatusCode::TOO_MANY_REQUESTS,
             "app_unfinished",
             "the call met a limit, such as this client's volume",
         )),
-        CallError::Store { status: 507 } => unfinished(
+        CallError::NestedRequestFailed { status: 507 } => unfinished(
             StatusCode::INSUFFICIENT_STORAGE,
             "app_unfinished",
             "the app met a full disk or change log",
         ),
-        CallError::Store { .. } => retryable(unfinished(
+        CallError::NestedRequestFailed { .. } => retryable(unfinished(
             StatusCode::GATEWAY_TIMEOUT,
             "app_unfinished",
             "the app could not reach its data or a server, or lacks a secret",

@@ -1,6 +1,6 @@
-//! These routes call, wake and show one stored object of the app. App code calls an object through
-//! `ctx.call`. The object's id is not in the path, because clients and proxies would normalize its
-//! dots and slashes.
+//! These routes call, wake and show one of the app's objects, a piece of stored state with methods
+//! and a timer. App code calls an object through `ctx.call`. The object's id is not part of the URL
+//! path, because clients and proxies would normalize dots and slashes in it.
 //!
 //! A turn is one run of an object's method or of its `wake` timer handler.
 
@@ -43,7 +43,7 @@ pub(crate) fn routes() -> Routes {
                 call,
             )
             .with_direct_handler(|node, request| call_without_router(call, node, request))
-            .touching(Touches::Each)
+            .touching(Touches::CheckedByHandler)
             .described(|| {
                 let example =
                     json!({ "class": "Meter", "id": "m-1", "method": "report", "argument": 7 });
@@ -57,7 +57,7 @@ pub(crate) fn routes() -> Routes {
                 "Run an object's `wake` now",
                 wake,
             )
-            .touching(Touches::Each)
+            .touching(Touches::CheckedByHandler)
             .described(|| {
                 describe_turn().json_body::<ObjectName>(json!({ "class": "Meter", "id": "m-1" }))
             }),
@@ -67,13 +67,13 @@ pub(crate) fn routes() -> Routes {
                 "An object's state and timer",
                 show,
             )
-            .touching(Touches::Each)
+            .touching(Touches::CheckedByHandler)
             .described(|| {
                 with_error_responses(describe::ok::<ObjectView>("The object"))
                     .with_parameters(OBJECT_PARAMETERS)
             }),
         ],
-        in_path: Vec::new(),
+        path_parameters: Vec::new(),
     }
 }
 
@@ -101,9 +101,9 @@ pub struct MethodCall {
     )]
     #[schemars(with = "Value")]
     pub argument: Option<Box<RawValue>>,
-    /// An idempotency key. A repeated call of the same caller with the same method and key returns
-    /// the first result without running the method. With another argument it gets 409, unless the
-    /// key is a job's id.
+    /// An idempotency key. If the same caller repeats a call with the same method and key, it gets
+    /// the first call's result and the method does not run again. A repeat with a different
+    /// argument gets 409, unless the key is a job's id.
     pub once: Option<String>,
 }
 
@@ -116,7 +116,7 @@ pub struct ObjectName {
 
 #[derive(Deserialize, JsonSchema)]
 pub struct MethodResult {
-    /// Null if the method has returned nothing.
+    /// The method's return value, or null if it returned nothing.
     #[schemars(with = "Value")]
     pub result: Box<RawValue>,
 }
@@ -156,7 +156,7 @@ async fn call(
         argument,
         once,
     } = body::from_json(
-        &body::whole(&node, &parts.headers, body, CALL_BYTES_MAX)
+        &body::read_all(&node, &parts.headers, body, CALL_BYTES_MAX)
             .await?
             .bytes,
     )?;
@@ -209,9 +209,10 @@ async fn run_object_turn(
         }
     });
 
-    // A busy object must not hold the admission slots that key-value requests need.
+    // Release the admission slot (a place among the node's concurrent requests) before waiting, so
+    // that a busy object cannot starve key-value requests.
     if holds_admission_slot {
-        long_poll::without_slot(response)
+        long_poll::respond_without_slot(response)
     } else {
         response.await
     }

@@ -1,5 +1,5 @@
-//! `/v1/app/secrets` sets the values of `ctx.secret`. No route returns a secret's value, and
-//! `GET /v1/app` lists only the names.
+//! `/v1/app/secrets` sets the secrets that the app reads with `ctx.secret`. No route returns a
+//! secret's value, and `GET /v1/app` lists only the names.
 
 use axum::Extension;
 use axum::extract::State;
@@ -38,7 +38,7 @@ pub(crate) fn routes() -> Routes {
             Route::delete(PATH, Need::Admin, "Remove a secret of the app", remove)
                 .described(describe::removal),
         ],
-        in_path: vec![parameter::path(
+        path_parameters: vec![parameter::path(
             "name",
             "The secret's name in app.toml",
             ParameterType::NAME,

@@ -1,5 +1,5 @@
-//! Streams the changes or the file that a handler has chosen with `ctx.live` or `ctx.file`. The
-//! handler has already returned when the stream starts.
+//! Streams the bucket changes or the file that an app's handler selected as its response with
+//! `ctx.live` or `ctx.file`. The handler has already returned when the stream starts.
 
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
@@ -17,8 +17,8 @@ use ringfort_proto::kv::key::Key;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
-/// The headers that are copied from the handler's response. Any other header could make an uploaded
-/// file run as a page.
+/// The headers that are copied from the handler's response. Other headers are dropped, because they
+/// could make a browser run an uploaded file as a page.
 const FORWARDED_HEADERS: [HeaderName; 3] = [
     header::CACHE_CONTROL,
     header::CONTENT_DISPOSITION,
@@ -100,5 +100,5 @@ async fn stream_changes(
         subscription,
         with_values: true,
     };
-    change_stream::answer_for_app(node, caller, source, LiveGrant::new(request, bucket))
+    change_stream::respond_for_app(node, caller, source, LiveGrant::new(request, bucket))
 }

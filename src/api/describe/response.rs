@@ -1,4 +1,4 @@
-//! Describes one response of a route, by the kind of its body.
+//! Constructors that describe one response of a route, one for each kind of body.
 
 use schemars::JsonSchema;
 
@@ -17,7 +17,7 @@ pub(crate) const fn stored(status: u16, description: &'static str) -> ResponseSp
 }
 
 pub(crate) const fn empty(status: u16, description: &'static str) -> ResponseSpec {
-    (status, description, Content::Nothing)
+    (status, description, Content::Empty)
 }
 
 pub(crate) const fn problem(status: u16, description: &'static str) -> ResponseSpec {

@@ -48,7 +48,7 @@ pub(super) async fn read(
 ) -> Result<Response, Problem> {
     let (bucket, key) = path::bucket_and_id(uri.path())?;
     let query = parameter::parse(&uri, PARAMETERS)?;
-    let wait = long_poll::requested(&query, &headers)?;
+    let wait = long_poll::requested_wait(&query, &headers)?;
     let file = super::resolve_bucket(&node, &bucket).await?.file(key);
     let request = FileRequest {
         node,
@@ -65,7 +65,7 @@ pub(super) async fn read(
     match request
         .node
         .watches
-        .waiter(&request.caller, &bucket, request.file.key())
+        .create_waiter(&request.caller, &bucket, request.file.key())
         .await
     {
         Ok(waiter) => Box::pin(request.long_poll(&bucket, waiter, wait)).await,
@@ -88,11 +88,11 @@ impl FileRequest {
             .await
     }
 
-    /// Whether `If-None-Match` matches `version`. If the file does not exist, a client without that
-    /// header is current.
+    /// Whether the client already has `version`, according to `If-None-Match`. If the file does not
+    /// exist, a client that sent no such header counts as up to date.
     fn client_is_current(&self, version: Option<&Version>) -> bool {
         match version {
-            Some(version) => etag::is_known(&self.headers, version.etag().as_bytes()),
+            Some(version) => etag::matches_if_none_match(&self.headers, version.etag().as_bytes()),
             None => !self.headers.contains_key(header::IF_NONE_MATCH),
         }
     }
@@ -105,21 +105,21 @@ impl FileRequest {
         mut waiter: Waiter,
         wait: Duration,
     ) -> Result<Response, Problem> {
-        let mut row = self.node.keys.get_watched(bucket, self.file.key()).await?;
+        let mut row = self.node.kv.get_watched(bucket, self.file.key()).await?;
         let initial_version = current_version(row.as_ref())?;
         let immediate_response = self.respond(initial_version.clone()).await?;
         if !self.client_is_current(initial_version.as_ref()) {
             return Ok(immediate_response);
         }
 
-        Ok(long_poll::answer(
+        Ok(long_poll::respond(
             &self.node.clone(),
             &self.caller.clone(),
             immediate_response,
             async move {
                 // Loop, because the file's metadata row also changes when an upload begins or an
                 // old version expires.
-                let changed = async {
+                let next_version = async {
                     loop {
                         row = waiter.changed(row.as_ref()).await?;
                         let version = current_version(row.as_ref())?;
@@ -130,12 +130,12 @@ impl FileRequest {
                 };
 
                 let version = tokio::select! {
-                    changed = tokio::time::timeout(wait, changed) => match changed {
-                        Ok(changed) => changed?,
+                    result = tokio::time::timeout(wait, next_version) => match result {
+                        Ok(version) => version?,
                         Err(_elapsed) => self.node.files.current_version(&self.file).await?,
                     },
-                    dismissed = self.node.watches.dismissed(&self.caller) => {
-                        dismissed?;
+                    dismissal = self.node.watches.wait_for_dismissal(&self.caller) => {
+                        dismissal?;
                         initial_version
                     }
                 };
@@ -146,7 +146,8 @@ impl FileRequest {
         ))
     }
 
-    /// Evaluates the conditions in the order of RFC 9110 §13.2.2.
+    /// Responds with `version`, evaluating the request's preconditions and range in the order of
+    /// RFC 9110 §13.2.2.
     async fn respond(&self, version: Option<Version>) -> Result<Response, Problem> {
         let Some(version) = version else {
             return Ok(
@@ -185,20 +186,21 @@ impl FileRequest {
     ) -> Result<Response, NodeError> {
         let mut response =
             value::non_executable_response(&version.content_type, "", &Blob::default());
-        range::advertise(&mut response);
+        range::add_accept_ranges(&mut response);
 
         let digest = codec::base64(&version.sha256);
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_LENGTH, (bytes.end - bytes.start).into());
         headers.insert("repr-digest", header_value(&format!("sha-256=:{digest}:")));
-        // aria2 knows only this older form (RFC 3230), and checks a download against it.
+        // The download tool aria2 knows only this older header (RFC 3230), and uses it to verify a
+        // download.
         headers.insert("digest", header_value(&format!("SHA-256={digest}")));
 
         if self.method == Method::HEAD {
             return Ok(response);
         }
 
-        let permit = self.node.permits.enter_download(&self.caller)?;
+        let permit = self.node.permits.acquire_download(&self.caller)?;
         let mut download = self.node.files.download(self.file.clone(), version, bytes);
         // Read the first chunk before sending the headers, so that a client which resumes a failed
         // download gets an error response with the reason.
@@ -209,11 +211,11 @@ impl FileRequest {
         *response.body_mut() = Body::from_stream(stream::try_unfold(
             (download, permit),
             |(mut download, permit)| async move {
-                let next = download
+                let next_chunk = download
                     .next()
                     .await
                     .inspect_err(|error| tracing::info!(%error, "a download broke off"))?;
-                Ok::<_, NodeError>(next.map(|bytes| (bytes, (download, permit))))
+                Ok::<_, NodeError>(next_chunk.map(|bytes| (bytes, (download, permit))))
             },
         ));
         response.extensions_mut().insert(FileBody);

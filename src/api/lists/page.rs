@@ -7,30 +7,32 @@ use std::sync::Arc;
 use serde::Serialize;
 
 use ringfort_base::time;
-use ringfort_kv::list::Listed;
+use ringfort_kv::list::ListedKey;
 use ringfort_proto::kv::embed;
 use ringfort_proto::kv::object::{Content, Object};
 
 /// The assumed size of a row, which only sets the initial capacity of the output buffer.
 const ROW_BYTES_ESTIMATE: usize = 256;
 
+/// Returns the page as JSON. `next` is the cursor of the next page as text, and `next_b64` is its
+/// Base64 form for a key that is not UTF-8.
 pub(super) fn write(
-    rows: Vec<(Listed, Option<Arc<Object>>)>,
+    rows: Vec<(ListedKey, Option<Arc<Object>>)>,
     (next, next_b64): (Option<String>, Option<String>),
     now_ms: u64,
 ) -> Vec<u8> {
     let mut json = Vec::with_capacity((rows.len() + 1) * ROW_BYTES_ESTIMATE);
     json.extend_from_slice(br#"{"keys":["#);
 
-    for (listed, object) in rows {
-        let is_written = object
+    for (entry, object) in rows {
+        let used_fast_path = object
             .as_ref()
-            .is_some_and(|object| write_common_row(&mut json, &listed, object, now_ms).is_some());
-        if !is_written {
+            .is_some_and(|object| write_common_row(&mut json, &entry, object, now_ms).is_some());
+        if !used_fast_path {
             append(
                 &mut json,
                 b"",
-                &super::build_row(listed, object.as_deref(), now_ms),
+                &super::build_row(entry, object.as_deref(), now_ms),
             );
         }
         json.push(b',');
@@ -49,7 +51,7 @@ pub(super) fn write(
 /// returns `None`.
 fn write_common_row(
     json: &mut Vec<u8>,
-    listed: &Listed,
+    entry: &ListedKey,
     object: &Object,
     now_ms: u64,
 ) -> Option<()> {
@@ -63,12 +65,12 @@ fn write_common_row(
     {
         return None;
     }
-    let key = std::str::from_utf8(&listed.key).ok()?;
+    let key = std::str::from_utf8(&entry.key).ok()?;
     let value = embed::Json::of(&body.0).portable()?;
 
     append(json, br#"{"key":"#, &key);
-    append(json, br#","size":"#, &listed.size);
-    append(json, br#","at":"#, &time::rfc3339(listed.at_ms));
+    append(json, br#","size":"#, &entry.size);
+    append(json, br#","at":"#, &time::rfc3339(entry.at_ms));
     append(json, br#","etag":"#, &object.etag(now_ms));
     if let Some(at_ms) = sibling.expires_ms {
         append(json, br#","expires_in_ms":"#, &(at_ms - now_ms));

@@ -1,4 +1,4 @@
-//! Counts and lists the jobs of queues, and retries, drops or cancels them.
+//! The queue routes for operators. They count and list jobs, and retry, drop or cancel them.
 
 use std::sync::Arc;
 
@@ -8,7 +8,9 @@ use axum::http::Uri;
 use axum::{Extension, Json};
 use serde_json::json;
 
-use super::{GROUP, PATH_PARAMETERS, describe_queue_change, queue_name, with_error_responses};
+use super::{
+    GROUP_PARAMETER, PATH_PARAMETERS, describe_queue_change, queue_name, with_error_responses,
+};
 use crate::describe::{self, response};
 use crate::endpoint::{Describe, Endpoint, Routes};
 use crate::parameter::{self, Parameter, ParameterType};
@@ -32,12 +34,12 @@ fn command_endpoint<T>(
     handler: impl Handler<T, Node>,
 ) -> Endpoint {
     Route::post(path, Need::Data, summary, handler)
-        .touching(Touches::Each)
+        .touching(Touches::CheckedByHandler)
         .described(|| {
-            let changed = response::json::<JobsChanged>(200, "How many jobs were changed");
+            let success_response = response::json::<JobsChanged>(200, "How many jobs were changed");
             describe_queue_change()
                 .json_body::<JobSelection>(json!({ "group": "door-7" }))
-                .with_responses(&[changed])
+                .with_responses(&[success_response])
         })
 }
 
@@ -48,9 +50,9 @@ pub(crate) fn routes() -> Routes {
                 "/v1/queue",
                 Need::Observe,
                 "Count the jobs of all queues",
-                list,
+                list_queues,
             )
-            .touching(Touches::Each)
+            .touching(Touches::CheckedByHandler)
             .described(|| describe::ok::<QueueList>("The queues that the caller may access")),
             Route::get(
                 "/v1/queue/{queue}",
@@ -66,12 +68,12 @@ pub(crate) fn routes() -> Routes {
                 "List the jobs of a group",
                 list_jobs,
             )
-            .touching(Touches::Each)
+            .touching(Touches::CheckedByHandler)
             .described(|| {
                 with_error_responses(describe::ok::<Jobs>(
                     "The jobs in their order, then the dead ones",
                 ))
-                .with_parameters(&[GROUP.required()])
+                .with_parameters(&[GROUP_PARAMETER.required()])
             }),
             Route::get(
                 "/v1/queue/{queue}/waiting",
@@ -120,7 +122,7 @@ pub(crate) fn routes() -> Routes {
                 |node, caller, request| run_job_command(node, caller, request, JobCommand::Cancel),
             ),
         ],
-        in_path: PATH_PARAMETERS.to_vec(),
+        path_parameters: PATH_PARAMETERS.to_vec(),
     }
 }
 
@@ -139,7 +141,10 @@ const PAGE_PARAMETERS: &[Parameter] = &[
     ),
 ];
 
-async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<QueueList> {
+async fn list_queues(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+) -> Json<QueueList> {
     let may_observe = |name: &str| check_access(&caller, Need::Observe, name, None).is_ok();
     Json(node.queues.views(may_observe).await)
 }
@@ -156,7 +161,7 @@ async fn list_jobs(
     uri: Uri,
 ) -> Result<Json<Jobs>, Problem> {
     let name = queue_name(&uri)?;
-    let query = parameter::parse(&uri, &[GROUP])?;
+    let query = parameter::parse(&uri, &[GROUP_PARAMETER])?;
     let group = query.text("group")?;
     check_access(&caller, Need::ReadData, &name, group)?;
     let group = group.ok_or_else(|| Problem::bad_request("bad_query", "give a `group`"))?;
@@ -168,7 +173,7 @@ async fn list_jobs(
 async fn list_waiting_jobs(State(node): State<Node>, uri: Uri) -> Result<Json<Jobs>, Problem> {
     let query = parameter::parse(&uri, PAGE_PARAMETERS)?;
     let queue = node.queues.by_name(&queue_name(&uri)?).await?;
-    let limit = parameter::limit(&query, PAGE_GROUPS_MAX)?;
+    let limit = parameter::page_limit(&query, PAGE_GROUPS_MAX)?;
     let after = query.text("after")?;
 
     let page = node.queues.list_waiting_jobs(&queue, after, limit).await?;
@@ -179,7 +184,7 @@ async fn list_dead_jobs(State(node): State<Node>, uri: Uri) -> Result<Json<Jobs>
     let query = parameter::parse(&uri, PAGE_PARAMETERS)?;
     let queue = node.queues.by_name(&queue_name(&uri)?).await?;
     let after = query.text("after")?;
-    let limit = parameter::limit(&query, PAGE_GROUPS_MAX)?;
+    let limit = parameter::page_limit(&query, PAGE_GROUPS_MAX)?;
 
     let page = node.queues.list_dead_jobs(&queue, after, limit).await?;
     Ok(Json(page))
@@ -195,8 +200,8 @@ async fn run_job_command(
     parameter::parse(&parts.uri, &[])?;
     let selection = body::document(&node, &parts.headers, body).await?;
 
-    // A cancel frees idempotency keys, so an app's job that sends one must stop reusing the saved
-    // results of its earlier puts.
+    // Cancelling frees idempotency keys. If the app sent this cancel while running a job, that run
+    // must stop replaying the saved results of its earlier enqueue requests.
     if let Some(job_run) = parts.extensions.get::<Arc<JobRun>>()
         && command == JobCommand::Cancel
     {
@@ -204,9 +209,9 @@ async fn run_job_command(
     }
 
     let name = queue_name(&parts.uri)?;
-    let changed = node
+    let jobs_changed = node
         .queues
         .apply_command(&caller, &name, command, selection)
         .await?;
-    Ok(Json(changed))
+    Ok(Json(jobs_changed))
 }

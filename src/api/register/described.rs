@@ -12,7 +12,7 @@ use ringfort_features::register::IdView;
 
 const NO_CONTENT_RESPONSE: ResponseSpec = response::empty(204, "Done");
 
-const FENCE: Parameter = parameter::header(
+const FENCE_HEADER: Parameter = parameter::header(
     "Ringfort-Fence",
     "The fencing token returned when the id was taken",
     ParameterType::Other(|| json!({ "type": "string", "pattern": "^[1-9][0-9]{0,15}$" })),
@@ -20,7 +20,7 @@ const FENCE: Parameter = parameter::header(
 )
 .required();
 
-const fn if_match(description: &'static str) -> Parameter {
+const fn if_match_parameter(description: &'static str) -> Parameter {
     parameter::header("If-Match", description, ParameterType::TextUpTo(4096), "*")
 }
 
@@ -43,11 +43,11 @@ fn read_operation(parameters: &[Parameter], responses: &[ResponseSpec]) -> Opera
 
 /// Describes a route like [`read_operation`], adding the error responses of a write.
 fn write_operation(parameters: &[Parameter], responses: &[ResponseSpec]) -> OperationSpec {
-    let failures = [
+    let write_errors = [
         response::problem(504, "Whether the request took effect is unknown; retry it"),
         response::problem(507, "The disk is full; nothing was changed"),
     ];
-    read_operation(parameters, &[&failures, responses].concat())
+    read_operation(parameters, &[&write_errors, responses].concat())
 }
 
 pub(super) fn lookup() -> OperationSpec {
@@ -101,13 +101,14 @@ pub(super) fn save() -> OperationSpec {
         response::problem(413, "The state is larger than 1 MiB"),
         response::problem(428, "`Ringfort-Fence` or `If-Match` is missing"),
     ];
-    let if_match_header =
-        if_match("The ETag of the take or of the last save; `*` accepts saves in any order");
-    write_operation(&[FENCE, if_match_header.required()], &responses).value_body()
+    let if_match_header = if_match_parameter(
+        "The ETag of the take or of the last save; `*` accepts saves in any order",
+    );
+    write_operation(&[FENCE_HEADER, if_match_header.required()], &responses).value_body()
 }
 
 pub(super) const RELEASE_PARAMETERS: &[Parameter] = &[
-    FENCE,
+    FENCE_HEADER,
     parameter::query(
         "state",
         "`drop` also removes the state",
@@ -186,7 +187,7 @@ pub(super) fn list_refused_states() -> OperationSpec {
     )
 }
 
-pub(super) fn refused_state() -> OperationSpec {
+pub(super) fn read_refused_state() -> OperationSpec {
     read_operation(
         &[],
         &[response::stored(
@@ -209,7 +210,7 @@ pub(super) const RESTORE_PARAMETERS: &[Parameter] = &[
         "0000000000000001-5d41402abc4b2a76",
     )
     .required(),
-    if_match("Only if the id still has this ETag"),
+    if_match_parameter("Only if the id still has this ETag"),
 ];
 
 pub(super) fn restore() -> OperationSpec {

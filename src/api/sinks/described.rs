@@ -4,7 +4,7 @@
 use schemars::JsonSchema;
 use serde_json::{Value, json};
 
-use super::{BATCH_EVENTS_MAX, IDS_PAGE_MAX, PARKED_PAGE_MAX};
+use super::{BATCH_EVENTS_MAX, EVENTS_PAGE_MAX, IDS_PAGE_MAX};
 use crate::describe::{self, OperationSpec, ResponseSpec, response};
 use crate::parameter::{self, Parameter, ParameterType};
 use crate::sinks::{
@@ -38,9 +38,9 @@ fn describe_route_with_body<T: JsonSchema>(
     example: Value,
     responses: &[ResponseSpec],
 ) -> OperationSpec {
-    let too_large = response::problem(413, "The document is larger than 2 MiB");
+    let too_large_response = response::problem(413, "The document is larger than 2 MiB");
     describe_route(&[], responses)
-        .with_responses(&[too_large, OUTCOME_UNKNOWN, DISK_FULL])
+        .with_responses(&[too_large_response, OUTCOME_UNKNOWN, DISK_FULL])
         .json_body::<T>(example)
 }
 
@@ -59,7 +59,7 @@ pub(super) fn show() -> OperationSpec {
     describe_route(&[], &[SINK_RESPONSE])
 }
 
-pub(super) fn define() -> OperationSpec {
+pub(super) fn create_or_replace() -> OperationSpec {
     describe::create_or_update::<Document, SinkView>(
         json!({ "buckets": ["airports"], "to": "pull" }),
     )
@@ -86,7 +86,7 @@ pub(super) fn apply_action() -> OperationSpec {
     describe_route(&[], &[SINK_RESPONSE, OUTCOME_UNKNOWN, DISK_FULL])
 }
 
-pub(super) const NEXT_PARAMETERS: &[Parameter] = &[
+pub(super) const NEXT_BATCH_PARAMETERS: &[Parameter] = &[
     parameter::query(
         "wait",
         "How long to wait for an event, at most 5m",
@@ -106,24 +106,27 @@ pub(super) const NEXT_PARAMETERS: &[Parameter] = &[
 ];
 
 pub(super) fn next_batch() -> OperationSpec {
-    let batch = response::json::<BatchView>(
+    let batch_response = response::json::<BatchView>(
         200,
         "A batch of CloudEvents; `batch` is null if there are none",
     );
     describe_route(
-        NEXT_PARAMETERS,
-        &[batch, response::problem(409, "The sink is not a pull sink")],
+        NEXT_BATCH_PARAMETERS,
+        &[
+            batch_response,
+            response::problem(409, "The sink is not a pull sink"),
+        ],
     )
 }
 
 pub(super) fn acknowledge_batch() -> OperationSpec {
-    let batch_lost = response::problem(
+    let batch_lost_response = response::problem(
         409,
         "A machine is down or has restarted; its events will be redelivered",
     );
     let responses = [
         response::empty(204, "The confirmation is on disk"),
-        batch_lost,
+        batch_lost_response,
     ];
     describe_route_with_body::<SinkConfirmation>(
         json!({ "batch": "the batch of `next`" }),
@@ -131,7 +134,7 @@ pub(super) fn acknowledge_batch() -> OperationSpec {
     )
 }
 
-pub(super) const BALANCE_PARAMETERS: &[Parameter] = &[
+pub(super) const HOURLY_COUNTS_PARAMETERS: &[Parameter] = &[
     parameter::query(
         "from",
         "Start: a date or an hour in UTC, or an RFC 3339 time; by default 24 hours before `to`",
@@ -146,9 +149,9 @@ pub(super) const BALANCE_PARAMETERS: &[Parameter] = &[
     ),
 ];
 
-pub(super) fn balance() -> OperationSpec {
+pub(super) fn hourly_counts() -> OperationSpec {
     describe_route(
-        BALANCE_PARAMETERS,
+        HOURLY_COUNTS_PARAMETERS,
         &[response::json::<SinkBalance>(
             200,
             "The hours that have changes",
@@ -186,7 +189,7 @@ pub(super) const PAGE_PARAMETERS: &[Parameter] = &[
     AFTER_PARAMETER,
     limit_parameter(
         "The most events on the page; by default 100",
-        PARKED_PAGE_MAX,
+        EVENTS_PAGE_MAX,
     ),
 ];
 

@@ -7,10 +7,10 @@ use toml_edit::TomlError;
 use super::{FILE_BYTES_MAX, FILE_NAME, NAME_RULE};
 use ringfort_base::message::{cause, without_outcome};
 
-/// The error of whichever layer has refused an entry.
+/// An error from any subsystem that validates an entry of the manifest.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// A file is not text in an encoding that editors use.
+/// A file could not be decoded as text.
 #[derive(Debug, thiserror::Error)]
 #[error("{file}: {}; save it as UTF-8 text", cause(.source))]
 pub struct TextError {
@@ -18,7 +18,7 @@ pub struct TextError {
     pub source: io::Error,
 }
 
-/// Why a manifest is refused, and where. Lines count from 1.
+/// Why a manifest is invalid, and at which line. Lines count from 1.
 #[derive(Debug, thiserror::Error)]
 pub enum ManifestError {
     #[error("{FILE_NAME} has more than {} KiB", FILE_BYTES_MAX >> 10)]
@@ -27,13 +27,14 @@ pub enum ManifestError {
     NotText(#[from] TextError),
     #[error("{FILE_NAME}:{line}: {}", .source.message())]
     Syntax { line: usize, source: Box<TomlError> },
-    /// A syntax error in a line with characters that a word processor has put in.
+    /// A syntax error in a line that has no-break spaces or typographic quotes, as a word processor
+    /// inserts them.
     #[error(
         "{FILE_NAME}:{line}: {}; this line has a no-break space or typographic quotes",
         .source.message()
     )]
     PastedCharacters { line: usize, source: Box<TomlError> },
-    /// `path` is the entry's dotted key.
+    /// An entry is invalid. `path` is its dotted TOML key, such as `tasks.nightly.call`.
     #[error("{FILE_NAME}:{line}: {path}: {}", without_outcome(.source))]
     Entry {
         line: usize,
@@ -42,8 +43,8 @@ pub enum ManifestError {
     },
 }
 
-/// A rule of the manifest that an entry breaks. A message that begins with the name of a field
-/// is reported at that field's line.
+/// A rule of the manifest that an entry breaks. If the message begins with the name of a field, the
+/// error is reported at that field's line.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Violation {
     #[error("{NAME_RULE}")]

@@ -1,4 +1,5 @@
-//! The manifest's table `[web]`, and the rules for paths of the app's pages.
+//! The manifest's table `[web]`, and the rules that decide who may request which URL path of the
+//! app. Paths under `/app` go to the app's HTTP handler, and other paths to its static files.
 
 use std::borrow::Cow;
 
@@ -7,14 +8,14 @@ use serde::Deserialize;
 
 use super::Manifest;
 
-/// The node serves sign-in and sign-out below this path.
+/// The path prefix under which the node itself serves sign-in and sign-out.
 pub const RESERVED_PREFIX: &str = "/_ringfort/";
 const PATHS_MAX: usize = 64;
-const POLICY_BYTES_MAX: usize = 4096;
+const CSP_BYTES_MAX: usize = 4096;
 
 /// The default `Content-Security-Policy` allows scripts only from the package. It allows inline
 /// images, fonts and styles, because bundlers inline small files and many components inject styles.
-const POLICY_DEFAULT: &str = "default-src 'self'; img-src 'self' data: blob:; media-src 'self' data: blob:; \
+const CSP_DEFAULT: &str = "default-src 'self'; img-src 'self' data: blob:; media-src 'self' data: blob:; \
     font-src 'self' data:; style-src 'self' 'unsafe-inline'; object-src 'none'; base-uri 'self'; frame-ancestors 'none'";
 
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -42,21 +43,21 @@ pub(super) enum WebError {
     InvalidPath { field: &'static str, path: String },
     #[error("devices: {path:?} does not begin with \"/app/\"")]
     OutsideHandler { path: String },
-    #[error("content_security_policy: write 1 to {POLICY_BYTES_MAX} characters of ASCII")]
+    #[error("content_security_policy: write 1 to {CSP_BYTES_MAX} characters of ASCII")]
     InvalidPolicy,
 }
 
 impl WebSection {
     pub(super) fn check(&self) -> Result<(), WebError> {
         check_paths("public", &self.public)?;
-        let devices = self.devices.as_deref().unwrap_or_default();
-        check_paths("devices", devices)?;
-        if let Some(path) = devices.iter().find(|path| !is_handler_path(path)) {
+        let device_paths = self.devices.as_deref().unwrap_or_default();
+        check_paths("devices", device_paths)?;
+        if let Some(path) = device_paths.iter().find(|path| !is_handler_path(path)) {
             return Err(WebError::OutsideHandler { path: path.clone() });
         }
 
-        let policy = self.policy();
-        if !(1..=POLICY_BYTES_MAX).contains(&policy.len())
+        let policy = self.effective_csp();
+        if !(1..=CSP_BYTES_MAX).contains(&policy.len())
             || !policy.bytes().all(|byte| (b' '..=b'~').contains(&byte))
         {
             return Err(WebError::InvalidPolicy);
@@ -64,27 +65,27 @@ impl WebSection {
         Ok(())
     }
 
-    /// The `Content-Security-Policy`, on one line.
-    pub(crate) fn policy(&self) -> String {
+    /// Returns the app's `Content-Security-Policy`, or the default policy, on one line.
+    pub(crate) fn effective_csp(&self) -> String {
         Vec::from_iter(
             self.content_security_policy
                 .as_deref()
-                .unwrap_or(POLICY_DEFAULT)
+                .unwrap_or(CSP_DEFAULT)
                 .split_whitespace(),
         )
         .join(" ")
     }
 
-    /// Whether a normalized path needs no sign-in. The entry "/" opens all files, but not the
-    /// handler.
+    /// Whether a normalized path needs no sign-in. The entry "/" makes all static files public, but
+    /// not the paths of the handler.
     pub fn is_public(&self, path: &str) -> bool {
-        self.public
-            .iter()
-            .any(|entry| matches(entry, path) && is_handler_path(entry) == is_handler_path(path))
+        self.public.iter().any(|entry| {
+            entry_matches(entry, path) && is_handler_path(entry) == is_handler_path(path)
+        })
     }
 
-    /// Whether a device may call this path, as it was sent. The entry "/app" is the root with or
-    /// without its slash.
+    /// Whether a device may call `path`, which need not be normalized. The entry "/app" matches
+    /// both "/app" and "/app/".
     pub(crate) fn admits_devices(&self, path: &str) -> bool {
         let Some(entries) = &self.devices else {
             return true;
@@ -92,7 +93,7 @@ impl WebSection {
         let is_listed = |path: &str| {
             entries
                 .iter()
-                .any(|entry| matches(entry, path) || (entry == "/app" && path == "/app/"))
+                .any(|entry| entry_matches(entry, path) || (entry == "/app" && path == "/app/"))
         };
         normalize(path).is_some_and(|path| is_listed(&path) || self.is_public(&path))
     }
@@ -103,13 +104,13 @@ fn check_paths(field: &'static str, paths: &[String]) -> Result<(), WebError> {
         return Err(WebError::TooManyPaths { field });
     }
 
-    let is_plain = |path: &str| {
+    let has_only_allowed_characters = |path: &str| {
         path.bytes()
             .all(|byte| is_unreserved(byte) || b"/@".contains(&byte))
     };
     match paths
         .iter()
-        .find(|path| !is_plain(path) || normalize(path).is_none())
+        .find(|path| !has_only_allowed_characters(path) || normalize(path).is_none())
     {
         Some(path) => Err(WebError::InvalidPath {
             field,
@@ -119,7 +120,7 @@ fn check_paths(field: &'static str, paths: &[String]) -> Result<(), WebError> {
     }
 }
 
-fn matches(entry: &str, path: &str) -> bool {
+fn entry_matches(entry: &str, path: &str) -> bool {
     if entry.ends_with('/') {
         path.starts_with(entry)
     } else {
@@ -129,26 +130,30 @@ fn matches(entry: &str, path: &str) -> bool {
 
 impl Manifest {
     /// Whether visitors, who are not signed in, may call the handler.
-    pub(crate) fn has_public_calls(&self) -> bool {
-        let mut public = self.web.iter().flat_map(|web| &web.public);
-        public.any(|entry| is_handler_path(entry))
+    pub(crate) fn has_public_handler_paths(&self) -> bool {
+        let mut public_paths = self.web.iter().flat_map(|web| &web.public);
+        public_paths.any(|entry| is_handler_path(entry))
     }
 
-    /// Whether the app has pages and fleets, and does not say which of its paths are for devices.
-    pub fn leaves_staff_paths_open(&self) -> bool {
+    /// Whether devices may call the handler's paths that are meant for signed-in users. That is the
+    /// case if the app has web pages and fleets, but no list `web.devices`.
+    pub fn exposes_user_paths_to_devices(&self) -> bool {
         !self.fleets.is_empty() && self.web.as_ref().is_some_and(|web| web.devices.is_none())
     }
 }
 
-/// Describes a path that a switch from `current` to `next` would open to visitors or devices. The
-/// text completes a sentence that begins with "which".
-pub(crate) fn opened_path(current: &Manifest, next: &Manifest) -> Option<String> {
+/// If a switch from `current` to `next` would open a path to anonymous visitors or to devices,
+/// returns a phrase that describes this, such as "makes `/app/x` public again".
+pub(crate) fn describe_reopened_path(current: &Manifest, next: &Manifest) -> Option<String> {
     let is_public = |path: &str| current.web.as_ref().is_some_and(|web| web.is_public(path));
-    let public = next
+    let newly_public_path = next
         .web
         .as_ref()
         .and_then(|web| web.public.iter().find(|entry| !is_public(entry)));
-    match (public, paths_opened_to_devices(current, next).first()) {
+    match (
+        newly_public_path,
+        paths_opened_to_devices(current, next).first(),
+    ) {
         (Some(path), _) => Some(format!("makes `{path}` public again")),
         (None, Some(path)) => Some(format!("lets devices call `{path}` again")),
         (None, None) => None,
@@ -169,20 +174,24 @@ pub(crate) fn paths_opened_to_devices<'m>(current: &Manifest, next: &'m Manifest
         None => vec!["/app/"],
     };
 
-    let is_open = |path: &str| {
-        current_paths.iter().any(|entry| matches(entry, path)) || current_web.is_public(path)
+    let is_already_open = |path: &str| {
+        current_paths.iter().any(|entry| entry_matches(entry, path)) || current_web.is_public(path)
     };
-    paths.into_iter().filter(|path| !is_open(path)).collect()
+    paths
+        .into_iter()
+        .filter(|path| !is_already_open(path))
+        .collect()
 }
 
 pub fn is_handler_path(path: &str) -> bool {
     path == "/app" || path.starts_with("/app/")
 }
 
-/// Returns the canonical form of a path, which both the access check and the handler see (RFC 3986
-/// §6.2.2.2). Returns `None` for a path that a router could resolve to another one.
+/// Returns the canonical form of a path (RFC 3986 §6.2.2.2), so that the access check and the
+/// handler see the same path. Returns `None` for an ambiguous path, which the app's router could
+/// resolve to a different path.
 pub fn normalize(path: &str) -> Option<Cow<'_, str>> {
-    // An app may decode a parameter that its router has decoded already.
+    // Decode twice, because an app may decode a parameter that its router has already decoded.
     let decoded_once = percent_decode_str(path).decode_utf8().ok()?;
     let decoded_twice = percent_decode_str(&decoded_once).decode_utf8_lossy();
     let has_dot_segment = decoded_twice
@@ -194,10 +203,10 @@ pub fn normalize(path: &str) -> Option<Cow<'_, str>> {
         return None;
     }
 
-    let Some((first, escapes)) = path.split_once('%') else {
+    let Some((before_first_escape, escapes)) = path.split_once('%') else {
         return Some(path.into());
     };
-    let mut normal = first.to_owned();
+    let mut normalized = before_first_escape.to_owned();
     for escape in escapes.split('%') {
         let (digits, rest) = escape.split_at_checked(2)?;
         // `from_str_radix` accepts a leading plus sign, which is not a valid escape.
@@ -206,13 +215,13 @@ pub fn normalize(path: &str) -> Option<Cow<'_, str>> {
         }
         let byte = u8::from_str_radix(digits, 16).ok()?;
         if is_unreserved(byte) {
-            normal.push(byte.into());
+            normalized.push(byte.into());
         } else {
-            normal.push_str(&format!("%{byte:02X}"));
+            normalized.push_str(&format!("%{byte:02X}"));
         }
-        normal.push_str(rest);
+        normalized.push_str(rest);
     }
-    Some(normal.into())
+    Some(normalized.into())
 }
 
 fn is_unreserved(byte: u8) -> bool {
@@ -224,7 +233,7 @@ mod tests {
     use super::{WebSection, normalize};
 
     #[test]
-    fn a_device_reaches_only_its_paths() {
+    fn a_device_may_call_only_the_listed_paths() {
         let web = WebSection {
             devices: Some(["/app", "/app/in/"].map(str::to_owned).into()),
             ..WebSection::default()
@@ -244,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn no_spelling_of_a_public_path_resolves_to_a_private_one() {
+    fn no_encoding_of_a_public_path_resolves_to_a_private_path() {
         let web = WebSection {
             public: ["/", "/app/open/"].map(str::to_owned).into(),
             ..WebSection::default()
@@ -254,27 +263,29 @@ mod tests {
             "/private",
         ];
 
-        let mut admitted = 0;
-        for number in 0..pieces.len().pow(5) {
-            let tail = String::from_iter(
-                (0..5).map(|at| pieces[number / pieces.len().pow(at) % pieces.len()]),
-            );
-            let sent = format!("/%61pp/open{tail}");
-            let Some(path) = normalize(&sent).filter(|path| web.is_public(path)) else {
+        let mut admitted_count = 0;
+        for combination in 0..pieces.len().pow(5) {
+            let tail =
+                String::from_iter((0..5).map(|position| {
+                    pieces[combination / pieces.len().pow(position) % pieces.len()]
+                }));
+            let raw_path = format!("/%61pp/open{tail}");
+            let Some(path) = normalize(&raw_path).filter(|path| web.is_public(path)) else {
                 continue;
             };
             assert_eq!(normalize(&path).as_ref(), Some(&path));
 
-            // The handler parses the URL, perhaps after decoding it.
-            for seen in [
+            // The path must stay public when the handler parses it as a URL, with or without
+            // decoding it first.
+            for handler_path in [
                 &*path,
                 &percent_encoding::percent_decode_str(&path).decode_utf8_lossy(),
             ] {
-                let url = url::Url::parse(&format!("http://host{seen}")).unwrap();
-                assert!(url.path().starts_with("/app/open/"), "{sent} is {url}");
+                let url = url::Url::parse(&format!("http://host{handler_path}")).unwrap();
+                assert!(url.path().starts_with("/app/open/"), "{raw_path} is {url}");
             }
-            admitted += 1;
+            admitted_count += 1;
         }
-        assert!(admitted > 1000, "{admitted}");
+        assert!(admitted_count > 1000, "{admitted_count}");
     }
 }

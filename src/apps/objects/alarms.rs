@@ -1,6 +1,6 @@
 //! Counts and reports the alarms of stored objects. An object's alarms are part of its row, so they
-//! commit together with its state, and an index finds them. Alarm texts never contain an object's
-//! id.
+//! are committed together with its state. An index on that field finds the objects that have
+//! alarms. The text of an alarm never contains an object's id.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,14 +30,14 @@ const COUNT_INTERVAL: Duration = Duration::from_secs(5);
 const COUNTED_OBJECTS_MAX: usize = 100;
 /// The number of object ids in one page of [`AppAlarms::objects`].
 const ID_PAGE_SIZE: usize = 1000;
-/// A longer timer lag raises the `AppBehind` alarm.
+/// The `AppBehind` alarm is raised if a timer is overdue by more than this.
 const TIMER_LAG_ALARM_MS: u64 = 60_000;
-/// The grace period before that alarm is raised, so that a cluster can work off overdue timers
-/// after a long stop.
+/// The grace period before the `AppBehind` alarm is raised, so that a cluster can catch up on
+/// overdue timers after a long downtime.
 const ALARM_GRACE_MS: u64 = 30_000;
 
 /// The number of objects with a raised alarm, by class and alarm name.
-pub(super) type Counts = BTreeMap<(String, String), usize>;
+pub(super) type AlarmCounts = BTreeMap<(String, String), usize>;
 
 /// The objects of one class that have raised one alarm. Only the first 100 ids are listed.
 pub struct RaisedAlarm {
@@ -47,44 +47,47 @@ pub struct RaisedAlarm {
 }
 
 impl Objects {
-    pub(super) async fn keep_counting_alarms(self: &Arc<Self>) {
+    pub(super) async fn count_alarms_periodically(self: &Arc<Self>) {
         loop {
             tick::next(COUNT_INTERVAL).await;
             // If the query fails, keep the previous counts.
-            if let Ok(raised) = self.raised_alarms().await {
-                for stuck in raised.iter().filter(|it| it.alarm == STUCK_ALARM) {
-                    self.retry_stuck(stuck);
+            if let Ok(raised_alarms) = self.raised_alarms().await {
+                for stuck_alarm in raised_alarms
+                    .iter()
+                    .filter(|raised| raised.alarm == STUCK_ALARM)
+                {
+                    self.retry_stuck_objects(stuck_alarm);
                 }
-                *self.alarms.lock() = raised
+                *self.alarm_counts.lock() = raised_alarms
                     .into_iter()
-                    .map(|it| ((it.class, it.alarm), it.ids.len()))
+                    .map(|raised| ((raised.class, raised.alarm), raised.ids.len()))
                     .collect();
             }
         }
     }
 
-    /// Retries objects whose timers keep failing. A wrong clock may have scheduled their retries so
-    /// far ahead that the scan for due rows does not find them. Each node retries only the objects
-    /// whose calls it runs itself, for which `first_owner` returns `None`.
-    fn retry_stuck(self: &Arc<Self>, RaisedAlarm { class, ids, .. }: &RaisedAlarm) {
+    /// Retries the objects whose timers keep failing. A wrong clock may have scheduled a retry so
+    /// far in the future that the regular scan for due timers does not find it. Each node retries
+    /// only the objects whose calls it runs itself; `first_owner` returns `None` for those.
+    fn retry_stuck_objects(self: &Arc<Self>, RaisedAlarm { class, ids, .. }: &RaisedAlarm) {
         let keys = ids
             .iter()
             .filter_map(|id| Some(self.resolve(class, id).ok()?.key));
-        for key in keys.filter(|key| self.keys.strong().first_owner(key).is_none()) {
+        for key in keys.filter(|key| self.kv.strong().first_owner(key).is_none()) {
             worker::spawn_for_request("due row", Arc::clone(self).fire_timer(class.clone(), key));
         }
     }
 
     pub async fn raised_alarms(&self) -> Result<Vec<RaisedAlarm>, NodeError> {
-        let mut raised = Vec::new();
+        let mut raised_alarms = Vec::new();
         let Some(package) = self.host.package() else {
-            return Ok(raised);
+            return Ok(raised_alarms);
         };
 
-        for (class, declared) in &package.manifest.objects {
-            if !self.has_class_indexes(&package.manifest, &declared.bucket)
+        for (class, declared_class) in &package.manifest.objects {
+            if !self.has_class_indexes(&package.manifest, &declared_class.bucket)
                 || self
-                    .query_alarm_index(&declared.bucket, None, None, 1)
+                    .query_alarm_index(&declared_class.bucket, None, None, 1)
                     .await?
                     .ids
                     .is_empty()
@@ -95,7 +98,7 @@ impl Objects {
             for alarm in package.manifest.object_alarms() {
                 let ids = self
                     .query_alarm_index(
-                        &declared.bucket,
+                        &declared_class.bucket,
                         Some(alarm.clone()),
                         None,
                         COUNTED_OBJECTS_MAX,
@@ -103,7 +106,7 @@ impl Objects {
                     .await?
                     .ids;
                 if !ids.is_empty() {
-                    raised.push(RaisedAlarm {
+                    raised_alarms.push(RaisedAlarm {
                         class: class.clone(),
                         alarm,
                         ids,
@@ -111,32 +114,32 @@ impl Objects {
                 }
             }
         }
-        Ok(raised)
+        Ok(raised_alarms)
     }
 
     pub(super) async fn query_alarm_index(
         &self,
         bucket: &str,
-        equals: Option<String>,
+        alarm_name: Option<String>,
         after: Option<Vec<u8>>,
         limit: usize,
     ) -> Result<IdPage, NodeError> {
         let query = Query {
             index: ALARMS_INDEX.to_owned(),
-            equals,
+            equals: alarm_name,
             after,
             limit,
             ..Query::default()
         };
-        let found = self.indexes.query(bucket, &query).await?;
-        let ids = found
+        let result = self.indexes.query(bucket, &query).await?;
+        let ids = result
             .rows
             .iter()
-            .map(|(listed, _)| String::from_utf8_lossy(&listed.key).into_owned())
+            .map(|(entry, _)| String::from_utf8_lossy(&entry.key).into_owned())
             .collect();
         Ok(IdPage {
             ids,
-            next: found.next,
+            next: result.next,
         })
     }
 
@@ -145,7 +148,7 @@ impl Objects {
         let indexes = state
             .buckets
             .get(bucket)
-            .map(|it| &state.schema(it.id).indexes)
+            .map(|stored_bucket| &state.schema(stored_bucket.id).indexes)
             .zip(manifest.indexes.get(bucket));
         indexes.is_some_and(|(existing, required)| {
             [due::FIELD, ALARMS_INDEX]
@@ -156,8 +159,8 @@ impl Objects {
 
     fn missing_index_findings(&self, manifest: &Manifest) -> Vec<Finding> {
         let view = self.control.view();
-        let finding = |class: &String, bucket: &String| {
-            let (lost, to_do) = if view.defined(bucket).is_ok() {
+        let to_finding = |class: &String, bucket: &String| {
+            let (what_is_lost, to_do) = if view.user_bucket(bucket).is_ok() {
                 (
                     "an index that finds its timers and alarms".to_owned(),
                     "Apply the app's package again.".to_owned(),
@@ -172,18 +175,20 @@ impl Objects {
             Finding::new(
                 Code::AppBehind,
                 alarm_subject(class),
-                format!("Class `{class}` has lost {lost}."),
+                format!("Class `{class}` has lost {what_is_lost}."),
                 to_do,
             )
         };
 
-        // A restore creates its buckets and their indexes step by step.
-        let open = manifest
+        // Skip the buckets that a restore keeps closed, because it may not have created their
+        // indexes yet.
+        let classes_with_open_bucket = manifest
             .objects
             .iter()
-            .filter(|(_, class)| view.check_open(&class.bucket).is_ok());
-        open.filter(|(_, class)| !self.has_class_indexes(manifest, &class.bucket))
-            .map(|(name, class)| finding(name, &class.bucket))
+            .filter(|(_, class)| view.check_not_restoring(&class.bucket).is_ok());
+        classes_with_open_bucket
+            .filter(|(_, class)| !self.has_class_indexes(manifest, &class.bucket))
+            .map(|(name, class)| to_finding(name, &class.bucket))
             .collect()
     }
 }
@@ -199,33 +204,33 @@ impl AppAlarms for Objects {
         let Some(package) = self.host.package() else {
             return Vec::new();
         };
-        let describe = |class: Option<&String>, name: &String| {
-            let declared = package.manifest.alarms.get(name)?;
+        let to_app_alarm = |class: Option<&String>, name: &String| {
+            let declared_alarm = package.manifest.alarms.get(name)?;
             let subject = alarm_subject(
                 &class.map_or_else(|| name.clone(), |class| format!("{class}/{name}")),
             );
             Some(AppAlarm {
                 name: name.clone(),
                 class: class.cloned(),
-                text: declared.text.clone(),
-                to_do: declared.to_do.clone(),
+                text: declared_alarm.text.clone(),
+                to_do: declared_alarm.to_do.clone(),
                 subject,
             })
         };
 
         let cluster_alarms = self.host.raised_alarms(&self.control.state().sections.app);
-        let mut all = Vec::from_iter(
+        let mut alarms = Vec::from_iter(
             cluster_alarms
                 .iter()
-                .filter_map(|name| describe(None, name)),
+                .filter_map(|name| to_app_alarm(None, name)),
         );
-        all.extend(
-            self.alarms
+        alarms.extend(
+            self.alarm_counts
                 .lock()
                 .keys()
-                .filter_map(|(class, name)| describe(Some(class), name)),
+                .filter_map(|(class, name)| to_app_alarm(Some(class), name)),
         );
-        all
+        alarms
     }
 
     fn objects<'a>(
@@ -243,7 +248,7 @@ impl AppAlarms for Objects {
             let bucket = self
                 .host
                 .package()
-                .and_then(|it| Some(it.manifest.objects.get(class)?.bucket.clone()));
+                .and_then(|package| Some(package.manifest.objects.get(class)?.bucket.clone()));
             self.query_alarm_index(
                 &bucket.ok_or(ObjectError::NotRunning)?,
                 Some(alarm.name.clone()),
@@ -257,7 +262,7 @@ impl AppAlarms for Objects {
 
 impl Subsystem for Objects {
     fn gauges(&self) -> Vec<Gauge> {
-        let timers = self.host.objects.timers();
+        let timers = self.host.object_stats.timers();
         let gauge = |name, help, value| Gauge { name, help, value };
         vec![
             gauge(
@@ -278,14 +283,14 @@ impl Subsystem for Objects {
         ]
     }
 
-    fn own_findings(&self, me: Subject) -> Vec<Finding> {
+    fn own_findings(&self, this_node: Subject) -> Vec<Finding> {
         let cause = "Timers of the app's objects have waited for more than a minute.";
         let to_do = "None is lost. Fix other alarms first; `ringfort app status` shows how long `wake` takes.";
         let finding = || Finding {
             raise_delay_ms: ALARM_GRACE_MS,
-            ..Finding::new(Code::AppBehind, me, cause.to_owned(), to_do)
+            ..Finding::new(Code::AppBehind, this_node, cause.to_owned(), to_do)
         };
-        if self.host.objects.timers().lag_ms > TIMER_LAG_ALARM_MS && !self.host.is_held() {
+        if self.host.object_stats.timers().lag_ms > TIMER_LAG_ALARM_MS && !self.host.is_held() {
             vec![finding()]
         } else {
             Vec::new()
@@ -297,9 +302,9 @@ impl Subsystem for Objects {
             return Vec::new();
         };
         let manifest = &package.manifest;
-        let finding = |((class, name), count): (&(String, String), &usize)| {
+        let to_finding = |((class, name), count): (&(String, String), &usize)| {
             let subject = alarm_subject(&format!("{class}/{name}"));
-            let objects = match *count {
+            let objects_text = match *count {
                 1 => format!("1 object of class `{class}`"),
                 COUNTED_OBJECTS_MAX => format!("{count} or more objects of class `{class}`"),
                 _ => format!("{count} objects of class `{class}`"),
@@ -311,27 +316,27 @@ impl Subsystem for Objects {
                     Finding::new(
                         Code::AppBehind,
                         subject,
-                        format!("The timer, a put or a job of {objects} keeps failing."),
+                        format!("The timer, a put or a job of {objects_text} keeps failing."),
                         to_do,
                     )
-                    .about([ResourceKind::Class.named(class)]),
+                    .with_resources([ResourceKind::Class.named(class)]),
                 );
             }
 
             let alarm = manifest.alarms.get(name)?;
             let cause = format!(
-                "App {}, alarm `{name}` of {objects}: {}",
+                "App {}, alarm `{name}` of {objects_text}: {}",
                 manifest.name, alarm.text
             );
             Some(
                 Finding::new(Code::AppAlarm, subject, cause, &alarm.to_do)
-                    .about([ResourceKind::Class.named(class)]),
+                    .with_resources([ResourceKind::Class.named(class)]),
             )
         };
-        self.alarms
+        self.alarm_counts
             .lock()
             .iter()
-            .filter_map(finding)
+            .filter_map(to_finding)
             .chain(self.missing_index_findings(manifest))
             .collect()
     }

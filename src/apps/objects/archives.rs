@@ -1,5 +1,5 @@
-//! Reads and writes the archives in which busy objects keep their older `once` keys. See
-//! [`ringfort_proto::app::archive`].
+//! Reads and writes archives. A frequently called object moves its older idempotency keys (`once`)
+//! from its row into an archive, so that the row stays small. See [`ringfort_proto::app::archive`].
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use ringfort_proto::paxos::operation::etag;
 use ringfort_runtime::worker;
 
 impl Objects {
-    /// Returns the value and its ETag, if the object has an archive.
+    /// Returns the bytes and the ETag of the object's archive, if it has one.
     pub(super) async fn read_archive(
         &self,
         object: &ResolvedObject,
@@ -25,7 +25,8 @@ impl Objects {
     ) -> Result<Option<(Blob, String)>, ObjectError> {
         let objects_bucket = object.key.bucket();
 
-        // Another node may have added the bucket a moment ago.
+        // The row refers to an archive, but this node does not know the archive bucket. Another
+        // node may have created that bucket a moment ago.
         if row.archive.is_some() && self.control.state().archives_of(objects_bucket).is_none() {
             Box::pin(self.control.group.catch_up())
                 .await
@@ -41,10 +42,14 @@ impl Objects {
             return Ok(None);
         };
 
-        let local = self.keys.strong().read_local(&key).flatten();
-        let value = match (local, &row.archive) {
-            (Some(local), Some(known)) if etag(local.dot) == known.etag => Some(local),
-            _ => Box::pin(self.keys.strong().read(&key))
+        let local_copy = self.kv.strong().read_local(&key).flatten();
+        let value = match (local_copy, &row.archive) {
+            (Some(local_copy), Some(archive_reference))
+                if etag(local_copy.dot) == archive_reference.etag =>
+            {
+                Some(local_copy)
+            }
+            _ => Box::pin(self.kv.strong().read(&key))
                 .await
                 .map_err(unavailable)?,
         };
@@ -52,7 +57,8 @@ impl Objects {
     }
 
     /// Writes the object's archive and returns its new ETag. `None` means that the write did not
-    /// succeed: the keys stay in the row, and the object's next call tries again.
+    /// succeed. The idempotency keys then stay in the object's row, and the object's next call
+    /// tries again.
     pub(super) async fn write_archive(
         &self,
         object: &ResolvedObject,
@@ -60,16 +66,16 @@ impl Objects {
         condition: Condition,
     ) -> Option<String> {
         let state = self.control.state();
-        let Some((archives, key)) = state.archive_of(&object.key) else {
-            self.propose_archives(object.key.bucket());
+        let Some((archive_bucket, key)) = state.archive_of(&object.key) else {
+            self.propose_archive_bucket(object.key.bucket());
             return None;
         };
 
         let write = async {
-            let update = self
-                .keys
-                .update_of(archives, &key, action, WriteOptions::default())?;
-            self.keys
+            let update =
+                self.kv
+                    .build_update(archive_bucket, &key, action, WriteOptions::default())?;
+            self.kv
                 .write_strong_despite_a_full_log(
                     &key,
                     Update {
@@ -88,15 +94,15 @@ impl Objects {
         }
     }
 
-    /// Proposes the bucket for archives in the background, so that no call waits for the control
-    /// group.
-    fn propose_archives(&self, objects_bucket: BucketId) {
+    /// Proposes the creation of the archive bucket to the control group (Raft). This runs in the
+    /// background, so that no call has to wait for it.
+    fn propose_archive_bucket(&self, objects_bucket: BucketId) {
         let command = Command::App(AppCommand::StartArchives(objects_bucket));
         let state = self.control.state();
         if state.level() < command.level() || state.archives_of(objects_bucket).is_some() {
             return;
         }
-        let Ok(permit) = Arc::clone(&self.archives_proposal).try_acquire_owned() else {
+        let Ok(permit) = Arc::clone(&self.archive_proposal_lock).try_acquire_owned() else {
             return;
         };
 

@@ -1,4 +1,5 @@
-//! Delivers the puts that a turn has committed: its method's writes to other buckets and queues.
+//! Delivers a stored object's puts: the writes of its methods to other buckets and queues. A turn
+//! (one method call or timer run) first commits them in the object's row, as in an outbox.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,11 +22,12 @@ use ringfort_proto::paxos::operation::etag;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 
-/// The number of attempts for a put whose key other writers keep changing. After the last one, the
-/// put stays in the object's row for a later delivery.
-const PUT_TRIES: usize = 8;
-/// The delivery retry interval while a single bucket is restored. It is fixed, because such a
-/// restore does not record its start time.
+/// The number of attempts to write a put while other writers keep changing its key. After the last
+/// attempt, the put stays in the object's row for a later delivery.
+const PUT_ATTEMPTS_MAX: usize = 8;
+/// The interval between delivery attempts while a single bucket is being restored. Unlike for a
+/// full restore, the interval does not grow, because the start time of a bucket's restore is not
+/// recorded.
 const BUCKET_RESTORE_RETRY_MS: u64 = 30_000;
 
 /// The value of a put is not valid Base64.
@@ -49,7 +51,7 @@ pub(super) enum DeliveryError {
     Write(#[from] NodeError),
 }
 
-pub(super) fn content_of(value: &Value) -> Result<(String, Vec<u8>), DamagedPut> {
+pub(super) fn content_type_and_body(value: &Value) -> Result<(String, Vec<u8>), DamagedPut> {
     let (content_type, body) = match value {
         Value::Json(json) => ("application/json", json.get().into()),
         Value::Text(text) => ("text/plain;charset=UTF-8", text.as_str().into()),
@@ -67,18 +69,23 @@ fn has_value_of(object: &Object, put: &Put) -> bool {
         .siblings
         .iter()
         .max_by_key(|sibling| (sibling.stamp, sibling.dot));
-    let Some((_, stored)) = newest.and_then(|sibling| sibling.live(0)) else {
+    let Some((_, stored_body)) = newest.and_then(|sibling| sibling.live(0)) else {
         return false;
     };
-    content_of(&put.value).is_ok_and(|(_, body)| stored.0 == body)
+    content_type_and_body(&put.value).is_ok_and(|(_, body)| stored_body.0 == body)
 }
 
 impl Objects {
-    /// The delay before the next delivery attempt, or `None` unless all these puts wait for a
-    /// restore. Each attempt writes the row, so the delay grows with the restore's duration.
+    /// If all `puts` are blocked by a restore, returns the delay before the next delivery attempt,
+    /// and otherwise `None`. Each attempt writes the object's row, so the delay grows with the
+    /// restore's duration.
     pub(super) fn restore_retry_delay_ms(&self, puts: &[Put]) -> Option<u64> {
         let view = self.control.view();
-        if puts.is_empty() || puts.iter().any(|put| view.check_open(&put.bucket).is_ok()) {
+        if puts.is_empty()
+            || puts
+                .iter()
+                .any(|put| view.check_not_restoring(&put.bucket).is_ok())
+        {
             return None;
         }
 
@@ -93,9 +100,9 @@ impl Objects {
         })
     }
 
-    /// Delivers puts concurrently, and returns the indexes of the delivered ones with the first
-    /// error. Puts for the same key or job group are delivered in order, and stop at their first
-    /// failure.
+    /// Delivers puts concurrently. Returns the indexes of the delivered puts, and the first error.
+    /// Puts for the same key or job group are delivered in order, and a failure stops the rest of
+    /// that sequence.
     pub(super) async fn deliver_all(
         &self,
         object: &ResolvedObject,
@@ -110,14 +117,14 @@ impl Objects {
         }
 
         let delivered = &Mutex::new(BTreeSet::new());
-        let sequences = sequences.values().map(|sequence| async move {
+        let deliveries = sequences.values().map(|sequence| async move {
             for (index, put) in sequence {
                 self.deliver(object, turn, (*index, put)).await?;
                 delivered.lock().insert(*index);
             }
             Ok(())
         });
-        let outcome = join_all(sequences).await.into_iter().collect();
+        let outcome = join_all(deliveries).await.into_iter().collect();
         (std::mem::take(&mut delivered.lock()), outcome)
     }
 
@@ -155,22 +162,25 @@ impl Objects {
                 bucket: bucket.clone(),
             });
         }
-        self.control.view().check_open(bucket)?;
+        self.control.view().check_not_restoring(bucket)?;
 
-        let (content_type, body) = content_of(value)?;
+        let (content_type, body) = content_type_and_body(value)?;
         if let Some(options) = job {
-            let once = format!("object {key}");
-            let put = self.job_queues.put(
+            let idempotency_key = format!("object {key}");
+            let enqueue = self.job_queues.put(
                 bucket,
                 options,
                 (content_type, &body),
-                Some(once.as_bytes()),
+                Some(idempotency_key.as_bytes()),
                 None,
             );
-            return put.await.map(drop).map_err(|error| DeliveryError::Enqueue {
-                queue: bucket.clone(),
-                source: Box::new(error),
-            });
+            return enqueue
+                .await
+                .map(drop)
+                .map_err(|error| DeliveryError::Enqueue {
+                    queue: bucket.clone(),
+                    source: Box::new(error),
+                });
         }
 
         let action = put_action(content_type, Blob(body.into()));
@@ -190,12 +200,12 @@ impl Objects {
     ) -> Result<(), NodeError> {
         let key = Key::new(put.key.as_str().into())?;
         let write = async |options| {
-            self.keys
+            self.kv
                 .put(&put.bucket, key.clone(), action.clone(), options)
                 .await
                 .map(drop)
         };
-        let older_than = |stamp| WriteOptions {
+        let options_if_older_than = |stamp| WriteOptions {
             if_older_than: Some(stamp),
             ..WriteOptions::default()
         };
@@ -205,63 +215,72 @@ impl Objects {
             return write(WriteOptions::default()).await;
         }
 
-        let bucket = view.named(&put.bucket)?;
+        let bucket = view.value_bucket(&put.bucket)?;
         let commit = put
             .committed
             .filter(|commit| commit.is_comparable(bucket.id, view.state.sections.restored_ms));
-        let is_late = commit.is_some() && turn.is_late(index);
-        let mut options = commit.map(|commit| older_than(commit.stamp));
-        for _ in 0..PUT_TRIES {
-            let is_refused = match options.take() {
+        let is_from_earlier_turn = commit.is_some() && turn.is_late(index);
+        let mut options = commit.map(|commit| options_if_older_than(commit.stamp));
+        for _ in 0..PUT_ATTEMPTS_MAX {
+            let condition_failed = match options.take() {
                 None => false,
                 Some(options) => match write(options).await {
                     Err(NodeError::Refused(Refusal::ConditionFailed)) => true,
-                    // Another owner of an `lww` key may have a higher stamp.
+                    // Only some replicas accepted the write. In a last-write-wins bucket, another
+                    // replica may hold a newer timestamp and discard the write, so read the key and
+                    // retry.
                     Err(NodeError::OutcomeUnknown { acked_by }) if !acked_by.is_empty() => false,
                     result => return result,
                 },
             };
 
-            let found = self
-                .keys
+            let current_value = self
+                .kv
                 .read_key(&IndexKey::new(bucket.id, &key), None)
                 .await?;
-            let top = found.as_ref().and_then(|object| object.top());
-            let now_ms = self.keys.stamp_ms(&view, bucket.id);
-            let is_superseded = match (commit, top) {
+            let newest_version = current_value
+                .as_ref()
+                .and_then(|object| object.highest_version());
+            let now_ms = self.kv.stamp_ms(&view, bucket.id);
+            let is_superseded = match (commit, newest_version) {
                 (Some(commit), Some((stamp, _))) => commit.is_superseded_by(stamp, now_ms),
-                // A read does not show the tombstone of a strong key, but the write's condition has
-                // failed on it.
-                _ => is_refused,
+                // There are no timestamps to compare. For example, a read does not return the
+                // tombstone of a deleted key in a strong bucket. A failed write condition then
+                // shows that the key has changed.
+                _ => condition_failed,
             };
-            let is_own = |object: &Object| {
+            let is_from_earlier_put = |object: &Object| {
                 turn.earlier_puts(index)
-                    .any(|earlier| has_value_of(object, earlier))
+                    .any(|earlier_put| has_value_of(object, earlier_put))
             };
-            if is_late && is_superseded && !found.as_deref().is_some_and(is_own) {
+            if is_from_earlier_turn
+                && is_superseded
+                && !current_value.as_deref().is_some_and(is_from_earlier_put)
+            {
                 return Ok(());
             }
 
-            let row = self.keys.strong().read(&object.key).await?;
+            let row = self.kv.strong().read(&object.key).await?;
             if row.map(|row| etag(row.dot)).as_ref() != turn.etag() {
                 return Err(Refusal::ConditionFailed.into());
             }
             options = Some(if bucket.definition.kind.is_strong() {
-                let if_match = top.map(|(_, dot)| vec![etag(dot)]);
+                let if_match = newest_version.map(|(_, dot)| vec![etag(dot)]);
                 WriteOptions {
                     if_absent: if_match.is_none(),
                     if_match,
                     ..WriteOptions::default()
                 }
             } else {
-                older_than(Stamp::after(now_ms, top.map(|(stamp, _)| stamp)))
+                options_if_older_than(Stamp::after(now_ms, newest_version.map(|(stamp, _)| stamp)))
             });
         }
         Err(NodeError::Busy)
     }
 
-    /// Stamps a method's puts, which fixes their order. A put into a bucket that a restore keeps
-    /// closed gets no stamp, because the bucket has not received its restored values yet.
+    /// Gives each of a method's puts a timestamp (hybrid logical clock), which fixes their order. A
+    /// put gets no timestamp if a restore keeps its bucket closed, because that bucket has not
+    /// received its restored values yet.
     pub(super) fn stamp_puts(&self, puts: &mut [Put]) {
         let view = self.control.view();
         if view.state.level() < Level::FOUR {
@@ -270,24 +289,24 @@ impl Objects {
 
         for put in puts.iter_mut().filter(|put| put.job.is_none()) {
             let Ok(bucket) = view
-                .check_open(&put.bucket)
-                .and_then(|()| view.named(&put.bucket))
+                .check_not_restoring(&put.bucket)
+                .and_then(|()| view.value_bucket(&put.bucket))
             else {
                 continue;
             };
 
-            // An object can commit several times in a millisecond, so the stamp's lower 16 bits
-            // count the puts within it.
-            let now = Stamp::after(self.keys.stamp_ms(&view, bucket.id), None);
-            let mut last = self.last_put_stamp.lock();
-            *last = if last.0 >> 16 == now.0 >> 16 {
-                Stamp(last.0 + 1)
+            // An object can commit several times in one millisecond, so the lower 16 bits of the
+            // timestamp count the puts within that millisecond.
+            let now = Stamp::after(self.kv.stamp_ms(&view, bucket.id), None);
+            let mut last_stamp = self.last_put_stamp.lock();
+            *last_stamp = if last_stamp.0 >> 16 == now.0 >> 16 {
+                Stamp(last_stamp.0 + 1)
             } else {
                 now
             };
             put.committed = Some(Commit {
                 bucket: bucket.id,
-                stamp: *last,
+                stamp: *last_stamp,
             });
         }
     }

@@ -1,8 +1,8 @@
-//! Performs the I/O for the steps of one [`Turn`]: reads the row, runs the method and writes the
-//! row.
+//! Performs the I/O for a [`Turn`], the state machine of one method call or timer run of a stored
+//! object: reads the object's row, runs the method, and writes the row.
 //!
-//! A turn is one call or timer run of a stored object. Its puts are the method's writes to other
-//! buckets and queues.
+//! A turn's "puts" are the method's writes to other buckets and queues. They are committed in the
+//! row, and delivered afterwards.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -13,7 +13,7 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 use tokio::sync::oneshot;
 
-use super::delivery::{DamagedPut, content_of};
+use super::delivery::{DamagedPut, content_type_and_body};
 use super::{Objects, ResolvedObject, TOTAL_INPUT_BYTES_MAX, busy, unavailable};
 use crate::call::{CallError, CallOutcome, Work};
 use ringfort_engine::wire::{CALL_TIMEOUT, truncate};
@@ -29,15 +29,17 @@ use ringfort_proto::queue::id::{JobId, RunningJob, Tag};
 use ringfort_proto::queue::options::InvalidJobOption;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::random::draw;
-use ringfort_runtime::share::WRITE_WEIGHT;
+use ringfort_runtime::share::WRITE_OVERHEAD_BYTES;
 
 /// In a bucket with a change log, this many bytes of a row are not charged to the device's write
-/// quota, because the call's request has already been charged about this much.
+/// quota, because the request itself has already been charged about as much.
 const LOGGED_ROW_UNCHARGED_BYTES: usize = 512;
-/// The size limit of a method's change. Together with the sixteen results that a row keeps to
-/// deduplicate calls, it fits into one value. The prelude enforces lower limits.
+/// The size limit of the change that a method returns. Such a change still fits into one value
+/// together with the sixteen call results that a row keeps for deduplication. The engine's
+/// JavaScript prelude enforces lower limits.
 const CHANGE_BYTES_MAX: usize = 800 << 10;
-/// While the clocks disagree by more than this, a method that reads `me.now` is refused.
+/// While the nodes' clocks disagree by more than this, a method that reads the time (`me.now`) is
+/// refused.
 const CLOCK_UNCERTAINTY_MS_MAX: u64 = 5 * 60_000;
 
 /// The input of a method call, as `prelude/object.js` reads it.
@@ -48,18 +50,21 @@ struct MethodInput<'i> {
     method: &'i str,
     #[serde(skip_serializing_if = "Option::is_none")]
     argument: Option<&'i RawValue>,
+    /// Whether the call has an idempotency key.
     is_once: bool,
+    /// The time in milliseconds, or `None` if the nodes' clocks disagree too much.
     now: Option<u64>,
+    /// The format version of `state`.
     format: u32,
     state: Option<&'i RawValue>,
     wake_at: Option<u64>,
     alarms: &'i BTreeSet<String>,
 }
 
-/// Why a method that was run leaves no change.
+/// Why a method that has run produced no change to commit.
 #[derive(Debug, thiserror::Error)]
 enum MethodError {
-    /// `message` comes from the engine.
+    /// The method threw an error or exceeded a limit. `message` comes from the engine process.
     #[error("{message}")]
     Threw { message: String },
     #[error("it could not reach its data during a restore")]
@@ -75,11 +80,11 @@ enum MethodError {
 }
 
 fn row_and_etag(value: Option<&Sibling>) -> Option<(&[u8], String)> {
-    value.and_then(|it| Some((&*it.live(0)?.1.0, etag(it.dot))))
+    value.and_then(|sibling| Some((&*sibling.live(0)?.1.0, etag(sibling.dot))))
 }
 
 fn put_quota_bytes(put: &Put) -> usize {
-    WRITE_WEIGHT + put.key.len() + put.text().len()
+    WRITE_OVERHEAD_BYTES + put.key.len() + put.text().len()
 }
 
 /// Gives each enqueued job an idempotency key, so that a repeated delivery enqueues it only once.
@@ -96,15 +101,16 @@ fn prepare_jobs(
     } in &mut change.out
     {
         let Some(options) = job else { continue };
-        let (content_type, body) = content_of(value)?;
+        let (content_type, body) = content_type_and_body(value)?;
         options.since = Some(now_ms);
         options.device = device;
         options.build_job(content_type, &body)?;
         *key = format!("{:032x}", rng::u128().map_err(MethodError::NoRandomness)?);
     }
 
-    // Derive stable keys only if the call's idempotency key, `once`, is a job id. Other `once` keys
-    // may be reused for a new call.
+    // If the call's idempotency key (`once`) is a job id, replace the random keys with keys derived
+    // from it, which are the same for each retry of that job. Any other idempotency key may be
+    // reused for a new call, so it is no basis for this.
     if let Trigger::Call {
         method,
         once: Some(once),
@@ -121,17 +127,18 @@ fn prepare_jobs(
     Ok(change)
 }
 
-/// Records which buckets and queues a method fills, for the diagnostics.
+/// Records which buckets and queues a method writes to, for the diagnostics.
 fn record_puts(object: &ResolvedObject, export: &str, change: &Result<ObjectChange, MethodError>) {
-    if let (Ok(change), Some(version)) = (change, &object.current.version) {
+    if let (Ok(change), Some(version)) = (change, &object.running_app.version) {
         for put in &change.out {
             version.record_put(export, &put.bucket);
         }
     }
 }
 
-/// Records a call that has a result although its method did not run, for the diagnostics.
-fn record_repeat(object: &ResolvedObject, call: &ObjectCall) {
+/// Records, for the diagnostics, that a call repeated an idempotency key and got the saved result
+/// without running its method.
+fn record_deduplicated_call(object: &ResolvedObject, call: &ObjectCall) {
     if let (
         Trigger::Call {
             method,
@@ -139,7 +146,7 @@ fn record_repeat(object: &ResolvedObject, call: &ObjectCall) {
             ..
         },
         Some(version),
-    ) = (&call.trigger, &object.current.version)
+    ) = (&call.trigger, &object.running_app.version)
     {
         version.record_repeated_call(&format!("{}.{method}", call.class));
     }
@@ -150,22 +157,25 @@ impl Objects {
         &self,
         call: &ObjectCall,
         job: Option<RunningJob>,
-        began: Instant,
+        received_at: Instant,
         reply: oneshot::Sender<ObjectResponse>,
     ) {
         let mut reply = Some(reply);
         let mut respond = |response: ObjectResponse| {
             if let Err(ObjectError::Refused(Refusal::Threw(error))) = &response {
                 self.host
-                    .objects
+                    .object_stats
                     .record_failure(call, error, self.cluster.time_ms());
             }
             if let Some(reply) = reply.take() {
-                let _caller_left = reply.send(response);
+                let _ignored_if_caller_left = reply.send(response);
             }
         };
 
-        if let Err(error) = self.run_turn_steps(call, job, began, &mut respond).await {
+        if let Err(error) = self
+            .run_turn_steps(call, job, received_at, &mut respond)
+            .await
+        {
             respond(Err(error));
         }
     }
@@ -174,7 +184,7 @@ impl Objects {
         &self,
         call: &ObjectCall,
         job: Option<RunningJob>,
-        began: Instant,
+        received_at: Instant,
         respond: &mut impl FnMut(ObjectResponse),
     ) -> Result<(), ObjectError> {
         let object = self.resolve(&call.class, &call.id)?;
@@ -185,31 +195,31 @@ impl Objects {
             .with_calling_job(job)
             .with_once_scope(call.once_scope);
         let mut step = self.first_step(&object, &mut turn);
-        let mut put_bytes = 0;
+        let mut quota_bytes = 0;
         let mut prefetched_row = None;
-        let mut has_run = false;
+        let mut has_method_run = false;
         loop {
-            has_run |= matches!(step, TurnStep::Run { .. });
+            has_method_run |= matches!(step, TurnStep::Run { .. });
             if let Some(result) = turn.take_response() {
-                if result.is_ok() && !has_run {
-                    record_repeat(&object, call);
+                if result.is_ok() && !has_method_run {
+                    record_deduplicated_call(&object, call);
                 }
                 respond(
                     result
                         .map(|json| CallOutput {
                             result: json.get().to_owned(),
-                            put_bytes,
+                            put_bytes: quota_bytes,
                         })
                         .map_err(ObjectError::Refused),
                 );
             }
             if let TurnStep::Write(Action::Put { body, .. }, _) = &step {
-                put_bytes += self.row_quota_bytes(&object, turn.row(), body.0.len());
+                quota_bytes += self.row_quota_bytes(&object, turn.row(), body.0.len());
             }
 
             step = match step {
                 TurnStep::End => return Ok(()),
-                TurnStep::Read if began.elapsed() > CALL_TIMEOUT => {
+                TurnStep::Read if received_at.elapsed() > CALL_TIMEOUT => {
                     return Err(unavailable("the call timed out"));
                 }
                 TurnStep::Read | TurnStep::Confirm => {
@@ -237,13 +247,14 @@ impl Objects {
                         step = TurnStep::Read;
                         continue;
                     };
-                    // The method has had no effect yet. The write's condition alone would not stop
-                    // it if the later calls had left the row unchanged.
-                    if self.may_be_overtaken(call, began) {
+                    // The method has had no effect yet, so the call can still be dropped. The
+                    // conditional write alone would not prevent a late commit, because the caller's
+                    // later calls may have left the row unchanged.
+                    if self.may_have_been_overtaken(call, received_at) {
                         return Err(unavailable("its machine was frozen"));
                     }
 
-                    put_bytes = match &outcome {
+                    quota_bytes = match &outcome {
                         Ok(change) => self.call_quota_bytes(call, &change.out).await,
                         Err(_) => 0,
                     };
@@ -256,26 +267,26 @@ impl Objects {
                     turn.on_delivered(outcome.map_err(|error| error.to_string()), now_ms())
                 }
                 TurnStep::Write(action, condition) => match self
-                    .write(&object, &turn, action, condition)
+                    .write_row(&object, &turn, action, condition)
                     .await
                 {
                     Ok(etag) => turn.on_written(etag, now_ms()),
                     Err(NodeError::Refused(apply::Refusal::ConditionFailed)) => turn.on_conflict(),
-                    Err(error) => return Err(self.write_error(error)),
+                    Err(error) => return Err(self.map_write_error(error)),
                 },
             };
         }
     }
 
-    /// Whether this process was frozen after the call arrived. The caller may then have timed out
-    /// and made later calls on another node, after which this call must not commit.
-    fn may_be_overtaken(&self, call: &ObjectCall, began: Instant) -> bool {
+    /// Whether this process has stalled since the call arrived. The caller may then have timed out
+    /// and made later calls on another node, in which case this call must not commit.
+    fn may_have_been_overtaken(&self, call: &ObjectCall, received_at: Instant) -> bool {
         call.trigger != Trigger::Timer
-            && !pulse::stood_still_within(began.elapsed()).is_zero()
+            && !pulse::last_pause_within(received_at.elapsed()).is_zero()
             && self.control.state().members.len() > 1
     }
 
-    fn write_error(&self, error: NodeError) -> ObjectError {
+    fn map_write_error(&self, error: NodeError) -> ObjectError {
         if matches!(
             error,
             NodeError::DiskFull { .. } | NodeError::NoFiles { .. } | NodeError::FilesGone
@@ -301,53 +312,55 @@ impl Objects {
         object: &ResolvedObject,
         call: &ObjectCall,
     ) -> Result<Option<Sibling>, ObjectError> {
-        let read = match call.trigger {
-            Trigger::Timer => self.keys.strong().read(&object.key).await,
-            // A call that changes nothing may be meant to undo one that timed out, which must then
-            // not take effect.
+        let result = match call.trigger {
+            Trigger::Timer => self.kv.strong().read(&object.key).await,
+            // This read also decides all pending Paxos proposals. The caller may be undoing an
+            // earlier call that timed out. Even if this call then changes nothing, the earlier call
+            // must not take effect later.
             Trigger::Call { .. } | Trigger::Wake => {
-                self.keys.strong().read_settled_as_writer(&object.key).await
+                self.kv.strong().read_settled_as_writer(&object.key).await
             }
         };
-        read.map_err(unavailable)
+        result.map_err(unavailable)
     }
 
     fn first_step(&self, object: &ResolvedObject, turn: &mut Turn) -> TurnStep {
-        match self.keys.strong().read_local(&object.key) {
-            // A full log refuses a write before its condition is checked, but the current row may
-            // need no write.
-            Some(value) if self.keys.check_log_of(&object.key).is_ok() => {
+        match self.kv.strong().read_local(&object.key) {
+            // Start speculatively from the local replica's row, unless the change log is full. A
+            // full log would refuse the write before its condition reveals that the local row is
+            // stale, although the current row may need no write at all.
+            Some(value) if self.kv.check_log_room_for_key(&object.key).is_ok() => {
                 turn.start_from_local_row(row_and_etag(value.as_ref()), self.cluster.time_ms())
             }
             _ => TurnStep::Read,
         }
     }
 
-    /// The bytes that writing an object's row charges to a device's write quota. A bucket with a
-    /// change log costs more, because the log keeps every version of the row.
-    fn row_quota_bytes(&self, object: &ResolvedObject, row: &ObjectRow, bytes: usize) -> u64 {
-        if bytes <= LOGGED_ROW_UNCHARGED_BYTES {
+    /// Returns the bytes that are charged to a device's write quota for writing an object's row. A
+    /// bucket with a change log costs more, because the log keeps every version of the row.
+    fn row_quota_bytes(&self, object: &ResolvedObject, row: &ObjectRow, row_bytes: usize) -> u64 {
+        if row_bytes <= LOGGED_ROW_UNCHARGED_BYTES {
             return 0;
         }
-        let free_bytes = if self.control.view().log_of(object.key.bucket()).is_some() {
+        let uncharged_bytes = if self.control.view().log_of(object.key.bucket()).is_some() {
             LOGGED_ROW_UNCHARGED_BYTES
         } else {
             // The results kept for deduplication are not charged, because an app cannot keep them
             // small.
             UNCHARGED_ROW_BYTES + row.dedup_bytes()
         };
-        bytes.saturating_sub(free_bytes) as u64
+        row_bytes.saturating_sub(uncharged_bytes) as u64
     }
 
-    /// The bytes that a method's puts charge to a device's write quota. Enqueuing a job also
-    /// rewrites the row of its group.
+    /// Returns the bytes that are charged to a device's write quota for a method's puts. An
+    /// enqueued job can cost extra, because enqueuing rewrites the row of the job's group.
     async fn call_quota_bytes(&self, call: &ObjectCall, puts: &[Put]) -> u64 {
-        let counts_groups =
+        let charges_group_rows =
             call.sender.is_some() && matches!(call.trigger, Trigger::Call { .. } | Trigger::Wake);
         let mut bytes = 0;
         for put in puts {
             bytes += put_quota_bytes(put);
-            if counts_groups && let Some(group) = put.group() {
+            if charges_group_rows && let Some(group) = put.group() {
                 // An unavailable queue must not fail the call, because the job can wait in the
                 // object's row.
                 bytes += Box::pin(self.job_queues.excess_bytes(&put.bucket, group))
@@ -358,9 +371,9 @@ impl Objects {
         bytes as u64
     }
 
-    /// Runs the method in an engine process. The inner error is a failure of the app's code; the
-    /// outer one means that the method could not be run. `None` means that it must run again after
-    /// a read.
+    /// Runs the method in an engine process. The outer error means that the method could not be
+    /// run, and the inner error is a failure of the app's code. `None` means that the method must
+    /// run again after the row has been read.
     async fn run_method(
         &self,
         object: &ResolvedObject,
@@ -380,11 +393,11 @@ impl Objects {
         let method = trigger.method();
         let export = format!("{class}.{method}");
         let method_exists = object
-            .current
+            .running_app
             .version
             .as_ref()
-            .and_then(|it| it.methods.get())
-            .is_some_and(|all| all.contains(&export));
+            .and_then(|version| version.methods.get())
+            .is_some_and(|methods| methods.contains(&export));
 
         let time = self.cluster.time_or_own();
         let mut input = MethodInput {
@@ -393,7 +406,7 @@ impl Objects {
             method,
             argument: None,
             is_once: false,
-            now: (time.doubt_ms <= CLOCK_UNCERTAINTY_MS_MAX).then_some(time.latest_ms()),
+            now: (time.uncertainty_ms <= CLOCK_UNCERTAINTY_MS_MAX).then_some(time.latest_ms()),
             format: row.format,
             state: row.state.as_deref(),
             wake_at,
@@ -403,7 +416,7 @@ impl Objects {
         match trigger {
             Trigger::Timer => self
                 .host
-                .objects
+                .object_stats
                 .record_timer(row.due.map_or(0, |due| time.now_ms.saturating_sub(due))),
             Trigger::Wake if method_exists => {}
             Trigger::Call { argument, once, .. } if method_exists && method != "wake" => {
@@ -422,14 +435,19 @@ impl Objects {
             }
         }
 
-        let bytes: usize = [input.state, input.argument]
+        let input_bytes: usize = [input.state, input.argument]
             .iter()
             .flatten()
             .map(|json| json.get().len())
             .sum();
         let _permits = self
-            .inputs
-            .acquire_many(bytes.min(TOTAL_INPUT_BYTES_MAX).try_into().unwrap_or(0))
+            .input_byte_permits
+            .acquire_many(
+                input_bytes
+                    .min(TOTAL_INPUT_BYTES_MAX)
+                    .try_into()
+                    .unwrap_or(0),
+            )
             .await;
 
         let run = || {
@@ -438,7 +456,7 @@ impl Objects {
                 input: serde_json::to_string(&input).unwrap_or_default(),
                 is_speculative: turn.is_unconfirmed(),
             };
-            let queued = object.current.enqueue(work, *sender);
+            let queued = object.running_app.enqueue(work, *sender);
             async { queued?.await }
         };
 
@@ -460,8 +478,9 @@ impl Objects {
         Ok(change)
     }
 
-    /// Checks whether a speculative method failed on the current row. Leaves that row in
-    /// `prefetched_row` for the next step.
+    /// If the method failed while it ran speculatively on the local replica's row, reads the
+    /// current row. The failure counts only if both rows are the same version; otherwise the method
+    /// must run again. Stores the row that was read in `prefetched_row` for the next step.
     async fn confirm_failure(
         &self,
         object: &ResolvedObject,
@@ -476,7 +495,7 @@ impl Objects {
         let value = prefetched_row.insert(Box::pin(self.read_row(object, call)).await?);
         let is_current = value.as_ref().map(|value| etag(value.dot)).as_ref() == turn.etag();
 
-        Ok(Err(match &object.current.version {
+        Ok(Err(match &object.running_app.version {
             Some(version) if is_current => version.confirm_failure(*failure),
             _ => CallError::Deferred,
         }))
@@ -493,21 +512,25 @@ impl Objects {
         let result = match outcome.map(http::Response::into_body) {
             Err(CallError::Deferred | CallError::Unconfirmed(_)) => return Ok(None),
             Ok(json) => self.parse_change(call, &json, time),
-            Err(CallError::Store { .. }) if input.now.is_none() => {
+            Err(CallError::NestedRequestFailed { .. }) if input.now.is_none() => {
                 Err(unavailable(NodeError::ClockDisputed))
             }
             Err(CallError::Failed(message)) => Ok(Err(MethodError::Threw { message })),
             // Record this as a failure in the row, so that the timer backs off. Otherwise it would
             // stay due and starve other timers.
-            Err(CallError::Store { status: 503 })
+            Err(CallError::NestedRequestFailed { status: 503 })
                 if call.trigger == Trigger::Timer && self.control.state().has_closed_buckets() =>
             {
                 Ok(Err(MethodError::Restoring))
             }
-            Err(CallError::Barred | CallError::Store { status: 429 }) => Err(ObjectError::Barred),
+            Err(CallError::DeviceBanned | CallError::NestedRequestFailed { status: 429 }) => {
+                Err(ObjectError::Barred)
+            }
             Err(CallError::NoApp | CallError::NotRunning) => Err(ObjectError::NotRunning),
             Err(CallError::Busy | CallError::Refused(_)) => Err(busy()),
-            Err(CallError::Store { .. }) => Err(unavailable("the method could not reach its data")),
+            Err(CallError::NestedRequestFailed { .. }) => {
+                Err(unavailable("the method could not reach its data"))
+            }
             Err(CallError::Interrupted | CallError::Unknown) => {
                 Err(unavailable("the app's process ended"))
             }
@@ -515,8 +538,9 @@ impl Objects {
         result.map(Some)
     }
 
-    /// Parses a method's output, and prepares its jobs. The inner error means that the output is
-    /// invalid; the outer one that the clocks disagree too much to measure a job's TTL.
+    /// Parses a method's output, and prepares the jobs that it enqueues. The inner error means that
+    /// the output is invalid. The outer error means that the nodes' clocks disagree too much to
+    /// measure a job's TTL.
     fn parse_change(
         &self,
         call: &ObjectCall,
@@ -533,7 +557,8 @@ impl Objects {
             method: call.trigger.method().to_owned(),
         });
 
-        // A timer has no device to charge: its `sender` identifies the object itself.
+        // A timer has no calling device to charge. For a timer, `sender` identifies the object
+        // itself.
         let device = match call.trigger {
             Trigger::Call { .. } | Trigger::Wake => call.sender.map(Tag),
             Trigger::Timer => None,
@@ -558,13 +583,13 @@ impl Objects {
             change.seed = Some(Tag(draw()));
         }
         Ok(Ok(ObjectChange {
-            doubt_ms: time.doubt_ms,
+            doubt_ms: time.uncertainty_ms,
             ..change
         }))
     }
 
     /// Writes the object's row, and returns its new ETag.
-    async fn write(
+    async fn write_row(
         &self,
         object: &ResolvedObject,
         turn: &Turn,
@@ -572,17 +597,18 @@ impl Objects {
         condition: Condition,
     ) -> Result<String, NodeError> {
         let view = self.control.view();
-        let update = self.keys.update_of(
-            view.named(&object.bucket)?,
+        let update = self.kv.build_update(
+            view.value_bucket(&object.bucket)?,
             &object.key,
             action,
             WriteOptions::default(),
         )?;
 
-        // The cleanup write after the response ignores a full change log. Otherwise delivered puts
-        // would stay in the row and be delivered again and again.
+        // Only a write before the response fails on a full change log. The write after the response
+        // removes the delivered puts from the row, and they would be delivered again and again if
+        // that write failed.
         if !turn.is_answered() {
-            self.keys.check_log_of(&object.key)?;
+            self.kv.check_log_room_for_key(&object.key)?;
         }
 
         let update = Update {
@@ -590,7 +616,7 @@ impl Objects {
             ..update
         };
         let (_, etag) = self
-            .keys
+            .kv
             .write_strong_despite_a_full_log(&object.key, update)
             .await?;
         Ok(etag)

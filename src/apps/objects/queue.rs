@@ -8,10 +8,10 @@ use tokio::sync::{Mutex, MutexGuard, OwnedMutexGuard};
 
 #[derive(Default)]
 pub(super) struct CallQueue {
-    object: Mutex<()>,
-    /// One lock for each sender. A call must hold it to wait for `object`, so a sender has at most
-    /// one call in that queue.
-    senders: parking_lot::Mutex<BTreeMap<Option<u64>, Arc<Mutex<()>>>>,
+    object_lock: Mutex<()>,
+    /// One lock for each sender, such as a device. A call takes its sender's lock before it waits
+    /// for `object_lock`, so at most one call per sender competes for the object.
+    sender_locks: parking_lot::Mutex<BTreeMap<Option<u64>, Arc<Mutex<()>>>>,
 }
 
 impl CallQueue {
@@ -20,13 +20,13 @@ impl CallQueue {
         sender: Option<u64>,
     ) -> (MutexGuard<'_, ()>, OwnedMutexGuard<()>) {
         let sender_lock = {
-            let mut senders = self.senders.lock();
-            senders.retain(|_, lock| Arc::strong_count(lock) > 1);
-            Arc::clone(senders.entry(sender).or_default())
+            let mut sender_locks = self.sender_locks.lock();
+            sender_locks.retain(|_, lock| Arc::strong_count(lock) > 1);
+            Arc::clone(sender_locks.entry(sender).or_default())
         };
 
         let sender_lock = sender_lock.lock_owned().await;
-        (self.object.lock().await, sender_lock)
+        (self.object_lock.lock().await, sender_lock)
     }
 }
 
@@ -37,11 +37,11 @@ mod tests {
     use super::CallQueue;
 
     #[tokio::test]
-    async fn a_device_waits_behind_one_call_of_another() {
+    async fn calls_of_different_devices_alternate() {
         let queue = CallQueue::default();
         let order = parking_lot::Mutex::new(String::new());
         let call = async |(sender, name): (u64, char)| {
-            let _turn = queue.lock(Some(sender)).await;
+            let _guards = queue.lock(Some(sender)).await;
             tokio::task::yield_now().await;
             order.lock().push(name);
         };

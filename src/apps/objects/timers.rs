@@ -14,8 +14,8 @@ use ringfort_proto::kv::key::IndexKey;
 use ringfort_runtime::join::join_all;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
 
-/// The delay after a failure that could not be recorded in the object's row, for example because
-/// the disk is full.
+/// The delay before a timer is retried after a failure that could not be recorded in the object's
+/// row, for example because the disk is full.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Objects {
@@ -30,13 +30,15 @@ impl Objects {
         let package = self.host.package();
         let classes = package.iter().flat_map(|package| &package.manifest.objects);
         classes
-            .filter_map(|(name, class)| Some((name.clone(), view.named(&class.bucket).ok()?.id)))
+            .filter_map(|(name, class)| {
+                Some((name.clone(), view.value_bucket(&class.bucket).ok()?.id))
+            })
             .collect()
     }
 
     async fn wait_for_class_change(&self, classes: &BTreeMap<String, BucketId>) {
         let mut state_changes = self.control.watch_index();
-        let mut version_changes = self.host.current.subscribe();
+        let mut version_changes = self.host.running_app.subscribe();
         while self.available_classes() == *classes {
             tokio::select! {
                 _ = state_changes.changed() => {}
@@ -47,8 +49,8 @@ impl Objects {
 
     pub(super) async fn fire_timer(self: Arc<Self>, class: String, key: IndexKey) {
         let id = String::from_utf8_lossy(key.user_key()).into_owned();
-        // Each object counts as its own sender, so that a single failing object, like a single
-        // device, causes no rollback.
+        // Each object counts as a separate sender of calls. Failures from a single sender do not
+        // roll the app back, so one failing object cannot cause a rollback.
         let sender = Some(checksum::sha256_u64(&[key.as_bytes()]));
         let call = Arc::new(ObjectCall {
             class,
@@ -74,10 +76,14 @@ impl Worker for Objects {
         let classes = self.available_classes();
         let finders: BTreeMap<_, _> = classes
             .iter()
-            .map(|(class, bucket)| (class.clone(), Arc::new(self.due.finder_for(*bucket))))
+            .map(|(class, bucket)| (class.clone(), Arc::new(self.due_rows.finder_for(*bucket))))
             .collect();
-        self.host.objects.finders.lock().clone_from(&finders);
-        self.alarms
+        self.host
+            .object_stats
+            .timer_scanners
+            .lock()
+            .clone_from(&finders);
+        self.alarm_counts
             .lock()
             .retain(|(class, _), _| classes.contains_key(class));
 
@@ -85,13 +91,13 @@ impl Worker for Objects {
             return Wake::Signal;
         }
 
-        let searches = join_all(finders.iter().map(|(class, finder)| {
+        let timer_loops = join_all(finders.iter().map(|(class, finder)| {
             finder.run(|key| Arc::clone(self).fire_timer(class.clone(), key.clone()))
         }));
         tokio::select! {
             () = self.wait_for_class_change(&classes) => {}
-            _ = searches => {}
-            () = Box::pin(self.keep_counting_alarms()) => {}
+            _ = timer_loops => {}
+            () = Box::pin(self.count_alarms_periodically()) => {}
         }
         Wake::Now
     }

@@ -26,11 +26,14 @@ pub struct ObjectView {
     /// Null if the object does not exist, but still has a recorded failure or undelivered puts.
     #[schemars(with = "serde_json::Value")]
     pub state: Option<Json>,
+    /// When the object's timer fires; null if no timer is set.
     #[schemars(transform = schema::time)]
     pub wake_at: Option<String>,
-    /// When a failed timer or delivery is tried again.
+    /// When a failed timer, or a failed delivery of puts, is retried.
     #[schemars(transform = schema::time)]
     pub next_try: Option<String>,
+    /// The number of writes to other buckets that the object has committed, but whose delivery has
+    /// failed or is overdue.
     pub undelivered_puts: usize,
     pub alarms: Vec<String>,
     pub last_failure: Option<ObjectFailure>,
@@ -52,19 +55,19 @@ impl Objects {
             class: class.to_owned(),
             id: id.to_owned(),
         });
-        let local = async { self.host.objects.last_failure(class, id) };
+        let local_failure = async { self.host.object_stats.last_failure(class, id) };
         let (failures, unanswered) = self
             .cluster
-            .ask_all(request, DIAGNOSIS_TIMEOUT, local)
+            .ask_all(request, DIAGNOSIS_TIMEOUT, local_failure)
             .await;
         let timer_failure = row.failure.map(|failure| ObjectFailure {
             at: time::rfc3339(failure.at),
             error: failure.error,
         });
 
-        // Delivered puts stay in the row for a moment, so report puts as undelivered only after a
-        // failure or when they are overdue.
-        let is_late =
+        // The row's outbox (`row.out`) still lists puts for a moment after their delivery. Count
+        // them as undelivered only after a failure, or when they are overdue.
+        let is_delivery_delayed =
             timer_failure.is_some() || row.due.is_some_and(|due| due < self.cluster.time_ms());
         let view = ObjectView {
             class: class.to_owned(),
@@ -78,15 +81,19 @@ impl Objects {
             } else {
                 None
             },
-            undelivered_puts: if is_late { row.out.len() } else { 0 },
+            undelivered_puts: if is_delivery_delayed {
+                row.out.len()
+            } else {
+                0
+            },
             alarms: row.alarms.into_iter().collect(),
             last_failure: failures.into_iter().flatten().chain(timer_failure).max(),
             unanswered,
         };
 
-        let is_known =
+        let has_anything_to_show =
             view.state.is_some() || view.last_failure.is_some() || view.undelivered_puts > 0;
-        if is_known {
+        if has_anything_to_show {
             Ok(view)
         } else {
             Err(ObjectError::Refused(Refusal::Absent).into())

@@ -1,10 +1,10 @@
-//! Finds the literal from which the app's code built an error's message. The result has only text
-//! of the code.
+//! Finds the string literal from which the app's code built an error message. The result contains
+//! only text from the code, and no runtime data.
 
 use super::WITHHELD;
 
-/// How many bytes before its stack frame a `throw` may start. The frame points at the last
-/// argument.
+/// How many bytes to search backwards from a stack frame's position for the start of the `throw`
+/// statement. The frame points at the statement's last argument.
 const STATEMENT_BYTES_MAX: usize = 400;
 
 /// Returns the message of the error that is created just before `offset`, with its variable parts
@@ -30,7 +30,9 @@ fn constant_parts(code: &str) -> Option<Vec<String>> {
         match chars.next()? {
             end if end == quote => break,
             '\\' => match chars.next()? {
-                plain if plain.is_ascii_punctuation() => parts.last_mut()?.push(plain),
+                literal_char if literal_char.is_ascii_punctuation() => {
+                    parts.last_mut()?.push(literal_char)
+                }
                 // Escapes such as `\u00e4` are not decoded, so the rest counts as variable.
                 _ => return Some([parts, vec![String::new()]].concat()),
             },
@@ -42,7 +44,7 @@ fn constant_parts(code: &str) -> Option<Vec<String>> {
                 })?;
                 parts.push(String::new());
             }
-            plain => parts.last_mut()?.push(plain),
+            literal_char => parts.last_mut()?.push(literal_char),
         }
     }
 
@@ -70,8 +72,8 @@ fn matches_parts(message: &str, parts: &[String]) -> bool {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn only_the_constant_parts_at_the_frame_become_public() {
-        for (statement, message, public) in [
+    fn only_constant_parts_of_the_thrown_literal_are_reported() {
+        for (statement, message, expected) in [
             (
                 "throw new Error(`meter ${id} has no tariff`)",
                 "meter 4711 has no tariff",
@@ -99,7 +101,7 @@ mod tests {
             let code = format!("if (a) throw new Error('other ' + id); {statement}");
             assert_eq!(
                 super::find_near(&code, code.rfind("id").unwrap(), message).as_deref(),
-                public,
+                expected,
                 "{statement}"
             );
         }

@@ -1,7 +1,7 @@
 //! Drives one engine process: starts it, passes calls to it, and serves its nested requests. A
 //! process that violates the protocol is killed.
 //!
-//! A nested request is one that the app's code sends during a call. An [`Obstacle`] is an error
+//! A nested request is one that the app's code sends during a call. An [`DependencyFailure`] is an error
 //! response to it that is not the app's fault. A job is abandoned once its caller has stopped
 //! waiting for it.
 
@@ -25,7 +25,7 @@ use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 use tokio::time::{Interval, MissedTickBehavior, timeout};
 
-use crate::blame::Obstacle;
+use crate::blame::DependencyFailure;
 use crate::call::{Call, CallError, CallOutcome, Role};
 use crate::failure::{EngineFailure, NativeStack};
 use crate::messages::ServerFailure;
@@ -39,24 +39,24 @@ use ringfort_engine::wire::{
 use ringfort_observe::crash;
 use ringfort_proto::app::SERVERS_MAX;
 
-/// The maximum number of concurrent calls in one process. This is twice the number that may wait
-/// for one stored object.
+/// The maximum number of concurrent calls in one process. This is twice the number of calls that
+/// may queue for one stored object.
 const OPEN_CALLS_MAX: usize = 512;
 const ALL_NESTED_REQUESTS_MAX: usize = NESTED_REQUESTS_MAX[0]
     + NESTED_REQUESTS_MAX[1]
     + SERVERS_MAX * NESTED_REQUESTS_MAX[2]
     + NESTED_REQUESTS_MAX[3];
 const SIGKILL: i32 = 9;
-const READ_BYTES: usize = 16 << 10;
-/// A buffer that a large body has grown beyond this is freed at the next tick.
-const BUFFER_BYTES_KEPT: usize = 256 << 10;
+const READ_CHUNK_BYTES: usize = 16 << 10;
+/// Each tick shrinks the socket buffers to this capacity, in case a large body has grown them.
+const IDLE_BUFFER_BYTES_MAX: usize = 256 << 10;
 const TICK_INTERVAL: Duration = Duration::from_secs(2);
 /// A busy process that sends nothing for more than this many ticks is killed, because a healthy
 /// engine times its calls out itself. Counting ticks instead of elapsed time avoids blaming the app
 /// for a frozen machine.
 const SILENT_TICKS_MAX: u64 = CALL_TIMEOUT.as_secs() / TICK_INTERVAL.as_secs() + 1;
-/// The same limit for a process that runs jobs. On a busy machine, a job's CPU budget can take far
-/// longer in wall time.
+/// Replaces [`SILENT_TICKS_MAX`] for a process that runs jobs. On a busy machine, a job's CPU
+/// budget can take far longer in wall time.
 const JOB_SILENT_TICKS_MAX: u64 = 5 * wire::JOB_CPU_MAX.as_secs() / TICK_INTERVAL.as_secs();
 const DRAIN_TIMEOUT: Duration = CALL_TIMEOUT.saturating_add(TICK_INTERVAL);
 
@@ -67,9 +67,10 @@ pub(crate) struct Process {
     socket: UnixStream,
     input: Vec<u8>,
     output: Vec<u8>,
-    written: usize,
+    /// How much of `output` has been written to the socket.
+    written_bytes: usize,
     calls: BTreeMap<u64, OpenCall>,
-    last_call: u64,
+    last_call_number: u64,
     requests: FuturesUnordered<BoxFuture<'static, (NestedRequest, Response<Bytes>)>>,
     /// The end offset of each unsent reply in `output`. These replies count towards the request
     /// limit, because a process that does not read could otherwise exhaust the node's memory.
@@ -77,21 +78,22 @@ pub(crate) struct Process {
     phase: ProcessPhase,
     ticks: Interval,
     silent_ticks: u64,
-    /// The wall clock offset that was last sent to the process; see [`time::move_wall`].
+    /// The wall clock offset that was last sent to the process; see [`time::set_wall_offset`].
     clock_moved_ms: i64,
     /// The secrets that were last sent to the process.
     secrets: SecretValues,
     mask: Mask,
     /// Whether the process has cancelled a job. That job may have left memory or a lock behind, so
     /// new jobs go to a new process.
-    has_cancelled: bool,
-    /// Whether the process may be replaced now. It may not while too many replaced processes are
+    has_cancelled_job: bool,
+    /// Whether the process may be replaced now. This is false while too many replaced processes are
     /// still finishing their jobs.
     is_replaceable: bool,
-    /// The most recent obstacles, each with the number of the call that met it. Calls can share a
-    /// promise, such as that of a sign-in, and then fail together.
-    obstacles: VecDeque<(u64, Obstacle)>,
-    /// Set once the process has announced that a signal ends it.
+    /// The most recent obstacles, each with the number of the call that met it. Several calls can
+    /// await one promise, such as a shared sign-in to a server, so one call's obstacle can make the
+    /// others fail too.
+    obstacles: VecDeque<(u64, DependencyFailure)>,
+    /// The native stack that the process sends when it receives a fatal signal.
     native_stack: Option<NativeStack>,
 }
 
@@ -109,42 +111,42 @@ struct OpenCall {
     /// Whether the call has sent a nested request other than GET.
     may_have_written: bool,
     /// The number of the call's writes that Ringfort has not refused.
-    effects: u64,
-    /// The call's requests to external servers that have no response yet.
-    awaited_servers: u32,
-    obstacle: Option<Obstacle>,
+    unrefused_writes: u64,
+    /// The number of the call's requests to external servers that have no response yet.
+    pending_server_requests: u32,
+    obstacle: Option<DependencyFailure>,
     /// Whether the job was already abandoned at the previous tick. If so, it has had time to clean
     /// up and is cancelled.
-    was_abandoned: bool,
+    was_abandoned_at_last_tick: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ProcessPhase {
     Loading,
     Serving,
-    /// The process's version takes no more calls.
+    /// The call queue is closed, because this version of the app takes no more calls.
     Retired,
     /// The process has exceeded a limit or died. Only the first such failure is reported.
     Broken,
 }
 
 impl OpenCall {
-    fn record_obstacle(&mut self, obstacle: Obstacle) {
-        if let Obstacle::Refusal { detail, .. }
-        | Obstacle::Server(ServerFailure {
+    fn record_obstacle(&mut self, obstacle: DependencyFailure) {
+        if let DependencyFailure::Refusal { detail, .. }
+        | DependencyFailure::Server(ServerFailure {
             outage: Some(detail),
         }) = &obstacle
             && let Some(attempt) = self.call.work.attempt()
             && !self.call.reply.is_closed()
         {
-            attempt.refusal.get_or_init(|| detail.clone());
+            attempt.dependency_error.get_or_init(|| detail.clone());
         }
         self.obstacle = Some(obstacle);
     }
 
     /// The HTTP status of the call's last obstacle, if that was a refusal by Ringfort.
     fn refusal_status(&self) -> Option<u16> {
-        if let Some(Obstacle::Refusal { status, .. }) = self.obstacle {
+        if let Some(DependencyFailure::Refusal { status, .. }) = self.obstacle {
             Some(status)
         } else {
             None
@@ -169,9 +171,9 @@ impl Process {
             socket,
             input: Vec::new(),
             output: version.encode_load_message(role),
-            written: 0,
+            written_bytes: 0,
             calls: BTreeMap::new(),
-            last_call: wire::LOAD_CALL_NUMBER,
+            last_call_number: wire::LOAD_CALL_NUMBER,
             requests: FuturesUnordered::new(),
             reply_ends: Vec::new(),
             phase: ProcessPhase::Loading,
@@ -180,7 +182,7 @@ impl Process {
             clock_moved_ms: 0,
             secrets: SecretValues::default(),
             mask: Mask::default(),
-            has_cancelled: false,
+            has_cancelled_job: false,
             is_replaceable: true,
             obstacles: VecDeque::new(),
             native_stack: None,
@@ -205,7 +207,7 @@ impl Process {
     ) -> bool {
         while self.phase == ProcessPhase::Serving {
             self.is_replaceable = is_replaceable();
-            if self.has_cancelled && self.is_replaceable {
+            if self.has_cancelled_job && self.is_replaceable {
                 break;
             }
             if let Err(failure) = self.handle_next_event(Some(queue)).await {
@@ -222,9 +224,9 @@ impl Process {
 
     /// Lets the open calls finish, and ends the process.
     pub(crate) async fn drain(mut self) {
-        let began = time::mono();
+        let started_at = time::mono();
         while !self.calls.is_empty()
-            && (began.elapsed() < DRAIN_TIMEOUT
+            && (started_at.elapsed() < DRAIN_TIMEOUT
                 || (self.role.runs_jobs() && self.phase != ProcessPhase::Broken))
         {
             if let Err(failure) = self.handle_next_event(None).await {
@@ -293,9 +295,9 @@ impl Process {
                     .await,
             )
         };
-        let unwritten = self.output.split_at(self.written).1;
+        let unwritten = self.output.split_at(self.written_bytes).1;
         let (mut reader, mut writer) = self.socket.split();
-        self.input.reserve(READ_BYTES);
+        self.input.reserve(READ_CHUNK_BYTES);
 
         // The write branch comes after the branches that add output, so that their messages are
         // batched into one write.
@@ -310,11 +312,11 @@ impl Process {
                     self.send_call(call, now);
                 }
             }
-            Some((sent, response)) = self.requests.next() => self.send_reply(sent, &response),
-            written = writer.write(unwritten), if !unwritten.is_empty() => {
+            Some((nested_request, response)) = self.requests.next() => self.send_reply(nested_request, &response),
+            written_bytes = writer.write(unwritten), if !unwritten.is_empty() => {
                 // Discard the output after a write error. The read branch then receives the
                 // process's last messages and the EOF.
-                self.advance_output(written.unwrap_or(self.output.len() - self.written));
+                self.advance_output(written_bytes.unwrap_or(self.output.len() - self.written_bytes));
             }
             read = reader.read_buf(&mut self.input) => match read {
                 Ok(0) | Err(_) => return Err(self.cause_of_death().await),
@@ -326,17 +328,20 @@ impl Process {
     }
 
     fn tick(&mut self) -> Result<(), EngineFailure> {
-        self.input.shrink_to(BUFFER_BYTES_KEPT);
-        self.output.shrink_to(BUFFER_BYTES_KEPT);
+        self.input.shrink_to(IDLE_BUFFER_BYTES_MAX);
+        self.output.shrink_to(IDLE_BUFFER_BYTES_MAX);
 
         self.silent_ticks +=
             u64::from(self.phase == ProcessPhase::Loading || !self.calls.is_empty());
         let has_jobs = self.role.runs_jobs() && !self.calls.is_empty();
         if has_jobs {
             for (&call, open) in &mut self.calls {
-                if std::mem::replace(&mut open.was_abandoned, open.call.reply.is_closed()) {
+                if std::mem::replace(
+                    &mut open.was_abandoned_at_last_tick,
+                    open.call.reply.is_closed(),
+                ) {
                     wire::write(&mut self.output, &ToEngine::Cancel { call });
-                    self.has_cancelled = true;
+                    self.has_cancelled_job = true;
                 }
             }
             wire::write(&mut self.output, &ToEngine::Ping);
@@ -356,22 +361,22 @@ impl Process {
     }
 
     fn advance_output(&mut self, bytes: usize) {
-        self.written += bytes;
-        self.reply_ends.retain(|end| *end > self.written);
-        if 2 * self.written >= self.output.len() {
+        self.written_bytes += bytes;
+        self.reply_ends.retain(|end| *end > self.written_bytes);
+        if 2 * self.written_bytes >= self.output.len() {
             for end in &mut self.reply_ends {
-                *end -= self.written;
+                *end -= self.written_bytes;
             }
-            self.output.drain(..std::mem::take(&mut self.written));
+            self.output.drain(..std::mem::take(&mut self.written_bytes));
         }
     }
 
     fn send_call(&mut self, call: Call, now: Instant) {
         if call
-            .sender
-            .is_some_and(|device| self.version.is_barred(device, now))
+            .sender_id
+            .is_some_and(|device| self.version.is_banned(device, now))
         {
-            return call.refuse(CallError::Barred);
+            return call.refuse(CallError::DeviceBanned);
         }
         if call.is_stale(now) {
             return call.refuse(CallError::Busy);
@@ -386,41 +391,44 @@ impl Process {
             && self.is_replaceable
             && self.calls.values().any(|open| open.call.reply.is_closed())
         {
-            self.has_cancelled = true;
+            self.has_cancelled_job = true;
             return self.version.requeue(call);
         }
 
-        // Mark the new call and the latest open one as sharing the process. Older open calls are
-        // already marked.
-        if self.has_cancelled || !self.calls.is_empty() {
-            let other = self.calls.last_key_value().map(|(_, open)| &open.call);
-            let attempts = other
+        // Record that the new job and the latest open job share this process, since either may
+        // delay the other. Older open jobs already have this flag.
+        if self.has_cancelled_job || !self.calls.is_empty() {
+            let latest_open_call = self.calls.last_key_value().map(|(_, open)| &open.call);
+            let attempts = latest_open_call
                 .into_iter()
                 .chain([&call])
                 .filter_map(|call| call.work.attempt());
             for attempt in attempts {
-                attempt.shared_process.store(true, Ordering::Relaxed);
+                attempt.has_shared_process.store(true, Ordering::Relaxed);
             }
         }
 
-        let by_ms = time::moved_ms();
+        let by_ms = time::wall_offset_ms();
         if std::mem::replace(&mut self.clock_moved_ms, by_ms) != by_ms {
             wire::write(&mut self.output, &ToEngine::MoveClock { by_ms });
         }
 
         self.send_secrets_if_changed();
 
-        self.last_call += 1;
-        wire::write(&mut self.output, &call.to_engine_message(self.last_call));
+        self.last_call_number += 1;
+        wire::write(
+            &mut self.output,
+            &call.to_engine_message(self.last_call_number),
+        );
         self.calls.insert(
-            self.last_call,
+            self.last_call_number,
             OpenCall {
                 call,
                 may_have_written: false,
-                effects: 0,
-                awaited_servers: 0,
+                unrefused_writes: 0,
+                pending_server_requests: 0,
                 obstacle: None,
-                was_abandoned: false,
+                was_abandoned_at_last_tick: false,
             },
         );
     }
@@ -431,7 +439,7 @@ impl Process {
             return;
         }
 
-        let secrets = (self.version.shared.secrets)();
+        let secrets = (self.version.services.secrets)();
         if !Arc::ptr_eq(&secrets, &self.secrets) {
             let readable = BTreeMap::from_iter(
                 secrets
@@ -449,15 +457,15 @@ impl Process {
         }
     }
 
-    /// Records that a call has read a declared secret that is not set. The site must fix that, so
-    /// it causes no rollback and uses none of a job's tries.
+    /// Records that a call has read a declared secret that is not set. An admin must set the
+    /// secret, so the failure causes no rollback and does not count against a job's attempts.
     fn handle_missing_secret(&mut self, call: u64, name: &str) {
         let is_declared = self.version.package.manifest.secrets.contains_key(name);
         if is_declared && let Some(open) = self.calls.get_mut(&call) {
             let detail = self
                 .version
                 .record_missing_secret(open.call.work.export(), name);
-            open.record_obstacle(Obstacle::Refusal {
+            open.record_obstacle(DependencyFailure::Refusal {
                 status: 503,
                 detail,
             });
@@ -479,18 +487,18 @@ impl Process {
         }
     }
 
-    fn send_reply(&mut self, sent: NestedRequest, response: &Response<Bytes>) {
+    fn send_reply(&mut self, nested_request: NestedRequest, response: &Response<Bytes>) {
         let NestedRequest {
             request,
             call,
             is_write,
             is_to_server,
-        } = sent;
+        } = nested_request;
         if let Some(open) = self.calls.get_mut(&call) {
-            open.awaited_servers -= u32::from(is_to_server);
+            open.pending_server_requests -= u32::from(is_to_server);
         }
 
-        if let Some(obstacle) = Obstacle::from_response(response) {
+        if let Some(obstacle) = DependencyFailure::from_response(response) {
             if self.obstacles.len() == OPEN_CALLS_MAX {
                 self.obstacles.pop_front();
             }
@@ -498,7 +506,7 @@ impl Process {
             if let Some(open) = self.calls.get_mut(&call) {
                 open.record_obstacle(obstacle);
                 // A refused write had no effect, except after a 504, whose outcome is unknown.
-                open.effects -= u64::from(
+                open.unrefused_writes -= u64::from(
                     is_write && open.refusal_status().is_some_and(|status| status != 504),
                 );
             }
@@ -542,13 +550,16 @@ impl Process {
                 self.version
                     .log(level, &Vec::from_iter(parts.iter().map(String::as_str)));
             }
-            ToNode::Unconfined { why } if is_loading => {
+            ToNode::SandboxFailed { why } if is_loading => {
                 return Err(EngineFailure::Process(format!(
                     "this machine cannot confine its process with seccomp: {why}"
                 )));
             }
             ToNode::Pong => {}
-            ToNode::SharesError { call, of } => {
+            ToNode::SharesError {
+                call,
+                origin_call: of,
+            } => {
                 let obstacle = self.obstacles.iter().rfind(|(call, _)| *call == of);
                 if let Some((open, (_, obstacle))) = self.calls.get_mut(&call).zip(obstacle) {
                     open.record_obstacle(obstacle.clone());
@@ -570,7 +581,7 @@ impl Process {
                 });
             }
             ToNode::Stuck { call } => return Err(self.handle_stuck_call(call)),
-            ToNode::Returned { call } => {
+            ToNode::NotStarted { call } => {
                 if let Some(open) = self.calls.remove(&call) {
                     self.version.requeue(open.call);
                 }
@@ -599,22 +610,24 @@ impl Process {
             {
                 let open = self.calls.get_mut(&call).ok_or_else(protocol_violation)?;
                 let is_to_server = path.starts_with(messages::SERVER_PATH_PREFIX);
-                let sent = NestedRequest {
+                let nested_request = NestedRequest {
                     request,
                     call,
                     is_write: method != "GET",
                     is_to_server,
                 };
-                open.awaited_servers += u32::from(is_to_server);
-                open.may_have_written |= sent.is_write;
-                open.effects += u64::from(sent.is_write);
+                open.pending_server_requests += u32::from(is_to_server);
+                open.may_have_written |= nested_request.is_write;
+                open.unrefused_writes += u64::from(nested_request.is_write);
                 let response = self
                     .version
                     .serve_nested_request(&open.call, method, path, content);
                 self.requests
-                    .push(Box::pin(async move { (sent, response.await) }));
+                    .push(Box::pin(async move { (nested_request, response.await) }));
             }
-            ToNode::Request { .. } | ToNode::Unconfined { .. } => return Err(protocol_violation()),
+            ToNode::Request { .. } | ToNode::SandboxFailed { .. } => {
+                return Err(protocol_violation());
+            }
         }
         Ok(())
     }
@@ -623,25 +636,32 @@ impl Process {
         let Some(open) = self.calls.remove(&call) else {
             return;
         };
-        let can_wait =
-            self.role == Role::Tasks && open.refusal_status().is_some() && open.effects == 0;
-        let outcome = outcome.map_err(|error| if can_wait { CallError::Deferred } else { error });
+        let can_defer = self.role == Role::Tasks
+            && open.refusal_status().is_some()
+            && open.unrefused_writes == 0;
+        let outcome = outcome.map_err(|error| {
+            if can_defer {
+                CallError::Deferred
+            } else {
+                error
+            }
+        });
         self.version
             .finish_call(open.call, outcome, open.obstacle.is_some());
     }
 
     async fn cause_of_death(&mut self) -> EngineFailure {
         if let Some(stack) = self.native_stack.take() {
-            let sender = if stack.snapshot.is_external {
+            let sender_note = if stack.snapshot.is_external {
                 "; another process sent the signal"
             } else {
                 ""
             };
-            let how = format!(
-                "its process ended by {}{sender}",
+            let description = format!(
+                "its process ended by {}{sender_note}",
                 crash::describe_signal(stack.snapshot.signal)
             );
-            return EngineFailure::Signal(how, stack);
+            return EngineFailure::Signal(description, stack);
         }
 
         let Ok(Ok(status)) = timeout(TICK_INTERVAL, self.child.wait()).await else {
@@ -650,11 +670,11 @@ impl Process {
         let Some(signal) = status.signal() else {
             return EngineFailure::Process(format!("its process ended with {status}"));
         };
-        let how = format!("its process ended by {}", crash::describe_signal(signal));
+        let description = format!("its process ended by {}", crash::describe_signal(signal));
         if signal == SIGKILL {
-            EngineFailure::Killed(how)
+            EngineFailure::Killed(description)
         } else {
-            EngineFailure::Process(how)
+            EngineFailure::Process(description)
         }
     }
 }
@@ -667,8 +687,9 @@ fn protocol_violation() -> EngineFailure {
 /// closed.
 fn spawn() -> io::Result<(Child, UnixStream)> {
     let (node_end, engine_end) = std::os::unix::net::UnixStream::pair()?;
-    let mut command = Command::new(program::own()?);
-    // The node's environment may hold secrets. Every machine gives the app the same time zone.
+    let mut command = Command::new(program::own_path()?);
+    // Clear the environment, which may hold the node's secrets. Use UTC, so that the app behaves
+    // the same on every machine.
     command
         .arg(ringfort_engine::COMMAND)
         .env_clear()

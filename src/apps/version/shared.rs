@@ -23,26 +23,30 @@ use ringfort_runtime::outcomes::Outcomes;
 pub type Api = Arc<dyn Fn(Request<Bytes>) -> BoxFuture<'static, Response<Bytes>> + Send + Sync>;
 
 /// A request extension that marks a request as coming from the app. Only code in this process can
-/// add it. The caller carries the quotas of the device that called the app, so the request counts
-/// against them.
+/// add it. The [`Caller`] carries the quotas of the device that called the app, so the request is
+/// charged to that device.
 #[derive(Clone)]
 pub struct NestedCaller(pub Caller);
 
-/// A new failure, with the last lines of the log before it.
+/// A failure that awaits its crash report, with the version that failed and the last log lines
+/// before the failure.
 pub(crate) type UnreportedFailure = (Arc<Version>, EngineFailure, Vec<LogEntry>);
 
 /// State and services that outlive a single version of the app.
 pub(crate) struct HostServices {
     pub(crate) time_ms: Box<dyn Fn() -> u64 + Send + Sync>,
+    /// Returns whether an unfinished restore blocks access to any bucket.
     pub(crate) has_closed_buckets: Box<dyn Fn() -> bool + Send + Sync>,
     pub(crate) secrets: Box<dyn Fn() -> SecretValues + Send + Sync>,
     pub(crate) api: RwLock<Option<Api>>,
-    /// `None` if the code runs without a node, as in a trial load or a test.
+    /// `None` if the code runs without a node, as in a test or a check that the code loads.
     pub(crate) servers: Option<Arc<Servers>>,
     pub(crate) log: Log,
+    /// The statistics of call results.
     pub(crate) outcomes: Arc<Outcomes>,
     /// The state to which the app last set each of its alarms on this node.
     pub(crate) alarms: Mutex<BTreeMap<String, AppAlarmState>>,
+    /// Passes new failures to the host, which writes their crash reports.
     pub(crate) failures: mpsc::Sender<UnreportedFailure>,
     /// Whether the code is a test file of `ringfort app test`.
     pub(crate) runs_tests: bool,

@@ -1,6 +1,7 @@
-//! Records the failure of a method that ran on a row from the local replica, once a read has
-//! confirmed that row. On a stale row the failure is not the app's, and must cause no crash report,
-//! ban or rollback.
+//! Records the failure of a speculative method, which is one that ran on the local replica's copy
+//! of an object's row. This happens only after a read has confirmed that the copy was current. A
+//! failure on a stale copy is not the app's fault, and must not cause a crash report, a device ban
+//! or a rollback.
 
 use std::sync::Arc;
 
@@ -16,14 +17,14 @@ impl Version {
             call,
             failure,
             broke_process,
-            met_obstacle,
+            had_dependency_failure: met_obstacle,
         } = unconfirmed;
         let why = failure.summary_line(&self.package);
 
         if matches!(failure, EngineFailure::Call(Cause::Threw, _)) {
             self.record_failure(failure);
         } else {
-            self.bar_sender(&call, &failure);
+            self.ban_sender(&call, &failure);
             if broke_process {
                 self.record_process_death(call.work.role(), failure, Some(&call));
             }

@@ -1,4 +1,4 @@
-//! Runs one try of a job, and decides whether a failure is the job's own.
+//! Runs one attempt of a job, and decides whether a failure is the job's own fault.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -22,7 +22,7 @@ use ringfort_runtime::error::NodeError;
 const START_DEADLINE_MISSED: AttemptError = AttemptError::Interrupted("it could not start in time");
 
 pub(super) enum AttemptError {
-    /// The job itself failed. Only this variant uses up a try.
+    /// The job itself failed. Only this variant uses up one of the job's attempts.
     Failed(String),
     /// Ringfort refused one of the job's requests, or a server was down.
     Refused(String),
@@ -43,7 +43,8 @@ impl From<CallError> for AttemptError {
 }
 
 /// Whether a run is charged to its device's write quota. A refused or interrupted run is not,
-/// because it is repeated for as long as the site's fault lasts, which must not lock a device out.
+/// because it is repeated until the outage ends, and those repeats must not exhaust the device's
+/// quota.
 pub(super) fn is_charged(outcome: &Result<(), AttemptError>) -> bool {
     matches!(outcome, Ok(()) | Err(AttemptError::Failed(_)))
 }
@@ -60,7 +61,8 @@ pub(super) fn new_job_run(queue: &str, job: &JobView) -> Result<Arc<JobRun>, Nod
 }
 
 impl Workers {
-    /// Runs the queue's export on a job. Dropping the future cancels the call.
+    /// Passes a job to the exported function that handles the queue. Dropping the future cancels
+    /// the call.
     pub(super) async fn run_attempt(
         &self,
         queue: &str,
@@ -69,8 +71,8 @@ impl Workers {
         run: &Arc<JobRun>,
         latest_start: Instant,
     ) -> Result<(), AttemptError> {
-        // Wait for a pending version switch, so that a job from the new version does not run on the
-        // old export.
+        // Wait for a pending version switch, so that a job from the new version is not passed to
+        // the old version's code.
         self.host.wait_until_running().await?;
         let WorkerSettings {
             export, timeout_ms, ..
@@ -83,19 +85,20 @@ impl Workers {
 
         let version = self
             .host
-            .current
+            .running_app
             .borrow()
             .version
             .clone()
             .ok_or(CallError::NotRunning)?;
 
-        let json =
+        let job_json =
             serde_json::to_string(job).map_err(|error| AttemptError::Failed(error.to_string()))?;
         let new_attempt = || Arc::new(Attempt::new(Arc::clone(run)));
         // Other jobs can delay the engine process, so the engine checks the start deadline again.
-        let work = |attempt: &Arc<Attempt>, start_within_ms: u64| {
+        let new_work = |attempt: &Arc<Attempt>, start_within_ms: u64| {
             let start_by = time::system_ms().saturating_add(start_within_ms);
-            let input = format!(r#"{{"export":"{export}","start_by":{start_by},"job":{json}}}"#);
+            let input =
+                format!(r#"{{"export":"{export}","start_by":{start_by},"job":{job_json}}}"#);
             Work::Job {
                 role: Role::Workers,
                 export: export.clone(),
@@ -105,16 +108,16 @@ impl Workers {
             }
         };
 
-        let limit = Duration::from_millis(timeout_ms);
+        let time_limit = Duration::from_millis(timeout_ms);
         let start_within_ms = time::millis(latest_start.saturating_duration_since(time::mono()));
         let mut attempt = new_attempt();
         let revision = self.control.state().sections.app.revision;
         let queued = self
             .host
-            .current
+            .running_app
             .borrow()
-            .enqueue(work(&attempt, start_within_ms), None)?;
-        let mut outcome = timeout(limit, queued).await;
+            .enqueue(new_work(&attempt, start_within_ms), None)?;
+        let mut outcome = timeout(time_limit, queued).await;
 
         // Another job in the same process may have caused a crash or a timeout. In that case, run
         // this job again in a process of its own.
@@ -123,7 +126,7 @@ impl Workers {
                 !attempt.was_killed.load(Ordering::Relaxed)
             }
             Ok(_) => false,
-            Err(_late) => attempt.shared_process.load(Ordering::Relaxed),
+            Err(_late) => attempt.has_shared_process.load(Ordering::Relaxed),
         };
         if needs_isolated_rerun {
             let expires_ms = if job.died_at.is_none() {
@@ -135,14 +138,14 @@ impl Workers {
                 .unwrap_or(u64::MAX)
                 .saturating_sub(self.cluster.latest_time_ms());
             attempt = new_attempt();
-            let isolated = Box::pin(version.run_isolated(work(&attempt, ttl_left_ms))).await?;
-            outcome = timeout(limit, async {
+            let isolated = Box::pin(version.run_isolated(new_work(&attempt, ttl_left_ms))).await?;
+            outcome = timeout(time_limit, async {
                 isolated.await.unwrap_or(Err(CallError::Unknown))
             })
             .await;
         }
 
-        match (outcome, attempt.refusal.get()) {
+        match (outcome, attempt.dependency_error.get()) {
             (Ok(Ok(response)), _) if response.body() == "late" => Err(START_DEADLINE_MISSED),
             (Ok(Ok(_)), _) => Ok(()),
             (Ok(Err(CallError::Failed(why))), Some(refusal)) => {
@@ -157,7 +160,7 @@ impl Workers {
                 AttemptError::Interrupted("the app's version changed while it ran"),
             ),
             (Ok(Err(error)), None) => Err(error.into()),
-            (Err(_late), None) if pulse::stood_still_within(limit) >= limit / 10 => {
+            (Err(_late), None) if pulse::last_pause_within(time_limit) >= time_limit / 10 => {
                 Err(AttemptError::Interrupted("the machine was frozen"))
             }
             (Err(_late), None) => Err(record_timeout(&version, &export, timeout_ms)),
@@ -165,7 +168,7 @@ impl Workers {
     }
 }
 
-/// Logs and counts a try that has exceeded its timeout, and returns its error.
+/// Logs and counts an attempt that has exceeded its timeout, and returns its error.
 fn record_timeout(version: &Version, export: &str, timeout_ms: u64) -> AttemptError {
     let why = format!(
         "the try took longer than {}",

@@ -1,7 +1,7 @@
-//! Passes a queue's dead jobs to the export that the manifest names as `dead`, and drops each job
-//! that the export has handled. A dead job is one that the queue has given up on. Only one node
-//! runs the export, but every node polls, so that a job left unhandled for [`DEAD_JOB_ALARM_MS`]
-//! raises the alarm.
+//! Passes a queue's dead jobs to the exported function that the manifest names as `dead`, and drops
+//! each job that the function has handled. A dead job is one that the queue has given up on. Only
+//! one node runs the function, but every node polls, so that a job left unhandled for
+//! [`DEAD_JOB_ALARM_MS`] raises the alarm.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,13 +22,13 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The poll interval after a failure, and on nodes that only watch.
+/// The poll interval after a failure, and on nodes that poll only for the alarm.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// A dead job that is still unhandled after this time raises the alarm.
 const DEAD_JOB_ALARM_MS: u64 = 60_000;
 
-/// The groups whose dead jobs this node is handling. Each group has its own task, so that a slow
-/// group does not delay the others.
+/// The job groups whose dead jobs this node is handling. Each group has its own task, so that a
+/// slow group does not delay the others.
 struct GroupTasks {
     at_once: usize,
     permits: Arc<Semaphore>,
@@ -52,14 +52,14 @@ impl Drop for GroupTasks {
 }
 
 impl Workers {
-    pub(super) async fn watch_dead_jobs(self: Arc<Self>, name: String) {
-        let mut version_changes = self.host.current.subscribe();
+    pub(super) async fn watch_dead_jobs(self: Arc<Self>, queue_name: String) {
+        let mut version_changes = self.host.running_app.subscribe();
         let mut group_tasks = None::<GroupTasks>;
         loop {
             let is_responsible = self.cluster.works_for_cluster() && self.cluster.is_serving();
-            let settings = self.export_settings(&name, Queue::dead_job_settings);
+            let settings = self.export_settings(&queue_name, Queue::dead_job_settings);
             let at_once = if is_responsible {
-                settings.as_ref().map(|it| it.at_once)
+                settings.as_ref().map(|it| it.concurrency)
             } else {
                 None
             };
@@ -67,17 +67,19 @@ impl Workers {
                 group_tasks = at_once.map(GroupTasks::new);
             }
 
-            let oldest_death = if settings.is_some() {
-                Box::pin(self.poll_dead_jobs(&name, group_tasks.as_mut()))
+            let poll_result = if settings.is_some() {
+                Box::pin(self.poll_dead_jobs(&queue_name, group_tasks.as_mut()))
                     .await
                     .ok()
             } else {
                 None
             };
-            let is_handled = oldest_death.is_some_and(|oldest_ms| {
-                oldest_ms.is_none_or(|ms| ms.abs_diff(self.cluster.time_ms()) < DEAD_JOB_ALARM_MS)
+            let is_handled = poll_result.is_some_and(|oldest_died_at_ms| {
+                oldest_died_at_ms
+                    .is_none_or(|ms| ms.abs_diff(self.cluster.time_ms()) < DEAD_JOB_ALARM_MS)
             });
-            self.queues.set_app_handles_dead_jobs(&name, is_handled);
+            self.queues
+                .set_app_handles_dead_jobs(&queue_name, is_handled);
 
             let interval = if is_responsible && is_handled {
                 POLL_INTERVAL
@@ -85,57 +87,58 @@ impl Workers {
                 SLOW_POLL_INTERVAL
             };
             tokio::select! {
-                () = self.stopping.begun() => return,
+                () = self.stopping.wait_until_begun() => return,
                 _ = version_changes.changed() => {}
                 () = sleep(interval), if settings.is_some() => {}
             }
         }
     }
 
-    /// Lists the queue's dead jobs and, with `group_tasks`, starts to handle them. Returns the time
-    /// at which the oldest one died.
+    /// Lists the queue's dead jobs and starts to handle them if `group_tasks` is given. Returns the
+    /// time at which the oldest dead job died.
     async fn poll_dead_jobs(
         self: &Arc<Self>,
-        name: &str,
+        queue_name: &str,
         mut group_tasks: Option<&mut GroupTasks>,
     ) -> Result<Option<u64>, NodeError> {
         if self.control.state().is_app_held() {
             return Err(NodeError::Busy);
         }
 
-        let queue = self.queues.by_name(name).await?;
-        let mut oldest_ms = None;
+        let queue = self.queues.by_name(queue_name).await?;
+        let mut oldest_died_at_ms = None;
         let mut after = None;
         loop {
             let page = self
                 .queues
                 .list_dead_jobs(&queue, after.as_deref(), PAGE_GROUPS_MAX)
                 .await?;
-            oldest_ms = page
+            oldest_died_at_ms = page
                 .jobs
                 .iter()
                 .filter_map(|job| time::parse_rfc3339(job.died_at.as_ref()?))
-                .chain(oldest_ms)
+                .chain(oldest_died_at_ms)
                 .min();
-            // Update the flag during the scan, because a long pass over failing jobs would
-            // otherwise delay the alarm.
-            if oldest_ms.is_some_and(|ms| ms + DEAD_JOB_ALARM_MS < self.cluster.time_ms()) {
-                self.queues.set_app_handles_dead_jobs(name, false);
+            // Report overdue jobs as unhandled before the scan ends, because a long pass over
+            // failing jobs would otherwise delay the alarm.
+            if oldest_died_at_ms.is_some_and(|ms| ms + DEAD_JOB_ALARM_MS < self.cluster.time_ms()) {
+                self.queues.set_app_handles_dead_jobs(queue_name, false);
             }
 
             if let Some(group_tasks) = &mut group_tasks {
-                self.start_groups(name, page.jobs, group_tasks).await?;
+                self.start_groups(queue_name, page.jobs, group_tasks)
+                    .await?;
             }
             after = page.next;
             if after.is_none() {
-                return Ok(oldest_ms);
+                return Ok(oldest_died_at_ms);
             }
         }
     }
 
     async fn start_groups(
         self: &Arc<Self>,
-        name: &str,
+        queue_name: &str,
         jobs: Vec<JobView>,
         group_tasks: &mut GroupTasks,
     ) -> Result<(), NodeError> {
@@ -154,7 +157,7 @@ impl Workers {
                 .acquire_owned()
                 .await
                 .map_err(|_closed| NodeError::Busy)?;
-            let task = Box::pin(Arc::clone(self).handle_group(name.to_owned(), jobs, permit));
+            let task = Box::pin(Arc::clone(self).handle_group(queue_name.to_owned(), jobs, permit));
             group_tasks
                 .groups
                 .insert(group, worker::spawn("dead jobs of a group", task));
@@ -166,7 +169,7 @@ impl Workers {
     /// job, so that other groups can run.
     async fn handle_group(
         self: Arc<Self>,
-        name: String,
+        queue_name: String,
         jobs: Vec<JobView>,
         permit: OwnedSemaphorePermit,
     ) {
@@ -178,7 +181,7 @@ impl Workers {
                 Some(permit) => Ok(permit),
                 None => Arc::clone(&permits).acquire_owned().await,
             };
-            has_failed |= self.handle_dead_job(&name, job).await.is_err();
+            has_failed |= self.handle_dead_job(&queue_name, job).await.is_err();
         }
 
         if has_failed {
@@ -186,17 +189,17 @@ impl Workers {
         }
     }
 
-    async fn handle_dead_job(&self, name: &str, job: JobView) -> Result<(), NodeError> {
+    async fn handle_dead_job(&self, queue_name: &str, job: JobView) -> Result<(), NodeError> {
         // An operator may have retried or dropped the job since it was listed.
-        let queue = self.queues.by_name(name).await?;
+        let queue = self.queues.by_name(queue_name).await?;
         if !self.queues.is_dead(&queue, &job.id).await? {
             return Ok(());
         }
 
-        let run = super::attempt::new_job_run(name, &job)?;
+        let run = super::attempt::new_job_run(queue_name, &job)?;
         let outcome = self
             .run_attempt(
-                name,
+                queue_name,
                 Queue::dead_job_settings,
                 &job,
                 &run,
@@ -210,8 +213,8 @@ impl Workers {
         }
         outcome.map_err(|_already_logged| NodeError::Busy)?;
 
-        // Drop the job as the app, so that it gets no audit entry.
-        let app = Caller {
+        // Drop the job under the app's identity, so that no audit entry is written.
+        let app_caller = Caller {
             name: APP_PREFIX.into(),
             ..Caller::local()
         };
@@ -220,7 +223,7 @@ impl Workers {
             ..JobSelection::default()
         };
         self.queues
-            .apply_command(&app, name, JobCommand::Drop, selection)
+            .apply_command(&app_caller, queue_name, JobCommand::Drop, selection)
             .await
             .map(drop)
     }

@@ -22,12 +22,12 @@ use ringfort_runtime::error::NodeError;
 use ringfort_transfer::import::exported;
 
 /// An assumed upper bound on how often the original cluster removed or restored a register after
-/// the backup. Each time, its fencing tokens rose by [`FENCE_JUMP`].
-const LOST_JUMPS_MAX: u64 = 256;
+/// the backup was made. Each such event raised its fencing tokens by [`FENCE_JUMP`].
+const FENCE_JUMPS_AFTER_BACKUP_MAX: u64 = 256;
 /// How many rows of each bucket this pass parses. The checksum covers the rest, and parsing them
 /// all would delay opening the first buckets.
 const PARSED_ROWS_MAX: u64 = 10_000;
-/// Unpacked bytes between two updates of the progress.
+/// The number of unpacked bytes between two progress updates.
 const PROGRESS_INTERVAL_BYTES: u64 = 1024 * 1024;
 
 /// A bucket in the file.
@@ -62,17 +62,17 @@ impl Upload {
 #[derive(Debug, Default)]
 pub(super) struct Contents {
     pub(super) head: Option<BackupHeader>,
-    pub(super) access: SavedConfiguration,
+    pub(super) configuration: SavedConfiguration,
     pub(super) buckets: Vec<BucketSection>,
     /// The lines with changes that sinks had not delivered.
-    pub(super) undelivered: Range<Position>,
+    pub(super) undelivered_lines: Range<Position>,
     /// The (sink, bucket) pairs that have undelivered changes.
     pub(super) undelivered_feeds: BTreeSet<(String, String)>,
-    /// The timestamp of each bucket's highest version.
-    pub(super) highest_ms: BTreeMap<String, u64>,
+    /// The highest version timestamp in each bucket.
+    pub(super) highest_version_ms: BTreeMap<String, u64>,
     pub(super) fleets: Vec<SavedFleet>,
     /// The app's package; empty if none is to be restored.
-    pub(super) app: Vec<u8>,
+    pub(super) app_package: Vec<u8>,
     /// The public keys of the key file, if this node has decrypted the backup.
     pub(super) encrypted_to: Vec<String>,
 }
@@ -86,35 +86,38 @@ impl Contents {
             .unwrap_or_default()
     }
 
-    /// Raises the saved fencing tokens by the time since the backup. The clock alone is no safe
-    /// floor, because each restore makes tokens jump ahead of it. A full restore also adds a margin
-    /// for the jumps that the lost cluster may have made after the backup.
+    /// Raises the saved fencing tokens by the time that has passed since the backup, so that they
+    /// exceed those that the original cluster has issued since. The current time alone is not a
+    /// safe lower bound, because each restore moves the tokens ahead of the clock. A full restore
+    /// also adds a margin for such jumps in the original cluster.
     pub(super) fn advance_fences(&mut self, now_ms: u64, is_full_restore: bool) {
-        let made_ms = time::parse_rfc3339(&self.created_at()).unwrap_or(now_ms);
-        let advance =
-            |saved: u64| saved.saturating_add(now_ms.saturating_sub(made_ms).saturating_mul(1000));
-        self.access
+        let backup_ms = time::parse_rfc3339(&self.created_at()).unwrap_or(now_ms);
+        let advance = |saved: u64| {
+            saved.saturating_add(now_ms.saturating_sub(backup_ms).saturating_mul(1000))
+        };
+        self.configuration
             .tasks
             .values_mut()
             .for_each(|task| task.fence = advance(task.fence));
 
-        // Use the highest floor of all registers, because a re-created register starts above every
-        // removed register.
+        // Start from the highest lower bound (floor) of any register's tokens. The original cluster
+        // may have re-created a register, which then starts above the tokens of every removed
+        // register.
         let highest = self
             .buckets
             .iter()
             .filter_map(|section| section.head.fence_floor)
             .max()
             .unwrap_or(0);
-        let above_all = floor_after_restore(advance(highest), now_ms)
-            .saturating_add(LOST_JUMPS_MAX * FENCE_JUMP);
+        let common_floor = floor_after_restore(advance(highest), now_ms)
+            .saturating_add(FENCE_JUMPS_AFTER_BACKUP_MAX * FENCE_JUMP);
         for floor in self
             .buckets
             .iter_mut()
             .filter_map(|section| section.head.fence_floor.as_mut())
         {
             *floor = if is_full_restore {
-                above_all
+                common_floor
             } else {
                 advance(*floor)
             };
@@ -122,26 +125,27 @@ impl Contents {
     }
 
     /// Lower bounds for the timestamps of new versions, for each bucket whose saved versions are
-    /// ahead of the clock. Without them, a sink's receiver would take new events for older than
-    /// those that it already has.
+    /// ahead of the clock. Without these bounds, a sink's receiver would consider new events older
+    /// than those that it already has.
     pub(super) fn stamp_floors(&self, options: &RestoreOptions, now_ms: u64) -> Vec<(String, u64)> {
-        // The lost cluster kept issuing versions after the backup, and so did each cluster restored
-        // from it.
+        // Add a margin, because the original cluster kept issuing versions after the backup, and so
+        // did any other cluster that was restored from it.
         let margin_ms =
             1 + now_ms.abs_diff(time::parse_rfc3339(&self.created_at()).unwrap_or(now_ms));
 
-        let raise = |BucketSection { head, .. }: &BucketSection| {
-            // In other buckets a floor would only keep the clock from ordering concurrent writes.
+        let floor_for = |BucketSection { head, .. }: &BucketSection| {
+            // Only strong buckets and buckets with a sink need a lower bound. In other buckets it
+            // would merely keep the clock from ordering concurrent writes.
             let has_sink = self
-                .access
+                .configuration
                 .sinks
                 .values()
                 .any(|sink| sink.buckets.contains(&head.name));
-            let is_restored =
-                options.includes_bucket(&head.name) && !options.without.contains(&head.name);
+            let is_restored = options.includes_bucket(&head.name)
+                && !options.excluded_buckets.contains(&head.name);
             let is_needed = is_restored && (has_sink || head.definition.kind == Kind::Strong);
             let highest_ms = self
-                .highest_ms
+                .highest_version_ms
                 .get(&head.name)
                 .filter(|ms| is_needed && **ms >= now_ms)?;
             Some((
@@ -149,24 +153,24 @@ impl Contents {
                 highest_ms.saturating_add(margin_ms),
             ))
         };
-        self.buckets.iter().filter_map(raise).collect()
+        self.buckets.iter().filter_map(floor_for).collect()
     }
 
     /// The selected buckets, under their new names.
     pub(super) fn selected_buckets(&self, options: &RestoreOptions) -> Vec<BucketSection> {
-        let mut wanted: Vec<_> = self
+        let mut selected: Vec<_> = self
             .buckets
             .iter()
             .filter(|it| options.includes_bucket(&it.head.name))
             .cloned()
             .collect();
-        for BucketSection { head, lines } in &mut wanted {
+        for BucketSection { head, lines } in &mut selected {
             head.name = options.restored_name(&head.name);
-            if options.without.contains(&head.name) {
+            if options.excluded_buckets.contains(&head.name) {
                 lines.end = lines.start;
             }
         }
-        wanted
+        selected
     }
 
     /// The first pass: reads and verifies the whole file.
@@ -188,9 +192,9 @@ impl Contents {
         let mut file_offset = 0;
 
         loop {
-            let before = reader.position();
-            let number = before.lines + 1;
-            let line = reader.next_line().map_err(|reason| match number {
+            let line_start = reader.position();
+            let line_number = line_start.lines + 1;
+            let line = reader.next_line().map_err(|reason| match line_number {
                 1 => refusal_error(format!(
                     "this is no backup of ringfort ({reason}); choose a backup file"
                 )),
@@ -203,28 +207,28 @@ impl Contents {
                     if contents
                         .buckets
                         .last()
-                        .is_none_or(|last| number - last.lines.start.lines <= PARSED_ROWS_MAX)
+                        .is_none_or(|last| line_number - last.lines.start.lines <= PARSED_ROWS_MAX)
                     {
                         exported::read(text, WallTime::now().as_millis()).map_err(
-                            |(_, reason)| refusal_error(format!("line {number}: {reason}")),
+                            |(_, reason)| refusal_error(format!("line {line_number}: {reason}")),
                         )?;
                     }
                     contents.extend_last_bucket(reader.position());
                 }
                 Some(Line::Part(part)) => {
                     verifier.handle_part(&part)?;
-                    contents.add_part(*part, before..reader.position(), options)?;
+                    contents.add_part(*part, line_start..reader.position(), options)?;
                 }
             }
 
-            if before.bytes / PROGRESS_INTERVAL_BYTES
+            if line_start.bytes / PROGRESS_INTERVAL_BYTES
                 != reader.position().bytes / PROGRESS_INTERVAL_BYTES
             {
-                let earlier = std::mem::replace(
+                let previous_offset = std::mem::replace(
                     &mut file_offset,
                     (&file.file).stream_position().map_err(refusal_error)?,
                 );
-                job.advance(file_offset - earlier);
+                job.advance(file_offset - previous_offset);
             }
         }
     }
@@ -243,33 +247,36 @@ impl Contents {
     ) -> Result<(), NodeError> {
         match part {
             Part::Backup(head) if head.format > FORMAT => {
-                let what = format!(
+                let reason = format!(
                     "release {} made this backup, and this one cannot read it",
                     head.release
                 );
-                return Err(refusal_error(format!("{what}; update this cluster first")));
+                return Err(refusal_error(format!(
+                    "{reason}; update this cluster first"
+                )));
             }
             Part::Backup(head) => self.head = Some(head),
-            Part::Access(access) => self.access = access,
+            Part::Access(access) => self.configuration = access,
             Part::Bucket(head) => self.buckets.push(BucketSection {
                 head,
                 lines: line.end..line.end,
             }),
             Part::Versions { highest_ms } => {
                 if let Some(last) = self.buckets.last() {
-                    self.highest_ms.insert(last.head.name.clone(), highest_ms);
+                    self.highest_version_ms
+                        .insert(last.head.name.clone(), highest_ms);
                 }
             }
             Part::Fleet(fleet) => self.fleets.push(fleet),
             Part::App(_) if options.without_app || options.bucket.is_some() => {}
-            Part::App(text) => app::append_chunk(&mut self.app, &text)?,
+            Part::App(text) => app::append_chunk(&mut self.app_package, &text)?,
             Part::Undelivered(change) => {
                 let start = if self.undelivered_feeds.is_empty() {
                     line.start
                 } else {
-                    self.undelivered.start
+                    self.undelivered_lines.start
                 };
-                self.undelivered = start..line.end;
+                self.undelivered_lines = start..line.end;
                 self.undelivered_feeds.insert((change.sink, change.bucket));
             }
             Part::File(_)

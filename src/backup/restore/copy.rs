@@ -1,5 +1,6 @@
-//! Keeps a restore from harming the site that made the backup: the restored cluster is a copy until
-//! an admin promotes it, and values of an encrypted backup enter no plain one.
+//! Keeps a restore from harming the original cluster. The restored cluster is a copy, which
+//! contacts no external server until an admin promotes it. If the backup was encrypted, the
+//! restored cluster encrypts its own backups too.
 
 use super::contents::Contents;
 use super::{RestoreOptions, RestoreReport};
@@ -12,7 +13,7 @@ use ringfort_proto::control::restore::RestoreCommand;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
-const BACKUP_KEY: &str = "backup_key";
+const BACKUP_KEY_SETTING: &str = "backup_key";
 
 pub(super) const COPY_NOTE: &str = "this cluster is a copy: its tasks, sources and sinks wait, and it calls no server, \
     sends nothing and uploads nothing; if it replaces the site, run `ringfort promote`";
@@ -35,30 +36,33 @@ impl RestoreOptions {
 impl Contents {
     /// The `backup_key` that protects this backup's values. `None` if the backup was not encrypted.
     fn backup_key(&self, options: &RestoreOptions) -> Option<String> {
-        let given: Vec<_> = self
+        let decryption_keys: Vec<_> = self
             .encrypted_to
             .iter()
             .chain(&options.encrypted_to)
             .map(String::as_str)
             .collect();
 
-        // The saved setting also names the site's other keys, and it is all that a file shows after
-        // `age --decrypt`. But a machine's own configuration may have overridden it, and the admin
-        // must hold a key for the new backups.
-        let is_usable =
-            |saved: &&String| given.is_empty() || given.iter().any(|key| saved.contains(key));
+        // Prefer the saved setting: it also lists the cluster's other keys, and it is the only
+        // trace of encryption in a file that was decrypted with `age --decrypt`. But ignore it if
+        // it lacks the admin's key, which happens if a machine's own configuration overrode it. The
+        // admin must be able to decrypt the new backups.
+        let is_usable = |saved: &&String| {
+            decryption_keys.is_empty() || decryption_keys.iter().any(|key| saved.contains(key))
+        };
         let saved = self
-            .access
+            .configuration
             .settings
-            .get(BACKUP_KEY)
+            .get(BACKUP_KEY_SETTING)
             .filter(is_usable)
             .cloned();
-        saved.or_else(|| (!given.is_empty()).then(|| given.join(",")))
+        saved.or_else(|| (!decryption_keys.is_empty()).then(|| decryption_keys.join(",")))
     }
 }
 
 impl Backups {
-    /// Lets a restored copy replace the site. Returns false if the cluster was no copy.
+    /// Promotes a restored copy, so that it takes over from the original cluster. Returns false if
+    /// this cluster is not a copy.
     pub async fn promote(&self, caller: &Caller) -> Result<bool, NodeError> {
         self.control.group.catch_up().await?;
         if !self.control.state().is_restored_copy() {
@@ -96,7 +100,7 @@ impl Backups {
 
     /// Sets `backup_key` if the backup was encrypted and the cluster has no key. Call it before the
     /// first value is stored.
-    pub(super) async fn keep_encrypted(
+    pub(super) async fn inherit_backup_key(
         &self,
         caller: &Caller,
         contents: &Contents,
@@ -108,7 +112,7 @@ impl Backups {
             .state()
             .sections
             .settings
-            .contains_key(BACKUP_KEY);
+            .contains_key(BACKUP_KEY_SETTING);
         let Some(key) = contents.backup_key(options) else {
             return Ok(());
         };
@@ -117,7 +121,7 @@ impl Backups {
         }
 
         self.configuration
-            .set(caller, &[(BACKUP_KEY, &key)])
+            .set(caller, &[(BACKUP_KEY_SETTING, &key)])
             .await?;
         let note = "the backup was encrypted, so `backup_key` now encrypts this cluster's backups to the same key; keep \
             its key file, or allow plain backups with `ringfort config unset backup_key`";

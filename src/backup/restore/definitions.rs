@@ -1,4 +1,4 @@
-//! Restores what a backup holds beside buckets: the app, documents, sources, sinks, users and
+//! Restores what a backup holds besides buckets: the app, documents, sources, sinks, users and
 //! tokens.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -76,9 +76,9 @@ impl Backups {
         let caller = caller.clone();
         let runtime = tokio::runtime::Handle::current();
 
-        let read = worker::block("restoring documents", move || {
+        let unchanged_documents = worker::block("restoring documents", move || {
             let mut reader = file.open_reader()?;
-            let mut kept = Vec::new();
+            let mut unchanged = Vec::new();
             let mut last_numbers = BTreeMap::new();
             while let Some(Line::Part(part)) = reader.next_line().map_err(refusal_error)? {
                 if matches!(*part, Part::Bucket(_)) {
@@ -89,24 +89,24 @@ impl Backups {
                 };
 
                 let label = format!("document {}", saved.document);
-                let previous = last_numbers
+                let previous_number = last_numbers
                     .insert(saved.document.clone(), saved.number)
                     .unwrap_or(0);
                 backups.control.recheck_access(&caller)?;
-                let restore = Box::pin(backups.documents.restore(&caller, saved, previous));
-                if !kept.contains(&label) && !runtime.block_on(restore)? {
-                    kept.push(label);
+                let restore = Box::pin(backups.documents.restore(&caller, saved, previous_number));
+                if !unchanged.contains(&label) && !runtime.block_on(restore)? {
+                    unchanged.push(label);
                 }
             }
-            Ok(kept)
+            Ok(unchanged)
         });
 
-        report.kept.extend(read.await?);
+        report.kept.extend(unchanged_documents.await?);
         Ok(())
     }
 
-    /// A source comes back paused: its secret is missing, and a restored copy must not start to
-    /// call servers by itself.
+    /// Restores a source in the paused state, because the backup lacks its secret, and a restored
+    /// copy must not start to call servers by itself.
     pub(super) async fn restore_source(
         &self,
         caller: &Caller,
@@ -164,7 +164,7 @@ impl Backups {
             self.control.recheck_access(caller)?;
             match self.control.state().sink(name) {
                 Ok(sink) if saved.buckets.iter().any(|it| sink.feeds.contains_key(it)) => {
-                    self.sinks.attach(caller, name, &buckets).await?;
+                    self.sinks.attach_buckets(caller, name, &buckets).await?;
                 }
                 Ok(_) => {
                     report.kept.push(format!("sink {name}"));
@@ -196,9 +196,9 @@ impl Backups {
         &self,
         caller: &Caller,
         Contents {
-            access,
+            configuration: access,
             fleets,
-            app,
+            app_package: app,
             ..
         }: &Contents,
         report: &mut RestoreReport,
@@ -207,21 +207,22 @@ impl Backups {
             .kept
             .extend(manage::restore(&self.control, caller, fleets).await?);
 
-        let current = self.control.state();
-        let brings_app = !app.is_empty() && current.sections.app.current().is_none();
+        let state_before = self.control.state();
+        let restores_app = !app.is_empty() && state_before.sections.app.current().is_none();
         for (name, user) in access.users.clone() {
             self.control.recheck_access(caller)?;
-            match current.users.get(&name) {
-                // An earlier attempt restored it.
-                Some(known) if *known == user => report.users += 1,
-                Some(known) => {
+            match state_before.users.get(&name) {
+                // An earlier attempt has restored this user.
+                Some(existing) if *existing == user => report.users += 1,
+                Some(existing) => {
                     report.kept.push(format!("user {name}"));
-                    if !brings_app || !known.scopes.contains(&Scope::Admin) {
+                    if !restores_app || !existing.scopes.contains(&Scope::Admin) {
                         continue;
                     }
 
-                    // An admin has claimed this cluster under their usual name, and the app has
-                    // data under their id.
+                    // The admin who set up this cluster reused their user name from the original
+                    // cluster. Give that user the original id too, because the app has stored data
+                    // under it.
                     let command = Command::RestoreUserId {
                         name: name.clone(),
                         made_ms: user.made_ms,
@@ -243,7 +244,7 @@ impl Backups {
             }
 
             if let Some(groups) = access.user_groups.get(&name)
-                && current.groups_of(&name).is_empty()
+                && state_before.groups_of(&name).is_empty()
             {
                 self.control
                     .submit(
@@ -259,12 +260,12 @@ impl Backups {
 
         for token in access.tokens.iter().cloned() {
             self.control.recheck_access(caller)?;
-            match current
+            match state_before
                 .tokens
                 .values()
-                .find(|known| known.name == token.name)
+                .find(|existing| existing.name == token.name)
             {
-                Some(known) if *known == token => report.tokens += 1,
+                Some(existing) if *existing == token => report.tokens += 1,
                 Some(_) => report.kept.push(format!("token {}", token.name)),
                 None => {
                     self.control
@@ -275,7 +276,7 @@ impl Backups {
             }
         }
 
-        if current.layout_commit != access.layout_commit {
+        if state_before.layout_commit != access.layout_commit {
             self.control
                 .submit(
                     caller,

@@ -11,16 +11,16 @@ use ringfort_proto::control::restore;
 impl Backups {
     pub(crate) fn interrupted_restore_finding(&self) -> Option<Finding> {
         let state = self.control.state();
-        let me = self.cluster.who.node;
+        let this_node = self.cluster.identity.node;
         let (node, restore) = state
             .unfinished_restores()
             .filter(|restore| self.is_interrupted(restore))
             .filter_map(|restore| Some((restore.attempt?.node, restore)))
             // Prefer this node's restore, because other nodes learn of its interruption only from
             // this alarm.
-            .min_by_key(|(node, _)| *node != me)?;
+            .min_by_key(|(node, _)| *node != this_node)?;
 
-        let (closed, give_up) = match restore.replaced() {
+        let (closed_names, how_to_give_up) = match restore.replaced() {
             Some(name) => (
                 restore::quoted([name]),
                 format!(
@@ -35,14 +35,16 @@ impl Backups {
             ),
         };
 
-        let of_backup = restore
+        let backup_description = restore
             .opened_from
             .map(|time| format!(" of the backup of {time}"))
             .unwrap_or_default();
-        let cause =
-            format!("A restore{of_backup} was interrupted. These buckets answer 503: {closed}.");
-        let remedy =
-            format!("Run the same `ringfort restore` command again, on any machine. {give_up}");
+        let cause = format!(
+            "A restore{backup_description} was interrupted. These buckets answer 503: {closed_names}."
+        );
+        let remedy = format!(
+            "Run the same `ringfort restore` command again, on any machine. {how_to_give_up}"
+        );
         Some(Finding::new(
             Code::RestoreUnfinished,
             Subject::Node(node),

@@ -1,5 +1,6 @@
-//! Decides whether a restore replaces an existing bucket, defines the staging bucket, and switches
-//! to it. `proto::control::replace` has the rules.
+//! Restores a bucket in place, which means replacing an existing bucket. The values go into a
+//! staging bucket, which takes the existing bucket's place once it is complete. The rules are in
+//! `proto::control::replace`.
 
 use std::collections::BTreeMap;
 
@@ -15,15 +16,16 @@ use ringfort_proto::kv::bucket::{Kind, PartitionBy};
 use ringfort_proto::kv::index::INDEXES_MAX;
 use ringfort_runtime::error::NodeError;
 
-/// How far the versions of a staging bucket begin above the floor of the replaced one, whose own
-/// versions have risen above that floor by a logical counter.
+/// How far the lower bound for a staging bucket's version timestamps lies above that of the
+/// replaced bucket. A margin is needed because the replaced bucket's versions have passed their
+/// bound, by incrementing the logical counter of the timestamp.
 const STAMP_MARGIN_MS: u64 = 1000;
 
 impl RestoreOptions {
-    /// Redirects a restore in place to its staging bucket. Also returns the bucket that it
-    /// replaces, which is `None` if that bucket is missing or is only what an interrupted restore
-    /// has left.
-    pub(super) fn staged(mut self, state: &State) -> (Self, Option<String>) {
+    /// If the restore replaces an existing bucket, redirects it to the staging bucket, and returns
+    /// the name of the replaced bucket too. Nothing is replaced if the target bucket is missing, or
+    /// is only the remainder of an interrupted restore.
+    pub(super) fn redirect_to_staging(mut self, state: &State) -> (Self, Option<String>) {
         let has_content = |name: &&str| {
             let is_closed = state
                 .unfinished_restores()
@@ -37,41 +39,45 @@ impl RestoreOptions {
         };
 
         if let Some(name) = &replaced {
-            self.called = Some(staging_bucket(name));
+            self.new_name = Some(staging_bucket(name));
         }
         (self, replaced)
     }
 }
 
-/// Gives a saved bucket the present settings and indexes of the bucket `name`, on which the app and
-/// the clients rely. Fails if it cannot take that bucket's place.
+/// Copies the current settings and indexes of the existing bucket `name` into `saved`, because the
+/// app and the clients rely on them. Fails if the saved bucket is incompatible with the existing
+/// one.
 pub(super) fn adopt_definition(
     state: &State,
     name: &str,
     saved: &mut BucketHeader,
 ) -> Result<(), NodeError> {
-    let present = state
+    let existing = state
         .buckets
         .get(name)
         .ok_or_else(|| NodeError::NoSuchBucket {
             name: name.to_owned(),
         })?;
-    let schema = state.schema(present.id);
-    // The other site would send its newer values back.
+    let schema = state.schema(existing.id);
+    // Refuse a bucket that is shared with a second site, which would replicate its newer values
+    // back.
     state.check_not_linked(name)?;
 
-    // A recovered bucket has lost its indexes.
+    // A bucket that was recovered from damaged control files has lost its indexes, so assume that
+    // it may hold objects.
     let has_objects = saved.indexes.contains_key(ALARMS_INDEX) || is_recovered_bucket(&saved.name);
-    // Without a conflict, the values of a `siblings` bucket look like any others.
+    // Recovery may have mistaken a `siblings` bucket for `lww`, because without conflicts their
+    // values look the same.
     if is_recovered_bucket(&saved.name)
-        && (saved.definition.kind, present.definition.kind) == (Kind::Lww, Kind::Siblings)
+        && (saved.definition.kind, existing.definition.kind) == (Kind::Lww, Kind::Siblings)
     {
         saved.definition.kind = Kind::Siblings;
     }
 
     let differences = [
         (
-            present.definition.kind != saved.definition.kind,
+            existing.definition.kind != saved.definition.kind,
             "has another kind than the saved one",
         ),
         (
@@ -89,14 +95,14 @@ pub(super) fn adopt_definition(
         )));
     }
 
-    saved.definition = present.definition.clone();
-    saved.partition_by = PartitionBy::of(present.id);
+    saved.definition = existing.definition.clone();
+    saved.partition_by = PartitionBy::of(existing.id);
     // Creating a queue also creates its indexes.
     if saved.definition.kind != Kind::Queue {
-        let mut missing = std::mem::replace(&mut saved.indexes, schema.indexes.clone());
-        missing.retain(|index, _| !schema.indexes.contains_key(index));
+        let mut saved_only_indexes = std::mem::replace(&mut saved.indexes, schema.indexes.clone());
+        saved_only_indexes.retain(|index, _| !schema.indexes.contains_key(index));
         saved.indexes.extend(
-            missing
+            saved_only_indexes
                 .into_iter()
                 .take(INDEXES_MAX.saturating_sub(schema.indexes.len())),
         );
@@ -104,7 +110,8 @@ pub(super) fn adopt_definition(
     Ok(())
 }
 
-/// The lower bound for new versions that the staging bucket inherits from the bucket `name`.
+/// The lower bound for the timestamps of new versions that the staging bucket inherits from the
+/// bucket `name`.
 pub(super) fn inherited_stamp_floor_ms(state: &State, name: &str) -> Option<u64> {
     let floor = state.stamp_floor(state.buckets.get(name)?.id)?;
     Some((floor.0 >> 16).saturating_add(STAMP_MARGIN_MS))
@@ -113,22 +120,23 @@ pub(super) fn inherited_stamp_floor_ms(state: &State, name: &str) -> Option<u64>
 impl Restore {
     /// Switches the bucket `name` to its filled staging bucket, and informs its sinks of the keys
     /// that are gone.
-    pub(super) async fn switch(
+    pub(super) async fn switch_to_staging(
         &self,
         name: &str,
         filled: &BTreeMap<String, Bucket>,
         report: &mut RestoreReport,
     ) -> Result<(), NodeError> {
         let sinks = &self.backups.sinks;
-        let staging = filled.values().next().ok_or(NodeError::Unknown)?.id;
-        let deletes = sinks.find_dropped_keys(name, staging).await;
+        let staging_id = filled.values().next().ok_or(NodeError::Unknown)?.id;
+        let deletes = sinks.find_dropped_keys(name, staging_id).await;
         sinks.wait_for_outboxes(name).await?;
         self.claim.finish(filled).await?;
 
-        // Only now, or a failed switch would leave a receiver without keys that still exist. The
-        // old bucket may be damaged, which must not prevent its restore.
-        let logged = async { sinks.log_changes(staging, deletes?).await };
-        if let Err(error) = logged.await {
+        // Send the deletes to the sinks only after the switch. If the switch failed, receivers
+        // would otherwise lose keys that still exist. An error here is only noted, because the old
+        // bucket may be damaged, and that must not prevent its restore.
+        let log_deletes = async { sinks.log_changes(staging_id, deletes?).await };
+        if let Err(error) = log_deletes.await {
             report.notes.push(format!(
                 "the sinks of `{name}` may lack deletes for the keys that this restore has dropped ({}); remove those keys \
                  at their receivers",

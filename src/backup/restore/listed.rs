@@ -1,5 +1,5 @@
-//! Restores a backup that the cluster fetches by itself, such as one in the backup directory of any
-//! of its machines.
+//! Restores a backup that the node fetches itself instead of receiving an upload, such as one in
+//! the backup directory of any of its machines.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -18,14 +18,15 @@ use ringfort_proto::diagnostics::diagnosis::{DiagnosisQuery, DiagnosisResponse};
 use ringfort_proto::kv::backup;
 use ringfort_proto::refusal::Reason;
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::cluster::queries::{QueryError, answer};
+use ringfort_runtime::cluster::queries::{QueryError, json_response};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_transfer::import::ImportProgress;
 
 /// How often a progress event is sent before the first row, because proxies close an idle response.
 const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(2);
-/// A chunk and its timeout allow a line of 100 kbit/s between two machines.
+/// The size of a chunk that is fetched from a peer. It fits within [`CHUNK_TIMEOUT`] even on a link
+/// of 100 kbit/s.
 const CHUNK_BYTES: u64 = 256 * 1024;
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 const BUFFERED_CHUNKS_MAX: usize = 16;
@@ -49,13 +50,13 @@ enum ChunkError {
 }
 
 /// Awaits `begin`, which fetches and checks a backup, and runs the restore. Stops if the receiver
-/// of `to` is dropped.
+/// of `progress_tx` is dropped.
 pub(crate) async fn fetch_and_run(
     begin: impl Future<Output = Result<Restore, NodeError>>,
-    to: mpsc::Sender<ImportProgress>,
+    progress_tx: mpsc::Sender<ImportProgress>,
 ) -> Result<RestoreReport, NodeError> {
     let keep_alive = async {
-        while to
+        while progress_tx
             .send(ImportProgress::Progress { done: 0, rows: 0 })
             .await
             .is_ok()
@@ -65,30 +66,30 @@ pub(crate) async fn fetch_and_run(
     };
 
     let restore = tokio::select! {
-        begun = Box::pin(begin) => begun?,
+        restore = Box::pin(begin) => restore?,
         () = keep_alive => return Err(NodeError::Unknown),
     };
-    Box::pin(restore.run(to)).await
+    Box::pin(restore.run(progress_tx)).await
 }
 
 /// Runs a restore and discards its progress events.
-pub async fn quietly<F: Future>(
+pub async fn without_progress<F: Future>(
     restore: impl FnOnce(mpsc::Sender<ImportProgress>) -> F,
 ) -> F::Output {
-    let (to, mut events) = mpsc::channel(1);
+    let (progress_tx, mut events) = mpsc::channel(1);
     let discard = async { while events.recv().await.is_some() {} };
-    tokio::join!(restore(to), discard).0
+    tokio::join!(restore(progress_tx), discard).0
 }
 
 impl Backups {
     /// Restores a file from the backup directory of this machine, or else of another one. Stops if
-    /// the receiver of `to` is dropped.
+    /// the receiver of `progress_tx` is dropped.
     pub async fn restore_listed(
         self: &Arc<Self>,
         caller: &Caller,
         name: &str,
         options: RestoreOptions,
-        to: mpsc::Sender<ImportProgress>,
+        progress_tx: mpsc::Sender<ImportProgress>,
     ) -> Result<RestoreReport, NodeError> {
         let begin = async {
             self.check_restorable(&options).await?;
@@ -99,7 +100,7 @@ impl Backups {
             };
             self.check_and_claim(job, caller, options, file).await
         };
-        fetch_and_run(begin, to).await
+        fetch_and_run(begin, progress_tx).await
     }
 
     /// Starts a restore that outlasts its request. See [`Self::detached_restore`].
@@ -108,7 +109,9 @@ impl Backups {
         restore: impl Future<Output = Result<RestoreReport, NodeError>> + Send + 'static,
     ) -> Result<(), NodeError> {
         if matches!(
-            self.detached.lock().replace(DetachedRestore::Running),
+            self.background_restore
+                .lock()
+                .replace(DetachedRestore::Running),
             Some(DetachedRestore::Running)
         ) {
             return Err(refusal_error(
@@ -120,17 +123,18 @@ impl Backups {
         let this = Arc::clone(self);
         worker::spawn("restore", async move {
             let outcome = restore.await.unwrap_or(Err(NodeError::Unknown));
-            *this.detached.lock() = Some(DetachedRestore::Ended(outcome.map_err(Arc::new)));
+            *this.background_restore.lock() =
+                Some(DetachedRestore::Ended(outcome.map_err(Arc::new)));
         });
         Ok(())
     }
 
     pub fn detached_restore(&self) -> Option<DetachedRestore> {
-        self.detached.lock().clone()
+        self.background_restore.lock().clone()
     }
 
-    /// Responds to [`DiagnosisQuery::BackupChunk`] with base64 text, which is empty at the end of the
-    /// file.
+    /// Responds to [`DiagnosisQuery::BackupChunk`] with base64 text, which is empty at the end of
+    /// the file.
     pub async fn handle_chunk_request(&self, name: &str, offset: u64) -> DiagnosisResponse {
         let read = async {
             let mut file = self
@@ -148,7 +152,7 @@ impl Backups {
         };
         read.await.map_or_else(
             |error| DiagnosisResponse::Refused(error.to_string()),
-            |chunk| answer(&chunk),
+            |chunk| json_response(&chunk),
         )
     }
 
@@ -156,7 +160,8 @@ impl Backups {
     pub(crate) async fn open_listed(&self, name: &str) -> Result<Option<File>, NodeError> {
         // Accept only backup names, so that no name can reach another file.
         let is_backup_name = backup::time_of(name).is_some() && !name.contains('/');
-        // Default backups stay for a while after an admin has chosen another place.
+        // Also search the default directory, whose backups remain for a while after an admin has
+        // configured another destination.
         let dirs = self
             .schedule()
             .map(|schedule| schedule.dir)
@@ -189,30 +194,30 @@ impl Backups {
         let listed = machines
             .iter()
             .find_map(|it| Some((it, it.backups.iter().find(|file| file.name == name)?)));
-        let Some((holder, file)) = listed else {
-            let silent: String = unanswered
+        let Some((source_machine, file)) = listed else {
+            let unanswered_details: String = unanswered
                 .iter()
                 .map(|it| format!("; {}: {}", it.machine, it.why))
                 .collect();
             let why = format!(
-                "no machine lists this backup{silent}; give a name that `ringfort backups` shows"
+                "no machine lists this backup{unanswered_details}; give a name that `ringfort backups` shows"
             );
             return Err(Reason::NotFound.because(why).into());
         };
-        let node = self.control.node_named(&holder.machine)?;
+        let node = self.control.find_node(&source_machine.machine)?;
         job.begin_step(JobStep::Receiving, file.bytes);
 
-        let (chunks, body) = mpsc::channel::<io::Result<Bytes>>(BUFFERED_CHUNKS_MAX);
+        let (chunk_tx, body) = mpsc::channel::<io::Result<Bytes>>(BUFFERED_CHUNKS_MAX);
         let feed = async move {
             let mut offset = 0;
             loop {
                 let chunk = self.request_chunk(node, name, offset).await;
                 let chunk = chunk.map_err(|why| {
-                    refusal_error(format!("{} cannot send it: {why}", holder.machine))
+                    refusal_error(format!("{} cannot send it: {why}", source_machine.machine))
                 })?;
                 offset += chunk.len() as u64;
                 job.advance(chunk.len() as u64);
-                if chunk.is_empty() || chunks.send(Ok(chunk.into())).await.is_err() {
+                if chunk.is_empty() || chunk_tx.send(Ok(chunk.into())).await.is_err() {
                     return Ok(());
                 }
             }

@@ -17,9 +17,9 @@ impl Restore {
         match &self.claim.replaced {
             Some(name) => {
                 report.buckets.push(name.clone());
-                let note =
+                let note_for_sink =
                     |sink| format!("sink `{sink}` sends the restored values of `{name}` as a copy");
-                report.notes.extend(state.sinks_of(name).map(note));
+                report.notes.extend(state.sinks_of(name).map(note_for_sink));
             }
             None => self.report_buckets(report),
         }
@@ -40,7 +40,7 @@ impl Restore {
         }
     }
 
-    /// Adds each bucket's outcome.
+    /// Adds each bucket's outcome to the report.
     fn report_buckets(&self, report: &mut RestoreReport) {
         let Self {
             options,
@@ -50,12 +50,12 @@ impl Restore {
         } = self;
         if options.bucket.is_none() {
             report.notes.extend(missing_secrets_note(
-                &contents.access.settings,
+                &contents.configuration.settings,
                 &self.backups.control.state(),
             ));
         }
-        let lacks_values =
-            !options.without.is_empty() || contents.buckets.iter().any(|it| it.head.left_out);
+        let lacks_values = !options.excluded_buckets.is_empty()
+            || contents.buckets.iter().any(|it| it.head.left_out);
         if lacks_values
             && self
                 .backups
@@ -78,7 +78,7 @@ impl Restore {
                 if self.backups.control.local_bucket(&name).is_ok() {
                     report.kept.push(format!("bucket {name}"));
                 }
-            } else if options.without.contains(&name) {
+            } else if options.excluded_buckets.contains(&name) {
                 report
                     .notes
                     .push(format!("bucket `{name}` was left out, and is empty"));
@@ -88,8 +88,8 @@ impl Restore {
         }
 
         if claim.is_resumed {
-            report.users = contents.access.users.len() as u64;
-            report.tokens = contents.access.tokens.len() as u64;
+            report.users = contents.configuration.users.len() as u64;
+            report.tokens = contents.configuration.tokens.len() as u64;
             let note = "an earlier attempt has restored the definitions; sinks and sources are paused until you resume them";
             report.notes.push(note.to_owned());
         }
@@ -99,13 +99,13 @@ impl Restore {
     /// sinks, and not to a bucket that was removed during the restore.
     fn missing_sink_notes(&self, bucket: &String) -> Vec<String> {
         let state = self.backups.control.state();
-        let saved = self
+        let saved_sinks = self
             .contents
-            .access
+            .configuration
             .sinks
             .iter()
             .filter(|(_, sink)| sink.buckets.contains(bucket));
-        saved
+        saved_sinks
             .filter(|(name, _)| !state.sink(name).is_ok_and(|sink| sink.feeds.contains_key(bucket)))
             .map(|(name, _)| {
                 format!(
@@ -120,12 +120,12 @@ impl Restore {
 /// A note that lists the secrets to set again. A backup does not record which secrets it omitted,
 /// so they are inferred from related settings.
 fn missing_secrets_note(settings: &BTreeMap<String, String>, state: &State) -> Option<String> {
-    let of_hub = ["hub_bundles", "check_in_every"]
+    let hub_setting = ["hub_bundles", "check_in_every"]
         .into_iter()
         .find(|key| settings.contains_key(*key));
     let secret_by_setting = [
         (
-            of_hub.unwrap_or("support_key"),
+            hub_setting.unwrap_or("support_key"),
             "`hub_url` (and `update_window`)",
         ),
         ("mail_user", "`mail_password`"),
@@ -148,15 +148,15 @@ fn missing_secrets_note(settings: &BTreeMap<String, String>, state: &State) -> O
             .settings
             .contains_key(secret.trim_matches('`'))
     };
-    let likely: Vec<_> = secret_by_setting
+    let likely_missing: Vec<_> = secret_by_setting
         .into_iter()
         .filter(|(key, secret)| settings.contains_key(*key) && !is_set(secret))
         .map(|(_, it)| it)
         .collect();
-    (!likely.is_empty()).then(|| {
+    (!likely_missing.is_empty()).then(|| {
         format!(
             "a backup has no secrets for other servers; set those that you use again: {}",
-            likely.join(", ")
+            likely_missing.join(", ")
         )
     })
 }

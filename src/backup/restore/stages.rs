@@ -28,13 +28,13 @@ use ringfort_runtime::error::NodeError;
 use ringfort_transfer::import::storing::ImportWriter;
 use ringfort_transfer::import::{RowError, exported};
 
-/// Small buckets join the first stage up to this total weight, or up to
+/// Small buckets join the first stage up to this total [`Target::weight`], or up to
 /// 1/[`FIRST_STAGE_BUDGET_DIVISOR`] of the whole restore if that is more.
 const FIRST_STAGE_BUDGET_MIN: u64 = 10_000_000;
 const FIRST_STAGE_BUDGET_DIVISOR: u64 = 200;
 const UNDELIVERED_BATCH_BYTES: usize = 1024 * 1024;
 
-/// A created bucket and the lines that fill it.
+/// A newly created bucket, and the lines of the backup that fill it.
 pub(super) struct Target {
     pub section: BucketSection,
     pub bucket: Bucket,
@@ -54,28 +54,29 @@ pub(super) fn group_into_stages(mut targets: Vec<Target>) -> Vec<Vec<Target>> {
     let mut weight_left = FIRST_STAGE_BUDGET_MIN
         .max(targets.iter().map(Target::weight).sum::<u64>() / FIRST_STAGE_BUDGET_DIVISOR);
     sort::by_key(&mut targets, Target::weight);
-    let (mut first, mut later): (Vec<_>, Vec<_>) = targets.into_iter().partition(|target| {
-        target.section.head.holds_jobs_or_objects()
-            || weight_left
-                .checked_sub(target.weight())
-                .map(|rest| weight_left = rest)
-                .is_some()
-    });
+    let (mut first_stage, mut later_targets): (Vec<_>, Vec<_>) =
+        targets.into_iter().partition(|target| {
+            target.section.head.holds_jobs_or_objects()
+                || weight_left
+                    .checked_sub(target.weight())
+                    .map(|rest| weight_left = rest)
+                    .is_some()
+        });
 
     // Seeking backwards means decompressing the file from its start, so buckets of similar weight
     // stay in file order.
-    sort::by_key(&mut first, |target| target.section.lines.start.bytes);
-    sort::by_key(&mut later, |target| {
+    sort::by_key(&mut first_stage, |target| target.section.lines.start.bytes);
+    sort::by_key(&mut later_targets, |target| {
         (
             target.weight().checked_ilog10(),
             target.section.lines.start.bytes,
         )
     });
 
-    let first = (!first.is_empty() || later.is_empty()).then_some(first);
-    first
+    let first_stage = (!first_stage.is_empty() || later_targets.is_empty()).then_some(first_stage);
+    first_stage
         .into_iter()
-        .chain(later.into_iter().map(|target| vec![target]))
+        .chain(later_targets.into_iter().map(|target| vec![target]))
         .collect()
 }
 
@@ -83,9 +84,9 @@ pub(super) fn group_into_stages(mut targets: Vec<Target>) -> Vec<Vec<Target>> {
 pub(super) struct Cursor<'f> {
     file: &'f Upload,
     reader: Option<Reader<'f>>,
-    /// How many of the stored rows are archives of objects, which a report does not count as
-    /// values.
-    pub archives: u64,
+    /// The number of stored rows that hold the archived idempotency keys of the app's objects. The
+    /// report does not count these as values.
+    pub archive_rows: u64,
 }
 
 impl<'f> Cursor<'f> {
@@ -93,7 +94,7 @@ impl<'f> Cursor<'f> {
         Self {
             file,
             reader: None,
-            archives: 0,
+            archive_rows: 0,
         }
     }
 
@@ -117,21 +118,21 @@ impl<'f> Cursor<'f> {
             .insert(reusable.map_or_else(|| self.file.open_reader(), Ok)?);
         reader.skip_to(lines.start).map_err(refusal_error)?;
 
-        let changed =
+        let file_changed_error =
             || refusal_error("this machine's copy of the file has changed since its check");
-        for number in lines.start.lines + 1..=lines.end.lines {
+        for line_number in lines.start.lines + 1..=lines.end.lines {
             visit(
-                number,
+                line_number,
                 reader
                     .next_line()
                     .map_err(refusal_error)?
-                    .ok_or_else(changed)?,
+                    .ok_or_else(file_changed_error)?,
             )?;
         }
         if reader.position() == lines.end {
             Ok(())
         } else {
-            Err(changed())
+            Err(file_changed_error())
         }
     }
 
@@ -142,7 +143,7 @@ impl<'f> Cursor<'f> {
         backups: &Backups,
         claim: &Claim,
         job: &Job,
-        storing: &mut ImportWriter,
+        import_writer: &mut ImportWriter,
         target: &Target,
     ) -> Result<u64, NodeError> {
         let Target {
@@ -156,18 +157,24 @@ impl<'f> Cursor<'f> {
         // has none, and must not get one now.
         let mut without_ttl = bucket.clone();
         without_ttl.definition.ttl_ms = None;
-        storing.switch_bucket(without_ttl)?;
+        import_writer.switch_bucket(without_ttl)?;
 
-        // `None` until the archives begin.
-        let mut archives = None;
-        self.visit_lines(lines, |number, line| {
+        // The number of archive rows read so far. `None` until the `archives` line is reached.
+        let mut archive_row_count = None;
+        self.visit_lines(lines, |line_number, line| {
             claim.check_writable(bucket)?;
             job.advance(line_weight);
 
             match line {
                 Line::Value(text) => {
-                    archives = archives.map(|count| count + 1);
-                    store_value(storing, target, number, text, archives.is_some())
+                    archive_row_count = archive_row_count.map(|count| count + 1);
+                    store_value(
+                        import_writer,
+                        target,
+                        line_number,
+                        text,
+                        archive_row_count.is_some(),
+                    )
                 }
                 Line::Part(part) if bucket.definition.kind == Kind::File => {
                     uploader.handle_part(
@@ -177,28 +184,28 @@ impl<'f> Cursor<'f> {
                             .ok_or(NodeError::Unknown)?,
                         &part,
                     )?;
-                    storing.begin_row()
+                    import_writer.begin_row()
                 }
                 Line::Part(part) if matches!(*part, Part::Refused { .. }) => {
-                    let states = backups
+                    let refused_states_bucket = backups
                         .control
                         .state()
                         .buckets
                         .get(&refused_bucket(bucket.id))
                         .cloned();
-                    storing.switch_bucket(states.ok_or(NodeError::Unknown)?)
+                    import_writer.switch_bucket(refused_states_bucket.ok_or(NodeError::Unknown)?)
                 }
                 Line::Part(part) if matches!(*part, Part::Archives {}) => {
-                    archives = Some(0);
-                    storing
+                    archive_row_count = Some(0);
+                    import_writer
                         .switch_bucket(Handle::current().block_on(start_archives(backups, bucket))?)
                 }
                 Line::Part(_) => Ok(()),
             }
         })?;
 
-        self.archives += archives.unwrap_or(0);
-        storing.flush()?;
+        self.archive_rows += archive_row_count.unwrap_or(0);
+        import_writer.flush()?;
         uploader.finish()
     }
 
@@ -209,7 +216,7 @@ impl<'f> Cursor<'f> {
         lines: &Range<Position>,
         feeds: &BTreeSet<(String, String)>,
     ) -> Result<(), NodeError> {
-        let log = |page| Handle::current().block_on(backups.sinks.restore_changes(page));
+        let append_to_log = |page| Handle::current().block_on(backups.sinks.restore_changes(page));
         let mut page = Vec::new();
         let mut bytes = 0;
 
@@ -223,11 +230,11 @@ impl<'f> Cursor<'f> {
             }
             if bytes > UNDELIVERED_BATCH_BYTES {
                 bytes = 0;
-                log(std::mem::take(&mut page))?;
+                append_to_log(std::mem::take(&mut page))?;
             }
             Ok(())
         })?;
-        log(page)
+        append_to_log(page)
     }
 }
 
@@ -248,7 +255,7 @@ async fn start_archives(backups: &Backups, objects: &Bucket) -> Result<Bucket, N
 }
 
 fn store_value(
-    storing: &mut ImportWriter,
+    import_writer: &mut ImportWriter,
     target: &Target,
     line: u64,
     text: &[u8],
@@ -257,7 +264,7 @@ fn store_value(
     let mut entry = match exported::read(text, WallTime::now().as_millis()) {
         Ok((entry, _)) => entry,
         Err((column, reason)) => {
-            return storing.record_invalid_row(
+            return import_writer.record_invalid_row(
                 RowError {
                     line,
                     column,
@@ -275,7 +282,7 @@ fn store_value(
     if target.bucket.definition.kind == Kind::Queue {
         entry.values.iter_mut().for_each(release_running_job);
     }
-    storing.restore_entry(line, &target.section.head.name, entry)
+    import_writer.restore_entry(line, &target.section.head.name, entry)
 }
 
 /// Ends the lease of a queue row's running job, because its worker will not report to the restored

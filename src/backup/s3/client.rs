@@ -1,5 +1,5 @@
 //! Sends requests to S3, and uploads and downloads objects. `rusty_s3` signs each URL, and
-//! `net::call` sends it.
+//! `net::call` sends the request.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -29,12 +29,13 @@ use ringfort_runtime::worker;
 /// How long a signed URL is valid. This equals the clock skew that S3 tolerates.
 const SIGNATURE_VALID_SECONDS: u64 = 900;
 /// The timeout for a response, or for the next chunk of a download.
-const TIMEOUT: Duration = Duration::from_secs(60);
-/// A slower upload counts as stalled.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The minimum upload speed. A slower upload counts as stalled, and times out.
 const BYTES_PER_S_MIN: u64 = 32 * 1024;
-/// Joining the parts of a large upload takes minutes.
+/// The timeout for completing a multipart upload. S3 can take minutes to join the parts.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(900);
-/// The largest XML response. It must hold one page of a listing, which has 1,000 objects.
+/// The size limit for an XML response. It must allow for one page of a listing, which has 1,000
+/// objects.
 const XML_RESPONSE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The prefix of every object name that Ringfort writes.
 pub(super) const NAME_PREFIX: &str = "ringfort-";
@@ -91,7 +92,7 @@ pub(super) struct Request<'r> {
     method: Method,
     /// The object's name, or `None` for a request to the bucket itself.
     name: Option<&'r str>,
-    /// Sorted by name, like `headers`.
+    /// The query parameters. They must be sorted by name, as must `headers`.
     query: &'r [(&'r str, &'r str)],
     headers: Vec<(&'static str, String)>,
     body: Bytes,
@@ -106,7 +107,7 @@ impl<'r> Request<'r> {
             query,
             headers: Vec::new(),
             body: Bytes::new(),
-            timeout: TIMEOUT,
+            timeout: RESPONSE_TIMEOUT,
         }
     }
 }
@@ -129,7 +130,7 @@ impl Retries {
         }
 
         tracing::debug!(error = error.text, "a request to S3 is repeated");
-        sleep(self.backoff.wait(draw())).await;
+        sleep(self.backoff.next_delay(draw())).await;
         Ok(())
     }
 }
@@ -145,12 +146,12 @@ impl Client {
             return Ok(uploads);
         }
 
-        // MinIO takes a prefix for a whole name, and lists all uploads only without one. A policy
-        // that limits the key to its folder may refuse that request, and then the first response
-        // holds.
+        // MinIO treats the prefix as a complete object name, so ask again without a prefix. A
+        // policy that limits the access key to its folder may refuse this request; then use the
+        // first, empty result.
         match self.list_uploads(&[("uploads", "")]).await {
             Err(error) if error.is_transient => Err(error),
-            listed => Ok(listed.unwrap_or(uploads)),
+            result => Ok(result.unwrap_or(uploads)),
         }
     }
 
@@ -223,17 +224,18 @@ impl Client {
     }
 
     /// A policy that demands server-side encryption causes the same response as a missing
-    /// permission. This tells them apart by creating an empty upload with each method.
+    /// permission. This function tells the two apart by creating an empty upload with each
+    /// encryption method.
     async fn explain_denied_upload(&self, name: &str, error: S3Error) -> S3Error {
-        let others = S3_ENCRYPTION_METHODS
+        let other_methods = S3_ENCRYPTION_METHODS
             .into_iter()
             .filter(|it| self.folder.encryption.as_deref() != Some(it));
-        for method in others {
+        for method in other_methods {
             if let Ok(upload) = self
                 .create_upload_with(name, vec![(ENCRYPTION_HEADER, method.to_owned())])
                 .await
             {
-                // It has no parts, and the next backup aborts it if this fails.
+                // The test upload has no parts. If aborting it fails, the next backup aborts it.
                 let _best_effort = self.abort(&upload).await;
                 return error.with_cause(format_args!(
                     "the bucket's policy demands server-side encryption; set `backup_s3_encryption` to {method}"
@@ -254,8 +256,8 @@ impl Client {
         number: usize,
         body: Bytes,
     ) -> Result<String, S3Error> {
-        // The signature does not cover the body, and a bucket with object lock requires this
-        // checksum.
+        // Send an MD5 checksum, because the signature does not cover the body, and because a bucket
+        // with Object Lock requires one.
         let hashed = worker::block("hashing a part", move || {
             Ok((codec::base64(&Md5::digest(&body)), body))
         })
@@ -268,7 +270,7 @@ impl Client {
         ];
         let request = Request {
             headers: vec![("content-md5", md5)],
-            timeout: TIMEOUT + Duration::from_secs(body.len() as u64 / BYTES_PER_S_MIN),
+            timeout: RESPONSE_TIMEOUT + Duration::from_secs(body.len() as u64 / BYTES_PER_S_MIN),
             body,
             ..Request::new(Method::Put, Some(&upload.name), &query)
         };
@@ -314,8 +316,8 @@ impl Client {
 
         let mut retries = self.retries();
         let (mut listing, object) = loop {
-            // A failed listing of the versions must not hold up a finished backup for the whole
-            // retry period.
+            // List without retries. Otherwise a failing request for the object versions would delay
+            // a finished backup for the whole retry period.
             match (Self {
                 retry_for: Duration::ZERO,
                 ..self.clone()
@@ -410,12 +412,12 @@ impl Client {
     /// Strips the folder from a key. `None` for a key in a subfolder, or one that Ringfort cannot
     /// have written.
     pub fn relative_name(&self, key: &str) -> Option<String> {
-        let is_plain = |name: &&str| {
+        let has_only_safe_characters = |name: &&str| {
             name.bytes()
                 .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
         };
         key.strip_prefix(&self.folder.prefix)
-            .filter(is_plain)
+            .filter(has_only_safe_characters)
             .map(str::to_owned)
     }
 
@@ -428,8 +430,8 @@ impl Client {
         }
     }
 
-    /// Sends a request, retrying transient errors. The document is `None` if the body is empty or
-    /// of an unknown type.
+    /// Sends a request, retrying transient errors. The XML response is `None` if the body is empty
+    /// or of an unknown type.
     pub async fn send_with_retries(
         &self,
         request: &Request<'_>,
@@ -479,8 +481,9 @@ impl Client {
     async fn send(&self, request: &Request<'_>) -> Result<Response, S3Error> {
         let mut endpoint = Endpoint::from_admin_url(self.sign(request)?.as_str())
             .map_err(|error| S3Error::permanent(error.to_string()))?;
-        // A restored copy may list and download backups, but changes nothing in S3.
-        let settings = self.configuration.now();
+        // A cluster that is a restored copy makes no outgoing calls under its effective settings.
+        // Use the configured settings for reads, so that it can still list and download backups.
+        let settings = self.configuration.current();
         let calls = if matches!(request.method, Method::Get | Method::Head) {
             &settings.configured().calls
         } else {
@@ -555,7 +558,7 @@ pub(super) fn header_text<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h 
 
 pub(super) async fn with_timeout<T>(
     limit: Duration,
-    step: impl Future<Output = Result<T, S3Error>>,
+    operation: impl Future<Output = Result<T, S3Error>>,
 ) -> Result<T, S3Error> {
     let timed_out = |_| {
         Err(S3Error::connection(format!(
@@ -563,11 +566,11 @@ pub(super) async fn with_timeout<T>(
             limit.as_secs()
         )))
     };
-    timeout(limit, step).await.unwrap_or_else(timed_out)
+    timeout(limit, operation).await.unwrap_or_else(timed_out)
 }
 
-/// Reads an object, and resumes after a broken connection. A backup's own checksum detects a
-/// replaced object.
+/// Reads an object, and resumes after a broken connection. If the object is replaced in the
+/// meantime, the checksum inside the backup detects that.
 pub(super) struct Download {
     client: Client,
     object: Object,
@@ -580,7 +583,7 @@ impl Download {
     pub async fn next(&mut self) -> Result<Option<Bytes>, S3Error> {
         let mut retries = self.client.retries();
         while self.offset < self.object.bytes {
-            match with_timeout(TIMEOUT, self.read_chunk()).await {
+            match with_timeout(RESPONSE_TIMEOUT, self.read_chunk()).await {
                 Ok(chunk) => return Ok(Some(chunk)),
                 Err(error) => retries.wait_or_give_up(error).await?,
             }
@@ -611,7 +614,7 @@ impl Download {
         } else {
             StatusCode::OK
         };
-        let query = Vec::from_iter(self.object.query());
+        let query = Vec::from_iter(self.object.version_query());
         let request = Request {
             headers: Vec::from_iter(range),
             ..Request::new(Method::Get, Some(&self.object.name), &query)

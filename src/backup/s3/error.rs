@@ -11,7 +11,7 @@ use serde::Deserialize;
 
 use super::client::header_text;
 use ringfort_base::{time, units};
-use ringfort_proto::privacy::private;
+use ringfort_proto::privacy::mark_private;
 use ringfort_runtime::error::NodeError;
 
 /// Above this clock skew, a rejection is blamed on the clocks. Servers tolerate up to 15 minutes,
@@ -28,12 +28,13 @@ pub struct S3Error {
     pub is_transient: bool,
     /// The object or upload does not exist.
     pub is_absent: bool,
-    /// S3 denies access, and its response shows no more specific cause.
+    /// S3 denied access, and its response shows no more specific cause.
     pub is_denied: bool,
-    /// S3 rejects the request, and its response shows no cause.
+    /// S3 rejected the request for a reason other than access, and its response shows no known
+    /// cause.
     is_rejected: bool,
     /// The response's status and error code. Empty if there was no error response.
-    response: String,
+    status_and_code: String,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -51,10 +52,10 @@ impl From<S3Error> for NodeError {
 
 /// Returns `text` if it is a short identifier, and so safe to quote in a message.
 fn safe_identifier(text: &str) -> Option<&str> {
-    let is_plain = text
+    let has_only_safe_characters = text
         .bytes()
         .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-    (is_plain && (1..=IDENTIFIER_BYTES_MAX).contains(&text.len())).then_some(text)
+    (has_only_safe_characters && (1..=IDENTIFIER_BYTES_MAX).contains(&text.len())).then_some(text)
 }
 
 impl S3Error {
@@ -75,7 +76,7 @@ impl S3Error {
     pub fn connection(why: impl fmt::Display) -> Self {
         Self::transient(format!(
             "the connection to S3 failed: {}",
-            private(&why.to_string())
+            mark_private(&why.to_string())
         ))
     }
 
@@ -89,13 +90,13 @@ impl S3Error {
     /// Replaces the cause of an error response, for a caller that knows a more specific one.
     pub fn with_cause(&self, cause: impl fmt::Display) -> Self {
         Self {
-            text: format!("S3 responds with {}: {cause}", self.response),
+            text: format!("S3 responds with {}: {cause}", self.status_and_code),
             ..self.clone()
         }
     }
 
-    /// A server that takes the bucket from the host name takes the URL's path for a file, which is
-    /// missing.
+    /// Explains a listing that failed as not found. A server that reads the bucket from the host
+    /// name treats the URL's path as the name of an object, which does not exist.
     pub fn explain_listing(self) -> Self {
         if !self.is_absent {
             return self;
@@ -116,8 +117,8 @@ impl S3Error {
         ))
     }
 
-    /// Explains the refusal to delete a version. For a locked one, Amazon responds with 403 and
-    /// MinIO with 400.
+    /// Explains the refusal to delete a version. For a version under Object Lock, Amazon responds
+    /// with 403 and MinIO with 400.
     pub fn explain_version_deletion(self) -> Self {
         if self.is_denied {
             self.with_cause(
@@ -142,13 +143,13 @@ impl S3Error {
     /// with.
     pub(super) fn from_response(
         head: &Parts,
-        document: &ErrorBody,
+        error_body: &ErrorBody,
         region: &str,
         now_ms: u64,
     ) -> Self {
         let status = head.status;
-        let code = safe_identifier(&document.code).unwrap_or_default();
-        let other_region = safe_identifier(&document.region)
+        let code = safe_identifier(&error_body.code).unwrap_or_default();
+        let other_region = safe_identifier(&error_body.region)
             .or_else(|| safe_identifier(header_text(&head.headers, "x-amz-bucket-region")?))
             .filter(|it| *it != region);
 
@@ -161,7 +162,7 @@ impl S3Error {
 
         let mut error = Self {
             is_absent: matches!(code, "NoSuchKey" | "NoSuchVersion" | "NoSuchUpload"),
-            response: format!("{} {code}", status.as_u16()).trim_end().to_owned(),
+            status_and_code: format!("{} {code}", status.as_u16()).trim_end().to_owned(),
             ..Self::default()
         };
         let cause = match (code, status.as_u16(), other_region) {
@@ -185,19 +186,21 @@ impl S3Error {
                 "it is overloaded, or the connection is unreliable".to_owned()
             }
             (_, 400 | 401 | 403, _) if skew_ms > CLOCK_SKEW_THRESHOLD_MS || code == "RequestTimeTooSkewed" => {
-                let side = if server_ms > now_ms { "behind" } else { "ahead of" };
-                // To the nearest minute, because `Date` drops the fraction of a second.
+                let direction = if server_ms > now_ms { "behind" } else { "ahead of" };
+                // Round to the nearest minute, because the `Date` header drops the fraction of a
+                // second.
                 let skew = units::duration((skew_ms + 30_000) / 60_000 * 60);
-                format!("the cluster's clock is {skew} {side} that of S3; set the clocks")
+                format!("the cluster's clock is {skew} {direction} that of S3; set the clocks")
             }
-            (_, 301 | 307 | 400 | 403, Some(other)) => {
-                format!("the bucket is in the region `{other}`; check `backup_s3_region` and `backup_s3_url`")
+            (_, 301 | 307 | 400 | 403, Some(bucket_region)) => {
+                format!("the bucket is in the region `{bucket_region}`; check `backup_s3_region` and `backup_s3_url`")
             }
             ("AuthorizationQueryParametersError" | "AuthorizationHeaderMalformed" | "InvalidRegion", ..) => {
                 "it rejects the region; check `backup_s3_region`".to_owned()
             }
             (_, 300..400, _) => "it redirects to another address; put that one into `backup_s3_url`".to_owned(),
-            // S3 names a code for each refusal.
+            // S3 always sends an error code with a refusal, so this response is from something
+            // else.
             ("", 401 | 403, _) => {
                 "the response is not that of S3; check whether a proxy or web filter blocks the address".to_owned()
             }

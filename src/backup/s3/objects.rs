@@ -1,9 +1,9 @@
 //! Lists and deletes the objects of the backup folder, in buckets with and without versioning.
 //!
 //! With versioning, which Object Lock implies, a `DELETE` without a version id always succeeds. It
-//! frees nothing, and only hides the object behind a delete marker. So the listing includes hidden
-//! objects, and a deletion names each version. An object whose versions cannot be deleted stays
-//! visible.
+//! frees nothing, and only hides the object behind a delete marker. This module therefore lists
+//! hidden objects too, and deletes each version by its id. An object whose versions cannot be
+//! deleted stays visible.
 
 use std::collections::BTreeMap;
 
@@ -30,10 +30,10 @@ pub(super) struct Object {
     pub name: String,
     #[serde(rename = "Size")]
     pub bytes: u64,
-    /// Whether a delete marker hides it from ordinary requests.
+    /// Whether a delete marker hides the object from ordinary requests.
     #[serde(skip)]
     pub is_hidden: bool,
-    /// The ids of its versions, the newest first. Empty if they are not listed.
+    /// The ids of the object's versions, newest first. Empty if the versions could not be listed.
     #[serde(skip)]
     versions: Vec<String>,
     #[serde(skip)]
@@ -41,9 +41,9 @@ pub(super) struct Object {
 }
 
 impl Object {
-    /// The query that addresses its content. It names a version only if it must, because that needs
-    /// more permissions.
-    pub fn query(&self) -> Option<(&str, &str)> {
+    /// The query parameter for reading the object. It names a version only for a hidden object,
+    /// because reading a version needs more permissions.
+    pub fn version_query(&self) -> Option<(&str, &str)> {
         if !self.is_hidden {
             return None;
         }
@@ -73,16 +73,17 @@ pub(super) enum VersionsEntry {
     Other,
 }
 
-/// The objects in the folder that may be ours, without backups that are marked as damaged.
+/// The objects in the folder whose names have Ringfort's prefix, except backups that are marked as
+/// damaged.
 pub(super) struct Listing {
     pub objects: Vec<Object>,
-    versions: Versions,
+    versions: VersionListing,
     /// Whether a response has shown that the bucket has versioning.
     is_versioned: bool,
 }
 
 /// The outcome of listing the versions.
-enum Versions {
+enum VersionListing {
     Listed,
     /// The server does not implement the request.
     Unsupported,
@@ -94,20 +95,21 @@ impl Listing {
         self.objects.iter().find(|object| object.name == name)
     }
 
-    /// Takes account of the headers of a response about one of the objects.
+    /// Records that the bucket has versioning if the response headers for one of its objects carry
+    /// a version id.
     pub fn detect_versioning(&mut self, headers: &HeaderMap) {
         // Some servers without versioning send a version id too.
         self.is_versioned |=
-            !matches!(self.versions, Versions::Unsupported) && has_version(headers);
+            !matches!(self.versions, VersionListing::Unsupported) && has_version(headers);
     }
 
     pub fn lacks_versions(&self) -> bool {
-        matches!(self.versions, Versions::Failed(_))
+        matches!(self.versions, VersionListing::Failed(_))
     }
 
     /// A warning if the bucket has versioning, and the listing may lack hidden objects.
     pub fn warning(&self) -> Option<String> {
-        let Versions::Failed(error) = &self.versions else {
+        let VersionListing::Failed(error) = &self.versions else {
             return None;
         };
         let cause = error.or_missing_permission("s3:ListBucketVersions").text;
@@ -120,21 +122,22 @@ fn has_version(headers: &HeaderMap) -> bool {
     header_text(headers, VERSION_HEADER).is_some_and(|id| id != NULL_VERSION)
 }
 
-fn endless_listing() -> S3Error {
+fn endless_listing_error() -> S3Error {
     S3Error::permanent("the list of the folder in S3 has no end; choose another `backup_s3_folder`")
 }
 
 impl Client {
-    /// Lists the folder. If only the versions cannot be listed, the result has the visible objects.
+    /// Lists the folder. If the versions cannot be listed, returns only the visible objects.
     pub async fn list(&self) -> Result<Listing, S3Error> {
-        let (visible, versioned) = Box::pin(join(self.list_visible(), self.list_versions())).await;
+        let (visible, versions_result) =
+            Box::pin(join(self.list_visible(), self.list_versions())).await;
         let visible = visible?;
-        let (mut by_name, versions) = match versioned {
-            Ok(by_name) => (by_name, Versions::Listed),
+        let (mut by_name, versions) = match versions_result {
+            Ok(by_name) => (by_name, VersionListing::Listed),
             Err(error) if error.is_denied || error.is_transient => {
-                (BTreeMap::new(), Versions::Failed(error))
+                (BTreeMap::new(), VersionListing::Failed(error))
             }
-            Err(_) => (BTreeMap::new(), Versions::Unsupported),
+            Err(_) => (BTreeMap::new(), VersionListing::Unsupported),
         };
 
         let is_versioned = by_name.values().any(|object| {
@@ -162,7 +165,7 @@ impl Client {
 
     async fn list_visible(&self) -> Result<Vec<Object>, S3Error> {
         let prefix = format!("{}{NAME_PREFIX}", self.folder.prefix);
-        let mut all = Vec::new();
+        let mut objects = Vec::new();
         let mut token = None::<String>;
 
         for _ in 0..LIST_PAGES_MAX {
@@ -184,22 +187,22 @@ impl Client {
                 return Err(S3Error::unexpected());
             };
 
-            all.extend(contents.into_iter().filter_map(|it| {
+            objects.extend(contents.into_iter().filter_map(|it| {
                 Some(Object {
                     name: self.relative_name(&it.name)?,
                     ..it
                 })
             }));
             if !is_truncated {
-                return Ok(all);
+                return Ok(objects);
             }
             token = Some(next_continuation_token.ok_or_else(S3Error::unexpected)?);
         }
-        Err(endless_listing())
+        Err(endless_listing_error())
     }
 
-    /// Each name that has a version or a delete marker. S3 lists the versions of a name from the
-    /// newest to the oldest.
+    /// Lists each object that has a version or a delete marker, by name. S3 lists the versions of a
+    /// name from the newest to the oldest.
     async fn list_versions(&self) -> Result<BTreeMap<String, Object>, S3Error> {
         let prefix = format!("{}{NAME_PREFIX}", self.folder.prefix);
         let mut by_name = BTreeMap::<String, Object>::new();
@@ -258,20 +261,20 @@ impl Client {
                 return Ok(by_name);
             }
         }
-        Err(endless_listing())
+        Err(endless_listing_error())
     }
 
-    /// The object's headers. This needs the permission to read it.
+    /// Fetches an object's headers. This needs the permission to read the object.
     pub async fn head(&self, object: &Object) -> Result<HeaderMap, S3Error> {
-        let query = Vec::from_iter(object.query());
+        let query = Vec::from_iter(object.version_query());
         Ok(self
             .send_with_retries(&Request::new(Method::Head, Some(&object.name), &query))
             .await?
             .0)
     }
 
-    /// Describes the Object Lock that protects an object now. `None` if there is none, or the key
-    /// may not see it.
+    /// Describes the Object Lock that protects an object now. `None` if there is no lock, or if the
+    /// access key may not read it.
     pub async fn describe_lock(&self, object: &Object) -> Option<String> {
         let headers = self.head(object).await.ok()?;
         if header_text(&headers, "x-amz-object-lock-legal-hold") == Some("ON") {
@@ -291,7 +294,7 @@ impl Client {
         })
     }
 
-    /// Deletes an object of `listing` for good, so that its bytes are freed.
+    /// Deletes an object of `listing` permanently, so that its bytes are freed.
     pub async fn delete(&self, listing: &Listing, object: &Object) -> Result<(), S3Error> {
         let mut versions = object.versions.clone();
         let mut is_versioned = listing.is_versioned;
@@ -315,8 +318,8 @@ impl Client {
             ));
         }
 
-        // The markers go last. Without them, a version that the server refuses to delete would
-        // reappear.
+        // Remove the delete markers last. Without them, a version that the server refuses to delete
+        // would reappear.
         for id in versions.iter().chain(&object.delete_markers) {
             self.send_delete(&object.name, &[("versionId", id)])
                 .await

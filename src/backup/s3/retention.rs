@@ -1,4 +1,5 @@
-//! Deletes the backups in S3 that the schedule no longer keeps, and explains why some of them stay.
+//! Deletes the backups in S3 that exceed the retention limit, and explains why some could not be
+//! deleted.
 
 use std::time::Duration;
 
@@ -10,17 +11,18 @@ use super::objects::{Listing, Object};
 use super::{BackupName, S3Backups};
 use ringfort_base::units;
 use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
-use ringfort_proto::kv::backup::{Saved, Schedule};
+use ringfort_proto::kv::backup::{SavedBackup, Schedule};
 use ringfort_runtime::cluster::queries::DIAGNOSIS_TIMEOUT;
 use ringfort_runtime::settings::s3::S3Folder;
 
-/// The timeout for a request that only adds detail to a note. A console page waits for it.
+/// The timeout for a request that only adds detail to a warning. It is short, because a console
+/// page waits for the result.
 const DETAIL_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl S3Backups {
-    pub(super) fn own_backups<'l>(&self, listing: &'l Listing) -> Vec<(Saved, &'l Object)> {
-        let cluster = self.backups.cluster.who.cluster.to_string();
-        let own = |it: &'l Object| {
+    pub(super) fn own_backups<'l>(&self, listing: &'l Listing) -> Vec<(SavedBackup, &'l Object)> {
+        let cluster = self.backups.cluster.identity.cluster.to_string();
+        let parse_if_own = |it: &'l Object| {
             Some((
                 BackupName::parse(&it.name)
                     .filter(|name| name.cluster == cluster)?
@@ -28,27 +30,28 @@ impl S3Backups {
                 it,
             ))
         };
-        listing.objects.iter().filter_map(own).collect()
+        listing.objects.iter().filter_map(parse_if_own).collect()
     }
 
-    /// Deletes the backups that `new` displaces. Tries all of them, and returns the first error.
+    /// Deletes the old backups that `new_backup` pushes beyond the retention limit. Continues after
+    /// a failed deletion, and returns the first error.
     pub(super) async fn prune(
         &self,
         client: &Client,
         schedule: &Schedule<S3Folder>,
         listing: &Listing,
-        new: Saved,
+        new_backup: SavedBackup,
     ) -> Result<(), S3Error> {
-        let mut pruned = Ok(());
-        for object in displaced(schedule, &self.own_backups(listing), new) {
-            pruned = pruned.and(client.delete(listing, object).await);
+        let mut result = Ok(());
+        for object in backups_to_prune(schedule, &self.own_backups(listing), new_backup) {
+            result = result.and(client.delete(listing, object).await);
         }
-        pruned
+        result
     }
 
-    /// What an admin should know about a listing, whose objects are sorted from the newest to the
-    /// oldest.
-    pub(super) async fn notes(
+    /// Returns the warnings to show beside a listing. The listing's objects must be sorted newest
+    /// first.
+    pub(super) async fn listing_warnings(
         &self,
         client: &Client,
         schedule: &Schedule<S3Folder>,
@@ -67,8 +70,8 @@ impl S3Backups {
             .collect()
     }
 
-    /// Explains the backups beyond `backup_keep`. They are counted in the listing, so every node
-    /// finds them, also after a restart.
+    /// Explains why there are more backups than `backup_keep` allows. The surplus is computed from
+    /// the listing, so every node can report it, even after a restart.
     async fn explain_surplus(
         &self,
         client: &Client,
@@ -76,16 +79,16 @@ impl S3Backups {
         listing: &Listing,
     ) -> Option<String> {
         let cluster = &self.backups.cluster;
-        let own = self.own_backups(listing);
-        let mut visible = own
+        let own_backups = self.own_backups(listing);
+        let mut visible = own_backups
             .iter()
             .filter(|(_, object)| !object.is_hidden)
             .map(|(saved, _)| *saved);
         let newest_ms =
             schedule.newest(visible.clone().map(|saved| saved.at_ms), cluster.time_ms())?;
-        let surplus = displaced(
+        let surplus = backups_to_prune(
             schedule,
-            &own,
+            &own_backups,
             visible.find(|saved| saved.at_ms == newest_ms)?,
         );
 
@@ -104,38 +107,44 @@ impl S3Backups {
         );
 
         let size = units::size(surplus.iter().map(|object| object.bytes).sum::<u64>());
-        let files = if surplus.len() == 1 {
+        let noun = if surplus.len() == 1 {
             "backup"
         } else {
             "backups"
         };
         Some(format!(
-            "the bucket has {} {files} ({size}) more than `backup_keep`: {cause}",
+            "the bucket has {} {noun} ({size}) more than `backup_keep`: {cause}",
             surplus.len()
         ))
     }
 }
 
-/// The objects that `new` displaces, in the order of `own`. A hidden one displaces no visible one:
-/// it may be a truncated upload, and a lifecycle rule may remove it at any time.
-fn displaced<'l>(
+/// The objects that `new_backup` pushes beyond the retention limit, in the order of `own_backups`.
+/// An object that is hidden by a delete marker never displaces a visible object: it may be a
+/// truncated upload, and a lifecycle rule may remove it at any time.
+fn backups_to_prune<'l>(
     schedule: &Schedule<S3Folder>,
-    own: &[(Saved, &'l Object)],
-    new: Saved,
+    own_backups: &[(SavedBackup, &'l Object)],
+    new_backup: SavedBackup,
 ) -> Vec<&'l Object> {
-    let visible = own.iter().filter(|(_, object)| !object.is_hidden);
-    let among_visible = schedule.displaced_by(visible.map(|(saved, _)| *saved).collect(), new);
-    let among_all = schedule.displaced_by(own.iter().map(|(saved, _)| *saved).collect(), new);
+    let visible = own_backups.iter().filter(|(_, object)| !object.is_hidden);
+    let surplus_among_visible =
+        schedule.displaced_by(visible.map(|(saved, _)| *saved).collect(), new_backup);
+    let surplus_among_all = schedule.displaced_by(
+        own_backups.iter().map(|(saved, _)| *saved).collect(),
+        new_backup,
+    );
 
-    let is_displaced = |(saved, object): &&(Saved, &Object)| {
+    let is_displaced = |(saved, object): &&(SavedBackup, &Object)| {
         if object.is_hidden {
-            &among_all
+            &surplus_among_all
         } else {
-            &among_visible
+            &surplus_among_visible
         }
         .contains(&saved.at_ms)
     };
-    own.iter()
+    own_backups
+        .iter()
         .filter(is_displaced)
         .map(|(_, object)| *object)
         .collect()

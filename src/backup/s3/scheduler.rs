@@ -2,8 +2,8 @@
 //! due, so the nodes need no shared state.
 //!
 //! Any node may upload, so a node that cannot reach S3 blocks nothing. A node first announces its
-//! attempt, then queries its peers, and yields if one of them has announced too. If a network split
-//! still leads to two uploads, one aborts the other.
+//! attempt, then queries its peers, and backs off if a peer has announced an attempt too. If a
+//! network partition still leads to two uploads, one node aborts the other's upload.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,7 +20,7 @@ use super::{BackupName, S3Backups, SHORT_RETRY_PERIOD, TRANSFER_RETRY_PERIOD, tr
 use crate::backup_io_error;
 use ringfort_base::time;
 use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
-use ringfort_proto::kv::backup::{ENCRYPTED, Saved, Schedule};
+use ringfort_proto::kv::backup::{ENCRYPTED_SUFFIX, SavedBackup, Schedule};
 use ringfort_runtime::cluster::queries::DIAGNOSIS_TIMEOUT;
 use ringfort_runtime::disk::Pieces;
 use ringfort_runtime::error::NodeError;
@@ -40,9 +40,9 @@ const RETRY_DELAY_MIN: Duration = Duration::from_secs(60);
 /// The retry delay is this multiple of the duration of the failed attempt, up to a quarter of the
 /// backup interval.
 const RETRY_FACTOR: u32 = 5;
-/// An unfinished upload of another cluster is abandoned at this age.
+/// An unfinished upload of another cluster counts as abandoned at this age.
 const ABANDONED_AFTER_MS: u64 = 7 * 86_400_000;
-/// The upload of a settings test is abandoned at this age, long after the test's timeout.
+/// The upload of a settings test counts as abandoned at this age, long after the test's timeout.
 const TEST_ABANDONED_AFTER_MS: u64 = 600_000;
 
 /// S3 accepts 10,000 parts of at least 5 MiB, and some servers require equal sizes. So the part
@@ -61,8 +61,8 @@ pub struct Announcement {
     is_uploading: bool,
     /// The time of this cluster's newest backup in the folder, as far as the node knows.
     pub newest_ms: u64,
-    /// Why old backups stayed after the node's last upload. It is forgotten when another node has
-    /// uploaded.
+    /// Why old backups could not be deleted after the node's last upload. It is cleared as soon as
+    /// there is a newer backup.
     #[serde(default)]
     pub prune_failure: Option<String>,
 }
@@ -75,8 +75,9 @@ pub(super) fn part_bytes(raw_bytes: u64) -> usize {
 /// State that carries over between checks.
 struct AttemptHistory {
     failures: u32,
-    not_before: Instant,
-    peer_uploaded_at: Option<Instant>,
+    next_attempt_at: Instant,
+    /// When a peer was last seen uploading. This node does not upload while the field is set.
+    peer_seen_uploading_at: Option<Instant>,
 }
 
 /// Clears `is_uploading` when dropped, so that a cancelled attempt withdraws its announcement too.
@@ -97,8 +98,8 @@ impl S3Backups {
         self.status.lock().announcement.folder = schedule.dir.fingerprint();
         let mut history = AttemptHistory {
             failures: 0,
-            not_before: time::mono(),
-            peer_uploaded_at: None,
+            next_attempt_at: time::mono(),
+            peer_seen_uploading_at: None,
         };
 
         loop {
@@ -106,7 +107,7 @@ impl S3Backups {
                 CHECK_JITTER_MS / 8 + draw() % CHECK_JITTER_MS,
             ))
             .await;
-            let began = time::mono();
+            let started_at = time::mono();
             let Err(error) = self.upload_if_due(schedule, &mut history).await else {
                 continue;
             };
@@ -114,8 +115,8 @@ impl S3Backups {
 
             self.failures.fetch_add(1, Ordering::Relaxed);
             history.failures += 1;
-            history.not_before = time::mono()
-                + (began.elapsed() * RETRY_FACTOR)
+            history.next_attempt_at = time::mono()
+                + (started_at.elapsed() * RETRY_FACTOR)
                     .min(schedule.every / 4)
                     .max(RETRY_DELAY_MIN);
 
@@ -131,22 +132,23 @@ impl S3Backups {
         }
     }
 
-    /// Records the newest of `times`, which are those of existing backups, and returns whether
-    /// another backup is due.
+    /// Records the time of the newest existing backup, and returns whether another backup is due.
     fn record_newest_and_check_due(
         &self,
         schedule: &Schedule<S3Folder>,
-        times: impl IntoIterator<Item = u64>,
+        backup_times: impl IntoIterator<Item = u64>,
     ) -> bool {
         let now_ms = self.backups.cluster.time_ms();
         let mut status = self.status.lock();
-        let known = times.into_iter().chain([status.announcement.newest_ms]);
-        let newest_ms = schedule.newest(known, now_ms).unwrap_or(0);
+        let known_times = backup_times
+            .into_iter()
+            .chain([status.announcement.newest_ms]);
+        let newest_ms = schedule.newest(known_times, now_ms).unwrap_or(0);
         self.backups.coverage.record_upload(newest_ms);
 
         let is_due = schedule.is_due(newest_ms, now_ms, (0, 1));
-        let earlier_ms = std::mem::replace(&mut status.announcement.newest_ms, newest_ms);
-        if newest_ms > earlier_ms && (earlier_ms > 0 || !is_due) {
+        let previous_newest_ms = std::mem::replace(&mut status.announcement.newest_ms, newest_ms);
+        if newest_ms > previous_newest_ms && (previous_newest_ms > 0 || !is_due) {
             status.announcement.prune_failure = None;
             status.record_success();
         }
@@ -166,41 +168,43 @@ impl S3Backups {
 
         // Skip the backup during a restore, but let the overdue alarm fire: buckets that are
         // already restored may accept writes, which no backup covers yet.
-        let is_ready =
-            history.not_before <= time::mono() && !self.backups.control.state().is_being_restored();
-        let wants_turn = is_ready && history.peer_uploaded_at.is_none();
-        self.status.lock().announcement.is_uploading = wants_turn;
-        let _announced = AnnouncementGuard(self);
+        let is_ready = history.next_attempt_at <= time::mono()
+            && !self.backups.control.state().is_being_restored();
+        let wants_to_upload = is_ready && history.peer_seen_uploading_at.is_none();
+        self.status.lock().announcement.is_uploading = wants_to_upload;
+        let _announcement_guard = AnnouncementGuard(self);
 
-        let own = Announcement {
+        let own_announcement = Announcement {
             is_uploading: false,
             ..self.announcement()
         };
-        let folder = own.folder;
-        let (all, unreachable) = cluster
-            .ask_all(DiagnosisQuery::S3Upload, DIAGNOSIS_TIMEOUT, async { own })
+        let folder_fingerprint = own_announcement.folder;
+        let (announcements, unreachable) = cluster
+            .ask_all(DiagnosisQuery::S3Upload, DIAGNOSIS_TIMEOUT, async {
+                own_announcement
+            })
             .await;
         history
-            .peer_uploaded_at
+            .peer_seen_uploading_at
             .take_if(|at| unreachable.is_empty() || at.elapsed() >= TAKEOVER_AFTER);
-        if all.iter().any(|node| node.is_uploading) {
-            history.peer_uploaded_at = Some(time::mono());
+        if announcements.iter().any(|node| node.is_uploading) {
+            history.peer_seen_uploading_at = Some(time::mono());
         }
 
-        let peer_times = all
+        let peer_times = announcements
             .iter()
-            .filter(|node| node.folder == folder)
+            .filter(|node| node.folder == folder_fingerprint)
             .map(|node| node.newest_ms);
         if !self.record_newest_and_check_due(schedule, peer_times)
-            || !wants_turn
-            || history.peer_uploaded_at.is_some()
+            || !wants_to_upload
+            || history.peer_seen_uploading_at.is_some()
         {
             return Ok(());
         }
-        if all.len() <= unreachable.len() {
+        if announcements.len() <= unreachable.len() {
             return Err(NodeError::TooFewOwners {
-                answered: all.len(),
-                need: usize::midpoint(all.len(), unreachable.len()) + 1,
+                answered: announcements.len(),
+                need: usize::midpoint(announcements.len(), unreachable.len()) + 1,
             });
         }
 
@@ -215,25 +219,25 @@ impl S3Backups {
         history: &mut AttemptHistory,
     ) -> Result<(), NodeError> {
         let client = self.client(schedule.dir.clone(), SHORT_RETRY_PERIOD);
-        let listed = client.list().await?;
-        let own = self.own_backups(&listed);
-        let aborted = self.abort_abandoned(&client).await;
-        let visible = own.iter().filter(|(_, object)| !object.is_hidden);
+        let initial_listing = client.list().await?;
+        let own_backups = self.own_backups(&initial_listing);
+        let abort_result = self.abort_abandoned(&client).await;
+        let visible = own_backups.iter().filter(|(_, object)| !object.is_hidden);
         if !self.record_newest_and_check_due(schedule, visible.map(|(saved, _)| saved.at_ms)) {
             return Ok(());
         }
 
-        // An empty cluster may be waiting for a restore, so it must not upload a backup that would
-        // then be the newest. Even an empty folder may only be misconfigured, so upload there only
-        // if there are documents to save.
-        let has_others = listed
+        // An empty cluster may be waiting for a restore, so it must not upload an empty backup that
+        // would become the newest. A folder without other clusters' backups may just be the wrong
+        // folder, so an empty cluster uploads there only if it has documents to save.
+        let has_backups_of_other_clusters = initial_listing
             .objects
             .iter()
             .filter_map(|it| BackupName::parse(&it.name))
             .count()
-            > own.len();
+            > own_backups.len();
         if self.backups.is_cluster_empty()
-            && (has_others
+            && (has_backups_of_other_clusters
                 || self
                     .backups
                     .control
@@ -244,37 +248,38 @@ impl S3Backups {
                     .is_empty())
         {
             self.status.lock().record_success();
-            history.not_before = time::mono() + RETRY_DELAY_MIN;
+            history.next_attempt_at = time::mono() + RETRY_DELAY_MIN;
             return Ok(());
         }
 
-        let (new, listing) =
+        let (new_backup, listing) =
             Box::pin(self.upload(&self.client(schedule.dir.clone(), TRANSFER_RETRY_PERIOD)))
                 .await?;
         self.uploads.fetch_add(1, Ordering::Relaxed);
-        self.record_newest_and_check_due(schedule, Some(new.at_ms));
+        self.record_newest_and_check_due(schedule, Some(new_backup.at_ms));
         self.status.lock().record_success();
 
         // Object Lock or a restrictive policy may refuse deletions. That is only a warning, because
         // the new backup is stored.
-        if let Err(error) = self.abort_abandoned(&client).await.and(aborted) {
+        if let Err(error) = self.abort_abandoned(&client).await.and(abort_result) {
             tracing::warn!(%error, "abandoned uploads stay in S3");
             ringfort_runtime::worker::record_error(&error);
         }
-        if let Err(error) = Box::pin(self.prune(&client, schedule, &listing, new)).await {
+        if let Err(error) = Box::pin(self.prune(&client, schedule, &listing, new_backup)).await {
             tracing::warn!(error = error.text, "old backups stay in S3");
             self.status.lock().announcement.prune_failure = Some(error.text);
         }
         Ok(())
     }
 
-    /// Aborts this cluster's unfinished uploads, and old ones of other clusters. Only the node
-    /// whose turn it is may call this, or it could abort a running upload.
+    /// Aborts this cluster's unfinished uploads, and the old unfinished uploads of other clusters.
+    /// The caller must have checked that no peer is uploading, or this could abort a running
+    /// upload.
     async fn abort_abandoned(&self, client: &Client) -> Result<(), NodeError> {
         let cluster = &self.backups.cluster;
         let age_ms = |at_ms| cluster.time_ms().saturating_sub(at_ms);
         let is_abandoned = |name: BackupName| {
-            name.cluster == cluster.who.cluster.to_string()
+            name.cluster == cluster.identity.cluster.to_string()
                 || age_ms(name.saved.at_ms) > ABANDONED_AFTER_MS
         };
 
@@ -290,7 +295,7 @@ impl S3Backups {
     }
 
     async fn abort_own_upload(&self) {
-        let Some((folder, upload)) = self.unfinished.lock().take() else {
+        let Some((folder, upload)) = self.unfinished_upload.lock().take() else {
             return;
         };
         if let Err(error) = self.client(folder, SHORT_RETRY_PERIOD).abort(&upload).await {
@@ -302,7 +307,7 @@ impl S3Backups {
     }
 
     /// Uploads a backup, and returns it with a listing that includes it.
-    async fn upload(&self, client: &Client) -> Result<(Saved, Listing), NodeError> {
+    async fn upload(&self, client: &Client) -> Result<(SavedBackup, Listing), NodeError> {
         let cluster = &self.backups.cluster;
         let at_ms = cluster.time_ms();
         let backup = self.backups.start_automatic_backup().await?;
@@ -311,23 +316,24 @@ impl S3Backups {
             pieces: backup.pieces,
             rest: Bytes::new(),
             part_bytes,
-            count: 0,
+            parts_emitted: 0,
         };
 
-        // Read the first part before choosing the name, which records whether there are values. A
-        // backup that fills a whole part is assumed to have some.
+        // Read the first part before choosing the object's name, because the name records whether
+        // the backup contains values. A backup that fills a whole part is assumed to contain
+        // values.
         let mut part = parts.next().await?;
-        let saved = Saved {
+        let saved = SavedBackup {
             at_ms,
             has_values: backup.has_values.get().is_some() || part.len() == part_bytes,
         };
         let name = BackupName {
-            cluster: cluster.who.cluster.to_string(),
+            cluster: cluster.identity.cluster.to_string(),
             saved,
-            is_encrypted: backup.name.ends_with(ENCRYPTED),
+            is_encrypted: backup.name.ends_with(ENCRYPTED_SUFFIX),
         };
         let upload: Upload = client.create_upload(&name.to_string()).await?;
-        *self.unfinished.lock() = Some((client.folder.clone(), upload.clone()));
+        *self.unfinished_upload.lock() = Some((client.folder.clone(), upload.clone()));
 
         let mut etags = Vec::new();
         let mut bytes = 0;
@@ -340,7 +346,7 @@ impl S3Backups {
         }
 
         let (listing, _) = client.complete(&upload, &etags, bytes).await?;
-        *self.unfinished.lock() = None;
+        *self.unfinished_upload.lock() = None;
         tracing::info!(name = upload.name, bytes, "a backup was uploaded");
         Ok((saved, listing))
     }
@@ -351,7 +357,7 @@ struct PartSplitter {
     pieces: Pieces,
     rest: Bytes,
     part_bytes: usize,
-    count: usize,
+    parts_emitted: usize,
 }
 
 impl PartSplitter {
@@ -359,10 +365,10 @@ impl PartSplitter {
     async fn next(&mut self) -> Result<Bytes, NodeError> {
         let size = self.part_bytes
             << self
-                .count
+                .parts_emitted
                 .saturating_sub(PARTS_BEFORE_GROWTH)
                 .div_ceil(PARTS_PER_DOUBLING);
-        self.count += 1;
+        self.parts_emitted += 1;
 
         let mut part = BytesMut::with_capacity(size);
         while part.len() < size {
@@ -378,31 +384,31 @@ impl PartSplitter {
     }
 }
 
-/// Uploads backups when they are due. A round lasts until the settings change.
+/// Uploads backups when they are due. Each call of `work` runs until the backup settings change.
 impl Worker for S3Backups {
     const NAME: &str = "backups to S3";
     const STOP: Stop = Stop::Cancel;
 
     async fn work(self: &Arc<Self>, _: &mut ()) -> Wake {
         let mut settings = self.backups.configuration.watch();
-        let relevant = |it: &Settings| {
+        let relevant_settings = |it: &Settings| {
             (
                 it.s3_backups.clone(),
-                it.backup_without.clone(),
+                it.backup_excluded_buckets.clone(),
                 it.backup_keys.is_empty(),
             )
         };
-        let current = relevant(&settings.borrow_and_update());
+        let current_settings = relevant_settings(&settings.borrow_and_update());
 
         *self.status.lock() = super::Status::new();
         self.backups.coverage.record_upload(0);
         self.backups.coverage.expire_survey();
-        let Some(schedule) = &current.0 else {
+        let Some(schedule) = &current_settings.0 else {
             return Wake::Signal;
         };
 
         tokio::select! {
-            _ = async { settings.wait_for(|next| relevant(next) != current).await.is_ok() } => {}
+            _ = async { settings.wait_for(|next| relevant_settings(next) != current_settings).await.is_ok() } => {}
             () = Box::pin(self.keep_uploading(schedule)) => {}
         }
         self.abort_own_upload().await;

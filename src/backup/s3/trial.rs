@@ -12,9 +12,9 @@ use super::{S3Backups, SHORT_RETRY_PERIOD, read_first_bytes};
 use ringfort_base::time::WallTime;
 use ringfort_base::units;
 
-/// The timeout for the whole part. The test of a machine must end within 25 s.
+/// The timeout for uploading a full-size part. A node's whole settings test must end within 25 s.
 const PART_TIMEOUT: Duration = Duration::from_secs(15);
-/// Ends the name of the upload with the whole part.
+/// The name suffix of the test upload that sends a full-size part.
 const PART_SUFFIX: &str = ".part.test";
 
 /// Why the test of the S3 settings fails.
@@ -30,7 +30,7 @@ pub enum S3TestError {
     PartRefused { size: String, source: S3Error },
 }
 
-/// When a test began the upload with this name. `None` for any other upload.
+/// Parses the start time from the name of a test's part upload. `None` for any other upload.
 pub(super) fn time_of_part_upload(name: &str) -> Option<u64> {
     name.strip_suffix(PART_SUFFIX)?
         .rsplit('-')
@@ -39,32 +39,36 @@ pub(super) fn time_of_part_upload(name: &str) -> Option<u64> {
         .ok()
 }
 
-fn cannot(what: &'static str) -> impl Fn(S3Error) -> S3TestError {
+fn request_error(what: &'static str) -> impl Fn(S3Error) -> S3TestError {
     move |source| S3TestError::Request { what, source }
 }
 
-/// Words a failure that does not fail the test.
+/// Formats an error as a warning, which does not fail the test.
 fn warning(what: &'static str) -> impl Fn(S3Error) -> String {
-    move |error| cannot(what)(error).to_string()
+    move |error| request_error(what)(error).to_string()
 }
 
 impl S3Backups {
-    /// Uploads, reads and deletes a small object, and sends one part of a backup's size.
+    /// Uploads, reads and deletes a small object, and sends one part as large as a real backup's
+    /// parts.
     pub async fn test(&self) -> Result<String, S3TestError> {
         let client = self.client(
             self.folder().ok_or(S3TestError::NotConfigured)?,
             SHORT_RETRY_PERIOD,
         );
-        let who = &self.backups.cluster.who;
+        let who = &self.backups.cluster.identity;
         let stem = format!("ringfort-{}-{}", who.cluster, who.node);
 
-        // The warnings do not fail the test, because backups arrive in spite of them.
-        client.list().await.map_err(cannot("list the bucket"))?;
+        // Warnings do not fail the test, because backups can still be uploaded.
+        client
+            .list()
+            .await
+            .map_err(request_error("list the bucket"))?;
         let mut warnings = Box::pin(test_small_object(&client, &format!("{stem}.test"))).await?;
 
         let name = format!("{stem}-{}{PART_SUFFIX}", self.backups.cluster.time_ms());
         let bytes = part_bytes(self.backups.estimated_backup_bytes());
-        warnings.extend(Box::pin(test_whole_part(&client, &name, bytes)).await?);
+        warnings.extend(Box::pin(test_full_size_part(&client, &name, bytes)).await?);
         warnings.extend(
             client
                 .list_unfinished_uploads()
@@ -84,10 +88,13 @@ impl S3Backups {
     }
 }
 
-/// Takes an object through the life of a backup, and returns the warnings.
+/// Uploads, reads and deletes a small object, as happens to a backup. Returns the warnings.
 async fn test_small_object(client: &Client, name: &str) -> Result<Vec<String>, S3TestError> {
     let body = Bytes::from(format!("A test at {}\n", WallTime::now().rfc3339()));
-    let upload = client.create_upload(name).await.map_err(cannot("upload"))?;
+    let upload = client
+        .create_upload(name)
+        .await
+        .map_err(request_error("upload"))?;
     let send = async {
         let etag = client.upload_part(&upload, 1, body.clone()).await?;
         client.complete(&upload, &[etag], body.len() as u64).await
@@ -96,7 +103,7 @@ async fn test_small_object(client: &Client, name: &str) -> Result<Vec<String>, S
         Ok(stored) => stored,
         Err(error) => {
             let _reported_below = client.abort(&upload).await;
-            return Err(cannot("upload")(error));
+            return Err(request_error("upload")(error));
         }
     };
 
@@ -116,15 +123,18 @@ async fn test_small_object(client: &Client, name: &str) -> Result<Vec<String>, S
     Ok(warnings)
 }
 
-/// Sends one part of `bytes`, and returns the warnings. The upload is aborted, because Object Lock
-/// would retain a completed one.
-async fn test_whole_part(
+/// Sends one part of size `bytes`, and returns the warnings. The upload is then aborted, because
+/// Object Lock would retain a completed upload.
+async fn test_full_size_part(
     client: &Client,
     name: &str,
     bytes: usize,
 ) -> Result<Vec<String>, S3TestError> {
     let size = units::size(bytes as u64);
-    let upload = client.create_upload(name).await.map_err(cannot("upload"))?;
+    let upload = client
+        .create_upload(name)
+        .await
+        .map_err(request_error("upload"))?;
     let sent = timeout(
         PART_TIMEOUT,
         client.upload_part(&upload, 1, vec![0; bytes].into()),
@@ -141,7 +151,8 @@ async fn test_whole_part(
     match sent {
         Ok(Ok(_etag)) => {}
         Ok(Err(source)) => return Err(S3TestError::PartRefused { size, source }),
-        // A backup tolerates a much slower line than a person who waits for the test.
+        // Only a warning: a real backup tolerates a much slower connection than this interactive
+        // test.
         Err(_elapsed) => warnings.push(format!(
             "a part of {size} did not arrive within {} s, so it is unknown whether S3 accepts that size",
             PART_TIMEOUT.as_secs()

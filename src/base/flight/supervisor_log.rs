@@ -9,13 +9,13 @@ use crate::flight::{CrashBuffer, SUPERVISOR_LOG_AT, WORKER_BUFFER, WorkerBuffer,
 use crate::limits::SUPERVISOR_LOG_BYTES;
 
 impl CrashBuffer {
-    /// Whether the worker has a log yet and polls this buffer.
+    /// Whether the worker has opened its log and started to poll this buffer.
     pub fn has_reader(&self) -> bool {
         self.word(word::WORKER_READS_LOG) != 0
     }
 
-    /// Appends a line for the worker after the first `written` bytes. Returns the new total, which
-    /// is unchanged if the line does not fit.
+    /// Appends a line for the worker. `written` is the number of bytes written so far. Returns the
+    /// new total, which is unchanged if the line does not fit.
     pub fn write(&self, written: u64, line: &[u8]) -> u64 {
         let bytes = [line, b"\n"].concat();
         let end = written + bytes.len() as u64;
@@ -29,26 +29,26 @@ impl CrashBuffer {
 }
 
 impl WorkerBuffer {
-    fn read_supervisor_log(&self, from: u64) -> Vec<u8> {
+    fn read_supervisor_log(&self, offset: u64) -> Vec<u8> {
         if let Some(word) = self.word(word::WORKER_READS_LOG) {
             word.store(1, Ordering::Relaxed);
         }
 
         // Read one byte first. A zero means that nothing new has been written.
-        let mut first = [0];
+        let mut first_byte = [0];
         if self
             .file
-            .read_exact_at(&mut first, SUPERVISOR_LOG_AT + from)
+            .read_exact_at(&mut first_byte, SUPERVISOR_LOG_AT + offset)
             .is_err()
-            || first == [0]
+            || first_byte == [0]
         {
             return Vec::new();
         }
 
-        let mut bytes = vec![0; usize::try_from(SUPERVISOR_LOG_BYTES - from).unwrap_or(0)];
+        let mut bytes = vec![0; usize::try_from(SUPERVISOR_LOG_BYTES - offset).unwrap_or(0)];
         if self
             .file
-            .read_exact_at(&mut bytes, SUPERVISOR_LOG_AT + from)
+            .read_exact_at(&mut bytes, SUPERVISOR_LOG_AT + offset)
             .is_err()
         {
             return Vec::new();
@@ -75,16 +75,16 @@ pub fn read_from(from: u64) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use crate::flight::tests::pair;
+    use crate::flight::tests::buffer_handles;
     use crate::limits::SUPERVISOR_LOG_BYTES;
 
     #[test]
     fn the_worker_reads_each_line_once_and_an_oversized_line_is_dropped() {
-        let (deck, buffer) = pair();
-        assert!(!deck.has_reader());
+        let (supervisor_buffer, buffer) = buffer_handles();
+        assert!(!supervisor_buffer.has_reader());
         assert_eq!(buffer.read_supervisor_log(0), b"");
-        assert!(deck.has_reader());
-        let written = deck.write(deck.write(0, b"one"), b"two");
+        assert!(supervisor_buffer.has_reader());
+        let written = supervisor_buffer.write(supervisor_buffer.write(0, b"one"), b"two");
         assert_eq!(
             (
                 buffer.read_supervisor_log(0).as_slice(),
@@ -96,9 +96,13 @@ mod tests {
             (written, buffer.read_supervisor_log(written)),
             (8, Vec::new())
         );
-        let long = vec![b'x'; usize::try_from(SUPERVISOR_LOG_BYTES - written).unwrap()];
-        assert_eq!(deck.write(written, &long), written, "its end has no room");
-        let full = deck.write(written, &long[1..]);
+        let long_line = vec![b'x'; usize::try_from(SUPERVISOR_LOG_BYTES - written).unwrap()];
+        assert_eq!(
+            supervisor_buffer.write(written, &long_line),
+            written,
+            "its end has no room"
+        );
+        let full = supervisor_buffer.write(written, &long_line[1..]);
         assert_eq!(
             (full, buffer.read_supervisor_log(written).len() as u64),
             (SUPERVISOR_LOG_BYTES, SUPERVISOR_LOG_BYTES - written)

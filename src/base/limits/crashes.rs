@@ -9,33 +9,33 @@ pub const CRASH_BYTES_MAX: usize = 1024 * 1024;
 /// hundred KiB at most.
 pub const CRASH_BYTES_PER_NODE_MAX: u64 = 16 * 1024 * 1024;
 /// The maximum number of entries in each list of a report, such as members and threads.
-pub const CRASH_ROWS: usize = 64;
+pub const CRASH_LIST_ENTRIES_MAX: usize = 64;
 /// The maximum size of a backtrace. Ringfort's deepest has a hundred frames.
 pub const CRASH_BACKTRACE_BYTES: usize = 64 * 1024;
-/// How long one node searches its reports. With the round trip, this stays within the time that all
-/// nodes have to respond.
+/// How long one node searches its crash reports. Including the round trip, the search ends within
+/// the timeout of a cluster-wide query.
 pub const CRASH_SEARCH_BUDGET: Duration = Duration::from_secs(1);
 /// How many peers store a report. One is not enough, because it may be down too.
 pub const CRASH_COPIES: usize = 2;
 
 /// How many bytes the supervisor may log during one run of its worker. This holds a hundred lines,
-/// and a few are usual.
+/// and a run usually has only a few.
 pub const SUPERVISOR_LOG_BYTES: u64 = 64 * 1024;
 
 /// How often the supervisor checks its worker.
 pub const SUPERVISOR_TICK: Duration = Duration::from_millis(250);
-/// A runtime without progress for this long, in a live process, counts as hung. It is ten times
-/// what a busy one takes.
+/// If the process is alive but its async runtime makes no progress for this long, the runtime
+/// counts as hung. This is ten times the delay of a busy runtime.
 pub const RUNTIME_SILENCE_MAX: Duration = Duration::from_secs(3);
 /// The interval of the runtime's heartbeat.
 pub const RUNTIME_BEAT: Duration = Duration::from_millis(250);
 
-/// How long a crash sender may take, with all peers together.
+/// The total time allowed for sending a crash report to all peers.
 pub const CRASH_SENDER_BUDGET: Duration = Duration::from_secs(10);
 
-/// After this many consecutive exits, each soon after its start, a rescue console replaces the
-/// worker. Another attempt would fail in the same way, because the pauses between the attempts have
-/// outlasted any transient cause.
-pub const RESCUE_AFTER_ENDS: u32 = 5;
+/// After the worker has exited this many times in a row, each time soon after starting, a rescue
+/// console replaces it. A further attempt would fail in the same way, because the delays between
+/// the attempts have outlasted any transient cause.
+pub const RESCUE_AFTER_EXITS: u32 = 5;
 /// The timeout for a check of all stored data that an operator has requested.
 pub const RESCUE_EXAMINE_MAX: Duration = Duration::from_secs(900);

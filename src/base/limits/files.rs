@@ -8,17 +8,17 @@ use crate::limits::{RECORD_BYTES_MAX, VALUE_BYTES_MAX};
 pub const EXPORTED_LINE_BYTES_MAX: usize = 2 * RECORD_BYTES_MAX;
 /// The maximum size of one import row: a value and its JSON or CSV quoting.
 pub const IMPORT_ROW_BYTES_MAX: usize = 2 * VALUE_BYTES_MAX;
-/// How long the upload of an import may stall. A database that produces it may pause for minutes.
-/// The wait is acceptable because, unlike with other bodies, the sender is known and is allowed to
-/// write.
+/// How long the upload of an import may stall. A database that produces the rows may pause for
+/// minutes. The long wait is acceptable here, unlike for other request bodies, because the sender
+/// is authenticated and allowed to write.
 pub const IMPORT_STALL_TIMEOUT: Duration = Duration::from_secs(600);
-/// Bytes of rows that an import starts before it waits for the older half of them. More would hold
-/// up the writes of devices on a slow link, and fill the lane to an owner that takes each row
-/// singly.
+/// How many bytes of rows an import may have in flight before it waits for the older half. More
+/// would delay the writes of devices on a slow link, and fill the connection to a replica that
+/// accepts rows only one at a time.
 pub const IMPORT_BYTES_IN_FLIGHT: usize = 1024 * 1024;
 
 /// The maximum size of a signed release. An actual release takes a twentieth of this.
 pub const RELEASE_FILE_BYTES_MAX: u64 = 256 * 1024 * 1024;
-/// How long a new release is watched before it is approved. A leak or an error under load shows
+/// How long a new release must run before it is approved. A leak or an error under load appears
 /// within this time, and three machines still update in two minutes.
 pub const PROBATION: Duration = Duration::from_secs(30);

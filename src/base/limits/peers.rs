@@ -1,36 +1,37 @@
-//! Limits of traffic between nodes: lanes, handoff, hints, membership and joining.
+//! Limits of traffic between nodes: connections, handoff, hints, membership and joining.
 
 use std::time::Duration;
 
 use crate::limits::MERGED_BYTES_MAX;
 
-/// How long an owner may take to respond to a request of the data path. It is longer than a slow
-/// sync, and shorter than a client's request.
-pub const ANSWER_BUDGET: Duration = Duration::from_secs(2);
-/// How many hints are delivered to one node at a time, alongside the requests of devices.
+/// How long a replica may take to respond to a read or write. It is longer than a slow disk sync,
+/// and shorter than the timeout of a client's request.
+pub const REPLICA_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How many hinted writes are delivered to one node at a time, alongside the requests of devices.
 pub const HINTS_AT_ONCE: usize = 128;
-/// How many objects or digests one page of a handoff holds. Each takes 40 bytes and a key.
+/// How many objects or digests one page of a handoff holds. Each entry takes 40 bytes plus its key.
 pub const HANDOFF_PAGE_OBJECTS: usize = 500;
-/// How many partitions a node merges at a time. The limit leaves it capacity for other work.
+/// How many partition handoffs a node runs at a time. The limit leaves the node capacity for other
+/// work.
 pub const HANDOFFS_AT_ONCE: usize = 4;
 /// The wait before a report to the control group is repeated.
-pub const REPORT_AGAIN: Duration = Duration::from_secs(1);
+pub const REPORT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long a handoff pauses while the local store is busy: about one slow sync.
 pub const HANDOFF_BUSY_PAUSE: Duration = Duration::from_millis(20);
 /// The rate limit for the handoff of one partition. It is a fraction of what a disk and a link can
 /// do, so that devices have priority.
 pub const HANDOFF_BYTES_PER_SECOND: u64 = 16 * 1024 * 1024;
 
-/// The maximum size of a frame from an unauthenticated sender. It holds a join request with as much
-/// text as a certificate has.
-pub const GUEST_FRAME_BYTES_MAX: usize = 64 * 1024;
+/// The maximum size of a frame from an unauthenticated sender. It is enough for a join request that
+/// includes text of the size of a certificate.
+pub const UNAUTHENTICATED_FRAME_BYTES_MAX: usize = 64 * 1024;
 /// The maximum size of a frame between admitted nodes: the largest value with the contexts of its
 /// siblings. Nearly every message fits.
 pub const PEER_FRAME_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// The maximum size of a message of several frames: the largest possible object and its envelope.
 pub const PEER_MESSAGE_BYTES_MAX: usize = MERGED_BYTES_MAX + 1024 * 1024;
-/// Bytes of a frame's body that are allocated at once. More follows only as data arrives, so a
-/// claimed length costs nothing.
+/// How many bytes of a frame's body are allocated at a time. The buffer grows only as data arrives,
+/// so a false length in the header wastes no memory.
 pub const FRAME_STEP_BYTES: usize = 64 * 1024;
 
 /// The maximum number of nodes to which a node keeps connections. It is far above the size of any
@@ -46,11 +47,11 @@ pub const PEER_ADDRESSES_MAX: usize = 16;
 pub const PEER_DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a connection to a peer may be silent before it counts as dead: three missed pings.
 pub const PEER_SILENCE_MAX: Duration = Duration::from_secs(2);
-/// How long a stop waits for what is already queued for a peer.
+/// How long a shutdown waits for the messages that are already queued for a peer.
 pub const PEER_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How often a node checks its members, and whether its own timers run late.
+/// How often a node checks the cluster's members, and whether its own timers run late.
 pub const MEMBERS_TICK: Duration = Duration::from_millis(250);
 
-/// How long live pages reuse a node's report of its internal state.
-pub const INSIDE_FRESH: Duration = Duration::from_millis(900);
+/// How long the console's live pages reuse a node's report of its internal state.
+pub const INTERNAL_STATE_CACHE_TTL: Duration = Duration::from_millis(900);

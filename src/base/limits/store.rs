@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use crate::limits::REPLICAS_MAX;
 
-/// The size of the journal's first segment. It is small, because a start on an empty directory
-/// waits for its zeros to be synced.
+/// The size of the journal's first segment. It is small, because a node that starts on an empty
+/// directory waits until this segment is zero-filled and synced.
 pub const FIRST_SEGMENT_BYTES: u64 = 1024 * 1024;
 
 /// The maximum size of one commit group. It holds several of the largest values, and is a small
@@ -13,11 +13,12 @@ pub const FIRST_SEGMENT_BYTES: u64 = 1024 * 1024;
 pub const GROUP_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// The maximum size of an object's record after a write: two values of maximum size as siblings,
-/// and their metadata. Writers must read and merge a key that has more.
+/// and their metadata. Beyond this, a client must read the key and merge its siblings first.
 pub const RECORD_BYTES_MAX: usize = 3 * 1024 * 1024;
 
-/// The maximum size of one journal record. What the owners of a key accepted separately during a
-/// network partition must fit together, or they could never converge. It fits into a segment.
+/// The maximum size of one journal record. It must hold the merge of everything that a key's
+/// replicas accepted separately during a network partition, or they could never converge. A record
+/// of this size still fits into a segment.
 pub const MERGED_BYTES_MAX: usize = REPLICAS_MAX as usize * RECORD_BYTES_MAX;
 
 /// How many bytes may be acknowledged but not yet in the index. They are held in memory, so beyond
@@ -25,9 +26,9 @@ pub const MERGED_BYTES_MAX: usize = REPLICAS_MAX as usize * RECORD_BYTES_MAX;
 pub const OVERLAY_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// If the index stalls for this long, the process exits so that a fresh start replays the journal.
-/// fjall has known ways to hang forever.
+/// fjall, the index's storage engine, has known ways to hang forever.
 pub const INDEX_STALL_EXIT: Duration = Duration::from_secs(60);
 
-/// Free space below which writes are refused: two segments, a compaction's copy and room for a
-/// crash report.
+/// Writes are refused below this much free disk space. It covers two journal segments, the
+/// temporary copy that a compaction makes, and a crash report.
 pub const DISK_RESERVE_BYTES: u64 = 256 * 1024 * 1024;

@@ -1,8 +1,8 @@
 //! Runs blocking work on a pool of threads.
 //!
-//! tokio rotates work among its idle threads, so a steady trickle keeps every thread that a burst
-//! has started, each with its stack and its allocator cache. In this pool the thread that became
-//! idle last gets the work, and the others exit.
+//! tokio rotates work among its idle threads, so after a burst a trickle of work keeps all of them
+//! alive, each with its stack and its allocator cache. In this pool the most recently idle thread
+//! gets the work, and the other threads exit.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -16,8 +16,8 @@ use tokio::sync::oneshot;
 
 use crate::{allocator, tasks};
 
-/// This exceeds the sum of the permits for lists, rows, searches and long jobs, so that short work
-/// always finds a thread.
+/// This exceeds the sum of the concurrency limits for lists, row reads, searches and long jobs, so
+/// that short work always finds a thread.
 const THREADS_MAX: usize = 128;
 /// A thread exits after it has been idle for this long. The time exceeds the period of the frequent
 /// checks, so that they start no threads.
@@ -34,8 +34,8 @@ pub fn begin(runtime: Handle) -> io::Result<()> {
     Ok(())
 }
 
-/// Runs `work` on another thread, and fails if it panics. Before [`begin`], the thread is one of
-/// tokio's.
+/// Runs `work` on another thread, and fails if `work` panics. Until [`begin`] is called, this uses
+/// tokio's blocking pool.
 pub async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
     let (sender, receiver) = oneshot::channel();
     submit(Box::new(move || {
@@ -101,8 +101,8 @@ impl Pool {
         if let Some(wakeup) = state.idle.pop() {
             wakeup.notify_one();
         } else if state.threads < THREADS_MAX {
-            // If the system refuses a new thread, the job waits for a busy one. The alarm
-            // `threads_used_up` reports the refusal.
+            // If the system refuses a new thread, the job waits until a busy thread is free. The
+            // alarm `threads_used_up` reports the refusal.
             let _refused = self.add_thread(&mut state);
         }
     }
@@ -126,7 +126,7 @@ impl Pool {
                 MutexGuard::unlocked(&mut state, || {
                     // `run` catches a panic of the work, but dropping its result can panic too.
                     let _reported_by_the_hook = catch_unwind(AssertUnwindSafe(job));
-                    allocator::join_give_back();
+                    allocator::flush_thread_cache_if_requested();
                 });
             }
 
@@ -134,8 +134,8 @@ impl Pool {
             self.became_idle.notify_all();
             wakeup.wait_for(&mut state, self.idle_max);
 
-            // `submit` removes the thread that it wakes, so one that is still in the list got no
-            // job.
+            // `submit` removes the thread that it wakes from the idle list, so a thread that is
+            // still listed got no job.
             let Some(index) = state
                 .idle
                 .iter()
@@ -174,36 +174,36 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(60);
 
     #[tokio::test]
-    async fn steady_work_does_not_keep_the_threads_of_a_burst() {
+    async fn extra_threads_exit_after_a_burst_despite_steady_work() {
         let pool = Pool::start(Handle::current(), Duration::from_millis(300)).unwrap();
-        for together in std::iter::repeat_n(Arc::new(Barrier::new(8)), 8) {
-            pool.submit(Box::new(move || _ = together.wait()));
+        for barrier in std::iter::repeat_n(Arc::new(Barrier::new(8)), 8) {
+            pool.submit(Box::new(move || _ = barrier.wait()));
         }
         assert!(pool.state.lock().threads >= 8);
-        let began = time::mono();
+        let started_at = time::mono();
         while pool.state.lock().threads > 1 {
-            assert!(began.elapsed() < TIMEOUT);
+            assert!(started_at.elapsed() < TIMEOUT);
             pool.finish(TIMEOUT);
             pool.submit(Box::new(|| ()));
         }
     }
 
     #[tokio::test]
-    async fn work_beyond_the_limit_waits_and_a_panic_loses_none_of_it() {
+    async fn jobs_beyond_the_thread_limit_wait_and_all_run_despite_panics() {
         static GATE: Mutex<()> = Mutex::new(());
-        static DONE: AtomicUsize = AtomicUsize::new(0);
+        static JOBS_RUN: AtomicUsize = AtomicUsize::new(0);
         let pool = Pool::start(Handle::current(), TIMEOUT).unwrap();
-        let closed = GATE.lock();
+        let gate_guard = GATE.lock();
         for _ in 0..2 * THREADS_MAX {
             pool.submit(Box::new(|| {
                 drop(GATE.lock());
-                DONE.fetch_add(1, Ordering::Relaxed);
+                JOBS_RUN.fetch_add(1, Ordering::Relaxed);
                 std::panic::resume_unwind(Box::new(()));
             }));
         }
         assert_eq!(pool.state.lock().threads, THREADS_MAX);
-        drop(closed);
+        drop(gate_guard);
         pool.finish(TIMEOUT);
-        assert_eq!(DONE.load(Ordering::Relaxed), 2 * THREADS_MAX);
+        assert_eq!(JOBS_RUN.load(Ordering::Relaxed), 2 * THREADS_MAX);
     }
 }

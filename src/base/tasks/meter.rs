@@ -6,22 +6,25 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use crate::tasks::Counted;
+use crate::tasks::RunningTaskGuard;
 
-/// A boxed task. The runtime's task code is compiled once per future type, and without boxing it
-/// would be a twelfth of the program.
+/// A boxed task. The runtime's task code is compiled once per future type, and without boxing that
+/// code would make up a twelfth of the binary.
 type BoxedTask<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// A task whose polls are counted and timed in its group's statistics.
 pub struct Metered<T> {
-    counted: Counted,
+    running_guard: RunningTaskGuard,
     task: BoxedTask<T>,
 }
 
 impl<T> Metered<T> {
-    pub fn new(counted: Counted, task: impl Future<Output = T> + Send + 'static) -> Self {
+    pub fn new(
+        running_guard: RunningTaskGuard,
+        task: impl Future<Output = T> + Send + 'static,
+    ) -> Self {
         Self {
-            counted,
+            running_guard,
             task: Box::pin(task),
         }
     }
@@ -31,24 +34,27 @@ impl<T> Future for Metered<T> {
     type Output = T;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
-        let Self { counted, task } = self.get_mut();
-        let timer = counted.turn();
+        let Self {
+            running_guard,
+            task,
+        } = self.get_mut();
+        let timer = running_guard.start_poll();
         let polled = task.as_mut().poll(context);
-        timer.over();
+        timer.finish();
         polled
     }
 }
 
 /// Turns a task's panic into its result. The task's state is never used after that.
-pub struct Caught<T>(BoxedTask<T>);
+pub struct CatchPanic<T>(BoxedTask<T>);
 
-impl<T> Caught<T> {
+impl<T> CatchPanic<T> {
     pub fn new(task: impl Future<Output = T> + Send + 'static) -> Self {
         Self(Box::pin(task))
     }
 }
 
-impl<T> Future for Caught<T> {
+impl<T> Future for CatchPanic<T> {
     type Output = Result<T, Box<dyn Any + Send>>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {

@@ -1,9 +1,9 @@
-//! Runs the tasks of requests one after the other, for as long as one core can do their work.
+//! Runs request tasks one after the other, as long as one CPU core can keep up with them.
 //!
 //! tokio wakes a second thread whenever two tasks are ready. A request's task runs for
-//! microseconds, so the wake-up and the moves between the cores' caches cost more than they gain.
-//! Here one tokio task runs all that are ready. When they need nearly all of its time, or one of
-//! them blocks, each poll becomes a tokio task, and all cores take part.
+//! microseconds, so the wake-up and the cache misses cost more than the parallelism gains. Here one
+//! tokio task polls all ready request tasks. If they need nearly all of one thread's time, or one
+//! of them blocks, each poll becomes a tokio task of its own, and all cores take part.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,7 +14,7 @@ use async_task::Runnable;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use crate::tasks::Caught;
+use crate::tasks::CatchPanic;
 use crate::time;
 
 /// The share of one thread's time that the polls may take.
@@ -32,8 +32,8 @@ struct RequestQueue {
     runtime: Handle,
     origin: Instant,
     ready: Mutex<ReadyTasks>,
-    /// When the polls so far would end if they got only their share of one thread, in nanoseconds
-    /// since `origin`.
+    /// When the polls so far would end if they got only [`BUSY_PERCENT_MAX`] of one thread's time,
+    /// in nanoseconds since `origin`.
     busy_until_ns: AtomicU64,
 }
 
@@ -62,16 +62,16 @@ pub fn end() {
 pub fn spawn(task: impl Future<Output = ()> + Send + 'static) {
     // A panic is caught and ignored, because the panic hook has reported it and the other tasks
     // must continue.
-    let task = Caught::new(task);
+    let task = CatchPanic::new(task);
     match QUEUE.get() {
         Some(queue) => queue.spawn(task),
         None => drop(Handle::current().spawn(task)),
     }
 }
 
-/// Returns after the tasks that were ready when the caller was woken have run. The queue keeps that
-/// order by itself. tokio runs the newest task first, so the caller yields if tokio schedules the
-/// tasks.
+/// Lets the tasks that were ready before the caller run first. The queue is first in, first out, so
+/// normally this does nothing. tokio runs the newest task first, so this yields whenever tokio
+/// schedules the tasks instead of the queue.
 pub async fn after_ready_tasks() {
     if QUEUE
         .get()
@@ -81,11 +81,11 @@ pub async fn after_ready_tasks() {
     }
 }
 
-/// Spreads the tasks that wait behind a blocked one over other threads. Scheduling a new task does
-/// that too, but no new task may arrive.
-pub fn relieve() {
+/// Moves the tasks that wait behind a blocked task to other threads. Scheduling a new task does
+/// that too, but there is no guarantee that a new task arrives.
+pub fn spread_if_blocked() {
     if let Some(queue) = QUEUE.get() {
-        queue.relieve(queue.now_ns());
+        queue.spread_if_blocked(queue.now_ns());
     }
 }
 
@@ -103,7 +103,7 @@ impl RequestQueue {
         u64::try_from(self.origin.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
-    fn spawn(self: &Arc<Self>, task: Caught<()>) {
+    fn spawn(self: &Arc<Self>, task: CatchPanic<()>) {
         let queue = Arc::clone(self);
         let (runnable, task) = async_task::spawn(task, move |runnable| queue.schedule(runnable));
         task.detach();
@@ -128,12 +128,14 @@ impl RequestQueue {
 
         match progress_ns {
             None => drop(self.runtime.spawn(Arc::clone(self).run_all())),
-            Some(progress_ns) if now_ns > progress_ns + EXCESS_NS_MAX => self.relieve(now_ns),
+            Some(progress_ns) if now_ns > progress_ns + EXCESS_NS_MAX => {
+                self.spread_if_blocked(now_ns)
+            }
             Some(_) => {}
         }
     }
 
-    fn relieve(self: &Arc<Self>, now_ns: u64) {
+    fn spread_if_blocked(self: &Arc<Self>, now_ns: u64) {
         let mut ready = self.ready.lock();
         if ready
             .progress_ns
@@ -186,11 +188,11 @@ impl RequestQueue {
         let ended_ns = self.now_ns();
         let cost_ns = ended_ns.saturating_sub(started_ns) * 100 / BUSY_PERCENT_MAX;
 
-        // The limit lets the tasks return to one thread soon after the load ends.
-        let add =
+        // Cap the backlog, so that the tasks return to one thread soon after the load ends.
+        let add_cost =
             |until_ns: u64| (until_ns.max(started_ns) + cost_ns).min(ended_ns + 2 * EXCESS_NS_MAX);
         self.busy_until_ns
-            .update(Ordering::Relaxed, Ordering::Relaxed, add);
+            .update(Ordering::Relaxed, Ordering::Relaxed, add_cost);
         ended_ns
     }
 }

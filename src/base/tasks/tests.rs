@@ -1,4 +1,4 @@
-//! Each test uses its own task name, because the process has one table.
+//! Each test uses its own task name, because the table of task statistics is global.
 
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
@@ -10,15 +10,15 @@ use crate::time;
 fn stats_of(name: &str) -> TaskStats {
     snapshot()
         .into_iter()
-        .find(|stats_of| stats_of.name == name)
+        .find(|stats| stats.name == name)
         .unwrap()
 }
 
-/// A future that is pending for `left` polls.
-fn turns(mut left: u32) -> impl Future<Output = ()> {
+/// A future that is pending for `remaining_polls` polls.
+fn pending_for(mut remaining_polls: u32) -> impl Future<Output = ()> {
     std::future::poll_fn(move |_context| {
-        let is_ready = left == 0;
-        left = left.saturating_sub(1);
+        let is_ready = remaining_polls == 0;
+        remaining_polls = remaining_polls.saturating_sub(1);
         if is_ready {
             Poll::Ready(())
         } else {
@@ -28,19 +28,19 @@ fn turns(mut left: u32) -> impl Future<Output = ()> {
 }
 
 #[test]
-fn turns_shorter_than_a_microsecond_are_measured_too() {
-    const TURNS: u32 = 100_000;
+fn polls_shorter_than_a_microsecond_are_measured_too() {
+    const POLLS: u32 = 100_000;
     let mut context = Context::from_waker(Waker::noop());
-    let mut task = pin!(once("test-short", turns(TURNS)));
-    let began = time::mono();
-    (0..TURNS).for_each(|_| assert!(task.as_mut().poll(&mut context).is_pending()));
-    let whole = began.elapsed();
-    let stats_of = stats_of("test-short");
-    assert_eq!((stats_of.turns, stats_of.running), (u64::from(TURNS), 1));
+    let mut task = pin!(once("test-short", pending_for(POLLS)));
+    let started_at = time::mono();
+    (0..POLLS).for_each(|_| assert!(task.as_mut().poll(&mut context).is_pending()));
+    let elapsed = started_at.elapsed();
+    let stats = stats_of("test-short");
+    assert_eq!((stats.polls, stats.running), (u64::from(POLLS), 1));
     assert!(
-        stats_of.busy >= Duration::from_nanos(u64::from(TURNS)),
-        "{stats_of:?}"
+        stats.busy >= Duration::from_nanos(u64::from(POLLS)),
+        "{stats:?}"
     );
-    assert!(stats_of.busy <= whole, "{stats_of:?} in {whole:?}");
+    assert!(stats.busy <= elapsed, "{stats:?} in {elapsed:?}");
     assert!(task.as_mut().poll(&mut context).is_ready());
 }

@@ -1,5 +1,5 @@
-//! One type of timestamp per clock. Formats, atomics and the pure cores take bare milliseconds
-//! instead.
+//! One timestamp type per clock. Serialized data, atomics and the sans-I/O state machines use raw
+//! `u64` milliseconds instead.
 
 use std::marker::PhantomData;
 use std::ops::{Add, Sub};
@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
-use super::{millis, moved_ms, rfc3339, system_ms};
+use super::{millis, rfc3339, system_ms, wall_offset_ms};
 
 /// Time since 1970 by this machine's wall clock, which can jump. A clock before 1970 reads as zero.
 pub type WallTime = Timestamp<Wall>;
 /// Monotonic time since about 1970: [`SteadyTime::origin`] plus the [`Uptime`]. Each process has
-/// its own.
+/// its own origin.
 pub type SteadyTime = Timestamp<Steady>;
 /// Monotonic time since this process first read this clock or [`SteadyTime`]. It runs while the
 /// machine sleeps.
@@ -38,7 +38,7 @@ pub struct Wall;
 
 impl Clock for Wall {
     fn read() -> u64 {
-        system_ms().saturating_add_signed(moved_ms())
+        system_ms().saturating_add_signed(wall_offset_ms())
     }
 }
 
@@ -60,8 +60,8 @@ pub struct Process;
 
 impl Clock for Process {
     fn read() -> u64 {
-        let (began, _) = *ORIGIN;
-        Boot::read().saturating_sub(began.as_millis())
+        let (origin, _) = *ORIGIN;
+        Boot::read().saturating_sub(origin.as_millis())
     }
 }
 

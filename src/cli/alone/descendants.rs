@@ -1,4 +1,5 @@
-//! Finds, signals and reaps all processes below this one, whatever their process group or session.
+//! Finds, signals and reaps all descendants of this process, whatever their process group or
+//! session.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,8 +11,8 @@ use tokio::time::sleep;
 
 use ringfort_base::time;
 
-/// How long killed processes get to end. One that belongs to another user or hangs in the kernel
-/// may never do so.
+/// How long to wait for killed processes to exit. A process that belongs to another user or hangs
+/// in the kernel may never exit.
 const KILL_WAIT: Duration = Duration::from_secs(5);
 const KILL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -21,7 +22,7 @@ struct Process {
     group: i32,
 }
 
-/// Makes this process the parent of orphans below it, so that a daemon stays its descendant.
+/// Makes this process a subreaper: it adopts orphaned descendants, so that a daemon cannot escape.
 pub(super) fn adopt_orphans() -> io::Result<()> {
     Ok(rustix::process::set_child_subreaper(Some(
         rustix::process::getpid(),
@@ -41,16 +42,17 @@ pub(super) fn reap(mut on_end: impl FnMut(Pid, WaitStatus)) -> bool {
 
 /// Sends a signal once to the caller's process group and to each descendant outside it.
 pub(super) fn signal_all(signal: Signal) {
-    // Listed first, so that a process that a signal handler starts for its cleanup is left alone.
+    // List the processes before signalling, to spare any process that a signal handler starts for
+    // its cleanup.
     let processes = list_descendants().unwrap_or_default();
     let group = rustix::process::getpgrp();
 
-    let _gone = rustix::process::kill_process_group(group, signal);
+    let _already_exited = rustix::process::kill_process_group(group, signal);
     for process in processes
         .iter()
         .filter(|process| process.group != group.as_raw_nonzero().get())
     {
-        let _gone = rustix::process::kill_process(process.pid, signal);
+        let _already_exited = rustix::process::kill_process(process.pid, signal);
     }
 }
 
@@ -61,7 +63,7 @@ pub(super) async fn kill_all() -> io::Result<()> {
     while reap(|_, _| ()) {
         let processes = list_descendants()?;
         for process in &processes {
-            let _gone = rustix::process::kill_process(process.pid, Signal::KILL);
+            let _already_exited = rustix::process::kill_process(process.pid, Signal::KILL);
         }
 
         if started.elapsed() > KILL_WAIT {
@@ -100,23 +102,24 @@ fn list_descendants() -> io::Result<Vec<Process>> {
         children.entry(process.parent).or_default().push(process);
     }
 
-    let mut found = Vec::new();
+    let mut descendants = Vec::new();
     let mut parents = vec![own_pid];
     while let Some(parent) = parents.pop() {
         let direct_children = children
             .remove(&parent.as_raw_nonzero().get())
             .unwrap_or_default();
         parents.extend(direct_children.iter().map(|process| process.pid));
-        found.extend(direct_children);
+        descendants.extend(direct_children);
     }
-    Ok(found)
+    Ok(descendants)
 }
 
 fn read_process(entry: &fs::DirEntry) -> Option<Process> {
     let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
     let stat = fs::read(entry.path().join("stat")).ok()?;
 
-    // The name may contain any bytes. The state, the parent and the group follow it (proc(5)).
+    // Skip the process name, which may contain any bytes. The state, the parent and the process
+    // group follow it (proc(5)).
     let stat = String::from_utf8_lossy(&stat);
     let mut fields = stat.rsplit_once(") ")?.1.split(' ').skip(1);
     Some(Process {

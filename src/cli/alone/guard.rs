@@ -1,7 +1,7 @@
 //! The *guard* is a process between `ringfort alone` and its command. It adopts the command's
-//! orphans, and kills all its descendants when the lease ends or its socket closes. So they end in
-//! time even when `alone` is killed or stopped. If the guard is killed, `alone` kills them. If both
-//! are killed at once, the kernel kills only the command.
+//! orphans, and kills all its descendants when the lease ends or its socket closes. So the
+//! descendants end in time even if `alone` is killed or suspended. If the guard is killed, `alone`
+//! kills the descendants. If both are killed at once, the kernel kills only the command itself.
 //!
 //! This file is `alone`'s side of the socket; [`process`] is the guard's.
 
@@ -38,7 +38,9 @@ const GUARD_ROLE: &str = "guard";
 /// A message from `alone` to the guard.
 #[derive(Serialize, Deserialize)]
 enum GuardRequest {
-    /// The command is not among the guard's arguments, so that `pkill -f COMMAND` spares the guard.
+    /// Starts the command. The command line is sent here instead of in the guard's arguments, so
+    /// that `pkill -f COMMAND` spares the guard. `fence` is the lease's fencing token, and
+    /// `until_ms` is the lease's end as [`BootTime`].
     Start {
         command: Vec<OsString>,
         fence: u64,
@@ -85,13 +87,13 @@ impl Channel {
 }
 
 pub(super) struct Guard {
-    /// The guard leads the command's process group. It is not reaped before that group is killed,
-    /// so its id cannot go to another process.
+    /// The guard leads the command's process group. The guard is not reaped before that group is
+    /// killed, so the group's ID cannot be reused by another process.
     process: Child,
     channel: Channel,
     until: BootTime,
-    /// False if `alone` inherited children, as after `logger & exec ringfort alone`. It must not
-    /// kill those.
+    /// False if `alone` inherited children, as after `logger & exec ringfort alone`. `alone` must
+    /// not kill those children.
     is_only_child: bool,
 }
 
@@ -130,7 +132,7 @@ impl Guard {
     }
 
     /// Returns the deadline at which the guard kills its descendants.
-    pub(super) fn until(&self) -> BootTime {
+    pub(super) fn deadline(&self) -> BootTime {
         self.until
     }
 
@@ -162,18 +164,18 @@ impl Guard {
     }
 
     pub(super) async fn signal_all(&mut self, signal: Signal) {
-        let _gone = self
+        let _already_exited = self
             .send_request(GuardRequest::SignalAll(signal.as_raw()))
             .await;
     }
 
     pub(super) async fn signal_command(&mut self, signal: Signal) {
-        let _gone = self
+        let _already_exited = self
             .send_request(GuardRequest::SignalCommand(signal.as_raw()))
             .await;
     }
 
-    /// Sends a request with a timeout, because a stopped guard must not block `alone`.
+    /// Sends a request with a timeout, because a suspended guard must not block `alone`.
     async fn send_request(&mut self, request: GuardRequest) -> io::Result<()> {
         timeout(TASK_POLL, self.channel.send(&request)).await?
     }
@@ -197,24 +199,24 @@ impl Guard {
         {}
     }
 
-    /// Makes the guard kill its descendants now, even if somebody has stopped it.
+    /// Makes the guard kill its descendants now, even if the guard was suspended by SIGSTOP.
     pub(super) async fn abort(&mut self) {
         let _closed = self.channel.0.get_mut().shutdown().await;
-        let _gone = self
+        let _already_exited = self
             .pid()
             .map(|guard| rustix::process::kill_process(guard, Signal::CONT));
     }
 
-    /// Returns when the guard and all its descendants have ended.
+    /// Kills the guard and all its descendants, and waits until they have ended.
     pub(super) async fn kill(mut self) {
         self.abort().await;
         while self.channel.receive::<GuardEvent>().await.is_some() {}
 
         // Somebody may have killed the guard before it could do its work.
-        let _gone = self
+        let _already_exited = self
             .pid()
             .map(|group| rustix::process::kill_process_group(group, Signal::KILL));
-        let _gone = self.process.wait().await;
+        let _already_exited = self.process.wait().await;
 
         if self.is_only_child {
             let _reported_by_the_guard = descendants::kill_all().await;
@@ -246,7 +248,7 @@ fn send_stdin(socket: impl AsFd) -> io::Result<()> {
 
 /// Prepares a copy of this program that runs in the given role.
 fn command_for_role(name: &str, role: &str) -> io::Result<std::process::Command> {
-    let mut command = std::process::Command::new(program::own()?);
+    let mut command = std::process::Command::new(program::own_path()?);
     command.args(["alone", name, "--"]).env(ROLE_VARIABLE, role);
     Ok(command)
 }

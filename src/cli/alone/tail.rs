@@ -1,5 +1,6 @@
-//! Passes a command's output on, and keeps its end for the ledger. Threads do the copying, so that
-//! a slow reader delays the command and never the lease.
+//! Forwards a command's output, and keeps its last bytes for the task's ledger (its run history).
+//! Separate threads do the copying, so that a slow reader delays the command but never the renewal
+//! of the lease.
 
 use std::fs::File;
 use std::io::{self, IsTerminal, PipeWriter, Read, Write};
@@ -14,15 +15,16 @@ use rustix::event::{PollFd, PollFlags};
 use tokio::sync::mpsc;
 
 use ringfort_base::limits::TASK_TEXT_BYTES_MAX;
-use ringfort_proto::tasks::ledger::BEFORE_OUTPUT;
+use ringfort_proto::tasks::ledger::OUTPUT_SEPARATOR;
 
-/// Keeps more than a note holds, because colour codes are removed afterwards.
-const KEPT_BYTES: usize = 4 * TASK_TEXT_BYTES_MAX;
+/// How much output is kept. It exceeds the size of a ledger note, because colour codes are removed
+/// afterwards.
+const TAIL_BYTES: usize = 4 * TASK_TEXT_BYTES_MAX;
 
 pub(super) struct Tail {
     state: Arc<Mutex<TailState>>,
-    /// Closes when the last thread has ended.
-    copying: mpsc::Receiver<()>,
+    /// Closes when the last copying thread has ended.
+    threads_alive: mpsc::Receiver<()>,
 }
 
 #[derive(Default)]
@@ -36,39 +38,40 @@ struct TailState {
 
 impl Tail {
     pub(super) fn attach(command: &mut Command) -> io::Result<Self> {
-        let (alive, copying) = mpsc::channel(1);
+        let (alive_tx, threads_alive) = mpsc::channel(1);
         let tail = Self {
             state: Arc::default(),
-            copying,
+            threads_alive,
         };
 
-        let output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
-        let errors = File::from(io::stderr().as_fd().try_clone_to_owned()?);
-        let identity = |file: &File| file.metadata().map(|it| (it.dev(), it.ino()));
-        let is_one_file = identity(&output)? == identity(&errors)?;
-        let to_errors = tail.copy_to(errors, alive.clone())?;
+        let stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+        let stderr = File::from(io::stderr().as_fd().try_clone_to_owned()?);
+        let file_id = |file: &File| file.metadata().map(|it| (it.dev(), it.ino()));
+        let is_one_file = file_id(&stdout)? == file_id(&stderr)?;
+        let stderr_pipe = tail.copy_to(stderr, alive_tx.clone())?;
 
-        // Most programs buffer output that is not a terminal, so a terminal is left to the command.
-        // If both streams go to one file, they share a pipe to keep the order of lines.
-        if !output.is_terminal() {
+        // If standard output is a terminal, the command inherits it, because most programs buffer
+        // output to a pipe. If both streams go to one file, they share a pipe to keep the lines in
+        // order.
+        if !stdout.is_terminal() {
             command.stdout(if is_one_file {
-                to_errors.try_clone()?
+                stderr_pipe.try_clone()?
             } else {
-                tail.copy_to(output, alive)?
+                tail.copy_to(stdout, alive_tx)?
             });
         }
-        command.stderr(to_errors);
+        command.stderr(stderr_pipe);
         Ok(tail)
     }
 
-    fn copy_to(&self, mut destination: File, alive: mpsc::Sender<()>) -> io::Result<PipeWriter> {
+    fn copy_to(&self, mut destination: File, alive_tx: mpsc::Sender<()>) -> io::Result<PipeWriter> {
         let (mut source, pipe) = io::pipe()?;
         let state = self.state.clone();
 
         std::thread::Builder::new()
             .name("output".to_owned())
             .spawn(move || {
-                let _alive = alive;
+                let _alive_tx = alive_tx;
                 let mut buffer = vec![0; 64 * 1024];
                 loop {
                     let chunk = match source.read(&mut buffer) {
@@ -79,7 +82,7 @@ impl Tail {
 
                     let mut locked = state.lock();
                     locked.last_bytes.extend_from_slice(chunk);
-                    let excess = locked.last_bytes.len().saturating_sub(KEPT_BYTES);
+                    let excess = locked.last_bytes.len().saturating_sub(TAIL_BYTES);
                     locked.last_bytes.drain(..excess);
 
                     locked.active_writers += 1;
@@ -99,12 +102,12 @@ impl Tail {
         Ok(pipe)
     }
 
-    /// After the command has ended, waits until its output is passed on. Gives up after three idle
-    /// seconds, because an unrelated process may hold a pipe open.
+    /// After the command has ended, waits until all its output is forwarded. Gives up after three
+    /// idle seconds, because an unrelated process may hold a pipe open.
     pub(super) async fn drain(&mut self) {
         let mut idle_checks = 0;
         while idle_checks < 3
-            && tokio::time::timeout(Duration::from_secs(1), self.copying.recv())
+            && tokio::time::timeout(Duration::from_secs(1), self.threads_alive.recv())
                 .await
                 .is_err()
         {
@@ -116,9 +119,9 @@ impl Tail {
         }
     }
 
-    /// Describes any loss of output. The command cannot see such a loss, so `alone` must fail in
-    /// its place.
-    pub(super) fn loss(&self) -> Option<String> {
+    /// Describes any loss of output. The command cannot notice such a loss, so `alone` must report
+    /// the failure instead.
+    pub(super) fn lost_output(&self) -> Option<String> {
         self.state
             .lock()
             .error
@@ -128,15 +131,15 @@ impl Tail {
 
     /// Returns `note`, followed by as much of the last output as fits.
     pub(super) fn append_to(&self, note: &str) -> String {
-        let text = plain(&self.state.lock().last_bytes);
-        let room = TASK_TEXT_BYTES_MAX.saturating_sub(note.len() + BEFORE_OUTPUT.len());
+        let text = strip_control_codes(&self.state.lock().last_bytes);
+        let room = TASK_TEXT_BYTES_MAX.saturating_sub(note.len() + OUTPUT_SEPARATOR.len());
         let (_, last_bytes) =
             text.split_at(text.ceil_char_boundary(text.len().saturating_sub(room)));
 
         if last_bytes.is_empty() {
             note.to_owned()
         } else {
-            [note, BEFORE_OUTPUT, last_bytes].concat()
+            [note, OUTPUT_SEPARATOR, last_bytes].concat()
         }
     }
 }
@@ -163,7 +166,7 @@ fn write_all(destination: &mut File, mut bytes: &[u8]) -> io::Result<()> {
 }
 
 /// Returns a program's output without colour codes and other control characters.
-pub(crate) fn plain(output: &[u8]) -> String {
+pub(crate) fn strip_control_codes(output: &[u8]) -> String {
     let text = String::from_utf8_lossy(output);
     let mut parts = text.split("\x1b[");
     let first = parts.next();

@@ -28,14 +28,14 @@ pub struct CallArguments {
     /// The method's argument as JSON, such as 7, '"text"' or '{"wh":7}'
     #[arg(allow_negative_numbers = true)]
     argument: Option<String>,
-    /// An idempotency key; repeating the call returns the first result, and another argument is
-    /// refused
+    /// An idempotency key; repeating the call returns the first result, and reusing the key with a
+    /// different argument is refused
     #[arg(long, value_name = "KEY")]
     once: Option<String>,
 }
 
 /// Prints a response. JSON output is passed through as text, because an object's state can be
-/// nested too deeply for `serde_json::Value`, or contain strings that it rejects.
+/// nested too deeply for `serde_json::Value`, or contain strings that `serde_json` rejects.
 async fn print<T: DeserializeOwned>(
     response: NodeResponse,
     as_json: bool,
@@ -155,10 +155,10 @@ fn print_object(object: ObjectView) {
         .collect();
     output::table(&rows);
 
-    for missing in &object.unanswered {
+    for unanswered in &object.unanswered {
         output::note(format_args!(
             "{} is left out: {}",
-            missing.machine, missing.why
+            unanswered.machine, unanswered.why
         ));
     }
 }

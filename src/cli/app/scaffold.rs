@@ -12,7 +12,7 @@ use ringfort_proto::kv::key::check_bucket_name;
 pub enum Template {
     /// Stores the readings of sensors, and shows them on a live page
     Sensors,
-    /// A vendor's hub, at which its sites check in
+    /// A vendor's hub, which collects status reports from the vendor's customer sites
     Hub,
 }
 
@@ -78,13 +78,13 @@ const COMMON: TemplateFiles = &[
 ];
 
 pub(super) fn write(dir: &Path, template: Template) -> Done {
-    let (own_files, default_name) = match template {
+    let (template_files, default_name) = match template {
         Template::Sensors => (SENSORS, "example"),
         Template::Hub => (HUB, "hub"),
     };
-    let files = || own_files.iter().chain(COMMON);
+    let files = || template_files.iter().chain(COMMON);
 
-    let failed = |error| Failure::io(dir.display(), &error);
+    let to_failure = |error| Failure::io(dir.display(), &error);
     if let Some(existing) = files()
         .map(|(file, _)| dir.join(file))
         .find(|path| path.exists())
@@ -95,7 +95,7 @@ pub(super) fn write(dir: &Path, template: Template) -> Done {
         )));
     }
 
-    let absolute_dir = std::path::absolute(dir).map_err(failed)?;
+    let absolute_dir = std::path::absolute(dir).map_err(to_failure)?;
     let name = absolute_dir
         .file_name()
         .unwrap_or_default()
@@ -113,7 +113,7 @@ pub(super) fn write(dir: &Path, template: Template) -> Done {
             &format!("name = \"{default_name}\""),
             &format!("name = \"{name}\""),
         );
-        user_file::write_with_directories(&dir.join(file), text.as_bytes()).map_err(failed)?;
+        user_file::write_with_directories(&dir.join(file), text.as_bytes()).map_err(to_failure)?;
     }
 
     output::note(format_args!(

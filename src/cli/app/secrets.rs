@@ -15,7 +15,8 @@ use ringfort_apps::view::AppStatus;
 use ringfort_proto::app::SECRET_BYTES_MAX;
 use ringfort_proto::secret::Secret;
 
-/// Allows for a file in UTF-16 with carriage returns, which is larger than its secret.
+/// The maximum size of a secret's file. It exceeds the secret's own limit, because the file may be
+/// in UTF-16 and have carriage returns.
 const FILE_BYTES_MAX: usize = 3 * SECRET_BYTES_MAX;
 
 #[derive(Subcommand, Debug)]
@@ -42,15 +43,17 @@ pub enum SecretsCommand {
 pub(super) async fn run(client: &Client, command: Option<&SecretsCommand>, as_json: bool) -> Done {
     match command {
         None | Some(SecretsCommand::Ls) => {
-            output::answer(&json!(list(client).await?), as_json, print)
+            output::print_response(&json!(list(client).await?), as_json, print)
         }
         Some(SecretsCommand::Set { name, file }) => {
             let is_declared = list(client)
                 .await?
                 .iter()
                 .any(|it| it.name == *name && it.about.is_some());
-            let value = Secret::new(secrets::from_typed(&read_value(file.as_deref())?));
-            client.put(&path(name), &SetSecretRequest { value }).await?;
+            let value = Secret::new(secrets::normalize_input(&read_value(file.as_deref())?));
+            client
+                .put(&secret_path(name), &SetSecretRequest { value })
+                .await?;
 
             let caveat = if is_declared {
                 ""
@@ -61,7 +64,7 @@ pub(super) async fn run(client: &Client, command: Option<&SecretsCommand>, as_js
             Ok(())
         }
         Some(SecretsCommand::Rm { name }) => {
-            client.delete(&path(name)).await?;
+            client.delete(&secret_path(name)).await?;
             output::note(format_args!("secret `{name}` is removed"));
             Ok(())
         }
@@ -70,11 +73,11 @@ pub(super) async fn run(client: &Client, command: Option<&SecretsCommand>, as_js
 
 fn read_value(file: Option<&Path>) -> Result<String, Failure> {
     if file.is_none() && std::io::stdin().is_terminal() {
-        return prompt::hidden("value (one line; it is not shown): ");
+        return prompt::read_hidden_line("value (one line; it is not shown): ");
     }
 
     if let Some(file) = file {
-        secret::warn_if_open(file);
+        secret::warn_if_world_readable(file);
     }
     secret::read_text(file.unwrap_or(Path::new("-")), FILE_BYTES_MAX)
 }
@@ -102,6 +105,6 @@ async fn list(client: &Client) -> Result<Vec<AppSecret>, Failure> {
     Ok(client.get::<AppStatus>("/v1/app").await?.secrets)
 }
 
-fn path(name: &str) -> String {
+fn secret_path(name: &str) -> String {
     format!("/v1/app/secrets/{}", escape(name.as_bytes()))
 }

@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::client::{Client, escape};
 use crate::output::{self, Done, Failure};
 use crate::secret;
-use crate::table::{cell, print_table, text};
+use crate::table::{format_cell, print_table, text_or_empty};
 use ringfort_apps::servers::{Address, TestResult};
 use ringfort_apps::view::{AppServer, AppStatus};
 
@@ -23,7 +23,7 @@ pub enum ServersCommand {
         /// The server's name in app.toml
         name: String,
     },
-    /// Give a server its address at this site
+    /// Set a server's address for this site
     Set(ServerArguments),
     /// Send HEAD to a server's address, and print the status of its response
     Test {
@@ -48,7 +48,7 @@ pub struct ServerArguments {
     /// A file with the secret that each request carries
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
-    /// The header of the secret [default: Authorization]
+    /// The HTTP header that carries the secret [default: Authorization]
     #[arg(long, requires = "secret_file")]
     header: Option<String>,
     /// Remove the server's address and secret
@@ -58,16 +58,16 @@ pub struct ServerArguments {
 
 pub(super) async fn run(client: &Client, command: Option<&ServersCommand>, as_json: bool) -> Done {
     match command {
-        None | Some(ServersCommand::Ls) => output::answer(
+        None | Some(ServersCommand::Ls) => output::print_response(
             &json!(list(client).await?),
             as_json,
             |servers: Vec<AppServer>| {
                 let row = |server: AppServer| {
                     [
                         server.name,
-                        text(server.origin),
+                        text_or_empty(server.origin),
                         if server.has_secret { "yes" } else { "no" }.to_owned(),
-                        text(server.about),
+                        text_or_empty(server.about),
                     ]
                 };
                 print_table(
@@ -81,16 +81,16 @@ pub(super) async fn run(client: &Client, command: Option<&ServersCommand>, as_js
         Some(ServersCommand::Show { name }) => {
             let server = list(client).await?.into_iter().find(|it| it.name == *name);
             let server = server.ok_or_else(|| Failure::not_found("server", name))?;
-            output::answer(&json!(server), as_json, |server| {
-                output::line(cell(&describe(&server)))
+            output::print_response(&json!(server), as_json, |server| {
+                output::line(format_cell(&describe(&server)))
             })
         }
         Some(ServersCommand::Set(arguments)) => set(client, arguments).await,
         Some(ServersCommand::Test { name }) => {
             let response = client
-                .request(Method::POST, &format!("{}/test", path(name)))
+                .request(Method::POST, &format!("{}/test", server_path(name)))
                 .await?;
-            output::answer(&response, as_json, |TestResult { status }| {
+            output::print_response(&response, as_json, |TestResult { status }| {
                 output::line(format_args!(
                     "server `{name}` responded with the status {status}"
                 ));
@@ -123,7 +123,7 @@ pub(super) async fn set(
         header: header.clone(),
         secret,
     };
-    client.put(&path(name), &address).await?;
+    client.put(&server_path(name), &address).await?;
     output::note(format_args!("server `{name}` is set"));
     Ok(())
 }
@@ -150,9 +150,9 @@ async fn list(client: &Client) -> Result<Vec<AppServer>, Failure> {
 }
 
 async fn remove(client: &Client, name: &str) -> Done {
-    client.delete(&path(name)).await.map(drop)
+    client.delete(&server_path(name)).await.map(drop)
 }
 
-fn path(name: &str) -> String {
+fn server_path(name: &str) -> String {
     format!("/v1/app/servers/{}", escape(name.as_bytes()))
 }

@@ -37,23 +37,23 @@ pub(super) async fn run(dir: &Path, filter: &str, as_json: bool) -> Done {
         listen(SignalKind::interrupt())?,
         listen(SignalKind::terminate())?,
     );
-    let stopped = || Err(Failure::new(Exit::TryAgain, "the tests were interrupted"));
+    let interrupted = || Err(Failure::new(Exit::TryAgain, "the tests were interrupted"));
 
     // On a signal, dropping the future removes the temporary node.
     let reports = tokio::select! {
         reports = Box::pin(run_all(dir, filter, as_json)) => reports?,
-        _ = interrupt.recv() => return stopped(),
-        _ = terminate.recv() => return stopped(),
+        _ = interrupt.recv() => return interrupted(),
+        _ = terminate.recv() => return interrupted(),
     };
     if as_json {
         output::json(&json!({ "tests": reports }));
     }
 
-    let failed = reports
+    let failed_count = reports
         .iter()
         .filter(|report| report.failure.is_some())
         .count();
-    match (reports.len(), failed) {
+    match (reports.len(), failed_count) {
         (0, _) if filter.is_empty() => Err(Failure::new(
             Exit::NoInput,
             format!(
@@ -69,15 +69,17 @@ pub(super) async fn run(dir: &Path, filter: &str, as_json: bool) -> Done {
             output::note(format_args!("{total} of {total} tests passed"));
             Ok(())
         }
-        (total, failed) => Err(Failure::bad_data(format!(
-            "{failed} of {total} tests failed"
+        (total, failed_count) => Err(Failure::bad_data(format!(
+            "{failed_count} of {total} tests failed"
         ))),
     }
 }
 
 async fn run_all(dir: &Path, filter: &str, as_json: bool) -> Result<Vec<TestReport>, Failure> {
     let app = Arc::new(pack::build(dir, None)?);
-    host::try_loading(&app).await.map_err(Failure::bad_data)?;
+    host::check_code_loads(&app)
+        .await
+        .map_err(Failure::bad_data)?;
     let mut reports = Vec::new();
 
     for path in
@@ -94,8 +96,8 @@ async fn run_all(dir: &Path, filter: &str, as_json: bool) -> Result<Vec<TestRepo
         }
 
         let path = path.to_string_lossy();
-        let file = Arc::new(pack::build_test(dir, &path)?);
-        let names = testing::list_tests(&file)
+        let test_package = Arc::new(pack::build_test(dir, &path)?);
+        let names = testing::list_tests(&test_package)
             .await
             .map_err(|reason| Failure::bad_data(format!("{path}: {reason}")))?;
 
@@ -106,7 +108,7 @@ async fn run_all(dir: &Path, filter: &str, as_json: bool) -> Result<Vec<TestRepo
             }
 
             let started = time::mono();
-            let TestResult { failure, log } = run_test(dir, &app, &file, &name).await?;
+            let TestResult { failure, log } = run_test(dir, &app, &test_package, &name).await?;
             let report = TestReport {
                 name: full_name,
                 ms: time::millis(started.elapsed()),
@@ -125,16 +127,16 @@ async fn run_all(dir: &Path, filter: &str, as_json: bool) -> Result<Vec<TestRepo
 async fn run_test(
     dir: &Path,
     app: &Arc<Package>,
-    file: &Arc<Package>,
+    test_package: &Arc<Package>,
     name: &str,
 ) -> Result<TestResult, Failure> {
     let environment = Arc::new(TestEnvironment::start(dir, Arc::clone(app)).await?);
     let mut result = tokio::select! {
-        result = testing::run(file, name, Arc::clone(&environment).api()) => result,
+        result = testing::run(test_package, name, Arc::clone(&environment).api()) => result,
         failure = environment.mocks.serve() => return Err(failure),
     };
 
-    let LogView { lines, .. } = environment.node.owner.get("/v1/app/logs").await?;
+    let LogView { lines, .. } = environment.node.control_client.get("/v1/app/logs").await?;
     result.log.extend(
         lines
             .iter()
@@ -143,8 +145,9 @@ async fn run_test(
     Ok(result)
 }
 
-/// Whether a file belongs to Vitest, Jest or Node. Their files have the same suffixes, but register
-/// tests by calls. They cannot be loaded to find that out, because they import their runner.
+/// Whether a test file is written for Vitest, Jest or Node's test runner. Such files have the same
+/// suffixes as Ringfort's, but register tests by calling functions such as `describe`. This checks
+/// the source text, because loading the file would fail on the import of its runner.
 fn is_for_another_runner(path: &Path) -> io::Result<bool> {
     let bytes = std::fs::read(path)?;
     let code = ringfort_base::text::decode_lossy(&bytes);
@@ -153,13 +156,13 @@ fn is_for_another_runner(path: &Path) -> io::Result<bool> {
         let callee = line.split(['(', '.']).next().unwrap_or_default();
         ["describe", "it", "test", "suite"].contains(&callee) && callee.len() < line.len()
     };
-    let is_entry = |line: &str| line.starts_with("export default");
-    Ok(code.lines().any(registers_test) && !code.lines().any(is_entry))
+    let is_default_export = |line: &str| line.starts_with("export default");
+    Ok(code.lines().any(registers_test) && !code.lines().any(is_default_export))
 }
 
 /// Finds test files recursively. The returned paths are relative to `root`, and sorted.
 fn find_files(root: &Path, subdirectory: &Path) -> io::Result<Vec<PathBuf>> {
-    let mut found = Vec::new();
+    let mut test_files = Vec::new();
     for entry in std::fs::read_dir(root.join(subdirectory))? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
@@ -168,17 +171,17 @@ fn find_files(root: &Path, subdirectory: &Path) -> io::Result<Vec<PathBuf>> {
         }
 
         if entry.file_type()?.is_dir() {
-            found.extend(find_files(root, &subdirectory.join(entry.file_name()))?);
+            test_files.extend(find_files(root, &subdirectory.join(entry.file_name()))?);
         } else if TEST_FILE_SUFFIXES
             .iter()
             .any(|ending| name.ends_with(ending))
         {
-            found.push(subdirectory.join(name));
+            test_files.push(subdirectory.join(name));
         }
     }
 
-    found.sort();
-    Ok(found)
+    test_files.sort();
+    Ok(test_files)
 }
 
 fn print(

@@ -14,18 +14,20 @@ use ringfort_base::user_file;
 use ringfort_diagnostics::summary::SUMMARY_BYTES_MAX;
 
 const SUMMARY_FILE: &str = "summary.json";
-/// A bundle's summary is indented, and an editor may have saved it as UTF-16.
+/// The maximum size of a summary file. It exceeds the summary's own limit, because a bundle's
+/// summary is indented, and an editor may have saved it as UTF-16.
 const FILE_BYTES_MAX: usize = 8 * SUMMARY_BYTES_MAX;
 
 pub fn print(paths: &[PathBuf], key: Option<&Path>) -> Done {
     let paths = sort_parts(paths).map_err(Failure::bad_data)?;
-    let Some(first) = paths.first() else {
+    let Some(first_path) = paths.first() else {
         return Ok(());
     };
-    let bad_data = |reason: String| Failure::bad_data(format!("{}: {reason}", first.display()));
+    let bad_data =
+        |reason: String| Failure::bad_data(format!("{}: {reason}", first_path.display()));
 
-    let mut bytes = if first.is_dir() {
-        let file = first.join(SUMMARY_FILE);
+    let mut bytes = if first_path.is_dir() {
+        let file = first_path.join(SUMMARY_FILE);
         user_file::read(&file).map_err(|error| Failure::io(file.display(), &error))?
     } else {
         read_plain(&paths, key, bad_data)?
@@ -34,7 +36,7 @@ pub fn print(paths: &[PathBuf], key: Option<&Path>) -> Done {
         bytes = extract(bytes).map_err(|error| bad_data(error.to_string()))?;
     }
 
-    // The summary stays an untyped value, which keeps the fields of a newer release.
+    // Parse into an untyped value, to preserve fields that a newer release has added.
     let text = ringfort_base::text::decode_lossy(&bytes);
     let summary = serde_json::from_str::<Value>(&text)
         .ok()

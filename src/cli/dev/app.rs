@@ -1,5 +1,5 @@
-//! `ringfort dev --app DIR` applies the directory after each change, and prints the app's log and
-//! tokens for its fleets.
+//! `ringfort dev --app DIR` deploys the app in that directory whenever a file changes. It also
+//! prints the app's log, and a device token for each of the app's fleets.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -22,64 +22,69 @@ use ringfort_apps::manifest;
 use ringfort_apps::view::AppStatus;
 use ringfort_base::exit::Exit;
 use ringfort_base::{codec, rng, time, user_file};
-use ringfort_features::fleets::jwt::Factory;
+use ringfort_features::fleets::jwt::TokenIssuer;
 use ringfort_features::fleets::keys;
 use ringfort_features::fleets::manage::{Document, FleetView};
 
-/// Polling also works on shared folders, which send no events.
+/// How often the app's directory and log are polled. Unlike file notifications, polling also works
+/// on shared folders.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The name of the file with the private key that signs device tokens.
 pub(super) const FACTORY_KEY: &str = "factory.key";
-const DEVICE: &str = "dev-1";
+/// The id of the device for which tokens are printed.
+const DEVICE_ID: &str = "dev-1";
 
 /// The modification time and the size of each file.
 type Snapshot = BTreeMap<PathBuf, (Option<SystemTime>, u64)>;
 
 pub(super) struct DevApp {
-    source: PathBuf,
-    data: PathBuf,
+    app_dir: PathBuf,
+    data_dir: PathBuf,
     /// The URL and the client of each node. The first node is used for as long as it responds.
     nodes: Vec<(String, Client)>,
-    factory: Factory,
+    /// Signs device tokens, as a device factory would.
+    factory: TokenIssuer,
     last_snapshot: Snapshot,
-    /// A device's token for each fleet.
+    /// A token of the device [`DEVICE_ID`] for each fleet, by fleet name.
     tokens: BTreeMap<String, String>,
-    /// The ports that are not open yet.
+    /// The web ports of the nodes. Each is removed from this list when it is opened.
     web_ports: Vec<WebPort>,
     web_urls: Vec<String>,
-    has_failed: bool,
+    last_apply_failed: bool,
 }
 
-pub(super) fn check_directory(source: &Path) -> Done {
+pub(super) fn check_directory(app_dir: &Path) -> Done {
     let reason = format!(
         "{} has no {}; `ringfort app new DIR` writes an app",
-        source.display(),
+        app_dir.display(),
         manifest::FILE_NAME
     );
 
-    if source.join(manifest::FILE_NAME).exists() {
+    if app_dir.join(manifest::FILE_NAME).exists() {
         Ok(())
     } else {
         Err(Failure::new(Exit::NoInput, reason))
     }
 }
 
-pub(super) fn open_factory(file: &Path) -> Result<Factory, Failure> {
-    let failed = |error| Failure::io(file.display(), &error);
+/// Loads the key that signs device tokens from `file`, and generates that file if it is missing.
+pub(super) fn open_factory(file: &Path) -> Result<TokenIssuer, Failure> {
+    let io_failure = |error| Failure::io(file.display(), &error);
     if !file.exists() {
         keys::generate()
             .and_then(|key| user_file::write_new_secret(file, key.reveal().as_bytes()))
-            .map_err(failed)?;
+            .map_err(io_failure)?;
     }
-    Factory::new(&user_file::read(file).map_err(failed)?)
+    TokenIssuer::new(&user_file::read(file).map_err(io_failure)?)
         .map_err(|reason| Failure::bad_data(format!("{}: {reason}", file.display())))
 }
 
 impl DevApp {
-    /// Applies the app for the first time. A mistake in the app is only printed, because the next
-    /// change may correct it.
+    /// Deploys the app for the first time. An error in the app is printed instead of returned,
+    /// because the developer's next change may correct it.
     pub(super) async fn start(
-        source: &Path,
-        data: &Path,
+        app_dir: &Path,
+        data_dir: &Path,
         nodes: &[DevNode],
     ) -> Result<Self, Failure> {
         let canonicalize = |dir: &Path| {
@@ -87,25 +92,25 @@ impl DevApp {
                 .map_err(|error| Failure::io(dir.display(), &error))
         };
         let mut app = Self {
-            source: canonicalize(source)?,
-            data: canonicalize(data)?,
+            app_dir: canonicalize(app_dir)?,
+            data_dir: canonicalize(data_dir)?,
             nodes: nodes
                 .iter()
                 .map(|node| (node.url.clone(), node.control_client()))
                 .collect(),
-            factory: open_factory(&data.join(FACTORY_KEY))?,
+            factory: open_factory(&data_dir.join(FACTORY_KEY))?,
             last_snapshot: Snapshot::new(),
             tokens: BTreeMap::new(),
             web_ports: nodes.iter().map(WebPort::new).collect(),
             web_urls: Vec::new(),
-            has_failed: false,
+            last_apply_failed: false,
         };
 
         // Send the settings through each node, so that all have them before the package arrives.
         for (_, node) in &app.nodes {
             for (key, value) in [
                 ("app_unsigned", "true"),
-                ("import_dir", &app.source.to_string_lossy()),
+                ("import_dir", &app.app_dir.to_string_lossy()),
             ] {
                 let path = format!("/v1/settings/{key}");
                 let body = json!({ "value": value });
@@ -117,15 +122,15 @@ impl DevApp {
         Ok(app)
     }
 
-    /// Prints the app's log, applies each change of its directory, and keeps `dev.json` current.
-    pub(super) async fn follow(mut self, dir: &Path, mut dev_file: Value) -> Done {
-        let mut after = String::new();
+    /// Prints the app's log, redeploys the app when its files change, and keeps `dev.json` current.
+    pub(super) async fn watch_and_redeploy(mut self, dir: &Path, mut dev_file: Value) -> Done {
+        let mut log_cursor = String::new();
         let mut printed_tokens = BTreeMap::new();
-        let mut has_printed_pages = false;
+        let mut has_printed_web_url = false;
         while let Some((url, node)) = self.nodes.first() {
-            if !has_printed_pages && let Some(pages) = self.web_urls.first() {
-                has_printed_pages = true;
-                output::note(format_args!("Pages:    {pages}"));
+            if !has_printed_web_url && let Some(web_url) = self.web_urls.first() {
+                has_printed_web_url = true;
+                output::note(format_args!("Pages:    {web_url}"));
                 match sign_in_path(node).await {
                     Ok(link) => output::note(format_args!(
                         "          {url}{link}?next=/sign-in/app opens them once, signed in"
@@ -143,7 +148,7 @@ impl DevApp {
                 .filter(|(fleet, _)| !printed_tokens.contains_key(*fleet))
             {
                 output::note(format_args!(
-                    "Call the app as device {DEVICE} of fleet {fleet}:"
+                    "Call the app as device {DEVICE_ID} of fleet {fleet}:"
                 ));
                 output::note(format_args!(
                     "  TOKEN={token}\n  curl -H \"Authorization: Bearer $TOKEN\" {url}/app/"
@@ -152,7 +157,7 @@ impl DevApp {
             printed_tokens.clone_from(&self.tokens);
 
             match node
-                .get::<LogView>(&format!("/v1/app/logs?after={after}"))
+                .get::<LogView>(&format!("/v1/app/logs?after={log_cursor}"))
                 .await
             {
                 Ok(page) => {
@@ -160,16 +165,16 @@ impl DevApp {
                         .iter()
                         .map(format_log_line)
                         .for_each(output::note);
-                    after = page.next;
+                    log_cursor = page.next;
                     self.apply_if_changed().await;
                 }
-                // Try the next node. `watch_nodes` reports a node that has ended.
+                // Try the next node. If this node has exited, `watch_nodes` reports that.
                 Err(_) => self.nodes.rotate_left(1),
             }
 
-            let written = dev_file.clone();
-            self.describe(&mut dev_file);
-            if dev_file != written {
+            let previous_dev_file = dev_file.clone();
+            self.update_dev_json(&mut dev_file);
+            if dev_file != previous_dev_file {
                 write_dev_file(dir, &dev_file)?;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -178,7 +183,7 @@ impl DevApp {
     }
 
     /// Sets the app's fields of `dev.json`.
-    pub(super) fn describe(&self, dev_file: &mut Value) {
+    pub(super) fn update_dev_json(&self, dev_file: &mut Value) {
         if let Some(fields) = dev_file.as_object_mut() {
             fields.insert("app_tokens".to_owned(), json!(self.tokens));
             fields.insert("web".to_owned(), json!(self.web_urls.first()));
@@ -188,14 +193,14 @@ impl DevApp {
 
     async fn apply_if_changed(&mut self) {
         let mut snapshot = Snapshot::new();
-        self.scan(&self.source, &mut snapshot);
+        self.scan(&self.app_dir, &mut snapshot);
         if snapshot == self.last_snapshot {
             return;
         }
 
         self.last_snapshot = snapshot;
         let failure = self.apply().await.err();
-        self.has_failed = failure.is_some();
+        self.last_apply_failed = failure.is_some();
         if let Some(Failure { message, .. }) = failure {
             output::note(format_args!("the app was not applied: {message}"));
         }
@@ -206,11 +211,12 @@ impl DevApp {
     fn scan(&self, dir: &Path, snapshot: &mut Snapshot) {
         for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
             let path = entry.path();
-            // A log may be this command's own output.
+            // Skip log files and the data directory, because this command itself may be writing
+            // them.
             let is_output = path
                 .extension()
-                .is_some_and(|it| it == "log" || it == "out")
-                || path == self.data;
+                .is_some_and(|extension| extension == "log" || extension == "out")
+                || path == self.data_dir;
             if is_output
                 || entry.file_name() == "node_modules"
                 || entry.file_name().as_encoded_bytes().starts_with(b".")
@@ -220,8 +226,8 @@ impl DevApp {
 
             if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
                 self.scan(&path, snapshot);
-            } else if let Ok(file) = path.metadata() {
-                snapshot.insert(path, (file.modified().ok(), file.len()));
+            } else if let Ok(metadata) = path.metadata() {
+                snapshot.insert(path, (metadata.modified().ok(), metadata.len()));
             }
         }
     }
@@ -232,7 +238,7 @@ impl DevApp {
         };
 
         let started = time::mono();
-        let package = pack::build(&self.source, None)?;
+        let package = pack::build(&self.app_dir, None)?;
 
         let plan: Plan = read(&deploy(node, &package.bytes).await?)?;
 
@@ -241,7 +247,7 @@ impl DevApp {
             self.tokens.insert(
                 fleet.clone(),
                 self.factory
-                    .token(fleet, DEVICE, None)
+                    .issue_token(fleet, DEVICE_ID, None)
                     .map_err(|reason| Failure::new(Exit::Internal, reason))?,
             );
         }
@@ -264,7 +270,7 @@ impl DevApp {
             }
         }
 
-        if !plan.changes.is_empty() || self.has_failed {
+        if !plan.changes.is_empty() || self.last_apply_failed {
             output::note(format_args!(
                 "applied {} {} in {} ms",
                 plan.name,
@@ -276,8 +282,8 @@ impl DevApp {
     }
 }
 
-/// Deploys a package without a rollback, because a developer wants to see a failing version, not
-/// the one before it.
+/// Deploys a package with automatic rollback turned off, because a developer wants to see the
+/// failing version, not the previous version.
 pub(super) async fn deploy(node: &Client, package: &[u8]) -> Result<Value, Failure> {
     with_retries(|| send_package(node, Method::PUT, "/v1/app?no_rollback=true", package)).await
 }
@@ -302,8 +308,9 @@ pub(super) async fn generate_missing_secrets(node: &Client) -> Result<Vec<String
     Ok(missing)
 }
 
-/// Adds the factory's public key to a fleet that lacks it.
-pub(super) async fn add_key(node: &Client, fleet: &str, factory: &Factory) -> Done {
+/// Adds the public key of `factory` to the fleet if it is missing, so that the fleet accepts the
+/// tokens that `factory` signs.
+pub(super) async fn add_key(node: &Client, fleet: &str, factory: &TokenIssuer) -> Done {
     let path = format!("/v1/fleets/{fleet}");
     let FleetView {
         mut keys,
@@ -314,16 +321,16 @@ pub(super) async fn add_key(node: &Client, fleet: &str, factory: &Factory) -> Do
         ..
     } = node.get(&path).await?;
 
-    if !fingerprints.contains(&factory.public.fingerprint()) {
-        keys.push(keys::write_public(&factory.public));
-        let document = Document {
+    if !fingerprints.contains(&factory.public_key.fingerprint()) {
+        keys.push(keys::public_key_to_pem(&factory.public_key));
+        let definition = Document {
             keys,
             read,
             write,
             rate: Some(rate),
             volume: None,
         };
-        with_retries(|| node.put(&path, &document)).await?;
+        with_retries(|| node.put(&path, &definition)).await?;
     }
     Ok(())
 }

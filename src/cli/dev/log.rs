@@ -1,6 +1,6 @@
-//! Writes the output of a node of `ringfort dev` to a file beside its data directory, and on
-//! request to the terminal. A trial may run for days, so a full file is rotated, and two files are
-//! kept. The node's own log, which `ringfort logs` reads, has more detail.
+//! Writes the output of a `ringfort dev` node to a file beside its data directory, and with
+//! `--verbose` also to the terminal. A dev cluster may run for days, so a full file is rotated, and
+//! two files are kept. The node's own log, which `ringfort logs` reads, has more detail.
 
 use std::fs::File;
 use std::io::Write;
@@ -20,20 +20,21 @@ use ringfort_runtime::worker;
 /// The size limit of each of a node's two log files. It holds days of an idle node's output.
 const DEV_LOG_BYTES_MAX: u64 = 8 * 1024 * 1024;
 
-/// How long to wait for the last lines of a node that has ended. Its child processes may still hold
-/// the pipe open.
+/// How long to wait for the last lines of a node that has exited. The wait is limited, because the
+/// node's child processes may hold the pipe open.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Every command begins its error message with this prefix.
 const FAILURE_PREFIX: &str = "ringfort: ";
 
 /// Copies a node's standard error to its log file for as long as the node runs.
 pub(super) struct NodeLog {
-    relay: JoinHandle<()>,
+    copy_task: JoinHandle<()>,
     last_failure: watch::Receiver<Option<String>>,
 }
 
 impl NodeLog {
-    /// Starts copying. With a `terminal_prefix`, each line also goes to the terminal after it.
+    /// Starts copying. If `terminal_prefix` is set, each line is also printed to the terminal with
+    /// that prefix.
     pub(super) fn spawn(
         path: &Path,
         stderr: ChildStderr,
@@ -41,17 +42,17 @@ impl NodeLog {
     ) -> io::Result<Self> {
         let mut file = RotatingFile::open(path, DEV_LOG_BYTES_MAX)?;
         let (failure_sender, last_failure) = watch::channel(None);
-        let relay = worker::spawn("dev-log", async move {
+        let copy_task = worker::spawn("dev-log", async move {
             let mut stderr = BufReader::new(stderr);
             let mut line = Vec::new();
             while matches!(stderr.read_until(b'\n', &mut line).await, Ok(1..)) {
                 // A full disk must not stop the node: the line is left out.
-                let _full = file.write(&line);
+                let _best_effort = file.write(&line);
 
                 let text = String::from_utf8_lossy(&line);
                 let text = text.trim_end();
-                if let Some(name) = &terminal_prefix {
-                    output::note(format_args!("{name} {text}"));
+                if let Some(prefix) = &terminal_prefix {
+                    output::note(format_args!("{prefix} {text}"));
                 }
                 if let Some(failure) = text.strip_prefix(FAILURE_PREFIX) {
                     failure_sender.send_replace(Some(failure.to_owned()));
@@ -61,7 +62,7 @@ impl NodeLog {
         });
 
         Ok(Self {
-            relay,
+            copy_task,
             last_failure,
         })
     }
@@ -71,15 +72,16 @@ impl NodeLog {
         self.last_failure.borrow().clone()
     }
 
-    /// Waits for the last lines of a node that has ended.
+    /// Waits until the last lines of a node that has exited are copied, for at most
+    /// [`DRAIN_TIMEOUT`].
     pub(super) async fn drain(&mut self) {
-        if !self.relay.is_finished() {
-            let _held_open = tokio::time::timeout(DRAIN_TIMEOUT, &mut self.relay).await;
+        if !self.copy_task.is_finished() {
+            let _may_time_out = tokio::time::timeout(DRAIN_TIMEOUT, &mut self.copy_task).await;
         }
     }
 }
 
-/// A file of lines that is renamed and started anew when it is full.
+/// A log file that is rotated when it reaches `bytes_max`.
 struct RotatingFile {
     path: PathBuf,
     file: File,
@@ -114,7 +116,7 @@ impl RotatingFile {
     }
 }
 
-/// Returns the path that a full file gets: `n1.log` becomes `n1.log.1`.
+/// Returns the path to which a full file is renamed: `n1.log` becomes `n1.log.1`.
 fn rotated_path(path: &Path) -> PathBuf {
     let mut rotated = path.as_os_str().to_owned();
     rotated.push(".1");
@@ -126,25 +128,25 @@ mod tests {
     use super::RotatingFile;
 
     #[test]
-    fn two_files_keep_the_newest_lines_and_no_more_than_their_bound() {
+    fn rotation_keeps_the_newest_lines_in_two_files_of_limited_size() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("n1.log");
-        for start in 0..2 {
+        for run in 0..2 {
             let mut file = RotatingFile::open(&path, 100).unwrap();
             (0..50).for_each(|line| {
-                file.write(format!("{start} line {line:02}\n").as_bytes())
+                file.write(format!("{run} line {line:02}\n").as_bytes())
                     .unwrap()
             });
         }
         let read = |name: &str| std::fs::read_to_string(dir.path().join(name)).unwrap();
-        let now = read("n1.log");
-        let before = read("n1.log.1");
-        assert!(now.ends_with("1 line 49\n"), "{before}{now}");
-        assert!(now.len() <= 100, "{before}{now}");
-        assert!(before.len() == 100, "{before}{now}");
+        let current = read("n1.log");
+        let rotated = read("n1.log.1");
+        assert!(current.ends_with("1 line 49\n"), "{rotated}{current}");
+        assert!(current.len() <= 100, "{rotated}{current}");
+        assert!(rotated.len() == 100, "{rotated}{current}");
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2);
         assert!(
-            format!("{before}{now}")
+            format!("{rotated}{current}")
                 .lines()
                 .map(|line| &line[7..])
                 .is_sorted(),

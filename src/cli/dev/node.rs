@@ -24,24 +24,25 @@ use ringfort_diagnostics::supervisor;
 use ringfort_proto::alarm_code::Code;
 use ringfort_store::data_dir;
 
-/// A node must be ready within this time; a large journal may have to be replayed.
+/// A node must be ready within this time. It is long, because the node may have to replay a large
+/// journal.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause between two checks of a node's readiness.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Setting this to 0 turns the default backups off. Unlike `backup_dir = "off"`, it still lets a
-/// developer try out `backup_dir`.
+/// Setting this environment variable to 0 turns the default backups off. Unlike `backup_dir =
+/// "off"`, it still lets a developer turn backups on by setting `backup_dir`.
 const BACKUP_SPACE_VARIABLE: &str = "RINGFORT_BACKUP_SPACE";
 
 /// One node of the dev cluster, with its process once it is started.
 pub(super) struct DevNode {
     pub(super) number: u8,
-    pub(super) data: PathBuf,
+    pub(super) data_dir: PathBuf,
     pub(super) url: String,
-    pub(super) http: u16,
+    pub(super) http_port: u16,
     peer_port: u16,
-    /// The preferred port of the app's pages.
-    pub(super) web: u16,
-    /// If set, the node gets this environment instead of inheriting that of this command.
+    /// The preferred port for the app's web pages.
+    pub(super) web_port: u16,
+    /// If set, the node gets exactly these environment variables, and inherits none.
     environment: Option<Vec<(&'static str, OsString)>>,
     pub(super) child: Option<Child>,
     pub(super) log: Option<NodeLog>,
@@ -50,7 +51,8 @@ pub(super) struct DevNode {
 impl DevNode {
     pub(super) fn new(arguments: &DevArguments, number: u8) -> Self {
         let port = |offset: u8| arguments.port.saturating_add(u16::from(offset));
-        // Each kind of port has a range for `NODES_MAX` nodes, so adding nodes moves no port.
+        // Client, peer and web ports each have a range for `NODES_MAX` nodes, so adding nodes does
+        // not change the ports of existing nodes.
         let http = port(number - 1);
         let peer_port = port(NODES_MAX + number - 1);
         let web = port(2 * NODES_MAX + number - 1);
@@ -59,11 +61,11 @@ impl DevNode {
         let url = format!("http://127.0.0.1:{http}");
         Self {
             number,
-            data,
+            data_dir: data,
             url,
-            http,
+            http_port: http,
             peer_port,
-            web,
+            web_port: web,
             environment: None,
             child: None,
             log: None,
@@ -74,11 +76,11 @@ impl DevNode {
         let url = "http://127.0.0.1:0".to_owned();
         Self {
             number: 1,
-            data,
+            data_dir: data,
             url,
-            http: 0,
+            http_port: 0,
             peer_port: 0,
-            web: 0,
+            web_port: 0,
             environment: Some(environment),
             child: None,
             log: None,
@@ -97,26 +99,29 @@ impl DevNode {
             "# As `ringfort dev` started it last.\nlisten = \"{url}\"\npeer_listen = \"127.0.0.1:{peer_port}\"\n"
         );
 
-        // The node has already opened this port, and `WebPort` must not take it for another
-        // program's.
-        let file = self.data.join(config::FILE);
-        let before = std::fs::read_to_string(&file).unwrap_or_default();
-        let web_port = before
+        // Keep the `web_port` line. The node has already opened that port, and without the line
+        // `WebPort` would conclude that another program uses it.
+        let file = self.data_dir.join(config::CONFIG_FILE_NAME);
+        let old_text = std::fs::read_to_string(&file).unwrap_or_default();
+        let web_port_line = old_text
             .lines()
             .find(|line| line.starts_with("web_port"))
             .map(|line| format!("{line}\n"));
-        data_dir::write_whole(&file, (text + &web_port.unwrap_or_default()).as_bytes())
+        data_dir::write_atomically(
+            &file,
+            (text + &web_port_line.unwrap_or_default()).as_bytes(),
+        )
     }
 
     /// Returns the URL that [`Self::save_addresses`] wrote.
     pub(super) fn last_url(&self) -> Option<String> {
-        let text = std::fs::read_to_string(self.data.join(config::FILE)).ok()?;
+        let text = std::fs::read_to_string(self.data_dir.join(config::CONFIG_FILE_NAME)).ok()?;
         text.lines()
             .find_map(|line| Some(line.strip_prefix("listen = ")?.trim_matches('"').to_owned()))
     }
 
     pub(super) fn control_client(&self) -> Client {
-        Client::for_socket(config::control_socket_of(&self.data))
+        Client::for_socket(config::control_socket_of(&self.data_dir))
     }
 
     pub(super) fn pid(&self) -> Option<u32> {
@@ -124,11 +129,16 @@ impl DevNode {
     }
 
     pub(super) fn is_new(&self) -> bool {
-        !self.data.join("identity").join("node.json").exists()
+        !self.data_dir.join("identity").join("node.json").exists()
     }
 
-    /// Starts the node's process. It leads its own process group, and dies with this process.
-    pub(super) fn start(&mut self, join: Option<&Path>, verbose: bool) -> io::Result<()> {
+    /// Starts the node's process. The process leads its own process group, and exits when this
+    /// process does.
+    pub(super) fn start(
+        &mut self,
+        join_token_file: Option<&Path>,
+        verbose: bool,
+    ) -> io::Result<()> {
         let name = self.name();
         let peer_listen = format!("127.0.0.1:{}", self.peer_port);
         let run_arguments = [
@@ -142,14 +152,14 @@ impl DevNode {
             "--data",
         ];
         let mut run_arguments: Vec<OsString> = run_arguments.map(OsString::from).to_vec();
-        run_arguments.push((&self.data).into());
-        if let Some(token) = join {
+        run_arguments.push((&self.data_dir).into());
+        if let Some(token_file) = join_token_file {
             let mut token_argument = OsString::from("@");
-            token_argument.push(token);
+            token_argument.push(token_file);
             run_arguments.extend(["--join".into(), token_argument]);
         }
 
-        let mut command = Command::new(program::own()?);
+        let mut command = Command::new(program::own_path()?);
         if let Some(environment) = &self.environment {
             command.env_clear().envs(environment.iter().cloned());
         }
@@ -174,18 +184,18 @@ impl DevNode {
 
     /// Returns a path such as `DIR/n1.log`.
     pub(super) fn log_path(&self) -> PathBuf {
-        self.data.with_extension("log")
+        self.data_dir.with_extension("log")
     }
 
-    /// Waits until the process has ended. Never returns if none was started.
-    pub(super) async fn ended(&mut self) -> Option<ExitStatus> {
+    /// Waits until the node's process has exited. Never returns if the node was not started.
+    pub(super) async fn wait_for_exit(&mut self) -> Option<ExitStatus> {
         match &mut self.child {
             Some(child) => child.wait().await.ok(),
             None => std::future::pending().await,
         }
     }
 
-    /// Explains why the node ended or timed out during its start.
+    /// Explains why the node exited or timed out while starting.
     async fn startup_failure(&mut self, exit: Exit, status_text: &str) -> Failure {
         let reason = match &mut self.log {
             Some(log) => {
@@ -210,10 +220,11 @@ impl DevNode {
         )
     }
 
-    /// Describes the end of a node that had been serving.
-    pub(super) fn describe_end(&self, subject: &str, status: Option<ExitStatus>) -> String {
+    /// Returns the message for a node that has exited after it had been serving. `subject` names
+    /// the node.
+    pub(super) fn describe_exit(&self, subject: &str, status: Option<ExitStatus>) -> String {
         let status_text = describe_status(status);
-        let data = self.data.display();
+        let data = self.data_dir.display();
         let log = self.log_path();
         let restart_advice = format!("`ringfort run --data {data}` starts it again");
         format!(
@@ -235,10 +246,10 @@ pub(super) async fn wait_until_started(node: &mut DevNode) -> Done {
     let pid = node.pid();
     let failure = tokio::select! {
         ready = wait_until_ready(&control_client, pid) => ready.err().map(|Failure { exit, message, .. }| {
-            let waited = || format!("is not ready after {} s: {message}", READY_TIMEOUT.as_secs());
-            (exit, if exit == Exit::Denied { message.clone() } else { waited() })
+            let timeout_message = || format!("is not ready after {} s: {message}", READY_TIMEOUT.as_secs());
+            (exit, if exit == Exit::Denied { message.clone() } else { timeout_message() })
         }),
-        status = node.ended() => Some((exit_from_status(status), describe_status(status))),
+        status = node.wait_for_exit() => Some((exit_from_status(status), describe_status(status))),
     };
 
     if let Some((exit, status_text)) = failure {
@@ -273,20 +284,23 @@ pub(super) async fn wait_until_settled(nodes: &[DevNode]) -> Done {
     Ok(())
 }
 
-async fn is_settled(node: &DevNode, count: usize) -> Result<bool, Failure> {
+async fn is_settled(node: &DevNode, node_count: usize) -> Result<bool, Failure> {
     let control_client = node.control_client();
-    let up = control_client
+    let up_count = control_client
         .get::<Members>("/v1/members")
         .await?
         .members
         .iter()
-        .filter(|it| it.state == Liveness::Up)
+        .filter(|member| member.state == Liveness::Up)
         .count();
     let Status { ring, .. } = control_client.get("/v1/status").await?;
 
-    // A second node owns nothing until there is a third.
-    let expected_owners = if count == 2 { 1 } else { count };
-    Ok(up >= count && ring.nodes.len() >= expected_owners && ring.moving == 0 && ring.behind == 0)
+    // In a cluster of two, the second node owns no partitions until a third node joins.
+    let expected_owners = if node_count == 2 { 1 } else { node_count };
+    Ok(up_count >= node_count
+        && ring.nodes.len() >= expected_owners
+        && ring.moving == 0
+        && ring.behind == 0)
 }
 
 pub(super) fn exit_from_status(status: Option<ExitStatus>) -> Exit {
@@ -296,7 +310,7 @@ pub(super) fn exit_from_status(status: Option<ExitStatus>) -> Exit {
         .unwrap_or(Exit::Internal)
 }
 
-/// Describes how a process ended, as a phrase to follow its name.
+/// Describes how a process exited, as a phrase to follow the name of the process.
 fn describe_status(status: Option<ExitStatus>) -> String {
     match status {
         Some(status) if status.signal().is_some() => format!("was killed ({status})"),
@@ -305,7 +319,7 @@ fn describe_status(status: Option<ExitStatus>) -> String {
     }
 }
 
-/// Stops a node if it still runs. Returns false if it then exits with a failure.
+/// Stops a node if it is still running. Returns false if the node then exits with a failure status.
 pub(super) async fn stop(node: &mut Child) -> bool {
     let pid = node
         .id()
@@ -313,8 +327,8 @@ pub(super) async fn stop(node: &mut Child) -> bool {
         .and_then(Pid::from_raw);
     let Some(pid) = pid else { return true };
 
-    // The node may have just ended, and then there is nothing to stop.
-    let _ended = rustix::process::kill_process(pid, Signal::TERM);
+    // The signal fails if the node has just exited, and then there is nothing to stop.
+    let _may_have_exited = rustix::process::kill_process(pid, Signal::TERM);
     node.wait().await.is_ok_and(|status| status.success())
 }
 
@@ -325,17 +339,17 @@ async fn wait_until_ready(control_client: &Client, pid: Option<u32>) -> Result<(
             Err(failure) if failure.exit != Exit::Denied && time::mono() < deadline => {
                 tokio::time::sleep(READY_POLL_INTERVAL).await
             }
-            other => return other,
+            result => return result,
         }
     }
 }
 
-/// Checks that the responding node is ready, and is the one that this command started. Another node
-/// on the same data directory would respond too.
+/// Checks that the responding node is ready, and that it is the process that this command started.
+/// Another node that runs on the same data directory would respond too.
 async fn check_ready(control_client: &Client, pid: Option<u32>) -> Result<(), Failure> {
     control_client.get_bytes("/readyz").await?;
     let status: Status = control_client.get("/v1/status").await?;
-    let worker = i32::try_from(status.worker_pid).ok();
+    let worker_pid = i32::try_from(status.worker_pid).ok();
 
     if status
         .alarms
@@ -349,10 +363,11 @@ async fn check_ready(control_client: &Client, pid: Option<u32>) -> Result<(), Fa
         ));
     }
 
-    let group = worker
+    let process_group = worker_pid
         .and_then(Pid::from_raw)
-        .and_then(|worker| rustix::process::getpgid(Some(worker)).ok());
-    if group.map(|group| group.as_raw_nonzero().get().unsigned_abs()) == pid {
+        .and_then(|worker_pid| rustix::process::getpgid(Some(worker_pid)).ok());
+    if process_group.map(|process_group| process_group.as_raw_nonzero().get().unsigned_abs()) == pid
+    {
         return Ok(());
     }
     Err(Failure::new(

@@ -1,5 +1,5 @@
-//! Gives each node of `ringfort dev` a port for the app's pages. The nodes share one address, so
-//! the cluster's setting cannot do that.
+//! Gives each node of `ringfort dev` its own port for the app's web pages. The cluster-wide
+//! `web_port` setting cannot be used, because all nodes share one IP address.
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::PathBuf;
@@ -17,48 +17,49 @@ use ringfort_store::data_dir;
 pub(super) struct WebPort {
     node: Client,
     config_file: PathBuf,
-    preferred: u16,
+    preferred_port: u16,
 }
 
 impl WebPort {
     pub(super) fn new(node: &DevNode) -> Self {
         Self {
             node: node.control_client(),
-            config_file: node.data.join(ringfort_config::FILE),
-            preferred: node.web,
+            config_file: node.data_dir.join(ringfort_config::CONFIG_FILE_NAME),
+            preferred_port: node.web_port,
         }
     }
 
     /// Configures and opens the port, and returns the URL of the pages.
     pub(super) async fn open(&self) -> Result<String, Failure> {
-        let failed = |error| Failure::io(self.config_file.display(), &error);
-        let text = std::fs::read_to_string(&self.config_file).map_err(failed)?;
+        let io_failure = |error| Failure::io(self.config_file.display(), &error);
+        let text = std::fs::read_to_string(&self.config_file).map_err(io_failure)?;
 
-        // After a restart, the node itself holds the port. It reports its URL only once it has
-        // loaded the app.
-        let is_configured = text.contains(&format!("web_port = \"{}\"", self.preferred));
-        let is_usable = TcpListener::bind((Ipv4Addr::LOCALHOST, self.preferred)).is_ok()
-            || (is_configured && with_retries(|| url(&self.node)).await.is_ok());
+        // After a restart, the port may be in use by the node itself. The node reports its web URL
+        // only once it has loaded the app, so that request is retried.
+        let is_configured = text.contains(&format!("web_port = \"{}\"", self.preferred_port));
+        let is_usable = TcpListener::bind((Ipv4Addr::LOCALHOST, self.preferred_port)).is_ok()
+            || (is_configured && with_retries(|| fetch_web_url(&self.node)).await.is_ok());
         let port = if is_usable {
-            self.preferred.to_string()
+            self.preferred_port.to_string()
         } else {
             "any".to_owned()
         };
 
         let other_lines =
             Vec::from_iter(text.lines().filter(|line| !line.starts_with("web_port"))).join("\n");
-        data_dir::write_whole(
+        data_dir::write_atomically(
             &self.config_file,
             format!("{other_lines}\nweb_port = \"{port}\"\n").as_bytes(),
         )
-        .map_err(failed)?;
+        .map_err(io_failure)?;
 
         with_retries(|| self.node.request(Method::POST, "/v1/config/reload")).await?;
-        with_retries(|| url(&self.node)).await
+        with_retries(|| fetch_web_url(&self.node)).await
     }
 }
 
-pub(super) async fn url(node: &Client) -> Result<String, Failure> {
+/// Asks the node for the URL of the app's web pages.
+pub(super) async fn fetch_web_url(node: &Client) -> Result<String, Failure> {
     let url = node
         .get::<AppStatus>("/v1/app")
         .await?

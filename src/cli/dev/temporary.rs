@@ -1,5 +1,5 @@
-//! A lone node with one app, for one test of `ringfort app test`. Dropping it leaves nothing
-//! behind.
+//! A single node that runs one app for one test of `ringfort app test`. Dropping it kills the node
+//! and deletes its files.
 
 use std::path::Path;
 
@@ -16,16 +16,19 @@ use ringfort_apps::package::Package;
 use ringfort_base::exit::Exit;
 use ringfort_base::redact::Redacted;
 use ringfort_diagnostics::status::Status;
-use ringfort_features::fleets::jwt::Factory;
+use ringfort_features::fleets::jwt::TokenIssuer;
 use ringfort_runtime::drill;
 use ringfort_store::data_dir;
 
+/// The name of the fault-injection file, which the node polls. See [`drill`].
 const DRILL_FILE: &str = "drill";
 
 pub(crate) struct TemporaryNode {
-    pub(crate) owner: Client,
+    /// A client for the control socket, which has all rights without a token.
+    pub(crate) control_client: Client,
     target: Target,
-    factory: Factory,
+    /// Signs device tokens.
+    factory: TokenIssuer,
     _process: KillOnDrop,
     dir: TempDir,
 }
@@ -46,10 +49,11 @@ impl Drop for KillOnDrop {
 }
 
 impl TemporaryNode {
-    /// Starts a node and deploys the package. The app's sources may import the files in `source`.
-    pub(crate) async fn start(source: &Path, package: &Package) -> Result<Self, Failure> {
-        let failed = |error| Failure::io("the temporary node", &error);
-        let dir = TempDir::with_prefix("ringfort-test-").map_err(failed)?;
+    /// Starts a node and deploys the package. The app's import sources may read the files in
+    /// `app_dir`.
+    pub(crate) async fn start(app_dir: &Path, package: &Package) -> Result<Self, Failure> {
+        let io_failure = |error| Failure::io("the temporary node", &error);
+        let dir = TempDir::with_prefix("ringfort-test-").map_err(io_failure)?;
         let environment = vec![
             (drill::CUT_FILE, dir.path().join(DRILL_FILE).into()),
             ("RINGFORT_APP_UNSIGNED", "true".into()),
@@ -57,27 +61,27 @@ impl TemporaryNode {
             ("RINGFORT_DISK_RESERVE", "16MiB".into()),
             (
                 "RINGFORT_IMPORT_DIR",
-                source.canonicalize().map_err(failed)?.into(),
+                app_dir.canonicalize().map_err(io_failure)?.into(),
             ),
         ];
 
         let mut process = KillOnDrop(DevNode::on_free_ports(dir.path().join("n1"), environment));
-        process.0.start(None, false).map_err(failed)?;
+        process.0.start(None, false).map_err(io_failure)?;
         node::wait_until_started(&mut process.0).await?;
-        let owner = process.0.control_client();
-        let Status { addresses, .. } = owner.get("/v1/status").await?;
+        let control_client = process.0.control_client();
+        let Status { addresses, .. } = control_client.get("/v1/status").await?;
         let target = Target::parse(addresses.first().map_or("", String::as_str))?;
 
-        app::deploy(&owner, &package.bytes).await?;
+        app::deploy(&control_client, &package.bytes).await?;
 
         let factory = app::open_factory(&dir.path().join(app::FACTORY_KEY))?;
         for fleet in package.manifest.fleets.keys() {
-            app::add_key(&owner, fleet, &factory).await?;
+            app::add_key(&control_client, fleet, &factory).await?;
         }
-        app::generate_missing_secrets(&owner).await?;
+        app::generate_missing_secrets(&control_client).await?;
 
         Ok(Self {
-            owner,
+            control_client,
             target,
             factory,
             _process: process,
@@ -85,7 +89,8 @@ impl TemporaryNode {
         })
     }
 
-    pub(crate) fn device(
+    /// Returns a client that authenticates as the device `id` of `fleet`.
+    pub(crate) fn device_client(
         &self,
         fleet: &str,
         id: &str,
@@ -93,26 +98,26 @@ impl TemporaryNode {
     ) -> Result<Client, Failure> {
         let token = self
             .factory
-            .token_with_claims(fleet, id, None, claims)
+            .issue_token_with_claims(fleet, id, None, claims)
             .map_err(Failure::bad_data)?;
         Ok(Client::new(self.target.clone(), Some(Redacted::new(token))))
     }
 
     /// Returns a client for the web port.
-    pub(crate) async fn browser(&self) -> Result<Client, Failure> {
+    pub(crate) async fn web_client(&self) -> Result<Client, Failure> {
         Ok(Client::new(
-            Target::parse(&pages::url(&self.owner).await?)?,
+            Target::parse(&pages::fetch_web_url(&self.control_client).await?)?,
             None,
         ))
     }
 
     /// Creates or changes a user, and returns the cookie of a new session.
     pub(crate) async fn sign_in(&self, name: &str, rights: &Value) -> Result<String, Failure> {
-        self.owner
+        self.control_client
             .put(&format!("/v1/users/{}", escape(name.as_bytes())), rights)
             .await?;
         let link = self
-            .owner
+            .control_client
             .post("/v1/sign-in-links", &json!({ "user": name }))
             .await?;
 
@@ -128,9 +133,10 @@ impl TemporaryNode {
             .ok_or_else(|| Failure::new(Exit::Internal, "the sign-in has set no cookie"))
     }
 
-    /// Moves the node's clock ahead. It takes effect when the node next reads its drill file.
+    /// Sets the node's clock `seconds` ahead of real time. This takes effect when the node next
+    /// polls [`DRILL_FILE`].
     pub(crate) fn set_clock_ahead(&self, seconds: u64) -> Done {
-        data_dir::write_whole(
+        data_dir::write_atomically(
             &self.dir.path().join(DRILL_FILE),
             format!("clock={seconds}").as_bytes(),
         )

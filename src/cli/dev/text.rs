@@ -7,7 +7,7 @@ use crate::output::Failure;
 use crate::transfer::ImportArguments;
 use ringfort_transfer::import::ImportReport;
 
-/// Announces the start of new nodes, of existing nodes, or of both.
+/// Returns the message that announces which new and existing nodes are started.
 pub(super) fn start_message(dir: &Path, existing: &[String], new: &[String]) -> String {
     let dir = dir.display();
     match (existing, new) {
@@ -66,13 +66,13 @@ pub(super) fn import_summary(
         .errors
         .first()
         .map_or((0, "no reason was given"), |it| (it.line, &it.reason));
-    let which = if rejected == 1 {
+    let rejected_row_label = if rejected == 1 {
         "it is"
     } else {
         "the first is"
     };
     text.push_str(&format!(
-        ", {rejected} rejected; {which} line {line}: {reason}"
+        ", {rejected} rejected; {rejected_row_label} line {line}: {reason}"
     ));
 
     if stored + unchanged == 0 {
@@ -82,7 +82,7 @@ pub(super) fn import_summary(
     }
 }
 
-/// Returns a command that reads a value, escaped so that it can be pasted into a shell.
+/// Returns a `curl` command that reads a value, escaped so that it can be pasted into a shell.
 pub(super) fn curl_command(url: &str, token: &str, bucket: &str, key: &str) -> String {
     let bucket = escape(bucket.as_bytes());
     let key = escape(key.as_bytes());
@@ -99,7 +99,7 @@ mod tests {
     use crate::transfer::ImportArguments;
 
     #[test]
-    fn a_second_start_reports_that_it_continues() {
+    fn start_messages_name_the_nodes_and_the_fault_tolerance() {
         let names = |numbers: &[u8]| {
             numbers
                 .iter()
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn rejected_rows_are_reported_and_fail_only_if_nothing_else_was_read() {
+    fn import_summary_fails_only_if_every_row_was_rejected() {
         let import = ImportArguments {
             bucket: "b".to_owned(),
             file: "f.csv".into(),
@@ -155,8 +155,12 @@ mod tests {
             import_summary(&import, &report(0, 2, 0)).unwrap(),
             "b: 0 stored from f.csv, 2 were there already"
         );
-        let one = "b: 2 stored from f.csv, 1 rejected; it is line 3: the key is empty";
-        assert_eq!(import_summary(&import, &report(2, 0, 1)).unwrap(), one);
+        let one_rejected_summary =
+            "b: 2 stored from f.csv, 1 rejected; it is line 3: the key is empty";
+        assert_eq!(
+            import_summary(&import, &report(2, 0, 1)).unwrap(),
+            one_rejected_summary
+        );
         assert!(
             import_summary(&import, &report(0, 2, 2))
                 .unwrap()
@@ -166,8 +170,9 @@ mod tests {
     }
 
     #[test]
-    fn a_key_of_any_kind_is_pasted_as_it_is() {
-        let line = "curl -H 'Authorization: Bearer t' http://h/v1/kv/b/it%27s%20%24HOME%2F%C3%BC";
-        assert_eq!(curl_command("http://h", "t", "b", "it's $HOME/ü"), line);
+    fn curl_command_escapes_shell_characters_in_the_key() {
+        let expected =
+            "curl -H 'Authorization: Bearer t' http://h/v1/kv/b/it%27s%20%24HOME%2F%C3%BC";
+        assert_eq!(curl_command("http://h", "t", "b", "it's $HOME/ü"), expected);
     }
 }

@@ -1,8 +1,8 @@
-//! Reads a file for an upload, and fails before its last bytes if the file was overwritten
-//! meanwhile.
+//! Reads a file for an upload. If the file was overwritten during the upload, the read of its last
+//! bytes fails.
 //!
-//! A node would store the mix of old and new bytes under a valid digest. Appending is harmless,
-//! because the upload ends at the length that the file had at its start.
+//! Without this check, a node would store a mix of old and new bytes with a valid digest. Appending
+//! to the file is harmless, because only the file's original length is uploaded.
 
 use std::fs::File;
 use std::io::{self, Read, Seek};
@@ -15,19 +15,20 @@ use sha2::{Digest, Sha256};
 pub(super) struct CheckedReader {
     file: io::Take<File>,
     len: u64,
-    modified: SystemTime,
+    modified_at_start: SystemTime,
     digest: Sha256,
     has_changed: Arc<AtomicBool>,
 }
 
 impl CheckedReader {
-    /// Reads the first `len` bytes of `file`. Sets `has_changed` when it fails because of a change.
+    /// Creates a reader for the first `len` bytes of `file`. The reader sets `has_changed` when it
+    /// fails because the file has changed.
     pub(super) fn new(file: File, len: u64, has_changed: Arc<AtomicBool>) -> io::Result<Self> {
-        let modified = file.metadata()?.modified()?;
+        let modified_at_start = file.metadata()?.modified()?;
         Ok(Self {
             file: file.take(len),
             len,
-            modified,
+            modified_at_start,
             digest: Sha256::new(),
             has_changed,
         })
@@ -35,14 +36,14 @@ impl CheckedReader {
 
     fn was_overwritten(&self) -> io::Result<bool> {
         let mut file = self.file.get_ref();
-        if file.metadata()?.modified()? == self.modified {
+        if file.metadata()?.modified()? == self.modified_at_start {
             return Ok(false);
         }
 
-        let mut current = digest_io::IoWrapper(Sha256::new());
+        let mut current_digest = digest_io::IoWrapper(Sha256::new());
         file.rewind()?;
-        io::copy(&mut file.take(self.len), &mut current)?;
-        Ok(current.0.finalize() != self.digest.clone().finalize())
+        io::copy(&mut file.take(self.len), &mut current_digest)?;
+        Ok(current_digest.0.finalize() != self.digest.clone().finalize())
     }
 }
 

@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 use crate::client::{Client, NodeResponse};
 use crate::output::{self, Done, Failure};
 use crate::transfer::TransferProgress;
-use ringfort_base::checksum::Running;
+use ringfort_base::checksum::IncrementalSha256;
 use ringfort_base::exit::Exit;
 use ringfort_base::user_file::{self, Output};
 use ringfort_base::{codec, time, units};
@@ -20,18 +20,19 @@ use ringfort_net::client::full_body;
 
 /// A connection that delivers nothing for this long is opened again.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// The command gives up after this long without a new byte. A restart of the node takes less.
+/// The command gives up after this long without a new byte. It is longer than a restart of the
+/// node.
 const NO_PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// The most times that a download starts over because the file was replaced.
+/// How many times a download may start over because the stored file was replaced.
 const RESTARTS_MAX: u32 = 3;
 
 struct Download<'d> {
     file: &'d Path,
     destination: Output,
-    written: u64,
-    digest: Running,
-    /// The SHA-256 of the version that this run receives.
+    written_bytes: u64,
+    digest: IncrementalSha256,
+    /// The SHA-256 of the file version that is being downloaded, from the node's ETag.
     expected_sha256: Option<[u8; 32]>,
     restarts: u32,
     progress: TransferProgress,
@@ -40,17 +41,17 @@ struct Download<'d> {
 
 pub(super) async fn get(client: &Client, path: &str, file: &Path, as_json: bool) -> Done {
     let mut download = Download::open(file).map_err(|error| Failure::io(file.display(), &error))?;
-    if download.written > 0 {
+    if download.written_bytes > 0 {
         output::note(format_args!(
             "resuming after {}",
-            units::size(download.written)
+            units::size(download.written_bytes)
         ));
     }
 
     let result = download.run(client, path).await;
     let Download {
         destination,
-        written,
+        written_bytes,
         digest,
         progress,
         ..
@@ -65,11 +66,11 @@ pub(super) async fn get(client: &Client, path: &str, file: &Path, as_json: bool)
     match as_json {
         _ if user_file::is_stdout(file) => {}
         true => output::json(
-            &json!({ "file": file.to_string_lossy(), "size": written, "sha256": sha256 }),
+            &json!({ "file": file.to_string_lossy(), "size": written_bytes, "sha256": sha256 }),
         ),
         false => output::note(format_args!(
             "{} written to {}; SHA-256 {sha256}",
-            units::size(written),
+            units::size(written_bytes),
             file.display()
         )),
     }
@@ -86,18 +87,18 @@ fn stall_failure<E>(_elapsed: E) -> Failure {
 impl<'d> Download<'d> {
     fn open(file: &'d Path) -> io::Result<Self> {
         let mut destination = Output::resume(file)?;
-        let mut digest = Running::default();
-        let mut written = 0;
-        destination.read_kept(|chunk| {
+        let mut digest = IncrementalSha256::default();
+        let mut written_bytes = 0;
+        destination.read_existing_part(|chunk| {
             digest.add(chunk);
-            written += chunk.len() as u64;
+            written_bytes += chunk.len() as u64;
         })?;
 
         let progress = TransferProgress::new(None, "downloading", false);
         Ok(Self {
             file,
             destination,
-            written,
+            written_bytes,
             digest,
             expected_sha256: None,
             restarts: 0,
@@ -140,12 +141,12 @@ impl<'d> Download<'d> {
 
     /// Requests the remaining bytes once. Succeeds when the node has no more bytes to send.
     async fn fetch_rest(&mut self, client: &Client, path: &str) -> Done {
-        let range = format!("bytes={}-", self.written);
+        let range = format!("bytes={}-", self.written_bytes);
         let etag = self
             .expected_sha256
             .map(|sha256| format!("\"{}\"", codec::hex(&sha256)));
         let mut headers = Vec::new();
-        if self.written > 0 {
+        if self.written_bytes > 0 {
             headers.push(("range", range.as_str()));
             headers.extend(etag.as_deref().map(|etag| ("if-range", etag)));
         }
@@ -180,10 +181,10 @@ impl<'d> Download<'d> {
         let etag_sha256 = response
             .header("etag")
             .and_then(|etag| codec::from_hex(etag.trim_start_matches("W/").trim_matches('"')));
-        let missing = || Failure::bad_data("the response has no SHA-256 as its ETag");
-        self.expected_sha256 = Some(etag_sha256.ok_or_else(missing)?);
+        let missing_etag_failure = || Failure::bad_data("the response has no SHA-256 as its ETag");
+        self.expected_sha256 = Some(etag_sha256.ok_or_else(missing_etag_failure)?);
 
-        if status == StatusCode::OK && self.written > 0 {
+        if status == StatusCode::OK && self.written_bytes > 0 {
             self.restart()?;
         }
         if status == StatusCode::RANGE_NOT_SATISFIABLE {
@@ -200,8 +201,8 @@ impl<'d> Download<'d> {
             .unwrap_or(0);
         self.progress
             .bar
-            .set_length(self.written.saturating_add(remaining));
-        self.progress.bar.set_position(self.written);
+            .set_length(self.written_bytes.saturating_add(remaining));
+        self.progress.bar.set_position(self.written_bytes);
         self.progress.bar.reset_eta();
 
         let is_stdout = user_file::is_stdout(self.file);
@@ -215,16 +216,16 @@ impl<'d> Download<'d> {
             .map_err(as_retryable)?
         {
             // `output::raw` escapes control characters if standard output is a terminal.
-            let written = if is_stdout {
+            let write_result = if is_stdout {
                 output::raw(&chunk)
             } else {
                 self.destination.write_all(&chunk)
             };
-            written.map_err(|error| Failure::io(self.file.display(), &error))?;
+            write_result.map_err(|error| Failure::io(self.file.display(), &error))?;
 
             self.digest.add(&chunk);
-            self.written += chunk.len() as u64;
-            self.progress.sent(chunk.len());
+            self.written_bytes += chunk.len() as u64;
+            self.progress.add_bytes(chunk.len());
             self.last_progress = time::mono();
         }
         Ok(())
@@ -246,8 +247,8 @@ impl<'d> Download<'d> {
         self.progress
             .bar
             .suspend(|| output::note(format_args!("{reason}; beginning again")));
-        self.written = 0;
-        self.digest = Running::default();
+        self.written_bytes = 0;
+        self.digest = IncrementalSha256::default();
         Ok(())
     }
 }

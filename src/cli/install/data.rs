@@ -16,11 +16,11 @@ use rustix::io::Errno;
 use crate::output;
 use ringfort_config as config;
 
-/// Makes the data directory, stores the join token there, and gives everything to the service's
-/// user and group.
+/// Creates the data directory, stores the join token there, and makes the service's user and group
+/// the owners of everything in it.
 pub(super) fn prepare(
     data: &Path,
-    join: Option<&str>,
+    join_token: Option<&str>,
     owner: Option<(u32, u32)>,
 ) -> io::Result<()> {
     if !data.exists() {
@@ -28,8 +28,8 @@ pub(super) fn prepare(
         fs::set_permissions(data, fs::Permissions::from_mode(0o700))?;
     }
 
-    if let Some(token) = join {
-        replace(&data.join(config::JOIN_FILE), token.as_bytes())?;
+    if let Some(token) = join_token {
+        replace_atomically(&data.join(config::JOIN_FILE), token.as_bytes())?;
     }
 
     let Some((user, group)) = owner else {
@@ -43,22 +43,26 @@ pub(super) fn prepare(
     )
 }
 
-/// Moves the configuration into the data directory, and closes the directory to any later user who
-/// gets the service's user id. The contents keep their owner: if they became root's, root would
-/// trust programs and links that the service left there.
-pub(super) fn keep(data: &Path, configuration: &Path) -> io::Result<()> {
+/// Preserves the data after an uninstallation. Moves the configuration into the data directory, and
+/// makes the directory accessible only to root, because another user may later get the service's
+/// user id. The contents keep their owner: if they became root's, root would trust programs and
+/// links that the service left there.
+pub(super) fn preserve_after_uninstall(data: &Path, configuration: &Path) -> io::Result<()> {
     chown(data, Some(0), Some(0))?;
     fs::set_permissions(data, fs::Permissions::from_mode(0o700))?;
 
     if configuration.exists() {
-        replace(&data.join(config::FILE), &fs::read(configuration)?)?;
+        replace_atomically(
+            &data.join(config::CONFIG_FILE_NAME),
+            &fs::read(configuration)?,
+        )?;
         fs::remove_file(configuration)?;
     }
     Ok(())
 }
 
-/// Returns when the node received its cluster's certificate. A join changes this time, and reading
-/// it opens no file of the service.
+/// Returns when the node received its cluster's CA certificate, which changes when the node joins
+/// another cluster. Only metadata is read, so root opens no file that the service controls.
 pub(super) fn in_cluster_since(data: &Path) -> Option<SystemTime> {
     data.join("identity/ca.pem")
         .symlink_metadata()
@@ -66,25 +70,25 @@ pub(super) fn in_cluster_since(data: &Path) -> Option<SystemTime> {
         .ok()
 }
 
-fn replace(file: &Path, bytes: &[u8]) -> io::Result<()> {
+fn replace_atomically(file: &Path, bytes: &[u8]) -> io::Result<()> {
     // The file is replaced atomically, because a partial token would keep the service from
     // starting.
-    let new = file.with_extension("new");
-    let _may_not_exist = fs::remove_file(&new);
+    let temporary_path = file.with_extension("new");
+    let _may_not_exist = fs::remove_file(&temporary_path);
 
     let mut writer = fs::OpenOptions::new()
         .write(true)
         .create_new(true)
         .mode(0o600)
-        .open(&new)?;
+        .open(&temporary_path)?;
 
     writer.write_all(bytes)?;
     writer.sync_all()?;
-    fs::rename(new, file)
+    fs::rename(temporary_path, file)
 }
 
 /// Changes the owner of an entry and of everything below it. Uses file descriptors, because the
-/// service could redirect a path meanwhile.
+/// service could replace a part of a path with a link during the traversal.
 fn chown_recursively(parent: BorrowedFd<'_>, name: &CStr, user: Uid, group: Gid) -> io::Result<()> {
     let entry = match openat(
         parent,
@@ -92,7 +96,7 @@ fn chown_recursively(parent: BorrowedFd<'_>, name: &CStr, user: Uid, group: Gid)
         OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC,
         Mode::empty(),
     ) {
-        // A running service removes files.
+        // A running service may have removed the entry since it was listed.
         Err(Errno::NOENT) => return Ok(()),
         opened => opened?,
     };
@@ -111,7 +115,7 @@ fn chown_recursively(parent: BorrowedFd<'_>, name: &CStr, user: Uid, group: Gid)
             }
         }
     } else if metadata.st_nlink > 1 {
-        // Another hard link to this file may be outside the data directory.
+        // Keep the owner, because another hard link to this file may be outside the data directory.
         if metadata.st_uid != user.as_raw() {
             output::note(format_args!(
                 "{name:?} in the data directory has several hard links and keeps its owner; if the service needs it, \
@@ -134,42 +138,45 @@ mod root {
 
     #[test]
     #[ignore = "needs root, to give files to another user; `tests/run` runs it"]
-    fn install_and_uninstall_follow_no_link_and_make_nothing_of_the_service_roots() {
+    fn install_and_uninstall_follow_no_links_and_give_no_service_file_to_root() {
         let dir = tempfile::tempdir().unwrap();
-        let at = |name: &str| dir.path().join(name);
-        let owner = |name: &str| at(name).metadata().unwrap().uid();
-        fs::create_dir_all(at("data/slots")).unwrap();
-        fs::create_dir(at("other")).unwrap();
+        let path_of = |name: &str| dir.path().join(name);
+        let owner_of = |name: &str| path_of(name).metadata().unwrap().uid();
+        fs::create_dir_all(path_of("data/slots")).unwrap();
+        fs::create_dir(path_of("other")).unwrap();
         for file in [
             "other/soft",
             "other/hard",
             "data/slots/program",
             "configuration",
         ] {
-            fs::write(at(file), file).unwrap();
+            fs::write(path_of(file), file).unwrap();
         }
-        symlink(at("other"), at("data/link")).unwrap();
-        symlink(at("other/soft"), at("data/join")).unwrap();
-        symlink(at("other/soft"), at("data/ringfort.toml")).unwrap();
-        fs::hard_link(at("other/hard"), at("data/hard")).unwrap();
+        symlink(path_of("other"), path_of("data/link")).unwrap();
+        symlink(path_of("other/soft"), path_of("data/join")).unwrap();
+        symlink(path_of("other/soft"), path_of("data/ringfort.toml")).unwrap();
+        fs::hard_link(path_of("other/hard"), path_of("data/hard")).unwrap();
 
-        super::prepare(&at("data"), Some("token"), Some((12_345, 12_345))).unwrap();
+        super::prepare(&path_of("data"), Some("token"), Some((12_345, 12_345))).unwrap();
         assert_eq!(
-            ["data", "data/join", "data/slots/program"].map(owner),
+            ["data", "data/join", "data/slots/program"].map(owner_of),
             [12_345; 3]
         );
-        assert_eq!(["other", "other/soft", "other/hard"].map(owner), [0; 3]);
+        assert_eq!(["other", "other/soft", "other/hard"].map(owner_of), [0; 3]);
 
-        super::keep(&at("data"), &at("configuration")).unwrap();
+        super::preserve_after_uninstall(&path_of("data"), &path_of("configuration")).unwrap();
         assert_eq!(
-            ["data", "data/slots", "data/slots/program"].map(owner),
+            ["data", "data/slots", "data/slots/program"].map(owner_of),
             [0, 12_345, 12_345]
         );
-        assert_eq!(at("data").metadata().unwrap().mode() & 0o777, 0o700);
+        assert_eq!(path_of("data").metadata().unwrap().mode() & 0o777, 0o700);
         assert_eq!(
-            fs::read_to_string(at("data/ringfort.toml")).unwrap(),
+            fs::read_to_string(path_of("data/ringfort.toml")).unwrap(),
             "configuration"
         );
-        assert_eq!(fs::read_to_string(at("other/soft")).unwrap(), "other/soft");
+        assert_eq!(
+            fs::read_to_string(path_of("other/soft")).unwrap(),
+            "other/soft"
+        );
     }
 }

@@ -1,13 +1,13 @@
 //! `ringfort install` on a machine that has the Debian package. The package owns the program and
-//! the unit. A second copy would shadow them and make package upgrades ineffective, so the command
-//! only writes configuration.
+//! the systemd unit. Installing a second copy would shadow them and make package upgrades
+//! ineffective, so the command only writes configuration.
 
 use std::fs;
 use std::path::Path;
 
 use serde_json::Value;
 
-use super::{InstallArguments, InstallFile, LIST, is_privileged_port};
+use super::{INSTALLED_LIST, InstallArguments, InstallFile, is_privileged_port};
 use crate::output;
 use crate::output::Failure;
 use ringfort_base::exit::Exit;
@@ -15,23 +15,24 @@ use ringfort_base::{program, release};
 use ringfort_config as config;
 use ringfort_config::Config;
 
-/// The drop-in that lets the service bind a port below 1024. `installer/deb/postrm` removes it.
-const LOW_PORT: &str = "/etc/systemd/system/ringfort.service.d/low-port.conf";
-const LOW_PORT_RIGHTS: &str = "# Written by `ringfort install`: `listen` has a port below 1024.\n[Service]\n\
+/// The systemd drop-in file that lets the service bind a port below 1024. `installer/deb/postrm`
+/// removes it.
+const LOW_PORT_DROP_IN_PATH: &str = "/etc/systemd/system/ringfort.service.d/low-port.conf";
+const LOW_PORT_DROP_IN_TEXT: &str = "# Written by `ringfort install`: `listen` has a port below 1024.\n[Service]\n\
     CapabilityBoundingSet=CAP_NET_BIND_SERVICE\nAmbientCapabilities=CAP_NET_BIND_SERVICE\nPrivateUsers=no\n";
 
-/// Warns if this program is not the packaged one, or if an earlier installation shadows the
-/// package.
-pub(super) fn announce() {
-    if program::own().is_ok_and(|own| own != Path::new(program::PACKAGED)) {
+/// Warns if the running executable is not the Debian package's, or if an earlier installation
+/// shadows the package.
+pub(super) fn warn_of_conflicts() {
+    if program::own_path().is_ok_and(|executable| executable != Path::new(program::PACKAGED_PATH)) {
         output::note(format_args!(
             "the Debian package is installed, so the service runs {}; this program, release {}, is not installed",
-            program::PACKAGED,
+            program::PACKAGED_PATH,
             release::own()
         ));
     }
 
-    if Path::new(LIST).exists() {
+    if Path::new(INSTALLED_LIST).exists() {
         output::note(
             "an earlier `ringfort install` hides the package's program and unit; `ringfort uninstall` removes its files \
              and keeps the data",
@@ -42,24 +43,27 @@ pub(super) fn announce() {
 /// Returns the files to write. The package includes a configuration file, so the options are edited
 /// into that file.
 pub(super) fn install_files(options: &InstallArguments) -> Result<Vec<InstallFile>, Failure> {
-    let active_file = config::default_file_for(Path::new(config::INSTALLED_DATA));
-    let mut given = options.given_keys();
-    // An empty `--listen` keeps the address of the package's file.
-    given.retain(|(key, value)| *key != "listen" || !value.is_empty());
+    let active_file = config::default_file_for(Path::new(config::INSTALLED_DATA_DIR));
+    let mut entries = options.config_entries();
+    // An empty `--listen` keeps the address in the package's configuration file.
+    entries.retain(|(key, value)| *key != "listen" || !value.is_empty());
 
-    let refused = |error| Failure::new(Exit::Config, format!("{error}; nothing was changed"));
-    let requested = Config::load(None, std::iter::empty(), &given).map_err(refused)?;
+    let to_failure = |error| Failure::new(Exit::Config, format!("{error}; nothing was changed"));
+    let requested_config = Config::load(None, std::iter::empty(), &entries).map_err(to_failure)?;
 
     let mut files = Vec::new();
-    if requested
+    if requested_config
         .listen()
         .iter()
         .any(|url| is_privileged_port(&url.to_string()))
     {
-        files.push(InstallFile::public(LOW_PORT, LOW_PORT_RIGHTS.into()));
+        files.push(InstallFile::public(
+            LOW_PORT_DROP_IN_PATH,
+            LOW_PORT_DROP_IN_TEXT.into(),
+        ));
     }
 
-    if given.is_empty() {
+    if entries.is_empty() {
         return Ok(files);
     }
     if active_file != Path::new(config::DEFAULT_FILE) {
@@ -73,10 +77,10 @@ pub(super) fn install_files(options: &InstallArguments) -> Result<Vec<InstallFil
         ));
     }
 
-    let before = fs::read_to_string(&active_file)
+    let old_text = fs::read_to_string(&active_file)
         .map_err(|error| Failure::io(active_file.display(), &error))?;
-    let text = with_values(&before, &given);
-    Config::from_text(&text).map_err(|_spans_lines| {
+    let text = with_values(&old_text, &entries);
+    Config::from_text(&text).map_err(|_edit_broke_the_file| {
         let why = format!(
             "{} cannot be edited; write --listen, --name and --zone there",
             active_file.display()
@@ -88,17 +92,18 @@ pub(super) fn install_files(options: &InstallArguments) -> Result<Vec<InstallFil
     Ok(files)
 }
 
-/// Replaces the line of each key, or adds one. All other lines stay.
-fn with_values(text: &str, given: &[(&'static str, String)]) -> String {
+/// Returns the configuration `text` with each of `entries` set: the key's line is replaced, or
+/// appended if there is none. All other lines stay.
+fn with_values(text: &str, entries: &[(&'static str, String)]) -> String {
     let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
-    for (key, value) in given {
-        let new = format!("{key} = {}", Value::from(value.as_str()));
+    for (key, value) in entries {
+        let new_line = format!("{key} = {}", Value::from(value.as_str()));
         match lines.iter_mut().find(|line| {
             line.split_once('=')
                 .is_some_and(|(name, _)| name.trim() == *key)
         }) {
-            Some(line) => *line = new,
-            None => lines.push(new),
+            Some(line) => *line = new_line,
+            None => lines.push(new_line),
         }
     }
     lines.join("\n") + "\n"
@@ -108,11 +113,11 @@ fn with_values(text: &str, given: &[(&'static str, String)]) -> String {
 mod tests {
     #[test]
     fn options_replace_their_lines_and_leave_the_others() {
-        let given = [
+        let entries = [
             ("listen", "https://0.0.0.0:443".to_owned()),
             ("name", "b".to_owned()),
         ];
-        let text = super::with_values("# name = \"a\"\n listen= \"x\"\nnames = \"c\"", &given);
+        let text = super::with_values("# name = \"a\"\n listen= \"x\"\nnames = \"c\"", &entries);
         assert_eq!(
             text,
             "# name = \"a\"\nlisten = \"https://0.0.0.0:443\"\nnames = \"c\"\nname = \"b\"\n"

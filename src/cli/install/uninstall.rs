@@ -7,8 +7,8 @@ use std::path::Path;
 use clap::Args;
 
 use super::{
-    InstallArguments, LIST, USER, check_machine, data, owner, package, run_program, systemctl,
-    write_each,
+    INSTALLED_LIST, InstallArguments, USER, data, package, require_root_and_systemd, run_program,
+    service_user_ids, systemctl, write_each,
 };
 use crate::output;
 use crate::output::{Done, Failure};
@@ -20,7 +20,7 @@ use ringfort_config as config;
 /// Options of `ringfort uninstall`.
 #[derive(Args, Debug)]
 pub struct UninstallArguments {
-    /// Delete the data of this machine, too
+    /// Also delete this machine's data
     #[arg(long, requires = "confirm")]
     purge: bool,
     /// The name of this machine, to confirm --purge
@@ -33,14 +33,14 @@ pub struct UninstallArguments {
 /// # Errors
 /// Fails if nothing is installed, or if `--confirm` is not the machine's name.
 pub fn uninstall(options: &UninstallArguments) -> Done {
-    check_machine()?;
+    require_root_and_systemd()?;
     if program::is_packaged() {
         return remove_files_shadowing_package(options);
     }
 
-    let Ok(list) = fs::read_to_string(LIST) else {
+    let Ok(installed_paths) = fs::read_to_string(INSTALLED_LIST) else {
         let why = format!(
-            "{LIST} is missing, so `ringfort install` did not run here; nothing was changed"
+            "{INSTALLED_LIST} is missing, so `ringfort install` did not run here; nothing was changed"
         );
         return Err(Failure::new(Exit::NoInput, why));
     };
@@ -54,17 +54,17 @@ pub fn uninstall(options: &UninstallArguments) -> Done {
     }
 
     systemctl(&["disable", "--now", "--quiet", "ringfort"])?;
-    let data = Path::new(config::INSTALLED_DATA);
+    let data = Path::new(config::INSTALLED_DATA_DIR);
     let data_result = if options.purge {
         fs::remove_dir_all(data)
     } else {
-        data::keep(data, Path::new(config::DEFAULT_FILE))
+        data::preserve_after_uninstall(data, Path::new(config::DEFAULT_FILE))
     };
     data_result.map_err(|error| Failure::io(data.display(), &error))?;
 
-    remove(list.lines());
+    remove_paths(installed_paths.lines());
     systemctl(&["daemon-reload"])?;
-    if owner().is_some() {
+    if service_user_ids().is_some() {
         run_program("userdel", &[USER])?;
     }
 
@@ -82,8 +82,8 @@ pub fn uninstall(options: &UninstallArguments) -> Done {
 /// Removes only the files of an earlier `ringfort install`. The user, the data and the
 /// configuration belong to the Debian package.
 fn remove_files_shadowing_package(options: &UninstallArguments) -> Done {
-    let list = match fs::read_to_string(LIST) {
-        Ok(list) if !options.purge => list,
+    let installed_paths = match fs::read_to_string(INSTALLED_LIST) {
+        Ok(installed_paths) if !options.purge => installed_paths,
         Ok(_) | Err(_) => {
             let why = "Ringfort came as a Debian package: `apt remove ringfort` removes it and keeps the data, `apt purge \
                    ringfort` deletes the data too; nothing was changed";
@@ -91,16 +91,21 @@ fn remove_files_shadowing_package(options: &UninstallArguments) -> Done {
         }
     };
 
-    // Keep the capability to bind a port below 1024, which the removed unit may have granted.
+    // The unit that is about to be removed may grant the capability to bind a port below 1024.
+    // Write the drop-in file that grants it to the package's unit.
     write_each(
         &package::install_files(&InstallArguments::default())?,
         &mut Vec::new(),
     )?;
 
-    // Disable the service first, because the link that enables it points to the unit that is
-    // removed.
+    // Disable the service first, because the symlink that enables it points to the unit that is
+    // about to be removed.
     systemctl(&["disable", "--now", "--quiet", "ringfort"])?;
-    remove(list.lines().filter(|path| *path != config::DEFAULT_FILE));
+    remove_paths(
+        installed_paths
+            .lines()
+            .filter(|path| *path != config::DEFAULT_FILE),
+    );
     systemctl(&["daemon-reload"])?;
     systemctl(&["enable", "--now", "--quiet", "ringfort"])?;
 
@@ -110,9 +115,9 @@ fn remove_files_shadowing_package(options: &UninstallArguments) -> Done {
     Ok(())
 }
 
-fn remove<'a>(list: impl DoubleEndedIterator<Item = &'a str>) {
-    for path in list.rev().map(Path::new) {
-        // A directory is removed only if it is empty, so files of others are kept.
+fn remove_paths<'a>(paths: impl DoubleEndedIterator<Item = &'a str>) {
+    for path in paths.rev().map(Path::new) {
+        // A directory is removed only if it is empty, so files of other programs are kept.
         let _may_not_be_empty = if path.is_dir() {
             fs::remove_dir(path)
         } else {

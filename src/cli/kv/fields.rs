@@ -16,28 +16,28 @@ pub enum FieldCommand {
     Add {
         #[command(flatten)]
         field: FieldArguments,
-        /// A whole number, which may be negative
+        /// The integer to add, which may be negative
         #[arg(default_value_t = 1, allow_negative_numbers = true)]
         amount: i64,
-        /// Refuse if the result would be lower; only for a strong field
+        /// Refuse if the result would be below this minimum; only for a strongly consistent field
         #[arg(long, allow_negative_numbers = true)]
         least: Option<i64>,
-        /// Refuse if the result would be higher; only for a strong field
+        /// Refuse if the result would be above this maximum; only for a strongly consistent field
         #[arg(long, allow_negative_numbers = true)]
         most: Option<i64>,
     },
-    /// Put texts into a set
+    /// Add strings to a set field
     Tag(TagsArguments),
-    /// Take texts out of a set
+    /// Remove strings from a set field
     Untag(TagsArguments),
     /// Set a field
     Set {
         #[command(flatten)]
         field: FieldArguments,
-        /// JSON such as 5 or true; anything else is a text
+        /// A JSON value such as 5 or true; anything else is stored as a string
         #[arg(allow_negative_numbers = true)]
         value: String,
-        /// Store a text, also if it looks like JSON
+        /// Store the value as a string, even if it is valid JSON
         #[arg(long)]
         text: bool,
     },
@@ -47,9 +47,10 @@ pub enum FieldCommand {
     Patch {
         #[command(flatten)]
         record: RecordArguments,
-        /// Such as {"visits":{"add":1}}; read from standard input where it is missing or `-`
+        /// The changes, such as {"visits":{"add":1}}; if they are missing or `-`, they are read
+        /// from standard input
         patch: Option<String>,
-        /// It is a JSON merge patch, such as {"name":"Ann","nickname":null}
+        /// Treat the changes as a JSON merge patch, such as {"name":"Ann","nickname":null}
         #[arg(long)]
         merge: bool,
     },
@@ -61,7 +62,7 @@ pub struct RecordArguments {
     bucket: String,
     /// The key
     key: String,
-    /// Give the same one to each retry, so that it counts once
+    /// Use the same id for each retry, so that the change is applied only once
     #[arg(long, value_name = "ID")]
     idempotency_key: Option<String>,
 }
@@ -70,7 +71,7 @@ pub struct RecordArguments {
 pub struct FieldArguments {
     #[command(flatten)]
     record: RecordArguments,
-    /// Its name, or a JSON pointer such as /address/city
+    /// The field's name, or a JSON pointer such as /address/city
     field: String,
 }
 
@@ -78,7 +79,7 @@ pub struct FieldArguments {
 pub struct TagsArguments {
     #[command(flatten)]
     field: FieldArguments,
-    /// One or more
+    /// One or more strings
     #[arg(required = true)]
     texts: Vec<String>,
 }
@@ -102,10 +103,10 @@ pub async fn run(client: &Client, command: &FieldCommand, as_json: bool) -> Done
             most,
         } => {
             let operands = [("add", Some(*amount)), ("least", *least), ("most", *most)];
-            let present = operands
+            let specified_operands = operands
                 .into_iter()
                 .filter_map(|(name, number)| Some((name.to_owned(), number?.into())));
-            field.patch(Value::Object(present.collect::<Map<_, _>>()))
+            field.patch(Value::Object(specified_operands.collect::<Map<_, _>>()))
         }
         FieldCommand::Tag(TagsArguments { field, texts }) => field.patch(json!({ "put": texts })),
         FieldCommand::Untag(TagsArguments { field, texts }) => {
@@ -120,7 +121,9 @@ pub async fn run(client: &Client, command: &FieldCommand, as_json: bool) -> Done
         }
         FieldCommand::Set { field, value, .. } => field.patch(json!({ "set": value })),
         FieldCommand::Unset(field) => field.patch(json!({ "remove": true })),
-        FieldCommand::Patch { record, patch, .. } => (record, kv::given(patch.as_deref())?),
+        FieldCommand::Patch { record, patch, .. } => {
+            (record, kv::argument_or_stdin(patch.as_deref())?)
+        }
     };
 
     let is_merge = matches!(command, FieldCommand::Patch { merge: true, .. });

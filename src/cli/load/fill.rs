@@ -1,5 +1,5 @@
-//! Writes a value for every device before the run, so that reads find one. The values are generated
-//! while they are sent as one import.
+//! Writes a value for every device before the load run, so that no read finds an empty key. All
+//! values are sent as one import, whose body is generated while it is sent.
 
 use std::io;
 
@@ -35,8 +35,8 @@ pub async fn fill(client: &Client, bucket: &str, devices: u64, size: usize) -> R
     let body_bar = bar.clone();
     let chunks = (0..devices)
         .step_by(usize::try_from(ROWS_PER_CHUNK).unwrap_or(1))
-        .map(move |first| {
-            let rows = first..devices.min(first + ROWS_PER_CHUNK);
+        .map(move |first_device| {
+            let rows = first_device..devices.min(first_device + ROWS_PER_CHUNK);
             body_bar.set_position(rows.end);
             let rows = rows
                 .map(|device| format!("{{\"key\":\"device-{device}\",\"value\":\"{value}\"}}\n"));

@@ -1,19 +1,21 @@
-//! A fleet for one load run. Its private key exists only in this process.
+//! A temporary fleet that gives each simulated device of a load run its own token. The fleet's
+//! private key exists only in this process.
 
 use crate::client::{Client, Target};
 use crate::output::{self, Failure};
 use ringfort_base::exit::Exit;
-use ringfort_features::fleets::jwt::Factory;
+use ringfort_features::fleets::jwt::TokenIssuer;
 use ringfort_features::fleets::keys;
 use ringfort_features::fleets::manage::Document;
 use ringfort_proto::access::fleet::{ID, RATE_MAX};
 
 pub struct Fleet {
     name: String,
-    factory: Factory,
+    /// Signs the device tokens.
+    factory: TokenIssuer,
 }
 
-fn internal(why: impl ToString) -> Failure {
+fn internal_failure(why: impl ToString) -> Failure {
     Failure::new(Exit::Internal, why.to_string())
 }
 
@@ -25,12 +27,17 @@ impl Fleet {
             ));
         }
 
-        let factory = Factory::new(keys::generate().map_err(internal)?.reveal().as_bytes())
-            .map_err(internal)?;
-        let name = format!("load-{}", factory.public.fingerprint());
+        let factory = TokenIssuer::new(
+            keys::generate()
+                .map_err(internal_failure)?
+                .reveal()
+                .as_bytes(),
+        )
+        .map_err(internal_failure)?;
+        let name = format!("load-{}", factory.public_key.fingerprint());
 
         let own_key_pattern = vec![format!("{bucket}/{ID}")];
-        let keys = vec![keys::write_public(&factory.public)];
+        let keys = vec![keys::public_key_to_pem(&factory.public_key)];
         let definition = Document {
             keys,
             read: own_key_pattern.clone(),
@@ -45,14 +52,15 @@ impl Fleet {
         Ok(Self { name, factory })
     }
 
-    /// Returns the `Authorization` value of a device. The token is signed for each request, so that
-    /// devices need no memory. Ed25519 is deterministic, so it is the same each time.
+    /// Returns the `Authorization` header value for a device. The token is signed again for each
+    /// request, so that no tokens are stored. Ed25519 is deterministic, so a device's token is the
+    /// same each time.
     pub fn bearer(&self, device: u64) -> Result<String, Failure> {
         Ok(format!(
             "Bearer {}",
             self.factory
-                .token(&self.name, &format!("device-{device}"), None)
-                .map_err(internal)?
+                .issue_token(&self.name, &format!("device-{device}"), None)
+                .map_err(internal_failure)?
         ))
     }
 

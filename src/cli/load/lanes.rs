@@ -1,7 +1,8 @@
-//! The connections that execute the schedule. A free lane takes the next request, waits until it is
-//! due, sends it and waits for the response. While all lanes are busy, due requests stay in the
-//! schedule, and their latency still counts from when they were due. So a stalled node affects
-//! every request that it delays, and not only those in flight (no coordinated omission).
+//! Sends the scheduled requests of a load run. A lane is one connection. A free lane takes the next
+//! request, waits until it is due, sends it and waits for the response. While all lanes are busy,
+//! due requests stay in the schedule, and their latency still counts from when they were due. So a
+//! stalled node raises the latency of every request that it delays, not only of those in flight.
+//! This avoids coordinated omission.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -20,28 +21,28 @@ use ringfort_base::limits::LOAD_ANSWER_TIMEOUT;
 use ringfort_base::time;
 use ringfort_net::client::full_body;
 
-/// How long a lane waits before it retries a failed connection. A restarted node is found soon, but
-/// is not flooded.
+/// How long a lane waits before it retries a failed connection. This is short enough to find a
+/// restarted node soon, and long enough not to flood it.
 const RECONNECT_AFTER: Duration = Duration::from_millis(100);
 
 /// Describes the requests that the lanes send.
 pub struct Workload {
     /// The path of a device's key, without the device's number at its end.
-    pub path: String,
+    pub path_prefix: String,
     /// Random bytes, of which each value is a slice.
     pub pool: Bytes,
     /// The size of one value in bytes.
-    pub size: usize,
-    /// Signs the tokens of the devices; without it all use the token of the command.
+    pub value_bytes: usize,
+    /// Signs a token for each device. If it is `None`, all devices use the command's token.
     pub fleet: Option<super::fleet::Fleet>,
-    /// Each request has a connection of its own.
+    /// Whether each request opens a new connection.
     pub reconnects: bool,
-    /// A device reads what it has written.
+    /// Whether each write is followed by a read of the same key.
     pub reads_back: bool,
 }
 
 impl Workload {
-    /// Sends a request of a device for its own key.
+    /// Sends a request for the key of `device`, with that device's token if there is a fleet.
     pub async fn send(
         &self,
         connection: &mut Connection,
@@ -64,17 +65,17 @@ impl Workload {
         connection
             .send(
                 method,
-                &format!("{}{device}{query}", self.path),
+                &format!("{}{device}{query}", self.path_prefix),
                 &headers,
                 full_body(body),
             )
             .await
     }
 
-    fn value(&self, draw: u64) -> Bytes {
-        let starts = (self.pool.len() - self.size) as u64 + 1;
-        let start = usize::try_from(draw % starts).unwrap_or(0);
-        self.pool.slice(start..start + self.size)
+    fn value(&self, random_number: u64) -> Bytes {
+        let offset_count = (self.pool.len() - self.value_bytes) as u64 + 1;
+        let start = usize::try_from(random_number % offset_count).unwrap_or(0);
+        self.pool.slice(start..start + self.value_bytes)
     }
 }
 
@@ -86,7 +87,7 @@ struct Lane {
     timer: Timer,
 }
 
-/// What a lane keeps of a response.
+/// The parts of a response that a lane needs.
 struct ResponseSummary {
     status: u16,
     /// The size of the value that was written or read.
@@ -112,14 +113,14 @@ pub struct LoadRun<'a> {
     tally: RefCell<Tally>,
     length: Duration,
     lanes: Cell<Vec<Lane>>,
-    began: Instant,
+    started_at: Instant,
 }
 
 impl<'a> LoadRun<'a> {
     /// Opens all connections, and then starts the clock.
     ///
     /// # Errors
-    /// Fails if a connection or its timer cannot be created. No request was sent then.
+    /// Fails if a connection or its timer cannot be created. In that case no request was sent.
     pub async fn open(
         client: &'a Client,
         workload: &'a Workload,
@@ -127,7 +128,7 @@ impl<'a> LoadRun<'a> {
         length: Duration,
         connections: usize,
     ) -> Result<Self, Failure> {
-        let lane = async || {
+        let open_lane = async || {
             let timer =
                 Timer::new().map_err(|error| Failure::io("a timer for each connection", &error))?;
             Ok::<_, Failure>(Lane {
@@ -136,7 +137,7 @@ impl<'a> LoadRun<'a> {
                 timer,
             })
         };
-        let lanes = try_join_all((0..connections).map(|_| lane())).await?;
+        let lanes = try_join_all((0..connections).map(|_| open_lane())).await?;
 
         let tally = RefCell::new(Tally::new()?);
         Ok(Self {
@@ -146,7 +147,7 @@ impl<'a> LoadRun<'a> {
             tally,
             length,
             lanes: lanes.into(),
-            began: time::mono(),
+            started_at: time::mono(),
         })
     }
 
@@ -164,7 +165,7 @@ impl<'a> LoadRun<'a> {
 
     /// Returns the time since the run began.
     pub fn elapsed(&self) -> Duration {
-        self.began.elapsed()
+        self.started_at.elapsed()
     }
 
     /// Calls `inspect` with the measurements so far.
@@ -178,7 +179,7 @@ impl<'a> LoadRun<'a> {
     pub fn end(self, interrupted: bool) -> Tally {
         let elapsed = self.elapsed();
         let mut tally = self.tally.into_inner();
-        tally.missed = self.plan.into_inner().rest(elapsed);
+        tally.missed = self.plan.into_inner().end_and_count_missed(elapsed);
         tally.elapsed = elapsed;
         tally.interrupted = interrupted;
         tally
@@ -186,7 +187,7 @@ impl<'a> LoadRun<'a> {
 
     /// Returns the next request, or `None` once the run is over. Overdue requests then stay in the
     /// schedule, and count as missed.
-    fn take(&self) -> Option<Arrival> {
+    fn take_next_request(&self) -> Option<Arrival> {
         let now = self.elapsed();
         if now >= self.length {
             None
@@ -201,7 +202,7 @@ impl<'a> LoadRun<'a> {
                 lane.connection = lane.node.open().await.ok();
                 if lane.connection.is_none() {
                     // The lane may have moved to an unreachable node, so return to the original
-                    // one.
+                    // node.
                     lane.node = self.client.clone();
                     tokio::time::sleep(RECONNECT_AFTER).await;
                     continue;
@@ -211,11 +212,13 @@ impl<'a> LoadRun<'a> {
             let Some(connection) = &mut lane.connection else {
                 return Ok(());
             };
-            let Some(arrival) = self.take() else {
+            let Some(arrival) = self.take_next_request() else {
                 return Ok(());
             };
 
-            lane.timer.until(self.began + arrival.due).await?;
+            lane.timer
+                .sleep_until(self.started_at + arrival.due)
+                .await?;
             let mut next_connection = self.send_and_record(connection, arrival).await;
 
             if self.workload.reads_back {
@@ -241,8 +244,8 @@ impl<'a> LoadRun<'a> {
                 NextConnection::Reconnect => lane.connection = None,
                 NextConnection::Move(target) => {
                     lane.connection = None;
-                    lane.node = self.client.at(target);
-                    self.tally.borrow_mut().moved += 1;
+                    lane.node = self.client.with_target(target);
+                    self.tally.borrow_mut().redirects += 1;
                 }
             }
         }
@@ -255,7 +258,7 @@ impl<'a> LoadRun<'a> {
         arrival: Arrival,
     ) -> NextConnection {
         let operation = arrival.operation;
-        self.tally.borrow_mut().sent();
+        self.tally.borrow_mut().record_sent();
         let result =
             tokio::time::timeout(LOAD_ANSWER_TIMEOUT, self.exchange(connection, arrival)).await;
         let latency = self.elapsed().saturating_sub(arrival.due);
@@ -264,19 +267,19 @@ impl<'a> LoadRun<'a> {
         let error = match result {
             Ok(Ok(response)) => {
                 match response.status {
-                    200 | 300 => tally.answered(operation, latency, response.bytes),
+                    200 | 300 => tally.record_success(operation, latency, response.bytes),
                     404 if operation == Operation::Read => {
-                        tally.answered(operation, latency, 0);
+                        tally.record_success(operation, latency, 0);
                         tally.record_absent(operation);
                     }
-                    status => tally.failed(operation, RequestError::Status(status)),
+                    status => tally.record_failure(operation, RequestError::Status(status)),
                 }
                 return response.next_connection;
             }
             Ok(Err(_broken)) => RequestError::Broken,
             Err(_elapsed) => RequestError::TimedOut,
         };
-        tally.failed(operation, error);
+        tally.record_failure(operation, error);
         NextConnection::Reconnect
     }
 
@@ -286,43 +289,44 @@ impl<'a> LoadRun<'a> {
         connection: &mut Connection,
         arrival: Arrival,
     ) -> Result<ResponseSummary, Failure> {
-        let key = (arrival.device, "");
-        let (mut response, sent) = match arrival.operation {
+        let device_and_query = (arrival.device, "");
+        let (mut response, sent_bytes) = match arrival.operation {
             Operation::Read => (
                 self.workload
-                    .send(connection, Method::GET, key, &[], Bytes::new())
+                    .send(connection, Method::GET, device_and_query, &[], Bytes::new())
                     .await?,
                 None,
             ),
             Operation::Write => {
-                let value = self.workload.value(arrival.draw);
+                let value = self.workload.value(arrival.value_selector);
                 let bytes = value.len();
                 let headers = [("content-type", "text/plain")];
                 (
                     self.workload
-                        .send(connection, Method::PUT, key, &headers, value)
+                        .send(connection, Method::PUT, device_and_query, &headers, value)
                         .await?,
                     Some(bytes),
                 )
             }
         };
 
-        let mut read = 0;
-        while let Some(piece) = response.read_chunk().await? {
-            read += piece.len();
+        let mut received_bytes = 0;
+        while let Some(chunk) = response.read_chunk().await? {
+            received_bytes += chunk.len();
         }
 
         let status = response.head.status.as_u16();
         let next_connection = self.next_connection(&response);
         Ok(ResponseSummary {
             status,
-            bytes: sent.unwrap_or(read),
+            bytes: sent_bytes.unwrap_or(received_bytes),
             next_connection,
         })
     }
 
-    /// Follows the `ringfort-nodes` header as a device would. The lane moves to the first listed
-    /// node with the same kind of transport, so that it never goes from HTTPS to plain HTTP.
+    /// Decides where the lane's next request goes. If the `ringfort-nodes` header suggests other
+    /// nodes, the lane moves as a device would. It takes the first listed node with the same kind
+    /// of transport, so that it never goes from HTTPS to plain HTTP.
     fn next_connection(&self, response: &NodeResponse) -> NextConnection {
         let suggested_urls = response
             .header("ringfort-nodes")

@@ -27,18 +27,19 @@ pub struct Arrival {
     /// The device's number, which is below the number of devices.
     pub device: u64,
     /// A random number that selects the value to write.
-    pub draw: u64,
+    pub value_selector: u64,
 }
 
 /// The parameters of a schedule.
 #[derive(Debug, Clone, Copy)]
 pub struct PlanOptions {
-    /// Requests a second; 0 means that each is due when a connection is free (a closed loop).
+    /// Requests per second. With 0, each request is due as soon as a connection is free (a closed
+    /// loop).
     pub rate: u32,
     /// The time span within which requests are due.
     pub length: Duration,
     /// The percentage of requests that are reads.
-    pub mix: u8,
+    pub read_percent: u8,
     /// The number of devices, which is at least one.
     pub devices: u64,
     /// The seed of the random generator.
@@ -52,7 +53,7 @@ pub struct PlanOptions {
 pub struct Plan {
     options: PlanOptions,
     random: Random,
-    last: Duration,
+    last_due: Duration,
     /// In a sequential plan, the number of the device that writes next.
     next_device: u64,
 }
@@ -62,7 +63,7 @@ impl Plan {
         Self {
             options,
             random: Random(SplitMix64::seed_from_u64(options.seed)),
-            last: Duration::ZERO,
+            last_due: Duration::ZERO,
             next_device: 0,
         }
     }
@@ -73,9 +74,9 @@ impl Plan {
         let due = if self.options.rate == 0 {
             now
         } else {
-            self.last + self.gap()
+            self.last_due + self.draw_gap()
         };
-        self.last = due;
+        self.last_due = due;
         if due >= self.options.length {
             return None;
         }
@@ -91,11 +92,11 @@ impl Plan {
                 due,
                 operation: Operation::Write,
                 device,
-                draw: self.random.0.next_u64(),
+                value_selector: self.random.0.next_u64(),
             });
         }
 
-        let operation = if self.random.below(100) < u64::from(self.options.mix) {
+        let operation = if self.random.below(100) < u64::from(self.options.read_percent) {
             Operation::Read
         } else {
             Operation::Write
@@ -105,12 +106,13 @@ impl Plan {
             due,
             operation,
             device,
-            draw: self.random.0.next_u64(),
+            value_selector: self.random.0.next_u64(),
         })
     }
 
-    /// Ends the schedule at `end`, and returns how many due requests were never taken.
-    pub fn rest(&mut self, end: Duration) -> u64 {
+    /// Ends the schedule at `end`, and returns how many due requests were never returned by
+    /// [`Self::next`].
+    pub fn end_and_count_missed(&mut self, end: Duration) -> u64 {
         self.options.length = self.options.length.min(end);
         if self.options.is_sequential {
             return self.options.devices - self.next_device;
@@ -119,15 +121,15 @@ impl Plan {
             return 0;
         }
 
-        let mut rest = 0;
+        let mut missed = 0;
         while self.next(end).is_some() {
-            rest += 1;
+            missed += 1;
         }
-        rest
+        missed
     }
 
     /// Draws the time between two arrivals, which is exponentially distributed with mean `1/rate`.
-    fn gap(&mut self) -> Duration {
+    fn draw_gap(&mut self) -> Duration {
         Duration::from_secs_f64(-self.random.fraction().ln() / f64::from(self.options.rate))
     }
 }
@@ -136,11 +138,11 @@ impl Plan {
 struct Random(SplitMix64);
 
 impl Random {
-    /// Draws a uniform number below `bound` (Lemire 2019). It omits the rejection step, which
-    /// leaves a bias of 2⁻²⁴ for a bound of a trillion.
+    /// Draws a uniform number below `bound`, by Lemire's multiply-and-shift method (2019). The
+    /// method's rejection step is omitted, which leaves a bias of 2⁻²⁴ for a bound of a trillion.
     fn below(&mut self, bound: u64) -> u64 {
-        let wide = u128::from(self.0.next_u64()) * u128::from(bound);
-        u64::try_from(wide >> 64).unwrap_or(0)
+        let product = u128::from(self.0.next_u64()) * u128::from(bound);
+        u64::try_from(product >> 64).unwrap_or(0)
     }
 
     /// Draws a number above 0 and at most 1.

@@ -1,5 +1,6 @@
-//! The measurements of a load run: latencies of answered requests, and counts of all others. Every
-//! due request is counted as answered, failed, unanswered or missed.
+//! The measurements of a load run: the latencies of successful requests, and counts of all others.
+//! Every due request is counted as answered (successful), failed, unanswered (still in flight) or
+//! missed (never sent).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,13 +19,13 @@ const LOAD_LATENCY_MAX: Duration = Duration::from_secs(3600);
 const PERCENTILES: [(&str, f64); 4] =
     [("p50", 50.0), ("p90", 90.0), ("p99", 99.0), ("p99_9", 99.9)];
 
-/// Of a thousand requests, how many may fail or be missed before the run counts as failed.
+/// How many requests per thousand may fail or be missed before the run counts as failed.
 const UNSUCCESSFUL_PER_MILLE_MAX: u64 = 1;
 
 /// Why a request failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RequestError {
-    /// The machine refused, with this status.
+    /// The node refused the request with this HTTP status.
     Status(u16),
     /// The connection broke before the response was complete.
     Broken,
@@ -47,7 +48,7 @@ struct OperationStats {
     /// Microseconds from a request's due time to the last byte of its response.
     latencies: Histogram<u64>,
     /// The number of reads that found no value. They also count as answered.
-    absent: u64,
+    not_found: u64,
     bytes: u64,
     errors: BTreeMap<RequestError, u64>,
 }
@@ -63,21 +64,21 @@ impl OperationStats {
         })?;
         Ok(Self {
             latencies,
-            absent: 0,
+            not_found: 0,
             bytes: 0,
             errors: BTreeMap::new(),
         })
     }
 
-    fn failed(&self) -> u64 {
+    fn failure_count(&self) -> u64 {
         self.errors.values().sum()
     }
 
     fn json(&self) -> Value {
         let mut latency = json!({ "min": self.latencies.min(), "mean": self.latencies.mean(), "max": self.latencies.max() });
         for (name, percentile) in PERCENTILES {
-            if let Some(members) = latency.as_object_mut() {
-                members.insert(
+            if let Some(fields) = latency.as_object_mut() {
+                fields.insert(
                     name.to_owned(),
                     self.latencies.value_at_percentile(percentile).into(),
                 );
@@ -87,7 +88,7 @@ impl OperationStats {
         let errors: BTreeMap<String, u64> = self
             .errors
             .iter()
-            .map(|(why, count)| (why.to_string(), *count))
+            .map(|(error, count)| (error.to_string(), *count))
             .collect();
         let histogram: Vec<[u64; 2]> = self
             .latencies
@@ -97,8 +98,8 @@ impl OperationStats {
 
         json!({
             "answered": self.latencies.len(),
-            "absent": self.absent,
-            "failed": self.failed(),
+            "absent": self.not_found,
+            "failed": self.failure_count(),
             "errors": errors,
             "bytes": self.bytes,
             "latency_us": latency,
@@ -108,21 +109,19 @@ impl OperationStats {
 
     fn row(&self, name: &str) -> Vec<String> {
         let mut row = vec![name.to_owned(), self.latencies.len().to_string()];
-        row.extend(
-            PERCENTILES.map(|(_, percentile)| {
-                milliseconds(self.latencies.value_at_percentile(percentile))
-            }),
-        );
+        row.extend(PERCENTILES.map(|(_, percentile)| {
+            format_milliseconds(self.latencies.value_at_percentile(percentile))
+        }));
         row.extend([
-            milliseconds(self.latencies.max()),
-            self.failed().to_string(),
+            format_milliseconds(self.latencies.max()),
+            self.failure_count().to_string(),
         ]);
         row
     }
 }
 
 /// Formats a latency as milliseconds with two decimals.
-pub fn milliseconds(micros: u64) -> String {
+pub fn format_milliseconds(micros: u64) -> String {
     format!("{}.{:02} ms", micros / 1000, micros % 1000 / 10)
 }
 
@@ -133,8 +132,8 @@ pub struct Tally {
     sent: u64,
     /// The number of requests that were due, but for which no connection was free.
     pub missed: u64,
-    /// How often a response redirected a lane to another machine.
-    pub moved: u64,
+    /// How often a response redirected a connection to another node.
+    pub redirects: u64,
     /// The duration of the run.
     pub elapsed: Duration,
     /// Whether the run was ended early by Ctrl-C.
@@ -154,7 +153,7 @@ impl Tally {
             writes,
             sent: 0,
             missed: 0,
-            moved: 0,
+            redirects: 0,
             elapsed: Duration::ZERO,
             interrupted: false,
         })
@@ -168,12 +167,12 @@ impl Tally {
     }
 
     /// Records that a request was sent.
-    pub fn sent(&mut self) {
+    pub fn record_sent(&mut self) {
         self.sent += 1;
     }
 
     /// Records a successful response. `latency` counts from the request's due time.
-    pub fn answered(&mut self, operation: Operation, latency: Duration, bytes: usize) {
+    pub fn record_success(&mut self, operation: Operation, latency: Duration, bytes: usize) {
         let stats = self.stats(operation);
         stats
             .latencies
@@ -183,40 +182,40 @@ impl Tally {
 
     /// Records that an answered request found no value.
     pub fn record_absent(&mut self, operation: Operation) {
-        self.stats(operation).absent += 1;
+        self.stats(operation).not_found += 1;
     }
 
     /// Records a failed request.
-    pub fn failed(&mut self, operation: Operation, why: RequestError) {
-        *self.stats(operation).errors.entry(why).or_default() += 1;
+    pub fn record_failure(&mut self, operation: Operation, error: RequestError) {
+        *self.stats(operation).errors.entry(error).or_default() += 1;
     }
 
     /// Returns the number of successful responses so far.
-    pub fn answers(&self) -> u64 {
+    pub fn successes(&self) -> u64 {
         self.reads.latencies.len() + self.writes.latencies.len()
     }
 
     /// Returns the number of failed requests so far.
     pub fn failures(&self) -> u64 {
-        self.reads.failed() + self.writes.failed()
+        self.reads.failure_count() + self.writes.failure_count()
     }
 
     /// Returns the number of requests that are still in flight.
     fn unanswered(&self) -> u64 {
-        self.sent.saturating_sub(self.answers() + self.failures())
+        self.sent.saturating_sub(self.successes() + self.failures())
     }
 
     /// Returns the successful responses per second.
     pub fn rate(&self) -> f64 {
-        self.answers() as f64 / self.elapsed.as_secs_f64().max(f64::MIN_POSITIVE)
+        self.successes() as f64 / self.elapsed.as_secs_f64().max(f64::MIN_POSITIVE)
     }
 
-    /// A latency of reads and writes together, in microseconds.
+    /// Returns the latency at `percentile` over reads and writes together, in microseconds.
     pub fn latency_us(&self, percentile: f64) -> u64 {
-        let mut both = self.reads.latencies.clone();
+        let mut combined = self.reads.latencies.clone();
         // Adding cannot fail, because both histograms have the same bounds.
-        let _fits = both.add(&self.writes.latencies);
-        both.value_at_percentile(percentile)
+        let _cannot_fail = combined.add(&self.writes.latencies);
+        combined.value_at_percentile(percentile)
     }
 
     /// Rates the run by its share of failed and missed requests.
@@ -239,11 +238,11 @@ impl Tally {
             "elapsed_s": self.elapsed.as_secs_f64(),
             "interrupted": self.interrupted,
             "due": self.sent + self.missed,
-            "answered": self.answers(),
+            "answered": self.successes(),
             "failed": self.failures(),
             "missed": self.missed,
             "unanswered": self.unanswered(),
-            "moved": self.moved,
+            "moved": self.redirects,
             "rate_achieved": self.rate(),
             "reads": self.reads.json(),
             "writes": self.writes.json(),
@@ -261,12 +260,12 @@ impl Tally {
     }
 
     /// Returns the summary that is printed below the table.
-    pub fn sentences(&self) -> Vec<String> {
-        let mut sentences = vec![format!(
+    pub fn summary_lines(&self) -> Vec<String> {
+        let mut lines = vec![format!(
             "{} requests were due in {:.1} s: {} answered ({:.1}/s), {} failed, {} missed",
             self.sent + self.missed,
             self.elapsed.as_secs_f64(),
-            self.answers(),
+            self.successes(),
             self.rate(),
             self.failures(),
             self.missed
@@ -276,10 +275,10 @@ impl Tally {
             let errors: Vec<String> = stats
                 .errors
                 .iter()
-                .map(|(why, count)| format!("{count} × {why}"))
+                .map(|(error, count)| format!("{count} × {error}"))
                 .collect();
             if !errors.is_empty() {
-                sentences.push(format!(
+                lines.push(format!(
                     "{name} that failed, by status: {}",
                     errors.join(", ")
                 ));
@@ -287,46 +286,46 @@ impl Tally {
         }
 
         let kib = |bytes: u64| bytes / 1024;
-        sentences.push(format!(
+        lines.push(format!(
             "{} KiB read, {} KiB written",
             kib(self.reads.bytes),
             kib(self.writes.bytes)
         ));
 
-        if self.reads.absent > 0 {
-            sentences.push(format!(
+        if self.reads.not_found > 0 {
+            lines.push(format!(
                 "{} reads found no value, because nothing was written there; --fill writes one for every device first",
-                self.reads.absent
+                self.reads.not_found
             ));
         }
-        if self.moved > 0 {
-            sentences.push(format!(
+        if self.redirects > 0 {
+            lines.push(format!(
                 "{} times a connection went to another node, as the cluster requested",
-                self.moved
+                self.redirects
             ));
         }
         if self.missed > 0 {
-            sentences.push(
+            lines.push(
                 "missed: they were due, but every connection was still waiting for an answer until the run ended"
                     .to_owned(),
             );
         }
         if self.unanswered() > 0 {
-            sentences.push(format!(
+            lines.push(format!(
                 "{} had no answer yet when the run was ended",
                 self.unanswered()
             ));
         }
-        sentences
+        lines
     }
 }
 
-/// How a run went.
+/// The overall result of a load run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LoadVerdict {
     /// Every due request was answered.
     Good,
-    /// Up to one in a thousand failed or was missed.
+    /// At most one request in a thousand failed or was missed.
     Degraded,
     /// More than one request in a thousand failed or was missed.
     Failed,

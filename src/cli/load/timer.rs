@@ -36,20 +36,20 @@ impl Timer {
     }
 
     /// Waits until `due`. Returns at once if that time has passed.
-    pub async fn until(&self, due: Instant) -> io::Result<()> {
-        let left = due.saturating_duration_since(time::mono());
+    pub async fn sleep_until(&self, due: Instant) -> io::Result<()> {
+        let remaining = due.saturating_duration_since(time::mono());
         // A duration of zero would disarm the timer.
-        if left.is_zero() {
+        if remaining.is_zero() {
             return Ok(());
         }
 
-        let once = Itimerspec {
+        let one_shot = Itimerspec {
             it_interval: timespec(Duration::ZERO),
-            it_value: timespec(left),
+            it_value: timespec(remaining),
         };
-        timerfd_settime(&self.0, TimerfdTimerFlags::empty(), &once)?;
+        timerfd_settime(&self.0, TimerfdTimerFlags::empty(), &one_shot)?;
 
-        let expired = |timer: &OwnedFd| {
+        let read_expiration = |timer: &OwnedFd| {
             let mut count = [0; 8];
             match rustix::io::read(timer, &mut count) {
                 Ok(_bytes) => Ok(()),
@@ -57,7 +57,7 @@ impl Timer {
                 Err(error) => Err(error.into()),
             }
         };
-        self.0.async_io(Interest::READABLE, expired).await
+        self.0.async_io(Interest::READABLE, read_expiration).await
     }
 }
 

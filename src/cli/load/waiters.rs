@@ -1,4 +1,5 @@
-//! Devices that connect all at once, read their key, and then wait for it to change.
+//! Simulates the devices of `ringfort load --waiting`. They all connect at once, read their key,
+//! and then long-poll it for changes.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -17,15 +18,15 @@ use crate::output::{Done, Failure};
 use ringfort_base::exit::Exit;
 use ringfort_base::time;
 
-/// The shortest pause before a device retries. Each device adds up to as much again, so that
-/// retries are spread out.
-const PAUSE_MS: u64 = 1000;
+/// The shortest pause before a device retries. Each device adds an offset of up to the same length,
+/// so that retries are spread out.
+const RETRY_PAUSE_MS: u64 = 1000;
 
 pub struct Waiters<'a> {
     client: &'a Client,
     workload: &'a Workload,
-    began: Instant,
-    counts: Cell<WaiterStats>,
+    started_at: Instant,
+    stats: Cell<WaiterStats>,
 }
 
 #[derive(Debug, Clone, Copy, Default, Serialize)]
@@ -35,9 +36,9 @@ pub struct WaiterStats {
     served: usize,
     /// The seconds until the last of those first reads was answered.
     served_after_s: f64,
-    /// Long polls that were answered, with a change or at their end.
+    /// The number of long polls that were answered, either with a change or at their timeout.
     answered: u64,
-    /// Connections and requests that failed, and were tried again.
+    /// The number of failed connections and requests, each of which was retried.
     retries: u64,
 }
 
@@ -46,14 +47,14 @@ impl<'a> Waiters<'a> {
         Self {
             client,
             workload,
-            began: time::mono(),
-            counts: Cell::default(),
+            started_at: time::mono(),
+            stats: Cell::default(),
         }
     }
 
     pub async fn run(&self, devices: usize) -> Infallible {
         (0..devices as u64)
-            .map(|device| self.device(device))
+            .map(|device| self.run_device(device))
             .collect::<FuturesUnordered<_>>()
             .count()
             .await;
@@ -63,24 +64,27 @@ impl<'a> Waiters<'a> {
     pub fn report(&self, devices: usize) -> WaiterStats {
         WaiterStats {
             devices,
-            ..self.counts.get()
+            ..self.stats.get()
         }
     }
 
-    async fn device(&self, device: u64) {
+    async fn run_device(&self, device: u64) {
         let mut is_served = false;
         loop {
             let _any_failure = self.poll_until_refused(device, &mut is_served).await;
-            self.counts.update(|stats| WaiterStats {
+            self.stats.update(|stats| WaiterStats {
                 retries: stats.retries + 1,
                 ..stats
             });
-            tokio::time::sleep(Duration::from_millis(PAUSE_MS + device % PAUSE_MS)).await;
+            tokio::time::sleep(Duration::from_millis(
+                RETRY_PAUSE_MS + device % RETRY_PAUSE_MS,
+            ))
+            .await;
         }
     }
 
-    /// Reads the device's key, and then long-polls it. Returns when the machine refuses a request,
-    /// or has no room for another waiter.
+    /// Reads the device's key, and then long-polls it. Returns when the node refuses a request, or
+    /// has reached its limit of long polls.
     async fn poll_until_refused(&self, device: u64, is_served: &mut bool) -> Done {
         let mut connection = Box::pin(self.client.open()).await?;
         let mut query = "";
@@ -106,13 +110,13 @@ impl<'a> Waiters<'a> {
             }
 
             if !std::mem::replace(is_served, true) {
-                self.counts.update(|stats| WaiterStats {
+                self.stats.update(|stats| WaiterStats {
                     served: stats.served + 1,
-                    served_after_s: self.began.elapsed().as_secs_f64(),
+                    served_after_s: self.started_at.elapsed().as_secs_f64(),
                     ..stats
                 });
             } else if !query.is_empty() {
-                self.counts.update(|stats| WaiterStats {
+                self.stats.update(|stats| WaiterStats {
                     answered: stats.answered + 1,
                     ..stats
                 });

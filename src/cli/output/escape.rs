@@ -1,27 +1,27 @@
-//! Keeps the text of devices and other programs from controlling the terminal.
+//! Escapes text that comes from devices and other programs, so that it cannot control the terminal.
 
 use std::fmt::Display;
 
 use ringfort_observe::logline::text;
 
-/// Escapes control characters and invisible ones, except line ends and tabs. The escapes are those
-/// of JSON, so a JSON document keeps its meaning: `serde_json` leaves C1 controls and direction
-/// marks raw.
+/// Escapes control characters and invisible characters, except line ends and tabs. JSON output
+/// needs this too, because `serde_json` does not escape C1 controls and bidirectional marks. The
+/// escapes use JSON syntax, so a JSON document keeps its meaning.
 pub(super) fn lines(text: impl Display) -> String {
     let text = text.to_string();
-    let mut shown = String::with_capacity(text.len());
+    let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
         if text::is_harmless(c) || matches!(c, '\n' | '\t') {
-            shown.push(c);
+            escaped.push(c);
         } else {
-            shown.extend(
+            escaped.extend(
                 c.encode_utf16(&mut [0; 2])
                     .iter()
                     .map(|unit| format!("\\u{unit:04x}")),
             );
         }
     }
-    shown
+    escaped
 }
 
 /// Escapes stored bytes as [`lines`] does. They need not be UTF-8.
@@ -29,7 +29,8 @@ pub(super) fn bytes(bytes: &[u8]) -> String {
     lines(text::from_bytes(bytes).replace("\r\n", "\n"))
 }
 
-/// Escapes line ends too, so that no cell can forge a row.
+/// Escapes the cells of a table, including their line ends, so that no cell can look like an extra
+/// row.
 pub(super) fn cells(rows: &[Vec<String>]) -> Vec<Vec<String>> {
     rows.iter()
         .map(|row| row.iter().map(|cell| text::one_line(cell)).collect())

@@ -1,4 +1,5 @@
-//! Reads the directory of the app's pages into entries of its package.
+//! Collects the files of the app's web directory as package entries, and warns of common mistakes
+//! in them.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -9,9 +10,9 @@ use ringfort_apps::manifest::web::{RESERVED_PREFIX, WebSection, is_handler_path}
 use ringfort_apps::package::{Entries, TOO_LARGE_MESSAGE, UNPACKED_BYTES_MAX, WEB_DIRECTORY};
 use ringfort_base::units;
 
-/// Limits the depth of directories, which ends a loop of symbolic links.
+/// The maximum depth of directories. It also ends a loop of symbolic links.
 const DEPTH_MAX: usize = 16;
-/// A file above this size, which is half of a package's limit, gets a warning.
+/// A file above this size gets a warning. It is half of the size limit of a package.
 const LARGE_FILE_BYTES: usize = 4 << 20;
 
 /// Why the pages cannot be packed.
@@ -77,12 +78,12 @@ impl PageCollector {
             return Err(PagesError::TooDeep { path: dir.into() });
         }
 
-        let failed = |source| PagesError::Io {
+        let io_error = |source| PagesError::Io {
             path: dir.into(),
             source,
         };
-        for entry in fs::read_dir(dir).map_err(failed)? {
-            let path = entry.map_err(failed)?.path();
+        for entry in fs::read_dir(dir).map_err(io_error)? {
+            let path = entry.map_err(io_error)?.path();
             let name = path.file_name().and_then(|name| name.to_str());
             let name = name.ok_or_else(|| PagesError::NameNotUtf8 { path: path.clone() })?;
 
@@ -95,11 +96,11 @@ impl PageCollector {
     }
 
     fn add(&mut self, path: &Path, url_path: &str) -> Result<(), PagesError> {
-        let failed = |source| PagesError::Io {
+        let io_error = |source| PagesError::Io {
             path: path.into(),
             source,
         };
-        let metadata = path.metadata().map_err(failed)?;
+        let metadata = path.metadata().map_err(io_error)?;
         if metadata.is_dir() {
             return self.add_directory(path, url_path);
         }
@@ -118,7 +119,7 @@ impl PageCollector {
             return Err(PagesError::TooLarge { path: path.into() });
         }
 
-        let content = fs::read(path).map_err(failed)?;
+        let content = fs::read(path).map_err(io_error)?;
         let is_key_store = path.extension().is_some_and(|extension| {
             KEY_STORE_EXTENSIONS
                 .iter()
@@ -137,8 +138,8 @@ impl PageCollector {
 /// The extensions of binary files that exist to hold private keys.
 const KEY_STORE_EXTENSIONS: [&str; 4] = ["p12", "pfx", "jks", "p8"];
 
-/// Whether a file is a private key in DER: a sequence that spans the file, and begins with the
-/// version 0 or 1.
+/// Whether a file is a private key in DER: an ASN.1 sequence that spans the whole file, and whose
+/// first element is the version number 0 or 1.
 fn is_der_key(content: &[u8]) -> bool {
     let (length, body) = match content {
         [0x30, 0x82, high, low, body @ ..] => {
@@ -154,9 +155,9 @@ fn is_der_key(content: &[u8]) -> bool {
 
 fn has_private_jwk(json: &serde_json::Value) -> bool {
     match json {
-        serde_json::Value::Object(members) => {
-            (members.contains_key("kty") && members.contains_key("d"))
-                || members.values().any(has_private_jwk)
+        serde_json::Value::Object(fields) => {
+            (fields.contains_key("kty") && fields.contains_key("d"))
+                || fields.values().any(has_private_jwk)
         }
         serde_json::Value::Array(items) => items.iter().any(has_private_jwk),
         serde_json::Value::Null
@@ -166,9 +167,10 @@ fn has_private_jwk(json: &serde_json::Value) -> bool {
     }
 }
 
-/// Recognises the keys of `app keygen`, DER and JWK, and those in PEM, PGP, age and PuTTY anywhere
-/// in a file. A library that parses keys has their markers too, so a marker counts only with a key
-/// behind it.
+/// Whether a file contains a private key. The formats of `ringfort app keygen`, DER and JWK must
+/// make up the whole file. PEM, PGP, age and PuTTY keys are found anywhere in it, by their markers.
+/// The code of a library that parses keys contains those markers too, so a marker counts only if
+/// key material follows it.
 fn is_private_key(content: &[u8]) -> bool {
     const MARKERS: [&str; 5] = [
         "PRIVATE KEY-----",
@@ -177,29 +179,29 @@ fn is_private_key(content: &[u8]) -> bool {
         "AGE-SECRET-KEY-PQ-1",
         "Private-Lines:",
     ];
-    /// Between a marker and its key there may be line ends, also escaped ones, or the headers of
-    /// PEM and PGP.
+    /// How far after a marker to search for key material. Line ends, which may be escaped, and PEM
+    /// or PGP headers can come first.
     const HEADER_CHARS_MAX: usize = 200;
     const KEY_CHARS_MIN: usize = 40;
 
     let is_base64 = |c: char| c.is_ascii_alphanumeric() || matches!(c, '+' | '/');
     let has_key = |rest: &str| {
-        let near = rest.split_at(rest.floor_char_boundary(HEADER_CHARS_MAX)).0;
-        let before_next_marker = near.split("-----").next().unwrap_or_default();
+        let window = rest.split_at(rest.floor_char_boundary(HEADER_CHARS_MAX)).0;
+        let before_next_marker = window.split("-----").next().unwrap_or_default();
         let mut base64_runs = before_next_marker.split(|c| !is_base64(c));
         base64_runs
             .any(|run| run.len() >= KEY_CHARS_MIN && run.contains(|c: char| c.is_ascii_digit()))
     };
 
-    // Without the zero bytes, ASCII in UTF-16 reads like UTF-8.
+    // Remove zero bytes, so that ASCII text in a UTF-16 file is found too.
     let text = String::from_utf8_lossy(content).replace('\0', "");
-    let begins_key = |(at, marker): (usize, &str)| {
-        let (before, rest) = text.split_at(at);
-        let is_end = before
+    let begins_key = |(position, marker): (usize, &str)| {
+        let (before, rest) = text.split_at(position);
+        let is_end_marker = before
             .rsplit("-----")
             .next()
             .is_some_and(|label| label.starts_with("END "));
-        !is_end && rest.strip_prefix(marker).is_some_and(has_key)
+        !is_end_marker && rest.strip_prefix(marker).is_some_and(has_key)
     };
 
     let first_line = text.lines().next().unwrap_or_default().trim();
@@ -224,12 +226,12 @@ pub(super) fn warnings(web: &WebSection, entries: &Entries) -> Vec<String> {
             .filter_map(|(path, content)| Some((path.strip_prefix(WEB_DIRECTORY)?, content)))
     };
 
-    let is_closed_directory = |entry: &&String| {
+    let is_directory_without_slash = |entry: &&String| {
         let prefix = format!("{entry}/");
         !web.is_public(&prefix) && files().any(|(path, _)| path.starts_with(&prefix))
     };
-    let directories = web.public.iter().filter(is_closed_directory);
-    let directories = directories.map(|entry| {
+    let entries_without_slash = web.public.iter().filter(is_directory_without_slash);
+    let directory_warnings = entries_without_slash.map(|entry| {
         format!("public: \"{entry}\" does not open that directory; write \"{entry}/\"")
     });
 
@@ -238,23 +240,23 @@ pub(super) fn warnings(web: &WebSection, entries: &Entries) -> Vec<String> {
     } else {
         &[]
     };
-    let blocked = blocked_features.iter().filter_map(|blocked| {
+    let blocked_warnings = blocked_features.iter().filter_map(|feature| {
         let (path, _) = files().find(|(path, content)| {
-            (blocked.is_used_in)(path, &String::from_utf8_lossy(content))
+            (feature.is_used_in)(path, &String::from_utf8_lossy(content))
         })?;
         Some(format!(
             "browsers block {} {path}; {}",
-            blocked.description, blocked.remedy
+            feature.description, feature.remedy
         ))
     });
 
-    let is_closed_manifest =
+    let links_manifest_without_credentials =
         |tag: &str| tag.contains("manifest") && !tag.contains("use-credentials");
     let has_public_manifest =
         files().any(|(path, _)| path.contains("manifest") && web.is_public(path));
-    let manifest = files()
+    let manifest_warning = files()
         .filter(|(path, _)| path.ends_with(".html") && !has_public_manifest)
-        .find(|(_, html)| tags(&String::from_utf8_lossy(html), "link").any(is_closed_manifest))
+        .find(|(_, html)| tags(&String::from_utf8_lossy(html), "link").any(links_manifest_without_credentials))
         .map(|(path, _)| {
             format!(
                 "browsers fetch the web manifest of {path} without the session; add crossorigin=\"use-credentials\" \
@@ -262,7 +264,7 @@ pub(super) fn warnings(web: &WebSection, entries: &Entries) -> Vec<String> {
             )
         });
 
-    let large = files()
+    let size_warnings = files()
         .filter(|(_, content)| content.len() > LARGE_FILE_BYTES)
         .map(|(path, content)| {
             format!(
@@ -271,19 +273,19 @@ pub(super) fn warnings(web: &WebSection, entries: &Entries) -> Vec<String> {
             )
         });
 
-    directories
-        .chain(blocked)
-        .chain(manifest)
-        .chain(large)
+    directory_warnings
+        .chain(blocked_warnings)
+        .chain(manifest_warning)
+        .chain(size_warnings)
         .collect()
 }
 
-/// Something that works under a development server, and not under the default
-/// `Content-Security-Policy`.
+/// A browser feature that works with a typical development server, but that Ringfort's default
+/// `Content-Security-Policy` blocks.
 struct BlockedFeature {
     /// Detects the feature, given a file's path and text.
     is_used_in: fn(&str, &str) -> bool,
-    /// Names the feature in the warning, where the file's path follows it.
+    /// Names the feature in the warning. The file's path is printed right after this text.
     description: &'static str,
     remedy: &'static str,
 }
@@ -339,10 +341,10 @@ fn tags<'h>(html: &'h str, name: &str) -> impl Iterator<Item = &'h str> {
 }
 
 fn has_event_handler(tag: &str) -> bool {
-    let mut names = tag
+    let mut attributes = tag
         .split_ascii_whitespace()
         .filter_map(|attribute| attribute.split_once('='));
-    names.any(|(name, _)| {
+    attributes.any(|(name, _)| {
         name.starts_with("on") && name.bytes().all(|byte| byte.is_ascii_alphabetic())
     })
 }
@@ -352,7 +354,7 @@ mod tests {
     use super::is_private_key;
 
     #[test]
-    fn a_private_key_is_found_anywhere_in_a_file_and_a_parser_of_keys_is_not() {
+    fn private_keys_are_detected_but_public_keys_and_key_parsers_are_not() {
         let body = "A1b2".repeat(16);
         for text in [
             format!(

@@ -6,7 +6,7 @@ use serde_json::json;
 use super::queue_api_path;
 use crate::client::{Client, IF_ABSENT};
 use crate::output::{self, Done, Failure};
-use crate::table::{print_pairs, text};
+use crate::table::{print_pairs, text_or_empty};
 use crate::{bucket, prompt};
 use ringfort_api::bucket::BucketView;
 use ringfort_base::exit::Exit;
@@ -57,7 +57,7 @@ pub(super) async fn run(client: &Client, command: &ManageCommand, as_json: bool)
             let response = client
                 .put_if(&bucket::path(queue), IF_ABSENT, &definition)
                 .await?;
-            output::answer(&response, as_json, print_definition)
+            output::print_response(&response, as_json, print_definition)
         }
         ManageCommand::Set { queue, n } => {
             require_queue(client, queue).await?;
@@ -65,7 +65,7 @@ pub(super) async fn run(client: &Client, command: &ManageCommand, as_json: bool)
             let response = client
                 .put_existing(&bucket::path(queue), &definition)
                 .await?;
-            output::answer(&response, as_json, print_definition)
+            output::print_response(&response, as_json, print_definition)
         }
         ManageCommand::Rm { queue } => {
             require_queue(client, queue).await?;
@@ -92,7 +92,8 @@ async fn require_unused(client: &Client, name: &str) -> Done {
     }
 }
 
-/// Keeps a mistyped name from changing or removing a bucket of another kind.
+/// Fails unless `name` is a queue, so that a mistyped name cannot change or remove a bucket of
+/// another kind.
 async fn require_queue(client: &Client, name: &str) -> Done {
     match kind_of(client, name).await? {
         Some(kind) if kind == Kind::Queue.name() => Ok(()),
@@ -129,8 +130,8 @@ fn print_queue(queue: QueueView) {
         ("dead", queue.dead.to_string()),
         (
             "displaced",
-            text((queue.displaced > 0).then_some(queue.displaced)),
+            text_or_empty((queue.displaced > 0).then_some(queue.displaced)),
         ),
-        ("oldest", text(queue.oldest)),
+        ("oldest", text_or_empty(queue.oldest)),
     ]);
 }

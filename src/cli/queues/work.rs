@@ -1,5 +1,5 @@
-//! `ringfort queue work NAME -- COMMAND`: takes one job at a time, runs the command, and extends
-//! the lease meanwhile.
+//! `ringfort queue work NAME -- COMMAND` dequeues one job at a time and runs the command for it.
+//! While the command runs, the worker renews its lease on the job.
 
 use std::cell::RefCell;
 use std::ffi::OsString;
@@ -34,58 +34,64 @@ use ringfort_net::client::full_body;
 
 /// How long one dequeue request waits for a job. This is below the timeouts of common proxies.
 const LONG_POLL_MS: u64 = 30_000;
-/// The delay between two attempts to send a report. The other short waits are derived from it.
+/// The delay between two attempts to report on a job to the node. The other short waits are
+/// multiples of it.
 const BASE_DELAY: Duration = Duration::from_millis(250);
-/// How long a stopping worker waits for its open take, which may already have leased a job.
-const TAKE_GRACE: Duration = Duration::from_secs(1);
+/// How long a stopping worker waits for its pending dequeue request, which may already have leased
+/// a job.
+const DEQUEUE_GRACE: Duration = Duration::from_secs(1);
 
 #[derive(Args, Debug)]
 pub struct WorkArguments {
     /// The queue
     queue: String,
-    /// Take only the jobs of this group
+    /// Process only the jobs of this group
     #[arg(long)]
     group: Option<String>,
-    /// How long after this worker's death its job goes to another
+    /// Lease duration: if this worker dies, its job goes to another worker after this time
     #[arg(long, default_value = "60s", value_name = "DURATION", value_parser = units::parse_duration_ms)]
     lease: u64,
-    /// Kill a command that runs longer, and fail its try
+    /// Kill a command that runs longer than this, and count the attempt as failed
     #[arg(long, value_name = "DURATION", value_parser = units::parse_duration_ms)]
     timeout: Option<u64>,
-    /// End when no job is ready, or no machine responds
+    /// Exit when no job is ready, or when no machine responds
     #[arg(long)]
     until_empty: bool,
-    /// Runs with RINGFORT_JOB_ID, RINGFORT_JOB_GROUP and RINGFORT_JOB_TRY. Exit status 0 means
-    /// done, and 65 dead
+    /// The command, which gets the variables RINGFORT_JOB_ID, RINGFORT_JOB_GROUP and
+    /// RINGFORT_JOB_TRY. Exit status 0 completes the job, and 65 fails it without a retry
     #[arg(last = true, required = true)]
     command: Vec<OsString>,
 }
 
 struct Worker<'w> {
-    /// Creates a client. It is called for each request, because at boot this service may start
-    /// before Ringfort.
+    /// Creates a client. It is called for each request, because at boot this worker may start
+    /// before Ringfort does.
     connect: &'w dyn Fn() -> Result<Client, Failure>,
     options: &'w WorkArguments,
-    last_message: RefCell<String>,
+    /// The deduplication key of the message that was printed last.
+    last_message_key: RefCell<String>,
 }
 
-/// Counts termination signals. The first lets the running job finish, and the second kills it.
+/// Counts termination signals. After the first signal the running job may finish, and the second
+/// signal kills it.
 struct StopSignals {
     signals: Vec<unix::Signal>,
     count: usize,
 }
 
-/// A job, with the time at which this worker asked for it.
+/// A job, with the time at which this worker sent the request that dequeued it.
 type TakenJob = (JobView, BootTime);
 
-/// Why a try has not succeeded, and what becomes of the job.
-type TryFailure = (String, Disposition);
+/// Why an attempt to run a job has not succeeded, and what becomes of the job.
+type AttemptFailure = (String, Disposition);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Disposition {
+    /// The attempt counts as failed, and the job is retried if it has attempts left.
     Retry,
+    /// The job has failed permanently, and is not retried.
     Dead,
-    /// The job is not at fault, so this attempt does not count towards its limit of tries.
+    /// The job is not at fault, so it returns to the queue and this attempt is not counted.
     Release,
 }
 
@@ -93,10 +99,10 @@ impl StopSignals {
     fn listen() -> io::Result<Self> {
         // Handle SIGHUP only if it is not ignored, because a handler would undo `nohup`.
         let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let ignored = status
+        let ignored_signals_mask = status
             .lines()
             .find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
-        let hangup = match ignored {
+        let hangup = match ignored_signals_mask {
             Some(mask) if mask & 1 == 0 => Some(SignalKind::hangup()),
             Some(_) | None => None,
         };
@@ -114,7 +120,7 @@ impl StopSignals {
         })
     }
 
-    fn has_received_one(&mut self) -> bool {
+    fn has_received_any(&mut self) -> bool {
         self.wait_for(1).now_or_never().is_some()
     }
 
@@ -143,36 +149,41 @@ pub(super) async fn run(
     let worker = Worker {
         connect,
         options,
-        last_message: RefCell::default(),
+        last_message_key: RefCell::default(),
     };
     check_program(&options.command)?;
 
-    let mut failures = 0;
-    while !stop_signals.has_received_one() {
+    let mut consecutive_failures = 0;
+    while !stop_signals.has_received_any() {
         // The boot clock keeps running while the machine is suspended, as do the job's lease and
         // TTL.
-        let sent = BootTime::now();
+        let requested_at = BootTime::now();
         let taken = tokio::select! {
             biased;
             taken = worker.take_job() => taken,
-            () = stop_signals.wait_for(1).then(|()| sleep(TAKE_GRACE)) => break,
+            () = stop_signals.wait_for(1).then(|()| sleep(DEQUEUE_GRACE)) => break,
         };
 
-        failures = if taken.is_ok() { 0 } else { failures + 1 };
+        consecutive_failures = if taken.is_ok() {
+            0
+        } else {
+            consecutive_failures + 1
+        };
         match taken {
             Ok(Some(job)) => {
-                let mut next = Some((job, sent));
-                while let Some((job, sent)) = next {
-                    next = Box::pin(worker.process_job(&job, sent, &mut stop_signals)).await?;
+                let mut next = Some((job, requested_at));
+                while let Some((job, requested_at)) = next {
+                    next =
+                        Box::pin(worker.process_job(&job, requested_at, &mut stop_signals)).await?;
                 }
             }
-            result if options.until_empty && (result.is_ok() || failures > 5) => {
+            result if options.until_empty && (result.is_ok() || consecutive_failures > 5) => {
                 return result.map(drop);
             }
             Ok(None) => {}
             Err(failure) if is_temporary(&failure) => {
                 worker.log_unless_repeated(
-                    failure.identity(),
+                    failure.deduplication_key(),
                     &format!("waiting: {}", failure.message),
                 );
                 sleep(4 * BASE_DELAY).await;
@@ -183,8 +194,8 @@ pub(super) async fn run(
     Ok(())
 }
 
-/// Checks that the program is executable before any job is taken, so that a typo does not use up
-/// tries.
+/// Checks that the program is executable before any job is dequeued, so that a typo does not use up
+/// the attempts of jobs.
 fn check_program(command: &[OsString]) -> Done {
     let program = command.first().cloned().unwrap_or_default();
     let is_a_path = program.as_encoded_bytes().contains(&b'/');
@@ -213,7 +224,11 @@ fn check_program(command: &[OsString]) -> Done {
 async fn forward_stderr(pipe: Option<&mut ChildStderr>, stderr_tail: &mut Vec<u8>) {
     let Some(pipe) = pipe else { return };
     let mut chunk = Vec::with_capacity(4096);
-    while pipe.read_buf(&mut chunk).await.is_ok_and(|read| read > 0) {
+    while pipe
+        .read_buf(&mut chunk)
+        .await
+        .is_ok_and(|read_bytes| read_bytes > 0)
+    {
         let _stderr_may_be_closed = io::stderr().write_all(&chunk);
         stderr_tail.append(&mut chunk);
         stderr_tail.drain(..stderr_tail.len().saturating_sub(ERROR_BYTES_MAX));
@@ -223,7 +238,10 @@ async fn forward_stderr(pipe: Option<&mut ChildStderr>, stderr_tail: &mut Vec<u8
 /// Builds a job's error text from the command's output and the reason. Truncates from the front, so
 /// the reason is kept.
 fn error_text(output: &[u8], reason: &str) -> String {
-    let error = format!("{} ({reason})", crate::alone::tail::plain(output));
+    let error = format!(
+        "{} ({reason})",
+        crate::alone::tail::strip_control_codes(output)
+    );
     error
         .split_at(error.ceil_char_boundary(error.len().saturating_sub(ERROR_BYTES_MAX)))
         .1
@@ -235,15 +253,15 @@ async fn wait_for_exit(
     child: &mut Child,
     input: Vec<u8>,
     stderr_tail: &mut Vec<u8>,
-) -> Result<(), TryFailure> {
+) -> Result<(), AttemptFailure> {
     let stdin = child.stdin.take();
     let mut stderr = child.stderr.take();
 
     let status = {
         // A command need not read its input.
-        let feed = async move { stdin?.write_all(&input).await.ok() };
+        let write_stdin = async move { stdin?.write_all(&input).await.ok() };
         let mut pipes =
-            pin!(async { tokio::join!(feed, forward_stderr(stderr.as_mut(), stderr_tail)) });
+            pin!(async { tokio::join!(write_stdin, forward_stderr(stderr.as_mut(), stderr_tail)) });
         tokio::select! {
             _ = &mut pipes => child.wait().await,
             // A process that the command has left behind may keep the pipes open.
@@ -271,9 +289,9 @@ impl Worker<'_> {
         self.log_unless_repeated(message, message);
     }
 
-    /// Prints a message unless the last one had the same `identity`.
-    fn log_unless_repeated(&self, identity: &str, message: &str) {
-        if self.last_message.replace(identity.to_owned()) != identity {
+    /// Prints a message unless the previous message had the same `deduplication_key`.
+    fn log_unless_repeated(&self, deduplication_key: &str, message: &str) {
+        if self.last_message_key.replace(deduplication_key.to_owned()) != deduplication_key {
             output::note(format_args!("ringfort queue work: {message}"));
         }
     }
@@ -321,38 +339,39 @@ impl Worker<'_> {
         .unwrap_or_else(|_elapsed| Err(no_response_error()))
     }
 
-    /// Posts a job update to the endpoint `suffix`, and retries temporary failures until
-    /// `deadline`. Returns the start time of the successful attempt.
+    /// Posts a report on a job to the queue endpoint `suffix`, such as `/done`, and retries
+    /// temporary failures until `deadline`. Returns the time at which the successful request was
+    /// sent.
     async fn report(
         &self,
         suffix: &str,
-        document: &Value,
+        body: &Value,
         deadline: Instant,
     ) -> Result<Instant, Failure> {
         let path = queue_api_path(&self.options.queue, suffix, &[]);
-        // One request that hangs must leave time for another within the lease.
-        let limit = if suffix == "/extend" {
+        // If one request hangs, there must be time for a retry before the lease expires.
+        let request_timeout = if suffix == "/extend" {
             (self.lease() * 2 / 5).clamp(8 * BASE_DELAY, OPERATION_BUDGET)
         } else {
             OPERATION_BUDGET
         };
 
         loop {
-            let began = Instant::now();
+            let sent_at = Instant::now();
             let send = async {
                 let response = (self.connect)()?
-                    .send(Method::POST, &path, &[], full_body(document.to_string()))
+                    .send(Method::POST, &path, &[], full_body(body.to_string()))
                     .await?;
                 let is_accepted = response.head.status == StatusCode::NO_CONTENT;
                 response.bytes().await?;
                 if is_accepted {
-                    Ok(began)
+                    Ok(sent_at)
                 } else {
                     Err(no_response_error())
                 }
             };
 
-            match timeout_at(deadline.min(began + limit), Box::pin(send))
+            match timeout_at(deadline.min(sent_at + request_timeout), Box::pin(send))
                 .await
                 .unwrap_or_else(|_elapsed| Err(no_response_error()))
             {
@@ -366,18 +385,18 @@ impl Worker<'_> {
         }
     }
 
-    /// Posts a report that also asks for the next job. It is sent only once, because a lost
-    /// response may hold a job.
+    /// Posts a report that also dequeues the next job. The request is never retried, because the
+    /// node may have leased a job even if the response was lost.
     async fn report_and_take(
         &self,
         suffix: &str,
-        document: &Value,
+        body: &Value,
     ) -> Result<Option<TakenJob>, Failure> {
         let path = queue_api_path(&self.options.queue, suffix, &[]);
-        let sent = BootTime::now();
+        let requested_at = BootTime::now();
         let send = async {
             let response = (self.connect)()?
-                .send(Method::POST, &path, &[], full_body(document.to_string()))
+                .send(Method::POST, &path, &[], full_body(body.to_string()))
                 .await?;
             if response.head.status == StatusCode::NO_CONTENT {
                 return Ok(None);
@@ -387,7 +406,7 @@ impl Worker<'_> {
                 .jobs
                 .pop()
                 .ok_or_else(no_response_error)?;
-            Ok(Some((job, sent)))
+            Ok(Some((job, requested_at)))
         };
 
         timeout(OPERATION_BUDGET, Box::pin(send))
@@ -396,20 +415,21 @@ impl Worker<'_> {
     }
 
     /// Renews the lease periodically. Returns only when the lease is lost or is about to expire.
-    /// `left` is how long it is certain to last, which is little after a slow response.
-    async fn keep_lease(&self, receipt: &str, mut left: Duration) -> Failure {
+    /// `lease_left` is how long the lease is certain to last, which is short if the job arrived
+    /// late.
+    async fn keep_renewing_lease(&self, receipt: &str, mut lease_left: Duration) -> Failure {
         let extension = json!(LeaseExtension {
             receipt: receipt.to_owned(),
             lease: None
         });
-        let mut extended = Instant::now();
+        let mut extended_at = Instant::now();
         loop {
-            tokio::time::sleep_until(extended + left / 4).await;
+            tokio::time::sleep_until(extended_at + lease_left / 4).await;
             match self
-                .report("/extend", &extension, extended + left * 9 / 10)
+                .report("/extend", &extension, extended_at + lease_left * 9 / 10)
                 .await
             {
-                Ok(at) => (extended, left) = (at, self.lease()),
+                Ok(sent_at) => (extended_at, lease_left) = (sent_at, self.lease()),
                 Err(failure) => return failure,
             }
         }
@@ -435,8 +455,8 @@ impl Worker<'_> {
             .spawn()
     }
 
-    /// Waits for the command while renewing its lease. Kills its process group if the lease is
-    /// lost, the timeout passes, or a second stop signal arrives.
+    /// Waits for the command while renewing the job's lease. Kills the command's process group if
+    /// the lease is lost, the timeout passes, or a second stop signal arrives.
     async fn supervise(
         &self,
         child: &mut Child,
@@ -444,25 +464,25 @@ impl Worker<'_> {
         lease_left: Duration,
         input: Vec<u8>,
         stop_signals: &mut StopSignals,
-    ) -> Result<(), TryFailure> {
+    ) -> Result<(), AttemptFailure> {
         let mut stderr_tail = Vec::new();
-        let limit = self
+        let command_timeout = self
             .options
             .timeout
             .map_or(Duration::MAX, Duration::from_millis);
         let (why, disposition) = tokio::select! {
             biased;
             outcome = wait_for_exit(child, input, &mut stderr_tail) => return outcome,
-            failure = self.keep_lease(receipt, lease_left) => {
+            failure = self.keep_renewing_lease(receipt, lease_left) => {
                 (format!("its lease could not be extended: {}", failure.message), Disposition::Release)
             }
-            () = sleep(limit) => ("it ran longer than --timeout".to_owned(), Disposition::Retry),
+            () = sleep(command_timeout) => ("it ran longer than --timeout".to_owned(), Disposition::Retry),
             () = stop_signals.wait_for(2) => ("its worker was stopped".to_owned(), Disposition::Release),
         };
 
-        let group = child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?));
-        let _may_have_exited =
-            group.map(|group| rustix::process::kill_process_group(group, Signal::KILL));
+        let process_group = child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?));
+        let _may_have_exited = process_group
+            .map(|process_group| rustix::process::kill_process_group(process_group, Signal::KILL));
         let has_succeeded = child.wait().await.is_ok_and(|status| status.success());
         if has_succeeded {
             Ok(())
@@ -478,7 +498,7 @@ impl Worker<'_> {
         &self,
         job: &JobView,
         receipt: String,
-        outcome: Result<(), TryFailure>,
+        outcome: Result<(), AttemptFailure>,
         next: Option<NextJob>,
     ) -> Result<Option<TakenJob>, Failure> {
         let deadline = Instant::now() + self.lease().max(OPERATION_BUDGET);
@@ -496,7 +516,7 @@ impl Worker<'_> {
         }
 
         let suffix = if outcome.is_ok() { "/done" } else { "/fail" };
-        let document = |next| match &outcome {
+        let report_body = |next| match &outcome {
             Ok(()) => json!(JobDone {
                 receipt: receipt.clone(),
                 next
@@ -526,50 +546,57 @@ impl Worker<'_> {
             return Ok(None);
         }
 
-        // Only the first attempt asks for a job, because a lost response may have leased one.
+        // Only the first request also asks for the next job. The retries do not, because a request
+        // whose response was lost may already have leased a job.
         if next.is_some()
-            && let Ok(taken) = self.report_and_take(suffix, &document(next)).await
+            && let Ok(taken) = self.report_and_take(suffix, &report_body(next)).await
         {
             return Ok(taken);
         }
-        self.report(suffix, &document(None), deadline)
+        self.report(suffix, &report_body(None), deadline)
             .await
             .map(|_| None)
     }
 
-    /// Runs the command for one job, and reports the outcome. Returns the next job, if the report
-    /// has taken one.
+    /// Runs the command for one job, and reports the outcome. Returns the next job if the report
+    /// also dequeued a job.
     async fn process_job(
         &self,
         job: &JobView,
-        sent: BootTime,
+        requested_at: BootTime,
         stop_signals: &mut StopSignals,
     ) -> Result<Option<TakenJob>, Failure> {
-        let incomplete = || Failure::bad_data("the response has a job without a receipt or a body");
-        let (receipt, input) = job.receipt.clone().zip(job.body()).ok_or_else(incomplete)?;
+        let incomplete_job_failure =
+            || Failure::bad_data("the response has a job without a receipt or a body");
+        let (receipt, input) = job
+            .receipt
+            .clone()
+            .zip(job.body())
+            .ok_or_else(incomplete_job_failure)?;
 
         let time_left =
-            |within_ms| (sent + Duration::from_millis(within_ms)).since(BootTime::now());
+            |within_ms| (requested_at + Duration::from_millis(within_ms)).since(BootTime::now());
         let start_within = || job.start_within_ms.map_or(self.lease(), time_left);
-        let mut left = start_within().max(time_left(self.options.lease));
+        let mut lease_left = start_within().max(time_left(self.options.lease));
 
-        // A TTL may hide how long the lease lasts. Renew it first, rather than kill the command
-        // just after its start.
-        if !start_within().is_zero() && left < (self.lease() / 2).min(4 * BASE_DELAY) {
+        // If the job has a short TTL, the response does not show how long the lease lasts. If
+        // little of the lease is certain to remain, renew it first, so that the command is not
+        // killed just after it starts.
+        if !start_within().is_zero() && lease_left < (self.lease() / 2).min(4 * BASE_DELAY) {
             let extension = json!(LeaseExtension {
                 receipt: receipt.clone(),
                 lease: None
             });
-            let extended = self
+            let extension_result = self
                 .report("/extend", &extension, Instant::now() + start_within())
                 .await;
-            left = extended.map_or(Duration::ZERO, |at| {
-                self.lease().saturating_sub(at.elapsed())
+            lease_left = extension_result.map_or(Duration::ZERO, |sent_at| {
+                self.lease().saturating_sub(sent_at.elapsed())
             });
         }
 
-        let is_in_time = !start_within().is_zero() && !left.is_zero();
-        let is_stopping = stop_signals.has_received_one();
+        let is_in_time = !start_within().is_zero() && !lease_left.is_zero();
+        let is_stopping = stop_signals.has_received_any();
         let child = if is_in_time && !is_stopping {
             self.spawn_command(job).map(Some)
         } else {
@@ -584,7 +611,7 @@ impl Worker<'_> {
 
         let outcome = match &mut child {
             Ok(Some(child)) => {
-                self.supervise(child, &receipt, left, input, stop_signals)
+                self.supervise(child, &receipt, lease_left, input, stop_signals)
                     .await
             }
             Ok(None) if is_stopping => {
@@ -601,13 +628,13 @@ impl Worker<'_> {
             group: self.options.group.clone(),
             lease: Some(format!("{}ms", self.options.lease)),
         };
-        let next = (!stop_signals.has_received_one()).then_some(next);
-        let reported = tokio::select! {
-            reported = self.report_outcome(job, receipt, outcome, next) => reported,
+        let next = (!stop_signals.has_received_any()).then_some(next);
+        let report_result = tokio::select! {
+            report_result = self.report_outcome(job, receipt, outcome, next) => report_result,
             () = stop_signals.wait_for(2).then(|()| sleep(4 * BASE_DELAY)) => Err(no_response_error()),
         };
 
-        let taken = reported.unwrap_or_else(|failure| {
+        let taken = report_result.unwrap_or_else(|failure| {
             self.log(&format!(
                 "job {} may run again, because its report failed: {}",
                 job.id, failure.message

@@ -1,5 +1,5 @@
-//! `ringfort sink balance`: the counts of each hour, and their comparison with the ids that a
-//! receiver has.
+//! `ringfort sink balance` shows a sink's event counts per hour, or compares the delivered events
+//! with the ids that the receiver has.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use hyper::Method;
 use serde_json::json;
 
 use super::ids::IdFile;
-use super::{SinkName, events};
+use super::{SinkName, format_event_count};
 use crate::client::{Client, escape, with_query};
 use crate::output;
 use crate::output::{Done, Failure, read};
@@ -21,21 +21,22 @@ use ringfort_base::time::WallTime;
 use ringfort_features::sinks::view::{HourView, IdsView};
 use ringfort_proto::change_log::entry;
 
-/// How far the balance reaches back.
-const KEPT_MS: u64 = 62 * 86_400_000;
+/// How long a sink retains its hourly counts.
+const COUNTS_RETENTION_MS: u64 = 62 * 86_400_000;
 
 #[derive(Args, Debug)]
 pub struct BalanceArguments {
     #[command(flatten)]
     sink: SinkName,
-    /// The first date or hour, such as 2026-12-01 or 2026-12-01T14 (UTC) [default: 24 hours back;
-    /// with --have, 62 days]
+    /// The first date or hour, such as 2026-12-01 or 2026-12-01T14 (UTC) [default: 24 hours ago;
+    /// with --have, 62 days ago]
     #[arg(long, value_name = "TIME")]
     from: Option<String>,
     /// The last date or hour [default: now]
     #[arg(long, value_name = "TIME")]
     to: Option<String>,
-    /// A file with the receiver's ids, one in each line; prints the delivered ids that it lacks
+    /// A file with the event ids that the receiver has, one per line; prints the delivered ids that
+    /// are not in the file
     #[arg(long, value_name = "FILE")]
     have: Option<PathBuf>,
 }
@@ -48,24 +49,24 @@ pub(super) async fn balance(client: &Client, arguments: &BalanceArguments, as_js
         have,
     } = arguments;
     let file = have.as_deref().map(IdFile::read).transpose()?;
-    let have = file.as_ref().map(IdFile::ids).transpose()?;
+    let received_ids = file.as_ref().map(IdFile::ids).transpose()?;
 
-    let oldest = have
+    let default_from = received_ids
         .is_some()
-        .then(|| (WallTime::now() - Duration::from_millis(KEPT_MS)).rfc3339());
+        .then(|| (WallTime::now() - Duration::from_millis(COUNTS_RETENTION_MS)).rfc3339());
     let bounds = [
-        ("from", from.as_deref().or(oldest.as_deref())),
+        ("from", from.as_deref().or(default_from.as_deref())),
         ("to", to.as_deref()),
     ];
     let path = with_query(&sink.path("/balance"), &bounds);
     let response = client.request(Method::GET, &path).await?;
 
-    if let Some(have) = have {
+    if let Some(received_ids) = received_ids {
         return compare(
             client,
             sink,
             &read::<SinkBalance>(&response)?.hours,
-            &have,
+            &received_ids,
             as_json,
         )
         .await;
@@ -84,7 +85,7 @@ pub(super) async fn balance(client: &Client, arguments: &BalanceArguments, as_js
             hour.hour, changes, delivered, waiting, parked, dropped, hour.sum,
         ]
     };
-    let head = [
+    let headings = [
         "HOUR (UTC)",
         "CHANGES",
         "DELIVERED",
@@ -93,13 +94,13 @@ pub(super) async fn balance(client: &Client, arguments: &BalanceArguments, as_js
         "DROPPED",
         "SUM",
     ];
-    output::answer(&response, as_json, |SinkBalance { hours }| {
-        print_table(hours, head, row, "there are no changes in these hours")
+    output::print_response(&response, as_json, |SinkBalance { hours }| {
+        print_table(hours, headings, row, "there are no changes in these hours")
     })
 }
 
 /// Compares the delivered events with the receiver's ids. Only the missing ids go to standard
-/// output, so that `resend --ids` can read it.
+/// output, so that `resend --ids` can read that output.
 async fn compare(
     client: &Client,
     sink: &SinkName,
@@ -109,22 +110,22 @@ async fn compare(
 ) -> Done {
     let mut missing = Vec::new();
     for hour in hours {
-        let of_hour = received_ids
+        let ids_of_hour = received_ids
             .range(hour.hour.as_str()..)
             .take_while(|id| id.starts_with(&hour.hour));
-        let (count, sum) = of_hour.fold((0, 0), |(count, sum), id| {
-            (count + 1, sum + entry::weight(id))
+        let (count, sum) = ids_of_hour.fold((0, 0), |(count, sum), id| {
+            (count + 1, sum + entry::checksum_term(id))
         });
         if count != hour.delivered || sum.to_string() != hour.sum {
-            let lacking = missing_in(client, sink, &hour.hour, received_ids).await?;
+            let missing_in_hour = fetch_missing_ids(client, sink, &hour.hour, received_ids).await?;
             let HourView {
                 hour, delivered, ..
             } = hour;
             output::note(format_args!(
                 "{hour}: {delivered} delivered, {count} in the file, {} missing",
-                lacking.len()
+                missing_in_hour.len()
             ));
-            missing.extend(lacking);
+            missing.extend(missing_in_hour);
         }
     }
 
@@ -148,25 +149,25 @@ async fn compare(
         return Ok(());
     }
 
-    let lacks = events(missing.len() as u64);
+    let missing_text = format_event_count(missing.len() as u64);
     let message = format!(
-        "the receiver lacks {lacks}; `ringfort sink resend {} --ids FILE` takes this list",
+        "the receiver lacks {missing_text}; `ringfort sink resend {} --ids FILE` takes this list",
         sink.name
     );
     Err(Failure::new(Exit::CheckFailed, message))
 }
 
-async fn missing_in(
+async fn fetch_missing_ids(
     client: &Client,
     sink: &SinkName,
     hour: &str,
     received_ids: &BTreeSet<&str>,
 ) -> Result<Vec<String>, Failure> {
     let mut missing = Vec::new();
-    let mut after = String::new();
+    let mut cursor_query = String::new();
     loop {
         let path = sink.path(&format!(
-            "/ids?hour={}&limit=100000{after}",
+            "/ids?hour={}&limit=100000{cursor_query}",
             escape(hour.as_bytes())
         ));
         let page: IdsView = client.get(&path).await?;
@@ -179,6 +180,6 @@ async fn missing_in(
         let Some(next) = page.next else {
             return Ok(missing);
         };
-        after = format!("&after={}", escape(next.as_bytes()));
+        cursor_query = format!("&after={}", escape(next.as_bytes()));
     }
 }

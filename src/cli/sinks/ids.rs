@@ -1,4 +1,4 @@
-//! Files with one event id in each line, as psql, a spreadsheet or PowerShell saves them.
+//! Reads files with one event id per line, as saved by psql, a spreadsheet or PowerShell.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -11,7 +11,7 @@ use ringfort_proto::change_log::entry;
 
 /// This limit allows about 25 million ids.
 const FILE_BYTES_MAX: usize = 1 << 30;
-/// An id begins with its hour: `2026-12-01T14`.
+/// The length of the hour with which each event id begins, such as `2026-12-01T14`.
 const HOUR_BYTES: usize = 13;
 
 pub(super) struct IdFile {
@@ -48,12 +48,12 @@ impl IdFile {
             .map(|line| text::trim(line).trim_matches('"').trim());
 
         let mut ids = BTreeSet::new();
-        for (nth, (line_index, line)) in lines
+        for (nonempty_index, (line_index, line)) in lines
             .enumerate()
             .filter(|(_, line)| !line.is_empty())
             .enumerate()
         {
-            let is_header = nth == 0 && line.starts_with(char::is_alphabetic);
+            let is_header = nonempty_index == 0 && line.starts_with(char::is_alphabetic);
             let is_decoration = line.chars().all(|c| c == '-' || c == '─')
                 || (line.starts_with('(') && line.ends_with(')'));
 
@@ -73,21 +73,21 @@ impl IdFile {
 }
 
 fn is_id(line: &str) -> bool {
-    let is_plain = |rest: &str| {
+    let is_valid_suffix = |rest: &str| {
         rest.len() > 1
             && rest
                 .bytes()
                 .all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
     };
     line.split_at_checked(HOUR_BYTES)
-        .is_some_and(|(hour, rest)| entry::parse_hour(hour).is_some() && is_plain(rest))
+        .is_some_and(|(hour, rest)| entry::parse_hour(hour).is_some() && is_valid_suffix(rest))
 }
 
 #[cfg(test)]
 mod tests {
     use super::{IdFile, text};
 
-    fn count(bytes: impl Into<Vec<u8>>) -> Result<usize, String> {
+    fn count_ids(bytes: impl Into<Vec<u8>>) -> Result<usize, String> {
         let file = IdFile {
             name: "f".to_owned(),
             text: text::decode_lossy(&bytes.into()).into_owned(),
@@ -98,29 +98,39 @@ mod tests {
     }
 
     #[test]
-    fn ids_are_found_as_tools_save_them() {
-        let a = "2026-12-01T14.1.2";
-        let b = "2026-12-01T15.1.3";
-        let psql = format!("   id   \n--------\n {a}\n {b}\n {a}\n(3 rows)\n\n");
-        let windows = format!("\u{feff}\"id\"\r\n\"{a}\"\r\n\"{b}\"\r\n");
+    fn ids_are_parsed_from_psql_and_windows_output() {
+        let first_id = "2026-12-01T14.1.2";
+        let second_id = "2026-12-01T15.1.3";
+        let psql =
+            format!("   id   \n--------\n {first_id}\n {second_id}\n {first_id}\n(3 rows)\n\n");
+        let windows = format!("\u{feff}\"id\"\r\n\"{first_id}\"\r\n\"{second_id}\"\r\n");
         assert_eq!(
             [
-                count(psql),
-                count(windows.clone()),
-                count(format!("{a}\n{b}"))
+                count_ids(psql),
+                count_ids(windows.clone()),
+                count_ids(format!("{first_id}\n{second_id}"))
             ],
             [Ok(2), Ok(2), Ok(2)]
         );
-        for unit in [u16::to_le_bytes, u16::to_be_bytes] {
+        for to_bytes in [u16::to_le_bytes, u16::to_be_bytes] {
             assert_eq!(
-                count(windows.encode_utf16().flat_map(unit).collect::<Vec<_>>()),
+                count_ids(
+                    windows
+                        .encode_utf16()
+                        .flat_map(to_bytes)
+                        .collect::<Vec<_>>()
+                ),
                 Ok(2)
             );
         }
-        assert_eq!(count(""), Ok(0));
-        assert!(count(format!("{a},7\n")).unwrap_err().contains("line 1"));
+        assert_eq!(count_ids(""), Ok(0));
         assert!(
-            count(format!("id\n\n{a}\norder-7\n"))
+            count_ids(format!("{first_id},7\n"))
+                .unwrap_err()
+                .contains("line 1")
+        );
+        assert!(
+            count_ids(format!("id\n\n{first_id}\norder-7\n"))
                 .unwrap_err()
                 .contains("line 4")
         );

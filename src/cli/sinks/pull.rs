@@ -1,5 +1,5 @@
-//! `ringfort sink pull`: writes each batch to a file of its own, and confirms it only when that
-//! file is durable.
+//! `ringfort sink pull` writes each batch of events to its own file, and confirms the batch only
+//! once that file is durable.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::time::timeout;
 
-use super::{SinkName, events};
+use super::{SinkName, format_event_count};
 use crate::client::Client;
 use crate::output;
 use crate::output::{Done, Failure};
@@ -24,20 +24,20 @@ use ringfort_features::sinks::view::{BatchView, SinkView};
 use ringfort_net::client::full_body;
 use ringfort_proto::change_log::pace::{BatchSizer, Load};
 
-/// This timeout exceeds the longest wait that a request asks for.
+/// The timeout for each read of a response. It exceeds the longest `wait` of a long poll.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// How long a pull without `--follow` waits for a machine that went away.
+/// How long a pull without `--follow` retries while the machine is unreachable or busy.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Args, Debug)]
 pub struct PullArguments {
     #[command(flatten)]
     sink: SinkName,
-    /// The directory for the files; several processes may share it
+    /// The directory for the files; several processes may share the directory
     #[arg(long, value_name = "DIRECTORY")]
     into: PathBuf,
-    /// Wait for further changes, and do not end when the sink is empty
+    /// Keep running and wait for new events when the sink is empty
     #[arg(long)]
     follow: bool,
 }
@@ -51,14 +51,14 @@ struct Consumer<'a> {
     /// Whether the machine has ever responded. Until then, a failure more likely means a wrong
     /// address than a restart.
     has_responded: bool,
-    /// Shrinks the batches when a response breaks off.
+    /// Shrinks the batches when a response is interrupted.
     batch_sizer: BatchSizer,
 }
 
 pub(super) async fn pull(client: &Client, arguments: &PullArguments, as_json: bool) -> Done {
     let PullArguments { sink, into, follow } = arguments;
-    let failed = |error: io::Error| Failure::io(into.display(), &error);
-    make_directory(into).map_err(failed)?;
+    let to_io_failure = |error: io::Error| Failure::io(into.display(), &error);
+    make_directory(into).map_err(to_io_failure)?;
 
     let mut consumer = Consumer {
         client,
@@ -67,15 +67,15 @@ pub(super) async fn pull(client: &Client, arguments: &PullArguments, as_json: bo
         batch_sizer: BatchSizer::FULL,
     };
 
-    let mut written = 0;
-    let mut files = 0_u64;
+    let mut event_count = 0;
+    let mut file_count = 0_u64;
     let mut wait = "0s";
     loop {
         let began = time::mono();
-        let next = |batch_sizer: BatchSizer| {
+        let next_batch_path = |batch_sizer: BatchSizer| {
             format!("/next?wait={wait}&limit={}", batch_sizer.entries_max())
         };
-        let BatchView { batch, events } = consumer.read(Method::POST, &next).await?;
+        let BatchView { batch, events } = consumer.read(Method::POST, &next_batch_path).await?;
         if let Some(batch) = batch {
             let lines: String = events
                 .iter()
@@ -91,9 +91,10 @@ pub(super) async fn pull(client: &Client, arguments: &PullArguments, as_json: bo
                 );
             }
 
-            write_durably(into, &sink.name, &lines).map_err(failed)?;
+            write_durably(into, &sink.name, &lines).map_err(to_io_failure)?;
             consumer.confirm(&batch).await?;
-            (written, files, wait) = (written + events.len() as u64, files + 1, "0s");
+            (event_count, file_count, wait) =
+                (event_count + events.len() as u64, file_count + 1, "0s");
             continue;
         }
 
@@ -101,18 +102,18 @@ pub(super) async fn pull(client: &Client, arguments: &PullArguments, as_json: bo
             break;
         }
         if wait != "0s" {
-            // A machine that is drained or busy answers without waiting.
+            // A drained or busy machine answers a long poll at once, so avoid a busy loop.
             tokio::time::sleep(RETRY_PAUSE).await;
         }
         wait = if *follow { "30s" } else { "1s" };
     }
 
     if as_json {
-        output::json(&json!({ "events": written, "files": files }));
+        output::json(&json!({ "events": event_count, "files": file_count }));
     } else {
         output::note(format_args!(
             "wrote {} to {}",
-            events(written),
+            format_event_count(event_count),
             into.display()
         ));
     }
@@ -120,8 +121,8 @@ pub(super) async fn pull(client: &Client, arguments: &PullArguments, as_json: bo
 }
 
 impl Consumer<'_> {
-    /// Whether the sink has no events left. An empty batch does not prove that: a copy may be
-    /// running, or another consumer may hold events and then die.
+    /// Whether the sink has no events left. An empty batch does not prove that: the sink may still
+    /// be copying its buckets, or another consumer may crash before it confirms its events.
     async fn is_empty(&mut self) -> Result<bool, Failure> {
         let sink: SinkView = self.read(Method::GET, &|_| String::new()).await?;
         let is_empty = sink.waiting == 0 && sink.copying.is_empty() && sink.silent.is_empty();
@@ -137,7 +138,7 @@ impl Consumer<'_> {
         if is_empty && sink.parked > 0 {
             output::note(format_args!(
                 "{} parked; see `ringfort sink parked {}`",
-                events(sink.parked),
+                format_event_count(sink.parked),
                 sink.name
             ));
         }
@@ -145,12 +146,16 @@ impl Consumer<'_> {
     }
 
     async fn confirm(&mut self, batch: &str) -> Done {
-        let done = json!(SinkConfirmation {
+        let confirmation = json!(SinkConfirmation {
             batch: batch.to_owned(),
             refused: None
         });
         match self
-            .request(Method::POST, &|_| "/done".to_owned(), &done.to_string())
+            .request(
+                Method::POST,
+                &|_| "/done".to_owned(),
+                &confirmation.to_string(),
+            )
             .await
         {
             Err((Some(StatusCode::CONFLICT), _)) => {
@@ -173,7 +178,7 @@ impl Consumer<'_> {
         output::parse(&bytes)
     }
 
-    /// Repeats a request while the machine is away or busy.
+    /// Sends a request, and retries it while the machine is unreachable or busy.
     async fn request(
         &mut self,
         method: Method,
@@ -186,7 +191,7 @@ impl Consumer<'_> {
             let path = self.arguments.sink.path(&suffix(self.batch_sizer));
             let mut status = None;
             // The timeout applies to each read, because on a slow link the whole response may take
-            // any time.
+            // arbitrarily long.
             let timeout_failure = |_elapsed| {
                 Failure::new(
                     Exit::Unavailable,
@@ -196,10 +201,10 @@ impl Consumer<'_> {
 
             let attempt = async {
                 let headers = [("content-type", "application/json")];
-                let sent =
+                let pending_response =
                     self.client
                         .send(method.clone(), &path, &headers, full_body(body.to_owned()));
-                let mut response = timeout(RESPONSE_TIMEOUT, sent)
+                let mut response = timeout(RESPONSE_TIMEOUT, pending_response)
                     .await
                     .map_err(timeout_failure)??;
                 status = Some(response.head.status);
@@ -210,11 +215,11 @@ impl Consumer<'_> {
                 }
 
                 let mut bytes = Vec::new();
-                while let Some(piece) = timeout(RESPONSE_TIMEOUT, response.read_chunk())
+                while let Some(chunk) = timeout(RESPONSE_TIMEOUT, response.read_chunk())
                     .await
                     .map_err(timeout_failure)??
                 {
-                    bytes.extend_from_slice(&piece);
+                    bytes.extend_from_slice(&chunk);
                 }
                 Ok(bytes)
             };
@@ -250,11 +255,11 @@ impl Consumer<'_> {
     }
 }
 
-/// Creates the directory and syncs the parent of each new one, because a file is durable only if
-/// the entries of its directories are too.
+/// Creates the directory and its missing ancestors. The parent of each new directory is synced,
+/// because a file is durable only if all directory entries on its path are.
 fn make_directory(directory: &Path) -> io::Result<()> {
     let directory = std::path::absolute(directory)?;
-    let new = directory
+    let missing_count = directory
         .ancestors()
         .take_while(|path| !path.exists())
         .count();
@@ -262,22 +267,22 @@ fn make_directory(directory: &Path) -> io::Result<()> {
     directory
         .ancestors()
         .skip(1)
-        .take(new)
+        .take(missing_count)
         .try_for_each(|parent| File::open(parent)?.sync_all())
 }
 
-/// Writes through a temporary file, so that readers of `*.ndjson` never see a partial one. The
-/// random part of the name keeps concurrent processes apart.
+/// Writes through a temporary file, so that readers of `*.ndjson` never see a partial file. The
+/// random part of the name prevents collisions between concurrent processes.
 fn write_durably(directory: &Path, sink: &str, lines: &str) -> io::Result<()> {
     let now = WallTime::now().rfc3339().replace(['-', ':', '.'], "");
     let name = format!("{sink}-{now}-{:016x}", rng::nonzero_u64()?);
     let temporary = directory.join(format!(".{name}.tmp"));
 
     let mut file = File::create_new(&temporary)?;
-    let written = file
+    let write_result = file
         .write_all(lines.as_bytes())
         .and_then(|()| file.sync_all());
-    written
+    write_result
         .and_then(|()| fs::rename(&temporary, directory.join(format!("{name}.ndjson"))))
         .inspect_err(|_| {
             let _best_effort = fs::remove_file(&temporary);

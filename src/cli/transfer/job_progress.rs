@@ -10,7 +10,8 @@ use ringfort_api::backup::Backups;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs `work`, and meanwhile shows the node's job of this name in place of the transferred bytes.
+/// Runs `work`. Meanwhile the bar shows the progress of the backup or restore that `job` names,
+/// instead of the transferred bytes.
 pub(super) async fn with_job_progress<T>(
     client: &Client,
     job: Option<(String, TransferProgress)>,
@@ -20,37 +21,37 @@ pub(super) async fn with_job_progress<T>(
         return work.await;
     };
     let poll = async {
-        let mut opened_count = 0;
+        let mut restored_bucket_count = 0;
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
 
-            // If the node fails, the transfer reports that.
+            // A failed poll is ignored, because the transfer itself reports a failure of the node.
             let Ok(Backups { machines, .. }) = client.get("/v1/backups").await else {
                 continue;
             };
-            let mut matching = machines
+            let mut matching_jobs = machines
                 .into_iter()
                 .flat_map(|machine| machine.running)
                 .filter(|it| it.name == name);
             // If two jobs have this name, it is unknown which one belongs to this command.
-            let (Some(running), None) = (
-                matching.next().filter(|it| it.percent.is_some()),
-                matching.next(),
+            let (Some(running_job), None) = (
+                matching_jobs.next().filter(|it| it.percent.is_some()),
+                matching_jobs.next(),
             ) else {
                 continue;
             };
 
-            if let Some(newly_opened) = running
+            if let Some(newly_restored) = running_job
                 .open
-                .get(opened_count..)
-                .filter(|newly_opened| !newly_opened.is_empty())
+                .get(restored_bucket_count..)
+                .filter(|newly_restored| !newly_restored.is_empty())
             {
                 progress.bar.suspend(|| {
-                    output::note(format_args!("in service: {}", newly_opened.join(", ")))
+                    output::note(format_args!("in service: {}", newly_restored.join(", ")))
                 });
-                opened_count = running.open.len();
+                restored_bucket_count = running_job.open.len();
             }
-            progress.show_text(running.summary());
+            progress.show_text(running_job.summary());
         }
     };
 

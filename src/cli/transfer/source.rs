@@ -9,7 +9,7 @@ use ringfort_base::{compressed, user_file};
 use ringfort_transfer::import::rows::Format;
 use ringfort_transfer::import::text::ZIP_MAGIC;
 
-/// Bytes that are read to recognise a format.
+/// The number of leading bytes that are read to detect the format.
 const SAMPLE_BYTES: u64 = 4096;
 
 pub struct Source {
@@ -44,8 +44,8 @@ impl ImportFile {
         let path = &arguments.file;
         let mut source = Source::open(&arguments.file)?;
 
-        // An empty NDJSON file has no rows, as the export of an empty bucket does. An empty JSON
-        // file is broken.
+        // An empty NDJSON file is valid, because the export of an empty bucket is one. An empty
+        // JSON file is invalid.
         if source.len == Some(0)
             && path
                 .extension()
@@ -59,12 +59,12 @@ impl ImportFile {
         }
 
         let mut sample = Vec::new();
-        let read = source
+        let read_result = source
             .reader
             .by_ref()
             .take(SAMPLE_BYTES)
             .read_to_end(&mut sample);
-        read.map_err(|error| Failure::io(path.display(), &error))?;
+        read_result.map_err(|error| Failure::io(path.display(), &error))?;
 
         let format = Format::from_content(&sample).map(FileFormat::from);
         let format =

@@ -1,13 +1,15 @@
-//! The steps of the durability task. They query the peers, resolve the doubts about both journals,
-//! and advance a refill. The parent module states the invariants that their order keeps.
+//! The steps of the task that checks whether this node has lost acknowledged writes. They ask the
+//! peers for the journal positions that they last saw, verify the data and control journals against
+//! those, and advance the refill that copies lost data back. The parent module states the
+//! invariants that determine the order of the steps.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::durability::{DOUBT_TIMEOUT, Durability};
+use crate::durability::{ALL_PEERS_TIMEOUT, Durability};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::REPORT_AGAIN;
+use ringfort_base::limits::REPORT_RETRY_DELAY;
 use ringfort_base::rng;
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_control::consensus::Consensus as _;
@@ -26,19 +28,21 @@ use ringfort_runtime::random::draw;
 use ringfort_store::marks::Marks;
 use ringfort_store::memory::{JournalState, Loss};
 
-/// The timeout of a request for what a peer remembers. It is short, because the peer responds from
-/// memory.
+/// The timeout of a request for the journal positions that a peer last saw. It is short, because
+/// the peer responds from memory.
 const PEER_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The state of the durability task between its checks.
 pub struct DurabilityChecker {
     durability: Arc<Durability>,
-    /// The view counts as fresh if there was contact with the leader after this time.
+    /// This node's copy of the control state counts as current once the node has had contact with
+    /// the leader after this time.
     contact_since: Instant,
     loss_reported_at: Option<Instant>,
-    floor_requested_at: Option<Instant>,
-    /// The other voters, as a peer with a newer log named them. The control journal takes no entry
-    /// during its check, so it cannot learn that a recovery has replaced its voters.
+    term_floor_requested_at: Option<Instant>,
+    /// The other voters, according to a peer with a newer Raft log. The control journal accepts no
+    /// entries until it is verified, so this node cannot learn from its own log that a recovery has
+    /// replaced the voters.
     newer_voters: Option<BTreeSet<NodeId>>,
     voters_requested_at: Option<Instant>,
 }
@@ -49,37 +53,37 @@ impl DurabilityChecker {
             durability,
             contact_since: time::mono(),
             loss_reported_at: None,
-            floor_requested_at: None,
+            term_floor_requested_at: None,
             newer_voters: None,
             voters_requested_at: Some(time::mono()),
         }
     }
 
-    pub(super) fn is_at_rest(&self) -> bool {
-        let doubts = self.durability.doubts.lock();
-        doubts.data.is_none()
-            && doubts.control.is_none()
-            && self.durability.cluster.is_whole()
-            && self.durability.control.group.vote_guard() == VoteGuard::Kept
+    pub(super) fn is_idle(&self) -> bool {
+        let pending_checks = self.durability.pending_checks.lock();
+        pending_checks.data.is_none()
+            && pending_checks.control.is_none()
+            && self.durability.cluster.has_all_acknowledged_data()
+            && self.durability.control.group.vote_guard() == VoteGuard::Unrestricted
     }
 
     pub(super) async fn check(&mut self) -> Result<(), NodeError> {
         self.query_peers().await;
-        self.resolve_data_doubt().await?;
-        self.resolve_control_doubt().await?;
+        self.verify_data_journal().await?;
+        self.verify_control_journal().await?;
         self.advance_vote_guard().await?;
         self.advance_refill().await
     }
 
-    /// Requests the remembered journal positions from each peer that has not responded yet.
+    /// Requests this node's last seen journal positions from each peer that has not responded yet.
     async fn query_peers(&self) {
         let pending_peers: Vec<NodeId> = {
-            let doubts = self.durability.doubts.lock();
+            let pending_checks = self.durability.pending_checks.lock();
             let is_pending = |node: &NodeId| {
-                [&doubts.data, &doubts.control]
+                [&pending_checks.data, &pending_checks.control]
                     .into_iter()
                     .flatten()
-                    .any(|doubt| !doubt.has_response_from(*node))
+                    .any(|check| !check.has_response_from(*node))
             };
             self.all_peers().into_iter().filter(is_pending).collect()
         };
@@ -88,15 +92,15 @@ impl DurabilityChecker {
         let query = async |to: NodeId| {
             let left_ms = time::millis(PEER_REQUEST_TIMEOUT);
             let steady_ms = SteadyTime::now().as_millis();
-            let stamp = durability.cluster.stamp();
+            let stamp = durability.cluster.log_timestamp();
             let frame = RequestFrame {
                 epoch: 0,
-                view: 0,
+                view_index: 0,
                 steady_ms,
-                left_ms,
-                floor: 0,
-                stamp,
-                request: Request::Remember,
+                time_left_ms: left_ms,
+                purge_floor: 0,
+                log_stamp: stamp,
+                request: Request::LastSeenPositions,
             };
             let response = durability
                 .cluster
@@ -104,23 +108,23 @@ impl DurabilityChecker {
                 .await;
             match response {
                 Ok(ResponseFrame {
-                    response: Response::Remembered(remembered),
+                    response: Response::LastSeenPositions(last_seen),
                     ..
-                }) => Some((to, remembered)),
+                }) => Some((to, last_seen)),
                 Ok(_) | Err(_) => None,
             }
         };
 
         let responses = join_all(pending_peers.into_iter().map(query)).await;
-        for (from, remembered) in responses.into_iter().flatten() {
-            let mut doubts = self.durability.doubts.lock();
-            if let Some(doubt) = &mut doubts.data {
-                doubt.record_report(from, remembered.data.map(|claimed| claimed.reach).as_ref());
+        for (from, last_seen) in responses.into_iter().flatten() {
+            let mut pending_checks = self.durability.pending_checks.lock();
+            if let Some(check) = &mut pending_checks.data {
+                check.record_report(from, last_seen.data.map(|claimed| claimed.reach).as_ref());
             }
-            if let Some(doubt) = &mut doubts.control {
-                doubt.record_report(
+            if let Some(check) = &mut pending_checks.control {
+                check.record_report(
                     from,
-                    remembered.control.map(|claimed| claimed.reach).as_ref(),
+                    last_seen.control.map(|claimed| claimed.reach).as_ref(),
                 );
             }
         }
@@ -128,75 +132,81 @@ impl DurabilityChecker {
 
     fn all_peers(&self) -> BTreeSet<NodeId> {
         let state = self.durability.control.state();
-        let me = self.durability.cluster.who.node;
-        let mut all: BTreeSet<NodeId> = state
+        let me = self.durability.cluster.identity.node;
+        let mut peers: BTreeSet<NodeId> = state
             .members
             .keys()
             .copied()
             .filter(|id| state.member(*id).is_some())
             .collect();
-        all.extend(self.durability.control.group.voters());
-        all.extend(self.newer_voters.iter().flatten());
-        all.remove(&me);
-        all
+        peers.extend(self.durability.control.group.voters());
+        peers.extend(self.newer_voters.iter().flatten());
+        peers.remove(&me);
+        peers
     }
 
-    async fn resolve_data_doubt(&self) -> Result<(), NodeError> {
+    async fn verify_data_journal(&self) -> Result<(), NodeError> {
         let view = self.durability.control.view();
-        let mut others = view
+        let mut other_owners = view
             .state
             .layout
-            .shares_with(self.durability.cluster.who.node);
-        // The check does not wait for a removed node, because an operator decided to go on without
-        // it.
-        others.retain(|node| view.state.member(*node).is_some());
+            .co_owners_of(self.durability.cluster.identity.node);
+        // The check does not wait for a removed node, because an operator decided to continue
+        // without that node.
+        other_owners.retain(|node| view.state.member(*node).is_some());
 
         let verdict = self
             .durability
-            .doubts
+            .pending_checks
             .lock()
             .data
             .as_ref()
-            .map(|doubt| doubt.verdict(&others, SteadyTime::now().as_millis()));
+            .map(|check| check.verdict(&other_owners, SteadyTime::now().as_millis()));
 
         match verdict {
             None | Some(JournalVerdict::Wait) => {}
-            Some(JournalVerdict::Whole) => {
-                self.durability.end_doubt(|known| &mut known.data).await?;
+            Some(JournalVerdict::Intact) => {
+                self.durability
+                    .mark_verified(|saved| &mut saved.data)
+                    .await?;
 
-                let mut doubts = self.durability.doubts.lock();
+                let mut pending_checks = self.durability.pending_checks.lock();
                 // A peer may have reported a gap in the meantime.
-                if doubts.data.as_ref().is_some_and(|doubt| {
-                    doubt.verdict(&others, SteadyTime::now().as_millis()) != JournalVerdict::Whole
+                if pending_checks.data.as_ref().is_some_and(|check| {
+                    check.verdict(&other_owners, SteadyTime::now().as_millis())
+                        != JournalVerdict::Intact
                 }) {
                     return Ok(());
                 }
 
-                doubts.data = None;
-                self.durability.cluster.set_whole(true);
+                pending_checks.data = None;
+                self.durability.cluster.set_has_all_acknowledged_data(true);
                 tracing::info!("the others know of nothing that this node has not");
             }
-            Some(JournalVerdict::Misses(gap)) => {
+            Some(JournalVerdict::LostWrites(gap)) => {
                 let why = format!("the journal {}", gap.describe());
                 tracing::error!(
                     why,
                     "this node has lost what it had acked; it gets it back from the others before it serves"
                 );
 
-                let loss = Loss { why, begun: false };
+                let loss = Loss {
+                    description: why,
+                    is_refill_begun: false,
+                };
                 self.durability
-                    .change_memory(|known| known.loss = Some(loss))
+                    .update_saved_state(|saved| saved.loss = Some(loss))
                     .await?;
-                self.durability.doubts.lock().data = None;
+                self.durability.pending_checks.lock().data = None;
             }
         }
         Ok(())
     }
 
-    async fn resolve_control_doubt(&mut self) -> Result<(), NodeError> {
-        let me = self.durability.cluster.who.node;
+    async fn verify_control_journal(&mut self) -> Result<(), NodeError> {
+        let me = self.durability.cluster.identity.node;
         let group = &self.durability.control.group;
-        let others: BTreeSet<NodeId> = match &self.newer_voters {
+        let other_voters: BTreeSet<NodeId> = match &self.newer_voters {
             Some(voters) => voters.clone(),
             None => group
                 .voters()
@@ -207,39 +217,40 @@ impl DurabilityChecker {
 
         let verdict = self
             .durability
-            .doubts
+            .pending_checks
             .lock()
             .control
             .as_ref()
-            .map(|doubt| doubt.verdict(&others, SteadyTime::now().as_millis()));
+            .map(|check| check.verdict(&other_voters, SteadyTime::now().as_millis()));
 
         match verdict {
             None => self.newer_voters = None,
             Some(JournalVerdict::Wait) => {
                 if is_due(
                     &mut self.voters_requested_at,
-                    DOUBT_TIMEOUT + PEER_REQUEST_TIMEOUT,
+                    ALL_PEERS_TIMEOUT + PEER_REQUEST_TIMEOUT,
                 ) {
-                    self.newer_voters = group.newer_voters(PEER_REQUEST_TIMEOUT).await;
+                    self.newer_voters = group.voters_from_newer_peer(PEER_REQUEST_TIMEOUT).await;
                 }
             }
-            Some(JournalVerdict::Whole) => {
+            Some(JournalVerdict::Intact) => {
                 self.durability
-                    .end_doubt(|known| &mut known.control)
+                    .mark_verified(|saved| &mut saved.control)
                     .await?;
 
-                let mut doubts = self.durability.doubts.lock();
+                let mut pending_checks = self.durability.pending_checks.lock();
                 // A peer may have reported a gap in the meantime.
-                if doubts.control.as_ref().is_some_and(|doubt| {
-                    doubt.verdict(&others, SteadyTime::now().as_millis()) != JournalVerdict::Whole
+                if pending_checks.control.as_ref().is_some_and(|check| {
+                    check.verdict(&other_voters, SteadyTime::now().as_millis())
+                        != JournalVerdict::Intact
                 }) {
                     return Ok(());
                 }
 
-                doubts.control = None;
-                group.set_vote_guard(VoteGuard::Kept);
+                pending_checks.control = None;
+                group.set_vote_guard(VoteGuard::Unrestricted);
             }
-            Some(JournalVerdict::Misses(gap)) => {
+            Some(JournalVerdict::LostWrites(gap)) => {
                 let why = gap.describe();
                 tracing::error!(
                     why,
@@ -247,40 +258,40 @@ impl DurabilityChecker {
                 );
 
                 self.durability
-                    .change_memory(|known| known.pledge_broken = true)
+                    .update_saved_state(|saved| saved.has_lost_raft_state = true)
                     .await?;
-                group.set_vote_guard(VoteGuard::Broken);
-                self.durability.doubts.lock().control = None;
+                group.set_vote_guard(VoteGuard::CollectingTerms);
+                self.durability.pending_checks.lock().control = None;
             }
         }
         Ok(())
     }
 
-    /// Takes the next step for a voter that has lost its promises. Such a voter requests the terms
-    /// of the other voters, and votes again once it has caught up.
+    /// Takes the next recovery step if this node has lost Raft votes or log entries. The node
+    /// requests the terms of the other voters, and votes again once its log has caught up.
     async fn advance_vote_guard(&mut self) -> Result<(), NodeError> {
-        let memory = &self.durability.cluster.memory;
-        if !memory.read(|known| known.pledge_broken) {
+        let memory = &self.durability.cluster.durability;
+        if !memory.read(|saved| saved.has_lost_raft_state) {
             return Ok(());
         }
 
         let group = &self.durability.control.group;
         match group.vote_guard() {
-            VoteGuard::Asking => {}
-            VoteGuard::Broken => {
-                if is_due(&mut self.floor_requested_at, PEER_REQUEST_TIMEOUT)
-                    && let Some(floor) = group.term_floor(PEER_REQUEST_TIMEOUT).await
+            VoteGuard::Checking => {}
+            VoteGuard::CollectingTerms => {
+                if is_due(&mut self.term_floor_requested_at, PEER_REQUEST_TIMEOUT)
+                    && let Some(floor) = group.lowest_safe_term(PEER_REQUEST_TIMEOUT).await
                 {
-                    group.set_vote_guard(VoteGuard::CatchingUp { floor });
+                    group.set_vote_guard(VoteGuard::CatchingUp { safe_term: floor });
                 }
             }
             VoteGuard::CatchingUp { .. } => {}
-            VoteGuard::Kept => {
+            VoteGuard::Unrestricted => {
                 self.durability.opened.lock().control = group.durable_group();
                 self.durability
-                    .change_memory(|known| {
-                        known.control = refilled_journal(known.control);
-                        known.pledge_broken = false;
+                    .update_saved_state(|saved| {
+                        saved.control = refilled_journal(saved.control);
+                        saved.has_lost_raft_state = false;
                     })
                     .await?;
                 tracing::info!("the control journal is caught up; this node votes again");
@@ -289,26 +300,29 @@ impl DurabilityChecker {
         Ok(())
     }
 
-    /// Takes the next step of a refill, whose partitions `handoff` pulls. The layout must record
-    /// the loss before any partition is merged.
+    /// Takes the next step of a refill. The module `handoff` pulls the partitions. The layout must
+    /// record the loss before any partition is merged.
     async fn advance_refill(&mut self) -> Result<(), NodeError> {
-        let memory = &self.durability.cluster.memory;
-        let Some(loss) = memory.read(|known| known.loss.clone()) else {
+        let memory = &self.durability.cluster.durability;
+        let Some(loss) = memory.read(|saved| saved.loss.clone()) else {
             return Ok(());
         };
 
-        if !loss.begun {
-            // The remaining data may be older than the floors that this node agreed to.
+        if !loss.is_refill_begun {
+            // The remaining data may be older than the tombstone purges that this node agreed to.
             let clear_marks = |marks: &mut Marks| {
                 marks.synced.clear();
-                marks.floors.clear();
+                marks.purge_floors.clear();
             };
-            *self.durability.pruned_at.lock() = None;
-            self.durability.cluster.change_marks(clear_marks).await?;
+            *self.durability.pruned_layout_version.lock() = None;
             self.durability
-                .change_memory(|known| {
-                    known.loss = Some(Loss {
-                        begun: true,
+                .cluster
+                .change_ring_state(clear_marks)
+                .await?;
+            self.durability
+                .update_saved_state(|saved| {
+                    saved.loss = Some(Loss {
+                        is_refill_begun: true,
                         ..loss
                     })
                 })
@@ -317,22 +331,22 @@ impl DurabilityChecker {
 
         // The view may be stale until this node has had contact with the leader.
         let durability = &self.durability;
-        let contact = durability
+        let last_leader_contact = durability
             .control
             .group
             .contact_age()
             .and_then(|age| time::mono().checked_sub(age));
-        if contact.is_none_or(|at| at < self.contact_since) {
+        if last_leader_contact.is_none_or(|at| at < self.contact_since) {
             return Ok(());
         }
 
         let view = durability.control.view();
-        let me = durability.cluster.who.node;
+        let me = durability.cluster.identity.node;
         if view.state.member(me).is_none() {
             return Ok(());
         }
         if !view.state.layout.is_lost(me) {
-            if is_due(&mut self.loss_reported_at, REPORT_AGAIN) {
+            if is_due(&mut self.loss_reported_at, REPORT_RETRY_DELAY) {
                 self.report_loss().await;
             }
             return Ok(());
@@ -349,15 +363,15 @@ impl DurabilityChecker {
                 && durability.partial_refill(&view, assignment).is_some()
         });
         if is_partial {
-            self.raise_fences(&view).await?;
+            self.raise_fencing_tokens(&view).await?;
             self.audit_partial_refill().await?;
         }
         self.finish_refill().await
     }
 
-    /// Raises the fences of all registers. After a partial refill a register's row may be an older
-    /// one, and its fence would then be issued twice.
-    async fn raise_fences(&self, view: &View) -> Result<(), NodeError> {
+    /// Raises the fencing tokens of all registers. A partial refill may restore an outdated
+    /// register row, and a fencing token could then be issued twice.
+    async fn raise_fencing_tokens(&self, view: &View) -> Result<(), NodeError> {
         for (name, bucket) in view.state.user_buckets() {
             if bucket.definition.kind == Kind::Register {
                 let command = Command::RaiseFences {
@@ -371,22 +385,23 @@ impl DurabilityChecker {
     }
 
     async fn audit_partial_refill(&self) -> Result<(), NodeError> {
-        let name = self.durability.cluster.who.name.clone();
-        let by = Attribution {
+        let name = self.durability.cluster.identity.name.clone();
+        let attribution = Attribution {
             name,
             via: Via::Local,
             from: None,
             at_ms: WallTime::now().as_millis(),
         };
-        let what = "recovers from incomplete copies after `--accept-loss`; acknowledged writes may be lost".to_owned();
-        let entry = Command::NoteAccess.with_audit(by, what, AuditAction::Recover.into());
+        let audit_text = "recovers from incomplete copies after `--accept-loss`; acknowledged writes may be lost".to_owned();
+        let entry =
+            Command::NoteAccess.with_audit(attribution, audit_text, AuditAction::Recover.into());
         self.durability.control.group.propose(entry).await?;
         Ok(())
     }
 
     async fn report_loss(&self) {
         let command = Command::Cluster(ClusterChange::Lost {
-            node: self.durability.cluster.who.node,
+            node: self.durability.cluster.identity.node,
         });
         if let Err(error) = self.durability.control.group.propose(command).await {
             tracing::debug!(%error, "this node's data loss could not be reported yet");
@@ -397,14 +412,14 @@ impl DurabilityChecker {
         let opened = self.durability.store.journal().durable_group();
 
         self.durability
-            .change_memory(|known| {
-                known.data = refilled_journal(known.data);
-                known.loss = None;
+            .update_saved_state(|saved| {
+                saved.data = refilled_journal(saved.data);
+                saved.loss = None;
             })
             .await?;
 
         self.durability.opened.lock().data = opened;
-        self.durability.cluster.set_whole(true);
+        self.durability.cluster.set_has_all_acknowledged_data(true);
         tracing::info!("this node has back what it had lost, and serves");
         Ok(())
     }
@@ -413,32 +428,42 @@ impl DurabilityChecker {
 fn refilled_journal(previous: JournalState) -> JournalState {
     let random = rng::nonzero_u64().unwrap_or_else(|_no_entropy| draw());
     JournalState {
-        journal: refilled_journal_id(previous.journal, random),
-        doubt: None,
+        journal_id: refilled_journal_id(previous.journal_id, random),
+        unconfirmed_group: None,
     }
 }
 
-/// Returns whether the interval has passed since `last`, and if so sets `last` to the current time.
-fn is_due(last: &mut Option<Instant>, every: Duration) -> bool {
-    let due = last.is_none_or(|at| at.elapsed() >= every);
+/// Returns whether the interval has passed since `last_at`, and if so sets `last_at` to the current
+/// time.
+fn is_due(last_at: &mut Option<Instant>, interval: Duration) -> bool {
+    let due = last_at.is_none_or(|at| at.elapsed() >= interval);
     if due {
-        *last = Some(time::mono());
+        *last_at = Some(time::mono());
     }
     due
 }
 
 /// Returns the number of merged partitions and the total.
 fn refill_progress(durability: &Durability, view: &View) -> (usize, usize) {
-    let done = durability.cluster.marks.read(|marks| marks.synced.clone());
+    let synced = durability
+        .cluster
+        .ring_state
+        .read(|marks| marks.synced.clone());
     let required: Vec<_> = view
         .state
         .layout
         .assignments()
         .filter_map(|(partition, assignment)| {
-            Some((partition, durability.refill_of(view, assignment)?.since))
+            Some((
+                partition,
+                durability.refill_sources(view, assignment)?.target_list,
+            ))
         })
         .collect();
-    let is_done =
-        |(partition, since): &&(_, u64)| done.get(partition).is_some_and(|done| done >= since);
+    let is_done = |(partition, since): &&(_, u64)| {
+        synced
+            .get(partition)
+            .is_some_and(|version| version >= since)
+    };
     (required.iter().filter(is_done).count(), required.len())
 }

@@ -1,5 +1,6 @@
-//! Prepares a partition for its refill after a loss. The keys that remain on this node may have
-//! been deleted and purged on the other owners.
+//! Prepares a partition for a refill, which copies it back from the other owners (the sources)
+//! after this node has lost data. Stale local objects are replaced first, because the other owners
+//! may have deleted those keys and purged their tombstones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,22 +24,25 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_store::partition::StoreError;
 
-/// What the sources hold for a list of keys.
+/// The sources' copies of a list of keys.
 pub(super) struct Copies {
-    /// The number of leading keys that every response covers.
-    pub covered: usize,
+    /// How many keys, from the start of the list, all responses cover. A response ends when its
+    /// page is full.
+    pub covered_count: usize,
     pub merged: BTreeMap<IndexKey, Object>,
-    /// The lowest purge floor among the sources.
-    pub floor: u64,
+    /// The lowest purge floor among the sources. A purge floor rises with each purge of tombstones,
+    /// so that copies read before a purge can be refused.
+    pub purge_floor: u64,
 }
 
 impl Transfer {
-    /// Replaces each local object that differs from all sources with their merged copies, or
-    /// removes it if they have none. That is one write, so the key survives if a source is lost in
-    /// the meantime. Returns whether the merge may begin.
+    /// Replaces each local object that matches no source's copy with the merge of the sources'
+    /// copies, or removes the object if no source has a copy. Each replacement is a single write,
+    /// so the key survives if a source is lost in the meantime. Returns whether the pull of the
+    /// partition may begin.
     ///
-    /// It skips buckets whose acknowledged writes may exist only on this node. In those a deleted
-    /// value may come back, but no acknowledged value is lost.
+    /// Buckets whose acknowledged writes may exist only on this node are skipped. In such a bucket
+    /// a deleted value may come back, but no acknowledged value is lost.
     pub(super) async fn replace_stale_objects(
         &self,
         sources: &Sources,
@@ -50,11 +54,11 @@ impl Transfer {
             return true;
         }
 
-        let me = self.handoff.cluster.who.node;
+        let me = self.handoff.cluster.identity.node;
         for bucket in self.view.state.buckets.values() {
-            let is_refilled = assignment.is_owner(me, bucket.numbers)
+            let is_refillable = assignment.is_owner(me, bucket.numbers)
                 && assignment.is_elsewhere(me, bucket.numbers);
-            if !is_refilled {
+            if !is_refillable {
                 continue;
             }
 
@@ -85,10 +89,10 @@ impl Transfer {
         slot: &mut PullSlot<'_>,
     ) -> Result<bool, NodeError> {
         let mut after = None;
-        let mut stale = Vec::new();
+        let mut stale_keys = Vec::new();
 
         while slot.acquire().await.is_some() {
-            if stale.is_empty() {
+            if stale_keys.is_empty() {
                 let keys = self
                     .handoff
                     .page_of_keys(self.partition, bucket, after.clone())
@@ -98,12 +102,12 @@ impl Transfer {
                 }
                 if let Some(digests) = self.fetch_digests(sources, &keys).await {
                     after = keys.last().cloned();
-                    stale = self.without_match(keys, digests).await?;
+                    stale_keys = self.keys_without_match(keys, digests).await?;
                     continue;
                 }
-            } else if let Some(copies) = self.fetch_copies(sources, &stale, kind).await {
-                let replaced = self.replace(&stale, copies, kind).await?;
-                stale.drain(..replaced);
+            } else if let Some(copies) = self.fetch_copies(sources, &stale_keys, kind).await {
+                let replaced = self.replace(&stale_keys, copies, kind).await?;
+                stale_keys.drain(..replaced);
                 continue;
             }
 
@@ -120,36 +124,40 @@ impl Transfer {
         sources: &Sources,
         keys: &[IndexKey],
     ) -> Option<Vec<(WireKey, u64)>> {
-        let mut responded = BTreeSet::new();
-        let mut all = Vec::new();
+        let mut responding_sources = BTreeSet::new();
+        let mut all_digests = Vec::new();
 
-        for from in sources.from() {
+        for source in sources.nodes() {
             let request = Request::DigestsOf {
                 partition: self.partition,
                 keys: keys.iter().map(WireKey::from).collect(),
             };
             if let Some(Response::Digests { digests, .. }) = self
-                .send_request(from, request)
+                .send_request(source, request)
                 .await
                 .map(|frame| frame.response)
             {
-                all.extend(digests);
-                responded.insert(from);
+                all_digests.extend(digests);
+                responding_sources.insert(source);
             }
         }
-        sources.enough(&responded).then_some(all)
+        sources
+            .is_satisfied_by(&responding_sources)
+            .then_some(all_digests)
     }
 
     /// Returns the keys whose local object has none of these fingerprints.
-    async fn without_match(
+    async fn keys_without_match(
         &self,
         mut keys: Vec<IndexKey>,
         digests: Vec<(WireKey, u64)>,
     ) -> Result<Vec<IndexKey>, NodeError> {
         let store = Arc::clone(&self.handoff.store);
         let compare = move || {
-            let matches =
-                |(key, theirs): (WireKey, u64)| key.get().filter(|key| store.holds(key, theirs));
+            let matches = |(key, source_fingerprint): (WireKey, u64)| {
+                key.get()
+                    .filter(|key| store.has_durable_fingerprint(key, source_fingerprint))
+            };
             let matching: BTreeSet<_> = digests.into_iter().filter_map(matches).collect();
             keys.retain(|key| !matching.contains(key));
             Ok(keys)
@@ -158,36 +166,36 @@ impl Transfer {
     }
 
     /// Fetches one page of these keys from each source, and merges the copies. Returns `None` if
-    /// too few sources could read it: while a source is down or damaged, this node may have the
-    /// last copy of an acknowledged write.
+    /// too few sources could read the page: while a source is down or damaged, this node may have
+    /// the last copy of an acknowledged write.
     pub(super) async fn fetch_copies(
         &self,
         sources: &Sources,
         keys: &[IndexKey],
         kind: Kind,
     ) -> Option<Copies> {
-        let mut responded = BTreeSet::new();
+        let mut responding_sources = BTreeSet::new();
         let mut copies = Copies {
-            covered: keys.len(),
+            covered_count: keys.len(),
             merged: BTreeMap::new(),
-            floor: u64::MAX,
+            purge_floor: u64::MAX,
         };
 
-        for from in sources.from() {
+        for source in sources.nodes() {
             let began = time::mono();
-            let request = Request::These {
+            let request = Request::ObjectsByKey {
                 partition: self.partition,
                 keys: keys
                     .iter()
-                    .take(copies.covered)
+                    .take(copies.covered_count)
                     .map(WireKey::from)
                     .collect(),
             };
-            let frame = self.send_request(from, request).await;
+            let frame = self.send_request(source, request).await;
             let Some(ResponseFrame {
                 response: Response::Objects { objects, more },
                 steady_ms,
-                floor,
+                purge_floor: floor,
                 ..
             }) = frame
             else {
@@ -195,53 +203,57 @@ impl Transfer {
             };
 
             if more {
-                let last = objects.last()?.0.get()?;
-                copies.covered = keys.iter().position(|key| *key == last)? + 1;
+                let last_key = objects.last()?.0.get()?;
+                copies.covered_count = keys.iter().position(|key| *key == last_key)? + 1;
             }
             for (key, sealed) in &objects {
                 let key = key.get()?;
                 let mut object = sealed.open(&key).ok()?;
-                object.rebase(steady_ms, SteadyTime::now().as_millis());
+                object.convert_op_expiry(steady_ms, SteadyTime::now().as_millis());
                 copies
                     .merged
                     .entry(key)
-                    .and_modify(|other| *other = merge(other, &object, kind))
+                    .and_modify(|merged_object| {
+                        *merged_object = merge(merged_object, &object, kind)
+                    })
                     .or_insert(object);
             }
-            copies.floor = copies.floor.min(floor);
-            responded.insert(from);
+            copies.purge_floor = copies.purge_floor.min(floor);
+            responding_sources.insert(source);
 
             let bytes = objects.iter().map(|(_, sealed)| sealed.len() as u64).sum();
             self.count_received(bytes);
             limit_rate(bytes, began).await;
         }
-        sources.enough(&responded).then_some(copies)
+        sources
+            .is_satisfied_by(&responding_sources)
+            .then_some(copies)
     }
 
-    /// Durably replaces the first keys, until the copies end or the store is busy. Returns the
-    /// number of replaced keys.
+    /// Durably replaces the objects of the keys that `copies` covers, in order, and stops early if
+    /// the store is busy. Returns the number of replaced keys.
     async fn replace(
         &self,
         keys: &[IndexKey],
         mut copies: Copies,
         kind: Kind,
     ) -> Result<usize, NodeError> {
-        let keys: Vec<_> = keys.iter().take(copies.covered).cloned().collect();
+        let keys: Vec<_> = keys.iter().take(copies.covered_count).cloned().collect();
         let store = Arc::clone(&self.handoff.store);
         let submit = move || {
-            let mut pendings = Vec::new();
+            let mut pending_writes = Vec::new();
             for key in &keys {
-                match store.replace(key, copies.merged.remove(key), kind, copies.floor) {
+                match store.replace(key, copies.merged.remove(key), kind, copies.purge_floor) {
                     Err(StoreError::Busy) => break,
-                    replaced => pendings.push(replaced?),
+                    replaced => pending_writes.push(replaced?),
                 }
             }
-            Ok(pendings)
+            Ok(pending_writes)
         };
-        let pendings = worker::block("merging a partition", submit).await?;
+        let pending_writes = worker::block("merging a partition", submit).await?;
 
-        let replaced = pendings.len();
-        for pending in pendings.into_iter().flatten() {
+        let replaced = pending_writes.len();
+        for pending in pending_writes.into_iter().flatten() {
             pending.durable().await?;
         }
         if replaced == 0 {
@@ -251,10 +263,11 @@ impl Transfer {
     }
 }
 
-/// Drops the keys that this node does not own. No refill covers them, and purges have not waited
-/// for these copies. If the node became their owner again, repairs would spread them.
+/// Drops the keys that this node does not own. No refill updates them, and tombstones may have been
+/// purged without regard to these copies. If the node became their owner again, anti-entropy would
+/// spread the stale values.
 pub(super) async fn drop_unowned(handoff: &Arc<Handoff>, view: &View) -> Result<(), NodeError> {
-    let me = handoff.cluster.who.node;
+    let me = handoff.cluster.identity.node;
     for (partition, assignment) in view.state.layout.assignments() {
         for bucket in view.state.buckets.values() {
             if !assignment.is_owner(me, bucket.numbers)
@@ -273,9 +286,11 @@ async fn drop_bucket(
     bucket: BucketId,
 ) -> Result<(), NodeError> {
     let mut keys = handoff.page_of_keys(partition, bucket, None).await?;
-    while let Some(last) = keys.last().cloned() {
+    while let Some(last_key) = keys.last().cloned() {
         handoff.remove_keys(keys, |_, _| true).await?;
-        keys = handoff.page_of_keys(partition, bucket, Some(last)).await?;
+        keys = handoff
+            .page_of_keys(partition, bucket, Some(last_key))
+            .await?;
     }
     Ok(())
 }

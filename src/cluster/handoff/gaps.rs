@@ -1,10 +1,10 @@
-//! Refills the gaps of this node's index (`store::gaps`) from the other owners, while the node
-//! serves all other keys.
+//! Refills gaps from the other owners, while the node serves all other keys. A gap is a range of
+//! keys that disk damage has destroyed in this node's storage index (`store::gaps`).
 //!
-//! A lost key takes no part in any quorum here, so nothing changes it meanwhile. As after a larger
-//! loss (`durability`), it comes from N-W+1 other owners, because one of those has every
-//! acknowledged write. A bucket with no other owner keeps its gaps until an operator accepts the
-//! loss.
+//! This node joins no quorum for a lost key, so its copy does not change meanwhile. As after a
+//! larger loss (`durability`), the key is copied from N-W+1 other owners (the sources), because at
+//! least one of them has each acknowledged write. A bucket with no other owner keeps its gaps until
+//! an operator accepts the loss.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,7 +28,8 @@ use ringfort_store::partition::StoreError;
 use ringfort_store::partition::salvage::Refill;
 
 const TICK: Duration = Duration::from_secs(2);
-/// Refilled gaps are closed in batches of this size, because each batch rewrites their file.
+/// Refilled gaps are closed in batches of this size, because each batch rewrites the file that
+/// lists the gaps.
 const CLOSE_EVERY: usize = 32;
 
 pub struct Refiller {
@@ -38,12 +39,12 @@ pub struct Refiller {
 }
 
 impl Refiller {
-    async fn round(&mut self) -> Result<(), NodeError> {
+    async fn refill_all(&mut self) -> Result<(), NodeError> {
         let mut gaps = self.handoff.store.gaps().all();
         gaps.retain(|gap| gap.extent != Extent::Unverified);
 
-        // With an outdated list of buckets, the gap of a new one would be closed as if it had been
-        // removed.
+        // Catch up first. With an outdated list of buckets, a gap in a new bucket would be closed
+        // as if that bucket had been removed.
         self.handoff.control.group.catch_up().await?;
 
         for batch in gaps.chunks(CLOSE_EVERY) {
@@ -56,58 +57,59 @@ impl Refiller {
             worker::block("closing gaps", move || Ok(store.close_gaps(&closed)?)).await?;
         }
 
-        // The same keys may be lost again.
-        let open = self.handoff.store.gaps().all();
+        // Forget the closed gaps, so that `prepare` runs again if the same keys are lost again.
+        let open_gaps = self.handoff.store.gaps().all();
         self.prepared
-            .retain(|prepared| open.iter().any(|gap| prepared.includes(gap)));
-        if open.is_empty() {
+            .retain(|prepared| open_gaps.iter().any(|gap| prepared.includes(gap)));
+        if open_gaps.is_empty() {
             tracing::info!("no key is lost on this node any more");
         }
         Ok(())
     }
 
-    /// Refills one gap as far as possible. Returns the buckets in which it stays.
-    async fn refill(&mut self, gap: &Gap, all: &[Gap]) -> Result<Vec<BucketId>, NodeError> {
+    /// Refills one gap as far as possible. Returns the buckets in which the gap remains open.
+    async fn refill(&mut self, gap: &Gap, all_gaps: &[Gap]) -> Result<Vec<BucketId>, NodeError> {
         let view = self.handoff.control.view();
-        let me = self.handoff.cluster.who.node;
+        let me = self.handoff.cluster.identity.node;
         let assignment = view.assignment(gap.partition());
-        let mut kept = Vec::new();
+        let mut unfilled_buckets = Vec::new();
 
         for bucket in view.state.buckets.values() {
-            let Some(part) = gap.in_bucket(bucket.id) else {
+            let Some(bucket_gap) = gap.in_bucket(bucket.id) else {
                 continue;
             };
 
-            // A node that is no owner needs no source: it only drops what is left.
-            let sources = assignment.refill(me, &[bucket.numbers]);
+            // If this node does not own the bucket, it needs no source: it only drops the remaining
+            // keys.
+            let sources = assignment.refill_sources(me, &[bucket.numbers]);
             let is_owner = assignment.is_owner(me, bucket.numbers);
-            let has_sources =
-                !sources.from().is_empty() && sources.enough(&self.handoff.cluster.live());
+            let has_sources = !sources.nodes().is_empty()
+                && sources.is_satisfied_by(&self.handoff.cluster.live_nodes());
             if is_owner && !has_sources {
-                kept.push(bucket.id);
+                unfilled_buckets.push(bucket.id);
                 continue;
             }
 
-            self.prepare(gap, all).await?;
+            self.prepare(gap, all_gaps).await?;
             let transfer = Transfer::new(&self.handoff, &view, gap.partition());
             let is_complete = !is_owner || assignment.is_elsewhere(me, bucket.numbers);
             let refill = GapRefill {
                 transfer,
-                gap: part,
+                gap: bucket_gap,
                 bucket,
                 sources,
                 is_complete,
             };
             if refill.run().await?.is_none() {
-                kept.push(bucket.id);
+                unfilled_buckets.push(bucket.id);
             }
         }
-        Ok(kept)
+        Ok(unfilled_buckets)
     }
 
-    /// Waits for writes in flight and renews the actor before a gap is refilled. This runs once for
-    /// gaps that appear together.
-    async fn prepare(&mut self, gap: &Gap, all: &[Gap]) -> Result<(), NodeError> {
+    /// Waits for writes in flight and switches to a new actor (the writer id in version vectors)
+    /// before a gap is refilled. This runs once for gaps that appear together.
+    async fn prepare(&mut self, gap: &Gap, all_gaps: &[Gap]) -> Result<(), NodeError> {
         if self.prepared.iter().any(|prepared| prepared.includes(gap)) {
             return Ok(());
         }
@@ -115,9 +117,10 @@ impl Refiller {
         // A write that this node acknowledged before the loss may still be on its way to the
         // sources.
         tokio::time::sleep(OPERATION_BUDGET).await;
-        // An actor must know all that it ever wrote to a key.
-        self.handoff.store.renew().await?;
-        self.prepared = all.to_vec();
+        // An actor must know all of its earlier writes to a key, and the current one may have lost
+        // some.
+        self.handoff.store.renew_actor().await?;
+        self.prepared = all_gaps.to_vec();
         Ok(())
     }
 }
@@ -135,24 +138,26 @@ struct GapRefill<'a> {
 
 impl GapRefill<'_> {
     async fn run(&self) -> Result<Option<()>, NodeError> {
-        // A listing begins after the first bound, so that key is refilled separately. It may be
-        // lost too.
-        let [first, _] = self.gap.listing_bounds();
-        let lost = self
-            .lost_without_match(Vec::from_iter(first), Vec::new())
+        // A listing excludes its lower bound, but that key may be lost too, so it is refilled
+        // separately.
+        let [lower_bound, _] = self.gap.listing_bounds();
+        let lost_keys = self
+            .lost_without_match(Vec::from_iter(lower_bound), Vec::new())
             .await?;
-        if self.store(lost).await?.is_none() {
+        if self.fetch_and_store(lost_keys).await?.is_none() {
             return Ok(None);
         }
 
-        let mut listed = BTreeSet::new();
-        for source in self.sources.from() {
-            if !self.sources.enough(&listed) && self.copy_keys_from(source).await?.is_some() {
-                listed.insert(source);
+        let mut listed_sources = BTreeSet::new();
+        for source in self.sources.nodes() {
+            if !self.sources.is_satisfied_by(&listed_sources)
+                && self.copy_keys_from(source).await?.is_some()
+            {
+                listed_sources.insert(source);
             }
         }
 
-        if self.sources.enough(&listed) {
+        if self.sources.is_satisfied_by(&listed_sources) {
             self.replace_leftovers().await
         } else {
             Ok(None)
@@ -173,8 +178,8 @@ impl GapRefill<'_> {
             .map(|key| key.as_ref().map(WireKey::from));
 
         loop {
-            // Zero is the checksum of an empty range, so a source that agrees has no keys left in
-            // it.
+            // Zero is the checksum of an empty range. A source therefore responds with `Received`
+            // if it has no more keys in the range, and otherwise with a page of digests.
             let range = Box::new(RangeSum {
                 scope: scope.clone(),
                 after: after.take(),
@@ -193,8 +198,8 @@ impl GapRefill<'_> {
 
             after = digests.last().map(|(key, _)| key.clone());
             let keys = digests.iter().filter_map(|(key, _)| key.get()).collect();
-            let lost = self.lost_without_match(keys, digests).await?;
-            if self.store(lost).await?.is_none() {
+            let lost_keys = self.lost_without_match(keys, digests).await?;
+            if self.fetch_and_store(lost_keys).await?.is_none() {
                 return Ok(None);
             }
             if !more {
@@ -212,10 +217,10 @@ impl GapRefill<'_> {
                 .handoff
                 .page_of_keys(self.gap.partition(), self.bucket.id, after)
                 .await?;
-            let Some(last) = keys.last().cloned() else {
+            let Some(last_key) = keys.last().cloned() else {
                 return Ok(Some(()));
             };
-            after = Some(last);
+            after = Some(last_key);
 
             keys.retain(|key| self.gap.contains(key.as_bytes()));
             if keys.is_empty() {
@@ -225,8 +230,8 @@ impl GapRefill<'_> {
             let Some(digests) = self.transfer.fetch_digests(&self.sources, &keys).await else {
                 return Ok(None);
             };
-            let lost = self.lost_without_match(keys, digests).await?;
-            if self.store(lost).await?.is_none() {
+            let lost_keys = self.lost_without_match(keys, digests).await?;
+            if self.fetch_and_store(lost_keys).await?.is_none() {
                 return Ok(None);
             }
         }
@@ -246,10 +251,10 @@ impl GapRefill<'_> {
             keys.retain(|key| store.is_lost(key));
             for (key, fingerprint) in digests {
                 if let Some(key) = key.get()
-                    && let Ok(at) = keys.binary_search(&key)
-                    && store.stores(&key, fingerprint)
+                    && let Ok(index) = keys.binary_search(&key)
+                    && store.has_stored_fingerprint(&key, fingerprint)
                 {
-                    keys.remove(at);
+                    keys.remove(index);
                 }
             }
             Ok(keys)
@@ -257,8 +262,8 @@ impl GapRefill<'_> {
         .await
     }
 
-    /// Durably stores the merged copies of the sources.
-    async fn store(&self, mut keys: Vec<IndexKey>) -> Result<Option<()>, NodeError> {
+    /// Fetches these keys from the sources, and durably stores the merged copies.
+    async fn fetch_and_store(&self, mut keys: Vec<IndexKey>) -> Result<Option<()>, NodeError> {
         let kind = self.bucket.definition.kind;
         let is_complete = self.is_complete;
 
@@ -267,32 +272,32 @@ impl GapRefill<'_> {
             else {
                 return Ok(None);
             };
-            let page: Vec<_> = keys.iter().take(copies.covered).cloned().collect();
+            let page: Vec<_> = keys.iter().take(copies.covered_count).cloned().collect();
 
             let store = Arc::clone(&self.transfer.handoff.store);
             let submit = move || {
-                let mut pendings = Vec::new();
+                let mut pending_writes = Vec::new();
                 for key in &page {
                     let refill = Refill {
                         object: copies.merged.remove(key),
                         kind,
-                        floor: copies.floor,
+                        floor: copies.purge_floor,
                         is_complete,
                     };
                     match store.refill(key, refill) {
                         Err(StoreError::Busy) => break,
-                        stored => pendings.push(stored?),
+                        stored => pending_writes.push(stored?),
                     }
                 }
-                Ok(pendings)
+                Ok(pending_writes)
             };
-            let pendings = worker::block("refilling lost keys", submit).await?;
+            let pending_writes = worker::block("refilling lost keys", submit).await?;
 
-            let stored = keys.drain(..pendings.len()).len();
+            let stored = keys.drain(..pending_writes.len()).len();
             if stored == 0 {
                 tokio::time::sleep(HANDOFF_BUSY_PAUSE).await;
             }
-            for pending in pendings.into_iter().flatten() {
+            for pending in pending_writes.into_iter().flatten() {
                 pending.durable().await?;
             }
         }
@@ -311,7 +316,7 @@ impl Worker<Option<Refiller>> for Handoff {
             prepared: Vec::new(),
         });
         if !self.store.gaps().is_empty()
-            && let Err(error) = refiller.round().await
+            && let Err(error) = refiller.refill_all().await
         {
             tracing::debug!(%error, "lost keys are not refilled yet");
             worker::record_error(&error);

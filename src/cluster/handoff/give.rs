@@ -1,8 +1,8 @@
 //! Serves pages of a partition to its new owner.
 //!
 //! Each partition has an ordered list of owners, and a bucket with `n` replicas is stored on the
-//! first `n` of them. So the new owner may be a replica of only some buckets, and it gets only
-//! those (`Assignment::gives`). It can become a replica of another bucket only through a new layout
+//! first `n` of them. So the new owner may replicate only some buckets, and receives only those
+//! (`Assignment::gives`). It can become a replica of another bucket only through a new layout
 //! transition, in which it requests the pages again.
 
 use std::collections::BTreeSet;
@@ -15,7 +15,7 @@ use ringfort_base::limits::HANDOFF_PAGE_OBJECTS;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::wire::{Sealed, WireKey};
-use ringfort_proto::message::{Response, Why};
+use ringfort_proto::message::{RefusalReason, Response};
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::peer_error::{PeerError, into_peer_response};
@@ -35,22 +35,26 @@ struct ScanRange {
 }
 
 impl Handoff {
-    /// Whether this node may be a source of a partition: it is synced itself, and has durably
-    /// adopted the partition's epoch.
+    /// Whether this node may be a source of a partition: it has the partition's data (is synced),
+    /// and has durably adopted the layout version in which the partition last changed (its epoch).
     pub(crate) fn may_be_source(&self, view: &View, partition: PartitionId) -> bool {
-        let adopted = self.cluster.marks.read(|marks| marks.adopted);
+        let adopted = self
+            .cluster
+            .ring_state
+            .read(|marks| marks.adopted_layout_version);
         view.assignment(partition)
-            .may_give(self.cluster.who.node, adopted)
+            .may_be_source(self.cluster.identity.node, adopted)
     }
 
     /// Whether this node may serve pages. A node that is marked as having lost data still serves
-    /// what it has left, for a partial refill. That is safe, because a request that assumes the
-    /// node is synced carries a stale epoch.
+    /// what it has left, so that other nodes can recover from incomplete copies. That is safe,
+    /// because the loss raises the epoch, so a request that assumes the node is synced is refused
+    /// as stale.
     fn may_send_pages(&self, view: &View, partition: PartitionId) -> bool {
         if self.cluster.is_serving() {
             self.may_be_source(view, partition)
         } else {
-            self.durability.is_refilling() && view.state.layout.is_lost(self.cluster.who.node)
+            self.durability.is_refilling() && view.state.layout.is_lost(self.cluster.identity.node)
         }
     }
 
@@ -65,7 +69,7 @@ impl Handoff {
         with_objects: bool,
     ) -> Response {
         if !self.may_send_pages(view, partition) {
-            return Response::Refused(Why::NotYet);
+            return Response::Refused(RefusalReason::NotYet);
         }
         let after = match after.as_ref().map(WireKey::get) {
             Some(None) => return into_peer_response(Err(PeerError::MalformedKey)),
@@ -73,22 +77,22 @@ impl Handoff {
             None => None,
         };
 
-        let me = self.cluster.who.node;
+        let me = self.cluster.identity.node;
         let assignment = view.assignment(partition);
-        let to_send = view
+        let buckets_to_send = view
             .state
             .buckets
             .values()
             .filter(|bucket| assignment.gives(me, receiver, bucket.numbers));
         let range = ScanRange {
             partition,
-            buckets: to_send.map(|bucket| bucket.id).collect(),
+            buckets: buckets_to_send.map(|bucket| bucket.id).collect(),
             after,
         };
 
         let this = self.clone();
         let page = worker::block("reading a page of a partition", move || {
-            this.keys.wait_for_whole_index()?;
+            this.kv.wait_for_index_to_catch_up()?;
             if with_objects {
                 this.read_object_page(&range)
             } else {
@@ -142,7 +146,7 @@ impl Handoff {
             return into_peer_response(Err(PeerError::TooLarge));
         }
         if !self.may_send_pages(view, partition) {
-            return Response::Refused(Why::NotYet);
+            return Response::Refused(RefusalReason::NotYet);
         }
 
         let this = Arc::clone(self);
@@ -183,15 +187,15 @@ impl ScanRange {
         visit: &mut dyn FnMut(&IndexKey, Object) -> ControlFlow<()>,
     ) -> Result<bool, NodeError> {
         let mut stopped_early = false;
-        let first = self.after.as_ref().map_or(BucketId(0), IndexKey::bucket);
+        let first_bucket = self.after.as_ref().map_or(BucketId(0), IndexKey::bucket);
 
-        for bucket in self.buckets.range(first..) {
-            let from = match &self.after {
+        for bucket in self.buckets.range(first_bucket..) {
+            let lower_bound = match &self.after {
                 Some(after) if after.bucket() == *bucket => Bound::Excluded(after.user_key()),
                 _ => Bound::Unbounded,
             };
 
-            store.scan(self.partition, *bucket, from, &mut |key, object| {
+            store.scan(self.partition, *bucket, lower_bound, &mut |key, object| {
                 let flow = visit(key, object);
                 stopped_early = flow.is_break();
                 flow

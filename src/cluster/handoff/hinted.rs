@@ -1,4 +1,5 @@
-//! Hinted handoff sends a returning owner the keys that it missed.
+//! Hinted handoff sends a returning owner the keys whose writes it missed. A hint records one such
+//! key.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,23 +7,24 @@ use std::time::Duration;
 use crate::handoff::Handoff;
 use crate::handoff::give::HANDOFF_PAGE_BYTES;
 use ringfort_base::id::{NodeId, PartitionId};
-use ringfort_base::limits::{ANSWER_BUDGET, HINTS_AT_ONCE};
+use ringfort_base::limits::{HINTS_AT_ONCE, REPLICA_RESPONSE_TIMEOUT};
 use ringfort_base::time;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::wire::WireKey;
-use ringfort_proto::message::{Merge, Merged, Request, Response};
+use ringfort_proto::message::{Merge, MergeResult, Request, Response};
 use ringfort_runtime::cluster::transport::Lane;
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_store::partition::skip_damaged;
 
-/// The wait after a partial delivery. An immediate retry would hardly succeed.
+/// The retry delay after a partial delivery. An immediate retry would most likely fail again.
 const RETRY_AFTER: Duration = Duration::from_secs(2);
 
-/// The outcome of sending the first keys of a list.
+/// The outcome of one request, which covers as many keys from the start of a list as fit.
 pub(crate) struct SentKeys {
-    /// For each of those keys, whether the receiver needs nothing more of it from this node.
+    /// For each covered key, whether it is finished: the receiver has merged it, or there was
+    /// nothing to send.
     pub delivered: Vec<bool>,
     pub bytes: u64,
 }
@@ -30,7 +32,7 @@ pub(crate) struct SentKeys {
 /// The objects of one request.
 #[derive(Default)]
 struct MergeBatch {
-    /// The value of [`SentKeys::delivered`] if the receiver accepts all merges.
+    /// The value of [`SentKeys::record_deliveries`] if the receiver accepts all merges.
     delivered: Vec<bool>,
     merges: Vec<Merge>,
     /// For each merge, its position in `delivered` and its partition.
@@ -38,7 +40,7 @@ struct MergeBatch {
     bytes: usize,
 }
 
-/// Delivers a node's hints until none is left, or until some fail.
+/// Delivers a node's hints until none is left or a delivery fails.
 pub(super) async fn run(handoff: Arc<Handoff>, to: NodeId) {
     let load = || {
         let cluster = Arc::clone(&handoff.cluster);
@@ -58,12 +60,12 @@ async fn deliver(handoff: &Arc<Handoff>, to: NodeId, mut remaining: usize) -> bo
     let mut is_complete = true;
 
     while remaining > 0 {
-        let keys = hints.next(to, remaining.min(HINTS_AT_ONCE));
+        let keys = hints.peek(to, remaining.min(HINTS_AT_ONCE));
         let Ok(SentKeys { delivered, .. }) = handoff.send_keys(to, keys).await else {
             return false;
         };
 
-        hints.delivered(to, &delivered);
+        hints.record_deliveries(to, &delivered);
         if !delivered.contains(&true) {
             return false;
         }
@@ -81,7 +83,7 @@ impl Handoff {
         keys: Vec<IndexKey>,
     ) -> Result<SentKeys, NodeError> {
         let view = self.control.view();
-        let read = worker::block("reading missed keys", {
+        let pending_batch = worker::block("reading missed keys", {
             let this = Arc::clone(self);
             let view = Arc::clone(&view);
             move || Ok(this.read_batch(&view, to, &keys))
@@ -91,16 +93,16 @@ impl Handoff {
             merges,
             positions,
             bytes,
-        } = read.await?;
+        } = pending_batch.await?;
 
         let mut outcomes = self.request_merges(&view, to, merges).await.into_iter();
-        for (at, partition) in positions {
+        for (index, partition) in positions {
             let outcome = outcomes.next();
-            if let Some(Merged::BelowFloor(floor)) = outcome {
+            if let Some(MergeResult::BelowFloor(floor)) = outcome {
                 self.store.raise_floor(partition, floor);
             }
-            if let Some(is_delivered) = delivered.get_mut(at) {
-                *is_delivered &= matches!(outcome, Some(Merged::Held(_)));
+            if let Some(is_delivered) = delivered.get_mut(index) {
+                *is_delivered &= matches!(outcome, Some(MergeResult::Held(_)));
             }
         }
         Ok(SentKeys {
@@ -112,21 +114,22 @@ impl Handoff {
     fn read_batch(&self, view: &View, to: NodeId, keys: &[IndexKey]) -> MergeBatch {
         let mut batch = MergeBatch::default();
         for key in keys {
-            // On a restored disk, a key that this node no longer owns may be one that the owners
-            // have purged since.
+            // Skip a key unless both nodes own it. After a disk is restored, this node may hold a
+            // key that it no longer owns, and that the owners have since deleted and purged.
             let assignment = view.assignment(key.partition());
             let owns = |node| {
                 view.bucket(key.bucket())
-                    .is_some_and(|known| assignment.is_owner(node, known.numbers))
+                    .is_some_and(|bucket| assignment.is_owner(node, bucket.numbers))
             };
-            if !owns(to) || !owns(self.cluster.who.node) {
+            if !owns(to) || !owns(self.cluster.identity.node) {
                 batch.delivered.push(true);
                 continue;
             }
 
-            // The floor and the durability are taken before the object is read. The missed write
-            // may not be durable on this node yet, and then its hint must stay.
-            let floor = self.store.floor(key.partition());
+            // Read the partition's purge floor (which rises with each tombstone purge) and the
+            // key's durability before the object. If the missed write is not yet durable on this
+            // node, its hint must stay.
+            let floor = self.store.purge_floor(key.partition());
             let is_durable = self.store.is_durable(key);
 
             let Ok(stored) = skip_damaged(self.store.read_sealed(key)) else {
@@ -148,7 +151,7 @@ impl Handoff {
                     key: WireKey::from(key),
                     object,
                     epoch: assignment.epoch,
-                    floor,
+                    purge_floor: floor,
                 });
             }
             batch.delivered.push(is_durable);
@@ -158,23 +161,28 @@ impl Handoff {
 
     /// Sends the merges and returns their outcomes in order. The list is empty if the node does not
     /// respond.
-    async fn request_merges(&self, view: &View, to: NodeId, merges: Vec<Merge>) -> Vec<Merged> {
+    async fn request_merges(
+        &self,
+        view: &View,
+        to: NodeId,
+        merges: Vec<Merge>,
+    ) -> Vec<MergeResult> {
         if merges.is_empty() {
             return Vec::new();
         }
 
-        // The partition of the request is arbitrary, because each merge carries its own epoch and
-        // floor.
+        // The partition of the request is arbitrary, because each merge carries the epoch and purge
+        // floor of its own partition.
         let count = merges.len();
-        let body = self.keys.encode_request(
+        let body = self.kv.encode_request(
             view,
             PartitionId(0),
-            time::millis(ANSWER_BUDGET),
+            time::millis(REPLICA_RESPONSE_TIMEOUT),
             Request::Merges(merges),
         );
         let response = self
             .cluster
-            .send_request(to, Lane::Bulk, body, ANSWER_BUDGET)
+            .send_request(to, Lane::Bulk, body, REPLICA_RESPONSE_TIMEOUT)
             .await;
         match response.map(|frame| frame.response) {
             Ok(Response::Merged(outcomes)) if outcomes.len() == count => outcomes,

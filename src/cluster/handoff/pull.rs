@@ -1,4 +1,4 @@
-//! Pulls one partition to this node by driving `proto::cluster::handoff`.
+//! Pulls one partition to this node by driving the state machine in `proto::cluster::handoff`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -48,7 +48,7 @@ impl Default for PullLimiter {
 
 impl PullLimiter {
     /// Pauses or resumes all pulls. A pull pauses after its current page.
-    pub(super) fn pause(&self, pause: bool) {
+    pub(super) fn set_paused(&self, pause: bool) {
         self.paused
             .send_if_modified(|paused| std::mem::replace(paused, pause) != pause);
     }
@@ -110,14 +110,14 @@ impl PullTask {
 
         let task = worker::spawn("merging a partition", async move {
             // A previous pull whose task failed counts as having fetched nothing.
-            let fetched = match previous {
+            let previously_fetched = match previous {
                 Some(previous) => previous.await.unwrap_or(LocalCopy::Nothing),
                 None => LocalCopy::Nothing,
             };
-            let local_data = if fetched == LocalCopy::Nothing {
+            let local_data = if previously_fetched == LocalCopy::Nothing {
                 local_data
             } else {
-                fetched
+                previously_fetched
             };
 
             transfer
@@ -140,7 +140,8 @@ impl PullTask {
 #[derive(Clone, Copy)]
 struct SenderState {
     steady_ms: u64,
-    /// The sender's purge floor of the partition.
+    /// The sender's purge floor for the partition. It rises with each purge of tombstones, so that
+    /// copies read before a purge can be refused.
     floor: u64,
 }
 
@@ -148,12 +149,12 @@ impl SenderState {
     fn of(frame: &ResponseFrame) -> Self {
         Self {
             steady_ms: frame.steady_ms,
-            floor: frame.floor,
+            floor: frame.purge_floor,
         }
     }
 }
 
-/// Fetches objects of one partition from other nodes, under one view.
+/// Fetches objects of one partition from other nodes, under one snapshot of the control state.
 #[derive(Clone)]
 pub(crate) struct Transfer {
     pub(super) handoff: Arc<Handoff>,
@@ -172,7 +173,7 @@ impl Transfer {
 
     /// Merges the partition from enough of its owners, then marks it synced. Ends early when the
     /// sender of `cancel` is dropped. If the assignment changes, a new pull starts and skips what
-    /// this one fetched.
+    /// this pull fetched.
     async fn pull_partition(
         self,
         sources: Sources,
@@ -180,10 +181,10 @@ impl Transfer {
         local_data: LocalCopy,
         cancel: watch::Receiver<()>,
     ) -> LocalCopy {
-        let me = self.handoff.cluster.who.node;
-        let is_source = self.view.assignment(self.partition).now.is_synced(me);
+        let me = self.handoff.cluster.identity.node;
+        let is_source = self.view.assignment(self.partition).current.is_synced(me);
         let local_data = if is_source {
-            LocalCopy::All
+            LocalCopy::Complete
         } else {
             local_data
         };
@@ -199,17 +200,21 @@ impl Transfer {
             return local_data;
         }
 
-        let mut pull = Pull::new(me, self.handoff.cluster.nearest(sources.from()), local_data);
-        while !sources.enough(pull.merged()) {
+        let mut pull = Pull::new(
+            me,
+            self.handoff.cluster.in_contact_order(sources.nodes()),
+            local_data,
+        );
+        while !sources.is_satisfied_by(pull.merged()) {
             if slot.acquire().await.is_none() {
                 return pull.local_copy();
             }
 
-            // The core gets the time only after the wait for a permit, so that the wait does not
-            // count against the request's timeout.
+            // The state machine gets the current time only after the wait for a permit, so that the
+            // wait does not count against the request's timeout.
             pull.handle_timeout(SteadyTime::now().as_millis());
             match pull.poll_effect() {
-                Some(effect) => self.perform(&mut pull, effect, &slot.cancel).await,
+                Some(effect) => self.perform_effect(&mut pull, effect, &slot.cancel).await,
                 None => {
                     let timeout = SteadyTime::from_millis(pull.poll_timeout()).remaining();
                     slot.sleep(timeout.min(Duration::from_millis(PAGE_TIMEOUT_MS)))
@@ -218,31 +223,33 @@ impl Transfer {
             }
         }
 
-        // Writing the marks takes two syncs, so the permit is released first. Other pulls go on
-        // meanwhile, and the next write records all that have ended.
+        // Saving the ring state (`Marks`) takes two disk syncs, so the permit is released first.
+        // Other pulls continue meanwhile, and the next save records all that have finished.
         drop(slot);
         let partition = self.partition;
-        let purged = self.handoff.store.purged(partition);
+        let highest_purged = self.handoff.store.highest_purged(partition);
         self.handoff
-            .merged
+            .unsaved_merges
             .lock()
-            .push((partition, sources.since, purged));
+            .push((partition, sources.target_list, highest_purged));
 
         let handoff = Arc::clone(&self.handoff);
-        let saved = self.handoff.cluster.change_marks(move |marks| {
-            for (partition, since, purged) in handoff.merged.lock().drain(..) {
+        let saved = self.handoff.cluster.change_ring_state(move |marks| {
+            for (partition, since, highest_purged) in handoff.unsaved_merges.lock().drain(..) {
                 marks.synced.insert(partition, since);
-                marks.purged.extend(purged.map(|stamp| (partition, stamp)));
+                marks
+                    .highest_purged
+                    .extend(highest_purged.map(|stamp| (partition, stamp)));
             }
         });
         if let Err(error) = saved.await {
             tracing::warn!(%partition, %error, "a merged partition could not be recorded; it is merged again");
         }
-        LocalCopy::Some
+        LocalCopy::Partial
     }
 
-    /// Carries out one effect of the core, and reports the result to it.
-    async fn perform(
+    /// Carries out one effect of the state machine `pull`, and reports the result to it.
+    async fn perform_effect(
         &self,
         pull: &mut Pull<IndexKey>,
         effect: PullEffect<IndexKey>,
@@ -260,23 +267,23 @@ impl Transfer {
                 let after = after.as_ref().map(WireKey::from);
                 let request = Request::PageOfObjects { partition, after };
                 let Some(frame) = self.send_request(from, request).await else {
-                    return pull.refused(request_id, now_ms());
+                    return pull.handle_refusal(request_id, now_ms());
                 };
                 let sender_state = SenderState::of(&frame);
                 let Response::Objects { objects, more } = frame.response else {
-                    return pull.refused(request_id, now_ms());
+                    return pull.handle_refusal(request_id, now_ms());
                 };
 
-                let last = objects.last().and_then(|(key, _)| key.get());
+                let last_key = objects.last().and_then(|(key, _)| key.get());
                 let count = objects.len();
-                pull.objects(request_id, count, last, more, now_ms());
+                pull.handle_objects(request_id, count, last_key, more, now_ms());
 
                 let Some(bytes) = self.store(objects, sender_state, cancel).await else {
-                    return pull.refused(request_id, now_ms());
+                    return pull.handle_refusal(request_id, now_ms());
                 };
                 self.count_received(bytes);
                 for _ in 0..count {
-                    pull.stored(request_id, now_ms());
+                    pull.handle_stored(request_id, now_ms());
                 }
             }
             PullEffect::RequestDigests {
@@ -291,13 +298,13 @@ impl Transfer {
                     .await
                     .map(|frame| frame.response);
                 let Some(Response::Digests { digests, more }) = response else {
-                    return pull.refused(request_id, now_ms());
+                    return pull.handle_refusal(request_id, now_ms());
                 };
 
-                let last = digests.last().and_then(|(key, _)| key.get());
+                let last_key = digests.last().and_then(|(key, _)| key.get());
                 match self.differing_keys(digests).await {
-                    Ok(keys) => pull.digests(request_id, keys, last, more, now_ms()),
-                    Err(_) => pull.refused(request_id, now_ms()),
+                    Ok(keys) => pull.handle_digests(request_id, keys, last_key, more, now_ms()),
+                    Err(_) => pull.handle_refusal(request_id, now_ms()),
                 }
             }
             PullEffect::RequestDiffering {
@@ -307,23 +314,25 @@ impl Transfer {
             } => match self.fetch(from, &keys, cancel).await {
                 Some(bytes) => {
                     self.count_received(bytes);
-                    pull.objects(request_id, 0, None, false, now_ms());
+                    pull.handle_objects(request_id, 0, None, false, now_ms());
                 }
-                None => pull.refused(request_id, now_ms()),
+                None => pull.handle_refusal(request_id, now_ms()),
             },
             PullEffect::Merged { .. } => {}
         }
     }
 
-    /// Returns the keys that this node does not hold with these fingerprints. It uses a blocking
-    /// thread, because each key may cost a disk read.
+    /// Returns the keys whose local object is missing or has a different fingerprint. It uses a
+    /// blocking thread, because each key may cost a disk read.
     async fn differing_keys(
         &self,
         digests: Vec<(WireKey, u64)>,
     ) -> Result<Vec<IndexKey>, NodeError> {
         let store = Arc::clone(&self.handoff.store);
-        let differs =
-            move |(key, theirs): (WireKey, u64)| key.get().filter(|key| !store.holds(key, theirs));
+        let differs = move |(key, source_fingerprint): (WireKey, u64)| {
+            key.get()
+                .filter(|key| !store.has_durable_fingerprint(key, source_fingerprint))
+        };
         worker::block("merging a partition", move || {
             Ok(digests.into_iter().filter_map(differs).collect())
         })
@@ -337,8 +346,8 @@ impl Transfer {
     }
 
     /// Fetches these keys in as many pages as needed. Each page is durable before the next is
-    /// requested, so only one is in memory. Returns the bytes received, or `None` if the fetch is
-    /// incomplete.
+    /// requested, so only one page is in memory. Returns the bytes received, or `None` if the fetch
+    /// is incomplete.
     pub async fn fetch(
         &self,
         from: NodeId,
@@ -348,7 +357,7 @@ impl Transfer {
         let mut remaining = keys;
         let mut bytes = 0;
         loop {
-            let request = Request::These {
+            let request = Request::ObjectsByKey {
                 partition: self.partition,
                 keys: remaining.iter().map(WireKey::from).collect(),
             };
@@ -358,11 +367,12 @@ impl Transfer {
                 return None;
             };
 
-            let last = objects.last().and_then(|(key, _)| key.get());
+            let last_key = objects.last().and_then(|(key, _)| key.get());
             bytes += self.store(objects, sender_state, cancel).await?;
 
-            let last_at = last.and_then(|last| remaining.iter().position(|key| *key == last));
-            match last_at.and_then(|at| remaining.get(at + 1..)) {
+            let last_index =
+                last_key.and_then(|last_key| remaining.iter().position(|key| *key == last_key));
+            match last_index.and_then(|index| remaining.get(index + 1..)) {
                 Some(rest) if more && !rest.is_empty() => remaining = rest,
                 _ => return Some(bytes),
             }
@@ -372,20 +382,20 @@ impl Transfer {
         }
     }
 
-    /// Sends a request to a source. It fails at once if that node was recently silent, because
-    /// otherwise every partition would wait for its own timeout.
+    /// Sends a request to a source. It fails at once if that node has recently failed to respond,
+    /// because otherwise every partition would wait for its own timeout.
     pub(super) async fn send_request(
         &self,
         from: NodeId,
         request: Request,
     ) -> Option<ResponseFrame> {
-        if self.handoff.cluster.is_silent(from) {
+        if self.handoff.cluster.is_unresponsive(from) {
             return None;
         }
 
         let body =
             self.handoff
-                .keys
+                .kv
                 .encode_request(&self.view, self.partition, PAGE_TIMEOUT_MS, request);
         let frame = self
             .handoff
@@ -399,15 +409,16 @@ impl Transfer {
             .await
             .ok()?;
 
-        // The purge stamp must be raised before anything is minted for a purged key.
+        // Adopt the source's highest purged timestamp before this node writes to a purged key, so
+        // that the new write gets a higher timestamp than the purged tombstone.
         self.handoff
             .store
-            .raise_purged(self.partition, frame.purged);
+            .raise_highest_purged(self.partition, frame.highest_purged);
         Some(frame)
     }
 
-    /// Merges the objects durably, within the rate limit of handoff. Returns their bytes, or `None`
-    /// on failure.
+    /// Merges the objects durably, within the rate limit of handoff. Returns their total size in
+    /// bytes, or `None` on failure.
     async fn store(
         &self,
         objects: Vec<(WireKey, Sealed)>,
@@ -419,12 +430,12 @@ impl Transfer {
 
         // Retry while the store is busy, so that the page need not be fetched again.
         let mut remaining = VecDeque::from(objects);
-        let mut pendings = Vec::new();
+        let mut pending_writes = Vec::new();
         while !remaining.is_empty() {
             let this = self.clone();
             let merge = move || Ok((this.merge(&mut remaining, sender_state), remaining));
             let (submitted, rest) = worker::block("merging a partition", merge).await.ok()?;
-            pendings.extend(submitted?);
+            pending_writes.extend(submitted?);
 
             remaining = rest;
             if !remaining.is_empty() {
@@ -433,7 +444,7 @@ impl Transfer {
             }
         }
 
-        for pending in pendings {
+        for pending in pending_writes {
             pending.durable().await.ok()?;
         }
         limit_rate(bytes, began).await;
@@ -441,34 +452,34 @@ impl Transfer {
     }
 
     /// Merges objects from the front of the queue until the store is busy. Returns the writes to
-    /// wait for, or `None` on failure. Blocks.
+    /// wait for, or `None` on failure. May block on disk I/O.
     fn merge(
         &self,
         objects: &mut VecDeque<(WireKey, Sealed)>,
         sender_state: SenderState,
     ) -> Option<Vec<Pending>> {
-        let mut pendings = Vec::new();
+        let mut pending_writes = Vec::new();
         while let Some((key, object)) = objects.front() {
             let key = key.get().filter(|key| key.partition() == self.partition)?;
             let view = self.handoff.control.view();
 
-            // A response may arrive after the bucket was removed or the key was dropped. Such an
-            // object is skipped, because nothing would remove that copy.
+            // A response may arrive after the bucket was removed or this node dropped the key. Such
+            // an object is skipped, because nothing would remove that copy.
             if let Some(bucket) = view.bucket(key.bucket())
-                && !super::may_drop_key(&view, self.handoff.cluster.who.node, &key)
+                && !super::may_drop_key(&view, self.handoff.cluster.identity.node, &key)
             {
                 let mut object = object.open(&key).ok()?;
-                object.rebase(sender_state.steady_ms, SteadyTime::now().as_millis());
+                object.convert_op_expiry(sender_state.steady_ms, SteadyTime::now().as_millis());
 
                 let store = &self.handoff.store;
                 match store.merge(&key, &object, bucket.kind, sender_state.floor) {
                     Err(StoreError::Busy) => break,
-                    merged => pendings.extend(merged.ok()?),
+                    merged => pending_writes.extend(merged.ok()?),
                 }
             }
             objects.pop_front();
         }
-        Some(pendings)
+        Some(pending_writes)
     }
 }
 

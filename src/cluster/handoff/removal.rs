@@ -1,5 +1,5 @@
-//! Removes data from this node in paced pages: the keys that it no longer owns, and removed
-//! buckets.
+//! Removes data from this node page by page, within the budget for background work: the keys that
+//! it no longer owns, and removed buckets.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -20,28 +20,28 @@ use ringfort_runtime::worker;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_store::partition::{Decision, StoreError};
 
-/// The most bytes of objects behind one page of keys. With this limit, large objects stay in the
-/// block cache until their keys are removed.
+/// The maximum total size of the objects whose keys form one page. With this limit, large objects
+/// stay in the block cache until their keys are removed.
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
-/// The wait after a part of a removed bucket could not be read.
+/// The retry delay after a part of a removed bucket could not be read.
 const RETRY_AFTER: Duration = Duration::from_secs(60);
 
 /// The buckets that existed at one moment.
 #[derive(Clone)]
 struct BucketSnapshot {
     existing: BTreeSet<BucketId>,
-    next: u32,
+    next_number: u32,
 }
 
 impl BucketSnapshot {
-    /// Whether the bucket was removed before this snapshot. A bucket whose number is `next` or
-    /// higher is newer than the snapshot.
+    /// Whether the bucket was removed before this snapshot. A bucket whose number is `next_number`
+    /// or higher is newer than the snapshot.
     fn is_removed(&self, bucket: BucketId) -> bool {
-        bucket::number_of(bucket) < self.next && !self.existing.contains(&bucket)
+        bucket::number_of(bucket) < self.next_number && !self.existing.contains(&bucket)
     }
 
     fn removed_count(&self) -> usize {
-        (self.next as usize).saturating_sub(self.existing.len())
+        (self.next_number as usize).saturating_sub(self.existing.len())
     }
 }
 
@@ -58,7 +58,7 @@ impl Handoff {
         let page = self
             .budget
             .run(Priority::Urgent, "looking what to give up", move || {
-                this.keys.wait_for_whole_index()?;
+                this.kv.wait_for_index_to_catch_up()?;
 
                 let mut keys = Vec::new();
                 let mut bytes = 0;
@@ -78,8 +78,8 @@ impl Handoff {
         page.await
     }
 
-    /// Durably removes each key for which `should_remove` holds at the time of its update. The
-    /// removals share one sync. Returns the number of removed keys.
+    /// Durably removes each key for which `should_remove` returns true at the moment of removal.
+    /// The removals share one disk sync. Returns the number of removed keys.
     pub(crate) async fn remove_keys(
         &self,
         mut keys: Vec<IndexKey>,
@@ -94,36 +94,36 @@ impl Handoff {
             let submit = self
                 .budget
                 .run_now(Priority::Urgent, "removing keys", move || {
-                    store.journal().together(|| {
-                        let mut pendings = Vec::new();
-                        let mut busy = Vec::new();
+                    store.journal().batch_submissions(|| {
+                        let mut pending_writes = Vec::new();
+                        let mut busy_keys = Vec::new();
                         for key in keys {
-                            let updated = store.update(&key, |held, _| match held {
-                                Some(held) if should_remove(&key, held) => Decision::Remove(()),
-                                _ => Decision::Leave(()),
+                            let updated = store.update(&key, |object, _| match object {
+                                Some(object) if should_remove(&key, object) => Decision::Remove(()),
+                                _ => Decision::Keep(()),
                             });
                             match updated {
-                                Err(StoreError::Busy) => busy.push(key),
-                                updated => pendings.extend(updated?.0),
+                                Err(StoreError::Busy) => busy_keys.push(key),
+                                updated => pending_writes.extend(updated?.0),
                             }
                         }
-                        Ok((pendings, busy))
+                        Ok((pending_writes, busy_keys))
                     })
                 });
-            let (pendings, busy) = submit.await?;
+            let (pending_writes, busy_keys) = submit.await?;
 
-            removed += pendings.len();
-            for pending in pendings {
+            removed += pending_writes.len();
+            for pending in pending_writes {
                 pending.durable().await?;
             }
 
-            if busy.is_empty() {
+            if busy_keys.is_empty() {
                 return Ok(removed);
             }
             if self.stopping.has_begun() {
                 return Err(NodeError::Stopping);
             }
-            keys = busy;
+            keys = busy_keys;
             tokio::time::sleep(HANDOFF_BUSY_PAUSE).await;
         }
     }
@@ -167,17 +167,17 @@ impl Worker<FinishedRemovals> for Handoff {
         let existing = state.buckets.values().map(|bucket| bucket.id).collect();
         let buckets = Arc::new(BucketSnapshot {
             existing,
-            next: state.next_bucket,
+            next_number: state.next_bucket,
         });
         if finished.0 == Some(buckets.removed_count()) {
             return Wake::ControlChange;
         }
 
-        // The pass waits for the index first. Writes that reach the index after the pass would
-        // stay until the next one.
-        let keys = self.keys.clone();
+        // Wait until the storage index has caught up with the journal. Otherwise writes could reach
+        // the index after this pass, and would remain until the next pass.
+        let kv = self.kv.clone();
         let mut outcome =
-            worker::block("removing a bucket", move || keys.wait_for_whole_index()).await;
+            worker::block("removing a bucket", move || kv.wait_for_index_to_catch_up()).await;
         for partition in PartitionId::all() {
             outcome = outcome.and(self.remove_buckets(partition, &buckets).await);
         }
@@ -206,10 +206,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bucket_or_log_that_is_newer_than_the_list_is_not_removed() {
+    fn a_bucket_or_log_created_after_the_snapshot_does_not_count_as_removed() {
         let buckets = BucketSnapshot {
             existing: [BucketId(1), BucketId(2 | LOG_BIT)].into(),
-            next: 5,
+            next_number: 5,
         };
         let removed = [1, 2 | LOG_BIT, 3, 4 | LOG_BIT, 5, 6 | LOG_BIT]
             .map(|id| buckets.is_removed(BucketId(id)));

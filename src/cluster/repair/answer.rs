@@ -1,11 +1,11 @@
-//! Serves a peer's anti-entropy requests with Merkle trees and key digests of the data that both
-//! nodes replicate.
+//! Answers a peer's anti-entropy requests with the Merkle trees and key digests of the data that
+//! both nodes replicate.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::repair::{Repair, count};
+use crate::repair::{Repair, add_count};
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::limits::{HANDOFF_PAGE_OBJECTS, PARTITIONS};
 use ringfort_base::time;
@@ -13,7 +13,7 @@ use ringfort_proto::cluster::exchange::Root;
 use ringfort_proto::cluster::merkle::{self, BucketTree, Scope};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::wire::WireKey;
-use ringfort_proto::message::{RangeSum, Response, Why};
+use ringfort_proto::message::{RangeSum, RefusalReason, Response};
 use ringfort_runtime::budget::Priority;
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
@@ -22,7 +22,7 @@ use ringfort_runtime::worker;
 use ringfort_store::partition::StoreError;
 
 /// A page ends after scanning this many bytes, which is about 20,000 small keys.
-const VISITED_BYTES_MAX: usize = 4 * 1024 * 1024;
+const SCANNED_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// On a slow disk, a page ends after this time instead.
 const PAGE_TIME_MAX: Duration = Duration::from_millis(250);
 
@@ -46,7 +46,7 @@ pub(super) struct DigestPage {
 impl DigestPage {
     pub fn checksum(&self) -> u64 {
         self.digests.iter().fold(0, |sum, (key, digest)| {
-            sum.wrapping_add(merkle::entry(key.as_bytes(), *digest))
+            sum.wrapping_add(merkle::entry_hash(key.as_bytes(), *digest))
         })
     }
 
@@ -71,8 +71,8 @@ impl DigestPage {
 }
 
 impl Repair {
-    /// Returns the Merkle root of each partition, or `None` where the peer's epoch differs or no
-    /// root is available.
+    /// Returns the Merkle root of each partition, or `None` for a partition that has no root, or
+    /// whose epoch (the layout version of its last change) differs on the peer.
     pub async fn handle_roots(
         &self,
         view: &View,
@@ -82,8 +82,8 @@ impl Repair {
         if partitions.len() > PARTITIONS {
             return into_peer_response(Err(PeerError::TooLarge));
         }
-        if self.catch_up().await.is_none() {
-            return Response::Refused(Why::NotYet);
+        if self.wait_for_index().await.is_none() {
+            return Response::Refused(RefusalReason::NotYet);
         }
 
         let root = |(partition, epoch): &(PartitionId, u64)| -> Option<Root> {
@@ -105,7 +105,7 @@ impl Repair {
     ) -> Response {
         match self.trees(view, peer, partition).await {
             Some(trees) => Response::Trees(trees),
-            None => Response::Refused(Why::NotYet),
+            None => Response::Refused(RefusalReason::NotYet),
         }
     }
 
@@ -154,14 +154,14 @@ impl Repair {
             return Err(PeerError::NotReady);
         }
 
-        let parsed = keys
+        let parsed_keys = keys
             .iter()
             .map(WireKey::get)
             .collect::<Option<_>>()
             .ok_or(PeerError::MalformedKey)?;
 
         let mut digests = Vec::new();
-        for (key, fingerprint) in keys.into_iter().zip(self.fingerprints(parsed).await?) {
+        for (key, fingerprint) in keys.into_iter().zip(self.fingerprints(parsed_keys).await?) {
             if let Some(fingerprint) = fingerprint? {
                 digests.push((key, fingerprint));
             }
@@ -197,8 +197,8 @@ impl Repair {
         peer: NodeId,
         partition: PartitionId,
     ) -> Option<Vec<BucketTree>> {
-        self.catch_up().await?;
-        let is_shared = self.shares(view, peer, partition)?;
+        self.wait_for_index().await?;
+        let is_shared = self.shared_bucket_filter(view, peer, partition)?;
         self.store
             .summaries()
             .read(partition, |summary| summary.trees(is_shared))
@@ -213,7 +213,7 @@ impl Repair {
         partition: PartitionId,
         mut scope: Scope,
     ) -> Option<Scope> {
-        let is_shared = self.shares(view, peer, partition)?;
+        let is_shared = self.shared_bucket_filter(view, peer, partition)?;
         scope.buckets.retain(|bucket| is_shared(*bucket));
         self.store.summaries().read(partition, |_| scope)
     }
@@ -232,18 +232,27 @@ impl Repair {
                 .transpose()
         });
 
-        // The scope includes buckets that the peer is about to own, because it refills its gaps in
-        // those too. It would conclude from an empty page that nothing is lost.
-        let (me, assignment) = (self.cluster.who.node, view.assignment(partition));
-        let is_given = |id: &BucketId| {
+        // The scope also includes buckets that the peer is about to own, because the peer recovers
+        // damaged key ranges in those too. It would conclude from an empty page that nothing is
+        // lost.
+        let (me, assignment) = (self.cluster.identity.node, view.assignment(partition));
+        let is_sent_to_peer = |id: &BucketId| {
             view.bucket(*id)
                 .is_some_and(|bucket| assignment.gives(me, peer, bucket.numbers))
         };
-        let buckets = scope.buckets.iter().copied().filter(is_given).collect();
-        let shared = self
+        let buckets = scope
+            .buckets
+            .iter()
+            .copied()
+            .filter(is_sent_to_peer)
+            .collect();
+        let shared_scope = self
             .shared_scope(view, peer, partition, scope)
             .ok_or(PeerError::NotReady)?;
-        let scope = Scope { buckets, ..shared };
+        let scope = Scope {
+            buckets,
+            ..shared_scope
+        };
 
         let scan = DigestScan {
             partition,
@@ -252,7 +261,7 @@ impl Repair {
             until: until?,
         };
 
-        self.catch_up().await.ok_or(PeerError::NotReady)?;
+        self.wait_for_index().await.ok_or(PeerError::NotReady)?;
         let this = Arc::clone(self);
         Ok(self
             .budget
@@ -273,7 +282,8 @@ impl Repair {
         let mut has_ended = false;
 
         for bucket in &scan.scope.buckets {
-            // A range with a gap is refused, because a peer would treat the lost keys as absent.
+            // A range in which disk damage has destroyed keys is refused, because a peer would
+            // treat the lost keys as absent.
             let bounds = [scan.after.as_ref(), scan.until.as_ref()];
             if self
                 .store
@@ -285,7 +295,7 @@ impl Repair {
                 });
             }
 
-            let scanned = self.store.scan_keys(
+            let scan_result = self.store.scan_keys(
                 scan.partition,
                 *bucket,
                 scan.after.as_ref(),
@@ -296,13 +306,13 @@ impl Repair {
                     }
 
                     bytes += stored.key.len() + stored.sealed.len();
-                    if scan.scope.leaves.has(stored.key) {
+                    if scan.scope.leaves.contains_key(stored.key) {
                         page.digests
                             .push((IndexKey::of_record(stored.key), stored.fingerprint()?));
                     }
 
                     has_ended = page.digests.len() >= HANDOFF_PAGE_OBJECTS
-                        || bytes >= VISITED_BYTES_MAX
+                        || bytes >= SCANNED_BYTES_MAX
                         || began.elapsed() >= PAGE_TIME_MAX;
                     if has_ended && until != Some(stored.key) {
                         page.cursor =
@@ -315,13 +325,13 @@ impl Repair {
                     })
                 },
             );
-            scanned.inspect_err(|_| self.scrubber.request(scan.partition))?;
+            scan_result.inspect_err(|_| self.scrubber.request(scan.partition))?;
             if has_ended {
                 break;
             }
         }
 
-        count(&self.counts.searched_bytes, bytes);
+        add_count(&self.counts.searched_bytes, bytes);
         Ok(page)
     }
 }

@@ -1,4 +1,5 @@
-//! Compares one partition with one other owner by driving `proto::cluster::exchange::Compare`.
+//! Compares one partition with one other owner by driving the state machine
+//! `proto::cluster::exchange::Compare`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +10,7 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::handoff::pull::Transfer;
 use crate::repair::answer::{DigestPage, DigestScan};
-use crate::repair::{Repair, count, record_comparison};
+use crate::repair::{Repair, add_count, record_comparison};
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::{HANDOFF_PAGE_OBJECTS, HINTS_AT_ONCE};
 use ringfort_base::time::SteadyTime;
@@ -19,19 +20,20 @@ use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::wire::WireKey;
 use ringfort_proto::message::{RangeSum, Request, Response};
 use ringfort_runtime::budget::Priority;
-use ringfort_runtime::cluster::transport::{Lane, NotAnswered};
+use ringfort_runtime::cluster::transport::{Lane, NoResponse};
 use ringfort_runtime::control::view::View;
 use ringfort_store::partition::skip_damaged;
 
 /// The most attempts per request, so that one lost message does not restart a comparison.
 const ATTEMPTS_MAX: usize = 3;
 
-/// One comparison of a partition with the copy of the owner `other`.
+/// One comparison of a partition with its copy on `peer`.
 pub(super) struct Comparison {
     repair: Arc<Repair>,
-    /// The peer answers only while the partition's epoch matches this view.
+    /// A snapshot of the control state. The peer answers only while the partition's owners are the
+    /// same as in this snapshot (the same epoch).
     view: Arc<View>,
-    other: NodeId,
+    peer: NodeId,
     partition: PartitionId,
     permits: Arc<Semaphore>,
 }
@@ -40,90 +42,92 @@ impl Comparison {
     pub(super) fn new(
         repair: &Arc<Repair>,
         view: &Arc<View>,
-        other: NodeId,
+        peer: NodeId,
         partition: PartitionId,
         permits: Arc<Semaphore>,
     ) -> Self {
         Self {
             repair: repair.clone(),
             view: Arc::clone(view),
-            other,
+            peer,
             partition,
             permits,
         }
     }
 
     pub(super) async fn run(self, mode: Mode) {
-        let mut core = Compare::begin(mode, SteadyTime::now().as_millis());
-        while !core.has_ended() && !self.repair.stopping.has_begun() {
-            if let Some(effect) = core.poll_effect() {
-                // The permit is held for one step only, so that a waiting comparison blocks no
-                // other. The semaphore is never closed.
+        let mut state_machine = Compare::begin(mode, SteadyTime::now().as_millis());
+        while !state_machine.has_ended() && !self.repair.stopping.has_begun() {
+            if let Some(effect) = state_machine.poll_effect() {
+                // The permit is held for one step only, so that a waiting comparison does not block
+                // the others. The semaphore is never closed.
                 let _permit = self.permits.acquire().await;
-                self.perform(&mut core, effect).await;
+                self.perform_effect(&mut state_machine, effect).await;
             } else {
-                let timeout = SteadyTime::from_millis(core.poll_timeout()).remaining();
+                let timeout = SteadyTime::from_millis(state_machine.poll_timeout()).remaining();
                 tokio::time::sleep(timeout).await;
-                core.handle_timeout(SteadyTime::now().as_millis());
+                state_machine.handle_timeout(SteadyTime::now().as_millis());
             }
         }
 
         record_comparison(
             &self.repair,
-            self.other,
+            self.peer,
             self.partition,
-            core.outcome(),
-            core.pages(),
+            state_machine.outcome(),
+            state_machine.pages(),
         );
     }
 
-    async fn perform(&self, core: &mut Compare<IndexKey>, effect: ExchangeEffect<IndexKey>) {
+    async fn perform_effect(
+        &self,
+        state_machine: &mut Compare<IndexKey>,
+        effect: ExchangeEffect<IndexKey>,
+    ) {
         let now_ms = || SteadyTime::now().as_millis();
 
         match effect {
             ExchangeEffect::RequestLeaves { request_id } => match self.differing_leaves().await {
-                Some(leaves) => core.leaves(request_id, leaves, now_ms()),
-                None => core.refused(request_id),
+                Some(leaves) => state_machine.handle_leaves(request_id, leaves, now_ms()),
+                None => state_machine.handle_failure(request_id),
             },
             ExchangeEffect::RequestDigests {
                 request_id,
                 scope,
                 after,
             } => match self.digests(scope, after).await {
-                Some((local, remote, last)) => {
-                    core.digests(request_id, local, remote, last, now_ms())
+                Some((local, remote, last_key)) => {
+                    state_machine.handle_digests(request_id, local, remote, last_key, now_ms())
                 }
-                None => core.refused(request_id),
+                None => state_machine.handle_failure(request_id),
             },
             ExchangeEffect::Recheck { request_id, keys } => match self.recheck_keys(&keys).await {
-                Some(pairs) => core.rechecked(request_id, &pairs, now_ms()),
-                None => core.refused(request_id),
+                Some(pairs) => state_machine.handle_recheck(request_id, &pairs, now_ms()),
+                None => state_machine.handle_failure(request_id),
             },
             ExchangeEffect::Fetch { request_id, keys } => match self.pull_keys(&keys).await {
-                Some(changed) => core.brought(request_id, changed, now_ms()),
-                None => core.refused(request_id),
+                Some(changed) => state_machine.handle_fetched(request_id, changed, now_ms()),
+                None => state_machine.handle_failure(request_id),
             },
-            ExchangeEffect::Send { request_id, keys } => match self.send(&keys).await {
-                Some(sent) => core.sent(request_id, sent, now_ms()),
-                None => core.refused(request_id),
+            ExchangeEffect::Send { request_id, keys } => match self.push_keys(&keys).await {
+                Some(sent) => state_machine.handle_sent(request_id, sent, now_ms()),
+                None => state_machine.handle_failure(request_id),
             },
         }
     }
 
     async fn send_request(&self, request: Request) -> Option<Response> {
-        let body = self.repair.keys.encode_request(
-            &self.view,
-            self.partition,
-            RESPONSE_TIMEOUT_MS,
-            request,
-        );
+        let body =
+            self.repair
+                .kv
+                .encode_request(&self.view, self.partition, RESPONSE_TIMEOUT_MS, request);
 
         for _ in 0..ATTEMPTS_MAX {
             let result = self
                 .repair
                 .cluster
                 .send_request(
-                    self.other,
+                    self.peer,
                     Lane::Bulk,
                     body.clone(),
                     Duration::from_millis(RESPONSE_TIMEOUT_MS),
@@ -131,8 +135,8 @@ impl Comparison {
                 .await;
             match result {
                 Ok(frame) => return Some(frame.response),
-                Err(NotAnswered::Silent) => {}
-                Err(NotAnswered::NotSent) => return None,
+                Err(NoResponse::Silent) => {}
+                Err(NoResponse::NotSent) => return None,
             }
         }
         None
@@ -140,7 +144,7 @@ impl Comparison {
 
     async fn differing_leaves(&self) -> Option<Difference> {
         let partition = self.partition;
-        let local = self.repair.trees(&self.view, self.other, partition);
+        let local = self.repair.trees(&self.view, self.peer, partition);
 
         let Response::Trees(remote) = self.send_request(Request::Trees { partition }).await? else {
             return None;
@@ -159,11 +163,12 @@ impl Comparison {
         let leaves = scope.leaves;
         let scope = self
             .repair
-            .shared_scope(&self.view, self.other, partition, scope)?;
-        self.repair
-            .ledger
-            .lock()
-            .searching(self.other, partition, SteadyTime::now().as_millis());
+            .shared_scope(&self.view, self.peer, partition, scope)?;
+        self.repair.ledger.lock().record_search_started(
+            self.peer,
+            partition,
+            SteadyTime::now().as_millis(),
+        );
 
         let scan = DigestScan {
             partition,
@@ -173,7 +178,7 @@ impl Comparison {
         };
         let repair = Arc::clone(&self.repair);
         let read_page = move || {
-            repair.keys.wait_for_whole_index()?;
+            repair.kv.wait_for_index_to_catch_up()?;
             repair.read_page(&scan)
         };
         let mut local = self
@@ -203,16 +208,16 @@ impl Comparison {
 
         // Either side may have reached its page limit first, so both pages are cut at the earlier
         // cursor.
-        let last = local
+        let last_key = local
             .cursor
             .into_iter()
             .chain(remote.cursor)
             .map(|(key, _)| key)
             .min();
         for digests in [&mut local.digests, &mut remote.digests] {
-            digests.retain(|(key, _)| last.as_ref().is_none_or(|last| key <= last));
+            digests.retain(|(key, _)| last_key.as_ref().is_none_or(|last_key| key <= last_key));
         }
-        Some((local.digests, remote.digests, last))
+        Some((local.digests, remote.digests, last_key))
     }
 
     fn parse_page(
@@ -237,11 +242,12 @@ impl Comparison {
         } else {
             None
         };
-        digests.retain(|(key, _)| leaves.has(key.as_bytes()));
+        digests.retain(|(key, _)| leaves.contains_key(key.as_bytes()));
         Some(DigestPage { digests, cursor })
     }
 
-    /// Parses the keys of a response. Returns `None` if one is malformed or in another partition.
+    /// Parses the keys of a response. Returns `None` if any key is malformed or in another
+    /// partition.
     fn parse_digests(&self, digests: Vec<(WireKey, u64)>) -> Option<Vec<(IndexKey, u64)>> {
         let parse = |(key, digest): (WireKey, u64)| {
             let key = key.get()?;
@@ -276,8 +282,8 @@ impl Comparison {
         Some(pairs)
     }
 
-    /// Returns the local fingerprints of these keys. A damaged object has none, so that it does not
-    /// stop the repair of the other keys.
+    /// Returns the local fingerprints of these keys. A damaged object counts as absent, so that it
+    /// does not stop the repair of the other keys.
     async fn readable_fingerprints(&self, keys: Vec<IndexKey>) -> Option<Vec<Option<u64>>> {
         self.repair
             .fingerprints(keys)
@@ -298,7 +304,7 @@ impl Comparison {
         let mut changed = 0;
         for chunk in keys.chunks(HANDOFF_PAGE_OBJECTS) {
             let before = self.readable_fingerprints(chunk.to_vec()).await?;
-            let bytes = transfer.fetch(self.other, chunk, &cancel).await?;
+            let bytes = transfer.fetch(self.peer, chunk, &cancel).await?;
             let after = self.readable_fingerprints(chunk.to_vec()).await?;
 
             let changed_in_chunk = before
@@ -306,7 +312,7 @@ impl Comparison {
                 .zip(&after)
                 .filter(|(before, after)| before != after)
                 .count();
-            count(&counts.brought, changed_in_chunk);
+            add_count(&counts.pulled, changed_in_chunk);
             counts.bytes.fetch_add(bytes, Ordering::Relaxed);
             changed += changed_in_chunk;
         }
@@ -314,7 +320,7 @@ impl Comparison {
     }
 
     /// Sends the peer the keys that still differ, and returns their number.
-    async fn send(&self, keys: &[(IndexKey, Option<u64>)]) -> Option<usize> {
+    async fn push_keys(&self, keys: &[(IndexKey, Option<u64>)]) -> Option<usize> {
         let repair = &self.repair;
         let counts = &self.repair.counts;
         let local = self
@@ -326,23 +332,23 @@ impl Comparison {
             .filter_map(|((key, remote), local)| (local != *remote).then_some(key))
             .collect();
 
-        let mut done = 0;
-        while done < differing.len() {
-            let next = differing
+        let mut sent_count = 0;
+        while sent_count < differing.len() {
+            let batch = differing
                 .iter()
-                .skip(done)
+                .skip(sent_count)
                 .take(HINTS_AT_ONCE)
                 .copied()
                 .cloned()
                 .collect();
-            let sent = repair.handoff.send_keys(self.other, next).await.ok()?;
+            let sent = repair.handoff.send_keys(self.peer, batch).await.ok()?;
             if sent.delivered.contains(&false) {
                 return None;
             }
 
-            count(&counts.sent, sent.delivered.len());
+            add_count(&counts.sent, sent.delivered.len());
             counts.bytes.fetch_add(sent.bytes, Ordering::Relaxed);
-            done += sent.delivered.len();
+            sent_count += sent.delivered.len();
         }
         Some(differing.len())
     }

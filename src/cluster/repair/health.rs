@@ -1,4 +1,4 @@
-//! The metrics, alarms and bundle part of anti-entropy.
+//! The metrics and alarms of anti-entropy, and its section of the support bundle.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -14,8 +14,8 @@ use ringfort_proto::cluster::exchange::starts_comparison;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 
-/// A difference raises the alarm after this time. A search of the largest partitions takes about a
-/// minute.
+/// Two copies that have differed for this long raise the alarm. Searching the largest partitions
+/// for differing keys takes about a minute.
 const DIFFERS_ALARM_MS: u64 = 5 * 60_000;
 
 impl Subsystem for Repair {
@@ -24,11 +24,11 @@ impl Subsystem for Repair {
         let counts = &self.counts;
         let hints = &self.cluster.hints;
         let summaries = self.store.summaries();
-        let keys = PartitionId::all().filter_map(|partition| {
+        let key_counts = PartitionId::all().filter_map(|partition| {
             summaries.read(partition, |summary| summary.totals(|_| true).keys)
         });
 
-        let own = [
+        let repair_metrics = [
             (
                 "ringfort_repair_compared_total",
                 "Partitions compared with another owner, by their roots.",
@@ -42,7 +42,7 @@ impl Subsystem for Repair {
             (
                 "ringfort_repair_brought_total",
                 "Keys that another owner's copy changed here.",
-                total(&counts.brought),
+                total(&counts.pulled),
             ),
             (
                 "ringfort_repair_sent_total",
@@ -67,7 +67,7 @@ impl Subsystem for Repair {
             (
                 "ringfort_stored_keys",
                 "Keys on this machine, including those that wait for their removal.",
-                keys.sum(),
+                key_counts.sum(),
             ),
             (
                 "ringfort_hints_bytes",
@@ -80,14 +80,15 @@ impl Subsystem for Repair {
                 hints.dropped(),
             ),
         ];
-        own.into_iter()
+        repair_metrics
+            .into_iter()
             .map(|(name, help, value)| Gauge { name, help, value })
             .chain(self.scrubber.gauges())
             .collect()
     }
 
     fn findings(&self) -> Vec<Finding> {
-        let me = Subject::Node(self.cluster.who.node);
+        let me = Subject::Node(self.cluster.identity.node);
         let cleanup = self.handoff.cleanup_failures.finding(me);
         [
             self.lasting_difference(me),
@@ -107,22 +108,23 @@ impl Subsystem for Repair {
 }
 
 impl Repair {
-    /// Reports a lasting difference, if this node starts the comparisons of that pair. Only that
-    /// owner knows whether a busy partition differs.
+    /// Reports a partition that has long differed from another owner's copy. Of each pair of
+    /// owners, only the one that starts the comparisons reports, because only that owner can
+    /// distinguish a real difference from writes in flight.
     fn lasting_difference(&self, me: Subject) -> Option<Finding> {
-        let mut lasting = self
+        let mut long_differing = self
             .ledger
             .lock()
             .differing_for(DIFFERS_ALARM_MS, SteadyTime::now().as_millis());
-        lasting.retain(|(partition, other)| {
-            starts_comparison(self.cluster.who.node, *other, *partition)
-                && self.cluster.is_up(*other)
+        long_differing.retain(|(partition, peer)| {
+            starts_comparison(self.cluster.identity.node, *peer, *partition)
+                && self.cluster.is_up(*peer)
         });
 
-        let (partition, other) = lasting.first()?;
-        let name = self.control.state().member(*other)?.name.clone();
+        let (partition, peer) = long_differing.first()?;
+        let name = self.control.state().member(*peer)?.name.clone();
         let duration = units::duration(DIFFERS_ALARM_MS / 1000);
-        let more = match lasting.len() - 1 {
+        let more = match long_differing.len() - 1 {
             0 => String::new(),
             more => format!(" Further differing pairs of copies: {more}."),
         };

@@ -1,4 +1,4 @@
-//! The alarm about keys that damage has destroyed on this node.
+//! The alarm about keys that disk damage has destroyed on this node.
 
 use std::collections::BTreeSet;
 
@@ -23,23 +23,25 @@ const LINKED_ADVICE: &str = "Check the disk. Stop the machine, run `ringfort doc
 const GIVE_UP_ADVICE: &str = "Check the disk. No restore of a bucket brings these keys back, and backups may fail \
     meanwhile. To give them up, stop the machine and run `ringfort doctor --accept-loss`.";
 
-/// Names the buckets that have gaps, with the advice that fits how their keys can be recovered.
+/// Builds the alarm that names the buckets with gaps (destroyed key ranges). Its advice depends on
+/// how their keys can be recovered.
 pub(super) fn finding(state: &State, gaps: &[Gap], me: Subject) -> Option<Finding> {
-    let affected = state
+    let affected_buckets = state
         .buckets
         .iter()
         .filter(|(_, bucket)| gaps.iter().any(|gap| gap.in_bucket(bucket.id).is_some()));
     let mut restorable = BTreeSet::new();
-    let mut logged = BTreeSet::new();
+    let mut with_damaged_log = BTreeSet::new();
     let mut internal = BTreeSet::new();
     let mut has_copies = state.layout.nodes.len() > 1;
 
-    for (name, bucket) in affected {
+    for (name, bucket) in affected_buckets {
         has_copies &= bucket.definition.n > 1;
-        match state.owner_of_part(name) {
-            // A restore in place keeps the change log.
-            Some(owner) if is_log(bucket.id) => logged.insert(owner),
-            Some(owner) => restorable.insert(owner),
+        match state.owner_of_internal_bucket(name) {
+            // Restoring a bucket does not replace its change log, so a restore cannot repair the
+            // log.
+            Some(parent) if is_log(bucket.id) => with_damaged_log.insert(parent),
+            Some(parent) => restorable.insert(parent),
             None if is_internal_bucket(name) => internal.insert(name),
             None => restorable.insert(name),
         };
@@ -47,12 +49,12 @@ pub(super) fn finding(state: &State, gaps: &[Gap], me: Subject) -> Option<Findin
 
     let kinds = [
         ("keys of bucket", &restorable),
-        ("changes that wait for the sinks of", &logged),
+        ("changes that wait for the sinks of", &with_damaged_log),
         ("internal keys of", &internal),
     ];
-    let present = kinds.iter().filter(|(_, names)| !names.is_empty());
-    let losses: Vec<_> = present
-        .map(|(what, names)| format!("{what} {}", quoted(names.iter().copied())))
+    let nonempty_kinds = kinds.iter().filter(|(_, names)| !names.is_empty());
+    let losses: Vec<_> = nonempty_kinds
+        .map(|(description, names)| format!("{description} {}", quoted(names.iter().copied())))
         .collect();
     if losses.is_empty() {
         return None;
@@ -64,12 +66,12 @@ pub(super) fn finding(state: &State, gaps: &[Gap], me: Subject) -> Option<Findin
     );
 
     let has_lost_owner = |gap: &Gap| {
-        let owners = &state.layout.assignment(gap.partition()).now.owners;
+        let owners = &state.layout.assignment(gap.partition()).current.owners;
         owners
             .iter()
             .any(|owner| Subject::Node(*owner) != me && state.layout.is_lost(*owner))
     };
-    let is_received = state.site_link().is_some_and(|link| {
+    let is_received_from_site = state.site_link().is_some_and(|link| {
         link.terms.direction.receives()
             && restorable
                 .iter()
@@ -80,7 +82,7 @@ pub(super) fn finding(state: &State, gaps: &[Gap], me: Subject) -> Option<Findin
         BLOCKED_ADVICE
     } else if has_copies {
         REFILL_ADVICE
-    } else if is_received {
+    } else if is_received_from_site {
         LINKED_ADVICE
     } else if restorable.is_empty() {
         GIVE_UP_ADVICE
@@ -89,7 +91,7 @@ pub(super) fn finding(state: &State, gaps: &[Gap], me: Subject) -> Option<Findin
     };
 
     let buckets = restorable
-        .union(&logged)
+        .union(&with_damaged_log)
         .map(|name| ResourceKind::Bucket.named(name));
-    Some(Finding::new(Code::ScrubFailed, me, cause, to_do).about(buckets))
+    Some(Finding::new(Code::ScrubFailed, me, cause, to_do).with_resources(buckets))
 }

@@ -1,5 +1,5 @@
-//! Computes this node's digests and collects those of its peers, so any node can show whether all
-//! agree.
+//! Computes this node's digests and collects those of its peers, so that any node can show whether
+//! all nodes have the same control state and data.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,15 +23,15 @@ use ringfort_proto::control::State;
 use ringfort_proto::control::members::MemberState;
 use ringfort_runtime::control::view::View;
 
-/// A node's reported digests, and how they compare with the others'. A silent node shows its last
-/// report, and the values are null if it never sent one.
+/// A node's reported digests, and how they compare with those of the other nodes. An unreachable
+/// node is shown with its last report; the values are null if it never reported.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct NodeConvergence {
     pub id: NodeId,
     pub name: String,
     pub verdict: AgreementVerdict,
-    /// The parts in which the node differs from most comparable nodes, or, for data, from another
-    /// owner.
+    /// The parts of the state in which the node differs from the majority of comparable nodes. The
+    /// data counts as differing if it differs from that of any other owner.
     pub differs_in: Vec<Part>,
     /// The number of control commands that another node has applied and this one has not.
     pub behind: u64,
@@ -40,7 +40,7 @@ pub struct NodeConvergence {
     /// The index of the last control command that the node has applied.
     pub applied: Option<u64>,
     /// The index of the last command that the node's digests cover. The digests of two nodes are
-    /// comparable if this is equal.
+    /// comparable if this index is equal.
     pub digested: Option<u64>,
     /// A digest of the control state.
     pub control: Option<String>,
@@ -50,7 +50,7 @@ pub struct NodeConvergence {
     /// A digest of the members, and of which of them the node sees as up.
     pub members: Option<String>,
     /// A digest of all the data that the node owns. It is equal on nodes that own the same
-    /// partitions and agree.
+    /// partitions and have identical copies.
     pub data: Option<String>,
     /// The number of the node's copies that differ from another owner's, counted once for each such
     /// owner.
@@ -62,15 +62,15 @@ pub struct NodeConvergence {
     pub unsettled: Option<u32>,
     /// The node's estimate of the seconds until all its differences are repaired.
     pub heals_s: Option<u64>,
-    /// Seconds for which the reporting node has failed to compare data with this node; null below a
-    /// minute. `verdict` ignores this.
+    /// Seconds for which the reporting node has failed to compare data with this node; null if that
+    /// is less than a minute. This does not affect `verdict`.
     pub uncompared_s: Option<u64>,
     /// Whether the node has the alarm `scrub_failed`.
     #[serde(default)]
     pub scrub_failed: bool,
 }
 
-/// Digests that are cached until the state changes.
+/// Digests that are cached until the control state changes.
 #[derive(Debug)]
 pub(super) struct ControlDigests {
     state: Arc<State>,
@@ -96,40 +96,41 @@ fn saturating_u32(count: usize) -> u32 {
 }
 
 impl Repair {
-    pub fn digests_now(&self) -> Digests {
-        self.digests_of(&self.partitions_compared())
+    pub fn current_digests(&self) -> Digests {
+        self.digests_of(&self.partition_convergence())
     }
 
     pub(super) fn digests_of(&self, partitions: &[PartitionConvergence]) -> Digests {
         let view = self.control.view();
         let (control, layout) = self.digests_of_control(&view);
-        let others = partitions.iter().flat_map(|partition| &partition.others);
-        let differing: Vec<u64> = others.filter_map(|other| other.differs_s).collect();
+        let other_copies = partitions.iter().flat_map(|partition| &partition.others);
+        let difference_ages_s: Vec<u64> =
+            other_copies.filter_map(|other| other.differs_s).collect();
 
         Digests {
             applied: view.index,
             control,
             layout,
-            members: digest_of_members(&view.state, &self.cluster.live()),
-            data: self.digest_of_all(partitions),
-            differing: saturating_u32(differing.len()),
-            oldest_s: differing.into_iter().max(),
+            members: digest_of_members(&view.state, &self.cluster.live_nodes()),
+            data: self.combined_digest(partitions),
+            differing: saturating_u32(difference_ages_s.len()),
+            oldest_s: difference_ages_s.into_iter().max(),
             unsettled: saturating_u32(
                 partitions
                     .iter()
                     .filter(|partition| !partition.settled)
                     .count(),
             ),
-            heals_s: self.heals_s(),
+            heals_s: self.repair_eta_s(),
         }
     }
 
     fn digests_of_control(&self, view: &View) -> (u64, u64) {
         let mut control_digests = self.control_digests.lock();
-        if let Some(known) = &*control_digests
-            && Arc::ptr_eq(&known.state, &view.state)
+        if let Some(cached) = &*control_digests
+            && Arc::ptr_eq(&cached.state, &view.state)
         {
-            return (known.control, known.layout);
+            return (cached.control, cached.layout);
         }
 
         let control = agree::digest(&*view.state);
@@ -144,7 +145,7 @@ impl Repair {
 
     /// Estimates the seconds until this node's differences are repaired. Returns `None` if there
     /// are none, or if a differing owner is down.
-    pub(super) fn heals_s(&self) -> Option<u64> {
+    pub(super) fn repair_eta_s(&self) -> Option<u64> {
         let now = SteadyTime::now();
         let differing: Vec<(PartitionId, NodeId, u64)> = self
             .ledger
@@ -154,7 +155,7 @@ impl Repair {
             .collect();
         let since_ms = differing.iter().map(|(.., since_ms)| *since_ms).max()?;
 
-        let live = self.cluster.live();
+        let live = self.cluster.live_nodes();
         if differing.iter().any(|(_, other, _)| !live.contains(other)) {
             return None;
         }
@@ -178,15 +179,15 @@ impl Repair {
 
         let next_round =
             SteadyTime::from_millis(self.next_round_ms.load(Ordering::Relaxed)).since(now);
-        let heals_ms = backlog.heals_in_ms(now.as_millis(), time::millis(next_round));
-        Some(heals_ms.div_ceil(1000))
+        let repair_eta_ms = backlog.heals_in_ms(now.as_millis(), time::millis(next_round));
+        Some(repair_eta_ms.div_ceil(1000))
     }
 
-    /// Compares the reports of all nodes. `own` has the digests of this node.
-    pub(super) fn nodes_compared(&self, own: Digests) -> Vec<NodeConvergence> {
+    /// Compares the reports of all nodes.
+    pub(super) fn compare_nodes(&self, own_digests: Digests) -> Vec<NodeConvergence> {
         let state = self.control.state();
-        let reports: Vec<(NodeId, &str, Option<NodeReport>)> = admitted(&state)
-            .map(|(id, name)| (id, name, self.report_of(id, own)))
+        let reports: Vec<(NodeId, &str, Option<NodeReport>)> = current_members(&state)
+            .map(|(id, name)| (id, name, self.report_of(id, own_digests)))
             .collect();
         let claims: Vec<Option<NodeClaim<'_>>> = reports
             .iter()
@@ -247,8 +248,8 @@ impl Repair {
         }
     }
 
-    fn report_of(&self, id: NodeId, own: Digests) -> Option<NodeReport> {
-        if id == self.cluster.who.node {
+    fn report_of(&self, id: NodeId, own_digests: Digests) -> Option<NodeReport> {
+        if id == self.cluster.identity.node {
             let view = self.control.view();
             return Some(NodeReport {
                 is_live: true,
@@ -256,16 +257,16 @@ impl Repair {
                 release: release::own().to_owned(),
                 applied: view.index,
                 layout_version: view.state.layout.version,
-                digests: own,
+                digests: own_digests,
             });
         }
 
         let peer_status = self.cluster.peer_status();
-        let seen = peer_status.get(&id)?;
-        let news = seen.news.as_ref()?;
+        let peer_state = peer_status.get(&id)?;
+        let news = peer_state.news.as_ref()?;
         Some(NodeReport {
-            is_live: self.cluster.live().contains(&id),
-            age_s: seen
+            is_live: self.cluster.live_nodes().contains(&id),
+            age_s: peer_state
                 .reported_ms
                 .map(|at_ms| SteadyTime::from_millis(at_ms).elapsed().as_secs()),
             release: news.release.clone(),
@@ -277,7 +278,7 @@ impl Repair {
 }
 
 /// The members that are not removed, sorted by id, with their names.
-fn admitted(state: &State) -> impl Iterator<Item = (NodeId, &str)> {
+fn current_members(state: &State) -> impl Iterator<Item = (NodeId, &str)> {
     state
         .members
         .iter()
@@ -296,7 +297,7 @@ fn claim_of(report: Option<&NodeReport>) -> Option<NodeClaim<'_>> {
 
 /// A digest of the members, and of whether this node sees each as up.
 pub(crate) fn digest_of_members(state: &State, live: &BTreeSet<NodeId>) -> u64 {
-    let members: Vec<(NodeId, bool)> = admitted(state)
+    let members: Vec<(NodeId, bool)> = current_members(state)
         .map(|(id, _)| (id, live.contains(&id)))
         .collect();
     agree::digest(&members)

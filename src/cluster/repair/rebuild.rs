@@ -1,6 +1,6 @@
-//! Restarts a member whose files were deleted while it runs. Its next start finds out what is lost,
-//! and the other owners refill that. Until then the process may still have the files open, so it
-//! restarts only when the others can do without it.
+//! Restarts this node if some of its files were deleted while it is running. The next start detects
+//! what is lost, and copies it back from the other owners (a refill). Until then the process may
+//! still serve from the open files, so it restarts only when the cluster can do without it.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,9 +21,9 @@ use ringfort_runtime::worker::{Stop, Wake, Worker};
 /// The interval between two checks of the conditions for a restart.
 const TICK: Duration = Duration::from_secs(2);
 /// The time that an operator has to put back a file that was only renamed.
-const GRACE: Duration = Duration::from_secs(30);
+const GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// The timeout of a request to the peers. It is short, because a peer responds from memory.
-const TIMEOUT: Duration = Duration::from_secs(2);
+const PEER_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The wait after a failed restart. It is long, because each attempt adds an entry to the audit
 /// log.
 const RETRY_AFTER: Duration = Duration::from_secs(600);
@@ -34,7 +34,7 @@ enum RebuildError {
     #[error("the cluster cannot do without this machine")]
     StillNeeded,
     #[error("another machine is down, or has lost files too")]
-    PeerUnsound,
+    PeerUnhealthy,
     #[error(transparent)]
     Configuration(#[from] ConfigCheckError),
     #[error("{machine} cannot check its disk: {why}")]
@@ -63,7 +63,8 @@ impl Rebuilder {
     }
 
     /// Restarts this node if all conditions hold, and otherwise returns the reason. The peers' disk
-    /// checks count only if they began after `possible_since`, when the last other obstacle ended.
+    /// checks count only if they began after `possible_since`, the time since which all other
+    /// conditions have held.
     async fn try_restart(&self, possible_since: &mut Option<Instant>) -> Result<(), RebuildError> {
         let since = possible_since.take().unwrap_or_else(time::mono);
         self.check_cluster()?;
@@ -84,13 +85,17 @@ impl Rebuilder {
         Ok(())
     }
 
-    /// Requires that all peers have checked their disks since that time. A peer may have damage
-    /// that its own scrub has not reached, and the refill reads all its data.
+    /// Requires that all peers have checked their disks since the time `since`. A peer may have
+    /// damage that its daily disk check (scrub) has not found yet, and the refill reads all of that
+    /// peer's data.
     async fn check_peers(&self, since: Instant) -> Result<(), RebuildError> {
         let request = DiagnosisQuery::TablesIntact {
             max_age_ms: time::millis(since.elapsed()),
         };
-        let (are_intact, unanswered) = self.cluster.ask_all(request, TIMEOUT, async { true }).await;
+        let (are_intact, unanswered) = self
+            .cluster
+            .ask_all(request, PEER_REQUEST_TIMEOUT, async { true })
+            .await;
 
         if let Some(Unanswered { machine, why }) = unanswered.into_iter().next() {
             return Err(RebuildError::Unanswered { machine, why });
@@ -109,16 +114,16 @@ impl Rebuilder {
         // A refill would wait for an owner that is down or has lost files, and this node would
         // serve nothing meanwhile.
         let state = self.control.state();
-        let serving = self.cluster.serving();
-        let is_sound =
+        let serving = self.cluster.serving_nodes();
+        let is_healthy =
             |node| serving.contains(&node) && !self.cluster.has_alarm(node, Code::FilesGone);
         if !state
             .layout
             .nodes
             .keys()
-            .all(|node| *node == self.cluster.who.node || is_sound(*node))
+            .all(|node| *node == self.cluster.identity.node || is_healthy(*node))
         {
-            return Err(RebuildError::PeerUnsound);
+            return Err(RebuildError::PeerUnhealthy);
         }
         Ok(())
     }
@@ -129,7 +134,7 @@ pub struct MissingFiles {
     since: Option<Instant>,
     restart_possible_since: Option<Instant>,
     /// The last logged reason against a restart.
-    logged: Option<String>,
+    logged_reason: Option<String>,
 }
 
 impl Worker<MissingFiles> for Rebuilder {
@@ -137,13 +142,15 @@ impl Worker<MissingFiles> for Rebuilder {
     const STOP: Stop = Stop::Cancel;
 
     async fn work(self: &Arc<Self>, missing: &mut MissingFiles) -> Wake {
-        // A missing directory is more likely hidden by a mount, and a start would begin a new node in it.
+        // Restart only for a missing file (`taken`), not for a missing directory (`gone`). A
+        // directory is more likely hidden by a mount, and a restart would create a new node in its
+        // place.
         let health = self.disk.health();
-        if health.taken.is_none() || health.gone.is_some() {
+        if health.missing_file.is_none() || health.missing_directory.is_some() {
             *missing = MissingFiles::default();
             return Wake::Tick(TICK);
         }
-        if missing.since.get_or_insert_with(time::mono).elapsed() < GRACE {
+        if missing.since.get_or_insert_with(time::mono).elapsed() < GRACE_PERIOD {
             return Wake::Tick(TICK);
         }
 
@@ -151,13 +158,13 @@ impl Worker<MissingFiles> for Rebuilder {
             return Wake::Never;
         };
         let reason = error.to_string();
-        if missing.logged.as_ref() != Some(&reason) {
+        if missing.logged_reason.as_ref() != Some(&reason) {
             tracing::warn!(
                 reason,
                 "this node does not restart to recover its missing files now"
             );
             worker::record_error(&reason);
-            missing.logged = Some(reason);
+            missing.logged_reason = Some(reason);
         }
         Wake::Tick(TICK)
     }

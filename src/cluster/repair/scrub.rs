@@ -1,8 +1,10 @@
-//! Schedules the scrub (`store::partition::summaries::scrub`). It narrows new gaps and rebuilds
-//! missing summaries first, and otherwise checks all partitions once a day.
+//! Schedules the scrub (`store::partition::summaries::scrub`), which reads all stored data to find
+//! disk damage. It first determines the extent of new gaps (destroyed key ranges) and rebuilds
+//! missing summaries (Merkle trees). Otherwise it checks all partitions once a day.
 //!
-//! It is also the only place that replaces a damaged table of a running node. A read or a merge
-//! that meets one only makes it check the files.
+//! The scrub is also the only code that replaces a damaged table (a file of the LSM tree) on a
+//! running node. A read or a merge (compaction) that finds damage only triggers a check of the
+//! files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,16 +39,17 @@ const TICK: Duration = Duration::from_secs(1);
 /// The time from the start of one pass to the next. It is meant to find damage on one disk before a
 /// second copy is damaged.
 const PASS_EVERY_MS: u64 = 24 * 3_600_000;
-/// The interval between saves of the progress. A killed process loses at most this much.
+/// The interval between saves of the progress. A killed process loses at most this much progress.
 const SAVE_EVERY: Duration = Duration::from_secs(600);
-/// The wait after a partition failed. Damage does not go away by itself.
+/// The retry delay after a partition could not be read. Damage does not go away by itself.
 const RETRY_AFTER: Duration = Duration::from_secs(60);
 const LOGGED_FAILURES_MAX: usize = 3;
 
 /// How far this node has checked its disk.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct ScrubProgress {
-    /// The number of partitions that the current pass has checked, of 256; null between two passes.
+    /// The number of partitions that the current pass has checked, out of 256; null between two
+    /// passes.
     pub checked: Option<usize>,
     /// Partitions whose Merkle trees must be rebuilt, as after a repair. They are not compared
     /// meanwhile.
@@ -55,11 +58,12 @@ pub struct ScrubProgress {
     pub unreadable: usize,
     /// When the last full pass ended.
     pub last_pass: Option<String>,
-    /// When a partition last held other data than was written to it.
+    /// When the scrub last found that a partition's data differed from what was written.
     pub last_mismatch: Option<String>,
 }
 
-/// A check of all files, after damage to a chunk or for a peer that is about to depend on them.
+/// The state of a check of all files. Such a check runs after damage to a chunk (a piece of a large
+/// value), or for a peer that is about to copy its lost data from this node.
 #[derive(Clone, Copy, Default)]
 enum Verification {
     #[default]
@@ -85,14 +89,14 @@ pub struct Scrubber {
     disk: Arc<DataDisk>,
     store: Arc<DiskStore>,
     /// Partitions to check before the pass reaches them.
-    requested: Mutex<Partitions>,
+    requested_partitions: Mutex<Partitions>,
     /// When each unreadable partition last failed.
-    failed: Mutex<BTreeMap<PartitionId, Instant>>,
-    /// The tables and chunks that matched their checksums in this pass. One table can hold many
-    /// partitions.
+    failed_partitions: Mutex<BTreeMap<PartitionId, Instant>>,
+    /// The tables and chunks that matched their checksums in this pass. They are not checked again,
+    /// although one table can hold many partitions.
     intact_tables: Mutex<BTreeSet<CheckId>>,
     verification: Mutex<Verification>,
-    scrubbed: AtomicU64,
+    scrubbed_partitions: AtomicU64,
     scrubbed_bytes: AtomicU64,
     mismatches: AtomicU64,
     salvaged_tables: AtomicU64,
@@ -105,11 +109,11 @@ impl Scrubber {
             control: runtime.control.clone(),
             disk: runtime.disk.clone(),
             store: runtime.store.clone(),
-            requested: Mutex::default(),
-            failed: Mutex::default(),
+            requested_partitions: Mutex::default(),
+            failed_partitions: Mutex::default(),
             intact_tables: Mutex::default(),
             verification: Mutex::default(),
-            scrubbed: AtomicU64::default(),
+            scrubbed_partitions: AtomicU64::default(),
             scrubbed_bytes: AtomicU64::default(),
             mismatches: AtomicU64::default(),
             salvaged_tables: AtomicU64::default(),
@@ -118,17 +122,17 @@ impl Scrubber {
 
     /// Schedules a partition ahead of the current pass.
     pub(super) fn request(&self, partition: PartitionId) {
-        self.requested.lock().insert(partition);
+        self.requested_partitions.lock().insert(partition);
     }
 
-    /// Whether a check that began within this time found no damage. If no check is that recent, it
-    /// requests one and returns false.
+    /// Whether a check of all files that began within the last `max_age_ms` found no damage. If no
+    /// check is that recent, this requests one and returns false.
     pub fn are_tables_intact(&self, max_age_ms: u64) -> bool {
         let mut verification = self.verification.lock();
         if let Verification::Ended { began } = *verification
             && time::millis(began.elapsed()) <= max_age_ms
         {
-            return self.failed.lock().is_empty() && self.store.gaps().is_empty();
+            return self.failed_partitions.lock().is_empty() && self.store.gaps().is_empty();
         }
 
         *verification = Verification::Requested;
@@ -137,15 +141,15 @@ impl Scrubber {
 
     fn are_files_gone(&self) -> bool {
         let health = self.disk.health();
-        health.gone.is_some() || health.taken.is_some()
+        health.missing_directory.is_some() || health.missing_file.is_some()
     }
 
     /// Checks a partition in which a read has failed, so that its repair does not wait for the next
     /// pass.
-    async fn follow_up_damage(&self, last: &mut DamageFollowUp) {
+    async fn follow_up_damage(&self, previous: &mut DamageFollowUp) {
         let damage = self.store.damage().summary();
-        let is_due = damage.times > last.failed_reads
-            && last
+        let is_due = damage.count > previous.failed_reads
+            && previous
                 .found_nothing_at
                 .is_none_or(|at| at.elapsed() >= RETRY_AFTER);
         if !is_due {
@@ -156,22 +160,22 @@ impl Scrubber {
         };
 
         self.intact_tables.lock().clear();
-        let salvaged = self.salvaged_tables.load(Ordering::Relaxed);
-        let repairs = self.store.damage().repairs();
+        let salvaged_before = self.salvaged_tables.load(Ordering::Relaxed);
+        let repairs_before = self.store.damage().repairs();
         if let Err(error) = self.check_tables(partition, Priority::Urgent).await {
             self.record_failure(partition, &error);
         }
         self.request(partition);
 
-        let has_found_nothing = self.store.damage().repairs() == repairs;
-        // A file of chunks spans all partitions, but unlike a table it is checked only one
-        // partition at a time.
-        if !has_found_nothing && self.salvaged_tables.load(Ordering::Relaxed) == salvaged {
+        let has_found_nothing = self.store.damage().repairs() == repairs_before;
+        // If the damage was not in a table, check all files. A file of chunks spans all partitions,
+        // but unlike a table it is checked only one partition at a time.
+        if !has_found_nothing && self.salvaged_tables.load(Ordering::Relaxed) == salvaged_before {
             *self.verification.lock() = Verification::Requested;
         }
 
-        *last = DamageFollowUp {
-            failed_reads: self.store.damage().summary().times,
+        *previous = DamageFollowUp {
+            failed_reads: self.store.damage().summary().count,
             found_nothing_at: has_found_nothing.then(time::mono),
         };
     }
@@ -208,11 +212,12 @@ impl Scrubber {
         let pass = self.store.summaries().pass();
         let now_ms = WallTime::now().as_millis();
 
-        // An unreadable partition must not stop the checks of the others.
+        // The pass counts as finished if only unreadable partitions remain, so that they do not
+        // block the next pass.
         let has_ended = || {
             pass.unchecked
                 .iter()
-                .all(|partition| self.failed.lock().contains_key(&partition))
+                .all(|partition| self.failed_partitions.lock().contains_key(&partition))
         };
         if now_ms.abs_diff(pass.began_ms) >= PASS_EVERY_MS && has_ended() {
             self.intact_tables.lock().clear();
@@ -245,35 +250,37 @@ impl Scrubber {
     fn record_failure(&self, partition: PartitionId, error: &NodeError) {
         // Only the first few failures are logged, because one damaged table can fail all
         // partitions.
-        let mut failed = self.failed.lock();
-        if failed.insert(partition, time::mono()).is_none() && failed.len() <= LOGGED_FAILURES_MAX {
+        let mut failed_partitions = self.failed_partitions.lock();
+        if failed_partitions.insert(partition, time::mono()).is_none()
+            && failed_partitions.len() <= LOGGED_FAILURES_MAX
+        {
             tracing::warn!(%partition, %error, "the scrub cannot read a partition to its end");
             worker::record_error(&error);
         }
     }
 
     /// Chooses the partition to scrub next. Unverified gaps and missing summaries come first, then
-    /// requests, then the current pass, and last the retry of a failed partition.
+    /// requested partitions, then the current pass, and last the retry of a failed partition.
     fn next_partition(&self) -> Option<(PartitionId, Priority)> {
-        let failed = self.failed.lock();
-        let first = |partitions: Partitions| {
+        let failed_partitions = self.failed_partitions.lock();
+        let first_readable = |partitions: Partitions| {
             partitions
                 .iter()
-                .find(|partition| !failed.contains_key(partition))
+                .find(|partition| !failed_partitions.contains_key(partition))
         };
 
-        if let Some(partition) = first(self.store.gaps().unverified())
-            .or_else(|| first(self.store.summaries().missing()))
+        if let Some(partition) = first_readable(self.store.gaps().unverified())
+            .or_else(|| first_readable(self.store.summaries().missing()))
         {
             return Some((partition, Priority::Urgent));
         }
 
-        let oldest_failure = failed.iter().min_by_key(|(_, at)| *at);
+        let oldest_failure = failed_partitions.iter().min_by_key(|(_, at)| *at);
         let retry = oldest_failure
             .filter(|(_, at)| at.elapsed() >= RETRY_AFTER)
             .map(|(partition, _)| *partition);
-        let partition = first(*self.requested.lock())
-            .or(first(self.store.summaries().pass().unchecked))
+        let partition = first_readable(*self.requested_partitions.lock())
+            .or(first_readable(self.store.summaries().pass().unchecked))
             .or(retry)?;
         Some((partition, Priority::Routine))
     }
@@ -292,9 +299,9 @@ impl Scrubber {
             tracing::error!(%partition, "the disk does not hold what was written; the other owners repair the partition");
             self.mismatches.fetch_add(1, Ordering::Relaxed);
         }
-        self.failed.lock().remove(&partition);
-        self.requested.lock().remove(partition);
-        self.scrubbed.fetch_add(1, Ordering::Relaxed);
+        self.failed_partitions.lock().remove(&partition);
+        self.requested_partitions.lock().remove(partition);
+        self.scrubbed_partitions.fetch_add(1, Ordering::Relaxed);
         true
     }
 
@@ -324,17 +331,18 @@ impl Scrubber {
         priority: Priority,
     ) -> Result<(), NodeError> {
         let mut damaged = BTreeSet::new();
-        let checked = self
+        let check_result = self
             .find_damaged_tables(partition, priority, &mut damaged)
             .await;
         if damaged.is_empty() {
-            return checked;
+            return check_result;
         }
 
         match self.salvage(damaged.clone()).await {
-            // A salvage opens all tables, and those of other partitions may be damaged too.
+            // A salvage opens all tables, and has failed on another damaged one. Search all
+            // partitions for damaged tables, and try again.
             Err(NodeError::Corrupt { .. }) => self.intact_tables.lock().clear(),
-            salvaged => return salvaged,
+            salvage_result => return salvage_result,
         }
 
         for partition in PartitionId::all() {
@@ -353,15 +361,16 @@ impl Scrubber {
         priority: Priority,
         damaged: &mut BTreeSet<u64>,
     ) -> Result<(), NodeError> {
-        // A failed scan may have met damage that is newer than the check of its table.
-        let is_suspect = self.failed.lock().contains_key(&partition);
-        let mut unchecked = Ok(());
+        // After a failed scan, check even the tables that passed before, because the damage may be
+        // newer than their check.
+        let is_suspect = self.failed_partitions.lock().contains_key(&partition);
+        let mut result = Ok(());
 
         let store = Arc::clone(&self.store);
         for check in worker::block("scrubbing", move || Ok(store.disk_checks(partition))).await? {
             let id = check.id();
-            let is_known = matches!(id, CheckId::Table(table) if damaged.contains(&table));
-            if is_known || (!is_suspect && self.intact_tables.lock().contains(&id)) {
+            let is_known_damaged = matches!(id, CheckId::Table(table) if damaged.contains(&table));
+            if is_known_damaged || (!is_suspect && self.intact_tables.lock().contains(&id)) {
                 continue;
             }
 
@@ -371,20 +380,22 @@ impl Scrubber {
                     tracing::error!(detail, "a table of the index is damaged");
                     self.store
                         .damage()
-                        .note(partition, &StoreError::Corrupt { detail });
+                        .record(partition, &StoreError::Corrupt { detail });
                     damaged.insert(table);
                 }
                 (Err(NodeError::Corrupt { detail }), CheckId::FieldTable(_)) => {
                     self.store.rebuild_fields(&detail)
                 }
-                // The pointers to chunks may lie in a damaged table.
-                (Err(error), _) => unchecked = Err(error),
+                // Continue with the other files: the pointers to chunks may be in a damaged table
+                // that has yet to be found.
+                (Err(error), _) => result = Err(error),
             }
         }
 
-        unchecked
+        result
     }
 
+    /// Replaces these damaged tables with their readable parts.
     async fn salvage(&self, tables: BTreeSet<u64>) -> Result<(), NodeError> {
         if self.are_files_gone() {
             return Err(NodeError::FilesGone);
@@ -398,12 +409,12 @@ impl Scrubber {
         .await?;
 
         self.salvaged_tables.fetch_add(count, Ordering::Relaxed);
-        self.failed.lock().clear();
+        self.failed_partitions.lock().clear();
         Ok(())
     }
 
-    /// Checks one table, which counts as damaged only if two reads fail. A glitch of the controller
-    /// must not cause a salvage.
+    /// Checks one table, which counts as damaged only if two reads fail. A transient error of the
+    /// disk controller must not cause a salvage.
     async fn check_table(&self, check: DiskCheck, priority: Priority) -> Result<(), NodeError> {
         let Err(error) = self.read_table(check.clone(), priority).await else {
             return Ok(());
@@ -446,7 +457,7 @@ impl Scrubber {
         let pass = self.store.summaries().pass();
         let mut unreadable: Partitions =
             self.store.gaps().all().iter().map(Gap::partition).collect();
-        unreadable.extend(self.failed.lock().keys().copied().collect());
+        unreadable.extend(self.failed_partitions.lock().keys().copied().collect());
 
         ScrubProgress {
             checked: (!pass.unchecked.is_empty()).then(|| PARTITIONS - pass.unchecked.len()),
@@ -469,7 +480,7 @@ impl Scrubber {
             (
                 "ringfort_survey_partitions_total",
                 "Partitions that the scrub has read.",
-                total(&self.scrubbed),
+                total(&self.scrubbed_partitions),
             ),
             (
                 "ringfort_survey_bytes_total",
@@ -484,7 +495,7 @@ impl Scrubber {
             (
                 "ringfort_scrub_field_index_mismatches_total",
                 "Indexes on fields that lacked rows, and were built again.",
-                self.store.fields().mismatches(),
+                self.store.fields().missing_row_rebuilds(),
             ),
             (
                 "ringfort_salvaged_tables_total",
@@ -513,7 +524,7 @@ impl Scrubber {
     /// Reports an unreadable partition, or else lost keys, or else a recent mismatch. The text does
     /// not quote an error, because that may name a key.
     pub(super) fn finding(&self, me: Subject) -> Option<Finding> {
-        if !self.failed.lock().is_empty() {
+        if !self.failed_partitions.lock().is_empty() {
             let cause = "The scrub cannot read all stored data. A machine that joins, leaves or recovers may wait for it.";
             let to_do = "Check the disk, and that it has room. The machine's log says why it does not repair itself.";
             return Some(Finding::new(Code::ScrubFailed, me, cause.to_owned(), to_do));
@@ -564,8 +575,8 @@ impl Worker<ScrubberProgress> for Scrubber {
             }
         }
 
-        // The scrub pauses while files are missing, because it must not give up a file that was
-        // only renamed. `rebuild` handles a file that stays missing.
+        // The scrub pauses while files are missing, because it must not treat a file that was only
+        // renamed as lost. `rebuild` handles a file that stays missing.
         if self.are_files_gone() {
             return Wake::Tick(TICK);
         }

@@ -1,5 +1,6 @@
-//! Drives `proto::cluster::purge` and answers the purge requests of peers. The first owner of a
-//! partition starts a purge. No fallback is needed, because all members must be up anyway.
+//! Purges tombstones by driving the state machine `proto::cluster::purge`, and answers the purge
+//! requests of peers. The first owner of a partition starts its purges. No other owner needs to
+//! take over, because a purge requires all members to be up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,9 +11,9 @@ use futures_util::stream::FuturesUnordered;
 use ringfort_base::time::{self, SteadyTime, WallTime};
 
 use crate::cleanup::CleanupJob;
-use crate::repair::{Repair, count};
+use crate::repair::{Repair, add_count};
 use ringfort_base::id::{NodeId, PartitionId};
-use ringfort_kv::mint::memory;
+use ringfort_kv::mint::op_expiry_clock;
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::cluster::purge;
 use ringfort_proto::cluster::purge::sweep::{self, DueRow, Sweep};
@@ -20,9 +21,9 @@ use ringfort_proto::cluster::purge::{Purge, PurgeEffect};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Stamp;
 use ringfort_proto::kv::wire::WireKey;
-use ringfort_proto::message::{Request, Response, Why};
+use ringfort_proto::message::{RefusalReason, Request, Response};
 use ringfort_runtime::budget::Priority;
-use ringfort_runtime::cluster::transport::{Lane, Waiting};
+use ringfort_runtime::cluster::transport::{BoxedFuture, Lane};
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::peer_error::into_peer_response;
@@ -38,47 +39,50 @@ const TOMBSTONES_AT_ONCE: usize = 500;
 /// A busy node pauses this long after a purge of very few tombstones, and not at all after a full
 /// batch.
 const BUSY_PAUSE_MS: usize = 2000;
-const LOAD_SPAN: Duration = Duration::from_secs(3);
+const LOAD_WINDOW: Duration = Duration::from_secs(3);
 
-/// Whether the journal has lately taken more than 1,000 records a second.
+/// Whether the journal has recently received more than 1,000 records per second.
 #[derive(Default)]
 struct JournalLoad {
-    /// The journal's position and the time, when the current span began.
+    /// The journal's position and the time, when the current measurement began.
     since: Option<(u64, SteadyTime)>,
     is_high: bool,
 }
 
 impl JournalLoad {
     fn sample(&mut self, position: u64, now: SteadyTime) {
-        let (before, began) = *self.since.get_or_insert((position, now));
-        if now >= began + LOAD_SPAN {
+        let (start_position, began) = *self.since.get_or_insert((position, now));
+        if now >= began + LOAD_WINDOW {
             *self = Self {
                 since: Some((position, now)),
-                is_high: position.saturating_sub(before) > time::millis(now.since(began)),
+                is_high: position.saturating_sub(start_position) > time::millis(now.since(began)),
             };
         }
     }
 }
 
-/// Returns how long a busy node pauses after a batch, so that its batches grow. Each purge syncs a
-/// file on every member, whatever its size, and that delays the journal's syncs.
-fn pause_after(batch: usize) -> Duration {
+/// Returns how long a busy node pauses after a batch, so that the next batches are larger. Each
+/// purge syncs a file on every member, whatever the size of the batch, and that delays the
+/// journal's syncs.
+fn pause_after(batch_len: usize) -> Duration {
     Duration::from_millis(
-        (BUSY_PAUSE_MS * TOMBSTONES_AT_ONCE.saturating_sub(batch) / TOMBSTONES_AT_ONCE) as u64,
+        (BUSY_PAUSE_MS * TOMBSTONES_AT_ONCE.saturating_sub(batch_len) / TOMBSTONES_AT_ONCE) as u64,
     )
 }
 
 /// Keys with the fingerprints of their objects.
 type Tombstones = Vec<(IndexKey, u64)>;
 
-/// One page of the due index.
+/// One page of the due index, which lists tombstones and expiring objects by the time at which they
+/// may be purged.
 #[derive(Default)]
 struct DuePage {
     rows: Vec<DueRow>,
     next: Option<DueRow>,
-    /// The tombstones that this node could purge. `highest` is the highest stamp among them.
+    /// The tombstones in `rows` that this node is willing to purge.
     tombstones: Tombstones,
-    highest: Option<Stamp>,
+    /// The highest hybrid logical clock (HLC) timestamp in `tombstones`.
+    highest_timestamp: Option<Stamp>,
 }
 
 enum PurgeResponse {
@@ -89,17 +93,19 @@ enum PurgeResponse {
 }
 
 impl Repair {
-    /// Whether this node may start a purge now: it is the first owner, and all members are up. Just
-    /// after a start, no tombstone counts as due.
-    fn leads_purges(&self, view: &View, partition: PartitionId) -> bool {
-        view.assignment(partition).now.owners.first() == Some(&self.cluster.who.node)
-            && !memory().has_just_started
-            && self.is_at_rest(view, partition)
-            && self.other_members(view).is_subset(&self.cluster.live())
+    /// Whether this node may start a purge now: it is the first owner, and all members are up. A
+    /// node that has only just started purges nothing.
+    fn may_start_purge(&self, view: &View, partition: PartitionId) -> bool {
+        view.assignment(partition).current.owners.first() == Some(&self.cluster.identity.node)
+            && !op_expiry_clock().has_just_started
+            && self.is_purgeable(view, partition)
+            && self
+                .other_members(view)
+                .is_subset(&self.cluster.live_nodes())
     }
 
     fn other_members(&self, view: &View) -> BTreeSet<NodeId> {
-        let me = self.cluster.who.node;
+        let me = self.cluster.identity.node;
         view.state
             .members
             .keys()
@@ -108,12 +114,12 @@ impl Repair {
             .collect()
     }
 
-    /// Purges the next page of a sweep. Returns the number of proposed tombstones, or `None` if the
-    /// page failed.
+    /// Purges the next page of a sweep over the due index. Returns the number of tombstones that it
+    /// proposed to purge, or `None` if the page failed.
     async fn sweep_page(self: &Arc<Self>, sweep: &mut Sweep) -> Option<usize> {
         let partition = sweep.partition;
         let view = self.control.view();
-        if !self.leads_purges(&view, partition) {
+        if !self.may_start_purge(&view, partition) {
             return None;
         }
 
@@ -129,7 +135,7 @@ impl Repair {
             mut rows,
             next,
             tombstones,
-            highest,
+            highest_timestamp,
         } = match page {
             Ok(page) => page,
             Err(error) => {
@@ -138,33 +144,38 @@ impl Repair {
             }
         };
 
-        let batch = tombstones.len();
-        let visited = rows.len();
-        if batch > 0 {
-            let purged = self.purge(&view, partition, tombstones, highest).await?;
+        let batch_len = tombstones.len();
+        let visited_rows = rows.len();
+        if batch_len > 0 {
+            let purged = self
+                .purge(&view, partition, tombstones, highest_timestamp)
+                .await?;
             rows.retain(|row| !purged.contains(&row.key));
         }
 
         sweep.page_done(
-            visited,
+            visited_rows,
             &rows,
             next,
             WallTime::now().as_millis(),
             SteadyTime::now().as_millis(),
         );
-        Some(batch)
+        Some(batch_len)
     }
 
-    /// Whether a partition may be purged: it has no transition, all owners are synced, and this
-    /// node has durably adopted its epoch.
-    fn is_at_rest(&self, view: &View, partition: PartitionId) -> bool {
+    /// Whether a partition may be purged: its owners are not changing, all of them have its data,
+    /// and this node has durably adopted the layout version in which it last changed.
+    fn is_purgeable(&self, view: &View, partition: PartitionId) -> bool {
         let assignment = view.assignment(partition);
-        let adopted = self.cluster.marks.read(|marks| marks.adopted);
+        let adopted = self
+            .cluster
+            .ring_state
+            .read(|marks| marks.adopted_layout_version);
         let synced = assignment
-            .now
+            .current
             .owners
             .iter()
-            .all(|owner| assignment.now.is_synced(*owner));
+            .all(|owner| assignment.current.is_synced(*owner));
         self.cluster.is_serving()
             && assignment.next.is_none()
             && synced
@@ -177,16 +188,16 @@ impl Repair {
         view: &View,
         partition: PartitionId,
         tombstones: Tombstones,
-        highest: Option<Stamp>,
+        highest_timestamp: Option<Stamp>,
     ) -> Option<BTreeSet<IndexKey>> {
-        let floor = self.store.floor(partition).saturating_add(1);
-        let mut core = Purge::begin(
+        let floor = self.store.purge_floor(partition).saturating_add(1);
+        let mut state_machine = Purge::begin(
             self.other_members(view),
             floor,
             tombstones,
             SteadyTime::now().as_millis(),
         );
-        let mut responses: FuturesUnordered<Waiting<PurgeResponse>> = FuturesUnordered::new();
+        let mut responses: FuturesUnordered<BoxedFuture<PurgeResponse>> = FuturesUnordered::new();
         let mut purged = None;
         let to_wire = |tombstones: Tombstones| {
             tombstones
@@ -195,8 +206,8 @@ impl Repair {
                 .collect()
         };
 
-        while !core.has_ended() {
-            match core.poll_effect() {
+        while !state_machine.has_ended() {
+            match state_machine.poll_effect() {
                 Some(PurgeEffect::RequestAgreement {
                     to,
                     floor,
@@ -210,10 +221,10 @@ impl Repair {
                     responses.push(self.send_purge_request(view, partition, to, request));
                 }
                 Some(PurgeEffect::Raise { floor }) => {
-                    if self.raise_floor(partition, floor, highest).await {
-                        core.raised(SteadyTime::now().as_millis());
+                    if self.raise_floor(partition, floor, highest_timestamp).await {
+                        state_machine.handle_floor_raised(SteadyTime::now().as_millis());
                     } else {
-                        core.refused();
+                        state_machine.abort();
                     }
                 }
                 Some(PurgeEffect::Remove { tombstones }) => match self
@@ -239,21 +250,21 @@ impl Repair {
                     responses.push(self.send_purge_request(view, partition, to, request));
                 }
                 None => {
-                    let timeout = SteadyTime::from_millis(core.poll_timeout()).remaining();
+                    let timeout = SteadyTime::from_millis(state_machine.poll_timeout()).remaining();
                     tokio::select! {
                         Some(response) = responses.next(), if !responses.is_empty() => match response {
-                            PurgeResponse::Agreed(from, agreed) => core.agreed(from, &agreed, SteadyTime::now().as_millis()),
-                            PurgeResponse::Removed(from) => core.removed(from),
-                            PurgeResponse::Refused(from) => core.refused_by(from),
+                            PurgeResponse::Agreed(from, agreed) => state_machine.handle_agreement(from, &agreed, SteadyTime::now().as_millis()),
+                            PurgeResponse::Removed(from) => state_machine.handle_removed(from),
+                            PurgeResponse::Refused(from) => state_machine.handle_refusal(from),
                             PurgeResponse::Silent => {}
                         },
-                        () = tokio::time::sleep(timeout) => core.handle_timeout(SteadyTime::now().as_millis()),
+                        () = tokio::time::sleep(timeout) => state_machine.handle_timeout(SteadyTime::now().as_millis()),
                     }
                 }
             }
         }
 
-        if purged.is_none() && core.keeps_all() {
+        if purged.is_none() && state_machine.has_nothing_to_purge() {
             return Some(BTreeSet::new());
         }
         purged
@@ -265,9 +276,9 @@ impl Repair {
         partition: PartitionId,
         to: NodeId,
         request: Request,
-    ) -> Waiting<PurgeResponse> {
+    ) -> BoxedFuture<PurgeResponse> {
         let body = self
-            .keys
+            .kv
             .encode_request(view, partition, purge::RESPONSE_TIMEOUT_MS, request);
         let call = self.cluster.send_request(
             to,
@@ -282,7 +293,7 @@ impl Repair {
                 return PurgeResponse::Silent;
             };
             match frame.response {
-                Response::Agreed(agreed) => PurgeResponse::Agreed(to, agreed),
+                Response::Purgeable(agreed) => PurgeResponse::Agreed(to, agreed),
                 Response::Removed => PurgeResponse::Removed(to),
                 Response::Held { .. }
                 | Response::Retired1(_)
@@ -291,11 +302,11 @@ impl Repair {
                 | Response::Refused(_)
                 | Response::Objects { .. }
                 | Response::Digests { .. }
-                | Response::Where(_)
+                | Response::ReplicaSummary(_)
                 | Response::Rows { .. }
                 | Response::Roots(_)
                 | Response::Retired2(_)
-                | Response::Remembered(_)
+                | Response::LastSeenPositions(_)
                 | Response::Diagnosis(_)
                 | Response::Merged(_)
                 | Response::Changes(_)
@@ -309,21 +320,22 @@ impl Repair {
                 | Response::Trees(_)
                 | Response::Index(_)
                 | Response::Task(_) => {
-                    // The next attempt needs a higher floor than any failed one.
-                    this.store.raise_floor(partition, frame.floor);
+                    // The next attempt must propose a higher purge floor than this peer already
+                    // has.
+                    this.store.raise_floor(partition, frame.purge_floor);
                     PurgeResponse::Refused(to)
                 }
             }
         })
     }
 
-    /// Reads one page of the due index, and selects the tombstones that this node could purge.
-    /// Blocks.
+    /// Reads one page of the due index, and selects the tombstones that this node could purge. May
+    /// block on disk I/O.
     fn read_due(&self, from: &DueRow) -> Result<DuePage, NodeError> {
-        self.keys.wait_for_whole_index()?;
+        self.kv.wait_for_index_to_catch_up()?;
         let began = time::mono();
         let view = self.control.view();
-        let time = self.clock.time_to_remove();
+        let time = self.clock.time_for_removal();
         let until_second = from.lane.due_until(WallTime::now().as_millis());
 
         let rows = self
@@ -340,55 +352,59 @@ impl Repair {
                 break;
             }
 
-            // A damaged object raises its own alarm, and stays.
+            // A damaged object is not purged. The damage raises its own alarm.
             if let Some(object) = skip_damaged(self.store.due_object(&row))?
                 && let Some(bucket) = view.bucket(row.key.bucket())
                 && !(bucket.kind.is_strong()
                     && purge::may_have_a_proposer(&object, WallTime::now().as_millis()))
-                && purge::may_purge(&object, memory(), time)
-                && view.tombstone_kept_ms(&row.key, &object, time) == 0
+                && purge::may_purge(&object, op_expiry_clock(), time)
+                && view.tombstone_retention_left_ms(&row.key, &object, time) == 0
             {
                 page.tombstones
                     .push((row.key.clone(), object.fingerprint()));
-                page.highest = page.highest.max(object.highest_stamp());
+                page.highest_timestamp = page.highest_timestamp.max(object.highest_stamp());
             }
             page.rows.push(row);
         }
 
         if !page.tombstones.is_empty() {
-            // The unsent changes are read after the tombstones, so that they include the log entry
-            // of every tombstone that was read.
-            let unsent = (self.unsent)(from.key.partition());
+            // The changes not yet sent to a linked cluster are read after the tombstones, so that
+            // they include the log entry of every tombstone that was read.
+            let unsent = (self.find_unsent)(from.key.partition());
             page.tombstones.retain(|(key, _)| !unsent.contains(key));
         }
         Ok(page)
     }
 
-    /// Durably raises the purge floor and the purge stamp of a partition. Returns whether that
-    /// succeeded.
+    /// Durably raises a partition's purge floor and its highest purged timestamp. Returns whether
+    /// that succeeded. Every copy in transit carries its sender's floor, so the new floor
+    /// identifies copies that were read before this purge.
     async fn raise_floor(
         &self,
         partition: PartitionId,
         floor: u64,
-        highest: Option<Stamp>,
+        highest_timestamp: Option<Stamp>,
     ) -> bool {
-        // From here on, a merge that was read under a lower floor cannot store a missing key.
+        // From here on, a copy that was read under a lower floor cannot bring back a purged key.
         if !self.store.agree_to_floor(partition, floor) {
             return false;
         }
 
-        self.store.raise_purged(partition, highest);
-        let purged = self.store.purged(partition);
-        let saved = self.cluster.change_marks(move |marks| {
-            let known = marks.floors.entry(partition).or_default();
-            *known = floor.max(*known);
-            marks.purged.extend(purged.map(|stamp| (partition, stamp)));
+        self.store
+            .raise_highest_purged(partition, highest_timestamp);
+        let purged = self.store.highest_purged(partition);
+        let saved = self.cluster.change_ring_state(move |marks| {
+            let saved_floor = marks.purge_floors.entry(partition).or_default();
+            *saved_floor = floor.max(*saved_floor);
+            marks
+                .highest_purged
+                .extend(purged.map(|stamp| (partition, stamp)));
         });
         saved.await.is_ok()
     }
 
     /// Responds with which of these tombstones this member agrees to purge. It checks them first,
-    /// and then raises the floor.
+    /// and then raises the purge floor.
     pub async fn handle_purge_proposal(
         self: &Arc<Self>,
         view: &View,
@@ -396,19 +412,19 @@ impl Repair {
         floor: u64,
         tombstones: Vec<(WireKey, u64)>,
     ) -> Response {
-        // Just after a start this node would keep them all. A refusal costs no sync, and is retried
-        // sooner.
-        let is_ready = self.is_at_rest(view, partition) && !memory().has_just_started;
+        // A node that has only just started would agree to no tombstone. Refusing the request
+        // instead costs no disk sync, and is retried sooner.
+        let is_ready = self.is_purgeable(view, partition) && !op_expiry_clock().has_just_started;
         if !is_ready || tombstones.len() > TOMBSTONES_AT_ONCE || floor == u64::MAX {
-            return Response::Refused(Why::NotYet);
+            return Response::Refused(RefusalReason::NotYet);
         }
 
         let assignment = view.assignment(partition);
-        let me = self.cluster.who.node;
+        let me = self.cluster.identity.node;
         let mut proposed = Vec::with_capacity(tombstones.len());
         for (key, fingerprint) in tombstones {
             let Some(key) = key.get().filter(|key| key.partition() == partition) else {
-                return Response::Refused(Why::NotYet);
+                return Response::Refused(RefusalReason::NotYet);
             };
             let is_owned = view
                 .bucket(key.bucket())
@@ -422,21 +438,21 @@ impl Repair {
             .run_now(Priority::Urgent, "looking at tombstones", move || {
                 Ok(this.check_tombstones(partition, &proposed))
             });
-        let (agreed, highest) = match checked.await {
+        let (agreed, highest_timestamp) = match checked.await {
             Ok(checked) => checked,
             Err(error) => return into_peer_response(Err(error)),
         };
 
-        if self.raise_floor(partition, floor, highest).await {
-            Response::Agreed(agreed)
+        if self.raise_floor(partition, floor, highest_timestamp).await {
+            Response::Purgeable(agreed)
         } else {
-            Response::Refused(Why::NotYet)
+            Response::Refused(RefusalReason::NotYet)
         }
     }
 
-    /// Decides for each tombstone whether this node agrees to purge it. Each comes as its key, its
-    /// fingerprint and whether this node owns it. Also returns the highest stamp that
-    /// [`Self::agrees_to_purge`] found. Blocks.
+    /// Decides for each tombstone whether this node agrees to purge it. Each tuple has the key, the
+    /// fingerprint and whether this node owns the key. Also returns the highest timestamp among the
+    /// tombstones that [`Self::agrees_to_purge`] accepted. May block on disk I/O.
     fn check_tombstones(
         &self,
         partition: PartitionId,
@@ -446,35 +462,36 @@ impl Repair {
             .enlarge_cache_for_purge(partition, tombstones.len());
 
         let began = time::mono();
-        let mut highest = None;
+        let mut highest_timestamp = None;
         let mut agreed = Vec::with_capacity(tombstones.len());
         for (key, fingerprint, is_owned) in tombstones {
             if began.elapsed() >= CHECK_TIME_MAX {
                 break;
             }
-            agreed.push(self.agrees_to_purge(key, *fingerprint, *is_owned, &mut highest));
+            agreed.push(self.agrees_to_purge(key, *fingerprint, *is_owned, &mut highest_timestamp));
         }
         agreed.resize(tombstones.len(), false);
 
-        // The unsent changes are read after the tombstones, so that they include the log entry of
-        // every tombstone that was read.
-        let unsent = (self.unsent)(partition);
+        // The changes not yet sent to a linked cluster are read after the tombstones, so that they
+        // include the log entry of every tombstone that was read.
+        let unsent = (self.find_unsent)(partition);
         let agreed = tombstones
             .iter()
             .zip(agreed)
             .map(|((key, ..), agrees)| agrees && !unsent.contains(key))
             .collect();
-        (agreed, highest)
+        (agreed, highest_timestamp)
     }
 
     /// An owner agrees if it durably holds the same tombstone and can drop it. Any other node
-    /// agrees if it holds nothing. Raises `highest` to the stamp of a tombstone that it agrees to.
+    /// agrees if it holds nothing under the key. Raises `highest_timestamp` to the timestamp of a
+    /// tombstone that it agrees to.
     fn agrees_to_purge(
         &self,
         key: &IndexKey,
         fingerprint: u64,
         is_owned: bool,
-        highest: &mut Option<Stamp>,
+        highest_timestamp: &mut Option<Stamp>,
     ) -> bool {
         let store = &self.store;
         let Ok(newest) = store.newest(key) else {
@@ -482,10 +499,10 @@ impl Repair {
         };
         match newest {
             Some(object) if is_owned => {
-                let agrees = store.holds(key, fingerprint)
-                    && purge::may_purge(&object, memory(), self.clock.time_to_remove());
+                let agrees = store.has_durable_fingerprint(key, fingerprint)
+                    && purge::may_purge(&object, op_expiry_clock(), self.clock.time_for_removal());
                 if agrees {
-                    *highest = object.highest_stamp().max(*highest);
+                    *highest_timestamp = object.highest_stamp().max(*highest_timestamp);
                 }
                 agrees
             }
@@ -507,26 +524,26 @@ impl Repair {
         };
         let tombstones: Option<Tombstones> = tombstones.iter().map(parse).collect();
         let Some(tombstones) = tombstones else {
-            return Response::Refused(Why::NotYet);
+            return Response::Refused(RefusalReason::NotYet);
         };
-        if tombstones.len() > TOMBSTONES_AT_ONCE || self.store.floor(partition) < floor {
-            return Response::Refused(Why::NotYet);
+        if tombstones.len() > TOMBSTONES_AT_ONCE || self.store.purge_floor(partition) < floor {
+            return Response::Refused(RefusalReason::NotYet);
         }
 
         match self.remove_tombstones(&tombstones).await {
             Ok(()) => Response::Removed,
-            Err(_) => Response::Refused(Why::NotYet),
+            Err(_) => Response::Refused(RefusalReason::NotYet),
         }
     }
 
-    /// Durably removes the tombstones that are unchanged.
+    /// Durably removes the tombstones that still have these fingerprints.
     async fn remove_tombstones(&self, tombstones: &Tombstones) -> Result<(), NodeError> {
         let agreed: BTreeMap<IndexKey, u64> = tombstones.iter().cloned().collect();
         let keys = agreed.keys().cloned().collect();
-        let removed = self.handoff.remove_keys(keys, move |key, held| {
-            agreed.get(key) == Some(&held.fingerprint())
+        let removed = self.handoff.remove_keys(keys, move |key, object| {
+            agreed.get(key) == Some(&object.fingerprint())
         });
-        count(&self.counts.purged, removed.await?);
+        add_count(&self.counts.purged, removed.await?);
         Ok(())
     }
 }
@@ -544,23 +561,24 @@ impl Worker<Purges> for Repair {
     async fn work(self: &Arc<Self>, purges: &mut Purges) -> Wake {
         let Purges { sweeps, load } = purges;
         if sweeps.is_empty() {
-            let lanes = |partition| sweep::Lane::ALL.map(|lane| Sweep::new(partition, lane));
-            sweeps.extend(PartitionId::all().flat_map(lanes));
+            let sweeps_of = |partition| sweep::Lane::ALL.map(|lane| Sweep::new(partition, lane));
+            sweeps.extend(PartitionId::all().flat_map(sweeps_of));
         }
         let failures = &self.handoff.cleanup_failures;
 
-        load.sample(self.store.journal().durable(), SteadyTime::now());
+        load.sample(self.store.journal().durable_sequence(), SteadyTime::now());
         let view = self.control.view();
         let wall_ms = WallTime::now().as_millis();
         let steady_ms = SteadyTime::now().as_millis();
         let is_space_short = self.store.is_short_of_space()
             || self
                 .cluster
-                .live()
+                .live_nodes()
                 .into_iter()
                 .any(|node| self.cluster.has_alarm(node, Code::DiskFull));
 
-        // Each lane gets one page per iteration, so a backlog in one lane delays no other.
+        // Each sweep (one for deleted and one for expiring keys of each partition) gets one page
+        // per iteration, so a backlog in one sweep does not delay the others.
         let mut has_worked = false;
         for sweep in sweeps {
             sweep.include(
@@ -579,22 +597,22 @@ impl Worker<Purges> for Repair {
             // A purge that waits for an absent member does not count as failing, because that
             // member has its own alarm.
             let job = CleanupJob::Purge(sweep.partition, sweep.lane);
-            if !self.leads_purges(&view, sweep.partition) {
+            if !self.may_start_purge(&view, sweep.partition) {
                 failures.clear(job);
                 continue;
             }
 
             has_worked = true;
-            let Some(batch) = self.sweep_page(sweep).await else {
+            let Some(batch_len) = self.sweep_page(sweep).await else {
                 sweep.page_failed(SteadyTime::now().as_millis());
                 failures.record(job, SteadyTime::now());
                 continue;
             };
             failures.clear(job);
 
-            load.sample(self.store.journal().durable(), SteadyTime::now());
-            if batch > 0 && load.is_high {
-                tokio::time::sleep(pause_after(batch)).await;
+            load.sample(self.store.journal().durable_sequence(), SteadyTime::now());
+            if batch_len > 0 && load.is_high {
+                tokio::time::sleep(pause_after(batch_len)).await;
             }
         }
 

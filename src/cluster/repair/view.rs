@@ -1,5 +1,5 @@
-//! Reports whether the owners of each partition agree, from this node's comparisons and each node's
-//! own report.
+//! Reports whether the owners of each partition hold the same data. The report combines this node's
+//! own comparisons with a summary from every other node.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,22 +25,23 @@ pub struct Convergence {
     /// A digest of all the data that the node owns; null until all its partitions have a Merkle
     /// tree.
     pub digest: Option<String>,
-    /// The number of the node's copies that differ from another owner's, counted once for each such
-    /// owner.
+    /// The number of the node's partitions that differ from another owner's copy. A partition
+    /// counts once for each owner that it differs from.
     pub differing: usize,
     /// Seconds since the oldest of these differences was found.
     pub oldest_s: Option<u64>,
     /// The number of the node's partitions that were written to in the last second, or have no
     /// Merkle tree yet.
     pub unsettled: usize,
-    /// Estimated seconds until its differences are repaired; null if there are none, or if a
-    /// differing owner is down.
+    /// Estimated seconds until the node's differences are repaired; null if there are none, or if
+    /// an owner with a differing copy is down.
     pub heals_s: Option<u64>,
-    /// How many seconds the last repaired difference lasted; null if there was none since the
-    /// start.
+    /// How many seconds the most recently repaired difference lasted; null if none was repaired
+    /// since the node started.
     pub healed_s: Option<u64>,
-    /// Each node's own report.
+    /// The summary that each node reports about its own copies.
     pub nodes: Vec<NodeConvergence>,
+    /// The work that repair has done since the node started.
     pub done: Done,
     #[serde(default)]
     pub scrub: ScrubProgress,
@@ -56,7 +57,7 @@ pub struct Done {
     pub compared: u64,
     /// Keys that still differed on a second check.
     pub differing: u64,
-    /// Keys that a merge of another owner's copy changed on this node.
+    /// Keys that changed on this node when it merged another owner's copy.
     pub brought: u64,
     /// Keys that another owner merged from this node.
     pub sent: u64,
@@ -68,10 +69,12 @@ pub struct Done {
 pub struct PartitionConvergence {
     /// The partition's number, counted from 0.
     pub id: PartitionId,
-    /// The owners in order of preference. A bucket uses the first `n`.
+    /// The owners in order of preference. A bucket with `n` replicas uses the first `n` owners.
     pub owners: Vec<NodeId>,
     /// A digest of this node's copy; null while it has no Merkle tree.
     pub root: Option<String>,
+    /// Whether the Merkle tree includes all writes, and no recent write may still be on its way to
+    /// other owners.
     pub settled: bool,
     /// The number of keys, including deleted keys while their tombstones are kept.
     pub keys: u64,
@@ -82,41 +85,41 @@ pub struct PartitionConvergence {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct OtherOwner {
     pub node: NodeId,
-    /// Seconds since the copies were last found equal; null if they never were.
+    /// Seconds since the two copies were last found equal; null if they never were.
     pub same_s: Option<u64>,
-    /// Seconds since the copies were found to differ; null if they do not.
+    /// Seconds since the two copies were found to differ; null if no difference is known.
     pub differs_s: Option<u64>,
 }
 
 impl Repair {
     pub fn convergence(&self) -> Convergence {
-        let partitions = self.partitions_compared();
+        let partitions = self.partition_convergence();
         let others = partitions.iter().flat_map(|partition| &partition.others);
-        let differing: Vec<u64> = others.filter_map(|other| other.differs_s).collect();
+        let difference_ages_s: Vec<u64> = others.filter_map(|other| other.differs_s).collect();
 
         let counts = &self.counts;
         // The ledger's lock must be released after this statement, because the calls below take it
         // too.
-        let healed_ms = self.ledger.lock().healed_ms();
+        let healed_ms = self.ledger.lock().last_difference_duration_ms();
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
 
         Convergence {
-            node: self.cluster.who.node,
-            digest: self.digest_of_all(&partitions).map(to_hex),
-            differing: differing.len(),
-            oldest_s: differing.into_iter().max(),
+            node: self.cluster.identity.node,
+            digest: self.combined_digest(&partitions).map(to_hex),
+            differing: difference_ages_s.len(),
+            oldest_s: difference_ages_s.into_iter().max(),
             unsettled: partitions
                 .iter()
                 .filter(|partition| !partition.settled)
                 .count(),
-            heals_s: self.heals_s(),
+            heals_s: self.repair_eta_s(),
             healed_s: healed_ms.map(|ms| ms.div_ceil(1000)),
-            nodes: self.nodes_compared(self.digests_of(&partitions)),
+            nodes: self.compare_nodes(self.digests_of(&partitions)),
             scrub: self.scrubber.progress(),
             done: Done {
                 compared: read(&counts.compared),
                 differing: read(&counts.differing),
-                brought: read(&counts.brought),
+                brought: read(&counts.pulled),
                 sent: read(&counts.sent),
                 bytes: read(&counts.bytes),
             },
@@ -124,8 +127,8 @@ impl Repair {
         }
     }
 
-    /// Returns the sums over the existing buckets, or `None` while this node's copy is incomplete
-    /// or has no summary.
+    /// Sums a partition's totals over the buckets that still exist. Returns `None` while this
+    /// node's copy is incomplete or has no summary (Merkle tree and counts) yet.
     pub(super) fn totals(&self, view: &View, partition: PartitionId) -> Option<Totals> {
         let totals = self.store.summaries().read(partition, |summary| {
             summary.totals(|bucket| view.bucket(bucket).is_some())
@@ -137,15 +140,15 @@ impl Repair {
         self.cluster.is_serving() && self.handoff.may_be_source(view, partition)
     }
 
-    /// Returns the bytes that this node owns, or `None` until all its partitions have a summary.
-    /// The size of the index is no substitute, because it includes garbage.
-    pub fn surveyed_bytes(&self) -> Option<u64> {
+    /// Returns the bytes of data in the partitions that this node owns, or `None` until all of them
+    /// have a summary. The size of the index cannot be used instead, because it includes garbage.
+    pub fn owned_bytes(&self) -> Option<u64> {
         let view = self.control.view();
-        let me = self.cluster.who.node;
+        let me = self.cluster.identity.node;
 
         let mut bytes = 0;
         for (partition, assignment) in view.state.layout.assignments() {
-            if assignment.now.owners.contains(&me) {
+            if assignment.current.owners.contains(&me) {
                 bytes += self.totals(&view, partition)?.bytes;
             }
         }
@@ -159,14 +162,14 @@ impl Repair {
     ) -> (BTreeMap<BucketId, BucketSize>, usize) {
         let view = self.control.view();
         let mut sizes = BTreeMap::<BucketId, BucketSize>::new();
-        let mut counted = 0;
+        let mut summarized_partitions = 0;
 
         for partition in partitions.iter() {
             if !self.is_complete(&view, partition) {
                 continue;
             }
             self.store.summaries().read(partition, |summary| {
-                counted += 1;
+                summarized_partitions += 1;
                 for (bucket, totals) in summary.buckets() {
                     sizes.entry(bucket).or_default().add(totals.size);
                 }
@@ -174,24 +177,24 @@ impl Repair {
         }
 
         sizes.retain(|bucket, _| view.bucket(*bucket).is_some());
-        (sizes, counted)
+        (sizes, summarized_partitions)
     }
 
     /// How many partitions have a summary.
-    pub fn surveyed(&self) -> usize {
+    pub fn summarized_partitions(&self) -> usize {
         PARTITIONS - self.store.summaries().missing().len()
     }
 
-    pub(super) fn digest_of_all(&self, partitions: &[PartitionConvergence]) -> Option<u64> {
+    pub(super) fn combined_digest(&self, partitions: &[PartitionConvergence]) -> Option<u64> {
         let view = self.control.view();
         partitions.iter().try_fold(0_u64, |sum, partition| {
             Some(sum.wrapping_add(self.totals(&view, partition.id)?.root))
         })
     }
 
-    pub(super) fn partitions_compared(&self) -> Vec<PartitionConvergence> {
+    pub(super) fn partition_convergence(&self) -> Vec<PartitionConvergence> {
         let view = self.control.view();
-        let me = self.cluster.who.node;
+        let me = self.cluster.identity.node;
         let now = SteadyTime::now();
         let copies: Vec<_> = self
             .ledger
@@ -199,29 +202,29 @@ impl Repair {
             .copies()
             .map(|(partition, other, copy)| (partition, other, *copy))
             .collect();
-        let seconds =
+        let seconds_since =
             |ms: Option<u64>| ms.map(|ms| now.since(SteadyTime::from_millis(ms)).as_secs());
 
         let owned = view
             .state
             .layout
             .assignments()
-            .filter(|(_, assignment)| assignment.now.owners.contains(&me));
+            .filter(|(_, assignment)| assignment.current.owners.contains(&me));
         owned
             .map(|(id, assignment)| {
                 let totals = self.totals(&view, id);
                 let others = copies.iter().filter(|(partition, ..)| *partition == id);
                 PartitionConvergence {
                     id,
-                    owners: assignment.now.owners.clone(),
+                    owners: assignment.current.owners.clone(),
                     root: totals.map(|totals| to_hex(totals.root)),
                     settled: totals.is_some() && self.store.is_settled(id),
                     keys: totals.map_or(0, |totals| totals.keys),
                     others: others
                         .map(|(_, node, copy)| OtherOwner {
                             node: *node,
-                            same_s: seconds(copy.same_ms),
-                            differs_s: seconds(copy.differs_since_ms),
+                            same_s: seconds_since(copy.last_matched_ms),
+                            differs_s: seconds_since(copy.differs_since_ms),
                         })
                         .collect(),
                 }

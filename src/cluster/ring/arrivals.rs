@@ -1,9 +1,11 @@
-//! Counts the copies that a move still has to make, for the console and the command line.
+//! Counts the partition copies that still have to be transferred during rebalancing, for the
+//! console and the command line.
 //!
-//! The phases of transitions are no measure of that: a transition ends once a read quorum has the
-//! data, and it also makes nodes merge partitions of which they already have a copy.
+//! Counting the partitions in transition would give the wrong number. A transition ends as soon as
+//! a read quorum has the data, and it also makes nodes merge partitions of which they already have
+//! a copy.
 
-use super::{ListView, RingView, is_among};
+use super::{ListView, RingView, is_counted_owner};
 use ringfort_base::id::NodeId;
 
 impl RingView {
@@ -16,7 +18,7 @@ impl RingView {
 
         let partitions = self.partitions.iter();
         partitions
-            .filter(|it| is_arriving(&it.now, it.next.as_ref(), node))
+            .filter(|partition| is_arriving(&partition.now, partition.next.as_ref(), node))
             .count()
     }
 
@@ -28,12 +30,13 @@ impl RingView {
         }
     }
 
-    /// The number of partitions that one of the first three owners lacks. Data moves without that
-    /// too if a bucket has another `n`, and then only the transitions show it.
+    /// The number of partitions that one of the first three owners lacks. If a bucket's replica
+    /// count `n` is not 3, data can be moving while this is 0; callers then count transitions
+    /// instead.
     fn missing_copies(&self) -> usize {
         let partitions = self.partitions.iter();
         partitions
-            .filter(|it| awaits_copy(&it.now, it.next.as_ref()))
+            .filter(|partition| awaits_copy(&partition.now, partition.next.as_ref()))
             .count()
     }
 }
@@ -44,11 +47,11 @@ fn awaits_copy(now: &ListView, next: Option<&ListView>) -> bool {
 }
 
 fn is_arriving(now: &ListView, next: Option<&ListView>, id: NodeId) -> bool {
-    // A node further down the list of owners counts as synced without holding the data of ordinary
-    // buckets, so its position must be checked too.
-    let has_copy = |list: &ListView| is_among(list, id) && list.synced.contains(&id);
+    // A node beyond the first three owners counts as synced without holding the data of buckets
+    // with three replicas, so its position must be checked too.
+    let has_copy = |list: &ListView| is_counted_owner(list, id) && list.synced.contains(&id);
     let target = next.unwrap_or(now);
-    is_among(target, id) && !has_copy(target) && !has_copy(now)
+    is_counted_owner(target, id) && !has_copy(target) && !has_copy(now)
 }
 
 #[cfg(test)]
@@ -64,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_moves_until_its_last_copy_is_complete_whatever_its_phase() {
+    fn a_partition_awaits_a_copy_until_every_owner_is_synced_in_any_phase() {
         let before = list(&[4, 1, 2], &[1, 2, 4]);
         let after = list(&[3, 1, 2], &[1, 2]);
 
@@ -74,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_arrives_at_the_node_that_moves_up_from_the_fourth_place() {
+    fn a_node_that_moves_up_from_fourth_owner_still_needs_a_copy() {
         let now = list(&[4, 1, 2, 3], &[1, 2, 3, 4]);
         let next = list(&[3, 1, 2], &[]);
 

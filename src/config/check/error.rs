@@ -16,8 +16,8 @@ use ringfort_proto::hub::address::AddressError;
 use ringfort_proto::hub::window::WindowError;
 use ringfort_proto::kv::key::KeyError;
 
-/// What is wrong with a value and, where possible, what to write instead. The value may hold a
-/// password, so show only [`Self::redacted`].
+/// What is wrong with a value and, where possible, what to write instead. The value may contain a
+/// password, so show only the text from [`Self::redacted`].
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ValueError {
     #[error(transparent)]
@@ -145,7 +145,7 @@ pub(crate) enum ValueError {
 }
 
 impl ValueError {
-    /// The message without the secrets of the URLs that it quotes.
+    /// The message, with passwords and signatures removed from the URLs in it.
     pub(crate) fn redacted(&self) -> String {
         redact::addresses(&self.to_string())
     }

@@ -2,7 +2,7 @@
 
 use ringfort_proto::alarm_code::Code;
 
-/// The page and the anchor for an alarm.
+/// The URL of the manual's section about an alarm.
 pub fn link(code: Code) -> &'static str {
     match code {
         Code::MemberDown

@@ -6,7 +6,7 @@ use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
 
-use crate::page::{self, Answer, Page, Section, Visit};
+use crate::page::{self, HandlerResult, Page, RequestContext, Section};
 use ringfort_apps::log::{Cursor, Line};
 use ringfort_base::search::Phrase;
 use ringfort_http::query::Query;
@@ -21,7 +21,8 @@ struct LogPage {
     page: Page,
     search: String,
     rows: Vec<LogRow>,
-    is_cut: bool,
+    is_truncated: bool,
+    /// The machines that did not send their log lines.
     unanswered: Vec<Unanswered>,
 }
 
@@ -33,7 +34,7 @@ struct LogRow {
 }
 
 impl LogRow {
-    /// The style and the icon of the level.
+    /// The CSS class and the icon for the row's log level.
     fn style(&self) -> (&'static str, &'static str) {
         match self.newest.level.as_str() {
             "error" => ("bad", "bad"),
@@ -43,20 +44,20 @@ impl LogRow {
     }
 }
 
-pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn show(State(node): State<Node>, visit: RequestContext, uri: Uri) -> HandlerResult {
     let search = Query::parse(&uri, &["text"])?
         .text_or_empty("text")?
         .to_owned();
     let log = node.app.log(Cursor::new()).await;
 
     let phrase = Phrase::new(&search);
-    let found = log
+    let matching_lines = log
         .lines
         .into_iter()
         .rev()
         .filter(|line| phrase.is_in(&line.text));
-    let mut rows = group(found);
-    let is_cut = rows.len() > ROWS_SHOWN_MAX;
+    let mut rows = group_into_rows(matching_lines);
+    let is_truncated = rows.len() > ROWS_SHOWN_MAX;
     rows.truncate(ROWS_SHOWN_MAX);
 
     let page = Page::new(&node, &visit, Section::App, "Log of the app");
@@ -64,14 +65,14 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         page,
         search,
         rows,
-        is_cut,
+        is_truncated,
         unanswered: log.unanswered,
     })
 }
 
-/// Merges equal warnings and errors of one version. Other lines stay apart, because their order is
-/// what they show.
-fn group(newest_first: impl Iterator<Item = Line>) -> Vec<LogRow> {
+/// Merges identical warnings and errors of the same app version into one row. Every other line gets
+/// its own row, because the order of those lines matters.
+fn group_into_rows(newest_first: impl Iterator<Item = Line>) -> Vec<LogRow> {
     let mut rows: Vec<LogRow> = Vec::new();
     let mut positions = HashMap::new();
 
@@ -102,7 +103,7 @@ fn group(newest_first: impl Iterator<Item = Line>) -> Vec<LogRow> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Line, group};
+    use super::{Line, group_into_rows};
 
     #[test]
     fn equal_errors_of_one_version_share_a_row() {
@@ -113,7 +114,7 @@ mod tests {
             ("2", "n1", "2", "info", "tick"),
             ("1", "n1", "1", "error", "boom"),
         ];
-        let rows = group(
+        let rows = group_into_rows(
             lines
                 .into_iter()
                 .map(|(at, machine, version, level, text)| Line {
@@ -125,12 +126,16 @@ mod tests {
                 }),
         );
 
-        let shown = Vec::from_iter(
-            rows.iter()
-                .map(|it| (&*it.newest.at, &*it.oldest_at, it.count, it.machines.len())),
-        );
+        let row_summaries = Vec::from_iter(rows.iter().map(|row| {
+            (
+                &*row.newest.at,
+                &*row.oldest_at,
+                row.count,
+                row.machines.len(),
+            )
+        }));
         assert_eq!(
-            shown,
+            row_summaries,
             [
                 ("5", "3", 2, 2),
                 ("4", "4", 1, 1),

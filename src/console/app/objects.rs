@@ -1,5 +1,5 @@
-//! `/application/objects`: shows, calls and wakes a stored object. Without an id, the page lists
-//! the objects.
+//! `/application/objects`: shows one of the app's stored objects, calls its methods, and wakes it.
+//! Without an id, the page lists the objects.
 
 use askama::Template;
 use axum::extract::State;
@@ -10,7 +10,7 @@ use crate::advice;
 use crate::data;
 use crate::form;
 use crate::form::Form;
-use crate::page::{self, Answer, Page, Section, Visit};
+use crate::page::{self, HandlerResult, Page, RequestContext, Section};
 use crate::show::{self, Prose};
 use ringfort_apps::objects::alarms::RaisedAlarm;
 use ringfort_apps::objects::list::{IdSearch, ListedObject};
@@ -33,13 +33,15 @@ struct ObjectsPage {
     form: Form,
     classes: Vec<String>,
     object: Option<ObjectView>,
+    /// The alarms that objects have raised.
     raised: Vec<RaisedAlarm>,
-    /// The listed class.
+    /// The class whose objects are listed.
     class: String,
     rows: Option<Vec<ListedObject>>,
     first_url: Option<String>,
     next_url: Option<String>,
-    /// The search anywhere in ids, if the list has only those that begin with the text.
+    /// The URL that searches for the text anywhere in an id. Set if the list shows only the ids
+    /// that begin with the text.
     scan_url: Option<String>,
     result: Option<String>,
     /// Why the object or the list cannot be shown.
@@ -56,8 +58,8 @@ fn link(class: &str, id: &str) -> String {
 }
 
 impl ObjectsPage {
-    /// `form` names the class, and the object or the start of the listed ids.
-    fn new(node: &Node, visit: &Visit, form: Form) -> Self {
+    /// `form` has the class, and either an object's id or the prefix of the ids to list.
+    fn new(node: &Node, visit: &RequestContext, form: Form) -> Self {
         Self {
             page: Page::new(node, visit, Section::App, "Objects"),
             form,
@@ -90,27 +92,29 @@ impl ObjectsPage {
                 .list_class(&self.class, (&search, after), ROWS_PER_PAGE)
                 .await
         };
-        let mut scans = self.form.has("scan");
-        let (mut rows, mut next) = if scans {
+        let mut is_substring_search = self.form.has("scan");
+        let (mut rows, mut next) = if is_substring_search {
             Default::default()
         } else {
             list(IdSearch::Prefix(prefix)).await?
         };
 
-        // If no id begins with the text, it may stand anywhere in one, in any letter case.
-        scans |= rows.is_empty() && next.is_none() && after.is_empty() && !prefix.is_empty();
-        if scans {
+        // If no id begins with the text, search for it anywhere in the ids, ignoring case.
+        is_substring_search |=
+            rows.is_empty() && next.is_none() && after.is_empty() && !prefix.is_empty();
+        if is_substring_search {
             (rows, next) = list(IdSearch::Phrase(Phrase::new(prefix))).await?;
         }
 
-        let scan = if scans { "&scan=1" } else { "" };
+        let scan_parameter = if is_substring_search { "&scan=1" } else { "" };
         let url = format!(
-            "{PAGE}?class={}&prefix={}{scan}",
+            "{PAGE}?class={}&prefix={}{scan_parameter}",
             self.class,
             show::escaped(prefix)
         );
         self.rows = Some(rows);
-        self.scan_url = (!scans && !prefix.is_empty()).then(|| format!("{url}&scan=1"));
+        self.scan_url =
+            (!is_substring_search && !prefix.is_empty()).then(|| format!("{url}&scan=1"));
         self.next_url = next.map(|after| format!("{url}&after={}", show::escaped(&after)));
         self.first_url = (!after.is_empty()).then_some(url);
 
@@ -119,20 +123,20 @@ impl ObjectsPage {
     }
 }
 
-pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn show(State(node): State<Node>, visit: RequestContext, uri: Uri) -> HandlerResult {
     let mut objects_page =
         ObjectsPage::new(&node, &visit, Form::parse(uri.query().unwrap_or_default())?);
-    let found = match objects_page.form.text("id") {
+    let load_result = match objects_page.form.text("id") {
         "" => objects_page.add_list(&node).await,
         id => node
             .objects
             .view(&visit.caller, objects_page.form.text("class"), id)
             .await
-            .map(|it| objects_page.object = Some(it)),
+            .map(|object| objects_page.object = Some(object)),
     };
 
-    // The page stays usable, because a call creates a missing object.
-    let Err(problem) = found.map_err(Problem::from) else {
+    // Show the forms even after an error, because calling a missing object creates it.
+    let Err(problem) = load_result.map_err(Problem::from) else {
         return page::render(&objects_page);
     };
     page::render_refused(
@@ -144,7 +148,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     )
 }
 
-pub async fn call(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
+pub async fn call(State(node): State<Node>, visit: RequestContext, form: Form) -> HandlerResult {
     let [class, id] = ["class", "id"].map(|name| form.text(name).to_owned());
     let result = node
         .objects
@@ -171,7 +175,7 @@ fn parse_trigger(form: &Form) -> Result<Trigger, Problem> {
         return Ok(Trigger::Wake);
     }
 
-    let argument = form.given("argument");
+    let argument = form.non_empty("argument");
     if let Some(Err(error)) = argument.map(serde_json::from_str::<Json>) {
         return Err(form::invalid(
             "argument",

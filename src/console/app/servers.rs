@@ -1,5 +1,6 @@
-//! The forms for the servers that the app calls. A path may hold a secret, so neither it nor the
-//! secret is shown, and an empty field keeps its value.
+//! The forms for the external servers that the app calls. A server's secret is never shown, and
+//! neither is a URL with a path, which may contain a secret. Leaving a field empty keeps its stored
+//! value.
 
 use crate::form::Form;
 use ringfort_apps::servers::Address;
@@ -10,13 +11,14 @@ use ringfort_proto::secret::Secret;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
-/// The values with which a server's form opens.
+/// The initial values of a server's form.
 #[derive(Default)]
 pub struct ServerForm {
-    /// Empty if the URL has a path.
+    /// Empty if the URL has a path, because a path may contain a secret.
     pub url: String,
     pub has_path: bool,
-    /// See `State::secrets_tag`.
+    /// Stands in for the server's secrets, so that a save can detect that they changed after the
+    /// form was opened.
     pub secrets_tag: String,
     pub header: String,
 }
@@ -24,7 +26,7 @@ pub struct ServerForm {
 impl ServerForm {
     pub fn of(node: &Node, name: &str) -> Self {
         let mut form = Self::default();
-        if let Some(server) = stored(node, name) {
+        if let Some(server) = stored_server(node, name) {
             form.has_path = server.url.trim_end_matches('/') != server.origin();
             form.secrets_tag = node.control.state().secrets_tag(Editable::Server, name);
             if !form.has_path {
@@ -36,26 +38,29 @@ impl ServerForm {
     }
 }
 
-fn stored(node: &Node, name: &str) -> Option<Server> {
+fn stored_server(node: &Node, name: &str) -> Option<Server> {
     node.control.state().sections.app.servers.get(name).cloned()
 }
 
 /// Saves the form, and returns whether anything has changed.
 pub async fn save(node: &Node, caller: &Caller, form: &Form) -> Result<bool, NodeError> {
     node.control.catch_up_if_possible().await;
-    let old = stored(node, form.text("name"));
-    let typed = |name| Some(form.text(name).trim().to_owned()).filter(|text| !text.is_empty());
+    let old = stored_server(node, form.text("name"));
+    let non_empty_field =
+        |name| Some(form.text(name).trim().to_owned()).filter(|text| !text.is_empty());
 
-    let url = typed("url")
-        .or_else(|| old.as_ref().map(|it| it.url.clone()))
+    let url = non_empty_field("url")
+        .or_else(|| old.as_ref().map(|server| server.url.clone()))
         .unwrap_or_default();
-    let header = typed("header").or_else(|| old.as_ref().map(|it| it.header.clone()));
-    let secret = typed("secret").or_else(|| typed("no_secret").map(|_| String::new()));
+    let header =
+        non_empty_field("header").or_else(|| old.as_ref().map(|server| server.header.clone()));
+    let secret =
+        non_empty_field("secret").or_else(|| non_empty_field("no_secret").map(|_| String::new()));
 
     let has_same_header = header
         .as_ref()
         .zip(old.as_ref())
-        .is_some_and(|(it, old)| it.eq_ignore_ascii_case(&old.header));
+        .is_some_and(|(header, old)| header.eq_ignore_ascii_case(&old.header));
     if let Some(old) = old
         && secret.is_none()
     {
@@ -73,8 +78,8 @@ pub async fn save(node: &Node, caller: &Caller, form: &Form) -> Result<bool, Nod
         }
     }
 
-    // The API takes a header only together with a secret. It still refuses a newly typed one, whose
-    // secret is missing.
+    // The API accepts a header only together with a secret. Without a secret, drop an unchanged or
+    // default header. A new header is passed on, so that the API reports the missing secret.
     let header = header.filter(|header| {
         secret.is_some() || !(has_same_header || header.eq_ignore_ascii_case("authorization"))
     });
@@ -89,14 +94,14 @@ pub async fn save(node: &Node, caller: &Caller, form: &Form) -> Result<bool, Nod
         .map(|()| true)
 }
 
-/// Calls a server. Returns the style and the text of the result.
+/// Sends a test request to a server. Returns the CSS class and the text of the result.
 pub async fn test(
     node: &Node,
     caller: &Caller,
     name: &str,
 ) -> Result<(&'static str, String), NodeError> {
     let status = node.app.test_server(caller, name).await?;
-    let (kind, meaning) = match status {
+    let (css_class, meaning) = match status {
         ..300 => ("ok", "It accepts the call."),
         401 | 403 => ("bad", "It refuses the secret, or does not allow this path."),
         _ => (
@@ -105,7 +110,7 @@ pub async fn test(
         ),
     };
     Ok((
-        kind,
+        css_class,
         format!("Server {name} responded to HEAD on its URL with {status}. {meaning}"),
     ))
 }

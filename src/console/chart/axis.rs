@@ -1,4 +1,5 @@
-//! The axes of a chart. Their values and times are round, and few enough for a phone.
+//! Computes the axes of a chart. Labels are round values and times, and few enough to fit a phone's
+//! screen.
 
 use crate::chart::Unit;
 use ringfort_base::time;
@@ -7,14 +8,14 @@ const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
 const DAY_MS: u64 = 24 * HOUR_MS;
 
-/// The possible distances between ticks, as a unit and its multiples. Each divides the next larger
-/// unit.
-const STEPS: [(u64, &[u64]); 3] = [
+/// The possible intervals between time ticks, as a unit in milliseconds and its multiples. Each
+/// interval divides the next larger unit evenly.
+const TICK_INTERVALS: [(u64, &[u64]); 3] = [
     (1000, &[1, 2, 5, 10, 15, 30]),
     (MINUTE_MS, &[1, 2, 3, 5, 10, 15, 30]),
     (HOUR_MS, &[1, 2, 3, 6, 12]),
 ];
-/// With more steps on an axis, its labels touch on a phone.
+/// The maximum number of steps on an axis. With more, the labels would touch on a phone.
 const STEPS_MAX: u8 = 4;
 
 /// A time on the horizontal axis.
@@ -26,11 +27,12 @@ pub struct Tick {
     pub text: String,
     /// The format in which the browser's script shows the local time: `second`, `minute` or `day`.
     pub form: &'static str,
-    /// False near the left edge, where its text would reach into the other axis on a phone.
+    /// False near the left edge, where the label would overlap the vertical axis on a phone.
     pub has_room: bool,
 }
 
-/// Returns at least three evenly spaced values, from one at or above `highest` down to 0.
+/// Returns at least three evenly spaced values for the vertical axis, in descending order. The
+/// first is at or above `highest`, and the last is 0.
 pub(super) fn levels(unit: Unit, highest: f64) -> Vec<f64> {
     let step_min = highest / f64::from(STEPS_MAX);
     // Smaller steps would be rounded to equal labels.
@@ -49,7 +51,7 @@ pub(super) fn levels(unit: Unit, highest: f64) -> Vec<f64> {
         .collect()
 }
 
-/// The next of 1, 2, 5, 10, 20, 50, … at or above a value.
+/// Rounds `value` up to the series 1, 2, 5, 10, 20, 50, …
 fn round_up(value: f64) -> f64 {
     let power = 10_f64.powf(value.log10().floor());
     [1.0, 2.0, 5.0, 10.0]
@@ -61,7 +63,7 @@ fn round_up(value: f64) -> f64 {
 
 pub(super) fn ticks(begin_ms: u64, span_ms: u64) -> Vec<Tick> {
     let step_ms_min = span_ms / u64::from(STEPS_MAX);
-    let mut steps = STEPS
+    let mut steps = TICK_INTERVALS
         .into_iter()
         .flat_map(|(unit_ms, counts)| counts.iter().map(move |count| count * unit_ms));
     let step_ms = steps
@@ -97,7 +99,7 @@ mod tests {
     use super::{DAY_MS, HOUR_MS, MINUTE_MS, Unit, levels, ticks};
 
     #[test]
-    fn figures_are_round_in_their_unit() {
+    fn value_labels_are_round_numbers_in_their_unit() {
         assert_eq!(levels(Unit::Count, 0.0), [2.0, 1.0, 0.0]);
         assert_eq!(levels(Unit::PerSecond, 101.0), [150.0, 100.0, 50.0, 0.0]);
         assert_eq!(levels(Unit::Bytes, 3000.0), [3072.0, 2048.0, 1024.0, 0.0]);
@@ -105,14 +107,14 @@ mod tests {
 
     #[test]
     fn times_are_round_and_fit_the_span() {
-        let texts = |span_ms| {
+        let tick_labels = |span_ms| {
             ticks(MINUTE_MS, span_ms)
                 .into_iter()
                 .map(|tick| tick.text)
                 .collect::<Vec<_>>()
         };
-        assert_eq!(texts(0), ["00:01:00"]);
-        assert_eq!(texts(HOUR_MS), ["00:15", "00:30", "00:45", "01:00"]);
-        assert_eq!(texts(7 * DAY_MS), ["01-03", "01-05", "01-07"]);
+        assert_eq!(tick_labels(0), ["00:01:00"]);
+        assert_eq!(tick_labels(HOUR_MS), ["00:15", "00:30", "00:45", "01:00"]);
+        assert_eq!(tick_labels(7 * DAY_MS), ["01-03", "01-05", "01-07"]);
     }
 }

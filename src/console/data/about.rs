@@ -1,4 +1,4 @@
-//! `/data/{bucket}/about`: describes and edits a bucket's definition, and has the forms to import,
+//! `/data/{bucket}/about`: shows and edits a bucket's definition, and has the forms to import into,
 //! export and remove the bucket.
 
 use askama::Template;
@@ -17,15 +17,15 @@ use serde_json::json;
 use crate::data::flow::Flow;
 use crate::data::promise::Promise;
 use crate::data::{promise, snippets};
-use crate::definition::{Fields, Names};
+use crate::definition::{FieldNames, Fields};
 use crate::form::Form;
-use crate::page::{Answer, Page, Section, Visit};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::{data, page};
 use ringfort_http::host;
 use ringfort_node::Node;
 use ringfort_proto::kv::bucket::Kind;
 
-const FIELDS: Names = Names {
+const FIELDS: FieldNames = FieldNames {
     texts: &["ttl"],
     numbers: &["n", "r", "w"],
 };
@@ -36,40 +36,45 @@ struct AboutPage {
     bucket: String,
     url: String,
     kind: &'static str,
+    /// The number of replicas, the read quorum and the write quorum.
     numbers: [u8; 3],
     ttl: Option<String>,
+    /// The description of what the bucket guarantees.
     promise: Promise,
     /// The header of the bucket's last CSV import.
     columns: Vec<String>,
     strong_fields: Vec<String>,
     partition_by: PartitionBy,
-    done: &'static str,
+    success_message: &'static str,
     /// The largest partition, only for a bucket that is partitioned by prefix.
     largest: Option<LargestPartition>,
+    /// Example commands that import a file.
     import_lines: String,
-    /// A register takes writes only from the holders of its ids.
+    /// False for registers, file buckets and queues, which cannot be filled by an import.
     takes_imports: bool,
-    /// The app declares the bucket, so it cannot be removed.
+    /// Whether the app declares the bucket, in which case the bucket cannot be removed.
     is_declared: bool,
     flow: Flow,
     holds_files: bool,
     fields: Fields,
-    /// The bucket's quorums are majorities, and its values never expire.
+    /// Whether the bucket is strongly consistent: its quorums are majorities, and its values never
+    /// expire.
     is_strong: bool,
 }
 
-pub async fn show(State(node): State<Node>, visit: Visit, parts: Parts) -> Answer {
+pub async fn show(State(node): State<Node>, visit: RequestContext, parts: Parts) -> HandlerResult {
     let bucket = &data::bucket_of(&parts.uri)?;
     let view = node.control.find_bucket(bucket).await?;
     let largest = if PartitionBy::of(view.id).is_key() {
         None
     } else {
-        node.skew.largest_partition(view.id).await
+        node.key_skew.largest_partition(view.id).await
     };
 
     let definition = &view.definition;
     let ttl = definition.ttl_ms.map(units::short_duration);
-    let stored = json!({ "n": definition.n, "r": definition.r, "w": definition.w, "ttl": ttl });
+    let stored_values =
+        json!({ "n": definition.n, "r": definition.r, "w": definition.w, "ttl": ttl });
     page::render(&AboutPage {
         page: Page::new(&node, &visit, Section::Data, bucket),
         url: data::bucket_url(bucket),
@@ -87,7 +92,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, parts: Parts) -> Answe
             .cloned()
             .collect(),
         partition_by: PartitionBy::of(view.id),
-        done: page::done(&parts.uri, &[("changed", "The bucket is saved.")])?,
+        success_message: page::success_message(&parts.uri, &[("changed", "The bucket is saved.")])?,
         largest,
         import_lines: snippets::import(&host::origin(&node, &parts), bucket),
         takes_imports: !matches!(definition.kind, Kind::Register | Kind::File | Kind::Queue),
@@ -97,7 +102,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, parts: Parts) -> Answe
             .is_some_and(|app| app.manifest.declared_buckets().all.contains(bucket)),
         flow: Flow::of(&node, bucket),
         holds_files: definition.kind == Kind::File,
-        fields: FIELDS.stored(&stored),
+        fields: FIELDS.fields_from_stored(&stored_values),
         is_strong: definition.kind.is_strong(),
         bucket: bucket.to_owned(),
     })
@@ -111,12 +116,17 @@ struct BucketChange {
     ttl: Option<String>,
 }
 
-pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+pub async fn change(
+    State(node): State<Node>,
+    visit: RequestContext,
+    uri: Uri,
+    form: Form,
+) -> HandlerResult {
     let bucket = data::bucket_of(&uri)?;
-    // A change must not create a bucket that somebody has just removed.
+    // Fail if the bucket was just removed, because `put_bucket` would create it again.
     node.control.find_bucket(&bucket).await?;
 
-    let BucketChange { n, r, w, ttl } = FIELDS.document(&form)?;
+    let BucketChange { n, r, w, ttl } = FIELDS.parse_form(&form)?;
     let ttl_ms = Some(ttl.map(|ttl| query::ttl_ms("ttl", &ttl)).transpose()?);
     let options = BucketOptions {
         n,
@@ -129,16 +139,21 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
         .put_bucket(&visit.caller, &bucket, options)
         .await?;
     let url = format!("{}/about", data::bucket_url(&bucket));
-    Ok(page::see_done(&url, "changed"))
+    Ok(page::redirect_with_success(&url, "changed"))
 }
 
-/// `POST /data/{bucket}/remove`: removes the bucket and all its data, if the user has typed its
-/// name.
-pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+/// `POST /data/{bucket}/remove`: removes the bucket and all its data, if the user has confirmed by
+/// typing the bucket's name.
+pub async fn remove(
+    State(node): State<Node>,
+    visit: RequestContext,
+    uri: Uri,
+    form: Form,
+) -> HandlerResult {
     let bucket = data::bucket_of(&uri)?;
     form.confirm("name", "bucket", &bucket)?;
 
-    node.keys
+    node.kv
         .remove_bucket(
             &visit.caller,
             &bucket,
@@ -157,7 +172,7 @@ mod tests {
     use axum::http::Uri;
 
     #[test]
-    fn the_bucket_is_in_the_address_once_decoded() {
+    fn the_bucket_name_in_a_url_is_percent_decoded() {
         let uri: Uri = "/data/%6eew/about".parse().unwrap();
         assert_eq!(super::data::bucket_of(&uri), Ok("new".to_owned()));
     }

@@ -6,7 +6,7 @@ use axum::http::Uri;
 
 use crate::data::flow::Flow;
 use crate::data::promise;
-use crate::page::{Answer, Page, Section, Visit};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::{data, page};
 use ringfort_base::limits::PAGE_ROWS_MAX;
 use ringfort_diagnostics::activity::Activity;
@@ -21,14 +21,14 @@ use ringfort_proto::kv::bucket::{BucketSize, Kind};
 struct BucketsPage {
     page: Page,
     rows: Vec<BucketRow>,
-    total: u64,
+    bucket_count: u64,
     /// The URL of the next page.
-    next: Option<String>,
-    /// Whether this is not the first page.
-    later: bool,
+    next_url: Option<String>,
+    /// True on every page but the first.
+    has_previous_page: bool,
     /// The name of a bucket that was just removed.
-    removed: Option<String>,
-    /// Whether the sizes are still incomplete.
+    removed_bucket: Option<String>,
+    /// Whether the bucket sizes are still being counted, and so may be too low.
     is_counting: bool,
 }
 
@@ -40,6 +40,7 @@ struct BucketRow {
     flow: Flow,
     ttl: Option<String>,
     copies: u8,
+    /// Whether a read may miss an acknowledged write.
     weak: bool,
 }
 
@@ -49,10 +50,10 @@ impl BucketRow {
     }
 }
 
-pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn show(State(node): State<Node>, visit: RequestContext, uri: Uri) -> HandlerResult {
     let query = Query::parse(&uri, &["after", "removed"])?;
     let after = query.text("after")?;
-    let removed = query.text("removed")?.map(str::to_owned);
+    let removed_bucket = query.text("removed")?.map(str::to_owned);
     let buckets = node.control.buckets();
     let activity = node.activities.recent(Range::Fine).await;
 
@@ -67,7 +68,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     rows.truncate(PAGE_ROWS_MAX);
 
     let last = if has_more { rows.last() } else { None };
-    let next = last.map(|last| {
+    let next_url = last.map(|last| {
         format!(
             "{}?after={}",
             data::BUCKETS,
@@ -76,15 +77,15 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     });
 
     let page = Page::new(&node, &visit, Section::Data, "Data");
-    let total = buckets.len() as u64;
+    let bucket_count = buckets.len() as u64;
     let is_counting = activity.uncounted > 0;
     page::render(&BucketsPage {
         page,
         rows,
-        total,
-        next,
-        later: after.is_some(),
-        removed,
+        bucket_count,
+        next_url,
+        has_previous_page: after.is_some(),
+        removed_bucket,
         is_counting,
     })
 }

@@ -1,5 +1,5 @@
-//! The further conditions of a search. A query uses one index, so these are tested on the values
-//! that it returns.
+//! The second and third conditions of a search. A query uses only one index, so these conditions
+//! filter the values that the index returns.
 
 use std::cmp::Ordering;
 
@@ -13,7 +13,7 @@ use ringfort_proto::kv::index::Type;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::pointer;
 
-/// The parameters of each condition.
+/// The names of the query parameters of each condition: column, comparison and text.
 pub const PARAMETERS: [[&str; 3]; 2] =
     [["column2", "test2", "text2"], ["column3", "test3", "text3"]];
 
@@ -68,15 +68,15 @@ impl Condition {
         let [column, test, text] = parameters;
         let column = query.text_or_empty(column)?;
         let name = query.text(test)?.unwrap_or(Test::Contains.name());
-        let unknown =
+        let unknown_test_error =
             || Problem::bad_parameter(format!("`{test}` is not a comparison of this page"));
 
         Ok(Self {
             column: column.to_owned(),
             test: Test::ALL
                 .into_iter()
-                .find(|it| it.name() == name)
-                .ok_or_else(unknown)?,
+                .find(|candidate| candidate.name() == name)
+                .ok_or_else(unknown_test_error)?,
             text: query.text_or_empty(text)?.trim().to_owned(),
             path: pointer::of_field(column)
                 .map_err(|error| Problem::bad_parameter(error.to_string()))?,
@@ -89,7 +89,7 @@ impl Condition {
     }
 
     /// Returns the condition's parameters to append to a query string, or nothing if it is unused.
-    pub fn in_query(&self) -> String {
+    pub fn query_suffix(&self) -> String {
         if !self.is_used() {
             return String::new();
         }
@@ -105,40 +105,42 @@ impl Condition {
             .collect()
     }
 
-    pub fn holds(&self, object: &Object) -> bool {
+    pub fn is_met_by(&self, object: &Object) -> bool {
         if !self.is_used() {
             return true;
         }
 
         match self.test {
             Test::Contains => find::TextSearch::new(&self.text).is_in(object, &self.path),
-            Test::Is => self.any(object, Ordering::is_eq),
-            Test::IsNot => !self.any(object, Ordering::is_eq),
-            Test::AtLeast => self.any(object, Ordering::is_ge),
-            Test::Below => self.any(object, Ordering::is_lt),
+            Test::Is => self.any_value_matches(object, Ordering::is_eq),
+            Test::IsNot => !self.any_value_matches(object, Ordering::is_eq),
+            Test::AtLeast => self.any_value_matches(object, Ordering::is_ge),
+            Test::Below => self.any_value_matches(object, Ordering::is_lt),
         }
     }
 
-    /// As in an index, any sibling and any element of a list may match.
-    fn any(&self, object: &Object, accepts: fn(Ordering) -> bool) -> bool {
+    /// Whether `accepts` holds for the comparison with any value of the column. As in an index, any
+    /// sibling and any element of a JSON array may match.
+    fn any_value_matches(&self, object: &Object, accepts: fn(Ordering) -> bool) -> bool {
         let now_ms = WallTime::now().as_millis();
         let matches = |json: &str| self.compare(json).is_some_and(accepts);
         let mut fields = object
             .siblings
             .iter()
-            .filter_map(|it| pointer::find(&it.live(now_ms)?.1.0, &self.path));
+            .filter_map(|sibling| pointer::find(&sibling.live(now_ms)?.1.0, &self.path));
         fields.any(|json| match serde_json::from_str::<Vec<&RawValue>>(json) {
             Ok(elements) => elements.iter().any(|element| matches(element.get())),
             Err(_) => matches(json),
         })
     }
 
-    /// A typed number compares only with numbers.
+    /// Compares a stored value with the condition's text. If the text is a number, the comparison
+    /// is numeric, and a stored value that is not a number gives `None`.
     fn compare(&self, json: &str) -> Option<Ordering> {
         let stored =
             serde_json::from_str::<String>(json).unwrap_or_else(|_no_string| json.to_owned());
-        match Type::Number.value(&self.text) {
-            Some(typed) => Some(Type::Number.value(&stored)?.cmp(&typed)),
+        match Type::Number.encode_value(&self.text) {
+            Some(entered_number) => Some(Type::Number.encode_value(&stored)?.cmp(&entered_number)),
             None => Some(stored.cmp(&self.text)).filter(|order| json != "null" || order.is_eq()),
         }
     }

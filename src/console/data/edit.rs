@@ -1,5 +1,6 @@
-//! Creates, edits or deletes one key, or resolves its siblings. Each change names the version that
-//! the user saw. If the key has changed since, nothing is written and the page shows both.
+//! Creates, edits or deletes one key, or resolves its concurrent values (siblings). Each change
+//! carries the version that the user saw. If the key has changed since, nothing is written, and the
+//! page shows the stored value beside the user's text.
 
 use askama::Template;
 use axum::extract::State;
@@ -17,7 +18,7 @@ use crate::data::{fields, preview};
 use crate::form;
 use crate::form::stale;
 use crate::form::{Form, is_same_text};
-use crate::page::{Answer, Page, Section, Visit};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::{data, page};
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::{CONTENT_TYPE_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};
@@ -32,55 +33,57 @@ use ringfort_proto::kv::object::{Action, Content};
 use ringfort_runtime::control::edits::ManualChange;
 use ringfort_runtime::error::NodeError;
 
-/// The largest text that the page edits. A larger one must be edited elsewhere and written again.
+/// The size limit for text in the editor. A larger value must be downloaded, edited elsewhere and
+/// written again.
 const EDIT_BYTES_MAX: usize = 24 * 1024;
 
-/// The largest form: the largest value and the longest key with every byte escaped, and the small
-/// fields.
+/// The size limit of a submitted form: the largest value and the longest key with every byte
+/// percent-encoded, plus the small fields.
 pub const FORM_BYTES_MAX: usize = 3 * (VALUE_BYTES_MAX + KEY_BYTES_MAX) + 32 * 1024;
 
 /// The inferred content type of a value that parses as JSON.
-const JSON: &str = "application/json";
+const JSON_CONTENT_TYPE: &str = "application/json";
 /// The inferred content type of any other value.
-const TEXT: &str = "text/plain; charset=utf-8";
+const TEXT_CONTENT_TYPE: &str = "text/plain; charset=utf-8";
 
 /// A form for one value.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Editor {
     pub action: String,
-    /// The URL that the link to cancel leads to.
+    /// The URL of the cancel link.
     pub cancel: String,
-    /// The typed name of a new key, or `None` if the URL names the key.
+    /// The name that the user entered for a new key, or `None` if the URL names the key.
     pub key: Option<String>,
     pub text: String,
     pub content_type: String,
-    /// The typed time to live, counted from the save. If it is empty, the bucket's default applies.
+    /// The time to live that the user entered, counted from the save. If it is empty, the bucket's
+    /// default applies.
     pub ttl: String,
-    /// The rounded time to live that the form opened with. If `ttl` still equals it, the value
-    /// keeps its expiry.
+    /// The rounded time to live that the form showed at first. If `ttl` is unchanged, the value
+    /// keeps its exact expiry time.
     pub ttl_shown: String,
     /// Whether an empty content type is inferred from the text, as JSON or plain text.
     pub infers: bool,
-    /// Whether the lines end in CR LF. Browsers send all line ends that way, so the form remembers
-    /// it.
+    /// Whether the stored value's lines end in CR LF. Browsers submit every line end as CR LF, so
+    /// the form must carry the original style.
     pub crlf: bool,
     /// Whether a save replaces several siblings.
     pub merges: bool,
     /// Why the editor opens empty although a value is stored.
     pub hint: Option<&'static str>,
-    /// The version of the key that the change is based on.
+    /// The version of the key that the user saw.
     pub base: Base,
-    /// The members of a flat JSON object, each with its own input. If this is empty, `text` is
-    /// edited.
+    /// The members of a flat JSON object, each with its own input. If there are none, the form
+    /// edits `text`.
     pub fields: Vec<Field>,
 }
 
-/// Formats a remaining time to live as a user would type it, in the largest unit that leaves two
-/// digits.
+/// Formats a remaining time to live as a user would type it, in the largest unit in which it has at
+/// least two digits.
 fn format_ttl(seconds: u64) -> String {
     let units = [(86_400, "d"), (3600, "h"), (60, "m")];
-    let fits = units.into_iter().find(|(unit, _)| seconds >= 10 * unit);
-    fits.map_or_else(
+    let largest_unit = units.into_iter().find(|(unit, _)| seconds >= 10 * unit);
+    largest_unit.map_or_else(
         || format!("{}s", seconds.max(1)),
         |(unit, name)| format!("{}{name}", seconds.div_ceil(unit)),
     )
@@ -96,23 +99,23 @@ impl Editor {
         }
     }
 
-    /// Returns an editor for sibling `number` of a key, or an empty one if there is no such
-    /// sibling.
-    pub fn of(bucket: &str, key: &Key, value: Option<&Value>, number: usize) -> Self {
+    /// Returns an editor for the key's sibling at `sibling_index`, or an empty editor if there is
+    /// no such sibling.
+    pub fn of(bucket: &str, key: &Key, value: Option<&Value>, sibling_index: usize) -> Self {
         let url = data::key_url(bucket, "key", key.as_bytes());
-        let live = value.and_then(|value| {
-            let sibling = value.object.live(value.now_ms).nth(number)?;
-            let left_s = sibling
+        let live_content = value.and_then(|value| {
+            let sibling = value.object.live(value.now_ms).nth(sibling_index)?;
+            let remaining_ttl_s = sibling
                 .expires_ms
                 .map(|at| at.saturating_sub(value.now_ms) / 1000);
             sibling
                 .live(value.now_ms)
-                .map(|(content_type, body)| (content_type, body, left_s))
+                .map(|(content_type, body)| (content_type, body, remaining_ttl_s))
         });
         let has_siblings = value.is_some_and(|value| value.object.live(value.now_ms).count() > 1);
 
-        let empty = Self {
-            cancel: if live.is_some() {
+        let blank_editor = Self {
+            cancel: if live_content.is_some() {
                 url.clone()
             } else {
                 data::bucket_url(bucket)
@@ -124,19 +127,19 @@ impl Editor {
             ..Self::default()
         };
 
-        let Some((content_type, body, left_s)) = live else {
-            return empty;
+        let Some((content_type, body, remaining_ttl_s)) = live_content else {
+            return blank_editor;
         };
-        let ttl = left_s.map(format_ttl).unwrap_or_default();
-        let empty = Self {
+        let ttl = remaining_ttl_s.map(format_ttl).unwrap_or_default();
+        let blank_editor = Self {
             ttl_shown: ttl.clone(),
             ttl,
-            ..empty
+            ..blank_editor
         };
 
-        match editable(
+        match editable_text(
             &body.0,
-            EDIT_BYTES_MAX.min(data::body_bytes(bucket, key) / 3),
+            EDIT_BYTES_MAX.min(data::body_budget_bytes(bucket, key) / 3),
         ) {
             Ok((text, crlf)) => {
                 let fields = if has_siblings {
@@ -150,12 +153,12 @@ impl Editor {
                     crlf,
                     content_type: content_type.to_owned(),
                     infers: false,
-                    ..empty
+                    ..blank_editor
                 }
             }
             Err(hint) => Self {
                 hint: Some(hint),
-                ..empty
+                ..blank_editor
             },
         }
     }
@@ -178,42 +181,46 @@ impl Editor {
         }
     }
 
-    /// The write that this form asks for, or `None` if it is untouched. A form cannot show every
-    /// value and expiry exactly, so what the user left alone comes from the stored value.
+    /// The write that this form asks for, or `None` if the user changed nothing. A form cannot show
+    /// every value and expiry time exactly, so unchanged parts are taken from the stored value.
     fn change(
         &self,
         target: &EditedKey,
         value: Option<&Value>,
     ) -> Result<Option<(Action, Option<u64>)>, Problem> {
-        let shown = Self::of(&target.bucket, &target.key, value, 0);
-        // A merge always writes, and a stale form must reach the check for conflicts.
-        let edited = if shown.merges || shown.base.state != self.base.state {
+        let initial_form = Self::of(&target.bucket, &target.key, value, 0);
+        // Never skip the write if the form merges siblings, or if it is stale and must fail as a
+        // conflict.
+        let edited_value = if initial_form.merges || initial_form.base.state != self.base.state {
             None
         } else {
             value
         };
-        let Some((stored, left_ms)) = edited.and_then(|value| rewrite(value, 0)) else {
+        let Some((stored_action, remaining_ttl_ms)) =
+            edited_value.and_then(|value| sibling_write(value, 0))
+        else {
             return self.action().map(Some);
         };
 
         let keeps_body = if self.fields.is_empty() {
-            is_same_text(&self.text, &shown.text)
+            is_same_text(&self.text, &initial_form.text)
         } else {
-            self.fields == shown.fields
+            self.fields == initial_form.fields
         };
-        let keeps_content = keeps_body && self.content_type == shown.content_type.trim();
-        let keeps_expiry = self.ttl == self.ttl_shown && self.ttl.is_empty() == left_ms.is_none();
+        let keeps_content = keeps_body && self.content_type == initial_form.content_type.trim();
+        let keeps_expiry =
+            self.ttl == self.ttl_shown && self.ttl.is_empty() == remaining_ttl_ms.is_none();
         if keeps_content && keeps_expiry {
             return Ok(None);
         }
 
         let action = if keeps_content {
-            stored
+            stored_action
         } else {
             self.action()?.0
         };
         let ttl_ms = if keeps_expiry {
-            left_ms
+            remaining_ttl_ms
         } else {
             data::ttl_ms(&self.ttl)?
         };
@@ -232,7 +239,7 @@ impl Editor {
         }
 
         let text = match self.fields.as_slice() {
-            // A browser sends every line end as CR LF, whatever it was.
+            // A browser submits every line end as CR LF, whatever the original was.
             [] if !self.crlf => self.text.replace("\r\n", "\n"),
             [] => self.text.clone(),
             fields => fields::join(fields)
@@ -252,9 +259,9 @@ impl Editor {
             self.content_type.as_str(),
             serde_json::from_str::<IgnoredAny>(&text),
         ) {
-            ("", Ok(_)) if self.infers => JSON,
-            ("", Err(_)) if self.infers => TEXT,
-            (given, Err(error)) if preview::is_json_type(given) => {
+            ("", Ok(_)) if self.infers => JSON_CONTENT_TYPE,
+            ("", Err(_)) if self.infers => TEXT_CONTENT_TYPE,
+            (entered_type, Err(error)) if preview::is_json_type(entered_type) => {
                 return Err(form::invalid(
                     "value",
                     format!(
@@ -262,7 +269,7 @@ impl Editor {
                     ),
                 ));
             }
-            (given, Ok(_) | Err(_)) => given,
+            (entered_type, Ok(_) | Err(_)) => entered_type,
         };
 
         let ttl_ms = data::ttl_ms(&self.ttl)?;
@@ -278,9 +285,9 @@ impl Editor {
     }
 }
 
-/// The write that stores one of a key's live values again, with the rest of its lifetime.
-fn rewrite(value: &Value, number: usize) -> Option<(Action, Option<u64>)> {
-    let sibling = value.object.live(value.now_ms).nth(number)?;
+/// The write that stores one of a key's live siblings again, with its remaining time to live.
+fn sibling_write(value: &Value, sibling_index: usize) -> Option<(Action, Option<u64>)> {
+    let sibling = value.object.live(value.now_ms).nth(sibling_index)?;
     let Content::Value { content_type, body } = &sibling.content else {
         return None;
     };
@@ -299,11 +306,11 @@ fn rewrite(value: &Value, number: usize) -> Option<(Action, Option<u64>)> {
 
 /// Returns a value's text and whether its lines end in CR LF. Fails with a hint for the user if the
 /// value is too long, or if a browser would not send it back unchanged.
-fn editable(bytes: &[u8], bytes_max: usize) -> Result<(String, bool), &'static str> {
+fn editable_text(bytes: &[u8], bytes_max: usize) -> Result<(String, bool), &'static str> {
     if bytes.len() > bytes_max {
-        return Err(TOO_LONG);
+        return Err(TOO_LONG_HINT);
     }
-    let text = std::str::from_utf8(bytes).map_err(|_bytes| NO_TEXT)?;
+    let text = std::str::from_utf8(bytes).map_err(|_bytes| NOT_TEXT_HINT)?;
 
     let line_count = text.matches('\n').count();
     let crlf_count = text.matches("\r\n").count();
@@ -312,21 +319,21 @@ fn editable(bytes: &[u8], bytes_max: usize) -> Result<(String, bool), &'static s
     let is_invisible =
         |character: char| character.is_control() && !matches!(character, '\n' | '\r' | '\t');
     if !line_ends_survive || text.contains(is_invisible) {
-        return Err(NO_TEXT);
+        return Err(NOT_TEXT_HINT);
     }
 
     if Verbatim::escaped_len(text) > bytes_max {
-        return Err(TOO_LONG);
+        return Err(TOO_LONG_HINT);
     }
     Ok((text.to_owned(), crlf_count > 0))
 }
 
-const TOO_LONG: &str = "The stored value is too long to edit here. If you type and save, your text replaces all of it. \
+const TOO_LONG_HINT: &str = "The stored value is too long to edit here. If you type and save, your text replaces all of it. \
     To change a part, download it, edit the file, and write it with one of the programs below.";
 
-const NO_TEXT: &str = "The stored value cannot be edited as text. If you type and save, your text replaces all of it.";
+const NOT_TEXT_HINT: &str = "The stored value cannot be edited as text. If you type and save, your text replaces all of it.";
 
-/// A page with only an editor, for a new key or for one that cannot be read now.
+/// A page with only an editor, for a new key or for a key that cannot be read at the moment.
 #[derive(Template)]
 #[template(path = "data/new_key.html")]
 struct EditorPage {
@@ -338,7 +345,12 @@ struct EditorPage {
 }
 
 impl EditorPage {
-    fn new(node: &Node, visit: &Visit, bucket: &str, editor: Editor) -> Result<Self, NodeError> {
+    fn new(
+        node: &Node,
+        visit: &RequestContext,
+        bucket: &str,
+        editor: Editor,
+    ) -> Result<Self, NodeError> {
         Ok(Self {
             page: Page::new(
                 node,
@@ -358,7 +370,11 @@ impl EditorPage {
     }
 }
 
-pub async fn show_new_key(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn show_new_key(
+    State(node): State<Node>,
+    visit: RequestContext,
+    uri: Uri,
+) -> HandlerResult {
     let bucket = data::bucket_of(&uri)?;
     let url = data::bucket_url(&bucket);
     let kind = node.control.find_bucket(&bucket).await?.definition.kind;
@@ -379,7 +395,12 @@ pub async fn show_new_key(State(node): State<Node>, visit: Visit, uri: Uri) -> A
 }
 
 /// `POST /data/{bucket}/new`: creates the key that the form names.
-pub async fn create(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+pub async fn create(
+    State(node): State<Node>,
+    visit: RequestContext,
+    uri: Uri,
+    form: Form,
+) -> HandlerResult {
     let key = Key::new(form.text("key").into()).map_err(|error| form::invalid("key", error))?;
     let target = EditedKey {
         bucket: data::bucket_of(&uri)?,
@@ -387,50 +408,63 @@ pub async fn create(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
     };
     let change = Editor::from_form(&form, String::new(), String::new()).action()?;
 
-    // A deleted key still has a context, which the new value needs to replace the tombstone.
-    let before = target.read(&node).await?;
+    // A deleted key still has a causal context. The write must carry it to replace the tombstone.
+    let old_value = target.read(&node).await?;
     let base = Base {
         state: String::new(),
-        context: Base::of(before.as_ref()).context,
+        context: Base::of(old_value.as_ref()).context,
     };
     match store(&node, &visit, &target, change, &base).await {
-        Err(error) if data::is_conflict(&error) => Err(form::name_is_taken(
+        Err(error) if data::is_conflict(&error) => Err(form::name_taken_error(
             "key",
             &data::shown_short(target.key.as_bytes()),
         )
-        .in_field("key")
+        .with_field("key")
         .into()),
-        stored => Ok(stored.map(|()| target.redirect("saved"))?),
+        result => Ok(result.map(|()| target.redirect("saved"))?),
     }
 }
 
-/// `POST /data/{bucket}/key`: saves the editor. The key is in the URL, which can carry any bytes.
-pub async fn save(State(node): State<Node>, visit: Visit, parts: Parts, form: Form) -> Answer {
+/// `POST /data/{bucket}/key`: saves the editor's form. The key is in the URL, because a URL can
+/// carry any bytes.
+pub async fn save(
+    State(node): State<Node>,
+    visit: RequestContext,
+    parts: Parts,
+    form: Form,
+) -> HandlerResult {
     let target = EditedKey::of(&parts)?;
     let editor = Editor::from_form(&form, target.url(), target.url());
 
-    let saved = async {
+    let save_future = async {
         let value = target.read(&node).await?;
         let Some(change) = editor.change(&target, value.as_ref())? else {
             return Ok("same");
         };
-        let stored = store(&node, &visit, &target, change, &editor.base).await;
-        stored
+        let result = store(&node, &visit, &target, change, &editor.base).await;
+        result
             .map(|()| "saved")
-            .map_err(|error| explain(error, SAVE_AGAIN))
+            .map_err(|error| to_problem(error, SAVE_AGAIN_ADVICE))
     };
-    match Box::pin(saved).await {
-        Ok(done) => Ok(target.redirect(done)),
-        Err(problem) => Box::pin(target.refuse(&node, &visit, &parts, problem, Some(editor))).await,
+    match Box::pin(save_future).await {
+        Ok(message_key) => Ok(target.redirect(message_key)),
+        Err(problem) => {
+            Box::pin(target.show_refusal(&node, &visit, &parts, problem, Some(editor))).await
+        }
     }
 }
 
-/// `POST /data/{bucket}/keep`: writes one sibling again with the context of all, which drops the
-/// others.
-pub async fn keep(State(node): State<Node>, visit: Visit, parts: Parts, form: Form) -> Answer {
+/// `POST /data/{bucket}/keep`: keeps one sibling. It is written again with the causal context of
+/// all siblings, which drops the others.
+pub async fn keep(
+    State(node): State<Node>,
+    visit: RequestContext,
+    parts: Parts,
+    form: Form,
+) -> HandlerResult {
     let target = EditedKey::of(&parts)?;
     let base = Base::from_form(&form);
-    let Ok(number) = form.text("sibling").parse::<usize>() else {
+    let Ok(sibling_index) = form.text("sibling").parse::<usize>() else {
         return Err(Problem::bad_request(
             "bad_form",
             "which value to keep is not a number; nothing was changed",
@@ -440,8 +474,10 @@ pub async fn keep(State(node): State<Node>, visit: Visit, parts: Parts, form: Fo
 
     let value = target.read(&node).await?;
     let current = Base::of(value.as_ref());
-    let chosen = value.as_ref().and_then(|value| rewrite(value, number));
-    // A sibling's number is valid only for the state that the user saw.
+    let chosen = value
+        .as_ref()
+        .and_then(|value| sibling_write(value, sibling_index));
+    // A sibling's index is valid only if the key has not changed since the user saw it.
     let chosen = if base.state == current.state {
         chosen
     } else {
@@ -449,7 +485,7 @@ pub async fn keep(State(node): State<Node>, visit: Visit, parts: Parts, form: Fo
     };
     let Some((action, ttl_ms)) = chosen else {
         return target
-            .refuse(&node, &visit, &parts, conflict(""), None)
+            .show_refusal(&node, &visit, &parts, conflict(""), None)
             .await;
     };
 
@@ -457,31 +493,39 @@ pub async fn keep(State(node): State<Node>, visit: Visit, parts: Parts, form: Fo
         Ok(()) => Ok(target.redirect("kept")),
         Err(error) => {
             target
-                .refuse(&node, &visit, &parts, explain(error, ""), None)
+                .show_refusal(&node, &visit, &parts, to_problem(error, ""), None)
                 .await
         }
     }
 }
 
-pub async fn delete(State(node): State<Node>, visit: Visit, parts: Parts, form: Form) -> Answer {
+pub async fn delete(
+    State(node): State<Node>,
+    visit: RequestContext,
+    parts: Parts,
+    form: Form,
+) -> HandlerResult {
     let target = EditedKey::of(&parts)?;
     let base = Base::from_form(&form);
 
     match store(&node, &visit, &target, (Action::Delete, None), &base).await {
-        Ok(()) => Ok(page::see_done(&data::bucket_url(&target.bucket), "deleted")),
+        Ok(()) => Ok(page::redirect_with_success(
+            &data::bucket_url(&target.bucket),
+            "deleted",
+        )),
         Err(error) => {
             target
-                .refuse(&node, &visit, &parts, explain(error, ""), None)
+                .show_refusal(&node, &visit, &parts, to_problem(error, ""), None)
                 .await
         }
     }
 }
 
-/// Deletes one key of a selection, if its values are still those of `state`. A key that is already
-/// gone is no failure.
+/// Deletes one of the keys that the user selected, if its values still match `state`, which
+/// identifies the values that the user saw. A key that is already deleted counts as success.
 pub(super) async fn delete_unchanged(
     node: &Node,
-    visit: &Visit,
+    visit: &RequestContext,
     bucket: &str,
     key: &Key,
     state: String,
@@ -516,27 +560,27 @@ impl EditedKey {
 
     async fn read(&self, node: &Node) -> Result<Option<Value>, NodeError> {
         let options = ReadOptions::default();
-        node.keys.get(&self.bucket, &self.key, options).await
+        node.kv.get(&self.bucket, &self.key, options).await
     }
 
     fn url(&self) -> String {
         data::key_url(&self.bucket, "key", self.key.as_bytes())
     }
 
-    fn redirect(&self, done: &str) -> Response {
-        page::see_done(&self.url(), done)
+    fn redirect(&self, message_key: &str) -> Response {
+        page::redirect_with_success(&self.url(), message_key)
     }
 
-    /// Shows a refusal beside the key's present values. After a conflict, the editor builds on
-    /// those.
-    async fn refuse(
+    /// Shows `problem` beside the key's current values. The editor is rebased on those values, so
+    /// saving again after a conflict overwrites them.
+    async fn show_refusal(
         &self,
         node: &Node,
-        visit: &Visit,
+        visit: &RequestContext,
         parts: &Parts,
         problem: Problem,
         editor: Option<Editor>,
-    ) -> Answer {
+    ) -> HandlerResult {
         let value = match (self.read(node).await, &editor) {
             (Ok(value), _) => value,
             (Err(_), None) => return Err(problem.into()),
@@ -567,7 +611,7 @@ impl EditedKey {
 
 async fn store(
     node: &Node,
-    visit: &Visit,
+    visit: &RequestContext,
     target: &EditedKey,
     (action, ttl_ms): (Action, Option<u64>),
     base: &Base,
@@ -586,7 +630,7 @@ async fn store(
         ManualChange::EditValue
     };
 
-    node.keys
+    node.kv
         .put_unchanged(bucket, key, action, base.state.clone(), options)
         .await?;
     node.control
@@ -595,17 +639,17 @@ async fn store(
     Ok(())
 }
 
-const SAVE_AGAIN: &str =
+const SAVE_AGAIN_ADVICE: &str =
     " Your text is still in the form: if you save it now, it replaces what is there.";
 
 fn conflict(advice: &str) -> Problem {
     let detail = format!(
         "Somebody changed this key after you opened it. Nothing was written: this page shows what is there now.{advice}"
     );
-    Problem::new(StatusCode::CONFLICT, stale::CONFLICT, detail)
+    Problem::new(StatusCode::CONFLICT, stale::CONFLICT_CODE, detail)
 }
 
-fn explain(error: NodeError, advice: &str) -> Problem {
+fn to_problem(error: NodeError, advice: &str) -> Problem {
     if data::is_conflict(&error) {
         conflict(advice)
     } else {
@@ -615,18 +659,21 @@ fn explain(error: NodeError, advice: &str) -> Problem {
 
 #[cfg(test)]
 mod tests {
-    use super::{Editor, editable};
+    use super::{Editor, editable_text};
     use crate::form::Form;
     use ringfort_proto::kv::object::Action;
 
     #[test]
-    fn only_text_that_a_browser_gives_back_unchanged_is_edited() {
-        assert_eq!(editable(b"a\nb\t", 99), Ok(("a\nb\t".to_owned(), false)));
+    fn only_text_that_a_browser_submits_unchanged_is_editable() {
         assert_eq!(
-            editable(b"a\r\nb\r\n", 99),
+            editable_text(b"a\nb\t", 99),
+            Ok(("a\nb\t".to_owned(), false))
+        );
+        assert_eq!(
+            editable_text(b"a\r\nb\r\n", 99),
             Ok(("a\r\nb\r\n".to_owned(), true))
         );
-        for changed in [
+        for uneditable in [
             &b"a\rb"[..],
             b"a\r\nb\n",
             b"\0",
@@ -635,22 +682,25 @@ mod tests {
             &[b'x'; 100],
             &[b'<'; 30],
         ] {
-            assert!(editable(changed, 99).is_err());
+            assert!(editable_text(uneditable, 99).is_err());
         }
     }
 
     #[test]
-    fn what_is_typed_is_checked_before_anything_is_written() {
+    fn the_form_is_validated_and_converted_to_a_write() {
         let action = |form: &str| {
             Editor::from_form(&Form::parse(form).unwrap(), String::new(), String::new()).action()
         };
-        let stored = |form: &str| match action(form).unwrap().0 {
+        let stored_body = |form: &str| match action(form).unwrap().0 {
             Action::Put { body, .. } => body.0,
             Action::Delete | Action::Patch(_) => unreachable!(),
         };
-        assert_eq!(stored("value=a%0D%0Ab&content_type=text/plain"), "a\nb");
         assert_eq!(
-            stored("value=a%0D%0Ab&content_type=text/plain&lines=crlf"),
+            stored_body("value=a%0D%0Ab&content_type=text/plain"),
+            "a\nb"
+        );
+        assert_eq!(
+            stored_body("value=a%0D%0Ab&content_type=text/plain&lines=crlf"),
             "a\r\nb"
         );
         assert!(
@@ -662,17 +712,20 @@ mod tests {
         assert!(action("value=1&content_type=a%0Ab").is_err());
         assert!(action("value=1&ttl=5").unwrap_err().detail.contains("unit"));
         assert_eq!(action("value=1&ttl=5s").unwrap().1, Some(5000));
-        let stored_as = |form: &str| match action(form).unwrap().0 {
+        let stored_content_type = |form: &str| match action(form).unwrap().0 {
             Action::Put { content_type, .. } => content_type,
             Action::Delete | Action::Patch(_) => unreachable!(),
         };
-        assert_eq!(stored_as("value=%7B%7D&infers=yes"), "application/json");
         assert_eq!(
-            stored_as("value=hello&infers=yes"),
+            stored_content_type("value=%7B%7D&infers=yes"),
+            "application/json"
+        );
+        assert_eq!(
+            stored_content_type("value=hello&infers=yes"),
             "text/plain; charset=utf-8"
         );
         assert_eq!(
-            stored_as("value=%7B%7D"),
+            stored_content_type("value=%7B%7D"),
             "",
             "a value without a type stays so"
         );

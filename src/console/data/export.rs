@@ -1,11 +1,11 @@
-//! `/data/{bucket}/about/export`: a bucket as a download. Unlike the API's export, a refusal is
-//! shown on the bucket's page.
+//! `/data/{bucket}/about/export`: downloads a bucket. Unlike the API's export, this route shows an
+//! error on the bucket's page.
 
 use axum::extract::State;
 use axum::http::Uri;
 
 use crate::data;
-use crate::page::Answer;
+use crate::page::HandlerResult;
 use ringfort_http::attachment;
 use ringfort_http::query::{self, Query};
 use ringfort_node::Node;
@@ -14,7 +14,7 @@ use ringfort_transfer::export::table::CsvStyle;
 
 pub const PATH: &str = "/data/{bucket}/about/export";
 
-pub async fn download(State(node): State<Node>, uri: Uri) -> Answer {
+pub async fn download(State(node): State<Node>, uri: Uri) -> HandlerResult {
     let bucket = data::bucket_of(&uri)?;
     let query = Query::parse(&uri, &["as", "spreadsheet"])?;
     let for_spreadsheet = query.flag("spreadsheet")?;

@@ -1,5 +1,5 @@
-//! Converts a flat JSON object to the fields of a form and back. The names, their order, and
-//! whether a value is a string are preserved.
+//! Converts a flat JSON object to the fields of a form and back. The conversion preserves the
+//! member names, their order, and whether each value is a string.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -22,14 +22,14 @@ pub struct Field {
     pub is_text: bool,
 }
 
-/// Members in their order, as they were written. A map type would hide repeated names, which a form
-/// must not merge.
+/// The members of a JSON object, in their original order and spelling. A map type would hide
+/// duplicate names, which a form must not merge.
 pub(super) struct Members(pub Vec<(String, Box<RawValue>)>);
 
 impl<'de> Deserialize<'de> for Members {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct InOrder;
-        impl<'de> Visitor<'de> for InOrder {
+        struct MembersVisitor;
+        impl<'de> Visitor<'de> for MembersVisitor {
             type Value = Members;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -44,12 +44,12 @@ impl<'de> Deserialize<'de> for Members {
                 Ok(Members(members))
             }
         }
-        deserializer.deserialize_map(InOrder)
+        deserializer.deserialize_map(MembersVisitor)
     }
 }
 
-/// Returns the fields of a value. The list is empty if the value is no flat object, or if a form
-/// would alter it.
+/// Returns the fields of a value. The list is empty if the value is not a flat object, or if a
+/// round trip through a form would alter it.
 pub fn of(text: &str) -> Vec<Field> {
     let members = serde_json::from_str::<Members>(text)
         .map(|members| members.0)
@@ -95,7 +95,7 @@ pub fn from_form(form: &Form) -> Vec<Field> {
         .collect()
 }
 
-/// A field that is not a string no longer holds a number, a boolean or null.
+/// The error for a field that held a number, a boolean or null, and was edited into something else.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{name}: \"{value}\" is not a number, true, false or null, as it was before. To store something else, edit it as text."
@@ -105,7 +105,7 @@ pub struct InvalidField {
     value: String,
 }
 
-/// Serializes the fields as a JSON object. Fails at the first invalid one.
+/// Serializes the fields as a JSON object. Fails at the first invalid field.
 pub fn join(fields: &[Field]) -> Result<String, InvalidField> {
     let quoted = |text: &str| Value::from(text).to_string();
     let member = |field: &Field| {
@@ -145,7 +145,7 @@ mod tests {
     use crate::form::Form;
 
     #[test]
-    fn an_object_survives_its_form_and_numbers_stay_as_they_were_written() {
+    fn a_flat_object_round_trips_through_a_form_with_its_number_formatting() {
         let text =
             r#"{"name":"Frankfurt \"Main\"","runways":1.50,"open":true,"id":"007","none":null}"#;
         let fields = of(text);
@@ -154,7 +154,7 @@ mod tests {
             [true, false, false, true, false]
         );
         assert_eq!(join(&fields).as_deref(), Ok(text));
-        for other in [
+        for unsupported in [
             "[1]",
             "12",
             "{\"a\":{}}",
@@ -164,12 +164,12 @@ mod tests {
             "{}",
             "no",
         ] {
-            assert!(of(other).is_empty(), "{other}");
+            assert!(of(unsupported).is_empty(), "{unsupported}");
         }
     }
 
     #[test]
-    fn a_number_that_is_none_any_more_is_named() {
+    fn the_error_names_a_numeric_field_that_no_longer_holds_a_number() {
         let form = Form::parse("name=runways&field=12a&kind=json&name=city&field=R%26D&kind=text")
             .unwrap();
         let mut fields = from_form(&form);

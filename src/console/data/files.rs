@@ -1,4 +1,5 @@
-//! The bucket page of a file bucket, which lists, uploads and deletes files. Downloads use the API.
+//! The page of a bucket that stores files. It lists, uploads and deletes files; downloads go
+//! through the API.
 
 use askama::Template;
 use axum::extract::State;
@@ -6,7 +7,7 @@ use axum::http::Uri;
 
 use crate::form;
 use crate::form::Form;
-use crate::page::{Answer, Page, Section, Visit};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::upload::Upload;
 use crate::{data, page};
 use ringfort_base::limits::PAGE_ROWS_MAX;
@@ -17,12 +18,12 @@ use ringfort_kv::list::Range;
 use ringfort_node::Node;
 use ringfort_proto::files::{Precondition, Version};
 use ringfort_proto::kv::key::Key;
-use ringfort_proto::kv::rows::Way;
+use ringfort_proto::kv::rows::ScanOrder;
 use ringfort_runtime::control::edits::ManualChange;
 use ringfort_runtime::error::NodeError;
 
-pub const UPLOAD: &str = "/data/{bucket}/upload";
-pub const DELETE: &str = "/data/{bucket}/delete-file";
+pub const UPLOAD_PATH: &str = "/data/{bucket}/upload";
+pub const DELETE_FILE_PATH: &str = "/data/{bucket}/delete-file";
 
 /// A size budget for the table's rows, which keeps a page within 150 KiB even with long keys.
 const ROWS_BYTES_MAX: usize = 48 * 1024;
@@ -43,16 +44,16 @@ struct FilesPage {
     url: String,
     prefix: String,
     /// The success message to display, or empty.
-    done: &'static str,
+    success_message: &'static str,
     rows: Vec<FileRow>,
-    first: Option<String>,
-    next: Option<String>,
+    first_url: Option<String>,
+    next_url: Option<String>,
 }
 
 struct FileRow {
     name: String,
-    /// The key, escaped for a URL.
-    escaped: String,
+    /// The key, percent-encoded for a URL.
+    escaped_key: String,
     /// The name under which a browser saves the file.
     saved_as: String,
     size: u64,
@@ -64,7 +65,7 @@ impl FileRow {
     fn new(key: &[u8], version: &Version) -> Self {
         Self {
             name: data::shown_short(key),
-            escaped: data::escape(key),
+            escaped_key: data::escape(key),
             saved_as: data::shown_short(key.rsplit(|byte| *byte == b'/').next().unwrap_or(key)),
             size: version.size,
             sha256: codec::hex(&version.sha256),
@@ -73,47 +74,54 @@ impl FileRow {
     }
 }
 
-/// `GET /data/{bucket}` of a file bucket.
-pub async fn list(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answer {
+/// Handles `GET /data/{bucket}` if the bucket stores files.
+pub async fn list(node: &Node, visit: &RequestContext, uri: &Uri, bucket: String) -> HandlerResult {
     let query = Query::parse(uri, &["prefix", "after", "done"])?;
-    let bytes = |name| query.bytes(name).unwrap_or_default().to_vec();
-    let listed = FilesPage::read(node, visit, bucket, bytes("prefix"), bytes("after")).await?;
+    let parameter_bytes = |name| query.bytes(name).unwrap_or_default().to_vec();
+    let files_page = FilesPage::read(
+        node,
+        visit,
+        bucket,
+        parameter_bytes("prefix"),
+        parameter_bytes("after"),
+    )
+    .await?;
     page::render(&FilesPage {
-        done: page::done_of(&query, SUCCESS_MESSAGES)?,
-        ..listed
+        success_message: page::success_message_of(&query, SUCCESS_MESSAGES)?,
+        ..files_page
     })
 }
 
 impl FilesPage {
     async fn read(
         node: &Node,
-        visit: &Visit,
+        visit: &RequestContext,
         bucket: String,
         prefix: Vec<u8>,
         after: Vec<u8>,
     ) -> Result<Self, NodeError> {
         let url = data::bucket_url(&bucket);
         let list_url = format!("{url}?prefix={}", data::escape(&prefix));
-        let first = (!after.is_empty()).then(|| list_url.clone());
+        let first_url = (!after.is_empty()).then(|| list_url.clone());
         let range = Range {
             prefix: prefix.clone(),
             after,
-            way: Way::Forward,
+            direction: ScanOrder::Forward,
         };
-        let found = node
+        let file_list = node
             .files
             .list(&node.files.bucket(&bucket).await?, range, PAGE_ROWS_MAX)
             .await?;
 
-        let mut next = found.next;
+        let mut next_key = file_list.next;
         let mut rows = Vec::new();
-        let mut bytes = 0;
-        for (file, version) in &found.files {
+        let mut html_bytes = 0;
+        for (file, version) in &file_list.files {
             let row = FileRow::new(file.key().as_bytes(), version);
-            bytes += ROW_MARKUP_BYTES + 2 * (row.escaped.len() + row.name.len());
+            html_bytes += ROW_MARKUP_BYTES + 2 * (row.escaped_key.len() + row.name.len());
             rows.push(row);
-            if bytes > ROWS_BYTES_MAX && rows.len() < found.files.len() {
-                next = Some(file.key().as_bytes().to_vec());
+            if html_bytes > ROWS_BYTES_MAX && rows.len() < file_list.files.len() {
+                next_key = Some(file.key().as_bytes().to_vec());
                 break;
             }
         }
@@ -123,21 +131,21 @@ impl FilesPage {
             bucket,
             url,
             prefix: String::from_utf8(prefix).unwrap_or_default(),
-            done: "",
+            success_message: "",
             rows,
-            first,
-            next: next.map(|key| format!("{list_url}&after={}", data::escape(&key))),
+            first_url,
+            next_url: next_key.map(|key| format!("{list_url}&after={}", data::escape(&key))),
         })
     }
 }
 
 pub async fn upload(
     State(node): State<Node>,
-    visit: Visit,
+    visit: RequestContext,
     uri: Uri,
     form: Form,
     upload: Upload,
-) -> Answer {
+) -> HandlerResult {
     let bucket = &data::bucket_of(&uri)?;
     if upload.file_name().is_empty() {
         return Err(form::invalid("file", "choose a file first").into());
@@ -157,10 +165,10 @@ pub async fn upload(
     let key = Key::new(key.into_bytes()).map_err(NodeError::from)?;
 
     // A line pasted from `sha256sum` has the file's name after the digest.
-    let malformed = || form::invalid("sha256", "a SHA-256 has 64 hexadecimal digits");
+    let malformed_digest_error = || form::invalid("sha256", "a SHA-256 has 64 hexadecimal digits");
     let sha256 = form.text("sha256").split_whitespace().next();
     let sha256 = sha256
-        .map(|hex| codec::from_hex(&hex.to_ascii_lowercase()).ok_or_else(malformed))
+        .map(|hex| codec::from_hex(&hex.to_ascii_lowercase()).ok_or_else(malformed_digest_error))
         .transpose()?;
     let options = UploadOptions {
         content_type: upload.content_type(),
@@ -169,24 +177,32 @@ pub async fn upload(
     };
 
     let file = node.files.bucket(bucket).await?.file(key.clone());
-    let old = node.file_changes.version_before(&visit.caller, &file).await;
+    let old_version = node.file_changes.version_before(&visit.caller, &file).await;
     let version = node
         .files
         .begin_upload(&visit.caller, file.clone(), options)
         .await?
-        .receive(upload.file())
+        .receive(upload.stream_file())
         .await?;
 
     node.file_changes
-        .record(&visit.caller, &file, old, Some(&version))
+        .record(&visit.caller, &file, old_version, Some(&version))
         .await;
     node.control
         .audit_manual_change(&visit.caller, ManualChange::UploadFile, bucket, &key)
         .await;
-    Ok(page::see_done(&data::bucket_url(bucket), "stored"))
+    Ok(page::redirect_with_success(
+        &data::bucket_url(bucket),
+        "stored",
+    ))
 }
 
-pub async fn delete(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+pub async fn delete(
+    State(node): State<Node>,
+    visit: RequestContext,
+    uri: Uri,
+    form: Form,
+) -> HandlerResult {
     let bucket = data::bucket_of(&uri)?;
     let key = data::key_of(&Query::parse(&uri, &["k"])?)?;
 
@@ -195,8 +211,8 @@ pub async fn delete(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
         if_absent: false,
     };
     let file = node.files.bucket(&bucket).await?.file(key.clone());
-    let deleted = node.files.delete(&file, precondition, None).await;
-    deleted.map_err(|error| {
+    let delete_result = node.files.delete(&file, precondition, None).await;
+    delete_result.map_err(|error| {
         data::explain_conflict(
             error,
             "the file has changed since this page was loaded; nothing was deleted",
@@ -206,5 +222,8 @@ pub async fn delete(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
     node.control
         .audit_manual_change(&visit.caller, ManualChange::DeleteFile, &bucket, &key)
         .await;
-    Ok(page::see_done(&data::bucket_url(&bucket), "deleted"))
+    Ok(page::redirect_with_success(
+        &data::bucket_url(&bucket),
+        "deleted",
+    ))
 }

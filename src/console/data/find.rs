@@ -1,5 +1,5 @@
-//! Filters the table of keys by a column. It uses the column's index if that finds something, and
-//! otherwise scans values for a limited time.
+//! Filters the table of keys by a column. The search uses the column's index if that gives a match,
+//! and otherwise scans values for a limited time.
 
 use std::time::Duration;
 
@@ -9,22 +9,25 @@ use crate::data::table::{self, COLUMNS_MAX};
 use ringfort_base::search::Phrase;
 use ringfort_base::time::{SteadyTime, WallTime};
 use ringfort_features::indexes::query::Query;
-use ringfort_kv::list::{Bounds, Found, PAGE_VALUE_BYTES, Range};
+use ringfort_kv::list::{Bounds, PAGE_VALUE_BYTES, Range, ResultPage};
 use ringfort_node::Node;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::index::Type;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::pointer;
-use ringfort_proto::kv::rows::Way;
+use ringfort_proto::kv::rows::ScanOrder;
 use ringfort_runtime::error::NodeError;
 use serde_json::Value;
 
-/// The column name that searches all columns.
+/// The special column name that selects a search in all columns.
 pub const ANY: &str = "*";
-/// A page whose further conditions reject most hits of the index ends after this long.
+/// How long one page may keep reading from an index while the additional conditions reject most
+/// matches.
 const FILTERING_TIME_MAX: Duration = Duration::from_secs(2);
+/// A column with a longer name is not offered for a search.
 const NAME_BYTES_MAX: usize = 64;
-/// Values that are read to find the columns of a bucket that no table was imported into.
+/// The number of values that are read to discover a bucket's columns, if no import has recorded
+/// them.
 const SAMPLE_VALUES: usize = 10;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,35 +47,36 @@ impl Column {
     }
 }
 
-/// Returns the searchable columns: those of the bucket's imports or else of its first values, and
-/// those that have an index.
+/// Returns the searchable columns: the columns that imports recorded (or else the fields of the
+/// first values), plus every column that has an index.
 pub async fn columns(node: &Node, bucket: &str) -> Result<Vec<Column>, NodeError> {
     let Bucket {
         id, columns: names, ..
     } = node.control.find_bucket(bucket).await?;
-    let mut all: Vec<_> = names
+    let mut searchable: Vec<_> = names
         .into_iter()
         .take(COLUMNS_MAX)
         .map(|name| Column::of(&[name]))
         .collect();
 
-    if all.is_empty() {
+    if searchable.is_empty() {
         let range = Range {
             prefix: Vec::new(),
             after: Vec::new(),
-            way: Way::Forward,
+            direction: ScanOrder::Forward,
         };
-        // These are only suggestions, and the page of indexes must open without a quorum too.
+        // Ignore a failure. The columns are only suggestions, and the indexes page must also open
+        // without a quorum.
         if let Ok(found) = node
-            .keys
+            .kv
             .list_between(bucket, range, Bounds::default(), SAMPLE_VALUES, true)
             .await
         {
-            all = table::columns(&listing::entries(&found), None).0;
+            searchable = table::columns(&listing::entries(&found), None).0;
         }
     }
 
-    all.retain(|column| !column.path.is_empty() && column.name.len() <= NAME_BYTES_MAX);
+    searchable.retain(|column| !column.path.is_empty() && column.name.len() <= NAME_BYTES_MAX);
     for path in node
         .control
         .state()
@@ -82,11 +86,11 @@ pub async fn columns(node: &Node, bucket: &str) -> Result<Vec<Column>, NodeError
         .filter_map(|index| pointer::of_field(&index.field).ok())
     {
         let column = Column::of(&path);
-        if !all.contains(&column) {
-            all.push(column);
+        if !searchable.contains(&column) {
+            searchable.push(column);
         }
     }
-    Ok(all)
+    Ok(searchable)
 }
 
 /// The search that the user has entered.
@@ -96,12 +100,13 @@ pub struct Filter<'f> {
     /// The path of the column to search, or `None` for any column.
     pub path: Option<&'f [String]>,
     pub text: &'f str,
-    /// The prefix of the keys that a scan reads.
+    /// A scan reads only the keys with this prefix.
     pub prefix: &'f [u8],
     pub conditions: &'f [Condition],
-    /// Where the previous page ended: a key after a scan, and otherwise a position in the index.
+    /// Where the previous page ended: a key for a scan, or a position in the index.
     pub after: Option<&'f [u8]>,
-    pub scans: bool,
+    /// Whether to scan even if the column has an index.
+    pub forces_scan: bool,
 }
 
 /// How the rows were found.
@@ -114,42 +119,44 @@ pub enum Method {
     Scan(u64),
 }
 
-/// A text that the user has typed, or has copied from a cell.
+/// A search for a text that the user has typed, or has copied from a table cell.
 pub struct TextSearch {
     phrase: Phrase,
-    /// Whether it is written as a cell shows a value that is no plain string: `19.90`, `["a"]`,
-    /// `null`, or with escapes.
-    is_notation: bool,
+    /// Whether the text resembles the way a cell displays something other than a plain string:
+    /// `19.90`, `["a"]`, `null`, or text with escapes.
+    is_cell_notation: bool,
 }
 
 impl TextSearch {
-    pub fn new(typed: &str) -> Self {
-        // A long cell is cut.
-        let text = typed.trim().trim_end_matches('…');
+    pub fn new(input: &str) -> Self {
+        // A text that was copied from a truncated cell ends in an ellipsis.
+        let text = input.trim().trim_end_matches('…');
         let is_decimal = text.contains(['.', 'e', 'E']) && text.parse::<f64>().is_ok();
 
         Self {
-            phrase: Phrase::new(if text.is_empty() { typed } else { text }),
-            is_notation: is_decimal || text == "null" || text.contains(['[', '{', '\\']),
+            phrase: Phrase::new(if text.is_empty() { input } else { text }),
+            is_cell_notation: is_decimal || text == "null" || text.contains(['[', '{', '\\']),
         }
     }
 
-    /// Whether a value, or its field at this path, has the text.
+    /// Whether the field at `path` contains the text, in any sibling. An empty path means the whole
+    /// value.
     pub fn is_in(&self, object: &Object, path: &[String]) -> bool {
         let now_ms = WallTime::now().as_millis();
-        let mut found = object
+        let mut fields = object
             .siblings
             .iter()
             .filter_map(|sibling| pointer::find(&sibling.live(now_ms)?.1.0, path));
-        found.any(|json| self.is_in_json(json))
+        fields.any(|json| self.is_in_json(json))
     }
 
     fn is_in_json(&self, json: &str) -> bool {
         let Ok(value) = serde_json::from_str(json) else {
             return self.is_in_text(json);
         };
-        // Other texts are not searched in the JSON as it is written, where they would match names.
-        self.is_in_value(&value) || (self.is_notation && self.phrase.is_in(json))
+        // Search the raw JSON only for cell notation, because an ordinary word would match member
+        // names there.
+        self.is_in_value(&value) || (self.is_cell_notation && self.phrase.is_in(json))
     }
 
     fn is_in_value(&self, value: &Value) -> bool {
@@ -166,7 +173,7 @@ impl TextSearch {
         if self.phrase.is_in(text) {
             return true;
         }
-        if !self.is_notation {
+        if !self.is_cell_notation {
             return false;
         }
 
@@ -193,8 +200,8 @@ impl Filter<'_> {
     }
 
     fn query(&self, index: String, of_type: Type, limit: usize) -> Query {
-        let given = |text: &str| Some(text.trim().to_owned()).filter(|text| !text.is_empty());
-        let all = Query {
+        let non_empty = |text: &str| Some(text.trim().to_owned()).filter(|text| !text.is_empty());
+        let base_query = Query {
             index,
             after: self.after.map(<[u8]>::to_vec),
             limit,
@@ -204,32 +211,31 @@ impl Filter<'_> {
 
         match (of_type, self.text.split_once("..")) {
             (Type::Text, _) => Query {
-                starts: given(self.text),
-                ..all
+                starts_with: non_empty(self.text),
+                ..base_query
             },
             (Type::Number | Type::NumberWithComma, Some((from, before))) => Query {
-                from: given(from),
-                before: given(before),
-                ..all
+                from: non_empty(from),
+                before: non_empty(before),
+                ..base_query
             },
             (Type::Number | Type::NumberWithComma, None) => Query {
-                equals: given(self.text),
-                ..all
+                equals: non_empty(self.text),
+                ..base_query
             },
         }
     }
 
-    pub async fn find(&self, node: &Node, limit: usize) -> Result<(Found, Method), NodeError> {
+    pub async fn find(&self, node: &Node, limit: usize) -> Result<(ResultPage, Method), NodeError> {
         if let Some((name, of_type)) = self.index(node)
-            && !self.scans
+            && !self.forces_scan
         {
             match node
                 .indexes
                 .query(self.bucket, &self.query(name.clone(), of_type, limit))
                 .await
             {
-                // An index matches only prefixes in their exact case, so a scan may still find the
-                // text.
+                // An index matches only case-sensitive prefixes, so a scan may still find the text.
                 Ok(found)
                     if self.after.is_none() && found.rows.is_empty() && of_type == Type::Text => {}
                 Err(NodeError::OutOfRange { .. } | NodeError::IndexBuilding(_))
@@ -246,7 +252,7 @@ impl Filter<'_> {
         let range = Range {
             prefix: self.prefix.to_vec(),
             after: self.after.unwrap_or_default().to_vec(),
-            way: Way::Forward,
+            direction: ScanOrder::Forward,
         };
         let search = TextSearch::new(self.text);
         let has_text = |key: &[u8], object: &Object| match self.path {
@@ -254,45 +260,45 @@ impl Filter<'_> {
             Some(path) => search.is_in(object, path),
             None => search.is_in(object, &[]) || search.is_in_text(&String::from_utf8_lossy(key)),
         };
-        let test =
+        let is_match =
             |key: &[u8], object: &Object| has_text(key, object) && self.meets_conditions(object);
 
-        let (found, read) = node.keys.scan(self.bucket, range, limit, test).await?;
-        Ok((found, Method::Scan(read)))
+        let (found, scanned_count) = node.kv.scan(self.bucket, range, limit, is_match).await?;
+        Ok((found, Method::Scan(scanned_count)))
     }
 
     fn meets_conditions(&self, object: &Object) -> bool {
         self.conditions
             .iter()
-            .all(|condition| condition.holds(object))
+            .all(|condition| condition.is_met_by(object))
     }
 
-    /// Keeps the hits of an index that meet the further conditions, and reads on until the page is
-    /// nearly full. Its last few rows would each take many queries.
+    /// Keeps the index matches that meet the additional conditions, and reads more until the page
+    /// is nearly full. Filling the page completely would take many queries for the last few rows.
     async fn filter_hits(
         &self,
         node: &Node,
-        mut found: Found,
+        mut found: ResultPage,
         query: Query,
-    ) -> Result<Found, NodeError> {
+    ) -> Result<ResultPage, NodeError> {
         let deadline = SteadyTime::now() + FILTERING_TIME_MAX;
-        let mut kept = Vec::new();
+        let mut matching_rows = Vec::new();
         loop {
             found.rows.retain(|(_, object)| {
                 object
                     .as_deref()
                     .is_some_and(|object| self.meets_conditions(object))
             });
-            kept.append(&mut found.rows);
+            matching_rows.append(&mut found.rows);
 
-            let rows_left = query.limit.saturating_sub(kept.len());
-            let bytes: u64 = kept.iter().map(|(listed, _)| listed.size).sum();
+            let rows_left = query.limit.saturating_sub(matching_rows.len());
+            let bytes: u64 = matching_rows.iter().map(|(listed, _)| listed.size).sum();
             if found.next.is_none()
                 || rows_left <= query.limit / 4
                 || bytes >= PAGE_VALUE_BYTES
                 || SteadyTime::now() >= deadline
             {
-                found.rows = kept;
+                found.rows = matching_rows;
                 return Ok(found);
             }
 
@@ -316,9 +322,9 @@ mod tests {
     use super::TextSearch;
 
     #[test]
-    fn a_copied_cell_finds_its_value_and_a_word_finds_no_name() {
+    fn text_copied_from_a_cell_matches_but_a_member_name_does_not() {
         let json = r#"{"price":19.90,"tags":["red","blue"],"due":null,"note":"a\nb\u00a0c long"}"#;
-        let finds = |typed| TextSearch::new(typed).is_in_json(json);
+        let finds = |input| TextSearch::new(input).is_in_json(json);
 
         for cell in ["19.90", r#"["red","blue"]"#, "null", r"a\nb\u{a0}c lo…"] {
             assert!(finds(cell), "{cell}");

@@ -4,14 +4,16 @@ use ringfort_node::Node;
 use ringfort_proto::change_log::sink::SITE;
 use ringfort_proto::sources::definition::Mode;
 
+/// The data flows into and out of a bucket.
 pub struct Flow {
-    /// The source that mirrors into the bucket, and is its only writer.
+    /// The source that mirrors its data into the bucket, and is the bucket's only writer.
     pub mirror: Option<String>,
     /// The sources that only add keys.
     pub sources: Vec<String>,
     pub sinks: Vec<String>,
     pub goes_to_second_site: bool,
-    /// The app stores objects in the bucket, which only their methods should change.
+    /// Whether the app stores its objects in the bucket. Only the objects' methods should change
+    /// those values.
     pub holds_objects: bool,
 }
 
@@ -19,8 +21,11 @@ impl Flow {
     pub fn of(node: &Node, bucket: &str) -> Self {
         let state = node.control.state();
         let sources = |mode: Mode| {
-            let all = state.sections.sources.iter();
-            all.filter(move |(_, it)| it.definition.bucket == bucket && it.definition.mode == mode)
+            let all_sources = state.sections.sources.iter();
+            all_sources
+                .filter(move |(_, source)| {
+                    source.definition.bucket == bucket && source.definition.mode == mode
+                })
                 .map(|(name, _)| name.clone())
         };
 
@@ -30,7 +35,7 @@ impl Flow {
             .by_name
             .iter()
             .filter(|(_, sink)| sink.feeds.contains_key(bucket));
-        let (site, sinks): (Vec<_>, Vec<_>) = sinks
+        let (site_sinks, sinks): (Vec<_>, Vec<_>) = sinks
             .map(|(name, _)| name.clone())
             .partition(|name| name == SITE);
 
@@ -38,13 +43,13 @@ impl Flow {
         let holds_objects = node
             .app
             .package()
-            .is_some_and(|app| app.manifest.object_buckets().any(|it| it == bucket));
+            .is_some_and(|app| app.manifest.object_buckets().any(|name| name == bucket));
 
         Self {
             mirror,
             sources: sources(Mode::Add).collect(),
             sinks,
-            goes_to_second_site: !site.is_empty(),
+            goes_to_second_site: !site_sinks.is_empty(),
             holds_objects,
         }
     }

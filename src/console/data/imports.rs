@@ -1,5 +1,5 @@
-//! `/data/{bucket}/import/{id}`: the progress and the result of an import that a form started. Each
-//! machine remembers its own latest imports.
+//! `/data/{bucket}/import/{id}`: the progress and the result of an import that was started from a
+//! form. Each machine holds its own latest imports in memory.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use crate::advice;
-use crate::page::{Answer, Page, Section, Visit};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::{data, page};
 use ringfort_base::time;
 use ringfort_http::path::Param;
@@ -27,15 +27,16 @@ use ringfort_transfer::import::{Import, ImportProgress, ImportReport, RowError};
 
 const IMPORT_PARAM: Param = Param::from_pattern("/data/{bucket}/import/{id}");
 
-/// The number of imports that a machine remembers.
-const IMPORTS_KEPT_MAX: usize = 8;
-/// The number of rejected rows that are kept per import.
+/// The number of recent imports that a machine holds in memory.
+const RECENT_IMPORTS_MAX: usize = 8;
+/// The maximum number of rejected rows that are recorded per import.
 const REJECTED_MAX: usize = 10_000;
-/// The total size of the rejected rows that are kept per import.
+/// The limit on the total size of the rejected rows that are recorded per import.
 const REJECTED_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The number of rejected rows that the page shows.
 const REJECTED_SHOWN_MAX: usize = 50;
-/// How long the form's response waits, so that a small import is complete on its first page.
+/// How long the response to the form waits for the import, so that a small import is already
+/// complete when its page first appears.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// The latest imports that were started on this machine.
@@ -53,11 +54,14 @@ struct ImportJob {
 /// The progress of an import.
 #[derive(Default, Clone)]
 struct ImportState {
+    /// The number of rows processed so far.
     done: u64,
+    /// The total number of rows.
     rows: u64,
-    /// Rows that were not stored, each with its text.
+    /// The rows that were rejected, each as its error and its original text.
     rejected: Vec<(RowError, String)>,
-    bytes: usize,
+    rejected_bytes: usize,
+    /// The duration and the result, once the import has ended.
     ended: Option<(Duration, Result<ImportReport, String>)>,
 }
 
@@ -82,10 +86,10 @@ impl ImportPage {
     }
 
     fn is_download_cut(&self) -> bool {
-        self.state.rejected.len() >= REJECTED_MAX || self.state.bytes >= REJECTED_BYTES_MAX
+        self.state.rejected.len() >= REJECTED_MAX || self.state.rejected_bytes >= REJECTED_BYTES_MAX
     }
 
-    fn shown(&self) -> impl Iterator<Item = &(RowError, String)> {
+    fn shown_rejected_rows(&self) -> impl Iterator<Item = &(RowError, String)> {
         self.state.rejected.iter().take(REJECTED_SHOWN_MAX)
     }
 }
@@ -100,8 +104,9 @@ impl ImportJob {
         match progress {
             ImportProgress::Progress { done, rows } => (state.done, state.rows) = (done, rows),
             ImportProgress::Rejected { error, row } => {
-                state.bytes += row.len() + error.reason.len();
-                if state.rejected.len() < REJECTED_MAX && state.bytes < REJECTED_BYTES_MAX {
+                state.rejected_bytes += row.len() + error.reason.len();
+                if state.rejected.len() < REJECTED_MAX && state.rejected_bytes < REJECTED_BYTES_MAX
+                {
                     state.rejected.push((error, row));
                 }
             }
@@ -114,7 +119,8 @@ impl Imports {
     pub async fn begin(&self, bucket: &str, file: &str, import: Import) -> String {
         let job = {
             let mut jobs = self.0.lock();
-            // A counter would name another import on another machine, or after a restart.
+            // The id is random, because a counter would repeat ids on another machine or after a
+            // restart.
             let id = draw();
             let bucket = bucket.to_owned();
             let file = file.to_owned();
@@ -126,27 +132,27 @@ impl Imports {
                 state: Mutex::default(),
             });
             jobs.push_back(Arc::clone(&job));
-            if jobs.len() > IMPORTS_KEPT_MAX {
+            if jobs.len() > RECENT_IMPORTS_MAX {
                 jobs.pop_front();
             }
             job
         };
 
         let url = job.url();
-        let running = worker::spawn("import of a form", async move {
+        let import_task = worker::spawn("import of a form", async move {
             let (sender, mut receiver) = mpsc::channel(16);
             let record_progress = async {
                 while let Some(progress) = receiver.recv().await {
                     job.record(progress);
                 }
             };
-            let (ended, ()) = tokio::join!(import.run(sender), record_progress);
-            let ended = ended.map_err(|error| advice::sentence(&error.to_string()));
-            job.state.lock().ended = Some((job.started.elapsed(), ended));
+            let (result, ()) = tokio::join!(import.run(sender), record_progress);
+            let result = result.map_err(|error| advice::sentence(&error.to_string()));
+            job.state.lock().ended = Some((job.started.elapsed(), result));
         });
 
         // The import continues in the background after the timeout.
-        let _may_time_out = tokio::time::timeout(RESPONSE_TIMEOUT, running).await;
+        let _may_time_out = tokio::time::timeout(RESPONSE_TIMEOUT, import_task).await;
         url
     }
 
@@ -155,10 +161,10 @@ impl Imports {
         let id = IMPORT_PARAM.extract(uri)?;
 
         let jobs = self.0.lock();
-        let found = jobs
+        let matching_job = jobs
             .iter()
             .find(|job| job.bucket == bucket && job.id.to_string() == id);
-        found.cloned().ok_or_else(|| {
+        matching_job.cloned().ok_or_else(|| {
             let detail = "this machine does not know this import: another machine ran it, or this one was restarted. Look at the \
                           keys of the bucket to see what is stored";
             Problem::new(StatusCode::NOT_FOUND, "not_found", detail)
@@ -169,13 +175,13 @@ impl Imports {
 pub async fn show(
     State(node): State<Node>,
     Extension(imports): Extension<Arc<Imports>>,
-    visit: Visit,
+    visit: RequestContext,
     uri: Uri,
-) -> Answer {
+) -> HandlerResult {
     let job = imports.find(&uri)?;
     let state = job.state.lock().clone();
-    let seconds = job.started.elapsed().as_secs().max(1);
-    let rate = state.done / seconds;
+    let elapsed_s = job.started.elapsed().as_secs().max(1);
+    let rows_per_s = state.done / elapsed_s;
 
     page::render(&ImportPage {
         page: Page::new(
@@ -188,13 +194,19 @@ pub async fn show(
         bucket_url: data::bucket_url(&job.bucket),
         file: job.file.clone(),
         url: job.url(),
-        estimate: (rate > 0).then(|| (rate, state.rows.saturating_sub(state.done) / rate)),
+        estimate: (rows_per_s > 0).then(|| {
+            (
+                rows_per_s,
+                state.rows.saturating_sub(state.done) / rows_per_s,
+            )
+        }),
         state,
     })
 }
 
-/// `GET /data/{bucket}/import/{id}/errors.csv`: the rows that were not stored, for a spreadsheet.
-pub async fn errors(Extension(imports): Extension<Arc<Imports>>, uri: Uri) -> Answer {
+/// `GET /data/{bucket}/import/{id}/errors.csv`: downloads the rejected rows as CSV, for a
+/// spreadsheet.
+pub async fn errors(Extension(imports): Extension<Arc<Imports>>, uri: Uri) -> HandlerResult {
     let job = imports.find(&uri)?;
 
     let mut lines = "\u{feff}line,column,reason,row\r\n".to_owned();

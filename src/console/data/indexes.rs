@@ -1,5 +1,5 @@
 //! `/data/{bucket}/indexes`: the indexes of a bucket, the progress of their builds, and a form to
-//! add one.
+//! add an index.
 
 use crate::advice;
 use askama::Template;
@@ -14,10 +14,10 @@ use ringfort_runtime::error::NodeError;
 use crate::data;
 use crate::data::find::{self, Column};
 use crate::form::Form;
-use crate::page::{self, Answer, Page, Section, Visit};
+use crate::page::{self, HandlerResult, Page, RequestContext, Section};
 
 pub const PATH: &str = "/data/{bucket}/indexes";
-pub const REMOVE: &str = "/data/{bucket}/indexes/remove";
+pub const REMOVE_PATH: &str = "/data/{bucket}/indexes/remove";
 
 #[derive(Template)]
 #[template(path = "data/indexes.html")]
@@ -28,11 +28,11 @@ struct IndexesPage {
     indexes: Vec<IndexView>,
     columns: Vec<Column>,
     warnings: Vec<String>,
-    done: &'static str,
+    success_message: &'static str,
 }
 
 impl IndexesPage {
-    async fn of(node: &Node, visit: &Visit, bucket: String) -> Result<Self, NodeError> {
+    async fn of(node: &Node, visit: &RequestContext, bucket: String) -> Result<Self, NodeError> {
         Ok(Self {
             page: Page::new(node, visit, Section::Data, format!("Indexes of {bucket}")),
             url: data::bucket_url(&bucket),
@@ -40,7 +40,7 @@ impl IndexesPage {
             columns: find::columns(node, &bucket).await?,
             bucket,
             warnings: Vec::new(),
-            done: "",
+            success_message: "",
         })
     }
 
@@ -57,8 +57,8 @@ impl IndexesPage {
     }
 }
 
-pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let done = page::done(
+pub async fn show(State(node): State<Node>, visit: RequestContext, uri: Uri) -> HandlerResult {
+    let success_message = page::success_message(
         &uri,
         &[
             ("made", "The index is created."),
@@ -66,22 +66,27 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         ],
     )?;
     page::render(&IndexesPage {
-        done,
+        success_message,
         ..IndexesPage::of(&node, &visit, data::bucket_of(&uri)?).await?
     })
 }
 
-pub async fn create(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+pub async fn create(
+    State(node): State<Node>,
+    visit: RequestContext,
+    uri: Uri,
+    form: Form,
+) -> HandlerResult {
     let bucket = data::bucket_of(&uri)?;
-    let numbers = [Type::Number, Type::NumberWithComma];
-    let of_type = numbers
+    let number_types = [Type::Number, Type::NumberWithComma];
+    let of_type = number_types
         .into_iter()
-        .find(|it| it.name() == form.text("type"))
+        .find(|number_type| number_type.name() == form.text("type"))
         .unwrap_or(Type::Text);
     let field = form.text("field").trim().to_owned();
     let name = form
-        .given("name")
-        .map_or_else(|| schemas::name_for(&field), str::to_owned);
+        .non_empty("name")
+        .map_or_else(|| schemas::index_name_for(&field), str::to_owned);
 
     let DefinedIndex { warnings, .. } = node
         .indexes
@@ -89,7 +94,7 @@ pub async fn create(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
         .await?;
     if warnings.is_empty() {
         let url = format!("{}/indexes", data::bucket_url(&bucket));
-        return Ok(page::see_done(&url, "made"));
+        return Ok(page::redirect_with_success(&url, "made"));
     }
 
     let warnings = warnings
@@ -98,16 +103,21 @@ pub async fn create(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
         .collect();
     page::render(&IndexesPage {
         warnings,
-        done: "The index is created.",
+        success_message: "The index is created.",
         ..IndexesPage::of(&node, &visit, bucket).await?
     })
 }
 
-pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+pub async fn remove(
+    State(node): State<Node>,
+    visit: RequestContext,
+    uri: Uri,
+    form: Form,
+) -> HandlerResult {
     let bucket = data::bucket_of(&uri)?;
     node.indexes
         .remove(&visit.caller, &bucket, form.text("name"))
         .await?;
     let url = format!("{}/indexes", data::bucket_url(&bucket));
-    Ok(page::see_done(&url, "removed"))
+    Ok(page::redirect_with_success(&url, "removed"))
 }

@@ -1,4 +1,4 @@
-//! `/data/{bucket}`: the table of its keys, with the forms that search and select them.
+//! `/data/{bucket}`: the table of a bucket's keys, with forms to search and select keys.
 //! [`data::listing`] reads the rows.
 
 use askama::Template;
@@ -10,7 +10,7 @@ use crate::data::find::{self, Column, Method};
 use crate::data::flow::Flow;
 use crate::data::listing::{ListOptions, Listing};
 use crate::data::register;
-use crate::page::{Answer, Page, Section, Visit};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::{data, page, show};
 use ringfort_diagnostics::history::series;
 use ringfort_http::change_stream;
@@ -23,10 +23,10 @@ use ringfort_proto::kv::bucket::{BucketSize, Kind};
 use ringfort_proto::kv::index::Type;
 use ringfort_proto::kv::pointer;
 
-/// The table's size budget. A hundred keys as long as UUIDs fit, and the page with its assets stays
-/// within 150 KiB.
+/// The table's size budget. It has room for a hundred keys as long as UUIDs, and keeps the page
+/// with its assets within 150 KiB.
 const TABLE_BYTES_MAX: usize = 64 * 1024;
-/// The size budget for one list of columns in the form.
+/// The size budget for one drop-down list of columns in the search form.
 const CHOICES_BYTES_MAX: usize = 5 * 1024;
 /// The size of one option's markup in that list.
 const CHOICE_BYTES: usize = 29;
@@ -47,22 +47,24 @@ struct KeysPage {
     prefix: String,
     /// The prefix, escaped for display.
     prefix_shown: String,
-    /// The columns that can be searched, and the pointer of the chosen one.
+    /// The columns that can be searched.
     choices: Vec<Column>,
+    /// The JSON pointer of the selected column.
     column: String,
     conditions: Vec<Condition>,
+    /// Whether the keys are ordered newest first, instead of by key.
     is_by_time: bool,
     listing: Listing,
     /// The query string of the search.
-    searched: String,
+    search_query: String,
     /// The parameters that select this page among the results.
-    place: String,
+    paging_parameters: String,
     selects_all: bool,
-    /// Keys and bytes of the whole bucket, as of a few seconds ago.
+    /// The number of keys and bytes in the whole bucket, as of a few seconds ago.
     size: BucketSize,
-    /// No token exists yet, and the user may create one.
+    /// Whether to suggest creating a token: none exists yet, and the user may create one.
     needs_token: bool,
-    done: String,
+    success_message: String,
 }
 
 impl KeysPage {
@@ -81,17 +83,17 @@ impl KeysPage {
             .is_some_and(|search| matches!(search.method, Method::Index { .. }))
     }
 
-    /// The parameters of the first page.
-    fn first(&self) -> String {
+    /// The query string of the first page of the results.
+    fn first_page_query(&self) -> String {
         format!(
             "{}{}",
-            self.searched,
+            self.search_query,
             if self.is_by_time { "&order=newest" } else { "" }
         )
     }
 }
 
-fn parse(uri: &Uri) -> Result<Query, Problem> {
+fn parse_query(uri: &Uri) -> Result<Query, Problem> {
     Query::parse(
         uri,
         &[&PARAMETERS, condition::PARAMETERS.as_flattened()].concat(),
@@ -100,8 +102,8 @@ fn parse(uri: &Uri) -> Result<Query, Problem> {
 
 /// `GET /data/{bucket}/changes`: streams the changes for a table of keys. It takes the same
 /// parameters as the table's page.
-pub async fn changes(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let query = parse(&uri)?;
+pub async fn changes(State(node): State<Node>, visit: RequestContext, uri: Uri) -> HandlerResult {
+    let query = parse_query(&uri)?;
     let is_filtered = query
         .bytes("column")
         .is_some_and(|column| !column.is_empty());
@@ -115,7 +117,7 @@ pub async fn changes(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer
         .watches
         .subscribe(&visit.caller, &data::bucket_of(&uri)?, prefix, None)
         .await?;
-    Ok(change_stream::answer(
+    Ok(change_stream::respond(
         node,
         visit.caller,
         change_stream::Keys {
@@ -125,7 +127,7 @@ pub async fn changes(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer
     )?)
 }
 
-pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn show(State(node): State<Node>, visit: RequestContext, uri: Uri) -> HandlerResult {
     let bucket = data::bucket_of(&uri)?;
     let Bucket { id, definition, .. } = node.control.find_bucket(&bucket).await?;
     match definition.kind {
@@ -135,7 +137,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         Kind::Siblings | Kind::Lww | Kind::Strong | Kind::Map => {}
     }
 
-    let query = parse(&uri)?;
+    let query = parse_query(&uri)?;
     let conditions = Condition::all_of(&query)?;
     let size = node
         .activities
@@ -173,15 +175,15 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         choices,
         column: options.column.to_owned(),
         is_by_time: options.is_by_time,
-        searched: searched(&options, &listing),
-        place: ["after", "before", "written"]
+        search_query: search_query(&options, &listing),
+        paging_parameters: ["after", "before", "written"]
             .into_iter()
             .filter_map(parameter)
             .collect(),
         selects_all: query.text("select")? == Some("all"),
         size,
         needs_token: visit.caller.may(Need::Admin) && node.access.tokens().is_empty(),
-        done: match (query.text("done")?, query.number::<u64>("deleted")?) {
+        success_message: match (query.text("done")?, query.number::<u64>("deleted")?) {
             (_, Some(count)) => format!("{} deleted.", show::plural(count, "key is", "keys are")),
             (Some("made"), _) => "The bucket is made.".to_owned(),
             (Some("deleted"), _) => "The key is deleted.".to_owned(),
@@ -193,14 +195,22 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     })
 }
 
-/// The bucket's known columns, those of this page, and those that the search names.
-fn choices(options: &ListOptions<'_>, known: Vec<Column>, listing: &Listing) -> Vec<Column> {
+/// The columns to offer for a search: the bucket's known columns, the columns on this page, and the
+/// columns that the current search uses.
+fn choices(
+    options: &ListOptions<'_>,
+    known_columns: Vec<Column>,
+    listing: &Listing,
+) -> Vec<Column> {
     let mut choices = Vec::new();
     let mut bytes = 0;
-    for column in known
-        .into_iter()
-        .chain(listing.table.headings.iter().map(|it| it.column.clone()))
-    {
+    for column in known_columns.into_iter().chain(
+        listing
+            .table
+            .headings
+            .iter()
+            .map(|heading| heading.column.clone()),
+    ) {
         let option_bytes = CHOICE_BYTES + 2 * bytes_in_html(&column.pointer);
         if !column.path.is_empty()
             && !choices.contains(&column)
@@ -211,25 +221,25 @@ fn choices(options: &ListOptions<'_>, known: Vec<Column>, listing: &Listing) -> 
         }
     }
 
-    let named = options
+    let searched_columns = options
         .conditions
         .iter()
-        .map(|it| it.column.as_str())
+        .map(|condition| condition.column.as_str())
         .chain([options.column]);
-    for path in named
-        .filter(|it| !["", find::ANY].contains(it))
-        .filter_map(|it| pointer::of_field(it).ok())
+    for path in searched_columns
+        .filter(|column| !["", find::ANY].contains(column))
+        .filter_map(|column| pointer::of_field(column).ok())
     {
-        if choices.iter().all(|known| known.path != path) {
+        if choices.iter().all(|choice| choice.path != path) {
             choices.push(Column::of(&path));
         }
     }
     choices
 }
 
-/// Returns the search as a query string. It includes the method, because a position in an index
-/// means nothing to a scan.
-fn searched(options: &ListOptions<'_>, listing: &Listing) -> String {
+/// Returns the search as a query string. It records whether a scan or an index was used, because a
+/// position in an index cannot be used to continue a scan.
+fn search_query(options: &ListOptions<'_>, listing: &Listing) -> String {
     let method_parameters = match &listing.search {
         Some(search) => {
             let column = if search.is_fallback {
@@ -246,7 +256,11 @@ fn searched(options: &ListOptions<'_>, listing: &Listing) -> String {
         None => String::new(),
     };
 
-    let conditions: String = options.conditions.iter().map(Condition::in_query).collect();
+    let conditions: String = options
+        .conditions
+        .iter()
+        .map(Condition::query_suffix)
+        .collect();
     format!(
         "prefix={}{method_parameters}{conditions}",
         data::escape(options.prefix)

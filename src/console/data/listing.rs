@@ -1,5 +1,6 @@
-//! Reads one page of a bucket's keys and their count, by prefix or by search, in byte order or
-//! newest first. Paging goes by key in both directions, so every page costs the same.
+//! Reads one page of a bucket's keys, and counts the keys. Keys are selected by prefix or by a
+//! search, and ordered by their bytes or newest first. Paging in both directions continues from a
+//! key, so every page costs the same.
 
 use crate::data::condition::Condition;
 use crate::data::find::{self, Column, Filter, Method};
@@ -9,18 +10,19 @@ use crate::{data, show};
 use ringfort_base::limits::PAGE_ROWS_MAX;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
-use ringfort_kv::list::{Bounds, Found, Range};
+use ringfort_kv::list::{Bounds, Range, ResultPage};
 use ringfort_node::Node;
 use ringfort_proto::app::row::ALARMS_INDEX;
 use ringfort_proto::due;
 use ringfort_proto::kv::pointer;
-use ringfort_proto::kv::rows::Way;
+use ringfort_proto::kv::rows::ScanOrder;
 use ringfort_runtime::error::NodeError;
 
-/// A search for the newest keys first fetches this many rows, to learn whether an index serves it.
-const TRIAL_ROWS: usize = 16;
-/// The internal fields of an app's object. They are hidden, because they would push its state out
-/// of sight.
+/// A search that is ordered by time first fetches this many rows, to find out whether it can use an
+/// index.
+const PROBE_ROWS: usize = 16;
+/// The internal fields of an app's object. They are hidden, because their columns would push the
+/// object's own state off the screen.
 const INTERNAL_FIELDS: [&str; 5] = ["due", "format", "wake_at", "out", "done"];
 
 /// The parameters of one listing.
@@ -28,10 +30,11 @@ pub struct ListOptions<'a> {
     pub node: &'a Node,
     pub bucket: &'a str,
     pub query: &'a Query,
-    /// The start of a key, or the text to find in `column`.
+    /// The key prefix, or the text to find in `column`.
     pub prefix: &'a [u8],
     pub column: &'a str,
     pub conditions: &'a [Condition],
+    /// Whether to order the keys newest first, instead of by key.
     pub is_by_time: bool,
     /// The number of keys in the whole bucket, which can be minutes old.
     pub estimated_keys: u64,
@@ -41,30 +44,30 @@ pub struct ListOptions<'a> {
 #[derive(Default)]
 pub struct Listing {
     pub table: Table,
-    /// The parameters that lead to the pages on either side.
+    /// The query parameters for the previous and the next page.
     pub previous: Option<String>,
     pub next: Option<String>,
     /// The count over all pages, such as `at least 10,000 keys`. It is empty on later pages, so
     /// that paging stays fast.
     pub total: String,
-    /// How many keys the newest were chosen from, if those were not all.
+    /// The number of keys that were examined to find the newest, if not all keys were examined.
     pub newest_of: Option<u64>,
     pub search: Option<Search>,
 }
 
-/// How a filter has found its rows.
+/// How a search found its rows.
 pub struct Search {
     pub method: Method,
-    /// No key begins with the text, so the values were searched.
+    /// Whether the values were searched because no key begins with the text.
     pub is_fallback: bool,
     /// The last key that an unfinished scan has read.
     pub reached: Option<String>,
-    /// A column that has the text and no index.
+    /// A column that contains the text and has no index. The page offers to create the index.
     pub offer: Option<Column>,
 }
 
-/// The rows in the order in which they were read, their first key, and the position to continue
-/// from. A page without rows may have such a position too.
+/// One page of rows in the order in which they were read, with the first key and the position to
+/// continue from. A page without rows may also have such a position.
 struct RangePage {
     table: Table,
     first: Option<Vec<u8>>,
@@ -101,11 +104,11 @@ impl ListOptions<'_> {
                 mut table,
                 first,
                 next,
-            } = self.read_range(before, Way::Back).await?;
+            } = self.read_range(before, ScanOrder::Back).await?;
             table.rows.reverse();
             if next.is_some() {
-                let previous = position("before", next.clone());
-                let next = position("after", first.or(next));
+                let previous = paging_parameter("before", next.clone());
+                let next = paging_parameter("after", first.or(next));
                 return Ok(Listing {
                     table,
                     previous,
@@ -120,7 +123,7 @@ impl ListOptions<'_> {
             Some(_) => &[],
             None => self.query.bytes("after").unwrap_or_default(),
         };
-        let RangePage { table, first, next } = self.read_range(after, Way::Forward).await?;
+        let RangePage { table, first, next } = self.read_range(after, ScanOrder::Forward).await?;
         Ok(Listing {
             total: match (after, &next) {
                 ([], None) => total(table.rows.len() as u64, true),
@@ -131,9 +134,9 @@ impl ListOptions<'_> {
             previous: if after.is_empty() {
                 None
             } else {
-                position("before", first.or_else(|| next.clone()))
+                paging_parameter("before", first.or_else(|| next.clone()))
             },
-            next: position("after", next),
+            next: paging_parameter("after", next),
             ..Listing::default()
         })
     }
@@ -143,27 +146,28 @@ impl ListOptions<'_> {
         let indexes = state
             .buckets
             .get(self.bucket)
-            .map(|it| &state.schema(it.id).indexes);
-        let holds_objects = indexes
-            .is_some_and(|all| all.contains_key(ALARMS_INDEX) && all.contains_key(due::FIELD));
+            .map(|bucket| &state.schema(bucket.id).indexes);
+        let holds_objects = indexes.is_some_and(|indexes| {
+            indexes.contains_key(ALARMS_INDEX) && indexes.contains_key(due::FIELD)
+        });
         if holds_objects {
             for entry in &mut entries {
-                entry.leave_out(&INTERNAL_FIELDS, searched_column);
+                entry.hide_fields(&INTERNAL_FIELDS, searched_column);
             }
         }
 
         Table::of(self.bucket, &entries, searched_column, self.table_bytes_max)
     }
 
-    async fn read_range(&self, from: &[u8], way: Way) -> Result<RangePage, NodeError> {
+    async fn read_range(&self, from: &[u8], way: ScanOrder) -> Result<RangePage, NodeError> {
         let range = Range {
             prefix: self.prefix.to_vec(),
             after: from.to_vec(),
-            way,
+            direction: way,
         };
         let found = self
             .node
-            .keys
+            .kv
             .list_between(self.bucket, range, Bounds::default(), PAGE_ROWS_MAX, true)
             .await?;
 
@@ -186,7 +190,8 @@ impl ListOptions<'_> {
             KeyScope::Prefix([]) if self.estimated_keys > Budget::COUNT.keys => {
                 return Ok(self.total_of(scope, &Survey::default()));
             }
-            // A large bucket seems empty after a start, and must still open quickly.
+            // Just after a restart, the estimate for a large bucket is still 0. Count few keys
+            // then, so that the page opens quickly.
             KeyScope::Prefix([]) => Budget {
                 keys: Budget::COUNT.keys.min(2 * self.estimated_keys),
                 ..Budget::COUNT
@@ -221,7 +226,8 @@ impl ListOptions<'_> {
             .await?;
         let table = self.table(entries, searched_column);
 
-        // The row itself may have a later time by now.
+        // Continue from the time that the survey saw, because the key may have been rewritten
+        // since.
         let last = if table.rows.len() < survey.newest.len() {
             survey.newest.get(table.rows.len().saturating_sub(1))
         } else {
@@ -237,8 +243,8 @@ impl ListOptions<'_> {
         })
     }
 
-    /// With `is_by_key`, the typed text is the start of the keys, and only the further conditions
-    /// test values.
+    /// Searches the values. If `is_by_key` is true, the user's text is a key prefix instead, and
+    /// only the additional conditions test values.
     async fn search(&self, is_by_key: bool) -> Result<Listing, Problem> {
         let path = if ["", find::ANY].contains(&self.column) {
             None
@@ -246,11 +252,11 @@ impl ListOptions<'_> {
             let path = pointer::of_field(self.column);
             Some(path.map_err(|why| Problem::bad_parameter(why.to_string()))?)
         };
-        let typed = String::from_utf8_lossy(self.prefix);
+        let search_text = String::from_utf8_lossy(self.prefix);
         let filter = Filter {
             bucket: self.bucket,
             path: path.as_deref(),
-            text: if is_by_key { "" } else { typed.trim() },
+            text: if is_by_key { "" } else { search_text.trim() },
             prefix: if is_by_key { self.prefix } else { &[] },
             conditions: self.conditions,
             after: if self.is_by_time {
@@ -258,24 +264,24 @@ impl ListOptions<'_> {
             } else {
                 self.query.bytes("after")
             },
-            scans: self.query.flag("scan")?,
+            forces_scan: self.query.flag("scan")?,
         };
 
         let mut limit = if self.is_by_time {
-            TRIAL_ROWS
+            PROBE_ROWS
         } else {
             PAGE_ROWS_MAX
         };
-        let (found, method, matched, table) = loop {
+        let (found, method, matched_column, table) = loop {
             let (found, method) = filter.find(self.node, limit).await?;
             let entries = entries(&found);
-            let matched = filter
+            let matched_column = filter
                 .path
                 .map(Column::of)
                 .or_else(|| column_with(filter.text, &found, &entries));
-            let table = self.table(entries, matched.as_ref());
+            let table = self.table(entries, matched_column.as_ref());
             if table.rows.len() == found.rows.len() {
-                break (found, method, matched, table);
+                break (found, method, matched_column, table);
             }
             // Not all rows fit. Search again with a lower limit, to get the position of the next
             // page.
@@ -283,36 +289,37 @@ impl ListOptions<'_> {
         };
 
         let filter = Filter {
-            scans: matches!(method, Method::Scan(_)),
+            forces_scan: matches!(method, Method::Scan(_)),
             ..filter
         };
-        let reached = if filter.scans {
+        let reached = if filter.forces_scan {
             found.next.as_deref().map(data::shown_short)
         } else {
             None
         };
 
         let listing = if self.is_by_time {
-            self.newest(KeyScope::Matches(&filter), matched.as_ref())
+            self.newest(KeyScope::Matches(&filter), matched_column.as_ref())
                 .await?
         } else {
-            let shown = table.rows.len();
+            let row_count = table.rows.len();
             let total = match (filter.after, &found.next) {
                 (Some(_), _) => String::new(),
-                (None, None) => total(shown as u64, true),
-                // A scan with so few hits ran out of time, and a count would get no further.
-                _ if filter.scans && shown < limit => total(shown as u64, false),
+                (None, None) => total(row_count as u64, true),
+                // A scan that did not fill the page ran out of time, and counting would get no
+                // further.
+                _ if filter.forces_scan && row_count < limit => total(row_count as u64, false),
                 _ => self.count(KeyScope::Matches(&filter)).await?,
             };
             Listing {
                 table,
-                next: position("after", found.next),
+                next: paging_parameter("after", found.next),
                 total,
                 ..Listing::default()
             }
         };
 
-        let offer = matched.filter(|column| {
+        let offer = matched_column.filter(|column| {
             Filter {
                 path: Some(&column.path),
                 ..filter
@@ -333,7 +340,7 @@ impl ListOptions<'_> {
     }
 }
 
-pub fn entries(found: &Found) -> Vec<TableEntry> {
+pub fn entries(found: &ResultPage) -> Vec<TableEntry> {
     found
         .rows
         .iter()
@@ -341,22 +348,22 @@ pub fn entries(found: &Found) -> Vec<TableEntry> {
         .collect()
 }
 
-/// The column in which the first hit has the text.
-fn column_with(text: &str, found: &Found, entries: &[TableEntry]) -> Option<Column> {
+/// The column of the first matching row that contains `text`.
+fn column_with(text: &str, found: &ResultPage, entries: &[TableEntry]) -> Option<Column> {
     if text.is_empty() {
         return None;
     }
 
-    let first = found.rows.first()?.1.as_deref()?;
+    let first_object = found.rows.first()?.1.as_deref()?;
     let (columns, _) = table::columns(entries.get(..1)?, None);
     let search = find::TextSearch::new(text);
     columns
         .into_iter()
-        .find(|column| !column.path.is_empty() && search.is_in(first, &column.path))
+        .find(|column| !column.path.is_empty() && search.is_in(first_object, &column.path))
 }
 
-fn position(way: &str, key: Option<Vec<u8>>) -> Option<String> {
-    key.map(|key| format!("{way}={}", data::escape(&key)))
+fn paging_parameter(name: &str, key: Option<Vec<u8>>) -> Option<String> {
+    key.map(|key| format!("{name}={}", data::escape(&key)))
 }
 
 pub fn total(count: u64, is_complete: bool) -> String {

@@ -1,5 +1,5 @@
 //! Renders the preview of a value: indented JSON, text with invisible characters escaped, a picture
-//! or a hex dump. The code is pure, and its output is bounded for any value.
+//! or a hex dump. The code does no I/O, and its output is bounded for any value.
 
 use std::fmt;
 use std::fmt::Write as _;
@@ -10,10 +10,10 @@ use serde::de::IgnoredAny;
 use crate::data;
 use ringfort_base::units;
 
-/// The most bytes of a value that a hex dump shows. The dump is about four times as large.
+/// The maximum number of bytes that a hex dump shows. The dump's text is about four times as large.
 const HEX_BYTES_MAX: usize = 4 * 1024;
 
-/// Bytes of one line of a hex dump.
+/// The number of bytes on one line of a hex dump.
 const LINE_BYTES: usize = 16;
 
 /// How a value is displayed.
@@ -54,17 +54,17 @@ pub struct Preview {
     pub name: &'static str,
     /// The content of the `pre` element. It is empty for a picture.
     pub text: Verbatim,
-    /// The value is a picture of a type that no browser executes.
+    /// Whether the value is a picture in a format that cannot contain scripts.
     pub picture: bool,
-    /// A note that the preview is cut, or that the value does not match its content type.
+    /// A note that the preview is truncated, or that the value does not match its content type.
     pub note: Option<String>,
 }
 
-/// Returns the media type and the label of a picture that is safe to show. Its bytes must match its
-/// content type.
+/// Returns the media type and the label of a picture that is safe to show. Returns `None` unless
+/// the file signature matches the content type.
 pub fn picture_type(content_type: &str, bytes: &[u8]) -> Option<(&'static str, &'static str)> {
-    let webp = bytes.starts_with(b"RIFF") && bytes.get(8..12) == Some(b"WEBP");
-    let known = [
+    let is_webp = bytes.starts_with(b"RIFF") && bytes.get(8..12) == Some(b"WEBP");
+    let formats = [
         (
             "image/png",
             "PNG picture",
@@ -80,16 +80,17 @@ pub fn picture_type(content_type: &str, bytes: &[u8]) -> Option<(&'static str, &
             "GIF picture",
             bytes.starts_with(b"GIF87a") || bytes.starts_with(b"GIF89a"),
         ),
-        ("image/webp", "WebP picture", webp),
+        ("image/webp", "WebP picture", is_webp),
     ];
 
     let essence = essence(content_type);
-    known
+    formats
         .into_iter()
         .find(|(name, _, has_signature)| *name == essence && *has_signature)
         .map(|(name, label, _)| (name, label))
 }
 
+/// The media type in lower case, without parameters such as `charset`.
 fn essence(content_type: &str) -> String {
     content_type
         .split(';')
@@ -132,8 +133,8 @@ impl Verbatim {
             .sum()
     }
 
-    /// Cuts a text so that it has at most `bytes_max` bytes after escaping. Also returns whether it
-    /// is complete.
+    /// Truncates a text so that it has at most `bytes_max` bytes after escaping. Also returns
+    /// `true` if nothing was cut off.
     fn truncated(mut text: String, bytes_max: usize) -> (Self, bool) {
         let mut total_bytes = 0;
         let cut = text.char_indices().find_map(|(at, character)| {
@@ -198,14 +199,14 @@ struct DraftPreview {
 }
 
 fn draft(content_type: &str, bytes: &[u8], mode: PreviewMode, bytes_max: usize) -> DraftPreview {
-    let plain = |name, text, note| DraftPreview {
+    let text_preview = |name, text, note| DraftPreview {
         name,
         text,
         picture: false,
         note,
     };
     if bytes.is_empty() {
-        return plain("Empty", String::new(), None);
+        return text_preview("Empty", String::new(), None);
     }
 
     let text = std::str::from_utf8(bytes)
@@ -217,16 +218,17 @@ fn draft(content_type: &str, bytes: &[u8], mode: PreviewMode, bytes_max: usize) 
             let name = picture_type(content_type, bytes).map_or("Picture", |(_, label)| label);
             DraftPreview {
                 picture: true,
-                ..plain(name, String::new(), None)
+                ..text_preview(name, String::new(), None)
             }
         }
         (PreviewMode::Formatted | PreviewMode::Text, None) => hex(bytes, bytes_max),
         (PreviewMode::Text, Some(text)) => plain_text(text, bytes_max, None),
         (PreviewMode::Formatted, Some(text)) => match serde_json::from_str::<IgnoredAny>(text) {
-            // A lone number or word is as readable as text.
+            // A lone JSON scalar needs no indentation, so it is shown as text unless the content
+            // type is JSON.
             Ok(_) if is_json_type(content_type) || text.trim_start().starts_with(['{', '[']) => {
                 let (indented, is_complete) = indent_json(text, bytes_max);
-                plain(
+                text_preview(
                     "JSON",
                     indented,
                     (!is_complete).then(|| truncation_note(bytes.len())),
@@ -291,23 +293,23 @@ fn plain_text(text: &str, bytes_max: usize, note: Option<String>) -> DraftPrevie
 }
 
 /// Indents valid JSON with one member per line. Names, numbers and strings keep their spelling.
-/// Also returns whether all of it fits.
+/// Also returns whether the whole text fits into `bytes_max`.
 fn indent_json(json: &str, bytes_max: usize) -> (String, bool) {
     let mut text = String::with_capacity(json.len().min(bytes_max));
     let mut characters = json.chars().peekable();
     let mut depth = 0_usize;
-    let mut quoted = false;
-    let mut escaped = false;
+    let mut is_in_string = false;
+    let mut is_after_backslash = false;
 
     while let Some(character) = characters.next() {
         if text.len() >= bytes_max {
             return (text, false);
         }
         match character {
-            _ if quoted => {
+            _ if is_in_string => {
                 data::push_visible(&mut text, character);
-                quoted = character != '"' || escaped;
-                escaped = character == '\\' && !escaped;
+                is_in_string = character != '"' || is_after_backslash;
+                is_after_backslash = character == '\\' && !is_after_backslash;
             }
             ' ' | '\t' | '\n' | '\r' => {}
             '{' | '[' => {
@@ -337,7 +339,7 @@ fn indent_json(json: &str, bytes_max: usize) -> (String, bool) {
             }
             ':' => text.push_str(": "),
             other => {
-                quoted = other == '"';
+                is_in_string = other == '"';
                 text.push(other);
             }
         }
@@ -391,35 +393,38 @@ fn hex(bytes: &[u8], bytes_max: usize) -> DraftPreview {
 mod tests {
     use super::{PreviewMode, of, picture_type};
 
-    fn shown(content_type: &str, bytes: &[u8]) -> (&'static str, String) {
+    fn label_and_text(content_type: &str, bytes: &[u8]) -> (&'static str, String) {
         let preview = of(content_type, bytes, PreviewMode::Formatted, 1000);
         (preview.name, preview.text.0)
     }
 
     #[test]
-    fn json_is_laid_out_as_it_was_sent() {
-        let sent =
+    fn json_is_indented_and_keeps_its_order_and_spelling() {
+        let json =
             br#"{"b":1.50,"a":[1,{ },[ ],"x, {y}: \" \\"],"n":123456789012345678901234567890}"#;
-        let laid_out = "{\n  \"b\": 1.50,\n  \"a\": [\n    1,\n    {},\n    [],\n    \"x, {y}: \\\" \\\\\"\n  ],\n  \"n\": 123456789012345678901234567890\n}";
+        let indented = "{\n  \"b\": 1.50,\n  \"a\": [\n    1,\n    {},\n    [],\n    \"x, {y}: \\\" \\\\\"\n  ],\n  \"n\": 123456789012345678901234567890\n}";
         assert_eq!(
-            shown("application/json", sent),
-            ("JSON", laid_out.to_owned())
+            label_and_text("application/json", json),
+            ("JSON", indented.to_owned())
         );
-        assert_eq!(shown("", b"[1]").0, "JSON");
-        assert_eq!(shown("text/plain", b"12"), ("Text", "12".to_owned()));
+        assert_eq!(label_and_text("", b"[1]").0, "JSON");
+        assert_eq!(
+            label_and_text("text/plain", b"12"),
+            ("Text", "12".to_owned())
+        );
         let broken = of("application/json", b"{\"a\":", PreviewMode::Formatted, 1000);
         assert_eq!(broken.name, "Text");
         assert!(broken.note.unwrap().contains("line 1 column 5"));
-        // Nested deeper than a parser goes: text, and no stack used up.
+        // JSON that is nested too deeply is shown as text, without a stack overflow.
         assert_eq!(
-            shown("application/json", "[".repeat(100_000).as_bytes()).0,
+            label_and_text("application/json", "[".repeat(100_000).as_bytes()).0,
             "Text"
         );
     }
 
     #[test]
-    fn text_shows_what_it_hides() {
-        let (name, text) = shown(
+    fn invisible_characters_in_text_are_escaped() {
+        let (name, text) = label_and_text(
             "text/plain",
             "a\tb\r\nc\u{202e}d\u{1b}[31m <script>".as_bytes(),
         );
@@ -427,16 +432,17 @@ mod tests {
             (name, text.as_str()),
             ("Text", "a\tb\nc\\u{202e}d\\u{1b}[31m <script>")
         );
-        assert_eq!(shown("text/plain", b"a\0b").0, "Bytes");
+        assert_eq!(label_and_text("text/plain", b"a\0b").0, "Bytes");
         assert_eq!(
-            shown("application/json", "{\"a\":\"\u{202e}\"}".as_bytes()).1,
+            label_and_text("application/json", "{\"a\":\"\u{202e}\"}".as_bytes()).1,
             "{\n  \"a\": \"\\u{202e}\"\n}"
         );
     }
 
     #[test]
-    fn bytes_are_a_dump_and_everything_is_bounded() {
-        let (name, text) = shown("application/octet-stream", b"hello\xff\x00 world, again");
+    fn binary_data_is_a_hex_dump_and_every_preview_is_bounded() {
+        let (name, text) =
+            label_and_text("application/octet-stream", b"hello\xff\x00 world, again");
         assert_eq!(name, "Bytes");
         assert!(
             text.starts_with(
@@ -444,7 +450,7 @@ mod tests {
             )
         );
         assert!(text.ends_with("  gain\n"));
-        // Laid out, it is sixty times as long.
+        // Indentation makes this JSON many times longer than the limit.
         let nested = format!("{}1{}", "[".repeat(120), "]".repeat(120));
         let preview = of(
             "application/json",
@@ -474,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_in_a_text_begins_markup_and_all_that_is_sent_counts() {
+    fn markup_is_escaped_and_the_size_limit_applies_to_the_escaped_text() {
         let preview = of(
             "text/plain",
             b"</code><script>&amp; \"'",
@@ -487,15 +493,15 @@ mod tests {
         );
         for value in ["<".repeat(400), "&".repeat(5000), "[\"<\"]".repeat(300)] {
             let preview = of("text/plain", value.as_bytes(), PreviewMode::Formatted, 1000);
-            let sent = preview.text.to_string();
-            assert!((990..=1000).contains(&sent.len()), "{} bytes", sent.len());
-            assert!(preview.note.is_some(), "{} bytes", sent.len());
-            assert_eq!(super::Verbatim::escaped_len(&preview.text.0), sent.len());
+            let html = preview.text.to_string();
+            assert!((990..=1000).contains(&html.len()), "{} bytes", html.len());
+            assert!(preview.note.is_some(), "{} bytes", html.len());
+            assert_eq!(super::Verbatim::escaped_len(&preview.text.0), html.len());
         }
     }
 
     #[test]
-    fn a_picture_is_one_by_its_type_and_by_its_bytes() {
+    fn a_picture_needs_a_matching_content_type_and_file_signature() {
         assert_eq!(
             picture_type("image/png", b"\x89PNG\r\n\x1a\n...").map(|(name, _)| name),
             Some("image/png")

@@ -1,5 +1,5 @@
 //! Describes a bucket's guarantees in plain language: when a write is confirmed, what a read may
-//! miss, and how concurrent writes are settled.
+//! miss, and how concurrent writes are resolved.
 
 use ringfort_base::units;
 use ringfort_proto::kv::bucket::{Definition, Kind};
@@ -7,16 +7,17 @@ use ringfort_proto::kv::bucket::{Definition, Kind};
 /// The guarantees of a bucket's definition, as sentences for the user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Promise {
+    /// When a write is confirmed to the client.
     pub ack: String,
     /// What a read may miss.
     pub read: String,
-    /// How concurrent writes of one key are settled.
+    /// How concurrent writes of one key are resolved.
     pub writers: &'static str,
-    /// What a network split does, if the bucket needs a majority.
+    /// What happens in a network partition; set only if the bucket needs a majority.
     pub split: Option<&'static str>,
     /// When a value expires.
     pub expiry: String,
-    /// Which machines may fail without a loss of data, as a phrase.
+    /// How many machines may fail without a loss of data, as a phrase such as `any one of 3`.
     pub survives: String,
     /// Whether a read may miss a confirmed write.
     pub weak: bool,
@@ -71,13 +72,13 @@ pub fn of(definition: &Definition) -> Promise {
     }
 }
 
-/// Describes which machines may fail without the loss of a confirmed write, provided that the
+/// Describes how many machines may fail without the loss of a confirmed write, provided that the
 /// cluster has `n` machines.
 fn survives(n: u8, w: u8) -> String {
     match w.saturating_sub(1) {
         0 => "none for certain".to_owned(),
         1 => format!("any one of {n}"),
-        lost => format!("any {lost} of {n}"),
+        failures => format!("any {failures} of {n}"),
     }
 }
 
@@ -92,7 +93,7 @@ pub fn describe_ttl(ttl_ms: Option<u64>) -> Option<String> {
     })
 }
 
-/// Describes in a few words how a kind of bucket settles concurrent writes.
+/// Describes in a few words how a kind of bucket resolves concurrent writes.
 pub fn describe_kind(kind: Kind) -> &'static str {
     match kind {
         Kind::Siblings => "both values are kept",
@@ -111,7 +112,7 @@ mod tests {
     use ringfort_proto::kv::bucket::Definition;
 
     #[test]
-    fn a_bucket_is_weak_only_if_a_read_may_miss_an_ack() {
+    fn a_bucket_is_weak_only_if_a_read_may_miss_a_confirmed_write() {
         let strong = of(&Definition::default());
         assert!(!strong.weak);
         assert!(strong.read.contains("always sees"));
@@ -124,12 +125,12 @@ mod tests {
         assert!(weak.weak);
         assert!(weak.read.contains("may miss"));
         assert!(weak.survives.contains("none for certain"));
-        let five = of(&Definition {
+        let five_replicas = of(&Definition {
             n: 5,
             r: 3,
             w: 3,
             ..Definition::default()
         });
-        assert_eq!(five.survives, "any 2 of 5");
+        assert_eq!(five_replicas.survives, "any 2 of 5");
     }
 }

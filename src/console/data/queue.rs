@@ -1,5 +1,5 @@
-//! The bucket page of a queue. Instead of keys it shows the job counts, the waiting jobs, the dead
-//! ones or those of one group, and a form for a new job.
+//! The page of a bucket that is a queue. Instead of keys, it shows the job counts, a form for a new
+//! job, and one list: the waiting jobs, the dead jobs, or the jobs of one group.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use axum::response::Response;
 use crate::curves::{Charts, Curves};
 use crate::form::Form;
 use crate::page::Refused;
-use crate::page::{Answer, Page, Section, Visit};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::{data, page, show};
 use ringfort_base::search::Phrase;
 use ringfort_diagnostics::history::series::Range;
@@ -30,14 +30,15 @@ use ringfort_proto::queue::step::JobCommand;
 use ringfort_runtime::control::edits::ManualChange;
 use ringfort_runtime::random::draw;
 
-pub const PUT: &str = "/data/{bucket}/put-job";
-pub const CHANGE_JOBS: &str = "/data/{bucket}/jobs";
+pub const PUT_JOB_PATH: &str = "/data/{bucket}/put-job";
+pub const CHANGE_JOBS_PATH: &str = "/data/{bucket}/jobs";
 
-/// The largest form: a job with every byte escaped, and the small fields.
+/// The size limit of a submitted form: a job with every byte percent-encoded, plus the small
+/// fields.
 pub const FORM_BYTES_MAX: usize = 8 * JOB_BYTES_MAX;
 
-/// The target number of jobs per page. A page lists whole groups, so it requests fewer groups until
-/// it fits.
+/// The target number of jobs per page. A page lists whole groups, so the request is repeated with
+/// fewer groups until the jobs fit.
 const PAGE_JOBS_TARGET: usize = 40;
 
 const SUCCESS_MESSAGES: &[(&str, &str)] = &[
@@ -61,15 +62,14 @@ pub(crate) struct QueuePage {
     /// The group whose jobs are listed, or empty.
     group: String,
     jobs: Vec<JobView>,
-    /// If that group has no job: the groups with its text in their names, and whether more may
-    /// exist.
-    similar: (BTreeSet<String>, bool),
-    first: Option<String>,
-    next: Option<String>,
+    /// If `group` has no job: the groups whose names contain that text, and whether more may exist.
+    similar_groups: (BTreeSet<String>, bool),
+    first_url: Option<String>,
+    next_url: Option<String>,
     /// The success message to display, or empty.
-    done: &'static str,
-    /// An idempotency key, so that submitting the form twice puts only one job.
-    once: String,
+    success_message: &'static str,
+    /// Ensures that submitting the form twice adds only one job.
+    idempotency_key: String,
 }
 
 /// Which jobs the page lists.
@@ -90,8 +90,8 @@ impl Listing {
     }
 }
 
-/// `GET /data/{bucket}` of a queue.
-pub async fn show(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answer {
+/// Handles `GET /data/{bucket}` if the bucket is a queue.
+pub async fn show(node: &Node, visit: &RequestContext, uri: &Uri, bucket: String) -> HandlerResult {
     let query = Query::parse(uri, &["show", "group", "find", "after", "done"])?;
     let group = query.text_or_empty("group")?;
     let after = query.text("after")?;
@@ -105,22 +105,30 @@ pub async fn show(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answ
         _ => return Err(query::bad_parameter("show", "waiting or dead").into()),
     };
 
-    let mut groups = PAGE_JOBS_TARGET;
-    let found = loop {
-        let found = match listing {
+    let mut group_limit = PAGE_JOBS_TARGET;
+    let job_list = loop {
+        let job_list = match listing {
             Listing::Group => break node.queues.list_group_jobs(&queue, group).await?,
-            Listing::Waiting => node.queues.list_waiting_jobs(&queue, after, groups).await?,
-            Listing::Dead => node.queues.list_dead_jobs(&queue, after, groups).await?,
+            Listing::Waiting => {
+                node.queues
+                    .list_waiting_jobs(&queue, after, group_limit)
+                    .await?
+            }
+            Listing::Dead => {
+                node.queues
+                    .list_dead_jobs(&queue, after, group_limit)
+                    .await?
+            }
         };
-        if found.jobs.len() <= PAGE_JOBS_TARGET || groups == 1 {
-            break found;
+        if job_list.jobs.len() <= PAGE_JOBS_TARGET || group_limit == 1 {
+            break job_list;
         }
-        groups = (groups * PAGE_JOBS_TARGET / found.jobs.len()).max(1);
+        group_limit = (group_limit * PAGE_JOBS_TARGET / job_list.jobs.len()).max(1);
     };
 
     let is_search =
-        query.text("find")?.is_some() && listing == Listing::Group && found.jobs.is_empty();
-    let similar = if is_search {
+        query.text("find")?.is_some() && listing == Listing::Group && job_list.jobs.is_empty();
+    let similar_groups = if is_search {
         node.queues.find_groups(&queue, &Phrase::new(group)).await?
     } else {
         Default::default()
@@ -128,7 +136,8 @@ pub async fn show(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answ
 
     let url = data::bucket_url(&bucket);
     let list_url = format!("{url}?show={}", listing.name());
-    // A search reads the whole queue, which is too much for each update.
+    // A search reads the whole queue, which is too costly to repeat for each live update of the
+    // page.
     let mut page = if is_search {
         Page::new(node, visit, Section::App, &bucket)
     } else {
@@ -137,7 +146,8 @@ pub async fn show(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answ
     if listing == Listing::Group && query.text("find")?.is_some() {
         page.current_url = format!("{url}?group={}", show::escaped(group));
     }
-    // The next update must not switch to the other list, and put another button under the pointer.
+    // Pin the list in the URL. Otherwise a live update could switch between waiting and dead jobs,
+    // and put a different button under the mouse pointer.
     if listing != Listing::Group && query.text("show")?.is_none() {
         page.current_url = format!("{list_url}&{}", uri.query().unwrap_or_default())
             .trim_end_matches('&')
@@ -150,14 +160,14 @@ pub async fn show(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answ
         charts: Curves::new(node.trends.snapshot().await, Range::Hour).queue_charts(&bucket),
         listing,
         group: group.to_owned(),
-        jobs: found.jobs,
-        similar,
-        next: found.next.map(|next| format!("{list_url}&after={next}")),
-        first: after.map(|_| list_url),
+        jobs: job_list.jobs,
+        similar_groups,
+        next_url: job_list.next.map(|next| format!("{list_url}&after={next}")),
+        first_url: after.map(|_| list_url),
         bucket,
         url,
-        done: page::done_of(&query, SUCCESS_MESSAGES)?,
-        once: draw().to_string(),
+        success_message: page::success_message_of(&query, SUCCESS_MESSAGES)?,
+        idempotency_key: draw().to_string(),
     })
 }
 
@@ -192,20 +202,27 @@ impl QueuePage {
 }
 
 /// Redirects to the list that the form was sent from, or to the group of a new job.
-fn redirect_to_list(bucket: &str, form: &Form, done: &str) -> Response {
-    let list = match form.given("show") {
+fn redirect_to_list(bucket: &str, form: &Form, message_key: &str) -> Response {
+    let list = match form.non_empty("show") {
         Some(show) => format!("show={}", show::escaped(show)),
         None => format!("group={}", show::escaped(form.text("group"))),
     };
-    page::see_done(&format!("{}?{list}", data::bucket_url(bucket)), done)
+    page::redirect_with_success(&format!("{}?{list}", data::bucket_url(bucket)), message_key)
 }
 
-pub async fn put(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+pub async fn put(
+    State(node): State<Node>,
+    visit: RequestContext,
+    uri: Uri,
+    form: Form,
+) -> HandlerResult {
     let bucket = data::bucket_of(&uri)?;
     let options = JobOptions {
-        group: form.given("group").map(|_| form.text("group").to_owned()),
-        delay: query::duration_ms("delay", form.given("delay"))?,
-        ttl: query::duration_ms("ttl", form.given("ttl"))?,
+        group: form
+            .non_empty("group")
+            .map(|_| form.text("group").to_owned()),
+        delay: query::duration_ms("delay", form.non_empty("delay"))?,
+        ttl: query::duration_ms("ttl", form.non_empty("ttl"))?,
         tries: form.number("tries")?,
         ..JobOptions::default()
     };
@@ -215,19 +232,19 @@ pub async fn put(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -
         guess_content_type(value.as_bytes()).to_owned(),
         value.as_bytes(),
     );
-    let once = form
-        .given("once")
-        .map(|once| format!("console {once} {options:?} {value}"));
-    let put = Box::pin(node.queues.put(
+    let idempotency_key = form
+        .non_empty("once")
+        .map(|form_key| format!("console {form_key} {options:?} {value}"));
+    let new_job = Box::pin(node.queues.put(
         &bucket,
         &options,
         content,
-        once.as_deref().map(str::as_bytes),
+        idempotency_key.as_deref().map(str::as_bytes),
         None,
     ))
     .await?;
 
-    if let Some(key) = JobId::parse(&put.id).and_then(|id| Key::new(id.key.into()).ok()) {
+    if let Some(key) = JobId::parse(&new_job.id).and_then(|id| Key::new(id.key.into()).ok()) {
         node.control
             .audit_manual_change(&visit.caller, ManualChange::PutJob, &bucket, &key)
             .await;
@@ -237,7 +254,12 @@ pub async fn put(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -
 
 /// Retries, drops or cancels jobs. The name of the pressed button selects the action, and its value
 /// is a job id or `all`.
-pub async fn change_jobs(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+pub async fn change_jobs(
+    State(node): State<Node>,
+    visit: RequestContext,
+    uri: Uri,
+    form: Form,
+) -> HandlerResult {
     let bucket = data::bucket_of(&uri)?;
     let commands = [
         ("retry", JobCommand::Retry),
@@ -246,10 +268,10 @@ pub async fn change_jobs(State(node): State<Node>, visit: Visit, uri: Uri, form:
         ("cancel", JobCommand::Cancel),
     ];
     let refusal = |why| Refused(Problem::unprocessable("unsuitable", why));
-    let pressed = commands
+    let pressed_button = commands
         .into_iter()
-        .find(|(name, _)| form.given(name).is_some());
-    let (name, command) = pressed.ok_or_else(|| refusal("choose a job first"))?;
+        .find(|(name, _)| form.non_empty(name).is_some());
+    let (name, command) = pressed_button.ok_or_else(|| refusal("choose a job first"))?;
     let id = Some(form.text(name).to_owned()).filter(|id| id != "all");
     let selection = JobSelection {
         all: id.is_none(),

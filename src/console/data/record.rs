@@ -1,5 +1,5 @@
-//! `/data/{bucket}/fields`: edits a record of a map field by field, so that concurrent changes of
-//! other fields are kept.
+//! `/data/{bucket}/fields`: edits a value of a map bucket (a record) field by field, so that
+//! concurrent changes to other fields are not overwritten.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::ParseIntError;
@@ -29,14 +29,15 @@ use crate::data::flow::Flow;
 use crate::data::keys::bytes_in_html;
 use crate::data::value::Notice;
 use crate::form::Form;
-use crate::page::{self, Answer, Page, Section, Visit};
+use crate::page::{self, HandlerResult, Page, RequestContext, Section};
 use ringfort_runtime::control::edits::ManualChange;
 
 pub const PATH: &str = "/data/{bucket}/fields";
-/// The size budget for the rows of one page. The last form reaches any other field by its name.
+/// The size budget for the rows of one page. Fields that do not fit can still be edited by name,
+/// with the form at the end of the page.
 const ROWS_BYTES_MAX: usize = 48 * 1024;
-const ROW_BYTES: usize = 1000;
-/// A longer value is shown in part, and can only be replaced.
+const ROW_MARKUP_BYTES: usize = 1000;
+/// A longer value is shown truncated, and can be replaced but not edited.
 const VALUE_BYTES_MAX: usize = 500;
 
 #[derive(Template)]
@@ -52,9 +53,10 @@ struct RecordPage {
     /// The number of fields for which the page has no room.
     left_out: u64,
     notice: Option<Notice>,
-    /// Part of the idempotency key, so that a form that is submitted twice is applied once.
+    /// A random id of this page view. It is part of the idempotency key, so that a form that is
+    /// submitted twice is applied once.
     visit_id: u64,
-    /// The field whose removal is to be confirmed.
+    /// The field whose removal the user must confirm.
     to_remove: Option<String>,
 }
 
@@ -62,10 +64,11 @@ struct FieldRow {
     pointer: String,
     name: String,
     kind: FieldKind,
+    /// The value for display, escaped and truncated.
     shown: String,
-    /// The value for the input, or empty if an input could not send it back unchanged.
+    /// The initial value of the input, or empty if a browser would not submit the value unchanged.
     editable: String,
-    /// The digest of the whole value, by which a save detects a concurrent change.
+    /// The digest of the whole value. A save compares it to detect a concurrent change.
     digest: String,
     is_strong: bool,
 }
@@ -78,11 +81,16 @@ enum FieldKind {
     Json,
 }
 
-fn collect_rows(path: &[String], json: &str, strong: &BTreeSet<String>, rows: &mut Vec<FieldRow>) {
+fn collect_rows(
+    path: &[String],
+    json: &str,
+    strong_fields: &BTreeSet<String>,
+    rows: &mut Vec<FieldRow>,
+) {
     let members = serde_json::from_str::<BTreeMap<String, &RawValue>>(json).unwrap_or_default();
     if !members.is_empty() || path.is_empty() {
         for (name, value) in members {
-            collect_rows(&[path, &[name]].concat(), value.get(), strong, rows);
+            collect_rows(&[path, &[name]].concat(), value.get(), strong_fields, rows);
         }
         return;
     }
@@ -110,12 +118,15 @@ fn collect_rows(path: &[String], json: &str, strong: &BTreeSet<String>, rows: &m
             String::new()
         },
         digest: format!("{:x}", checksum::sha256_u64(&[json.as_bytes()])),
-        is_strong: path.first().is_some_and(|first| strong.contains(first)),
+        is_strong: path
+            .first()
+            .is_some_and(|first| strong_fields.contains(first)),
     });
 }
 
-/// Returns a warning that names the strong fields which a read could not get.
-pub fn unavailable(value: Option<&Value>) -> Option<Notice> {
+/// Returns a warning that lists the strongly consistent fields that are missing from a read because
+/// too few machines answered.
+pub fn unavailable_fields_notice(value: Option<&Value>) -> Option<Notice> {
     let names = value?.unavailable.join(", ");
     if names.is_empty() {
         return None;
@@ -133,20 +144,24 @@ fn parse_url(uri: &Uri) -> Result<(String, Key, Query), Problem> {
 }
 
 impl RecordPage {
-    /// Returns the row of this field, or the rows of all fields within it.
+    /// Returns the row of `field`, or the rows of all fields nested in it.
     fn named_rows(&self, field: &str) -> Vec<&FieldRow> {
         let Ok(path) = pointer::of_field(field) else {
             return Vec::new();
         };
-        let named = pointer::join(&path);
+        let field_pointer = pointer::join(&path);
         let is_within = |rest: &str| rest.is_empty() || rest.starts_with('/');
         self.rows
             .iter()
-            .filter(|row| row.pointer.strip_prefix(&named).is_some_and(is_within))
+            .filter(|row| {
+                row.pointer
+                    .strip_prefix(&field_pointer)
+                    .is_some_and(is_within)
+            })
             .collect()
     }
 
-    /// Fails if the form would overwrite a value that it has not shown.
+    /// Fails if the save would overwrite a value that the user has not seen.
     fn check_not_stale(&self, form: &Form) -> Result<(), Problem> {
         let row = self
             .rows
@@ -160,16 +175,29 @@ impl RecordPage {
 
         let detail = "somebody changed this field after you opened the page; nothing was saved; save again to replace \
                       their change";
-        Err(stale::conflict(detail).in_field("value"))
+        Err(stale::conflict(detail).with_field("value"))
     }
 
-    async fn of(node: &Node, visit: &Visit, bucket: String, key: &Key) -> Result<Self, NodeError> {
-        let value = node.keys.get(&bucket, key, ReadOptions::default()).await?;
+    async fn of(
+        node: &Node,
+        visit: &RequestContext,
+        bucket: String,
+        key: &Key,
+    ) -> Result<Self, NodeError> {
+        let value = node.kv.get(&bucket, key, ReadOptions::default()).await?;
 
         let mut rows = Vec::new();
-        let json = value
-            .as_ref()
-            .and_then(|it| Some(&it.object.live(it.now_ms).next()?.live(it.now_ms)?.1.0));
+        let json = value.as_ref().and_then(|value| {
+            Some(
+                &value
+                    .object
+                    .live(value.now_ms)
+                    .next()?
+                    .live(value.now_ms)?
+                    .1
+                    .0,
+            )
+        });
         let id = node.control.local_bucket(&bucket)?.id;
         collect_rows(
             &[],
@@ -182,7 +210,7 @@ impl RecordPage {
         let count = rows.len();
         let mut bytes = 0;
         rows.retain(|row| {
-            bytes += ROW_BYTES
+            bytes += ROW_MARKUP_BYTES
                 + 2 * url.len()
                 + bytes_in_html(
                     &[&row.pointer, &row.shown, &row.editable]
@@ -203,14 +231,14 @@ impl RecordPage {
             bucket,
             left_out: (count - rows.len()) as u64,
             rows,
-            notice: unavailable(value.as_ref()),
+            notice: unavailable_fields_notice(value.as_ref()),
             visit_id: rng::nonzero_u64().unwrap_or_else(|_| WallTime::now().as_millis()),
             to_remove: None,
         })
     }
 }
 
-pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn show(State(node): State<Node>, visit: RequestContext, uri: Uri) -> HandlerResult {
     let (bucket, key, query) = parse_url(&uri)?;
     if node.control.find_bucket(&bucket).await?.definition.kind != Kind::Map
         || Flow::of(&node, &bucket).mirror.is_some()
@@ -220,8 +248,8 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     }
 
     let mut record = RecordPage::of(&node, &visit, bucket, &key).await?;
-    if let Some(done) = query.text("done")? {
-        let text = if done == "same" {
+    if let Some(message_key) = query.text("done")? {
+        let text = if message_key == "same" {
             "Nothing was changed."
         } else {
             "Saved."
@@ -262,7 +290,7 @@ fn patch(form: &Form) -> Result<Patch, PatchFormError> {
         "add" => json!({ "add": value.parse::<i64>()? }).to_string(),
         "put" | "take" if value.is_empty() => return Err(PatchFormError::NoElement),
         "put" => format!("{{\"put\":[{text}]}}"),
-        // The page shows 5 and "5" alike, so remove both.
+        // The user cannot tell the number 5 from the string "5" in the input, so remove both.
         "take" if is_json && !value.starts_with(['[', '{', 'n']) => {
             format!("{{\"remove\":[{text},{value}]}}")
         }
@@ -278,7 +306,12 @@ fn patch(form: &Form) -> Result<Patch, PatchFormError> {
     Ok(Patch::of_operations(body.as_bytes())?)
 }
 
-pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+pub async fn change(
+    State(node): State<Node>,
+    visit: RequestContext,
+    uri: Uri,
+    form: Form,
+) -> HandlerResult {
     let (bucket, key, _) = parse_url(&uri)?;
     if form.text("do") == "ask" {
         let to_remove = Some(form.text("field").to_owned());
@@ -289,21 +322,23 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
     }
 
     let url = data::key_url(&bucket, "fields", key.as_bytes());
-    // The input of a long or multi-line value is empty, so writing it back would erase the value.
+    // Skip the write if the input is unchanged. A long or multi-line value has an empty input, so
+    // writing it would erase the value.
     if form.all("shown").any(|shown| shown == form.text("value")) {
-        return Ok(page::see_done(&url, "same"));
+        return Ok(page::redirect_with_success(&url, "same"));
     }
 
-    let once = ["visit", "field", "do", "value"]
+    let idempotency_key = ["visit", "field", "do", "value"]
         .map(|name| form.text(name))
         .join("\0")
         .into_bytes();
     let options = WriteOptions {
-        idempotency: (!form.text("visit").is_empty()).then_some(once),
+        idempotency: (!form.text("visit").is_empty()).then_some(idempotency_key),
         ..WriteOptions::default()
     };
-    let patch = patch(&form)
-        .map_err(|error| Problem::from(NodeError::BadPatch(error.to_string())).in_field("value"))?;
+    let patch = patch(&form).map_err(|error| {
+        Problem::from(NodeError::BadPatch(error.to_string())).with_field("value")
+    })?;
     if form.has("digest") {
         RecordPage::of(&node, &visit, bucket.clone(), &key)
             .await?
@@ -311,12 +346,12 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
     }
 
     Box::pin(
-        node.keys
+        node.kv
             .put(&bucket, key.clone(), Action::Patch(patch), options),
     )
     .await?;
     node.control
         .audit_manual_change(&visit.caller, ManualChange::EditValue, &bucket, &key)
         .await;
-    Ok(page::see_done(&url, "saved"))
+    Ok(page::redirect_with_success(&url, "saved"))
 }

@@ -1,5 +1,6 @@
-//! The pages that a register has instead of those of keys: the list of its ids with their holders,
-//! and one id with its present and refused states side by side.
+//! The pages of a bucket that is a register, in which a program acquires an id and saves state
+//! under it. One page lists the ids with their holders. The other shows one id's current state
+//! beside the states whose save was refused.
 
 use askama::Template;
 use axum::extract::State;
@@ -11,14 +12,14 @@ use crate::data::preview::{Preview, PreviewMode};
 use crate::data::survey::CONCURRENCY_MAX;
 use crate::data::table::{Table, TableEntry};
 use crate::form::Form;
-use crate::page::{Answer, Page, Section, Visit};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::{data, page, show};
 use ringfort_base::codec;
 use ringfort_base::limits::PAGE_ROWS_MAX;
-use ringfort_features::register::{IdFilter, IdView, RefusedView, Stored};
+use ringfort_features::register::{IdFilter, IdView, RefusedView, SavedState};
 use ringfort_http::path::Param;
 use ringfort_http::query::Query;
-use ringfort_kv::list::Listed;
+use ringfort_kv::list::ListedKey;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::bucket::Kind;
@@ -32,10 +33,10 @@ pub const RESTORE: &str = "/data/{bucket}/restore";
 pub const FREE: &str = "/data/{bucket}/free";
 pub const DISCARD: &str = "/data/{bucket}/discard";
 
-/// This limit and the next three keep a page within 150 KiB, even with ids of 1 KiB.
+/// This limit and the next three keep a page within 150 KiB, even if each id is 1 KiB long.
 const TABLE_BYTES_MAX: usize = 56 * 1024;
-const REFUSED_LISTED: usize = 8;
-const REFUSED_COMPARED: usize = 5;
+const REFUSED_LISTED_MAX: usize = 8;
+const REFUSED_COMPARED_MAX: usize = 5;
 const PREVIEWS_BYTES_MAX: usize = 24 * 1024;
 
 /// The list does not read a state that is larger than this.
@@ -55,14 +56,17 @@ struct IdListPage {
     bucket: String,
     url: String,
     prefix: String,
+    /// The holder by which the list is filtered, or empty.
     by: String,
-    done: &'static str,
+    success_message: &'static str,
     ids: Vec<IdView>,
     /// The states of as many ids as the page has room for.
     table: Table,
-    first: Option<String>,
-    next: Option<String>,
+    first_url: Option<String>,
+    next_url: Option<String>,
+    /// The states whose save was refused, each with a link to its id.
     refused: Vec<(Link, RefusedView)>,
+    /// The URL of the next page of refused states.
     more_refused: Option<String>,
 }
 
@@ -78,13 +82,13 @@ struct IdPage {
     bucket: String,
     bucket_url: String,
     id: String,
-    /// The id, escaped for a URL.
-    escaped: String,
-    done: &'static str,
+    /// The id, percent-encoded for a URL.
+    escaped_id: String,
+    success_message: &'static str,
     view: IdView,
-    present: Option<Preview>,
+    current_state: Option<Preview>,
     refused: Vec<(RefusedView, Preview)>,
-    is_later: bool,
+    has_previous_page: bool,
     next: Option<String>,
     may_operate: bool,
 }
@@ -93,7 +97,7 @@ pub async fn is_register(node: &Node, bucket: &str) -> Result<bool, NodeError> {
     Ok(node.control.find_bucket(bucket).await?.definition.kind == Kind::Register)
 }
 
-fn bytes_of(id: Option<&str>, base64: Option<&str>) -> Vec<u8> {
+fn id_bytes(id: Option<&str>, base64: Option<&str>) -> Vec<u8> {
     id.map(Vec::from)
         .or_else(|| codec::from_base64(base64?))
         .unwrap_or_default()
@@ -106,8 +110,8 @@ fn link(bucket: &str, id: &[u8]) -> Link {
     }
 }
 
-/// `GET /data/{bucket}` of a register.
-pub async fn ids(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answer {
+/// Handles `GET /data/{bucket}` if the bucket is a register.
+pub async fn ids(node: &Node, visit: &RequestContext, uri: &Uri, bucket: String) -> HandlerResult {
     let query = Query::parse(uri, &["prefix", "by", "after", "refused", "done"])?;
     let [prefix, after] =
         ["prefix", "after"].map(|name| query.bytes(name).unwrap_or_default().to_vec());
@@ -119,13 +123,13 @@ pub async fn ids(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answe
         data::escape(&prefix),
         show::escaped(&by)
     );
-    let typed = String::from_utf8(prefix.clone()).unwrap_or_default();
-    let first = (!after.is_empty()).then(|| list_url.clone());
+    let prefix_text = String::from_utf8(prefix.clone()).unwrap_or_default();
+    let first_url = (!after.is_empty()).then(|| list_url.clone());
 
     let filter = IdFilter {
         prefix,
         after,
-        by: Some(by.clone()).filter(|by| !by.is_empty()),
+        holder_name: Some(by.clone()).filter(|by| !by.is_empty()),
         limit: PAGE_ROWS_MAX,
     };
     let (ids, next) = node.registers.list(&bucket, filter).await?;
@@ -141,34 +145,34 @@ pub async fn ids(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answe
     let refused_after = query.text_or_empty("refused")?;
     let (refused, more) = node
         .registers
-        .refused(&bucket, None, refused_after, REFUSED_LISTED)
+        .list_refused(&bucket, None, refused_after, REFUSED_LISTED_MAX)
         .await?;
-    let linked = |view: RefusedView| {
-        let id = bytes_of(view.id.as_deref(), view.id_b64.as_deref());
+    let with_link = |view: RefusedView| {
+        let id = id_bytes(view.id.as_deref(), view.id_b64.as_deref());
         (link(&bucket, &id), view)
     };
 
     page::render(&IdListPage {
         page: Page::new(node, visit, Section::Data, bucket.clone()),
-        done: page::done_of(&query, SUCCESS_MESSAGES)?,
-        next: next.map(|next| format!("{list_url}&after={}", data::escape(&next))),
-        refused: refused.into_iter().map(linked).collect(),
+        success_message: page::success_message_of(&query, SUCCESS_MESSAGES)?,
+        next_url: next.map(|next| format!("{list_url}&after={}", data::escape(&next))),
+        refused: refused.into_iter().map(with_link).collect(),
         more_refused: more.map(|more| format!("{list_url}&refused={}", show::escaped(&more))),
-        prefix: typed,
+        prefix: prefix_text,
         bucket,
         url,
         by,
         ids,
         table,
-        first,
+        first_url,
     })
 }
 
-/// Reads an id's state for the table. An error becomes a remark, so that it does not hide the
-/// holders of all ids.
+/// Reads an id's state for the table. An error is shown in that id's row, so that the page can
+/// still list the holders of all ids.
 async fn state_of(node: &Node, bucket: &str, view: IdView) -> TableEntry {
-    let key = bytes_of(view.id.as_deref(), view.id_b64.as_deref());
-    let listed = Listed {
+    let key = id_bytes(view.id.as_deref(), view.id_b64.as_deref());
+    let listed = ListedKey {
         key: key.clone(),
         size: view.size.unwrap_or(0),
         at_ms: 0,
@@ -189,19 +193,24 @@ async fn state_of(node: &Node, bucket: &str, view: IdView) -> TableEntry {
     }
 }
 
-/// `GET /data/{bucket}/key` of a register.
-pub async fn show_id(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answer {
+/// Handles `GET /data/{bucket}/key` if the bucket is a register.
+pub async fn show_id(
+    node: &Node,
+    visit: &RequestContext,
+    uri: &Uri,
+    bucket: String,
+) -> HandlerResult {
     let query = Query::parse(uri, &["k", "after", "done"])?;
     let id = data::key_of(&query)?;
     let after = query.text_or_empty("after")?;
     let registers = &node.registers;
-    let (view, present) = registers.lookup(&bucket, &id).await?;
-    let (listed, next) = registers
-        .refused(&bucket, Some(&id), after, REFUSED_COMPARED)
+    let (view, current_state) = registers.lookup(&bucket, &id).await?;
+    let (refused_entries, next) = registers
+        .list_refused(&bucket, Some(&id), after, REFUSED_COMPARED_MAX)
         .await?;
 
-    let bytes_max = PREVIEWS_BYTES_MAX / (listed.len() + 1);
-    let preview = |state: Stored| {
+    let bytes_max = PREVIEWS_BYTES_MAX / (refused_entries.len() + 1);
+    let preview = |state: SavedState| {
         let content_type = coding::split(&state.content_type).0;
         let is_picture = preview::picture_type(content_type, &state.body.0).is_some();
         preview::of(
@@ -217,7 +226,7 @@ pub async fn show_id(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> A
     };
 
     let mut refused = Vec::new();
-    for entry in listed {
+    for entry in refused_entries {
         match registers.refused_state(&bucket, &id, &entry.name).await {
             Ok((view, state)) => refused.push((view, preview(state))),
             // The state was discarded after it was listed.
@@ -230,10 +239,10 @@ pub async fn show_id(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> A
         page: Page::new(node, visit, Section::Data, data::shown_short(id.as_bytes())),
         bucket_url: data::bucket_url(&bucket),
         id: data::shown(id.as_bytes()),
-        escaped: data::escape(id.as_bytes()),
-        done: page::done_of(&query, SUCCESS_MESSAGES)?,
-        present: present.map(preview),
-        is_later: !after.is_empty(),
+        escaped_id: data::escape(id.as_bytes()),
+        success_message: page::success_message_of(&query, SUCCESS_MESSAGES)?,
+        current_state: current_state.map(preview),
+        has_previous_page: !after.is_empty(),
         next: next.map(|next| show::escaped(&next)),
         may_operate: visit.caller.may(Need::Operate),
         bucket,
@@ -242,29 +251,38 @@ pub async fn show_id(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> A
     })
 }
 
-/// `POST` of [`RESTORE`], [`FREE`] and [`DISCARD`].
-pub async fn submit_action(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+/// Handles a `POST` to [`RESTORE`], [`FREE`] or [`DISCARD`].
+pub async fn submit_action(
+    State(node): State<Node>,
+    visit: RequestContext,
+    uri: Uri,
+    form: Form,
+) -> HandlerResult {
     let bucket = data::bucket_of(&uri)?;
     let action = ACTION_PARAM.extract(&uri)?;
     let id = data::key_of(&Query::parse(&uri, &["k"])?)?;
 
     let registers = &node.registers;
     let caller = &visit.caller;
-    let kept = form.text("kept");
+    let refused_state_name = form.text("kept");
     let shown_etag = Some(form.text("etag")).filter(|etag| !etag.is_empty());
-    let done = match action.as_str() {
+    let result = match action.as_str() {
         "restore" => {
             registers
-                .restore(caller, &bucket, &id, kept, shown_etag)
+                .restore(caller, &bucket, &id, refused_state_name, shown_etag)
                 .await
         }
         "free" => registers.free(caller, &bucket, &id).await,
-        _ => registers.discard(caller, &bucket, &id, kept).await,
+        _ => {
+            registers
+                .discard(caller, &bucket, &id, refused_state_name)
+                .await
+        }
     };
 
-    let conflict = "the id has changed since you opened its page, so nothing was restored; free the id to stop its \
+    let conflict_message = "the id has changed since you opened its page, so nothing was restored; free the id to stop its \
                     holder, and compare again";
-    done.map_err(|error| data::explain_conflict(error, conflict))?;
+    result.map_err(|error| data::explain_conflict(error, conflict_message))?;
     let url = data::key_url(&bucket, "key", id.as_bytes());
-    Ok(page::see_done(&url, &action))
+    Ok(page::redirect_with_success(&url, &action))
 }

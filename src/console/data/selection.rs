@@ -1,5 +1,6 @@
-//! `/data/{bucket}/delete-keys`: deletes the selected keys of a page. The first request only shows
-//! them. The second deletes each that is still as it was shown, and names all others.
+//! `/data/{bucket}/delete-keys`: deletes the keys that the user selected. The first request shows
+//! them for confirmation. The second deletes each key that has not changed since, and lists the
+//! keys that it could not delete.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,7 +16,7 @@ use crate::data::flow::Flow;
 use crate::data::survey::CONCURRENCY_MAX;
 use crate::data::table::{Table, TableEntry};
 use crate::form::Form;
-use crate::page::{Answer, Page, Section, Visit};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::{data, page, show};
 use ringfort_base::codec;
 use ringfort_base::limits::{KEY_BYTES_MAX, PAGE_ROWS_MAX};
@@ -28,9 +29,10 @@ use ringfort_proto::kv::key::Key;
 use ringfort_runtime::error::NodeError;
 
 pub const PATH: &str = "/data/{bucket}/delete-keys";
-/// The largest form: a page of the longest keys in base64, with their states.
+/// The size limit of a submitted form: a page of the longest keys in base64, with their states.
 pub const FORM_BYTES_MAX: usize = 2 * PAGE_ROWS_MAX * KEY_BYTES_MAX;
-/// No delete starts after this time, so that the report arrives before a proxy times out.
+/// No further delete is started after this time, so that the response arrives before a proxy times
+/// out.
 const DELETING_TIME_MAX: Duration = Duration::from_secs(15);
 
 #[derive(Template)]
@@ -39,13 +41,14 @@ struct SelectionPage {
     page: Page,
     bucket: String,
     url: String,
-    /// The parameters of the page on which the keys were selected.
+    /// The query string of the page on which the keys were selected, to return to it.
     back: String,
     flow: Flow,
     table: Table,
-    /// For each row, its key in base64, a dot, and its state.
+    /// For each row, `KEY.STATE`: the key in base64, and the state that identifies the values
+    /// shown.
     seen: Vec<String>,
-    /// Selected keys that no longer have a value.
+    /// The number of selected keys that no longer have a value.
     gone: u64,
     deleted: u64,
     failures: Vec<DeleteFailure>,
@@ -57,19 +60,25 @@ struct DeleteFailure {
 }
 
 impl DeleteFailure {
+    /// Whether the delete timed out, so that it may or may not have happened.
     fn is_unknown(&self) -> bool {
         self.problem.status == StatusCode::GATEWAY_TIMEOUT
     }
 }
 
-pub async fn delete(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+pub async fn delete(
+    State(node): State<Node>,
+    visit: RequestContext,
+    uri: Uri,
+    form: Form,
+) -> HandlerResult {
     let bucket = data::bucket_of(&uri)?;
     node.control.find_bucket(&bucket).await?;
     node.control.view().check_writable(&bucket)?;
 
     let selected = form
         .all("k")
-        .map(bytes_of)
+        .map(decode_key)
         .collect::<Result<BTreeSet<_>, _>>()?;
     let confirmed = form
         .all("seen")
@@ -103,41 +112,43 @@ fn malformed_selection() -> Problem {
     Problem::bad_request("bad_form", "the selection is damaged; nothing was changed")
 }
 
-fn bytes_of(base64: &str) -> Result<Vec<u8>, Problem> {
+fn decode_key(base64: &str) -> Result<Vec<u8>, Problem> {
     codec::from_base64url(base64).ok_or_else(malformed_selection)
 }
 
-fn key_and_state(seen: &str) -> Result<(Vec<u8>, String), Problem> {
-    let (key, state) = seen.split_once('.').ok_or_else(malformed_selection)?;
-    Ok((bytes_of(key)?, state.to_owned()))
+fn key_and_state(key_dot_state: &str) -> Result<(Vec<u8>, String), Problem> {
+    let (key, state) = key_dot_state
+        .split_once('.')
+        .ok_or_else(malformed_selection)?;
+    Ok((decode_key(key)?, state.to_owned()))
 }
 
 impl SelectionPage {
-    async fn show_confirmation(self, node: &Node, keys: BTreeSet<Vec<u8>>) -> Answer {
+    async fn show_confirmation(self, node: &Node, keys: BTreeSet<Vec<u8>>) -> HandlerResult {
         let bucket = self.bucket.as_str();
         let read = |key: Vec<u8>| async move {
             let key = Key::new(key)?;
-            let value = node.keys.get(bucket, &key, ReadOptions::default()).await?;
-            let seen = format!(
+            let value = node.kv.get(bucket, &key, ReadOptions::default()).await?;
+            let key_dot_state = format!(
                 "{}.{}",
                 codec::base64url(key.as_bytes()),
-                Keys::state_of(value.as_ref())
+                Keys::state_tag(value.as_ref())
             );
             Ok::<_, NodeError>(
                 value
                     .and_then(|value| TableEntry::of_value(&key, &value))
-                    .map(|entry| (entry, seen)),
+                    .map(|entry| (entry, key_dot_state)),
             )
         };
 
-        let all: Vec<_> = stream::iter(keys)
+        let read_results: Vec<_> = stream::iter(keys)
             .map(read)
             .buffered(CONCURRENCY_MAX)
             .try_collect()
             .await?;
 
-        let gone = all.iter().filter(|it| it.is_none()).count() as u64;
-        let (entries, seen): (Vec<_>, Vec<_>) = all.into_iter().flatten().unzip();
+        let gone = read_results.iter().filter(|entry| entry.is_none()).count() as u64;
+        let (entries, seen): (Vec<_>, Vec<_>) = read_results.into_iter().flatten().unzip();
         // The table has no size limit, because the user must see every key before it is deleted.
         // All of them fitted on the previous page.
         let table = Table::of(bucket, &entries, None, usize::MAX);
@@ -152,9 +163,9 @@ impl SelectionPage {
     async fn delete_confirmed(
         self,
         node: &Node,
-        visit: &Visit,
+        visit: &RequestContext,
         confirmed: BTreeMap<Vec<u8>, String>,
-    ) -> Answer {
+    ) -> HandlerResult {
         let mut keys = Vec::new();
         for (key, state) in confirmed {
             keys.push((Key::new(key).map_err(NodeError::from)?, state));
@@ -185,9 +196,9 @@ impl SelectionPage {
             .collect()
             .await;
 
-        let deleted = outcomes.iter().filter(|it| it.is_none()).count() as u64;
+        let deleted = outcomes.iter().filter(|failure| failure.is_none()).count() as u64;
         let failures: Vec<_> = outcomes.into_iter().flatten().collect();
-        match failures.iter().map(|it| it.problem.status).max() {
+        match failures.iter().map(|failure| failure.problem.status).max() {
             None => Ok(page::see_other(&format!(
                 "{}?{}&deleted={deleted}",
                 self.url, self.back
@@ -204,9 +215,9 @@ impl SelectionPage {
     }
 
     fn outcome(&self) -> String {
-        let all = show::plural(self.deleted + self.failures.len() as u64, "key", "keys");
+        let total = show::plural(self.deleted + self.failures.len() as u64, "key", "keys");
         format!(
-            "Deleted {} of {all}. The table says what became of the rest.",
+            "Deleted {} of {total}. The table says what became of the rest.",
             self.deleted
         )
     }

@@ -1,19 +1,20 @@
 //! Example programs that read and write one key, and work when pasted. The bucket and the key are
-//! percent-encoded, so they need no quoting in any language. The token comes from the environment,
-//! so it never lands in a file. So does a URL that is too long to read, which then appears on the
-//! page only once.
+//! percent-encoded, so they need no quoting in any language. The programs read the token from the
+//! environment, so that it is never stored in a file. A very long URL is also read from the
+//! environment, so that it appears on the page only once.
 
 use crate::data;
 
-/// The URL in the files under `templates/snippets`. It is a real URL, so that each file is a valid
-/// program.
+/// The placeholder URL in the files under `templates/snippets`. It is a valid URL, so that each
+/// file is a valid program.
 const PLACEHOLDER: &str = "http://127.0.0.1:7480/v1/kv/bucket/key";
 /// The host and port of [`PLACEHOLDER`].
 const PLACEHOLDER_HOST: &str = "127.0.0.1:7480";
 /// The path of [`PLACEHOLDER`].
 const PLACEHOLDER_PATH: &str = "/v1/kv/bucket/key";
 
-/// The longest URL that is written into the programs. A longer one goes into the environment.
+/// The maximum length of a URL that is written into the programs. A longer URL is read from the
+/// variable `KEY_URL`.
 const URL_BYTES_MAX: usize = 512;
 
 /// The example programs for one key.
@@ -27,7 +28,7 @@ pub struct Snippets {
 /// The example programs in one language.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Snippet {
-    /// The language's part in the ids of HTML elements.
+    /// Identifies the language in the ids of HTML elements.
     pub id: &'static str,
     pub language: &'static str,
     /// What must be installed to run the programs.
@@ -74,19 +75,19 @@ impl Address {
         (!self.is_short()).then(|| format!("export KEY_URL='{}{}'", self.origin, self.path))
     }
 
-    /// Writes the URL into a program. A long URL is replaced by `environment`, the language's
-    /// expression that reads `KEY_URL`.
-    fn fill(&self, program: &str, environment: &str) -> String {
+    /// Writes the URL into a program. For a long URL, inserts `read_url_expression` instead, which
+    /// reads `KEY_URL` in the program's language.
+    fn fill(&self, program: &str, read_url_expression: &str) -> String {
         let Self { origin, path, host } = self;
         let program = if self.is_short() {
             program
                 .replace(PLACEHOLDER, &format!("{origin}{path}"))
                 .replace(PLACEHOLDER_PATH, path)
         } else {
-            let path = format!("{environment}.replacen(\"{origin}\", \"\", 1)");
+            let path = format!("{read_url_expression}.replacen(\"{origin}\", \"\", 1)");
             program
-                .replace(&format!("\"{PLACEHOLDER}\""), environment)
-                .replace(&format!("'{PLACEHOLDER}'"), environment)
+                .replace(&format!("\"{PLACEHOLDER}\""), read_url_expression)
+                .replace(&format!("'{PLACEHOLDER}'"), read_url_expression)
                 .replace(&format!("\"{PLACEHOLDER_PATH}\""), &path)
         };
         program.replace(PLACEHOLDER_HOST, host)
@@ -96,11 +97,12 @@ impl Address {
 /// Returns the example programs for one key in every language.
 pub fn of(origin: &str, bucket: &str, key: &[u8]) -> Snippets {
     let address = Address::of(origin, bucket, key);
-    let fill = |program: &str, environment: &str| address.fill(program, environment);
+    let fill =
+        |program: &str, read_url_expression: &str| address.fill(program, read_url_expression);
     let tls = origin.starts_with("https:");
 
-    // Clients resolve `.` and `..` in a path even if they are encoded. curl has an option against
-    // that, but `fetch` has none.
+    // HTTP clients resolve the path segments `.` and `..` even if they are percent-encoded. curl
+    // can turn that off, but `fetch` cannot.
     let is_dot_segment = key == b"." || key == b"..";
     let curl = |program: &str| {
         fill(program, "\"$KEY_URL\"").replace(
@@ -112,7 +114,7 @@ pub fn of(origin: &str, bucket: &str, key: &[u8]) -> Snippets {
             },
         )
     };
-    let script = |program| {
+    let javascript = |program| {
         if is_dot_segment {
             DOT_SEGMENT_NOTE.to_owned()
         } else {
@@ -152,8 +154,8 @@ pub fn of(origin: &str, bucket: &str, key: &[u8]) -> Snippets {
             "javascript",
             "JavaScript",
             "Node 26 or newer, as a module (such as read.mjs)",
-            script(include_str!("../../../templates/snippets/read.mjs")),
-            script(include_str!("../../../templates/snippets/write.mjs")),
+            javascript(include_str!("../../../templates/snippets/read.mjs")),
+            javascript(include_str!("../../../templates/snippets/write.mjs")),
         ),
         snippet(
             "go",
@@ -210,7 +212,7 @@ fn rust_snippet(address: &Address, tls: bool) -> Snippet {
     }
 }
 
-/// Replaces the JavaScript programs for the keys `.` and `..`.
+/// Shown instead of the JavaScript programs for the keys `.` and `..`.
 const DOT_SEGMENT_NOTE: &str = "// fetch takes a key that is only dots for a way up in the path. Ask for it through POST /v1/batch.\n";
 
 /// Returns the shell commands that import a file into a bucket.
@@ -234,9 +236,12 @@ mod tests {
             let hostile = of(origin, "b", &key);
             let plain = of(origin, "b", b"k");
             assert_eq!((&hostile.export, &plain.export), (&None, &None));
-            for (with, without) in hostile.programs.iter().zip(plain.programs) {
+            for (hostile_snippet, plain_snippet) in hostile.programs.iter().zip(plain.programs) {
                 let path = crate::data::escape(&key);
-                for (hostile, plain) in [(&with.read, without.read), (&with.write, without.write)] {
+                for (hostile, plain) in [
+                    (&hostile_snippet.read, plain_snippet.read),
+                    (&hostile_snippet.write, plain_snippet.write),
+                ] {
                     assert!(plain.contains("/v1/kv/b/k"), "{plain}");
                     assert_eq!(hostile.replace(&path, "k"), plain);
                     assert!(hostile.is_ascii(), "{hostile}");
@@ -247,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_address_stands_outside_of_the_programs() {
+    fn a_long_url_is_passed_to_the_programs_in_an_environment_variable() {
         for origin in ["http://127.0.0.1:7480", "https://store.example"] {
             let snippets = of(origin, "b", &[0xff; 1024]);
             assert_eq!(

@@ -1,5 +1,5 @@
-//! Counts keys and finds the newest. Nothing is stored in the order of time, so both read keys
-//! until a budget is used up.
+//! Counts keys and finds the most recently written keys. Keys are not stored in time order and have
+//! no exact count, so a survey lists keys until it has seen all or its budget is used up.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -10,40 +10,41 @@ use crate::data::find::Filter;
 use crate::data::table::TableEntry;
 use ringfort_base::limits::{KEY_BYTES_MAX, LIST_PAGE_MAX, PAGE_ROWS_MAX};
 use ringfort_base::time::SteadyTime;
-use ringfort_kv::list::{Listed, PAGE_VALUE_BYTES, Page, Range};
+use ringfort_kv::list::{ListedKey, PAGE_VALUE_BYTES, Page, Range};
 use ringfort_node::Node;
-use ringfort_proto::kv::rows::Way;
+use ringfort_proto::kv::rows::ScanOrder;
 use ringfort_runtime::error::NodeError;
 
-/// The reads or writes that one page runs concurrently. The limit leaves room for the requests of
-/// devices.
+/// The maximum number of reads or writes that one page runs concurrently. The limit leaves capacity
+/// for the requests of devices.
 pub const CONCURRENCY_MAX: usize = 8;
 
-/// The limits of a survey. They are checked after each list of [`LIST_PAGE_MAX`] keys.
+/// The limits of a survey. They are checked after each batch of up to [`LIST_PAGE_MAX`] keys.
 #[derive(Clone, Copy)]
 pub struct Budget {
     pub keys: u64,
-    pub ms: u64,
+    pub time_ms: u64,
 }
 
 impl Budget {
-    /// The budget for a count. It is small, because the first page of every table spends it.
+    /// The budget for counting keys. It is small, because the first page of every table waits for
+    /// the count.
     pub const COUNT: Self = Self {
         keys: 10_000,
-        ms: 300,
+        time_ms: 300,
     };
     /// The budget for finding the newest keys: about as long as a user waits after a click.
     pub const NEWEST: Self = Self {
         keys: 100_000,
-        ms: 2000,
+        time_ms: 2000,
     };
 }
 
 /// The keys that a survey covers.
 #[derive(Clone, Copy)]
 pub enum KeyScope<'a> {
-    /// The keys with a prefix. They are read backward, because keys that contain a time or a serial
-    /// number have their newest at the end.
+    /// The keys with a prefix. They are read in descending order, because keys that contain a time
+    /// or a serial number sort the newest last.
     Prefix(&'a [u8]),
     Matches(&'a Filter<'a>),
 }
@@ -53,8 +54,8 @@ pub struct Survey {
     pub count: u64,
     /// False if the budget ran out before all keys were read.
     pub is_complete: bool,
-    /// The newest keys, latest first: one page, and one more key if there is one.
-    pub newest: Vec<Listed>,
+    /// The newest keys, newest first: one page of them, plus one more key if a further page exists.
+    pub newest: Vec<ListedKey>,
 }
 
 impl KeyScope<'_> {
@@ -67,13 +68,13 @@ impl KeyScope<'_> {
         match self {
             Self::Prefix(prefix) => {
                 let after = after.unwrap_or_else(|| vec![u8::MAX; KEY_BYTES_MAX + 1]);
-                node.keys
+                node.kv
                     .list(
                         bucket,
                         Range {
                             prefix: prefix.to_vec(),
                             after,
-                            way: Way::Back,
+                            direction: ScanOrder::Back,
                         },
                         LIST_PAGE_MAX,
                     )
@@ -96,7 +97,8 @@ impl KeyScope<'_> {
 }
 
 impl Survey {
-    /// `older_than` is the time and key at which the previous page of the newest ended.
+    /// Runs a survey. `older_than` is the write time and the key of the previous page's last row;
+    /// only older keys are put into `newest`.
     pub async fn of(
         node: &Node,
         bucket: &str,
@@ -104,18 +106,20 @@ impl Survey {
         budget: Budget,
         older_than: Option<(u64, &[u8])>,
     ) -> Result<Self, NodeError> {
-        let deadline = SteadyTime::now() + Duration::from_millis(budget.ms);
+        let deadline = SteadyTime::now() + Duration::from_millis(budget.time_ms);
         let mut survey = Self::default();
         let mut after = None;
         loop {
             let Page { mut keys, next } = Box::pin(scope.page(node, bucket, after)).await?;
             survey.count += keys.len() as u64;
 
-            keys.retain(|it| older_than.is_none_or(|end| (it.at_ms, it.key.as_slice()) < end));
+            keys.retain(|listed| {
+                older_than.is_none_or(|end| (listed.at_ms, listed.key.as_slice()) < end)
+            });
             survey.newest.append(&mut keys);
             survey
                 .newest
-                .sort_by_cached_key(|it| Reverse((it.at_ms, it.key.clone())));
+                .sort_by_cached_key(|listed| Reverse((listed.at_ms, listed.key.clone())));
             survey.newest.truncate(PAGE_ROWS_MAX + 1);
 
             survey.is_complete = next.is_none();
@@ -142,7 +146,7 @@ impl Survey {
             fits
         });
 
-        let read = |listed: Listed| async move {
+        let read = |listed: ListedKey| async move {
             let entry = TableEntry::read(node, bucket, listed.key.clone()).await?;
             Ok::<_, NodeError>(entry.unwrap_or_else(|| TableEntry::of(listed, None)))
         };

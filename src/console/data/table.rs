@@ -1,5 +1,5 @@
-//! Keys as a table whose columns are the fields of their values. A value's bytes decide whether it
-//! is JSON, because many programs send no content type or a wrong one.
+//! Shows keys as a table whose columns are the JSON fields of their values. Whether a value is JSON
+//! is decided from its bytes, because many programs send no content type or a wrong one.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -10,43 +10,44 @@ use crate::data::find::Column;
 use crate::data::keys::bytes_in_html;
 use ringfort_base::time::{self, WallTime};
 use ringfort_base::{checksum, codec, compressed, sort};
-use ringfort_kv::list::Listed;
+use ringfort_kv::list::ListedKey;
 use ringfort_kv::requests::{ReadOptions, Value};
 use ringfort_node::Node;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::{Object, coding};
 use ringfort_runtime::error::NodeError;
 
-/// With more fields than this, the most common ones are shown.
+/// The maximum number of columns. If there are more fields, the most common are shown.
 pub const COLUMNS_MAX: usize = 48;
-/// An inner object that is deeper or larger than this stays in one cell, so that it displaces no
-/// other fields.
+/// A nested object that is deeper than this, or has more than [`INNER_FIELDS_MAX`] members, stays
+/// in one cell, so that it does not displace other columns.
 const DEPTH_MAX: usize = 3;
 const INNER_FIELDS_MAX: usize = 12;
-/// These bound the work for one value.
+/// This limit and the next two bound the work for one value.
 const FIELDS_MAX: usize = 4 * COLUMNS_MAX;
 const UNPACKED_BYTES_MAX: usize = 64 * 1024;
 const NAME_BYTES_MAX: usize = 256;
-/// The characters shown of a field or its name. A value without fields gets twice as many.
+/// The maximum number of characters shown of a field's value or name. A value without fields gets
+/// twice as many.
 const CHARS_MAX: usize = 40;
 /// The estimated sizes of the markup of a row and of a cell.
-const ROW_BYTES: usize = 380;
-const CELL_BYTES: usize = 21;
+const ROW_MARKUP_BYTES: usize = 380;
+const CELL_MARKUP_BYTES: usize = 21;
 
 #[derive(Clone, Default)]
 pub struct Cell {
     pub text: String,
-    /// Whether the text describes the value instead of quoting it.
+    /// Whether the text is a description such as `binary`, instead of the value itself.
     pub is_remark: bool,
     is_number: bool,
 }
 
-/// What a table needs of one key.
+/// The data that a table shows for one key.
 pub struct TableEntry {
-    pub listed: Listed,
+    pub listed: ListedKey,
     siblings: usize,
-    /// The cells by path, in their written order. A value that is no JSON object has the empty
-    /// path.
+    /// The cells by field path, in the order of the JSON text. A value that is not a JSON object is
+    /// a single cell with the empty path.
     fields: Vec<(Vec<String>, Cell)>,
 }
 
@@ -54,7 +55,7 @@ pub struct TableEntry {
 pub struct Table {
     pub headings: Vec<Heading>,
     pub rows: Vec<KeyRow>,
-    /// Some fields have no column.
+    /// Whether some fields have no column, because there are more than [`COLUMNS_MAX`].
     pub is_narrowed: bool,
 }
 
@@ -65,7 +66,7 @@ pub struct Heading {
 }
 
 pub struct KeyRow {
-    pub listed: Listed,
+    pub listed: ListedKey,
     pub url: String,
     pub key: String,
     /// The key in base64, because a form carries only text.
@@ -89,7 +90,7 @@ impl Cell {
             return Self::remark(json);
         }
 
-        let whole = serde_json::from_str::<String>(json).unwrap_or_else(|_no_string| {
+        let full_text = serde_json::from_str::<String>(json).unwrap_or_else(|_no_string| {
             json.lines()
                 .map(str::trim)
                 .take(chars_max)
@@ -97,7 +98,7 @@ impl Cell {
                 .join(" ")
         });
 
-        let mut characters = whole.chars();
+        let mut characters = full_text.chars();
         let mut text = String::new();
         for character in characters.by_ref().take(chars_max) {
             data::push_visible(&mut text, character);
@@ -115,8 +116,9 @@ impl Cell {
 }
 
 impl TableEntry {
-    /// Returns the entry of a key. Of several siblings, it shows the latest.
-    pub fn of(listed: Listed, object: Option<&Object>) -> Self {
+    /// Returns the entry of a key. If the key has several concurrent values (siblings), the entry
+    /// shows the latest.
+    pub fn of(listed: ListedKey, object: Option<&Object>) -> Self {
         let now_ms = WallTime::now().as_millis();
         let live = || object.into_iter().flat_map(|object| object.live(now_ms));
         let mut entry = Self {
@@ -132,8 +134,9 @@ impl TableEntry {
         entry
     }
 
-    /// `stored_type` is a content type with its coding.
-    pub fn of_body(listed: Listed, stored_type: &str, body: &[u8]) -> Self {
+    /// Returns the entry for a single value. `stored_type` is the content type together with the
+    /// content encoding.
+    pub fn of_body(listed: ListedKey, stored_type: &str, body: &[u8]) -> Self {
         let mut entry = Self {
             listed,
             siblings: 1,
@@ -144,7 +147,7 @@ impl TableEntry {
     }
 
     /// Returns an entry that shows a remark in place of its value.
-    pub fn unread(listed: Listed, why: &str) -> Self {
+    pub fn unread(listed: ListedKey, why: &str) -> Self {
         Self {
             listed,
             siblings: 1,
@@ -152,12 +155,12 @@ impl TableEntry {
         }
     }
 
-    /// `None` if the key is deleted or has expired.
+    /// Returns the entry for a value that was read, or `None` if the key is deleted or has expired.
     pub fn of_value(key: &Key, value: &Value) -> Option<Self> {
         value.object.live(value.now_ms).next()?;
         let (size, at_ms) = value.object.size_and_time(value.now_ms);
         Some(Self::of(
-            Listed {
+            ListedKey {
                 key: key.as_bytes().to_vec(),
                 size,
                 at_ms,
@@ -168,7 +171,7 @@ impl TableEntry {
 
     pub async fn read(node: &Node, bucket: &str, key: Vec<u8>) -> Result<Option<Self>, NodeError> {
         let key = Key::new(key)?;
-        let value = node.keys.get(bucket, &key, ReadOptions::default()).await?;
+        let value = node.kv.get(bucket, &key, ReadOptions::default()).await?;
         Ok(value.and_then(|value| Self::of_value(&key, &value)))
     }
 
@@ -184,14 +187,14 @@ impl TableEntry {
             _ if !coding.is_empty() && unpacked.is_none() => "compressed",
             Ok("") => "empty",
             Ok(text) if !text.contains('\0') => {
-                return self.add(Vec::new(), text.trim_start_matches('\u{feff}'));
+                return self.add_fields(Vec::new(), text.trim_start_matches('\u{feff}'));
             }
             Ok(_) | Err(_) => "binary",
         };
         self.fields.push((Vec::new(), Cell::remark(remark)));
     }
 
-    fn add(&mut self, path: Vec<String>, json: &str) {
+    fn add_fields(&mut self, path: Vec<String>, json: &str) {
         let has_columns = |Members(members): &Members| {
             !members.is_empty()
                 && (path.is_empty() || members.len() <= INNER_FIELDS_MAX)
@@ -218,58 +221,62 @@ impl TableEntry {
 
         for (name, value) in members {
             if self.fields.len() < FIELDS_MAX {
-                self.add([path.as_slice(), &[name]].concat(), value.get());
+                self.add_fields([path.as_slice(), &[name]].concat(), value.get());
             }
         }
     }
 
-    pub fn leave_out(&mut self, names: &[&str], searched_column: Option<&Column>) {
-        let is_named = |path: &[String]| {
+    pub fn hide_fields(&mut self, names: &[&str], searched_column: Option<&Column>) {
+        let is_hidden = |path: &[String]| {
             path.first()
                 .is_some_and(|name| names.contains(&name.as_str()))
         };
         self.fields.retain(|(path, _)| {
-            !is_named(path) || searched_column.is_some_and(|column| column.path == *path)
+            !is_hidden(path) || searched_column.is_some_and(|column| column.path == *path)
         });
     }
 
     fn cell(&self, path: &[String]) -> Option<&Cell> {
         self.fields
             .iter()
-            .rfind(|(own, _)| own == path)
+            .rfind(|(field_path, _)| field_path == path)
             .map(|(_, cell)| cell)
     }
 }
 
-/// Returns the columns of these entries in the order in which they appear, and whether some are
+/// Returns the columns of these entries in order of first appearance, and whether some columns were
 /// left out. `searched_column` is never left out.
 pub fn columns(entries: &[TableEntry], searched_column: Option<&Column>) -> (Vec<Column>, bool) {
-    let mut seen = BTreeMap::<&[String], (usize, usize)>::new();
+    let mut position_and_count = BTreeMap::<&[String], (usize, usize)>::new();
     for (position, (path, _)) in entries.iter().flat_map(|entry| &entry.fields).enumerate() {
-        seen.entry(path).or_insert((position, 0)).1 += 1;
+        position_and_count.entry(path).or_insert((position, 0)).1 += 1;
     }
 
-    let mut seen: Vec<_> = seen.into_iter().collect();
-    let is_narrowed = seen.len() > COLUMNS_MAX;
+    let mut position_and_count: Vec<_> = position_and_count.into_iter().collect();
+    let is_narrowed = position_and_count.len() > COLUMNS_MAX;
     let must_stay = |path: &[String]| {
         path.is_empty() || searched_column.is_some_and(|column| column.path == path)
     };
-    sort::by_key(&mut seen, |(path, (position, count))| {
+    sort::by_key(&mut position_and_count, |(path, (position, count))| {
         (!must_stay(path), Reverse(*count), *position)
     });
-    seen.truncate(COLUMNS_MAX);
+    position_and_count.truncate(COLUMNS_MAX);
 
-    sort::by_key(&mut seen, |(path, (position, _))| {
+    sort::by_key(&mut position_and_count, |(path, (position, _))| {
         (!path.is_empty(), *position)
     });
     (
-        seen.into_iter().map(|(path, _)| Column::of(path)).collect(),
+        position_and_count
+            .into_iter()
+            .map(|(path, _)| Column::of(path))
+            .collect(),
         is_narrowed,
     )
 }
 
 impl Table {
-    /// The first entries, as many as fit into `bytes_max` of HTML, and at least one.
+    /// Builds a table of the first entries: as many as fit into `bytes_max` of HTML, but at least
+    /// one.
     pub fn of(
         bucket: &str,
         entries: &[TableEntry],
@@ -284,12 +291,12 @@ impl Table {
 
         let mut bytes: usize = headings
             .iter()
-            .map(|it| 2 * CELL_BYTES + bytes_in_html(&it.text))
+            .map(|heading| 2 * CELL_MARKUP_BYTES + bytes_in_html(&heading.text))
             .sum();
         let mut rows = Vec::new();
         for entry in entries {
             let row = KeyRow::of(bucket, entry, &headings);
-            bytes += row.bytes();
+            bytes += row.html_bytes();
             if bytes > bytes_max && !rows.is_empty() {
                 break;
             }
@@ -338,7 +345,12 @@ impl KeyRow {
             siblings: entry.siblings,
             cells: headings
                 .iter()
-                .map(|it| entry.cell(&it.column.path).cloned().unwrap_or_default())
+                .map(|heading| {
+                    entry
+                        .cell(&heading.column.path)
+                        .cloned()
+                        .unwrap_or_default()
+                })
                 .collect(),
             listed,
         }
@@ -352,12 +364,16 @@ impl KeyRow {
             .collect()
     }
 
-    fn bytes(&self) -> usize {
+    fn html_bytes(&self) -> usize {
         let cells: usize = self
             .cells
             .iter()
-            .map(|cell| CELL_BYTES + bytes_in_html(&cell.text))
+            .map(|cell| CELL_MARKUP_BYTES + bytes_in_html(&cell.text))
             .sum();
-        ROW_BYTES + self.url.len() + self.in_form.len() + 2 * bytes_in_html(&self.key) + cells
+        ROW_MARKUP_BYTES
+            + self.url.len()
+            + self.in_form.len()
+            + 2 * bytes_in_html(&self.key)
+            + cells
     }
 }

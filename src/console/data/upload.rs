@@ -11,7 +11,7 @@ use axum::http::Uri;
 use crate::data::imports::Imports;
 use crate::form;
 use crate::form::Form;
-use crate::page::{Answer, Page, Section, Visit};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::upload::Upload;
 use crate::{data, page};
 use ringfort_proto::kv::key;
@@ -27,14 +27,14 @@ use ringfort_transfer::import::text::Encoding;
 pub async fn import(
     State(node): State<Node>,
     Extension(imports): Extension<Arc<Imports>>,
-    visit: Visit,
+    visit: RequestContext,
     uri: Uri,
     form: Form,
     upload: Upload,
-) -> Answer {
+) -> HandlerResult {
     let bucket = data::bucket_of(&uri)?;
     node.control.find_bucket(&bucket).await?;
-    begin(&node, &imports, &visit, &bucket, &form, upload).await
+    start_import(&node, &imports, &visit, &bucket, &form, upload).await
 }
 
 #[derive(Template)]
@@ -43,42 +43,42 @@ struct NewImportPage {
     page: Page,
 }
 
-pub async fn show_form(State(node): State<Node>, visit: Visit) -> Answer {
+pub async fn show_form(State(node): State<Node>, visit: RequestContext) -> HandlerResult {
     let page = Page::new(&node, &visit, Section::Data, "Import a file");
     page::render(&NewImportPage { page })
 }
 
-/// `POST /data/new/import`: imports into the bucket that the form names, and creates it if it is
-/// missing.
+/// `POST /data/new/import`: imports into the bucket that the form names, and creates the bucket if
+/// it is missing.
 pub async fn import_new(
     State(node): State<Node>,
     Extension(imports): Extension<Arc<Imports>>,
-    visit: Visit,
+    visit: RequestContext,
     form: Form,
     upload: Upload,
-) -> Answer {
+) -> HandlerResult {
     let bucket = form.text("bucket").trim();
     key::check_bucket_name(bucket).map_err(|error| form::invalid("bucket", error))?;
-    begin(&node, &imports, &visit, bucket, &form, upload).await
+    start_import(&node, &imports, &visit, bucket, &form, upload).await
 }
 
 /// Receives the file, starts the import, and redirects to its progress page.
-async fn begin(
+async fn start_import(
     node: &Node,
     imports: &Imports,
-    visit: &Visit,
+    visit: &RequestContext,
     bucket: &str,
     form: &Form,
     upload: Upload,
-) -> Answer {
+) -> HandlerResult {
     let file_name = upload.file_name().to_owned();
     let import = node
         .imports
         .begin(
             &visit.caller,
             bucket,
-            options(form, &file_name)?,
-            upload.file(),
+            import_options(form, &file_name)?,
+            upload.stream_file(),
         )
         .await?;
     Ok(page::see_other(
@@ -86,7 +86,7 @@ async fn begin(
     ))
 }
 
-fn options(form: &Form, file_name: &str) -> Result<ImportOptions, Problem> {
+fn import_options(form: &Form, file_name: &str) -> Result<ImportOptions, Problem> {
     if file_name.is_empty() {
         return Err(form::invalid("file", "choose a file first"));
     }
@@ -106,21 +106,21 @@ fn options(form: &Form, file_name: &str) -> Result<ImportOptions, Problem> {
         }
     };
 
-    let text = |name| form.given(name).map(str::to_owned);
-    let shape = ParseOptions {
+    let optional_text = |name| form.non_empty(name).map(str::to_owned);
+    let parse_options = ParseOptions {
         format,
-        key: text("key"),
+        key: optional_text("key"),
         encoding: Encoding::from_name(form.text("encoding")),
         separator: form.text("separator").bytes().next(),
-        sheet: text("sheet"),
+        sheet: optional_text("sheet"),
         skip_lines: form.number("skip_lines")?,
         table: TableOptions {
-            no_header: text("no_header"),
+            no_header: optional_text("no_header"),
             skip_footer: form.number("skip_footer")?,
         },
     };
     Ok(ImportOptions {
-        shape,
+        parse_options,
         existing: ExistingRow::Replace,
     })
 }

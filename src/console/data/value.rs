@@ -1,5 +1,5 @@
-//! `/data/{bucket}/key`: one key with its siblings side by side, its metadata and example programs.
-//! This file also serves the bytes of a value, as a download or a picture.
+//! `/data/{bucket}/key`: shows one key's concurrent values (siblings) side by side, its metadata,
+//! and example programs. This file also serves the bytes of a value, as a download or a picture.
 
 use askama::Template;
 use axum::body::Body;
@@ -15,7 +15,7 @@ use crate::data::preview::{Preview, PreviewMode};
 use crate::data::snippets::Snippets;
 use crate::data::{preview, register, snippets};
 use crate::form::Form;
-use crate::page::{Answer, Page, Section, Visit};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::{data, page, ring};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::CLOCK_SKEW_MAX;
@@ -32,15 +32,17 @@ use ringfort_proto::kv::object::Sibling;
 
 /// The estimated size of the markup around one value, without its URLs.
 const VALUE_MARKUP_BYTES: usize = 1800;
-/// The size budget for the escaped previews of all siblings together. Users read the beginning, and
-/// download the rest.
+/// The size budget for the escaped previews of all siblings together. A user who needs more than
+/// the beginning of a value can download it.
 const PREVIEW_BYTES_MAX: usize = 16 * 1024;
 
-/// The characters of a context that the page shows. Copying takes the whole context.
+/// The number of characters of the causal context that the page shows. The copy button copies the
+/// whole context.
 const CONTEXT_CHARS_MAX: usize = 24;
-/// The time after a write within which the audit records it as a manual change.
+/// The maximum delay between a manual change and its audit record. A later record is not attributed
+/// to the write.
 const AUDIT_DELAY_MS_MAX: u64 = 30_000;
-/// The longest name of a download.
+/// The maximum length of a download's file name.
 const FILE_NAME_CHARS_MAX: usize = 64;
 
 /// A message above the value.
@@ -64,18 +66,19 @@ pub struct KeyPage {
     /// The number of live siblings.
     count: usize,
     values: Vec<ValueView>,
-    others: Option<SiblingPager>,
+    sibling_pager: Option<SiblingPager>,
+    /// The display modes, each with its label, its URL, and whether it is selected.
     views: Vec<(&'static str, String, bool)>,
-    /// The version that a change from this page is based on.
+    /// The version of the key that this page shows, which its forms send back.
     base: Base,
     editor: Option<Editor>,
     takes_ttl: bool,
     keep_url: String,
     delete_url: String,
     owners: String,
-    /// Who wrote the key last, if that was a manual change.
+    /// The user who last wrote the key, if that write was a manual change.
     edited_by: Option<String>,
-    /// The URL of the page that shows what each owner holds.
+    /// The URL of the page that shows each owner's copy of the key.
     where_url: String,
     etag: String,
     snippets: Snippets,
@@ -83,26 +86,26 @@ pub struct KeyPage {
     tls: bool,
 }
 
-/// The version that a change is based on: the state that the user saw, and the context that covers
-/// it.
+/// The version of a key that the user saw. A change is applied only if the key still has this
+/// version.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Base {
-    /// See [`Keys::state_of`].
+    /// Identifies the values that the user saw; see [`Keys::state_tag`].
     pub state: String,
-    /// See [`Value`].
+    /// The causal context of those values, with which a write replaces them; see [`Value`].
     pub context: String,
 }
 
 impl Base {
-    /// Returns the version that a read has found.
+    /// Returns the version of a value that was read.
     pub fn of(value: Option<&Value>) -> Self {
         Self {
-            state: Keys::state_of(value),
+            state: Keys::state_tag(value),
             context: value.map(|value| value.context.clone()).unwrap_or_default(),
         }
     }
 
-    /// Returns the version that a form was shown with.
+    /// Returns the version that a submitted form carries in its hidden fields.
     pub fn from_form(form: &Form) -> Self {
         Self {
             state: form.text("state").to_owned(),
@@ -117,6 +120,7 @@ impl Base {
 
 /// One of the values of a key.
 struct ValueView {
+    /// The index among the key's live siblings.
     number: usize,
     content_type: String,
     size: u64,
@@ -138,14 +142,14 @@ struct SiblingPager {
 
 /// The parameters of a key's page.
 pub struct KeyQuery<'a> {
-    pub visit: &'a Visit,
+    pub visit: &'a RequestContext,
     /// The origin under which the browser reached this node.
     pub origin: String,
     pub bucket: &'a str,
     pub key: &'a Key,
     /// How the values are displayed.
     pub view: PreviewMode,
-    /// The number of the first sibling to show.
+    /// The index of the first sibling to show.
     pub from: usize,
     /// A message above the values.
     pub notice: Option<Notice>,
@@ -153,7 +157,11 @@ pub struct KeyQuery<'a> {
     pub editor: Option<Editor>,
 }
 
-pub async fn show(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
+pub async fn show(
+    State(node): State<Node>,
+    visit: RequestContext,
+    request: Request,
+) -> HandlerResult {
     let (parts, _no_body) = request.into_parts();
     let bucket = data::bucket_of(&parts.uri)?;
     if register::is_register(&node, &bucket).await? {
@@ -162,7 +170,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, request: Request) -> A
 
     let query = Query::parse(&parts.uri, &["k", "view", "from", "edit", "as", "done"])?;
     let key = data::key_of(&query)?;
-    let value = node.keys.get(&bucket, &key, ReadOptions::default()).await?;
+    let value = node.kv.get(&bucket, &key, ReadOptions::default()).await?;
 
     let editor = match (query.number::<usize>("edit")?, &value) {
         _ if !visit.caller.may(Need::Data) || Flow::of(&node, &bucket).mirror.is_some() => None,
@@ -174,8 +182,8 @@ pub async fn show(State(node): State<Node>, visit: Visit, request: Request) -> A
                 editor
             })
         }
-        // A key without a value opens with an editor for its first one.
-        (None, value) if Keys::state_of(value.as_ref()).is_empty() => {
+        // A key without a value opens with an empty editor.
+        (None, value) if Keys::state_tag(value.as_ref()).is_empty() => {
             Some(Editor::of(&bucket, &key, None, 0))
         }
         (None, _) => None,
@@ -194,8 +202,8 @@ pub async fn show(State(node): State<Node>, visit: Visit, request: Request) -> A
     page::render(&KeyPage::new(&node, key_query, value.as_ref())?)
 }
 
-fn success_notice(done: &str) -> Option<Notice> {
-    let text = match done {
+fn success_notice(message_key: &str) -> Option<Notice> {
+    let text = match message_key {
         "saved" => "Saved.",
         "same" => "Nothing was changed.",
         "kept" => "Kept. The other values are gone.",
@@ -224,14 +232,16 @@ impl KeyPage {
             editor,
         } = key_query;
 
-        let placement = node.keys.key_owners(bucket, key)?;
-        let live: Vec<&Sibling> = value
+        let placement = node.kv.key_owners(bucket, key)?;
+        let live_siblings: Vec<&Sibling> = value
             .map(|value| value.object.live(value.now_ms).collect())
             .unwrap_or_default();
 
-        let body = data::body_bytes(bucket, key);
-        let page_size = values_per_page(body, &data::key_url(bucket, "key", key.as_bytes()));
-        let bytes_max = PREVIEW_BYTES_MAX.min(body / 4) / live.len().clamp(1, page_size);
+        let budget_bytes = data::body_budget_bytes(bucket, key);
+        let page_size =
+            values_per_page(budget_bytes, &data::key_url(bucket, "key", key.as_bytes()));
+        let bytes_max =
+            PREVIEW_BYTES_MAX.min(budget_bytes / 4) / live_siblings.len().clamp(1, page_size);
         let is_map = node.control.local_bucket(bucket)?.definition.kind == Kind::Map;
         let renderer = ValueRenderer {
             bucket,
@@ -244,9 +254,9 @@ impl KeyPage {
 
         let base = Base::of(value);
         let names = node.control.node_names();
-        let name = |id: &NodeId| names.get(id).cloned().unwrap_or_else(|| id.to_string());
-        let from = from.min(live.len().saturating_sub(1));
-        let shown = live.iter().enumerate().skip(from).take(page_size);
+        let name_of = |id: &NodeId| names.get(id).cloned().unwrap_or_else(|| id.to_string());
+        let from = from.min(live_siblings.len().saturating_sub(1));
+        let shown_siblings = live_siblings.iter().enumerate().skip(from).take(page_size);
         let flow = Flow::of(node, bucket);
 
         Ok(Self {
@@ -260,12 +270,12 @@ impl KeyPage {
             ),
             bucket_url: data::bucket_url(bucket),
             key: data::shown(key.as_bytes()),
-            notice: notice.or_else(|| data::record::unavailable(value)),
-            count: live.len(),
-            values: shown
+            notice: notice.or_else(|| data::record::unavailable_fields_notice(value)),
+            count: live_siblings.len(),
+            values: shown_siblings
                 .filter_map(|(number, sibling)| renderer.value_view(number, sibling))
                 .collect(),
-            others: renderer.others(from, page_size, live.len()),
+            sibling_pager: renderer.sibling_pager(from, page_size, live_siblings.len()),
             views: renderer.views(),
             editor,
             takes_ttl: data::takes_ttl(node, bucket)?,
@@ -274,11 +284,11 @@ impl KeyPage {
             owners: placement
                 .owners
                 .iter()
-                .map(name)
+                .map(name_of)
                 .collect::<Vec<_>>()
                 .join(", "),
-            edited_by: edited_by(node, bucket, key, &live),
-            where_url: ring::where_url(bucket, key.as_bytes()),
+            edited_by: edited_by(node, bucket, key, &live_siblings),
+            where_url: ring::key_location_url(bucket, key.as_bytes()),
             etag: base.state.clone(),
             base,
             tls: origin.starts_with("https:"),
@@ -288,10 +298,10 @@ impl KeyPage {
     }
 }
 
-/// Returns who wrote the key's latest value in a console. The audit records that shortly after the
-/// write, so the two are matched by their times.
-fn edited_by(node: &Node, bucket: &str, key: &Key, live: &[&Sibling]) -> Option<String> {
-    let written_ms = live.iter().map(|sibling| sibling.at_ms()).max()?;
+/// Returns the user who wrote the key's latest value in the console, if any did. The audit log
+/// records such an edit shortly after the write, so the record is matched to the write by time.
+fn edited_by(node: &Node, bucket: &str, key: &Key, live_siblings: &[&Sibling]) -> Option<String> {
+    let written_ms = live_siblings.iter().map(|sibling| sibling.at_ms()).max()?;
     let edit = node.control.last_edit(bucket, key)?;
     let is_same_write = edit.at_ms + time::millis(CLOCK_SKEW_MAX) >= written_ms
         && edit.at_ms < written_ms + AUDIT_DELAY_MS_MAX;
@@ -311,10 +321,10 @@ struct ValueRenderer<'a> {
 /// Each value has three URLs: its editor, its download and its picture.
 const URLS_PER_VALUE: usize = 3;
 
-/// Returns how many values fit on a page, at least one. They may take two fifths of the `body`
-/// budget.
-fn values_per_page(body: usize, url: &str) -> usize {
-    (body * 2 / 5 / (VALUE_MARKUP_BYTES + URLS_PER_VALUE * url.len())).max(1)
+/// Returns how many values fit on a page, at least one. Their markup may take two fifths of
+/// `budget_bytes`.
+fn values_per_page(budget_bytes: usize, url: &str) -> usize {
+    (budget_bytes * 2 / 5 / (VALUE_MARKUP_BYTES + URLS_PER_VALUE * url.len())).max(1)
 }
 
 impl ValueRenderer<'_> {
@@ -337,7 +347,7 @@ impl ValueRenderer<'_> {
         ]
     }
 
-    fn others(&self, from: usize, page_size: usize, count: usize) -> Option<SiblingPager> {
+    fn sibling_pager(&self, from: usize, page_size: usize, count: usize) -> Option<SiblingPager> {
         if count <= page_size && from == 0 {
             return None;
         }
@@ -372,9 +382,9 @@ impl ValueRenderer<'_> {
     }
 }
 
-/// `GET /data/{bucket}/raw`: serves the bytes of one value as a download, or with `as=picture` as a
-/// picture if it is one.
-pub async fn raw(State(node): State<Node>, uri: Uri) -> Answer {
+/// `GET /data/{bucket}/raw`: serves the bytes of one value as a download. With `as=picture`, serves
+/// them as a picture, provided that the value is a safe picture.
+pub async fn raw(State(node): State<Node>, uri: Uri) -> HandlerResult {
     let bucket = data::bucket_of(&uri)?;
     let query = Query::parse(&uri, &["k", "sibling", "as"])?;
     let key = data::key_of(&query)?;
@@ -387,7 +397,7 @@ pub async fn raw(State(node): State<Node>, uri: Uri) -> Answer {
     };
 
     let value = node
-        .keys
+        .kv
         .get(&bucket, &key, ReadOptions::default())
         .await?
         .ok_or_else(not_found)?;
@@ -399,7 +409,7 @@ pub async fn raw(State(node): State<Node>, uri: Uri) -> Answer {
         .ok_or_else(not_found)?;
     let (content_type, body) = sibling.live(value.now_ms).ok_or_else(not_found)?;
 
-    let picture = match query.text("as")? {
+    let picture_media_type = match query.text("as")? {
         Some("picture") => Some(
             preview::picture_type(content_type, &body.0)
                 .ok_or_else(not_found)?
@@ -409,14 +419,15 @@ pub async fn raw(State(node): State<Node>, uri: Uri) -> Answer {
     };
 
     let mut response = Response::new(Body::from(body.0.clone()));
-    set_safe_headers(response.headers_mut(), picture, &key);
+    set_safe_headers(response.headers_mut(), picture_media_type, &key);
     Ok(response)
 }
 
 /// Sets the headers that keep a browser from executing a value, whatever its bytes are.
-fn set_safe_headers(headers: &mut HeaderMap, picture: Option<&'static str>, key: &Key) {
-    let served = HeaderValue::from_static(picture.unwrap_or("application/octet-stream"));
-    headers.insert(header::CONTENT_TYPE, served);
+fn set_safe_headers(headers: &mut HeaderMap, picture_media_type: Option<&'static str>, key: &Key) {
+    let content_type =
+        HeaderValue::from_static(picture_media_type.unwrap_or("application/octet-stream"));
+    headers.insert(header::CONTENT_TYPE, content_type);
     headers.insert(
         header::X_CONTENT_TYPE_OPTIONS,
         HeaderValue::from_static("nosniff"),
@@ -426,7 +437,7 @@ fn set_safe_headers(headers: &mut HeaderMap, picture: Option<&'static str>, key:
         HeaderValue::from_static("default-src 'none'; sandbox"),
     );
 
-    if picture.is_none()
+    if picture_media_type.is_none()
         && let Ok(name) = HeaderValue::from_str(&format!(
             "attachment; filename=\"{}\"",
             file_name(key.as_bytes())
@@ -438,11 +449,14 @@ fn set_safe_headers(headers: &mut HeaderMap, picture: Option<&'static str>, key:
 
 /// Returns a download name that every file system accepts, and that has no misleading characters.
 fn file_name(key: &[u8]) -> String {
-    let plain = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
-    let characters = key
-        .iter()
-        .take(FILE_NAME_CHARS_MAX)
-        .map(|byte| if plain(byte) { char::from(*byte) } else { '_' });
+    let is_safe = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
+    let characters = key.iter().take(FILE_NAME_CHARS_MAX).map(|byte| {
+        if is_safe(byte) {
+            char::from(*byte)
+        } else {
+            '_'
+        }
+    });
     let name: String = characters.collect();
     if name.starts_with('.') {
         format!("_{name}")
@@ -456,7 +470,7 @@ mod tests {
     use super::file_name;
 
     #[test]
-    fn a_download_has_a_plain_name() {
+    fn a_download_file_name_is_sanitized_and_truncated() {
         assert_eq!(file_name(b"EDDF.json"), "EDDF.json");
         assert_eq!(file_name(b"../../etc/pass\"wd\r\n"), "_.._.._etc_pass_wd__");
         assert_eq!(file_name(&[0xff; 1024]).len(), 64);

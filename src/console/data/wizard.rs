@@ -1,5 +1,5 @@
-//! `/data/new`: creates a bucket from the user's answers about its data, and shows the resulting
-//! guarantees before anything is created.
+//! `/data/new`: a wizard that asks the user about the data, shows the guarantees that follow from
+//! the answers, and then creates the bucket.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ use ringfort_proto::control::schemas;
 use crate::data::promise;
 use crate::data::promise::Promise;
 use crate::form::Form;
-use crate::page::{Answer, Page, Section, Visit};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::{data, page};
 use ringfort_node::Node;
 use ringfort_proto::kv::bucket::{Class, Definition, Kind, PartitionBy};
@@ -27,9 +27,9 @@ struct Answers {
     loss: Loss,
     /// Whether a read may be stale.
     allows_stale: bool,
-    /// The kind, which follows from who else writes the same key.
+    /// The kind of bucket, chosen by the answer about who else writes the same key.
     kind: Kind,
-    /// The strong fields of a map, separated by commas.
+    /// The strongly consistent fields of a map bucket, separated by commas.
     strong: String,
     /// The time to live, or empty if values never expire.
     ttl: String,
@@ -57,7 +57,7 @@ struct BucketProposal {
 struct WizardPage {
     page: Page,
     answers: Answers,
-    outcome: Option<BucketProposal>,
+    proposal: Option<BucketProposal>,
 }
 
 impl Answers {
@@ -97,8 +97,8 @@ impl Answers {
             .collect()
     }
 
-    /// Derives the definition: N and W from the acceptable loss, R from whether a read may be
-    /// stale, and the kind from who else writes.
+    /// Derives the definition. The replica count `n` and write quorum `w` follow from the
+    /// acceptable loss, and the read quorum `r` from whether a read may be stale.
     fn definition(&self, ttl_ms: Option<u64>) -> Definition {
         let (n, w) = match self.loss {
             Loss::Acceptable => (3, 1),
@@ -126,12 +126,12 @@ impl Answers {
     }
 }
 
-pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn show(State(node): State<Node>, visit: RequestContext, uri: Uri) -> HandlerResult {
     let query = uri.query().unwrap_or_default();
     let answers = Answers::of(&Form::parse(query)?);
 
     // The first visit has no answers to validate.
-    let outcome = if query.is_empty() {
+    let proposal = if query.is_empty() {
         None
     } else {
         Some(validate(&node, &answers)?)
@@ -141,11 +141,11 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     page::render(&WizardPage {
         page,
         answers,
-        outcome,
+        proposal,
     })
 }
 
-pub async fn create(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
+pub async fn create(State(node): State<Node>, visit: RequestContext, form: Form) -> HandlerResult {
     let visit = visit.conditional(&node).await;
     let answers = Answers::of(&form);
     let Definition {
@@ -170,14 +170,17 @@ pub async fn create(State(node): State<Node>, visit: Visit, form: Form) -> Answe
     node.control
         .put_bucket(&visit.caller, &answers.name, options)
         .await?;
-    Ok(page::see_done(&data::bucket_url(&answers.name), "made"))
+    Ok(page::redirect_with_success(
+        &data::bucket_url(&answers.name),
+        "made",
+    ))
 }
 
 /// Validates the answers, and returns the bucket that they lead to.
 fn validate(node: &Node, answers: &Answers) -> Result<BucketProposal, Problem> {
     key::check_bucket_name(&answers.name).map_err(|error| form::invalid("name", error))?;
     if node.control.local_bucket(&answers.name).is_ok() {
-        return Err(form::name_is_taken("bucket", &answers.name));
+        return Err(form::name_taken_error("bucket", &answers.name));
     }
 
     let ttl_ms = data::ttl_ms(&answers.ttl)?;
@@ -199,7 +202,7 @@ fn validate(node: &Node, answers: &Answers) -> Result<BucketProposal, Problem> {
     {
         return Err(form::invalid("strong", why));
     }
-    if let Some(why) = answers.partition_by.why_not(answers.kind) {
+    if let Some(why) = answers.partition_by.unsupported_reason(answers.kind) {
         return Err(form::invalid("partition_by", why));
     }
     Ok(propose(answers, ttl_ms))
@@ -248,7 +251,7 @@ mod tests {
     use ringfort_proto::kv::bucket::Kind;
 
     #[test]
-    fn every_combination_of_answers_is_a_valid_bucket_and_weak_only_where_stale_is_fine() {
+    fn all_answers_give_a_valid_bucket_that_is_weak_only_if_stale_reads_are_allowed() {
         for loss in ["yes", "no", "never"] {
             for stale in ["yes", "no"] {
                 for writers in ["nobody", "others", "strong", "register", "file", "queue"] {

@@ -1,13 +1,13 @@
-//! `/convergence`: whether all copies of the data are equal, what differs since when, and when it
-//! will be repaired. Any machine shows this for the whole cluster.
+//! `/convergence`: shows whether all copies of the data are equal, which have differed for how
+//! long, and when they will be repaired. Every machine shows this for the whole cluster.
 
 use std::collections::BTreeMap;
 
 use askama::Template;
 use axum::extract::State;
 
-use crate::members::{Light, Tone};
-use crate::page::{Answer, Page, Section, Visit};
+use crate::members::{StatusIndicator, Tone};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::{page, show};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::MEMBERS_ROWS_MAX;
@@ -22,10 +22,11 @@ use ringfort_observe::agree::{AgreementVerdict, Part};
 #[cfg(test)]
 mod tests;
 
-/// The partitions that the page lists, which take about 15 KiB. `/v1/convergence` has all of them.
+/// The maximum number of partitions that the page lists, which take about 15 KiB. `/v1/convergence`
+/// returns all partitions.
 const CONVERGENCE_ROWS_MAX: usize = 50;
 
-pub const CONVERGENCE: &str = "/convergence";
+pub const CONVERGENCE_PATH: &str = "/convergence";
 
 #[derive(Template)]
 #[template(path = "diagnostics/convergence.html")]
@@ -35,49 +36,56 @@ struct ConvergencePage {
 }
 
 struct ConvergenceView {
+    /// The CSS class of the headline.
     kind: &'static str,
+    /// The headline.
     sentence: String,
     /// The name of the machine that renders the page.
     own_name: String,
     rows: Vec<NodeConvergence>,
+    /// The number of machines that are not listed.
     more_rows: usize,
     partitions: Vec<PartitionRow>,
+    /// The number of differing or unsummarized partitions that are not listed.
     more_partitions: usize,
     owned_partitions: usize,
     done: Done,
     scrub: ScrubProgress,
+    /// How many seconds the most recently repaired difference lasted.
     healed_s: Option<u64>,
 }
 
-/// A partition that differs, or that has no Merkle tree yet.
+/// A partition whose copies differ, or that has no Merkle tree yet.
 struct PartitionRow {
     id: u8,
-    /// The owners from which it differs, by name, and for how many seconds.
+    /// Each owner whose copy differs from this machine's: its name, and for how many seconds.
     differs: Vec<(String, u64)>,
     keys: u64,
-    /// The seconds since the partition was last found equal on all other owners, or `None` if it
-    /// never was.
+    /// The seconds since the partition was last found equal on all other owners, or `None` if that
+    /// never happened.
     same_s: Option<u64>,
 }
 
 /// Returns the colour, the icon and the label of a machine's state.
-pub fn light(row: &NodeConvergence) -> Light {
-    let is_split = row
+pub fn light(row: &NodeConvergence) -> StatusIndicator {
+    let has_diverged_settings = row
         .differs_in
         .iter()
         .any(|part| matches!(part, Part::Control | Part::Layout));
     match row.verdict {
         AgreementVerdict::Same if row.scrub_failed => {
-            Light::new(Tone::Warn, "warn", "damage found")
+            StatusIndicator::new(Tone::Warn, "warn", "damage found")
         }
         AgreementVerdict::Same if row.uncompared_s.is_some() => {
-            Light::new(Tone::Warn, "clock", "not compared")
+            StatusIndicator::new(Tone::Warn, "clock", "not compared")
         }
-        AgreementVerdict::Same => Light::new(Tone::Ok, "ok", "equal"),
-        AgreementVerdict::Behind => Light::new(Tone::Warn, "clock", "behind"),
-        AgreementVerdict::Differs if is_split => Light::new(Tone::Bad, "bad", "differs"),
-        AgreementVerdict::Differs => Light::new(Tone::Warn, "warn", "differs"),
-        AgreementVerdict::Silent => Light::new(Tone::Bad, "bad", "no answer"),
+        AgreementVerdict::Same => StatusIndicator::new(Tone::Ok, "ok", "equal"),
+        AgreementVerdict::Behind => StatusIndicator::new(Tone::Warn, "clock", "behind"),
+        AgreementVerdict::Differs if has_diverged_settings => {
+            StatusIndicator::new(Tone::Bad, "bad", "differs")
+        }
+        AgreementVerdict::Differs => StatusIndicator::new(Tone::Warn, "warn", "differs"),
+        AgreementVerdict::Silent => StatusIndicator::new(Tone::Bad, "bad", "no answer"),
     }
 }
 
@@ -119,7 +127,7 @@ pub fn seconds(seconds: &u64) -> String {
     units::duration(*seconds)
 }
 
-/// How long ago a time in RFC 3339 was.
+/// Formats how long ago an RFC 3339 timestamp was.
 pub fn ago(at: Option<&str>) -> String {
     match at.and_then(time::parse_rfc3339) {
         Some(at_ms) => format!(
@@ -152,13 +160,13 @@ fn view(node: &Node) -> ConvergenceView {
                 .iter()
                 .any(|other| other.differs_s.is_some())
     };
-    let mut unsettled: Vec<PartitionRow> = partitions
+    let mut attention_rows: Vec<PartitionRow> = partitions
         .iter()
         .filter(needs_attention)
         .map(|partition| partition_row(partition, &names))
         .collect();
     // Sort the differing partitions first, beginning with the oldest difference.
-    sort::by_key(&mut unsettled, |row| {
+    sort::by_key(&mut attention_rows, |row| {
         std::cmp::Reverse(row.differs.iter().map(|(_, since_s)| *since_s).max())
     });
 
@@ -169,16 +177,16 @@ fn view(node: &Node) -> ConvergenceView {
         sort::by_key(&mut rows, |row| row.verdict == AgreementVerdict::Same);
         rows.truncate(MEMBERS_ROWS_MAX);
     }
-    let more_partitions = unsettled.len().saturating_sub(CONVERGENCE_ROWS_MAX);
-    unsettled.truncate(CONVERGENCE_ROWS_MAX);
+    let more_partitions = attention_rows.len().saturating_sub(CONVERGENCE_ROWS_MAX);
+    attention_rows.truncate(CONVERGENCE_ROWS_MAX);
 
     ConvergenceView {
         kind,
         sentence,
-        own_name: node.cluster.who.name.clone(),
+        own_name: node.cluster.identity.name.clone(),
         more_rows: node_count.saturating_sub(MEMBERS_ROWS_MAX),
         rows,
-        partitions: unsettled,
+        partitions: attention_rows,
         more_partitions,
         owned_partitions,
         done,
@@ -188,21 +196,22 @@ fn view(node: &Node) -> ConvergenceView {
 }
 
 fn partition_row(partition: &PartitionConvergence, names: &BTreeMap<NodeId, &str>) -> PartitionRow {
-    let name = |id: &NodeId| {
+    let name_of = |id: &NodeId| {
         names
             .get(id)
             .map_or_else(|| "removed".to_owned(), |name| (*name).to_owned())
     };
-    let same: Option<Vec<u64>> = partition.others.iter().map(|other| other.same_s).collect();
+    let equal_ages_s: Option<Vec<u64>> =
+        partition.others.iter().map(|other| other.same_s).collect();
     PartitionRow {
         id: partition.id.0,
         differs: partition
             .others
             .iter()
-            .filter_map(|other| Some((name(&other.node), other.differs_s?)))
+            .filter_map(|other| Some((name_of(&other.node), other.differs_s?)))
             .collect(),
         keys: partition.keys,
-        same_s: same.and_then(|same| same.into_iter().max()),
+        same_s: equal_ages_s.and_then(|equal_ages_s| equal_ages_s.into_iter().max()),
     }
 }
 
@@ -220,34 +229,34 @@ fn sentence(nodes: &[NodeConvergence]) -> (&'static str, String) {
             [first @ .., last] => Some(format!("Machines {} and {last}", first.join(", "))),
         }
     };
-    let conjugate = |names: &str, one: &'static str, many: &'static str| {
+    let conjugate = |names: &str, singular: &'static str, plural: &'static str| {
         if names.starts_with("Machines") {
-            many
+            plural
         } else {
-            one
+            singular
         }
     };
-    let in_part = |part: Part| move |row: &NodeConvergence| row.differs_in.contains(&part);
+    let differs_in_part = |part: Part| move |row: &NodeConvergence| row.differs_in.contains(&part);
 
-    if let Some(names) =
-        names_matching(&|row| in_part(Part::Control)(row) || in_part(Part::Layout)(row))
-    {
-        let has = conjugate(&names, "has", "have");
+    if let Some(names) = names_matching(&|row| {
+        differs_in_part(Part::Control)(row) || differs_in_part(Part::Layout)(row)
+    }) {
+        let verb = conjugate(&names, "has", "have");
         return (
             "bad",
             format!(
-                "{names} {has} different settings from the rest. This is an error in Ringfort: report it."
+                "{names} {verb} different settings from the rest. This is an error in Ringfort: report it."
             ),
         );
     }
 
     if let Some(names) = names_matching(&|row| row.verdict == AgreementVerdict::Silent) {
-        let does = conjugate(
+        let predicate_text = conjugate(
             &names,
             "does not answer: its copies are",
             "do not answer: their copies are",
         );
-        return ("warn", format!("{names} {does} not compared."));
+        return ("warn", format!("{names} {predicate_text} not compared."));
     }
 
     if let Some(names) = names_matching(&|row| row.scrub_failed) {
@@ -272,40 +281,40 @@ fn sentence(nodes: &[NodeConvergence]) -> (&'static str, String) {
     }
 
     if let Some(names) = names_matching(&|row| row.verdict == AgreementVerdict::Behind) {
-        let furthest = nodes.iter().map(|row| row.behind).max().unwrap_or(0);
-        let misses = conjugate(&names, "does not have", "do not have");
+        let behind_max = nodes.iter().map(|row| row.behind).max().unwrap_or(0);
+        let verb = conjugate(&names, "does not have", "do not have");
         return (
             "warn",
             format!(
-                "{names} {misses} the last {} of settings yet.",
-                show::plural(furthest, "change", "changes")
+                "{names} {verb} the last {} of settings yet.",
+                show::plural(behind_max, "change", "changes")
             ),
         );
     }
 
     if let Some(names) = names_matching(&|row| row.verdict == AgreementVerdict::Differs) {
-        let sees = conjugate(&names, "does", "do");
+        let verb = conjugate(&names, "does", "do");
         return (
             "warn",
-            format!("{names} {sees} not see the same machines as the others."),
+            format!("{names} {verb} not see the same machines as the others."),
         );
     }
 
     if let Some(names) = names_matching(&|row| row.data.is_none()) {
-        let compares = conjugate(
+        let verb = conjugate(
             &names,
             "is still comparing its",
             "are still comparing their",
         );
-        return ("info", format!("{names} {compares} data."));
+        return ("info", format!("{names} {verb} data."));
     }
 
-    let all = if nodes.len() > 1 {
+    let text = if nodes.len() > 1 {
         "All copies are equal."
     } else {
         "This is the only machine: there is one copy."
     };
-    ("ok", all.to_owned())
+    ("ok", text.to_owned())
 }
 
 /// Describes how much data differs, since when, and when it will be equal. Returns `None` if
@@ -315,7 +324,8 @@ fn describe_data_difference(nodes: &[NodeConvergence]) -> Option<String> {
         .iter()
         .filter(|row| row.differs_in.contains(&Part::Data))
         .collect();
-    // Both nodes of a pair count a difference, but not at the same moment, so round up.
+    // Both nodes of a pair report the same difference, so halve the sum. Round up, because one of
+    // them may not have noticed it yet.
     let pairs = differing
         .iter()
         .filter_map(|row| row.differing)
@@ -327,7 +337,7 @@ fn describe_data_difference(nodes: &[NodeConvergence]) -> Option<String> {
         return None;
     }
 
-    let heals = differing
+    let repair_estimates_s = differing
         .iter()
         .map(|row| row.heals_s)
         .collect::<Option<Vec<u64>>>();
@@ -339,17 +349,19 @@ fn describe_data_difference(nodes: &[NodeConvergence]) -> Option<String> {
     let since = since
         .map(|since_s| format!(" for {}", units::duration(since_s)))
         .unwrap_or_default();
-    let ends = match heals.and_then(|heals| heals.into_iter().max()) {
+    let when_equal = match repair_estimates_s
+        .and_then(|repair_estimates_s| repair_estimates_s.into_iter().max())
+    {
         Some(heals_s) => format!("in about {}", units::duration(heals_s)),
         None => "when all machines with their data are up".to_owned(),
     };
     Some(format!(
-        "{} {noun} of copies {verb}{since}. They will be equal {ends}.",
+        "{} {noun} of copies {verb}{since}. They will be equal {when_equal}.",
         units::count(pairs)
     ))
 }
 
-pub async fn show(State(node): State<Node>, visit: Visit) -> Answer {
+pub async fn show(State(node): State<Node>, visit: RequestContext) -> HandlerResult {
     let page = Page::live(&node, &visit, Section::Machines, "Copies");
     page::render(&ConvergencePage {
         page,

@@ -7,35 +7,39 @@ use ringfort_base::{time, units};
 use ringfort_diagnostics::inside::last_minutes::{LastView, LookView};
 use ringfort_observe::logline::text;
 
-/// The bytes shown of a log line. The page of the log has the rest.
+/// A log line is truncated to this size. The log page shows more of it.
 const LINE_BYTES_MAX: usize = 300;
 
-/// The label, the name and the formatter of each metric in the table.
-const ROWS: [(&str, &str, Formatter); 20] = [
-    ("Memory", "memory_bytes", bytes),
+/// The label, the key in a sample and the formatter of each metric in the table.
+const TABLE_METRICS: [(&str, &str, Formatter); 20] = [
+    ("Memory", "memory_bytes", format_bytes),
     (
         "Memory that the machine had left",
         "machine_free_bytes",
-        bytes,
+        format_bytes,
     ),
-    ("Open files", "open_files", count),
-    ("Free disk", "disk_free_bytes", bytes),
-    ("Free disk, change a second", "disk_free_bytes_per_s", bytes),
-    ("Load of the machine", "load_percent", percent),
-    ("Reads a second", "get_per_s", rate),
-    ("Writes a second", "put_per_s", rate),
-    ("Other requests a second", "other_per_s", rate),
-    ("Refused a second", "refused_per_s", rate),
-    ("Failed a second", "failed_per_s", rate),
-    ("Reads, 99 % within", "get_p99_us", latency),
-    ("Writes, 99 % within", "put_p99_us", latency),
-    ("Disk syncs, 99 % within", "sync_p99_ms", millis),
-    ("Waits for the storage index", "overlay_bytes", bytes),
-    ("Requests inside", "requests_inside", count),
-    ("Waits for other machines", "lanes_bytes", bytes),
-    ("Tasks", "tasks", count),
-    ("The runtime was late by", "lag_ms", millis),
-    ("Lists a second", "list_per_s", rate),
+    ("Open files", "open_files", format_count),
+    ("Free disk", "disk_free_bytes", format_bytes),
+    (
+        "Free disk, change a second",
+        "disk_free_bytes_per_s",
+        format_bytes,
+    ),
+    ("Load of the machine", "load_percent", format_percent),
+    ("Reads a second", "get_per_s", format_rate),
+    ("Writes a second", "put_per_s", format_rate),
+    ("Other requests a second", "other_per_s", format_rate),
+    ("Refused a second", "refused_per_s", format_rate),
+    ("Failed a second", "failed_per_s", format_rate),
+    ("Reads, 99 % within", "get_p99_us", format_micros),
+    ("Writes, 99 % within", "put_p99_us", format_micros),
+    ("Disk syncs, 99 % within", "sync_p99_ms", format_millis),
+    ("Waits for the storage index", "overlay_bytes", format_bytes),
+    ("Requests inside", "requests_inside", format_count),
+    ("Waits for other machines", "lanes_bytes", format_bytes),
+    ("Tasks", "tasks", format_count),
+    ("The runtime was late by", "lag_ms", format_millis),
+    ("Lists a second", "list_per_s", format_rate),
 ];
 
 /// Formats the value of a metric.
@@ -43,17 +47,17 @@ type Formatter = fn(f64) -> String;
 
 /// The final, lowest and highest value of one metric.
 pub struct MetricRow {
-    pub name: &'static str,
-    pub end: String,
-    pub least: String,
-    pub most: String,
+    pub label: &'static str,
+    pub final_value: String,
+    pub min_value: String,
+    pub max_value: String,
 }
 
 /// A line of the machine's log.
 pub struct LogRow {
     pub at: String,
     /// The CSS class and the icon of the level.
-    pub kind: (&'static str, &'static str),
+    pub level_style: (&'static str, &'static str),
     pub level: &'static str,
     pub text: String,
 }
@@ -63,7 +67,7 @@ pub struct LastMinutes {
     /// The data from which the other fields are derived.
     pub view: LastView,
     pub rows: Vec<MetricRow>,
-    /// The charts of the most useful metrics. They need at least two samples.
+    /// The charts of the most useful metrics. Empty if there are fewer than two samples.
     pub charts: Vec<Chart>,
     /// Lines of the log, the newest first.
     pub log: Vec<LogRow>,
@@ -73,9 +77,11 @@ pub struct LastMinutes {
 pub fn draw(view: &LastView) -> LastMinutes {
     let samples = view.figures.as_slice();
     LastMinutes {
-        rows: ROWS
+        rows: TABLE_METRICS
             .iter()
-            .filter_map(|(name, figure, format_value)| row(samples, name, figure, *format_value))
+            .filter_map(|(label, metric_key, format_value)| {
+                row(samples, label, metric_key, *format_value)
+            })
             .collect(),
         charts: if samples.len() > 1 {
             charts(samples)
@@ -88,12 +94,12 @@ pub fn draw(view: &LastView) -> LastMinutes {
 }
 
 fn log_row(line: &ringfort_diagnostics::log_search::LineView) -> LogRow {
-    let mut message = text::body(&line.record);
-    text::cut(&mut message, LINE_BYTES_MAX);
+    let mut message = text::format_body(&line.record);
+    text::truncate(&mut message, LINE_BYTES_MAX);
     let level = line.record.level;
     LogRow {
         at: line.at.clone(),
-        kind: crate::logs::level_style(&level),
+        level_style: crate::logs::level_style(&level),
         level: level.name(),
         text: message,
     }
@@ -102,32 +108,35 @@ fn log_row(line: &ringfort_diagnostics::log_search::LineView) -> LogRow {
 /// Returns a metric's row, or `None` if the metric was always 0.
 fn row(
     samples: &[LookView],
-    name: &'static str,
-    figure: &str,
+    label: &'static str,
+    metric_key: &str,
     format_value: Formatter,
 ) -> Option<MetricRow> {
-    let values: Vec<f64> = samples.iter().map(|sample| sample.get(figure)).collect();
-    let least = values.iter().copied().reduce(f64::min)?;
-    let most = values.iter().copied().reduce(f64::max)?;
-    let end = values.last().copied().unwrap_or_default();
-    (least < 0.0 || most > 0.0).then(|| MetricRow {
-        name,
-        end: format_value(end),
-        least: format_value(least),
-        most: format_value(most),
+    let values: Vec<f64> = samples
+        .iter()
+        .map(|sample| sample.get(metric_key))
+        .collect();
+    let min_value = values.iter().copied().reduce(f64::min)?;
+    let max_value = values.iter().copied().reduce(f64::max)?;
+    let final_value = values.last().copied().unwrap_or_default();
+    (min_value < 0.0 || max_value > 0.0).then(|| MetricRow {
+        label,
+        final_value: format_value(final_value),
+        min_value: format_value(min_value),
+        max_value: format_value(max_value),
     })
 }
 
 fn charts(samples: &[LookView]) -> Vec<Chart> {
-    let line = |name: &str, class, figure: &str, scale: f64| Line {
+    let line = |name: &str, class, metric_key: &str, scale: f64| Line {
         name: name.to_owned(),
         class,
         values: samples
             .iter()
-            .map(|sample| Some(sample.get(figure) * scale))
+            .map(|sample| Some(sample.get(metric_key) * scale))
             .collect(),
     };
-    let drawn: [(&str, &str, Unit, Vec<Line>); 4] = [
+    let chart_specs: [(&str, &str, Unit, Vec<Line>); 4] = [
         (
             "last-memory",
             "Memory",
@@ -168,9 +177,9 @@ fn charts(samples: &[LookView]) -> Vec<Chart> {
         .iter()
         .map(|sample| time::parse_rfc3339(&sample.at).unwrap_or_default())
         .collect();
-    let first = instants.first().copied().unwrap_or_default();
-    let last = instants.last().copied().unwrap_or_default();
-    let span_ms = last.saturating_sub(first);
+    let first_ms = instants.first().copied().unwrap_or_default();
+    let last_ms = instants.last().copied().unwrap_or_default();
+    let span_ms = last_ms.saturating_sub(first_ms);
 
     let plot = |(id, title, unit, lines)| {
         let instants = instants.clone();
@@ -180,13 +189,13 @@ fn charts(samples: &[LookView]) -> Vec<Chart> {
             title,
             unit,
             instants,
-            end_ms: last,
+            end_ms: last_ms,
             span_ms,
             lines,
             marks,
         })
     };
-    drawn.into_iter().map(plot).collect()
+    chart_specs.into_iter().map(plot).collect()
 }
 
 #[expect(
@@ -198,7 +207,7 @@ fn round_to_u64(value: f64) -> u64 {
     value.round() as u64
 }
 
-fn signed(value: f64, magnitude: String) -> String {
+fn with_sign(value: f64, magnitude: String) -> String {
     if value < 0.0 {
         format!("−{magnitude}")
     } else {
@@ -206,31 +215,31 @@ fn signed(value: f64, magnitude: String) -> String {
     }
 }
 
-fn bytes(value: f64) -> String {
-    signed(value, units::size(round_to_u64(value.abs())))
+fn format_bytes(value: f64) -> String {
+    with_sign(value, units::size(round_to_u64(value.abs())))
 }
 
-fn count(value: f64) -> String {
+fn format_count(value: f64) -> String {
     units::count(round_to_u64(value))
 }
 
-fn percent(value: f64) -> String {
+fn format_percent(value: f64) -> String {
     format!("{value:.0} %")
 }
 
-fn rate(value: f64) -> String {
+fn format_rate(value: f64) -> String {
     if value > 0.0 && value < 10.0 {
         format!("{value:.1}")
     } else {
-        count(value)
+        format_count(value)
     }
 }
 
-fn latency(value: f64) -> String {
+fn format_micros(value: f64) -> String {
     units::latency(round_to_u64(value))
 }
 
-fn millis(value: f64) -> String {
+fn format_millis(value: f64) -> String {
     units::latency(round_to_u64(value * 1000.0))
 }
 
@@ -241,8 +250,8 @@ mod tests {
     use ringfort_diagnostics::inside::last_minutes::LookView;
 
     fn samples(values: &[f64]) -> Vec<LookView> {
-        let sample = |(at, value): (usize, &f64)| LookView {
-            at: time::rfc3339(1_790_000_000_000 + at as u64 * 10_000),
+        let sample = |(index, value): (usize, &f64)| LookView {
+            at: time::rfc3339(1_790_000_000_000 + index as u64 * 10_000),
             figures: [
                 ("memory_bytes".into(), *value),
                 ("disk_free_bytes_per_s".into(), -*value),
@@ -255,30 +264,39 @@ mod tests {
     #[test]
     fn a_metric_has_its_final_and_extreme_values_unless_it_was_always_zero() {
         let samples = samples(&[2048.0, 8192.0, 4096.0]);
-        let memory = row(&samples, "Memory", "memory_bytes", super::bytes).unwrap();
+        let memory = row(&samples, "Memory", "memory_bytes", super::format_bytes).unwrap();
         assert_eq!(
             (
-                memory.end.as_str(),
-                memory.least.as_str(),
-                memory.most.as_str()
+                memory.final_value.as_str(),
+                memory.min_value.as_str(),
+                memory.max_value.as_str()
             ),
             ("4.0 KiB", "2.0 KiB", "8.0 KiB")
         );
-        let shrinks = row(&samples, "Rate", "disk_free_bytes_per_s", super::bytes).unwrap();
+        let disk_change = row(
+            &samples,
+            "Rate",
+            "disk_free_bytes_per_s",
+            super::format_bytes,
+        )
+        .unwrap();
         assert_eq!(
-            (shrinks.end.as_str(), shrinks.least.as_str()),
+            (
+                disk_change.final_value.as_str(),
+                disk_change.min_value.as_str()
+            ),
             ("−4.0 KiB", "−8.0 KiB")
         );
-        assert!(row(&samples, "Lag", "lag_ms", super::millis).is_none());
-        assert!(row(&[], "Memory", "memory_bytes", super::bytes).is_none());
+        assert!(row(&samples, "Lag", "lag_ms", super::format_millis).is_none());
+        assert!(row(&[], "Memory", "memory_bytes", super::format_bytes).is_none());
     }
 
     #[test]
     fn a_chart_spans_from_the_first_sample_to_the_last() {
-        let drawn = charts(&samples(&[1e6, 2e6, 1e6]));
-        let path = &drawn[0].paths[0].path;
+        let drawn_charts = charts(&samples(&[1e6, 2e6, 1e6]));
+        let path = &drawn_charts[0].paths[0].path;
         assert!(path.starts_with("M0.0 "), "{path}");
         assert!(path.contains("L900.0 "), "{path}");
-        assert_eq!(drawn.len(), 4);
+        assert_eq!(drawn_charts.len(), 4);
     }
 }

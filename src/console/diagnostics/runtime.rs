@@ -1,7 +1,7 @@
 //! `/runtime` shows a machine's process, threads and tasks, with their load, failures and restarts.
 //! `/members/{id}/inside` shows the resources of that process, the configuration in force, the
-//! copies of its black box, and its last minutes if it is down. Any machine serves both pages for
-//! any other.
+//! machine's black box (its recent log and metrics, which its peers store), and its last minutes if
+//! it is down. Every machine can serve both pages for every other machine.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use axum::http::Uri;
 
 use crate::diagnostics::last;
 use crate::diagnostics::last::LastMinutes;
-use crate::page::{Answer, Page, Refused, Section, Visit};
+use crate::page::{HandlerResult, Page, Refused, RequestContext, Section};
 use crate::{page, show};
 use ringfort_base::id::NodeId;
 use ringfort_base::tasks::Kind;
@@ -27,18 +27,20 @@ use ringfort_runtime::error::NodeError;
 
 const MEMBER_PARAM: Param = Param::from_pattern("/members/{id}");
 
-/// The route of the page of threads and tasks.
+/// The route of the page that shows a machine's threads and tasks.
 pub const RUNTIME: &str = "/runtime";
 /// The route of a machine's details.
-pub const INSIDE: &str = "/members/{id}/inside";
+pub const MACHINE_DETAILS: &str = "/members/{id}/inside";
 
-/// A machine's latest report, and why it does not respond if it does not.
+/// A machine's latest report on its process, disk and tasks.
 pub struct RuntimeView {
     id: u64,
     name: String,
-    inside: Option<Arc<Inside>>,
-    why: Option<&'static str>,
-    around: Arc<PeerRecords>,
+    report: Option<Arc<Inside>>,
+    /// Why the last request for the report failed, or `None` if it succeeded.
+    fetch_error: Option<&'static str>,
+    /// What the other machines have stored about this machine.
+    peer_records: Arc<PeerRecords>,
 }
 
 #[derive(Template)]
@@ -59,39 +61,39 @@ struct DetailsPage {
 
 impl RuntimeView {
     /// Returns the CSS class and one sentence for the machine's health.
-    fn verdict(&self) -> (&'static str, String) {
-        let Some(inside) = &self.inside else {
+    fn health_summary(&self) -> (&'static str, String) {
+        let Some(report) = &self.report else {
             return (
                 "warn",
                 format!(
                     "{} does not answer: {}.",
                     self.name,
-                    self.why.unwrap_or("not asked yet")
+                    self.fetch_error.unwrap_or("not asked yet")
                 ),
             );
         };
-        if let Some(why) = self.why {
+        if let Some(fetch_error) = self.fetch_error {
             return (
                 "warn",
                 format!(
-                    "{} does not answer: {why}. This is how it was at {}.",
+                    "{} does not answer: {fetch_error}. This is how it was at {}.",
                     self.name,
-                    show::utc(&inside.at)
+                    show::utc(&report.at)
                 ),
             );
         }
 
-        let failed: Vec<&TaskView> = inside.tasks.iter().filter(|task| task.failed > 0).collect();
-        match failed.as_slice() {
+        let failed_tasks: Vec<&TaskView> = report.tasks.iter().filter(|task| task.failed > 0).collect();
+        match failed_tasks.as_slice() {
             [] => (
                 "ok",
                 format!("No routine has failed since {} started.", self.name),
             ),
-            [one] => (
+            [failed_task] => (
                 "warn",
                 format!(
                     "One kind of routine has failed since {} started: {}.",
-                    self.name, one.name
+                    self.name, failed_task.name
                 ),
             ),
             several => (
@@ -105,39 +107,42 @@ impl RuntimeView {
         }
     }
 
-    /// Returns the machine's last minutes, if it does not respond.
-    fn last(&self) -> Option<LastMinutes> {
-        if self.why.is_some() {
-            self.around.last.as_ref().map(last::draw)
+    /// Returns the metrics and the log of the machine's last minutes, if the machine does not
+    /// respond.
+    fn last_minutes(&self) -> Option<LastMinutes> {
+        if self.fetch_error.is_some() {
+            self.peer_records.last.as_ref().map(last::draw)
         } else {
             None
         }
     }
 
-    fn running(&self) -> u64 {
-        self.inside
+    fn running_task_count(&self) -> u64 {
+        self.report
             .iter()
-            .flat_map(|inside| &inside.tasks)
+            .flat_map(|report| &report.tasks)
             .map(|task| task.running)
             .sum()
     }
 
-    /// The tasks that run as long as the node does, or else the others.
+    /// Returns the tasks that run as long as the node does if `is_permanent` is set, and the
+    /// short-lived tasks otherwise.
     fn tasks(&self, is_permanent: bool) -> Vec<&TaskView> {
-        let all = self.inside.iter().flat_map(|inside| &inside.tasks);
-        all.filter(|task| matches!(task.kind, Kind::Kept | Kind::Vital) == is_permanent)
+        let all_tasks = self.report.iter().flat_map(|report| &report.tasks);
+        all_tasks
+            .filter(|task| matches!(task.kind, Kind::Kept | Kind::Vital) == is_permanent)
             .collect()
     }
 }
 
-fn view(node: &Node, id: NodeId) -> RuntimeView {
-    let (inside, why) = node.introspection.cached_report(id);
+fn cached_view(node: &Node, id: NodeId) -> RuntimeView {
+    let (report, fetch_error) = node.introspection.cached_report(id);
     RuntimeView {
         id: id.0,
         name: name_of(node, id),
-        inside,
-        why,
-        around: Arc::default(),
+        report,
+        fetch_error,
+        peer_records: Arc::default(),
     }
 }
 
@@ -157,14 +162,20 @@ async fn fetch_view(node: &Node, id: NodeId) -> Result<RuntimeView, Refused> {
 
     let response = node.introspection.report_of(id).await;
     node.introspection.cache_report(id, &response);
-    Ok(view(node, id))
+    Ok(cached_view(node, id))
 }
 
-pub async fn runtime(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn show_runtime(
+    State(node): State<Node>,
+    context: RequestContext,
+    uri: Uri,
+) -> HandlerResult {
     let query = Query::parse(&uri, &["node"])?;
-    let id = query.number("node")?.map_or(node.cluster.who.node, NodeId);
+    let id = query
+        .number("node")?
+        .map_or(node.cluster.identity.node, NodeId);
     let view = fetch_view(&node, id).await?;
-    let page = Page::live(&node, &visit, Section::Machines, "Runtime");
+    let page = Page::live(&node, &context, Section::Machines, "Runtime");
 
     let state = node.control.state();
     let members = state
@@ -182,7 +193,11 @@ pub async fn runtime(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer
     })
 }
 
-pub async fn show_details(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn show_details(
+    State(node): State<Node>,
+    context: RequestContext,
+    uri: Uri,
+) -> HandlerResult {
     let id_text = MEMBER_PARAM.extract(&uri)?;
     let not_found = || Problem::from(NodeError::not_found("node", &id_text));
     let id = id_text
@@ -191,21 +206,23 @@ pub async fn show_details(State(node): State<Node>, visit: Visit, uri: Uri) -> A
         .map_err(|_no_number| not_found())?;
 
     let mut view = fetch_view(&node, id).await?;
-    node.last_minutes.refresh_records(id, view.why).await;
-    view.around = node.last_minutes.recent_records(id);
+    node.last_minutes
+        .refresh_records(id, view.fetch_error)
+        .await;
+    view.peer_records = node.last_minutes.recent_records(id);
 
     let title = format!("Details of {}", view.name);
-    let page = Page::live(&node, &visit, Section::Machines, &title);
+    let page = Page::live(&node, &context, Section::Machines, &title);
     page::render(&DetailsPage { page, view })
 }
 
 /// Formats a size that the kernel may not have reported.
-pub fn bytes(bytes: &Option<u64>) -> String {
+pub fn format_bytes(bytes: &Option<u64>) -> String {
     bytes.map_or_else(|| "not known".to_owned(), units::size)
 }
 
 /// Formats CPU time.
-pub fn cpu(ms: &u64) -> String {
+pub fn format_cpu_time(ms: &u64) -> String {
     if *ms < 10_000 {
         format!("{ms}\u{a0}ms")
     } else {

@@ -1,5 +1,5 @@
-//! `/timeline`: the active alarms, and the cluster's events with their causes, newest first. Any
-//! machine shows those of all machines. The filters are in the URL.
+//! `/timeline`: the active alarms, and the cluster's events with their causes, newest first. Every
+//! machine shows the alarms and events of the whole cluster. The filters are in the URL.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use ringfort_http::query::bad_parameter;
 use ringfort_proto::alarm_code::Code;
 
 use crate::alarms::AlarmView;
-use crate::page::{Answer, Page, Section, Visit};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::show::Prose;
 use crate::{alarms, page, show};
 use ringfort_base::id::NodeId;
@@ -25,7 +25,8 @@ use ringfort_observe::event::Kind;
 
 pub const TIMELINE: &str = "/timeline";
 
-/// Alarms with a common cause are raised within this time of each other, and cleared likewise.
+/// Two alarms count as having a common cause only if both are raised, or both are cleared, within
+/// this time.
 const SAME_CAUSE_WINDOW_MS: u64 = 60_000;
 /// The periods that the page offers, each as its `since` value and its label.
 pub const PERIODS: [(&str, &str); 5] = [
@@ -51,7 +52,7 @@ pub const KINDS: [(&str, &str); 11] = [
     ("repaired", "Repairs"),
 ];
 
-/// The filters as they were typed.
+/// The filters as the user entered them.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct TimelineFilterForm {
     since: String,
@@ -74,9 +75,9 @@ impl TimelineFilterForm {
             .into_iter()
             .filter(|(_, time)| !time.is_empty())
         {
-            Filter::period(time).map_err(|why| bad_parameter(name, why))?;
+            Filter::parse_period(time).map_err(|reason| bad_parameter(name, reason))?;
         }
-        if !kind.is_empty() && Kind::named(&kind).is_none() {
+        if !kind.is_empty() && Kind::from_name(&kind).is_none() {
             return Err(bad_parameter("kind", "unknown"));
         }
 
@@ -112,11 +113,12 @@ impl TimelineFilterForm {
         &self.text
     }
 
-    fn is_since(&self, value: &&str) -> bool {
+    fn is_period_selected(&self, value: &&str) -> bool {
         self.since == *value && self.until.is_empty()
     }
 
-    /// The same search from another time until now.
+    /// Returns the query string of this search, with the period changed to run from `since` until
+    /// now.
     fn query_since(&self, since: &str) -> String {
         Self {
             since: since.to_owned(),
@@ -126,25 +128,27 @@ impl TimelineFilterForm {
         .query()
     }
 
-    fn has_more_than_text(&self) -> bool {
+    fn has_non_text_filters(&self) -> bool {
         self.node.is_some()
             || !self.kind.is_empty()
-            || !PERIODS.iter().any(|(since, _)| self.is_since(since))
+            || !PERIODS
+                .iter()
+                .any(|(since, _)| self.is_period_selected(since))
     }
 
-    fn is_node(&self, node: &NodeId) -> bool {
+    fn is_node_selected(&self, node: &NodeId) -> bool {
         self.node == Some(node.0)
     }
 
-    fn is_kind(&self, value: &&str) -> bool {
+    fn is_kind_selected(&self, value: &&str) -> bool {
         self.kind == *value
     }
 
     fn filter(&self) -> Filter {
-        let since_ms = Filter::instant(&self.since).unwrap_or_default();
+        let since_ms = Filter::parse_instant_ms(&self.since).unwrap_or_default();
         let kind = (!self.kind.is_empty()).then(|| self.kind.clone());
-        let until_ms =
-            Filter::period(&self.until).map_or(Filter::default().until_ms, |until| until.last_ms);
+        let until_ms = Filter::parse_period(&self.until)
+            .map_or(Filter::default().until_ms, |until| until.last_ms);
         let phrase = Phrase::new(first_entry_of(&self.text));
         Filter {
             since_ms,
@@ -170,8 +174,8 @@ struct TimelineView {
     form: TimelineFilterForm,
     /// The matching entries, newest first.
     entries: Vec<EntryView>,
-    more: bool,
-    /// Machines that did not answer, by name, and why.
+    has_more: bool,
+    /// The name of each machine that did not respond, with the reason.
     unanswered: Vec<(String, String)>,
     names: BTreeMap<NodeId, String>,
 }
@@ -182,23 +186,24 @@ impl TimelineView {
     }
 }
 
-/// Drops the alarms that merely come with another one, so that a dead machine is one row.
+/// Drops the alarms that are only a consequence of another alarm, so that a machine failure takes
+/// one row.
 pub fn fold_alarms(entries: &mut Vec<EntryView>) {
-    let alarm = |entry: &EntryView| {
+    let parse_alarm = |entry: &EntryView| {
         Some((
-            Code::named(entry.code.as_deref()?)?,
+            Code::from_name(entry.code.as_deref()?)?,
             entry.kind.clone(),
             time::parse_rfc3339(&entry.at)?,
         ))
     };
 
-    let all: Vec<_> = entries.iter().filter_map(alarm).collect();
+    let all_alarms: Vec<_> = entries.iter().filter_map(parse_alarm).collect();
     entries.retain(|entry| {
-        alarm(entry).is_none_or(|(code, kind, at_ms)| {
-            !all.iter().any(|(root, root_kind, root_ms)| {
-                code.follows_from().contains(root)
-                    && *root_kind == kind
-                    && root_ms.abs_diff(at_ms) <= SAME_CAUSE_WINDOW_MS
+        parse_alarm(entry).is_none_or(|(code, kind, at_ms)| {
+            !all_alarms.iter().any(|(cause_code, cause_kind, cause_ms)| {
+                code.follows_from().contains(cause_code)
+                    && *cause_kind == kind
+                    && cause_ms.abs_diff(at_ms) <= SAME_CAUSE_WINDOW_MS
             })
         })
     });
@@ -206,7 +211,7 @@ pub fn fold_alarms(entries: &mut Vec<EntryView>) {
 
 /// Returns the CSS class and the icon of an entry.
 pub fn kind(entry: &EntryView) -> (&'static str, &'static str) {
-    match Kind::named(&entry.kind) {
+    match Kind::from_name(&entry.kind) {
         Some(Kind::AlarmRaised | Kind::Failure | Kind::MemberSuspect | Kind::HandoffPaused) => {
             ("warn", "warn")
         }
@@ -234,7 +239,7 @@ pub fn kind(entry: &EntryView) -> (&'static str, &'static str) {
             | Kind::PlanCleared
             | Kind::LayoutCommitted
             | Kind::LayoutPhase
-            | Kind::Ordered
+            | Kind::OperatorCommand
             | Kind::DataChanged
             | Kind::ConfigReloaded
             | Kind::LeaderChanged,
@@ -245,7 +250,7 @@ pub fn kind(entry: &EntryView) -> (&'static str, &'static str) {
 
 /// Returns the label of an entry's kind.
 pub fn kind_label(entry: &EntryView) -> String {
-    let known = match Kind::named(&entry.kind) {
+    let label = match Kind::from_name(&entry.kind) {
         Some(Kind::AlarmRaised) => "Alarm",
         Some(Kind::AlarmCleared) => "Alarm over",
         Some(Kind::NodeStarted) => "Started",
@@ -268,7 +273,7 @@ pub fn kind_label(entry: &EntryView) -> String {
         Some(Kind::LayoutAtRest) => "Data in place",
         Some(Kind::Crash) => "Crash",
         Some(Kind::Failure) => "Failure",
-        Some(Kind::Ordered) => "Change",
+        Some(Kind::OperatorCommand) => "Change",
         Some(Kind::ConfigReloaded) => "Configuration",
         Some(Kind::HandoffPaused) => "Copying paused",
         Some(Kind::HandoffResumed) => "Copying resumed",
@@ -279,7 +284,7 @@ pub fn kind_label(entry: &EntryView) -> String {
         Some(Kind::LeaderChanged) => "Coordinator",
         None => return entry.kind.replace('_', " "),
     };
-    known.to_owned()
+    label.to_owned()
 }
 
 /// Formats an entry's text as a sentence.
@@ -287,13 +292,13 @@ pub fn entry_prose(text: &str) -> Prose {
     Prose::of(&show::sentence(text))
 }
 
-/// A cell shows an entry and its cause, which is another entry. Returns the first of them in a text
-/// that was copied from a cell.
-fn first_entry_of(copied: &str) -> &str {
-    let mut entries = copied.split("Because:");
+/// Returns the first entry in search text that was copied from a table cell. A cell can hold two
+/// entries: an event and, after "Because:", its cause.
+fn first_entry_of(cell_text: &str) -> &str {
+    let mut entries = cell_text.split("Because:");
     entries
         .find(|text| !text.trim().is_empty())
-        .unwrap_or(copied)
+        .unwrap_or(cell_text)
 }
 
 /// Returns the URL fragment of an entry.
@@ -301,12 +306,12 @@ pub fn anchor(id: &str) -> String {
     format!("e{}", id.replace('.', "-"))
 }
 
-pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let query = Query::parse(&uri, &["since", "until", "node", "kind", "text"])?;
     let form = TimelineFilterForm::of(&query)?;
 
-    let mut page = Page::live(&node, &visit, Section::Diagnostics, "Timeline");
-    // A search may read all that is kept, which is too much for every update.
+    let mut page = Page::live(&node, &context, Section::Diagnostics, "Timeline");
+    // A search may scan the whole stored timeline, which is too expensive for every live update.
     page.is_live &= !form.filter().is_a_search();
     page::render(&TimelinePage {
         page,
@@ -322,10 +327,10 @@ async fn view(node: &Node, form: TimelineFilterForm) -> TimelineView {
     let unanswered = timeline
         .unanswered
         .iter()
-        .map(|(id, why)| (alarms::name_of(&names, *id), why.clone()))
+        .map(|(id, reason)| (alarms::name_of(&names, *id), reason.clone()))
         .collect();
 
-    let active_alarms = alarms::of_all(&node.alarms.of_all().await.alarms, &names);
+    let active_alarms = alarms::of_all(&node.alarms.collect_from_all_nodes().await.alarms, &names);
     if form.kind.is_empty() && form.text.is_empty() {
         fold_alarms(&mut timeline.entries);
     }
@@ -333,7 +338,7 @@ async fn view(node: &Node, form: TimelineFilterForm) -> TimelineView {
         active_alarms,
         form,
         entries: timeline.entries,
-        more: timeline.more,
+        has_more: timeline.more,
         unanswered,
         names,
     }

@@ -9,48 +9,49 @@ use ringfort_proto::documents::routes::{Rule, Table};
 use ringfort_proto::refusal::Reason;
 use ringfort_runtime::error::NodeError;
 
-/// A table may have thousands of rules. The search finds the others.
+/// The most rules that the page lists. A table may have thousands, which the user reaches by
+/// searching.
 const ROWS_MAX: usize = 50;
 
 /// The rules of the version that a page shows.
 #[derive(Default)]
 pub struct Rules {
     pub all: Vec<Rule>,
-    /// The buckets that rules name, and that do not exist.
-    pub missing: BTreeSet<String>,
-    /// Only rules that contain this are shown.
-    pub find: String,
+    /// The buckets that rules refer to, but that do not exist.
+    pub missing_buckets: BTreeSet<String>,
+    /// Only rules that contain this text are shown.
+    pub search_text: String,
     pub form: RuleForm,
 }
 
 #[derive(Default)]
 pub struct RuleForm {
-    /// The path of the rule to change; empty for a new one. A number could name another rule by the
-    /// time it is sent.
-    pub was: String,
+    /// The current path of the rule to change, or empty for a new rule. Rules are identified by
+    /// path, because their numbers may shift before the form is submitted.
+    pub original_path: String,
     pub path: String,
     pub to: String,
 }
 
 impl Rules {
-    pub fn lacks(&self, bucket: &str) -> bool {
-        self.missing.contains(bucket)
+    pub fn is_bucket_missing(&self, bucket: &str) -> bool {
+        self.missing_buckets.contains(bucket)
     }
 
     /// Returns the rules that match the search, each with its number from 1.
-    pub fn found(&self) -> impl Iterator<Item = (usize, &Rule)> {
-        let phrase = Phrase::new(&self.find);
+    pub fn matching(&self) -> impl Iterator<Item = (usize, &Rule)> {
+        let phrase = Phrase::new(&self.search_text);
         (1..)
             .zip(&self.all)
             .filter(move |(_, rule)| phrase.is_in(&rule.path) || phrase.is_in(&rule.to))
     }
 
     pub fn rows(&self) -> Vec<(usize, &Rule)> {
-        self.found().take(ROWS_MAX).collect()
+        self.matching().take(ROWS_MAX).collect()
     }
 
-    /// Fills the form with the rule of this path.
-    pub fn choose(&mut self, path: &str) -> Result<(), NodeError> {
+    /// Fills the form with the rule that has this path.
+    pub fn fill_form(&mut self, path: &str) -> Result<(), NodeError> {
         let not_found =
             || Reason::Invalid.because(format!("there is no rule for `{path}` any more"));
         let Rule { path, to } = self
@@ -60,7 +61,7 @@ impl Rules {
             .cloned()
             .ok_or_else(not_found)?;
         self.form = RuleForm {
-            was: path.clone(),
+            original_path: path.clone(),
             path,
             to,
         };
@@ -70,11 +71,15 @@ impl Rules {
 
 impl RuleForm {
     pub fn of(form: &Form) -> Self {
-        let [was, path, to] = ["was", "path", "to"].map(|field| form.text(field));
-        // A stored path may end in a space.
-        let path = if path == was { path } else { path.trim() };
+        let [original_path, path, to] = ["was", "path", "to"].map(|field| form.text(field));
+        // Trim the path only if the user changed it, because a stored path may end in a space.
+        let path = if path == original_path {
+            path
+        } else {
+            path.trim()
+        };
         Self {
-            was: was.to_owned(),
+            original_path: original_path.to_owned(),
             path: path.to_owned(),
             to: to.trim().to_owned(),
         }
@@ -88,36 +93,42 @@ impl RuleForm {
             to: self.to.clone(),
         };
         rule.check_path()
-            .map_err(|why| form::invalid("path", why))?;
+            .map_err(|reason| form::invalid("path", reason))?;
         rule.check_target()
-            .map_err(|why| form::invalid("to", why))?;
-        if rule.path != self.was && table.rules.iter().any(|other| other.path == rule.path) {
+            .map_err(|reason| form::invalid("to", reason))?;
+        if rule.path != self.original_path
+            && table.rules.iter().any(|other| other.path == rule.path)
+        {
             return Err(form::invalid("path", "another rule has the same path"));
         }
 
-        if self.was.is_empty() {
+        if self.original_path.is_empty() {
             table.rules.push(rule);
         } else {
-            let at = self.position(&table)?;
-            table.rules.splice(at..=at, [rule]);
+            let index = self.position(&table)?;
+            table.rules.splice(index..=index, [rule]);
         }
         Ok(table.text())
     }
 
-    /// The text of the table without this rule.
+    /// Returns the text of the table without this rule.
     pub fn remove_from(&self, mut table: Table) -> Result<String, NodeError> {
-        let at = self.position(&table)?;
-        table.rules.remove(at);
+        let index = self.position(&table)?;
+        table.rules.remove(index);
         Ok(table.text())
     }
 
     fn position(&self, table: &Table) -> Result<usize, NodeError> {
-        let not_found =
-            || Reason::Conflict.because(format!("there is no rule for `{}` any more", self.was));
+        let not_found = || {
+            Reason::Conflict.because(format!(
+                "there is no rule for `{}` any more",
+                self.original_path
+            ))
+        };
         Ok(table
             .rules
             .iter()
-            .position(|rule| rule.path == self.was)
+            .position(|rule| rule.path == self.original_path)
             .ok_or_else(not_found)?)
     }
 }

@@ -1,5 +1,7 @@
-//! `/fleets/{name}/device`: one device with its presence, latest values, jobs and objects. A part
-//! that cannot be read shows its error, so the device can still be blocked.
+//! `/fleets/{name}/device`: one device with its presence (online status), latest values, jobs and
+//! app objects. A *part* is the data that one of the fleet's access patterns grants to the device.
+//! An unreadable part shows its error instead of failing the page, so the device can still be
+//! blocked.
 
 use askama::Template;
 use axum::extract::State;
@@ -11,7 +13,7 @@ use crate::data::preview::{self, Preview, PreviewMode};
 use crate::data::queue::QueuePage;
 use crate::data::survey::{Budget, KeyScope, Survey};
 use crate::data::table::{Table, TableEntry};
-use crate::page::{Answer, Page, Section, Visit};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::{data, page, show};
 use ringfort_apps::devices::DeviceRow;
 use ringfort_apps::objects::view::ObjectView;
@@ -31,7 +33,7 @@ use ringfort_runtime::join::join_all;
 
 const FLEET_PARAM: Param = Param::from_pattern("/fleets/{name}");
 
-/// The values, jobs or departures shown per part. A link leads to the rest.
+/// The most values, jobs or departures shown per part. A link leads to the rest.
 const ROWS_MAX: usize = 10;
 /// The size budget that the tables of all parts share.
 const TABLES_BYTES_MAX: usize = 48 * 1024;
@@ -45,15 +47,16 @@ struct DevicePage {
     device: DeviceView,
     contact: DeviceRow,
     unanswered: Vec<Unanswered>,
-    /// One for each part of `device`.
+    /// The content of each entry of `device.parts`, in the same order.
     contents: Vec<Content>,
     presence: Vec<PresenceRow>,
     objects: Vec<(ObjectView, Option<Preview>)>,
-    /// The patterns without an id, each with its page.
-    shared: Vec<(String, String)>,
-    /// What could not be read, apart from the parts.
+    /// The access patterns that contain no device id, and so are shared by the whole fleet. Each
+    /// comes with the URL of its bucket or document.
+    shared_patterns: Vec<(String, String)>,
+    /// The errors from reading departures and objects. The errors of parts are in `contents`.
     errors: Vec<String>,
-    done: &'static str,
+    success_message: &'static str,
 }
 
 enum Content {
@@ -61,7 +64,9 @@ enum Content {
     Values {
         table: Table,
         total: String,
-        newest_of: Option<u64>,
+        /// The number of keys scanned, if the scan stopped early and so may have missed newer
+        /// values.
+        scanned_keys: Option<u64>,
     },
     Jobs {
         jobs: Vec<JobView>,
@@ -69,12 +74,12 @@ enum Content {
     },
     /// Only the keys that the part already lists: files, or ids of a register.
     Keys,
-    /// The part has no keys, and its bucket serves presence.
+    /// The part has no keys, and its bucket is used for presence.
     OnlyPresence,
     Failed(String),
 }
 
-/// One of the device's ids in presence.
+/// The presence of one of the device's ids.
 struct PresenceRow {
     bucket: String,
     id: String,
@@ -83,19 +88,19 @@ struct PresenceRow {
     value: String,
 }
 
-pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let name = FLEET_PARAM.extract(&uri)?;
     let query = Query::parse(&uri, &["id", "done"])?;
     let mut device = node
         .fleets
-        .device(&name, query.text_or_empty("id")?)
+        .device_view(&name, query.text_or_empty("id")?)
         .await?;
 
     // Show the parts that the device writes before those that it only reads.
     sort::by_key(&mut device.parts, |part| (!part.write, part.read));
     let mut contents = Vec::new();
     for part in &device.parts {
-        let content = Box::pin(content(&node, part, device.parts.len())).await;
+        let content = Box::pin(load_content(&node, part, device.parts.len())).await;
         contents.push(content.unwrap_or_else(|error| Content::Failed(error.to_string())));
     }
 
@@ -105,7 +110,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         unanswered,
         page: Page::new(
             &node,
-            &visit,
+            &context,
             Section::Devices,
             format!("Device {}", device.id),
         ),
@@ -113,9 +118,9 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         contents,
         presence: Vec::new(),
         objects: Vec::new(),
-        shared: shared(&node, &name)?,
+        shared_patterns: shared_patterns(&node, &name)?,
         errors: Vec::new(),
-        done: page::done_of(&query, super::SUCCESS_MESSAGES)?,
+        success_message: page::success_message_of(&query, super::SUCCESS_MESSAGES)?,
     };
 
     if let Err(error) = device_page.add_presence(&node).await {
@@ -123,36 +128,40 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
             .errors
             .push(format!("its departures could not be read: {error}"));
     }
-    if visit.caller.may(Need::Data) {
-        device_page.add_objects(&node, &visit).await;
+    if context.caller.may(Need::Data) {
+        device_page.add_objects(&node, &context).await;
     }
     page::render(&device_page)
 }
 
-fn shared(node: &Node, fleet: &str) -> Result<Vec<(String, String)>, NodeError> {
+fn shared_patterns(node: &Node, fleet: &str) -> Result<Vec<(String, String)>, NodeError> {
     let state = node.control.state();
     let patterns = state
         .fleet(fleet)?
         .definition
         .patterns()
-        .filter(|it| !it.has_id())
+        .filter(|pattern| !pattern.has_id())
         .map(ToString::to_string);
 
-    let mut shared: Vec<_> = patterns
+    let mut shared_patterns: Vec<_> = patterns
         .map(|pattern| (pattern.clone(), super::pattern_url(&pattern)))
         .collect();
-    shared.sort();
-    shared.dedup();
-    Ok(shared)
+    shared_patterns.sort();
+    shared_patterns.dedup();
+    Ok(shared_patterns)
 }
 
-async fn content(node: &Node, part: &PatternView, part_count: usize) -> Result<Content, NodeError> {
+async fn load_content(
+    node: &Node,
+    part: &PatternView,
+    part_count: usize,
+) -> Result<Content, NodeError> {
     if let Some(error) = &part.error {
         return Ok(Content::Failed(error.clone()));
     }
 
     match node.control.local_bucket(&part.bucket)?.definition.kind {
-        Kind::Queue => jobs(node, part).await,
+        Kind::Queue => load_jobs(node, part).await,
         _ if part.keys.is_empty()
             && part.is_one_key
             && node.presence.bucket_names().contains(&part.bucket) =>
@@ -161,12 +170,16 @@ async fn content(node: &Node, part: &PatternView, part_count: usize) -> Result<C
         }
         Kind::File | Kind::Register => Ok(Content::Keys),
         Kind::Siblings | Kind::Lww | Kind::Strong | Kind::Map => {
-            values(node, part, part_count).await
+            load_values(node, part, part_count).await
         }
     }
 }
 
-async fn values(node: &Node, part: &PatternView, part_count: usize) -> Result<Content, NodeError> {
+async fn load_values(
+    node: &Node,
+    part: &PatternView,
+    part_count: usize,
+) -> Result<Content, NodeError> {
     let PatternView { bucket, prefix, .. } = part;
     let (entries, survey) = if part.is_one_key {
         let entries =
@@ -179,7 +192,7 @@ async fn values(node: &Node, part: &PatternView, part_count: usize) -> Result<Co
         (entries, survey)
     } else {
         let budget = Budget {
-            ms: Budget::NEWEST.ms / part_count as u64,
+            time_ms: Budget::NEWEST.time_ms / part_count as u64,
             ..Budget::NEWEST
         };
         let survey = Survey::of(
@@ -196,19 +209,19 @@ async fn values(node: &Node, part: &PatternView, part_count: usize) -> Result<Co
     Ok(Content::Values {
         table: Table::of(bucket, &entries, None, TABLES_BYTES_MAX / part_count),
         total: listing::total(survey.count, survey.is_complete),
-        newest_of: (!survey.is_complete).then_some(survey.count),
+        scanned_keys: (!survey.is_complete).then_some(survey.count),
     })
 }
 
-/// The keys of a queue are its groups.
-async fn jobs(node: &Node, part: &PatternView) -> Result<Content, NodeError> {
+/// Lists the jobs in a part of a queue. Each of the part's keys names a job group.
+async fn load_jobs(node: &Node, part: &PatternView) -> Result<Content, NodeError> {
     let queue = node.queues.by_name(&part.bucket).await?;
     let mut jobs = Vec::new();
     let mut count = 0;
     for group in &part.keys {
-        let found = node.queues.list_group_jobs(&queue, &group.key).await?.jobs;
-        count += found.len() as u64;
-        jobs.extend(found);
+        let group_jobs = node.queues.list_group_jobs(&queue, &group.key).await?.jobs;
+        count += group_jobs.len() as u64;
+        jobs.extend(group_jobs);
         jobs.truncate(ROWS_MAX);
     }
     Ok(Content::Jobs { jobs, count })
@@ -222,9 +235,16 @@ impl DevicePage {
                 continue;
             }
 
-            let mut departed = node.presence.departed(&part.bucket, &part.prefix).await?;
-            departed.retain(|it| !part.is_one_key || *it.id == *part.prefix);
-            departed.retain(|it| part.present.iter().all(|present| *present.id != *it.id));
+            let mut departed = node
+                .presence
+                .recent_departures(&part.bucket, &part.prefix)
+                .await?;
+            departed.retain(|departure| !part.is_one_key || *departure.id == *part.prefix);
+            departed.retain(|departure| {
+                part.present
+                    .iter()
+                    .all(|present| *present.id != *departure.id)
+            });
 
             self.presence
                 .extend(part.present.iter().map(|present| PresenceRow {
@@ -246,13 +266,14 @@ impl DevicePage {
         Ok(())
     }
 
-    /// Looks up the device's id in every class, because nothing ties a class to a fleet.
-    async fn add_objects(&mut self, node: &Node, visit: &Visit) {
+    /// Adds the app objects that have the device's id. Every object class is searched, because
+    /// nothing ties a class to a fleet.
+    async fn add_objects(&mut self, node: &Node, context: &RequestContext) {
         let classes = node.objects.classes();
         let views = join_all(
             classes
                 .iter()
-                .map(|class| node.objects.view(&visit.caller, class, &self.device.id)),
+                .map(|class| node.objects.view(&context.caller, class, &self.device.id)),
         )
         .await;
 
@@ -274,8 +295,8 @@ impl DevicePage {
         }
     }
 
-    fn standing(&self) -> Option<Standing> {
-        self.presence.iter().map(|it| it.sighting.standing).max()
+    fn presence_status(&self) -> Option<Standing> {
+        self.presence.iter().map(|row| row.sighting.standing).max()
     }
 
     fn has_failures(&self) -> bool {

@@ -1,5 +1,5 @@
-//! The ids that presence knows within a fleet's patterns. A gateway may report them, so they need
-//! not be in the list of devices.
+//! The devices of a fleet that have reported presence (online status). A gateway may report on
+//! their behalf, so they may be missing from the list of devices that have contacted the cluster.
 
 use std::collections::BTreeMap;
 
@@ -14,20 +14,23 @@ use ringfort_node::Node;
 use ringfort_proto::access::fleet::{self, Definition, Pattern};
 use ringfort_runtime::error::NodeError;
 
-/// The most present ids that one page reads, over all patterns.
+/// The most online ids that one page reads, summed over all access patterns.
 const PRESENT_MAX: usize = 10_000;
-/// The rows of one page, few enough to keep the blocked devices below them in reach.
+/// The rows per page. The list of blocked devices follows below, and more rows would push it too
+/// far down.
 const ROWS_MAX: usize = 25;
 
-/// A pattern that contains the device's id, split into the parts before and after the id.
+/// An access pattern that contains the `{id}` placeholder, split into the text before and after the
+/// placeholder.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub struct IdPattern {
     pub bucket: String,
-    head: String,
-    tail: String,
+    before_id: String,
+    after_id: String,
 }
 
-/// The presence of an id. A device with several ids has the greatest of their states.
+/// The presence status of an id. A device with several ids gets the highest status, in the order of
+/// these variants.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Standing {
     Departed,
@@ -35,12 +38,14 @@ pub enum Standing {
     Online,
 }
 
+/// The last known presence of an id.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Sighting {
     pub standing: Standing,
     /// The time of the id's arrival or departure.
     pub at: String,
-    /// The id was renewed within this time. Only the machine that holds it knows exactly when.
+    /// The time to live of the presence record, so the id was renewed at most this long ago. Only
+    /// the machine that holds the record knows the exact time.
     pub ttl: String,
 }
 
@@ -57,10 +62,11 @@ pub struct PresenceFilter {
 pub struct Devices {
     pub rows: Vec<PresenceDeviceRow>,
     pub online: u64,
-    /// Some of the devices in `online` are at a machine that is unreachable.
+    /// Whether some of the devices counted in `online` last reported to a machine that is
+    /// unreachable.
     has_unknown: bool,
     pub departed: u64,
-    /// More ids are present than were read.
+    /// Whether more ids are online than were read.
     pub is_partial: bool,
     /// The first id of the next page.
     pub next: Option<String>,
@@ -83,37 +89,38 @@ pub fn url(fleet: &str, id: &str) -> String {
 
 impl IdPattern {
     pub fn all_of(definition: &Definition) -> Vec<Self> {
-        let mut all: Vec<_> = definition.patterns().filter_map(Self::of).collect();
-        all.sort();
-        all.dedup();
-        all
+        let mut patterns: Vec<_> = definition.patterns().filter_map(Self::of).collect();
+        patterns.sort();
+        patterns.dedup();
+        patterns
     }
 
     fn of(pattern: &Pattern) -> Option<Self> {
         let area = pattern.area(fleet::ID);
-        let (head, tail) = area.prefix.split_once(fleet::ID)?;
+        let (before_id, after_id) = area.prefix.split_once(fleet::ID)?;
         Some(Self {
-            head: head.to_owned(),
-            tail: tail.to_owned(),
+            before_id: before_id.to_owned(),
+            after_id: after_id.to_owned(),
             bucket: area.bucket,
         })
     }
 
-    /// Returns the device to which this pattern grants an id of presence.
-    pub fn device<'i>(&self, id: &'i str) -> Option<&'i str> {
-        let rest = id.strip_prefix(&self.head)?;
-        let (device, tail) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-        let fits = if self.tail.is_empty() {
-            tail.is_empty()
+    /// Extracts the device id from a presence id, or returns `None` if the presence id does not
+    /// match this pattern.
+    pub fn device_id<'i>(&self, id: &'i str) -> Option<&'i str> {
+        let rest = id.strip_prefix(&self.before_id)?;
+        let (device, remainder) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        let is_match = if self.after_id.is_empty() {
+            remainder.is_empty()
         } else {
-            tail.starts_with(&self.tail)
+            remainder.starts_with(&self.after_id)
         };
-        (fits && fleet::check_id(device).is_ok()).then_some(device)
+        (is_match && fleet::check_id(device).is_ok()).then_some(device)
     }
 }
 
 impl Standing {
-    /// The standing of an id that has not departed.
+    /// Returns the status of an id that has not departed.
     pub fn of(state: &PresenceState) -> Self {
         if *state == PresenceState::Present {
             Self::Online
@@ -174,17 +181,17 @@ impl Devices {
         ]
     }
 
-    pub async fn of(node: &Node, name: &str, choice: &PresenceFilter) -> Result<Self, NodeError> {
+    pub async fn of(node: &Node, name: &str, filter: &PresenceFilter) -> Result<Self, NodeError> {
         let fleet = node.control.state().fleet(name)?.clone();
-        let (by_device, is_partial) = sightings(node, &fleet.definition, &choice.prefix).await?;
+        let (by_device, is_partial) = sightings(node, &fleet.definition, &filter.prefix).await?;
 
         let departed = by_device
             .values()
-            .filter(|it| it.standing == Standing::Departed)
+            .filter(|sighting| sighting.standing == Standing::Departed)
             .count() as u64;
         let has_unknown = by_device
             .values()
-            .any(|it| it.standing == Standing::Unknown);
+            .any(|sighting| sighting.standing == Standing::Unknown);
         let mut devices = Self {
             online: by_device.len() as u64 - departed,
             has_unknown,
@@ -195,7 +202,7 @@ impl Devices {
 
         for (id, sighting) in by_device
             .into_iter()
-            .filter(|(id, sighting)| *id >= choice.from && choice.accepts(sighting.standing))
+            .filter(|(id, sighting)| *id >= filter.from && filter.accepts(sighting.standing))
         {
             if devices.rows.len() == ROWS_MAX {
                 devices.next = Some(id);
@@ -215,7 +222,8 @@ impl Devices {
     }
 }
 
-/// Returns the greatest sighting of each device, and whether some present ids were not read.
+/// Returns one sighting per device, preferring the highest status and then the latest time. Also
+/// returns whether the limit left some online ids unread.
 async fn sightings(
     node: &Node,
     definition: &Definition,
@@ -228,23 +236,26 @@ async fn sightings(
     let mut by_device = BTreeMap::<String, Sighting>::new();
     let mut is_partial = false;
     for pattern in &patterns {
-        let prefix = format!("{}{prefix}", pattern.head);
+        let prefix = format!("{}{prefix}", pattern.before_id);
         let listing = node
             .presence
             .list(&pattern.bucket, &prefix, "", PRESENT_MAX / patterns.len())
             .await?;
-        let departed = node.presence.departed(&pattern.bucket, &prefix).await?;
+        let departed = node
+            .presence
+            .recent_departures(&pattern.bucket, &prefix)
+            .await?;
         is_partial |= listing.next.is_some();
 
         let present = listing
             .ids
             .iter()
-            .map(|it| (it.id.as_str(), Sighting::of_present(it)));
+            .map(|present| (present.id.as_str(), Sighting::of_present(present)));
         let departed = departed
             .iter()
-            .map(|it| (&*it.id, Sighting::of_departure(it)));
+            .map(|departure| (&*departure.id, Sighting::of_departure(departure)));
         for (id, sighting) in present.chain(departed) {
-            if let Some(device) = pattern.device(id)
+            if let Some(device) = pattern.device_id(id)
                 && by_device.get(device) < Some(&sighting)
             {
                 by_device.insert(device.to_owned(), sighting);

@@ -7,13 +7,13 @@ use percent_encoding::percent_decode_str;
 use crate::form::Form;
 use crate::html::{Document, ElementId};
 
-/// A form as a page shows it.
+/// A `<form>` element of a rendered page.
 pub struct PageForm {
     pub element: ElementId,
     pub controls: Vec<Control>,
 }
 
-/// An enabled element with a name.
+/// An enabled form element that has a `name` attribute.
 pub struct Control {
     pub element: ElementId,
     pub name: String,
@@ -22,17 +22,20 @@ pub struct Control {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ControlKind {
-    Line,
-    Area,
+    /// A single-line `<input>`.
+    TextInput,
+    /// A `<textarea>`.
+    TextArea,
     Select,
     /// A check box or a radio button.
     Toggle,
-    /// A password, or a field with `data-secret`. It never goes back to the browser.
+    /// A password, or a field with `data-secret`. Its value is never sent back to the browser.
     Secret,
     File,
     /// A hidden field. Its value distinguishes this form from others with the same action.
     Hidden,
-    /// A hidden field with `data-version`. It may differ each time that the same form is rendered.
+    /// A hidden field with `data-version`. Its value may differ each time that the same form is
+    /// rendered.
     Version,
     Button,
 }
@@ -105,7 +108,8 @@ impl PageForm {
         })
     }
 
-    /// Whether the request has a value that no hidden field or button of that name offers.
+    /// Whether the submission cannot come from this form, because it gives a hidden field or button
+    /// a value that the form does not have.
     fn contradicts(&self, document: &Document<'_>, submitted: &Form) -> bool {
         let mut fixed_controls = self
             .controls
@@ -113,28 +117,29 @@ impl PageForm {
             .filter(|control| matches!(control.kind, ControlKind::Hidden | ControlKind::Button));
 
         fixed_controls.any(|control| {
-            let offered = self.values(document, &control.name);
+            let offered_values = self.values(document, &control.name);
             submitted.all(&control.name).any(|value| {
-                !offered
+                !offered_values
                     .iter()
                     .any(|offered| super::is_same_text(value, offered))
             })
         })
     }
 
-    /// Whether the form has more than half of the submitted fields. It need not have all, because
-    /// an optional field, such as the box that removes a secret, may have gone since it was shown.
+    /// Whether the form has more than half of the submitted fields. Some may be missing, because an
+    /// optional field, such as the box that removes a secret, may have disappeared since the user
+    /// opened the form.
     fn has_most_fields_of(&self, submitted: &Form) -> bool {
         let names: BTreeSet<_> = submitted
             .names()
             .filter(|name| !name.starts_with('_'))
             .collect();
-        let missing = names
+        let missing_count = names
             .iter()
             .filter(|name| self.controls.iter().all(|control| control.name != **name))
             .count();
 
-        missing == 0 || 2 * missing < names.len()
+        missing_count == 0 || 2 * missing_count < names.len()
     }
 
     /// Scores how well the form matches a submission. Each control that was submitted adds one.
@@ -142,7 +147,10 @@ impl PageForm {
     fn match_score(&self, submitted: &Form) -> i32 {
         let score = |control: &Control| match control.kind {
             _ if submitted.has(&control.name) => 1,
-            ControlKind::Hidden | ControlKind::Line | ControlKind::Area | ControlKind::Select => -1,
+            ControlKind::Hidden
+            | ControlKind::TextInput
+            | ControlKind::TextArea
+            | ControlKind::Select => -1,
             ControlKind::Toggle
             | ControlKind::Secret
             | ControlKind::File
@@ -160,14 +168,14 @@ impl Control {
             _ if element.has("disabled") => return None,
             _ if element.has("data-secret") => ControlKind::Secret,
             ("button", _) => ControlKind::Button,
-            ("textarea", _) => ControlKind::Area,
+            ("textarea", _) => ControlKind::TextArea,
             ("select", _) => ControlKind::Select,
             ("input", Some("checkbox" | "radio")) => ControlKind::Toggle,
             ("input", Some("password")) => ControlKind::Secret,
             ("input", Some("file")) => ControlKind::File,
             ("input", Some("hidden")) if element.has("data-version") => ControlKind::Version,
             ("input", Some("hidden")) => ControlKind::Hidden,
-            ("input", _) => ControlKind::Line,
+            ("input", _) => ControlKind::TextInput,
             _ => return None,
         };
 
@@ -189,12 +197,12 @@ impl Control {
             ControlKind::Hidden | ControlKind::Version | ControlKind::Button => {
                 Some(value.into_owned())
             }
-            ControlKind::Line => Some(value.replace(['\r', '\n'], "")),
+            ControlKind::TextInput => Some(value.replace(['\r', '\n'], "")),
             ControlKind::Toggle => element
                 .has("checked")
                 .then(|| toggle_value(document, self.element)),
             ControlKind::Secret | ControlKind::File => None,
-            ControlKind::Area => {
+            ControlKind::TextArea => {
                 // An HTML parser drops one line end after the start tag of a text area.
                 let text = document.text(self.element);
                 Some(text.strip_prefix('\n').unwrap_or(&text).to_owned())
@@ -218,10 +226,11 @@ pub fn toggle_value(document: &Document<'_>, input: ElementId) -> String {
         .into_owned()
 }
 
-/// Ignores escapes, because a proxy may add or remove them.
-fn is_same_url(action: &str, requested: &str) -> bool {
+/// Whether a form's action is the requested URL. Percent-encoding is ignored, because a proxy may
+/// add or remove it.
+fn is_same_url(action: &str, requested_url: &str) -> bool {
     let action = action.split('#').next().unwrap_or_default();
-    percent_decode_str(action).eq(percent_decode_str(requested))
+    percent_decode_str(action).eq(percent_decode_str(requested_url))
 }
 
 pub fn option_value(document: &Document<'_>, option: ElementId) -> String {

@@ -1,7 +1,8 @@
-//! Runs the edits of one form one after the other, and recognises a form that is submitted twice.
+//! Serializes the submissions of each form, and recognises a form that is submitted twice.
 //!
-//! The control group orders the edits of definitions across machines. This lock also protects what
-//! has no conditional write, such as a value in an `lww` bucket, from edits on this machine.
+//! Across machines, the control group (the consensus group that stores metadata) orders the edits
+//! of definitions. The locks here also protect data that has no conditional write, such as a value
+//! in an `lww` bucket, but only from edits on this machine.
 
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -10,30 +11,32 @@ use tokio::sync::{Mutex, MutexGuard};
 use crate::form::Form;
 use ringfort_base::checksum;
 
-/// Forms that share a lock only wait for each other.
-const LOCKS: usize = 64;
+/// The number of locks. Form actions are hashed onto them, and a collision only makes two forms
+/// wait for each other.
+const LOCK_COUNT: usize = 64;
 
-pub struct Edits([Mutex<LastEdit>; LOCKS]);
+pub struct EditLocks([Mutex<LastEdit>; LOCK_COUNT]);
 
-/// The last edit under a lock that has succeeded.
+/// The id and the redirect target of the last edit under a lock, if that edit succeeded.
 #[derive(Default)]
 pub struct LastEdit(Option<(EditId, HeaderValue)>);
 
-/// Equal for the same submission of the same user, while the audit has no newer change.
+/// Identifies a submission. Two ids are equal if the same user sent the same fields to the same
+/// action, and the audit log has not grown in between.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct EditId(u64);
 
-impl Default for Edits {
+impl Default for EditLocks {
     fn default() -> Self {
         Self(std::array::from_fn(|_| Mutex::default()))
     }
 }
 
-impl Edits {
+impl EditLocks {
     #[expect(clippy::indexing_slicing, reason = "a remainder of the length")]
     pub async fn lock(&self, action: &str) -> MutexGuard<'_, LastEdit> {
         let [byte, ..] = checksum::sha256_u64(&[action.as_bytes()]).to_le_bytes();
-        self.0[usize::from(byte) % LOCKS].lock().await
+        self.0[usize::from(byte) % LOCK_COUNT].lock().await
     }
 }
 
@@ -45,15 +48,16 @@ impl EditId {
 }
 
 impl LastEdit {
-    /// Remembers an edit if its response is a redirect.
+    /// Records an edit if it succeeded, that is, if its response is a redirect.
     pub fn record(&mut self, id: EditId, response: &Response) {
         let location = response.headers().get(header::LOCATION);
         self.0 = location.map(|location| (id, location.clone()));
     }
 
-    /// Repeats the response, if this edit is the last one again.
-    pub fn response_to(&self, id: EditId) -> Option<Response> {
-        let (_, location) = self.0.as_ref().filter(|(last, _)| *last == id)?;
+    /// Returns the redirect of the last edit again, if `id` shows that this submission is a
+    /// duplicate of it.
+    pub fn replay_if_duplicate(&self, id: EditId) -> Option<Response> {
+        let (_, location) = self.0.as_ref().filter(|(last_id, _)| *last_id == id)?;
         Some(
             (
                 StatusCode::SEE_OTHER,

@@ -1,5 +1,6 @@
-//! Shows a refusal on the page of its form. The form is expanded and filled with the submitted
-//! values, and the reason appears beside the field that caused it.
+//! Shows why a submission was refused, on the page that contains its form. The form is expanded and
+//! filled with the submitted values, and the reason appears beside the field that caused the
+//! refusal.
 
 use std::collections::BTreeMap;
 
@@ -36,12 +37,12 @@ pub fn show_refusal(
     refill(document, form, submitted, problem);
 
     // Expand every collapsed section around and inside the form.
-    let related = [
+    let related_elements = [
         document.ancestors(form.element),
         document.descendants(form.element),
     ]
     .concat();
-    for id in related {
+    for id in related_elements {
         if document[id].name == "details" {
             document[id].toggle("open", true);
         }
@@ -63,7 +64,7 @@ pub fn show_refusal(
 }
 
 fn refill(document: &mut Document<'_>, form: &PageForm, submitted: &Form, problem: &Problem) {
-    let is_conflict = problem.code == stale::CONFLICT;
+    let is_conflict = problem.code == stale::CONFLICT_CODE;
     let mut positions = BTreeMap::<&str, usize>::new();
 
     for Control {
@@ -73,7 +74,7 @@ fn refill(document: &mut Document<'_>, form: &PageForm, submitted: &Form, proble
     } in &form.controls
     {
         let position = positions.entry(name).or_default();
-        let typed = submitted.all(name).nth(*position);
+        let submitted_value = submitted.all(name).nth(*position);
         *position += 1;
 
         // An untouched field keeps the stored value, which somebody else may have changed
@@ -82,47 +83,53 @@ fn refill(document: &mut Document<'_>, form: &PageForm, submitted: &Form, proble
             continue;
         }
 
-        match (kind, typed) {
+        match (kind, submitted_value) {
             (ControlKind::Toggle, _) => {
                 let value = toggle_value(document, *id);
                 document[*id].toggle("checked", submitted.all(name).any(|sent| sent == value));
             }
             (_, None) | (ControlKind::File | ControlKind::Hidden | ControlKind::Button, _) => {}
-            // The user has now seen the conflict, so the next submission builds on the page's
-            // version.
+            // Keep the page's current version: the user has now seen the conflict, so the next
+            // submission may build on that version.
             (ControlKind::Version, _) if is_conflict => {}
             (ControlKind::Secret, Some("")) => {}
             (ControlKind::Secret, Some(_)) => clear_secret(&mut document[*id], name, problem),
-            (ControlKind::Line, Some(typed)) if has_password(typed) => {
+            (ControlKind::TextInput, Some(submitted_value)) if has_password(submitted_value) => {
                 clear_secret(&mut document[*id], name, problem);
             }
-            // A private key that was pasted by mistake is a secret too.
-            (_, Some(typed))
-                if typed.contains("PRIVATE KEY-----") || typed.contains("AGE-SECRET-KEY-") => {}
-            (ControlKind::Line | ControlKind::Version, Some(typed)) => {
-                document[*id].set("value", typed);
-                // A date input would drop a time of day.
-                if document[*id].get("type").as_deref() == Some("date") && !typed.is_empty() {
+            // Never echo a private key that was pasted into the wrong field.
+            (_, Some(submitted_value))
+                if submitted_value.contains("PRIVATE KEY-----")
+                    || submitted_value.contains("AGE-SECRET-KEY-") => {}
+            (ControlKind::TextInput | ControlKind::Version, Some(submitted_value)) => {
+                document[*id].set("value", submitted_value);
+                // Make a date input a text input, because it would drop the time of day.
+                if document[*id].get("type").as_deref() == Some("date")
+                    && !submitted_value.is_empty()
+                {
                     document[*id].remove("type");
                 }
             }
-            (ControlKind::Area, Some(typed)) => document.set_text(*id, &format!("\n{typed}")),
-            (ControlKind::Select, Some(typed)) => {
+            (ControlKind::TextArea, Some(submitted_value)) => {
+                document.set_text(*id, &format!("\n{submitted_value}"))
+            }
+            (ControlKind::Select, Some(submitted_value)) => {
                 for option in document.descendants(*id) {
-                    let is_chosen = option_value(document, option) == typed;
-                    document[option].toggle("selected", is_chosen);
+                    let is_selected = option_value(document, option) == submitted_value;
+                    document[option].toggle("selected", is_selected);
                 }
             }
         }
     }
 }
 
-/// Whether a text may be a URL with a password. It is not parsed, because it may be invalid.
-fn has_password(typed: &str) -> bool {
-    let login = typed
+/// Whether a text resembles a URL with a password. The text is not parsed as a URL, because it may
+/// be invalid.
+fn has_password(submitted_value: &str) -> bool {
+    let user_info = submitted_value
         .split_once("://")
         .and_then(|(_, rest)| rest.rsplit_once('@'));
-    login.is_some_and(|(login, _)| login.contains(':'))
+    user_info.is_some_and(|(user_info, _)| user_info.contains(':'))
 }
 
 /// Empties a control that held a secret.
@@ -141,19 +148,19 @@ fn clear_secret(control: &mut Element, name: &str, problem: &Problem) {
 /// Finds the control that caused the problem. If the problem is invalid input and names no field,
 /// this is the form's only visible control, or else its last file input.
 fn blamed_control<'f>(form: &'f PageForm, problem: &Problem) -> Option<&'f Control> {
-    let visible: Vec<_> = form
+    let visible_controls: Vec<_> = form
         .controls
         .iter()
         .filter(|control| control.kind.is_visible())
         .collect();
 
-    let named = problem
+    let named_control = problem
         .field
         .as_deref()
         .or_else(|| advice::field(&problem.detail))
         .and_then(|field| {
-            // A list such as `scopes` has one check box named `scope` for each item.
-            visible.iter().find(|control| {
+            // An error may name a list such as `scopes`, whose check boxes are each named `scope`.
+            visible_controls.iter().find(|control| {
                 field == control.name || field.strip_suffix('s') == Some(&control.name)
             })
         });
@@ -162,10 +169,10 @@ fn blamed_control<'f>(form: &'f PageForm, problem: &Problem) -> Option<&'f Contr
         problem.status,
         StatusCode::BAD_REQUEST | StatusCode::UNPROCESSABLE_ENTITY
     );
-    match (named, visible.as_slice()) {
-        (Some(named), _) => Some(named),
-        (None, [only]) if is_invalid => Some(only),
-        (None, all) if is_invalid => all
+    match (named_control, visible_controls.as_slice()) {
+        (Some(named_control), _) => Some(named_control),
+        (None, [only_control]) if is_invalid => Some(only_control),
+        (None, controls) if is_invalid => controls
             .iter()
             .rfind(|control| control.kind == ControlKind::File)
             .copied(),
@@ -180,23 +187,23 @@ fn mark_invalid(
     control: ElementId,
     problem: &Problem,
 ) {
-    let hints = document[control]
+    let hint_ids = document[control]
         .get("aria-describedby")
         .unwrap_or_default()
         .into_owned();
     document[control].set(
         "aria-describedby",
-        format!("{REFUSAL_ID} {hints}").trim_end(),
+        format!("{REFUSAL_ID} {hint_ids}").trim_end(),
     );
     document[control].set("aria-invalid", "true");
     document[control].toggle("autofocus", true);
 
-    let mut within_form = document
+    let mut ancestors_in_form = document
         .ancestors(control)
         .into_iter()
         .take_while(|id| *id != form.element);
-    let group =
-        within_form.find(|id| document[*id].name == "fieldset" || document[*id].has_class("field"));
+    let group = ancestors_in_form
+        .find(|id| document[*id].name == "fieldset" || document[*id].has_class("field"));
     match group {
         // Put the reason before a fieldset's controls, because the first one has the focus and the
         // last one may be off the screen.

@@ -2,7 +2,7 @@
 //!
 //! A form with `data-edit` gets a hidden field with a digest of each of its values. When the form
 //! is submitted, its page is rendered again, and any value whose digest is not in that field has
-//! changed. The control group refuses a change that arrives after this check: see
+//! changed. If somebody makes a change after this check, the control group refuses the edit: see
 //! `Caller::based_on`.
 
 use std::borrow::Cow;
@@ -19,36 +19,42 @@ use ringfort_http::problem::Problem;
 
 /// The hidden field with the digests of the values that the form showed.
 pub const SHOWN_FIELD: &str = "_shown";
+/// The hidden field whose value changes if the resource is removed and created again.
 pub const IDENTITY_FIELD: &str = "identity";
+/// The hidden field whose value changes if a stored secret of the resource changes.
 pub const SECRETS_FIELD: &str = "stored";
 /// The problem code for a form that conflicts with somebody else's newer change.
-pub const CONFLICT: &str = "condition_failed";
+pub const CONFLICT_CODE: &str = "condition_failed";
 
-/// The value of [`SHOWN_FIELD`] for a form as it is rendered.
+/// Computes the value of [`SHOWN_FIELD`] for a rendered form.
 pub fn digests(document: &Document<'_>, form: &PageForm) -> String {
-    let all: Vec<_> = editable_names(form)
+    let field_digests: Vec<_> = editable_names(form)
         .into_iter()
         .map(|name| digest(name, form.values(document, name)))
         .collect();
-    all.join(".")
+    field_digests.join(".")
 }
 
-/// A hidden field that [`check`] compares like a visible one. `tag` is hexadecimal.
+/// Renders a hidden field that [`check`] compares like a visible field. `tag` must be hexadecimal,
+/// because it is not escaped.
 pub fn version_field(name: &str, tag: &str) -> Safe<String> {
     Safe(format!(
         r#"<input type="hidden" name="{name}" value="{tag}" data-version>"#
     ))
 }
 
-/// Fails if the page has changed in a field that the submission would set to something else.
+/// Fails if a field has changed since the form was shown, and the submission would overwrite the
+/// new value with a different one.
 pub fn check(document: &Document<'_>, form: &PageForm, submitted: &Form) -> Result<(), Problem> {
-    // A replacement explains all other differences, and a visible one says more than a secret.
+    // Report the most informative conflict first. A recreated resource explains all other
+    // differences, and a changed secret explains the least.
     let mut names = Vec::from_iter(editable_names(form));
     names.sort_by_key(|name| (*name != IDENTITY_FIELD, *name == SECRETS_FIELD));
 
     let mut conflicts = names.into_iter().filter(|name| {
-        let current = digest(name, form.values(document, name));
-        !was_shown(submitted, &current) && current != digest(name, submitted.all(name))
+        let current_digest = digest(name, form.values(document, name));
+        !was_shown(submitted, &current_digest)
+            && current_digest != digest(name, submitted.all(name))
     });
     let Some(name) = conflicts.next() else {
         return Ok(());
@@ -69,46 +75,47 @@ pub fn check(document: &Document<'_>, form: &PageForm, submitted: &Form) -> Resu
          yours, so check it and save again"
             .to_owned()
     } else {
-        let stored = form.values(document, name).join(", ");
-        let stored = if stored.is_empty() {
+        let stored_value = form.values(document, name).join(", ");
+        let stored_value = if stored_value.is_empty() {
             "nothing".to_owned()
         } else {
-            format!("`{stored}`")
+            format!("`{stored_value}`")
         };
         format!(
-            "somebody changed this field to {stored} after you opened the form; nothing was saved; save again to \
+            "somebody changed this field to {stored_value} after you opened the form; nothing was saved; save again to \
              replace their change"
         )
     };
 
-    for other in conflicts.filter(|other| !is_untouched(submitted, other)) {
+    for other_name in conflicts.filter(|other_name| !is_untouched(submitted, other_name)) {
         detail += &format!(
-            "; they also set `{other}` to `{}`",
-            form.values(document, other).join(", ")
+            "; they also set `{other_name}` to `{}`",
+            form.values(document, other_name).join(", ")
         );
     }
 
-    Err(conflict(detail).in_field(name))
+    Err(conflict(detail).with_field(name))
 }
 
 /// Builds the error for a form that conflicts with somebody else's newer change.
 pub fn conflict(detail: impl Into<Cow<'static, str>>) -> Problem {
-    Problem::new(StatusCode::PRECONDITION_FAILED, CONFLICT, detail)
+    Problem::new(StatusCode::PRECONDITION_FAILED, CONFLICT_CODE, detail)
 }
 
 /// Builds the error for a submitted form that is no longer on its page.
-pub fn form_is_gone() -> Problem {
+pub fn form_gone_error() -> Problem {
     let detail = "somebody changed this after you opened the form, and it cannot be edited any more; nothing was saved";
     conflict(detail)
 }
 
-/// The refusal of a form that has lost against other changes at every attempt.
-pub fn keeps_changing() -> Problem {
+/// Builds the error for an edit that conflicted with a concurrent change at every attempt.
+pub fn repeated_conflict_error() -> Problem {
     let detail = "somebody else keeps changing this; nothing was saved; save again";
     conflict(detail)
 }
 
-/// The refusal of a form that takes several commands, after the first has taken effect.
+/// Builds the error for a form that runs several commands, if a conflict occurs after the first
+/// command has taken effect.
 pub fn partly_saved(conflict: Problem) -> Problem {
     let detail = "somebody changed this at the same time, so only a part of your changes was saved; check the form, \
                   and save again to replace their change";
@@ -118,7 +125,7 @@ pub fn partly_saved(conflict: Problem) -> Problem {
     }
 }
 
-/// The refusal of a form's later command for any other reason.
+/// Like [`partly_saved`], for a later command that is refused for a reason other than a conflict.
 pub fn partly_refused(refusal: &Problem) -> Problem {
     let detail = format!(
         "{}; the rest of your changes was saved",
@@ -130,7 +137,7 @@ pub fn partly_refused(refusal: &Problem) -> Problem {
     }
 }
 
-/// Whether a field came back as it was shown.
+/// Whether the user submitted a field with the value that the form showed.
 pub fn is_untouched(submitted: &Form, name: &str) -> bool {
     was_shown(submitted, &digest(name, submitted.all(name)))
 }
@@ -139,12 +146,12 @@ fn was_shown(submitted: &Form, digest: &str) -> bool {
     submitted
         .text(SHOWN_FIELD)
         .split('.')
-        .any(|shown| shown == digest)
+        .any(|shown_digest| shown_digest == digest)
 }
 
 /// Returns the names of the fields that show a stored value.
 fn editable_names(form: &PageForm) -> BTreeSet<&str> {
-    let ignored = [
+    let ignored_kinds = [
         ControlKind::Secret,
         ControlKind::File,
         ControlKind::Hidden,
@@ -152,7 +159,7 @@ fn editable_names(form: &PageForm) -> BTreeSet<&str> {
     ];
     form.controls
         .iter()
-        .filter(|control| !ignored.contains(&control.kind))
+        .filter(|control| !ignored_kinds.contains(&control.kind))
         .map(|control| control.name.as_str())
         .collect()
 }

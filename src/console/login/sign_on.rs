@@ -1,11 +1,11 @@
-//! Single sign-on: `/sign-in/oidc` sends the browser to the OpenID provider, which returns it to
-//! the callback.
+//! Single sign-on: `/sign-in/oidc` redirects the browser to the OpenID provider, which redirects it
+//! back to the callback.
 
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, Uri, header};
 
 use super::{ForwardPage, render_sign_on_failure};
-use crate::page::{self, Answer, Page, Section, Visit};
+use crate::page::{self, HandlerResult, Page, RequestContext, Section};
 use crate::under_path;
 use ringfort_admin::access::session::sign_on::{CallbackParams, Flow};
 use ringfort_http::cookie;
@@ -14,17 +14,18 @@ use ringfort_node::Node;
 
 pub use ringfort_admin::access::session::sign_on::CALLBACK;
 
-/// Limits the return path, which is stored in a cookie. A browser drops a cookie of more than 4
-/// KiB.
+/// Limits the path to open after the sign-in. The path is stored in a cookie, and browsers drop
+/// cookies larger than 4 KiB.
 const NEXT_BYTES_MAX: usize = 2048;
 
-/// Returns the base URL under which the browser reaches this console. A forged header gains
-/// nothing, because the provider redirects only to registered addresses.
-fn base_url(visit: &Visit, headers: &HeaderMap, uri: &Uri) -> String {
-    let first_value = |name| Some(headers.get(name)?.to_str().ok()?.split(',').next()?.trim());
-    let scheme = if visit.secure { "https" } else { "http" };
-    let host = first_value("x-forwarded-host")
-        .or_else(|| first_value("host"))
+/// Returns the base URL under which the browser reaches this console. Forging the host headers
+/// gains an attacker nothing, because the provider redirects only to registered addresses.
+fn base_url(context: &RequestContext, headers: &HeaderMap, uri: &Uri) -> String {
+    let first_header_value =
+        |name| Some(headers.get(name)?.to_str().ok()?.split(',').next()?.trim());
+    let scheme = if context.is_https { "https" } else { "http" };
+    let host = first_header_value("x-forwarded-host")
+        .or_else(|| first_header_value("host"))
         .or_else(|| Some(uri.authority()?.as_str()));
     format!(
         "{scheme}://{}{}",
@@ -33,7 +34,12 @@ fn base_url(visit: &Visit, headers: &HeaderMap, uri: &Uri) -> String {
     )
 }
 
-pub async fn begin(State(node): State<Node>, visit: Visit, headers: HeaderMap, uri: Uri) -> Answer {
+pub async fn begin(
+    State(node): State<Node>,
+    context: RequestContext,
+    headers: HeaderMap,
+    uri: Uri,
+) -> HandlerResult {
     if !node.sign_on.is_set_up() {
         return Ok(page::see_other("/sign-in"));
     }
@@ -46,14 +52,19 @@ pub async fn begin(State(node): State<Node>, visit: Visit, headers: HeaderMap, u
             .unwrap_or("/"),
     );
 
-    let flow = Flow::new(&base_url(&visit, &headers, &uri), next)?;
+    let flow = Flow::new(&base_url(&context, &headers, &uri), next)?;
     let mut response = match node.sign_on.begin(&flow).await {
         Ok(url) => page::see_other(&url),
-        Err(error) => return render_sign_on_failure(&node, &visit, error, next),
+        Err(error) => return render_sign_on_failure(&node, &context, error, next),
     };
     response.headers_mut().insert(
         header::SET_COOKIE,
-        cookie::begin_flow(&flow, &headers, visit.secure, node.cluster.who.cluster),
+        cookie::begin_flow(
+            &flow,
+            &headers,
+            context.is_https,
+            node.cluster.identity.cluster,
+        ),
     );
     Ok(response)
 }
@@ -63,10 +74,10 @@ pub async fn begin(State(node): State<Node>, visit: Visit, headers: HeaderMap, u
 /// `SameSite=Strict` cookie.
 pub async fn finish(
     State(node): State<Node>,
-    visit: Visit,
+    context: RequestContext,
     headers: HeaderMap,
     uri: Uri,
-) -> Answer {
+) -> HandlerResult {
     if !node.sign_on.is_set_up() {
         return Ok(page::see_other("/sign-in"));
     }
@@ -76,7 +87,7 @@ pub async fn finish(
         query::bytes_of(&uri, name)
             .map(|value| value.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
     };
-    let returned = CallbackParams {
+    let callback_params = CallbackParams {
         state: text("state")?,
         code: text("code")?,
         issuer: text("iss")?,
@@ -84,10 +95,10 @@ pub async fn finish(
         error_description: text("error_description")?,
     };
 
-    let cluster = node.cluster.who.cluster;
-    let state = returned.state.as_deref().unwrap_or_default();
+    let cluster = node.cluster.identity.cluster;
+    let state = callback_params.state.as_deref().unwrap_or_default();
     let (flow, clear_flow_cookie) =
-        cookie::find_flow(state, &headers, visit.secure, cluster).unzip();
+        cookie::find_flow(state, &headers, context.is_https, cluster).unzip();
 
     let prefix = under_path::prefix_of(&headers).unwrap_or_default();
     let next = flow.as_ref().map_or("/", |flow| &flow.next);
@@ -99,28 +110,28 @@ pub async fn finish(
 
     let session = match node
         .sign_on
-        .finish(flow.as_ref(), returned, visit.caller.from)
+        .finish(flow.as_ref(), callback_params, context.caller.client_ip)
         .await
     {
         Ok(session) => session,
-        Err(error) => return render_sign_on_failure(&node, &visit, error, next),
+        Err(error) => return render_sign_on_failure(&node, &context, error, next),
     };
 
     let mut response = page::render(&ForwardPage {
-        page: Page::new(&node, &visit, Section::Outside, "Sign in"),
+        page: Page::new(&node, &context, Section::Outside, "Sign in"),
         next,
     })?;
     let headers = response.headers_mut();
     headers.append(
         header::SET_COOKIE,
-        cookie::set(&session, visit.secure, cluster),
+        cookie::set(&session, context.is_https, cluster),
     );
     if let Some(cookie) = clear_flow_cookie {
         headers.append(header::SET_COOKIE, cookie);
     }
     headers.extend(
         HeaderValue::try_from(format!("0; url={prefix}{next}").into_bytes())
-            .map(|to| (header::REFRESH, to)),
+            .map(|refresh| (header::REFRESH, refresh)),
     );
     Ok(response)
 }

@@ -1,5 +1,5 @@
-//! The histogram of the log page. It counts the lines that the page has read anyway, and covers
-//! only their period.
+//! The histogram of the log page. It counts only the lines that were already read for the page, and
+//! so covers only their period.
 
 use std::ops::RangeInclusive;
 
@@ -10,17 +10,19 @@ use ringfort_proto::diagnostics::search::Level;
 use super::LOGS;
 use crate::filter_form::FilterForm;
 
-/// The number of bars at which the period of a bar grows. More bars would be too narrow on a phone.
+/// The most bars in a histogram. A longer period makes each bar cover more time, because more bars
+/// would be too narrow on a phone.
 const BARS_MAX: u64 = 60;
-/// The least width of the plot in bars, so that even a period of a few seconds has room for labels.
+/// The minimum width of the plot in bars, so that even a period of a few seconds has room for
+/// labels.
 const BARS_MIN: u64 = 8;
 /// The number of labels on the time axis that fit on a phone.
 const TICKS_MAX: u64 = 4;
-/// A label is centred on its tick, so one that is nearer to an edge would reach out of the plot on
-/// a phone.
+/// The positions at which a tick may stand, in percent of the plot's width. A label is centred on
+/// its tick, so nearer to an edge it would overflow the plot on a phone.
 const TICK_PERCENTS: RangeInclusive<f64> = 12.5..=87.5;
-/// The least height of a segment in percent, so that one error shows among many other lines.
-const HEIGHT_MIN: f64 = 3.0;
+/// The minimum height of a segment, so that a single error is visible among many other lines.
+const HEIGHT_PERCENT_MIN: f64 = 3.0;
 
 const DAY_S: u64 = 86_400;
 /// The round periods that one bar can cover, in seconds. Longer periods are multiples of a day.
@@ -37,7 +39,7 @@ pub(super) struct Histogram {
     pub(super) totals: Vec<(Level, u64)>,
     /// The number of lines in the highest bar.
     pub(super) peak: u64,
-    /// The width of the plot, in which each bar has the width 1.
+    /// The width of the plot in bars.
     pub(super) width: u64,
     pub(super) bars: Vec<Bar>,
     pub(super) ticks: Vec<Tick>,
@@ -65,7 +67,7 @@ pub(super) struct Tick {
     /// The label in UTC.
     pub(super) text: String,
     /// The format in which the browser rewrites the label for its time zone.
-    pub(super) form: &'static str,
+    pub(super) label_format: &'static str,
 }
 
 impl Histogram {
@@ -78,24 +80,25 @@ impl Histogram {
         let (since_ms, until_ms) = period_ms.into_inner();
         let step_ms = step_ms(until_ms.saturating_sub(since_ms));
         let start_ms = since_ms - since_ms % step_ms;
-        let x_of = |at_ms: u64| at_ms.saturating_sub(start_ms) / step_ms;
-        let x_of_line = |line: &LineView| x_of(line.record.stamp.ms());
+        let bar_index_at = |at_ms: u64| at_ms.saturating_sub(start_ms) / step_ms;
+        let bar_index_of_line = |line: &LineView| bar_index_at(line.record.stamp.ms());
 
-        let buckets = lines.chunk_by(|one, next| x_of_line(one) == x_of_line(next));
-        let peak = buckets
+        let lines_by_bar =
+            lines.chunk_by(|line, next| bar_index_of_line(line) == bar_index_of_line(next));
+        let peak = lines_by_bar
             .clone()
-            .map(|bucket| bucket.len() as u64)
+            .map(|bar_lines| bar_lines.len() as u64)
             .max()
             .unwrap_or(0);
 
-        let bars = buckets.filter_map(|bucket| {
-            let x = x_of_line(bucket.first()?);
+        let bars = lines_by_bar.filter_map(|bar_lines| {
+            let x = bar_index_of_line(bar_lines.first()?);
             let bar_start_ms = start_ms + x * step_ms;
             let since = time::rfc3339(bar_start_ms.max(since_ms));
             let until = time::rfc3339((bar_start_ms + step_ms - 1).min(until_ms));
             let link = format!("{LOGS}?{}", filters.with_period(&since, &until).query());
 
-            let counts = count_by_level(bucket);
+            let counts = count_by_level(bar_lines);
             let summary: Vec<String> = counts
                 .iter()
                 .map(|(level, count)| format!("{count} {level}"))
@@ -109,7 +112,7 @@ impl Histogram {
             })
         });
 
-        let width = (x_of(until_ms) + 1).max(BARS_MIN);
+        let width = (bar_index_at(until_ms) + 1).max(BARS_MIN);
         Self {
             since: time::rfc3339(since_ms),
             until: time::rfc3339(until_ms),
@@ -125,9 +128,9 @@ impl Histogram {
 }
 
 fn step_ms(span_ms: u64) -> u64 {
-    let least_s = span_ms.div_ceil(BARS_MAX * 1000);
-    let round_step_s = STEPS_S.into_iter().find(|step_s| *step_s >= least_s);
-    round_step_s.unwrap_or(least_s.next_multiple_of(DAY_S)) * 1000
+    let min_step_s = span_ms.div_ceil(BARS_MAX * 1000);
+    let round_step_s = STEPS_S.into_iter().find(|step_s| *step_s >= min_step_s);
+    round_step_s.unwrap_or(min_step_s.next_multiple_of(DAY_S)) * 1000
 }
 
 /// Counts the lines of each level that occurs, the most severe level first.
@@ -149,7 +152,7 @@ fn count_by_level(lines: &[LineView]) -> Vec<(Level, u64)> {
 fn segments(counts: &[(Level, u64)], peak: u64) -> Vec<Segment> {
     let mut y = 100.0;
     let segment = |&(level, count): &(Level, u64)| {
-        let height = (100.0 * count as f64 / peak as f64).max(HEIGHT_MIN);
+        let height = (100.0 * count as f64 / peak as f64).max(HEIGHT_PERCENT_MIN);
         y -= height;
         Segment { level, y, height }
     };
@@ -160,7 +163,7 @@ fn ticks(start_ms: u64, step_ms: u64, width: u64) -> Vec<Tick> {
     let bars_per_tick = width.div_ceil(TICKS_MAX);
 
     // `range` selects the part of an RFC 3339 time that the label shows.
-    let (form, range) = match step_ms / 1000 {
+    let (label_format, range) = match step_ms / 1000 {
         ..60 => ("second", 11..19),
         step_s if step_s * bars_per_tick < DAY_S => ("minute", 11..16),
         _ => ("day", 5..10),
@@ -176,7 +179,7 @@ fn ticks(start_ms: u64, step_ms: u64, width: u64) -> Vec<Tick> {
             at_ms,
             percent: 100.0 * x as f64 / width as f64,
             text,
-            form,
+            label_format,
         }
     };
 

@@ -1,5 +1,5 @@
-//! Turns log lines into the rows of a table. An event that several machines log is one row, and
-//! repeats are folded.
+//! Turns log lines into the rows of a table. An event that several machines log becomes one row,
+//! and so do the repeats of a line.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,8 @@ use ringfort_proto::diagnostics::search::Key;
 
 use super::{AUDIT_TARGET, LogRow, row};
 
-/// After a longer pause a repeat starts a new row, so that separate incidents stay apart.
+/// A repeat that follows after a longer pause than this starts a new row, so that separate
+/// incidents stay apart.
 const REPEAT_GAP_MS: u64 = 5 * 60_000;
 
 /// Fields that differ between the repeats of a line.
@@ -38,15 +39,17 @@ pub(super) enum Repeats {
     List,
 }
 
-/// Keeps the first line about each audit entry and each crash report. Every machine that stores one
-/// logs it.
-pub(super) fn remove_copies(lines: &mut Vec<LineView>) {
-    let mut audit_entries = BTreeSet::new();
-    let mut reports = BTreeSet::new();
+/// Keeps only the first line about each audit entry and each crash report. There are duplicates,
+/// because every machine that stores the entry or report logs it.
+pub(super) fn remove_duplicates(lines: &mut Vec<LineView>) {
+    let mut seen_audit_seqs = BTreeSet::new();
+    let mut seen_crash_ids = BTreeSet::new();
     lines.retain(|LineView { record, .. }| {
         match (crash_report(record), record.fields.get("seq")) {
-            (Some((id, _)), _) => reports.insert(id),
-            (None, Some(seq)) if record.target == AUDIT_TARGET => audit_entries.insert(seq.clone()),
+            (Some((id, _)), _) => seen_crash_ids.insert(id),
+            (None, Some(seq)) if record.target == AUDIT_TARGET => {
+                seen_audit_seqs.insert(seq.clone())
+            }
             (None, _) => true,
         }
     });
@@ -64,11 +67,11 @@ pub(super) fn group(
     for line in lines.into_iter().rev() {
         let key = line.record.key();
         let is_full = groups.len() == LOG_ROWS_MAX;
-        let newer = groups.iter_mut().rev().find(|group| {
+        let matching_group = groups.iter_mut().rev().find(|group| {
             repeats == Repeats::Fold && is_repeat(&line.record, &group.oldest.record)
         });
 
-        match newer {
+        match matching_group {
             Some(group) => {
                 group.count += 1;
                 group.machines.extend([machine(&line, names)]);
@@ -82,8 +85,8 @@ pub(super) fn group(
     (groups, None)
 }
 
-/// Like [`show::with_code`], and marks up timestamps so that the browser shows them in its time
-/// zone.
+/// Like [`show::with_code`], but also marks up timestamps so that the browser shows them in its
+/// time zone.
 pub(super) fn with_times(text: &str) -> Safe<String> {
     let is_separator = |c: char| !c.is_ascii_alphanumeric() && !matches!(c, '-' | ':' | '.');
 
@@ -113,14 +116,14 @@ impl Group {
     fn new(line: LineView, names: &BTreeMap<NodeId, String>) -> Self {
         let report = crash_report(&line.record);
 
-        let mut shown = line.clone();
+        let mut displayed_line = line.clone();
         if let Some((_, reason)) = report {
-            reason.clone_into(&mut shown.record.message);
-            shown.record.fields.clear();
+            reason.clone_into(&mut displayed_line.record.message);
+            displayed_line.record.fields.clear();
         }
 
         Self {
-            newest: row(shown),
+            newest: row(displayed_line),
             report: report.map(|(id, _)| id),
             machines: BTreeMap::from([machine(&line, names)]),
             count: 1,
@@ -129,7 +132,7 @@ impl Group {
     }
 }
 
-/// The id and the reason of the crash report that a line announces.
+/// Returns the id and the reason of the crash report that a line announces.
 fn crash_report(record: &LogRecord) -> Option<(CrashId, &str)> {
     Some((
         CrashId::parse(record.fields.get("id")?)?,
@@ -137,10 +140,12 @@ fn crash_report(record: &LogRecord) -> Option<(CrashId, &str)> {
     ))
 }
 
-/// The machine that a line is about. A peer may log a crash before the machine that crashed does.
+/// Returns the machine that a line is about. For a crash, that is the crashed machine, even if a
+/// peer wrote the line.
 fn machine(line: &LineView, names: &BTreeMap<NodeId, String>) -> (NodeId, String) {
-    let crashed = crash_report(&line.record).and_then(|(id, _)| names.get_key_value(&id.node()));
-    let (node, name) = crashed.unwrap_or((&line.record.node, &line.name));
+    let crashed_machine =
+        crash_report(&line.record).and_then(|(id, _)| names.get_key_value(&id.node()));
+    let (node, name) = crashed_machine.unwrap_or((&line.record.node, &line.name));
     (*node, name.clone())
 }
 

@@ -11,14 +11,14 @@ use axum::response::Response;
 use crate::curves::Charts;
 use crate::form::Form;
 use crate::machine_charts;
-use crate::members::{JoinCommands, Light};
-use crate::page::{Answer, Page, Section, Visit};
+use crate::members::{JoinCommands, StatusIndicator};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::{form, members, page, show};
 use ringfort_base::id::NodeId;
 use ringfort_base::units;
-use ringfort_cluster::members::{DrainView, FiguresView, MemberView, PastView};
+use ringfort_cluster::members::{DrainView, FiguresView, MemberView, PastStatusView};
 use ringfort_cluster::plan::Removal;
-use ringfort_cluster::ring::{PartitionView, RingView, TransferView, is_among};
+use ringfort_cluster::ring::{PartitionView, RingView, TransferView, is_counted_owner};
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query;
@@ -31,7 +31,7 @@ use ringfort_runtime::error::NodeError;
 
 const MEMBER_PARAM: Param = Param::from_pattern(ONE);
 
-/// One machine's page, as axum matches it.
+/// The route of one machine's page.
 pub const ONE: &str = "/members/{id}";
 /// The action that directs devices to other machines.
 pub const DRAIN: &str = "/members/{id}/drain";
@@ -40,11 +40,11 @@ pub const RESTART: &str = "/members/{id}/restart";
 pub const UNDRAIN: &str = "/members/{id}/undrain";
 /// The action that hands off the machine's partitions and then removes it.
 pub const LEAVE: &str = "/members/{id}/leave";
-/// The action that removes a lost machine without a handoff.
+/// The action that removes a permanently lost machine without handing off its partitions.
 pub const REMOVE: &str = "/members/{id}/remove";
 /// The action that gives the machine's partitions to a member that owns none yet.
 pub const REPLACE: &str = "/members/{id}/replace";
-/// The action that creates an invite for a new machine, which replaces this one.
+/// The action that creates an invite for a new machine that will replace this machine.
 pub const INVITE_REPLACEMENT: &str = "/members/{id}/invite";
 
 /// The durations that the drain form offers, each as a value and a label. The first is the default.
@@ -57,7 +57,7 @@ pub const DRAIN_DURATIONS: [(&str, &str); 5] = [
 ];
 
 /// The success messages, by the value of `?done=`.
-const DONE: [(&str, &str); 6] = [
+const SUCCESS_MESSAGES: [(&str, &str); 6] = [
     (
         "restarts",
         "The restart is ordered. This page shows the machine's state.",
@@ -88,10 +88,10 @@ struct MemberPage {
     may_invite: bool,
     /// The ids and names of the machines that own nothing yet, and so can replace this one.
     candidates: Vec<(u64, String)>,
-    invite: Option<JoinCommands>,
+    join_commands: Option<JoinCommands>,
     /// Whether a removal was just refused because acknowledged writes would be lost.
     would_lose_data: bool,
-    done: &'static str,
+    success_message: &'static str,
 }
 
 #[derive(Template)]
@@ -104,49 +104,51 @@ struct DepartedPage {
 struct MemberDetails {
     member: MemberView,
     is_local: bool,
-    state: Light,
-    link: Light,
-    serving: Light,
+    state: StatusIndicator,
+    link: StatusIndicator,
+    serving: StatusIndicator,
     explanation: String,
     drain: Option<DrainView>,
-    /// A sentence on whether the machine is a voter of the control group.
-    vote: String,
-    owned: usize,
-    incoming: usize,
-    outgoing: usize,
-    ranges: String,
+    /// A sentence on whether the machine votes in the control group, the consensus group for
+    /// metadata.
+    voter_note: String,
+    owned_partitions: usize,
+    incoming_partitions: usize,
+    outgoing_partitions: usize,
+    partition_ranges: String,
     transfer: Option<TransferView>,
     /// The bytes per second that the machine receives, or `None` if it receives nothing.
-    rate: Option<u64>,
-    parts_left: usize,
-    paused: bool,
-    past: Vec<PastView>,
+    received_bytes_per_s: Option<u64>,
+    partitions_to_receive: usize,
+    is_handoff_paused: bool,
+    past_states: Vec<PastStatusView>,
     is_leaving: bool,
-    /// How many machines would have data without this one.
-    other_owners: usize,
+    /// The number of other machines that own partitions.
+    other_owner_count: usize,
     /// Whether every other machine is down or drained.
-    is_last_target: bool,
+    is_last_undrained: bool,
     is_up: bool,
     /// A sentence on which data is lost if the machine never returns.
-    loss: String,
-    /// A warning that the machine may still return, unless it is up.
-    caution: Option<String>,
+    loss_note: String,
+    /// A warning that an unreachable machine may still come back. `None` if the machine is up or
+    /// has been gone for long.
+    may_return_warning: Option<String>,
 }
 
 /// Finds the machine with the id from a URL's path.
 pub fn find(node: &Node, id: &str) -> Result<MemberView, Problem> {
-    let found = node
+    let member = node
         .membership
         .list()
         .into_iter()
         .find(|member| member.id.to_string() == id);
-    found.ok_or_else(|| NodeError::not_found("machine", id).into())
+    member.ok_or_else(|| NodeError::not_found("machine", id).into())
 }
 
 fn view(node: &Node, member: MemberView) -> MemberDetails {
     let ring = node.ring.view();
     let id = member.id;
-    let is_owned = |partition: &&PartitionView| is_among(&partition.now, id);
+    let is_owned = |partition: &&PartitionView| is_counted_owner(&partition.now, id);
     let ids: Vec<u8> = ring
         .partitions
         .iter()
@@ -159,67 +161,71 @@ fn view(node: &Node, member: MemberView) -> MemberDetails {
         partition
             .next
             .as_ref()
-            .is_some_and(|next| !is_among(next, id))
+            .is_some_and(|next| !is_counted_owner(next, id))
     };
 
     MemberDetails {
-        is_local: id == node.cluster.who.node,
-        state: members::state(&member),
-        link: members::link(&member),
-        serving: members::serving(&member),
+        is_local: id == node.cluster.identity.node,
+        state: members::state_indicator(&member),
+        link: members::link_indicator(&member),
+        serving: members::serving_indicator(&member),
         explanation: members::explanation(&member),
         drain: members::drain(&member),
-        vote: vote(node, &member),
-        owned: ids.len(),
-        incoming: ring
+        voter_note: describe_vote(node, &member),
+        owned_partitions: ids.len(),
+        incoming_partitions: ring
             .nodes
             .iter()
             .find(|share| share.id == id)
             .map_or(0, |share| share.comes),
-        outgoing: ring
+        outgoing_partitions: ring
             .partitions
             .iter()
             .filter(is_owned)
             .filter(is_outgoing)
             .count(),
-        ranges: ranges(&ids),
-        rate: transfer(&ring, id)
+        partition_ranges: format_ranges(&ids),
+        received_bytes_per_s: transfer(&ring, id)
             .and_then(|transfer| transfer.bytes_per_s)
             .filter(|rate| *rate > 0),
         transfer: transfer(&ring, id),
-        parts_left: ring.arriving_at(id),
-        paused: ring.pause.is_some(),
-        past: node.membership.past_of(id),
-        other_owners: ring.nodes.iter().filter(|share| share.id != id).count(),
-        is_last_target: node.cluster.undrained().iter().all(|other| *other == id),
+        partitions_to_receive: ring.arriving_at(id),
+        is_handoff_paused: ring.pause.is_some(),
+        past_states: node.membership.status_history_of(id),
+        other_owner_count: ring.nodes.iter().filter(|share| share.id != id).count(),
+        is_last_undrained: node
+            .cluster
+            .undrained_nodes()
+            .iter()
+            .all(|other| *other == id),
         is_leaving: member.part == MemberState::Leaving,
         is_up: may_return == Some(MayReturn::IsUp),
-        loss: loss(node.ring.lost_with(id)),
-        caution: may_return.and_then(|may_return| caution(node, may_return)),
+        loss_note: describe_loss(node.ring.partitions_lost_with(id)),
+        may_return_warning: may_return.and_then(|may_return| may_return_warning(node, may_return)),
         member,
     }
 }
 
-fn caution(node: &Node, may_return: MayReturn) -> Option<String> {
-    let ago = |ms: u64| units::duration(ms / 1000);
-    let fact = match may_return {
+fn may_return_warning(node: &Node, may_return: MayReturn) -> Option<String> {
+    let format_age = |ms: u64| units::duration(ms / 1000);
+    let reason = match may_return {
         MayReturn::IsUp => return None,
-        MayReturn::Restarts => return Some("It is restarting. Wait until it is back.".to_owned()),
-        MayReturn::WasThere { ago_ms } => {
-            format!("It was up {} ago and may come back.", ago(ago_ms))
+        MayReturn::IsLeaving => return Some("It is restarting. Wait until it is back.".to_owned()),
+        MayReturn::WasUpRecently { ago_ms } => {
+            format!("It was up {} ago and may come back.", format_age(ago_ms))
         }
-        MayReturn::TooEarly { watched_ms } => {
-            let name = &node.cluster.who.name;
+        MayReturn::ObservedTooBriefly { watched_ms } => {
+            let name = &node.cluster.identity.name;
             format!(
                 "{name} started only {} ago and cannot tell whether it comes back.",
-                ago(watched_ms)
+                format_age(watched_ms)
             )
         }
     };
-    Some(format!("{fact} Start it again, or replace it."))
+    Some(format!("{reason} Start it again, or replace it."))
 }
 
-fn loss(partitions: usize) -> String {
+fn describe_loss(partitions: usize) -> String {
     match partitions {
         0 => "No data is lost: the other machines have all of it.".to_owned(),
         count => {
@@ -233,8 +239,8 @@ impl MemberDetails {
         members::is_running(&self.member)
     }
 
-    /// Returns the current figures. A machine that is down has only outdated ones, so it gets
-    /// `None`.
+    /// Returns the machine's load and disk usage, or `None` if it is down, because its last report
+    /// is outdated.
     fn figures(&self) -> Option<&FiguresView> {
         if self.is_running() {
             self.member.figures.as_ref()
@@ -243,10 +249,11 @@ impl MemberDetails {
         }
     }
 
-    /// Returns the percentage of its owned and incoming partitions that the machine already owns.
+    /// Returns the partitions that the machine already owns, as a percentage of its owned and
+    /// incoming partitions together.
     fn received_percent(&self) -> usize {
-        (self.owned * 100)
-            .checked_div(self.owned + self.incoming)
+        (self.owned_partitions * 100)
+            .checked_div(self.owned_partitions + self.incoming_partitions)
             .unwrap_or(100)
     }
 }
@@ -258,8 +265,8 @@ fn transfer(ring: &RingView, id: NodeId) -> Option<TransferView> {
         .cloned()
 }
 
-fn vote(node: &Node, member: &MemberView) -> String {
-    let voters = node
+fn describe_vote(node: &Node, member: &MemberView) -> String {
+    let voter_count = node
         .membership
         .list()
         .iter()
@@ -269,18 +276,18 @@ fn vote(node: &Node, member: &MemberView) -> String {
     if member.voter {
         format!(
             "Yes, one of {}",
-            show::plural(voters as u64, "machine", "machines")
+            show::plural(voter_count as u64, "machine", "machines")
         )
     } else {
         format!(
             "No: {} enough",
-            show::plural(voters as u64, "machine is", "machines are")
+            show::plural(voter_count as u64, "machine is", "machines are")
         )
     }
 }
 
 /// Formats sorted partition ids as ranges, as in `0–3, 7, 9–255`.
-fn ranges(ids: &[u8]) -> String {
+fn format_ranges(ids: &[u8]) -> String {
     let mut runs: Vec<(u8, u8)> = Vec::new();
     for &id in ids {
         match runs.last_mut() {
@@ -289,17 +296,17 @@ fn ranges(ids: &[u8]) -> String {
         }
     }
 
-    let run = |(first, last): &(u8, u8)| {
+    let format_run = |(first, last): &(u8, u8)| {
         if first == last {
             first.to_string()
         } else {
             format!("{first}–{last}")
         }
     };
-    runs.iter().map(run).collect::<Vec<_>>().join(", ")
+    runs.iter().map(format_run).collect::<Vec<_>>().join(", ")
 }
 
-fn new_page(node: &Node, visit: &Visit, member: MemberView) -> MemberPage {
+fn new_page(node: &Node, context: &RequestContext, member: MemberView) -> MemberPage {
     let title = format!("Machine {}", member.name);
     let ring = node.ring.view();
     let is_owner = |id: NodeId| ring.nodes.iter().any(|share| share.id == id);
@@ -310,20 +317,20 @@ fn new_page(node: &Node, visit: &Visit, member: MemberView) -> MemberPage {
         .filter(|other| other.id != member.id && !is_owner(other.id));
 
     MemberPage {
-        page: Page::live(node, visit, Section::Machines, title),
+        page: Page::live(node, context, Section::Machines, title),
         candidates: candidates.map(|other| (other.id.0, other.name)).collect(),
         view: view(node, member),
         charts: Charts::default(),
-        may_operate: visit.caller.may(Need::Operate),
-        may_invite: visit.caller.may(Need::Admin),
-        invite: None,
+        may_operate: context.caller.may(Need::Operate),
+        may_invite: context.caller.may(Need::Admin),
+        join_commands: None,
         would_lose_data: false,
-        done: "",
+        success_message: "",
     }
 }
 
-pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let done = page::done(&uri, &DONE)?;
+pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
+    let success_message = page::success_message(&uri, &SUCCESS_MESSAGES)?;
     let id = MEMBER_PARAM.extract(&uri)?;
 
     let state = node.control.state();
@@ -331,18 +338,18 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         .members
         .iter()
         .filter(|(_, member)| member.state == MemberState::Removed);
-    if let Some((id, member)) = departed.find(|(known, _)| known.to_string() == id) {
+    if let Some((id, member)) = departed.find(|(member_id, _)| member_id.to_string() == id) {
         let title = format!("Machine {}", member.name);
-        let page = Page::new(&node, &visit, Section::Machines, title);
+        let page = Page::new(&node, &context, Section::Machines, title);
         return page::render(&DepartedPage { page, id: *id });
     }
 
     let member = find(&node, &id)?;
     let charts = machine_charts::of_machine(&node, member.id).await;
     page::render(&MemberPage {
-        done,
+        success_message,
         charts,
-        ..new_page(&node, &visit, member)
+        ..new_page(&node, &context, member)
     })
 }
 
@@ -350,22 +357,30 @@ fn member_of(node: &Node, uri: &Uri) -> Result<MemberView, Problem> {
     find(node, &MEMBER_PARAM.extract(uri)?)
 }
 
-fn redirect_to_member(member: &MemberView, done: &str) -> Response {
-    page::see_done(&format!("/members/{}", member.id), done)
+fn redirect_to_member(member: &MemberView, success_key: &str) -> Response {
+    page::redirect_with_success(&format!("/members/{}", member.id), success_key)
 }
 
-pub async fn drain(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+pub async fn drain(
+    State(node): State<Node>,
+    context: RequestContext,
+    uri: Uri,
+    form: Form,
+) -> HandlerResult {
     let member = member_of(&node, &uri)?;
     let duration = form
-        .given("for")
+        .non_empty("for")
         .map(|duration| query::ttl_ms("for", duration))
         .transpose()?
         .map(Duration::from_millis);
-    let reason = form.given("reason").unwrap_or("no reason given").to_owned();
+    let reason = form
+        .non_empty("reason")
+        .unwrap_or("no reason given")
+        .to_owned();
 
     node.ring
-        .divert(
-            &visit.caller,
+        .set_drain(
+            &context.caller,
             &member.id.to_string(),
             Some((reason, duration)),
         )
@@ -373,37 +388,49 @@ pub async fn drain(State(node): State<Node>, visit: Visit, uri: Uri, form: Form)
     Ok(redirect_to_member(&member, "drained"))
 }
 
-pub async fn undrain(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn undrain(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let member = member_of(&node, &uri)?;
     node.ring
-        .divert(&visit.caller, &member.id.to_string(), None)
+        .set_drain(&context.caller, &member.id.to_string(), None)
         .await?;
     Ok(redirect_to_member(&member, "undrained"))
 }
 
-pub async fn restart(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn restart(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let member = member_of(&node, &uri)?;
-    node.restarts.restart_node(&visit.caller, member.id).await?;
+    node.restarts
+        .restart_node(&context.caller, member.id)
+        .await?;
     Ok(redirect_to_member(&member, "restarts"))
 }
 
-pub async fn leave(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+pub async fn leave(
+    State(node): State<Node>,
+    context: RequestContext,
+    uri: Uri,
+    form: Form,
+) -> HandlerResult {
     let member = member_of(&node, &uri)?;
     form.confirm("name", "machine", &member.name)?;
 
-    let part = node
+    let leave_result = node
         .ring
-        .leave(&visit.caller, &member.id.to_string())
+        .leave(&context.caller, &member.id.to_string())
         .await?;
-    let done = if part.plan.is_some() {
+    let success_key = if leave_result.plan.is_some() {
         "waits"
     } else {
         "leaves"
     };
-    Ok(redirect_to_member(&member, done))
+    Ok(redirect_to_member(&member, success_key))
 }
 
-pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+pub async fn remove(
+    State(node): State<Node>,
+    context: RequestContext,
+    uri: Uri,
+    form: Form,
+) -> HandlerResult {
     let member = member_of(&node, &uri)?;
     form.confirm("name", "machine", &member.name)?;
 
@@ -413,17 +440,17 @@ pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
     };
     let result = node
         .ring
-        .remove(&visit.caller, &member.id.to_string(), removal)
+        .remove(&context.caller, &member.id.to_string(), removal)
         .await;
 
     match result {
-        Ok(_) => Ok(page::see_done(members::LIST, "removed")),
-        // Only this refusal offers the box that accepts the loss.
-        Err(error @ NodeError::Control(Refused::WouldLose { .. })) => page::refuse_on(
-            Problem::from(error).in_field("loss"),
+        Ok(_) => Ok(page::redirect_with_success(members::LIST, "removed")),
+        // Offer the check box that accepts data loss only after this refusal.
+        Err(error @ NodeError::Control(Refused::WouldLoseData { .. })) => page::refuse_on(
+            Problem::from(error).with_field("loss"),
             &MemberPage {
                 would_lose_data: true,
-                ..new_page(&node, &visit, member)
+                ..new_page(&node, &context, member)
             },
         ),
         Err(error) => Err(error.into()),
@@ -431,9 +458,14 @@ pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
 }
 
 /// `POST /members/{id}/replace`: replaces the machine with a member that owns nothing yet.
-pub async fn replace(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+pub async fn replace(
+    State(node): State<Node>,
+    context: RequestContext,
+    uri: Uri,
+    form: Form,
+) -> HandlerResult {
     let member = member_of(&node, &uri)?;
-    let by = form
+    let replacement_id = form
         .number("by")?
         .map(NodeId)
         .ok_or_else(|| form::invalid("by", "choose a machine"))?;
@@ -441,9 +473,9 @@ pub async fn replace(State(node): State<Node>, visit: Visit, uri: Uri, form: For
 
     node.ring
         .replace(
-            &visit.caller,
+            &context.caller,
             &member.id.to_string(),
-            by,
+            replacement_id,
             form.text("gone") == "yes",
         )
         .await?;
@@ -451,12 +483,17 @@ pub async fn replace(State(node): State<Node>, visit: Visit, uri: Uri, form: For
 }
 
 /// `POST /members/{id}/invite`: creates the join command for a replacement, and shows it once.
-pub async fn invite(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+pub async fn invite(
+    State(node): State<Node>,
+    context: RequestContext,
+    uri: Uri,
+    form: Form,
+) -> HandlerResult {
     let member = member_of(&node, &uri)?;
     let join_commands =
-        members::create_invites(&node, &visit, &form, 1, Some(&member.id.to_string())).await?;
+        members::create_invites(&node, &context, &form, 1, Some(&member.id.to_string())).await?;
     page::render(&MemberPage {
-        invite: Some(join_commands),
-        ..new_page(&node, &visit, member)
+        join_commands: Some(join_commands),
+        ..new_page(&node, &context, member)
     })
 }

@@ -1,4 +1,4 @@
-//! Tests the list of machines with very large clusters.
+//! Tests the list of machines: its status texts, and its paging in very large clusters.
 
 use std::io::Write;
 use std::path::Path;
@@ -18,10 +18,10 @@ use ringfort_cluster::members::{Liveness, PeerLink, ServingState};
 use ringfort_http::query::Query;
 use ringfort_proto::control::members::MemberState;
 
-/// The most bytes that a page and its assets may take to transfer.
+/// The limit for the transfer size of a page and its assets.
 const PAGE_BYTES_MAX: usize = 150 * 1024;
 /// The assets that every page loads. A browser receives them compressed.
-const LOADED: [&str; 6] = [
+const COMMON_ASSETS: [&str; 6] = [
     "console.css",
     "console.js",
     "forms.css",
@@ -30,9 +30,9 @@ const LOADED: [&str; 6] = [
     "vendor/htmx.min.js",
 ];
 
-/// Builds a machine whose texts all have their maximum length. Every hundredth one is draining.
+/// Builds a machine whose texts all have their maximum length. Every hundredth machine is draining.
 fn member(id: u64) -> MemberView {
-    let drains = id.is_multiple_of(100);
+    let is_draining = id.is_multiple_of(100);
     MemberView {
         id: NodeId(id),
         name: format!(
@@ -43,7 +43,7 @@ fn member(id: u64) -> MemberView {
         weight: 100,
         state: Liveness::Up,
         part: MemberState::Member,
-        serving: if drains {
+        serving: if is_draining {
             ServingState::Draining
         } else {
             ServingState::Yes
@@ -56,7 +56,7 @@ fn member(id: u64) -> MemberView {
         url: None,
         loopback_only: false,
         voter: id < 4,
-        drain: drains.then(|| DrainView {
+        drain: is_draining.then(|| DrainView {
             reason: "r".repeat(DRAIN_REASON_BYTES_MAX),
             until: Some("2026-01-02T04:04:05.678Z".to_owned()),
         }),
@@ -72,24 +72,24 @@ fn member(id: u64) -> MemberView {
     }
 }
 
-fn weight(html: &str) -> usize {
+fn transfer_size(html: &str) -> usize {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../static");
-    let packed = |file: &&str| {
+    let compressed_size = |file: &&str| {
         let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
         encoder
             .write_all(&std::fs::read(dir.join(file)).unwrap())
             .unwrap();
         encoder.finish().unwrap().len()
     };
-    html.len() + LOADED.iter().map(packed).sum::<usize>()
+    html.len() + COMMON_ASSETS.iter().map(compressed_size).sum::<usize>()
 }
 
 fn rows(count: u64) -> Vec<MemberRow> {
     (1..=count).map(|id| row(NodeId(1), member(id))).collect()
 }
 
-fn filter_of(address: &str) -> MemberFilter {
-    let query = Query::parse(&address.parse().unwrap(), &["show", "find", "after"]);
+fn filter_of(url: &str) -> MemberFilter {
+    let query = Query::parse(&url.parse().unwrap(), &["show", "find", "after"]);
     MemberFilter::of(&query.unwrap()).unwrap()
 }
 
@@ -101,18 +101,18 @@ fn page(rows: Vec<MemberRow>, filter: MemberFilter) -> String {
         view,
         filter,
         may_invite: true,
-        invite: None,
-        count: 1,
-        done: "",
+        join_commands: None,
+        default_invite_count: 1,
+        success_message: "",
     }
     .render()
     .unwrap()
 }
 
 #[test]
-fn a_machine_that_was_just_admitted_is_not_called_down() {
+fn a_newly_admitted_machine_is_shown_as_joining_instead_of_down() {
     let sentence = |is_arriving| {
-        let unheard = MemberView {
+        let unreachable_member = MemberView {
             name: "n2".to_owned(),
             state: Liveness::Down,
             serving: ServingState::No,
@@ -120,7 +120,7 @@ fn a_machine_that_was_just_admitted_is_not_called_down() {
             is_arriving,
             ..member(2)
         };
-        let rows = [member(1), unheard].map(|member| row(NodeId(1), member));
+        let rows = [member(1), unreachable_member].map(|member| row(NodeId(1), member));
         view_of_rows(rows.into(), &filter_of("/")).sentence
     };
 
@@ -129,19 +129,19 @@ fn a_machine_that_was_just_admitted_is_not_called_down() {
 }
 
 /// Returns the URL of the page's `prev` or `next` link.
-fn link<'h>(html: &'h str, which: &str) -> Option<&'h str> {
-    html.split_once(&format!("rel=\"{which}\" href=\""))?
+fn link<'h>(html: &'h str, rel: &str) -> Option<&'h str> {
+    html.split_once(&format!("rel=\"{rel}\" href=\""))?
         .1
         .split('"')
         .next()
 }
 
-fn address(link: &str) -> String {
+fn unescape_url(link: &str) -> String {
     link.replace("&amp;", "&").replace("&#38;", "&")
 }
 
-/// The ids that a page shows, in its order.
-fn shown(html: &str) -> Vec<u64> {
+/// Returns the ids of the machines on a page, in the order shown.
+fn shown_ids(html: &str) -> Vec<u64> {
     html.split("id=\"machine-")
         .skip(1)
         .map(|rest| rest.split('"').next().unwrap().parse().unwrap())
@@ -151,18 +151,25 @@ fn shown(html: &str) -> Vec<u64> {
 #[test]
 #[ignore = "measures speed; `tests/run --performance` runs it"]
 fn timed_a_page_of_ten_thousand_machines_is_made_within_two_seconds() {
-    let begun = time::mono();
+    let start = time::mono();
     let html = page(rows(10_000), filter_of("/members"));
-    let took = time::mono() - begun;
-    assert!(took < Duration::from_secs(2), "one page took {took:?}");
-    assert_eq!(shown(&html).len(), MEMBERS_ROWS_MAX);
+    let elapsed = time::mono() - start;
+    assert!(
+        elapsed < Duration::from_secs(2),
+        "one page took {elapsed:?}"
+    );
+    assert_eq!(shown_ids(&html).len(), MEMBERS_ROWS_MAX);
 }
 
 #[test]
-fn ten_thousand_machines_are_shown_page_by_page_and_each_page_is_light() {
+fn ten_thousand_machines_are_paged_within_the_size_limit() {
     let html = page(rows(10_000), filter_of("/members"));
-    assert!(weight(&html) <= PAGE_BYTES_MAX, "{} bytes", weight(&html));
-    assert_eq!(shown(&html), (1..=50).collect::<Vec<_>>());
+    assert!(
+        transfer_size(&html) <= PAGE_BYTES_MAX,
+        "{} bytes",
+        transfer_size(&html)
+    );
+    assert_eq!(shown_ids(&html), (1..=50).collect::<Vec<_>>());
     assert!(
         html.contains("100 of 10000 machines need attention."),
         "{html}"
@@ -171,64 +178,78 @@ fn ten_thousand_machines_are_shown_page_by_page_and_each_page_is_light() {
     assert_eq!(link(&html, "prev"), None);
     // Check a page in the middle, and the last page.
     let html = page(rows(10_000), filter_of("/members?after=5000"));
-    assert_eq!(shown(&html), (5001..=5050).collect::<Vec<_>>());
+    assert_eq!(shown_ids(&html), (5001..=5050).collect::<Vec<_>>());
     let html = page(
         rows(10_000),
-        filter_of(&address(link(&html, "prev").unwrap())),
+        filter_of(&unescape_url(link(&html, "prev").unwrap())),
     );
-    assert_eq!(shown(&html), (4951..=5000).collect::<Vec<_>>());
+    assert_eq!(shown_ids(&html), (4951..=5000).collect::<Vec<_>>());
     let html = page(rows(10_000), filter_of("/members?after=9950"));
     assert_eq!(
-        (shown(&html).len(), link(&html, "next")),
+        (shown_ids(&html).len(), link(&html, "next")),
         (MEMBERS_ROWS_MAX, None)
     );
-    assert!(weight(&html) <= PAGE_BYTES_MAX, "{} bytes", weight(&html));
+    assert!(
+        transfer_size(&html) <= PAGE_BYTES_MAX,
+        "{} bytes",
+        transfer_size(&html)
+    );
     assert!(
         html.contains("9951 to 10000 of 10000"),
         "{} bytes",
-        weight(&html)
+        transfer_size(&html)
     );
 }
 
 #[test]
-fn whoever_follows_the_links_sees_each_machine_once_and_comes_back_the_same_way() {
+fn next_links_list_each_machine_once_and_previous_links_retrace_the_pages() {
     // All listed machines need attention, so this is also the largest possible page.
-    let troubled = || {
+    let rows_needing_attention = || {
         rows(15_000)
             .into_iter()
             .filter(|row| row.needs_attention)
             .collect::<Vec<_>>()
     };
-    let mut at = "/members?show=trouble&find=MACHINE".to_owned();
-    let mut seen = Vec::new();
+    let mut url = "/members?show=trouble&find=MACHINE".to_owned();
+    let mut seen_ids = Vec::new();
     let mut pages = Vec::new();
     loop {
-        let html = page(troubled(), filter_of(&at));
-        assert!(weight(&html) <= PAGE_BYTES_MAX, "{} bytes", weight(&html));
-        seen.extend(shown(&html));
-        pages.push(shown(&html));
+        let html = page(rows_needing_attention(), filter_of(&url));
+        assert!(
+            transfer_size(&html) <= PAGE_BYTES_MAX,
+            "{} bytes",
+            transfer_size(&html)
+        );
+        seen_ids.extend(shown_ids(&html));
+        pages.push(shown_ids(&html));
         let Some(next) = link(&html, "next") else {
             break;
         };
-        at = address(next);
-        assert!(at.contains("show=trouble&find=machine&after="), "{at}");
+        url = unescape_url(next);
+        assert!(url.contains("show=trouble&find=machine&after="), "{url}");
     }
     assert_eq!(
-        (pages.len(), seen),
+        (pages.len(), seen_ids),
         (3, (1..=150).map(|id| id * 100).collect())
     );
     for expected in pages.iter().rev().skip(1) {
-        let html = page(troubled(), filter_of(&at));
-        at = address(link(&html, "prev").unwrap());
-        assert_eq!(&shown(&page(troubled(), filter_of(&at))), expected);
+        let html = page(rows_needing_attention(), filter_of(&url));
+        url = unescape_url(link(&html, "prev").unwrap());
+        assert_eq!(
+            &shown_ids(&page(rows_needing_attention(), filter_of(&url))),
+            expected
+        );
     }
-    assert_eq!(link(&page(troubled(), filter_of(&at)), "prev"), None);
+    assert_eq!(
+        link(&page(rows_needing_attention(), filter_of(&url)), "prev"),
+        None
+    );
     // A page past the end has no rows, and only a link back.
     let html = page(rows(60), filter_of("/members?after=60"));
-    assert!(shown(&html).is_empty());
+    assert!(shown_ids(&html).is_empty());
     assert!(link(&html, "next").is_none());
     assert_eq!(
-        address(link(&html, "prev").unwrap()),
+        unescape_url(link(&html, "prev").unwrap()),
         "/members?show=all&find=&after=10"
     );
     assert_eq!(link(&page(rows(50), filter_of("/members")), "next"), None);
@@ -251,7 +272,7 @@ fn the_age_of_another_machines_state_is_not_shown_as_its_uptime() {
 fn the_uptime_is_not_shown_as_the_age_of_a_drain() {
     let mut rows = rows(3);
     for row in &mut rows {
-        row.state = super::serving(&member(100));
+        row.state = super::serving_indicator(&member(100));
     }
 
     let html = page(rows, filter_of("/members"));
@@ -260,20 +281,20 @@ fn the_uptime_is_not_shown_as_the_age_of_a_drain() {
 }
 
 #[test]
-fn a_machine_that_announced_its_stop_is_called_stopped() {
+fn a_machine_that_announced_its_shutdown_is_shown_as_stopped() {
     let stopped = MemberView {
         state: Liveness::Stopping,
         ..member(2)
     };
     assert_eq!(
         (
-            super::state(&stopped).word,
+            super::state_indicator(&stopped).word,
             super::past_state(&stopped.state)
         ),
         ("stopped", "stopped")
     );
     assert_eq!(
-        super::state(&MemberView {
+        super::state_indicator(&MemberView {
             part: MemberState::Leaving,
             ..member(2)
         })

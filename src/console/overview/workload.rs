@@ -1,4 +1,5 @@
-//! The overview's figures on requests, the app and the backlog. All come from the outcomes.
+//! The overview's statistics on requests, the app and the backlog. All come from the time series of
+//! request outcomes.
 
 use crate::chart::Unit;
 use crate::curves::{Charts, Curves, NONE, Select, Spark, TrafficRow, TrafficTable};
@@ -12,15 +13,17 @@ const MINUTE_S: u64 = 60;
 
 pub struct Workload {
     pub charts: Charts,
-    /// The machines whose counts are missing.
-    pub uncounted: String,
-    /// The app's requests and background runs in the last minute, under its name and version.
+    /// The names of the machines that did not report their counts, separated by commas.
+    pub uncounted_machines: String,
+    /// The app's requests and background runs in the last minute, labelled with the app's name and
+    /// version.
     pub app: Option<TrafficRow>,
     pub waiting_jobs: String,
     pub delayed_jobs: String,
+    /// The number of changes that sinks have yet to deliver.
     pub waiting_changes: String,
     pub backlog: Spark,
-    pub kinds: TrafficTable,
+    pub traffic_by_kind: TrafficTable,
 }
 
 /// Returns the name of the chart line that a series of requests belongs to, or `None` for any other
@@ -42,13 +45,13 @@ fn is_background_run(series: &Series) -> bool {
 
 impl Workload {
     pub fn of(node: &Node, curves: &Curves) -> Self {
-        let requests = ["Reads", "Writes", "App", "Jobs", "Other"].map(|name| {
+        let request_filters = ["Reads", "Writes", "App", "Jobs", "Other"].map(|name| {
             (name, move |series: &Series| {
                 kind_of_request(series) == Some(name)
             })
         });
         let lines = Vec::from_iter(
-            requests
+            request_filters
                 .iter()
                 .map(|(name, select)| (*name, select as Select<'_>)),
         );
@@ -75,7 +78,7 @@ impl Workload {
 
         // Count the app's calls on the caller's side, because a refused call never reaches an
         // exported function.
-        let is_of_app =
+        let belongs_to_app =
             |series: &Series| kind_of_request(series) == Some("App") || is_background_run(series);
         let app = node
             .control
@@ -84,11 +87,15 @@ impl Workload {
             .app
             .current()
             .map(|app| TrafficRow {
-                total: curves.total(&is_of_app, MINUTE_S),
-                ..curves.row(&format!("{} {}", app.name, app.version), None, &is_of_app)
+                total: curves.total(&belongs_to_app, MINUTE_S),
+                ..curves.row(
+                    &format!("{} {}", app.name, app.version),
+                    None,
+                    &belongs_to_app,
+                )
             });
 
-        let level = |kind: &str, result: &str| {
+        let format_gauge = |kind: &str, result: &str| {
             let count = curves.level(&|series| series.kind == kind && series.result == result);
             count.map_or_else(|| NONE.to_owned(), |count| Unit::Count.format_value(count))
         };
@@ -98,13 +105,13 @@ impl Workload {
                 &lines,
                 Some(("Background", &is_background_run)),
             ),
-            uncounted: curves.unanswered().join(", "),
+            uncounted_machines: curves.unanswered().join(", "),
             app,
-            waiting_jobs: level("queue", WAITING),
-            delayed_jobs: level("queue", "delayed"),
-            waiting_changes: level("sink", WAITING),
+            waiting_jobs: format_gauge("queue", WAITING),
+            delayed_jobs: format_gauge("queue", "delayed"),
+            waiting_changes: format_gauge("sink", WAITING),
             backlog: curves.level_spark(&|series| series.result == WAITING),
-            kinds: TrafficTable {
+            traffic_by_kind: TrafficTable {
                 id: "operations",
                 title: "Work by kind",
                 rows,

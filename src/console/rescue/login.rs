@@ -5,7 +5,7 @@ use axum::extract::{Request, State};
 use axum::http::{Uri, header};
 
 use crate::form::Form;
-use crate::page::{Answer, Visit};
+use crate::page::{HandlerResult, RequestContext};
 use crate::rescue::RescueFrame;
 use crate::{page, show, theme};
 use ringfort_base::redact::Redacted;
@@ -24,11 +24,15 @@ struct SignInPage {
     failure: String,
 }
 
-pub async fn sign_in_form(State(rescue): State<Rescue>, visit: Visit, uri: Uri) -> Answer {
+pub async fn sign_in_form(
+    State(rescue): State<Rescue>,
+    context: RequestContext,
+    uri: Uri,
+) -> HandlerResult {
     let query = Query::parse(&uri, &["next"])?;
     let next = page::local_path(query.text("next")?.unwrap_or("/")).to_owned();
 
-    let page = RescueFrame::new(&rescue, &visit, "", "Sign in");
+    let page = RescueFrame::new(&rescue, &context, "", "Sign in");
     page::render(&SignInPage {
         page,
         name: String::new(),
@@ -37,23 +41,30 @@ pub async fn sign_in_form(State(rescue): State<Rescue>, visit: Visit, uri: Uri) 
     })
 }
 
-pub async fn sign_in(State(rescue): State<Rescue>, visit: Visit, request: Request) -> Answer {
+pub async fn sign_in(
+    State(rescue): State<Rescue>,
+    context: RequestContext,
+    request: Request,
+) -> HandlerResult {
     let (parts, body) = request.into_parts();
     let form = Form::read_small(&parts.headers, body).await?;
     let name = form.text("name");
     let next = page::local_path(form.text("next"));
     let password = Redacted::new(form.text("password").to_owned());
 
-    match rescue.sign_in(name, password, visit.caller.from).await {
+    match rescue
+        .sign_in(name, password, context.caller.client_ip)
+        .await
+    {
         Ok(session) => {
             let mut response = page::see_other(next);
-            let cookie = cookie::set_rescue(&session, visit.secure, rescue.cluster());
+            let cookie = cookie::set_rescue(&session, context.is_https, rescue.cluster());
             response.headers_mut().insert(header::SET_COOKIE, cookie);
             Ok(response)
         }
         Err(error) => {
             let problem = Problem::from(error);
-            let page = RescueFrame::new(&rescue, &visit, "", "Sign in");
+            let page = RescueFrame::new(&rescue, &context, "", "Sign in");
             let failure = show::sentence(&problem.detail);
             page::render_refused(
                 &problem,
@@ -68,18 +79,18 @@ pub async fn sign_in(State(rescue): State<Rescue>, visit: Visit, request: Reques
     }
 }
 
-pub async fn sign_out(State(rescue): State<Rescue>, visit: Visit) -> Answer {
-    rescue.sign_out(&visit.caller);
+pub async fn sign_out(State(rescue): State<Rescue>, context: RequestContext) -> HandlerResult {
+    rescue.sign_out(&context.caller);
 
     let mut response = page::see_other("/sign-in");
     response.headers_mut().insert(
         header::SET_COOKIE,
-        cookie::clear_rescue(visit.secure, rescue.cluster()),
+        cookie::clear_rescue(context.is_https, rescue.cluster()),
     );
     Ok(response)
 }
 
-pub async fn choose_theme(request: Request) -> Answer {
+pub async fn choose_theme(request: Request) -> HandlerResult {
     let (parts, body) = request.into_parts();
     theme::save_choice(&Form::read_small(&parts.headers, body).await?)
 }

@@ -9,16 +9,16 @@ use axum::response::IntoResponse;
 use crate::crashes::CrashListView;
 use crate::filter_form::FilterForm;
 use crate::logs::{LOGS, LogRow};
-use crate::page::{Answer, Visit};
+use crate::page::{HandlerResult, RequestContext};
 use crate::rescue::{DISK, OVERVIEW, RescueFrame};
 use crate::{crashes, logs, page};
 use ringfort_base::limits::LOG_ROWS_MAX;
 use ringfort_diagnostics::bundle::BundleOptions;
 use ringfort_diagnostics::log_search::LogPage;
 use ringfort_diagnostics::rescue::Rescue;
-use ringfort_diagnostics::rescue::examine::ExaminingView;
+use ringfort_diagnostics::rescue::examine::ExaminationView;
 use ringfort_diagnostics::rescue::summary::Overview;
-use ringfort_http::logs::read_by;
+use ringfort_http::logs::read_with_node_lookup;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
@@ -34,17 +34,17 @@ struct OverviewPage {
     page: RescueFrame,
     status: Overview,
     may_start: bool,
-    may_go_back: bool,
+    may_roll_back: bool,
 }
 
-pub async fn overview(State(rescue): State<Rescue>, visit: Visit) -> Answer {
+pub async fn overview(State(rescue): State<Rescue>, context: RequestContext) -> HandlerResult {
     let status = rescue.overview().await?;
-    let page = RescueFrame::new(&rescue, &visit, OVERVIEW, "What happened");
+    let page = RescueFrame::new(&rescue, &context, OVERVIEW, "What happened");
     page::render(&OverviewPage {
         page,
         status,
-        may_start: visit.caller.may(Need::Operate),
-        may_go_back: visit.caller.may(Need::Admin),
+        may_start: context.caller.may(Need::Operate),
+        may_roll_back: context.caller.may(Need::Admin),
     })
 }
 
@@ -54,26 +54,26 @@ struct RestartPage {
     page: RescueFrame,
 }
 
-pub async fn start_again(State(rescue): State<Rescue>, visit: Visit) -> Answer {
-    rescue.start_again().await?;
-    let page = RescueFrame::new(&rescue, &visit, "", "Start again");
+pub async fn start_again(State(rescue): State<Rescue>, context: RequestContext) -> HandlerResult {
+    rescue.restart_worker().await?;
+    let page = RescueFrame::new(&rescue, &context, "", "Start again");
     page::render(&RestartPage { page })
 }
 
-pub async fn roll_back(State(rescue): State<Rescue>, visit: Visit) -> Answer {
-    rescue.go_back().await?;
+pub async fn roll_back(State(rescue): State<Rescue>, context: RequestContext) -> HandlerResult {
+    rescue.roll_back_release().await?;
     page::render(&RestartPage {
-        page: RescueFrame::new(&rescue, &visit, "", "Go back"),
+        page: RescueFrame::new(&rescue, &context, "", "Go back"),
     })
 }
 
 /// `POST /support`: downloads a support bundle of this machine.
-pub async fn support(State(rescue): State<Rescue>) -> Answer {
+pub async fn download_support_bundle(State(rescue): State<Rescue>) -> HandlerResult {
     let bundle = rescue.make_bundle(BundleOptions::default()).await?;
-    let name = format!("attachment; filename=\"{}\"", bundle.name());
+    let disposition = format!("attachment; filename=\"{}\"", bundle.name());
     let headers = [
         (header::CONTENT_TYPE, "application/zip".to_owned()),
-        (header::CONTENT_DISPOSITION, name),
+        (header::CONTENT_DISPOSITION, disposition),
     ];
     Ok((headers, bundle.bytes.clone()).into_response())
 }
@@ -85,10 +85,14 @@ struct CrashesPage {
     view: CrashListView,
 }
 
-pub async fn crashes(State(rescue): State<Rescue>, visit: Visit, uri: Uri) -> Answer {
+pub async fn crashes(
+    State(rescue): State<Rescue>,
+    context: RequestContext,
+    uri: Uri,
+) -> HandlerResult {
     let query = Query::parse(&uri, &ringfort_http::crashes::PARAMETERS)?;
     let view = CrashListView::of(&query, async |filter| Ok(rescue.crashes(filter).await?)).await?;
-    let page = RescueFrame::new(&rescue, &visit, crashes::LIST, "Crashes");
+    let page = RescueFrame::new(&rescue, &context, crashes::LIST, "Crashes");
     page::render(&CrashesPage { page, view })
 }
 
@@ -100,9 +104,13 @@ struct CrashPage {
     parts: Vec<(&'static str, Vec<String>)>,
 }
 
-pub async fn crash(State(rescue): State<Rescue>, visit: Visit, uri: Uri) -> Answer {
+pub async fn crash(
+    State(rescue): State<Rescue>,
+    context: RequestContext,
+    uri: Uri,
+) -> HandlerResult {
     let report = rescue.crash(&REPORT_PARAM.extract(&uri)?).await?;
-    let page = RescueFrame::new(&rescue, &visit, crashes::LIST, "Crash report");
+    let page = RescueFrame::new(&rescue, &context, crashes::LIST, "Crash report");
     let parts = crashes::parts(&report);
     page::render(&CrashPage {
         page,
@@ -115,51 +123,55 @@ pub async fn crash(State(rescue): State<Rescue>, visit: Visit, uri: Uri) -> Answ
 #[template(path = "rescue/logs.html")]
 struct LogsPage {
     page: RescueFrame,
-    given: FilterForm,
+    filter_form: FilterForm,
     rows: Vec<LogRow>,
-    earlier: String,
+    earlier_url: String,
     is_newest: bool,
-    refused: String,
-    damaged: u64,
+    search_error: String,
+    damaged_lines: u64,
 }
 
-pub async fn logs(State(rescue): State<Rescue>, visit: Visit, uri: Uri) -> Answer {
+pub async fn logs(
+    State(rescue): State<Rescue>,
+    context: RequestContext,
+    uri: Uri,
+) -> HandlerResult {
     let query = Query::parse(&uri, &logs::parameter_names())?;
-    let given = FilterForm::of(&query, &logs::FILTERS)?;
+    let filter_form = FilterForm::of(&query, &logs::FILTERS)?;
     let is_newest = query.text("before")?.is_none_or(str::is_empty);
 
-    let empty = LogPage {
+    let empty_page = LogPage {
         lines: Vec::new(),
         next: None,
         newest: None,
         silent: Vec::new(),
         damaged: 0,
     };
-    let (found, refused) = match search_log(&rescue, &query, Some(LOG_ROWS_MAX)).await {
-        Ok(found) => (found, String::new()),
+    let (log_page, search_error) = match search_log(&rescue, &query, Some(LOG_ROWS_MAX)).await {
+        Ok(log_page) => (log_page, String::new()),
         // Show the error on the page, so that the user can correct the filters.
-        Err(problem) => (empty, problem.detail),
+        Err(problem) => (empty_page, problem.detail),
     };
 
-    let filters = given.query();
-    let before = |next| format!("{LOGS}?{filters}&before={next}").replace("?&", "?");
-    let earlier = found.next.map(before).unwrap_or_default();
-    let rows = found.lines.into_iter().rev().map(logs::row).collect();
+    let query_string = filter_form.query();
+    let url_before = |cursor| format!("{LOGS}?{query_string}&before={cursor}").replace("?&", "?");
+    let earlier_url = log_page.next.map(url_before).unwrap_or_default();
+    let rows = log_page.lines.into_iter().rev().map(logs::row).collect();
 
-    let page = RescueFrame::new(&rescue, &visit, LOGS, "Log");
-    let refused = text::one_line(&refused);
+    let page = RescueFrame::new(&rescue, &context, LOGS, "Log");
+    let search_error = text::one_line(&search_error);
     page::render(&LogsPage {
         page,
-        given,
+        filter_form,
         rows,
-        earlier,
+        earlier_url,
         is_newest,
-        refused,
-        damaged: found.damaged,
+        search_error,
+        damaged_lines: log_page.damaged,
     })
 }
 
-pub async fn download(State(rescue): State<Rescue>, uri: Uri) -> Answer {
+pub async fn download(State(rescue): State<Rescue>, uri: Uri) -> HandlerResult {
     logs::check_download_name(&uri)?;
     let query = Query::parse(&uri, &[&logs::parameter_names()[..], &["limit"]].concat())?;
     Ok(logs::download_response(
@@ -174,7 +186,7 @@ async fn search_log(
     query: &Query,
     lines_max: Option<usize>,
 ) -> Result<LogPage, Problem> {
-    let mut log_query = read_by(query, |_named| Ok(None))?;
+    let mut log_query = read_with_node_lookup(query, |_node_name| Ok(None))?;
     log_query.lines_max = lines_max.unwrap_or(log_query.lines_max);
     Ok(rescue.log_page(log_query).await?)
 }
@@ -184,26 +196,27 @@ async fn search_log(
 struct DiskPage {
     page: RescueFrame,
     status: Overview,
-    examined: Option<ExaminingView>,
-    is_running: bool,
+    /// The progress or result of verifying all stored data, if that check was started.
+    full_check: Option<ExaminationView>,
+    is_check_running: bool,
     may_examine: bool,
 }
 
-pub async fn disk(State(rescue): State<Rescue>, visit: Visit) -> Answer {
+pub async fn disk(State(rescue): State<Rescue>, context: RequestContext) -> HandlerResult {
     let status = rescue.overview().await?;
-    let examined = rescue.examination();
-    let is_running = examined.as_ref().is_some_and(|view| view.running);
-    let page = RescueFrame::new(&rescue, &visit, DISK, "Disk");
+    let full_check = rescue.examination();
+    let is_check_running = full_check.as_ref().is_some_and(|view| view.running);
+    let page = RescueFrame::new(&rescue, &context, DISK, "Disk");
     page::render(&DiskPage {
         page,
         status,
-        examined,
-        is_running,
-        may_examine: visit.caller.may(Need::Operate),
+        full_check,
+        is_check_running,
+        may_examine: context.caller.may(Need::Operate),
     })
 }
 
-pub async fn examine(State(rescue): State<Rescue>) -> Answer {
+pub async fn start_full_check(State(rescue): State<Rescue>) -> HandlerResult {
     rescue.start_examination();
     Ok(page::see_other(DISK))
 }

@@ -1,7 +1,7 @@
-//! Draws the ring as 256 partitions around a circle, with one band for each of the first three
-//! owners. An outer band marks the partitions that need attention. Each machine has its own colour,
-//! and is hatched while it is down. Partitions with the same owners are drawn side by side, because
-//! their numeric order would produce stripes.
+//! Draws the ring as 256 partitions around a circle, with one concentric band for each of a
+//! partition's first three owners. An outer band marks the partitions that need attention. Each
+//! machine has its own colour, and is hatched while it is down. Partitions with the same owners are
+//! drawn side by side, because drawing them in numeric order would produce thin stripes.
 //!
 //! A machine's arcs in one band are a single dashed SVG circle. Its path length is declared as 256,
 //! so a dash of length one is one partition.
@@ -17,7 +17,7 @@ use ringfort_cluster::ring::{PartitionView, RingView};
 use ringfort_proto::cluster::ring::health::Health;
 
 /// The radius of each owner's band, the outermost first.
-const BANDS: [&str; 3] = ["88", "76", "64"];
+const BAND_RADII: [&str; 3] = ["88", "76", "64"];
 
 /// All arcs of one style in one band.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -61,7 +61,7 @@ pub struct Wedge {
 pub struct Drawing {
     pub arcs: Vec<Arc>,
     /// The outer arcs, which mark partitions that are moving, lack a copy or are unavailable.
-    pub marks: Vec<Arc>,
+    pub status_arcs: Vec<Arc>,
     pub wedges: Vec<Wedge>,
 }
 
@@ -93,7 +93,7 @@ pub fn draw(
     let mut partitions: Vec<&PartitionView> = ring.partitions.iter().collect();
     partitions.sort_by_cached_key(|partition| owners(partition));
 
-    for (band, radius) in BANDS.into_iter().enumerate() {
+    for (band, radius) in BAND_RADII.into_iter().enumerate() {
         let mut positions_by_style = BTreeMap::<(&str, MachineStyle), Vec<usize>>::new();
         for (position, partition) in partitions.iter().copied().enumerate() {
             if let Some((owner, is_incoming)) = owners(partition).get(band).copied()
@@ -123,38 +123,38 @@ pub fn draw(
 
     Drawing {
         arcs,
-        marks: marks(&partitions),
+        status_arcs: status_arcs(&partitions),
         wedges: wedges(&partitions, names),
     }
 }
 
-/// Returns the owners to draw, sorted by id, each with whether it is incoming. Incoming owners get
-/// only the bands that the current ones leave free.
+/// Returns the owners to draw, sorted by id, each with whether it is a future owner that is still
+/// receiving the partition. Future owners get only the bands that the current owners leave free.
 fn owners(partition: &PartitionView) -> Vec<(NodeId, bool)> {
-    let now = &partition.now.owners;
-    let next = partition
+    let current_owners = &partition.now.owners;
+    let incoming_owners = partition
         .next
         .iter()
         .flat_map(|next| &next.owners)
-        .filter(|owner| !now.contains(owner));
-    let all = now
+        .filter(|owner| !current_owners.contains(owner));
+    let all_owners = current_owners
         .iter()
         .map(|owner| (*owner, false))
-        .chain(next.map(|owner| (*owner, true)));
+        .chain(incoming_owners.map(|owner| (*owner, true)));
 
-    let mut drawn: Vec<_> = all.take(BANDS.len()).collect();
-    drawn.sort_unstable();
-    drawn
+    let mut drawn_owners: Vec<_> = all_owners.take(BAND_RADII.len()).collect();
+    drawn_owners.sort_unstable();
+    drawn_owners
 }
 
-fn marks(partitions: &[&PartitionView]) -> Vec<Arc> {
-    let mark = |class: &str, predicate: fn(&PartitionView) -> bool| {
-        let all = partitions
+fn status_arcs(partitions: &[&PartitionView]) -> Vec<Arc> {
+    let arc_where = |class: &str, predicate: fn(&PartitionView) -> bool| {
+        let matching = partitions
             .iter()
             .copied()
             .enumerate()
             .filter(|(_, partition)| predicate(partition));
-        let positions: Vec<usize> = all.map(|(position, _)| position).collect();
+        let positions: Vec<usize> = matching.map(|(position, _)| position).collect();
         (!positions.is_empty()).then(|| Arc {
             radius: "97.5",
             class: class.to_owned(),
@@ -162,22 +162,25 @@ fn marks(partitions: &[&PartitionView]) -> Vec<Arc> {
         })
     };
 
-    let moves = mark("moves", |partition| {
+    let moving = arc_where("moves", |partition| {
         worst_health(partition) == Health::Whole && partition.next.is_some()
     });
-    let below = mark("below", |partition| {
+    let under_replicated = arc_where("below", |partition| {
         worst_health(partition) == Health::Below
     });
-    let lost = mark("lost", |partition| worst_health(partition) == Health::Lost);
-    [moves, below, lost].into_iter().flatten().collect()
+    let unavailable = arc_where("lost", |partition| worst_health(partition) == Health::Lost);
+    [moving, under_replicated, unavailable]
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 /// Returns the worst health of a partition over all buckets.
 pub fn worst_health(partition: &PartitionView) -> Health {
-    let has = |health| [&partition.strict, &partition.weak].contains(&&Some(health));
-    if has(ReplicaHealth::Lost) {
+    let has_health = |health| [&partition.strict, &partition.weak].contains(&&Some(health));
+    if has_health(ReplicaHealth::Lost) {
         Health::Lost
-    } else if has(ReplicaHealth::Below) {
+    } else if has_health(ReplicaHealth::Below) {
         Health::Below
     } else {
         Health::Whole
@@ -191,7 +194,7 @@ fn wedges(partitions: &[&PartitionView], names: &BTreeMap<NodeId, String>) -> Ve
             .now
             .owners
             .iter()
-            .take(BANDS.len())
+            .take(BAND_RADII.len())
             .map(name)
             .collect();
         let mut title = format!("{}: {}", partition.id.0, owners.join(", "));
@@ -229,7 +232,7 @@ fn dashes(positions: &[usize]) -> String {
     let mut is_first = true;
 
     while let Some(&begin) = rest.first() {
-        let run = rest
+        let run_length = rest
             .iter()
             .zip(begin..)
             .take_while(|(position, expected)| **position == *expected)
@@ -243,10 +246,10 @@ fn dashes(positions: &[usize]) -> String {
         } else {
             format!(" {} ", begin - end)
         };
-        let _written = write!(text, "{gap}{run}");
+        let _written = write!(text, "{gap}{run_length}");
 
-        end = begin + run;
-        rest = rest.get(run..).unwrap_or_default();
+        end = begin + run_length;
+        rest = rest.get(run_length..).unwrap_or_default();
         is_first = false;
     }
 
@@ -259,7 +262,7 @@ mod tests {
     use super::{dashes, degrees};
 
     #[test]
-    fn dashes_are_the_runs_and_go_around_once() {
+    fn each_run_is_one_dash_and_the_lengths_add_up_to_the_circle() {
         assert_eq!(dashes(&[0, 1, 2, 9]), "3 6 1 246");
         assert_eq!(dashes(&[4, 5, 255]), "0 4 2 249 1 0");
         assert_eq!(dashes(&(0..256).collect::<Vec<_>>()), "256 0");
@@ -277,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn a_partition_begins_where_the_one_before_it_ends() {
+    fn each_position_advances_by_one_256th_of_the_circle() {
         assert_eq!(
             [degrees(0), degrees(1), degrees(64), degrees(255)],
             ["0", "1.406", "90", "358.593"]

@@ -1,5 +1,6 @@
-//! The *What if…* panel of the ring page. It simulates a machine that is added, lost or given
-//! another share, and changes nothing. The scenario is in the URL, so that it can be shared.
+//! The *What if…* panel of the ring page. It simulates adding a machine, losing one, or changing
+//! its weight, and does not change the cluster. The scenario is in the URL, so that it can be
+//! shared.
 
 use crate::show;
 use ringfort_base::id::NodeId;
@@ -20,7 +21,7 @@ pub struct WhatIf {
     pub change: RingChange,
     pub machine: NodeId,
     pub zone: String,
-    pub share: u32,
+    pub weight: u32,
     /// The machines that own partitions, with their names, zones and weights.
     pub machines: Vec<(NodeId, String, Candidate)>,
     /// Whether the URL describes a scenario.
@@ -40,21 +41,21 @@ impl WhatIf {
             ));
         }
 
-        let share = query.number("share")?.unwrap_or(NODE_WEIGHT_DEFAULT);
-        if share > NODE_WEIGHT_MAX {
+        let weight = query.number("share")?.unwrap_or(NODE_WEIGHT_DEFAULT);
+        if weight > NODE_WEIGHT_MAX {
             return Err(bad_parameter("share", format!("0 to {NODE_WEIGHT_MAX}")));
         }
 
-        let machines = node.ring.owners_with_shares();
-        let first = machines.first().map_or(NodeId(1), |(node, ..)| *node);
-        let machine = query.number("machine")?.map_or(first, NodeId);
+        let machines = node.ring.owners_with_weights();
+        let first_machine = machines.first().map_or(NodeId(1), |(node, ..)| *node);
+        let machine = query.number("machine")?.map_or(first_machine, NodeId);
         let change = match change_kind {
             "added" => RingChange::Join(Candidate {
                 zone: zone.clone(),
-                weight: share,
+                weight,
             }),
             "lost" => RingChange::Lose(machine),
-            "share" => RingChange::Weigh(machine, share),
+            "share" => RingChange::Weigh(machine, weight),
             _ => return Err(bad_parameter("if", "not one of: added, lost, share")),
         };
 
@@ -68,7 +69,7 @@ impl WhatIf {
             change,
             machine,
             zone,
-            share,
+            weight,
             machines,
             is_requested,
             outcome,
@@ -77,11 +78,14 @@ impl WhatIf {
 }
 
 /// Describes how many machines the cluster can lose.
-pub fn machines(survives: &Survives) -> String {
-    let margins = survives.strict.or(survives.weak);
-    match margins.and_then(|margins| margins.machines.left) {
+pub fn describe_tolerance(fault_tolerance: &Survives) -> String {
+    let margins = fault_tolerance.strict.or(fault_tolerance.weak);
+    match margins.and_then(|margins| margins.machines.tolerated_failures) {
         None => "none: some requests would be refused".to_owned(),
         Some(0) => "no machine".to_owned(),
-        Some(left) => format!("any {}", show::plural(left as u64, "machine", "machines")),
+        Some(tolerated) => format!(
+            "any {}",
+            show::plural(tolerated as u64, "machine", "machines")
+        ),
     }
 }

@@ -1,4 +1,4 @@
-//! Routes of the assets, the overview, the machines and the ring.
+//! The routes for the static assets, the overview, the machines and the ring.
 
 use crate::members::one;
 use crate::{asset, members, overview, ring};

@@ -70,7 +70,7 @@ pub(super) fn routes() -> Vec<Route> {
             login::claim,
         ),
         Route::get(
-            activity::ACTIVITY,
+            activity::ACTIVITY_PATH,
             Need::Observe,
             "Search changes, logs and crashes",
             activity::show,
@@ -82,7 +82,7 @@ pub(super) fn routes() -> Vec<Route> {
             timeline::show,
         ),
         Route::get(
-            convergence::CONVERGENCE,
+            convergence::CONVERGENCE_PATH,
             Need::Observe,
             "Differences between replicas",
             convergence::show,
@@ -91,7 +91,7 @@ pub(super) fn routes() -> Vec<Route> {
             "/refused",
             Need::Observe,
             "Refused requests",
-            monitoring::refused,
+            monitoring::show_refusals,
         ),
         Route::get(
             "/outcomes",
@@ -103,13 +103,13 @@ pub(super) fn routes() -> Vec<Route> {
             "/requests",
             Need::Observe,
             "Slow requests and busy keys",
-            monitoring::requests,
+            monitoring::show_requests,
         ),
         Route::get(
             "/availability",
             Need::Observe,
             "Availability and outages",
-            monitoring::availability,
+            monitoring::show_availability,
         ),
         Route::get(
             crashes::LIST,
@@ -127,10 +127,10 @@ pub(super) fn routes() -> Vec<Route> {
             runtime::RUNTIME,
             Need::Observe,
             "A machine's tasks, load and failures",
-            runtime::runtime,
+            runtime::show_runtime,
         ),
         Route::get(
-            runtime::INSIDE,
+            runtime::MACHINE_DETAILS,
             Need::Observe,
             "A machine's resource usage and configuration",
             runtime::show_details,
@@ -160,13 +160,13 @@ pub(super) fn routes() -> Vec<Route> {
             support::create,
         ),
         Route::post(
-            support::SEND,
+            support::SEND_PATH,
             Need::Operate,
             "Send a support bundle to the vendor",
             support::send,
         ),
         Route::post(
-            support::DECIDE,
+            support::DECIDE_PATH,
             Need::Operate,
             "Send or decline a requested bundle",
             support::decide,
@@ -184,7 +184,7 @@ pub(super) fn routes() -> Vec<Route> {
             check_ins::check_in,
         ),
         Route::post(
-            check_ins::OFFER,
+            check_ins::OFFER_PATH,
             Need::Admin,
             "Download and check an offer",
             check_ins::check_offer,

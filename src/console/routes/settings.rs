@@ -24,7 +24,7 @@ pub(super) fn routes() -> Vec<Route> {
             users::PASSWORD,
             Need::Admin,
             "Give a user a new password",
-            users::new_password,
+            users::set_password,
         ),
         Route::post(
             users::SCOPES,
@@ -87,7 +87,7 @@ pub(super) fn routes() -> Vec<Route> {
             fleets::change_device,
         ),
         Route::get(app::PAGE, Need::Observe, "The app", app::show),
-        Route::get(app::LOG, Need::Data, "The app's log", app::log::show),
+        Route::get(app::LOG_PATH, Need::Data, "The app's log", app::log::show),
         Route::get(
             app::objects::PAGE,
             Need::Data,
@@ -101,19 +101,19 @@ pub(super) fn routes() -> Vec<Route> {
             app::objects::call,
         ),
         Route::post(
-            app::SERVER,
+            app::SERVER_PATH,
             Need::Admin,
             "Set, test or remove the address of a server",
             app::submit_server,
         ),
         Route::post(
-            app::SECRET,
+            app::SECRET_PATH,
             Need::Admin,
             "Set or remove a secret of the app",
             app::submit_secret,
         ),
         Route::post(
-            app::PLAN,
+            app::PLAN_PATH,
             Need::Admin,
             "Upload a package and see its plan",
             app::plan,
@@ -152,7 +152,7 @@ pub(super) fn routes() -> Vec<Route> {
             certificates::REPLACE,
             Need::Admin,
             "Run one step of a CA replacement",
-            certificates::replace,
+            certificates::replace_authority,
         ),
         Route::post(
             certificates::REMOVE,
@@ -218,7 +218,7 @@ pub(super) fn routes() -> Vec<Route> {
             "/settings/configuration",
             Need::Observe,
             "Configuration and its origin",
-            running::configuration,
+            running::show,
         ),
         Route::get(
             "/settings/backups",
@@ -263,10 +263,10 @@ pub(super) fn routes() -> Vec<Route> {
             updates::upload,
         ),
         Route::post(
-            updates::ORDER,
+            updates::COMMAND,
             Need::Admin,
             "Start, pause or roll back the update",
-            updates::order,
+            updates::run_command,
         ),
         Route::get("/settings/audit", Need::Admin, "Audit log", audit::list),
         Route::get(

@@ -1,4 +1,4 @@
-//! `/settings/about`: this release, the parts that it contains, and their licences.
+//! `/settings/about`: this release, its software components, and their licences.
 
 use std::borrow::Cow;
 
@@ -8,7 +8,7 @@ use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
 use serde_json::Value;
 
-use crate::page::{self, Answer, Page, Section, Visit};
+use crate::page::{self, HandlerResult, Page, RequestContext, Section};
 use ringfort_http::problem::Problem;
 use ringfort_manual::legal;
 use ringfort_node::Node;
@@ -24,7 +24,7 @@ struct AboutPage {
 }
 
 fn components() -> Option<Vec<[String; 3]>> {
-    let bill: Value = serde_json::from_slice(&legal::bill_of_materials(TARGET)?).ok()?;
+    let sbom: Value = serde_json::from_slice(&legal::bill_of_materials(TARGET)?).ok()?;
     let row = |component: &Value| {
         let text = |path| {
             component
@@ -36,30 +36,35 @@ fn components() -> Option<Vec<[String; 3]>> {
         ["/name", "/version", "/licenses/0/expression"].map(text)
     };
 
-    let components = bill.get("components")?.as_array()?;
+    let components = sbom.get("components")?.as_array()?;
     Some(components.iter().map(row).collect())
 }
 
-pub async fn show(State(node): State<Node>, visit: Visit) -> Answer {
+pub async fn show(State(node): State<Node>, context: RequestContext) -> HandlerResult {
     page::render(&AboutPage {
-        page: Page::new(&node, &visit, Section::Settings, "About"),
+        page: Page::new(&node, &context, Section::Settings, "About"),
         components: components(),
     })
 }
 
-pub async fn bill_of_materials() -> Answer {
+pub async fn bill_of_materials() -> HandlerResult {
     file_response(
         "application/vnd.cyclonedx+json",
         legal::bill_of_materials(TARGET),
     )
 }
 
-pub async fn notices() -> Answer {
+pub async fn notices() -> HandlerResult {
     file_response("text/plain; charset=utf-8", legal::notices(TARGET))
 }
 
-fn file_response(media_type: &'static str, bytes: Option<Cow<'static, [u8]>>) -> Answer {
-    let bytes = bytes
-        .ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, "no_such_asset", legal::MISSING))?;
+fn file_response(media_type: &'static str, bytes: Option<Cow<'static, [u8]>>) -> HandlerResult {
+    let bytes = bytes.ok_or_else(|| {
+        Problem::new(
+            StatusCode::NOT_FOUND,
+            "no_such_asset",
+            legal::MISSING_MESSAGE,
+        )
+    })?;
     Ok(([(header::CONTENT_TYPE, media_type)], bytes).into_response())
 }

@@ -5,13 +5,13 @@ use axum::extract::State;
 use axum::http::Uri;
 
 use crate::page;
-use crate::page::{Answer, Page, Section, Visit};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
 use ringfort_proto::access::audit::{AuditEntryView, Chain, Via};
 
-/// This many entries fill one or two screens.
+/// A page of this many entries fills one or two screens.
 const ENTRIES_PER_PAGE: usize = 50;
 
 #[derive(Template)]
@@ -23,20 +23,20 @@ struct AuditPage {
     /// Whether the hash chain of the entries is intact.
     is_intact: bool,
     /// The `before` parameter of the page with older entries, or `None` if this is the last page.
-    older: Option<u64>,
+    older_cursor: Option<u64>,
     is_first_page: bool,
-    kept_from: u64,
+    oldest_retained_seq: u64,
     head_hash: String,
 }
 
 impl AuditPage {
     fn newest_url(&self) -> &'static str {
-        path(self.chain)
+        chain_url(self.chain)
     }
 }
 
 /// Returns the label for how a caller was authenticated.
-pub fn via(via: &Via) -> &'static str {
+pub fn via_label(via: &Via) -> &'static str {
     match via {
         Via::Local => "on the machine",
         Via::Anonymous => "anonymous",
@@ -45,8 +45,8 @@ pub fn via(via: &Via) -> &'static str {
     }
 }
 
-/// Returns the URL of a chain's newest entries.
-pub fn path(chain: Chain) -> &'static str {
+/// Returns the URL of the newest entries of `chain`, which is one of the audit log's hash chains.
+pub fn chain_url(chain: Chain) -> &'static str {
     match chain {
         Chain::All => "/settings/audit?chain=all",
         Chain::Access => "/settings/audit?chain=access",
@@ -54,44 +54,44 @@ pub fn path(chain: Chain) -> &'static str {
     }
 }
 
-pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn list(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let query = Query::parse(&uri, &["chain", "before"])?;
     let chain = query.text("chain")?.map_or(Some(Chain::All), Chain::parse);
     let chain = chain.ok_or_else(|| Problem::bad_parameter("chain is all, access or sessions"))?;
     let before = query.number::<u64>("before")?;
 
-    let end = before
+    let end_seq = before
         .unwrap_or(u64::MAX)
         .min(node.access.audit(chain, 0, 0).head.seq.saturating_add(1));
-    let after = end
+    let after_seq = end_seq
         .saturating_sub(1)
         .saturating_sub(ENTRIES_PER_PAGE as u64);
-    let found = node.access.audit(chain, after, ENTRIES_PER_PAGE);
+    let audit_page = node.access.audit(chain, after_seq, ENTRIES_PER_PAGE);
 
-    let kept_from = found.anchor.seq.saturating_add(1);
-    let entries: Vec<AuditEntryView> = found
+    let oldest_retained_seq = audit_page.anchor.seq.saturating_add(1);
+    let entries: Vec<AuditEntryView> = audit_page
         .entries
         .into_iter()
-        .filter(|entry| entry.seq < end)
+        .filter(|entry| entry.seq < end_seq)
         .rev()
         .collect();
-    let older = entries
+    let older_cursor = entries
         .last()
         .map(|oldest| oldest.seq)
-        .filter(|oldest| *oldest > kept_from);
+        .filter(|oldest| *oldest > oldest_retained_seq);
 
     let is_intact = node.access.is_audit_intact(chain);
-    let page = Page::new(&node, &visit, Section::Settings, "Audit");
+    let page = Page::new(&node, &context, Section::Settings, "Audit");
     let is_first_page = before.is_none();
-    let head_hash = found.head.hash;
+    let head_hash = audit_page.head.hash;
     page::render(&AuditPage {
         page,
         chain,
         entries,
         is_intact,
-        older,
+        older_cursor,
         is_first_page,
-        kept_from,
+        oldest_retained_seq,
         head_hash,
     })
 }

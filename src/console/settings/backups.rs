@@ -1,5 +1,5 @@
-//! `/settings/backups`: sets up and lists the automatic backups of all machines, downloads a
-//! backup, and restores one.
+//! `/settings/backups`: sets up and lists the automatic backups of all machines, and downloads or
+//! restores a backup.
 
 use crate::advice;
 use crate::form;
@@ -12,9 +12,9 @@ use ringfort_backup::view::MachineBackups;
 
 use super::shared::{SaveResult, SettingsForms};
 use crate::page;
-use crate::page::{Answer, Page, Section, Visit};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::upload::Upload;
-use ringfort_backup::restore::listed::{DetachedRestore, quietly};
+use ringfort_backup::restore::listed::{DetachedRestore, without_progress};
 use ringfort_backup::restore::{RestoreOptions, RestoreReport};
 use ringfort_backup::s3::S3Backup;
 use ringfort_base::redact::Redacted;
@@ -35,14 +35,16 @@ pub(super) struct BackupsPage {
     page: Page,
     forms: SettingsForms,
     machines: Vec<MachineBackups>,
-    restored: Option<RestoreReport>,
+    restore_report: Option<RestoreReport>,
     /// `None` if S3 is not set up, or cannot be listed.
-    in_s3: Option<Vec<S3Backup>>,
+    s3_backups: Option<Vec<S3Backup>>,
     s3_failure: Option<String>,
     s3_notes: Vec<String>,
     coverage: CoverageView,
     has_restore_result: bool,
-    copy: Option<RestoredCopy>,
+    /// The backup that this cluster was restored from, until the cluster is promoted to replace the
+    /// original site.
+    restored_copy: Option<RestoredCopy>,
 }
 
 #[derive(Template)]
@@ -51,28 +53,28 @@ struct ProgressPage {
     page: Page,
     machines: Vec<MachineBackups>,
     is_running: bool,
-    restored: Option<RestoreReport>,
+    restore_report: Option<RestoreReport>,
     /// Why the last restore has failed.
     failure: Option<String>,
 }
 
 impl BackupsPage {
-    pub(super) async fn of(node: &Node, visit: &Visit, forms: SettingsForms) -> Self {
-        // The settings forms already name the machines that do not respond.
-        let ((machines, _), listed) = tokio::join!(
+    pub(super) async fn of(node: &Node, context: &RequestContext, forms: SettingsForms) -> Self {
+        // Ignore the list of unresponsive machines, because the settings forms already show it.
+        let ((machines, _), s3_result) = tokio::join!(
             node.backups.cluster_status(),
             Box::pin(node.s3_backups.list())
         );
-        let (listing, s3_failure) = match listed {
+        let (listing, s3_failure) = match s3_result {
             Ok(listing) => (listing, node.s3_backups.failure()),
             Err(error) => (None, Some(error.to_string())),
         };
-        let (in_s3, s3_notes) = listing
+        let (s3_backups, s3_notes) = listing
             .map(|listing| (listing.backups, listing.notes))
             .unzip();
 
         Self {
-            in_s3,
+            s3_backups,
             coverage: node.backups.coverage(),
             s3_failure,
             s3_notes: s3_notes.unwrap_or_default(),
@@ -80,15 +82,15 @@ impl BackupsPage {
                 node.backups.detached_restore(),
                 Some(DetachedRestore::Ended(_))
             ),
-            copy: node.control.state().sections.restored_copy.clone(),
-            page: Page::new(node, visit, Section::Settings, "Backups"),
+            restored_copy: node.control.state().sections.restored_copy.clone(),
+            page: Page::new(node, context, Section::Settings, "Backups"),
             forms,
             machines,
-            restored: None,
+            restore_report: None,
         }
     }
 
-    fn coverage_kind(&self) -> &'static str {
+    fn coverage_css_class(&self) -> &'static str {
         match self.coverage.state {
             CoverageState::Recent => "ok",
             CoverageState::Off | CoverageState::Missing => "warn",
@@ -97,7 +99,7 @@ impl BackupsPage {
     }
 
     fn has_listed_backups(&self) -> bool {
-        self.in_s3.iter().any(|all| !all.is_empty())
+        self.s3_backups.iter().any(|backups| !backups.is_empty())
             || self
                 .machines
                 .iter()
@@ -106,26 +108,30 @@ impl BackupsPage {
 
     /// Returns the download URL of a backup on this machine. Backups on other machines get none,
     /// because a machine serves only its own files and the browser is signed in only on this one.
-    fn link(&self, machine: &MachineBackups, file: &str) -> Option<String> {
+    fn download_url(&self, machine: &MachineBackups, file: &str) -> Option<String> {
         (machine.machine == self.page.node).then(|| format!("{DOWNLOAD}?name={file}"))
     }
 }
 
-pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let forms = SettingsForms::of(&node, &visit, PATH, SaveResult::of(&uri)?).await;
-    page::render(&BackupsPage::of(&node, &visit, forms).await)
+pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
+    let forms = SettingsForms::of(&node, &context, PATH, SaveResult::of(&uri)?).await;
+    page::render(&BackupsPage::of(&node, &context, forms).await)
 }
 
-/// Downloads the stored backup that `?name=` names, or else a new one. Unlike in the API, a refusal
-/// is shown on the page.
-pub async fn download(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+/// Downloads the stored backup that `?name=` selects, or a new backup without that parameter.
+/// Unlike the API, this handler shows an error on the page.
+pub async fn download(
+    State(node): State<Node>,
+    context: RequestContext,
+    uri: Uri,
+) -> HandlerResult {
     let (name, chunks) = if let Some(name) = Query::parse(&uri, &["name"])?.text("name")? {
         (
             name.to_owned(),
-            node.backups.read(&visit.caller, name).await?,
+            node.backups.read(&context.caller, name).await?,
         )
     } else {
-        let backup = node.backups.start_backup(&visit.caller).await?;
+        let backup = node.backups.start_backup(&context.caller).await?;
         (backup.name, backup.pieces)
     };
 
@@ -136,13 +142,13 @@ pub async fn download(State(node): State<Node>, visit: Visit, uri: Uri) -> Answe
     ))
 }
 
-pub async fn progress(State(node): State<Node>, visit: Visit) -> Answer {
-    let detached = node.backups.detached_restore();
+pub async fn progress(State(node): State<Node>, context: RequestContext) -> HandlerResult {
+    let background_restore = node.backups.detached_restore();
     let (machines, _) = node.backups.cluster_status().await;
-    let is_running = matches!(detached, Some(DetachedRestore::Running))
+    let is_running = matches!(background_restore, Some(DetachedRestore::Running))
         || machines.iter().any(|machine| !machine.running.is_empty());
 
-    let (restored, failure) = match detached {
+    let (restore_report, failure) = match background_restore {
         Some(DetachedRestore::Ended(Ok(report))) => (Some(report), None),
         Some(DetachedRestore::Ended(Err(error))) => {
             (None, Some(advice::sentence(&error.to_string())))
@@ -150,25 +156,30 @@ pub async fn progress(State(node): State<Node>, visit: Visit) -> Answer {
         Some(DetachedRestore::Running) | None => (None, None),
     };
 
-    let page = Page::live(&node, &visit, Section::Settings, "Backups");
+    let page = Page::live(&node, &context, Section::Settings, "Backups");
     page::render(&ProgressPage {
         page,
         machines,
         is_running,
-        restored,
+        restore_report,
         failure,
     })
 }
 
-pub async fn restore(State(node): State<Node>, visit: Visit, form: Form, upload: Upload) -> Answer {
-    let text = |name| form.given(name).map(str::to_owned);
+pub async fn restore(
+    State(node): State<Node>,
+    context: RequestContext,
+    form: Form,
+    upload: Upload,
+) -> HandlerResult {
+    let text = |name| form.non_empty(name).map(str::to_owned);
     let options = RestoreOptions {
         bucket: text("bucket"),
-        called: text("as"),
+        new_name: text("as"),
         replace: text("replace").is_some(),
         promote: text("promote").is_some(),
         without_app: text("without_app").is_some(),
-        without: RestoreOptions::parse_bucket_names(form.text("without")),
+        excluded_buckets: RestoreOptions::parse_bucket_names(form.text("without")),
         hold_app: text("hold_app").is_some(),
         key: text("key").map(Redacted::new),
         encrypted_to: Vec::new(),
@@ -180,7 +191,7 @@ pub async fn restore(State(node): State<Node>, visit: Visit, form: Form, upload:
         }
         node.backups.restore_detached(restore_listed(
             node.clone(),
-            visit.caller.clone(),
+            context.caller.clone(),
             name,
             options,
         ))?;
@@ -189,43 +200,43 @@ pub async fn restore(State(node): State<Node>, visit: Visit, form: Form, upload:
 
     let restore = node
         .backups
-        .begin_restore(&visit.caller, options, upload.file())
+        .begin_restore(&context.caller, options, upload.stream_file())
         .await?;
-    let report = Box::pin(quietly(|progress| restore.run(progress))).await?;
+    let report = Box::pin(without_progress(|progress| restore.run(progress))).await?;
 
-    let forms = SettingsForms::of(&node, &visit, PATH, SaveResult::default()).await;
+    let forms = SettingsForms::of(&node, &context, PATH, SaveResult::default()).await;
     page::render(&BackupsPage {
-        restored: Some(report),
-        ..BackupsPage::of(&node, &visit, forms).await
+        restore_report: Some(report),
+        ..BackupsPage::of(&node, &context, forms).await
     })
 }
 
-/// Restores a backup from the page's list. `listed` is the name of a machine's backup, or
+/// Restores a backup from the page's list. `backup_name` is the name of a machine's backup, or
 /// `s3/NAME`.
 async fn restore_listed(
     node: Node,
     caller: Caller,
-    listed: String,
+    backup_name: String,
     options: RestoreOptions,
 ) -> Result<RestoreReport, NodeError> {
-    match listed.strip_prefix("s3/") {
+    match backup_name.strip_prefix("s3/") {
         Some(name) => {
-            Box::pin(quietly(|progress| {
+            Box::pin(without_progress(|progress| {
                 node.s3_backups.restore(&caller, name, options, progress)
             }))
             .await
         }
         None => {
-            Box::pin(quietly(|progress| {
+            Box::pin(without_progress(|progress| {
                 node.backups
-                    .restore_listed(&caller, &listed, options, progress)
+                    .restore_listed(&caller, &backup_name, options, progress)
             }))
             .await
         }
     }
 }
 
-pub async fn promote(State(node): State<Node>, visit: Visit) -> Answer {
-    node.backups.promote(&visit.caller).await?;
+pub async fn promote(State(node): State<Node>, context: RequestContext) -> HandlerResult {
+    node.backups.promote(&context.caller).await?;
     Ok(page::see_other(PATH))
 }

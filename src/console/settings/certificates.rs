@@ -6,7 +6,7 @@ use axum::extract::State;
 use axum::http::Uri;
 
 use crate::form::{self, Form};
-use crate::page::{Answer, Page, Section, Visit};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::upload::Upload;
 use crate::{page, show};
 use ringfort_admin::access::trust::AuthorityStatus;
@@ -21,7 +21,7 @@ use ringfort_runtime::certificate::{CertificateOrigin, CertificateView};
 pub const PATH: &str = "/settings/certificates";
 pub const REMOVE: &str = "/settings/certificates/remove";
 pub const REPLACE: &str = "/settings/certificates/authority";
-const DONE: [(&str, &str); 2] = [
+const SUCCESS_MESSAGES: [(&str, &str); 2] = [
     (
         "uploaded",
         "New connections to this machine get your certificate.",
@@ -37,10 +37,10 @@ const DONE: [(&str, &str); 2] = [
 struct CertificatesPage {
     page: Page,
     authority: AuthorityStatus,
-    /// The last step of a replacement of the authority.
+    /// The most recent step taken in replacing the certificate authority.
     step: Option<TrustStep>,
     certificate: Option<CertificateDetails>,
-    done: &'static str,
+    success_message: &'static str,
 }
 
 struct CertificateDetails {
@@ -50,7 +50,7 @@ struct CertificateDetails {
     warning: Option<String>,
 }
 
-pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let details = |view: CertificateView| CertificateDetails {
         from: time::rfc3339(view.not_before_ms),
         until: time::rfc3339(view.not_after_ms),
@@ -60,51 +60,65 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 
     let authority = node.trust.status();
     page::render(&CertificatesPage {
-        page: Page::live(&node, &visit, Section::Settings, "Certificates"),
+        page: Page::live(&node, &context, Section::Settings, "Certificates"),
         step: authority.step.as_deref().and_then(TrustStep::parse),
         authority,
-        certificate: node.configuration.now().certificate.clone().map(details),
-        done: page::done(&uri, &DONE)?,
+        certificate: node
+            .configuration
+            .current()
+            .certificate
+            .clone()
+            .map(details),
+        success_message: page::success_message(&uri, &SUCCESS_MESSAGES)?,
     })
 }
 
-pub async fn upload(State(node): State<Node>, visit: Visit, form: Form, upload: Upload) -> Answer {
+pub async fn upload(
+    State(node): State<Node>,
+    context: RequestContext,
+    form: Form,
+    upload: Upload,
+) -> HandlerResult {
     let body_error =
         |error| Problem::bad_request("body_broken", format!("{error}; nothing was changed"));
 
-    let mut chunks = upload.file();
+    let mut chunks = upload.stream_file();
     let mut certificate = Vec::new();
-    // A longer file is refused, so the rest need not be read.
+    // Stop reading once the file exceeds the limit, because it will be refused anyway.
     while certificate.len() <= PEM_BYTES_MAX
         && let Some(chunk) = chunks.recv().await
     {
         certificate.extend(chunk.map_err(body_error)?);
     }
 
-    node.uploads
+    node.certificate_uploads
         .put(
-            &visit.caller,
+            &context.caller,
             &certificate,
             form.text("key").trim().as_bytes(),
         )
         .await?;
-    Ok(page::see_done(PATH, "uploaded"))
+    Ok(page::redirect_with_success(PATH, "uploaded"))
 }
 
-pub async fn remove(State(node): State<Node>, visit: Visit) -> Answer {
-    node.uploads.remove(&visit.caller).await?;
-    Ok(page::see_done(PATH, "removed"))
+pub async fn remove(State(node): State<Node>, context: RequestContext) -> HandlerResult {
+    node.certificate_uploads.remove(&context.caller).await?;
+    Ok(page::redirect_with_success(PATH, "removed"))
 }
 
-pub async fn replace(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
+pub async fn replace_authority(
+    State(node): State<Node>,
+    context: RequestContext,
+    form: Form,
+) -> HandlerResult {
     let step = TrustStep::parse(form.text("step"))
         .ok_or_else(|| form::invalid("step", "there is no such step"))?;
-    if step == TrustStep::Switch && form.given("ready").is_none() {
+    if step == TrustStep::Switch && form.non_empty("ready").is_none() {
         return Err(
             form::invalid("ready", "confirm that the devices have both certificates").into(),
         );
     }
 
-    Box::pin(node.trust.order(&visit.caller, step)).await?;
+    Box::pin(node.trust.begin_step(&context.caller, step)).await?;
     Ok(page::see_other(&format!("{PATH}#replace")))
 }

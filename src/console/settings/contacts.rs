@@ -3,7 +3,7 @@
 use askama::Template;
 use axum::extract::State;
 
-use crate::page::{self, Answer, Page, Section, Visit};
+use crate::page::{self, HandlerResult, Page, RequestContext, Section};
 use ringfort_diagnostics::contacts::ContactList;
 use ringfort_node::Node;
 
@@ -14,10 +14,10 @@ struct ContactsPage {
     list: ContactList,
 }
 
-pub async fn show(State(node): State<Node>, visit: Visit) -> Answer {
-    let list = node.contacts.of_all().await;
+pub async fn show(State(node): State<Node>, context: RequestContext) -> HandlerResult {
+    let list = node.contacted_addresses.of_all().await;
     page::render(&ContactsPage {
-        page: Page::new(&node, &visit, Section::Settings, "Outgoing"),
+        page: Page::new(&node, &context, Section::Settings, "Outgoing"),
         list,
     })
 }

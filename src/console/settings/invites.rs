@@ -1,11 +1,11 @@
-//! `/settings/invites`: lists and removes the invites that can still add a machine.
+//! `/settings/invites`: lists and removes the invites with which a machine can still join.
 
 use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
 
 use crate::page;
-use crate::page::{Answer, Page, Section, Visit};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use ringfort_cluster::invites::InviteView;
 use ringfort_http::path::Param;
 use ringfort_node::Node;
@@ -17,11 +17,11 @@ const INVITE_PARAM: Param = Param::from_pattern("/settings/invites/{id}");
 struct InviteList {
     page: Page,
     invites: Vec<InviteView>,
-    done: &'static str,
+    success_message: &'static str,
 }
 
-pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let done = page::done(
+pub async fn list(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
+    let success_message = page::success_message(
         &uri,
         &[(
             "removed",
@@ -30,16 +30,16 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     )?;
     let invites = node.joins.invites().list().await?;
     page::render(&InviteList {
-        page: Page::new(&node, &visit, Section::Machines, "Invites"),
+        page: Page::new(&node, &context, Section::Machines, "Invites"),
         invites,
-        done,
+        success_message,
     })
 }
 
-pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn remove(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     node.joins
         .invites()
-        .remove(&visit.caller, &INVITE_PARAM.extract(&uri)?)
+        .remove(&context.caller, &INVITE_PARAM.extract(&uri)?)
         .await?;
-    Ok(page::see_done("/settings/invites", "removed"))
+    Ok(page::redirect_with_success("/settings/invites", "removed"))
 }

@@ -1,4 +1,4 @@
-//! The console's labels for the cluster's settings, and the page on which each group of them
+//! The console's labels for the cluster's settings, and the page on which each group of settings
 //! appears.
 
 pub const MAIL: &str = "/settings/mail";
@@ -10,109 +10,109 @@ pub struct GroupLabel {
     pub name: &'static str,
     pub path: &'static str,
     /// The title of the page at `path`.
-    pub page: &'static str,
+    pub page_title: &'static str,
     pub title: &'static str,
-    pub about: &'static str,
+    pub description: &'static str,
 }
 
 pub static GROUPS: [GroupLabel; 14] = [
     GroupLabel {
         name: "backups",
         path: super::backups::PATH,
-        page: "Backups",
+        page_title: "Backups",
         title: "Automatic backups",
-        about: "Each machine saves the whole cluster in a file of its own. The test writes a small file.",
+        description: "Each machine saves the whole cluster in a file of its own. The test writes a small file.",
     },
     GroupLabel {
         name: "s3",
         path: super::backups::PATH,
-        page: "Backups",
+        page_title: "Backups",
         title: "Backups to S3",
-        about: "The cluster uploads one backup in each interval, with the settings of the automatic backups. Save the public keys there first. The test uploads, reads and deletes a small file, and sends one part of a backup's size.",
+        description: "The cluster uploads one backup in each interval, with the settings of the automatic backups. Save the public keys there first. The test uploads, reads and deletes a small file, and sends one part of a backup's size.",
     },
     GroupLabel {
         name: "mail",
         path: MAIL,
-        page: "Mail",
+        page_title: "Mail",
         title: "Alarm mail",
-        about: "The cluster mails you each new alarm and crash. The test sends one mail from each machine.",
+        description: "The cluster mails you each new alarm and crash. The test sends one mail from each machine.",
     },
     GroupLabel {
         name: "hub",
         path: VENDOR,
-        page: "Vendor",
+        page_title: "Vendor",
         title: "Your vendor's hub",
-        about: "The site checks in there with a summary, and learns of new versions and of requests for bundles. The hub can run no command and change no setting. The test sends no summary.",
+        description: "The site checks in there with a summary, and learns of new versions and of requests for bundles. The hub can run no command and change no setting. The test sends no summary.",
     },
     GroupLabel {
         name: "support",
         path: VENDOR,
-        page: "Vendor",
+        page_title: "Vendor",
         title: "Support",
-        about: "Where the page Support sends its file, when you tell it to. The test sends no file and no mail.",
+        description: "Where the page Support sends its file, when you tell it to. The test sends no file and no mail.",
     },
     GroupLabel {
         name: "updates",
         path: VENDOR,
-        page: "Vendor",
+        page_title: "Vendor",
         title: "New releases",
-        about: "Without a hub, the cluster reads this list once a day. The test reads the list and installs nothing.",
+        description: "Without a hub, the cluster reads this list once a day. The test reads the list and installs nothing.",
     },
     GroupLabel {
         name: "address",
         path: CONNECTIONS,
-        page: "Connections",
+        page_title: "Connections",
         title: "One address for the cluster",
-        about: "For a DNS name with several records, a floating address or a load balancer. The test checks each machine's certificate.",
+        description: "For a DNS name with several records, a floating address or a load balancer. The test checks each machine's certificate.",
     },
     GroupLabel {
         name: "snmp",
         path: CONNECTIONS,
-        page: "Connections",
+        page_title: "Connections",
         title: "SNMP",
-        about: "Each machine answers walks and sends traps through its own snmpd. The test opens a session there.",
+        description: "Each machine answers walks and sends traps through its own snmpd. The test opens a session there.",
     },
     GroupLabel {
         name: "web",
         path: CONNECTIONS,
-        page: "Connections",
+        page_title: "Connections",
         title: "The app's pages",
-        about: "Every machine serves the app's own web pages on a second port, with the console's addresses and certificate.",
+        description: "Every machine serves the app's own web pages on a second port, with the console's addresses and certificate.",
     },
     GroupLabel {
         name: "cors",
         path: CONNECTIONS,
-        page: "Connections",
+        page_title: "Connections",
         title: "Web pages (CORS)",
-        about: "Web pages on other hosts that may read and write values with a token.",
+        description: "Web pages on other hosts that may read and write values with a token.",
     },
     GroupLabel {
         name: "calls",
         path: CONNECTIONS,
-        page: "Connections",
+        page_title: "Connections",
         title: "Outgoing calls",
-        about: "For sinks, sources, tasks, the app, the second site, single sign-on and S3. The test connects to each allowed server and sends no data.",
+        description: "For sinks, sources, tasks, the app, the second site, single sign-on and S3. The test connects to each allowed server and sends no data.",
     },
     GroupLabel {
         name: "syslog",
         path: CONNECTIONS,
-        page: "Connections",
+        page_title: "Connections",
         title: "Syslog",
-        about: "Each machine sends the audit and its alarms. The test sends one message from each machine.",
+        description: "Each machine sends the audit and its alarms. The test sends one message from each machine.",
     },
     GroupLabel {
         name: "oidc",
         path: SIGN_ON,
-        page: "Single sign-on",
+        page_title: "Single sign-on",
         title: "OpenID Connect",
-        about: "At the provider, register each machine's address with the path /sign-in/oidc/callback as a redirect URI. Local users and one-time links keep working. The test reads the provider's keys and tries the client's secret.",
+        description: "At the provider, register each machine's address with the path /sign-in/oidc/callback as a redirect URI. Local users and one-time links keep working. The test reads the provider's keys and tries the client's secret.",
     },
     GroupLabel {
         name: "guards",
         path: CONNECTIONS,
-        page: "Connections",
+        page_title: "Connections",
         title: "Set by the owner of the machines",
-        about: "These settings guard the machines from whoever signs in here. To change one for the cluster, run its command on any machine. A new list replaces the old one.",
+        description: "These settings guard the machines from whoever signs in here. To change one for the cluster, run its command on any machine. A new list replaces the old one.",
     },
 ];
 
@@ -373,16 +373,16 @@ const FIELDS: [(&str, &str, &str); 57] = [
     ),
 ];
 
-/// Returns the label and the hint of a setting. For a setting that only the machine owner can
-/// change, the hint is the syntax of its value.
+/// Returns the label and the hint of a setting. For a setting that only the machine's owner can
+/// change, on the command line, the hint is the syntax of the value.
 pub fn field(key: &str) -> (&'static str, &'static str) {
     FIELDS
         .iter()
-        .find(|(known, ..)| *known == key)
+        .find(|(field_key, ..)| *field_key == key)
         .map_or(("", ""), |(_, label, hint)| (label, hint))
 }
 
-/// Replaces the key at the start of a message with its label.
+/// Replaces the setting key at the start of a message with the label of that setting.
 pub fn replace_key_with_label(message: &str) -> String {
     let Some((key, rest)) = message.split_once(": ") else {
         return message.to_owned();

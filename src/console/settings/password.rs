@@ -5,7 +5,7 @@ use axum::extract::State;
 use axum::http::Uri;
 
 use crate::form::Form;
-use crate::page::{Answer, Page, Section, Visit};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::{login, page};
 use ringfort_base::redact::Redacted;
 use ringfort_http::problem::Problem;
@@ -19,7 +19,7 @@ pub const PATH: &str = "/settings/password";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Credential {
     Password,
-    Links,
+    OneTimeLinks,
     /// The caller is not a signed-in user, and so has no password to change.
     Token,
 }
@@ -30,49 +30,57 @@ struct PasswordPage {
     page: Page,
     credential: Credential,
     uses_app: bool,
-    done: &'static str,
+    success_message: &'static str,
 }
 
 impl PasswordPage {
-    fn new(node: &Node, visit: &Visit) -> Self {
-        let credential = match visit.caller.via {
-            Via::Session if node.access.has_password(&visit.caller.name) => Credential::Password,
-            Via::Session => Credential::Links,
+    fn new(node: &Node, context: &RequestContext) -> Self {
+        let credential = match context.caller.via {
+            Via::Session if node.access.has_password(&context.caller.name) => Credential::Password,
+            Via::Session => Credential::OneTimeLinks,
             Via::Local | Via::Anonymous | Via::Token => Credential::Token,
         };
 
-        let page = Page::new(node, visit, Section::Settings, "Your password");
-        let uses_app = visit.caller.scopes.iter().any(|scope| scope.is_for_pages());
+        let page = Page::new(node, context, Section::Settings, "Your password");
+        let uses_app = context
+            .caller
+            .scopes
+            .iter()
+            .any(|scope| scope.is_for_pages());
         Self {
             page,
             credential,
             uses_app,
-            done: "",
+            success_message: "",
         }
     }
 }
 
-pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let changed =
+pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
+    let changed_message =
         "Your password is changed. You stay signed in here; your other browsers are signed out.";
-    let done = page::done(&uri, &[("changed", changed)])?;
+    let success_message = page::success_message(&uri, &[("changed", changed_message)])?;
     page::render(&PasswordPage {
-        done,
-        ..PasswordPage::new(&node, &visit)
+        success_message,
+        ..PasswordPage::new(&node, &context)
     })
 }
 
-pub async fn change(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
+pub async fn change(
+    State(node): State<Node>,
+    context: RequestContext,
+    form: Form,
+) -> HandlerResult {
     let current = Redacted::new(form.text("current").to_owned());
     let session = node
         .access
-        .change_own_password(&visit.caller, current, login::confirmed_password(&form)?)
+        .change_own_password(&context.caller, current, login::confirmed_password(&form)?)
         .await
         .map_err(Problem::from)?;
 
-    Ok(login::signed_in(
+    Ok(login::signed_in_response(
         &node,
-        &visit,
+        &context,
         &session,
         "/settings/password?done=changed",
     ))

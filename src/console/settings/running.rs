@@ -6,7 +6,7 @@ use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
 
-use crate::page::{Answer, Page, Section, Visit};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::{page, show};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
@@ -21,15 +21,15 @@ struct ConfigurationPage {
     page: Page,
     settings: Arc<Settings>,
     may_reload: bool,
-    done: &'static str,
+    success_message: &'static str,
 }
 
-pub async fn configuration(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     page::render(&ConfigurationPage {
-        page: Page::new(&node, &visit, Section::Settings, "Configuration"),
-        settings: node.configuration.now(),
-        may_reload: visit.caller.may(Need::Admin),
-        done: page::done(
+        page: Page::new(&node, &context, Section::Settings, "Configuration"),
+        settings: node.configuration.current(),
+        may_reload: context.caller.may(Need::Admin),
+        success_message: page::success_message(
             &uri,
             &[(
                 "read",
@@ -39,7 +39,10 @@ pub async fn configuration(State(node): State<Node>, visit: Visit, uri: Uri) -> 
     })
 }
 
-pub async fn reload(State(node): State<Node>, visit: Visit) -> Answer {
-    node.reloads.reload(&visit.caller).await?;
-    Ok(page::see_done("/settings/configuration", "read"))
+pub async fn reload(State(node): State<Node>, context: RequestContext) -> HandlerResult {
+    node.config_reloads.reload(&context.caller).await?;
+    Ok(page::redirect_with_success(
+        "/settings/configuration",
+        "read",
+    ))
 }

@@ -1,5 +1,5 @@
-//! The forms for the settings of the cluster: one for each group, with a button that tests it on
-//! every machine.
+//! The forms for the cluster-wide settings. Each group of settings has one form, with a button that
+//! tests the group on every machine.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use super::backups;
 use super::labels::{self, GroupLabel};
 use crate::form::stale;
 use crate::form::{Form, is_same_text};
-use crate::page::{Answer, Page, Section, Visit};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::{page, show};
 use ringfort_config::shared::{self, GUARDS};
 use ringfort_diagnostics::trial::Trial;
@@ -31,8 +31,8 @@ use ringfort_runtime::settings::shared::SettingView;
 const GROUP_PARAM: Param = Param::from_pattern(CHANGE);
 
 pub const CHANGE: &str = "/settings/shared/{group}";
-/// The size limit of these forms. It fits the longest value with every byte escaped, and the short
-/// values beside it.
+/// The size limit of these forms. It allows for the longest value with every byte percent-encoded,
+/// plus the other, short values.
 pub const FORM_BYTES_MAX: usize = 4 * VALUE_BYTES_MAX;
 
 /// The forms of one page.
@@ -42,7 +42,7 @@ pub struct SettingsForms {
     groups: Vec<&'static GroupLabel>,
     settings: Vec<SettingView>,
     unanswered: Vec<Unanswered>,
-    machines: usize,
+    machine_count: usize,
     may_change: bool,
     outcome: SaveResult,
     state: Arc<control::State>,
@@ -51,8 +51,8 @@ pub struct SettingsForms {
 /// The success message or the test results of a submitted form.
 #[derive(Default)]
 pub struct SaveResult {
-    done: &'static str,
-    trials: Vec<Trial>,
+    success_message: &'static str,
+    test_results: Vec<Trial>,
 }
 
 #[derive(Template)]
@@ -65,7 +65,7 @@ struct SettingsPage {
 impl SaveResult {
     pub fn of(uri: &Uri) -> Result<Self, page::Refused> {
         Ok(Self {
-            done: page::done(
+            success_message: page::success_message(
                 uri,
                 &[(
                     "saved",
@@ -78,7 +78,12 @@ impl SaveResult {
 }
 
 impl SettingsForms {
-    pub async fn of(node: &Node, visit: &Visit, path: &str, outcome: SaveResult) -> Self {
+    pub async fn of(
+        node: &Node,
+        context: &RequestContext,
+        path: &str,
+        outcome: SaveResult,
+    ) -> Self {
         let view = node.configuration.view().await;
         Self {
             groups: labels::GROUPS
@@ -87,17 +92,17 @@ impl SettingsForms {
                 .collect(),
             settings: view.settings,
             unanswered: view.unanswered,
-            machines: node.membership.list().len(),
-            may_change: visit.caller.may(Need::Admin),
+            machine_count: node.membership.list().len(),
+            may_change: context.caller.may(Need::Admin),
             outcome,
             state: node.control.state(),
         }
     }
 
-    /// Whether the form hides the value, or the password or signature of its URL.
+    /// Whether the form hides all or part of the value, such as the password or signature in a URL.
     fn has_secret(&self, setting: &SettingView) -> bool {
-        let stored = self.state.sections.settings.get(&*setting.key);
-        setting.is_secret || stored.map(Secret::reveal) != setting.value.as_deref()
+        let stored_value = self.state.sections.settings.get(&*setting.key);
+        setting.is_secret || stored_value.map(Secret::reveal) != setting.value.as_deref()
     }
 
     fn secrets_tag(&self, setting: &SettingView) -> String {
@@ -111,16 +116,21 @@ impl SettingsForms {
             .collect()
     }
 
-    /// A page's only form is open until its feature is set up and passes its test.
+    /// Whether to show a form expanded. That is the case if it is the page's only form, and its
+    /// feature is not set up or has just failed its test.
     fn is_form_open(&self, group: &GroupLabel) -> bool {
         let is_unset = self.fields(group).iter().all(|setting| !setting.is_set);
-        let has_failed = self.outcome.trials.iter().any(|trial| !trial.ok);
+        let has_failed = self
+            .outcome
+            .test_results
+            .iter()
+            .any(|test_result| !test_result.ok);
         self.groups.len() == 1 && (is_unset || has_failed)
     }
 
     /// Whether every machine overrides the setting, so that changing it would have no effect.
     fn is_locked(&self, setting: &SettingView) -> bool {
-        setting.locked.len() >= self.machines
+        setting.locked.len() >= self.machine_count
     }
 }
 
@@ -134,69 +144,88 @@ pub fn page_of_action(action: &str) -> Option<&'static str> {
 }
 
 /// Shows a page that consists only of settings forms.
-pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    render_page(&node, &visit, uri.path(), SaveResult::of(&uri)?).await
+pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
+    render_page(&node, &context, uri.path(), SaveResult::of(&uri)?).await
 }
 
-async fn render_page(node: &Node, visit: &Visit, path: &str, outcome: SaveResult) -> Answer {
-    let forms = SettingsForms::of(node, visit, path, outcome).await;
+async fn render_page(
+    node: &Node,
+    context: &RequestContext,
+    path: &str,
+    outcome: SaveResult,
+) -> HandlerResult {
+    let forms = SettingsForms::of(node, context, path, outcome).await;
     if path == backups::PATH {
-        return page::render(&backups::BackupsPage::of(node, visit, forms).await);
+        return page::render(&backups::BackupsPage::of(node, context, forms).await);
     }
 
-    let title = forms.groups.first().map_or("", |group| group.page);
+    let title = forms.groups.first().map_or("", |group| group.page_title);
     page::render(&SettingsPage {
-        page: Page::new(node, visit, Section::Settings, title),
+        page: Page::new(node, context, Section::Settings, title),
         forms,
     })
 }
 
 /// `POST /settings/shared/{group}`: saves a group of settings, and tests it if the user pressed the
 /// test button.
-pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+pub async fn change(
+    State(node): State<Node>,
+    context: RequestContext,
+    uri: Uri,
+    form: Form,
+) -> HandlerResult {
     let name = GROUP_PARAM.extract(&uri)?;
     let group = labels::GROUPS
         .iter()
         .find(|group| group.name == name)
         .ok_or_else(|| NodeError::not_found("group of settings", &name))?;
 
-    let saved = save(&node, &visit, group.name, &form).await;
-    saved.map_err(|problem| Problem {
+    let save_result = save(&node, &context, group.name, &form).await;
+    save_result.map_err(|problem| Problem {
         detail: labels::replace_key_with_label(&problem.detail),
         ..problem
     })?;
 
     if form.text("do") != "test" {
-        return Ok(page::see_done(group.path, "saved"));
+        return Ok(page::redirect_with_success(group.path, "saved"));
     }
 
-    let trials = Box::pin(node.trials.test_on_all_machines(&visit.caller, group.name)).await?;
+    let test_results = Box::pin(
+        node.settings_tests
+            .test_on_all_machines(&context.caller, group.name),
+    )
+    .await?;
     render_page(
         &node,
-        &visit,
+        &context,
         group.path,
         SaveResult {
-            trials,
+            test_results,
             ..SaveResult::default()
         },
     )
     .await
 }
 
-async fn save(node: &Node, visit: &Visit, group: &str, form: &Form) -> Result<(), Problem> {
+async fn save(
+    node: &Node,
+    context: &RequestContext,
+    group: &str,
+    form: &Form,
+) -> Result<(), Problem> {
     node.control.catch_up_if_possible().await;
-    let stored = node.control.state().sections.settings.clone();
+    let stored_settings = node.control.state().sections.settings.clone();
 
     let mut changes = Vec::new();
     for (key, _) in
         shared::keys().filter(|(_, key_group)| key_group.name == group && *key_group != GUARDS)
     {
-        let Some(typed) = form.all(key).next() else {
+        let Some(submitted_value) = form.all(key).next() else {
             continue;
         };
         let is_changed = match key {
             _ if shared::is_password(key) => {
-                !typed.is_empty() || !form.text("no_password").is_empty()
+                !submitted_value.is_empty() || !form.text("no_password").is_empty()
             }
             // Do not write an untouched field, because somebody may have changed it since the check
             // for a stale form.
@@ -204,47 +233,51 @@ async fn save(node: &Node, visit: &Visit, group: &str, form: &Form) -> Result<()
             // The form showed the value without its secrets. If it comes back unchanged, keep the
             // stored value with its secrets.
             _ => {
-                let shown = stored
+                let shown_value = stored_settings
                     .get(key)
-                    .and_then(|value| shared::public(key, value.reveal()))
+                    .and_then(|value| shared::redacted_value(key, value.reveal()))
                     .unwrap_or_default();
-                !is_same_text(typed.trim(), shown.trim())
+                !is_same_text(submitted_value.trim(), shown_value.trim())
             }
         };
         if is_changed {
-            changes.push((key, typed));
+            changes.push((key, submitted_value));
         }
     }
 
     // A stored password belongs to one server, so a change of the server needs a new password.
-    let non_empty = changes
+    let non_empty_changes = changes
         .iter()
         .filter(|(key, value)| shared::is_password(key) || !value.trim().is_empty());
-    let new_values = non_empty
+    let new_values = non_empty_changes
         .map(|(key, value)| ((*key).to_owned(), Some(Secret::new((*value).to_owned()))))
         .collect();
-    if let Some(key) =
-        secrets::dropped_passwords(&stored, &new_values, visit.caller.may(Need::Owner)).pop()
+    if let Some(key) = secrets::dropped_passwords(
+        &stored_settings,
+        &new_values,
+        context.caller.may(Need::Owner),
+    )
+    .pop()
     {
         let server_kind = match key {
             MAIL_PASSWORD => "relay and its authority",
             S3_SECRET => "address",
             _ => "issuer",
         };
-        let secret = if key == S3_SECRET {
+        let secret_label = if key == S3_SECRET {
             "secret key"
         } else {
             "password"
         };
         let detail = format!(
-            "the stored {secret} is for the old {server_kind}; type the {secret} for the new one, or remove it; nothing \
+            "the stored {secret_label} is for the old {server_kind}; type the {secret_label} for the new one, or remove it; nothing \
              was changed"
         );
-        return Err(Problem::unprocessable("password_needed", detail).in_field(key));
+        return Err(Problem::unprocessable("password_needed", detail).with_field(key));
     }
 
     if !changes.is_empty() {
-        node.configuration.set(&visit.caller, &changes).await?;
+        node.configuration.set(&context.caller, &changes).await?;
     }
     Ok(())
 }

@@ -6,7 +6,7 @@ use askama::Template;
 use axum::extract::State;
 
 use crate::page;
-use crate::page::{Answer, Page, Section, Visit};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::settings::labels;
 use ringfort_config::shared::BACKUPS_OFF;
 use ringfort_node::Node;
@@ -16,96 +16,96 @@ use ringfort_runtime::settings::Settings;
 /// A feature that can be set up, as the settings page shows it.
 struct Card {
     title: &'static str,
-    about: &'static str,
+    description: &'static str,
     path: &'static str,
     /// The access that the feature's page requires.
     need: Need,
     /// The feature counts as set up if one of these settings has a value.
-    keys: &'static [&'static str],
+    setting_keys: &'static [&'static str],
 }
 
 static CARDS: [Card; 11] = [
     Card {
         title: "Automatic backups",
-        about: "Saves the whole cluster by a schedule.",
+        description: "Saves the whole cluster by a schedule.",
         path: "/settings/backups",
         need: Need::Admin,
-        keys: &["backup_dir", "backup_s3_url"],
+        setting_keys: &["backup_dir", "backup_s3_url"],
     },
     Card {
         title: "Alarm mail",
-        about: "Mails you each new alarm and crash.",
+        description: "Mails you each new alarm and crash.",
         path: labels::MAIL,
         need: Need::Observe,
-        keys: &["mail_to"],
+        setting_keys: &["mail_to"],
     },
     Card {
         title: "Single sign-on",
-        about: "Lets people sign in with your site's accounts.",
+        description: "Lets people sign in with your site's accounts.",
         path: "/settings/sign-on",
         need: Need::Admin,
-        keys: &["oidc_issuer"],
+        setting_keys: &["oidc_issuer"],
     },
     Card {
         title: "Your vendor's hub",
-        about: "Tells your vendor how the site is, and brings new versions.",
+        description: "Tells your vendor how the site is, and brings new versions.",
         path: "/settings/vendor#hub",
         need: Need::Observe,
-        keys: &["hub_url"],
+        setting_keys: &["hub_url"],
     },
     Card {
         title: "Your vendor's support",
-        about: "Where a file for support is sent.",
+        description: "Where a file for support is sent.",
         path: "/settings/vendor#support",
         need: Need::Observe,
-        keys: &["support_mail", "support_url"],
+        setting_keys: &["support_mail", "support_url"],
     },
     Card {
         title: "New releases",
-        about: "Where the cluster asks for updates.",
+        description: "Where the cluster asks for updates.",
         path: "/settings/vendor#updates",
         need: Need::Observe,
-        keys: &["update_url"],
+        setting_keys: &["update_url"],
     },
     Card {
         title: "Allowed servers",
-        about: "Other hosts that sinks, sources and tasks may call.",
+        description: "Other hosts that sinks, sources and tasks may call.",
         path: "/settings/connections#guards",
         need: Need::Observe,
-        keys: &["may_call"],
+        setting_keys: &["may_call"],
     },
     Card {
         title: "Syslog",
-        about: "Sends the audit and alarms to a log server.",
+        description: "Sends the audit and alarms to a log server.",
         path: "/settings/connections#syslog",
         need: Need::Observe,
-        keys: &["syslog_url"],
+        setting_keys: &["syslog_url"],
     },
     Card {
         title: "SNMP",
-        about: "Answers your monitoring, and sends it traps.",
+        description: "Answers your monitoring, and sends it traps.",
         path: "/settings/connections#snmp",
         need: Need::Observe,
-        keys: &["snmp_master"],
+        setting_keys: &["snmp_master"],
     },
     Card {
         title: "The app's pages",
-        about: "The port on which staff and visitors open them.",
+        description: "The port on which staff and visitors open them.",
         path: "/settings/connections#web",
         need: Need::Observe,
-        keys: &["web_port"],
+        setting_keys: &["web_port"],
     },
     Card {
         title: "Web pages (CORS)",
-        about: "Pages on other hosts that may use the data.",
+        description: "Pages on other hosts that may use the data.",
         path: "/settings/connections#cors",
         need: Need::Observe,
-        keys: &["cors_origins"],
+        setting_keys: &["cors_origins"],
     },
 ];
 
-/// The pages that have nothing to set up, each with its title, description, path and required
-/// access.
+/// The settings pages that only need a link, because they have no feature to set up. Each has its
+/// title, description, path and required access.
 static PAGES: [(&str, &str, &str, Need); 6] = [
     (
         "Updates",
@@ -164,7 +164,7 @@ impl SummaryPage {
             .settings
             .config
             .iter()
-            .filter(|entry| card.keys.contains(&entry.key.as_str()));
+            .filter(|entry| card.setting_keys.contains(&entry.key.as_str()));
         let value = entries
             .map(|entry| entry.value.as_str())
             .find(|value| !["", BACKUPS_OFF].contains(value));
@@ -181,15 +181,15 @@ impl SummaryPage {
     }
 }
 
-pub async fn show(State(node): State<Node>, visit: Visit) -> Answer {
-    let page = Page::new(&node, &visit, Section::Settings, "Settings");
+pub async fn show(State(node): State<Node>, context: RequestContext) -> HandlerResult {
+    let page = Page::new(&node, &context, Section::Settings, "Settings");
     let cards = CARDS
         .iter()
-        .filter(|card| visit.caller.may(card.need))
+        .filter(|card| context.caller.may(card.need))
         .collect();
     page::render(&SummaryPage {
         page,
         cards,
-        settings: node.configuration.now(),
+        settings: node.configuration.current(),
     })
 }

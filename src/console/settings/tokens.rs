@@ -6,7 +6,7 @@ use axum::extract::State;
 use axum::http::Uri;
 
 use crate::form::Form;
-use crate::page::{Answer, Page, Section, Visit};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::{form, overview, page, settings, show};
 use ringfort_admin::access::TokenView;
 use ringfort_base::limits::TTL_MS_MAX;
@@ -22,7 +22,7 @@ use ringfort_runtime::error::NodeError;
 
 const TOKEN_PARAM: Param = Param::from_pattern(ONE);
 
-/// One token's page, as axum matches it.
+/// The route of one token's page.
 pub const ONE: &str = "/settings/tokens/{id}";
 /// The action that removes a token.
 pub const REMOVE: &str = "/settings/tokens/{id}/remove";
@@ -44,13 +44,13 @@ struct TokensPage {
     page: Page,
     tokens: Vec<TokenView>,
     /// The name of the token that was just created.
-    name: String,
-    done: &'static str,
+    new_token_name: String,
+    success_message: &'static str,
     secret: Option<Redacted<String>>,
     /// An example command that uses the new token.
     example_command: String,
     buckets: Vec<String>,
-    /// Warnings about resources that the new token names but does not give access to.
+    /// Warnings about resources that are listed in the new token, but that the token cannot access.
     warnings: Vec<String>,
 }
 
@@ -61,12 +61,12 @@ struct TokenPage {
     token: TokenView,
 }
 
-fn new_page(node: &Node, visit: &Visit) -> TokensPage {
+fn new_page(node: &Node, context: &RequestContext) -> TokensPage {
     TokensPage {
-        page: Page::new(node, visit, Section::Settings, "Tokens"),
+        page: Page::new(node, context, Section::Settings, "Tokens"),
         tokens: node.access.tokens(),
-        name: String::new(),
-        done: "",
+        new_token_name: String::new(),
+        success_message: "",
         secret: None,
         example_command: String::new(),
         buckets: node
@@ -79,8 +79,8 @@ fn new_page(node: &Node, visit: &Visit) -> TokensPage {
     }
 }
 
-pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let done = page::done(
+pub async fn list(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
+    let success_message = page::success_message(
         &uri,
         &[(
             "removed",
@@ -88,40 +88,40 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         )],
     )?;
     page::render(&TokensPage {
-        done,
-        ..new_page(&node, &visit)
+        success_message,
+        ..new_page(&node, &context)
     })
 }
 
 /// `POST /settings/tokens`: creates a token, and shows its secret once.
-pub async fn add(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
+pub async fn add(State(node): State<Node>, context: RequestContext, form: Form) -> HandlerResult {
     let name = form.text("name").to_owned();
-    let only = form
+    let allowed_areas = form
         .text("only")
         .lines()
         .map(str::trim)
         .filter(|line| !line.is_empty());
-    let rights = Rights::new(settings::scopes(&form)?, only)
+    let rights = Rights::new(settings::parse_scopes(&form)?, allowed_areas)
         .map_err(|reason| form::invalid("only", reason))?;
 
     let (_, secret) = node
         .access
-        .add_token(&visit.caller, &name, rights.clone(), ttl_ms(&form)?)
+        .add_token(&context.caller, &name, rights.clone(), ttl_ms(&form)?)
         .await?;
 
     let example_command = example_commands(&node, &rights);
     let warnings = node.control.state().warnings_of_token(&rights);
     page::render(&TokensPage {
-        name,
+        new_token_name: name,
         secret: Some(secret),
         example_command,
         warnings,
-        ..new_page(&node, &visit)
+        ..new_page(&node, &context)
     })
 }
 
-/// Returns the lifetime of a new token, or `None` if it never expires. An explicit end time
-/// overrides the list of lifetimes, which always has a selection.
+/// Returns the lifetime of a new token, or `None` if it never expires. An explicit end time takes
+/// precedence, because the drop-down list of lifetimes always has a selection.
 fn ttl_ms(form: &Form) -> Result<Option<u64>, Problem> {
     let Some(until) = form.period("until")? else {
         let lifetime = form.text("lifetime");
@@ -141,8 +141,8 @@ fn ttl_ms(form: &Form) -> Result<Option<u64>, Problem> {
     Ok(Some(ttl_ms))
 }
 
-/// Builds example commands for a new token. They write a key that the token may write, and read it
-/// back if it may. For a token that cannot write, they list keys.
+/// Builds example commands for a new token. They write a key within its rights, and read the key
+/// back if the token may read. For a read-only token, they list keys.
 fn example_commands(node: &Node, rights: &Rights) -> String {
     match rights.only.first().map(Area::subject) {
         Some(Subject::Document(name)) => return format!("ringfort document get {name}"),
@@ -151,53 +151,56 @@ fn example_commands(node: &Node, rights: &Rights) -> String {
     }
 
     let buckets = node.control.buckets();
-    let first = buckets.first().map_or("BUCKET", |(name, _)| name.as_ref());
+    let first_bucket = buckets.first().map_or("BUCKET", |(name, _)| name.as_ref());
     let area = rights
         .only
         .first()
-        .map_or_else(|| first.to_owned(), ToString::to_string);
+        .map_or_else(|| first_bucket.to_owned(), ToString::to_string);
     let (bucket, prefix) = area.split_once('/').unwrap_or((&area, ""));
     let key = format!("{bucket}/{}first", show::escaped(prefix));
 
     let may_read = Need::ReadValues.met_by(&rights.scopes);
     if !Need::WriteValues.met_by(&rights.scopes) {
-        return overview::command(
+        return overview::curl_command(
             node,
             "",
             &format!("{bucket}?limit=3&prefix={}", show::escaped(prefix)),
         );
     }
 
-    let write = overview::command(node, "-X PUT -d 'hello' ", &key);
+    let write_command = overview::curl_command(node, "-X PUT -d 'hello' ", &key);
     if may_read {
-        format!("{write}\n{}", overview::command(node, "", &key))
+        format!(
+            "{write_command}\n{}",
+            overview::curl_command(node, "", &key)
+        )
     } else {
-        write
+        write_command
     }
 }
 
 fn find_token(node: &Node, uri: &Uri) -> Result<TokenView, Problem> {
     let id = TOKEN_PARAM.extract(uri)?;
-    let found = node
+    let token = node
         .access
         .tokens()
         .into_iter()
         .find(|token| token.id.to_string() == id);
-    found.ok_or_else(|| NodeError::not_found("token", id).into())
+    token.ok_or_else(|| NodeError::not_found("token", id).into())
 }
 
 /// `GET /settings/tokens/{id}`: shows a token, with the button that confirms its removal.
-pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let token = find_token(&node, &uri)?;
     let title = format!("Token {}", token.name);
-    let page = Page::new(&node, &visit, Section::Settings, title);
+    let page = Page::new(&node, &context, Section::Settings, title);
     page::render(&TokenPage { page, token })
 }
 
-pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn remove(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let token = find_token(&node, &uri)?;
     node.access
-        .remove_token(&visit.caller, &token.id.to_string())
+        .remove_token(&context.caller, &token.id.to_string())
         .await?;
-    Ok(page::see_done("/settings/tokens", "removed"))
+    Ok(page::redirect_with_success("/settings/tokens", "removed"))
 }

@@ -6,10 +6,10 @@ use axum::extract::State;
 use axum::http::Uri;
 
 use crate::form::Form;
-use crate::page::{Answer, Page, Section, Visit};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::upload::Upload;
 use crate::{page, show};
-use ringfort_admin::update::Order;
+use ringfort_admin::update::OperatorCommand;
 use ringfort_admin::update::view::{MachineState, RolloutState};
 use ringfort_admin::update::view::{MachineView, UpdateView};
 use ringfort_http::problem::Problem;
@@ -23,9 +23,9 @@ use ringfort_runtime::vendor::Channel;
 /// The path of the page, and the action that uploads a release.
 pub const PATH: &str = "/settings/updates";
 /// The action of the buttons that control an update.
-pub const ORDER: &str = "/settings/updates/order";
+pub const COMMAND: &str = "/settings/updates/order";
 
-const DONE: &[(&str, &str)] = &[
+const SUCCESS_MESSAGES: &[(&str, &str)] = &[
     ("newest", "The vendor has no newer release."),
     ("raised", "The cluster has the newest format level."),
 ];
@@ -35,14 +35,14 @@ const DONE: &[(&str, &str)] = &[
 struct UpdatesPage {
     page: Page,
     view: UpdateView,
-    steps_by_hand: Vec<String>,
+    manual_steps: Vec<String>,
     may_update: bool,
-    done: &'static str,
-    pending: Pending,
+    success_message: &'static str,
+    vendor_pending: Pending,
 }
 
-/// Returns the manual steps that are needed to update the installed program too.
-async fn steps_by_hand(node: &Node) -> Vec<String> {
+/// Returns the manual steps that remain for machines whose installed executable is outdated.
+async fn manual_steps(node: &Node) -> Vec<String> {
     let mut alarms = node.alarms.list();
     alarms.retain(|alarm| alarm.code == Code::ProgramOutdated);
     node.alarms
@@ -53,47 +53,58 @@ async fn steps_by_hand(node: &Node) -> Vec<String> {
         .collect()
 }
 
-pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     page::render(&UpdatesPage {
-        page: Page::live(&node, &visit, Section::Settings, "Updates"),
+        page: Page::live(&node, &context, Section::Settings, "Updates"),
         view: node.updates.view(),
-        steps_by_hand: steps_by_hand(&node).await,
-        may_update: visit.caller.may(Need::Admin),
-        done: page::done(&uri, DONE)?,
-        pending: node.hub.pending(),
+        manual_steps: manual_steps(&node).await,
+        may_update: context.caller.may(Need::Admin),
+        success_message: page::success_message(&uri, SUCCESS_MESSAGES)?,
+        vendor_pending: node.vendor_hub.pending(),
     })
 }
 
 /// `POST /settings/updates`: uploads a release. The update does not start until somebody has
 /// confirmed its preview.
-pub async fn upload(State(node): State<Node>, visit: Visit, upload: Upload) -> Answer {
+pub async fn upload(
+    State(node): State<Node>,
+    context: RequestContext,
+    upload: Upload,
+) -> HandlerResult {
     node.updates
-        .offer_release(&visit.caller, upload.file(), true)
+        .offer_release(&context.caller, upload.stream_file(), true)
         .await?;
     Ok(page::see_other(PATH))
 }
 
-pub async fn order(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
-    let name = form.text("order");
-    if name == "fetch" {
-        let found = node
+pub async fn run_command(
+    State(node): State<Node>,
+    context: RequestContext,
+    form: Form,
+) -> HandlerResult {
+    let command = form.text("order");
+    if command == "fetch" {
+        let fetched_release = node
             .updates
-            .fetch_release(&visit.caller, Channel::Stable, true)
+            .fetch_release(&context.caller, Channel::Stable, true)
             .await?;
-        let url = match found {
+        let url = match fetched_release {
             Some(_) => PATH,
             None => "/settings/updates?done=newest",
         };
         return Ok(page::see_other(url));
     }
 
-    let unknown_order =
+    let unknown_command =
         || Problem::bad_parameter("`order` is not a word of this page; nothing was changed");
-    node.hub
-        .order_update(&visit.caller, Order::named(name).ok_or_else(unknown_order)?)
+    node.vendor_hub
+        .run_update_command(
+            &context.caller,
+            OperatorCommand::from_name(command).ok_or_else(unknown_command)?,
+        )
         .await?;
 
-    let url = if name == "raise" {
+    let url = if command == "raise" {
         "/settings/updates?done=raised"
     } else {
         PATH
@@ -119,11 +130,11 @@ fn has_result(machine: &MachineView) -> bool {
 }
 
 /// Rounds seconds up to whole minutes, and to at least one.
-fn minutes(seconds: &u64) -> u64 {
+fn minutes_rounded_up(seconds: &u64) -> u64 {
     seconds.div_ceil(60).max(1)
 }
 
-fn can_raise(view: &UpdateView) -> bool {
+fn can_raise_format_level(view: &UpdateView) -> bool {
     view.level < Level::NEWEST.0
         && view
             .update

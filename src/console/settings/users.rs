@@ -6,7 +6,7 @@ use axum::http::Uri;
 use axum::response::Response;
 
 use crate::form::Form;
-use crate::page::{Answer, Page, Section, Visit};
+use crate::page::{HandlerResult, Page, RequestContext, Section};
 use crate::{form, login, page, settings, show};
 use ringfort_admin::access::users::UserView;
 use ringfort_http::host;
@@ -19,7 +19,7 @@ use ringfort_runtime::error::NodeError;
 
 const USER_PARAM: Param = Param::from_pattern(ONE);
 
-/// One user's page, as axum matches it.
+/// The route of one user's page.
 pub const ONE: &str = "/settings/users/{name}";
 /// The action that sets a user's password.
 pub const PASSWORD: &str = "/settings/users/{name}/password";
@@ -46,7 +46,7 @@ pub const USER_SCOPES: [Scope; 7] = [
 struct UsersPage {
     page: Page,
     users: Vec<UserView>,
-    done: &'static str,
+    success_message: &'static str,
 }
 
 #[derive(Template)]
@@ -54,39 +54,41 @@ struct UsersPage {
 struct UserPage {
     page: Page,
     user: UserView,
-    done: &'static str,
+    success_message: &'static str,
     /// The URL and the expiry time of a one-time link that was just created.
     link: Option<(String, String)>,
 }
 
-pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let done = page::done(
+pub async fn list(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
+    let success_message = page::success_message(
         &uri,
         &[("removed", "The user is removed and signed out everywhere.")],
     )?;
-    let page = Page::new(&node, &visit, Section::Settings, "Users");
+    let page = Page::new(&node, &context, Section::Settings, "Users");
     page::render(&UsersPage {
         page,
         users: node.access.users(),
-        done,
+        success_message,
     })
 }
 
-pub async fn add(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
-    let visit = visit.conditional(&node).await;
+pub async fn add(State(node): State<Node>, context: RequestContext, form: Form) -> HandlerResult {
+    let context = context.conditional(&node).await;
     let name = form.text("name");
     if node.access.users().iter().any(|user| user.name == name) {
-        return Err(form::name_is_taken("user", name).into());
+        return Err(form::name_taken_error("user", name).into());
     }
 
-    let scopes = settings::scopes(&form)?;
+    let scopes = settings::parse_scopes(&form)?;
     // A user without a password can sign in only with one-time links.
     if form.text("password").is_empty() && form.text("again").is_empty() {
-        node.access.set_scopes(&visit.caller, name, scopes).await?;
+        node.access
+            .set_scopes(&context.caller, name, scopes)
+            .await?;
     } else {
         node.access
             .put_user(
-                &visit.caller,
+                &context.caller,
                 name,
                 login::confirmed_password(&form)?,
                 scopes,
@@ -96,22 +98,25 @@ pub async fn add(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
     Ok(redirect_to_user(name, "added"))
 }
 
-fn redirect_to_user(name: &str, done: &str) -> Response {
-    page::see_done(&format!("/settings/users/{}", show::escaped(name)), done)
+fn redirect_to_user(name: &str, success_key: &str) -> Response {
+    page::redirect_with_success(
+        &format!("/settings/users/{}", show::escaped(name)),
+        success_key,
+    )
 }
 
 fn find_user(node: &Node, uri: &Uri) -> Result<UserView, Problem> {
     let name = USER_PARAM.extract(uri)?;
-    let found = node
+    let user = node
         .access
         .users()
         .into_iter()
         .find(|user| user.name == name);
-    found.ok_or_else(|| NodeError::NotFound { what: "user", name }.into())
+    user.ok_or_else(|| NodeError::NotFound { what: "user", name }.into())
 }
 
-pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let done = page::done(
+pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
+    let success_message = page::success_message(
         &uri,
         &[
             ("added", "The user is added."),
@@ -128,60 +133,80 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 
     let user = find_user(&node, &uri)?;
     let title = format!("User {}", user.name);
-    let page = Page::new(&node, &visit, Section::Settings, title);
+    let page = Page::new(&node, &context, Section::Settings, title);
     page::render(&UserPage {
         page,
         user,
-        done,
+        success_message,
         link: None,
     })
 }
 
-pub async fn new_password(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+pub async fn set_password(
+    State(node): State<Node>,
+    context: RequestContext,
+    uri: Uri,
+    form: Form,
+) -> HandlerResult {
     let user = find_user(&node, &uri)?;
     node.access
-        .set_password(&visit.caller, &user.name, login::confirmed_password(&form)?)
+        .set_password(
+            &context.caller,
+            &user.name,
+            login::confirmed_password(&form)?,
+        )
         .await?;
     Ok(redirect_to_user(&user.name, "password"))
 }
 
-pub async fn change_scopes(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
+pub async fn change_scopes(
+    State(node): State<Node>,
+    context: RequestContext,
+    uri: Uri,
+    form: Form,
+) -> HandlerResult {
     let user = find_user(&node, &uri)?;
-    let scopes = settings::scopes(&form)?;
+    let scopes = settings::parse_scopes(&form)?;
 
-    // Save the groups before the scopes, because admins may remove their own admin scope.
-    if let Some(typed) = form.all("groups").next() {
-        let groups = typed
+    // Save the groups before the scopes, because admins may remove their own admin scope, and could
+    // not save the groups afterwards.
+    if let Some(groups_text) = form.all("groups").next() {
+        let groups = groups_text
             .split(',')
             .map(str::trim)
             .filter(|group| !group.is_empty())
             .map(str::to_owned)
             .collect();
         node.access
-            .set_groups(&visit.caller, &user.name, groups)
+            .set_groups(&context.caller, &user.name, groups)
             .await?;
     }
 
-    // Compare the scopes as sets, because the form's different order would count as a change.
+    // Compare the scopes as sets, because the form may list them in a different order than the
+    // stored user does.
     let has_changed = Scope::ALL
         .iter()
         .any(|scope| scopes.contains(scope) != user.scopes.contains(scope));
     if has_changed {
         node.access
-            .set_scopes(&visit.caller, &user.name, scopes)
+            .set_scopes(&context.caller, &user.name, scopes)
             .await?;
     }
     Ok(redirect_to_user(&user.name, "scopes"))
 }
 
 /// `POST /settings/users/{name}/link`: creates a one-time link, and shows it once.
-pub async fn create_link(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
+pub async fn create_link(
+    State(node): State<Node>,
+    context: RequestContext,
+    request: Request,
+) -> HandlerResult {
     let (parts, _body) = request.into_parts();
     let user = find_user(&node, &parts.uri)?;
-    let created = node
+    let new_link = node
         .access
         .make_link(
-            &visit.caller,
+            &context.caller,
             &user.name,
             ringfort_base::limits::SIGN_IN_LINK_TTL,
         )
@@ -189,25 +214,25 @@ pub async fn create_link(State(node): State<Node>, visit: Visit, request: Reques
 
     let console_url = node
         .configuration
-        .now()
+        .current()
         .web
         .console_url
         .clone()
         .unwrap_or_else(|| host::origin(&node, &parts));
-    let link = format!("{console_url}/sign-in/link/{}", created.code.reveal());
+    let link = format!("{console_url}/sign-in/link/{}", new_link.code.reveal());
 
     let title = format!("User {}", user.name);
-    let page = Page::new(&node, &visit, Section::Settings, title);
+    let page = Page::new(&node, &context, Section::Settings, title);
     page::render(&UserPage {
         page,
         user,
-        done: "",
-        link: Some((link, created.expires.rfc3339())),
+        success_message: "",
+        link: Some((link, new_link.expires.rfc3339())),
     })
 }
 
-pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+pub async fn remove(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let user = find_user(&node, &uri)?;
-    node.access.remove_user(&visit.caller, &user.name).await?;
-    Ok(page::see_done("/settings/users", "removed"))
+    node.access.remove_user(&context.caller, &user.name).await?;
+    Ok(page::redirect_with_success("/settings/users", "removed"))
 }

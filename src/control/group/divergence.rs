@@ -1,5 +1,6 @@
-//! Keeps two histories of the control state apart (`proto::control::history`). A leader begins a
-//! branch before its first entry. A follower accepts entries only from a leader whose log contains
+//! Detects diverged histories of the control state, and never merges them
+//! (`proto::control::history`). Before its first entry, each leader begins a branch: a section of
+//! the history with a random id. A follower accepts entries only from a leader whose log contains
 //! everything that the follower has applied. A node without a leader compares its history with
 //! those of its peers.
 
@@ -21,14 +22,15 @@ use ringfort_proto::level::Level;
 
 /// How often a node without a leader compares its history, and the timeout of that request.
 pub const COMPARE_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a divergence is reported after it was last seen. This outlasts a restart of the peer.
+/// How long a divergence is reported after it was last seen. The time is longer than a restart of
+/// the peer takes.
 const DIVERGENCE_TTL: Duration = Duration::from_secs(15);
 
 /// A peer whose history differs from this node's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Divergence {
     /// The lowest bucket number that may mean a different bucket on the peer. It is `None` if the
-    /// common part of the histories is too far back.
+    /// histories diverged too long ago to determine it.
     pub first_disputed_bucket: Option<u32>,
 }
 
@@ -36,7 +38,7 @@ pub struct Divergence {
 #[derive(Default)]
 pub struct Histories {
     /// The ballot of the leader whose history this node has accepted.
-    accepted: Option<Ballot>,
+    accepted_ballot: Option<Ballot>,
     /// The peers that have another history.
     diverged: BTreeMap<NodeId, SeenDivergence>,
 }
@@ -64,9 +66,9 @@ impl Group {
             .collect()
     }
 
-    /// Returns when this node has stored the state of another history. It then applies nothing
-    /// more, and must restart to [drop the data](crate::fork) of the old one.
-    pub async fn must_restart(&self) {
+    /// Waits until this node has stored the snapshot of another history. The node then applies no
+    /// more entries, and must restart to [drop the data](crate::fork) of its old history.
+    pub async fn wait_until_restart_required(&self) {
         let mut must_restart = self.0.must_restart.clone();
         if must_restart
             .wait_for(|is_required| *is_required)
@@ -101,21 +103,21 @@ impl Inner {
         is_committed
     }
 
-    /// Whether the leader with this ballot must introduce itself before this node accepts its
-    /// entries.
+    /// Whether the leader with this ballot must send its history ([`Request::Introduce`]) before
+    /// this node accepts its entries.
     pub(super) fn needs_introduction(&self, ballot: Ballot) -> bool {
         let has_history = !self.view.borrow().state.sections.history.is_empty();
         has_history
-            && self.histories.lock().accepted != Some(ballot)
+            && self.histories.lock().accepted_ballot != Some(ballot)
             && !self.is_outdated_ballot(ballot)
     }
 
-    /// Whether this node has a higher vote. A former leader may lack entries without having
-    /// diverged, and Raft rejects it anyway, so its history is not checked.
+    /// Whether this node's vote is higher than `ballot`. A former leader may lack entries without
+    /// having diverged, and Raft rejects it anyway, so its history is not checked.
     fn is_outdated_ballot(&self, ballot: Ballot) -> bool {
         self.log
             .ballot()
-            .is_some_and(|own| Vote::from(own) > Vote::from(ballot))
+            .is_some_and(|own_ballot| Vote::from(own_ballot) > Vote::from(ballot))
     }
 
     /// Accepts a leader if its log contains everything that this node has applied, and otherwise
@@ -124,7 +126,7 @@ impl Inner {
         &self,
         ballot: Ballot,
         generation: u64,
-        leader: &Lineage,
+        leader_lineage: &Lineage,
     ) -> Response {
         if self.is_outdated_ballot(ballot) {
             return Response::Ack;
@@ -132,33 +134,35 @@ impl Inner {
 
         // A later generation means that an operator has chosen the leader's history in a recovery.
         // The leader's snapshot then replaces this node's state.
-        let own = self.link.lineage();
-        let is_chosen = generation > self.link.generation() && leader.contains(&own).is_some();
-        let is_accepted = is_chosen || leader.contains(&own) == Some(true);
+        let own_lineage = self.link.lineage();
+        let is_chosen_by_recovery =
+            generation > self.link.generation() && leader_lineage.contains(&own_lineage).is_some();
+        let is_accepted =
+            is_chosen_by_recovery || leader_lineage.contains(&own_lineage) == Some(true);
 
-        self.histories.lock().accepted = is_accepted.then_some(ballot);
+        self.histories.lock().accepted_ballot = is_accepted.then_some(ballot);
         if is_accepted {
             self.histories.lock().diverged.remove(&NodeId(ballot.node));
             self.reset_election_timer(ballot);
             return Response::Ack;
         }
 
-        self.record_divergence(NodeId(ballot.node), &own, leader);
+        self.record_divergence(NodeId(ballot.node), &own_lineage, leader_lineage);
         Response::Diverged
     }
 
-    /// Describes this node's history, and the buckets that it has created since it forked from
-    /// `other`.
-    pub(super) fn handle_compare(&self, other: &Lineage) -> Response {
+    /// Describes this node's history, and the buckets that it has created since its history forked
+    /// from `peer_lineage`.
+    pub(super) fn handle_compare(&self, peer_lineage: &Lineage) -> Response {
         let lineage = self.link.lineage();
         let state = Arc::clone(&self.view.borrow().state);
 
-        let first_disputed = lineage
+        let first_disputed_bucket = lineage
             .history
-            .first_disputed_bucket(&other.history)
+            .first_disputed_bucket(&peer_lineage.history)
             .unwrap_or(u32::MAX);
         let last_change = state.last_change();
-        let own_buckets = state.buckets_from(first_disputed);
+        let own_buckets = state.buckets_from(first_disputed_bucket);
         let buckets = state
             .user_buckets()
             .map(|(name, bucket)| (name.clone(), bucket.id))
@@ -166,18 +170,22 @@ impl Inner {
 
         Response::Compared(Box::new(Comparison {
             lineage,
-            own_buckets,
+            buckets_since_fork: own_buckets,
             buckets,
             last_change,
         }))
     }
 
-    /// Compares this node's history with a peer's, and records a divergence.
+    /// Compares this node's history with a peer's, and records a divergence if they conflict.
     pub(super) async fn compare_with(self: Arc<Self>, peer: NodeId) {
-        let own = self.link.lineage();
+        let own_lineage = self.link.lineage();
         let response = self
             .link
-            .send(peer, Request::Compare(own.clone()), COMPARE_INTERVAL)
+            .send(
+                peer,
+                Request::Compare(own_lineage.clone()),
+                COMPARE_INTERVAL,
+            )
             .await;
         let Ok(Response::Compared(comparison)) = response else {
             return;
@@ -185,14 +193,18 @@ impl Inner {
 
         // The comparison is stale if this node has applied more in the meantime, such as the
         // snapshot of a recovery.
-        if own.diverges_from(&comparison.lineage) && self.next_to_apply() == own.applied {
-            self.record_divergence(peer, &own, &comparison.lineage);
+        if own_lineage.diverges_from(&comparison.lineage)
+            && self.next_to_apply() == own_lineage.applied
+        {
+            self.record_divergence(peer, &own_lineage, &comparison.lineage);
         }
     }
 
-    fn record_divergence(&self, peer: NodeId, own: &Lineage, peer_lineage: &Lineage) {
+    fn record_divergence(&self, peer: NodeId, own_lineage: &Lineage, peer_lineage: &Lineage) {
         let divergence = Divergence {
-            first_disputed_bucket: own.history.first_disputed_bucket(&peer_lineage.history),
+            first_disputed_bucket: own_lineage
+                .history
+                .first_disputed_bucket(&peer_lineage.history),
         };
         let seen = SeenDivergence {
             divergence,

@@ -1,4 +1,4 @@
-//! Handles requests from peers on the control lane.
+//! Handles requests from peers on the control lane, the connection for Raft traffic.
 
 use std::time::Duration;
 
@@ -21,8 +21,8 @@ use ringfort_proto::control::Command;
 use ringfort_proto::control::members::ClusterChange;
 use ringfort_proto::control::trust::TrustCommand;
 
-/// The largest snapshot that a node accepts from a leader. It is sixteen times the size that the
-/// limits of the state's parts allow in practice.
+/// The largest snapshot that a node accepts from a leader. This is sixteen times the largest state
+/// that the other limits allow in practice.
 pub(crate) const CONTROL_STATE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 impl Group {
@@ -33,20 +33,21 @@ impl Group {
 
         let response = match frame {
             Some(frame) => self.0.dispatch(from, frame).await,
-            None => unable("this release does not know this request of the control group"),
+            None => unable_response("this release does not know this request of the control group"),
         };
 
         ResponseFrame {
             generation: self.0.link.generation(),
-            answer: response,
+            response,
         }
         .seal()
     }
 
-    /// Decodes a request. For [`Request::Assembled`], it decodes the transferred request instead.
+    /// Decodes a request. For [`Request::Assembled`], it decodes the request that has arrived in
+    /// fragments instead.
     fn decode_request(&self, from: NodeId, body: &[u8]) -> Option<RequestFrame> {
         let frame = RequestFrame::unseal(body)?;
-        let Request::Assembled { transfer } = frame.ask else {
+        let Request::Assembled { transfer } = frame.request else {
             return Some(frame);
         };
 
@@ -56,15 +57,15 @@ impl Group {
 }
 
 fn refused_by_vote_guard() -> Response {
-    unable("this node may have promised not to take this, and does not know yet")
+    unable_response("this node may have promised not to take this, and does not know yet")
 }
 
-fn unable(reason: impl ToString) -> Response {
+fn unable_response(reason: impl ToString) -> Response {
     Response::Unable(reason.to_string())
 }
 
-/// Whether a command is a node's report about itself but comes from another node. An operator's
-/// command is audited under their name and may concern any node, but it cannot be a report.
+/// Whether a command is a node's report about itself but comes from another node. A command that is
+/// attributed to an operator may concern any node, unless it wraps a `ClusterChange::Report`.
 fn is_report_for_another_node(command: &Command, from: NodeId) -> bool {
     if let Command::IfUnchanged { command, .. } = command {
         return is_report_for_another_node(command, from);
@@ -89,78 +90,85 @@ fn is_report_for_another_node(command: &Command, from: NodeId) -> bool {
 }
 
 impl Inner {
-    /// Checks a request and passes it to its handler. The order of the arms matters: those that
-    /// refuse a request come before the one that handles it.
+    /// Checks a request and passes it to its handler. The order of the arms matters: the arms that
+    /// refuse a request come before the arm that handles it.
     async fn dispatch(self: &std::sync::Arc<Self>, from: NodeId, frame: RequestFrame) -> Response {
         let generation = frame.generation;
-        let request = frame.ask;
+        let request = frame.request;
         let own_generation = self.link.generation();
         if generation < own_generation && !matches!(request, Request::Fragment { .. }) {
-            return Response::Over;
+            return Response::OutdatedGeneration;
         }
 
-        let names_sender = |ballot: Ballot| ballot.node == from.0;
-        let may_accept = |ballot: Ballot| self.vote_guard().may_take(ballot.term);
+        let is_senders_ballot = |ballot: Ballot| ballot.node == from.0;
+        let may_accept = |ballot: Ballot| self.vote_guard().may_accept_entries(ballot.term);
         match request {
-            Request::Introduce { ballot, lineage } if names_sender(ballot) => {
+            Request::Introduce { ballot, lineage } if is_senders_ballot(ballot) => {
                 self.handle_introduction(ballot, generation, &lineage)
             }
             Request::Compare(_) if generation > own_generation => {
-                unable("this node does not know of that generation yet")
+                unable_response("this node does not know of that generation yet")
             }
             Request::Compare(lineage) => self.handle_compare(&lineage),
 
-            // Replication must pass the vote guard and the check of the leader's history.
-            Request::Append { ballot, .. } if names_sender(ballot) && !may_accept(ballot) => {
+            // Entries and snapshot chunks are accepted only if the vote guard allows the leader's
+            // term, and this node has checked the leader's history.
+            Request::Append { ballot, .. } if is_senders_ballot(ballot) && !may_accept(ballot) => {
                 match self.promised_ballot() {
-                    Some(promised) => Response::Appended(Appended::Higher(promised)),
+                    Some(promised_ballot) => {
+                        Response::Appended(Appended::HigherVote(promised_ballot))
+                    }
                     None => refused_by_vote_guard(),
                 }
             }
-            Request::Piece { ballot, .. } if names_sender(ballot) && !may_accept(ballot) => {
+            Request::SnapshotChunk { ballot, .. }
+                if is_senders_ballot(ballot) && !may_accept(ballot) =>
+            {
                 match self.promised_ballot() {
-                    Some(promised) => Response::Piece(promised),
+                    Some(promised_ballot) => Response::SnapshotChunk(promised_ballot),
                     None => refused_by_vote_guard(),
                 }
             }
-            Request::Append { ballot, .. } | Request::Piece { ballot, .. }
-                if names_sender(ballot) && self.needs_introduction(ballot) =>
+            Request::Append { ballot, .. } | Request::SnapshotChunk { ballot, .. }
+                if is_senders_ballot(ballot) && self.needs_introduction(ballot) =>
             {
                 Response::NotIntroduced
             }
             Request::Append {
                 ballot,
-                before,
-                lines,
+                previous_entry: before,
+                entries: lines,
                 committed,
-            } if names_sender(ballot) => self.handle_append(ballot, before, lines, committed).await,
-            Request::Piece {
+            } if is_senders_ballot(ballot) => {
+                self.handle_append(ballot, before, lines, committed).await
+            }
+            Request::SnapshotChunk {
                 ballot,
                 last,
                 membership,
                 offset,
                 bytes,
-                done,
-            } if names_sender(ballot) => {
+                is_last_chunk: done,
+            } if is_senders_ballot(ballot) => {
                 self.handle_snapshot_chunk(ballot, last, membership, offset, bytes, done)
                     .await
             }
-            Request::StillLeads(ballot) if names_sender(ballot) => {
+            Request::SlowDiskHeartbeat(ballot) if is_senders_ballot(ballot) => {
                 self.reset_election_timer(ballot);
                 Response::Ack
             }
             Request::Append { .. }
-            | Request::Piece { .. }
-            | Request::StillLeads(_)
-            | Request::Introduce { .. } => unable("nobody leads for somebody else"),
+            | Request::SnapshotChunk { .. }
+            | Request::SlowDiskHeartbeat(_)
+            | Request::Introduce { .. } => unable_response("nobody leads for somebody else"),
 
             Request::Fragment {
                 transfer,
                 offset,
                 bytes,
             } => self.handle_fragment(from, transfer, offset, &bytes.0),
-            Request::Assembled { .. } => unable("a transfer cannot stand for another one"),
-            Request::HasLostVote => Response::HasLostVote(self.vote_guard().is_lost()),
+            Request::Assembled { .. } => unable_response("a transfer cannot stand for another one"),
+            Request::HasLostVote => Response::HasLostVote(self.vote_guard().has_lost_vote()),
             Request::Status => Response::Status(Box::new(self.status())),
 
             // Elections, proposals and reads require that both nodes have the same generation.
@@ -171,15 +179,15 @@ impl Inner {
             | Request::Contact
                 if generation > own_generation =>
             {
-                unable("this node does not know of that generation yet")
+                unable_response("this node does not know of that generation yet")
             }
             Request::Vote { .. } if !self.vote_guard().may_vote() => {
-                unable("this node may have voted, and does not know for whom")
+                unable_response("this node may have voted, and does not know for whom")
             }
-            Request::Vote { ballot, last } if names_sender(ballot) => {
+            Request::Vote { ballot, last } if is_senders_ballot(ballot) => {
                 self.handle_vote(ballot, last).await
             }
-            Request::Vote { .. } => unable("nobody stands for somebody else"),
+            Request::Vote { .. } => unable_response("nobody stands for somebody else"),
             Request::PreVoteCheck { last } => self.handle_pre_vote(last),
             Request::Propose(command) => self.handle_proposal(from, &command.0).await,
             Request::ReadIndex => self.handle_read_index().await,
@@ -192,14 +200,14 @@ impl Inner {
         if is_stored {
             Response::Ack
         } else {
-            unable("this request is too large")
+            unable_response("this request is too large")
         }
     }
 
-    /// Grants a pre-vote if this node may vote, the candidate's log is at least as new as its own,
-    /// and it has no live leader.
-    fn handle_pre_vote(&self, last: Option<EntryId>) -> Response {
-        let would_vote = self.vote_guard().may_vote() && last >= self.last();
+    /// Grants a pre-vote if this node may vote, has no live leader, and its log is not newer than
+    /// the candidate's.
+    fn handle_pre_vote(&self, candidate_last_entry: Option<EntryId>) -> Response {
+        let would_vote = self.vote_guard().may_vote() && candidate_last_entry >= self.last_entry();
         Response::PreVoteGranted(would_vote && !self.has_live_leader())
     }
 
@@ -208,7 +216,8 @@ impl Inner {
         from: NodeId,
         command: &[u8],
     ) -> Response {
-        // A removed node keeps its connection until it has lost its vote.
+        // A removed node can still send requests, because it stays connected until it is no longer
+        // a voter.
         if self.view.borrow().state.is_gone(from) {
             return Response::Proposed(Proposed::Unavailable(
                 "this node is no member any more".to_owned(),
@@ -220,19 +229,20 @@ impl Inner {
                 Proposed::Unavailable("a node speaks for itself only".to_owned()),
             ),
             Ok(command) => Response::Proposed(self.propose_forwarded(command).await),
-            Err(_) => unable("this is no command that is known here"),
+            Err(_) => unable_response("this is no command that is known here"),
         }
     }
 
     async fn handle_read_index(&self) -> Response {
         match self.read_index(time::mono() + CONTROL_TIMEOUT).await {
             Ok(next) => Response::ReadIndex(next),
-            Err(_) => unable("no majority confirms that this node leads"),
+            Err(_) => unable_response("no majority confirms that this node leads"),
         }
     }
 
     fn handle_contact(&self) -> Response {
-        // Read the commit index first, because the contact age does not cover later commits.
+        // Read the commit index before the contact age. That age does not vouch for entries that
+        // are committed after it was measured.
         let next = index_after(self.log.committed());
 
         if self.leader_ballot().is_some()
@@ -243,7 +253,7 @@ impl Inner {
                 next,
             }
         } else {
-            unable("this node does not lead")
+            unable_response("this node does not lead")
         }
     }
 
@@ -282,7 +292,7 @@ impl Inner {
             Ok(response) => {
                 if response.vote_granted {
                     self.election_timer()
-                        .voted(Uptime::now().as_millis(), random_u64());
+                        .record_vote(Uptime::now().as_millis(), random_u64());
                 }
 
                 Response::Vote {
@@ -291,30 +301,30 @@ impl Inner {
                     last: response.last_log_id.map(Into::into),
                 }
             }
-            Err(error) => unable(error),
+            Err(error) => unable_response(error),
         }
     }
 
     async fn handle_append(
         &self,
         ballot: Ballot,
-        before: Option<EntryId>,
+        previous_entry: Option<EntryId>,
         entries: Vec<LogEntry>,
         committed: Option<EntryId>,
     ) -> Response {
-        if !are_consecutive(before, &entries) {
-            return unable("these entries do not follow on each other");
+        if !are_consecutive(previous_entry, &entries) {
+            return unable_response("these entries do not follow on each other");
         }
         let entries: Option<Vec<_>> = entries.into_iter().map(LogEntry::into_raft_entry).collect();
         let Some(entries) = entries else {
-            return unable("an entry names no group");
+            return unable_response("an entry names no group");
         };
 
         self.reset_election_timer(ballot);
 
         let request = AppendEntriesRequest {
             vote: ballot.into(),
-            prev_log_id: before.map(Into::into),
+            prev_log_id: previous_entry.map(Into::into),
             entries,
             leader_commit: committed.map(Into::into),
         };
@@ -322,8 +332,8 @@ impl Inner {
             Ok(AppendEntriesResponse::Success) => Appended::All,
             Ok(AppendEntriesResponse::PartialSuccess(upto)) => Appended::UpTo(upto.map(Into::into)),
             Ok(AppendEntriesResponse::Conflict) => Appended::Conflict,
-            Ok(AppendEntriesResponse::HigherVote(vote)) => Appended::Higher(vote.into()),
-            Err(error) => return unable(error),
+            Ok(AppendEntriesResponse::HigherVote(vote)) => Appended::HigherVote(vote.into()),
+            Err(error) => return unable_response(error),
         })
     }
 
@@ -334,14 +344,14 @@ impl Inner {
         membership: MembershipEntry,
         offset: u64,
         bytes: Blob,
-        done: bool,
+        is_last_chunk: bool,
     ) -> Response {
         let end = offset.saturating_add(bytes.0.len() as u64);
         if end > CONTROL_STATE_BYTES_MAX as u64 {
-            return unable("this snapshot is larger than a control state may be");
+            return unable_response("this snapshot is larger than a control state may be");
         }
         let Some(meta) = chunk_meta(last, &membership) else {
-            return unable("this snapshot names no group");
+            return unable_response("this snapshot names no group");
         };
 
         self.reset_election_timer(ballot);
@@ -351,18 +361,19 @@ impl Inner {
             meta,
             offset,
             data: bytes.0.to_vec(),
-            done,
+            done: is_last_chunk,
         };
         match self.raft.install_snapshot(request).await {
-            Ok(response) => Response::Piece(response.vote.into()),
+            Ok(response) => Response::SnapshotChunk(response.vote.into()),
             Err(RaftError::APIError(InstallSnapshotError::SnapshotMismatch(_))) => {
-                Response::PieceFromStart
+                Response::ResendSnapshot
             }
-            Err(RaftError::Fatal(error)) => unable(error),
+            Err(RaftError::Fatal(error)) => unable_response(error),
         }
     }
 
-    /// Requests a read index from the leader, which first has a majority confirm its leadership.
+    /// Requests a read index from the leader, which responds only after a majority has confirmed
+    /// its leadership.
     pub(super) async fn request_read_index(
         &self,
         leader: NodeId,

@@ -12,15 +12,15 @@ use ringfort_base::id::NodeId;
 use ringfort_base::time;
 use ringfort_proto::control::State;
 use ringfort_proto::control::voters;
-use ringfort_proto::control::voters::{Candidate, MajorityAtRisk, Present, VoterChange};
+use ringfort_proto::control::voters::{Candidate, GroupMembership, MajorityAtRisk, VoterChange};
 
 /// How long to wait for one membership change before planning again.
 const CONTROL_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The most entries that a learner may lack and still become a voter. This allows for entries in
-/// flight.
+/// The maximum number of entries that a learner may lag behind and still become a voter. This
+/// allows for entries in flight.
 const CONTROL_LEARNER_LAG_MAX: u64 = 16;
 
-/// Why a membership change was not confirmed. It may still commit.
+/// Why a membership change was not confirmed. The change may still commit.
 #[derive(Debug, thiserror::Error)]
 pub enum ReconcileError {
     #[error("this node no longer leads")]
@@ -40,16 +40,19 @@ impl Group {
     pub async fn reconcile(
         &self,
         members: &BTreeMap<NodeId, Candidate>,
-        live: &BTreeSet<NodeId>,
+        live_nodes: &BTreeSet<NodeId>,
     ) -> Result<Option<VoterChange>, ReconcileError> {
-        let down_ms = self.0.track_downtime(members, live);
+        let downtime_ms = self.0.track_downtime(members, live_nodes);
         if self.0.leader_ballot().is_none() {
             return Ok(None);
         }
 
-        let Some(change) =
-            voters::next_change(members, &down_ms, &self.0.current_membership(), self.0.me)
-        else {
+        let Some(change) = voters::next_change(
+            members,
+            &downtime_ms,
+            &self.0.current_membership(),
+            self.0.me,
+        ) else {
             return Ok(None);
         };
 
@@ -64,21 +67,21 @@ impl Group {
         }
     }
 
-    /// Checks that the control group allows removing a node.
+    /// Checks that removing `node` does not put the control group's majority at risk.
     pub fn may_remove(
         &self,
         state: &State,
         node: NodeId,
-        live: &BTreeSet<NodeId>,
+        live_nodes: &BTreeSet<NodeId>,
     ) -> Result<(), MajorityAtRisk> {
         let voters: BTreeSet<_> = self.voters().into_iter().collect();
-        let down = voters
+        let down_voters = voters
             .iter()
-            .filter(|voter| **voter != self.0.me && !live.contains(voter))
+            .filter(|voter| **voter != self.0.me && !live_nodes.contains(voter))
             .copied()
             .collect();
 
-        voters::may_remove(state, node, &voters, &down)
+        voters::may_remove(state, node, &voters, &down_voters)
     }
 }
 
@@ -87,25 +90,26 @@ impl Inner {
     fn track_downtime(
         &self,
         members: &BTreeMap<NodeId, Candidate>,
-        live: &BTreeSet<NodeId>,
+        live_nodes: &BTreeSet<NodeId>,
     ) -> BTreeMap<NodeId, u64> {
         let now = time::mono();
-        let mut down = self.down_since.lock();
+        let mut down_since = self.down_since.lock();
 
-        let is_down = |node: &NodeId| *node != self.me && !live.contains(node);
-        down.retain(|node, _| members.contains_key(node) && is_down(node));
+        let is_down = |node: &NodeId| *node != self.me && !live_nodes.contains(node);
+        down_since.retain(|node, _| members.contains_key(node) && is_down(node));
         for node in members.keys().filter(|node| is_down(node)) {
-            down.entry(*node).or_insert(now);
+            down_since.entry(*node).or_insert(now);
         }
 
-        let ms = |since| time::millis(now.saturating_duration_since(since));
-        down.iter()
-            .map(|(node, since)| (*node, ms(*since)))
+        let elapsed_ms = |since| time::millis(now.saturating_duration_since(since));
+        down_since
+            .iter()
+            .map(|(node, since)| (*node, elapsed_ms(*since)))
             .collect()
     }
 
     /// Returns the current voters and learners, and the learners that have caught up.
-    fn current_membership(&self) -> Present {
+    fn current_membership(&self) -> GroupMembership {
         let metrics = self.metrics();
         let members = self.members();
 
@@ -115,12 +119,12 @@ impl Inner {
             .saturating_sub(CONTROL_LEARNER_LAG_MAX);
         let replication = metrics.replication.unwrap_or_default();
         let is_caught_up = |node: &u64| match replication.get(node) {
-            Some(Some(last)) => last.index >= caught_up_index,
+            Some(Some(last_matched)) => last_matched.index >= caught_up_index,
             Some(None) | None => false,
         };
 
-        Present {
-            voters: members.nodes(),
+        GroupMembership {
+            voters: members.voter_sets(),
             caught_up: members
                 .learners
                 .iter()

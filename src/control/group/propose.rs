@@ -37,7 +37,7 @@ impl Consensus for Group {
 
     fn view(&self) -> (u64, Arc<State>) {
         let view = self.0.view.borrow();
-        (view.next, Arc::clone(&view.state))
+        (view.next_index, Arc::clone(&view.state))
     }
 
     fn state(&self) -> Arc<State> {
@@ -50,14 +50,14 @@ impl Consensus for Group {
 }
 
 impl Group {
-    /// Waits until this node has everything that was acked anywhere before the call. Fails with
-    /// `Unavailable` if no leader with a majority gives a read index, or this node does not reach
-    /// it in time.
+    /// Waits until this node has applied every command that any node acknowledged before the call.
+    /// Fails with `Unavailable` if no leader with a majority gives a read index, or this node does
+    /// not apply the entries before that index in time.
     pub async fn catch_up(&self) -> Result<(), ProposeError> {
         let inner = &self.0;
         let unavailable = ProposeError::unavailable;
 
-        let next = match inner.leader() {
+        let next_index = match inner.leader() {
             Some(leader) if leader == inner.me.0 => inner
                 .read_index(time::mono() + CONTROL_TIMEOUT)
                 .await
@@ -65,14 +65,17 @@ impl Group {
             Some(_) | None if !inner.has_live_leader() => return Err(unavailable(NO_LEADER)),
             None => return Err(unavailable(NO_LEADER)),
             Some(leader) => {
-                let next = inner
+                let next_index = inner
                     .request_read_index(NodeId(leader), CONTROL_TIMEOUT)
                     .await;
-                next.ok_or_else(|| unavailable("its leader does not answer"))?
+                next_index.ok_or_else(|| unavailable("its leader does not answer"))?
             }
         };
 
-        if inner.wait_until_applied(next, CONTROL_COMMIT_WAIT).await {
+        if inner
+            .wait_until_applied(next_index, CONTROL_COMMIT_WAIT)
+            .await
+        {
             Ok(())
         } else {
             Err(unavailable("this node's copy is behind"))
@@ -83,10 +86,10 @@ impl Group {
 // These reasons complete the message of `ProposeError::Unavailable`, so "it" is the control group.
 const NO_LEADER: &str = "it has no leader";
 const NO_MAJORITY: &str = "no majority of its voters answers";
-const TOO_MANY: &str = "too many changes are under way";
-const TOO_LARGE: &str = "this change is too large";
+const TOO_MANY_PROPOSALS: &str = "too many changes are under way";
+const COMMAND_TOO_LARGE: &str = "this change is too large";
 const SLOW_DISK: &str = "the disk of its leader does not answer";
-const STOPPING: &str = "its leader is stopping";
+const LEADER_STOPPING: &str = "its leader is stopping";
 
 fn unavailable(reason: &str) -> Proposed {
     Proposed::Unavailable(reason.to_owned())
@@ -96,13 +99,14 @@ fn time_left(deadline: Instant) -> Duration {
     deadline.saturating_duration_since(time::mono())
 }
 
-/// Held from the leader's check of a command until its commit.
+/// The lock on the resource that a command changes. The leader holds it from the validation of the
+/// command until the commit.
 #[expect(dead_code, reason = "the guards are only dropped")]
-enum ProposalTurn<'g> {
+enum ResourceGuard<'g> {
     Exclusive(RwLockWriteGuard<'g, ()>),
     Shared(RwLockReadGuard<'g, ()>),
-    /// The command changes no definition.
-    Unordered,
+    /// The command cannot conflict with a conditional command.
+    NotNeeded,
 }
 
 impl Inner {
@@ -111,12 +115,12 @@ impl Inner {
     async fn propose(self: Arc<Self>, command: Command) -> Result<Applied, ProposeError> {
         let deadline = time::mono() + CONTROL_TIMEOUT;
         let Ok(_permit) = Arc::clone(&self.proposal_permits).try_acquire_owned() else {
-            return Err(ProposeError::unavailable(TOO_MANY));
+            return Err(ProposeError::unavailable(TOO_MANY_PROPOSALS));
         };
 
-        let bytes = codec::seal(0, b"", &command).len();
-        if bytes > CONTROL_COMMAND_BYTES_MAX {
-            return Err(ProposeError::unavailable(TOO_LARGE));
+        let command_bytes = codec::seal(0, b"", &command).len();
+        if command_bytes > CONTROL_COMMAND_BYTES_MAX {
+            return Err(ProposeError::unavailable(COMMAND_TOO_LARGE));
         }
 
         loop {
@@ -133,7 +137,9 @@ impl Inner {
 
             match proposed {
                 Proposed::Done { applied, next }
-                    if self.wait_until_applied(next, self.commit_wait(bytes)).await =>
+                    if self
+                        .wait_until_applied(next, self.commit_timeout(command_bytes))
+                        .await =>
                 {
                     return Ok(applied);
                 }
@@ -155,11 +161,11 @@ impl Inner {
         }
     }
 
-    /// Waits for a new leader, but only briefly, because the old one may become reachable again.
-    async fn wait_for_new_leader(&self, previous: Option<u64>, deadline: Instant) {
+    /// Waits for a new leader, but only briefly, because the old leader may become reachable again.
+    async fn wait_for_new_leader(&self, previous_leader: Option<u64>, deadline: Instant) {
         let mut metrics = self.raft.metrics();
         let new_leader = metrics.wait_for(|metrics| {
-            metrics.current_leader.is_some() && metrics.current_leader != previous
+            metrics.current_leader.is_some() && metrics.current_leader != previous_leader
         });
         let _changed_or_elapsed =
             timeout(CONTROL_HEARTBEAT.min(time_left(deadline)), new_leader).await;
@@ -168,7 +174,7 @@ impl Inner {
     /// Sends a command to the leader. Without a response, the result is `Unknown`.
     async fn forward(&self, leader: u64, command: Command, deadline: Instant) -> Proposed {
         let bytes = command.to_bytes();
-        let response_timeout = time_left(deadline) + self.commit_wait(bytes.len());
+        let response_timeout = time_left(deadline) + self.commit_timeout(bytes.len());
         let request = Request::Propose(Blob(bytes.into()));
 
         match self
@@ -178,7 +184,7 @@ impl Inner {
         {
             Ok(Response::Proposed(proposed)) => proposed,
             Ok(Response::Unable(reason)) => Proposed::Unavailable(reason),
-            Ok(Response::Over) => {
+            Ok(Response::OutdatedGeneration) => {
                 unavailable("it went on without this node, which must join again")
             }
             Err(LaneError::NotSent) => Proposed::NotLeader,
@@ -186,10 +192,11 @@ impl Inner {
         }
     }
 
-    /// Handles a forwarded command as the leader. It continues even if the sender stops waiting.
+    /// Handles a forwarded command as the leader. The proposal continues even if the sender stops
+    /// waiting.
     pub(super) async fn propose_forwarded(self: &Arc<Self>, command: Command) -> Proposed {
         let Ok(permit) = Arc::clone(&self.proposal_permits).try_acquire_owned() else {
-            return unavailable(TOO_MANY);
+            return unavailable(TOO_MANY_PROPOSALS);
         };
 
         let inner = Arc::clone(self);
@@ -202,54 +209,58 @@ impl Inner {
         task.await.unwrap_or(Proposed::Unknown)
     }
 
-    /// Lets a conditional command wait until no other change of its resource is under way. The
-    /// leader's check then decides its condition, so a command that has lost a race is not logged.
-    /// A repair relies on that, because it cannot check conditions after a lost entry.
-    async fn wait_for_turn(
+    /// Locks the resource that `command` changes, or returns `None` at the deadline. A conditional
+    /// command waits until no other change of its resource is in progress. The leader's validation
+    /// then decides the condition, so a command that has lost a race is not logged. The repair of a
+    /// damaged log relies on this, because it cannot check conditions after a lost entry.
+    async fn lock_resource(
         &self,
         command: &Command,
         deadline: Instant,
-    ) -> Option<ProposalTurn<'_>> {
+    ) -> Option<ResourceGuard<'_>> {
         let Some(key) = command.conflict_key() else {
-            return Some(ProposalTurn::Unordered);
+            return Some(ResourceGuard::NotNeeded);
         };
-        // There is a lock for each value of a byte.
+        // One byte of the hash selects one of the 256 locks.
         let [byte, ..] = checksum::sha256_u64(&[key.as_bytes()]).to_le_bytes();
-        let lock = self.turns.get(usize::from(byte))?;
+        let lock = self.conflict_locks.get(usize::from(byte))?;
 
         if command.is_conditional() {
             let guard = timeout(time_left(deadline), lock.write()).await.ok()?;
 
-            // A command whose commit has timed out is in the log, and no longer holds the lock.
-            let next = index_after(self.last());
-            let is_applied = self.wait_until_applied(next, time_left(deadline)).await;
-            is_applied.then_some(ProposalTurn::Exclusive(guard))
+            // Wait until the whole log is applied: a command whose commit has timed out no longer
+            // holds the lock, but may still take effect.
+            let next_index = index_after(self.last_entry());
+            let is_applied = self
+                .wait_until_applied(next_index, time_left(deadline))
+                .await;
+            is_applied.then_some(ResourceGuard::Exclusive(guard))
         } else {
             let guard = timeout(time_left(deadline), lock.read()).await.ok()?;
-            Some(ProposalTurn::Shared(guard))
+            Some(ResourceGuard::Shared(guard))
         }
     }
 
     /// Validates a command, appends it to the log and waits for its commit.
     async fn propose_as_leader(self: &Arc<Self>, command: Command, deadline: Instant) -> Proposed {
-        let bytes = codec::seal(0, b"", &command).len();
-        if bytes > CONTROL_COMMAND_BYTES_MAX {
-            return unavailable(TOO_LARGE);
+        let command_bytes = codec::seal(0, b"", &command).len();
+        if command_bytes > CONTROL_COMMAND_BYTES_MAX {
+            return unavailable(COMMAND_TOO_LARGE);
         }
 
         if let Err(failure) = self.confirm_leadership(deadline).await {
             return failure;
         }
-        let Some(_turn) = self.wait_for_turn(&command, deadline).await else {
-            return unavailable(TOO_MANY);
+        let Some(_resource_guard) = self.lock_resource(&command, deadline).await else {
+            return unavailable(TOO_MANY_PROPOSALS);
         };
 
         // Try the command on a clone first, so that a refusal or a no-op is not logged. The state
-        // includes everything acked, and the clone shares the parts that the command does not
-        // change.
+        // includes every acknowledged command, and the clone shares the parts that the command does
+        // not change.
         let (next, mut state) = {
             let view = self.view.borrow();
-            (view.next, State::clone(&view.state))
+            (view.next_index, State::clone(&view.state))
         };
         match state.apply(command.clone()) {
             Err(refused) => return Proposed::Refused(refused),
@@ -263,27 +274,31 @@ impl Inner {
         }
 
         // Reserve space first, because the log would retry an append on a full disk indefinitely.
-        match timeout(time_left(deadline), self.log.reserve_space(bytes)).await {
+        match timeout(time_left(deadline), self.log.reserve_space(command_bytes)).await {
             Ok(Some(true)) => {}
             Ok(Some(false)) => return Proposed::NoSpace,
-            Ok(None) => return unavailable(STOPPING),
+            Ok(None) => return unavailable(LEADER_STOPPING),
             Err(_elapsed) => return unavailable(SLOW_DISK),
         }
 
         // A leader begins its branch of the history before its first command. The command is not
         // logged if this fails.
-        if timeout(self.commit_wait(0), self.begin_branch()).await != Ok(true) {
-            return self.unconfirmed_failure();
+        if timeout(self.commit_timeout(0), self.begin_branch()).await != Ok(true) {
+            return self.unconfirmed_leadership_failure();
         }
 
-        let written = timeout(self.commit_wait(bytes), self.raft.client_write(command)).await;
+        let write_result = timeout(
+            self.commit_timeout(command_bytes),
+            self.raft.client_write(command),
+        )
+        .await;
         self.snapshot_if_due();
 
-        match written {
-            Ok(Ok(written)) => match written.data {
+        match write_result {
+            Ok(Ok(response)) => match response.data {
                 Some(Ok(applied)) => Proposed::Done {
                     applied,
-                    next: written.log_id.index + 1,
+                    next: response.log_id.index + 1,
                 },
                 Some(Err(refused)) => Proposed::Refused(refused),
                 None => Proposed::Unknown,
@@ -294,43 +309,47 @@ impl Inner {
         }
     }
 
-    /// How long a command of this size may take to be replicated, behind the uncommitted entries.
-    fn commit_wait(&self, bytes: usize) -> Duration {
-        CONTROL_COMMIT_WAIT + transfer_time(bytes + self.log.uncommitted_bytes())
+    /// How long a command of this size may take to commit, including the transfer of the
+    /// uncommitted entries before it.
+    fn commit_timeout(&self, command_bytes: usize) -> Duration {
+        CONTROL_COMMIT_WAIT + transfer_time(command_bytes + self.log.uncommitted_bytes())
     }
 
-    /// Waits until a majority confirms that this node leads, and it has applied everything
-    /// committed before.
+    /// Waits until a majority confirms that this node leads, and this node has applied all entries
+    /// that were committed until then.
     async fn confirm_leadership(&self, deadline: Instant) -> Result<(), Proposed> {
-        let next = self.read_index(deadline).await?;
-        if self.wait_until_applied(next, time_left(deadline)).await {
+        let next_index = self.read_index(deadline).await?;
+        if self
+            .wait_until_applied(next_index, time_left(deadline))
+            .await
+        {
             Ok(())
         } else {
-            Err(self.unconfirmed_failure())
+            Err(self.unconfirmed_leadership_failure())
         }
     }
 
-    /// Waits until a majority confirms that this node leads. Returns an index after all that was
-    /// committed before.
+    /// Waits until a majority confirms that this node leads. Returns the read index: every entry
+    /// that was committed before the call has a lower index.
     pub(super) async fn read_index(&self, deadline: Instant) -> Result<u64, Proposed> {
         let started_at = time::mono();
         while !time_left(deadline).is_zero() {
             let retry_at = time::mono() + CONTROL_HEARTBEAT;
             match timeout(time_left(deadline), self.raft.get_read_log_id()).await {
-                Ok(Ok((read, _))) => return Ok(read.map_or(0, |id| id.index + 1)),
+                Ok(Ok((read_log_id, _))) => return Ok(read_log_id.map_or(0, |id| id.index + 1)),
                 Ok(Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(_)))) => {
                     return Err(Proposed::NotLeader);
                 }
-                Ok(Err(RaftError::Fatal(_))) => return Err(unavailable(STOPPING)),
+                Ok(Err(RaftError::Fatal(_))) => return Err(unavailable(LEADER_STOPPING)),
                 Ok(Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(_)))) | Err(_) => {}
             }
 
             tokio::time::sleep(time_left(retry_at.min(deadline))).await;
-            if let Some(next) = self.read_index_confirmed_since(started_at) {
-                return Ok(next);
+            if let Some(next_index) = self.read_index_confirmed_since(started_at) {
+                return Ok(next_index);
             }
         }
-        Err(self.unconfirmed_failure())
+        Err(self.unconfirmed_leadership_failure())
     }
 
     /// Returns a read index if a majority has confirmed this leader since `started_at`. openraft
@@ -355,7 +374,7 @@ impl Inner {
     }
 
     /// Returns the failure for a leadership that was not confirmed in time, with the likely cause.
-    fn unconfirmed_failure(&self) -> Proposed {
+    fn unconfirmed_leadership_failure(&self) -> Proposed {
         unavailable(if self.log.stalled_for() >= CONTROL_HEARTBEAT {
             SLOW_DISK
         } else {

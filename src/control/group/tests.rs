@@ -1,4 +1,5 @@
-//! Several groups in one process, with real journals, over lanes that tests cut and freeze.
+//! A test harness that runs several Raft nodes in one process. They have real journals, and talk
+//! over a simulated network in which a test can cut links and freeze nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -40,38 +41,39 @@ mod pledges;
 mod repairs;
 mod slow_line;
 
-/// Far above what anything here takes on a slow machine.
+/// The timeout of every wait. It is generous even for a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What the lanes do now.
+/// The current faults of the simulated network.
 #[derive(Default)]
-struct Weather {
-    cut: BTreeSet<(u64, u64)>,
-    frozen: BTreeSet<u64>,
-    /// The node behind the slow line, and until when the line is busy towards it and from it.
-    slow: Option<(u64, [Instant; 2])>,
+struct NetworkFaults {
+    cut_links: BTreeSet<(u64, u64)>,
+    frozen_nodes: BTreeSet<u64>,
+    /// The node behind the slow link, and until when the link is busy in each direction: to the
+    /// node, then from it.
+    slow_link: Option<(u64, [Instant; 2])>,
 }
 
 #[derive(Default)]
 struct Net {
     nodes: Mutex<BTreeMap<u64, Group>>,
-    weather: Mutex<Weather>,
+    faults: Mutex<NetworkFaults>,
 }
 
 impl Net {
-    fn passes(&self, from: u64, to: u64) -> bool {
-        let weather = self.weather.lock();
-        !weather.cut.contains(&(from, to))
-            && !weather.frozen.contains(&from)
-            && !weather.frozen.contains(&to)
+    fn can_deliver(&self, from: u64, to: u64) -> bool {
+        let faults = self.faults.lock();
+        !faults.cut_links.contains(&(from, to))
+            && !faults.frozen_nodes.contains(&from)
+            && !faults.frozen_nodes.contains(&to)
     }
 
-    /// When a message that is sent now arrives. The slow line has 1 Mbit/s, a round trip of 300 ms
-    /// and an endless queue.
-    fn arrival(&self, from: u64, to: u64, bytes: usize) -> Option<Instant> {
-        let mut weather = self.weather.lock();
-        let (node, busy_until) = weather
-            .slow
+    /// When a message that is sent now arrives. The slow link has 1 Mbit/s, a round trip of 300 ms
+    /// and an unbounded queue. `None` means no delay.
+    fn arrival_time(&self, from: u64, to: u64, bytes: usize) -> Option<Instant> {
+        let mut faults = self.faults.lock();
+        let (node, busy_until) = faults
+            .slow_link
             .as_mut()
             .filter(|(node, _)| [from, to].contains(node))?;
         let busy_until = &mut busy_until[usize::from(from == *node)];
@@ -79,9 +81,9 @@ impl Net {
         Some(*busy_until + Duration::from_millis(150))
     }
 
-    async fn carry(&self, from: u64, to: u64, bytes: usize) {
-        if let Some(arrival) = self.arrival(from, to, bytes) {
-            tokio::time::sleep_until(arrival.into()).await;
+    async fn wait_for_arrival(&self, from: u64, to: u64, bytes: usize) {
+        if let Some(arrival_time) = self.arrival_time(from, to, bytes) {
+            tokio::time::sleep_until(arrival_time.into()).await;
         }
     }
 
@@ -96,41 +98,42 @@ struct Lane {
 }
 
 impl RaftLane for Lane {
-    fn call(&self, to: NodeId, body: Vec<u8>, _within: Duration) -> Call<'_> {
+    fn call(&self, to: NodeId, body: Vec<u8>, _timeout: Duration) -> Call<'_> {
         Box::pin(async move {
-            if !self.net.passes(self.me, to.0) {
-                // Lost: whoever asked waits in vain.
+            if !self.net.can_deliver(self.me, to.0) {
+                // The request is lost, so the caller waits until its timeout.
                 std::future::pending::<()>().await;
             }
             let Some(group) = self.net.node(to.0) else {
                 return Err(LaneError::NotSent);
             };
             let from = NodeId(self.me);
-            // In the other process: it goes on also where nobody waits for it.
+            // Handle the request in its own task. Like a real peer, the task continues if the
+            // caller stops waiting.
             let net = Arc::clone(&self.net);
             let exchange = async move {
-                net.carry(from.0, to.0, body.len()).await;
-                let answer = group.handle(from, body).await;
-                net.carry(to.0, from.0, answer.len()).await;
-                answer
+                net.wait_for_arrival(from.0, to.0, body.len()).await;
+                let response = group.handle(from, body).await;
+                net.wait_for_arrival(to.0, from.0, response.len()).await;
+                response
             };
-            let answer = spawn("control command", exchange).await.unwrap();
-            if !self.net.passes(to.0, self.me) {
+            let response = spawn("control command", exchange).await.unwrap();
+            if !self.net.can_deliver(to.0, self.me) {
                 std::future::pending::<()>().await;
             }
-            Ok(answer)
+            Ok(response)
         })
     }
 }
 
-/// Nodes 1, 2, ... with their directories.
+/// A test cluster, whose node ids count from 1.
 #[derive(Default)]
 struct Cluster {
     net: Arc<Net>,
     dirs: BTreeMap<u64, TempDir>,
 }
 
-fn cluster_identity(node: u64) -> recovery::JournalIdentity {
+fn journal_identity(node: u64) -> recovery::JournalIdentity {
     recovery::JournalIdentity {
         cluster: ClusterId(5),
         node: NodeId(node),
@@ -139,14 +142,14 @@ fn cluster_identity(node: u64) -> recovery::JournalIdentity {
     }
 }
 
-fn put(name: impl Into<String>) -> Command {
+fn put_bucket(name: impl Into<String>) -> Command {
     Command::PutBucket {
         name: name.into(),
         definition: Definition::default(),
     }
 }
 
-fn begin() -> Command {
+fn begin_cluster() -> Command {
     Command::Begin(control::ClusterIdentity {
         cluster: ClusterId(5),
         node: NodeId(1),
@@ -164,8 +167,9 @@ fn recovery(generation: u64, lost: &[u64]) -> Recovery {
     }
 }
 
-/// Enough for a snapshot, in one command of which nothing but its own bytes is left.
-fn many_columns(round: u32) -> Command {
+/// A large command that grows the log but not the state, because each round replaces the columns of
+/// the previous round.
+fn set_many_columns(round: u32) -> Command {
     let columns = (0..1500)
         .map(|i| format!("column {round} {i:040}"))
         .collect();
@@ -175,7 +179,7 @@ fn many_columns(round: u32) -> Command {
     }
 }
 
-fn remove(name: &str) -> Command {
+fn remove_bucket(name: &str) -> Command {
     Command::RemoveBucket { name: name.into() }
 }
 
@@ -222,25 +226,25 @@ fn leader_ballot(term: u64, node: u64) -> Ballot {
     }
 }
 
-fn append(ballot: Ballot, lines: Vec<LogEntry>) -> Request {
+fn append_request(ballot: Ballot, lines: Vec<LogEntry>) -> Request {
     Request::Append {
         ballot,
-        before: None,
-        lines,
+        previous_entry: None,
+        entries: lines,
         committed: None,
     }
 }
 
-/// Gives a group a request of its own generation from a peer.
-async fn ask(group: &Group, from: u64, request: Request) -> Response {
+/// Sends `request` to `group` as if from the node `from`, with the group's current generation.
+async fn send_request(group: &Group, from: u64, request: Request) -> Response {
     let body = request.seal(group.state().generation);
     let response = group.handle(NodeId(from), body).await;
-    ResponseFrame::unseal(&response).unwrap().answer
+    ResponseFrame::unseal(&response).unwrap().response
 }
 
-/// Opens node 1 without peers. It founds a group, unless `dir` has one.
+/// Opens node 1 without peers. The node creates a new group, unless `dir` already holds a group.
 async fn open_with(dir: &Path, on_poison: OnPoison) -> Group {
-    let mode = StartMode::Found(cluster_identity(1));
+    let mode = StartMode::Bootstrap(journal_identity(1));
     let opened = Group::open(dir, NodeId(1), mode, Arc::new(NoPeers), on_poison).await;
     opened.unwrap().0
 }
@@ -249,9 +253,9 @@ async fn open(dir: &Path) -> Group {
     open_with(dir, Box::new(|error: &_| panic!("{error}"))).await
 }
 
-/// Repairs node 1, whose data shows nothing about lost entries.
+/// Repairs the control directory of node 1, without any evidence about the lost entries.
 fn accept_loss(dir: &Path, aside: &Path) -> Vec<String> {
-    let identity = cluster_identity(1);
+    let identity = journal_identity(1);
     recover::accept_loss(dir, aside, NodeId(1), identity, &|| Ok(Default::default())).unwrap()
 }
 
@@ -270,36 +274,38 @@ fn copy_files(from: &Path, to: &Path) {
     }
 }
 
-/// Waits for a value.
-async fn eventually<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
+/// Polls `probe` until it returns a value. Panics with `description` after `TIMEOUT`.
+async fn eventually<T>(description: &str, mut probe: impl FnMut() -> Option<T>) -> T {
     let deadline = time::mono() + TIMEOUT;
     loop {
         if let Some(value) = probe() {
             return value;
         }
-        assert!(time::mono() < deadline, "never: {what}");
+        assert!(time::mono() < deadline, "never: {description}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
 impl Cluster {
-    /// One node alone, with its first command.
-    async fn of_one() -> Self {
+    /// Starts a single node, and commits `Command::Begin`.
+    async fn single_node() -> Self {
         let mut cluster = Self::default();
         let group = cluster
-            .start(1, StartMode::Found(cluster_identity(1)))
+            .start(1, StartMode::Bootstrap(journal_identity(1)))
             .await;
-        group.propose(begin()).await.unwrap();
+        group.propose(begin_cluster()).await.unwrap();
         cluster
     }
 
-    /// This many voters.
-    async fn of(nodes: u64) -> Self {
-        let mut cluster = Self::of_one().await;
-        for node in 2..=nodes {
+    /// Starts a cluster of `node_count` nodes.
+    async fn with_nodes(node_count: u64) -> Self {
+        let mut cluster = Self::single_node().await;
+        for node in 2..=node_count {
             cluster.join(node).await;
         }
-        cluster.set_members(&(1..=nodes).collect::<Vec<_>>()).await;
+        cluster
+            .set_members(&(1..=node_count).collect::<Vec<_>>())
+            .await;
         cluster
     }
 
@@ -308,17 +314,17 @@ impl Cluster {
     }
 
     async fn start(&mut self, node: u64, mode: StartMode) -> Group {
-        self.start_with(node, mode, VoteGuard::Kept).await
+        self.start_with(node, mode, VoteGuard::Unrestricted).await
     }
 
     async fn join(&mut self, node: u64) -> Group {
-        let mode = StartMode::Join(cluster_identity(node));
+        let mode = StartMode::Join(journal_identity(node));
         self.start(node, mode).await
     }
 
     async fn start_with(&mut self, node: u64, mode: StartMode, vote_guard: VoteGuard) -> Group {
-        if let std::collections::btree_map::Entry::Vacant(place) = self.dirs.entry(node) {
-            let dir = place.insert(tempfile::tempdir().unwrap());
+        if let std::collections::btree_map::Entry::Vacant(vacant_entry) = self.dirs.entry(node) {
+            let dir = vacant_entry.insert(tempfile::tempdir().unwrap());
             std::fs::create_dir(dir.path().join("control")).unwrap();
         }
         let lane = Arc::new(Lane {
@@ -342,73 +348,79 @@ impl Cluster {
         self.node(node).propose(command).await.unwrap();
     }
 
-    fn all(&self) -> Vec<Group> {
+    fn running_nodes(&self) -> Vec<Group> {
         self.net.nodes.lock().values().cloned().collect()
     }
 
-    /// As a process that is killed: its journal is not closed. What it had written is there for the
-    /// next life.
+    /// Simulates a killed process: the journal is not closed, and the next start finds all that was
+    /// written.
     async fn kill(&mut self, node: u64) {
         let group = self.net.nodes.lock().remove(&node).unwrap();
         group.0.stop();
         group.0.raft.shutdown().await.unwrap();
-        group.0.writer.close();
-        let old = self.dir(node);
-        let copy = self.dirs[&node].path().join("copy");
-        copy_files(&old, &copy);
+        group.0.snapshot_writer.close();
+        let control_dir = self.dir(node);
+        let crash_image = self.dirs[&node].path().join("copy");
+        copy_files(&control_dir, &crash_image);
         group.0.log.close();
-        std::fs::remove_dir_all(&old).unwrap();
-        std::fs::rename(copy, old).unwrap();
+        std::fs::remove_dir_all(&control_dir).unwrap();
+        std::fs::rename(crash_image, control_dir).unwrap();
     }
 
     async fn restart(&mut self, node: u64) -> Group {
         self.kill(node).await;
-        self.start(node, StartMode::Known).await
+        self.start(node, StartMode::Existing).await
     }
 
-    /// The one that all who run take for the leader.
+    /// Waits until all running nodes agree on a leader, and returns its id.
     async fn leader(&self) -> u64 {
-        let among: Vec<_> = self.all();
-        eventually("a leader", || agreed(&among)).await
+        let groups: Vec<_> = self.running_nodes();
+        eventually("a leader", || agreed_leader(&groups)).await
     }
 
-    /// Makes the leader arrange the group until nothing is left to do.
+    /// Reconciles the membership until every running node in `nodes` sees the expected number of
+    /// voters and learners.
     async fn set_members(&self, nodes: &[u64]) {
         let (members, live) = candidates(nodes);
-        let voters = if nodes.len() < 3 { 1 } else { 3 };
+        let voter_count = if nodes.len() < 3 { 1 } else { 3 };
         let deadline = time::mono() + TIMEOUT;
         loop {
-            for group in self.all() {
-                let _later = group.reconcile(&members, &live).await;
+            for group in self.running_nodes() {
+                let _result = group.reconcile(&members, &live).await;
             }
-            let membership = |group: &Group| {
-                let status = group.status().members;
-                let named = status
+            let has_final_membership = |group: &Group| {
+                let raft_members = group.status().members;
+                let member_count = raft_members
                     .voters
                     .iter()
                     .flatten()
-                    .chain(&status.learners)
+                    .chain(&raft_members.learners)
                     .count();
-                status.voters.len() == 1 && status.voters[0].len() == voters && named == nodes.len()
+                raft_members.voters.len() == 1
+                    && raft_members.voters[0].len() == voter_count
+                    && member_count == nodes.len()
             };
-            let running: Vec<_> = nodes
+            let running_groups: Vec<_> = nodes
                 .iter()
                 .filter_map(|node| self.net.node(*node))
                 .collect();
-            if running.iter().all(membership) {
+            if running_groups.iter().all(has_final_membership) {
                 return;
             }
             assert!(
                 time::mono() < deadline,
                 "never seated: {:?}",
-                self.all().iter().map(Group::status).collect::<Vec<_>>()
+                self.running_nodes()
+                    .iter()
+                    .map(Group::status)
+                    .collect::<Vec<_>>()
             );
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
 
     fn cut(&self, from: u64, to: u64) {
-        self.net.weather.lock().cut.insert((from, to));
+        self.net.faults.lock().cut_links.insert((from, to));
     }
 
     fn isolate(&self, node: u64) {
@@ -419,11 +431,11 @@ impl Cluster {
     }
 
     fn freeze(&self, node: u64) {
-        self.net.weather.lock().frozen.insert(node);
+        self.net.faults.lock().frozen_nodes.insert(node);
     }
 
     fn slow_down(&self, node: u64) {
-        self.net.weather.lock().slow = Some((node, [time::mono(); 2]));
+        self.net.faults.lock().slow_link = Some((node, [time::mono(); 2]));
     }
 
     async fn raise_level(&self) {
@@ -432,40 +444,52 @@ impl Cluster {
     }
 
     fn heal(&self) {
-        *self.net.weather.lock() = Weather::default();
+        *self.net.faults.lock() = NetworkFaults::default();
     }
 
-    /// The state that all who run come to.
-    async fn agree(&self) -> Arc<State> {
-        let among = self.all();
+    /// Waits until all running nodes have applied the same entries, and returns their common state.
+    async fn converged_state(&self) -> Arc<State> {
+        let groups = self.running_nodes();
         eventually("one state", || {
-            let views: Vec<_> = among
+            let views: Vec<_> = groups
                 .iter()
                 .map(|group| group.watch().borrow().clone())
                 .collect();
-            let last = among
+            let last_entries = groups
                 .iter()
-                .map(|group| group.0.last())
+                .map(|group| group.0.last_entry())
                 .collect::<BTreeSet<_>>();
-            let same = views.windows(2).all(|two| two[0].next == two[1].next) && last.len() == 1;
-            let whole =
-                last.first().copied().flatten().map(|id| id.index + 1) == Some(views[0].next);
-            (same && whole && agreed(&among).is_some()).then(|| Arc::clone(&views[0].state))
+            let are_in_sync = views
+                .windows(2)
+                .all(|pair| pair[0].next_index == pair[1].next_index)
+                && last_entries.len() == 1;
+            let is_fully_applied = last_entries
+                .first()
+                .copied()
+                .flatten()
+                .map(|id| id.index + 1)
+                == Some(views[0].next_index);
+            (are_in_sync && is_fully_applied && agreed_leader(&groups).is_some())
+                .then(|| Arc::clone(&views[0].state))
         })
         .await;
-        let states: Vec<_> = among.iter().map(|group| group.state()).collect();
-        assert!(states.windows(2).all(|two| two[0] == two[1]), "they differ");
+        let states: Vec<_> = groups.iter().map(|group| group.state()).collect();
+        assert!(
+            states.windows(2).all(|pair| pair[0] == pair[1]),
+            "they differ"
+        );
         Arc::clone(&states[0])
     }
 
     fn close(&self) {
-        for group in self.all() {
+        for group in self.running_nodes() {
             group.close();
         }
     }
 }
 
-/// These nodes as members, and as those that are up.
+/// The arguments of `Group::reconcile` for a cluster in which `nodes` are the members, and all are
+/// live.
 fn candidates(nodes: &[u64]) -> (BTreeMap<NodeId, Candidate>, BTreeSet<NodeId>) {
     let ids = nodes.iter().copied().map(NodeId);
     (
@@ -476,21 +500,21 @@ fn candidates(nodes: &[u64]) -> (BTreeMap<NodeId, Candidate>, BTreeSet<NodeId>) 
     )
 }
 
-fn agreed(among: &[Group]) -> Option<u64> {
-    let leaders: BTreeSet<_> = among.iter().map(Group::leader).collect();
+fn agreed_leader(groups: &[Group]) -> Option<u64> {
+    let leaders: BTreeSet<_> = groups.iter().map(Group::leader).collect();
     let leader = leaders
         .first()
         .copied()
         .flatten()
         .filter(|_| leaders.len() == 1)?;
-    let leads = |group: &Group| group.0.me == leader && group.0.leader_ballot().is_some();
-    among.iter().any(leads).then_some(leader.0)
+    let is_leader = |group: &Group| group.0.me == leader && group.0.leader_ballot().is_some();
+    groups.iter().any(is_leader).then_some(leader.0)
 }
 
-fn names(state: &State) -> Vec<&str> {
+fn bucket_names(state: &State) -> Vec<&str> {
     state.buckets.keys().map(String::as_str).collect()
 }
 
-fn is_refusal(outcome: &Result<Applied, ProposeError>) -> bool {
+fn is_unavailable(outcome: &Result<Applied, ProposeError>) -> bool {
     matches!(outcome, Err(ProposeError::Unavailable { .. }))
 }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use crate::group::divergence::COMPARE_INTERVAL;
-use crate::group::{Inner, raft_stopped};
+use crate::group::{Inner, raft_stopped_error};
 use crate::message::{Request, Response};
 use crate::random::random_u64;
 use crate::task::spawn;
@@ -18,11 +18,11 @@ use ringfort_base::tick;
 use ringfort_base::time::{self, Uptime};
 use ringfort_proto::control::election::ElectionAction;
 
-/// How often a node requests the leader's progress. Operator access needs a response at most two
-/// seconds old, so three may be lost.
+/// How often a node requests the leader's progress. Authorizing an operator needs a response that
+/// is at most two seconds old, so three responses in a row may be lost.
 const CONTROL_CONTACT_INTERVAL: Duration = Duration::from_millis(500);
-/// The tick interval while no election can be due sooner, and the leader is not waiting for a
-/// write.
+/// The tick interval of an idle node: a follower whose election timer cannot expire within it, or a
+/// leader that is not waiting for its disk.
 const CONTROL_TICK_IDLE: Duration = Duration::from_millis(250);
 /// The tick interval of a single node, which only needs to check for snapshots.
 const CONTROL_TICK_ALONE: Duration = Duration::from_millis(500);
@@ -36,7 +36,9 @@ pub async fn run(group: Weak<Inner>) {
             return;
         }
         if let Err(fatal) = group.raft.metrics().borrow().running_state.clone() {
-            group.poison.trigger(&raft_stopped(fatal));
+            group
+                .fatal_error_handler
+                .trigger(&raft_stopped_error(fatal));
             return;
         }
 
@@ -57,18 +59,19 @@ struct Ticker {
     compared_at: Option<Instant>,
 }
 
-/// Whether `interval` has passed since `last`. If so, `last` is set to the current time.
-fn is_due(last: &mut Option<Instant>, interval: Duration) -> bool {
+/// Whether `interval` has passed since `last_run_at`. If so, `last_run_at` is set to the current
+/// time.
+fn is_due(last_run_at: &mut Option<Instant>, interval: Duration) -> bool {
     let now = time::mono();
 
     // Allow half a tick of slack, because the last tick may have been late.
-    if let Some(last) = *last
-        && now.saturating_duration_since(last) + CONTROL_TICK / 2 < interval
+    if let Some(last_run_at) = *last_run_at
+        && now.saturating_duration_since(last_run_at) + CONTROL_TICK / 2 < interval
     {
         return false;
     }
 
-    *last = Some(now);
+    *last_run_at = Some(now);
     true
 }
 
@@ -149,15 +152,15 @@ impl Ticker {
         // Keep restarting the election timer, so that a deposed leader waits before it campaigns.
         group
             .election_timer()
-            .voted(Uptime::now().as_millis(), random_u64());
+            .record_vote(Uptime::now().as_millis(), random_u64());
 
         // openraft sends no heartbeats while it waits for the disk, so send them here.
         let stalled_for = group.log.stalled_for();
         if (CONTROL_HEARTBEAT..CONTROL_STALL_MAX).contains(&stalled_for)
             && is_due(&mut self.heartbeat_sent_at, CONTROL_HEARTBEAT)
         {
-            for to in members.other_voters(group.me) {
-                spawn_heartbeat(group, to, Request::StillLeads(ballot));
+            for peer in members.other_voters(group.me) {
+                spawn_heartbeat(group, peer, Request::SlowDiskHeartbeat(ballot));
             }
         }
 
@@ -173,17 +176,21 @@ impl Ticker {
 
 /// Advances the election timer, and starts a pre-vote or an election if one is due.
 fn tick_election_timer(group: &Arc<Inner>, members: &Members) {
-    let step =
-        group
-            .election_timer()
-            .tick(Uptime::now().as_millis(), &members.nodes(), random_u64());
+    let action = group.election_timer().tick(
+        Uptime::now().as_millis(),
+        &members.voter_sets(),
+        random_u64(),
+    );
 
-    match step {
+    match action {
         None => {}
         Some(ElectionAction::Elect) => start_election(group),
         Some(ElectionAction::SendPreVote { attempt }) => {
-            for to in members.other_voters(group.me) {
-                spawn("election", request_pre_vote(Arc::clone(group), to, attempt));
+            for peer in members.other_voters(group.me) {
+                spawn(
+                    "election",
+                    request_pre_vote(Arc::clone(group), peer, attempt),
+                );
             }
         }
     }
@@ -199,28 +206,30 @@ fn start_election(group: &Arc<Inner>) {
     });
 }
 
-/// Requests one voter's pre-vote, and starts the election if that completes a majority.
-async fn request_pre_vote(group: Arc<Inner>, to: NodeId, attempt: u64) {
-    let request = Request::PreVoteCheck { last: group.last() };
-    let response = group.link.send(to, request, CONTROL_LEASE).await;
+/// Requests one voter's pre-vote, and starts the election once a majority has granted it.
+async fn request_pre_vote(group: Arc<Inner>, peer: NodeId, attempt: u64) {
+    let request = Request::PreVoteCheck {
+        last: group.last_entry(),
+    };
+    let response = group.link.send(peer, request, CONTROL_LEASE).await;
 
     if matches!(response, Ok(Response::PreVoteGranted(true))) && group.vote_guard().may_vote() {
-        let voters = group.members().nodes();
-        let step = group.election_timer().handle_pre_vote_grant(
-            to,
+        let voters = group.members().voter_sets();
+        let action = group.election_timer().handle_pre_vote_grant(
+            peer,
             attempt,
             Uptime::now().as_millis(),
             &voters,
             random_u64(),
         );
-        if step == Some(ElectionAction::Elect) {
+        if action == Some(ElectionAction::Elect) {
             start_election(&group);
         }
     }
 }
 
-/// Requests the leader's last contact with a majority, and records it. The reported age is
-/// subtracted from the time of the request, so the contact time is a lower bound.
+/// Asks the leader when it last had contact with a majority, and records that time. The reported
+/// age is subtracted from the time of the request, so the contact time is a lower bound.
 async fn request_contact(group: Arc<Inner>, leader: u64) {
     let sent_at = time::mono();
     let response = group
@@ -240,15 +249,15 @@ async fn request_contact(group: Arc<Inner>, leader: u64) {
 
     // The contact counts only once this node has applied what the leader had committed.
     let mut contact = group.contact.lock();
-    let applied = group.next_to_apply();
-    if applied >= next {
+    let next_to_apply = group.next_to_apply();
+    if next_to_apply >= next {
         contact.confirmed_at = contact.confirmed_at.max(Some(contact_at));
     } else if contact
         .pending
-        .is_none_or(|(_, required)| required <= applied)
+        .is_none_or(|(_, required_index)| required_index <= next_to_apply)
     {
         // A pending contact is replaced only after it is confirmed. Otherwise a node that always
-        // lags slightly would never confirm one.
+        // lags slightly would never confirm any contact.
         let previous_at = contact.pending.map(|(previous_at, _)| previous_at);
         contact.confirmed_at = contact.confirmed_at.max(previous_at);
         contact.pending = Some((contact_at, next));
@@ -256,9 +265,9 @@ async fn request_contact(group: Arc<Inner>, leader: u64) {
 }
 
 /// Sends a heartbeat request in the background, and ignores the response.
-fn spawn_heartbeat(group: &Arc<Inner>, to: NodeId, request: Request) {
+fn spawn_heartbeat(group: &Arc<Inner>, peer: NodeId, request: Request) {
     let link = Arc::clone(&group.link);
     spawn("heartbeat", async move {
-        link.send(to, request, CONTROL_HEARTBEAT).await
+        link.send(peer, request, CONTROL_HEARTBEAT).await
     });
 }

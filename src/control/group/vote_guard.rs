@@ -18,7 +18,7 @@ impl Group {
         !self.0.members().is_sole_voter(self.0.me)
     }
 
-    /// The number of the last durable group of the control journal.
+    /// The number of the control journal's last durable group of records (the records of one sync).
     pub fn durable_group(&self) -> u64 {
         self.0.log.durable_group()
     }
@@ -33,7 +33,7 @@ impl Group {
 
     /// Returns the lowest term in which this node cannot have voted: one more than the highest term
     /// of all other voters. Returns `None` unless all of them respond.
-    pub async fn term_floor(&self, timeout: Duration) -> Option<u64> {
+    pub async fn lowest_safe_term(&self, timeout: Duration) -> Option<u64> {
         let (voters, statuses) = self.poll_voters(timeout).await;
         if !voters.iter().all(|node| statuses.contains_key(node)) {
             return None;
@@ -44,33 +44,36 @@ impl Group {
 
     /// Returns the other voters according to a peer whose log is newer than this node's, if such a
     /// peer responds.
-    pub async fn newer_voters(&self, timeout: Duration) -> Option<BTreeSet<NodeId>> {
+    pub async fn voters_from_newer_peer(&self, timeout: Duration) -> Option<BTreeSet<NodeId>> {
         let (voters, statuses) = self.poll_voters(timeout).await;
-        let has_newer_peer = statuses.values().any(|status| status.last > self.0.last());
+        let has_newer_peer = statuses
+            .values()
+            .any(|status| status.last > self.0.last_entry());
         has_newer_peer.then_some(voters)
     }
 
     /// Requests the status of the other voters. Returns the voters according to the peer with the
     /// newest log, and all responses.
     ///
-    /// This node's own list of voters may be outdated, and it must not wait for a voter that was
-    /// replaced.
+    /// The peer's list is used because this node's own may be outdated, and the node must not wait
+    /// for a voter that was replaced.
     async fn poll_voters(&self, timeout: Duration) -> (BTreeSet<NodeId>, BTreeMap<NodeId, Status>) {
         let mut statuses: BTreeMap<NodeId, Status> = BTreeMap::new();
         let mut voters = self.0.members().other_voters(self.0.me);
 
         loop {
-            let missing = voters
+            let voters_without_status = voters
                 .iter()
                 .copied()
                 .filter(|node| !statuses.contains_key(node));
             let request_status =
                 async |node| Some((node, self.status_of(node, timeout).await.ok()?));
-            let responses: Vec<(NodeId, Status)> = join_all(missing.map(request_status))
-                .await
-                .into_iter()
-                .flatten()
-                .collect();
+            let responses: Vec<(NodeId, Status)> =
+                join_all(voters_without_status.map(request_status))
+                    .await
+                    .into_iter()
+                    .flatten()
+                    .collect();
             if responses.is_empty() {
                 return (voters, statuses);
             }
@@ -89,27 +92,27 @@ impl Inner {
         *self.vote_guard.lock()
     }
 
-    fn set_vote_guard(&self, next: VoteGuard) {
-        let before = std::mem::replace(&mut *self.vote_guard.lock(), next);
-        if before != next {
+    fn set_vote_guard(&self, new_guard: VoteGuard) {
+        let old_guard = std::mem::replace(&mut *self.vote_guard.lock(), new_guard);
+        if old_guard != new_guard {
             tracing::info!(
-                ?before,
-                ?next,
+                before = ?old_guard,
+                next = ?new_guard,
                 "what this node may promise as a voter has changed"
             );
         }
     }
 
-    /// The lowest ballot that this node accepts while it catches up. It may have voted in any
+    /// The lowest ballot that this node accepts while it catches up. The node may have voted in any
     /// earlier term before it lost its data.
     pub(super) fn promised_ballot(&self) -> Option<Ballot> {
         match self.vote_guard() {
-            VoteGuard::CatchingUp { floor } => Some(Ballot {
+            VoteGuard::CatchingUp { safe_term: floor } => Some(Ballot {
                 term: floor,
                 node: self.me.0,
                 committed: false,
             }),
-            VoteGuard::Asking | VoteGuard::Broken | VoteGuard::Kept => None,
+            VoteGuard::Checking | VoteGuard::CollectingTerms | VoteGuard::Unrestricted => None,
         }
     }
 
@@ -117,7 +120,7 @@ impl Inner {
     pub(super) fn update_vote_guard(&self) {
         let vote_guard = self.vote_guard();
         if matches!(vote_guard, VoteGuard::CatchingUp { .. }) {
-            self.set_vote_guard(vote_guard.after(self.last().map(|id| id.term)));
+            self.set_vote_guard(vote_guard.after_append(self.last_entry().map(|id| id.term)));
         }
     }
 }

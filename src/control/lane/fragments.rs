@@ -17,18 +17,19 @@ use ringfort_base::time;
 
 /// The size of a fragment. A request up to this size is sent whole.
 pub const FRAGMENT_BYTES: usize = 8 * 1024;
-/// The most fragments in flight to one peer. At 1 Mbit/s they delay a heartbeat by 200 ms at most.
-const WINDOW: usize = 3;
-/// A whole window arrives within this time at 80 kbit/s.
+/// The maximum number of fragments in flight to one peer. At 1 Mbit/s they delay a heartbeat by 200
+/// ms at most.
+const FRAGMENTS_IN_FLIGHT_MAX: usize = 3;
+/// The timeout of a fragment. At 80 kbit/s, all fragments in flight arrive within this time.
 const FRAGMENT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The smallest transfer whose throughput is measured. The duration of a smaller one depends more
 /// on latency than on throughput.
-const MEASURED_BYTES_MIN: usize = 2 * WINDOW * FRAGMENT_BYTES;
+const MEASURED_BYTES_MIN: usize = 2 * FRAGMENTS_IN_FLIGHT_MAX * FRAGMENT_BYTES;
 /// How long a measured throughput stays valid. Large requests are rare, so a new measurement may
 /// not come soon.
 const THROUGHPUT_TTL: Duration = Duration::from_secs(600);
-/// The most transfers that are kept for each peer. A peer sends one at a time, but may begin the
-/// next before its [`Request::Assembled`] for the previous one has arrived.
+/// The maximum number of incoming transfers that are buffered for each peer. A peer sends one at a
+/// time, but may begin the next before its [`Request::Assembled`] for the previous one has arrived.
 const TRANSFERS_PER_PEER_MAX: usize = 4;
 
 /// The transfers to one peer.
@@ -41,7 +42,8 @@ pub struct OutgoingTransfers {
 }
 
 impl OutgoingTransfers {
-    /// Transfers a request, and returns the small request that makes the peer handle it.
+    /// Sends the request `body` in fragments. Returns an encoded [`Request::Assembled`], which the
+    /// caller must send so that the peer handles the request.
     pub async fn send(
         &self,
         lane: &dyn RaftLane,
@@ -52,7 +54,8 @@ impl OutgoingTransfers {
         let started_at = time::mono();
         let transfer = random_u64();
 
-        // The generation is 0 here, because the peer checks only that of the assembled request.
+        // The generation is 0 here, because the peer checks only the generation of the assembled
+        // request.
         let seal = |request: Request| request.seal(0);
 
         let fragments: Vec<Vec<u8>> = (0..)
@@ -69,12 +72,14 @@ impl OutgoingTransfers {
 
         let acks = stream::iter(fragments).map(|fragment| async move {
             match exchange(lane, to, fragment, FRAGMENT_TIMEOUT).await {
-                Ok(response) if response.answer == Response::Ack => Ok(()),
-                // The peer cannot have acted on a part of the request.
+                Ok(response) if response.response == Response::Ack => Ok(()),
+                // This counts as not sent, because a peer never acts on an incomplete request.
                 Ok(_) | Err(_) => Err(LaneError::NotSent),
             }
         });
-        acks.buffered(WINDOW).try_collect::<()>().await?;
+        acks.buffered(FRAGMENTS_IN_FLIGHT_MAX)
+            .try_collect::<()>()
+            .await?;
 
         if body.len() >= MEASURED_BYTES_MIN {
             let bytes_per_s = body.len() as u64 * 1000 / time::millis(started_at.elapsed()).max(1);
@@ -83,7 +88,7 @@ impl OutgoingTransfers {
         Ok(seal(Request::Assembled { transfer }))
     }
 
-    /// The bytes per second of the last measured transfer, if that was recent.
+    /// The last measured throughput in bytes per second, unless it is older than `THROUGHPUT_TTL`.
     pub fn throughput(&self) -> Option<u64> {
         match *self.throughput.lock() {
             Some((bytes_per_s, measured_at)) if measured_at.elapsed() < THROUGHPUT_TTL => {
@@ -98,7 +103,7 @@ impl OutgoingTransfers {
 #[derive(Default)]
 pub struct IncomingTransfers {
     transfers: BTreeMap<NodeId, VecDeque<Transfer>>,
-    last_fragment: Option<Instant>,
+    last_fragment_at: Option<Instant>,
 }
 
 struct Transfer {
@@ -108,41 +113,41 @@ struct Transfer {
 
 impl IncomingTransfers {
     /// Stores a fragment. Returns false if the request would be too large.
-    pub fn store(&mut self, from: NodeId, transfer: u64, offset: u32, fragment: &[u8]) -> bool {
+    pub fn store(&mut self, from: NodeId, transfer_id: u64, offset: u32, fragment: &[u8]) -> bool {
         let start = offset as usize;
         let end = start + fragment.len();
         if end > CONTROL_MESSAGE_BYTES_MAX {
             return false;
         }
 
-        let mut bytes = self.take(from, transfer).unwrap_or_default();
+        let mut bytes = self.take(from, transfer_id).unwrap_or_default();
         bytes.resize(bytes.len().max(end), 0);
         bytes.splice(start..end, fragment.iter().copied());
 
         // The most recently used transfer comes first, so the stalest one is evicted.
         let transfers = self.transfers.entry(from).or_default();
         transfers.push_front(Transfer {
-            id: transfer,
+            id: transfer_id,
             bytes,
         });
         transfers.truncate(TRANSFERS_PER_PEER_MAX);
-        self.last_fragment = Some(time::mono());
+        self.last_fragment_at = Some(time::mono());
         true
     }
 
     /// Whether a transfer is under way or has just ended.
     pub fn is_active(&self) -> bool {
-        self.last_fragment
+        self.last_fragment_at
             .is_some_and(|at| at.elapsed() < FRAGMENT_TIMEOUT)
     }
 
     /// Removes a transfer and returns its bytes. If a fragment is missing, the checksum of the
     /// request fails when it is decoded.
-    pub fn take(&mut self, from: NodeId, transfer: u64) -> Option<Vec<u8>> {
+    pub fn take(&mut self, from: NodeId, transfer_id: u64) -> Option<Vec<u8>> {
         let transfers = self.transfers.get_mut(&from)?;
         let position = transfers
             .iter()
-            .position(|pending| pending.id == transfer)?;
+            .position(|pending| pending.id == transfer_id)?;
         transfers.remove(position).map(|pending| pending.bytes)
     }
 }

@@ -36,7 +36,8 @@ use ringfort_base::time;
 /// maximum, because it measures the round trip.
 const APPEND_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 const APPEND_TIMEOUT_MAX: Duration = Duration::from_secs(4);
-/// The least timeout of an introduction. No round trip has been measured before the first one.
+/// The minimum timeout of [`Request::Introduce`]. It is a leader's first request, so no round trip
+/// may have been measured yet.
 const INTRODUCTION_TIMEOUT_MIN: Duration = Duration::from_millis(1500);
 
 /// Creates openraft's connections to other nodes.
@@ -46,8 +47,8 @@ pub struct Network(pub Arc<Link>);
 pub struct Peer {
     to: u64,
     link: Arc<Link>,
-    /// The last append that had entries. It is kept until openraft has received its response.
-    pending: Option<PendingAppend>,
+    /// The last append that had entries. It stays here until openraft has received the response.
+    pending_append: Option<PendingAppend>,
     /// A higher vote from a response. openraft may have stopped waiting for that response, so the
     /// next call reports the vote.
     higher_vote: Arc<Mutex<Option<Ballot>>>,
@@ -56,8 +57,8 @@ pub struct Peer {
 /// An append that runs in its own task. Dropping it aborts the task.
 struct PendingAppend {
     ballot: Ballot,
-    before: Option<EntryId>,
-    last: Option<EntryId>,
+    previous_entry: Option<EntryId>,
+    last_entry: Option<EntryId>,
     task: JoinHandle<Result<Response, LaneError>>,
 }
 
@@ -74,7 +75,7 @@ impl RaftNetworkFactory<Types> for Network {
         Peer {
             to: target,
             link: Arc::clone(&self.0),
-            pending: None,
+            pending_append: None,
             higher_vote: Arc::default(),
         }
     }
@@ -95,20 +96,20 @@ impl Link {
 
         let response = self.send(to, request, timeout).await?;
         if response == Response::NotIntroduced {
-            // The peer has restarted, or this node has not applied its announcement of a new
-            // release yet.
-            *self.peer(to).introduced.lock().await = None;
+            // The peer has restarted, or it was updated and this node has not yet applied the entry
+            // that announces the peer's new release.
+            *self.peer(to).introduced_ballot.lock().await = None;
             self.introduce(to, ballot).await?;
         }
         Ok(response)
     }
 
-    /// Sends this leader's lineage to the peer, unless the peer has accepted it under this ballot.
+    /// Sends this leader's history to the peer, unless the peer has accepted it under this ballot.
     async fn introduce(&self, to: NodeId, ballot: Ballot) -> Result<(), LaneError> {
         let peer = self.peer(to);
         let exchange = async {
-            let mut introduced = peer.introduced.lock().await;
-            if *introduced == Some(ballot) {
+            let mut introduced_ballot = peer.introduced_ballot.lock().await;
+            if *introduced_ballot == Some(ballot) {
                 return Ok(());
             }
 
@@ -119,14 +120,14 @@ impl Link {
             let timeout = self.append_timeout(to).max(INTRODUCTION_TIMEOUT_MIN);
             match self.send(to, request, timeout).await? {
                 // An older release does not know the request, and has no history.
-                Response::Ack | Response::Unable(_) => *introduced = Some(ballot),
+                Response::Ack | Response::Unable(_) => *introduced_ballot = Some(ballot),
                 _ => return Err(LaneError::NotSent),
             }
             Ok(())
         };
 
         // The timeout includes the wait for the lock, because heartbeats queue up behind an
-        // introduction.
+        // introduction in progress.
         tokio::time::timeout(APPEND_TIMEOUT_MAX, exchange)
             .await
             .unwrap_or(Err(LaneError::NotSent))
@@ -142,12 +143,12 @@ impl Link {
         &self,
         to: NodeId,
         ballot: Ballot,
-        before: Option<EntryId>,
+        previous_entry: Option<EntryId>,
         entries: Vec<LogEntry>,
         committed: Option<EntryId>,
     ) -> Result<Response, LaneError> {
         let is_heartbeat = entries.is_empty();
-        let last = entries.last().map(|entry| entry.id).or(before);
+        let last = entries.last().map(|entry| entry.id).or(previous_entry);
         let timeout = if is_heartbeat {
             APPEND_TIMEOUT_MAX
         } else {
@@ -157,8 +158,8 @@ impl Link {
         let sent_at = time::mono();
         let request = Request::Append {
             ballot,
-            before,
-            lines: entries,
+            previous_entry,
+            entries,
             committed,
         };
         let response = self.replicate(to, ballot, request, timeout).await?;
@@ -166,8 +167,8 @@ impl Link {
             *self.peer(to).round_trip.lock() = Some(sent_at.elapsed());
         }
 
-        // Record the match index before openraft sees the response, so that the commit check finds
-        // it.
+        // Record the match index before openraft sees the response, because
+        // `MatchIndexes::check_commit` needs it when openraft commits.
         let last_matched = match response {
             Response::Appended(Appended::All) => last,
             Response::Appended(Appended::UpTo(upto)) => upto,
@@ -184,7 +185,7 @@ impl Peer {
     fn spawn_append(
         &self,
         ballot: Ballot,
-        before: Option<EntryId>,
+        previous_entry: Option<EntryId>,
         entries: Vec<LogEntry>,
         committed: Option<EntryId>,
     ) -> JoinHandle<Result<Response, LaneError>> {
@@ -193,8 +194,10 @@ impl Peer {
         let higher_vote = Arc::clone(&self.higher_vote);
 
         spawn("heartbeat", async move {
-            let response = link.append(to, ballot, before, entries, committed).await;
-            if let Ok(Response::Appended(Appended::Higher(vote))) = response {
+            let response = link
+                .append(to, ballot, previous_entry, entries, committed)
+                .await;
+            if let Ok(Response::Appended(Appended::HigherVote(vote))) = response {
                 *higher_vote.lock() = Some(vote);
             }
             response
@@ -202,58 +205,60 @@ impl Peer {
     }
 
     /// Sends an append, or resumes waiting for the pending one if `rpc` retries it. Returns the
-    /// response, and the last entry of the request that was actually sent, because a retry may have
-    /// more entries.
+    /// response and the last entry that was actually sent. A retry may have more entries than the
+    /// pending append.
     async fn append(
         &mut self,
         rpc: &AppendEntriesRequest<Types>,
     ) -> Result<(Response, Option<EntryId>), LaneError> {
         let ballot = Ballot::from(rpc.vote);
-        let before = rpc.prev_log_id.map(EntryId::from);
+        let previous_entry = rpc.prev_log_id.map(EntryId::from);
         let committed = rpc.leader_commit.map(EntryId::from);
         let last = rpc.entries.last().map(|entry| EntryId::from(entry.log_id));
 
         // A heartbeat does not replace the pending append.
         if last.is_none() {
             let response = self
-                .spawn_append(ballot, before, Vec::new(), committed)
+                .spawn_append(ballot, previous_entry, Vec::new(), committed)
                 .await;
             return Ok((response.unwrap_or(Err(LaneError::NoAnswer))?, None));
         }
 
-        let is_retry = |pending: &PendingAppend| {
-            pending.ballot == ballot && pending.before == before && pending.last <= last
+        let is_retry = |pending_append: &PendingAppend| {
+            pending_append.ballot == ballot
+                && pending_append.previous_entry == previous_entry
+                && pending_append.last_entry <= last
         };
-        let pending = match self.pending.take().filter(is_retry) {
-            Some(pending) => {
+        let pending_append = match self.pending_append.take().filter(is_retry) {
+            Some(pending_append) => {
                 // openraft sends no heartbeats while it retries, so send one here.
                 drop(self.spawn_append(ballot, None, Vec::new(), None));
-                pending
+                pending_append
             }
             None => {
                 let task = self.spawn_append(
                     ballot,
-                    before,
+                    previous_entry,
                     rpc.entries.iter().map(Into::into).collect(),
                     committed,
                 );
                 PendingAppend {
                     ballot,
-                    before,
-                    last,
+                    previous_entry,
+                    last_entry: last,
                     task,
                 }
             }
         };
 
         // The append is stored before the await, so that it survives if openraft drops this call.
-        let pending = self.pending.insert(pending);
-        let response = (&mut pending.task)
+        let pending_append = self.pending_append.insert(pending_append);
+        let response = (&mut pending_append.task)
             .await
             .unwrap_or(Err(LaneError::NoAnswer));
 
-        let last_sent = pending.last;
-        self.pending = None;
+        let last_sent = pending_append.last_entry;
+        self.pending_append = None;
         Ok((response?, last_sent))
     }
 }
@@ -270,7 +275,7 @@ fn lane_error<E: std::error::Error>(error: LaneError) -> RpcError<E> {
 fn unexpected_response<E: std::error::Error>(response: &Response) -> RpcError<E> {
     let cause = AnyError::error(match response {
         Response::Unable(reason) => reason.as_str(),
-        Response::Over => "that node is of a later generation",
+        Response::OutdatedGeneration => "that node is of a later generation",
         _ => "that node answered something else",
     });
     RPCError::Network(NetworkError::new(&cause))
@@ -302,10 +307,10 @@ impl RaftNetwork<Types> for Peer {
                 Ok(AppendEntriesResponse::PartialSuccess(upto.map(Into::into)))
             }
             Response::Appended(Appended::Conflict) => Ok(AppendEntriesResponse::Conflict),
-            Response::Appended(Appended::Higher(vote)) if Vote::from(vote) > rpc.vote => {
+            Response::Appended(Appended::HigherVote(vote)) if Vote::from(vote) > rpc.vote => {
                 Ok(AppendEntriesResponse::HigherVote(vote.into()))
             }
-            other => Err(unexpected_response(&other)),
+            response => Err(unexpected_response(&response)),
         }
     }
 
@@ -319,13 +324,13 @@ impl RaftNetwork<Types> for Peer {
         let offset = rpc.offset;
         let done = rpc.done;
         let membership = (&rpc.meta.last_membership).into();
-        let request = Request::Piece {
+        let request = Request::SnapshotChunk {
             ballot,
             last,
             membership,
             offset,
             bytes: Blob(rpc.data.into()),
-            done,
+            is_last_chunk: done,
         };
 
         let sent_at = time::mono();
@@ -336,7 +341,7 @@ impl RaftNetwork<Types> for Peer {
             .map_err(lane_error)?;
 
         match response {
-            Response::Piece(vote) => {
+            Response::SnapshotChunk(vote) => {
                 if done && vote == ballot {
                     self.link.match_indexes.record_response(
                         ballot,
@@ -347,7 +352,7 @@ impl RaftNetwork<Types> for Peer {
                 }
                 Ok(InstallSnapshotResponse { vote: vote.into() })
             }
-            Response::PieceFromStart => {
+            Response::ResendSnapshot => {
                 let segment = |offset| SnapshotSegmentId {
                     id: rpc.meta.snapshot_id.clone(),
                     offset,
@@ -359,7 +364,7 @@ impl RaftNetwork<Types> for Peer {
                 let source = RaftError::APIError(InstallSnapshotError::SnapshotMismatch(mismatch));
                 Err(RPCError::RemoteError(RemoteError::new(self.to, source)))
             }
-            other => Err(unexpected_response(&other)),
+            response => Err(unexpected_response(&response)),
         }
     }
 
@@ -388,12 +393,12 @@ impl RaftNetwork<Types> for Peer {
                 vote_granted: granted,
                 last_log_id: last.map(Into::into),
             }),
-            other => Err(unexpected_response(&other)),
+            response => Err(unexpected_response(&response)),
         }
     }
 
     /// Retries an unreachable node at every heartbeat. With a longer backoff, a node that comes
-    /// back would see its lease expire before the leader reaches it.
+    /// back would consider the leader's lease expired before the leader reaches it.
     fn backoff(&self) -> Backoff {
         Backoff::new(std::iter::repeat(CONTROL_HEARTBEAT))
     }

@@ -20,14 +20,15 @@ struct LoggedEntry {
     group: JournalGroup,
 }
 
-/// The journal group that holds a record.
+/// Locates the journal group that holds a record. A group is the set of records that the journal
+/// writes with one sync.
 #[derive(Clone, Copy)]
 enum JournalGroup {
     /// The first replayed group, which begins where the journal does.
     First,
     /// A replayed group that begins at this position.
     At(Position),
-    /// The first group that ends at or after this sequence.
+    /// The first group that ends at or after this sequence number.
     BySequence(Sequence),
     /// The record is not durable yet.
     Unknown,
@@ -41,7 +42,7 @@ pub struct LogCache {
     /// The membership changes among `entries`.
     members: BTreeMap<u64, Members>,
     /// The last entry in the snapshot when the journal was opened.
-    snapshot: Option<EntryId>,
+    last_in_snapshot: Option<EntryId>,
     /// The last purged entry.
     pub purged: Option<EntryId>,
     pub ballot: Option<Ballot>,
@@ -51,16 +52,16 @@ pub struct LogCache {
     pub logged_bytes: u64,
     /// Where the next journal group begins, once that is known.
     next_group_start: Option<Position>,
-    /// The last sequence and start position of each group written since the open.
+    /// For each group written since the journal was opened, the sequence number of its last record
+    /// and its start position.
     groups: VecDeque<(Sequence, Position)>,
 }
 
 impl LogCache {
-    /// Creates an empty cache for the replay of a journal. `snapshot` is the last entry in the
-    /// snapshot.
-    pub fn after(snapshot: Option<EntryId>) -> Self {
+    /// Creates an empty cache for the replay of a journal.
+    pub fn for_replay(last_in_snapshot: Option<EntryId>) -> Self {
         Self {
-            snapshot,
+            last_in_snapshot,
             ..Self::default()
         }
     }
@@ -71,7 +72,8 @@ impl LogCache {
             .next_group_start
             .map_or(JournalGroup::First, JournalGroup::At);
         for bytes in records {
-            let record = RaftRecord::unseal(bytes).map_err(|error| corrupt(error.to_string()))?;
+            let record =
+                RaftRecord::unseal(bytes).map_err(|error| corruption_error(error.to_string()))?;
             self.replay_record(record, bytes.len(), group)?;
         }
 
@@ -86,19 +88,21 @@ impl LogCache {
         group: JournalGroup,
     ) -> Result<(), JournalError> {
         match record {
-            RaftRecord::Line(log_entry) => {
+            RaftRecord::Entry(log_entry) => {
                 let index = log_entry.id.index;
-                if self.last().is_some_and(|last| last.index + 1 != index)
+                if self
+                    .last_entry()
+                    .is_some_and(|last| last.index + 1 != index)
                     && !self.bridge_gap(index)
                 {
-                    return Err(corrupt(format!(
+                    return Err(corruption_error(format!(
                         "entry {index} does not follow on the one before it"
                     )));
                 }
 
                 let entry = log_entry
                     .into_raft_entry()
-                    .ok_or_else(|| corrupt(format!("entry {index} names no group")))?;
+                    .ok_or_else(|| corruption_error(format!("entry {index} names no group")))?;
                 self.append_one(entry, bytes, group);
             }
             RaftRecord::Ballot(ballot) => self.ballot = Some(ballot),
@@ -117,15 +121,15 @@ impl LogCache {
         Ok(())
     }
 
-    /// Bridges a gap before the entry `index` with the snapshot, and returns whether the snapshot
-    /// covers the gap. Such gaps exist because releases before 0.6.0 wrote no `Base` for a snapshot
-    /// that they found beside an empty log.
+    /// Returns whether the snapshot covers the gap before the entry `index`, and if so discards the
+    /// entries before the gap. Such gaps exist because releases before 0.6.0 wrote no `Base` record
+    /// when they found a snapshot beside an empty log.
     fn bridge_gap(&mut self, index: u64) -> bool {
-        let is_ahead = self.last().is_none_or(|last| last.index < index);
+        let is_ahead = self.last_entry().is_none_or(|last| last.index < index);
         let is_covered = is_ahead
             && self
-                .snapshot
-                .is_some_and(|snapshot| index <= snapshot.index + 1);
+                .last_in_snapshot
+                .is_some_and(|last_in_snapshot| index <= last_in_snapshot.index + 1);
 
         if is_covered {
             self.truncate(0);
@@ -136,28 +140,32 @@ impl LogCache {
 
     /// Checks the log after a replay, and fails with `Corrupt` if entries are missing between the
     /// snapshot and the log. A log that ends before the snapshot stays as it is, so that openraft
-    /// purges it and the journal gets the `Base`.
+    /// purges it and thereby writes a `Base` record.
     pub fn finish_replay(&mut self) -> Result<(), JournalError> {
-        if index_after(self.purged) > index_after(self.snapshot) {
-            let last = index_after(self.purged) - 1;
-            return Err(corrupt(format!(
-                "entries up to {last} are in a snapshot that is not there"
+        if index_after(self.purged) > index_after(self.last_in_snapshot) {
+            let last_purged_index = index_after(self.purged) - 1;
+            return Err(corruption_error(format!(
+                "entries up to {last_purged_index} are in a snapshot that is not there"
             )));
         }
 
         // As in `bridge_gap`, a gap before the first entry is valid if the snapshot covers it.
-        if let Some(&first) = self.entries.keys().next()
-            && first != index_after(self.purged)
+        if let Some(&first_index) = self.entries.keys().next()
+            && first_index != index_after(self.purged)
         {
-            match self.snapshot {
-                Some(snapshot) if first <= snapshot.index + 1 => self.purge(snapshot),
+            match self.last_in_snapshot {
+                Some(last_in_snapshot) if first_index <= last_in_snapshot.index + 1 => {
+                    self.purge(last_in_snapshot)
+                }
                 Some(_) | None => {
-                    return Err(corrupt(format!("entries before {first} are missing")));
+                    return Err(corruption_error(format!(
+                        "entries before {first_index} are missing"
+                    )));
                 }
             }
         }
 
-        self.logged_bytes = self.bytes_after(self.snapshot) as u64;
+        self.logged_bytes = self.bytes_after(self.last_in_snapshot) as u64;
         Ok(())
     }
 
@@ -169,35 +177,36 @@ impl LogCache {
             .sum()
     }
 
-    /// Records where the first group after the open begins.
-    pub fn opened_at(&mut self, position: Position) {
+    /// Records the position at which the newly opened journal will write its next group.
+    pub fn record_open_position(&mut self, position: Position) {
         self.next_group_start = Some(position);
     }
 
-    /// Records a group that became durable. `last` is the sequence of its last record.
-    pub fn record_group(&mut self, last: Sequence, group_end: Position) {
+    /// Records a group that became durable. `last_sequence` is the sequence number of its last
+    /// record.
+    pub fn record_group(&mut self, last_sequence: Sequence, group_end: Position) {
         if let Some(start) = self.next_group_start.replace(group_end) {
-            // These positions decide which segments are removed.
+            // Check the order, because these positions decide which segments are removed.
             assert!(start.group < group_end.group, "groups end in their order");
             assert!(
                 self.groups
                     .back()
-                    .is_none_or(|(previous, _)| *previous <= last),
+                    .is_none_or(|(previous_sequence, _)| *previous_sequence <= last_sequence),
                 "sequences never go back"
             );
-            self.groups.push_back((last, start));
+            self.groups.push_back((last_sequence, start));
         }
     }
 
-    /// Records the journal sequences of the entries from `first` on.
-    pub fn set_sequences(&mut self, first: u64, sequences: &[Sequence]) {
-        for ((_, logged_entry), sequence) in self.entries.range_mut(first..).zip(sequences) {
+    /// Records the journal's sequence numbers for the entries from `first_index` on.
+    pub fn set_sequences(&mut self, first_index: u64, sequences: &[Sequence]) {
+        for ((_, logged_entry), sequence) in self.entries.range_mut(first_index..).zip(sequences) {
             logged_entry.group = JournalGroup::BySequence(*sequence);
         }
     }
 
     /// The last retained entry, or the last purged entry if none is retained.
-    pub fn last(&self) -> Option<EntryId> {
+    pub fn last_entry(&self) -> Option<EntryId> {
         self.entries
             .values()
             .next_back()
@@ -210,7 +219,8 @@ impl LogCache {
         self.members.values().next_back()
     }
 
-    /// The lineage of this log, given the state after the entries before `applied`.
+    /// Describes this log's history, for comparison with a peer's. `state` is the result of the
+    /// entries before the index `applied`.
     pub fn lineage(&self, state: &State, applied: u64) -> Lineage {
         let mut history = History::clone(&state.sections.history);
         for (index, logged_entry) in self.entries.range(applied..) {
@@ -226,7 +236,7 @@ impl LogCache {
         Lineage {
             history,
             applied,
-            end: index_after(self.last()).max(applied),
+            end: index_after(self.last_entry()).max(applied),
         }
     }
 
@@ -287,16 +297,16 @@ impl LogCache {
     }
 
     /// Returns the position from which the journal must be replayed, now that a base record has
-    /// replaced older records. `base` holds the sequence of that record. Returns `None` if the
-    /// position is unknown or is the start of the journal.
-    pub fn oldest_needed(&mut self, base: &[Sequence]) -> Option<Position> {
+    /// replaced older records. `base_sequences` holds the sequence number of that record. Returns
+    /// `None` if the position is unknown or is the start of the journal.
+    pub fn advance_replay_start(&mut self, base_sequences: &[Sequence]) -> Option<Position> {
         // A replay needs both the base record and the oldest retained entry.
-        let base_start = self.group_start(JournalGroup::BySequence(*base.first()?))?;
-        let mut needed = base_start;
+        let base_start = self.group_start(JournalGroup::BySequence(*base_sequences.first()?))?;
+        let mut replay_start = base_start;
         if let Some(oldest) = self.entries.values().next() {
             let oldest_start = self.group_start(oldest.group)?;
             if oldest_start.group < base_start.group {
-                needed = oldest_start;
+                replay_start = oldest_start;
             }
         }
 
@@ -304,12 +314,12 @@ impl LogCache {
         while self
             .groups
             .get(1)
-            .is_some_and(|(_, start)| start.group <= needed.group)
+            .is_some_and(|(_, start)| start.group <= replay_start.group)
         {
             self.groups.pop_front();
         }
 
-        Some(needed)
+        Some(replay_start)
     }
 
     fn group_start(&self, group: JournalGroup) -> Option<Position> {
@@ -319,13 +329,13 @@ impl LogCache {
             JournalGroup::BySequence(sequence) => self
                 .groups
                 .iter()
-                .find(|(last, _)| *last >= sequence)
+                .find(|(last_sequence, _)| *last_sequence >= sequence)
                 .map(|(_, position)| *position),
         }
     }
 }
 
-fn corrupt(reason: String) -> JournalError {
+fn corruption_error(reason: String) -> JournalError {
     JournalError::Corrupt {
         place: "a control record".to_owned(),
         reason,

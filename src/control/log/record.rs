@@ -6,9 +6,10 @@ use crate::types::{Ballot, EntryId, LogEntry};
 use ringfort_base::codec;
 use ringfort_base::codec::DecodeError;
 
-/// The stored format. A new variant or command does not change it. Format 1 held the bare commands
-/// of a single node without Raft.
+/// The version of the stored format. Adding a variant or command does not change it. Version 1 held
+/// the bare commands of a single node without Raft.
 pub const VERSION: u8 = 3;
+/// The tag that is included in the checksum, so that other data does not decode as a record.
 pub const CONTEXT: &[u8] = b"control record";
 
 /// One change to the Raft log. Variants are encoded by position, so append new ones and never
@@ -16,13 +17,13 @@ pub const CONTEXT: &[u8] = b"control record";
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RaftRecord {
     /// An appended entry.
-    Line(LogEntry),
+    Entry(LogEntry),
     /// This node's new vote.
     Ballot(Ballot),
     /// The entry at index `since` and all later ones are removed.
     Truncate { since: u64 },
     /// The entries up to [`Base::purged`] are in a snapshot. The record repeats the vote and the
-    /// commit index, so that earlier records can be purged.
+    /// commit index, so that the earlier records of the journal can be removed.
     Base(Base),
     /// The entries up to and including this one are committed.
     Committed(EntryId),

@@ -1,4 +1,4 @@
-//! openraft's own tests of a storage, on this one.
+//! Runs openraft's storage test suite on [`Log`] and [`Machine`].
 
 use std::sync::Arc;
 
@@ -15,9 +15,9 @@ use crate::types::Types;
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_store::journal::recovery::JournalIdentity;
 
-struct Stores;
+struct TempStoreBuilder;
 
-impl StoreBuilder<Types, Log, Machine, TempDir> for Stores {
+impl StoreBuilder<Types, Log, Machine, TempDir> for TempStoreBuilder {
     async fn build(&self) -> Result<(TempDir, Log, Machine), StorageError<u64>> {
         let dir = tempfile::tempdir().unwrap();
         let journal_identity = JournalIdentity {
@@ -36,18 +36,18 @@ impl StoreBuilder<Types, Log, Machine, TempDir> for Stores {
             on_poison,
         )
         .unwrap();
-        let writer = Arc::new(SnapshotWriter::new(dir.path().join(snapshot::NAME)));
+        let writer = Arc::new(SnapshotWriter::new(dir.path().join(snapshot::FILE_NAME)));
         let machine = Machine::new(
             snapshot::Snapshot::default(),
             writer,
             match_indexes,
-            log.level_mark.clone(),
+            log.format_level_hook.clone(),
         );
         Ok((dir, log, machine))
     }
 }
 
 #[test]
-fn the_storage_is_what_the_library_asks_for() {
-    Suite::test_all(Stores).unwrap();
+fn the_storage_passes_the_openraft_suite() {
+    Suite::test_all(TempStoreBuilder).unwrap();
 }

@@ -1,9 +1,10 @@
-//! Rebuilds a damaged control directory from the snapshot, the [copy] and the intact
-//! groups of the journal.
+//! Rebuilds a damaged control directory from the snapshot, the [copy] and the intact groups of
+//! records in the journal.
 //!
-//! A member keeps only what is certainly committed, gives up its vote, and gets the rest from the
-//! leader. That loses nothing, so the node does it by itself when it starts. A single node applies
-//! every readable entry, once an operator accepts the loss.
+//! A node with peers (a member) keeps only the entries that are certainly committed, stops voting
+//! until it has caught up, and gets the rest from the leader. Nothing is lost, so the node does
+//! this automatically when it starts. A single node applies every readable entry, but only after an
+//! operator has accepted the loss.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -13,8 +14,8 @@ use std::sync::Arc;
 
 use crate::log::record::RaftRecord;
 use crate::recover::{
-    Evidence, FindEvidence, corrupt_directory, examine, finish_interrupted_replace, is_outdated,
-    new_group, replace,
+    Evidence, FindEvidence, corrupt_directory_error, examine, finish_interrupted_replace,
+    is_outdated, new_group_snapshot, replace_directory,
 };
 use crate::snapshot::Snapshot;
 use crate::types::{
@@ -34,16 +35,17 @@ use ringfort_store::disk::FsDisk;
 use ringfort_store::journal::recovery::JournalIdentity;
 use ringfort_store::journal::{JournalError, salvage};
 use ringfort_store::marks::MarksFile;
-use ringfort_store::memory::MemoryFile;
+use ringfort_store::memory::DurabilityFile;
 use ringfort_store::{data_dir, memory};
 
-/// The most losses that the audit entry of a repair names. The doctor prints all of them.
+/// The maximum number of losses that the audit entry of a repair lists. `ringfort doctor` prints
+/// all of them.
 const AUDITED_LOSSES_MAX: usize = 20;
 /// The advice for an operator, which lists what a lost entry may have changed.
-const CONSEQUENCES: &str = "check buckets, tokens, users, fleets, documents and settings";
+const ADVICE_AFTER_LOSS: &str = "check buckets, tokens, users, fleets, documents and settings";
 
-/// Replaces the control directory of a member if it is damaged, and returns the damage and where
-/// the old files are. Damage on a single node is an error.
+/// Replaces the control directory of a member if it is damaged, and returns the corruption error
+/// and the new path of the damaged files. Damage on a single node is an error.
 pub fn heal_member(
     dir: &Path,
     identity: JournalIdentity,
@@ -56,17 +58,17 @@ pub fn heal_member(
     };
 
     let damaged = DamagedDirectory::read(dir, identity)?;
-    let Some(start) = damaged.member_snapshot()? else {
+    let Some(start_snapshot) = damaged.member_snapshot()? else {
         return Err(damage);
     };
 
-    let aside = data_dir::aside_name(dir);
-    damaged.rejoin(&aside, &start)?;
-    Ok(Some((damage, aside)))
+    let aside_dir = data_dir::unused_lost_name(dir);
+    damaged.rejoin(&aside_dir, &start_snapshot)?;
+    Ok(Some((damage, aside_dir)))
 }
 
 /// Returns the losses of the repair that produced this state, as its last audit entry names them. A
-/// member of a larger cluster has none.
+/// node with peers has no losses.
 pub(super) fn recorded_losses(state: &State) -> Vec<String> {
     match state.audit.entries().next_back() {
         Some(entry) if other_members(state, None).len() <= 1 => vec![entry.what.clone()],
@@ -80,20 +82,20 @@ pub(super) struct DamagedDirectory {
     /// The identity of the journal that will replace the damaged one.
     identity: JournalIdentity,
     /// The newer of the snapshot and the copy, or the initial state.
-    base: Snapshot,
+    base_snapshot: Snapshot,
     /// The readable log entries, by index.
     entries: BTreeMap<u64, SalvagedEntry>,
     ballot: Option<Ballot>,
     /// The last entry that is known to have been committed.
     committed: Option<EntryId>,
-    /// Whether the journal was closed, and its last group is intact.
+    /// Whether the journal was closed cleanly, and its last group is intact.
     has_intact_end: bool,
 }
 
 struct SalvagedEntry {
     entry: LogEntry,
-    /// The number of gaps in the journal before this entry. A later gap may hide a record that
-    /// removed the entry.
+    /// The number of gaps in the journal before this entry. A gap after the entry may hide a record
+    /// that removed it.
     gap_count: u64,
     is_committed: bool,
 }
@@ -118,7 +120,7 @@ impl DamagedDirectory {
         let generation = old_generation + 1;
         let last_group = journal.groups.keys().next_back().copied();
         let is_closed = journal.superblock.is_some_and(|superblock| {
-            superblock.clean && last_group == Some(superblock.durable_group)
+            superblock.is_closed_cleanly && last_group == Some(superblock.durable_group)
         });
 
         let mut damaged = Self {
@@ -127,7 +129,7 @@ impl DamagedDirectory {
                 generation,
                 ..identity
             },
-            base: newest.unwrap_or_default(),
+            base_snapshot: newest.unwrap_or_default(),
             entries: BTreeMap::new(),
             ballot: None,
             committed: None,
@@ -159,7 +161,7 @@ impl DamagedDirectory {
 
     fn replay(&mut self, record: RaftRecord, gap_count: u64) {
         match record {
-            RaftRecord::Line(entry) => {
+            RaftRecord::Entry(entry) => {
                 self.entries.split_off(&entry.id.index);
                 self.entries.insert(
                     entry.id.index,
@@ -194,104 +196,109 @@ impl DamagedDirectory {
         }
     }
 
-    /// The directory of the data journal, which also holds what this node knows apart from the
-    /// control state.
+    /// The directory of the data journal, which also holds this node's local metadata: the files
+    /// `memory` and `marks`.
     fn journal_dir(&self) -> PathBuf {
         self.dir.with_file_name("journal")
     }
 
-    /// Returns the snapshot from which a member starts again, or `None` on a single node. Fails on
-    /// a member that no longer knows where its peers are.
+    /// Returns the snapshot from which a member restarts, or `None` on a single node. Fails on a
+    /// member that no longer knows where its peers are.
     pub fn member_snapshot(&self) -> Result<Option<Snapshot>, JournalError> {
         let me = self.identity.node;
-        let mut start = self.base.clone();
-        while let Some(salvaged) = self.entries.get(&next_index(&start))
+        let mut start_snapshot = self.base_snapshot.clone();
+        while let Some(salvaged) = self.entries.get(&next_index(&start_snapshot))
             && salvaged.is_committed
         {
-            apply(&mut start, &salvaged.entry);
+            apply(&mut start_snapshot, &salvaged.entry);
         }
 
-        let is_other = |node: &NodeId| *node != me && !start.state.is_gone(*node);
-        let Members { voters, learners } = &start.membership.members;
-        let mut others = other_members(&start.state, Some(me));
-        others.extend(
+        let is_peer = |node: &NodeId| *node != me && !start_snapshot.state.is_gone(*node);
+        let Members { voters, learners } = &start_snapshot.membership.members;
+        let mut peers = other_members(&start_snapshot.state, Some(me));
+        peers.extend(
             voters
                 .iter()
                 .flatten()
                 .chain(learners)
                 .copied()
                 .map(NodeId)
-                .filter(is_other),
+                .filter(is_peer),
         );
 
-        // If the control state names no peer, the memory file shows whether the node really is
-        // alone.
-        if others.is_empty() {
+        // If the control state names no peer, the peers that are recorded in `journal/memory` show
+        // whether the node really is alone.
+        if peers.is_empty() {
             let stored = memory::read(&self.journal_dir())
                 .map_err(JournalError::io("reading the known peers"))?;
-            let mut remembered = stored.map(|stored| stored.others).unwrap_or_default();
-            remembered.keep(|node| is_other(&node));
-            return if remembered.is_empty() {
+            let mut known_peers = stored
+                .map(|stored| stored.peer_positions)
+                .unwrap_or_default();
+            known_peers.retain(|node| is_peer(&node));
+            return if known_peers.is_empty() {
                 Ok(None)
             } else {
-                Err(peers_unknown())
+                Err(peers_unknown_error())
             };
         }
 
         // As the only voter this node would lead at once, without the entries that its peers have.
         // So it starts as a learner.
-        if start.membership.members.is_sole_voter(me) {
-            let voters = vec![others.iter().map(|node| node.0).collect()];
-            start.membership.members = Members {
+        if start_snapshot.membership.members.is_sole_voter(me) {
+            let voters = vec![peers.iter().map(|node| node.0).collect()];
+            start_snapshot.membership.members = Members {
                 voters,
                 learners: [me.0].into(),
             };
         }
-        Ok(Some(start))
+        Ok(Some(start_snapshot))
     }
 
-    /// Replaces the directory of a member with one that starts from `start`.
-    pub fn rejoin(&self, aside: &Path, start: &Snapshot) -> Result<(), JournalError> {
+    /// Replaces the directory of a member with one that starts from `start_snapshot`.
+    pub fn rejoin(&self, aside_dir: &Path, start_snapshot: &Snapshot) -> Result<(), JournalError> {
         // Record the loss first, because the new journal holds none of the votes and entries that
         // this node has acknowledged.
-        MemoryFile::open(&self.journal_dir())
-            .and_then(|(memory, _)| memory.change(|stored| stored.pledge_broken = true))
+        DurabilityFile::open(&self.journal_dir())
+            .and_then(|(memory, _)| memory.change(|stored| stored.has_lost_raft_state = true))
             .map_err(JournalError::io(
                 "recording the loss of the control journal",
             ))?;
 
-        replace(&self.dir, aside, self.identity, start)
+        replace_directory(&self.dir, aside_dir, self.identity, start_snapshot)
     }
 
     /// Replaces the directory of a single node with all that is readable, and returns a description
     /// of each loss.
     pub fn repair_alone(
         self,
-        aside: &Path,
+        aside_dir: &Path,
         find_evidence: &FindEvidence<'_>,
     ) -> Result<Vec<String>, JournalError> {
-        // A damaged marks file is ignored here. The doctor reports it next, and only a state
-        // without a copy depends on it.
-        let adopted = MarksFile::open(&self.journal_dir())
-            .map_or(0, |marks| marks.read(|marks| marks.adopted));
+        // Read the layout version that this node had adopted from `journal/marks`. Damage to that
+        // file is ignored here: `ringfort doctor` reports it next, and the version matters only if
+        // there is no copy of the control state.
+        let adopted_layout_version = MarksFile::open(&self.journal_dir())
+            .map_or(0, |marks| marks.read(|marks| marks.adopted_layout_version));
         let mut repair = SingleNodeRepair {
-            current: self.base.clone(),
-            adopted,
+            snapshot: self.base_snapshot.clone(),
+            adopted_layout_version,
             unknown_buckets: None,
-            lost: Vec::new(),
+            losses: Vec::new(),
             replay: None,
         };
 
         // Apply the readable entries, and record each gap between them as a loss.
-        for (_, SalvagedEntry { entry, .. }) in self.entries.range(next_index(&self.base)..) {
-            // No command precedes the one that begins the cluster.
-            let is_first = match &entry.content {
+        for (_, SalvagedEntry { entry, .. }) in
+            self.entries.range(next_index(&self.base_snapshot)..)
+        {
+            // No command precedes `Command::Begin`, so a gap before it has lost nothing.
+            let is_first_entry = match &entry.content {
                 EntryContent::Command(command) => matches!(**command, Command::Begin(_)),
                 EntryContent::Blank | EntryContent::Members(_) => {
-                    repair.current.state.cluster_identity.is_none()
+                    repair.snapshot.state.cluster_identity.is_none()
                 }
             };
-            if !is_first {
+            if !is_first_entry {
                 repair.skip_to(entry.id.index, self.identity)?;
             }
             repair.apply(entry);
@@ -299,26 +306,26 @@ impl DamagedDirectory {
 
         // Entries may also be missing at the end of the log.
         repair.skip_to(index_after(self.committed), self.identity)?;
-        if !self.has_intact_end || repair.current.state.cluster_identity.is_none() {
-            let since = repair.current.state.last_change();
-            repair.lost.push(format!(
-                "any change of the control state after {since}, if there was one: {CONSEQUENCES}"
+        if !self.has_intact_end || repair.snapshot.state.cluster_identity.is_none() {
+            let last_change = repair.snapshot.state.last_change();
+            repair.losses.push(format!(
+                "any change of the control state after {last_change}, if there was one: {ADVICE_AFTER_LOSS}"
             ));
             repair.begin_gap(self.identity)?;
         }
 
         let SingleNodeRepair {
-            current: Snapshot {
+            snapshot: Snapshot {
                 last, mut state, ..
             },
             unknown_buckets,
-            mut lost,
+            mut losses,
             ..
         } = repair;
 
         // After a gap, the node's data shows which buckets and format level the lost entries had
         // created.
-        if let Some(unknown) = unknown_buckets {
+        if let Some(unknown_numbers) = unknown_buckets {
             let Evidence { buckets, format } =
                 find_evidence().map_err(JournalError::io("reading the node's data"))?;
             if let Some(format) = format
@@ -326,84 +333,88 @@ impl DamagedDirectory {
             {
                 state.sections.format = Some(format);
             }
-            lost.extend(keep_orphans(&mut state, &buckets, unknown));
+            losses.extend(keep_orphans(&mut state, &buckets, unknown_numbers));
 
-            // Skip the ids again, because the entries after the gap may have reset fences to values
-            // that were already issued.
-            state.skip_lost_ids(adopted);
+            // Skip the ids again, because the entries after the gap may have reset fencing tokens
+            // to values that were already issued.
+            state.skip_lost_ids(adopted_layout_version);
         }
 
         // Record the repair in the audit.
-        let named = lost
+        let listed_losses = losses
             .iter()
             .take(AUDITED_LOSSES_MAX)
             .map(String::as_str)
             .collect::<Vec<_>>()
             .join("; ");
         let by = Attribution::local("local owner", WallTime::now().as_millis());
-        let losses = if lost.is_empty() { "nothing" } else { &named };
+        let losses_text = if losses.is_empty() {
+            "nothing"
+        } else {
+            &listed_losses
+        };
         state.audit_recovery(
             by,
-            format!("repairs the control journal, and loses {losses}"),
+            format!("repairs the control journal, and loses {losses_text}"),
         );
 
-        let start = new_group(
+        let start_snapshot = new_group_snapshot(
             self.identity.node,
             last.max(self.committed),
             self.ballot,
             state,
         );
-        replace(&self.dir, aside, self.identity, &start)?;
-        Ok(lost)
+        replace_directory(&self.dir, aside_dir, self.identity, &start_snapshot)?;
+        Ok(losses)
     }
 }
 
 /// Applies the readable entries of a single node.
 struct SingleNodeRepair {
-    current: Snapshot,
+    snapshot: Snapshot,
     /// The layout version that the node had adopted.
-    adopted: u64,
+    adopted_layout_version: u64,
     /// The bucket numbers that were skipped at the first lost entry. It is unknown which of them
     /// the log has issued.
     unknown_buckets: Option<Range<u32>>,
     /// A description of each loss.
-    lost: Vec<String>,
-    /// Present from the first lost entry on.
+    losses: Vec<String>,
+    /// Adapts the commands that follow a lost entry. `None` until an entry is lost.
     replay: Option<LossyReplay>,
 }
 
 impl SingleNodeRepair {
     /// Records the missing entries before `index` as lost, if there are any.
     fn skip_to(&mut self, index: u64, identity: JournalIdentity) -> Result<(), JournalError> {
-        let first = next_index(&self.current);
-        if index <= first {
+        let first_missing = next_index(&self.snapshot);
+        if index <= first_missing {
             return Ok(());
         }
 
-        let since = self.current.state.last_change();
-        self.lost.push(format!(
-            "entries {first} to {} of the control log, after {since}: {CONSEQUENCES}",
+        let last_change = self.snapshot.state.last_change();
+        self.losses.push(format!(
+            "entries {first_missing} to {} of the control log, after {last_change}: {ADVICE_AFTER_LOSS}",
             index - 1
         ));
         self.begin_gap(identity)
     }
 
-    /// Skips the ids that lost entries may have issued, and begins the cluster again if the entry
-    /// that began it is lost.
+    /// Skips the ids that lost entries may have issued, and initializes the cluster again if its
+    /// `Command::Begin` is lost.
     fn begin_gap(&mut self, identity: JournalIdentity) -> Result<(), JournalError> {
-        let state = &mut self.current.state;
+        let state = &mut self.snapshot.state;
         if self.unknown_buckets.is_none() {
             self.replay = Some(LossyReplay::new(state));
-            let first = state.next_bucket;
-            state.skip_lost_ids(self.adopted);
-            self.unknown_buckets = Some(first..state.next_bucket);
+            let first_skipped = state.next_bucket;
+            state.skip_lost_ids(self.adopted_layout_version);
+            self.unknown_buckets = Some(first_skipped..state.next_bucket);
         }
 
         if state.cluster_identity.is_some() {
             return Ok(());
         }
 
-        // A new secret invalidates all that was sealed with the old one.
+        // A new secret invalidates all causal contexts that were sealed with the old secret.
         let context_secret = rng::array().map_err(JournalError::io("asking for randomness"))?;
         let at_ms = WallTime::now().as_millis();
         let cluster_identity = ClusterIdentity {
@@ -418,90 +429,99 @@ impl SingleNodeRepair {
                 JournalError::io("beginning the cluster again")(io::Error::other(refused))
             })?;
 
-        self.lost.push("all earlier buckets, tokens, users and settings: the cluster begins again without them".into());
+        self.losses.push("all earlier buckets, tokens, users and settings: the cluster begins again without them".into());
         Ok(())
     }
 
-    /// Applies a readable entry. After a gap, a command that fails or issues a number is dropped.
+    /// Applies a readable entry. After a gap, a command is dropped if it fails, or if it assigns
+    /// the id of a node, token or invite.
     fn apply(&mut self, entry: &LogEntry) {
         let (EntryContent::Command(command), Some(replay)) = (&entry.content, &self.replay) else {
-            return apply(&mut self.current, entry);
+            return apply(&mut self.snapshot, entry);
         };
-        self.current.last = Some(entry.id);
+        self.snapshot.last = Some(entry.id);
 
-        let old = &self.current.state;
-        let mut new = old.clone();
+        let old_state = &self.snapshot.state;
+        let mut new_state = old_state.clone();
 
-        // Raise the level first, because the entry that raised it may be among the lost ones.
-        let raised = match command.level().format() {
-            Some(format) => new.apply(Command::RaiseLevel(format)).map(drop),
+        // Raise the format level first, because the entry that raised it may be among the lost
+        // ones.
+        let raise_result = match command.level().format() {
+            Some(format) => new_state.apply(Command::RaiseLevel(format)).map(drop),
             None => Ok(()),
         };
 
-        let change = format!("the change that {}", command.describe_at(old));
-        let adapted = replay.adapt(old, Command::clone(command));
-        if let Err(refused) = raised.and_then(|()| new.apply(adapted)) {
+        let change = format!("the change that {}", command.describe_at(old_state));
+        let adapted = replay.adapt(old_state, Command::clone(command));
+        if let Err(refused) = raise_result.and_then(|()| new_state.apply(adapted)) {
             // Report only an operator's changes. The node's own records, such as the runs of a
             // task, would be too many.
             let is_by_operator =
                 matches!(**command, Command::Ordered { .. } | Command::Audited { .. });
             if is_by_operator {
-                self.lost.push(format!("{change} ({refused})"));
+                self.losses.push(format!("{change} ({refused})"));
             }
             return;
         }
 
-        // Drop a command that issues a number, because a later entry may have revoked the result by
-        // its original number, which is unknown.
-        if new.next_ids().numbered != old.next_ids().numbered {
-            self.lost.push(format!(
+        // Drop a command that assigns the id of a node, token or invite. Its original id is
+        // unknown, and a later entry may have revoked that id.
+        if new_state.next_ids().node_token_invite != old_state.next_ids().node_token_invite {
+            self.losses.push(format!(
                 "{change}, because its number is unknown; make it again"
             ));
             return;
         }
 
-        // A whole restore first marks the cluster as a copy. If that entry is lost, the site's
-        // servers must not be called.
-        if new.sections.restored_ms > old.sections.restored_ms && !new.is_restored_copy() {
-            let made = time::rfc3339(new.sections.restored_ms);
-            new.sections.restored_copy = Some(RestoredCopy {
+        // The restore of a whole cluster first marks it as a restored copy, which must not contact
+        // the original's external servers. Set that mark again if its entry is lost.
+        if new_state.sections.restored_ms > old_state.sections.restored_ms
+            && !new_state.is_restored_copy()
+        {
+            let restored_at = time::rfc3339(new_state.sections.restored_ms);
+            new_state.sections.restored_copy = Some(RestoredCopy {
                 cluster: "unknown".to_owned(),
-                made,
+                made: restored_at,
             });
-            self.lost.push(
+            self.losses.push(
                 "whether this cluster is a restored copy; it is one until `ringfort promote`"
                     .to_owned(),
             );
         }
 
-        self.current.state = new;
+        self.snapshot.state = new_state;
     }
 }
 
-/// Gives the stored buckets with `unknown` numbers new names, and describes what is lost of them.
-fn keep_orphans(state: &mut State, stored: &StoredBuckets, unknown: Range<u32>) -> Vec<String> {
+/// Defines the stored buckets whose numbers are in `unknown_numbers` under new names, and returns a
+/// description of each loss.
+fn keep_orphans(
+    state: &mut State,
+    stored_buckets: &StoredBuckets,
+    unknown_numbers: Range<u32>,
+) -> Vec<String> {
     // Find the recreated buckets by their ids, because a restore in place gives a new id to an old
     // name.
-    let recreated = state
+    let recreated_buckets = state
         .user_buckets()
-        .filter(|(_, bucket)| number_of(bucket.id) >= unknown.end);
-    let mut lost: Vec<_> = recreated
+        .filter(|(_, bucket)| number_of(bucket.id) >= unknown_numbers.end);
+    let mut losses: Vec<_> = recreated_buckets
         .map(|(name, _)| format!("the id of bucket `{name}`, which is therefore empty"))
         .collect();
 
-    let adopted = state.adopt_orphans(stored, unknown);
-    lost.extend(adopted.iter().map(|(name, kind)| {
+    let adopted_buckets = state.adopt_orphans(stored_buckets, unknown_numbers);
+    losses.extend(adopted_buckets.iter().map(|(name, kind)| {
         format!(
             "the name and settings of a bucket, whose values are now in `{name}` (kind {})",
             kind.name()
         )
     }));
 
-    // Hold the app, because it would otherwise create every object again with an empty state.
-    if !adopted.is_empty() && state.sections.app.current().is_some() {
+    // Suspend the app, because it would otherwise create every object again with an empty state.
+    if !adopted_buckets.is_empty() && state.sections.app.current().is_some() {
         state.sections.app_site.is_held = true;
     }
-    lost
+    losses
 }
 
 fn next_index(snapshot: &Snapshot) -> u64 {
@@ -534,8 +554,8 @@ fn other_members(state: &State, me: Option<NodeId>) -> BTreeSet<NodeId> {
     members.filter(|node| Some(*node) != me).collect()
 }
 
-fn peers_unknown() -> JournalError {
+fn peers_unknown_error() -> JournalError {
     let reason = "it is damaged, and `control.copy` does not name the other machines, which have the control state; \
                   `ringfort remove` this machine there, and let it join again with an empty data directory";
-    corrupt_directory(reason)
+    corrupt_directory_error(reason)
 }

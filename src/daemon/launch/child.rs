@@ -1,5 +1,5 @@
-//! A child process that is known only by its pid, so that a launcher can adopt the child of the one
-//! that it has replaced.
+//! A child process that is known only by its pid, so that a launcher can adopt the child of the
+//! launcher that it has replaced.
 
 use std::io;
 use std::os::unix::process::ExitStatusExt;
@@ -9,12 +9,12 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, WaitOptions};
 use tokio::signal::unix::{self, SignalKind};
 
-/// How long an abandoned release may take to stop.
+/// How long the child may take to exit after SIGTERM, before it gets SIGKILL.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub struct Child {
     pid: Pid,
-    exits: unix::Signal,
+    sigchld: unix::Signal,
 }
 
 impl Child {
@@ -25,7 +25,7 @@ impl Child {
             .ok_or(io::ErrorKind::InvalidInput)?;
         Ok(Self {
             pid,
-            exits: unix::signal(SignalKind::child())?,
+            sigchld: unix::signal(SignalKind::child())?,
         })
     }
 
@@ -33,8 +33,8 @@ impl Child {
         self.pid.as_raw_pid().cast_unsigned()
     }
 
-    /// Waits for the child's exit. It is cancel safe. After it has returned, the pid may belong to
-    /// another process.
+    /// Waits for the child's exit. This method is cancel safe. After it returns, the pid may belong
+    /// to another process.
     pub async fn wait(&mut self) -> io::Result<ExitStatus> {
         loop {
             if let Some((_, status)) =
@@ -42,7 +42,7 @@ impl Child {
             {
                 return Ok(ExitStatus::from_raw(status.as_raw()));
             }
-            self.exits.recv().await;
+            self.sigchld.recv().await;
         }
     }
 
@@ -57,7 +57,7 @@ impl Child {
             .is_err()
         {
             self.signal(Signal::KILL);
-            let _gone = self.wait().await;
+            let _exit_status = self.wait().await;
         }
     }
 }

@@ -17,7 +17,7 @@ use ringfort_diagnostics::crashes::whole_program;
 use ringfort_diagnostics::logs;
 
 const LINES_KEPT: usize = 50;
-/// A longer line counts as several.
+/// A longer line is split into several lines.
 const LINE_BYTES_MAX: u64 = 4096;
 /// How long to wait for the rest of the output. A child of the release may keep the pipe open.
 const EOF_TIMEOUT: Duration = Duration::from_millis(500);
@@ -26,20 +26,23 @@ const EOF_TIMEOUT: Duration = Duration::from_millis(500);
 #[derive(Default)]
 pub struct StderrTail {
     lines: Arc<Mutex<VecDeque<String>>>,
-    /// The pipe, and the signal for its end.
-    source: Option<(Arc<PipeReader>, oneshot::Receiver<()>)>,
+    /// The read end of the pipe, and a receiver that completes at EOF.
+    pipe_and_eof: Option<(Arc<PipeReader>, oneshot::Receiver<()>)>,
 }
 
 impl StderrTail {
     /// Captures the command's standard error. If no pipe or thread can be created, the command is
     /// left unchanged.
     pub fn capture(command: &mut Command) -> Self {
-        let piped = io::pipe().and_then(|(reader, writer)| Ok((Self::follow(reader)?, writer)));
-        let Ok((tail, writer)) = piped else {
+        let capture_result =
+            io::pipe().and_then(|(reader, writer)| Ok((Self::start_forwarding(reader)?, writer)));
+        let Ok((tail, writer)) = capture_result else {
             return Self::default();
         };
 
-        command.envs(logs::journal_through(&writer)).stderr(writer);
+        command
+            .envs(logs::journal_env_for_pipe(&writer))
+            .stderr(writer);
         tail
     }
 
@@ -47,32 +50,33 @@ impl StderrTail {
     pub fn adopt(descriptor: Option<i32>) -> io::Result<Self> {
         match descriptor.and_then(memory::inherited_pipe) {
             // Unlike the inherited descriptor, the clone is closed in child processes.
-            Some(pipe) => Self::follow(pipe.try_clone()?.into()),
+            Some(pipe) => Self::start_forwarding(pipe.try_clone()?.into()),
             None => Ok(Self::default()),
         }
     }
 
-    fn follow(reader: PipeReader) -> io::Result<Self> {
+    fn start_forwarding(reader: PipeReader) -> io::Result<Self> {
         let (lines, reader) = (Arc::default(), Arc::new(reader));
-        let (end, ended) = oneshot::channel();
+        let (eof_sender, eof_receiver) = oneshot::channel();
 
-        let (kept, pipe) = (Arc::clone(&lines), Arc::clone(&reader));
+        let (last_lines, pipe) = (Arc::clone(&lines), Arc::clone(&reader));
         std::thread::Builder::new()
             .name("output".to_owned())
             .spawn(move || {
-                forward_lines(&pipe, &kept);
-                drop(end);
+                forward_lines(&pipe, &last_lines);
+                drop(eof_sender);
             })?;
         Ok(Self {
             lines,
-            source: Some((reader, ended)),
+            pipe_and_eof: Some((reader, eof_receiver)),
         })
     }
 
-    /// A copy of the pipe that stays open in the next program of this process.
-    pub fn inheritable(&self) -> io::Result<Option<OwnedFd>> {
+    /// Duplicates the pipe's descriptor without close-on-exec, so that the next launcher inherits
+    /// it.
+    pub fn inheritable_fd(&self) -> io::Result<Option<OwnedFd>> {
         Ok(self
-            .source
+            .pipe_and_eof
             .as_ref()
             .map(|(pipe, _)| rustix::io::dup(pipe))
             .transpose()?)
@@ -80,21 +84,21 @@ impl StderrTail {
 
     /// Waits for the rest of the output.
     pub async fn wait_for_eof(&mut self) {
-        if let Some((_, ended)) = self.source.take() {
-            let _still_open = tokio::time::timeout(EOF_TIMEOUT, ended).await;
+        if let Some((_, eof_receiver)) = self.pipe_and_eof.take() {
+            let _still_open = tokio::time::timeout(EOF_TIMEOUT, eof_receiver).await;
         }
     }
 
     /// Stores a crash report with the output, and returns the report's reason.
     pub fn report_crash(
         &self,
-        data: &Path,
+        data_dir: &Path,
         release: &str,
         status: ExitStatus,
         uptime: Duration,
     ) -> String {
         whole_program::report(
-            data,
+            data_dir,
             release,
             status,
             uptime,
@@ -103,7 +107,7 @@ impl StderrTail {
     }
 }
 
-fn forward_lines(reader: &PipeReader, kept: &Mutex<VecDeque<String>>) {
+fn forward_lines(reader: &PipeReader, last_lines: &Mutex<VecDeque<String>>) {
     let mut reader = BufReader::new(reader);
     let mut line = Vec::new();
     while (&mut reader)
@@ -112,11 +116,11 @@ fn forward_lines(reader: &PipeReader, kept: &Mutex<VecDeque<String>>) {
         .is_ok_and(|bytes| bytes > 0)
     {
         {
-            let mut kept = kept.lock();
-            if kept.len() == LINES_KEPT {
-                kept.pop_front();
+            let mut last_lines = last_lines.lock();
+            if last_lines.len() == LINES_KEPT {
+                last_lines.pop_front();
             }
-            kept.push_back(String::from_utf8_lossy(&line).trim_end().to_owned());
+            last_lines.push_back(String::from_utf8_lossy(&line).trim_end().to_owned());
         }
         let _closed = io::stderr().write_all(&line);
         line.clear();

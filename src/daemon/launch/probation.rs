@@ -1,6 +1,7 @@
-//! Probation checks a new release as devices would see it. The release must respond, be ready,
-//! serve reads and stay within its error limit. Its memory must stay within twice that of the
-//! previous release, plus a margin. The checks use the control socket.
+//! Probation is a series of health checks after a new release's first start, from a client's point
+//! of view. The release must respond, be ready, serve reads and stay within its error limit. Its
+//! memory must stay within twice that of the previous release, plus a margin. The checks use the
+//! control socket.
 
 use std::time::Duration;
 
@@ -20,15 +21,15 @@ use ringfort_store::slots::Trial;
 const START_TIMEOUT: Duration = Duration::from_secs(180);
 /// The timeout of one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-const TICK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How many consecutive checks may fail transiently, for example because another machine is briefly
 /// unreachable.
 const TRANSIENT_FAILURES_MAX: u32 = 5;
-/// Fewer errors than this are not significant. Beyond that, one request in [`REQUESTS_PER_ERROR`]
-/// may fail.
+/// Fewer errors than this never fail the probation. From this count on, at most one request in
+/// [`REQUESTS_PER_ERROR`] may fail.
 const ERRORS_MIN: u64 = 10;
 const REQUESTS_PER_ERROR: u64 = 50;
-/// Memory that a release may use beyond twice that of the previous one.
+/// A release may use twice the previous release's memory, plus this margin.
 const MEMORY_MARGIN_BYTES: u64 = 512 * 1024 * 1024;
 /// The environment variable that sets the probation's length in seconds. Only debug builds honour
 /// it.
@@ -82,34 +83,36 @@ impl ProbationError {
     }
 }
 
-/// Monitors a release that has just been started. Passes at once without a `trial`.
+/// Monitors a release that has just been started. Succeeds at once if the release is not on
+/// probation (`trial` is `None`).
 pub async fn run(client: &Client, trial: Option<&Trial>) -> Result<(), ProbationError> {
     let Some(trial) = trial else { return Ok(()) };
-    let (length, start_timeout) = durations();
-    let begun = time::mono();
+    let (probation_length, start_timeout) = durations();
+    let started_at = time::mono();
     while let Err(source) = check_ready(client).await {
-        if begun.elapsed() > start_timeout {
+        if started_at.elapsed() > start_timeout {
             return Err(ProbationError::NeverReady {
                 timeout: start_timeout,
                 source,
             });
         }
-        tokio::time::sleep(TICK / 4).await;
+        tokio::time::sleep(CHECK_INTERVAL / 4).await;
     }
 
-    let worker = worker_pid(client).await?;
+    let initial_worker_pid = worker_pid(client).await?;
     // Take a baseline, so that requests which were refused before the release was ready do not
     // count.
-    let before = request_counts(&get(client, "/metrics").await?);
+    let baseline_counts = request_counts(&get(client, "/metrics").await?);
 
-    let until = time::mono() + length;
-    let mut not_ready = 0;
-    while time::mono() < until {
-        tokio::time::sleep(TICK.min(until.saturating_duration_since(time::mono()))).await;
-        match check_health(client, worker, trial, before).await {
-            Ok(()) => not_ready = 0,
-            Err(error) if error.is_transient() && not_ready < TRANSIENT_FAILURES_MAX => {
-                not_ready += 1;
+    let deadline = time::mono() + probation_length;
+    let mut transient_failures = 0;
+    while time::mono() < deadline {
+        tokio::time::sleep(CHECK_INTERVAL.min(deadline.saturating_duration_since(time::mono())))
+            .await;
+        match check_health(client, initial_worker_pid, trial, baseline_counts).await {
+            Ok(()) => transient_failures = 0,
+            Err(error) if error.is_transient() && transient_failures < TRANSIENT_FAILURES_MAX => {
+                transient_failures += 1;
             }
             Err(error) => return Err(error),
         }
@@ -119,44 +122,46 @@ pub async fn run(client: &Client, trial: Option<&Trial>) -> Result<(), Probation
 
 /// The length of the probation, and the timeout for becoming ready.
 fn durations() -> (Duration, Duration) {
-    let shortened = if cfg!(debug_assertions) {
+    let test_length = if cfg!(debug_assertions) {
         std::env::var(PROBATION_SECONDS_ENV).ok()
     } else {
         None
     };
-    let shortened = shortened
+    let test_length = test_length
         .and_then(|seconds| seconds.parse().ok())
         .map(Duration::from_secs);
     (
-        shortened.unwrap_or(PROBATION),
-        shortened.map_or(START_TIMEOUT, |probation| 5 * probation),
+        test_length.unwrap_or(PROBATION),
+        test_length.map_or(START_TIMEOUT, |probation| 5 * probation),
     )
 }
 
 async fn check_health(
     client: &Client,
-    worker: u32,
+    initial_worker_pid: u32,
     trial: &Trial,
-    before: (u64, u64),
+    baseline_counts: (u64, u64),
 ) -> Result<(), ProbationError> {
     check_ready(client)
         .await
         .map_err(ProbationError::NoLongerReady)?;
-    if worker_pid(client).await? != worker {
+    if worker_pid(client).await? != initial_worker_pid {
         return Err(ProbationError::WorkerRestarted);
     }
 
-    let memory = procfs::memory(worker, None).resident.unwrap_or_default();
-    if memory > 2 * trial.memory + MEMORY_MARGIN_BYTES {
+    let resident_bytes = procfs::memory(initial_worker_pid, None)
+        .resident
+        .unwrap_or_default();
+    if resident_bytes > 2 * trial.memory + MEMORY_MARGIN_BYTES {
         return Err(ProbationError::TooMuchMemory {
-            mib: memory >> 20,
+            mib: resident_bytes >> 20,
             previous_mib: trial.memory >> 20,
         });
     }
 
     let (requests, errors) = request_counts(&get(client, "/metrics").await?);
-    let requests = requests.saturating_sub(before.0);
-    let errors = errors.saturating_sub(before.1);
+    let requests = requests.saturating_sub(baseline_counts.0);
+    let errors = errors.saturating_sub(baseline_counts.1);
     if errors >= ERRORS_MIN && errors * REQUESTS_PER_ERROR > requests {
         return Err(ProbationError::TooManyErrors { errors, requests });
     }
@@ -166,7 +171,7 @@ async fn check_health(
 
 async fn get(client: &Client, path: &str) -> Result<String, Failure> {
     let response = tokio::time::timeout(REQUEST_TIMEOUT, client.get_bytes(path)).await;
-    let response = response.map_err(|_late| {
+    let response = response.map_err(|_elapsed| {
         Failure::new(
             Exit::Unavailable,
             format!("no answer within {} s", REQUEST_TIMEOUT.as_secs()),
@@ -199,26 +204,27 @@ async fn worker_pid(client: &Client) -> Result<u32, ProbationError> {
     pid.ok_or(ProbationError::NoWorker)
 }
 
-/// Reads the first key of the first bucket that holds values, if there is one.
+/// Reads the first key of the first bucket that is not a file bucket. Succeeds if there is no such
+/// key.
 async fn read_first_key(client: &Client) -> Result<(), ProbationError> {
-    let text = |document: &Value, at: &str| {
+    let string_at = |document: &Value, pointer: &str| {
         document
-            .pointer(at)
+            .pointer(pointer)
             .and_then(Value::as_str)
             .map(str::to_owned)
     };
-    let listed = get_json(client, "/v1/buckets").await?;
-    let mut buckets = listed
+    let bucket_list = get_json(client, "/v1/buckets").await?;
+    let mut buckets = bucket_list
         .get("buckets")
         .and_then(Value::as_array)
         .into_iter()
         .flatten();
-    let first = buckets.find(|bucket| bucket.get("kind").is_none_or(|kind| kind != "file"));
-    let Some(bucket) = first.and_then(|bucket| text(bucket, "/name")) else {
+    let first_bucket = buckets.find(|bucket| bucket.get("kind").is_none_or(|kind| kind != "file"));
+    let Some(bucket) = first_bucket.and_then(|bucket| string_at(bucket, "/name")) else {
         return Ok(());
     };
 
-    let Some(key) = text(
+    let Some(key) = string_at(
         &get_json(client, &format!("/v1/kv/{bucket}?limit=1")).await?,
         "/keys/0/key",
     ) else {
@@ -228,7 +234,7 @@ async fn read_first_key(client: &Client) -> Result<(), ProbationError> {
     let path = format!("/v1/kv/{bucket}/{}", escape(key.as_bytes()));
     let response = tokio::time::timeout(REQUEST_TIMEOUT, client.send_get(&path))
         .await
-        .map_err(|_late| ProbationError::ReadTimedOut)?;
+        .map_err(|_elapsed| ProbationError::ReadTimedOut)?;
     let status = response?.head.status;
     if status.is_server_error() {
         Err(ProbationError::ReadFailed { status })
@@ -261,7 +267,7 @@ mod tests {
     use super::request_counts;
 
     #[test]
-    fn errors_are_counted_among_all_answers() {
+    fn the_request_count_includes_the_errors() {
         let metrics = "# TYPE ringfort_requests_total counter\nringfort_requests_total{operation=\"get\",class=\"2xx\"} 90\n\
                        ringfort_requests_total{operation=\"put\",class=\"5xx\"} 10\nringfort_tasks 7\n";
         assert_eq!(request_counts(metrics), (100, 10));

@@ -2,8 +2,9 @@
 //! longer possible. This keeps the launcher and the commands current where the service cannot write
 //! the installed program, as in a container.
 //!
-//! A slot runs only as the user who owns it. For root's commands, root replaces the installed
-//! program instead (`cli::install::replace`).
+//! The program in a slot (the directory of one updated release) runs only as the user who owns it.
+//! To update the commands that root runs, root replaces the installed program instead
+//! (`cli::install::replace`).
 
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -21,7 +22,7 @@ use ringfort_base::{program, release};
 use ringfort_cli::output;
 use ringfort_cli::place::RunArguments;
 use ringfort_diagnostics::rescue::RESCUE;
-use ringfort_runtime::program::WORKER_OF;
+use ringfort_runtime::program::WORKER_OF_VAR;
 use ringfort_store::data_dir::DataDirError;
 use ringfort_store::slots::launcher::{self, Takeover};
 use ringfort_store::{data_dir, slots};
@@ -32,41 +33,45 @@ const STATE_ENV: &str = "RINGFORT_LAUNCHER_STATE";
 /// What a running launcher passes to the launcher of the next release. Fields may only be added,
 /// with a default.
 ///
-/// It includes what the launcher needs of the configuration, because an invalid edit of that file
-/// must not end a running service.
+/// It includes what the launcher needs of the configuration, because an invalid edit of the
+/// configuration file must not stop a running service.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct LauncherState {
-    /// Child processes inherit the variable, and ignore it by this field.
+    /// The launcher's pid. Child processes inherit the environment variable too, and ignore it
+    /// because their pid differs.
     pub pid: u32,
+    /// The data directory.
     pub data: OsString,
+    /// The path of the control socket.
     pub socket: OsString,
+    /// The log filter.
     pub log: String,
-    /// The running supervisor, which is of the new launcher's release.
+    /// The pid of the running supervisor, which has the same release as the new launcher.
     pub supervisor: Option<u32>,
     /// The descriptor of the pipe with that supervisor's standard error.
     pub output: Option<i32>,
 }
 
 impl LauncherState {
-    /// The state that an earlier launcher in this process has left.
+    /// Reads the state that the previous launcher in this process passed on before its `exec`.
     pub fn inherited() -> Option<Self> {
         let state: Self = serde_json::from_str(&std::env::var(STATE_ENV).ok()?).ok()?;
         (state.pid == std::process::id()).then_some(state)
     }
 
-    pub fn variable(&self) -> io::Result<(&'static str, String)> {
+    pub fn to_env_var(&self) -> io::Result<(&'static str, String)> {
         Ok((STATE_ENV, serde_json::to_string(self)?))
     }
 }
 
-/// Executes the command line with the release that has replaced this program. Returns if there is
-/// none.
+/// Executes the command line with the release that has replaced this program. Returns only if there
+/// is no such release, or it cannot be started.
 ///
-/// It runs before the command line and the configuration are parsed, because both may be valid only
-/// for that release.
+/// This runs before the command line and the configuration are parsed, because both may be valid
+/// only for that release.
 pub fn delegate(arguments: &[OsString]) {
     // A process of the service runs the release that its parent has chosen.
-    if [WORKER_OF, LAUNCHER_PID_ENV, PREFLIGHT, RESCUE]
+    if [WORKER_OF_VAR, LAUNCHER_PID_ENV, PREFLIGHT, RESCUE]
         .iter()
         .any(|name| std::env::var_os(name).is_some())
     {
@@ -79,35 +84,35 @@ pub fn delegate(arguments: &[OsString]) {
         ..RunArguments::default()
     };
     let data = run_args.lenient_data_dir();
-    let is_own = data
+    let owns_slots_dir = data
         .join("slots")
         .metadata()
         .is_ok_and(|slots| slots.uid() == rustix::process::geteuid().as_raw());
-    if !is_own || data_dir::refuse_root(&data).is_err() {
+    if !owns_slots_dir || data_dir::refuse_root_in_foreign_dir(&data).is_err() {
         return;
     }
 
-    // A second `run` must leave the record of the running service alone.
+    // A second `ringfort run` must not change the takeover record of the running service.
     let is_running = || matches!(data_dir::lock(&data), Err(DataDirError::InUse { .. }));
     let is_run_command = arguments.first().is_some_and(|command| command == "run");
     let (release, error) = if is_run_command && newer_launcher(&data).is_some() && !is_running() {
         let Some(release) = newer_launcher(&data) else {
             return;
         };
-        if data_dir::claim(&data).is_err() {
+        if data_dir::verify_and_restrict(&data).is_err() {
             return;
         }
 
-        let error = match probe(&data, &release) {
+        let error = match check_program_runs(&data, &release) {
             Ok(()) => become_launcher(&data, &release, arguments, &[]),
             Err(error) => error,
         };
         (release, error)
     } else {
-        let Some(release) = newer_commands(&data) else {
+        let Some(release) = newer_release_for_commands(&data) else {
             return;
         };
-        let error = Command::new(slots::program(&data, &release))
+        let error = Command::new(slots::program_path(&data, &release))
             .args(arguments)
             .exec();
         (release, error)
@@ -119,25 +124,25 @@ pub fn delegate(arguments: &[OsString]) {
     ));
 }
 
-/// The settled release, if it is newer than this program.
+/// The latest release that can no longer be rolled back, if it is newer than this program.
 pub fn newer_launcher(data: &Path) -> Option<String> {
-    launcher::settled(data).filter(|settled| release::is_newer(settled, release::own()))
+    launcher::settled_release(data).filter(|settled| release::is_newer(settled, release::own()))
 }
 
 /// The newer release that runs commands in place of this program. Only the installed program
 /// delegates; another copy, such as a download, runs its own release.
-fn newer_commands(data: &Path) -> Option<String> {
+fn newer_release_for_commands(data: &Path) -> Option<String> {
     let takeover = Takeover::read(data)?;
     let is_replaced = release::is_newer(&takeover.release, release::own())
-        && program::own().is_ok_and(|own| own == takeover.installed)
+        && program::own_path().is_ok_and(|own_path| own_path == takeover.installed)
         && takeover.is_intact(data);
     is_replaced.then_some(takeover.release)
 }
 
-/// Fails if a slot's program is damaged. As the launcher it would crash without a report, and take
-/// the commands with it.
-pub fn probe(data: &Path, release: &str) -> io::Result<()> {
-    let program = slots::program(data, release);
+/// Fails if a slot's program is damaged. As the launcher, a damaged program would crash without a
+/// report, and every command that is delegated to it would fail too.
+pub fn check_program_runs(data: &Path, release: &str) -> io::Result<()> {
+    let program = slots::program_path(data, release);
     let mut command = Command::new(&program);
     command.arg("version").arg("--help").stdin(Stdio::null());
 
@@ -158,30 +163,31 @@ pub fn become_launcher(
     arguments: &[OsString],
     environment: &[(&str, String)],
 ) -> io::Error {
-    let earlier = Takeover::read(data);
-    let recorded = installed_program(data, earlier.as_ref())
+    let previous_takeover = Takeover::read(data);
+    let new_takeover = installed_program(data, previous_takeover.as_ref())
         .and_then(|path| Takeover::new(data, release, path));
-    if let Err(error) = recorded.and_then(|takeover| takeover.write(data)) {
+    if let Err(error) = new_takeover.and_then(|takeover| takeover.write(data)) {
         // A full disk must not keep the service from starting.
         output::note(format_args!(
             "commands stay those of the installed program until the next start: {error}"
         ));
     }
 
-    let error = Command::new(slots::program(data, release))
+    let error = Command::new(slots::program_path(data, release))
         .args(arguments)
         .envs(environment.iter().cloned())
         .exec();
 
-    let restored = earlier.filter(|earlier| earlier.release != release);
-    let _checked_at_the_next_start = match restored {
-        Some(earlier) => earlier.write(data),
+    let takeover_to_restore =
+        previous_takeover.filter(|previous_takeover| previous_takeover.release != release);
+    let _checked_at_the_next_start = match takeover_to_restore {
+        Some(previous_takeover) => previous_takeover.write(data),
         None => Takeover::remove(data),
     };
     error
 }
 
-/// Removes the record of a takeover that has not happened at this start.
+/// Removes the takeover record if it names another release than the one that runs now.
 pub fn remove_stale_record(data: &Path) {
     if Takeover::read(data).is_some_and(|takeover| takeover.release != release::own())
         && let Err(error) = Takeover::remove(data)
@@ -191,18 +197,20 @@ pub fn remove_stale_record(data: &Path) {
 }
 
 /// The path of the installed program. That is this program, unless it runs from a slot.
-fn installed_program(data: &Path, earlier: Option<&Takeover>) -> io::Result<PathBuf> {
-    // The slot of a running launcher is removed when a later update finishes.
-    let own = program::replaced().map_or_else(program::own, |path| Ok(path.into()))?;
-    match earlier {
-        Some(earlier) if own.starts_with(data.join("slots").canonicalize()?) => {
-            Ok(earlier.installed.clone())
+fn installed_program(data: &Path, previous_takeover: Option<&Takeover>) -> io::Result<PathBuf> {
+    // This program's file may be gone, because a later update removes the slot of the running
+    // launcher.
+    let own_path =
+        program::path_if_replaced().map_or_else(program::own_path, |path| Ok(path.into()))?;
+    match previous_takeover {
+        Some(previous_takeover) if own_path.starts_with(data.join("slots").canonicalize()?) => {
+            Ok(previous_takeover.installed.clone())
         }
-        Some(_) | None => Ok(own),
+        Some(_) | None => Ok(own_path),
     }
 }
 
-/// The value of `NAME VALUE` or `NAME=VALUE`.
+/// Returns the value of the command-line option `name`, given as `NAME VALUE` or `NAME=VALUE`.
 fn option_value(arguments: &[OsString], name: &str) -> Option<PathBuf> {
     let mut remaining = arguments.iter().take_while(|argument| *argument != "--");
     while let Some(argument) = remaining.next() {
@@ -221,13 +229,13 @@ mod tests {
 
     #[test]
     fn the_state_of_an_earlier_launcher_is_read() {
-        let passed = r#"{"pid":1,"data":{"Unix":[47,100]},"socket":{"Unix":[115]},"log":"info","supervisor":7,"output":9}"#;
-        let state: LauncherState = serde_json::from_str(passed).unwrap();
+        let json = r#"{"pid":1,"data":{"Unix":[47,100]},"socket":{"Unix":[115]},"log":"info","supervisor":7,"output":9}"#;
+        let state: LauncherState = serde_json::from_str(json).unwrap();
 
         assert_eq!(state.data, "/d");
         assert_eq!(
-            state.variable().unwrap(),
-            ("RINGFORT_LAUNCHER_STATE", passed.to_owned())
+            state.to_env_var().unwrap(),
+            ("RINGFORT_LAUNCHER_STATE", json.to_owned())
         );
     }
 }

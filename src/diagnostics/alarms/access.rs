@@ -1,5 +1,5 @@
-//! Detects many refused tokens, as when a token was revoked, has expired or is wrong on the
-//! devices.
+//! Raises an alarm when many requests are refused because of their token, for example because the
+//! devices' token is revoked, expired or wrong.
 
 use super::groups;
 use crate::alarms::Alarms;
@@ -11,17 +11,24 @@ use ringfort_observe::refusals::recent::{Fault, RefusedTokens};
 use ringfort_proto::alarm_code::Code;
 
 impl Alarms {
-    /// Reports the groups of requests that keep `failing` because of their token, and a high rate
-    /// of refused tokens.
-    pub(super) fn access_refused(&self, failing: &[RefusalView]) -> Option<Finding> {
-        let group_text =
-            (!failing.is_empty()).then(|| groups::describe(failing, &self.control.state()));
+    /// Reports the groups of requests that keep failing because of their token, and a high overall
+    /// rate of refused tokens.
+    pub(super) fn access_refused_finding(&self, failing_groups: &[RefusalView]) -> Option<Finding> {
+        let group_text = (!failing_groups.is_empty())
+            .then(|| groups::describe(failing_groups, &self.control.state()));
         let cause = group_text
             .into_iter()
-            .chain(self.refusals.many_tokens().map(|many| describe(&many)))
-            .reduce(|one, next| format!("{one} {next}"))?;
+            .chain(
+                self.refusals
+                    .many_tokens()
+                    .map(|refused_tokens| describe(&refused_tokens)),
+            )
+            .reduce(|text, next_text| format!("{text} {next_text}"))?;
 
-        let remedy = match failing.first().map(|group| (group.code.as_str(), group)) {
+        let remedy = match failing_groups
+            .first()
+            .map(|group| (group.code.as_str(), group))
+        {
             Some((_, group)) if group.token_state == TokenState::Expired => {
                 "Give those clients new tokens."
             }
@@ -42,7 +49,7 @@ impl Alarms {
 
         Some(groups::add_facts(
             self.own_finding(Code::AccessRefused, cause, to_do),
-            failing,
+            failing_groups,
             &self.control.state(),
         ))
     }
@@ -57,7 +64,7 @@ fn describe(RefusedTokens { by_fault, total }: &RefusedTokens) -> String {
         Fault::ForbiddenToken,
     ]
     .map(count);
-    let why = match (missing, unknown, forbidden) {
+    let reason = match (missing, unknown, forbidden) {
         (0, 0, _) => "their token does not allow what they ask".to_owned(),
         (0, _, 0) => "their token is unknown, revoked or expired".to_owned(),
         (_, 0, 0) => "they came without a token".to_owned(),
@@ -70,27 +77,27 @@ fn describe(RefusedTokens { by_fault, total }: &RefusedTokens) -> String {
             let parts = reasons
                 .iter()
                 .filter(|(count, _)| *count > 0)
-                .map(|(count, why)| format!("{count} {why}"));
+                .map(|(count, reason)| format!("{count} {reason}"));
             parts.collect::<Vec<_>>().join(", ")
         }
     };
 
-    let addresses = total.by_address.len();
+    let address_count = total.by_address.len();
     let has_more_addresses = total.by_address.values().sum::<u64>() < total.count;
     let origin = match total.top_address() {
         None => String::new(),
-        Some((top_address, _)) if addresses == 1 && !has_more_addresses => {
+        Some((top_address, _)) if address_count == 1 && !has_more_addresses => {
             format!(" All came from {top_address}.")
         }
         Some((top_address, count)) => {
-            let more = if has_more_addresses { " or more" } else { "" };
+            let or_more = if has_more_addresses { " or more" } else { "" };
             format!(
-                " They came from {addresses}{more} addresses, most from {top_address} ({count})."
+                " They came from {address_count}{or_more} addresses, most from {top_address} ({count})."
             )
         }
     };
     format!(
-        "In the last minute {} requests were refused: {why}.{origin} Such devices read and write nothing.",
+        "In the last minute {} requests were refused: {reason}.{origin} Such devices read and write nothing.",
         total.count
     )
 }
@@ -99,12 +106,13 @@ fn describe(RefusedTokens { by_fault, total }: &RefusedTokens) -> String {
 mod tests {
     use super::{Fault, RefusedTokens, describe};
 
-    /// Describes these refusals, of which `from` has the counts of the addresses that are known.
-    fn described(by_fault: &[(Fault, u64)], from: &[u64]) -> String {
+    /// Describes the refusals in `by_fault`. `counts_by_address` has the number of refusals for
+    /// each tracked client address.
+    fn describe_refusals(by_fault: &[(Fault, u64)], counts_by_address: &[u64]) -> String {
         let mut tokens = RefusedTokens::default();
         tokens.by_fault.extend(by_fault.iter().copied());
         tokens.total.count = tokens.by_fault.values().sum();
-        for (host, count) in (7..).zip(from) {
+        for (host, count) in (7..).zip(counts_by_address) {
             tokens
                 .total
                 .by_address
@@ -118,20 +126,32 @@ mod tests {
         let unknown = (Fault::UnknownToken, 412);
         let forbidden = (Fault::ForbiddenToken, 8);
         let missing = (Fault::MissingToken, 3);
-        let both = described(&[unknown, forbidden], &[400, 6, 6]);
+        let mixed_reasons = describe_refusals(&[unknown, forbidden], &[400, 6, 6]);
 
         for (text, expected) in [
             (
-                &described(&[unknown], &[400, 6, 6]),
+                &describe_refusals(&[unknown], &[400, 6, 6]),
                 "revoked or expired. They came from 3 addresses, most from 10.0.0.7 (400).",
             ),
-            (&described(&[unknown], &[412]), "All came from 10.0.0.7."),
-            (&both, "420 requests were refused: 412 with one that is"),
-            (&both, "8 with one that does"),
-            (&both, "from 3 or more addresses"),
-            (&described(&[forbidden], &[]), "what they ask. Such"),
-            (&described(&[missing], &[]), "they came without a token."),
-            (&described(&[missing, unknown], &[]), "3 came without a"),
+            (
+                &describe_refusals(&[unknown], &[412]),
+                "All came from 10.0.0.7.",
+            ),
+            (
+                &mixed_reasons,
+                "420 requests were refused: 412 with one that is",
+            ),
+            (&mixed_reasons, "8 with one that does"),
+            (&mixed_reasons, "from 3 or more addresses"),
+            (&describe_refusals(&[forbidden], &[]), "what they ask. Such"),
+            (
+                &describe_refusals(&[missing], &[]),
+                "they came without a token.",
+            ),
+            (
+                &describe_refusals(&[missing, unknown], &[]),
+                "3 came without a",
+            ),
         ] {
             assert!(text.contains(expected), "{text}");
         }

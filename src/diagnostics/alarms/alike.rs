@@ -10,8 +10,8 @@ use ringfort_base::id::NodeId;
 use ringfort_observe::alarm::{Alarm, AlarmDocument, is_same_cause, merge_shared};
 use ringfort_proto::resource;
 
-/// The fewest machines for which a shared cause is suggested. Two machines may have the same
-/// problem by chance.
+/// The minimum cluster size for suggesting a shared cause. Two machines may have the same problem
+/// by chance.
 const CLUSTER_WIDE_MACHINES_MIN: usize = 3;
 
 impl Alarms {
@@ -28,8 +28,8 @@ impl Alarms {
     /// Adds a note to each alarm that every machine raises about itself.
     pub(super) fn note_cluster_wide(&self, alarms: &mut [Alarm]) {
         let machines = self.member_ids();
-        let me = self.cluster.who.node;
-        let self_reporter = |alarm: &Alarm| {
+        let me = self.cluster.identity.node;
+        let node_if_self_reported = |alarm: &Alarm| {
             alarm
                 .node
                 .filter(|node| alarm.gossiped_by.unwrap_or(me) == *node)
@@ -38,21 +38,20 @@ impl Alarms {
             &machines,
             alarms
                 .iter()
-                .filter_map(|alarm| Some((alarm.code.name(), self_reporter(alarm)?))),
+                .filter_map(|alarm| Some((alarm.code.name(), node_if_self_reported(alarm)?))),
         );
 
-        for alarm in alarms
-            .iter_mut()
-            .filter(|alarm| self_reporter(alarm).is_some() && codes.contains(alarm.code.name()))
-        {
+        for alarm in alarms.iter_mut().filter(|alarm| {
+            node_if_self_reported(alarm).is_some() && codes.contains(alarm.code.name())
+        }) {
             alarm.cause += &cluster_wide_note(machines.len());
             alarm.text = format!("{} {}", alarm.cause, alarm.to_do);
         }
     }
 
     /// Merges alarms with a shared cause, and names the other affected machines in the text.
-    pub(crate) fn merge_shared_alarms(&self, folded: Vec<Alarm>) -> Vec<Alarm> {
-        let mut alarms = merge_shared(folded);
+    pub(crate) fn merge_shared_alarms(&self, sorted_alarms: Vec<Alarm>) -> Vec<Alarm> {
+        let mut alarms = merge_shared(sorted_alarms);
         for alarm in alarms.iter_mut().filter(|alarm| !alarm.also_on.is_empty()) {
             alarm.cause += &self.describe_also_on(&alarm.also_on);
             alarm.text = format!("{} {}", alarm.cause, alarm.to_do);
@@ -79,49 +78,54 @@ impl Alarms {
         }
     }
 
-    /// Merges the collected alarms that have the same shared code. Two alarms stay separate if each
-    /// names a sink, token or bucket that the other does not.
+    /// Merges the collected alarms that have the same code, if that code usually has one cause for
+    /// all machines ([`Code::is_shared`]). Two alarms stay separate if each names a sink, token or
+    /// bucket that the other does not.
     pub(super) fn merge_shared_collected(&self, all: &mut AllAlarms) {
         let is_shared = |alarm: &AlarmDocument| {
             alarm.node.is_some()
                 && alarm.follows_from.is_none()
-                && Code::named(&alarm.code).is_some_and(Code::is_shared)
+                && Code::from_name(&alarm.code).is_some_and(Code::is_shared)
         };
-        let covers = |one: &ReportedAlarm, other: &ReportedAlarm| {
-            resource::contains_all(&one.alarm.facts().resources, &other.alarm.facts().resources)
+        let names_all_resources_of = |merged: &ReportedAlarm, candidate: &ReportedAlarm| {
+            resource::contains_all(
+                &merged.alarm.facts().resources,
+                &candidate.alarm.facts().resources,
+            )
         };
 
         for mut reported in std::mem::take(&mut all.alarms) {
-            let is_same = |known: &&mut ReportedAlarm| {
-                known.alarm.code == reported.alarm.code
-                    && is_shared(&known.alarm)
-                    && Code::named(&reported.alarm.code).is_some_and(|code| {
-                        is_same_cause(code, &known.alarm.facts(), &reported.alarm.facts())
+            let has_same_cause = |existing: &&mut ReportedAlarm| {
+                existing.alarm.code == reported.alarm.code
+                    && is_shared(&existing.alarm)
+                    && Code::from_name(&reported.alarm.code).is_some_and(|code| {
+                        is_same_cause(code, &existing.alarm.facts(), &reported.alarm.facts())
                     })
             };
-            let known = if is_shared(&reported.alarm) {
-                all.alarms.iter_mut().find(is_same)
+            let existing = if is_shared(&reported.alarm) {
+                all.alarms.iter_mut().find(has_same_cause)
             } else {
                 None
             };
-            let Some(known) = known else {
+            let Some(existing) = existing else {
                 all.alarms.push(reported);
                 continue;
             };
 
-            // Keep the details of the earlier alarm only if it names all resources of the new one.
-            if !covers(known, &reported) {
-                std::mem::swap(known, &mut reported);
+            // Keep the details of the earlier alarm only if it names all resources of the later
+            // alarm.
+            if !names_all_resources_of(existing, &reported) {
+                std::mem::swap(existing, &mut reported);
             }
-            known.alarm.since = reported.alarm.since.min(known.alarm.since.clone());
-            known.alarm.also_on.extend(
+            existing.alarm.since = reported.alarm.since.min(existing.alarm.since.clone());
+            existing.alarm.also_on.extend(
                 reported
                     .alarm
                     .node
                     .into_iter()
                     .chain(reported.alarm.also_on),
             );
-            known.told_by.extend(reported.told_by);
+            existing.told_by.extend(reported.told_by);
         }
 
         for ReportedAlarm { alarm, .. } in all
@@ -137,24 +141,26 @@ impl Alarms {
     /// Like [`Self::note_cluster_wide`], for the alarms collected from all nodes.
     pub(super) fn note_cluster_wide_collected(&self, all: &mut AllAlarms) {
         let machines = self.member_ids();
-        let self_reporter = |reported: &ReportedAlarm| {
+        let node_if_self_reported = |reported: &ReportedAlarm| {
             reported
                 .alarm
                 .node
                 .filter(|node| reported.told_by.contains(node))
         };
 
-        let reported = all
-            .alarms
-            .iter()
-            .filter_map(|reported| Some((reported.alarm.code.as_str(), self_reporter(reported)?)));
+        let reported = all.alarms.iter().filter_map(|reported| {
+            Some((
+                reported.alarm.code.as_str(),
+                node_if_self_reported(reported)?,
+            ))
+        });
         let codes: BTreeSet<String> = cluster_wide_codes(&machines, reported)
             .into_iter()
             .map(ToOwned::to_owned)
             .collect();
 
         for reported in all.alarms.iter_mut().filter(|reported| {
-            self_reporter(reported).is_some() && codes.contains(&reported.alarm.code)
+            node_if_self_reported(reported).is_some() && codes.contains(&reported.alarm.code)
         }) {
             reported.alarm.cause += &cluster_wide_note(machines.len());
             reported.alarm.text = format!("{} {}", reported.alarm.cause, reported.alarm.to_do);
@@ -162,9 +168,9 @@ impl Alarms {
     }
 }
 
-fn cluster_wide_note(machines: usize) -> String {
+fn cluster_wide_note(machine_count: usize) -> String {
     format!(
-        " All {machines} machines have this problem. Check first what they share, such as storage, a host, a network, \
+        " All {machine_count} machines have this problem. Check first what they share, such as storage, a host, a network, \
          or a job that runs on all of them at the same time."
     )
 }
@@ -186,7 +192,7 @@ fn cluster_wide_codes<'c>(
     // Skip problems such as a wrong token or mail relay. They affect all machines anyway, and do
     // not point to a shared disk or host.
     by_code.retain(|code, _| {
-        !Code::named(code).is_some_and(|code| code.is_of_use() || code.is_shared())
+        !Code::from_name(code).is_some_and(|code| code.is_about_usage() || code.is_shared())
     });
     by_code
         .into_iter()
@@ -213,7 +219,7 @@ mod tests {
             ("starved", 2),
             ("starved", 2),
         ];
-        let of = |count| {
+        let codes_for_cluster_of = |count| {
             cluster_wide_codes(
                 &machines(count),
                 reported
@@ -221,8 +227,14 @@ mod tests {
                     .map(|(code, node)| (code, NodeId(node))),
             )
         };
-        assert_eq!(of(3), BTreeSet::from(["slow_disk"]));
-        assert!(of(4).is_empty(), "one machine is alike to nobody");
-        assert!(of(1).is_empty(), "one machine is alike to nobody");
+        assert_eq!(codes_for_cluster_of(3), BTreeSet::from(["slow_disk"]));
+        assert!(
+            codes_for_cluster_of(4).is_empty(),
+            "one machine is alike to nobody"
+        );
+        assert!(
+            codes_for_cluster_of(1).is_empty(),
+            "one machine is alike to nobody"
+        );
     }
 }

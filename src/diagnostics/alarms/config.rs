@@ -1,4 +1,5 @@
-//! Detects that the latest configuration is not in force.
+//! Raises an alarm if the latest configuration was rejected, or the control socket could not be
+//! created.
 
 use crate::alarms::Alarms;
 use ringfort_observe::alarm::Finding;
@@ -6,18 +7,19 @@ use ringfort_proto::alarm_code::Code;
 
 impl Alarms {
     /// Records that the local control socket could not be created. The node runs without it.
-    pub fn note_no_socket(&self, why: String) {
-        let _already_set = self.no_socket_reason.set(why);
+    pub fn record_missing_socket(&self, reason: String) {
+        let _already_set = self.no_socket_reason.set(reason);
     }
 
-    pub(super) fn config_refused(&self) -> Option<Finding> {
-        self.invalid_config().or_else(|| self.missing_socket())
+    pub(super) fn config_refused_finding(&self) -> Option<Finding> {
+        self.invalid_config_finding()
+            .or_else(|| self.missing_socket_finding())
     }
 
-    fn missing_socket(&self) -> Option<Finding> {
-        let why = self.no_socket_reason.get()?;
+    fn missing_socket_finding(&self) -> Option<Finding> {
+        let reason = self.no_socket_reason.get()?;
         let cause = format!(
-            "It has no local control socket ({why}): on that machine the command `ringfort` works only with `--url` \
+            "It has no local control socket ({reason}): on that machine the command `ringfort` works only with `--url` \
              and a token. All else goes on."
         );
         let to_do = "Look at that path and its rights, and whether its service may make Unix sockets (AF_UNIX in \
@@ -25,8 +27,8 @@ impl Alarms {
         Some(self.own_finding(Code::ConfigRefused, cause, to_do))
     }
 
-    fn invalid_config(&self) -> Option<Finding> {
-        let reason = self.configuration.now().refused.clone()?;
+    fn invalid_config_finding(&self) -> Option<Finding> {
+        let reason = self.configuration.current().last_rejection.clone()?;
         let cause = format!(
             "The new configuration has an error and is not used: {reason}. The old one stays in use, but after a \
              restart Ringfort may not start."

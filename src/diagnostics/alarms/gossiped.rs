@@ -24,9 +24,14 @@ impl Alarms {
             .filter_map(|alarm| alarm.gossiped_by)
             .collect();
         let requests = reporters.into_iter().map(|node| async move {
-            let own = async { self.alarms_response() };
+            let local_response = async { self.alarms_response() };
             let request = DiagnosisRequest::Alarms;
-            (node, self.cluster.diagnose_one(node, &request, own).await)
+            (
+                node,
+                self.cluster
+                    .diagnose_one(node, &request, local_response)
+                    .await,
+            )
         });
 
         for (node, response) in join_all(requests).await {
@@ -63,7 +68,7 @@ impl Alarms {
 
         let mut first_gossiped = self.first_gossiped.lock();
         // Rebuild the map, so that it forgets the alarms that have ended.
-        let previous = std::mem::take(&mut *first_gossiped);
+        let previous_times = std::mem::take(&mut *first_gossiped);
 
         let mut gossiped = Vec::new();
         for (node, codes) in peer_status
@@ -79,8 +84,8 @@ impl Alarms {
                     code,
                     subject: Subject::Node(node),
                 };
-                let since = previous.get(&key).copied().unwrap_or(now);
-                first_gossiped.insert(key, since);
+                let first_arrived_at = previous_times.get(&key).copied().unwrap_or(now);
+                first_gossiped.insert(key, first_arrived_at);
 
                 let cause = format!(
                     "Machine `{name}` {}, as it says itself.",
@@ -91,7 +96,7 @@ impl Alarms {
                 finding.facts.digest = None;
                 gossiped.push(Alarm {
                     gossiped_by: Some(node),
-                    ..Alarm::new(finding, since.as_millis())
+                    ..Alarm::new(finding, first_arrived_at.as_millis())
                 });
             }
         }
@@ -109,7 +114,7 @@ fn gossiped_codes(peer: &PeerState) -> Option<CodeSet> {
     }
 }
 
-/// A sentence on the last alarms of a node that is gone, to append to other text.
+/// Describes the last alarms that a vanished node gossiped, as a sentence to append to other text.
 pub(super) fn describe_last_alarms(codes: CodeSet) -> String {
     let phrases: Vec<&str> = codes.iter().map(|code| code.description()).collect();
     if phrases.is_empty() {

@@ -8,54 +8,60 @@ use ringfort_observe::refusals::TokenState;
 use ringfort_proto::control::State;
 use ringfort_proto::resource::{CallerName, ResourceKind};
 
-/// The most groups that one alarm names. The table of refusals lists all of them.
-const GROUPS_NAMED_MAX: usize = 4;
+/// The maximum number of causes that one alarm describes. The table of refusals lists all groups.
+const GROUPS_DESCRIBED_MAX: usize = 4;
 
 /// Describes each cause once. Groups with the same cause are merged, because a removed token may be
 /// refused in many buckets.
 pub(super) fn describe(groups: &[RefusalView], state: &State) -> String {
-    let mut sentences: Vec<(String, u64, &RefusalView)> = Vec::new();
+    let mut causes: Vec<(String, u64, &RefusalView)> = Vec::new();
     for group in groups {
         let cause = describe_cause(group, state);
-        match sentences.iter_mut().find(|(known, ..)| *known == cause) {
+        match causes
+            .iter_mut()
+            .find(|(listed_cause, ..)| *listed_cause == cause)
+        {
             Some((_, count, _)) => *count += group.count,
-            None => sentences.push((cause, group.count, group)),
+            None => causes.push((cause, group.count, group)),
         }
     }
 
-    let more = sentences
+    let overflow_note = causes
         .len()
-        .checked_sub(GROUPS_NAMED_MAX + 1)
-        .map(|more| format!("{} more groups fail.", more + 1));
-    let named = sentences
+        .checked_sub(GROUPS_DESCRIBED_MAX + 1)
+        .map(|excess| format!("{} more groups fail.", excess + 1));
+    let descriptions = causes
         .into_iter()
-        .take(GROUPS_NAMED_MAX)
+        .take(GROUPS_DESCRIBED_MAX)
         .map(|(cause, count, group)| describe_group(&cause, count, group));
-    named.chain(more).collect::<Vec<_>>().join(" ")
+    descriptions
+        .chain(overflow_note)
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 /// Describes `count` refusals with one `cause`. The details are taken from `group`.
 fn describe_group(cause: &str, count: u64, group: &RefusalView) -> String {
     let RefusalView {
-        first,
+        first: first_at,
         from,
         route,
         reason,
         ..
     } = group;
 
-    let from = from
-        .map(|from| format!(", the last from {from}"))
+    let from_clause = from
+        .map(|address| format!(", the last from {address}"))
         .unwrap_or_default();
     let reason = reason
         .as_ref()
         .map(|reason| format!(": {reason}"))
         .unwrap_or_default();
-    let last = route
+    let last_request = route
         .as_ref()
         .map(|route| format!(" That was `{route}`{reason}."))
         .unwrap_or_default();
-    format!("{cause}: {count} refused since {first}{from}.{last}")
+    format!("{cause}: {count} refused since {first_at}{from_clause}.{last_request}")
 }
 
 /// Adds the callers, buckets and start times of the groups to the finding.
@@ -65,9 +71,9 @@ pub(super) fn add_facts(mut finding: Finding, groups: &[RefusalView], state: &St
             .token
             .as_deref()
             .map(|name| CallerName(name).resource());
-        let is_fleet_rule = group.is_caused_by_token()
+        let may_break_fleet_rule = group.is_caused_by_token()
             || ["too_many_requests", "volume_used_up"].contains(&group.code.as_str());
-        if is_fleet_rule
+        if may_break_fleet_rule
             && let Some(fleet) = caller
                 .as_ref()
                 .filter(|caller| caller.kind == ResourceKind::Fleet)
@@ -90,13 +96,13 @@ pub(super) fn add_facts(mut finding: Finding, groups: &[RefusalView], state: &St
             TokenState::None | TokenState::Valid | TokenState::Unknown => group.bucket.as_deref(),
         };
         finding = finding
-            .about(caller)
-            .about(bucket.map(|name| ResourceKind::Bucket.named(name)));
+            .with_resources(caller)
+            .with_resources(bucket.map(|name| ResourceKind::Bucket.named(name)));
     }
 
     finding.facts.onsets_ms = groups
         .iter()
-        .take(GROUPS_NAMED_MAX)
+        .take(GROUPS_DESCRIBED_MAX)
         .filter_map(|group| time::parse_rfc3339(&group.first))
         .collect();
     finding

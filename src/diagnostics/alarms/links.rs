@@ -10,29 +10,29 @@ use ringfort_proto::alarm_code::Code;
 use ringfort_proto::cluster::member::view::{Link, PeerState, Status};
 use ringfort_proto::control::members::Member;
 
-/// A node that is suspected this often within [`FLAPS_WINDOW`] raises an alarm. One suspicion may
-/// be a load spike, and two may be the same event as seen by two nodes.
+/// A node that is suspected to be down this many times within [`FLAPS_WINDOW`] raises an alarm. One
+/// suspicion may be a load spike, and two may be the same event as seen by two nodes.
 const FLAPS_MIN: usize = 3;
 /// A round trip this long raises an alarm. For scale, a round trip between continents takes 200 ms.
-const LINK_SLOW: Duration = Duration::from_millis(250);
+const SLOW_ROUND_TRIP: Duration = Duration::from_millis(250);
 /// This many broken connections in a minute raise an alarm. A restart causes one or two.
 const BREAKS_MIN: usize = 6;
 
-/// Reports a node that is up but cannot be reached from the node named `from`. `why` is appended to
-/// the cause, so it begins with a space.
+/// Reports a node that is up but cannot be reached from this node. `reason_suffix` is appended to
+/// the cause, so it must be empty or begin with a space.
 pub(super) fn broken_link(
     node: NodeId,
     member: &Member,
     peer: &PeerState,
-    from: &str,
-    why: &str,
+    own_label: &str,
+    reason_suffix: &str,
 ) -> Option<Finding> {
     if peer.status != Status::Up || peer.link != Link::Broken {
         return None;
     }
 
     let cause = format!(
-        "{from} cannot reach machine `{}`, although both are up.{why} Nothing is lost.",
+        "{own_label} cannot reach machine `{}`, although both are up.{reason_suffix} Nothing is lost.",
         member.name
     );
     let to_do = "Check the network and the firewalls between them, in both directions, also with large packets. Until \
@@ -40,21 +40,21 @@ pub(super) fn broken_link(
     Some(Finding::of_node(Code::LinkBroken, node, cause, to_do))
 }
 
-/// Reports a link whose connections keep breaking. `breaks` counts the connections to `node` that
-/// broke recently.
+/// Reports a link whose connections keep breaking. `break_count` is the number of connections to
+/// `node` that broke recently.
 pub(super) fn flapping_link(
     node: NodeId,
     member: &Member,
     peer: &PeerState,
-    from: &str,
-    breaks: usize,
+    own_label: &str,
+    break_count: usize,
 ) -> Option<Finding> {
-    if breaks < BREAKS_MIN || peer.status != Status::Up {
+    if break_count < BREAKS_MIN || peer.status != Status::Up {
         return None;
     }
 
     let cause = format!(
-        "Connections between {from} and machine `{}` broke {breaks} times in the last {} s, although both \
+        "Connections between {own_label} and machine `{}` broke {break_count} times in the last {} s, although both \
          machines are up. Nothing is lost, but requests may be slow.",
         member.name,
         FLAPS_WINDOW.as_secs()
@@ -63,13 +63,13 @@ pub(super) fn flapping_link(
     Some(Finding::of_node(Code::LinkFlaps, node, cause, to_do))
 }
 
-/// Reports a slow link. `round_trip` is measured with the smallest request, and `throughput` in
-/// bytes a second with the last large one of the control group.
+/// Reports a slow link. `round_trip` is the latency of the smallest request. `throughput` is in
+/// bytes per second, measured on the control group's last large request to `node`.
 pub(super) fn slow_link(
     node: NodeId,
     member: &Member,
     peer: &PeerState,
-    from: &str,
+    own_label: &str,
     round_trip: Option<Duration>,
     throughput: Option<u64>,
 ) -> Option<Finding> {
@@ -79,7 +79,7 @@ pub(super) fn slow_link(
     }
 
     let cause = format!(
-        "The network between {from} and machine `{}` is slow: {slowness} Nothing is lost.",
+        "The network between {own_label} and machine `{}` is slow: {slowness} Nothing is lost.",
         member.name
     );
     let to_do = "Look at the network between the two: its speed, what else it carries, whether it loses packets; and \
@@ -108,12 +108,12 @@ fn describe_slowness(round_trip: Option<Duration>, throughput: Option<u64>) -> O
                 describe_limit(limit)
             ))
         }
-        (_, Some(bytes)) if bytes < CONTROL_THROUGHPUT_MIN => Some(format!(
+        (_, Some(bytes_per_s)) if bytes_per_s < CONTROL_THROUGHPUT_MIN => Some(format!(
             "the last large request moved at {} kbit/s. {}",
-            bytes * 8 / 1000,
+            bytes_per_s * 8 / 1000,
             describe_limit("1 Mbit/s".into())
         )),
-        (Some(round_trip), _) if round_trip >= LINK_SLOW => Some(format!(
+        (Some(round_trip), _) if round_trip >= SLOW_ROUND_TRIP => Some(format!(
             "{} Requests that need both wait as long.",
             describe_latency(round_trip)
         )),
@@ -122,39 +122,39 @@ fn describe_slowness(round_trip: Option<Duration>, throughput: Option<u64>) -> O
 }
 
 /// Reports members that often fail to respond. `suspicions` counts how often each peer was
-/// suspected in the last [`FLAPS_WINDOW`]. A node that has several peers and suspects them all
-/// blames its own network.
+/// suspected to be down in the last [`FLAPS_WINDOW`]. If this node has several peers and suspects
+/// them all, it reports its own network instead.
 pub(super) fn flapping_members<'n>(
-    me: NodeId,
+    own_node: NodeId,
     suspicions: &BTreeMap<NodeId, usize>,
-    name: impl Fn(&NodeId) -> &'n str,
+    name_of: impl Fn(&NodeId) -> &'n str,
 ) -> Vec<Finding> {
-    let seconds = FLAPS_WINDOW.as_secs();
+    let window_s = FLAPS_WINDOW.as_secs();
     let flapping: Vec<_> = suspicions
         .iter()
         .filter(|(_, suspicions)| **suspicions >= FLAPS_MIN)
         .collect();
     let to_do = "Look at its cable, its port and the switch, and at what else runs on it.";
-    let finding =
+    let to_finding =
         |node: NodeId, cause: String| Finding::of_node(Code::MemberFlaps, node, cause, to_do);
 
     if flapping.len() > 1 && flapping.len() == suspicions.len() {
         let cause = format!(
-            "Machine `{}` has a bad connection to all other machines: in the last {seconds} s each of them gave it \
+            "Machine `{}` has a bad connection to all other machines: in the last {window_s} s each of them gave it \
              no answer {FLAPS_MIN} times or more. Either its own network is bad, or it is overloaded. Nothing is \
              lost, but requests may be slow.",
-            name(&me)
+            name_of(&own_node)
         );
-        return vec![finding(me, cause)];
+        return vec![to_finding(own_node, cause)];
     }
 
     let findings = flapping.into_iter().map(|(node, suspicions)| {
         let cause = format!(
-            "Machine `{}` does not always answer: in the last {seconds} s it gave no answer {suspicions} times. \
+            "Machine `{}` does not always answer: in the last {window_s} s it gave no answer {suspicions} times. \
              Either the network to it is bad, or it is overloaded. Nothing is lost, but requests may be slow.",
-            name(node)
+            name_of(node)
         );
-        finding(*node, cause)
+        to_finding(*node, cause)
     });
     findings.collect()
 }
@@ -168,17 +168,26 @@ mod tests {
     use ringfort_observe::alarm::Subject;
 
     #[test]
-    fn a_line_beyond_a_limit_is_named_with_that_limit() {
-        let text = |ms, bytes| describe_slowness(Some(Duration::from_millis(ms)), bytes);
-        assert_eq!((text(200, None), text(200, Some(50_000))), (None, None));
-        assert!(!text(300, Some(50_000)).unwrap().contains("A cluster needs"));
+    fn description_of_a_slow_link_states_the_violated_limit() {
+        let describe = |round_trip_ms, bytes_per_s| {
+            describe_slowness(Some(Duration::from_millis(round_trip_ms)), bytes_per_s)
+        };
+        assert_eq!(
+            (describe(200, None), describe(200, Some(50_000))),
+            (None, None)
+        );
         assert!(
-            text(450, None)
+            !describe(300, Some(50_000))
+                .unwrap()
+                .contains("A cluster needs")
+        );
+        assert!(
+            describe(450, None)
                 .unwrap()
                 .contains("take 450 ms. A cluster needs 400 ms or less")
         );
         assert!(
-            text(20, Some(20_000))
+            describe(20, Some(20_000))
                 .unwrap()
                 .contains("160 kbit/s. A cluster needs 1 Mbit/s")
         );
@@ -192,25 +201,25 @@ mod tests {
         };
         assert!(findings_for([0, 0]).is_empty());
         assert!(findings_for([2, 2]).is_empty());
-        let three = findings_for([0, 3]);
+        let one_flapping = findings_for([0, 3]);
         assert_eq!(
-            (three.len(), three[0].key.subject),
+            (one_flapping.len(), one_flapping[0].key.subject),
             (1, Subject::Node(NodeId(3)))
         );
         assert!(
-            three[0]
+            one_flapping[0]
                 .cause
                 .contains("in the last 60 s it gave no answer 3 times")
         );
-        let all = findings_for([3, 4]);
+        let all_flapping = findings_for([3, 4]);
         assert_eq!(
-            (all.len(), all[0].key.subject),
+            (all_flapping.len(), all_flapping[0].key.subject),
             (1, Subject::Node(NodeId(1))),
             "it is the one itself"
         );
-        let of_two = flapping_members(NodeId(1), &[(NodeId(2), 3)].into(), |_| "beta");
+        let sole_peer_flapping = flapping_members(NodeId(1), &[(NodeId(2), 3)].into(), |_| "beta");
         assert_eq!(
-            of_two[0].key.subject,
+            sole_peer_flapping[0].key.subject,
             Subject::Node(NodeId(2)),
             "of two nobody knows which"
         );

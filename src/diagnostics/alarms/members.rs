@@ -1,6 +1,6 @@
-//! Detects members that are down, and gives the known cause.
+//! Detects members that are down, and reports the cause if it is known.
 
-use crate::alarms::{gossiped, mib};
+use crate::alarms::{gossiped, to_mib};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{RECENT_CONTACT, SILENCE_SUSPECT_AFTER};
 use ringfort_base::release;
@@ -17,7 +17,7 @@ pub(super) struct PeerEvidence {
     /// How the node's process ended, if that was reported.
     pub(super) exit_reason: Option<String>,
     /// Why the last attempt to connect to the node failed.
-    pub(super) trouble: Option<Trouble>,
+    pub(super) connect_failure: Option<Trouble>,
     /// Whether messages from the node have arrived recently.
     pub(super) is_sending: bool,
 }
@@ -32,12 +32,12 @@ pub(super) fn down_findings(
 ) -> Vec<Finding> {
     let PeerEvidence {
         exit_reason,
-        trouble,
+        connect_failure: trouble,
         is_sending,
     } = evidence;
     let subject = Subject::Node(node);
     let name = &member.name;
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
 
     if peer.reason == Reason::Unsupported
         && let Some(news) = &peer.news
@@ -56,30 +56,33 @@ pub(super) fn down_findings(
 
     let fails_at_startup = peer.status == Status::Leaving && exit_reason.is_some();
     // A different node at the member's address is reported regardless of how the member went down.
-    let stranger = trouble.clone().filter(|trouble| {
-        matches!(trouble.kind, Kind::Stranger | Kind::Untrusted) && !is_alive(peer)
+    let wrong_node_failure = trouble.clone().filter(|trouble| {
+        matches!(trouble.kind, Kind::WrongIdentity | Kind::Untrusted) && !is_alive(peer)
     });
     if !matches!(peer.status, Status::Down | Status::Gone)
         && !fails_at_startup
-        && stranger.is_none()
+        && wrong_node_failure.is_none()
     {
-        return found;
+        return findings;
     }
 
     if peer.reason == Reason::NoAnswer && exit_reason.is_none() && is_sending {
         let cause = format!(
             "Machine `{name}` does not answer the other machines, although messages from it still arrive. Nothing \
              is lost.{}",
-            trouble.as_ref().map(describe_trouble).unwrap_or_default()
+            trouble
+                .as_ref()
+                .map(describe_connect_failure)
+                .unwrap_or_default()
         );
         let to_do = "Look at what keeps packets from reaching it: its firewall, its cable, the network. Do not replace it.";
         // Delay the alarm: a machine that was just killed or frozen also has recent messages for a
         // moment.
-        found.push(Finding {
+        findings.push(Finding {
             raise_delay_ms: 2 * millis(RECENT_CONTACT),
             ..Finding::new(Code::MemberDown, subject, cause, to_do)
         });
-        return found;
+        return findings;
     }
 
     if peer.reason == Reason::NoAnswer && exit_reason.is_none() {
@@ -89,27 +92,31 @@ pub(super) fn down_findings(
                     " Its last figures: {} requests a second, load {} %, {} MiB of disk free.",
                     news.requests_per_s,
                     news.load,
-                    mib(news.disk.free)
+                    to_mib(news.disk.free)
                 ) + &gossiped::describe_last_alarms(news.alarms)
             }
             None => String::new(),
         };
-        let why = trouble.as_ref().map_or_else(
+        let cause_details = trouble.as_ref().map_or_else(
             || " The cause is not known yet.".to_owned(),
-            describe_trouble,
+            describe_connect_failure,
         );
-        let cause = format!("Machine `{name}` suddenly stopped answering.{why}{last_report}");
+        let cause =
+            format!("Machine `{name}` suddenly stopped answering.{cause_details}{last_report}");
         let to_do = advice(trouble.as_ref().map(|trouble| trouble.kind), name);
-        found.push(Finding::new(Code::MemberVanished, subject, cause, to_do));
+        findings.push(Finding::new(Code::MemberVanished, subject, cause, to_do));
     }
 
-    let why = exit_reason.unwrap_or_else(|| peer.reason.describe().to_owned());
+    let down_reason = exit_reason.unwrap_or_else(|| peer.reason.describe().to_owned());
     let cause = format!(
-        "Machine `{name}` is down: it {why}.{}",
-        stranger.as_ref().map(describe_trouble).unwrap_or_default()
+        "Machine `{name}` is down: it {down_reason}.{}",
+        wrong_node_failure
+            .as_ref()
+            .map(describe_connect_failure)
+            .unwrap_or_default()
     );
-    let to_do = match &stranger {
-        Some(stranger) => advice(Some(stranger.kind), name),
+    let to_do = match &wrong_node_failure {
+        Some(wrong_node_failure) => advice(Some(wrong_node_failure.kind), name),
         None => format!(
             "Start it again: on {name}, `systemctl restart ringfort`. If it runs but has a new address, run `ringfort \
              members find ADDRESS`. Only if it will never come back, replace it with a new machine (`ringfort replace \
@@ -117,36 +124,39 @@ pub(super) fn down_findings(
         ),
     };
 
-    let down = Finding::new(Code::MemberDown, subject, cause, to_do);
+    let down_finding = Finding::new(Code::MemberDown, subject, cause, to_do);
     let is_never_seen = peer.reason == Reason::NoContact;
-    found.push(Finding {
+    findings.push(Finding {
         raise_delay_ms: if is_never_seen {
             millis(SILENCE_SUSPECT_AFTER)
         } else {
             0
         },
-        ..down
+        ..down_finding
     });
-    found
+    findings
 }
 
 fn is_alive(peer: &PeerState) -> bool {
     matches!(peer.status, Status::Up | Status::Suspect)
 }
 
-/// Describes the last attempt to connect, with a leading space. It states observations, not causes.
-fn describe_trouble(trouble: &Trouble) -> String {
+/// Describes why the last connection attempt failed, with a leading space. The text states only
+/// what was observed, and does not guess at a cause.
+fn describe_connect_failure(trouble: &Trouble) -> String {
     let observation = match trouble.kind {
         Kind::Refused => "Its machine is up, and refuses connections to Ringfort's port",
         Kind::Unreachable => "No machine on the network has its address",
         Kind::NoAnswer => "Nothing answers at its address",
-        Kind::Mute => "Its machine accepts connections, but Ringfort on it does not answer",
+        Kind::HandshakeTimedOut => {
+            "Its machine accepts connections, but Ringfort on it does not answer"
+        }
         Kind::Untrusted => "A machine answers in its name, but cannot prove it",
-        Kind::Stranger => {
+        Kind::WrongIdentity => {
             "Another node answers at its address: another machine has the address now, or Ringfort was started there \
              with an empty or a wrong data directory"
         }
-        Kind::Here => {
+        Kind::LocalLimit => {
             "This machine opens no further connections: its local ports are used up, or it has lost its address"
         }
         Kind::NoSuchName => "DNS does not know its name",
@@ -161,18 +171,20 @@ fn describe_trouble(trouble: &Trouble) -> String {
 
 /// What the operator should do after a failure to connect to the machine `name`.
 fn advice(kind: Option<Kind>, name: &str) -> String {
-    let start = format!("Start it again: on {name}, `systemctl restart ringfort`.");
+    let restart_advice = format!("Start it again: on {name}, `systemctl restart ringfort`.");
     match kind {
-        Some(Kind::Refused) => format!("{start} Then look why it ended: `ringfort crashes`."),
+        Some(Kind::Refused) => {
+            format!("{restart_advice} Then look why it ended: `ringfort crashes`.")
+        }
         None | Some(Kind::NoAnswer | Kind::Other) => {
             format!(
-                "{start} If {name} does not answer at all, look at its power, its cable and the network."
+                "{restart_advice} If {name} does not answer at all, look at its power, its cable and the network."
             )
         }
         Some(Kind::Unreachable) => format!(
             "Switch {name} on, and check its cable. If it has a new address, run `ringfort members find ADDRESS`."
         ),
-        Some(Kind::Mute) => {
+        Some(Kind::HandshakeTimedOut) => {
             format!(
                 "Restart it: on {name}, `systemctl restart ringfort`. If it hangs again, look at its disk."
             )
@@ -181,7 +193,7 @@ fn advice(kind: Option<Kind>, name: &str) -> String {
             "If {name} is still joining, start it again with its invite. Otherwise find out which machine runs from \
              an old or copied data directory, and let it join with an empty one."
         ),
-        Some(Kind::Stranger) => format!(
+        Some(Kind::WrongIdentity) => format!(
             "Find out which machine has the address of {name}, and with which `--data` it runs. Perhaps its disk is \
              not mounted. Do not remove {name}."
         ),
@@ -190,7 +202,7 @@ fn advice(kind: Option<Kind>, name: &str) -> String {
                 "Wait while {name} starts. If this lasts, look at its log: it may run from an old data directory."
             )
         }
-        Some(Kind::Here) => {
+        Some(Kind::LocalLimit) => {
             "Look at this machine first: at its addresses, and at who uses its ports.".to_owned()
         }
         Some(Kind::NoSuchName) => {
@@ -201,17 +213,17 @@ fn advice(kind: Option<Kind>, name: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::describe_trouble;
+    use super::describe_connect_failure;
     use ringfort_net::peer::trouble::{Kind, Trouble};
 
     #[test]
-    fn the_refusal_of_a_machine_that_starts_is_not_quoted() {
+    fn not_admitted_error_is_not_quoted() {
         let trouble = Trouble {
             kind: Kind::NotAdmitted,
             text: "it refuses: this key is not known here".to_owned(),
         };
         assert_eq!(
-            describe_trouble(&trouble),
+            describe_connect_failure(&trouble),
             " Ringfort runs there, but has not admitted this machine yet."
         );
     }
@@ -219,7 +231,7 @@ mod tests {
     #[test]
     fn last_connection_error_is_quoted_and_explained() {
         let describe = |kind| {
-            describe_trouble(&Trouble {
+            describe_connect_failure(&Trouble {
                 kind,
                 text: "10.0.0.3:7400 does so".to_owned(),
             })

@@ -12,30 +12,30 @@ use ringfort_observe::alarm::Finding;
 use ringfort_proto::alarm_code::Code;
 use ringfort_runtime::procfs;
 
-/// The alarm lasts this long after the node hit its limit of open files. Waiting connections make
-/// it hit the limit repeatedly.
+/// The alarm lasts this long after the node hit its limit of open files. While connections are
+/// waiting, the node keeps hitting the limit, so the alarm stays raised.
 const FILE_LIMIT_WINDOW: Duration = Duration::from_secs(5);
-/// The share of time spent waiting for a processor at which a node is starved. With two programs
-/// per core it is 10 %.
+/// The percentage of time spent waiting for a processor at which a node counts as starved. For
+/// scale, a node waits 10 % of the time if two programs share each core.
 const STARVED_PERCENT: u64 = 40;
 /// This rate of major page faults raises an alarm. Each fault waits some milliseconds for the disk,
 /// which slows requests.
-const FAULTS_PER_S: u64 = 50;
+const MAJOR_FAULTS_PER_S_MIN: u64 = 50;
 
 impl Alarms {
     pub(super) fn process_findings(&self) -> Vec<Finding> {
         let findings = [
-            self.lacks_files(),
-            self.lacks_threads(),
-            self.lacks_memory(),
-            self.lacks_processor(),
-            self.program_replaced(),
+            self.file_limit_finding(),
+            self.thread_limit_finding(),
+            self.memory_shortage_finding(),
+            self.cpu_shortage_finding(),
+            self.replaced_program_finding(),
         ];
         findings.into_iter().flatten().collect()
     }
 
-    fn lacks_files(&self) -> Option<Finding> {
-        if !open_files::met_within(FILE_LIMIT_WINDOW) {
+    fn file_limit_finding(&self) -> Option<Finding> {
+        if !open_files::was_limit_hit_within(FILE_LIMIT_WINDOW) {
             return None;
         }
 
@@ -48,7 +48,7 @@ impl Alarms {
         Some(self.own_finding(Code::FilesUsedUp, cause, to_do))
     }
 
-    fn lacks_threads(&self) -> Option<Finding> {
+    fn thread_limit_finding(&self) -> Option<Finding> {
         let ThreadLimit { limit, refused } = cgroup::thread_limit()?;
         if !self
             .refused_threads
@@ -66,13 +66,13 @@ impl Alarms {
         Some(self.own_finding(Code::ThreadsUsedUp, cause, to_do))
     }
 
-    fn lacks_memory(&self) -> Option<Finding> {
+    fn memory_shortage_finding(&self) -> Option<Finding> {
         let faults = procfs::major_faults()?;
         let faults_per_s = self
             .page_faults
             .lock()
             .observe(SteadyTime::now().as_millis(), faults);
-        if faults_per_s < FAULTS_PER_S {
+        if faults_per_s < MAJOR_FAULTS_PER_S_MIN {
             return None;
         }
 
@@ -86,8 +86,8 @@ impl Alarms {
         Some(self.own_finding(Code::MemoryShort, cause, to_do))
     }
 
-    fn program_replaced(&self) -> Option<Finding> {
-        let path = program::replaced()?;
+    fn replaced_program_finding(&self) -> Option<Finding> {
+        let path = program::path_if_replaced()?;
         let (change, to_do) = if Path::new(&path).exists() {
             (
                 "replaced",
@@ -107,11 +107,11 @@ impl Alarms {
         Some(self.own_finding(Code::ProgramReplaced, cause, to_do))
     }
 
-    fn lacks_processor(&self) -> Option<Finding> {
+    fn cpu_shortage_finding(&self) -> Option<Finding> {
         // A limit of the cgroup is the more specific cause, so check it first.
         if let Some(ProcessorLimit {
-            percent: limit,
-            held_back_ms,
+            percent: limit_percent,
+            throttled_ms: held_back_ms,
         }) = cgroup::processor_limit()
         {
             let throttled_percent = self
@@ -120,7 +120,7 @@ impl Alarms {
                 .observe(SteadyTime::now().as_millis(), held_back_ms);
             if throttled_percent >= STARVED_PERCENT {
                 let cause = format!(
-                    "It gets too little processor time: its service or container may use only {limit} % of one processor, \
+                    "It gets too little processor time: its service or container may use only {limit_percent} % of one processor, \
                  and needed more for {throttled_percent} % of the last seconds. Requests are slow. Stored data is safe.{}",
                     self.clients.describe_dominant_client()
                 );
@@ -130,14 +130,14 @@ impl Alarms {
             }
         }
 
-        let (percent, longest_ms) = self.membership.lateness();
-        if percent < STARVED_PERCENT {
+        let (late_percent, longest_delay_ms) = self.membership.lateness();
+        if late_percent < STARVED_PERCENT {
             return None;
         }
 
         let cause = format!(
-            "It gets too little processor time: for {percent} % of the last seconds it had to wait, up to \
-             {longest_ms} ms. Requests are slow. Stored data is safe.{}",
+            "It gets too little processor time: for {late_percent} % of the last seconds it had to wait, up to \
+             {longest_delay_ms} ms. Requests are slow. Stored data is safe.{}",
             self.clients.describe_dominant_client()
         );
         let to_do = "Look what else uses the processor, or whether the host of a virtual machine holds it back.";

@@ -1,4 +1,5 @@
-//! Detects that too few owners or voters are up. Each alarm names the missing nodes.
+//! Detects that too few partition owners or control group voters are up for a quorum. Each alarm
+//! names the missing nodes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,9 +12,9 @@ use ringfort_observe::alarm::Finding;
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::cluster::ring::survives::{Cause, Margin};
 use ringfort_proto::control::State;
-use ringfort_runtime::cluster::status::margin;
+use ringfort_runtime::cluster::status::failure_margin;
 
-/// The most machines that one alarm names, so that the list can be read at a glance.
+/// The maximum number of machines or buckets that one alarm names, so that the list stays short.
 const ALARM_NAMES_MAX: usize = 5;
 /// How long the control group may lack a leader before the alarm is raised. An election takes far
 /// less, even after a start with a damaged journal.
@@ -22,8 +23,8 @@ const NO_LEADER_GRACE: Duration = Duration::from_secs(20);
 impl Alarms {
     pub(super) fn quorum_findings(&self, state: &State) -> Vec<Finding> {
         let voters = self.control.group.voters().into_iter().collect();
-        let mut found = voter_findings(state, &voters, &self.cluster.live());
-        found.extend(replica_finding(state, &self.cluster.reached()));
+        let mut findings = voter_findings(state, &voters, &self.cluster.live_nodes());
+        findings.extend(replica_finding(state, &self.cluster.reachable_nodes()));
 
         // Delay the alarms while this node is starting and still waits for some peers, which may be
         // starting too.
@@ -34,35 +35,37 @@ impl Alarms {
             .values()
             .any(|peer| peer.is_awaited(now_ms))
         {
-            for finding in &mut found {
+            for finding in &mut findings {
                 finding.raise_delay_ms = millis(SILENCE_SUSPECT_AFTER);
             }
         }
 
         // Report a missing leader only if neither missing voters nor a diverged history explain it.
-        let is_explained = found
+        let is_explained = findings
             .iter()
             .any(|finding| finding.key.code == Code::NoControl);
         let is_explained = is_explained || !self.control.group.divergences().is_empty();
-        if !is_explained && self.control.age().is_some() && self.control.check_membership().is_ok()
+        if !is_explained
+            && self.control.contact_age_if_stale().is_some()
+            && self.control.check_membership().is_ok()
         {
-            found.push(no_leader());
+            findings.push(no_leader_finding());
         }
-        found
+        findings
     }
 
-    /// Reports that this node's control history differs from that of some peers, or cannot be
-    /// compared with it.
+    /// Reports that this node's control history has diverged from the history of some peers, or
+    /// that the histories cannot be compared.
     pub(super) fn divergence_finding(&self) -> Option<Finding> {
         let divergences = self.control.group.divergences();
         let first_disputed_bucket = divergences
             .values()
-            .map(|it| it.first_disputed_bucket)
+            .map(|divergence| divergence.first_disputed_bucket)
             .min()?;
         let state = self.control.state();
         let peers = list_nodes(&state, &divergences.into_keys().collect::<Vec<_>>());
 
-        let Some(first) = first_disputed_bucket else {
+        let Some(first_disputed) = first_disputed_bucket else {
             let cause = format!(
                 "It has been away for so many changes of the leader that its history cannot be compared with that of \
                  {peers}. It takes no changes from there."
@@ -72,8 +75,8 @@ impl Alarms {
             return Some(self.own_finding(Code::ControlDiverged, cause, to_do));
         };
 
-        let buckets = state.buckets_from(first);
-        let named: Vec<String> = buckets
+        let buckets = state.buckets_from(first_disputed);
+        let quoted_names: Vec<String> = buckets
             .iter()
             .take(ALARM_NAMES_MAX)
             .map(|name| format!("`{name}`"))
@@ -81,12 +84,12 @@ impl Alarms {
         let cause = format!(
             "Its buckets, users and settings have another history than those of {peers}, as after machines were put back \
              from older disks. The two are not merged and exchange no data. Buckets that were created here since: {}{}.",
-            if named.is_empty() {
+            if quoted_names.is_empty() {
                 "none".to_owned()
             } else {
-                named.join(", ")
+                quoted_names.join(", ")
             },
-            if buckets.len() > named.len() {
+            if buckets.len() > quoted_names.len() {
                 " and more"
             } else {
                 ""
@@ -99,7 +102,7 @@ impl Alarms {
     }
 }
 
-fn no_leader() -> Finding {
+fn no_leader_finding() -> Finding {
     let cause = "Enough of the machines that decide on settings are up, but this machine reaches no leader among them, so \
         buckets, users and machines cannot be changed here. A machine whose control journal has lost entries votes \
         again only after the others have elected a leader.";
@@ -112,14 +115,14 @@ fn no_leader() -> Finding {
     }
 }
 
-/// Reports each missing voter, and the loss of their majority.
+/// Reports each missing voter, and also reports if the live voters are no longer a majority.
 fn voter_findings(
     state: &State,
     voters: &BTreeSet<NodeId>,
     live: &BTreeSet<NodeId>,
 ) -> Vec<Finding> {
     let missing: Vec<NodeId> = voters.difference(live).copied().collect();
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     if 2 * missing.len() >= voters.len() {
         let cause = format!(
             "{} of the {} machines that decide on settings are missing ({}), so buckets, users and machines cannot be \
@@ -130,7 +133,7 @@ fn voter_findings(
         );
         let to_do = "Start the missing machines. If they run but have new addresses, run `ringfort members find \
             ADDRESS...`. Only if they will never come back, run `ringfort recover control`.";
-        found.push(Finding::of_cluster(Code::NoControl, cause, to_do));
+        findings.push(Finding::of_cluster(Code::NoControl, cause, to_do));
     }
 
     for voter in &missing {
@@ -139,29 +142,32 @@ fn voter_findings(
             node_label(state, *voter)
         );
         let to_do = "Start it again. If there are enough machines, another one takes over this task by itself.";
-        found.push(Finding::of_node(Code::VoterLost, *voter, cause, to_do));
+        findings.push(Finding::of_node(Code::VoterLost, *voter, cause, to_do));
     }
-    found
+    findings
 }
 
 /// Reports that the replicas on the `reachable` nodes are too few for a quorum, or would be after
 /// one more failure.
 fn replica_finding(state: &State, reachable: &BTreeSet<NodeId>) -> Option<Finding> {
-    let Margin { left, cause } = margin(state, reachable)?;
+    let Margin {
+        tolerated_failures: spare_nodes,
+        cause,
+    } = failure_margin(state, reachable)?;
     let Cause {
         partition,
         owners,
         need,
         ..
     } = cause;
-    let partition_owners = &state.layout.assignment(partition).read_from().owners;
+    let partition_owners = &state.layout.assignment(partition).read_list().owners;
     let missing: Vec<NodeId> = partition_owners
         .iter()
         .filter(|owner| !reachable.contains(owner))
         .copied()
         .collect();
 
-    // Capitals depend on whether a leading clause begins the sentence.
+    // The words "some" and "the" are capitalized only if no leading clause precedes them.
     let (leading_clause, some, the) = match missing.as_slice() {
         [] => (String::new(), "Some", "The"),
         [_] => (
@@ -195,7 +201,7 @@ fn replica_finding(state: &State, reachable: &BTreeSet<NodeId>) -> Option<Findin
         )
     };
 
-    if left.is_none() {
+    if spare_nodes.is_none() {
         let cause = format!(
             "{leading_clause}{some} requests are refused with 503 `no_quorum`. For example, part {partition} of the data needs \
              {need} complete copies and has only {owners}.{reassurance}"
@@ -203,10 +209,13 @@ fn replica_finding(state: &State, reachable: &BTreeSet<NodeId>) -> Option<Findin
         return Some(Finding::of_cluster(Code::NoQuorum, cause, to_do));
     }
 
-    // Raise no alarm if the margin is no better with all nodes up. The cluster was set up that way,
-    // and the console's status badge shows that.
+    // Raise no alarm if the cluster could not survive a failure even with all nodes up. It was
+    // configured that way, and the console's status badge already shows this.
     let all_members = state.members.keys().copied().collect();
-    if left == Some(0) && margin(state, &all_members).is_some_and(|margin| margin.left > Some(0)) {
+    if spare_nodes == Some(0)
+        && failure_margin(state, &all_members)
+            .is_some_and(|margin| margin.tolerated_failures > Some(0))
+    {
         let cause = format!(
             "{leading_clause}{the} failure of one more machine would stop some requests. Some data has no spare copy on the \
              machines that are up. Nothing is lost."
@@ -230,7 +239,7 @@ fn list_nodes(state: &State, nodes: &[NodeId]) -> String {
     let names = names.collect::<Vec<_>>().join(", ");
     match nodes.len().saturating_sub(ALARM_NAMES_MAX) {
         0 => names,
-        more => format!("{names} and {more} more"),
+        omitted_count => format!("{names} and {omitted_count} more"),
     }
 }
 
@@ -244,7 +253,7 @@ mod tests {
     use ringfort_proto::control::State;
 
     #[test]
-    fn who_is_missing_is_named_and_a_few_of_many() {
+    fn node_list_names_the_first_five_and_counts_the_rest() {
         let nodes = |ids: std::ops::RangeInclusive<u64>| ids.map(NodeId).collect::<Vec<_>>();
         let state = State::default();
         assert_eq!(list_nodes(&state, &nodes(2..=3)), "machine 2, machine 3");
@@ -256,10 +265,11 @@ mod tests {
 
     #[test]
     fn the_control_plane_needs_more_than_half_of_its_voters() {
-        let set = |ids: &[u64]| ids.iter().copied().map(NodeId).collect::<BTreeSet<_>>();
+        let node_set = |ids: &[u64]| ids.iter().copied().map(NodeId).collect::<BTreeSet<_>>();
         let codes = |live: &[u64]| {
-            let found = voter_findings(&State::default(), &set(&[1, 2, 3]), &set(live));
-            found
+            let findings =
+                voter_findings(&State::default(), &node_set(&[1, 2, 3]), &node_set(live));
+            findings
                 .iter()
                 .map(|finding| finding.key.code)
                 .collect::<Vec<_>>()

@@ -1,6 +1,6 @@
-//! Detects that many requests of devices are refused. Usually another alarm names the cause, and
-//! this one shows the effect. Otherwise it names the problem code and the clients. It never quotes
-//! a request.
+//! Detects that many requests from devices are refused. Usually another alarm names the cause, and
+//! this alarm shows the effect. It also names the error code and the clients, for when no other
+//! alarm applies. It never quotes a request.
 
 use super::groups;
 use crate::alarms::Alarms;
@@ -12,42 +12,47 @@ use ringfort_proto::control::State;
 use ringfort_proto::resource::ResourceKind;
 
 impl Alarms {
-    pub(super) fn requests_refused(&self, failing: &[RefusalView]) -> Option<Finding> {
+    pub(super) fn requests_refused(&self, failing_groups: &[RefusalView]) -> Option<Finding> {
         let state = self.control.state();
-        let share = self.refusals.large_share();
-        let (code, fault) = match (&share, failing.first()) {
-            (Some(share), _) => (share.code, share.fault),
-            (None, largest) => (largest?.code.as_str(), Fault::Client),
+        let refused_share = self.refusals.large_share();
+        let (code, fault) = match (&refused_share, failing_groups.first()) {
+            (Some(refused_share), _) => (refused_share.code, refused_share.fault),
+            (None, largest_group) => (largest_group?.code.as_str(), Fault::Client),
         };
 
-        let top_clients = if matches!(code, "busy" | "too_slow") {
+        let dominant_client_text = if matches!(code, "busy" | "too_slow") {
             self.clients.describe_dominant_client()
         } else {
             String::new()
         };
-        let group_text = (!failing.is_empty()).then(|| groups::describe(failing, &state));
+        let group_text =
+            (!failing_groups.is_empty()).then(|| groups::describe(failing_groups, &state));
         let cause: Vec<String> = group_text
             .into_iter()
-            .chain(share.as_ref().map(|share| describe(share, &state)))
+            .chain(
+                refused_share
+                    .as_ref()
+                    .map(|refused_share| describe(refused_share, &state)),
+            )
             .collect();
 
         let finding = self.own_finding(
             Code::RequestsRefused,
-            cause.join(" ") + &top_clients,
+            cause.join(" ") + &dominant_client_text,
             advice(code, fault),
         );
-        let removed = share
+        let removed_name = refused_share
             .as_ref()
-            .and_then(|share| removed_bucket(share, &state));
+            .and_then(|refused_share| removed_bucket(refused_share, &state));
         Some(
-            groups::add_facts(finding, failing, &state)
-                .about(removed.map(|name| ResourceKind::Bucket.named(name))),
+            groups::add_facts(finding, failing_groups, &state)
+                .with_resources(removed_name.map(|name| ResourceKind::Bucket.named(name))),
         )
     }
 }
 
-/// The reason for the refusals, without text that a device chose. The message of a refusal that
-/// blames the request is left out, because it may quote a value or a token.
+/// The reason for the refusals, free of text that a device supplied. If the client is at fault, the
+/// error message is usually omitted, because it may quote a value or a token.
 fn reason(share: &RefusedShare, state: &State) -> Option<String> {
     match (share.code, share.fault) {
         (_, Fault::Cluster)
@@ -59,8 +64,8 @@ fn reason(share: &RefusedShare, state: &State) -> Option<String> {
     }
 }
 
-/// The requested bucket, if it has been removed. A misspelt name is reported by [`groups`] instead,
-/// once it recurs.
+/// The name of the requested bucket, if that bucket has been removed. A misspelt name is reported
+/// by [`groups`] instead, once the refusals recur.
 fn removed_bucket<'m>(share: &'m RefusedShare, state: &State) -> Option<&'m str> {
     share
         .tally
@@ -77,7 +82,7 @@ fn describe(share: &RefusedShare, state: &State) -> String {
         code,
         tally,
     } = share;
-    let times = tally.count;
+    let code_count = tally.count;
 
     let reason = reason(share, state)
         .map(|reason| format!(" ({reason})"))
@@ -86,19 +91,21 @@ fn describe(share: &RefusedShare, state: &State) -> String {
     // The two counts are read a moment apart, so `refused` may exceed `requests`.
     let requests = requests.max(refused);
     let percent = refused.saturating_mul(100) / (*requests).max(1);
-    let blame = if *fault == Fault::Cluster {
+    let blame_clause = if *fault == Fault::Cluster {
         "though nothing was wrong with them"
     } else {
         "for what was asked"
     };
 
     // Name an address only if most of these refusals came from it.
-    let top_address = tally.top_address().filter(|(_, count)| count * 2 > times);
+    let top_address = tally
+        .top_address()
+        .filter(|(_, count)| count * 2 > code_count);
     let top_address = top_address
         .map(|(from, _)| format!(", most of these from {from}"))
         .unwrap_or_default();
     format!(
-        "In the last minute {refused} of {requests} requests of devices ({percent} %) were refused, {blame}: {times} \
+        "In the last minute {refused} of {requests} requests of devices ({percent} %) were refused, {blame_clause}: {code_count} \
          with `{code}`{reason}{top_address}."
     )
 }
@@ -141,7 +148,7 @@ mod tests {
     use super::{Fault, advice};
 
     #[test]
-    fn a_full_group_is_blamed_on_its_worker_and_not_on_the_devices_that_put() {
+    fn advice_for_a_full_queue_group_points_to_the_worker() {
         let text = advice("group_full", Fault::Client);
         assert!(text.contains("worker"), "{text}");
     }

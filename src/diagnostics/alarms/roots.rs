@@ -8,9 +8,9 @@ use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::alarm_code::Code;
 use ringfort_store::roots::LostFile;
 
-/// Reports a directory that was removed, renamed or hidden by a mount. `gone` is its former path.
-pub(super) fn missing_directory(gone: &str, me: Subject) -> Finding {
-    let (change, to_do) = match is_mounted_over(Path::new(gone)) {
+/// Reports a directory that was removed, renamed or hidden by a mount.
+pub(super) fn missing_directory(former_path: &str, subject: Subject) -> Finding {
+    let (change, to_do) = match is_mounted_over(Path::new(former_path)) {
         true => (
             "is hidden: another file system was mounted over it",
             "Unmount that one. Do not restart the node before: it would not find its data.",
@@ -24,10 +24,10 @@ pub(super) fn missing_directory(gone: &str, me: Subject) -> Finding {
     };
 
     let cause = format!(
-        "{gone} {change} while the node runs. Ringfort can use the data there only until it stops. New writes are \
+        "{former_path} {change} while the node runs. Ringfort can use the data there only until it stops. New writes are \
          refused here."
     );
-    Finding::new(Code::FilesGone, me, cause, to_do)
+    Finding::new(Code::FilesGone, subject, cause, to_do)
 }
 
 /// Whether `path` is the root of a file system.
@@ -42,16 +42,16 @@ impl Alarms {
     /// Detects a missing file in directories that still exist.
     pub(super) fn missing_file(&self) -> Option<Finding> {
         let health = self.disk.health();
-        if health.gone.is_some() {
+        if health.missing_directory.is_some() {
             return None;
         }
 
-        let has_others = self
+        let has_other_nodes = self
             .control
             .state()
             .layout
-            .has_others(self.cluster.who.node);
-        let advice_if_deleted = match has_others {
+            .has_co_owners(self.cluster.identity.node);
+        let advice_if_deleted = match has_other_nodes {
             true => {
                 "If it is gone, leave this node running until all others are up and nothing else is wrong. It \
                  then restarts by itself, and fetches from them what it lost."
@@ -63,20 +63,20 @@ impl Alarms {
             }
         };
 
-        let copies = if has_others {
+        let copies_note = if has_other_nodes {
             "; copies on other machines are whole"
         } else {
             ""
         };
-        let cause = match health.taken? {
+        let cause = match health.missing_file? {
             LostFile::Journal(path) => format!(
                 "{} was removed or renamed while the node runs: what only that file holds on this machine is lost to \
-                 it when this process ends{copies}. New writes are refused here.",
+                 it when this process ends{copies_note}. New writes are refused here.",
                 path.display()
             ),
             LostFile::Index(path) => format!(
                 "{} was removed or renamed while the node runs: what is in it can be read here only where this \
-                 process has it open, and is refused otherwise{copies}. All else goes on.",
+                 process has it open, and is refused otherwise{copies_note}. All else goes on.",
                 path.display()
             ),
         };

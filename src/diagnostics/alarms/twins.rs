@@ -1,4 +1,4 @@
-//! Reports two machines with one node id, and their addresses as far as known.
+//! Reports that two machines run with the same node id, with their addresses if known.
 
 use crate::alarms::Alarms;
 use ringfort_net::peer::twins::DuplicateNode;
@@ -26,7 +26,7 @@ impl Alarms {
             Finding::of_node(Code::Twin, node, cause, to_do)
         };
         self.membership
-            .twins()
+            .duplicate_nodes()
             .into_iter()
             .map(to_finding)
             .collect()
@@ -37,14 +37,16 @@ impl Alarms {
 fn describe(duplicate: DuplicateNode, own_address: &str) -> String {
     match duplicate {
         DuplicateNode::Refused {
-            there: refused,
-            other,
+            there: refused_address,
+            other: accepted_address,
             ..
         } => {
-            let other = other
-                .map(|other| format!(" at {other}"))
+            let accepted_clause = accepted_address
+                .map(|address| format!(" at {address}"))
                 .unwrap_or_default();
-            format!("the cluster accepts the newer one{other}, and refuses the one at {refused}.")
+            format!(
+                "the cluster accepts the newer one{accepted_clause}, and refuses the one at {refused_address}."
+            )
         }
         DuplicateNode::Called { from } => {
             format!(
@@ -64,28 +66,31 @@ fn describe(duplicate: DuplicateNode, own_address: &str) -> String {
 mod tests {
     use super::describe;
     use ringfort_base::id::NodeId;
-    use ringfort_net::peer::twins::{DuplicateNode, Met};
+    use ringfort_net::peer::twins::{DuplicateNode, SeenAddress};
 
     #[test]
-    fn both_machines_are_named_as_far_as_they_are_known() {
-        let at = |text: &str| Met::At(text.parse().unwrap());
-        let from = |text: &str| Met::From(text.parse().unwrap());
-        let refused = |address, other| {
+    fn description_includes_each_known_address() {
+        let met_at = |text: &str| SeenAddress::At(text.parse().unwrap());
+        let met_from = |text: &str| SeenAddress::From(text.parse().unwrap());
+        let describe_refused = |address, accepted_address| {
             describe(
                 DuplicateNode::Refused {
                     node: NodeId(3),
                     there: address,
-                    other,
+                    other: accepted_address,
                 },
                 ", at 10.0.0.1:7400",
             )
         };
-        let both = refused(at("10.0.0.3:7400"), Some(from("10.0.0.9")));
+        let both_addresses = describe_refused(met_at("10.0.0.3:7400"), Some(met_from("10.0.0.9")));
         assert_eq!(
-            both,
+            both_addresses,
             "the cluster accepts the newer one at 10.0.0.9, and refuses the one at 10.0.0.3:7400."
         );
-        assert!(refused(from("10.0.0.3"), None).contains("and refuses the one at 10.0.0.3."));
+        assert!(
+            describe_refused(met_from("10.0.0.3"), None)
+                .contains("and refuses the one at 10.0.0.3.")
+        );
         let fenced = DuplicateNode::Fenced {
             by: NodeId(1),
             why: "a later start is at 10.0.0.9:7400".to_owned(),
@@ -93,12 +98,12 @@ mod tests {
         let text = describe(fenced, ", at 10.0.0.3:7400");
         assert!(text.contains("this one, at 10.0.0.3:7400"), "{text}");
         assert!(text.contains("10.0.0.9:7400"), "{text}");
-        let called = describe(
+        let called_text = describe(
             DuplicateNode::Called {
                 from: "::ffff:10.0.0.9".parse().unwrap(),
             },
             "",
         );
-        assert_eq!(called, "this one, and one that called from 10.0.0.9.");
+        assert_eq!(called_text, "this one, and one that called from 10.0.0.9.");
     }
 }

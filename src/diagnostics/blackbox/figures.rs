@@ -1,5 +1,6 @@
-//! Writes a sample of [`ringfort_observe::figures`] to `blackbox/figures` every ten seconds. The
-//! black box copies it to peers. A full or slow disk loses samples and blocks nothing.
+//! Writes a sample of this node's metrics ([`ringfort_observe::figures`]) to `blackbox/figures`
+//! every ten seconds. The black box replicates the samples to peers. If the disk is full or slow,
+//! samples are lost, but nothing blocks.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,12 +23,12 @@ use ringfort_runtime::drill::spare;
 use ringfort_runtime::telemetry::{Counts, OPERATION_COUNT};
 use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_runtime::{procfs, worker};
-use ringfort_store::log_file::{Bounds, Writer};
+use ringfort_store::log_file::{SizeLimits, Writer};
 
-/// The sampling interval. Growth that ends a process spans several samples, and a day of samples
-/// takes 5 MiB.
+/// The sampling interval. It is short enough that a growth in resource use that kills the process
+/// shows in several samples. A day of samples takes 5 MiB.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
-/// The size limit of a node's figures on its own disk. It holds three days of samples.
+/// The size limit of a node's figures on its own disk, enough for three days of samples.
 const FIGURES_LOG_BYTES: u64 = 16 * 1024 * 1024;
 /// The size of one segment. The oldest sixteenth of the log is dropped at a time.
 const FIGURES_SEGMENT_BYTES: u64 = 1024 * 1024;
@@ -35,19 +36,19 @@ const FIGURES_SEGMENT_BYTES: u64 = 1024 * 1024;
 /// The directory of the figures, under `blackbox`.
 pub const FIGURES_DIR: &str = "figures";
 
-const BOUNDS: Bounds = Bounds {
+const BOUNDS: SizeLimits = SizeLimits {
     segment_bytes: FIGURES_SEGMENT_BYTES,
     total_bytes: FIGURES_LOG_BYTES,
 };
 
-/// The request kinds, in the order of their counters.
+/// The figure for the rate of each request kind, in the order of the request counters.
 const RATES: [Figure; OPERATION_COUNT] = [
     Figure::Gets,
     Figure::Puts,
     Figure::Deletes,
     Figure::Lists,
     Figure::Batches,
-    Figure::Others,
+    Figure::OtherRequests,
 ];
 
 /// Latencies of reads and writes: the index of the request kind, the figure and the percentile.
@@ -62,11 +63,11 @@ const LATENCIES: [(usize, Figure, u64); 4] = [
 struct CounterSnapshot {
     at: Instant,
     operations: [Counts; OPERATION_COUNT],
-    syncs: Vec<u64>,
+    sync_histogram: Vec<u64>,
     disk_free: Option<u64>,
 }
 
-/// The log, and the number of its next line.
+/// The open log of figures, and the sequence number of its next line.
 struct FiguresLog {
     writer: Writer,
     next_number: u64,
@@ -74,17 +75,17 @@ struct FiguresLog {
 
 impl BlackBox {
     fn snapshot_counters(&self) -> CounterSnapshot {
-        let syncs = self
+        let sync_histogram = self
             .store
             .journal()
             .stats()
-            .took
+            .duration_histogram
             .iter()
             .map(|count| count.load(Ordering::Relaxed));
         CounterSnapshot {
             at: time::mono(),
             operations: self.telemetry.counts(),
-            syncs: syncs.collect(),
+            sync_histogram: sync_histogram.collect(),
             disk_free: self.disk.space().map(|space| space.free),
         }
     }
@@ -98,41 +99,50 @@ impl BlackBox {
         let mut figures = figures_between(before, now);
         figures.extend([
             (Figure::Load, f64::from(self.cluster.own_load().load)),
-            (Figure::Overlay, self.store.overlay_bytes() as f64),
-            (Figure::Inside, self.permits.requests_now() as f64),
-            (Figure::Lanes, self.cluster.queued_peer_bytes() as f64),
-            (Figure::Tasks, worker::running() as f64),
+            (Figure::UnindexedBytes, self.store.overlay_bytes() as f64),
+            (
+                Figure::RequestsInProgress,
+                self.permits.requests_now() as f64,
+            ),
+            (
+                Figure::QueuedPeerBytes,
+                self.cluster.queued_peer_bytes() as f64,
+            ),
+            (Figure::Tasks, worker::running_count() as f64),
         ]);
         figures
     }
 
-    /// Responds with the last lines of a local log. If `of` names a node, reads the local copy of
-    /// that node's log instead.
+    /// Responds with the last lines of one of this node's logs. If `copied_node` is set, reads the
+    /// local copy of that node's log instead.
     pub async fn log_tail(
         &self,
-        of: Option<NodeId>,
+        copied_node: Option<NodeId>,
         log: &str,
         lines_max: u32,
     ) -> DiagnosisResponse {
-        let Some(log) = LOGS.into_iter().find(|known| *known == log) else {
-            return DiagnosisResponse::Nothing;
+        let Some(log) = LOGS.into_iter().find(|name| *name == log) else {
+            return DiagnosisResponse::Unavailable;
         };
 
-        let dir = match of {
+        let dir = match copied_node {
             Some(node) => self.copy_dir(node, log),
             None => self.blackbox_dir().join(log),
         };
         let lines_max = usize::try_from(lines_max)
             .map_or(LOG_PAGE_LINES_MAX, |lines| lines.min(LOG_PAGE_LINES_MAX));
 
-        let read = worker::block_io("reading a log", move || logs::reader(dir).tail(lines_max));
-        read.await.map_or(DiagnosisResponse::Nothing, |lines| {
-            DiagnosisResponse::LogTail(logs::to_blobs(lines))
-        })
+        let read_task =
+            worker::block_io("reading a log", move || logs::reader(dir).tail(lines_max));
+        read_task
+            .await
+            .map_or(DiagnosisResponse::Unavailable, |lines| {
+                DiagnosisResponse::LogTail(logs::to_blobs(lines))
+            })
     }
 }
 
-/// Sleeps for `duration`, and returns the runtime's largest lag during that time.
+/// Sleeps for `duration`, and returns the async runtime's largest timer delay during that time.
 async fn measure_lag(duration: Duration) -> Duration {
     let end = time::mono() + duration;
     let mut lag_max = Duration::ZERO;
@@ -159,7 +169,8 @@ fn figures_between(before: &CounterSnapshot, now: &CounterSnapshot) -> BTreeMap<
 
     let rates = counts.iter().map(|counts| per_second(counts.total()));
     let mut figures: BTreeMap<Figure, f64> = RATES.into_iter().zip(rates).collect();
-    let [refused, failed] = [Counts::refused, Counts::failed].map(|of| counts.iter().map(of).sum());
+    let [refused, failed] =
+        [Counts::refused, Counts::failed].map(|count_of| counts.iter().map(count_of).sum());
     figures.insert(Figure::Refused, per_second(refused));
     figures.insert(Figure::Failed, per_second(failed));
 
@@ -170,13 +181,13 @@ fn figures_between(before: &CounterSnapshot, now: &CounterSnapshot) -> BTreeMap<
         figures.extend(latency_us.map(|us| (figure, us as f64)));
     }
 
-    let syncs: Vec<u64> = before
-        .syncs
+    let sync_histogram: Vec<u64> = before
+        .sync_histogram
         .iter()
-        .zip(&now.syncs)
+        .zip(&now.sync_histogram)
         .map(|(before, now)| now.saturating_sub(*before))
         .collect();
-    figures.extend(detect::sync_p99_ms(&syncs).map(|ms| (Figure::SyncP99, ms as f64)));
+    figures.extend(detect::sync_p99_ms(&sync_histogram).map(|ms| (Figure::SyncP99, ms as f64)));
 
     if let (Some(before), Some(now)) = (before.disk_free, now.disk_free) {
         figures.extend([
@@ -187,7 +198,7 @@ fn figures_between(before: &CounterSnapshot, now: &CounterSnapshot) -> BTreeMap<
     figures
 }
 
-/// Adds the figures that need file reads, and appends the sample.
+/// Adds the figures that need file reads to the sample, and appends it to the log.
 fn append_sample(
     log: Option<FiguresLog>,
     dir: PathBuf,
@@ -196,7 +207,7 @@ fn append_sample(
 ) -> io::Result<FiguresLog> {
     let mut log = match log {
         Some(log) => log,
-        None => open(dir)?,
+        None => open_log(dir)?,
     };
 
     let pid = std::process::id();
@@ -213,25 +224,26 @@ fn append_sample(
     );
 
     logs::append(&mut log.writer, &sample.to_record(node, log.next_number))?;
-    // A sync is not needed, because the watchers get the line before a disk would.
+    // No sync is needed, because the nodes that hold this node's black box get the line sooner than
+    // a sync would finish.
     log.writer.flush()?;
     log.next_number += 1;
     Ok(log)
 }
 
-fn open(dir: PathBuf) -> io::Result<FiguresLog> {
+fn open_log(dir: PathBuf) -> io::Result<FiguresLog> {
     let writer = Writer::open(&dir, BOUNDS, logs::read_mark)?;
-    let last = logs::last_head(&writer.reader())?;
+    let last_head = logs::last_head(&writer.reader())?;
     Ok(FiguresLog {
         writer,
-        next_number: last.map_or(1, |last| last.key.n + 1),
+        next_number: last_head.map_or(1, |last_head| last_head.key.n + 1),
     })
 }
 
 #[derive(Default)]
 pub struct FigureSampling {
-    before: Option<CounterSnapshot>,
-    /// The runtime's largest lag since `before`.
+    previous_snapshot: Option<CounterSnapshot>,
+    /// The async runtime's largest timer delay since `previous_snapshot`.
     lag: Duration,
     log: Option<FiguresLog>,
 }
@@ -250,20 +262,20 @@ impl Worker<FigureSampling> for BlackBox {
 
         let now = self.snapshot_counters();
         let figures = sampling
-            .before
+            .previous_snapshot
             .take()
             .map(|before| self.figures_since(&before, &now));
-        sampling.before = Some(now);
+        sampling.previous_snapshot = Some(now);
         let Some(mut figures) = figures else {
             return Wake::Signal;
         };
         figures.insert(Figure::Lag, sampling.lag.as_secs_f64() * 1000.0);
 
-        let node = self.cluster.who.node;
+        let node = self.cluster.identity.node;
         let dir = self.blackbox_dir().join(FIGURES_DIR);
         let log = sampling.log.take();
         let sample = FigureSample {
-            stamp: Stamp(self.cluster.stamp()),
+            stamp: Stamp(self.cluster.log_timestamp()),
             figures,
         };
         let append = move || append_sample(log, dir, node, sample);
@@ -309,7 +321,7 @@ mod tests {
         let before = CounterSnapshot {
             at,
             operations: [counts; OPERATION_COUNT],
-            syncs: vec![5; 16],
+            sync_histogram: vec![5; 16],
             disk_free: Some(10_000_000),
         };
         let mut operations = before.operations;
@@ -320,12 +332,12 @@ mod tests {
         ) = (70, 20, 10);
         operations[0].latency[8] = 89;
         operations[0].latency[12] = 1;
-        let mut syncs = vec![5; 16];
-        (syncs[2], syncs[7]) = (8, 6);
+        let mut sync_histogram = vec![5; 16];
+        (sync_histogram[2], sync_histogram[7]) = (8, 6);
         let now = CounterSnapshot {
             at: at + Duration::from_secs(10),
             operations,
-            syncs,
+            sync_histogram,
             disk_free: Some(9_000_000),
         };
         let figures = figures_between(&before, &now);
@@ -337,7 +349,7 @@ mod tests {
             (Figure::SyncP99, 128.0),
             (Figure::DiskFree, 9_000_000.0),
             (Figure::DiskRate, -100_000.0),
-            (Figure::Others, 0.0),
+            (Figure::OtherRequests, 0.0),
         ];
         for (figure, value) in expected {
             assert!(
@@ -369,8 +381,8 @@ mod tests {
             [1, 2, 3]
         );
         let last = FigureSample::of_record(&records[2]).unwrap();
-        assert!(last.of(Figure::Memory) > 1e6, "{last:?}");
-        assert!(last.of(Figure::OpenFiles) >= 3.0, "{last:?}");
-        assert!((last.of(Figure::Tasks) - 5.0).abs() < 1e-9);
+        assert!(last.value(Figure::Memory) > 1e6, "{last:?}");
+        assert!(last.value(Figure::OpenFiles) >= 3.0, "{last:?}");
+        assert!((last.value(Figure::Tasks) - 5.0).abs() < 1e-9);
     }
 }

@@ -1,4 +1,5 @@
-//! Reports which nodes hold whose black box, with the size, limit and age of each copy.
+//! Reports which nodes hold whose black box (the copy of a node's logs and crash reports), with the
+//! size, limit and age of each copy.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,7 +12,7 @@ use crate::blackbox::{BlackBox, DIR, LOGS, PEERS_DIR};
 use crate::logs;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{BOX_BYTES_MAX, BOXES_MAX};
+use ringfort_base::limits::{BLACK_BOX_BYTES_MAX, BLACK_BOXES_MAX};
 use ringfort_base::{sort, time};
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use ringfort_runtime::worker;
@@ -22,24 +23,25 @@ use ringfort_store::crashes::Crashes;
 pub struct StoredBox {
     /// The node whose logs were copied.
     pub of: NodeId,
-    /// The size of its logs and crash reports.
+    /// The size of the logs and crash reports in the copy.
     pub bytes: u64,
-    /// The limit of `bytes`.
+    /// The upper limit of `bytes`.
     pub bytes_max: u64,
     /// When the newest line was logged, or null if there is none.
     pub newest: Option<String>,
 }
 
-/// A copy of a black box.
+/// A copy of a node's black box: its logs and crash reports, stored on another node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "BoxKept")]
 pub struct StoredBoxView {
     /// In `kept_by`, the node that holds the copy. In `keeps`, the node whose logs were copied.
     pub node: NodeId,
+    /// The name of `node`.
     pub name: String,
     /// The size of the logs and crash reports in the copy.
     pub bytes: u64,
-    /// The limit of `bytes`.
+    /// The upper limit of `bytes`.
     pub bytes_max: u64,
     /// When the newest line was logged, or null if there is none.
     pub newest: Option<String>,
@@ -48,7 +50,7 @@ pub struct StoredBoxView {
 /// The copies of a node's black box, and the copies that the node keeps for others.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct BoxesView {
-    /// The nodes that keep this node's logs and that responded.
+    /// The nodes that hold a copy of this node's logs. Nodes that did not respond are omitted.
     pub kept_by: Vec<StoredBoxView>,
     /// The nodes whose logs this node keeps. The list is empty if this node does not respond.
     pub keeps: Vec<StoredBoxView>,
@@ -57,32 +59,33 @@ pub struct BoxesView {
 impl BlackBox {
     /// This node's response to a request for the boxes that it keeps.
     pub async fn boxes_response(&self) -> DiagnosisResponse {
-        let peers = self.blackbox_dir().join(PEERS_DIR);
-        let crashes = Crashes::of(self.disk.dir());
+        let peers_dir = self.blackbox_dir().join(PEERS_DIR);
+        let crashes = Crashes::in_data_dir(self.disk.dir());
         let listing = worker::block("looking at black boxes", move || {
-            Ok(list_boxes(&peers, &crashes))
+            Ok(list_boxes(&peers_dir, &crashes))
         });
-        let stored = listing.await.unwrap_or_default();
-        DiagnosisResponse::Boxes(
-            stored
+        let stored_boxes = listing.await.unwrap_or_default();
+        DiagnosisResponse::BlackBoxes(
+            stored_boxes
                 .iter()
                 .filter_map(|stored| Some(Blob(serde_json::to_vec(stored).ok()?.into())))
                 .collect(),
         )
     }
 
-    /// Queries all nodes for the copies of the black box of `node`, and for those that it keeps.
+    /// Queries all nodes for the copies of the black box of `node`, and for the copies that `node`
+    /// holds for other nodes.
     pub(crate) async fn boxes_of(&self, node: NodeId) -> BoxesView {
         let names = self.control.node_names();
-        let name = |of: NodeId| {
+        let name_of = |id: NodeId| {
             names
-                .get(&of)
+                .get(&id)
                 .cloned()
-                .unwrap_or_else(|| format!("machine {of}"))
+                .unwrap_or_else(|| format!("machine {id}"))
         };
-        let view = |peer: NodeId, stored: StoredBox| StoredBoxView {
+        let to_view = |peer: NodeId, stored: StoredBox| StoredBoxView {
             node: peer,
-            name: name(peer),
+            name: name_of(peer),
             bytes: stored.bytes,
             bytes_max: stored.bytes_max,
             newest: stored.newest,
@@ -91,30 +94,30 @@ impl BlackBox {
         let mut boxes = BoxesView::default();
         for response in self
             .cluster
-            .diagnose_all(&DiagnosisRequest::Boxes, self.boxes_response())
+            .diagnose_all(&DiagnosisRequest::BlackBoxes, self.boxes_response())
             .await
         {
-            let Ok(DiagnosisResponse::Boxes(encoded)) = response.found else {
+            let Ok(DiagnosisResponse::BlackBoxes(encoded)) = response.response else {
                 continue;
             };
             for stored in encoded
                 .iter()
-                .take(2 * BOXES_MAX)
+                .take(2 * BLACK_BOXES_MAX)
                 .filter_map(|stored| serde_json::from_slice::<StoredBox>(&stored.0).ok())
             {
                 if response.node == node {
-                    boxes.keeps.push(view(stored.of, stored));
+                    boxes.keeps.push(to_view(stored.of, stored));
                 } else if stored.of == node {
-                    boxes.kept_by.push(view(response.node, stored));
+                    boxes.kept_by.push(to_view(response.node, stored));
                 }
             }
         }
         boxes
     }
 
-    /// The time of the newest log line that other nodes keep of a node.
+    /// The time of the newest log line of `node` in the copies on other nodes.
     pub async fn last_logged(&self, node: NodeId) -> Option<String> {
-        // Times in RFC 3339 with one zone and one length sort as text.
+        // These RFC 3339 times all have the same time zone and length, so they sort as text.
         self.boxes_of(node)
             .await
             .kept_by
@@ -124,18 +127,21 @@ impl BlackBox {
     }
 }
 
-/// The time of the newest line that this data directory holds of each other node.
-pub fn last_log_times(data: &Path) -> BTreeMap<NodeId, String> {
-    let stored = list_boxes(&data.join(DIR).join(PEERS_DIR), &Crashes::of(data));
+/// For each other node, the time of its newest log line that is stored in this data directory.
+pub fn last_log_times(data_dir: &Path) -> BTreeMap<NodeId, String> {
+    let stored = list_boxes(
+        &data_dir.join(DIR).join(PEERS_DIR),
+        &Crashes::in_data_dir(data_dir),
+    );
     stored
         .into_iter()
         .filter_map(|stored| Some((stored.of, stored.newest?)))
         .collect()
 }
 
-/// The boxes in the directory `peers`, sorted by node.
-fn list_boxes(peers: &Path, crashes: &Crashes) -> Vec<StoredBox> {
-    let entries = fs::read_dir(peers).into_iter().flatten().flatten();
+/// The boxes in the directory `peers_dir`, sorted by node.
+fn list_boxes(peers_dir: &Path, crashes: &Crashes) -> Vec<StoredBox> {
+    let entries = fs::read_dir(peers_dir).into_iter().flatten().flatten();
     let nodes = entries.filter_map(|entry| {
         Some((
             NodeId(entry.file_name().to_str()?.parse().ok()?),
@@ -153,7 +159,7 @@ fn list_boxes(peers: &Path, crashes: &Crashes) -> Vec<StoredBox> {
             StoredBox {
                 of,
                 bytes: logs.iter().map(|log| bytes_in(log)).sum::<u64>() + crashes.bytes_of(of),
-                bytes_max: BOX_BYTES_MAX,
+                bytes_max: BLACK_BOX_BYTES_MAX,
                 newest: logs
                     .iter()
                     .filter_map(last_stamp)
@@ -180,14 +186,14 @@ mod tests {
 
     use super::list_boxes;
     use ringfort_base::id::NodeId;
-    use ringfort_base::limits::BOX_BYTES_MAX;
+    use ringfort_base::limits::BLACK_BOX_BYTES_MAX;
     use ringfort_proto::diagnostics::stamp::Stamp;
     use ringfort_store::crashes::Crashes;
 
     #[test]
-    fn a_box_is_as_large_as_all_that_is_in_it_and_as_new_as_its_newest_line() {
+    fn box_reports_its_total_size_and_the_time_of_its_newest_line() {
         let dir = tempfile::tempdir().unwrap();
-        let peers = dir.path().join("peers");
+        let peers_dir = dir.path().join("peers");
         let line = |ms| {
             let stamp = Stamp::of_ms(ms);
             format!(
@@ -195,23 +201,26 @@ mod tests {
             )
         };
         for (log, ms) in [("log", 1000), ("figures", 5000)] {
-            fs::create_dir_all(peers.join("3").join(log)).unwrap();
+            fs::create_dir_all(peers_dir.join("3").join(log)).unwrap();
             fs::write(
-                peers.join("3").join(log).join("00000000000000000000.log"),
+                peers_dir
+                    .join("3")
+                    .join(log)
+                    .join("00000000000000000000.log"),
                 line(ms),
             )
             .unwrap();
         }
-        fs::create_dir_all(peers.join("7")).unwrap();
-        fs::create_dir_all(peers.join("no-node")).unwrap();
-        let stored = list_boxes(&peers, &Crashes::of(dir.path()));
+        fs::create_dir_all(peers_dir.join("7")).unwrap();
+        fs::create_dir_all(peers_dir.join("no-node")).unwrap();
+        let stored = list_boxes(&peers_dir, &Crashes::in_data_dir(dir.path()));
         assert_eq!(
             stored.iter().map(|stored| stored.of).collect::<Vec<_>>(),
             [NodeId(3), NodeId(7)]
         );
         assert_eq!(
             (stored[0].bytes, stored[0].bytes_max),
-            (2 * line(1).len() as u64, BOX_BYTES_MAX)
+            (2 * line(1).len() as u64, BLACK_BOX_BYTES_MAX)
         );
         assert_eq!(
             stored[0].newest.as_deref(),
@@ -219,7 +228,7 @@ mod tests {
         );
         assert_eq!((stored[1].bytes, stored[1].newest.as_deref()), (0, None));
         assert_eq!(
-            list_boxes(&dir.path().join("none"), &Crashes::of(dir.path())),
+            list_boxes(&dir.path().join("none"), &Crashes::in_data_dir(dir.path())),
             []
         );
     }

@@ -9,7 +9,7 @@ use ringfort_proto::access::scope;
 use ringfort_proto::control::State;
 
 /// Builds the document `definitions`.
-pub fn of(state: &State) -> Value {
+pub fn to_document(state: &State) -> Value {
     let mut buckets = Vec::new();
     let mut indexes = Vec::new();
     for (name, bucket) in state.visible_buckets() {
@@ -17,8 +17,8 @@ pub fn of(state: &State) -> Value {
         let schema = state.sections.schemas.get(&bucket.id);
         let copies = format!("n {}, r {}, w {}", definition.n, definition.r, definition.w);
         let ttl = definition.ttl_ms.map(short_duration);
-        let strong = schema.map(|schema| &schema.strong);
-        buckets.push(json!({ "bucket": name, "kind": definition.kind, "copies": copies, "ttl": ttl, "class": definition.class, "field": strong }));
+        let strong_fields = schema.map(|schema| &schema.strong);
+        buckets.push(json!({ "bucket": name, "kind": definition.kind, "copies": copies, "ttl": ttl, "class": definition.class, "field": strong_fields }));
         for (index, definition) in schema.iter().flat_map(|schema| &schema.indexes) {
             indexes.push(
                 json!({ "bucket": name, "object": index, "field": definition.field, "kind": definition.of_type }),
@@ -27,9 +27,9 @@ pub fn of(state: &State) -> Value {
     }
 
     let tokens = state.tokens.values().map(|token| {
-        let only: Vec<String> = token.rights.only.iter().map(ToString::to_string).collect();
+        let key_patterns: Vec<String> = token.rights.only.iter().map(ToString::to_string).collect();
         let scopes = scope::describe(&token.rights.scopes);
-        json!({ "token": token.name, "what": scopes, "patterns": only, "until": token.expires_ms.map(time::rfc3339) })
+        json!({ "token": token.name, "what": scopes, "patterns": key_patterns, "until": token.expires_ms.map(time::rfc3339) })
     });
     json!({ "buckets": buckets, "indexes": indexes, "tokens": Vec::from_iter(tokens) })
 }

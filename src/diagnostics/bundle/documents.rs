@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-/// The documents by name, without the data that must not leave the site.
+/// The bundle's JSON documents by name, after the data that must not leave the site was removed.
 pub type Documents = BTreeMap<&'static str, Value>;
 
 /// The text at a JSON pointer, or an empty string if it is missing.
@@ -43,7 +43,7 @@ pub fn items<'d>(value: &'d Value, pointer: &str) -> &'d [Value] {
         .map_or(&[], Vec::as_slice)
 }
 
-/// Like [`items`], for the document with the name `document`.
+/// Like [`items`], but first finds the document named `document`.
 pub fn list<'d>(documents: &'d Documents, document: &str, pointer: &str) -> &'d [Value] {
     documents
         .get(document)

@@ -22,7 +22,7 @@ pub(crate) enum CollectError {
     Json(#[from] serde_json::Error),
 }
 
-/// Why no bundle is made from the collected documents.
+/// Why the collected documents could not be packed into a bundle.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PackError {
     #[error("{path} would contain {what}, so no bundle was made; tell your vendor")]

@@ -1,5 +1,6 @@
-//! Decides which fields of documents may leave the site. A field that `fields.txt` does not declare
-//! is left out, so that a new field cannot leak a secret unnoticed.
+//! Decides which fields of a bundle's documents may leave the customer's site. The value of a field
+//! that `fields.txt` does not declare is removed, so that a new field cannot leak a secret
+//! unnoticed.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,7 @@ use crate::bundle::names::Names;
 use crate::secrets;
 use ringfort_base::redact;
 
-/// Replaces the value of an undeclared field.
+/// The placeholder that replaces the value of an undeclared field.
 pub const UNDECLARED: &str = "[not declared]";
 
 /// Configuration keys whose values identify a person or a place.
@@ -55,8 +56,8 @@ const IDENTIFYING_KEYS: [&str; 35] = [
 enum FieldClass {
     /// The value may leave the site. Names in its text are hidden on request.
     Public,
-    /// A value of one word comes from a fixed set of Ringfort, so it is never hidden as a name. Any
-    /// other value is treated like [`Self::Public`].
+    /// A single-word value is one of Ringfort's own keywords, so it is never replaced with a
+    /// pseudonym. Any other value is treated like [`Self::Public`].
     Keyword,
     /// The value identifies a person or thing at the customer.
     Identifying,
@@ -91,21 +92,23 @@ impl Fields {
     /// Removes or hides everything that must not leave the site.
     pub fn clean(&self, value: &mut Value, names: &mut Names) {
         match value {
-            Value::String(text) => *text = names.show(&without_secrets(text)),
+            Value::String(text) => *text = names.redact_text(&without_secrets(text)),
             Value::Array(items) => items.iter_mut().for_each(|item| self.clean(item, names)),
-            Value::Object(members) => {
-                // In a row of the configuration, the key decides whether the value is hidden.
-                let is_identifying = members
+            Value::Object(object) => {
+                // In a configuration entry, the field `key` decides whether the field `value` is
+                // hidden.
+                let is_identifying = object
                     .get("key")
                     .and_then(Value::as_str)
                     .is_some_and(|key| IDENTIFYING_KEYS.contains(&key));
-                if is_identifying && let Some(value) = members.get_mut("value") {
+                if is_identifying && let Some(value) = object.get_mut("value") {
                     hide(value, names);
                 }
 
-                // The reason for a drain or a pause is free text of an admin, and may name anybody.
+                // The reason for a drain or a pause is free text from an admin, and may name
+                // anybody.
                 for command in ["drain", "pause"] {
-                    if let Some(reason) = members
+                    if let Some(reason) = object
                         .get_mut(command)
                         .and_then(|command| command.get_mut("reason"))
                     {
@@ -113,21 +116,25 @@ impl Fields {
                     }
                 }
 
-                for (name, member) in members.iter_mut() {
+                for (name, field_value) in object.iter_mut() {
                     match self.0.get(name.as_str()) {
-                        Some(FieldClass::Keyword) if member.as_str().is_some_and(is_keyword) => {}
-                        Some(FieldClass::Public | FieldClass::Keyword) => self.clean(member, names),
-                        Some(FieldClass::Identifying) => hide(member, names),
+                        Some(FieldClass::Keyword)
+                            if field_value.as_str().is_some_and(is_keyword) => {}
+                        Some(FieldClass::Public | FieldClass::Keyword) => {
+                            self.clean(field_value, names)
+                        }
+                        Some(FieldClass::Identifying) => hide(field_value, names),
                         Some(FieldClass::Map) => {
-                            // Clean each value alone, because its key is data.
-                            match member.as_object_mut() {
+                            // The map's keys are data and not declared fields, so clean only its
+                            // values.
+                            match field_value.as_object_mut() {
                                 Some(inner) => inner
                                     .values_mut()
                                     .for_each(|inner| self.clean(inner, names)),
-                                None => self.clean(member, names),
+                                None => self.clean(field_value, names),
                             }
                         }
-                        None => *member = UNDECLARED.into(),
+                        None => *field_value = UNDECLARED.into(),
                     }
                 }
             }
@@ -149,7 +156,7 @@ fn is_keyword(text: &str) -> bool {
 /// Treats each string in `value` as one name, which becomes a pseudonym if names are hidden.
 fn hide(value: &mut Value, names: &mut Names) {
     match value {
-        Value::String(text) => *text = names.replace(&without_secrets(text)),
+        Value::String(text) => *text = names.redact_name(&without_secrets(text)),
         Value::Array(items) => items.iter_mut().for_each(|item| hide(item, names)),
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::Object(_) => {}
     }
@@ -163,10 +170,10 @@ mod tests {
     use crate::bundle::names::Names;
 
     #[test]
-    fn what_nobody_declared_does_not_go() {
+    fn value_of_an_undeclared_field_is_replaced() {
         let mut document = json!({ "alarms": [{ "code": "twin", "password": "hunter2" }], "unanswered": { "3": "silent" } });
         Fields::declared().clean(&mut document, &mut Names::Shown);
-        let clean = json!({ "alarms": [{ "code": "twin", "password": "[not declared]" }], "unanswered": { "3": "silent" } });
-        assert_eq!(document, clean);
+        let expected = json!({ "alarms": [{ "code": "twin", "password": "[not declared]" }], "unanswered": { "3": "silent" } });
+        assert_eq!(document, expected);
     }
 }

@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::bundle::documents::{Documents, items, list, mib, number, text};
-use ringfort_base::flight::cut;
+use ringfort_base::flight::truncate_text;
 use ringfort_observe::alarm::machine_prefix;
 use ringfort_proto::alarm_code::{CODES, Code, Severity};
 use ringfort_proto::diagnostics::facts::AlarmFacts;
@@ -22,41 +22,43 @@ mod network;
 #[cfg(test)]
 mod tests;
 
-/// The most entries in each list of past events. The timeline has the rest.
+/// The maximum number of entries in each list of past events. The timeline has the rest.
 const PAST_EVENTS_MAX: usize = 8;
-/// The number of stack frames that are shown. It is enough to see the caller.
+/// The number of stack frames that are shown, enough to identify the caller.
 const FRAMES_MAX: usize = 3;
 /// Stack frames are truncated to this length, which drops their generic type parameters.
 const FRAME_BYTES_MAX: usize = 100;
-/// A pool that is used to this share of its limit is reported as full.
+/// A pool, such as that of connections, is reported as full at this percentage of its limit.
 const POOL_FULL_PERCENT: u64 = 95;
 /// The exit status after `SIGKILL`.
 const SIGKILL_EXIT_STATUS: i32 = 128 + 9;
 
-/// A limit below half a processor slows requests before the load is high enough for an alarm.
+/// A CPU limit below this percentage of one processor is reported, because it slows requests before
+/// the load is high enough for an alarm.
 const CPU_LIMIT_LOW_PERCENT: u64 = 50;
 
 /// One cause of problems. The report omits empty fields.
 #[derive(Debug, Default)]
 pub struct Finding {
     pub cause: String,
-    /// The alarm from which it comes.
+    /// The code of the alarm that this finding is based on, if any.
     pub code: Option<Code>,
-    /// Whether that alarm, or one that follows from it, is critical.
+    /// Whether that alarm, or any alarm that it caused, is critical.
     pub is_critical: bool,
     pub resources: Vec<Resource>,
     pub since: String,
-    /// Changes that may have caused it.
-    pub linked: Vec<String>,
-    /// Errors of the app and its servers.
+    /// Changes to data or settings that may have caused the problem.
+    pub linked_changes: Vec<String>,
+    /// Error messages of the app and of the external servers that it calls.
     pub errors: Vec<String>,
     pub evidence: Vec<String>,
-    /// What the evidence leaves open.
+    /// What the evidence cannot determine.
     pub unknown: String,
     pub to_do: String,
     /// The consequences of this cause.
     pub consequences: Vec<String>,
-    /// Lasting changes in the outcomes of the same resources, from about the same time.
+    /// Lasting changes in the request outcomes of the same resources, which began at about the same
+    /// time.
     pub concurrent_changes: Vec<String>,
     /// Changes made shortly before the problem began, with no known link to it.
     pub shortly_before: Vec<String>,
@@ -66,25 +68,25 @@ pub struct Finding {
 #[derive(Debug)]
 pub struct Findings {
     /// The current problems.
-    pub now: Vec<Finding>,
-    /// Lasting changes that no alarm covers.
+    pub current: Vec<Finding>,
+    /// Lasting changes in request outcomes that no alarm covers.
     pub trends: Vec<Finding>,
     /// Staged document versions, and paused tasks, sources and sinks.
     pub pending: Vec<String>,
-    /// The latest changes that are not among `removals`, newest first.
-    pub latest: Vec<String>,
+    /// The latest changes to data or settings that are not among `removals`, newest first.
+    pub latest_changes: Vec<String>,
     /// Past events that may still explain a problem, newest first.
-    pub earlier: Vec<Finding>,
+    pub past_events: Vec<Finding>,
     /// Recent changes that can remove data or access, newest first.
     pub removals: Vec<String>,
     /// Cleared alarms, newest first.
-    pub cleared: Vec<String>,
+    pub cleared_alarms: Vec<String>,
 }
 
 impl Finding {
     pub fn all_evidence(&self) -> Vec<String> {
         let errors = self.errors.iter().map(|error| format!("Error: {error}"));
-        self.linked
+        self.linked_changes
             .iter()
             .cloned()
             .chain(errors)
@@ -95,49 +97,50 @@ impl Finding {
 
 impl Findings {
     pub fn of(documents: &Documents) -> Self {
-        let mut now = alarm_findings(documents);
-        now.extend(cpu_limit_findings(documents));
-        now.extend(full_pool_findings(documents));
-        now.extend(operator_findings(documents));
+        let mut current = alarm_findings(documents);
+        current.extend(cpu_limit_findings(documents));
+        current.extend(full_pool_findings(documents));
+        current.extend(operator_findings(documents));
 
-        let mut trends = causes::join(documents, &mut now);
+        let mut trends = causes::correlate(documents, &mut current);
         let mut unalarmed_changes = changes::column_changes(documents);
-        unalarmed_changes.extend(changes::dropped_feeds(documents));
+        unalarmed_changes.extend(changes::buckets_dropped_from_sinks(documents));
         // Drop the changes that another finding already links to.
         unalarmed_changes.retain(|change| {
-            !now.iter()
+            !current
+                .iter()
                 .chain(&trends)
-                .flat_map(|known| &known.linked)
+                .flat_map(|finding| &finding.linked_changes)
                 .any(|line| line.contains(&change.since))
         });
         trends.extend(unalarmed_changes);
 
-        let mut earlier = crash_findings(documents, &now);
-        earlier.extend(loss_findings(documents));
-        sort::by(&mut earlier, |one, other| other.since.cmp(&one.since));
+        let mut past_events = crash_findings(documents, &current);
+        past_events.extend(loss_findings(documents));
+        sort::by(&mut past_events, |one, other| other.since.cmp(&one.since));
 
         Self {
-            now,
+            current,
             trends,
             pending: changes::pending(documents),
-            latest: changes::latest(documents),
-            earlier,
+            latest_changes: changes::latest(documents),
+            past_events,
             removals: changes::removals(documents),
-            cleared: cleared_alarms(documents),
+            cleared_alarms: cleared_alarms(documents),
         }
     }
 }
 
-/// Formats the findings for a mail.
+/// Formats the findings as plain text for an email.
 impl fmt::Display for Findings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.now.is_empty() {
+        if self.current.is_empty() {
             writeln!(f, "No alarm is raised.\n")?;
         }
-        for (when, findings) in [
-            ("Since", &self.now),
+        for (time_label, findings) in [
+            ("Since", &self.current),
             ("Since about", &self.trends),
-            ("At", &self.earlier),
+            ("At", &self.past_events),
         ] {
             for Finding {
                 cause,
@@ -148,7 +151,11 @@ impl fmt::Display for Findings {
             } in findings
             {
                 writeln!(f, "{cause}")?;
-                let lines = [(when, since), ("Not known:", unknown), ("To do:", to_do)];
+                let lines = [
+                    (time_label, since),
+                    ("Not known:", unknown),
+                    ("To do:", to_do),
+                ];
                 for (label, value) in lines.iter().filter(|(_, value)| !value.is_empty()) {
                     writeln!(f, "{label} {value}")?;
                 }
@@ -170,8 +177,8 @@ impl fmt::Display for Findings {
     }
 }
 
-/// Makes one finding of each root alarm, and lists the alarms that follow from it as its
-/// consequences.
+/// Makes one finding for each root alarm, which is an alarm that no other alarm caused. The alarms
+/// that it caused become its consequences.
 fn alarm_findings(documents: &Documents) -> Vec<Finding> {
     let alarms: Vec<&Value> = list(documents, "alarms", "/alarms")
         .iter()
@@ -179,30 +186,33 @@ fn alarm_findings(documents: &Documents) -> Vec<Finding> {
         .collect();
     let mut lossy_links = network::packet_loss(documents);
 
-    // Group the root alarms that several machines raise about themselves with one code.
+    // Group root alarms that have the same code and that several machines raise about themselves.
     let mut groups: Vec<Vec<&Value>> = Vec::new();
     for root in alarms
         .iter()
         .copied()
-        .filter(|alarm| parent(&alarms, alarm).is_none())
+        .filter(|alarm| causing_alarm(&alarms, alarm).is_none())
     {
-        // Shared alarms with the same cause were merged when they were collected, so do not group
-        // the remaining ones.
-        let is_shared = Code::named(&text(root, "/code")).is_some_and(Code::is_shared);
-        let is_alike = |other: &&Value| {
+        // Some codes usually have one cause across machines. Alarms with such a code were already
+        // merged by cause during collection, so do not group them again.
+        let is_shared = Code::from_name(&text(root, "/code")).is_some_and(Code::is_shared);
+        let is_same_problem = |other: &&Value| {
             !is_shared
                 && other.get("code") == root.get("code")
                 && split_machine_name(other)
                     .and(split_machine_name(root))
                     .is_some()
         };
-        match groups.iter_mut().find(|group| group.iter().any(is_alike)) {
+        match groups
+            .iter_mut()
+            .find(|group| group.iter().any(is_same_problem))
+        {
             Some(group) => group.push(root),
             None => groups.push(vec![root]),
         }
     }
 
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     for roots in groups {
         let Some(root) = roots.first() else { continue };
         let is_consequence =
@@ -228,12 +238,12 @@ fn alarm_findings(documents: &Documents) -> Vec<Finding> {
         let mut finding = network::explain_silence(documents, root)
             .unwrap_or_else(|| merge_same_alarms(root, &roots));
         finding.consequences.extend(consequences);
-        finding.code = Code::named(&text(root, "/code"));
+        finding.code = Code::from_name(&text(root, "/code"));
 
         let codes = alarms
             .iter()
             .filter(is_consequence)
-            .filter_map(|alarm| Code::named(&text(alarm, "/code")));
+            .filter_map(|alarm| Code::from_name(&text(alarm, "/code")));
         finding.is_critical = codes
             .chain(finding.code)
             .any(|code| code.severity() == Severity::Critical);
@@ -241,14 +251,14 @@ fn alarm_findings(documents: &Documents) -> Vec<Finding> {
         finding.resources = alarm_facts(root).resources;
         changes::explain_alarm(documents, root, &mut finding);
         finding.evidence.extend(flooding_log_line(documents, root));
-        found.push(finding);
+        findings.push(finding);
     }
-    found.extend(lossy_links.map(|lossy_links| lossy_links.finding));
-    found
+    findings.extend(lossy_links.map(|lossy_links| lossy_links.finding));
+    findings
 }
 
-/// The alarm that caused `alarm`. If both are about a machine, it must be the same machine.
-fn parent<'d>(alarms: &[&'d Value], alarm: &Value) -> Option<&'d Value> {
+/// The alarm that caused `alarm`. If both alarms concern a machine, they must concern the same one.
+fn causing_alarm<'d>(alarms: &[&'d Value], alarm: &Value) -> Option<&'d Value> {
     let code = alarm.get("follows_from")?.as_str()?;
     let is_same_machine = |other: &Value| {
         number(alarm, "/node")
@@ -261,10 +271,12 @@ fn parent<'d>(alarms: &[&'d Value], alarm: &Value) -> Option<&'d Value> {
         .find(|other| text(other, "/code") == code && is_same_machine(other))
 }
 
-/// Follows the chain of causes from `alarm` to its first alarm.
+/// Follows the chain of causes from `alarm` to the root alarm.
 fn root_of<'d>(alarms: &[&'d Value], alarm: &'d Value) -> &'d Value {
     // A chain of causes cannot be longer than the number of codes.
-    (0..CODES.len()).fold(alarm, |at, _| parent(alarms, at).unwrap_or(at))
+    (0..CODES.len()).fold(alarm, |current, _| {
+        causing_alarm(alarms, current).unwrap_or(current)
+    })
 }
 
 fn parse_at<T: DeserializeOwned>(document: &Value, pointer: &str) -> Option<T> {
@@ -275,8 +287,8 @@ fn alarm_facts(alarm: &Value) -> AlarmFacts {
     parse_at(alarm, "/facts").unwrap_or_else(|| AlarmFacts::from_cause(&text(alarm, "/cause")))
 }
 
-/// For an alarm that a machine raises about itself: the machine's name, and the cause without that
-/// name.
+/// Splits the cause of an alarm that a machine raises about itself into the machine's name and the
+/// remaining text.
 fn split_machine_name(alarm: &Value) -> Option<(String, &str)> {
     let name = alarm_facts(alarm).machine?;
     let cause = alarm.get("cause")?.as_str()?;
@@ -284,10 +296,10 @@ fn split_machine_name(alarm: &Value) -> Option<(String, &str)> {
     Some((name, cause.strip_prefix(&prefix).unwrap_or(cause)))
 }
 
-/// Makes one finding of the same alarm on several machines. Texts that differ from the first are
-/// kept as evidence.
-fn merge_same_alarms(first: &Value, all: &[&Value]) -> Finding {
-    let since = all
+/// Merges the same alarm from several machines into one finding. Texts that differ from the first
+/// alarm's text become evidence.
+fn merge_same_alarms(first: &Value, alarms: &[&Value]) -> Finding {
+    let since = alarms
         .iter()
         .map(|alarm| text(alarm, "/since"))
         .min()
@@ -299,7 +311,7 @@ fn merge_same_alarms(first: &Value, all: &[&Value]) -> Finding {
         ..Finding::default()
     };
 
-    let causes: Vec<(String, &str)> = all
+    let causes: Vec<(String, &str)> = alarms
         .iter()
         .filter_map(|alarm| split_machine_name(alarm))
         .collect();
@@ -320,7 +332,7 @@ fn merge_same_alarms(first: &Value, all: &[&Value]) -> Finding {
     finding
 }
 
-/// Entries of the timeline, the newest first.
+/// The timeline's entries of one kind, newest first.
 fn entries<'d>(documents: &'d Documents, kind: &str) -> impl Iterator<Item = &'d Value> {
     list(documents, "timeline", "/entries")
         .iter()
@@ -360,11 +372,11 @@ fn flooding_log_line(documents: &Documents, alarm: &Value) -> Option<String> {
     ))
 }
 
-/// Reports machines with a low processor limit, unless they already raise `starved`.
+/// Reports machines with a low processor limit, unless they already raise the alarm `starved`.
 fn cpu_limit_findings(documents: &Documents) -> Vec<Finding> {
     let alarms = list(documents, "alarms", "/alarms");
 
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     for machine in list(documents, "machines", "/machines") {
         let Some(percent) = number(machine, "/process/cpu_limit_percent") else {
             continue;
@@ -377,7 +389,7 @@ fn cpu_limit_findings(documents: &Documents) -> Vec<Finding> {
             continue;
         }
 
-        found.push(Finding {
+        findings.push(Finding {
             cause: format!(
                 "{} may use only {percent} % of one processor. Under load its requests are slow.",
                 text(machine, "/name")
@@ -387,13 +399,13 @@ fn cpu_limit_findings(documents: &Documents) -> Vec<Finding> {
             ..Finding::default()
         });
     }
-    found
+    findings
 }
 
 /// Reports pools that are nearly full. A full pool closes idle connections or ends long polls
 /// early, which no client reports as an error.
 fn full_pool_findings(documents: &Documents) -> Vec<Finding> {
-    let full = list(documents, "requests", "/pools")
+    let full_pools = list(documents, "requests", "/pools")
         .iter()
         .filter_map(|pool| {
             let (used, limit) = number(pool, "/used").zip(number(pool, "/limit"))?;
@@ -405,7 +417,7 @@ fn full_pool_findings(documents: &Documents) -> Vec<Finding> {
                 )
             })
         });
-    let Some(pools) = full.reduce(|one, next| format!("{one} {next}")) else {
+    let Some(pools) = full_pools.reduce(|joined, next| format!("{joined} {next}")) else {
         return Vec::new();
     };
 
@@ -420,7 +432,7 @@ fn full_pool_findings(documents: &Documents) -> Vec<Finding> {
 /// Reports operators' commands that are still in force, such as a drain or a pause. They raise no
 /// alarm and are easily forgotten.
 fn operator_findings(documents: &Documents) -> Vec<Finding> {
-    let finding = |cause: String, entry: Option<&Value>, to_do: &str| Finding {
+    let to_finding = |cause: String, entry: Option<&Value>, to_do: &str| Finding {
         cause,
         since: entry.map(|entry| text(entry, "/at")).unwrap_or_default(),
         evidence: entry
@@ -431,21 +443,21 @@ fn operator_findings(documents: &Documents) -> Vec<Finding> {
         ..Finding::default()
     };
 
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     for member in list(documents, "members", "/members") {
         let [name, state, serving, reason] =
-            ["/name", "/state", "/serving", "/drain/reason"].map(|at| text(member, at));
+            ["/name", "/state", "/serving", "/drain/reason"].map(|pointer| text(member, pointer));
         if member.get("drain").is_some_and(Value::is_object) {
             let entry = entries(documents, "member_drained")
                 .find(|entry| entry.get("node") == member.get("id"));
             let cause = format!("{name} sends devices away, because somebody drained it: {reason}");
-            found.push(finding(
+            findings.push(to_finding(
                 cause,
                 entry,
                 "Ask who ordered it, then `ringfort undrain`.",
             ));
         } else if state == "up" && !["yes", "recovering"].contains(&serving.as_str()) {
-            found.push(finding(
+            findings.push(to_finding(
                 format!("{name} is up and does not serve devices."),
                 None,
                 "",
@@ -463,7 +475,7 @@ fn operator_findings(documents: &Documents) -> Vec<Finding> {
             text(pause, "/until"),
             text(pause, "/reason")
         );
-        found.push(finding(
+        findings.push(to_finding(
             cause,
             entries(documents, "handoff_paused").next(),
             "`ringfort ring resume`.",
@@ -473,28 +485,29 @@ fn operator_findings(documents: &Documents) -> Vec<Finding> {
     let is_plan_event = |entry: &&Value| {
         ["plan_staged", "plan_cleared", "layout_committed"].contains(&text(entry, "/kind").as_str())
     };
-    let last = list(documents, "timeline", "/entries")
+    let last_plan_event = list(documents, "timeline", "/entries")
         .iter()
         .rfind(is_plan_event);
-    if let Some(staged) = last.filter(|entry| text(entry, "/kind") == "plan_staged") {
+    if let Some(staged) = last_plan_event.filter(|entry| text(entry, "/kind") == "plan_staged") {
         let cause = format!("Data does not move: {}.", text(staged, "/text"));
-        found.push(finding(
+        findings.push(to_finding(
             cause,
-            last,
+            last_plan_event,
             "`ringfort plan show`, then `commit` or `clear`.",
         ));
     }
-    found
+    findings
 }
 
-/// One finding for each combination of machine and crash fingerprint, except for errors that a
-/// current finding has.
-fn crash_findings(documents: &Documents, now: &[Finding]) -> Vec<Finding> {
+/// Makes one finding for each combination of machine and crash fingerprint. Skips crashes whose
+/// error already appears in one of `current_findings`.
+fn crash_findings(documents: &Documents, current_findings: &[Finding]) -> Vec<Finding> {
     let crashes = list(documents, "crashes", "/crashes");
     let key = |crash: &Value| (text(crash, "/name"), text(crash, "/fingerprint"));
     let mut seen = BTreeSet::new();
     let is_current = |crash: &Value| {
-        now.iter()
+        current_findings
+            .iter()
             .any(|finding| finding.errors.contains(&text(crash, "/reason")))
     };
 
@@ -502,19 +515,19 @@ fn crash_findings(documents: &Documents, now: &[Finding]) -> Vec<Finding> {
         .iter()
         .filter(|crash| !is_current(crash) && seen.insert(key(crash)))
         .take(PAST_EVENTS_MAX);
-    let count = |crash: &Value| {
-        let alike = crashes.iter().filter(|other| key(other) == key(crash));
-        alike
+    let count_occurrences = |crash: &Value| {
+        let same_crashes = crashes.iter().filter(|other| key(other) == key(crash));
+        same_crashes
             .map(|other| number(other, "/repeats").unwrap_or(0).saturating_add(1))
             .fold(0, u64::saturating_add)
     };
     newest
-        .map(|crash| crash_finding(crash, count(crash)))
+        .map(|crash| crash_finding(crash, count_occurrences(crash)))
         .collect()
 }
 
 fn crash_finding(crash: &Value, count: u64) -> Finding {
-    let [name, kind, reason] = ["/name", "/kind", "/reason"].map(|at| text(crash, at));
+    let [name, kind, reason] = ["/name", "/kind", "/reason"].map(|pointer| text(crash, pointer));
     let outcome = if text(crash, "/fatal") == "false" {
         "met a bug and went on"
     } else {
@@ -611,20 +624,20 @@ fn crash_finding(crash: &Value, count: u64) -> Finding {
     }
 }
 
-/// The first frames of the crashed thread, without those of the panic machinery, a lock or the C
-/// library.
+/// The top frames of the crashed thread's stack, skipping frames of the panic machinery, locks and
+/// the C library.
 fn relevant_frames(crash: &Value) -> Vec<String> {
     let lines = Vec::from_iter(items(crash, "/backtrace").iter().filter_map(Value::as_str));
     let frames: Vec<_> = if matches!(text(crash, "/kind").as_str(), "signal" | "watchdog") {
-        // Frames are numbered, and the heading of the next thread is not.
-        let thread = lines
+        // Frame lines begin with a number, so the first other line is the next thread's heading.
+        let thread_frames = lines
             .iter()
-            .take_while(|line| line.starts_with(|first: char| first.is_ascii_digit()));
-        let first_own = thread
+            .take_while(|line| line.starts_with(|c: char| c.is_ascii_digit()));
+        let first_ringfort_frame = thread_frames
             .clone()
             .position(|frame| frame.contains("ringfort::"))
             .unwrap_or(0);
-        thread.skip(first_own).collect()
+        thread_frames.skip(first_ringfort_frame).collect()
     } else {
         let from_panic = lines
             .iter()
@@ -636,25 +649,25 @@ fn relevant_frames(crash: &Value) -> Vec<String> {
     frames
         .into_iter()
         .take(FRAMES_MAX)
-        .map(|frame| cut((*frame).to_owned(), FRAME_BYTES_MAX))
+        .map(|frame| truncate_text((*frame).to_owned(), FRAME_BYTES_MAX))
         .collect()
 }
 
-fn describe_memory(document: &Value, used: &str, free: &str) -> Option<String> {
+fn describe_memory(document: &Value, used_pointer: &str, free_pointer: &str) -> Option<String> {
     Some(format!(
         "Shortly before, it used {} of memory, and its machine had {} free.",
-        mib(document, used)?,
-        mib(document, free)?
+        mib(document, used_pointer)?,
+        mib(document, free_pointer)?
     ))
 }
 
 /// Reports lost data and removed machines. The cluster recovers in seconds, but the cause of the
 /// loss may remain.
 fn loss_findings(documents: &Documents) -> Vec<Finding> {
-    let data = entries(documents, "recovery_begun")
+    let data_losses = entries(documents, "recovery_begun")
         .take(PAST_EVENTS_MAX)
         .map(|entry| {
-            let ended = entries(documents, "recovery_ended")
+            let recovery_end = entries(documents, "recovery_ended")
                 .find(|end| end.get("cause") == entry.get("id"));
             Finding {
                 cause: format!(
@@ -663,12 +676,12 @@ fn loss_findings(documents: &Documents) -> Vec<Finding> {
                 ),
                 since: text(entry, "/at"),
                 to_do: "Check that disk, and ask who worked on the data directory.".to_owned(),
-                consequences: ended.map(with_time).into_iter().collect(),
+                consequences: recovery_end.map(format_with_time).into_iter().collect(),
                 ..Finding::default()
             }
         });
 
-    let machines = entries(documents, "member_removed")
+    let removed_machines = entries(documents, "member_removed")
         .take(PAST_EVENTS_MAX)
         .map(|entry| Finding {
             cause: text(entry, "/text"),
@@ -683,7 +696,7 @@ fn loss_findings(documents: &Documents) -> Vec<Finding> {
         text(line, "/target").starts_with("ringfort::node::open")
             && line.pointer("/fields/kept_as").is_some()
     };
-    let repaired = list(documents, "log", "/lines")
+    let repaired_damage = list(documents, "log", "/lines")
         .iter()
         .rev()
         .filter(is_damage)
@@ -699,11 +712,14 @@ fn loss_findings(documents: &Documents) -> Vec<Finding> {
             ..Finding::default()
         });
 
-    data.chain(repaired).chain(machines).collect()
+    data_losses
+        .chain(repaired_damage)
+        .chain(removed_machines)
+        .collect()
 }
 
-/// The last cleared alarm of each code and machine, without those that only repeat that a machine
-/// was gone.
+/// The last cleared alarm for each code and machine. Omits alarms that merely result from a machine
+/// being down.
 fn cleared_alarms(documents: &Documents) -> Vec<String> {
     let key = |entry: &Value| (text(entry, "/code"), number(entry, "/node"));
     let vanished = entries(documents, "alarm_cleared")
@@ -716,9 +732,12 @@ fn cleared_alarms(documents: &Documents) -> Vec<String> {
         !["quorum_at_risk", "voter_lost"].contains(&text(entry, "/code").as_str())
             && seen.insert(key(entry))
     });
-    cleared.take(PAST_EVENTS_MAX).map(with_time).collect()
+    cleared
+        .take(PAST_EVENTS_MAX)
+        .map(format_with_time)
+        .collect()
 }
 
-fn with_time(entry: &Value) -> String {
+fn format_with_time(entry: &Value) -> String {
     format!("{}: {}", text(entry, "/at"), text(entry, "/text"))
 }

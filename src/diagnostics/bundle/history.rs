@@ -1,5 +1,6 @@
-//! Records which bundle went to whom and when, in the audit log. Bundles are often made when the
-//! cluster has no majority and cannot write that log. The machine then uses a local file.
+//! Records in the audit log who created, downloaded or sent each bundle, and when. Each such
+//! operation is called a step. Bundles are often made while the cluster has no majority and cannot
+//! write the audit log. The machine then records the step in a local file.
 
 use std::fs;
 use std::io;
@@ -17,19 +18,19 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_base::{schema, sort};
 use ringfort_proto::access::audit::migrate;
 use ringfort_proto::access::audit::record::AuditAction;
-use ringfort_proto::privacy::private;
+use ringfort_proto::privacy::mark_private;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_store::data_dir;
 
-/// The timeout for the audit log and for the disk. Either may be the fault that the bundle is meant
-/// to explain.
+/// The timeout for accessing the audit log or the disk. Either may be affected by the very fault
+/// that the bundle is meant to explain.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// The steps that could not be written to the audit log, as a JSON list of [`BundleStep`].
 const UNAUDITED_FILE: &str = "bundles/unaudited.json";
-/// The most steps that are stored in [`UNAUDITED_FILE`] or shown: more than a year of support
-/// cases.
+/// The maximum number of steps that are stored in [`UNAUDITED_FILE`] or shown. It is enough for
+/// more than a year of support cases.
 const STEPS_MAX: usize = 100;
 
 /// One entry in the history of bundles: a user made, downloaded or sent a bundle.
@@ -38,13 +39,13 @@ const STEPS_MAX: usize = 100;
 pub struct BundleStep {
     #[schemars(transform = schema::time)]
     pub at: String,
-    /// Who took the step.
+    /// Who performed the step.
     pub by: String,
     /// The client's address. Null for the control socket.
     pub from: Option<IpAddr>,
     /// A description of the step.
     pub what: String,
-    /// Null if an older release recorded this step outside the audit log.
+    /// The kind of step. Null if an older release recorded the step outside the audit log.
     #[serde(default)]
     pub action: Option<AuditAction>,
 }
@@ -53,9 +54,9 @@ impl Bundles {
     /// Who made, downloaded or sent bundles, newest first.
     pub async fn history(&self) -> Vec<BundleStep> {
         let path = self.disk.dir().join(UNAUDITED_FILE);
-        let doing = "reading who got bundles";
-        let reading = worker::block_io(doing, move || read(&path));
-        let mut steps = tokio::time::timeout(TIMEOUT, reading)
+        let description = "reading who got bundles";
+        let read_task = worker::block_io(description, move || read_steps(&path));
+        let mut steps = tokio::time::timeout(TIMEOUT, read_task)
             .await
             .ok()
             .and_then(Result::ok)
@@ -76,7 +77,7 @@ impl Bundles {
         }));
 
         sort::by(&mut steps, |one, other| one.at.cmp(&other.at));
-        newest(steps)
+        newest_steps(steps)
     }
 
     /// Records the download of a whole bundle, or of one of its files.
@@ -102,7 +103,8 @@ impl Bundles {
         self.record(caller, AuditAction::ShareBundle, what).await;
     }
 
-    /// Moves the oldest step of the local file into the audit log, if that can be written again.
+    /// Moves the oldest step from the local file into the audit log, if the audit log is writable
+    /// again.
     pub async fn audit_earlier_steps(self: &Arc<Self>) {
         if !self.may_have_unaudited.load(Ordering::Relaxed) {
             return;
@@ -111,49 +113,55 @@ impl Bundles {
             return;
         };
 
-        let machine = Caller {
-            name: self.cluster.who.name.as_str().into(),
+        let machine_caller = Caller {
+            name: self.cluster.identity.name.as_str().into(),
             ..Caller::local()
         };
         let what = format!(
             "records a step that {} took at {}: {}",
-            private(&step.by),
+            mark_private(&step.by),
             step.at,
             step.what
         );
         let action = step.action.unwrap_or(AuditAction::ShareBundle);
-        if let Ok(Ok(())) =
-            tokio::time::timeout(TIMEOUT, self.control.record_audit(&machine, action, what)).await
+        if let Ok(Ok(())) = tokio::time::timeout(
+            TIMEOUT,
+            self.control.record_audit(&machine_caller, action, what),
+        )
+        .await
         {
             self.oldest_unaudited(Some(step)).await;
         }
     }
 
-    /// Removes `audited` from the local file, and returns the oldest remaining step. Returns `None`
-    /// if there is none, or if the disk fails.
-    async fn oldest_unaudited(self: &Arc<Self>, audited: Option<BundleStep>) -> Option<BundleStep> {
+    /// Removes `audited_step` from the local file, and returns the oldest remaining step. Returns
+    /// `None` if no step remains, or if the disk fails.
+    async fn oldest_unaudited(
+        self: &Arc<Self>,
+        audited_step: Option<BundleStep>,
+    ) -> Option<BundleStep> {
         let this = self.clone();
-        let doing = "reading who got bundles";
-        let reading = worker::block(doing, move || {
+        let description = "reading who got bundles";
+        let read_task = worker::block(description, move || {
             let _guard = this.history_lock.lock();
             let path = this.disk.dir().join(UNAUDITED_FILE);
 
             // Clear the flag first. If the file cannot be rewritten, the same step must not enter
             // the audit log repeatedly.
             this.may_have_unaudited.store(false, Ordering::Relaxed);
-            let mut steps = read(&path).map_err(NodeError::io(doing))?;
-            if let Some(audited) = audited
-                && steps.contains(&audited)
+            let mut steps = read_steps(&path).map_err(NodeError::io(description))?;
+            if let Some(audited_step) = audited_step
+                && steps.contains(&audited_step)
             {
-                steps.retain(|step| *step != audited);
-                write(&path, &steps).map_err(NodeError::io(doing))?;
+                steps.retain(|step| *step != audited_step);
+                write_steps(&path, &steps).map_err(NodeError::io(description))?;
             }
 
             this.may_have_unaudited
                 .store(!steps.is_empty(), Ordering::Relaxed);
             Ok(steps.into_iter().next())
         });
-        tokio::time::timeout(TIMEOUT, reading).await.ok()?.ok()?
+        tokio::time::timeout(TIMEOUT, read_task).await.ok()?.ok()?
     }
 
     /// Writes a step to the audit log, or to the local file if that fails.
@@ -171,25 +179,25 @@ impl Bundles {
         let step = BundleStep {
             at: WallTime::now().rfc3339(),
             by: caller.name.to_string(),
-            from: caller.from,
+            from: caller.client_ip,
             what,
             action: Some(action),
         };
 
         let this = self.clone();
-        let doing = "recording who got a bundle";
-        let writing = worker::block_io(doing, move || {
+        let description = "recording who got a bundle";
+        let write_task = worker::block_io(description, move || {
             let _guard = this.history_lock.lock();
             this.may_have_unaudited.store(true, Ordering::Relaxed);
-            append(&this.disk.dir().join(UNAUDITED_FILE), step)
+            append_step(&this.disk.dir().join(UNAUDITED_FILE), step)
         });
-        let _already_logged = tokio::time::timeout(TIMEOUT, writing).await;
+        let _already_logged = tokio::time::timeout(TIMEOUT, write_task).await;
     }
 }
 
-/// The last steps, newest first. Reads of single files fill at most half of the list, so they
-/// cannot hide a download.
-fn newest(steps: Vec<BundleStep>) -> Vec<BundleStep> {
+/// The last steps, newest first. Reads of single files fill at most half of the list, so that they
+/// cannot push out the download of a whole bundle.
+fn newest_steps(steps: Vec<BundleStep>) -> Vec<BundleStep> {
     let mut read_quota = 0..STEPS_MAX / 2;
     let action = |step: &BundleStep| {
         step.action
@@ -206,7 +214,7 @@ fn newest(steps: Vec<BundleStep>) -> Vec<BundleStep> {
         .collect()
 }
 
-fn read(path: &Path) -> io::Result<Vec<BundleStep>> {
+fn read_steps(path: &Path) -> io::Result<Vec<BundleStep>> {
     match fs::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         bytes => serde_json::from_slice(&bytes?)
@@ -214,9 +222,10 @@ fn read(path: &Path) -> io::Result<Vec<BundleStep>> {
     }
 }
 
-fn append(path: &Path, step: BundleStep) -> io::Result<()> {
-    let mut steps = match read(path) {
-        // A damaged file must not block new steps, and a person may still be able to read it.
+fn append_step(path: &Path, step: BundleStep) -> io::Result<()> {
+    let mut steps = match read_steps(path) {
+        // A damaged file must not block new steps. Rename it, because a person may still be able to
+        // read it.
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
             tracing::warn!(%error, "the list of unaudited steps is damaged, and is renamed to unaudited.damaged");
             fs::rename(path, path.with_extension("damaged")).map(|()| Vec::new())?
@@ -225,26 +234,26 @@ fn append(path: &Path, step: BundleStep) -> io::Result<()> {
     };
 
     steps.push(step);
-    let steps: Vec<BundleStep> = newest(steps).into_iter().rev().collect();
-    write(path, &steps)
+    let steps: Vec<BundleStep> = newest_steps(steps).into_iter().rev().collect();
+    write_steps(path, &steps)
 }
 
-fn write(path: &Path, steps: &[BundleStep]) -> io::Result<()> {
-    data_dir::write_whole(path, &serde_json::to_vec(steps)?)
+fn write_steps(path: &Path, steps: &[BundleStep]) -> io::Result<()> {
+    data_dir::write_atomically(path, &serde_json::to_vec(steps)?)
 }
 
 #[cfg(test)]
 mod tests {
     use std::fs;
 
-    use super::{BundleStep, append, read};
+    use super::{BundleStep, append_step, read_steps};
 
     #[test]
     fn a_new_step_does_not_overwrite_a_damaged_list() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("unaudited.json");
         fs::write(&path, "[{\"at\":").unwrap();
-        assert!(read(&path).is_err());
+        assert!(read_steps(&path).is_err());
 
         let step = BundleStep {
             at: String::new(),
@@ -253,8 +262,8 @@ mod tests {
             what: "sends".into(),
             action: None,
         };
-        append(&path, step.clone()).unwrap();
-        assert_eq!(read(&path).unwrap(), [step]);
+        append_step(&path, step.clone()).unwrap();
+        assert_eq!(read_steps(&path).unwrap(), [step]);
         assert_eq!(
             fs::read_to_string(dir.path().join("unaudited.damaged")).unwrap(),
             "[{\"at\":"

@@ -1,5 +1,5 @@
-//! The files of a bundle, each with its line of the manifest: size, hash, source, duration, and
-//! what was cut.
+//! Builds the files of a bundle, each with its manifest entry: size, hash, source, collection time,
+//! and what is missing from it.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ pub struct Origin {
     pub source: &'static str,
     pub took_ms: u64,
     /// Why the collector failed.
-    pub failed: Option<String>,
+    pub failure: Option<String>,
 }
 
 /// Builds the files of a bundle: the documents, the logs and the report. A file whose collector
@@ -39,7 +39,7 @@ pub fn files(
         let Origin {
             source,
             took_ms,
-            failed,
+            failure: failed,
         } = origin;
         let path = if *name == SUMMARY {
             format!("{name}.json")
@@ -49,7 +49,7 @@ pub fn files(
         let document = documents.get(name);
         let bytes = document.map(serde_json::to_vec_pretty).transpose()?;
 
-        // Leave out the machines that did not respond, because the report names them itself.
+        // The report lists unresponsive machines by itself, so `gaps` omits them.
         gaps.extend(
             failed
                 .clone()
@@ -68,26 +68,26 @@ pub fn files(
     let started = time::mono();
     let logs = report::plain_logs(documents);
     let took_ms = time::millis(started.elapsed());
-    let missing = documents.get("log").and_then(describe_gaps);
+    let log_gaps = documents.get("log").and_then(describe_gaps);
     for (name, log) in logs {
         files.push(file_entry(
             format!("logs/{name}.log"),
             log.into(),
             "data/log.json",
             took_ms,
-            missing.clone(),
+            log_gaps.clone(),
         ));
     }
 
     let started = time::mono();
-    let missing = join_reasons(&gaps);
+    let report_gaps = join_reasons(&gaps);
     let page = report::render(documents, gaps, machine_name, now_ms)?;
     files.push(file_entry(
         "report.html".to_owned(),
         page.into(),
         "data/*.json",
         time::millis(started.elapsed()),
-        missing,
+        report_gaps,
     ));
     Ok(files)
 }
@@ -117,7 +117,7 @@ fn file_entry(
     )
 }
 
-/// Describes what a document reports as missing from it: older entries, and the data of machines
+/// Describes the gaps that a document reports: truncated older entries, and the data of machines
 /// that did not respond or have left.
 fn describe_gaps(document: &Value) -> Option<String> {
     let unanswered = document

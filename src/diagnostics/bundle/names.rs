@@ -1,5 +1,5 @@
 //! Replaces the customer's names and addresses with pseudonyms. A name has the same pseudonym in
-//! every bundle of a cluster. Only the bundle's maker and admins learn what it stands for.
+//! every bundle of a cluster. Only the bundle's creator and admins can see the real names.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,13 +13,13 @@ use ringfort_proto::control::State;
 use ringfort_proto::control::TOKEN_AREAS;
 use ringfort_proto::resource::{USERS, VISITORS};
 
-/// A shorter name would also match ordinary words.
+/// Shorter names are not hidden, because they would also match ordinary words.
 const NAME_LETTERS_MIN: usize = 2;
 /// The common words of Ringfort's messages. A name that equals one of them is hidden only where it
 /// is used as a name. Any other name is hidden everywhere.
 const COMMON_WORDS: &str = include_str!("words.txt");
-/// Text that precedes a name in a sentence. This is a fallback for log lines and old records, whose
-/// texts come without typed resources.
+/// The phrases that precede a name in Ringfort's messages. They are a fallback for finding names in
+/// log lines and old records, which have no typed resource fields.
 const NAME_PREFIXES: [&str; 14] = [
     "document `",
     "index `",
@@ -48,14 +48,14 @@ pub struct Pseudonyms {
     key: HmacKey,
     /// Finds all known names in a text.
     finder: Option<AhoCorasick>,
-    known: Vec<String>,
+    known_names: Vec<String>,
     /// The name behind each pseudonym that was used so far.
     table: BTreeMap<String, String>,
 }
 
 impl Names {
-    /// Hides every name that the cluster knows, and those that typed fields of the bundle's
-    /// `documents` hold.
+    /// Prepares to hide every name in the cluster's state, and every name in the typed fields of
+    /// the bundle's `documents`.
     pub fn hidden<'d>(state: &State, documents: impl Iterator<Item = &'d Value>) -> Self {
         let members = state.members.values().flat_map(|member| {
             let host = member.url.iter().flat_map(|url| hosts_of_urls(url));
@@ -77,8 +77,8 @@ impl Names {
             .map(|token| token.name.clone())
             .chain(state.sections.fleets.keys().cloned());
 
-        let mut known: Vec<String> = members.chain(resource_names).chain(tokens).collect();
-        known.extend(
+        let mut known_names: Vec<String> = members.chain(resource_names).chain(tokens).collect();
+        known_names.extend(
             state
                 .sections
                 .schemas
@@ -87,7 +87,7 @@ impl Names {
                 .map(|field| field.trim_start_matches('/').to_owned()),
         );
         for document in documents {
-            collect_names(document, &mut known);
+            collect_names(document, &mut known_names);
         }
 
         // Log fields still name removed buckets, tokens and users, with no sentence around them.
@@ -95,7 +95,7 @@ impl Names {
             .into_iter()
             .flat_map(|chain| state.audit_chain(chain).entries())
         {
-            known.extend(
+            known_names.extend(
                 entry
                     .record
                     .resources
@@ -104,15 +104,16 @@ impl Names {
             );
             let quoted = NAME_PREFIXES
                 .iter()
-                .filter_map(|before| entry.what.split_once(before)?.1.split_once('`'));
-            known.extend(quoted.map(|(name, _)| name.to_owned()));
+                .filter_map(|prefix| entry.what.split_once(prefix)?.1.split_once('`'));
+            known_names.extend(quoted.map(|(name, _)| name.to_owned()));
 
             // URLs in the entry name the servers of sinks, sources, tasks and the app.
-            known.extend(hosts_of_urls(&entry.what));
+            known_names.extend(hosts_of_urls(&entry.what));
         }
 
-        // A server's errors name its host, long after the audit has dropped the entry that set it.
-        known.extend(
+        // An external server's errors contain its host name, even after the audit log has dropped
+        // the entry that configured the server.
+        known_names.extend(
             state
                 .sections
                 .app
@@ -121,11 +122,11 @@ impl Names {
                 .flat_map(|server| hosts_of_urls(&server.url)),
         );
 
-        known.retain(|name| {
+        known_names.retain(|name| {
             name.len() >= NAME_LETTERS_MIN && name != "default" && name.parse::<IpAddr>().is_err()
         });
-        known.sort_unstable();
-        known.dedup();
+        known_names.sort_unstable();
+        known_names.dedup();
 
         let key = HmacKey::new(
             &state
@@ -135,42 +136,45 @@ impl Names {
         );
         let finder = AhoCorasick::builder()
             .match_kind(MatchKind::LeftmostLongest)
-            .build(&known)
+            .build(&known_names)
             .ok();
         Self::Hidden(Box::new(Pseudonyms {
             key,
             finder,
-            known,
+            known_names,
             table: BTreeMap::new(),
         }))
     }
 
-    /// The text with pseudonyms for the names in it, if names are hidden.
-    pub fn show(&mut self, text: &str) -> String {
+    /// Replaces each name within `text` with its pseudonym, if names are hidden.
+    pub fn redact_text(&mut self, text: &str) -> String {
         let Self::Hidden(pseudonyms) = self else {
             return text.to_owned();
         };
         let text = &pseudonyms.without_private(text);
 
-        // A token's key prefixes may contain any character, and the text may be truncated, so hide
-        // everything after `TOKEN_AREAS`.
-        let Some((before, areas)) = text.split_once(TOKEN_AREAS) else {
+        // `TOKEN_AREAS` introduces a token's key prefixes. These may contain any character, and the
+        // text may be truncated, so hide everything that follows it.
+        let Some((before, key_prefixes)) = text.split_once(TOKEN_AREAS) else {
             return pseudonyms.without_names(text);
         };
 
-        let areas = areas.strip_suffix('`').unwrap_or(areas).split("`, `");
-        let areas: Vec<String> = areas
-            .map(|area| pseudonyms.pseudonym("name", area))
+        let key_prefixes = key_prefixes
+            .strip_suffix('`')
+            .unwrap_or(key_prefixes)
+            .split("`, `");
+        let key_prefixes: Vec<String> = key_prefixes
+            .map(|key_prefix| pseudonyms.pseudonym("name", key_prefix))
             .collect();
         format!(
             "{}{TOKEN_AREAS}{}`",
             pseudonyms.without_names(before),
-            areas.join("`, `")
+            key_prefixes.join("`, `")
         )
     }
 
-    /// The pseudonym for a value that is entirely a name, if names are hidden.
-    pub fn replace(&mut self, name: &str) -> String {
+    /// Replaces the whole value `name` with its pseudonym, if names are hidden.
+    pub fn redact_name(&mut self, name: &str) -> String {
         match self {
             Self::Shown => name.to_owned(),
             Self::Hidden(_) if ["", USERS, VISITORS].contains(&name) => name.to_owned(),
@@ -178,7 +182,7 @@ impl Names {
         }
     }
 
-    /// What the pseudonyms stand for.
+    /// The real name behind each pseudonym used so far.
     pub fn table(&self) -> BTreeMap<String, String> {
         if let Self::Hidden(pseudonyms) = self {
             pseudonyms.table.clone()
@@ -188,9 +192,9 @@ impl Names {
     }
 }
 
-/// Whether one of [`COMMON_WORDS`] is used as an ordinary word between the texts `before` and
-/// `after`, although something has that name. Where Ringfort writes a name, it is quoted, the
-/// author before a colon, a whole value, or part of a path or a command.
+/// Whether the word between `before` and `after` is an ordinary word, although it equals both a
+/// customer's name and one of [`COMMON_WORDS`]. Ringfort's messages use a word as a name only in
+/// quotes, as the author before a colon, as a whole value, or within a path or a command.
 fn is_ordinary_word(before: &str, after: &str) -> bool {
     if ["ringfort ", "ringfort::", "--", "/v1/"]
         .iter()
@@ -219,8 +223,8 @@ fn hosts_of_urls(text: &str) -> impl Iterator<Item = String> {
         .map(str::to_owned)
 }
 
-/// Finds the resources of alarms and events, and the buckets of refused requests. They need not
-/// exist in the cluster.
+/// Collects the names of the resources of alarms and events, and of the buckets in refused
+/// requests. These resources may not exist in the cluster.
 fn collect_names(value: &Value, names: &mut Vec<String>) {
     if let Some(fields) = value.as_object() {
         let resources = fields
@@ -228,13 +232,14 @@ fn collect_names(value: &Value, names: &mut Vec<String>) {
             .and_then(Value::as_array)
             .into_iter()
             .flatten();
-        // An export's name is the vendor's, and is often an ordinary word.
+        // An export is a function of the app. The vendor chose its name, which is often an ordinary
+        // word, so do not hide it.
         let resources =
             resources.filter(|resource| resource.get("kind").is_none_or(|kind| kind != "export"));
-        let found = resources
+        let name_values = resources
             .filter_map(|resource| resource.get("object"))
             .chain(fields.get("bucket"));
-        names.extend(found.filter_map(Value::as_str).map(str::to_owned));
+        names.extend(name_values.filter_map(Value::as_str).map(str::to_owned));
 
         for field in fields.values() {
             collect_names(field, names);
@@ -254,16 +259,16 @@ impl Pseudonyms {
         pseudonym
     }
 
-    /// Hides what `privacy::private` has marked. A text that was cut short may lack the closing
-    /// mark.
+    /// Hides the text that `privacy::private` has enclosed in curly quotes. A truncated text may
+    /// lack the closing quote.
     fn without_private(&mut self, text: &str) -> String {
         let mut parts = text.split('“');
-        let mut shown = parts.next().unwrap_or_default().to_owned();
+        let mut redacted = parts.next().unwrap_or_default().to_owned();
         for part in parts {
             let (private, rest) = part.split_once('”').unwrap_or((part, ""));
-            shown += &format!("“{}”{rest}", self.pseudonym("name", private));
+            redacted += &format!("“{}”{rest}", self.pseudonym("name", private));
         }
-        shown
+        redacted
     }
 
     /// Hides the known names, quoted names and addresses in a text.
@@ -275,16 +280,20 @@ impl Pseudonyms {
             .flat_map(|finder| finder.find_iter(text))
             .collect();
 
-        let mut shown = String::with_capacity(text.len());
+        let mut redacted = String::with_capacity(text.len());
         let mut copied_end = 0;
-        for found in matches {
-            let before = text.get(..found.start()).unwrap_or_default();
-            let after = text.get(found.end()..).unwrap_or_default();
+        for name_match in matches {
+            let before = text.get(..name_match.start()).unwrap_or_default();
+            let after = text.get(name_match.end()..).unwrap_or_default();
             if is_part_of_word(before.chars().next_back()) || is_part_of_word(after.chars().next())
             {
                 continue;
             }
-            let Some(name) = self.known.get(found.pattern().as_usize()).cloned() else {
+            let Some(name) = self
+                .known_names
+                .get(name_match.pattern().as_usize())
+                .cloned()
+            else {
                 continue;
             };
             if COMMON_WORDS.split_whitespace().any(|word| word == name)
@@ -293,39 +302,39 @@ impl Pseudonyms {
                 continue;
             }
 
-            shown.push_str(text.get(copied_end..found.start()).unwrap_or_default());
-            shown.push_str(&self.pseudonym("name", &name));
-            copied_end = found.end();
+            redacted.push_str(text.get(copied_end..name_match.start()).unwrap_or_default());
+            redacted.push_str(&self.pseudonym("name", &name));
+            copied_end = name_match.end();
         }
 
-        shown.push_str(text.get(copied_end..).unwrap_or_default());
-        let shown = self.without_quoted(shown);
-        self.without_addresses(&shown)
+        redacted.push_str(text.get(copied_end..).unwrap_or_default());
+        let redacted = self.without_quoted(redacted);
+        self.without_addresses(&redacted)
     }
 
     /// Hides whatever a sentence quotes as a name, even if that name is no longer in use.
     fn without_quoted(&mut self, mut text: String) -> String {
-        for before in NAME_PREFIXES {
-            let mut from = 0;
+        for prefix in NAME_PREFIXES {
+            let mut search_from = 0;
             while let Some(begin) = text
-                .get(from..)
-                .and_then(|rest| rest.find(before))
-                .map(|at| from + at + before.len())
+                .get(search_from..)
+                .and_then(|rest| rest.find(prefix))
+                .map(|offset| search_from + offset + prefix.len())
             {
                 let Some(end) = text
                     .get(begin..)
                     .and_then(|rest| rest.find('`'))
-                    .map(|at| begin + at)
+                    .map(|offset| begin + offset)
                 else {
                     break;
                 };
 
                 let name = text.get(begin..end).unwrap_or_default().to_owned();
-                from = end;
+                search_from = end;
                 if !name.is_empty() && !name.starts_with("name-") {
                     let pseudonym = self.pseudonym("name", &name);
                     text.replace_range(begin..end, &pseudonym);
-                    from = begin + pseudonym.len();
+                    search_from = begin + pseudonym.len();
                 }
             }
         }
@@ -335,25 +344,25 @@ impl Pseudonyms {
     /// Hides IPv4 and IPv6 addresses, except loopback and unspecified ones.
     fn without_addresses(&mut self, text: &str) -> String {
         let is_address_char = |c: char| c.is_ascii_hexdigit() || c == '.' || c == ':';
-        let mut shown = String::with_capacity(text.len());
+        let mut redacted = String::with_capacity(text.len());
         let mut rest = text;
         while let Some(begin) = rest.find(is_address_char) {
             let (before, word) = rest.split_at(begin);
             let end = word.find(|c| !is_address_char(c)).unwrap_or(word.len());
             let (word, after) = word.split_at(end);
-            shown.push_str(before);
+            redacted.push_str(before);
 
             let is_letter = |c: char| c.is_alphanumeric() || c == '_';
             // Module paths contain colons too.
-            let is_inside_word = shown.ends_with(is_letter) || after.starts_with(is_letter);
-            shown.push_str(&if is_inside_word {
+            let is_inside_word = redacted.ends_with(is_letter) || after.starts_with(is_letter);
+            redacted.push_str(&if is_inside_word {
                 word.to_owned()
             } else {
                 self.without_address(word)
             });
             rest = after;
         }
-        shown + rest
+        redacted + rest
     }
 
     /// Hides the address at the start of `word`. A port or the end of a sentence may follow it.
@@ -383,12 +392,12 @@ mod tests {
     use ringfort_proto::control::{ClusterIdentity, Command, NO_PASSWORD, State, User};
 
     #[test]
-    fn the_resource_of_an_alarm_is_hidden_in_any_wording() {
+    fn resource_name_of_an_alarm_is_hidden_in_any_text() {
         let alarms = serde_json::json!([{ "facts": { "resources": [{ "kind": "bucket", "object": "raedings" }] } }]);
         let mut names = Names::hidden(&State::default(), [alarms].iter());
         assert_eq!(
-            names.show("raedings is unknown"),
-            format!("{} is unknown", names.replace("raedings"))
+            names.redact_text("raedings is unknown"),
+            format!("{} is unknown", names.redact_name("raedings"))
         );
     }
 
@@ -397,14 +406,14 @@ mod tests {
         let documents =
             ["app", "backup", "release"].map(|name| serde_json::json!({ "bucket": name }));
         let mut names = Names::hidden(&State::default(), documents.iter());
-        let hidden = names.replace("backup");
+        let pseudonym = names.redact_name("backup");
 
         for sentence in [
             "makes a backup",
             "the app's release 2 (backup), at /v1/app",
             "run `ringfort backup --app`",
         ] {
-            assert_eq!(names.show(sentence), sentence);
+            assert_eq!(names.redact_text(sentence), sentence);
         }
         for text in [
             "@",
@@ -416,8 +425,8 @@ mod tests {
             "\"a @ b\"",
         ] {
             assert_eq!(
-                names.show(&text.replace('@', "backup")),
-                text.replace('@', &hidden)
+                names.redact_text(&text.replace('@', "backup")),
+                text.replace('@', &pseudonym)
             );
         }
     }
@@ -434,8 +443,8 @@ mod tests {
 
         let mut names = Names::hidden(&state, [].iter());
         assert_eq!(
-            names.show("resolving erp.example:8443"),
-            format!("resolving {}:8443", names.replace("erp.example"))
+            names.redact_text("resolving erp.example:8443"),
+            format!("resolving {}:8443", names.redact_name("erp.example"))
         );
     }
 
@@ -461,28 +470,28 @@ mod tests {
             })
             .unwrap();
         let mut names = Names::hidden(&state, [].iter());
-        let shown =
-            names.show("anna signs in from 10.1.2.3:7480, and annabel from 127.0.0.1 at 12:30:01. See fd00::7.");
-        assert!(!shown.contains("anna "), "{shown}");
-        assert!(!shown.contains("10.1.2.3"), "{shown}");
-        assert!(!shown.contains("fd00"), "{shown}");
+        let redacted =
+            names.redact_text("anna signs in from 10.1.2.3:7480, and annabel from 127.0.0.1 at 12:30:01. See fd00::7.");
+        assert!(!redacted.contains("anna "), "{redacted}");
+        assert!(!redacted.contains("10.1.2.3"), "{redacted}");
+        assert!(!redacted.contains("fd00"), "{redacted}");
         assert!(
-            shown.contains(":7480, and annabel from 127.0.0.1 at 12:30:01. See ip-"),
-            "{shown}"
+            redacted.contains(":7480, and annabel from 127.0.0.1 at 12:30:01. See ip-"),
+            "{redacted}"
         );
         assert_eq!(
-            names.show("anna"),
-            names.replace("anna"),
+            names.redact_text("anna"),
+            names.redact_name("anna"),
             "the same everywhere"
         );
-        assert_eq!(names.replace("web:visitors"), "web:visitors");
+        assert_eq!(names.redact_name("web:visitors"), "web:visitors");
         assert_eq!(
-            names.show("ringfort::node::diagnostics"),
+            names.redact_text("ringfort::node::diagnostics"),
             "ringfort::node::diagnostics"
         );
         assert!(
             !names
-                .show("removes user `zacharias` for ever")
+                .redact_text("removes user `zacharias` for ever")
                 .contains("zacharias"),
             "gone before the bundle was made"
         );
@@ -500,6 +509,9 @@ mod tests {
                 .all(|word| !member.to_string().contains(word)),
             "{member}"
         );
-        assert_eq!(Names::Shown.show("anna at 10.1.2.3"), "anna at 10.1.2.3");
+        assert_eq!(
+            Names::Shown.redact_text("anna at 10.1.2.3"),
+            "anna at 10.1.2.3"
+        );
     }
 }

@@ -1,6 +1,6 @@
-//! Renders the HTML report of a bundle, which opens in any browser without a network or our
-//! software. Problems come first, ordered by cause. The report uses only the documents beside it,
-//! so it cannot reveal more than they do.
+//! Renders the HTML report of a bundle, which opens in any browser without a network or Ringfort's
+//! software. Problems come first, ordered by cause. The report uses only the bundle's redacted JSON
+//! documents, so it cannot reveal more than they do.
 
 mod features;
 
@@ -20,8 +20,9 @@ use ringfort_observe::outcomes::traffic::duration_text;
 const CHART_WIDTH: f64 = 600.0;
 const CHART_HEIGHT: f64 = 60.0;
 
-/// Declares a table: its id, its title, the name of a document, the pointer to its array, and its
-/// columns. The columns have the form `Heading=/pointer`, and are separated by `|`.
+/// Declares a table: its HTML id, its title, the name of a document, the JSON pointer to an array
+/// in that document, and the columns. Columns have the form `Heading=/pointer`, and are separated
+/// by `|`.
 type Section = (
     &'static str,
     &'static str,
@@ -66,7 +67,7 @@ const TIMELINE: Section = (
     "/entries",
     "When=/at|What=/text|Because of=/cause_text|By=/by",
 );
-const VIEWS: Section = (
+const REPLICA_COMPARISON: Section = (
     "views",
     "How alike the machines are",
     "copies",
@@ -77,8 +78,8 @@ const VIEWS: Section = (
 #[derive(Template)]
 #[template(path = "bundle/report.html")]
 struct Report<'d> {
-    me: &'d str,
-    made: String,
+    machine_name: &'d str,
+    created_at: String,
     findings: Findings,
     availability: String,
     tables: Vec<Table>,
@@ -91,16 +92,21 @@ struct Report<'d> {
 struct Table {
     id: &'static str,
     title: String,
-    head: Vec<&'static str>,
+    headings: Vec<&'static str>,
     rows: Vec<Vec<String>>,
 }
 
 impl Table {
-    fn new(id: &'static str, title: &str, head: &[&'static str], rows: Vec<Vec<String>>) -> Self {
+    fn new(
+        id: &'static str,
+        title: &str,
+        headings: &[&'static str],
+        rows: Vec<Vec<String>>,
+    ) -> Self {
         Self {
             id,
             title: title.to_owned(),
-            head: head.to_vec(),
+            headings: headings.to_vec(),
             rows,
         }
     }
@@ -113,7 +119,7 @@ struct Chart {
     /// The line as an SVG path.
     path: String,
     /// The label at the top of the vertical axis.
-    top: String,
+    y_max_label: String,
 }
 
 struct CrashSection {
@@ -130,19 +136,19 @@ struct LogLine {
 pub fn render(
     documents: &Documents,
     mut missing: Vec<String>,
-    me: &str,
+    machine_name: &str,
     now_ms: u64,
 ) -> Result<String, askama::Error> {
     missing.extend(gaps(documents));
     let tables = all_tables(documents);
-    let made = time::rfc3339(now_ms);
+    let created_at = time::rfc3339(now_ms);
     let findings = Findings::of(documents);
     let charts = charts(documents);
     let crashes = crashes(documents);
     let lines = lines(documents);
     Report {
-        me,
-        made,
+        machine_name,
+        created_at,
         findings,
         availability: availability(documents),
         tables,
@@ -167,7 +173,7 @@ fn all_tables(documents: &Documents) -> Vec<Table> {
         table(documents, MACHINES),
         links_table(documents),
         table(documents, TIMELINE),
-        table(documents, VIEWS),
+        table(documents, REPLICA_COMPARISON),
     ]);
     for machine in list(documents, "machines", "/machines") {
         tables.push(machine_table(machine));
@@ -189,20 +195,21 @@ fn availability(documents: &Documents) -> String {
     };
 
     let [percent, since, count, down_s] =
-        ["/percent", "/since", "/outage_count", "/down_s"].map(|at| text(document, at));
+        ["/percent", "/since", "/outage_count", "/down_s"].map(|pointer| text(document, pointer));
     format!(
         "Availability since {since}: all data could be read and written {percent} % of the time. Outages: {count}, {down_s} s in all."
     )
 }
 
 fn task_runs(documents: &Documents) -> Table {
-    let head = ["Task", "Due", "Outcome", "Why", "By", "Took, ms"];
+    let headings = ["Task", "Due", "Outcome", "Why", "By", "Took, ms"];
     let pointers = ["/at", "/verdict", "/failure", "/by", "/took_ms"];
     let rows = run_rows(list(documents, "tasks", "/tasks"), &pointers);
-    Table::new("tasks", "Latest runs of tasks", &head, rows)
+    Table::new("tasks", "Latest runs of tasks", &headings, rows)
 }
 
-/// A row for each run of some tasks or sources: the name of its owner, then its own cells.
+/// One row for each run of the given tasks or sources: the name of the task or source, then the
+/// run's fields at `pointers`.
 fn run_rows(owners: &[Value], pointers: &[&str]) -> Vec<Vec<String>> {
     let mut rows = Vec::new();
     for owner in owners {
@@ -214,10 +221,10 @@ fn run_rows(owners: &[Value], pointers: &[&str]) -> Vec<Vec<String>> {
 }
 
 fn cells(row: &Value, pointers: &[&str]) -> Vec<String> {
-    pointers.iter().map(|at| text(row, at)).collect()
+    pointers.iter().map(|pointer| text(row, pointer)).collect()
 }
 
-/// The data that is missing because machines did not answer.
+/// Describes the data that is missing because machines did not respond.
 fn gaps(documents: &Documents) -> Vec<String> {
     let log = list(documents, "log", "/silent").iter().map(|machine| {
         let until = Some(text(machine, "/box_until")).filter(|until| !until.is_empty());
@@ -243,7 +250,7 @@ fn gaps(documents: &Documents) -> Vec<String> {
     log.chain(crashes).collect()
 }
 
-/// One row for each machine's view of each other one.
+/// One row for each machine's view of each of its peers.
 fn links_table(documents: &Documents) -> Table {
     let rows = list(documents, "machines", "/machines")
         .iter()
@@ -258,7 +265,7 @@ fn links_table(documents: &Documents) -> Table {
                     "/breaks",
                     "/detail",
                 ]
-                .map(|at| text(peer, at));
+                .map(|pointer| text(peer, pointer));
                 vec![
                     text(machine, "/name"),
                     name,
@@ -270,7 +277,7 @@ fn links_table(documents: &Documents) -> Table {
                 ]
             })
         });
-    let head = [
+    let headings = [
         "From",
         "To",
         "State",
@@ -280,49 +287,49 @@ fn links_table(documents: &Documents) -> Table {
         "Last try to connect",
     ];
     let title = "What each machine sees of the others";
-    Table::new("links", title, &head, rows.collect())
+    Table::new("links", title, &headings, rows.collect())
 }
 
 /// A table with a row for each item of the section's array.
-fn table(documents: &Documents, (id, title, document, at, columns): Section) -> Table {
+fn table(documents: &Documents, (id, title, document, pointer, columns): Section) -> Table {
     let columns = columns
         .split('|')
         .filter_map(|column| column.split_once('='));
-    let (head, pointers): (Vec<_>, Vec<_>) = columns.unzip();
+    let (headings, pointers): (Vec<_>, Vec<_>) = columns.unzip();
 
-    let cell = |item: &Value, at: &str| match (document, at) {
-        ("members", "/state") => Liveness::from_name(&text(item, at)).label().to_owned(),
+    let cell = |item: &Value, pointer: &str| match (document, pointer) {
+        ("members", "/state") => Liveness::from_name(&text(item, pointer)).label().to_owned(),
         ("outcomes", "/mean_ms") => item
-            .pointer(at)
+            .pointer(pointer)
             .and_then(Value::as_f64)
             .map(duration_text)
             .unwrap_or_default(),
-        ("requests", _) if at.ends_with("_us") => item
-            .pointer(at)
+        ("requests", _) if pointer.ends_with("_us") => item
+            .pointer(pointer)
             .and_then(Value::as_u64)
             .map(ringfort_base::units::latency)
             .unwrap_or_default(),
-        _ => text(item, at),
+        _ => text(item, pointer),
     };
 
-    let row = |item: &Value| pointers.iter().map(|at| cell(item, at)).collect();
-    let rows = list(documents, document, at).iter().map(row).collect();
-    Table::new(id, title, &head, rows)
+    let row = |item: &Value| pointers.iter().map(|pointer| cell(item, pointer)).collect();
+    let rows = list(documents, document, pointer).iter().map(row).collect();
+    Table::new(id, title, &headings, rows)
 }
 
-/// The internal state of a machine. Of the configuration it shows only values that differ from the
-/// default.
+/// A table of a machine's internal state. It includes only the configuration values that differ
+/// from their defaults.
 fn machine_table(machine: &Value) -> Table {
     let name = text(machine, "/name");
     let mut rows = Vec::new();
-    for (label, at) in [
+    for (label, pointer) in [
         ("Does not answer", "/why"),
         ("Last heard", "/heard"),
         ("Runs for, seconds", "/process/uptime_s"),
         ("Processor limit, %", "/process/cpu_limit_percent"),
         ("Open files", "/process/open_files"),
     ] {
-        let value = text(machine, at);
+        let value = text(machine, pointer);
         if !value.is_empty() {
             rows.push(vec![label.to_owned(), value, String::new()]);
         }
@@ -336,7 +343,7 @@ fn machine_table(machine: &Value) -> Table {
     ];
     let sizes = sizes
         .into_iter()
-        .map(|(label, at)| (label.to_owned(), mib(machine, at)));
+        .map(|(label, pointer)| (label.to_owned(), mib(machine, pointer)));
     let parts = items(machine, "/disk/parts")
         .iter()
         .map(|part| (format!("On disk: {}", text(part, "/0")), mib(part, "/1")));
@@ -358,12 +365,13 @@ fn machine_table(machine: &Value) -> Table {
             String::new(),
         ]);
     }
-    let head = ["What", "Value", "From"];
-    Table::new("", &format!("Inside {name}"), &head, rows)
+    let headings = ["What", "Value", "From"];
+    Table::new("", &format!("Inside {name}"), &headings, rows)
 }
 
-/// Each chart has a title, its field in `figures`, its field in the last minutes of a machine that
-/// is gone, and the divisor that converts both to the unit in the title.
+/// The charts. Each entry has a title, the value's JSON pointer in the document `figures`, its
+/// pointer in the last samples of a machine that is gone, and the divisor that converts the value
+/// to the unit in the title.
 const CHARTS: [(&str, &str, &str, f64); 5] = [
     ("requests a second", "/requests_per_s", "", 1.0),
     ("errors a second", "/failed_per_s", "/failed_per_s", 1.0),
@@ -379,13 +387,13 @@ const CHARTS: [(&str, &str, &str, f64); 5] = [
 
 fn charts(documents: &Documents) -> Vec<Chart> {
     let mut charts = Vec::new();
-    for (label, field, last_field, unit) in CHARTS {
+    for (label, field, gone_field, divisor) in CHARTS {
         let responding = list(documents, "figures", "/machines")
             .iter()
             .map(|machine| (machine, "/points", field));
         let gone = list(documents, "machines", "/machines")
             .iter()
-            .map(|machine| (machine, "/figures", last_field));
+            .map(|machine| (machine, "/figures", gone_field));
 
         for (machine, points, field) in responding.chain(gone) {
             let points: Vec<ChartPoint> = items(machine, points)
@@ -393,15 +401,15 @@ fn charts(documents: &Documents) -> Vec<Chart> {
                 .filter_map(|point| ChartPoint::of(point, field))
                 .collect();
 
-            let top = points.iter().map(|point| point.value).fold(0.0, f64::max);
-            if top > 0.0
+            let value_max = points.iter().map(|point| point.value).fold(0.0, f64::max);
+            if value_max > 0.0
                 && let (Some(first), Some(last)) = (points.first(), points.last())
             {
                 charts.push(Chart {
                     title: format!("{}: {label}", text(machine, "/name")),
                     span: (time::rfc3339(first.at_ms), time::rfc3339(last.at_ms)),
-                    path: svg_path(&points, top),
-                    top: format!("{:.1}", top / unit),
+                    path: svg_path(&points, value_max),
+                    y_max_label: format!("{:.1}", value_max / divisor),
                 });
             }
         }
@@ -409,7 +417,7 @@ fn charts(documents: &Documents) -> Vec<Chart> {
     charts
 }
 
-/// A value for the `span_ms` that end at `at_ms`.
+/// A value that covers the interval of length `span_ms` that ends at `at_ms`.
 struct ChartPoint {
     at_ms: u64,
     span_ms: u64,
@@ -417,8 +425,9 @@ struct ChartPoint {
 }
 
 impl ChartPoint {
-    fn of(point: &Value, at: &str) -> Option<Self> {
-        // Black box samples are ten seconds apart and carry no span.
+    fn of(point: &Value, pointer: &str) -> Option<Self> {
+        // The samples of a machine that is gone come from its black box. They are ten seconds apart
+        // and have no field `seconds`.
         let span_ms = number(point, "/seconds")
             .unwrap_or(10)
             .max(1)
@@ -426,13 +435,13 @@ impl ChartPoint {
         Some(Self {
             at_ms: time::parse_rfc3339(&text(point, "/at"))?,
             span_ms,
-            value: point.pointer(at)?.as_f64()?,
+            value: point.pointer(pointer)?.as_f64()?,
         })
     }
 }
 
 /// An SVG path, with gaps where a machine reported nothing.
-fn svg_path(points: &[ChartPoint], top: f64) -> String {
+fn svg_path(points: &[ChartPoint], value_max: f64) -> String {
     let first_ms = points.first().map_or(0, |point| point.at_ms);
     let last_ms = points.last().map_or(0, |point| point.at_ms);
     let width_ms = last_ms.saturating_sub(first_ms).max(1) as f64;
@@ -445,7 +454,7 @@ fn svg_path(points: &[ChartPoint], top: f64) -> String {
         });
         let x = CHART_WIDTH * point.at_ms.saturating_sub(first_ms) as f64 / width_ms;
         let command = if is_connected { 'L' } else { 'M' };
-        let y = CHART_HEIGHT * (1.0 - point.value / top);
+        let y = CHART_HEIGHT * (1.0 - point.value / value_max);
         // Writing to a String cannot fail. `h0` makes an isolated point visible.
         let _infallible = write!(path, "{command}{x:.1} {y:.1}h0");
         previous_ms = Some(point.at_ms);
@@ -454,7 +463,7 @@ fn svg_path(points: &[ChartPoint], top: f64) -> String {
 }
 
 fn crashes(documents: &Documents) -> Vec<CrashSection> {
-    let crash = |report: &Value| CrashSection {
+    let to_section = |report: &Value| CrashSection {
         title: format!(
             "{} on {}: {}",
             text(report, "/at"),
@@ -463,13 +472,13 @@ fn crashes(documents: &Documents) -> Vec<CrashSection> {
         ),
         lines: ["/backtrace", "/kernel", "/threads", "/events", "/log"]
             .into_iter()
-            .flat_map(|at| items(report, at))
+            .flat_map(|pointer| items(report, pointer))
             .map(|line| text(line, ""))
             .collect(),
     };
     list(documents, "crashes", "/crashes")
         .iter()
-        .map(crash)
+        .map(to_section)
         .collect()
 }
 
@@ -484,7 +493,7 @@ fn format_line(line: &Value) -> String {
         .map(|(name, value)| format!(" {name}={}", text(value, "")))
         .collect();
     let [at, level, name, target, message] =
-        ["/at", "/level", "/name", "/target", "/message"].map(|at| text(line, at));
+        ["/at", "/level", "/name", "/target", "/message"].map(|pointer| text(line, pointer));
     format!(
         "{at} {:5} {name} {target}: {message}{fields}",
         level.to_uppercase()
@@ -505,7 +514,7 @@ fn lines(documents: &Documents) -> Vec<LogLine> {
 pub fn plain_logs(documents: &Documents) -> BTreeMap<String, String> {
     let mut logs: BTreeMap<String, String> = BTreeMap::new();
     for line in list(documents, "log", "/lines") {
-        // A name with a slash would be a directory.
+        // The name becomes a file name, in which a slash would start a directory.
         let log = logs
             .entry(text(line, "/name").replace(['/', '\\'], "-"))
             .or_default();

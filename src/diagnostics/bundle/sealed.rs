@@ -1,4 +1,4 @@
-//! Encrypts a bundle to the vendor's key, and decrypts it there.
+//! Encrypts a bundle with the vendor's public age key, and decrypts it at the vendor.
 
 use std::io::{self, Read, Write};
 
@@ -19,18 +19,18 @@ pub enum DecryptError {
     Read(#[from] io::Error),
 }
 
-pub(crate) fn encrypt(key: &AgeKey, plain: &[u8]) -> Result<Vec<u8>, EncryptError> {
+pub(crate) fn encrypt(key: &AgeKey, plaintext: &[u8]) -> Result<Vec<u8>, EncryptError> {
     let writer = age_key::encrypt(std::slice::from_ref(key), Vec::new());
-    let sealed =
-        writer.and_then(|mut writer| writer.write_all(plain).and_then(|()| writer.finish()));
-    sealed.map_err(|source| EncryptError { source })
+    let ciphertext =
+        writer.and_then(|mut writer| writer.write_all(plaintext).and_then(|()| writer.finish()));
+    ciphertext.map_err(|source| EncryptError { source })
 }
 
 /// Decrypts a bundle. `key_file` is the content of a file with a private age key.
-pub fn decrypt(key_file: &[u8], sealed: &[u8]) -> Result<Vec<u8>, DecryptError> {
-    let mut plain = Vec::new();
-    age_key::decrypt(key_file, sealed)?.read_to_end(&mut plain)?;
-    Ok(plain)
+pub fn decrypt(key_file: &[u8], ciphertext: &[u8]) -> Result<Vec<u8>, DecryptError> {
+    let mut plaintext = Vec::new();
+    age_key::decrypt(key_file, ciphertext)?.read_to_end(&mut plaintext)?;
+    Ok(plaintext)
 }
 
 #[cfg(test)]
@@ -40,13 +40,13 @@ mod tests {
     use super::{decrypt, encrypt};
 
     #[test]
-    fn a_post_quantum_key_works_too() {
+    fn bundle_round_trips_with_a_post_quantum_key() {
         let key = age::pq::Identity::generate();
-        let sealed = encrypt(&key.to_public().to_string().parse().unwrap(), b"plain").unwrap();
+        let ciphertext = encrypt(&key.to_public().to_string().parse().unwrap(), b"plain").unwrap();
         assert_eq!(
             decrypt(
                 age::secrecy::ExposeSecret::expose_secret(&key.to_string()).as_bytes(),
-                &sealed
+                &ciphertext
             )
             .unwrap(),
             b"plain"
@@ -64,15 +64,21 @@ mod tests {
         let key_file = dir.path().join("key");
         let file = dir.path().join("file");
         std::fs::write(&key_file, &key).unwrap();
-        let public = str::from_utf8(&key)
+        let public_key = str::from_utf8(&key)
             .unwrap()
             .split_whitespace()
             .find(|word| word.starts_with("age1"))
             .unwrap();
-        for bytes in [0, 1, 64 * 1024, 64 * 1024 + 1] {
-            let plain: Vec<u8> = (0..bytes).map(|n| u8::try_from(n % 251).unwrap()).collect();
-            std::fs::write(&file, encrypt(&public.parse().unwrap(), &plain).unwrap()).unwrap();
-            let opened = Command::new("age")
+        for length in [0, 1, 64 * 1024, 64 * 1024 + 1] {
+            let plaintext: Vec<u8> = (0..length)
+                .map(|n| u8::try_from(n % 251).unwrap())
+                .collect();
+            std::fs::write(
+                &file,
+                encrypt(&public_key.parse().unwrap(), &plaintext).unwrap(),
+            )
+            .unwrap();
+            let age_output = Command::new("age")
                 .arg("-d")
                 .arg("-i")
                 .arg(&key_file)
@@ -80,38 +86,38 @@ mod tests {
                 .output()
                 .unwrap();
             assert_eq!(
-                opened.stdout,
-                plain,
+                age_output.stdout,
+                plaintext,
                 "{}",
-                String::from_utf8_lossy(&opened.stderr)
+                String::from_utf8_lossy(&age_output.stderr)
             );
 
-            std::fs::write(&file, &plain).unwrap();
-            let sealed = Command::new("age")
-                .args(["-r", public])
+            std::fs::write(&file, &plaintext).unwrap();
+            let ciphertext = Command::new("age")
+                .args(["-r", public_key])
                 .arg(&file)
                 .output()
                 .unwrap()
                 .stdout;
-            let utf16: Vec<u8> = [0xff, 0xfe]
+            let utf16_key: Vec<u8> = [0xff, 0xfe]
                 .into_iter()
                 .chain(key.iter().flat_map(|byte| [*byte, 0]))
                 .collect();
             assert_eq!(
                 (
-                    decrypt(&key, &sealed).unwrap(),
-                    decrypt(&utf16, &sealed).unwrap()
+                    decrypt(&key, &ciphertext).unwrap(),
+                    decrypt(&utf16_key, &ciphertext).unwrap()
                 ),
-                (plain.clone(), plain)
+                (plaintext.clone(), plaintext)
             );
             assert!(
-                decrypt(&key, &sealed[..sealed.len() - 1])
+                decrypt(&key, &ciphertext[..ciphertext.len() - 1])
                     .unwrap_err()
                     .to_string()
                     .contains("cut short")
             );
             assert!(
-                decrypt(public.as_bytes(), &sealed)
+                decrypt(public_key.as_bytes(), &ciphertext)
                     .unwrap_err()
                     .to_string()
                     .contains("AGE-SECRET-KEY")

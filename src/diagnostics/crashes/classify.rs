@@ -1,5 +1,5 @@
-//! Builds every crash report: the kind of exit, its reason as text, and what was recorded before
-//! it.
+//! Builds crash reports. Each has the kind of exit, its reason as text, and what the process
+//! recorded before it ended.
 
 use std::collections::BTreeSet;
 use std::os::unix::process::ExitStatusExt;
@@ -22,10 +22,10 @@ const SIGABRT: i32 = 6;
 /// The kernel sends this signal to a process that takes too much memory.
 const SIGKILL: i32 = 9;
 
-/// This clause rules out the OOM killer, which is the usual suspect behind signal 9.
+/// The phrase in a report that rules out the OOM killer, which is the usual cause of `SIGKILL`.
 pub const NO_OOM_KILL: &str = "the kernel killed no process for memory in that time";
 
-/// A brief report keeps this many log lines, which take at most 16 KiB.
+/// A shortened report (see [`brief`]) keeps this many log lines, which take at most 16 KiB.
 const BRIEF_LINES: usize = 8;
 
 /// Everything known about the end of a process.
@@ -37,17 +37,17 @@ pub struct ExitFindings<'a> {
     pub killed_by_watchdog: bool,
     /// What the threads of the hung process were waiting for.
     pub threads: &'a [String],
-    /// This is `Some` if the kernel killed the process for memory. It holds the cgroup's limit, if
-    /// any.
+    /// `Some` if the kernel's OOM killer ended the process. The inner value is the cgroup's memory
+    /// limit in bytes, if there is a limit.
     pub out_of_memory: Option<Option<u64>>,
-    /// Whether it is certain that the kernel killed no process for memory while this one ran.
+    /// Whether it is certain that the OOM killer ended no process while this process ran.
     pub no_oom_kill: bool,
     pub stop_requested: bool,
-    /// The limit on the size of the process's files.
+    /// The limit on the size of the process's files, in bytes.
     pub file_limit: Option<u64>,
-    /// The thread limit, if the system refused threads while it ran.
+    /// The thread limit, if the system refused to start threads while the process ran.
     pub thread_limit: Option<u64>,
-    /// The limit on its address space, in bytes.
+    /// The limit on the process's address space, in bytes.
     pub address_limit: Option<u64>,
     pub crash_context: &'a CrashContext,
 }
@@ -128,22 +128,22 @@ impl ExitFindings<'_> {
 
     fn describe_hang(&self) -> String {
         let seconds = RUNTIME_SILENCE_MAX.as_secs();
-        let waiting: Vec<&str> = self
+        let disk_waiters: Vec<&str> = self
             .threads
             .iter()
             .filter_map(|thread| disk_waiter_name(thread))
             .collect();
-        if waiting.is_empty() {
+        if disk_waiters.is_empty() {
             return format!(
                 "its runtime did not turn for {seconds} s while the process lived, as in a deadlock; the supervisor ended it"
             );
         }
 
-        let names: BTreeSet<&str> = waiting.iter().copied().collect();
+        let names: BTreeSet<&str> = disk_waiters.iter().copied().collect();
         format!(
             "its disk did not answer for {seconds} s or more: {} of its threads ({}) waited for it in the kernel, as when a file \
              system is frozen for a snapshot or a backup, or a disk or its network hangs; the supervisor ended it",
-            waiting.len(),
+            disk_waiters.len(),
             names.into_iter().collect::<Vec<_>>().join(", ")
         )
     }
@@ -153,7 +153,7 @@ impl ExitFindings<'_> {
         self.crash_context
             .panic
             .as_ref()
-            .filter(|panic| panic.number > self.crash_context.last_reported)
+            .filter(|panic| panic.number > self.crash_context.last_reported_panic)
     }
 
     fn describe_exit(&self, code: Option<i32>) -> String {
@@ -161,27 +161,27 @@ impl ExitFindings<'_> {
             return "it ended, and the kernel does not say how".to_owned();
         };
         let meaning = match Exit::from_code(code) {
-            Some(exit) => exit.means(),
+            Some(exit) => exit.description(),
             None if code == PANIC_EXIT_CODE => "a panic ended its main thread",
             None => "none of ours: something in it called exit",
         };
 
-        // The log is not quoted, because the file size limit also kept the last lines out of the
-        // crash buffer, which is a file too.
-        if let Some(limit_note) = file_size::failed(self.file_limit)
+        // Do not quote the log. The crash buffer, which the supervisor reads the log from, is a
+        // file too, so the file size limit also kept the last lines out of it.
+        if let Some(limit_note) = file_size::explain_failed_writes(self.file_limit)
             && code == i32::from(Exit::Io.code())
         {
             return format!("exit status {code}: {meaning}; {limit_note}");
         }
 
-        // Foreign code that calls exit logs no reason.
-        let is_ours = Exit::from_code(code).is_some();
+        // An unknown status means that a library called `exit`, which logs no reason.
+        let is_known_status = Exit::from_code(code).is_some();
         let last_error = self
             .crash_context
             .log
             .iter()
             .rev()
-            .find(|line| is_ours && line.contains("ERROR"));
+            .find(|line| is_known_status && line.contains("ERROR"));
         let last_error = last_error
             .map(|line| format!("; its last error: {}", strip_colours(line)))
             .unwrap_or_default();
@@ -189,8 +189,8 @@ impl ExitFindings<'_> {
     }
 }
 
-/// Returns the name of the thread if it is in an uninterruptible wait. `thread` is a line of
-/// [`ringfort_runtime::procfs::threads`].
+/// Returns the name of the thread if it is in an uninterruptible wait, usually for a disk. `thread`
+/// is a line of [`ringfort_runtime::procfs::threads`].
 fn disk_waiter_name(thread: &str) -> Option<&str> {
     let (name, state) = thread.split_once(' ')?.1.split_once(": ")?;
     state.starts_with('D').then_some(name)
@@ -207,17 +207,18 @@ pub(super) fn strip_colours(line: &str) -> String {
     plain + rest
 }
 
-/// Builds a report from the crash context. Returns `None` if there is no entropy for its id.
-pub fn report(
+/// Builds a report from the crash context. Returns `None` if no random bytes are available for the
+/// report's id.
+pub fn build_report(
     node: NodeId,
     kind: Kind,
     reason: String,
     crash_context: &CrashContext,
 ) -> Option<Report> {
     let at_ms = WallTime::now().as_millis();
-    let random = u32::from_ne_bytes(rng::array().ok()?);
+    let id_suffix = u32::from_ne_bytes(rng::array().ok()?);
     let mut report = Report::new(
-        CrashId::new(at_ms, node, random),
+        CrashId::new(at_ms, node, id_suffix),
         time::rfc3339(at_ms),
         at_ms,
         kind,
@@ -233,8 +234,8 @@ pub fn report(
         .collect();
     report.events.clone_from(&crash_context.events);
     report.members.clone_from(&crash_context.members);
-    report.doing.clone_from(&crash_context.doing);
-    if let Some(who) = &crash_context.who {
+    report.doing.clone_from(&crash_context.work_in_progress);
+    if let Some(who) = &crash_context.identity {
         report.name.clone_from(&who.name);
     }
     Some(report)
@@ -264,7 +265,7 @@ pub fn brief(mut report: Report) -> Report {
 pub fn add_panic(report: &mut Report, panic: &PanicRecord) {
     report.thread = Some(panic.thread.clone());
     report.task.clone_from(&panic.task);
-    report.backtrace = crash::frames(&panic.backtrace);
+    report.backtrace = crash::parse_backtrace(&panic.backtrace);
 }
 
 #[cfg(test)]
@@ -276,8 +277,8 @@ mod tests {
     use ringfort_base::flight::{CrashContext, PanicRecord};
     use ringfort_observe::crash::Kind;
 
-    /// Findings with nothing but the crash context.
-    fn nothing(crash_context: &CrashContext) -> ExitFindings<'_> {
+    /// Findings that contain only the crash context.
+    fn empty_findings(crash_context: &CrashContext) -> ExitFindings<'_> {
         ExitFindings {
             status: None,
             killed_by_watchdog: false,
@@ -292,75 +293,79 @@ mod tests {
         }
     }
 
-    fn exited(raw: i32, crash_context: &CrashContext) -> ExitFindings<'_> {
+    fn exited(wait_status: i32, crash_context: &CrashContext) -> ExitFindings<'_> {
         ExitFindings {
-            status: Some(ExitStatus::from_raw(raw)),
-            ..nothing(crash_context)
+            status: Some(ExitStatus::from_raw(wait_status)),
+            ..empty_findings(crash_context)
         }
     }
 
     #[test]
-    fn signal_9_is_from_outside_only_where_the_kernel_killed_nothing_for_memory() {
+    fn sigkill_is_reported_as_external_only_if_an_oom_kill_is_ruled_out() {
         let crash_context = CrashContext::default();
-        let of = |no_oom_kill| {
-            let mut found = exited(9, &crash_context);
-            found.no_oom_kill = no_oom_kill;
-            found.classify().1
+        let reason_for = |no_oom_kill| {
+            let mut findings = exited(9, &crash_context);
+            findings.no_oom_kill = no_oom_kill;
+            findings.classify().1
         };
         assert!(
-            of(true).contains("a person or a program killed it"),
+            reason_for(true).contains("a person or a program killed it"),
             "{}",
-            of(true)
+            reason_for(true)
         );
-        assert!(of(false).contains("or by the kernel"), "{}", of(false));
+        assert!(
+            reason_for(false).contains("or by the kernel"),
+            "{}",
+            reason_for(false)
+        );
     }
 
     #[test]
     fn the_reason_names_the_limit_that_refused_threads() {
         let crash_context = CrashContext::default();
-        let of = |thread_limit| {
-            let mut found = exited(70 << 8, &crash_context);
-            found.thread_limit = thread_limit;
-            found.classify().1
+        let reason_for = |thread_limit| {
+            let mut findings = exited(70 << 8, &crash_context);
+            findings.thread_limit = thread_limit;
+            findings.classify().1
         };
-        assert!(!of(None).contains("threads"));
-        assert!(of(Some(12)).contains("its service or container may have 12 (`TasksMax=`"));
+        assert!(!reason_for(None).contains("threads"));
+        assert!(reason_for(Some(12)).contains("its service or container may have 12 (`TasksMax=`"));
     }
 
     #[test]
     fn the_reason_of_an_abort_names_the_address_space_limit() {
         let crash_context = CrashContext::default();
-        let of = |raw, address_limit| {
-            let mut found = exited(raw, &crash_context);
-            found.address_limit = address_limit;
-            found.classify().1
+        let reason_for = |wait_status, address_limit| {
+            let mut findings = exited(wait_status, &crash_context);
+            findings.address_limit = address_limit;
+            findings.classify().1
         };
         assert!(
-            of(6, Some(700 << 20)).contains("limited to 700 MiB (`LimitAS="),
+            reason_for(6, Some(700 << 20)).contains("limited to 700 MiB (`LimitAS="),
             "{}",
-            of(6, Some(700 << 20))
+            reason_for(6, Some(700 << 20))
         );
-        assert!(!of(6, None).contains("limited"));
-        assert!(!of(9, Some(1)).contains("limited"));
+        assert!(!reason_for(6, None).contains("limited"));
+        assert!(!reason_for(9, Some(1)).contains("limited"));
     }
 
     #[test]
-    fn a_process_whose_threads_wait_for_the_disk_hangs_for_that() {
+    fn hang_is_blamed_on_the_disk_if_threads_wait_for_it() {
         let threads = [
             "7 journal: D (disk sleep), in percpu_rwsem_wait".to_owned(),
             "8 index: S (sleeping), in futex_wait_queue".to_owned(),
             "9 worker: D (disk sleep)".to_owned(),
         ];
         let crash_context = CrashContext::default();
-        let hangs = |threads: &[String]| {
-            let found = ExitFindings {
+        let classify_hang = |threads: &[String]| {
+            let findings = ExitFindings {
                 killed_by_watchdog: true,
                 threads,
-                ..nothing(&crash_context)
+                ..empty_findings(&crash_context)
             };
-            found.classify()
+            findings.classify()
         };
-        let (kind, reason) = hangs(&threads);
+        let (kind, reason) = classify_hang(&threads);
         assert_eq!(kind, Kind::Watchdog);
         assert!(
             reason.starts_with(
@@ -368,13 +373,13 @@ mod tests {
             ),
             "{reason}"
         );
-        assert!(hangs(&threads[1..2]).1.contains("as in a deadlock"));
+        assert!(classify_hang(&threads[1..2]).1.contains("as in a deadlock"));
     }
 
     #[test]
-    fn each_end_has_its_kind_and_reason() {
-        let quiet = CrashContext::default();
-        let loud = CrashContext {
+    fn each_exit_is_classified_with_its_kind_and_reason() {
+        let empty_context = CrashContext::default();
+        let with_error_log = CrashContext {
             log: vec!["ERROR the journal failed".to_owned(), "INFO x".to_owned()],
             ..CrashContext::default()
         };
@@ -383,72 +388,96 @@ mod tests {
             message: "no".to_owned(),
             ..PanicRecord::default()
         };
-        let unreported = CrashContext {
+        let with_unreported_panic = CrashContext {
             panic: Some(panic),
-            last_reported: 1,
+            last_reported_panic: 1,
             ..CrashContext::default()
         };
-        let reported = CrashContext {
-            last_reported: 2,
-            ..unreported.clone()
+        let with_reported_panic = CrashContext {
+            last_reported_panic: 2,
+            ..with_unreported_panic.clone()
         };
-        let limit = Some(Some(1 << 28));
-        let exit = |code: i32| code << 8;
+        let oom_kill = Some(Some(1 << 28));
+        let exit_status = |code: i32| code << 8;
         let cases = [
             (
                 6,
                 true,
                 None,
-                &quiet,
+                &empty_context,
                 Kind::Watchdog,
                 "did not turn for 3 s",
             ),
-            (9, true, limit, &quiet, Kind::Watchdog, "did not turn"),
-            (9, false, limit, &quiet, Kind::Oom, "256 MiB"),
-            (9, false, None, &quiet, Kind::Signal, "SIGKILL"),
-            (11, false, limit, &quiet, Kind::Signal, "SIGSEGV"),
-            (6, false, None, &quiet, Kind::Signal, "SIGABRT"),
-            (6, false, None, &unreported, Kind::Panic, "panic: no"),
-            (6, false, None, &reported, Kind::Signal, "SIGABRT"),
-            (9, false, None, &unreported, Kind::Signal, "SIGKILL"),
             (
-                exit(101),
+                9,
+                true,
+                oom_kill,
+                &empty_context,
+                Kind::Watchdog,
+                "did not turn",
+            ),
+            (9, false, oom_kill, &empty_context, Kind::Oom, "256 MiB"),
+            (9, false, None, &empty_context, Kind::Signal, "SIGKILL"),
+            (11, false, oom_kill, &empty_context, Kind::Signal, "SIGSEGV"),
+            (6, false, None, &empty_context, Kind::Signal, "SIGABRT"),
+            (
+                6,
                 false,
                 None,
-                &unreported,
+                &with_unreported_panic,
                 Kind::Panic,
                 "panic: no",
             ),
             (
-                exit(1),
+                6,
                 false,
                 None,
-                &quiet,
+                &with_reported_panic,
+                Kind::Signal,
+                "SIGABRT",
+            ),
+            (
+                9,
+                false,
+                None,
+                &with_unreported_panic,
+                Kind::Signal,
+                "SIGKILL",
+            ),
+            (
+                exit_status(101),
+                false,
+                None,
+                &with_unreported_panic,
+                Kind::Panic,
+                "panic: no",
+            ),
+            (
+                exit_status(1),
+                false,
+                None,
+                &empty_context,
                 Kind::Exit,
                 "exit status 1: none of ours",
             ),
             (
-                exit(74),
+                exit_status(74),
                 false,
                 None,
-                &loud,
+                &with_error_log,
                 Kind::Exit,
                 "its last error: ERROR the journal failed",
             ),
         ];
-        for (raw, killed_by_watchdog, out_of_memory, crash_context, kind, part) in cases {
-            let mut found = exited(raw, crash_context);
-            found.killed_by_watchdog = killed_by_watchdog;
-            found.out_of_memory = out_of_memory;
-            let (actual, reason) = found.classify();
-            assert!(
-                actual == kind,
-                "{raw} {killed_by_watchdog}: {actual:?} {reason}"
-            );
-            assert!(
-                reason.contains(part),
-                "{raw} {killed_by_watchdog}: {actual:?} {reason}"
-            );
+        for (wait_status, killed_by_watchdog, out_of_memory, crash_context, kind, expected_text) in
+            cases
+        {
+            let mut findings = exited(wait_status, crash_context);
+            findings.killed_by_watchdog = killed_by_watchdog;
+            findings.out_of_memory = out_of_memory;
+            let (actual_kind, reason) = findings.classify();
+            assert_eq!(actual_kind, kind, "{wait_status}: {reason}");
+            assert!(reason.contains(expected_text), "{wait_status}: {reason}");
         }
     }
 
@@ -459,21 +488,21 @@ mod tests {
             ..CrashContext::default()
         };
         let classify = |code: i32, file_limit| {
-            let mut found = exited(code << 8, &crash_context);
-            found.file_limit = file_limit;
-            found.classify().1
+            let mut findings = exited(code << 8, &crash_context);
+            findings.file_limit = file_limit;
+            findings.classify().1
         };
         let reason = classify(74, Some(16_384));
         assert!(reason.contains("files larger than 16384 bytes"), "{reason}");
         assert!(!reason.contains("an old one"), "{reason}");
-        for other in [classify(74, None), classify(70, Some(16_384))] {
-            assert!(other.contains("an old one"), "{other}");
-            assert!(!other.contains("larger"), "{other}");
+        for other_reason in [classify(74, None), classify(70, Some(16_384))] {
+            assert!(other_reason.contains("an old one"), "{other_reason}");
+            assert!(!other_reason.contains("larger"), "{other_reason}");
         }
     }
 
     #[test]
-    fn colours_of_a_terminal_are_left_out() {
+    fn terminal_colour_codes_are_stripped() {
         assert_eq!(strip_colours("\u{1b}[31mERROR\u{1b}[0m no"), "ERROR no");
         assert_eq!(strip_colours("a\u{1b}[3"), "a");
     }

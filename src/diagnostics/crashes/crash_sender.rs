@@ -1,6 +1,6 @@
 //! The crash sender is a short-lived process that sends a crash report to other nodes while its
-//! node has no worker. It gets the report on standard input. From the data directory it reads only
-//! the node's identity and the peer list, and it does not take the directory's lock.
+//! node has no worker process. It gets the report on standard input. From the data directory it
+//! reads only the node's identity and the peer list, and it does not take the directory's lock.
 
 use std::io::Read;
 use std::path::Path;
@@ -56,7 +56,7 @@ pub(crate) enum DeliveryError {
     NotKept,
 }
 
-/// The peers to contact, in order.
+/// The peers to which a crash report is sent, in order of preference.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct PeerList {
     peers: Vec<PeerEntry>,
@@ -69,9 +69,9 @@ struct PeerEntry {
 }
 
 impl PeerList {
-    fn read(data: &Path) -> std::io::Result<Self> {
+    fn read(data_path: &Path) -> std::io::Result<Self> {
         let mut bytes = Vec::new();
-        std::fs::File::open(data.join(PEER_LIST_FILE))?
+        std::fs::File::open(data_path.join(PEER_LIST_FILE))?
             .take(PEER_LIST_BYTES_MAX as u64)
             .read_to_end(&mut bytes)?;
         let mut list: Self = serde_json::from_slice(&bytes)?;
@@ -95,20 +95,20 @@ impl PeerList {
         }
     }
 
-    pub fn write(&self, data: &Path) -> std::io::Result<()> {
-        data_dir::write_whole(&data.join(PEER_LIST_FILE), &serde_json::to_vec(self)?)
+    pub fn write(&self, data_path: &Path) -> std::io::Result<()> {
+        data_dir::write_atomically(&data_path.join(PEER_LIST_FILE), &serde_json::to_vec(self)?)
     }
 }
 
 /// Returns whether a peer list with at least one peer is on disk.
-pub(crate) fn knows_peers(data: &Path) -> bool {
-    PeerList::read(data).is_ok_and(|list| !list.peers.is_empty())
+pub(crate) fn knows_peers(data_path: &Path) -> bool {
+    PeerList::read(data_path).is_ok_and(|list| !list.peers.is_empty())
 }
 
-/// Returns when and by which user the peer list was written. Each worker writes it soon after its
-/// start.
-pub(crate) fn peer_list_metadata(data: &Path) -> std::io::Result<std::fs::Metadata> {
-    std::fs::metadata(data.join(PEER_LIST_FILE))
+/// Returns the metadata of the peer list's file, which shows when and by which user it was written.
+/// Each worker process writes the file soon after it starts.
+pub(crate) fn peer_list_metadata(data_path: &Path) -> std::io::Result<std::fs::Metadata> {
+    std::fs::metadata(data_path.join(PEER_LIST_FILE))
 }
 
 impl CrashReports {
@@ -135,8 +135,8 @@ impl CrashReports {
 }
 
 /// Sends the report on standard input to two peers, or to all if there are fewer, and returns the
-/// exit status. The next worker retries an undelivered report if it is on disk.
-pub async fn run(data: &Path) -> Exit {
+/// exit status. The next worker process retries an undelivered report if it is on disk.
+pub async fn run(data_path: &Path) -> Exit {
     let report = match read_report_from_stdin() {
         Ok(report) => report,
         Err(error) => {
@@ -149,7 +149,7 @@ pub async fn run(data: &Path) -> Exit {
     };
 
     let id = report.id.clone();
-    match tokio::time::timeout(CRASH_SENDER_BUDGET, deliver(data, &report)).await {
+    match tokio::time::timeout(CRASH_SENDER_BUDGET, deliver(data_path, &report)).await {
         Ok(Ok(true)) => Exit::Ok,
         Ok(Ok(false)) | Err(_) => {
             tracing::warn!(
@@ -169,7 +169,7 @@ pub async fn run(data: &Path) -> Exit {
     }
 }
 
-/// The report comes from standard input, because the disk may be what failed.
+/// Reads the report from standard input and not from a file, because the disk may be what failed.
 fn read_report_from_stdin() -> Result<Report, DeliveryError> {
     let mut bytes = Vec::new();
     std::io::stdin()
@@ -180,30 +180,30 @@ fn read_report_from_stdin() -> Result<Report, DeliveryError> {
 
 /// Sends a report to two peers, or to all if there are fewer, and returns whether they have it.
 /// Fails before sending if the identity or the peer list is unreadable.
-pub(crate) async fn deliver(data: &Path, report: &Report) -> Result<bool, DeliveryError> {
+pub(crate) async fn deliver(data_path: &Path, report: &Report) -> Result<bool, DeliveryError> {
     let id = &report.id;
-    let list = PeerList::read(data)?;
+    let list = PeerList::read(data_path)?;
 
-    let dir = data.join("identity");
-    let who = identity::read(&dir)?.ok_or(DeliveryError::NoIdentity)?;
-    let files = peer::read(&dir, &who)?;
+    let dir = data_path.join("identity");
+    let node_identity = identity::read(&dir)?.ok_or(DeliveryError::NoIdentity)?;
+    let files = peer::read(&dir, &node_identity)?;
     let peer_identity = PeerIdentity {
-        cluster: who.cluster,
-        node: who.node,
+        cluster: node_identity.cluster,
+        node: node_identity.node,
         authority: files.authority,
         certificate: files.certificate,
         key: files.key,
     };
 
-    let request = DiagnosisRequest::KeepCrash(Blob(report.encode().into()));
-    let mut kept = 0;
+    let request = DiagnosisRequest::StoreCrash(Blob(report.encode().into()));
+    let mut copies = 0;
     let copies_needed = CRASH_COPIES.min(list.peers.len());
     for peer in &list.peers {
-        if kept >= copies_needed {
+        if copies >= copies_needed {
             break;
         }
         match send_to_peer(&peer_identity, peer, &request).await {
-            Ok(()) => kept += 1,
+            Ok(()) => copies += 1,
             Err(error) => {
                 tracing::debug!(
                     node = %peer.node,
@@ -214,12 +214,16 @@ pub(crate) async fn deliver(data: &Path, report: &Report) -> Result<bool, Delive
         }
     }
 
-    if kept >= copies_needed {
-        Crashes::of(data).delivered(id);
+    if copies >= copies_needed {
+        Crashes::in_data_dir(data_path).mark_delivered(id);
     }
 
-    tracing::info!(id = id.as_str(), kept, "other nodes keep the crash report");
-    Ok(kept >= copies_needed)
+    tracing::info!(
+        id = id.as_str(),
+        kept = copies,
+        "other nodes keep the crash report"
+    );
+    Ok(copies >= copies_needed)
 }
 
 /// Tries the peer's addresses in order, until the peer has stored the report.
@@ -231,12 +235,14 @@ async fn send_to_peer(
     let mut last_error = DeliveryError::NoAddress;
     for address in &peer.addresses {
         let frame = encode_request(request.clone(), PEER_TIMEOUT);
-        match crash_sender::ask(peer_identity, peer.node, address, &frame, PEER_TIMEOUT).await {
+        match crash_sender::send_report(peer_identity, peer.node, address, &frame, PEER_TIMEOUT)
+            .await
+        {
             Ok(bytes) => match ResponseFrame::decode(&bytes) {
                 Ok(ResponseFrame {
                     response: Response::Diagnosis(diagnosis),
                     ..
-                }) if *diagnosis == DiagnosisResponse::Kept => {
+                }) if *diagnosis == DiagnosisResponse::Stored => {
                     return Ok(());
                 }
                 Ok(_) | Err(_) => last_error = DeliveryError::NotKept,
@@ -252,11 +258,11 @@ fn encode_request(request: DiagnosisRequest, timeout: Duration) -> Vec<u8> {
     let left_ms = time::millis(timeout);
     RequestFrame {
         epoch: 0,
-        view: 0,
+        view_index: 0,
         steady_ms,
-        left_ms,
-        floor: 0,
-        stamp: 0,
+        time_left_ms: left_ms,
+        purge_floor: 0,
+        log_stamp: 0,
         request: Request::Diagnosis(Box::new(request)),
     }
     .encode()
@@ -269,7 +275,7 @@ mod tests {
     use ringfort_base::limits::PEER_ADDRESSES_MAX;
 
     #[test]
-    fn a_list_is_read_as_it_was_written_and_never_longer_than_it_may_be() {
+    fn peer_list_round_trips_and_is_truncated_to_its_limits() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("blackbox")).unwrap();
         let peer = |addresses| PeerEntry {

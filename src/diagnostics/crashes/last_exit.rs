@@ -15,27 +15,27 @@ use ringfort_proto::diagnostics::dates;
 use ringfort_proto::diagnostics::facts::CrashCause;
 use ringfort_runtime::worker;
 
-/// How long a starting node waits for its supervisor to report how the previous run ended: a few
-/// supervisor ticks.
+/// How long a starting node waits for its supervisor to report how the previous run ended. This
+/// spans a few of the supervisor's polling intervals.
 const CRASH_REPORT_WAIT: Duration = Duration::from_secs(1);
 
 impl Timeline {
     /// Describes how this node's previous run ended, if it did not stop cleanly.
     pub(crate) async fn last_unclean_exit(&self) -> Option<(String, CrashCause)> {
         let dir = self.dir();
-        let reading = worker::block_io("reading the timeline", move || logs::reader(dir).tail(1));
-        let lines = reading.await.unwrap_or_default();
-        let last = lines
+        let read_task = worker::block_io("reading the timeline", move || logs::reader(dir).tail(1));
+        let lines = read_task.await.unwrap_or_default();
+        let last_entry = lines
             .last()
             .and_then(|line| LogRecord::parse(&line.bytes))
-            .and_then(TimelineEntry::of_record)?;
-        if last.kind == Kind::NodeStopped.name() {
+            .and_then(TimelineEntry::from_record)?;
+        if last_entry.kind == Kind::NodeStopped.name() {
             return None;
         }
 
         let deadline = time::mono() + CRASH_REPORT_WAIT;
         loop {
-            if let Some(report) = self.fatal_report_since(last.at_ms()).await {
+            if let Some(report) = self.fatal_report_since(last_entry.at_ms()).await {
                 return Some((
                     format!("failed at {}: {}", report.at, report.reason),
                     report.cause(),
@@ -54,18 +54,18 @@ impl Timeline {
 
     /// The last fatal report of this node since `since_ms`.
     async fn fatal_report_since(&self, since_ms: u64) -> Option<Short> {
-        let me = self.cluster.who.node;
+        let own_node = self.cluster.identity.node;
         let reports = crashes::list(self.disk.dir())
             .await
             .map(|listing| listing.reports)
             .unwrap_or_default();
-        let at_ms = |at: &str| time::parse_rfc3339(at).unwrap_or_default();
+        let parse_ms = |at: &str| time::parse_rfc3339(at).unwrap_or_default();
         let mut own_reports = reports
             .into_iter()
             .rev()
-            .filter(|report| report.node == me && report.fatal);
-        let since = since_ms
+            .filter(|report| report.node == own_node && report.fatal);
+        let valid_range_ms = since_ms
             ..=dates::latest_ms(WallTime::now().as_millis().max(since_ms)).unwrap_or(u64::MAX);
-        own_reports.find(|report| since.contains(&at_ms(&report.at)))
+        own_reports.find(|report| valid_range_ms.contains(&parse_ms(&report.at)))
     }
 }

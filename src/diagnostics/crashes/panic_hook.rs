@@ -1,6 +1,6 @@
-//! The panic hook records each panic in the crash buffer, logs it, and passes it to the task that
-//! reports it. A panic in a request or a task ends only that one. If a panic ends the process, the
-//! supervisor reports it from the buffer.
+//! The panic hook records each panic in the crash buffer (memory shared with the supervisor), logs
+//! it, and passes it to the task that reports panics. A panic in a request or a task ends only that
+//! request or task. If a panic ends the process, the supervisor reports it from the buffer.
 
 use std::panic::PanicHookInfo;
 use std::sync::OnceLock;
@@ -14,7 +14,7 @@ use ringfort_base::time::WallTime;
 use ringfort_observe::crash;
 use ringfort_runtime::worker;
 
-/// At most this many panics wait to be reported. A larger burst consists of repeats.
+/// At most this many panics wait to be reported. A larger burst most likely repeats the same panic.
 const QUEUED_PANICS_MAX: usize = 16;
 
 /// At most this many of Ringfort's own frames are logged with a panic.
@@ -48,9 +48,9 @@ fn handle_panic(panic: &PanicHookInfo<'_>) {
     // Write to the crash buffer first, because the process may end at any moment.
     flight::note_panic(&record);
 
-    // Log only one line, so that the valuable earlier lines stay in the report. The report has the
-    // whole backtrace.
-    let frames = crash::frames(&record.backtrace)
+    // Log only one line, so that it does not push useful earlier lines out of the crash report's
+    // log. The report has the whole backtrace anyway.
+    let frames = crash::parse_backtrace(&record.backtrace)
         .into_iter()
         .filter(|frame| frame.contains("ringfort::"));
     let frames = frames.take(FRAMES_LOGGED).collect::<Vec<_>>().join(" < ");
@@ -63,7 +63,7 @@ fn handle_panic(panic: &PanicHookInfo<'_>) {
     );
 
     if let Some(queue) = QUEUE.get() {
-        // If the queue is full, the earlier panics are alike, and the log has this one.
+        // If the queue is full, it most likely holds the same panic, and this panic is in the log.
         let _full = queue.try_send(record);
     }
 }
@@ -72,26 +72,27 @@ fn describe(panic: &PanicHookInfo<'_>) -> String {
     let text = panic.payload_as_str().unwrap_or("no message");
 
     match panic.location() {
-        Some(at) => format!("{text} ({at})"),
+        Some(location) => format!("{text} ({location})"),
         None => text.to_owned(),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use ringfort_observe::crash::{Kind, fingerprint, frames};
+    use ringfort_observe::crash::{Kind, fingerprint, parse_backtrace};
 
     #[test]
     #[inline(never)]
     fn the_frames_of_this_module_are_left_out_of_fingerprints() {
-        let all = frames(&std::backtrace::Backtrace::force_capture().to_string());
+        let all_frames = parse_backtrace(&std::backtrace::Backtrace::force_capture().to_string());
         assert!(
-            all.iter()
+            all_frames
+                .iter()
                 .any(|frame| frame.contains("ringfort::diagnostics::")),
-            "{all:?}"
+            "{all_frames:?}"
         );
         assert_eq!(
-            fingerprint(Kind::Panic, "why", &all),
+            fingerprint(Kind::Panic, "why", &all_frames),
             fingerprint(Kind::Panic, "why", &[])
         );
     }

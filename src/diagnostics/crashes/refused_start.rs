@@ -1,11 +1,12 @@
-//! Reports a start that is refused before a worker runs. Other nodes get the error message that the
-//! terminal shows, once per reason and period, because a service manager retries every few seconds.
+//! Reports to peers that this node refused to start, before any worker process ran. Peers get the
+//! error message that the terminal shows. Each reason is reported only once per interval, because a
+//! service manager retries every few seconds.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::crashes::{classify, crash_sender, keep_for_delivery};
+use crate::crashes::{classify, crash_sender, store_for_delivery};
 use ringfort_base::exit::Exit;
 use ringfort_base::flight::CrashContext;
 use ringfort_base::limits::CRASH_SENDER_BUDGET;
@@ -20,26 +21,31 @@ use ringfort_store::{data_dir, identity};
 /// all other reports.
 const REFUSAL_REPORT_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// Reports the refusal to peers if the directory has an identity and a peer list. Does nothing if
-/// another process holds the directory, because the node then runs regardless. Returns within
-/// [`CRASH_SENDER_BUDGET`].
-pub async fn report_refusal(data: &Path, exit: Exit, message: &str) {
-    if let Some(report) = build_report(data, exit, message) {
-        deliver_report(data, report).await;
+/// Reports the refused start to peers if the data directory has an identity and a peer list. Does
+/// nothing if another process has locked the directory, because the node is then already running.
+/// Returns within [`CRASH_SENDER_BUDGET`].
+pub async fn report_refusal(data_path: &Path, exit: Exit, message: &str) {
+    if let Some(report) = build_report(data_path, exit, message) {
+        deliver_report(data_path, report).await;
     }
 }
 
-/// Works like [`report_refusal`], for a worker that ended before it held the directory and is not
-/// restarted.
-pub async fn deliver_report(data: &Path, report: Report) {
-    if report.node.0 == 0 || !may_report(data) {
+/// Works like [`report_refusal`], for a worker process that ended before it locked the data
+/// directory and that is not restarted.
+pub async fn deliver_report(data_path: &Path, report: Report) {
+    if report.node.0 == 0 || !may_report(data_path) {
         return;
     }
-    let Some(report) = store_unless_repeated(data, report) else {
+    let Some(report) = store_unless_repeated(data_path, report) else {
         return;
     };
 
-    match tokio::time::timeout(CRASH_SENDER_BUDGET, crash_sender::deliver(data, &report)).await {
+    match tokio::time::timeout(
+        CRASH_SENDER_BUDGET,
+        crash_sender::deliver(data_path, &report),
+    )
+    .await
+    {
         Ok(Ok(_)) => {}
         Ok(Err(error)) => {
             tracing::debug!(
@@ -53,38 +59,44 @@ pub async fn deliver_report(data: &Path, report: Report) {
     }
 }
 
-fn build_report(data: &Path, exit: Exit, message: &str) -> Option<Report> {
-    let who = identity::read(&data.join("identity")).ok().flatten()?;
-    if !may_report(data) {
+fn build_report(data_path: &Path, exit: Exit, message: &str) -> Option<Report> {
+    let node_identity = identity::read(&data_path.join("identity")).ok().flatten()?;
+    if !may_report(data_path) {
         return None;
     }
 
     let reason = format!(
         "exit status {}: {}; it did not start: {message}",
         exit.code(),
-        exit.means()
+        exit.description()
     );
-    let mut report = classify::report(who.node, Kind::Exit, reason, &CrashContext::default())?;
-    report.name = who.name;
+    let mut report = classify::build_report(
+        node_identity.node,
+        Kind::Exit,
+        reason,
+        &CrashContext::default(),
+    )?;
+    report.name = node_identity.name;
     report.exit_status = Some(exit.code().into());
     Some(report.finish())
 }
 
-fn may_report(data: &Path) -> bool {
-    data_dir::refuse_root(data).is_ok()
-        && crash_sender::knows_peers(data)
-        && !matches!(data_dir::lock(data), Err(DataDirError::InUse { .. }))
+fn may_report(data_path: &Path) -> bool {
+    data_dir::refuse_root_in_foreign_dir(data_path).is_ok()
+        && crash_sender::knows_peers(data_path)
+        && !matches!(data_dir::lock(data_path), Err(DataDirError::InUse { .. }))
 }
 
-/// Stores the report if possible, and returns what to send. Returns `None` if peers got the same
-/// report since the node last ran, and within [`REFUSAL_REPORT_INTERVAL`].
-fn store_unless_repeated(data: &Path, report: Report) -> Option<Report> {
-    let crashes = Crashes::of(data);
+/// Stores the report if possible, and returns the report to send. Returns `None` if peers already
+/// got the same report since the node last ran, and within [`REFUSAL_REPORT_INTERVAL`].
+fn store_unless_repeated(data_path: &Path, report: Report) -> Option<Report> {
+    let crashes = Crashes::in_data_dir(data_path);
 
-    // Each worker writes the peer list after its start, so the file shows when the node last ran.
-    let peer_list = crash_sender::peer_list_metadata(data).ok()?;
-    let last_run_ms = u64::try_from(peer_list.mtime()).unwrap_or(0) * 1000;
-    // A future date comes from a wrong clock, and says nothing about recent reports.
+    // Each worker process writes the peer list when it starts, so the file's modification time
+    // shows when the node last ran.
+    let peer_list_metadata = crash_sender::peer_list_metadata(data_path).ok()?;
+    let last_run_ms = u64::try_from(peer_list_metadata.mtime()).unwrap_or(0) * 1000;
+    // Ignore a modification time in the future, which comes from a wrong clock.
     let latest_ms = report.at_ms.saturating_add(dates::AHEAD_MS_MAX);
     let last_run_ms = if last_run_ms > latest_ms {
         0
@@ -101,28 +113,28 @@ fn store_unless_repeated(data: &Path, report: Report) -> Option<Report> {
             && other.fingerprint == report.fingerprint
             && (from_ms..=latest_ms).contains(&other.at_ms)
     };
-    let earlier = crashes
+    let earlier_report = crashes
         .find(&is_same, None)
         .ok()
-        .and_then(|found| found.reports.into_iter().next());
-    if let Some(earlier) = earlier {
-        if !crashes.undelivered().contains(&earlier.id) {
+        .and_then(|listing| listing.reports.into_iter().next());
+    if let Some(earlier_report) = earlier_report {
+        if !crashes.undelivered().contains(&earlier_report.id) {
             return None;
         }
-        return crashes.read(&earlier.id).ok().flatten();
+        return crashes.read(&earlier_report.id).ok().flatten();
     }
 
-    // Only the directory's owner stores the report, because it could not remove files that root
-    // wrote there.
-    let is_ours = peer_list.uid() == rustix::process::geteuid().as_raw();
-    if is_ours && keep_for_delivery(&crashes, &report).is_ok() {
+    // Store the report only if this process runs as the directory's owner. If root stored it, the
+    // owner could not remove the files later.
+    let is_directory_owner = peer_list_metadata.uid() == rustix::process::geteuid().as_raw();
+    if is_directory_owner && store_for_delivery(&crashes, &report).is_ok() {
         return Some(report);
     }
 
     // The report cannot be stored here, so derive a stable id by which peers recognise a repeat.
     let interval_ms = time::millis(REFUSAL_REPORT_INTERVAL);
-    let modified_s = peer_list.mtime().to_le_bytes();
-    let modified_ns = peer_list.mtime_nsec().to_le_bytes();
+    let modified_s = peer_list_metadata.mtime().to_le_bytes();
+    let modified_ns = peer_list_metadata.mtime_nsec().to_le_bytes();
     let digest = checksum::sha256(&[report.reason.as_bytes(), &modified_s, &modified_ns]);
     let suffix = digest
         .first_chunk()
@@ -147,35 +159,43 @@ mod tests {
     #[test]
     fn a_refusal_is_reported_once_per_reason_even_if_it_cannot_be_stored() {
         let dir = tempfile::tempdir().unwrap();
-        let data = dir.path();
-        let report_of = |message: &str| super::build_report(data, Exit::Config, message);
+        let data_path = dir.path();
+        let report_of = |message: &str| super::build_report(data_path, Exit::Config, message);
         assert_eq!(report_of("no"), None, "nobody knows who it is");
-        std::fs::create_dir(data.join("identity")).unwrap();
-        std::fs::create_dir(data.join("blackbox")).unwrap();
-        let who = identity::create(&data.join("identity"), "n").unwrap();
-        identity::confirm(&data.join("identity"), &who).unwrap();
+        std::fs::create_dir(data_path.join("identity")).unwrap();
+        std::fs::create_dir(data_path.join("blackbox")).unwrap();
+        let node_identity = identity::create(&data_path.join("identity"), "n").unwrap();
+        identity::confirm(&data_path.join("identity"), &node_identity).unwrap();
         assert_eq!(report_of("no"), None, "nobody is to be told");
         PeerList::of_one(NodeId(9), "127.0.0.1:1")
-            .write(data)
+            .write(data_path)
             .unwrap();
-        let kept = |message: &str| super::store_unless_repeated(data, report_of(message).unwrap());
-        let first = kept("no").unwrap();
+        let report_to_send =
+            |message: &str| super::store_unless_repeated(data_path, report_of(message).unwrap());
+        let first_report = report_to_send("no").unwrap();
         assert_eq!(
-            first.reason,
+            first_report.reason,
             "exit status 78: the configuration is wrong; it did not start: no"
         );
-        assert_eq!(kept("no"), Some(first.clone()), "it is not delivered yet");
-        Crashes::of(data).delivered(&first.id);
-        assert_eq!((kept("no"), kept("other").is_some()), (None, true));
-        // A file is in the way.
-        std::fs::remove_dir_all(data.join("crashes")).unwrap();
-        std::fs::write(data.join("crashes"), "").unwrap();
-        let ids = |report: Option<Report>| report.unwrap().id;
-        let again = ids(kept("no"));
-        assert!(again == ids(kept("no")));
-        assert!(again != ids(kept("other")));
-        assert!(again.node() == who.node);
-        let _held = data_dir::lock(data).unwrap();
+        assert_eq!(
+            report_to_send("no"),
+            Some(first_report.clone()),
+            "it is not delivered yet"
+        );
+        Crashes::in_data_dir(data_path).mark_delivered(&first_report.id);
+        assert_eq!(
+            (report_to_send("no"), report_to_send("other").is_some()),
+            (None, true)
+        );
+        // A file in place of the directory `crashes` prevents the report from being stored.
+        std::fs::remove_dir_all(data_path.join("crashes")).unwrap();
+        std::fs::write(data_path.join("crashes"), "").unwrap();
+        let id_of = |report: Option<Report>| report.unwrap().id;
+        let derived_id = id_of(report_to_send("no"));
+        assert!(derived_id == id_of(report_to_send("no")));
+        assert!(derived_id != id_of(report_to_send("other")));
+        assert!(derived_id.node() == node_identity.node);
+        let _lock = data_dir::lock(data_path).unwrap();
         assert_eq!(report_of("no"), None, "another one runs there");
     }
 }

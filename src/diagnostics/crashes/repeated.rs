@@ -1,5 +1,5 @@
-//! Keeps the count of repeats current in the reports of the app. A failure gets one report in each
-//! run of a version.
+//! Keeps the repeat counts in the app's crash reports up to date. While one version of the app
+//! runs, each distinct failure gets one report, and its recurrences are only counted.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -15,12 +15,12 @@ use ringfort_store::crashes::Crashes;
 /// may fail for months.
 pub(super) const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The repeats of one reported failure, and how many of them are on disk.
+/// The repeat count of one reported failure, and the count that was last saved to disk.
 #[derive(Debug)]
 pub(super) struct TrackedRepeats {
     counter: RepeatCounter,
     saved_count: u64,
-    /// The report, as long as it could not be stored.
+    /// The report, if it could not be stored yet.
     unsaved: Option<Report>,
     last_attempt: Option<Instant>,
 }
@@ -37,14 +37,16 @@ impl TrackedRepeats {
 }
 
 impl CrashReports {
-    /// Writes all counts, once the node has ended its last call of the app.
+    /// Saves all repeat counts. Call this at shutdown, after the node's last call to the app has
+    /// ended.
     pub async fn save_last_repeats(&self) {
         self.save_repeats(Duration::ZERO).await;
     }
 
-    /// Writes each report that has changed, at most once in `interval`, and marks it for delivery.
+    /// Saves each report that has changed, at most once per `interval`, and marks it for delivery
+    /// to peers.
     pub(super) async fn save_repeats(&self, interval: Duration) {
-        let mut due = Vec::new();
+        let mut due_reports = Vec::new();
         self.tracked_repeats.lock().retain(|id, tracked| {
             let is_final = tracked.counter.is_final();
             let count = tracked.counter.count();
@@ -56,7 +58,7 @@ impl CrashReports {
                         .is_none_or(|at| at.elapsed() >= interval))
             {
                 tracked.last_attempt = Some(time::mono());
-                due.push((
+                due_reports.push((
                     id.clone(),
                     tracked.unsaved.clone(),
                     count,
@@ -66,14 +68,14 @@ impl CrashReports {
             !is_final
         });
 
-        for (id, unsaved, count, last_ms) in due {
+        for (id, unsaved, count, last_ms) in due_reports {
             let (crashes, report_id) = (self.crash_files(), id.clone());
-            let doing = "counting the repeats of a crash";
-            let saving = worker::block_io(doing, move || {
+            let description = "counting the repeats of a crash";
+            let save_task = worker::block_io(description, move || {
                 save(&crashes, &report_id, unsaved, count, last_ms)
             });
 
-            match saving.await {
+            match save_task.await {
                 Ok(()) => {
                     if let Some(tracked) = self.tracked_repeats.lock().get_mut(&id) {
                         tracked.saved_count = count;
@@ -95,18 +97,18 @@ fn save(
     repeats: u64,
     last_ms: u64,
 ) -> io::Result<()> {
-    // Newer reports may have evicted this one, and then it is not stored again.
+    // Newer reports may have evicted this report. Do not store it again in that case.
     let Some(report) = crashes.read(id)?.or(unsaved) else {
         return Ok(());
     };
 
     let repeated_at = (repeats > 0).then(|| time::rfc3339(last_ms));
-    crashes.keep(&Report {
+    crashes.store(&Report {
         repeats,
         repeated_at,
         ..report
     })?;
-    crashes.to_deliver(id)
+    crashes.mark_undelivered(id)
 }
 
 #[cfg(test)]
@@ -116,9 +118,12 @@ mod tests {
     use ringfort_observe::crash::Kind;
 
     #[test]
-    fn a_report_that_the_disk_has_refused_is_saved_later_and_an_evicted_one_is_not() {
+    fn unsaved_report_is_stored_later_but_an_evicted_report_is_not() {
         let dir = tempfile::tempdir().unwrap();
-        let (crashes, id) = (Crashes::of(dir.path()), CrashId::new(1, NodeId(1), 1));
+        let (crashes, id) = (
+            Crashes::in_data_dir(dir.path()),
+            CrashId::new(1, NodeId(1), 1),
+        );
         save(&crashes, &id, None, 4, 9).unwrap();
         assert_eq!(crashes.read(&id).unwrap(), None);
 

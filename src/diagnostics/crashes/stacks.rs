@@ -1,8 +1,8 @@
-//! Backtraces of a worker that hangs or gets a fatal signal (ADR 49). The worker's signal handler
-//! copies registers and raw stack memory into the *stack buffer*, a sparse memory file. The
-//! supervisor unwinds the copies. They may hold customer data, so only the names of functions and
-//! threads leave this module. The app's engine sends its copy to the worker instead, as a
-//! [`StackCopy`].
+//! Backtraces of a worker process that hangs or gets a fatal signal (ADR 49). The worker's signal
+//! handler copies registers and raw stack memory into the *stack buffer*, a sparse in-memory file.
+//! The supervisor process unwinds these snapshots. They may hold customer data, so only the names
+//! of functions and threads leave this module. The process that runs the app sends its snapshot to
+//! the worker instead, as a [`StackCopy`].
 //!
 //! ```text
 //! one slot per snapshot:  0 header words | 64 thread name | 4096 stack memory, from `stack_start(sp)` upwards
@@ -27,8 +27,9 @@ mod handler;
 mod tests;
 mod unwind;
 
-/// The environment variable with the buffer's descriptor. It lacks the usual prefix, because the
-/// preflight check of another release inherits it and would take it for an unknown setting.
+/// The environment variable with the stack buffer's file descriptor. It does not begin with
+/// `RINGFORT_`, because the preflight check of another release inherits it and would mistake it for
+/// an unknown setting.
 pub const STACK_BUFFER: &str = "_RINGFORT_STACKS";
 
 /// The name of the async runtime's threads.
@@ -45,8 +46,8 @@ const NAME_OFFSET: u64 = 64;
 /// The length of a thread's name, which is `TASK_COMM_LEN` in the kernel.
 const NAME_BYTES: usize = 16;
 
-/// The timeout is long enough for an overloaded machine. It bounds the delay of a restart when the
-/// disk with the binary hangs.
+/// The timeout for unwinding, long enough for an overloaded machine. It bounds the delay of a
+/// restart when the disk with the binary hangs.
 const UNWIND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The supervisor's side of the stack buffer.
@@ -56,8 +57,8 @@ pub struct StackBuffer(Arc<File>);
 #[derive(Debug, Clone, Default)]
 pub struct Backtrace {
     pub thread: Option<String>,
-    /// The numbered frames of `thread`. After a hang the other threads follow, each below a
-    /// heading.
+    /// The numbered frames of `thread`. After a hang, the frames of the other threads follow, each
+    /// below a heading.
     pub lines: Vec<String>,
     /// Whether another process sent the fatal signal.
     pub is_external: bool,
@@ -71,7 +72,7 @@ pub struct StackCopy {
     memory: Vec<u8>,
 }
 
-/// A thread of a hung worker, before it was interrupted.
+/// A thread of a hung worker, with the state that it had before the snapshot signal interrupted it.
 pub struct Thread {
     id: i32,
     name: String,
@@ -90,7 +91,8 @@ struct Registers {
 struct SnapshotHeader {
     thread_id: i32,
     signal: i32,
-    /// Whether another process sent the signal. The kernel may then have chosen any thread.
+    /// Whether another process sent the signal. The kernel may then have delivered it to any
+    /// thread.
     is_external: bool,
     registers: Registers,
 }
@@ -106,11 +108,11 @@ pub fn install_handlers() -> io::Result<()> {
     let descriptor = std::env::var(STACK_BUFFER)
         .ok()
         .and_then(|number| number.parse().ok());
-    let Some(file) = descriptor.and_then(memory::inherited) else {
+    let Some(file) = descriptor.and_then(memory::inherited_memory_file) else {
         return Ok(());
     };
 
-    // The app's processes must not inherit it.
+    // The app's processes must not inherit the buffer.
     rustix::io::fcntl_setfd(&file, FdFlags::CLOEXEC)?;
     handler::install(file)
 }
@@ -148,17 +150,21 @@ impl StackBuffer {
         Ok(Self(Arc::new(file)))
     }
 
-    /// Starts a child that inherits this buffer. `start` gets the value for [`STACK_BUFFER`].
-    pub fn hand_to<T>(&self, start: impl FnOnce(String) -> io::Result<T>) -> io::Result<T> {
+    /// Lets the child process that `spawn_child` starts inherit this buffer. `spawn_child` gets the
+    /// value for [`STACK_BUFFER`].
+    pub fn share_with_child<T>(
+        &self,
+        spawn_child: impl FnOnce(String) -> io::Result<T>,
+    ) -> io::Result<T> {
         rustix::io::fcntl_setfd(&self.0, FdFlags::empty())?;
-        let started = start(self.0.as_raw_fd().to_string());
+        let spawn_result = spawn_child(self.0.as_raw_fd().to_string());
         rustix::io::fcntl_setfd(&self.0, FdFlags::CLOEXEC)?;
-        started
+        spawn_result
     }
 
     /// Returns the backtrace of a worker that `exit_signal` has ended. It is empty for a signal
     /// that the worker does not catch.
-    pub fn after_signal(&self, exit_signal: i32) -> io::Result<Backtrace> {
+    pub fn backtrace_after_signal(&self, exit_signal: i32) -> io::Result<Backtrace> {
         if !handler::FATAL_SIGNALS.contains(&exit_signal) {
             return Ok(Backtrace::default());
         }
@@ -182,8 +188,9 @@ impl StackBuffer {
         })
     }
 
-    /// Returns the backtraces of the `threads` from [`request_snapshots`], with a stuck one first.
-    pub fn during_hang(&self, threads: &[Thread]) -> io::Result<Backtrace> {
+    /// Returns the backtraces of the `threads` from [`request_snapshots`]. The thread that most
+    /// likely caused the hang comes first.
+    pub fn backtrace_during_hang(&self, threads: &[Thread]) -> io::Result<Backtrace> {
         let stacks = self.unwind_with_timeout()?;
         let functions_of = |thread: &Thread| {
             let stack = stacks
@@ -227,8 +234,8 @@ impl StackCopy {
     }
 }
 
-/// Unwinds on a thread, so that neither a hung disk nor a panic over a corrupt stack stops the
-/// caller.
+/// Runs `unwind` on a separate thread, so that neither a hung disk nor a panic caused by a corrupt
+/// stack stops the caller.
 fn run_with_timeout<T: Send + 'static>(
     unwind: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
@@ -253,9 +260,9 @@ impl Backtrace {
     }
 }
 
-/// Finishes a report, and keeps `backtrace` out of its fingerprint. A signal interrupts a loop at
-/// any instruction, and corrupt memory faults anywhere, so one cause would get many fingerprints
-/// and as many mails.
+/// Finishes a report, and keeps `backtrace` out of its fingerprint. A signal can interrupt a loop
+/// at any instruction, and corrupt memory can fault anywhere. One cause would otherwise get many
+/// fingerprints, and trigger an email for each.
 pub fn finish_report(mut report: Report, backtrace: Option<Backtrace>) -> Report {
     let Some(Backtrace {
         thread,
@@ -266,14 +273,15 @@ pub fn finish_report(mut report: Report, backtrace: Option<Backtrace>) -> Report
         return report.finish();
     };
 
-    // An external signal gets a group of its own, so that it cannot hide the stack of a real fault.
+    // Give an external signal a different reason, and thus a different fingerprint, so that its
+    // reports are not grouped with those of a real fault.
     if is_external {
         report.reason.push_str("; another process sent the signal");
     }
 
     let report = report.finish();
     let fingerprint = report.fingerprint.clone();
-    let bounded = Report {
+    let with_backtrace = Report {
         thread,
         backtrace: lines,
         ..report
@@ -281,7 +289,7 @@ pub fn finish_report(mut report: Report, backtrace: Option<Backtrace>) -> Report
     .finish();
     Report {
         fingerprint,
-        ..bounded
+        ..with_backtrace
     }
 }
 
@@ -354,7 +362,8 @@ fn unwind_all(file: &File) -> io::Result<Vec<UnwoundStack>> {
     Ok(stacks)
 }
 
-/// Lists all threads, because any of them may hold the lock that the first one waits for.
+/// Lists the stacks of all threads, because any of them may hold the lock that the stuck thread
+/// waits for. Threads with the same name and stack are listed once.
 fn describe_hang(mut threads: Vec<(&Thread, &[String])>) -> Backtrace {
     threads.sort_by_key(|(thread, functions)| hang_rank(thread, functions));
 
@@ -384,9 +393,9 @@ fn describe_hang(mut threads: Vec<(&Thread, &[String])>) -> Backtrace {
     backtrace
 }
 
-/// Sorts the likely cause of a hang first. No task has been polled for seconds, so a runtime thread
-/// that is inside our code is stuck. Among those, one that spins or waits for a disk probably
-/// blocks those that sleep.
+/// A sort key that puts the likely cause of a hang first. No task has been polled for seconds, so a
+/// runtime thread that is inside Ringfort's code is stuck. Among stuck threads, one that spins or
+/// waits for a disk probably blocks the sleeping threads.
 fn hang_rank(thread: &Thread, functions: &[String]) -> (bool, bool) {
     let is_asleep = thread.state == ProcState::Sleeping;
     let is_idle = is_asleep

@@ -27,6 +27,7 @@ const SHOWN_MAX: usize = 5000;
 pub struct CrashView {
     #[serde(flatten)]
     pub crash: Short,
+    /// The nodes that store a copy of the report.
     pub kept_on: Vec<NodeId>,
 }
 
@@ -42,7 +43,8 @@ pub struct SilentNode {
 pub struct CrashesView {
     /// The reports, newest first.
     pub crashes: Vec<CrashView>,
-    /// The nodes that did not respond in full. Reports that only they store may be missing.
+    /// The nodes that did not respond, or responded incompletely. Reports that only they store may
+    /// be missing.
     pub unheard: Vec<SilentNode>,
     /// Report files on this node that cannot be read.
     pub damaged: Vec<String>,
@@ -52,7 +54,7 @@ pub struct CrashesView {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct CrashQuery {
     pub kind: Option<Kind>,
-    /// The number or name of a node.
+    /// The id or name of a node.
     pub node: Option<String>,
     /// The earliest time of a crash, in milliseconds since 1970.
     pub since_ms: Option<u64>,
@@ -69,21 +71,22 @@ impl CrashQuery {
                 .node
                 .as_ref()
                 .is_none_or(|node| crash.name == *node || crash.node.to_string() == *node)
-            && self.since_ms.is_none_or(|since| at_ms >= since)
-            && self.until_ms.is_none_or(|until| at_ms <= until)
+            && self.since_ms.is_none_or(|since_ms| at_ms >= since_ms)
+            && self.until_ms.is_none_or(|until_ms| at_ms <= until_ms)
     }
 }
 
 impl CrashReports {
     pub(crate) async fn all(&self) -> CrashesView {
-        self.matching(&CrashQuery::default()).await
+        self.collect_matching(&CrashQuery::default()).await
     }
 
     /// Returns the latest report since `since_ms` of a failure that ended a machine's process.
     pub(crate) async fn latest_crash(&self, since_ms: u64) -> Option<Short> {
         const CLOCK_TOLERANCE_MS: u64 = 60_000;
 
-        // A report that a wrong clock has dated in the future would stay the latest until then.
+        // Ignore reports that a wrong clock dated in the future. Such a report would otherwise stay
+        // the latest until its date has passed.
         let until_ms = WallTime::now().as_millis() + CLOCK_TOLERANCE_MS;
         let query = CrashQuery {
             since_ms: Some(since_ms),
@@ -91,42 +94,42 @@ impl CrashReports {
             ..CrashQuery::default()
         };
 
-        let local = self.local_reports_since(since_ms);
+        let local_reports = self.local_reports_since(since_ms);
         // In a small cluster each machine has a copy of every report.
         let reports = if self.control.node_names().len() > CRASH_COPIES + 1 {
             self.cluster
                 .ask_all(
                     DiagnosisQuery::CrashesSince(since_ms),
                     DIAGNOSIS_TIMEOUT,
-                    local,
+                    local_reports,
                 )
                 .await
                 .0
                 .concat()
         } else {
-            local.await
+            local_reports.await
         };
 
         // Times in RFC 3339 and UTC sort as text.
         reports
             .into_iter()
-            .filter(|it| it.fatal && query.matches(it))
+            .filter(|report| report.fatal && query.matches(report))
             .max_by(|one, other| one.at.cmp(&other.at))
     }
 
-    /// Returns this node's stored reports since `since_ms`. It reads no older ones, so its cost
-    /// does not grow with their number.
+    /// Returns this node's stored reports since `since_ms`. Older reports are not read, so their
+    /// number does not affect the cost.
     pub async fn local_reports_since(&self, since_ms: u64) -> Vec<Short> {
-        let (files, doing) = (self.crash_files(), "listing crash reports");
+        let (files, description) = (self.crash_files(), "listing crash reports");
         let list = move || files.made_since(since_ms);
-        let listed = worker::block_io(doing, list).await;
+        let listed = worker::block_io(description, list).await;
         listed
             .inspect_err(|error| tracing::warn!(%error, "the verdict may lack a crash"))
             .unwrap_or_default()
     }
 
     /// Collects the reports that match `query` from all nodes.
-    pub async fn matching(&self, query: &CrashQuery) -> CrashesView {
+    pub async fn collect_matching(&self, query: &CrashQuery) -> CrashesView {
         let request = match &query.search {
             CrashSearch {
                 text: None,
@@ -134,43 +137,46 @@ impl CrashReports {
             } => DiagnosisRequest::Crashes,
             search => DiagnosisRequest::FindCrashes(search.clone()),
         };
-        let local = async {
+        let local_response = async {
             if let DiagnosisRequest::FindCrashes(search) = &request {
                 return self.search_crashes(search).await;
             }
             self.find_crashes().await
         };
 
-        let mut found = BTreeMap::<CrashId, CrashView>::new();
-        let mut silent = Vec::new();
-        for response in self.cluster.diagnose_all(&request, local).await {
+        let mut crash_views = BTreeMap::<CrashId, CrashView>::new();
+        let mut unresponsive_nodes = Vec::new();
+        for response in self.cluster.diagnose_all(&request, local_response).await {
             let node = response.node;
-            let mut mark_silent = |reason: &str| {
-                silent.push(SilentNode {
+            let mut mark_unresponsive = |reason: &str| {
+                unresponsive_nodes.push(SilentNode {
                     node,
                     reason: reason.to_owned(),
                 });
             };
-            let reports = match response.found {
+            let reports = match response.response {
                 Ok(DiagnosisResponse::Crashes(reports)) => reports,
-                Ok(DiagnosisResponse::CrashesFound { reports, cut }) => {
+                Ok(DiagnosisResponse::CrashesFound {
+                    reports,
+                    is_truncated: cut,
+                }) => {
                     if cut {
-                        mark_silent(
+                        mark_unresponsive(
                             "it has too many reports to look through in time: older ones are missing",
                         );
                     }
                     reports
                 }
                 Ok(DiagnosisResponse::Refused(_)) => {
-                    mark_silent("too many look at once there");
+                    mark_unresponsive("too many look at once there");
                     continue;
                 }
                 Ok(_) => {
-                    mark_silent("its answer is not understood");
+                    mark_unresponsive("its answer is not understood");
                     continue;
                 }
                 Err(reason) => {
-                    mark_silent(reason);
+                    mark_unresponsive(reason);
                     continue;
                 }
             };
@@ -178,15 +184,16 @@ impl CrashReports {
             let summaries = reports
                 .iter()
                 .take(SHOWN_MAX)
-                .filter_map(|short| Short::parse(&short.0));
+                .filter_map(|summary| Short::parse(&summary.0));
             for crash in summaries.filter(|crash| query.matches(crash)) {
                 let new_view = || CrashView {
                     crash: crash.clone(),
                     kept_on: Vec::new(),
                 };
-                let view = found.entry(crash.id.clone()).or_insert_with(new_view);
+                let view = crash_views.entry(crash.id.clone()).or_insert_with(new_view);
                 view.kept_on.push(node);
-                // A copy may have missed the last update of the count, so the highest count wins.
+                // One node's copy may have missed the last update of the repeat count, so use the
+                // copy with the highest count.
                 if crash.repeats > view.crash.repeats {
                     view.crash = crash;
                 }
@@ -197,12 +204,12 @@ impl CrashReports {
             .await
             .map(|listing| listing.damaged)
             .unwrap_or_default();
-        let mut found = Vec::from_iter(found.into_values());
+        let mut crash_views = Vec::from_iter(crash_views.into_values());
         let now_ms = WallTime::now().as_millis();
-        found.sort_by_cached_key(|view| view.crash.id.rank(now_ms));
+        crash_views.sort_by_cached_key(|view| view.crash.id.sort_key(now_ms));
         CrashesView {
-            crashes: found.into_iter().rev().take(SHOWN_MAX).collect(),
-            unheard: silent,
+            crashes: crash_views.into_iter().rev().take(SHOWN_MAX).collect(),
+            unheard: unresponsive_nodes,
             damaged,
         }
     }
@@ -210,15 +217,15 @@ impl CrashReports {
     /// Returns a whole report from any node that stores it. Fails with [`NodeError::NotFound`] if
     /// no node that responds has it.
     pub async fn report(&self, id: &str) -> Result<Report, NodeError> {
-        let missing = || NodeError::not_found("crash report", id);
-        let id = CrashId::parse(id).ok_or_else(missing)?;
+        let not_found = || NodeError::not_found("crash report", id);
+        let id = CrashId::parse(id).ok_or_else(not_found)?;
 
         let mut responses = vec![Ok(self.find_crash(id.as_str()).await)];
         if !matches!(
             responses.as_slice(),
             [Ok(DiagnosisResponse::Crash(Some(_)))]
         ) {
-            let all = self
+            let all_responses = self
                 .cluster
                 .diagnose_all(
                     &DiagnosisRequest::Crash {
@@ -227,13 +234,13 @@ impl CrashReports {
                     self.find_crash(id.as_str()),
                 )
                 .await;
-            responses.extend(all.into_iter().map(|response| response.found));
+            responses.extend(all_responses.into_iter().map(|response| response.response));
         }
 
         let mut reports = responses.into_iter().filter_map(|response| match response {
             Ok(DiagnosisResponse::Crash(Some(report))) => Report::parse(&report.0).ok(),
             Ok(_) | Err(_) => None,
         });
-        reports.find(|report| report.id == id).ok_or_else(missing)
+        reports.find(|report| report.id == id).ok_or_else(not_found)
     }
 }

@@ -1,12 +1,12 @@
-//! Reports a release that died together with its supervisor. The launcher knows only its exit
-//! status and its output.
+//! Reports a crash that ended both the worker process and its supervisor. The launcher, which
+//! starts the supervisor of a release, knows only the exit status and the output.
 
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::ExitStatus;
 use std::time::Duration;
 
-use crate::crashes::{classify, keep_for_delivery};
+use crate::crashes::{classify, store_for_delivery};
 use ringfort_base::flight::CrashContext;
 use ringfort_base::time;
 use ringfort_observe::crash;
@@ -17,9 +17,9 @@ use ringfort_store::identity;
 /// The reason quotes at most this many bytes of the last output line.
 const LAST_LINE_BYTES: usize = 200;
 
-/// Stores a report for the next worker to deliver, and returns its reason.
+/// Stores a report for the next worker process to deliver, and returns the report's reason.
 pub fn report(
-    data: &Path,
+    data_dir: &Path,
     release: &str,
     status: ExitStatus,
     uptime: Duration,
@@ -37,34 +37,38 @@ pub fn report(
     let last_line = log
         .iter()
         .rfind(|line| !line.is_empty())
-        .map(|line| crash::line(line.clone(), LAST_LINE_BYTES));
+        .map(|line| crash::printable_line(line.clone(), LAST_LINE_BYTES));
     let reason = match last_line {
         Some(last_line) => format!("{status_text}; its last output: {last_line}"),
         None => status_text,
     };
 
-    let Ok(Some(who)) = identity::read(&data.join("identity")) else {
+    let Ok(Some(node_identity)) = identity::read(&data_dir.join("identity")) else {
         return reason;
     };
     let context = CrashContext {
         log,
         ..CrashContext::default()
     };
-    let Some(mut report) = classify::report(who.node, kind, reason.clone(), &context) else {
+    let Some(mut report) =
+        classify::build_report(node_identity.node, kind, reason.clone(), &context)
+    else {
         return reason;
     };
-    (report.name, report.release, report.build) = (who.name, release.to_owned(), String::new());
+    (report.name, report.release, report.build) =
+        (node_identity.name, release.to_owned(), String::new());
     report.uptime_ms = time::millis(uptime);
 
-    let crashes = Crashes::of(data);
+    let crashes = Crashes::in_data_dir(data_dir);
     let report = report.finish();
-    if let Err(error) = keep_for_delivery(&crashes, &report) {
+    if let Err(error) = store_for_delivery(&crashes, &report) {
         tracing::error!(%error, reason, "a crash report could not be kept");
     }
     reason
 }
 
-/// Removes the code that creates the first user, which must appear only on standard error.
+/// Removes the setup code for creating the first user from a log line. The code is a secret, and
+/// must appear only on standard error.
 fn redact_setup_code(line: &str) -> String {
     match line.split_once(" code=") {
         Some((before, _)) => format!("{before} code=(not written)"),

@@ -1,6 +1,6 @@
-//! Describes what a repair gives up, in terms of buckets and keys. Each loss is recorded on disk
-//! before the step that causes it, so a repair that is interrupted and repeated still reports all
-//! of them.
+//! Describes the data that a repair discards, in terms of buckets and keys. Each loss is recorded
+//! on disk before the step that causes it, so a repair that is interrupted and repeated still
+//! reports all losses.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -25,18 +25,19 @@ pub enum Loss {
     /// The last write of this key is lost. The key is absent, or has an older value.
     Key {
         bucket: String,
+        /// If `bucket` is internal, the user's bucket that it belongs to.
         part_of: Option<String>,
         key: String,
     },
     /// Some keys of a bucket are lost, and their names are unknown.
     Keys {
         bucket: String,
-        /// The user's bucket that an internal one belongs to.
+        /// If `bucket` is internal, the user's bucket that it belongs to.
         part_of: Option<String>,
         partitions: BTreeSet<u8>,
-        /// The upper bound of the absent keys, or `None` if it is unknown.
+        /// An upper bound on the number of lost keys, or `None` if it is unknown.
         missing: Option<u64>,
-        /// Whether keys may have older values, and deleted ones may be back.
+        /// Whether keys may have reverted to older values, and deleted keys may have reappeared.
         may_be_outdated: bool,
     },
     /// Writes to any bucket in this period may be lost.
@@ -52,14 +53,14 @@ impl Loss {
     pub(super) fn of_key(state: &State, key: &IndexKey) -> Self {
         let bucket = bucket_name(state, key.as_bytes());
         Self::Key {
-            part_of: state.owner_of_part(&bucket).cloned(),
+            part_of: state.owner_of_internal_bucket(&bucket).cloned(),
             bucket,
             key: user_key(key.as_bytes()),
         }
     }
 
-    /// The times are widened to whole seconds, because a write gets its version a moment before its
-    /// place in the journal.
+    /// Describes a period of lost writes. The period is widened to whole seconds, because a write
+    /// gets its timestamp a moment before it is appended to the journal.
     pub(super) fn of_writes(lost: LostWrites) -> Self {
         Self::Writes {
             after: lost
@@ -71,13 +72,13 @@ impl Loss {
         }
     }
 
-    /// Returns one loss for each bucket that has gaps. Gaps of single keys are left to
-    /// [`Self::of_key`].
+    /// Returns one loss for each bucket that has gaps, which are ranges of lost keys. Gaps of
+    /// single keys are left to [`Self::of_key`].
     pub(super) fn of_gaps(state: &State, gaps: &[Gap]) -> Vec<Self> {
-        let of_bucket = |(name, bucket): (&String, &Bucket)| {
+        let loss_of_bucket = |(name, bucket): (&String, &Bucket)| {
             let ranges = gaps.iter().filter(|gap| gap.extent != Extent::OneKey);
-            let parts: Vec<_> = ranges.filter_map(|gap| gap.in_bucket(bucket.id)).collect();
-            let missing = |gap: &Gap| {
+            let bucket_gaps: Vec<_> = ranges.filter_map(|gap| gap.in_bucket(bucket.id)).collect();
+            let missing_count = |gap: &Gap| {
                 if let Extent::Missing(count) = gap.extent {
                     Some(count)
                 } else {
@@ -85,15 +86,15 @@ impl Loss {
                 }
             };
 
-            (!parts.is_empty()).then(|| Self::Keys {
+            (!bucket_gaps.is_empty()).then(|| Self::Keys {
                 bucket: name.clone(),
-                part_of: state.owner_of_part(name).cloned(),
-                partitions: parts.iter().map(|gap| gap.partition().0).collect(),
-                missing: parts.iter().map(missing).sum(),
-                may_be_outdated: parts.iter().any(|gap| gap.hides_newer),
+                part_of: state.owner_of_internal_bucket(name).cloned(),
+                partitions: bucket_gaps.iter().map(|gap| gap.partition().0).collect(),
+                missing: bucket_gaps.iter().map(missing_count).sum(),
+                may_be_outdated: bucket_gaps.iter().any(|gap| gap.hides_newer),
             })
         };
-        state.buckets.iter().filter_map(of_bucket).collect()
+        state.buckets.iter().filter_map(loss_of_bucket).collect()
     }
 }
 
@@ -167,7 +168,7 @@ pub struct RepairReport {
     pub notes: Vec<String>,
 }
 
-/// The report of a repair that is under way.
+/// The report of a repair in progress. It is saved on disk, so that it survives an interruption.
 pub(super) struct RepairLedger {
     path: PathBuf,
     report: RepairReport,
@@ -175,8 +176,8 @@ pub(super) struct RepairLedger {
 
 impl RepairLedger {
     /// Continues the report of an interrupted repair, if there is one.
-    pub fn open(data: &Path) -> io::Result<Self> {
-        let path = data.join(UNFINISHED_REPORT_FILE);
+    pub fn open(data_path: &Path) -> io::Result<Self> {
+        let path = data_path.join(UNFINISHED_REPORT_FILE);
         let report = match fs::read(&path) {
             Ok(bytes) => serde_json::from_slice(&bytes).unwrap_or_else(|error| RepairReport {
                 lost: Vec::new(),
@@ -190,22 +191,22 @@ impl RepairLedger {
         Ok(Self { path, report })
     }
 
-    pub fn is_unfinished(data: &Path) -> bool {
-        data.join(UNFINISHED_REPORT_FILE).exists()
+    pub fn is_unfinished(data_path: &Path) -> bool {
+        data_path.join(UNFINISHED_REPORT_FILE).exists()
     }
 
-    /// Adds losses durably. It skips those that an earlier call recorded, because a repeated step
-    /// finds the same ones again.
+    /// Adds losses and saves the report durably. Losses that an earlier call recorded are skipped,
+    /// because a repeated step finds the same losses again.
     pub fn record(&mut self, losses: impl IntoIterator<Item = Loss>) -> io::Result<()> {
         let earlier_count = self.report.lost.len();
         for loss in losses {
-            let mut earlier = self.report.lost.iter().take(earlier_count);
-            if !earlier.any(|other| *other == loss) {
+            let mut earlier_losses = self.report.lost.iter().take(earlier_count);
+            if !earlier_losses.any(|other| *other == loss) {
                 self.report.lost.push(loss);
             }
         }
 
-        data_dir::write_whole(&self.path, &serde_json::to_vec_pretty(&self.report)?)
+        data_dir::write_atomically(&self.path, &serde_json::to_vec_pretty(&self.report)?)
     }
 
     pub fn note(&mut self, note: String) {
@@ -220,12 +221,12 @@ impl RepairLedger {
     /// data directory under another name.
     pub fn finish<T>(mut self, show: impl FnOnce(&RepairReport) -> T) -> io::Result<T> {
         self.record([])?;
-        let final_path = data_dir::aside_name(&self.path);
+        let final_path = data_dir::unused_lost_name(&self.path);
         self.note(format!("this report is kept as {}", final_path.display()));
 
-        let shown = show(&self.report);
+        let show_result = show(&self.report);
         data_dir::set_aside(&self.path)?;
-        Ok(shown)
+        Ok(show_result)
     }
 }
 
@@ -241,12 +242,12 @@ mod tests {
     ], "notes": ["a note"]}"#;
 
     #[test]
-    fn the_golden_report_is_continued_and_stays_unfinished_until_it_is_shown() {
-        let data = tempfile::tempdir().unwrap();
-        std::fs::write(data.path().join(UNFINISHED_REPORT_FILE), GOLDEN).unwrap();
+    fn interrupted_report_is_resumed_and_stays_unfinished_until_it_is_shown() {
+        let data_dir = tempfile::tempdir().unwrap();
+        std::fs::write(data_dir.path().join(UNFINISHED_REPORT_FILE), GOLDEN).unwrap();
         let golden: serde_json::Value = serde_json::from_str(GOLDEN).unwrap();
 
-        let mut ledger = RepairLedger::open(data.path()).unwrap();
+        let mut ledger = RepairLedger::open(data_dir.path()).unwrap();
         ledger
             .record([Loss::Control {
                 text: "entries 4 to 4".to_owned(),
@@ -255,11 +256,11 @@ mod tests {
         let shown = ledger.finish(|report| {
             (
                 serde_json::json!(report.lost),
-                RepairLedger::is_unfinished(data.path()),
+                RepairLedger::is_unfinished(data_dir.path()),
             )
         });
 
         assert_eq!(shown.unwrap(), (golden["lost"].clone(), true));
-        assert!(!RepairLedger::is_unfinished(data.path()));
+        assert!(!RepairLedger::is_unfinished(data_dir.path()));
     }
 }

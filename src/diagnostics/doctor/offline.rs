@@ -1,5 +1,5 @@
-//! Checks the directory of a stopped node without changing it. [`super::repair`] gives up what is
-//! lost.
+//! Checks the data directory of a stopped node without changing it. [`super::repair`] repairs it,
+//! and discards what is unreadable.
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -13,14 +13,14 @@ use ringfort_store::data_dir::{DataDir, DataDirError};
 use ringfort_store::disk::FsDisk;
 use ringfort_store::gaps::Gaps;
 use ringfort_store::index::IndexError;
-use ringfort_store::index::directory::{self, DamagedTable, Examined};
+use ringfort_store::index::directory::{self, DamagedTable, ExamineOutcome};
 use ringfort_store::journal::{JournalError, Report, recovery};
 use ringfort_store::marks::MarksFile;
 use ringfort_store::partition::open::checkpoint_of;
-use ringfort_store::repair::{self, IndexFit};
+use ringfort_store::repair::{self, PositionComparison};
 use ringfort_store::{identity, memory, space};
 
-/// An operator types this phrase to give up the lost data.
+/// An operator types this phrase to confirm that unreadable data may be discarded.
 pub const CONFIRMATION: &str = "accept loss";
 
 const JOURNAL_ADVICE: &str = "A member of a cluster repairs this when it starts. Otherwise restore a backup, or run \
@@ -36,7 +36,7 @@ pub enum OfflineError {
     Failed(String),
 }
 
-pub fn failed(error: impl std::fmt::Display) -> OfflineError {
+pub fn to_offline_error(error: impl std::fmt::Display) -> OfflineError {
     OfflineError::Failed(error.to_string())
 }
 
@@ -45,7 +45,7 @@ pub fn failed(error: impl std::fmt::Display) -> OfflineError {
 pub enum CheckStep<'a> {
     /// The check of this part begins.
     Begins(&'static str),
-    /// A group of the journal or a stored object was read.
+    /// A group (a batch of journal records) or a stored object was read.
     Read,
     Done(&'a Check),
 }
@@ -54,21 +54,21 @@ pub enum CheckStep<'a> {
 pub(crate) type ProgressCallback<'a> = dyn FnMut(CheckStep<'_>) -> ControlFlow<()> + 'a;
 
 /// Checks a data directory without changing it.
-pub fn examine(data: &Path) -> Result<Examination, OfflineError> {
-    let dir = hold(data)?;
-    Ok(examine_held(dir.path(), &mut |_step| {
+pub fn examine(data_dir: &Path) -> Result<Examination, OfflineError> {
+    let dir = lock_data_dir(data_dir)?;
+    Ok(examine_locked(dir.path(), &mut |_step| {
         ControlFlow::Continue(())
     }))
 }
 
 /// Works like [`examine`], for a caller that holds the directory's lock.
-pub fn examine_held(data: &Path, on_progress: &mut ProgressCallback<'_>) -> Examination {
+pub fn examine_locked(data_dir: &Path, on_progress: &mut ProgressCallback<'_>) -> Examination {
     let mut examiner = Examiner {
         on_progress,
         checks: Vec::new(),
         stopped: false,
     };
-    let damaged = examiner.run(data);
+    let damaged = examiner.run(data_dir);
 
     if examiner.stopped {
         let unfinished = "not everything was read: the examination was ended before; what is named was found until then";
@@ -87,8 +87,8 @@ struct Examiner<'w, 'a> {
 }
 
 impl Examiner<'_, '_> {
-    fn run(&mut self, data: &Path) -> Vec<DamagedKey> {
-        let identity = match identity::read(&data.join("identity")) {
+    fn run(&mut self, data_dir: &Path) -> Vec<DamagedKey> {
+        let identity = match identity::read(&data_dir.join("identity")) {
             Ok(Some(identity)) => {
                 self.add_check(Check::ok(
                     "identity",
@@ -102,58 +102,62 @@ impl Examiner<'_, '_> {
                 return Vec::new();
             }
         };
-        if !identity.as_ref().is_some_and(|identity| identity.born) {
+        if !identity
+            .as_ref()
+            .is_some_and(|identity| identity.is_initialized)
+        {
             self.add_check(Check::warn(
                 "identity",
                 "no node was fully born here; `ringfort run` does it",
             ));
             return Vec::new();
         }
-        if let Err(error) = identity::peer::check(&data.join("identity")) {
+        if let Err(error) = identity::peer::check(&data_dir.join("identity")) {
             self.add_check(Check::fail(
                 "identity",
                 format!("{error}. {IDENTITY_ADVICE}"),
             ));
         }
 
-        self.add_check(check_space(data));
+        self.add_check(check_space(data_dir));
 
         self.begin_part("control");
-        let control = recover::examine(&data.join("control"));
+        let control = recover::examine(&data_dir.join("control"));
         self.add_check(check_journal(
             "control",
             control.as_ref().map(|(_, report)| report),
         ));
         let state = control.map_or_else(|_damaged| State::default(), |(state, _)| state);
 
-        let last_group = self.examine_journal(&data.join("journal"));
+        let last_group = self.examine_journal(&data_dir.join("journal"));
         if self.stopped {
             return Vec::new();
         }
 
-        self.add_check(match MarksFile::open(&data.join("journal")) {
+        self.add_check(match MarksFile::open(&data_dir.join("journal")) {
             Ok(_) => Check::ok("marks", "whole".to_owned()),
             Err(error) => Check::fail("marks", error.to_string()),
         });
-        match memory::read(&data.join("journal")).map(|known| known?.loss) {
+        match memory::read(&data_dir.join("journal")).map(|metadata| metadata?.loss) {
             Ok(None) => {}
             Ok(Some(loss)) => self.add_check(Check::warn(
                 "recovery",
-                format!("unfinished; it began because {}", loss.why),
+                format!("unfinished; it began because {}", loss.description),
             )),
             Err(error) => self.add_check(Check::fail("recovery", error.to_string())),
         }
-        if RepairLedger::is_unfinished(data) {
+        if RepairLedger::is_unfinished(data_dir) {
             self.add_check(Check::warn(
                 "repair",
                 "a repair was interrupted; `ringfort doctor --accept-loss` completes it",
             ));
         }
 
-        self.examine_objects(data, &state, last_group)
+        self.examine_objects(data_dir, &state, last_group)
     }
 
-    /// Checks the journal, and returns the number of its last group if it is intact.
+    /// Checks the journal. If the journal is intact, returns the number of its last group (batch of
+    /// records).
     fn examine_journal(&mut self, dir: &Path) -> Option<u64> {
         self.begin_part("journal");
         let examined = recovery::examine(&FsDisk::new(dir.to_owned()), &mut |_, _| {
@@ -169,44 +173,48 @@ impl Examiner<'_, '_> {
                 examined.as_ref().map(|(_, report)| report),
             ));
         }
-        examined.ok().map(|(_, report)| report.last)
+        examined.ok().map(|(_, report)| report.last_group)
     }
 
     fn examine_objects(
         &mut self,
-        data: &Path,
+        data_dir: &Path,
         state: &State,
         last_group: Option<u64>,
     ) -> Vec<DamagedKey> {
         self.begin_part("index");
-        let (journal, index) = (data.join("journal"), data.join("index"));
+        let (journal_dir, index_dir) = (data_dir.join("journal"), data_dir.join("index"));
         let mut tally = DamageTally::default();
-        let examined = directory::examine(&index, checkpoint_of(&journal), &mut |key, object| {
-            tally.check_object(state, key, object);
-            self.notify_read().map_err(|error| IndexError::Io {
-                detail: error.to_string(),
-            })
-        });
+        let examined = directory::examine(
+            &index_dir,
+            checkpoint_of(&journal_dir),
+            &mut |key, object| {
+                tally.check_object(state, key, object);
+                self.notify_read().map_err(|error| IndexError::Io {
+                    detail: error.to_string(),
+                })
+            },
+        );
 
-        match Gaps::open(&index) {
+        match Gaps::open(&index_dir) {
             Ok(gaps) => tally.add_gaps(state, &gaps.all()),
             Err(error) => tally
                 .unreadable
                 .push(format!("the record of lost keys ({error})")),
         }
 
-        let has_read_objects = !matches!(examined, Ok(Examined::DamagedTables(_)));
+        let has_read_objects = !matches!(examined, Ok(ExamineOutcome::DamagedTables(_)));
         match examined {
-            Ok(Examined::DamagedTables(tables)) => self.add_check(check_tables(&tables)),
-            Ok(intact @ Examined::Intact { .. }) => {
+            Ok(ExamineOutcome::DamagedTables(tables)) => self.add_check(check_tables(&tables)),
+            Ok(intact @ ExamineOutcome::Intact { .. }) => {
                 match last_group.map(|last_group| {
-                    repair::compare_positions(&journal, &index, &intact, last_group)
+                    repair::compare_positions(&journal_dir, &index_dir, &intact, last_group)
                 }) {
-                    None | Some(Ok(IndexFit::Current)) => {}
-                    Some(Ok(IndexFit::JournalIsOlder(error))) => {
+                    None | Some(Ok(PositionComparison::Current)) => {}
+                    Some(Ok(PositionComparison::JournalIsOlder(error))) => {
                         self.add_check(Check::fail("journal", error.to_string()))
                     }
-                    Some(Ok(IndexFit::IndexIsOlder)) => tally
+                    Some(Ok(PositionComparison::IndexIsOlder)) => tally
                         .unreadable
                         .push("all that this older index lacks".to_owned()),
                     Some(Err(error)) => self.add_check(Check::fail("journal", error.to_string())),
@@ -216,9 +224,9 @@ impl Examiner<'_, '_> {
             Err(error) => tally.unreadable.push(format!("the index ({error})")),
         }
 
-        let (objects, damaged) = tally.into_check();
-        if has_read_objects || objects.verdict != CheckVerdict::Ok {
-            self.add_check(objects);
+        let (objects_check, damaged) = tally.into_check();
+        if has_read_objects || objects_check.verdict != CheckVerdict::Ok {
+            self.add_check(objects_check);
         }
         damaged
     }
@@ -244,30 +252,32 @@ impl Examiner<'_, '_> {
 }
 
 /// Takes the directory's lock. Fails on a directory without a node, rather than initialising it.
-pub fn hold(data: &Path) -> Result<DataDir, OfflineError> {
-    if !data.join("identity").exists() {
+pub fn lock_data_dir(data_dir: &Path) -> Result<DataDir, OfflineError> {
+    if !data_dir.join("identity").exists() {
         return Err(OfflineError::Failed(format!(
             "there is no node in {}",
-            data.display()
+            data_dir.display()
         )));
     }
 
-    DataDir::open(data).map_err(|error| match error {
+    DataDir::open(data_dir).map_err(|error| match error {
         DataDirError::InUse { .. } => OfflineError::InUse,
-        other @ (DataDirError::NotOurs { .. } | DataDirError::Io { .. }) => failed(other),
+        other @ (DataDirError::NotOurs { .. } | DataDirError::Io { .. }) => to_offline_error(other),
     })
 }
 
-fn check_space(data: &Path) -> Check {
-    match space::measure(data) {
+fn check_space(data_dir: &Path) -> Check {
+    match space::measure(data_dir) {
         Ok(space) if space.free < DISK_RESERVE_BYTES => Check::fail(
             "disk",
             format!("only {} MiB are free: writes are refused", space.free >> 20),
         ),
-        Ok(space) => match space.short_of_files() {
-            Some(left) => Check::fail(
+        Ok(space) => match space.free_inodes_if_short() {
+            Some(free_inodes) => Check::fail(
                 "disk",
-                format!("no room for more files (inodes), {left} are left: writes are refused"),
+                format!(
+                    "no room for more files (inodes), {free_inodes} are left: writes are refused"
+                ),
             ),
             None => Check::ok("disk", format!("{} MiB free", space.free >> 20)),
         },
@@ -294,7 +304,7 @@ fn check_tables(tables: &[DamagedTable]) -> Check {
         .iter()
         .map(|table| table.path.display().to_string())
         .collect();
-    let found = format!(
+    let summary = format!(
         "damaged or missing, so no object was read: {}",
         names.join(", ")
     );
@@ -303,22 +313,22 @@ fn check_tables(tables: &[DamagedTable]) -> Check {
         Check::fail(
             "tables",
             format!(
-                "{found}. Start the node: it salvages the rest, and the alarm `scrub_failed` names what is lost"
+                "{summary}. Start the node: it salvages the rest, and the alarm `scrub_failed` names what is lost"
             ),
         )
     } else {
         Check::warn(
             "tables",
-            format!("{found}. All their entries are intact, and the node repairs them by itself"),
+            format!("{summary}. All their entries are intact, and the node repairs them by itself"),
         )
     }
 }
 
 /// Returns an unused path beside `dir`, to which it can be moved.
-pub(crate) fn free_name(dir: &Path) -> std::path::PathBuf {
-    let name = |n: u32| dir.with_extension(format!("lost-{n}"));
+pub(crate) fn unused_sibling_path(dir: &Path) -> std::path::PathBuf {
+    let numbered_path = |n: u32| dir.with_extension(format!("lost-{n}"));
     (1..)
-        .map(name)
+        .map(numbered_path)
         .find(|path| !path.exists())
-        .unwrap_or_else(|| name(0))
+        .unwrap_or_else(|| numbered_path(0))
 }

@@ -1,13 +1,15 @@
-//! `ringfort doctor --accept-loss`: repairs the directory of a stopped node, and gives up what is
-//! not readable. A member of a cluster then gets that back from its peers, as far as they have it.
-//! Every step can be interrupted and repeated.
+//! `ringfort doctor --accept-loss`: repairs the data directory of a stopped node, and discards what
+//! is unreadable. A cluster member then refills the lost data from its peers, as far as they have
+//! it. Every step can be interrupted and repeated.
 
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
 use crate::doctor::losses::{Loss, RepairLedger, RepairReport};
-use crate::doctor::offline::{IDENTITY_ADVICE, OfflineError, failed, free_name, hold};
+use crate::doctor::offline::{
+    IDENTITY_ADVICE, OfflineError, lock_data_dir, to_offline_error, unused_sibling_path,
+};
 use crate::doctor::{Check, CheckVerdict, Examination};
 use ringfort_base::id::NodeId;
 use ringfort_base::rng;
@@ -26,7 +28,7 @@ use ringfort_store::identity::{self, Identity};
 use ringfort_store::journal::JournalError;
 use ringfort_store::journal::recovery::JournalIdentity;
 use ringfort_store::marks::{MarksError, MarksFile};
-use ringfort_store::memory::{self, MemoryFile};
+use ringfort_store::memory::{self, DurabilityFile};
 use ringfort_store::partition::open::Owner;
 use ringfort_store::repair::journal::{self, JournalRepair};
 use ringfort_store::repair::{self, LostKeys};
@@ -34,35 +36,37 @@ use ringfort_store::repair::{self, LostKeys};
 /// Repairs a data directory, and passes the report to `show`. Damaged files are kept under other
 /// names.
 pub async fn accept_loss<T>(
-    data: &Path,
+    data_dir: &Path,
     examination: &Examination,
     show: impl FnOnce(&RepairReport) -> T,
 ) -> Result<T, OfflineError> {
-    let dir = hold(data)?;
-    let identity = identity::read(&dir.sub("identity")).map_err(failed)?;
-    let identity = identity.ok_or_else(|| failed("there is no node here"))?;
-    let mut ledger = RepairLedger::open(dir.path()).map_err(failed)?;
+    let dir = lock_data_dir(data_dir)?;
+    let identity = identity::read(&dir.subdir("identity")).map_err(to_offline_error)?;
+    let identity = identity.ok_or_else(|| to_offline_error("there is no node here"))?;
+    let mut ledger = RepairLedger::open(dir.path()).map_err(to_offline_error)?;
 
-    // A node without a peer listener runs without these files, so the repair goes on.
-    if let Err(error) = identity::peer::check(&dir.sub("identity")) {
+    // A node that does not listen for peers runs without the peer certificate files, so continue
+    // the repair.
+    if let Err(error) = identity::peer::check(&dir.subdir("identity")) {
         ledger.note(format!("this is not repaired: {error}. {IDENTITY_ADVICE}"));
     }
 
-    journal::finish_replacement(&dir.sub("journal")).map_err(failed)?;
+    journal::finish_replacement(&dir.subdir("journal")).map_err(to_offline_error)?;
     repair_marks(&dir, &mut ledger)?;
     repair_control(&dir, &identity, &mut ledger)?;
-    let (state, _) = recover::examine(&dir.sub("control")).map_err(failed)?;
+    let (state, _) = recover::examine(&dir.subdir("control")).map_err(to_offline_error)?;
 
-    // Request the refill or raise the fences before any data is dropped. Otherwise an interruption
-    // would leave gaps, or lost rows under the old fences. A stopped member has no control
-    // majority, so its refill raises the fences if necessary.
-    let is_member = !state.layout.shares_with(identity.node).is_empty();
+    // Before any data is dropped, request the refill from peers, or invalidate the fencing tokens
+    // of registers. Otherwise an interruption would leave lost keys unrefilled, or lost register
+    // rows with tokens that are still valid. A stopped member cannot reach a control majority, so
+    // its refill invalidates the tokens later if necessary.
+    let is_member = !state.layout.co_owners_of(identity.node).is_empty();
     let has_lost_data = examination.checks.iter().any(is_loss_of_data);
     let needs_refill = is_member && request_refill(&dir, has_lost_data)?;
     if !is_member && has_lost_data {
-        raise_fences(&dir, identity.node)
+        invalidate_fencing_tokens(&dir, identity.node)
             .await
-            .map_err(|reason| failed(format!("ending the fences: {reason}")))?;
+            .map_err(|reason| to_offline_error(format!("ending the fences: {reason}")))?;
     }
 
     let owner = Owner {
@@ -70,17 +74,18 @@ pub async fn accept_loss<T>(
         node: identity.node,
         is_first_start: false,
     };
-    let (journal, index) = (dir.sub("journal"), dir.sub("index"));
-    let repair =
-        move || Ok(repair_store(&journal, &index, owner, &state, &mut ledger).map(|()| ledger));
+    let (journal_dir, index_dir) = (dir.subdir("journal"), dir.subdir("index"));
+    let repair = move || {
+        Ok(repair_store(&journal_dir, &index_dir, owner, &state, &mut ledger).map(|()| ledger))
+    };
     let mut ledger = worker::block("repairing the store", repair)
         .await
-        .map_err(failed)??;
+        .map_err(to_offline_error)??;
 
     if needs_refill {
-        MemoryFile::open(&dir.sub("journal"))
-            .and_then(|(memory, _)| memory.accept_loss())
-            .map_err(failed)?;
+        DurabilityFile::open(&dir.subdir("journal"))
+            .and_then(|(metadata_file, _)| metadata_file.accept_loss())
+            .map_err(to_offline_error)?;
         ledger.note(
             "before it serves again, this node recovers what the other machines have".to_owned(),
         );
@@ -91,7 +96,7 @@ pub async fn accept_loss<T>(
             "the audit has no entry about this repair: {reason}"
         ));
     }
-    ledger.finish(show).map_err(failed)
+    ledger.finish(show).map_err(to_offline_error)
 }
 
 fn is_loss_of_data(check: &Check) -> bool {
@@ -99,13 +104,17 @@ fn is_loss_of_data(check: &Check) -> bool {
         && !matches!(check.name.as_str(), "disk" | "control" | "identity")
 }
 
+/// Sets aside `journal/marks`, the file with this node's ring state, if it is damaged.
 fn repair_marks(dir: &DataDir, ledger: &mut RepairLedger) -> Result<(), OfflineError> {
-    let journal = dir.sub("journal");
-    if matches!(MarksFile::open(&journal), Err(MarksError::Damaged { .. })) {
-        let aside = MarksFile::set_aside(&journal).map_err(failed)?;
+    let journal_dir = dir.subdir("journal");
+    if matches!(
+        MarksFile::open(&journal_dir),
+        Err(MarksError::Damaged { .. })
+    ) {
+        let backup_path = MarksFile::set_aside(&journal_dir).map_err(to_offline_error)?;
         ledger.note(format!(
             "the damaged marks of this node's part in the ring are kept as {}",
-            aside.display()
+            backup_path.display()
         ));
     }
     Ok(())
@@ -116,94 +125,101 @@ fn repair_control(
     identity: &Identity,
     ledger: &mut RepairLedger,
 ) -> Result<(), OfflineError> {
-    let control = dir.sub("control");
-    if recover::examine(&control).is_ok() {
+    let control_dir = dir.subdir("control");
+    if recover::examine(&control_dir).is_ok() {
         return Ok(());
     }
 
-    let tag = rng::nonzero_u64().map_err(failed)?;
+    let tag = rng::nonzero_u64().map_err(to_offline_error)?;
     let journal_identity = JournalIdentity {
         cluster: identity.cluster,
         node: identity.node,
         generation: 0,
         tag,
     };
-    let aside = free_name(&control);
+    let backup_path = unused_sibling_path(&control_dir);
 
     let find_evidence = || {
-        let buckets = repair::stored_buckets(&dir.sub("journal"), &dir.sub("index"))
+        let buckets = repair::stored_buckets(&dir.subdir("journal"), &dir.subdir("index"))
             .map_err(io::Error::other)?;
         Ok(Evidence {
             buckets,
-            format: identity::level(&dir.sub("identity")).format(),
+            format: identity::level(&dir.subdir("identity")).format(),
         })
     };
-    let lost = recover::accept_loss(
-        &control,
-        &aside,
+    let loss_descriptions = recover::accept_loss(
+        &control_dir,
+        &backup_path,
         identity.node,
         journal_identity,
         &find_evidence,
     )
-    .map_err(failed)?;
+    .map_err(to_offline_error)?;
 
     ledger.note(format!(
         "the damaged control journal is kept as {}",
-        aside.display()
+        backup_path.display()
     ));
     ledger
-        .record(lost.into_iter().map(|text| Loss::Control { text }))
-        .map_err(failed)
+        .record(
+            loss_descriptions
+                .into_iter()
+                .map(|text| Loss::Control { text }),
+        )
+        .map_err(to_offline_error)
 }
 
 /// Repairs the journal and the index, and records each loss first. This blocks on disk I/O.
 fn repair_store(
-    journal: &Path,
-    index: &Path,
+    journal_dir: &Path,
+    index_dir: &Path,
     owner: Owner,
     state: &State,
     ledger: &mut RepairLedger,
 ) -> Result<(), OfflineError> {
-    repair::replace_missing_index(journal, index).map_err(failed)?;
+    repair::replace_missing_index(journal_dir, index_dir).map_err(to_offline_error)?;
 
-    if let Some(repair) = JournalRepair::plan(journal, index).map_err(failed)? {
-        let keys = repair.lost_keys.iter().map(|key| Loss::of_key(state, key));
+    if let Some(repair) = JournalRepair::plan(journal_dir, index_dir).map_err(to_offline_error)? {
+        let key_losses = repair.lost_keys.iter().map(|key| Loss::of_key(state, key));
         ledger
-            .record(keys.chain(repair.lost_writes.iter().copied().map(Loss::of_writes)))
-            .map_err(failed)?;
+            .record(key_losses.chain(repair.lost_writes.iter().copied().map(Loss::of_writes)))
+            .map_err(to_offline_error)?;
 
-        let aside = repair.install(journal, index, owner).map_err(failed)?;
+        let backup_path = repair
+            .install(journal_dir, index_dir, owner)
+            .map_err(to_offline_error)?;
         ledger.note(format!(
             "the damaged journal is kept as {}",
-            aside.display()
+            backup_path.display()
         ));
     }
 
-    let lost = LostKeys::find(journal, index, owner).map_err(failed)?;
-    let keys = lost.damaged.iter().map(|key| Loss::of_key(state, key));
+    let lost_keys = LostKeys::find(journal_dir, index_dir, owner).map_err(to_offline_error)?;
+    let key_losses = lost_keys.damaged.iter().map(|key| Loss::of_key(state, key));
     ledger
-        .record(keys.chain(Loss::of_gaps(state, &lost.gaps)))
-        .map_err(failed)?;
-    lost.accept(index).map_err(failed)
+        .record(key_losses.chain(Loss::of_gaps(state, &lost_keys.gaps)))
+        .map_err(to_offline_error)?;
+    lost_keys.accept(index_dir).map_err(to_offline_error)
 }
 
-/// Records a loss of data, so that a member counts in no quorum until it is refilled. Returns
-/// whether it needs a refill.
+/// Records a loss of data, so that this member counts in no quorum until its peers have refilled
+/// it. Returns whether the member needs a refill.
 fn request_refill(dir: &DataDir, has_lost_data: bool) -> Result<bool, OfflineError> {
-    let (memory, _) = MemoryFile::open(&dir.sub("journal")).map_err(failed)?;
+    let (metadata_file, _) =
+        DurabilityFile::open(&dir.subdir("journal")).map_err(to_offline_error)?;
     if has_lost_data {
         let loss = memory::Loss {
-            why: "`ringfort doctor` has dropped damaged data".to_owned(),
-            begun: false,
+            description: "`ringfort doctor` has dropped damaged data".to_owned(),
+            is_refill_begun: false,
         };
-        memory
-            .change(|known| known.loss = Some(loss))
-            .map_err(failed)?;
+        metadata_file
+            .change(|metadata| metadata.loss = Some(loss))
+            .map_err(to_offline_error)?;
     }
-    Ok(memory.read(|known| known.loss.is_some()))
+    Ok(metadata_file.read(|metadata| metadata.loss.is_some()))
 }
 
-/// Why the control group of the stopped node takes no command.
+/// Why a command could not be committed to the control group of the stopped node.
 #[derive(Debug, thiserror::Error)]
 enum GroupError {
     #[error(transparent)]
@@ -216,9 +232,9 @@ async fn open_group(dir: &DataDir, node: NodeId) -> Result<Group, GroupError> {
     let on_poison =
         Box::new(|error: &JournalError| tracing::error!(%error, "the control journal failed"));
     let opened = Group::open(
-        &dir.sub("control"),
+        &dir.subdir("control"),
         node,
-        group::StartMode::Known,
+        group::StartMode::Existing,
         Arc::new(NoPeers),
         on_poison,
     )
@@ -226,9 +242,9 @@ async fn open_group(dir: &DataDir, node: NodeId) -> Result<Group, GroupError> {
     Ok(opened?.0)
 }
 
-/// Raises the fences of all registers. A register's row may revert to an earlier fence, and a fence
-/// would then be issued twice.
-async fn raise_fences(dir: &DataDir, node: NodeId) -> Result<(), GroupError> {
+/// Invalidates the fencing tokens of all registers. A repair may revert a register's row to an
+/// earlier token, and the same token would then be issued twice.
+async fn invalidate_fencing_tokens(dir: &DataDir, node: NodeId) -> Result<(), GroupError> {
     let group = open_group(dir, node).await?;
     let state = group.state();
 
@@ -253,19 +269,20 @@ async fn raise_fences(dir: &DataDir, node: NodeId) -> Result<(), GroupError> {
     Ok(result?)
 }
 
-/// Records in the audit log why some of its entries may be missing. The control journal must be
-/// whole again.
-async fn record_in_audit(dir: &DataDir, node: NodeId, losses: usize) -> Result<(), GroupError> {
+/// Records the repair in the audit log, to explain why audit entries may be missing. The control
+/// journal must already be repaired.
+async fn record_in_audit(dir: &DataDir, node: NodeId, loss_count: usize) -> Result<(), GroupError> {
     let group = open_group(dir, node).await?;
-    let by = Caller::local().by();
+    let author = Caller::local().attribution();
     let description =
-        format!("accepts the loss of damaged data with `ringfort doctor`: {losses} findings");
+        format!("accepts the loss of damaged data with `ringfort doctor`: {loss_count} findings");
 
-    // The loss may include changes of access rights.
+    // Record this as an access event, because the lost entries may include changes of access
+    // rights.
     let entry = ringfort_proto::migrate::with_audit(
         &group.state(),
         Command::NoteAccess,
-        by,
+        author,
         description,
         AuditAction::Recover.into(),
     );

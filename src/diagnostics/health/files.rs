@@ -1,5 +1,5 @@
-//! Detects files that were removed under a running node. The node still has their content until it
-//! stops.
+//! Detects data files that were removed while the node runs. Their content stays readable through
+//! open file descriptors until the node stops.
 
 use std::sync::Arc;
 
@@ -10,19 +10,19 @@ use ringfort_store::journal::superblock;
 impl DiskMonitor {
     pub(super) async fn check_files(self: &Arc<Self>) {
         let this = self.clone();
-        let checking = worker::block("looking for its files", move || {
+        let check_task = worker::block("looking for its files", move || {
             let store = &this.store;
             let journal = this.disk.dir().join("journal");
             let mut files = this.files.lock();
-            Ok(files.taken(|| {
-                let mut needed = store.files(&journal);
-                needed
+            Ok(files.first_lost(|| {
+                let mut needed_files = store.files(&journal);
+                needed_files
                     .journal
                     .insert(this.disk.dir().join("control").join(superblock::NAME));
-                needed
+                needed_files
             }))
         });
-        let lost_file = match checking.await {
+        let lost_file = match check_task.await {
             Ok(lost_file) => lost_file,
             Err(error) => {
                 tracing::warn!(%error, "whether the files of this node are there cannot be seen");
@@ -31,20 +31,23 @@ impl DiskMonitor {
         };
 
         if lost_file.is_some() {
-            // A mount since the last check also hides the files, and is the better explanation.
+            // A file system that was mounted over the data directory also hides the files. Check
+            // for that first, because it is the better explanation.
             self.check_roots();
-            // Writes of keys that can no longer be read here then go to another owner.
+            // Mark the store as damaged, so that writes of keys that can no longer be read here go
+            // to another owner.
             self.store.damage().anticipate();
         }
 
         let mut health = self.disk.health.write();
-        if lost_file != health.taken {
+        if lost_file != health.missing_file {
             tracing::error!(taken = ?lost_file, "whether the files of this node are there changed");
-            health.taken = lost_file;
-            self.store.set_files_missing(health.keeps_nothing());
+            health.missing_file = lost_file;
+            self.store.set_files_missing(health.would_lose_writes());
             drop(health);
-            // The next start needs no journal segment for what the index has proven durable.
-            self.store.progress().settle();
+            // Request a checkpoint, so that the next start needs no journal segment for writes that
+            // are already in the index.
+            self.store.progress().request_checkpoint();
         }
     }
 }

@@ -17,7 +17,7 @@ use serde_json::json;
 
 use crate::history::{HistoryFile, Stored};
 use ringfort_base::id::NodeId;
-use ringfort_base::units::lasting;
+use ringfort_base::units::two_unit_duration;
 use ringfort_features::sinks::SinkService;
 use ringfort_observe::availability::{AvailabilityRecord, SinceLastCheck, Span, Summary};
 use ringfort_proto::alarm_code::Code;
@@ -34,17 +34,17 @@ use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::worker::{Wake, Worker};
 
 const TICK: Duration = Duration::from_secs(1);
-/// A longer gap between two checks means that the process was frozen or asleep and observed
+/// A longer gap between two checks means that the process was frozen or suspended, and observed
 /// nothing.
 const CHECK_GAP_MS_MAX: u64 = 5000;
-/// How often the record is saved. A machine that is killed loses at most this much of it.
-const SAVE_EVERY: Duration = Duration::from_secs(10);
-/// How long the overview, which is drawn every second, reuses one result.
+/// How often the record is saved. A machine that is killed loses at most this much of its record.
+const SAVE_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a view is cached for the console's overview page, which refreshes every second.
 const CACHE_TTL: Duration = Duration::from_secs(10);
-/// The most outages that a view lists.
+/// The maximum number of outages that a view lists.
 const OUTAGES_MAX: usize = 200;
 /// A machine with one of these alarms accepts no writes.
-const UNWRITABLE: [Code; 3] = [Code::DiskFull, Code::FilesGone, Code::IndexFailed];
+const UNWRITABLE_ALARMS: [Code; 3] = [Code::DiskFull, Code::FilesGone, Code::IndexFailed];
 
 /// Records when all data could be read and written through this machine.
 pub struct Availability {
@@ -61,7 +61,7 @@ pub struct Availability {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Availability")]
 pub struct AvailabilityView {
-    /// The share of the time in which all data could be read and written.
+    /// The percentage of the time in which all data could be read and written.
     pub percent: f64,
     #[schemars(transform = schema::time)]
     pub since: String,
@@ -86,7 +86,7 @@ pub struct OutageView {
     pub cause: String,
 }
 
-/// Formats the view for a mail.
+/// Formats the view as plain text for an email.
 impl fmt::Display for AvailabilityView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "Availability since {}: {} %.", self.since, self.percent)?;
@@ -95,7 +95,7 @@ impl fmt::Display for AvailabilityView {
                 f,
                 "Outage at {}, for {}: {}.",
                 outage.at,
-                lasting(outage.seconds * 1000),
+                two_unit_duration(outage.seconds * 1000),
                 outage.cause
             )?;
         }
@@ -128,7 +128,8 @@ impl Availability {
         }
     }
 
-    /// Why some data cannot be read or written through this machine now.
+    /// Why some data cannot be read or written through this machine now, or `None` if all data is
+    /// available.
     fn outage_cause(&self) -> Option<String> {
         let state = self.control.state();
         let peer_status = self.cluster.peer_status();
@@ -145,25 +146,33 @@ impl Availability {
         }
 
         let cannot_write = |node: &NodeId| {
-            if *node == self.cluster.who.node {
-                return health.disk_full || health.keeps_nothing();
+            if *node == self.cluster.identity.node {
+                return health.disk_full || health.would_lose_writes();
             }
-            let news = peer_status.get(node).and_then(|peer| peer.news.as_ref());
-            news.is_some_and(|news| news.alarms.iter().any(|code| UNWRITABLE.contains(&code)))
+            let peer_report = peer_status.get(node).and_then(|peer| peer.news.as_ref());
+            peer_report.is_some_and(|peer_report| {
+                peer_report
+                    .alarms
+                    .iter()
+                    .any(|code| UNWRITABLE_ALARMS.contains(&code))
+            })
         };
-        let (unwritable, writable): (BTreeSet<NodeId>, BTreeSet<NodeId>) =
-            self.cluster.serving().into_iter().partition(cannot_write);
+        let (unwritable, writable): (BTreeSet<NodeId>, BTreeSet<NodeId>) = self
+            .cluster
+            .serving_nodes()
+            .into_iter()
+            .partition(cannot_write);
         let margins = survives::survives(&state.layout, &writable, &state.user_numbers());
         if [margins.strict, margins.weak]
             .into_iter()
             .flatten()
-            .all(|it| it.machines.left.is_some())
+            .all(|margin| margin.machines.tolerated_failures.is_some())
         {
             return None;
         }
 
         // Some requests lack a quorum, so name the machines that cause this.
-        let names = |is_included: &dyn Fn(&NodeId) -> bool| {
+        let join_names = |is_included: &dyn Fn(&NodeId) -> bool| {
             let members = state
                 .members
                 .keys()
@@ -175,25 +184,25 @@ impl Availability {
                 .join(", ")
         };
 
-        let parts = [
+        let clauses = [
             (
-                names(&|node| !writable.contains(node) && !unwritable.contains(node)),
+                join_names(&|node| !writable.contains(node) && !unwritable.contains(node)),
                 "did not serve",
             ),
             (
-                names(&|node| unwritable.contains(node)),
+                join_names(&|node| unwritable.contains(node)),
                 "could not write to disk",
             ),
         ];
-        let parts: Vec<_> = parts
+        let clauses: Vec<_> = clauses
             .into_iter()
             .filter(|(machines, _)| !machines.is_empty())
             .map(|(machines, problem)| format!("{machines} {problem}"))
             .collect();
-        Some(if parts.is_empty() {
+        Some(if clauses.is_empty() {
             "too few copies were complete".to_owned()
         } else {
-            parts.join(", and ")
+            clauses.join(", and ")
         })
     }
 
@@ -211,7 +220,7 @@ impl Availability {
             .await;
         let summary = Summary::of(&records, self.cluster.time_ms());
 
-        let outage = |span: &Span| OutageView {
+        let to_outage_view = |span: &Span| OutageView {
             at: time::rfc3339(span.from_ms),
             seconds: (span.to_ms - span.from_ms).div_ceil(1000),
             cause: span.cause.clone().unwrap_or_default(),
@@ -227,7 +236,7 @@ impl Availability {
                 .iter()
                 .rev()
                 .take(OUTAGES_MAX)
-                .map(outage)
+                .map(to_outage_view)
                 .collect(),
             unanswered,
         }
@@ -267,6 +276,7 @@ impl Subsystem for Availability {
     }
 }
 
+/// The times of the availability worker's last check and last save.
 #[derive(Default)]
 pub struct AvailabilityChecks {
     checked_at: Option<BootTime>,
@@ -282,23 +292,23 @@ impl Worker<AvailabilityChecks> for Availability {
         let now_ms = self.cluster.time_ms();
         let cause = self.outage_cause();
 
-        let was_watching = progress
+        let was_running = progress
             .checked_at
             .replace(boot_time)
             .is_some_and(|previous| {
                 boot_time.since(previous) <= Duration::from_millis(CHECK_GAP_MS_MAX)
             });
         self.is_up.store(cause.is_none(), Ordering::Relaxed);
-        let since = if was_watching {
+        let since_last_check = if was_running {
             SinceLastCheck::Running
         } else {
             SinceLastCheck::Stopped
         };
-        let is_new =
-            !dates::is_too_early(now_ms) && self.record.lock().observe(now_ms, since, cause);
+        let is_new = !dates::is_too_early(now_ms)
+            && self.record.lock().observe(now_ms, since_last_check, cause);
 
         let saved_at = progress.saved_at.get_or_insert_with(time::mono);
-        if (is_new || saved_at.elapsed() >= SAVE_EVERY) && self.record.spawn_save() {
+        if (is_new || saved_at.elapsed() >= SAVE_INTERVAL) && self.record.spawn_save() {
             *saved_at = time::mono();
         }
         Wake::Tick(TICK)

@@ -1,6 +1,7 @@
 //! Samples the counters for the charts: every five seconds for fifteen minutes, every minute for a
-//! day and every hour for a month. Ring buffers of fixed size hold the differences. One task
-//! samples, so requests pay nothing. [`kept`] saves the longer series across restarts.
+//! day, and every hour for a month. Fixed-size ring buffers hold the differences between successive
+//! counter values. A background task does the sampling, so it adds no cost to requests. [`kept`]
+//! stores the longer series across restarts.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use tokio::sync::watch;
 
 use crate::history::HistoryFile;
 use crate::latency::quantile_us;
-use ringfort_base::busy::Busy;
+use ringfort_base::busy::CpuLoad;
 use ringfort_base::limits::SAMPLE_EVERY;
 use ringfort_base::tasks;
 use ringfort_base::time::{self, WallTime};
@@ -30,23 +31,23 @@ use ringfort_store::partition::open::DiskStore;
 
 /// The number of five-second samples. They cover fifteen minutes and take about 35 KiB.
 const SAMPLES_FINE: usize = 180;
-const SAMPLE_COARSE_EVERY: Duration = Duration::from_secs(60);
+const COARSE_SAMPLE_INTERVAL: Duration = Duration::from_secs(60);
 /// The number of one-minute samples. They cover a day and take about 280 KiB.
 const SAMPLES_COARSE: usize = 1440;
 /// The number of one-hour samples. They cover a month and take about 140 KiB.
 const SAMPLES_HOURLY: usize = 720;
-/// How often the minutes and hours are saved, about 150 KiB. After a crash the charts lack at most
-/// this much time.
-const HISTORY_SAVED_EVERY: Duration = Duration::from_secs(600);
+/// How often the one-minute and one-hour samples (about 150 KiB) are saved. After a crash, the
+/// charts lack at most this much time.
+const HISTORY_SAVE_INTERVAL: Duration = Duration::from_secs(600);
 const SAMPLES_LAST_MINUTE: usize = 12;
-/// The shortest history that allows a disk forecast. With less, one preallocated segment would look
-/// like a trend.
+/// The shortest history that allows a forecast of disk usage. With less, the preallocation of one
+/// journal segment would look like a trend.
 const FORECAST_HISTORY_MIN: Duration = Duration::from_secs(45 * 60);
-/// How far back a disk forecast looks. The last hours predict the next hours better than yesterday
-/// does.
+/// How much history a disk forecast uses. The last hours predict the next hours better than the
+/// previous day does.
 const FORECAST_WINDOW: Duration = Duration::from_secs(6 * 3600);
 /// How often the load of tasks and threads is sampled.
-const TASK_SAMPLE_EVERY: Duration = Duration::from_secs(5);
+const TASK_SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// If the disk would take longer than this to fill, its use counts as steady.
 const FORECAST_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
@@ -77,7 +78,7 @@ pub struct OperationSample {
 }
 
 /// What happened between two instants. [`kept`] stores this type and sends it to other nodes, so
-/// its fields are a format.
+/// changing its fields changes the disk and wire format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sample {
     pub at_ms: u64,
@@ -190,7 +191,7 @@ pub struct Series {
     /// Counters of the last minute, oldest first.
     recent: VecDeque<Counters>,
     /// The counters at the beginning of the next one-minute sample.
-    coarse_from: Option<Counters>,
+    minute_start: Option<Counters>,
 }
 
 impl Default for Series {
@@ -202,7 +203,7 @@ impl Default for Series {
             hourly: VecDeque::with_capacity(SAMPLES_HOURLY),
             mono_offset_ms: 0,
             recent: VecDeque::with_capacity(SAMPLES_LAST_MINUTE + 1),
-            coarse_from: None,
+            minute_start: None,
         }
     }
 }
@@ -212,16 +213,17 @@ impl Series {
     pub fn add(&mut self, mut now: Counters) {
         now.mono_ms += self.mono_offset_ms;
         if let Some(last) = self.recent.back() {
-            push(&mut self.fine, SAMPLES_FINE, Sample::between(last, &now));
+            push_bounded(&mut self.fine, SAMPLES_FINE, Sample::between(last, &now));
         }
 
-        let coarse_from = self.coarse_from.get_or_insert_with(|| now.clone());
-        if now.mono_ms.saturating_sub(coarse_from.mono_ms) >= time::millis(SAMPLE_COARSE_EVERY) {
-            let minute = Sample::between(coarse_from, &now);
-            *coarse_from = now.clone();
+        let minute_start = self.minute_start.get_or_insert_with(|| now.clone());
+        if now.mono_ms.saturating_sub(minute_start.mono_ms) >= time::millis(COARSE_SAMPLE_INTERVAL)
+        {
+            let minute = Sample::between(minute_start, &now);
+            *minute_start = now.clone();
             self.add_minute(minute);
         }
-        push(&mut self.recent, SAMPLES_LAST_MINUTE + 1, now);
+        push_bounded(&mut self.recent, SAMPLES_LAST_MINUTE + 1, now);
     }
 
     /// Adds a one-minute sample. The first sample of an hour also closes the previous hour.
@@ -229,23 +231,23 @@ impl Series {
         let begins_new_hour = self
             .coarse
             .back()
-            .is_some_and(|last| hour(last) != hour(&minute));
+            .is_some_and(|last| hour_number(last) != hour_number(&minute));
         if begins_new_hour && let Some(full_hour) = self.last_hour() {
-            push(&mut self.hourly, SAMPLES_HOURLY, full_hour);
+            push_bounded(&mut self.hourly, SAMPLES_HOURLY, full_hour);
         }
-        push(&mut self.coarse, SAMPLES_COARSE, minute);
+        push_bounded(&mut self.coarse, SAMPLES_COARSE, minute);
     }
 
     /// Merges the one-minute samples of the newest hour.
     fn last_hour(&self) -> Option<Sample> {
-        let last = hour(self.coarse.back()?);
+        let newest_hour = hour_number(self.coarse.back()?);
         // Take only the last consecutive samples. If the clock has jumped, earlier samples of the
         // same hour are in `hourly` already.
         let begin = self
             .coarse
             .iter()
-            .rposition(|sample| hour(sample) != last)
-            .map_or(0, |at| at + 1);
+            .rposition(|sample| hour_number(sample) != newest_hour)
+            .map_or(0, |index| index + 1);
         Sample::merge_consecutive(self.coarse.iter().skip(begin))
     }
 
@@ -283,23 +285,24 @@ impl Series {
     }
 }
 
-/// The wall-clock hour in which the sample ended.
-fn hour(sample: &Sample) -> u64 {
+/// The wall-clock hour in which the sample ended, counted from the Unix epoch.
+fn hour_number(sample: &Sample) -> u64 {
     sample.at_ms / 3_600_000
 }
 
-/// Appends `item`, and drops the oldest item if the ring already holds `max`.
-fn push<T>(ring: &mut VecDeque<T>, max: usize, item: T) {
-    if ring.len() >= max {
+/// Appends `item`, and drops the oldest item if the ring already holds `capacity` items.
+fn push_bounded<T>(ring: &mut VecDeque<T>, capacity: usize, item: T) {
+    if ring.len() >= capacity {
         ring.pop_front();
     }
     ring.push_back(item);
 }
 
-/// When free space will be down to the reserve at the present rate.
+/// When free disk space will shrink to the reserve at the current rate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Forecast {
-    TooEarly {
+    /// The history is too short for a forecast.
+    NotEnoughHistory {
         /// Seconds of history available.
         have_s: u64,
         /// Seconds of history needed.
@@ -308,20 +311,20 @@ pub enum Forecast {
     /// Free space does not shrink enough to matter.
     Steady {
         /// Seconds of history used.
-        over_s: u64,
+        history_s: u64,
     },
     /// Free space will be down to the reserve in `seconds`.
-    In {
+    ReachesReserve {
         seconds: u64,
         bytes_per_day: u64,
         /// Seconds of history used.
-        over_s: u64,
+        history_s: u64,
     },
     /// Free space is already at or below the reserve.
-    Reached,
+    ReserveReached,
 }
 
-/// Fits a least-squares line to free space, and extends it to the reserve.
+/// Fits a least-squares line to the free space, and extrapolates when it reaches `reserve` bytes.
 fn forecast(samples: &VecDeque<Sample>, reserve: u64) -> Forecast {
     let window_ms = time::millis(FORECAST_WINDOW);
     let last_ms = samples.back().map_or(0, |last| last.mono_ms);
@@ -341,29 +344,29 @@ fn forecast(samples: &VecDeque<Sample>, reserve: u64) -> Forecast {
 
     let free = samples.back().and_then(|last| last.disk_free);
     if free.is_some_and(|free| free <= reserve) {
-        return Forecast::Reached;
+        return Forecast::ReserveReached;
     }
     let free = match free {
         Some(free) if have_s >= need_s => free,
-        Some(_) | None => return Forecast::TooEarly { have_s, need_s },
+        Some(_) | None => return Forecast::NotEnoughHistory { have_s, need_s },
     };
 
-    let per_second = -slope(&points);
-    let seconds = (free.saturating_sub(reserve)) as f64 / per_second;
-    if per_second <= 0.0 || seconds > FORECAST_MAX.as_secs_f64() {
-        return Forecast::Steady { over_s: have_s };
+    let shrink_bytes_per_s = -slope(&points);
+    let seconds = (free.saturating_sub(reserve)) as f64 / shrink_bytes_per_s;
+    if shrink_bytes_per_s <= 0.0 || seconds > FORECAST_MAX.as_secs_f64() {
+        return Forecast::Steady { history_s: have_s };
     }
-    Forecast::In {
+    Forecast::ReachesReserve {
         seconds: saturating_u64(seconds),
-        bytes_per_day: saturating_u64(per_second * 86_400.0),
-        over_s: have_s,
+        bytes_per_day: saturating_u64(shrink_bytes_per_s * 86_400.0),
+        history_s: have_s,
     }
 }
 
 /// Returns the slope of the least-squares line through `points`.
 fn slope(points: &[(f64, f64)]) -> f64 {
     let n = points.len() as f64;
-    let mean = |of: fn(&(f64, f64)) -> f64| points.iter().map(of).sum::<f64>() / n;
+    let mean = |coordinate: fn(&(f64, f64)) -> f64| points.iter().map(coordinate).sum::<f64>() / n;
     let mean_x = mean(|point| point.0);
     let mean_y = mean(|point| point.1);
 
@@ -443,7 +446,7 @@ pub struct Sampler {
     repair: Arc<Repair>,
     series: Arc<HistoryFile<Series>>,
     sample_counter: watch::Sender<u64>,
-    busy: Mutex<Busy>,
+    busy: Mutex<CpuLoad>,
     syncs: Mutex<Syncs>,
 }
 
@@ -464,7 +467,7 @@ impl Sampler {
     }
 
     pub(crate) fn forecast(&self) -> Forecast {
-        self.series.lock().forecast(self.disk.reserve())
+        self.series.lock().forecast(self.disk.reserve_bytes())
     }
 
     pub fn history(&self, range: Range) -> History {
@@ -473,7 +476,7 @@ impl Sampler {
             samples: series.samples(range),
             range,
             last_minute: series.last_minute(),
-            forecast: series.forecast(self.disk.reserve()),
+            forecast: series.forecast(self.disk.reserve_bytes()),
         }
     }
 
@@ -486,16 +489,17 @@ impl Sampler {
         let stats = self.store.journal().stats();
         Counters {
             at_ms: WallTime::now().as_millis(),
-            mono_ms: time::millis(time::mono().saturating_duration_since(self.cluster.started)),
+            mono_ms: time::millis(time::mono().saturating_duration_since(self.cluster.started_at)),
             operations: self.telemetry.counts(),
             records: stats.records.load(Ordering::Relaxed),
             syncs: stats.groups.load(Ordering::Relaxed),
-            // The default backups count as free space. Otherwise each of them would look like
-            // growth of the data, and distort the forecast.
+            // The automatic local backups count as free space, because the node deletes them when
+            // it needs room. Otherwise each backup would look like growth of the data, and distort
+            // the forecast.
             disk_free: self
                 .disk
                 .space()
-                .map(|space| space.free + self.disk.reclaimable()),
+                .map(|space| space.free + self.disk.reclaimable_bytes()),
         }
     }
 }
@@ -511,12 +515,12 @@ impl Worker<SamplingTimes> for Sampler {
 
     async fn work(self: &Arc<Self>, times: &mut SamplingTimes) -> Wake {
         let saved_at = times.saved_at.get_or_insert_with(time::mono);
-        if saved_at.elapsed() >= HISTORY_SAVED_EVERY && self.series.spawn_save() {
+        if saved_at.elapsed() >= HISTORY_SAVE_INTERVAL && self.series.spawn_save() {
             *saved_at = time::mono();
         }
         if times
             .tasks_sampled_at
-            .is_none_or(|at| at.elapsed() >= TASK_SAMPLE_EVERY)
+            .is_none_or(|at| at.elapsed() >= TASK_SAMPLE_INTERVAL)
         {
             times.tasks_sampled_at = Some(time::mono());
             tasks::sample();

@@ -1,5 +1,5 @@
-//! Keeps this machine's history of outcomes. On request, it merges the histories of all machines
-//! and searches them for lasting changes.
+//! Records this machine's history of outcomes (the results that clients got), in steps of ten
+//! seconds. On request, merges the histories of all machines and searches them for lasting changes.
 
 mod advice;
 mod evidence;
@@ -31,7 +31,7 @@ use ringfort_runtime::outcomes::Outcomes;
 use ringfort_runtime::subsystem::Subsystems;
 use ringfort_runtime::worker::{Wake, Worker};
 
-/// The number of steps between two saves. A crash may lose these five minutes.
+/// The number of steps between two saves: five minutes, which a crash may lose.
 const SAVE_EVERY_STEPS: u64 = 30;
 
 /// The lists of the slowest requests and busiest keys begin a new period after this many steps:
@@ -53,7 +53,7 @@ pub struct Trends {
     history: Arc<HistoryFile<History>>,
     /// The summed durations of each series, in milliseconds.
     durations: Arc<HistoryFile<History>>,
-    /// Allows one comparison at a time, because each holds the histories of all machines in memory.
+    /// Allows one analysis at a time, because each holds the histories of all machines in memory.
     comparison_lock: tokio::sync::Mutex<()>,
     cache: Mutex<snapshot::SnapshotCache>,
 }
@@ -68,8 +68,8 @@ impl Stored for History {
     }
 }
 
-/// Opens a history, and advances it to the present. Otherwise its last stored minute would be shown
-/// as the current one until the first step.
+/// Opens a history file, and advances the history to the present. Otherwise the last stored minute
+/// would be shown as the current minute until the first step.
 fn open_history(runtime: &Runtime, name: &'static str) -> Arc<HistoryFile<History>> {
     let file = HistoryFile::<History>::open(runtime.disk.dir(), name);
     let mut history = file.lock();
@@ -91,7 +91,7 @@ impl Trends {
             cluster: runtime.cluster.clone(),
             control: runtime.control.clone(),
             permits: runtime.permits.clone(),
-            outcomes: runtime.outcomes.clone(),
+            outcomes: runtime.request_outcomes.clone(),
             subsystems,
             timeline,
             crash_reports,
@@ -111,8 +111,8 @@ impl Trends {
         }
     }
 
-    /// Fetches these parts of the history from all machines. Also returns the machines that did not
-    /// respond, each once.
+    /// Fetches the given parts of the history from all machines. Also returns the machines that did
+    /// not respond, without duplicates.
     async fn gather(&self, parts: std::ops::Range<u8>) -> (Vec<History>, Vec<Unanswered>) {
         let request = |number| {
             self.cluster.ask_all(
@@ -182,7 +182,7 @@ impl Trends {
                     r#"activity="{activity}",object="{object}",token="{token}",result="{result}",detail="{detail}""#
                 );
 
-                // Times are kept in milliseconds.
+                // Durations are stored in milliseconds, and reported in seconds.
                 let value = if is_duration {
                     format!("{}.{:03}", value / 1000, value % 1000)
                 } else {
@@ -217,11 +217,12 @@ impl Worker<StepCount> for Trends {
 
         let sums = Vec::from_iter(self.outcomes.take());
         // Round up, so that a step with any outcomes never has a duration of zero.
-        let in_ms = |took: Duration| time::millis(took + Duration::from_nanos(999_999));
+        let to_ms_rounded_up =
+            |duration: Duration| time::millis(duration + Duration::from_nanos(999_999));
         self.durations.lock().add(
             step,
             sums.iter()
-                .map(|(series, sum)| (series.clone(), in_ms(sum.took))),
+                .map(|(series, sum)| (series.clone(), to_ms_rounded_up(sum.took))),
         );
 
         let mut samples = Vec::from_iter(sums.into_iter().map(|(series, sum)| (series, sum.count)));
@@ -249,7 +250,7 @@ impl Worker<StepCount> for Trends {
     }
 
     async fn finish(self: &Arc<Self>, steps: &mut StepCount) {
-        // A stop ends the step early, so that its outcomes are saved too.
+        // End the current step early at shutdown, so that its outcomes are saved too.
         self.work(steps).await;
         tokio::join!(self.history.save(), self.durations.save());
     }

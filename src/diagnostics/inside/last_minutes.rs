@@ -1,6 +1,6 @@
-//! Assembles the last minutes of a node that does not answer from the copies on other nodes: its
-//! figures, the end of its log and timeline, and its crash reports. Any node can do this on
-//! request.
+//! Reconstructs the last minutes of an unresponsive node from the copies of its black box (its
+//! diagnostic files) on other nodes: its metrics ("figures"), the end of its log and timeline, and
+//! its crash reports. Any node can do this on request.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::log_search::{LineView, LogQuery, LogSearch};
 use crate::timeline::{EntryView, Filter, Timeline};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::INSIDE_FRESH;
+use ringfort_base::limits::INTERNAL_STATE_CACHE_TTL;
 use ringfort_base::{schema, time};
 use ringfort_observe::figures;
 use ringfort_observe::figures::{FIGURES, FigureSample};
@@ -32,14 +32,14 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::{Runtime, worker};
 
-/// The number of samples that are shown of a node that is gone. They cover its last fifteen
+/// The number of metric samples shown for an unresponsive node. They cover its last fifteen
 /// minutes.
 const SAMPLES_MAX: usize = 90;
 const LOG_LINES_MAX: usize = 20;
 /// The limit for timeline entries, and also for crash reports.
 const ENTRIES_MAX: usize = 10;
 
-/// The internal state of a node, now or at its end.
+/// The current internal state of a node, or its last known state if it does not respond.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(untagged)]
 #[schemars(rename = "InsideOrLast")]
@@ -55,7 +55,7 @@ pub enum InsideView {
 pub struct ThereView {
     #[serde(flatten)]
     pub inside: Inside,
-    /// The nodes that keep a copy of its black box, and those whose black boxes it keeps.
+    /// The nodes that store a copy of this node's black box, and the nodes whose copies it stores.
     pub boxes: BoxesView,
 }
 
@@ -67,27 +67,27 @@ pub struct LastView {
     pub name: String,
     /// Why the node does not respond.
     pub why: String,
-    /// The time of its newest log line that any other node holds.
+    /// The time of the node's newest log line in any copy on another node.
     pub heard: Option<String>,
     /// The nodes that keep a copy of its logs.
     pub kept_by: Vec<StoredBoxView>,
-    /// Its figures every ten seconds, oldest first.
+    /// The node's metrics, sampled every ten seconds, oldest first.
     pub figures: Vec<LookView>,
     /// The last lines of its log.
     pub log: Vec<LineView>,
-    /// The last timeline entries that are about it or that it wrote.
+    /// The last timeline entries that the node wrote or that are about the node.
     pub timeline: Vec<EntryView>,
     /// Its last crash reports, the newest first.
     pub crashes: Vec<CrashView>,
 }
 
-/// One sample of a node's figures.
+/// One sample of a node's metrics.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[schemars(transform = name_figures)]
+#[schemars(transform = add_figure_properties)]
 pub struct LookView {
     #[schemars(transform = schema::time)]
     pub at: String,
-    /// The figures by name. A missing figure was 0 or unknown.
+    /// The metrics by name. A metric that is missing was 0 or unknown.
     #[serde(flatten, serialize_with = "as_numbers")]
     pub figures: BTreeMap<String, f64>,
 }
@@ -108,7 +108,7 @@ struct CachedRecords {
 }
 
 /// Adds each figure to the schema as a numeric property.
-fn name_figures(schema: &mut Schema) {
+fn add_figure_properties(schema: &mut Schema) {
     if let Some(fields) = schema
         .get_mut("properties")
         .and_then(serde_json::Value::as_object_mut)
@@ -125,7 +125,7 @@ fn as_numbers<S: Serializer>(
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
     serializer.collect_map(figures.iter().filter_map(|(name, value)| {
-        let number: serde_json::Number = figures::text(*value).parse().ok()?;
+        let number: serde_json::Number = figures::format_value(*value).parse().ok()?;
         Some((name, number))
     }))
 }
@@ -135,7 +135,7 @@ impl LookView {
         let name_of = |figure| {
             FIGURES
                 .iter()
-                .find(|(known, _)| known == figure)
+                .find(|(candidate, _)| candidate == figure)
                 .map(|(_, name)| *name)
         };
         let figures = sample
@@ -154,7 +154,7 @@ impl LookView {
     }
 }
 
-/// Shows what other nodes kept of a node that does not answer.
+/// Shows the data that other nodes have stored about an unresponsive node.
 pub struct LastMinutes {
     cluster: Arc<Cluster>,
     control: Arc<Control>,
@@ -188,11 +188,11 @@ impl LastMinutes {
         }
     }
 
-    /// The internal state of a member, by number or name, or its last minutes if it does not
-    /// answer. Fails with [`NodeError::PeerUnavailable`] if it does not answer and no other node
-    /// has data of it.
+    /// Returns the internal state of the member with this name or id, or its last minutes if it
+    /// does not respond. Fails with [`NodeError::PeerUnavailable`] if the member does not respond
+    /// and no other node has data about it.
     pub async fn inside(&self, name_or_id: &str) -> Result<InsideView, NodeError> {
-        let node = self.control.node_named(name_or_id)?;
+        let node = self.control.find_node(name_or_id)?;
         let why = match self.introspection.report_of(node).await {
             Ok(inside) => {
                 let boxes = self.black_box.boxes_of(node).await;
@@ -213,7 +213,7 @@ impl LastMinutes {
     }
 
     /// Assembles the last minutes of `node`, which does not respond for the reason `why`. Returns
-    /// `None` if no responding node has data of it.
+    /// `None` if no responding node has data about it.
     pub(crate) async fn last_minutes_of(
         &self,
         node: NodeId,
@@ -261,7 +261,7 @@ impl LastMinutes {
             heard: boxes
                 .kept_by
                 .iter()
-                .filter_map(|kept| kept.newest.clone())
+                .filter_map(|copy| copy.newest.clone())
                 .max(),
             kept_by: boxes.kept_by,
             figures,
@@ -271,11 +271,11 @@ impl LastMinutes {
         })
     }
 
-    /// The node's last figures, merged from all copies.
+    /// The node's last metric samples, merged from all copies of its black box.
     async fn last_figures(&self, node: NodeId) -> Vec<LookView> {
         let lines_max = u32::try_from(SAMPLES_MAX).unwrap_or(u32::MAX);
         let request = DiagnosisRequest::LogTail {
-            of: Some(node),
+            of_node: Some(node),
             log: FIGURES_DIR.to_owned(),
             lines_max,
         };
@@ -289,7 +289,7 @@ impl LastMinutes {
             )
             .await
         {
-            if let Ok(DiagnosisResponse::LogTail(lines)) = response.found {
+            if let Ok(DiagnosisResponse::LogTail(lines)) = response.response {
                 samples.extend(
                     parse_samples(node, &lines)
                         .into_iter()
@@ -302,8 +302,8 @@ impl LastMinutes {
         samples.values().skip(skip).map(LookView::of).collect()
     }
 
-    /// Returns the cached result at once, as live pages need, and refreshes it in the background if
-    /// it is old.
+    /// Returns the cached records of `node` without waiting, as live pages need. Refreshes stale
+    /// records in the background.
     pub fn recent_records(self: &Arc<Self>, node: NodeId) -> Arc<PeerRecords> {
         let state = self.control.state();
         let mut cache = self.cache.lock();
@@ -313,27 +313,32 @@ impl LastMinutes {
         }
 
         let cached = cache.entry(node).or_default();
-        if !cached.is_refreshing && cached.at.is_none_or(|at| at.elapsed() >= INSIDE_FRESH) {
+        if !cached.is_refreshing
+            && cached
+                .at
+                .is_none_or(|at| at.elapsed() >= INTERNAL_STATE_CACHE_TTL)
+        {
             cached.is_refreshing = true;
             let this = self.clone();
             worker::spawn("looking around", async move {
-                let (_inside, why) = this.introspection.cached_report(node);
-                this.refresh_records(node, why).await;
+                let (_inside, failure) = this.introspection.cached_report(node);
+                this.refresh_records(node, failure).await;
             });
         }
         Arc::clone(&cached.records)
     }
 
-    /// Refreshes the cached result. `why` is set if the node does not answer.
-    pub async fn refresh_records(&self, node: NodeId, why: Option<&'static str>) {
-        let records = match why {
+    /// Refreshes the cached records of `node`. `failure` is the reason why the node does not
+    /// respond, or `None` if it does.
+    pub async fn refresh_records(&self, node: NodeId, failure: Option<&'static str>) {
+        let records = match failure {
             None => PeerRecords {
                 boxes: self.black_box.boxes_of(node).await,
                 last: None,
             },
-            Some(why) => PeerRecords {
+            Some(failure) => PeerRecords {
                 boxes: BoxesView::default(),
-                last: self.last_minutes_of(node, why).await,
+                last: self.last_minutes_of(node, failure).await,
             },
         };
 

@@ -23,7 +23,7 @@ pub struct PeerView {
     pub round_trip_ms: Option<u64>,
     /// The number of recent pings that the peer answered.
     pub pings: usize,
-    /// How many of those took as long as after a lost packet.
+    /// How many of the answered pings were slow enough to suggest a lost packet.
     pub pings_late: usize,
     /// The number of connections to the peer that broke in the last minute.
     pub breaks: usize,
@@ -36,7 +36,7 @@ pub struct PeerView {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Connect {
-    /// The peer's machine responds that nothing listens on the port.
+    /// The peer's machine refuses the connection, because nothing listens on the port.
     Refused,
     /// The peer's machine accepts the connection, but sends nothing.
     Mute,
@@ -53,32 +53,34 @@ pub enum Connect {
 impl Introspection {
     /// Describes each peer. This may read `/proc`, so call it on a blocking thread.
     pub(super) fn peer_views(&self) -> Vec<PeerView> {
-        let reach = &self.membership.reach;
-        let callers = LazyCell::new(half_open::callers);
-        let is_calling = |address: &String| {
+        let reach = &self.membership.link_monitor;
+        let connecting_ips = LazyCell::new(half_open::remote_addresses);
+        let is_connecting_to_us = |address: &String| {
             address
                 .parse::<SocketAddr>()
-                .is_ok_and(|at| callers.contains(&at.ip()))
+                .is_ok_and(|socket_address| connecting_ips.contains(&socket_address.ip()))
         };
 
-        let others = self
+        let other_members = self
             .membership
             .list()
             .into_iter()
-            .filter(|member| member.id != self.cluster.who.node);
-        let views = others.map(|member| {
+            .filter(|member| member.id != self.cluster.identity.node);
+        let views = other_members.map(|member| {
             let pings = self.cluster.pings(member.id);
-            let trouble = reach.trouble(member.id);
+            let trouble = reach.last_dial_failure(member.id);
             let connect = trouble.as_ref().map(|trouble| match trouble.kind {
                 Kind::Refused => Connect::Refused,
-                Kind::Mute => Connect::Mute,
+                Kind::HandshakeTimedOut => Connect::Mute,
                 Kind::Unreachable => Connect::Unreachable,
-                Kind::NoAnswer if member.addresses.iter().any(is_calling) => Connect::OneWay,
+                Kind::NoAnswer if member.addresses.iter().any(is_connecting_to_us) => {
+                    Connect::OneWay
+                }
                 Kind::NoAnswer => Connect::Timeout,
-                Kind::Stranger
+                Kind::WrongIdentity
                 | Kind::Untrusted
                 | Kind::NotAdmitted
-                | Kind::Here
+                | Kind::LocalLimit
                 | Kind::NoSuchName
                 | Kind::Other => Connect::Other,
             });
@@ -94,7 +96,7 @@ impl Introspection {
                 round_trip_ms: round_trip.map(time::millis),
                 pings: pings.answered,
                 pings_late: pings.late,
-                breaks: reach.breaks(member.id),
+                breaks: reach.break_count(member.id),
                 connect,
                 detail: trouble.map(|trouble| trouble.text),
             }

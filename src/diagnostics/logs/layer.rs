@@ -1,4 +1,4 @@
-//! Converts `tracing` events into log records. It never writes a field that is named like a secret.
+//! Converts `tracing` events into log records, and redacts fields whose names suggest a secret.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,7 +17,7 @@ use ringfort_observe::logline::{LogRecord, text};
 use ringfort_proto::diagnostics::search::Level;
 use ringfort_proto::diagnostics::stamp::Stamp;
 
-/// These fields are never written, whatever they contain.
+/// The values of fields with these names are redacted, whatever they contain.
 const SECRET_FIELDS: [&str; 14] = [
     "authorization",
     "body",
@@ -39,7 +39,7 @@ const SECRET_FIELDS: [&str; 14] = [
 /// program must read the code that creates the first user.
 const SETUP_CODE_FIELD: &str = "code";
 
-const NOT_WRITTEN: &str = "(not written)";
+const REDACTED: &str = "(not written)";
 
 pub struct Layer {
     logs: Logs,
@@ -77,7 +77,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> tracing_subscriber::Layer<S> for La
         } else {
             format!("{}{{{fields}}}", span.name())
         };
-        text::cut(&mut span_text, LOG_FIELD_BYTES_MAX);
+        text::truncate(&mut span_text, LOG_FIELD_BYTES_MAX);
         span.extensions_mut().insert(SpanText(span_text));
     }
 
@@ -85,8 +85,8 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> tracing_subscriber::Layer<S> for La
         let metadata = event.metadata();
         match self.logs.admit(metadata) {
             FloodVerdict::Dropped => return,
-            FloodVerdict::Taken { dropped: 0 } => {}
-            FloodVerdict::Taken { dropped } => self.logs.report_dropped(metadata.name(), dropped),
+            FloodVerdict::Allowed { dropped: 0 } => {}
+            FloodVerdict::Allowed { dropped } => self.logs.report_dropped(metadata.name(), dropped),
         }
 
         let mut visitor = FieldVisitor::default();
@@ -106,12 +106,12 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> tracing_subscriber::Layer<S> for La
         let spans: Vec<String> = spans.collect();
 
         let target = module_name::for_users(metadata.target());
-        let mut shown = format!("{}: ", text::one_line(&target));
+        let mut stderr_line = format!("{}: ", text::one_line(&target));
         for span in &spans {
-            shown.push_str(&format!("{}: ", text::one_line(span)));
+            stderr_line.push_str(&format!("{}: ", text::one_line(span)));
         }
-        shown.push_str(&text::lines(&visitor.message));
-        shown.push_str(&visitor.shown);
+        stderr_line.push_str(&text::escape_multiline(&visitor.message));
+        stderr_line.push_str(&visitor.stderr_fields);
 
         let record = LogRecord {
             stamp: Stamp(0),
@@ -123,7 +123,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> tracing_subscriber::Layer<S> for La
             fields: visitor.fields,
             spans,
         };
-        self.logs.emit(text::plain_record(record), &shown);
+        self.logs.emit(text::sanitize_record(record), &stderr_line);
     }
 }
 
@@ -141,13 +141,13 @@ fn level(level: tracing::Level) -> Level {
 struct FieldVisitor {
     message: String,
     fields: BTreeMap<String, String>,
-    /// The fields in their order, for standard error.
-    shown: String,
+    /// The fields as text for standard error, in the order in which they were recorded.
+    stderr_fields: String,
 }
 
 impl FieldVisitor {
-    /// `value` goes into the record, and `shown` to standard error.
-    fn add_field(&mut self, field: &Field, value: String, shown: &str) {
+    /// Adds a field. `value` goes into the record, and `stderr_value` to standard error.
+    fn add_field(&mut self, field: &Field, value: String, stderr_value: &str) {
         let name = field.name();
         if name == "message" {
             self.message = value;
@@ -156,17 +156,18 @@ impl FieldVisitor {
 
         let is_secret = SECRET_FIELDS.contains(&name);
         let is_setup_code = name == SETUP_CODE_FIELD;
-        let shown = if is_secret && !is_setup_code {
-            NOT_WRITTEN.to_owned()
+        let stderr_value = if is_secret && !is_setup_code {
+            REDACTED.to_owned()
         } else {
-            text::lines(shown)
+            text::escape_multiline(stderr_value)
         };
 
-        self.shown.push_str(&format!(" {name}={shown}"));
+        self.stderr_fields
+            .push_str(&format!(" {name}={stderr_value}"));
         self.fields.insert(
             name.to_owned(),
             if is_secret {
-                NOT_WRITTEN.to_owned()
+                REDACTED.to_owned()
             } else {
                 value
             },

@@ -1,5 +1,5 @@
 //! Writes log lines to standard error without blocking, because an unread pipe must not stop the
-//! node. Lines that do not fit are dropped and counted. The log still has them.
+//! node. Lines that do not fit are dropped and counted. The log file still gets them.
 
 use std::fmt::Write as _;
 use std::fs::{File, OpenOptions};
@@ -13,8 +13,8 @@ use rustix::fs::{FileType, OFlags};
 use rustix::io::Errno;
 use rustix::net::SendFlags;
 
-/// How long a line waits for the reader of standard error. A terminal that is drawing is ready
-/// again within this time.
+/// How long a write waits for the reader of standard error. This is long enough for a terminal to
+/// finish drawing.
 const WRITE_TIMEOUT_MS: i64 = 20;
 
 #[derive(Debug)]
@@ -32,8 +32,8 @@ enum Destination {
     Plain,
     /// A socket, such as the journal's.
     Socket,
-    /// A pipe or a terminal, reopened as non-blocking for this process alone. Others that share it
-    /// may want to block.
+    /// A pipe or a terminal, reopened as non-blocking for this process alone. Other processes that
+    /// share the original descriptor may rely on blocking writes.
     Reopened(File),
 }
 
@@ -42,7 +42,7 @@ impl StderrWriter {
         Self::for_descriptor(io::stderr().as_fd(), "/proc/self/fd/2")
     }
 
-    /// `path` names the same file as `fd`.
+    /// Creates a writer for `fd`. `path` must name the same file, and is used to reopen it.
     fn for_descriptor(fd: BorrowedFd<'_>, path: &str) -> Self {
         let kind = rustix::fs::fstat(fd).map(|stat| FileType::from_raw_mode(stat.st_mode));
         let flags = i32::try_from((OFlags::NONBLOCK | OFlags::NOCTTY).bits()).unwrap_or(0);
@@ -68,8 +68,8 @@ impl StderrWriter {
     }
 
     /// Writes a line that includes its newline. Waits briefly for a slow reader, and not at all for
-    /// a stalled one. Returns false if the line was dropped. The next line that is written reports
-    /// the count.
+    /// a stalled one. Returns false if the line was dropped. The next line that is written is
+    /// preceded by the number of dropped lines.
     pub(super) fn show(&mut self, line: &str) -> bool {
         let mut text = if self.is_mid_line {
             "\n".to_owned()
@@ -152,31 +152,31 @@ mod tests {
     use super::StderrWriter;
 
     #[test]
-    fn a_pipe_that_nobody_reads_takes_what_fits_and_stops_nobody_and_goes_on_when_it_is_read() {
+    fn full_pipe_drops_lines_without_blocking_and_resumes_once_it_is_read() {
         let (mut reader, writer) = std::io::pipe().unwrap();
-        let mut shown = StderrWriter::for_descriptor(
+        let mut stderr_writer = StderrWriter::for_descriptor(
             writer.as_fd(),
             &format!("/proc/self/fd/{}", writer.as_raw_fd()),
         );
         let line = format!("{}\n", "x".repeat(999));
         let mut dropped = 0_usize;
         for _ in 0..100 {
-            if !shown.show(&line) {
+            if !stderr_writer.show(&line) {
                 dropped += 1;
             }
         }
         assert!((30..=40).contains(&dropped), "64 KiB fit: {dropped}");
-        let mut some = vec![0; 32 * 1024];
-        reader.read_exact(&mut some).unwrap();
-        assert!(shown.show("later\n"));
-        assert!(shown.show("last\n"));
-        drop((shown, writer));
+        let mut drained_bytes = vec![0; 32 * 1024];
+        reader.read_exact(&mut drained_bytes).unwrap();
+        assert!(stderr_writer.show("later\n"));
+        assert!(stderr_writer.show("last\n"));
+        drop((stderr_writer, writer));
         let mut rest = String::new();
         reader.read_to_string(&mut rest).unwrap();
-        let end =
+        let expected_end =
             format!("x\n({dropped} lines were left out here: nobody read them)\nlater\nlast\n");
         assert!(
-            rest.ends_with(&end),
+            rest.ends_with(&expected_end),
             "lines of their own: {:?}",
             &rest[rest.len() - 100..]
         );

@@ -1,6 +1,6 @@
-//! Sends mail through the site's own relay: alarms, and bundles for the vendor if nothing else may
-//! leave the site. Mails wait on disk until the relay accepts them. The first machine that is up
-//! mails the alarms of the whole cluster.
+//! Sends mail through the site's own SMTP relay: alarms, and support bundles for the vendor if the
+//! site allows no other outgoing traffic. Mails are queued on disk until the relay accepts them.
+//! The first machine that is up mails the alarms of the whole cluster.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use ringfort_base::time::{self, WallTime};
 use ringfort_observe::alarm::Subject;
 use ringfort_proto::alarm_code::Code;
-use ringfort_proto::privacy::private;
+use ringfort_proto::privacy::mark_private;
 
 use crate::alarms::Alarms;
 use crate::bundle::{Bundle, Bundles};
@@ -45,7 +45,7 @@ mod queue;
 pub(crate) mod relay;
 mod vendor;
 
-/// Why a mail cannot be composed or sent at once.
+/// Why a mail could not be composed, or why sending it directly (without the queue) failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SendError {
     #[error("`mail_to` is not set")]
@@ -56,7 +56,7 @@ pub(crate) enum SendError {
     ContentType(#[from] ContentTypeErr),
     #[error(transparent)]
     Compose(#[from] MailError),
-    /// The relay has refused the login, for this reason.
+    /// Mail is paused because the login at the relay failed.
     #[error("mail is paused: {why}")]
     Paused { why: String },
     #[error(transparent)]
@@ -74,27 +74,28 @@ impl From<SendError> for NodeError {
 /// One mail carries at most this many bytes of a file. After base64 encoding this is below the 10
 /// MB that most relays accept.
 const MAIL_PART_BYTES: usize = 7 * 1000 * 1000;
-/// The smallest part, whatever limit a relay announces. The largest bundle then has fewer than
-/// 1,000 parts.
+/// The minimum size of a bundle's part, whatever limit the relay announces. The largest bundle then
+/// has fewer than 1,000 parts.
 const MAIL_PART_BYTES_MIN: usize = 128 * 1024;
-/// A machine that takes over the mailing of alarms mails those younger than this, because its
-/// predecessor may have missed them.
+/// A machine that takes over the mailing of alarms also mails the alarms that began within this
+/// period, because its predecessor may have missed them.
 const HANDOVER_WINDOW: Duration = Duration::from_secs(120);
 
 const TICK: Duration = Duration::from_secs(10);
 /// The interval between scans for new crash reports. Each scan reads all reports.
-const CRASHES_EVERY: Duration = Duration::from_secs(60);
-/// The timeout for each reply when the relay is asked for its size limit. A person is waiting.
-const SIZE_TIMEOUT: Duration = Duration::from_secs(5);
+const CRASH_SCAN_INTERVAL: Duration = Duration::from_secs(60);
+/// The timeout for each reply when the relay is asked for its size limit. It is short, because a
+/// user is waiting.
+const SIZE_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// This many bytes of a mail are reserved for headers, including those that relays add.
 const HEADER_BYTES: usize = 16 * 1024;
 
 /// What this machine has already mailed, and when the periodic mails are due.
 pub struct MailState {
-    alarms: BTreeSet<Key>,
+    mailed_alarms: BTreeSet<Key>,
     digests: Digests,
     ledger: MailLedger,
-    crashes_due: Instant,
+    next_crash_scan_at: Instant,
     week: u64,
 }
 
@@ -110,8 +111,8 @@ pub struct Mailer {
     pub(crate) alarms: Arc<Alarms>,
     pub(crate) bundles: Arc<Bundles>,
     app_alarms: Arc<dyn AppAlarms>,
-    /// The queued mails of bundles, each with the caller who sent it and the bundle's id, so that a
-    /// refusal can be recorded in the bundle's history.
+    /// Maps the file of each queued bundle mail to the caller who sent it and the bundle's id, so
+    /// that a rejection by the relay can be recorded in the bundle's history.
     bundle_mails: Mutex<BTreeMap<PathBuf, (Caller, String)>>,
 }
 
@@ -142,13 +143,13 @@ impl Mailer {
     /// Sends a test mail at once. An error contains the relay's reply.
     pub async fn test(&self) -> Result<(), NodeError> {
         self.control.state().check_not_copy()?;
-        let settings = self.configuration.now();
-        let missing =
+        let settings = self.configuration.current();
+        let no_relay_error =
             || NodeError::Unsuitable("`mail_server` is not set; nothing was sent".to_owned());
         self.outbox
             .test(
-                settings.mail.as_ref().ok_or_else(missing)?,
-                &self.cluster.who.name,
+                settings.mail.as_ref().ok_or_else(no_relay_error)?,
+                &self.cluster.identity.name,
             )
             .await
             .map(drop)
@@ -163,27 +164,29 @@ impl Mailer {
         id: &str,
         only_part: Option<usize>,
     ) -> Result<(), NodeError> {
-        let settings = self.configuration.now();
+        let settings = self.configuration.current();
         let bundle = self.bundles.get(id)?;
-        let missing =
+        let not_configured_message =
             "neither `support_url` nor `mail_server` with `support_mail` is set; nothing was sent";
         let options = settings
             .mail
             .as_ref()
             .and_then(|mail| mail.for_bundles(&settings.support));
-        let options = options.ok_or_else(|| NodeError::Unsuitable(missing.to_owned()))?;
+        let options =
+            options.ok_or_else(|| NodeError::Unsuitable(not_configured_message.to_owned()))?;
         if let Some(why) = self.outbox.pause_reason() {
             return Err(NodeError::Unsuitable(format!(
                 "mail is paused: {why}; nothing was sent"
             )));
         }
 
-        let limit = Relay::with_session(&options, SIZE_TIMEOUT, |relay| Ok(relay.size_limit()))
-            .await
-            .ok()
-            .flatten();
+        let limit =
+            Relay::with_session(&options, SIZE_QUERY_TIMEOUT, |relay| Ok(relay.size_limit()))
+                .await
+                .ok()
+                .flatten();
         let part_bytes = {
-            // A resent part must have the same size as those that arrived.
+            // A resent part must have the same size as the parts that were sent before.
             let mut last_size = bundle.part_bytes.lock();
             let bytes = only_part
                 .and(*last_size)
@@ -191,21 +194,21 @@ impl Mailer {
             *last_size.insert(bytes)
         };
 
-        let count = bundle.bytes.len().div_ceil(part_bytes);
-        if only_part.is_some_and(|number| !(1..=count).contains(&number)) {
+        let part_count = bundle.bytes.len().div_ceil(part_bytes);
+        if only_part.is_some_and(|number| !(1..=part_count).contains(&number)) {
             return Err(NodeError::Unsuitable(format!(
-                "its parts have the numbers 1 to {count}; nothing was sent"
+                "its parts have the numbers 1 to {part_count}; nothing was sent"
             )));
         }
 
         let numbers = match only_part {
             Some(number) => number..=number,
-            None => 1..=count,
+            None => 1..=part_count,
         };
         for number in numbers {
             let sender_options = options.clone();
             let bundle = Arc::clone(&bundle);
-            let writing = move || {
+            let compose_part = move || {
                 Ok(bundle_mail_part(
                     &sender_options,
                     &bundle,
@@ -215,7 +218,10 @@ impl Mailer {
             };
             let files = self
                 .outbox
-                .queue(&options, worker::block("writing a mail", writing).await?)
+                .queue(
+                    &options,
+                    worker::block("writing a mail", compose_part).await?,
+                )
                 .await?;
 
             self.bundle_mails.lock().extend(
@@ -227,23 +233,23 @@ impl Mailer {
         self.outbox.wake.notify_one();
 
         let part = only_part
-            .map(|number| format!(", part {number} of {count},"))
+            .map(|number| format!(", part {number} of {part_count},"))
             .unwrap_or_default();
         self.bundles
             .note_bundle(
                 caller,
                 format!(
                     "mails diagnostics bundle {id}{part} to {}",
-                    private(&options.to.join(", "))
+                    mark_private(&options.to.join(", "))
                 ),
             )
             .await;
         Ok(())
     }
 
-    async fn record_refused_bundles(&self, given_up: Vec<(PathBuf, String)>) {
+    async fn record_refused_bundles(&self, rejected_mails: Vec<(PathBuf, String)>) {
         let mut refused = BTreeMap::new();
-        for (file, why) in given_up {
+        for (file, why) in rejected_mails {
             let bundle_mail = self.bundle_mails.lock().remove(&file);
             if let Some((caller, id)) = bundle_mail {
                 refused.insert(id, (caller, why));
@@ -264,61 +270,64 @@ impl Mailer {
             .retain(|_, (_, id)| self.bundles.get(id).is_ok());
     }
 
-    async fn write_digests(
+    async fn queue_digests(
         &self,
         options: &MailOptions,
         MailState {
-            alarms,
+            mailed_alarms,
             digests,
             ledger,
             ..
         }: &mut MailState,
     ) {
         if self.cluster.works_for_cluster()
-            && !(options.to.is_empty() && options.of_alarms.is_empty())
+            && !(options.to.is_empty() && options.alarm_recipients.is_empty())
         {
             digests.scan(&*self.app_alarms).await;
         } else {
             digests.forget_all_but(&[]);
         }
 
-        let before = ledger.clone();
-        if let Err(error) = digests.send(&self.outbox, options, alarms, ledger).await {
+        let previous_ledger = ledger.clone();
+        if let Err(error) = digests
+            .send(&self.outbox, options, mailed_alarms, ledger)
+            .await
+        {
             tracing::warn!(%error, "an alarm of the app could not be mailed");
         }
         digests.save(ledger);
-        if *ledger != before {
+        if *ledger != previous_ledger {
             self.save_ledger(ledger.clone()).await;
         }
     }
 
-    async fn write_mails(&self, options: &MailOptions, state: &mut MailState) {
+    async fn queue_due_mails(&self, options: &MailOptions, state: &mut MailState) {
         let MailState {
-            alarms,
+            mailed_alarms,
             ledger,
-            crashes_due,
+            next_crash_scan_at,
             week,
             ..
         } = state;
-        let before = ledger.clone();
-        if let Err(error) = self.mail_alarms(options, alarms, ledger).await {
+        let previous_ledger = ledger.clone();
+        if let Err(error) = self.mail_alarms(options, mailed_alarms, ledger).await {
             tracing::warn!(%error, "an alarm could not be mailed");
             worker::record_error(&error);
         }
 
-        if time::mono() >= *crashes_due {
-            *crashes_due = time::mono() + CRASHES_EVERY;
+        if time::mono() >= *next_crash_scan_at {
+            *next_crash_scan_at = time::mono() + CRASH_SCAN_INTERVAL;
             if let Err(error) = self.mail_crashes(options, ledger).await {
                 tracing::warn!(%error, "a crash could not be mailed");
                 worker::record_error(&error);
             }
         }
-        if *ledger != before {
+        if *ledger != previous_ledger {
             self.save_ledger(ledger.clone()).await;
         }
 
         let last_week = std::mem::replace(week, week_of(WallTime::now().as_millis()));
-        // A longer step is a jump of the clock, not a Monday.
+        // If the week advanced by more than one, the clock has jumped and no mail is due.
         if last_week + 1 == *week
             && options.is_weekly
             && let Err(error) = self.mail_week(options).await
@@ -328,7 +337,7 @@ impl Mailer {
         }
     }
 
-    /// Writes one mail for all new alarms.
+    /// Queues one mail for all new alarms.
     async fn mail_alarms(
         &self,
         options: &MailOptions,
@@ -339,8 +348,8 @@ impl Mailer {
         mailed.retain(|key| alarms.iter().any(|alarm| alarm.key() == *key));
 
         if !self.cluster.works_for_cluster() {
-            // Another machine mails the alarms. Recent ones still count as new on this machine, in
-            // case the other dies before it mails them.
+            // Another machine mails the alarms. Recent alarms still count as new here, in case that
+            // machine dies before it mails them.
             let cutoff_ms = (WallTime::now() - HANDOVER_WINDOW).as_millis();
             mailed.extend(
                 alarms
@@ -354,7 +363,7 @@ impl Mailer {
         // A mail about this machine's own mail failure would arrive only after the failure is over.
         let own_failure = Key {
             code: Code::MailFailing,
-            subject: Subject::Node(self.cluster.who.node),
+            subject: Subject::Node(self.cluster.identity.node),
         };
         let alarms: Vec<Alarm> = alarms
             .into_iter()
@@ -364,31 +373,34 @@ impl Mailer {
             return Ok(());
         }
 
-        // A new alarm needs no mail if it has the same cause as one that was mailed.
-        let (old, mut new): (Vec<_>, Vec<_>) = self
+        // A new alarm needs no mail if an alarm with the same cause was already mailed.
+        let (mailed_alarms, mut new_alarms): (Vec<_>, Vec<_>) = self
             .alarms
             .with_causes(alarms)
             .await
             .into_iter()
             .partition(|it| mailed.contains(&it.key()));
         mailed.extend(
-            new.extract_if(.., |alarm| old.iter().any(|it| it.has_cause_of(alarm)))
+            new_alarms
+                .extract_if(.., |alarm| {
+                    mailed_alarms.iter().any(|it| it.has_same_cause_as(alarm))
+                })
                 .map(|alarm| alarm.key()),
         );
 
-        let keys: Vec<Key> = new.iter().map(Alarm::key).collect();
-        let new = self.alarms.merge_shared_alarms(new);
-        let Some(first) = new.first() else {
+        let keys: Vec<Key> = new_alarms.iter().map(Alarm::key).collect();
+        let new_alarms = self.alarms.merge_shared_alarms(new_alarms);
+        let Some(first_alarm) = new_alarms.first() else {
             return Ok(());
         };
 
-        let machine = first
+        let machine = first_alarm
             .node
             .and_then(|node| self.control.node_names().remove(&node))
             .unwrap_or_else(|| "the cluster".to_owned());
-        let subject = format!("Ringfort: {machine} {}", first.code.description());
+        let subject = format!("Ringfort: {machine} {}", first_alarm.code.description());
         if self
-            .mail_within_limit(options, ledger, &subject, describe_alarms(&new))
+            .mail_within_limit(options, ledger, &subject, describe_alarms(&new_alarms))
             .await?
         {
             mailed.extend(keys);
@@ -396,15 +408,15 @@ impl Mailer {
         Ok(())
     }
 
-    /// Writes one mail for each cause of this machine's own crashes. A machine that does not come
-    /// back raises an alarm instead.
+    /// Queues one mail for each distinct cause of this machine's own crashes. If the machine does
+    /// not restart, an alarm reports that instead.
     async fn mail_crashes(
         &self,
         options: &MailOptions,
         ledger: &mut MailLedger,
     ) -> Result<(), NodeError> {
         let mut crashes = crashes::list(self.disk.dir()).await?.reports;
-        crashes.retain(|crash| crash.node == self.cluster.who.node);
+        crashes.retain(|crash| crash.node == self.cluster.identity.node);
 
         for Short {
             id,
@@ -456,14 +468,14 @@ impl Mailer {
 
     async fn save_ledger(&self, ledger: MailLedger) {
         let directory = self.outbox.directory.clone();
-        let doing = "recording what was mailed";
-        let writing = move || ledger.write(&directory);
-        if let Err(error) = worker::block_io(doing, writing).await {
+        let task_name = "recording what was mailed";
+        let write_ledger = move || ledger.write(&directory);
+        if let Err(error) = worker::block_io(task_name, write_ledger).await {
             tracing::warn!(%error, "a mail may come again after a restart");
         }
     }
 
-    /// Writes the weekly status mail, even if all is well.
+    /// Queues the weekly status mail, even if all is well.
     async fn mail_week(&self, options: &MailOptions) -> Result<(), NodeError> {
         if !self.cluster.works_for_cluster() {
             return Ok(());
@@ -473,7 +485,7 @@ impl Mailer {
         let names = self.control.node_names();
         let reachable = self
             .cluster
-            .reached()
+            .reachable_nodes()
             .into_iter()
             .filter_map(|node| names.get(&node).cloned())
             .collect::<Vec<_>>();
@@ -494,7 +506,7 @@ impl Mailer {
     }
 }
 
-/// Counts weeks that begin on Monday at 8:00 UTC.
+/// Returns the number of the week that contains `wall_ms`. Weeks begin on Monday at 8:00 UTC.
 fn week_of(wall_ms: u64) -> u64 {
     const FIRST_MONDAY_MS: u64 = (4 * 24 + 8) * 3_600_000;
     wall_ms.saturating_sub(FIRST_MONDAY_MS) / (7 * 24 * 3_600_000)
@@ -512,14 +524,14 @@ fn describe_alarms(alarms: &[Alarm]) -> String {
     alarms.iter().map(describe).collect::<Vec<_>>().join("\n")
 }
 
-/// Returns how many bytes of a file fit into one mail beside a text. Base64 turns 57 bytes into a
-/// line of 78. Servers behind the relay may accept less than it does, so a high limit does not
-/// enlarge the parts.
+/// Returns how many bytes of a file fit into one mail, along with `text_bytes` of text. Base64
+/// turns 57 bytes into a line of 78. The result is capped even if the relay's `limit` is high,
+/// because servers behind the relay may accept less.
 fn part_bytes(limit: Option<usize>, text_bytes: usize) -> usize {
-    let fitting =
+    let capacity_within =
         |limit: usize| (limit.saturating_sub(HEADER_BYTES) / 78 * 57).saturating_sub(text_bytes);
     limit
-        .map_or(MAIL_PART_BYTES, fitting)
+        .map_or(MAIL_PART_BYTES, capacity_within)
         .clamp(MAIL_PART_BYTES_MIN, MAIL_PART_BYTES)
 }
 
@@ -555,7 +567,7 @@ fn bundle_mail_part(
         .singlepart(SinglePart::plain(text))
         .singlepart(attachment(&file, part)?);
     let subject = format!("Ringfort: bundle {} ({number}/{count})", bundle.view.id);
-    Ok(options.message(&subject, parts)?)
+    Ok(options.compose(&subject, parts)?)
 }
 
 fn attachment(name: &str, bytes: Vec<u8>) -> Result<SinglePart, SendError> {
@@ -570,7 +582,7 @@ impl Worker<Option<MailState>> for Mailer {
     const NAME: &str = "mail";
 
     async fn work(self: &Arc<Self>, progress: &mut Option<MailState>) -> Wake {
-        let settings = self.configuration.now();
+        let settings = self.configuration.current();
         let Some(options) = &settings.mail else {
             self.outbox.clear_failures();
             return Wake::SettingsChange;
@@ -581,22 +593,22 @@ impl Worker<Option<MailState>> for Mailer {
                 worker::block("looking for mail", move || Ok(MailLedger::read(&directory)));
             let ledger = ledger.await.unwrap_or_default();
             *progress = Some(MailState {
-                alarms: BTreeSet::new(),
+                mailed_alarms: BTreeSet::new(),
                 digests: Digests::load(&ledger),
                 ledger,
-                crashes_due: time::mono(),
+                next_crash_scan_at: time::mono(),
                 week: week_of(WallTime::now().as_millis()),
             });
             return Wake::Now;
         };
 
-        self.write_digests(options, state).await;
+        self.queue_digests(options, state).await;
         if !options.to.is_empty() {
-            self.write_mails(options, state).await;
+            self.queue_due_mails(options, state).await;
         }
         let sending = self.outbox.send(
             options,
-            self.clock.time_to_remove(),
+            self.clock.time_for_removal(),
             self.cluster.works_for_cluster(),
         );
         self.record_refused_bundles(sending.await).await;

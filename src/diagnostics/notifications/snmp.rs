@@ -76,11 +76,11 @@ fn gauge(number: u64) -> Value {
 }
 
 /// Returns the result of a Get or GetNext request for each range.
-fn resolve_ranges(tree: &ObjectTree, ty: &Type, ranges: &[SearchRange]) -> Vec<VarBind> {
+fn resolve_ranges(tree: &ObjectTree, request_type: &Type, ranges: &[SearchRange]) -> Vec<VarBind> {
     let resolve = |range: &SearchRange| {
         let start = from_agentx_id(&range.start);
         let end = from_agentx_id(&range.end);
-        if *ty == Type::Get {
+        if *request_type == Type::Get {
             let data = tree.get(&start).cloned().unwrap_or(Value::NoSuchInstance);
             return VarBind {
                 name: range.start.clone(),
@@ -109,7 +109,8 @@ fn next_object(tree: &ObjectTree, start: &Oid, include_start: bool, end: &Oid) -
     })
 }
 
-/// Returns the results of a GetBulk request. Each repeater continues from its previous result.
+/// Returns the results of a GetBulk request. Each repeated range (a "repeater" in RFC 2741)
+/// continues from its previous result.
 fn resolve_bulk(tree: &ObjectTree, bulk: &GetBulk) -> Vec<VarBind> {
     let (non_repeaters, repeated) = bulk
         .sr
@@ -119,31 +120,34 @@ fn resolve_bulk(tree: &ObjectTree, bulk: &GetBulk) -> Vec<VarBind> {
 
     let mut ranges = repeated.to_vec();
     for _repetition in 0..bulk.max_repetitions {
-        let found = resolve_ranges(tree, &Type::GetNext, &ranges);
-        if found.iter().all(|found| found.data == Value::EndOfMibView) {
-            results.extend(found);
+        let bindings = resolve_ranges(tree, &Type::GetNext, &ranges);
+        if bindings
+            .iter()
+            .all(|binding| binding.data == Value::EndOfMibView)
+        {
+            results.extend(bindings);
             break;
         }
-        for (range, found) in ranges.iter_mut().zip(&found) {
-            range.start = found.name.clone();
+        for (range, binding) in ranges.iter_mut().zip(&bindings) {
+            range.start = binding.name.clone();
             range.start.include = 0;
         }
-        results.extend(found);
+        results.extend(bindings);
     }
     results
 }
 
-/// Why `snmpd` is unreachable. This is separate from the agent, because the agent depends on the
-/// alarms and they read this.
+/// Why `snmpd` is unreachable. This is separate from the agent to avoid a dependency cycle: the
+/// agent reads the alarms, and the alarms read this failure.
 #[derive(Default)]
 pub struct SnmpFailure(Mutex<Option<String>>);
 
 impl SnmpFailure {
-    fn finding(&self, me: Subject) -> Option<Finding> {
+    fn finding(&self, this_node: Subject) -> Option<Finding> {
         let cause = format!("It does not reach snmpd at {}.", self.0.lock().as_ref()?);
         Some(Finding::new(
             Code::SnmpFailing,
-            me,
+            this_node,
             cause,
             "Correct snmpd, or remove the setting `snmp_master`. Until then, no trap is sent.",
         ))
@@ -151,8 +155,8 @@ impl SnmpFailure {
 }
 
 impl Subsystem for SnmpFailure {
-    fn own_findings(&self, me: Subject) -> Vec<Finding> {
-        self.finding(me).into_iter().collect()
+    fn own_findings(&self, this_node: Subject) -> Vec<Finding> {
+        self.finding(this_node).into_iter().collect()
     }
 }
 
@@ -184,18 +188,22 @@ impl SnmpAgent {
         }
     }
 
-    /// Runs one session with `snmpd` until it fails. `reported` holds the alarms that were already
-    /// sent as traps.
-    async fn run_session(&self, master: &Path, reported: &mut BTreeSet<Key>) -> io::Result<()> {
-        let (mut stream, session) = open_session(master).await?;
+    /// Runs one session with `snmpd` until it fails. `reported_alarms` holds the alarms that were
+    /// already sent as traps.
+    async fn run_session(
+        &self,
+        master_socket: &Path,
+        reported_alarms: &mut BTreeSet<Key>,
+    ) -> io::Result<()> {
+        let (mut stream, session) = open_session(master_socket).await?;
         let mut register = Register::new(to_agentx_id(&ROOT)?);
         register.header.session_id = session;
         stream.write_all(&register.to_bytes()?).await?;
-        let registered = Response::from_bytes(&read_message(&mut stream).await?)?;
-        if registered.res_error != ResError::NoAgentXError {
+        let register_response = Response::from_bytes(&read_message(&mut stream).await?)?;
+        if register_response.res_error != ResError::NoAgentXError {
             return Err(io::Error::other(format!(
                 "it refuses: {:?}",
-                registered.res_error
+                register_response.res_error
             )));
         }
 
@@ -218,11 +226,11 @@ impl SnmpAgent {
                 _at = tick.tick() => {
                     let alarms = self.alarms.list();
                     for (row, alarm) in (1..).zip(&alarms) {
-                        if !reported.contains(&alarm.key_of_cause()) {
+                        if !reported_alarms.contains(&alarm.key_of_cause()) {
                             writer.write_all(&encode_trap(alarm, row, session)?).await?;
                         }
                     }
-                    *reported = alarms.iter().map(Alarm::key_of_cause).collect();
+                    *reported_alarms = alarms.iter().map(Alarm::key_of_cause).collect();
                 }
             }
         }
@@ -233,8 +241,8 @@ impl SnmpAgent {
         let header = Header::from_bytes(message)?;
         let mut response = Response::from_header(&header);
         let resolve = |ranges: &[SearchRange]| {
-            let found = resolve_ranges(&self.object_tree(), &header.ty, ranges);
-            Some(VarBindList(found))
+            let bindings = resolve_ranges(&self.object_tree(), &header.ty, ranges);
+            Some(VarBindList(bindings))
         };
         #[expect(
             clippy::wildcard_enum_match_arm,
@@ -244,8 +252,8 @@ impl SnmpAgent {
             Type::Get => response.vb = resolve(&Get::from_bytes(message)?.sr.0),
             Type::GetNext => response.vb = resolve(&GetNext::from_bytes(message)?.sr.0),
             Type::GetBulk => {
-                let found = resolve_bulk(&self.object_tree(), &GetBulk::from_bytes(message)?);
-                response.vb = Some(VarBindList(found));
+                let bindings = resolve_bulk(&self.object_tree(), &GetBulk::from_bytes(message)?);
+                response.vb = Some(VarBindList(bindings));
             }
             // All objects are read-only.
             Type::TestSet => {
@@ -297,8 +305,8 @@ impl SnmpAgent {
 }
 
 /// Connects to `snmpd` and opens a session. Returns the stream and the session's id.
-async fn open_session(master: &Path) -> io::Result<(UnixStream, u32)> {
-    let mut stream = UnixStream::connect(master).await?;
+async fn open_session(master_socket: &Path) -> io::Result<(UnixStream, u32)> {
+    let mut stream = UnixStream::connect(master_socket).await?;
     stream
         .write_all(&Open::new(to_agentx_id(&ROOT)?, "ringfort").to_bytes()?)
         .await?;
@@ -308,11 +316,11 @@ async fn open_session(master: &Path) -> io::Result<(UnixStream, u32)> {
     Ok((stream, session))
 }
 
-pub(crate) async fn test_master(master: &Path) -> Result<String, MasterError> {
-    open_session(master)
+pub(crate) async fn test_master(master_socket: &Path) -> Result<String, MasterError> {
+    open_session(master_socket)
         .await
         .map(|_| "snmpd answers".to_owned())
-        .map_err(|source| MasterError::new(master, source))
+        .map_err(|source| MasterError::new(master_socket, source))
 }
 
 /// A session with `snmpd` failed.
@@ -332,7 +340,7 @@ impl MasterError {
     }
 }
 
-/// Empty unless the cause is a common one.
+/// Returns advice for a common error, or an empty string for any other error.
 fn advice_for(error: &io::Error) -> &'static str {
     let advice = [
         (
@@ -359,7 +367,7 @@ fn encode_trap(alarm: &Alarm, row: u32, session: u32) -> io::Result<Vec<u8>> {
             data: value,
         })
     };
-    let vb = vec![
+    let bindings = vec![
         VarBind {
             name: to_agentx_id(&TRAP_OID)?,
             data: Value::ObjectIdentifier(to_agentx_id(&ALARM_TRAP)?),
@@ -369,7 +377,7 @@ fn encode_trap(alarm: &Alarm, row: u32, session: u32) -> io::Result<Vec<u8>> {
         column(5, display_string(&alarm.to_do))?,
     ];
 
-    let mut notify = Notify::new(VarBindList(vb));
+    let mut notify = Notify::new(VarBindList(bindings));
     notify.header.session_id = session;
     notify.to_bytes()
 }
@@ -396,23 +404,24 @@ async fn read_message(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u
     Ok(message)
 }
 
-/// Handles the requests of `snmpd`, and sends it alarms as traps. The progress is the reported alarms.
-/// It starts empty, so that alarms that exist at the start become traps too.
+/// Handles the requests of `snmpd`, and sends it alarms as traps. The worker's state is the set of
+/// alarms already reported. The set starts empty, so alarms that are active at startup become traps
+/// too.
 impl Worker<BTreeSet<Key>> for SnmpAgent {
     const NAME: &str = "snmp";
     const STOP: Stop = Stop::Cancel;
 
-    async fn work(self: &Arc<Self>, reported: &mut BTreeSet<Key>) -> Wake {
+    async fn work(self: &Arc<Self>, reported_alarms: &mut BTreeSet<Key>) -> Wake {
         let mut settings = self.configuration.watch();
-        let master = settings.borrow_and_update().snmp.clone();
+        let master_socket = settings.borrow_and_update().snmp.clone();
         *self.snmp_failure.0.lock() = None;
-        let Some(address) = &master else {
+        let Some(address) = &master_socket else {
             return Wake::SettingsChange;
         };
 
         let serve = async {
             loop {
-                let failure = self.run_session(address, reported).await.err();
+                let failure = self.run_session(address, reported_alarms).await.err();
                 let why = failure.map(|source| MasterError::new(address, source).to_string());
                 if let Some(why) = &why {
                     worker::record_error(why);
@@ -426,7 +435,7 @@ impl Worker<BTreeSet<Key>> for SnmpAgent {
         };
         tokio::select! {
             () = serve => {}
-            _changed = async { settings.wait_for(|it| it.snmp != master).await.is_ok() } => {}
+            _changed = async { settings.wait_for(|it| it.snmp != master_socket).await.is_ok() } => {}
         }
         Wake::Now
     }
@@ -440,27 +449,30 @@ mod tests {
     use super::{ObjectTree, from_agentx_id, gauge, resolve_ranges, to_agentx_id};
 
     #[test]
-    fn a_walk_finds_everything_in_order_and_ends() {
+    fn get_next_visits_every_oid_of_a_range_in_order() {
         let tree = ObjectTree::from([
             (vec![1, 3, 2], gauge(1)),
             (vec![1, 3, 10], gauge(2)),
             (vec![1, 4], gauge(3)),
         ]);
         let end = to_agentx_id(&[1, 4]).unwrap();
-        let mut at = to_agentx_id(&[1, 3]).unwrap();
-        let mut found = Vec::new();
+        let mut cursor = to_agentx_id(&[1, 3]).unwrap();
+        let mut visited_oids = Vec::new();
         loop {
-            let [next] =
-                resolve_ranges(&tree, &Type::GetNext, &[SearchRange::new(at, end.clone())])
-                    .try_into()
-                    .unwrap();
+            let [next] = resolve_ranges(
+                &tree,
+                &Type::GetNext,
+                &[SearchRange::new(cursor, end.clone())],
+            )
+            .try_into()
+            .unwrap();
             if next.data == Value::EndOfMibView {
                 break;
             }
-            found.push(from_agentx_id(&next.name));
-            at = next.name;
+            visited_oids.push(from_agentx_id(&next.name));
+            cursor = next.name;
         }
-        assert_eq!(found, [vec![1, 3, 2], vec![1, 3, 10]]);
+        assert_eq!(visited_oids, [vec![1, 3, 2], vec![1, 3, 10]]);
         let get = |name: &[u32]| {
             resolve_ranges(
                 &tree,

@@ -1,5 +1,5 @@
-//! Sends the audit and this machine's alarms to a syslog server. The audit log itself serves as the
-//! queue, so no request waits for the server. Every machine sends every entry, which needs no
+//! Sends the audit log and this machine's alarms to a syslog server. The audit log itself serves as
+//! the queue, so no request waits for the server. Every machine sends every entry, which needs no
 //! coordination and survives any loss of machines.
 
 pub(crate) mod transport;
@@ -30,28 +30,29 @@ use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::data_dir;
 use transport::{
-    CRITICAL, Connection, DAEMON, LOG_AUDIT, NOTICE, ServerTiming, SyslogError, WARNING,
+    CRITICAL, Connection, FACILITY_DAEMON, FACILITY_LOG_AUDIT, NOTICE, ServerTiming, SyslogError,
+    WARNING,
 };
 
 const TICK: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_secs(4);
-/// The limit on audit entries in one connection.
-const BATCH_ENTRIES: usize = 5000;
-/// The lower limit that applies after a failure, so that a slow server makes progress too.
-const RETRY_ENTRIES: usize = 500;
+/// The maximum number of audit entries sent in one connection.
+const BATCH_ENTRIES_MAX: usize = 5000;
+/// Replaces [`BATCH_ENTRIES_MAX`] after a failure, so that a slow server can finish a batch too.
+const RETRY_BATCH_ENTRIES_MAX: usize = 500;
 /// After a failure, the entries that were confirmed within this time are sent again, because a
 /// server that dies may lose what it has recently read.
 const RESEND_WINDOW: Duration = Duration::from_secs(60);
-/// The limit on alarm messages that wait for the server. Later changes of alarms are queued once
-/// there is room again.
+/// The limit on alarm messages that wait for the server. Further alarm changes are queued once the
+/// backlog is below this limit again.
 const PENDING_ALARMS_MAX: usize = 1000;
 /// The file that stores the cursor. Its first line has `URL SEQ HASH` of the last entry that the
 /// server has read, followed by any `syslog_resend_from` that has already taken effect. A second
-/// line has `SEQ HASH` for the chain of sessions. Without the file, the whole audit is sent.
+/// line has `SEQ HASH` for the chain of sessions. Without the file, the whole audit log is sent.
 const CURSOR_FILE: &str = "identity/syslog";
 
-/// The last sent entry of each audit chain. The chain of access needs no position, because it only
-/// repeats entries of `all`.
+/// The last sent entry of each hash chain of the audit log. The access chain needs no position,
+/// because it only repeats entries of the chain `all`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Cursor {
     all: Anchor,
@@ -92,8 +93,8 @@ pub struct Syslog {
     sent_entries: AtomicU64,
 }
 
-/// Returns the sequence number after which sending continues. It is 0 if a recovery has removed the
-/// last sent entry, or has given its number to another entry.
+/// Returns the sequence number after which sending continues. It is 0 if a recovery of the control
+/// group has removed the last sent entry, or has given its number to another entry.
 fn resume_after(audit: &Log, sent: Anchor) -> u64 {
     let is_replaced = audit
         .entries()
@@ -112,13 +113,13 @@ pub(crate) async fn test_server(
     machine: &str,
 ) -> Result<String, SyslogError> {
     let text = json!({ "text": "This is a test of the syslog settings." });
-    let failed = |source| SyslogError::send(server, source);
+    let to_send_error = |source| SyslogError::send(server, source);
 
     let mut timing = ServerTiming::WITH_KEEPALIVES;
     let mut connection = Connection::open(server, machine, &mut timing).await?;
-    let message = transport::message_now(DAEMON + NOTICE, machine, "test", &text);
-    connection.write(&[message]).await.map_err(failed)?;
-    connection.confirm().await.map_err(failed)?;
+    let message = transport::message_now(FACILITY_DAEMON + NOTICE, machine, "test", &text);
+    connection.write(&[message]).await.map_err(to_send_error)?;
+    connection.confirm().await.map_err(to_send_error)?;
     Ok(format!("{} has read a test message", server.url))
 }
 
@@ -127,7 +128,7 @@ impl Syslog {
         Self {
             control: runtime.control.clone(),
             configuration: runtime.configuration.clone(),
-            machine: runtime.cluster.who.name.clone(),
+            machine: runtime.cluster.identity.name.clone(),
             cursor_file: runtime.disk.dir().join(CURSOR_FILE),
             pending_alarms: Mutex::default(),
             failure: Mutex::default(),
@@ -137,7 +138,7 @@ impl Syslog {
 
     /// Queues a message for each alarm of this machine that is raised or cleared.
     async fn queue_alarm_changes(&self, alarms: &Alarms) {
-        let mut reported = BTreeMap::<Key, Alarm>::new();
+        let mut reported_alarms = BTreeMap::<Key, Alarm>::new();
         loop {
             tick::next(TICK).await;
             let current: BTreeMap<_, _> = alarms
@@ -149,7 +150,7 @@ impl Syslog {
             let mut pending_alarms = self.pending_alarms.lock();
             if pending_alarms.len() < PENDING_ALARMS_MAX {
                 pending_alarms.extend(
-                    reported
+                    reported_alarms
                         .values()
                         .filter(|alarm| !current.contains_key(&alarm.key()))
                         .map(|alarm| self.alarm_message(alarm, false)),
@@ -157,10 +158,10 @@ impl Syslog {
                 pending_alarms.extend(
                     current
                         .values()
-                        .filter(|alarm| !reported.contains_key(&alarm.key()))
+                        .filter(|alarm| !reported_alarms.contains_key(&alarm.key()))
                         .map(|alarm| self.alarm_message(alarm, true)),
                 );
-                reported = current;
+                reported_alarms = current;
             }
         }
     }
@@ -178,45 +179,51 @@ impl Syslog {
             "since": time::rfc3339(alarm.since_ms),
             "text": alarm.text,
         });
-        transport::message_now(DAEMON + severity, &self.machine, "alarm", &document)
+        transport::message_now(
+            FACILITY_DAEMON + severity,
+            &self.machine,
+            "alarm",
+            &document,
+        )
     }
 
-    /// Sends batches to `server` until the settings name another one. A last batch is still sent,
-    /// so that this server learns who changed the settings.
+    /// Sends batches to `server` until the settings no longer name it. One last batch is still
+    /// sent, so that the old server receives the audit entry about the change.
     async fn send_until_replaced(&self, server: &SyslogServer) {
         self.control.catch_up_if_possible().await;
-        let mut sent = self.read_cursor(server).await.unwrap_or_default();
-        // Store the cursor now, so that a resend continues even if its setting is removed at once.
-        self.write_cursor(server, sent).await;
+        let mut cursor = self.read_cursor(server).await.unwrap_or_default();
+        // Store the cursor now, so that a resend continues even if `syslog_resend_from` is removed
+        // again right away.
+        self.write_cursor(server, cursor).await;
 
         let mut timing = ServerTiming::DEFAULT;
         // This holds the time of each recently confirmed batch, and the cursor from before it.
         let mut recent_batches = VecDeque::<(Instant, Cursor)>::new();
         loop {
-            self.sent_entries.store(sent.entries(), Ordering::Relaxed);
-            let mut is_last = self.is_replaced(server);
+            self.sent_entries.store(cursor.entries(), Ordering::Relaxed);
+            let mut is_last_batch = self.is_replaced(server);
             let result = self
-                .send_batch(server, &mut timing, sent, &mut is_last)
+                .send_batch(server, &mut timing, cursor, &mut is_last_batch)
                 .await;
 
-            let before = sent;
+            let previous_cursor = cursor;
             match &result {
-                Ok(reached) if *reached == sent => {}
-                Ok(reached) => {
+                Ok(confirmed) if *confirmed == cursor => {}
+                Ok(confirmed) => {
                     recent_batches.retain(|(at, _)| at.elapsed() < RESEND_WINDOW);
-                    recent_batches.push_back((time::mono(), sent));
-                    sent = *reached;
+                    recent_batches.push_back((time::mono(), cursor));
+                    cursor = *confirmed;
                 }
                 Err(_) => {
                     if let Some((_, oldest)) = std::mem::take(&mut recent_batches).front() {
-                        sent = *oldest;
+                        cursor = *oldest;
                     }
                 }
             }
-            if sent != before {
-                self.write_cursor(server, sent).await;
+            if cursor != previous_cursor {
+                self.write_cursor(server, cursor).await;
             }
-            if is_last {
+            if is_last_batch {
                 return;
             }
 
@@ -238,7 +245,7 @@ impl Syslog {
     }
 
     fn is_replaced(&self, server: &SyslogServer) -> bool {
-        self.configuration.now().syslog.as_ref() != Some(server)
+        self.configuration.current().syslog.as_ref() != Some(server)
     }
 
     /// Sends the pending messages, and those that arise while the connection is open. Returns the
@@ -248,7 +255,7 @@ impl Syslog {
         server: &SyslogServer,
         timing: &mut ServerTiming,
         confirmed: Cursor,
-        is_last: &mut bool,
+        is_last_batch: &mut bool,
     ) -> Result<Cursor, SyslogError> {
         if Cursor::at_heads(&self.control.state()) == confirmed
             && self.pending_alarms.lock().is_empty()
@@ -256,18 +263,18 @@ impl Syslog {
             return Ok(confirmed);
         }
 
-        let failed = |source| SyslogError::send(server, source);
+        let to_send_error = |source| SyslogError::send(server, source);
         let mut connection = Connection::open(server, &self.machine, timing).await?;
         let mut entries_left = if self.failure.lock().is_some() {
-            RETRY_ENTRIES
+            RETRY_BATCH_ENTRIES_MAX
         } else {
-            BATCH_ENTRIES
+            BATCH_ENTRIES_MAX
         };
         let mut sent = confirmed;
         let mut alarms_sent = 0;
 
         while connection.accepts_messages() {
-            *is_last |= self.is_replaced(server);
+            *is_last_batch |= self.is_replaced(server);
             let alarms =
                 Vec::from_iter(self.pending_alarms.lock().iter().skip(alarms_sent).cloned());
             let mut entries = self.audit_messages(Chain::All, &mut sent.all, entries_left);
@@ -281,16 +288,20 @@ impl Syslog {
             connection
                 .write(&[alarms, entries].concat())
                 .await
-                .map_err(failed)?;
+                .map_err(to_send_error)?;
 
-            // The next server must not wait for a confirmation.
-            if *is_last {
-                return connection.close().await.map(|()| confirmed).map_err(failed);
+            // Skip the slow confirmation, so that it does not delay the switch to the new server.
+            if *is_last_batch {
+                return connection
+                    .close()
+                    .await
+                    .map(|()| confirmed)
+                    .map_err(to_send_error);
             }
-            connection.hold(TICK).await.map_err(failed)?;
+            connection.hold(TICK).await.map_err(to_send_error)?;
         }
 
-        connection.confirm().await.map_err(failed)?;
+        connection.confirm().await.map_err(to_send_error)?;
         self.pending_alarms.lock().drain(..alarms_sent);
         Ok(sent)
     }
@@ -308,25 +319,25 @@ impl Syslog {
 
         let state = self.control.state();
         let audit = state.audit_chain(chain);
-        let after = resume_after(audit, *sent);
+        let resume_seq = resume_after(audit, *sent);
         let mut messages = Vec::new();
 
-        if after < audit.anchor().seq && limit > 0 {
-            let gap = json!({ "chain": chain.name(), "from": after + 1, "to": audit.anchor().seq, "text": "The cluster no longer has these entries." });
+        if resume_seq < audit.anchor().seq && limit > 0 {
+            let gap = json!({ "chain": chain.name(), "from": resume_seq + 1, "to": audit.anchor().seq, "text": "The cluster no longer has these entries." });
             messages.push(transport::message_now(
-                LOG_AUDIT + WARNING,
+                FACILITY_LOG_AUDIT + WARNING,
                 &self.machine,
                 "gap",
                 &gap,
             ));
         }
-        for (before, entry) in audit.entries_after(after).take(limit) {
+        for (before, entry) in audit.entries_after(resume_seq).take(limit) {
             let document = Message {
                 entry: AuditEntryView::new(before, entry),
                 chain: (chain != Chain::All).then(|| chain.name()),
             };
             messages.push(transport::message(
-                LOG_AUDIT + NOTICE,
+                FACILITY_LOG_AUDIT + NOTICE,
                 entry.by.at_ms,
                 &self.machine,
                 "audit",
@@ -341,7 +352,7 @@ impl Syslog {
     }
 
     /// Reads the stored cursor and applies a new `syslog_resend_from`. Returns `None` if the whole
-    /// audit must be sent.
+    /// audit log must be sent.
     async fn read_cursor(&self, server: &SyslogServer) -> Option<Cursor> {
         let path = self.cursor_file.clone();
         let text = worker::block("reading the syslog cursor", move || {
@@ -388,7 +399,7 @@ impl Syslog {
     }
 
     async fn write_cursor(&self, server: &SyslogServer, Cursor { all, sessions }: Cursor) {
-        let doing = "writing the syslog cursor";
+        let task_name = "writing the syslog cursor";
         let path = self.cursor_file.clone();
         let resent_from = server
             .resend_from
@@ -404,8 +415,8 @@ impl Syslog {
             text += &format!("\n{} {}", sessions.seq, codec::hex(&sessions.hash));
         }
 
-        let write = move || data_dir::write_whole(&path, text.as_bytes());
-        if let Err(error) = worker::block_io(doing, write).await {
+        let write = move || data_dir::write_atomically(&path, text.as_bytes());
+        if let Err(error) = worker::block_io(task_name, write).await {
             tracing::warn!(%error, "syslog may get some entries again after a restart");
         }
     }
@@ -413,7 +424,7 @@ impl Syslog {
 
 impl Subsystem for Syslog {
     fn gauges(&self) -> Vec<Gauge> {
-        let value = if self.configuration.now().syslog.is_some() {
+        let value = if self.configuration.current().syslog.is_some() {
             Cursor::at_heads(&self.control.state())
                 .entries()
                 .saturating_sub(self.sent_entries.load(Ordering::Relaxed))
@@ -427,13 +438,13 @@ impl Subsystem for Syslog {
         }]
     }
 
-    fn own_findings(&self, me: Subject) -> Vec<Finding> {
+    fn own_findings(&self, this_node: Subject) -> Vec<Finding> {
         let to_do =
             "Start the server, or correct `syslog_url`. The last 10,000 audit entries wait for it.";
         let finding = |why| {
             Finding::new(
                 Code::SyslogFailing,
-                me,
+                this_node,
                 format!("It cannot send to syslog: {why}."),
                 to_do,
             )
@@ -442,8 +453,8 @@ impl Subsystem for Syslog {
     }
 }
 
-/// Sends messages whenever a server is configured. [`Syslog`] cannot hold the alarms itself, because
-/// they depend on it.
+/// Sends messages whenever a server is configured. This is separate from [`Syslog`] to avoid a
+/// dependency cycle, because the alarms read that type's findings.
 pub struct SyslogSender(pub Arc<Syslog>, pub Arc<Alarms>);
 
 impl Worker for SyslogSender {
@@ -452,7 +463,7 @@ impl Worker for SyslogSender {
 
     async fn work(self: &Arc<Self>, _: &mut ()) -> Wake {
         let Self(syslog, alarms) = &**self;
-        let Some(server) = syslog.configuration.now().syslog.clone() else {
+        let Some(server) = syslog.configuration.current().syslog.clone() else {
             return Wake::SettingsChange;
         };
 
@@ -472,8 +483,8 @@ mod tests {
     use ringfort_runtime::caller::Caller;
 
     #[test]
-    fn an_audit_that_a_recovery_has_rewritten_is_sent_again() {
-        let by = Caller::local().by();
+    fn audit_log_is_resent_if_a_recovery_rewrote_it() {
+        let by = Caller::local().attribution();
         let log = |texts: &str| {
             let mut log = Log::default();
             texts.chars().for_each(|text| {
@@ -482,7 +493,8 @@ mod tests {
             log
         };
         assert_eq!(
-            ["abc", "ab", "axc", "a"].map(|now| resume_after(&log(now), log("ab").head())),
+            ["abc", "ab", "axc", "a"]
+                .map(|current_entries| resume_after(&log(current_entries), log("ab").head())),
             [2, 2, 0, 0]
         );
     }

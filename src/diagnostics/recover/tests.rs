@@ -9,7 +9,7 @@ use ringfort_control::types::{EntryId, Members};
 use ringfort_proto::control::history::Lineage;
 use ringfort_proto::control::{ClusterIdentity, Command, State};
 
-fn id(index: u64) -> Option<EntryId> {
+fn entry_id(index: u64) -> Option<EntryId> {
     Some(EntryId {
         term: 2,
         node: 1,
@@ -17,8 +17,9 @@ fn id(index: u64) -> Option<EntryId> {
     })
 }
 
-/// The state of node 1, whose last entry is 5, in a group of these voters.
-fn known(voters: &[u64]) -> SurvivorState {
+/// Builds the state of node 1, whose last log entry has index 5, in a group with these voters and
+/// the learner 9.
+fn survivor_with_voters(voters: &[u64]) -> SurvivorState {
     let mut state = State::default();
     let identity = ClusterIdentity {
         cluster: ClusterId(1),
@@ -32,20 +33,23 @@ fn known(voters: &[u64]) -> SurvivorState {
         learners: [9].into(),
     };
     SurvivorState {
-        last: id(5),
-        committed: id(5),
+        last: entry_id(5),
+        committed: entry_id(5),
         members,
         state,
         lineage: Lineage::default(),
     }
 }
 
-fn verdict(known: &SurvivorState, responses: &[(u64, PeerResponse)]) -> Result<Vec<u64>, Refusal> {
+fn lost_voters(
+    survivor: &SurvivorState,
+    responses: &[(u64, PeerResponse)],
+) -> Result<Vec<u64>, Refusal> {
     let responses: BTreeMap<_, _> = responses
         .iter()
         .map(|(node, response)| (NodeId(*node), response.clone()))
         .collect();
-    Ok(find_lost_voters(NodeId(1), true, known, &responses)?
+    Ok(find_lost_voters(NodeId(1), true, survivor, &responses)?
         .into_iter()
         .map(|node| node.0)
         .collect())
@@ -56,36 +60,47 @@ fn silent() -> PeerResponse {
 }
 
 #[test]
-fn a_survivor_goes_on_without_the_voters_that_are_silent() {
-    let three = known(&[1, 2, 3]);
+fn unresponsive_voters_count_as_lost() {
+    let three_voters = survivor_with_voters(&[1, 2, 3]);
     assert_eq!(
-        verdict(&three, &[(2, silent()), (3, silent())]),
+        lost_voters(&three_voters, &[(2, silent()), (3, silent())]),
         Ok(vec![2, 3])
     );
-    // A learner is never given up, up or silent, because it could not have continued alone.
+    // A learner never counts as lost, whether it responds or not, because it could not have
+    // continued alone.
     assert_eq!(
-        verdict(&three, &[(2, silent()), (3, silent()), (9, silent())]),
-        Ok(vec![2, 3])
-    );
-    assert_eq!(
-        verdict(
-            &three,
-            &[(2, silent()), (3, silent()), (9, PeerResponse::Up(id(4)))]
+        lost_voters(
+            &three_voters,
+            &[(2, silent()), (3, silent()), (9, silent())]
         ),
         Ok(vec![2, 3])
     );
-    let five = known(&[1, 2, 3, 4, 5]);
-    let one_is_up = [
-        (2, PeerResponse::Up(id(5))),
+    assert_eq!(
+        lost_voters(
+            &three_voters,
+            &[
+                (2, silent()),
+                (3, silent()),
+                (9, PeerResponse::Up(entry_id(4)))
+            ]
+        ),
+        Ok(vec![2, 3])
+    );
+    let five_voters = survivor_with_voters(&[1, 2, 3, 4, 5]);
+    let only_node_2_is_up = [
+        (2, PeerResponse::Up(entry_id(5))),
         (3, silent()),
         (4, silent()),
         (5, silent()),
     ];
-    assert_eq!(verdict(&five, &one_is_up), Ok(vec![3, 4, 5]));
-    // A learner may be all that is left.
     assert_eq!(
-        verdict(
-            &known(&[2, 3, 4]),
+        lost_voters(&five_voters, &only_node_2_is_up),
+        Ok(vec![3, 4, 5])
+    );
+    // The survivor itself need not be a voter.
+    assert_eq!(
+        lost_voters(
+            &survivor_with_voters(&[2, 3, 4]),
             &[(2, silent()), (3, silent()), (4, silent())]
         ),
         Ok(vec![2, 3, 4])
@@ -93,30 +108,39 @@ fn a_survivor_goes_on_without_the_voters_that_are_silent() {
 }
 
 #[test]
-fn nobody_goes_on_alone_while_another_one_knows_more_or_a_majority_is_there() {
-    let three = known(&[1, 2, 3]);
+fn recovery_is_refused_if_a_peer_is_ahead_or_a_majority_is_up() {
+    let three_voters = survivor_with_voters(&[1, 2, 3]);
     for node in [2, 9] {
         assert_eq!(
-            verdict(&three, &[(node, PeerResponse::Up(id(6))), (3, silent())]),
+            lost_voters(
+                &three_voters,
+                &[(node, PeerResponse::Up(entry_id(6))), (3, silent())]
+            ),
             Err(Refusal::PeerAhead { peer: NodeId(node) })
         );
     }
     assert_eq!(
-        verdict(&three, &[(2, PeerResponse::Up(id(5))), (3, silent())]),
+        lost_voters(
+            &three_voters,
+            &[(2, PeerResponse::Up(entry_id(5))), (3, silent())]
+        ),
         Err(Refusal::HasMajority)
     );
     assert_eq!(
-        verdict(&known(&[1]), &[]),
+        lost_voters(&survivor_with_voters(&[1]), &[]),
         Err(Refusal::HasMajority),
         "a lone node has lost nothing"
     );
     assert_eq!(
-        verdict(&three, &[(2, PeerResponse::Later), (3, silent())]),
+        lost_voters(
+            &three_voters,
+            &[(2, PeerResponse::NewerGeneration), (3, silent())]
+        ),
         Err(Refusal::LaterGeneration { peer: NodeId(2) })
     );
     assert_eq!(
-        verdict(
-            &three,
+        lost_voters(
+            &three_voters,
             &[(2, PeerResponse::Removed("gone".to_owned())), (3, silent())]
         ),
         Err(Refusal::Removed {
@@ -127,43 +151,50 @@ fn nobody_goes_on_alone_while_another_one_knows_more_or_a_majority_is_there() {
 }
 
 #[test]
-fn a_voter_that_has_lost_its_vote_makes_no_majority_and_stays_a_member() {
-    let three = known(&[1, 2, 3]);
-    let not_voting = |index| PeerResponse::NotVoting(id(index));
+fn peer_without_its_vote_does_not_count_for_the_majority_and_is_not_lost() {
+    let three_voters = survivor_with_voters(&[1, 2, 3]);
+    let not_voting = |index| PeerResponse::NotVoting(entry_id(index));
     assert_eq!(
-        verdict(&three, &[(2, not_voting(4)), (3, not_voting(4))]),
+        lost_voters(&three_voters, &[(2, not_voting(4)), (3, not_voting(4))]),
         Ok(vec![])
     );
     assert_eq!(
-        verdict(&three, &[(2, not_voting(4)), (3, silent())]),
+        lost_voters(&three_voters, &[(2, not_voting(4)), (3, silent())]),
         Ok(vec![3])
     );
     assert_eq!(
-        verdict(&three, &[(2, not_voting(6)), (3, silent())]),
+        lost_voters(&three_voters, &[(2, not_voting(6)), (3, silent())]),
         Err(Refusal::PeerAhead { peer: NodeId(2) })
     );
     assert_eq!(
-        verdict(&three, &[(2, not_voting(4)), (3, PeerResponse::Up(id(5)))]),
+        lost_voters(
+            &three_voters,
+            &[(2, not_voting(4)), (3, PeerResponse::Up(entry_id(5)))]
+        ),
         Err(Refusal::HasMajority)
     );
 
-    let one_votes = [(NodeId(2), PeerResponse::Up(id(5))), (NodeId(3), silent())].into();
+    let only_node_2_votes = [
+        (NodeId(2), PeerResponse::Up(entry_id(5))),
+        (NodeId(3), silent()),
+    ]
+    .into();
     assert_eq!(
-        find_lost_voters(NodeId(1), false, &three, &one_votes),
+        find_lost_voters(NodeId(1), false, &three_voters, &only_node_2_votes),
         Ok([NodeId(3)].into())
     );
 }
 
 #[test]
-fn a_peer_with_another_history_allows_a_recovery_beside_a_majority_and_stays_a_member() {
+fn diverged_peer_allows_recovery_despite_a_majority_and_is_not_lost() {
     let diverged = PeerResponse::Diverged {
-        own_buckets: Vec::new(),
+        peer_only_buckets: Vec::new(),
         last_change: String::new(),
     };
     assert_eq!(
-        verdict(
-            &known(&[1, 2, 3]),
-            &[(2, PeerResponse::Up(id(5))), (3, diverged)]
+        lost_voters(
+            &survivor_with_voters(&[1, 2, 3]),
+            &[(2, PeerResponse::Up(entry_id(5))), (3, diverged)]
         ),
         Ok(vec![])
     );

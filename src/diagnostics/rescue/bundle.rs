@@ -17,8 +17,9 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
 impl Rescue {
-    /// Builds a bundle and keeps it for download. Fails if the bundle would contain a secret, or if
-    /// names are to be hidden, because only the control state lists all names.
+    /// Builds a bundle and keeps it for download. Fails if the bundle would contain a secret. Also
+    /// fails with `hide_names`, because the list of names to hide is in the control state, which
+    /// this process does not open.
     pub async fn make_bundle(&self, options: BundleOptions) -> Result<Arc<Bundle>, NodeError> {
         if options.hide_names {
             let reason = "a machine that does not serve cannot tell which names to hide; make the file on another machine, or \
@@ -50,7 +51,7 @@ impl Rescue {
             .map(|page| json!({ "lines": page.lines, "more": page.next.is_some() }))
             .map_err(CollectError::from);
 
-        let more = listing.crashes.len() > BUNDLE_CRASHES;
+        let has_more_crashes = listing.crashes.len() > BUNDLE_CRASHES;
         let documents = vec![
             (
                 SUMMARY,
@@ -68,7 +69,9 @@ impl Rescue {
             ),
             (
                 "crashes",
-                Ok(json!({ "crashes": crashes, "damaged": listing.damaged, "more": more })),
+                Ok(
+                    json!({ "crashes": crashes, "damaged": listing.damaged, "more": has_more_crashes }),
+                ),
             ),
             ("log", log),
         ];
@@ -93,13 +96,13 @@ impl Rescue {
 
     /// Returns the bundle with this id. Only the latest bundle is kept.
     pub fn bundle(&self, id: &str) -> Result<Arc<Bundle>, NodeError> {
-        let missing = || NodeError::not_found("bundle", id);
+        let not_found_error = || NodeError::not_found("bundle", id);
         self.0
             .bundle
             .lock()
             .clone()
             .filter(|bundle| bundle.view.id == id)
-            .ok_or_else(missing)
+            .ok_or_else(not_found_error)
     }
 }
 

@@ -1,5 +1,5 @@
-//! Runs [`crate::doctor::offline`] over all stored data when an operator asks. The check has its
-//! own thread and a time limit, and reports its progress. It changes nothing.
+//! Runs [`crate::doctor::offline`] over all stored data when an operator asks. This examination has
+//! its own thread and a time limit, and reports its progress. It changes nothing.
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -19,11 +19,11 @@ use ringfort_store::data_dir;
 
 /// The progress and the results of an examination.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
-pub struct ExaminingView {
+pub struct ExaminationView {
     pub running: bool,
     /// The part that is being read, or was read last.
     pub part: &'static str,
-    /// The number of journal groups and objects that have been read so far.
+    /// The number of journal commit groups and objects that have been read so far.
     pub read: u64,
     /// How long the examination has run so far.
     pub seconds: u64,
@@ -38,16 +38,17 @@ pub(super) struct Examiner(Option<Arc<ExaminationTask>>);
 /// The state that an examination's thread shares with the console.
 struct ExaminationTask {
     started_at: Instant,
-    stop: AtomicBool,
-    state: Mutex<ExaminingView>,
+    is_stop_requested: AtomicBool,
+    state: Mutex<ExaminationView>,
 }
 
 impl ExaminationTask {
-    fn state(&self) -> MutexGuard<'_, ExaminingView> {
+    fn state(&self) -> MutexGuard<'_, ExaminationView> {
         self.state.lock()
     }
 
-    /// Records one step of the examination, and breaks if it was stopped or its time is up.
+    /// Records one step of the examination, and returns `Break` if the examination was stopped or
+    /// has reached its time limit.
     fn record_step(&self, step: &CheckStep<'_>) -> ControlFlow<()> {
         let mut state = self.state();
         match step {
@@ -57,8 +58,8 @@ impl ExaminationTask {
         }
         state.seconds = self.started_at.elapsed().as_secs();
 
-        let should_stop =
-            self.stop.load(Ordering::Relaxed) || self.started_at.elapsed() >= RESCUE_EXAMINE_MAX;
+        let should_stop = self.is_stop_requested.load(Ordering::Relaxed)
+            || self.started_at.elapsed() >= RESCUE_EXAMINE_MAX;
         if should_stop {
             ControlFlow::Break(())
         } else {
@@ -67,9 +68,9 @@ impl ExaminationTask {
     }
 
     fn run(&self, data: &Path) {
-        let found = match data_dir::lock(data) {
+        let examination = match data_dir::lock(data) {
             // Hold the lock until the end, so that no other process changes the directory.
-            Ok(_lock) => offline::examine_held(data, &mut |step| self.record_step(&step)),
+            Ok(_lock) => offline::examine_locked(data, &mut |step| self.record_step(&step)),
             Err(error) => Examination {
                 checks: vec![Check::warn("directory", error.to_string())],
                 damaged: Vec::new(),
@@ -77,8 +78,8 @@ impl ExaminationTask {
         };
 
         let mut state = self.state();
-        state.checks = found.checks;
-        state.damaged = found.damaged;
+        state.checks = examination.checks;
+        state.damaged = examination.damaged;
         state.running = false;
     }
 }
@@ -90,25 +91,25 @@ impl Examiner {
             return;
         }
 
-        let state = Mutex::new(ExaminingView {
+        let state = Mutex::new(ExaminationView {
             running: true,
-            ..ExaminingView::default()
+            ..ExaminationView::default()
         });
         let task = Arc::new(ExaminationTask {
             started_at: time::mono(),
-            stop: AtomicBool::new(false),
+            is_stop_requested: AtomicBool::new(false),
             state,
         });
         self.0 = Some(Arc::clone(&task));
 
         let data: PathBuf = data.to_owned();
         worker::spawn("examining", async move {
-            let for_thread = Arc::clone(&task);
-            let finished = worker::block("examining the store", move || {
-                for_thread.run(&data);
+            let thread_task = Arc::clone(&task);
+            let result = worker::block("examining the store", move || {
+                thread_task.run(&data);
                 Ok(())
             });
-            if let Err(error) = finished.await {
+            if let Err(error) = result.await {
                 let mut state = task.state();
                 state
                     .checks
@@ -123,11 +124,11 @@ impl Examiner {
         let Some(task) = &self.0 else {
             return false;
         };
-        task.stop.store(true, Ordering::Relaxed);
+        task.is_stop_requested.store(true, Ordering::Relaxed);
         task.state().running
     }
 
-    pub(super) fn view(&self) -> Option<ExaminingView> {
+    pub(super) fn view(&self) -> Option<ExaminationView> {
         Some(self.0.as_ref()?.state().clone())
     }
 }
@@ -140,7 +141,7 @@ mod tests {
     use ringfort_store::identity;
 
     #[tokio::test]
-    async fn one_goes_on_at_a_time_and_the_last_one_is_remembered() {
+    async fn only_one_examination_runs_at_a_time_and_its_result_is_kept() {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path().join("data");
         let dir = data.join("identity");
@@ -153,10 +154,10 @@ mod tests {
         // This runtime has one thread, so the first examination cannot finish before the test
         // yields.
         examiner.start(&data);
-        let first = examiner.0.clone().unwrap();
+        let first_task = examiner.0.clone().unwrap();
         examiner.start(&data);
-        assert!(first.state().running);
-        assert!(Arc::ptr_eq(&first, examiner.0.as_ref().unwrap()));
+        assert!(first_task.state().running);
+        assert!(Arc::ptr_eq(&first_task, examiner.0.as_ref().unwrap()));
 
         while examiner.view().unwrap().running {
             tokio::task::yield_now().await;

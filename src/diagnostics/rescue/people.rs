@@ -31,7 +31,7 @@ const RESCUE_SESSIONS_MAX: usize = 64;
 pub(super) struct SignIns {
     identity_dir: PathBuf,
     hasher: Hasher,
-    guard: Mutex<Guard>,
+    throttle: Mutex<Guard>,
     /// The open sessions, oldest first.
     sessions: Mutex<VecDeque<RescueSession>>,
     started_at: Instant,
@@ -49,7 +49,7 @@ impl SignIns {
         Ok(Self {
             identity_dir,
             hasher: Hasher::default(),
-            guard: Mutex::new(Guard::new(&random_secret()?)),
+            throttle: Mutex::new(Guard::new(&random_secret()?)),
             sessions: Mutex::default(),
             started_at: time::mono(),
         })
@@ -92,9 +92,13 @@ impl Rescue {
         from: Option<IpAddr>,
     ) -> Result<Session, SignInError> {
         let sign_ins = &self.0.sign_ins;
-        let attempt = sign_ins.guard.lock().begin(name, from, sign_ins.now_ms())?;
+        let attempt = sign_ins
+            .throttle
+            .lock()
+            .begin(name, from, sign_ins.now_ms())?;
 
-        // An overlong name or password is replaced by an empty one, so it fails like any wrong one.
+        // An overlong name or password is replaced by empty strings, so the attempt fails like any
+        // other wrong sign-in.
         let is_within_limits =
             name.len() <= NAME_BYTES_MAX && password.reveal().len() <= PASSWORD_BYTES_MAX;
         let (name, password) = if is_within_limits {
@@ -106,7 +110,7 @@ impl Rescue {
         let operator = match self.operator(name).await {
             Ok(operator) => operator,
             Err(error) => {
-                sign_ins.guard.lock().cancel(&attempt);
+                sign_ins.throttle.lock().cancel(&attempt);
                 return Err(error.into());
             }
         };
@@ -116,7 +120,7 @@ impl Rescue {
             .map(|operator| operator.password_hash.clone());
         match sign_ins.hasher.verify(password, hash).await {
             Ok(true) => {
-                sign_ins.guard.lock().succeeded(&attempt);
+                sign_ins.throttle.lock().succeeded(&attempt);
                 tracing::warn!(operator = name, "somebody signed in to the rescue console");
                 Ok(sign_ins.open_session(
                     name,
@@ -131,7 +135,7 @@ impl Rescue {
                 Err(SignInError::Wrong)
             }
             Err(error) => {
-                sign_ins.guard.lock().cancel(&attempt);
+                sign_ins.throttle.lock().cancel(&attempt);
                 Err(error.into())
             }
         }
@@ -143,13 +147,13 @@ impl Rescue {
         let identity_dir = self.0.sign_ins.identity_dir.clone();
         let name = name.to_owned();
         self.run_on_disk("reading who may sign in", move |_location| {
-            let failed = |error| NodeError::Io {
+            let to_node_error = |error| NodeError::Io {
                 doing: "reading who may sign in",
                 source: std::io::Error::other(error),
             };
             Ok(operators::read(&identity_dir)
-                .map_err(failed)?
-                .and_then(|mut all| all.remove(&name)))
+                .map_err(to_node_error)?
+                .and_then(|mut operators_by_name| operators_by_name.remove(&name)))
         })
         .await
     }
@@ -210,7 +214,7 @@ mod tests {
         .unwrap()
     }
 
-    async fn with_ann(data: &Path) -> Rescue {
+    async fn rescue_with_operator_ann(data: &Path) -> Rescue {
         std::fs::create_dir(data.join("identity")).unwrap();
         let password_hash = Hasher::default()
             .hash(Redacted::new("tall ships".to_owned()))
@@ -225,9 +229,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_right_password_lets_in_as_who_it_was_and_a_wrong_one_does_not() {
+    async fn only_the_right_password_opens_a_session_with_the_operators_scopes() {
         let dir = tempfile::tempdir().unwrap();
-        let rescue = with_ann(dir.path()).await;
+        let rescue = rescue_with_operator_ann(dir.path()).await;
         let sign_in = async |name: &str, password: &str| {
             rescue
                 .sign_in(name, Redacted::new(password.to_owned()), None)
@@ -257,41 +261,45 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_guesses_has_to_wait_and_nobody_gets_in_without_a_file() {
+    async fn sign_ins_fail_and_are_throttled_without_an_operators_file() {
         let dir = tempfile::tempdir().unwrap();
         let rescue = rescue(dir.path());
-        let mut last = None;
+        let mut last_error = None;
         for _ in 0..10 {
-            last = rescue
+            last_error = rescue
                 .sign_in("ann", Redacted::new("x".to_owned()), None)
                 .await
                 .err();
         }
-        std::assert_matches!(last, Some(SignInError::TooMany { .. }), "{last:?}");
+        std::assert_matches!(
+            last_error,
+            Some(SignInError::TooMany { .. }),
+            "{last_error:?}"
+        );
     }
 
     #[tokio::test]
-    async fn of_too_many_sessions_the_oldest_goes() {
+    async fn oldest_session_is_evicted_at_the_limit() {
         let dir = tempfile::tempdir().unwrap();
         let rescue = rescue(dir.path());
-        let begin = || {
+        let open_session = || {
             rescue
                 .0
                 .sign_ins
                 .open_session("ann", vec![Scope::Admin])
                 .unwrap()
         };
-        let first = begin();
-        let second = begin();
-        (0..RESCUE_SESSIONS_MAX - 1).for_each(|_| drop(begin()));
+        let oldest_session = open_session();
+        let second_session = open_session();
+        (0..RESCUE_SESSIONS_MAX - 1).for_each(|_| drop(open_session()));
         assert!(
             rescue
-                .caller_of_session(first.secret.reveal(), None)
+                .caller_of_session(oldest_session.secret.reveal(), None)
                 .is_none()
         );
         assert!(
             rescue
-                .caller_of_session(second.secret.reveal(), None)
+                .caller_of_session(second_session.secret.reveal(), None)
                 .is_some()
         );
     }

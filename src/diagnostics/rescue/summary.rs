@@ -25,19 +25,20 @@ use ringfort_runtime::program::COMMIT;
 use ringfort_store::crashes::Crashes;
 use ringfort_store::data_dir::DataDirError;
 use ringfort_store::identity::{Identity, operators};
-use ringfort_store::log_file::read::{Everything, PageQuery, ReadFrom};
+use ringfort_store::log_file::read::{MatchAll, PageQuery, ReadFrom};
 use ringfort_store::space::Space;
 use ringfort_store::{data_dir, identity, slots, space};
 
-/// The number of log lines that the first page and the command line show.
+/// The number of log lines that the rescue console's overview and the command line show.
 const RESCUE_LOG_LINES: usize = 20;
-/// The number of lines that are read to select the shown ones. It exceeds what a worker logs about
-/// one kind of refusal in a short run under load.
+/// The number of lines that are read to select those to show. It exceeds the number of lines that a
+/// worker under load logs in a short run about one kind of refused request.
 const RESCUE_LOG_LINES_READ: usize = 4096;
 /// The free bytes that a start needs, because it writes a journal segment and some tables. On a
 /// small disk, a twentieth of the disk is enough.
 const START_FREE_BYTES: u64 = 64 * 1024 * 1024;
-/// A gain of this much free space justifies a new start, because somebody must have freed it.
+/// If free space grows by this much, a restart is worth trying, because somebody must have freed
+/// the space.
 const FREE_BYTES_GAIN_MIN: u64 = 16 * 1024 * 1024;
 
 /// The number of crash reports in the overview: those of a crash loop, and a few earlier ones.
@@ -58,6 +59,7 @@ pub struct DataLocation {
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "RescueState")]
 pub enum RescueState {
+    /// The node is running normally.
     Well,
     /// The node failed at too many starts in a row, and its rescue console is running.
     Rescue,
@@ -76,8 +78,10 @@ pub struct LastView {
     pub at: String,
 }
 
+/// One step of the advice on how to repair the node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct StepView {
+    /// The instruction for the operator.
     pub words: String,
     /// Empty if the step has no command.
     pub command: String,
@@ -104,9 +108,9 @@ pub struct Overview {
     pub name: String,
     /// The release of the program that reports this.
     pub release: String,
-    /// The release that this machine can go back to.
+    /// The previous release, if this machine can roll back to it.
     pub way_back: Option<String>,
-    /// The commit that was built.
+    /// The commit from which the program was built.
     pub build: String,
     /// How many times in a row the node exited soon after its start. 0 outside the rescue console.
     pub ends: u32,
@@ -116,6 +120,7 @@ pub struct Overview {
     /// When the node will next try to start.
     #[schemars(transform = schema::time)]
     pub next_try: Option<String>,
+    /// The last unclean exit.
     pub last: Option<LastView>,
     /// One sentence that explains the last exit.
     pub means: String,
@@ -127,19 +132,19 @@ pub struct Overview {
     pub crashes: Vec<Short>,
     /// The last lines of the node's log.
     pub log: Vec<String>,
-    /// How many operators can sign in. Null if that is unreadable.
+    /// How many operators can sign in. Null if the list of operators is unreadable.
     pub operators: Option<usize>,
 }
 
 impl DataLocation {
     /// Builds the overview of a stopped node from its files.
-    pub fn stopped(&self) -> Overview {
+    pub fn overview_of_stopped_node(&self) -> Overview {
         self.overview(None)
     }
 
     /// Selects the previous release for the next start, and returns its version. Fails if a
     /// rollback is not possible.
-    pub fn go_back(&self) -> Result<String, NodeError> {
+    pub fn roll_back_release(&self) -> Result<String, NodeError> {
         let previous = slots::fall_back(&self.data, "an operator took this machine back");
         let refusal = "this machine has no previous release to go back to; nothing was changed";
         let previous = previous.map_err(NodeError::io("choosing the previous release"))?;
@@ -203,55 +208,62 @@ impl DataLocation {
             checks: self.checks(),
             crashes: crashes.into_iter().take(CRASHES_SHOWN).collect(),
             log: self.log_tail(&name),
-            operators: operators::read(&dir).ok().flatten().map(|all| all.len()),
+            operators: operators::read(&dir)
+                .ok()
+                .flatten()
+                .map(|operators_by_name| operators_by_name.len()),
             name,
         }
     }
 
     /// Returns the crash reports of `node`, or of all nodes if it is `None`, newest first.
     fn crashes_of(&self, node: Option<NodeId>) -> Vec<Short> {
-        let mut reports = Crashes::of(&self.data).list().unwrap_or_default().reports;
+        let mut reports = Crashes::in_data_dir(&self.data)
+            .list()
+            .unwrap_or_default()
+            .reports;
         reports.retain(|short| node.is_none_or(|node| short.node == node));
         reports.reverse();
         reports
     }
 
-    /// Returns the matching reports on this machine, including copies of those of other nodes.
+    /// Returns the matching reports on this machine, including copies of other nodes' reports.
     pub(super) fn crashes(&self, query: &CrashQuery) -> Result<CrashesView, NodeError> {
-        let failed = NodeError::io("looking through crash reports");
-        let filter = Filter::new(&query.search).map_err(|error| failed(io::Error::other(error)))?;
+        let to_node_error = NodeError::io("looking through crash reports");
+        let filter =
+            Filter::new(&query.search).map_err(|error| to_node_error(io::Error::other(error)))?;
         let deadline = Some(time::mono() + CRASH_SEARCH_BUDGET);
-        let found = Crashes::of(&self.data)
+        let search_result = Crashes::in_data_dir(&self.data)
             .find(&|report| filter.matches(report), deadline)
-            .map_err(failed)?;
+            .map_err(to_node_error)?;
 
-        let me = identity::read(&self.data.join("identity"))
+        let this_node = identity::read(&self.data.join("identity"))
             .ok()
             .flatten()
             .map(|identity| identity.node);
         let view = |crash| CrashView {
             crash,
-            kept_on: me.into_iter().collect(),
+            kept_on: this_node.into_iter().collect(),
         };
 
         let reason = "there are too many reports to look through in time: older ones are missing";
-        let unheard = match me {
-            Some(node) if found.cut => Some(SilentNode {
+        let incomplete_node = match this_node {
+            Some(node) if search_result.is_truncated => Some(SilentNode {
                 node,
                 reason: reason.to_owned(),
             }),
             Some(_) | None => None,
         };
 
-        let matching = found
+        let matching = search_result
             .reports
             .into_iter()
             .rev()
             .filter(|crash| query.matches(crash));
         Ok(CrashesView {
             crashes: matching.map(view).collect(),
-            unheard: unheard.into_iter().collect(),
-            damaged: found.damaged,
+            unheard: incomplete_node.into_iter().collect(),
+            damaged: search_result.damaged,
         })
     }
 
@@ -281,7 +293,7 @@ impl DataLocation {
     fn checks(&self) -> Vec<Check> {
         let mut checks = vec![self.check_free_space()];
 
-        let troubles = data_dir::troubles(&self.data);
+        let troubles = data_dir::access_problems(&self.data);
         if troubles.is_empty() {
             checks.push(Check::ok("rights", "all of it can be read and written"));
         }
@@ -302,9 +314,10 @@ impl DataLocation {
         });
 
         checks.push(match operators::read(&dir) {
-            Ok(Some(all)) if !all.is_empty() => {
-                Check::ok("operators", format!("{} can sign in here", all.len()))
-            }
+            Ok(Some(operators_by_name)) if !operators_by_name.is_empty() => Check::ok(
+                "operators",
+                format!("{} can sign in here", operators_by_name.len()),
+            ),
             Ok(_) => Check::warn(
                 "operators",
                 "nobody can sign in here; on this machine `ringfort rescue` shows all of it",
@@ -331,7 +344,7 @@ impl DataLocation {
                     format!("only {free} MiB are free, and a start needs {needed} MiB: make room"),
                 )
             }
-            Ok(space) => match space.short_of_files() {
+            Ok(space) => match space.free_inodes_if_short() {
                 Some(left) => Check::fail(
                     "room",
                     format!("no room for more files (inodes), {left} are left: remove some"),
@@ -345,8 +358,8 @@ impl DataLocation {
         }
     }
 
-    /// Returns the last lines of the log, oldest first. Under load, one kind of refusal would fill
-    /// all of them, so only the last line of each kind is shown.
+    /// Returns the last lines of the log, oldest first. Under load, lines about one kind of refused
+    /// request would crowd out all others, so only the last line of each kind is shown.
     fn log_tail(&self, name: &str) -> Vec<String> {
         let query = PageQuery {
             lines_max: RESCUE_LOG_LINES_READ,
@@ -354,12 +367,13 @@ impl DataLocation {
             ..PageQuery::default()
         };
         let page = logs::reader(self.log_dir())
-            .page(ReadFrom::Before(u64::MAX), &query, &Everything)
+            .page(ReadFrom::Before(u64::MAX), &query, &MatchAll)
             .unwrap_or_default();
 
         let mut seen_kinds = BTreeSet::new();
         let is_shown = |record: &LogRecord| {
-            // A refusal has the field `problem`, and a line that counts dropped lines has `place`.
+            // A line about a refused request has the field `problem`, and a line that counts
+            // dropped lines has `place`.
             let kind = record
                 .fields
                 .get("problem")
@@ -374,7 +388,7 @@ impl DataLocation {
 
         let mut lines: Vec<String> = records
             .take(RESCUE_LOG_LINES)
-            .map(|record| text::line(&record, name))
+            .map(|record| text::format_line(&record, name))
             .collect();
         lines.reverse();
         lines
@@ -387,8 +401,8 @@ impl DataLocation {
     pub(super) fn log(&self, query: &LogQuery, name: &str) -> Result<LogPage, NodeError> {
         let request = query.request(query.after);
 
-        let found = log_search::find(&logs::reader(self.log_dir()), &request);
-        let found = found.map_err(|source| {
+        let search_result = log_search::find(&logs::reader(self.log_dir()), &request);
+        let search_result = search_result.map_err(|source| {
             if source.kind() == std::io::ErrorKind::InvalidInput {
                 NodeError::Unsuitable(source.to_string())
             } else {
@@ -399,17 +413,18 @@ impl DataLocation {
             }
         })?;
 
-        let mut records: Vec<LogRecord> = found
+        let mut records: Vec<LogRecord> = search_result
             .lines
             .iter()
             .filter_map(|line| LogRecord::parse(&line.0))
             .collect();
-        let damaged = found.damaged + found.lines.len().saturating_sub(records.len()) as u64;
+        let damaged = search_result.damaged_lines
+            + search_result.lines.len().saturating_sub(records.len()) as u64;
 
         // More lines exist if the search stopped early or the page is full.
-        let more = found.reached.is_some() || records.len() >= query.lines_max;
+        let has_more = search_result.stopped_at.is_some() || records.len() >= query.lines_max;
         let last = records.last().map(|record| record.key().to_string());
-        let next = if more { last } else { None };
+        let next = if has_more { last } else { None };
 
         if request.direction == Direction::Backward {
             records.reverse();
@@ -418,7 +433,7 @@ impl DataLocation {
         let view = |record: LogRecord| LineView {
             at: time::rfc3339(record.stamp.ms()),
             name: name.to_owned(),
-            record: text::plain_record(record),
+            record: text::sanitize_record(record),
         };
         Ok(LogPage {
             lines: records.into_iter().map(view).collect(),
@@ -455,31 +470,31 @@ mod tests {
     use ringfort_proto::diagnostics::search::Level;
     use ringfort_proto::diagnostics::stamp::Stamp;
     use ringfort_store::crashes::Crashes;
-    use ringfort_store::log_file::{Bounds, Writer};
+    use ringfort_store::log_file::{SizeLimits, Writer};
 
     fn location(data: &Path, reserve: u64) -> DataLocation {
         let data = data.to_owned();
         DataLocation { data, reserve }
     }
 
-    fn keep(data: &Path, at_ms: u64, kind: Kind, fatal: bool) {
+    fn store_crash_report(data: &Path, at_ms: u64, kind: Kind, fatal: bool) {
         let id = CrashId::new(at_ms, NodeId(1), 7);
         let at = ringfort_base::time::rfc3339(at_ms);
         let report = Report {
             fatal,
             ..Report::new(id, at, at_ms, kind, "a reason".to_owned())
         };
-        Crashes::of(data).keep(&report.finish()).unwrap();
+        Crashes::in_data_dir(data).store(&report.finish()).unwrap();
     }
 
     #[test]
     fn a_stopped_node_is_described_from_its_files_and_the_last_exit_decides_what_to_do() {
         let dir = tempfile::tempdir().unwrap();
         let location = location(dir.path(), 0);
-        keep(dir.path(), 1, Kind::Exit, true);
-        keep(dir.path(), 2, Kind::Panic, true);
-        keep(dir.path(), 3, Kind::Panic, false);
-        let overview = location.stopped();
+        store_crash_report(dir.path(), 1, Kind::Exit, true);
+        store_crash_report(dir.path(), 2, Kind::Panic, true);
+        store_crash_report(dir.path(), 3, Kind::Panic, false);
+        let overview = location.overview_of_stopped_node();
         assert_eq!(
             (overview.state, overview.crashes.len(), overview.ends),
             (RescueState::Stopped, 3, 0)
@@ -504,10 +519,10 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_comes_before_every_other_reason() {
+    fn full_disk_takes_precedence_over_other_causes() {
         let dir = tempfile::tempdir().unwrap();
         let location = location(dir.path(), u64::MAX);
-        keep(dir.path(), 1, Kind::Panic, true);
+        store_crash_report(dir.path(), 1, Kind::Panic, true);
         let overview = location.overview(Some(&RescueHandover {
             ends: 5,
             ..RescueHandover::default()
@@ -524,7 +539,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_nobody_began_is_an_empty_page() {
+    fn missing_log_gives_an_empty_page() {
         let dir = tempfile::tempdir().unwrap();
         let location = location(dir.path(), 0);
         let page = location.log(&LogQuery::default(), "n1").unwrap();
@@ -533,10 +548,10 @@ mod tests {
     }
 
     #[test]
-    fn one_refusal_does_not_hide_the_lines_before_the_crash() {
+    fn repeated_refusals_do_not_hide_the_lines_before_the_crash() {
         let dir = tempfile::tempdir().unwrap();
         let location = location(dir.path(), 0);
-        let bounds = Bounds {
+        let bounds = SizeLimits {
             segment_bytes: 1 << 20,
             total_bytes: 1 << 22,
         };
@@ -563,7 +578,7 @@ mod tests {
             logs::append(&mut writer, &record).unwrap();
         }
         writer.flush().unwrap();
-        let log = location.stopped().log;
+        let log = location.overview_of_stopped_node().log;
         assert!(log.len() == 3, "{log:#?}");
         assert!(log[0].contains("the disk fails"), "{log:#?}");
         assert!(log[2].contains("the worker ended"), "{log:#?}");

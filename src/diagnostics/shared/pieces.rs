@@ -6,7 +6,7 @@ use crate::shared::{Kind, SharedState};
 use ringfort_proto::access::audit::Chain;
 use ringfort_proto::control::State;
 
-/// The fields are those of [`super::PieceView`].
+/// One piece of shared state. [`super::PieceView`] documents the fields.
 pub(super) struct Piece {
     pub name: &'static str,
     pub kind: Kind,
@@ -19,14 +19,14 @@ pub(super) struct Piece {
 
 /// How to measure a piece.
 pub(super) enum Size {
-    /// The entries, and the bytes that they take in the control state.
+    /// Returns the number of entries, and their encoded size in the control state.
     Stored(fn(&State) -> (usize, usize)),
     Entries(fn(&SharedState) -> usize),
     Bytes(fn(&SharedState) -> u64),
     Unknown,
 }
 
-/// The pieces by kind, the most expensive first.
+/// All pieces, grouped by kind in the order of [`Kind::ALL`].
 pub(super) const PIECES: &[Piece] = &[
     Piece {
         name: "identity",
@@ -35,7 +35,7 @@ pub(super) const PIECES: &[Piece] = &[
         why: "Two clusters with the same ID would mix their data.",
         stops: "Nothing: it is written once, and every node has it on disk.",
         goes_on: "Everything.",
-        size: Size::Stored(|state| (1, bytes(&state.cluster_identity))),
+        size: Size::Stored(|state| (1, encoded_size(&state.cluster_identity))),
     },
     Piece {
         name: "buckets",
@@ -47,7 +47,7 @@ pub(super) const PIECES: &[Piece] = &[
         size: Size::Stored(|state| {
             (
                 state.buckets.len(),
-                bytes(&(&state.buckets, &state.sections.schemas)),
+                encoded_size(&(&state.buckets, &state.sections.schemas)),
             )
         }),
     },
@@ -58,7 +58,7 @@ pub(super) const PIECES: &[Piece] = &[
         why: "Every node must reject a removed token.",
         stops: "Creating and removing tokens.",
         goes_on: "Known tokens keep working. Responses state how old the node's copy is.",
-        size: Size::Stored(|state| (state.tokens.len(), bytes(&state.tokens))),
+        size: Size::Stored(|state| (state.tokens.len(), encoded_size(&state.tokens))),
     },
     Piece {
         name: "users",
@@ -67,7 +67,7 @@ pub(super) const PIECES: &[Piece] = &[
         why: "Every node must reject a removed user, and the last admin must not be removed.",
         stops: "Changing users, and requests that need operate or admin on an isolated node.",
         goes_on: "The owner's access through the control socket of each machine.",
-        size: Size::Stored(|state| (state.users.len(), bytes(&state.users))),
+        size: Size::Stored(|state| (state.users.len(), encoded_size(&state.users))),
     },
     Piece {
         name: "sessions",
@@ -76,7 +76,7 @@ pub(super) const PIECES: &[Piece] = &[
         why: "A browser may move to another node, and a sign-out must apply there.",
         stops: "Signing in and out.",
         goes_on: "Read-only pages for users who are signed in.",
-        size: Size::Stored(|state| (state.sessions.len(), bytes(&state.sessions))),
+        size: Size::Stored(|state| (state.sessions.len(), encoded_size(&state.sessions))),
     },
     Piece {
         name: "members",
@@ -85,7 +85,7 @@ pub(super) const PIECES: &[Piece] = &[
         why: "An ID that is assigned twice could split the control group.",
         stops: "Joining, leaving, removing and draining.",
         goes_on: "All traffic between existing members.",
-        size: Size::Stored(|state| (state.members.len(), bytes(&state.members))),
+        size: Size::Stored(|state| (state.members.len(), encoded_size(&state.members))),
     },
     Piece {
         name: "layout",
@@ -94,7 +94,7 @@ pub(super) const PIECES: &[Piece] = &[
         why: "Nodes that disagree about owners form disjoint quorums, which loses acknowledged writes.",
         stops: "New layout changes, and the progress of a running one.",
         goes_on: "Reads and writes on the current owners.",
-        size: Size::Stored(|state| (state.layout.assignments().count(), bytes(&state.layout))),
+        size: Size::Stored(|state| (state.layout.assignments().count(), encoded_size(&state.layout))),
     },
     Piece {
         name: "plan",
@@ -103,7 +103,7 @@ pub(super) const PIECES: &[Piece] = &[
         why: "The committed plan must be the one that was shown.",
         stops: "Staging, committing and dropping plans.",
         goes_on: "Everything else.",
-        size: Size::Stored(|state| (state.staged.iter().len(), bytes(&state.staged))),
+        size: Size::Stored(|state| (state.staged.iter().len(), encoded_size(&state.staged))),
     },
     Piece {
         name: "settings",
@@ -115,7 +115,7 @@ pub(super) const PIECES: &[Piece] = &[
         size: Size::Stored(|state| {
             (
                 state.sections.settings.len(),
-                bytes(&state.sections.settings),
+                encoded_size(&state.sections.settings),
             )
         }),
     },
@@ -126,7 +126,7 @@ pub(super) const PIECES: &[Piece] = &[
         why: "An invite must work once in the cluster, not once on each node.",
         stops: "Inviting and joining.",
         goes_on: "All traffic between existing members.",
-        size: Size::Stored(|state| (state.invites.len(), bytes(&state.invites))),
+        size: Size::Stored(|state| (state.invites.len(), encoded_size(&state.invites))),
     },
     Piece {
         name: "audit",
@@ -147,7 +147,7 @@ pub(super) const PIECES: &[Piece] = &[
         size: Size::Stored(|state| {
             (
                 state.sections.app.versions.len(),
-                bytes(&state.sections.app),
+                encoded_size(&state.sections.app),
             )
         }),
     },
@@ -158,7 +158,7 @@ pub(super) const PIECES: &[Piece] = &[
         why: "Two nodes that disagree about who runs a task would both run it.",
         stops: "New runs, and the commands of `ringfort alone` when their lease ends.",
         goes_on: "Tasks that run on each machine.",
-        size: Size::Stored(|state| (state.tasks.all.len(), bytes(&state.tasks))),
+        size: Size::Stored(|state| (state.tasks.all.len(), encoded_size(&state.tasks))),
     },
     Piece {
         name: "documents",
@@ -170,7 +170,7 @@ pub(super) const PIECES: &[Piece] = &[
         size: Size::Stored(|state| {
             (
                 state.sections.documents.all.len(),
-                bytes(&state.sections.documents),
+                encoded_size(&state.sections.documents),
             )
         }),
     },
@@ -181,7 +181,7 @@ pub(super) const PIECES: &[Piece] = &[
         why: "Any machine must be able to make the next run.",
         stops: "Changing sources, and their runs.",
         goes_on: "Reading what was imported.",
-        size: Size::Stored(|state| (state.sections.sources.len(), bytes(&state.sections.sources))),
+        size: Size::Stored(|state| (state.sections.sources.len(), encoded_size(&state.sections.sources))),
     },
     Piece {
         name: "sinks",
@@ -193,7 +193,7 @@ pub(super) const PIECES: &[Piece] = &[
         size: Size::Stored(|state| {
             (
                 state.sections.sinks.by_name.len(),
-                bytes(&state.sections.sinks),
+                encoded_size(&state.sections.sinks),
             )
         }),
     },
@@ -204,7 +204,7 @@ pub(super) const PIECES: &[Piece] = &[
         why: "A block must hold on every machine.",
         stops: "Changing fleets, and blocking devices.",
         goes_on: "Devices get in as before.",
-        size: Size::Stored(|state| (state.sections.fleets.len(), bytes(&state.sections.fleets))),
+        size: Size::Stored(|state| (state.sections.fleets.len(), encoded_size(&state.sections.fleets))),
     },
     Piece {
         name: "site",
@@ -213,7 +213,7 @@ pub(super) const PIECES: &[Piece] = &[
         why: "All machines must agree on which buckets are linked.",
         stops: "Linking and unlinking.",
         goes_on: "Sending and receiving changes.",
-        size: Size::Stored(|state| (state.site_link().iter().len(), bytes(&state.sections.site))),
+        size: Size::Stored(|state| (state.site_link().iter().len(), encoded_size(&state.sections.site))),
     },
     Piece {
         name: "values",
@@ -249,7 +249,7 @@ pub(super) const PIECES: &[Piece] = &[
         why: "Hints only speed up what anti-entropy repairs anyway.",
         stops: "Hinted handoff.",
         goes_on: "Anti-entropy repairs the missed keys.",
-        size: Size::Entries(|node| node.cluster.hints.loaded()),
+        size: Size::Entries(|node| node.cluster.hints.count_in_memory()),
     },
     Piece {
         name: "marks",
@@ -258,7 +258,7 @@ pub(super) const PIECES: &[Piece] = &[
         why: "An acknowledgement must be on the node's own disk before it is sent.",
         stops: "Serving on this node, until it has synced its partitions again.",
         goes_on: "The other owners.",
-        size: Size::Entries(|node| node.cluster.marks.read(|marks| marks.synced.len())),
+        size: Size::Entries(|node| node.cluster.ring_state.read(|marks| marks.synced.len())),
     },
     Piece {
         name: "journals of others",
@@ -267,7 +267,11 @@ pub(super) const PIECES: &[Piece] = &[
         why: "A node cannot detect that its own disk was rolled back, but its peers can.",
         stops: "This node's detection of a peer that lost acknowledged writes.",
         goes_on: "The other nodes detect it too.",
-        size: Size::Entries(|node| node.cluster.memory.read(|known| known.others.len())),
+        size: Size::Entries(|node| {
+            node.cluster
+                .durability
+                .read(|journal_state| journal_state.peer_positions.len())
+        }),
     },
     Piece {
         name: "surveys",
@@ -276,7 +280,7 @@ pub(super) const PIECES: &[Piece] = &[
         why: "They are derived from the data and can be rebuilt from it.",
         stops: "Anti-entropy for a partition, until it is scanned again.",
         goes_on: "Hinted handoff, read repair and everything else.",
-        size: Size::Entries(|node| node.repair.surveyed()),
+        size: Size::Entries(|node| node.repair.summarized_partitions()),
     },
     Piece {
         name: "certificates",
@@ -294,7 +298,7 @@ pub(super) const PIECES: &[Piece] = &[
         why: "Machines differ.",
         stops: "Starting this node.",
         goes_on: "All other nodes.",
-        size: Size::Entries(|node| node.configuration.now().config.len()),
+        size: Size::Entries(|node| node.configuration.current().config.len()),
     },
     Piece {
         name: "events",
@@ -325,7 +329,7 @@ pub(super) const PIECES: &[Piece] = &[
     },
 ];
 
-fn bytes(value: &impl Serialize) -> usize {
+fn encoded_size(value: &impl Serialize) -> usize {
     postcard::serialized_size(value).unwrap_or_default()
 }
 
@@ -334,7 +338,7 @@ fn audit_size(state: &State) -> (usize, usize) {
     let entries = chains.iter().flat_map(|chain| chain.entries()).count();
     (
         entries,
-        bytes(&chains.map(|chain| (chain, chain.records()))),
+        encoded_size(&chains.map(|chain| (chain, chain.records()))),
     )
 }
 

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::blackbox::TIMELINE_DIR;
 use crate::blackbox::figures::FIGURES_DIR;
-use crate::crashes::{classify, keep_for_delivery};
+use crate::crashes::{classify, store_for_delivery};
 use crate::{blackbox, logs};
 use ringfort_base::flight::CrashContext;
 use ringfort_base::time::{self, WallTime};
@@ -20,7 +20,7 @@ use ringfort_store::crashes::Crashes;
 use ringfort_store::identity::Identity;
 use ringfort_store::{data_dir, identity};
 
-/// The limit on reading the marker, which holds only a few numbers.
+/// The maximum number of bytes read from the marker, which holds only a few numbers.
 const MARKER_BYTES_MAX: u64 = 4096;
 /// The marker's path within the data directory.
 const MARKER_FILE: &str = "blackbox/running.json";
@@ -32,7 +32,7 @@ struct MarkerContent {
     supervisor: u32,
     worker: u32,
     started: String,
-    /// See [`procfs::oom_kills`]. Older releases write none.
+    /// See [`procfs::oom_kills`]. Markers of older releases lack this field.
     #[serde(default)]
     oom_kills: Option<u64>,
 }
@@ -41,7 +41,7 @@ pub struct Marker {
     path: PathBuf,
     /// The pid of the worker that the file names, once it is written.
     worker_pid: Option<u32>,
-    /// When the previous run was last known to be active, in wall milliseconds.
+    /// When the previous run was last known to be active, in Unix milliseconds.
     last_active_ms: Option<u64>,
 }
 
@@ -91,7 +91,8 @@ impl Marker {
             oom_kills: procfs::oom_kills(),
         };
         let encoded = serde_json::to_vec(&content).map_err(std::io::Error::other);
-        if let Err(error) = encoded.and_then(|bytes| data_dir::write_whole(&self.path, &bytes)) {
+        if let Err(error) = encoded.and_then(|bytes| data_dir::write_atomically(&self.path, &bytes))
+        {
             tracing::warn!(%error, "the run marker cannot be written, so a kill of all processes would go unreported");
         }
         report
@@ -116,8 +117,8 @@ impl Marker {
     }
 }
 
-/// Returns when the node last wrote its figures (every ten seconds) or its timeline. The log does
-/// not count, because a refused start writes to it too.
+/// Returns when the node last wrote its metrics (every ten seconds) or its timeline. The log does
+/// not count, because a worker that refuses to start writes to the log too.
 fn last_activity_ms(data: &Path) -> Option<u64> {
     let last_line = |log: &str| {
         logs::reader(data.join(blackbox::DIR).join(log))
@@ -128,7 +129,7 @@ fn last_activity_ms(data: &Path) -> Option<u64> {
     [FIGURES_DIR, TIMELINE_DIR]
         .into_iter()
         .filter_map(last_line)
-        .map(|line| Stamp(line.mark.stamp).ms())
+        .map(|line| Stamp(line.properties.timestamp).ms())
         .max()
 }
 
@@ -148,14 +149,14 @@ fn report_unobserved_exit(
         ..
     } = previous;
     let reason = if *boot == procfs::boot_id() {
-        let memory = if procfs::no_oom_kill_since(*oom_kills) {
+        let oom_note = if procfs::no_oom_kill_since(*oom_kills) {
             format!(", and {}", classify::NO_OOM_KILL)
         } else {
             String::new()
         };
         format!(
             "{UNRECORDED_EXIT_REASON}: all its processes were killed at once (SIGKILL of the group, or a container that was stopped hard), or its \
-             disk could not be written; the machine did not restart{memory}; it had run since {started}"
+             disk could not be written; the machine did not restart{oom_note}; it had run since {started}"
         )
     } else {
         format!(
@@ -164,7 +165,7 @@ fn report_unobserved_exit(
         )
     };
 
-    let mut report = classify::report(node, Kind::Power, reason, &CrashContext::default())?;
+    let mut report = classify::build_report(node, Kind::Power, reason, &CrashContext::default())?;
     report.name = name;
     report.since_ms = time::parse_rfc3339(started);
     // A clock that was ahead must not date the crash after its report.
@@ -183,8 +184,8 @@ fn report_unobserved_exit(
         "the run before ended as a whole"
     );
 
-    let crashes = Crashes::of(data);
-    if let Err(error) = keep_for_delivery(&crashes, &report) {
+    let crashes = Crashes::in_data_dir(data);
+    if let Err(error) = store_for_delivery(&crashes, &report) {
         tracing::error!(%error, "a crash report could not be kept; others are given it");
     }
     Some(report)
@@ -206,7 +207,7 @@ mod tests {
     use ringfort_runtime::procfs;
     use ringfort_store::crashes::Crashes;
     use ringfort_store::identity;
-    use ringfort_store::log_file::{Bounds, Writer};
+    use ringfort_store::log_file::{SizeLimits, Writer};
 
     /// The data directory of a node that has an identity.
     fn node_dir() -> tempfile::TempDir {
@@ -214,13 +215,13 @@ mod tests {
         let identity_dir = dir.path().join("identity");
         std::fs::create_dir(dir.path().join("blackbox")).unwrap();
         std::fs::create_dir(&identity_dir).unwrap();
-        let who = identity::create(&identity_dir, "n").unwrap();
-        identity::confirm(&identity_dir, &who).unwrap();
+        let node_identity = identity::create(&identity_dir, "n").unwrap();
+        identity::confirm(&identity_dir, &node_identity).unwrap();
         dir
     }
 
     fn write_line(data: &Path, log: &str, at_ms: u64) {
-        let bounds = Bounds {
+        let bounds = SizeLimits {
             segment_bytes: 1 << 20,
             total_bytes: 1 << 22,
         };
@@ -241,8 +242,8 @@ mod tests {
         let now_ms = WallTime::now().as_millis();
         let started_ms = now_ms - 600_000;
         let last_active_ms = now_ms - 120_000;
-        let running = json!({ "boot": "b", "supervisor": 1, "worker": 2, "started": time::rfc3339(started_ms) });
-        std::fs::write(data.join(MARKER_FILE), running.to_string()).unwrap();
+        let marker_json = json!({ "boot": "b", "supervisor": 1, "worker": 2, "started": time::rfc3339(started_ms) });
+        std::fs::write(data.join(MARKER_FILE), marker_json.to_string()).unwrap();
         write_line(data, TIMELINE_DIR, started_ms);
         write_line(data, FIGURES_DIR, last_active_ms);
         let mut marker = Marker::open(data);
@@ -251,11 +252,11 @@ mod tests {
         let report = marker.write_if_locked(true, 7, data).unwrap();
         assert_eq!((report.at_ms, report.uptime_ms), (last_active_ms, 480_000));
         assert!(report.at == time::rfc3339(last_active_ms), "{report:?}");
-        assert!(report.id.made_ms() >= now_ms, "{report:?}");
+        assert!(report.id.created_ms() >= now_ms, "{report:?}");
     }
 
     #[test]
-    fn a_killed_run_is_reported_once_with_whether_the_machine_restarted() {
+    fn killed_run_is_reported_once_and_states_whether_the_machine_rebooted() {
         let dir = node_dir();
         let data = dir.path();
         assert_eq!(
@@ -263,24 +264,27 @@ mod tests {
             None,
             "the first run"
         );
-        let mut second = Marker::open(data);
+        let mut second_marker = Marker::open(data);
         assert_eq!(
-            second.write_if_locked(false, 8, data),
+            second_marker.write_if_locked(false, 8, data),
             None,
             "the directory is another's"
         );
-        let made = second.write_if_locked(true, 8, data).unwrap();
+        let returned_report = second_marker.write_if_locked(true, 8, data).unwrap();
         assert_eq!(
-            second.write_if_locked(true, 9, data),
+            second_marker.write_if_locked(true, 9, data),
             None,
             "its own worker before"
         );
-        let report = Crashes::of(data).read(&made.id).unwrap().unwrap();
+        let report = Crashes::in_data_dir(data)
+            .read(&returned_report.id)
+            .unwrap()
+            .unwrap();
         assert!(report.kind == Kind::Power, "{}", report.reason);
         for part in ["killed at once", "the machine did not restart"] {
             assert!(report.reason.contains(part), "{}", report.reason);
         }
-        assert!(report == made, "{report:?}");
+        assert!(report == returned_report, "{report:?}");
         assert!(
             report
                 .since_ms
@@ -288,17 +292,17 @@ mod tests {
             "{report:?}"
         );
         let path = data.join("blackbox/running.json");
-        let marked = std::fs::read_to_string(&path)
+        let marker_text = std::fs::read_to_string(&path)
             .unwrap()
             .replace(&procfs::boot_id(), "another");
-        std::fs::write(&path, marked).unwrap();
+        std::fs::write(&path, marker_text).unwrap();
         let report = Marker::open(data).write_if_locked(true, 1, data).unwrap();
         assert!(
             report.reason.contains("machine restarted"),
             "{}",
             report.reason
         );
-        second.remove();
+        second_marker.remove();
         assert_eq!(
             Marker::open(data).write_if_locked(true, 2, data),
             None,

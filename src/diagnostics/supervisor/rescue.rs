@@ -1,7 +1,7 @@
 //! Supervises the rescue console, a child that replaces a worker that failed at every start. The
-//! console ends when a worker is to be tried again: after a timeout, on an operator's order, or at
-//! SIGHUP. A console that fails restarts with the same pauses as a worker, and cannot prevent the
-//! next attempt.
+//! console ends when a worker is to be tried again: after a timeout, at an operator's request, or
+//! at SIGHUP. A failed console is restarted with the same backoff as a worker, and does not prevent
+//! the next attempt to start a worker.
 
 use std::process::ExitStatus;
 use std::time::{Duration, Instant};
@@ -19,8 +19,8 @@ use ringfort_observe::rescue::RescueHandover;
 use ringfort_store::data_dir;
 use ringfort_store::data_dir::DataDirError;
 
-/// How long the console runs before a worker is tried again. It is short enough to notice soon that
-/// a transient cause, such as a full disk or a shortage of memory, is gone, and long enough not to
+/// How long the console runs before a worker is tried again. A longer time would delay recovery
+/// from a transient cause, such as a full disk or a shortage of memory. A shorter time would
 /// interrupt an operator on every page.
 const WORKER_RETRY_INTERVAL: Duration = Duration::from_secs(300);
 /// How long the console may take to stop. It holds nothing that must be saved.
@@ -39,7 +39,7 @@ impl Supervisor<'_> {
     /// Serves the rescue console until a worker is to be tried again. Returns the exit status if a
     /// stop is requested.
     pub(super) async fn rescue(&mut self) -> Option<u8> {
-        let ends_in_a_row = self.restarts.ends();
+        let ends_in_a_row = self.early_exits.count();
         tracing::error!(
             ends_in_a_row,
             "the worker fails at every start: its rescue console is served in its place"
@@ -63,7 +63,7 @@ impl Supervisor<'_> {
                 }
             }
 
-            let pause = rescue::pause(failures);
+            let pause = rescue::restart_pause(failures);
             failures += 1;
             if let Some(code) = self.pause(pause).await {
                 return Some(code);
@@ -77,13 +77,13 @@ impl Supervisor<'_> {
     fn start_rescue(&self, retry_at: Instant) -> std::io::Result<Child> {
         let remaining_ms = time::millis(retry_at.saturating_duration_since(time::mono()));
         let handover = RescueHandover {
-            ends: self.restarts.ends(),
-            since_ms: self.restarts.since_ms(),
+            ends: self.early_exits.count(),
+            since_ms: self.early_exits.since_ms(),
             next_ms: WallTime::now().as_millis().saturating_add(remaining_ms),
             last: self
                 .last_exit
                 .as_ref()
-                .map(|last_exit| last_exit.end.clone()),
+                .map(|last_exit| last_exit.details.clone()),
         };
 
         self.child_command()?
@@ -117,7 +117,8 @@ impl Supervisor<'_> {
                 _at = tick.tick() => {
                     self.reap_crash_senders();
 
-                    // No worker could take the directory while somebody examines or repairs it.
+                    // A worker could not lock the data directory while somebody examines or repairs
+                    // it.
                     if time::mono() >= retry_at && !self.is_data_dir_locked() {
                         tracing::info!("a worker is tried again");
                         terminate(child).await;

@@ -1,5 +1,6 @@
-//! Watches one worker from outside: its crash buffer, the progress of its runtime and its use of
-//! resources. Builds the crash report when the worker ends.
+//! Watches one worker from outside: its crash buffer (shared memory that survives the worker), the
+//! progress of its async runtime and its use of resources. Builds the crash report when the worker
+//! ends.
 
 use std::io;
 use std::os::unix::process::ExitStatusExt;
@@ -13,7 +14,7 @@ use rustix::process::Signal;
 
 use crate::crashes::classify::ExitFindings;
 use crate::crashes::stacks::{self, Backtrace, StackBuffer, Thread};
-use crate::crashes::{classify, keep_for_delivery};
+use crate::crashes::{classify, store_for_delivery};
 use crate::logs::Logs;
 use ringfort_base::cgroup::Group;
 use ringfort_base::flight::{CrashBuffer, CrashContext, Stage};
@@ -33,11 +34,11 @@ const RESOURCE_SAMPLE_TICKS: u32 = 8;
 
 /// What the supervisor remembers of a worker's last unclean exit.
 pub(super) struct UncleanExit {
-    /// The report that peers have yet to get, whether or not it reached the disk.
+    /// The report that has not yet been sent to peers, whether or not it was stored on disk.
     pub(super) unsent_report: Option<Report>,
     /// Whether the report has been or will be sent to peers.
     is_reported: bool,
-    pub(super) end: LastExit,
+    pub(super) details: LastExit,
     fingerprint: String,
 }
 
@@ -54,7 +55,7 @@ impl UncleanExit {
             "it ended as before; no further report is kept"
         );
         self.unsent_report = None;
-        self.end.at_ms = report.at_ms;
+        self.details.at_ms = report.at_ms;
         self
     }
 }
@@ -70,7 +71,7 @@ pub(super) struct WatchedWorker {
     hang_backtrace: Option<Backtrace>,
     started: Instant,
     watchdog: Watchdog,
-    checks: u32,
+    check_count: u32,
     /// When the worker was sent SIGABRT because it hung.
     aborted_at: Option<Instant>,
     pid: u32,
@@ -78,7 +79,7 @@ pub(super) struct WatchedWorker {
     cgroup: Option<(Group, u64)>,
     /// The value of [`procfs::oom_kills`] at the worker's start.
     oom_kills: Option<u64>,
-    /// The count of refused threads at the worker's start.
+    /// How many threads the cgroup's limit had refused before the worker started.
     refused_threads_at_start: Option<u64>,
     memory: Memory,
     open_files: Option<u64>,
@@ -92,7 +93,7 @@ pub(super) struct WatchedWorker {
 
 impl WatchedWorker {
     pub(super) fn new(data: &Path) -> Self {
-        let crash_buffer = flight::make();
+        let crash_buffer = flight::create_buffer();
         if let Err(error) = &crash_buffer {
             tracing::warn!(%error, "no crash buffer; a report of the worker's failure will lack details");
         }
@@ -110,7 +111,7 @@ impl WatchedWorker {
             hang_backtrace: None,
             started: time::mono(),
             watchdog: Watchdog::default(),
-            checks: 0,
+            check_count: 0,
             aborted_at: None,
             pid: 0,
             cgroup: None,
@@ -134,18 +135,18 @@ impl WatchedWorker {
         self.oom_kills = procfs::oom_kills();
         self.refused_threads_at_start = cgroup::thread_limit().map(|limit| limit.refused);
 
-        let with_stacks = |mut variables: Vec<_>| match &self.stacks {
-            Some(buffer) => buffer.hand_to(|number| {
-                variables.push((stacks::STACK_BUFFER, number));
+        let start_with_stack_buffer = |mut variables: Vec<_>| match &self.stacks {
+            Some(buffer) => buffer.share_with_child(|descriptor_number| {
+                variables.push((stacks::STACK_BUFFER, descriptor_number));
                 start(variables)
             }),
             None => start(variables),
         };
         match &self.crash_buffer {
-            Some(crash_buffer) => {
-                crash_buffer.hand_to(|number| with_stacks(vec![(flight::CRASH_BUFFER, number)]))
-            }
-            None => with_stacks(Vec::new()),
+            Some(crash_buffer) => crash_buffer.share_with_child(|descriptor_number| {
+                start_with_stack_buffer(vec![(flight::CRASH_BUFFER_FD_VAR, descriptor_number)])
+            }),
+            None => start_with_stack_buffer(Vec::new()),
         }
     }
 
@@ -153,10 +154,15 @@ impl WatchedWorker {
     /// process to another cgroup, and the baseline must belong to the current one.
     fn refresh_cgroup(&mut self) {
         let group = Group::own();
-        if group.as_ref() != self.cgroup.as_ref().map(|(known, _)| known) {
+        if group.as_ref()
+            != self
+                .cgroup
+                .as_ref()
+                .map(|(baseline_group, _)| baseline_group)
+        {
             self.cgroup = group.map(|group| {
-                let killed = group.killed();
-                (group, killed)
+                let oom_kills_now = group.oom_kills();
+                (group, oom_kills_now)
             });
         }
     }
@@ -165,22 +171,23 @@ impl WatchedWorker {
     pub(super) fn holds_data_dir(&self) -> bool {
         self.crash_buffer
             .as_ref()
-            .is_some_and(|crash_buffer| crash_buffer.stage() >= Stage::Holds)
+            .is_some_and(|crash_buffer| crash_buffer.stage() >= Stage::HoldsDataDir)
     }
 
-    /// Passes the supervisor's log lines to the worker, once the worker keeps a log.
+    /// Passes the supervisor's log lines to the worker, once the worker is writing its log file.
     pub(super) fn forward_logs(&mut self, logs: &Logs) {
         if let Some(crash_buffer) = &self.crash_buffer
             && crash_buffer.has_reader()
         {
-            for record in &logs.take_waiting() {
+            for record in &logs.take_queued_records() {
                 self.log_bytes_forwarded =
                     crash_buffer.write(self.log_bytes_forwarded, &record.encode());
             }
         }
     }
 
-    /// Whether the directory exists and no other process holds it.
+    /// Whether the directory for crash reports exists, and no other process has locked the data
+    /// directory.
     pub(super) fn may_write(&self) -> bool {
         self.data.join("crashes").is_dir() && data_dir::lock(&self.data).is_ok()
     }
@@ -196,7 +203,7 @@ impl WatchedWorker {
             let backtrace = self
                 .stacks
                 .as_ref()
-                .map(|buffer| buffer.during_hang(&threads?));
+                .map(|buffer| buffer.backtrace_during_hang(&threads?));
             self.hang_backtrace =
                 backtrace.map(|result| result.unwrap_or_else(Backtrace::unavailable));
             self.aborted_at = Some(time::mono());
@@ -207,18 +214,18 @@ impl WatchedWorker {
             return Some(Signal::ABORT);
         }
 
-        if self.checks.is_multiple_of(RESOURCE_SAMPLE_TICKS) {
+        if self.check_count.is_multiple_of(RESOURCE_SAMPLE_TICKS) {
             self.refresh_cgroup();
             self.memory = procfs::memory(pid, self.cgroup.as_ref().map(|(group, _)| group));
             self.open_files = procfs::open_file_count(pid);
             self.address_limit = procfs::address_space_limit(pid);
         }
-        self.checks = self.checks.wrapping_add(1);
+        self.check_count = self.check_count.wrapping_add(1);
 
         let crash_buffer = self
             .crash_buffer
             .as_ref()
-            .filter(|crash_buffer| crash_buffer.stage() == Stage::Holds)?;
+            .filter(|crash_buffer| crash_buffer.stage() == Stage::HoldsDataDir)?;
         let is_hung = self
             .watchdog
             .observe(Uptime::now().as_millis(), crash_buffer.beats());
@@ -226,7 +233,8 @@ impl WatchedWorker {
             return None;
         }
 
-        // What each thread waits for explains a deadlock, and cannot be read after the end.
+        // Record now what each thread waits for. That explains a deadlock, and cannot be read after
+        // the process has exited.
         self.threads = procfs::describe_threads(pid);
         // The threads have until the next tick to write their snapshots.
         self.snapshot_threads = Some(stacks::request_snapshots(pid));
@@ -241,11 +249,11 @@ impl WatchedWorker {
         }
 
         let crash_context = self.crash_context();
-        let node = NodeId(crash_context.who.as_ref()?.node);
+        let node = NodeId(crash_context.identity.as_ref()?.node);
         let findings = self.findings(None, None, false, &crash_context);
         let (kind, reason) = findings.classify();
 
-        let mut report = classify::report(node, kind, reason, &crash_context)?;
+        let mut report = classify::build_report(node, kind, reason, &crash_context)?;
         self.add_resource_use(&mut report);
         let report = stacks::finish_report(report, self.hang_backtrace.clone());
         self.hang_report = Some(report.clone());
@@ -272,17 +280,17 @@ impl WatchedWorker {
             no_oom_kill: procfs::no_oom_kill_since(self.oom_kills),
             stop_requested: was_stop_requested,
             file_limit: file_size::limit(),
-            thread_limit: self.threads_refused(),
+            thread_limit: self.exceeded_thread_limit(),
             address_limit: self.address_limit,
             crash_context,
         }
     }
 
     /// Returns the thread limit, if the system has refused a thread since the worker's start.
-    fn threads_refused(&self) -> Option<u64> {
-        let before = self.refused_threads_at_start?;
-        let now = cgroup::thread_limit()?;
-        (now.refused > before).then_some(now.limit)
+    fn exceeded_thread_limit(&self) -> Option<u64> {
+        let refused_before = self.refused_threads_at_start?;
+        let current = cgroup::thread_limit()?;
+        (current.refused > refused_before).then_some(current.limit)
     }
 
     fn add_resource_use(&self, report: &mut Report) {
@@ -298,10 +306,10 @@ impl WatchedWorker {
 
     /// Writes and syncs the report if `may_write` is set, and returns the record of the exit.
     pub(super) fn store_report(&self, report: Report, may_write: bool) -> UncleanExit {
-        let crashes = Crashes::of(&self.data);
+        let crashes = Crashes::in_data_dir(&self.data);
         let mut stored_id = None;
         if may_write {
-            let stored = keep_for_delivery(&crashes, &report);
+            let stored = store_for_delivery(&crashes, &report);
             match stored {
                 Ok(()) => {
                     let id = report.id.as_str();
@@ -327,7 +335,7 @@ impl WatchedWorker {
         UncleanExit {
             unsent_report: may_write.then_some(report),
             is_reported: may_write,
-            end,
+            details: end,
             fingerprint,
         }
     }
@@ -343,12 +351,14 @@ impl WatchedWorker {
         let kernel_lines = procfs::oom_kill_log_lines(self.pid);
         let group = Group::own();
         // There is no baseline for a cgroup that the process has only just entered.
-        let before = self
+        let oom_kills_before = self
             .cgroup
             .as_ref()
-            .filter(|(known, _)| Some(known) == group.as_ref())
-            .map_or(0, |(_, before)| *before);
-        let has_new_oom_kills = group.as_ref().is_some_and(|group| group.killed() > before);
+            .filter(|(baseline_group, _)| Some(baseline_group) == group.as_ref())
+            .map_or(0, |(_, oom_kills_before)| *oom_kills_before);
+        let has_new_oom_kills = group
+            .as_ref()
+            .is_some_and(|group| group.oom_kills() > oom_kills_before);
         let limit = group.as_ref().and_then(Group::limit);
         let out_of_memory = (has_new_oom_kills || !kernel_lines.is_empty()).then_some(limit);
 
@@ -362,11 +372,12 @@ impl WatchedWorker {
 
         let identity = identity::read(&self.data.join("identity")).ok().flatten();
         let node = crash_context
-            .who
+            .identity
             .as_ref()
             .map(|who| NodeId(who.node))
             .or(identity.as_ref().map(|identity| identity.node));
-        let mut report = classify::report(node.unwrap_or(NodeId(0)), kind, reason, &crash_context)?;
+        let mut report =
+            classify::build_report(node.unwrap_or(NodeId(0)), kind, reason, &crash_context)?;
         if kind == Kind::Panic
             && let Some(panic) = findings.unreported_panic()
         {
@@ -379,7 +390,8 @@ impl WatchedWorker {
         }
         self.add_resource_use(&mut report);
         if let Some(hang_report) = &self.hang_report {
-            // It is the same failure, so keep the id and time of the report about the hang.
+            // The exit and the hang are the same failure, so keep the id and time of the report
+            // about the hang.
             (report.id, report.at, report.at_ms) = (
                 hang_report.id.clone(),
                 hang_report.at.clone(),
@@ -395,16 +407,16 @@ impl WatchedWorker {
         report.kernel = kernel_lines;
         if has_new_oom_kills && let Some(group) = &group {
             let path = group.path().display();
-            let now = group.killed();
+            let oom_kills_after = group.oom_kills();
             report.kernel.push(format!(
-                "{path}: processes ended for memory: {before} before, {now} now"
+                "{path}: processes ended for memory: {oom_kills_before} before, {oom_kills_after} now"
             ));
         }
 
         let backtrace = match (&self.stacks, status.signal()) {
             (Some(buffer), Some(signal)) if kind == Kind::Signal => Some(
                 buffer
-                    .after_signal(signal)
+                    .backtrace_after_signal(signal)
                     .unwrap_or_else(Backtrace::unavailable),
             ),
             _ => self.hang_backtrace.clone(),

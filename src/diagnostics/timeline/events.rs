@@ -1,5 +1,6 @@
-//! Serves the event stream from the timeline's tail in memory. A restart empties that tail, and
-//! subscribers learn that they missed events. [`crate::event_watcher`] produces the events.
+//! Serves the event stream from the timeline's latest events, which are held in memory. A restart
+//! discards them, and subscribers learn that they missed events. [`crate::event_watcher`] produces
+//! the events.
 
 use std::fmt;
 
@@ -13,7 +14,8 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_observe::event::{Event, Kind, NumberedEvent};
 use ringfort_proto::access::audit::record::AuditAction;
 
-/// Identifies an event: `NODE.START.NUMBER`. Each run of each node counts separately.
+/// Identifies an event, as `NODE.START.SEQ`. `start` is the node's incarnation number (how often it
+/// has started), and `seq` counts the events of that run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EventId {
     pub node: NodeId,
@@ -54,7 +56,7 @@ pub struct EventView {
     pub text: String,
 }
 
-/// The events after a given one.
+/// The events that follow a given event id.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EventBatch {
     /// Whether events are missing, because they are no longer kept or the given id is from another
@@ -69,8 +71,8 @@ pub struct EventBatch {
 impl Timeline {
     /// Records that this node reloaded its configuration.
     pub(crate) fn record_reload(&self, by: &str, changed: &str) {
-        let node = self.cluster.who.node;
-        let name = &self.cluster.who.name;
+        let node = self.cluster.identity.node;
+        let name = &self.cluster.identity.name;
         let text =
             format!("machine `{name}` reloaded its configuration, by order of `{by}`: {changed}");
 
@@ -102,8 +104,8 @@ impl Timeline {
     /// Returns the events in memory after `id`, or all of them without an id.
     pub fn events_after(&self, id: Option<EventId>) -> EventBatch {
         let this_run = EventId {
-            node: self.cluster.who.node,
-            start: self.start_number(),
+            node: self.cluster.identity.node,
+            start: self.incarnation(),
             seq: 0,
         };
         let resume_from = id.filter(|id| (id.node, id.start) == (this_run.node, this_run.start));
@@ -111,7 +113,7 @@ impl Timeline {
         let recent = self.recent.lock();
         let replay = recent.after(resume_from.map_or(0, |id| id.seq));
         let last = EventId {
-            seq: recent.last(),
+            seq: recent.last_seq(),
             ..this_run
         };
         let events = replay
@@ -129,8 +131,8 @@ impl Timeline {
     }
 
     /// Returns how often this node has started, which identifies the current run.
-    pub(super) fn start_number(&self) -> u64 {
-        self.cluster.marks.read(|marks| marks.starts)
+    pub(super) fn incarnation(&self) -> u64 {
+        self.cluster.ring_state.read(|marks| marks.last_incarnation)
     }
 }
 
@@ -152,7 +154,7 @@ mod tests {
     use ringfort_base::id::NodeId;
 
     #[test]
-    fn an_id_is_read_as_it_is_written_and_nothing_else_is_one() {
+    fn event_id_round_trips_and_malformed_ids_are_rejected() {
         let id = EventId {
             node: NodeId(3),
             start: 17,

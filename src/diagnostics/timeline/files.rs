@@ -1,5 +1,5 @@
-//! Puts the replacement or deletion of a file into the timeline, if a fleet downloads the file or a
-//! person changes it.
+//! Records the replacement or deletion of a stored file in the timeline, if a fleet of devices may
+//! read the file or if a person makes the change.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ pub struct FileChanges {
     control: Arc<Control>,
     files: Arc<Files>,
     timeline: Arc<Timeline>,
-    /// For each bucket, the start of its window and the entries in it.
+    /// For each bucket, the start of its window and the number of changes since then.
     windows: Mutex<BTreeMap<String, (Instant, u32)>>,
 }
 
@@ -61,7 +61,7 @@ impl FileChanges {
             return None;
         }
 
-        // A failed read costs only the entry, and must not fail the upload.
+        // A failed read only loses the timeline entry. It must not fail the upload.
         self.files
             .current_version(file)
             .await
@@ -76,22 +76,22 @@ impl FileChanges {
         &self,
         caller: &Caller,
         file: &FileRef,
-        old: Option<Version>,
-        new: Option<&Version>,
+        old_version: Option<Version>,
+        new_version: Option<&Version>,
     ) {
-        let Some(old) = old else {
+        let Some(old_version) = old_version else {
             return;
         };
-        if new.is_some_and(|new| new.sha256 == old.sha256) {
+        if new_version.is_some_and(|new_version| new_version.sha256 == old_version.sha256) {
             return;
         }
 
-        // A retry with its idempotency key succeeds without a change.
+        // A retried request with the same idempotency key succeeds without changing the file.
         if self
             .files
             .current_version(file)
             .await
-            .is_ok_and(|current| current.as_ref() == Some(&old))
+            .is_ok_and(|current| current.as_ref() == Some(&old_version))
         {
             return;
         }
@@ -101,18 +101,25 @@ impl FileChanges {
             return;
         }
 
-        let subject = format!("a file of {} in bucket `{bucket}`", units::size(old.size));
-        let (action, text) = match new {
-            Some(new) => (
+        let subject = format!(
+            "a file of {} in bucket `{bucket}`",
+            units::size(old_version.size)
+        );
+        let (action, text) = match new_version {
+            Some(new_version) => (
                 AuditAction::WriteData,
-                format!("replaces {subject} with one of {}", units::size(new.size)),
+                format!(
+                    "replaces {subject} with one of {}",
+                    units::size(new_version.size)
+                ),
             ),
             None => (AuditAction::DeleteData, format!("deletes {subject}")),
         };
         self.timeline.record_events(vec![Event {
             facts: action.on(ResourceKind::Bucket, bucket).into(),
             by: Some(caller.name.to_string()),
-            // The timeline merges entries with the same epoch, so each change gets its own.
+            // The timeline merges entries with the same epoch, so give each change a distinct
+            // epoch.
             epoch: WallTime::now().as_millis(),
             ..Event::of_cluster(Kind::DataChanged, format!("{}: {text}", caller.name))
         }]);

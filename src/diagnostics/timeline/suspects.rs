@@ -1,6 +1,5 @@
-//! Chooses the changes that are shown beside a problem. A change is presented as a possible cause
-//! only if it altered a resource that the problem is about, and that resource did not go on working
-//! afterwards.
+//! Selects the timeline changes that are shown as possible causes of a problem. A change qualifies
+//! only if it altered an affected resource, and that resource did not keep working afterwards.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -17,29 +16,29 @@ pub const DEFINITION_EFFECT_DELAY_MS: u64 = 3_600_000;
 /// How long changed content may take to cause a problem. This is short, because content takes
 /// effect at once.
 const CONTENT_EFFECT_DELAY_MS: u64 = 20_000;
-/// How long a change may take to reach all machines and to show in a step's counts.
+/// How long a change may take to reach all machines and to show in the sampled request counts.
 const PROPAGATION_MS: u64 = 5_000;
-/// An unrelated change is listed if it precedes the problem by at most this time.
+/// An unrelated change is listed if it precedes the problem by at most this long.
 const SHORTLY_BEFORE_MS: u64 = 30_000;
-const SHOWN_MAX: usize = 3;
+const SUSPECTS_SHOWN_MAX: usize = 3;
 
 /// The descriptions of the changes that may have caused a problem.
 #[derive(Debug, Default)]
 pub struct Suspects {
     /// Changes to a resource that the problem is about, newest first.
     pub linked: Vec<String>,
-    /// The resources that `linked` has changed.
-    pub changed: BTreeSet<Resource>,
+    /// The resources that the changes in `linked` have altered.
+    pub changed_resources: BTreeSet<Resource>,
     /// Changes made shortly before the problem began, with no known link to it.
     pub shortly_before: Vec<String>,
 }
 
-/// What is known about the time before a problem began.
+/// How precisely the start of a problem is known.
 #[derive(Clone, Copy)]
 pub enum Onset {
-    /// Calls succeeded until then.
+    /// Calls succeeded right up to the start.
     Exact,
-    /// A rate was as usual until about then.
+    /// A request rate was normal until roughly the start.
     Approximate,
     /// Only the time of the alarm is known, and an alarm may be raised long after its cause.
     Noticed,
@@ -56,7 +55,7 @@ pub struct SuspectChange {
 }
 
 impl SuspectChange {
-    /// Returns `None` if the entry records no action, as with an alarm.
+    /// Returns `None` if the entry records no action, for example because it is an alarm.
     pub fn new(at: String, text: String, facts: EventFacts) -> Option<Self> {
         Some(Self {
             at,
@@ -68,11 +67,11 @@ impl SuspectChange {
 }
 
 impl Suspects {
-    /// Selects the suspects from `history`, which is sorted newest first. The problem began within
-    /// `began_ms`.
+    /// Selects the suspects from `history`, which is sorted newest first. `began_ms` is the time
+    /// range in which the problem began.
     pub fn of(
         history: &[SuspectChange],
-        problem: &[Resource],
+        affected_resources: &[Resource],
         code: Option<Code>,
         (began_ms, onset): (&RangeInclusive<u64>, Onset),
     ) -> Self {
@@ -82,7 +81,9 @@ impl Suspects {
             text,
             facts,
             effects,
-        } in history.iter().filter(|change| change.effects.alters())
+        } in history
+            .iter()
+            .filter(|change| change.effects.alters_existing())
         {
             let Some(at_ms) = time::parse_rfc3339(at).filter(|at_ms| at_ms <= began_ms.end())
             else {
@@ -100,9 +101,9 @@ impl Suspects {
             };
 
             if lead_time_ms <= effect_delay_ms
-                && let Some(resource) = changes::shared_resource(facts, problem, code)
+                && let Some(resource) = changes::shared_resource(facts, affected_resources, code)
             {
-                let when = if lead_time_ms > 0 {
+                let timing = if lead_time_ms > 0 {
                     "after"
                 } else {
                     "at about the time of"
@@ -112,11 +113,11 @@ impl Suspects {
                 } else {
                     format!("the same {}", resource.kind.name())
                 };
-                if suspects.linked.len() < SHOWN_MAX {
+                if suspects.linked.len() < SUSPECTS_SHOWN_MAX {
                     suspects.linked.push(format!(
-                        "It began {when} a change of {subject}, at {at}: {text}"
+                        "It began {timing} a change of {subject}, at {at}: {text}"
                     ));
-                    suspects.changed.insert(resource);
+                    suspects.changed_resources.insert(resource);
                 }
             } else if lead_time_ms <= SHORTLY_BEFORE_MS
                 && at_ms < began_ms.start().midpoint(*began_ms.end())
@@ -127,7 +128,7 @@ impl Suspects {
 
         // Unrelated changes are shown only if no change is linked to the problem.
         if suspects.linked.is_empty() {
-            suspects.shortly_before.truncate(SHOWN_MAX);
+            suspects.shortly_before.truncate(SUSPECTS_SHOWN_MAX);
         } else {
             suspects.shortly_before.clear();
         }
@@ -135,9 +136,9 @@ impl Suspects {
     }
 }
 
-/// Whether the change at `at` pauses only tasks, and no later change resumes them.
+/// Whether the change made at time `at` pauses only tasks, and no later change resumes them.
 fn is_lasting_pause_of_task(history: &[SuspectChange], at: &str, facts: &EventFacts) -> bool {
-    let resumes = |later: &SuspectChange| {
+    let resumes_tasks = |later: &SuspectChange| {
         later.facts.action == Some(AuditAction::Resume) && later.facts.resources == facts.resources
     };
     facts.action == Some(AuditAction::Pause)
@@ -148,5 +149,5 @@ fn is_lasting_pause_of_task(history: &[SuspectChange], at: &str, facts: &EventFa
         && !history
             .iter()
             .take_while(|later| later.at.as_str() > at)
-            .any(resumes)
+            .any(resumes_tasks)
 }

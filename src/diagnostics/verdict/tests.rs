@@ -1,29 +1,29 @@
-//! The first sentence and the state of the verdict, for each kind of evidence.
+//! Tests the verdict's state and first sentence for each kind of evidence.
 
 use super::{Assessment, ClusterHealth, Evidence};
 use ringfort_base::id::NodeId;
-use ringfort_observe::alarm::{Alarm, Finding, fold};
+use ringfort_observe::alarm::{Alarm, Finding, group_by_root_cause};
 use ringfort_proto::alarm_code::Code;
 
-fn healthy<'e>() -> Evidence<'e> {
+fn healthy_evidence<'e>() -> Evidence<'e> {
     let names = [(NodeId(3), "n3".to_owned())].into();
     Evidence {
         counts: Some(Assessment::new(ClusterHealth::Ok, "Requests succeed.")),
-        names,
+        machine_names: names,
         ..Evidence::default()
     }
 }
 
 fn alarm_on_n3(code: Code) -> Vec<Alarm> {
     let finding = Finding::of_node(code, NodeId(3), "Cause.".to_owned(), "Remedy.");
-    fold(vec![Alarm::new(finding, 0)])
+    group_by_root_cause(vec![Alarm::new(finding, 0)])
 }
 
 #[track_caller]
-fn assert_begins(evidence: &Evidence<'_>, state: ClusterHealth, beginning: &str) {
+fn assert_verdict(evidence: &Evidence<'_>, state: ClusterHealth, text_prefix: &str) {
     let verdict = evidence.verdict();
     assert!(verdict.state == state, "{verdict:?}");
-    assert!(verdict.text.starts_with(beginning), "{verdict:?}");
+    assert!(verdict.text.starts_with(text_prefix), "{verdict:?}");
     assert_eq!(
         verdict.text.contains("All is well"),
         state == ClusterHealth::Ok,
@@ -33,34 +33,34 @@ fn assert_begins(evidence: &Evidence<'_>, state: ClusterHealth, beginning: &str)
 
 #[test]
 fn the_first_sentence_states_whether_requests_succeed() {
-    assert_begins(
-        &healthy(),
+    assert_verdict(
+        &healthy_evidence(),
         ClusterHealth::Ok,
         "Requests succeed. All is well.",
     );
-    assert_begins(
+    assert_verdict(
         &Evidence::default(),
         ClusterHealth::Notice,
         "Whether requests succeed is not known",
     );
-    assert_begins(
+    assert_verdict(
         &Evidence {
             all_drained: true,
-            ..healthy()
+            ..healthy_evidence()
         },
         ClusterHealth::Failing,
         "Requests through a load balancer fail",
     );
 
-    let changed = Assessment {
+    let changed_traffic = Assessment {
         remark: Some("Traffic has changed."),
         ..Assessment::new(ClusterHealth::Notice, "Requests succeed.")
     };
     let alarms = alarm_on_n3(Code::SlowDisk);
     let evidence = Evidence {
-        counts: Some(changed),
+        counts: Some(changed_traffic),
         alarms: &alarms,
-        ..healthy()
+        ..healthy_evidence()
     };
     assert_eq!(
         evidence.verdict().text,
@@ -69,10 +69,10 @@ fn the_first_sentence_states_whether_requests_succeed() {
     );
 
     let alarms = alarm_on_n3(Code::NoQuorum);
-    assert_begins(
+    assert_verdict(
         &Evidence {
             alarms: &alarms,
-            ..healthy()
+            ..healthy_evidence()
         },
         ClusterHealth::Failing,
         "Requests fail,",
@@ -80,30 +80,30 @@ fn the_first_sentence_states_whether_requests_succeed() {
 }
 
 #[test]
-fn missing_counts_are_not_taken_for_good_ones() {
-    let silent = Evidence {
-        uncounted: vec!["n3"],
-        ..healthy()
+fn missing_request_counts_do_not_give_a_healthy_verdict() {
+    let without_n3_counts = Evidence {
+        uncounted_machines: vec!["n3"],
+        ..healthy_evidence()
     };
-    assert_begins(
-        &silent,
+    assert_verdict(
+        &without_n3_counts,
         ClusterHealth::Notice,
         "Requests succeed; the counts of n3 are missing.",
     );
 
     let alarms = alarm_on_n3(Code::RequestsRefused);
-    assert_begins(
+    assert_verdict(
         &Evidence {
             alarms: &alarms,
-            ..silent
+            ..without_n3_counts
         },
         ClusterHealth::Failing,
         "Requests fail on n3",
     );
-    assert_begins(
+    assert_verdict(
         &Evidence {
             alarms: &alarms,
-            ..healthy()
+            ..healthy_evidence()
         },
         ClusterHealth::Degraded,
         "Some requests are refused.",

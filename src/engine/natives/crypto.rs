@@ -18,15 +18,15 @@ use super::{Bytes, Text};
 /// The output limit of `crypto.getRandomValues` and of key derivation.
 const OUTPUT_BYTES_MAX: usize = 65_536;
 
-pub(super) fn add_to(native: &Object<'_>) -> Result<()> {
-    native.set("random", Func::from(random))?;
-    native.set("digest", Func::from(digest))?;
-    native.set("sign", Func::from(sign))?;
-    native.set("verify", Func::from(verify))?;
-    native.set("parseRsaKey", Func::from(parse_rsa_key))?;
-    native.set("encrypt", Func::from(encrypt))?;
-    native.set("decrypt", Func::from(decrypt))?;
-    native.set("pbkdf2", Func::from(derive_pbkdf2))
+pub(super) fn add_to(bindings: &Object<'_>) -> Result<()> {
+    bindings.set("random", Func::from(random))?;
+    bindings.set("digest", Func::from(digest))?;
+    bindings.set("sign", Func::from(sign))?;
+    bindings.set("verify", Func::from(verify))?;
+    bindings.set("parseRsaKey", Func::from(parse_rsa_key))?;
+    bindings.set("encrypt", Func::from(encrypt))?;
+    bindings.set("decrypt", Func::from(decrypt))?;
+    bindings.set("pbkdf2", Func::from(derive_pbkdf2))
 }
 
 fn random(length: usize) -> Option<Bytes> {
@@ -41,7 +41,7 @@ fn random(length: usize) -> Option<Bytes> {
         .map(|()| Bytes(bytes))
 }
 
-fn algorithms(hash: &Text) -> Option<(hmac::Algorithm, pbkdf2::Algorithm)> {
+fn algorithms_for_hash(hash: &Text) -> Option<(hmac::Algorithm, pbkdf2::Algorithm)> {
     match hash.0.as_str() {
         "SHA-1" => Some((
             hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY,
@@ -55,7 +55,7 @@ fn algorithms(hash: &Text) -> Option<(hmac::Algorithm, pbkdf2::Algorithm)> {
 }
 
 fn digest(hash: Text, data: Bytes) -> Option<Bytes> {
-    let algorithm = algorithms(&hash)?.0.digest_algorithm();
+    let algorithm = algorithms_for_hash(&hash)?.0.digest_algorithm();
     Some(Bytes(digest::digest(algorithm, &data.0).as_ref().to_vec()))
 }
 
@@ -65,13 +65,13 @@ fn sign(scheme: Text, secret: Bytes, data: Bytes) -> Option<Bytes> {
         let key_pair = Ed25519KeyPair::from_seed_unchecked(&secret.0).ok()?;
         key_pair.sign(&data.0).as_ref().to_vec()
     } else {
-        let key = hmac::Key::new(algorithms(&scheme)?.0, &secret.0);
+        let key = hmac::Key::new(algorithms_for_hash(&scheme)?.0, &secret.0);
         hmac::sign(&key, &data.0).as_ref().to_vec()
     };
     Some(Bytes(signature))
 }
 
-/// Verifies the signature `tag`. Returns `None` if the scheme or its hash function is not
+/// Verifies the signature or MAC in `tag`. Returns `None` if the scheme or its hash function is not
 /// supported. For RSA, `key` is the modulus; other schemes ignore `exponent`.
 fn verify(
     scheme: Text,
@@ -93,7 +93,7 @@ fn verify(
 
     let verified = match (scheme.0.as_str(), hash.0.as_str()) {
         ("HMAC", _) => hmac::verify(
-            &hmac::Key::new(algorithms(&hash)?.0, &key.0),
+            &hmac::Key::new(algorithms_for_hash(&hash)?.0, &key.0),
             &data.0,
             &tag.0,
         ),
@@ -111,6 +111,7 @@ fn verify(
     Some(verified.is_ok())
 }
 
+/// Returns the modulus and the exponent of an RSA public key in SubjectPublicKeyInfo form.
 fn parse_rsa_key(spki: Bytes) -> Option<Vec<Bytes>> {
     let (_, info) = SubjectPublicKeyInfo::from_der(&spki.0).ok()?;
     let PublicKey::RSA(key) = info.parsed().ok()? else {
@@ -161,7 +162,7 @@ fn derive_pbkdf2(
 
     let mut key = vec![0; length];
     pbkdf2::derive(
-        algorithms(&hash)?.1,
+        algorithms_for_hash(&hash)?.1,
         NonZeroU32::new(iterations)?,
         &salt.0,
         &password.0,

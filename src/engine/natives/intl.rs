@@ -12,34 +12,36 @@ use rquickjs::{Ctx, Function, Object, Result};
 use super::Text;
 
 /// The locale tables that `prelude/make-locales.js` generates. Each line is `["NAME",TABLE]`.
-const TABLES: &str = include_str!("../locales.ndjson");
+const LOCALE_TABLES: &str = include_str!("../locales.ndjson");
 
-pub(super) fn add_to(native: &Object<'_>) -> Result<()> {
-    native.set("localeTable", Func::from(locale_table))?;
-    native.set(
+pub(super) fn add_to(bindings: &Object<'_>) -> Result<()> {
+    bindings.set("localeTable", Func::from(locale_table))?;
+    bindings.set(
         "canonicalLocale",
         Func::from(|tag: Text| Some(tag.0.parse::<Locale>().ok()?.to_string())),
     )?;
-    native.set(
+    bindings.set(
         "zoneName",
-        Func::from(|name: Text| zone(&name)?.iana_name().map(str::to_owned)),
+        Func::from(|name: Text| find_time_zone(&name)?.iana_name().map(str::to_owned)),
     )?;
-    native.set("zoneOffset", Func::from(zone_offset))?;
-    native.set("collator", Func::from(collator))
+    bindings.set("zoneOffset", Func::from(zone_offset_seconds))?;
+    bindings.set("collator", Func::from(collator))
 }
 
 fn locale_table(Text(name): Text) -> Option<&'static str> {
-    let start = format!("[\"{name}\",");
-    TABLES.lines().find(|line| line.starts_with(&start))
+    let line_prefix = format!("[\"{name}\",");
+    LOCALE_TABLES
+        .lines()
+        .find(|line| line.starts_with(&line_prefix))
 }
 
-fn zone(name: &Text) -> Option<TimeZone> {
+fn find_time_zone(name: &Text) -> Option<TimeZone> {
     TimeZoneDatabase::bundled().get(&name.0).ok()
 }
 
-fn zone_offset(name: Text, unix_seconds: i64) -> Option<i32> {
+fn zone_offset_seconds(name: Text, unix_seconds: i64) -> Option<i32> {
     Some(
-        zone(&name)?
+        find_time_zone(&name)?
             .to_offset(Timestamp::from_second(unix_seconds).ok()?)
             .seconds(),
     )

@@ -1,4 +1,4 @@
-//! The native functions for the prelude's URL parsing and text codecs.
+//! The native functions behind the JavaScript runtime's URL parsing and text codecs.
 
 use encoding_rs::Encoding;
 use rquickjs::function::Func;
@@ -8,24 +8,26 @@ use url::{Url, quirks};
 use super::{Bytes, Text};
 
 pub(super) fn create_bindings<'js>(ctx: &Ctx<'js>) -> Result<Object<'js>> {
-    let native = Object::new(ctx.clone())?;
-    native.set("encode", Func::from(|text: Bytes| text))?;
-    native.set("decode", Func::from(decode))?;
-    native.set(
+    let bindings = Object::new(ctx.clone())?;
+    bindings.set("encode", Func::from(|text: Bytes| text))?;
+    bindings.set("decode", Func::from(decode))?;
+    bindings.set(
         "encodingName",
-        Func::from(|label: Text| encoding(&label).map(|it| it.name().to_ascii_lowercase())),
+        Func::from(|label: Text| {
+            find_encoding(&label).map(|charset| charset.name().to_ascii_lowercase())
+        }),
     )?;
-    native.set("parseUrl", Func::from(parse_url))?;
-    native.set("changeUrl", Func::from(change_url))?;
-    Ok(native)
+    bindings.set("parseUrl", Func::from(parse_url))?;
+    bindings.set("changeUrl", Func::from(change_url))?;
+    Ok(bindings)
 }
 
-fn encoding(label: &Text) -> Option<&'static Encoding> {
+fn find_encoding(label: &Text) -> Option<&'static Encoding> {
     Encoding::for_label_no_replacement(label.0.as_bytes())
 }
 
 fn decode(label: Text, bytes: Bytes, is_fatal: bool) -> Option<String> {
-    let (text, has_errors) = encoding(&label)?.decode_without_bom_handling(&bytes.0);
+    let (text, has_errors) = find_encoding(&label)?.decode_without_bom_handling(&bytes.0);
     if is_fatal && has_errors {
         None
     } else {

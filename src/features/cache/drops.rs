@@ -1,6 +1,7 @@
-//! A drop invalidates earlier tickets. It first writes a marker and then deletes the result. A
-//! store reads the marker before and after its write. So in any interleaving, one of them removes
-//! the outdated result.
+//! Drops (explicitly invalidates) a cached result, and with it all earlier tickets to store that
+//! result. A drop first writes a marker and then deletes the result. A caller that stores a result
+//! reads the marker before and after its write. So in any interleaving, either the drop or that
+//! caller removes the outdated result.
 
 use super::{Cache, CacheQuery, ComputationBasis};
 use crate::kv_requests::put_action;
@@ -15,8 +16,8 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
 impl Cache {
-    /// Creates the bucket of drop markers if it is missing. A failure, as when the control group
-    /// has no majority, is only logged, because the cache also works without markers.
+    /// Creates the bucket of drop markers if it is missing. A failure, such as a control group
+    /// without a majority, is only logged, because the cache also works without markers.
     pub(super) async fn create_marker_bucket(&self, caller: &Caller) {
         let state = self.control.state();
         if !state.buckets.contains_key(DROPS_BUCKET)
@@ -26,9 +27,9 @@ impl Cache {
         }
     }
 
-    /// Returns the bucket with the drop markers for this bucket's results. Returns `None` if it
-    /// does not exist or if `r + w ≤ n`, because markers need a majority and such a bucket has
-    /// opted out of that.
+    /// Returns the bucket that holds the drop markers for the results in `bucket`. Returns `None`
+    /// if the marker bucket does not exist, or if `bucket` has `r + w ≤ n`: markers need a
+    /// majority, and such a bucket is meant to work without one.
     fn marker_bucket(&self, bucket: &str) -> Option<Bucket> {
         let state = self.control.state();
         let Definition { n, r, w, .. } = state.buckets.get(bucket)?.definition;
@@ -38,7 +39,7 @@ impl Cache {
         state.buckets.get(DROPS_BUCKET).cloned()
     }
 
-    /// Reads the result's drop marker. Returns `None` if its bucket uses no markers.
+    /// Reads the result's drop marker. Returns `None` if the result's bucket uses no markers.
     pub(super) async fn last_drop(
         &self,
         query: &CacheQuery,
@@ -46,9 +47,12 @@ impl Cache {
         let Some(marker_bucket) = self.marker_bucket(&query.bucket) else {
             return Ok(None);
         };
-        let key = IndexKey::new(marker_bucket.id, &Key::new(LastDrop::key_of(&query.key))?);
+        let key = IndexKey::new(
+            marker_bucket.id,
+            &Key::new(LastDrop::key_of(&query.index_key))?,
+        );
         Ok(Some(LastDrop::of(
-            self.keys.read_key(&key, None).await?.as_deref(),
+            self.kv.read_key(&key, None).await?.as_deref(),
         )))
     }
 
@@ -69,8 +73,8 @@ impl Cache {
         }
     }
 
-    /// Deletes a result that was just written, unless it is certain that it was not dropped
-    /// meanwhile. Returns whether it was dropped.
+    /// Deletes a result that was just written, if it was dropped meanwhile or the marker cannot be
+    /// read. Returns whether the result was dropped.
     pub(super) async fn undo_if_dropped(
         &self,
         query: &CacheQuery,
@@ -78,7 +82,7 @@ impl Cache {
     ) -> Result<bool, NodeError> {
         let was_dropped = self.was_dropped(query, basis).await;
         if !matches!(was_dropped, Ok(false)) {
-            let delete = self.keys.put(
+            let delete = self.kv.put(
                 &query.bucket,
                 query.id.clone(),
                 Action::Delete,
@@ -93,8 +97,8 @@ impl Cache {
         was_dropped
     }
 
-    /// Catches up with the control group if the bucket of markers is missing, because another node
-    /// may have just created it.
+    /// Refreshes this node's control state if it lacks the marker bucket, because another node may
+    /// have just created that bucket.
     async fn catch_up_on_marker_bucket(&self) {
         if !self.control.state().buckets.contains_key(DROPS_BUCKET) {
             self.control.catch_up_if_possible().await;
@@ -108,28 +112,29 @@ impl Cache {
         caller: &Caller,
         (bucket, id): (String, Key),
     ) -> Result<(), NodeError> {
-        let marker = Key::new(LastDrop::key_of(&self.index_key(&bucket, &id).await?))?;
+        let marker_key = Key::new(LastDrop::key_of(&self.index_key(&bucket, &id).await?))?;
         self.catch_up_on_marker_bucket().await;
         Box::pin(self.create_marker_bucket(caller)).await;
 
         let view = self.control.view();
         let put_marker = put_action("", Blob::default());
-        let marked = match self.marker_bucket(&bucket) {
+        let marker_result = match self.marker_bucket(&bucket) {
             Some(marker_bucket) => {
                 Box::pin(
-                    self.keys
-                        .put_internal(&view, &marker_bucket, &marker, put_marker),
+                    self.kv
+                        .put_internal(&view, &marker_bucket, &marker_key, put_marker),
                 )
                 .await
             }
             None => Ok(()),
         };
 
-        // Delete even if the marker failed: a full disk refuses the marker but accepts a delete.
-        self.keys
+        // Delete even if writing the marker failed: a full disk refuses the marker but accepts a
+        // delete.
+        self.kv
             .put(&bucket, id, Action::Delete, WriteOptions::default())
             .await?;
-        marked.map_err(|_tickets_stay_valid| NodeError::OutcomeUnknown {
+        marker_result.map_err(|_tickets_stay_valid| NodeError::OutcomeUnknown {
             acked_by: Vec::new(),
         })
     }

@@ -1,5 +1,6 @@
-//! The first live owner of a result keeps the lease for its computation. The waiting callers on one
-//! node form a queue, and only the one at its front sends requests to that owner.
+//! A lease lets only one caller at a time compute a result. The result's first live owner (its
+//! first reachable replica) manages the lease. The waiting callers on a node form a queue, and only
+//! the caller at the front sends requests to that owner.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,26 +9,26 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{Cache, CacheQuery, Lookup};
-use ringfort_base::limits::ANSWER_BUDGET;
+use ringfort_base::limits::REPLICA_RESPONSE_TIMEOUT;
 use ringfort_base::time::SteadyTime;
-use ringfort_proto::cache::{Ask, ComputationId};
+use ringfort_proto::cache::{ComputationId, LeaseAction};
 use ringfort_proto::message::{Request, Response};
 use ringfort_runtime::error::NodeError;
 
-/// How long an owner holds [`Ask::Await`]. The caller then checks for changed sources and an
-/// expired lease.
+/// How long an owner may delay its response to [`LeaseAction::Await`]. The caller then checks whether the
+/// sources have changed or the lease has expired.
 const AWAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The callers on this node that wait for one computation.
 #[derive(Default)]
 pub(super) struct WaitQueue {
     /// The caller at the front of the queue holds this lock.
-    front: tokio::sync::Mutex<()>,
+    front_lock: tokio::sync::Mutex<()>,
     /// Signals that the computation has finished or is outdated.
     finished: Notify,
 }
 
-/// A caller in a queue. The last one to leave removes the queue.
+/// A caller in a [`WaitQueue`]. The last caller to leave removes the queue.
 struct QueuedCaller<'c> {
     cache: &'c Cache,
     computation: ComputationId,
@@ -37,8 +38,8 @@ struct QueuedCaller<'c> {
 impl Drop for QueuedCaller<'_> {
     fn drop(&mut self) {
         let mut wait_queues = self.cache.wait_queues.lock();
-        // Drop the reference under the lock, so that if several callers leave together, the last
-        // one sees that the queue is unused.
+        // Drop the reference under the lock, so that if several callers leave together, the last of
+        // them sees that the queue is unused.
         drop(std::mem::take(&mut self.queue));
         if wait_queues
             .get(&self.computation)
@@ -51,20 +52,24 @@ impl Drop for QueuedCaller<'_> {
 
 impl Cache {
     /// Handles a lease request as the owner. Returns whether the lease was free.
-    pub async fn handle_request(&self, computation: ComputationId, request: Ask) -> bool {
+    pub async fn handle_lease_request(
+        &self,
+        computation: ComputationId,
+        request: LeaseAction,
+    ) -> bool {
         let signal = self
-            .released
-            .get(usize::from(computation.0.to_le_bytes()[0]) % self.released.len());
+            .lease_released
+            .get(usize::from(computation.0.to_le_bytes()[0]) % self.lease_released.len());
         let released = signal.map(Notify::notified);
 
         let is_free = self
             .leases
             .lock()
-            .ask(computation, request, SteadyTime::now().as_millis());
+            .apply(computation, request, SteadyTime::now().as_millis());
 
         match (request, signal.zip(released)) {
-            (Ask::Release, Some((signal, _))) => signal.notify_waiters(),
-            (Ask::Await, Some((_, released))) if !is_free => {
+            (LeaseAction::Release, Some((signal, _))) => signal.notify_waiters(),
+            (LeaseAction::Await, Some((_, released))) if !is_free => {
                 drop(timeout(AWAIT_TIMEOUT, released).await)
             }
             _ => {}
@@ -78,11 +83,11 @@ impl Cache {
         &self,
         query: &CacheQuery,
         computation: ComputationId,
-        request: Ask,
+        request: LeaseAction,
     ) -> Result<bool, NodeError> {
-        for owner in self.cluster.live_owners(&query.key) {
-            if owner == self.cluster.who.node {
-                return Ok(self.handle_request(computation, request).await);
+        for owner in self.cluster.live_owners(&query.index_key) {
+            if owner == self.cluster.identity.node {
+                return Ok(self.handle_lease_request(computation, request).await);
             }
 
             let response = self
@@ -90,10 +95,10 @@ impl Cache {
                 .request(
                     owner,
                     Request::Lease {
-                        job: computation,
-                        ask: request,
+                        computation_id: computation,
+                        lease_action: request,
                     },
-                    AWAIT_TIMEOUT + ANSWER_BUDGET,
+                    AWAIT_TIMEOUT + REPLICA_RESPONSE_TIMEOUT,
                 )
                 .await;
             if let Some(Response::Lease(is_free)) = response {
@@ -107,8 +112,10 @@ impl Cache {
         })
     }
 
-    pub(super) async fn release(&self, query: &CacheQuery, computation: ComputationId) {
-        let _lease_expires_on_failure = self.request_lease(query, computation, Ask::Release).await;
+    pub(super) async fn release_lease(&self, query: &CacheQuery, computation: ComputationId) {
+        let _lease_expires_on_failure = self
+            .request_lease(query, computation, LeaseAction::Release)
+            .await;
     }
 
     /// Waits for the result of a computation, or for the ticket to compute it. Returns
@@ -117,9 +124,9 @@ impl Cache {
         &self,
         query: &CacheQuery,
         mut computation: ComputationId,
-        wait: Duration,
+        wait_max: Duration,
     ) -> Result<Lookup, NodeError> {
-        let deadline = Instant::now() + wait;
+        let deadline = Instant::now() + wait_max;
         loop {
             let queue = Arc::clone(self.wait_queues.lock().entry(computation).or_default());
             let caller = QueuedCaller {
@@ -129,7 +136,7 @@ impl Cache {
             };
 
             let front = tokio::select! {
-                front = caller.queue.front.lock() => Some(front),
+                front = caller.queue.front_lock.lock() => Some(front),
                 () = caller.queue.finished.notified() => None,
                 () = tokio::time::sleep_until(deadline) => return Ok(Lookup::Computing(computation)),
             };
@@ -145,8 +152,8 @@ impl Cache {
         }
     }
 
-    /// Polls the owner on behalf of the whole queue, and wakes the other callers if their lookup
-    /// would now give something new.
+    /// Polls the owner on behalf of the whole queue. Wakes the other callers once they need no
+    /// longer wait for this computation.
     async fn wait_at_front(
         &self,
         query: &CacheQuery,
@@ -154,15 +161,15 @@ impl Cache {
         deadline: Instant,
     ) -> Result<Lookup, NodeError> {
         loop {
-            let Ok(awaited) = timeout_at(
+            let Ok(lease_response) = timeout_at(
                 deadline,
-                self.request_lease(query, caller.computation, Ask::Await),
+                self.request_lease(query, caller.computation, LeaseAction::Await),
             )
             .await
             else {
                 return Ok(Lookup::Computing(caller.computation));
             };
-            awaited?;
+            lease_response?;
 
             let lookup = self.lookup(query).await?;
             match lookup {

@@ -11,27 +11,31 @@ use ringfort_proto::documents::{Content, DocumentCommand, Version};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
+/// One version of a document, as a line of a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedVersion {
     pub document: String,
     pub number: u64,
+    /// When the version takes effect.
     pub from_ms: u64,
+    /// When the version was created.
     pub made_ms: u64,
-    /// The seal of all documents when the backup was made.
+    /// The time up to which the history of all documents was sealed (final) when the backup was
+    /// made.
     pub sealed_ms: u64,
     pub author: String,
     pub staged: bool,
     pub cancelled: bool,
     /// The content type and the body in base64, or `None` if the version removes the document.
     pub content: Option<(String, String)>,
-    /// Replaces `content` if the body was given up after damage, and describes that body.
+    /// Describes the body if it was lost through data damage. `content` is then `None`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost: Option<Content>,
 }
 
 impl DocumentService {
     /// Builds the backup line of one version.
-    pub async fn saved(
+    pub async fn to_backup_line(
         &self,
         name: &str,
         version: &Version,
@@ -59,13 +63,14 @@ impl DocumentService {
         })
     }
 
-    /// Appends a version after the one numbered `previous`, unless an earlier attempt did. Returns
-    /// false, and changes nothing, if this cluster has another document of that name.
+    /// Appends a saved version after the version `previous_number`, unless an earlier attempt has
+    /// done so. Returns false, and changes nothing, if this cluster has a different document with
+    /// the same name.
     pub async fn restore(
         &self,
         caller: &Caller,
         saved: SavedVersion,
-        previous: u64,
+        previous_number: u64,
     ) -> Result<bool, NodeError> {
         let SavedVersion {
             document: name,
@@ -100,11 +105,11 @@ impl DocumentService {
         };
 
         if let Some(document) = self.documents().all.get(&name)
-            && document.last_number() != previous
+            && document.last_number() != previous_number
         {
             return Ok(document
                 .version(number)
-                .is_some_and(|known| known.is_copy_of(&version)));
+                .is_some_and(|existing| existing.is_copy_of(&version)));
         }
 
         let command = Command::Document(DocumentCommand::Restore {
@@ -113,8 +118,8 @@ impl DocumentService {
             sealed_ms,
         });
         // Audit only the first version of each document, because a long history would push all
-        // other entries out of the audit.
-        if previous == 0 {
+        // other entries out of the audit log.
+        if previous_number == 0 {
             self.control.submit(caller, command).await?;
         } else {
             self.control.group.propose(command).await?;

@@ -1,5 +1,6 @@
-//! The background work for documents: it records and seals each version switch, and moves old
-//! bodies out of the control state. Without a staged version or an old body it sets no timer.
+//! The background work for documents: it records each version switch, seals it (makes it final),
+//! and moves old bodies out of the control state. It sets no timer unless there is a staged version
+//! or an old body.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +19,7 @@ use ringfort_store::documents::Served;
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 impl DocumentService {
-    async fn save_served(&self, served: Served) -> Result<(), NodeError> {
+    async fn save_last_switch(&self, served: Served) -> Result<(), NodeError> {
         const ACTIVITY: &str = "saving the versions of documents";
         let dir = self.data_dir.clone();
         let write = move || ringfort_store::documents::write(&dir, served);
@@ -32,15 +33,15 @@ impl DocumentService {
             return Ok(());
         };
 
-        let due: Vec<_> = view.state.sections.documents.to_archive().collect();
-        for (name, version) in due {
+        let old_versions: Vec<_> = view.state.sections.documents.to_archive().collect();
+        for (name, version) in old_versions {
             let Some((content, body)) = version.content.as_ref().zip(version.body()) else {
                 continue;
             };
 
             let key = Key::new(content.key().into_bytes())?;
             let action = put_action("", body.clone());
-            Box::pin(self.keys.put_internal(&view, bucket, &key, action)).await?;
+            Box::pin(self.kv.put_internal(&view, bucket, &key, action)).await?;
 
             let command = DocumentCommand::Archive {
                 name: name.clone(),
@@ -61,22 +62,22 @@ impl Worker<Option<Served>> for DocumentService {
     const NAME: &str = "documents";
     const STOP: Stop = Stop::Cancel;
 
-    async fn work(self: &Arc<Self>, on_disk: &mut Option<Served>) -> Wake {
-        let on_disk = on_disk.get_or_insert_with(|| *self.served.lock());
+    async fn work(self: &Arc<Self>, saved_switch: &mut Option<Served>) -> Wake {
+        let saved_switch = saved_switch.get_or_insert_with(|| *self.last_switch.lock());
         let documents = self.documents();
-        let now_ms = self.settled_now_ms(&documents).await;
+        let now_ms = self.synchronized_now_ms(&documents).await;
 
-        let served = *self.served.lock();
-        if served != *on_disk {
-            *on_disk = served;
-            if let Err(error) = self.save_served(served).await {
+        let served = *self.last_switch.lock();
+        if served != *saved_switch {
+            *saved_switch = served;
+            if let Err(error) = self.save_last_switch(served).await {
                 tracing::warn!(%error, "after a restart with a wrong clock this machine may serve an older version");
                 worker::record_error(&error);
             }
         }
 
-        let is_staged = documents.unsealed().any(|from_ms| from_ms > now_ms);
-        if is_staged {
+        let has_staged_version = documents.unsealed().any(|from_ms| from_ms > now_ms);
+        if has_staged_version {
             Wake::ControlChangeOrTick(Duration::from_millis(CLOCK_POLL_MS))
         } else {
             Wake::ControlChange
@@ -84,8 +85,8 @@ impl Worker<Option<Served>> for DocumentService {
     }
 }
 
-/// Seals each version switch and archives old bodies. Only the leader of the control group does this,
-/// to avoid duplicate commands.
+/// Seals each version switch and archives old bodies. Only the leader of the control group does
+/// this, to avoid duplicate commands.
 impl Worker for DocumentService {
     const NAME: &str = "document archive";
     const STOP: Stop = Stop::Cancel;

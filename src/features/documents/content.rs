@@ -16,7 +16,7 @@ use ringfort_transfer::import::text::TextReader;
 const JSON: &str = "application/json";
 
 /// The most bytes that a request may send for this document.
-pub fn sent_bytes_max(name: &str) -> usize {
+pub fn request_bytes_max(name: &str) -> usize {
     if name == routes::NAME {
         routes::SENT_BYTES_MAX
     } else {
@@ -28,16 +28,17 @@ fn invalid(text: impl Into<String>) -> NodeError {
     Reason::Invalid.because(text).into()
 }
 
-/// Builds the content of a version. `may_be_empty` allows an empty body, or a table without rules.
-/// Fails on invalid JSON, an oversized body or a bad routing rule.
+/// Validates a request body and builds the content of a version from it. `may_be_empty` allows an
+/// empty body, or a routing table without rules. Fails on invalid JSON, an oversized body or a bad
+/// routing rule.
 pub fn check(
     name: &str,
-    sent_type: &str,
-    sent: &[u8],
+    request_type: &str,
+    request_body: &[u8],
     may_be_empty: bool,
 ) -> Result<Content, NodeError> {
-    check_content_type(sent_type)?;
-    let media_type = sent_type
+    check_content_type(request_type)?;
+    let media_type = request_type
         .split(';')
         .next()
         .unwrap_or_default()
@@ -45,22 +46,22 @@ pub fn check(
         .to_ascii_lowercase();
 
     let (content_type, body) = if name == routes::NAME {
-        (JSON, normalize_table(sent, may_be_empty)?)
-    } else if sent.is_empty() && !may_be_empty {
+        (JSON, normalize_table(request_body, may_be_empty)?)
+    } else if request_body.is_empty() && !may_be_empty {
         return Err(invalid(
             "the document is empty; if that is meant, add `?empty=yes` (`--empty`)",
         ));
     } else if media_type == JSON || media_type.ends_with("+json") {
-        (sent_type, check_json(sent)?)
+        (request_type, check_json(request_body)?)
     } else if !["", "application/x-www-form-urlencoded"].contains(&media_type.as_str()) {
-        (sent_type, sent.to_vec())
-    } else if let Ok(text) = check_json(sent) {
-        // curl sends one of those two types by default, so the real type is detected.
+        (request_type, request_body.to_vec())
+    } else if let Ok(text) = check_json(request_body) {
+        // By default curl sends no content type or the form type, so detect the real type.
         (JSON, text)
-    } else if std::str::from_utf8(sent).is_ok() {
-        ("text/plain; charset=utf-8", sent.to_vec())
+    } else if std::str::from_utf8(request_body).is_ok() {
+        ("text/plain; charset=utf-8", request_body.to_vec())
     } else {
-        ("application/octet-stream", sent.to_vec())
+        ("application/octet-stream", request_body.to_vec())
     };
 
     if name != routes::NAME && body.len() > BODY_BYTES_MAX {
@@ -74,10 +75,11 @@ pub fn check(
 
 /// Converts text to plain UTF-8. Editors on Windows add a byte order mark or write UTF-16, and the
 /// JSON parsers of devices accept neither.
-fn decode_to_utf8(sent: &[u8]) -> Result<Vec<u8>, NodeError> {
+fn decode_to_utf8(request_body: &[u8]) -> Result<Vec<u8>, NodeError> {
     let mut text = Vec::new();
-    let read = TextReader::open(sent, None).and_then(|mut decoded| decoded.read_to_end(&mut text));
-    read.map_err(|error| {
+    let read_result =
+        TextReader::open(request_body, None).and_then(|mut decoded| decoded.read_to_end(&mut text));
+    read_result.map_err(|error| {
         invalid(format!(
             "{}; JSON must be UTF-8 text",
             message::cause(error)
@@ -86,15 +88,16 @@ fn decode_to_utf8(sent: &[u8]) -> Result<Vec<u8>, NodeError> {
     Ok(text)
 }
 
-fn check_json(sent: &[u8]) -> Result<Vec<u8>, NodeError> {
-    let text = decode_to_utf8(sent)?;
+fn check_json(request_body: &[u8]) -> Result<Vec<u8>, NodeError> {
+    let text = decode_to_utf8(request_body)?;
     serde_json::from_slice::<IgnoredAny>(&text)
         .map_err(|error| invalid(format!("the document is not JSON: {error}")))?;
     Ok(text)
 }
 
-fn normalize_table(sent: &[u8], may_be_empty: bool) -> Result<Vec<u8>, NodeError> {
-    let table = Table::parse(&decode_to_utf8(sent)?).map_err(|error| invalid(error.to_string()))?;
+fn normalize_table(request_body: &[u8], may_be_empty: bool) -> Result<Vec<u8>, NodeError> {
+    let table =
+        Table::parse(&decode_to_utf8(request_body)?).map_err(|error| invalid(error.to_string()))?;
     if table.rules.is_empty() && !may_be_empty {
         return Err(invalid(
             "the table has no rules, so every device would get 404; if that is meant, add `?empty=yes` (`--empty`)",

@@ -1,4 +1,5 @@
-//! Resolves a device's path by the routing table.
+//! Loads and caches the routing table, the document that maps devices' request paths to their
+//! targets.
 
 use std::sync::Arc;
 
@@ -13,7 +14,7 @@ impl DocumentService {
     /// control state.
     pub async fn current_table(&self) -> Result<Option<(u64, Arc<Table>)>, NodeError> {
         let documents = self.documents();
-        let now_ms = self.settled_now_ms(&documents).await;
+        let now_ms = self.synchronized_now_ms(&documents).await;
         let version = documents
             .all
             .get(routes::NAME)
@@ -25,33 +26,33 @@ impl DocumentService {
         };
 
         let cached = self
-            .table
+            .cached_routing_table
             .lock()
             .clone()
             .filter(|(sha256, _)| *sha256 == content.sha256);
         let table = match cached {
             Some((_, table)) => table,
             None => {
-                let table = Arc::new(self.table_of(content).await?);
-                *self.table.lock() = Some((content.sha256, Arc::clone(&table)));
+                let table = Arc::new(self.parse_routing_table(content).await?);
+                *self.cached_routing_table.lock() = Some((content.sha256, Arc::clone(&table)));
                 table
             }
         };
         Ok(Some((number, table)))
     }
 
-    pub async fn table_of(&self, content: &Content) -> Result<Table, NodeError> {
+    pub async fn parse_routing_table(&self, content: &Content) -> Result<Table, NodeError> {
         Table::parse(&self.body(content).await?.0).map_err(corrupt)
     }
 
-    /// The buckets that the rules of a table name and that do not exist.
+    /// Returns the buckets that the table's rules refer to but that do not exist.
     pub fn missing_buckets(&self, table: &Table) -> std::collections::BTreeSet<String> {
         let view = self.control.view();
         table
             .rules
             .iter()
             .filter_map(|rule| rule.bucket())
-            .filter(|name| view.defined(name).is_err())
+            .filter(|name| view.user_bucket(name).is_err())
             .map(str::to_owned)
             .collect()
     }

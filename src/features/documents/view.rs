@@ -1,5 +1,5 @@
-//! Documents, their versions and their differences as the API, the console and the commands show
-//! them.
+//! Builds the views of documents, their versions and their diffs for the API, the console and the
+//! CLI.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,7 +23,8 @@ use ringfort_runtime::worker;
 /// The most rows that a support bundle shows of the routing table.
 const BUNDLE_ROUTES_MAX: usize = 100;
 
-/// A diff that takes longer than this is still correct, but may not be the shortest.
+/// After this time the diff algorithm stops optimizing. The diff is then still correct, but may not
+/// be the shortest.
 const DIFF_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -31,8 +32,10 @@ const DIFF_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct VersionView {
     pub version: u64,
     pub state: VersionState,
+    /// When the version takes effect.
     #[schemars(transform = schema::time)]
     pub from: String,
+    /// When the version was created.
     #[schemars(transform = schema::time)]
     pub made: String,
     pub author: String,
@@ -59,6 +62,7 @@ pub struct DocumentView {
     pub current: Option<VersionView>,
     /// The versions that have not taken effect yet, the earliest first.
     pub staged: Vec<VersionView>,
+    /// The number of versions.
     pub versions: u64,
 }
 
@@ -72,12 +76,12 @@ pub struct VersionsView {
 }
 
 impl VersionView {
-    fn new(version: &Version, current: Option<u64>, now_ms: u64) -> Self {
+    fn new(version: &Version, current_number: Option<u64>, now_ms: u64) -> Self {
         let state = if version.is_cancelled {
             VersionState::Cancelled
         } else if version.from_ms > now_ms {
             VersionState::Staged
-        } else if Some(version.number) == current {
+        } else if Some(version.number) == current_number {
             VersionState::Current
         } else {
             VersionState::Past
@@ -129,8 +133,9 @@ impl DocumentService {
             .collect()
     }
 
-    /// Returns the time at which documents are shown. Viewing must not switch versions on a node
-    /// that does not know the cluster's time yet.
+    /// Returns the time for which documents are shown. A node that does not know the cluster's time
+    /// yet uses the end of the sealed (final) history, so that viewing cannot make it switch
+    /// versions.
     fn display_time_ms(&self, documents: &ringfort_proto::documents::Documents) -> u64 {
         if self.cluster.knows_time() {
             self.now_ms(documents)
@@ -144,8 +149,8 @@ impl DocumentService {
         let documents = self.documents_for(name).await;
         Ok(DocumentView::new(
             name,
-            documents.named(name)?,
-            self.settled_now_ms(&documents).await,
+            documents.by_name(name)?,
+            self.synchronized_now_ms(&documents).await,
         ))
     }
 
@@ -158,9 +163,9 @@ impl DocumentService {
     ) -> Result<VersionsView, NodeError> {
         check_read(caller, name)?;
         let documents = self.documents_for(name).await;
-        let document = documents.named(name)?;
-        let now_ms = self.settled_now_ms(&documents).await;
-        let current = document.in_force(now_ms).map(|version| version.number);
+        let document = documents.by_name(name)?;
+        let now_ms = self.synchronized_now_ms(&documents).await;
+        let current_number = document.in_force(now_ms).map(|version| version.number);
 
         let page = document
             .versions
@@ -169,21 +174,21 @@ impl DocumentService {
             .filter(|version| before.is_none_or(|before| version.number < before));
         let versions: Vec<_> = page
             .take(limit)
-            .map(|version| VersionView::new(version, current, now_ms))
+            .map(|version| VersionView::new(version, current_number, now_ms))
             .collect();
 
-        let first = document.versions.first().map(|first| first.number);
+        let first_number = document.versions.first().map(|first| first.number);
         Ok(VersionsView {
             next: versions
                 .last()
                 .map(|last| last.version)
-                .filter(|last| Some(*last) > first),
+                .filter(|last| Some(*last) > first_number),
             versions,
         })
     }
 
     /// Returns a unified diff of two versions. By default `new` is the highest version that is not
-    /// cancelled, and `old` the one that it replaces.
+    /// cancelled, and `old` is the version that `new` replaces.
     pub async fn diff(
         &self,
         caller: &Caller,
@@ -193,37 +198,38 @@ impl DocumentService {
     ) -> Result<String, NodeError> {
         check_read(caller, name)?;
         let documents = self.documents_for(name).await;
-        let document = documents.named(name)?;
+        let document = documents.by_name(name)?;
 
-        let latest = document
+        let latest_number = document
             .versions
             .iter()
             .rev()
             .find(|version| !version.is_cancelled)
             .map_or(1, |version| version.number);
-        let new = self.version(caller, name, new.unwrap_or(latest)).await?;
+        let new = self
+            .version(caller, name, new.unwrap_or(latest_number))
+            .await?;
 
-        let earlier = document
-            .versions
-            .iter()
-            .filter(|it| !it.is_cancelled && (it.from_ms, it.number) < (new.from_ms, new.number));
-        let replaced = earlier
+        let earlier_versions = document.versions.iter().filter(|version| {
+            !version.is_cancelled && (version.from_ms, version.number) < (new.from_ms, new.number)
+        });
+        let replaced_number = earlier_versions
             .max_by_key(|version| (version.from_ms, version.number))
             .map(|version| version.number);
-        let old = match old.or(replaced) {
+        let old = match old.or(replaced_number) {
             Some(number) => Some(self.version(caller, name, number).await?),
             None => None,
         };
 
-        let before = self.diff_text(old.as_ref()).await?;
-        let after = self.diff_text(Some(&new)).await?;
+        let old_text = self.diff_text(old.as_ref()).await?;
+        let new_text = self.diff_text(Some(&new)).await?;
         let titles = [old.map_or(0, |old| old.number), new.number]
             .map(|number| format!("{name} version {number}"));
 
         worker::block("comparing documents", move || {
             let diff = TextDiff::configure()
                 .timeout(DIFF_TIMEOUT)
-                .diff_lines(&before, &after);
+                .diff_lines(&old_text, &new_text);
             Ok(diff
                 .unified_diff()
                 .header(&titles[0], &titles[1])
@@ -274,7 +280,7 @@ impl Subsystem for DocumentService {
                 documents
                     .all
                     .values()
-                    .filter(|it| it.is_in_use(now_ms))
+                    .filter(|document| document.is_in_use(now_ms))
                     .count(),
             ),
             gauge(
@@ -285,32 +291,38 @@ impl Subsystem for DocumentService {
         ]
     }
 
-    /// Lists the documents without their content, except for the paths and servers of routes.
+    /// Lists the documents without their content. For the routing table, it adds path prefixes and
+    /// target servers.
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         Some(BundlePart::new("documents", async {
             let row = |name: &str, version: &VersionView| {
-                let what = if version.removes {
+                let description = if version.removes {
                     "removes it".to_owned()
                 } else {
                     format!("{} bytes", version.bytes)
                 };
-                json!({ "name": name, "version": version.version, "from": version.from, "at": version.made, "by": version.author, "what": what })
+                json!({ "name": name, "version": version.version, "from": version.from, "at": version.made, "by": version.author, "what": description })
             };
 
             let views = self.views();
             let current: Vec<_> = views
                 .iter()
-                .filter_map(|it| Some(row(&it.name, it.current.as_ref()?)))
+                .filter_map(|document| Some(row(&document.name, document.current.as_ref()?)))
                 .collect();
             let staged: Vec<_> = views
                 .iter()
-                .flat_map(|it| it.staged.iter().map(|version| row(&it.name, version)))
+                .flat_map(|document| {
+                    document
+                        .staged
+                        .iter()
+                        .map(|version| row(&document.name, version))
+                })
                 .collect();
 
             let table = self.current_table().await;
             let rules = table.iter().flatten().flat_map(|(_, table)| &table.rules);
-            // A table may have a rule for each device, so rules are added up by their first
-            // segment.
+            // A table may have a rule for each device, so rules are grouped by the first segment of
+            // their path.
             let mut routes = BTreeMap::<_, usize>::new();
             for rule in rules {
                 let first_segment = rule

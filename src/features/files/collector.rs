@@ -16,7 +16,7 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_store::index::chunks::collect::DiskSpace;
-use ringfort_store::partition::chunks::Collected;
+use ringfort_store::partition::chunks::CollectionProgress;
 
 const ACTIVITY: &str = "collecting chunks";
 const TICK: Duration = Duration::from_secs(2);
@@ -24,8 +24,8 @@ const TICK: Duration = Duration::from_secs(2);
 /// duration.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 const RETRY_FACTOR: u32 = 10;
-/// After this many failures the retry delay starts to double, because damage lasts until someone
-/// repairs it and each attempt scans the bucket.
+/// After this many failures the retry delay starts to double, because damaged data stays damaged
+/// until someone repairs it, and each attempt scans the whole bucket.
 const QUICK_RETRIES: u64 = 5;
 const BACKOFF_MAX: Duration = Duration::from_secs(3600);
 
@@ -42,19 +42,24 @@ fn backoff(failures: u64) -> Duration {
 }
 
 impl Files {
-    /// The buckets whose chunks are stored outside the LSM tree.
-    fn buckets_outside_tree(&self) -> BTreeSet<BucketId> {
+    /// Returns the ids of all chunk buckets. Their chunks are stored outside the LSM tree.
+    fn chunk_bucket_ids(&self) -> BTreeSet<BucketId> {
         self.all_buckets()
             .iter()
-            .map(|bucket| bucket.chunks.id)
+            .map(|bucket| bucket.chunks_bucket.id)
             .collect()
     }
 
     /// Registers the chunk buckets with the store, and returns the buckets that need a collection.
     async fn register_and_find_due(&self, chunk_buckets: BTreeSet<BucketId>) -> BTreeSet<BucketId> {
         let store = Arc::clone(&self.store);
-        match worker::block(ACTIVITY, move || Ok(store.separate_buckets(&chunk_buckets))).await {
-            Ok(due) => due.into_iter().collect(),
+        match worker::block(
+            ACTIVITY,
+            move || Ok(store.set_chunk_buckets(&chunk_buckets)),
+        )
+        .await
+        {
+            Ok(due_buckets) => due_buckets.into_iter().collect(),
             Err(error) => {
                 tracing::debug!(%error, "chunks are collected at the next tick");
                 BTreeSet::new()
@@ -65,7 +70,7 @@ impl Files {
     /// Runs one collection. Returns whether there was enough disk space to complete it.
     async fn collect(&self, bucket: BucketId) -> Result<bool, NodeError> {
         let store = Arc::clone(&self.store);
-        let chunk_buckets = self.buckets_outside_tree();
+        let chunk_buckets = self.chunk_bucket_ids();
         let mut collection = worker::block(ACTIVITY, move || {
             Ok(store.begin_collection(bucket, &chunk_buckets))
         })
@@ -75,7 +80,7 @@ impl Files {
             let store = Arc::clone(&self.store);
             let disk_space = DiskSpace {
                 free: self.disk.space().map_or(0, |space| space.free),
-                reserve: self.disk.reserve(),
+                reserve: self.disk.reserve_bytes(),
             };
             match self
                 .budget
@@ -84,35 +89,36 @@ impl Files {
                 })
                 .await?
             {
-                Collected::Page(rest) => collection = rest,
-                Collected::All => return Ok(true),
-                Collected::Partly => return Ok(false),
+                CollectionProgress::InProgress(rest) => collection = rest,
+                CollectionProgress::Complete => return Ok(true),
+                CollectionProgress::OutOfSpace => return Ok(false),
             }
         }
     }
 }
 
+/// The state that the garbage collector keeps between its runs.
 #[derive(Default)]
-pub struct Collections {
+pub struct CollectorState {
     chunk_buckets: BTreeSet<BucketId>,
     retries: BTreeMap<BucketId, Retry>,
     was_low_on_space: bool,
 }
 
-impl Worker<Collections> for Files {
+impl Worker<CollectorState> for Files {
     const NAME: &str = "chunks";
     const STOP: Stop = Stop::Cancel;
 
-    async fn work(self: &Arc<Self>, collections: &mut Collections) -> Wake {
-        let Collections {
+    async fn work(self: &Arc<Self>, state: &mut CollectorState) -> Wake {
+        let CollectorState {
             chunk_buckets,
             retries,
             was_low_on_space,
-        } = collections;
-        *chunk_buckets = self.buckets_outside_tree();
-        let mut due = self.register_and_find_due(chunk_buckets.clone()).await;
-        due.extend(retries.keys());
-        due.retain(|bucket| {
+        } = state;
+        *chunk_buckets = self.chunk_bucket_ids();
+        let mut due_buckets = self.register_and_find_due(chunk_buckets.clone()).await;
+        due_buckets.extend(retries.keys());
+        due_buckets.retain(|bucket| {
             retries
                 .get(bucket)
                 .is_none_or(|retry| retry.at <= time::mono())
@@ -123,10 +129,10 @@ impl Worker<Collections> for Files {
         let is_low_on_space = self.store.is_short_of_space();
         let was_low_on_space = std::mem::replace(was_low_on_space, is_low_on_space);
         if is_low_on_space && !was_low_on_space {
-            due.extend(&*chunk_buckets);
+            due_buckets.extend(&*chunk_buckets);
         }
 
-        for bucket in due {
+        for bucket in due_buckets {
             let began = time::mono();
             let earlier_failures = retries.remove(&bucket).map_or(0, |retry| retry.failures);
             let failures = match self.collect(bucket).await {
@@ -171,9 +177,9 @@ impl Worker<Collections> for Files {
         }
     }
 
-    async fn signal(&self, collections: &mut Collections) {
+    async fn signal(&self, state: &mut CollectorState) {
         let mut control_changes = self.control.watch_index();
-        while self.buckets_outside_tree() == collections.chunk_buckets {
+        while self.chunk_bucket_ids() == state.chunk_buckets {
             let _never_closed = control_changes.changed().await;
         }
     }
@@ -182,7 +188,7 @@ impl Worker<Collections> for Files {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn a_lasting_failure_is_retried_hourly() {
+    fn backoff_doubles_after_five_failures_up_to_one_hour() {
         assert_eq!(
             [0, 5, 6, 14, u64::MAX].map(|failures| super::backoff(failures).as_secs()),
             [10, 10, 20, 3600, 3600]

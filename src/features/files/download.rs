@@ -1,6 +1,6 @@
-//! Reads the chunks of one file version in order: from this node's disk if it has them, else from
-//! their owners. A slow client gets one chunk at a time. For a fast client, the next batch is read
-//! while the previous batch is sent.
+//! Reads the chunks of one file version in order: from this node's disk if it has them, otherwise
+//! from the nodes that do. A slow client gets one chunk at a time. For a fast client, the next
+//! batch is read while the previous batch is sent.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -40,17 +40,17 @@ const REMOTE_READS_MAX: usize = 16;
 
 /// Concurrency limits that all downloads of a node share.
 pub(super) struct Limits {
-    batches: Arc<Semaphore>,
-    disk: Arc<Semaphore>,
-    remote: Semaphore,
+    read_ahead: Arc<Semaphore>,
+    disk_reads: Arc<Semaphore>,
+    remote_reads: Semaphore,
 }
 
 impl Limits {
     pub(super) fn new() -> Self {
         Self {
-            batches: Arc::new(Semaphore::new(READ_AHEAD_DOWNLOADS_MAX)),
-            disk: Arc::new(Semaphore::new(DISK_READS_MAX)),
-            remote: Semaphore::new(REMOTE_READS_MAX),
+            read_ahead: Arc::new(Semaphore::new(READ_AHEAD_DOWNLOADS_MAX)),
+            disk_reads: Arc::new(Semaphore::new(DISK_READS_MAX)),
+            remote_reads: Semaphore::new(REMOTE_READS_MAX),
         }
     }
 }
@@ -60,7 +60,7 @@ pub struct Download {
     file: FileRef,
     version: Version,
     snapshot: Option<Arc<Snapshot>>,
-    /// The bytes that are not read yet.
+    /// The byte range of the file that has not been read yet.
     remaining: Range<u64>,
     buffered: VecDeque<Bytes>,
     read_ahead_permit: Option<OwnedSemaphorePermit>,
@@ -109,8 +109,8 @@ impl Download {
         }
     }
 
-    /// The next bytes, or `None` at the end. Fails with [`NodeError::FileChanged`] if the version
-    /// is no longer kept.
+    /// Returns the next bytes, or `None` at the end. Fails with [`NodeError::FileChanged`] if the
+    /// version was deleted during the download.
     pub async fn next(&mut self) -> Result<Option<Bytes>, NodeError> {
         self.read_ahead().await?;
         Ok(self.buffered.pop_front())
@@ -125,34 +125,39 @@ impl Download {
         let is_fast = self
             .last_read
             .is_some_and(|at| at.elapsed() < FAST_CLIENT_THRESHOLD);
-        let local = match self.prefetch.take() {
+        let local_chunks = match self.prefetch.take() {
             Some(prefetch) => prefetch.await.unwrap_or(Err(NodeError::Stopping))?,
             None => {
                 self.read_ahead_permit = None;
                 self.read_local(1)?.await?
             }
         };
-        let fetched = future::try_join_all(
-            local
+        let chunks = future::try_join_all(
+            local_chunks
                 .into_iter()
-                .map(|(key, local)| self.fetch_if_missing(key, local)),
+                .map(|(key, local_chunk)| self.fetch_if_missing(key, local_chunk)),
         )
         .await?;
 
         // Grow the batch gradually, because the socket buffer makes even a slow client appear fast
         // at first.
-        let count = (2 * fetched.len()).min(BATCH_CHUNKS);
-        fetched.into_iter().try_for_each(|chunk| self.push(chunk))?;
+        let next_batch_chunks = (2 * chunks.len()).min(BATCH_CHUNKS);
+        chunks
+            .into_iter()
+            .try_for_each(|chunk| self.buffer_chunk(chunk))?;
         self.last_read = Some(time::mono());
 
         if is_fast && !self.remaining.is_empty() {
             if self.read_ahead_permit.is_none() {
-                self.read_ahead_permit = Arc::clone(&self.files.read_limits.batches)
+                self.read_ahead_permit = Arc::clone(&self.files.read_limits.read_ahead)
                     .try_acquire_owned()
                     .ok();
             }
             if self.read_ahead_permit.is_some() {
-                self.prefetch = Some(worker::spawn("file-read", self.read_local(count)?));
+                self.prefetch = Some(worker::spawn(
+                    "file-read",
+                    self.read_local(next_batch_chunks)?,
+                ));
                 // Yield, or the spawned read would not start on this thread until all buffered
                 // chunks are sent.
                 tokio::task::yield_now().await;
@@ -173,13 +178,15 @@ impl Download {
                 number,
             }
             .key(&self.file.key)?;
-            Ok(IndexKey::new(self.file.bucket.chunks.id, &key))
+            Ok(IndexKey::new(self.file.bucket.chunks_bucket.id, &key))
         });
         let keys = keys.collect::<Result<Vec<_>, NodeError>>()?;
 
         let files = Arc::clone(&self.files);
         Ok(async move {
-            let permit = Arc::clone(&files.read_limits.disk).acquire_owned().await;
+            let permit = Arc::clone(&files.read_limits.disk_reads)
+                .acquire_owned()
+                .await;
             worker::block("reading a file", move || {
                 let _permit = permit;
                 // Treat a damaged chunk as missing: the store reports the damage, and another owner
@@ -199,34 +206,35 @@ impl Download {
     async fn fetch_if_missing(
         &self,
         key: IndexKey,
-        local: Option<Bytes>,
+        local_chunk: Option<Bytes>,
     ) -> Result<Bytes, NodeError> {
-        if let Some(chunk) = local {
+        if let Some(chunk) = local_chunk {
             return Ok(chunk);
         }
 
         let mut retries = Retries::default();
-        let mut found = loop {
-            let permit = self.files.read_limits.remote.acquire().await;
-            let read = Box::pin(self.files.keys.read_key(&key, None)).await;
+        let mut chunk_body = loop {
+            let permit = self.files.read_limits.remote_reads.acquire().await;
+            let read = Box::pin(self.files.kv.read_key(&key, None)).await;
             drop(permit);
             match read {
-                Ok(found) => break body_of(found),
+                Ok(object) => break body_of(object),
                 Err(NodeError::Corrupt { .. }) => break None,
                 Err(error) => retries.wait_or_give_up(error).await?,
             }
         };
 
         if let Some(snapshot) = self.snapshot.as_ref()
-            && found.is_none()
+            && chunk_body.is_none()
         {
-            found = Box::pin(self.read_from_snapshot(snapshot, &key)).await?;
+            chunk_body = Box::pin(self.read_from_snapshot(snapshot, &key)).await?;
         }
-        if let Some(chunk) = found {
+        if let Some(chunk) = chunk_body {
             return Ok(chunk);
         }
 
-        // A missing chunk is damage only if the row still refers to its upload.
+        // A missing chunk means data loss only if the file's row (its metadata) still refers to the
+        // chunk's upload.
         if self
             .files
             .read_row(&self.file)
@@ -245,13 +253,13 @@ impl Download {
         key: &IndexKey,
     ) -> Result<Option<Bytes>, NodeError> {
         let mut chunk = None;
-        let take_first = |found: &[u8], object: &Object| {
-            chunk = body_of((found == key.user_key()).then(|| Arc::new(object.clone())));
+        let take_first = |visited_key: &[u8], object: &Object| {
+            chunk = body_of((visited_key == key.user_key()).then(|| Arc::new(object.clone())));
             false
         };
         let range = forward_range(key.user_key(), "");
         self.files
-            .keys
+            .kv
             .visit_objects_at(Some(snapshot), key.bucket(), range, 1, take_first)
             .await?;
         Ok(chunk)
@@ -259,7 +267,7 @@ impl Download {
 
     /// Validates the length of the next chunk, and buffers the part that lies in the requested
     /// range.
-    fn push(&mut self, chunk: Bytes) -> Result<(), NodeError> {
+    fn buffer_chunk(&mut self, chunk: Bytes) -> Result<(), NodeError> {
         let chunk_start = self.remaining.start - self.remaining.start % CHUNK_BYTES as u64;
         let offset_in_chunk = |offset: u64| {
             usize::try_from(offset - chunk_start).map_or(CHUNK_BYTES, |at| at.min(CHUNK_BYTES))

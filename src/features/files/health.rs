@@ -15,30 +15,32 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 
-/// This many consecutive failures raise the alarm. The restart of another node causes fewer.
+/// This many consecutive failures of the sweeper or the chunk collector raise the alarm. The
+/// restart of another node causes fewer failures than this.
 const FAILED_SWEEPS_MAX: u64 = 5;
-/// The most damaged file versions that are tracked. Each one costs a read in every sweep.
-const DAMAGED_MAX: usize = 64;
+/// The most damaged file versions that are tracked. Each costs a read in every sweep (the periodic
+/// cleanup).
+const DAMAGED_VERSIONS_MAX: usize = 64;
 
 /// Counters since the process started, and the current problems.
 #[derive(Default)]
 pub(super) struct Health {
-    pub(super) uploads: AtomicU64,
+    pub(super) completed_uploads: AtomicU64,
     pub(super) broken_uploads: AtomicU64,
     pub(super) read_bytes: AtomicU64,
     pub(super) deleted_chunks: AtomicU64,
-    /// Partitions that the current search for orphaned chunks has yet to read.
-    pub(super) unsearched: AtomicU64,
-    /// Set when the next sweep must search for chunks that no row refers to.
+    /// The number of partitions that the current search for orphaned chunks has yet to read.
+    pub(super) unsearched_partitions: AtomicU64,
+    /// Set when the next sweep must search for orphaned chunks, to which no file refers.
     pub(super) has_orphans: AtomicBool,
     failed_sweeps: AtomicU64,
     pub(super) failed_collections: AtomicU64,
-    /// Versions that lack a chunk. The alarm names the first.
+    /// The file versions that lack a chunk. The alarm names the first of them.
     damaged: Mutex<Vec<(FileRef, Version)>>,
 }
 
-/// Describes the damage. It names the file by its digest, because keys must not reach logs and
-/// bundles.
+/// Describes the damage. The message identifies the file by its digest, because keys must not
+/// appear in logs and support bundles.
 fn damage_message(file: &FileRef, version: &Version) -> String {
     let digest = codec::hex(version.sha256.split_at(6).0);
     format!(
@@ -51,7 +53,9 @@ impl Health {
     /// Records a damaged version, which raises the alarm. Returns the error message for the client.
     pub(super) fn record_damage(&self, file: &FileRef, version: &Version) -> String {
         let mut damaged = self.damaged.lock();
-        if damaged.len() < DAMAGED_MAX && damaged.iter().all(|(_, known)| known != version) {
+        if damaged.len() < DAMAGED_VERSIONS_MAX
+            && damaged.iter().all(|(_, recorded)| recorded != version)
+        {
             damaged.push((file.clone(), version.clone()));
         }
         damage_message(file, version)
@@ -73,12 +77,17 @@ impl Health {
 }
 
 impl Files {
-    /// Ends the alarm once each damaged version is replaced or deleted.
+    /// Forgets each damaged version that has been replaced or deleted. The alarm ends when none is
+    /// left.
     pub(super) async fn recheck_damage(&self) {
         let damaged = self.health.damaged.lock().clone();
         for (file, version) in damaged {
-            let is_removed = self.control.view().bucket(file.bucket.rows).is_none();
-            if is_removed
+            let is_bucket_removed = self
+                .control
+                .view()
+                .bucket(file.bucket.rows_bucket)
+                .is_none();
+            if is_bucket_removed
                 || self
                     .current_version(&file)
                     .await
@@ -95,7 +104,7 @@ impl Files {
 
 impl Subsystem for Files {
     fn gauges(&self) -> Vec<Gauge> {
-        let open = |name, help, count: usize| Gauge {
+        let open_gauge = |name, help, count: usize| Gauge {
             name,
             help,
             value: count as u64,
@@ -111,12 +120,12 @@ impl Subsystem for Files {
                 help: "Bytes in this machine's files of chunks, including those not yet freed.",
                 value: self.store.chunk_bytes(),
             },
-            open(
+            open_gauge(
                 "ringfort_file_downloads_open",
                 "Downloads of files in progress.",
                 self.permits.downloads_now(),
             ),
-            open(
+            open_gauge(
                 "ringfort_file_uploads_open",
                 "Uploads of files in progress.",
                 self.permits.uploads_now(),
@@ -124,7 +133,7 @@ impl Subsystem for Files {
             total(
                 "ringfort_file_uploads_total",
                 "Files that were stored through this machine.",
-                &self.health.uploads,
+                &self.health.completed_uploads,
             ),
             total(
                 "ringfort_file_uploads_broken_total",
@@ -144,7 +153,7 @@ impl Subsystem for Files {
             total(
                 "ringfort_file_partitions_unsearched",
                 "Partitions left in the search for orphaned chunks.",
-                &self.health.unsearched,
+                &self.health.unsearched_partitions,
             ),
         ]
     }
@@ -171,14 +180,14 @@ impl Subsystem for Files {
         };
 
         let bucket = damaged.map(|(file, _)| ResourceKind::Bucket.named(&file.bucket.name));
-        vec![Finding::new(Code::FileBucketFailing, me, cause, remedy).about(bucket)]
+        vec![Finding::new(Code::FileBucketFailing, me, cause, remedy).with_resources(bucket)]
     }
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         Some(BundlePart::new("files", async move {
             json!({
                 "downloads_open": self.permits.downloads_now(),
-                "uploads": self.health.uploads,
+                "uploads": self.health.completed_uploads,
                 "broken_uploads": self.health.broken_uploads,
                 "read_bytes": self.health.read_bytes,
                 "deleted_chunks": self.health.deleted_chunks,

@@ -1,8 +1,9 @@
-//! Frees the space of replaced versions and broken uploads. Every minute, the first live owner of
-//! each partition (the first reachable node among its replicas) drops the expired uploads from its
-//! rows. The search for orphaned chunks, to which no row refers, reads all files. So it runs only
-//! after startup, after many failed deletions, and once a day. It is throttled like the scrub (the
-//! background check for damaged data), and each sweep resumes it where the last one stopped.
+//! Frees the space of replaced versions and broken uploads. Each file has a row, which lists its
+//! versions and uploads. Every minute, the first reachable replica of each partition removes the
+//! expired uploads from that partition's rows. A separate search finds orphaned chunks, to which no
+//! row refers. That search reads all files, so it runs only after startup, after many failed
+//! deletions, and once a day. It runs at low priority, and each sweep resumes it where the previous
+//! sweep stopped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
@@ -33,22 +34,22 @@ const ORPHAN_SEARCH_INTERVAL_MS: u64 = 24 * 3_600_000;
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
 /// After this time, a sweep leaves the orphan search of the remaining partitions to the next sweep.
 const SEARCH_TIME_PER_SWEEP: Duration = Duration::from_secs(50);
-/// A partition with more rows than this is scanned at the scrub's low priority, because a single
-/// upload causes a rescan of all its rows.
+/// A partition with more rows than this is scanned at low priority, because a single upload causes
+/// a rescan of all the partition's rows.
 const URGENT_ROWS_MAX: u64 = 100;
-/// The most failed deletions that a node remembers for a retry. Further failures trigger an orphan
+/// The most failed deletions that a node queues for a retry. Further failures trigger an orphan
 /// search.
 const PENDING_DELETIONS_MAX: usize = 1024;
 
 /// State that carries over between sweeps, for each bucket and partition.
 #[derive(Default)]
 pub struct SweepProgress {
-    swept_ms: Option<u64>,
+    last_sweep_ms: Option<u64>,
     /// When the last orphan search began.
-    searched_ms: u64,
-    /// The Merkle root at which the partition had no upload that could expire. It is skipped until
-    /// the root changes.
-    clean: BTreeMap<(BucketId, PartitionId), u64>,
+    last_orphan_search_ms: u64,
+    /// For each partition that had no upload that could expire, its Merkle root at that time. The
+    /// partition is skipped until its root changes.
+    clean_roots: BTreeMap<(BucketId, PartitionId), u64>,
     /// The partitions that the current orphan search has yet to read.
     unsearched: BTreeSet<(BucketId, PartitionId)>,
 }
@@ -77,33 +78,39 @@ impl Files {
     /// Sweeps all partitions, continuing after failures. Returns the first error.
     async fn sweep(self: &Arc<Self>, progress: &mut SweepProgress) -> Result<(), NodeError> {
         let buckets = self.all_buckets();
-        progress
-            .unsearched
-            .retain(|(rows, _)| buckets.iter().any(|bucket| bucket.rows == *rows));
+        progress.unsearched.retain(|(bucket_id, _)| {
+            buckets
+                .iter()
+                .any(|bucket| bucket.rows_bucket == *bucket_id)
+        });
 
         // Start at a random partition, so that every partition is searched even if no search ever
         // completes.
-        let [first, ..] = draw().to_le_bytes();
+        let [first_partition, ..] = draw().to_le_bytes();
         let began = time::mono();
         let mut outcome = Ok(());
-        for partition in (0..=u8::MAX).map(|number| PartitionId(number.wrapping_add(first))) {
+        for partition in
+            (0..=u8::MAX).map(|number| PartitionId(number.wrapping_add(first_partition)))
+        {
             for bucket in &buckets {
-                let owners =
-                    self.cluster
-                        .live_owners(&IndexKey::in_partition(partition, bucket.rows, &[]));
-                // Without a majority every operation would time out. The quorum alarms already
-                // report that.
+                let owners = self.cluster.live_owners(&IndexKey::in_partition(
+                    partition,
+                    bucket.rows_bucket,
+                    &[],
+                ));
+                // Skip a partition without a live majority, because every operation would time out.
+                // The quorum alarms already report that.
                 if !self.has_majority(bucket, partition, owners.len()) {
                     continue;
                 }
-                if owners.first() == Some(&self.cluster.who.node) {
+                if owners.first() == Some(&self.cluster.identity.node) {
                     outcome = outcome.and(self.expire_uploads(bucket, partition, progress).await);
                 }
 
-                let bucket_partition = (bucket.rows, partition);
+                let bucket_partition = (bucket.rows_bucket, partition);
                 if began.elapsed() < SEARCH_TIME_PER_SWEEP
                     && progress.unsearched.remove(&bucket_partition)
-                    && owners.contains(&self.cluster.who.node)
+                    && owners.contains(&self.cluster.identity.node)
                     && let Err(error) = self.delete_orphans(bucket, partition).await
                 {
                     progress.unsearched.insert(bucket_partition);
@@ -112,18 +119,23 @@ impl Files {
             }
         }
         self.health
-            .unsearched
+            .unsearched_partitions
             .store(progress.unsearched.len() as u64, Ordering::Relaxed);
         outcome
     }
 
-    fn has_majority(&self, bucket: &FileBucket, partition: PartitionId, live: usize) -> bool {
-        2 * live
+    fn has_majority(
+        &self,
+        bucket: &FileBucket,
+        partition: PartitionId,
+        live_owner_count: usize,
+    ) -> bool {
+        2 * live_owner_count
             > self
                 .control
                 .view()
                 .assignment(partition)
-                .write_owners(bucket.chunks.numbers)
+                .write_owners(bucket.chunks_bucket.numbers)
                 .count()
     }
 
@@ -133,19 +145,20 @@ impl Files {
         partition: PartitionId,
         progress: &mut SweepProgress,
     ) -> Result<(), NodeError> {
-        let bucket_partition = (bucket.rows, partition);
-        let totals = self.store.summaries().bucket(partition, bucket.rows);
+        let bucket_partition = (bucket.rows_bucket, partition);
+        let totals = self.store.summaries().bucket(partition, bucket.rows_bucket);
         if totals.is_some_and(|totals| {
-            totals.size.keys == 0 || progress.clean.get(&bucket_partition) == Some(&totals.root)
+            totals.size.keys == 0
+                || progress.clean_roots.get(&bucket_partition) == Some(&totals.root)
         }) {
             return Ok(());
         }
 
-        // The local replica only selects candidates. The edit reads each row again, and reports it
-        // if it is unreadable.
+        // The local replica only selects candidates. The edit then reads each row by quorum, and
+        // fails if the row is unreadable.
         let now_ms = self.cluster.time_ms();
-        let is_due = move |object: &Object| match decode_stored_row(object.live(0).next()) {
-            Ok(row) => row.keeps_uploads().then(|| row.has_expired(now_ms)),
+        let check_expiry = move |object: &Object| match decode_stored_row(object.live(0).next()) {
+            Ok(row) => row.has_retained_uploads().then(|| row.has_expired(now_ms)),
             Err(_) => Some(true),
         };
 
@@ -159,15 +172,15 @@ impl Files {
         let mut is_clean = true;
         let mut scan = PartitionScan {
             partition,
-            bucket: bucket.rows,
+            bucket: bucket.rows_bucket,
             priority,
             after: Some(Vec::new()),
         };
-        while let Some(candidates) = self.next_page(&mut scan, is_due).await? {
+        while let Some(candidates) = self.next_page(&mut scan, check_expiry).await? {
             is_clean &= candidates.is_empty();
             let keys: Vec<_> = candidates
                 .into_iter()
-                .filter_map(|(key, is_due)| is_due.then_some(key))
+                .filter_map(|(key, has_expired)| has_expired.then_some(key))
                 .collect();
             let expire = |key| async move {
                 let file = bucket.file(key);
@@ -182,7 +195,7 @@ impl Files {
         }
 
         if is_clean && let Some(totals) = totals {
-            progress.clean.insert(bucket_partition, totals.root);
+            progress.clean_roots.insert(bucket_partition, totals.root);
         }
         Ok(())
     }
@@ -192,13 +205,14 @@ impl Files {
         bucket: &Arc<FileBucket>,
         partition: PartitionId,
     ) -> Result<(), NodeError> {
-        // The index lags, and would still list the chunks that this sweep has just deleted.
-        let keys = self.keys.clone();
-        worker::block("sweeping files", move || keys.wait_for_whole_index()).await?;
+        // Wait for the index, which lags and would still list the chunks that this sweep has just
+        // deleted.
+        let kv = self.kv.clone();
+        worker::block("sweeping files", move || kv.wait_for_index_to_catch_up()).await?;
         if self
             .store
             .summaries()
-            .bucket(partition, bucket.chunks.id)
+            .bucket(partition, bucket.chunks_bucket.id)
             .is_some_and(|totals| totals.size.keys == 0)
         {
             return Ok(());
@@ -206,7 +220,7 @@ impl Files {
 
         let mut scan = PartitionScan {
             partition,
-            bucket: bucket.chunks.id,
+            bucket: bucket.chunks_bucket.id,
             priority: Priority::Routine,
             after: Some(Vec::new()),
         };
@@ -214,14 +228,14 @@ impl Files {
             .next_page(&mut scan, |object| object.live(0).next().map(drop))
             .await?
         {
-            let mut listed = BTreeMap::<Key, Vec<Chunk>>::new();
+            let mut chunks_by_file = BTreeMap::<Key, Vec<Chunk>>::new();
             for (key, ()) in keys {
-                let unreadable = || corrupt("the key of a chunk is too short");
-                let (chunk, file) = Chunk::parse(&key).ok_or_else(unreadable)?;
-                listed.entry(file).or_default().push(chunk);
+                let short_key_error = || corrupt("the key of a chunk is too short");
+                let (chunk, file) = Chunk::parse(&key).ok_or_else(short_key_error)?;
+                chunks_by_file.entry(file).or_default().push(chunk);
             }
 
-            for (key, mut chunks) in listed {
+            for (key, mut chunks) in chunks_by_file {
                 let file = bucket.file(key);
                 // Read the row after listing the chunks. An earlier read could miss an upload that
                 // has begun since.
@@ -251,7 +265,7 @@ impl Files {
         let page = self.budget.run(scan.priority, "sweeping files", move || {
             let mut keys = Vec::new();
             let mut bytes = 0;
-            let mut last = None;
+            let mut resume_after = None;
             store.scan(
                 partition,
                 bucket,
@@ -259,37 +273,37 @@ impl Files {
                 &mut |key, object| {
                     keys.extend(select(&object).map(|result| (key.user_key().to_vec(), result)));
                     bytes += key.as_bytes().len() + object.approx_size();
-                    last = (bytes >= PAGE_BYTES).then(|| key.user_key().to_vec());
-                    if last.is_some() {
+                    resume_after = (bytes >= PAGE_BYTES).then(|| key.user_key().to_vec());
+                    if resume_after.is_some() {
                         ControlFlow::Break(())
                     } else {
                         ControlFlow::Continue(())
                     }
                 },
             )?;
-            Ok((keys, last))
+            Ok((keys, resume_after))
         });
 
-        let (keys, last) = page.await?;
-        scan.after = last;
+        let (keys, resume_after) = page.await?;
+        scan.after = resume_after;
         Ok(Some(keys))
     }
 
-    pub(super) fn delete_later(self: &Arc<Self>, file: &FileRef, dropped: Vec<Extent>) {
-        if dropped.is_empty() {
+    pub(super) fn delete_later(self: &Arc<Self>, file: &FileRef, dropped_uploads: Vec<Extent>) {
+        if dropped_uploads.is_empty() {
             return;
         }
         let files = Arc::clone(self);
         let file = file.clone();
         worker::spawn("file-delete", async move {
-            files.delete_or_defer(&file, dropped).await
+            files.delete_or_defer(&file, dropped_uploads).await
         });
     }
 
-    /// Deletes the chunks of uploads that can never be current again. The next sweep retries failed
-    /// deletions.
-    pub(super) async fn delete_or_defer(&self, file: &FileRef, dropped: Vec<Extent>) {
-        for extent in dropped {
+    /// Deletes the chunks of uploads that can never be current again. If a deletion fails, the next
+    /// sweep retries it.
+    pub(super) async fn delete_or_defer(&self, file: &FileRef, dropped_uploads: Vec<Extent>) {
+        for extent in dropped_uploads {
             if self.try_delete(file, extent).await {
                 continue;
             }
@@ -317,13 +331,13 @@ impl Files {
 
     /// Deletes the chunks of an upload. Returns false if the deletion must be retried.
     async fn try_delete(&self, file: &FileRef, extent: Extent) -> bool {
-        let deleted = self
+        let delete_result = self
             .delete_chunks(file, extent.iter_chunks().collect())
             .await;
-        let deleted =
-            deleted.inspect_err(|error| tracing::debug!(%error, "chunks are left for the sweeper"));
+        let delete_result = delete_result
+            .inspect_err(|error| tracing::debug!(%error, "chunks are left for the sweeper"));
         matches!(
-            deleted,
+            delete_result,
             Ok(()) | Err(NodeError::NoSuchBucket { .. } | NodeError::BucketGone)
         )
     }
@@ -338,7 +352,7 @@ impl Files {
                     self.health.has_orphans.store(true, Ordering::Relaxed);
                     Ok(())
                 }
-                deleted => deleted,
+                delete_result => delete_result,
             }
         };
         stream::iter(chunks.into_iter().map(Ok))
@@ -357,35 +371,35 @@ impl Worker<SweepProgress> for Files {
 
     async fn work(self: &Arc<Self>, progress: &mut SweepProgress) -> Wake {
         let now_ms = self.cluster.time_ms();
-        let swept_ms = progress.swept_ms.get_or_insert(now_ms);
+        let last_sweep_ms = progress.last_sweep_ms.get_or_insert(now_ms);
         if self.all_buckets().is_empty() {
             self.health.clear_problems();
             return Wake::ControlChange;
         }
-        if now_ms.abs_diff(*swept_ms) < SWEEP_INTERVAL_MS
+        if now_ms.abs_diff(*last_sweep_ms) < SWEEP_INTERVAL_MS
             || self.cluster.time().is_none()
             || !self.cluster.is_serving()
         {
             return Wake::Tick(TICK);
         }
 
-        *swept_ms = now_ms;
+        *last_sweep_ms = now_ms;
         self.retry_deletions().await;
         if self.health.has_orphans.swap(false, Ordering::Relaxed) {
-            progress.searched_ms = 0;
+            progress.last_orphan_search_ms = 0;
         }
-        if now_ms.abs_diff(progress.searched_ms) >= ORPHAN_SEARCH_INTERVAL_MS {
-            progress.searched_ms = now_ms;
-            progress.clean.clear();
+        if now_ms.abs_diff(progress.last_orphan_search_ms) >= ORPHAN_SEARCH_INTERVAL_MS {
+            progress.last_orphan_search_ms = now_ms;
+            progress.clean_roots.clear();
             for bucket in self.all_buckets() {
                 progress
                     .unsearched
-                    .extend(PartitionId::all().map(|partition| (bucket.rows, partition)));
+                    .extend(PartitionId::all().map(|partition| (bucket.rows_bucket, partition)));
             }
         }
 
-        let swept = self.sweep(progress).await;
-        self.health.record_sweep(swept);
+        let sweep_result = self.sweep(progress).await;
+        self.health.record_sweep(sweep_result);
         self.recheck_damage().await;
         Wake::Tick(TICK)
     }

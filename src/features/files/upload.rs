@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use super::{CONCURRENT_WRITES_MAX, FileRef, Files, Retries, is_outcome_unknown, is_transient};
 use crate::kv_requests::put_action;
-use ringfort_base::checksum::Running;
+use ringfort_base::checksum::IncrementalSha256;
 use ringfort_base::codec::Blob;
 use ringfort_base::{codec, message, rng, time};
 use ringfort_proto::files::{
@@ -26,11 +26,11 @@ use ringfort_runtime::disk::Pieces;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
-/// How long one chunk may take to arrive. This allows for links with a third of the bandwidth of
-/// NB-IoT.
+/// How long one chunk may take to arrive. This is enough for a link with a third of the bandwidth
+/// of NB-IoT (narrowband cellular).
 pub const UPLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(120);
-/// How often a running upload renews its entry in the row. Even with the wait for a chunk, this is
-/// far below `UPLOAD_STALL_TIMEOUT_MS`.
+/// How often a running upload renews its entry in the file's row (its metadata). Even with the wait
+/// for a chunk added, this is far below `UPLOAD_STALL_TIMEOUT_MS`, after which the entry expires.
 const RENEW_INTERVAL: Duration = Duration::from_secs(120);
 const ABORT_RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -43,8 +43,8 @@ pub struct UploadOptions {
     pub sha256: Option<[u8; 32]>,
     pub md5: Option<[u8; 16]>,
     pub precondition: Precondition,
-    pub idempotency: Option<Vec<u8>>,
-    /// The time of the original upload, for a restore.
+    pub idempotency_key: Option<Vec<u8>>,
+    /// When a file is restored from a backup, the time of its original upload.
     pub at_ms: Option<u64>,
 }
 
@@ -55,10 +55,10 @@ pub struct Upload {
     options: UploadOptions,
     id: UploadId,
     size: u64,
-    digest: Running,
+    digest: IncrementalSha256,
     /// The running MD5, computed only if the client has supplied an MD5 to verify.
     md5: Option<Md5>,
-    renewed: Instant,
+    renewed_at: Instant,
     phase: UploadPhase,
     /// The admission permit. It is held until a broken upload is cleaned up, so it also bounds
     /// concurrent cleanups.
@@ -69,7 +69,7 @@ pub struct Upload {
 enum UploadPhase {
     Uncommitted,
     /// A commit was attempted. It may have taken effect, or may take effect later.
-    InDoubt,
+    CommitAttempted,
     /// The upload was committed or never registered, so it needs no cleanup.
     Finished,
 }
@@ -87,12 +87,12 @@ impl Files {
         if options.size > Some(FILE_BYTES_MAX) {
             return Err(NodeError::FileTooLarge);
         }
-        if let Some(share) = &caller.share {
-            share.check_fits_volume(options.size.unwrap_or(0))?;
-            share.admit_write(file.key.as_bytes().len())?;
+        if let Some(quota) = &caller.share {
+            quota.check_fits_volume(options.size.unwrap_or(0))?;
+            quota.admit_write(file.key.as_bytes().len())?;
         }
         self.disk.check_space()?;
-        let permit = Some(self.permits.enter_upload(caller)?);
+        let permit = Some(self.permits.acquire_upload(caller)?);
 
         let id = UploadId(rng::u128().map_err(NodeError::io("asking for randomness"))?);
         let extent = Extent {
@@ -108,15 +108,15 @@ impl Files {
             options,
             id,
             size: 0,
-            digest: Running::default(),
-            renewed: time::mono(),
+            digest: IncrementalSha256::default(),
+            renewed_at: time::mono(),
             phase: UploadPhase::Uncommitted,
             permit,
         };
 
-        // Run the edit in its own task, so that the abort after a client disconnects cannot
-        // overtake it.
-        let begun = worker::spawn("file-begin", async move {
+        // Run the edit in its own task, so that it finishes even if the client disconnects. The
+        // abort that follows a disconnect then cannot overtake the edit.
+        let begin_task = worker::spawn("file-begin", async move {
             match upload.files.edit(&upload.file, &begin).await {
                 Ok(_) => Ok(upload),
                 Err(error) if is_outcome_unknown(&error) => Err(NodeError::NotSettled),
@@ -127,12 +127,12 @@ impl Files {
                 }
             }
         });
-        begun.await.unwrap_or(Err(NodeError::Stopping))
+        begin_task.await.unwrap_or(Err(NodeError::Stopping))
     }
 
-    /// Removes an unfinished upload from its row, and returns the new row. Retries until the
-    /// sweeper would expire the upload. Otherwise uploads broken by a short network split would
-    /// block their key until then.
+    /// Removes an unfinished upload from the file's row, and returns the new row. Retries for as
+    /// long as the upload would take to expire. Without retries, uploads broken by a short network
+    /// partition would block their key until they expire.
     async fn abort(&self, file: &FileRef, upload: UploadId) -> Result<FileMetadata, NodeError> {
         let began = time::mono();
         loop {
@@ -143,7 +143,7 @@ impl Files {
                 {
                     tokio::time::sleep(ABORT_RETRY_DELAY).await;
                 }
-                done => return done.map(|(_, row)| row),
+                result => return result.map(|(_, row)| row),
             }
         }
     }
@@ -178,8 +178,8 @@ impl Chunker {
 }
 
 impl Upload {
-    /// Stores the body, verifies its size and digests, and commits it. Returns once it is on disk
-    /// and is the file's current version.
+    /// Stores the body, verifies its size and digests, and commits it. Returns once the upload is
+    /// on disk and is the file's current version.
     pub async fn receive(mut self, body: Pieces) -> Result<Version, NodeError> {
         Box::pin(self.store_chunks(Chunker {
             body,
@@ -223,7 +223,10 @@ impl Upload {
                 .unwrap_or_else(|| self.files.cluster.time_ms()),
         };
         self.commit(&version).await?;
-        self.files.health.uploads.fetch_add(1, Ordering::Relaxed);
+        self.files
+            .health
+            .completed_uploads
+            .fetch_add(1, Ordering::Relaxed);
         Ok(version)
     }
 
@@ -267,25 +270,25 @@ impl Upload {
             return Err(NodeError::FileTooLarge);
         }
 
-        let charged = self
+        let charge_result = self
             .caller
             .share
             .as_ref()
-            .map_or(Ok(()), |share| share.use_volume(bytes.len() as u64));
-        // `begin_upload` checked that the file fits the write quota. Its key is charged too, and
-        // that extra charge must not fail the last chunk.
+            .map_or(Ok(()), |quota| quota.use_volume(bytes.len() as u64));
+        // `begin_upload` checked that the file fits the write quota, but then also charged the
+        // key's bytes. That extra charge must not make the last chunk fail.
         if self.options.size != Some(self.size + bytes.len() as u64) {
-            charged?;
+            charge_result?;
         }
 
-        if self.renewed.elapsed() >= RENEW_INTERVAL {
-            self.renewed = time::mono();
-            // Fail only if the upload was dropped. After any other error there is time for several
-            // more renewals.
-            if let Err(dropped @ NodeError::Control(_)) =
+        if self.renewed_at.elapsed() >= RENEW_INTERVAL {
+            self.renewed_at = time::mono();
+            // Fail only if the upload was removed from the row. After any other error there is time
+            // for several more renewals.
+            if let Err(error @ NodeError::Control(_)) =
                 self.files.edit(&self.file, &Edit::Renew(self.id)).await
             {
-                return Err(dropped);
+                return Err(error);
             }
         }
 
@@ -303,22 +306,22 @@ impl Upload {
 
     async fn commit(&mut self, version: &Version) -> Result<(), NodeError> {
         let commit = Edit::Commit(version.clone(), self.options.precondition.clone());
-        let name = self
+        let op_id = self
             .options
-            .idempotency
+            .idempotency_key
             .as_ref()
-            .map(|key| super::operation_name(key, &version.sha256));
+            .map(|key| super::derive_operation_id(key, &version.sha256));
         let mut retries = Retries::default();
-        self.phase = UploadPhase::InDoubt;
+        self.phase = UploadPhase::CommitAttempted;
         let row = loop {
-            match self.files.edit_once(&self.file, &commit, name).await {
+            match self.files.edit_once(&self.file, &commit, op_id).await {
                 Ok(row) => break row,
                 Err(error) => retries.wait_or_give_up(error).await?,
             }
         };
 
-        // If another version is current, an earlier attempt has stored the file, or it has been
-        // replaced already. `drop` cleans up in both cases.
+        // If another version is current, either an earlier attempt has stored the file, or this
+        // version has already been replaced. `drop` cleans up in both cases.
         if row.current.as_ref() == Some(version) {
             self.phase = UploadPhase::Finished;
         }
@@ -346,8 +349,8 @@ impl Drop for Upload {
 
         worker::spawn("file-abort", async move {
             let _permit = permit;
-            let aborted = files.abort(&file, extent.upload).await;
-            if is_uncommitted || aborted.is_ok_and(|row| !row.refers_to(extent.upload)) {
+            let abort_result = files.abort(&file, extent.upload).await;
+            if is_uncommitted || abort_result.is_ok_and(|row| !row.refers_to(extent.upload)) {
                 files.delete_or_defer(&file, vec![extent]).await;
             }
         });

@@ -19,9 +19,11 @@ use ringfort_base::codec;
 use ringfort_proto::access::fleet::{self, Device, InvalidDeviceId, PublicKey};
 use ringfort_proto::control::State;
 
-/// A token that names an audience must name this one, or `ringfort:SITE` (RFC 7519 §4.1.3).
+/// If a token has an `aud` claim, the claim must name this audience or `ringfort:SITE` (RFC 7519
+/// §4.1.3).
 const AUDIENCE: &str = "ringfort";
-/// A factory's clock may be ahead by this much.
+/// The tolerance for the `nbf` claim, because the clock of the factory that issues tokens may be
+/// ahead.
 const NOT_BEFORE_LEEWAY_MS: u64 = 60_000;
 
 /// Why a device's token is invalid. The message is meant for the device's developer.
@@ -31,7 +33,8 @@ pub enum TokenError {
         "this is no JWT with `alg` EdDSA, Ed25519 or ES256, `iss` and `sub` as text, and `exp` and `nbf` as numbers"
     )]
     Malformed,
-    /// An unknown fleet and a bad signature share this variant, so that it reveals no fleet names.
+    /// An unknown fleet and a bad signature share this variant, so that the error reveals no fleet
+    /// names.
     #[error("no key of the fleet in `iss` has signed this token")]
     UnknownSigner,
     #[error("this token's `aud` is not `{AUDIENCE}` or `{AUDIENCE}:SITE`")]
@@ -48,7 +51,7 @@ pub enum TokenError {
     FleetChanged,
 }
 
-/// Why a [`Factory`] issues no token.
+/// Why a [`TokenIssuer`] cannot issue a token.
 #[derive(Debug, thiserror::Error)]
 pub enum IssueError {
     #[error(transparent)]
@@ -59,6 +62,8 @@ pub enum IssueError {
     Encode(#[from] jsonwebtoken::errors::Error),
 }
 
+/// The standard claims of a device's token. `iss` is the fleet's name, and `sub` is the device's
+/// id.
 #[derive(Serialize, Deserialize)]
 struct Claims {
     iss: String,
@@ -79,7 +84,8 @@ enum Audience {
 }
 
 impl Audience {
-    /// The sites for which the token is valid. `None` means all.
+    /// Returns the names of the sites (clusters) at which the token is valid. `None` means all
+    /// sites.
     fn sites(self) -> Option<Vec<String>> {
         let names = match self {
             Self::One(name) => vec![name],
@@ -89,8 +95,9 @@ impl Audience {
             return None;
         }
 
-        let site = |name: &String| Some(name.strip_prefix(AUDIENCE)?.strip_prefix(':')?.to_owned());
-        Some(names.iter().filter_map(site).collect())
+        let parse_site =
+            |name: &String| Some(name.strip_prefix(AUDIENCE)?.strip_prefix(':')?.to_owned());
+        Some(names.iter().filter_map(parse_site).collect())
     }
 }
 
@@ -99,16 +106,16 @@ impl Audience {
 #[derive(Deserialize)]
 struct TokenHeader {
     alg: String,
-    /// Extensions that a reader must understand (RFC 7515 §4.1.11). The only known one is `b64`
-    /// (RFC 7797), as true.
+    /// Extensions that a reader must understand (RFC 7515 §4.1.11). The only supported extension is
+    /// `b64` (RFC 7797), and it must be true.
     crit: Option<Vec<String>>,
     b64: Option<bool>,
 }
 
 impl TokenHeader {
     /// Returns the algorithm of a token, or `None` if its header is malformed or unsupported.
-    fn algorithm_of(signed: &str) -> Option<Algorithm> {
-        let (header, _claims) = signed.split_once('.')?;
+    fn algorithm_of(signing_input: &str) -> Option<Algorithm> {
+        let (header, _claims) = signing_input.split_once('.')?;
         let Self { alg, crit, b64 } =
             serde_json::from_slice(&codec::from_base64url(header)?).ok()?;
         if b64 == Some(false) || crit.is_some_and(|crit| crit != ["b64"] || b64.is_none()) {
@@ -123,8 +130,8 @@ impl TokenHeader {
     }
 }
 
-/// Installs our cryptography in `jsonwebtoken`. Its own providers would link a second library of
-/// ciphers, including RSA.
+/// Installs our cryptography in `jsonwebtoken`. The providers that come with it would link a second
+/// cryptography library, including RSA.
 fn install_provider() {
     static PROVIDER: CryptoProvider = CryptoProvider {
         signer_factory,
@@ -138,7 +145,8 @@ fn install_provider() {
 }
 
 enum Verifier {
-    /// `ed25519-dalek` verifies in half the time of `ring`, and the updater links it anyway.
+    /// `ed25519-dalek` verifies in half the time of `ring`, and the check of software updates needs
+    /// it anyway.
     Ed25519(ed25519_dalek::VerifyingKey),
     P256(UnparsedPublicKey<Vec<u8>>),
 }
@@ -164,13 +172,14 @@ fn verifier_factory(
 }
 
 impl signature::Verifier<Vec<u8>> for Verifier {
-    fn verify(&self, message: &[u8], signed: &Vec<u8>) -> Result<(), signature::Error> {
+    fn verify(&self, message: &[u8], signature_bytes: &Vec<u8>) -> Result<(), signature::Error> {
         match self {
-            Self::Ed25519(key) => {
-                key.verify(message, &ed25519_dalek::Signature::from_slice(signed)?)
-            }
+            Self::Ed25519(key) => key.verify(
+                message,
+                &ed25519_dalek::Signature::from_slice(signature_bytes)?,
+            ),
             Self::P256(key) => key
-                .verify(message, signed)
+                .verify(message, signature_bytes)
                 .map_err(|_unspecified| signature::Error::new()),
         }
     }
@@ -219,13 +228,13 @@ fn signer_factory(
 
 impl signature::Signer<Vec<u8>> for SigningKey {
     fn try_sign(&self, message: &[u8]) -> Result<Vec<u8>, signature::Error> {
-        let signed = match self {
+        let raw_signature = match self {
             Self::Ed25519(pair) => pair.sign(message),
             Self::P256(pair) => pair
                 .sign(&SystemRandom::new(), message)
                 .map_err(|_unspecified| signature::Error::new())?,
         };
-        Ok(signed.as_ref().to_vec())
+        Ok(raw_signature.as_ref().to_vec())
     }
 }
 
@@ -238,53 +247,53 @@ impl JwtSigner for SigningKey {
     }
 }
 
-/// Makes tokens with a fleet's private key.
-pub struct Factory {
+/// Issues device tokens, and signs them with a fleet's private key.
+pub struct TokenIssuer {
     header: Header,
     key: EncodingKey,
-    pub public: PublicKey,
-    /// Binds the tokens to the site with this `site_name`.
+    pub public_key: PublicKey,
+    /// If set, the tokens are valid only in the cluster whose setting `site_name` has this value.
     pub site: Option<String>,
 }
 
-impl Factory {
+impl TokenIssuer {
     /// Parses a private key in PEM format.
     pub fn new(private_pem: &[u8]) -> Result<Self, KeyError> {
         install_provider();
-        let der = keys::read_private(private_pem)?;
+        let der = keys::parse_private_key(private_pem)?;
         let der = der.secret_pkcs8_der();
-        let pair = SigningKey::from_pkcs8(der).ok_or(KeyError::UnsupportedPrivate)?;
+        let key_pair = SigningKey::from_pkcs8(der).ok_or(KeyError::UnsupportedPrivate)?;
 
-        let (key, public) = match &pair {
-            SigningKey::Ed25519(pair) => (
+        let (key, public) = match &key_pair {
+            SigningKey::Ed25519(key_pair) => (
                 EncodingKey::from_ed_der(der),
-                PublicKey::Ed25519(pair.public_key().as_ref().to_vec()),
+                PublicKey::Ed25519(key_pair.public_key().as_ref().to_vec()),
             ),
-            SigningKey::P256(pair) => (
+            SigningKey::P256(key_pair) => (
                 EncodingKey::from_ec_der(der),
-                PublicKey::P256(pair.public_key().as_ref().to_vec()),
+                PublicKey::P256(key_pair.public_key().as_ref().to_vec()),
             ),
         };
         Ok(Self {
-            header: Header::new(pair.algorithm()),
+            header: Header::new(key_pair.algorithm()),
             key,
-            public,
+            public_key: public,
             site: None,
         })
     }
 
     /// Issues a token for a device. Fails if the id is invalid.
-    pub fn token(
+    pub fn issue_token(
         &self,
         fleet: &str,
         id: &str,
         expires_ms: Option<u64>,
     ) -> Result<String, IssueError> {
-        self.token_with_claims(fleet, id, expires_ms, &Map::new())
+        self.issue_token_with_claims(fleet, id, expires_ms, &Map::new())
     }
 
-    /// Like [`Self::token`], with further claims for the app.
-    pub fn token_with_claims(
+    /// Like [`Self::issue_token`], with additional claims for the app.
+    pub fn issue_token_with_claims(
         &self,
         fleet: &str,
         id: &str,
@@ -329,12 +338,12 @@ pub fn issuer(token: &str) -> Option<String> {
         .map(|claims: Claims| claims.iss)
 }
 
-/// Verifies a token's signature and format. The caller must check its times and the block list on
-/// every request.
+/// Verifies a token's signature and format. The caller must check the validity period and the block
+/// list on every request.
 pub fn verify(token: &str, state: &State) -> Result<Device, TokenError> {
     install_provider();
-    let (signed, signature) = token.rsplit_once('.').ok_or(TokenError::Malformed)?;
-    let algorithm = TokenHeader::algorithm_of(signed).ok_or(TokenError::Malformed)?;
+    let (signing_input, signature) = token.rsplit_once('.').ok_or(TokenError::Malformed)?;
+    let algorithm = TokenHeader::algorithm_of(signing_input).ok_or(TokenError::Malformed)?;
     let Claims {
         iss,
         sub,
@@ -354,7 +363,8 @@ pub fn verify(token: &str, state: &State) -> Result<Device, TokenError> {
             .arc(),
     );
     let is_signer = |key: &PublicKey| {
-        // The key decides the algorithm, never the token.
+        // The algorithm must match the key's type, so that a token cannot choose how it is
+        // verified.
         let key = match key {
             PublicKey::Ed25519(key) if algorithm == Algorithm::EdDSA => {
                 DecodingKey::from_ed_der(key)
@@ -365,11 +375,11 @@ pub fn verify(token: &str, state: &State) -> Result<Device, TokenError> {
             PublicKey::Ed25519(_) | PublicKey::P256(_) => return false,
         };
         matches!(
-            jsonwebtoken::crypto::verify(signature, signed.as_bytes(), &key, algorithm),
+            jsonwebtoken::crypto::verify(signature, signing_input.as_bytes(), &key, algorithm),
             Ok(true)
         )
     };
-    let key = definition
+    let key_index = definition
         .keys
         .iter()
         .position(is_signer)
@@ -383,15 +393,15 @@ pub fn verify(token: &str, state: &State) -> Result<Device, TokenError> {
 
     let not_before_ms = nbf
         .as_ref()
-        .map_or(0, millis)
+        .map_or(0, seconds_to_millis)
         .saturating_sub(NOT_BEFORE_LEEWAY_MS);
     Ok(Device {
         fleet: iss,
         id: sub,
-        expires_ms: exp.as_ref().map(millis),
+        expires_ms: exp.as_ref().map(seconds_to_millis),
         not_before_ms,
         sites,
-        key,
+        key_index,
         definition,
     })
 }
@@ -401,6 +411,6 @@ pub fn verify(token: &str, state: &State) -> Result<Device, TokenError> {
     clippy::cast_sign_loss,
     reason = "the cast saturates, as a time should"
 )]
-fn millis(seconds: &serde_json::Number) -> u64 {
+fn seconds_to_millis(seconds: &serde_json::Number) -> u64 {
     (seconds.as_f64().unwrap_or(0.0) * 1000.0) as u64
 }

@@ -12,14 +12,15 @@ use ringfort_proto::access::fleet::PublicKey;
 
 /// DER is canonical, so each kind of key starts with a fixed prefix (RFC 8410 §4 and §7, RFC 5480
 /// §2).
-const ED25519_PUBLIC: &[u8] = b"\x30\x2a\x30\x05\x06\x03\x2b\x65\x70\x03\x21\x00";
-const P256_PUBLIC: &[u8] =
+const ED25519_PUBLIC_PREFIX: &[u8] = b"\x30\x2a\x30\x05\x06\x03\x2b\x65\x70\x03\x21\x00";
+const P256_PUBLIC_PREFIX: &[u8] =
     b"\x30\x59\x30\x13\x06\x07\x2a\x86\x48\xce\x3d\x02\x01\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07\x03\x42\x00";
 /// The prefix of a private key in version 1 of PKCS #8. `ring` would write version 2, which OpenSSL
 /// 3.0 cannot read.
-const ED25519_PRIVATE: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
+const ED25519_PRIVATE_PREFIX: &[u8] =
+    b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 
-/// Why a text is no key for a fleet. No message quotes the text.
+/// Why a text is not a valid key for a fleet. The messages never quote the text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
     #[error("this is no public key as PEM text, which begins with -----BEGIN PUBLIC KEY-----")]
@@ -51,16 +52,16 @@ fn encode_pem(label: &str, der: &[u8]) -> String {
     )
 }
 
-/// Parses all keys in a text.
-pub fn read_public(text: &[u8]) -> Result<Vec<PublicKey>, KeyError> {
+/// Parses all public keys in a PEM text.
+pub fn parse_public_keys(text: &[u8]) -> Result<Vec<PublicKey>, KeyError> {
     let text = ringfort_base::text::decode_keys(text);
     if text.contains("PRIVATE KEY") {
         return Err(KeyError::UnexpectedPrivate);
     }
 
     let parse_key = |der: SubjectPublicKeyInfoDer<'_>| match (
-        der.strip_prefix(ED25519_PUBLIC),
-        der.strip_prefix(P256_PUBLIC),
+        der.strip_prefix(ED25519_PUBLIC_PREFIX),
+        der.strip_prefix(P256_PUBLIC_PREFIX),
     ) {
         (Some(key), _) if key.len() == 32 => Ok(PublicKey::Ed25519(key.to_vec())),
         (_, Some(point @ [4, ..])) if point.len() == 65 => Ok(PublicKey::P256(point.to_vec())),
@@ -76,18 +77,18 @@ pub fn read_public(text: &[u8]) -> Result<Vec<PublicKey>, KeyError> {
     Ok(keys)
 }
 
-pub fn write_public(key: &PublicKey) -> String {
+pub fn public_key_to_pem(key: &PublicKey) -> String {
     let (prefix, key) = match key {
-        PublicKey::Ed25519(key) => (ED25519_PUBLIC, key),
-        PublicKey::P256(point) => (P256_PUBLIC, point),
+        PublicKey::Ed25519(key) => (ED25519_PUBLIC_PREFIX, key),
+        PublicKey::P256(point) => (P256_PUBLIC_PREFIX, point),
     };
     encode_pem("PUBLIC KEY", &[prefix, key].concat())
 }
 
 /// Parses a private key in unencrypted PKCS #8.
-pub(super) fn read_private(text: &[u8]) -> Result<PrivatePkcs8KeyDer<'static>, KeyError> {
+pub(super) fn parse_private_key(text: &[u8]) -> Result<PrivatePkcs8KeyDer<'static>, KeyError> {
     let text = ringfort_base::text::decode_keys(text);
-    PrivatePkcs8KeyDer::from_pem_slice(text.as_bytes()).map_err(|_other| {
+    PrivatePkcs8KeyDer::from_pem_slice(text.as_bytes()).map_err(|_parse_error| {
         if text.contains("EC PRIVATE KEY") || text.contains("ENCRYPTED") {
             KeyError::NotPlainPkcs8
         } else {
@@ -100,6 +101,6 @@ pub(super) fn read_private(text: &[u8]) -> Result<PrivatePkcs8KeyDer<'static>, K
 pub fn generate() -> io::Result<Redacted<String>> {
     Ok(Redacted::new(encode_pem(
         "PRIVATE KEY",
-        &[ED25519_PRIVATE, &rng::array::<32>()?].concat(),
+        &[ED25519_PRIVATE_PREFIX, &rng::array::<32>()?].concat(),
     )))
 }

@@ -1,6 +1,6 @@
-//! Remembers the last request of each device (ADR 50). A request only updates this node's memory; a
-//! query merges the tables of all nodes. Each node saves its table in the background, at a bounded
-//! rate.
+//! Tracks the last contact of each device (ADR 50): the time of its latest request, and whether
+//! that request was refused. A request only updates this node's memory; a query merges the tables
+//! of all nodes. Each node saves its table in the background, at a bounded rate.
 
 mod file;
 mod removals;
@@ -29,7 +29,7 @@ use ringfort_proto::diagnostics::diagnosis::{
     DeviceSearch, DevicesRequest, DiagnosisQuery, DiagnosisResponse,
 };
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::queries::{DIAGNOSIS_TIMEOUT, Unanswered, answer};
+use ringfort_runtime::cluster::queries::{DIAGNOSIS_TIMEOUT, Unanswered, json_response};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker::{Wake, Worker};
@@ -38,13 +38,13 @@ use std::time::Instant;
 use table::{Contact, ContactTable, DEVICES_MAX, Refusal, Sample};
 
 /// The most ids that one search returns.
-pub const FOUND_MAX: usize = 500;
-/// The rows that a scan reads before it lets requests take the lock.
+pub const SEARCH_RESULTS_MAX: usize = 500;
+/// How many rows a scan reads before it releases the table's lock, so that requests can proceed.
 const ROWS_PER_LOCK: usize = 1024;
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(4);
 const SAVE_INTERVAL_MIN: Duration = Duration::from_secs(5 * 60);
-/// A large table is saved less often, so that the cost per second stays constant. A million devices
-/// are saved about once an hour.
+/// A large table is saved less often, so that on average at most this many rows are written per
+/// second. A million devices are saved about once an hour.
 const SAVED_ROWS_PER_S: u64 = 300;
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
@@ -52,33 +52,35 @@ pub struct LastSeen {
     cluster: Arc<Cluster>,
     control: Arc<Control>,
     path: PathBuf,
-    /// To avoid a deadlock, this lock is always taken before that of `table`.
+    /// To avoid a deadlock, this lock is always taken before the lock of `table`.
     removals: Mutex<Removals>,
     table: Mutex<ContactTable>,
-    has_changed: AtomicBool,
-    /// The saves that have failed since the last successful one.
+    has_unsaved_changes: AtomicBool,
+    /// The number of consecutive saves that have failed.
     failed_saves: AtomicU32,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 pub struct DeviceCounts {
-    /// Devices that have made a request with their own token.
+    /// The number of devices that have made a request with their own token.
     pub known: u64,
-    /// Devices that have made a request in the last 15 minutes, and were neither blocked nor
-    /// refused for their token.
+    /// The number of devices that have made a request in the last 15 minutes, and were neither
+    /// blocked nor refused because of their token.
     pub active: u64,
     /// Whether the counts are exact. Beyond 1,024 devices they are estimated from a sample.
     pub is_exact: bool,
-    /// Whether a machine has reached its limit of two million devices, and lists no new ones.
+    /// Whether a machine has reached its limit of two million devices, and so lists no new devices.
     pub is_full: bool,
+    /// The machines that did not respond.
     pub unanswered: Vec<Unanswered>,
 }
 
-/// The last contacts, by id and then by fleet.
+/// The last contacts, by device id and then by fleet name.
 pub type Contacts = BTreeMap<String, BTreeMap<String, Contact>>;
 
-/// Names a fleet in the table and in its files. A node that has missed a fleet's removal must not
-/// take that fleet's contacts for those of a new one with the same name.
+/// Returns the key of a fleet in the table and its files. The key includes the fleet's generation,
+/// so that a node that missed a fleet's removal does not attribute the old contacts to a new fleet
+/// with the same name.
 fn fleet_key(state: &State, name: &str) -> String {
     match state.fleet_generation(name) {
         0 => name.to_owned(),
@@ -98,8 +100,9 @@ impl LastSeen {
             cluster: runtime.cluster.clone(),
             control: runtime.control.clone(),
             path,
-            // The next save makes the removals permanent, and so lets their devices return.
-            has_changed: removals.needs_save().into(),
+            // Save soon if there are pending removals. Until then, a restart would also drop the
+            // new contact of a removed device that has returned.
+            has_unsaved_changes: removals.needs_save().into(),
             removals: Mutex::new(removals),
             table: Mutex::default(),
             failed_saves: 0.into(),
@@ -120,7 +123,7 @@ impl LastSeen {
         self.table
             .lock()
             .insert(&fleet, &device.id, contact, contact.at_s);
-        self.has_changed.store(true, Ordering::Relaxed);
+        self.has_unsaved_changes.store(true, Ordering::Relaxed);
     }
 
     pub(super) fn local_count(&self) -> u64 {
@@ -142,22 +145,23 @@ impl LastSeen {
         ))
     }
 
-    /// The first [`FOUND_MAX`] ids that match on any node. Another node may know a later contact
-    /// that does not match.
+    /// Returns the first [`SEARCH_RESULTS_MAX`] ids that match on any node, and the nodes that did not
+    /// respond. An id may be a false positive, because another node may have a later contact that
+    /// does not match.
     pub async fn find(
         self: &Arc<Self>,
         search: &DeviceSearch,
     ) -> Result<(Vec<String>, Vec<Unanswered>), NodeError> {
         let local_ids = self.find_locally(search.clone()).await?;
         let request = DiagnosisQuery::Devices(DevicesRequest::Find(search.clone()));
-        let (found, unanswered) = self
+        let (ids_by_node, unanswered) = self
             .cluster
             .ask_all(request, SEARCH_TIMEOUT, async { local_ids })
             .await;
         Ok((
-            BTreeSet::from_iter(found.concat())
+            BTreeSet::from_iter(ids_by_node.concat())
                 .into_iter()
-                .take(FOUND_MAX)
+                .take(SEARCH_RESULTS_MAX)
                 .collect(),
             unanswered,
         ))
@@ -166,7 +170,7 @@ impl LastSeen {
     /// Returns the latest contact that any node has of each id, and the nodes that did not respond.
     pub async fn lookup(&self, ids: &[String]) -> (Contacts, Vec<Unanswered>) {
         let request = DiagnosisQuery::Devices(DevicesRequest::Lookup(ids.to_vec()));
-        let (found, unanswered) = self
+        let (contacts_by_node, unanswered) = self
             .cluster
             .ask_all(request, DIAGNOSIS_TIMEOUT, async {
                 self.lookup_locally(ids)
@@ -175,14 +179,14 @@ impl LastSeen {
 
         let now_s = self.now_s();
         let mut merged = Contacts::new();
-        for (id, fleet, contact) in found.into_iter().flatten() {
-            let known = merged
+        for (id, fleet, contact) in contacts_by_node.into_iter().flatten() {
+            let latest = merged
                 .entry(id)
                 .or_default()
                 .entry(fleet)
                 .or_insert(contact);
-            if table::recency(contact.at_s, now_s) > table::recency(known.at_s, now_s) {
-                *known = contact;
+            if table::recency(contact.at_s, now_s) > table::recency(latest.at_s, now_s) {
+                *latest = contact;
             }
         }
         (merged, unanswered)
@@ -190,7 +194,7 @@ impl LastSeen {
 
     /// Counts the devices of one fleet, or of all fleets, across all nodes.
     pub async fn count(&self, fleet: Option<&str>, timeout: Duration) -> DeviceCounts {
-        if self.fleets(fleet).is_empty() {
+        if self.fleet_keys(fleet).is_empty() {
             return DeviceCounts {
                 is_exact: true,
                 ..DeviceCounts::default()
@@ -198,25 +202,27 @@ impl LastSeen {
         }
 
         let request = DiagnosisQuery::Devices(DevicesRequest::Sample(fleet.map(str::to_owned)));
-        let (found, unanswered) = self
+        let (responses, unanswered) = self
             .cluster
             .ask_all(request, timeout, async { self.sample_locally(fleet) })
             .await;
-        let (samples, recent, are_full): (Vec<_>, Vec<_>, Vec<_>) = found.into_iter().collect();
+        let (samples, recent_samples, full_flags): (Vec<_>, Vec<_>, Vec<_>) =
+            responses.into_iter().collect();
 
         let now_s = self.now_s();
         let sample = Sample::union(samples, now_s);
         DeviceCounts {
             known: sample.count(|_| true),
-            active: Sample::union(recent, now_s).count(|at_s| table::is_active(at_s, now_s)),
+            active: Sample::union(recent_samples, now_s)
+                .count(|at_s| table::is_active(at_s, now_s)),
             is_exact: sample.is_exact(),
-            is_full: are_full.contains(&true),
+            is_full: full_flags.contains(&true),
             unanswered,
         }
     }
 
     /// Durably removes a device's contact from all nodes, and returns the peers that did not
-    /// confirm it.
+    /// confirm the removal.
     pub async fn forget(
         self: &Arc<Self>,
         fleet: &str,
@@ -237,21 +243,26 @@ impl LastSeen {
 
     async fn forget_locally(self: &Arc<Self>, fleet: String, id: String) -> Result<(), NodeError> {
         let this = Arc::clone(self);
-        let doing = "removing a device";
+        let activity = "removing a device";
         let fleet = fleet_key(&self.control.state(), &fleet);
 
-        worker::block(doing, move || {
+        worker::block(activity, move || {
             let mut removals = this.removals.lock();
             match removals.add(&fleet, &id) {
                 Ok(()) => {}
                 Err(error) if error.kind() == io::ErrorKind::StorageFull => {
                     return Err(NodeError::NoSpace);
                 }
-                Err(source) => return Err(NodeError::Io { doing, source }),
+                Err(source) => {
+                    return Err(NodeError::Io {
+                        doing: activity,
+                        source,
+                    });
+                }
             }
 
             this.table.lock().remove(&fleet, &id);
-            this.has_changed.store(true, Ordering::Relaxed);
+            this.has_unsaved_changes.store(true, Ordering::Relaxed);
             Ok(())
         })
         .await
@@ -263,32 +274,32 @@ impl LastSeen {
     ) -> DiagnosisResponse {
         match request {
             DevicesRequest::Find(search) => match self.find_locally(search).await {
-                Ok(ids) => answer(&ids),
+                Ok(ids) => json_response(&ids),
                 Err(error) => DiagnosisResponse::Refused(error.to_string()),
             },
-            DevicesRequest::Lookup(ids) => answer(&self.lookup_locally(&ids)),
-            DevicesRequest::Sample(fleet) => answer(&self.sample_locally(fleet.as_deref())),
+            DevicesRequest::Lookup(ids) => json_response(&self.lookup_locally(&ids)),
+            DevicesRequest::Sample(fleet) => json_response(&self.sample_locally(fleet.as_deref())),
             DevicesRequest::Forget { fleet, id } => match self.forget_locally(fleet, id).await {
-                Ok(()) => answer(&()),
+                Ok(()) => json_response(&()),
                 Err(error) => DiagnosisResponse::Refused(error.to_string()),
             },
         }
     }
 
-    /// The [keys](fleet_key) of the existing fleets, or only of the named one.
-    fn fleets(&self, only: Option<&str>) -> Vec<String> {
+    /// Returns the [keys](fleet_key) of all existing fleets, or only of the fleet `name_filter`.
+    fn fleet_keys(&self, name_filter: Option<&str>) -> Vec<String> {
         let state = self.control.state();
         state
             .sections
             .fleets
             .keys()
-            .filter(|name| only.is_none_or(|only| only == *name))
+            .filter(|name| name_filter.is_none_or(|name_filter| name_filter == *name))
             .map(|name| fleet_key(&state, name))
             .collect()
     }
 
     fn is_removed(&self, key: &str) -> bool {
-        self.fleets(Some(fleet_name(key))) != [key]
+        self.fleet_keys(Some(fleet_name(key))) != [key]
     }
 
     async fn find_locally(
@@ -297,56 +308,60 @@ impl LastSeen {
     ) -> Result<Vec<String>, NodeError> {
         let this = Arc::clone(self);
         worker::block("searching devices", move || {
-            let fleets = this.fleets(search.fleet.as_deref());
-            let ids =
-                BTreeSet::from_iter(fleets.iter().flat_map(|fleet| this.scan(fleet, &search)));
-            Ok(ids.into_iter().take(FOUND_MAX).collect())
+            let fleet_keys = this.fleet_keys(search.fleet.as_deref());
+            let ids = BTreeSet::from_iter(
+                fleet_keys
+                    .iter()
+                    .flat_map(|fleet| this.scan(fleet, &search)),
+            );
+            Ok(ids.into_iter().take(SEARCH_RESULTS_MAX).collect())
         })
         .await
     }
 
     fn scan(&self, fleet: &str, search: &DeviceSearch) -> Vec<String> {
         let now_s = self.now_s();
-        let mut found = Vec::new();
+        let mut matching_ids = Vec::new();
         let mut after = search.after.clone();
-        while found.len() < FOUND_MAX {
+        while matching_ids.len() < SEARCH_RESULTS_MAX {
             let table = self.table.lock();
-            let mut last = None;
-            for (id, contact) in table.after(fleet, &after).take(ROWS_PER_LOCK) {
+            let mut last_id = None;
+            for (id, contact) in table.devices_after(fleet, &after).take(ROWS_PER_LOCK) {
                 if contact_matches(search, contact, now_s) && id_matches(search, id) {
-                    found.push(id.to_owned());
+                    matching_ids.push(id.to_owned());
                 }
-                last = Some(id);
+                last_id = Some(id);
             }
 
-            let Some(last) = last else { break };
-            last.clone_into(&mut after);
+            let Some(last_id) = last_id else { break };
+            last_id.clone_into(&mut after);
             MutexGuard::unlock_fair(table);
         }
-        found
+        matching_ids
     }
 
     fn lookup_locally(&self, ids: &[String]) -> Vec<(String, String, Contact)> {
-        let mut found = Vec::new();
-        for fleet in self.fleets(None) {
+        let mut contacts = Vec::new();
+        for fleet in self.fleet_keys(None) {
             let table = self.table.lock();
-            found.extend(ids.iter().filter_map(|id| {
+            contacts.extend(ids.iter().filter_map(|id| {
                 table
                     .get(&fleet, id)
-                    .map(|it| (id.clone(), fleet_name(&fleet).to_owned(), it))
+                    .map(|contact| (id.clone(), fleet_name(&fleet).to_owned(), contact))
             }));
         }
-        found
+        contacts
     }
 
-    /// The samples of all devices and of the recent ones, and whether the table is full.
+    /// Returns a sample of all devices, a sample of the recently seen devices, and whether the
+    /// table is full.
     fn sample_locally(&self, fleet: Option<&str>) -> (Sample, Sample, bool) {
-        let (fleets, now_s) = (self.fleets(fleet), self.now_s());
-        let all = fleets
+        let (fleet_keys, now_s) = (self.fleet_keys(fleet), self.now_s());
+        let all = fleet_keys
             .iter()
             .map(|fleet| self.table.lock().sample(fleet))
             .collect();
-        let recent = fleets
+        let recent = fleet_keys
             .iter()
             .map(|fleet| self.table.lock().recent_sample(fleet, now_s))
             .collect();
@@ -357,14 +372,14 @@ impl LastSeen {
         )
     }
 
-    /// Waits until a fleet is removed. A state that has not caught up after a start only lacks
-    /// fleets, and removes none.
+    /// Waits until a fleet is removed. After a restart the control state may be behind, but that
+    /// does not look like a removal: it only lacks fleets that appear later.
     async fn wait_for_fleet_removal(&self) {
         let mut control_changes = self.control.watch_index();
         loop {
-            let before = self.fleets(None);
+            let previous_fleets = self.fleet_keys(None);
             let _never_closed = control_changes.changed().await;
-            if before.iter().any(|fleet| self.is_removed(fleet)) {
+            if previous_fleets.iter().any(|fleet| self.is_removed(fleet)) {
                 return;
             }
         }
@@ -377,11 +392,11 @@ impl LastSeen {
 
     async fn run_blocking(
         self: &Arc<Self>,
-        doing: &'static str,
+        activity: &'static str,
         work: fn(&Self) -> io::Result<()>,
     ) {
         let this = Arc::clone(self);
-        if let Err(error) = worker::block_io(doing, move || work(&this)).await {
+        if let Err(error) = worker::block_io(activity, move || work(&this)).await {
             tracing::warn!(%error, "the list of devices may be incomplete after a restart");
             worker::record_error(&error);
         }
@@ -395,7 +410,7 @@ impl LastSeen {
 
         let mut result = Ok(());
         while let Some(page) = file::read_page(&mut reader)? {
-            // Each page has its own checksum, so a damaged one costs only its own devices.
+            // Each page has its own checksum, so a damaged page loses only its own devices.
             let (fleet, rows) = match page {
                 Ok(page) => page,
                 Err(damage) => {
@@ -406,11 +421,12 @@ impl LastSeen {
 
             let now_s = self.now_s();
             let removals = self.removals.lock();
-            let removed = removals.ids_in(&fleet);
+            let removed_ids = removals.ids_in(&fleet);
             let mut table = self.table.lock();
             for (id, contact) in rows {
-                // The node already serves, so the device may have made a newer request.
-                if table.get(&fleet, &id).is_none() && !removed.contains(id.as_str()) {
+                // The node serves requests while it loads, so the table may already have a newer
+                // contact.
+                if table.get(&fleet, &id).is_none() && !removed_ids.contains(id.as_str()) {
                     table.insert(&fleet, &id, contact, now_s);
                 }
             }
@@ -419,15 +435,16 @@ impl LastSeen {
     }
 
     fn save(&self) -> io::Result<()> {
-        let next = self.path.with_extension("next");
+        let temp_path = self.path.with_extension("next");
         let write = || {
-            // A device that is removed from here on may already be in the new file.
+            // Only the removals up to now may be dropped afterwards. A device that is removed later
+            // may already have been written to the new file.
             let saved_removals = self.removals.lock().len();
 
-            let mut output = File::create(&next)?;
+            let mut output = File::create(&temp_path)?;
             self.visit_pages(&mut |page| file::write_page(&mut output, page))?;
             output.sync_data()?;
-            fs::rename(&next, &self.path)?;
+            fs::rename(&temp_path, &self.path)?;
 
             if let Some(dir) = self.path.parent() {
                 File::open(dir)?.sync_all()?;
@@ -436,27 +453,28 @@ impl LastSeen {
         };
 
         write().inspect_err(|_| {
-            self.has_changed.store(true, Ordering::Relaxed);
+            self.has_unsaved_changes.store(true, Ordering::Relaxed);
             self.failed_saves.fetch_add(1, Ordering::Relaxed);
-            let _may_not_exist = fs::remove_file(&next);
+            let _may_not_exist = fs::remove_file(&temp_path);
         })?;
         self.failed_saves.store(0, Ordering::Relaxed);
         Ok(())
     }
 
     /// Adds a day to the idle time of every device.
-    fn age(&self) -> io::Result<()> {
+    fn add_idle_day(&self) -> io::Result<()> {
         self.visit_pages(&mut |(fleet, rows)| {
             let mut table = self.table.lock();
             for (id, _) in rows {
-                table.age(fleet, id);
+                table.add_idle_day(fleet, id);
             }
-            self.has_changed.store(true, Ordering::Relaxed);
+            self.has_unsaved_changes.store(true, Ordering::Relaxed);
             Ok(())
         })
     }
 
-    /// Visits copies of all rows without holding the lock, and drops those of removed fleets.
+    /// Calls `visit` with a copy of each page of rows, without holding the lock. Also deletes the
+    /// rows of removed fleets.
     fn visit_pages(
         &self,
         visit: &mut dyn FnMut(&file::ContactPage) -> io::Result<()>,
@@ -474,7 +492,7 @@ impl LastSeen {
                 let rows = Vec::from_iter(
                     self.table
                         .lock()
-                        .after(&fleet, &after)
+                        .devices_after(&fleet, &after)
                         .take(ROWS_PER_LOCK)
                         .map(copy),
                 );
@@ -488,7 +506,8 @@ impl LastSeen {
 }
 
 pub fn id_matches(search: &DeviceSearch, id: &str) -> bool {
-    // Folding allocates, which a scan of millions of ids should avoid.
+    // Unicode case folding allocates, which a scan of millions of ids should avoid. So ASCII takes
+    // the fast path below.
     if !id.is_ascii() || !search.text.is_ascii() {
         return Phrase::new(&search.text).is_in(id);
     }
@@ -502,48 +521,50 @@ pub fn id_matches(search: &DeviceSearch, id: &str) -> bool {
 }
 
 fn contact_matches(search: &DeviceSearch, contact: Contact, now_s: u32) -> bool {
-    let has_activity = match search.is_active {
+    let activity_matches = match search.is_active {
         Some(true) => table::is_active(contact.admitted_at_s(), now_s),
         Some(false) => !table::is_active(contact.at_s, now_s),
         None => true,
     };
-    has_activity && (!search.only_refused || contact.refusal.is_some())
+    activity_matches && (!search.only_refused || contact.refusal.is_some())
 }
 
-/// Loads the table, and then saves it periodically. An error stops nothing, because the table only
-/// serves diagnosis.
+/// Loads the table, and then saves it periodically. Errors are not fatal, because the table is used
+/// only for diagnostics.
 impl Worker<Option<Instant>> for LastSeen {
     const NAME: &str = "device contacts";
 
-    async fn work(self: &Arc<Self>, aged_at: &mut Option<Instant>) -> Wake {
-        match aged_at {
+    async fn work(self: &Arc<Self>, last_aged_at: &mut Option<Instant>) -> Wake {
+        match last_aged_at {
             None => {
-                *aged_at = Some(time::mono());
+                *last_aged_at = Some(time::mono());
                 self.run_blocking("loading the device contacts", Self::load)
                     .await;
             }
-            Some(aged_at) => {
-                if aged_at.elapsed() >= DAY {
-                    *aged_at += DAY;
-                    self.run_blocking("ageing the device contacts", Self::age)
+            Some(last_aged_at) => {
+                if last_aged_at.elapsed() >= DAY {
+                    *last_aged_at += DAY;
+                    self.run_blocking("ageing the device contacts", Self::add_idle_day)
                         .await;
                 }
                 // Saving drops the rows of a removed fleet, from memory and from the disk.
-                if self.has_changed.swap(false, Ordering::Relaxed) || self.has_removed_fleet() {
+                if self.has_unsaved_changes.swap(false, Ordering::Relaxed)
+                    || self.has_removed_fleet()
+                {
                     self.run_blocking("saving the device contacts", Self::save)
                         .await;
                 }
             }
         }
-        let for_rows = Duration::from_secs(self.local_count() / SAVED_ROWS_PER_S);
-        Wake::After(SAVE_INTERVAL_MIN.max(for_rows))
+        let interval_for_size = Duration::from_secs(self.local_count() / SAVED_ROWS_PER_S);
+        Wake::After(SAVE_INTERVAL_MIN.max(interval_for_size))
     }
 
     async fn signal(&self, _: &mut Option<Instant>) {
         self.wait_for_fleet_removal().await;
     }
 
-    async fn finish(self: &Arc<Self>, aged_at: &mut Option<Instant>) {
-        self.work(aged_at).await;
+    async fn finish(self: &Arc<Self>, last_aged_at: &mut Option<Instant>) {
+        self.work(last_aged_at).await;
     }
 }

@@ -1,4 +1,5 @@
-//! Defines fleets, blocks their devices, and shows what the cluster stores for one device.
+//! Defines fleets, blocks their devices, and shows what the cluster stores for one device. A
+//! fleet's patterns name the keys that each of its devices may read or write.
 
 use std::ops::Bound;
 
@@ -12,14 +13,15 @@ use crate::presence::view::Present;
 use ringfort_base::{schema, time};
 use ringfort_proto::access::fleet::{self, Definition, Pattern, RATE_DEFAULT};
 use ringfort_proto::applied::Applied;
-use ringfort_proto::control::fleets::{Fleet, FleetCommand, IDS_AT_ONCE};
+use ringfort_proto::control::fleets::{Fleet, FleetCommand, IDS_PER_COMMAND_MAX};
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::refusal::{Reason, invalid_field};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 
-/// The most keys that a device's view shows for each pattern. Listing the bucket shows all.
+/// The most keys that a device's view shows for each pattern. The remaining keys can be seen by
+/// listing the bucket.
 const KEYS_PER_PATTERN_MAX: usize = 20;
 
 /// The definition of a fleet.
@@ -30,10 +32,13 @@ pub struct Document {
     /// The public keys, as PEM text, that verify the tokens of the fleet's devices.
     #[schemars(length(max = 8))]
     pub keys: Vec<String>,
+    /// The patterns of the keys that a device may read.
     #[schemars(length(max = 16))]
     pub read: Vec<String>,
+    /// The patterns of the keys that a device may write.
     #[schemars(length(max = 16))]
     pub write: Vec<String>,
+    /// The requests per second that a device may make at one machine.
     #[schemars(range(min = 1))]
     pub rate: Option<u32>,
     /// The bytes that a device may write in an hour, or 0 for no limit. If this is omitted, the
@@ -50,9 +55,12 @@ pub struct FleetView {
     pub fingerprints: Vec<String>,
     pub read: Vec<String>,
     pub write: Vec<String>,
+    /// The requests per second that a device may make at one machine.
     pub rate: u32,
+    /// The bytes that a device may write in an hour, or 0 for no limit.
     #[serde(default)]
     pub volume: u64,
+    /// The number of blocked devices.
     pub blocked: usize,
     /// Warnings about patterns that currently grant no access.
     #[serde(default)]
@@ -64,10 +72,11 @@ pub struct DeviceView {
     pub fleet: String,
     pub id: String,
     pub blocked: bool,
+    /// The device's data, with one entry for each pattern that contains the device's id.
     pub parts: Vec<PatternView>,
 }
 
-/// What one pattern covers for a device.
+/// The keys that one of the fleet's patterns gives a device access to.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "PartView")]
 pub struct PatternView {
@@ -80,7 +89,9 @@ pub struct PatternView {
     /// Whether the keys belong to a file bucket.
     #[serde(default)]
     pub has_files: bool,
+    /// Whether there are more keys than `keys` lists.
     pub more: bool,
+    /// The ids under this pattern that are online.
     pub present: Vec<Present>,
     /// Why the keys could not be listed.
     pub error: Option<String>,
@@ -94,8 +105,8 @@ pub struct KeyView {
     pub written: String,
 }
 
-/// A line of a backup. A fleet's blocked ids may take several lines, and each repeats its
-/// definition.
+/// One line of a backup. A fleet's blocked ids may take several lines, each of which repeats the
+/// fleet's definition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedFleet {
     name: String,
@@ -105,32 +116,36 @@ pub struct SavedFleet {
 
 impl Document {
     fn of(definition: &Definition) -> Self {
-        let texts = |patterns: &[Pattern]| patterns.iter().map(ToString::to_string).collect();
+        let to_strings = |patterns: &[Pattern]| patterns.iter().map(ToString::to_string).collect();
         Self {
-            keys: definition.keys.iter().map(keys::write_public).collect(),
-            read: texts(&definition.read),
-            write: texts(&definition.write),
+            keys: definition
+                .keys
+                .iter()
+                .map(keys::public_key_to_pem)
+                .collect(),
+            read: to_strings(&definition.read),
+            write: to_strings(&definition.write),
             rate: Some(definition.rate),
             volume: None,
         }
     }
 
     pub fn parse(&self) -> Result<Definition, NodeError> {
-        let patterns = |field: &str, texts: &[String]| {
+        let parse_patterns = |field: &str, texts: &[String]| {
             texts
                 .iter()
                 .map(|text| Pattern::parse(text).map_err(|reason| invalid_field(field, reason)))
                 .collect::<Result<_, _>>()
         };
         let keys = self.keys.iter().map(|text| {
-            keys::read_public(text.as_bytes()).map_err(|reason| invalid_field("keys", reason))
+            keys::parse_public_keys(text.as_bytes()).map_err(|reason| invalid_field("keys", reason))
         });
         let keys = keys.collect::<Result<Vec<_>, _>>()?.concat();
 
         Ok(Definition {
             keys,
-            read: patterns("read", &self.read)?,
-            write: patterns("write", &self.write)?,
+            read: parse_patterns("read", &self.read)?,
+            write: parse_patterns("write", &self.write)?,
             rate: self.rate.unwrap_or(RATE_DEFAULT),
         })
     }
@@ -181,7 +196,8 @@ impl Fleets {
             .collect()
     }
 
-    /// Returns a fleet after catching up, because another node may have just changed it.
+    /// Refreshes the control state and returns a fleet, because another node may have just changed
+    /// the fleet.
     async fn latest_fleet(&self, name: &str) -> Result<Fleet, NodeError> {
         self.control.catch_up_if_possible().await;
         Ok(self.control.state().fleet(name)?.clone())
@@ -249,8 +265,7 @@ impl Fleets {
             .map(drop)
     }
 
-    /// Blocks or unblocks all of the ids, or none. Fails if an id is invalid or the block list is
-    /// full.
+    /// Blocks or unblocks the ids atomically. Fails if an id is invalid or the block list is full.
     pub async fn set_blocked(
         &self,
         caller: &Caller,
@@ -272,7 +287,7 @@ impl Fleets {
     }
 
     /// A page of the blocked ids, and whether more follow.
-    pub async fn blocked(
+    pub async fn list_blocked_ids(
         &self,
         name: &str,
         after: &str,
@@ -290,7 +305,7 @@ impl Fleets {
 
     /// Shows what the cluster stores for a device. Any valid id is accepted, because devices are
     /// not registered.
-    pub async fn device(&self, name: &str, id: &str) -> Result<DeviceView, NodeError> {
+    pub async fn device_view(&self, name: &str, id: &str) -> Result<DeviceView, NodeError> {
         let Fleet {
             definition,
             blocked,
@@ -310,7 +325,7 @@ impl Fleets {
             let area = pattern.area(id);
             let read = definition.read.contains(pattern);
             let write = definition.write.contains(pattern);
-            let mut part = PatternView {
+            let mut pattern_view = PatternView {
                 bucket: area.bucket,
                 prefix: area.prefix,
                 is_one_key: pattern.is_one_key(),
@@ -318,11 +333,11 @@ impl Fleets {
                 write,
                 ..PatternView::default()
             };
-            part.error = Box::pin(self.fill_pattern_view(&mut part))
+            pattern_view.error = Box::pin(self.fill_pattern_view(&mut pattern_view))
                 .await
                 .err()
                 .map(|error| error.to_string());
-            parts.push(part);
+            parts.push(pattern_view);
         }
 
         Ok(DeviceView {
@@ -333,53 +348,57 @@ impl Fleets {
         })
     }
 
-    /// Adds the keys and the present ids that a pattern covers to its view.
-    async fn fill_pattern_view(&self, part: &mut PatternView) -> Result<(), NodeError> {
+    /// Fills in the keys and the online ids that the pattern covers.
+    async fn fill_pattern_view(&self, pattern_view: &mut PatternView) -> Result<(), NodeError> {
         let PatternView {
             ref bucket,
             ref prefix,
             is_one_key,
             ..
-        } = *part;
+        } = *pattern_view;
         let range = forward_range(prefix.as_str(), "");
-        let view = |key: &[u8], size, at_ms| KeyView {
+        let key_view = |key: &[u8], size, at_ms| KeyView {
             key: String::from_utf8_lossy(key).into_owned(),
             size,
             written: time::rfc3339(at_ms),
         };
 
-        let files = self.files.bucket(bucket).await.ok();
-        part.has_files = files.is_some();
-        part.keys = match files {
-            Some(files) => {
-                let listed = self
+        let file_bucket = self.files.bucket(bucket).await.ok();
+        pattern_view.has_files = file_bucket.is_some();
+        pattern_view.keys = match file_bucket {
+            Some(file_bucket) => {
+                let entries = self
                     .files
-                    .list(&files, range, KEYS_PER_PATTERN_MAX + 1)
+                    .list(&file_bucket, range, KEYS_PER_PATTERN_MAX + 1)
                     .await?
                     .files;
-                listed
+                entries
                     .iter()
-                    .map(|(file, version)| view(file.key().as_bytes(), version.size, version.at_ms))
+                    .map(|(file, version)| {
+                        key_view(file.key().as_bytes(), version.size, version.at_ms)
+                    })
                     .collect()
             }
             None => {
-                let listed = self
-                    .keys
+                let entries = self
+                    .kv
                     .list(bucket, range, KEYS_PER_PATTERN_MAX + 1)
                     .await?
                     .keys;
-                listed
+                entries
                     .iter()
-                    .map(|it| view(&it.key, it.size, it.at_ms))
+                    .map(|entry| key_view(&entry.key, entry.size, entry.at_ms))
                     .collect()
             }
         };
 
-        part.keys.retain(|it| !is_one_key || it.key == *prefix);
-        part.more = part.keys.len() > KEYS_PER_PATTERN_MAX;
-        part.keys.truncate(KEYS_PER_PATTERN_MAX);
+        pattern_view
+            .keys
+            .retain(|entry| !is_one_key || entry.key == *prefix);
+        pattern_view.more = pattern_view.keys.len() > KEYS_PER_PATTERN_MAX;
+        pattern_view.keys.truncate(KEYS_PER_PATTERN_MAX);
 
-        part.present = match (self.presence.bucket_names().contains(bucket), is_one_key) {
+        pattern_view.present = match (self.presence.bucket_names().contains(bucket), is_one_key) {
             (false, _) => Vec::new(),
             (true, true) => self
                 .presence
@@ -414,32 +433,33 @@ async fn set_volume(
         .map(drop)
 }
 
-/// The lines of all fleets for a backup.
-pub fn saved(state: &State) -> impl Iterator<Item = SavedFleet> {
+/// Returns the backup lines of all fleets.
+pub fn backup_lines(state: &State) -> impl Iterator<Item = SavedFleet> {
     state.sections.fleets.iter().flat_map(|(name, fleet)| {
         let mut ids = fleet.blocked.iter();
         // A restore treats a missing `volume` as no limit.
         let volume = Some(state.fleet_volume(name)).filter(|volume| *volume > 0);
-        (0..fleet.blocked.len().div_ceil(IDS_AT_ONCE).max(1)).map(move |_| SavedFleet {
+        (0..fleet.blocked.len().div_ceil(IDS_PER_COMMAND_MAX).max(1)).map(move |_| SavedFleet {
             name: name.clone(),
             definition: Document {
                 volume,
                 ..Document::of(&fleet.definition)
             },
-            blocked: ids.by_ref().take(IDS_AT_ONCE).cloned().collect(),
+            blocked: ids.by_ref().take(IDS_PER_COMMAND_MAX).cloned().collect(),
         })
     })
 }
 
-/// The commands that restore fleets, and the fleets that already exist with keys. Those keep their
-/// definition but get the saved blocks too.
+/// Returns the commands that restore the saved fleets, and the fleets that already exist with a
+/// different definition. An existing fleet keeps its definition, but the saved ids are blocked in
+/// it too.
 fn plan_restore(
     state: &State,
     saved: &[SavedFleet],
 ) -> Result<(Vec<FleetCommand>, Vec<String>), NodeError> {
     let mut commands = Vec::new();
-    let mut kept = Vec::new();
-    for lines in saved.chunk_by(|one, next| one.name == next.name) {
+    let mut conflicting_fleets = Vec::new();
+    for lines in saved.chunk_by(|line, next| line.name == next.name) {
         let Some(SavedFleet {
             name, definition, ..
         }) = lines.first()
@@ -458,7 +478,8 @@ fn plan_restore(
             definition,
         };
 
-        // The keys come last, so that a blocked device is never admitted.
+        // The fleet's public keys are restored last, so that no device is admitted before the block
+        // list is complete.
         if existing.is_none() {
             commands.push(put(Definition {
                 keys: Vec::new(),
@@ -477,16 +498,16 @@ fn plan_restore(
         match existing {
             None => commands.push(put(definition)),
             Some(existing) if *existing.definition != definition => {
-                kept.push(format!("fleet {name}"))
+                conflicting_fleets.push(format!("fleet {name}"))
             }
             Some(_) => {}
         }
     }
-    Ok((commands, kept))
+    Ok((commands, conflicting_fleets))
 }
 
-/// Tries a restore on a copy of the state, because the fleets of a backup may conflict with
-/// existing ones.
+/// Simulates a restore on a copy of the state, because the fleets of a backup may conflict with
+/// existing fleets.
 pub fn check_restore(state: &State, saved: &[SavedFleet]) -> Result<(), NodeError> {
     let mut copy = state.clone();
     for command in plan_restore(state, saved)?.0 {
@@ -495,16 +516,17 @@ pub fn check_restore(state: &State, saved: &[SavedFleet]) -> Result<(), NodeErro
     Ok(())
 }
 
-/// Restores fleets. Returns those that keep their current definition.
+/// Restores fleets. Returns the fleets that already exist with a different definition, which they
+/// keep.
 pub async fn restore(
     control: &Control,
     caller: &Caller,
     saved: &[SavedFleet],
 ) -> Result<Vec<String>, NodeError> {
-    let (commands, kept) = plan_restore(&control.state(), saved)?;
+    let (commands, conflicting_fleets) = plan_restore(&control.state(), saved)?;
     for command in commands {
         control.recheck_access(caller)?;
         control.submit(caller, Command::Fleet(command)).await?;
     }
-    Ok(kept)
+    Ok(conflicting_fleets)
 }

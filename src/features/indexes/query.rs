@@ -17,16 +17,16 @@ use ringfort_proto::kv::index::{
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::map;
 use ringfort_proto::kv::object::Object;
-use ringfort_proto::kv::rows::{self, Partitions, TooFew, Way};
-use ringfort_proto::message::{Request, RequestFrame, Response, Why};
+use ringfort_proto::kv::rows::{self, Partitions, ScanOrder, TooFewOwners};
+use ringfort_proto::message::{RefusalReason, Request, RequestFrame, Response};
 use ringfort_runtime::join::join_all;
 
 use super::Indexes;
 use crate::errors::{corrupt, out_of_range};
-use ringfort_kv::list::walk::classes;
-use ringfort_kv::list::{Found, Listed};
+use ringfort_kv::list::walk::owners_by_preference;
+use ringfort_kv::list::{ListedKey, ResultPage};
 use ringfort_runtime::cluster::transport::Lane;
-use ringfort_runtime::control::view::{View, rule};
+use ringfort_runtime::control::view::{View, to_owned_quorum};
 use ringfort_runtime::error::NodeError;
 
 /// The most candidates that are read concurrently.
@@ -34,19 +34,23 @@ const CONCURRENT_READS_MAX: usize = 32;
 /// How long a query waits for an index that is being built. This is enough for a small index.
 const BUILD_TIMEOUT: Duration = Duration::from_secs(2);
 const BUILD_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// A page that is not full after this time ends early.
+/// After this time a page is returned even if it is not full.
 const PAGE_TIME_MAX: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone, Default)]
 pub struct Query {
     pub index: String,
+    /// Selects the field values that equal this value.
     pub equals: Option<String>,
-    pub starts: Option<String>,
+    /// Selects the field values that start with this text.
+    pub starts_with: Option<String>,
+    /// The inclusive lower bound of the field values.
     pub from: Option<String>,
+    /// The exclusive upper bound of the field values.
     pub before: Option<String>,
-    /// The prefix of the keys.
+    /// Selects only the keys with this prefix.
     pub prefix: Vec<u8>,
-    /// [`Found::next`] of the previous page.
+    /// The cursor: [`ResultPage::next`] of the previous page.
     pub after: Option<Vec<u8>>,
     pub reverse: bool,
     pub limit: usize,
@@ -54,19 +58,19 @@ pub struct Query {
 }
 
 impl Query {
-    fn selection(&self, of_type: Type) -> Result<Selection, NodeError> {
-        let value = |field, text: &Option<String>| {
+    fn selection(&self, field_type: Type) -> Result<Selection, NodeError> {
+        let encode_value = |field, text: &Option<String>| {
             let reason = || format!("index `{}` holds numbers, and this is none", self.index);
             text.as_ref()
                 .map(|text| {
-                    of_type
-                        .value(text)
+                    field_type
+                        .encode_value(text)
                         .ok_or_else(|| out_of_range(field, reason()))
                 })
                 .transpose()
         };
 
-        if self.starts.is_some() && of_type != Type::Text {
+        if self.starts_with.is_some() && field_type != Type::Text {
             let reason = format!(
                 "index `{}` holds numbers; use `from` and `before`",
                 self.index
@@ -75,10 +79,10 @@ impl Query {
         }
 
         Ok(Selection {
-            equals: value("equals", &self.equals)?,
-            starts: value("starts", &self.starts)?,
-            from: value("from", &self.from)?,
-            before: value("before", &self.before)?,
+            equals: encode_value("equals", &self.equals)?,
+            starts_with: encode_value("starts", &self.starts_with)?,
+            from: encode_value("from", &self.from)?,
+            before: encode_value("before", &self.before)?,
             prefix: self.prefix.clone(),
         })
     }
@@ -89,37 +93,38 @@ struct QueryRun<'r> {
     indexes: &'r Indexes,
     query: &'r Query,
     selection: Selection,
-    /// The remaining search. Each request sets its own partitions.
+    /// The part of the search that remains. Each request to a node sets its own partitions.
     search: Search,
     began: SteadyTime,
-    /// The partitions that each owner could not serve.
+    /// The partitions that each node has failed to search.
     unserved: BTreeMap<NodeId, Partitions>,
-    /// Whether an owner has reported that it is still building the index.
+    /// Whether a node has reported that it is still building the index.
     is_building: bool,
 }
 
 impl Indexes {
-    /// Returns a page of the keys whose field matches, in the order of their values. Fails instead
+    /// Returns a page of the keys whose field matches, sorted by the field's value. Fails instead
     /// of leaving keys out.
-    pub async fn query(&self, bucket: &str, query: &Query) -> Result<Found, NodeError> {
-        // The index of `device.model` is called `device_model` by default.
-        let default_name = ringfort_proto::control::schemas::name_for(&query.index);
-        let (bucket, definition) = match self.find(bucket, &query.index).await {
-            Err(missing @ NodeError::NotFound { .. }) if default_name != query.index => self
-                .find(bucket, &default_name)
+    pub async fn query(&self, bucket: &str, query: &Query) -> Result<ResultPage, NodeError> {
+        // Also accept a field's name: by default, the index on `device.model` is named
+        // `device_model`.
+        let default_name = ringfort_proto::control::schemas::index_name_for(&query.index);
+        let (bucket, definition) = match self.find_index(bucket, &query.index).await {
+            Err(not_found @ NodeError::NotFound { .. }) if default_name != query.index => self
+                .find_index(bucket, &default_name)
                 .await
-                .map_err(|_also_missing| missing)?,
-            found => found?,
+                .map_err(|_also_missing| not_found)?,
+            result => result?,
         };
 
         let selection = query.selection(definition.of_type)?;
         let mut span = selection.span(if query.reverse {
-            Way::Back
+            ScanOrder::Back
         } else {
-            Way::Forward
+            ScanOrder::Forward
         });
         if let Some(after) = &query.after {
-            span.pass(after);
+            span.skip_through(after);
         }
 
         let prefix = Blob(query.prefix.clone().into());
@@ -143,71 +148,74 @@ impl Indexes {
             unserved: BTreeMap::new(),
             is_building: false,
         };
-        let found = Box::pin(run.page()).await;
+        let page = Box::pin(run.collect_page()).await;
 
         self.queries.fetch_add(1, Ordering::Relaxed);
         self.failed_queries
-            .fetch_add(found.is_err().into(), Ordering::Relaxed);
-        found
+            .fetch_add(page.is_err().into(), Ordering::Relaxed);
+        page
     }
 }
 
 impl QueryRun<'_> {
-    fn left_ms(&self) -> u64 {
+    fn remaining_ms(&self) -> u64 {
         time::millis((self.began + OPERATION_BUDGET).remaining())
     }
 
-    async fn page(mut self) -> Result<Found, NodeError> {
-        // The cursor is always a candidate. Any other position could reveal keys outside a limited
-        // token's prefix.
-        let mut found = Found::new(self.query.limit, self.query.with_values);
+    async fn collect_page(mut self) -> Result<ResultPage, NodeError> {
+        // The returned cursor is always the position of a candidate. Any other position could
+        // reveal keys outside the prefix to which a token is limited.
+        let mut page = ResultPage::new(self.query.limit, self.query.with_values);
         let mut last_position = None;
         loop {
-            let Candidates { positions, reached } = self.candidates().await?;
+            let Candidates {
+                positions,
+                reached: resume_position,
+            } = self.candidates().await?;
             let concurrency = CONCURRENT_READS_MAX.min(self.query.limit + 1);
             let mut hits = stream::iter(positions)
                 .map(|position| self.read(position))
                 .buffered(concurrency);
             while let Some((position, hit)) = hits.try_next().await? {
-                let is_full = hit.is_some_and(|(listed, object)| !found.push(listed, object));
+                let is_full = hit.is_some_and(|(listed, object)| !page.push(listed, object));
                 if is_full
                     || last_position.is_some() && SteadyTime::now() >= self.began + PAGE_TIME_MAX
                 {
-                    found.next = if is_full {
+                    page.next = if is_full {
                         last_position
                     } else {
                         Some(position.0.to_vec())
                     };
-                    return Ok(found);
+                    return Ok(page);
                 }
                 last_position = Some(position.0.to_vec());
             }
             drop(hits);
 
-            let Some(reached) = reached else {
-                return Ok(found);
+            let Some(resume_position) = resume_position else {
+                return Ok(page);
             };
             if last_position.is_some() && SteadyTime::now() >= self.began + PAGE_TIME_MAX {
-                found.next = last_position;
-                return Ok(found);
+                page.next = last_position;
+                return Ok(page);
             }
-            self.search.span.pass(&reached.0);
+            self.search.span.skip_through(&resume_position.0);
         }
     }
 
-    /// Reads the candidate at an index position. Returns that position, with the key and its object
-    /// if it still matches the query.
+    /// Reads the candidate at an index position. Returns the position, together with the key and
+    /// its object if the key still matches the query.
     async fn read(
         &self,
         position: Blob,
-    ) -> Result<(Blob, Option<(Listed, Arc<Object>)>), NodeError> {
+    ) -> Result<(Blob, Option<(ListedKey, Arc<Object>)>), NodeError> {
         let Search { index, span, .. } = &self.search;
-        let keys = &self.indexes.keys;
+        let kv = &self.indexes.kv;
         let wall_ms = WallTime::now().as_millis();
         let key = Key::new(index::key_of(&position.0).unwrap_or_default().to_vec())?;
         let index_key = IndexKey::new(index.bucket, &key);
 
-        let object = keys.read_key(&index_key, None).await?;
+        let object = kv.read_key(&index_key, None).await?;
         let Some(mut object) = object else {
             return Ok((position, None));
         };
@@ -218,20 +226,23 @@ impl QueryRun<'_> {
             return Ok((position, None));
         }
 
-        if let Some((names, strong)) = self.indexes.control.state().strong_fields(index.bucket)
+        if let Some((strong_field_names, strong_bucket)) =
+            self.indexes.control.state().strong_fields(index.bucket)
             && self.query.with_values
         {
-            let strong = keys.read_key(&IndexKey::new(strong.id, &key), None).await?;
-            object = Arc::new(map::joined(
+            let strong_object = kv
+                .read_key(&IndexKey::new(strong_bucket.id, &key), None)
+                .await?;
+            object = Arc::new(map::with_strong_fields(
                 Some(&object),
-                strong.as_deref(),
-                names,
+                strong_object.as_deref(),
+                strong_field_names,
                 wall_ms,
             ));
         }
 
         let (size, at_ms) = object.size_and_time(wall_ms);
-        let listed = Listed {
+        let listed = ListedKey {
             key: key.as_bytes().to_vec(),
             size,
             at_ms,
@@ -239,75 +250,80 @@ impl QueryRun<'_> {
         Ok((position, Some((listed, object))))
     }
 
-    /// Collects the next candidates from a read quorum of every partition. Tries other owners if
-    /// one fails, and starts over if the layout has changed.
+    /// Collects the next candidates from a read quorum of every partition. Tries other replicas if
+    /// a node fails, and starts over if partitions have been reassigned.
     async fn candidates(&mut self) -> Result<Candidates, NodeError> {
-        while self.left_ms() > 0 {
+        while self.remaining_ms() > 0 {
             let view = self.indexes.control.view();
             let bucket = self.search.index.bucket;
             let bucket_state = view.bucket(bucket).ok_or(NodeError::BucketGone)?;
-            let rules: Vec<_> = view
+            let quorum_rules: Vec<_> = view
                 .state
                 .layout
                 .assignments()
                 .map(|(partition, assignment)| {
-                    (partition, rule(assignment.reads(bucket_state.numbers)))
+                    (
+                        partition,
+                        to_owned_quorum(assignment.read_quorum(bucket_state.numbers)),
+                    )
                 })
                 .collect();
 
-            let plan =
-                match rows::plan(&rules, &classes(&self.indexes.keys, &rules), &self.unserved) {
-                    Ok(plan) => plan,
-                    Err(TooFew {
-                        there: available,
-                        need,
-                    }) if !self.is_building => {
-                        let is_single_node = view.state.layout.nodes.len() == 1;
-                        let gap = self
-                            .indexes
-                            .store
-                            .gaps()
-                            .all()
-                            .into_iter()
-                            .find_map(|gap| gap.in_bucket(bucket));
-                        return Err(match gap {
-                            Some(gap) if is_single_node => {
-                                corrupt(format!("partition {} has lost keys", gap.partition()))
-                            }
-                            Some(_) | None => NodeError::TooFewOwners {
-                                answered: available,
-                                need,
-                            },
-                        });
-                    }
-                    Err(_) if SteadyTime::now() >= self.began + BUILD_TIMEOUT => {
-                        return Err(NodeError::IndexBuilding(self.query.index.clone()));
-                    }
-                    Err(_) => {
-                        self.unserved = BTreeMap::new();
-                        self.is_building = false;
-                        tokio::time::sleep(BUILD_POLL_INTERVAL).await;
-                        continue;
-                    }
-                };
+            let plan = match rows::plan(
+                &quorum_rules,
+                &owners_by_preference(&self.indexes.kv, &quorum_rules),
+                &self.unserved,
+            ) {
+                Ok(plan) => plan,
+                Err(TooFewOwners { available, need }) if !self.is_building => {
+                    let is_single_node = view.state.layout.nodes.len() == 1;
+                    let gap = self
+                        .indexes
+                        .store
+                        .gaps()
+                        .all()
+                        .into_iter()
+                        .find_map(|gap| gap.in_bucket(bucket));
+                    return Err(match gap {
+                        Some(gap) if is_single_node => {
+                            corrupt(format!("partition {} has lost keys", gap.partition()))
+                        }
+                        Some(_) | None => NodeError::TooFewOwners {
+                            answered: available,
+                            need,
+                        },
+                    });
+                }
+                Err(_) if SteadyTime::now() >= self.began + BUILD_TIMEOUT => {
+                    return Err(NodeError::IndexBuilding(self.query.index.clone()));
+                }
+                Err(_) => {
+                    self.unserved = BTreeMap::new();
+                    self.is_building = false;
+                    tokio::time::sleep(BUILD_POLL_INTERVAL).await;
+                    continue;
+                }
+            };
 
             let responses = join_all(
                 plan.iter()
                     .map(|(node, partitions)| self.search_owner(&view, *node, *partitions)),
             )
             .await;
-            let mut found = Vec::with_capacity(plan.len());
+            let mut candidate_lists = Vec::with_capacity(plan.len());
             for ((node, requested), response) in plan.iter().zip(responses) {
                 self.is_building |= matches!(response, Ok(IndexResponse::Building(_)));
                 match response {
-                    Ok(IndexResponse::Found(candidates)) => found.push(candidates),
+                    Ok(IndexResponse::Found(candidates)) => candidate_lists.push(candidates),
                     Ok(
-                        IndexResponse::Building(partitions) | IndexResponse::Without(partitions),
-                    ) if !partitions.common(*requested).is_empty() => {
+                        IndexResponse::Building(partitions)
+                        | IndexResponse::Unavailable(partitions),
+                    ) if !partitions.intersection(*requested).is_empty() => {
                         self.unserved.entry(*node).or_default().extend(partitions);
                     }
                     Err(Some(control_index)) => {
-                        let deadline = SteadyTime::now() + Duration::from_millis(self.left_ms());
+                        let deadline =
+                            SteadyTime::now() + Duration::from_millis(self.remaining_ms());
                         self.indexes
                             .control
                             .wait_for_index(control_index, deadline)
@@ -319,8 +335,8 @@ impl QueryRun<'_> {
                 }
             }
 
-            if found.len() == plan.len() {
-                return Ok(Candidates::join(found, self.search.span.way));
+            if candidate_lists.len() == plan.len() {
+                return Ok(Candidates::join(candidate_lists, self.search.span.way));
             }
         }
         Err(NodeError::TooSlow {
@@ -328,8 +344,8 @@ impl QueryRun<'_> {
         })
     }
 
-    /// Searches these partitions at one owner. If that owner knows a newer layout, the error holds
-    /// the index of the control state to wait for.
+    /// Searches these partitions on one node. If that node knows a newer assignment of partitions,
+    /// the error holds the control log index to wait for. Any other failure gives `Err(None)`.
     async fn search_owner(
         &self,
         view: &View,
@@ -342,26 +358,26 @@ impl QueryRun<'_> {
         });
         let cluster = &self.indexes.cluster;
         let epoch = view.state.layout.version;
-        let timeout = Duration::from_millis(self.left_ms().min(time::millis(ROWS_BUDGET)));
+        let timeout = Duration::from_millis(self.remaining_ms().min(time::millis(ROWS_BUDGET)));
 
-        let (response, control_index) = if node == cluster.who.node {
+        let (response, control_index) = if node == cluster.identity.node {
             (self.indexes.handle_request(epoch, request).await, 0)
         } else {
             let frame = RequestFrame {
                 epoch,
-                view: view.index,
-                ..cluster.frame(Request::Index(Box::new(request)), timeout)
+                view_index: view.index,
+                ..cluster.request_frame(Request::Index(Box::new(request)), timeout)
             };
             let reply = cluster
                 .send_request(node, Lane::Requests, frame.encode(), timeout)
                 .await
                 .map_err(|_no_response| None)?;
-            (reply.response, reply.view)
+            (reply.response, reply.view_index)
         };
 
         if let Response::Index(response) = response {
             Ok(*response)
-        } else if response == Response::Refused(Why::Stale) {
+        } else if response == Response::Refused(RefusalReason::Stale) {
             Err(Some(control_index))
         } else {
             Err(None)

@@ -1,5 +1,6 @@
-//! Tries a new index on the first values of its bucket. An index that leaves values out still
-//! becomes ready, so its queries would silently find nothing.
+//! Tests a new index on the first values of its bucket, and warns about values that it would leave
+//! out. Without a warning, such an index would become ready and its queries would silently miss
+//! those values.
 
 use ringfort_proto::kv::index::{Definition, Type, numbers};
 use ringfort_proto::kv::pointer;
@@ -23,8 +24,9 @@ fn dotted_path(field: &str) -> Option<Vec<String>> {
     Some(field.split('.').map(str::to_owned).collect())
 }
 
-/// Follows a name with dots as a path, if the values have that path and no field of that name.
-pub(super) fn follow_dots(definition: Definition, values: &[Vec<u8>]) -> Definition {
+/// Turns a field name with dots into a nested path, if the sampled values have that path and no
+/// field with that literal name.
+pub(super) fn resolve_dotted_field(definition: Definition, values: &[Vec<u8>]) -> Definition {
     let is_field_name =
         || !field_values(values, std::slice::from_ref(&definition.field)).is_empty();
     match dotted_path(&definition.field) {
@@ -64,25 +66,27 @@ pub(super) fn warnings(definition: &Definition, values: &[Vec<u8>]) -> Vec<Strin
     let texts = fields
         .iter()
         .filter_map(|json| serde_json::from_str::<String>(json).ok());
-    let left_out: Vec<_> = texts
-        .filter(|text| !text.trim().is_empty() && definition.of_type.value_of_text(text).is_none())
+    let unindexed_values: Vec<_> = texts
+        .filter(|text| {
+            !text.trim().is_empty() && definition.of_type.encode_string_value(text).is_none()
+        })
         .collect();
-    let ambiguous = left_out
+    let ambiguous_number = unindexed_values
         .iter()
         .find(|text| numbers::from_decimal_comma(text).is_some());
-    let Some(example) = ambiguous.or(left_out.first()) else {
+    let Some(example) = ambiguous_number.or(unindexed_values.first()) else {
         return Vec::new();
     };
 
     let example: String = example.chars().take(QUOTED_CHARS_MAX).collect();
-    let reason = if ambiguous.is_some() && definition.of_type == Type::Number {
+    let reason = if ambiguous_number.is_some() && definition.of_type == Type::Number {
         "whose comma may mark decimals or thousands; if it marks decimals, use the type `number_with_comma` (`--decimal-comma`)"
     } else {
         "which is no number"
     };
     vec![format!(
         "the index leaves out {} of the first {} values, such as `{}`, {reason}",
-        left_out.len(),
+        unindexed_values.len(),
         values.len(),
         example.escape_debug()
     )]

@@ -1,12 +1,12 @@
-//! When the ids of one bucket departed. The tombstones of their rows are soon purged, so each node
-//! keeps the latest departures in memory.
+//! Records when the ids of one bucket went offline. The tombstones of their presence rows are soon
+//! purged, so each node keeps the latest departures in memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// The most departures that are kept for one bucket. They take about 1 MiB with usual ids, and 4
-/// MiB with the longest.
+/// The most departures that are kept for one bucket. They take about 1 MiB with typical ids, and 4
+/// MiB with the longest ids.
 pub const DEPARTURES_MAX: usize = 10_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -24,8 +24,8 @@ pub(super) struct Departures {
 }
 
 impl Departures {
-    /// Records a departure. A repeated one keeps its first time, because a watch may repeat an
-    /// event.
+    /// Records a departure. If the id already has a departure, its time stays unchanged, because a
+    /// watch may deliver an event twice.
     pub(super) fn record(&mut self, id: &str, at_ms: u64) {
         if self.by_id.contains_key(id) {
             return;
@@ -53,8 +53,8 @@ impl Departures {
         let from_prefix = self
             .by_id
             .range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
-        let found = from_prefix.take_while(|(id, _)| id.starts_with(prefix));
-        found
+        let matching = from_prefix.take_while(|(id, _)| id.starts_with(prefix));
+        matching
             .map(|(id, at_ms)| Departure {
                 at_ms: *at_ms,
                 id: Arc::clone(id),
@@ -68,7 +68,7 @@ mod tests {
     use super::{DEPARTURES_MAX, Departure, Departures};
 
     #[test]
-    fn the_oldest_departure_makes_room_and_a_repeated_one_keeps_its_time() {
+    fn oldest_departure_is_evicted_and_a_duplicate_keeps_its_first_time() {
         let mut departures = Departures::default();
         departures.record("old", 1);
         departures.record("back", 2);

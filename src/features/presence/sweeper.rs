@@ -1,5 +1,6 @@
-//! The background work for one bucket with presence. It applies row changes to the roster, notifies
-//! the bucket's watchers, and removes the rows of ids that have stopped renewing.
+//! The background work for one bucket with presence. It applies row changes to the roster (the
+//! in-memory set of present ids), notifies the clients that watch the bucket, and removes the rows
+//! of ids that have stopped renewing.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -27,42 +28,43 @@ use ringfort_store::partition::skip_damaged;
 
 const TICK: Duration = Duration::from_millis(250);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
-/// The retry delay after damage. It is long because each attempt reads all rows, and fails again
-/// until the lost ones are repaired or overwritten.
+/// The retry delay after data corruption. It is long because each attempt reads all rows, and fails
+/// again until the lost rows are repaired or overwritten.
 const DAMAGE_RETRY_DELAY: Duration = Duration::from_secs(120);
-/// The most departures that are written concurrently. They share fsyncs, and leave capacity for the
-/// requests of devices.
+/// The most departures that are written concurrently. Concurrent writes share fsyncs, and the limit
+/// leaves capacity for the requests of devices.
 const CONCURRENT_REMOVALS_MAX: usize = 128;
-/// A node that was cut off needs this long to receive a message from all others again. Until then
-/// it would treat them as lost.
+/// A node that was cut off needs this long to receive a message from every peer again. Before that,
+/// it would wrongly remove their rows.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
 
 impl Presence {
-    /// Runs until the bucket or its presence is removed, or the node stops.
+    /// Runs until the bucket is removed, its presence is disabled, or the node stops.
     pub(super) async fn run_sweeper(self: Arc<Self>, tracked: Arc<TrackedBucket>) {
         let mut control_changes = self.control.watch_index();
-        let removed = async {
-            while self.control.view().bucket(tracked.rows).is_some() {
+        let wait_for_removal = async {
+            while self.control.view().bucket(tracked.rows_bucket).is_some() {
                 let _never_closed = control_changes.changed().await;
             }
         };
         tokio::select! {
             biased;
-            () = self.stopping.begun() => return,
-            () = removed => {}
+            () = self.stopping.wait_until_begun() => return,
+            () = wait_for_removal => {}
             () = Box::pin(self.follow_rows(&tracked)) => {}
             () = Box::pin(self.remove_expired(&tracked)) => {}
         }
 
-        // The bucket's presence may have begun again already.
+        // Compare the ids of the rows buckets, because presence may already have been enabled
+        // again.
         self.buckets
             .lock()
-            .retain(|_, other| other.rows != tracked.rows);
+            .retain(|_, other| other.rows_bucket != tracked.rows_bucket);
         self.watches.announce_reset(tracked.bucket);
     }
 
     fn record_failure(&self, error: &NodeError) {
-        // Log with exponential backoff, because the alarms about quorums and disks name the cause.
+        // Log only at powers of two, because the quorum and disk alarms already report the cause.
         if (self.failures.fetch_add(1, Ordering::Relaxed) + 1).is_power_of_two() {
             tracing::warn!(%error, "presence is out of date; it tries again");
             worker::record_error(&error);
@@ -71,14 +73,20 @@ impl Presence {
 
     /// Keeps the roster up to date with the rows, and subscribes again after each failure.
     async fn follow_rows(&self, tracked: &TrackedBucket) {
-        // If presence has only just begun, watchers have missed only the current rows.
-        let mut is_new = tracked.rows >= self.first_new_bucket && tracked.roster.lock().is_none();
+        // If presence was only just enabled, watching clients have missed only the current rows, so
+        // they can get one event per row instead of a reset.
+        let mut is_newly_enabled =
+            tracked.rows_bucket >= self.first_new_bucket && tracked.roster.lock().is_none();
         loop {
-            // Read the gaps first. An attempt that finds a new gap ends before it has seen the
-            // intact rows, so the next attempt must not wait for another change of the gaps.
+            // Read the gaps (key ranges that this node has lost) first. An attempt that finds a new
+            // gap ends before it has seen the intact rows, so the next attempt must not wait for
+            // another change of the gaps.
             let gaps = self.store.gaps().all();
-            let error = match self.watches.follow(tracked.rows) {
-                Ok(changes) => self.apply_changes(tracked, changes, &mut is_new).await,
+            let error = match self.watches.subscribe_internal(tracked.rows_bucket) {
+                Ok(changes) => {
+                    self.apply_changes(tracked, changes, &mut is_newly_enabled)
+                        .await
+                }
                 Err(error) => error,
             };
 
@@ -93,10 +101,10 @@ impl Presence {
         }
     }
 
-    /// Waits until this node's gaps differ from `known`. Returns at once if it had no gap, because
-    /// the damage is then a peer's, or already repaired.
-    async fn wait_for_gap_change(&self, known: &[Gap]) {
-        while !known.is_empty() && self.store.gaps().all() == known {
+    /// Waits until this node's gaps (lost key ranges) differ from `previous_gaps`. Returns at once
+    /// if that list is empty, because the damage is then on a peer, or already repaired.
+    async fn wait_for_gap_change(&self, previous_gaps: &[Gap]) {
+        while !previous_gaps.is_empty() && self.store.gaps().all() == previous_gaps {
             sleep(RETRY_DELAY).await;
         }
     }
@@ -106,7 +114,7 @@ impl Presence {
         &self,
         tracked: &TrackedBucket,
         mut changes: Subscription,
-        is_new: &mut bool,
+        is_newly_enabled: &mut bool,
     ) -> NodeError {
         loop {
             match changes.next().await {
@@ -134,7 +142,10 @@ impl Presence {
                     }
                 }
                 Event::Reset => {
-                    if let Err(error) = self.rebuild_roster(tracked, std::mem::take(is_new)).await {
+                    if let Err(error) = self
+                        .rebuild_roster(tracked, std::mem::take(is_newly_enabled))
+                        .await
+                    {
                         return error;
                     }
                 }
@@ -143,47 +154,49 @@ impl Presence {
         }
     }
 
-    /// Reads all rows into a new roster. Watchers get an event for each present id if
-    /// `announces_each` is set, and otherwise one reset.
+    /// Reads all rows into a new roster. Watching clients get an event for each present id if
+    /// `announces_each` is set, and otherwise a single reset event.
     async fn rebuild_roster(
         &self,
         tracked: &TrackedBucket,
         announces_each: bool,
     ) -> Result<(), NodeError> {
-        tracked.sweeps_from_ms.store(u64::MAX, Ordering::Relaxed);
-        tracked.table.lock().doubt_all();
+        tracked
+            .sweep_not_before_ms
+            .store(u64::MAX, Ordering::Relaxed);
+        tracked.local_leases.lock().mark_all_unverified();
 
         let mut roster = Roster::default();
-        let all = all_keys();
-        let read = self
-            .keys
-            .visit_objects(tracked.rows, all, 4 * ROWS_MAX, |key, object| {
-                let id = String::from_utf8_lossy(key);
-                let rows = PresenceClaim::all_of(object);
-                self.observe(tracked, &id, &rows);
-                if rows.is_empty()
-                    && let Some(at_ms) = object.siblings.iter().map(Sibling::at_ms).max()
-                {
-                    // The id may have arrived and departed again unnoticed, so the tombstone's time
-                    // replaces the recorded one.
-                    let mut departures = tracked.departures.lock();
-                    departures.forget(&id);
-                    departures.record(&id, at_ms);
-                }
-                if roster.update(&id, &rows) && announces_each {
-                    self.announce(tracked, &id, &rows);
-                }
-                true
-            });
+        let range = all_keys();
+        let visit_rows =
+            self.kv
+                .visit_objects(tracked.rows_bucket, range, 4 * ROWS_MAX, |key, object| {
+                    let id = String::from_utf8_lossy(key);
+                    let rows = PresenceClaim::all_of(object);
+                    self.observe(tracked, &id, &rows);
+                    if rows.is_empty()
+                        && let Some(at_ms) = object.siblings.iter().map(Sibling::at_ms).max()
+                    {
+                        // The id may have arrived and departed again unnoticed, so the tombstone's time
+                        // replaces the recorded departure time.
+                        let mut departures = tracked.departures.lock();
+                        departures.forget(&id);
+                        departures.record(&id, at_ms);
+                    }
+                    if roster.update(&id, &rows) && announces_each {
+                        self.announce(tracked, &id, &rows);
+                    }
+                    true
+                });
 
-        let read = read.await;
-        if matches!(read, Err(NodeError::Corrupt { .. })) {
+        let read_result = visit_rows.await;
+        if matches!(read_result, Err(NodeError::Corrupt { .. })) {
             self.observe_intact_rows(tracked).await?;
         }
-        read?;
+        read_result?;
 
         *tracked.roster.lock() = Some(roster);
-        tracked.sweeps_from_ms.store(
+        tracked.sweep_not_before_ms.store(
             (SteadyTime::now() + SETTLE_TIME).as_millis(),
             Ordering::Relaxed,
         );
@@ -193,11 +206,11 @@ impl Presence {
         Ok(())
     }
 
-    /// Passes all readable local rows to the table. A list fails at the first lost row, but the ids
-    /// of all other rows must still time out.
+    /// Passes all readable local rows to [`Self::observe`]. A normal listing fails at the first
+    /// lost row, but the ids of all other rows must still time out.
     async fn observe_intact_rows(&self, tracked: &TrackedBucket) -> Result<(), NodeError> {
-        let (store, bucket) = (Arc::clone(&self.store), tracked.rows);
-        let read = worker::block("reading presence rows", move || {
+        let (store, bucket) = (Arc::clone(&self.store), tracked.rows_bucket);
+        let read_task = worker::block("reading presence rows", move || {
             let mut keys = Vec::new();
             for partition in PartitionId::all() {
                 store.scan_keys(partition, bucket, None, &mut |stored| {
@@ -210,7 +223,7 @@ impl Presence {
                 .collect::<Result<Vec<_>, NodeError>>()
         });
 
-        for (object, key) in read.await? {
+        for (object, key) in read_task.await? {
             let rows = object
                 .as_deref()
                 .map(PresenceClaim::all_of)
@@ -220,20 +233,23 @@ impl Presence {
         Ok(())
     }
 
+    /// Updates the departures and this node's own renewal state from the current rows of an id.
     fn observe(&self, tracked: &TrackedBucket, id: &str, rows: &[PresenceClaim]) {
         if !rows.is_empty() {
             tracked.departures.lock().forget(id);
         }
-        tracked.table.lock().observe(
+        tracked.local_leases.lock().observe(
             id,
-            rows.iter().find(|row| row.node == self.cluster.who.node),
+            rows.iter()
+                .find(|row| row.node == self.cluster.identity.node),
             SteadyTime::now().as_millis(),
         );
     }
 
+    /// Notifies the clients that watch the bucket of an id's current state.
     fn announce(&self, tracked: &TrackedBucket, id: &str, rows: &[PresenceClaim]) {
         self.watches.announce(tracked.bucket, id.as_bytes(), || {
-            let value = presence::fold(rows)
+            let value = presence::arrival_and_value(rows)
                 .map(|(_, value)| value)
                 .filter(|value| !value.0.is_empty());
             KeyChange {
@@ -241,7 +257,7 @@ impl Presence {
                 etag: roster::version(rows).map(|version| format!("\"{version:016x}\"")),
                 expires_ms: None,
                 size: value.map_or(0, |value| value.0.len()),
-                values: rows.len().min(1),
+                value_count: rows.len().min(1),
                 value: value.map(|value| (String::new(), String::new(), value.clone())),
                 siblings: Vec::new(),
                 is_presence: true,
@@ -249,21 +265,25 @@ impl Presence {
         });
     }
 
-    /// Removes the rows of ids that have stopped renewing at this node, and the rows of lost nodes.
-    /// Never returns.
+    /// Removes the rows of ids that have stopped renewing at this node, and the rows of nodes that
+    /// have been unreachable for too long. Never returns.
     async fn remove_expired(&self, tracked: &TrackedBucket) {
         let remove_own_rows = async {
             loop {
-                let due = tracked.table.lock().due(SteadyTime::now().as_millis());
-                self.remove_batch(due, |id| self.release(tracked, id)).await;
+                let expired_ids = tracked
+                    .local_leases
+                    .lock()
+                    .expired_ids(SteadyTime::now().as_millis());
+                self.remove_batch(expired_ids, |id| self.remove_own_row(tracked, id))
+                    .await;
             }
         };
 
         let remove_abandoned_rows = async {
             loop {
-                let is_settled = SteadyTime::now()
-                    >= SteadyTime::from_millis(tracked.sweeps_from_ms.load(Ordering::Relaxed));
-                let abandoned = if is_settled {
+                let may_sweep = SteadyTime::now()
+                    >= SteadyTime::from_millis(tracked.sweep_not_before_ms.load(Ordering::Relaxed));
+                let abandoned = if may_sweep {
                     self.abandoned_ids(tracked)
                 } else {
                     Vec::new()
@@ -283,7 +303,8 @@ impl Presence {
         tokio::join!(track_contacts, remove_own_rows, remove_abandoned_rows);
     }
 
-    /// Returns the ids that have rows of lost nodes, or none while there is no roster.
+    /// Returns the ids that have rows of nodes that have been unreachable for too long. The list is
+    /// empty while there is no roster.
     fn abandoned_ids(&self, tracked: &TrackedBucket) -> Vec<Box<str>> {
         match tracked.roster.lock().as_ref() {
             Some(roster) => roster.abandoned(|node| self.unreachable_ms(tracked, node)),
@@ -301,8 +322,8 @@ impl Presence {
             .map(remove)
             .buffer_unordered(CONCURRENT_REMOVALS_MAX);
         let mut pause = TICK;
-        while let Some(removed) = removals.next().await {
-            if let Err(error) = removed {
+        while let Some(result) = removals.next().await {
+            if let Err(error) = result {
                 self.record_failure(&error);
                 pause = RETRY_DELAY;
             }
@@ -312,29 +333,30 @@ impl Presence {
     }
 
     /// Removes this node's row of an id, unless the id has renewed meanwhile.
-    async fn release(&self, tracked: &TrackedBucket, id: Box<str>) -> Result<(), NodeError> {
-        let _guard = tracked.lock(&id).await;
+    async fn remove_own_row(&self, tracked: &TrackedBucket, id: Box<str>) -> Result<(), NodeError> {
+        let _guard = tracked.lock_id(&id).await;
         {
-            let mut table = tracked.table.lock();
-            if !table.is_due(&id, SteadyTime::now().as_millis()) {
+            let mut table = tracked.local_leases.lock();
+            if !table.is_expired(&id, SteadyTime::now().as_millis()) {
                 return Ok(());
             }
             table.begin_check(&id);
         }
 
-        self.apply_intent(tracked, &id, Intent::Release(self.cluster.who.node))
+        self.apply_intent(tracked, &id, Intent::Release(self.cluster.identity.node))
             .await?;
         tracked
-            .table
+            .local_leases
             .lock()
-            .released(&id, SteadyTime::now().as_millis());
+            .record_row_removed(&id, SteadyTime::now().as_millis());
         Ok(())
     }
 
-    /// Removes the rows that lost nodes have left for an id, if this node is its first live owner.
+    /// Removes the rows that unreachable nodes have left for an id, if this node is the id's first
+    /// reachable replica.
     async fn sweep(&self, tracked: &TrackedBucket, id: Box<str>) -> Result<(), NodeError> {
         if self.cluster.live_owners(&tracked.index_key(&id)?).first()
-            == Some(&self.cluster.who.node)
+            == Some(&self.cluster.identity.node)
         {
             self.apply_intent(tracked, &id, Intent::Sweep).await?;
         }
@@ -342,15 +364,15 @@ impl Presence {
     }
 
     fn update_last_contacts(&self, tracked: &TrackedBucket) {
-        let Some(wire) = self.cluster.wire() else {
+        let Some(wire) = self.cluster.transport() else {
             return;
         };
         for node in self.cluster.peer_status().keys() {
-            if let Some(ago) = wire.time_since_received(*node) {
+            if let Some(elapsed) = wire.time_since_received(*node) {
                 tracked
                     .last_contact
                     .lock()
-                    .insert(*node, SteadyTime::now() - ago);
+                    .insert(*node, SteadyTime::now() - elapsed);
             }
         }
     }

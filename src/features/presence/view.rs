@@ -1,4 +1,4 @@
-//! Lists and counts the present ids for the API, the commands and the console.
+//! Lists and counts the present (online) ids for the API, the CLI and the console.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,10 +20,11 @@ use ringfort_proto::presence::roster::{Count, Roster};
 use ringfort_proto::presence::{self, PresenceClaim};
 use ringfort_runtime::error::NodeError;
 
-/// A page ends early after skipping departed ids for this long, before common clients time out.
+/// A listing that has spent this long skipping departed ids returns a short page, so that typical
+/// clients do not time out.
 const PAGE_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// One id that has not departed.
+/// An id that is online, or has not yet timed out.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Present {
     pub id: String,
@@ -50,7 +51,7 @@ api_enum! {
 }
 
 impl Present {
-    /// The value on one line.
+    /// Returns the value as one line of text, for display.
     pub fn shown(&self) -> String {
         self.value
             .as_ref()
@@ -60,17 +61,19 @@ impl Present {
     }
 }
 
+/// The number of ids that renew at one machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AtMachine {
     pub name: String,
     pub count: u64,
 }
 
-/// A page of the ids with one prefix, and how many there are on all pages.
+/// A page of the ids with a given prefix, and their totals over all pages.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "PresentIds")]
 pub struct Listing {
     pub count: u64,
+    /// The number of ids whose machines are all unreachable.
     pub unknown: u64,
     pub machines: Vec<AtMachine>,
     pub ids: Vec<Present>,
@@ -78,15 +81,15 @@ pub struct Listing {
 }
 
 impl Presence {
-    /// The buckets that have presence.
+    /// Returns the names of the buckets in which presence is enabled.
     pub fn bucket_names(&self) -> Vec<String> {
         let state = self.control.state();
-        let used = state.visible_buckets().filter(|(_, bucket)| {
+        let enabled_buckets = state.visible_buckets().filter(|(_, bucket)| {
             state
                 .buckets
                 .contains_key(&presence::rows_bucket(bucket.id))
         });
-        used.map(|(name, _)| name.clone()).collect()
+        enabled_buckets.map(|(name, _)| name.clone()).collect()
     }
 
     pub async fn get(
@@ -94,10 +97,10 @@ impl Presence {
         bucket: &str,
         id: &str,
     ) -> Result<Option<Present>, NodeError> {
-        let Some(tracked) = self.find(bucket).await? else {
+        let Some(tracked) = self.find_tracked_bucket(bucket).await? else {
             return Ok(None);
         };
-        let stored = self.keys.read_key(&tracked.index_key(id)?, None).await?;
+        let stored = self.kv.read_key(&tracked.index_key(id)?, None).await?;
         Ok(stored.and_then(|stored| self.present_view(id, &PresenceClaim::all_of(&stored))))
     }
 
@@ -110,13 +113,13 @@ impl Presence {
         after: &str,
         limit: usize,
     ) -> Result<Listing, NodeError> {
-        let Some(tracked) = self.find(bucket).await? else {
+        let Some(tracked) = self.find_tracked_bucket(bucket).await? else {
             return Ok(Listing::default());
         };
 
         let Count {
             ids: count,
-            unknown,
+            unreachable_ids: unknown,
             by_node,
         } = self.count(&tracked, prefix).await?;
         let machines = by_node
@@ -131,8 +134,8 @@ impl Presence {
         let mut next = None;
         let deadline = SteadyTime::now() + PAGE_TIME_MAX;
         if limit > 0 {
-            let page = self.keys.visit_objects(
-                tracked.rows,
+            let page = self.kv.visit_objects(
+                tracked.rows_bucket,
                 forward_range(prefix, after),
                 limit + 1,
                 |key, object| {
@@ -159,23 +162,23 @@ impl Presence {
         })
     }
 
-    /// Returns the departures that this node remembers of the ids with a prefix, the latest first.
-    /// They may lag slightly behind the rows.
-    pub async fn departed(
+    /// Returns the recent departures of the ids with a prefix, the latest first. They come from
+    /// this node's memory, and may lag slightly behind the stored rows.
+    pub async fn recent_departures(
         self: &Arc<Self>,
         bucket: &str,
         prefix: &str,
     ) -> Result<Vec<Departure>, NodeError> {
-        let Some(tracked) = self.find(bucket).await? else {
+        let Some(tracked) = self.find_tracked_bucket(bucket).await? else {
             return Ok(Vec::new());
         };
-        let mut departed = tracked.departures.lock().with_prefix(prefix);
-        departed.sort_unstable_by(|one, other| other.cmp(one));
-        Ok(departed)
+        let mut departures = tracked.departures.lock().with_prefix(prefix);
+        departures.sort_unstable_by(|left, right| right.cmp(left));
+        Ok(departures)
     }
 
-    /// Counts the present ids with a prefix. The roster lags slightly, so a small bucket is counted
-    /// by a quorum list, which has every acknowledged change.
+    /// Counts the present ids with a prefix. The roster (the in-memory set of ids) lags slightly,
+    /// so a small bucket is counted by a quorum listing, which sees every acknowledged change.
     pub(super) async fn count(
         &self,
         tracked: &TrackedBucket,
@@ -188,13 +191,13 @@ impl Presence {
             return Ok(roster.count(prefix, is_up));
         }
 
-        let mut listed = Roster::default();
-        let list = self.keys.visit_objects(
-            tracked.rows,
+        let mut fresh_roster = Roster::default();
+        let list = self.kv.visit_objects(
+            tracked.rows_bucket,
             forward_range(prefix, ""),
             LIST_PAGE_MAX,
             |key, object| {
-                listed.update(
+                fresh_roster.update(
                     &String::from_utf8_lossy(key),
                     &PresenceClaim::all_of(object),
                 );
@@ -202,7 +205,7 @@ impl Presence {
             },
         );
         list.await?;
-        Ok(listed.count(prefix, is_up))
+        Ok(fresh_roster.count(prefix, is_up))
     }
 
     fn machine_name(&self, node: NodeId) -> String {
@@ -214,8 +217,8 @@ impl Presence {
     }
 
     fn present_view(&self, id: &str, rows: &[PresenceClaim]) -> Option<Present> {
-        let (since_ms, sent) = presence::fold(rows)?;
-        let value = embed::Json::of(&sent.0)
+        let (since_ms, raw_value) = presence::arrival_and_value(rows)?;
+        let value = embed::Json::of(&raw_value.0)
             .portable()
             .and_then(|json| serde_json::from_str(json.get()).ok());
 
@@ -235,8 +238,8 @@ impl Presence {
             since: time::rfc3339(since_ms),
             ttl: units::short_duration(rows.last()?.ttl_ms),
             machines,
-            text: (value.is_none() && !sent.0.is_empty())
-                .then(|| String::from_utf8_lossy(&sent.0).into_owned()),
+            text: (value.is_none() && !raw_value.0.is_empty())
+                .then(|| String::from_utf8_lossy(&raw_value.0).into_owned()),
             value,
         })
     }

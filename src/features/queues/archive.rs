@@ -1,5 +1,5 @@
-//! Moves dead jobs into the [`archive`] and out of it. A group's row keeps only its latest dead
-//! jobs; the archive stores each older one in a row of its own.
+//! Moves dead jobs (those that have failed for good) into the [`archive`] and out of it. A group's
+//! row keeps only its latest dead jobs; the archive stores each older dead job in a separate row.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -47,21 +47,21 @@ impl ArchivedJob {
 }
 
 impl Queues {
-    /// Archives the excess dead jobs of a group. If `key` is an archived job, deletes it once its
-    /// retention has ended.
+    /// Archives the excess dead jobs of the group at `key`. If `key` holds an archived job instead,
+    /// deletes that job once its retention period has ended.
     pub(super) async fn archive_or_purge(&self, key: &IndexKey) -> Result<(), NodeError> {
         let name = str::from_utf8(key.user_key()).map_err(|_not_utf8| corrupt_row_error())?;
         if name.starts_with(UNGROUPED_PREFIX) && archive::group_of(name).is_none() {
             return Ok(());
         }
 
-        let value = self.keys.strong().read(key).await?;
+        let value = self.kv.strong().read(key).await?;
         let row = decode_stored_row(value.as_ref())?;
 
         if self.has_outlived_retention(key, &row)
             && let Some(archived) = ArchivedJob::decode(key.clone(), value.as_ref())?
         {
-            self.purged.fetch_add(
+            self.purged_jobs.fetch_add(
                 self.delete_archived(&archived).await?.into(),
                 Ordering::Relaxed,
             );
@@ -78,8 +78,9 @@ impl Queues {
         Ok(())
     }
 
-    /// Whether the row is an archived job whose retention has ended. Both the cluster time and the
-    /// recent history of this node's clock must agree, so that a clock jump deletes nothing early.
+    /// Whether the row is an archived job whose retention period has ended. Both the cluster time
+    /// and the recent history of this node's clock must confirm that, so that a clock jump deletes
+    /// nothing early.
     pub(super) fn has_outlived_retention(&self, key: &IndexKey, row: &QueueRow) -> bool {
         if !key.user_key().starts_with(archive::PREFIX.as_bytes()) {
             return false;
@@ -91,15 +92,15 @@ impl Queues {
             died_ms,
             self.cluster
                 .time_ms()
-                .min(self.clock.time_to_remove().now_ms(died_ms)),
+                .min(self.clock.time_for_removal().now_ms(died_ms)),
         )
     }
 
-    /// Copies a dead job to the archive. Like a worker's report, this write is allowed when disk
-    /// space is low.
+    /// Copies a dead job to the archive. Like a worker's report, this write is allowed even when
+    /// disk space is low.
     async fn copy_to_archive(
         &self,
-        from: &IndexKey,
+        group_key: &IndexKey,
         group: &str,
         job: &Job,
     ) -> Result<(), NodeError> {
@@ -114,25 +115,25 @@ impl Queues {
         let write = Operation::Write {
             action: put_action(JSON, body),
             condition: Condition::None,
-            name: None,
+            idempotency_key: None,
         };
-        self.keys
+        self.kv
             .strong()
-            .write(&IndexKey::new(from.bucket(), &key), write)
+            .write(&IndexKey::new(group_key.bucket(), &key), write)
             .await
             .map(drop)
     }
 
-    /// Deletes an archived job. Returns false if its row has changed, as when the job was retried
-    /// and has died again.
+    /// Deletes an archived job. Returns false if its row has changed, for example because the job
+    /// was retried and has died again.
     async fn delete_archived(&self, archived: &ArchivedJob) -> Result<bool, NodeError> {
         let condition = Condition::Matches(vec![etag(archived.version)]);
         let delete = Operation::Write {
             action: Action::Delete,
             condition,
-            name: None,
+            idempotency_key: None,
         };
-        match self.keys.strong().write(&archived.key, delete).await {
+        match self.kv.strong().write(&archived.key, delete).await {
             Err(NodeError::Refused(Refusal::ConditionFailed)) => Ok(false),
             outcome => outcome.map(|_| true),
         }
@@ -146,8 +147,8 @@ impl Queues {
         if id.group().is_none() {
             return Ok(None);
         }
-        let key = queue.key(&archive::key_of(id))?;
-        let value = self.keys.strong().read(&key).await?;
+        let key = queue.row_key(&archive::key_of(id))?;
+        let value = self.kv.strong().read(&key).await?;
         ArchivedJob::decode(key, value.as_ref())
     }
 
@@ -164,10 +165,10 @@ impl Queues {
         let visit_row = |key: &[u8], object: &Object| {
             let key = String::from_utf8_lossy(key);
             match queue
-                .key(&key)
+                .row_key(&key)
                 .and_then(|key| ArchivedJob::decode(key, object.live(0).next()))
             {
-                Ok(found) => match (archive::group_of(&key), found) {
+                Ok(decoded) => match (archive::group_of(&key), decoded) {
                     (Some(group), Some(archived)) => visit(group, archived),
                     _ => true,
                 },
@@ -177,7 +178,7 @@ impl Queues {
                 }
             }
         };
-        self.keys
+        self.kv
             .visit_objects(queue.id, forward_range(prefix, after), PAGE_ROWS, visit_row)
             .await?;
         outcome
@@ -211,9 +212,9 @@ impl Queues {
             }
             (JobCommand::Retry, TargetJobs::All) => self.retry_group(queue, key).await,
             (JobCommand::Drop, TargetJobs::All) => {
-                let in_row = self.apply_to_row(queue, key, command, target).await?;
+                let row_changes = self.apply_to_row(queue, key, command, target).await?;
                 Ok(JobsChanged {
-                    jobs: in_row.jobs + self.drop_archived(queue, key).await?,
+                    jobs: row_changes.jobs + self.drop_archived(queue, key).await?,
                     left: 0,
                 })
             }
@@ -260,7 +261,7 @@ impl Queues {
         command: JobCommand,
         target: TargetJobs,
     ) -> Result<JobsChanged, NodeError> {
-        self.apply_command_step(queue, key, QueueStep::Order(command, target))
+        self.apply_command_step(queue, key, QueueStep::Command(command, target))
             .await
     }
 
@@ -271,7 +272,11 @@ impl Queues {
         key: &str,
         step: QueueStep,
     ) -> Result<JobsChanged, NodeError> {
-        let Reply::Ordered { jobs, left } = self.apply_step(&queue.key(key)?, step).await? else {
+        let Reply::CommandApplied {
+            jobs,
+            still_dead: left,
+        } = self.apply_step(&queue.row_key(key)?, step).await?
+        else {
             return Err(NodeError::Unknown);
         };
         Ok(JobsChanged { jobs, left })
@@ -301,46 +306,46 @@ impl Queues {
         }
     }
 
-    /// Retries as many dead jobs as fit into the group, in the order of their puts.
+    /// Retries as many dead jobs as fit into the group, in the order in which they were enqueued.
     async fn retry_group(&self, queue: &Queue, group: &str) -> Result<JobsChanged, NodeError> {
         // Finish archiving first, because jobs that are archived during the retry would lose their
         // order.
-        let key = queue.key(group)?;
+        let key = queue.row_key(group)?;
         self.archive_or_purge(&key).await?;
 
-        let mut oldest = BTreeMap::new();
-        let mut dead = 0;
+        let mut oldest_jobs = BTreeMap::new();
+        let mut dead_count = 0;
         let mut collect = |job_group: &str, archived: ArchivedJob| {
             if job_group == group {
-                dead += 1;
-                oldest.insert(
+                dead_count += 1;
+                oldest_jobs.insert(
                     (archived.job.put, archived.job.place, archived.job.id),
                     Some(archived),
                 );
             }
-            if oldest.len() > GROUP_JOBS_MAX {
-                oldest.pop_last();
+            if oldest_jobs.len() > GROUP_JOBS_MAX {
+                oldest_jobs.pop_last();
             }
             true
         };
         self.visit_archive(queue, archive::prefix_of(group), Vec::new(), &mut collect)
             .await?;
-        if oldest.is_empty() {
+        if oldest_jobs.is_empty() {
             return self
                 .apply_to_row(queue, group, JobCommand::Retry, TargetJobs::All)
                 .await;
         }
 
         for job in self.read_row(&key).await?.dead {
-            // A job whose archived copy is in `oldest` was already counted above.
-            let archived = oldest.entry((job.put, job.place, job.id)).or_default();
+            // A job whose archived copy is in `oldest_jobs` was already counted above.
+            let archived = oldest_jobs.entry((job.put, job.place, job.id)).or_default();
             if archived.is_none() {
-                dead += 1;
+                dead_count += 1;
             }
         }
 
-        let mut jobs = 0;
-        for ((.., id), archived) in oldest.into_iter().take(GROUP_JOBS_MAX) {
+        let mut retried_count = 0;
+        for ((.., id), archived) in oldest_jobs.into_iter().take(GROUP_JOBS_MAX) {
             let changed = match &archived {
                 Some(archived) => {
                     self.apply_command_step(queue, group, QueueStep::Revive(archived.job.to_json()))
@@ -355,14 +360,14 @@ impl Queues {
                 break;
             }
 
-            jobs += 1;
+            retried_count += 1;
             if let Some(archived) = &archived {
                 self.delete_archived(archived).await?;
             }
         }
         Ok(JobsChanged {
-            jobs,
-            left: dead - jobs,
+            jobs: retried_count,
+            left: dead_count - retried_count,
         })
     }
 }

@@ -1,51 +1,54 @@
-//! Finds the group whose first job holds up the most others. Such jobs count as delayed, which
-//! hides the cause when a queue's workers get nothing.
+//! Finds the group in which the most jobs are stuck behind a delayed first job. A group's jobs run
+//! in order, so the stuck jobs count as delayed too, which hides why a queue's workers get no jobs.
 
 use ringfort_base::time;
 use ringfort_observe::outcomes::dependencies::Obstacle;
 use ringfort_proto::queue::row::{JobStage, QueueRow};
 use ringfort_proto::resource::ResourceKind;
 
-/// A group counts as blocked only from this many waiting jobs. Fewer are ordinary use.
+/// A group counts as blocked only if at least this many jobs are waiting. Fewer are normal.
 const BLOCKED_JOBS_MIN: usize = 3;
-/// A group counts as blocked only from this delay of its first job. A shorter one is ordinary use.
+/// A group counts as blocked only if its first job is delayed by at least this long. Shorter delays
+/// are normal.
 const DELAY_MS_MIN: u64 = 60_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct BlockedGroup {
-    /// The jobs that would be ready without the first. This field orders groups by their severity.
-    jobs: usize,
+    /// The number of jobs that would be ready if the first job were gone. This field comes first,
+    /// so that groups sort by severity.
+    blocked_count: usize,
+    /// When the first job was enqueued.
     first_put_ms: u64,
-    until_ms: u64,
-    /// Whether the first job waits for a retry, and not for the delay of its put.
+    blocked_until_ms: u64,
+    /// Whether the first job waits for a retry, as opposed to having been enqueued with a delay.
     has_failed: bool,
 }
 
 impl BlockedGroup {
     pub(super) fn of(row: &QueueRow) -> Option<Self> {
-        let (first, others) = row.jobs.split_first()?;
+        let (first_job, later_jobs) = row.jobs.split_first()?;
         if row.states().next() != Some(JobStage::Delayed) {
             return None;
         }
-        let wait = first.wait.filter(|wait| wait.ms >= DELAY_MS_MIN)?;
+        let wait = first_job.wait.filter(|wait| wait.ms >= DELAY_MS_MIN)?;
 
-        let jobs = others
+        let blocked_count = later_jobs
             .iter()
-            .filter(|job| job.wait.is_none_or(|own| own.end() <= row.at))
+            .filter(|job| job.wait.is_none_or(|job_wait| job_wait.end() <= row.at))
             .count();
         let group = Self {
-            jobs,
-            first_put_ms: first.put,
-            until_ms: wait.end(),
-            has_failed: first.failed,
+            blocked_count,
+            first_put_ms: first_job.put,
+            blocked_until_ms: wait.end(),
+            has_failed: first_job.failed,
         };
-        (jobs >= BLOCKED_JOBS_MIN).then_some(group)
+        (blocked_count >= BLOCKED_JOBS_MIN).then_some(group)
     }
 
     /// Describes the blockage. The text names neither the group nor a job's error, which may be
     /// personal data.
     pub(super) fn to_obstacle(self, queue: &str) -> Obstacle {
-        let [put, until] = [self.first_put_ms, self.until_ms].map(time::rfc3339);
+        let [put_at, until] = [self.first_put_ms, self.blocked_until_ms].map(time::rfc3339);
         let (reason, remedy) = if self.has_failed {
             (
                 "has failed, and is retried at",
@@ -61,8 +64,8 @@ impl BlockedGroup {
         Obstacle {
             resource: ResourceKind::Bucket.named(queue),
             text: format!(
-                "In one group, {} jobs wait behind a job that was put at {put} and {reason} {until}.",
-                self.jobs
+                "In one group, {} jobs wait behind a job that was put at {put_at} and {reason} {until}.",
+                self.blocked_count
             ),
             to_do: remedy.to_owned(),
         }
@@ -78,9 +81,9 @@ mod tests {
 
     const HOUR_MS: u64 = 3_600_000;
 
-    fn blocked_jobs(delays_ms: &[u64]) -> Option<usize> {
+    fn count_blocked_jobs(delays_ms: &[u64]) -> Option<usize> {
         let mut row = QueueRow::default();
-        for (nth, delay_ms) in (1..).zip(delays_ms.iter().copied()) {
+        for (job_number, delay_ms) in (1..).zip(delays_ms.iter().copied()) {
             let job = NewJob {
                 content_type: String::new(),
                 body: Body::of(b"job"),
@@ -89,21 +92,22 @@ mod tests {
                 ttl_ms: None,
                 tries: 1,
                 backoff_ms: 0,
-                name: None,
+                idempotency_key: None,
             };
-            row.advance(nth);
-            row.apply(&QueueStep::Put(job), Tag(nth));
+            row.advance(job_number);
+            row.apply(&QueueStep::Put(job), Tag(job_number));
         }
-        BlockedGroup::of(&row).map(|group| group.jobs)
+        BlockedGroup::of(&row).map(|group| group.blocked_count)
     }
 
     #[test]
     fn only_due_jobs_behind_a_long_delay_are_blocked() {
-        assert_eq!(blocked_jobs(&[HOUR_MS, 0, 0, HOUR_MS, 0]), Some(3));
+        assert_eq!(count_blocked_jobs(&[HOUR_MS, 0, 0, HOUR_MS, 0]), Some(3));
 
-        // A schedule of delayed jobs, a short delay, and a backlog whose first job is ready.
-        assert_eq!(blocked_jobs(&[HOUR_MS; 5]), None);
-        assert_eq!(blocked_jobs(&[1000, 0, 0, 0, 0]), None);
-        assert_eq!(blocked_jobs(&[0, HOUR_MS, 0, 0, 0]), None);
+        // Not blocked: all jobs are delayed; the first job's delay is short; the first job is
+        // ready.
+        assert_eq!(count_blocked_jobs(&[HOUR_MS; 5]), None);
+        assert_eq!(count_blocked_jobs(&[1000, 0, 0, 0, 0]), None);
+        assert_eq!(count_blocked_jobs(&[0, HOUR_MS, 0, 0, 0]), None);
     }
 }

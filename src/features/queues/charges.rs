@@ -1,6 +1,6 @@
-//! Charges the writes of a job to the volume (the hourly write quota) of the device that put it. A
-//! run is charged only when it has ended, so a device could exceed its volume by enqueuing many
-//! jobs. Once it is far over its volume, which is called debt, its waiting jobs are deferred.
+//! Charges the writes of a job to the hourly write quota of the device that enqueued the job. A run
+//! is charged only when it has ended, so a device could exceed its quota by enqueuing many jobs. A
+//! device that is far over its quota is in debt, and its waiting jobs are deferred.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use super::nested::JobRun;
 use super::{Queue, Queues};
-use ringfort_base::limits::ANSWER_BUDGET;
+use ringfort_base::limits::REPLICA_RESPONSE_TIMEOUT;
 use ringfort_base::time;
 use ringfort_proto::queue::id::{JobId, Tag};
 use ringfort_proto::queue::request::{QueueRequest, QueueResponse};
@@ -20,8 +20,8 @@ use ringfort_runtime::worker;
 /// A run may write this much without a charge to its device, so that ordinary jobs cost no extra
 /// messages.
 const UNCHARGED_BYTES: u64 = 2048;
-/// A debt that is paid off sooner than this defers no job. Each deferral is a write, so a short one
-/// would cost more than it saves.
+/// No job is deferred for a debt that is paid off sooner than this. Each deferral is a write, so a
+/// short deferral would cost more than it saves.
 const DEFERRAL_MIN: Duration = Duration::from_secs(10 * 60);
 const DEBTORS_MAX: usize = 16_384;
 
@@ -33,7 +33,7 @@ impl Debtors {
     fn insert(&self, device: Tag, wait: Duration) {
         let now = time::mono();
         let mut debtors = self.0.lock();
-        debtors.retain(|_, paid_at| *paid_at > now);
+        debtors.retain(|_, paid_off_at| *paid_off_at > now);
         if debtors.len() < DEBTORS_MAX {
             debtors.insert(device, now + wait);
         }
@@ -41,7 +41,7 @@ impl Debtors {
 }
 
 impl Queues {
-    /// Charges the writes of a finished run, at each node that the device uses.
+    /// Charges the writes of a finished run to the device, on each node that the device uses.
     pub fn charge_run(self: &Arc<Self>, queue: &Queue, run: &JobRun, device: Tag) {
         let bytes = run.written_bytes().saturating_sub(UNCHARGED_BYTES);
         if bytes == 0 {
@@ -54,33 +54,33 @@ impl Queues {
             let charge = async |node| {
                 let request = QueueRequest::Charge { device, bytes };
                 if let QueueResponse::Charged { wait_s } = queues
-                    .request_from(node, queue, request, ANSWER_BUDGET)
+                    .request_from(node, queue, request, REPLICA_RESPONSE_TIMEOUT)
                     .await
                     && wait_s >= DEFERRAL_MIN.as_secs()
                 {
                     queues.debtors.insert(device, Duration::from_secs(wait_s));
                 }
             };
-            join_all(queues.cluster.serving().into_iter().map(charge)).await;
+            join_all(queues.cluster.serving_nodes().into_iter().map(charge)).await;
         });
     }
 
-    /// Returns how long a job must wait for its device's debt. A job with a group never waits,
-    /// because it would hold up other devices, and the size limit of a group already bounds its
-    /// waiting jobs.
-    pub fn hold_for_debt(&self, job: &JobId, device: Tag) -> Option<Duration> {
+    /// Returns how long a job must wait until its device's debt is paid off. A job in a group never
+    /// waits, because it would hold up other devices, and the size limit of a group already bounds
+    /// its waiting jobs.
+    pub fn delay_for_debt(&self, job: &JobId, device: Tag) -> Option<Duration> {
         if job.group().is_some() {
             return None;
         }
 
-        let paid_at = *self.debtors.0.lock().get(&device)?;
-        paid_at.checked_duration_since(time::mono())
+        let paid_off_at = *self.debtors.0.lock().get(&device)?;
+        paid_off_at.checked_duration_since(time::mono())
     }
 
     pub(super) fn handle_charge(&self, device: Tag, bytes: u64) -> QueueResponse {
-        let share = self.permits.shares.of_active_device(device.0);
+        let quota = self.permits.shares.find_active_device(device.0);
         QueueResponse::Charged {
-            wait_s: share.map_or(0, |share| share.overdraw_volume(bytes)),
+            wait_s: quota.map_or(0, |quota| quota.overdraw_volume(bytes)),
         }
     }
 }

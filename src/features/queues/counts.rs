@@ -1,6 +1,7 @@
 //! Counts the jobs of each queue for the console, alarms, metrics and support bundle. Each node
-//! scans the partitions for which it is the first live owner (the first reachable replica),
-//! skipping unchanged ones. A stored counter would make every change of a job write a second key.
+//! scans the partitions for which it is the first live owner (the first reachable replica), and
+//! skips unchanged partitions. A stored counter is not used, because every change of a job would
+//! then write a second key.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow, Range};
@@ -27,7 +28,7 @@ use ringfort_proto::cluster::time::ClusterTime;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::rows::Partitions;
 use ringfort_proto::kv::strong::cell;
-use ringfort_proto::queue::request::{Counts, QueueRequest, QueueResponse};
+use ringfort_proto::queue::request::{JobCounts, QueueRequest, QueueResponse};
 use ringfort_proto::queue::row::{self, QueueRow};
 use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::error::NodeError;
@@ -42,8 +43,8 @@ const COUNT_INTERVAL: Duration = Duration::from_secs(5);
 const CACHE_TTL_FACTORS: [u32; 2] = [5, 100];
 /// An interactive request bypasses the cache if the last scan took no longer than this.
 const FAST_SCAN_THRESHOLD: Duration = Duration::from_millis(200);
-/// A queue that no worker has polled for this long is unattended. This is twice the longest that a
-/// worker's poll may wait.
+/// A queue that no worker has polled for this long counts as unattended. This is twice the maximum
+/// wait of a worker's poll.
 const UNATTENDED_MS: u64 = 10 * 60_000;
 /// The most rows that one scan passes to [`Queues::advance_row`].
 const ROWS_TO_ADVANCE_MAX: usize = 10_000;
@@ -54,34 +55,34 @@ const RESCAN_AFTER_MS: u64 = 3_600_000;
 
 /// The counts of one partition.
 struct PartitionCounts {
-    counts: Counts,
+    counts: JobCounts,
     blocked: Option<BlockedGroup>,
     /// The counts are valid while the partition has this Merkle root and the cluster time is within
-    /// `valid_ms`.
+    /// `valid_range_ms`.
     root: Option<u64>,
-    valid_ms: Range<u64>,
+    valid_range_ms: Range<u64>,
 }
 
 /// The cached result of this node's latest scan of a queue.
 pub(super) struct CachedScan {
     by_partition: BTreeMap<PartitionId, PartitionCounts>,
     partitions: Partitions,
-    counts: Counts,
-    ended: Instant,
-    took: Duration,
+    counts: JobCounts,
+    ended_at: Instant,
+    duration: Duration,
 }
 
 impl CachedScan {
     fn is_reusable(&self, partitions: Partitions, is_interactive: bool) -> bool {
         let [is_fresh_for_users, is_fresh_for_alarms] =
-            CACHE_TTL_FACTORS.map(|factor| self.ended.elapsed() < self.took * factor);
-        let is_recent = self.ended.elapsed() < COUNT_INTERVAL / 2;
+            CACHE_TTL_FACTORS.map(|factor| self.ended_at.elapsed() < self.duration * factor);
+        let is_recent = self.ended_at.elapsed() < COUNT_INTERVAL / 2;
         if self.partitions != partitions {
             return false;
         }
 
         if is_interactive {
-            is_fresh_for_users && self.took > FAST_SCAN_THRESHOLD
+            is_fresh_for_users && self.duration > FAST_SCAN_THRESHOLD
         } else {
             is_fresh_for_alarms || is_recent
         }
@@ -111,7 +112,7 @@ impl Queues {
         list
     }
 
-    pub(super) async fn keep_counting(self: &Arc<Self>, queues: &[Arc<Queue>]) {
+    pub(super) async fn count_periodically(self: &Arc<Self>, queues: &[Arc<Queue>]) {
         loop {
             tick::next(COUNT_INTERVAL).await;
             for queue in queues {
@@ -121,19 +122,26 @@ impl Queues {
     }
 
     /// Sums the job counts of all nodes, and saves the sum for alarms and metrics. `is_interactive`
-    /// marks an interactive request, which needs fresher counts.
+    /// means that a user is waiting, who needs fresher counts.
     async fn count_cluster_wide(
         self: &Arc<Self>,
         queue: &Queue,
         is_interactive: bool,
-    ) -> Result<Counts, NodeError> {
+    ) -> Result<JobCounts, NodeError> {
         let view = self.control.view();
         let owners = self.owners(queue);
-        let led_by = |node| owners.leads.get(&node).copied().unwrap_or_default();
+        let first_owned_partitions = |node| {
+            owners
+                .led_partitions
+                .get(&node)
+                .copied()
+                .unwrap_or_default()
+        };
         // Also query members that are the first owner of no partition, because workers may be
         // polling them.
-        let should_query =
-            |node: &_| !led_by(*node).is_empty() || self.keys.strong().reaches(*node);
+        let should_query = |node: &_| {
+            !first_owned_partitions(*node).is_empty() || self.kv.strong().is_reachable(*node)
+        };
         let nodes: Vec<_> = view
             .state
             .members
@@ -143,50 +151,55 @@ impl Queues {
             .collect();
         view.check_read_quorums(queue.id, &nodes)?;
 
-        let mut sum = Counts::default();
-        let mut counted = Partitions::default();
-        let mut assigned: BTreeMap<_, _> =
-            nodes.iter().map(|node| (*node, led_by(*node))).collect();
-        let mut responsive = nodes;
+        let mut sum = JobCounts::default();
+        let mut counted_partitions = Partitions::default();
+        let mut assigned: BTreeMap<_, _> = nodes
+            .iter()
+            .map(|node| (*node, first_owned_partitions(*node)))
+            .collect();
+        let mut responsive_nodes = nodes;
 
         while !assigned.is_empty() {
             let request_counts = |(node, partitions): (&NodeId, &Partitions)| {
                 let request = QueueRequest::Count {
                     partitions: *partitions,
-                    is_wanted_now: is_interactive,
+                    is_interactive,
                 };
                 self.request_from(*node, queue.id, request, OPERATION_BUDGET)
             };
             let responses = join_all(assigned.iter().map(request_counts)).await;
 
-            let mut failed = Vec::new();
+            let mut failed_partitions = Vec::new();
             for ((node, partitions), response) in
                 std::mem::take(&mut assigned).into_iter().zip(responses)
             {
                 if let QueueResponse::Counted(counts) = response {
                     sum.add(counts);
-                    counted.extend(partitions);
+                    counted_partitions.extend(partitions);
                 } else {
-                    responsive.retain(|other| *other != node);
-                    failed.extend(partitions.iter().map(|partition| (node, partition)));
+                    responsive_nodes.retain(|other| *other != node);
+                    failed_partitions.extend(partitions.iter().map(|partition| (node, partition)));
                 }
             }
 
-            // A node that has just failed is still the first owner until gossip declares it down.
-            for (node, partition) in failed {
-                let replicas = view
-                    .bucket(queue.id)
-                    .map(|bucket| view.assignment(partition).reads(bucket.numbers).owners);
-                let next = replicas.and_then(|owners| {
+            // Reassign the partitions of failed nodes to other replicas. A node that has just
+            // failed remains the first owner until gossip declares it down.
+            for (node, partition) in failed_partitions {
+                let replicas = view.bucket(queue.id).map(|bucket| {
+                    view.assignment(partition)
+                        .read_quorum(bucket.numbers)
+                        .owners
+                });
+                let next_owner = replicas.and_then(|owners| {
                     owners
                         .iter()
                         .copied()
-                        .find(|owner| responsive.contains(owner))
+                        .find(|owner| responsive_nodes.contains(owner))
                 });
-                if let Some(next) = next
-                    && view.check_read_quorums(queue.id, &responsive).is_ok()
+                if let Some(next_owner) = next_owner
+                    && view.check_read_quorums(queue.id, &responsive_nodes).is_ok()
                 {
-                    assigned.entry(next).or_default().insert(partition);
+                    assigned.entry(next_owner).or_default().insert(partition);
                     continue;
                 }
 
@@ -207,7 +220,7 @@ impl Queues {
             }
         }
 
-        if counted != Partitions::ALL || self.control.view().bucket(queue.id).is_none() {
+        if counted_partitions != Partitions::ALL || self.control.view().bucket(queue.id).is_none() {
             return Err(NodeError::Busy);
         }
         self.latest_counts.lock().insert(queue.name.clone(), sum);
@@ -219,60 +232,60 @@ impl Queues {
         queue: Arc<Queue>,
         partitions: Partitions,
         is_interactive: bool,
-    ) -> Result<Counts, NodeError> {
+    ) -> Result<JobCounts, NodeError> {
         let now_ms = self.cluster.wait_for_time().await?.now_ms;
         let last_poll_ms = Some(queue.last_poll_ms.fetch_min(now_ms, Ordering::Relaxed));
         let this = Arc::clone(&self);
-        let mut cached = Arc::clone(&queue.scan).lock_owned().await;
+        let mut cached = Arc::clone(&queue.cached_scan).lock_owned().await;
         if let Some(scan) = cached.as_ref()
             && scan.is_reusable(partitions, is_interactive)
         {
-            return Ok(Counts {
-                asked_ms: last_poll_ms,
+            return Ok(JobCounts {
+                last_poll_ms,
                 ..scan.counts
             });
         }
 
-        let (counts, to_advance) = worker::block("counting jobs", move || {
-            this.keys.wait_for_whole_index()?;
+        let (counts, rows_to_advance) = worker::block("counting jobs", move || {
+            this.kv.wait_for_index_to_catch_up()?;
             let began = time::mono();
             let mut by_partition = cached
                 .take()
                 .map(|scan| scan.by_partition)
                 .unwrap_or_default();
-            let (counts, to_advance) = this.scan(&queue, partitions, &mut by_partition)?;
+            let (counts, rows_to_advance) = this.scan(&queue, partitions, &mut by_partition)?;
             *cached = Some(CachedScan {
                 by_partition,
                 partitions,
                 counts,
-                ended: time::mono(),
-                took: began.elapsed(),
+                ended_at: time::mono(),
+                duration: began.elapsed(),
             });
-            Ok((counts, to_advance))
+            Ok((counts, rows_to_advance))
         })
         .await?;
 
-        let advance_rows = stream::iter(to_advance)
+        let advance_rows = stream::iter(rows_to_advance)
             .for_each_concurrent(64, move |key| Arc::clone(&self).advance_row(key));
         worker::spawn_for_request("due row", advance_rows);
-        Ok(Counts {
-            asked_ms: last_poll_ms,
+        Ok(JobCounts {
+            last_poll_ms,
             ..counts
         })
     }
 
-    /// Counts the jobs in these partitions. Also returns rows to advance that the search for due
-    /// rows misses: rows written by a clock that was ahead, and expired archive rows. Blocks the
-    /// thread.
+    /// Counts the jobs in these partitions. Also returns the rows that need [`Queues::advance_row`]
+    /// but that the search for due rows misses: rows written by a clock that was ahead, and expired
+    /// archive rows. Blocks the thread.
     fn scan(
         &self,
         queue: &Queue,
         partitions: Partitions,
         by_partition: &mut BTreeMap<PartitionId, PartitionCounts>,
-    ) -> Result<(Counts, Vec<IndexKey>), NodeError> {
-        let mut counts = Counts::default();
+    ) -> Result<(JobCounts, Vec<IndexKey>), NodeError> {
+        let mut counts = JobCounts::default();
         let mut blocked = None;
-        let mut to_advance = Vec::new();
+        let mut rows_to_advance = Vec::new();
         for partition in partitions.iter() {
             if self.stopping.has_begun() {
                 return Err(NodeError::Stopping);
@@ -288,33 +301,33 @@ impl Queues {
             }
 
             let time = self.cluster.time_or_own();
-            let root = if time.doubt_ms == 0 {
+            let root = if time.uncertainty_ms == 0 {
                 totals.map(|totals| totals.root)
             } else {
                 None
             };
-            let part = match by_partition.remove(&partition) {
-                Some(part)
+            let partition_counts = match by_partition.remove(&partition) {
+                Some(partition_counts)
                     if root.is_some()
-                        && part.root == root
-                        && part.valid_ms.contains(&time.now_ms) =>
+                        && partition_counts.root == root
+                        && partition_counts.valid_range_ms.contains(&time.now_ms) =>
                 {
-                    part
+                    partition_counts
                 }
                 Some(_) | None => PartitionCounts {
                     root,
-                    ..self.scan_partition(queue, partition, time, &mut to_advance)?
+                    ..self.scan_partition(queue, partition, time, &mut rows_to_advance)?
                 },
             };
-            counts.add(part.counts);
-            blocked = blocked.max(part.blocked);
-            by_partition.insert(partition, part);
+            counts.add(partition_counts.counts);
+            blocked = blocked.max(partition_counts.blocked);
+            by_partition.insert(partition, partition_counts);
         }
 
         let mut groups = self.blocked_groups.lock();
         groups.remove(&queue.name);
         groups.extend(blocked.map(|group| (queue.name.clone(), group)));
-        Ok((counts, to_advance))
+        Ok((counts, rows_to_advance))
     }
 
     fn scan_partition(
@@ -322,11 +335,11 @@ impl Queues {
         queue: &Queue,
         partition: PartitionId,
         time: ClusterTime,
-        to_advance: &mut Vec<IndexKey>,
+        rows_to_advance: &mut Vec<IndexKey>,
     ) -> Result<PartitionCounts, NodeError> {
-        let mut counts = Counts::default();
+        let mut counts = JobCounts::default();
         let mut blocked = None;
-        let mut valid_ms = time.now_ms..time.now_ms + RESCAN_AFTER_MS;
+        let mut valid_range_ms = time.now_ms..time.now_ms + RESCAN_AFTER_MS;
 
         self.store
             .scan(partition, queue.id, Bound::Unbounded, &mut |key, object| {
@@ -338,17 +351,17 @@ impl Queues {
                         if row::is_in_the_future(row.at, time.now_ms)
                             || self.has_outlived_retention(key, &row)
                         {
-                            if to_advance.len() < ROWS_TO_ADVANCE_MAX {
-                                to_advance.push(key.clone());
+                            if rows_to_advance.len() < ROWS_TO_ADVANCE_MAX {
+                                rows_to_advance.push(key.clone());
                             }
                             // Advancing changes the row, so these counts must not be reused.
-                            valid_ms.end = 0;
+                            valid_range_ms.end = 0;
                         }
 
                         row.advance_to(time);
-                        counts.add(Counts::of(&row));
+                        counts.add(JobCounts::of(&row));
                         blocked = blocked.max(BlockedGroup::of(&row));
-                        valid_ms.end = valid_ms
+                        valid_range_ms.end = valid_range_ms
                             .end
                             .min(row.next_change_at_ms().unwrap_or(u64::MAX));
                     }
@@ -361,14 +374,14 @@ impl Queues {
             counts,
             blocked,
             root: None,
-            valid_ms,
+            valid_range_ms,
         })
     }
 }
 
 impl Subsystem for Queues {
     fn levels(&self) -> Vec<(Series, u64)> {
-        let series_of_queue = |(name, counts): (&String, &Counts)| {
+        let series_of_queue = |(name, counts): (&String, &JobCounts)| {
             [(WAITING, counts.ready), ("delayed", counts.delayed)].map(|(result, count)| {
                 (
                     Series::new("jobs", ("queue", name), result, Measure::ClusterLevel),
@@ -397,7 +410,7 @@ impl Subsystem for Queues {
     }
 
     fn gauges(&self) -> Vec<Gauge> {
-        let mut sum = Counts::default();
+        let mut sum = JobCounts::default();
         for counts in self.latest_counts.lock().values() {
             sum.add(*counts);
         }
@@ -451,7 +464,7 @@ impl Subsystem for Queues {
             (
                 "ringfort_jobs_purged_total",
                 "Dead jobs that this machine deleted after 30 days.",
-                total(&self.purged),
+                total(&self.purged_jobs),
             ),
         ]
         .map(|(name, help, value)| Gauge { name, help, value })
@@ -461,31 +474,33 @@ impl Subsystem for Queues {
     /// Raises alarms for dead jobs and unattended queues. They include neither group names nor job
     /// errors, which may be personal data.
     fn findings(&self) -> Vec<Finding> {
-        let counted = self.latest_counts.lock();
+        let latest_counts = self.latest_counts.lock();
         let is_long_ago = |at_ms: Option<u64>| {
             at_ms.is_some_and(|at_ms| at_ms + UNATTENDED_MS <= self.cluster.time_ms())
         };
 
-        let mut dead = Vec::new();
-        let mut unattended = Vec::new();
-        for (name, counts) in counted.iter() {
+        let mut dead_job_causes = Vec::new();
+        let mut unattended_causes = Vec::new();
+        for (name, counts) in latest_counts.iter() {
             let jobs = if counts.dead == 1 { "job" } else { "jobs" };
             let has_dead = counts.dead > 0 && !self.dead_handled_by_app.lock().contains(name);
             if has_dead {
-                dead.push((
+                dead_job_causes.push((
                     name,
                     format!("Queue `{name}` has {} dead {jobs}.", counts.dead),
                 ));
             }
             if counts.unreadable > 0 {
-                dead.push((
+                dead_job_causes.push((
                     name,
                     format!("Queue `{name}` has values that are not jobs."),
                 ));
             }
-            if counts.running == 0 && is_long_ago(counts.oldest_ms) && is_long_ago(counts.asked_ms)
+            if counts.running == 0
+                && is_long_ago(counts.oldest_ms)
+                && is_long_ago(counts.last_poll_ms)
             {
-                unattended.push((
+                unattended_causes.push((
                     name,
                     format!("Jobs wait in queue `{name}`, and no worker has asked for one in 10 minutes."),
                 ));
@@ -495,13 +510,13 @@ impl Subsystem for Queues {
         [
             (
                 Code::JobsDead,
-                dead,
+                dead_job_causes,
                 "See why on the queue's page or with `ringfort queue dead NAME`. Then drop them, or retry those \
                  that are still wanted. Beyond the last 32 of a group, they are deleted after 30 days.",
             ),
             (
                 Code::QueueUnattended,
-                unattended,
+                unattended_causes,
                 "Start the queue's workers, or check their tokens. Jobs stay until their TTL.",
             ),
         ]
@@ -510,13 +525,13 @@ impl Subsystem for Queues {
         .map(|(code, causes, remedy)| {
             let (names, causes): (Vec<_>, Vec<_>) = causes.into_iter().unzip();
             Finding::new(code, Subject::Cluster, causes.join(" "), remedy)
-                .about(names.into_iter().map(|name| ResourceKind::Bucket.named(name)))
+                .with_resources(names.into_iter().map(|name| ResourceKind::Bucket.named(name)))
         })
         .collect()
     }
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
-        let queue = |(name, counts): (&String, &Counts)| {
+        let queue_to_json = |(name, counts): (&String, &JobCounts)| {
             let since = counts.oldest_ms.map(time::rfc3339);
             json!({
                 "bucket": name,
@@ -527,7 +542,12 @@ impl Subsystem for Queues {
                 "since": since,
             })
         };
-        let queues: Vec<_> = self.latest_counts.lock().iter().map(queue).collect();
+        let queues: Vec<_> = self
+            .latest_counts
+            .lock()
+            .iter()
+            .map(queue_to_json)
+            .collect();
         if queues.is_empty() {
             return None;
         }

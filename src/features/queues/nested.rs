@@ -1,6 +1,6 @@
-//! Handles the requests that a running job makes. A put into a full group needs care: the group
-//! must not deadlock on its own running job, and the job must not be retried for ever, repeating
-//! its earlier puts each time.
+//! Handles the requests that a running job makes, such as enqueuing (putting) further jobs. A put
+//! into a full group needs care: the group must not deadlock on its own running job, and the job
+//! must not be retried for ever, repeating its earlier puts each time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -30,32 +30,34 @@ const GROUP_FULL_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_AFTER: Duration = Duration::from_millis(200);
 const CONCURRENT_CALLS_MAX: usize = 32;
 
-/// One run of a job of the app.
+/// The state of one attempt to run a job in the app.
 pub struct JobRun {
     pub job: RunningJob,
-    /// Limits the run's concurrent calls to app objects. Without a limit, every run could overload
-    /// the same object.
+    /// Limits the run's concurrent calls to app objects. Without a limit, the runs together could
+    /// overload a single object.
     call_permits: Semaphore,
     /// A hash of each group to which this run has added a job.
     target_groups: Mutex<BTreeSet<Tag>>,
     /// The results that earlier runs of the job have saved.
-    saved: JobProgress,
+    saved_progress: JobProgress,
+    /// The saved results, plus those that this run has added.
     progress: Mutex<JobProgress>,
-    /// A hash of the argument of each `once` key that this run has used.
-    arguments: Mutex<BTreeMap<Tag, Tag>>,
+    /// For each idempotent call of this run, maps the hash of its identity to the hash of its
+    /// argument.
+    argument_hashes: Mutex<BTreeMap<Tag, Tag>>,
     has_cancelled: AtomicBool,
     written_bytes: AtomicU64,
 }
 
 impl JobRun {
-    pub fn new(job: RunningJob, saved: JobProgress) -> Self {
+    pub fn new(job: RunningJob, saved_progress: JobProgress) -> Self {
         Self {
             job,
             call_permits: Semaphore::new(CONCURRENT_CALLS_MAX),
             target_groups: Mutex::default(),
-            progress: Mutex::new(saved.clone()),
-            saved,
-            arguments: Mutex::default(),
+            progress: Mutex::new(saved_progress.clone()),
+            saved_progress,
+            argument_hashes: Mutex::default(),
             has_cancelled: false.into(),
             written_bytes: 0.into(),
         }
@@ -63,7 +65,7 @@ impl JobRun {
 
     /// The progress to save, or `None` if this run has added no result.
     pub fn unsaved_progress(&self) -> Option<JobProgress> {
-        Some(self.progress.lock().clone()).filter(|progress| *progress != self.saved)
+        Some(self.progress.lock().clone()).filter(|progress| *progress != self.saved_progress)
     }
 
     pub fn add_written_bytes(&self, bytes: u64) {
@@ -74,50 +76,59 @@ impl JobRun {
         self.written_bytes.load(Ordering::Relaxed)
     }
 
-    /// Records that this run has cancelled jobs. A cancel frees their idempotency keys, so later
-    /// puts of this run must go to the group instead of returning a saved result.
+    /// Records that this run has cancelled jobs. Cancelling frees their idempotency keys, so later
+    /// puts of this run must be executed instead of returning a saved result.
     pub fn record_cancel(&self) {
         self.has_cancelled.store(true, Ordering::Relaxed);
     }
 
-    /// Calls an app object, or returns the result that an earlier run has saved. `once` identifies
-    /// the call by class, object id, method, idempotency key and perhaps argument. Only another run
-    /// may repeat it with another `argument`.
+    /// Calls an app object, or returns the result that an earlier run has saved. `call_identity` is
+    /// set for an idempotent call: it holds the class, object id, method, idempotency key and
+    /// optionally the argument. Within one run, repeating such a call with a different `argument`
+    /// is an error.
     pub async fn call(
         &self,
-        once: Option<Vec<String>>,
+        call_identity: Option<Vec<String>>,
         argument: Option<&str>,
         call: impl Future<Output = Result<String, NodeError>>,
     ) -> Result<String, NodeError> {
-        let request = once.map(|once| hash_of(&once));
+        let request_hash = call_identity.map(|call_identity| hash_of(&call_identity));
         let argument = hash_of(&argument);
-        if let Some(request) = request
-            && *self.arguments.lock().entry(request).or_insert(argument) != argument
+        if let Some(request_hash) = request_hash
+            && *self
+                .argument_hashes
+                .lock()
+                .entry(request_hash)
+                .or_insert(argument)
+                != argument
         {
             return Err(ObjectError::Refused(Refusal::OnceReused).into());
         }
-        if let Some(result) = request.and_then(|request| self.saved.result_of(request)) {
+        if let Some(result) =
+            request_hash.and_then(|request_hash| self.saved_progress.result_of(request_hash))
+        {
             return Ok(result.to_owned());
         }
 
         let _permit = self.call_permits.acquire().await;
         let result = call.await?;
-        if let Some(request) = request {
-            self.progress.lock().add(request, &result);
+        if let Some(request_hash) = request_hash {
+            self.progress.lock().add(request_hash, &result);
         }
         Ok(result)
     }
 }
 
-fn hash_of(request: &impl Serialize) -> Tag {
+fn hash_of(value: &impl Serialize) -> Tag {
     Tag(checksum::sha256_u64(&[
-        &serde_json::to_vec(request).unwrap_or_default()
+        &serde_json::to_vec(value).unwrap_or_default()
     ]))
 }
 
 impl Queues {
-    /// Whether this job's group is so full that a put may be waiting for the job to end. For a
-    /// worker outside the app the queue is unknown, so this is true of every job that has a group.
+    /// Whether this job's group is so full that a put may be waiting for the job to end. If the
+    /// worker runs outside the app, the job's queue is unknown, so this is true for every job that
+    /// has a group.
     pub async fn may_block_puts(&self, job: &RunningJob) -> Result<bool, NodeError> {
         Ok(self
             .read_group_row(job)
@@ -129,17 +140,18 @@ impl Queues {
         let Some((queue, group)) = job.queue.as_deref().zip(job.id.group()) else {
             return Ok(None);
         };
-        self.read_row(&self.by_name(queue).await?.key(group)?)
+        self.read_row(&self.by_name(queue).await?.row_key(group)?)
             .await
             .map(Some)
     }
 
     pub(super) async fn read_row(&self, key: &IndexKey) -> Result<QueueRow, NodeError> {
-        decode_stored_row(self.keys.strong().read(key).await?.as_ref())
+        decode_stored_row(self.kv.strong().read(key).await?.as_ref())
     }
 
-    /// Enqueues a job on behalf of a running job. A named put that an earlier run has made returns
-    /// its saved id, and a put into a full group may use the group's reserve.
+    /// Enqueues a job on behalf of a running job. If an earlier run has made the same put with an
+    /// idempotency key, returns the saved job id. A put into a full group may use the group's
+    /// reserve.
     pub(super) async fn put_from_job(
         &self,
         run: &JobRun,
@@ -147,10 +159,11 @@ impl Queues {
         group: &str,
         job: NewJob,
     ) -> Result<Reply, NodeError> {
-        let request = job
-            .name
+        let request_hash = job
+            .idempotency_key
             .map(|name| hash_of(&(&queue.name, group, name.0, &job.body)));
-        if let Some(id) = request.and_then(|request| run.saved.result_of(request))
+        if let Some(id) =
+            request_hash.and_then(|request_hash| run.saved_progress.result_of(request_hash))
             && !run.has_cancelled.load(Ordering::Relaxed)
         {
             return id
@@ -159,7 +172,7 @@ impl Queues {
                 .map_err(|_no_id| corrupt_row_error());
         }
 
-        let key = queue.key(group)?;
+        let key = queue.row_key(group)?;
         let group_hash = hash_of(&(&queue.name, group));
         let began = time::mono();
         let mut reserve = Reserve::None;
@@ -175,8 +188,8 @@ impl Queues {
                 Err(NodeError::GroupFull) if reserve == Reserve::None => {
                     reserve = self.choose_reserve(run, &key, group_hash).await?
                 }
-                // Return a permanent error. A transient one would refund the try, and the job would
-                // retry for ever.
+                // Return a permanent error. A transient error would not count as an attempt, so the
+                // job would be retried for ever.
                 Err(NodeError::GroupFull)
                     if began.elapsed() > GROUP_FULL_TIMEOUT
                         || run.job.blocks_group(&queue.name, Some(group)) =>
@@ -193,14 +206,15 @@ impl Queues {
         if reply.is_a_change() && !group.starts_with(UNGROUPED_PREFIX) {
             run.target_groups.lock().insert(group_hash);
         }
-        if let (Some(request), Reply::Put(id) | Reply::Duplicate(id)) = (request, &reply) {
-            run.progress.lock().add(request, &String::from(*id));
+        if let (Some(request_hash), Reply::Put(id) | Reply::Duplicate(id)) = (request_hash, &reply)
+        {
+            run.progress.lock().add(request_hash, &String::from(*id));
         }
         Ok(reply)
     }
 
     /// Chooses how far a put may overfill the group at `key`. Fails with [`NodeError::GroupFull`]
-    /// if the job can simply run later.
+    /// if no reserve is needed, because the running job can simply be retried later.
     async fn choose_reserve(
         &self,
         run: &JobRun,

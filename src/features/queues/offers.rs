@@ -1,6 +1,7 @@
-//! Keeps this node's [`Window`] of ready rows in sync with its store. An offer lists keys from that
-//! window, as candidates for a worker. The window is updated only when a worker polls for jobs, so
-//! a queue without workers costs nothing.
+//! Keeps this node's [`Window`] of a queue's ready rows in sync with its store. A row holds the
+//! jobs of one group. An offer is a list of row keys from the window, which a worker may try to
+//! lease. The window is updated only when a worker polls for jobs, so a queue without workers costs
+//! nothing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,31 +43,32 @@ const INDEX_BUILD_TIMEOUT: Duration = Duration::from_millis(1500);
 pub(super) struct Offers {
     window: Window,
     cursor: Option<Cursor>,
-    /// The layout version for which the window was filled. `None` forces a refill, as when the
-    /// index was incomplete.
-    layout: Option<u64>,
+    /// The layout version for which the window was filled. `None` forces a refill, for example
+    /// because the index was incomplete during the last fill.
+    layout_version: Option<u64>,
     /// The store's count of repairs when the window was last reset.
     repairs: u64,
     homes: Homes,
 }
 
-/// For each node, a partition of which it is the preferred owner. The window files a job without a
-/// group under the home of the node that wrote it. That node then offers the job, and can lease it
-/// in one Paxos round.
+/// The home partition of each node: a partition of which the node is the preferred owner. The
+/// window assigns an ungrouped job to the home partition of the node that wrote the job. That node
+/// then offers the job, and can lease it in one Paxos round.
 ///
-/// It is empty unless every owner replicates the whole queue and follows this rule.
+/// The map is empty unless every owner replicates the whole queue.
 type Homes = BTreeMap<NodeId, PartitionId>;
 
-/// All nodes that replicate a queue, each with the partitions for which it is the first live owner:
-/// the preferred one among the reachable replicas.
+/// The nodes that replicate a queue.
 #[derive(Default)]
 pub(super) struct Owners {
-    pub(super) leads: BTreeMap<NodeId, Partitions>,
+    /// For each node, the partitions that it leads. A node leads a partition if it is the first
+    /// live owner, that is, the most preferred of the reachable replicas.
+    pub(super) led_partitions: BTreeMap<NodeId, Partitions>,
     homes: Homes,
     /// Whether this node has built the whole `ready` index.
     is_indexed_locally: bool,
     /// When this cached value expires.
-    until: SteadyTime,
+    expires_at: SteadyTime,
 }
 
 /// A row's key and partition, with its head and version if it is stored locally. These are the
@@ -77,9 +79,9 @@ impl Queues {
     /// Returns the owners of a queue, which are cached for [`OWNERS_CACHE_TTL`].
     pub(super) fn owners(&self, queue: &Queue) -> Arc<Owners> {
         let mut owners = queue.owners.lock();
-        if owners.until <= SteadyTime::now() {
+        if owners.expires_at <= SteadyTime::now() {
             let view = self.control.view();
-            let mut leads = BTreeMap::<_, Partitions>::new();
+            let mut partitions_by_node = BTreeMap::<_, Partitions>::new();
             let mut homes = Homes::new();
             let mut replicas_min = usize::MAX;
             for (bucket, partition) in view
@@ -88,59 +90,62 @@ impl Queues {
                 .cycle()
                 .zip(PartitionId::all())
             {
-                let first = self.keys.strong().first_owner(&IndexKey::in_partition(
-                    partition,
-                    queue.id,
-                    &[],
-                ));
-                let replicas = view.assignment(partition).reads(bucket.numbers).owners;
+                let first_owner =
+                    self.kv
+                        .strong()
+                        .first_owner(&IndexKey::in_partition(partition, queue.id, &[]));
+                let replicas = view
+                    .assignment(partition)
+                    .read_quorum(bucket.numbers)
+                    .owners;
                 homes.extend(replicas.first().map(|preferred| (*preferred, partition)));
                 replicas_min = replicas_min.min(replicas.len());
                 for owner in replicas.iter() {
-                    let partitions = leads.entry(*owner).or_default();
-                    if *owner == first.unwrap_or(self.cluster.who.node) {
+                    let partitions = partitions_by_node.entry(*owner).or_default();
+                    if *owner == first_owner.unwrap_or(self.cluster.identity.node) {
                         partitions.insert(partition);
                     }
                 }
             }
 
-            if replicas_min < leads.len() {
+            if replicas_min < partitions_by_node.len() {
                 homes.clear();
             }
 
-            let indexed = self
+            let indexed_partitions = self
                 .store
                 .fields()
-                .built(&Index::new(queue.id, &due::time_index(READY_FIELD)));
-            let is_indexed_locally = indexed == Partitions::ALL;
+                .built_partitions(&Index::new(queue.id, &due::time_index(READY_FIELD)));
+            let is_indexed_locally = indexed_partitions == Partitions::ALL;
             *owners = Arc::new(Owners {
-                leads,
+                led_partitions: partitions_by_node,
                 homes,
                 is_indexed_locally,
-                until: SteadyTime::now() + OWNERS_CACHE_TTL,
+                expires_at: SteadyTime::now() + OWNERS_CACHE_TTL,
             });
         }
         Arc::clone(&owners)
     }
 
-    /// The current times and the partitions for which this node is the first live owner, as input
-    /// for the window.
+    /// Builds the window's input: the cluster time, the monotonic time, and the partitions that
+    /// this node leads.
     fn offer_context(&self, queue: &Queue, now_ms: u64) -> OfferContext {
-        let leads = self
+        let led_partitions = self
             .owners(queue)
-            .leads
-            .get(&self.cluster.who.node)
+            .led_partitions
+            .get(&self.cluster.identity.node)
             .copied()
             .unwrap_or_default();
         OfferContext {
             now_ms,
             steady_ms: SteadyTime::now().as_millis(),
-            leads,
+            first_owner_partitions: led_partitions,
         }
     }
 
-    /// Returns the owner to which a take should send its first request, according to the local
-    /// replica. Returns `None` if that replica does not show the whole queue.
+    /// Returns the owner to which a take (a worker's request for jobs) should go first, according
+    /// to the local replica. Returns `None` if this node does not replicate and index the whole
+    /// queue.
     pub(super) async fn preferred_owner(
         self: &Arc<Self>,
         queue: &Queue,
@@ -148,13 +153,13 @@ impl Queues {
     ) -> Option<NodeId> {
         let owners = self.owners(queue);
         if owners.homes.len() < 2
-            || !owners.homes.contains_key(&self.cluster.who.node)
+            || !owners.homes.contains_key(&self.cluster.identity.node)
             || !self.cluster.is_serving()
         {
             return None;
         }
 
-        // A window that waits for its index must not delay the offers of other owners.
+        // Waiting for the local index must not delay the offers of other owners.
         if !owners.is_indexed_locally {
             return None;
         }
@@ -165,9 +170,9 @@ impl Queues {
             .window
             .preferred_partition(&self.offer_context(queue, now_ms))?;
         owners
-            .leads
+            .led_partitions
             .iter()
-            .find(|(_, leads)| leads.contains(partition))
+            .find(|(_, partitions)| partitions.contains(partition))
             .map(|(node, _)| *node)
     }
 
@@ -191,26 +196,27 @@ impl Queues {
         queue: &Queue,
         from_ms: u64,
     ) -> Result<(), NodeError> {
-        let began = SteadyTime::now();
+        let started_at = SteadyTime::now();
         loop {
             let mut offers = queue.offers.lock().await;
             let mut changes = self.update_window(queue, &mut offers, from_ms).await?;
-            let waited_ms = time::millis(began.elapsed());
+            let waited_ms = time::millis(started_at.elapsed());
             let next_in_ms = offers
                 .window
                 .next_offer_in_ms(&self.offer_context(queue, from_ms + waited_ms));
             drop(offers);
 
-            let left_ms = next_in_ms.min(POLL_WAIT_MS.saturating_sub(waited_ms));
-            if left_ms == 0 {
+            let remaining_ms = next_in_ms.min(POLL_WAIT_MS.saturating_sub(waited_ms));
+            if remaining_ms == 0 {
                 return Ok(());
             }
-            let _nothing_changed = timeout(Duration::from_millis(left_ms), changes.changed()).await;
+            let _nothing_changed =
+                timeout(Duration::from_millis(remaining_ms), changes.changed()).await;
         }
     }
 
-    /// Reads a row from the local replica. A damaged row counts as absent: it raises its own alarm,
-    /// and the other owners offer it.
+    /// Reads a row from the local replica. A damaged row is treated as absent, because the damage
+    /// raises a separate alarm and the other owners still offer the row.
     fn read_local_row(
         &self,
         bucket: BucketId,
@@ -220,7 +226,7 @@ impl Queues {
         let index_key = IndexKey::new(bucket, &Key::new(key.to_vec())?);
         let cell = skip_damaged(self.store.read(&index_key))?;
         let value = cell.as_deref().and_then(cell::value);
-        let stored = value.and_then(|value| {
+        let head_and_version = value.and_then(|value| {
             Some((
                 Head::decode(&value.live(0)?.1.0)?,
                 Tag::from_version(value.stamp, value.dot).0,
@@ -234,7 +240,7 @@ impl Queues {
         Ok((
             Blob(key.to_vec().into()),
             home.copied().unwrap_or(index_key.partition()),
-            stored,
+            head_and_version,
         ))
     }
 
@@ -248,41 +254,42 @@ impl Queues {
     ) -> Result<watch::Receiver<()>, NodeError> {
         let bucket = queue.id;
         let owners = self.owners(queue);
-        let mut changed = self
+        let mut changes = self
             .store
             .feeds()
             .drain(bucket, offers.cursor)
             .ok_or(NodeError::Busy)?;
-        let layout = Some(self.control.view().state.layout.version);
+        let layout_version = Some(self.control.view().state.layout.version);
         let repairs = self.store.damage().repairs();
-        changed.keys.sort_unstable();
-        changed.keys.dedup();
+        changes.keys.sort_unstable();
+        changes.keys.dedup();
 
-        if changed.has_gap
-            || changed.keys.len() > CHANGES_MAX
-            || offers.layout != layout
+        if changes.has_gap
+            || changes.keys.len() > CHANGES_MAX
+            || offers.layout_version != layout_version
             || offers.homes != owners.homes
             || offers.repairs != repairs
         {
             *offers = Offers {
-                layout,
+                layout_version,
                 repairs,
                 homes: owners.homes.clone(),
                 ..Offers::default()
             };
-            changed.keys.clear();
+            changes.keys.clear();
         }
 
-        for key in &changed.keys {
-            let (key, partition, stored) = self.read_local_row(bucket, &owners.homes, &key.0)?;
-            offers.window.update_row(key, partition, stored);
+        for key in &changes.keys {
+            let (key, partition, head_and_version) =
+                self.read_local_row(bucket, &owners.homes, &key.0)?;
+            offers.window.update_row(key, partition, head_and_version);
         }
         // Advance the cursor only after all reads have succeeded, so that a failed read is retried.
-        offers.cursor = Some(changed.next);
+        offers.cursor = Some(changes.next);
 
         while let Some(after) = offers.window.refill_position(now_ms).cloned() {
             if !Box::pin(self.wait_for_ready_index(bucket)).await? {
-                offers.layout = None;
+                offers.layout_version = None;
             }
 
             let homes = owners.homes.clone();
@@ -292,20 +299,21 @@ impl Queues {
             })
             .await?;
             offers.window.extend_to(end);
-            for (key, partition, stored) in rows {
-                offers.window.update_row(key, partition, stored);
+            for (key, partition, head_and_version) in rows {
+                offers.window.update_row(key, partition, head_and_version);
             }
         }
-        Ok(changed.more)
+        Ok(changes.changed)
     }
 
-    /// Waits until the `ready` index is built. Returns false if damage keeps some partitions from
-    /// being indexed, which has its own alarm and must not stop the rest of the queue.
+    /// Waits until the `ready` index is built. Returns false if damaged data prevents some
+    /// partitions from being indexed. Such damage raises a separate alarm, and must not stop the
+    /// rest of the queue.
     async fn wait_for_ready_index(&self, bucket: BucketId) -> Result<bool, NodeError> {
         let index = Index::new(bucket, &due::time_index(READY_FIELD));
         let deadline = SteadyTime::now() + INDEX_BUILD_TIMEOUT;
         loop {
-            let built = self.store.fields().built(&index);
+            let built = self.store.fields().built_partitions(&index);
             if built == Partitions::ALL {
                 return Ok(true);
             }
@@ -329,23 +337,26 @@ impl Queues {
         (from_ms, after): &Position,
         now_ms: u64,
     ) -> Result<(Position, Vec<LocalRow>), NodeError> {
-        self.keys.wait_for_whole_index()?;
+        self.kv.wait_for_index_to_catch_up()?;
         let to_ms = now_ms + LOOKAHEAD_MS;
         let mut search = self
-            .due
+            .due_rows
             .build_search(bucket, READY_FIELD, &(*from_ms..=to_ms))
             .ok_or(NodeError::Busy)?;
         search.limit = REFILL_ROWS_MAX;
         search
             .span
-            .pass(&index::position_of_time(*from_ms, &after.0));
-        let found = self.due.candidates(&mut search).ok_or(NodeError::Busy)?;
+            .skip_through(&index::position_of_time(*from_ms, &after.0));
+        let page = self
+            .due_rows
+            .candidates(&mut search)
+            .ok_or(NodeError::Busy)?;
 
-        let end = match &found.reached {
+        let end = match &page.reached {
             Some(last) => index::time_and_key_of(&last.0).ok_or_else(super::corrupt_row_error)?,
             None => (to_ms + 1, Blob::default()),
         };
-        let keys = found
+        let keys = page
             .positions
             .iter()
             .filter_map(|position| index::key_of(&position.0));

@@ -40,6 +40,7 @@ pub struct JobSelection {
 
 #[derive(Default, Serialize, Deserialize, JsonSchema)]
 pub struct JobsChanged {
+    /// The number of jobs that were changed.
     pub jobs: usize,
     /// The number of jobs that stay dead because their group is full.
     pub left: usize,
@@ -55,8 +56,8 @@ pub(super) fn decode_stored_row(value: Option<&Sibling>) -> Result<QueueRow, Nod
         .ok_or_else(corrupt_row_error)
 }
 
-fn invalid(why: &str) -> NodeError {
-    Reason::Invalid.because(why).into()
+fn invalid(reason: &str) -> NodeError {
+    Reason::Invalid.because(reason).into()
 }
 
 fn invalid_cursor() -> NodeError {
@@ -65,10 +66,11 @@ fn invalid_cursor() -> NodeError {
 
 /// A position in the list of waiting jobs.
 struct WaitingCursor {
-    /// The ready time that divides the list into two parts. It stays the same for all pages, so
-    /// that no group is listed twice or left out.
+    /// The ready time that divides the list into two parts: the groups that become ready before it,
+    /// and all others. All pages use the same horizon, so that no group is listed twice or left
+    /// out.
     horizon_ms: u64,
-    /// Whether the cursor is in the second part, whose groups are ready from the horizon on.
+    /// Whether the cursor is in the second part, whose groups become ready at or after the horizon.
     is_beyond_horizon: bool,
     after: Option<Vec<u8>>,
 }
@@ -98,7 +100,7 @@ impl WaitingCursor {
     fn query(&self, limit: usize) -> Query {
         let horizon = Some(self.horizon_ms.to_string());
         let after = self.after.clone();
-        let all = Query {
+        let base_query = Query {
             index: READY_FIELD.to_owned(),
             after,
             limit,
@@ -108,13 +110,13 @@ impl WaitingCursor {
         if self.is_beyond_horizon {
             Query {
                 from: horizon,
-                ..all
+                ..base_query
             }
         } else {
             Query {
                 before: horizon,
                 reverse: true,
-                ..all
+                ..base_query
             }
         }
     }
@@ -161,13 +163,13 @@ impl JobSelection {
 impl Queues {
     pub async fn list_group_jobs(&self, queue: &Queue, group: &str) -> Result<Jobs, NodeError> {
         options::check_group(group)?;
-        let mut row = self.read_row(&queue.key(group)?).await?;
+        let mut row = self.read_row(&queue.row_key(group)?).await?;
         row.advance_to(self.cluster.time_or_own());
 
         let states: Vec<_> = row.states().collect();
-        let all = row.jobs.into_iter().chain(row.dead).enumerate();
+        let all_jobs = row.jobs.into_iter().chain(row.dead).enumerate();
         Ok(Jobs {
-            jobs: all
+            jobs: all_jobs
                 .map(|(index, job)| JobView::from_stored(group, job, states.get(index).copied()))
                 .collect(),
             next: None,
@@ -176,7 +178,7 @@ impl Queues {
 
     pub async fn is_dead(&self, queue: &Queue, id: &str) -> Result<bool, NodeError> {
         let id = JobId::parse(id).ok_or_else(corrupt_row_error)?;
-        let row = self.read_row(&queue.key(&id.key)?).await?;
+        let row = self.read_row(&queue.row_key(&id.key)?).await?;
         Ok(row.dead.iter().any(|job| job.id == id.job)
             || self.read_archived(queue, &id).await?.is_some())
     }
@@ -194,25 +196,25 @@ impl Queues {
             (!group.starts_with(UNGROUPED_PREFIX) && phrase.is_in(group)).then(|| group.to_owned())
         };
 
-        let (found, _) = self
-            .keys
+        let (page, _) = self
+            .kv
             .scan(&queue.name, all_keys(), PAGE_GROUPS_MAX, |key, _| {
                 group_of(key).is_some()
             })
             .await?;
         Ok((
-            found
-                .rows
+            page.rows
                 .iter()
                 .filter_map(|(listed, _)| group_of(&listed.key))
                 .collect(),
-            found.next.is_some(),
+            page.next.is_some(),
         ))
     }
 
-    /// Lists the live jobs of up to `limit` groups. The groups that become ready within the longest
-    /// back-off come first, the latest one first, and then the later groups. This way neither a
-    /// backlog nor jobs for later days hide the jobs that keep failing.
+    /// Lists the live jobs of up to `limit` groups. The groups that become ready within the maximum
+    /// back-off come first, by descending ready time. All other groups follow, by ascending ready
+    /// time. Failing jobs thus appear early, ahead of both an old backlog and jobs scheduled for
+    /// later days.
     pub async fn list_waiting_jobs(
         &self,
         queue: &Queue,
@@ -230,15 +232,15 @@ impl Queues {
 
         let mut rows = Vec::new();
         while let Some(position) = cursor.take_if(|_| rows.len() < limit) {
-            let found = self
+            let page = self
                 .indexes
                 .query(&queue.name, &position.query(limit - rows.len()))
                 .await?;
-            rows.extend(found.rows);
+            rows.extend(page.rows);
 
-            if found.next.is_some() {
+            if page.next.is_some() {
                 cursor = Some(WaitingCursor {
-                    after: found.next,
+                    after: page.next,
                     ..position
                 });
                 break;
@@ -290,10 +292,10 @@ impl Queues {
             with_values: true,
             ..Query::default()
         };
-        let found = self.indexes.query(&queue.name, &query).await?;
+        let page = self.indexes.query(&queue.name, &query).await?;
 
         let mut jobs = Vec::new();
-        for (listed, object) in &found.rows {
+        for (listed, object) in &page.rows {
             let dead =
                 decode_stored_row(object.as_ref().and_then(|object| object.live(0).next()))?.dead;
             let key = String::from_utf8_lossy(&listed.key);
@@ -305,12 +307,12 @@ impl Queues {
             );
         }
 
-        // A job is in two rows while it moves to the archive.
-        let mut seen = BTreeSet::new();
-        jobs.retain(|job| seen.insert(job.id.clone()));
+        // Remove duplicates: a job is briefly in two rows while it moves to the archive.
+        let mut seen_ids = BTreeSet::new();
+        jobs.retain(|job| seen_ids.insert(job.id.clone()));
         Ok(Jobs {
             jobs,
-            next: found.next.map(|next| codec::base64url(&next)),
+            next: page.next.map(|next| codec::base64url(&next)),
         })
     }
 
@@ -395,22 +397,22 @@ impl Queues {
             ..Query::default()
         };
         loop {
-            let found = self.indexes.query(&queue.name, &query).await?;
-            let mut keys: Vec<_> = found
+            let page = self.indexes.query(&queue.name, &query).await?;
+            let mut keys: Vec<_> = page
                 .rows
                 .iter()
-                .map(|(it, _)| String::from_utf8_lossy(&it.key).into_owned())
+                .map(|(listed, _)| String::from_utf8_lossy(&listed.key).into_owned())
                 .collect();
             keys.retain(|key| !archived_groups.contains(key) && archive::group_of(key).is_none());
 
-            let steps = keys
+            let row_updates = keys
                 .iter()
                 .map(|key| self.apply_to_row(queue, key, command, TargetJobs::All));
-            for step_changed in &try_join_all(steps).await? {
-                changed.add(step_changed);
+            for row_changed in &try_join_all(row_updates).await? {
+                changed.add(row_changed);
             }
 
-            query.after = found.next;
+            query.after = page.next;
             if query.after.is_none() {
                 return Ok(changed);
             }

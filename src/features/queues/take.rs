@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 use super::view::JobView;
 use super::{Queue, Queues, corrupt_row_error};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::ANSWER_BUDGET;
+use ringfort_base::limits::REPLICA_RESPONSE_TIMEOUT;
 use ringfort_proto::due;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::Sibling;
@@ -34,13 +34,13 @@ use ringfort_runtime::worker;
 
 pub const JOBS_PER_TAKE_MAX: usize = 64;
 const POLL_WAIT: Duration = Duration::from_millis(POLL_WAIT_MS);
-/// How long a take keeps searching while it loses every candidate job to another worker or to its
-/// TTL.
+/// How long a take keeps searching when all of its candidate jobs are leased by other workers
+/// first, or expire.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the search for a worker's next job may delay its report.
+/// How long a worker's report may be delayed by the search for that worker's next job.
 const NEXT_SEARCH_TIMEOUT: Duration = Duration::from_millis(200);
-/// One search in this many ignores the preferred owner, which a stale local replica may have named.
-/// It is prime, so that those searches begin at each owner in turn.
+/// One search in this many ignores the preferred owner, because a stale local replica may have
+/// chosen the wrong owner. The period is prime, so that these searches rotate through all owners.
 const ROUND_ROBIN_PERIOD: u64 = 17;
 
 pub struct TakeOptions {
@@ -49,7 +49,8 @@ pub struct TakeOptions {
     pub limit: usize,
     /// How long the worker will wait if no job is ready.
     pub wait: Duration,
-    pub began: Instant,
+    /// When the worker's request arrived. `JobView::start_within_ms` is measured from this time.
+    pub requested_at: Instant,
     /// Whether the app itself runs the job; see [`QueueStep::Lease`].
     pub is_for_app: bool,
 }
@@ -65,7 +66,7 @@ impl TakeOptions {
     fn terms(&self) -> LeaseTerms {
         LeaseTerms {
             lease_ms: self.lease_ms,
-            uses_a_try: !self.is_for_app,
+            uses_an_attempt: !self.is_for_app,
         }
     }
 }
@@ -73,9 +74,9 @@ impl TakeOptions {
 /// Polling state that all waiting takes of a queue share, so that many workers cause few messages.
 pub(super) struct Poller {
     /// Keys that owners have offered and no take has tried yet.
-    offered: Vec<String>,
+    offered_keys: Vec<String>,
     /// Owners that had nothing to offer, and to which a long poll is in flight.
-    polled: BTreeSet<NodeId>,
+    polled_owners: BTreeSet<NodeId>,
     poll_done_tx: mpsc::Sender<NodeId>,
     poll_done_rx: mpsc::Receiver<NodeId>,
 }
@@ -84,8 +85,8 @@ impl Default for Poller {
     fn default() -> Self {
         let (poll_done_tx, poll_done_rx) = mpsc::channel(64);
         Self {
-            offered: Vec::new(),
-            polled: BTreeSet::new(),
+            offered_keys: Vec::new(),
+            polled_owners: BTreeSet::new(),
             poll_done_tx,
             poll_done_rx,
         }
@@ -102,8 +103,8 @@ impl Drop for WaitingGuard<'_> {
 }
 
 impl Queues {
-    /// Leases jobs that are ready now. A long poll without a group gets none if other takes are
-    /// already waiting, and queues up after them in [`Self::wait_for_jobs`].
+    /// Leases jobs that are ready now. If other takes are already waiting, a long poll without a
+    /// group gets no jobs here, and must wait behind them in [`Self::wait_for_jobs`].
     pub async fn take(
         self: &Arc<Self>,
         queue: &Queue,
@@ -115,8 +116,8 @@ impl Queues {
             Ordering::Relaxed,
         );
 
-        let began = time::mono();
-        while began.elapsed() < SEARCH_TIMEOUT {
+        let started_at = time::mono();
+        while started_at.elapsed() < SEARCH_TIMEOUT {
             let keys = match &options.group {
                 Some(group) => {
                     if self.appears_ready(queue, group).await? {
@@ -156,9 +157,9 @@ impl Queues {
         }
     }
 
-    /// Applies a report, and then tries once to lease another job. `None` does not mean that the
-    /// queue is empty: the worker goes on with [`Self::take`], which also shows any lasting
-    /// failure.
+    /// Applies a worker's report on a job, and then makes one attempt to lease the next job. `None`
+    /// does not mean that the queue is empty: the worker then calls [`Self::take`], which also
+    /// returns any persistent error.
     pub async fn report_and_take(
         self: &Arc<Self>,
         queue: &Queue,
@@ -176,19 +177,19 @@ impl Queues {
             NEXT_SEARCH_TIMEOUT,
             self.find_next_row(queue, receipt, options),
         );
-        let found = search.await.unwrap_or(Err(NodeError::TooSlow {
+        let next_row = search.await.unwrap_or(Err(NodeError::TooSlow {
             budget: NEXT_SEARCH_TIMEOUT,
         }));
 
-        let is_one_step = matches!(&found, Ok(Some(key)) if *key == receipt.id.key);
-        let proposed = time::mono();
+        let is_same_row = matches!(&next_row, Ok(Some(key)) if *key == receipt.id.key);
+        let proposed_at = time::mono();
         let reply = self
-            .apply_report(queue, receipt, report, is_one_step.then(|| options.terms()))
+            .apply_report(queue, receipt, report, is_same_row.then(|| options.terms()))
             .await?;
 
-        let leased = match found {
-            Ok(Some(key)) if is_one_step => {
-                self.leased_jobs(queue, options, proposed, &[key], vec![Ok(reply)])
+        let leased = match next_row {
+            Ok(Some(key)) if is_same_row => {
+                self.leased_jobs(queue, options, proposed_at, &[key], vec![Ok(reply)])
             }
             Ok(Some(key)) => self.lease(queue, options, &[key]).await,
             Ok(None) => return Ok(None),
@@ -196,7 +197,8 @@ impl Queues {
         };
         match leased {
             Ok(mut jobs) => Ok(jobs.pop()),
-            // A job may be leased now. The report is safe to repeat.
+            // A job may have been leased, so return the error. The worker can safely repeat its
+            // report.
             Err(unknown @ NodeError::OutcomeUnknown { .. }) => Err(unknown),
             Err(error) => {
                 tracing::debug!(%error, "no job could be leased after a report");
@@ -205,53 +207,53 @@ impl Queues {
         }
     }
 
-    /// The key of the row from which the worker with this receipt should get its next job.
+    /// Returns the key of the row from which the worker with this receipt should get its next job.
     async fn find_next_row(
         self: &Arc<Self>,
         queue: &Queue,
         receipt: &Receipt,
         options: &TakeOptions,
     ) -> Result<Option<String>, NodeError> {
-        let finished = &receipt.id;
+        let finished_job = &receipt.id;
         if let Some(group) = &options.group {
             let is_worth_trying =
-                *group == finished.key || self.appears_ready(queue, group).await?;
+                *group == finished_job.key || self.appears_ready(queue, group).await?;
             return Ok(is_worth_trying.then(|| group.clone()));
         }
 
-        // An offer reserves its job. If the report were then refused, no worker would see that job
-        // for a second.
+        // Do not search if the report is likely to be refused. An offer reserves its job, so that
+        // job would be hidden from all workers for a second.
         if self.appears_stale(queue, receipt).await? {
             return Ok(None);
         }
 
-        // Groups are served in rotation, so the same group continues only if no other is ready. A
-        // lagging replica may still offer the finished job's own row.
+        // Groups are served round-robin, so the worker stays with its group only if no other group
+        // is ready. Search twice, because a lagging replica may still offer the finished job's row.
         for _ in 0..2 {
             match self
                 .candidates(queue, 1, true, &mut Vec::new())
                 .await?
                 .pop()
             {
-                Some(key) if key == finished.key => {}
+                Some(key) if key == finished_job.key => {}
                 Some(key) => return Ok(Some(key)),
-                None => return Ok(finished.group().map(str::to_owned)),
+                None => return Ok(finished_job.group().map(str::to_owned)),
             }
         }
         Ok(None)
     }
 
-    /// Whether the receipt's job has been taken again, according to the local replica if there is
-    /// one.
+    /// Whether the receipt's job has been leased again since the receipt was issued. Reads the
+    /// local replica if there is one.
     async fn appears_stale(
         &self,
         queue: &Queue,
         Receipt { take, id }: &Receipt,
     ) -> Result<bool, NodeError> {
-        let key = queue.key(&id.key)?;
-        let value = match self.keys.strong().read_local(&key) {
+        let key = queue.row_key(&id.key)?;
+        let value = match self.kv.strong().read_local(&key) {
             Some(value) => value,
-            None => Box::pin(self.keys.strong().read(&key)).await?,
+            None => Box::pin(self.kv.strong().read(&key)).await?,
         };
         let Some((_, body)) = value.as_ref().and_then(|it| it.live(0)) else {
             return Ok(false);
@@ -264,12 +266,12 @@ impl Queues {
             .any(|job| job.id == id.job && job.take.is_some_and(|latest| latest != *take)))
     }
 
-    /// Checks the local replica first, then a quorum. A stale local "ready" is harmless, because
-    /// the Paxos round checks again and updates the replica.
+    /// Whether the group has a ready job. Checks the local replica first, then a quorum. A stale
+    /// local "ready" is harmless, because the Paxos round checks again and updates the replica.
     async fn appears_ready(&self, queue: &Queue, group: &str) -> Result<bool, NodeError> {
-        let key = queue.key(group)?;
+        let key = queue.row_key(group)?;
         let local = match self.store.read(&key) {
-            Ok(Some(stored)) if self.cluster.is_serving() && self.keys.owns(&key) => Some(stored),
+            Ok(Some(stored)) if self.cluster.is_serving() && self.kv.owns(&key) => Some(stored),
             _ => None,
         };
         if self
@@ -279,23 +281,23 @@ impl Queues {
             return Ok(true);
         }
 
-        let value = self.keys.strong().read(&key).await?;
+        let value = self.kv.strong().read(&key).await?;
         Ok(self.time_until_ready(value.as_ref())?.is_zero())
     }
 
-    /// After an empty [`Self::take`], waits for jobs until `end` completes. `end` never interrupts
-    /// a write that leases a job, because that job would stay leased to nobody until the lease
-    /// expires.
+    /// Waits for jobs after [`Self::take`] found none, until `stop` completes. `stop` never
+    /// interrupts a write that leases a job, because the job would then have no worker until its
+    /// lease expires.
     pub async fn wait_for_jobs(
         self: &Arc<Self>,
         caller: &Caller,
         queue: &Queue,
         options: &TakeOptions,
-        end: impl Future<Output = Result<(), NodeError>>,
+        stop: impl Future<Output = Result<(), NodeError>>,
     ) -> Result<Vec<JobView>, NodeError> {
-        let mut end = pin!(end);
+        let mut stop = pin!(stop);
         loop {
-            let found = async {
+            let ready_keys = async {
                 match &options.group {
                     Some(group) => Box::pin(self.wait_for_group(caller, queue, group))
                         .await
@@ -305,8 +307,8 @@ impl Queues {
             };
             let keys = tokio::select! {
                 biased;
-                ended = &mut end => return ended.map(|()| Vec::new()),
-                keys = found => keys.map_err(|error| super::as_queue_error(&queue.name, error))?,
+                result = &mut stop => return result.map(|()| Vec::new()),
+                keys = ready_keys => keys.map_err(|error| super::as_queue_error(&queue.name, error))?,
             };
 
             let jobs = Box::pin(self.lease(queue, options, &keys))
@@ -318,16 +320,16 @@ impl Queues {
         }
     }
 
-    /// The time until the stored row has a job to lease, or `Duration::MAX` if it has none to hand
-    /// out.
+    /// Returns the time until the stored row has a job to lease, or `Duration::MAX` if no job is
+    /// pending.
     fn time_until_ready(&self, value: Option<&Sibling>) -> Result<Duration, NodeError> {
         let Some((_, body)) = value.and_then(|value| value.live(0)) else {
             return Ok(Duration::MAX);
         };
 
         let head = Head::decode(&body.0).ok_or_else(corrupt_row_error)?;
-        let in_ms = head.ready_in_ms(self.cluster.time_ms());
-        Ok(in_ms.map_or(Duration::MAX, Duration::from_millis))
+        let ready_in_ms = head.ready_in_ms(self.cluster.time_ms());
+        Ok(ready_in_ms.map_or(Duration::MAX, Duration::from_millis))
     }
 
     async fn wait_for_group(
@@ -337,16 +339,22 @@ impl Queues {
         group: &str,
     ) -> Result<(), NodeError> {
         let key = Key::new(group.into())?;
-        let mut waiter = self.watches.waiter(caller, &queue.name, &key).await?;
-        let mut known = Box::pin(self.keys.get_watched(&queue.name, &key)).await?;
+        let mut waiter = self
+            .watches
+            .create_waiter(caller, &queue.name, &key)
+            .await?;
+        let mut stored_row = Box::pin(self.kv.get_watched(&queue.name, &key)).await?;
         loop {
-            let remaining = self
-                .time_until_ready(known.as_ref().and_then(|value| value.object.live(0).next()))?;
+            let remaining = self.time_until_ready(
+                stored_row
+                    .as_ref()
+                    .and_then(|value| value.object.live(0).next()),
+            )?;
             if remaining.is_zero() || waiter.has_ended() {
                 return Ok(());
             }
-            if let Ok(changed) = timeout(remaining, waiter.changed(known.as_ref())).await {
-                known = changed?;
+            if let Ok(new_row) = timeout(remaining, waiter.changed(stored_row.as_ref())).await {
+                stored_row = new_row?;
             }
         }
     }
@@ -361,31 +369,32 @@ impl Queues {
         let _waiting = WaitingGuard(&queue.waiting_takes);
         let mut poller = queue.poller.lock().await;
 
-        while poller.offered.is_empty() {
+        while poller.offered_keys.is_empty() {
             while let Ok(node) = poller.poll_done_rx.try_recv() {
-                poller.polled.remove(&node);
+                poller.polled_owners.remove(&node);
             }
 
             let limit = (options.limit - 1 + queue.waiting_takes.load(Ordering::Relaxed))
                 .min(JOBS_PER_TAKE_MAX);
-            let mut responded = Vec::from_iter(poller.polled.iter().copied());
-            poller.offered = Box::pin(self.candidates(queue, limit, true, &mut responded)).await?;
-            if !poller.offered.is_empty() {
+            let mut responded = Vec::from_iter(poller.polled_owners.iter().copied());
+            poller.offered_keys =
+                Box::pin(self.candidates(queue, limit, true, &mut responded)).await?;
+            if !poller.offered_keys.is_empty() {
                 break;
             }
 
             for node in responded {
-                if poller.polled.insert(node) {
+                if poller.polled_owners.insert(node) {
                     self.spawn_long_poll(node, queue, poller.poll_done_tx.clone());
                 }
             }
             if let Ok(Some(node)) = timeout(2 * POLL_WAIT, poller.poll_done_rx.recv()).await {
-                poller.polled.remove(&node);
+                poller.polled_owners.remove(&node);
             }
         }
 
-        let count = options.limit.min(poller.offered.len());
-        Ok(poller.offered.drain(..count).collect())
+        let count = options.limit.min(poller.offered_keys.len());
+        Ok(poller.offered_keys.drain(..count).collect())
     }
 
     fn spawn_long_poll(
@@ -400,7 +409,7 @@ impl Queues {
                 now_ms: this.cluster.time_ms(),
             };
             if this
-                .request_from(node, id, request, POLL_WAIT + ANSWER_BUDGET)
+                .request_from(node, id, request, POLL_WAIT + REPLICA_RESPONSE_TIMEOUT)
                 .await
                 != QueueResponse::Waited
             {
@@ -410,8 +419,9 @@ impl Queues {
         });
     }
 
-    /// Collects the keys of rows that appear ready from the owners that are not yet in `responded`.
-    /// The result is empty only if a read quorum of every partition has responded.
+    /// Asks the owners that are not yet in `responded` for the keys of rows that appear ready, and
+    /// adds those that answer to `responded`. The result is empty only if a read quorum of every
+    /// partition has responded.
     async fn candidates(
         self: &Arc<Self>,
         queue: &Queue,
@@ -430,16 +440,16 @@ impl Queues {
 
         let mut owners: Vec<_> = self
             .owners(queue)
-            .leads
+            .led_partitions
             .keys()
-            .map(|node| (!self.keys.strong().reaches(*node), *node))
+            .map(|node| (!self.kv.strong().is_reachable(*node), *node))
             .collect();
         let rotation = usize::try_from(search_number).unwrap_or(0) % owners.len().max(1);
         owners.rotate_left(rotation);
         owners.sort_by_key(|(is_unreachable, node)| (*is_unreachable, Some(*node) != preferred));
 
         let mut keys = Vec::new();
-        let mut others = BTreeSet::new();
+        let mut fallback_offers = BTreeSet::new();
 
         for (is_unreachable, node) in owners.iter().copied() {
             if keys.len() >= limit
@@ -456,24 +466,24 @@ impl Queues {
                 limit: limit - keys.len(),
             };
             if let QueueResponse::Offer(offer) = self
-                .request_from(node, queue.id, request, ANSWER_BUDGET)
+                .request_from(node, queue.id, request, REPLICA_RESPONSE_TIMEOUT)
                 .await
             {
-                keys.extend(offer.own);
-                // The replica of the first owner, which normally offers the row, can briefly lag a
-                // put. A long poll can wait for it to catch up; an immediate take uses the other
-                // replicas' offers.
-                others.extend(offer.others.into_iter().filter(|(_, since)| {
-                    !is_long_poll || due::should_handle(*since, now_ms, false)
+                keys.extend(offer.own_rows);
+                // A row is normally offered by its first live owner, whose replica can briefly lag
+                // behind a put. A long poll can wait for that replica to catch up, whereas an
+                // immediate take uses the offers of the other replicas.
+                fallback_offers.extend(offer.other_rows.into_iter().filter(|(_, ready_ms)| {
+                    !is_long_poll || due::should_handle(*ready_ms, now_ms, false)
                 }));
                 responded.push(node);
             }
         }
 
         if keys.is_empty() || !is_long_poll {
-            others.retain(|(key, _)| !keys.contains(key));
+            fallback_offers.retain(|(key, _)| !keys.contains(key));
             keys.extend(
-                others
+                fallback_offers
                     .into_iter()
                     .map(|(key, _)| key)
                     .take(limit.saturating_sub(keys.len())),
@@ -496,22 +506,22 @@ impl Queues {
         options: &TakeOptions,
         keys: &[String],
     ) -> Result<Vec<JobView>, NodeError> {
-        let take = |key| async move {
-            self.apply_step(&queue.key(key)?, options.terms().into())
+        let lease_from_row = |key| async move {
+            self.apply_step(&queue.row_key(key)?, options.terms().into())
                 .await
         };
-        let proposed = time::mono();
-        let replies = join_all(keys.iter().map(String::as_str).map(take)).await;
-        self.leased_jobs(queue, options, proposed, keys, replies)
+        let proposed_at = time::mono();
+        let replies = join_all(keys.iter().map(String::as_str).map(lease_from_row)).await;
+        self.leased_jobs(queue, options, proposed_at, keys, replies)
     }
 
-    /// Converts the replies of takes from these rows into jobs for the worker. No lease began
-    /// before `proposed`.
+    /// Converts the replies to the lease steps on these rows into jobs for the worker. No lease
+    /// began before `proposed_at`.
     fn leased_jobs(
         self: &Arc<Self>,
         queue: &Queue,
         options: &TakeOptions,
-        proposed: Instant,
+        proposed_at: Instant,
         keys: &[String],
         replies: Vec<Result<Reply, NodeError>>,
     ) -> Result<Vec<JobView>, NodeError> {
@@ -521,7 +531,7 @@ impl Queues {
         for (key, reply) in keys.iter().zip(replies) {
             let (taken, progress, device) = match reply {
                 Ok(Reply::Taken(taken)) => (taken, JobProgress::default(), None),
-                Ok(Reply::TakenWith {
+                Ok(Reply::TakenWithExtras {
                     taken,
                     progress,
                     device,
@@ -545,7 +555,7 @@ impl Queues {
                 self.record_outcome(
                     queue,
                     "starts of jobs",
-                    if taken.nth_try > 1 {
+                    if taken.attempt_number > 1 {
                         "repeated"
                     } else {
                         "first"
@@ -553,12 +563,13 @@ impl Queues {
                     1,
                 );
 
-                // The lease runs while the take commits, which can take seconds.
-                let lease_end_ms = time::millis(proposed.saturating_duration_since(options.began))
-                    + options.lease_ms;
+                // The lease is already running while its write commits, which can take seconds.
+                let lease_end_ms =
+                    time::millis(proposed_at.saturating_duration_since(options.requested_at))
+                        + options.lease_ms;
                 let ttl_end_ms = taken
                     .expires_ms
-                    .map(|at_ms| time::millis(options.began.elapsed()) + (at_ms - now_ms));
+                    .map(|at_ms| time::millis(options.requested_at.elapsed()) + (at_ms - now_ms));
                 let start_within_ms = Some(lease_end_ms.min(ttl_end_ms.unwrap_or(u64::MAX)));
                 jobs.push(JobView {
                     receipt: Some(receipt.to_string()),
@@ -578,8 +589,9 @@ impl Queues {
         }
     }
 
-    /// Unblocks the group of a job whose TTL passed during a slow take. The retry delay covers the
-    /// clock skew, so that every node then sees the job as expired.
+    /// Unblocks the group of a job whose TTL passed during a slow take, by reporting the job as
+    /// failed. The retry delay covers the clock skew, so that every node then sees the job as
+    /// expired.
     fn fail_expired_job(
         self: &Arc<Self>,
         queue: &Queue,
@@ -595,7 +607,7 @@ impl Queues {
             take: *take,
             report,
         };
-        let key = queue.key(&id.key)?;
+        let key = queue.row_key(&id.key)?;
         let this = Arc::clone(self);
         worker::spawn_for_request("expired job", async move {
             let _lease_expires_on_failure = this.apply_step(&key, step).await;

@@ -11,7 +11,7 @@ use ringfort_proto::kv::embed;
 use ringfort_proto::kv::object::coding;
 use ringfort_proto::queue::id::{JobId, Tag};
 use ringfort_proto::queue::progress::JobProgress;
-use ringfort_proto::queue::request::Counts;
+use ringfort_proto::queue::request::JobCounts;
 use ringfort_proto::queue::row::{Body, Cause, Job, JobStage, Span};
 use ringfort_proto::queue::step::LeasedJob;
 
@@ -45,16 +45,18 @@ pub struct PutJobResponse {
 pub struct JobView {
     pub id: String,
     pub group: Option<String>,
-    /// Identifies this take in the worker's reports. Present only in the response to a take.
+    /// Identifies this lease of the job, and must be sent with the worker's reports. Present only
+    /// in the response to a take.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub receipt: Option<String>,
-    /// The worker must start the job within this time after sending the take. Later, the TTL or
-    /// lease may have expired.
+    /// The worker must start the job within this many milliseconds of sending its take request.
+    /// After that, the job's TTL or lease may have expired.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub start_within_ms: Option<u64>,
-    /// The number of this try. In a list, the number of tries that the job has used.
+    /// The number of this attempt. In a list of jobs, the number of attempts made so far.
     #[serde(rename = "try")]
     pub nth_try: u32,
+    /// The maximum number of attempts.
     pub tries: u32,
     #[schemars(transform = schema::time)]
     pub put_at: String,
@@ -85,15 +87,18 @@ pub struct JobView {
         skip_serializing_if = "Option::is_none"
     )]
     pub value: Option<Box<RawValue>>,
-    /// The body, if it is other UTF-8, or JSON with white space around it.
+    /// The body, if it is UTF-8 text that is not JSON, or is JSON with surrounding white space.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub text: Option<String>,
+    /// The body in base64, if it is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(transform = schema::base64)]
     pub value_b64: Option<String>,
-    /// The results that earlier runs have saved. Used only for jobs that the app itself runs.
+    /// The results that earlier attempts of the job have saved. Used only for jobs that the app
+    /// itself runs.
     #[serde(skip)]
     pub progress: JobProgress,
+    /// The device whose request enqueued the job.
     #[serde(skip)]
     pub device: Option<Tag>,
 }
@@ -112,10 +117,12 @@ pub struct QueueView {
     /// Jobs that wait for a worker, or for the running job of their group.
     pub ready: u64,
     pub running: u64,
-    /// Jobs that wait for their delay or back-off, or for that of a job ahead of them.
+    /// Jobs that wait for a delay or back-off to end: their own, or that of an earlier job in their
+    /// group.
     pub delayed: u64,
     pub dead: u64,
-    /// Dead jobs that an earlier release has deleted to make room for later ones of their group.
+    /// Dead jobs that an earlier Ringfort release deleted to make room for newer dead jobs of the
+    /// same group.
     pub displaced: u64,
     /// When the oldest job that a worker could take became ready.
     #[schemars(transform = schema::time)]
@@ -130,7 +137,7 @@ pub struct QueueList {
     pub uncounted: BTreeMap<String, String>,
 }
 
-/// The content type for a job that a person has typed or piped in.
+/// Guesses the content type of a job body that a user has typed or piped in.
 pub fn guess_content_type(body: &[u8]) -> &'static str {
     match (embed::Json::of(body), str::from_utf8(body)) {
         (embed::Json::Invalid, Ok(_)) => "text/plain; charset=utf-8",
@@ -140,7 +147,7 @@ pub fn guess_content_type(body: &[u8]) -> &'static str {
 }
 
 impl QueueView {
-    pub(super) fn from_counts(name: &str, counts: Counts) -> Self {
+    pub(super) fn from_counts(name: &str, counts: JobCounts) -> Self {
         Self {
             name: name.to_owned(),
             ready: counts.ready,
@@ -182,13 +189,13 @@ impl JobView {
         view
     }
 
-    pub(super) fn from_leased(id: &JobId, taken: LeasedJob) -> Self {
+    pub(super) fn from_leased(id: &JobId, job: LeasedJob) -> Self {
         Self {
-            nth_try: taken.nth_try,
-            tries: taken.tries,
-            put_at: time::rfc3339(taken.put_ms),
-            expires_at: taken.expires_ms.map(time::rfc3339),
-            ..Self::new(id, taken.content_type, taken.body)
+            nth_try: job.attempt_number,
+            tries: job.tries,
+            put_at: time::rfc3339(job.put_ms),
+            expires_at: job.expires_ms.map(time::rfc3339),
+            ..Self::new(id, job.content_type, job.body)
         }
     }
 

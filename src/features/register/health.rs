@@ -1,4 +1,4 @@
-//! The metrics of registers, the alarm for refused saves, and their part of a support bundle.
+//! The registers' metrics, their alarm for refused saves, and their part of a support bundle.
 
 use std::time::Duration;
 
@@ -38,31 +38,33 @@ impl Subsystem for Registers {
             gauge(
                 "ringfort_register_refused_total",
                 "Saves that came under an old fence.",
-                counts.refused,
+                counts.refused_saves,
             ),
             gauge(
                 "ringfort_register_dropped_total",
                 "Refused states that gave way to newer ones of their id.",
-                counts.dropped,
+                counts.evicted_states,
             ),
         ]
     }
 
     fn own_findings(&self, subject: Subject) -> Vec<Finding> {
         let last_refused = self.counts().last_refused;
-        Vec::from_iter(last_refused.and_then(|last| finding(last, subject, SteadyTime::now())))
+        Vec::from_iter(
+            last_refused.and_then(|last| refused_save_finding(last, subject, SteadyTime::now())),
+        )
     }
 
     /// The bundle gets only counts, because ids and states are the customer's data.
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         Some(BundlePart::new("registers", async {
             let counts = self.counts();
-            json!({ "takes": counts.takes, "takeovers": counts.takeovers, "saves": counts.saves, "refused": counts.refused })
+            json!({ "takes": counts.takes, "takeovers": counts.takeovers, "saves": counts.saves, "refused": counts.refused_saves })
         }))
     }
 }
 
-fn finding(
+fn refused_save_finding(
     (register, refused_at): (String, SteadyTime),
     subject: Subject,
     now: SteadyTime,
@@ -70,7 +72,7 @@ fn finding(
     (now.since(refused_at) < ALARM_DURATION).then(|| {
         let cause = format!("A program saved an id of the bucket `{register}` after it had lost that id. The refused state is kept.");
         let to_do = format!("`ringfort register refused {register}` lists such states. Restore or discard them, and find out why the program was silent.");
-        Finding::new(Code::SavesFenced, subject, cause, to_do).about([ResourceKind::Bucket.named(&register)])
+        Finding::new(Code::SavesFenced, subject, cause, to_do).with_resources([ResourceKind::Bucket.named(&register)])
     })
 }
 
@@ -81,7 +83,7 @@ mod tests {
     #[test]
     fn the_alarm_ends_ten_minutes_after_the_last_refused_save() {
         let is_raised = |now_ms| {
-            finding(
+            refused_save_finding(
                 ("devices".to_owned(), SteadyTime::from_millis(5)),
                 Subject::Cluster,
                 SteadyTime::from_millis(now_ms),

@@ -1,5 +1,6 @@
-//! A node's cached list of the programs that hold ids. Only the control leader receives their
-//! heartbeats, and the cache spares it a request for each lookup and each refused take.
+//! A node's cached list of the programs that hold ids. Only the leader of the control group
+//! receives their heartbeats. The cache avoids a request to the leader for each lookup and each
+//! refused take.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,16 +15,17 @@ use ringfort_base::id::BucketId;
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::tasks::TaskError;
-use ringfort_proto::tasks::lives::Lives;
-use ringfort_proto::tasks::program::{Life, Program};
+use ringfort_proto::tasks::lives::ProgramSessions;
+use ringfort_proto::tasks::program::{Program, ProgramSession};
 use ringfort_proto::tasks::scheduler::{TaskRequest, TaskResponse};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 
 /// How long the cached list is used before it is requested again.
 const LIST_TTL: Duration = Duration::from_millis(250);
-/// Lookups wait this long for a leader, and then use the old list for [`LIST_RETRY_DELAY`].
+/// How long a lookup waits for the leader to send a new list.
 const LIST_TIMEOUT: Duration = Duration::from_millis(300);
+/// How long the stale list is used after a failed refresh.
 const LIST_RETRY_DELAY: Duration = Duration::from_secs(3);
 
 pub(super) struct Programs {
@@ -37,7 +39,8 @@ pub(super) struct Programs {
 #[derive(Default)]
 pub(super) struct ProgramList {
     requested_at: SteadyTime,
-    /// Each program with its session id, and how long it had been silent at `requested_at`.
+    /// For each program: its session id, the program, and the milliseconds since its last heartbeat
+    /// as of `requested_at`.
     programs: Vec<(String, Program, u64)>,
 }
 
@@ -54,26 +57,27 @@ impl ProgramList {
     }
 
     /// Describes the program of a session. Returns `None` if the session has ended.
-    pub(super) fn holder(&self, sessions: &Lives, session: &str) -> Option<ProgramRef> {
+    pub(super) fn holder(&self, sessions: &ProgramSessions, session: &str) -> Option<ProgramRef> {
         let enrolment = sessions.get(session)?;
-        let listed = self.find(session);
-        let url = listed
+        let cached_program = self.find(session);
+        let url = cached_program
             .and_then(|(program, _)| program.url.clone())
             .or_else(|| enrolment.url.clone());
-        let silent_ms = listed.map(|(_, silent_ms)| silent_ms);
+        let silent_ms = cached_program.map(|(_, silent_ms)| silent_ms);
         Some(ProgramRef {
-            name: enrolment.life.name.clone(),
+            name: enrolment.session.name.clone(),
             life: Some(session.to_owned()),
             url,
             silent_ms,
         })
     }
 
-    /// Returns the first running program in the id's rendezvous order, other than its holder. The
-    /// order uses the names of programs, so a restart does not change it.
-    pub(super) fn next(
+    /// Returns the running program that should take the id next, by rendezvous hashing and
+    /// excluding the current holder. The hash uses program names, so a restart does not change the
+    /// order.
+    pub(super) fn next_holder(
         &self,
-        sessions: &Lives,
+        sessions: &ProgramSessions,
         key: &IndexKey,
         holder: Option<&str>,
     ) -> Option<ProgramRef> {
@@ -83,18 +87,18 @@ impl ProgramList {
             .programs
             .iter()
             .filter(|(session, program, silent_ms)| {
-                Some(session.as_str()) != holder && silent_ms + age_ms < program.life.timeout_ms
+                Some(session.as_str()) != holder && silent_ms + age_ms < program.session.timeout_ms
             });
 
         let (_, program, silent_ms) = running.max_by_key(|(session, program, _)| {
             (
                 sessions.is_enrolled(session, key.bucket()),
                 program.url.is_some(),
-                xxh3_64_with_seed(program.life.name.as_bytes(), seed),
+                xxh3_64_with_seed(program.session.name.as_bytes(), seed),
             )
         })?;
 
-        let name = program.life.name.clone();
+        let name = program.session.name.clone();
         let url = program.url.clone();
         Some(ProgramRef {
             name,
@@ -105,11 +109,12 @@ impl ProgramList {
     }
 }
 
-/// Returns whether this copy of the control state knows the session as enrolled or retired. A copy
-/// that lags may lack the enrolment.
-pub(super) fn is_known(sessions: &Lives, session: &str) -> bool {
+/// Whether this copy of the control state lists the session as enrolled or retired. A lagging copy
+/// may not have the enrolment yet.
+pub(super) fn is_known(sessions: &ProgramSessions, session: &str) -> bool {
     sessions.get(session).is_some()
-        || Life::parse("holder", session).is_ok_and(|session| sessions.is_retired(&session))
+        || ProgramSession::parse("holder", session)
+            .is_ok_and(|session| sessions.is_retired(&session))
 }
 
 impl Programs {
@@ -136,7 +141,7 @@ impl Programs {
             if let Ok(Ok(TaskResponse::Programs(programs))) = response {
                 let programs = programs
                     .into_iter()
-                    .map(|(program, silent_ms)| (program.life.to_string(), program, silent_ms))
+                    .map(|(program, silent_ms)| (program.session.to_string(), program, silent_ms))
                     .collect();
                 *cached = (
                     Arc::new(ProgramList {
@@ -153,14 +158,15 @@ impl Programs {
         Arc::clone(&cached.0)
     }
 
-    /// Refuses a session that no heartbeat has issued. An enrolment counts as a heartbeat, so a
-    /// caller that may not send heartbeats could otherwise fill the list of programs.
+    /// Refuses a session that was not created by a heartbeat. Enrolling a session counts as a
+    /// heartbeat, so without this check a caller with no right to send heartbeats could fill the
+    /// list of programs.
     pub(super) async fn check_is_known(
         &self,
-        session: &Life,
+        session: &ProgramSession,
         session_id: &str,
     ) -> Result<(), NodeError> {
-        if is_known(&self.control.state().tasks.lives, session_id) {
+        if is_known(&self.control.state().tasks.sessions, session_id) {
             return Ok(());
         }
 
@@ -168,33 +174,36 @@ impl Programs {
             .tasks
             .request_shared_scheduler(TaskRequest::Programs)
             .await?
-            && programs.iter().any(|(program, _)| program.life == *session)
+            && programs
+                .iter()
+                .any(|(program, _)| program.session == *session)
         {
             return Ok(());
         }
 
-        let why = "no heartbeat has given this life, and a heartbeat needs the scope data; nothing was changed";
-        Err(NodeError::Forbidden(why.to_owned()))
+        let reason = "no heartbeat has given this life, and a heartbeat needs the scope data; nothing was changed";
+        Err(NodeError::Forbidden(reason.to_owned()))
     }
 
-    /// Enrols the session in the control state, which must happen before any row names it.
+    /// Enrols the session in the control state. This must happen before any row records the session
+    /// as its holder.
     pub(super) async fn enrol(
         &self,
-        session: &Life,
+        session: &ProgramSession,
         session_id: &str,
         register: BucketId,
     ) -> Result<(), NodeError> {
-        let sessions = self.control.state().tasks.lives.clone();
+        let sessions = self.control.state().tasks.sessions.clone();
         if sessions.is_enrolled(session_id, register) {
             return Ok(());
         }
 
         if sessions.is_retired(session) {
-            return Err(TaskError::LifeOver(session.name.clone()).into());
+            return Err(TaskError::SessionEnded(session.name.clone()).into());
         }
 
         let program = Program {
-            life: session.clone(),
+            session: session.clone(),
             node: self.node.clone(),
             url: None,
         };
@@ -209,10 +218,11 @@ impl Programs {
         Ok(())
     }
 
-    /// Returns how long the holder of a row has been silent, or `None` if its session has ended or
-    /// this challenge ends it.
+    /// Checks whether the session `holder` is still alive, and asks the leader to end it if its
+    /// heartbeats have timed out. Returns the milliseconds since its last heartbeat, or `None` if
+    /// the session has ended.
     pub(super) async fn challenge(&self, holder: &str) -> Result<Option<u64>, NodeError> {
-        if !is_known(&self.control.state().tasks.lives, holder) {
+        if !is_known(&self.control.state().tasks.sessions, holder) {
             self.control.group.catch_up().await?;
         }
 
@@ -220,9 +230,9 @@ impl Programs {
             .control
             .state()
             .tasks
-            .lives
+            .sessions
             .get(holder)
-            .map(|enrolment| enrolment.life.clone())
+            .map(|enrolment| enrolment.session.clone())
         else {
             return Ok(None);
         };
@@ -245,13 +255,14 @@ impl Programs {
             return Ok(Some(silent_ms));
         }
 
-        // The response may come from a deposed leader that lags, so only the control state decides.
+        // The response may come from a deposed leader with stale data, so check the control state
+        // instead of trusting the response.
         self.control.group.catch_up().await?;
         Ok(self
             .control
             .state()
             .tasks
-            .lives
+            .sessions
             .get(holder)
             .map(|_| heartbeat_timeout_ms))
     }

@@ -1,25 +1,29 @@
-//! Keeps the states that a register has refused, and lets a person restore or discard them.
+//! Stores the states whose save a register refused because of an outdated fencing token, and lets
+//! an operator restore or discard them.
 //!
-//! Their key is `HASH/FENCE-DIGEST`. It holds a hash because the id may be as long as a key, and a
-//! digest so that a repeated save adds no second copy.
+//! The key of such a state is `HASH/FENCE-DIGEST`. `HASH` is a hash of the id, because the id
+//! itself may already have the maximum key length. `FENCE` is the fencing token. `DIGEST` is a
+//! digest of the state, so that a repeated save does not add a second copy.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::view::id_texts;
-use super::{Registers, Stored, check_retry_budget, from_json, json_put_action, register_bucket};
+use super::{
+    Registers, SavedState, check_retry_budget, from_json, json_put_action, register_bucket,
+};
 use crate::errors::corrupt;
 use crate::kv_requests::forward_range;
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_base::{checksum, codec, schema};
-use ringfort_kv::list::Listed;
+use ringfort_kv::list::ListedKey;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
 use ringfort_proto::kv::object::{Action, Object};
-use ringfort_proto::kv::rows::Depth;
+use ringfort_proto::kv::rows::RowDetail;
 use ringfort_proto::register::{REFUSED_MAX, RefusedState, RegisterRow, refused_bucket};
 
 const PAGE_MAX: usize = 100;
@@ -31,9 +35,9 @@ pub struct RefusedView {
     pub id: Option<String>,
     #[schemars(transform = schema::base64)]
     pub id_b64: Option<String>,
-    /// The fence that the save used.
+    /// The fencing token that the refused save used.
     pub fence: u64,
-    /// The token or user that sent the save.
+    /// The access token or user that sent the save.
     pub by: String,
     #[schemars(transform = schema::time)]
     pub at: String,
@@ -57,11 +61,11 @@ impl RefusedView {
     }
 }
 
-fn key_of(id: &[u8], name: &str) -> String {
+fn refused_state_key(id: &[u8], name: &str) -> String {
     format!("{}/{name}", codec::hex(&checksum::sha256_16(&[id])))
 }
 
-fn name_of(fence: u64, state: &Stored) -> String {
+fn refused_state_name(fence: u64, state: &SavedState) -> String {
     let digest = checksum::sha256_u64(&[state.content_type.as_bytes(), b"\0", &state.body.0]);
     format!("{fence:016x}-{digest:016x}")
 }
@@ -72,7 +76,7 @@ impl Registers {
         &self,
         key: &IndexKey,
         fence: u64,
-        state: &Stored,
+        state: &SavedState,
     ) -> Result<(), NodeError> {
         let bucket = self
             .control
@@ -82,35 +86,35 @@ impl Registers {
             .map(|bucket| bucket.id);
         let bucket = bucket.ok_or(NodeError::BucketGone)?;
 
-        let prefix = key_of(key.user_key(), "");
+        let prefix = refused_state_key(key.user_key(), "");
         let range = forward_range(prefix.as_str(), "");
         let (page, _) = self
-            .keys
-            .list_bucket(bucket, range, PAGE_MAX, Depth::Brief)
+            .kv
+            .list_bucket(bucket, range, PAGE_MAX, RowDetail::Brief)
             .await?;
 
-        let own_name = name_of(fence, state);
-        let time_and_name = |kept: Listed| {
+        let new_name = refused_state_name(fence, state);
+        let time_and_name = |listed: ListedKey| {
             Some((
-                kept.at_ms,
-                String::from_utf8(kept.key)
+                listed.at_ms,
+                String::from_utf8(listed.key)
                     .ok()?
                     .strip_prefix(&prefix)?
                     .to_owned(),
             ))
         };
 
-        let mut others: Vec<_> = page
+        let mut other_states: Vec<_> = page
             .keys
             .into_iter()
             .filter_map(time_and_name)
-            .filter(|(_, name)| *name != own_name)
+            .filter(|(_, name)| *name != new_name)
             .collect();
-        others.sort_unstable();
+        other_states.sort_unstable();
 
-        for (_, name) in others.iter().rev().skip(REFUSED_MAX - 1) {
+        for (_, name) in other_states.iter().rev().skip(REFUSED_MAX - 1) {
             self.write_refused(key, name, Action::Delete).await?;
-            self.counts.lock().dropped += 1;
+            self.counts.lock().evicted_states += 1;
         }
         Ok(())
     }
@@ -127,10 +131,10 @@ impl Registers {
             .buckets
             .get(&refused_bucket(key.bucket()))
             .ok_or(NodeError::BucketGone)?;
-        Box::pin(self.keys.put_internal(
+        Box::pin(self.kv.put_internal(
             &view,
             bucket,
-            &Key::new(key_of(key.user_key(), name).into())?,
+            &Key::new(refused_state_key(key.user_key(), name).into())?,
             action,
         ))
         .await
@@ -140,30 +144,30 @@ impl Registers {
     pub(super) async fn store_refused(
         &self,
         key: &IndexKey,
-        by: String,
+        saved_by: String,
         fence: u64,
-        state: &Stored,
+        state: &SavedState,
     ) -> Result<String, NodeError> {
-        let name = name_of(fence, state);
+        let name = refused_state_name(fence, state);
         let mut row = RegisterRow::default();
         row.fence = fence;
         row.set_state(Some(state));
 
-        let kept = RefusedState {
+        let refused = RefusedState {
             id_b64: codec::base64(key.user_key()),
-            by,
+            by: saved_by,
             at: time::rfc3339(self.cluster.time_ms()),
             row,
         };
-        self.write_refused(key, &name, json_put_action(&kept))
+        self.write_refused(key, &name, json_put_action(&refused))
             .await?;
 
         Ok(name)
     }
 
-    /// Returns a page of the refused states of one id by rising fence, or of all ids, and the
-    /// `after` of the next page.
-    pub async fn refused(
+    /// Returns a page of refused states, and the `after` cursor of the next page. Lists the states
+    /// of `id` by ascending fencing token, or those of all ids if `id` is `None`.
+    pub async fn list_refused(
         &self,
         name: &str,
         id: Option<&Key>,
@@ -181,33 +185,36 @@ impl Registers {
                 name: name.to_owned(),
             })?
             .id;
-        let prefix = id.map(|id| key_of(id.as_bytes(), "")).unwrap_or_default();
+        let prefix = id
+            .map(|id| refused_state_key(id.as_bytes(), ""))
+            .unwrap_or_default();
 
-        let mut found = Vec::new();
+        let mut states = Vec::new();
         let wall_ms = WallTime::now().as_millis();
         let visit = |key: &[u8], object: &Object| {
             let key = String::from_utf8_lossy(key);
-            let view = |kept| RefusedView::of(key.rsplit('/').next().unwrap_or_default(), kept);
-            found.extend(
+            let to_view =
+                |refused| RefusedView::of(key.rsplit('/').next().unwrap_or_default(), refused);
+            states.extend(
                 object
                     .live(wall_ms)
                     .next()
-                    .map(|value| (key.to_string(), from_json(value).map(view))),
+                    .map(|value| (key.to_string(), from_json(value).map(to_view))),
             );
-            found.len() <= limit
+            states.len() <= limit
         };
-        self.keys
+        self.kv
             .visit_objects(bucket, forward_range(prefix, after), limit + 1, visit)
             .await?;
 
-        let has_more = found.len() > limit;
-        found.truncate(limit);
-        let next = match found.last() {
+        let has_more = states.len() > limit;
+        states.truncate(limit);
+        let next = match states.last() {
             Some((key, _)) if has_more => Some(key.clone()),
             _ => None,
         };
         Ok((
-            found
+            states
                 .into_iter()
                 .map(|(_, view)| view)
                 .collect::<Result<_, _>>()?,
@@ -219,58 +226,61 @@ impl Registers {
         &self,
         name: &str,
         id: &Key,
-        kept: &str,
-    ) -> Result<(RefusedView, Stored), NodeError> {
+        state_name: &str,
+    ) -> Result<(RefusedView, SavedState), NodeError> {
         let bucket = refused_bucket(self.index_key(name, id).await?.bucket());
-        let missing = || NodeError::not_found("refused state", kept.escape_debug());
-        let key = Key::new(key_of(id.as_bytes(), kept).into()).map_err(|_too_long| missing())?;
-        let body = Box::pin(self.keys.get_internal(&bucket, &key))
+        let not_found_error = || NodeError::not_found("refused state", state_name.escape_debug());
+        let key = Key::new(refused_state_key(id.as_bytes(), state_name).into())
+            .map_err(|_too_long| not_found_error())?;
+        let body = Box::pin(self.kv.get_internal(&bucket, &key))
             .await?
-            .ok_or_else(missing)?;
+            .ok_or_else(not_found_error)?;
 
         let refused: RefusedState = serde_json::from_slice(&body.0).map_err(corrupt)?;
-        let state = refused.row.state().ok_or_else(missing)?;
-        Ok((RefusedView::of(kept, refused), state))
+        let state = refused.row.state().ok_or_else(not_found_error)?;
+        Ok((RefusedView::of(state_name, refused), state))
     }
 
-    /// Makes a refused state the current one, and keeps the one that it replaces. It frees the id,
-    /// because the holder's next save would undo it. Fails with [`Refusal::ConditionFailed`] if the
-    /// row does not match `if_match`.
+    /// Makes a refused state the current state, and stores the replaced state as a refused one.
+    /// Also frees the id, because the holder's next save would undo the restore. Fails with
+    /// [`Refusal::ConditionFailed`] if the row does not match `if_match`.
     pub async fn restore(
         &self,
         caller: &Caller,
         name: &str,
         id: &Key,
-        kept: &str,
+        state_name: &str,
         if_match: Option<&str>,
     ) -> Result<(), NodeError> {
-        let (_, state) = self.refused_state(name, id, kept).await?;
+        let (_, state) = self.refused_state(name, id, state_name).await?;
         let started_at = SteadyTime::now();
         self.audit(caller, "restores a refused state", name, id)
             .await?;
 
         loop {
-            let mut found = self.find(name, id).await?;
+            let mut stored = self.read_row(name, id).await?;
             if if_match.is_some_and(|expected| {
-                expected != "*" && expected != found.etag.as_deref().unwrap_or_default()
+                expected != "*" && expected != stored.etag.as_deref().unwrap_or_default()
             }) {
                 return Err(Refusal::ConditionFailed.into());
             }
 
-            if let Some(replaced) = found.row.state().filter(|current| *current != state) {
+            if let Some(replaced) = stored.row.state().filter(|current| *current != state) {
                 self.store_refused(
-                    &found.key,
+                    &stored.key,
                     format!("restore by {}", caller.name),
-                    found.row.fence,
+                    stored.row.fence,
                     &replaced,
                 )
                 .await?;
             }
 
-            found.row.free();
-            found.row.set_state(Some(&state));
-            if self.replace(name, &found).await?.is_some() {
-                return self.write_refused(&found.key, kept, Action::Delete).await;
+            stored.row.free();
+            stored.row.set_state(Some(&state));
+            if self.replace_row(name, &stored).await?.is_some() {
+                return self
+                    .write_refused(&stored.key, state_name, Action::Delete)
+                    .await;
             }
 
             check_retry_budget(started_at)?;
@@ -282,13 +292,13 @@ impl Registers {
         caller: &Caller,
         name: &str,
         id: &Key,
-        kept: &str,
+        state_name: &str,
     ) -> Result<(), NodeError> {
-        self.refused_state(name, id, kept).await?;
+        self.refused_state(name, id, state_name).await?;
         self.audit(caller, "discards a refused state", name, id)
             .await?;
 
-        self.write_refused(&self.index_key(name, id).await?, kept, Action::Delete)
+        self.write_refused(&self.index_key(name, id).await?, state_name, Action::Delete)
             .await
     }
 }

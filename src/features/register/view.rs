@@ -4,7 +4,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::programs::{ProgramList, is_known};
-use super::{FoundRow, Registers, Stored, floor_of, from_json, register_bucket};
+use super::{FoundRow, Registers, SavedState, fence_floor_of, from_json, register_bucket};
 use crate::kv_requests::forward_range;
 use ringfort_base::limits::LIST_PAGE_MAX;
 use ringfort_base::{codec, schema};
@@ -13,9 +13,9 @@ use ringfort_runtime::error::NodeError;
 
 use ringfort_proto::paxos::operation;
 use ringfort_proto::register::RegisterRow;
-use ringfort_proto::tasks::lives::Lives;
+use ringfort_proto::tasks::lives::ProgramSessions;
 
-/// The most rows that one page of a filtered list scans.
+/// The maximum number of rows that are scanned for one page of a filtered list.
 const SCANNED_ROWS_MAX: usize = 20_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -25,12 +25,14 @@ pub struct IdView {
     /// The id in base64, if it is not UTF-8.
     #[schemars(transform = schema::base64)]
     pub id_b64: Option<String>,
-    /// The latest fence, or 0 if the id was never taken.
+    /// The latest fencing token, or 0 if the id was never taken.
     pub fence: u64,
     pub etag: Option<String>,
     pub holder: Option<ProgramRef>,
+    /// When the current holder took the id.
     #[schemars(transform = schema::time)]
     pub since: Option<String>,
+    /// The running program that is next in line to take the id.
     pub next: Option<ProgramRef>,
     /// The size of the state in bytes.
     pub size: Option<u64>,
@@ -41,11 +43,12 @@ pub struct IdView {
 #[schemars(rename = "RegisterProgram")]
 pub struct ProgramRef {
     pub name: String,
-    /// The id of the program's session. It is set only for a holder, because anyone who knows it
-    /// can send that session's heartbeats, and the next in line may be any program.
+    /// The id of the program's session. Set only for the holder, not for the next in line, because
+    /// anyone who knows a session id can send heartbeats for that session.
     pub life: Option<String>,
     pub url: Option<String>,
-    /// Milliseconds since the program's last heartbeat. Null if the leader has had no recent one.
+    /// Milliseconds since the program's last heartbeat. Null if the leader has received no recent
+    /// heartbeat.
     pub silent_ms: Option<u64>,
 }
 
@@ -54,7 +57,7 @@ pub struct IdFilter {
     pub prefix: Vec<u8>,
     pub after: Vec<u8>,
     /// If set, only the ids that the program of this name holds are listed.
-    pub by: Option<String>,
+    pub holder_name: Option<String>,
     pub limit: usize,
 }
 
@@ -87,11 +90,11 @@ impl IdView {
     fn with_programs(
         self,
         programs: &ProgramList,
-        sessions: &Lives,
+        sessions: &ProgramSessions,
         key: &IndexKey,
         holder: Option<&str>,
     ) -> Self {
-        let next = programs.next(sessions, key, holder);
+        let next = programs.next_holder(sessions, key, holder);
         let holder = holder.and_then(|session| programs.holder(sessions, session));
         Self {
             since: if holder.is_some() { self.since } else { None },
@@ -103,18 +106,18 @@ impl IdView {
 }
 
 impl Registers {
-    pub(super) async fn view_of(&self, id: &Key, found: &FoundRow) -> IdView {
-        let holder = found.row.holder(found.floor);
-        if holder.is_some_and(|session| !is_known(&found.view.state.tasks.lives, session)) {
+    pub(super) async fn view_of(&self, id: &Key, stored: &FoundRow) -> IdView {
+        let holder = stored.row.holder(stored.fence_floor);
+        if holder.is_some_and(|session| !is_known(&stored.view.state.tasks.sessions, session)) {
             self.control.catch_up_if_possible().await;
         }
 
         let programs = self.programs.list_programs().await;
         let state = self.control.state();
-        IdView::of(id.as_bytes(), &found.row, found.etag.clone()).with_programs(
+        IdView::of(id.as_bytes(), &stored.row, stored.etag.clone()).with_programs(
             &programs,
-            &state.tasks.lives,
-            &found.key,
+            &state.tasks.sessions,
+            &stored.key,
             holder,
         )
     }
@@ -123,13 +126,13 @@ impl Registers {
         &self,
         name: &str,
         id: &Key,
-    ) -> Result<(IdView, Option<Stored>), NodeError> {
-        let found = self.find(name, id).await?;
-        Ok((self.view_of(id, &found).await, found.row.state()))
+    ) -> Result<(IdView, Option<SavedState>), NodeError> {
+        let stored = self.read_row(name, id).await?;
+        Ok((self.view_of(id, &stored).await, stored.row.state()))
     }
 
-    /// Returns a page of ids, and the `after` of the next page. A filtered page may be short or
-    /// empty although more pages follow.
+    /// Returns a page of ids, and the `after` cursor of the next page. A filtered page may be short
+    /// or empty even though more pages follow.
     pub async fn list(
         &self,
         name: &str,
@@ -138,7 +141,7 @@ impl Registers {
         let IdFilter {
             prefix,
             after,
-            by,
+            holder_name,
             limit,
         } = filter;
         let view = self.control.view_with_bucket(name).await?;
@@ -146,27 +149,27 @@ impl Registers {
         let bucket = register_bucket(&view, name)?.id;
 
         let mut rows = Vec::new();
-        let mut scanned = 0;
-        let mut last = Vec::new();
-        let mut next = None;
+        let mut scanned_rows = 0;
+        let mut last_id = Vec::new();
+        let mut next_cursor = None;
         let mut failure = None;
         let mut add_row = |id: &[u8], value| -> Result<bool, NodeError> {
-            if rows.len() == limit || scanned == SCANNED_ROWS_MAX {
-                next = Some(std::mem::take(&mut last));
+            if rows.len() == limit || scanned_rows == SCANNED_ROWS_MAX {
+                next_cursor = Some(std::mem::take(&mut last_id));
                 return Ok(false);
             }
 
-            scanned += 1;
-            last = id.to_vec();
+            scanned_rows += 1;
+            last_id = id.to_vec();
 
             let row: RegisterRow = from_json(&value)?;
             let key = IndexKey::new(bucket, &Key::new(id.to_vec())?);
-            let holder = row.holder(floor_of(&view, &key)).map(str::to_owned);
-            if by.is_none()
+            let holder = row.holder(fence_floor_of(&view, &key)).map(str::to_owned);
+            if holder_name.is_none()
                 || holder
                     .as_deref()
                     .and_then(|session| session.splitn(3, '.').nth(2))
-                    == by.as_deref()
+                    == holder_name.as_deref()
             {
                 rows.push((
                     IdView::of(id, &row, Some(operation::etag(value.dot))),
@@ -191,7 +194,7 @@ impl Registers {
                 }
             }
         };
-        self.keys
+        self.kv
             .visit_objects(bucket, forward_range(prefix, after), limit + 1, visit)
             .await?;
 
@@ -202,21 +205,21 @@ impl Registers {
         if rows
             .iter()
             .filter_map(|(.., holder)| holder.as_ref())
-            .any(|session| !is_known(&view.state.tasks.lives, session))
+            .any(|session| !is_known(&view.state.tasks.sessions, session))
         {
             self.control.catch_up_if_possible().await;
         }
 
         let programs = self.programs.list_programs().await;
         let state = self.control.state();
-        let views = rows.into_iter().map(|(id, key, holder)| {
-            id.with_programs(&programs, &state.tasks.lives, &key, holder.as_deref())
+        let views = rows.into_iter().map(|(id_view, key, holder)| {
+            id_view.with_programs(&programs, &state.tasks.sessions, &key, holder.as_deref())
         });
         Ok((
             views
-                .filter(|id| by.is_none() || id.holder.is_some())
+                .filter(|id_view| holder_name.is_none() || id_view.holder.is_some())
                 .collect(),
-            next,
+            next_cursor,
         ))
     }
 }

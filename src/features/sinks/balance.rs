@@ -1,5 +1,7 @@
-//! The balance of a sink: for each hour, what a read quorum holds of its entries and of their
-//! progress. It needs no entry's body, so it reaches back further than `keep`.
+//! The balance of a sink: for each hour, how many changes were delivered, parked, dropped or are
+//! still waiting. It is computed from the log entries and delivery progress that a read quorum
+//! holds. It does not need the entries' bodies, so it also covers hours older than the sink's
+//! `keep` period.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -20,14 +22,14 @@ use ringfort_proto::kv::object::Object;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
-/// The number of hours that are read at a time.
+/// The number of hours of the balance that are read at a time.
 const STEP_HOURS: usize = 24;
 const HOURS_MAX: u64 = 92 * 24;
 const IDS_MAX: usize = 100_000;
 
 impl SinkService {
-    /// Splits the hours between two times into ranges of one day. A span that is too long is first
-    /// cut to the cluster's lifetime.
+    /// Splits the hours between two times into ranges of 24 hours. A span longer than [`HOURS_MAX`]
+    /// is first clamped to the cluster's lifetime.
     pub(super) fn split_into_days(
         &self,
         from_ms: u64,
@@ -37,48 +39,48 @@ impl SinkService {
             return Err(invalid("from", "it is after `to`"));
         }
 
-        let mut first = from_ms / HOUR_MS;
-        let mut last = to_ms / HOUR_MS;
-        if last - first > HOURS_MAX {
+        let mut first_hour = from_ms / HOUR_MS;
+        let mut last_hour = to_ms / HOUR_MS;
+        if last_hour - first_hour > HOURS_MAX {
             let created_ms = self
                 .control
                 .state()
                 .cluster_identity
                 .as_ref()
                 .map_or(0, |creation| creation.at_ms);
-            (first, last) = (
-                first.max(created_ms / HOUR_MS),
-                last.min(self.cluster.time_ms() / HOUR_MS + 1),
+            (first_hour, last_hour) = (
+                first_hour.max(created_ms / HOUR_MS),
+                last_hour.min(self.cluster.time_ms() / HOUR_MS + 1),
             );
         }
 
-        if last.saturating_sub(first) > HOURS_MAX {
+        if last_hour.saturating_sub(first_hour) > HOURS_MAX {
             return Err(invalid("from", "ask for at most 92 days at a time"));
         }
 
-        Ok((first..=last)
+        Ok((first_hour..=last_hour)
             .step_by(STEP_HOURS)
-            .map(|hour| hour..=last.min(hour + STEP_HOURS as u64 - 1))
+            .map(|hour| hour..=last_hour.min(hour + STEP_HOURS as u64 - 1))
             .collect())
     }
 
-    /// Reads the saved progress of a log's segments in these hours.
+    /// Reads the saved delivery progress of a log's segments in these hours.
     pub(super) async fn progress_of(
         &self,
         snapshot: Option<&Arc<Snapshot>>,
         log: BucketId,
         hours: &RangeInclusive<u64>,
     ) -> Result<BTreeMap<Segment, DeliveryProgress>, NodeError> {
-        let mut all = BTreeMap::new();
+        let mut progress_by_segment = BTreeMap::new();
         let after = entry::key_prefix(PROGRESS, *hours.start()).to_vec();
-        let collect = |key: &[u8], object: &Object| match Slot::of(log, key) {
+        let collect = |key: &[u8], object: &Object| match Slot::from_key(log, key) {
             Some(Slot::Progress(segment)) if hours.contains(&segment.hour) => {
-                all.insert(segment, DeliveryProgress::of(Some(object)));
+                progress_by_segment.insert(segment, DeliveryProgress::from_object(Some(object)));
                 true
             }
             _ => false,
         };
-        self.keys
+        self.kv
             .visit_objects_at(
                 snapshot,
                 log,
@@ -88,31 +90,31 @@ impl SinkService {
             )
             .await?;
 
-        Ok(all)
+        Ok(progress_by_segment)
     }
 
-    /// Merges the entries that the nodes hold for these hours. Fails unless a read quorum of every
-    /// partition responds.
-    async fn held_by_quorum(
+    /// Returns the numbers of the log entries that any node holds for these hours, by segment.
+    /// Fails unless a read quorum of every partition responds.
+    async fn entries_held_by_quorum(
         &self,
         log: BucketId,
         hours: &RangeInclusive<u64>,
     ) -> Result<BTreeMap<Segment, Tally>, NodeError> {
-        let mut all = BTreeMap::<Segment, Tally>::new();
+        let mut entries_by_segment = BTreeMap::<Segment, Tally>::new();
         let mut responders = BTreeSet::new();
         for (node, response) in self
-            .request_all(SinkRequest::Held {
+            .request_all(SinkRequest::ListStored {
                 log,
                 first_hour: *hours.start(),
                 last_hour: *hours.end(),
             })
             .await
         {
-            if let SinkResponse::Held(held) = response {
+            if let SinkResponse::Stored(held_entries) = response {
                 responders.insert(node);
 
-                for (segment, tally) in &held {
-                    all.entry(*segment).or_default().merge(tally);
+                for (segment, tally) in &held_entries {
+                    entries_by_segment.entry(*segment).or_default().merge(tally);
                 }
             }
         }
@@ -121,20 +123,20 @@ impl SinkService {
         let numbers = view.bucket(log).ok_or(NodeError::Busy)?.numbers;
 
         for (_, assignment) in view.state.layout.assignments() {
-            let rule = assignment.reads(numbers);
+            let rule = assignment.read_quorum(numbers);
             let answered = rule
                 .owners
                 .iter()
                 .filter(|owner| responders.contains(owner))
                 .count();
-            if answered < rule.need {
+            if answered < rule.required {
                 return Err(NodeError::TooFewOwners {
                     answered,
-                    need: rule.need,
+                    need: rule.required,
                 });
             }
         }
-        Ok(all)
+        Ok(entries_by_segment)
     }
 
     /// Returns the balance of each hour in which the sink had changes. It fails instead of
@@ -145,7 +147,7 @@ impl SinkService {
         from_ms: u64,
         to_ms: u64,
     ) -> Result<Vec<HourView>, NodeError> {
-        let (_, feeds) = self.find(name).await?;
+        let (_, feeds) = self.find_sink(name).await?;
 
         // Save first, so that everything a receiver has accepted counts as delivered.
         self.request_all(SinkRequest::Save).await;
@@ -155,49 +157,54 @@ impl SinkService {
             for BucketFeed { id: feed, log, .. } in feeds.iter().cloned() {
                 // Read the entries first, because an entry is removed only after its progress is
                 // saved.
-                let held = self.held_by_quorum(log, &day).await?;
+                let held_entries = self.entries_held_by_quorum(log, &day).await?;
                 let mut progress = self.progress_of(None, log, &day).await?;
-                for segment in held.keys() {
+                for segment in held_entries.keys() {
                     progress.entry(*segment).or_default();
                 }
 
-                let add = move || {
+                let add_to_hours = move || {
                     for (segment, progress) in progress {
-                        let (hour, sum) = hours.entry(segment.hour).or_default();
-                        let delivered = progress.with(feed, DeliveryOutcome::Delivered);
-                        *sum += delivered
+                        let (hour, id_checksum) = hours.entry(segment.hour).or_default();
+                        let delivered =
+                            progress.entries_with_outcome(feed, DeliveryOutcome::Delivered);
+                        *id_checksum += delivered
                             .iter()
-                            .map(|number| entry::weight(&EntryId { segment, number }.to_string()))
+                            .map(|number| {
+                                entry::checksum_term(&EntryId { segment, number }.to_string())
+                            })
                             .sum::<u64>();
                         hour.delivered += delivered.count();
 
-                        let parked = progress.with(feed, DeliveryOutcome::Parked);
+                        let parked = progress.entries_with_outcome(feed, DeliveryOutcome::Parked);
                         let retried = progress.waiting(feed, &parked).count();
                         hour.parked += parked.count() - retried;
                         hour.waiting += retried;
-                        hour.dropped += progress.with(feed, DeliveryOutcome::Dropped).count();
-                        hour.waiting += held.get(&segment).map_or(0, |held| {
+                        hour.dropped += progress
+                            .entries_with_outcome(feed, DeliveryOutcome::Dropped)
+                            .count();
+                        hour.waiting += held_entries.get(&segment).map_or(0, |held_entries| {
                             progress
-                                .lacking(feed, DeliveryOutcome::Parked, held)
+                                .entries_below_outcome(feed, DeliveryOutcome::Parked, held_entries)
                                 .count()
                         });
                     }
 
                     Ok(hours)
                 };
-                hours = worker::block("adding up a balance", add).await?;
+                hours = worker::block("adding up a balance", add_to_hours).await?;
             }
         }
 
-        let finish = |(hour, (view, sum)): (u64, (HourView, u64))| HourView {
+        let to_hour_view = |(hour, (view, id_checksum)): (u64, (HourView, u64))| HourView {
             hour: entry::hour_text(hour),
             changes: view.delivered + view.parked + view.dropped + view.waiting,
-            sum: sum.to_string(),
+            sum: id_checksum.to_string(),
             ..view
         };
         Ok(hours
             .into_iter()
-            .map(finish)
+            .map(to_hour_view)
             .filter(|hour| hour.changes > 0)
             .collect())
     }
@@ -210,7 +217,7 @@ impl SinkService {
         after: Option<&str>,
         limit: usize,
     ) -> Result<IdsView, NodeError> {
-        let (_, mut feeds) = self.find(name).await?;
+        let (_, mut feeds) = self.find_sink(name).await?;
 
         let hour =
             entry::parse_hour(hour).ok_or_else(|| invalid("hour", "write it as 2026-12-01T14"))?;
@@ -233,12 +240,17 @@ impl SinkService {
                 .await?
             {
                 if after.is_none_or(|after| segment >= after.segment) {
-                    let delivered = progress.with(bucket_feed.id, DeliveryOutcome::Delivered);
-                    let later = delivered
+                    let delivered =
+                        progress.entries_with_outcome(bucket_feed.id, DeliveryOutcome::Delivered);
+                    let later_ids = delivered
                         .iter()
                         .map(|number| EntryId { segment, number })
                         .filter(|id| Some(*id) > after);
-                    ids.extend(later.take(limit + 1 - ids.len()).map(|id| id.to_string()));
+                    ids.extend(
+                        later_ids
+                            .take(limit + 1 - ids.len())
+                            .map(|id| id.to_string()),
+                    );
                 }
             }
         }
@@ -253,11 +265,11 @@ impl SinkService {
 }
 
 pub(super) fn parse_id(field: &str, text: &str) -> Result<EntryId, NodeError> {
-    let shown: String = text.chars().take(80).collect();
+    let excerpt: String = text.chars().take(80).collect();
     EntryId::parse(text.trim()).ok_or_else(|| {
         invalid(
             field,
-            format!("`{}` is not the id of an event", shown.escape_debug()),
+            format!("`{}` is not the id of an event", excerpt.escape_debug()),
         )
     })
 }

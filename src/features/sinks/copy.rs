@@ -1,6 +1,6 @@
-//! Logs the values that a bucket holds, for a new sink or one that has lost them. The first live
-//! member walks the bucket by quorum, and records each page in the control state so that another
-//! member can continue.
+//! Writes a bucket's current values to its change log, for a sink that is new or whose receiver has
+//! lost its data. The first live member scans the bucket with quorum reads. After each page it
+//! records its position in the control state, so that another member can continue the copy.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -32,7 +32,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 impl SinkService {
     pub(super) async fn keep_copying(&self) {
         let mut control_changes = self.control.watch_index();
-        let mut stalled = BTreeSet::new();
+        let mut stalled_feeds = BTreeSet::new();
         loop {
             control_changes.mark_unchanged();
             let view = self.control.view();
@@ -43,33 +43,33 @@ impl SinkService {
                 .by_name
                 .iter()
                 .flat_map(|(name, sink)| sink.feeds.iter().map(move |it| (name, it)));
-            let copying: Vec<_> = feeds
+            let feeds_to_copy: Vec<_> = feeds
                 .filter(|(_, (_, feed))| feed.copied_to.is_some())
                 .collect();
-            if copying.is_empty() {
+            if feeds_to_copy.is_empty() {
                 let _never_closed = control_changes.changed().await;
                 continue;
             }
 
             // Copy one page of each feed per round, so that a full log does not hold up the others.
-            let assigned = if self.is_copy_leader() {
-                copying
+            let assigned_feeds = if self.is_copy_leader() {
+                feeds_to_copy
             } else {
                 Vec::new()
             };
 
             let mut has_progressed = false;
-            for (name, (bucket, feed)) in assigned {
+            for (name, (bucket, feed)) in assigned_feeds {
                 match self.copy_page(&view, bucket, feed, name == SITE).await {
                     Ok(()) => {
                         has_progressed = true;
-                        if stalled.remove(&feed.id) {
-                            self.errors.lock().remove(name);
+                        if stalled_feeds.remove(&feed.id) {
+                            self.last_errors.lock().remove(name);
                         }
                     }
                     Err(error @ NodeError::Corrupt { .. }) => {
-                        stalled.insert(feed.id);
-                        self.errors.lock().insert(
+                        stalled_feeds.insert(feed.id);
+                        self.last_errors.lock().insert(
                             name.clone(),
                             format!("the copy of `{bucket}` waits: {error}"),
                         );
@@ -84,19 +84,20 @@ impl SinkService {
         }
     }
 
-    /// Returns whether this node runs the copies, which the first live member does. A node that has
-    /// just started waits until it has seen all members or the takeover time has passed.
+    /// Returns whether this node is the first live member, and so runs the copies. A node that has
+    /// just started returns false until it has seen all members, or until [`TAKEOVER_MS`] has
+    /// passed.
     fn is_copy_leader(&self) -> bool {
-        let up = self.cluster.live_members();
+        let live_members = self.cluster.live_members();
         let state = self.control.state();
-        let knows_live_members = up.len()
+        let knows_live_members = live_members.len()
             == state
                 .members
                 .keys()
                 .filter(|node| state.member(**node).is_some())
                 .count()
-            || time::millis(self.cluster.started.elapsed()) > TAKEOVER_MS;
-        knows_live_members && up.first() == Some(&self.cluster.who.node)
+            || time::millis(self.cluster.started_at.elapsed()) > TAKEOVER_MS;
+        knows_live_members && live_members.first() == Some(&self.cluster.identity.node)
     }
 
     /// Logs the next page of a bucket for one feed, and records the position in the control state.
@@ -108,13 +109,13 @@ impl SinkService {
         with_deleted: bool,
     ) -> Result<(), NodeError> {
         let (id, kind) = view
-            .named(bucket)
-            .map(|known| (known.id, known.definition.kind))?;
+            .value_bucket(bucket)
+            .map(|named_bucket| (named_bucket.id, named_bucket.definition.kind))?;
         let (log, _) = view.log_of(id).ok_or(NodeError::Busy)?;
-        self.keys.check_log_room(log)?;
+        self.kv.check_log_room(log)?;
 
-        // Settling a strong key stores it again on every owner, and votes may use the disk's
-        // reserve.
+        // The settled read below rewrites each strong key on every owner. Those Paxos writes may
+        // use the disk's reserved space, so do not copy while a disk is full.
         if kind.is_strong()
             && self
                 .members_up()
@@ -131,32 +132,32 @@ impl SinkService {
             .unwrap_or_default();
 
         let mut changes = Vec::new();
-        let mut keys = 0;
+        let mut key_count = 0;
         let mut bytes = 0;
         let mut last_key = None;
         let logged_ms = WallTime::now().as_millis();
         let collect = |key: &[u8], object: &Object| {
             let key = Blob(key.to_vec().into());
-            let new = changes_of(&key, object, with_deleted, logged_ms);
-            bytes += new.iter().map(LoggedChange::bytes).sum::<usize>();
-            changes.extend(new);
-            keys += 1;
-            last_key = (keys >= PAGE_KEYS || bytes >= PAGE_BYTES).then_some(key);
+            let key_changes = changes_of(&key, object, with_deleted, logged_ms);
+            bytes += key_changes.iter().map(LoggedChange::bytes).sum::<usize>();
+            changes.extend(key_changes);
+            key_count += 1;
+            last_key = (key_count >= PAGE_KEYS || bytes >= PAGE_BYTES).then_some(key);
             last_key.is_none()
         };
 
-        // A strong write from before the sink has no outbox entry, so it must not take effect after
-        // the copy.
-        self.keys
+        // Use a settled read. A strong write that began before the sink existed is never logged, so
+        // it must not take effect after the copy has read its key.
+        self.kv
             .visit_settled_objects(id, forward_range("", after), PAGE_KEYS, collect)
             .await?;
 
-        let write = |change| {
-            self.keys
-                .log_for((log, Addressees::Only(feed.id)), id, change)
+        let log_change = |change| {
+            self.kv
+                .write_log_entry((log, Addressees::Only(feed.id)), id, change)
         };
         let written = stream::iter(changes)
-            .map(write)
+            .map(log_change)
             .buffer_unordered(CONCURRENCY_MAX)
             .try_collect::<()>()
             .await;
@@ -190,25 +191,25 @@ fn changes_of(
         .siblings
         .iter()
         .filter(|sibling| with_deleted || sibling.live(logged_ms).is_some());
-    if let Some(top) = map::top(object) {
+    if let Some(newest_write) = map::latest_write(object) {
         if versions.next().is_none() {
             return Vec::new();
         }
 
-        return vec![LoggedChange::of_record(
+        return vec![LoggedChange::for_map_write(
             key.clone(),
-            top,
+            newest_write,
             Cause::Copy,
             logged_ms,
         )];
     }
 
-    let change = |version: &Sibling| LoggedChange {
+    let to_change = |version: &Sibling| LoggedChange {
         key: key.clone(),
         version: version.clone(),
         replaces: Vec::new(),
         cause: Cause::Copy,
         logged_ms,
     };
-    versions.map(change).collect()
+    versions.map(to_change).collect()
 }

@@ -1,4 +1,4 @@
-//! A change as a CloudEvent in JSON.
+//! Renders a logged change as a CloudEvent in JSON.
 
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use ringfort_proto::kv::embed::{self, Json};
@@ -50,9 +50,9 @@ pub(super) struct Event<'e> {
     data_base64: Option<String>,
 }
 
-/// Formats a version so that it sorts as in an `lww` bucket under any collation: all parts have a
-/// fixed width, and there is no punctuation.
-fn version(stamp: Stamp, Dot { actor, counter }: Dot) -> String {
+/// Formats a version so that the strings sort in last-write-wins order under any collation: all
+/// parts have a fixed width, and there is no punctuation.
+fn format_version(stamp: Stamp, Dot { actor, counter }: Dot) -> String {
     format!(
         "{:016x}{:016x}{:016x}{counter:016x}",
         stamp.0, actor.node.0, actor.incarnation.0
@@ -76,13 +76,13 @@ pub(super) fn subject(key: &[u8]) -> String {
 
 /// Only `*/json` and `*/*+json` may have JSON in `data` (CloudEvents, JSON format, 3.1.1).
 fn is_json_type(content_type: &str) -> bool {
-    let essence = content_type
+    let media_type = content_type
         .split(';')
         .next()
         .unwrap_or_default()
         .trim()
         .to_ascii_lowercase();
-    essence.ends_with("/json") || essence.ends_with("+json")
+    media_type.ends_with("/json") || media_type.ends_with("+json")
 }
 
 impl<'e> Event<'e> {
@@ -118,7 +118,7 @@ impl<'e> Event<'e> {
         {
             self.data = serde_json::value::to_raw_value(text).ok();
 
-            // Without a type a reader takes `data` for JSON.
+            // Without a content type, a CloudEvents reader would treat `data` as JSON.
             self.datacontenttype = if content_type.is_empty() {
                 "text/plain"
             } else {
@@ -130,8 +130,9 @@ impl<'e> Event<'e> {
     }
 }
 
-/// Returns the time of an event. After one write under a clock that was ahead, the key's later
-/// versions stay ahead too, so those events use the time of logging.
+/// Returns the time of an event, which is normally the version's timestamp. After one write from a
+/// node whose clock was ahead, the timestamps of the key's later versions stay ahead too. Those
+/// events use the time at which the change was logged.
 fn written_ms(change: &LoggedChange) -> u64 {
     let stamp_ms = change.version.at_ms();
     let is_ahead =
@@ -155,7 +156,7 @@ pub(super) fn render(
         subject: subject(key),
         time: time::rfc3339(written_ms(change)),
         bucket,
-        version: version(sibling.stamp, sibling.dot),
+        version: format_version(sibling.stamp, sibling.dot),
         keybase64: as_text(key).is_none().then(|| codec::base64(key)),
         op: if let Cause::Write(op) = change.cause {
             Some(format!("{:032x}", op.0))
@@ -166,7 +167,7 @@ pub(super) fn render(
         replaces: change
             .replaces
             .iter()
-            .map(|(stamp, dot)| version(*stamp, *dot))
+            .map(|(stamp, dot)| format_version(*stamp, *dot))
             .collect::<Vec<_>>()
             .join(" "),
         expirytime: sibling.expires_ms.map(time::rfc3339),
@@ -187,7 +188,7 @@ mod tests {
     use super::Event;
 
     #[test]
-    fn a_value_is_json_text_or_bytes_and_stays_on_one_line() {
+    fn a_value_is_rendered_on_one_line_as_json_text_or_base64() {
         let form = "application/x-www-form-urlencoded";
         for (content_type, coding, body, field, expected, expected_type) in [
             (
@@ -252,9 +253,13 @@ mod tests {
             let mut event = Event::default();
             event.set_value(content_type, coding, body);
             let line = serde_json::to_string(&event).unwrap();
-            let read: serde_json::Value = serde_json::from_str(&line).unwrap();
+            let parsed: serde_json::Value = serde_json::from_str(&line).unwrap();
             assert_eq!(
-                (&read[field], &read["datacontenttype"], line.lines().count()),
+                (
+                    &parsed[field],
+                    &parsed["datacontenttype"],
+                    line.lines().count()
+                ),
                 (&expected, &json!(expected_type), 1)
             );
         }

@@ -1,4 +1,4 @@
-//! Reports the backlog of sinks as views, alarms, metrics and a part of the bundle.
+//! Reports the backlog of sinks in API views, alarms, metrics and the support bundle.
 
 use std::sync::atomic::Ordering;
 
@@ -20,8 +20,8 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 
-/// The age from which a backlog gets a forecast. A younger one shows too little of the log's
-/// growth.
+/// The minimum age of a backlog for a forecast of when the log will be full. A younger backlog
+/// gives too little data on the log's growth.
 const FORECAST_AFTER_MS: u64 = 10_000;
 const OUTBOX_STUCK_MS: u64 = 60_000;
 
@@ -64,54 +64,58 @@ fn parked_finding(backlog: &Backlog, subject: Subject) -> Finding {
     );
 
     Finding::new(Code::SinkParked, subject, cause, to_do)
-        .about([ResourceKind::Sink.named(&backlog.sink)])
+        .with_resources([ResourceKind::Sink.named(&backlog.sink)])
 }
 
 impl SinkService {
-    /// Counts the backlog of the partitions that this node leads.
+    /// Counts the backlog of the partitions whose changes this node delivers.
     pub(super) fn count_backlog(&self) -> Status {
         let state = self.control.state();
         let bytes_max = self.bytes_max();
         let wall_ms = WallTime::now().as_millis();
-        let up = self.arranged_for.lock().clone();
+        let members_up = self.last_seen_members_up.lock().clone();
         let mut status = Status {
             bytes: self.backlog().bytes().values().sum(),
             bytes_max,
             sinks: Vec::new(),
-            up,
+            up: members_up,
         };
 
-        let free = self.disk.health().space.map_or(u64::MAX, |space| {
-            space.free.saturating_sub(self.disk.reserve())
+        let free_bytes = self.disk.health().space.map_or(u64::MAX, |space| {
+            space.free.saturating_sub(self.disk.reserve_bytes())
         });
-        let room = bytes_max.saturating_sub(status.bytes).min(free);
+        let room_bytes = bytes_max.saturating_sub(status.bytes).min(free_bytes);
 
         for (name, sink) in &state.sections.sinks.by_name {
             let mut backlog = Backlog {
                 sink: name.clone(),
-                last_error: self.errors.lock().get(name).cloned(),
+                last_error: self.last_errors.lock().get(name).cloned(),
                 ..Backlog::default()
             };
 
-            let mut oldest = Vec::new();
+            let mut oldest_ids = Vec::new();
             for bucket_feed in feeds_of(&state, sink) {
                 let count = self.backlog().count(bucket_feed.id, bucket_feed.log);
                 backlog.waiting += count.waiting;
                 backlog.parked += count.parked;
-                oldest.extend(count.oldest);
+                oldest_ids.extend(count.oldest);
             }
 
-            backlog.oldest_ms = oldest
+            backlog.oldest_ms = oldest_ids
                 .into_iter()
                 .filter_map(|id| Some(self.read_entry(id).ok()??.logged_ms))
                 .min();
-            let since = backlog.oldest_ms.filter(|since| {
-                wall_ms.saturating_sub(*since) >= FORECAST_AFTER_MS.min(sink.definition.behind_ms)
+            let since_ms = backlog.oldest_ms.filter(|since_ms| {
+                wall_ms.saturating_sub(*since_ms)
+                    >= FORECAST_AFTER_MS.min(sink.definition.behind_ms)
             });
-            backlog.hours_left = since.map(|since| {
-                let grown = u128::from(self.backlog().bytes_since(since / HOUR_MS).max(1));
+            backlog.hours_left = since_ms.map(|since_ms| {
+                let growth_bytes =
+                    u128::from(self.backlog().bytes_since(since_ms / HOUR_MS).max(1));
                 u64::try_from(
-                    u128::from(room) * u128::from(wall_ms - since) / grown / u128::from(HOUR_MS),
+                    u128::from(room_bytes) * u128::from(wall_ms - since_ms)
+                        / growth_bytes
+                        / u128::from(HOUR_MS),
                 )
                 .unwrap_or(u64::MAX)
             });
@@ -120,7 +124,8 @@ impl SinkService {
         status
     }
 
-    /// Returns all sinks in the order of their names, without the link to the second site.
+    /// Returns all sinks in the order of their names, except the internal sink that replicates to
+    /// the second site.
     pub async fn views(&self, may_define: bool) -> Vec<SinkView> {
         let state = self.control.state();
         let sinks: Vec<_> = user_sinks(&state).collect();
@@ -136,9 +141,9 @@ impl SinkService {
     }
 
     pub async fn view(&self, name: &str, may_define: bool) -> Result<SinkView, NodeError> {
-        // Read the sink before the backlog. If its copy has ended, the backlog then includes the
-        // whole copy.
-        let (sink, _) = self.find(name).await?;
+        // Read the sink's state before its backlog. If the state shows that the initial copy has
+        // finished, the backlog then includes all of the copied values.
+        let (sink, _) = self.find_sink(name).await?;
         Ok(self.view_of(
             name,
             &sink,
@@ -156,7 +161,7 @@ impl SinkService {
     ) -> SinkView {
         let state = self.control.state();
         let mut statuses = Vec::new();
-        let mut silent = Vec::new();
+        let mut uncounted_nodes = Vec::new();
         for (node, response) in responses {
             let status = if let SinkResponse::Status(status) = response {
                 Some(status)
@@ -167,7 +172,7 @@ impl SinkService {
             if status
                 .is_none_or(|status| !status.up.iter().eq(responses.iter().map(|(node, _)| node)))
             {
-                silent.extend(state.member(*node).map(|member| member.name.clone()));
+                uncounted_nodes.extend(state.member(*node).map(|member| member.name.clone()));
             }
         }
 
@@ -192,7 +197,7 @@ impl SinkService {
             (waiting > 0, SinkState::Sending),
         ];
 
-        let fullest = statuses
+        let fullest_node = statuses
             .iter()
             .min_by_key(|status| status.bytes_max.saturating_sub(status.bytes));
         let document = sink.document();
@@ -202,7 +207,7 @@ impl SinkService {
                 document
             } else {
                 Document {
-                    to: sink.definition.public_to(),
+                    to: sink.definition.public_target(),
                     ..document
                 }
             },
@@ -216,7 +221,7 @@ impl SinkService {
             secret: None,
             state: states
                 .into_iter()
-                .find(|(is, _)| *is)
+                .find(|(applies, _)| *applies)
                 .map_or(SinkState::Idle, |(_, state)| state),
             paused: sink.paused,
             copying,
@@ -227,34 +232,34 @@ impl SinkService {
                 .min()
                 .map(time::rfc3339),
             last_error,
-            log_bytes: fullest.map_or(0, |status| status.bytes),
-            log_bytes_max: fullest.map_or(0, |status| status.bytes_max),
+            log_bytes: fullest_node.map_or(0, |status| status.bytes),
+            log_bytes_max: fullest_node.map_or(0, |status| status.bytes_max),
             hours_left: backlogs().filter_map(|it| it.hours_left).min(),
-            silent,
+            silent: uncounted_nodes,
         }
     }
 }
 
 impl Subsystem for SinkService {
     fn levels(&self) -> Vec<(Series, u64)> {
-        let level = |backlog: &Backlog| {
+        let waiting_level = |backlog: &Backlog| {
             (
                 Series::new("changes", ("sink", &backlog.sink), WAITING, Measure::Level),
                 backlog.waiting,
             )
         };
-        self.status.lock().sinks.iter().map(level).collect()
+        self.status.lock().sinks.iter().map(waiting_level).collect()
     }
 
     fn gauges(&self) -> Vec<Gauge> {
         let status = self.status.lock();
         let gauge = |name, help, value| Gauge { name, help, value };
-        let sum = |of: fn(&Backlog) -> u64| status.sinks.iter().map(of).sum();
+        let sum = |field: fn(&Backlog) -> u64| status.sinks.iter().map(field).sum();
         let oldest_ms = status.sinks.iter().filter_map(|it| it.oldest_ms).min();
         let oldest_s =
             oldest_ms.map_or(0, |since| WallTime::from_millis(since).elapsed().as_secs());
-        let [delivered, failed] =
-            [&self.delivered, &self.failed_requests].map(|count| count.load(Ordering::Relaxed));
+        let [delivered, failed] = [&self.delivered_changes, &self.failed_requests]
+            .map(|count| count.load(Ordering::Relaxed));
         vec![
             gauge(
                 "ringfort_sinks",
@@ -289,7 +294,7 @@ impl Subsystem for SinkService {
             gauge(
                 "ringfort_sink_leftovers_total",
                 "Strong writes that this machine logged for their writer.",
-                self.outboxes.logged(),
+                self.outboxes.logged_version_count(),
             ),
             gauge(
                 "ringfort_change_log_bytes",
@@ -304,13 +309,13 @@ impl Subsystem for SinkService {
         ]
     }
 
-    /// Each node raises alarms for the partitions that it leads. A paused sink raises them too,
-    /// because its log still fills.
+    /// Each node raises alarms for the partitions whose changes it delivers. A paused sink raises
+    /// alarms too, because its log still grows.
     fn findings(&self) -> Vec<Finding> {
         let state = self.control.state();
         let status = self.status.lock().clone();
-        let subject = Subject::Node(self.cluster.who.node);
-        let Some(first) = status.sinks.first() else {
+        let subject = Subject::Node(self.cluster.identity.node);
+        let Some(first_backlog) = status.sinks.first() else {
             return Vec::new();
         };
 
@@ -325,21 +330,24 @@ impl Subsystem for SinkService {
                     .oldest_ms
                     .is_some_and(|since| wall_ms.saturating_sub(since) > allowed_ms)
         };
-        let behind: Vec<&Backlog> = status.sinks.iter().filter(is_behind).collect();
-        if let Some(worst) = behind.iter().min_by_key(|backlog| backlog.hours_left) {
-            let causes = behind.iter().map(|backlog| {
-                let why = backlog
+        let late_backlogs: Vec<&Backlog> = status.sinks.iter().filter(is_behind).collect();
+        if let Some(worst) = late_backlogs
+            .iter()
+            .min_by_key(|backlog| backlog.hours_left)
+        {
+            let causes = late_backlogs.iter().map(|backlog| {
+                let error_suffix = backlog
                     .last_error
                     .as_ref()
-                    .map(|why| format!(": {why}"))
+                    .map(|error| format!(": {error}"))
                     .unwrap_or_default();
                 let since = backlog.oldest_ms.map(time::rfc3339).unwrap_or_default();
                 format!(
-                    "Changes for {} have waited since {since}{why}.",
+                    "Changes for {} have waited since {since}{error_suffix}.",
                     describe_sink(&backlog.sink)
                 )
             });
-            let left = worst.hours_left.map(|hours| {
+            let forecast = worst.hours_left.map(|hours| {
                 format!(
                     "At this rate the log is full in {}.",
                     describe_time_left(hours)
@@ -353,12 +361,17 @@ impl Subsystem for SinkService {
             let mut finding = Finding::new(
                 Code::SinkBehind,
                 subject,
-                causes.chain(left).collect::<Vec<_>>().join(" "),
+                causes.chain(forecast).collect::<Vec<_>>().join(" "),
                 to_do,
             );
-            finding.facts.onsets_ms = behind.iter().filter_map(|it| it.oldest_ms).collect();
-            findings
-                .push(finding.about(behind.iter().map(|it| ResourceKind::Sink.named(&it.sink))));
+            finding.facts.onsets_ms = late_backlogs.iter().filter_map(|it| it.oldest_ms).collect();
+            findings.push(
+                finding.with_resources(
+                    late_backlogs
+                        .iter()
+                        .map(|it| ResourceKind::Sink.named(&it.sink)),
+                ),
+            );
         } else if self.outboxes.oldest_leftover_ms() > OUTBOX_STUCK_MS {
             let cause = "Changes of a strong bucket have not reached the change log for a minute."
                 .to_owned();
@@ -379,7 +392,7 @@ impl Subsystem for SinkService {
                 .sinks
                 .iter()
                 .max_by_key(|it| it.waiting + it.parked)
-                .unwrap_or(first);
+                .unwrap_or(first_backlog);
             let cause = format!(
                 "The change logs have reached their limit of {} KiB; most changes wait for {}.",
                 status.bytes_max / 1024,
@@ -392,7 +405,7 @@ impl Subsystem for SinkService {
                     cause,
                     "Let the receiver catch up, raise `log_bytes_max`, or remove the sink.",
                 )
-                .about([ResourceKind::Sink.named(&largest.sink)]),
+                .with_resources([ResourceKind::Sink.named(&largest.sink)]),
             );
         }
         findings
@@ -401,7 +414,7 @@ impl Subsystem for SinkService {
     /// The bundle omits the receivers' addresses.
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         Some(BundlePart::new("sinks", async {
-            let sink = |view: SinkView| {
+            let sink_to_json = |view: SinkView| {
                 let kind = if view.definition.to == ringfort_proto::change_log::sink::PULL {
                     "pull"
                 } else {
@@ -413,7 +426,7 @@ impl Subsystem for SinkService {
                     "bytes": view.log_bytes, "bytes_max": view.log_bytes_max,
                 })
             };
-            json!({ "sinks": self.views(false).await.into_iter().map(sink).collect::<Vec<_>>() })
+            json!({ "sinks": self.views(false).await.into_iter().map(sink_to_json).collect::<Vec<_>>() })
         }))
     }
 }

@@ -1,5 +1,7 @@
-//! Lists parked and waiting entries, and applies an operator's orders to entries. An order is
-//! written into the progress of their segments, so it survives a change of sender.
+//! Lists a sink's parked and waiting log entries, and applies an operator's commands (resend,
+//! retry, drop, park) to entries. A parked entry is one that is set aside, usually because the
+//! receiver rejected it. A command is saved in the delivery progress of the entries' log segments,
+//! so it still applies if another node takes over the delivery.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,10 +27,10 @@ const IDS_MAX: usize = 10_000;
 const PARKED_PAGE_MAX: usize = 100;
 /// The number of parked entries that one node returns per request.
 const PARKED_PER_REQUEST: usize = 2000;
-const SHOWN_BYTES_MAX: usize = 16 * 1024;
+const LISTED_EVENT_BYTES_MAX: usize = 16 * 1024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SinkOrder {
+pub enum EventCommand {
     /// Sends delivered events once more, with the same ids.
     Resend,
     /// Sends parked events once more.
@@ -41,7 +43,7 @@ pub enum SinkOrder {
 
 /// Which events to list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Listing {
+pub enum EventListKind {
     Parked,
     Waiting,
 }
@@ -57,11 +59,11 @@ pub enum EventSelection {
     All,
 }
 
-impl SinkOrder {
-    /// Returns the entries whose outcome this order can change.
+impl EventCommand {
+    /// Returns the entries whose delivery outcome this command can change.
     fn candidates(self, progress: &DeliveryProgress, feed: SinkId) -> Tally {
         if self == Self::Resend {
-            progress.with(feed, DeliveryOutcome::Delivered)
+            progress.entries_with_outcome(feed, DeliveryOutcome::Delivered)
         } else {
             progress.parked(feed)
         }
@@ -69,11 +71,14 @@ impl SinkOrder {
 }
 
 fn by_segment(ids: impl IntoIterator<Item = EntryId>) -> BTreeMap<Segment, Tally> {
-    let mut all = BTreeMap::<Segment, Tally>::new();
+    let mut numbers_by_segment = BTreeMap::<Segment, Tally>::new();
     for id in ids {
-        all.entry(id.segment).or_default().add(id.number);
+        numbers_by_segment
+            .entry(id.segment)
+            .or_default()
+            .add(id.number);
     }
-    all
+    numbers_by_segment
 }
 
 impl SinkService {
@@ -86,17 +91,21 @@ impl SinkService {
         self.read_changed_progress();
         let state = self.control.state();
         let backlog = self.backlog();
-        let mut all = Vec::new();
+        let mut parked_entries = Vec::new();
         for bucket_feed in feeds_by_name(&state, name) {
-            let later = backlog
+            let later_entries = backlog
                 .parked(bucket_feed.id, bucket_feed.log)
                 .filter(|(id, _)| Some(*id) > after);
-            all.extend(later.take(limit).map(|(id, why)| (id, why.to_owned())));
+            parked_entries.extend(
+                later_entries
+                    .take(limit)
+                    .map(|(id, reason)| (id, reason.to_owned())),
+            );
         }
 
-        all.sort();
-        all.truncate(limit);
-        SinkResponse::Parked(all)
+        parked_entries.sort();
+        parked_entries.truncate(limit);
+        SinkResponse::Parked(parked_entries)
     }
 
     pub(super) fn handle_waiting(
@@ -125,18 +134,18 @@ impl SinkService {
     async fn listed_ids(
         &self,
         name: &str,
-        listing: Listing,
+        listing: EventListKind,
         after: Option<EntryId>,
         limit: usize,
     ) -> Result<Vec<(EntryId, String)>, NodeError> {
-        let mut all = BTreeMap::new();
+        let mut reasons_by_id = BTreeMap::new();
         let request = match listing {
-            Listing::Parked => SinkRequest::Parked {
+            EventListKind::Parked => SinkRequest::Parked {
                 sink: name.to_owned(),
                 after,
                 limit,
             },
-            Listing::Waiting => SinkRequest::Waiting {
+            EventListKind::Waiting => SinkRequest::Waiting {
                 sink: name.to_owned(),
                 after,
                 limit,
@@ -145,80 +154,85 @@ impl SinkService {
 
         for (node, response) in self.request_all(request).await {
             let SinkResponse::Parked(page) = response else {
-                return Err(self.unavailable(node));
+                return Err(self.unavailable_error(node));
             };
 
-            all.extend(page);
+            reasons_by_id.extend(page);
         }
 
-        Ok(all.into_iter().take(limit).collect())
+        Ok(reasons_by_id.into_iter().take(limit).collect())
     }
 
     /// Returns a page of the parked or waiting events, the oldest hour first.
     pub async fn list(
         &self,
         name: &str,
-        listing: Listing,
+        listing: EventListKind,
         after: Option<&str>,
         limit: usize,
     ) -> Result<Vec<ParkedView>, NodeError> {
-        let (_, feeds) = self.find(name).await?;
+        let (_, feeds) = self.find_sink(name).await?;
         let after = after.map(|id| parse_id("after", id)).transpose()?;
         if !(1..=PARKED_PAGE_MAX).contains(&limit) {
             return Err(invalid("limit", format!("1 to {PARKED_PAGE_MAX}")));
         }
 
         let mut views = Vec::new();
-        for (id, why) in self.listed_ids(name, listing, after, limit).await? {
+        for (id, reason) in self.listed_ids(name, listing, after, limit).await? {
             let change = self
-                .keys
+                .kv
                 .read_key(&id.index_key(), None)
                 .await?
-                .and_then(|entry| LoggedChange::of(&entry));
+                .and_then(|entry| LoggedChange::from_entry(&entry));
             let bucket_feed = feeds.iter().find(|feed| feed.log == id.segment.bucket);
             let (Some(change), Some(bucket_feed)) = (change, bucket_feed) else {
                 continue;
             };
 
-            let shown = self
-                .with_records(vec![((), id, change.clone())], SHOWN_BYTES_MAX)
+            let full_change = self
+                .with_records(vec![((), id, change.clone())], LISTED_EVENT_BYTES_MAX)
                 .await
                 .0
                 .pop();
-            let event = shown
-                .filter(|((), change)| change.bytes() <= SHOWN_BYTES_MAX)
+            let event = full_change
+                .filter(|((), change)| change.bytes() <= LISTED_EVENT_BYTES_MAX)
                 .map(|((), change)| {
-                    event::render(self.cluster.who.cluster, id, &bucket_feed.bucket, &change)
+                    event::render(
+                        self.cluster.identity.cluster,
+                        id,
+                        &bucket_feed.bucket,
+                        &change,
+                    )
                 });
 
             views.push(ParkedView {
                 id: id.to_string(),
                 bucket: bucket_feed.bucket.clone(),
                 key: event::subject(&change.key.0),
-                why,
+                why: reason,
                 event,
             });
         }
         Ok(views)
     }
 
-    /// Applies an order to the selected events. After an error it may be partly applied, and is
-    /// safe to repeat.
-    pub async fn order(
+    /// Applies a command to the selected events. After an error the command may be partly applied,
+    /// and is safe to repeat.
+    pub async fn apply_command(
         &self,
         caller: &Caller,
         name: &str,
-        order: SinkOrder,
+        command: EventCommand,
         selection: EventSelection,
     ) -> Result<Affected, NodeError> {
-        let (_, feeds) = self.find(name).await?;
-        let chosen = self.select(name, &feeds, order, selection).await?;
+        let (_, feeds) = self.find_sink(name).await?;
+        let selected = self.select(name, &feeds, command, selection).await?;
 
-        let (action, verb) = match order {
-            SinkOrder::Resend => (AuditAction::WriteData, "resends events"),
-            SinkOrder::Retry => (AuditAction::WriteData, "retries parked events"),
-            SinkOrder::Drop => (AuditAction::DeleteData, "drops parked events"),
-            SinkOrder::Park => (AuditAction::WriteData, "parks waiting events"),
+        let (action, verb) = match command {
+            EventCommand::Resend => (AuditAction::WriteData, "resends events"),
+            EventCommand::Retry => (AuditAction::WriteData, "retries parked events"),
+            EventCommand::Drop => (AuditAction::DeleteData, "drops parked events"),
+            EventCommand::Park => (AuditAction::WriteData, "parks waiting events"),
         };
         self.control
             .record_audit(
@@ -229,8 +243,8 @@ impl SinkService {
             .await?;
 
         let feeds = &feeds;
-        let order_id = draw();
-        let apply_order = |(segment, numbers): (Segment, Tally)| async move {
+        let command_id = draw();
+        let apply_to_segment = |(segment, numbers): (Segment, Tally)| async move {
             let Some(bucket_feed) = feeds
                 .iter()
                 .find(|bucket_feed| bucket_feed.log == segment.bucket)
@@ -238,116 +252,122 @@ impl SinkService {
                 return Ok(Affected::default());
             };
 
-            let stored = self.keys.read_key(&segment.index_key(), None).await?;
-            let mut progress = DeliveryProgress::of(stored.as_deref());
-            let numbers = match order {
-                SinkOrder::Park => {
-                    progress.waiting(bucket_feed.id, &self.existing(segment, &numbers).await?)
-                }
-                SinkOrder::Resend | SinkOrder::Retry | SinkOrder::Drop => {
-                    numbers.common(&order.candidates(&progress, bucket_feed.id))
+            let stored = self.kv.read_key(&segment.index_key(), None).await?;
+            let mut progress = DeliveryProgress::from_object(stored.as_deref());
+            let numbers = match command {
+                EventCommand::Park => progress.waiting(
+                    bucket_feed.id,
+                    &self.existing_entries(segment, &numbers).await?,
+                ),
+                EventCommand::Resend | EventCommand::Retry | EventCommand::Drop => {
+                    numbers.intersection(&command.candidates(&progress, bucket_feed.id))
                 }
             };
 
-            let chosen = numbers.count();
-            let mut events = chosen;
-            match order {
-                SinkOrder::Park => {
+            let selected_count = numbers.count();
+            let mut events = selected_count;
+            match command {
+                EventCommand::Park => {
                     for number in numbers.iter() {
                         progress.park(bucket_feed.id, number, "an operator parked it");
                     }
                 }
-                SinkOrder::Drop => {
+                EventCommand::Drop => {
                     for number in numbers.iter() {
                         progress.record(bucket_feed.id, number, DeliveryOutcome::Dropped);
                     }
                 }
-                SinkOrder::Resend | SinkOrder::Retry => {
+                EventCommand::Resend | EventCommand::Retry => {
                     events = progress
-                        .request_resend(bucket_feed.id, order_id, numbers)
+                        .request_resend(bucket_feed.id, command_id, numbers)
                         .count()
                 }
             }
 
             if events > 0 {
-                let replaced = stored
+                let context = stored
                     .map(|stored| stored.context.clone())
                     .unwrap_or_default();
-                self.keys
-                    .save_progress(segment, &progress, replaced)
-                    .await?;
+                self.kv.save_progress(segment, &progress, context).await?;
 
-                // The sender need not be among the owners that have confirmed the write.
-                if order == SinkOrder::Park {
-                    self.request_all(SinkRequest::Learn { segment, progress })
+                // Notify all nodes, because the node that delivers these entries may not be among
+                // the owners that acknowledged the write.
+                if command == EventCommand::Park {
+                    self.request_all(SinkRequest::MergeProgress { segment, progress })
                         .await;
                 }
             }
 
             Ok::<_, NodeError>(Affected {
                 events,
-                gone: chosen - events,
+                gone: selected_count - events,
             })
         };
 
-        let add = |total: Affected, part: Affected| async move {
+        let add_counts = |total: Affected, part: Affected| async move {
             Ok(Affected {
                 events: total.events + part.events,
                 gone: total.gone + part.gone,
             })
         };
-        let affected = stream::iter(chosen)
-            .map(apply_order)
+        let affected = stream::iter(selected)
+            .map(apply_to_segment)
             .buffer_unordered(CONCURRENCY_MAX)
-            .try_fold(Affected::default(), add)
+            .try_fold(Affected::default(), add_counts)
             .await;
 
-        // A status request makes the senders read the order now. Otherwise they do so once a
-        // second.
+        // A status request makes the delivering nodes read the changed progress now, instead of at
+        // their next check, which runs once a second.
         self.request_all(SinkRequest::Status).await;
         affected
     }
 
-    /// Returns those of the entries that the log holds, because an outcome for an unknown id would
-    /// show in the balance.
-    async fn existing(&self, segment: Segment, numbers: &Tally) -> Result<Tally, NodeError> {
-        let mut found = Tally::default();
+    /// Returns the entries among `numbers` that exist in the log. An outcome must not be recorded
+    /// for any other, because it would be counted in the sink's hourly balance.
+    async fn existing_entries(
+        &self,
+        segment: Segment,
+        numbers: &Tally,
+    ) -> Result<Tally, NodeError> {
+        let mut existing = Tally::default();
         for number in numbers.iter().collect::<Vec<_>>() {
             if self
-                .keys
+                .kv
                 .read_key(&EntryId { segment, number }.index_key(), None)
                 .await?
                 .is_some()
             {
-                found.add(number);
+                existing.add(number);
             }
         }
-        Ok(found)
+        Ok(existing)
     }
 
     async fn select(
         &self,
         name: &str,
         feeds: &[BucketFeed],
-        order: SinkOrder,
+        command: EventCommand,
         selection: EventSelection,
     ) -> Result<BTreeMap<Segment, Tally>, NodeError> {
-        // Senders may know outcomes that they have not saved yet.
+        // The delivering nodes may have outcomes that they have not saved yet.
         self.request_all(SinkRequest::Save).await;
 
-        let mut chosen = BTreeMap::new();
+        let mut selected = BTreeMap::new();
         match selection {
             EventSelection::Ids(ids) if ids.len() > IDS_MAX => {
                 return Err(invalid("ids", format!("at most {IDS_MAX} at a time")));
             }
             EventSelection::Ids(ids) => {
-                chosen = by_segment(
+                selected = by_segment(
                     ids.iter()
                         .map(|id| parse_id("ids", id))
                         .collect::<Result<Vec<_>, _>>()?,
                 )
             }
-            EventSelection::Between { .. } | EventSelection::All if order == SinkOrder::Park => {
+            EventSelection::Between { .. } | EventSelection::All
+                if command == EventCommand::Park =>
+            {
                 return Err(invalid(
                     "ids",
                     "name the events to park; to hold back all of them, pause the sink",
@@ -356,19 +376,17 @@ impl SinkService {
             EventSelection::Between { from_ms, to_ms } => {
                 for day in self.split_into_days(from_ms, to_ms)? {
                     for bucket_feed in feeds {
-                        let found = self
+                        let segments = self
                             .progress_of(None, bucket_feed.log, &day)
                             .await?
                             .into_iter();
-                        chosen.extend(
-                            found.map(|(segment, it)| {
-                                (segment, order.candidates(&it, bucket_feed.id))
-                            }),
-                        );
+                        selected.extend(segments.map(|(segment, progress)| {
+                            (segment, command.candidates(&progress, bucket_feed.id))
+                        }));
                     }
                 }
             }
-            EventSelection::All if order == SinkOrder::Resend => {
+            EventSelection::All if command == EventCommand::Resend => {
                 return Err(invalid(
                     "from",
                     "give the time from which to resend, or give `ids`",
@@ -377,11 +395,11 @@ impl SinkService {
             EventSelection::All => {
                 let mut after = None;
                 while let page @ [.., (last, _)] = &self
-                    .listed_ids(name, Listing::Parked, after, PARKED_PER_REQUEST)
+                    .listed_ids(name, EventListKind::Parked, after, PARKED_PER_REQUEST)
                     .await?[..]
                 {
                     for (id, _) in page {
-                        chosen.entry(id.segment).or_default().add(id.number);
+                        selected.entry(id.segment).or_default().add(id.number);
                     }
 
                     after = Some(*last);
@@ -389,7 +407,7 @@ impl SinkService {
             }
         }
 
-        chosen.retain(|_, numbers| !numbers.is_empty());
-        Ok(chosen)
+        selected.retain(|_, numbers| !numbers.is_empty());
+        Ok(selected)
     }
 }

@@ -1,6 +1,7 @@
-//! Finds the outboxes of strong keys that their writers have not emptied (leftovers), and logs
-//! them. An owner scans the whole bucket once after its start. From then on it checks each key a
-//! moment after it has changed.
+//! The outbox of a strong key holds the versions that are not yet in the change log. The writing
+//! node normally logs them and empties the outbox. This module finds the outboxes for which that
+//! did not happen (leftovers), and logs their versions. Each owner scans the whole bucket once
+//! after it starts, and from then on checks each key shortly after the key changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
@@ -33,21 +34,23 @@ use ringfort_store::partition::{StoreError, skip_damaged};
 const TICK: Duration = Duration::from_millis(250);
 /// The delay before a changed key is checked. Most outboxes are empty by then.
 const CHECK_AFTER_MS: u64 = 500;
-/// How long a version is left to its writer: by the first live owner, and by the other owners.
+/// How long the first live owner, and any other owner, waits for the writing node to log a version
+/// before treating it as a leftover.
 const LEFTOVER_AFTER_MS: [u64; 2] = [2_000, 8_000];
+/// How long one bucket is scanned per tick.
 const SCAN_MS: u64 = 100;
 const CONCURRENCY_MAX: usize = 32;
 const PAGE_KEYS: usize = 1000;
 
 pub(super) struct Outboxes {
-    keys: Keys,
+    kv: Keys,
     store: Arc<DiskStore>,
 
     /// This lock is held during reads of the disk, so only blocking threads take it.
     buckets: Mutex<BTreeMap<BucketId, BucketScan>>,
     /// The keys with leftovers, and the age of the oldest leftover in milliseconds.
     leftovers: Mutex<(Vec<IndexKey>, u64)>,
-    logged: AtomicU64,
+    logged_versions: AtomicU64,
 }
 
 #[derive(Default)]
@@ -56,8 +59,8 @@ struct BucketScan {
     unscanned: Partitions,
     /// The store's count of repairs when the last scan began.
     repairs: u64,
-    /// The keys that may have an outbox, each with its oldest version at the last check and the
-    /// time at which that version was first seen.
+    /// The keys that may have an outbox. Each maps to the oldest version in its outbox at the last
+    /// check, and to the time when that version was first seen.
     candidates: BTreeMap<Blob, (Option<Dot>, SteadyTime)>,
 }
 
@@ -66,14 +69,14 @@ fn index_key(bucket: BucketId, key: &Blob) -> Option<IndexKey> {
 }
 
 impl Outboxes {
-    pub(super) fn new(runtime: &Runtime, keys: Keys) -> Self {
+    pub(super) fn new(runtime: &Runtime, kv: Keys) -> Self {
         Self {
-            keys,
+            kv,
             store: runtime.store.clone(),
 
             buckets: Mutex::default(),
             leftovers: Mutex::default(),
-            logged: AtomicU64::new(0),
+            logged_versions: AtomicU64::new(0),
         }
     }
 
@@ -81,12 +84,12 @@ impl Outboxes {
         self.leftovers.lock().1
     }
 
-    pub(super) fn logged(&self) -> u64 {
-        self.logged.load(Ordering::Relaxed)
+    pub(super) fn logged_version_count(&self) -> u64 {
+        self.logged_versions.load(Ordering::Relaxed)
     }
 
     fn strong_buckets(&self) -> Vec<BucketId> {
-        let view = self.keys.view();
+        let view = self.kv.view();
         view.logs
             .keys()
             .copied()
@@ -112,16 +115,17 @@ impl Outboxes {
         }
     }
 
-    /// Logs the leftovers. This runs apart from [`Self::keep_scanning`], which must not miss
-    /// changes while this task waits for a majority.
+    /// Logs the leftovers. This is a separate task, because it waits for quorums, during which
+    /// [`Self::keep_scanning`] must not miss changes.
     pub(super) async fn keep_logging_leftovers(&self) {
         let log_leftover = |key: IndexKey| async move {
-            let versions = self.keys.strong().outbox(&key).await?;
+            let versions = self.kv.strong().read_outbox(&key).await?;
             let count = versions.len() as u64;
 
-            // Without versions the trim still replaces this node's outdated copy.
-            Box::pin(self.keys.log_versions(&key, versions)).await?;
-            self.logged.fetch_add(count, Ordering::Relaxed);
+            // Call this even without versions: it trims the outbox, which replaces this node's
+            // outdated replica.
+            Box::pin(self.kv.log_versions(&key, versions)).await?;
+            self.logged_versions.fetch_add(count, Ordering::Relaxed);
             Ok::<_, NodeError>(())
         };
 
@@ -129,7 +133,8 @@ impl Outboxes {
             tick::next(4 * TICK).await;
             let leftovers = std::mem::take(&mut self.leftovers.lock().0);
 
-            // A key that fails is found again, and its age raises the alarm.
+            // Errors are ignored: a failed key is found again, and raises an alarm once it is old
+            // enough.
             stream::iter(leftovers)
                 .map(log_leftover)
                 .buffer_unordered(CONCURRENCY_MAX)
@@ -138,9 +143,10 @@ impl Outboxes {
         }
     }
 
-    /// Adds the changed keys of a bucket to its candidates, and continues its scan. The scan pauses
-    /// after about `scan_ms`, because the feeds of all buckets must be drained in between.
-    fn follow(
+    /// Adds the changed keys of a bucket to its candidates, and continues the bucket's full scan.
+    /// The scan pauses after about `scan_ms`, because the change feeds of all buckets must be
+    /// drained regularly.
+    fn update_candidates(
         &self,
         bucket: BucketId,
         scan_state: &mut BucketScan,
@@ -155,17 +161,17 @@ impl Outboxes {
         let mut keys = changed.keys;
         let repairs = self.store.damage().repairs();
         if changed.has_gap || scan_state.repairs != repairs {
-            self.keys.wait_for_whole_index()?;
+            self.kv.wait_for_index_to_catch_up()?;
             scan_state.unscanned = Partitions::ALL;
             scan_state.repairs = repairs;
         }
 
-        let until = SteadyTime::now() + Duration::from_millis(scan_ms);
+        let deadline = SteadyTime::now() + Duration::from_millis(scan_ms);
 
         for partition in scan_state
             .unscanned
             .iter()
-            .take_while(|_| SteadyTime::now() < until)
+            .take_while(|_| SteadyTime::now() < deadline)
         {
             scan_state.unscanned.remove(partition);
             if self
@@ -177,13 +183,16 @@ impl Outboxes {
                 continue;
             }
 
-            let scanned = self
-                .store
-                .scan(partition, bucket, Bound::Unbounded, &mut |key, cell| {
-                    keys.extend(outbox::keeps(&cell).then(|| Blob(key.user_key().to_vec().into())));
-                    ControlFlow::Continue(())
-                });
-            match scanned {
+            let scan_result =
+                self.store
+                    .scan(partition, bucket, Bound::Unbounded, &mut |key, cell| {
+                        keys.extend(
+                            outbox::has_entries(&cell)
+                                .then(|| Blob(key.user_key().to_vec().into())),
+                        );
+                        ControlFlow::Continue(())
+                    });
+            match scan_result {
                 Ok(()) => {}
                 // The scan is repeated after the repair.
                 Err(error @ StoreError::Corrupt { .. }) => {
@@ -205,57 +214,60 @@ impl Outboxes {
     }
 
     fn oldest_version(&self, key: &IndexKey) -> Result<Option<Dot>, StoreError> {
-        // A damaged cell raises its own alarm, and the other owners have its outbox.
+        // Skip a damaged value: it raises a separate alarm, and the other owners also have its
+        // outbox.
         let cell = skip_damaged(self.store.read(key))?
-            .filter(|cell| outbox::keeps(cell) && self.keys.owns(key));
+            .filter(|cell| outbox::has_entries(cell) && self.kv.owns(key));
         Ok(cell.and_then(|cell| Some(Cell::of(Some(&cell)).state.outbox.0.first()?.dot)))
     }
 
     fn find_leftovers(&self, buckets: &[BucketId]) -> Result<(), NodeError> {
-        let mut all = self.buckets.lock();
-        all.retain(|bucket, _| buckets.contains(bucket));
+        let mut scans = self.buckets.lock();
+        scans.retain(|bucket, _| buckets.contains(bucket));
 
         let mut leftovers = Vec::new();
         let mut longest_ms = 0;
         for bucket in buckets {
-            let scan_state = all.entry(*bucket).or_default();
-            self.follow(*bucket, scan_state, SCAN_MS)?;
+            let scan_state = scans.entry(*bucket).or_default();
+            self.update_candidates(*bucket, scan_state, SCAN_MS)?;
             let now = SteadyTime::now();
-            scan_state.candidates.retain(|key, (known, since)| {
-                let age_ms = time::millis(now.since(*since));
-                if age_ms < CHECK_AFTER_MS {
-                    return true;
-                }
+            scan_state
+                .candidates
+                .retain(|key, (last_seen_version, first_seen_at)| {
+                    let age_ms = time::millis(now.since(*first_seen_at));
+                    if age_ms < CHECK_AFTER_MS {
+                        return true;
+                    }
 
-                let Some(key) = index_key(*bucket, key) else {
-                    return true;
-                };
+                    let Some(key) = index_key(*bucket, key) else {
+                        return true;
+                    };
 
-                // After a failed read the key is checked again in the next round.
-                let Ok(oldest) = self.oldest_version(&key) else {
-                    return true;
-                };
+                    // After a failed read the key is checked again in the next round.
+                    let Ok(oldest) = self.oldest_version(&key) else {
+                        return true;
+                    };
 
-                let Some(oldest) = oldest else { return false };
-                if known.replace(oldest) != Some(oldest) {
-                    *since = now;
-                    return true;
-                }
+                    let Some(oldest) = oldest else { return false };
+                    if last_seen_version.replace(oldest) != Some(oldest) {
+                        *first_seen_at = now;
+                        return true;
+                    }
 
-                let [first_owner_ms, other_owner_ms] = LEFTOVER_AFTER_MS;
-                let is_first_owner = self.keys.strong().first_owner(&key).is_none();
-                let delay_ms = if is_first_owner {
-                    first_owner_ms
-                } else {
-                    other_owner_ms
-                };
-                if age_ms >= delay_ms {
-                    longest_ms = longest_ms.max(age_ms);
-                    leftovers.push(key);
-                }
+                    let [first_owner_ms, other_owner_ms] = LEFTOVER_AFTER_MS;
+                    let is_first_owner = self.kv.strong().first_owner(&key).is_none();
+                    let delay_ms = if is_first_owner {
+                        first_owner_ms
+                    } else {
+                        other_owner_ms
+                    };
+                    if age_ms >= delay_ms {
+                        longest_ms = longest_ms.max(age_ms);
+                        leftovers.push(key);
+                    }
 
-                true
-            });
+                    true
+                });
         }
 
         *self.leftovers.lock() = (leftovers, longest_ms);
@@ -270,34 +282,35 @@ impl Outboxes {
     ) -> Result<Vec<Blob>, NodeError> {
         let outboxes = Arc::clone(self);
         worker::block("finding outboxes", move || {
-            let mut all = outboxes.buckets.lock();
-            let scan_state = all.entry(bucket).or_default();
-            outboxes.follow(bucket, scan_state, 30 * SCAN_MS)?;
+            let mut scans = outboxes.buckets.lock();
+            let scan_state = scans.entry(bucket).or_default();
+            outboxes.update_candidates(bucket, scan_state, 30 * SCAN_MS)?;
             if !scan_state.unscanned.is_empty() {
                 return Err(NodeError::Busy);
             }
 
-            let later = scan_state.candidates.keys().filter(|key| **key > after);
+            let later_keys = scan_state.candidates.keys().filter(|key| **key > after);
 
             // An unreadable key is listed, because it may have an outbox.
             let may_have_outbox =
                 |key: IndexKey| !matches!(outboxes.oldest_version(&key), Ok(None));
-            let held = later.filter(|key| index_key(bucket, key).is_some_and(may_have_outbox));
-            Ok(held.take(PAGE_KEYS).cloned().collect())
+            let outbox_keys =
+                later_keys.filter(|key| index_key(bucket, key).is_some_and(may_have_outbox));
+            Ok(outbox_keys.take(PAGE_KEYS).cloned().collect())
         })
         .await
     }
 }
 
 impl SinkService {
-    /// Returns the keys of a bucket that may have an outbox. They include every key with a chosen
-    /// version that is not in the log.
+    /// Returns the keys of a bucket that may have an outbox. The result includes every key with a
+    /// committed version that is not yet in the change log.
     pub(super) async fn keys_with_outboxes(
         &self,
         bucket: &str,
     ) -> Result<Vec<IndexKey>, NodeError> {
         let view = self.control.view();
-        let bucket = view.defined(bucket)?;
+        let bucket = view.user_bucket(bucket)?;
         let mut keys = BTreeSet::new();
         if !bucket.definition.kind.is_strong() {
             return Ok(Vec::new());

@@ -1,5 +1,6 @@
-//! Serves pull consumers. Any node collects a batch from the nodes that lead the partitions, and
-//! each of those leases its part in memory. A batch's name lists these leases.
+//! Serves pull consumers. The node that a consumer calls collects a batch from the nodes that
+//! deliver the partitions. Each of those nodes leases its part of the batch in memory. The batch id
+//! is the list of these leases.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -13,7 +14,7 @@ use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::sort;
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_observe::outcomes::OK;
-use ringfort_proto::change_log::backlog::Item;
+use ringfort_proto::change_log::backlog::FeedEntry;
 use ringfort_proto::change_log::change::LoggedChange;
 use ringfort_proto::change_log::entry::EntryId;
 use ringfort_proto::change_log::pace::BatchSizer;
@@ -28,12 +29,12 @@ use ringfort_runtime::outcomes;
 use ringfort_runtime::random::draw;
 use ringfort_store::partition::{StoreError, skip_damaged};
 
-/// How often the node of a waiting consumer polls the other nodes.
+/// How often a node polls the other nodes while its consumer waits for events.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const WAIT_MAX: Duration = Duration::from_secs(300);
 const LEASE_MIN: Duration = Duration::from_secs(1);
 const LEASE_MAX: Duration = Duration::from_secs(3600);
-/// The most entries of one partition that are read to find their keys.
+/// The maximum number of one partition's log entries that [`SinkService::waiting_keys`] reads.
 const WAITING_KEYS_MAX: usize = 10_000;
 
 #[derive(Debug, Clone, Copy)]
@@ -44,13 +45,13 @@ pub struct PullOptions {
 }
 
 /// Leased changes, each with the name of its bucket.
-pub struct Taken {
+pub struct LeasedBatch {
     pub batch: Option<String>,
     pub changes: Vec<(EntryId, String, LoggedChange)>,
 }
 
 fn leases_of(batch: &str) -> Result<Vec<(NodeId, u64)>, NodeError> {
-    let lease = |text: &str| {
+    let parse_lease = |text: &str| {
         let (node, lease) = text.split_once('-')?;
         Some((
             NodeId(node.parse().ok()?),
@@ -59,44 +60,49 @@ fn leases_of(batch: &str) -> Result<Vec<(NodeId, u64)>, NodeError> {
     };
     let leases = batch
         .split('_')
-        .map(lease)
+        .map(parse_lease)
         .collect::<Option<Vec<_>>>()
-        .filter(|all| all.len() <= BATCH_EVENTS_MAX);
+        .filter(|leases| leases.len() <= BATCH_EVENTS_MAX);
     leases.ok_or_else(|| invalid("batch", "give the `batch` that came with the events"))
 }
 
 impl SinkService {
     /// Returns the next events of a pull sink, or an empty batch once the wait is over.
-    pub async fn next(
+    pub async fn next_batch(
         &self,
         caller: &Caller,
         name: &str,
-        pull: PullOptions,
+        options: PullOptions,
     ) -> Result<BatchView, NodeError> {
-        if !(1..=BATCH_EVENTS_MAX).contains(&pull.limit) {
+        if !(1..=BATCH_EVENTS_MAX).contains(&options.limit) {
             return Err(invalid("limit", format!("1 to {BATCH_EVENTS_MAX}")));
         }
 
-        if pull.wait > WAIT_MAX {
+        if options.wait > WAIT_MAX {
             return Err(invalid("wait", "at most 5m"));
         }
 
-        if !(LEASE_MIN..=LEASE_MAX).contains(&pull.lease) {
+        if !(LEASE_MIN..=LEASE_MAX).contains(&options.lease) {
             return Err(invalid("lease", "1s to 1h"));
         }
 
-        let deadline = time::mono() + pull.wait;
+        let deadline = time::mono() + options.wait;
 
         loop {
             self.control.recheck_access(caller)?;
-            let Taken { batch, changes } = self
-                .take(name, pull.limit, BatchSizer::FULL.bytes_max(), pull.lease)
+            let LeasedBatch { batch, changes } = self
+                .take(
+                    name,
+                    options.limit,
+                    BatchSizer::FULL.bytes_max(),
+                    options.lease,
+                )
                 .await?;
 
             let remaining = deadline.saturating_duration_since(time::mono());
-            if batch.is_some() || remaining.is_zero() || self.cluster.sends_away() {
+            if batch.is_some() || remaining.is_zero() || self.cluster.is_draining_or_stopping() {
                 let events = changes.iter().map(|(id, bucket, change)| {
-                    event::render(self.cluster.who.cluster, *id, bucket, change)
+                    event::render(self.cluster.identity.cluster, *id, bucket, change)
                 });
                 return Ok(BatchView {
                     batch,
@@ -108,14 +114,16 @@ impl SinkService {
         }
     }
 
+    /// Leases up to `limit` waiting changes from the nodes that are up, without waiting for new
+    /// ones.
     pub async fn take(
         &self,
         name: &str,
         limit: usize,
         mut bytes_max: usize,
         lease: Duration,
-    ) -> Result<Taken, NodeError> {
-        let (sink, feeds) = self.find(name).await?;
+    ) -> Result<LeasedBatch, NodeError> {
+        let (sink, feeds) = self.find_sink(name).await?;
         if sink.definition.url.is_some() {
             return Err(Reason::Conflict
                 .because(format!(
@@ -130,25 +138,25 @@ impl SinkService {
         } else {
             self.members_up()
         };
-        let first = usize::try_from(draw())
+        let start_index = usize::try_from(draw())
             .unwrap_or_default()
             .checked_rem(nodes.len())
             .unwrap_or(0);
-        nodes.rotate_left(first);
-        sort::by_key(&mut nodes, |node| self.cluster.is_silent(*node));
+        nodes.rotate_left(start_index);
+        sort::by_key(&mut nodes, |node| self.cluster.is_unresponsive(*node));
 
         let mut leases = Vec::new();
-        let mut all = Vec::new();
+        let mut leased_changes = Vec::new();
         for node in nodes {
-            if all.len() >= limit
+            if leased_changes.len() >= limit
                 || bytes_max == 0
-                || !all.is_empty() && self.cluster.is_silent(node)
+                || !leased_changes.is_empty() && self.cluster.is_unresponsive(node)
             {
                 break;
             }
 
             let sink = name.to_owned();
-            let limit = limit - all.len();
+            let limit = limit - leased_changes.len();
             let lease_ms = time::millis(lease);
             if let SinkResponse::Taken { lease, changes } = self
                 .request_node(
@@ -165,7 +173,7 @@ impl SinkService {
                 leases.push(format!("{}-{lease:x}", node.0));
                 bytes_max = bytes_max
                     .saturating_sub(changes.iter().map(|(_, change)| change.bytes()).sum());
-                all.extend(changes);
+                leased_changes.extend(changes);
             }
         }
 
@@ -174,28 +182,29 @@ impl SinkService {
             .find(|bucket_feed| bucket_feed.log == id.segment.bucket)
         {
             Some(bucket_feed) => Ok((id, bucket_feed.bucket.clone(), change)),
-            // A bucket has just been added to the sink. The lease expires by itself.
+            // The change's bucket was added to the sink after `feeds` was read. The lease expires
+            // by itself.
             None => Err(NodeError::Busy),
         };
-        let changes = all
+        let changes = leased_changes
             .into_iter()
             .map(with_bucket_name)
             .collect::<Result<_, _>>()?;
-        Ok(Taken {
+        Ok(LeasedBatch {
             batch: (!leases.is_empty()).then(|| leases.join("_")),
             changes,
         })
     }
 
-    /// Confirms a batch durably, and parks the refused events in it. After an error some events may
-    /// be delivered again.
-    pub async fn done(
+    /// Confirms a batch durably, and parks (sets aside) the events that the consumer refused. After
+    /// an error some events may be delivered again.
+    pub async fn confirm_batch(
         &self,
         name: &str,
         batch: &str,
         refused: Vec<Refusal>,
     ) -> Result<(), NodeError> {
-        self.find(name).await?;
+        self.find_sink(name).await?;
         let parse_refusal = |Refusal { id, why }| {
             EntryId::parse(&id)
                 .map(|id| (id, why))
@@ -222,20 +231,20 @@ impl SinkService {
                 continue;
             }
 
-            // Report a dead machine as a conflict, or the consumer would retry forever.
+            // Report a dead node as a conflict, or the consumer would retry forever.
             let is_gone = !self.members_up().contains(&node);
             if response == SinkResponse::UnknownLease || is_gone {
-                let why = "a machine that held a part of this batch is down or has restarted; those events come again";
-                return Err(Reason::Conflict.because(why).into());
+                let reason = "a machine that held a part of this batch is down or has restarted; those events come again";
+                return Err(Reason::Conflict.because(reason).into());
             }
 
-            return Err(self.unavailable(node));
+            return Err(self.unavailable_error(node));
         }
         Ok(())
     }
 
-    /// Fails if a refused id is not in the batch. The consumer then meant another event, which must
-    /// not count as delivered.
+    /// Fails if a refused id is not in the batch. The consumer has then mistyped the id, and the
+    /// event that it meant to refuse must not be recorded as delivered.
     async fn check_refused(
         &self,
         name: &str,
@@ -258,8 +267,8 @@ impl SinkService {
 
         let mut leased = BTreeSet::new();
         for response in join_all(leases_of(batch)?.into_iter().map(request_leased)).await {
-            // A node returns no ids for a repeated confirmation, or if it will fail the
-            // confirmation too.
+            // A node returns no ids if the batch was already confirmed, or if the node will also
+            // fail the confirmation. The ids cannot be checked then.
             let SinkResponse::Parked(ids) = response else {
                 return Ok(());
             };
@@ -307,8 +316,8 @@ impl SinkService {
         Ok(())
     }
 
-    /// Takes the changes of these keys, each with its bucket, out of a batch. They are delivered
-    /// again a few seconds later. After an error the batch must not be confirmed.
+    /// Removes the changes of these `(bucket, key)` pairs from a batch. They are delivered again a
+    /// few seconds later. After an error the batch must not be confirmed.
     pub(crate) async fn withhold(
         &self,
         name: &str,
@@ -334,7 +343,7 @@ impl SinkService {
                 if self.request_node(node, request).await == SinkResponse::Done {
                     Ok(())
                 } else {
-                    Err(self.unavailable(node))
+                    Err(self.unavailable_error(node))
                 }
             }
         };
@@ -350,7 +359,7 @@ impl SinkService {
         lease: u64,
         keys: &[(BucketId, Blob)],
     ) -> SinkResponse {
-        // An unknown lease cannot be confirmed either.
+        // An unknown lease needs no error here, because its confirmation will fail.
         let mut items = self
             .backlog()
             .leased(name, lease)
@@ -358,7 +367,7 @@ impl SinkService {
             .to_vec();
         let keys: BTreeSet<_> = keys.iter().cloned().collect();
         items.retain(|(_, id)| {
-            // An unreadable entry may have one of the keys.
+            // Withhold an unreadable entry too, because it may belong to one of the keys.
             let Ok(Some(change)) = self.read_entry(*id) else {
                 return true;
             };
@@ -370,14 +379,15 @@ impl SinkService {
         SinkResponse::Done
     }
 
-    /// Returns the next waiting entries of the partitions that this node sends, except `skipped`.
-    pub(super) async fn gather(
+    /// Returns the next waiting entries of the partitions that this node delivers, except those in
+    /// `skipped`.
+    pub(super) async fn next_changes(
         &self,
         name: &str,
         limit: usize,
         bytes_max: usize,
-        skipped: &[Item],
-    ) -> Vec<(Item, LoggedChange)> {
+        skipped: &[FeedEntry],
+    ) -> Vec<(FeedEntry, LoggedChange)> {
         self.read_new_progress().await;
         let state = self.control.state();
         let feeds: Vec<_> = state
@@ -386,7 +396,7 @@ impl SinkService {
             .flat_map(|sink| sink.feeds.values())
             .map(|feed| feed.id)
             .collect();
-        let items = self.backlog().next(
+        let items = self.backlog().next_batch(
             name,
             &feeds,
             limit.min(BATCH_EVENTS_MAX),
@@ -396,21 +406,22 @@ impl SinkService {
         self.changes_of(name, items, bytes_max).await
     }
 
-    /// Reads the changes of these entries, as many as fit `bytes_max` and can be read now.
+    /// Reads the changes of these entries until their size reaches `bytes_max`. Entries that cannot
+    /// be read now are left out.
     pub(super) async fn changes_of(
         &self,
         name: &str,
-        items: Vec<Item>,
+        items: Vec<FeedEntry>,
         bytes_max: usize,
-    ) -> Vec<(Item, LoggedChange)> {
-        let mut found = Vec::with_capacity(items.len());
+    ) -> Vec<(FeedEntry, LoggedChange)> {
+        let mut changes = Vec::with_capacity(items.len());
         let mut bytes = 0;
         for (feed, id) in items {
             let change = match self.read_entry(id) {
                 Ok(Some(change)) => change,
-                // Repair restores a damaged entry.
+                // The entry is missing or damaged. Replica repair will restore a damaged one.
                 Ok(None) => {
-                    self.backlog().removed(id);
+                    self.backlog().on_removed(id);
                     continue;
                 }
                 // End the batch, so that a failing disk logs only one line for it.
@@ -422,7 +433,7 @@ impl SinkService {
                 }
             };
             bytes += change.bytes();
-            found.push(((feed, id), id, change));
+            changes.push(((feed, id), id, change));
             if bytes >= bytes_max {
                 break;
             }
@@ -431,27 +442,27 @@ impl SinkService {
         }
 
         if name == SITE {
-            // The site link reads the objects itself.
-            return found
+            // Replication to the second site reads the current objects itself.
+            return changes
                 .into_iter()
                 .map(|(item, _, change)| (item, change))
                 .collect();
         }
 
-        let (filled, unreadable) = self.with_records(found, bytes_max).await;
+        let (complete_changes, unreadable) = self.with_records(changes, bytes_max).await;
 
         for item in unreadable {
             self.backlog
                 .lock()
                 .postpone(item, SteadyTime::now().as_millis());
         }
-        filled
+        complete_changes
     }
 
     /// Reads the local replica of an entry. `None` if it is missing or damaged.
     pub(super) fn read_entry(&self, id: EntryId) -> Result<Option<LoggedChange>, StoreError> {
         Ok(skip_damaged(self.store.read(&id.index_key()))?
-            .and_then(|stored| LoggedChange::of(&stored)))
+            .and_then(|stored| LoggedChange::from_entry(&stored)))
     }
 
     pub(super) async fn handle_take(
@@ -461,11 +472,11 @@ impl SinkService {
         bytes_max: usize,
         lease_ms: u64,
     ) -> SinkResponse {
-        let _lease_guard = self.leasing.lock().await;
-        let found = self.gather(name, limit, bytes_max, &[]).await;
+        let _lease_guard = self.lease_lock.lock().await;
+        let changes = self.next_changes(name, limit, bytes_max, &[]).await;
 
         let lease = draw();
-        let items: Vec<Item> = found.iter().map(|(item, _)| *item).collect();
+        let items: Vec<FeedEntry> = changes.iter().map(|(item, _)| *item).collect();
         if items.is_empty()
             || !self.backlog().lease(
                 name,
@@ -475,12 +486,12 @@ impl SinkService {
                 SteadyTime::now().as_millis().saturating_add(lease_ms),
             )
         {
-            return SinkResponse::NotNow;
+            return SinkResponse::Unavailable;
         }
 
         SinkResponse::Taken {
             lease,
-            changes: found
+            changes: changes
                 .into_iter()
                 .map(|((_, id), change)| (id, change))
                 .collect(),
@@ -500,7 +511,7 @@ impl SinkService {
             return SinkResponse::UnknownLease;
         };
 
-        self.record(items.iter().map(|item| {
+        self.record_deliveries(items.iter().map(|item| {
             (
                 *item,
                 refused
@@ -510,48 +521,52 @@ impl SinkService {
             )
         }));
 
-        // A repeated confirmation has no entries left, and still waits for the save.
-        if self.save().await {
+        // Save even for a repeated confirmation, whose lease has no entries left, so that success
+        // always means that the progress is durable.
+        if self.save_progress().await {
             SinkResponse::Done
         } else {
-            SinkResponse::NotNow
+            SinkResponse::Unavailable
         }
     }
 
-    /// Records entries as delivered, or as parked where they have a reason.
-    pub(super) fn record<'w>(&self, responses: impl Iterator<Item = (Item, Option<&'w str>)>) {
+    /// Records each entry as delivered, or as parked if it comes with a rejection reason.
+    pub(super) fn record_deliveries<'w>(
+        &self,
+        responses: impl Iterator<Item = (FeedEntry, Option<&'w str>)>,
+    ) {
         let state = self.control.state();
         let mut backlog = self.backlog();
         let wall_ms = WallTime::now().as_millis();
 
-        for (item, why) in responses {
+        for (item, rejection) in responses {
             let mut sinks = state.sections.sinks.by_name.iter();
             if let Some((name, _)) =
                 sinks.find(|(_, sink)| sink.feeds.values().any(|feed| feed.id == item.0))
             {
-                self.outcomes.add(
+                self.outcome_metrics.add(
                     &outcomes::Outcome::new(
                         "deliveries",
                         ("sink", name),
-                        why.map_or(OK, |_| "rejected"),
+                        rejection.map_or(OK, |_| "rejected"),
                     ),
                     1,
                 );
             }
 
-            self.delivered
-                .fetch_add(u64::from(why.is_none()), Ordering::Relaxed);
-            backlog.record(
+            self.delivered_changes
+                .fetch_add(u64::from(rejection.is_none()), Ordering::Relaxed);
+            backlog.record_outcome(
                 item,
-                why.map_or(DeliveryOutcome::Delivered, |_| DeliveryOutcome::Parked),
-                why.unwrap_or_default(),
+                rejection.map_or(DeliveryOutcome::Delivered, |_| DeliveryOutcome::Parked),
+                rejection.unwrap_or_default(),
                 wall_ms,
             );
         }
     }
 
-    /// Returns the keys with an entry on this node that the second site has not received, or `None`
-    /// if they are too many or not known yet. This function blocks.
+    /// Returns the keys that have a log entry on this node which the second site has not received.
+    /// Returns `None` if there are too many, or if they are not known yet. Blocks the thread.
     pub(crate) fn waiting_keys(
         &self,
         bucket: &str,
@@ -576,20 +591,21 @@ impl SinkService {
             return None;
         }
 
-        let held: Vec<_> = self
+        let held_entries: Vec<_> = self
             .backlog()
             .held(log)
             .filter(|(segment, _)| segment.partition == partition)
-            .map(|(segment, held)| (segment, held.clone()))
+            .map(|(segment, held_entries)| (segment, held_entries.clone()))
             .collect();
 
         let mut ids = Vec::new();
-        for (segment, held) in held {
-            let needed =
-                DeliveryProgress::of(self.store.read(&segment.index_key()).ok()?.as_deref())
-                    .needed(feed, &held);
+        for (segment, held_entries) in held_entries {
+            let undelivered = DeliveryProgress::from_object(
+                self.store.read(&segment.index_key()).ok()?.as_deref(),
+            )
+            .needed(feed, &held_entries);
             ids.extend(
-                needed
+                undelivered
                     .iter()
                     .take(WAITING_KEYS_MAX + 1)
                     .map(|number| EntryId { segment, number }),

@@ -1,5 +1,6 @@
-//! Posts the entries of the partitions that this node leads to a sink's URL, signed as Standard
-//! Webhooks, or passes them to the app.
+//! Delivers the log entries of the partitions that this node is responsible for. They are either
+//! posted to the sink's URL, signed according to the Standard Webhooks specification, or passed to
+//! the app.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +23,7 @@ use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_base::{checksum, codec, compressed, release};
 use ringfort_net::call::{self, Endpoint, EndpointError, RequestError};
 use ringfort_net::client::{BodyError, Response, Stream};
-use ringfort_proto::change_log::backlog::Item;
+use ringfort_proto::change_log::backlog::FeedEntry;
 use ringfort_proto::change_log::change::LoggedChange;
 use ringfort_proto::change_log::delivery::{Answer, Delivery, Suspects};
 use ringfort_proto::change_log::entry::EntryId;
@@ -37,18 +38,20 @@ use ringfort_runtime::worker;
 /// The pause after a batch that was not full, so that a busy bucket does not cause a request for
 /// each write.
 const LINGER: Duration = Duration::from_millis(25);
-/// A sender also polls at this interval, because orders and takeovers do not wake it.
+/// A sender also polls at this interval, because it is not woken by an operator's resend or retry,
+/// or by taking over a partition from another node.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// A sender saves its progress after this many entries, which bounds the repeats after a crash.
+/// A sender saves its progress after this many entries, which limits the duplicate deliveries after
+/// a crash.
 const UNSAVED_MAX: usize = 1000;
-/// Limits the receiver's response. It leaves room for a long reason for each event, or an echo of
-/// the batch.
+/// The maximum size of a receiver's response. It leaves room for a long refusal reason for each
+/// event, or for an echo of the batch.
 const RESPONSE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 struct RenderedEvent {
-    item: Item,
+    item: FeedEntry,
     json: Box<RawValue>,
-    /// The size of its key and value.
+    /// The size of the change's key and value.
     bytes: usize,
 }
 
@@ -64,15 +67,16 @@ impl Drop for SenderTask {
 #[derive(Clone, PartialEq, Eq)]
 struct PushTarget {
     url: String,
+    /// Whether each request carries one event instead of a batch.
     single: bool,
-    key: Vec<u8>,
+    signing_key: Vec<u8>,
     authorization: Option<Secret>,
 }
 
 impl PushTarget {
     fn of(sink: &Sink, authorization: Option<&Secret>) -> Option<Self> {
         let url = sink.definition.url.clone()?;
-        let key = if export_of(&url).is_some() {
+        let signing_key = if export_of(&url).is_some() {
             Vec::new()
         } else {
             sink::signing_key(sink.secret.as_ref()?)?
@@ -80,7 +84,7 @@ impl PushTarget {
         (!sink.paused).then_some(Self {
             url,
             single: sink.definition.single,
-            key,
+            signing_key,
             authorization: authorization.cloned(),
         })
     }
@@ -88,11 +92,11 @@ impl PushTarget {
 
 struct DeliveryResult {
     answer: Answer,
-    /// Describes the result. Everyone who may view the cluster sees it, so it never quotes the
-    /// receiver.
+    /// A description of the result. It never quotes the receiver's response, because everyone who
+    /// may view the cluster can read it.
     summary: String,
     /// For a rejected batch, the summary followed by the receiver's text.
-    why: String,
+    rejection_reason: String,
     /// The events that a 2xx response refuses, with their reasons.
     refused: BTreeMap<EntryId, String>,
     retry_after: Duration,
@@ -122,7 +126,7 @@ impl DeliveryResult {
         Self {
             answer,
             summary,
-            why: String::new(),
+            rejection_reason: String::new(),
             refused: BTreeMap::new(),
             retry_after: Duration::ZERO,
         }
@@ -131,10 +135,10 @@ impl DeliveryResult {
     fn of(response: &Response, body: &[u8], batch: &[RenderedEvent]) -> Self {
         let summary = format!("the receiver answers {}", response.head.status);
         match Answer::of_status(response.head.status.as_u16()) {
-            Answer::Taken => match refused_of(response, body, batch) {
+            Answer::Accepted => match refusals_in_response(response, body, batch) {
                 Ok(refused) => Self {
                     refused,
-                    ..Self::new(Answer::Taken, summary)
+                    ..Self::new(Answer::Accepted, summary)
                 },
                 Err(problem) => Self::new(
                     Answer::Failed,
@@ -142,9 +146,9 @@ impl DeliveryResult {
                 ),
             },
             Answer::Rejected => {
-                let why = format!("{summary}: {}", String::from_utf8_lossy(body).trim());
+                let reason = format!("{summary}: {}", String::from_utf8_lossy(body).trim());
                 Self {
-                    why: why.trim_end_matches([':', ' ']).to_owned(),
+                    rejection_reason: reason.trim_end_matches([':', ' ']).to_owned(),
                     ..Self::new(Answer::Rejected, summary)
                 }
             }
@@ -174,19 +178,19 @@ impl DeliveryResult {
     }
 }
 
-fn refused_of(
+fn refusals_in_response(
     response: &Response,
     body: &[u8],
     batch: &[RenderedEvent],
 ) -> Result<BTreeMap<EntryId, String>, &'static str> {
-    let is_coded = response
+    let is_compressed = response
         .head
         .headers
         .get(header::CONTENT_ENCODING)
         .is_some_and(|coding| coding != "identity");
 
     // Some servers compress although the request asks them not to.
-    let body = if is_coded && !body.is_empty() {
+    let body = if is_compressed && !body.is_empty() {
         &compressed::gunzip_prefix(body, RESPONSE_BYTES_MAX + 1)
             .map_err(|_no_gzip| "its Content-Encoding cannot be read")?
     } else {
@@ -196,7 +200,7 @@ fn refused_of(
         return Err("it is longer than 4 MiB");
     }
 
-    refused_in(body, batch)
+    refusals_in_body(body, batch)
 }
 
 fn join_events(batch: &[RenderedEvent]) -> String {
@@ -207,7 +211,7 @@ fn join_events(batch: &[RenderedEvent]) -> String {
         .join(",")
 }
 
-fn refused_in(
+fn refusals_in_body(
     body: &[u8],
     batch: &[RenderedEvent],
 ) -> Result<BTreeMap<EntryId, String>, &'static str> {
@@ -227,12 +231,14 @@ struct Sender {
     name: String,
     target: PushTarget,
     sizer: BatchSizer,
-    suspects: Suspects<Item>,
+    /// Events whose delivery failed in a batch of their own. They are retried separately, so that
+    /// they do not block the others.
+    suspects: Suspects<FeedEntry>,
 }
 
 impl SinkService {
-    /// Runs one sender for each push sink. A change of the target restarts the sender, without the
-    /// backoff from earlier failures.
+    /// Runs one sender for each push sink. A change of the sink's target restarts its sender, which
+    /// also resets the backoff from earlier failures.
     pub(super) async fn keep_pushing(self: &Arc<Self>) {
         let mut senders = BTreeMap::<String, SenderTask>::new();
         let mut control_changes = self.control.watch_index();
@@ -252,8 +258,9 @@ impl SinkService {
 
             let mut targets: BTreeMap<String, PushTarget> = targets.collect();
 
-            // On a restored copy the changes wait in their log. That includes those for the app,
-            // whose consumers may call a server too.
+            // A cluster that is a restored copy of another must not call out, so its changes stay
+            // in the log. This includes changes for the app, whose handlers may call other servers
+            // too.
             if state.is_restored_copy() {
                 targets.clear();
             }
@@ -261,7 +268,7 @@ impl SinkService {
             senders.retain(|name, SenderTask(target, task)| {
                 targets.get(name) == Some(target) && !task.is_finished()
             });
-            self.errors
+            self.last_errors
                 .lock()
                 .retain(|name, _| senders.contains_key(name));
 
@@ -289,8 +296,8 @@ impl Sender {
     async fn run(mut self) {
         let service = Arc::clone(&self.service);
         let mut delivery = Delivery::<RenderedEvent>::default();
-        let mut new_entries = service.store.log_events().more();
-        let mut unsaved = 0;
+        let mut new_entries = service.store.log_events().subscribe();
+        let mut unsaved_count = 0;
         loop {
             while SteadyTime::now().as_millis() < delivery.not_before_ms() {
                 sleep(SteadyTime::from_millis(delivery.not_before_ms()).remaining()).await;
@@ -298,13 +305,14 @@ impl Sender {
 
             new_entries.mark_unchanged();
             let is_halving = delivery.is_halving();
-            let waiting = if is_halving {
+            let waiting_events = if is_halving {
                 Vec::new()
             } else {
-                self.waiting().await
+                self.next_events().await
             };
-            let Some(batch) = delivery.next(SteadyTime::now().as_millis(), || waiting) else {
-                service.errors.lock().remove(&self.name);
+            let Some(batch) = delivery.next(SteadyTime::now().as_millis(), || waiting_events)
+            else {
+                service.last_errors.lock().remove(&self.name);
                 let _changed_or_timed_out = timeout(POLL_INTERVAL, new_entries.changed()).await;
                 sleep(LINGER).await;
                 continue;
@@ -314,8 +322,9 @@ impl Sender {
                 entries: batch.len(),
                 bytes: batch.iter().map(|event| event.bytes).sum(),
             };
-            let is_full =
-                is_halving || load.entries >= self.limit() || load.bytes >= self.sizer.bytes_max();
+            let is_full = is_halving
+                || load.entries >= self.batch_limit()
+                || load.bytes >= self.sizer.bytes_max();
             let single_item = if let [only] = batch {
                 Some(only.item)
             } else {
@@ -323,7 +332,7 @@ impl Sender {
             };
 
             let reply = self.send(batch, load).await;
-            let ended = delivery.answered(reply.answer, SteadyTime::now().as_millis());
+            let completed = delivery.handle_response(reply.answer, SteadyTime::now().as_millis());
             delivery.pause_until((SteadyTime::now() + reply.retry_after).as_millis());
             let suspect = if reply.answer == Answer::Failed {
                 single_item
@@ -335,26 +344,26 @@ impl Sender {
             }
 
             self.record_error(&reply, suspect);
-            service.record(ended.iter().map(|(event, outcome)| {
+            service.record_deliveries(completed.iter().map(|(event, outcome)| {
                 let reason = if *outcome == DeliveryOutcome::Parked {
-                    Some(reply.why.as_str())
+                    Some(reply.rejection_reason.as_str())
                 } else {
                     reply.refused.get(&event.item.1).map(String::as_str)
                 };
                 (event.item, reason)
             }));
 
-            unsaved += ended.len();
-            if unsaved >= UNSAVED_MAX {
-                unsaved = 0;
-                service.save().await;
+            unsaved_count += completed.len();
+            if unsaved_count >= UNSAVED_MAX {
+                unsaved_count = 0;
+                service.save_progress().await;
             } else if !is_full {
                 sleep(LINGER).await;
             }
         }
     }
 
-    fn limit(&self) -> usize {
+    fn batch_limit(&self) -> usize {
         if self.target.single {
             1
         } else {
@@ -362,66 +371,66 @@ impl Sender {
         }
     }
 
-    async fn waiting(&mut self) -> Vec<RenderedEvent> {
+    async fn next_events(&mut self) -> Vec<RenderedEvent> {
         let service = &self.service;
         self.suspects
             .retain(|item| service.backlog.lock().is_waiting(*item));
 
-        let mut found = Vec::new();
+        let mut changes = Vec::new();
         if !self.suspects.is_due(SteadyTime::now().as_millis()) {
-            found = service
-                .gather(
+            changes = service
+                .next_changes(
                     &self.name,
-                    self.limit(),
+                    self.batch_limit(),
                     self.sizer.bytes_max(),
                     self.suspects.all(),
                 )
                 .await;
         }
 
-        if found.is_empty()
+        if changes.is_empty()
             && let Some(suspect) = self.suspects.take()
         {
-            found = service
+            changes = service
                 .changes_of(&self.name, vec![suspect], self.sizer.bytes_max())
                 .await;
         }
 
         let feeds = feeds_by_name(&service.control.state(), &self.name);
-        let render = |(item, change): (Item, LoggedChange)| {
+        let render = |(item, change): (FeedEntry, LoggedChange)| {
             let bucket = &feeds
                 .iter()
                 .find(|bucket_feed| bucket_feed.id == item.0)?
                 .bucket;
-            let json = event::render(service.cluster.who.cluster, item.1, bucket, &change);
+            let json = event::render(service.cluster.identity.cluster, item.1, bucket, &change);
             Some(RenderedEvent {
                 item,
                 json,
                 bytes: change.bytes(),
             })
         };
-        found.into_iter().filter_map(render).collect()
+        changes.into_iter().filter_map(render).collect()
     }
 
     /// Posts a batch within its deadline, and adapts the size of the next batch to the result.
     async fn send(&mut self, batch: &[RenderedEvent], load: Load) -> DeliveryResult {
-        let posting = if let Some(export) = export_of(&self.target.url) {
+        let request = if let Some(export) = export_of(&self.target.url) {
             Either::Left(self.pass_to_app(export, batch))
         } else {
             match self.connect().await {
                 Ok((endpoint, stream)) => Either::Right(self.post(endpoint, stream, batch)),
-                Err(why) => return DeliveryResult::new(Answer::Unavailable, why.to_string()),
+                Err(error) => return DeliveryResult::new(Answer::Unavailable, error.to_string()),
             }
         };
         let deadline = Duration::from_millis(self.sizer.deadline_ms(load));
         let started_at = time::mono();
-        let posted = timeout(deadline, posting).await;
+        let result = timeout(deadline, request).await;
 
-        let reply = posted
+        let reply = result
             .unwrap_or(Err(DeliveryError::Timeout { deadline }))
-            .unwrap_or_else(|why| DeliveryResult::new(Answer::Failed, why.to_string()));
+            .unwrap_or_else(|error| DeliveryResult::new(Answer::Failed, error.to_string()));
         match reply.answer {
-            Answer::Taken => self
+            Answer::Accepted => self
                 .sizer
                 .succeeded(load, time::millis(started_at.elapsed())),
             Answer::Failed => self.sizer.failed(load, time::millis(started_at.elapsed())),
@@ -432,11 +441,11 @@ impl Sender {
 
     /// Records or clears the sink's error. The error stays while an event that failed in a batch of
     /// its own is still waiting.
-    fn record_error(&self, reply: &DeliveryResult, suspect: Option<Item>) {
-        let errors = &self.service.errors;
+    fn record_error(&self, reply: &DeliveryResult, suspect: Option<FeedEntry>) {
+        let errors = &self.service.last_errors;
         if matches!(reply.answer, Answer::Failed | Answer::Unavailable) {
             self.service.failed_requests.fetch_add(1, Ordering::Relaxed);
-            self.service.outcomes.add(
+            self.service.outcome_metrics.add(
                 &outcomes::Outcome::new("deliveries", ("sink", &self.name), "failed"),
                 1,
             );
@@ -479,17 +488,17 @@ impl Sender {
             lease: None,
         };
         let output = match self.service.app.run_job(job).await {
-            Err(JobError::NotBegun(why)) => {
-                return Ok(DeliveryResult::new(Answer::Unavailable, why.to_owned()));
+            Err(JobError::NotBegun(reason)) => {
+                return Ok(DeliveryResult::new(Answer::Unavailable, reason.to_owned()));
             }
             Err(error @ (JobError::Failed(_) | JobError::Unknown(_))) => return Err(error.into()),
             Ok(output) => output,
         };
-        let refused = refused_in(output.as_bytes(), batch)
+        let refused = refusals_in_body(output.as_bytes(), batch)
             .map_err(|problem| DeliveryError::Unconfirmed { problem })?;
         Ok(DeliveryResult {
             refused,
-            ..DeliveryResult::new(Answer::Taken, String::new())
+            ..DeliveryResult::new(Answer::Accepted, String::new())
         })
     }
 
@@ -506,22 +515,23 @@ impl Sender {
             ("application/cloudevents-batch+json", format!("[{events}]"))
         };
 
-        // The same events get the same id, as Standard Webhooks requires of a retry.
+        // Derive the id from the body, because Standard Webhooks requires a retry to have the same
+        // id.
         let id = format!(
             "msg_{}",
             codec::hex(&checksum::sha256_16(&[body.as_bytes()]))
         );
-        let seconds = WallTime::now().as_millis() / 1000;
+        let timestamp_s = WallTime::now().as_millis() / 1000;
         let mut headers = vec![
             ("user-agent", format!("ringfort/{}", release::own())),
             ("content-type", content_type.to_owned()),
             ("accept-encoding", "identity".to_owned()),
             (
                 "webhook-signature",
-                signature(&self.target.key, &id, seconds, body.as_bytes()),
+                signature(&self.target.signing_key, &id, timestamp_s, body.as_bytes()),
             ),
             ("webhook-id", id),
-            ("webhook-timestamp", seconds.to_string()),
+            ("webhook-timestamp", timestamp_s.to_string()),
         ];
         headers.extend(
             self.target
@@ -545,9 +555,9 @@ impl Sender {
     }
 }
 
-fn signature(key: &[u8], id: &str, seconds: u64, body: &[u8]) -> String {
+fn signature(key: &[u8], id: &str, timestamp_s: u64, body: &[u8]) -> String {
     let mut mac = hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, key));
-    mac.update(format!("{id}.{seconds}.").as_bytes());
+    mac.update(format!("{id}.{timestamp_s}.").as_bytes());
     mac.update(body);
     format!("v1,{}", codec::base64(mac.sign().as_ref()))
 }

@@ -1,5 +1,6 @@
-//! Gives the entries of `map` buckets their values. Concurrent writes merge into a record that none
-//! of them has made, so an event carries the record as it is at delivery.
+//! Fills in the values for the log entries of `map` buckets. Concurrent writes to a map merge into
+//! a record that no single write contains, so an event carries the record as it is at delivery
+//! time.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -19,19 +20,21 @@ use ringfort_proto::kv::object::{Object, merge};
 
 use super::SinkService;
 
-/// The most records that are read concurrently.
+/// The maximum number of records that are read concurrently.
 const CONCURRENCY_MAX: usize = 32;
-/// The timeout for the reads of one batch. It is short, because a consumer's node is waiting.
+/// The timeout for the reads of one batch. It is short, because the node that serves a pull
+/// consumer is waiting for the batch.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
-/// A write that no live owner has after this time is lost, or was deleted and purged.
+/// How long a logged write may take to appear in its record. If no live owner has it by then, it
+/// was lost, or was deleted and purged.
 const WRITE_ARRIVAL_MS_MAX: u64 = 30_000;
 
 impl SinkService {
     /// Returns the bucket that a log belongs to, if it is a map.
-    fn map_of(&self, log: BucketId) -> Option<Bucket> {
+    fn map_bucket_of(&self, log: BucketId) -> Option<Bucket> {
         let view = self.control.view();
         let (id, _) = view.logs.iter().find(|(_, it)| it.id == log)?;
-        view.bucket(*id).filter(|known| known.kind == Kind::Map)?;
+        view.bucket(*id).filter(|bucket| bucket.kind == Kind::Map)?;
         view.state
             .buckets
             .values()
@@ -39,8 +42,8 @@ impl SinkService {
             .cloned()
     }
 
-    /// Reads a record twice. The first read puts `writes` on a quorum. If two sinks read for
-    /// concurrent writes, the later of their second reads then sees both.
+    /// Reads a record twice. The first read ensures that a quorum stores `writes`. If two nodes do
+    /// this for concurrent writes, whichever second read comes later therefore sees both writes.
     async fn read_record(
         &self,
         bucket: Bucket,
@@ -48,39 +51,39 @@ impl SinkService {
         writes: Vec<Dot>,
     ) -> (IndexKey, Option<Object>) {
         let read = async {
-            let first = self
-                .keys
+            let first_read = self
+                .kv
                 .read_acknowledged(&bucket, &key, &writes)
                 .await
                 .ok()?
                 .unwrap_or_default();
-            let second = self
-                .keys
+            let second_read = self
+                .kv
                 .read_acknowledged(&bucket, &key, &[])
                 .await
                 .ok()?
                 .unwrap_or_default();
-            Some(merge::merge(&first, &second, Kind::Map))
+            Some(merge::merge(&first_read, &second_read, Kind::Map))
         };
         let record = read.await;
         (key, record)
     }
 
-    /// Gives the entries of maps their current records. Entries whose records cannot be read now,
-    /// and all beyond `bytes_max`, are left out and keep waiting. The second list has those whose
-    /// read failed.
+    /// Replaces the value of each entry from a `map` bucket with the current record. Returns the
+    /// completed entries, and the entries whose read failed. An entry is in neither list, and stays
+    /// undelivered, if its record is not available yet or the batch has reached `bytes_max`.
     pub(super) async fn with_records<T>(
         &self,
         entries: Vec<(T, EntryId, LoggedChange)>,
         bytes_max: usize,
     ) -> (Vec<(T, LoggedChange)>, Vec<T>) {
-        let mut maps = BTreeMap::new();
-        let mut to_read = Vec::<(Bucket, IndexKey, Vec<Dot>)>::new();
+        let mut map_buckets = BTreeMap::new();
+        let mut pending_reads = Vec::<(Bucket, IndexKey, Vec<Dot>)>::new();
         let mut keys = Vec::new();
         for (_, id, change) in &entries {
-            let bucket = maps
+            let bucket = map_buckets
                 .entry(id.segment.bucket)
-                .or_insert_with(|| self.map_of(id.segment.bucket))
+                .or_insert_with(|| self.map_bucket_of(id.segment.bucket))
                 .as_ref();
             let key = bucket.and_then(|bucket| {
                 Some(IndexKey::new(
@@ -90,20 +93,20 @@ impl SinkService {
             });
             match (
                 bucket.zip(key.clone()),
-                to_read
+                pending_reads
                     .iter_mut()
-                    .find(|(_, known, _)| Some(known) == key.as_ref()),
+                    .find(|(_, pending_key, _)| Some(pending_key) == key.as_ref()),
             ) {
                 (_, Some((.., writes))) => writes.push(change.version.dot),
                 (Some((bucket, key)), None) => {
-                    to_read.push((bucket.clone(), key, vec![change.version.dot]))
+                    pending_reads.push((bucket.clone(), key, vec![change.version.dot]))
                 }
                 (None, None) => {}
             }
             keys.push(key);
         }
 
-        let reads: Vec<_> = to_read
+        let reads: Vec<_> = pending_reads
             .into_iter()
             .map(|(bucket, key, writes)| self.read_record(bucket, key, writes))
             .collect();
@@ -123,7 +126,7 @@ impl SinkService {
             records.insert(key, record);
         }
 
-        let mut filled = Vec::with_capacity(entries.len());
+        let mut completed = Vec::with_capacity(entries.len());
         let mut bytes = 0;
         let mut unreadable = Vec::new();
         for ((item, _, mut change), key) in entries.into_iter().zip(keys) {
@@ -132,7 +135,7 @@ impl SinkService {
                     WallTime::now().as_millis().abs_diff(change.logged_ms) > WRITE_ARRIVAL_MS_MAX;
                 match records.get(&key) {
                     Some(Some(record)) if is_old || record.context.covers(change.version.dot) => {
-                        change.version = map::version(record).unwrap_or(change.version);
+                        change.version = map::sink_version(record).unwrap_or(change.version);
                     }
                     Some(None) => {
                         unreadable.push(item);
@@ -147,9 +150,9 @@ impl SinkService {
             }
 
             bytes += change.bytes();
-            filled.push((item, change));
+            completed.push((item, change));
         }
 
-        (filled, unreadable)
+        (completed, unreadable)
     }
 }

@@ -1,5 +1,6 @@
-//! Logs a delete for each key that a restore in place drops. The copy that follows such a restore
-//! has only the values that exist, so a receiver would keep the others.
+//! Logs a delete for each key that an in-place restore removes from a bucket. After such a restore
+//! the bucket is copied to its sinks again, but that copy has only the existing keys, so a receiver
+//! would otherwise keep the removed ones.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,8 @@ use ringfort_proto::kv::object::{Content, Object, Sibling, Stamp};
 use ringfort_runtime::error::NodeError;
 
 const PAGE_KEYS: usize = 2000;
-/// The deletes wait in memory until the switch. This allows about a million short keys.
+/// The deletes are held in memory until the restored bucket replaces the old one. This limit allows
+/// about a million short keys.
 const DELETES_BYTES_MAX: usize = 192 << 20;
 
 impl SinkService {
@@ -28,13 +30,13 @@ impl SinkService {
         staging: BucketId,
     ) -> Result<Vec<LoggedChange>, NodeError> {
         let view = self.control.view();
-        let current = view.defined(bucket)?;
+        let current = view.user_bucket(bucket)?;
         let mut deletes = Vec::new();
         let mut bytes = 0;
         let now_ms = WallTime::now().as_millis();
 
-        let mut next = view.log_of(current.id).map(|_| Vec::new());
-        while let Some(after) = next.take() {
+        let mut next_cursor = view.log_of(current.id).map(|_| Vec::new());
+        while let Some(after) = next_cursor.take() {
             let range = forward_range("", after);
 
             let mut page = BTreeMap::new();
@@ -43,10 +45,10 @@ impl SinkService {
                     delete_of(key, object, current.definition.kind, now_ms)
                         .map(|it| (key.to_vec(), it)),
                 );
-                next = (page.len() >= PAGE_KEYS).then(|| key.to_vec());
-                next.is_none()
+                next_cursor = (page.len() >= PAGE_KEYS).then(|| key.to_vec());
+                next_cursor.is_none()
             };
-            self.keys
+            self.kv
                 .visit_objects(current.id, range.clone(), PAGE_KEYS, collect)
                 .await?;
 
@@ -59,10 +61,10 @@ impl SinkService {
                     .is_some_and(|(last, _)| key < last.as_slice())
             };
 
-            // A restored value replaces no sibling at the receiver, so in a bucket with siblings
-            // every old value needs its delete.
+            // In a `siblings` bucket, a restored value does not overwrite the old siblings at the
+            // receiver, so even a restored key needs its delete.
             if current.definition.kind != Kind::Siblings {
-                self.keys
+                self.kv
                     .visit_objects(staging, range, PAGE_KEYS, remove_restored)
                     .await?;
             }
@@ -90,26 +92,27 @@ impl SinkService {
             return Ok(());
         }
 
-        // A view from before the switch knows no log of this bucket.
+        // Catch up, because control state from before the restored bucket replaced the old one has
+        // no log for this bucket id.
         self.control.group.catch_up().await?;
         let view = &self.control.view();
-        let log = |change| self.keys.log_entry(view, bucket, change);
+        let log_change = |change| self.kv.log_for_all_sinks(view, bucket, change);
         stream::iter(changes)
-            .map(log)
+            .map(log_change)
             .buffer_unordered(CONCURRENCY_MAX)
             .try_collect()
             .await
     }
 }
 
-/// Returns the delete of a key, or `None` if the key has no value. Its version is just above the
-/// dropped one, so that any later write wins over it.
+/// Returns a delete for a key, or `None` if the key has no value. The delete's timestamp is just
+/// above that of the removed value, so that any later write wins over the delete.
 fn delete_of(key: &[u8], object: &Object, kind: Kind, logged_ms: u64) -> Option<LoggedChange> {
     object.live(logged_ms).next()?;
-    let (Stamp(highest), dot) = object.top()?;
+    let (Stamp(highest_stamp), dot) = object.highest_version()?;
     let version = Sibling {
         dot,
-        stamp: Stamp(highest.saturating_add(1)),
+        stamp: Stamp(highest_stamp.saturating_add(1)),
         expires_ms: None,
         content: Content::Tombstone,
     };

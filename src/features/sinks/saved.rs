@@ -1,4 +1,4 @@
-//! Sinks and their undelivered changes in a backup.
+//! Saves sinks and their undelivered changes in a backup, and restores them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,35 +35,36 @@ pub struct SavedChange {
     pub entry: String,
 }
 
-/// A walk over the log of one bucket of one sink.
-pub struct Undelivered {
+/// The position of a scan for the undelivered changes of one sink and one bucket.
+pub struct UndeliveredScan {
     sink: String,
     bucket_feed: BucketFeed,
     snapshot: Option<Arc<Snapshot>>,
-    /// In a snapshot, the last key whose outbox is saved.
+    /// When reading a snapshot, the last key whose outbox has been saved. The outbox of a strong
+    /// key holds the versions that are not yet in the change log.
     outboxes_after: Vec<u8>,
     /// The strong keys whose outboxes are still to be saved, or `None` before they are listed.
     outboxes: Option<Vec<IndexKey>>,
-    /// The key after which the walk of the log continues, or `None` once it has ended.
+    /// The key after which the scan of the log continues, or `None` once the scan has ended.
     after: Option<Vec<u8>>,
-    /// The walk's current hour and its progress.
+    /// The hour that the scan has reached, and the delivery progress of that hour's segments.
     progress: (Option<u64>, BTreeMap<Segment, DeliveryProgress>),
 }
 
-/// Returns the definitions of all sinks without their secrets. The link to a second site is not
-/// saved.
+/// Returns the definitions of all sinks without their secrets. The internal sink that replicates to
+/// a second site is not saved.
 pub fn documents(state: &State) -> BTreeMap<String, Document> {
-    let public = |document: Document| Document {
-        to: redact::secret_parameters(&document.to),
+    let redacted = |document: Document| Document {
+        to: redact::without_secret_parameters(&document.to),
         ..document
     };
     user_sinks(state)
-        .map(|(name, sink)| (name.clone(), public(sink.document())))
+        .map(|(name, sink)| (name.clone(), redacted(sink.document())))
         .collect()
 }
 
-pub fn walks(state: &State, snapshot: Option<&Arc<Snapshot>>) -> Vec<Undelivered> {
-    let walk = |sink: &String, bucket_feed| Undelivered {
+pub fn undelivered_scans(state: &State, snapshot: Option<&Arc<Snapshot>>) -> Vec<UndeliveredScan> {
+    let new_scan = |sink: &String, bucket_feed| UndeliveredScan {
         sink: sink.clone(),
         bucket_feed,
         snapshot: snapshot.cloned(),
@@ -76,13 +77,13 @@ pub fn walks(state: &State, snapshot: Option<&Arc<Snapshot>>) -> Vec<Undelivered
         .flat_map(|(name, sink)| {
             feeds_of(state, sink)
                 .into_iter()
-                .map(move |bucket_feed| walk(name, bucket_feed))
+                .map(move |bucket_feed| new_scan(name, bucket_feed))
         })
         .collect()
 }
 
-impl Undelivered {
-    fn saved(&self, change: &LoggedChange) -> SavedChange {
+impl UndeliveredScan {
+    fn to_saved_change(&self, change: &LoggedChange) -> SavedChange {
         SavedChange {
             sink: self.sink.clone(),
             bucket: self.bucket_feed.bucket.clone(),
@@ -92,29 +93,30 @@ impl Undelivered {
 }
 
 impl SinkService {
-    /// Returns the next waiting and parked changes, or `None` at the end. Copies are left out,
-    /// because a restored sink makes a new copy. An error leaves the walk where it was.
-    pub async fn undelivered(
+    /// Returns the next page of waiting and parked changes, or `None` at the end. Entries from a
+    /// copy of the bucket are left out, because a restored sink makes a new copy. After an error
+    /// the scan's position is unchanged.
+    pub async fn next_undelivered(
         &self,
-        walk: &mut Undelivered,
+        scan: &mut UndeliveredScan,
     ) -> Result<Option<Vec<SavedChange>>, NodeError> {
         // Save the outboxes before the log, so that a version which moves to the log meanwhile is
         // not missed.
-        if walk.outboxes.is_none() {
-            if let Some(snapshot) = walk.snapshot.clone() {
-                return self.snapshot_outboxes(walk, &snapshot).await.map(Some);
+        if scan.outboxes.is_none() {
+            if let Some(snapshot) = scan.snapshot.clone() {
+                return self.snapshot_outboxes(scan, &snapshot).await.map(Some);
             }
 
-            walk.outboxes = Some(self.keys_with_outboxes(&walk.bucket_feed.bucket).await?);
+            scan.outboxes = Some(self.keys_with_outboxes(&scan.bucket_feed.bucket).await?);
         }
 
-        if let Some(key) = walk.outboxes.as_ref().and_then(|keys| keys.last()).cloned() {
-            let versions = self.keys.strong().outbox(&key).await?.into_iter();
-            walk.outboxes.as_mut().and_then(Vec::pop);
+        if let Some(key) = scan.outboxes.as_ref().and_then(|keys| keys.last()).cloned() {
+            let versions = self.kv.strong().read_outbox(&key).await?.into_iter();
+            scan.outboxes.as_mut().and_then(Vec::pop);
             return Ok(Some(
                 versions
                     .map(|version| {
-                        walk.saved(&LoggedChange::of_strong(
+                        scan.to_saved_change(&LoggedChange::for_strong_write(
                             key.user_key(),
                             version,
                             WallTime::now().as_millis(),
@@ -124,29 +126,29 @@ impl SinkService {
             ));
         }
 
-        let Some(after) = walk.after.clone() else {
+        let Some(after) = scan.after.clone() else {
             return Ok(None);
         };
 
-        let mut next = None;
-        let BucketFeed { id: feed, log, .. } = &walk.bucket_feed;
+        let mut next_cursor = None;
+        let BucketFeed { id: feed, log, .. } = &scan.bucket_feed;
         let mut page = Vec::new();
         let mut bytes = 0;
         let collect = |key: &[u8], object: &Object| {
             if let (Some(Slot::Entry(id)), Some(change)) =
-                (Slot::of(*log, key), LoggedChange::of(object))
+                (Slot::from_key(*log, key), LoggedChange::from_entry(object))
             {
                 bytes += change.bytes();
                 page.push((id, change));
             }
 
-            next =
+            next_cursor =
                 (page.len() >= PAGE_ENTRIES || bytes >= 4 * pace::BYTES_MAX).then(|| key.to_vec());
-            next.is_none()
+            next_cursor.is_none()
         };
-        self.keys
+        self.kv
             .visit_objects_at(
-                walk.snapshot.as_ref(),
+                scan.snapshot.as_ref(),
                 *log,
                 forward_range([ENTRY], after),
                 PAGE_ENTRIES,
@@ -162,70 +164,71 @@ impl SinkService {
             .filter(|(_, change)| change.cause != Cause::Copy)
         {
             let hour = id.segment.hour;
-            if walk.progress.0 != Some(hour) {
-                walk.progress = (
+            if scan.progress.0 != Some(hour) {
+                scan.progress = (
                     Some(hour),
-                    self.progress_of(walk.snapshot.as_ref(), *log, &(hour..=hour))
+                    self.progress_of(scan.snapshot.as_ref(), *log, &(hour..=hour))
                         .await?,
                 );
             }
 
-            let progress = walk.progress.1.get(&id.segment).unwrap_or(&no_progress);
+            let progress = scan.progress.1.get(&id.segment).unwrap_or(&no_progress);
             if !progress
-                .lacking(
+                .entries_below_outcome(
                     *feed,
                     DeliveryOutcome::Dropped,
                     &Tally::from_iter([id.number]),
                 )
                 .is_empty()
             {
-                saved.push(walk.saved(&change));
+                saved.push(scan.to_saved_change(&change));
             }
         }
 
-        walk.after = next;
+        scan.after = next_cursor;
         Ok(Some(saved))
     }
 
-    /// Returns the next page of versions in outboxes. A snapshot has no list of those keys, so this
-    /// scans the bucket.
+    /// Returns the next page of versions that are in outboxes. A snapshot has no list of the keys
+    /// with outboxes, so the whole bucket is scanned.
     async fn snapshot_outboxes(
         &self,
-        walk: &mut Undelivered,
+        scan: &mut UndeliveredScan,
         snapshot: &Arc<Snapshot>,
     ) -> Result<Vec<SavedChange>, NodeError> {
-        let bucket = snapshot.view.defined(&walk.bucket_feed.bucket)?;
-        let range = forward_range("", walk.outboxes_after.clone());
+        let bucket = snapshot.view.user_bucket(&scan.bucket_feed.bucket)?;
+        let range = forward_range("", scan.outboxes_after.clone());
 
         let mut saved = Vec::new();
         let mut bytes = 0;
-        let mut last = Vec::new();
+        let mut last_key = Vec::new();
 
         let collect = |key: &[u8], object: &Object| {
             for version in Cell::of(Some(object)).state.outbox.0 {
-                let change = LoggedChange::of_strong(key, version, WallTime::now().as_millis());
+                let change =
+                    LoggedChange::for_strong_write(key, version, WallTime::now().as_millis());
                 bytes += change.bytes();
-                saved.push(walk.saved(&change));
+                saved.push(scan.to_saved_change(&change));
             }
 
-            key.clone_into(&mut last);
+            key.clone_into(&mut last_key);
             bytes < pace::BYTES_MAX
         };
         if bucket.definition.kind.is_strong() {
-            self.keys
+            self.kv
                 .visit_objects_at(Some(snapshot), bucket.id, range, PAGE_ENTRIES, collect)
                 .await?;
         }
 
-        walk.outboxes_after = last;
+        scan.outboxes_after = last_key;
         if bytes < pace::BYTES_MAX {
-            walk.outboxes = Some(Vec::new());
+            scan.outboxes = Some(Vec::new());
         }
         Ok(saved)
     }
 
-    /// Restores a sink as paused, because its secret is missing and a restored copy must not start
-    /// to call servers by itself.
+    /// Restores a sink in the paused state, because the backup lacks its secret, and because a
+    /// restored cluster must not start calling other servers on its own.
     pub async fn restore(
         &self,
         caller: &Caller,
@@ -245,8 +248,9 @@ impl SinkService {
             .map(drop)
     }
 
-    /// Adds restored buckets to a sink, and keeps all that an admin has changed meanwhile.
-    pub async fn attach(
+    /// Adds restored buckets to an existing sink, and pauses the sink. Preserves any changes that
+    /// an admin has made to its definition since the restore began.
+    pub async fn attach_buckets(
         &self,
         caller: &Caller,
         name: &str,
@@ -273,7 +277,7 @@ impl SinkService {
             .map(drop)
     }
 
-    /// Logs these changes again, under new ids.
+    /// Writes saved changes back to the change log, under new ids.
     pub async fn restore_changes(&self, changes: Vec<SavedChange>) -> Result<(), NodeError> {
         let view = &self.control.view();
         let restore = |SavedChange {
@@ -281,25 +285,25 @@ impl SinkService {
                            bucket,
                            entry,
                        }| async move {
-            let unreadable = || {
+            let unreadable_error = || {
                 NodeError::Unsuitable(format!(
                     "an undelivered change of sink `{sink}` cannot be read"
                 ))
             };
             let change = codec::from_base64(&entry)
                 .and_then(|bytes| LoggedChange::decode(&bytes))
-                .ok_or_else(unreadable)?;
+                .ok_or_else(unreadable_error)?;
             let feed = view
                 .state
                 .sink(&sink)?
                 .feeds
                 .get(&bucket)
-                .ok_or_else(unreadable)?
+                .ok_or_else(unreadable_error)?
                 .id;
-            let id = view.defined(&bucket)?.id;
-            let (log, _) = view.log_of(id).ok_or_else(unreadable)?;
-            self.keys
-                .log_for(
+            let id = view.user_bucket(&bucket)?.id;
+            let (log, _) = view.log_of(id).ok_or_else(unreadable_error)?;
+            self.kv
+                .write_log_entry(
                     (log, Addressees::Only(feed)),
                     id,
                     LoggedChange {

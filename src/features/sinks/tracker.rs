@@ -1,5 +1,5 @@
-//! Keeps this node's backlog in step with its disk and the cluster, saves progress, and removes the
-//! entries that are done.
+//! Keeps this node's in-memory backlog in sync with its disk and the cluster, saves the delivery
+//! progress, and removes the log entries that no sink needs any more.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
@@ -24,30 +24,31 @@ use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_store::partition::{StoreError, skip_damaged};
 
 const TICK: Duration = Duration::from_millis(100);
-/// The interval between saves of progress. If a sender dies, what it delivered since the last save
-/// is sent again.
+/// The interval between saves of the delivery progress. If a sending node dies, the entries that it
+/// delivered since the last save are sent again.
 const SAVE_EVERY: Duration = Duration::from_secs(1);
 /// The number of ticks between two counts of the whole backlog.
 const RECOUNT_EVERY_TICKS: u64 = 10;
-/// The most segments that one round reads or saves.
+/// The maximum number of log segments whose progress is read or saved at a time.
 const ROUND_SEGMENTS: usize = 2048;
 /// The number of entries that are removed between two syncs.
 const REMOVALS_PER_SYNC: usize = 2048;
 /// The logs' share of the disk, unless `log_bytes_max` is set.
 const DISK_PERCENT: u64 = 30;
-/// From this share of the limit on, delivered entries are not kept.
+/// Once the logs use this share of their limit, delivered entries are removed at once instead of
+/// being retained for resends.
 const NEARLY_FULL_PERCENT: u64 = 80;
 /// The shortest time between two scans of the logs.
 const RESCAN_AFTER: Duration = Duration::from_secs(5);
 
 impl SinkService {
     /// Loads the backlog from the disk. Entries that become durable meanwhile arrive as log events.
-    async fn load(self: &Arc<Self>, started: SteadyTime) {
-        self.store.log_events().switch(true);
+    async fn load(self: &Arc<Self>, started_at: SteadyTime) {
+        self.store.log_events().set_enabled(true);
 
         loop {
             let service = Arc::clone(self);
-            match worker::block("reading the change logs", move || service.scan()).await {
+            match worker::block("reading the change logs", move || service.scan_logs()).await {
                 Ok(()) => break,
                 Err(error) => {
                     tracing::warn!(%error, "the change logs cannot be read yet; no sink gets anything from here");
@@ -59,23 +60,23 @@ impl SinkService {
             sleep(RESCAN_AFTER).await;
         }
 
-        self.arrange(started);
+        self.assign_partitions(started_at);
         self.is_loaded.store(true, Ordering::Release);
     }
 
-    /// Finds the entries that were skipped as damaged. `seen` is the store's count of repairs
-    /// before the last scan.
-    async fn rescan_after_repairs(self: &Arc<Self>, mut seen: u64) {
+    /// Rescans the logs after each repair, to find the entries that were skipped as damaged.
+    /// `seen_repairs` is the store's count of repairs before the last scan.
+    async fn rescan_after_repairs(self: &Arc<Self>, mut seen_repairs: u64) {
         loop {
             sleep(RESCAN_AFTER).await;
             let repairs = self.store.damage().repairs();
-            if repairs == seen {
+            if repairs == seen_repairs {
                 continue;
             }
 
             let service = Arc::clone(self);
-            match worker::block("reading the change logs", move || service.scan()).await {
-                Ok(()) => seen = repairs,
+            match worker::block("reading the change logs", move || service.scan_logs()).await {
+                Ok(()) => seen_repairs = repairs,
                 Err(error) => {
                     tracing::warn!(%error, "the change logs cannot be read after their repair");
                     worker::record_error(&error);
@@ -84,8 +85,8 @@ impl SinkService {
         }
     }
 
-    fn scan(&self) -> Result<(), NodeError> {
-        self.keys.wait_for_whole_index()?;
+    fn scan_logs(&self) -> Result<(), NodeError> {
+        self.kv.wait_for_index_to_catch_up()?;
         let logs: Vec<BucketId> = self
             .control
             .view()
@@ -98,23 +99,23 @@ impl SinkService {
             PartitionId::all().flat_map(|partition| logs.iter().map(move |log| (partition, *log)))
         {
             let mut backlog = self.backlog();
-            let scanned = self
-                .store
-                .scan(partition, log, Bound::Unbounded, &mut |key, object| {
-                    if let Some(slot) = Slot::of(log, key.user_key()) {
-                        backlog.stored(
-                            slot,
-                            object.encode(key).len() as u64 + key.as_bytes().len() as u64,
-                        );
-                    }
+            let scan_result =
+                self.store
+                    .scan(partition, log, Bound::Unbounded, &mut |key, object| {
+                        if let Some(slot) = Slot::from_key(log, key.user_key()) {
+                            backlog.on_stored(
+                                slot,
+                                object.encode(key).len() as u64 + key.as_bytes().len() as u64,
+                            );
+                        }
 
-                    if self.stopping.has_begun() {
-                        ControlFlow::Break(())
-                    } else {
-                        ControlFlow::Continue(())
-                    }
-                });
-            match scanned {
+                        if self.stopping.has_begun() {
+                            ControlFlow::Break(())
+                        } else {
+                            ControlFlow::Continue(())
+                        }
+                    });
+            match scan_result {
                 Ok(()) => {}
                 // The scan is repeated after the repair.
                 Err(error @ StoreError::Corrupt { .. }) => {
@@ -126,78 +127,83 @@ impl SinkService {
         Ok(())
     }
 
-    /// Updates which partitions this node leads in the backlog: those of which it is the first live
+    /// Tells the backlog which partitions this node delivers: those of which it is the first live
     /// owner.
-    fn arrange(&self, started: SteadyTime) {
+    fn assign_partitions(&self, started_at: SteadyTime) {
         let view = self.control.view();
-        let up = self.members_up();
-        let own_id = self.cluster.who.node;
+        let members_up = self.members_up();
+        let own_id = self.cluster.identity.node;
         let now = SteadyTime::now();
         let mut backlog = self.backlog();
-        let mut leads = BTreeMap::new();
+        let mut led_partitions = BTreeMap::new();
         for log in view.logs.values() {
             if !self.cluster.is_serving() {
                 continue;
             }
 
-            let Some(known) = view.bucket(log.id) else {
+            let Some(log_bucket) = view.bucket(log.id) else {
                 continue;
             };
 
-            // The takeover delay of a new log counts from this node's start: the log has had no
-            // other sender, but a node that has just started does not know yet which nodes are up.
-            let lead_from = if backlog.knows(log.id) { now } else { started }
-                + Duration::from_millis(TAKEOVER_MS);
+            // A node waits for the takeover delay before it delivers a newly assigned partition. A
+            // new log has no previous sender to wait for, so its delay counts from this node's
+            // start. That still gives a node that has just started time to learn which nodes are
+            // up.
+            let deliver_from = if backlog.has_log(log.id) {
+                now
+            } else {
+                started_at
+            } + Duration::from_millis(TAKEOVER_MS);
 
             for (partition, assignment) in view.state.layout.assignments() {
-                let owners = assignment.reads(known.numbers).owners;
-                if self.cluster.by_fitness(owners.iter().copied()).first() == Some(&own_id) {
-                    leads.insert(
+                let owners = assignment.read_quorum(log_bucket.numbers).owners;
+                if self.cluster.live_by_fitness(owners.iter().copied()).first() == Some(&own_id) {
+                    led_partitions.insert(
                         (log.id, partition),
                         if owners.len() == 1 {
                             0
                         } else {
-                            lead_from.as_millis()
+                            deliver_from.as_millis()
                         },
                     );
                 }
             }
         }
 
-        backlog.arrange(
+        backlog.update_layout(
             view.logs
                 .values()
                 .map(|log| (log.id, log.clone()))
                 .collect(),
             BucketId(view.state.next_bucket | LOG_BIT),
-            leads,
+            led_partitions,
         );
         backlog.keep_leases_of(|name| view.state.sink(name).is_ok());
-        *self.arranged_for.lock() = up;
+        *self.last_seen_members_up.lock() = members_up;
     }
 
-    async fn keep_arranged(&self, started: SteadyTime) {
+    async fn keep_assigning_partitions(&self, started_at: SteadyTime) {
         let mut control_changes = self.control.watch_index();
         let mut peer_status = self.cluster.peer_status_changes();
         let mut last_inputs = None;
         loop {
-            let up: Vec<_> = self
+            let members_up: Vec<_> = self
                 .members_up()
                 .into_iter()
                 .map(|node| (node, self.cluster.is_fit(node)))
                 .collect();
             let inputs = (
                 self.control.view().index,
-                up,
-                self.cluster.serving(),
+                members_up,
+                self.cluster.serving_nodes(),
                 self.cluster.is_serving(),
             );
             if last_inputs.as_ref() != Some(&inputs) {
-                self.arrange(started);
+                self.assign_partitions(started_at);
                 last_inputs = Some(inputs);
             }
 
-            self.limit_logs();
+            self.publish_full_logs();
             tokio::select! {
                 Ok(()) = control_changes.changed() => {}
                 Ok(()) = peer_status.changed() => {}
@@ -219,15 +225,16 @@ impl SinkService {
             .unwrap_or_else(disk_share)
     }
 
-    /// Returns the logs that refuse writes. At the limit, only those with at least an even share
-    /// do, so that one dead receiver does not stop all buckets.
+    /// Returns the logs that refuse writes. When the logs together reach their limit, only those
+    /// that use at least an equal share of it are full, so that one dead receiver does not stop all
+    /// buckets.
     pub fn full_logs(&self) -> BTreeSet<BucketId> {
-        let max = self.bytes_max();
+        let bytes_max = self.bytes_max();
         let bytes = self.backlog().bytes().clone();
-        let share = if bytes.values().sum::<u64>() < max {
+        let share = if bytes.values().sum::<u64>() < bytes_max {
             u64::MAX
         } else {
-            max / bytes.len().max(1) as u64
+            bytes_max / bytes.len().max(1) as u64
         };
         bytes
             .into_iter()
@@ -236,20 +243,20 @@ impl SinkService {
             .collect()
     }
 
-    fn limit_logs(&self) {
-        self.keys.set_full_logs(self.full_logs());
+    fn publish_full_logs(&self) {
+        self.kv.set_full_logs(self.full_logs());
     }
 
-    /// Reads the progress that has changed on this node's disk.
+    /// Merges into the backlog the delivery progress that has changed on this node's disk.
     pub(super) fn read_changed_progress(&self) {
-        let changed = self.backlog().take_changed();
+        let changed_segments = self.backlog().take_changed();
 
-        for segment in changed {
+        for segment in changed_segments {
             match self.store.read(&segment.index_key()) {
-                Ok(stored) => self
-                    .backlog
-                    .lock()
-                    .learn(segment, &DeliveryProgress::of(stored.as_deref())),
+                Ok(stored) => self.backlog.lock().merge_local_progress(
+                    segment,
+                    &DeliveryProgress::from_object(stored.as_deref()),
+                ),
                 Err(error) => {
                     tracing::debug!(%error, "the progress of a change log cannot be read here")
                 }
@@ -257,39 +264,40 @@ impl SinkService {
         }
     }
 
-    /// Reads by quorum the progress of segments that this node has begun to lead.
+    /// Reads, with a quorum, the delivery progress of the segments that this node has newly taken
+    /// over.
     pub(super) async fn read_new_progress(&self) {
         let unread: Vec<Segment> = self
             .backlog()
-            .unread(SteadyTime::now().as_millis())
+            .segments_to_read(SteadyTime::now().as_millis())
             .take(ROUND_SEGMENTS)
             .collect();
-        let read = |segment: Segment| async move {
-            let Ok(object) = self.keys.read_key(&segment.index_key(), None).await else {
+        let read_segment = |segment: Segment| async move {
+            let Ok(object) = self.kv.read_key(&segment.index_key(), None).await else {
                 return false;
             };
 
             let written_ms = object
                 .as_ref()
-                .and_then(|object| object.top())
+                .and_then(|object| object.highest_version())
                 .map_or(0, |(stamp, _)| stamp.0 >> 16);
-            self.backlog.lock().read(
+            self.backlog.lock().on_quorum_read(
                 segment,
-                &DeliveryProgress::of(object.as_deref()),
+                &DeliveryProgress::from_object(object.as_deref()),
                 written_ms,
             );
             true
         };
         stream::iter(unread)
-            .map(read)
+            .map(read_segment)
             .buffer_unordered(CONCURRENCY_MAX)
             .all(std::future::ready)
             .await;
     }
 
-    /// Writes the progress that no quorum holds yet. Returns whether all of it is saved.
-    pub(super) async fn save(&self) -> bool {
-        let mut saved_at = self.saving.lock().await;
+    /// Saves the delivery progress that no quorum holds yet. Returns whether all writes succeeded.
+    pub(super) async fn save_progress(&self) -> bool {
+        let mut saved_at = self.save_lock.lock().await;
         *saved_at = SteadyTime::now();
         let unsaved: Vec<_> = self
             .backlog()
@@ -306,20 +314,20 @@ impl SinkService {
                 return false;
             };
 
-            progress.merge(&DeliveryProgress::of(stored.as_deref()));
-            let replaced = stored
+            progress.merge(&DeliveryProgress::from_object(stored.as_deref()));
+            let context = stored
                 .map(|object| object.context.clone())
                 .unwrap_or_default();
             if self
-                .keys
-                .save_progress(segment, &progress, replaced)
+                .kv
+                .save_progress(segment, &progress, context)
                 .await
                 .is_err()
             {
                 return false;
             }
 
-            self.backlog.lock().saved(segment, &progress);
+            self.backlog.lock().on_progress_saved(segment, &progress);
             true
         };
         stream::iter(unsaved)
@@ -329,23 +337,23 @@ impl SinkService {
             .await
     }
 
-    async fn keep_saved(&self) {
+    async fn keep_saving_progress(&self) {
         loop {
             self.read_new_progress().await;
-            // Skip the save if a busy sender has just made one, because each save writes to all
-            // partitions that had changes.
-            if SteadyTime::now() >= *self.saving.lock().await + SAVE_EVERY {
-                self.save().await;
+            // Skip the save if a busy sender has just saved, because each save writes to every
+            // partition that had changes.
+            if SteadyTime::now() >= *self.save_lock.lock().await + SAVE_EVERY {
+                self.save_progress().await;
             }
             sleep(SAVE_EVERY / 4).await;
         }
     }
 
-    async fn keep_swept(self: &Arc<Self>) {
+    async fn keep_freeing_logs(self: &Arc<Self>) {
         for tick in 0..=u64::MAX {
             let service = Arc::clone(self);
             let is_recount_due = tick.is_multiple_of(RECOUNT_EVERY_TICKS);
-            let swept = worker::block("freeing the change logs", move || {
+            let removal = worker::block("freeing the change logs", move || {
                 if is_recount_due {
                     service.read_changed_progress();
                     let is_nearly_full = service.backlog().bytes().values().sum::<u64>()
@@ -357,9 +365,9 @@ impl SinkService {
                     *service.status.lock() = service.count_backlog();
                 }
 
-                service.remove_done()
+                service.remove_finished_entries()
             });
-            if let Err(error) = swept.await {
+            if let Err(error) = removal.await {
                 tracing::debug!(%error, "delivered entries cannot be removed now");
             }
 
@@ -367,25 +375,25 @@ impl SinkService {
         }
     }
 
-    /// Removes finished entries for about one tick, so that removals take at most half of the time.
-    /// This function blocks.
-    fn remove_done(&self) -> Result<(), NodeError> {
+    /// Removes the entries that no sink needs any more. Runs for about one tick, so that removals
+    /// take at most half of the time. Blocks the thread.
+    fn remove_finished_entries(&self) -> Result<(), NodeError> {
         let started_at = time::mono();
-        let mut queued = 0;
+        let mut queued_removals = 0;
         while started_at.elapsed() < TICK && self.store.overlay_bytes() < OVERLAY_BYTES_MAX / 4 {
-            let Some((segment, done)) = self.backlog().take_done() else {
+            let Some((segment, finished_numbers)) = self.backlog().take_done() else {
                 break;
             };
 
             // A removal may still fail. The next scan then finds what is left.
             self.backlog.lock().recheck_segment(segment);
 
-            for number in done.iter() {
+            for number in finished_numbers.iter() {
                 let pending = self
                     .store
                     .remove_entry(&EntryId { segment, number }.index_key())?;
-                queued += 1;
-                if queued % REMOVALS_PER_SYNC == 0 {
+                queued_removals += 1;
+                if queued_removals % REMOVALS_PER_SYNC == 0 {
                     pending.durable_blocking()?;
                 }
             }
@@ -394,13 +402,13 @@ impl SinkService {
     }
 }
 
-/// Runs the background work of sinks. A round lasts as long as the cluster has one.
+/// Runs the background work of sinks. One call of `work` lasts as long as the cluster has any sink.
 impl Worker<Option<SteadyTime>> for SinkService {
     const NAME: &str = "sinks";
     const STOP: Stop = Stop::Cancel;
 
-    async fn work(self: &Arc<Self>, started: &mut Option<SteadyTime>) -> Wake {
-        let started = *started.get_or_insert_with(SteadyTime::now);
+    async fn work(self: &Arc<Self>, started_at: &mut Option<SteadyTime>) -> Wake {
+        let started_at = *started_at.get_or_insert_with(SteadyTime::now);
         let mut control_changes = self.control.watch_index();
         let has_sinks = || !self.control.view().logs.is_empty();
         if !has_sinks() {
@@ -408,12 +416,12 @@ impl Worker<Option<SteadyTime>> for SinkService {
         }
 
         let repairs = self.store.damage().repairs();
-        self.load(started).await;
+        self.load(started_at).await;
         let work = async {
             tokio::join!(
-                self.keep_arranged(started),
-                self.keep_saved(),
-                self.keep_swept(),
+                self.keep_assigning_partitions(started_at),
+                self.keep_saving_progress(),
+                self.keep_freeing_logs(),
                 self.rescan_after_repairs(repairs),
                 self.keep_pushing(),
                 self.keep_copying(),
@@ -427,13 +435,17 @@ impl Worker<Option<SteadyTime>> for SinkService {
         }
 
         self.is_loaded.store(false, Ordering::Release);
-        self.store.log_events().switch(false);
-        self.keys.set_full_logs(BTreeSet::new());
-        (*self.backlog(), *self.status.lock(), *self.errors.lock()) = Default::default();
+        self.store.log_events().set_enabled(false);
+        self.kv.set_full_logs(BTreeSet::new());
+        (
+            *self.backlog(),
+            *self.status.lock(),
+            *self.last_errors.lock(),
+        ) = Default::default();
         Wake::Now
     }
 
     async fn finish(self: &Arc<Self>, _: &mut Option<SteadyTime>) {
-        drop(timeout(SAVE_EVERY, self.save()).await);
+        drop(timeout(SAVE_EVERY, self.save_progress()).await);
     }
 }

@@ -1,5 +1,6 @@
-//! Reads which events a receiver refuses in a 2xx response. Most receivers send nothing or some
-//! `OK`. But a response that may name refused events and cannot be parsed confirms nothing.
+//! Parses the body of a receiver's 2xx response for the events that the receiver refuses. Most
+//! receivers send an empty body or something like `OK`, which confirms all events. A body that
+//! might list refused events but cannot be parsed confirms none.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +8,7 @@ use serde_json::value::RawValue;
 
 use super::view::Refusal;
 
-const FIELD: &str = "refused";
+const REFUSED_FIELD: &str = "refused";
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
 type Fields<'b> = BTreeMap<String, &'b RawValue>;
@@ -19,28 +20,31 @@ pub fn refused(body: &[u8]) -> Result<Vec<Refusal>, &'static str> {
         .unwrap_or(body)
         .trim_ascii();
 
-    // A framework may encode a response that its handler has already encoded.
-    let inner = serde_json::from_slice::<String>(body).ok();
-    let body = inner.as_ref().map_or(body, |text| text.trim().as_bytes());
+    // Unwrap double-encoded JSON: a web framework may encode a response that its handler has
+    // already encoded.
+    let unwrapped = serde_json::from_slice::<String>(body).ok();
+    let body = unwrapped
+        .as_ref()
+        .map_or(body, |text| text.trim().as_bytes());
 
     // Workflow tools wrap a response in a list.
     let objects = serde_json::from_slice::<Fields<'_>>(body)
-        .map(|one| vec![one])
+        .map(|object| vec![object])
         .or_else(|_| serde_json::from_slice(body));
     if let Ok(objects) = objects {
         let refused_fields = objects
             .iter()
             .flatten()
-            .filter(|(name, _)| name.eq_ignore_ascii_case(FIELD));
+            .filter(|(name, _)| name.eq_ignore_ascii_case(REFUSED_FIELD));
         let lists: Option<Vec<_>> = refused_fields
             .map(|(_, list)| parse_refusals(list))
             .collect();
         return lists
-            .map(|all| all.concat())
+            .map(|lists| lists.concat())
             .ok_or("its `refused` is no list of objects with an `id`");
     }
 
-    // Dropping the zero bytes finds the field's name in UTF-16 too.
+    // Remove the zero bytes, so that the field's name is also found in a UTF-16 body.
     let lowercase: Vec<u8> = body
         .iter()
         .filter(|byte| **byte != 0)
@@ -48,8 +52,8 @@ pub fn refused(body: &[u8]) -> Result<Vec<Refusal>, &'static str> {
         .collect();
     let may_refuse = lowercase.contains(&b'{')
         && lowercase
-            .windows(FIELD.len())
-            .any(|window| window == FIELD.as_bytes());
+            .windows(REFUSED_FIELD.len())
+            .any(|window| window == REFUSED_FIELD.as_bytes());
     match serde_json::from_slice::<&RawValue>(body) {
         Err(error) if may_refuse || error.is_eof() && body.starts_with(b"{") => {
             Err("it is broken JSON")
@@ -58,7 +62,7 @@ pub fn refused(body: &[u8]) -> Result<Vec<Refusal>, &'static str> {
     }
 }
 
-/// Parses the value of `refused`. A member of the list may be a bare id.
+/// Parses the value of the `refused` field. An element of the list may be an object or just an id.
 fn parse_refusals(list: &RawValue) -> Option<Vec<Refusal>> {
     if ["null", "false", "0", "{}", "\"\""].contains(&list.get()) {
         return Some(Vec::new());
@@ -82,14 +86,14 @@ fn parse_refusals(list: &RawValue) -> Option<Vec<Refusal>> {
 mod tests {
     use super::refused;
 
-    fn read(body: &[u8]) -> Option<Vec<(String, String)>> {
+    fn parse_pairs(body: &[u8]) -> Option<Vec<(String, String)>> {
         refused(body)
             .ok()
-            .map(|all| all.into_iter().map(|it| (it.id, it.why)).collect())
+            .map(|refusals| refusals.into_iter().map(|it| (it.id, it.why)).collect())
     }
 
     #[test]
-    fn an_answer_without_refusals_confirms_all() {
+    fn a_response_without_refusals_confirms_all_events() {
         let echo = r#"{"json":[{"data":{"refused":1}}]}"#;
         for body in [
             "",
@@ -101,25 +105,25 @@ mod tests {
             r#"{"stored":5,"refused":0}"#,
             echo,
         ] {
-            assert_eq!(read(body.as_bytes()), Some(Vec::new()), "{body}");
+            assert_eq!(parse_pairs(body.as_bytes()), Some(Vec::new()), "{body}");
         }
     }
 
     #[test]
-    fn broken_json_that_is_whole_and_names_no_refusal_confirms_all() {
+    fn a_complete_but_irregular_body_without_refusals_confirms_all_events() {
         for body in [
             "{'ok': True}",
             "{\"ok\":1}\n{\"ok\":1}",
             "stored 3, refused 0",
             r#"{"refused":{}}"#,
         ] {
-            assert_eq!(read(body.as_bytes()), Some(Vec::new()), "{body}");
+            assert_eq!(parse_pairs(body.as_bytes()), Some(Vec::new()), "{body}");
         }
     }
 
     #[test]
-    fn any_reason_is_taken() {
-        for (body, why) in [
+    fn refusals_are_parsed_in_all_accepted_forms() {
+        for (body, reason) in [
             (r#"{"refused":[{"id":"a","why":"no"}]}"#, "no"),
             (r#"{"refused":[{"id":"a","why":null}]}"#, ""),
             (r#"[{"refused":[{"id":"a"}]}]"#, ""),
@@ -131,15 +135,15 @@ mod tests {
             (r#""{\"refused\":[\"a\"]}""#, ""),
         ] {
             assert_eq!(
-                read(body.as_bytes()),
-                Some(vec![("a".to_owned(), why.to_owned())]),
+                parse_pairs(body.as_bytes()),
+                Some(vec![("a".to_owned(), reason.to_owned())]),
                 "{body}"
             );
         }
     }
 
     #[test]
-    fn an_unreadable_answer_confirms_nothing() {
+    fn an_unreadable_response_confirms_no_event() {
         let utf16: Vec<u8> = r#"{"refused":["a"]}"#.bytes().flat_map(|byte| [0, byte]).collect();
         let broken = [
             r#"{"refu"#,
@@ -158,7 +162,7 @@ mod tests {
             .map(str::as_bytes)
             .chain([utf16.as_slice()])
         {
-            assert_eq!(read(body), None, "{}", body.escape_ascii());
+            assert_eq!(parse_pairs(body), None, "{}", body.escape_ascii());
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Sinks as the API, the console and the commands show them.
+//! Sinks as the API, the console and the CLI show them.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -25,19 +25,22 @@ pub struct SinkView {
     pub paused: bool,
     /// Buckets whose values are still being copied into the log.
     pub copying: Vec<String>,
+    /// The number of changes that are waiting to be delivered.
     pub waiting: u64,
+    /// The number of changes that the receiver rejected or an operator set aside.
     pub parked: u64,
     /// When the oldest waiting change was logged.
     #[schemars(transform = schema::time)]
     pub oldest: Option<String>,
-    /// Why a machine's last request failed. It never quotes the receiver.
+    /// Why a machine's last request to the receiver failed. The text never quotes the receiver's
+    /// response.
     pub last_error: Option<String>,
     /// The bytes that the logs of all sinks take on the machine with the least room left.
     /// `log_bytes_max` is that machine's limit.
     pub log_bytes: u64,
     pub log_bytes_max: u64,
-    /// Hours until that log is full, if nothing is delivered. Null while no change has waited for
-    /// ten seconds.
+    /// Hours until the logs on that machine are full, if nothing is delivered. Null until some
+    /// change has waited for ten seconds.
     pub hours_left: Option<u64>,
     /// Machines that did not respond, or that disagree about which machines are up. A part of the
     /// backlog may then be missing.
@@ -55,9 +58,9 @@ api_enum! {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Defined {
+pub struct PutSinkOutcome {
     pub is_new: bool,
-    /// The signing secret, if the cluster has just made one. It is never shown again.
+    /// The signing secret, if the cluster has just generated one. It is never shown again.
     pub secret: Option<String>,
 }
 
@@ -72,19 +75,20 @@ pub struct BatchView {
     pub events: Vec<Box<RawValue>>,
 }
 
-/// An event that a receiver or consumer will not take.
+/// An event that a receiver or consumer refuses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Refusal {
     #[serde(alias = "Id", alias = "ID")]
     pub id: String,
+    /// The reason for the refusal.
     #[serde(default, alias = "Why", deserialize_with = "any_as_text")]
     #[schemars(with = "RawValue")]
     pub why: String,
 }
 
 /// Deserializes a reason, which may be any JSON value, as text.
-fn any_as_text<'de, D: Deserializer<'de>>(from: D) -> Result<String, D::Error> {
-    let json = Option::<Box<RawValue>>::deserialize(from)?;
+fn any_as_text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+    let json = Option::<Box<RawValue>>::deserialize(deserializer)?;
     Ok(json
         .map(|json| {
             serde_json::from_str(json.get()).unwrap_or_else(|_no_text| json.get().to_owned())
@@ -92,18 +96,18 @@ fn any_as_text<'de, D: Deserializer<'de>>(from: D) -> Result<String, D::Error> {
         .unwrap_or_default())
 }
 
-/// One hour of a sink's balance.
+/// The number of a sink's changes in one hour, by delivery outcome.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct HourView {
-    /// In UTC, as the ids of its events begin: `2026-12-01T14`.
+    /// The hour in UTC, in the form that its event ids begin with: `2026-12-01T14`.
     pub hour: String,
     pub changes: u64,
     pub delivered: u64,
     pub waiting: u64,
     pub parked: u64,
     pub dropped: u64,
-    /// A checksum of the delivered ids, as the guide to sinks defines it. It is text because it may
-    /// exceed 2^53.
+    /// A checksum of the delivered ids: the sum of the first four bytes of each id's SHA-256. It is
+    /// a string because it may exceed 2^53.
     pub sum: String,
 }
 
@@ -112,7 +116,7 @@ pub struct HourView {
 #[schemars(rename = "SinkIds")]
 pub struct IdsView {
     pub ids: Vec<String>,
-    /// The `after` of the next page.
+    /// Pass this as `after` to get the next page.
     pub next: Option<String>,
 }
 
@@ -134,6 +138,7 @@ pub struct ParkedView {
 #[schemars(rename = "SinkAffected")]
 pub struct Affected {
     pub events: u64,
-    /// For a resend: events that the log no longer keeps. Only a copy brings their values back.
+    /// For a resend: the number of events that are no longer in the log. Their values can only be
+    /// sent by copying the buckets to the sink again.
     pub gone: u64,
 }

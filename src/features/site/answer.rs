@@ -1,4 +1,5 @@
-//! Handles the calls of the other site. Any node can, because it keeps no state between calls.
+//! Handles the calls from the other site. Any node can do this, because no state is kept between
+//! calls.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,7 +14,7 @@ use ringfort_proto::change_log::pace::BatchSizer;
 use ringfort_proto::control::Command;
 use ringfort_proto::kv::bucket::Definition;
 use ringfort_proto::level::Level;
-use ringfort_proto::site::exchange::{Call, Frame, News, Parcel, Reply};
+use ringfort_proto::site::exchange::{Call, Frame, Parcel, Reply, SiteBroadcast};
 use ringfort_proto::site::{Invite, Link, Role, SiteCommand, Terms, invite};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
@@ -21,106 +22,125 @@ use ringfort_runtime::error::NodeError;
 const LEASE_MS_MAX: u64 = 3_600_000;
 
 /// The invite or link to which a secret grants access.
-enum Admitted {
+enum SecretGrant {
     Invited(Invite),
     Linked(Link),
 }
 
-fn forbidden(why: &str) -> NodeError {
-    NodeError::Forbidden(why.to_owned())
+fn forbidden(reason: &str) -> NodeError {
+    NodeError::Forbidden(reason.to_owned())
 }
 
 impl SiteService {
-    fn admitted(&self, secret: &str) -> Option<Admitted> {
+    fn grant_for(&self, secret: &str) -> Option<SecretGrant> {
         self.control.check_membership().ok()?;
         let state = self.control.state();
         let hash = invite::hash(secret);
         let site = &state.sections.site;
         let invite = state
             .open_site_invite(self.cluster.time_ms())
-            .filter(|open| open.hash == hash);
+            .filter(|invite| invite.hash == hash);
         let link = site
             .link
             .as_ref()
             .filter(|link| link.role == Role::Answers(hash));
         link.cloned()
-            .map(Admitted::Linked)
-            .or_else(|| invite.cloned().map(Admitted::Invited))
+            .map(SecretGrant::Linked)
+            .or_else(|| invite.cloned().map(SecretGrant::Invited))
     }
 
     /// Whether this is the secret of the link or of an open invite.
     pub fn admits(&self, secret: &str) -> bool {
-        self.admitted(secret).is_some()
+        self.grant_for(secret).is_some()
     }
 
     /// Decodes and handles one call of the other site, and returns the encoded reply.
     pub async fn handle_request(
         &self,
         secret: &str,
-        from: Option<IpAddr>,
+        remote_ip: Option<IpAddr>,
         message: &[u8],
     ) -> Result<Vec<u8>, NodeError> {
-        let admitted = self
-            .admitted(secret)
+        let grant = self
+            .grant_for(secret)
             .ok_or_else(|| forbidden("the link or the invite has ended"))?;
         let Frame {
             cluster,
             level,
             body: call,
-        } = Frame::<Call>::decode(message).map_err(|why| invalid("body", why))?;
+        } = Frame::<Call>::decode(message).map_err(|error| invalid("body", error))?;
         self.control.state().check_other_site(cluster)?;
         let level = level.min(self.level());
 
-        let reply = match (admitted, call) {
+        let reply = match (grant, call) {
             (
-                Admitted::Invited(Invite { terms, .. }) | Admitted::Linked(Link { terms, .. }),
+                SecretGrant::Invited(Invite { terms, .. })
+                | SecretGrant::Linked(Link { terms, .. }),
                 Call::Offer,
             ) => Reply::Offer {
-                stock: self.offered_buckets(&terms)?,
+                buckets: self.offered_buckets(&terms)?,
                 terms,
             },
             (
-                Admitted::Invited(Invite { terms, .. }) | Admitted::Linked(Link { terms, .. }),
+                SecretGrant::Invited(Invite { terms, .. })
+                | SecretGrant::Linked(Link { terms, .. }),
                 Call::Survey(bucket),
-            ) if terms.buckets.contains(&bucket) => Reply::Contents(self.contents(&bucket).await?),
+            ) if terms.buckets.contains(&bucket) => {
+                Reply::Contents(self.survey_contents(&bucket).await?)
+            }
             (
-                Admitted::Invited(invite),
+                SecretGrant::Invited(invite),
                 Call::Accept {
                     hash,
-                    theirs,
-                    is_new,
+                    caller_buckets: theirs,
+                    is_caller_unlinked: is_new,
                 },
             ) => {
                 let link = self.answering_link(cluster, invite.terms, hash);
-                self.accept(link, theirs, Some(invite.hash), is_new, from)
+                self.accept_link(link, theirs, Some(invite.hash), is_new, remote_ip)
                     .await?
             }
-            (Admitted::Invited(_), _) => return Err(forbidden("an invite only makes a link")),
-            // The caller is repeating a `link` that did not finish.
-            (Admitted::Linked(link), Call::Accept { theirs, is_new, .. }) => {
-                self.accept(link, theirs, None, is_new, from).await?
+            (SecretGrant::Invited(_), _) => return Err(forbidden("an invite only makes a link")),
+            // The other site is repeating a `ringfort site link` that did not finish.
+            (
+                SecretGrant::Linked(link),
+                Call::Accept {
+                    caller_buckets: theirs,
+                    is_caller_unlinked: is_new,
+                    ..
+                },
+            ) => {
+                self.accept_link(link, theirs, None, is_new, remote_ip)
+                    .await?
             }
-            (Admitted::Linked(link), call) => self.handle_linked_call(&link, level, call).await?,
+            (SecretGrant::Linked(link), call) => {
+                self.handle_linked_call(&link, level, call).await?
+            }
         };
         Ok(self.frame(level, reply).encode())
     }
 
-    fn answering_link(&self, other: ClusterId, terms: Terms, hash: [u8; 32]) -> Link {
+    fn answering_link(
+        &self,
+        other_cluster: ClusterId,
+        terms: Terms,
+        secret_hash: [u8; 32],
+    ) -> Link {
         Link {
-            other,
+            remote_cluster: other_cluster,
             terms,
-            role: Role::Answers(hash),
+            role: Role::Answers(secret_hash),
             since_ms: self.cluster.time_ms(),
         }
     }
 
-    async fn accept(
+    async fn accept_link(
         &self,
         link: Link,
-        theirs: BTreeMap<String, Definition>,
+        remote_buckets: BTreeMap<String, Definition>,
         invite: Option<[u8; 32]>,
         is_new_there: bool,
-        from: Option<IpAddr>,
+        remote_ip: Option<IpAddr>,
     ) -> Result<Reply, NodeError> {
         if invite.is_none() {
             // This node may not know yet that the link was removed.
@@ -133,13 +153,13 @@ impl SiteService {
         let caller = Caller {
             name: "second site".into(),
             via: Via::Token,
-            ..Caller::anonymous(from)
+            ..Caller::anonymous(remote_ip)
         };
         let command = SiteCommand::Link {
             link: Box::new(link),
-            theirs,
+            remote_buckets,
             invite,
-            is_new_there,
+            is_remote_unlinked: is_new_there,
         };
         self.control
             .submit(&caller, Command::Site(command))
@@ -156,20 +176,20 @@ impl SiteService {
         let terms = &link.terms;
         let direction = terms.direction;
         Ok(match call {
-            Call::Beat(mut theirs) => {
-                let error = theirs.error.take();
-                self.broadcast(News::Contact {
-                    theirs: Some(theirs),
+            Call::Status(mut remote_report) => {
+                let error = remote_report.error.take();
+                self.broadcast(SiteBroadcast::Contact {
+                    remote_report: Some(remote_report),
                     error,
                 });
-                Reply::Beat {
+                Reply::Status {
                     report: self.report(terms).await,
                     wall_ms: self.cluster.stamp_ms(),
                     comparison_request: self.pending_comparison(),
                 }
             }
             Call::Deliver(delivery) if direction.receives() => {
-                let again = match delivery {
+                let keys_to_resend = match delivery {
                     Some((floors, parcel)) => self
                         .unpack(terms, &floors, parcel)
                         .await
@@ -177,38 +197,42 @@ impl SiteService {
                     None => Vec::new(),
                 };
                 Reply::Delivered {
-                    floors: self.floors(),
-                    again,
+                    floors: self.purge_floors(),
+                    keys_to_resend,
                 }
             }
-            Call::Fetch { done, lease_ms } if direction.sends() => {
-                self.fetch(terms, level, done, lease_ms, BatchSizer::FULL)
+            Call::Fetch {
+                acked_batch,
+                lease_ms,
+            } if direction.sends() => {
+                self.fetch(terms, level, acked_batch, lease_ms, BatchSizer::FULL)
                     .await?
             }
             Call::FetchSome {
-                done,
+                acked_batch,
                 lease_ms,
                 entries_max,
             } if direction.sends() => {
-                self.fetch(terms, level, done, lease_ms, BatchSizer::of(entries_max))
+                let sizer = BatchSizer::with_entry_limit(entries_max);
+                self.fetch(terms, level, acked_batch, lease_ms, sizer)
                     .await?
             }
             Call::Read(keys) if direction.sends() => {
                 let PackedParcel {
                     parcel,
-                    rest,
+                    remaining_keys: rest,
                     stuck,
                 } = self.pack(terms, level, keys, BatchSizer::FULL).await;
 
-                // The caller requests the stuck keys again, and withholds them when nothing else is
-                // left.
+                // Return the unreadable keys among the remaining ones. The caller requests them
+                // again, and withholds them from the batch once no other keys are left.
                 let rest = [rest, stuck.keys].concat();
                 match stuck.error {
                     Some(error) if parcel.objects.is_empty() => return Err(error),
                     Some(_) | None => Reply::Parcel {
                         batch: None,
                         parcel,
-                        rest,
+                        remaining_keys: rest,
                     },
                 }
             }
@@ -222,12 +246,14 @@ impl SiteService {
                 sum,
                 now_ms,
             } if terms.buckets.contains(&bucket) => {
-                let page = self.page(&bucket, &after, until, now_ms).await?;
-                let differs = page.sum() != sum;
+                let page = self
+                    .fingerprint_page(&bucket, &after, until, now_ms)
+                    .await?;
+                let differs = page.checksum() != sum;
                 Reply::Page(differs.then_some(page))
             }
-            Call::Grant(granted) => {
-                self.broadcast(News::Granted(granted));
+            Call::ComparisonResult(comparison_result) => {
+                self.broadcast(SiteBroadcast::ComparisonResult(comparison_result));
                 Reply::Done
             }
             Call::Offer
@@ -251,11 +277,11 @@ impl SiteService {
         &self,
         terms: &Terms,
         level: Level,
-        done: Option<String>,
+        batch_to_confirm: Option<String>,
         lease_ms: u64,
         sizer: BatchSizer,
     ) -> Result<Reply, NodeError> {
-        if let Some(batch) = done {
+        if let Some(batch) = batch_to_confirm {
             self.confirm(&batch).await?;
         }
 
@@ -264,7 +290,7 @@ impl SiteService {
             return Ok(Reply::Parcel {
                 batch: None,
                 parcel: Parcel::default(),
-                rest: Vec::new(),
+                remaining_keys: Vec::new(),
             });
         };
         let packed = self.pack(terms, level, batch.keys, sizer).await;
@@ -272,7 +298,7 @@ impl SiteService {
         Ok(Reply::Parcel {
             batch: Some(batch.name),
             parcel: packed.parcel,
-            rest: packed.rest,
+            remaining_keys: packed.remaining_keys,
         })
     }
 }

@@ -1,5 +1,6 @@
-//! On the calling site, the first fit member drives the link. It sends, receives, reports and
-//! compares, each on its own connection. Two drivers at a time do no harm, so there is no election.
+//! Runs the link on the site that makes the calls. One node, the first healthy member, is the
+//! driver: it sends changes, receives changes, reports status and runs comparisons, each on its own
+//! connection. Two drivers at a time do no harm, so there is no election.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,12 +11,12 @@ use tokio::time::sleep;
 
 use super::flow::LinkFlow;
 use super::line::SiteConnection;
-use super::{SiteService, unexpected};
+use super::{SiteService, unexpected_response_error};
 use ringfort_base::backoff::Backoff;
 use ringfort_control::consensus::Consensus as _;
 use ringfort_proto::control::Command;
-use ringfort_proto::site::exchange::{self, Call, News, Reply, Report};
-use ringfort_proto::site::{Dial, Link, SiteCommand};
+use ringfort_proto::site::exchange::{self, Call, Reply, Report, SiteBroadcast};
+use ringfort_proto::site::{DialConfig, Link, SiteCommand};
 use ringfort_runtime::random::draw;
 use ringfort_runtime::worker;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
@@ -27,30 +28,30 @@ const RETRY_FIRST: Duration = Duration::from_millis(200);
 const RETRY_MAX: Duration = Duration::from_secs(5);
 
 impl SiteService {
-    /// Returns the link if this site makes the calls and this node is to drive them.
+    /// Returns the link if this site makes the calls and this node is the driver.
     fn driven_link(&self) -> Option<Link> {
         let state = self.control.state();
         let link = state.site_link().filter(|link| link.dial().is_some())?;
         (self.cluster.works_for_cluster() && self.cluster.is_serving()).then(|| link.clone())
     }
 
-    async fn drive(&self, link: &Link, dial: &Dial) {
+    async fn drive(&self, link: &Link, dial: &DialConfig) {
         let errors = <[Mutex<Option<String>>; 2]>::default();
         let comparison_requests = watch::Sender::new(None);
-        let [sending, receiving] = &errors;
-        let line = || SiteConnection::new(self, link.other, dial);
+        let [send_error, receive_error] = &errors;
+        let new_connection = || SiteConnection::new(self, link.remote_cluster, dial);
         tokio::join!(
-            self.keep_flowing(link, line(), true, sending),
-            self.keep_flowing(link, line(), false, receiving),
-            self.keep_reporting(link, line(), &errors, &comparison_requests),
-            self.keep_comparing(link, line(), comparison_requests.subscribe()),
+            self.keep_transferring(link, new_connection(), true, send_error),
+            self.keep_transferring(link, new_connection(), false, receive_error),
+            self.keep_reporting(link, new_connection(), &errors, &comparison_requests),
+            self.keep_comparing(link, new_connection(), comparison_requests.subscribe()),
         );
     }
 
-    async fn keep_flowing(
+    async fn keep_transferring(
         &self,
         link: &Link,
-        line: SiteConnection<'_>,
+        connection: SiteConnection<'_>,
         is_outgoing: bool,
         error: &Mutex<Option<String>>,
     ) {
@@ -63,7 +64,7 @@ impl SiteService {
             return;
         }
 
-        let mut flow = LinkFlow::new(self, link, line, is_outgoing);
+        let mut flow = LinkFlow::new(self, link, connection, is_outgoing);
         let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
         loop {
             let outcome = if is_outgoing {
@@ -80,7 +81,7 @@ impl SiteService {
                 Ok(()) => backoff.reset(),
                 Err(error) => {
                     worker::record_error(&error);
-                    sleep(backoff.wait(draw()).max(flow.retry_after())).await;
+                    sleep(backoff.next_delay(draw()).max(flow.retry_after())).await;
                 }
             }
         }
@@ -89,7 +90,7 @@ impl SiteService {
     async fn keep_reporting(
         &self,
         link: &Link,
-        mut line: SiteConnection<'_>,
+        mut connection: SiteConnection<'_>,
         errors: &[Mutex<Option<String>>],
         comparison_requests: &watch::Sender<Option<u64>>,
     ) {
@@ -106,41 +107,47 @@ impl SiteService {
             };
 
             let sent_ms = self.cluster.stamp_ms();
-            self.broadcast(match line.call(Call::Beat(report)).await {
-                Ok(Reply::Beat {
+            self.broadcast(match connection.call(Call::Status(report)).await {
+                Ok(Reply::Status {
                     report,
                     wall_ms,
                     comparison_request: request_id,
                 }) => {
                     let received_ms = self.cluster.stamp_ms();
                     skew_ms = exchange::skew_ms(sent_ms, received_ms, wall_ms);
-                    self.follow_clock(sent_ms, received_ms, wall_ms).await;
+                    self.store_clock_offset(sent_ms, received_ms, wall_ms).await;
                     comparison_requests.send_replace(request_id);
-                    News::Contact {
-                        theirs: Some(Report { skew_ms, ..report }),
+                    SiteBroadcast::Contact {
+                        remote_report: Some(Report { skew_ms, ..report }),
                         error,
                     }
                 }
-                other => News::Contact {
-                    theirs: None,
-                    error: Some(other.err().unwrap_or_else(unexpected).to_string()),
+                failure => SiteBroadcast::Contact {
+                    remote_report: None,
+                    error: Some(
+                        failure
+                            .err()
+                            .unwrap_or_else(unexpected_response_error)
+                            .to_string(),
+                    ),
                 },
             });
-            sleep(REPORT_INTERVAL.max(line.retry_after)).await;
+            sleep(REPORT_INTERVAL.max(connection.retry_after)).await;
         }
     }
 
-    /// Stores how far the other site's time is ahead, so that it still applies while the link is
-    /// down.
-    async fn follow_clock(&self, sent_ms: u64, received_ms: u64, remote_ms: u64) {
+    /// Stores in the control state how far the other site's clock is ahead, so that the offset
+    /// still applies while the link is down.
+    async fn store_clock_offset(&self, sent_ms: u64, received_ms: u64, remote_ms: u64) {
         let state = self.control.state();
-        let known_ms = state.sections.site.clock_offset_ms;
-        let Some(offset_ms) = exchange::new_clock_offset(known_ms, sent_ms, received_ms, remote_ms)
+        let stored_offset_ms = state.sections.site.clock_offset_ms;
+        let Some(offset_ms) =
+            exchange::new_clock_offset(stored_offset_ms, sent_ms, received_ms, remote_ms)
         else {
             return;
         };
 
-        let command = Command::Site(SiteCommand::FollowClock { offset_ms });
+        let command = Command::Site(SiteCommand::SetClockOffset { offset_ms });
         if state.level() >= command.level()
             && let Err(error) = self.control.group.propose(command).await
         {
@@ -152,33 +159,35 @@ impl SiteService {
     async fn keep_comparing(
         &self,
         link: &Link,
-        mut line: SiteConnection<'_>,
+        mut connection: SiteConnection<'_>,
         mut comparison_requests: watch::Receiver<Option<u64>>,
     ) {
-        let mut last = None;
+        let mut last_comparison = None;
         while comparison_requests.changed().await.is_ok() {
             let Some(request_id) = *comparison_requests.borrow_and_update() else {
                 continue;
             };
 
-            let comparison = match last.take() {
-                Some((number, result)) if number == request_id => (number, result),
+            let comparison = match last_comparison.take() {
+                Some((last_id, result)) if last_id == request_id => (last_id, result),
                 _ => (
                     request_id,
-                    self.compare_over(&mut line, link)
+                    self.compare_buckets(&mut connection, link)
                         .await
                         .map_err(|error| error.to_string()),
                 ),
             };
 
             // If this call fails, the other site repeats its request.
-            let _may_fail = line.call(Call::Grant(comparison.clone())).await;
-            last = Some(comparison);
+            let _may_fail = connection
+                .call(Call::ComparisonResult(comparison.clone()))
+                .await;
+            last_comparison = Some(comparison);
         }
     }
 }
 
-/// Drives the link to the second site, if that falls to this machine.
+/// Drives the link to the second site while this node is the driver.
 impl Worker for SiteService {
     const NAME: &str = "site";
     const STOP: Stop = Stop::Cancel;
@@ -192,14 +201,14 @@ impl Worker for SiteService {
             return Wake::After(TICK);
         };
 
-        let changed = async {
+        let link_changed = async {
             while self.driven_link() == link {
                 sleep(TICK).await;
             }
         };
         tokio::select! {
             () = Box::pin(self.drive(driven, dial)) => {}
-            () = changed => {}
+            () = link_changed => {}
         }
         Wake::Now
     }

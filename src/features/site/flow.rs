@@ -1,12 +1,13 @@
-//! One direction of the link, driven by the calling site: one batch at a time, each in one or more
-//! parcels. Batches shrink on a slow connection. Keys that cannot be transferred are withheld from
-//! their batch, so that the rest can be confirmed.
+//! Transfers the changes of one direction of the link, on the site that makes the calls. A batch is
+//! a set of leased change log entries. Its objects travel in one or more messages called parcels,
+//! and one batch is transferred at a time. Batches shrink on a slow connection. Keys that cannot be
+//! transferred (stuck keys) are withheld from their batch, so that the rest can be confirmed.
 
 use std::time::{Duration, Instant};
 
 use super::line::SiteConnection;
 use super::transfer::{PackedParcel, StuckKeys, UnpackedParcel};
-use super::{SiteService, failed, unexpected};
+use super::{SiteService, other_site_error, unexpected_response_error};
 use ringfort_base::time;
 use ringfort_proto::change_log::pace::{BatchSizer, Load};
 use ringfort_proto::change_log::sink::SITE;
@@ -14,44 +15,49 @@ use ringfort_proto::site::Link;
 use ringfort_proto::site::exchange::{Call, ChangedKey, Floors, Parcel, Reply};
 use ringfort_runtime::error::NodeError;
 
-/// The shortest lease. The changes of a failed batch are delivered again after its lease.
+/// The shortest lease of a batch. The changes of a failed batch are delivered again when its lease
+/// expires.
 const LEASE_MIN: Duration = Duration::from_secs(5);
 const LEASE_MAX: Duration = Duration::from_secs(3600);
-/// The most consecutive parcels of one batch that the receiver may request again in full.
+/// The maximum number of consecutive parcels of one batch for which the receiver may request every
+/// key again.
 const STALLED_PARCELS_MAX: u32 = 8;
-/// How long the error of withheld keys is shown. They are retried within this time, so the error
-/// shows for as long as they fail.
+/// How long the error for withheld keys is reported. The keys are retried within this time, so the
+/// error stays visible for as long as they keep failing.
 const STUCK_ERROR_TTL: Duration = Duration::from_secs(10);
 
 pub(super) struct LinkFlow<'s> {
     site: &'s SiteService,
     link: &'s Link,
-    line: SiteConnection<'s>,
+    connection: SiteConnection<'s>,
     sizer: BatchSizer,
-    /// The lease grows with the time that a batch takes, so that a slow connection can still
-    /// confirm it.
+    /// The lease duration for the next batch. It grows with the time that a batch takes, so that a
+    /// batch on a slow connection can still be confirmed.
     lease: Duration,
-    /// The floors that the other site last reported. Only the sending flow uses them.
+    /// The purge watermarks that the other site last reported; see [`Floors`]. Used only when
+    /// sending.
     floors: Option<Floors>,
-    /// The batch that the next call confirms. Only the receiving flow uses it.
-    done: Option<String>,
+    /// The batch that the next call confirms. Used only when receiving.
+    batch_to_confirm: Option<String>,
     /// When and why keys were last withheld.
-    stuck: Option<(Instant, String)>,
+    last_withheld: Option<(Instant, String)>,
 }
 
-/// Counts the parcels of a batch that made no progress.
+/// Counts the consecutive parcels of a batch that made no progress.
 #[derive(Default)]
 struct StallCounter(u32);
 
 impl StallCounter {
-    fn record(&mut self, sent: usize, again: usize) -> Result<(), NodeError> {
-        self.0 = if again > 0 && again >= sent {
+    fn record(&mut self, sent_keys: usize, rerequested_keys: usize) -> Result<(), NodeError> {
+        self.0 = if rerequested_keys > 0 && rerequested_keys >= sent_keys {
             self.0 + 1
         } else {
             0
         };
         if self.0 > STALLED_PARCELS_MAX {
-            Err(failed("the receiving site keeps asking for the same keys"))
+            Err(other_site_error(
+                "the receiving site keeps asking for the same keys",
+            ))
         } else {
             Ok(())
         }
@@ -62,7 +68,7 @@ impl<'s> LinkFlow<'s> {
     pub(super) fn new(
         site: &'s SiteService,
         link: &'s Link,
-        line: SiteConnection<'s>,
+        connection: SiteConnection<'s>,
         is_outgoing: bool,
     ) -> Self {
         // A download fails only when it stalls, so it can begin at the full size.
@@ -74,32 +80,34 @@ impl<'s> LinkFlow<'s> {
         Self {
             site,
             link,
-            line,
+            connection,
             sizer,
             lease: LEASE_MIN,
             floors: None,
-            done: None,
-            stuck: None,
+            batch_to_confirm: None,
+            last_withheld: None,
         }
     }
 
     pub(super) fn stuck_reason(&self) -> Option<String> {
-        self.stuck
+        self.last_withheld
             .as_ref()
             .filter(|(since, _)| since.elapsed() < STUCK_ERROR_TTL)
-            .map(|(_, why)| why.clone())
+            .map(|(_, reason)| reason.clone())
     }
 
     pub(super) fn retry_after(&self) -> Duration {
-        self.line.retry_after
+        self.connection.retry_after
     }
 
     /// Sends one batch.
     pub(super) async fn send(&mut self) -> Result<(), NodeError> {
-        // Without floors the connection may be down, so lease no batch until they arrive.
+        // Fetch the other site's purge watermarks first. Until they arrive the connection may be
+        // down, so no batch is leased.
         if self.floors.is_none() {
-            let Reply::Delivered { floors, .. } = self.line.call(Call::Deliver(None)).await? else {
-                return Err(unexpected());
+            let Reply::Delivered { floors, .. } = self.connection.call(Call::Deliver(None)).await?
+            else {
+                return Err(unexpected_response_error());
             };
 
             self.floors = Some(floors);
@@ -110,7 +118,7 @@ impl<'s> LinkFlow<'s> {
         };
 
         let started_at = time::mono();
-        let keys = batch.keys.len();
+        let key_count = batch.keys.len();
         let stuck = self.send_keys(batch.keys, batch.entries).await;
         self.adapt_lease(started_at);
         if let Err(error) = self.site.withhold(&batch.name, &stuck.keys).await {
@@ -119,7 +127,7 @@ impl<'s> LinkFlow<'s> {
         }
 
         self.site.confirm(&batch.name).await?;
-        self.end_batch(stuck, keys)
+        self.end_batch(stuck, key_count)
     }
 
     /// Sends the keys of a batch in parcels, and returns those that have not arrived.
@@ -131,24 +139,26 @@ impl<'s> LinkFlow<'s> {
         {
             let PackedParcel {
                 parcel,
-                rest,
-                stuck: unread,
+                remaining_keys: rest,
+                stuck: unreadable,
             } = self
                 .site
-                .pack(&self.link.terms, self.line.level, pending, self.sizer)
+                .pack(&self.link.terms, self.connection.level, pending, self.sizer)
                 .await;
 
-            stuck.join(unread);
+            stuck.join(unreadable);
             pending = rest;
             if parcel.objects.is_empty() {
                 continue;
             }
 
-            let sent: Vec<ChangedKey> = parcel.objects.iter().map(|(key, _)| key.clone()).collect();
-            let again = self.deliver(floors, parcel, entries).await;
-            match again.and_then(|again| stalls.record(sent.len(), again.len()).map(|()| again)) {
-                Ok(again) => pending.extend(again),
-                Err(error) => stuck.add(sent, error),
+            let sent_keys: Vec<ChangedKey> =
+                parcel.objects.iter().map(|(key, _)| key.clone()).collect();
+            let result = self.deliver(floors, parcel, entries).await;
+            match result.and_then(|keys| stalls.record(sent_keys.len(), keys.len()).map(|()| keys))
+            {
+                Ok(keys_to_resend) => pending.extend(keys_to_resend),
+                Err(error) => stuck.add(sent_keys, error),
             }
         }
 
@@ -157,7 +167,7 @@ impl<'s> LinkFlow<'s> {
     }
 
     /// Sends one parcel, and returns the keys that the other site requests again. A connection
-    /// failure clears the floors.
+    /// failure clears the cached purge watermarks.
     async fn deliver(
         &mut self,
         floors: Floors,
@@ -171,24 +181,27 @@ impl<'s> LinkFlow<'s> {
         let deadline = Duration::from_millis(self.sizer.deadline_ms(load));
         let started_at = time::mono();
         let reply = self
-            .line
+            .connection
             .call_within(Call::Deliver(Some((floors, parcel))), deadline)
             .await;
 
         let took_ms = time::millis(started_at.elapsed());
         match reply {
-            Ok(Reply::Delivered { floors, again }) => {
+            Ok(Reply::Delivered {
+                floors,
+                keys_to_resend: again,
+            }) => {
                 self.sizer.succeeded(load, took_ms);
                 self.floors = Some(floors);
                 Ok(again)
             }
-            other => {
-                if self.line.may_be_too_large() {
+            failure => {
+                if self.connection.may_be_too_large() {
                     self.sizer.failed(load, took_ms);
                     self.floors = None;
                 }
 
-                Err(other.err().unwrap_or_else(unexpected))
+                Err(failure.err().unwrap_or_else(unexpected_response_error))
             }
         }
     }
@@ -196,59 +209,65 @@ impl<'s> LinkFlow<'s> {
     /// Receives one batch.
     pub(super) async fn receive(&mut self) -> Result<(), NodeError> {
         let started_at = time::mono();
-        let mut floors = self.site.floors();
+        let mut floors = self.site.purge_floors();
         let Reply::Parcel {
             batch,
             mut parcel,
-            mut rest,
+            remaining_keys: mut rest,
         } = self.fetch().await?
         else {
-            return Err(unexpected());
+            return Err(unexpected_response_error());
         };
 
         let Some(batch) = batch else { return Ok(()) };
-        let keys = parcel.objects.len() + rest.len();
+        let key_count = parcel.objects.len() + rest.len();
         let mut stuck = StuckKeys::default();
         let mut stalls = StallCounter::default();
         loop {
-            let count = parcel.objects.len();
+            let parcel_keys = parcel.objects.len();
             let UnpackedParcel {
-                again,
+                keys_to_reread: again,
                 stuck: unmerged,
                 ..
             } = self.site.unpack(&self.link.terms, &floors, parcel).await;
             stuck.join(unmerged);
-            let progress_check = stalls.record(count, again.len());
+            let progress_check = stalls.record(parcel_keys, again.len());
             let pending = [rest, again].concat();
             if pending.is_empty() {
                 break;
             }
 
-            floors = self.site.floors();
+            floors = self.site.purge_floors();
             let read = async {
-                progress_check.and(Ok(self.line.call(Call::Read(pending.clone())).await?))
+                progress_check.and(Ok(self
+                    .connection
+                    .call(Call::Read(pending.clone()))
+                    .await?))
             };
             match read.await {
                 Ok(Reply::Parcel {
-                    parcel: next,
-                    rest: later,
+                    parcel: next_parcel,
+                    remaining_keys,
                     ..
-                }) => (parcel, rest) = (next, later),
-                other => {
-                    if self.line.may_be_too_large() {
-                        self.shrink_batches(keys);
+                }) => (parcel, rest) = (next_parcel, remaining_keys),
+                failure => {
+                    if self.connection.may_be_too_large() {
+                        self.shrink_batches(key_count);
                     }
 
-                    break stuck.add(pending, other.err().unwrap_or_else(unexpected));
+                    break stuck.add(
+                        pending,
+                        failure.err().unwrap_or_else(unexpected_response_error),
+                    );
                 }
             }
         }
 
         self.adapt_lease(started_at);
         if !stuck.keys.is_empty() {
-            // If this fails, the batch stays unconfirmed and all of it comes again.
+            // If this call fails, the batch stays unconfirmed and is delivered again in full.
             let withheld = self
-                .line
+                .connection
                 .call(Call::Withhold {
                     batch: batch.clone(),
                     keys: stuck.keys.clone(),
@@ -256,46 +275,51 @@ impl<'s> LinkFlow<'s> {
                 .await;
 
             if !matches!(withheld, Ok(Reply::Done)) {
-                return Err(stuck.error.unwrap_or_else(unexpected));
+                return Err(stuck.error.unwrap_or_else(unexpected_response_error));
             }
         }
 
-        self.done = Some(batch);
-        self.end_batch(stuck, keys)
+        self.batch_to_confirm = Some(batch);
+        self.end_batch(stuck, key_count)
     }
 
     async fn fetch(&mut self) -> Result<Reply, NodeError> {
-        // Keep the confirmation until a response shows that it arrived. Repeating it is harmless.
-        let done = self.done.clone();
+        // Repeat the confirmation of the previous batch until a response shows that it arrived.
+        // Repeating it is harmless.
+        let done = self.batch_to_confirm.clone();
         let lease_ms = time::millis(self.lease);
         let entries_max = self.sizer.entries_max();
         let call = if self.sizer == BatchSizer::FULL {
-            Call::Fetch { done, lease_ms }
+            Call::Fetch {
+                acked_batch: done,
+                lease_ms,
+            }
         } else {
             Call::FetchSome {
-                done,
+                acked_batch: done,
                 lease_ms,
                 entries_max,
             }
         };
         let started_at = time::mono();
-        let reply = self.line.call(call).await;
+        let reply = self.connection.call(call).await;
         match &reply {
-            // The lost response had the batch, which is still leased. So an empty retry does not
-            // show that this size works.
-            Ok(Reply::Parcel { .. }) if self.line.lost_response => {
-                self.done = None;
+            // An earlier attempt lost its response, which carried a batch that is still leased. The
+            // retry may therefore be empty, and its success does not show that this batch size
+            // works.
+            Ok(Reply::Parcel { .. }) if self.connection.lost_response => {
+                self.batch_to_confirm = None;
                 self.shrink_batches(entries_max);
             }
             Ok(Reply::Parcel {
                 batch,
                 parcel,
-                rest,
+                remaining_keys: rest,
             }) => {
-                self.done = None;
+                self.batch_to_confirm = None;
 
-                // Several entries may name one key, so a batch counts as full whenever there is
-                // one.
+                // Several log entries may refer to one key, so the number of keys does not show
+                // whether the batch was full. Count every batch as full.
                 let entries = if batch.is_some() {
                     entries_max
                 } else {
@@ -309,14 +333,15 @@ impl<'s> LinkFlow<'s> {
                     time::millis(started_at.elapsed()),
                 );
             }
-            Err(_) if self.line.may_be_too_large() => self.shrink_batches(entries_max),
+            Err(_) if self.connection.may_be_too_large() => self.shrink_batches(entries_max),
             // Drop the confirmation, because it may be what the other site refuses.
-            Ok(_) | Err(_) => self.done = None,
+            Ok(_) | Err(_) => self.batch_to_confirm = None,
         }
         reply
     }
 
-    /// Requests smaller batches after a download of `entries` has failed. Its bytes are unknown.
+    /// Makes later batches smaller, after the download of a batch of `entries` entries has failed.
+    /// The size of that batch in bytes is unknown.
     fn shrink_batches(&mut self, entries: usize) {
         self.sizer.failed(Load { entries, bytes: 0 }, 0);
     }
@@ -325,14 +350,14 @@ impl<'s> LinkFlow<'s> {
         self.lease = (started_at.elapsed() * 3).clamp(LEASE_MIN, LEASE_MAX);
     }
 
-    /// A batch of `keys` fails only if none of them was transferred. Otherwise the next one follows
-    /// without a pause.
-    fn end_batch(&mut self, stuck: StuckKeys, keys: usize) -> Result<(), NodeError> {
+    /// Finishes a batch of `key_count` keys. Fails only if none of them was transferred, so that
+    /// after a partial success the next batch follows without a back-off.
+    fn end_batch(&mut self, stuck: StuckKeys, key_count: usize) -> Result<(), NodeError> {
         let Some(error) = stuck.error else {
             return Ok(());
         };
-        self.stuck = Some((time::mono(), error.to_string()));
-        if stuck.keys.len() >= keys {
+        self.last_withheld = Some((time::mono(), error.to_string()));
+        if stuck.keys.len() >= key_count {
             Err(error)
         } else {
             Ok(())

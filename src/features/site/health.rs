@@ -1,5 +1,5 @@
-//! The health of the link: the status that nodes share, and its view, alarms, metrics and part of a
-//! bundle.
+//! The health of the link to the second site: the status that this cluster's nodes share, and the
+//! API view, alarms, metrics and support bundle part that are derived from it.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -21,28 +21,29 @@ use ringfort_proto::alarm_code::Code;
 use ringfort_proto::app::row::ALARMS_INDEX;
 use ringfort_proto::change_log::sink::SITE;
 use ringfort_proto::message::Notice;
-use ringfort_proto::site::exchange::{Compared, News, Report};
+use ringfort_proto::site::exchange::{BucketDiff, Report, SiteBroadcast};
 use ringfort_proto::site::{Link, Terms};
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 
-/// The other site counts as silent after this time. It reports every second.
+/// The other site counts as silent after this long without a status report. It reports every
+/// second.
 const SILENT_AFTER: Duration = Duration::from_secs(8);
-/// How long a comparison request is remembered. A waiting caller renews it sooner.
+/// How long a comparison request stays valid. A waiting caller renews its request before then.
 const COMPARISON_REQUEST_TTL: Duration = Duration::from_secs(3);
 
 const OBJECTS_WARNING: &str = "each site has its own objects, so an id that is called at both can put the same key \
     into a linked bucket twice, and one value is lost; call each id at one site only, or put the site's name into its keys";
 
-/// What this node knows of the link. Times are by the steady clock.
+/// This node's knowledge of the link's status. Times are monotonic.
 #[derive(Default)]
-pub(super) struct Contact {
+pub(super) struct LinkStatus {
     /// The `since_ms` of the link that this state describes.
-    link: Option<u64>,
-    /// When the link last worked, or when this node learned of it.
+    link_since_ms: Option<u64>,
+    /// When the link last worked, or else when this node learned that the link exists.
     last_ok_at: SteadyTime,
     last_report: Option<(SteadyTime, Report)>,
-    error: Option<(SteadyTime, String)>,
+    last_error: Option<(SteadyTime, String)>,
     is_failing: bool,
     /// The comparisons that clients of this site wait for, by request id.
     comparisons: BTreeMap<u64, ComparisonRequest>,
@@ -50,11 +51,11 @@ pub(super) struct Contact {
 
 #[derive(Default)]
 struct ComparisonRequest {
-    at: SteadyTime,
-    result: Option<Result<Vec<Compared>, String>>,
+    renewed_at: SteadyTime,
+    result: Option<Result<Vec<BucketDiff>, String>>,
 }
 
-impl Contact {
+impl LinkStatus {
     fn is_silent(&self) -> bool {
         self.last_report
             .as_ref()
@@ -66,7 +67,7 @@ impl Contact {
     /// Returns why the link does not work now, or `None` if it works.
     fn failure(&self) -> Option<String> {
         if self.is_failing
-            && let Some((_, error)) = &self.error
+            && let Some((_, error)) = &self.last_error
         {
             return Some(error.clone());
         }
@@ -86,31 +87,35 @@ impl Contact {
     }
 }
 
-fn wall_time(at: SteadyTime) -> String {
+fn to_rfc3339(at: SteadyTime) -> String {
     (WallTime::now() - at.elapsed()).rfc3339()
 }
 
 impl SiteService {
-    fn contact(&self) -> MutexGuard<'_, Contact> {
-        let link = self.control.state().site_link().map(|link| link.since_ms);
-        let mut contact = self.contact.lock();
-        if contact.link != link || link.is_none() {
-            *contact = Contact {
-                link,
+    fn link_status(&self) -> MutexGuard<'_, LinkStatus> {
+        let link_since_ms = self.control.state().site_link().map(|link| link.since_ms);
+        let mut link_status = self.link_status.lock();
+        if link_status.link_since_ms != link_since_ms || link_since_ms.is_none() {
+            *link_status = LinkStatus {
+                link_since_ms,
                 last_ok_at: SteadyTime::now(),
-                ..Contact::default()
+                ..LinkStatus::default()
             };
         }
 
-        contact
+        link_status
             .comparisons
-            .retain(|_, request| SteadyTime::now() < request.at + COMPARISON_REQUEST_TTL);
-        contact
+            .retain(|_, request| SteadyTime::now() < request.renewed_at + COMPARISON_REQUEST_TTL);
+        link_status
     }
 
-    /// Sends the news to all nodes of this cluster.
-    pub(super) fn broadcast(&self, mut news: News) {
-        if let News::Contact { theirs, error } = &mut news {
+    /// Sends a status update about the link to all nodes of this cluster, including this one.
+    pub(super) fn broadcast(&self, mut news: SiteBroadcast) {
+        if let SiteBroadcast::Contact {
+            remote_report: theirs,
+            error,
+        } = &mut news
+        {
             *error = error
                 .take()
                 .map(|text| text.chars().take(TEXT_CHARS_MAX).collect());
@@ -124,48 +129,52 @@ impl SiteService {
 
         let state = self.control.state();
         let notice = Notice::Site(Box::new(news.clone()));
-        let others = state
+        let peers = state
             .members
             .keys()
-            .filter(|node| **node != self.cluster.who.node && self.cluster.is_up(**node));
+            .filter(|node| **node != self.cluster.identity.node && self.cluster.is_up(**node));
 
-        for node in others {
+        for node in peers {
             self.cluster.send_notice(*node, &notice);
         }
 
         self.handle_news(news);
     }
 
-    /// Applies news of the link from this node or another one.
-    pub fn handle_news(&self, news: News) {
-        let mut contact = self.contact();
+    /// Applies a status update about the link, from this node or a peer.
+    pub fn handle_news(&self, news: SiteBroadcast) {
+        let mut link_status = self.link_status();
         let now = SteadyTime::now();
         match news {
             News::Contact { theirs, error } => {
                 match &error {
-                    Some(error) if !contact.is_failing => {
+                    Some(error) if !link_status.is_failing => {
                         tracing::warn!(error, "the link to the second site fails")
                     }
-                    None if contact.is_failing => {
+                    None if link_status.is_failing => {
                         tracing::info!("the link to the second site works again")
                     }
                     Some(_) | None => {}
                 }
 
-                contact.is_failing = error.is_some();
-                contact.last_report = theirs
+                link_status.is_failing = error.is_some();
+                link_status.last_report = theirs
                     .map(|report| (now, report))
-                    .or(contact.last_report.take());
+                    .or(link_status.last_report.take());
                 match error {
-                    Some(error) => contact.error = Some((now, error)),
-                    None => contact.last_ok_at = now,
+                    Some(error) => link_status.last_error = Some((now, error)),
+                    None => link_status.last_ok_at = now,
                 }
             }
-            News::CompareRequested(request_id) => {
-                contact.comparisons.entry(request_id).or_default().at = now
+            SiteBroadcast::CompareRequested(request_id) => {
+                link_status
+                    .comparisons
+                    .entry(request_id)
+                    .or_default()
+                    .renewed_at = now
             }
-            News::Granted((request_id, result)) => {
-                if let Some(request) = contact.comparisons.get_mut(&request_id) {
+            SiteBroadcast::ComparisonResult((request_id, result)) => {
+                if let Some(request) = link_status.comparisons.get_mut(&request_id) {
                     request.result = Some(result);
                 }
             }
@@ -173,7 +182,7 @@ impl SiteService {
     }
 
     pub(super) fn pending_comparison(&self) -> Option<u64> {
-        self.contact()
+        self.link_status()
             .comparisons
             .iter()
             .find(|(_, request)| request.result.is_none())
@@ -183,12 +192,16 @@ impl SiteService {
     pub(super) fn comparison_result(
         &self,
         request_id: u64,
-    ) -> Option<Result<Vec<Compared>, String>> {
-        self.contact().comparisons.get(&request_id)?.result.clone()
+    ) -> Option<Result<Vec<BucketDiff>, String>> {
+        self.link_status()
+            .comparisons
+            .get(&request_id)?
+            .result
+            .clone()
     }
 
     pub(super) fn is_silent(&self) -> bool {
-        self.contact().is_silent()
+        self.link_status().is_silent()
     }
 
     /// The sink of the outgoing changes, or `None` if this site only receives.
@@ -239,15 +252,15 @@ impl SiteService {
     async fn link_view(&self, link: &Link) -> LinkView {
         let direction = link.terms.direction;
         let sink = self.outgoing_sink(&link.terms).await;
-        let contact = self.contact();
+        let link_status = self.link_status();
         let is_copying = sink.as_ref().is_some_and(|sink| !sink.copying.is_empty());
-        let failure = contact.failure();
+        let failure = link_status.failure();
         let parked = sink.as_ref().map_or(0, |sink| sink.parked);
         let outgoing = sink.map(|sink| Backlog {
             waiting: sink.waiting,
             oldest: sink.oldest,
         });
-        let incoming = match &contact.last_report {
+        let incoming = match &link_status.last_report {
             Some((_, report)) if direction.receives() => Some(Backlog {
                 waiting: report.waiting,
                 oldest: report.oldest.clone(),
@@ -261,7 +274,7 @@ impl SiteService {
             .any(|backlog| backlog.waiting > 0);
         let state = if failure.is_some() {
             LinkState::Failing
-        } else if contact.last_report.is_none() {
+        } else if link_status.last_report.is_none() {
             LinkState::Connecting
         } else if is_copying {
             LinkState::Copying
@@ -271,14 +284,15 @@ impl SiteService {
             LinkState::Idle
         };
 
-        // If the failure is silence, an earlier error would be mistaken for its cause.
-        let old_error = if contact.is_failing || failure.is_none() {
-            contact.error.as_ref()
+        // If the link fails because the other site is silent, hide the earlier error, which would
+        // be mistaken for the cause.
+        let shown_error = if link_status.is_failing || failure.is_none() {
+            link_status.last_error.as_ref()
         } else {
             None
         };
         LinkView {
-            cluster: link.other.to_string(),
+            cluster: link.remote_cluster.to_string(),
             buckets: link.terms.buckets.iter().cloned().collect(),
             direction,
             since: time::rfc3339(link.since_ms),
@@ -290,35 +304,38 @@ impl SiteService {
             outgoing,
             incoming,
             parked,
-            last_contact: contact.last_report.as_ref().map(|(at, _)| wall_time(*at)),
-            last_error: failure.or_else(|| old_error.map(|(_, error)| error.clone())),
-            last_error_at: old_error.map(|(at, _)| wall_time(*at)),
-            clock_skew_ms: contact.skew_ms(),
+            last_contact: link_status
+                .last_report
+                .as_ref()
+                .map(|(at, _)| to_rfc3339(*at)),
+            last_error: failure.or_else(|| shown_error.map(|(_, error)| error.clone())),
+            last_error_at: shown_error.map(|(at, _)| to_rfc3339(*at)),
+            clock_skew_ms: link_status.skew_ms(),
         }
     }
 }
 
 impl Subsystem for SiteService {
     fn gauges(&self) -> Vec<Gauge> {
-        let contact = self.contact();
+        let link_status = self.link_status();
         let gauge = |name, help, value| Gauge { name, help, value };
         let [sent, received] =
-            [&self.sent, &self.received].map(|count| count.load(Ordering::Relaxed));
+            [&self.sent_objects, &self.received_objects].map(|count| count.load(Ordering::Relaxed));
         vec![
             gauge(
                 "ringfort_site_linked",
                 "1 if the cluster has a second site.",
-                u64::from(contact.link.is_some()),
+                u64::from(link_status.link_since_ms.is_some()),
             ),
             gauge(
                 "ringfort_site_failing_seconds",
                 "How long the link has failed.",
-                contact.failing_ms() / 1000,
+                link_status.failing_ms() / 1000,
             ),
             gauge(
                 "ringfort_site_clock_skew_seconds",
                 "How far the sites' clocks differ.",
-                contact.skew_ms() / 1000,
+                link_status.skew_ms() / 1000,
             ),
             gauge(
                 "ringfort_site_keys_sent_total",
@@ -333,19 +350,20 @@ impl Subsystem for SiteService {
         ]
     }
 
-    /// The alarms quote no error, because an error may name an address and alarms go into bundles.
+    /// The alarms do not quote errors, because an error may contain an address and alarms are
+    /// included in support bundles.
     fn findings(&self) -> Vec<Finding> {
         let Some(behind_ms) = self
             .control
             .state()
             .site_link()
-            .map(|link| link.terms.behind_ms)
+            .map(|link| link.terms.lag_alarm_ms)
         else {
             return Vec::new();
         };
 
-        let contact = self.contact();
-        let failing = (contact.failing_ms() > behind_ms).then(|| {
+        let link_status = self.link_status();
+        let failing_finding = (link_status.failing_ms() > behind_ms).then(|| {
             let cause =
                 format!("The link to the second site has failed for more than {}.", units::short_duration(behind_ms));
             let to_do =
@@ -353,10 +371,10 @@ impl Subsystem for SiteService {
             Finding::new(Code::SiteFailing, Subject::Cluster, cause, to_do.to_owned())
         });
 
-        let skewed = (contact.skew_ms() > time::millis(CLOCK_SKEW_MAX)).then(|| {
+        let skew_finding = (link_status.skew_ms() > time::millis(CLOCK_SKEW_MAX)).then(|| {
             let cause = format!(
                 "The clocks of the two sites differ by {} s.",
-                contact.skew_ms() / 1000
+                link_status.skew_ms() / 1000
             );
             Finding::new(
                 Code::SiteClockSkew,
@@ -365,7 +383,7 @@ impl Subsystem for SiteService {
                 "Set the clocks of both sites, by NTP if you can.".to_owned(),
             )
         });
-        failing.into_iter().chain(skewed).collect()
+        failing_finding.into_iter().chain(skew_finding).collect()
     }
 
     /// The bundle omits addresses, and errors that may name them.

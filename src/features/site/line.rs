@@ -1,4 +1,4 @@
-//! One connection to any machine of the other site. After a failure it tries the next machine.
+//! A connection to one of the other site's machines. After a failure, the next machine is tried.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,7 +9,7 @@ use rustls::pki_types::CertificateDer;
 use serde_json::Value;
 use tokio::time::timeout;
 
-use super::{SiteService, failed};
+use super::{SiteService, other_site_error};
 use ringfort_base::id::ClusterId;
 use ringfort_base::time;
 use ringfort_net::call::session::{BufferedResponse, Session, SessionError};
@@ -17,21 +17,22 @@ use ringfort_net::call::{ConnectError, Endpoint};
 use ringfort_net::client::Stream;
 use ringfort_net::roots;
 use ringfort_proto::level::Level;
-use ringfort_proto::site::Dial;
+use ringfort_proto::site::DialConfig;
 use ringfort_proto::site::exchange::{self, Call, Frame, MESSAGE_BYTES_MAX, PATH, Reply};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::calls::{CallError, Calls, Isolated};
 
-/// How long the other site may send nothing.
-const TIMEOUT: Duration = Duration::from_secs(20);
-/// How soon a refused level is offered again, in case the other site has been updated.
+/// How long a call may go without data from the other site.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long to wait before using a format level again that the other site refused. That site may
+/// have been upgraded by then.
 const LEVEL_RETRY: Duration = Duration::from_secs(3600);
 const ADDRESSES_MAX: usize = 16;
 const ADDRESS_BYTES_MAX: usize = 300;
-/// The most characters that are kept of a text from the other site.
+/// Error texts from the other site are truncated to this many characters.
 pub(super) const TEXT_CHARS_MAX: usize = 600;
-/// Every certificate that a cluster issues to its machines has this name, so verification also
-/// works through a NAT.
+/// Every certificate that a cluster issues to its machines includes this name. Verifying it instead
+/// of the address also works through a NAT.
 const MACHINE_TLS_NAME: &str = "localhost";
 
 /// Why the addresses of a site are refused.
@@ -50,7 +51,7 @@ pub enum LineError {
     Isolated(#[from] Isolated),
     #[error(transparent)]
     Connect(#[from] CallError),
-    /// The authority from the invite has not signed the machine's certificate.
+    /// The machine's certificate is not signed by the certificate authority from the invite.
     #[error(
         "{0}; a proxy must not inspect this connection; if that site has replaced its authority, link again"
     )]
@@ -63,24 +64,24 @@ pub enum LineError {
 
 pub(super) struct SiteConnection<'s> {
     site: &'s SiteService,
-    other: ClusterId,
-    dial: Dial,
-    /// The address to try first.
-    next: usize,
+    other_cluster: ClusterId,
+    dial: DialConfig,
+    /// The index of the address to try next.
+    next_address: usize,
     session: Option<Session>,
-    /// The status with which the last call was refused.
-    pub(super) refused: Option<StatusCode>,
-    /// The pause that the last refusal requested.
+    /// The HTTP status with which the last call was refused.
+    pub(super) refusal_status: Option<StatusCode>,
+    /// The `Retry-After` delay of the last refusal.
     pub(super) retry_after: Duration,
     /// Whether an attempt of the last call got no response, even if a later attempt succeeded.
     pub(super) lost_response: bool,
     /// The format level that both sites accept, according to the last reply.
     pub(super) level: Level,
-    /// When the other site last refused a message of this site's level.
+    /// When the other site last refused a message at this site's format level.
     level_refused_at: Option<Instant>,
 }
 
-/// `HOST:PORT` of an address, as `may_call` lists it.
+/// Returns the `HOST:PORT` of an address, in the form of the `may_call` allowlist.
 fn host_and_port(address: &str) -> Option<&str> {
     let rest = address
         .strip_prefix("https://")
@@ -91,8 +92,8 @@ fn host_and_port(address: &str) -> Option<&str> {
     (has_port && !rest.contains(['/', '?', '#'])).then_some(rest)
 }
 
-/// Checks the form of addresses, and removes a slash at their end.
-pub(super) fn checked(addresses: &[String]) -> Result<Vec<String>, AddressError> {
+/// Validates the form of the addresses, and returns them without a trailing slash.
+pub(super) fn validate_addresses(addresses: &[String]) -> Result<Vec<String>, AddressError> {
     if !(1..=ADDRESSES_MAX).contains(&addresses.len()) {
         return Err(AddressError::Count);
     }
@@ -100,11 +101,12 @@ pub(super) fn checked(addresses: &[String]) -> Result<Vec<String>, AddressError>
     let check = |address: &String| {
         let address = address.trim().trim_end_matches('/');
 
-        // Plain HTTP is allowed only to this machine, which needs no entry in `may_call`.
-        let allowed = host_and_port(address)
+        // Plain HTTP is allowed only to the local host, which needs no entry in the `may_call`
+        // allowlist.
+        let allowlist = host_and_port(address)
             .map(|host| Vec::from_iter(address.starts_with("https").then(|| host.to_owned())));
         let is_valid = address.len() <= ADDRESS_BYTES_MAX
-            && allowed.is_some_and(|may_call| Endpoint::new(address, &may_call).is_ok());
+            && allowlist.is_some_and(|may_call| Endpoint::new(address, &may_call).is_ok());
         is_valid
             .then(|| address.to_owned())
             .ok_or(AddressError::Malformed)
@@ -113,13 +115,13 @@ pub(super) fn checked(addresses: &[String]) -> Result<Vec<String>, AddressError>
 }
 
 /// Returns the first valid addresses, as many as an invite holds.
-pub(super) fn usable(urls: impl Iterator<Item = String>) -> Vec<String> {
-    urls.filter(|url| checked(std::slice::from_ref(url)).is_ok())
+pub(super) fn usable_addresses(urls: impl Iterator<Item = String>) -> Vec<String> {
+    urls.filter(|url| validate_addresses(std::slice::from_ref(url)).is_ok())
         .take(ADDRESSES_MAX)
         .collect()
 }
 
-fn refusal(status: StatusCode, response: &[u8]) -> String {
+fn refusal_message(status: StatusCode, response: &[u8]) -> String {
     if status == StatusCode::UNAUTHORIZED {
         return "the other site does not know this link; run `ringfort site rm` here, or link again".to_owned();
     }
@@ -136,14 +138,14 @@ fn refusal(status: StatusCode, response: &[u8]) -> String {
 }
 
 impl<'s> SiteConnection<'s> {
-    pub(super) fn new(site: &'s SiteService, other: ClusterId, dial: &Dial) -> Self {
+    pub(super) fn new(site: &'s SiteService, other_cluster: ClusterId, dial: &DialConfig) -> Self {
         Self {
             site,
-            other,
+            other_cluster,
             dial: dial.clone(),
-            next: 0,
+            next_address: 0,
             session: None,
-            refused: None,
+            refusal_status: None,
             retry_after: Duration::ZERO,
             lost_response: false,
             level: exchange::LEVEL,
@@ -154,7 +156,7 @@ impl<'s> SiteConnection<'s> {
     /// Returns whether the last call may have failed because of its size: it got no response, or a
     /// status that proxies give to large and slow calls.
     pub(super) fn may_be_too_large(&self) -> bool {
-        self.refused
+        self.refusal_status
             .is_none_or(|status| matches!(status.as_u16(), 408 | 413 | 502 | 504))
     }
 
@@ -165,7 +167,7 @@ impl<'s> SiteConnection<'s> {
         deadline: Duration,
     ) -> Result<Reply, NodeError> {
         let on_timeout = |_elapsed| {
-            Err(failed(format!(
+            Err(other_site_error(format!(
                 "the other site did not answer in {} s",
                 deadline.as_secs()
             )))
@@ -176,11 +178,11 @@ impl<'s> SiteConnection<'s> {
     }
 
     pub(super) async fn call(&mut self, call: Call) -> Result<Reply, NodeError> {
-        self.try_each_level(call, TIMEOUT).await
+        self.try_each_level(call, IDLE_TIMEOUT).await
     }
 
-    /// Sends a call at this site's format level, and again at the base level if that is refused. A
-    /// site of an earlier release refuses a level that it does not know.
+    /// Sends a call at this site's format level, and again at the base level if the other site
+    /// refuses it. A site that runs an earlier release refuses levels that it does not know.
     async fn try_each_level(
         &mut self,
         call: Call,
@@ -202,7 +204,9 @@ impl<'s> SiteConnection<'s> {
             .try_each_address(frame.encode().into(), idle_timeout)
             .await;
 
-        if self.refused != Some(StatusCode::UNPROCESSABLE_ENTITY) || frame.level <= self.level {
+        if self.refusal_status != Some(StatusCode::UNPROCESSABLE_ENTITY)
+            || frame.level <= self.level
+        {
             return reply;
         }
 
@@ -219,18 +223,19 @@ impl<'s> SiteConnection<'s> {
         body: Bytes,
         idle_timeout: Duration,
     ) -> Result<Reply, NodeError> {
-        let mut refused = None;
-        let mut unreached = None;
-        self.refused = None;
+        let mut last_refusal = None;
+        let mut connect_failure = None;
+        self.refusal_status = None;
         self.retry_after = Duration::ZERO;
         self.lost_response = false;
 
-        // One extra try, because an idle connection may have been closed unnoticed.
+        // Make one extra attempt if a connection is open, because it may have been closed while
+        // idle.
         for _ in 0..self.dial.addresses.len() + usize::from(self.session.is_some()) {
             match self.post(body.clone(), idle_timeout).await {
                 Ok(None) => {}
                 Ok(Some(response)) if response.status.is_success() => {
-                    self.refused = None;
+                    self.refusal_status = None;
                     self.retry_after = Duration::ZERO;
                     return self.decode_reply(&response.body);
                 }
@@ -239,19 +244,21 @@ impl<'s> SiteConnection<'s> {
                     body,
                     retry_after,
                 })) => {
-                    self.refused = Some(status);
+                    self.refusal_status = Some(status);
                     self.retry_after = retry_after.unwrap_or_default();
-                    refused = Some(refusal(status, &body));
+                    last_refusal = Some(refusal_message(status, &body));
                     if status.is_client_error() {
                         break;
                     }
                 }
-                Err(error) => unreached = Some(format!("the other site is not reached: {error}")),
+                Err(error) => {
+                    connect_failure = Some(format!("the other site is not reached: {error}"))
+                }
             }
         }
 
-        if let Some(why) = refused.or(unreached) {
-            return Err(failed(why));
+        if let Some(reason) = last_refusal.or(connect_failure) {
+            return Err(other_site_error(reason));
         }
 
         // No address was tried, because `may_call` allows none of them.
@@ -261,20 +268,21 @@ impl<'s> SiteConnection<'s> {
             .iter()
             .filter_map(|address| host_and_port(address))
             .collect();
-        Err(failed(format!(
+        Err(other_site_error(format!(
             "{} may not call the other site; put `may_call = {hosts:?}` into ringfort.toml on each machine, and run \
              `ringfort config reload`",
-            self.site.cluster.who.name
+            self.site.cluster.identity.name
         )))
     }
 
     fn decode_reply(&mut self, response: &[u8]) -> Result<Reply, NodeError> {
         let session = self.session.take();
-        let frame = Frame::<Reply>::decode(response).map_err(|error| failed(error.to_string()))?;
-        if frame.cluster != self.other {
-            return Err(failed(format!(
+        let frame = Frame::<Reply>::decode(response)
+            .map_err(|error| other_site_error(error.to_string()))?;
+        if frame.cluster != self.other_cluster {
+            return Err(other_site_error(format!(
                 "cluster {} answers in place of site {}",
-                frame.cluster, self.other
+                frame.cluster, self.other_cluster
             )));
         }
 
@@ -296,10 +304,10 @@ impl<'s> SiteConnection<'s> {
             let address = self
                 .dial
                 .addresses
-                .get(self.next)
+                .get(self.next_address)
                 .cloned()
                 .unwrap_or_default();
-            self.next = (self.next + 1) % self.dial.addresses.len();
+            self.next_address = (self.next_address + 1) % self.dial.addresses.len();
             let endpoint = Endpoint::new(
                 &format!("{address}{PATH}"),
                 &self.site.settings.borrow().may_call,
@@ -330,7 +338,7 @@ impl<'s> SiteConnection<'s> {
 /// Connects to a machine of the other site.
 pub async fn connect(
     calls: &Calls,
-    dial: &Dial,
+    dial: &DialConfig,
     endpoint: &mut Endpoint,
 ) -> Result<Box<dyn Stream>, LineError> {
     let Some(authority) = &dial.authority else {
@@ -338,40 +346,44 @@ pub async fn connect(
     };
 
     calls.check_allowed()?;
-    calls.route(endpoint);
+    calls.apply_proxy(endpoint);
     let trusted_roots = roots::store(vec![CertificateDer::from(authority.0.to_vec())]);
     Box::pin(endpoint.connect_with_tls_name(MACHINE_TLS_NAME, trusted_roots))
         .await
-        .map_err(|why| {
-            if matches!(why, ConnectError::UnknownIssuer { .. }) {
-                LineError::UnknownIssuer(why)
+        .map_err(|error| {
+            if matches!(error, ConnectError::UnknownIssuer { .. }) {
+                LineError::UnknownIssuer(error)
             } else {
-                LineError::Connect(why.into())
+                LineError::Connect(error.into())
             }
         })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::checked;
+    use super::validate_addresses;
 
     #[test]
-    fn an_address_is_https_with_a_port_or_on_this_machine() {
-        let check = |address: &str| checked(&[address.to_owned()]).ok().map(|all| all.concat());
+    fn an_address_needs_a_port_and_https_unless_it_is_local() {
+        let check = |address: &str| {
+            validate_addresses(&[address.to_owned()])
+                .ok()
+                .map(|addresses| addresses.concat())
+        };
         assert_eq!(
             check("https://a.example:7480/").as_deref(),
             Some("https://a.example:7480")
         );
         assert!(check("http://127.0.0.1:7480").is_some());
         assert!(check("https://[2001:db8::1]:443").is_some());
-        for bad in [
+        for invalid_address in [
             "http://a.example:7480",
             "https://a.example",
             "https://a.example:1/x",
             "https://u@a.example:1",
             "",
         ] {
-            assert_eq!(check(bad), None, "{bad}");
+            assert_eq!(check(invalid_address), None, "{invalid_address}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Makes and removes the invite and the link.
+//! Creates and removes the invite and the link to a second site.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use rustls::pki_types::pem::PemObject;
 
 use super::line::{self, SiteConnection};
 use super::view::{InviteRequest, Invited, LinkRequest};
-use super::{SiteService, failed, unexpected};
+use super::{SiteService, other_site_error, unexpected_response_error};
 use crate::errors::invalid;
 use crate::kv_requests::all_keys;
 use ringfort_base::codec::{self, Blob};
@@ -24,37 +24,38 @@ use ringfort_proto::secret::Secret;
 use ringfort_proto::site::exchange::{Call, OfferedBucket, Reply};
 use ringfort_proto::site::first_link::{self, Contents, Obstacle};
 use ringfort_proto::site::invite::{self, Code};
-use ringfort_proto::site::{Dial, Invite, Link, Role, Site, SiteCommand, Terms};
+use ringfort_proto::site::{DialConfig, Invite, Link, Role, Site, SiteCommand, Terms};
 use ringfort_runtime::caller::{Caller, random_secret};
 use ringfort_runtime::certificate::Authority;
 use ringfort_runtime::error::NodeError;
 
 const INVITE_TTL_MS: u64 = 3_600_000;
-/// The most keys of one bucket that a site reads before a link, which takes a few seconds.
+/// The maximum number of keys per bucket that a site inspects before linking. Reading this many
+/// takes a few seconds.
 const SURVEYED_KEYS_MAX: usize = 100_000;
 const DURATION_MS_MAX: u64 = 7 * 24 * 3_600_000;
 
 fn parse_duration(field: &str, text: Option<&str>, default_ms: u64) -> Result<u64, NodeError> {
-    let ms = text
+    let duration_ms = text
         .map_or(Ok(default_ms), units::parse_duration_ms)
-        .map_err(|why| invalid(field, why))?;
-    if (1000..=DURATION_MS_MAX).contains(&ms) {
-        Ok(ms)
+        .map_err(|error| invalid(field, error))?;
+    if (1000..=DURATION_MS_MAX).contains(&duration_ms) {
+        Ok(duration_ms)
     } else {
         Err(invalid(field, "between 1s and 7d"))
     }
 }
 
-fn definitions(stock: &BTreeMap<String, OfferedBucket>) -> BTreeMap<String, Definition> {
-    stock
+fn definitions(buckets: &BTreeMap<String, OfferedBucket>) -> BTreeMap<String, Definition> {
+    buckets
         .iter()
-        .map(|(name, stock)| (name.clone(), stock.definition.clone()))
+        .map(|(name, bucket)| (name.clone(), bucket.definition.clone()))
         .collect()
 }
 
 impl SiteService {
-    /// Creates the command line for the other cluster. On a linked site it adds buckets, or
-    /// replaces the addresses and the secret.
+    /// Creates an invite, and returns the command to run on the other cluster. If the sites are
+    /// already linked, the invite adds buckets or replaces the addresses and the secret.
     pub async fn invite(
         &self,
         caller: &Caller,
@@ -64,19 +65,25 @@ impl SiteService {
         caller.check(Need::Data)?;
         self.control.catch_up_if_possible().await;
         let state = self.control.state();
-        let old = state.site_link().map(|link| &link.terms);
-        let behind_ms = old.map_or(sink::Definition::default().behind_ms, |old| old.behind_ms);
+        let existing_terms = state.site_link().map(|link| &link.terms);
+        let behind_ms = existing_terms.map_or(sink::Definition::default().behind_ms, |terms| {
+            terms.lag_alarm_ms
+        });
         let terms = Terms {
             buckets: request
                 .buckets
                 .into_iter()
-                .chain(old.into_iter().flat_map(|old| old.buckets.clone()))
+                .chain(
+                    existing_terms
+                        .into_iter()
+                        .flat_map(|terms| terms.buckets.clone()),
+                )
                 .collect(),
             direction: request
                 .direction
-                .or(old.map(|old| old.direction))
+                .or(existing_terms.map(|terms| terms.direction))
                 .unwrap_or_default(),
-            behind_ms: parse_duration("behind", request.behind.as_deref(), behind_ms)?,
+            lag_alarm_ms: parse_duration("behind", request.behind.as_deref(), behind_ms)?,
         };
 
         let expires_ms =
@@ -84,7 +91,7 @@ impl SiteService {
 
         let mut addresses = request.addresses;
         if addresses.is_empty() {
-            addresses = line::usable(
+            addresses = line::usable_addresses(
                 state
                     .members
                     .keys()
@@ -92,92 +99,94 @@ impl SiteService {
             );
         }
 
-        let addresses = line::checked(&addresses).map_err(|why| invalid("addresses", why))?;
+        let addresses =
+            line::validate_addresses(&addresses).map_err(|error| invalid("addresses", error))?;
 
         let has_own_certificate = self
             .settings
             .borrow()
             .certificate
             .as_ref()
-            .is_some_and(|shown| shown.is_own());
-        let der = if has_own_certificate {
+            .is_some_and(|certificate| certificate.is_own());
+        let authority_der = if has_own_certificate {
             CertificateDer::from_pem_slice(authority.pem.as_bytes()).ok()
         } else {
             None
         };
 
         let secret = codec::base64url(&random_secret()?);
-        let open = Invite {
+        let open_invite = Invite {
             hash: invite::hash(&secret),
             expires_ms,
             terms: terms.clone(),
         };
         self.control
-            .submit(caller, Command::Site(SiteCommand::Invite(open)))
+            .submit(caller, Command::Site(SiteCommand::Invite(open_invite)))
             .await?;
 
-        let dial = Dial {
+        let dial = DialConfig {
             addresses,
-            authority: der.map(|der| Blob(der.to_vec().into())),
+            authority: authority_der.map(|der| Blob(der.to_vec().into())),
             secret: Secret::new(secret),
         };
-        let line = Code {
-            cluster: self.cluster.who.cluster,
+        let invite_command = Code {
+            cluster: self.cluster.identity.cluster,
             dial,
         }
-        .line(&terms);
+        .link_command(&terms);
         Ok(Invited {
-            line,
+            line: invite_command,
             expires: time::rfc3339(expires_ms),
         })
     }
 
-    /// Links this cluster to the one that made the invite. If it fails halfway, the same request
-    /// finishes it.
+    /// Links this cluster to the one that created the invite. After a failure halfway, repeating
+    /// the request completes the link.
     pub async fn link(&self, caller: &Caller, request: LinkRequest) -> Result<(), NodeError> {
         caller.check(Need::Data)?;
-        let damaged = || {
+        let damaged_invite_error = || {
             invalid(
                 "invite",
                 "it is cut off or changed; copy the whole line of `ringfort site invite`",
             )
         };
         let Code {
-            cluster: other,
+            cluster: other_cluster,
             mut dial,
-        } = Code::parse(request.invite.reveal()).ok_or_else(damaged)?;
+        } = Code::parse(request.invite.reveal()).ok_or_else(damaged_invite_error)?;
         let addresses = if request.addresses.is_empty() {
             &dial.addresses
         } else {
             &request.addresses
         };
-        dial.addresses = line::checked(addresses).map_err(|why| invalid("addresses", why))?;
+        dial.addresses =
+            line::validate_addresses(addresses).map_err(|error| invalid("addresses", error))?;
 
         self.control.group.catch_up().await?;
         let state = self.control.state();
         state.check_not_copy()?;
-        state.check_other_site(other)?;
+        state.check_other_site(other_cluster)?;
 
-        // The link's secret is derived, so that a retry is admitted after the first attempt has
-        // used up the invite.
+        // Derive the link's secret deterministically, so that a retry can authenticate with it
+        // after the first attempt has used up the invite.
         let key = state
             .cluster_identity
             .as_ref()
             .ok_or(NodeError::Unknown)?
             .context_secret();
-        let half = |tag: &[u8]| key.reveal().mac_16(&[tag, dial.secret.reveal().as_bytes()]);
+        let derive_half = |tag: &[u8]| key.reveal().mac_16(&[tag, dial.secret.reveal().as_bytes()]);
         let secret = Secret::new(codec::base64url(
-            &[half(b"site secret 1"), half(b"site secret 2")].concat(),
+            &[derive_half(b"site secret 1"), derive_half(b"site secret 2")].concat(),
         ));
-        let link_dial = Dial {
+        let link_dial = DialConfig {
             secret,
             ..dial.clone()
         };
 
-        let (mut line, terms, theirs) = self
+        let (mut connection, terms, remote_buckets) = self
             .fetch_offer(
-                SiteConnection::new(self, other, &dial),
-                SiteConnection::new(self, other, &link_dial),
+                SiteConnection::new(self, other_cluster, &dial),
+                SiteConnection::new(self, other_cluster, &link_dial),
             )
             .await?;
 
@@ -195,70 +204,78 @@ impl SiteService {
         let since_ms = self.cluster.time_ms();
         let command = Command::Site(SiteCommand::Link {
             link: Box::new(Link {
-                other,
+                remote_cluster: other_cluster,
                 terms: terms.clone(),
                 role: Role::Calls(link_dial),
                 since_ms,
             }),
-            theirs: definitions(&theirs),
+            remote_buckets: definitions(&remote_buckets),
             invite: None,
-            is_new_there: theirs.values().all(|stock| !stock.is_linked),
+            is_remote_unlinked: remote_buckets.values().all(|bucket| !bucket.is_linked),
         });
 
-        // Apply the command to a copy first, so that the other site changes only if this one can
-        // follow.
+        // Do a dry run on a copy of the control state, so that the other site is changed only if
+        // the command will succeed here too.
         State::clone(&self.control.state()).apply(command.clone())?;
-        self.check_contents(&mut line, &terms, [&local_buckets, &theirs], request.merge)
-            .await?;
+        self.check_contents(
+            &mut connection,
+            &terms,
+            [&local_buckets, &remote_buckets],
+            request.merge,
+        )
+        .await?;
 
         let is_new = state.site_link().is_none();
-        line.call(Call::Accept {
-            hash,
-            theirs: definitions(&local_buckets),
-            is_new,
-        })
-        .await?;
+        connection
+            .call(Call::Accept {
+                hash,
+                caller_buckets: definitions(&local_buckets),
+                is_caller_unlinked: is_new,
+            })
+            .await?;
 
         self.control.submit(caller, command).await.map(drop)
     }
 
-    /// Refuses the first bucket that the link would damage.
+    /// Fails for the first bucket whose data the link would damage.
     async fn check_contents(
         &self,
-        line: &mut SiteConnection<'_>,
+        connection: &mut SiteConnection<'_>,
         terms: &Terms,
-        [local_buckets, theirs]: [&BTreeMap<String, OfferedBucket>; 2],
+        [local_buckets, remote_buckets]: [&BTreeMap<String, OfferedBucket>; 2],
         merge: bool,
     ) -> Result<(), NodeError> {
         let is_linked = |name: &String| {
-            [local_buckets, theirs]
+            [local_buckets, remote_buckets]
                 .iter()
                 .all(|site| site.get(name).is_some_and(|it| it.is_linked))
         };
 
         for name in local_buckets
             .keys()
-            .chain(theirs.keys())
+            .chain(remote_buckets.keys())
             .filter(|name| !is_linked(name))
             .collect::<BTreeSet<_>>()
         {
             let local = if local_buckets.contains_key(name) {
-                self.contents(name).await?
+                self.survey_contents(name).await?
             } else {
                 Contents::default()
             };
 
-            // An app that is held needs no check, because it starts only after a confirmation.
+            // An app that a restore has put on hold needs no overwrite check, because its code runs
+            // only after an admin starts it.
             let state = self.control.state();
             let may_overwrite = !merge
                 && !state.sections.app_site.is_held
                 && state.may_overwrite_other_site(terms, name);
-            let needs_survey = |stock: &OfferedBucket| {
-                stock.definition.kind == Kind::Map || !local.is_empty() || may_overwrite
+            let needs_survey = |bucket: &OfferedBucket| {
+                bucket.definition.kind == Kind::Map || !local.is_empty() || may_overwrite
             };
-            let remote = if theirs.get(name).is_some_and(needs_survey) {
-                let Reply::Contents(remote) = line.call(Call::Survey(name.clone())).await? else {
-                    return Err(unexpected());
+            let remote = if remote_buckets.get(name).is_some_and(needs_survey) {
+                let Reply::Contents(remote) = connection.call(Call::Survey(name.clone())).await?
+                else {
+                    return Err(unexpected_response_error());
                 };
 
                 remote
@@ -271,74 +288,77 @@ impl SiteService {
                 return Err(Reason::Conflict.because(obstacle.describe(name)).into());
             }
 
-            if may_overwrite && remote.values {
-                let why = format!(
+            if may_overwrite && remote.has_values {
+                let reason = format!(
                     "this site's objects come from a backup, so their puts can overwrite newer values of bucket \
                      `{name}` on the other site; advance their counters, then add `--merge`"
                 );
-                return Err(Reason::Conflict.because(why).into());
+                return Err(Reason::Conflict.because(reason).into());
             }
         }
         Ok(())
     }
 
-    pub(super) async fn contents(&self, name: &str) -> Result<Contents, NodeError> {
-        let bucket = self.control.view().named(name)?.clone();
+    pub(super) async fn survey_contents(&self, name: &str) -> Result<Contents, NodeError> {
+        let bucket = self.control.view().value_bucket(name)?.clone();
         let kind = bucket.definition.kind;
         let now_ms = WallTime::now().as_millis();
         let mut contents = Contents::default();
-        let mut keys = 0;
-        let note = |_: &[u8], object: &Object| {
-            keys += 1;
-            contents.note(kind, object, now_ms) && keys < SURVEYED_KEYS_MAX
+        let mut key_count = 0;
+        let inspect = |_: &[u8], object: &Object| {
+            key_count += 1;
+            contents.record_key(kind, object, now_ms) && key_count < SURVEYED_KEYS_MAX
         };
-        self.keys
-            .visit_objects(bucket.id, all_keys(), 1, note)
+        self.kv
+            .visit_objects(bucket.id, all_keys(), 1, inspect)
             .await?;
 
-        if keys >= SURVEYED_KEYS_MAX {
+        if key_count >= SURVEYED_KEYS_MAX {
             contents.assume_more(kind);
         }
         Ok(contents)
     }
 
-    /// Returns the connection that the other site accepts, its terms as this site sees them, and
-    /// its buckets.
+    /// Tries the invite's secret, then the link's. Returns the connection that the other site
+    /// accepted, the link's terms from this site's point of view, and the other site's buckets.
     async fn fetch_offer<'s>(
         &self,
-        invited: SiteConnection<'s>,
-        linked: SiteConnection<'s>,
+        with_invite_secret: SiteConnection<'s>,
+        with_link_secret: SiteConnection<'s>,
     ) -> Result<(SiteConnection<'s>, Terms, BTreeMap<String, OfferedBucket>), NodeError> {
-        for mut line in [invited, linked] {
-            match line.call(Call::Offer).await {
-                Ok(Reply::Offer { terms, stock }) => return Ok((line, terms.reversed(), stock)),
-                Ok(_) => return Err(unexpected()),
-                Err(_) if line.refused == Some(StatusCode::UNAUTHORIZED) => {}
+        for mut connection in [with_invite_secret, with_link_secret] {
+            match connection.call(Call::Offer).await {
+                Ok(Reply::Offer {
+                    terms,
+                    buckets: stock,
+                }) => return Ok((connection, terms.reversed(), stock)),
+                Ok(_) => return Err(unexpected_response_error()),
+                Err(_) if connection.refusal_status == Some(StatusCode::UNAUTHORIZED) => {}
                 Err(error) => return Err(error),
             }
         }
 
-        Err(failed(
+        Err(other_site_error(
             "the invite is used, replaced, revoked or expired; make another with `ringfort site invite`",
         ))
     }
 
-    /// Returns those buckets of a link that this site has.
+    /// Returns the buckets in `terms` that exist on this site.
     pub(super) fn offered_buckets(
         &self,
         terms: &Terms,
     ) -> Result<BTreeMap<String, OfferedBucket>, NodeError> {
         let state = self.control.state();
-        let mut all = BTreeMap::new();
+        let mut buckets = BTreeMap::new();
         for (name, bucket) in state
             .visible_buckets()
             .filter(|(name, _)| terms.buckets.contains(*name))
         {
-            self.control.view().check_open(name)?;
+            self.control.view().check_not_restoring(name)?;
             let is_linked = state
                 .site_link()
                 .is_some_and(|link| link.terms.buckets.contains(name));
-            all.insert(
+            buckets.insert(
                 name.clone(),
                 OfferedBucket {
                     definition: bucket.definition.clone(),
@@ -347,15 +367,15 @@ impl SiteService {
                 },
             );
         }
-        Ok(all)
+        Ok(buckets)
     }
 
-    /// Removes the link and an open invite from this site. The buckets stay. Fails with 409 while
-    /// changes wait, unless `accept_loss` is set.
+    /// Removes the link and any open invite from this site. The buckets are not removed. Fails with
+    /// 409 while changes are waiting to be sent, unless `accept_loss` is set.
     pub async fn remove(&self, caller: &Caller, accept_loss: bool) -> Result<(), NodeError> {
         self.control.group.catch_up().await?;
 
-        // The command itself refuses where there is nothing to remove.
+        // If there is nothing to remove, skip the access check: the command fails anyway.
         if *self.control.state().sections.site != Site::default() {
             caller.check(Need::Data)?;
         }
@@ -367,9 +387,9 @@ impl SiteService {
         {
             let sink = self.sinks.view(SITE, false).await?;
             if sink.waiting > 0 || !sink.copying.is_empty() || !sink.silent.is_empty() {
-                let why = "the other site may not have all changes yet; wait until `ringfort site show` has none waiting, \
+                let reason = "the other site may not have all changes yet; wait until `ringfort site show` has none waiting, \
                            or add `--accept-loss`";
-                return Err(Reason::Conflict.because(why).into());
+                return Err(Reason::Conflict.because(reason).into());
             }
         }
 

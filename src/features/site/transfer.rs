@@ -1,5 +1,5 @@
-//! Reads the objects that go to the other site, and merges those that come from it. A key that
-//! fails holds up no other.
+//! Packs the objects for the other site into messages (parcels), and merges the objects that come
+//! from it. A key that fails does not block the other keys.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,7 +13,7 @@ use super::SiteService;
 use crate::errors::invalid;
 use ringfort_base::id::PartitionId;
 use ringfort_base::time::{self, SteadyTime, WallTime};
-use ringfort_kv::coordinator::absorb::Foreign;
+use ringfort_kv::coordinator::absorb::ForeignObject;
 use ringfort_proto::change_log::pace::BatchSizer;
 use ringfort_proto::change_log::sink::SITE;
 use ringfort_proto::control::Bucket;
@@ -26,24 +26,24 @@ use ringfort_proto::site::exchange::{self, ChangedKey, Floors, KEYS_MAX, Parcel}
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 
-/// The most keys that are read or logged concurrently.
+/// The maximum number of keys that are read or logged concurrently.
 const CONCURRENCY_MAX: usize = 32;
 /// How often an empty log is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long [`SiteService::next_batch`] waits for a change.
 const BATCH_WAIT: Duration = Duration::from_secs(3);
-/// [`SiteService::pack`] begins no further read after this time, so that its caller does not give
-/// up.
+/// [`SiteService::pack`] stops reading after this time, so that its caller does not time out.
 const PACK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Leased entries of the log.
+/// A set of leased change log entries.
 pub(super) struct Batch {
     pub(super) name: String,
+    /// The number of log entries. Several entries may refer to the same key.
     pub(super) entries: usize,
     pub(super) keys: Vec<ChangedKey>,
 }
 
-/// Keys that cannot be transferred now, with the first cause.
+/// Keys that cannot be transferred now, with the first error that occurred.
 #[derive(Default)]
 pub(super) struct StuckKeys {
     pub(super) keys: Vec<ChangedKey>,
@@ -67,15 +67,15 @@ impl StuckKeys {
 pub(super) struct PackedParcel {
     pub(super) parcel: Parcel,
     /// The keys that did not fit.
-    pub(super) rest: Vec<ChangedKey>,
+    pub(super) remaining_keys: Vec<ChangedKey>,
     pub(super) stuck: StuckKeys,
 }
 
 #[derive(Default)]
 pub(super) struct UnpackedParcel {
-    pub(super) merged: usize,
-    /// The keys that must be read again.
-    pub(super) again: Vec<ChangedKey>,
+    pub(super) merged_count: usize,
+    /// The keys that the sender must read and send again.
+    pub(super) keys_to_reread: Vec<ChangedKey>,
     pub(super) stuck: StuckKeys,
 }
 
@@ -84,8 +84,8 @@ impl UnpackedParcel {
     /// keys.
     pub(super) fn into_keys_to_resend(self) -> Result<Vec<ChangedKey>, NodeError> {
         match self.stuck.error {
-            Some(error) if self.merged == 0 && self.again.is_empty() => Err(error),
-            Some(_) | None => Ok([self.again, self.stuck.keys].concat()),
+            Some(error) if self.merged_count == 0 && self.keys_to_reread.is_empty() => Err(error),
+            Some(_) | None => Ok([self.keys_to_reread, self.stuck.keys].concat()),
         }
     }
 }
@@ -102,7 +102,7 @@ fn locate<'v>(
         ));
     }
 
-    let bucket = view.named(&changed_key.bucket)?;
+    let bucket = view.value_bucket(&changed_key.bucket)?;
     Ok((
         bucket,
         IndexKey::new(bucket.id, &Key::new(changed_key.key.0.to_vec())?),
@@ -110,17 +110,18 @@ fn locate<'v>(
 }
 
 impl SiteService {
-    pub(super) fn floors(&self) -> Floors {
+    /// Returns this site's purge watermarks; see [`Floors`].
+    pub(super) fn purge_floors(&self) -> Floors {
         let layout = self.control.state().layout.version;
         Floors {
-            layout,
+            layout_version: layout,
             by_partition: PartitionId::all()
-                .map(|partition| self.store.floor(partition))
+                .map(|partition| self.store.purge_floor(partition))
                 .collect(),
         }
     }
 
-    /// Leases the next batch, and waits up to [`BATCH_WAIT`] for one.
+    /// Leases the next batch of changes. Waits up to [`BATCH_WAIT`] if there are none.
     pub(super) async fn next_batch(
         &self,
         lease: Duration,
@@ -158,14 +159,15 @@ impl SiteService {
     }
 
     pub(super) async fn confirm(&self, batch: &str) -> Result<(), NodeError> {
-        match self.sinks.done(SITE, batch, Vec::new()).await {
+        match self.sinks.confirm_batch(SITE, batch, Vec::new()).await {
             // A machine has lost the batch's lease, so its changes will be delivered again.
             Err(NodeError::Control(Refused::Rejected { .. })) => Ok(()),
-            done => done,
+            result => result,
         }
     }
 
-    /// Keeps the changes of these keys waiting when their batch is confirmed.
+    /// Removes these keys from a batch, so that their changes stay undelivered when the batch is
+    /// confirmed.
     pub(super) async fn withhold(&self, batch: &str, keys: &[ChangedKey]) -> Result<(), NodeError> {
         let keys: Vec<_> = keys
             .iter()
@@ -186,7 +188,7 @@ impl SiteService {
     ) -> (ChangedKey, Result<Option<Arc<Object>>, NodeError>) {
         let read = match locate(view, terms, &changed_key) {
             Ok((bucket, key)) => {
-                self.keys
+                self.kv
                     .read_acknowledged(bucket, &key, &changed_key.dots)
                     .await
             }
@@ -195,7 +197,8 @@ impl SiteService {
         (changed_key, read)
     }
 
-    /// Reads the current objects of as many keys as fit a parcel, for a site that accepts `level`.
+    /// Reads the current objects of as many keys as fit into one parcel. `level` is the format
+    /// level that the other site accepts.
     pub(super) async fn pack(
         &self,
         terms: &Terms,
@@ -211,14 +214,14 @@ impl SiteService {
 
         let mut objects = Vec::new();
         let mut stuck = StuckKeys::default();
-        let mut count = 0;
+        let mut keys_read = 0;
         let mut bytes = 0;
         while bytes < sizer.bytes_max()
-            && count < KEYS_MAX
+            && keys_read < KEYS_MAX
             && started_at.elapsed() < PACK_TIMEOUT
             && let Some((changed_key, read)) = reads.next().await
         {
-            count += 1;
+            keys_read += 1;
             match read {
                 Ok(Some(object)) => {
                     bytes += changed_key.key.0.len() + object.approx_size();
@@ -237,18 +240,20 @@ impl SiteService {
             }
         }
 
-        self.sent.fetch_add(objects.len() as u64, Ordering::Relaxed);
+        self.sent_objects
+            .fetch_add(objects.len() as u64, Ordering::Relaxed);
         PackedParcel {
             parcel: Parcel {
                 objects,
                 steady_ms: SteadyTime::now().as_millis(),
             },
-            rest: keys.split_off(count),
+            remaining_keys: keys.split_off(keys_read),
             stuck,
         }
     }
 
-    /// Merges a parcel that was read after this site had `floors`.
+    /// Merges a parcel into this site's data. `floors` are the purge watermarks that this site had
+    /// before the other site read the parcel's objects.
     pub(super) async fn unpack(
         &self,
         terms: &Terms,
@@ -259,54 +264,56 @@ impl SiteService {
         let mut unpacked = UnpackedParcel::default();
         let mut admitted = Vec::new();
         for (changed_key, mut object) in parcel.objects {
-            object.rebase(parcel.steady_ms, SteadyTime::now().as_millis());
+            object.convert_op_expiry(parcel.steady_ms, SteadyTime::now().as_millis());
             match self.admit(view, terms, floors, &changed_key, object) {
                 Ok(Some(foreign)) => admitted.push((changed_key, foreign)),
-                Ok(None) => unpacked.again.push(changed_key),
+                Ok(None) => unpacked.keys_to_reread.push(changed_key),
                 Err(error) => unpacked.stuck.add([changed_key], error),
             }
         }
 
-        // Log first. Otherwise, after a crash that follows the merge, the retry would find nothing
-        // new to log.
+        // Log the changes for this site's sinks before merging. Otherwise, after a crash just after
+        // the merge, the retry would find nothing new to log.
         let logged = self
             .log_all(
                 view,
                 admitted,
-                |object| map::top(object).is_none(),
+                |object| map::latest_write(object).is_none(),
                 &mut unpacked.stuck,
             )
             .await;
 
-        let (keys, all): (Vec<_>, Vec<_>) = logged.into_iter().unzip();
-        let outcomes = self.keys.absorb(view, &all).await;
-        let mut held = Vec::new();
-        for ((changed_key, foreign), outcome) in keys.into_iter().zip(all).zip(outcomes) {
+        let (keys, objects_to_merge): (Vec<_>, Vec<_>) = logged.into_iter().unzip();
+        let outcomes = self.kv.merge_foreign_objects(view, &objects_to_merge).await;
+        let mut merged_objects = Vec::new();
+        for ((changed_key, foreign), outcome) in
+            keys.into_iter().zip(objects_to_merge).zip(outcomes)
+        {
             match outcome {
-                Ok(true) => held.push((changed_key, foreign)),
-                Ok(false) => unpacked.again.push(changed_key),
+                Ok(true) => merged_objects.push((changed_key, foreign)),
+                Ok(false) => unpacked.keys_to_reread.push(changed_key),
                 Err(error) => unpacked.stuck.add([changed_key], error),
             }
         }
 
-        // Records of a map are logged after the merge, because a sink reads them when it delivers.
-        // Each try logs them.
-        unpacked.merged = self
+        // The records of `map` buckets are logged after the merge instead, because a sink reads a
+        // record at delivery time. They are logged on every attempt, so a retry cannot miss them.
+        unpacked.merged_count = self
             .log_all(
                 view,
-                held,
-                |object| map::top(object).is_some(),
+                merged_objects,
+                |object| map::latest_write(object).is_some(),
                 &mut unpacked.stuck,
             )
             .await
             .len();
-        self.received
-            .fetch_add(unpacked.merged as u64, Ordering::Relaxed);
+        self.received_objects
+            .fetch_add(unpacked.merged_count as u64, Ordering::Relaxed);
         unpacked
     }
 
-    /// Checks an object from the other site. Returns `None` if it was read before this site's last
-    /// purge or change of layout.
+    /// Validates an object from the other site. Returns `None` if the object was read before this
+    /// site's last purge or layout change, and so must be read again.
     fn admit(
         &self,
         view: &View,
@@ -314,7 +321,7 @@ impl SiteService {
         floors: &Floors,
         changed_key: &ChangedKey,
         object: Object,
-    ) -> Result<Option<Foreign>, NodeError> {
+    ) -> Result<Option<ForeignObject>, NodeError> {
         let (bucket, key) = locate(view, terms, changed_key)?;
         if !exchange::is_sound(&object, bucket.definition.kind) {
             return Err(invalid("parcel", "an object is malformed"));
@@ -327,21 +334,21 @@ impl SiteService {
         let partition = key.partition();
         let floor = floors.of(partition, view.assignment(partition).epoch);
         Ok(floor
-            .filter(|floor| *floor >= self.store.floor(partition))
-            .map(|floor| Foreign { key, object, floor }))
+            .filter(|floor| *floor >= self.store.purge_floor(partition))
+            .map(|floor| ForeignObject { key, object, floor }))
     }
 
-    /// Logs the objects that pass `is_due` for this site's sinks. Returns all for which nothing has
-    /// failed.
+    /// Logs the objects that pass `should_log` for this site's sinks. Adds the keys that fail to
+    /// `stuck`, and returns all other objects.
     async fn log_all(
         &self,
         view: &View,
-        all: Vec<(ChangedKey, Foreign)>,
-        is_due: fn(&Object) -> bool,
+        objects: Vec<(ChangedKey, ForeignObject)>,
+        should_log: fn(&Object) -> bool,
         stuck: &mut StuckKeys,
-    ) -> Vec<(ChangedKey, Foreign)> {
-        let log = |(changed_key, foreign): (ChangedKey, Foreign)| async move {
-            let logged = if is_due(&foreign.object) {
+    ) -> Vec<(ChangedKey, ForeignObject)> {
+        let log = |(changed_key, foreign): (ChangedKey, ForeignObject)| async move {
+            let logged = if should_log(&foreign.object) {
                 self.log_for_sinks(view, &changed_key, &foreign).await
             } else {
                 Ok(())
@@ -349,53 +356,55 @@ impl SiteService {
             (changed_key, foreign, logged)
         };
 
-        let mut logs = stream::iter(all).map(log).buffer_unordered(CONCURRENCY_MAX);
-        let mut passed = Vec::new();
+        let mut logs = stream::iter(objects)
+            .map(log)
+            .buffer_unordered(CONCURRENCY_MAX);
+        let mut succeeded = Vec::new();
         while let Some((changed_key, foreign, logged)) = logs.next().await {
             match logged {
-                Ok(()) => passed.push((changed_key, foreign)),
+                Ok(()) => succeeded.push((changed_key, foreign)),
                 Err(error) => stuck.add([changed_key], error),
             }
         }
-        passed
+        succeeded
     }
 
     async fn log_for_sinks(
         &self,
         view: &View,
         changed_key: &ChangedKey,
-        foreign: &Foreign,
+        foreign: &ForeignObject,
     ) -> Result<(), NodeError> {
         let mut sinks = view.state.sections.sinks.by_name.iter();
         if !sinks.any(|(name, sink)| name != SITE && sink.feeds.contains_key(&changed_key.bucket)) {
             return Ok(());
         }
 
-        let bucket = view.named(&changed_key.bucket)?;
-        if let Some(top) = map::top(&foreign.object) {
-            let change = LoggedChange::of_record(
+        let bucket = view.value_bucket(&changed_key.bucket)?;
+        if let Some(newest_write) = map::latest_write(&foreign.object) {
+            let change = LoggedChange::for_map_write(
                 changed_key.key.clone(),
-                top,
+                newest_write,
                 Cause::Site,
                 WallTime::now().as_millis(),
             );
-            return self.keys.log_entry(view, bucket.id, change).await;
+            return self.kv.log_for_all_sinks(view, bucket.id, change).await;
         }
 
-        let held = self
-            .keys
+        let local_object = self
+            .kv
             .read_acknowledged(bucket, &foreign.key, &[])
             .await?
             .unwrap_or_default();
 
         for change in exchange::changes(
             &changed_key.key,
-            &held,
+            &local_object,
             &foreign.object,
             bucket.definition.kind,
             WallTime::now().as_millis(),
         ) {
-            self.keys.log_entry(view, bucket.id, change).await?;
+            self.kv.log_for_all_sinks(view, bucket.id, change).await?;
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! The second site as the API, the console and the commands see it.
+//! The second site as the API, the console and the CLI show it.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -14,8 +14,8 @@ use ringfort_proto::site::Direction;
 pub struct InviteRequest {
     #[schemars(length(max = 64), transform = schema::bucket_name)]
     pub buckets: Vec<String>,
-    /// The direction as the inviting site sees it. Null means both directions, or that of the
-    /// existing link.
+    /// The direction from the inviting site's point of view. Null means the direction of the
+    /// existing link, or both directions if there is no link yet.
     #[serde(default)]
     pub direction: Option<Direction>,
     /// The addresses at which the other site reaches this one. If empty, the addresses of all
@@ -23,9 +23,11 @@ pub struct InviteRequest {
     #[serde(default)]
     #[schemars(length(max = 16))]
     pub addresses: Vec<String>,
+    /// How long the invite is valid.
     #[serde(default)]
     #[schemars(transform = schema::duration)]
     pub ttl: Option<String>,
+    /// How long a change may wait, or the link may fail, before an alarm is raised.
     #[serde(default)]
     #[schemars(transform = schema::duration)]
     pub behind: Option<String>,
@@ -44,7 +46,7 @@ pub struct Invited {
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "SiteLinkRequest")]
 pub struct LinkRequest {
-    /// The last word of the line that `ringfort site invite` printed.
+    /// The invite code: the last argument of the command that `ringfort site invite` printed.
     pub invite: Secret,
     /// The buckets and the direction must match the invite.
     #[schemars(length(max = 64), transform = schema::bucket_name)]
@@ -54,7 +56,7 @@ pub struct LinkRequest {
     #[serde(default)]
     #[schemars(length(max = 16))]
     pub addresses: Vec<String>,
-    /// Link a bucket although both sites have values in it.
+    /// Link a bucket even if both sites have values in it.
     #[serde(default)]
     pub merge: bool,
 }
@@ -64,7 +66,7 @@ pub struct LinkRequest {
 pub struct SiteView {
     pub link: Option<LinkView>,
     pub invite: Option<OpenInvite>,
-    /// A risk of linking this cluster.
+    /// A warning about a risk of linking this cluster to another.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
 }
@@ -86,7 +88,7 @@ pub struct LinkView {
     pub direction: Direction,
     #[schemars(transform = schema::time)]
     pub since: String,
-    /// The addresses of the other site. Empty on the site that is called.
+    /// The addresses of the other site. Empty on the site that only accepts connections.
     pub addresses: Vec<String>,
     pub state: LinkState,
     /// The changes that wait for the other site. Null if this site only receives.
@@ -94,8 +96,8 @@ pub struct LinkView {
     /// The changes that wait for this site, as the other site last reported them. Null if this site
     /// only sends, or has had no report.
     pub incoming: Option<Backlog>,
-    /// Parked changes of the link's sink. It stays 0, because the other site rejects no single
-    /// change.
+    /// The number of outgoing changes that were rejected and set aside. Always 0, because the other
+    /// site never rejects individual changes.
     pub parked: u64,
     #[schemars(transform = schema::time)]
     pub last_contact: Option<String>,
@@ -137,6 +139,7 @@ pub struct BucketComparison {
     pub bucket: String,
     pub keys_here: u64,
     pub keys_there: u64,
+    /// The number of keys that differ between the sites.
     pub differing: u64,
     /// The first ten differences.
     pub examples: Vec<Difference>,

@@ -1,4 +1,5 @@
-//! Copies a source's whole file, from a server or from `import_dir`, into an anonymous file.
+//! Copies a source's whole file, from a server or from `import_dir`, into an anonymous temporary
+//! file.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -13,7 +14,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use crate::sources::run::RunFailure;
-use ringfort_base::checksum::Running;
+use ringfort_base::checksum::IncrementalSha256;
 use ringfort_base::{compressed, release};
 use ringfort_net::call::{self, Endpoint, EndpointError};
 use ringfort_net::client::Response;
@@ -26,14 +27,15 @@ use ringfort_runtime::worker;
 use ringfort_transfer::import::text::Encoding;
 
 const FILE_BYTES_MAX: u64 = 1 << 30;
-/// How long a server may send nothing.
+/// How long a download may go without data from the server.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// The bytes of a file's beginning that are kept to detect its format, also through gzip.
+/// How many bytes from the start of a file are kept to detect its format, even if the file is
+/// gzipped.
 const HEAD_BYTES: usize = 64 * 1024;
 const CHUNK_BYTES: u64 = 256 * 1024;
 const REDIRECTS_MAX: usize = 5;
 const CHUNKS_AHEAD: usize = 4;
-/// A longer ETag is not kept. The hash then detects an unchanged file.
+/// A longer ETag is not stored. An unchanged file is then detected by its hash instead.
 const ETAG_BYTES_MAX: usize = 256;
 
 type ChunkSender = mpsc::Sender<io::Result<Bytes>>;
@@ -51,42 +53,44 @@ pub(super) enum LocationError {
     Outside { dir: PathBuf },
 }
 
-/// What was learned about a file while it was copied.
+/// Information about a file that is collected while the file is copied.
 #[derive(Default)]
 pub(super) struct FileFacts {
     pub(super) head: Vec<u8>,
     pub(super) etag: Option<String>,
     /// The `charset` of the server's `Content-Type`.
     pub(super) charset: Option<Encoding>,
-    /// The last byte that is not the zero half of a UTF-16 character.
-    last: u8,
+    /// The last non-zero byte. Zero bytes are skipped because they are the other half of a UTF-16
+    /// character.
+    last_byte: u8,
     bytes: u64,
-    sum: Running,
+    hasher: IncrementalSha256,
 }
 
 impl FileFacts {
     fn add(&mut self, chunk: &[u8]) -> Result<(), RunFailure> {
         self.head
             .extend(chunk.iter().take(HEAD_BYTES - self.head.len()));
-        self.last = chunk
+        self.last_byte = chunk
             .iter()
             .copied()
             .rfind(|byte| *byte != 0)
-            .unwrap_or(self.last);
-        self.sum.add(chunk);
+            .unwrap_or(self.last_byte);
+        self.hasher.add(chunk);
         self.bytes += chunk.len() as u64;
         check_size(self.bytes)
     }
 
     pub(super) fn hash(&self) -> FileHash {
-        self.sum.sum()
+        self.hasher.sum()
     }
 
-    /// Returns `None` for gzip and workbooks, whose readers detect a missing end themselves.
+    /// Whether the file ends with a line break. Returns `None` for gzip files and workbooks, whose
+    /// readers detect truncation themselves.
     pub(super) fn ends_in_newline(&self) -> Option<bool> {
         compressed::advice(&self.head)
             .is_none()
-            .then_some(matches!(self.last, b'\n' | b'\r'))
+            .then_some(matches!(self.last_byte, b'\n' | b'\r'))
     }
 }
 
@@ -101,7 +105,7 @@ fn check_size(bytes: u64) -> Result<(), RunFailure> {
     }
 }
 
-fn unreachable(reason: impl ToString) -> RunFailure {
+fn unreachable_failure(reason: impl ToString) -> RunFailure {
     RunFailure::new(ImportFailure::Unreachable, reason)
 }
 
@@ -133,7 +137,8 @@ fn locate(from: &str, settings: &Settings) -> Result<(PathBuf, PathBuf), Locatio
     }
 }
 
-/// Returns `None` if the server reports that the file still has this ETag.
+/// Copies the source's file into a temporary file. Returns `None` if the server reports that the
+/// file still has this ETag.
 pub(super) async fn fetch(
     source: &Source,
     etag: Option<&str>,
@@ -146,7 +151,7 @@ pub(super) async fn fetch(
             return download(source, etag, settings, sender).await;
         }
 
-        let (dir, path) = locate(&source.definition.from, settings).map_err(unreachable)?;
+        let (dir, path) = locate(&source.definition.from, settings).map_err(unreachable_failure)?;
         worker::block("reading the file of a source", move || {
             Ok(copy(&dir, &path, &sender))
         })
@@ -158,15 +163,15 @@ pub(super) async fn fetch(
     Ok(facts?.map(|facts| (file, facts)))
 }
 
-/// Returns the server's response after its redirects. The secret goes only to the source's own
-/// scheme, host and port.
+/// Sends the request and follows redirects. The secret is sent only to the source's own scheme,
+/// host and port.
 async fn request(
     source: &Source,
     etag: Option<&str>,
     settings: &Settings,
 ) -> Result<Response, RunFailure> {
     let mut url = source.definition.from.clone();
-    let mut endpoint = Endpoint::new(&url, &settings.may_call).map_err(unreachable)?;
+    let mut endpoint = Endpoint::new(&url, &settings.may_call).map_err(unreachable_failure)?;
     let mut secret = source.secret.as_ref().map(|secret| secret.reveal().trim());
     for _ in 0..=REDIRECTS_MAX {
         let response = get(settings, &mut endpoint, etag, secret).await?;
@@ -176,21 +181,22 @@ async fn request(
 
         // The message quotes only the host of `Location`, because its path or query may be a
         // secret.
-        let refused = |why: &str| {
+        let redirect_failure = |reason: &str| {
             RunFailure::new(
                 ImportFailure::Denied,
-                format!("the server answers {}, but {why}", response.head.status),
+                format!("the server answers {}, but {reason}", response.head.status),
             )
         };
-        url = call::location(&url, &response).ok_or_else(|| refused("names no valid address"))?;
-        let next = endpoint
+        url = call::location(&url, &response)
+            .ok_or_else(|| redirect_failure("names no valid address"))?;
+        let next_endpoint = endpoint
             .redirect_target(&url, &settings.may_call)
-            .map_err(|why| refused(&why.to_string()))?;
-        if !next.has_origin_of(&endpoint) {
+            .map_err(|error| redirect_failure(&error.to_string()))?;
+        if !next_endpoint.has_origin_of(&endpoint) {
             secret = None;
         }
 
-        endpoint = next;
+        endpoint = next_endpoint;
     }
 
     Err(RunFailure::new(
@@ -213,11 +219,9 @@ async fn get(
     etag: Option<&str>,
     secret: Option<&str>,
 ) -> Result<Response, RunFailure> {
-    let stream = settings
-        .calls
-        .connect(endpoint)
-        .await
-        .map_err(|error| RunFailure::public(ImportFailure::Unreachable, error.to_string()))?;
+    let stream = settings.calls.connect(endpoint).await.map_err(|error| {
+        RunFailure::with_safe_detail(ImportFailure::Unreachable, error.to_string())
+    })?;
 
     let mut headers = vec![("user-agent", format!("ringfort/{}", release::own()))];
     headers.extend(etag.map(|etag| ("if-none-match", etag.to_owned())));
@@ -239,24 +243,29 @@ async fn get(
     .await;
 
     response
-        .map_err(|_timed_out| RunFailure::public(ImportFailure::Unreachable, stalled()))?
-        .map_err(unreachable)
+        .map_err(|_timed_out| {
+            RunFailure::with_safe_detail(ImportFailure::Unreachable, stall_message())
+        })?
+        .map_err(unreachable_failure)
 }
 
-fn stalled() -> String {
+fn stall_message() -> String {
     format!("the server sent nothing for {} s", STALL_TIMEOUT.as_secs())
 }
 
-/// Makes the failure for a status. It does not quote the body, which may repeat the secret.
-fn refusal(status: StatusCode) -> RunFailure {
+/// Converts an unexpected HTTP status into a failure. The response body is not quoted, because it
+/// may repeat the secret.
+fn status_failure(status: StatusCode) -> RunFailure {
     let message = format!("the server answers {status}");
     match status.as_u16() {
-        404 | 408 | 429 | 500.. => RunFailure::public(ImportFailure::Unreachable, message),
-        401 | 403 => RunFailure::public(
+        404 | 408 | 429 | 500.. => {
+            RunFailure::with_safe_detail(ImportFailure::Unreachable, message)
+        }
+        401 | 403 => RunFailure::with_safe_detail(
             ImportFailure::Denied,
             format!("{message}; check the source's secret"),
         ),
-        _ => RunFailure::public(ImportFailure::Denied, message),
+        _ => RunFailure::with_safe_detail(ImportFailure::Denied, message),
     }
 }
 
@@ -274,7 +283,7 @@ async fn download(
             let retry_after = call::retry_after(&response.head.headers).unwrap_or_default();
             return Err(RunFailure {
                 retry_after,
-                ..refusal(status)
+                ..status_failure(status)
             });
         }
     }
@@ -286,7 +295,7 @@ async fn download(
         ));
     }
 
-    let text = |name| {
+    let header_text = |name| {
         response
             .head
             .headers
@@ -294,50 +303,53 @@ async fn download(
             .and_then(|value| value.to_str().ok())
     };
     check_size(
-        text(header::CONTENT_LENGTH)
+        header_text(header::CONTENT_LENGTH)
             .and_then(|length| length.parse().ok())
             .unwrap_or(0),
     )?;
-    let etag = text(header::ETAG)
+    let etag = header_text(header::ETAG)
         .filter(|etag| etag.len() <= ETAG_BYTES_MAX)
         .map(str::to_owned);
 
     let mut facts = FileFacts {
         etag,
-        charset: text(header::CONTENT_TYPE).and_then(charset),
+        charset: header_text(header::CONTENT_TYPE).and_then(charset),
         ..FileFacts::default()
     };
 
     loop {
         let chunk = timeout(STALL_TIMEOUT, response.next_chunk()).await;
-        let cut = |reason: &dyn std::fmt::Display| {
+        let cut_off_failure = |reason: &dyn std::fmt::Display| {
             RunFailure::new(
                 ImportFailure::CutOff,
                 format!("after {} bytes: {reason}", facts.bytes),
             )
         };
-        let chunk = chunk.map_err(|_timed_out| cut(&stalled()))?;
-        let Some(chunk) = chunk.map_err(|error| cut(&error))? else {
+        let chunk = chunk.map_err(|_timed_out| cut_off_failure(&stall_message()))?;
+        let Some(chunk) = chunk.map_err(|error| cut_off_failure(&error))? else {
             return Ok(Some(facts));
         };
 
         facts.add(&chunk)?;
-        sender.send(Ok(chunk)).await.map_err(|_full| not_kept())?;
+        sender
+            .send(Ok(chunk))
+            .await
+            .map_err(|_full| spool_failure())?;
     }
 }
 
-fn not_kept() -> RunFailure {
+fn spool_failure() -> RunFailure {
     RunFailure::new(ImportFailure::NotReady, "the file cannot be kept")
 }
 
 /// Copies a local file, and fails if it changes meanwhile. This function blocks.
 fn copy(dir: &Path, path: &Path, sender: &ChunkSender) -> Result<FileFacts, RunFailure> {
-    let failed = |error: io::Error| RunFailure {
+    let read_failure = |error: io::Error| RunFailure {
         summary: Some(format!("reading the file fails: {}", error.kind())),
-        ..unreachable(format!("{}: {error}", path.display()))
+        ..unreachable_failure(format!("{}: {error}", path.display()))
     };
-    let real = path.canonicalize().map_err(failed)?;
-    if !real.starts_with(dir.canonicalize().map_err(failed)?) {
+    let real_path = path.canonicalize().map_err(read_failure)?;
+    if !real_path.starts_with(dir.canonicalize().map_err(read_failure)?) {
         let dir = dir.to_owned();
         return Err(RunFailure::new(
             ImportFailure::Unreadable,
@@ -345,22 +357,22 @@ fn copy(dir: &Path, path: &Path, sender: &ChunkSender) -> Result<FileFacts, RunF
         ));
     }
 
-    // Opening a named pipe would wait for a writer.
+    // `NONBLOCK` is needed because opening a named pipe would otherwise wait for a writer.
     let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed();
     let file = File::options()
         .read(true)
         .custom_flags(flags)
-        .open(real)
-        .map_err(failed)?;
-    let before = file.metadata().map_err(failed)?;
-    if !before.is_file() {
+        .open(real_path)
+        .map_err(read_failure)?;
+    let metadata_before = file.metadata().map_err(read_failure)?;
+    if !metadata_before.is_file() {
         return Err(RunFailure::new(
             ImportFailure::Unreadable,
             format!("{} is not a regular file", path.display()),
         ));
     }
 
-    check_size(before.len())?;
+    check_size(metadata_before.len())?;
 
     let mut facts = FileFacts::default();
     loop {
@@ -368,7 +380,7 @@ fn copy(dir: &Path, path: &Path, sender: &ChunkSender) -> Result<FileFacts, RunF
         if (&file)
             .take(CHUNK_BYTES)
             .read_to_end(&mut chunk)
-            .map_err(failed)?
+            .map_err(read_failure)?
             == 0
         {
             break;
@@ -377,14 +389,14 @@ fn copy(dir: &Path, path: &Path, sender: &ChunkSender) -> Result<FileFacts, RunF
         facts.add(&chunk)?;
         sender
             .blocking_send(Ok(chunk.into()))
-            .map_err(|_full| not_kept())?;
+            .map_err(|_full| spool_failure())?;
     }
 
-    let after = file.metadata().map_err(failed)?;
-    if [facts.bytes, after.len()] != [before.len(); 2]
-        || after.modified().ok() != before.modified().ok()
+    let metadata_after = file.metadata().map_err(read_failure)?;
+    if [facts.bytes, metadata_after.len()] != [metadata_before.len(); 2]
+        || metadata_after.modified().ok() != metadata_before.modified().ok()
     {
-        return Err(unreachable(
+        return Err(unreachable_failure(
             "the file changed while it was read; write it under another name, then rename it",
         ));
     }

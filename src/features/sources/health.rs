@@ -1,4 +1,5 @@
-//! The alarm, metrics and bundle part of sources. None of them quotes a file.
+//! The alarm, the metrics and the support bundle part for sources. None of them quotes a file's
+//! contents.
 
 use std::sync::atomic::Ordering;
 
@@ -29,8 +30,9 @@ pub(super) fn failure(state: &State, source: &Source, task: &Task) -> Option<Imp
     )
 }
 
-/// Skips paused sources, because the operator already knows about them.
-fn failing(state: &State) -> impl Iterator<Item = (&String, ImportFailure)> {
+/// Returns the failing sources. Paused sources are skipped, because the operator already knows
+/// about them.
+fn failing_sources(state: &State) -> impl Iterator<Item = (&String, ImportFailure)> {
     let active = state.sources().filter(|(.., task)| !task.paused);
     active.filter_map(|(name, source, task)| Some((name, failure(state, source, task)?)))
 }
@@ -38,19 +40,19 @@ fn failing(state: &State) -> impl Iterator<Item = (&String, ImportFailure)> {
 impl Sources {
     fn finding(&self) -> Option<Finding> {
         let state = self.control.state();
-        let all: Vec<_> = failing(&state).collect();
-        let (first, trouble) = all.first()?;
-        let sentences = all
+        let failures: Vec<_> = failing_sources(&state).collect();
+        let (first_name, first_failure) = failures.first()?;
+        let sentences = failures
             .iter()
-            .map(|(name, trouble)| format!("The source `{name}` failed: {}.", trouble.text()));
+            .map(|(name, failure)| format!("The source `{name}` failed: {}.", failure.text()));
 
-        let is_held = state
-            .source(first)
-            .is_ok_and(|(source, _)| source.memory.held.is_some());
-        let remedy = match trouble {
-            _ if is_held => {
+        let awaits_approval = state
+            .source(first_name)
+            .is_ok_and(|(source, _)| source.import_state.blocked_file.is_some());
+        let remedy = match first_failure {
+            _ if awaits_approval => {
                 format!(
-                    "Correct the file, or approve it if it is right. The command is `ringfort source approve {first}`."
+                    "Correct the file, or approve it if it is right. The command is `ringfort source approve {first_name}`."
                 )
             }
             ImportFailure::Unreachable | ImportFailure::CutOff | ImportFailure::NoLength => {
@@ -74,12 +76,15 @@ impl Sources {
                 "Correct the file, or adapt the source to it.".to_owned()
             }
         };
-        let to_do = format!("{remedy} See why with `ringfort source show {first}`.");
+        let to_do = format!("{remedy} See why with `ringfort source show {first_name}`.");
 
         let cause = describe_failures(sentences);
         Some(
-            Finding::new(Code::SourceFailed, Subject::Cluster, cause, to_do)
-                .about(all.iter().map(|(name, _)| ResourceKind::Source.named(name))),
+            Finding::new(Code::SourceFailed, Subject::Cluster, cause, to_do).with_resources(
+                failures
+                    .iter()
+                    .map(|(name, _)| ResourceKind::Source.named(name)),
+            ),
         )
     }
 }
@@ -88,8 +93,8 @@ impl Subsystem for Sources {
     fn gauges(&self) -> Vec<Gauge> {
         let state = self.control.state();
         let gauge = |name, help, value| Gauge { name, help, value };
-        let [tries, rows] =
-            [&self.tries, &self.rows_written].map(|count| count.load(Ordering::Relaxed));
+        let [tries, rows] = [&self.finished_attempts, &self.rows_written]
+            .map(|count| count.load(Ordering::Relaxed));
         vec![
             gauge(
                 "ringfort_sources",
@@ -99,7 +104,7 @@ impl Subsystem for Sources {
             gauge(
                 "ringfort_sources_failing",
                 "Sources that need an operator.",
-                failing(&state).count() as u64,
+                failing_sources(&state).count() as u64,
             ),
             gauge(
                 "ringfort_source_tries_total",
@@ -121,20 +126,20 @@ impl Subsystem for Sources {
     fn dependencies(&self) -> Dependencies {
         let state = self.control.state();
         let summaries = self.failure_summaries.lock();
-        let error = |(name, _): (&String, ImportFailure)| {
+        let recent_error = |(name, _): (&String, ImportFailure)| {
             let (tick_ms, summary) = summaries.get(name)?;
             let last_run = state.source(name).ok()?.0.runs.last()?;
-            (last_run.tick_ms == *tick_ms && last_run.by == self.cluster.who.name).then(|| {
-                RecentError {
+            (last_run.tick_ms == *tick_ms && last_run.node_name == self.cluster.identity.name).then(
+                || RecentError {
                     resources: vec![ResourceKind::Source.named(name)],
                     reason: format!("source `{name}`: {summary}"),
                     count: 1,
                     age_s: self.cluster.time_ms().saturating_sub(*tick_ms) / 1000,
-                }
-            })
+                },
+            )
         };
         Dependencies {
-            errors: failing(&state).filter_map(error).collect(),
+            errors: failing_sources(&state).filter_map(recent_error).collect(),
             ..Dependencies::default()
         }
     }
@@ -142,14 +147,14 @@ impl Subsystem for Sources {
     /// The bundle omits the URLs and paths of the files.
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         Some(BundlePart::new("sources", async {
-            let run = |run: SourceRunView| {
+            let run_to_json = |run: SourceRunView| {
                 json!({
                     "at": run.tick, "by": run.by, "verdict": run.outcome, "what": run.counts.to_string(),
                     "columns": run.columns, "failure": run.failure,
                 })
             };
-            let source = |source: SourceView| {
-                let runs: Vec<Value> = source.runs.into_iter().map(run).collect();
+            let source_to_json = |source: SourceView| {
+                let runs: Vec<Value> = source.runs.into_iter().map(run_to_json).collect();
                 let kind = source.definition.mode;
                 let schedule = source.schedule;
                 json!({
@@ -157,7 +162,7 @@ impl Subsystem for Sources {
                     "state": source.state, "failure": source.failure, "runs": runs,
                 })
             };
-            json!({ "sources": self.views(RUNS_KEPT, false).into_iter().map(source).collect::<Vec<_>>() })
+            json!({ "sources": self.views(RUNS_KEPT, false).into_iter().map(source_to_json).collect::<Vec<_>>() })
         }))
     }
 }

@@ -1,5 +1,5 @@
-//! Finds and removes the keys of a bucket that its file lacks. Both walk the bucket by quorum, and
-//! neither keeps more than a page of keys in memory.
+//! For a source in mirror mode, finds and removes the bucket's keys that are no longer in the file.
+//! The bucket is scanned with quorum reads, and at most one page of keys is held in memory.
 
 use std::sync::Arc;
 
@@ -8,12 +8,12 @@ use tokio::sync::mpsc;
 use crate::kv_requests::all_keys;
 use ringfort_base::limits::{LIST_PAGE_MAX, OPERATION_BUDGET, ROWS_MAX};
 use ringfort_base::time::{SteadyTime, WallTime};
-use ringfort_kv::list::walk::{Ready, Walk};
+use ringfort_kv::list::walk::{Walk, WalkStep};
 use ringfort_kv::row_write::ExistingRow;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::Action;
-use ringfort_proto::kv::rows::Depth;
+use ringfort_proto::kv::rows::RowDetail;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::lease::LeaseWatch;
 use ringfort_runtime::worker;
@@ -21,32 +21,32 @@ use ringfort_transfer::import::rows::ImportEntry;
 use ringfort_transfer::import::storing::{ImportWriter, ProgressReporter};
 use ringfort_transfer::import::{FileKeys, ImportReport, Imports};
 
-/// Walks the keys that a file lacks.
+/// Iterates over the bucket's keys that are not in the file.
 pub(super) struct VanishedKeys<'f> {
     walk: Walk,
-    file: &'f FileKeys,
-    /// The number of live keys that the walk has passed.
-    pub(super) keys: u64,
+    file_keys: &'f FileKeys,
+    /// The number of live keys that have been scanned so far.
+    pub(super) scanned_keys: u64,
 }
 
 impl<'f> VanishedKeys<'f> {
     pub(super) async fn new(
         imports: &Imports,
         bucket: &Bucket,
-        file: &'f FileKeys,
+        file_keys: &'f FileKeys,
     ) -> Result<Self, NodeError> {
         let permit = Arc::new(imports.permits.wait_for_list_permit().await?);
         Ok(Self {
             walk: Walk::new(
-                &imports.keys,
+                &imports.kv,
                 bucket.id,
                 all_keys(),
-                Depth::Brief,
+                RowDetail::Brief,
                 ROWS_MAX,
                 permit,
             ),
-            file,
-            keys: 0,
+            file_keys,
+            scanned_keys: 0,
         })
     }
 
@@ -56,16 +56,16 @@ impl<'f> VanishedKeys<'f> {
         let wall_ms = WallTime::now().as_millis();
 
         while page.len() < LIST_PAGE_MAX {
-            match self.walk.ready() {
-                Ready::Entry(entry) if entry.live(wall_ms).is_none() => {}
-                Ready::Entry(entry) => {
-                    self.keys += 1;
-                    if !self.file.contains(entry.key()) {
+            match self.walk.try_next() {
+                WalkStep::Entry(entry) if entry.live_size_and_time(wall_ms).is_none() => {}
+                WalkStep::Entry(entry) => {
+                    self.scanned_keys += 1;
+                    if !self.file_keys.contains(entry.key()) {
                         page.push(Key::new(entry.key().to_vec())?);
                     }
                 }
-                Ready::NeedsFill => self.walk.fill(SteadyTime::now() + OPERATION_BUDGET).await?,
-                Ready::End => break,
+                WalkStep::NeedsFill => self.walk.fill(SteadyTime::now() + OPERATION_BUDGET).await?,
+                WalkStep::End => break,
             }
         }
 
@@ -84,14 +84,14 @@ pub(super) async fn remove(
     let progress = ProgressReporter::new(sender, keys.len() as u64);
     let report = ImportReport::default();
     let mut writer = ImportWriter::new(
-        imports.keys.clone(),
+        imports.kv.clone(),
         bucket.clone(),
         ExistingRow::Replace,
         report,
         progress,
     )
     .with_lease(Some(lease));
-    let removed = worker::block("removing vanished rows", move || {
+    let removal = worker::block("removing vanished rows", move || {
         for key in keys {
             writer.import_entry(
                 0,
@@ -106,9 +106,10 @@ pub(super) async fn remove(
         writer.finish()
     });
     let drain_progress = async { while progress_updates.recv().await.is_some() {} };
-    match tokio::join!(removed, drain_progress).0 {
+    match tokio::join!(removal, drain_progress).0 {
         Ok(report) => Ok(report.stored),
-        // A removed key has no line in the file.
+        // Unwrap the error, because the wrapper reports a line of the file, and a removed key has
+        // none.
         Err(NodeError::Interrupted { source, .. }) => Err(*source),
         Err(error) => Err(error),
     }

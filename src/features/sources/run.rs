@@ -1,5 +1,5 @@
-//! One try of a source: fetch the file, compare it with the bucket, store its rows, remove what
-//! vanished, and report.
+//! Runs one attempt of a source: fetches the file, compares it with the bucket, stores its rows,
+//! removes the rows that are no longer in the file, and reports the result.
 
 use std::fs::File;
 use std::path::Path;
@@ -20,9 +20,9 @@ use ringfort_proto::level::Level;
 use ringfort_proto::sources::definition::{Definition, FileFormat, Mode};
 use ringfort_proto::sources::guard::{Comparison, ImportFailure};
 use ringfort_proto::sources::state::{
-    Counts, Imported, Memory, Report, Run, Source, SourceCommand,
+    Counts, Imported, Report, Run, Source, SourceCommand, SourceImportState,
 };
-use ringfort_proto::tasks::ledger::{End, LedgerOutcome};
+use ringfort_proto::tasks::ledger::{LedgerOutcome, RunResult};
 use ringfort_proto::tasks::scheduler::Lease;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
@@ -33,35 +33,36 @@ use ringfort_transfer::import::rows::{Format, ParseOptions};
 use ringfort_transfer::import::text::{Encoding, is_web_page};
 use ringfort_transfer::import::{FileKeys, ImportOptions, RowError, SurveyedFile, is_unicode_text};
 
-/// The longest detail of a run. The control state keeps a detail with each run.
+/// The maximum length of a run's `detail` text, which the control state stores with each run.
 const DETAIL_BYTES_MAX: usize = 500;
 
 pub(super) struct RunFailure {
-    pub(super) trouble: ImportFailure,
+    pub(super) kind: ImportFailure,
     /// The full error, which may quote the file.
     pub(super) detail: String,
-    /// What `detail` adds to `trouble`, without the file's content or path.
+    /// A description of the error that is safe to show, because it has neither the file's content
+    /// nor its path.
     pub(super) summary: Option<String>,
-    /// The pause that the server requests before the next request.
+    /// The delay that the server requested with `Retry-After`.
     pub(super) retry_after: Duration,
 }
 
 impl RunFailure {
-    pub(super) fn new(trouble: ImportFailure, detail: impl ToString) -> Self {
+    pub(super) fn new(kind: ImportFailure, detail: impl ToString) -> Self {
         Self {
-            trouble,
+            kind,
             detail: detail.to_string(),
             summary: None,
             retry_after: Duration::ZERO,
         }
     }
 
-    /// Makes a failure whose `detail` quotes neither the file nor its path, so that it can serve as
-    /// the summary.
-    pub(super) fn public(trouble: ImportFailure, detail: String) -> Self {
+    /// Creates a failure whose `detail` quotes neither the file nor its path, and is therefore also
+    /// used as the summary.
+    pub(super) fn with_safe_detail(kind: ImportFailure, detail: String) -> Self {
         Self {
             summary: Some(detail.clone()),
-            ..Self::new(trouble, detail)
+            ..Self::new(kind, detail)
         }
     }
 
@@ -70,7 +71,8 @@ impl RunFailure {
     }
 }
 
-/// This conversion is for errors before the first write. Later ones use [`RunFailure::interrupted`].
+/// Converts an error that occurs before the first write. Later errors use
+/// [`RunFailure::interrupted`].
 impl From<NodeError> for RunFailure {
     fn from(error: NodeError) -> Self {
         Self::new(
@@ -93,21 +95,28 @@ impl From<FileRefusal> for RunFailure {
     }
 }
 
-/// One try of a source, with what it will report.
+/// One attempt of a source, with the results that it will report.
 struct Attempt<'a> {
     sources: &'a Sources,
     name: &'a str,
     source: &'a Source,
     lease: Lease,
-    watch: LeaseWatch,
+    lease_watch: LeaseWatch,
     run: Run,
-    memory: Memory,
+    /// The source's state that is carried over from one run to the next.
+    memory: SourceImportState,
+    /// A description of how the file's columns differ from those of the stored rows.
     columns: Option<String>,
 }
 
 impl Sources {
-    /// Runs a try and reports its end. Returns `None` if the source has been removed.
-    pub async fn run(&self, name: &str, lease: Lease, watch: LeaseWatch) -> Option<LedgerOutcome> {
+    /// Runs an attempt and reports its result. Returns `None` if the source has been removed.
+    pub async fn run(
+        &self,
+        name: &str,
+        lease: Lease,
+        lease_watch: LeaseWatch,
+    ) -> Option<LedgerOutcome> {
         let started_at = time::mono();
         let state = self.control.state();
         let (source, task) = state.source(name).ok()?;
@@ -115,23 +124,24 @@ impl Sources {
         // Do not skip an unchanged file if rows may have expired, or on a manual run, which is
         // meant to repair the bucket.
         let may_skip = |bucket: &&Bucket| {
-            bucket.definition.ttl_ms.is_none() && task.run.as_ref().is_some_and(|run| !run.by_hand)
+            bucket.definition.ttl_ms.is_none()
+                && task.run.as_ref().is_some_and(|run| !run.is_manual)
         };
         let bucket = state
             .buckets
             .get(&source.definition.bucket)
             .filter(may_skip);
-        let known = bucket.and_then(|bucket| source.imported(lease.fence, bucket.id));
+        let last_import = bucket.and_then(|bucket| source.imported(lease.fence, bucket.id));
 
         let run = Run {
             tick_ms: lease.tick_ms,
-            by: self.cluster.who.name.clone(),
+            node_name: self.cluster.identity.name.clone(),
             ..Run::default()
         };
-        let memory = Memory {
+        let memory = SourceImportState {
             imported: None,
-            held: None,
-            ..source.memory.clone()
+            blocked_file: None,
+            ..source.import_state.clone()
         };
 
         let mut attempt = Attempt {
@@ -139,12 +149,12 @@ impl Sources {
             name,
             source,
             lease,
-            watch,
+            lease_watch,
             run,
             memory,
             columns: None,
         };
-        let result = attempt.import(known).await;
+        let result = attempt.import(last_import).await;
         let Attempt {
             mut run,
             memory,
@@ -152,23 +162,23 @@ impl Sources {
             ..
         } = attempt;
 
-        let mut wait = Duration::ZERO;
+        let mut retry_after = Duration::ZERO;
         self.failure_summaries
             .lock()
-            .retain(|other, _| other != name && state.source(other).is_ok());
+            .retain(|source_name, _| source_name != name && state.source(source_name).is_ok());
         if let Err(failure) = result {
             if let Some(summary) = failure.summary {
                 self.failure_summaries
                     .lock()
                     .insert(name.to_owned(), (lease.tick_ms, summary));
             }
-            (run.trouble, run.detail) = (Some(failure.trouble), failure.detail);
-            wait = failure.retry_after;
+            (run.failure, run.detail) = (Some(failure.kind), failure.detail);
+            retry_after = failure.retry_after;
         }
 
-        // The try stays open during the pause, so no machine begins another. A pause above the
-        // limit also ends the run.
-        tokio::time::sleep(wait.min(TASK_RETRY_AFTER_MAX)).await;
+        // Keep the attempt open while waiting for `Retry-After`, so that no other node starts the
+        // next attempt early. A delay above the limit also ends the run without a retry.
+        tokio::time::sleep(retry_after.min(TASK_RETRY_AFTER_MAX)).await;
         run.detail
             .truncate(run.detail.floor_char_boundary(DETAIL_BYTES_MAX));
         run.set_columns(columns.as_deref());
@@ -176,16 +186,16 @@ impl Sources {
         self.record_metrics(name, run.counts);
 
         let outcome = run.outcome();
-        let is_last =
-            wait > TASK_RETRY_AFTER_MAX || !run.trouble.is_some_and(ImportFailure::may_pass);
-        let end = End::new(outcome, &run.note(), self.cluster.time_ms());
+        let is_last = retry_after > TASK_RETRY_AFTER_MAX
+            || !run.failure.is_some_and(ImportFailure::is_transient);
+        let end = RunResult::new(outcome, &run.note(), self.cluster.time_ms());
         let report = Box::new(Report {
             fence: lease.fence,
             revision: source.revision,
             run,
             end,
             is_last,
-            memory,
+            import_state: memory,
         });
         let command = Command::Source(SourceCommand::Report {
             name: name.to_owned(),
@@ -206,9 +216,9 @@ impl Sources {
         }
     }
 
-    /// Counts a finished try of the source `name`, and its rows.
+    /// Records the metrics for a finished attempt of the source `name`.
     fn record_metrics(&self, name: &str, counts: Counts) {
-        self.tries.fetch_add(1, Ordering::Relaxed);
+        self.finished_attempts.fetch_add(1, Ordering::Relaxed);
         self.rows_written.fetch_add(
             counts.added + counts.changed + counts.removed,
             Ordering::Relaxed,
@@ -220,7 +230,7 @@ impl Sources {
             ("unchanged", counts.unchanged),
             ("rejected", counts.rejected),
         ] {
-            self.outcomes.add(
+            self.outcome_metrics.add(
                 &outcomes::Outcome::new("rows", ("source", name), result),
                 count,
             );
@@ -229,41 +239,49 @@ impl Sources {
 }
 
 impl Attempt<'_> {
-    async fn import(&mut self, known: Option<&Imported>) -> Result<(), RunFailure> {
+    async fn import(&mut self, last_import: Option<&Imported>) -> Result<(), RunFailure> {
         let settings = Arc::clone(&self.sources.settings.borrow());
-        let etag = known.and_then(|known| known.etag.as_deref());
+        let etag = last_import.and_then(|last_import| last_import.etag.as_deref());
         let fetched =
             fetch::fetch(self.source, etag, &settings, &self.sources.imports.disk).await?;
         let etag = match fetched {
             None => etag.map(str::to_owned),
-            Some((_, facts)) if known.is_some_and(|known| known.hash == facts.hash()) => facts.etag,
+            Some((_, facts))
+                if last_import.is_some_and(|last_import| last_import.hash == facts.hash()) =>
+            {
+                facts.etag
+            }
             Some((file, facts)) => return self.apply_file(file, facts).await,
         };
 
-        self.memory.imported = known.map(|known| Imported {
+        self.memory.imported = last_import.map(|last_import| Imported {
             fence: self.lease.fence,
             etag,
-            ..known.clone()
+            ..last_import.clone()
         });
         self.run.same_file = true;
-        self.run.counts.unchanged = known.map_or(0, |known| known.rows);
+        self.run.counts.unchanged = last_import.map_or(0, |last_import| last_import.rows);
         Ok(())
     }
 
-    /// Updates the bucket to match a file, unless a check holds the file back for approval.
+    /// Updates the bucket to match a file, unless a safety check blocks the file until an operator
+    /// approves it.
     async fn apply_file(&mut self, file: File, facts: FileFacts) -> Result<(), RunFailure> {
         let definition = &self.source.definition;
         let hash = facts.hash();
-        let mut shape = shape(definition, &facts.head)?;
+        let mut parse_options = parse_options_for(definition, &facts.head)?;
 
         // Many servers declare Latin-1 for every file, so use their charset only for a file that is
         // not UTF-8.
-        if shape.encoding.is_none() && facts.charset.is_some() && !needs_no_encoding(&file).await? {
-            shape.encoding = facts.charset;
+        if parse_options.encoding.is_none()
+            && facts.charset.is_some()
+            && !is_unicode_file(&file).await?
+        {
+            parse_options.encoding = facts.charset;
         }
 
         let options = ImportOptions {
-            shape,
+            parse_options,
             existing: ExistingRow::Replace,
         };
 
@@ -277,29 +295,31 @@ impl Attempt<'_> {
             Default::default()
         };
 
-        // Any other file ends an approval, so that a file which comes back by accident is checked
-        // again.
-        self.memory.approved.take_if(|approved| *approved != hash);
-        let is_approved = self.memory.approved.is_some();
+        // An approval is revoked as soon as a different file arrives, so that the approved file is
+        // checked again if it later reappears by accident.
+        self.memory
+            .approved_file
+            .take_if(|approved| *approved != hash);
+        let is_approved = self.memory.approved_file.is_some();
         let lost_newline = self.memory.ends_in_newline && facts.ends_in_newline() == Some(false);
-        let objection = if is_mirror {
+        let failed_check = if is_mirror {
             Comparison {
                 lost_newline,
                 ..comparison
             }
-            .objection(definition.max_removed)
+            .approval_reason(definition.max_removed)
         } else {
             lost_newline.then_some(ImportFailure::LastLineCut)
         };
-        let objection = match objection {
-            Some(trouble) if !trouble.stores_rows() => Some(trouble),
+        let failed_check = match failed_check {
+            Some(failure) if !failure.stores_rows() => Some(failure),
             _ if !is_approved && self.lacks_a_column(&surveyed, &keys).await? => {
                 Some(ImportFailure::ColumnGone)
             }
             other => other,
         };
-        let objection = if is_approved { None } else { objection };
-        self.memory.held = objection.map(|_| hash);
+        let failed_check = if is_approved { None } else { failed_check };
+        self.memory.blocked_file = failed_check.map(|_| hash);
         let row_summary = if is_mirror {
             format!(
                 "the file lacks {} of {} rows",
@@ -308,34 +328,35 @@ impl Attempt<'_> {
         } else {
             format!("the file has {} rows", keys.rows)
         };
-        if let Some(trouble) = objection
-            && !trouble.stores_rows()
+        if let Some(failure) = failed_check
+            && !failure.stores_rows()
         {
-            return Err(RunFailure::public(trouble, row_summary));
+            return Err(RunFailure::with_safe_detail(failure, row_summary));
         }
 
-        self.memory.keys_before_hold = is_mirror.then_some(comparison.keys);
+        self.memory.keys_before_block = is_mirror.then_some(comparison.keys);
         let bucket = self.store(surveyed).await?;
         self.memory.ends_in_newline = facts.ends_in_newline() == Some(true);
 
-        // The bucket can reject rows that the survey has passed.
+        // The bucket may have rejected rows that passed the earlier check of the file.
         let rejected = self.run.counts.rejected;
-        let objection =
-            objection.or((rejected > 0 && !is_approved).then_some(ImportFailure::RejectedRows));
-        self.memory.held = objection.map(|_| hash);
-        if let Some(trouble) = objection {
-            if trouble != ImportFailure::RejectedRows {
-                return Err(RunFailure::public(trouble, row_summary));
+        let failed_check =
+            failed_check.or((rejected > 0 && !is_approved).then_some(ImportFailure::RejectedRows));
+        self.memory.blocked_file = failed_check.map(|_| hash);
+        if let Some(failure) = failed_check {
+            if failure != ImportFailure::RejectedRows {
+                return Err(RunFailure::with_safe_detail(failure, row_summary));
             }
 
             let summary = Some(format!("{rejected} of its {} rows are invalid", keys.rows));
             return Err(RunFailure {
                 summary,
-                ..RunFailure::new(trouble, &self.run.detail)
+                ..RunFailure::new(failure, &self.run.detail)
             });
         }
 
-        // Most files lack few keys, and then the bucket needs no second walk.
+        // If all keys to remove fit into one page, which is the usual case, the bucket need not be
+        // scanned again.
         if comparison.vanished > last_page.len() as u64 {
             self.remove_vanished(&bucket, &keys)
                 .await
@@ -346,12 +367,15 @@ impl Attempt<'_> {
                 .map_err(RunFailure::interrupted)?;
         }
 
-        self.memory.keys_before_hold = None;
+        self.memory.keys_before_block = None;
 
-        // After a takeover the first runner may still have had writes in flight.
-        let is_clean = self.lease.try_number == 1 && (self.run.counts.rejected == 0 || is_approved);
+        // Record the import, which lets later runs skip an unchanged file, only on a first attempt.
+        // After a takeover, the previous node may still have had writes in flight.
+        let is_clean =
+            self.lease.attempt_number == 1 && (self.run.counts.rejected == 0 || is_approved);
 
-        // If the bucket loses its TTL, the next run must take the expiry off these rows.
+        // Do not record the import for a bucket with a TTL. If that TTL is removed, the next run
+        // must rewrite these rows without an expiry.
         let has_no_ttl = bucket.definition.ttl_ms.is_none();
         let rows = self.run.counts.added + self.run.counts.changed + self.run.counts.unchanged;
         let imported = Imported {
@@ -365,8 +389,8 @@ impl Attempt<'_> {
         Ok(())
     }
 
-    /// Whether the file would take a column out of the stored rows. If so, the run names the
-    /// changed columns.
+    /// Whether the file lacks a column that the stored rows have. If so, the column changes are
+    /// saved for the run's report.
     async fn lacks_a_column(
         &mut self,
         file: &SurveyedFile,
@@ -383,7 +407,7 @@ impl Attempt<'_> {
         };
 
         self.columns = file
-            .lost_column(&self.sources.imports, name, bucket, keys)
+            .describe_lost_column(&self.sources.imports, name, bucket, keys)
             .await?;
 
         Ok(self.columns.is_some())
@@ -391,31 +415,34 @@ impl Attempt<'_> {
 
     /// Compares the file's keys with the bucket's. Also returns the last page of the keys that the
     /// file lacks.
-    async fn compare(&self, file: &FileKeys) -> Result<(Comparison, Vec<Key>), NodeError> {
+    async fn compare(&self, file_keys: &FileKeys) -> Result<(Comparison, Vec<Key>), NodeError> {
         let mut comparison = Comparison {
-            rows: file.rows,
-            rejected: file.rejected,
+            rows: file_keys.rows,
+            rejected: file_keys.rejected,
             ..Comparison::default()
         };
         let view = self.sources.control.view();
-        let bucket = match view.named(&self.source.definition.bucket) {
+        let bucket = match view.value_bucket(&self.source.definition.bucket) {
             Err(NodeError::NoSuchBucket { .. }) => return Ok((comparison, Vec::new())),
             bucket => bucket?,
         };
 
-        let mut vanished = VanishedKeys::new(&self.sources.imports, bucket, file).await?;
+        let mut vanished = VanishedKeys::new(&self.sources.imports, bucket, file_keys).await?;
         let mut last_page = Vec::new();
         while let Some(page) = vanished.next_page().await? {
             comparison.vanished += page.len() as u64;
             last_page = page;
         }
 
-        let before_hold = self
+        let keys_before_blocked_file = self
             .memory
-            .keys_before_hold
+            .keys_before_block
             .filter(|keys| *keys > 0)
             .unwrap_or(u64::MAX);
-        comparison.keys = vanished.keys.min(before_hold).max(comparison.vanished);
+        comparison.keys = vanished
+            .scanned_keys
+            .min(keys_before_blocked_file)
+            .max(comparison.vanished);
         Ok((comparison, last_page))
     }
 
@@ -427,7 +454,7 @@ impl Attempt<'_> {
             ..Caller::local()
         };
         let import = imports
-            .prepare(&caller, name, surveyed, Some(self.watch.clone()))
+            .prepare(&caller, name, surveyed, Some(self.lease_watch.clone()))
             .await?;
 
         let bucket = self.sources.control.local_bucket(name)?;
@@ -453,8 +480,12 @@ impl Attempt<'_> {
         Ok(bucket)
     }
 
-    async fn remove_vanished(&mut self, bucket: &Bucket, file: &FileKeys) -> Result<(), NodeError> {
-        let mut vanished = VanishedKeys::new(&self.sources.imports, bucket, file).await?;
+    async fn remove_vanished(
+        &mut self,
+        bucket: &Bucket,
+        file_keys: &FileKeys,
+    ) -> Result<(), NodeError> {
+        let mut vanished = VanishedKeys::new(&self.sources.imports, bucket, file_keys).await?;
         while let Some(page) = vanished.next_page().await? {
             self.remove(bucket, page).await?;
         }
@@ -462,25 +493,31 @@ impl Attempt<'_> {
     }
 
     async fn remove(&mut self, bucket: &Bucket, keys: Vec<Key>) -> Result<(), NodeError> {
-        // Under another definition the bucket may be open to other writers.
+        // Stop if the source's definition has changed, because the bucket may then have other
+        // writers.
         if self.sources.control.state().source(self.name)?.0.revision != self.source.revision {
             return Err(NodeError::Unsuitable(
                 "the source was changed during the run".to_owned(),
             ));
         }
-        self.run.counts.removed +=
-            mirror::remove(&self.sources.imports, bucket, keys, self.watch.clone()).await?;
+        self.run.counts.removed += mirror::remove(
+            &self.sources.imports,
+            bucket,
+            keys,
+            self.lease_watch.clone(),
+        )
+        .await?;
         Ok(())
     }
 }
 
-async fn needs_no_encoding(file: &File) -> Result<bool, NodeError> {
-    const DOING: &str = "reading the file of a source";
-    let file = file.try_clone().map_err(NodeError::io(DOING))?;
-    ringfort_runtime::worker::block_io(DOING, move || is_unicode_text(&file)).await
+async fn is_unicode_file(file: &File) -> Result<bool, NodeError> {
+    const DESCRIPTION: &str = "reading the file of a source";
+    let file = file.try_clone().map_err(NodeError::io(DESCRIPTION))?;
+    ringfort_runtime::worker::block_io(DESCRIPTION, move || is_unicode_text(&file)).await
 }
 
-fn shape(definition: &Definition, head: &[u8]) -> Result<ParseOptions, RunFailure> {
+fn parse_options_for(definition: &Definition, head: &[u8]) -> Result<ParseOptions, RunFailure> {
     if compressed::gunzipped(head)
         .and_then(compressed::head)
         .is_ok_and(|plain| is_web_page(&plain))

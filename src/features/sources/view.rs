@@ -1,4 +1,4 @@
-//! Sources and their runs as the API, the console and the commands show them.
+//! Sources and their runs as the API, the console and the CLI show them.
 
 use std::sync::Arc;
 
@@ -27,14 +27,14 @@ pub struct SourceView {
     pub schedule: String,
     pub state: TaskState,
     pub paused: bool,
-    /// The next tick.
+    /// The next scheduled run time.
     #[schemars(transform = schema::time)]
     pub next: Option<String>,
-    /// The name of the node that runs it now.
+    /// The name of the node that is running the source now.
     pub running_on: Option<String>,
-    /// Why the source needs an operator.
+    /// Why the source is failing, if it needs an operator's attention.
     pub failure: Option<String>,
-    /// The SHA-256 of the file that waits for an approval.
+    /// The SHA-256 of the file that is blocked until an operator approves it.
     pub held: Option<String>,
     /// The source's runs, the latest first.
     pub runs: Vec<SourceRunView>,
@@ -43,17 +43,19 @@ pub struct SourceView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "SourceRun")]
 pub struct SourceRunView {
+    /// The time for which the run was scheduled.
     #[schemars(transform = schema::time)]
     pub tick: String,
+    /// The name of the node that did the run.
     pub by: String,
     pub took_ms: u64,
     pub outcome: SourceOutcome,
     #[serde(flatten)]
     pub counts: Counts,
-    /// The file was the same as before, so its rows were not read.
+    /// Whether the file was unchanged since the last import, so that its rows were not read.
     pub same_file: bool,
     pub failure: Option<String>,
-    /// Details of the run. They may quote the file, so only callers who may define sources get
+    /// Details of the run. They may quote the file, so only callers who may define sources see
     /// them.
     pub detail: Option<String>,
     /// How the file's columns differ from those of the rows that it replaced.
@@ -73,12 +75,12 @@ impl SourceRunView {
     fn new(run: &Run, may_define: bool) -> Self {
         Self {
             tick: tick_text(run.tick_ms),
-            by: run.by.clone(),
+            by: run.node_name.clone(),
             took_ms: run.took_ms,
             outcome: SourceOutcome::from_name(run.outcome().name()),
             counts: run.counts,
             same_file: run.same_file,
-            failure: run.trouble.map(|trouble| trouble.text().to_owned()),
+            failure: run.failure.map(|failure| failure.text().to_owned()),
             detail: Some(run.detail_and_columns().0.to_owned())
                 .filter(|detail| may_define && !detail.is_empty()),
             columns: run.detail_and_columns().1.map(str::to_owned),
@@ -102,17 +104,17 @@ impl SourceRunView {
 }
 
 impl Sources {
-    /// Returns all sources in the order of their names, each with its last `runs` runs.
-    pub fn views(&self, runs: usize, may_define: bool) -> Vec<SourceView> {
+    /// Returns all sources in the order of their names, each with its latest `runs_max` runs.
+    pub fn views(&self, runs_max: usize, may_define: bool) -> Vec<SourceView> {
         let state = self.control.state();
         state
             .sources()
-            .map(|source| self.view_of(&state, source, runs, may_define))
+            .map(|source| self.view_of(&state, source, runs_max, may_define))
             .collect()
     }
 
     pub async fn view(&self, name: &str, may_define: bool) -> Result<SourceView, NodeError> {
-        let state = self.state_with(name).await?;
+        let state = self.state_with_source(name).await?;
         let (source, task) = state.source(name)?;
         Ok(self.view_of(
             &state,
@@ -122,9 +124,9 @@ impl Sources {
         ))
     }
 
-    /// Returns a control state that has the source. If this node lacks the source, it catches up
-    /// first, because another node may just have created it.
-    pub(super) async fn state_with(&self, name: &str) -> Result<Arc<State>, NodeError> {
+    /// Returns a control state that contains the source. If the local state lacks it, this node
+    /// first catches up with the leader, because another node may just have created the source.
+    pub(super) async fn state_with_source(&self, name: &str) -> Result<Arc<State>, NodeError> {
         if self.control.state().source(name).is_err() {
             let _no_leader = self.control.group.catch_up().await;
         }
@@ -137,7 +139,7 @@ impl Sources {
         &self,
         state: &State,
         (name, source, task): (&String, &Source, &Task),
-        runs: usize,
+        runs_max: usize,
         may_define: bool,
     ) -> SourceView {
         let TaskView {
@@ -164,14 +166,19 @@ impl Sources {
             state: task_state,
             paused,
             next,
-            running_on: task.current().map(|current| current.holder.node.clone()),
-            failure: health::failure(state, source, task).map(|trouble| trouble.text().to_owned()),
-            held: source.memory.held.map(|hash| codec::hex(&hash)),
+            running_on: task
+                .current_attempt()
+                .map(|current| current.holder.node.clone()),
+            failure: health::failure(state, source, task).map(|failure| failure.text().to_owned()),
+            held: source
+                .import_state
+                .blocked_file
+                .map(|hash| codec::hex(&hash)),
             runs: source
                 .runs
                 .iter()
                 .rev()
-                .take(runs)
+                .take(runs_max)
                 .map(|run| SourceRunView::new(run, may_define))
                 .collect(),
         }

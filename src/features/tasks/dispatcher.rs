@@ -1,6 +1,6 @@
-//! The driver of the scheduler. A node has two: one for the cluster's tasks, which works while the
-//! node leads the control group, and one for the tasks that run on each node, which commits to a
-//! file and so needs no other node.
+//! A dispatcher runs a task scheduler and commits its commands. A node has two. The one for
+//! cluster-wide tasks works only while the node leads the control group. The one for tasks that run
+//! on each node commits to a local file, and so needs no other node.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -36,11 +36,12 @@ pub(super) struct Dispatcher {
 /// Where commands are committed.
 enum Backend {
     Group(Group),
-    File(Arc<File>),
+    File(Arc<LocalFile>),
 }
 
-struct File {
-    /// The data directory. Its lock is held for a whole change, which serializes the changes.
+struct LocalFile {
+    /// The data directory. The lock is held for the whole of each change, which serializes the
+    /// changes.
     dir: Mutex<PathBuf>,
     state: watch::Sender<LocalTasks>,
 }
@@ -56,7 +57,7 @@ impl Dispatcher {
     pub(super) fn open(dir: PathBuf) -> Self {
         let state = watch::Sender::new(store::tasks::read(&dir));
         Self {
-            backend: Backend::File(Arc::new(File {
+            backend: Backend::File(Arc::new(LocalFile {
                 dir: Mutex::new(dir),
                 state,
             })),
@@ -78,7 +79,7 @@ impl Dispatcher {
         }
     }
 
-    /// Returns when the tasks meet a condition, or the node closes.
+    /// Waits until the tasks meet a condition, or the node shuts down.
     pub(super) async fn wait_until(&self, is_met: impl Fn(&Tasks) -> bool) {
         match &self.backend {
             Backend::Group(group) => drop(
@@ -106,33 +107,34 @@ impl Dispatcher {
         }
     }
 
-    /// Applies the changes in the cluster's definitions of tasks that run on each node.
-    pub(super) async fn follow(
+    /// Updates the local copies of the tasks that run on each node to match the cluster's
+    /// definitions.
+    pub(super) async fn sync_definitions(
         &self,
-        cluster: Shared<Tasks>,
+        cluster_tasks: Shared<Tasks>,
         wall_ms: u64,
     ) -> Result<(), NodeError> {
         let Backend::File(file) = &self.backend else {
             return Ok(());
         };
 
-        if cluster.revision <= file.state.borrow().followed {
+        if cluster_tasks.revision <= file.state.borrow().followed {
             return Ok(());
         }
 
-        let follow = move |local: &mut LocalTasks| {
-            if cluster.revision > local.followed {
-                local.tasks.follow(&cluster, wall_ms);
-                local.followed = cluster.revision;
+        let sync = move |local: &mut LocalTasks| {
+            if cluster_tasks.revision > local.followed {
+                local.tasks.sync_from_cluster(&cluster_tasks, wall_ms);
+                local.followed = cluster_tasks.revision;
             }
 
             Ok(())
         };
-        file.change(follow).await
+        file.change(sync).await
     }
 
-    /// Returns this node as the leader with the milliseconds since a majority confirmed it, or
-    /// `None` if it does not lead.
+    /// If this node is the leader, returns its identity as leader and the milliseconds since a
+    /// majority last confirmed it.
     pub(super) fn leadership(&self) -> Option<(Leader, u64)> {
         let Backend::Group(group) = &self.backend else {
             return Some((Leader::default(), 0));
@@ -140,22 +142,24 @@ impl Dispatcher {
 
         let (ballot, age) = group.leadership()?;
 
-        // Add the time for which the machine slept, because the group's clock stops meanwhile.
+        // Add the time for which the machine was suspended, because the control group's clock does
+        // not count it.
         Some((
             Leader {
                 term: ballot.term,
                 node: ballot.node,
             },
-            time::millis(age + pulse::stood_still_within(age)),
+            time::millis(age + pulse::last_pause_within(age)),
         ))
     }
 
-    fn schedule<T>(
+    fn with_scheduler<T>(
         &self,
         wall_ms: u64,
         run: impl FnOnce(&mut Scheduler, &Tasks, Now) -> T,
     ) -> Option<T> {
-        // State and clock are read under the lock, so the scheduler never sees either go back.
+        // Read the state and the clock under the lock, so that the scheduler never sees either go
+        // backwards.
         let mut scheduler = self.scheduler.lock();
         let (leader, confirmed_ago_ms) = self.leadership()?;
         let tasks = self.tasks();
@@ -172,11 +176,14 @@ impl Dispatcher {
         ))
     }
 
-    /// Commits what is due. A command that fails is due again at the next poll. The ticks of a held
-    /// task stay due, as while the cluster is down.
+    /// Commits the scheduler's commands that are due. A command that fails is due again at the next
+    /// poll. Changes to a task for which `is_held` is true are skipped, so its runs stay due, as
+    /// they do while the cluster is down.
     pub(super) async fn poll(&self, wall_ms: u64, is_held: impl Fn(&str) -> bool) {
         if self.tasks().is_used() {
-            let mut commands = self.schedule(wall_ms, Scheduler::poll).unwrap_or_default();
+            let mut commands = self
+                .with_scheduler(wall_ms, Scheduler::poll)
+                .unwrap_or_default();
             commands.retain(
                 |command| !matches!(command, TaskCommand::Change { name, .. } if is_held(name)),
             );
@@ -186,7 +193,7 @@ impl Dispatcher {
 
     pub(super) async fn handle(&self, mut request: TaskRequest, wall_ms: u64) -> TaskResponse {
         loop {
-            let (command, then) = match self.schedule(wall_ms, |scheduler, tasks, now| {
+            let (command, then) = match self.with_scheduler(wall_ms, |scheduler, tasks, now| {
                 scheduler.handle(tasks, request, now)
             }) {
                 Some(SchedulerStep::Propose { command, then }) => (command, then),
@@ -205,19 +212,19 @@ impl Dispatcher {
     }
 }
 
-impl File {
+impl LocalFile {
     async fn change(
         self: &Arc<Self>,
         change: impl FnOnce(&mut LocalTasks) -> Result<(), TaskError> + Send + 'static,
     ) -> Result<(), NodeError> {
-        const DOING: &str = "writing the state of tasks";
+        const DESCRIPTION: &str = "writing the state of tasks";
         let file = Arc::clone(self);
-        let changed = worker::block(DOING, move || {
+        let result = worker::block(DESCRIPTION, move || {
             let dir = file.dir.lock();
             let mut local = file.state.borrow().clone();
             change(&mut local)?;
             if local.tasks != file.state.borrow().tasks {
-                store::tasks::write(&dir, &local).map_err(NodeError::io(DOING))?;
+                store::tasks::write(&dir, &local).map_err(NodeError::io(DESCRIPTION))?;
             }
 
             file.state.send_replace(local);
@@ -225,12 +232,12 @@ impl File {
         })
         .await;
 
-        if let Err(error @ NodeError::Io { .. }) = &changed {
+        if let Err(error @ NodeError::Io { .. }) = &result {
             tracing::warn!(%error, "tasks that run on each machine wait for this machine's disk");
 
             // Pause here, because every caller retries at once.
             tokio::time::sleep(DISK_RETRY).await;
         }
-        changed
+        result
     }
 }

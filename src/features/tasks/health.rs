@@ -1,4 +1,5 @@
-//! The alarm and metrics of tasks, and their ledgers in a bundle. None of them quotes a program.
+//! The alarm and the metrics for tasks, and their run histories in a support bundle. None of them
+//! quotes a program's response.
 
 use serde_json::{Value, json};
 
@@ -16,7 +17,7 @@ use ringfort_runtime::settings::calls::CallError;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 
-/// The rows of each ledger in a bundle, enough for a month of a nightly task.
+/// How many of each task's runs a support bundle includes: enough for a month of a nightly task.
 const BUNDLE_ROWS: usize = 30;
 
 impl TaskService {
@@ -29,25 +30,26 @@ impl TaskService {
 
     /// Returns the failing tasks with their reasons. Sources are left out, because they have their
     /// own alarm.
-    fn failing(&self, on: On) -> Vec<(String, String)> {
+    fn failing_tasks(&self, on: On) -> Vec<(String, String)> {
         let state = self.control.state();
         let now_ms = self.cluster.time_ms();
         let tasks = if on == On::One {
-            self.shared.tasks()
+            self.cluster_dispatcher.tasks()
         } else {
-            self.local.tasks()
+            self.local_dispatcher.tasks()
         };
-        let own = tasks.all.iter().filter(|(name, task)| {
+        let matching_tasks = tasks.all.iter().filter(|(name, task)| {
             task.definition.on == on && !state.sections.sources.contains_key(*name)
         });
-        own.filter_map(|(name, task)| Some((name.clone(), health::failure(task, now_ms)?)))
+        matching_tasks
+            .filter_map(|(name, task)| Some((name.clone(), health::failure(task, now_ms)?)))
             .collect()
     }
 }
 
 impl Subsystem for TaskService {
     fn gauges(&self) -> Vec<Gauge> {
-        let value = (self.failing(On::One).len() + self.failing(On::Each).len()) as u64;
+        let value = (self.failing_tasks(On::One).len() + self.failing_tasks(On::Each).len()) as u64;
         vec![Gauge {
             name: "ringfort_tasks_failing",
             help: "Tasks whose last run did not succeed.",
@@ -56,7 +58,7 @@ impl Subsystem for TaskService {
     }
 
     fn findings(&self) -> Vec<Finding> {
-        let identity = &self.cluster.who;
+        let identity = &self.cluster.identity;
         let kinds = [
             (On::One, Subject::Cluster, String::new()),
             (
@@ -65,43 +67,46 @@ impl Subsystem for TaskService {
                 format!(" on {}", identity.name),
             ),
         ];
-        let finding = |(on, subject, place): (On, Subject, String)| {
-            let all = self.failing(on);
-            let (first, _) = all.first()?;
-            let sentences = all
+        let finding = |(on, subject, node_suffix): (On, Subject, String)| {
+            let failures = self.failing_tasks(on);
+            let (first_name, _) = failures.first()?;
+            let sentences = failures
                 .iter()
-                .map(|(name, why)| format!("The task `{name}` failed{place}: {why}."));
+                .map(|(name, reason)| format!("The task `{name}` failed{node_suffix}: {reason}."));
 
             let to_do = format!(
-                "See the details of each run with `ringfort task runs {first}`. The alarm ends when a run \
+                "See the details of each run with `ringfort task runs {first_name}`. The alarm ends when a run \
                  succeeds, when a program runs a task that should always run, or when you pause the task."
             );
             let cause = describe_failures(sentences);
             Some(
-                Finding::new(Code::TaskFailing, subject, cause, to_do)
-                    .about(all.iter().map(|(name, _)| ResourceKind::Task.named(name))),
+                Finding::new(Code::TaskFailing, subject, cause, to_do).with_resources(
+                    failures
+                        .iter()
+                        .map(|(name, _)| ResourceKind::Task.named(name)),
+                ),
             )
         };
         kinds.into_iter().filter_map(finding).collect()
     }
 
     fn dependencies(&self) -> Dependencies {
-        let failing = [self.failing(On::One), self.failing(On::Each)].concat();
+        let failing = [self.failing_tasks(On::One), self.failing_tasks(On::Each)].concat();
         let connect_errors = self.connect_errors.lock();
-        let error = |(name, _): &(String, String)| {
+        let recent_error = |(name, _): &(String, String)| {
             let (at, error) = connect_errors.get(name)?;
             Some(RecentError {
                 resources: vec![ResourceKind::Task.named(name)],
                 reason: format!(
                     "task `{name}`: {} cannot connect to its program: {error}",
-                    self.cluster.who.name
+                    self.cluster.identity.name
                 ),
                 count: 1,
                 age_s: at.elapsed().as_secs(),
             })
         };
         Dependencies {
-            errors: failing.iter().filter_map(error).collect(),
+            errors: failing.iter().filter_map(recent_error).collect(),
             ..Dependencies::default()
         }
     }
@@ -119,7 +124,7 @@ impl Subsystem for TaskService {
                     continue;
                 };
 
-                let row = |run: RunView| {
+                let run_to_json = |run: RunView| {
                     let outcome = [
                         LedgerOutcome::Failed,
                         LedgerOutcome::Unknown,
@@ -136,7 +141,7 @@ impl Subsystem for TaskService {
                     .await
                     .map(|page| page.runs)
                     .unwrap_or_default();
-                let runs: Vec<Value> = runs.into_iter().map(row).collect();
+                let runs: Vec<Value> = runs.into_iter().map(run_to_json).collect();
                 tasks.push(json!({ "name": view.name, "schedule": view.schedule, "state": view.state, "next": view.next, "runs": runs }));
             }
 

@@ -1,7 +1,7 @@
-//! Copies the rows of ledgers into their bucket, and reads a ledger from that bucket and the task's
-//! state.
+//! A ledger is a task's run history. Its latest rows are in the task's state. This module copies
+//! them into an internal bucket, and reads a ledger from both places.
 //!
-//! A row's key is `TASK-ID/POSITION`, so two leaders that copy one row write one key.
+//! A row's key is `TASK-ID/POSITION`, so two leaders that copy the same row write the same key.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use ringfort_base::codec::Blob;
 use ringfort_base::limits::LEDGER_ROWS_KEPT;
 use ringfort_kv::list::Range;
 use ringfort_proto::kv::key::Key;
-use ringfort_proto::kv::rows::{Depth, Way};
+use ringfort_proto::kv::rows::{RowDetail, ScanOrder};
 use ringfort_proto::tasks::definition::On;
 use ringfort_proto::tasks::ledger::{BUCKET, LedgerOutcome, LedgerRow};
 use ringfort_proto::tasks::schedule::tick_text;
@@ -26,15 +26,15 @@ use ringfort_runtime::error::NodeError;
 
 const COPY_EVERY: Duration = Duration::from_secs(1);
 /// A bound that sorts after every position.
-const END: &str = "~";
+const POSITION_END: &str = "~";
 
-/// A page of a ledger.
+/// A page of a task's run history.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Runs")]
 pub struct RunsView {
     /// The runs, the latest first.
     pub runs: Vec<RunView>,
-    /// The `before` of the next page.
+    /// Pass this as `before` to get the next page.
     pub next: Option<String>,
     /// Why older rows are missing, if they could not be read.
     pub incomplete: Option<String>,
@@ -45,14 +45,14 @@ pub struct RunsView {
 struct LedgerPage {
     rows: Vec<(String, RunView)>,
     has_more: bool,
-    /// Why the rows of the bucket are missing.
+    /// The error that prevented reading the rows in the bucket.
     error: Option<NodeError>,
 }
 
 impl TaskService {
     /// A row's position in its ledger, and the node's name if the task runs on each node.
     fn position(&self, task: &Task, row: &LedgerRow) -> (String, Option<String>) {
-        let identity = &self.cluster.who;
+        let identity = &self.cluster.identity;
         match task.definition.on {
             On::One => (format!("{:016x}", row.number), None),
             On::Each => (
@@ -65,23 +65,24 @@ impl TaskService {
         }
     }
 
-    /// Copies the rows of the tasks that this node schedules.
-    pub(super) async fn keep_ledgers(&self) {
+    /// Periodically copies the new ledger rows of the tasks that this node schedules into the
+    /// bucket.
+    pub(super) async fn keep_copying_ledgers(&self) {
         // Maps the id of each task to the number of its last copied row.
-        let mut copied: BTreeMap<u64, u64> = BTreeMap::new();
+        let mut last_copied_rows: BTreeMap<u64, u64> = BTreeMap::new();
         loop {
             tokio::time::sleep(COPY_EVERY).await;
-            let before = std::mem::take(&mut copied);
+            let previously_copied = std::mem::take(&mut last_copied_rows);
 
-            for dispatcher in [&self.shared, &self.local]
+            for dispatcher in [&self.cluster_dispatcher, &self.local_dispatcher]
                 .into_iter()
                 .filter(|it| it.leadership().is_some())
             {
                 for (name, task) in &dispatcher.tasks().all {
-                    let copied = copied
+                    let last_copied = last_copied_rows
                         .entry(task.id)
-                        .or_insert(before.get(&task.id).copied().unwrap_or(0));
-                    if let Err(error) = self.copy_rows(dispatcher, name, task, copied).await {
+                        .or_insert(previously_copied.get(&task.id).copied().unwrap_or(0));
+                    if let Err(error) = self.copy_rows(dispatcher, name, task, last_copied).await {
                         tracing::debug!(task = name, %error, "rows of the ledger are copied later");
                     }
                 }
@@ -94,10 +95,10 @@ impl TaskService {
         dispatcher: &Dispatcher,
         name: &str,
         task: &Task,
-        copied: &mut u64,
+        last_copied: &mut u64,
     ) -> Result<(), NodeError> {
         let view = self.control.view();
-        let after = *copied;
+        let after = *last_copied;
         let Some(bucket) = view.state.buckets.get(BUCKET) else {
             return Ok(());
         };
@@ -107,11 +108,14 @@ impl TaskService {
             let key = Key::new(format!("{}/{position}", task.id).into_bytes())?;
             let body = Blob(row.encode(node.as_deref()).into());
             let action = put_action("application/octet-stream", body);
-            Box::pin(self.keys.put_internal(&view, bucket, &key, action)).await?;
-            *copied = row.number;
-            if !matches!(row.end.outcome, LedgerOutcome::Ok | LedgerOutcome::Skipped) {
-                // The note is left out, because logs leave the site in bundles and a program may
-                // respond with anything.
+            Box::pin(self.kv.put_internal(&view, bucket, &key, action)).await?;
+            *last_copied = row.number;
+            if !matches!(
+                row.result.outcome,
+                LedgerOutcome::Ok | LedgerOutcome::Skipped
+            ) {
+                // The run's note is not logged. It may contain anything that a program responded
+                // with, and logs leave the site in support bundles.
                 let tick = tick_text(row.ticks.first_ms);
                 let outcome = row.end.outcome.name();
                 tracing::warn!(
@@ -123,17 +127,23 @@ impl TaskService {
             }
         }
 
-        // Trim only when rows have piled up, so that one command removes several.
+        // Remove copied rows from the task's state only when they have piled up, so that one
+        // command removes several.
         if task.rows.all().len() >= 2 * LEDGER_ROWS_KEPT {
             dispatcher
-                .commit(TaskChange::Trim { copied: *copied }.of(name))
+                .commit(
+                    TaskChange::Trim {
+                        last_copied_row: *last_copied,
+                    }
+                    .into_command(name),
+                )
                 .await?;
         }
         Ok(())
     }
 
-    /// Returns a page of a task's ledger. If the bucket cannot be read, the first page is marked
-    /// incomplete and a later one fails.
+    /// Returns a page of a task's ledger. If the bucket cannot be read, the first page is marked as
+    /// incomplete, and a request for a later page fails.
     pub async fn runs(
         &self,
         name: &str,
@@ -141,16 +151,21 @@ impl TaskService {
         limit: usize,
         may_see_output: bool,
     ) -> Result<RunsView, NodeError> {
-        // Read the state first, because a row leaves it only after it is in the bucket.
+        // Read the task's state before the bucket, because a row is removed from the state only
+        // after it has been copied to the bucket.
         let task = self.find_task(name).await?;
 
-        // Rows of a task on each node sort by tick. Those that a wrong clock dated in the future
-        // come last, or they would hide the latest runs until that date.
+        // The rows of a task that runs on each node sort by their scheduled time. Rows that a wrong
+        // clock dated in the future are listed last, or they would hide the latest runs until that
+        // date.
         let horizon = format!("{:016x}", self.cluster.time_ms() + CLOCK_STEP_MS_MAX);
         let ranges = match (task.definition.on, before) {
-            (On::One, _) => vec![""..before.unwrap_or(END)],
+            (On::One, _) => vec![""..before.unwrap_or(POSITION_END)],
             (On::Each, Some(before)) if before > horizon.as_str() => vec![horizon.as_str()..before],
-            (On::Each, _) => vec![""..before.unwrap_or(&horizon), horizon.as_str()..END],
+            (On::Each, _) => vec![
+                ""..before.unwrap_or(&horizon),
+                horizon.as_str()..POSITION_END,
+            ],
         };
 
         let mut page = LedgerPage::default();
@@ -179,7 +194,7 @@ impl TaskService {
         })
     }
 
-    /// Appends the highest rows of a range of positions.
+    /// Appends the rows in a range of positions to `result`, the highest position first.
     async fn read_rows(
         &self,
         task: &Task,
@@ -190,21 +205,21 @@ impl TaskService {
         let mut rows = BTreeMap::new();
         for row in task.rows.all() {
             let (position, node) = self.position(task, row);
-            rows.insert(position, with_output(row, node));
+            rows.insert(position, run_view_with_output(row, node));
         }
 
         if let Some(bucket) = self.control.state().buckets.get(BUCKET) {
             let prefix = format!("{}/", task.id);
-            let [lowest, after] =
-                [positions.start, positions.end].map(|at| format!("{prefix}{at}").into_bytes());
+            let [lowest, after] = [positions.start, positions.end]
+                .map(|position| format!("{prefix}{position}").into_bytes());
             let range = Range {
                 prefix: prefix.clone().into_bytes(),
                 after,
-                way: Way::Back,
+                direction: ScanOrder::Back,
             };
             match self
-                .keys
-                .list_bucket(bucket.id, range, limit, Depth::Whole)
+                .kv
+                .list_bucket(bucket.id, range, limit, RowDetail::Whole)
                 .await
             {
                 Ok((page, values)) => {
@@ -215,7 +230,7 @@ impl TaskService {
                             .ok()?
                             .strip_prefix(&prefix)?;
                         let (row, node) = LedgerRow::decode(&value?.0)?;
-                        Some((position.to_owned(), with_output(&row, node)))
+                        Some((position.to_owned(), run_view_with_output(&row, node)))
                     }));
                 }
                 Err(error) => result.error = Some(error),
@@ -231,9 +246,9 @@ impl TaskService {
     }
 }
 
-fn with_output(row: &LedgerRow, node: Option<String>) -> RunView {
+fn run_view_with_output(row: &LedgerRow, node: Option<String>) -> RunView {
     RunView {
-        output: row.end.note_and_output().1.map(str::to_owned),
+        output: row.result.note_and_output().1.map(str::to_owned),
         ..RunView::of_row(row, node)
     }
 }

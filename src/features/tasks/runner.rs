@@ -1,5 +1,6 @@
-//! The background work for tasks: a node polls its schedulers, and takes and calls the tasks that
-//! have a `call`. A cluster without tasks and programs sets no timer and sends no message for it.
+//! The background work for tasks. Each node polls its schedulers, and competes to run the tasks
+//! that have a `call`, which names a program's URL, an export of the app or a source. In a cluster
+//! without tasks and programs, this module sets no timer and sends no message.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,14 +14,15 @@ use tokio::time::{sleep, timeout};
 use crate::app_jobs::{AppJob, JobError};
 use crate::tasks::TaskService;
 use ringfort_base::limits::{
-    NODE_TIMEOUT_MS, TASK_ASK_MS_MAX, TASK_POLL, TASK_RETRY_AFTER_MAX, TASK_RETRY_MS,
+    NODE_HEARTBEAT_TIMEOUT_MS, TASK_POLL, TASK_POLL_DELAY_MS_MAX, TASK_RETRY_AFTER_MAX,
+    TASK_RETRY_MS,
 };
 use ringfort_base::time;
 use ringfort_net::call::EndpointError;
 use ringfort_proto::tasks::definition::{Definition, On};
 use ringfort_proto::tasks::ledger::LedgerOutcome;
 use ringfort_proto::tasks::schedule::tick_text;
-use ringfort_proto::tasks::scheduler::{Lease, over_limit};
+use ringfort_proto::tasks::scheduler::{Lease, over_limit_note};
 use ringfort_proto::tasks::state::Tasks;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::lease::{LeaseRenewer, LeaseWatch};
@@ -28,13 +30,13 @@ use ringfort_runtime::settings::calls::CallError;
 use ringfort_runtime::worker;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
 
-/// The longest pause of a node whose program refuses connections.
+/// The maximum back-off of a node that cannot connect to a task's program.
 const TASK_REFUSED_PAUSE_MAX: Duration = Duration::from_secs(30);
-/// How long a node that stops waits for its calls, while it still serves.
+/// How long a stopping node keeps serving while it waits for its calls to finish.
 const TASK_STOP_WAIT: Duration = Duration::from_secs(5);
 
-/// The heartbeat interval of a node. Three may be lost.
-const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(NODE_TIMEOUT_MS / 4);
+/// How often a node renews the lease of an attempt. The lease survives three lost heartbeats.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(NODE_HEARTBEAT_TIMEOUT_MS / 4);
 
 /// Why a task's program was not called.
 #[derive(Debug, thiserror::Error)]
@@ -48,26 +50,29 @@ enum NotCalled {
 }
 
 impl TaskService {
-    /// Takes no more tries, and gives the calls that are under way a moment to end. A call that is
-    /// cut off is made again elsewhere.
+    /// Stops starting attempts, and gives the running calls a moment to finish. A call that is cut
+    /// off is repeated by another node.
     pub async fn finish_calls(&self) {
-        self.waiters.close();
-        let _cut_off = timeout(TASK_STOP_WAIT, self.calls.write()).await;
+        self.waiter_permits.close();
+        let _cut_off = timeout(TASK_STOP_WAIT, self.running_calls.write()).await;
     }
 
-    /// Polls the local scheduler, and keeps one runner for each task with a `call`. It never waits
-    /// for the control group.
+    /// Polls the local scheduler, and keeps one runner alive for each task with a `call`. Never
+    /// waits for the control group.
     async fn keep_runners(self: &Arc<Self>) {
         let mut runners: BTreeMap<String, JoinHandle<()>> = BTreeMap::new();
         loop {
-            self.follow_definitions().await;
-            self.local
+            self.sync_local_definitions().await;
+            self.local_dispatcher
                 .poll(self.cluster.time_ms(), |name| self.is_held(name))
                 .await;
 
             runners.retain(|_, runner| !runner.is_finished());
 
-            for tasks in [self.shared.tasks(), self.local.tasks()] {
+            for tasks in [
+                self.cluster_dispatcher.tasks(),
+                self.local_dispatcher.tasks(),
+            ] {
                 for (name, _) in tasks
                     .all
                     .iter()
@@ -83,71 +88,74 @@ impl TaskService {
         }
     }
 
-    /// Whether the task waits for the promotion of a restored copy.
+    /// Whether the task is on hold because this cluster is a restored copy that has not been
+    /// promoted yet.
     fn is_held(&self, name: &str) -> bool {
         let state = self.control.state();
         state
             .tasks
             .all
             .get(name)
-            .is_some_and(|task| state.holds_task(&task.definition))
+            .is_some_and(|task| state.task_awaits_promotion(&task.definition))
     }
 
-    fn called_definition(&self, name: &str) -> Option<Definition> {
+    fn callable_definition(&self, name: &str) -> Option<Definition> {
         let tasks = self.dispatcher_of(name).tasks();
         Some(tasks.all.get(name)?.definition.clone()).filter(|definition| definition.call.is_some())
     }
 
-    /// Competes with the other nodes for the tries of a task, for as long as it has a `call`.
+    /// Competes with the other nodes for the attempts of a task, for as long as the task has a
+    /// `call`.
     async fn run_task(self: Arc<Self>, name: String) {
-        let mut pause = Duration::ZERO;
-        let mut holder = self.holder(None);
-        while !self.is_stopping() && self.called_definition(&name).is_some() {
+        let mut backoff = Duration::ZERO;
+        let mut holder = self.new_holder(None);
+        while !self.is_stopping() && self.callable_definition(&name).is_some() {
             if self.is_held(&name) {
                 sleep(HEARTBEAT_INTERVAL).await;
                 continue;
             }
 
             let calls_app = self
-                .called_definition(&name)
-                .is_some_and(|it| it.export().is_some() && it.on == On::One);
+                .callable_definition(&name)
+                .is_some_and(|it| it.app_function().is_some() && it.on == On::One);
             if calls_app && self.cluster.yields_work() {
                 sleep(HEARTBEAT_INTERVAL).await;
                 continue;
             }
 
-            // A drained node polls only occasionally, so the others come first.
-            let (wait_ms, idle_pause) = if self.cluster.sends_away() {
+            // A drained or stopping node polls only occasionally, so that other nodes get the
+            // attempts first.
+            let (wait_ms, idle_pause) = if self.cluster.is_draining_or_stopping() {
                 (0, HEARTBEAT_INTERVAL)
             } else {
-                (TASK_ASK_MS_MAX, TASK_POLL)
+                (TASK_POLL_DELAY_MS_MAX, TASK_POLL)
             };
             let Ok(Some(lease)) = self
-                .take_try(&name, &holder, Duration::from_millis(wait_ms))
+                .acquire_attempt(&name, &holder, Duration::from_millis(wait_ms))
                 .await
             else {
                 sleep(idle_pause).await;
                 continue;
             };
 
-            holder = self.holder(None);
-            let renewer = LeaseRenewer::new(lease.good_for_ms);
+            holder = self.new_holder(None);
+            let renewer = LeaseRenewer::new(lease.valid_for_ms);
             let watch = renewer.watch();
             let outcome = tokio::select! {
                 biased;
-                outcome = Box::pin(self.run_try(&name, lease, watch)) => outcome,
+                outcome = Box::pin(self.run_attempt(&name, lease, watch)) => outcome,
                 () = self.keep_lease(&name, lease.fence, renewer) => None,
             };
 
-            // After a failure this node backs off, so that the next try goes to another machine's
-            // program.
-            pause = match outcome {
+            // After a failure this node backs off, so that the next attempt goes to another
+            // machine's program.
+            backoff = match outcome {
                 None | Some(LedgerOutcome::Ok) => Duration::ZERO,
                 Some(LedgerOutcome::Missed) => {
-                    (pause * 2).clamp(HEARTBEAT_INTERVAL, TASK_REFUSED_PAUSE_MAX)
+                    (backoff * 2).clamp(HEARTBEAT_INTERVAL, TASK_REFUSED_PAUSE_MAX)
                 }
                 Some(_) => {
-                    Duration::from_millis(TASK_RETRY_MS << lease.try_number.saturating_sub(1))
+                    Duration::from_millis(TASK_RETRY_MS << lease.attempt_number.saturating_sub(1))
                         + HEARTBEAT_INTERVAL / 2
                 }
             };
@@ -158,22 +166,22 @@ impl TaskService {
                     .and_then(|task| task.run.as_ref())
                     .is_none_or(|run| run.tick_ms != lease.tick_ms)
             };
-            if timeout(pause, self.dispatcher_of(&name).wait_until(run_is_over))
+            if timeout(backoff, self.dispatcher_of(&name).wait_until(run_is_over))
                 .await
                 .is_ok()
             {
-                pause = Duration::ZERO;
+                backoff = Duration::ZERO;
             }
         }
     }
 
-    /// Sends heartbeats until the try is over. Without a leader the call goes on: its result counts
-    /// if nobody took over.
+    /// Sends heartbeats until the attempt is over. While there is no leader, the call continues,
+    /// and its result is accepted unless another node has taken over the run.
     async fn keep_lease(&self, name: &str, fence: u64, renewer: LeaseRenewer) {
         loop {
             sleep(HEARTBEAT_INTERVAL).await;
-            match self.beat(name, fence).await {
-                Ok(lease) => renewer.renew(lease.good_for_ms),
+            match self.renew_attempt(name, fence).await {
+                Ok(lease) => renewer.renew(lease.valid_for_ms),
                 Err(NodeError::Control(_)) => {
                     drop(renewer);
 
@@ -186,10 +194,15 @@ impl TaskService {
         }
     }
 
-    async fn run_try(&self, name: &str, lease: Lease, watch: LeaseWatch) -> Option<LedgerOutcome> {
-        let Ok(_calling) = self.calls.try_read() else {
+    async fn run_attempt(
+        &self,
+        name: &str,
+        lease: Lease,
+        watch: LeaseWatch,
+    ) -> Option<LedgerOutcome> {
+        let Ok(_calling) = self.running_calls.try_read() else {
             return self
-                .end_try(
+                .end_attempt(
                     name,
                     lease.fence,
                     LedgerOutcome::Missed,
@@ -200,7 +213,8 @@ impl TaskService {
                 .map(|()| LedgerOutcome::Missed);
         };
 
-        // Wait for the try's fence, so that the definition is at least as new as the try.
+        // Wait until the local state has this attempt's fencing token, so that the definition is at
+        // least as new as the attempt.
         self.dispatcher_of(name)
             .wait_until(|tasks| {
                 tasks
@@ -210,17 +224,17 @@ impl TaskService {
             })
             .await;
 
-        let definition = self.called_definition(name)?;
+        let definition = self.callable_definition(name)?;
         let limit = Duration::from_millis(definition.limit_ms);
-        let called = if self.control.state().source(name).is_ok() {
+        let call_result = if self.control.state().source(name).is_ok() {
             match timeout(limit, Box::pin(self.sources.run(name, lease, watch))).await {
-                // A source reports its end together with its counts.
+                // A source reports its own result, together with its row counts.
                 Ok(outcome) => return outcome,
-                Err(late) => Err(late),
+                Err(timed_out) => Err(timed_out),
             }
-        } else if let Some(export) = definition.export() {
+        } else if let Some(export) = definition.app_function() {
             let key = self.idempotency_key(name, &definition, lease);
-            let run = json!({ "name": name, "tick": tick_text(lease.tick_ms), "fence": lease.fence, "try": lease.try_number, "key": key });
+            let run = json!({ "name": name, "tick": tick_text(lease.tick_ms), "fence": lease.fence, "try": lease.attempt_number, "key": key });
             timeout(
                 limit,
                 self.call_app(AppJob {
@@ -234,35 +248,36 @@ impl TaskService {
         } else {
             timeout(limit, self.call(name, &definition, lease)).await
         };
-        let (outcome, note) = called
-            .unwrap_or_else(|_timed_out| (LedgerOutcome::Unknown, over_limit(definition.limit_ms)));
+        let (outcome, note) = call_result.unwrap_or_else(|_timed_out| {
+            (LedgerOutcome::Unknown, over_limit_note(definition.limit_ms))
+        });
 
         loop {
-            match self.end_try(name, lease.fence, outcome, &note).await {
+            match self.end_attempt(name, lease.fence, outcome, &note).await {
                 Ok(()) | Err(NodeError::Control(_)) => return Some(outcome),
                 Err(_not_now) => sleep(TASK_POLL).await,
             }
         }
     }
 
-    /// Returns a key that is the same for all tries of a run.
+    /// Returns a key that is the same for all attempts of a run.
     fn idempotency_key(&self, name: &str, definition: &Definition, lease: Lease) -> String {
         let tick = tick_text(lease.tick_ms);
         match definition.on {
             On::One => format!("{name}/{tick}"),
-            On::Each => format!("{name}/{tick}/{}", self.cluster.who.node),
+            On::Each => format!("{name}/{tick}/{}", self.cluster.identity.node),
         }
     }
 
     async fn call_app(&self, job: AppJob<'_>) -> (LedgerOutcome, String) {
         match self.app.run_job(job).await {
             Ok(note) => (LedgerOutcome::Ok, note),
-            Err(JobError::NotBegun(why)) => (
+            Err(JobError::NotBegun(reason)) => (
                 LedgerOutcome::Missed,
-                format!("on {}, {why}", self.cluster.who.name),
+                format!("on {}, {reason}", self.cluster.identity.name),
             ),
-            Err(JobError::Failed(why)) => (LedgerOutcome::Failed, why.to_owned()),
-            Err(JobError::Unknown(why)) => (LedgerOutcome::Unknown, why.to_owned()),
+            Err(JobError::Failed(reason)) => (LedgerOutcome::Failed, reason.to_owned()),
+            Err(JobError::Unknown(reason)) => (LedgerOutcome::Unknown, reason.to_owned()),
         }
     }
 
@@ -280,8 +295,8 @@ impl TaskService {
             self.record_connection(name, stream.as_ref().err());
             let stream = stream?;
 
-            // This node may have been suspended since it got the try.
-            self.beat(name, lease.fence)
+            // Check the lease, because this node may have been suspended since it got the attempt.
+            self.renew_attempt(name, lease.fence)
                 .await
                 .map_err(|_over| NotCalled::LeaseLost)?;
             Ok::<_, NotCalled>((endpoint, stream))
@@ -293,7 +308,7 @@ impl TaskService {
                     LedgerOutcome::Missed,
                     format!(
                         "{} did not reach the program: {reason}",
-                        self.cluster.who.name
+                        self.cluster.identity.name
                     ),
                 );
             }
@@ -301,7 +316,7 @@ impl TaskService {
         let headers = [
             ("ringfort-tick", tick_text(lease.tick_ms)),
             ("ringfort-fence", lease.fence.to_string()),
-            ("ringfort-try", lease.try_number.to_string()),
+            ("ringfort-try", lease.attempt_number.to_string()),
             (
                 "idempotency-key",
                 self.idempotency_key(name, definition, lease),
@@ -316,7 +331,7 @@ impl TaskService {
         };
 
         if status == StatusCode::ACCEPTED {
-            // The program reports the end itself.
+            // With 202, the program reports the end of the attempt itself.
             return std::future::pending().await;
         }
 
@@ -324,15 +339,15 @@ impl TaskService {
             return (LedgerOutcome::Ok, text);
         }
 
-        // The try stays open during the pause, so no machine begins another. It must still end
-        // within its limit.
-        let left = Duration::from_millis(definition.limit_ms)
+        // Keep the attempt open while waiting for `Retry-After`, so that no other node starts the
+        // next attempt early. The attempt must still end within the task's time limit.
+        let time_left = Duration::from_millis(definition.limit_ms)
             .saturating_sub(started_at.elapsed() + HEARTBEAT_INTERVAL);
         sleep(
             retry_after
                 .unwrap_or_default()
                 .min(TASK_RETRY_AFTER_MAX)
-                .min(left),
+                .min(time_left),
         )
         .await;
 
@@ -352,7 +367,7 @@ impl Worker for TaskService {
     const STOP: Stop = Stop::Cancel;
 
     async fn work(self: &Arc<Self>, _: &mut ()) -> Wake {
-        if !self.local.tasks().is_used() && !self.shared.tasks().is_used() {
+        if !self.local_dispatcher.tasks().is_used() && !self.cluster_dispatcher.tasks().is_used() {
             return Wake::Signal;
         }
         while !self.cluster.knows_time() {
@@ -362,15 +377,18 @@ impl Worker for TaskService {
         let poll = async {
             loop {
                 let is_held = |name: &str| self.is_held(name);
-                self.shared.poll(self.cluster.time_ms(), is_held).await;
+                self.cluster_dispatcher
+                    .poll(self.cluster.time_ms(), is_held)
+                    .await;
                 sleep(TASK_POLL).await;
             }
         };
-        Box::pin(async { tokio::join!(poll, self.keep_runners(), self.keep_ledgers()) }).await;
+        Box::pin(async { tokio::join!(poll, self.keep_runners(), self.keep_copying_ledgers()) })
+            .await;
         Wake::Never
     }
 
     async fn signal(&self, _: &mut ()) {
-        self.shared.wait_until(Tasks::is_used).await;
+        self.cluster_dispatcher.wait_until(Tasks::is_used).await;
     }
 }

@@ -6,14 +6,15 @@ use ringfort_base::redact;
 use ringfort_proto::tasks::definition::Document;
 use ringfort_proto::tasks::state::Task;
 
-/// A task without its ledger, and without the secret parameters of its URL.
+/// A task without its run history, and without the secret parameters of its URL.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedTask {
     pub definition: Document,
     pub paused: bool,
+    /// The task's latest fencing token.
     pub fence: u64,
-    /// Whether the task is paused because the app's version lacks it. A version that has the task
-    /// resumes it.
+    /// Whether the task is paused because the app's current version does not define it. Deploying a
+    /// version that defines the task resumes it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub paused_by_app: bool,
 }
@@ -21,9 +22,13 @@ pub struct SavedTask {
 impl SavedTask {
     pub fn of(task: &Task, paused_by_app: bool) -> Self {
         let mut definition = task.definition.document();
-        definition.call = definition.call.as_deref().map(redact::secret_parameters);
+        definition.call = definition
+            .call
+            .as_deref()
+            .map(redact::without_secret_parameters);
 
-        // Without its secret, each call would fail.
+        // Save the task as paused if a secret was removed from its URL, because every call would
+        // fail.
         let paused = task.paused || definition.call != task.definition.call;
         Self {
             definition,

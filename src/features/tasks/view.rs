@@ -1,4 +1,4 @@
-//! Looks up tasks and programs for the API, the console and the commands.
+//! Looks up tasks and programs for the API, the console and the CLI.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -18,11 +18,12 @@ pub struct ProgramView {
     /// The name of the node to which the program sends its heartbeats.
     pub node: String,
     pub url: Option<String>,
+    /// How long the program may go without a heartbeat before it counts as silent.
     pub patience: String,
     pub state: ProgramState,
     /// Milliseconds since the program's last heartbeat.
     pub silent_ms: u64,
-    /// The tasks that it runs.
+    /// The tasks that the program is running.
     pub tasks: Vec<String>,
 }
 
@@ -34,18 +35,19 @@ api_enum! {
 }
 
 impl TaskService {
-    /// Returns all tasks in the order of their names. Only operators see the query of a `call`.
+    /// Returns all tasks in the order of their names. Only operators see the query string of a
+    /// task's `call` URL.
     pub fn views(&self, may_operate: bool) -> Vec<TaskView> {
-        let cluster = self.shared.tasks();
-        let local = self.local.tasks();
+        let cluster_tasks = self.cluster_dispatcher.tasks();
+        let local_tasks = self.local_dispatcher.tasks();
         let now_ms = self.cluster.time_ms();
-        cluster
+        cluster_tasks
             .all
             .iter()
             .map(|(name, task)| {
                 TaskView::new(
                     name,
-                    local.all.get(name).unwrap_or(task),
+                    local_tasks.all.get(name).unwrap_or(task),
                     now_ms,
                     may_operate,
                 )
@@ -56,9 +58,9 @@ impl TaskService {
     pub async fn view(&self, name: &str, may_operate: bool) -> Result<TaskView, NodeError> {
         let mut task = self.find_task(name).await?;
 
-        // This node's copy of a task with `on: each` follows a change a moment later. An edit that
-        // is based on its definition would undo that change.
-        if let Some(shared) = self.shared.tasks().all.get(name) {
+        // Show the cluster's definition. The local copy of a task with `on: each` lags briefly
+        // behind a change, and an edit based on that copy would undo the change.
+        if let Some(shared) = self.cluster_dispatcher.tasks().all.get(name) {
             task.definition = shared.definition.clone();
         }
 
@@ -70,31 +72,38 @@ impl TaskService {
         ))
     }
 
-    /// Returns a task. If this node lacks it, the node catches up first, because another node may
-    /// just have created it.
+    /// Returns a task. If the local state lacks it, this node first catches up with the leader,
+    /// because another node may just have created the task.
     pub(super) async fn find_task(&self, name: &str) -> Result<Task, NodeError> {
         if !self.dispatcher_of(name).tasks().all.contains_key(name) {
             let _no_leader = self.control.group.catch_up().await;
         }
-        Ok(self.dispatcher_of(name).tasks().named(name)?.clone())
+        Ok(self.dispatcher_of(name).tasks().find(name)?.clone())
     }
 
     /// The programs that sent a heartbeat recently. Fails if the control group has no leader.
     pub async fn programs(&self) -> Result<Vec<ProgramView>, NodeError> {
-        let tasks = self.shared.tasks();
+        let tasks = self.cluster_dispatcher.tasks();
         if !tasks.is_used() {
             return Ok(Vec::new());
         }
 
         let response = self
-            .request_scheduler(&self.shared, TaskRequest::Programs)
+            .request_scheduler(&self.cluster_dispatcher, TaskRequest::Programs)
             .await?;
 
         let TaskResponse::Programs(programs) = response else {
-            return Err(super::no_scheduler());
+            return Err(super::no_scheduler_error());
         };
 
-        let view = |(Program { life, node, url }, silent_ms): (Program, u64)| ProgramView {
+        let to_view = |(
+            Program {
+                session: life,
+                node,
+                url,
+            },
+            silent_ms,
+        ): (Program, u64)| ProgramView {
             tasks: tasks.held_by(&life).map(|(name, _)| name.clone()).collect(),
             state: if silent_ms < life.timeout_ms {
                 ProgramState::Up
@@ -107,6 +116,6 @@ impl TaskService {
             url,
             silent_ms,
         };
-        Ok(programs.into_iter().map(view).collect())
+        Ok(programs.into_iter().map(to_view).collect())
     }
 }

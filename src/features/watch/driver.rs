@@ -1,5 +1,5 @@
-//! Drives the [`Tracker`] of one watched bucket: it polls the owners, reads the reported keys and
-//! passes the events on.
+//! Drives the [`Tracker`] of one watched bucket. The driver polls the nodes that own the bucket's
+//! partitions for changed keys, reads those keys, and publishes the changes to this node's clients.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::partition;
 use ringfort_proto::watch::feed::{Cursor, Page};
 use ringfort_proto::watch::tracker::{TICK_MS, Tracker, TrackerEffect};
-use ringfort_runtime::cluster::transport::Waiting;
+use ringfort_runtime::cluster::transport::BoxedFuture;
 use ringfort_runtime::error::NodeError;
 
 const TICK: Duration = Duration::from_millis(TICK_MS);
@@ -35,24 +35,24 @@ struct Driver {
     watches: Arc<Watches>,
     watched: Arc<WatchedBucket>,
     tracker: Tracker,
-    /// The owners at which a poll is open.
-    polled: BTreeSet<NodeId>,
-    in_flight: FuturesUnordered<Waiting<CompletedRequest>>,
+    /// The owner nodes to which a poll is in flight.
+    polled_owners: BTreeSet<NodeId>,
+    in_flight: FuturesUnordered<BoxedFuture<CompletedRequest>>,
 }
 
-/// Runs until nobody watches the bucket, or it is gone.
+/// Runs until no client watches the bucket, the bucket is removed, or the node stops.
 pub(super) async fn run(watches: Arc<Watches>, watched: Arc<WatchedBucket>) {
     let mut control_changes = watches.control.watch_index();
     let view = watches.control.view();
-    let Some(known) = view.bucket(watched.bucket) else {
+    let Some(bucket) = view.bucket(watched.bucket) else {
         watches.try_to_end(&watched, true);
         return;
     };
 
     let tracker = Tracker::new(
-        watches.cluster.who.node,
+        watches.cluster.identity.node,
         &view.state.layout,
-        known.numbers,
+        bucket.numbers,
         SteadyTime::now().as_millis(),
     );
 
@@ -60,7 +60,7 @@ pub(super) async fn run(watches: Arc<Watches>, watched: Arc<WatchedBucket>) {
         watches,
         watched,
         tracker,
-        polled: BTreeSet::new(),
+        polled_owners: BTreeSet::new(),
         in_flight: FuturesUnordered::new(),
     };
 
@@ -75,8 +75,8 @@ pub(super) async fn run(watches: Arc<Watches>, watched: Arc<WatchedBucket>) {
             biased;
             Ok(()) = control_changes.changed() => {
                 let view = driver.watches.control.view();
-                let Some(known) = view.bucket(driver.watched.bucket) else { break };
-                driver.tracker.follow(&view.state.layout, known.numbers);
+                let Some(bucket) = view.bucket(driver.watched.bucket) else { break };
+                driver.tracker.adopt_layout(&view.state.layout, bucket.numbers);
             }
             _ = ticks.tick() => {
                 if driver.watches.try_to_end(&driver.watched, false) {
@@ -100,19 +100,19 @@ impl Driver {
     fn start_requests(&mut self) {
         let bucket = self.watched.bucket;
 
-        for (node, after) in self
+        for (node, cursor) in self
             .tracker
             .owners()
-            .filter(|(node, _)| self.polled.insert(*node))
+            .filter(|(node, _)| self.polled_owners.insert(*node))
         {
-            let keys = self.watches.keys.clone();
+            let kv = self.watches.kv.clone();
             self.in_flight.push(Box::pin(async move {
-                let page = keys.changes_at(node, bucket, after).await;
+                let page = kv.poll_changes(node, bucket, cursor).await;
                 if page.is_none() {
                     tokio::time::sleep(TICK).await;
                 }
 
-                CompletedRequest::Poll(node, after, page)
+                CompletedRequest::Poll(node, cursor, page)
             }));
         }
 
@@ -122,20 +122,20 @@ impl Driver {
                 continue;
             };
 
-            let keys = self.watches.keys.clone();
+            let kv = self.watches.kv.clone();
             self.in_flight.push(Box::pin(async move {
                 let read = async {
-                    keys.read_key(&IndexKey::new(bucket, &Key::new(key.0.to_vec())?), reporter)
+                    kv.read_key(&IndexKey::new(bucket, &Key::new(key.0.to_vec())?), reporter)
                         .await
                 };
-                let found = read.await;
-                CompletedRequest::Read(key, found)
+                let stored_object = read.await;
+                CompletedRequest::Read(key, stored_object)
             }));
         }
     }
 
     fn reset(&mut self) {
-        self.watches.resets.fetch_add(1, Ordering::Relaxed);
+        self.watches.reset_count.fetch_add(1, Ordering::Relaxed);
         let mut clients = self.watched.clients.lock();
         clients.audience.reset(|signal| signal.send_replace(()));
         for key in clients.waiters.keys() {
@@ -148,39 +148,39 @@ impl Driver {
         let now_ms = SteadyTime::now().as_millis();
         let mut clients = self.watched.clients.lock();
         match completed {
-            CompletedRequest::Poll(node, after, page) => {
-                self.polled.remove(&node);
-                let watched_partition = |key: &[u8]| {
+            CompletedRequest::Poll(node, cursor, page) => {
+                self.polled_owners.remove(&node);
+                let partition_if_watched = |key: &[u8]| {
                     (clients.audience.is_watched(key) || clients.waiters.contains_key(key))
                         .then(|| partition::partition_of(bucket, key))
                 };
                 if let Some(page) = page {
                     self.tracker
-                        .report(node, after, page, watched_partition, now_ms);
+                        .handle_page(node, cursor, page, partition_if_watched, now_ms);
                 }
             }
             CompletedRequest::Read(key, Err(_)) => {
                 self.tracker.finish_read(&key, None, now_ms);
             }
-            CompletedRequest::Read(key, Ok(found)) => {
+            CompletedRequest::Read(key, Ok(stored_object)) => {
                 let empty_context = Context::new();
                 let is_new = self.tracker.finish_read(
                     &key,
                     Some(
-                        found
+                        stored_object
                             .as_ref()
                             .map_or(&empty_context, |object| &object.context),
                     ),
                     now_ms,
                 );
                 if is_new && clients.audience.is_watched(&key.0) {
-                    let change = KeyChange::new(key.0.to_vec(), found.as_deref());
+                    let change = KeyChange::new(key.0.to_vec(), stored_object.as_deref());
                     clients.publish(&key.0, change, now_ms);
-                    self.watches.events.fetch_add(1, Ordering::Relaxed);
+                    self.watches.event_count.fetch_add(1, Ordering::Relaxed);
                 }
 
                 if let Some(waiters) = clients.waiters.get(&*key.0) {
-                    waiters.send_replace(found);
+                    waiters.send_replace(stored_object);
                 }
             }
         }

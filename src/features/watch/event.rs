@@ -1,4 +1,4 @@
-//! A change as watchers get it.
+//! A change of a key, and the JSON event that subscribed clients receive for it.
 
 use ringfort_proto::kv::embed;
 use ringfort_proto::kv::object::{Object, coding};
@@ -8,25 +8,27 @@ use serde_json::value::RawValue;
 use ringfort_base::codec::{self, Blob};
 use ringfort_base::time::{self, WallTime};
 
-/// The largest value that an event carries. A few larger ones would push all other events out of
-/// memory.
+/// The largest value that an event carries. A few larger values would push all other events out of
+/// the in-memory event buffer.
 const VALUE_BYTES_MAX: usize = 64 * 1024;
 
-/// The state of a key after one change or several.
+/// The state of a key after one or more changes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyChange {
     pub key: Vec<u8>,
     /// The key's ETag, or `None` if it has no value.
     pub etag: Option<String>,
-    /// When the first of the key's values expires.
+    /// The earliest expiry time among the key's values.
     pub expires_ms: Option<u64>,
     pub size: usize,
-    pub values: usize,
-    /// The content type, coding and body of a single value that is not too large.
+    pub value_count: usize,
+    /// The content type, content encoding and body, if the key has exactly one value and that value
+    /// is within `VALUE_BYTES_MAX`.
     pub value: Option<(String, String, Blob)>,
-    /// The bodies of several values that are not too large together.
+    /// The bodies of concurrent values (siblings), if their total size is within `VALUE_BYTES_MAX`.
     pub siblings: Vec<Blob>,
-    /// Whether the change is about the presence of an id, not about a stored key.
+    /// Whether the event reports that an id came online or went offline (presence), rather than a
+    /// change of a stored key.
     pub is_presence: bool,
 }
 
@@ -61,17 +63,20 @@ pub struct ChangeEvent<'c> {
 impl KeyChange {
     pub(super) fn new(key: Vec<u8>, object: Option<&Object>) -> Self {
         let now_ms = WallTime::now().as_millis();
-        let live: Vec<_> = object
+        let live_values: Vec<_> = object
             .into_iter()
             .flat_map(|object| &object.siblings)
             .filter_map(|sibling| Some((sibling, sibling.live(now_ms)?)))
             .collect();
-        let single = live
+        let single_value = live_values
             .first()
-            .filter(|(_, (_, body))| live.len() == 1 && body.0.len() <= VALUE_BYTES_MAX);
-        let size = live.iter().map(|(_, (_, body))| body.0.len()).sum();
-        let siblings = if live.len() > 1 && size <= VALUE_BYTES_MAX {
-            live.iter().map(|(_, (_, body))| (*body).clone()).collect()
+            .filter(|(_, (_, body))| live_values.len() == 1 && body.0.len() <= VALUE_BYTES_MAX);
+        let size = live_values.iter().map(|(_, (_, body))| body.0.len()).sum();
+        let siblings = if live_values.len() > 1 && size <= VALUE_BYTES_MAX {
+            live_values
+                .iter()
+                .map(|(_, (_, body))| (*body).clone())
+                .collect()
         } else {
             Vec::new()
         };
@@ -80,16 +85,16 @@ impl KeyChange {
             siblings,
             is_presence: false,
             etag: match object {
-                Some(object) if !live.is_empty() => Some(object.etag(now_ms)),
+                Some(object) if !live_values.is_empty() => Some(object.etag(now_ms)),
                 _ => None,
             },
-            expires_ms: live
+            expires_ms: live_values
                 .iter()
                 .filter_map(|(sibling, _)| sibling.expires_ms)
                 .min(),
             size,
-            values: live.len(),
-            value: single.map(|(sibling, (content_type, body))| {
+            value_count: live_values.len(),
+            value: single_value.map(|(sibling, (content_type, body))| {
                 (
                     (*content_type).to_owned(),
                     sibling.coding().to_owned(),
@@ -121,7 +126,7 @@ impl KeyChange {
             deleted: self.etag.is_none(),
             size: self.size,
             expires: self.expires_ms.map(time::rfc3339),
-            siblings: Some(self.values).filter(|values| *values > 1),
+            siblings: Some(self.value_count).filter(|values| *values > 1),
             presence: self.is_presence,
             ..ChangeEvent::default()
         };

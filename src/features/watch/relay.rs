@@ -8,7 +8,8 @@ use ringfort_base::id::BucketId;
 use ringfort_base::time::SteadyTime;
 
 impl Watches {
-    /// Notifies this node's watchers of a key, if it has any.
+    /// Publishes a change to this node's clients that watch `key`. `change` is called only if there
+    /// are any.
     pub fn announce(&self, bucket: BucketId, key: &[u8], change: impl FnOnce() -> KeyChange) {
         let Some(watched) = self.buckets.lock().get(&bucket).cloned() else {
             return;
@@ -17,11 +18,12 @@ impl Watches {
         let mut clients = watched.clients.lock();
         if clients.audience.is_watched(key) {
             clients.publish(key, change(), SteadyTime::now().as_millis());
-            self.events.fetch_add(1, Ordering::Relaxed);
+            self.event_count.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    /// Notifies this node's watchers that they may have missed an event.
+    /// Sends a reset to this node's clients that watch the bucket, because they may have missed an
+    /// event.
     pub(crate) fn announce_reset(&self, bucket: BucketId) {
         let Some(watched) = self.buckets.lock().get(&bucket).cloned() else {
             return;
@@ -31,6 +33,6 @@ impl Watches {
             .lock()
             .audience
             .reset(|signal| signal.send_replace(()));
-        self.resets.fetch_add(1, Ordering::Relaxed);
+        self.reset_count.fetch_add(1, Ordering::Relaxed);
     }
 }

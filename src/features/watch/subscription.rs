@@ -1,5 +1,5 @@
-//! One client's stream of the changes under a prefix. It follows the bucket's name: after a removal
-//! or a restore it goes on with a reset.
+//! One client's stream of the changes under a key prefix. The stream is bound to the bucket's name:
+//! if the bucket is removed or restored, the client gets a reset event and the stream continues.
 
 use std::fmt;
 use std::sync::Arc;
@@ -19,15 +19,15 @@ use ringfort_runtime::share::Share;
 /// A client's position in its stream. It is valid only at the node that issued it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct EventId {
-    watch: u64,
+    stream_id: u64,
     number: u64,
 }
 
 impl EventId {
     pub fn parse(text: &str) -> Option<Self> {
-        let (watch, number) = text.split_once('-')?;
+        let (stream_id, number) = text.split_once('-')?;
         Some(Self {
-            watch: u64::from_str_radix(watch, 16).ok()?,
+            stream_id: u64::from_str_radix(stream_id, 16).ok()?,
             number: number.parse().ok()?,
         })
     }
@@ -35,7 +35,7 @@ impl EventId {
 
 impl fmt::Display for EventId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:x}-{}", self.watch, self.number)
+        write!(f, "{:x}-{}", self.stream_id, self.number)
     }
 }
 
@@ -50,29 +50,34 @@ pub struct Subscription {
     watches: Arc<Watches>,
     bucket: String,
     prefix: Vec<u8>,
-    /// The watch and its signal, or `None` while the bucket does not exist.
+    /// The watched bucket and a receiver that signals new events, or `None` while the bucket does
+    /// not exist.
     joined: Option<(Arc<WatchedBucket>, watch::Receiver<()>)>,
-    seen: Option<u64>,
+    last_event_number: Option<u64>,
     share: Option<Arc<Share>>,
 }
 
 impl Watches {
     /// Subscribes to all changes of an internal bucket. The stream does not continue after that
     /// bucket's removal.
-    pub fn follow(self: &Arc<Self>, bucket: BucketId) -> Result<Subscription, NodeError> {
+    pub fn subscribe_internal(
+        self: &Arc<Self>,
+        bucket: BucketId,
+    ) -> Result<Subscription, NodeError> {
         let mut subscription = Subscription {
             watches: Arc::clone(self),
             bucket: String::new(),
             prefix: Vec::new(),
             joined: None,
-            seen: None,
+            last_event_number: None,
             share: None,
         };
         subscription.join(bucket).map(|()| subscription)
     }
 
-    /// The first event is a reset, unless the stream can resume after `after`. Fails if the bucket
-    /// is missing, too many are watched, or an update is unfinished.
+    /// Subscribes to the keys under `prefix`. The first event is a reset, unless the stream can
+    /// resume from the event id `after`. Fails if the bucket is missing or stores files, or if too
+    /// many buckets are watched.
     pub async fn subscribe(
         self: &Arc<Self>,
         caller: &Caller,
@@ -88,13 +93,13 @@ impl Watches {
             bucket: bucket.to_owned(),
             prefix,
             joined: None,
-            seen: None,
+            last_event_number: None,
             share: caller.share.clone(),
         };
         subscription.join(id)?;
-        let watch = subscription.id().watch;
-        subscription.seen = after
-            .filter(|after| after.watch == watch)
+        let stream_id = subscription.id().stream_id;
+        subscription.last_event_number = after
+            .filter(|after| after.stream_id == stream_id)
             .map(|after| after.number);
         Ok(subscription)
     }
@@ -102,45 +107,48 @@ impl Watches {
 
 impl Subscription {
     fn join(&mut self, bucket: BucketId) -> Result<(), NodeError> {
-        let add = |clients: &mut Clients| clients.audience.join(&self.prefix).subscribe();
-        self.joined = Some(self.watches.join(bucket, self.share.as_ref(), add)?);
+        let add_client = |clients: &mut Clients| clients.audience.join(&self.prefix).subscribe();
+        self.joined = Some(
+            self.watches
+                .add_client(bucket, self.share.as_ref(), add_client)?,
+        );
         Ok(())
     }
 
     /// The id of the last event.
     pub fn id(&self) -> EventId {
-        // An id must not resume a stream of another prefix, whose earlier keys the client has not
-        // read.
-        let watch = self.joined.as_ref().map_or(0, |(watched, _)| {
+        // The prefix is hashed into the id, so that a client cannot resume with the id of a
+        // different prefix, whose earlier keys it has not read.
+        let stream_id = self.joined.as_ref().map_or(0, |(watched, _)| {
             xxh3_64_with_seed(&self.prefix, watched.id)
         });
         EventId {
-            watch,
-            number: self.seen.unwrap_or(0),
+            stream_id,
+            number: self.last_event_number.unwrap_or(0),
         }
     }
 
     /// Returns the next event if one is ready, without waiting.
-    pub fn ready(&mut self) -> Option<Event> {
+    pub fn try_next(&mut self) -> Option<Event> {
         let (watched, signal) = self.joined.as_mut()?;
         signal.mark_unchanged();
         let (number, event) = match watched
             .clients
             .lock()
             .audience
-            .next(&self.prefix, self.seen)?
+            .next(&self.prefix, self.last_event_number)?
         {
             Next::Reset(number) => (number, Event::Reset),
             Next::Event(number, change) => (number, Event::Change(change)),
         };
-        self.seen = Some(number);
+        self.last_event_number = Some(number);
         Some(event)
     }
 
-    /// Waits for the next event. Dropping the future loses none.
+    /// Waits for the next event. Dropping the future loses no event.
     pub async fn next(&mut self) -> Event {
         loop {
-            if let Some(event) = self.ready() {
+            if let Some(event) = self.try_next() {
                 return event;
             }
 
@@ -149,7 +157,7 @@ impl Subscription {
                     continue;
                 }
 
-                (self.joined, self.seen) = (None, None);
+                (self.joined, self.last_event_number) = (None, None);
                 return Event::Reset;
             }
 
@@ -158,13 +166,13 @@ impl Subscription {
                 .watches
                 .control
                 .view()
-                .named(&self.bucket)
+                .value_bucket(&self.bucket)
                 .map(|bucket| bucket.id);
             if self.watches.stopping.has_begun()
                 || bucket.and_then(|bucket| self.join(bucket)).is_err()
             {
-                // The control state does not signal when the limit on watched buckets clears, so
-                // also poll.
+                // Also retry every second, because the control state does not change when the
+                // number of watched buckets falls below its limit.
                 let _changed_or_timed_out = tokio::time::timeout(
                     std::time::Duration::from_secs(1),
                     control_changes.changed(),

@@ -1,4 +1,5 @@
-//! A request that waits for one key. All that wait for the same key share the driver's read of it.
+//! A long poll that waits for one key to change. The bucket's watch driver reads a changed key
+//! once, and all waiters for that key share the result.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,24 +16,24 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
 pub struct Waiter {
-    keys: Keys,
+    kv: Keys,
     watched: Arc<WatchedBucket>,
     bucket: String,
     key: Key,
-    read: watch::Receiver<Option<Arc<Object>>>,
+    driver_read: watch::Receiver<Option<Arc<Object>>>,
 }
 
 impl Watches {
     /// Starts to listen for a key. Read the key only afterwards, or a change in between is missed.
     /// Fails like [`Self::subscribe`].
-    pub async fn waiter(
+    pub async fn create_waiter(
         self: &Arc<Self>,
         caller: &Caller,
         bucket: &str,
         key: &Key,
     ) -> Result<Waiter, NodeError> {
         let id = self.resolve(bucket).await?;
-        let (watched, read) = self.join(id, caller.share.as_ref(), |clients| {
+        let (watched, driver_read) = self.add_client(id, caller.share.as_ref(), |clients| {
             clients
                 .waiters
                 .entry(key.as_bytes().to_vec())
@@ -40,11 +41,11 @@ impl Watches {
                 .subscribe()
         })?;
         Ok(Waiter {
-            keys: self.keys.clone(),
+            kv: self.kv.clone(),
             watched,
             bucket: bucket.to_owned(),
             key: key.clone(),
-            read,
+            driver_read,
         })
     }
 }
@@ -52,42 +53,52 @@ impl Watches {
 impl Waiter {
     /// Whether the watch is over, so that [`Self::changed`] no longer waits.
     pub fn has_ended(&self) -> bool {
-        self.read.has_changed().is_err()
+        self.driver_read.has_changed().is_err()
     }
 
-    /// Waits until the key's values differ from `known`, which came from a quorum read, and returns
-    /// the new ones.
-    pub async fn changed(&mut self, known: Option<&Value>) -> Result<Option<Value>, NodeError> {
-        let state = Keys::state_of(known);
+    /// Waits until the key's values differ from `last_value`, which came from a quorum read, and
+    /// returns the new ones.
+    pub async fn changed(
+        &mut self,
+        last_value: Option<&Value>,
+    ) -> Result<Option<Value>, NodeError> {
+        let last_state = Keys::state_tag(last_value);
         let key = IndexKey::new(self.watched.bucket, &self.key);
-        let live = known
+        let live_siblings = last_value
             .into_iter()
-            .flat_map(|known| known.object.live(known.now_ms));
-        let ends_ms = live.filter_map(|sibling| sibling.expires_ms).min();
+            .flat_map(|last_value| last_value.object.live(last_value.now_ms));
+        let first_expiry_ms = live_siblings.filter_map(|sibling| sibling.expires_ms).min();
 
         loop {
-            let remaining = ends_ms.map_or(Duration::MAX, |ends_ms| {
-                Duration::from_millis(ends_ms.saturating_sub(WallTime::now().as_millis()) + 1)
+            let remaining = first_expiry_ms.map_or(Duration::MAX, |first_expiry_ms| {
+                Duration::from_millis(
+                    first_expiry_ms.saturating_sub(WallTime::now().as_millis()) + 1,
+                )
             });
-            let signal = tokio::time::timeout(remaining, self.read.changed()).await;
+            let signal = tokio::time::timeout(remaining, self.driver_read.changed()).await;
 
-            // The driver's read may have begun before this request's own.
+            // The driver's read may have begun before this request's quorum read, and so may be
+            // stale.
             let is_current = |object: &Arc<Object>| {
-                self.keys
-                    .is_not_older(&key, object, known.map(|known| &*known.object))
+                self.kv.is_not_older(
+                    &key,
+                    object,
+                    last_value.map(|last_value| &*last_value.object),
+                )
             };
-            let shared = self.read.borrow_and_update().clone();
-            let found = match (&signal, shared) {
+            let driver_object = self.driver_read.borrow_and_update().clone();
+            let current_value = match (&signal, driver_object) {
                 (Ok(Ok(())), Some(object)) if is_current(&object) => {
-                    Some(self.keys.value_of(&key, object))
+                    Some(self.kv.to_read_result(&key, object))
                 }
-                (Ok(Ok(())), None) if state.is_empty() => None,
-                _ => self.keys.get_watched(&self.bucket, &self.key).await?,
+                (Ok(Ok(())), None) if last_state.is_empty() => None,
+                _ => self.kv.get_watched(&self.bucket, &self.key).await?,
             };
 
             // The signal closes when the node stops or the bucket is replaced.
-            if Keys::state_of(found.as_ref()) != state || matches!(signal, Ok(Err(_))) {
-                return Ok(found);
+            if Keys::state_tag(current_value.as_ref()) != last_state || matches!(signal, Ok(Err(_)))
+            {
+                return Ok(current_value);
             }
         }
     }
@@ -97,9 +108,13 @@ impl Drop for Waiter {
     fn drop(&mut self) {
         let mut clients = self.watched.clients.lock();
 
-        // Under the lock, so that the last of several that end together sees itself as the last.
-        drop(std::mem::replace(&mut self.read, watch::channel(None).1));
-        clients.waited_at = SteadyTime::now();
+        // Drop the receiver under the lock, so that if several waiters end together, the last of
+        // them sees a receiver count of zero.
+        drop(std::mem::replace(
+            &mut self.driver_read,
+            watch::channel(None).1,
+        ));
+        clients.last_wait_ended_at = SteadyTime::now();
         if clients
             .waiters
             .get(self.key.as_bytes())

@@ -9,19 +9,24 @@ use futures_util::StreamExt;
 use ringfort_node::Node;
 use ringfort_proto::control::credential::Credential;
 
-/// Marks a response that streams a file. It holds little memory, so its reader may be slow.
+/// Marks a response that streams a file. Such a response holds little memory, so the client is
+/// allowed to read it slowly.
 #[derive(Clone, Copy)]
 pub struct FileBody;
 
 /// Checks the credential before each chunk of a download. If it is no longer valid, the body fails
-/// instead of ending, so that no client takes it for complete. Event streams check for themselves,
+/// instead of ending, so that no client mistakes it for complete. Event streams do their own check,
 /// because they report to the client why they end.
-pub fn guard(node: &Node, credential: Option<Credential>, response: Response) -> Response {
+pub fn abort_on_access_loss(
+    node: &Node,
+    credential: Option<Credential>,
+    response: Response,
+) -> Response {
     let is_download = response.body().size_hint().exact().is_none()
         && response
             .headers()
             .get(header::CONTENT_TYPE)
-            .is_none_or(|kind| kind != "text/event-stream");
+            .is_none_or(|content_type| content_type != "text/event-stream");
     let is_download = is_download || response.extensions().get::<FileBody>().is_some();
     if !is_download {
         return response;

@@ -16,9 +16,9 @@ use ringfort_runtime::outcomes::Outcome;
 pub(super) struct DownloadTracker {
     node: Node,
     series: Series,
-    /// The time until the head of the response.
-    took: Duration,
-    bytes_left: usize,
+    /// The time from the start of the request until the response headers were ready.
+    time_to_headers: Duration,
+    unsent_bytes: usize,
 }
 
 impl DownloadTracker {
@@ -28,14 +28,14 @@ impl DownloadTracker {
         let length = response
             .headers()
             .get(header::CONTENT_LENGTH)
-            .and_then(|it| it.to_str().ok()?.parse().ok());
+            .and_then(|value| value.to_str().ok()?.parse().ok());
         let mut download = Self {
             node: node.clone(),
             series,
-            took,
-            bytes_left: length.unwrap_or(0),
+            time_to_headers: took,
+            unsent_bytes: length.unwrap_or(0),
         };
-        if download.bytes_left > 0 {
+        if download.unsent_bytes > 0 {
             *response.body_mut() =
                 Body::new(std::mem::take(response.body_mut()).map_frame(move |frame| {
                     download.advance(frame.data_ref().map_or(0, bytes::Bytes::len));
@@ -45,13 +45,13 @@ impl DownloadTracker {
     }
 
     fn advance(&mut self, bytes: usize) {
-        self.bytes_left = self.bytes_left.saturating_sub(bytes);
+        self.unsent_bytes = self.unsent_bytes.saturating_sub(bytes);
     }
 }
 
 impl Drop for DownloadTracker {
     fn drop(&mut self) {
-        let result = if self.bytes_left == 0 {
+        let result = if self.unsent_bytes == 0 {
             OK
         } else {
             "unfinished"
@@ -61,7 +61,7 @@ impl Drop for DownloadTracker {
             &self.node,
             &Outcome {
                 token: &self.series.token,
-                took: self.took,
+                took: self.time_to_headers,
                 ..outcome
             },
         );

@@ -1,4 +1,5 @@
-//! Decides which responses are refusals, and counts them in the table of refusals.
+//! Decides which error responses an operator should know about, and records them in the table of
+//! refusals.
 
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -44,9 +45,9 @@ pub(super) fn count(
         return;
     };
 
-    let names_bucket = matches!(route.path.split('/').nth(3), Some("{bucket}" | "{queue}"))
+    let path_has_bucket = matches!(route.path.split('/').nth(3), Some("{bucket}" | "{queue}"))
         || route.path.starts_with("/v1/buckets/");
-    let bucket = if names_bucket {
+    let bucket = if path_has_bucket {
         path::RESOURCE.extract(uri).ok()
     } else {
         None
@@ -66,7 +67,7 @@ pub(super) fn count(
     node.refusals.record(refusal, credential);
 }
 
-/// Counts an operation that was refused inside a request that succeeded.
+/// Counts a refused operation of a batch request that succeeded as a whole.
 pub(super) fn count_refused_operation(
     node: &Node,
     caller: &Caller,
@@ -74,15 +75,15 @@ pub(super) fn count_refused_operation(
     problem: &Problem,
 ) {
     if !is_ordinary(problem.status, problem.code) {
-        let last = LastRefusal {
-            from: caller.from,
+        let last_refusal = LastRefusal {
+            from: caller.client_ip,
             route: Some(("POST", "/v1/batch")),
             reason: problem.reason.clone(),
         };
         let refusal = Refusal {
             code: problem.code,
             bucket: Some(bucket),
-            last,
+            last: last_refusal,
             ..Refusal::default()
         };
         let credential = PresentedCredential::from_request(Some(caller), || None);
@@ -90,10 +91,11 @@ pub(super) fn count_refused_operation(
     }
 }
 
-/// What is wrong with a refused token. `device_blocked` is no fault, because blocking is deliberate.
+/// Classifies why a token was refused. `device_blocked` is not a fault, because blocking is
+/// deliberate.
 fn token_fault(code: &str, credential: &PresentedCredential) -> Option<Fault> {
     match (code, credential) {
-        ("unauthorized", PresentedCredential::Nothing { .. }) => Some(Fault::MissingToken),
+        ("unauthorized", PresentedCredential::NoToken { .. }) => Some(Fault::MissingToken),
         ("unauthorized", PresentedCredential::Invalid(..)) => Some(Fault::UnknownToken),
         ("forbidden", PresentedCredential::Token(_)) => Some(Fault::ForbiddenToken),
         _ => None,
@@ -112,7 +114,7 @@ fn fault_of(status: StatusCode) -> Fault {
     }
 }
 
-/// Whether healthy programs get this response all the time.
+/// Whether correctly working clients get this error routinely.
 fn is_ordinary(status: StatusCode, code: &str) -> bool {
     matches!(
         status,
@@ -125,9 +127,9 @@ fn is_ordinary(status: StatusCode, code: &str) -> bool {
             | "still_computing" | "sources_changed"
             // Hitting a field's bound in a strong bucket is like a failed precondition.
             | "too_low" | "too_high"
-            // A gateway may try to acquire a register id just to learn who holds it.
+            // A client may try to acquire a register id only to learn who holds it.
             | "held"
-            // The app has an alarm of its own.
+            // Failures of the app raise a separate alarm.
             | "app_failed"
     )
 }

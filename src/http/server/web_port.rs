@@ -1,5 +1,5 @@
-//! Keeps the listeners of the app's pages on the port in the setting `web_port`. A port that is
-//! taken raises an alarm, and stops nothing else.
+//! Listens for the app's pages on the port in the setting `web_port`, and rebinds when that setting
+//! changes. If the port is in use, an alarm is raised and the node keeps running.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -26,7 +26,7 @@ pub(super) type OpenSockets = Arc<Mutex<Vec<Arc<TcpListener>>>>;
 
 /// The web port cannot be opened.
 #[derive(Debug, thiserror::Error)]
-#[error("it cannot listen on port {port}: {source}{}", advice(.source))]
+#[error("it cannot listen on port {port}: {source}{}", permission_hint(.source))]
 struct WebPortError {
     port: u16,
     source: io::Error,
@@ -37,10 +37,10 @@ pub(super) struct WebPort {
     server: Server,
     /// The addresses of the console's listeners. Each gets a listener for the pages on the same IP
     /// address.
-    consoles: Vec<(SocketAddr, Option<Tls>)>,
+    console_addresses: Vec<(SocketAddr, Option<Tls>)>,
     sockets: OpenSockets,
-    accepting: Vec<JoinHandle<()>>,
-    /// Ends the listeners of the current port, and their connections.
+    accept_tasks: Vec<JoinHandle<()>>,
+    /// Signals the listeners of the current port, and their connections, to stop.
     stop: Option<watch::Sender<bool>>,
 }
 
@@ -54,7 +54,8 @@ impl WebPort {
     ) -> Option<Self> {
         let node = server.node.clone()?;
 
-        // Listeners that overlap cannot share a port, so prefer the wider one, and then HTTPS.
+        // Listeners that overlap cannot share a port, so prefer a wildcard address to a specific
+        // address, and then HTTPS to HTTP.
         let mut candidates = Vec::from_iter(
             listeners
                 .iter()
@@ -69,13 +70,13 @@ impl WebPort {
             )
         });
 
-        let mut consoles = Vec::<(SocketAddr, _)>::new();
+        let mut console_addresses = Vec::<(SocketAddr, _)>::new();
         for (address, tls) in candidates {
-            if !consoles
+            if !console_addresses
                 .iter()
                 .any(|(chosen, _)| covers(chosen.ip(), address.ip()))
             {
-                consoles.push((address, tls));
+                console_addresses.push((address, tls));
             }
         }
 
@@ -86,9 +87,9 @@ impl WebPort {
         let mut web_port = Self {
             node,
             server,
-            consoles,
+            console_addresses,
             sockets,
-            accepting: Vec::new(),
+            accept_tasks: Vec::new(),
             stop: None,
         };
         web_port.listen(inherited);
@@ -106,7 +107,7 @@ impl WebPort {
                 () = tokio::time::sleep(RETRY_INTERVAL), if problem.is_some() => {}
             }
 
-            if problem.is_some() || self.node.configuration.now().web.port != port {
+            if problem.is_some() || self.node.configuration.current().web.port != port {
                 self.close().await;
                 self.listen(Vec::new());
             }
@@ -114,7 +115,7 @@ impl WebPort {
     }
 
     fn listen(&mut self, inherited: Vec<std::net::TcpListener>) {
-        let port = self.node.configuration.now().web.port;
+        let port = self.node.configuration.current().web.port;
         let state = match port
             .map(|port| self.bind_and_accept(port, inherited))
             .transpose()
@@ -133,21 +134,21 @@ impl WebPort {
         self.node.addresses.web.send_replace(state);
     }
 
-    /// Serves on all addresses, or on none.
+    /// Binds `port` on every address and starts to accept. If one address fails, none is served.
     fn bind_and_accept(
         &mut self,
         port: u16,
         mut inherited: Vec<std::net::TcpListener>,
     ) -> Result<Vec<WebListener>, WebPortError> {
-        let failed = |source| WebPortError { port, source };
+        let to_port_error = |source| WebPortError { port, source };
         let mut bound = Vec::new();
         let mut sockets = Vec::new();
-        for (console, tls) in &self.consoles {
+        for (console, tls) in &self.console_addresses {
             let mut address = *console;
             address.set_port(port);
 
-            let socket = inherit_or_bind(address, &mut inherited).map_err(failed)?;
-            let address = socket.local_addr().map_err(failed)?;
+            let socket = inherit_or_bind(address, &mut inherited).map_err(to_port_error)?;
+            let address = socket.local_addr().map_err(to_port_error)?;
             bound.push(WebListener {
                 listen: Listen {
                     address,
@@ -159,13 +160,14 @@ impl WebPort {
         }
 
         let stop = self.stop.insert(watch::Sender::new(false));
-        for (socket, (_, tls)) in sockets.iter().cloned().zip(self.consoles.clone()) {
+        for (socket, (_, tls)) in sockets.iter().cloned().zip(self.console_addresses.clone()) {
             let server = Server {
                 stop: stop.subscribe(),
                 ..self.server.clone()
             };
             let accept = move || server.clone().accept_tcp(Arc::clone(&socket), tls.clone());
-            self.accepting.push(worker::keep("accept", accept));
+            self.accept_tasks
+                .push(worker::spawn_supervised("accept", accept));
         }
 
         tracing::info!(port, "serving the app's pages");
@@ -178,19 +180,20 @@ impl WebPort {
             stop.send_replace(true);
         }
         self.sockets.lock().clear();
-        for task in std::mem::take(&mut self.accepting) {
+        for task in std::mem::take(&mut self.accept_tasks) {
             let _ended = task.await;
         }
     }
 }
 
-/// Whether a listener on `wide` also gets the connections for `other`. A listener on all IPv6
-/// addresses also gets those for IPv4.
-fn covers(wide: IpAddr, other: IpAddr) -> bool {
-    wide == other || (wide.is_unspecified() && (wide.is_ipv6() || other.is_ipv4()))
+/// Whether a listener on `listener_ip` also gets the connections for `target_ip`. A listener on all
+/// IPv6 addresses also gets those for IPv4.
+fn covers(listener_ip: IpAddr, target_ip: IpAddr) -> bool {
+    listener_ip == target_ip
+        || (listener_ip.is_unspecified() && (listener_ip.is_ipv6() || target_ip.is_ipv4()))
 }
 
-fn advice(error: &io::Error) -> &'static str {
+fn permission_hint(error: &io::Error) -> &'static str {
     if error.kind() == io::ErrorKind::PermissionDenied {
         "; below 1024, the service needs CAP_NET_BIND_SERVICE"
     } else {

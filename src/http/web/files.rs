@@ -11,14 +11,14 @@ use crate::etag;
 use crate::problem::Problem;
 use crate::range::{self, RequestedRange};
 use ringfort_apps::pages::{Lookup, Representation, Target};
-use ringfort_base::limits::SMALL_BYTES;
+use ringfort_base::limits::SMALL_BODY_BYTES_MAX;
 
 pub(super) fn respond(
     request: &Request,
-    found: &Lookup<'_>,
-    policy: &HeaderValue,
+    lookup: &Lookup<'_>,
+    content_security_policy: &HeaderValue,
 ) -> Result<Response, Problem> {
-    let (asset, varies_by) = match found.target {
+    let (asset, vary_header) = match lookup.target {
         Target::Missing => {
             return Err(Problem::new(
                 StatusCode::NOT_FOUND,
@@ -38,7 +38,10 @@ pub(super) fn respond(
         Target::NotFound(page) => {
             let headers = [
                 (header::CONTENT_TYPE, page.content_type.clone()),
-                (header::CONTENT_SECURITY_POLICY, policy.clone()),
+                (
+                    header::CONTENT_SECURITY_POLICY,
+                    content_security_policy.clone(),
+                ),
             ];
             return Ok((StatusCode::NOT_FOUND, headers, page.plain.body.clone()).into_response());
         }
@@ -59,10 +62,10 @@ pub(super) fn respond(
     let mut response = Response::new(Body::empty());
     *response.headers_mut() = HeaderMap::with_capacity(12);
     match range::requested(request.headers(), etag.as_bytes(), size) {
-        _ if etag::is_excluded(request.headers(), etag.as_bytes()) => {
+        _ if etag::fails_if_match(request.headers(), etag.as_bytes()) => {
             *response.status_mut() = StatusCode::PRECONDITION_FAILED;
         }
-        _ if etag::is_known(request.headers(), etag.as_bytes()) => {
+        _ if etag::matches_if_none_match(request.headers(), etag.as_bytes()) => {
             *response.status_mut() = StatusCode::NOT_MODIFIED
         }
         RequestedRange::Unsatisfiable => return Ok(range::unsatisfiable(size)),
@@ -75,23 +78,30 @@ pub(super) fn respond(
         }
     }
 
-    if body.len() > SMALL_BYTES {
+    if body.len() > SMALL_BODY_BYTES_MAX {
         response.extensions_mut().insert(SharedBody);
     }
-    range::advertise(&mut response);
+    range::add_accept_ranges(&mut response);
 
-    // A browser revalidates each use, because a rollback can change any file.
-    let caching = if found.is_public {
+    // A browser must revalidate the file on each use, because a rollback of the app can change any
+    // file.
+    let cache_control = if lookup.is_public {
         "no-cache"
     } else {
         "private, no-cache"
     };
     let headers = response.headers_mut();
-    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static(caching));
+    headers.insert(
+        header::CACHE_CONTROL,
+        HeaderValue::from_static(cache_control),
+    );
     headers.insert(header::ETAG, etag.clone());
-    headers.insert(header::VARY, varies_by);
+    headers.insert(header::VARY, vary_header);
     headers.insert(header::CONTENT_TYPE, asset.content_type.clone());
-    headers.insert(header::CONTENT_SECURITY_POLICY, policy.clone());
+    headers.insert(
+        header::CONTENT_SECURITY_POLICY,
+        content_security_policy.clone(),
+    );
     if gzip.is_some() {
         headers.insert(
             header::CONTENT_ENCODING,
@@ -101,7 +111,7 @@ pub(super) fn respond(
     Ok(response)
 }
 
-/// Whether the response may be compressed. A range always refers to the plain file.
+/// Whether the response may be compressed. A range always refers to the uncompressed file.
 fn accepts_gzip(headers: &HeaderMap) -> bool {
     let is_gzip = |coding: &str| {
         let (name, weight) = coding.split_once(';').unwrap_or((coding, "q=1"));

@@ -5,8 +5,9 @@
 //! private page, 401 -> console /sign-in/app (-> /sign-in) -> /_ringfort/return -> the page
 //! ```
 //!
-//! The first two steps are pages. A redirect would lack the strict cookie after a link in a mail,
-//! and the console's `form-action` would block it.
+//! The first two steps are HTML pages, not redirects. After a link in an email, a redirect would
+//! not carry the `SameSite=Strict` cookie, and the console's `form-action` policy would block a
+//! redirect to another port.
 
 use askama::Template;
 use axum::extract::Request;
@@ -14,7 +15,7 @@ use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{Html, IntoResponse, Response};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
-use super::{is_navigation, is_read, shows_response, wrong_method};
+use super::{is_navigation, is_read, is_shown_in_browser, wrong_method};
 use crate::peer::{self, Peer};
 use crate::problem::Problem;
 use crate::{cookie, gate, host, origin, query};
@@ -24,7 +25,7 @@ use ringfort_runtime::addresses::WebListener;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::settings::web::without_port;
 
-/// The console's page that leads a signed-in user back.
+/// The path of the console page that sends a signed-in user back to the app.
 pub const CONSOLE_PATH: &str = "/sign-in/app";
 const RETURN_PATH: &str = "/_ringfort/return";
 
@@ -32,7 +33,7 @@ const RETURN_PATH: &str = "/_ringfort/return";
 /// need.
 const CONTINUE_SCRIPT: &str =
     "location.replace(document.links[0].href + encodeURIComponent(location.hash));\n";
-const POLICY: &str =
+const NOTICE_CSP: &str =
     "default-src 'none'; script-src 'self'; style-src 'unsafe-inline'; frame-ancestors 'none'";
 
 #[derive(Template)]
@@ -42,23 +43,31 @@ struct Notice<'n> {
     sign_in_url: Option<String>,
 }
 
-pub(super) fn required() -> Problem {
+pub(super) fn sign_in_required() -> Problem {
     gate::unauthorized("this needs a sign-in")
 }
 
-/// Returns the signed-in user, if the request may act for them.
+/// Returns the signed-in user, if the request passes the CSRF check and the user has a scope that
+/// permits it.
 pub(super) fn authorize(node: &Node, request: &Request) -> Result<Caller, Problem> {
-    let caller = session(node, request).ok_or_else(required)?;
+    let caller = session_user(node, request).ok_or_else(sign_in_required)?;
     check_origin(request)?;
 
-    let needed = scope::for_pages(is_read(request));
-    if needed.iter().any(|scope| caller.scopes.contains(scope)) {
+    let needed_scopes = scope::for_pages(is_read(request));
+    if needed_scopes
+        .iter()
+        .any(|scope| caller.scopes.contains(scope))
+    {
         return Ok(caller);
     }
 
-    let (needed, granted) = (scope::one_of(needed), scope::describe(&caller.scopes));
-    let detail =
-        format!("this needs the scope {needed}; you have {granted}; an admin can change that");
+    let (needed_scopes, granted_scopes) = (
+        scope::describe_alternatives(needed_scopes),
+        scope::describe(&caller.scopes),
+    );
+    let detail = format!(
+        "this needs the scope {needed_scopes}; you have {granted_scopes}; an admin can change that"
+    );
     Err(Problem::new(StatusCode::FORBIDDEN, "forbidden", detail))
 }
 
@@ -70,11 +79,11 @@ fn session_cookie<'r>(node: &Node, request: &'r Request) -> Option<&'r str> {
     cookie::read(
         request.headers(),
         is_secure(request),
-        node.cluster.who.cluster,
+        node.cluster.identity.cluster,
     )
 }
 
-fn session(node: &Node, request: &Request) -> Option<Caller> {
+fn session_user(node: &Node, request: &Request) -> Option<Caller> {
     let from = peer::client_ip(node, request);
     node.access
         .caller_of_session(session_cookie(node, request)?, from)
@@ -85,9 +94,9 @@ fn session(node: &Node, request: &Request) -> Option<Caller> {
 fn check_origin(request: &Request) -> Result<(), Problem> {
     let headers = request.headers();
     let is_allowed = if is_read(request) {
-        !origin::is_foreign(headers) || origin::is_top_level(headers)
+        !origin::is_cross_origin(headers) || origin::is_top_level(headers)
     } else {
-        origin::is_same(headers, request.uri(), is_secure(request))
+        origin::is_same_origin(headers, request.uri(), is_secure(request))
     };
 
     if is_allowed {
@@ -99,7 +108,8 @@ fn check_origin(request: &Request) -> Result<(), Problem> {
     Err(Problem::new(StatusCode::FORBIDDEN, "cross_origin", detail))
 }
 
-/// Serves the paths below `/_ringfort/`. The reference is unique because a body is not `Sync`.
+/// Serves the paths below `/_ringfort/`. `request` is `&mut` only to keep the future `Send`,
+/// because a body is not `Sync`.
 pub(super) async fn respond(node: &Node, request: &mut Request) -> Result<Response, Problem> {
     match request.uri().path() {
         "/_ringfort/sign-out" if is_navigation(request) => Err(Problem::bad_request(
@@ -110,7 +120,7 @@ pub(super) async fn respond(node: &Node, request: &mut Request) -> Result<Respon
         "/_ringfort/sign-out" => {
             check_origin(request)?;
             let mut response = see_other("/");
-            if let Some(caller) = session(node, request)
+            if let Some(caller) = session_user(node, request)
                 && let Err(error) = node.access.sign_out(&caller).await
             {
                 let detail =
@@ -128,26 +138,26 @@ pub(super) async fn respond(node: &Node, request: &mut Request) -> Result<Respon
 
             // The cookie is cleared even if the cluster could not end the session, because the next
             // person may use this browser.
-            let cleared = cookie::clear(is_secure(request), node.cluster.who.cluster);
-            Ok(([(header::SET_COOKIE, cleared)], response).into_response())
+            let clearing_cookie = cookie::clear(is_secure(request), node.cluster.identity.cluster);
+            Ok(([(header::SET_COOKIE, clearing_cookie)], response).into_response())
         }
         _ if !is_read(request) => Ok(wrong_method("GET, HEAD")),
         "/_ringfort/continue.js" => {
             Ok(([(header::CONTENT_TYPE, "text/javascript")], CONTINUE_SCRIPT).into_response())
         }
-        "/_ringfort/sign-in" => Ok(notice(
-            &required(),
+        "/_ringfort/sign-in" => Ok(render_notice(
+            &sign_in_required(),
             Some(sign_in_url(node, request, &next_path(request.uri())?)?),
         )),
         RETURN_PATH => {
             // Behind a load balancer, the session may have begun at another node a moment ago.
-            if session_cookie(node, request).is_some() && session(node, request).is_none() {
+            if session_cookie(node, request).is_some() && session_user(node, request).is_none() {
                 node.control.catch_up_if_possible().await;
             }
 
             // Without a session, fail here, because another redirect to the console would loop.
             let detail = "the console's sign-in does not reach these pages; both need the same scheme and host name";
-            session(node, request)
+            session_user(node, request)
                 .ok_or_else(|| Problem::new(StatusCode::CONFLICT, "no_session", detail))?;
             Ok(see_other(&next_path(request.uri())?))
         }
@@ -161,16 +171,16 @@ pub(super) async fn respond(node: &Node, request: &mut Request) -> Result<Respon
 
 /// Renders a refusal as a page for a navigation or form, and as a problem document for a script.
 pub(super) fn refuse(node: &Node, request: &Request, problem: Problem) -> Response {
-    if !shows_response(request) {
+    if !is_shown_in_browser(request) {
         return problem.into_response();
     }
     if problem.status != StatusCode::UNAUTHORIZED {
-        return notice(&problem, None);
+        return render_notice(&problem, None);
     }
 
-    // A form cannot be sent again after the sign-in, so the user must learn that it was lost.
+    // A form cannot be sent again after the sign-in, so tell the user that the submission was lost.
     if !is_read(request) {
-        return notice(
+        return render_notice(
             &gate::unauthorized("you are not signed in, so nothing was changed"),
             None,
         );
@@ -183,12 +193,12 @@ pub(super) fn refuse(node: &Node, request: &Request, problem: Problem) -> Respon
             .path_and_query()
             .map_or("/", |target| target.as_str()),
     ) {
-        Ok(url) => notice(&problem, Some(url)),
-        Err(problem) => notice(&problem, None),
+        Ok(url) => render_notice(&problem, Some(url)),
+        Err(problem) => render_notice(&problem, None),
     }
 }
 
-pub(super) fn notice(problem: &Problem, sign_in_url: Option<String>) -> Response {
+pub(super) fn render_notice(problem: &Problem, sign_in_url: Option<String>) -> Response {
     let Ok(html) = (Notice {
         problem,
         sign_in_url,
@@ -199,7 +209,7 @@ pub(super) fn notice(problem: &Problem, sign_in_url: Option<String>) -> Response
 
     let mut response = (
         problem.status,
-        [(header::CONTENT_SECURITY_POLICY, POLICY)],
+        [(header::CONTENT_SECURITY_POLICY, NOTICE_CSP)],
         Html(html),
     )
         .into_response();
@@ -212,17 +222,17 @@ pub(super) fn notice(problem: &Problem, sign_in_url: Option<String>) -> Response
 }
 
 fn sign_in_url(node: &Node, request: &Request, next: &str) -> Result<String, Problem> {
-    let settings = node.configuration.now();
-    let configured = settings.web.console_url.clone();
+    let settings = node.configuration.current();
+    let configured_url = settings.web.console_url.clone();
     let peer = request.extensions().get().copied();
-    let console = base_url(
+    let console_url = base_url(
         node,
-        configured,
+        configured_url,
         (peer, request.headers(), request.uri()),
         |listener| listener.console_port,
     )?;
     Ok(format!(
-        "{console}{CONSOLE_PATH}?next={}",
+        "{console_url}{CONSOLE_PATH}?next={}",
         utf8_percent_encode(next, NON_ALPHANUMERIC)
     ))
 }
@@ -236,43 +246,43 @@ pub fn return_url(
     uri: &Uri,
 ) -> Result<String, Problem> {
     let next = next_path(uri)?;
-    let configured = node.configuration.now().web.url.clone();
-    let pages = base_url(node, configured, (peer, headers, uri), |listener| {
+    let configured_url = node.configuration.current().web.url.clone();
+    let pages_url = base_url(node, configured_url, (peer, headers, uri), |listener| {
         listener.listen.address.port()
     })?;
 
-    // A cookie is bound to its scheme and host, so the user signs in again at the console that has
-    // those of the pages.
-    let settings = node.configuration.now();
+    // A cookie is bound to its scheme and host. If the app's pages use different ones, go straight
+    // to the page, which starts a sign-in under that scheme and host.
+    let settings = node.configuration.current();
     let needs_sign_in = match settings.web.host() {
-        Some(host) => host::plausible(headers, uri)
-            .is_some_and(|own| !without_port(own).eq_ignore_ascii_case(host)),
-        None => pages.starts_with("https:") && !peer::is_secure(peer, headers),
+        Some(host) => host::url_safe_host(headers, uri)
+            .is_some_and(|request_host| !without_port(request_host).eq_ignore_ascii_case(host)),
+        None => pages_url.starts_with("https:") && !peer::is_secure(peer, headers),
     };
     if needs_sign_in {
-        return Ok(format!("{pages}{next}"));
+        return Ok(format!("{pages_url}{next}"));
     }
     Ok(format!(
-        "{pages}{RETURN_PATH}?next={}",
+        "{pages_url}{RETURN_PATH}?next={}",
         utf8_percent_encode(&next, NON_ALPHANUMERIC)
     ))
 }
 
-/// Returns the configured URL of the console or the pages, or else the request's host with their
-/// port.
+/// Returns the base URL of the console or the pages: `configured_url` if it is set, or else the
+/// host of the request with the port that `port_of` selects.
 fn base_url(
     node: &Node,
-    configured: Option<String>,
+    configured_url: Option<String>,
     (peer, headers, uri): (Option<Peer>, &HeaderMap, &Uri),
     port_of: fn(&WebListener) -> u16,
 ) -> Result<String, Problem> {
     let conflict = |detail| Problem::new(StatusCode::CONFLICT, "conflict", detail);
     node.configuration
-        .now()
+        .current()
         .web
         .check_urls()
         .map_err(conflict)?;
-    if let Some(url) = configured {
+    if let Some(url) = configured_url {
         return Ok(url);
     }
 
@@ -285,7 +295,7 @@ fn base_url(
         conflict("this machine does not serve the app's pages; an admin sets `web_port`")
     })?;
 
-    let host = host::plausible(headers, uri)
+    let host = host::url_safe_host(headers, uri)
         .ok_or_else(|| Problem::bad_request("bad_request", "`Host` is invalid"))?;
     let scheme = if listener.listen.tls || peer::is_secure(peer, headers) {
         "https"

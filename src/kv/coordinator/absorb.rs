@@ -1,70 +1,78 @@
-//! Merges whole objects, from a second site or a backup, on a write quorum of their owners. The
-//! node that does so need not be an owner.
+//! Merges whole objects from a second site or a backup into a write quorum of their owners. The
+//! node that coordinates the merge need not be an owner.
 
 use std::collections::BTreeMap;
 
 use futures_util::future::{join, join_all};
 
-use super::write_rules;
+use super::write_quorums;
 use crate::Keys;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::ANSWER_BUDGET;
+use ringfort_base::limits::REPLICA_RESPONSE_TIMEOUT;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::quorum::owners_of;
 use ringfort_proto::kv::wire::{Sealed, WireKey};
-use ringfort_proto::message::{Merge, Merged, Request, RequestFrame, Response};
+use ringfort_proto::message::{Merge, MergeResult, Request, RequestFrame, Response};
 use ringfort_runtime::cluster::transport::Lane;
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 use ringfort_store::partition::StoreError;
 
-/// The limit for the objects in one message. A larger object gets its own message.
-const MESSAGE_BYTES: usize = 128 * 1024;
+/// The maximum total size of the objects in one message. A larger object gets its own message.
+const MESSAGE_BYTES_MAX: usize = 128 * 1024;
 
 /// An object that was not written in this cluster.
-pub struct Foreign {
+pub struct ForeignObject {
     pub key: IndexKey,
     pub object: Object,
-    /// This cluster's purge floor from before the other cluster read the object.
+    /// The partition's purge floor in this cluster, taken before the other cluster read the object.
+    /// Owners that have purged tombstones since then refuse the object.
     pub floor: u64,
 }
 
 impl Keys {
-    /// Merges the objects, and returns for each whether it is durable on a quorum. `false` means
-    /// that a purge or a new layout intervened, and the caller must read the object again. An error
-    /// means that too few owners accepted it.
-    pub async fn absorb(&self, view: &View, objects: &[Foreign]) -> Vec<Result<bool, NodeError>> {
-        let rules: Vec<_> = objects
+    /// Merges the objects, and returns one result for each. `true` means that the object is durable
+    /// on a quorum. `false` means that a tombstone purge or a layout change intervened, and the
+    /// caller must read the object again. An error means that too few owners accepted the object.
+    pub async fn merge_foreign_objects(
+        &self,
+        view: &View,
+        objects: &[ForeignObject],
+    ) -> Vec<Result<bool, NodeError>> {
+        let quorums: Vec<_> = objects
             .iter()
-            .map(|foreign| write_rules(view, &foreign.key, None).unwrap_or_default())
+            .map(|foreign| write_quorums(view, &foreign.key, None).unwrap_or_default())
             .collect();
 
-        // An owner's share lists the objects that it must merge, each with its index in `objects`.
-        let mut shares: BTreeMap<NodeId, Vec<(usize, &Foreign)>> = BTreeMap::new();
-        for (share, rules) in objects.iter().enumerate().zip(&rules) {
-            for owner in owners_of(rules) {
-                shares.entry(owner).or_default().push(share);
+        // For each owner, the objects that it must merge, each with its index in `objects`.
+        let mut objects_by_owner: BTreeMap<NodeId, Vec<(usize, &ForeignObject)>> = BTreeMap::new();
+        for (assigned, quorums) in objects.iter().enumerate().zip(&quorums) {
+            for owner in owners_of(quorums) {
+                objects_by_owner.entry(owner).or_default().push(assigned);
             }
         }
 
-        let local_share = shares.remove(&self.me()).unwrap_or_default();
+        let local_objects = objects_by_owner.remove(&self.me()).unwrap_or_default();
         let remote_results = join_all(
-            shares
+            objects_by_owner
                 .iter()
-                .map(|(owner, share)| self.absorb_remotely(view, *owner, share)),
+                .map(|(owner, assigned)| self.merge_on_remote_owner(view, *owner, assigned)),
         );
-        let (remote_results, local_results) =
-            join(remote_results, self.absorb_locally(view, &local_share)).await;
+        let (remote_results, local_results) = join(
+            remote_results,
+            self.merge_on_this_node(view, &local_objects),
+        )
+        .await;
 
-        let mut results: BTreeMap<usize, Vec<(NodeId, Merged)>> = BTreeMap::new();
-        for ((owner, share), merged) in shares
+        let mut results: BTreeMap<usize, Vec<(NodeId, MergeResult)>> = BTreeMap::new();
+        for ((owner, assigned), merged) in objects_by_owner
             .iter()
             .zip(remote_results)
-            .chain([((&self.me(), &local_share), local_results)])
+            .chain([((&self.me(), &local_objects), local_results)])
         {
-            for ((index, foreign), merged) in share.iter().zip(merged) {
-                if let Merged::BelowFloor(floor) = merged {
+            for ((index, foreign), merged) in assigned.iter().zip(merged) {
+                if let MergeResult::BelowFloor(floor) = merged {
                     self.0.store.raise_floor(foreign.key.partition(), floor);
                 }
                 results.entry(*index).or_default().push((*owner, merged));
@@ -73,95 +81,102 @@ impl Keys {
 
         let current_view = self.view();
         let mut outcomes = Vec::with_capacity(objects.len());
-        for (index, (foreign, rules)) in objects.iter().zip(&rules).enumerate() {
-            let (held, missed): (Vec<_>, Vec<_>) = results
+        for (index, (foreign, quorums)) in objects.iter().zip(&quorums).enumerate() {
+            let (holders, failed_merges): (Vec<_>, Vec<_>) = results
                 .remove(&index)
                 .into_iter()
                 .flatten()
-                .partition(|(_, merged)| matches!(merged, Merged::Held(_)));
-            let held: Vec<NodeId> = held.into_iter().map(|(owner, _)| owner).collect();
+                .partition(|(_, merged)| matches!(merged, MergeResult::Held(_)));
+            let holders: Vec<NodeId> = holders.into_iter().map(|(owner, _)| owner).collect();
 
-            // A hint only helps if some owner holds the object.
-            if !held.is_empty() {
-                for (owner, _) in &missed {
+            // Record a hint for each owner that missed the object, so that it gets the object
+            // later. That only works if some owner holds the object.
+            if !holders.is_empty() {
+                for (owner, _) in &failed_merges {
                     if *owner != self.me() {
-                        self.0.cluster.missed(*owner, &foreign.key);
+                        self.0.cluster.record_hint(*owner, &foreign.key);
                     }
                 }
             }
 
-            let has_moved = current_view.assignment(foreign.key.partition()).epoch
+            let has_partition_moved = current_view.assignment(foreign.key.partition()).epoch
                 != view.assignment(foreign.key.partition()).epoch;
-            let unmet = rules.iter().find(|rule| !rule.is_met(&held, 0));
-            let is_refused =
-                !has_moved && missed.iter().all(|(_, merged)| *merged == Merged::Refused);
-            outcomes.push(match unmet {
-                Some(rule) if is_refused => Err(NodeError::TooFewOwners {
-                    answered: held.len(),
-                    need: rule.need,
+            let unmet_quorum = quorums.iter().find(|quorum| !quorum.is_met(&holders, 0));
+            let is_refused = !has_partition_moved
+                && failed_merges
+                    .iter()
+                    .all(|(_, merged)| *merged == MergeResult::Refused);
+            outcomes.push(match unmet_quorum {
+                Some(quorum) if is_refused => Err(NodeError::TooFewOwners {
+                    answered: holders.len(),
+                    need: quorum.need,
                 }),
-                _ => Ok(unmet.is_none() && !has_moved && !held.is_empty()),
+                _ => Ok(unmet_quorum.is_none() && !has_partition_moved && !holders.is_empty()),
             });
         }
         outcomes
     }
 
-    async fn absorb_locally(&self, view: &View, share: &[(usize, &Foreign)]) -> Vec<Merged> {
-        let start = |(_, Foreign { key, object, floor }): &(usize, &Foreign)| {
-            let known = match view.bucket(key.bucket()) {
-                Some(known) if self.0.cluster.is_serving() => known,
-                Some(_) | None => return Err(Merged::Refused),
+    async fn merge_on_this_node(
+        &self,
+        view: &View,
+        objects: &[(usize, &ForeignObject)],
+    ) -> Vec<MergeResult> {
+        let start_merge = |(_, ForeignObject { key, object, floor }): &(usize, &ForeignObject)| {
+            let bucket_info = match view.bucket(key.bucket()) {
+                Some(bucket_info) if self.0.cluster.is_serving() => bucket_info,
+                Some(_) | None => return Err(MergeResult::Refused),
             };
 
-            match self.0.store.merge(key, object, known.kind, *floor) {
-                Err(StoreError::BelowFloor) => {
-                    Err(Merged::BelowFloor(self.0.store.floor(key.partition())))
-                }
-                merged => merged.map_err(|_refused| Merged::Refused),
+            match self.0.store.merge(key, object, bucket_info.kind, *floor) {
+                Err(StoreError::BelowPurgeFloor) => Err(MergeResult::BelowFloor(
+                    self.0.store.purge_floor(key.partition()),
+                )),
+                merged => merged.map_err(|_refused| MergeResult::Refused),
             }
         };
-        let started: Vec<_> = self
+        let pending_merges: Vec<_> = self
             .0
             .store
             .journal()
-            .together(|| share.iter().map(start).collect());
+            .batch_submissions(|| objects.iter().map(start_merge).collect());
 
-        let mut results = Vec::with_capacity(started.len());
-        for merge in started {
+        let mut results = Vec::with_capacity(pending_merges.len());
+        for merge in pending_merges {
             results.push(match merge {
                 Ok(Some(pending)) => pending
                     .durable()
                     .await
-                    .map_or(Merged::Refused, |_| Merged::Held(None)),
-                Ok(None) => Merged::Held(None),
+                    .map_or(MergeResult::Refused, |_| MergeResult::Held(None)),
+                Ok(None) => MergeResult::Held(None),
                 Err(refused) => refused,
             });
         }
         results
     }
 
-    async fn absorb_remotely(
+    async fn merge_on_remote_owner(
         &self,
         view: &View,
         owner: NodeId,
-        share: &[(usize, &Foreign)],
-    ) -> Vec<Merged> {
+        objects: &[(usize, &ForeignObject)],
+    ) -> Vec<MergeResult> {
         let mut messages = Vec::<Vec<Merge>>::new();
         let mut bytes = 0;
-        for (_, Foreign { key, object, floor }) in share {
+        for (_, ForeignObject { key, object, floor }) in objects {
             let epoch = view.assignment(key.partition()).epoch;
             let merge = Merge {
                 key: WireKey::from(key),
                 object: Sealed::of(key, object),
                 epoch,
-                floor: *floor,
+                purge_floor: *floor,
             };
             bytes += merge.approx_size();
 
-            if bytes <= MESSAGE_BYTES
-                && let Some(last) = messages.last_mut()
+            if bytes <= MESSAGE_BYTES_MAX
+                && let Some(last_message) = messages.last_mut()
             {
-                last.push(merge);
+                last_message.push(merge);
             } else {
                 bytes = merge.approx_size();
                 messages.push(vec![merge]);
@@ -172,20 +187,25 @@ impl Keys {
             let count = merges.len();
             let cluster = &self.0.cluster;
             let frame = RequestFrame {
-                view: view.index,
-                ..cluster.frame(Request::Merges(merges), ANSWER_BUDGET)
+                view_index: view.index,
+                ..cluster.request_frame(Request::Merges(merges), REPLICA_RESPONSE_TIMEOUT)
             };
 
             if cluster.is_up(owner)
                 && let Ok(reply) = cluster
-                    .send_request(owner, Lane::Requests, frame.encode(), ANSWER_BUDGET)
+                    .send_request(
+                        owner,
+                        Lane::Requests,
+                        frame.encode(),
+                        REPLICA_RESPONSE_TIMEOUT,
+                    )
                     .await
                 && let Response::Merged(merged) = reply.response
                 && merged.len() == count
             {
                 return merged;
             }
-            vec![Merged::Refused; count]
+            vec![MergeResult::Refused; count]
         };
         join_all(messages.into_iter().map(send)).await.concat()
     }

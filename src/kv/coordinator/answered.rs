@@ -1,6 +1,7 @@
-//! Remembers the responses to `lww` writes that have an `Idempotency-Key`. A retry gets the first
-//! response, even if another write has replaced the value since. The stored object cannot serve for
-//! this, because it does not show whether the first attempt got a response.
+//! Caches the responses to last-write-wins (`lww`) writes that have an `Idempotency-Key`. A retry
+//! gets the original response, even if another write has replaced the value since. The stored
+//! object cannot replace this cache, because it does not show whether the first attempt got a
+//! response.
 
 use std::collections::VecDeque;
 
@@ -13,18 +14,18 @@ use ringfort_base::id::{BucketId, OpId};
 /// The responses take about 1 MiB of memory at this limit.
 const RESPONSES_MAX: u64 = 4096;
 
-/// The latest responses, oldest first. The key includes the bucket id, because a recreated bucket
-/// has the same operation ids.
+/// The latest responses, oldest first. They are keyed by bucket id and operation id, because an
+/// idempotency key gives the same operation id after its bucket is recreated.
 #[derive(Default)]
 pub(crate) struct RecentResponses(Mutex<VecDeque<((BucketId, OpId), CompletedWrite)>>);
 
 impl RecentResponses {
-    pub(super) fn insert(&self, op: (BucketId, OpId), done: CompletedWrite) {
+    pub(super) fn insert(&self, op: (BucketId, OpId), response: CompletedWrite) {
         let mut responses = self.0.lock();
         if responses.len() as u64 >= cache_size::scaled(RESPONSES_MAX) {
             responses.pop_front();
         }
-        responses.push_back((op, done));
+        responses.push_back((op, response));
     }
 
     pub fn find(&self, op: (BucketId, OpId)) -> Option<CompletedWrite> {
@@ -32,8 +33,8 @@ impl RecentResponses {
         responses
             .iter()
             .rev()
-            .find(|(known, _)| *known == op)
-            .map(|(_, done)| done.clone())
+            .find(|(cached_op, _)| *cached_op == op)
+            .map(|(_, response)| response.clone())
     }
 }
 
@@ -46,10 +47,10 @@ mod tests {
     use ringfort_proto::kv::object::Stamp;
 
     #[test]
-    fn the_latest_answers_are_kept() {
-        let answered = RecentResponses::default();
+    fn the_oldest_response_is_evicted_when_the_cache_is_full() {
+        let cache = RecentResponses::default();
         for op in 0..=RESPONSES_MAX {
-            answered.insert(
+            cache.insert(
                 (BucketId(1), OpId(op.into())),
                 CompletedWrite {
                     context: Context::new(),
@@ -58,10 +59,12 @@ mod tests {
                 },
             );
         }
-        assert!(answered.find((BucketId(1), OpId(0))).is_none());
-        assert!(answered.find((BucketId(2), OpId(1))).is_none());
+        assert!(cache.find((BucketId(1), OpId(0))).is_none());
+        assert!(cache.find((BucketId(2), OpId(1))).is_none());
         assert_eq!(
-            answered.find((BucketId(1), OpId(1))).map(|done| done.stamp),
+            cache
+                .find((BucketId(1), OpId(1)))
+                .map(|response| response.stamp),
             Some(Stamp(1))
         );
     }

@@ -1,6 +1,6 @@
 //! Drives the writes that begin at the same moment as one batch: one task, one timer, and one
-//! message to each owner. Each write keeps its own quorum core, and its client gets the response as
-//! soon as that core has decided.
+//! message to each owner. Each write has its own quorum state machine, so its client gets a
+//! response without waiting for the other writes.
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -10,27 +10,29 @@ use crate::Keys;
 use crate::coordinator::batcher::BatchPermit;
 use crate::coordinator::timer::Timer;
 use crate::coordinator::write::{CoordinatedWrite, WriteEvent, WriteStep};
-use ringfort_base::limits::ANSWER_BUDGET;
+use ringfort_base::limits::REPLICA_RESPONSE_TIMEOUT;
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_proto::kv::quorum::Owners;
-use ringfort_proto::message::{Merge, Merged, Request, RequestFrame, Response, ResponseFrame, Why};
-use ringfort_runtime::cluster::transport::{Lane, Waiting};
+use ringfort_proto::message::{
+    Merge, MergeResult, RefusalReason, Request, RequestFrame, Response, ResponseFrame,
+};
+use ringfort_runtime::cluster::transport::{BoxedFuture, Lane};
 use ringfort_runtime::worker;
 use ringfort_store::partition::Pending;
 
-/// The limit for the objects in one message. A larger object gets its own message.
+/// The maximum total size of the objects in one message. A larger object gets its own message.
 const WRITE_BATCH_BYTES: usize = 128 * 1024;
 
 impl Keys {
     /// Drives a write to completion, even after its client has got a response or has disconnected.
     pub(super) fn replicate(&self, write: Box<CoordinatedWrite>) {
-        let Some(claim) = self.0.write_batcher.push(write) else {
+        let Some(new_batch) = self.0.write_batcher.push(write) else {
             return;
         };
 
         let kv = self.clone();
         worker::spawn_for_request("write", async move {
-            let (writes, permit) = claim.start().await;
+            let (writes, permit) = new_batch.start().await;
             WriteBatch {
                 kv,
                 writes,
@@ -50,15 +52,15 @@ struct WriteBatch {
     )]
     writes: Vec<Box<CoordinatedWrite>>,
     /// Each future yields events for some writes, together with their indexes in `writes`.
-    in_flight: FuturesUnordered<Waiting<Vec<(usize, WriteEvent)>>>,
+    in_flight: FuturesUnordered<BoxedFuture<Vec<(usize, WriteEvent)>>>,
 }
 
 /// The merges that go to the same set of owners in one message.
 struct MergeMessage {
     to: Owners,
     merges: Vec<Merge>,
-    /// The index, epoch and round of each write, and the positions of its merges: an optional log
-    /// entry, then the value.
+    /// For each write: its index in the batch, its epoch, its round, and its range in `merges`. The
+    /// range holds an optional change log entry, then the value.
     writes: Vec<(usize, u64, u32, Range<usize>)>,
     bytes: usize,
 }
@@ -68,17 +70,17 @@ impl WriteBatch {
         let mut view_changes = self.kv.0.control.watch_index();
         let mut timer = Timer::default();
         let mut events = Vec::new();
-        self.perform();
+        self.dispatch_steps();
 
         loop {
             self.handle(std::mem::take(&mut events));
-            self.perform();
+            self.dispatch_steps();
 
             if self.writes.iter().all(|write| write.has_responded()) {
                 drop(permit.take());
             }
 
-            let Some(until) = self
+            let Some(next_timeout) = self
                 .writes
                 .iter()
                 .filter_map(|write| write.next_timeout())
@@ -88,21 +90,21 @@ impl WriteBatch {
             };
             tokio::select! {
                 biased;
-                Some(next) = self.in_flight.next(), if !self.in_flight.is_empty() => events = next,
+                Some(new_events) = self.in_flight.next(), if !self.in_flight.is_empty() => events = new_events,
                 Ok(()) = view_changes.changed() => {}
-                () = timer.until(until) => events.extend((0..self.writes.len()).map(|index| (index, WriteEvent::Timer))),
+                () = timer.until(next_timeout) => events.extend((0..self.writes.len()).map(|index| (index, WriteEvent::Timer))),
             }
         }
     }
 
     fn handle(&mut self, events: Vec<(usize, WriteEvent)>) {
-        // Refresh the view first, so that no response counts under an epoch that this node knows
-        // has ended.
+        // Update the writes to the current cluster view first, so that responses from an epoch that
+        // has ended do not count towards a quorum.
         let view = self.kv.view();
         let now = SteadyTime::now();
 
         for write in &mut self.writes {
-            write.refresh(&self.kv, &view);
+            write.restart_if_epoch_changed(&self.kv, &view);
         }
 
         for (index, event) in events {
@@ -113,17 +115,17 @@ impl WriteBatch {
     }
 
     /// Collects the next steps of all writes, sends their messages and starts their waits.
-    fn perform(&mut self) {
+    fn dispatch_steps(&mut self) {
         let mut messages = Vec::new();
         let mut syncs = Vec::new();
         for (index, write) in self.writes.iter_mut().enumerate() {
-            write.perform(&self.kv, &mut |step| match step {
+            write.collect_steps(&self.kv, &mut |step| match step {
                 WriteStep::Send {
                     to,
                     merge,
                     entry,
                     round,
-                } => pack(
+                } => add_to_messages(
                     &mut messages,
                     WRITE_BATCH_BYTES,
                     to,
@@ -158,7 +160,7 @@ impl WriteBatch {
             to, merges, writes, ..
         } = message;
 
-        // A single merge has a request of its own, whose epoch and floor are in the frame.
+        // A single merge is sent as `Request::Merge`, whose epoch and purge floor go in the frame.
         let count = merges.len();
         let (epoch, floor, request) = match <[Merge; 1]>::try_from(merges) {
             Ok(
@@ -167,7 +169,7 @@ impl WriteBatch {
                         key,
                         object,
                         epoch,
-                        floor,
+                        purge_floor: floor,
                     },
                 ],
             ) => (
@@ -183,50 +185,52 @@ impl WriteBatch {
         };
 
         let steady_ms = SteadyTime::now().as_millis();
-        let left_ms = time::millis(ANSWER_BUDGET);
-        let stamp = self.kv.0.cluster.stamp();
-        let view = self.kv.view().needed;
+        let left_ms = time::millis(REPLICA_RESPONSE_TIMEOUT);
+        let stamp = self.kv.0.cluster.log_timestamp();
+        let view_index = self.kv.view().required_index;
         let body = RequestFrame {
             epoch,
-            view,
+            view_index,
             steady_ms,
-            left_ms,
-            floor,
-            stamp,
+            time_left_ms: left_ms,
+            purge_floor: floor,
+            log_stamp: stamp,
             request,
         }
         .encode();
 
-        for from in to {
-            let response =
-                self.kv
-                    .0
-                    .cluster
-                    .send_request(from, Lane::Requests, &body, ANSWER_BUDGET);
+        for owner in to {
+            let response = self.kv.0.cluster.send_request(
+                owner,
+                Lane::Requests,
+                &body,
+                REPLICA_RESPONSE_TIMEOUT,
+            );
             let writes = writes.clone();
             self.in_flight.push(Box::pin(async move {
                 let response = response.await.ok();
                 let to_event = |(index, epoch, round, mut merges): (_, _, _, Range<usize>)| {
                     let result_at = |position| match &response {
                         Some(response) => merge_result(response, position, count),
-                        None => Merged::Refused,
+                        None => MergeResult::Refused,
                     };
 
-                    // The owner counts only if it holds the log entry as well as the value.
-                    let value = merges.next_back().map_or(Merged::Refused, result_at);
+                    // The owner counts towards the quorum only if it holds the change log entry as
+                    // well as the value.
+                    let value_result = merges.next_back().map_or(MergeResult::Refused, result_at);
                     let merged = merges
                         .map(result_at)
-                        .find(|entry| !matches!(entry, Merged::Held(_)))
-                        .unwrap_or(value);
+                        .find(|entry| !matches!(entry, MergeResult::Held(_)))
+                        .unwrap_or(value_result);
 
-                    let view = response.as_ref().map_or(0, |response| response.view);
+                    let view_index = response.as_ref().map_or(0, |response| response.view_index);
                     (
                         index,
                         WriteEvent::Owner {
-                            from,
+                            from: owner,
                             epoch,
                             round,
-                            view,
+                            view: view_index,
                             merged,
                         },
                     )
@@ -239,7 +243,7 @@ impl WriteBatch {
 
 /// Adds a write's merges to a message for the same owners that stays within `bytes_max`, or else to
 /// a new message.
-fn pack(
+fn add_to_messages(
     messages: &mut Vec<MergeMessage>,
     bytes_max: usize,
     mut to: Owners,
@@ -250,12 +254,12 @@ fn pack(
     let bytes = merge.approx_size() + entry.as_ref().map_or(0, |entry| entry.approx_size());
     let epoch = merge.epoch;
     let add = |message: &mut MergeMessage| {
-        let first = message.merges.len();
+        let first_position = message.merges.len();
         message.merges.extend(entry.map(|entry| *entry));
         message.merges.push(merge);
         message
             .writes
-            .push((index, epoch, round, first..message.merges.len()));
+            .push((index, epoch, round, first_position..message.merges.len()));
         message.bytes += bytes;
     };
 
@@ -274,18 +278,23 @@ fn pack(
 }
 
 /// Extracts the result of one merge from the response to a message with `count` merges.
-fn merge_result(frame: &ResponseFrame, position: usize, count: usize) -> Merged {
+fn merge_result(frame: &ResponseFrame, position: usize, count: usize) -> MergeResult {
     match (&frame.response, count) {
-        (Response::Merged(all), _) => all.get(position).copied().unwrap_or(Merged::Refused),
-        (Response::Held { top, .. }, 1) => Merged::Held(*top),
-        (Response::Refused(Why::Stale), 1) => Merged::Stale,
-        (Response::Refused(Why::BelowFloor), 1) => Merged::BelowFloor(frame.floor),
-        _ => Merged::Refused,
+        (Response::Merged(results), _) => results
+            .get(position)
+            .copied()
+            .unwrap_or(MergeResult::Refused),
+        (Response::Held { lww_winner, .. }, 1) => MergeResult::Held(*lww_winner),
+        (Response::Refused(RefusalReason::Stale), 1) => MergeResult::Stale,
+        (Response::Refused(RefusalReason::BelowFloor), 1) => {
+            MergeResult::BelowFloor(frame.purge_floor)
+        }
+        _ => MergeResult::Refused,
     }
 }
 
-/// Waits for this node's journal. It awaits the newest record first, so that the task wakes only
-/// once.
+/// Waits until the writes are durable in this node's journal. Awaits the newest record first, so
+/// that the task wakes only once.
 async fn wait_for_journal(
     syncs: Vec<(usize, u32, u32, Option<Pending>)>,
 ) -> Vec<(usize, WriteEvent)> {
@@ -315,18 +324,19 @@ mod tests {
     use ringfort_proto::kv::object::Object;
     use ringfort_proto::kv::wire::{Sealed, WireKey};
 
-    /// Returns the writes in each message, if a message holds `capacity` merges.
-    fn packed(capacity: usize, owners: &[[u64; 2]]) -> Vec<Vec<usize>> {
+    /// Packs one write for each pair of owners into messages of `capacity` merges. Returns the
+    /// indexes of the writes in each message.
+    fn writes_per_message(capacity: usize, owners: &[[u64; 2]]) -> Vec<Vec<usize>> {
         let key = IndexKey::new(BucketId(1), &Key::new(vec![b'k']).unwrap());
         let merge = Merge {
             key: WireKey::from(&key),
             object: Sealed::of(&key, &Object::default()),
             epoch: 1,
-            floor: 0,
+            purge_floor: 0,
         };
         let mut messages = Vec::new();
         for (index, to) in owners.iter().enumerate() {
-            pack(
+            add_to_messages(
                 &mut messages,
                 capacity * merge.approx_size(),
                 Owners::from(to.map(NodeId)),
@@ -343,38 +353,51 @@ mod tests {
     #[test]
     fn merges_for_the_same_owners_share_a_message_while_it_has_room() {
         let owners = [[2, 3], [2, 4], [3, 2], [2, 3]];
-        assert_eq!(packed(2, &owners), [vec![0, 2], vec![1], vec![3]]);
-        assert_eq!(packed(0, &owners), [[0], [1], [2], [3]]);
+        assert_eq!(
+            writes_per_message(2, &owners),
+            [vec![0, 2], vec![1], vec![3]]
+        );
+        assert_eq!(writes_per_message(0, &owners), [[0], [1], [2], [3]]);
     }
 
     #[test]
-    fn each_write_gets_its_own_outcome_and_an_older_release_is_asked_again() {
+    fn merge_results_match_by_position_and_missing_ones_are_refused() {
         let frame = |response| ResponseFrame {
-            view: 1,
+            view_index: 1,
             steady_ms: 0,
             durable_positions: None,
-            floor: 7,
-            purged: None,
-            stamp: 0,
+            purge_floor: 7,
+            highest_purged: None,
+            log_stamp: 0,
             response,
         };
-        let short = frame(Response::Merged(vec![Merged::Stale, Merged::Held(None)]));
-        let outcomes = [0, 1, 2].map(|position| merge_result(&short, position, 3));
+        let short_response = frame(Response::Merged(vec![
+            MergeResult::Stale,
+            MergeResult::Held(None),
+        ]));
+        let outcomes = [0, 1, 2].map(|position| merge_result(&short_response, position, 3));
         assert_eq!(
             outcomes,
-            [Merged::Stale, Merged::Held(None), Merged::Refused]
+            [
+                MergeResult::Stale,
+                MergeResult::Held(None),
+                MergeResult::Refused
+            ]
         );
         assert_eq!(
-            merge_result(&frame(Response::Refused(Why::NotYet)), 0, 3),
-            Merged::Refused
+            merge_result(&frame(Response::Refused(RefusalReason::NotYet)), 0, 3),
+            MergeResult::Refused
         );
-        for single in [
-            Merged::Held(None),
-            Merged::Stale,
-            Merged::BelowFloor(7),
-            Merged::Refused,
+        for single_result in [
+            MergeResult::Held(None),
+            MergeResult::Stale,
+            MergeResult::BelowFloor(7),
+            MergeResult::Refused,
         ] {
-            assert_eq!(merge_result(&frame(single.response(0)), 0, 1), single);
+            assert_eq!(
+                merge_result(&frame(single_result.response(0)), 0, 1),
+                single_result
+            );
         }
     }
 }

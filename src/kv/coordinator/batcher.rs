@@ -1,8 +1,9 @@
-//! Collects the requests for the next batch. The first one claims the batch, and the others join it
-//! until it starts.
+//! Collects requests into batches. The first request opens a batch, and its caller must start that
+//! batch. Later requests join the batch until it starts.
 //!
-//! A message costs as much as several requests. A batch therefore waits for most of the clients
-//! that were recently active at the same time, as the journal does. A single client does not wait.
+//! Sending a message costs as much as handling several requests. A batch therefore waits until most
+//! of the recently active clients have added a request, like the journal's group commit. A single
+//! client does not wait.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
@@ -14,20 +15,22 @@ use tokio::time::timeout;
 
 use ringfort_base::tasks::request_queue;
 
-/// The number of batches that run at once. The next one waits for a permit, and grows meanwhile.
+/// The number of batches that run at once. A further batch waits for a permit, and collects more
+/// requests meanwhile.
 const CONCURRENT_BATCHES_MAX: usize = 2;
 /// The longest wait for a permit and for further requests, so that a slow or distant owner does not
 /// hold up other requests.
 const WAIT_MAX: Duration = Duration::from_millis(2);
-/// A batch does not wait for more requests than this, because so many already share the cost of its
-/// messages well enough.
+/// A batch waits for at most this many requests, which are enough to amortize the cost of its
+/// messages.
 const TARGET_LEN_MAX: usize = 16;
 
 pub(crate) struct Batcher<T> {
-    /// The batch that accepts requests. The reference is weak, so that the [`Claim`] owns them. A
-    /// runtime that ends then drops them with its task, and no thread waits for their responses.
-    next: Mutex<Weak<OpenBatch<T>>>,
-    load: Arc<Load>,
+    /// The batch that accepts requests. The reference is weak, so that only the [`NewBatch`] owns the
+    /// requests. When a Tokio runtime shuts down, it drops them with the batch's task, so no thread
+    /// waits forever for a response.
+    open_batch: Mutex<Weak<OpenBatch<T>>>,
+    load: Arc<BatchLoad>,
 }
 
 struct OpenBatch<T> {
@@ -38,7 +41,7 @@ struct OpenBatch<T> {
     has_enough: Notify,
 }
 
-struct Load {
+struct BatchLoad {
     permits: Arc<Semaphore>,
     /// The number of requests in the batches that hold a [`BatchPermit`].
     running: AtomicUsize,
@@ -47,10 +50,11 @@ struct Load {
     clients: AtomicUsize,
 }
 
-/// The duty to start a batch. Dropping it drops the batch's requests.
-pub struct Claim<T> {
+/// The handle of a newly opened batch, whose holder must call `start`. Dropping the handle drops
+/// the batch's requests.
+pub struct NewBatch<T> {
     open: Arc<OpenBatch<T>>,
-    load: Arc<Load>,
+    load: Arc<BatchLoad>,
 }
 
 /// A batch holds its permit until its clients have their responses. The next batch grows meanwhile.
@@ -60,7 +64,7 @@ pub struct RunningBatch {
     /// `None` if the batch started after [`WAIT_MAX`] without a permit.
     _permit: Option<OwnedSemaphorePermit>,
     requests: usize,
-    load: Arc<Load>,
+    load: Arc<BatchLoad>,
 }
 
 impl Drop for RunningBatch {
@@ -75,8 +79,8 @@ impl<T> Default for Batcher<T> {
     fn default() -> Self {
         let permits = Arc::new(Semaphore::new(CONCURRENT_BATCHES_MAX));
         Self {
-            next: Mutex::default(),
-            load: Arc::new(Load {
+            open_batch: Mutex::default(),
+            load: Arc::new(BatchLoad {
                 permits,
                 running: 0.into(),
                 clients: 0.into(),
@@ -86,10 +90,10 @@ impl<T> Default for Batcher<T> {
 }
 
 impl<T> Batcher<T> {
-    /// Adds a request to the open batch. If there is none, opens one and returns its [`Claim`].
-    pub fn push(&self, request: T) -> Option<Claim<T>> {
-        let mut next = self.next.lock();
-        if let Some(open) = next.upgrade()
+    /// Adds a request to the open batch. If there is none, opens one and returns its [`NewBatch`].
+    pub fn push(&self, request: T) -> Option<NewBatch<T>> {
+        let mut open_batch = self.open_batch.lock();
+        if let Some(open) = open_batch.upgrade()
             && let Some(requests) = &mut *open.requests.lock()
         {
             requests.push(request);
@@ -106,16 +110,17 @@ impl<T> Batcher<T> {
             target_len,
             has_enough: Notify::new(),
         });
-        *next = Arc::downgrade(&open);
-        Some(Claim {
+        *open_batch = Arc::downgrade(&open);
+        Some(NewBatch {
             open,
             load: Arc::clone(&self.load),
         })
     }
 }
 
-impl Load {
-    /// Raises the estimate of the clients to the present load, and returns it.
+impl BatchLoad {
+    /// Raises the estimate of active clients to the current number of requests, and returns the
+    /// estimate.
     fn update_estimate(&self, open_requests: usize) -> usize {
         let active = open_requests + self.running.load(Ordering::Relaxed);
         self.clients
@@ -124,7 +129,7 @@ impl Load {
     }
 }
 
-impl<T> Claim<T> {
+impl<T> NewBatch<T> {
     /// Waits for more requests and for a permit, then closes the batch and returns its requests.
     pub async fn start(self) -> (Vec<T>, BatchPermit) {
         let Self { open, load } = self;
@@ -141,8 +146,9 @@ impl<T> Claim<T> {
         let requests = open.requests.lock().take().unwrap_or_default();
         let running = load.running.fetch_add(requests.len(), Ordering::Relaxed) + requests.len();
 
-        // The estimate decays slowly, but drops at once if it made this batch wait in vain.
-        let lower = |clients: usize| {
+        // The estimate decays slowly, but drops at once if this batch did not reach its target
+        // length.
+        let decay_estimate = |clients: usize| {
             if requests.len() < open.target_len {
                 requests.len()
             } else {
@@ -150,7 +156,7 @@ impl<T> Claim<T> {
             }
         };
         load.clients
-            .update(Ordering::Relaxed, Ordering::Relaxed, lower);
+            .update(Ordering::Relaxed, Ordering::Relaxed, decay_estimate);
 
         let running_batch = RunningBatch {
             _permit: permit,
@@ -168,50 +174,51 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn unanswered_batches_delay_the_next_one_only_briefly() {
         let batcher = Batcher::default();
-        let began = tokio::time::Instant::now();
-        let mut unanswered = Vec::new();
+        let started_at = tokio::time::Instant::now();
+        let mut running_batches = Vec::new();
         for write in 0..CONCURRENT_BATCHES_MAX {
-            unanswered.push(batcher.push(write).unwrap().start().await);
+            running_batches.push(batcher.push(write).unwrap().start().await);
         }
-        assert!(began.elapsed().is_zero());
-        let claim = batcher.push(7).unwrap();
+        assert!(started_at.elapsed().is_zero());
+        let new_batch = batcher.push(7).unwrap();
         assert!(batcher.push(8).is_none());
-        assert_eq!(claim.start().await.0, [7, 8]);
-        assert!((WAIT_MAX..2 * WAIT_MAX).contains(&began.elapsed()));
+        assert_eq!(new_batch.start().await.0, [7, 8]);
+        assert!((WAIT_MAX..2 * WAIT_MAX).contains(&started_at.elapsed()));
     }
 
-    /// A batcher that has just served so many clients at once.
-    async fn after(clients: usize) -> Batcher<usize> {
+    /// Returns a batcher that has just served `clients` requests in one batch.
+    async fn batcher_after_serving(clients: usize) -> Batcher<usize> {
         let batcher = Batcher::default();
-        let mut claims: Vec<_> = (0..clients)
+        let mut new_batches: Vec<_> = (0..clients)
             .filter_map(|request| batcher.push(request))
             .collect();
-        assert_eq!(claims.remove(0).start().await.0.len(), clients);
+        assert_eq!(new_batches.remove(0).start().await.0.len(), clients);
         batcher
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_batch_waits_for_most_of_the_recent_clients_and_no_longer() {
-        let batcher = after(8).await;
-        let began = tokio::time::Instant::now();
-        let others = async {
+        let batcher = batcher_after_serving(8).await;
+        let started_at = tokio::time::Instant::now();
+        let other_clients = async {
             for request in 1..6 {
                 tokio::task::yield_now().await;
                 assert!(batcher.push(request).is_none());
             }
         };
-        let ((requests, _permit), ()) = tokio::join!(batcher.push(0).unwrap().start(), others);
-        assert_eq!((requests.len(), began.elapsed()), (6, Duration::ZERO));
+        let ((requests, _permit), ()) =
+            tokio::join!(batcher.push(0).unwrap().start(), other_clients);
+        assert_eq!((requests.len(), started_at.elapsed()), (6, Duration::ZERO));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_that_remains_alone_waits_only_once() {
-        let batcher = after(1000).await;
-        let began = tokio::time::Instant::now();
+    async fn a_single_client_waits_only_once_after_the_load_drops() {
+        let batcher = batcher_after_serving(1000).await;
+        let started_at = tokio::time::Instant::now();
         for request in 0..10 {
             batcher.push(request).unwrap().start().await;
         }
-        assert!((WAIT_MAX..2 * WAIT_MAX).contains(&began.elapsed()));
+        assert!((WAIT_MAX..2 * WAIT_MAX).contains(&started_at.elapsed()));
     }
 
     #[test]

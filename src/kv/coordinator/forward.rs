@@ -1,4 +1,4 @@
-//! Forwards a write to an owner when this node may not create the version itself.
+//! Forwards a write to an owner when this node cannot coordinate the write itself.
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -7,20 +7,20 @@ use ringfort_proto::kv::bucket::Kind;
 use crate::Keys;
 use crate::coordinator::{CompletedWrite, WriteRequest};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::ANSWER_BUDGET;
+use ringfort_base::limits::REPLICA_RESPONSE_TIMEOUT;
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_proto::kv::forward;
 use ringfort_proto::kv::forward::Forward;
 use ringfort_proto::kv::wire::WireKey;
 use ringfort_proto::message::{
-    Ended, ForwardFailure, Forwarded, Request, Response, ResponseFrame, Why,
+    Ended, ForwardFailure, ForwardedWrite, RefusalReason, Request, Response, ResponseFrame,
 };
-use ringfort_runtime::cluster::Forwarding;
-use ringfort_runtime::cluster::transport::{Lane, NotAnswered, Waiting};
+use ringfort_runtime::cluster::PendingForward;
+use ringfort_runtime::cluster::transport::{BoxedFuture, Lane, NoResponse};
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 
-/// The result of trying the owners one after the other, under one view.
+/// The result of trying the owners one after the other, under one view of the cluster.
 enum AttemptResult {
     Finished(Result<CompletedWrite, NodeError>),
     /// The owners refused because their views are newer. The value is the highest of their view
@@ -56,26 +56,26 @@ impl Keys {
         request: &WriteRequest,
     ) -> Result<AttemptResult, NodeError> {
         let key = &request.key;
-        let known = view.bucket(key.bucket()).ok_or(NodeError::BucketGone)?;
-        let owners = self.0.cluster.nearest(
+        let bucket_info = view.bucket(key.bucket()).ok_or(NodeError::BucketGone)?;
+        let owners = self.0.cluster.in_contact_order(
             view.assignment(key.partition())
-                .write_owners(known.numbers)
+                .write_owners(bucket_info.numbers)
                 .collect(),
         );
 
         let forwarding = self.0.cluster.begin_forward();
-        let core = Forward::new(
+        let state_machine = Forward::new(
             owners,
             SteadyTime::now().as_millis(),
             request.deadline.as_millis(),
         );
 
-        // A patch must not be applied twice, so a record goes to the next owner only if the
-        // previous one certainly did nothing.
-        let core = if known.kind == Kind::Map {
-            core.once()
+        // A patch must not be applied twice, so a write to a `map` bucket goes to the next owner
+        // only if the previous owner certainly did not apply it.
+        let state_machine = if bucket_info.kind == Kind::Map {
+            state_machine.once()
         } else {
-            core
+            state_machine
         };
 
         ForwardAttempt {
@@ -83,9 +83,9 @@ impl Keys {
             view,
             request,
             forwarding,
-            core,
+            state_machine,
             in_flight: FuturesUnordered::new(),
-            newest_view: 0,
+            newest_view_index: 0,
             failure: None,
         }
         .run()
@@ -97,17 +97,18 @@ struct ForwardAttempt<'r> {
     kv: &'r Keys,
     view: &'r View,
     request: &'r WriteRequest,
-    forwarding: Forwarding,
-    core: Forward,
-    in_flight: FuturesUnordered<Waiting<(NodeId, OwnerResponse)>>,
+    forwarding: PendingForward,
+    state_machine: Forward,
+    in_flight: FuturesUnordered<BoxedFuture<(NodeId, OwnerResponse)>>,
     /// The highest view index of an owner that refused the write as stale.
-    newest_view: u64,
+    newest_view_index: u64,
     /// The latest failure that an owner reported.
     failure: Option<ForwardFailure>,
 }
 
-/// A failure that every owner would report ends the write. After a failure that is local to one
-/// owner, the core tries the next owner.
+/// Converts an owner's failure into an input for the state machine. A failure that every owner
+/// would report ends the write. After a failure that is local to one owner, the next owner is
+/// tried.
 fn input_for_failure(failure: &ForwardFailure) -> forward::Input {
     match failure {
         ForwardFailure::Refused(_) | ForwardFailure::TooLarge { .. } => forward::Input::Failed,
@@ -115,7 +116,7 @@ fn input_for_failure(failure: &ForwardFailure) -> forward::Input {
         | ForwardFailure::LogFull
         | ForwardFailure::DiskFull { .. }
         | ForwardFailure::Corrupt(_)
-        | ForwardFailure::NoQuorum { .. } => forward::Input::Undone,
+        | ForwardFailure::NoQuorum { .. } => forward::Input::LocalFault,
     }
 }
 
@@ -128,21 +129,23 @@ enum OwnerResponse {
 impl ForwardAttempt<'_> {
     async fn run(mut self) -> Result<AttemptResult, NodeError> {
         loop {
-            while let Some(effect) = self.core.poll_effect() {
+            while let Some(effect) = self.state_machine.poll_effect() {
                 match effect {
                     forward::ForwardEffect::Ask(to) => self.send(to),
-                    forward::ForwardEffect::GiveUp { perhaps_done: true } => {
+                    forward::ForwardEffect::GiveUp {
+                        may_be_applied: true,
+                    } => {
                         return Ok(AttemptResult::Finished(Err(NodeError::OutcomeUnknown {
                             acked_by: Vec::new(),
                         })));
                     }
                     forward::ForwardEffect::GiveUp {
-                        perhaps_done: false,
+                        may_be_applied: false,
                     } => {
                         return Ok(match self.failure.take() {
                             Some(failure) => AttemptResult::Finished(Err(failure.into())),
-                            None if self.newest_view > self.view.index => {
-                                AttemptResult::StaleView(self.newest_view)
+                            None if self.newest_view_index > self.view.index => {
+                                AttemptResult::StaleView(self.newest_view_index)
                             }
                             None => AttemptResult::Finished(Err(NodeError::TooFewOwners {
                                 answered: 0,
@@ -153,13 +156,13 @@ impl ForwardAttempt<'_> {
                 }
             }
 
-            let until = self
-                .core
+            let next_timeout = self
+                .state_machine
                 .poll_timeout()
                 .map_or_else(SteadyTime::now, SteadyTime::from_millis);
-            let remaining = until.remaining();
+            let remaining = next_timeout.remaining();
             tokio::select! {
-                Some((from, ended)) = self.forwarding.ended.recv() => match ended {
+                Some((from, write_result)) = self.forwarding.results.recv() => match write_result {
                     Ended::Ok { context, stamp, acked_by } => {
                         return Ok(AttemptResult::Finished(Ok(CompletedWrite { context, stamp, acked_by })));
                     }
@@ -167,7 +170,7 @@ impl ForwardAttempt<'_> {
                         return Ok(AttemptResult::Finished(Err(NodeError::OutcomeUnknown { acked_by })));
                     }
                     Ended::Failed(failure) => {
-                        self.core.handle(from, input_for_failure(&failure), SteadyTime::now().as_millis());
+                        self.state_machine.handle(from, input_for_failure(&failure), SteadyTime::now().as_millis());
                         self.failure = Some(failure);
                     }
                 },
@@ -175,13 +178,13 @@ impl ForwardAttempt<'_> {
                     let input = match response {
                         OwnerResponse::Input(input) => input,
                         OwnerResponse::Stale(view) => {
-                            self.newest_view = self.newest_view.max(view);
+                            self.newest_view_index = self.newest_view_index.max(view);
                             forward::Input::NotDone
                         }
                     };
-                    self.core.handle(from, input, SteadyTime::now().as_millis());
+                    self.state_machine.handle(from, input, SteadyTime::now().as_millis());
                 }
-                () = tokio::time::sleep(remaining) => self.core.handle_timeout(SteadyTime::now().as_millis()),
+                () = tokio::time::sleep(remaining) => self.state_machine.handle_timeout(SteadyTime::now().as_millis()),
             }
         }
     }
@@ -194,14 +197,14 @@ impl ForwardAttempt<'_> {
             deadline,
             ..
         } = self.request;
-        let forwarded = Forwarded {
-            job: self.forwarding.job,
+        let forwarded = ForwardedWrite {
+            write_id: self.forwarding.write_id,
             key: WireKey::from(key),
             action: update.action.clone(),
             basis: update.basis.clone(),
             condition: update.condition.clone(),
             op: update.op,
-            keyed: update.keyed,
+            has_idempotency_key: update.has_idempotency_key,
             w: *w,
         };
 
@@ -212,11 +215,11 @@ impl ForwardAttempt<'_> {
             left_ms,
             Request::Forward(Box::new(forwarded)),
         );
-        let pending = self
-            .kv
-            .0
-            .cluster
-            .send_request(to, Lane::Requests, body, ANSWER_BUDGET);
+        let pending =
+            self.kv
+                .0
+                .cluster
+                .send_request(to, Lane::Requests, body, REPLICA_RESPONSE_TIMEOUT);
 
         self.in_flight.push(Box::pin(async move {
             let response = match pending.await {
@@ -225,13 +228,13 @@ impl ForwardAttempt<'_> {
                     ..
                 }) => OwnerResponse::Input(forward::Input::Received),
                 Ok(ResponseFrame {
-                    response: Response::Refused(Why::Stale),
-                    view,
+                    response: Response::Refused(RefusalReason::Stale),
+                    view_index: view,
                     ..
                 }) => OwnerResponse::Stale(view),
                 Ok(_) => OwnerResponse::Input(forward::Input::NotDone),
-                Err(NotAnswered::NotSent) => OwnerResponse::Input(forward::Input::NotDone),
-                Err(NotAnswered::Silent) => OwnerResponse::Input(forward::Input::Silent),
+                Err(NoResponse::NotSent) => OwnerResponse::Input(forward::Input::NotDone),
+                Err(NoResponse::Silent) => OwnerResponse::Input(forward::Input::Silent),
             };
             (to, response)
         }));
@@ -246,8 +249,8 @@ mod tests {
     use ringfort_proto::message::ForwardFailure;
 
     #[test]
-    fn an_owner_with_trouble_of_its_own_is_not_the_last_that_is_asked() {
-        let own = [
+    fn only_a_failure_local_to_one_owner_moves_on_to_the_next() {
+        let local_failures = [
             ForwardFailure::Busy,
             ForwardFailure::DiskFull { reserve_mib: 1 },
             ForwardFailure::Corrupt(String::new()),
@@ -257,8 +260,9 @@ mod tests {
             },
         ];
         assert!(
-            own.iter()
-                .all(|failure| input_for_failure(failure) == Input::Undone)
+            local_failures
+                .iter()
+                .all(|failure| input_for_failure(failure) == Input::LocalFault)
         );
         assert_eq!(
             input_for_failure(&ForwardFailure::Refused(Refusal::ConditionFailed)),

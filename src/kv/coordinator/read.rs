@@ -1,5 +1,6 @@
-//! Coordinates a read. The request's task reads the local copy. A `batch` then carries the messages
-//! to the other owners, until the read has responded and has repaired the owners that are behind.
+//! Coordinates a read. The request's task reads the local copy. A batch (see `batch`) then
+//! exchanges the messages with the other owners, until the client has its response and read repair
+//! has updated the stale owners.
 
 mod batch;
 
@@ -10,7 +11,7 @@ use tokio::sync::oneshot;
 use crate::Keys;
 
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::ANSWER_BUDGET;
+use ringfort_base::limits::REPLICA_RESPONSE_TIMEOUT;
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
@@ -19,21 +20,21 @@ use ringfort_proto::kv::quorum::fanout::Fanout;
 use ringfort_proto::kv::quorum::read;
 use ringfort_proto::kv::quorum::read::Read;
 use ringfort_proto::kv::wire::{Sealed, WireKey};
-use ringfort_proto::message::{Request, Response, Why};
-use ringfort_runtime::cluster::transport::{Lane, Waiting};
-use ringfort_runtime::control::view::{Known, View, rule};
+use ringfort_proto::message::{RefusalReason, Request, Response};
+use ringfort_runtime::cluster::transport::{BoxedFuture, Lane};
+use ringfort_runtime::control::view::{BucketInfo, View, to_owned_quorum};
 use ringfort_runtime::error::NodeError;
 use ringfort_store::partition::StoreError;
 
 /// How many owners must respond to a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ReadLevel {
-    /// The client's `?r=`, which the caller has validated.
+    /// The number of responses that the client requires (`?r=`), already validated.
     pub r: Option<u8>,
     /// Whether every owner must respond.
-    pub all: bool,
+    pub needs_all_owners: bool,
     /// An owner whose copy the result must include.
-    pub(crate) including: Option<NodeId>,
+    pub(crate) required_owner: Option<NodeId>,
 }
 
 impl Keys {
@@ -48,9 +49,9 @@ impl Keys {
             let (sender, receiver) = oneshot::channel();
             let mut coordinated = CoordinatedRead::begin(self, key, level, deadline, sender)
                 .ok_or(NodeError::BucketGone)?;
-            coordinated.perform(self);
+            coordinated.perform_effects(self);
             if coordinated.has_work() {
-                batch::join(self, coordinated);
+                batch::add_to_batch(self, coordinated);
             }
 
             match receiver
@@ -65,7 +66,7 @@ impl Keys {
         };
 
         match answer {
-            read::Answer::Found(found) => Ok(found),
+            read::Answer::Found(object) => Ok(object),
             read::Answer::NoQuorum { answered, need } => {
                 Err(NodeError::TooFewOwners { answered, need })
             }
@@ -73,21 +74,21 @@ impl Keys {
         }
     }
 
-    /// Reads from the nearest synced owner that responds.
-    pub(crate) async fn read_one(
+    /// Reads from one owner: the nearest that has a complete copy of the partition and responds.
+    pub(crate) async fn read_from_one_owner(
         &self,
         key: &IndexKey,
         deadline: SteadyTime,
     ) -> Result<Option<Arc<Object>>, NodeError> {
         let view = self.view();
-        let known = view.bucket(key.bucket()).ok_or(NodeError::BucketGone)?;
+        let bucket_info = view.bucket(key.bucket()).ok_or(NodeError::BucketGone)?;
         let assignment = view.assignment(key.partition());
-        let owners = rule(assignment.reads(known.numbers)).owners;
+        let owners = to_owned_quorum(assignment.read_quorum(bucket_info.numbers)).owners;
 
-        for owner in self.0.cluster.nearest(owners) {
+        for owner in self.0.cluster.in_contact_order(owners) {
             if owner == self.me() {
                 match self.0.store.read(key) {
-                    Ok(found) if self.0.cluster.is_serving() => return Ok(found),
+                    Ok(local_object) if self.0.cluster.is_serving() => return Ok(local_object),
                     Ok(_) | Err(_) => continue,
                 }
             }
@@ -104,16 +105,18 @@ impl Keys {
             let Ok(frame) = self
                 .0
                 .cluster
-                .send_request(owner, Lane::Requests, body, ANSWER_BUDGET)
+                .send_request(owner, Lane::Requests, body, REPLICA_RESPONSE_TIMEOUT)
                 .await
             else {
                 continue;
             };
 
-            let Response::Object(held) = frame.response else {
+            let Response::Object(sealed_object) = frame.response else {
                 continue;
             };
-            let Some(sealed) = held else { return Ok(None) };
+            let Some(sealed) = sealed_object else {
+                return Ok(None);
+            };
             if let Ok(object) = sealed.open(key) {
                 return Ok(Some(Arc::new(object)));
             }
@@ -128,13 +131,13 @@ impl Keys {
 #[derive(Debug, PartialEq)]
 enum OwnerResponse {
     Owner(NodeId, read::Input),
-    /// The read's epoch is outdated for this owner. The number is the index of the owner's view.
+    /// The owner has a newer epoch than the read. The number is the log index of the owner's view.
     Stale(NodeId, u64),
 }
 
 enum ReadResult {
     Answer(read::Answer),
-    /// The read must begin again when this node's view has reached that index.
+    /// The read must restart once this node's view has reached the log index `view`.
     Stale {
         view: u64,
     },
@@ -144,68 +147,75 @@ enum ReadResult {
 pub(crate) struct CoordinatedRead {
     key: IndexKey,
     deadline: SteadyTime,
-    known: Known,
+    bucket_info: BucketInfo,
     view: Arc<View>,
     /// The partition's purge floor from before any owner was read.
     floor: u64,
-    core: Read,
-    /// Whether the read went to all owners and the client still waits. An owner that responds in
-    /// that time is among the fastest.
+    state_machine: Read,
+    /// Whether the read went to all owners and the client still waits. An owner that responds while
+    /// this is true is recorded as fast.
     samples_latency: bool,
     /// The highest view index of an owner that refused the read as stale.
-    newest_view: u64,
+    newest_view_index: u64,
     /// The owners from which the batch must request a digest.
     digest_owners: Owners,
-    /// The pending responses to the read's own messages, until the batch takes them over.
-    in_flight: Vec<Waiting<OwnerResponse>>,
+    /// The pending responses to the read's own messages, until they are moved to the batch.
+    in_flight: Vec<BoxedFuture<OwnerResponse>>,
     /// The channel to the client's task. `None` once the result has been sent.
     sender: Option<oneshot::Sender<ReadResult>>,
 }
 
 /// Chooses the owners and the quorum of a read. Returns `None` if the bucket is gone.
-fn new_core(
+fn new_state_machine(
     kv: &Keys,
     view: &View,
     key: &IndexKey,
     level: ReadLevel,
     deadline: SteadyTime,
-) -> Option<(Known, Fanout, Read)> {
-    let known = view.bucket(key.bucket())?;
+) -> Option<(BucketInfo, Fanout, Read)> {
+    let bucket_info = view.bucket(key.bucket())?;
     let assignment = view.assignment(key.partition());
-    let mut read = rule(assignment.reads(known.numbers));
+    let mut read_quorum = to_owned_quorum(assignment.read_quorum(bucket_info.numbers));
 
     let now_ms = SteadyTime::now().as_millis();
     let fanout =
         kv.0.read_sampler
             .lock()
-            .choose(kv.me(), &mut read.owners, now_ms);
-    read.owners = kv.0.cluster.nearest(read.owners);
+            .choose(kv.me(), &mut read_quorum.owners, now_ms);
+    read_quorum.owners = kv.0.cluster.in_contact_order(read_quorum.owners);
 
     // The owner that must be included goes first. The sort is stable, so the others keep their
     // order.
-    let included = level.including.filter(|owner| read.owners.contains(owner));
-    read.owners.sort_by_key(|owner| Some(*owner) != included);
+    let required_owner = level
+        .required_owner
+        .filter(|owner| read_quorum.owners.contains(owner));
+    read_quorum
+        .owners
+        .sort_by_key(|owner| Some(*owner) != required_owner);
 
-    let requested_need = if level.all {
-        read.owners.len()
+    let requested_need = if level.needs_all_owners {
+        read_quorum.owners.len()
     } else {
         level.r.map_or(0, usize::from)
     };
-    read.need = read.need.max(requested_need);
+    read_quorum.need = read_quorum.need.max(requested_need);
 
-    let settle = assignment.settles(known.numbers).map(rule).collect();
-    let mut core = Read::new(
-        known.kind,
-        read,
-        settle,
+    let write_back_quorums = assignment
+        .settle_quorums(bucket_info.numbers)
+        .map(to_owned_quorum)
+        .collect();
+    let mut state_machine = Read::new(
+        bucket_info.kind,
+        read_quorum,
+        write_back_quorums,
         fanout,
         now_ms,
         deadline.as_millis(),
     );
-    if let Some(owner) = included {
-        core = core.including(owner);
+    if let Some(owner) = required_owner {
+        state_machine = state_machine.including(owner);
     }
-    Some((known, fanout, core))
+    Some((bucket_info, fanout, state_machine))
 }
 
 impl CoordinatedRead {
@@ -218,26 +228,28 @@ impl CoordinatedRead {
         sender: oneshot::Sender<ReadResult>,
     ) -> Option<Box<Self>> {
         let view = kv.view();
-        let (known, fanout, core) = new_core(kv, &view, key, level, deadline)?;
+        let (bucket_info, fanout, state_machine) =
+            new_state_machine(kv, &view, key, level, deadline)?;
         Some(Box::new(Self {
             key: key.clone(),
             deadline,
-            known,
+            bucket_info,
             view,
-            floor: kv.0.store.floor(key.partition()),
-            core,
-            samples_latency: fanout == Fanout::All && level.including.is_none(),
-            newest_view: 0,
+            floor: kv.0.store.purge_floor(key.partition()),
+            state_machine,
+            samples_latency: fanout == Fanout::All && level.required_owner.is_none(),
+            newest_view_index: 0,
             digest_owners: Owners::new(),
             in_flight: Vec::new(),
             sender: Some(sender),
         }))
     }
 
-    /// Whether the read must still be driven. A read ends when its client disconnects, because the
-    /// client's request slot is what limits the number of reads.
+    /// Whether the read must still be driven. A read ends when its client disconnects, because only
+    /// the limit on concurrent client requests bounds the number of reads.
     fn has_work(&self) -> bool {
-        !self.core.is_done() && !self.sender.as_ref().is_some_and(oneshot::Sender::is_closed)
+        !self.state_machine.is_done()
+            && !self.sender.as_ref().is_some_and(oneshot::Sender::is_closed)
     }
 
     fn epoch(&self) -> u64 {
@@ -248,30 +260,33 @@ impl CoordinatedRead {
         match response {
             OwnerResponse::Owner(from, input) => {
                 if self.samples_latency && input != read::Input::Refused {
-                    kv.0.read_sampler.lock().was_fast(from);
+                    kv.0.read_sampler.lock().record_fast_response(from);
                 }
-                self.core.handle(from, input, now.as_millis());
+                self.state_machine.handle(from, input, now.as_millis());
             }
             OwnerResponse::Stale(from, view) => {
-                self.newest_view = self.newest_view.max(view);
-                self.core.handle(from, read::Input::Stale, now.as_millis());
+                self.newest_view_index = self.newest_view_index.max(view);
+                self.state_machine
+                    .handle(from, read::Input::Stale, now.as_millis());
             }
         }
     }
 
-    /// Performs the core's effects. It leaves requests for digests to the batch, which combines
-    /// them.
-    fn perform(&mut self, kv: &Keys) {
+    /// Performs the effects of the state machine. Digest requests are left to the batch, which
+    /// combines those of several reads.
+    fn perform_effects(&mut self, kv: &Keys) {
         let me = kv.me();
-        while let Some(effect) = self.core.poll_effect() {
+        while let Some(effect) = self.state_machine.poll_effect() {
             match effect {
-                read::ReadEffect::Answer(answer) => self.end(ReadResult::Answer(answer)),
+                read::ReadEffect::Answer(answer) => self.send_result(ReadResult::Answer(answer)),
                 read::ReadEffect::Refresh => {
-                    self.end(ReadResult::Stale {
-                        view: self.newest_view,
+                    self.send_result(ReadResult::Stale {
+                        view: self.newest_view_index,
                     });
-                    // This closes the core, which must repair nothing under outdated rules.
-                    self.core.handle_timeout(SteadyTime::now().as_millis());
+                    // The timeout ends the state machine, so that it starts no read repair with
+                    // outdated quorums.
+                    self.state_machine
+                        .handle_timeout(SteadyTime::now().as_millis());
                 }
                 read::ReadEffect::AskObject { to } if to == me => {
                     self.read_locally(kv, read::Input::Object)
@@ -308,7 +323,7 @@ impl CoordinatedRead {
         }
     }
 
-    fn end(&mut self, result: ReadResult) {
+    fn send_result(&mut self, result: ReadResult) {
         self.samples_latency = false;
         if let Some(sender) = self.sender.take() {
             let _client_gone = sender.send(result);
@@ -332,7 +347,7 @@ impl CoordinatedRead {
         } else {
             read::Input::Refused
         };
-        self.core
+        self.state_machine
             .handle(kv.me(), input, SteadyTime::now().as_millis());
     }
 
@@ -340,27 +355,29 @@ impl CoordinatedRead {
         let me = kv.me();
         let merged =
             kv.0.store
-                .merge(&self.key, object, self.known.kind, self.floor);
+                .merge(&self.key, object, self.bucket_info.kind, self.floor);
 
         let kv = kv.clone();
         let partition = self.key.partition();
         let epoch = self.epoch();
         self.in_flight.push(Box::pin(async move {
-            let durable = match merged {
+            let is_durable = match merged {
                 Ok(Some(pending)) => pending.durable().await.is_ok(),
                 Ok(None) => true,
-                Err(StoreError::BelowFloor) => return OwnerResponse::Stale(me, kv.view().index),
+                Err(StoreError::BelowPurgeFloor) => {
+                    return OwnerResponse::Stale(me, kv.view().index);
+                }
                 Err(_) => false,
             };
-            // As on any other owner, a merge that came too late for the partition's new owners does
-            // not count.
+            // If the partition's epoch changed during the merge, its new owners may lack the
+            // object, so the merge does not count. Remote owners apply the same rule.
             let current_view = kv.view();
             if current_view.assignment(partition).epoch != epoch {
                 return OwnerResponse::Stale(me, current_view.index);
             }
             OwnerResponse::Owner(
                 me,
-                if durable {
+                if is_durable {
                     read::Input::Held { round }
                 } else {
                     read::Input::Refused
@@ -381,7 +398,7 @@ impl CoordinatedRead {
 
         let pending =
             kv.0.cluster
-                .send_request(to, Lane::Requests, body, ANSWER_BUDGET);
+                .send_request(to, Lane::Requests, body, REPLICA_RESPONSE_TIMEOUT);
         let key = self.key.clone();
         let kv = kv.clone();
         self.in_flight.push(Box::pin(async move {
@@ -394,27 +411,29 @@ impl CoordinatedRead {
                 Response::Object(None) => read::Input::Object(None),
                 Response::Object(Some(sealed)) => match sealed.open(&key) {
                     Ok(mut object) => {
-                        object.rebase(frame.steady_ms, SteadyTime::now().as_millis());
+                        object.convert_op_expiry(frame.steady_ms, SteadyTime::now().as_millis());
                         read::Input::Object(Some(Arc::new(object)))
                     }
                     Err(_damaged) => read::Input::Refused,
                 },
-                Response::Refused(Why::Stale) => return OwnerResponse::Stale(to, frame.view),
-                Response::Refused(Why::BelowFloor) => {
-                    // The owner has purged tombstones since the read began, so read again under the
-                    // same rules with its floor.
-                    kv.0.store.raise_floor(key.partition(), frame.floor);
-                    return OwnerResponse::Stale(to, frame.view);
+                Response::Refused(RefusalReason::Stale) => {
+                    return OwnerResponse::Stale(to, frame.view_index);
+                }
+                Response::Refused(RefusalReason::BelowFloor) => {
+                    // The owner has purged tombstones since the read began, so adopt its purge
+                    // floor and restart the read.
+                    kv.0.store.raise_floor(key.partition(), frame.purge_floor);
+                    return OwnerResponse::Stale(to, frame.view_index);
                 }
                 Response::Refused(_) | Response::Received => read::Input::Refused,
                 Response::Objects { .. } | Response::Digests { .. } => read::Input::Refused,
-                Response::Where(_)
+                Response::ReplicaSummary(_)
                 | Response::Rows { .. }
                 | Response::Roots(_)
                 | Response::Retired1(_)
                 | Response::Retired2(_) => read::Input::Refused,
-                Response::Remembered(_)
-                | Response::Agreed(_)
+                Response::LastSeenPositions(_)
+                | Response::Purgeable(_)
                 | Response::Removed
                 | Response::Diagnosis(_)
                 | Response::Merged(_)

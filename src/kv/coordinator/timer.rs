@@ -14,12 +14,12 @@ impl Timer {
     /// Returns a future that completes at `deadline`.
     pub fn until(&mut self, deadline: SteadyTime) -> Pin<&mut Sleep> {
         let remaining = deadline.remaining();
-        let (set_for, sleep) = self
+        let (current_deadline, sleep) = self
             .0
             .get_or_insert_with(|| (deadline, Box::pin(tokio::time::sleep(remaining))));
 
-        if *set_for != deadline {
-            *set_for = deadline;
+        if *current_deadline != deadline {
+            *current_deadline = deadline;
             sleep.as_mut().reset((time::mono() + remaining).into());
         }
         sleep.as_mut()

@@ -1,6 +1,6 @@
 //! Coordinates a write. The coordinator first fetches any version that the client has read and this
 //! node lacks. It then creates the new version, sends it to all owners at once, and responds when
-//! enough of them hold it. `batch` carries the messages.
+//! enough of them hold it. The module `batch` sends the messages.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 
 use crate::Keys;
 use crate::coordinator::read::ReadLevel;
-use crate::coordinator::{CompletedWrite, WriteRequest, write_rules};
+use crate::coordinator::{CompletedWrite, WriteRequest, write_quorums};
 use crate::maps::OPTIONAL_QUORUM_BUDGET;
 use crate::mint::{MintRule, Minted, Version};
 use ringfort_base::id::NodeId;
@@ -20,7 +20,7 @@ use ringfort_proto::kv::object::{Basis, Condition, Object, Stamp};
 use ringfort_proto::kv::quorum::write::{ReadFirst, Write};
 use ringfort_proto::kv::quorum::{Owners, write};
 use ringfort_proto::kv::wire::{Sealed, WireKey};
-use ringfort_proto::message::{Merge, Merged};
+use ringfort_proto::message::{Merge, MergeResult};
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 use ringfort_store::partition::{Pending, StoreError};
@@ -33,8 +33,9 @@ pub(crate) struct LocalWrite {
     /// The partition's purge floor from before the key was read.
     floor: u64,
     minted: Minted,
-    /// Whether the stamp is fixed, so that the version is not minted again above a higher one.
-    has_fixed_stamp: bool,
+    /// Whether the timestamp is fixed. If so, the version is not recreated when another owner holds
+    /// a higher timestamp.
+    has_fixed_timestamp: bool,
 }
 
 impl Keys {
@@ -44,8 +45,8 @@ impl Keys {
         &self,
         request: WriteRequest,
     ) -> Result<CompletedWrite, NodeError> {
-        let local = self.write_locally(&request).await?;
-        self.finish_write(request, local).await
+        let local_write = self.write_locally(&request).await?;
+        self.finish_write(request, local_write).await
     }
 
     /// Runs the first half of [`Self::coordinate`], which creates the version. After an error, the
@@ -54,15 +55,15 @@ impl Keys {
         &self,
         request: &WriteRequest,
     ) -> Result<LocalWrite, NodeError> {
-        // On a node that has not reached any peer, the write would get no quorum, and would surface
-        // later with a stamp from an unchecked clock.
-        let needs_others = || {
+        // A node that has not reached any peer cannot check its clock. Its write would get no
+        // quorum now, but would spread later with a possibly wrong timestamp.
+        let needs_other_owners = || {
             self.view()
                 .bucket(request.key.bucket())
-                .is_some_and(|known| request.w.unwrap_or(known.numbers.now.w) > 1)
+                .is_some_and(|bucket_info| request.w.unwrap_or(bucket_info.numbers.latest.w) > 1)
         };
-        if request.update.kind == Kind::Lww && needs_others() {
-            self.0.cluster.wait_for_stamps().await?;
+        if request.update.kind == Kind::Lww && needs_other_owners() {
+            self.0.cluster.wait_for_version_clock().await?;
         }
 
         let rule = self.read_before_write(request).await?;
@@ -74,23 +75,23 @@ impl Keys {
     pub(crate) async fn finish_write(
         &self,
         request: WriteRequest,
-        local: LocalWrite,
+        local_write: LocalWrite,
     ) -> Result<CompletedWrite, NodeError> {
-        self.start_replication(request, local)?
+        self.start_replication(request, local_write)?
             .ok_or(NodeError::Unknown)?
             .await
             .unwrap_or(Err(NodeError::Unknown))
     }
 
-    /// Creates the version and starts to replicate it. This node must hold what the write replaces.
-    /// Returns `None` if the rule leaves the key as it is.
+    /// Creates the version and starts to replicate it. This node must already hold the versions
+    /// that the write replaces. Returns `None` if `rule` skips the write.
     pub(crate) fn start_write(
         &self,
         request: WriteRequest,
         rule: MintRule<'_>,
     ) -> Result<Option<PendingWrite>, NodeError> {
-        let local = self.create_version(&request, rule)?;
-        self.start_replication(request, local)
+        let local_write = self.create_version(&request, rule)?;
+        self.start_replication(request, local_write)
     }
 
     fn create_version(
@@ -99,41 +100,41 @@ impl Keys {
         rule: MintRule<'_>,
     ) -> Result<LocalWrite, NodeError> {
         let view = self.view();
-        let floor = self.0.store.floor(request.key.partition());
+        let floor = self.0.store.purge_floor(request.key.partition());
         let minted = self.mint(&view, &request.key, &request.update, rule)?;
         Ok(LocalWrite {
             view,
             floor,
             minted,
-            has_fixed_stamp: matches!(rule, MintRule::At(_)),
+            has_fixed_timestamp: matches!(rule, MintRule::At(_)),
         })
     }
 
     fn start_replication(
         &self,
         request: WriteRequest,
-        local: LocalWrite,
+        local_write: LocalWrite,
     ) -> Result<Option<PendingWrite>, NodeError> {
         let LocalWrite {
             view,
             floor,
             minted: Minted { version, pending },
-            has_fixed_stamp,
-        } = local;
+            has_fixed_timestamp,
+        } = local_write;
         let Some(version) = version else {
             return Ok(None);
         };
 
         let (sender, receiver) = oneshot::channel();
         if version.is_repeat
-            && let Some(done) = self
+            && let Some(completed) = self
                 .0
                 .recent_responses
                 .find((request.key.bucket(), request.update.op))
         {
-            let _cannot_fail = sender.send(Ok(done));
+            let _cannot_fail = sender.send(Ok(completed));
         } else {
-            let lww_version = if request.update.kind == Kind::Lww && !has_fixed_stamp {
+            let lww_version = if request.update.kind == Kind::Lww && !has_fixed_timestamp {
                 Some((version.stamp, version.dot))
             } else {
                 None
@@ -151,10 +152,11 @@ impl Keys {
         Ok(Some(receiver))
     }
 
-    /// Fetches what the write replaces: the versions that the client has read, which this node may
-    /// hold under another dot, or the cluster's current versions if the client sent no context. An
-    /// `lww` write needs neither, because the stamp decides. It still reads if another owner may
-    /// apply it too: see [`ReadFirst`]. A client's condition is always checked against a quorum.
+    /// Fetches the versions that the write replaces, and returns how to apply the write. Those are
+    /// the versions that the client has read, or the cluster's current versions if the client sent
+    /// no context. A last-write-wins (`lww`) write needs neither, because its timestamp decides,
+    /// but still reads if a second owner may apply the same write (see [`ReadFirst`]). A client's
+    /// condition is always checked against a quorum.
     async fn read_before_write(
         &self,
         request: &WriteRequest,
@@ -165,38 +167,39 @@ impl Keys {
         }
 
         let (lacks_seen_versions, has_no_context) = match &update.basis {
-            Basis::Read(Some(seen)) => {
+            Basis::Read(Some(client_context)) => {
                 let local = self.0.store.newest(key)?;
                 (
-                    local.is_none_or(|local| !local.context.includes(seen)),
+                    local.is_none_or(|local| !local.context.includes(client_context)),
                     false,
                 )
             }
             Basis::Read(None) | Basis::Current => (false, true),
         };
 
-        let is_required = lacks_seen_versions || update.condition != Condition::None;
-        let is_useful = match update.kind {
+        let is_read_required = lacks_seen_versions || update.condition != Condition::None;
+        let is_read_useful = match update.kind {
             Kind::Siblings => has_no_context,
             Kind::Map => true,
             Kind::Lww | Kind::Strong | Kind::Register | Kind::File | Kind::Queue => {
-                update.keyed || request.is_forwarded
+                update.has_idempotency_key || request.is_forwarded
             }
         };
-        if !is_required && !is_useful {
+        if !is_read_required && !is_read_useful {
             return Ok(MintRule::Always);
         }
 
-        // With W >= R, a minority refuses the write at this read, before it has any effect.
+        // With W >= R, a write that cannot get a read quorum cannot get a write quorum either.
+        // Requiring the read makes such a write fail before it has any effect.
         let view = self.view();
-        let numbers = view
+        let quorum_sizes = view
             .bucket(key.bucket())
             .ok_or(NodeError::BucketGone)?
             .numbers
-            .now;
-        let (is_required, deadline) = if is_required || update.kind == Kind::Siblings {
-            (is_required, request.deadline)
-        } else if numbers.w >= numbers.r {
+            .latest;
+        let (is_read_required, deadline) = if is_read_required || update.kind == Kind::Siblings {
+            (is_read_required, request.deadline)
+        } else if quorum_sizes.w >= quorum_sizes.r {
             (true, request.deadline)
         } else if self.lacks_read_quorum(key) {
             return Ok(MintRule::Always);
@@ -205,34 +208,39 @@ impl Keys {
         };
 
         loop {
-            let floor = self.0.store.floor(key.partition());
-            let read = ReadFirst {
+            let floor = self.0.store.purge_floor(key.partition());
+            let read_first = ReadFirst {
                 began_ms: self.stamp_ms(&view, key.bucket()),
             };
-            let found = match Box::pin(self.read_object(key, ReadLevel::default(), deadline)).await
-            {
-                // A bucket may have W < R. Versions that this node lacks then stay as siblings of
-                // the new value.
-                Err(NodeError::TooFewOwners { .. }) if !is_required => return Ok(MintRule::Always),
-                Err(NodeError::NotSettled) if !is_required && update.kind != Kind::Siblings => {
-                    return Ok(MintRule::Always);
-                }
-                found => found?,
-            };
+            let read_result =
+                match Box::pin(self.read_object(key, ReadLevel::default(), deadline)).await {
+                    // With W < R, the write may succeed without a read quorum. Versions that this node
+                    // lacks then stay as siblings of the new value.
+                    Err(NodeError::TooFewOwners { .. }) if !is_read_required => {
+                        return Ok(MintRule::Always);
+                    }
+                    Err(NodeError::NotSettled)
+                        if !is_read_required && update.kind != Kind::Siblings =>
+                    {
+                        return Ok(MintRule::Always);
+                    }
+                    read_result => read_result?,
+                };
 
-            match found
+            match read_result
                 .as_ref()
                 .map(|object| self.0.store.merge(key, object, update.kind, floor))
                 .transpose()
             {
-                // The object may have been purged meanwhile.
-                Err(StoreError::BelowFloor) => continue,
+                // Tombstones were purged during the read, so the result may be outdated. Read
+                // again.
+                Err(StoreError::BelowPurgeFloor) => continue,
                 merged => drop(merged?),
             }
 
-            let is_weak = numbers.r + numbers.w <= numbers.n;
-            return Ok(read
-                .stamp(update.kind, is_weak, found.as_deref())
+            let is_weak = quorum_sizes.r + quorum_sizes.w <= quorum_sizes.n;
+            return Ok(read_first
+                .stamp(update.kind, is_weak, read_result.as_deref())
                 .map_or(MintRule::Always, MintRule::At));
         }
     }
@@ -244,7 +252,7 @@ pub(super) enum WriteStep {
     Send {
         to: Owners,
         merge: Merge,
-        /// The log entry. An owner counts only if it holds this too.
+        /// The change log entry. An owner counts towards the quorum only if it holds this too.
         entry: Option<Box<Merge>>,
         round: u32,
     },
@@ -252,11 +260,11 @@ pub(super) enum WriteStep {
     Sync {
         pending: Option<Pending>,
         round: u32,
-        /// The number of extra log entries that the write has made for new sinks. It identifies the
-        /// newest sync.
+        /// How often the write has recreated its change log entry because the sinks changed. A sync
+        /// with a lower number is outdated.
         sync_number: u32,
     },
-    /// An owner has a newer view. Wait until this node's view reaches that index.
+    /// An owner has a newer view. Wait until this node's view reaches the log index `view`.
     WaitForView { view: u64, deadline: SteadyTime },
 }
 
@@ -275,7 +283,7 @@ pub(super) enum WriteEvent {
         round: u32,
         /// The index of the owner's view.
         view: u64,
-        merged: Merged,
+        merged: MergeResult,
     },
     Timer,
 }
@@ -283,25 +291,26 @@ pub(super) enum WriteEvent {
 /// One write in progress.
 pub struct CoordinatedWrite {
     request: WriteRequest,
-    core: Write,
+    state_machine: Write,
     /// The view whose quorum rules apply. Requests carry its epoch.
     view: Arc<View>,
     /// The new version. Every message includes it.
     version: Version,
-    /// The first version's object with the encoding that the journal got, so that the first message
-    /// need not encode it again.
+    /// The initial object and the encoding that was made for the journal, so that the first message
+    /// need not encode the object again.
     sealed: Option<(Arc<Object>, Sealed)>,
     /// The partition's purge floor from before the outgoing object was read.
     floor: u64,
     /// The highest view index of an owner that refused the write as stale.
-    newest_view: u64,
+    newest_view_index: u64,
     /// The [`WriteStep::Sync`] of the newest version, until the batch takes it.
     sync: Option<WriteStep>,
     /// The `sync_number` of the newest [`WriteStep::Sync`].
     last_sync_number: u32,
-    /// An owner that must be sent this node's current object again.
+    /// An owner that refused the write for an outdated purge floor, and must be sent this node's
+    /// current object.
     resend_to: Option<NodeId>,
-    /// How often the process had paused before the write began.
+    /// How often the process had been paused (suspended or stalled) when the write began.
     pauses_at_start: u64,
     /// The channel to the client's task. `None` once the response has been sent.
     sender: Option<oneshot::Sender<Result<CompletedWrite, NodeError>>>,
@@ -317,19 +326,20 @@ impl CoordinatedWrite {
         mut pending: Option<Pending>,
         sender: oneshot::Sender<Result<CompletedWrite, NodeError>>,
     ) -> Result<Box<Self>, NodeError> {
-        // A repeat stores at most a log entry, so the journal has no encoding of its object.
+        // A retry of an applied write stores at most a change log entry, so the journal has not
+        // encoded the object.
         let sealed = match &mut pending {
             Some(pending) if !version.is_repeat => pending.take_sealed(),
             Some(_) | None => None,
         };
         let sealed = sealed.map(|sealed| (Arc::clone(&version.object), sealed));
 
-        let rules = write_rules(&view, &request.key, request.w).ok_or(NodeError::BucketGone)?;
+        let quorums = write_quorums(&view, &request.key, request.w).ok_or(NodeError::BucketGone)?;
         let me = kv.me();
         let deadline = request.deadline;
-        let core = Write::new(
+        let state_machine = Write::new(
             me,
-            rules,
+            quorums,
             Arc::clone(&version.object),
             lww_version,
             SteadyTime::now().as_millis(),
@@ -338,18 +348,18 @@ impl CoordinatedWrite {
 
         let sync = Some(WriteStep::Sync {
             pending,
-            round: core.round(),
+            round: state_machine.round(),
             sync_number: 0,
         });
-        let pauses_at_start = pulse::standstills();
+        let pauses_at_start = pulse::pause_count();
         Ok(Box::new(Self {
             request,
-            core,
+            state_machine,
             view,
             version,
             sealed,
             floor,
-            newest_view: 0,
+            newest_view_index: 0,
             sync,
             last_sync_number: 0,
             resend_to: None,
@@ -364,16 +374,18 @@ impl CoordinatedWrite {
 
     /// Returns when the write needs a [`WriteEvent::Timer`], or `None` once it has ended.
     pub(super) fn next_timeout(&self) -> Option<SteadyTime> {
-        self.core.poll_timeout().map(SteadyTime::from_millis)
+        self.state_machine
+            .poll_timeout()
+            .map(SteadyTime::from_millis)
     }
 
-    /// Handles one event. The caller must call [`Self::perform`] before the next one.
+    /// Handles one event. The caller must call [`Self::collect_steps`] before the next event.
     pub(super) fn handle(&mut self, kv: &Keys, event: WriteEvent, now: SteadyTime) {
         let (from, input) = match event {
-            _ if self.core.is_done() => return,
+            _ if self.state_machine.is_done() => return,
             WriteEvent::Timer if self.next_timeout() > Some(now) => return,
-            WriteEvent::Timer => return self.core.handle_timeout(now.as_millis()),
-            // The journal syncs in order, so only its last result covers the newest log entry.
+            WriteEvent::Timer => return self.state_machine.handle_timeout(now.as_millis()),
+            // A newer change log entry is waiting for its own sync, so ignore this earlier sync.
             WriteEvent::Journal {
                 is_durable: true,
                 sync_number,
@@ -386,7 +398,13 @@ impl CoordinatedWrite {
                 round,
                 is_durable: true,
                 ..
-            } => (kv.me(), write::Input::Held { round, top: None }),
+            } => (
+                kv.me(),
+                write::Input::Held {
+                    round,
+                    lww_winner: None,
+                },
+            ),
             WriteEvent::Journal { .. } => (kv.me(), write::Input::Refused),
             // The write was sent to the owner again in the new epoch, and only that response
             // counts.
@@ -398,13 +416,13 @@ impl CoordinatedWrite {
                 merged,
                 ..
             } => match merged {
-                Merged::Held(top) => (from, write::Input::Held { round, top }),
-                Merged::Refused => (from, write::Input::Refused),
-                Merged::Stale => {
-                    self.newest_view = self.newest_view.max(view);
+                MergeResult::Held(lww_winner) => (from, write::Input::Held { round, lww_winner }),
+                MergeResult::Refused => (from, write::Input::Refused),
+                MergeResult::Stale => {
+                    self.newest_view_index = self.newest_view_index.max(view);
                     (from, write::Input::Stale)
                 }
-                Merged::BelowFloor(floor) => {
+                MergeResult::BelowFloor(floor) => {
                     kv.0.store.raise_floor(self.request.key.partition(), floor);
                     self.resend_to = Some(from);
                     return;
@@ -412,7 +430,7 @@ impl CoordinatedWrite {
             },
         };
 
-        self.core.handle(from, input, now.as_millis());
+        self.state_machine.handle(from, input, now.as_millis());
     }
 
     fn is_durable_locally(&self, kv: &Keys) -> bool {
@@ -427,20 +445,23 @@ impl CoordinatedWrite {
         self.view.assignment(self.request.key.partition()).epoch
     }
 
-    /// Performs the core's effects, and passes those that must wait for something to `emit`.
-    pub(super) fn perform(&mut self, kv: &Keys, emit: &mut dyn FnMut(WriteStep)) {
+    /// Performs the effects of the state machine. Effects that involve waiting, such as sends and
+    /// syncs, are passed to `emit`.
+    pub(super) fn collect_steps(&mut self, kv: &Keys, emit: &mut dyn FnMut(WriteStep)) {
         self.perform_effects(kv, emit);
 
-        // The resend follows the effects, because reloading the object moves the floor, which must
-        // match each object that is sent.
+        // Resend only after the pending effects. Reloading the object updates `self.floor`, and
+        // each object must be sent with the purge floor under which it was read.
         if let Some(to) = self.resend_to.take() {
             match self.reload_object(kv) {
                 Some(object) => {
-                    emit(self.send_step(Owners::from([to]), &object, self.core.round()))
+                    emit(self.send_step(Owners::from([to]), &object, self.state_machine.round()))
                 }
-                None => self
-                    .core
-                    .handle(to, write::Input::Refused, SteadyTime::now().as_millis()),
+                None => self.state_machine.handle(
+                    to,
+                    write::Input::Refused,
+                    SteadyTime::now().as_millis(),
+                ),
             }
             self.perform_effects(kv, emit);
         }
@@ -451,40 +472,40 @@ impl CoordinatedWrite {
     }
 
     fn perform_effects(&mut self, kv: &Keys, emit: &mut dyn FnMut(WriteStep)) {
-        let mut next = self.core.poll_effect();
-        while let Some(effect) = next {
+        let mut next_effect = self.state_machine.poll_effect();
+        while let Some(effect) = next_effect {
             match effect {
                 write::WriteEffect::Send { to, object, round } => {
                     // Collect all owners that get this object, so that it is encoded only once.
                     let mut owners = Owners::from([to]);
-                    next = self.core.poll_effect();
+                    next_effect = self.state_machine.poll_effect();
                     while let Some(write::WriteEffect::Send {
                         to,
                         object: next_object,
                         ..
-                    }) = &next
+                    }) = &next_effect
                         && Arc::ptr_eq(next_object, &object)
                     {
                         owners.push(*to);
-                        next = self.core.poll_effect();
+                        next_effect = self.state_machine.poll_effect();
                     }
                     emit(self.send_step(owners, &object, round));
                     continue;
                 }
                 write::WriteEffect::Hint { to } => {
                     if let Some(entry) = &self.version.entry {
-                        kv.0.cluster.missed(to, &entry.key);
+                        kv.0.cluster.record_hint(to, &entry.key);
                     }
-                    kv.0.cluster.missed(to, &self.request.key);
+                    kv.0.cluster.record_hint(to, &self.request.key);
                 }
-                write::WriteEffect::Remint { above } => self.remint(kv, above),
+                write::WriteEffect::Remint { above } => self.recreate_version(kv, above),
                 write::WriteEffect::Refresh => emit(WriteStep::WaitForView {
-                    view: self.newest_view,
+                    view: self.newest_view_index,
                     deadline: self.request.deadline,
                 }),
                 write::WriteEffect::Answer(answer) => self.respond(kv, answer),
             }
-            next = self.core.poll_effect();
+            next_effect = self.state_machine.poll_effect();
         }
     }
 
@@ -495,7 +516,7 @@ impl CoordinatedWrite {
             key: WireKey::from(key),
             object,
             epoch,
-            floor,
+            purge_floor: floor,
         };
 
         let entry = self
@@ -505,7 +526,7 @@ impl CoordinatedWrite {
             .map(|entry| Box::new(merge(&entry.key, Sealed::of(&entry.key, &entry.object))));
 
         let sealed = match self.sealed.take() {
-            Some((encoded, sealed)) if Arc::ptr_eq(&encoded, object) => sealed,
+            Some((encoded_object, sealed)) if Arc::ptr_eq(&encoded_object, object) => sealed,
             Some(_) | None => Sealed::of(&self.request.key, object),
         };
         WriteStep::Send {
@@ -521,16 +542,16 @@ impl CoordinatedWrite {
             write::Answer::Ok { acked_by } => {
                 let update = &self.request.update;
                 let context = self.version.context.clone();
-                let done = CompletedWrite {
+                let completed = CompletedWrite {
                     context,
                     stamp: self.version.stamp,
                     acked_by,
                 };
-                if update.keyed && update.kind == Kind::Lww && self.sender.is_some() {
+                if update.has_idempotency_key && update.kind == Kind::Lww && self.sender.is_some() {
                     kv.0.recent_responses
-                        .insert((self.request.key.bucket(), update.op), done.clone());
+                        .insert((self.request.key.bucket(), update.op), completed.clone());
                 }
-                Ok(done)
+                Ok(completed)
             }
             write::Answer::Unknown { acked_by } => Err(NodeError::OutcomeUnknown { acked_by }),
         };
@@ -540,45 +561,45 @@ impl CoordinatedWrite {
         }
     }
 
-    /// Reads the current object, which contains this write or a later one, and records the floor
-    /// from before the read. Returns `None` if this node's journal has refused the write.
+    /// Reads the current object, which contains this write or a later one, and records the purge
+    /// floor from before the read. Returns `None` if this node's journal has refused the write.
     fn reload_object(&mut self, kv: &Keys) -> Option<Arc<Object>> {
         let store = &kv.0.store;
         let key = &self.request.key;
-        self.floor = store.floor(key.partition());
+        self.floor = store.purge_floor(key.partition());
         let newest = store.newest(key).ok().flatten();
         newest.filter(|object| object.context.covers(self.version.dot))
     }
 
-    /// Creates the version again, above a higher stamp that another owner holds, because that stamp
-    /// may belong to a write that ended before this one began. Gives up if the client may have
-    /// stopped waiting, because it may have written again since. Also gives up if the write has a
-    /// condition.
-    fn remint(&mut self, kv: &Keys, above: Stamp) {
+    /// Recreates the version with a timestamp above `above`, which another owner holds and which
+    /// may belong to a write that ended before this write began. Gives up if the client may have
+    /// stopped waiting, because the client may have written again since. Also gives up if the write
+    /// has a condition.
+    fn recreate_version(&mut self, kv: &Keys, above: Stamp) {
         let gives_up = self.sender.as_ref().is_none_or(oneshot::Sender::is_closed)
-            || pulse::standstills() != self.pauses_at_start
+            || pulse::pause_count() != self.pauses_at_start
             || SteadyTime::now() >= self.request.deadline
             || self.request.update.condition != Condition::None;
 
-        // A former owner may have deleted the key already. A new copy would stay, and block the
-        // purge of its tombstone.
-        let owns = kv.owns(&self.request.key);
+        // If this node is no longer an owner, it may have dropped its copy of the key. A new copy
+        // would never be removed, and would block the purge of the key's tombstone.
+        let is_owner = kv.owns(&self.request.key);
 
         let WriteRequest { key, update, .. } = &self.request;
-        let floor = kv.0.store.floor(key.partition());
+        let floor = kv.0.store.purge_floor(key.partition());
         let rule = MintRule::Above {
             stamp: above,
             repeats: self.version.is_repeat.then_some(self.version.dot),
         };
 
         if !gives_up
-            && owns
+            && is_owner
             && let Ok(Minted {
                 version: Some(version),
                 pending,
             }) = kv.mint(&self.view, key, update, rule)
         {
-            self.core.resend(
+            self.state_machine.resend(
                 Arc::clone(&version.object),
                 (version.stamp, version.dot),
                 SteadyTime::now().as_millis(),
@@ -586,11 +607,11 @@ impl CoordinatedWrite {
             (self.version, self.floor) = (version, floor);
             self.sync = Some(WriteStep::Sync {
                 pending,
-                round: self.core.round(),
+                round: self.state_machine.round(),
                 sync_number: self.last_sync_number,
             });
         } else {
-            self.core.handle(
+            self.state_machine.handle(
                 kv.me(),
                 write::Input::Refused,
                 SteadyTime::now().as_millis(),
@@ -598,25 +619,27 @@ impl CoordinatedWrite {
         }
     }
 
-    /// Adapts the log entry to the sinks of the current view, which may have changed with the
-    /// epoch. The initial copy for a new sink may miss this write, so the entry must name that
-    /// sink.
+    /// Recreates the change log entry if the bucket's sinks have changed with the epoch. A new
+    /// sink's initial copy of the bucket may miss this write, so the entry must be addressed to
+    /// that sink too.
     fn update_log_entry(&mut self, kv: &Keys) {
         let WriteRequest { key, update, .. } = &self.request;
-        let to = self.view.log_of(key.bucket());
-        if self.has_responded() || to == self.version.entry.as_ref().map(|entry| entry.to) {
+        let log_target = self.view.log_of(key.bucket());
+        if self.has_responded()
+            || log_target == self.version.entry.as_ref().map(|entry| entry.log_target)
+        {
             return;
         }
 
         self.version.entry = None;
-        let Some(to) = to else { return };
-        self.core.await_own_journal();
+        let Some(log_target) = log_target else { return };
+        self.state_machine.await_own_journal();
         self.last_sync_number += 1;
-        match kv.log_again(to, key, update, &mut self.version) {
+        match kv.log_again(log_target, key, update, &mut self.version) {
             Ok(pending) => {
                 self.sync = Some(WriteStep::Sync {
                     pending,
-                    round: self.core.round(),
+                    round: self.state_machine.round(),
                     sync_number: self.last_sync_number,
                 })
             }
@@ -629,21 +652,22 @@ impl CoordinatedWrite {
         }
     }
 
-    /// Restarts the write under the rules of a newer epoch, if `view` has one. No effect may be
-    /// pending, because it would be sent with the new epoch and floor.
-    pub(super) fn refresh(&mut self, kv: &Keys, view: &Arc<View>) {
+    /// Restarts the write with new quorums if `view` has a newer epoch. The caller must have
+    /// performed all pending effects, because they would otherwise be sent with the new epoch and
+    /// purge floor.
+    pub(super) fn restart_if_epoch_changed(&mut self, kv: &Keys, view: &Arc<View>) {
         if !Arc::ptr_eq(view, &self.view)
             && view.assignment(self.request.key.partition()).epoch != self.epoch()
-            && let Some(rules) = write_rules(view, &self.request.key, self.request.w)
+            && let Some(quorums) = write_quorums(view, &self.request.key, self.request.w)
         {
             self.view = Arc::clone(view);
             self.update_log_entry(kv);
 
-            // New owners do not know the earlier floor, so they get an object read in their epoch.
-            // A write that this node's journal refused is not sent again.
+            // New owners do not know the earlier purge floor, so the object is read again in the
+            // new epoch. A write that this node's journal refused is not sent again.
             if let Some(object) = self.reload_object(kv) {
-                self.core
-                    .restart(rules, object, SteadyTime::now().as_millis());
+                self.state_machine
+                    .restart(quorums, object, SteadyTime::now().as_millis());
             }
         }
     }

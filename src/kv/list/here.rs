@@ -1,5 +1,5 @@
-//! Scans this node's copy of some partitions in key order, including tombstones, for its own list
-//! or a peer's. The scan blocks, so callers run it on a separate thread.
+//! Scans this node's copy of some partitions in key order, including tombstones, for a list request
+//! that this node or a peer coordinates. The scan blocks, so callers run it on a separate thread.
 
 use std::cmp::Ordering;
 use std::collections::{BinaryHeap, VecDeque};
@@ -14,22 +14,25 @@ use ringfort_base::limits::{KEY_BYTES_MAX, ROWS_MAX};
 use ringfort_proto::kv::bucket::{Kind, PartitionBy};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
-use ringfort_proto::kv::rows::{Depth, KeyedObject, Partitions, RowsRequest, Way, WireRow, end_of};
-use ringfort_proto::message::{Response, Why};
+use ringfort_proto::kv::rows::{
+    KeyedObject, Partitions, RowDetail, RowsRequest, ScanOrder, WireRow, end_of,
+};
+use ringfort_proto::message::{RefusalReason, Response};
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::peer_error::{PeerError, into_peer_response};
 use ringfort_runtime::worker;
 use ringfort_store::partition::StoreError;
 
-/// The bytes of rows in one response to another node. They are a quarter of a frame, so that the
-/// response blocks a lane only briefly. A larger row is sent alone.
-const ROWS_BYTES: usize = 512 * 1024;
-/// The budget for values that are read ahead. A value that is larger than its share is read again
-/// when the scan reaches it.
+/// The maximum size of the rows in one response to another node. It is a quarter of a frame, so
+/// that the response blocks its connection only briefly. A larger row is sent alone.
+const ROWS_BYTES_MAX: usize = 512 * 1024;
+/// The memory for values that are read ahead, divided equally among the prefetched keys. A value
+/// that exceeds its share is dropped, and read again when the scan reaches it.
 const READ_AHEAD_BYTES: usize = 4 * 1024 * 1024;
-/// The fewest keys that a further fetch takes from a partition that holds whole prefixes.
-const PREFIX_CHUNK_MIN: usize = 32;
+/// The minimum number of keys in each fetch after the first, in a bucket that is partitioned by key
+/// prefix.
+const PREFIX_FETCH_LEN_MIN: usize = 32;
 
 /// Describes what a [`LocalScan`] reads.
 #[derive(Debug, Clone)]
@@ -38,8 +41,8 @@ pub struct ScanSpec {
     pub kind: Kind,
     pub partitions: Partitions,
     pub range: Range,
-    pub depth: Depth,
-    /// The id of a snapshot to scan in place of the present data. A snapshot can only be scanned
+    pub depth: RowDetail,
+    /// The id of a snapshot to scan instead of the current data. A snapshot can only be scanned
     /// forwards.
     pub snapshot: Option<u64>,
 }
@@ -56,11 +59,11 @@ pub struct LocalScan {
     spec: ScanSpec,
     /// The snapshot's data. It is held only during [`Self::next_batch`], so that a stalled reader
     /// cannot keep a released snapshot on disk.
-    frozen: Option<Arc<LocalSnapshot>>,
+    snapshot_data: Option<Arc<LocalSnapshot>>,
     /// The number of keys that are fetched from a partition at a time.
-    chunk: usize,
-    sources: Vec<PartitionCursor>,
-    heap: BinaryHeap<Head>,
+    fetch_len: usize,
+    cursors: Vec<PartitionCursor>,
+    heap: BinaryHeap<HeapEntry>,
     is_open: bool,
     /// An entry that did not fit into the last batch.
     leftover: Option<KeyedObject>,
@@ -70,24 +73,24 @@ pub struct LocalScan {
     pub error: Option<NodeError>,
 }
 
-/// The next key of a partition. The greatest `Head` is the next key of the whole scan.
+/// The next key of a partition. The greatest `HeapEntry` is the next key of the whole scan.
 #[derive(PartialEq, Eq)]
-struct Head {
+struct HeapEntry {
     key: IndexKey,
-    source_index: usize,
-    way: Way,
+    cursor_index: usize,
+    way: ScanOrder,
 }
 
-impl Ord for Head {
+impl Ord for HeapEntry {
     fn cmp(&self, other: &Self) -> Ordering {
         match self.way {
-            Way::Forward => other.key.user_key().cmp(self.key.user_key()),
-            Way::Back => self.key.user_key().cmp(other.key.user_key()),
+            ScanOrder::Forward => other.key.user_key().cmp(self.key.user_key()),
+            ScanOrder::Back => self.key.user_key().cmp(other.key.user_key()),
         }
     }
 }
 
-impl PartialOrd for Head {
+impl PartialOrd for HeapEntry {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
@@ -95,8 +98,8 @@ impl PartialOrd for Head {
 
 struct PartitionCursor {
     partition: PartitionId,
-    /// The fetched entries. The flag is true if an entry already has the requested depth.
-    ready: VecDeque<(KeyedObject, bool)>,
+    /// The fetched entries. The flag is false if the entry's value must still be read.
+    prefetched: VecDeque<(KeyedObject, bool)>,
     after: Vec<u8>,
     more: bool,
 }
@@ -104,19 +107,19 @@ struct PartitionCursor {
 impl LocalScan {
     pub fn new(kv: &Keys, spec: ScanSpec) -> Self {
         let after = &spec.range.after;
-        let source = |partition| PartitionCursor {
+        let new_cursor = |partition| PartitionCursor {
             partition,
-            ready: VecDeque::new(),
+            prefetched: VecDeque::new(),
             after: after.clone(),
             more: true,
         };
         Self {
             kv: kv.clone(),
-            chunk: 0,
-            sources: spec.partitions.iter().map(source).collect(),
+            fetch_len: 0,
+            cursors: spec.partitions.iter().map(new_cursor).collect(),
             heap: BinaryHeap::with_capacity(spec.partitions.len()),
             spec,
-            frozen: None,
+            snapshot_data: None,
             is_open: false,
             leftover: None,
             unreadable: Partitions::default(),
@@ -128,14 +131,15 @@ impl LocalScan {
     /// waits until the index has every acknowledged write. The caller must discard the result if
     /// `unreadable` is not empty.
     pub fn next_batch(&mut self, limit: usize) -> ScanBatch {
-        // Fetch twice the even share, so that few partitions need a second fetch.
-        self.chunk = (limit * 2 / self.spec.partitions.len().max(1)).min(limit) + 2;
+        // Fetch twice each partition's equal share of `limit`, so that few partitions need a second
+        // fetch.
+        self.fetch_len = (limit * 2 / self.spec.partitions.len().max(1)).min(limit) + 2;
 
-        self.frozen = self
+        self.snapshot_data = self
             .spec
             .snapshot
             .and_then(|id| self.kv.0.snapshots.get(id));
-        if self.spec.snapshot.is_some() && self.frozen.is_none() {
+        if self.spec.snapshot.is_some() && self.snapshot_data.is_none() {
             self.unreadable = self.spec.partitions;
             self.error = self.kv.0.disk.check_space().err();
         } else {
@@ -143,24 +147,24 @@ impl LocalScan {
         }
 
         if PartitionBy::of(self.spec.bucket) == PartitionBy::Prefix {
-            self.chunk = self.chunk.max(PREFIX_CHUNK_MIN);
+            self.fetch_len = self.fetch_len.max(PREFIX_FETCH_LEN_MIN);
         }
 
         let mut entries = Vec::new();
-        let mut weight = 0;
-        while self.unreadable.is_empty() && entries.len() < limit && weight <= ROWS_BYTES {
+        let mut batch_bytes = 0;
+        while self.unreadable.is_empty() && entries.len() < limit && batch_bytes <= ROWS_BYTES_MAX {
             let Some(entry) = self.leftover.take().or_else(|| self.next()) else {
                 break;
             };
-            weight += entry.weight();
-            if weight > ROWS_BYTES && !entries.is_empty() {
+            batch_bytes += entry.max_encoded_bytes();
+            if batch_bytes > ROWS_BYTES_MAX && !entries.is_empty() {
                 self.leftover = Some(entry);
                 break;
             }
             entries.push(entry);
         }
 
-        self.frozen = None;
+        self.snapshot_data = None;
         ScanBatch {
             entries,
             more: self.leftover.is_some() || !self.heap.is_empty(),
@@ -176,36 +180,37 @@ impl LocalScan {
             return;
         }
         self.is_open = true;
-        if self.frozen.is_none()
-            && let Err(error) = self.kv.wait_for_whole_index()
+        if self.snapshot_data.is_none()
+            && let Err(error) = self.kv.wait_for_index_to_catch_up()
         {
             self.unreadable = self.spec.partitions;
             self.error = Some(error);
             return;
         }
 
-        for source_index in 0..self.sources.len() {
-            self.advance(source_index);
+        for cursor_index in 0..self.cursors.len() {
+            self.advance(cursor_index);
         }
     }
 
     /// Returns the next entry, or `None` at the end and if an entry cannot be read.
     fn next(&mut self) -> Option<KeyedObject> {
         loop {
-            let Head { source_index, .. } = self.heap.pop()?;
-            let (brief, is_complete) = self.sources.get_mut(source_index)?.ready.pop_front()?;
-            self.advance(source_index);
+            let HeapEntry { cursor_index, .. } = self.heap.pop()?;
+            let (entry, is_complete) =
+                self.cursors.get_mut(cursor_index)?.prefetched.pop_front()?;
+            self.advance(cursor_index);
             if is_complete {
-                return Some(brief);
+                return Some(entry);
             }
 
-            match self.read(&brief.key) {
-                Ok(Some(object)) => return Some(KeyedObject::whole(brief.key, object)),
+            match self.read(&entry.key) {
+                Ok(Some(object)) => return Some(KeyedObject::whole(entry.key, object)),
                 // The key is gone because the partition has moved. The caller detects that
                 // afterwards.
                 Ok(None) => {}
                 Err(error) => {
-                    self.mark_unreadable(source_index, error);
+                    self.mark_unreadable(cursor_index, error);
                     return None;
                 }
             }
@@ -214,51 +219,55 @@ impl LocalScan {
 
     fn read(&self, key: &IndexKey) -> Result<Option<Object>, StoreError> {
         let store = &self.kv.0.store;
-        let Some(frozen) = &self.frozen else {
+        let Some(snapshot_data) = &self.snapshot_data else {
             return Ok(store.read(key)?.map(Arc::unwrap_or_clone));
         };
 
-        let mut found = None;
+        let mut stored = None;
         let from = Bound::Included(key.user_key());
         store.scan_at(
-            Some(&frozen.scan),
+            Some(&snapshot_data.scan),
             key.partition(),
             key.bucket(),
             from,
-            &mut |first, object| {
-                found = (first == key).then_some(object);
+            &mut |first_key, object| {
+                stored = (first_key == key).then_some(object);
                 ControlFlow::Break(())
             },
         )?;
-        Ok(found)
+        Ok(stored)
     }
 
     /// Puts the partition's next key into the heap, fetching more where needed.
-    fn advance(&mut self, source_index: usize) {
-        let Some(source) = self.sources.get_mut(source_index) else {
+    fn advance(&mut self, cursor_index: usize) {
+        let Some(cursor) = self.cursors.get_mut(cursor_index) else {
             return;
         };
-        if source.ready.is_empty()
-            && source.more
-            && let Err(error) =
-                source.fetch(&self.kv, &self.spec, self.frozen.as_deref(), self.chunk)
+        if cursor.prefetched.is_empty()
+            && cursor.more
+            && let Err(error) = cursor.fetch(
+                &self.kv,
+                &self.spec,
+                self.snapshot_data.as_deref(),
+                self.fetch_len,
+            )
         {
-            return self.mark_unreadable(source_index, error);
+            return self.mark_unreadable(cursor_index, error);
         }
 
-        if let Some((first, _)) = source.ready.front() {
-            self.heap.push(Head {
-                key: first.key.clone(),
-                source_index,
-                way: self.spec.range.way,
+        if let Some((next_entry, _)) = cursor.prefetched.front() {
+            self.heap.push(HeapEntry {
+                key: next_entry.key.clone(),
+                cursor_index,
+                way: self.spec.range.direction,
             });
         }
     }
 
-    fn mark_unreadable(&mut self, source_index: usize, error: StoreError) {
-        if let Some(source) = self.sources.get(source_index) {
-            tracing::debug!(partition = %source.partition, why = %error, "a partition cannot be listed here");
-            self.unreadable.insert(source.partition);
+    fn mark_unreadable(&mut self, cursor_index: usize, error: StoreError) {
+        if let Some(cursor) = self.cursors.get(cursor_index) {
+            tracing::debug!(partition = %cursor.partition, why = %error, "a partition cannot be listed here");
+            self.unreadable.insert(cursor.partition);
             self.error.get_or_insert(error.into());
         }
     }
@@ -269,58 +278,61 @@ impl PartitionCursor {
         &mut self,
         kv: &Keys,
         spec: &ScanSpec,
-        frozen: Option<&LocalSnapshot>,
-        chunk: usize,
+        snapshot_data: Option<&LocalSnapshot>,
+        fetch_len: usize,
     ) -> Result<(), StoreError> {
         let Self {
             partition,
-            ready,
+            prefetched,
             after,
             more,
         } = self;
         *more = false;
         if spec.partitions.len() == 1 {
-            ready.reserve(chunk);
+            prefetched.reserve(fetch_len);
         }
 
-        let last = after.clone();
+        let last_key = after.clone();
         let prefix = spec.range.prefix.as_slice();
-        let share = READ_AHEAD_BYTES / (chunk * spec.partitions.len()).max(1);
+        let value_bytes_max = READ_AHEAD_BYTES / (fetch_len * spec.partitions.len()).max(1);
         let mut visit = |index_key: &IndexKey, object: Object| {
             let key = index_key.user_key();
             if !key.starts_with(prefix) {
                 return ControlFlow::Break(());
             }
-            if ready.len() == chunk {
+            if prefetched.len() == fetch_len {
                 *more = true;
                 return ControlFlow::Break(());
             }
 
             key.clone_into(after);
-            let entry = if spec.depth == Depth::Whole && object.approx_size() <= share {
+            let entry = if spec.depth == RowDetail::Whole && object.approx_size() <= value_bytes_max
+            {
                 (KeyedObject::whole(index_key.clone(), object), true)
             } else {
                 let brief = KeyedObject::brief(index_key.clone(), object, spec.kind);
-                (brief, spec.depth == Depth::Brief)
+                (brief, spec.depth == RowDetail::Brief)
             };
-            ready.push_back(entry);
+            prefetched.push_back(entry);
             ControlFlow::Continue(())
         };
 
         let store = &kv.0.store;
-        match spec.range.way {
-            Way::Back => {
-                let end = end_of(prefix).filter(|end| *end < last).unwrap_or(last);
+        match spec.range.direction {
+            ScanOrder::Back => {
+                let end = end_of(prefix)
+                    .filter(|end| *end < last_key)
+                    .unwrap_or(last_key);
                 store.scan_back(*partition, spec.bucket, prefix..&end, &mut visit)
             }
-            Way::Forward => {
-                let from = if last.as_slice() < prefix {
+            ScanOrder::Forward => {
+                let from = if last_key.as_slice() < prefix {
                     Bound::Included(prefix)
                 } else {
-                    Bound::Excluded(&*last)
+                    Bound::Excluded(&*last_key)
                 };
                 store.scan_at(
-                    frozen.map(|frozen| &frozen.scan),
+                    snapshot_data.map(|snapshot_data| &snapshot_data.scan),
                     *partition,
                     spec.bucket,
                     from,
@@ -331,35 +343,41 @@ impl PartitionCursor {
     }
 }
 
-/// Whether one of these partitions has changed since that layout version. If so, a scan may be
-/// incomplete.
-pub fn has_moved(view: &View, version: u64, partitions: Partitions) -> bool {
+/// Whether one of these partitions has changed since the layout version `layout_version`. If so, a
+/// scan may be incomplete.
+pub fn has_moved(view: &View, layout_version: u64, partitions: Partitions) -> bool {
     partitions
         .iter()
-        .any(|partition| view.assignment(partition).epoch > version)
+        .any(|partition| view.assignment(partition).epoch > layout_version)
 }
 
 impl Keys {
-    /// Handles another node's request for rows. `version` is the layout version of that node.
-    pub async fn rows(&self, view: &View, version: u64, request: RowsRequest) -> Response {
+    /// Handles another node's request for rows. `layout_version` is the layout version of that
+    /// node.
+    pub async fn handle_rows_request(
+        &self,
+        view: &View,
+        layout_version: u64,
+        request: RowsRequest,
+    ) -> Response {
         let RowsRequest {
             partitions, bucket, ..
         } = request;
-        if has_moved(view, version, partitions) {
-            return Response::Refused(Why::Stale);
+        if has_moved(view, layout_version, partitions) {
+            return Response::Refused(RefusalReason::Stale);
         }
         let response = self.scan_rows(view, request, None).await;
 
         // A partition that has moved, or a bucket that was removed, may have been deleted during
         // the scan.
         let view = self.view();
-        if has_moved(&view, version, partitions) {
-            return Response::Refused(Why::Stale);
+        if has_moved(&view, layout_version, partitions) {
+            return Response::Refused(RefusalReason::Stale);
         }
         if view.bucket(bucket).is_some() {
             response
         } else {
-            Response::Refused(Why::NotYet)
+            Response::Refused(RefusalReason::NotYet)
         }
     }
 
@@ -378,44 +396,44 @@ impl Keys {
             limit,
             depth,
         } = request;
-        // The requester truncates longer bounds. The limit matters because every partition gets a
-        // copy of them.
+        // The requester truncates longer bounds. The limit matters because the bounds are copied
+        // for each partition.
         if prefix.0.len() > KEY_BYTES_MAX || after.0.len() > KEY_BYTES_MAX + 1 {
             return into_peer_response(Err(PeerError::TooLarge));
         }
-        let Some(known) = view.bucket(bucket) else {
-            return Response::Refused(Why::NotYet);
+        let Some(bucket_info) = view.bucket(bucket) else {
+            return Response::Refused(RefusalReason::NotYet);
         };
 
         let me = self.me();
-        let is_foreign = |partition: &PartitionId| {
+        let is_not_owned = |partition: &PartitionId| {
             !view
                 .assignment(*partition)
-                .reads(known.numbers)
+                .read_quorum(bucket_info.numbers)
                 .owners
                 .contains(&me)
         };
-        let without: Partitions = partitions.iter().filter(is_foreign).collect();
-        if !without.is_empty() {
+        let unowned_partitions: Partitions = partitions.iter().filter(is_not_owned).collect();
+        if !unowned_partitions.is_empty() {
             return Response::Rows {
                 rows: Vec::new(),
                 more: false,
-                without,
+                unavailable_partitions: unowned_partitions,
             };
         }
 
         let Ok(permit) = self.0.permits.wait_for_rows_permit().await else {
-            return Response::Refused(Why::NotYet);
+            return Response::Refused(RefusalReason::NotYet);
         };
 
         let range = Range {
             prefix: prefix.0.into(),
             after: after.0.into(),
-            way,
+            direction: way,
         };
         let spec = ScanSpec {
             bucket,
-            kind: known.kind,
+            kind: bucket_info.kind,
             partitions,
             range,
             depth,
@@ -438,14 +456,14 @@ impl Keys {
                 return Ok(Response::Rows {
                     rows,
                     more,
-                    without: Partitions::default(),
+                    unavailable_partitions: Partitions::default(),
                 });
             }
 
             Ok(Response::Rows {
                 rows: Vec::new(),
                 more: false,
-                without: local_scan.unreadable,
+                unavailable_partitions: local_scan.unreadable,
             })
         });
         into_peer_response(scan.await)
@@ -457,7 +475,7 @@ mod tests {
     use super::end_of;
 
     #[test]
-    fn what_follows_a_prefix_is_the_next_one_of_its_length_or_shorter() {
+    fn end_of_returns_the_exclusive_upper_bound_of_a_prefix() {
         assert_eq!(end_of(b"ab"), Some(b"ac".to_vec()));
         assert_eq!(end_of(b"a\xff\xff"), Some(b"b".to_vec()));
         assert_eq!((end_of(b""), end_of(b"\xff\xff")), (None, None));

@@ -1,5 +1,5 @@
-//! Walks a bucket as its users see it: each record of a map together with its strong fields, which
-//! lie in another bucket.
+//! Iterates over a bucket as its users see it: each record of a `map` bucket is joined with its
+//! strong (linearizable) fields, which are stored in a separate bucket.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,26 +8,26 @@ use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_base::time::{SteadyTime, WallTime};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::map;
-use ringfort_proto::kv::rows::{Depth, KeyedObject, Way};
+use ringfort_proto::kv::rows::{KeyedObject, RowDetail, ScanOrder};
 
 use super::Range;
-use super::walk::{Ready, Walk};
+use super::walk::{Walk, WalkStep};
 use crate::Keys;
 use crate::snapshot::Snapshot;
 use ringfort_runtime::admission::Permit;
 use ringfort_runtime::error::NodeError;
 
 /// A walk over a bucket and, if it has strong fields, over their bucket too.
-pub struct Joined {
-    main: Side,
+pub struct JoinedWalk {
+    main: PeekableWalk,
     /// The walk over the strong fields, and their names.
-    strong: Option<Box<(Side, BTreeSet<String>)>>,
-    way: Way,
+    strong: Option<Box<(PeekableWalk, BTreeSet<String>)>>,
+    way: ScanOrder,
     order: WalkOrder,
 }
 
-/// The number of rows that an unordered walk still takes in key order. A small bucket then needs
-/// one round instead of 256.
+/// A walk that may use any order still reads this many rows in key order. A small bucket then needs
+/// one round of requests, instead of one for each of the 256 partitions.
 const ORDERED_ROWS: usize = 4000;
 
 enum WalkOrder {
@@ -39,22 +39,22 @@ enum WalkOrder {
 }
 
 /// One of the two joined walks, with one entry of lookahead.
-struct Side {
+struct PeekableWalk {
     walk: Walk,
-    next: Ready,
+    next: WalkStep,
 }
 
-impl Side {
+impl PeekableWalk {
     /// Loads the next entry. Returns `false` if the walk must be filled first.
     fn peek(&mut self) -> bool {
-        if matches!(self.next, Ready::NeedsFill) {
-            self.next = self.walk.ready();
+        if matches!(self.next, WalkStep::NeedsFill) {
+            self.next = self.walk.try_next();
         }
-        !matches!(self.next, Ready::NeedsFill)
+        !matches!(self.next, WalkStep::NeedsFill)
     }
 
     fn key(&self) -> Option<&[u8]> {
-        if let Ready::Entry(entry) = &self.next {
+        if let WalkStep::Entry(entry) = &self.next {
             Some(entry.key())
         } else {
             None
@@ -67,7 +67,7 @@ impl Side {
             return None;
         }
 
-        if let Ready::Entry(entry) = std::mem::replace(&mut self.next, Ready::NeedsFill) {
+        if let WalkStep::Entry(entry) = std::mem::replace(&mut self.next, WalkStep::NeedsFill) {
             Some(entry)
         } else {
             None
@@ -75,49 +75,50 @@ impl Side {
     }
 }
 
-impl Joined {
+impl JoinedWalk {
     pub fn new(
         kv: &Keys,
         bucket: BucketId,
         range: Range,
-        depth: Depth,
+        depth: RowDetail,
         limit: usize,
         permit: Arc<Permit>,
     ) -> Self {
-        Self::at(kv, None, bucket, range, depth, limit, permit)
+        Self::with_snapshot(kv, None, bucket, range, depth, limit, permit)
     }
 
-    /// Reads this snapshot, if one is given, in place of the present data.
-    pub fn at(
+    /// Reads this snapshot, if one is given, instead of the current data.
+    pub fn with_snapshot(
         kv: &Keys,
         snapshot: Option<&Arc<Snapshot>>,
         bucket: BucketId,
         range: Range,
-        depth: Depth,
+        depth: RowDetail,
         limit: usize,
         permit: Arc<Permit>,
     ) -> Self {
-        let side = |bucket, depth| Side {
+        let new_walk = |bucket, depth| PeekableWalk {
             walk: Walk::new(kv, bucket, range.clone(), depth, limit, Arc::clone(&permit))
-                .at(snapshot),
-            next: Ready::NeedsFill,
+                .with_snapshot(snapshot),
+            next: WalkStep::NeedsFill,
         };
 
         let view = snapshot.map_or_else(|| kv.view(), |snapshot| Arc::clone(&snapshot.view));
         let strong = view.state.strong_fields(bucket);
-        let strong =
-            strong.map(|(names, strong)| Box::new((side(strong.id, Depth::Whole), names.clone())));
+        let strong = strong.map(|(names, strong)| {
+            Box::new((new_walk(strong.id, RowDetail::Whole), names.clone()))
+        });
         Self {
-            main: side(bucket, depth),
+            main: new_walk(bucket, depth),
             strong,
-            way: range.way,
+            way: range.direction,
             order: WalkOrder::Keys,
         }
     }
 
     /// Walks a large bucket one partition at a time, because in key order each step seeks in all
     /// 256 partitions for a few rows each. A record and its strong fields lie in different
-    /// partitions, so such buckets stay in key order.
+    /// partitions, so a bucket with strong fields is always walked in key order.
     pub fn in_any_order(self) -> Self {
         Self {
             order: WalkOrder::KeysFor(ORDERED_ROWS),
@@ -125,61 +126,66 @@ impl Joined {
         }
     }
 
-    fn ready_without_strong_fields(&mut self) -> Ready {
+    fn try_next_without_strong_fields(&mut self) -> WalkStep {
         let walk = &mut self.main.walk;
-        let ready = walk.ready();
-        match (&mut self.order, &ready) {
-            (WalkOrder::KeysFor(0), Ready::NeedsFill) => {
-                self.order = WalkOrder::Partition(PartitionId(0), walk.behind().to_vec())
+        let step = walk.try_next();
+        match (&mut self.order, &step) {
+            (WalkOrder::KeysFor(0), WalkStep::NeedsFill) => {
+                self.order = WalkOrder::Partition(PartitionId(0), walk.resume_after().to_vec())
             }
-            (WalkOrder::KeysFor(remaining), Ready::Entry(_)) => {
+            (WalkOrder::KeysFor(remaining), WalkStep::Entry(_)) => {
                 *remaining = remaining.saturating_sub(1);
-                return ready;
+                return step;
             }
-            (WalkOrder::Partition(partition, _), Ready::End) if partition.0 < u8::MAX => {
+            (WalkOrder::Partition(partition, _), WalkStep::End) if partition.0 < u8::MAX => {
                 partition.0 += 1
             }
-            _ => return ready,
+            _ => return step,
         }
 
         if let WalkOrder::Partition(partition, after) = &self.order {
             walk.move_to(*partition, after.clone());
         }
-        Ready::NeedsFill
+        WalkStep::NeedsFill
     }
 
-    /// Like [`Walk::ready`]. Only the user key of an entry's index key is meaningful.
-    pub fn ready(&mut self) -> Ready {
-        let Some((strong, names)) = self.strong.as_deref_mut() else {
-            return self.ready_without_strong_fields();
+    /// Like [`Walk::try_next`]. Only the user key of an entry's index key is meaningful.
+    pub fn try_next(&mut self) -> WalkStep {
+        let Some((strong, strong_field_names)) = self.strong.as_deref_mut() else {
+            return self.try_next_without_strong_fields();
         };
         if !self.main.peek() || !strong.peek() {
-            return Ready::NeedsFill;
+            return WalkStep::NeedsFill;
         }
 
         let keys = self.main.key().into_iter().chain(strong.key());
-        let first = keys
-            .reduce(|one, other| {
-                if self.way.is_before(other, one) {
-                    other
+        let next_key = keys
+            .reduce(|left, right| {
+                if self.way.is_before(right, left) {
+                    right
                 } else {
-                    one
+                    left
                 }
             })
             .map(<[u8]>::to_vec);
 
-        let parts = [&mut self.main, strong].map(|side| side.take(first.as_deref()?));
+        let parts = [&mut self.main, strong].map(|side| side.take(next_key.as_deref()?));
         let Some(key): Option<&IndexKey> = parts.iter().flatten().next().map(|entry| &entry.key)
         else {
-            return Ready::End;
+            return WalkStep::End;
         };
 
         let [merged, strong] = parts
             .each_ref()
             .map(|part| part.as_ref().map(|entry| &entry.object));
-        Ready::Entry(Box::new(KeyedObject::whole(
+        WalkStep::Entry(Box::new(KeyedObject::whole(
             key.clone(),
-            map::joined(merged, strong, names, WallTime::now().as_millis()),
+            map::with_strong_fields(
+                merged,
+                strong,
+                strong_field_names,
+                WallTime::now().as_millis(),
+            ),
         )))
     }
 
@@ -190,12 +196,12 @@ impl Joined {
         }
     }
 
-    /// Fills the side for which [`Self::ready`] has stopped.
-    pub async fn fill(&mut self, until: SteadyTime) -> Result<(), NodeError> {
+    /// Fetches more rows for the walk that made [`Self::try_next`] return `NeedsFill`.
+    pub async fn fill(&mut self, deadline: SteadyTime) -> Result<(), NodeError> {
         let side = match self.strong.as_deref_mut() {
-            Some((strong, _)) if !matches!(self.main.next, Ready::NeedsFill) => strong,
+            Some((strong, _)) if !matches!(self.main.next, WalkStep::NeedsFill) => strong,
             Some(_) | None => &mut self.main,
         };
-        side.walk.fill(until).await
+        side.walk.fill(deadline).await
     }
 }

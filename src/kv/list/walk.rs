@@ -1,6 +1,7 @@
-//! Builds a list from a read quorum of each partition, and prefers this node. An owner may stop
-//! responding, fail to read or know a newer layout. The list then resumes after the last complete
-//! key, with other owners or the newer layout. It retries an owner only if no other is left.
+//! Lists keys by merging rows from a read quorum of each partition, and prefers this node's own
+//! copy. If an owner stops responding, fails to read or has a newer layout, the list resumes after
+//! the last returned key, with other owners or the newer layout. A failed owner is retried only if
+//! there is no quorum without it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
@@ -24,24 +25,24 @@ use ringfort_proto::kv::partition;
 use ringfort_proto::kv::quorum::Quorum;
 use ringfort_proto::kv::rows;
 use ringfort_proto::kv::rows::{
-    Depth, KeyedObject, Partitions, RowMerger, RowsRequest, RowsStep, TooFew, Way,
+    KeyedObject, Partitions, RowDetail, RowMerger, RowsRequest, RowsStep, ScanOrder, TooFewOwners,
 };
 use ringfort_proto::kv::strong::cell;
 use ringfort_proto::message::{
-    Request, RequestFrame, Response, ResponseFrame, SnapshotRequest, Why,
+    RefusalReason, Request, RequestFrame, Response, ResponseFrame, SnapshotRequest,
 };
 use ringfort_runtime::admission::Permit;
 use ringfort_runtime::cluster::transport::Lane;
-use ringfort_runtime::control::view::{View, rule};
+use ringfort_runtime::control::view::{View, to_owned_quorum};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::random::draw;
 use ringfort_runtime::worker;
 
-/// How often one step of a list restarts because of a newer layout. Before each restart, this
-/// node's view catches up with the owner that refused.
+/// How often one fetch may restart because of a newer layout. Before each restart, this node's view
+/// catches up with the owner that refused.
 const STALE_RESTARTS_MAX: usize = 8;
-/// The number of doubtful rows of a strong bucket that are read at a time. Each may bring a large
-/// value.
+/// How many rows of a strong bucket are read again concurrently, when their listed value may not be
+/// the one that Paxos chose. Each read may return a large value.
 const CONCURRENT_REREADS_MAX: usize = 64;
 
 /// Walks a bucket in key order over a read quorum, including deleted and expired keys.
@@ -49,19 +50,20 @@ pub struct Walk {
     kv: Keys,
     bucket: BucketId,
     partitions: Partitions,
-    /// The remaining range, which starts after the last complete key.
+    /// The remaining range, which starts after the last returned key.
     range: Range,
-    depth: Depth,
+    depth: RowDetail,
     /// The number of entries to fetch at a time.
     limit: usize,
     attempt: Option<WalkAttempt>,
-    /// The next rows of a strong bucket, with their doubts resolved.
-    settled: VecDeque<KeyedObject>,
+    /// The next rows of a strong bucket, whose values are confirmed as chosen by Paxos.
+    confirmed_rows: VecDeque<KeyedObject>,
     /// The partitions that each node could not list.
     unreadable: BTreeMap<NodeId, Partitions>,
     /// This node's own error, if it could not list some partitions.
     error: Option<NodeError>,
-    /// The list's permit. The scans share it, and keep it even after the client has disconnected.
+    /// The admission permit of the list request. Running scans hold it too, even after the client
+    /// has disconnected.
     permit: Arc<Permit>,
     snapshot: Option<Arc<Snapshot>>,
     settles_every_row: bool,
@@ -71,12 +73,12 @@ pub struct Walk {
 struct WalkAttempt {
     view: Arc<View>,
     kind: Kind,
-    merging: RowMerger,
+    merger: RowMerger,
     local_scan: Option<Box<LocalScan>>,
 }
 
 /// The next result of a walk.
-pub enum Ready {
+pub enum WalkStep {
     Entry(Box<KeyedObject>),
     /// The caller must call [`Walk::fill`] first.
     NeedsFill,
@@ -97,7 +99,7 @@ impl Walk {
         kv: &Keys,
         bucket: BucketId,
         mut range: Range,
-        depth: Depth,
+        depth: RowDetail,
         limit: usize,
         permit: Arc<Permit>,
     ) -> Self {
@@ -107,9 +109,9 @@ impl Walk {
         let depth = if kv
             .view()
             .bucket(bucket)
-            .is_some_and(|known| known.kind == Kind::Map)
+            .is_some_and(|bucket_info| bucket_info.kind == Kind::Map)
         {
-            Depth::Whole
+            RowDetail::Whole
         } else {
             depth
         };
@@ -120,12 +122,14 @@ impl Walk {
             kv,
             bucket,
             partitions: partition::partition_of_all(bucket, &range.prefix)
-                .map_or(Partitions::ALL, |one| Partitions::from_iter([one])),
+                .map_or(Partitions::ALL, |only_partition| {
+                    Partitions::from_iter([only_partition])
+                }),
             range,
             depth,
             limit,
             attempt: None,
-            settled: VecDeque::new(),
+            confirmed_rows: VecDeque::new(),
             unreadable,
             error: None,
             permit,
@@ -134,9 +138,9 @@ impl Walk {
         }
     }
 
-    /// Reads this snapshot, if one is given, in place of the present data.
+    /// Reads this snapshot, if one is given, instead of the current data.
     #[must_use]
-    pub fn at(self, snapshot: Option<&Arc<Snapshot>>) -> Self {
+    pub fn with_snapshot(self, snapshot: Option<&Arc<Snapshot>>) -> Self {
         Self {
             snapshot: snapshot.cloned(),
             ..self
@@ -159,8 +163,8 @@ impl Walk {
             .map_or_else(|| self.kv.view(), |snapshot| Arc::clone(&snapshot.view))
     }
 
-    /// Fetches more rows at a time from now on, because each fetch enters every partition, however
-    /// few rows it returns.
+    /// Fetches more rows at a time from now on, because each fetch seeks in every partition,
+    /// however few rows it returns.
     pub(crate) fn grow_limit(&mut self) {
         self.limit = (self.limit * 4).min(ROWS_MAX).max(self.limit);
     }
@@ -170,48 +174,49 @@ impl Walk {
         self.partitions = Partitions::from_iter([partition]);
         self.range.after = after;
         self.attempt = None;
-        self.settled.clear();
+        self.confirmed_rows.clear();
     }
 
-    /// Returns the last complete key, or the start of the range.
-    pub fn behind(&self) -> &[u8] {
+    /// Returns the key after which the walk resumes: the last returned key, or the start of the
+    /// range.
+    pub fn resume_after(&self) -> &[u8] {
         &self.range.after
     }
 
     /// Returns the next entry without waiting.
-    pub fn ready(&mut self) -> Ready {
+    pub fn try_next(&mut self) -> WalkStep {
         // No key can have such a long prefix.
         if self.range.prefix.len() > KEY_BYTES_MAX {
-            return Ready::End;
+            return WalkStep::End;
         }
 
         let Some(attempt) = &mut self.attempt else {
-            return Ready::NeedsFill;
+            return WalkStep::NeedsFill;
         };
 
-        let step = match self.settled.pop_front() {
+        let step = match self.confirmed_rows.pop_front() {
             Some(entry) => RowsStep::Entry(Box::new(entry)),
-            None => attempt.merging.step(),
+            None => attempt.merger.step(),
         };
         match step {
             RowsStep::Entry(entry) => {
                 self.range.after.clear();
                 self.range.after.extend_from_slice(entry.key());
-                Ready::Entry(entry)
+                WalkStep::Entry(entry)
             }
-            RowsStep::NeedsRows => Ready::NeedsFill,
-            RowsStep::End => Ready::End,
+            RowsStep::NeedsRows => WalkStep::NeedsFill,
+            RowsStep::End => WalkStep::End,
         }
     }
 
     /// Fetches rows from every owner whose rows are needed next. Fails with
     /// [`NodeError::TooFewOwners`] if a partition has no quorum, and with [`NodeError::TooSlow`] at
     /// the deadline.
-    pub async fn fill(&mut self, until: SteadyTime) -> Result<(), NodeError> {
+    pub async fn fill(&mut self, deadline: SteadyTime) -> Result<(), NodeError> {
         // Owners that failed in an earlier step may have recovered.
         let mut may_retry_owners = !self.unreadable.is_empty();
         let mut restarts = 0;
-        while SteadyTime::now() < until && restarts <= STALE_RESTARTS_MAX {
+        while SteadyTime::now() < deadline && restarts <= STALE_RESTARTS_MAX {
             let mut attempt = match self.attempt.take() {
                 Some(attempt) => attempt,
                 None => match self.plan_attempt()? {
@@ -221,26 +226,28 @@ impl Walk {
                         self.unreadable.clear();
                         continue;
                     }
-                    Err(too_few) => return Err(self.too_few(too_few)),
+                    Err(too_few) => return Err(self.no_quorum_error(too_few)),
                 },
             };
 
             let mut can_continue = true;
-            let mut newest_view = None;
-            for (from, response) in self.fetch_rows(&mut attempt, until).await {
+            let mut newest_view_index = None;
+            for (from, response) in self.fetch_rows(&mut attempt, deadline).await {
                 can_continue &=
-                    self.handle_response(&mut attempt, from, response, &mut newest_view);
+                    self.handle_response(&mut attempt, from, response, &mut newest_view_index);
             }
 
             if can_continue {
-                // In a snapshot the highest accepted ballot wins, as it would in the first proposal
-                // after a power cut.
+                // A snapshot skips the confirmation. There the value with the highest accepted
+                // ballot wins, as it would when Paxos recovers after a power cut.
                 if attempt.kind.is_strong() && self.snapshot.is_none() {
-                    self.settled = Box::pin(self.settle(&mut attempt)).await?.into();
+                    self.confirmed_rows = Box::pin(self.take_confirmed_rows(&mut attempt))
+                        .await?
+                        .into();
                 }
                 self.attempt = Some(attempt);
 
-                // If the bucket was removed, the rows may be only its remains.
+                // If the bucket was removed, the rows may be only those that are not deleted yet.
                 return self
                     .view()
                     .bucket(self.bucket)
@@ -248,9 +255,13 @@ impl Walk {
                     .ok_or(NodeError::BucketGone);
             }
 
-            if let Some(newest_view) = newest_view {
+            if let Some(newest_view_index) = newest_view_index {
                 restarts += 1;
-                self.kv.0.control.wait_for_index(newest_view, until).await;
+                self.kv
+                    .0
+                    .control
+                    .wait_for_index(newest_view_index, deadline)
+                    .await;
             }
         }
 
@@ -259,34 +270,38 @@ impl Walk {
         })
     }
 
-    /// Takes all rows of a strong bucket that are complete, and reads those again whose value may
-    /// not be the chosen one.
-    async fn settle(&self, attempt: &mut WalkAttempt) -> Result<Vec<KeyedObject>, NodeError> {
+    /// Takes all fully merged rows of a strong bucket. A row is read again if its value may not be
+    /// the one that Paxos chose.
+    async fn take_confirmed_rows(
+        &self,
+        attempt: &mut WalkAttempt,
+    ) -> Result<Vec<KeyedObject>, NodeError> {
         let mut entries = Vec::new();
-        while let RowsStep::Entry(mut entry) = attempt.merging.step() {
+        while let RowsStep::Entry(mut entry) = attempt.merger.step() {
             // While a partition moves, a value needs a majority of both its old and its new owners,
             // and a list reads only one of these sets.
-            entry.is_doubtful |= attempt
+            entry.is_unconfirmed |= attempt
                 .view
                 .assignment(entry.key.partition())
                 .next
                 .is_some();
-            entry.is_doubtful |= self.settles_every_row;
+            entry.is_unconfirmed |= self.settles_every_row;
             entries.push(*entry);
         }
 
-        let mut doubtful: Vec<&mut KeyedObject> = entries
+        let mut unconfirmed: Vec<&mut KeyedObject> = entries
             .iter_mut()
-            .filter(|entry| entry.is_doubtful)
+            .filter(|entry| entry.is_unconfirmed)
             .collect();
-        for chunk in doubtful.chunks_mut(CONCURRENT_REREADS_MAX) {
-            let found = try_join_all(chunk.iter().map(|entry| self.read_again(&entry.key))).await?;
-            for (entry, object) in chunk.iter_mut().zip(found) {
+        for chunk in unconfirmed.chunks_mut(CONCURRENT_REREADS_MAX) {
+            let chosen_values =
+                try_join_all(chunk.iter().map(|entry| self.read_again(&entry.key))).await?;
+            for (entry, object) in chunk.iter_mut().zip(chosen_values) {
                 let key = entry.key.clone();
-                let object = object.map(cell::plain).unwrap_or_default();
+                let object = object.map(cell::value_to_object).unwrap_or_default();
                 **entry = match self.depth {
-                    Depth::Brief => KeyedObject::brief(key, object, attempt.kind),
-                    Depth::Whole => KeyedObject::whole(key, object),
+                    RowDetail::Brief => KeyedObject::brief(key, object, attempt.kind),
+                    RowDetail::Whole => KeyedObject::whole(key, object),
                 };
             }
         }
@@ -303,36 +318,45 @@ impl Walk {
     }
 
     /// Plans an attempt under the current view, without the owners that are known to have failed.
-    fn plan_attempt(&self) -> Result<Result<WalkAttempt, TooFew>, NodeError> {
+    fn plan_attempt(&self) -> Result<Result<WalkAttempt, TooFewOwners>, NodeError> {
         let view = self.view();
         let me = self.kv.me();
-        let known = view.bucket(self.bucket).ok_or(NodeError::BucketGone)?;
+        let bucket_info = view.bucket(self.bucket).ok_or(NodeError::BucketGone)?;
         let partitions = view
             .state
             .layout
             .assignments()
             .filter(|(partition, _)| self.partitions.contains(*partition));
-        let rules: Vec<(PartitionId, Quorum)> = partitions
-            .map(|(partition, assignment)| (partition, rule(assignment.reads(known.numbers))))
+        let read_quorums: Vec<(PartitionId, Quorum)> = partitions
+            .map(|(partition, assignment)| {
+                (
+                    partition,
+                    to_owned_quorum(assignment.read_quorum(bucket_info.numbers)),
+                )
+            })
             .collect();
 
         let mut unreadable = self.unreadable.clone();
         if let Some(snapshot) = &self.snapshot {
-            let absent = view
+            let absent_nodes = view
                 .state
                 .members
                 .keys()
                 .filter(|node| !snapshot.nodes.contains(node));
-            unreadable.extend(absent.map(|node| (*node, Partitions::ALL)));
+            unreadable.extend(absent_nodes.map(|node| (*node, Partitions::ALL)));
         }
-        let plan = match rows::plan(&rules, &classes(&self.kv, &rules), &unreadable) {
+        let plan = match rows::plan(
+            &read_quorums,
+            &owners_by_preference(&self.kv, &read_quorums),
+            &unreadable,
+        ) {
             Ok(plan) => plan,
             Err(too_few) => return Ok(Err(too_few)),
         };
 
         let spec = |partitions: &Partitions| ScanSpec {
             bucket: self.bucket,
-            kind: known.kind,
+            kind: bucket_info.kind,
             partitions: *partitions,
             range: self.range.clone(),
             depth: self.depth,
@@ -340,12 +364,17 @@ impl Walk {
         };
         let local_scan = plan
             .get(&me)
-            .map(|local| Box::new(LocalScan::new(&self.kv, spec(local))));
-        let merging = RowMerger::new(plan, self.range.way, known.kind, &self.range.after);
+            .map(|local_partitions| Box::new(LocalScan::new(&self.kv, spec(local_partitions))));
+        let merger = RowMerger::new(
+            plan,
+            self.range.direction,
+            bucket_info.kind,
+            &self.range.after,
+        );
         Ok(Ok(WalkAttempt {
             view,
-            kind: known.kind,
-            merging,
+            kind: bucket_info.kind,
+            merger,
             local_scan,
         }))
     }
@@ -354,35 +383,35 @@ impl Walk {
     async fn fetch_rows(
         &self,
         attempt: &mut WalkAttempt,
-        until: SteadyTime,
+        deadline: SteadyTime,
     ) -> Vec<(NodeId, OwnerRows)> {
         let me = self.kv.me();
-        let mut local_scan_due = None;
+        let mut needed_local_scan = None;
         let mut remote_requests = Vec::new();
-        for (node, partitions, after) in attempt.merging.wanted() {
+        for (node, partitions, after) in attempt.merger.owners_needing_rows() {
             if node == me {
-                local_scan_due = attempt.local_scan.take();
+                needed_local_scan = attempt.local_scan.take();
             } else {
                 remote_requests.push(self.request_rows(
                     &attempt.view,
                     node,
                     partitions,
                     after,
-                    until,
+                    deadline,
                 ));
             }
         }
 
         let local_request = async {
-            match local_scan_due {
+            match needed_local_scan {
                 Some(local_scan) => Some(self.scan_locally(&attempt.view, local_scan).await),
                 None => None,
             }
         };
         let (scanned, mut responses) = join(local_request, join_all(remote_requests)).await;
-        if let Some((local_scan, local)) = scanned {
+        if let Some((local_scan, local_rows)) = scanned {
             attempt.local_scan = local_scan;
-            responses.push((me, local));
+            responses.push((me, local_rows));
         }
         responses
     }
@@ -427,25 +456,25 @@ impl Walk {
         to: NodeId,
         partitions: Partitions,
         after: &[u8],
-        until: SteadyTime,
+        deadline: SteadyTime,
     ) -> impl Future<Output = (NodeId, OwnerRows)> + use<> {
-        // Request the owner's share plus a margin, because keys are spread unevenly and some are
-        // deleted.
-        let share = match self.partitions.len() {
+        // Request the owner's share of `limit` plus a margin, because keys are spread unevenly and
+        // some are deleted.
+        let rows_wanted = match self.partitions.len() {
             1 => self.limit,
-            all => self.limit * partitions.len() * 5 / (all * 4) + 16,
+            partition_count => self.limit * partitions.len() * 5 / (partition_count * 4) + 16,
         };
         let request = RowsRequest {
             partitions,
             bucket: self.bucket,
             prefix: Blob(bytes::Bytes::copy_from_slice(&self.range.prefix)),
             after: Blob(bytes::Bytes::copy_from_slice(after)),
-            way: self.range.way,
-            limit: u32::try_from(share.min(ROWS_MAX)).unwrap_or(u32::MAX),
+            way: self.range.direction,
+            limit: u32::try_from(rows_wanted.min(ROWS_MAX)).unwrap_or(u32::MAX),
             depth: self.depth,
         };
 
-        let left_ms = time::millis(until.remaining().min(ROWS_BUDGET));
+        let left_ms = time::millis(deadline.remaining().min(ROWS_BUDGET));
         let epoch = view.state.layout.version;
         let request = match &self.snapshot {
             Some(snapshot) => {
@@ -454,20 +483,20 @@ impl Walk {
             None => Request::Rows(Box::new(request)),
         };
         let steady_ms = SteadyTime::now().as_millis();
-        let stamp = self.kv.0.cluster.stamp();
+        let stamp = self.kv.0.cluster.log_timestamp();
         let frame = RequestFrame {
             epoch,
-            view: view.needed,
+            view_index: view.required_index,
             steady_ms,
-            left_ms,
-            floor: 0,
-            stamp,
+            time_left_ms: left_ms,
+            purge_floor: 0,
+            log_stamp: stamp,
             request,
         };
 
         let lane = match self.depth {
-            Depth::Brief => Lane::Requests,
-            Depth::Whole => Lane::Bulk,
+            RowDetail::Brief => Lane::Requests,
+            RowDetail::Whole => Lane::Bulk,
         };
         let pending = self.kv.0.cluster.send_request(
             to,
@@ -484,24 +513,28 @@ impl Walk {
                         Response::Rows {
                             rows,
                             more,
-                            without,
+                            unavailable_partitions: unavailable,
                         },
                     ..
-                }) if without.is_empty() => {
+                }) if unavailable.is_empty() => {
                     let entries: Option<Vec<KeyedObject>> =
                         rows.into_iter().map(|row| row.open(bucket)).collect();
                     entries.map(|entries| OwnerRows::Rows(entries, more))
                 }
                 Ok(ResponseFrame {
-                    response: Response::Rows { without, .. },
+                    response:
+                        Response::Rows {
+                            unavailable_partitions: unavailable,
+                            ..
+                        },
                     ..
                 }) => {
-                    let unreadable = without.common(partitions);
+                    let unreadable = unavailable.intersection(partitions);
                     (!unreadable.is_empty()).then_some(OwnerRows::Unreadable(unreadable, None))
                 }
                 Ok(ResponseFrame {
-                    response: Response::Refused(Why::Stale),
-                    view,
+                    response: Response::Refused(RefusalReason::Stale),
+                    view_index: view,
                     ..
                 }) => Some(OwnerRows::Stale(view)),
                 Ok(_) | Err(_) => None,
@@ -519,16 +552,16 @@ impl Walk {
         attempt: &mut WalkAttempt,
         from: NodeId,
         response: OwnerRows,
-        newest_view: &mut Option<u64>,
+        newest_view_index: &mut Option<u64>,
     ) -> bool {
         match response {
             OwnerRows::Rows(entries, more) => {
-                let taken = attempt.merging.take(from, entries, more);
-                if taken.is_err() {
+                let merge_result = attempt.merger.add_rows(from, entries, more);
+                if merge_result.is_err() {
                     tracing::warn!(%from, "rows of another node are not those that it was asked for");
                     self.unreadable.insert(from, Partitions::ALL);
                 }
-                taken.is_ok()
+                merge_result.is_ok()
             }
             OwnerRows::Unreadable(partitions, error) => {
                 self.unreadable.entry(from).or_default().extend(partitions);
@@ -536,16 +569,16 @@ impl Walk {
                 false
             }
             OwnerRows::Stale(index) => {
-                *newest_view = (*newest_view).max(Some(index));
+                *newest_view_index = (*newest_view_index).max(Some(index));
                 false
             }
         }
     }
 
-    /// Builds the error for a missing quorum. If this node is the only owner, its own error is more
-    /// useful.
-    fn too_few(&mut self, too_few: TooFew) -> NodeError {
-        let (answered, need) = (too_few.there, too_few.need);
+    /// Builds the error for a missing quorum. If this node is the only owner, its local error is
+    /// returned instead, as the more useful one.
+    fn no_quorum_error(&mut self, too_few: TooFewOwners) -> NodeError {
+        let (answered, need) = (too_few.available, too_few.need);
         match self.error.take() {
             Some(error) if answered == 0 && need == 1 => error,
             Some(_) | None => NodeError::TooFewOwners { answered, need },
@@ -557,27 +590,27 @@ impl Walk {
 fn truncate_start(range: &mut Range) {
     if range.after.len() > KEY_BYTES_MAX {
         range.after.truncate(KEY_BYTES_MAX);
-        if range.way == Way::Back {
+        if range.direction == ScanOrder::Back {
             range.after.push(0);
         }
     }
 }
 
-/// Groups the owners in order of preference: this node, responsive nodes, silent nodes. The
+/// Groups the owners in order of preference: this node, responsive nodes, unresponsive nodes. The
 /// responsive ones are rotated at random to spread the load of lists.
-pub fn classes(kv: &Keys, rules: &[(PartitionId, Quorum)]) -> [Vec<NodeId>; 3] {
-    let owners: BTreeSet<NodeId> = rules
+pub fn owners_by_preference(kv: &Keys, read_quorums: &[(PartitionId, Quorum)]) -> [Vec<NodeId>; 3] {
+    let owners: BTreeSet<NodeId> = read_quorums
         .iter()
-        .flat_map(|(_, rule)| rule.owners.iter().copied())
+        .flat_map(|(_, quorum)| quorum.owners.iter().copied())
         .collect();
     let (local, others): (Vec<_>, Vec<_>) = owners.into_iter().partition(|owner| *owner == kv.me());
-    let (silent, mut responsive): (Vec<_>, Vec<_>) = others
+    let (unresponsive, mut responsive): (Vec<_>, Vec<_>) = others
         .into_iter()
-        .partition(|owner| kv.0.cluster.is_silent(*owner));
+        .partition(|owner| kv.0.cluster.is_unresponsive(*owner));
 
     if responsive.len() > 1 {
-        let first = usize::try_from(draw() % responsive.len() as u64).unwrap_or_default();
-        responsive.rotate_left(first);
+        let rotation = usize::try_from(draw() % responsive.len() as u64).unwrap_or_default();
+        responsive.rotate_left(rotation);
     }
-    [local, responsive, silent]
+    [local, responsive, unresponsive]
 }

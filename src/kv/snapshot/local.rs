@@ -76,8 +76,8 @@ impl LocalSnapshots {
             return;
         };
 
-        // Dropping the snapshot blocks, because it deletes the tables that compactions have
-        // replaced meanwhile.
+        // Dropping the snapshot blocks, because it deletes the index's table files that compactions
+        // have replaced meanwhile.
         let delete = move || {
             drop(snapshot);
             Ok(())
@@ -94,13 +94,13 @@ impl LocalSnapshots {
             .get(&id)
             .is_some_and(|(_, last_used)| last_used.elapsed() < IDLE_MAX)
         {
-            // The replaced tables that the snapshot keeps may be what fills the disk, and the
-            // writes of devices matter more than a backup. A release helps only if the disk had
-            // space before.
+            // The snapshot keeps replaced table files on disk, and they may be what fills it.
+            // Client writes matter more than a backup, so release the snapshot, unless the disk was
+            // already full when the snapshot was taken.
             let had_space = !initial_health.disk_full
                 && initial_health
                     .space
-                    .is_none_or(|space| space.free >= self.disk.reserve());
+                    .is_none_or(|space| space.free >= self.disk.reserve_bytes());
 
             if had_space && self.disk.health().disk_full {
                 tracing::warn!("the snapshot of a backup is released, because the disk is full");

@@ -1,5 +1,5 @@
-//! Responds to proposers and readers as an owner of strong keys. Local and remote requests take the
-//! same path.
+//! The Paxos acceptor: responds to proposers and readers as an owner of strong keys. Local and
+//! remote requests take the same path. A *cell* is the stored Paxos state of one key.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use ringfort_runtime::error::NodeError;
 use ringfort_store::partition::open::DiskStore;
 use ringfort_store::partition::{Decision, Pending, StoreError};
 
-/// The limit for the cells in one response. Further requests fail and are retried.
+/// The maximum total size of the cells in one response. Requests beyond it fail and are retried.
 const RESPONSE_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 pub(super) struct Acceptor {
@@ -24,7 +24,7 @@ pub(super) struct Acceptor {
     pub(super) cluster: Arc<Cluster>,
 }
 
-/// A vote that may be sent once its record is durable.
+/// A vote that may be sent once its journal record is durable.
 struct PendingVote {
     partition: PartitionId,
     epoch: u64,
@@ -41,24 +41,24 @@ impl Acceptor {
         }
     }
 
-    /// Returns the durable cell, if this node may still serve that epoch.
+    /// Returns the durable cell, if this node may still serve `epoch`.
     pub(super) fn read_locally(
         &self,
         key: &IndexKey,
         epoch: u64,
     ) -> Result<Option<Arc<Object>>, NodeError> {
         let was_serving = self.cluster.is_serving();
-        let held = self.store.read(key)?;
+        let stored_cell = self.store.read(key)?;
 
         let is_late = self
             .control
             .view()
             .assignment(key.partition())
-            .is_too_late(epoch);
+            .is_too_late_to_ack(epoch);
         if is_late || !was_serving || !self.cluster.is_serving() {
             Err(NodeError::Busy)
         } else {
-            Ok(held)
+            Ok(stored_cell)
         }
     }
 
@@ -66,9 +66,9 @@ impl Acceptor {
     pub(super) async fn handle_requests(&self, requests: Vec<StrongRequest>) -> Vec<Answer> {
         let view = self.control.view();
         let is_serving = self.cluster.is_serving();
-        let mut bytes = 0;
+        let mut response_bytes = 0;
         let start_vote = |request| {
-            let vote = if is_serving && bytes < RESPONSE_BYTES_MAX {
+            let vote = if is_serving && response_bytes < RESPONSE_BYTES_MAX {
                 self.vote(&view, request)
             } else {
                 Err(Answer::Failed)
@@ -78,14 +78,14 @@ impl Acceptor {
                 ..
             }) = &vote
             {
-                bytes += object.approx_size();
+                response_bytes += object.approx_size();
             }
             vote
         };
         let mut votes: Vec<_> = self
             .store
             .journal()
-            .together(|| requests.into_iter().map(start_vote).collect());
+            .batch_submissions(|| requests.into_iter().map(start_vote).collect());
 
         // Await the newest record first, so that the task wakes only once.
         for vote in votes.iter_mut().rev() {
@@ -100,8 +100,12 @@ impl Acceptor {
         let view = self.control.view();
         let is_serving = self.cluster.is_serving();
         let finish_vote = |vote: Result<PendingVote, Answer>| match vote {
-            Ok(vote) if view.assignment(vote.partition).is_too_late(vote.epoch) => {
-                Answer::Outdated { floor: 0 }
+            Ok(vote)
+                if view
+                    .assignment(vote.partition)
+                    .is_too_late_to_ack(vote.epoch) =>
+            {
+                Answer::Outdated { purge_floor: 0 }
             }
             Ok(_) if !is_serving => Answer::Failed,
             Ok(PendingVote { answer, .. }) | Err(answer) => answer,
@@ -113,71 +117,85 @@ impl Acceptor {
         let StrongRequest {
             key,
             epoch,
-            floor,
+            purge_floor: floor,
             step,
         } = request;
 
         let key = key.get().ok_or(Answer::Failed)?;
         let partition = key.partition();
-        if view.assignment(partition).is_over(epoch) {
-            return Err(Answer::Outdated { floor: 0 });
+        if view.assignment(partition).is_stale_epoch(epoch) {
+            return Err(Answer::Outdated { purge_floor: 0 });
         }
         if !view
             .bucket(key.bucket())
-            .is_some_and(|known| known.kind.is_strong())
+            .is_some_and(|bucket_info| bucket_info.kind.is_strong())
         {
             return Err(Answer::Failed);
         }
 
-        let voted = match step {
-            PaxosStep::Read { known } => self.store.read(&key).map(|held| {
-                let is_known = known.is_some() && cell::settled(held.as_deref()) == known;
-                let answer = if is_known {
+        let vote_result = match step {
+            PaxosStep::Read {
+                known_ballot: senders_ballot,
+            } => self.store.read(&key).map(|stored_cell| {
+                let sender_has_cell = senders_ballot.is_some()
+                    && cell::settled_ballot(stored_cell.as_deref()) == senders_ballot;
+                let answer = if sender_has_cell {
                     Answer::HoldsKnown
                 } else {
-                    Answer::Holds(held.as_deref().cloned().map(Box::new))
+                    Answer::Holds(stored_cell.as_deref().cloned().map(Box::new))
                 };
                 (None, answer)
             }),
-            PaxosStep::Prepare { ballot, known } => self.store.vote(&key, floor, |held, next| {
-                match cell::promise(held, ballot, next.above) {
+            PaxosStep::Prepare {
+                ballot,
+                known_ballot: senders_ballot,
+            } => self.store.update_for_proposal(
+                &key,
+                floor,
+                |stored_cell, next| match cell::promise(stored_cell, ballot, next.highest_purged) {
                     Ok(object) => {
                         let (promised, accepted) = cell::ballots(Some(&object));
                         assert!(
-                            promised >= cell::ballots(held).0,
+                            promised >= cell::ballots(stored_cell).0,
                             "a promise is never taken back"
                         );
-                        assert_eq!(accepted, cell::ballots(held).1, "a promise accepts nothing");
+                        assert_eq!(
+                            accepted,
+                            cell::ballots(stored_cell).1,
+                            "a promise accepts nothing"
+                        );
 
-                        let is_known = known == Some(accepted);
-                        let answer = if is_known {
+                        let sender_has_cell = senders_ballot == Some(accepted);
+                        let answer = if sender_has_cell {
                             Answer::HoldsKnown
                         } else {
                             Answer::Holds(Some(Box::new(object.clone())))
                         };
                         Decision::Store(Arc::new(object), answer)
                     }
-                    Err(stamp) => Decision::Leave(Answer::Rejected(stamp)),
-                }
-            }),
+                    Err(stamp) => Decision::Keep(Answer::Rejected(stamp)),
+                },
+            ),
             PaxosStep::Accept(proposal) => {
                 self.store
-                    .vote(&key, floor, |held, _| match cell::accept(held, &proposal) {
-                        Ok(()) => Decision::Store(Arc::new(proposal), Answer::Accepted),
-                        Err(stamp) => Decision::Leave(Answer::Rejected(stamp)),
+                    .update_for_proposal(&key, floor, |stored_cell, _| {
+                        match cell::accept(stored_cell, &proposal) {
+                            Ok(()) => Decision::Store(Arc::new(proposal), Answer::Accepted),
+                            Err(stamp) => Decision::Keep(Answer::Rejected(stamp)),
+                        }
                     })
             }
         };
 
-        match voted {
+        match vote_result {
             Ok((pending, answer)) => Ok(PendingVote {
                 partition,
                 epoch,
                 pending,
                 answer,
             }),
-            Err(StoreError::BelowFloor) => Err(Answer::Outdated {
-                floor: self.store.floor(partition),
+            Err(StoreError::BelowPurgeFloor) => Err(Answer::Outdated {
+                purge_floor: self.store.purge_floor(partition),
             }),
             Err(_) => Err(Answer::Failed),
         }

@@ -14,18 +14,18 @@ use super::promises::Promises;
 use super::proposer::ProposerMessage;
 use crate::coordinator::batcher::{BatchPermit, Batcher};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::ANSWER_BUDGET;
+use ringfort_base::limits::REPLICA_RESPONSE_TIMEOUT;
 use ringfort_base::time::SteadyTime;
 use ringfort_proto::kv::object::{Object, Stamp};
 use ringfort_proto::kv::quorum::Owners;
 use ringfort_proto::kv::strong::cell::Ballot;
 use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
 use ringfort_proto::paxos::wire::{Answer, PaxosStep, StrongRequest};
-use ringfort_runtime::cluster::transport::{Lane, Waiting};
+use ringfort_runtime::cluster::transport::{BoxedFuture, Lane};
 use ringfort_runtime::worker;
 
-/// The limit for the requests in one message. A larger request gets its own message.
-const MESSAGE_BYTES: usize = 128 * 1024;
+/// The maximum total size of the requests in one message. A larger request gets its own message.
+const MESSAGE_BYTES_MAX: usize = 128 * 1024;
 
 /// One request about a key, for several of its owners.
 pub(super) struct VoteRequest {
@@ -33,8 +33,9 @@ pub(super) struct VoteRequest {
     pub(super) body: StrongRequest,
     /// The ballot that each reply carries back.
     pub(super) ballot: Ballot,
-    /// The cell that the sender already has. An owner that holds the same one need not send it.
-    pub(super) known: Option<Arc<Object>>,
+    /// The key's Paxos state (cell) that the sender already has. An owner that holds the same state
+    /// need not send it back.
+    pub(super) known_cell: Option<Arc<Object>>,
     pub(super) reply_to: mpsc::Sender<ProposerMessage>,
 }
 
@@ -44,7 +45,7 @@ pub(super) struct VoteReply {
     pub(super) vote: OwnerVote,
 }
 
-/// An owner's [`Answer`], in the form that the cores need.
+/// An owner's [`Answer`], in the form that the Paxos state machines need.
 pub(super) enum OwnerVote {
     Holds(Option<Arc<Object>>),
     Accepted,
@@ -52,7 +53,7 @@ pub(super) enum OwnerVote {
     Failed,
     /// No response arrived, possibly because of load.
     Silent,
-    /// The request's epoch or floor is outdated. `view` is the index of the owner's view.
+    /// The request's epoch or purge floor is outdated. `view` is the index of the owner's view.
     Outdated {
         view: u64,
         floor: u64,
@@ -66,15 +67,16 @@ struct OwnerResponse {
     positions: Vec<usize>,
     answers: Vec<Answer>,
     view: u64,
-    /// The owner's steady clock. `None` unless another node has returned votes.
+    /// The owner's steady clock when it responded. `None` if the owner is this node, or returned no
+    /// votes.
     steady_ms: Option<u64>,
 }
 
 pub(super) struct VoteBatcher {
     acceptor: Arc<Acceptor>,
     promises: Arc<Promises>,
-    reads: Batcher<VoteRequest>,
-    votes: Batcher<VoteRequest>,
+    read_batcher: Batcher<VoteRequest>,
+    vote_batcher: Batcher<VoteRequest>,
 }
 
 impl VoteBatcher {
@@ -82,48 +84,53 @@ impl VoteBatcher {
         Self {
             acceptor,
             promises,
-            reads: Batcher::default(),
-            votes: Batcher::default(),
+            read_batcher: Batcher::default(),
+            vote_batcher: Batcher::default(),
         }
     }
 
     /// Sends a request in the next batch. Each owner's [`VoteReply`] arrives on `request.reply_to`
-    /// within [`ANSWER_BUDGET`].
+    /// within [`REPLICA_RESPONSE_TIMEOUT`].
     pub(super) fn send(&self, request: VoteRequest) {
         let is_read = matches!(request.body.step, PaxosStep::Read { .. });
-        let batcher = if is_read { &self.reads } else { &self.votes };
-        let Some(claim) = batcher.push(request) else {
+        let batcher = if is_read {
+            &self.read_batcher
+        } else {
+            &self.vote_batcher
+        };
+        let Some(new_batch) = batcher.push(request) else {
             return;
         };
 
         let acceptor = Arc::clone(&self.acceptor);
         let promises = (!is_read).then(|| Arc::clone(&self.promises));
         worker::spawn_for_request("votes", async move {
-            let (requests, permit) = claim.start().await;
+            let (requests, permit) = new_batch.start().await;
             deliver(&acceptor, &requests, permit, promises.as_deref()).await;
         });
     }
 }
 
-/// Sends a batch, and passes each vote to its requester. This function reports failed and rejected
-/// votes to `promises`, because the last vote often arrives after its proposer has ended.
+/// Sends a batch, and passes each vote to its requester. Failed and rejected votes are reported to
+/// `promises` here and not by the proposer, because the last vote often arrives after its proposer
+/// has ended.
 async fn deliver(
     acceptor: &Arc<Acceptor>,
     requests: &[VoteRequest],
     mut permit: BatchPermit,
     promises: Option<&Promises>,
 ) {
-    let me = acceptor.cluster.who.node;
+    let me = acceptor.cluster.identity.node;
 
-    // Split the requests for each owner into messages. A message is its size and the positions of
-    // its requests.
+    // Split the requests for each owner into messages. Each message is described by its size in
+    // bytes and the positions of its requests.
     let mut messages: BTreeMap<NodeId, Vec<(usize, Vec<usize>)>> = BTreeMap::new();
     for (position, request) in requests.iter().enumerate() {
         let size = request.body.approx_size();
         for owner in &request.to {
             let owner_messages = messages.entry(*owner).or_default();
             match owner_messages.last_mut() {
-                Some((bytes, positions)) if *bytes + size <= MESSAGE_BYTES => {
+                Some((bytes, positions)) if *bytes + size <= MESSAGE_BYTES_MAX => {
                     *bytes += size;
                     positions.push(position);
                 }
@@ -152,8 +159,8 @@ async fn deliver(
         steady_ms,
     }) = in_flight.next().await
     {
-        // The first remote response usually completes the majority. Until then the next batch
-        // grows.
+        // The first remote response usually completes the majority. Release the permit, so that the
+        // next batch can start.
         if from != me && steady_ms.is_some() {
             drop(permit.take());
         }
@@ -175,7 +182,7 @@ async fn deliver(
                 )
                 && let Some(key) = request.body.key.get()
             {
-                acceptor.cluster.missed(from, &key);
+                acceptor.cluster.record_hint(from, &key);
             }
 
             if let (OwnerVote::Rejected(_), PaxosStep::Accept(_), Some(promises)) =
@@ -199,56 +206,61 @@ async fn deliver(
 
 fn send_message(
     acceptor: &Arc<Acceptor>,
-    from: NodeId,
+    owner: NodeId,
     positions: Vec<usize>,
     bodies: Vec<StrongRequest>,
-) -> Waiting<OwnerResponse> {
+) -> BoxedFuture<OwnerResponse> {
     let cluster = &acceptor.cluster;
-    let view = acceptor.control.view().index;
-    if from == cluster.who.node {
+    let view_index = acceptor.control.view().index;
+    if owner == cluster.identity.node {
         let acceptor = Arc::clone(acceptor);
         return Box::pin(async move {
             OwnerResponse {
-                from,
+                from: owner,
                 positions,
                 answers: acceptor.handle_requests(bodies).await,
-                view,
+                view: view_index,
                 steady_ms: None,
             }
         });
     }
 
     let frame = RequestFrame {
-        view,
-        ..cluster.frame(Request::Votes(bodies), ANSWER_BUDGET)
+        view_index,
+        ..cluster.request_frame(Request::Votes(bodies), REPLICA_RESPONSE_TIMEOUT)
     };
-    let response = cluster.send_request(from, Lane::Requests, frame.encode(), ANSWER_BUDGET);
+    let response = cluster.send_request(
+        owner,
+        Lane::Requests,
+        frame.encode(),
+        REPLICA_RESPONSE_TIMEOUT,
+    );
     Box::pin(async move {
         match response.await {
             Ok(ResponseFrame {
                 response: Response::Votes(answers),
-                view,
+                view_index,
                 steady_ms,
                 ..
             }) => OwnerResponse {
-                from,
+                from: owner,
                 positions,
                 answers,
-                view,
+                view: view_index,
                 steady_ms: Some(steady_ms),
             },
             Ok(_) => OwnerResponse {
-                from,
+                from: owner,
                 answers: vec![Answer::Failed; positions.len()],
                 positions,
-                view,
+                view: view_index,
                 steady_ms: None,
             },
             Err(_) => OwnerResponse {
-                from,
+                from: owner,
                 positions,
                 answers: Vec::new(),
-                view,
+                view: view_index,
                 steady_ms: None,
             },
         }
@@ -258,22 +270,25 @@ fn send_message(
 fn to_owner_vote(
     answer: Option<Answer>,
     request: &VoteRequest,
-    view: u64,
+    view_index: u64,
     steady_ms: Option<u64>,
 ) -> OwnerVote {
     match answer {
         Some(Answer::Holds(mut object)) => {
             if let Some((object, owner_ms)) = object.as_mut().zip(steady_ms) {
-                object.rebase(owner_ms, SteadyTime::now().as_millis());
+                object.convert_op_expiry(owner_ms, SteadyTime::now().as_millis());
             }
             OwnerVote::Holds(object.map(Arc::from))
         }
-        Some(Answer::HoldsKnown) if request.known.is_some() => {
-            OwnerVote::Holds(request.known.clone())
+        Some(Answer::HoldsKnown) if request.known_cell.is_some() => {
+            OwnerVote::Holds(request.known_cell.clone())
         }
         Some(Answer::Accepted) => OwnerVote::Accepted,
         Some(Answer::Rejected(stamp)) => OwnerVote::Rejected(stamp),
-        Some(Answer::Outdated { floor }) => OwnerVote::Outdated { view, floor },
+        Some(Answer::Outdated { purge_floor: floor }) => OwnerVote::Outdated {
+            view: view_index,
+            floor,
+        },
         Some(Answer::HoldsKnown | Answer::Failed) => OwnerVote::Failed,
         None => OwnerVote::Silent,
     }

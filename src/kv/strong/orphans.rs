@@ -1,5 +1,6 @@
-//! Releases a job whose take has timed out. The take may still be chosen, and the job's group would
-//! then wait a whole lease for a worker that never got the job.
+//! Releases a queue job after a worker's request to take it has timed out. Paxos may still choose
+//! that request, and the job's group would then be blocked for a whole lease by a worker that never
+//! got the job.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,22 +14,22 @@ use ringfort_runtime::worker;
 /// How long a release waits for a majority. After that, only the end of the lease frees the job.
 const RETRY_BUDGET: Duration = Duration::from_secs(600);
 
-/// Proposes the release in the background. If the take has had no effect, the release changes
-/// nothing, but keeps the take from having one later.
+/// Proposes the release in the background. If the request to take the job has had no effect, the
+/// release changes nothing, but prevents that request from taking effect later.
 pub(super) fn release(strong: &Arc<Strong>, key: &IndexKey, step: QueueStep) {
     let strong = Arc::clone(strong);
     let key = key.clone();
     worker::spawn("orphaned job", async move {
-        let began = SteadyTime::now();
-        while began.elapsed() < RETRY_BUDGET {
+        let started_at = SteadyTime::now();
+        while started_at.elapsed() < RETRY_BUDGET {
             // Wait in the key's queue even without a majority. The first proposal that succeeds
-            // then has this step, and no other step can find the lease expired before it.
-            let attempt_began = SteadyTime::now();
-            if strong.step(&key, step.clone()).await.is_ok() {
+            // then includes the release, so no other step can find the lease expired first.
+            let attempt_started_at = SteadyTime::now();
+            if strong.apply_queue_step(&key, step.clone()).await.is_ok() {
                 return;
             }
 
-            if attempt_began.elapsed() < CHECK_INTERVAL {
+            if attempt_started_at.elapsed() < CHECK_INTERVAL {
                 tokio::time::sleep(CHECK_INTERVAL).await;
             }
         }

@@ -1,5 +1,6 @@
-//! Caches the [`Promise`] of each key that this node has recently written. An evicted key costs one
-//! more round.
+//! Caches the [`Promise`] of each key that this node has recently written. The promise lets the
+//! key's next proposal skip the Paxos prepare round. After an eviction, the proposal needs both
+//! rounds.
 
 use parking_lot::Mutex;
 use quick_cache::Weighter;
@@ -19,8 +20,8 @@ const ENTRY_BYTES: usize = 200;
 
 pub(super) struct CachedPromise {
     pub(super) promise: Promise,
-    /// The encoded cell and its expiry, if this node is not an owner. An owner reads its replica
-    /// instead, which also shows most competing proposals.
+    /// The key's encoded Paxos state (cell) and its expiry, if this node is not an owner. An owner
+    /// reads its replica instead, which also reveals most competing proposals.
     pub(super) cell: Option<(Vec<u8>, SteadyTime)>,
 }
 
@@ -29,7 +30,7 @@ enum PromiseEntry {
     /// A proposal is using the promise. The entry stays, so that the cache knows which keys are
     /// used often.
     Taken,
-    /// The next proposal needs a first round, even if the current one is chosen.
+    /// The next proposal needs a prepare round, even if the current proposal is chosen.
     Revoked,
 }
 
@@ -78,9 +79,9 @@ impl Promises {
         }
     }
 
-    /// Forces a first round for the key's next proposal. Call this when an owner has promised a
-    /// higher ballot. The majority may go on accepting, but that owner would miss every write until
-    /// a first round raises the ballot.
+    /// Forces a prepare round for the key's next proposal. Call this when an owner has promised a
+    /// higher ballot. The majority may go on accepting, but that owner would reject every write
+    /// until a prepare round raises the ballot.
     pub(super) fn revoke(&self, key: IndexKey) {
         self.cache.lock().insert(key, PromiseEntry::Revoked);
     }
@@ -97,7 +98,8 @@ impl Promises {
         self.cache.lock().remove(key);
     }
 
-    /// Records whether an owner cast any of the votes in a message.
+    /// Records whether an owner voted on at least one request of a message. If not, the owner
+    /// counts as failing.
     pub(super) fn record_voter(&self, voter: NodeId, has_voted: bool) {
         let mut failing = self.failing_voters.lock();
         failing.retain(|owner| *owner != voter);
@@ -106,7 +108,8 @@ impl Promises {
         }
     }
 
-    /// Returns the owners on whose promises a proposal should not count.
+    /// Returns the owners that failed to vote on their last message. A proposal should not rely on
+    /// them.
     pub(super) fn failing_voters(&self) -> Owners {
         self.failing_voters.lock().clone()
     }
@@ -125,9 +128,9 @@ mod tests {
         let promise = Promise {
             ballot: Ballot::ZERO,
             epoch: 0,
-            floor: 0,
+            purge_floor: 0,
         };
-        let choose = || {
+        let cache_promise = || {
             promises.insert(
                 &key,
                 CachedPromise {
@@ -137,17 +140,17 @@ mod tests {
             )
         };
 
-        choose();
+        cache_promise();
         assert!(!promises.is_spent(&key));
         assert!(promises.take(&key).is_some());
         assert!(promises.is_spent(&key));
         assert!(promises.take(&key).is_none());
 
         promises.revoke(key.clone());
-        choose();
+        cache_promise();
         assert!(promises.take(&key).is_none());
 
-        choose();
+        cache_promise();
         assert!(promises.take(&key).is_some());
     }
 }

@@ -11,12 +11,13 @@ use tokio::sync::{mpsc, oneshot};
 use super::batcher::{OwnerVote, VoteReply, VoteRequest};
 use super::promises::CachedPromise;
 use super::{
-    CHECK_INTERVAL, NO_MAJORITY_WAIT, SLOW_MAJORITY_WAIT, Strong, count, orphans, rules_of,
+    CHECK_INTERVAL, NO_MAJORITY_WAIT, SLOW_MAJORITY_WAIT, Strong, increment, orphans,
+    quorums_and_epoch,
 };
 use crate::coordinator::timer::Timer;
 use crate::mint;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{ANSWER_BUDGET, KEYED_OP_TTL, OPERATION_BUDGET};
+use ringfort_base::limits::{IDEMPOTENCY_KEY_TTL, OPERATION_BUDGET, REPLICA_RESPONSE_TIMEOUT};
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_proto::kv::causal::{Actor, Dot};
 use ringfort_proto::kv::key::IndexKey;
@@ -24,10 +25,12 @@ use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::quorum::Owners;
 use ringfort_proto::kv::strong::cell::{self, Ballot, Cell};
 use ringfort_proto::kv::wire::WireKey;
-use ringfort_proto::paxos::Rules;
+use ringfort_proto::paxos::PaxosQuorums;
 use ringfort_proto::paxos::operation::{OpRetention, ProposalContext, Request};
 use ringfort_proto::paxos::promise::Promise;
-use ringfort_proto::paxos::proposer::{BATCH_MAX, End, Input, Proposer, ProposerEffect, Start};
+use ringfort_proto::paxos::proposer::{
+    AcceptorResponse, BATCH_MAX, ProposalOutcome, ProposalParams, Proposer, ProposerEffect,
+};
 use ringfort_proto::paxos::wire::{Decided, PaxosStep, StrongRequest};
 use ringfort_proto::queue;
 use ringfort_runtime::worker;
@@ -37,7 +40,7 @@ const WAITING_MAX: usize = 4096;
 /// The shortest pause between two read-only proposals.
 const READ_PAUSE_MIN: Duration = Duration::from_millis(5);
 
-/// A message for the queue of a key, or for a read in one round.
+/// A message for the queue of a key, or for a single-round read.
 pub(super) enum ProposerMessage {
     Request(Box<NewRequest>),
     VoteReply(VoteReply),
@@ -46,23 +49,24 @@ pub(super) enum ProposerMessage {
 pub(super) struct NewRequest {
     pub(super) ticket: Ticket,
     pub(super) request: Request,
-    /// Whether this node must propose the request itself, and not hand it over.
+    /// Whether this node must propose the request itself, and not forward it to the key's first
+    /// owner.
     pub(super) must_stay_local: bool,
 }
 
 impl NewRequest {
-    /// Fails the request because its queue is full. If it was proposed before, its outcome is
-    /// unknown.
+    /// Fails the request because its queue is full. If the request was proposed before, its outcome
+    /// is unknown.
     fn refuse(self) {
         let end = if self.request.is_untried() {
-            End::Failed
+            ProposalOutcome::Failed
         } else {
-            End::Unknown
+            ProposalOutcome::Unknown
         };
         let _client_gone = self.ticket.sender.send(RequestResult::Decided(Decided {
-            end,
+            outcome: end,
             accepted_by: Vec::new(),
-            was_crowded: true,
+            was_contended: true,
         }));
     }
 }
@@ -70,13 +74,13 @@ impl NewRequest {
 /// Identifies the caller that waits for a request.
 pub(super) struct Ticket {
     pub(super) sender: oneshot::Sender<RequestResult>,
-    pub(super) began: SteadyTime,
+    pub(super) started_at: SteadyTime,
     pub(super) is_write: bool,
 }
 
 pub(super) enum RequestResult {
     Decided(Decided),
-    /// The caller must send the request to this node, which is the key's first owner.
+    /// The caller must send the request to the given node, which is the key's first owner.
     HandOver(NodeId, Box<Request>),
 }
 
@@ -85,8 +89,8 @@ pub(super) enum RequestResult {
 struct ProposalState {
     epoch: u64,
     floor: u64,
-    /// This node's cell, if it has accepted a state.
-    known: Option<Arc<Object>>,
+    /// This node's Paxos state (cell) of the key, if this node has accepted a proposal.
+    known_cell: Option<Arc<Object>>,
     ballot: Option<Ballot>,
     accepted_by: Vec<NodeId>,
     began: SteadyTime,
@@ -99,23 +103,23 @@ struct ProposalState {
 struct KeyQueue {
     strong: Arc<Strong>,
     key: IndexKey,
-    core: Proposer<Ticket>,
+    state_machine: Proposer<Ticket>,
     mailbox: mpsc::Receiver<ProposerMessage>,
     reply_to: mpsc::Sender<ProposerMessage>,
     proposal: ProposalState,
-    /// Whether the core waits for the next proposal to start.
+    /// Whether the state machine is waiting for the next proposal to start.
     needs_start: bool,
     /// No read-only proposal starts before this time. Otherwise the reads of a busy key would keep
-    /// each other in doubt.
+    /// making each other's single-round reads inconclusive.
     reads_paused_until: SteadyTime,
     /// How many of the waiting requests are writes.
     waiting_writes: usize,
-    /// Whether a request has ever found another one waiting in this queue.
+    /// Whether a request has ever found another request waiting in this queue.
     was_crowded: bool,
     /// The owners whose last vote was a failure.
-    failing: Owners,
+    failing_owners: Owners,
     /// The highest view index of an owner that found a proposal outdated.
-    newest_view: u64,
+    newest_view_index: u64,
 }
 
 /// Adds a request to the queue of its key, and starts that queue if there is none.
@@ -138,7 +142,7 @@ pub(super) fn push(strong: &Arc<Strong>, key: &IndexKey, request: NewRequest) {
     let queue = KeyQueue {
         strong: Arc::clone(strong),
         key: key.clone(),
-        core: Proposer::default(),
+        state_machine: Proposer::default(),
         mailbox,
         reply_to,
         proposal: ProposalState::default(),
@@ -146,8 +150,8 @@ pub(super) fn push(strong: &Arc<Strong>, key: &IndexKey, request: NewRequest) {
         reads_paused_until: SteadyTime::ZERO,
         waiting_writes: 0,
         was_crowded: false,
-        failing: Owners::default(),
-        newest_view: 0,
+        failing_owners: Owners::default(),
+        newest_view_index: 0,
     };
     worker::spawn_for_request("proposer", queue.run());
 }
@@ -160,10 +164,14 @@ impl KeyQueue {
                 self.handle(message);
             }
             self.handle_timeout();
-            self.perform();
+            self.perform_effects();
 
-            let Some(mut until) = self.core.poll_timeout().map(SteadyTime::from_millis) else {
-                if self.close() {
+            let Some(mut wake_at) = self
+                .state_machine
+                .poll_timeout()
+                .map(SteadyTime::from_millis)
+            else {
+                if self.close_if_idle() {
                     return;
                 }
                 continue;
@@ -173,16 +181,16 @@ impl KeyQueue {
                 && self.waiting_writes == 0
                 && SteadyTime::now() < self.reads_paused_until
             {
-                until = until.min(self.reads_paused_until);
+                wake_at = wake_at.min(self.reads_paused_until);
             } else if self.needs_start {
-                if self.newest_view > 0 {
+                if self.newest_view_index > 0 {
                     Box::pin(self.strong.control.wait_for_index(
-                        std::mem::take(&mut self.newest_view),
+                        std::mem::take(&mut self.newest_view_index),
                         SteadyTime::now() + CHECK_INTERVAL,
                     ))
                     .await;
                 }
-                if self.start().is_none() {
+                if self.start_proposal().is_none() {
                     self.strong.queues.lock().remove(&self.key);
                     return;
                 }
@@ -192,14 +200,14 @@ impl KeyQueue {
             tokio::select! {
                 biased;
                 Some(message) = self.mailbox.recv() => self.handle(message),
-                () = timer.until(until) => {}
+                () = timer.until(wake_at) => {}
             }
         }
     }
 
     /// Removes the queue if its mailbox is empty, and returns whether it did. Requests are sent
     /// under the same lock, so none is lost.
-    fn close(&self) -> bool {
+    fn close_if_idle(&self) -> bool {
         let mut queues = self.strong.queues.lock();
         let is_idle = self.mailbox.is_empty();
         if is_idle {
@@ -210,7 +218,9 @@ impl KeyQueue {
 
     fn handle(&mut self, message: ProposerMessage) {
         match message {
-            ProposerMessage::Request(new_request) if self.core.waiting() >= WAITING_MAX => {
+            ProposerMessage::Request(new_request)
+                if self.state_machine.queue_len() >= WAITING_MAX =>
+            {
                 new_request.refuse()
             }
             ProposerMessage::Request(new_request) => {
@@ -219,17 +229,17 @@ impl KeyQueue {
                     request,
                     must_stay_local,
                 } = *new_request;
-                self.was_crowded |= self.core.waiting() > 0;
+                self.was_crowded |= self.state_machine.queue_len() > 0;
                 self.waiting_writes += usize::from(ticket.is_write);
 
-                // A request that returns from a silent owner still gets time for a few attempts on
-                // this node.
+                // A request that was forwarded to an unresponsive owner and has come back still
+                // gets time for a few attempts on this node.
                 let deadline =
-                    (ticket.began + NO_MAJORITY_WAIT).max(SteadyTime::now() + CHECK_INTERVAL);
+                    (ticket.started_at + NO_MAJORITY_WAIT).max(SteadyTime::now() + CHECK_INTERVAL);
                 if !must_stay_local && self.strong.is_contended(&self.key) {
-                    self.hand_over(ticket, request, deadline);
+                    self.forward_to_first_owner(ticket, request, deadline);
                 } else {
-                    self.core
+                    self.state_machine
                         .push(ticket, request, deadline.as_millis(), must_stay_local);
                 }
             }
@@ -238,81 +248,85 @@ impl KeyQueue {
 
         // Perform the effects now, so that a competing proposer is recorded before the next request
         // is handled.
-        self.perform();
+        self.perform_effects();
     }
 
     fn handle_reply(&mut self, VoteReply { from, ballot, vote }: VoteReply) {
-        self.failing.retain(|owner| *owner != from);
+        self.failing_owners.retain(|owner| *owner != from);
         let input = match vote {
-            OwnerVote::Holds(Some(object)) => Input::Promised(object),
+            OwnerVote::Holds(Some(object)) => AcceptorResponse::Promised(object),
             OwnerVote::Accepted => {
                 if self.proposal.ballot == Some(ballot) {
                     self.proposal.accepted_by.push(from);
                 }
-                Input::Accepted
+                AcceptorResponse::Accepted
             }
             OwnerVote::Rejected(stamp) => {
-                count(&self.strong.counts.rejections);
-                Input::Rejected(stamp)
+                increment(&self.strong.counts.rejections);
+                AcceptorResponse::Rejected(stamp)
             }
             OwnerVote::Outdated { view, floor } => {
-                self.newest_view = self.newest_view.max(view);
+                self.newest_view_index = self.newest_view_index.max(view);
                 self.strong.store.raise_floor(self.key.partition(), floor);
-                Input::Outdated
+                AcceptorResponse::Outdated
             }
-            OwnerVote::Silent => Input::Failed,
+            OwnerVote::Silent => AcceptorResponse::Failed,
             OwnerVote::Holds(None) | OwnerVote::Failed => {
-                self.failing.push(from);
-                Input::Failed
+                self.failing_owners.push(from);
+                AcceptorResponse::Failed
             }
         };
 
-        self.core
+        self.state_machine
             .handle(from, ballot, input, SteadyTime::now().as_millis());
     }
 
-    /// Passes an elapsed timeout to the core. While a majority is reachable, it first extends the
-    /// deadlines of the requests and of the round.
+    /// Passes an elapsed timeout to the state machine. While a majority is reachable, it first
+    /// extends the deadlines of the requests and of the round.
     fn handle_timeout(&mut self) {
         let now = SteadyTime::now();
         if self
-            .core
+            .state_machine
             .poll_timeout()
             .is_none_or(|until_ms| now < SteadyTime::from_millis(until_ms))
         {
             return;
         }
 
-        if self.strong.reaches_majority(&self.key, &self.failing) {
+        if self
+            .strong
+            .reaches_majority(&self.key, &self.failing_owners)
+        {
             let extended_deadline = |ticket: &Ticket| {
                 if ticket.sender.is_closed() {
                     0
                 } else {
                     (now + CHECK_INTERVAL)
-                        .min(ticket.began + SLOW_MAJORITY_WAIT)
+                        .min(ticket.started_at + SLOW_MAJORITY_WAIT)
                         .as_millis()
                 }
             };
-            self.core.postpone(now.as_millis(), extended_deadline);
-            self.core.prolong_round(
+            self.state_machine
+                .postpone(now.as_millis(), extended_deadline);
+            self.state_machine.prolong_round(
                 (now + CHECK_INTERVAL)
-                    .min(self.proposal.began + 2 * ANSWER_BUDGET)
+                    .min(self.proposal.began + 2 * REPLICA_RESPONSE_TIMEOUT)
                     .as_millis(),
             );
         }
 
         for step in self
-            .core
+            .state_machine
             .expired(now.as_millis())
-            .flat_map(Request::releases)
+            .flat_map(Request::release_steps)
         {
             orphans::release(&self.strong, &self.key, step);
         }
-        self.core.handle_timeout(now.as_millis());
+        self.state_machine.handle_timeout(now.as_millis());
     }
 
     /// Starts the next proposal. Returns `None` if the bucket is gone.
-    fn start(&mut self) -> Option<()> {
+    fn start_proposal(&mut self) -> Option<()> {
         let Strong {
             store,
             control,
@@ -322,10 +336,10 @@ impl KeyQueue {
             ..
         } = &*self.strong;
         let view = control.view();
-        let (rules, epoch) = rules_of(&view, &self.key)?;
+        let (rules, epoch) = quorums_and_epoch(&view, &self.key)?;
         let is_queue = view.bucket(self.key.bucket())?.kind == Kind::Queue;
 
-        let around = ProposalContext {
+        let proposal_context = ProposalContext {
             sink: view
                 .logs
                 .get(&self.key.bucket())
@@ -338,42 +352,51 @@ impl KeyQueue {
         };
 
         let partition = self.key.partition();
-        let floor = store.floor(partition);
-        // The local cell only suggests a ballot. If it is unreadable, the first round finds the
-        // right one.
-        let own = store.newest(&self.key).ok().flatten();
-        let (promised, accepted) = cell::ballots(own.as_deref());
+        let floor = store.purge_floor(partition);
+        // The local cell only suggests a ballot. If it is unreadable, the prepare round finds the
+        // right ballot.
+        let local_cell = store.newest(&self.key).ok().flatten();
+        let (promised, accepted) = cell::ballots(local_cell.as_deref());
         let actor = store.actor();
-        let memory = mint::memory();
+        let expiry_clock = mint::op_expiry_clock();
 
-        let start = Start {
-            chosen: self.redeem_promise(&rules, own.as_deref(), actor, (epoch, floor)),
-            rules,
-            around,
+        let start = ProposalParams {
+            last_chosen: self.take_promised_cell(
+                &rules,
+                local_cell.as_deref(),
+                actor,
+                (epoch, floor),
+            ),
+            quorums: rules,
+            context: proposal_context,
             dot: Dot {
                 actor,
                 counter: last_dot.fetch_add(BATCH_MAX, Ordering::Relaxed) + BATCH_MAX,
             },
             wall_ms: cluster.stamp_ms(),
-            above: store
-                .purged(partition)
+            stamp_lower_bound: store
+                .highest_purged(partition)
                 .max(Some(promised.stamp))
                 .max(view.state.stamp_floor(self.key.bucket())),
-            keeping: OpRetention {
-                memory,
+            retention: OpRetention {
+                clock: expiry_clock,
                 proposal_ms: 2 * time::millis(OPERATION_BUDGET),
-                name_ms: time::millis(KEYED_OP_TTL),
+                idempotency_key_ms: time::millis(IDEMPOTENCY_KEY_TTL),
             },
         };
 
-        count(&counts.proposals);
-        let known = if accepted == Ballot::ZERO { None } else { own };
-        // The core advances `memory` by the time since this instant.
-        let began = SteadyTime::from_millis(memory.now_ms);
+        increment(&counts.proposals);
+        let known_cell = if accepted == Ballot::ZERO {
+            None
+        } else {
+            local_cell
+        };
+        // The state machine adds the time since this instant to `expiry_clock`.
+        let began = SteadyTime::from_millis(expiry_clock.now_ms);
         self.proposal = ProposalState {
             epoch,
             floor,
-            known,
+            known_cell,
             began,
             only_reads: self.waiting_writes == 0,
             is_ungrouped_job: is_queue && queue::is_ungrouped(self.key.user_key()),
@@ -381,22 +404,22 @@ impl KeyQueue {
         };
 
         self.needs_start = false;
-        self.core.start(start, began.as_millis());
+        self.state_machine.start(start, began.as_millis());
         Some(())
     }
 
     /// Removes the key's promise from the cache. Returns its cell if the proposal may skip the
-    /// first round.
-    fn redeem_promise(
+    /// prepare round.
+    fn take_promised_cell(
         &self,
-        rules: &Rules,
-        own: Option<&Object>,
+        rules: &PaxosQuorums,
+        local_cell: Option<&Object>,
         actor: Actor,
         epoch_and_floor: (u64, u64),
     ) -> Option<Cell> {
         let CachedPromise { promise, cell } = self.strong.promises.take(&self.key)?;
-        // Without a majority, a first round fails with no effect, but an accept leaves the outcome
-        // unknown.
+        // Do not skip the prepare round without a reachable majority: a failed prepare has no
+        // effect, but a failed accept leaves the outcome unknown.
         if !self
             .strong
             .reaches_quorums(rules, &self.strong.promises.failing_voters())
@@ -411,7 +434,7 @@ impl KeyQueue {
                 actor,
                 epoch_and_floor,
             ),
-            None => promise.redeem(own, actor, epoch_and_floor),
+            None => promise.redeem(local_cell, actor, epoch_and_floor),
         }
     }
 
@@ -428,14 +451,15 @@ impl KeyQueue {
             is_ungrouped_job,
             ..
         } = self.proposal;
-        // The key of a finished job is not written again, and would only displace others.
+        // The key of a finished job is not written again, and would only evict other keys from the
+        // cache.
         if is_ungrouped_job && cell::value(proposal).is_none() {
             return None;
         }
 
-        let is_owner = owners.contains(&self.strong.cluster.who.node);
-        // The cached cell expires before the key forgets competing proposals. After that, a retry
-        // could not determine that a rejected proposal had no effect.
+        let is_owner = owners.contains(&self.strong.cluster.identity.node);
+        // The cached cell must expire before the key's record of competing proposals does. Without
+        // that record, a retry could not determine that a rejected proposal had no effect.
         let cell = (!is_owner).then(|| {
             (
                 proposal.encode(&self.key),
@@ -446,24 +470,31 @@ impl KeyQueue {
             promise: Promise {
                 ballot,
                 epoch,
-                floor,
+                purge_floor: floor,
             },
             cell,
         })
     }
 
-    fn perform(&mut self) {
-        while let Some(effect) = self.core.poll_effect() {
+    fn perform_effects(&mut self) {
+        while let Some(effect) = self.state_machine.poll_effect() {
             match effect {
                 ProposerEffect::Start => self.needs_start = true,
                 ProposerEffect::Prepare { to, ballot } => {
-                    count(&self.strong.counts.prepares);
-                    let known = self
+                    increment(&self.strong.counts.prepares);
+                    let known_ballot = self
                         .proposal
-                        .known
+                        .known_cell
                         .as_deref()
-                        .map(|own| cell::ballots(Some(own)).1);
-                    self.send(to, ballot, PaxosStep::Prepare { ballot, known });
+                        .map(|local_cell| cell::ballots(Some(local_cell)).1);
+                    self.send(
+                        to,
+                        ballot,
+                        PaxosStep::Prepare {
+                            ballot,
+                            known_ballot,
+                        },
+                    );
                 }
                 ProposerEffect::Accept {
                     to,
@@ -487,15 +518,19 @@ impl KeyQueue {
                         None => self.strong.promises.remove(&self.key),
                     }
                 }
-                ProposerEffect::HandOver {
+                ProposerEffect::Forward {
                     ticket,
                     request,
                     deadline_ms,
                 } => {
                     self.strong.mark_contended(&self.key);
-                    self.hand_over(ticket, request, SteadyTime::from_millis(deadline_ms));
+                    self.forward_to_first_owner(
+                        ticket,
+                        request,
+                        SteadyTime::from_millis(deadline_ms),
+                    );
                 }
-                ProposerEffect::End(ticket, end) => self.end(ticket, end),
+                ProposerEffect::Respond(ticket, end) => self.finish_request(ticket, end),
             }
         }
     }
@@ -507,35 +542,40 @@ impl KeyQueue {
         let body = StrongRequest {
             key: WireKey::from(&self.key),
             epoch,
-            floor,
+            purge_floor: floor,
             step,
         };
         self.strong.batcher.send(VoteRequest {
             to,
             body,
             ballot,
-            known: self.proposal.known.take(),
+            known_cell: self.proposal.known_cell.take(),
             reply_to: self.reply_to.clone(),
         });
     }
 
-    fn hand_over(&mut self, ticket: Ticket, request: Request, deadline: SteadyTime) {
+    fn forward_to_first_owner(&mut self, ticket: Ticket, request: Request, deadline: SteadyTime) {
         match self.strong.first_owner(&self.key) {
-            Some(first) => self.respond(ticket, RequestResult::HandOver(first, Box::new(request))),
-            None => self.core.push(ticket, request, deadline.as_millis(), true),
+            Some(first_owner) => self.respond(
+                ticket,
+                RequestResult::HandOver(first_owner, Box::new(request)),
+            ),
+            None => self
+                .state_machine
+                .push(ticket, request, deadline.as_millis(), true),
         }
     }
 
-    fn end(&mut self, ticket: Ticket, end: End) {
+    fn finish_request(&mut self, ticket: Ticket, end: ProposalOutcome) {
         if self.proposal.only_reads {
             let now = SteadyTime::now();
             self.reads_paused_until =
                 now + (2 * now.since(self.proposal.began)).clamp(READ_PAUSE_MIN, CHECK_INTERVAL);
         }
         let decided = Decided {
-            end,
+            outcome: end,
             accepted_by: self.proposal.accepted_by.clone(),
-            was_crowded: self.was_crowded,
+            was_contended: self.was_crowded,
         };
         self.respond(ticket, RequestResult::Decided(decided));
     }

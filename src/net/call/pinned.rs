@@ -17,7 +17,7 @@ pub(super) fn verifier(
     authorities: Arc<RootCertStore>,
     algorithms: WebPkiSupportedAlgorithms,
 ) -> Arc<dyn ServerCertVerifier> {
-    verify::servers_by(move |presented| {
+    verify::server_verifier(move |presented| {
         let parsed = ParsedCertificate::try_from(presented.certificate)?;
         match verify_server_cert_signed_by_trust_anchor(
             &parsed,

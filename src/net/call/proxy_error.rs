@@ -1,5 +1,5 @@
-//! The failures of a proxy, and how to tell its error page from a server's response. Such a page
-//! may quote the request with its secrets.
+//! Defines the errors of a proxy, and distinguishes a proxy's error page from a server's response.
+//! The distinction matters because an error page may quote the request, including its secrets.
 
 use std::io;
 
@@ -8,7 +8,7 @@ use hyper::HeaderMap;
 use super::RequestError;
 use crate::resolve::ResolveError;
 
-/// Why a proxy gives no connection to a server. The message continues "the proxy HOST:PORT".
+/// Why connecting through a proxy failed. Each message is worded to follow "the proxy HOST:PORT".
 #[derive(Debug, thiserror::Error)]
 pub enum ProxyError {
     #[error("is not reached: {0}")]
@@ -84,7 +84,7 @@ pub fn from_headers(status: u16, headers: &HeaderMap) -> Option<RequestError> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn only_a_known_error_promises_that_nothing_was_sent() {
+    fn only_listed_error_codes_guarantee_that_nothing_was_sent() {
         for (name, value, may_have_arrived) in [
             ("x-squid-error", "ERR_CONNECT_FAIL 111", Some(false)),
             ("x-squid-error", "ERR_READ_TIMEOUT 0", Some(true)),

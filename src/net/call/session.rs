@@ -54,7 +54,7 @@ impl Session {
     /// request.
     pub async fn post(
         &mut self,
-        bearer: &str,
+        bearer_token: &str,
         body: Bytes,
         bytes_max: usize,
         idle_timeout: Duration,
@@ -65,7 +65,7 @@ impl Session {
         } = self;
         let upload_s = body.len() as u64 / BYTES_PER_S_MIN;
         let address = || format!("{}:{}", endpoint.host, endpoint.port);
-        let failed = |source: RequestError| SessionError::Request {
+        let request_error = |source: RequestError| SessionError::Request {
             address: address(),
             source,
         };
@@ -76,11 +76,11 @@ impl Session {
             .map_or("", |authority| authority.as_str());
         let request = Request::post(endpoint.uri.path())
             .header(header::HOST, host)
-            .header(header::AUTHORIZATION, format!("Bearer {bearer}"))
+            .header(header::AUTHORIZATION, format!("Bearer {bearer_token}"))
             .header(header::CONTENT_TYPE, "application/octet-stream");
         let request = request
             .body(client::full_body(body))
-            .map_err(|error| failed(error.into()))?;
+            .map_err(|error| request_error(error.into()))?;
 
         let response = timeout(
             idle_timeout + Duration::from_secs(upload_s),
@@ -89,24 +89,24 @@ impl Session {
         .await;
         let mut response = response
             .map_err(|_elapsed| SessionError::Timeout { address: address() })?
-            .map_err(|error| failed(error.into()))?;
+            .map_err(|error| request_error(error.into()))?;
 
-        let mut received = Vec::new();
-        let stalled = |_elapsed| SessionError::Stalled { address: address() };
+        let mut response_body = Vec::new();
+        let stall_error = |_elapsed| SessionError::Stalled { address: address() };
         while let Some(chunk) = timeout(idle_timeout, response.next_chunk())
             .await
-            .map_err(stalled)?
-            .map_err(|error| failed(error.into()))?
+            .map_err(stall_error)?
+            .map_err(|error| request_error(error.into()))?
         {
-            received.extend_from_slice(&chunk);
-            if received.len() > bytes_max {
+            response_body.extend_from_slice(&chunk);
+            if response_body.len() > bytes_max {
                 return Err(SessionError::TooLarge { address: address() });
             }
         }
 
         Ok(BufferedResponse {
             status: response.head.status,
-            body: received,
+            body: response_body,
             retry_after: retry_after(&response.head.headers),
         })
     }

@@ -1,6 +1,6 @@
-//! Classifies an incoming connection as a lane, a guest or a crash sender. Until then it is an
-//! [`Arrival`], which can only perform the handshake. Arrivals are limited in number, duration and
-//! frame size.
+//! Classifies an incoming connection as a peer's channel for one class of traffic (a lane), a join
+//! request (from a guest) or a crash report. Until then the connection is an [`Arrival`], which can
+//! only perform the handshake. Arrivals are limited in number, duration and frame size.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -14,12 +14,12 @@ use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::Instant;
 use tokio_rustls::server::TlsStream;
 
-use crate::peer::count::Count;
+use crate::peer::count::TransportEvent;
 use crate::peer::crash_sender::CrashSender;
 use crate::peer::guest::Guest;
 use crate::peer::serve::AdmittedLane;
 use crate::peer::stream::{Disconnect, Stream};
-use crate::peer::twins::{DuplicateNode, Met};
+use crate::peer::twins::{DuplicateNode, SeenAddress};
 use crate::peer::{Shared, stream};
 use crate::tls;
 use crate::tls::pins::Proof;
@@ -28,9 +28,9 @@ use crate::wire::{FrameError, Kind, Lane};
 use ringfort_base::id::NodeId;
 use ringfort_base::open_files;
 
-/// The limit on unidentified connections, including guests until their request arrives. When a
-/// whole site starts at once, each node opens four. Beyond the limit an old one is evicted, because
-/// an honest caller needs only milliseconds.
+/// The limit on unidentified connections, including joining machines until their request arrives.
+/// When a whole cluster starts at once, each peer opens four. Beyond the limit an old connection is
+/// evicted, because a legitimate caller needs only milliseconds.
 pub(crate) const ARRIVALS_MAX: usize = 64;
 
 /// The pause after `accept` fails, for example for lack of file descriptors.
@@ -44,8 +44,8 @@ pub(super) struct Arrivals(Mutex<ArrivalTable>);
 
 #[derive(Default)]
 struct ArrivalTable {
-    last_number: u64,
-    running: BTreeMap<u64, ArrivalEntry>,
+    last_id: u64,
+    connections: BTreeMap<u64, ArrivalEntry>,
 }
 
 struct ArrivalEntry {
@@ -55,26 +55,26 @@ struct ArrivalEntry {
 }
 
 impl ArrivalTable {
-    /// The oldest connection of the address that has the most, so that a flood evicts its own
-    /// connections.
+    /// The oldest connection from the IP address with the most connections, so that a flood evicts
+    /// its own connections.
     fn eviction_candidate(&self) -> Option<u64> {
         let mut counts = BTreeMap::<IpAddr, usize>::new();
-        for arrival in self.running.values() {
+        for arrival in self.connections.values() {
             *counts.entry(arrival.from).or_default() += 1;
         }
 
         let count_max = counts.values().copied().max()?;
-        self.running
+        self.connections
             .iter()
             .find(|(_, arrival)| counts.get(&arrival.from) == Some(&count_max))
-            .map(|(number, _)| *number)
+            .map(|(arrival_id, _)| *arrival_id)
     }
 }
 
 /// A slot in [`Arrivals`], released on drop.
 pub(super) struct ArrivalPermit {
     shared: Arc<Shared>,
-    number: u64,
+    arrival_id: u64,
 }
 
 impl Arrivals {
@@ -91,31 +91,31 @@ impl ArrivalPermit {
         task: impl FnOnce(Self) -> JoinHandle<()>,
     ) {
         let mut table = shared.arrivals.lock();
-        if table.running.len() >= ARRIVALS_MAX
-            && let Some(number) = table.eviction_candidate()
-            && let Some(evicted) = table.running.remove(&number)
+        if table.connections.len() >= ARRIVALS_MAX
+            && let Some(arrival_id) = table.eviction_candidate()
+            && let Some(evicted) = table.connections.remove(&arrival_id)
         {
             if let Some(abort) = evicted.abort {
                 abort.abort();
             }
-            shared.counters.add(Count::ArrivalEvicted);
+            shared.counters.add(TransportEvent::ArrivalEvicted);
         }
 
-        table.last_number += 1;
-        let number = table.last_number;
+        table.last_id += 1;
+        let arrival_id = table.last_id;
         table
-            .running
-            .insert(number, ArrivalEntry { from, abort: None });
+            .connections
+            .insert(arrival_id, ArrivalEntry { from, abort: None });
         drop(table);
 
         let permit = Self {
             shared: Arc::clone(shared),
-            number,
+            arrival_id,
         };
         let abort = task(permit).abort_handle();
 
         // The task may have finished already.
-        if let Some(entry) = shared.arrivals.lock().running.get_mut(&number) {
+        if let Some(entry) = shared.arrivals.lock().connections.get_mut(&arrival_id) {
             entry.abort = Some(abort);
         }
     }
@@ -128,7 +128,11 @@ impl ArrivalPermit {
 
 impl Drop for ArrivalPermit {
     fn drop(&mut self) {
-        self.shared.arrivals.lock().running.remove(&self.number);
+        self.shared
+            .arrivals
+            .lock()
+            .connections
+            .remove(&self.arrival_id);
     }
 }
 
@@ -146,7 +150,7 @@ pub(super) async fn listen(shared: Arc<Shared>, listener: TcpListener) {
                 shared.tasks.spawn("handshake of a peer", arrival)
             }),
             Err(error) => {
-                open_files::note(&error);
+                open_files::record_if_limit_hit(&error);
                 tracing::warn!(%error, "a connection of a peer could not be accepted");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
             }
@@ -154,15 +158,15 @@ pub(super) async fn listen(shared: Arc<Shared>, listener: TcpListener) {
     }
 }
 
-/// Identifies the caller and serves it. One deadline covers the handshake and the single request of
-/// a guest or crash sender.
+/// Identifies the caller and serves it. One deadline covers the handshake and any join request or
+/// crash report that follows it.
 async fn handle_connection(
     shared: Arc<Shared>,
     tcp: TcpStream,
     from: SocketAddr,
     permit: ArrivalPermit,
 ) {
-    let deadline = Instant::now() + shared.arrival_timeout;
+    let deadline = Instant::now() + shared.handshake_timeout;
     let identified = tokio::select! {
         identified = tokio::time::timeout_at(deadline, handshake(&shared, tcp, from)) => identified,
         () = shared.tasks.stopped() => return,
@@ -173,13 +177,13 @@ async fn handle_connection(
             permit.release();
             admitted.start(&shared);
         }
-        Ok(Some(Caller::Guest(guest))) => {
+        Ok(Some(Caller::Joiner(joiner))) => {
             let served = tokio::select! {
-                served = tokio::time::timeout_at(deadline, guest.serve(&shared, permit)) => served,
+                served = tokio::time::timeout_at(deadline, joiner.serve(&shared, permit)) => served,
                 () = shared.tasks.stopped() => return,
             };
             if served.is_err() {
-                shared.counters.add(Count::ArrivalTimedOut);
+                shared.counters.add(TransportEvent::ArrivalTimedOut);
             }
         }
         Ok(Some(Caller::CrashSender(crash_sender))) => {
@@ -188,28 +192,28 @@ async fn handle_connection(
                 () = shared.tasks.stopped() => return,
             };
             if served.is_err() {
-                shared.counters.add(Count::ArrivalTimedOut);
+                shared.counters.add(TransportEvent::ArrivalTimedOut);
             }
         }
         Ok(None) => {}
-        Err(_elapsed) => shared.counters.add(Count::ArrivalTimedOut),
+        Err(_elapsed) => shared.counters.add(TransportEvent::ArrivalTimedOut),
     }
 }
 
 /// A connection that has passed the handshake.
 enum Caller {
-    Guest(Guest),
+    Joiner(Guest),
     CrashSender(CrashSender),
     Peer(AdmittedLane),
 }
 
-/// A TLS connection before its Hello.
+/// A TLS connection whose first message, the Hello, has not been handled yet.
 pub(super) struct Arrival {
     pub(super) stream: Incoming,
     pub(super) from: SocketAddr,
     /// The node named in the caller's certificate, if it presented one.
     pub(super) certified_node: Option<NodeId>,
-    proof: Proof,
+    presented_key: Proof,
 }
 
 /// Performs the TLS handshake and exchanges Hellos. `None` if that fails or the caller is refused.
@@ -218,19 +222,19 @@ async fn handshake(shared: &Arc<Shared>, tcp: TcpStream, from: SocketAddr) -> Op
     let (stream, certified_node) = match shared.tls().accept(tcp).await {
         Ok(accepted) => accepted,
         Err(error) => {
-            let count = if tls::is_bad_certificate(&error) {
-                Count::BadCertificate
+            let counter = if tls::is_bad_certificate(&error) {
+                TransportEvent::BadCertificate
             } else {
-                Count::HandshakeFailed
+                TransportEvent::HandshakeFailed
             };
-            shared.counters.add(count);
+            shared.counters.add(counter);
             tracing::debug!(%from, %error, "a caller at the peers' port did not get through the handshake");
             return None;
         }
     };
 
     let mut arrival = Arrival {
-        proof: Proof::of(stream.get_ref().1),
+        presented_key: Proof::of(stream.get_ref().1),
         stream: Stream::new(stream),
         from,
         certified_node,
@@ -239,53 +243,56 @@ async fn handshake(shared: &Arc<Shared>, tcp: TcpStream, from: SocketAddr) -> Op
         Ok(hello) => arrival.respond_to_hello(shared, hello).await,
         // The caller uses another frame layout. It can still read the refusal, whose layout never
         // changes.
-        Err((Count::FrameUnknown, _)) => {
+        Err((TransportEvent::FrameUnknown, _)) => {
             let text = format!(
                 "a frame of layout {} is understood here",
-                crate::wire::LAYOUT
+                crate::wire::LAYOUT_VERSION
             );
             arrival
-                .refuse(shared, Count::FrameUnknown, Reason::Versions, text)
+                .refuse(shared, TransportEvent::FrameUnknown, Reason::Versions, text)
                 .await
         }
-        Err((count, ended)) => {
-            shared.counters.add(count);
-            tracing::debug!(%from, %ended, "a caller at the peers' port sent no Hello");
+        Err((counter, disconnect)) => {
+            shared.counters.add(counter);
+            tracing::debug!(%from, ended = %disconnect, "a caller at the peers' port sent no Hello");
             None
         }
     }
 }
 
 impl Arrival {
-    async fn receive_hello(&mut self) -> Result<Hello, (Count, Disconnect)> {
+    async fn receive_hello(&mut self) -> Result<Hello, (TransportEvent, Disconnect)> {
         let frame = self
             .stream
             .reader
             .next()
             .await
-            .map_err(|ended| match ended {
-                Disconnect::Frame(error) => (Count::from(error), ended),
+            .map_err(|disconnect| match disconnect {
+                Disconnect::Frame(error) => (TransportEvent::from(error), disconnect),
                 Disconnect::Closed
                 | Disconnect::Io(_)
                 | Disconnect::Silent
                 | Disconnect::Replaced
-                | Disconnect::Unneeded => (Count::HandshakeFailed, ended),
+                | Disconnect::ClosedLocally => (TransportEvent::HandshakeFailed, disconnect),
             })?;
 
         if frame.kind != Kind::Hello {
             return Err((
-                Count::BeforeHello,
+                TransportEvent::BeforeHello,
                 Disconnect::Frame(FrameError::Unexpected),
             ));
         }
-        Hello::decode(&frame.body).map_err(|error| (Count::from(error), Disconnect::Frame(error)))
+        Hello::decode(&frame.body)
+            .map_err(|error| (TransportEvent::from(error), Disconnect::Frame(error)))
     }
 
     /// Responds with this node's Hello if the caller is admitted, and otherwise with a refusal.
     async fn respond_to_hello(mut self, shared: &Arc<Shared>, hello: Hello) -> Option<Caller> {
         let admission = match self.check_admission(shared, &hello) {
             Ok(admission) => admission,
-            Err((count, reason, text)) => return self.refuse(shared, count, reason, text).await,
+            Err((counter, reason, text)) => {
+                return self.refuse(shared, counter, reason, text).await;
+            }
         };
 
         // Only a caller with a certificate learns this node's incarnation.
@@ -302,13 +309,16 @@ impl Arrival {
     /// Checks identity, versions and purpose, in that order.
     fn check_admission(&self, shared: &Arc<Shared>, hello: &Hello) -> Result<Admission, Rejection> {
         if let Some(node) = self.certified_node
-            && !shared.inbox.is_key_trusted(&self.proof)
+            && !shared.inbox.is_key_trusted(&self.presented_key)
         {
-            // A machine that was removed before it could be pinned must still learn that.
+            // A node that was removed before its key was pinned must still be informed of its
+            // removal.
             return Err(match shared.inbox.removed(node) {
-                Some(why) => (Count::NotAdmitted, Reason::Removed, why),
+                Some(removal_reason) => {
+                    (TransportEvent::NotAdmitted, Reason::Removed, removal_reason)
+                }
                 None => (
-                    Count::BadCertificate,
+                    TransportEvent::BadCertificate,
                     Reason::NotAdmitted,
                     format!("this key is not known here as that of machine {node}"),
                 ),
@@ -320,22 +330,26 @@ impl Arrival {
                 from: self.from.ip(),
             });
             return Err((
-                Count::SameNode,
+                TransportEvent::SameNode,
                 Reason::SameNode,
                 format!("this is machine {} already", shared.node),
             ));
         }
 
-        if let Err(error) = shared.versions.agree(&hello.versions) {
-            return Err((Count::VersionRefused, Reason::Versions, error.to_string()));
+        if let Err(error) = shared.versions.negotiate(&hello.versions) {
+            return Err((
+                TransportEvent::VersionRefused,
+                Reason::Versions,
+                error.to_string(),
+            ));
         }
 
         match (self.certified_node, hello.purpose) {
-            (None, Purpose::Join) => Ok(Admission::Guest),
+            (None, Purpose::Join) => Ok(Admission::Joiner),
             (None, _) => {
                 let text =
                     "without a certificate there is nothing to do here but to join".to_owned();
-                Err((Count::NotAuthenticated, Reason::Purpose, text))
+                Err((TransportEvent::NotAuthenticated, Reason::Purpose, text))
             }
             (Some(node), Purpose::Lane(lane)) => {
                 self.check_lane(shared, node, lane, hello.incarnation)
@@ -343,7 +357,7 @@ impl Arrival {
             (Some(node), Purpose::CrashSender) => check_crash_sender(shared, node),
             (Some(_), Purpose::Join | Purpose::Other) => {
                 let text = "a node with a certificate has joined already".to_owned();
-                Err((Count::FrameUnexpected, Reason::Purpose, text))
+                Err((TransportEvent::FrameUnexpected, Reason::Purpose, text))
             }
         }
     }
@@ -360,26 +374,27 @@ impl Arrival {
             Some(peer) if lane != Lane::Control && !peer.is_member.load(Ordering::Relaxed) => {
                 Err(not_a_member(node))
             }
-            Some(peer) if peer.out.of(lane).is_cut() => {
-                Err((Count::NotAdmitted, Reason::Busy, "cut".to_owned()))
+            Some(peer) if peer.outbound.of(lane).is_cut() => {
+                Err((TransportEvent::NotAdmitted, Reason::Busy, "cut".to_owned()))
             }
-            Some(peer) => match shared.admit(&peer, incarnation, Met::From(self.from.ip())) {
+            Some(peer) => match shared.admit(&peer, incarnation, SeenAddress::From(self.from.ip()))
+            {
                 Ok(()) => Ok(Admission::Peer(peer, lane, incarnation)),
                 Err(error) => Err((
-                    Count::EarlierIncarnation,
+                    TransportEvent::EarlierIncarnation,
                     Reason::SameNode,
                     error.to_string(),
                 )),
             },
-            None if let Some(why) = shared.inbox.removed(node) => {
-                Err((Count::NotAdmitted, Reason::Removed, why))
+            None if let Some(removal_reason) = shared.inbox.removed(node) => {
+                Err((TransportEvent::NotAdmitted, Reason::Removed, removal_reason))
             }
             // The local member list may be stale, and its updates arrive on the control lane.
             None if lane == Lane::Control && shared.inbox.may_use_control_lane(node) => {
                 match shared.add_non_member(node) {
                     Some(peer) => Ok(Admission::Peer(peer, lane, incarnation)),
                     None => Err((
-                        Count::NotAdmitted,
+                        TransportEvent::NotAdmitted,
                         Reason::Busy,
                         "no room for another node".to_owned(),
                     )),
@@ -393,11 +408,11 @@ impl Arrival {
     async fn refuse<T>(
         self,
         shared: &Shared,
-        count: Count,
+        counter: TransportEvent,
         reason: Reason,
         text: String,
     ) -> Option<T> {
-        shared.counters.add(count);
+        shared.counters.add(counter);
         tracing::debug!(from = %self.from, node = self.certified_node.map(|node| node.0), text, "a caller was refused");
 
         let refusal = Refusal {
@@ -410,17 +425,19 @@ impl Arrival {
     }
 }
 
-/// Decides whether the authenticated `node` may deliver a crash report. A crash sender has no
-/// incarnation and does not affect which one is current.
+/// Decides whether the authenticated `node` may deliver a crash report. The sender of a report has
+/// no incarnation, and does not affect which incarnation of the node is current.
 fn check_crash_sender(shared: &Shared, node: NodeId) -> Result<Admission, Rejection> {
     match shared.peer(node) {
-        Some(peer) if peer.out.of(Lane::Bulk).is_cut() => {
-            Err((Count::NotAdmitted, Reason::Busy, "cut".to_owned()))
+        Some(peer) if peer.outbound.of(Lane::Bulk).is_cut() => {
+            Err((TransportEvent::NotAdmitted, Reason::Busy, "cut".to_owned()))
         }
         Some(peer) if peer.is_member.load(Ordering::Relaxed) => Ok(Admission::CrashSender(node)),
         Some(_) => Err(not_a_member(node)),
         None => match shared.inbox.removed(node) {
-            Some(why) => Err((Count::NotAdmitted, Reason::Removed, why)),
+            Some(removal_reason) => {
+                Err((TransportEvent::NotAdmitted, Reason::Removed, removal_reason))
+            }
             None => Err(not_a_member(node)),
         },
     }
@@ -428,15 +445,15 @@ fn check_crash_sender(shared: &Shared, node: NodeId) -> Result<Admission, Reject
 
 fn not_a_member(node: NodeId) -> Rejection {
     let text = format!("machine {node} is not known as a member here");
-    (Count::NotAdmitted, Reason::NotAdmitted, text)
+    (TransportEvent::NotAdmitted, Reason::NotAdmitted, text)
 }
 
 /// The counter to increment for a refused caller, and the reason and text of its refusal.
-type Rejection = (Count, Reason, String);
+type Rejection = (TransportEvent, Reason, String);
 
 /// The role in which a caller is admitted.
 enum Admission {
-    Guest,
+    Joiner,
     CrashSender(NodeId),
     Peer(Arc<super::Peer>, Lane, Option<Incarnation>),
 }
@@ -444,7 +461,7 @@ enum Admission {
 impl Admission {
     fn into_caller(self, shared: &Arc<Shared>, arrival: Arrival) -> Caller {
         match self {
-            Self::Guest => Caller::Guest(Guest::new(arrival.stream, arrival.from)),
+            Self::Joiner => Caller::Joiner(Guest::new(arrival.stream, arrival.from)),
             Self::CrashSender(node) => Caller::CrashSender(CrashSender::new(arrival.stream, node)),
             Self::Peer(peer, lane, incarnation) => {
                 Caller::Peer(AdmittedLane::new(shared, peer, lane, incarnation, arrival))

@@ -1,4 +1,5 @@
-//! A pending call waits for its response. Dropping it forgets the request.
+//! A request to a peer that is waiting for its response. Dropping it stops the wait, but does not
+//! cancel the request on the peer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,12 +11,12 @@ use crate::peer::{CallError, Peer};
 use crate::wire::Lane;
 use ringfort_base::time;
 
-/// A bulk call is extended by this much at a time, if a long frame has made progress within the
-/// same time.
-const EXTENSION: Duration = Duration::from_millis(1500);
-/// The limit on the sum of all extensions. The pages of four partitions take a seventh of it at
-/// 1 Mbit/s.
-const EXTENDED_MAX: Duration = Duration::from_secs(120);
+/// The timeout of a call on the bulk lane is extended by this much at a time, as long as a large
+/// frame has made progress within the last such interval.
+const TIMEOUT_EXTENSION: Duration = Duration::from_millis(1500);
+/// The limit on the sum of all extensions. At 1 Mbit/s, transferring one page of data for each of
+/// four partitions takes a seventh of this time.
+const TOTAL_EXTENSION_MAX: Duration = Duration::from_secs(120);
 
 pub(super) struct PendingCall {
     receiver: oneshot::Receiver<CallResult>,
@@ -48,9 +49,9 @@ impl PendingCall {
         }
     }
 
-    /// Waits for the result. On the bulk lane the call outlasts `timeout` while long frames are
-    /// under way. Otherwise a page that takes longer on a slow link would be requested again and
-    /// again, and the retries would fill the link.
+    /// Waits for the result. On the bulk lane the call outlasts `timeout` while large frames are
+    /// being transferred. Otherwise a response that takes longer than `timeout` on a slow link
+    /// would be requested again and again, and the retries would fill the link.
     pub(super) async fn wait(mut self, mut timeout: Duration) -> CallResult {
         let mut overdue_since = None;
         let result = loop {
@@ -61,16 +62,16 @@ impl PendingCall {
             let CallGuard { peer, lane, .. } = &self.guard;
             let is_progressing = *lane == Lane::Bulk
                 && peer
-                    .out
+                    .outbound
                     .of(*lane)
                     .last_received
-                    .has_long_frame_within(EXTENSION);
+                    .has_long_frame_within(TIMEOUT_EXTENSION);
             if !is_progressing
-                || overdue_since.get_or_insert_with(time::mono).elapsed() >= EXTENDED_MAX
+                || overdue_since.get_or_insert_with(time::mono).elapsed() >= TOTAL_EXTENSION_MAX
             {
                 return Err(CallError::TimedOut);
             }
-            timeout = EXTENSION;
+            timeout = TIMEOUT_EXTENSION;
         };
 
         self.guard.is_completed = true;
@@ -82,7 +83,7 @@ impl PendingCall {
 impl Drop for CallGuard {
     fn drop(&mut self) {
         if !self.is_completed {
-            self.peer.out.of(self.lane).forget_call(self.id);
+            self.peer.outbound.of(self.lane).forget_call(self.id);
         }
     }
 }

@@ -6,13 +6,14 @@ use crate::wire::FrameError;
 
 /// The events that the transport counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Count {
+pub enum TransportEvent {
     HandshakeFailed,
     BadCertificate,
     /// Callers that were too slow to identify themselves or to finish their single request.
     ArrivalTimedOut,
     /// Unidentified callers evicted to make room for others.
     ArrivalEvicted,
+    /// Callers whose first frame was not a Hello.
     BeforeHello,
     /// Callers without a certificate that tried anything but joining.
     NotAuthenticated,
@@ -22,9 +23,10 @@ pub enum Count {
     NotAdmitted,
     /// Callers with this node's id.
     SameNode,
-    /// Connections of a node that has a later incarnation running.
+    /// Connections from an earlier process of a node, while a later process with the same id is
+    /// running.
     EarlierIncarnation,
-    /// Dials that reached another node.
+    /// Dials that reached a different node than intended.
     WrongNode,
     RefusedByPeer,
     FrameTooLong,
@@ -35,8 +37,9 @@ pub enum Count {
     FrameCorrupt,
     /// Frames of a kind that is not allowed at that point.
     FrameUnexpected,
+    /// Join requests that got a response.
     GuestServed,
-    /// Guests and crash senders refused because too many were being served.
+    /// Join requests and crash reports refused because too many were being served.
     GuestBusy,
     /// Requests refused because too many were running.
     RequestBusy,
@@ -53,7 +56,7 @@ pub enum Count {
     IdleTimedOut,
 }
 
-impl Count {
+impl TransportEvent {
     /// Every counter with its metric name, in declaration order.
     pub const ALL: [(Self, &'static str); 27] = [
         (Self::HandshakeFailed, "handshake_failed"),
@@ -86,7 +89,7 @@ impl Count {
     ];
 }
 
-impl From<FrameError> for Count {
+impl From<FrameError> for TransportEvent {
     fn from(error: FrameError) -> Self {
         match error {
             FrameError::TooLong { .. } => Self::FrameTooLong,
@@ -100,9 +103,9 @@ impl From<FrameError> for Count {
     }
 }
 
-/// The total of each [`Count`] since the transport started.
+/// The total of each [`TransportEvent`] since the transport started.
 #[derive(Debug)]
-pub struct Counters([AtomicU64; Count::ALL.len()]);
+pub struct Counters([AtomicU64; TransportEvent::ALL.len()]);
 
 impl Default for Counters {
     fn default() -> Self {
@@ -111,40 +114,40 @@ impl Default for Counters {
 }
 
 impl Counters {
-    pub(super) fn add(&self, count: Count) {
-        self.add_all(count, 1);
+    pub(super) fn add(&self, event: TransportEvent) {
+        self.add_many(event, 1);
     }
 
-    pub(super) fn add_all(&self, count: Count, times: usize) {
-        if let Some(counter) = self.0.get(count as usize) {
+    pub(super) fn add_many(&self, event: TransportEvent, times: usize) {
+        if let Some(counter) = self.0.get(event as usize) {
             counter.fetch_add(u64::try_from(times).unwrap_or(u64::MAX), Ordering::Relaxed);
         }
     }
 
-    pub fn get(&self, count: Count) -> u64 {
+    pub fn get(&self, event: TransportEvent) -> u64 {
         self.0
-            .get(count as usize)
+            .get(event as usize)
             .map_or(0, |counter| counter.load(Ordering::Relaxed))
     }
 
     pub fn all(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        Count::ALL
+        TransportEvent::ALL
             .into_iter()
-            .map(|(count, name)| (name, self.get(count)))
+            .map(|(event, name)| (name, self.get(event)))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Count, Counters};
+    use super::{Counters, TransportEvent};
 
     #[test]
-    fn every_count_has_a_place_of_its_own() {
+    fn every_event_has_its_own_counter() {
         let counters = Counters::default();
-        for (at, (count, _)) in Count::ALL.into_iter().enumerate() {
-            counters.add_all(count, at + 1);
+        for (index, (count, _)) in TransportEvent::ALL.into_iter().enumerate() {
+            counters.add_many(count, index + 1);
         }
-        let figures: Vec<u64> = counters.all().map(|(_, figure)| figure).collect();
-        assert_eq!(figures, (1..=27).collect::<Vec<u64>>());
+        let totals: Vec<u64> = counters.all().map(|(_, total)| total).collect();
+        assert_eq!(totals, (1..=27).collect::<Vec<u64>>());
     }
 }

@@ -1,5 +1,6 @@
-//! A crash sender connection delivers one crash report from a process without a store. It presents
-//! the node's certificate, but is not a lane and does not count as an incarnation of the node.
+//! A crash sender connection delivers one crash report from a process that has no data store open.
+//! The process presents the node's certificate, but its connection carries no other traffic, and
+//! peers do not treat it as a new incarnation (run) of the node.
 
 use std::io;
 use std::panic::AssertUnwindSafe;
@@ -10,7 +11,7 @@ use futures_util::FutureExt;
 use tokio::net::TcpStream;
 
 use crate::peer::arrive::{ArrivalPermit, Incoming};
-use crate::peer::count::Count;
+use crate::peer::count::TransportEvent;
 use crate::peer::stream::{Disconnect, Stream};
 use crate::peer::{Shared, stream};
 use crate::resolve::{self, ResolveError};
@@ -55,20 +56,20 @@ impl CrashSender {
 
     /// Receives the single request and responds to it. If there are too many crash senders, it
     /// responds with `Busy` without reading the request.
-    pub(super) async fn serve(mut self, shared: &Arc<Shared>, arrival: ArrivalPermit) {
-        let Ok(permit) = shared.crash_senders.try_acquire() else {
-            shared.counters.add(Count::GuestBusy);
+    pub(super) async fn serve(mut self, shared: &Arc<Shared>, arrival_permit: ArrivalPermit) {
+        let Ok(permit) = shared.crash_report_permits.try_acquire() else {
+            shared.counters.add(TransportEvent::GuestBusy);
             let _ignored = self.stream.decline(1, NoResponseReason::Busy).await;
             return self.stream.close().await;
         };
-        arrival.release();
+        arrival_permit.release();
 
         // Large frames are safe here: the caller is authenticated and concurrency is limited.
-        self.stream.reader.trust();
+        self.stream.reader.allow_large_frames();
         let frame = match self.stream.reader.next().await {
             Ok(frame) if frame.kind == Kind::Request => frame,
-            Ok(_) => return shared.counters.add(Count::FrameUnexpected),
-            Err(ended) => return shared.count_disconnect(&ended),
+            Ok(_) => return shared.counters.add(TransportEvent::FrameUnexpected),
+            Err(disconnect) => return shared.count_disconnect(&disconnect),
         };
 
         let node = self.node;
@@ -78,7 +79,7 @@ impl CrashSender {
         let sent = match handler.await {
             Ok(response) => self.stream.send(Kind::Response, frame.id, &response).await,
             Err(_panic) => {
-                shared.counters.add(Count::HandlerFailed);
+                shared.counters.add(TransportEvent::HandlerFailed);
                 self.stream
                     .decline(frame.id, NoResponseReason::Failed)
                     .await
@@ -93,9 +94,9 @@ impl CrashSender {
     }
 }
 
-/// Sends one request in this node's name to `address` (`host:port`). After an error the outcome is
-/// unknown.
-pub async fn ask(
+/// Sends one crash report, authenticated as this node, to the peer at `address` (`host:port`).
+/// After an error the outcome is unknown.
+pub async fn send_report(
     identity: &PeerIdentity,
     to: NodeId,
     address: &str,
@@ -129,7 +130,7 @@ async fn send_request(
 
         stream::configure_socket(&tcp)?;
         let mut stream = Stream::new(tls.dial(tcp, to).await?);
-        stream.reader.trust();
+        stream.reader.allow_large_frames();
         let (kind, response) = stream.request_once(Purpose::CrashSender, body).await?;
         let _elapsed = tokio::time::timeout(PEER_CLOSE_TIMEOUT, stream.close()).await;
 

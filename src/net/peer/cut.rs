@@ -1,23 +1,24 @@
-//! Records which links a test or a drill has cut. It does no I/O.
+//! Records which links a test or a failure drill has cut, to simulate a network partition. It does
+//! no I/O.
 
 use std::collections::BTreeMap;
 
 use crate::wire::Lane;
 use ringfort_base::id::NodeId;
 
-/// The cut lanes of all peers. An entry in `nodes` overrides `all`.
+/// The cut lanes of all peers. An entry in `lanes_by_node` overrides `default_lanes`.
 #[derive(Debug, Default)]
 pub(super) struct Cuts {
-    all: Lanes,
-    nodes: BTreeMap<NodeId, Lanes>,
+    default_lanes: CutLanes,
+    lanes_by_node: BTreeMap<NodeId, CutLanes>,
 }
 
 /// Whether each lane is cut, in the order of [`Lane::ALL`].
-type Lanes = [bool; Lane::ALL.len()];
+type CutLanes = [bool; Lane::ALL.len()];
 
 impl Cuts {
     pub(super) fn set(&mut self, lane: Option<Lane>, node: Option<NodeId>, cut: bool) {
-        let apply = |lanes: &mut Lanes| {
+        let apply = |lanes: &mut CutLanes| {
             for (is_cut, candidate) in lanes.iter_mut().zip(Lane::ALL) {
                 if lane.is_none_or(|lane| lane == candidate) {
                     *is_cut = cut;
@@ -26,16 +27,16 @@ impl Cuts {
         };
 
         match node {
-            Some(node) => apply(self.nodes.entry(node).or_insert(self.all)),
+            Some(node) => apply(self.lanes_by_node.entry(node).or_insert(self.default_lanes)),
             None => {
-                apply(&mut self.all);
-                self.nodes.values_mut().for_each(apply);
+                apply(&mut self.default_lanes);
+                self.lanes_by_node.values_mut().for_each(apply);
             }
         }
     }
 
     pub(super) fn is_cut(&self, lane: Lane, node: NodeId) -> bool {
-        let lanes = self.nodes.get(&node).unwrap_or(&self.all);
+        let lanes = self.lanes_by_node.get(&node).unwrap_or(&self.default_lanes);
         lanes
             .iter()
             .zip(Lane::ALL)
@@ -50,18 +51,18 @@ mod tests {
     use ringfort_base::id::NodeId;
 
     #[test]
-    fn cuts_are_for_all_or_for_one_and_heal_the_same_way() {
+    fn cuts_can_be_set_and_cleared_for_one_or_all_lanes_and_nodes() {
         let mut cuts = Cuts::default();
         let mut check = |lane, node: Option<u64>, cut, expected: [bool; 4]| {
             cuts.set(lane, node.map(NodeId), cut);
-            let of = |lane, node| cuts.is_cut(lane, NodeId(node));
-            let seen = [
-                of(Lane::Gossip, 2),
-                of(Lane::Gossip, 3),
-                of(Lane::Bulk, 2),
-                of(Lane::Bulk, 3),
+            let is_link_cut = |lane, node| cuts.is_cut(lane, NodeId(node));
+            let actual = [
+                is_link_cut(Lane::Gossip, 2),
+                is_link_cut(Lane::Gossip, 3),
+                is_link_cut(Lane::Bulk, 2),
+                is_link_cut(Lane::Bulk, 3),
             ];
-            assert_eq!(seen, expected, "{lane:?} {node:?} {cut}");
+            assert_eq!(actual, expected, "{lane:?} {node:?} {cut}");
         };
         check(Some(Lane::Gossip), None, true, [true, true, false, false]);
         check(None, Some(3), true, [true, true, false, true]);

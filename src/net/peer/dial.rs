@@ -1,4 +1,5 @@
-//! Keeps one outgoing connection per lane to a peer, redialling with backoff after a failure.
+//! Keeps one outgoing connection to a peer for each lane (class of traffic), redialling with
+//! backoff after a failure.
 
 use std::io;
 use std::net::SocketAddr;
@@ -9,11 +10,11 @@ use ringfort_base::tick;
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
-use crate::peer::count::Count;
+use crate::peer::count::TransportEvent;
 use crate::peer::lane::OutLane;
 use crate::peer::stream::{Disconnect, Reader, Stream};
 use crate::peer::trouble::Trouble;
-use crate::peer::twins::{DuplicateNode, Met};
+use crate::peer::twins::{DuplicateNode, SeenAddress};
 use crate::peer::{CallError, LaneState, Peer, Shared, stream};
 use crate::resolve::ResolveError;
 use crate::tls::pins::Proof;
@@ -26,22 +27,22 @@ use ringfort_base::limits::{PEER_CLOSE_TIMEOUT, PEER_DIAL_TIMEOUT, PEER_SILENCE_
 use ringfort_base::{rng, time};
 
 /// The wait after the first failed dial. It doubles with each failure, with jitter.
-const PEER_REDIAL_FIRST: Duration = Duration::from_millis(50);
-/// The longest wait, and so the time to notice that a machine is back. Four dials per peer at this
-/// rate are cheap.
-const PEER_REDIAL_MAX: Duration = Duration::from_secs(2);
+const REDIAL_DELAY_MIN: Duration = Duration::from_millis(50);
+/// The longest wait between dials, which bounds the time to notice that a peer is back. At this
+/// rate, dialling all four lanes of each peer is cheap.
+const REDIAL_DELAY_MAX: Duration = Duration::from_secs(2);
 /// How long a connection may be silent before it is pinged.
-pub(crate) const PEER_PING_EVERY: Duration = Duration::from_millis(500);
+pub(crate) const PEER_PING_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The delay of a ping after a tick, so that the tick's periodic checks do not count as part of the
-/// round trip.
+/// A ping is sent this long after the shared timer tick, so that the periodic checks that run on
+/// the tick do not inflate the measured round trip.
 const PING_AFTER_TICK: Duration = Duration::from_millis(20);
 
 /// The lane whose round trips are timed. Its messages are small and never wait for a disk.
 pub(super) const TIMED_LANE: Lane = Lane::Gossip;
 
-/// The body of a pong that acknowledges a part of a long frame instead of a ping. Older releases
-/// ignore the body.
+/// The body of a pong that acknowledges part of a large frame, and is not the reply to a ping.
+/// Older releases ignore the body.
 pub(super) const STILL_RECEIVING: &[u8] = &[1];
 
 #[derive(Debug, thiserror::Error)]
@@ -95,8 +96,8 @@ pub(super) enum DialError {
 
 /// Keeps a lane connected until the peer is forgotten or the transport stops.
 pub(super) async fn keep_connected(shared: Arc<Shared>, peer: Arc<Peer>, lane: Lane) {
-    let out = peer.out.of(lane);
-    let mut backoff = Backoff::new(PEER_REDIAL_FIRST, PEER_REDIAL_MAX);
+    let out_lane = peer.outbound.of(lane);
+    let mut backoff = Backoff::new(REDIAL_DELAY_MIN, REDIAL_DELAY_MAX);
     loop {
         let dialled = tokio::select! {
             dialled = dial(&shared, &peer, lane) => dialled,
@@ -105,32 +106,32 @@ pub(super) async fn keep_connected(shared: Arc<Shared>, peer: Arc<Peer>, lane: L
 
         match dialled {
             Ok((stream, incarnation, address)) => {
-                out.set_connected(address);
-                shared.counters.add(Count::Connected);
-                shared.changed();
+                out_lane.set_connected(address);
+                shared.counters.add(TransportEvent::Connected);
+                shared.notify_connection_change();
                 peer.redial_down_lanes();
 
                 let connected_at = time::mono();
-                let ended = tokio::select! {
-                    ended = run_connection(&shared, &peer, lane, stream) => ended,
-                    () = peer.incarnations.replaced(incarnation) => Disconnect::Replaced,
+                let disconnect = tokio::select! {
+                    disconnect = run_connection(&shared, &peer, lane, stream) => disconnect,
+                    () = peer.incarnations.wait_until_replaced(incarnation) => Disconnect::Replaced,
                 };
-                shared.count_disconnect(&ended);
-                if matches!(ended, Disconnect::Unneeded) {
+                shared.count_disconnect(&disconnect);
+                if matches!(disconnect, Disconnect::ClosedLocally) {
                     break;
                 }
 
                 // A connection that ended soon counts as a failed dial, so that the backoff applies
                 // to a peer that accepts and then disconnects.
-                let was_stable = connected_at.elapsed() >= PEER_REDIAL_MAX;
-                tracing::debug!(node = %peer.node, lane = lane.name(), %ended, "a connection to a peer ended");
+                let was_stable = connected_at.elapsed() >= REDIAL_DELAY_MAX;
+                tracing::debug!(node = %peer.node, lane = lane.name(), ended = %disconnect, "a connection to a peer ended");
                 let state = if was_stable {
                     LaneState::Dialling
                 } else {
                     LaneState::Down
                 };
-                out.set_disconnected(state, Trouble::ended(&ended));
-                shared.changed();
+                out_lane.set_disconnected(state, Trouble::from_disconnect(&disconnect));
+                shared.notify_connection_change();
                 if was_stable {
                     backoff.reset();
                     continue;
@@ -138,21 +139,21 @@ pub(super) async fn keep_connected(shared: Arc<Shared>, peer: Arc<Peer>, lane: L
             }
             Err(error) => {
                 tracing::debug!(node = %peer.node, lane = lane.name(), %error, "a peer cannot be reached");
-                out.set_disconnected(LaneState::Down, Trouble::from(&error));
-                shared.changed();
+                out_lane.set_disconnected(LaneState::Down, Trouble::from(&error));
+                shared.notify_connection_change();
             }
         }
 
-        let wait = backoff.wait(rng::nonzero_u64().unwrap_or_default());
+        let wait = backoff.next_delay(rng::nonzero_u64().unwrap_or_default());
         tokio::select! {
             () = tokio::time::sleep(wait) => {}
-            () = out.redial.notified() => {}
+            () = out_lane.redial.notified() => {}
             () = shared.peer_closed(&peer) => break,
         }
     }
 
-    out.end();
-    shared.changed();
+    out_lane.close_and_discard();
+    shared.notify_connection_change();
 }
 
 /// An established connection, with the peer's incarnation and address.
@@ -164,54 +165,54 @@ type DialledConnection = (
 
 /// Connects to the first address at which the peer accepts.
 async fn dial(shared: &Shared, peer: &Peer, lane: Lane) -> Result<DialledConnection, DialError> {
-    let out = peer.out.of(lane);
-    if out.is_cut() {
+    let out_lane = peer.outbound.of(lane);
+    if out_lane.is_cut() {
         return Err(DialError::Cut);
     }
 
     let mut last_error = DialError::NoAddress;
-    for text in peer.dial_addresses() {
-        match dial_at(shared, peer, lane, &text).await {
+    for host_port in peer.dial_addresses() {
+        match dial_at(shared, peer, lane, &host_port).await {
             Ok(dialled) => {
-                peer.clear_stale_hint(&text);
+                peer.clear_stale_hint(&host_port);
                 return Ok(dialled);
             }
             Err(error) => {
                 // Fail the queued calls at once, so that they do not wait for the remaining
                 // addresses.
-                out.set_disconnected(LaneState::Down, Trouble::from(&error));
+                out_lane.set_disconnected(LaneState::Down, Trouble::from(&error));
                 last_error = error;
             }
         }
     }
 
     // The peer may have been given a former address of this machine.
-    for text in shared.former_addresses() {
-        if let Ok(dialled) = dial_at(shared, peer, lane, &text).await {
+    for host_port in shared.former_addresses() {
+        if let Ok(dialled) = dial_at(shared, peer, lane, &host_port).await {
             return Ok(dialled);
         }
     }
     Err(last_error)
 }
 
-/// Resolves `text` (`host:port`) and tries each of its addresses. Resolution, TCP and the handshake
-/// each have their own timeout.
+/// Resolves `host_port` (`host:port`) and tries each of its addresses. Resolution, TCP and the
+/// handshake each have their own timeout.
 async fn dial_at(
     shared: &Shared,
     peer: &Peer,
     lane: Lane,
-    text: &str,
+    host_port: &str,
 ) -> Result<DialledConnection, DialError> {
-    let timed_out = |is_unassigned, by| DialError::Timeout {
-        address: text.to_owned(),
+    let timeout_error = |is_unassigned, interface| DialError::Timeout {
+        address: host_port.to_owned(),
         is_unassigned,
-        by,
+        by: interface,
     };
 
-    let (host, port) = resolve::split_port(text).ok_or(DialError::NoAddress)?;
+    let (host, port) = resolve::split_port(host_port).ok_or(DialError::NoAddress)?;
     let addresses = with_dial_timeout(resolve::resolve(host, port))
         .await
-        .ok_or_else(|| timed_out(false, None))??;
+        .ok_or_else(|| timeout_error(false, None))??;
 
     let mut last_error = DialError::NoAddress;
     for address in addresses {
@@ -220,7 +221,7 @@ async fn dial_at(
                 .await
                 .unwrap_or(Err(DialError::HandshakeTimeout(address))),
             Some(Err(source)) => Err(DialError::Connect { address, source }),
-            None => Err(timed_out(
+            None => Err(timeout_error(
                 neighbours::is_unassigned(address.ip()),
                 routes::interface_to(address.ip()),
             )),
@@ -245,8 +246,8 @@ async fn handshake(
     tcp: TcpStream,
     address: SocketAddr,
 ) -> Result<(Stream<TlsStream<TcpStream>>, Option<Incarnation>), DialError> {
-    let failed = |source| DialError::Connect { address, source };
-    stream::configure_socket(&tcp).map_err(failed)?;
+    let connect_error = |source| DialError::Connect { address, source };
+    stream::configure_socket(&tcp).map_err(connect_error)?;
 
     let tls_stream =
         shared
@@ -255,21 +256,21 @@ async fn handshake(
             .await
             .map_err(|error| match tls::other_node(&error) {
                 Some(node) => {
-                    shared.counters.add(Count::WrongNode);
-                    shared.find(node, address.to_string());
+                    shared.counters.add(TransportEvent::WrongNode);
+                    shared.add_address_hint(node, address.to_string());
                     DialError::OtherNode {
                         address,
                         there: node,
                     }
                 }
                 None if tls::has_other_authority(&error) => DialError::OtherAuthority(address),
-                None => failed(error),
+                None => connect_error(error),
             })?;
     if !shared
         .inbox
         .is_key_trusted(&Proof::of(tls_stream.get_ref().1))
     {
-        shared.counters.add(Count::BadCertificate);
+        shared.counters.add(TransportEvent::BadCertificate);
         return Err(DialError::OtherKey(address));
     }
 
@@ -285,7 +286,7 @@ async fn handshake(
     match frame.kind {
         Kind::Hello => {}
         Kind::Refusal => {
-            shared.counters.add(Count::RefusedByPeer);
+            shared.counters.add(TransportEvent::RefusedByPeer);
             let refusal = Refusal::decode(&frame.body).map_err(Disconnect::Frame)?;
             if refusal.reason == Reason::Removed {
                 shared.inbox.is_removed(peer.node, &refusal.text);
@@ -312,20 +313,23 @@ async fn handshake(
     }
 
     let peer_hello = Hello::decode(&frame.body).map_err(Disconnect::Frame)?;
-    // The peer accepted the Hello, so there must be a common version.
-    if peer_hello.purpose != hello.purpose || shared.versions.agree(&peer_hello.versions).is_err() {
+    // The peer accepted this node's Hello, so a different purpose or the lack of a common version
+    // is a protocol error.
+    if peer_hello.purpose != hello.purpose
+        || shared.versions.negotiate(&peer_hello.versions).is_err()
+    {
         return Err(DialError::HelloFailed(Disconnect::Frame(FrameError::Hello)));
     }
 
     if shared
-        .admit(peer, peer_hello.incarnation, Met::At(address))
+        .admit(peer, peer_hello.incarnation, SeenAddress::At(address))
         .is_err()
     {
-        shared.counters.add(Count::EarlierIncarnation);
+        shared.counters.add(TransportEvent::EarlierIncarnation);
         return Err(DialError::EarlierIncarnation(address));
     }
 
-    stream.reader.trust();
+    stream.reader.allow_large_frames();
     Ok((stream, peer_hello.incarnation))
 }
 
@@ -336,56 +340,56 @@ async fn run_connection(
     lane: Lane,
     stream: Stream<TlsStream<TcpStream>>,
 ) -> Disconnect {
-    let out = peer.out.of(lane);
+    let out_lane = peer.outbound.of(lane);
     let Stream {
         mut reader,
         mut writer,
     } = stream;
 
-    let ended = {
-        let mut writing = std::pin::pin!(stream::write(&mut writer, out));
-        let (ended, is_writing) = tokio::select! {
-            ended = receive_frames(shared, out, &mut reader) => (ended, true),
-            written = &mut writing => (written.err().unwrap_or(Disconnect::Unneeded), false),
-            () = send_pings(out, lane == TIMED_LANE) => (Disconnect::Silent, true),
-            () = shared.peer_closed(peer) => (Disconnect::Unneeded, true),
+    let disconnect = {
+        let mut writing = std::pin::pin!(stream::write(&mut writer, out_lane));
+        let (disconnect, is_writing) = tokio::select! {
+            disconnect = receive_frames(shared, out_lane, &mut reader) => (disconnect, true),
+            written = &mut writing => (written.err().unwrap_or(Disconnect::ClosedLocally), false),
+            () = send_pings(out_lane, lane == TIMED_LANE) => (Disconnect::Silent, true),
+            () = shared.peer_closed(peer) => (Disconnect::ClosedLocally, true),
         };
 
         // If this side closes the connection, it first flushes the queued frames.
-        if matches!(ended, Disconnect::Unneeded) && is_writing {
-            out.finish();
+        if matches!(disconnect, Disconnect::ClosedLocally) && is_writing {
+            out_lane.close_and_flush();
             let _elapsed = tokio::time::timeout(PEER_CLOSE_TIMEOUT, writing).await;
         }
-        ended
+        disconnect
     };
 
-    if matches!(ended, Disconnect::Unneeded) {
+    if matches!(disconnect, Disconnect::ClosedLocally) {
         let _elapsed =
             tokio::time::timeout(PEER_CLOSE_TIMEOUT, Stream { reader, writer }.close()).await;
     }
-    ended
+    disconnect
 }
 
 /// Receives responses and pongs until the connection fails.
 async fn receive_frames<S: tokio::io::AsyncRead>(
     shared: &Shared,
-    out: &OutLane,
+    out_lane: &OutLane,
     reader: &mut Reader<S>,
 ) -> Disconnect {
     loop {
-        let frame = match reader.next_tracked(&out.last_received).await {
+        let frame = match reader.next_tracked(&out_lane.last_received).await {
             Ok(frame) => frame,
-            Err(ended) => return ended,
+            Err(disconnect) => return disconnect,
         };
-        if let Err(error) = handle_frame(shared, out, frame) {
+        if let Err(error) = handle_frame(shared, out_lane, frame) {
             return Disconnect::Frame(error);
         }
     }
 }
 
-fn handle_frame(shared: &Shared, out: &OutLane, frame: Frame) -> Result<(), FrameError> {
+fn handle_frame(shared: &Shared, out_lane: &OutLane, frame: Frame) -> Result<(), FrameError> {
     let Frame { kind, id, body } = frame;
-    if out.is_cut() || (kind == Kind::Response && shared.should_drop_frame()) {
+    if out_lane.is_cut() || (kind == Kind::Response && shared.should_drop_frame()) {
         return Ok(());
     }
 
@@ -396,11 +400,11 @@ fn handle_frame(shared: &Shared, out: &OutLane, frame: Frame) -> Result<(), Fram
             NoResponseReason::Failed => CallError::Failed,
         }),
         Kind::Pong if body == STILL_RECEIVING => {
-            out.last_received.note_long_frame();
+            out_lane.last_received.note_long_frame();
             return Ok(());
         }
         Kind::Pong => {
-            out.record_pong();
+            out_lane.record_pong();
             return Ok(());
         }
         Kind::Hello | Kind::Refusal | Kind::Message | Kind::Request | Kind::Ping | Kind::Part => {
@@ -408,28 +412,28 @@ fn handle_frame(shared: &Shared, out: &OutLane, frame: Frame) -> Result<(), Fram
         }
     };
 
-    if !out.end_call(id, result) {
-        shared.counters.add(Count::ResponseLate);
+    if !out_lane.complete_call(id, result) {
+        shared.counters.add(TransportEvent::ResponseLate);
     }
     Ok(())
 }
 
-/// Pings an idle lane, and a timed lane even if it has traffic. Returns when the peer has been
-/// silent for too long.
-async fn send_pings(out: &OutLane, is_timed: bool) {
+/// Pings the peer when the lane is idle. If `is_timed`, pings even during traffic, to measure round
+/// trips. Returns when the peer has been silent for too long.
+async fn send_pings(out_lane: &OutLane, is_timed: bool) {
     let mut idle_time = Duration::ZERO;
     while idle_time < PEER_SILENCE_MAX {
         let pause = async {
-            tick::next(PEER_PING_EVERY).await;
+            tick::next(PEER_PING_INTERVAL).await;
             tokio::time::sleep(PING_AFTER_TICK).await;
         };
         let _elapsed = tokio::time::timeout(PEER_SILENCE_MAX - idle_time, pause).await;
 
-        idle_time = out.last_received.elapsed();
+        idle_time = out_lane.last_received.elapsed();
         if is_timed {
-            out.send_timed_ping();
-        } else if idle_time >= PEER_PING_EVERY + PING_AFTER_TICK {
-            let _is_queued = out.ping();
+            out_lane.send_timed_ping();
+        } else if idle_time >= PEER_PING_INTERVAL + PING_AFTER_TICK {
+            let _is_queued = out_lane.ping();
         }
     }
 }

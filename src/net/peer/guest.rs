@@ -1,5 +1,5 @@
-//! A guest is a machine that has not joined yet. It may send one request. This file has both sides
-//! of that exchange.
+//! A guest is a machine that has not joined the cluster yet, and so has no certificate. It may send
+//! one request, to join. This file has both sides of that exchange.
 
 use std::net::SocketAddr;
 use std::panic::AssertUnwindSafe;
@@ -11,17 +11,17 @@ use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
 use crate::peer::arrive::{ArrivalPermit, Incoming};
-use crate::peer::count::Count;
+use crate::peer::count::TransportEvent;
 use crate::peer::stream::Stream;
 use crate::peer::{Shared, stream};
 use crate::wire::hello::{Hello, Purpose, Refusal};
 use crate::wire::{Kind, NoResponseReason};
 use crate::{resolve, tls};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{GUEST_FRAME_BYTES_MAX, PEER_CLOSE_TIMEOUT};
+use ringfort_base::limits::{PEER_CLOSE_TIMEOUT, UNAUTHENTICATED_FRAME_BYTES_MAX};
 
-/// The limit on a guest's request and on its response: one frame without the header.
-pub const GUEST_BODY_BYTES_MAX: usize = GUEST_FRAME_BYTES_MAX - 32;
+/// The maximum size of a guest's request and of the response: one frame, less its header.
+pub const GUEST_BODY_BYTES_MAX: usize = UNAUTHENTICATED_FRAME_BYTES_MAX - 32;
 
 pub(super) struct Guest {
     stream: Incoming,
@@ -34,19 +34,19 @@ impl Guest {
     }
 
     /// Receives the single request and responds to it.
-    pub(super) async fn serve(mut self, shared: &Arc<Shared>, arrival: ArrivalPermit) {
+    pub(super) async fn serve(mut self, shared: &Arc<Shared>, arrival_permit: ArrivalPermit) {
         let frame = match self.stream.reader.next().await {
             Ok(frame) if frame.kind == Kind::Request => frame,
-            Ok(_) => return shared.counters.add(Count::NotAuthenticated),
-            Err(ended) => return shared.count_disconnect(&ended),
+            Ok(_) => return shared.counters.add(TransportEvent::NotAuthenticated),
+            Err(disconnect) => return shared.count_disconnect(&disconnect),
         };
 
-        let Ok(permit) = shared.guests.try_acquire() else {
-            shared.counters.add(Count::GuestBusy);
+        let Ok(permit) = shared.join_permits.try_acquire() else {
+            shared.counters.add(TransportEvent::GuestBusy);
             let _ignored = self.stream.decline(frame.id, NoResponseReason::Busy).await;
             return self.stream.close().await;
         };
-        arrival.release();
+        arrival_permit.release();
 
         let from = self.from;
         let request = frame.body;
@@ -54,11 +54,11 @@ impl Guest {
             AssertUnwindSafe(async { shared.inbox.guest(from, request).await }).catch_unwind();
         let sent = match handler.await {
             Ok(response) if response.len() <= GUEST_BODY_BYTES_MAX => {
-                shared.counters.add(Count::GuestServed);
+                shared.counters.add(TransportEvent::GuestServed);
                 self.stream.send(Kind::Response, frame.id, &response).await
             }
             Ok(_) | Err(_) => {
-                shared.counters.add(Count::HandlerFailed);
+                shared.counters.add(TransportEvent::HandlerFailed);
                 self.stream
                     .decline(frame.id, NoResponseReason::Failed)
                     .await
@@ -91,7 +91,7 @@ pub enum GuestError {
 
 /// Sends one request to `address` (`host:port`) without a client certificate. `authority_sha256`
 /// pins the certificate of the cluster's authority.
-pub async fn ask(
+pub async fn send_join_request(
     address: &str,
     authority_sha256: [u8; 32],
     body: &[u8],
@@ -107,21 +107,22 @@ pub async fn ask(
         .map_err(timed_out)?
 }
 
-/// Returns the id of the node at `address` (`host:port`), which must have a certificate from that
-/// authority.
+/// Returns the id of the node at `address` (`host:port`), which must have a certificate from the
+/// authority that `authority_sha256` pins.
 pub async fn identify(
     address: &str,
     authority_sha256: [u8; 32],
     timeout: Duration,
 ) -> Result<NodeId, GuestError> {
-    let failed = |reason: &str| GuestError::Unreachable {
+    let unreachable_error = |reason: &str| GuestError::Unreachable {
         address: address.to_owned(),
         reason: reason.to_owned(),
     };
     let exchange = async {
         let tls_stream = connect(address, authority_sha256).await?;
         let node = tls::node_of(&tls_stream);
-        // Without a Hello, the other node would count a failed handshake.
+        // Send a Hello even though the id is already known, or the other node would count a failed
+        // handshake.
         let mut stream = Stream::new(tls_stream);
         let hello = Hello::without_incarnation(Purpose::Join);
         if stream.send_hello(&hello).await.is_ok() {
@@ -129,37 +130,38 @@ pub async fn identify(
         }
         stream.close().await;
 
-        node.ok_or_else(|| failed("its certificate names no node"))
+        node.ok_or_else(|| unreachable_error("its certificate names no node"))
     };
 
     tokio::time::timeout(timeout, exchange)
         .await
-        .map_err(|_elapsed| failed("no answer in time"))?
+        .map_err(|_elapsed| unreachable_error("no answer in time"))?
 }
 
 async fn send_request(
-    text: &str,
+    host_port: &str,
     authority_sha256: [u8; 32],
     body: &[u8],
 ) -> Result<Vec<u8>, GuestError> {
-    let address = || text.to_owned();
-    let failed = |reason: String| GuestError::Unreachable {
+    let address = || host_port.to_owned();
+    let unreachable_error = |reason: String| GuestError::Unreachable {
         address: address(),
         reason,
     };
 
-    let mut stream = Stream::new(connect(text, authority_sha256).await?);
+    let mut stream = Stream::new(connect(host_port, authority_sha256).await?);
     let (kind, response) = stream
         .request_once(Purpose::Join, body)
         .await
-        .map_err(|ended| failed(ended.to_string()))?;
+        .map_err(|disconnect| unreachable_error(disconnect.to_string()))?;
     stream.close().await;
 
     match (kind, NoResponseReason::decode(&response)) {
         (Kind::Response, _) => Ok(response),
         (Kind::NoResponse, NoResponseReason::Busy) => Err(GuestError::Busy { address: address() }),
         (Kind::Refusal, _) => {
-            let refusal = Refusal::decode(&response).map_err(|error| failed(error.to_string()))?;
+            let refusal =
+                Refusal::decode(&response).map_err(|error| unreachable_error(error.to_string()))?;
             Err(GuestError::Refused {
                 address: address(),
                 reason: refusal.text,
@@ -169,37 +171,37 @@ async fn send_request(
     }
 }
 
-/// Performs the TLS handshake with the first address of `text` (`host:port`) that accepts a TCP
-/// connection.
+/// Performs the TLS handshake with the first address of `host_port` (`host:port`) that accepts a
+/// TCP connection.
 async fn connect(
-    text: &str,
+    host_port: &str,
     authority_sha256: [u8; 32],
 ) -> Result<TlsStream<TcpStream>, GuestError> {
-    let failed = |reason: String| GuestError::Unreachable {
-        address: text.to_owned(),
+    let unreachable_error = |reason: String| GuestError::Unreachable {
+        address: host_port.to_owned(),
         reason,
     };
 
-    let (host, port) = resolve::split_port(text)
-        .ok_or_else(|| failed("is not written as host:port".to_owned()))?;
+    let (host, port) = resolve::split_port(host_port)
+        .ok_or_else(|| unreachable_error("is not written as host:port".to_owned()))?;
     let addresses = resolve::resolve(host, port)
         .await
-        .map_err(|error| failed(error.to_string()))?;
+        .map_err(|error| unreachable_error(error.to_string()))?;
 
-    let mut last_error = failed("has no address".to_owned());
+    let mut last_error = unreachable_error("has no address".to_owned());
     for address in addresses {
         let tcp = match TcpStream::connect(address).await {
             Ok(tcp) => tcp,
             Err(error) => {
-                last_error = failed(error.to_string());
+                last_error = unreachable_error(error.to_string());
                 continue;
             }
         };
 
-        stream::configure_socket(&tcp).map_err(|error| failed(error.to_string()))?;
+        stream::configure_socket(&tcp).map_err(|error| unreachable_error(error.to_string()))?;
         return tls::dial_as_guest(tcp, authority_sha256)
             .await
-            .map_err(|error| failed(error.to_string()));
+            .map_err(|error| unreachable_error(error.to_string()));
     }
     Err(last_error)
 }

@@ -1,6 +1,7 @@
-//! Chooses between two machines that claim one node id, as after a directory was copied or
-//! restored. They must never both count as one owner or voter. Every node picks the one with more
-//! starts, and refuses the other until the winner falls silent.
+//! Chooses between two machines that claim the same node id, as happens after a data directory was
+//! copied or restored. They must never both act as that partition owner or voter. Every node admits
+//! the process with the higher incarnation number, and refuses the other process until the admitted
+//! one has gone silent.
 
 use tokio::sync::watch;
 
@@ -21,8 +22,9 @@ impl Incarnations {
         *self.0.borrow()
     }
 
-    /// Whether to accept a connection of this incarnation. If it becomes current, the previous
-    /// one's connections end.
+    /// Whether to accept a connection from `incarnation`. An older incarnation is accepted only if
+    /// the current one `is_silent`. When the current incarnation changes, the connections of the
+    /// previous one close.
     pub(super) fn admit(
         &self,
         incarnation: Option<Incarnation>,
@@ -45,15 +47,16 @@ impl Incarnations {
         is_admitted
     }
 
-    /// Returns when `incarnation` stops being the current one. It never returns for `None`.
-    pub(super) async fn replaced(&self, incarnation: Option<Incarnation>) {
+    /// Returns when `incarnation` stops being the current one. Never returns if `incarnation` is
+    /// `None`.
+    pub(super) async fn wait_until_replaced(&self, incarnation: Option<Incarnation>) {
         let Some(incarnation) = incarnation else {
             return std::future::pending().await;
         };
 
-        let mut current = self.0.subscribe();
+        let mut current_rx = self.0.subscribe();
         // This cannot fail, because `self` holds the sender.
-        let _replaced = current
+        let _replaced = current_rx
             .wait_for(|current| *current != Some(incarnation))
             .await;
     }
@@ -67,10 +70,20 @@ mod tests {
     use crate::wire::hello::Incarnation;
 
     #[test]
-    fn the_later_incarnation_counts_as_long_as_it_sends() {
+    fn an_older_incarnation_is_refused_until_the_newer_one_goes_silent() {
         let incarnations = Incarnations::default();
-        let incarnation = |start, draw| Some(Incarnation { start, draw });
-        let is_replaced = |which| incarnations.replaced(which).now_or_never().is_some();
+        let incarnation = |start, draw| {
+            Some(Incarnation {
+                number: start,
+                tie_breaker: draw,
+            })
+        };
+        let is_replaced = |candidate| {
+            incarnations
+                .wait_until_replaced(candidate)
+                .now_or_never()
+                .is_some()
+        };
         assert!(incarnations.admit(incarnation(3, 9), || false));
         assert!(incarnations.admit(incarnation(3, 9), || false));
         assert!(!is_replaced(incarnation(3, 9)));

@@ -1,5 +1,6 @@
-//! An outgoing lane holds the queued messages and pending calls for one peer. A closed connection
-//! or a failed dial drops them. Each caller learns whether its request may have arrived.
+//! An outgoing lane is one of the four connections to a peer, with its queued messages and pending
+//! calls. A closed connection or a failed dial drops the messages and fails the calls. Each caller
+//! learns whether its request may have reached the peer.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -17,7 +18,8 @@ use crate::peer::{CallError, LaneState, NotSent};
 use crate::wire::{EncodedMessage, Kind, Lane};
 use ringfort_base::time;
 
-/// The limit on pending calls per peer and lane: twice the number of requests that a node admits.
+/// The limit on pending calls per peer and lane: twice the number of client requests that a node
+/// runs at once.
 pub(crate) const PEER_CALLS_MAX: usize = 2048;
 
 pub(super) type CallResult = Result<Vec<u8>, CallError>;
@@ -56,11 +58,11 @@ pub(super) struct OutLane {
     next_id: AtomicU64,
     /// Wakes the writer.
     wake: Notify,
-    /// Ends the backoff early.
+    /// Ends the pause between two connection attempts early.
     pub(super) redial: Notify,
     pub(super) last_received: LastReceived,
     round_trips: Mutex<RoundTrips>,
-    /// Whether all traffic is dropped silently. See `Peers::cut`.
+    /// Whether fault injection silently drops all traffic of this lane. See `Peers::cut`.
     pub(super) cut: AtomicBool,
 }
 
@@ -69,8 +71,10 @@ struct OutLaneState {
     send_buffer: SendBuffer,
     calls: HashMap<u64, CallEntry>,
     lane_state: LaneState,
+    /// When the lane entered `lane_state`.
     since: Instant,
     address: Option<SocketAddr>,
+    /// The last failure, while the lane is disconnected.
     trouble: Option<Trouble>,
     is_closed: bool,
 }
@@ -78,19 +82,21 @@ struct OutLaneState {
 #[derive(Debug)]
 struct CallEntry {
     sender: oneshot::Sender<CallResult>,
-    /// The offset of its frame in all bytes ever queued on this lane.
+    /// The position of the request's frame in the stream of all bytes ever queued on this lane.
     offset: u64,
 }
 
 pub(super) struct LaneStatus {
     pub(super) state: LaneState,
+    /// When the lane entered `state`.
     pub(super) since: Instant,
     pub(super) address: Option<SocketAddr>,
+    /// The last failure, while the lane is disconnected.
     pub(super) trouble: Option<Trouble>,
 }
 
 impl OutLane {
-    pub(super) fn new(lane: Lane, cut: bool) -> Self {
+    pub(super) fn new(lane: Lane, is_cut: bool) -> Self {
         let state = OutLaneState {
             send_buffer: SendBuffer::to_peer(lane),
             calls: HashMap::new(),
@@ -107,7 +113,7 @@ impl OutLane {
             redial: Notify::new(),
             last_received: LastReceived::default(),
             round_trips: Mutex::default(),
-            cut: AtomicBool::new(cut),
+            cut: AtomicBool::new(is_cut),
         }
     }
 
@@ -115,7 +121,7 @@ impl OutLane {
         self.state.lock()
     }
 
-    /// Queues a message. Returns how many older ones were dropped to make room.
+    /// Queues a message. Returns how many older messages were dropped to make room.
     pub(super) fn send_message(&self, body: &[u8]) -> Result<usize, NotSent> {
         let frame = EncodedMessage::new(Kind::Message, 0, body).ok_or(NotSent::TooLarge)?;
 
@@ -124,8 +130,8 @@ impl OutLane {
         self.enqueue(&mut state, &frame).map(|(_, dropped)| dropped)
     }
 
-    /// Queues a request. Returns its id, the receiver of its result, and how many older frames were
-    /// dropped to make room.
+    /// Queues a request. Returns the request id, the channel that receives the result, and how many
+    /// older frames were dropped to make room.
     pub(super) fn send_request(
         &self,
         body: &[u8],
@@ -189,18 +195,18 @@ impl OutLane {
         frame: &EncodedMessage<'_>,
     ) -> Result<(u64, usize), NotSent> {
         let was_empty = state.send_buffer.is_empty();
-        let pushed = state
+        let offset_and_dropped = state
             .send_buffer
             .push(frame)
             .map_err(|_full| NotSent::Full)?;
         if was_empty {
             self.wake.notify_one();
         }
-        Ok(pushed)
+        Ok(offset_and_dropped)
     }
 
-    /// Completes a call. Returns false if its caller has given up.
-    pub(super) fn end_call(&self, id: u64, result: CallResult) -> bool {
+    /// Delivers the result of a call. Returns false if the caller no longer waits for it.
+    pub(super) fn complete_call(&self, id: u64, result: CallResult) -> bool {
         let pending = self.state().calls.remove(&id);
         pending.is_some_and(|pending| pending.sender.send(result).is_ok())
     }
@@ -211,7 +217,7 @@ impl OutLane {
 
     pub(super) fn set_connected(&self, address: SocketAddr) {
         self.last_received.record();
-        self.round_trips().reconnected();
+        self.round_trips().reset_for_new_connection();
         self.state().transition(LaneState::Up, Some(address), None);
     }
 
@@ -223,14 +229,14 @@ impl OutLane {
         state.fail_all(NotSent::Down);
     }
 
-    /// Refuses new messages. Queued ones may still be written.
-    pub(super) fn finish(&self) {
+    /// Refuses new messages. Messages that are already queued may still be written.
+    pub(super) fn close_and_flush(&self) {
         self.state().is_closed = true;
         self.wake.notify_one();
     }
 
     /// Refuses new messages and drops the queued ones.
-    pub(super) fn end(&self) {
+    pub(super) fn close_and_discard(&self) {
         let mut state = self.state();
         state.is_closed = true;
         state.fail_all(NotSent::Closed);
@@ -247,7 +253,7 @@ impl OutLane {
         }
     }
 
-    pub(super) fn waiting_bytes(&self) -> usize {
+    pub(super) fn queued_bytes(&self) -> usize {
         self.state().send_buffer.len()
     }
 
@@ -284,12 +290,13 @@ impl OutLaneState {
     }
 
     /// Drops the queued frames and fails all pending calls. A request that the writer never took
-    /// fails with `unsent`. Any other may have reached the peer, so it fails with `Lost`.
-    fn fail_all(&mut self, unsent: NotSent) {
-        let first_unsent = self.send_buffer.clear();
+    /// fails with `unsent_reason`. Any other request may have reached the peer, so it fails with
+    /// `Lost`.
+    fn fail_all(&mut self, unsent_reason: NotSent) {
+        let first_unsent_offset = self.send_buffer.clear();
         for (_, pending) in self.calls.drain() {
-            let error = if pending.offset >= first_unsent {
-                CallError::NotSent(unsent)
+            let error = if pending.offset >= first_unsent_offset {
+                CallError::NotSent(unsent_reason)
             } else {
                 CallError::Lost
             };

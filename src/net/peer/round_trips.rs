@@ -1,23 +1,24 @@
-//! Measures the round-trip time of a connection with the smallest request. That shows the delay
-//! that the network adds to all traffic.
+//! Measures the round-trip time of a connection with pings. Their round trips show the delay that
+//! the network adds to all traffic.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// The number of samples for the median, one per half second. They are enough to ignore brief
-/// congestion.
-const ROUND_TRIPS_KEPT: usize = 20;
-/// The number of samples for counting late pings, which covers one minute.
-const PINGS_KEPT: usize = 120;
-/// A ping is late if it takes this much longer than the fastest. TCP retransmits after 200 ms at
-/// the earliest.
-const PING_LATE: Duration = Duration::from_millis(180);
+/// The number of samples for the median. A sample is taken every half second, so this many outlast
+/// brief congestion.
+const MEDIAN_SAMPLES: usize = 20;
+/// The number of samples in which late pings are counted. They cover one minute.
+const HISTORY_SAMPLES: usize = 120;
+/// A ping is late if it takes this much longer than the fastest ping. TCP retransmits after 200 ms
+/// at the earliest.
+const LATE_PING_MARGIN: Duration = Duration::from_millis(180);
 
-/// Recent pings to a peer. TCP hides a lost packet, but not the delay that it causes.
+/// Counts of the recent pings to a peer. Late pings indicate packet loss, because TCP retransmits a
+/// lost packet after a delay.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Pings {
     pub answered: usize,
-    /// How many of the answered pings were late. See `PING_LATE`.
+    /// How many of the answered pings were late. See `LATE_PING_MARGIN`.
     pub late: usize,
 }
 
@@ -27,20 +28,21 @@ pub(super) struct RoundTrips {
     unanswered: VecDeque<Instant>,
     /// The latest round trips of the current connection.
     recent: VecDeque<Duration>,
-    /// Like `recent`, but longer and kept across connections, because a lossy link also
-    /// disconnects.
+    /// Like `recent`, but longer. It survives a reconnect, because a lossy link also drops
+    /// connections.
     history: VecDeque<Duration>,
 }
 
 impl RoundTrips {
     /// Forgets the pings and round trips of the old connection, whose pongs can no longer arrive.
-    pub(super) fn reconnected(&mut self) {
+    pub(super) fn reset_for_new_connection(&mut self) {
         self.unanswered.clear();
         self.recent.clear();
     }
 
     pub(super) fn pings(&self) -> Pings {
-        let late_threshold = self.history.iter().min().copied().unwrap_or_default() + PING_LATE;
+        let late_threshold =
+            self.history.iter().min().copied().unwrap_or_default() + LATE_PING_MARGIN;
         Pings {
             answered: self.history.len(),
             late: self
@@ -53,7 +55,7 @@ impl RoundTrips {
 
     pub(super) fn record_ping(&mut self, now: Instant) {
         // A connection times out before this many pings are unanswered.
-        if self.unanswered.len() < ROUND_TRIPS_KEPT {
+        if self.unanswered.len() < MEDIAN_SAMPLES {
             self.unanswered.push_back(now);
         }
     }
@@ -64,13 +66,13 @@ impl RoundTrips {
             return;
         };
 
-        if self.recent.len() >= ROUND_TRIPS_KEPT {
+        if self.recent.len() >= MEDIAN_SAMPLES {
             self.recent.pop_front();
         }
         self.recent
             .push_back(now.saturating_duration_since(sent_at));
 
-        if self.history.len() >= PINGS_KEPT {
+        if self.history.len() >= HISTORY_SAMPLES {
             self.history.pop_front();
         }
         self.history.extend(self.recent.back());
@@ -81,7 +83,7 @@ impl RoundTrips {
         let mut sorted: Vec<Duration> = self.recent.iter().copied().collect();
         sorted.sort_unstable();
 
-        if sorted.len() < ROUND_TRIPS_KEPT / 2 {
+        if sorted.len() < MEDIAN_SAMPLES / 2 {
             return None;
         }
         sorted.get(sorted.len() / 2).copied()
@@ -92,20 +94,20 @@ impl RoundTrips {
 mod tests {
     use std::time::Duration;
 
-    use super::{Pings, ROUND_TRIPS_KEPT, RoundTrips};
+    use super::{MEDIAN_SAMPLES, Pings, RoundTrips};
     use ringfort_base::time;
 
     #[test]
-    fn late_pings_are_counted_over_connections_and_a_long_way_makes_none_late() {
-        let mut trips = RoundTrips::default();
+    fn late_pings_are_counted_across_connections_relative_to_the_fastest_ping() {
+        let mut round_trips = RoundTrips::default();
         let now = time::mono();
         for ms in [300, 510, 320, 900] {
-            trips.record_ping(now);
-            trips.record_pong(now + Duration::from_millis(ms));
-            trips.reconnected();
+            round_trips.record_ping(now);
+            round_trips.record_pong(now + Duration::from_millis(ms));
+            round_trips.reset_for_new_connection();
         }
         assert_eq!(
-            trips.pings(),
+            round_trips.pings(),
             Pings {
                 answered: 4,
                 late: 2
@@ -115,38 +117,38 @@ mod tests {
 
     #[test]
     fn the_median_of_recent_round_trips_ignores_a_single_slow_one() {
-        let mut trips = RoundTrips::default();
+        let mut round_trips = RoundTrips::default();
         let mut now = time::mono();
-        trips.record_pong(now);
-        let mut trip = |trips: &mut RoundTrips, ms: u64| {
-            trips.record_ping(now);
+        round_trips.record_pong(now);
+        let mut record_round_trip = |round_trips: &mut RoundTrips, ms: u64| {
+            round_trips.record_ping(now);
             now += Duration::from_millis(ms);
-            trips.record_pong(now);
+            round_trips.record_pong(now);
         };
-        assert_eq!(trips.median(), None);
+        assert_eq!(round_trips.median(), None);
         for ms in [3, 900]
             .into_iter()
             .cycle()
-            .take(ROUND_TRIPS_KEPT / 2 - 1)
+            .take(MEDIAN_SAMPLES / 2 - 1)
             .chain([3])
         {
-            trip(&mut trips, ms);
+            record_round_trip(&mut round_trips, ms);
         }
-        trip(&mut trips, 3);
-        assert_eq!(trips.median(), Some(Duration::from_millis(3)));
-        (0..ROUND_TRIPS_KEPT).for_each(|_| trip(&mut trips, 400));
-        assert_eq!(trips.median(), Some(Duration::from_millis(400)));
-        assert_eq!(trips.recent.len(), ROUND_TRIPS_KEPT);
+        record_round_trip(&mut round_trips, 3);
+        assert_eq!(round_trips.median(), Some(Duration::from_millis(3)));
+        (0..MEDIAN_SAMPLES).for_each(|_| record_round_trip(&mut round_trips, 400));
+        assert_eq!(round_trips.median(), Some(Duration::from_millis(400)));
+        assert_eq!(round_trips.recent.len(), MEDIAN_SAMPLES);
         // Pings overlap when the round trip is longer than their interval.
-        let mut slow = RoundTrips::default();
-        let began = time::mono();
-        let at = |ms: u64| began + Duration::from_millis(ms);
+        let mut slow_link = RoundTrips::default();
+        let start = time::mono();
+        let at = |ms: u64| start + Duration::from_millis(ms);
         for step in 0..20 {
-            slow.record_ping(at(step * 500));
+            slow_link.record_ping(at(step * 500));
             if step >= 2 {
-                slow.record_pong(at(step * 500 + 200));
+                slow_link.record_pong(at(step * 500 + 200));
             }
         }
-        assert_eq!(slow.median(), Some(Duration::from_millis(1200)));
+        assert_eq!(slow_link.median(), Some(Duration::from_millis(1200)));
     }
 }

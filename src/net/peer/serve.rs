@@ -1,5 +1,5 @@
-//! Serves one incoming lane of an admitted node. It passes messages on in order and handles
-//! requests concurrently.
+//! Serves one incoming lane, which is one of the four connections from an admitted peer. Messages
+//! are passed to the inbox in order, and requests are handled concurrently.
 
 use std::net::IpAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -13,8 +13,8 @@ use tokio::sync::Notify;
 use tokio_rustls::server::TlsStream;
 
 use crate::peer::arrive::{Arrival, Incoming};
-use crate::peer::count::Count;
-use crate::peer::dial::PEER_PING_EVERY;
+use crate::peer::count::TransportEvent;
+use crate::peer::dial::PEER_PING_INTERVAL;
 use crate::peer::stream::{Disconnect, LastReceived, Queue, Reader, Stream};
 use crate::peer::waiting::SendBuffer;
 use crate::peer::{LaneState, Peer, Shared, dial, stream};
@@ -25,19 +25,20 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::{PEER_CLOSE_TIMEOUT, PEER_SILENCE_MAX};
 use ringfort_base::tick;
 
-/// The limit on running requests per peer and lane: as many as the peer may have pending, and as
-/// many again that it abandoned.
+/// The limit on running requests per peer and lane: twice the peer's limit on pending calls,
+/// because a request keeps running after its caller has abandoned it.
 pub(crate) const PEER_REQUESTS_MAX: usize = 4096;
-/// The limit on the bytes of those requests. It is more than the sending node admits.
+/// The limit on the total size of the running requests per peer and lane. It exceeds the size of
+/// the client requests that the sending node runs at once.
 const PEER_REQUEST_BYTES_MAX: usize = 96 * 1024 * 1024;
 
 /// One incoming lane of a peer, across its connections.
 #[derive(Default)]
 pub(super) struct InLane {
     /// The number of running requests, including those of replaced connections.
-    running: AtomicUsize,
+    running_requests: AtomicUsize,
     running_bytes: AtomicUsize,
-    /// The newest connection. An older one is closed, because the peer has abandoned it.
+    /// The newest connection. An older connection is closed, because the peer has abandoned it.
     connection: Mutex<Option<Arc<Connection>>>,
     pub(super) last_received: LastReceived,
 }
@@ -52,12 +53,14 @@ impl InLane {
     }
 
     pub(super) fn source_ip(&self) -> Option<IpAddr> {
-        self.connection().as_ref().map(|connection| connection.from)
+        self.connection()
+            .as_ref()
+            .map(|connection| connection.source_ip)
     }
 
     /// Reserves room for a request of `bytes`. Returns false if that would exceed a limit.
     fn try_reserve(&self, bytes: usize) -> bool {
-        let other_requests = self.running.fetch_add(1, Ordering::Relaxed);
+        let other_requests = self.running_requests.fetch_add(1, Ordering::Relaxed);
         let other_bytes = self.running_bytes.fetch_add(bytes, Ordering::Relaxed);
 
         let fits =
@@ -69,17 +72,18 @@ impl InLane {
     }
 
     fn release(&self, bytes: usize) {
-        self.running.fetch_sub(1, Ordering::Relaxed);
+        self.running_requests.fetch_sub(1, Ordering::Relaxed);
         self.running_bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 }
 
 /// The response side of an incoming connection.
 struct Connection {
-    from: IpAddr,
+    source_ip: IpAddr,
     send_buffer: Mutex<SendBuffer>,
+    /// Wakes the writer.
     wake: Notify,
-    running: AtomicUsize,
+    running_requests: AtomicUsize,
     is_closing: AtomicBool,
     /// Whether a frame was queued since the last check of [`watch_silence`].
     has_responded: AtomicBool,
@@ -88,12 +92,12 @@ struct Connection {
 }
 
 impl Connection {
-    fn new(from: IpAddr) -> Self {
+    fn new(source_ip: IpAddr) -> Self {
         Self {
-            from,
+            source_ip,
             send_buffer: Mutex::new(SendBuffer::for_responses()),
             wake: Notify::new(),
-            running: AtomicUsize::new(0),
+            running_requests: AtomicUsize::new(0),
             is_closing: AtomicBool::new(false),
             has_responded: AtomicBool::new(false),
             replaced: Notify::new(),
@@ -131,7 +135,8 @@ impl Queue for Arc<Connection> {
     }
 
     fn is_done(&self) -> bool {
-        self.is_closing.load(Ordering::Acquire) && self.running.load(Ordering::Acquire) == 0
+        self.is_closing.load(Ordering::Acquire)
+            && self.running_requests.load(Ordering::Acquire) == 0
     }
 
     fn wake(&self) -> &Notify {
@@ -160,24 +165,24 @@ impl AdmittedLane {
         let Arrival {
             mut stream, from, ..
         } = arrival;
-        stream.reader.trust();
+        stream.reader.allow_large_frames();
 
         let connection = Arc::new(Connection::new(from.ip()));
-        let older = peer
+        let older_connection = peer
             .inbound
             .of(lane)
             .connection()
             .replace(Arc::clone(&connection));
-        if let Some(older) = older {
-            older.replaced.notify_one();
+        if let Some(older_connection) = older_connection {
+            older_connection.replaced.notify_one();
         }
 
         peer.inbound.of(lane).last_received.record();
-        shared.changed();
+        shared.notify_connection_change();
 
         // The peer is evidently up, so redial it at once.
-        if peer.out.of(lane).status().state == LaneState::Down {
-            peer.out.of(lane).redial.notify_one();
+        if peer.outbound.of(lane).status().state == LaneState::Down {
+            peer.outbound.of(lane).redial.notify_one();
         }
 
         Self {
@@ -205,13 +210,14 @@ impl AdmittedLane {
             connection,
         } = self;
 
-        let ended = tokio::select! {
-            ended = run_connection(shared, &peer, lane, stream, &connection) => ended,
-            // Another incarnation took over the node id, so this one gets no more responses.
-            () = peer.incarnations.replaced(incarnation) => Disconnect::Replaced,
+        let disconnect = tokio::select! {
+            disconnect = run_connection(shared, &peer, lane, stream, &connection) => disconnect,
+            // Another incarnation took over the node id, so the replaced process gets no more
+            // responses.
+            () = peer.incarnations.wait_until_replaced(incarnation) => Disconnect::Replaced,
         };
-        shared.count_disconnect(&ended);
-        tracing::debug!(node = %peer.node, lane = lane.name(), %ended, "a connection of a peer ended");
+        shared.count_disconnect(&disconnect);
+        tracing::debug!(node = %peer.node, lane = lane.name(), ended = %disconnect, "a connection of a peer ended");
 
         // Unregister the connection, unless a newer one has replaced it.
         let mut newest = peer.inbound.of(lane).connection();
@@ -222,7 +228,7 @@ impl AdmittedLane {
             *newest = None;
         }
         drop(newest);
-        shared.changed();
+        shared.notify_connection_change();
     }
 }
 
@@ -239,45 +245,46 @@ async fn run_connection(
         mut writer,
     } = stream;
 
-    let ended = {
-        let mut writing = std::pin::pin!(stream::write(&mut writer, connection));
-        let ended = tokio::select! {
-            ended = receive_frames(shared, peer, lane, &mut reader, connection) => ended,
-            written = &mut writing => return written.err().unwrap_or(Disconnect::Unneeded),
+    let disconnect = {
+        let mut write_loop = std::pin::pin!(stream::write(&mut writer, connection));
+        let disconnect = tokio::select! {
+            disconnect = receive_frames(shared, peer, lane, &mut reader, connection) => disconnect,
+            write_result = &mut write_loop => return write_result.err().unwrap_or(Disconnect::ClosedLocally),
             () = watch_silence(&peer.inbound.of(lane).last_received, connection, lane) => Disconnect::Silent,
-            () = connection.replaced.notified() => Disconnect::Unneeded,
-            () = shared.peer_closed(peer) => Disconnect::Unneeded,
+            () = connection.replaced.notified() => Disconnect::ClosedLocally,
+            () = shared.peer_closed(peer) => Disconnect::ClosedLocally,
         };
 
         // If this side closes the connection, running requests get a moment to respond.
-        if matches!(ended, Disconnect::Unneeded) {
+        if matches!(disconnect, Disconnect::ClosedLocally) {
             connection.is_closing.store(true, Ordering::Release);
             connection.wake.notify_one();
-            let _elapsed = tokio::time::timeout(PEER_CLOSE_TIMEOUT, writing).await;
+            let _elapsed = tokio::time::timeout(PEER_CLOSE_TIMEOUT, write_loop).await;
         }
-        ended
+        disconnect
     };
 
-    if matches!(ended, Disconnect::Unneeded) {
+    if matches!(disconnect, Disconnect::ClosedLocally) {
         let _elapsed =
             tokio::time::timeout(PEER_CLOSE_TIMEOUT, Stream { reader, writer }.close()).await;
     }
-    ended
+    disconnect
 }
 
-/// Returns when the peer has been silent for twice as long as it would tolerate itself.
+/// Returns when the peer has been silent for twice `PEER_SILENCE_MAX`, the timeout that the peer
+/// applies to its own end of the connection.
 ///
 /// On a slow link the peer's pings wait behind a long frame, and the peer would consider this node
-/// dead. So the parts of such a frame are acknowledged with pongs. The timed lane is exempt,
-/// because such pongs would falsify its round trips.
+/// dead. So this function sends pongs while such a frame arrives. It sends none on the lane whose
+/// round trips are measured, because extra pongs would distort the measurement.
 async fn watch_silence(last_received: &LastReceived, connection: &Connection, lane: Lane) {
     while last_received.elapsed() < 2 * PEER_SILENCE_MAX {
-        tick::next(PEER_PING_EVERY).await;
+        tick::next(PEER_PING_INTERVAL).await;
 
         let has_responded = connection.has_responded.swap(false, Ordering::Relaxed);
         if lane != dial::TIMED_LANE
             && !has_responded
-            && last_received.has_long_frame_within(PEER_PING_EVERY)
+            && last_received.has_long_frame_within(PEER_PING_INTERVAL)
         {
             let _is_queued = connection.send(Kind::Pong, 0, dial::STILL_RECEIVING);
         }
@@ -298,7 +305,7 @@ async fn receive_frames(
             .await
         {
             Ok(frame) => frame,
-            Err(ended) => return ended,
+            Err(disconnect) => return disconnect,
         };
         if let Err(error) = handle_frame(shared, peer, lane, connection, frame) {
             return Disconnect::Frame(error);
@@ -314,7 +321,7 @@ fn handle_frame(
     frame: Frame,
 ) -> Result<(), FrameError> {
     let Frame { kind, id, body } = frame;
-    if peer.out.of(lane).is_cut()
+    if peer.outbound.of(lane).is_cut()
         || (matches!(kind, Kind::Message | Kind::Request) && shared.should_drop_frame())
     {
         return Ok(());
@@ -326,22 +333,22 @@ fn handle_frame(
                 shared.inbox.message(peer.node, lane, body)
             }));
             if result.is_err() {
-                shared.counters.add(Count::HandlerFailed);
+                shared.counters.add(TransportEvent::HandlerFailed);
             }
         }
         Kind::Request => {
             match RunningRequest::begin(shared, peer, lane, connection, id, body.len()) {
                 // Poll once inline, and spawn a task only if the handler has to wait.
                 Some(request) => {
-                    let mut running = Box::pin(request.run(peer.node, body));
-                    match catch_unwind(AssertUnwindSafe(|| running.as_mut().now_or_never())) {
+                    let mut handler = Box::pin(request.run(peer.node, body));
+                    match catch_unwind(AssertUnwindSafe(|| handler.as_mut().now_or_never())) {
                         // `RunningRequest` has already sent the response or reported the failure.
                         Ok(Some(())) | Err(_) => {}
-                        Ok(None) => task::spawn_handler(lane, running),
+                        Ok(None) => task::spawn_handler(lane, handler),
                     }
                 }
                 None => {
-                    shared.counters.add(Count::RequestBusy);
+                    shared.counters.add(TransportEvent::RequestBusy);
                     // If the queue is full too, the caller times out.
                     let _is_queued =
                         connection.send(Kind::NoResponse, id, &NoResponseReason::Busy.encode());
@@ -364,7 +371,8 @@ fn handle_frame(
     Ok(())
 }
 
-/// A running request. If it is dropped without a response, it reports a failure to the caller.
+/// A request whose handler is running. Dropping it before the response is queued reports a failure
+/// to the caller.
 struct RunningRequest {
     shared: Arc<Shared>,
     peer: Arc<Peer>,
@@ -388,7 +396,7 @@ impl RunningRequest {
             return None;
         }
 
-        connection.running.fetch_add(1, Ordering::AcqRel);
+        connection.running_requests.fetch_add(1, Ordering::AcqRel);
         Some(Self {
             shared: Arc::clone(shared),
             peer: Arc::clone(peer),
@@ -401,7 +409,7 @@ impl RunningRequest {
     }
 
     fn is_cut(&self) -> bool {
-        self.peer.out.of(self.lane).is_cut()
+        self.peer.outbound.of(self.lane).is_cut()
     }
 
     async fn run(mut self, from: NodeId, body: Vec<u8>) {
@@ -414,7 +422,7 @@ impl RunningRequest {
 impl Drop for RunningRequest {
     fn drop(&mut self) {
         if !self.has_responded && !self.is_cut() {
-            self.shared.counters.add(Count::HandlerFailed);
+            self.shared.counters.add(TransportEvent::HandlerFailed);
             let _is_queued = self.connection.send(
                 Kind::NoResponse,
                 self.id,
@@ -423,7 +431,9 @@ impl Drop for RunningRequest {
         }
 
         self.peer.inbound.of(self.lane).release(self.bytes);
-        self.connection.running.fetch_sub(1, Ordering::AcqRel);
+        self.connection
+            .running_requests
+            .fetch_sub(1, Ordering::AcqRel);
 
         // The writer of a closing connection waits for the last running request.
         if self.connection.is_closing.load(Ordering::Acquire) {

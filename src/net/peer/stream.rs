@@ -1,5 +1,5 @@
-//! Reads and writes the frames of a connection: in turn during the handshake, then in both
-//! directions at once.
+//! Reads and writes the frames of a connection. The two sides alternate during the handshake, and
+//! afterwards send concurrently.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,9 +17,9 @@ use crate::wire::{Frame, FrameError, Kind, NoResponseReason};
 use ringfort_base::time;
 
 /// The size of the read buffer, which holds one TLS record.
-const PEER_READ_BYTES: usize = 16 * 1024;
-/// How long sent bytes may stay unacknowledged by the other kernel before the connection is given
-/// up.
+const READ_BUFFER_BYTES: usize = 16 * 1024;
+/// How long sent bytes may stay unacknowledged by the peer's TCP stack before the connection is
+/// dropped.
 const PEER_UNACKED_MAX: Duration = Duration::from_secs(2);
 
 /// Why a connection ended.
@@ -34,12 +34,12 @@ pub enum Disconnect {
     Frame(#[from] FrameError),
     #[error("the other side was silent for too long")]
     Silent,
-    /// Another incarnation of the peer became current.
+    /// Another process with the peer's node id has been admitted in its place.
     #[error("another machine with the peer's number was started later")]
     Replaced,
-    /// This side is closing it.
+    /// This node closes the connection deliberately.
     #[error("it is not needed any more")]
-    Unneeded,
+    ClosedLocally,
 }
 
 pub(super) struct Stream<S> {
@@ -59,7 +59,7 @@ pub(super) struct Reader<S> {
 impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
     pub(super) fn new(stream: S) -> Self {
         let (source, writer) = tokio::io::split(stream);
-        let chunk = vec![0; PEER_READ_BYTES].into_boxed_slice();
+        let chunk = vec![0; READ_BUFFER_BYTES].into_boxed_slice();
         Self {
             reader: Reader {
                 source,
@@ -91,8 +91,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
         self.send(Kind::Hello, 0, &hello.encode()).await
     }
 
-    /// Sends the Hello and the only request of a guest or a crash sender. If the reply to the Hello
-    /// is not a Hello, returns that reply.
+    /// Performs the handshake of a connection that carries a single request (a join request or a
+    /// crash report), and sends that request. Returns the kind and body of the reply, which may be
+    /// a refusal of the handshake.
     pub(super) async fn request_once(
         &mut self,
         purpose: Purpose,
@@ -131,8 +132,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
         }
     }
 
-    /// Closes gracefully, so that the other side can read all that was sent. It briefly drains
-    /// incoming bytes, because closing a socket with unread bytes resets the connection and
+    /// Closes gracefully, so that the other side can read all that was sent. Incoming bytes are
+    /// briefly drained, because closing a socket with unread bytes resets the connection and
     /// discards sent data.
     pub(super) async fn close(mut self) {
         let _ignored = self.writer.shutdown().await;
@@ -153,7 +154,7 @@ impl<S: AsyncRead> Reader<S> {
         self.next_tracked(&LastReceived::default()).await
     }
 
-    /// Like [`Self::next`], and records in `last_received` when bytes arrive.
+    /// Like [`Self::next`], but also records in `last_received` when bytes arrive.
     pub(super) async fn next_tracked(
         &mut self,
         last_received: &LastReceived,
@@ -181,7 +182,7 @@ impl<S: AsyncRead> Reader<S> {
                 read => read?,
             };
             if self.end == 0 {
-                self.decoder.end()?;
+                self.decoder.check_end_of_stream()?;
                 return Err(Disconnect::Closed);
             }
             last_received.record();
@@ -189,8 +190,8 @@ impl<S: AsyncRead> Reader<S> {
     }
 
     /// Allows large frames, once the sender is authenticated.
-    pub(super) fn trust(&mut self) {
-        self.decoder.trust();
+    pub(super) fn allow_large_frames(&mut self) {
+        self.decoder.allow_large_frames();
     }
 }
 
@@ -200,7 +201,8 @@ pub(super) struct LastReceived {
     origin: Instant,
     /// The time of the last arrival, in microseconds since `origin`. 0 means never.
     last_us: AtomicU64,
-    /// When a frame was last seen to be only partly transferred, in either direction.
+    /// When a long frame (one that needs several reads) was last seen in transit in either
+    /// direction, in the same unit.
     long_frame_us: AtomicU64,
 }
 
@@ -216,11 +218,11 @@ impl Default for LastReceived {
 
 impl LastReceived {
     pub(super) fn record(&self) {
-        let us = u64::try_from(self.origin.elapsed().as_micros()).unwrap_or(u64::MAX);
-        self.last_us.store(us.max(1), Ordering::Relaxed);
+        let micros = u64::try_from(self.origin.elapsed().as_micros()).unwrap_or(u64::MAX);
+        self.last_us.store(micros.max(1), Ordering::Relaxed);
     }
 
-    /// Notes that the last received bytes show a frame that is still under way.
+    /// Records that the most recent bytes showed a long frame to be still in transit.
     pub(super) fn note_long_frame(&self) {
         self.long_frame_us
             .store(self.last_us.load(Ordering::Relaxed), Ordering::Relaxed);
@@ -229,18 +231,18 @@ impl LastReceived {
     pub(super) fn has_long_frame_within(&self, window: Duration) -> bool {
         match self.long_frame_us.load(Ordering::Relaxed) {
             0 => false,
-            us => (self.origin + Duration::from_micros(us)).elapsed() < window,
+            micros => (self.origin + Duration::from_micros(micros)).elapsed() < window,
         }
     }
 
     pub(super) fn last(&self) -> Option<Instant> {
         match self.last_us.load(Ordering::Relaxed) {
             0 => None,
-            us => Some(self.origin + Duration::from_micros(us)),
+            micros => Some(self.origin + Duration::from_micros(micros)),
         }
     }
 
-    /// The time since the last arrival, or since the creation of `self` if there was none.
+    /// The time since the last arrival, or since the creation of `self` if nothing has arrived.
     pub(super) fn elapsed(&self) -> Duration {
         time::mono().saturating_duration_since(self.last().unwrap_or(self.origin))
     }
@@ -252,7 +254,7 @@ pub(super) trait Queue {
     fn take(&self, batch: &mut Vec<u8>) -> bool;
     /// Whether nothing more will be queued.
     fn is_done(&self) -> bool;
-    /// The signal that the queue has stopped being empty, or is done.
+    /// The notification that wakes the writer when the queue stops being empty or is done.
     fn wake(&self) -> &Notify;
 }
 
@@ -291,7 +293,7 @@ mod tests {
     use super::configure_socket;
 
     #[tokio::test]
-    async fn a_connection_of_a_peer_waits_neither_to_send_nor_for_the_dead() {
+    async fn peer_socket_has_nodelay_and_a_user_timeout() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let tcp = TcpStream::connect(listener.local_addr().unwrap())
             .await

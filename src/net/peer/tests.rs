@@ -13,7 +13,7 @@ use rcgen::{
 };
 use tokio::sync::{Semaphore, watch};
 
-use crate::peer::count::Count;
+use crate::peer::count::TransportEvent;
 use crate::peer::twins::DuplicateNode;
 use crate::peer::{Inbox, LaneState, Peers, Settings};
 use crate::tls::PeerIdentity;
@@ -30,6 +30,7 @@ mod talk;
 /// Long enough for a loaded machine. A passing test never waits this long.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The certificate authority of a test cluster.
 struct Authority {
     cluster: ClusterId,
     key: KeyPair,
@@ -57,45 +58,47 @@ impl Authority {
         self.certificate.pem()
     }
 
-    /// The fingerprint that an invite would carry.
+    /// The fingerprint of the authority's certificate, as a join invite carries it.
     fn sha256(&self) -> [u8; 32] {
         checksum::sha256(&[self.certificate.der()])
     }
 
+    /// Issues the credentials of the node with this id.
     fn node(&self, node: u64) -> PeerIdentity {
         self.node_with(node, |_| ())
     }
 
-    fn node_with(&self, node: u64, change: impl FnOnce(&mut CertificateParams)) -> PeerIdentity {
+    fn node_with(&self, node: u64, customize: impl FnOnce(&mut CertificateParams)) -> PeerIdentity {
         let node = NodeId(node);
         let mut params =
             CertificateParams::new(vec![certificate::peer_name(self.cluster, node)]).unwrap();
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        change(&mut params);
+        customize(&mut params);
         let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
-        let issued = params
+        let certificate = params
             .signed_by(&key, &Issuer::new(Self::params(), &self.key))
             .unwrap();
         PeerIdentity {
             cluster: self.cluster,
             node,
             authority: self.pem(),
-            certificate: issued.pem(),
+            certificate: certificate.pem(),
             key: Redacted::new(key.serialize_pem()),
         }
     }
 }
 
 /// Records what a node receives. The body of a request selects how it is answered.
-struct Tray {
+struct RecordingInbox {
     messages: Mutex<Vec<(NodeId, Lane, Vec<u8>)>>,
-    twins: Mutex<Vec<DuplicateNode>>,
-    /// Each request that begins with `wait` takes a permit.
-    let_go: Semaphore,
-    waiting: watch::Sender<usize>,
+    duplicate_nodes: Mutex<Vec<DuplicateNode>>,
+    /// A request whose body begins with `wait` blocks until it can take a permit.
+    release_gate: Semaphore,
+    /// How many requests have reached `release_gate` so far.
+    blocked_requests: watch::Sender<usize>,
 }
 
-impl Inbox for Tray {
+impl Inbox for RecordingInbox {
     fn message(&self, from: NodeId, lane: Lane, body: Vec<u8>) {
         assert_ne!(body, b"panic");
         self.messages.lock().push((from, lane, body));
@@ -105,15 +108,16 @@ impl Inbox for Tray {
         async move {
             assert_ne!(body, b"panic");
             if body.starts_with(b"wait") {
-                self.waiting.send_modify(|waiting| *waiting += 1);
-                self.let_go.acquire().await.unwrap().forget();
+                self.blocked_requests
+                    .send_modify(|blocked_requests| *blocked_requests += 1);
+                self.release_gate.acquire().await.unwrap().forget();
             }
             if body.starts_with(b"late") {
                 tokio::task::yield_now().await;
             }
 
-            // Unoptimised, reversing the largest body at once would block the pings until the
-            // connection times out.
+            // The response is the reversed body. Yield between chunks: in a debug build, reversing
+            // the largest body at once would block the pings until the connection times out.
             let mut reversed = Vec::with_capacity(body.len());
             for chunk in body.rchunks(64 * 1024) {
                 if !reversed.is_empty() {
@@ -129,8 +133,9 @@ impl Inbox for Tray {
     fn guest(&self, _from: SocketAddr, body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
         async move {
             if body == b"wait" {
-                self.waiting.send_modify(|waiting| *waiting += 1);
-                self.let_go.acquire().await.unwrap().forget();
+                self.blocked_requests
+                    .send_modify(|blocked_requests| *blocked_requests += 1);
+                self.release_gate.acquire().await.unwrap().forget();
             }
             [b"welcome ".as_slice(), &body].concat()
         }
@@ -145,35 +150,35 @@ impl Inbox for Tray {
         node.0 >= 100
     }
 
-    fn twin(&self, twin: DuplicateNode) {
-        self.twins.lock().push(twin);
+    fn twin(&self, duplicate: DuplicateNode) {
+        self.duplicate_nodes.lock().push(duplicate);
     }
 }
 
 /// The default settings, on a free port.
-fn loopback() -> Settings {
+fn loopback_settings() -> Settings {
     Settings::bind("127.0.0.1:0".parse().unwrap()).unwrap()
 }
 
 struct Node {
     peers: Peers,
-    inbox: Arc<Tray>,
+    inbox: Arc<RecordingInbox>,
     id: NodeId,
 }
 
 impl Node {
     fn start(identity: &PeerIdentity) -> Self {
-        Self::start_with(identity, loopback())
+        Self::start_with(identity, loopback_settings())
     }
 
     fn start_with(identity: &PeerIdentity, settings: Settings) -> Self {
-        let inbox = Arc::new(Tray {
+        let inbox = Arc::new(RecordingInbox {
             messages: Mutex::default(),
-            twins: Mutex::default(),
-            let_go: Semaphore::new(0),
-            waiting: watch::Sender::new(0),
+            duplicate_nodes: Mutex::default(),
+            release_gate: Semaphore::new(0),
+            blocked_requests: watch::Sender::new(0),
         });
-        let peers = Peers::start(settings, identity, Arc::<Tray>::clone(&inbox)).unwrap();
+        let peers = Peers::start(settings, identity, Arc::<RecordingInbox>::clone(&inbox)).unwrap();
         Self {
             peers,
             inbox,
@@ -181,34 +186,34 @@ impl Node {
         }
     }
 
-    fn place(&self) -> String {
+    fn address(&self) -> String {
         self.peers.address().to_string()
     }
 
-    fn know(&self, other: &Self) {
-        assert!(self.peers.know(other.id, vec![other.place()]));
+    fn add_peer(&self, other: &Self) {
+        assert!(self.peers.add_member(other.id, vec![other.address()]));
     }
 
-    async fn ask(&self, other: &Self, lane: Lane, body: &[u8]) -> Vec<u8> {
+    async fn call(&self, other: &Self, lane: Lane, body: &[u8]) -> Vec<u8> {
         self.peers
             .call(other.id, lane, body, TIMEOUT)
             .await
             .unwrap()
     }
 
-    /// Waits until `times` requests have blocked on `let_go`.
-    async fn asked(&self, times: usize) {
+    /// Waits until `expected` requests have blocked on `release_gate`.
+    async fn wait_for_blocked_requests(&self, expected: usize) {
         eventually("the questions are there", || {
-            *self.inbox.waiting.borrow() == times
+            *self.inbox.blocked_requests.borrow() == expected
         })
         .await;
     }
 
-    fn count(&self, count: Count) -> u64 {
-        self.peers.counters().get(count)
+    fn count(&self, counter: TransportEvent) -> u64 {
+        self.peers.counters().get(counter)
     }
 
-    fn link(&self, other: &Self, lane: Lane) -> Option<LaneState> {
+    fn lane_state(&self, other: &Self, lane: Lane) -> Option<LaneState> {
         let links = self.peers.links();
         let link = links.iter().find(|link| link.node == other.id)?;
         link.lanes
@@ -217,59 +222,62 @@ impl Node {
             .map(|view| view.state)
     }
 
-    async fn lane_down(&self, other: &Self, lane: Lane, what: &str) {
-        eventually(what, || self.link(other, lane) == Some(LaneState::Down)).await;
+    async fn wait_for_lane_down(&self, other: &Self, lane: Lane, description: &str) {
+        eventually(description, || {
+            self.lane_state(other, lane) == Some(LaneState::Down)
+        })
+        .await;
     }
 
-    /// Waits until the first lane of the link at `index` reports a trouble with this text.
-    async fn reports_trouble(&self, index: usize, text: &str) {
+    /// Waits until the first lane of link `link_index` reports an error that contains `text`.
+    async fn wait_for_error(&self, link_index: usize, text: &str) {
         let is_reported = || {
             let links = self.peers.links();
-            let why = links[index].lanes[0].why.as_ref();
-            why.is_some_and(|why| why.text.contains(text))
+            let failure = links[link_index].lanes[0].last_failure.as_ref();
+            failure.is_some_and(|failure| failure.text.contains(text))
         };
         eventually(text, is_reported).await;
     }
 
-    async fn all_up(&self, other: &Self) {
+    async fn wait_for_all_lanes_up(&self, other: &Self) {
         eventually("all lanes are up", || {
             Lane::ALL
                 .iter()
-                .all(|lane| self.link(other, *lane) == Some(LaneState::Up))
+                .all(|lane| self.lane_state(other, *lane) == Some(LaneState::Up))
         })
         .await;
     }
 }
 
-async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let waiting = async {
-        let mut often = tokio::time::interval(Duration::from_millis(2));
-        while !holds() {
-            often.tick().await;
+async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
+    let polling = async {
+        let mut poll_interval = tokio::time::interval(Duration::from_millis(2));
+        while !condition() {
+            poll_interval.tick().await;
         }
     };
     assert!(
-        tokio::time::timeout(TIMEOUT, waiting).await.is_ok(),
-        "not in time: {what}"
+        tokio::time::timeout(TIMEOUT, polling).await.is_ok(),
+        "not in time: {description}"
     );
 }
 
-/// Two nodes that know each other.
-async fn pair() -> (Node, Node) {
-    pair_of(&Authority::new()).await
+/// Starts two nodes that are connected to each other.
+async fn connected_pair() -> (Node, Node) {
+    connected_pair_from(&Authority::new()).await
 }
 
-async fn pair_of(authority: &Authority) -> (Node, Node) {
+async fn connected_pair_from(authority: &Authority) -> (Node, Node) {
     let one = Node::start(&authority.node(1));
     let two = Node::start(&authority.node(2));
     connect(&one, &two).await;
     (one, two)
 }
 
-/// Introduces two nodes, and waits until all lanes are up in both directions.
+/// Adds each node as a peer of the other, and waits until all lanes are up in both directions.
 async fn connect(one: &Node, two: &Node) {
-    one.know(two);
-    two.know(one);
-    one.all_up(two).await;
-    two.all_up(one).await;
+    one.add_peer(two);
+    two.add_peer(one);
+    one.wait_for_all_lanes_up(two).await;
+    two.wait_for_all_lanes_up(one).await;
 }

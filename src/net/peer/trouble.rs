@@ -10,21 +10,21 @@ use crate::wire::hello::Reason;
 pub enum Kind {
     /// The machine is up, but nothing listens on the port.
     Refused,
-    /// No machine has that address, or there is no route to it.
+    /// No machine has the peer's address, or there is no route to it.
     Unreachable,
     /// Name resolution or the TCP connection timed out.
     NoAnswer,
     /// TCP connected, but the handshake timed out.
-    Mute,
-    /// Another node is at that address, or the certificate is invalid.
-    Stranger,
-    /// The certificate names this cluster, but its key or its authority is not trusted.
+    HandshakeTimedOut,
+    /// A different node answered at the peer's address, or its certificate is invalid.
+    WrongIdentity,
+    /// The certificate names this cluster, but its key or its issuer is not trusted.
     Untrusted,
-    /// Ringfort runs at that address, but does not know this machine, as in the first moment of its
-    /// start.
+    /// Ringfort runs at that address, but does not know this node as a member. That is normal just
+    /// after the peer has started.
     NotAdmitted,
     /// This machine cannot open more connections.
-    Here,
+    LocalLimit,
     NoSuchName,
     Other,
 }
@@ -44,10 +44,10 @@ impl fmt::Display for Trouble {
 
 impl Trouble {
     /// Describes the end of an established connection.
-    pub(super) fn ended(why: &impl fmt::Display) -> Self {
+    pub(super) fn from_disconnect(reason: &impl fmt::Display) -> Self {
         Self {
             kind: Kind::Other,
-            text: why.to_string(),
+            text: reason.to_string(),
         }
     }
 }
@@ -64,8 +64,8 @@ impl From<&DialError> for Trouble {
                 is_unassigned: false,
                 ..
             } => Kind::NoAnswer,
-            DialError::HandshakeTimeout(_) => Kind::Mute,
-            DialError::OtherNode { .. } => Kind::Stranger,
+            DialError::HandshakeTimeout(_) => Kind::HandshakeTimedOut,
+            DialError::OtherNode { .. } => Kind::WrongIdentity,
             DialError::OtherKey(_) | DialError::OtherAuthority(_) => Kind::Untrusted,
             DialError::Resolve(_) => Kind::NoSuchName,
             DialError::Refused(refusal) if refusal.reason == Reason::NotAdmitted => {
@@ -86,17 +86,17 @@ impl From<&DialError> for Trouble {
 
 fn classify_connect_error(source: &io::Error) -> Kind {
     if tls::is_bad_certificate(source) {
-        return Kind::Stranger;
+        return Kind::WrongIdentity;
     }
 
-    let known = [
+    let kinds_by_io_error = [
         (io::ErrorKind::ConnectionRefused, Kind::Refused),
         (io::ErrorKind::HostUnreachable, Kind::Unreachable),
         (io::ErrorKind::NetworkUnreachable, Kind::Unreachable),
         (io::ErrorKind::TimedOut, Kind::NoAnswer),
-        (io::ErrorKind::AddrNotAvailable, Kind::Here),
+        (io::ErrorKind::AddrNotAvailable, Kind::LocalLimit),
     ];
-    known
+    kinds_by_io_error
         .into_iter()
         .find(|(kind, _)| *kind == source.kind())
         .map_or(Kind::Other, |(_, kind)| kind)
@@ -127,19 +127,22 @@ mod tests {
         for (error, kind) in [
             (connect(io::ErrorKind::ConnectionRefused), Kind::Refused),
             (connect(io::ErrorKind::HostUnreachable), Kind::Unreachable),
-            (connect(io::ErrorKind::AddrNotAvailable), Kind::Here),
+            (connect(io::ErrorKind::AddrNotAvailable), Kind::LocalLimit),
             (connect(io::ErrorKind::ConnectionReset), Kind::Other),
             (timeout(true, None), Kind::Unreachable),
             (timeout(false, None), Kind::NoAnswer),
-            (DialError::HandshakeTimeout(address), Kind::Mute),
-            (DialError::OtherNode { address, there }, Kind::Stranger),
+            (
+                DialError::HandshakeTimeout(address),
+                Kind::HandshakeTimedOut,
+            ),
+            (DialError::OtherNode { address, there }, Kind::WrongIdentity),
         ] {
             assert_eq!(Trouble::from(&error).kind, kind, "{error}");
         }
 
-        let late = timeout(false, Some("vpn0"));
+        let timeout_via_vpn = timeout(false, Some("vpn0"));
         assert_eq!(
-            Trouble::from(&late).text,
+            Trouble::from(&timeout_via_vpn).text,
             "a:1 does not answer (asked by the interface vpn0)"
         );
         assert_eq!(

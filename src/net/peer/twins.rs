@@ -1,5 +1,5 @@
-//! Twins are two machines with one node id. This file admits the one that `incarnations` chooses,
-//! refuses the other, and records for operators where both are.
+//! Handles two machines that claim the same node id ("twins"). This module admits the machine that
+//! `incarnations` chooses, refuses the other, and reports the addresses of both to operators.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -11,27 +11,31 @@ use crate::wire::Lane;
 use crate::wire::hello::Incarnation;
 use ringfort_base::id::NodeId;
 
-/// Where a machine was seen.
+/// The address at which a machine was seen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Met {
+pub enum SeenAddress {
+    /// The address on which the machine listens.
     At(SocketAddr),
-    /// The source of an incoming connection, whose port means nothing.
+    /// The source address of an incoming connection. The source port is ephemeral, so it is
+    /// omitted.
     From(IpAddr),
 }
 
-impl Met {
-    /// Adds the listening port if `known` has the same IP address.
-    fn with_known_port(self, known: Option<SocketAddr>) -> Self {
-        match (self, known) {
-            (Self::From(from), Some(known)) if known.ip().to_canonical() == from.to_canonical() => {
-                Self::At(known)
+impl SeenAddress {
+    /// Replaces a source address by `listen_address` if both have the same IP address.
+    fn with_known_port(self, listen_address: Option<SocketAddr>) -> Self {
+        match (self, listen_address) {
+            (Self::From(from), Some(listen_address))
+                if listen_address.ip().to_canonical() == from.to_canonical() =>
+            {
+                Self::At(listen_address)
             }
             (Self::At(_) | Self::From(_), _) => self,
         }
     }
 }
 
-impl fmt::Display for Met {
+impl fmt::Display for SeenAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::At(address) => write!(f, "{address}"),
@@ -43,50 +47,52 @@ impl fmt::Display for Met {
 /// Two machines claim one node id.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DuplicateNode {
-    /// The id is a peer's, and this node refused one of the two.
+    /// Two machines claim a peer's id, and this node refused one of them.
     Refused {
         node: NodeId,
-        /// The refused machine.
-        there: Met,
+        /// The address of the refused machine.
+        there: SeenAddress,
         /// The admitted machine, if its address is known.
-        other: Option<Met>,
+        other: Option<SeenAddress>,
     },
-    /// The id is this node's, and the other machine connected to it.
+    /// A machine that claims this node's id has connected to this node.
     Called { from: IpAddr },
-    /// The id is this node's, and a peer admitted the other machine instead.
+    /// The peer `by` refused this node, because it has admitted another machine with this node's
+    /// id.
     Fenced { by: NodeId, why: String },
 }
 
-/// A later incarnation of the node is admitted.
+/// A connection is refused because a later incarnation of the same node is already admitted.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "a later start of machine {node} is {}spoken with: its directory was copied, or put back",
-    other.map(|place| format!("at {place} and ")).unwrap_or_default()
+    admitted_at.map(|address| format!("at {address} and ")).unwrap_or_default()
 )]
 pub(super) struct Superseded {
     node: NodeId,
     /// The admitted machine, if its address is known.
-    other: Option<Met>,
+    admitted_at: Option<SeenAddress>,
 }
 
 impl Shared {
-    /// Admits this incarnation of a peer, which was seen at `seen_at`. Otherwise it reports the
-    /// duplicate.
+    /// Admits this incarnation of a peer, which was seen at `seen_at`. If a later incarnation is
+    /// active, reports the duplicate and fails instead.
     pub(super) fn admit(
         &self,
         peer: &Peer,
         incarnation: Option<Incarnation>,
-        seen_at: Met,
+        seen_at: SeenAddress,
     ) -> Result<(), Superseded> {
         let listen_address = peer.listen_address();
         let current = peer.incarnations.current();
         let is_silent = || {
             peer.last_received()
-                .is_none_or(|last| last.elapsed() >= self.twin_timeout)
+                .is_none_or(|last| last.elapsed() >= self.duplicate_node_timeout)
         };
 
         if peer.incarnations.admit(incarnation, is_silent) {
-            // Remember the address of a replaced incarnation, to name it if it connects again.
+            // Remember the address of a replaced incarnation, so that the report can show it if
+            // that incarnation connects again.
             if current.is_some_and(|current| Some(current) != incarnation)
                 && listen_address.is_some()
             {
@@ -97,19 +103,19 @@ impl Shared {
 
         let node = peer.node;
         let previous_address = *peer.previous_address();
-        // Ignore the previous address, because a connection to the earlier incarnation may still be
-        // open.
+        // The admitted machine is not at the previous address. An open connection to that address
+        // still leads to the earlier incarnation.
         let listen_address = listen_address
             .filter(|listen_address| Some(*listen_address) != previous_address)
-            .map(Met::At);
-        let other = listen_address.or_else(|| peer.source_ip().map(Met::From));
+            .map(SeenAddress::At);
+        let admitted_at = listen_address.or_else(|| peer.source_ip().map(SeenAddress::From));
 
         self.inbox.twin(DuplicateNode::Refused {
             node,
             there: seen_at.with_known_port(previous_address),
-            other,
+            other: admitted_at,
         });
-        Err(Superseded { node, other })
+        Err(Superseded { node, admitted_at })
     }
 }
 
@@ -122,7 +128,7 @@ impl Peer {
     pub(super) fn listen_address(&self) -> Option<SocketAddr> {
         Lane::ALL
             .into_iter()
-            .find_map(|lane| self.out.of(lane).status().address)
+            .find_map(|lane| self.outbound.of(lane).status().address)
     }
 
     /// The source address of the peer's connections to this node.
@@ -135,29 +141,31 @@ impl Peer {
 
 #[cfg(test)]
 mod tests {
-    use crate::peer::twins::Met;
+    use crate::peer::twins::SeenAddress;
 
     #[test]
-    fn who_called_is_named_by_the_port_at_which_its_machine_listens_and_by_that_of_no_other() {
-        let from = |text: &str| Met::From(text.parse().unwrap());
-        let known = Some("10.0.0.3:7400".parse().unwrap());
+    fn a_source_address_gets_the_listening_port_only_if_the_ip_matches() {
+        let from = |text: &str| SeenAddress::From(text.parse().unwrap());
+        let listen_address = Some("10.0.0.3:7400".parse().unwrap());
         assert_eq!(
-            from("10.0.0.3").with_known_port(known).to_string(),
+            from("10.0.0.3").with_known_port(listen_address).to_string(),
             "10.0.0.3:7400"
         );
         assert_eq!(
-            from("::ffff:10.0.0.3").with_known_port(known).to_string(),
+            from("::ffff:10.0.0.3")
+                .with_known_port(listen_address)
+                .to_string(),
             "10.0.0.3:7400"
         );
         assert_eq!(
-            from("10.0.0.4").with_known_port(known).to_string(),
+            from("10.0.0.4").with_known_port(listen_address).to_string(),
             "10.0.0.4"
         );
         assert_eq!(
             from("::ffff:10.0.0.3").with_known_port(None).to_string(),
             "10.0.0.3"
         );
-        let at = Met::At("10.0.0.9:7400".parse().unwrap());
-        assert_eq!(at.with_known_port(known), at);
+        let at = SeenAddress::At("10.0.0.9:7400".parse().unwrap());
+        assert_eq!(at.with_known_port(listen_address), at);
     }
 }

@@ -1,19 +1,19 @@
 //! The send buffer holds the encoded frames for one connection. The writer takes all of them at
-//! once by swapping two buffers. It does no I/O.
+//! once by swapping two buffers. This module does no I/O.
 
 use crate::wire;
 use crate::wire::{EncodedMessage, Lane};
 
-/// The limit on queued frames per peer and lane: several times the number of requests that a node
-/// admits.
+/// The limit on queued frames per peer and lane: several times the number of client requests that a
+/// node runs at once.
 const PEER_QUEUE_FRAMES_MAX: usize = 8192;
-/// The limit on queued bytes per peer and lane: one second of a slow disk, or eight of the largest
-/// frames. An empty queue also accepts a longer message.
+/// The limit on queued bytes per peer and lane: what a slow disk writes in one second, or eight
+/// frames of the maximum size. An empty queue also accepts a message that exceeds this limit.
 const PEER_QUEUE_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// The limit for the gossip lane, whose frames are small and soon stale.
+/// The limit on queued bytes for the gossip lane, whose frames are small and soon stale.
 const GOSSIP_QUEUE_BYTES_MAX: usize = 256 * 1024;
 /// The largest buffer that is kept for reuse.
-const PEER_QUEUE_BYTES_KEPT: usize = 128 * 1024;
+const REUSED_BUFFER_BYTES_MAX: usize = 128 * 1024;
 
 /// A bounded queue of frames.
 #[derive(Debug)]
@@ -21,19 +21,21 @@ pub(super) struct SendBuffer {
     bytes: Vec<u8>,
     /// The offset of the oldest frame. Frames before it were dropped.
     start: usize,
-    frames: usize,
+    frame_count: usize,
     bytes_max: usize,
     drops_oldest: bool,
-    /// Running totals of the bytes pushed, and of those taken or dropped.
-    pushed: u64,
-    taken: u64,
+    /// The total of all bytes ever pushed.
+    pushed_bytes: u64,
+    /// The total of all bytes ever taken by the writer or dropped.
+    consumed_bytes: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Full;
 
 impl SendBuffer {
-    /// When full, the gossip lane drops its oldest frames, and the other lanes refuse new ones.
+    /// Creates the buffer of an outgoing lane. When full, the gossip lane drops its oldest frames,
+    /// and the other lanes refuse new ones.
     pub(super) fn to_peer(lane: Lane) -> Self {
         let drops_oldest = lane == Lane::Gossip;
         let bytes_max = if drops_oldest {
@@ -52,18 +54,19 @@ impl SendBuffer {
         Self {
             bytes: Vec::new(),
             start: 0,
-            frames: 0,
+            frame_count: 0,
             bytes_max,
             drops_oldest,
-            pushed: 0,
-            taken: 0,
+            pushed_bytes: 0,
+            consumed_bytes: 0,
         }
     }
 
-    /// Appends a message. Returns its offset in all bytes ever pushed, and how many older frames
-    /// were dropped for it.
+    /// Appends a message. Returns its position in the stream of all bytes ever pushed, and how many
+    /// older frames were dropped to make room.
     pub(super) fn push(&mut self, frame: &EncodedMessage<'_>) -> Result<(u64, usize), Full> {
-        // Frames are dropped one by one, which would tear a message that has several.
+        // Frames are dropped one at a time, which could leave only a part of a message that spans
+        // several frames.
         if self.drops_oldest && frame.is_long() {
             return Err(Full);
         }
@@ -73,13 +76,14 @@ impl SendBuffer {
             if !self.drops_oldest {
                 return Err(Full);
             }
-            let Some(oldest) = self.bytes.get(self.start..).and_then(wire::first_len) else {
+            let Some(oldest_len) = self.bytes.get(self.start..).and_then(wire::first_frame_len)
+            else {
                 return Err(Full);
             };
 
-            self.start += oldest;
-            self.frames -= 1;
-            self.taken += oldest as u64;
+            self.start += oldest_len;
+            self.frame_count -= 1;
+            self.consumed_bytes += oldest_len as u64;
             dropped += 1;
         }
 
@@ -90,16 +94,16 @@ impl SendBuffer {
             self.start = 0;
         }
 
-        let offset = self.pushed;
+        let offset = self.pushed_bytes;
         frame.append(&mut self.bytes);
-        self.frames += 1;
-        self.pushed += frame.len() as u64;
+        self.frame_count += 1;
+        self.pushed_bytes += frame.len() as u64;
         Ok((offset, dropped))
     }
 
     fn is_full_for(&self, len: usize) -> bool {
-        self.frames > 0
-            && (self.frames >= PEER_QUEUE_FRAMES_MAX
+        self.frame_count > 0
+            && (self.frame_count >= PEER_QUEUE_FRAMES_MAX
                 || self.bytes.len() - self.start + len > self.bytes_max)
     }
 
@@ -108,40 +112,41 @@ impl SendBuffer {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.frames == 0
+        self.frame_count == 0
     }
 
     /// Moves all queued bytes into `batch` and reuses the old buffer of `batch`. Returns false if
     /// the queue is empty.
     pub(super) fn take(&mut self, batch: &mut Vec<u8>) -> bool {
         batch.clear();
-        if self.frames == 0 {
+        if self.frame_count == 0 {
             return false;
         }
 
-        if batch.capacity() > PEER_QUEUE_BYTES_KEPT {
+        if batch.capacity() > REUSED_BUFFER_BYTES_MAX {
             *batch = Vec::new();
         }
         core::mem::swap(&mut self.bytes, batch);
         batch.drain(..self.start);
-        (self.start, self.frames, self.taken) = (0, 0, self.pushed);
+        (self.start, self.frame_count, self.consumed_bytes) = (0, 0, self.pushed_bytes);
         true
     }
 
-    /// Drops all queued frames. Returns the offset from which no frame was ever taken.
+    /// Drops all queued frames. Returns the stream position from which on no frame was handed to
+    /// the writer.
     pub(super) fn clear(&mut self) -> u64 {
-        let first_unsent = self.taken;
+        let first_unsent_offset = self.consumed_bytes;
         self.bytes = Vec::new();
-        (self.start, self.frames, self.taken) = (0, 0, self.pushed);
-        first_unsent
+        (self.start, self.frame_count, self.consumed_bytes) = (0, 0, self.pushed_bytes);
+        first_unsent_offset
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::{
-        Full, GOSSIP_QUEUE_BYTES_MAX, PEER_QUEUE_BYTES_KEPT, PEER_QUEUE_BYTES_MAX,
-        PEER_QUEUE_FRAMES_MAX, SendBuffer,
+        Full, GOSSIP_QUEUE_BYTES_MAX, PEER_QUEUE_BYTES_MAX, PEER_QUEUE_FRAMES_MAX,
+        REUSED_BUFFER_BYTES_MAX, SendBuffer,
     };
     use crate::wire::decode::Decoder;
     use crate::wire::{EncodedMessage, Kind, Lane};
@@ -152,14 +157,14 @@ mod tests {
 
     fn bodies(mut bytes: &[u8]) -> Vec<Vec<u8>> {
         let mut decoder = Decoder::default();
-        decoder.trust();
+        decoder.allow_large_frames();
         core::iter::from_fn(|| decoder.next(&mut bytes).unwrap())
             .map(|frame| frame.body)
             .collect()
     }
 
     #[test]
-    fn all_that_waits_is_taken_at_once_and_in_order() {
+    fn take_returns_all_queued_frames_in_order() {
         let mut buffer = SendBuffer::to_peer(Lane::Requests);
         let mut batch = Vec::new();
         assert!(!buffer.take(&mut batch));
@@ -177,30 +182,30 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_used_again_but_not_kept_for_ever() {
+    fn a_large_buffer_is_freed_instead_of_reused() {
         let mut buffer = SendBuffer::to_peer(Lane::Bulk);
         let mut batch = Vec::new();
-        push(&mut buffer, &vec![1; 2 * PEER_QUEUE_BYTES_KEPT]).unwrap();
+        push(&mut buffer, &vec![1; 2 * REUSED_BUFFER_BYTES_MAX]).unwrap();
         for _ in 0..3 {
             assert!(buffer.take(&mut batch));
             push(&mut buffer, b"small").unwrap();
         }
-        assert!(batch.capacity() + buffer.bytes.capacity() < PEER_QUEUE_BYTES_KEPT);
+        assert!(batch.capacity() + buffer.bytes.capacity() < REUSED_BUFFER_BYTES_MAX);
     }
 
     #[test]
-    fn a_full_lane_refuses_what_is_new() {
+    fn a_full_buffer_refuses_new_frames() {
         let mut buffer = SendBuffer::to_peer(Lane::Control);
         let large = vec![1; PEER_QUEUE_BYTES_MAX / 16];
-        let taken = (0..100)
+        let accepted = (0..100)
             .take_while(|_| push(&mut buffer, &large).is_ok())
             .count();
-        assert_eq!(taken, 15, "heads need room as well");
+        assert_eq!(accepted, 15, "heads need room as well");
         let mut buffer = SendBuffer::for_responses();
-        let taken = (0..100_000)
+        let accepted = (0..100_000)
             .take_while(|_| push(&mut buffer, b"x").is_ok())
             .count();
-        assert_eq!(taken, PEER_QUEUE_FRAMES_MAX);
+        assert_eq!(accepted, PEER_QUEUE_FRAMES_MAX);
     }
 
     #[test]
@@ -214,9 +219,12 @@ mod tests {
         let mut batch = Vec::new();
         assert!(buffer.take(&mut batch));
         assert!(batch.len() <= GOSSIP_QUEUE_BYTES_MAX);
-        let left = bodies(&batch);
-        assert_eq!(left.len() + dropped, 1000);
-        let first = u32::try_from(dropped).unwrap();
-        assert_eq!(left, (first..1000).map(body).collect::<Vec<_>>());
+        let remaining = bodies(&batch);
+        assert_eq!(remaining.len() + dropped, 1000);
+        let first_remaining = u32::try_from(dropped).unwrap();
+        assert_eq!(
+            remaining,
+            (first_remaining..1000).map(body).collect::<Vec<_>>()
+        );
     }
 }

@@ -1,20 +1,23 @@
-//! Checks a peer's key against the pins of the control state. Every member has the authority's key,
-//! so a valid certificate proves only that its holder once had access to a member's disk.
+//! Checks a peer's public key against the keys that are pinned in the control state. Every member
+//! has the private key of the certificate authority, so a valid certificate alone proves only that
+//! its holder once had access to a member's disk.
 
 use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 use rustls::CommonState;
 
 use ringfort_base::id::NodeId;
-use ringfort_proto::access::certificate::{self, OfNode};
+use ringfort_proto::access::certificate::{self, PeerCertificate};
 use ringfort_proto::control::State;
 use ringfort_proto::control::trust::{VOUCHERS_MAX, Voucher};
 
-/// The certificate whose key a peer has proved in the handshake, and then its vouchers.
+/// The certificates that a peer presented. The first is its own, whose private key it proved to
+/// hold in the handshake. The rest are vouchers, in which the member that admitted a node has
+/// signed that node's key.
 #[derive(Debug)]
 pub struct Proof(Vec<Certificate>);
 
 #[derive(Debug)]
-struct Certificate(OfNode);
+struct Certificate(PeerCertificate);
 
 impl Voucher for Certificate {
     fn subject(&self) -> (NodeId, &[u8]) {
@@ -38,17 +41,17 @@ impl Proof {
             .chain(chain.iter().skip(2).take(VOUCHERS_MAX));
         Self(
             node_certificates
-                .map_while(|der| certificate::of_node(der))
+                .map_while(|der| certificate::parse_peer_certificate(der))
                 .map(Certificate)
                 .collect(),
         )
     }
 
-    /// Whether `state` accepts the peer's key as that of the node which its certificate names.
-    pub fn holds_in(&self, state: &State) -> bool {
-        let Some((Certificate(own), vouchers)) = self.0.split_first() else {
+    /// Whether `state` accepts the peer's key for the node that the peer's certificate names.
+    pub fn is_trusted_by(&self, state: &State) -> bool {
+        let Some((Certificate(peer_certificate), vouchers)) = self.0.split_first() else {
             return false;
         };
-        state.is_key_of(own.node, &own.key, vouchers)
+        state.is_key_of(peer_certificate.node, &peer_certificate.key, vouchers)
     }
 }

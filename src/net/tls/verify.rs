@@ -1,5 +1,5 @@
-//! Lets a closure check a server's chain. The signatures of the handshake are always verified as
-//! rustls does it.
+//! Builds rustls verifiers in which a closure checks the server's certificate chain. Handshake
+//! signatures are always verified by rustls's standard code.
 
 use std::fmt;
 use std::sync::Arc;
@@ -20,8 +20,9 @@ pub struct ServerChain<'a> {
 }
 
 impl ServerChain<'_> {
-    /// Takes the certificate with this SHA-256 out of the chain, as the only authority.
-    pub fn authority(&self, sha256: [u8; 32]) -> Result<RootCertStore, Error> {
+    /// Finds the certificate with the fingerprint `sha256` in the chain, and returns a root store
+    /// that trusts only that certificate.
+    pub fn pinned_root_store(&self, sha256: [u8; 32]) -> Result<RootCertStore, Error> {
         let mut chain = self.intermediates.iter().chain([self.certificate]);
         let authority = chain
             .find(|der| checksum::sha256(&[der]) == sha256)
@@ -36,7 +37,7 @@ impl ServerChain<'_> {
 type ChainCheck = dyn Fn(&ServerChain<'_>) -> Result<ServerCertVerified, Error> + Send + Sync;
 
 /// Builds a verifier that accepts the servers whose chain passes `check`.
-pub fn servers_by(
+pub fn server_verifier(
     check: impl Fn(&ServerChain<'_>) -> Result<ServerCertVerified, Error> + Send + Sync + 'static,
 ) -> Arc<dyn ServerCertVerifier> {
     let algorithms = crate::tls::provider().signature_verification_algorithms;

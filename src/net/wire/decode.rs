@@ -1,30 +1,34 @@
-//! Decodes bytes into frames and frames into messages, without I/O. It checks each length as soon
-//! as it is known, including the sum of all parts. It allocates as the body arrives, so a claimed
-//! length costs no memory. An unknown caller may not send parts.
+//! Decodes bytes into frames and frames into messages, without I/O. The decoder checks each length
+//! as soon as it is known, including the total length of a message that spans several frames. It
+//! allocates as the body arrives, so a claimed length costs no memory. An unauthenticated caller
+//! may not send messages that span several frames.
 
-use crate::wire::{Frame, FrameError, Kind, LAYOUT, LENGTH_BYTES, LONG_HEAD, SHORT_HEAD};
+use crate::wire::{
+    Frame, FrameError, Kind, LAYOUT_VERSION, LENGTH_BYTES, LONG_HEAD_BYTES, SHORT_HEAD_BYTES,
+};
 use ringfort_base::checksum;
 use ringfort_base::limits::{
-    FRAME_STEP_BYTES, GUEST_FRAME_BYTES_MAX, PEER_FRAME_BYTES_MAX, PEER_MESSAGE_BYTES_MAX,
+    FRAME_STEP_BYTES, PEER_FRAME_BYTES_MAX, PEER_MESSAGE_BYTES_MAX, UNAUTHENTICATED_FRAME_BYTES_MAX,
 };
 
 /// Decodes one direction of a connection.
 #[derive(Debug)]
 pub struct Decoder {
     frame_bytes_max: usize,
-    /// The parts received so far. It is empty between messages.
+    /// The bodies of the current message's `Part` frames so far. Empty between messages.
     parts: Vec<u8>,
-    head: [u8; LONG_HEAD],
+    head: [u8; LONG_HEAD_BYTES],
     head_len: usize,
-    /// The body of the current frame, once its head is complete.
+    /// The body of the current frame, once its header is complete.
     body: Option<Body>,
 }
 
 #[derive(Debug)]
 struct Body {
     kind: Kind,
-    missing: usize,
-    /// The bytes of the earlier parts, and from `frame_start` on those of this frame.
+    missing_bytes: usize,
+    /// The bodies of the preceding `Part` frames, followed by this frame's body, which begins at
+    /// `frame_start`.
     bytes: Vec<u8>,
     frame_start: usize,
 }
@@ -32,9 +36,9 @@ struct Body {
 impl Default for Decoder {
     fn default() -> Self {
         Self {
-            frame_bytes_max: GUEST_FRAME_BYTES_MAX,
+            frame_bytes_max: UNAUTHENTICATED_FRAME_BYTES_MAX,
             parts: Vec::new(),
-            head: [0; LONG_HEAD],
+            head: [0; LONG_HEAD_BYTES],
             head_len: 0,
             body: None,
         }
@@ -42,8 +46,8 @@ impl Default for Decoder {
 }
 
 impl Decoder {
-    /// Allows longer frames and parts, once the sender is authenticated.
-    pub fn trust(&mut self) {
+    /// Allows longer frames and `Part` frames, once the sender is authenticated.
+    pub fn allow_large_frames(&mut self) {
         self.frame_bytes_max = PEER_FRAME_BYTES_MAX;
     }
 
@@ -53,11 +57,11 @@ impl Decoder {
         loop {
             if let Some(body) = &mut self.body {
                 body.fill(input);
-                if body.missing > 0 {
+                if body.missing_bytes > 0 {
                     return Ok(None);
                 }
 
-                let frame = self.finish()?;
+                let frame = self.finish_frame()?;
                 if frame.kind == Kind::Part {
                     self.parts = frame.body;
                     continue;
@@ -72,7 +76,7 @@ impl Decoder {
     }
 
     /// Checks that the stream did not end inside a frame or after a part.
-    pub fn end(&self) -> Result<(), FrameError> {
+    pub fn check_end_of_stream(&self) -> Result<(), FrameError> {
         let is_between_messages =
             self.head_len == 0 && self.body.is_none() && self.parts.is_empty();
         if is_between_messages {
@@ -83,92 +87,93 @@ impl Decoder {
     }
 
     /// The number of bytes allocated for the incomplete message.
-    pub fn held(&self) -> usize {
+    pub fn allocated_bytes(&self) -> usize {
         self.parts.capacity() + self.body.as_ref().map_or(0, |body| body.bytes.capacity())
     }
 
-    /// Reads the head field by field. Returns true once it is complete.
+    /// Reads the header field by field. Returns true once the header is complete.
     fn fill_head(&mut self, input: &mut &[u8]) -> Result<bool, FrameError> {
         loop {
-            let needed = self.head_bytes_needed()?;
-            if self.head_len >= needed {
+            let needed_len = self.head_bytes_needed()?;
+            if self.head_len >= needed_len {
                 return self.begin_body().map(|()| true);
             }
 
-            let Some(room) = self.head.get_mut(self.head_len..needed) else {
+            let Some(unfilled_head) = self.head.get_mut(self.head_len..needed_len) else {
                 return Err(FrameError::TooShort);
             };
-            let taken = room.len().min(input.len());
-            let (consumed, rest) = input.split_at_checked(taken).unwrap_or_default();
-            for (slot, byte) in room.iter_mut().zip(consumed) {
+            let copy_len = unfilled_head.len().min(input.len());
+            let (consumed, rest) = input.split_at_checked(copy_len).unwrap_or_default();
+            for (slot, byte) in unfilled_head.iter_mut().zip(consumed) {
                 *slot = *byte;
             }
             *input = rest;
-            self.head_len += taken;
+            self.head_len += copy_len;
 
-            if self.head_len < needed {
+            if self.head_len < needed_len {
                 // The bytes so far may already be invalid.
                 return self.head_bytes_needed().map(|_| false);
             }
         }
     }
 
-    /// Validates the head so far, and returns how many of its bytes are needed next.
+    /// Validates the header bytes received so far, and returns the length that the header must
+    /// reach for the next check.
     fn head_bytes_needed(&self) -> Result<usize, FrameError> {
-        let known = self.head.get(..self.head_len).unwrap_or_default();
-        let Some(length) = known.first_chunk::<LENGTH_BYTES>() else {
+        let received_head = self.head.get(..self.head_len).unwrap_or_default();
+        let Some(length) = received_head.first_chunk::<LENGTH_BYTES>() else {
             return Ok(LENGTH_BYTES);
         };
 
         let length = u32::from_le_bytes(*length);
-        let bytes = usize::try_from(length).unwrap_or(usize::MAX);
+        let frame_bytes = usize::try_from(length).unwrap_or(usize::MAX);
         if length == 0 {
             return Err(FrameError::Empty);
         }
-        if bytes > self.frame_bytes_max {
+        if frame_bytes > self.frame_bytes_max {
             return Err(FrameError::TooLong {
                 length,
                 max: self.frame_bytes_max,
             });
         }
-        if bytes + LENGTH_BYTES < SHORT_HEAD {
+        if frame_bytes + LENGTH_BYTES < SHORT_HEAD_BYTES {
             return Err(FrameError::TooShort);
         }
 
-        if let Some(version) = known.get(4)
-            && *version != LAYOUT
+        if let Some(version) = received_head.get(4)
+            && *version != LAYOUT_VERSION
         {
             return Err(FrameError::UnknownVersion(*version));
         }
 
-        let Some(code) = known.get(5) else {
+        let Some(code) = received_head.get(5) else {
             return Ok(LENGTH_BYTES + 2);
         };
         let kind = Kind::from_code(*code).ok_or(FrameError::UnknownKind(*code))?;
-        let head = kind.head_len();
-        let Some(body) = (bytes + LENGTH_BYTES).checked_sub(head) else {
+        let head_len = kind.head_len();
+        let Some(body_len) = (frame_bytes + LENGTH_BYTES).checked_sub(head_len) else {
             return Err(FrameError::TooShort);
         };
-        self.check_parts(kind, body, length)?;
-        Ok(head)
+        self.check_parts(kind, body_len, length)?;
+        Ok(head_len)
     }
 
-    /// Checks the rules for long messages. A part must come from a trusted sender, must not be
-    /// empty, and must be followed by a kind that may be long. All parts together must fit the
-    /// limit of a message.
-    fn check_parts(&self, kind: Kind, body: usize, length: u32) -> Result<(), FrameError> {
+    /// Checks the rules for long messages. A `Part` frame must come from an authenticated sender,
+    /// must not be empty, and must be followed by another part, a message, a request or a response.
+    /// The joined body must not exceed `PEER_MESSAGE_BYTES_MAX`.
+    fn check_parts(&self, kind: Kind, body_len: usize, length: u32) -> Result<(), FrameError> {
         let is_part = kind == Kind::Part;
         let is_untrusted_part = is_part && self.frame_bytes_max < PEER_FRAME_BYTES_MAX;
         let interrupts_message = !self.parts.is_empty() && !is_part && !kind.may_be_long();
         if is_untrusted_part || interrupts_message {
             return Err(FrameError::Unexpected);
         }
-        if is_part && body == 0 {
+        if is_part && body_len == 0 {
             return Err(FrameError::TooShort);
         }
 
         let max = PEER_MESSAGE_BYTES_MAX.saturating_sub(self.parts.len());
-        if body > max {
+        if body_len > max {
             Err(FrameError::TooLong { length, max })
         } else {
             Ok(())
@@ -185,18 +190,19 @@ impl Decoder {
             .head
             .first_chunk::<LENGTH_BYTES>()
             .map_or(0, |bytes| u32::from_le_bytes(*bytes));
-        let bytes = usize::try_from(length).unwrap_or(usize::MAX);
-        let missing = (bytes + LENGTH_BYTES)
+        let frame_bytes = usize::try_from(length).unwrap_or(usize::MAX);
+        let missing_bytes = (frame_bytes + LENGTH_BYTES)
             .checked_sub(kind.head_len())
             .ok_or(FrameError::TooShort)?;
 
-        // Reserve at most one step, because the sender may never deliver the length that it claims.
+        // Reserve at most `FRAME_STEP_BYTES` in advance, because the sender may never deliver the
+        // length that it claims.
         let mut bytes = core::mem::take(&mut self.parts);
         let frame_start = bytes.len();
-        bytes.reserve(missing.min(FRAME_STEP_BYTES));
+        bytes.reserve(missing_bytes.min(FRAME_STEP_BYTES));
         self.body = Some(Body {
             kind,
-            missing,
+            missing_bytes,
             bytes,
             frame_start,
         });
@@ -204,7 +210,7 @@ impl Decoder {
     }
 
     /// Verifies the checksum of the completed frame, and resets the decoder for the next one.
-    fn finish(&mut self) -> Result<Frame, FrameError> {
+    fn finish_frame(&mut self) -> Result<Frame, FrameError> {
         let body = self.body.take().ok_or(FrameError::TooShort)?;
         self.head_len = 0;
 
@@ -212,14 +218,14 @@ impl Decoder {
             .head
             .get(..body.kind.head_len())
             .ok_or(FrameError::TooShort)?;
-        let (before, crc) = head.split_last_chunk::<4>().ok_or(FrameError::TooShort)?;
+        let (head_fields, crc) = head.split_last_chunk::<4>().ok_or(FrameError::TooShort)?;
         let frame_body = body.bytes.get(body.frame_start..).unwrap_or_default();
-        if checksum::crc32c(&[before, frame_body]) != u32::from_le_bytes(*crc) {
+        if checksum::crc32c(&[head_fields, frame_body]) != u32::from_le_bytes(*crc) {
             return Err(FrameError::Checksum);
         }
 
         let id = if body.kind.has_id() {
-            before
+            head_fields
                 .last_chunk::<8>()
                 .map_or(0, |id| u64::from_le_bytes(*id))
         } else {
@@ -235,10 +241,10 @@ impl Decoder {
 
 impl Body {
     fn fill(&mut self, input: &mut &[u8]) {
-        let taken = self.missing.min(input.len());
-        let (consumed, rest) = input.split_at_checked(taken).unwrap_or_default();
+        let copy_len = self.missing_bytes.min(input.len());
+        let (consumed, rest) = input.split_at_checked(copy_len).unwrap_or_default();
         self.bytes.extend_from_slice(consumed);
-        self.missing -= taken;
+        self.missing_bytes -= copy_len;
         *input = rest;
     }
 }

@@ -1,13 +1,14 @@
 //! The handshake exchanges versions, features and the purpose of a connection. These layouts never
-//! change. Later releases may append bytes, which earlier ones skip.
+//! change. Later releases may append bytes, which earlier releases skip.
 //!
 //! ```text
 //! Hello    0 u16 lowest version   2 u16 highest   4 u64 required features   12 u64 features
-//!          20 u8 purpose   21 u64 start   29 u64 draw
+//!          20 u8 purpose   21 u64 incarnation number   29 u64 tie-breaker
 //! Refusal  0 u16 lowest version   2 u16 highest   4 u64 features   12 u8 reason   13 text
 //! ```
 //!
-//! `start` and `draw` are the incarnation, which guests and crash senders omit.
+//! The last two fields of a Hello are the sender's [`Incarnation`]. They are omitted on a
+//! connection for a join request or a crash report.
 
 use crate::wire::{FrameError, Lane};
 
@@ -32,14 +33,14 @@ pub const VERSIONS: Versions = Versions {
     required: 0,
 };
 
-/// One run of a node. Of two with the same node id, the later start wins. `draw` breaks a tie in
-/// the same way on every node.
+/// Identifies one run of a node's process. Of two runs with the same node id, the one with the
+/// higher number wins. The random value breaks a tie in the same way on every node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Incarnation {
-    /// A start counter, kept in the node's directory.
-    pub start: u64,
-    /// A random number.
-    pub draw: u64,
+    /// The incarnation number. It rises with every start, and is stored in the data directory.
+    pub number: u64,
+    /// A random number that is chosen at each start.
+    pub tie_breaker: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,8 +49,8 @@ pub enum Purpose {
     Join,
     /// A lane of an admitted node.
     Lane(Lane),
-    /// A process of an admitted node delivers a crash report. It is not a lane and has no
-    /// incarnation.
+    /// A process of an admitted node delivers a crash report. Such a connection is not a lane, and
+    /// carries no incarnation.
     CrashSender,
     /// A purpose from a later release.
     Other,
@@ -74,7 +75,8 @@ pub enum Reason {
     /// Another machine with the same node id is in use.
     SameNode,
     Busy,
-    /// The purpose needs a certificate, or must not have one.
+    /// The caller has no certificate although its purpose requires one, or has one although its
+    /// purpose forbids it.
     Purpose,
     /// The node was removed for good.
     Removed,
@@ -98,15 +100,20 @@ pub enum Incompatible {
         ours.lowest, ours.highest, theirs.lowest, theirs.highest
     )]
     Versions { ours: Versions, theirs: Versions },
-    /// The required features that this node lacks, and those that the other one lacks.
-    #[error("features are missing: {here:#x} on this node, {there:#x} on the other")]
-    Features { here: u64, there: u64 },
+    /// The required features that this node lacks, and those that the peer lacks.
+    #[error(
+        "features are missing: {missing_locally:#x} on this node, {missing_on_peer:#x} on the other"
+    )]
+    Features {
+        missing_locally: u64,
+        missing_on_peer: u64,
+    },
 }
 
 impl Versions {
     /// The highest common version. Fails if there is none, or if one side lacks a feature that the
     /// other requires.
-    pub fn agree(&self, theirs: &Self) -> Result<u16, Incompatible> {
+    pub fn negotiate(&self, theirs: &Self) -> Result<u16, Incompatible> {
         let version = self.highest.min(theirs.highest);
         if version < self.lowest.max(theirs.lowest) {
             return Err(Incompatible::Versions {
@@ -115,10 +122,13 @@ impl Versions {
             });
         }
 
-        let here = theirs.required & !self.features;
-        let there = self.required & !theirs.features;
-        if here | there != 0 {
-            return Err(Incompatible::Features { here, there });
+        let missing_locally = theirs.required & !self.features;
+        let missing_on_peer = self.required & !theirs.features;
+        if missing_locally | missing_on_peer != 0 {
+            return Err(Incompatible::Features {
+                missing_locally,
+                missing_on_peer,
+            });
         }
         Ok(version)
     }
@@ -147,7 +157,7 @@ impl Purpose {
 }
 
 impl Hello {
-    /// The Hello of a guest or a crash sender in this release.
+    /// The Hello that opens a connection for a join request or a crash report.
     pub(crate) fn without_incarnation(purpose: Purpose) -> Self {
         Self {
             versions: VERSIONS,
@@ -169,7 +179,11 @@ impl Hello {
         body.extend(features.to_le_bytes());
         body.push(self.purpose.code());
 
-        if let Some(Incarnation { start, draw }) = self.incarnation {
+        if let Some(Incarnation {
+            number: start,
+            tie_breaker: draw,
+        }) = self.incarnation
+        {
             body.extend(start.to_le_bytes());
             body.extend(draw.to_le_bytes());
         }
@@ -190,8 +204,8 @@ impl Hello {
         let draw = take(&mut rest).ok();
         let incarnation = match (start, draw) {
             (Some(start), Some(draw)) => Some(Incarnation {
-                start: u64::from_le_bytes(start),
-                draw: u64::from_le_bytes(draw),
+                number: u64::from_le_bytes(start),
+                tie_breaker: u64::from_le_bytes(draw),
             }),
             _ => None,
         };
@@ -244,7 +258,7 @@ impl Refusal {
         body
     }
 
-    /// Decodes a refusal. It replaces control characters, so that the text is safe for a terminal.
+    /// Decodes a refusal. Control characters are replaced, so that the text is safe for a terminal.
     pub fn decode(body: &[u8]) -> Result<Self, FrameError> {
         let mut rest = body;
         let versions = Versions {

@@ -6,37 +6,37 @@ use proptest::proptest;
 use crate::wire::decode::Decoder;
 use crate::wire::hello::{Hello, Incarnation, Purpose, Reason, Refusal, Versions};
 use crate::wire::{
-    BODY_BYTES_MAX, EncodedFrame, Frame, FrameError, Kind, Lane, NoResponseReason, SHORT_HEAD,
-    encode, first_len,
+    BODY_BYTES_MAX, EncodedFrame, Frame, FrameError, Kind, Lane, NoResponseReason,
+    SHORT_HEAD_BYTES, encode, first_frame_len,
 };
 use ringfort_base::limits::{
-    FRAME_STEP_BYTES, GUEST_FRAME_BYTES_MAX, PEER_FRAME_BYTES_MAX, PEER_MESSAGE_BYTES_MAX,
+    FRAME_STEP_BYTES, PEER_FRAME_BYTES_MAX, PEER_MESSAGE_BYTES_MAX, UNAUTHENTICATED_FRAME_BYTES_MAX,
 };
 
 /// Decodes the bytes in one piece, as from an untrusted sender.
-fn read(bytes: &[u8]) -> Result<Vec<Frame>, FrameError> {
-    read_by(Decoder::default(), bytes)
+fn decode_untrusted(bytes: &[u8]) -> Result<Vec<Frame>, FrameError> {
+    decode_with(Decoder::default(), bytes)
 }
 
-fn trusting() -> Decoder {
+fn trusting_decoder() -> Decoder {
     let mut decoder = Decoder::default();
-    decoder.trust();
+    decoder.allow_large_frames();
     decoder
 }
 
-fn read_by(mut decoder: Decoder, bytes: &[u8]) -> Result<Vec<Frame>, FrameError> {
+fn decode_with(mut decoder: Decoder, bytes: &[u8]) -> Result<Vec<Frame>, FrameError> {
     let mut rest = bytes;
     let mut frames = Vec::new();
     while let Some(frame) = decoder.next(&mut rest)? {
         frames.push(frame);
     }
     assert_eq!(rest, b"", "all is taken");
-    decoder.end().map(|()| frames)
+    decoder.check_end_of_stream().map(|()| frames)
 }
 
 /// The expected checksums were computed with Python.
 #[test]
-fn frames_are_these_bytes() {
+fn frames_match_the_golden_bytes() {
     let ping = encode(Kind::Ping, 0, b"").unwrap();
     assert_eq!(ping, [6, 0, 0, 0, 1, 7, 162, 23, 59, 249]);
     let request = encode(Kind::Request, 0x0102, b"put").unwrap();
@@ -61,15 +61,15 @@ fn frames_are_these_bytes() {
         1, 0, 2, 0, 4, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 3,
     ];
     assert_eq!(hello.encode(), bytes);
-    let alive = Hello {
+    let with_incarnation = Hello {
         incarnation: Some(Incarnation {
-            start: 7,
-            draw: 0x0102,
+            number: 7,
+            tie_breaker: 0x0102,
         }),
         ..hello
     };
     assert_eq!(
-        alive.encode(),
+        with_incarnation.encode(),
         [
             &bytes[..],
             &[7, 0, 0, 0, 0, 0, 0, 0, 2, 1, 0, 0, 0, 0, 0, 0]
@@ -88,17 +88,17 @@ fn frames_are_these_bytes() {
 }
 
 #[test]
-fn every_kind_comes_out_as_it_went_in() {
-    let whole = Kind::ALL.into_iter().filter(|kind| *kind != Kind::Part);
-    let kinds: Vec<_> = whole
+fn every_frame_kind_round_trips() {
+    let complete_kinds = Kind::ALL.into_iter().filter(|kind| *kind != Kind::Part);
+    let kinds: Vec<_> = complete_kinds
         .map(|kind| (kind, if kind.has_id() { u64::MAX - 1 } else { 0 }))
         .collect();
     let mut bytes = Vec::new();
     for &(kind, id) in &kinds {
         bytes.extend(encode(kind, id, b"body").unwrap());
     }
-    let frames = read(&bytes).unwrap();
-    let all: Vec<_> = kinds
+    let frames = decode_untrusted(&bytes).unwrap();
+    let expected: Vec<_> = kinds
         .iter()
         .map(|&(kind, id)| Frame {
             kind,
@@ -106,12 +106,12 @@ fn every_kind_comes_out_as_it_went_in() {
             body: b"body".to_vec(),
         })
         .collect();
-    assert_eq!(frames, all);
+    assert_eq!(frames, expected);
     assert_eq!(
-        first_len(&bytes),
+        first_frame_len(&bytes),
         Some(encode(kinds[0].0, 0, b"body").unwrap().len())
     );
-    assert_eq!(first_len(b"123"), None);
+    assert_eq!(first_frame_len(b"123"), None);
     assert_eq!(
         (
             NoResponseReason::decode(&NoResponseReason::Busy.encode()),
@@ -122,58 +122,89 @@ fn every_kind_comes_out_as_it_went_in() {
 }
 
 #[test]
-fn what_is_no_frame_is_refused_as_soon_as_it_shows() {
-    let frame = |bytes: &[u8]| read(bytes).unwrap_err();
-    assert_eq!(frame(&[0, 0, 0, 0]), FrameError::Empty);
-    let max = GUEST_FRAME_BYTES_MAX;
+fn malformed_frames_are_refused_as_early_as_possible() {
+    let decode_error = |bytes: &[u8]| decode_untrusted(bytes).unwrap_err();
+    assert_eq!(decode_error(&[0, 0, 0, 0]), FrameError::Empty);
+    let max = UNAUTHENTICATED_FRAME_BYTES_MAX;
     assert_eq!(
-        frame(&[0xff; 4]),
+        decode_error(&[0xff; 4]),
         FrameError::TooLong {
             length: u32::MAX,
             max
         }
     );
-    assert_eq!(frame(&[9, 0, 0, 0, 9]), FrameError::UnknownVersion(9));
-    assert_eq!(frame(&[9, 0, 0, 0, 1, 200]), FrameError::UnknownKind(200));
-    assert_eq!(frame(&[9, 0, 0, 0, 1, 0]), FrameError::UnknownKind(0));
-    assert_eq!(frame(&[5, 0, 0, 0, 1, 3]), FrameError::TooShort);
-    assert_eq!(frame(&[13, 0, 0, 0, 1, 4]), FrameError::TooShort);
-    assert_eq!(frame(&[1, 0, 0, 0]), FrameError::TooShort);
-    let whole = encode(Kind::Request, 7, b"body").unwrap();
-    for len in 1..whole.len() {
-        assert_eq!(frame(&whole[..len]), FrameError::Truncated, "{len}");
+    assert_eq!(
+        decode_error(&[9, 0, 0, 0, 9]),
+        FrameError::UnknownVersion(9)
+    );
+    assert_eq!(
+        decode_error(&[9, 0, 0, 0, 1, 200]),
+        FrameError::UnknownKind(200)
+    );
+    assert_eq!(
+        decode_error(&[9, 0, 0, 0, 1, 0]),
+        FrameError::UnknownKind(0)
+    );
+    assert_eq!(decode_error(&[5, 0, 0, 0, 1, 3]), FrameError::TooShort);
+    assert_eq!(decode_error(&[13, 0, 0, 0, 1, 4]), FrameError::TooShort);
+    assert_eq!(decode_error(&[1, 0, 0, 0]), FrameError::TooShort);
+    let valid_frame = encode(Kind::Request, 7, b"body").unwrap();
+    for len in 1..valid_frame.len() {
+        assert_eq!(
+            decode_error(&valid_frame[..len]),
+            FrameError::Truncated,
+            "{len}"
+        );
     }
-    for at in 0..whole.len() {
+    for byte_index in 0..valid_frame.len() {
         for bit in 0..8 {
-            let mut changed = whole.clone();
-            changed[at] ^= 1 << bit;
-            assert!(read(&changed).is_err(), "bit {bit} of byte {at}");
+            let mut corrupted = valid_frame.clone();
+            corrupted[byte_index] ^= 1 << bit;
+            assert!(
+                decode_untrusted(&corrupted).is_err(),
+                "bit {bit} of byte {byte_index}"
+            );
         }
     }
 }
 
 #[test]
-fn a_length_is_within_the_limit_of_who_sends() {
-    let fits = encode(Kind::Message, 0, &vec![1; GUEST_FRAME_BYTES_MAX - 6]).unwrap();
-    assert_eq!(read(&fits).unwrap().len(), 1);
-    let longer = encode(Kind::Message, 0, &vec![1; GUEST_FRAME_BYTES_MAX - 5]).unwrap();
-    std::assert_matches!(read(&longer), Err(FrameError::TooLong { .. }));
+fn the_frame_length_limit_depends_on_whether_the_sender_is_trusted() {
+    let fits = encode(
+        Kind::Message,
+        0,
+        &vec![1; UNAUTHENTICATED_FRAME_BYTES_MAX - 6],
+    )
+    .unwrap();
+    assert_eq!(decode_untrusted(&fits).unwrap().len(), 1);
+    let longer = encode(
+        Kind::Message,
+        0,
+        &vec![1; UNAUTHENTICATED_FRAME_BYTES_MAX - 5],
+    )
+    .unwrap();
+    std::assert_matches!(decode_untrusted(&longer), Err(FrameError::TooLong { .. }));
     let longest = encode(Kind::Request, 1, &vec![1; BODY_BYTES_MAX]).unwrap();
     assert_eq!(longest.len(), PEER_FRAME_BYTES_MAX + 4);
     assert_eq!(encode(Kind::Ping, 1, &vec![1; BODY_BYTES_MAX + 1]), None);
     let mut rest = longest.as_slice();
     assert_eq!(
-        trusting().next(&mut rest).unwrap().unwrap().body.len(),
+        trusting_decoder()
+            .next(&mut rest)
+            .unwrap()
+            .unwrap()
+            .body
+            .len(),
         BODY_BYTES_MAX
     );
 }
 
 #[test]
-fn what_is_longer_than_a_frame_comes_out_as_it_went_in() {
+fn a_message_longer_than_one_frame_round_trips() {
     let body: Vec<u8> = (0..=250).cycle().take(2 * BODY_BYTES_MAX + 5).collect();
     for kind in [Kind::Message, Kind::Request, Kind::Response] {
         let bytes = encode(kind, 0, &body).unwrap();
-        let frames = read_by(trusting(), &bytes).unwrap();
+        let frames = decode_with(trusting_decoder(), &bytes).unwrap();
         assert!(
             frames
                 == [Frame {
@@ -183,10 +214,10 @@ fn what_is_longer_than_a_frame_comes_out_as_it_went_in() {
                 }],
             "{kind:?}"
         );
-        let one_frame = first_len(&bytes).unwrap();
-        assert!(one_frame <= PEER_FRAME_BYTES_MAX + 4);
+        let first_frame_bytes = first_frame_len(&bytes).unwrap();
+        assert!(first_frame_bytes <= PEER_FRAME_BYTES_MAX + 4);
         assert_eq!(
-            read_by(trusting(), &bytes[..one_frame]),
+            decode_with(trusting_decoder(), &bytes[..first_frame_bytes]),
             Err(FrameError::Truncated),
             "it goes on"
         );
@@ -204,13 +235,16 @@ fn parts_are_validated_before_their_bytes_are_read() {
             .map(|piece| bytes_of(&piece))
             .unwrap()
     };
-    let head = SHORT_HEAD;
+    let head_len = SHORT_HEAD_BYTES;
     assert_eq!(
-        read(&part(9)[..head]),
+        decode_untrusted(&part(9)[..head_len]),
         Err(FrameError::Unexpected),
         "of somebody who is not known"
     );
-    assert_eq!(read_by(trusting(), &part(0)), Err(FrameError::TooShort));
+    assert_eq!(
+        decode_with(trusting_decoder(), &part(0)),
+        Err(FrameError::TooShort)
+    );
     for kind in [
         Kind::Hello,
         Kind::Refusal,
@@ -220,23 +254,23 @@ fn parts_are_validated_before_their_bytes_are_read() {
     ] {
         let bytes = [part(9), encode(kind, 0, b"body").unwrap()].concat();
         assert_eq!(
-            read_by(trusting(), &bytes),
+            decode_with(trusting_decoder(), &bytes),
             Err(FrameError::Unexpected),
             "{kind:?}"
         );
     }
-    let mut decoder = trusting();
-    let full = part(BODY_BYTES_MAX);
-    let fit = PEER_MESSAGE_BYTES_MAX / BODY_BYTES_MAX;
-    for _ in 0..fit {
-        assert_eq!(decoder.next(&mut full.as_slice()), Ok(None));
+    let mut decoder = trusting_decoder();
+    let full_part = part(BODY_BYTES_MAX);
+    let parts_that_fit = PEER_MESSAGE_BYTES_MAX / BODY_BYTES_MAX;
+    for _ in 0..parts_that_fit {
+        assert_eq!(decoder.next(&mut full_part.as_slice()), Ok(None));
     }
     assert!(
-        decoder.held() <= 2 * PEER_MESSAGE_BYTES_MAX,
+        decoder.allocated_bytes() <= 2 * PEER_MESSAGE_BYTES_MAX,
         "{}",
-        decoder.held()
+        decoder.allocated_bytes()
     );
-    let too_long = decoder.next(&mut &full[..head]);
+    let too_long = decoder.next(&mut &full_part[..head_len]);
     std::assert_matches!(too_long, Err(FrameError::TooLong { .. }), "{too_long:?}");
 }
 
@@ -248,22 +282,26 @@ fn bytes_of(piece: &EncodedFrame<'_>) -> Vec<u8> {
 
 #[test]
 fn a_claimed_length_costs_no_memory() {
-    let mut decoder = trusting();
+    let mut decoder = trusting_decoder();
     let mut head: &[u8] = &[0, 0, 0x20, 0, 1, 3, 0, 0, 0, 0];
     assert_eq!(decoder.next(&mut head), Ok(None));
-    assert!(decoder.held() <= FRAME_STEP_BYTES, "{}", decoder.held());
+    assert!(
+        decoder.allocated_bytes() <= FRAME_STEP_BYTES,
+        "{}",
+        decoder.allocated_bytes()
+    );
     for sent in 1..=20 {
         decoder.next(&mut [7; 10_000].as_slice()).unwrap();
         assert!(
-            decoder.held() <= (FRAME_STEP_BYTES).max(2 * sent * 10_000),
+            decoder.allocated_bytes() <= (FRAME_STEP_BYTES).max(2 * sent * 10_000),
             "{}",
-            decoder.held()
+            decoder.allocated_bytes()
         );
     }
 }
 
 #[test]
-fn the_first_words_come_out_as_they_went_in_whatever_follows_them() {
+fn hello_and_refusal_round_trip_and_trailing_bytes_are_ignored() {
     let versions = Versions {
         lowest: 3,
         highest: 9,
@@ -275,8 +313,8 @@ fn the_first_words_come_out_as_they_went_in_whatever_follows_them() {
         for incarnation in [
             None,
             Some(Incarnation {
-                start: 3,
-                draw: u64::MAX,
+                number: 3,
+                tie_breaker: u64::MAX,
             }),
         ] {
             let hello = Hello {
@@ -284,9 +322,12 @@ fn the_first_words_come_out_as_they_went_in_whatever_follows_them() {
                 purpose,
                 incarnation,
             };
-            let later = [hello.encode().as_slice(), b"later"].concat();
+            let with_trailing_bytes = [hello.encode().as_slice(), b"later"].concat();
             assert_eq!(
-                (Hello::decode(&hello.encode()), Hello::decode(&later)),
+                (
+                    Hello::decode(&hello.encode()),
+                    Hello::decode(&with_trailing_bytes)
+                ),
                 (Ok(hello), Ok(hello))
             );
         }
@@ -305,9 +346,13 @@ fn the_first_words_come_out_as_they_went_in_whatever_follows_them() {
         reason: Reason::NotAdmitted,
         text: "gone\u{1b}[2J".to_owned(),
     };
-    let read = Refusal::decode(&refusal.encode()).unwrap();
+    let decoded = Refusal::decode(&refusal.encode()).unwrap();
     assert_eq!(
-        (read.versions.highest, read.reason, read.text.as_str()),
+        (
+            decoded.versions.highest,
+            decoded.reason,
+            decoded.text.as_str()
+        ),
         (9, Reason::NotAdmitted, "gone\u{fffd}[2J")
     );
     let long = Refusal {
@@ -319,35 +364,38 @@ fn the_first_words_come_out_as_they_went_in_whatever_follows_them() {
 }
 
 #[test]
-fn versions_agree_on_the_highest_in_common_or_name_both() {
-    let of = |lowest, highest| Versions {
+fn negotiation_picks_the_highest_common_version_or_reports_the_mismatch() {
+    let versions = |lowest, highest| Versions {
         lowest,
         highest,
         features: 1,
         required: 0,
     };
-    assert_eq!(of(4, 5).agree(&of(4, 5)), Ok(5));
-    assert_eq!(of(4, 5).agree(&of(5, 6)), Ok(5));
-    assert_eq!(of(4, 5).agree(&of(3, 4)), Ok(4));
-    let refused = of(4, 5).agree(&of(6, 7)).unwrap_err().to_string();
-    assert!(refused.contains("4 to 5"), "{refused}");
-    assert!(refused.contains("6 to 7"), "{refused}");
-    assert!(of(4, 5).agree(&of(2, 3)).is_err());
-    let asking = Versions {
+    assert_eq!(versions(4, 5).negotiate(&versions(4, 5)), Ok(5));
+    assert_eq!(versions(4, 5).negotiate(&versions(5, 6)), Ok(5));
+    assert_eq!(versions(4, 5).negotiate(&versions(3, 4)), Ok(4));
+    let message = versions(4, 5)
+        .negotiate(&versions(6, 7))
+        .unwrap_err()
+        .to_string();
+    assert!(message.contains("4 to 5"), "{message}");
+    assert!(message.contains("6 to 7"), "{message}");
+    assert!(versions(4, 5).negotiate(&versions(2, 3)).is_err());
+    let requires_feature = Versions {
         required: 3,
         features: 3,
-        ..of(4, 5)
+        ..versions(4, 5)
     };
     assert!(
-        of(4, 5)
-            .agree(&asking)
+        versions(4, 5)
+            .negotiate(&requires_feature)
             .unwrap_err()
             .to_string()
             .contains("0x2 on this node")
     );
     assert!(
-        asking
-            .agree(&of(4, 5))
+        requires_feature
+            .negotiate(&versions(4, 5))
             .unwrap_err()
             .to_string()
             .contains("0x2 on the other")
@@ -356,28 +404,28 @@ fn versions_agree_on_the_highest_in_common_or_name_both() {
 
 proptest! {
     #[test]
-    fn pieces_of_any_size_read_as_the_whole(
+    fn decoding_does_not_depend_on_how_the_input_is_split(
         bodies in proptest::collection::vec((0..9_usize, any::<u64>(), proptest::collection::vec(any::<u8>(), 0..300)), 0..6),
-        cuts in proptest::collection::vec(1..50_usize, 1..10),
+        piece_sizes in proptest::collection::vec(1..50_usize, 1..10),
         noise in proptest::collection::vec(any::<u8>(), 0..12),
     ) {
         let mut bytes: Vec<u8> = bodies.iter().flat_map(|(kind, id, body)| encode(Kind::ALL[*kind], *id, body).unwrap()).collect();
         bytes.extend(&noise);
-        let whole = read_by(trusting(), &bytes);
-        let mut decoder = trusting();
+        let decoded_at_once = decode_with(trusting_decoder(), &bytes);
+        let mut decoder = trusting_decoder();
 let mut rest = bytes.as_slice();
-let mut cuts = cuts.iter().cycle();
+let mut piece_sizes = piece_sizes.iter().cycle();
         let mut frames = Vec::new();
-        let mut pieces = || -> Result<Vec<Frame>, FrameError> {
+        let mut decode_in_pieces = || -> Result<Vec<Frame>, FrameError> {
             while !rest.is_empty() {
-                let (mut piece, later) = rest.split_at(rest.len().min(*cuts.next().unwrap()));
-                rest = later;
+                let (mut piece, remainder) = rest.split_at(rest.len().min(*piece_sizes.next().unwrap()));
+                rest = remainder;
                 while let Some(frame) = decoder.next(&mut piece)? {
                     frames.push(frame);
                 }
             }
-            decoder.end().map(|()| core::mem::take(&mut frames))
+            decoder.check_end_of_stream().map(|()| core::mem::take(&mut frames))
         };
-        assert_eq!(pieces(), whole);
+        assert_eq!(decode_in_pieces(), decoded_at_once);
     }
 }

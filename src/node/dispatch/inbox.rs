@@ -1,4 +1,5 @@
-//! Receives what other nodes send, and passes it to the control group, the membership or the node.
+//! Receives what other nodes send, and passes it to the control group, the gossip task or the
+//! node's dispatcher.
 
 use std::net::SocketAddr;
 use std::sync::OnceLock;
@@ -19,13 +20,13 @@ use ringfort_net::peer::twins::DuplicateNode;
 use ringfort_net::tls::pins::Proof;
 use ringfort_net::wire;
 use ringfort_proto::control::members::MemberState;
-use ringfort_proto::message::Vouched;
+use ringfort_proto::message::ControlResponseFrame;
 
-/// How many gossip messages may wait: a few for each node of a large cluster.
-const GOSSIP_QUEUE: usize = 256;
+/// The capacity of the queue of gossip messages: a few for each node of a large cluster.
+const GOSSIP_QUEUE_CAPACITY: usize = 256;
 
-/// Receives the messages of all lanes. It is created before the group and the node, and refuses the
-/// requests for either until that is set.
+/// Receives the messages of all lanes (connections) from peers. The inbox is created before the
+/// control group and the node, and refuses requests for each of them until it has been set.
 pub struct NodeInbox {
     group: OnceLock<Group>,
     node: OnceLock<Node>,
@@ -35,7 +36,7 @@ pub struct NodeInbox {
 impl NodeInbox {
     /// Creates the inbox, and the receiver of its gossip messages.
     pub fn new() -> (Self, mpsc::Receiver<GossipMessage>) {
-        let (gossip, receiver) = mpsc::channel(GOSSIP_QUEUE);
+        let (gossip, receiver) = mpsc::channel(GOSSIP_QUEUE_CAPACITY);
         (
             Self {
                 group: OnceLock::new(),
@@ -76,13 +77,13 @@ impl Inbox for NodeInbox {
                 wire::Lane::Control => match self.group.get() {
                     Some(group) => {
                         let body = Blob(Box::pin(group.handle(from, body)).await.into());
-                        // Read the positions after the group has responded, so that they cover
-                        // everything that the response reports as durable.
+                        // Read the journals' durable positions after the group has responded, so
+                        // that they cover everything that the response reports as durable.
                         let durable_positions = self
                             .node
                             .get()
                             .and_then(|node| node.durability.durable_positions());
-                        Vouched {
+                        ControlResponseFrame {
                             durable_positions,
                             body,
                         }
@@ -103,7 +104,7 @@ impl Inbox for NodeInbox {
         Box::pin(async move {
             match self.node.get() {
                 Some(node) => node.joins.handle_join_request(from, &body).await,
-                None => join::not_yet(),
+                None => join::still_starting_response(),
             }
         })
     }
@@ -124,7 +125,7 @@ impl Inbox for NodeInbox {
     fn is_key_trusted(&self, proof: &Proof) -> bool {
         self.group
             .get()
-            .is_some_and(|group| proof.holds_in(&group.state()))
+            .is_some_and(|group| proof.is_trusted_by(&group.state()))
     }
 
     fn may_use_control_lane(&self, node: NodeId) -> bool {
@@ -133,13 +134,13 @@ impl Inbox for NodeInbox {
             .is_some_and(|group| !group.state().is_gone(node) || group.is_voter(node))
     }
 
-    fn twin(&self, twin: DuplicateNode) {
-        let description = format!("{twin:?}");
-        // The duplicate keeps reconnecting, so log it only once.
+    fn twin(&self, duplicate: DuplicateNode) {
+        let description = format!("{duplicate:?}");
+        // The machine with the duplicate id keeps reconnecting, so log the conflict only once.
         if self
             .node
             .get()
-            .is_none_or(|node| node.membership.record_duplicate_node(twin))
+            .is_none_or(|node| node.membership.record_duplicate_node(duplicate))
         {
             tracing::error!(
                 twin = description,
@@ -155,13 +156,13 @@ impl Inbox for NodeInbox {
             return None;
         }
 
-        let tombstone = state
+        let removed_member = state
             .members
             .get(&node)
             .filter(|member| member.state == MemberState::Removed)?;
         Some(format!(
             "machine {node} is no member of this cluster any more: {}",
-            tombstone.reason
+            removed_member.reason
         ))
     }
 
@@ -189,7 +190,7 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::{Inbox, NodeId, NodeInbox, wire};
-    use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame, Why};
+    use ringfort_proto::message::{RefusalReason, Request, RequestFrame, Response, ResponseFrame};
 
     #[test]
     fn a_starting_node_refuses_a_request_so_that_its_sender_can_use_another_node() {
@@ -198,11 +199,11 @@ mod tests {
         };
         let frame = RequestFrame {
             epoch: 0,
-            view: 0,
+            view_index: 0,
             steady_ms: 0,
-            left_ms: 1000,
-            floor: 0,
-            stamp: 0,
+            time_left_ms: 1000,
+            purge_floor: 0,
+            log_stamp: 0,
             request,
         };
 
@@ -213,7 +214,7 @@ mod tests {
             .unwrap();
         assert_eq!(
             ResponseFrame::decode(&response).unwrap().response,
-            Response::Refused(Why::NotYet)
+            Response::Refused(RefusalReason::NotYet)
         );
     }
 }

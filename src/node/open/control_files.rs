@@ -1,4 +1,5 @@
-//! Prepares the files of the control group for a start, and completes a change to another history.
+//! Prepares the files of the control group for a start, and completes a switch to another history
+//! of the control state, as after a recovery.
 
 use std::time::Duration;
 use std::{fs, io, thread};
@@ -22,28 +23,28 @@ use ringfort_store::repair::journal::JournalRepair;
 const INDEX_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Replaces the damaged control directory of a member. At a first start, it only removes a leftover
-/// copy of the control state. Call it before the file `memory` is opened, because a replacement is
-/// recorded in that file.
+/// copy of the control state. Call this function before `journal/memory` (the state of the
+/// durability check) is opened, because a replacement is recorded in that file.
 pub(super) fn prepare(
     dir: &DataDir,
     identity: &Identity,
     journal_identity: JournalIdentity,
 ) -> Result<(), NodeOpenError> {
-    let control = dir.sub("control");
-    if !identity.born {
-        // An existing copy belongs to a node that had this directory before.
-        return copy::remove(&control).map_err(|source| NodeOpenError::Io {
+    let control_dir = dir.subdir("control");
+    if !identity.is_initialized {
+        // An existing copy was left by a node that used this directory earlier.
+        return copy::remove(&control_dir).map_err(|source| NodeOpenError::Io {
             doing: "removing an old file",
             source,
         });
     }
 
-    if let Some((damage, kept_as)) =
-        salvage::heal_member(&control, journal_identity).map_err(NodeOpenError::Control)?
+    if let Some((damage, backup_path)) =
+        salvage::heal_member(&control_dir, journal_identity).map_err(NodeOpenError::Control)?
     {
         tracing::error!(
             %damage,
-            kept_as = %kept_as.display(),
+            kept_as = %backup_path.display(),
             "the control journal was damaged; this node gets the control state from the others; check its disk"
         );
     }
@@ -51,8 +52,8 @@ pub(super) fn prepare(
 }
 
 /// Refuses to start a single node whose control files were restored without its data. A new bucket
-/// would get the id, and so the values, of an earlier one. A node with peers gets the missing
-/// entries from them.
+/// would reuse the id of a bucket that is still stored, and so inherit its values. A node with
+/// peers gets the missing control log entries from its peers.
 pub(super) fn refuse_older_state(
     dir: &DataDir,
     state: &State,
@@ -72,23 +73,24 @@ pub(super) fn refuse_older_state(
         return Ok(());
     }
 
-    // The group may not have applied its whole log yet.
-    let control = dir.sub("control");
-    let examine = || recover::examine(&control).map_err(NodeOpenError::Control);
+    // The control group may not have applied its whole log yet, so check the state on disk too.
+    let control_dir = dir.subdir("control");
+    let examine = || recover::examine(&control_dir).map_err(NodeOpenError::Control);
     if is_older(&examine()?.0) {
         let io_error = |source| NodeOpenError::Io {
             doing: "marking the control directory as outdated",
             source,
         };
-        recover::mark_outdated(&control).map_err(io_error)?;
+        recover::mark_outdated(&control_dir).map_err(io_error)?;
     }
 
     // `examine` fails for a directory that is marked as outdated, which refuses the start.
     examine().map(drop)
 }
 
-/// If this node has left its history, drops the data of the buckets whose ids mean something else
-/// now. An interrupted call is repeated at the next start, before the node serves.
+/// If this node has switched to another history of the control state, drops the data of the buckets
+/// whose ids now identify other buckets. An interrupted call is repeated at the next start, before
+/// the node serves.
 pub(super) fn drop_disputed_buckets(
     dir: &DataDir,
     state: &State,
@@ -99,31 +101,36 @@ pub(super) fn drop_disputed_buckets(
         doing: "dropping the data of another history",
         source,
     };
-    let control = dir.sub("control");
+    let control_dir = dir.subdir("control");
     let Some(Fork {
         generation,
         first_bucket,
-    }) = Fork::read(&control).map_err(io_error)?
+    }) = Fork::read(&control_dir).map_err(io_error)?
     else {
         return Ok(());
     };
 
     if state.generation >= generation {
         let store = open_store()?;
-        // Closing blocks on the journal, which a runtime thread must not do.
-        let dropped =
+        // Use a separate thread, because closing waits for the journal and must not block the
+        // runtime.
+        let drop_result =
             thread::scope(|scope| scope.spawn(|| drop_and_close(&store, first_bucket)).join());
-        dropped
+        drop_result
             .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
             .map_err(io_error)?;
         drop(store);
 
-        let kept_as =
-            JournalRepair::drop_applied_groups(&dir.sub("journal"), &dir.sub("index"), owner)?;
-        fs::remove_dir_all(kept_as).map_err(io_error)?;
+        let old_journal_dir = JournalRepair::drop_applied_groups(
+            &dir.subdir("journal"),
+            &dir.subdir("index"),
+            owner,
+        )?;
+        fs::remove_dir_all(old_journal_dir).map_err(io_error)?;
 
-        // The field indexes have rows of the dropped keys. They are rebuilt after their removal.
-        match fs::remove_dir_all(dir.sub("index").join(FIELDS_DIR)) {
+        // The secondary indexes still have rows for the dropped keys. Delete the indexes, so that
+        // they are rebuilt.
+        match fs::remove_dir_all(dir.subdir("index").join(FIELDS_DIR)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io_error(error)),
             Ok(()) | Err(_) => {}
         }
@@ -133,15 +140,15 @@ pub(super) fn drop_disputed_buckets(
         );
     }
 
-    Fork::remove(&control).map_err(io_error)
+    Fork::remove(&control_dir).map_err(io_error)
 }
 
-/// Drops the buckets and closes the store. Removals bypass the journal, so only the checkpoint that
-/// closing writes keeps a replay from bringing the data back.
+/// Drops the buckets and closes the store. Removals bypass the journal, so a replay would restore
+/// the data unless closing has written its checkpoint.
 fn drop_and_close(store: &DiskStore, first_bucket: u32) -> io::Result<()> {
-    let dropped = drop_buckets(store, first_bucket);
+    let drop_result = drop_buckets(store, first_bucket);
     store.close();
-    dropped.map_err(io::Error::other)?;
+    drop_result.map_err(io::Error::other)?;
 
     match store.progress().failure() {
         Some(failure) => Err(io::Error::other(failure.reason)),
@@ -151,9 +158,10 @@ fn drop_and_close(store: &DiskStore, first_bucket: u32) -> io::Result<()> {
 
 /// Removes the keys of all buckets whose number is `first_bucket` or higher.
 fn drop_buckets(store: &DiskStore, first_bucket: u32) -> Result<(), StoreError> {
-    store
-        .progress()
-        .wait_for(store.journal().durable(), time::mono() + INDEX_TIMEOUT)?;
+    store.progress().wait_for(
+        store.journal().durable_sequence(),
+        time::mono() + INDEX_TIMEOUT,
+    )?;
 
     let is_disputed = |bucket| number_of(bucket) >= first_bucket;
     for partition in PartitionId::all() {

@@ -1,5 +1,5 @@
 //! Detects a data directory that was copied from another machine. Two nodes with one id would each
-//! ack writes that the other never sees.
+//! acknowledge writes that the other never sees.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -14,8 +14,9 @@ use ringfort_store::identity::Identity;
 use ringfort_store::identity::replacement;
 
 /// Returns the nodes that respond at the addresses in the join token, if the token is for this
-/// node's own cluster. A member may keep starting with the command that it joined by. Fails if one
-/// of them has this node's id, which means that this machine was cloned from an image of another.
+/// node's own cluster. That case is normal, because a member may keep the token in its start
+/// command. Fails if a responding node has this node's id, which means that this machine was cloned
+/// from another machine's image.
 pub(super) async fn probe_other_nodes(
     identity: &Identity,
     identity_dir: &Path,
@@ -24,8 +25,8 @@ pub(super) async fn probe_other_nodes(
     let Some(token) = token else {
         return Ok(BTreeSet::new());
     };
-    if !replacement::is_or_was(identity_dir, token.authority)? {
-        // `unused` handles a token of another cluster.
+    if !replacement::is_current_or_former(identity_dir, token.authority)? {
+        // The module `unused` handles a token for another cluster.
         return Ok(BTreeSet::new());
     }
 
@@ -44,15 +45,15 @@ pub(super) async fn probe_other_nodes(
     }
 }
 
-/// Refuses a directory that knows no other node although `others` exist. It would serve beside them
-/// as a separate cluster with the same name.
+/// Refuses a directory whose control state lists no other node, although `other_nodes` of its
+/// cluster are running. This node would serve beside them as a separate cluster with the same name.
 pub(super) fn refuse_outdated_copy(
     own_id: NodeId,
-    others: &BTreeSet<NodeId>,
+    other_nodes: &BTreeSet<NodeId>,
     state: &control::State,
 ) -> Result<(), NodeOpenError> {
     let is_alone = state.members.keys().all(|node| *node == own_id);
-    match others.first() {
+    match other_nodes.first() {
         Some(other) if is_alone => Err(NodeOpenError::OutdatedCopy(*other)),
         _ => Ok(()),
     }

@@ -1,9 +1,10 @@
-//! Handles damage, found at a start, that may have cost any key: a damaged journal, damaged marks,
-//! or the loss of the whole index. Damage to single tables is left to the store.
+//! Handles damage that is found at startup and may affect any key: a damaged journal, a damaged
+//! marks file (this node's persistent state in the ring), or the loss of the whole index. The store
+//! itself handles damage to individual tables.
 //!
-//! A single node refuses to start, because no peer has the lost data (ADR 8). A node continues if
-//! all its partitions have other owners. It records the loss, renames the files and salvages their
-//! intact parts. Peers supply the rest (`cluster::durability`).
+//! A single node refuses to start, because no peer has the lost data (ADR 8). A cluster member
+//! continues if all its partitions have other owners. It records the loss, renames the damaged
+//! files and salvages their intact parts. Peers supply the rest (`cluster::durability`).
 //!
 //! If the node is killed midway, the next start finds the record and finishes the work.
 
@@ -19,35 +20,35 @@ use ringfort_store::journal::writer::OnPoison;
 use ringfort_store::journal::{JournalError, Report};
 use ringfort_store::marks;
 use ringfort_store::marks::{MarksError, MarksFile};
-use ringfort_store::memory::{Loss, MemoryFile};
+use ringfort_store::memory::{DurabilityFile, Loss};
 use ringfort_store::partition::open::{DiskStore, OpenError, Owner};
 use ringfort_store::partition::{StoreError, open};
 use ringfort_store::repair;
 use ringfort_store::repair::journal::{JournalRepair, finish_replacement};
 
-/// Opens the file `memory`, which records the durable positions of journals, and the marks, which
-/// record this node's part in the ring.
+/// Opens `journal/memory`, which records the durable positions of journals, and the marks file,
+/// which records this node's state in the ring.
 pub(crate) fn open_memory_and_marks(
     dir: &DataDir,
     identity: &Identity,
-) -> Result<(MemoryFile, MarksFile), NodeOpenError> {
-    let journal = dir.sub("journal");
+) -> Result<(DurabilityFile, MarksFile), NodeOpenError> {
+    let journal_dir = dir.subdir("journal");
     let io_error = |source| NodeOpenError::Io {
         doing: "reading what is remembered of journals",
         source,
     };
-    finish_replacement(&journal).map_err(|source| NodeOpenError::Io {
+    finish_replacement(&journal_dir).map_err(|source| NodeOpenError::Io {
         doing: "replacing the damaged journal",
         source,
     })?;
 
-    let (memory, kept_as) = MemoryFile::open(&journal).map_err(io_error)?;
-    if let Some(kept_as) = kept_as {
-        tracing::warn!(kept_as = %kept_as.display(), "what this node remembered of journals was damaged; the others are asked");
+    let (memory, backup_path) = DurabilityFile::open(&journal_dir).map_err(io_error)?;
+    if let Some(backup_path) = backup_path {
+        tracing::warn!(kept_as = %backup_path.display(), "what this node remembered of journals was damaged; the others are asked");
     }
 
-    let are_marks_missing = identity.born && !journal.join(marks::NAME).exists();
-    let reason = match MarksFile::open(&journal) {
+    let are_marks_missing = identity.is_initialized && !journal_dir.join(marks::NAME).exists();
+    let reason = match MarksFile::open(&journal_dir) {
         Ok(marks) if !are_marks_missing => return Ok((memory, marks)),
         Ok(_) => "the marks of its part in the ring are gone".to_owned(),
         Err(error @ MarksError::Damaged { .. }) => {
@@ -62,33 +63,35 @@ pub(crate) fn open_memory_and_marks(
     if can_be_refilled_offline(dir, identity) {
         record_loss(&memory, reason)?;
         if !are_marks_missing {
-            let kept_as = MarksFile::set_aside(&journal)?;
-            tracing::warn!(kept_as = %kept_as.display(), "damaged marks are set aside");
+            let backup_path = MarksFile::set_aside(&journal_dir)?;
+            tracing::warn!(kept_as = %backup_path.display(), "damaged marks are set aside");
         }
     }
 
-    Ok((memory, MarksFile::open(&journal)?))
+    Ok((memory, MarksFile::open(&journal_dir)?))
 }
 
 /// Like [`can_be_refilled`], but reads the control state from disk, because the control group is
 /// not open yet.
 fn can_be_refilled_offline(dir: &DataDir, identity: &Identity) -> bool {
-    recover::examine(&dir.sub("control")).is_ok_and(|(state, _)| can_be_refilled(&state, identity))
+    recover::examine(&dir.subdir("control"))
+        .is_ok_and(|(state, _)| can_be_refilled(&state, identity))
 }
 
-/// Whether peers hold the data of this node, so that it can copy back what it has lost.
+/// Whether peers hold replicas of this node's data, so that this node can copy back what it has
+/// lost.
 fn can_be_refilled(state: &State, identity: &Identity) -> bool {
     let member_count = state
         .members
         .keys()
         .filter(|node| state.member(**node).is_some())
         .count();
-    identity.born && member_count > 1 && state.layout.has_others(identity.node)
+    identity.is_initialized && member_count > 1 && state.layout.has_co_owners(identity.node)
 }
 
-/// Records a loss of acknowledged data on disk, and keeps the reasons of an earlier loss that is
-/// still recorded.
-fn record_loss(memory: &MemoryFile, why: String) -> Result<(), NodeOpenError> {
+/// Durably records that acknowledged data was lost. If an earlier loss is still recorded, its
+/// reason is kept too.
+fn record_loss(memory: &DurabilityFile, why: String) -> Result<(), NodeOpenError> {
     tracing::error!(
         why,
         "this node has lost what it had acked; it gets it back from the others before it serves"
@@ -96,13 +99,16 @@ fn record_loss(memory: &MemoryFile, why: String) -> Result<(), NodeOpenError> {
 
     memory
         .change(|memory| {
-            let before = memory.loss.take().map(|loss| loss.why);
-            let why = match before {
-                Some(before) if before.contains(&why) => before,
-                Some(before) => format!("{before}; {why}"),
+            let earlier_reason = memory.loss.take().map(|loss| loss.description);
+            let why = match earlier_reason {
+                Some(earlier_reason) if earlier_reason.contains(&why) => earlier_reason,
+                Some(earlier_reason) => format!("{earlier_reason}; {why}"),
                 None => why,
             };
-            memory.loss = Some(Loss { why, begun: false });
+            memory.loss = Some(Loss {
+                description: why,
+                is_refill_begun: false,
+            });
         })
         .map_err(|source| NodeOpenError::Io {
             doing: "recording what is lost",
@@ -110,40 +116,40 @@ fn record_loss(memory: &MemoryFile, why: String) -> Result<(), NodeOpenError> {
         })
 }
 
-/// Opens the store. If peers can refill it, damaged files are set aside instead of failing the
-/// start.
+/// Opens the store. If peers hold replicas of its data, damaged files are set aside instead of
+/// failing the start.
 pub(crate) fn open_store(
     dir: &DataDir,
     identity: &Identity,
     owner: Owner,
     state: &State,
-    memory: &MemoryFile,
+    memory: &DurabilityFile,
     on_poison: &impl Fn() -> OnPoison,
 ) -> Result<(DiskStore, Report), NodeOpenError> {
-    let journal = dir.sub("journal");
-    let index = dir.sub("index");
+    let journal_dir = dir.subdir("journal");
+    let index_dir = dir.subdir("index");
 
-    let opened = open::open_dir(&journal, &index, owner, on_poison());
+    let open_result = open::open_dir(&journal_dir, &index_dir, owner, on_poison());
     if !can_be_refilled(state, identity) {
-        return Ok(opened?);
+        return Ok(open_result?);
     }
 
-    let why = match opened {
+    let loss_reason = match open_result {
         Err(OpenError::Journal(error @ JournalError::Corrupt { .. })) => error.to_string(),
         Err(OpenError::Index(error @ IndexError::Corrupt { .. })) => {
             format!("the index is damaged: {error}")
         }
-        opened => return Ok(opened?),
+        open_result => return Ok(open_result?),
     };
-    record_loss(memory, why)?;
+    record_loss(memory, loss_reason)?;
 
-    repair::replace_missing_index(&journal, &index)?;
-    if let Some(repair) = JournalRepair::plan(&journal, &index)? {
-        let kept_as = repair.install(&journal, &index, owner)?;
-        tracing::warn!(kept_as = %kept_as.display(), "the damaged journal is replaced by its readable records");
+    repair::replace_missing_index(&journal_dir, &index_dir)?;
+    if let Some(repair) = JournalRepair::plan(&journal_dir, &index_dir)? {
+        let backup_path = repair.install(&journal_dir, &index_dir, owner)?;
+        tracing::warn!(kept_as = %backup_path.display(), "the damaged journal is replaced by its readable records");
     }
 
-    let (store, report) = open::open_dir(&journal, &index, owner, on_poison())?;
+    let (store, report) = open::open_dir(&journal_dir, &index_dir, owner, on_poison())?;
     close_refillable_gaps(&store, state, identity.node).map_err(|error| NodeOpenError::Io {
         doing: "closing gaps",
         source: std::io::Error::other(error),
@@ -151,8 +157,9 @@ pub(crate) fn open_store(
     Ok((store, report))
 }
 
-/// Closes the gaps for every bucket that has another owner, because the refill of the whole node
-/// brings those back. Buckets that only this node owns keep their gaps.
+/// Closes the gaps (keys that the index may have lost) for every bucket that has another owner,
+/// because refilling the whole node from its peers restores that data. Buckets that only this node
+/// owns keep their gaps.
 fn close_refillable_gaps(
     store: &DiskStore,
     state: &State,
@@ -167,11 +174,11 @@ fn close_refillable_gaps(
         buckets.map(|bucket| bucket.id).collect()
     };
 
-    let closed: Vec<_> = store
+    let gaps_to_close: Vec<_> = store
         .gaps()
         .all()
         .into_iter()
         .map(|gap| (gap.clone(), unreplicated_buckets(&gap)))
         .collect();
-    store.close_gaps(&closed)
+    store.close_gaps(&gaps_to_close)
 }

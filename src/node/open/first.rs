@@ -1,5 +1,5 @@
-//! Establishes the first state of the control group. A new cluster proposes it, and a joining node
-//! receives it.
+//! Establishes the first state of the control group. A node that founds a cluster proposes that
+//! state, and a joining node receives it.
 
 use std::time::Duration;
 
@@ -16,30 +16,30 @@ use ringfort_store::identity::Identity;
 /// How long a joining node waits for the cluster's state before it logs the likely causes.
 const JOIN_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Proposes the cluster's first commands, unless that is done. A new cluster starts at its
-/// release's format level.
+/// Proposes the cluster's first commands, unless they have already been applied. A new cluster
+/// starts at the format level of the running release.
 pub(super) async fn initialize(
     group: &Group,
     identity: &Identity,
 ) -> Result<control::ClusterIdentity, NodeOpenError> {
     let cluster = cluster_identity(group, identity).await?;
 
-    let is_founding = !identity.born && !identity.joined;
-    if let Some(format) = Level::of(release::own()).format()
+    let is_founding = !identity.is_initialized && !identity.joined;
+    if let Some(format_level) = Level::of_release(release::own()).format()
         && is_founding
     {
-        // The command is refused only if an older release began this first start. `migrate` raises
-        // the level in that case.
-        match group.propose(Command::RaiseLevel(format)).await {
+        // The command is refused only if the first start was begun under an older release and then
+        // interrupted. `migrate` raises the level in that case.
+        match group.propose(Command::RaiseLevel(format_level)).await {
             Ok(_) | Err(ProposeError::Refused(_)) => {}
-            Err(error) => return Err(NodeOpenError::Begin(error)),
+            Err(error) => return Err(NodeOpenError::Bootstrap(error)),
         }
     }
     Ok(cluster)
 }
 
-/// Returns the cluster's identity from the control state. If the state has none yet, a joining node
-/// waits for it, and a founding node proposes it.
+/// Returns the cluster's identity from the control state. If the state has no identity yet, a
+/// joining node waits for one, and a founding node proposes one.
 async fn cluster_identity(
     group: &Group,
     identity: &Identity,
@@ -65,12 +65,12 @@ async fn cluster_identity(
     group
         .propose(Command::Begin(cluster.clone()))
         .await
-        .map_err(NodeOpenError::Begin)?;
+        .map_err(NodeOpenError::Bootstrap)?;
     Ok(cluster)
 }
 
-/// Waits for the cluster's state on a joining node. It arrives as soon as a leader can reach this
-/// node.
+/// Waits for the cluster's state on a joining node. The state arrives as soon as a leader can reach
+/// this node.
 async fn wait_for_first_state(group: &Group) -> control::ClusterIdentity {
     let mut views = group.watch();
     loop {

@@ -1,4 +1,4 @@
-//! The offline check reads a data directory that a node has opened and closed.
+//! Tests the offline integrity check on a data directory that a node has opened and closed.
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -8,18 +8,18 @@ use crate::options::NodeOptions;
 use ringfort_diagnostics::doctor::offline::CheckStep;
 use ringfort_diagnostics::doctor::{CheckVerdict, Examination, offline};
 
-async fn stopped_node(data: &Path) {
+async fn open_and_close_node(data: &Path) {
     let options = NodeOptions {
-        data: data.to_owned(),
+        data_dir: data.to_owned(),
         name: "n1".to_owned(),
-        disk_reserve: 0,
+        disk_reserve_bytes: 0,
         peer_listen: None,
         advertise: Vec::new(),
         zone: None,
         weight: None,
-        plans_wait: None,
+        is_layout_commit_manual: None,
         config: Default::default(),
-        join: None,
+        join_token: None,
     };
     let opened = open::open(options, || Box::new(|error| panic!("{error}")))
         .await
@@ -31,12 +31,12 @@ async fn stopped_node(data: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_aborted_examination_reports_that_and_a_complete_one_names_every_part() {
+async fn the_offline_check_lists_every_step_or_reports_that_it_was_aborted() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
-    stopped_node(&data).await;
-    let all = offline::examine_held(&data, &mut |_seen| ControlFlow::Continue(()));
-    let names = |examination: &Examination| {
+    open_and_close_node(&data).await;
+    let complete = offline::examine_locked(&data, &mut |_step| ControlFlow::Continue(()));
+    let check_names = |examination: &Examination| {
         examination
             .checks
             .iter()
@@ -44,17 +44,20 @@ async fn an_aborted_examination_reports_that_and_a_complete_one_names_every_part
             .collect::<Vec<_>>()
     };
     assert_eq!(
-        names(&all),
+        check_names(&complete),
         ["identity", "disk", "control", "journal", "marks", "objects"]
     );
-    assert_eq!(all.verdict(), CheckVerdict::Ok, "{all:?}");
-    let ended = offline::examine_held(&data, &mut |seen| match seen {
+    assert_eq!(complete.verdict(), CheckVerdict::Ok, "{complete:?}");
+    let aborted = offline::examine_locked(&data, &mut |step| match step {
         CheckStep::Begins("journal") => ControlFlow::Break(()),
         CheckStep::Begins(_) | CheckStep::Read | CheckStep::Done(_) => ControlFlow::Continue(()),
     });
     assert!(
-        names(&ended).ends_with(&["unfinished".to_owned()]),
-        "{ended:?}"
+        check_names(&aborted).ends_with(&["unfinished".to_owned()]),
+        "{aborted:?}"
     );
-    assert!(!names(&ended).contains(&"objects".to_owned()), "{ended:?}");
+    assert!(
+        !check_names(&aborted).contains(&"objects".to_owned()),
+        "{aborted:?}"
+    );
 }

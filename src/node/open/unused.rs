@@ -1,5 +1,6 @@
-//! Lets a cluster of one that never stored anything join another cluster. A package starts the
-//! service, and so founds such a cluster, before anybody can give it an invite.
+//! Lets a single-node cluster that has never stored anything join another cluster. Installing the
+//! package starts the service, and so founds such a cluster before anybody can give the node an
+//! invite.
 //!
 //! 1. The machine sends a join request, and saves its new identity in [`STAGING_DIR`]. A refusal
 //!    changes nothing.
@@ -29,121 +30,126 @@ const IDENTITY_FILE: &str = "node.json";
 const ABANDONED_IDENTITY_FILE: &str = "node.given-up";
 /// The file in the data directory in which `ringfort install` leaves the join token.
 const JOIN_FILE: &str = "join";
-/// The subdirectories whose contents belong to the old cluster. `slots` is not among them, because
-/// its releases belong to the machine and one of them may be running.
+/// The subdirectories whose contents belong to the old cluster. `slots`, which holds the installed
+/// releases, is not among them, because the releases belong to the machine and one of them may be
+/// running.
 const CLUSTER_DIRS: [&str; 7] = [
     "journal", "index", "control", "blackbox", "crashes", "bundles", "identity",
 ];
 
-/// Joins the cluster of the token, if this node's own cluster holds nothing.
+/// Joins the token's cluster, unless this node's current cluster has been used.
 pub(super) async fn join_instead(
     dir: &DataDir,
-    current: &Identity,
+    current_identity: &Identity,
     token: &JoinToken,
     applicant: &Applicant,
 ) -> Result<(Identity, Vec<Neighbour>), NodeOpenError> {
-    if let Some(holds) = reason_to_stay(dir, current) {
+    if let Some(reason) = reason_to_stay(dir, current_identity) {
         remove_token_file(dir);
         return Err(NodeOpenError::OtherCluster {
-            cluster: current.cluster,
-            holds,
+            cluster: current_identity.cluster,
+            reason_to_stay: reason,
         });
     }
 
-    let staged = dir.path().join(STAGING_DIR);
-    data_dir::make(&staged)
+    let staging_dir = dir.path().join(STAGING_DIR);
+    data_dir::create_private_dir(&staging_dir)
         .and_then(|()| sync_dir(dir.path()))
         .map_err(io_error)?;
-    let joined = join::join(&staged, token, applicant)
+    let join_outcome = join::join(&staging_dir, token, applicant)
         .await
         .inspect_err(|error| {
-            // After a disk error the supervisor tries again, and needs the token.
+            // Keep the token after a disk error, because the supervisor restarts the node to retry.
             if !matches!(error, JoinError::Identity(_)) {
                 remove_token_file(dir);
             }
         })?;
 
-    tracing::info!(cluster = %current.cluster, "this cluster of one never stored anything, and is given up");
-    let identity_dir = dir.sub("identity");
+    tracing::info!(cluster = %current_identity.cluster, "this cluster of one never stored anything, and is given up");
+    let identity_dir = dir.subdir("identity");
     fs::rename(
         identity_dir.join(IDENTITY_FILE),
         identity_dir.join(ABANDONED_IDENTITY_FILE),
     )
     .map_err(io_error)?;
     finish_cluster_change(dir)?;
-    Ok(joined)
+    Ok(join_outcome)
 }
 
-/// Completes a change of cluster that was committed, and cleans up after one that was not. Call it
-/// before the identity is read.
+/// Completes a change of cluster that was committed, and cleans up after one that was not. Call
+/// this function before the identity is read.
 pub(super) fn finish_cluster_change(dir: &DataDir) -> Result<(), NodeOpenError> {
-    let staged = dir.path().join(STAGING_DIR);
-    let identity_dir = dir.sub("identity");
-    if !staged.exists() {
+    let staging_dir = dir.path().join(STAGING_DIR);
+    let identity_dir = dir.subdir("identity");
+    if !staging_dir.exists() {
         return Ok(());
     }
 
     let exists = |dir: &Path, name: &str| dir.join(name).try_exists().map_err(io_error);
     if !exists(&identity_dir, ABANDONED_IDENTITY_FILE)? {
-        // Remove the keys of a cluster that this node has not joined. The nonce stays, so that the
-        // cluster recognises the machine after a lost response.
-        return clear_dir(&staged, |name| name == NONCE_FILE).map_err(io_error);
+        // The change was not committed, so remove the staged private keys. The nonce of the join
+        // request stays, so that the cluster recognises a retry after a lost response.
+        return clear_dir(&staging_dir, |name| name == NONCE_FILE).map_err(io_error);
     }
 
     if !exists(&identity_dir, IDENTITY_FILE)? {
-        install_staged_identity(dir, &staged).map_err(io_error)?;
+        install_staged_identity(dir, &staging_dir).map_err(io_error)?;
     }
 
-    // The staged files are removed before the marker. Otherwise a crash could leave a nonce behind,
-    // with which a copy of this directory could pass for this node.
-    clear_dir(&staged, |_| false).map_err(io_error)?;
+    // The staged files are removed before the abandoned identity file. Otherwise a crash could
+    // leave a nonce behind, with which a copy of this directory could pass for this node.
+    clear_dir(&staging_dir, |_| false).map_err(io_error)?;
     fs::remove_file(identity_dir.join(ABANDONED_IDENTITY_FILE))
         .and_then(|()| sync_dir(&identity_dir))
         .map_err(io_error)?;
-    fs::remove_dir(&staged).map_err(io_error)
+    fs::remove_dir(&staging_dir).map_err(io_error)
 }
 
 /// Removes the old cluster's files and copies the staged identity in. `node.json` comes last,
 /// because its presence shows that this step is complete.
-fn install_staged_identity(dir: &DataDir, staged: &Path) -> io::Result<()> {
-    let identity_dir = dir.sub("identity");
-    let identity_bytes = fs::read(staged.join(IDENTITY_FILE))?;
+fn install_staged_identity(dir: &DataDir, staging_dir: &Path) -> io::Result<()> {
+    let identity_dir = dir.subdir("identity");
+    let identity_bytes = fs::read(staging_dir.join(IDENTITY_FILE))?;
 
     // The rename that commits the change must be on disk before anything is removed.
     sync_dir(&identity_dir)?;
     for name in CLUSTER_DIRS {
-        // The supervisor writes `running.json` meanwhile.
-        clear_dir(&dir.sub(name), |name| {
+        // Keep `running.json`, which the supervisor writes concurrently.
+        clear_dir(&dir.subdir(name), |name| {
             name == ABANDONED_IDENTITY_FILE || name.starts_with("running.json")
         })?;
     }
 
-    for entry in fs::read_dir(staged)? {
+    for entry in fs::read_dir(staging_dir)? {
         let entry = entry?;
         if entry.file_name() != IDENTITY_FILE {
-            data_dir::write_whole(
+            data_dir::write_atomically(
                 &identity_dir.join(entry.file_name()),
                 &fs::read(entry.path())?,
             )?;
         }
     }
-    data_dir::write_whole(&identity_dir.join(IDENTITY_FILE), &identity_bytes)
+    data_dir::write_atomically(&identity_dir.join(IDENTITY_FILE), &identity_bytes)
 }
 
 /// Returns why this node must stay in its cluster, or `None` if it may leave. A node whose control
 /// state cannot be read must stay.
-fn reason_to_stay(dir: &DataDir, current: &Identity) -> Option<&'static str> {
-    if current.joined {
+fn reason_to_stay(dir: &DataDir, current_identity: &Identity) -> Option<&'static str> {
+    if current_identity.joined {
         return Some("that cluster has other machines");
     }
 
-    let control = dir.sub("control");
-    match recover::examine(&control) {
-        Ok((state, _)) if !current.born || state.cluster_identity.is_some() => {
+    let control_dir = dir.subdir("control");
+    match recover::examine(&control_dir) {
+        Ok((state, _)) if !current_identity.is_initialized || state.cluster_identity.is_some() => {
             evidence_of_use(&state)
         }
         // The node's first start ended before it created a journal.
-        Err(_missing) if !current.born && !control.join(superblock::NAME).exists() => None,
+        Err(_missing)
+            if !current_identity.is_initialized && !control_dir.join(superblock::NAME).exists() =>
+        {
+            None
+        }
         Ok(_) | Err(_) => Some("what it holds cannot be read"),
     }
 }
@@ -151,7 +157,7 @@ fn reason_to_stay(dir: &DataDir, current: &Identity) -> Option<&'static str> {
 /// Describes the first sign that the cluster has been used, if there is one.
 fn evidence_of_use(state: &State) -> Option<&'static str> {
     // Ids are never reused, so the counters also reveal removed buckets and members.
-    let uses = [
+    let signs_of_use = [
         (state.generation > 0, "its settings were recovered"),
         (
             state.next_node > 2,
@@ -164,7 +170,8 @@ fn evidence_of_use(state: &State) -> Option<&'static str> {
         (!state.sections.fleets.is_empty(), "it has fleets"),
         (!state.invites.is_empty(), "it has invites"),
     ];
-    uses.into_iter()
+    signs_of_use
+        .into_iter()
         .find_map(|(applies, reason)| applies.then_some(reason))
 }
 
@@ -216,7 +223,7 @@ fn io_error(source: io::Error) -> NodeOpenError {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn the_token_is_found_where_an_installation_leaves_it() {
+    fn the_join_file_name_matches_that_of_the_installer() {
         assert_eq!(super::JOIN_FILE, ringfort_config::JOIN_FILE);
     }
 }

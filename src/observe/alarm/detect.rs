@@ -7,52 +7,54 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::CLOCK_SKEW_MAX;
 use ringfort_base::time::millis;
 
-/// How long the alarm lasts after the system has refused to start a thread. Refusals are rare even
-/// at the limit, because the existing threads do most of the work.
+/// How long the alarm lasts after the system has refused to start a thread. The alarm must outlast
+/// single refusals, which are rare even at the thread limit, because the existing threads do most
+/// of the work.
 const THREAD_REFUSAL_WINDOW: Duration = Duration::from_secs(60);
 /// The window over which scheduling delay is measured.
-const STARVED_WINDOW: Duration = Duration::from_secs(10);
-/// How often the time that a CPU limit throttled this process is sampled.
+const STARVATION_WINDOW: Duration = Duration::from_secs(10);
+/// The interval between samples of the total time for which a CPU limit has throttled this process.
 const THROTTLING_SAMPLE_EVERY: Duration = Duration::from_millis(500);
 /// The cap on a single delay. A process that is stopped for a minute has one long delay; a starved
 /// process has many.
 const SINGLE_DELAY_MAX: Duration = Duration::from_secs(1);
-/// The limit on the 99th percentile of syncs: four times what the worn disk of a small machine
-/// takes.
-const SLOW_SYNC: Duration = Duration::from_millis(500);
+/// A disk is slow if the 99th percentile of its syncs exceeds this duration, which is four times
+/// that of a small machine's worn disk.
+const SLOW_SYNC_THRESHOLD: Duration = Duration::from_millis(500);
 /// With fewer syncs in the window no alarm is raised, because one slow sync would decide the
 /// percentile.
-const SLOW_SYNCS_MIN: u64 = 20;
+const SYNC_COUNT_MIN: u64 = 20;
 /// This many samples of the sync histogram span one minute.
 const SYNC_WINDOW_SAMPLES: usize = 13;
-/// The step in which major page faults are counted.
-const FAULTS_STEP: Duration = Duration::from_secs(2);
-/// A rate of page faults counts only if it lasts this many steps in a row.
-const FAULTS_STEPS: usize = 4;
+/// The interval between samples of the number of major page faults.
+const FAULT_SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
+/// A rate of page faults counts only if it lasts for this many consecutive intervals.
+const FAULT_INTERVALS_MIN: usize = 4;
 
-/// The nodes whose clocks are wrong, with their offsets from the median. `ahead_ms` holds each
-/// node's offset from this node, including 0 for itself. With two nodes either clock may be wrong,
-/// and each node reports its peer.
-pub fn skewed(ahead_ms: &[(NodeId, i64)], me: NodeId) -> Vec<(NodeId, i64)> {
-    let mut sorted: Vec<i64> = ahead_ms.iter().map(|(_, ahead)| *ahead).collect();
-    sorted.sort_unstable();
+/// The nodes whose clocks are wrong, with their offsets from the median. `ahead_ms` holds how far
+/// each node's clock is ahead of the local clock, including 0 for this node. With two nodes either
+/// clock may be wrong, and each node reports its peer.
+pub fn skewed_clocks(ahead_ms: &[(NodeId, i64)], own_node: NodeId) -> Vec<(NodeId, i64)> {
+    let mut sorted_offsets: Vec<i64> = ahead_ms.iter().map(|(_, ahead)| *ahead).collect();
+    sorted_offsets.sort_unstable();
     let median = match ahead_ms.len() {
         0 => return Vec::new(),
         2 => 0,
-        count => sorted.get((count - 1) / 2).copied().unwrap_or(0),
+        count => sorted_offsets.get((count - 1) / 2).copied().unwrap_or(0),
     };
 
-    let max = i64::try_from(millis(CLOCK_SKEW_MAX)).unwrap_or(i64::MAX);
+    let skew_max_ms = i64::try_from(millis(CLOCK_SKEW_MAX)).unwrap_or(i64::MAX);
     ahead_ms
         .iter()
         .map(|(node, ahead)| (*node, ahead.saturating_sub(median)))
         .filter(|(node, offset)| {
-            offset.saturating_abs() > max && (ahead_ms.len() != 2 || *node != me)
+            offset.saturating_abs() > skew_max_ms && (ahead_ms.len() != 2 || *node != own_node)
         })
         .collect()
 }
 
-/// Bucket i of the sync histogram counts durations below 2^i ms that fit no earlier bucket.
+/// The number of buckets in the histogram of sync durations. Bucket i counts durations below 2^i ms
+/// that fit no earlier bucket.
 pub const SYNC_BUCKETS: usize = 16;
 
 pub fn sync_bucket(took_ms: u64) -> usize {
@@ -60,7 +62,7 @@ pub fn sync_bucket(took_ms: u64) -> usize {
     bits.min(SYNC_BUCKETS - 1)
 }
 
-/// The syncs of the last minute.
+/// Tracks the durations of the disk syncs of the last minute.
 #[derive(Debug, Clone, Default)]
 pub struct Syncs {
     samples: VecDeque<[u64; SYNC_BUCKETS]>,
@@ -75,32 +77,33 @@ impl Syncs {
         self.samples.push_back(counts);
     }
 
-    /// The 99th percentile of the last minute, if it is too slow.
-    pub fn too_slow_ms(&self) -> Option<u64> {
-        let first = self.samples.front()?;
-        let last = self.samples.back()?;
+    /// The 99th percentile of the last minute's sync durations, if it exceeds
+    /// `SLOW_SYNC_THRESHOLD`.
+    pub fn p99_ms_if_slow(&self) -> Option<u64> {
+        let oldest_sample = self.samples.front()?;
+        let newest_sample = self.samples.back()?;
 
-        let counts: Vec<u64> = last
+        let counts: Vec<u64> = newest_sample
             .iter()
-            .zip(first)
-            .map(|(now, before)| now.saturating_sub(*before))
+            .zip(oldest_sample)
+            .map(|(count_now, count_before)| count_now.saturating_sub(*count_before))
             .collect();
 
         let total: u64 = counts.iter().sum();
-        if total < SLOW_SYNCS_MIN {
+        if total < SYNC_COUNT_MIN {
             return None;
         }
-        sync_p99_ms(&counts).filter(|ms| *ms > millis(SLOW_SYNC))
+        sync_p99_ms(&counts).filter(|ms| *ms > millis(SLOW_SYNC_THRESHOLD))
     }
 }
 
 /// The 99th percentile, rounded up to the end of its bucket; `None` without syncs.
 pub fn sync_p99_ms(counts: &[u64]) -> Option<u64> {
     let rank = (counts.iter().sum::<u64>() * 99).div_ceil(100);
-    let mut below = 0;
+    let mut cumulative_count = 0;
     let reaches_rank = |(_, count): &(usize, &u64)| {
-        below += **count;
-        below >= rank.max(1)
+        cumulative_count += **count;
+        cumulative_count >= rank.max(1)
     };
     counts
         .iter()
@@ -109,7 +112,7 @@ pub fn sync_p99_ms(counts: &[u64]) -> Option<u64> {
         .map(|(bucket, _)| 1_u64 << bucket)
 }
 
-/// How late a periodic check ran recently.
+/// Tracks how late a periodic check has run recently, which reveals CPU starvation.
 #[derive(Debug, Clone, Default)]
 pub struct Lateness {
     samples: VecDeque<DelaySample>,
@@ -127,7 +130,7 @@ struct DelaySample {
 
 impl Lateness {
     /// Records a check that was due after `due_ms` and ran `late_ms` late. The delay is capped,
-    /// because a single long one means that the process was stopped, not starved.
+    /// because a single long delay means that the process was stopped, not starved.
     pub fn observe(&mut self, due_ms: u64, late_ms: u64) {
         let capped_ms = late_ms.min(millis(SINGLE_DELAY_MAX));
         self.samples.push_back(DelaySample {
@@ -137,29 +140,29 @@ impl Lateness {
         });
         let mut total_ms: u64 = self.samples.iter().map(|sample| sample.took_ms).sum();
 
-        while let Some(first) = self.samples.front()
-            && total_ms - first.took_ms >= millis(STARVED_WINDOW)
+        while let Some(oldest_sample) = self.samples.front()
+            && total_ms - oldest_sample.took_ms >= millis(STARVATION_WINDOW)
         {
-            total_ms -= first.took_ms;
+            total_ms -= oldest_sample.took_ms;
             self.samples.pop_front();
         }
     }
 
-    /// The delay as a percentage of the window, and the longest single delay in milliseconds.
-    pub fn late(&self) -> (u64, u64) {
+    /// The total delay as a percentage of the window, and the longest single delay in milliseconds.
+    pub fn percent_and_longest_ms(&self) -> (u64, u64) {
         let total_ms: u64 = self.samples.iter().map(|sample| sample.took_ms).sum();
         let late_ms: u64 = self.samples.iter().map(|sample| sample.capped_ms).sum();
-        let longest = self
+        let longest_ms = self
             .samples
             .iter()
             .map(|sample| sample.late_ms)
             .max()
             .unwrap_or(0);
 
-        if total_ms < millis(STARVED_WINDOW) / 2 {
-            (0, longest)
+        if total_ms < millis(STARVATION_WINDOW) / 2 {
+            (0, longest_ms)
         } else {
-            (late_ms * 100 / total_ms, longest)
+            (late_ms * 100 / total_ms, longest_ms)
         }
     }
 }
@@ -172,7 +175,8 @@ pub struct Stall {
 }
 
 impl Stall {
-    /// Returns the milliseconds for which neither number has changed; 0 if nothing is left.
+    /// Returns the milliseconds since `partitions_left` or `received_bytes` last changed, or 0 if
+    /// no partition is left.
     pub fn observe(&mut self, partitions_left: usize, received_bytes: u64, now_ms: u64) -> u64 {
         self.last_progress = match self.last_progress {
             _ if partitions_left == 0 => None,
@@ -186,7 +190,7 @@ impl Stall {
     }
 }
 
-/// How long a CPU limit throttled this process within `STARVED_WINDOW`.
+/// How long a CPU limit throttled this process within `STARVATION_WINDOW`.
 #[derive(Debug, Clone, Default)]
 pub struct CpuThrottling {
     /// The time of each sample, and the total throttled time until then.
@@ -200,7 +204,7 @@ impl CpuThrottling {
         if self
             .samples
             .back()
-            .is_some_and(|(_, last)| *last > throttled_total_ms)
+            .is_some_and(|(_, last_total_ms)| *last_total_ms > throttled_total_ms)
         {
             // The counter has gone down, so it belongs to a different CPU limit now.
             self.samples.clear();
@@ -211,17 +215,17 @@ impl CpuThrottling {
             self.samples.push_back((now_ms, throttled_total_ms));
         }
 
-        let is_old = |at_ms: u64| now_ms.saturating_sub(at_ms) > millis(STARVED_WINDOW);
+        let is_old = |at_ms: u64| now_ms.saturating_sub(at_ms) > millis(STARVATION_WINDOW);
         while self.samples.get(1).is_some_and(|(at_ms, _)| is_old(*at_ms)) {
             self.samples.pop_front();
         }
 
-        let Some((since_ms, before_ms)) = self.samples.front().copied() else {
+        let Some((since_ms, throttled_before_ms)) = self.samples.front().copied() else {
             return 0;
         };
         let took_ms = now_ms.saturating_sub(since_ms);
-        let throttled_ms = throttled_total_ms.saturating_sub(before_ms);
-        if took_ms < millis(STARVED_WINDOW) / 2 {
+        let throttled_ms = throttled_total_ms.saturating_sub(throttled_before_ms);
+        if took_ms < millis(STARVATION_WINDOW) / 2 {
             0
         } else {
             (throttled_ms.saturating_mul(100) / took_ms).min(100)
@@ -237,13 +241,13 @@ pub struct RefusedThreads {
 }
 
 impl RefusedThreads {
-    /// Whether the count rose within `THREAD_REFUSAL_WINDOW`. Refusals before the first call are
-    /// ignored.
-    pub fn observe(&mut self, now_ms: u64, refused: u64) -> bool {
+    /// Records the total number of refusals, and returns whether it rose within
+    /// `THREAD_REFUSAL_WINDOW`. Refusals before the first call are ignored.
+    pub fn observe(&mut self, now_ms: u64, refusal_total: u64) -> bool {
         if self
             .last_count
-            .replace(refused)
-            .is_some_and(|last_count| refused > last_count)
+            .replace(refusal_total)
+            .is_some_and(|last_count| refusal_total > last_count)
         {
             self.last_rise_ms = Some(now_ms);
         }
@@ -260,27 +264,29 @@ pub struct PageFaults {
 }
 
 impl PageFaults {
-    /// Records the total of faults and returns the lowest rate per second of the last
-    /// `FAULTS_STEPS` steps, or 0 while the samples are too few. The minimum ignores the short
-    /// burst in which a start loads the program.
+    /// Records the total number of faults, and returns the lowest rate per second in the last
+    /// `FAULT_INTERVALS_MIN` intervals, or 0 while there are too few samples. Taking the minimum
+    /// ignores the short burst of faults while the program loads.
     pub fn observe(&mut self, now_ms: u64, faults: u64) -> u64 {
         if self
             .samples
             .back()
-            .is_none_or(|(at_ms, _)| now_ms.saturating_sub(*at_ms) >= millis(FAULTS_STEP))
+            .is_none_or(|(at_ms, _)| now_ms.saturating_sub(*at_ms) >= millis(FAULT_SAMPLE_INTERVAL))
         {
             self.samples.push_back((now_ms, faults));
         }
-        while self.samples.len() > FAULTS_STEPS + 1 {
+        while self.samples.len() > FAULT_INTERVALS_MIN + 1 {
             self.samples.pop_front();
         }
-        if self.samples.len() <= FAULTS_STEPS {
+        if self.samples.len() <= FAULT_INTERVALS_MIN {
             return 0;
         }
 
-        let steps = self.samples.iter().zip(self.samples.iter().skip(1));
-        let rates = steps.map(|((since_ms, before), (at_ms, now))| {
-            now.saturating_sub(*before).saturating_mul(1000)
+        let intervals = self.samples.iter().zip(self.samples.iter().skip(1));
+        let rates = intervals.map(|((since_ms, faults_before), (at_ms, faults_after))| {
+            faults_after
+                .saturating_sub(*faults_before)
+                .saturating_mul(1000)
                 / at_ms.saturating_sub(*since_ms).max(1)
         });
         rates.min().unwrap_or(0)

@@ -1,5 +1,5 @@
-//! Advice for operators who have no shell: the console page on which to fix an alarm, and a text
-//! that replaces the commands in the alarm.
+//! Advice for operators who have no shell: the console page on which to fix an alarm, and advice
+//! that replaces the shell commands in the alarm's text.
 
 use ringfort_base::id::NodeId;
 use ringfort_proto::alarm_code::Code;
@@ -13,7 +13,7 @@ const COMMAND_PREFIXES: [&str; 3] = ["`ringfort ", "`systemctl ", "`journalctl "
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Remedy {
     pub path: String,
-    /// Where the page is in the console's menus.
+    /// The menu path to the page, such as "Settings › Backups".
     pub place: &'static str,
     advice: &'static str,
 }
@@ -21,14 +21,14 @@ pub struct Remedy {
 /// A console page, as its URL path and its position in the menus.
 type Page = (&'static str, &'static str);
 
-const MACHINE: Page = ("/members", "Machines");
+const MACHINES: Page = ("/members", "Machines");
 const RING: Page = ("/ring", "Machines › Ring");
 const DATA: Page = ("/data", "Data");
 const QUEUES: Page = ("/data", "App › Queues");
 const BACKUPS: Page = ("/settings/backups", "Settings › Backups");
 const CERTIFICATES: Page = ("/settings/certificates", "Settings › Certificates");
 const CONNECTIONS: Page = ("/settings/connections", "Settings › Connections");
-const REFUSED: Page = ("/refused", "Diagnostics › Outcomes › Refused requests");
+const REFUSED_REQUESTS: Page = ("/refused", "Diagnostics › Outcomes › Refused requests");
 const SINKS: Page = ("/sinks", "Data › Sinks");
 const SITE: Page = ("/site", "Machines › Second site");
 const LOGS: Page = ("/logs", "Diagnostics › Logs");
@@ -42,20 +42,20 @@ const TASKS: Page = ("/tasks", "App › Tasks");
 const SOURCES: Page = ("/sources", "Data › Sources");
 const APP: Page = ("/application", "App");
 
-/// The console page for an alarm code, and the advice.
+/// The console page and the advice for an alarm code.
 fn page_and_advice(code: Code) -> (Page, &'static str) {
     match code {
         Code::MemberDown | Code::MemberVanished | Code::VoterLost => (
-            MACHINE,
+            MACHINES,
             "Start or restart Ringfort on that machine. Only if it will never come back, replace or remove it.",
         ),
-        Code::CrashLoop => (MACHINE, "Open that machine's own console."),
-        Code::Removed => (MACHINE, "Then invite it as a new machine."),
+        Code::CrashLoop => (MACHINES, "Open that machine's own console."),
+        Code::Removed => (MACHINES, "Then invite it as a new machine."),
         Code::NoQuorum | Code::NoControl | Code::QuorumAtRisk => (
-            MACHINE,
+            MACHINES,
             "If they have new addresses or will never come back, follow the manual.",
         ),
-        Code::FilesGone | Code::ControlDiverged => (MACHINE, "The manual has the steps."),
+        Code::FilesGone | Code::ControlDiverged => (MACHINES, "The manual has the steps."),
         Code::Twin
         | Code::Recovering
         | Code::DiskFull
@@ -77,7 +77,10 @@ fn page_and_advice(code: Code) -> (Page, &'static str) {
         | Code::LinkFlaps
         | Code::LinkSlow
         | Code::MemberFlaps
-        | Code::ProgramReplaced => (MACHINE, "That machine's page and its log have the details."),
+        | Code::ProgramReplaced => (
+            MACHINES,
+            "That machine's page and its log have the details.",
+        ),
         Code::TransferStuck | Code::HandoffPaused => (RING, "Let the copying go on."),
         Code::LogDropped => (LOGS, "Read that machine's log."),
         Code::ConfigRefused => (
@@ -102,7 +105,7 @@ fn page_and_advice(code: Code) -> (Page, &'static str) {
         Code::SignOnFailing => (SIGN_ON, "Correct that, and test it."),
         Code::AccessRefused => (TOKENS, "The audit shows who changed tokens and fleets."),
         Code::RequestsRefused => (
-            REFUSED,
+            REFUSED_REQUESTS,
             "See the table of refusals, in that machine's own console if it does not answer.",
         ),
         Code::TaskFailing => (TASKS, "The task's ledger has the details of each run."),
@@ -142,46 +145,47 @@ fn subpage_kind(page: Page) -> Option<ResourceKind> {
 impl Remedy {
     pub fn of(code: Code, node: Option<NodeId>, facts: &AlarmFacts) -> Self {
         let (page, advice) = page_and_advice(code);
-        let subject = subpage_kind(page).and_then(|kind| facts.first_resource_name(kind));
+        let resource_name = subpage_kind(page).and_then(|kind| facts.first_resource_name(kind));
         let is_about = |kind| facts.first_resource_name(kind).is_some();
 
-        let ((path, place), subpage) = match &facts.limiting_fleet {
+        let ((path, menu_path), subpage) = match &facts.limiting_fleet {
             // A removed fleet has no page.
             Some(fleet) => (
                 ("/fleets", "Devices › Fleets"),
                 (!fleet.name.is_empty()).then(|| fleet.name.clone()),
             ),
-            None if page == MACHINE => (page, node.map(|node| node.to_string())),
-            None if page == SINKS && subject.is_none() && is_about(ResourceKind::Site) => {
+            None if page == MACHINES => (page, node.map(|node| node.to_string())),
+            None if page == SINKS && resource_name.is_none() && is_about(ResourceKind::Site) => {
                 (SITE, None)
             }
             None if page == APP && is_about(ResourceKind::Class) => {
                 (("/application/objects", "App › Objects"), None)
             }
-            None => (page, subject.map(str::to_owned)),
+            None => (page, resource_name.map(str::to_owned)),
         };
         Self {
             path: subpage.map_or_else(|| path.to_owned(), |name| format!("{path}/{name}")),
-            place,
+            place: menu_path,
             advice,
         }
     }
 
-    /// Replaces the first sentence that names a command by the advice, and drops further ones.
+    /// Adapts the `to_do` text of an alarm for the console. The advice replaces the first sentence
+    /// that names a shell command, and later such sentences are dropped.
     pub fn to_do(&self, text: &str) -> String {
         let mut advice = Some(self.advice);
-        let kept = sentences(text).filter_map(|sentence| {
+        let console_sentences = sentences(text).filter_map(|sentence| {
             if names_a_command(sentence) {
                 advice.take()
             } else {
                 Some(sentence)
             }
         });
-        kept.collect::<Vec<_>>().join(" ")
+        console_sentences.collect::<Vec<_>>().join(" ")
     }
 }
 
-/// Removes the clauses that name a command from the cause of an alarm.
+/// Returns the `cause` text of an alarm without the clauses that name a shell command.
 pub fn cause_without_commands(text: &str) -> String {
     let strip_commands = |sentence: &str| {
         if !names_a_command(sentence) {

@@ -1,14 +1,14 @@
-//! When something becomes an alarm, when it is none any more, and what it follows from.
+//! Tests when alarms are raised and cleared, how they are grouped by cause, and the detectors.
 
 use super::detect::{
-    CpuThrottling, Lateness, PageFaults, RefusedThreads, SYNC_BUCKETS, Stall, Syncs, skewed,
+    CpuThrottling, Lateness, PageFaults, RefusedThreads, SYNC_BUCKETS, Stall, Syncs, skewed_clocks,
     sync_bucket,
 };
 use super::{Board, CODES, Code, Finding, Moment, Severity, Subject};
 use ringfort_base::id::NodeId;
 use ringfort_proto::resource::ResourceKind;
 
-fn found(code: Code, subject: Subject) -> Finding {
+fn finding(code: Code, subject: Subject) -> Finding {
     Finding::new(
         code,
         subject,
@@ -17,7 +17,7 @@ fn found(code: Code, subject: Subject) -> Finding {
     )
 }
 
-fn at(ms: u64) -> Moment {
+fn moment_at(ms: u64) -> Moment {
     Moment {
         steady_ms: ms,
         wall_ms: 1_000_000 + ms,
@@ -28,25 +28,25 @@ fn codes(board: &Board) -> Vec<Code> {
     board.alarms().iter().map(|alarm| alarm.code).collect()
 }
 
-fn after_all_delays(findings: Vec<Finding>) -> Board {
+fn board_after_all_delays(findings: Vec<Finding>) -> Board {
     let mut board = Board::default();
-    board.update(findings.clone(), at(0));
-    board.update(findings, at(10_000));
+    board.update(findings.clone(), moment_at(0));
+    board.update(findings, moment_at(10_000));
     board
 }
 
-/// Each alarm with its cause, and the number of alarms that follow from it.
-fn folding(board: &Board) -> Vec<(Code, Option<Code>, usize)> {
+/// Each alarm's code, the code of its cause, and the number of its consequences.
+fn cause_links(board: &Board) -> Vec<(Code, Option<Code>, usize)> {
     let alarms = board.alarms().into_iter();
-    Vec::from_iter(alarms.map(|alarm| (alarm.code, alarm.follows_from, alarm.follow)))
+    Vec::from_iter(alarms.map(|alarm| (alarm.code, alarm.follows_from, alarm.consequence_count)))
 }
 
 const NODE: Subject = Subject::Node(NodeId(3));
 
 #[test]
-fn every_code_has_a_name_of_its_own_and_no_circle_of_causes() {
+fn every_code_has_a_unique_name_and_causes_form_no_cycle() {
     for code in CODES {
-        assert_eq!(Code::named(code.name()), Some(code));
+        assert_eq!(Code::from_name(code.name()), Some(code));
         let mut causes = vec![code];
         for _ in 0..CODES.len() {
             causes = causes
@@ -64,7 +64,10 @@ fn every_code_has_a_name_of_its_own_and_no_circle_of_causes() {
 fn an_alarm_is_raised_after_its_delay_and_dated_from_the_first_finding() {
     let mut board = Board::default();
     let update = |board: &mut Board, ms| {
-        board.update(vec![found(Code::NoControl, Subject::Cluster)], at(ms))
+        board.update(
+            vec![finding(Code::NoControl, Subject::Cluster)],
+            moment_at(ms),
+        )
     };
     update(&mut board, 10);
     update(&mut board, 1_000);
@@ -83,13 +86,13 @@ fn an_alarm_is_raised_after_its_delay_and_dated_from_the_first_finding() {
 fn a_finding_that_ends_within_its_delay_raises_no_alarm() {
     let mut board = Board::default();
     for ms in (0..5_000).step_by(500) {
-        let wrong = ms % 1_000 == 0;
+        let has_problem = ms % 1_000 == 0;
         board.update(
-            wrong
-                .then(|| found(Code::NoQuorum, Subject::Cluster))
+            has_problem
+                .then(|| finding(Code::NoQuorum, Subject::Cluster))
                 .into_iter()
                 .collect(),
-            at(ms),
+            moment_at(ms),
         );
         assert!(codes(&board).is_empty(), "{ms}");
     }
@@ -98,19 +101,19 @@ fn a_finding_that_ends_within_its_delay_raises_no_alarm() {
 #[test]
 fn a_machine_that_was_never_seen_is_down_only_after_the_delay() {
     let mut board = Board::default();
-    let silent = || {
+    let never_seen_findings = || {
         vec![Finding {
             raise_delay_ms: 5_000,
-            ..found(Code::MemberDown, NODE)
+            ..finding(Code::MemberDown, NODE)
         }]
     };
-    board.update(silent(), at(0));
-    board.update(silent(), at(4_999));
+    board.update(never_seen_findings(), moment_at(0));
+    board.update(never_seen_findings(), moment_at(4_999));
     assert!(codes(&board).is_empty());
-    board.update(silent(), at(5_000));
+    board.update(never_seen_findings(), moment_at(5_000));
     assert_eq!(codes(&board), [Code::MemberDown]);
     let mut seen_before = Board::default();
-    seen_before.update(vec![found(Code::MemberDown, NODE)], at(0));
+    seen_before.update(vec![finding(Code::MemberDown, NODE)], moment_at(0));
     assert_eq!(
         codes(&seen_before),
         [Code::MemberDown],
@@ -119,39 +122,39 @@ fn a_machine_that_was_never_seen_is_down_only_after_the_delay() {
 }
 
 #[test]
-fn an_alarm_is_over_when_it_was_not_found_for_long_enough_and_one_that_flickers_stays_one_alarm() {
+fn an_alarm_clears_only_after_its_clear_delay_so_flapping_keeps_one_alarm() {
     let mut board = Board::default();
-    board.update(vec![found(Code::MemberDown, NODE)], at(0));
-    board.update(Vec::new(), at(1_999));
+    board.update(vec![finding(Code::MemberDown, NODE)], moment_at(0));
+    board.update(Vec::new(), moment_at(1_999));
     assert_eq!(codes(&board), [Code::MemberDown]);
-    board.update(vec![found(Code::MemberDown, NODE)], at(2_500));
-    board.update(Vec::new(), at(4_499));
+    board.update(vec![finding(Code::MemberDown, NODE)], moment_at(2_500));
+    board.update(Vec::new(), moment_at(4_499));
     assert_eq!(board.alarms()[0].since_ms, 1_000_000);
-    board.update(Vec::new(), at(4_500));
+    board.update(Vec::new(), moment_at(4_500));
     assert!(codes(&board).is_empty());
 }
 
 #[test]
-fn room_on_the_disk_ends_its_alarm_at_once() {
+fn the_disk_full_alarm_clears_without_delay() {
     let mut board = Board::default();
-    board.update(vec![found(Code::DiskFull, NODE)], at(5));
+    board.update(vec![finding(Code::DiskFull, NODE)], moment_at(5));
     assert_eq!(codes(&board), [Code::DiskFull]);
-    board.update(Vec::new(), at(6));
+    board.update(Vec::new(), moment_at(6));
     assert!(codes(&board).is_empty());
 }
 
 #[test]
-fn what_follows_from_a_lost_machine_is_folded_under_it_and_the_root_counts_as_the_worst() {
-    let board = after_all_delays(vec![
-        found(Code::NoQuorum, Subject::Cluster),
-        found(Code::VoterLost, NODE),
-        found(Code::MemberDown, NODE),
-        found(Code::MemberVanished, NODE),
-        found(Code::CertificateEnds, Subject::Node(NodeId(1))),
-        found(Code::DiskFull, Subject::Node(NodeId(1))),
+fn consequences_of_a_lost_machine_form_a_group_that_ranks_by_its_worst_severity() {
+    let board = board_after_all_delays(vec![
+        finding(Code::NoQuorum, Subject::Cluster),
+        finding(Code::VoterLost, NODE),
+        finding(Code::MemberDown, NODE),
+        finding(Code::MemberVanished, NODE),
+        finding(Code::CertificateEnds, Subject::Node(NodeId(1))),
+        finding(Code::DiskFull, Subject::Node(NodeId(1))),
     ]);
     assert_eq!(
-        folding(&board),
+        cause_links(&board),
         [
             (Code::DiskFull, None, 0),
             (Code::MemberVanished, None, 3),
@@ -164,13 +167,13 @@ fn what_follows_from_a_lost_machine_is_folded_under_it_and_the_root_counts_as_th
 }
 
 #[test]
-fn what_a_machine_lacks_that_does_not_reach_others_follows_from_the_link() {
-    let board = after_all_delays(vec![
-        found(Code::NoQuorum, Subject::Cluster),
-        found(Code::LinkBroken, NODE),
+fn a_lost_quorum_is_grouped_under_a_broken_link() {
+    let board = board_after_all_delays(vec![
+        finding(Code::NoQuorum, Subject::Cluster),
+        finding(Code::LinkBroken, NODE),
     ]);
     assert_eq!(
-        folding(&board),
+        cause_links(&board),
         [
             (Code::LinkBroken, None, 1),
             (Code::NoQuorum, Some(Code::LinkBroken), 0)
@@ -179,10 +182,10 @@ fn what_a_machine_lacks_that_does_not_reach_others_follows_from_the_link() {
 }
 
 #[test]
-fn a_lost_voter_does_not_follow_from_another_machines_end() {
-    let board = after_all_delays(vec![
-        found(Code::VoterLost, NODE),
-        found(Code::MemberDown, Subject::Node(NodeId(2))),
+fn a_lost_voter_is_not_attributed_to_another_machine_being_down() {
+    let board = board_after_all_delays(vec![
+        finding(Code::VoterLost, NODE),
+        finding(Code::MemberDown, Subject::Node(NodeId(2))),
     ]);
     assert!(
         board
@@ -193,44 +196,44 @@ fn a_lost_voter_does_not_follow_from_another_machines_end() {
 }
 
 #[test]
-fn the_clock_that_differs_from_most_is_the_wrong_one_also_where_it_is_the_own() {
+fn the_clock_that_differs_from_the_majority_is_skewed_even_if_it_is_the_local_one() {
     let node = NodeId;
-    assert!(skewed(&[(node(1), 0), (node(2), 900), (node(3), -900)], node(1)).is_empty());
+    assert!(skewed_clocks(&[(node(1), 0), (node(2), 900), (node(3), -900)], node(1)).is_empty());
     assert_eq!(
-        skewed(&[(node(1), 0), (node(2), 60_000), (node(3), 3)], node(1)),
+        skewed_clocks(&[(node(1), 0), (node(2), 60_000), (node(3), 3)], node(1)),
         [(node(2), 59_997)]
     );
     assert_eq!(
-        skewed(
+        skewed_clocks(
             &[(node(1), 0), (node(2), 60_000), (node(3), 60_000)],
             node(1)
         ),
         [(node(1), -60_000)]
     );
     assert_eq!(
-        skewed(&[(node(1), 0), (node(2), -60_000)], node(1)),
+        skewed_clocks(&[(node(1), 0), (node(2), -60_000)], node(1)),
         [(node(2), -60_000)]
     );
-    assert!(skewed(&[(node(1), 0)], node(1)).is_empty());
-    assert!(skewed(&[], node(1)).is_empty());
+    assert!(skewed_clocks(&[(node(1), 0)], node(1)).is_empty());
+    assert!(skewed_clocks(&[], node(1)).is_empty());
 }
 
 #[test]
-fn a_disk_is_slow_if_the_99th_percentile_of_enough_syncs_is() {
+fn a_disk_is_slow_if_enough_syncs_have_a_high_99th_percentile() {
     assert_eq!(
         [0, 1, 3, 4, u64::MAX].map(sync_bucket),
         [0, 1, 2, 3, SYNC_BUCKETS - 1]
     );
-    let counts = |quick: u64, slow: u64| {
+    let counts = |fast_count: u64, slow_count: u64| {
         let mut counts = [0; SYNC_BUCKETS];
-        (counts[sync_bucket(3)], counts[sync_bucket(900)]) = (quick, slow);
+        (counts[sync_bucket(3)], counts[sync_bucket(900)]) = (fast_count, slow_count);
         counts
     };
-    let slow_p99_ms = |quick: u64, slow: u64| {
+    let slow_p99_ms = |fast_count: u64, slow_count: u64| {
         let mut syncs = Syncs::default();
         syncs.record(counts(5, 5));
-        syncs.record(counts(5 + quick, 5 + slow));
-        syncs.too_slow_ms()
+        syncs.record(counts(5 + fast_count, 5 + slow_count));
+        syncs.p99_ms_if_slow()
     };
     assert_eq!(
         (slow_p99_ms(500, 0), slow_p99_ms(999, 9), slow_p99_ms(0, 3)),
@@ -243,80 +246,85 @@ fn a_disk_is_slow_if_the_99th_percentile_of_enough_syncs_is() {
 }
 
 #[test]
-fn a_transfer_stands_still_while_neither_what_is_left_nor_what_came_changes() {
-    let mut still = Stall::default();
+fn a_transfer_is_stalled_while_partitions_left_and_bytes_received_are_unchanged() {
+    let mut stall = Stall::default();
     assert_eq!(
-        (still.observe(5, 10, 0), still.observe(5, 10, 40_000)),
+        (stall.observe(5, 10, 0), stall.observe(5, 10, 40_000)),
         (0, 40_000)
     );
     assert_eq!(
-        (still.observe(5, 11, 50_000), still.observe(5, 11, 51_000)),
+        (stall.observe(5, 11, 50_000), stall.observe(5, 11, 51_000)),
         (0, 1_000)
     );
     assert_eq!(
-        (still.observe(0, 11, 60_000), still.observe(3, 11, 90_000)),
+        (stall.observe(0, 11, 60_000), stall.observe(3, 11, 90_000)),
         (0, 0)
     );
 }
 
 #[test]
-fn a_processor_is_held_back_when_much_of_the_time_is_waited_for_and_not_by_one_long_gap() {
-    let late = |gaps: &[u64]| {
+fn many_delays_count_as_starvation_and_one_long_pause_does_not() {
+    let measure = |delays_ms: &[u64]| {
         let mut lateness = Lateness::default();
-        gaps.iter()
+        delays_ms
+            .iter()
             .for_each(|late_ms| lateness.observe(250, *late_ms));
-        lateness.late()
+        lateness.percent_and_longest_ms()
     };
-    assert_eq!(late(&[250; 10]).0, 50);
-    assert_eq!(late(&[250; 5]).0, 0, "too short a time to tell");
-    assert_eq!(late(&[0; 40]), (0, 0));
-    let stopped = [vec![0; 30], vec![60_000], vec![0; 5]].concat();
-    assert_eq!(late(&stopped), (10, 60_000), "it was stopped once");
-    let over = [vec![5_000; 10], vec![0; 60]].concat();
-    assert_eq!(late(&over), (0, 0), "what is over is forgotten");
+    assert_eq!(measure(&[250; 10]).0, 50);
+    assert_eq!(measure(&[250; 5]).0, 0, "too short a time to tell");
+    assert_eq!(measure(&[0; 40]), (0, 0));
+    let stopped_once = [vec![0; 30], vec![60_000], vec![0; 5]].concat();
+    assert_eq!(measure(&stopped_once), (10, 60_000), "it was stopped once");
+    let recovered = [vec![5_000; 10], vec![0; 60]].concat();
+    assert_eq!(measure(&recovered), (0, 0), "what is over is forgotten");
 }
 
 #[test]
 fn cpu_throttling_is_measured_over_the_last_seconds() {
-    let mut held = CpuThrottling::default();
-    // It is held back for 90 ms of each 100 from the third second to the eighth, and asked four
-    // times a second.
-    let mut results = Vec::new();
+    let mut throttling = CpuThrottling::default();
+    // The process is throttled for 90 % of the time from the third second to the eighth, and is
+    // checked four times a second.
+    let mut percentages = Vec::new();
     for quarter in 0..100_u64 {
         let now_ms = 1_000 + quarter * 250;
-        results.push(held.observe(now_ms, 5_000 + (quarter.clamp(12, 32) - 12) * 225));
+        percentages.push(throttling.observe(now_ms, 5_000 + (quarter.clamp(12, 32) - 12) * 225));
     }
-    assert_eq!(results[16], 0, "too short a time to tell");
+    assert_eq!(percentages[16], 0, "too short a time to tell");
     assert_eq!(
-        (results[32], results[40], results[99]),
+        (percentages[32], percentages[40], percentages[99]),
         (56, 45, 0),
-        "{results:?}"
+        "{percentages:?}"
     );
-    assert_eq!(held.observe(60_000, 0), 0, "another limit");
-    assert_eq!(held.observe(66_000, 60_000), 100);
+    assert_eq!(throttling.observe(60_000, 0), 0, "another limit");
+    assert_eq!(throttling.observe(66_000, 60_000), 100);
 }
 
 #[test]
 fn sustained_page_faults_are_reported_and_a_burst_is_not() {
-    let results = |per_second: &[u64]| {
+    let reported_rate = |per_second: &[u64]| {
         let mut faults = PageFaults::default();
         let mut count = 0;
-        let mut last = 0;
-        for (second, more) in per_second.iter().enumerate() {
-            count += more;
+        let mut last_rate = 0;
+        for (second, new_faults) in per_second.iter().enumerate() {
+            count += new_faults;
             // The check runs more often than samples are taken.
-            last = (0..4)
+            last_rate = (0..4)
                 .map(|quarter| faults.observe(second as u64 * 1000 + quarter * 250, count))
                 .last()
                 .unwrap();
         }
-        last
+        last_rate
     };
-    assert_eq!(results(&[100; 12]), 100);
-    assert_eq!(results(&[100; 6]), 0, "too early to tell");
-    assert_eq!(results(&[5_000, 0, 0, 0, 0, 0, 0, 0, 0]), 0, "a start");
+    assert_eq!(reported_rate(&[100; 12]), 100);
+    assert_eq!(reported_rate(&[100; 6]), 0, "too early to tell");
     assert_eq!(
-        results(&[[100; 12].as_slice(), &[0; 4]].concat()),
+        reported_rate(&[5_000, 0, 0, 0, 0, 0, 0, 0, 0]),
+        0,
+        "a start"
+    );
+    assert_eq!(
+        reported_rate(&[[100; 12].as_slice(), &[0; 4]].concat()),
         0,
         "it is over"
     );
@@ -326,12 +334,12 @@ fn sustained_page_faults_are_reported_and_a_burst_is_not() {
 fn only_new_thread_refusals_are_reported_and_for_a_minute() {
     let mut threads = RefusedThreads::default();
     assert_eq!(
-        [(1_000, 7), (2_000, 7)].map(|(at, count)| threads.observe(at, count)),
+        [(1_000, 7), (2_000, 7)].map(|(now_ms, count)| threads.observe(now_ms, count)),
         [false; 2],
         "before this process"
     );
     assert_eq!(
-        [(3_000, 8), (63_000, 8)].map(|(at, count)| threads.observe(at, count)),
+        [(3_000, 8), (63_000, 8)].map(|(now_ms, count)| threads.observe(now_ms, count)),
         [true; 2]
     );
     assert!(!threads.observe(63_001, 8), "there was none for a minute");
@@ -347,16 +355,16 @@ fn only_new_thread_refusals_are_reported_and_for_a_minute() {
 
 #[test]
 fn machines_share_an_alarm_only_for_the_same_cause() {
-    let raised = |(node, sink): (u64, &str)| {
+    let sink_alarm = |(node, sink): (u64, &str)| {
         let finding = Finding::new(
             Code::SinkBehind,
             Subject::Node(NodeId(node)),
             format!("Changes for sink `{sink}` wait."),
             "",
         );
-        super::Alarm::new(finding.about([ResourceKind::Sink.named(sink)]), 0)
+        super::Alarm::new(finding.with_resources([ResourceKind::Sink.named(sink)]), 0)
     };
-    let merged = super::merge_shared([(1, "erp"), (2, "crm"), (3, "erp")].map(raised).into());
+    let merged = super::merge_shared([(1, "erp"), (2, "crm"), (3, "erp")].map(sink_alarm).into());
     assert_eq!(
         Vec::from_iter(merged.into_iter().map(|alarm| alarm.also_on)),
         [vec![NodeId(3)], vec![]]

@@ -32,7 +32,8 @@ impl Filter {
         self.text.is_none() && self.regex.is_none()
     }
 
-    /// Searches the kind, reason, backtrace, log and the other texts.
+    /// Whether the phrase and the regex each match some text of the report, such as its kind,
+    /// reason, backtrace or log.
     pub fn matches(&self, report: &Report) -> bool {
         let has_phrase = |text: &str| self.text.as_ref().is_none_or(|phrase| phrase.is_in(text));
         let matches_regex =
@@ -100,10 +101,10 @@ mod tests {
 
     /// An empty text or regex is left out of the search.
     fn filter(text: &str, regex: &str) -> Result<Filter, SearchError> {
-        let value = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+        let non_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
         Filter::new(&CrashSearch {
-            text: value(text),
-            regex: value(regex),
+            text: non_empty(text),
+            regex: non_empty(regex),
         })
     }
 
@@ -147,15 +148,15 @@ mod tests {
     }
 
     #[test]
-    fn what_costs_too_much_is_refused_and_nothing_takes_for_ever() {
-        for bad in [
+    fn an_invalid_or_oversized_search_is_refused_and_matching_does_not_backtrack() {
+        for bad_regex in [
             "(",
             "a{99999}{99999}",
             r"(?:\w{500}){500}",
             &"(".repeat(200),
             &"x".repeat(300),
         ] {
-            let message = filter("", bad).unwrap_err().to_string();
+            let message = filter("", bad_regex).unwrap_err().to_string();
             assert!(!message.contains('\n'), "{message}");
             assert!(message.contains('`'), "{message}");
         }

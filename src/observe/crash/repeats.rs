@@ -1,5 +1,5 @@
-//! Counts the failures that repeat a reported one. The app's host increments the count, and the
-//! stored report is updated from it at intervals.
+//! Counts the repeats of a failure that already has a crash report. The app's host increments the
+//! count, which is periodically copied into the stored report.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,6 +1,8 @@
-//! Reports: the layout that stays, limits, names, grouping.
+//! Tests crash reports: format compatibility, size limits, ids and fingerprints.
 
-use super::{CrashError, CrashId, Kind, Report, Short, fingerprint, frames, line};
+use super::{
+    CrashError, CrashId, Kind, Report, Short, fingerprint, parse_backtrace, printable_line,
+};
 use ringfort_base::flight::WorkInProgress;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::CRASH_BYTES_MAX;
@@ -17,7 +19,7 @@ fn report() -> Report {
 }
 
 #[test]
-fn what_a_later_release_adds_is_passed_over_and_what_is_missing_is_empty() {
+fn unknown_fields_are_ignored_and_missing_fields_are_empty() {
     let mut document: serde_json::Value =
         serde_json::from_slice(&report().finish().encode()).unwrap();
     document["later"] = serde_json::json!({ "x": [1] });
@@ -30,23 +32,23 @@ fn what_a_later_release_adds_is_passed_over_and_what_is_missing_is_empty() {
 
 #[test]
 fn the_largest_report_fits_and_lists_what_was_cut() {
-    let bad = "\u{1b}[31m\"\\\u{0}".repeat(1000);
-    let many = vec![bad.clone(); 1000];
-    let worst = Report {
-        reason: bad.clone(),
-        name: bad.clone(),
-        thread: Some(bad.clone()),
-        task: Some(bad.clone()),
-        backtrace: many.clone(),
-        log: many.clone(),
-        events: many.clone(),
-        members: many.clone(),
-        threads: many.clone(),
-        kernel: many.clone(),
-        cut: many,
+    let unprintable_text = "\u{1b}[31m\"\\\u{0}".repeat(1000);
+    let many_rows = vec![unprintable_text.clone(); 1000];
+    let largest_report = Report {
+        reason: unprintable_text.clone(),
+        name: unprintable_text.clone(),
+        thread: Some(unprintable_text.clone()),
+        task: Some(unprintable_text.clone()),
+        backtrace: many_rows.clone(),
+        log: many_rows.clone(),
+        events: many_rows.clone(),
+        members: many_rows.clone(),
+        threads: many_rows.clone(),
+        kernel: many_rows.clone(),
+        cut: many_rows,
         doing: vec![
             WorkInProgress {
-                what: bad,
+                what: unprintable_text,
                 running: u64::MAX,
                 done: u64::MAX
             };
@@ -54,49 +56,52 @@ fn the_largest_report_fits_and_lists_what_was_cut() {
         ],
         ..report()
     };
-    let worst = worst.finish();
-    let bytes = worst.encode();
+    let largest_report = largest_report.finish();
+    let bytes = largest_report.encode();
     assert!(bytes.len() <= CRASH_BYTES_MAX, "{}", bytes.len());
     assert!(
-        worst
+        largest_report
             .cut
             .iter()
             .any(|cut| cut.contains("950 of 1000 rows of the log")),
         "{:?}",
-        worst.cut
+        largest_report.cut
     );
     assert!(!bytes.contains(&0x1b));
-    assert!(Report::parse(&bytes).unwrap() == worst);
+    assert!(Report::parse(&bytes).unwrap() == largest_report);
 }
 
 #[test]
-fn foreign_bytes_are_refused_before_they_cost_anything() {
+fn oversized_malformed_and_inconsistent_reports_are_refused() {
     assert_eq!(
         Report::parse(&vec![b' '; CRASH_BYTES_MAX + 1]),
         Err(CrashError::TooLarge(CRASH_BYTES_MAX + 1))
     );
-    for bad in ["", "{}", "[]", "null", "{\"version\":1}"] {
+    for invalid_json in ["", "{}", "[]", "null", "{\"version\":1}"] {
         std::assert_matches!(
-            Report::parse(bad.as_bytes()),
+            Report::parse(invalid_json.as_bytes()),
             Err(CrashError::Content(_)),
-            "{bad}"
+            "{invalid_json}"
         );
     }
-    let other = Report {
+    let mismatched_report = Report {
         node: NodeId(3),
         ..report()
     };
-    assert_eq!(Report::parse(&other.encode()), Err(CrashError::OtherNode));
+    assert_eq!(
+        Report::parse(&mismatched_report.encode()),
+        Err(CrashError::NodeMismatch)
+    );
 }
 
 #[test]
 fn an_id_sorts_by_time_and_is_never_a_path() {
-    let one = CrashId::new(999, NodeId(70), u32::MAX);
-    let two = CrashId::new(1_000_000_000_000, NodeId(7), 0);
-    assert!(one < two);
-    assert!(CrashId::parse(one.as_str()) == Some(one));
-    assert!(two.node() == NodeId(7));
-    for bad in [
+    let earlier = CrashId::new(999, NodeId(70), u32::MAX);
+    let later = CrashId::new(1_000_000_000_000, NodeId(7), 0);
+    assert!(earlier < later);
+    assert!(CrashId::parse(earlier.as_str()) == Some(earlier));
+    assert!(later.node() == NodeId(7));
+    for invalid_id in [
         "",
         "..",
         "../../x",
@@ -107,65 +112,79 @@ fn an_id_sorts_by_time_and_is_never_a_path() {
         "0000000000999-7-0000000A",
         "0000000000999--00000000",
     ] {
-        assert_eq!(CrashId::parse(bad), None, "{bad}");
+        assert_eq!(CrashId::parse(invalid_id), None, "{invalid_id}");
     }
 }
 
 #[test]
-fn one_cause_has_one_fingerprint_whatever_the_numbers() {
-    let frame = |name: &str| vec!["3: core::panicking::panic".to_owned(), format!("4: {name}")];
-    let one = fingerprint(
+fn a_fingerprint_ignores_numbers_and_symbol_hashes() {
+    let backtrace_with =
+        |name: &str| vec!["3: core::panicking::panic".to_owned(), format!("4: {name}")];
+    let baseline = fingerprint(
         Kind::Panic,
         "index 7 at 0x7f00",
-        &frame("ringfort::a::h0123456789abcdef"),
+        &backtrace_with("ringfort::a::h0123456789abcdef"),
     );
-    let same = fingerprint(
+    let with_other_numbers = fingerprint(
         Kind::Panic,
         "index 12 at 0x1",
-        &frame("ringfort::a::hfedcba9876543210"),
+        &backtrace_with("ringfort::a::hfedcba9876543210"),
     );
-    assert_eq!(one, same);
+    assert_eq!(baseline, with_other_numbers);
     assert_ne!(
-        one,
-        fingerprint(Kind::Panic, "index 7 at 0x7f00", &frame("ringfort::b"))
+        baseline,
+        fingerprint(
+            Kind::Panic,
+            "index 7 at 0x7f00",
+            &backtrace_with("ringfort::b")
+        )
     );
     assert_ne!(
-        one,
-        fingerprint(Kind::Panic, "other 7 at 0x7f00", &frame("ringfort::a"))
+        baseline,
+        fingerprint(
+            Kind::Panic,
+            "other 7 at 0x7f00",
+            &backtrace_with("ringfort::a")
+        )
     );
     assert_ne!(
-        one,
-        fingerprint(Kind::Signal, "index 7 at 0x7f00", &frame("ringfort::a"))
+        baseline,
+        fingerprint(
+            Kind::Signal,
+            "index 7 at 0x7f00",
+            &backtrace_with("ringfort::a")
+        )
     );
 }
 
 #[test]
-fn frames_are_names_and_lines_are_printable() {
+fn backtraces_are_reduced_to_names_and_unprintable_characters_are_replaced() {
     let text = "   0: ringfort::x\n             at ./src/x.rs:1:2\n  11: main\nnot: one\n";
-    assert_eq!(frames(text), ["0: ringfort::x", "11: main"]);
+    assert_eq!(parse_backtrace(text), ["0: ringfort::x", "11: main"]);
     assert_eq!(
-        line("a\tb\u{1b}[1m\u{202e}c".to_owned(), 100),
+        printable_line("a\tb\u{1b}[1m\u{202e}c".to_owned(), 100),
         "a b\u{fffd}[1m\u{fffd}c"
     );
-    assert_eq!(line("é".repeat(100), 5), "éé");
+    assert_eq!(printable_line("é".repeat(100), 5), "éé");
 }
 
 #[test]
-fn a_report_in_short_is_read_as_it_was_written() {
-    let short = report().finish().short();
-    assert_eq!(Short::parse(&short.encode()), Some(short));
+fn a_summary_round_trips() {
+    let summary = report().finish().summary();
+    assert_eq!(Short::parse(&summary.encode()), Some(summary));
     assert_eq!(Short::parse(b"{}"), None);
 }
 
 #[test]
 fn a_fingerprint_does_not_depend_on_the_division_into_crates() {
-    let of = |backtrace: &str| fingerprint(Kind::Panic, "why", &frames(backtrace));
+    let fingerprint_of =
+        |backtrace: &str| fingerprint(Kind::Panic, "why", &parse_backtrace(backtrace));
     assert_eq!(
-        of("7: ringfort_store::journal::sync"),
-        of("7: ringfort::store::journal::sync")
+        fingerprint_of("7: ringfort_store::journal::sync"),
+        fingerprint_of("7: ringfort::store::journal::sync")
     );
     assert_ne!(
-        of("7: ringfort_store::journal::sync"),
-        of("7: ringfort_store::journal::open")
+        fingerprint_of("7: ringfort_store::journal::sync"),
+        fingerprint_of("7: ringfort_store::journal::open")
     );
 }

@@ -1,5 +1,6 @@
-//! Derives events for scheduled data changes: a staged document version takes effect, or a source
-//! runs. No user acts at that moment, so the audit log has no entry for them.
+//! Derives events for scheduled data changes: a staged version of a document takes effect, or a
+//! source (a recurring import) runs. No user acts at that moment, so the audit log has no entry for
+//! these changes.
 
 use super::{Event, Kind};
 use ringfort_base::{checksum, time};
@@ -9,7 +10,7 @@ use ringfort_proto::resource::ResourceKind;
 use ringfort_proto::sources::state::Run;
 
 /// A source that runs every minute would fill the timeline, so its ordinary changes are reported
-/// once in this interval.
+/// only once per interval.
 const SOURCE_REPORT_INTERVAL_MS: u64 = 3_600_000;
 
 pub fn between(before: &State, after: &State) -> Vec<Event> {
@@ -17,21 +18,21 @@ pub fn between(before: &State, after: &State) -> Vec<Event> {
     add_document_changes(before, after, &mut changes);
     add_source_changes(before, after, &mut changes);
 
-    // Every node produces the same text. With its hash as the epoch, the timeline merges their
-    // reports into one entry.
-    let event = |(record, text): (AuditRecord, String)| Event {
+    // Every node produces the same text. The hash of that text becomes the event's `epoch`, by
+    // which the timeline merges the nodes' reports into one entry.
+    let to_event = |(record, text): (AuditRecord, String)| Event {
         facts: record.into(),
         epoch: checksum::sha256_u64(&[text.as_bytes()]) | 1,
         ..Event::of_cluster(Kind::DataChanged, text)
     };
-    changes.into_iter().map(event).collect()
+    changes.into_iter().map(to_event).collect()
 }
 
 /// Describes the staged versions of documents that took effect between the two states.
 fn add_document_changes(before: &State, after: &State, changes: &mut Vec<(AuditRecord, String)>) {
-    let sealed =
+    let newly_effective_ms =
         before.sections.documents.sealed_ms.saturating_add(1)..=after.sections.documents.sealed_ms;
-    if sealed.is_empty() {
+    if newly_effective_ms.is_empty() {
         return;
     }
 
@@ -47,7 +48,8 @@ fn add_document_changes(before: &State, after: &State, changes: &mut Vec<(AuditR
         for version in &document.versions {
             let was_staged =
                 version.number <= last_known_version && version.from_ms > version.made_ms;
-            if !was_staged || version.is_cancelled || !sealed.contains(&version.from_ms) {
+            if !was_staged || version.is_cancelled || !newly_effective_ms.contains(&version.from_ms)
+            {
                 continue;
             }
 
@@ -56,9 +58,9 @@ fn add_document_changes(before: &State, after: &State, changes: &mut Vec<(AuditR
             } else {
                 "removed it"
             };
-            let at = time::rfc3339(version.from_ms);
+            let time_text = time::rfc3339(version.from_ms);
             let text = format!(
-                "the staged version {} of document `{name}` {verb} at {at}",
+                "the staged version {} of document `{name}` {verb} at {time_text}",
                 version.number
             );
             changes.push((
@@ -72,7 +74,7 @@ fn add_document_changes(before: &State, after: &State, changes: &mut Vec<(AuditR
 /// Describes the latest run of each source, if it is new and [`should_report`] selects it.
 fn add_source_changes(before: &State, after: &State, changes: &mut Vec<(AuditRecord, String)>) {
     for (name, source) in after.sections.sources.iter() {
-        let Some((run, earlier)) = source.runs.split_last() else {
+        let Some((run, earlier_runs)) = source.runs.split_last() else {
             continue;
         };
         let is_new = before
@@ -80,19 +82,19 @@ fn add_source_changes(before: &State, after: &State, changes: &mut Vec<(AuditRec
             .sources
             .get(name)
             .is_none_or(|old| old.runs.last() != Some(run));
-        if !is_new || !should_report(run, earlier) {
+        if !is_new || !should_report(run, earlier_runs) {
             continue;
         }
 
         let (action, verb) = match run.counts.removed {
-            _ if earlier.is_empty() => (AuditAction::Create, "filled"),
+            _ if earlier_runs.is_empty() => (AuditAction::Create, "filled"),
             0 => (AuditAction::WriteData, "changed"),
             _ => (AuditAction::DeleteData, "changed"),
         };
-        let at = time::rfc3339(run.tick_ms);
+        let time_text = time::rfc3339(run.tick_ms);
         let bucket = &source.definition.bucket;
         let text = format!(
-            "source `{name}` {verb} bucket `{bucket}` in its run of {at}: {}",
+            "source `{name}` {verb} bucket `{bucket}` in its run of {time_text}: {}",
             run.counts
         );
         let record = action
@@ -102,10 +104,10 @@ fn add_source_changes(before: &State, after: &State, changes: &mut Vec<(AuditRec
     }
 }
 
-/// Whether a run gets an event. The first change of each hour does, and so does a run that adds,
-/// changes or removes far more rows than the earlier runs of that hour.
-fn should_report(run: &Run, earlier: &[Run]) -> bool {
-    let sizes: [fn(&Run) -> u64; 3] = [
+/// Whether a run gets an event. The first run of each hour that changes rows gets one, and so does
+/// a run that adds, changes or removes far more rows than the earlier runs of that hour.
+fn should_report(run: &Run, earlier_runs: &[Run]) -> bool {
+    let row_counters: [fn(&Run) -> u64; 3] = [
         |run| run.counts.added,
         |run| run.counts.changed,
         |run| run.counts.removed,
@@ -113,11 +115,12 @@ fn should_report(run: &Run, earlier: &[Run]) -> bool {
     // Skip the oldest run: it may have filled the whole bucket, so it is no baseline for later
     // runs.
     let runs_this_hour = || {
-        earlier.iter().skip(1).filter(|other| {
-            other.tick_ms / SOURCE_REPORT_INTERVAL_MS == run.tick_ms / SOURCE_REPORT_INTERVAL_MS
+        earlier_runs.iter().skip(1).filter(|earlier_run| {
+            earlier_run.tick_ms / SOURCE_REPORT_INTERVAL_MS
+                == run.tick_ms / SOURCE_REPORT_INTERVAL_MS
         })
     };
-    sizes
+    row_counters
         .iter()
-        .any(|size| size(run) > 3 * runs_this_hour().map(size).max().unwrap_or(0))
+        .any(|count_rows| count_rows(run) > 3 * runs_this_hour().map(count_rows).max().unwrap_or(0))
 }

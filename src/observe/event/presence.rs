@@ -1,6 +1,6 @@
 //! Decides when to log that another machine went down, came back or left as planned. Every machine
-//! logs these lines. "Down" follows the alarm `member_down`, so a machine that is slow or starts at
-//! the same time causes no line.
+//! logs these lines. A machine is logged as down only when the alarm `member_down` is raised, so a
+//! machine that is merely slow, or starts at the same time as this one, is not logged.
 
 use std::collections::BTreeMap;
 
@@ -16,11 +16,12 @@ pub enum PresenceChange {
     /// The machine failed. The text is the cause, as a sentence.
     Down(String),
     UpAgain,
-    /// The machine announced a stop or a restart. The text is a verb phrase that names which of the
-    /// two.
+    /// The machine announced a stop or a restart. The text is a verb phrase such as "announced a
+    /// restart".
     Stops(&'static str),
     /// The machine hands its data to the other members.
     Leaves,
+    /// The machine was removed from the cluster.
     Left,
 }
 
@@ -59,37 +60,41 @@ impl Presence {
                 code: Code::MemberDown,
                 subject: Subject::Node(*node),
             });
-            let now = LastPresence {
+            let current = LastPresence {
                 presence: presence_of(member, alarm.is_some()).unwrap_or(logged.presence),
                 state: member.state,
             };
 
             let mut emit = |change| changes.push((member.name.clone(), change));
-            match (logged.state, now.state) {
-                (was, MemberState::Leaving) if was != MemberState::Leaving => {
+            match (logged.state, current.state) {
+                (previous_state, MemberState::Leaving)
+                    if previous_state != MemberState::Leaving =>
+                {
                     emit(PresenceChange::Leaves)
                 }
-                (was, MemberState::Removed) if was != MemberState::Removed => {
+                (previous_state, MemberState::Removed)
+                    if previous_state != MemberState::Removed =>
+                {
                     emit(PresenceChange::Left)
                 }
                 (_, _) => {}
             }
-            if now.state != MemberState::Removed && logged.presence != now.presence {
-                emit(match now.presence {
+            if current.state != MemberState::Removed && logged.presence != current.presence {
+                emit(match current.presence {
                     PresenceState::Up => PresenceChange::UpAgain,
                     PresenceState::Down => PresenceChange::Down(
                         alarm.map(|alarm| alarm.cause.clone()).unwrap_or_default(),
                     ),
-                    PresenceState::Stopping => PresenceChange::Stops(member.reason),
+                    PresenceState::Stopping => PresenceChange::Stops(member.status_reason),
                 });
             }
-            *logged = now;
+            *logged = current;
         }
         changes
     }
 }
 
-/// Returns `None` while the machine does not respond but has no alarm yet.
+/// The machine's presence, or `None` while it does not respond but has no alarm yet.
 fn presence_of(member: &MemberSnapshot, has_alarm: bool) -> Option<PresenceState> {
     match (member.status, has_alarm) {
         (Status::Gone, _) | (Status::Leaving, false) => Some(PresenceState::Stopping),
@@ -119,13 +124,13 @@ mod tests {
         state: MemberState,
     ) -> ClusterSnapshot {
         let node = NodeId(2);
-        let seen = MemberSnapshot {
+        let member = MemberSnapshot {
             name: "n2".to_owned(),
             state,
             addresses: Vec::new(),
             status,
-            reason,
-            drained: None,
+            status_reason: reason,
+            drain_reason: None,
         };
         let alarm = AlarmSnapshot {
             resources: Vec::new(),
@@ -139,17 +144,17 @@ mod tests {
         };
         let alarms = has_alarm.then_some((key, alarm)).into_iter().collect();
         ClusterSnapshot {
-            members: [(node, seen)].into(),
+            members: [(node, member)].into(),
             alarms,
             ..ClusterSnapshot::default()
         }
     }
 
-    fn changes_of(checks: &[(Status, &'static str, bool)]) -> Vec<PresenceChange> {
+    fn changes_of(observations: &[(Status, &'static str, bool)]) -> Vec<PresenceChange> {
         let mut presence = Presence::default();
-        let changes = checks
+        let changes = observations
             .iter()
-            .flat_map(|check| presence.update(&snapshot(*check, MemberState::Member)));
+            .flat_map(|observation| presence.update(&snapshot(*observation, MemberState::Member)));
         changes
             .map(|(name, change)| (name == "n2").then_some(change).unwrap())
             .collect()
@@ -160,11 +165,11 @@ mod tests {
         let suspect = (Status::Suspect, "did not answer one probe", false);
         // The alarm stays briefly after the machine returns, because it may fail again.
         let flapping = (Status::Up, "answers", true);
-        let checks = [
+        let observations = [
             UP, suspect, DOWN, DOWN, flapping, DOWN, flapping, UP, suspect, UP,
         ];
         assert_eq!(
-            changes_of(&checks),
+            changes_of(&observations),
             [
                 PresenceChange::Down("It failed.".to_owned()),
                 PresenceChange::UpAgain
@@ -190,23 +195,23 @@ mod tests {
     }
 
     #[test]
-    fn a_planned_restart_is_logged_as_a_failure_only_if_it_does_not_end() {
-        let restarts = (Status::Leaving, "announced a restart", false);
+    fn a_planned_restart_is_logged_as_a_failure_only_if_the_machine_stays_down() {
+        let restarting = (Status::Leaving, "announced a restart", false);
         let never_seen = (
             Status::Down,
             "has had no contact with this node since its start",
             false,
         );
         assert_eq!(
-            changes_of(&[UP, restarts, restarts, never_seen, UP]),
+            changes_of(&[UP, restarting, restarting, never_seen, UP]),
             [
                 PresenceChange::Stops("announced a restart"),
                 PresenceChange::UpAgain
             ]
         );
-        let stays_away = changes_of(&[UP, restarts, DOWN]);
+        let without_return = changes_of(&[UP, restarting, DOWN]);
         assert_eq!(
-            stays_away,
+            without_return,
             [
                 PresenceChange::Stops("announced a restart"),
                 PresenceChange::Down("It failed.".to_owned())
@@ -225,17 +230,23 @@ mod tests {
     #[test]
     fn a_machine_that_leaves_is_not_logged_as_down() {
         let mut presence = Presence::default();
-        let mut check = |seen, state| {
-            let changes = presence.update(&snapshot(seen, state));
+        let mut changes_after = |observation, state| {
+            let changes = presence.update(&snapshot(observation, state));
             changes
                 .into_iter()
                 .map(|(_, change)| change)
                 .collect::<Vec<_>>()
         };
-        assert_eq!(check(UP, MemberState::Member), []);
-        assert_eq!(check(UP, MemberState::Leaving), [PresenceChange::Leaves]);
-        assert_eq!(check(UP, MemberState::Leaving), []);
-        assert_eq!(check(DOWN, MemberState::Removed), [PresenceChange::Left]);
-        assert_eq!(check(DOWN, MemberState::Removed), []);
+        assert_eq!(changes_after(UP, MemberState::Member), []);
+        assert_eq!(
+            changes_after(UP, MemberState::Leaving),
+            [PresenceChange::Leaves]
+        );
+        assert_eq!(changes_after(UP, MemberState::Leaving), []);
+        assert_eq!(
+            changes_after(DOWN, MemberState::Removed),
+            [PresenceChange::Left]
+        );
+        assert_eq!(changes_after(DOWN, MemberState::Removed), []);
     }
 }

@@ -20,12 +20,12 @@ fn member(status: Status) -> MemberSnapshot {
         state: MemberState::Member,
         addresses,
         status,
-        reason,
-        drained: None,
+        status_reason: reason,
+        drain_reason: None,
     }
 }
 
-fn scene(member: Option<MemberSnapshot>) -> ClusterSnapshot {
+fn snapshot_of(member: Option<MemberSnapshot>) -> ClusterSnapshot {
     ClusterSnapshot {
         members: member
             .map(|member| (NodeId(2), member))
@@ -44,13 +44,13 @@ fn kinds(before: &ClusterSnapshot, after: &ClusterSnapshot) -> Vec<Kind> {
 
 #[test]
 fn a_member_causes_events_when_it_joins_fails_returns_and_leaves() {
-    let up = scene(Some(member(Status::Up)));
+    let up = snapshot_of(Some(member(Status::Up)));
     assert_eq!(
-        kinds(&scene(None), &up),
+        kinds(&snapshot_of(None), &up),
         [Kind::MemberJoined, Kind::MemberUp]
     );
     assert_eq!(
-        kinds(&scene(None), &scene(Some(member(Status::Down)))),
+        kinds(&snapshot_of(None), &snapshot_of(Some(member(Status::Down)))),
         [Kind::MemberJoined],
         "it is on its way"
     );
@@ -61,38 +61,38 @@ fn a_member_causes_events_when_it_joins_fails_returns_and_leaves() {
         (Status::Leaving, Kind::MemberStopping),
         (Status::Gone, Kind::MemberGone),
     ] {
-        let after = scene(Some(member(status)));
+        let after = snapshot_of(Some(member(status)));
         assert_eq!(kinds(&up, &after), [kind]);
         assert_eq!(kinds(&after, &up), [Kind::MemberUp]);
     }
-    let down = between(&up, &scene(Some(member(Status::Down))));
+    let down = between(&up, &snapshot_of(Some(member(Status::Down))));
     assert_eq!(
         (down[0].node, &*down[0].text),
         (Some(NodeId(2)), "machine `n2` gave no answer")
     );
-    let leaving = scene(Some(MemberSnapshot {
+    let leaving = snapshot_of(Some(MemberSnapshot {
         state: MemberState::Leaving,
         ..member(Status::Up)
     }));
     assert_eq!(kinds(&up, &leaving), [Kind::MemberLeaving]);
-    let removed = scene(Some(MemberSnapshot {
+    let removed = snapshot_of(Some(MemberSnapshot {
         state: MemberState::Removed,
         ..member(Status::Down)
     }));
     assert_eq!(kinds(&leaving, &removed), [Kind::MemberRemoved]);
-    assert!(between(&scene(None), &removed).is_empty());
+    assert!(between(&snapshot_of(None), &removed).is_empty());
     assert!(between(&removed, &removed).is_empty());
 }
 
 #[test]
 fn a_change_of_address_is_reported_with_both_addresses() {
-    let at = |address: &str| MemberSnapshot {
+    let member_at = |address: &str| MemberSnapshot {
         addresses: vec![address.to_owned()],
         ..member(Status::Up)
     };
     let moved = between(
-        &scene(Some(at("10.0.0.2:7400"))),
-        &scene(Some(at("10.0.0.7:7400"))),
+        &snapshot_of(Some(member_at("10.0.0.2:7400"))),
+        &snapshot_of(Some(member_at("10.0.0.7:7400"))),
     );
     assert_eq!(
         (moved.len(), moved[0].kind, moved[0].node),
@@ -102,12 +102,12 @@ fn a_change_of_address_is_reported_with_both_addresses() {
         moved[0].text,
         "machine `n2` has another address: 10.0.0.7:7400, before 10.0.0.2:7400"
     );
-    let removed = scene(Some(MemberSnapshot {
+    let removed = snapshot_of(Some(MemberSnapshot {
         state: MemberState::Removed,
-        ..at("10.0.0.2:7400")
+        ..member_at("10.0.0.2:7400")
     }));
     assert_eq!(
-        kinds(&removed, &scene(Some(at("10.0.0.7:7400")))),
+        kinds(&removed, &snapshot_of(Some(member_at("10.0.0.7:7400")))),
         [Kind::MemberJoined]
     );
 }
@@ -115,14 +115,14 @@ fn a_change_of_address_is_reported_with_both_addresses() {
 #[test]
 fn a_drain_is_reported_with_its_reason_and_its_end() {
     let drained = |why: Option<&str>| {
-        scene(Some(MemberSnapshot {
-            drained: why.map(str::to_owned),
+        snapshot_of(Some(MemberSnapshot {
+            drain_reason: why.map(str::to_owned),
             ..member(Status::Up)
         }))
     };
-    let begun = between(&drained(None), &drained(Some("a new disk")));
+    let drain_events = between(&drained(None), &drained(Some("a new disk")));
     assert_eq!(
-        (begun[0].kind, &*begun[0].text),
+        (drain_events[0].kind, &*drain_events[0].text),
         (
             Kind::MemberDrained,
             "machine `n2` sends devices away: a new disk"
@@ -141,24 +141,24 @@ fn a_drain_is_reported_with_its_reason_and_its_end() {
 
 #[test]
 fn a_change_of_owners_is_reported_from_plan_to_completion() {
-    let at = |staged, planned, settled, both, read_next| ClusterSnapshot {
-        staged,
+    let layout_snapshot = |staged, planned, settled, both, read_next| ClusterSnapshot {
+        staged_plan: staged,
         layout: LayoutSnapshot {
-            planned,
+            reassigned_version: planned,
             settled,
-            both,
-            read_next,
+            writing_to_both: both,
+            reading_from_new: read_next,
         },
         ..ClusterSnapshot::default()
     };
     let steps = [
-        at(None, 1, 256, 0, 0),
-        at(Some(4), 1, 256, 0, 0),
-        at(None, 2, 56, 200, 0),
-        at(None, 2, 100, 156, 0),
-        at(None, 2, 100, 100, 56),
-        at(None, 2, 200, 0, 56),
-        at(None, 2, 256, 0, 0),
+        layout_snapshot(None, 1, 256, 0, 0),
+        layout_snapshot(Some(4), 1, 256, 0, 0),
+        layout_snapshot(None, 2, 56, 200, 0),
+        layout_snapshot(None, 2, 100, 156, 0),
+        layout_snapshot(None, 2, 100, 100, 56),
+        layout_snapshot(None, 2, 200, 0, 56),
+        layout_snapshot(None, 2, 256, 0, 0),
     ];
     let reported: Vec<Vec<Kind>> = steps
         .windows(2)
@@ -183,11 +183,11 @@ fn a_change_of_owners_is_reported_from_plan_to_completion() {
 
 #[test]
 fn an_alarm_is_raised_and_cleared_once_even_if_its_text_changes() {
-    let with = |alarms: &[(u64, &str)]| ClusterSnapshot {
+    let snapshot_with = |alarms: &[(u64, &str)]| ClusterSnapshot {
         alarms: alarms
             .iter()
             .map(|(subject, text)| {
-                let seen = AlarmSnapshot {
+                let alarm = AlarmSnapshot {
                     resources: Vec::new(),
                     since_ms: 0,
                     cause: (*text).to_owned(),
@@ -198,71 +198,82 @@ fn an_alarm_is_raised_and_cleared_once_even_if_its_text_changes() {
                         code: Code::MemberDown,
                         subject: Subject::Node(NodeId(*subject)),
                     },
-                    seen,
+                    alarm,
                 )
             })
             .collect(),
         ..ClusterSnapshot::default()
     };
-    let none = with(&[]);
-    let one = with(&[(2, "2 is down")]);
-    assert_eq!(kinds(&none, &one), [Kind::AlarmRaised]);
-    assert!(between(&one, &with(&[(2, "2 is still down")])).is_empty());
+    let no_alarms = snapshot_with(&[]);
+    let one_alarm = snapshot_with(&[(2, "2 is down")]);
+    assert_eq!(kinds(&no_alarms, &one_alarm), [Kind::AlarmRaised]);
+    assert!(between(&one_alarm, &snapshot_with(&[(2, "2 is still down")])).is_empty());
     assert_eq!(
-        kinds(&one, &with(&[(3, "3 is down")])),
+        kinds(&one_alarm, &snapshot_with(&[(3, "3 is down")])),
         [Kind::AlarmRaised, Kind::AlarmCleared]
     );
-    assert_eq!(between(&one, &none)[0].code, Some("member_down"));
-    assert_eq!(between(&none, &one)[0].text, "2 is down Start it again.");
-    let over = |at_ms| {
+    assert_eq!(between(&one_alarm, &no_alarms)[0].code, Some("member_down"));
+    assert_eq!(
+        between(&no_alarms, &one_alarm)[0].text,
+        "2 is down Start it again."
+    );
+    let cleared_text_at = |at_ms| {
         between(
-            &one,
+            &one_alarm,
             &ClusterSnapshot {
                 at_ms,
-                ..none.clone()
+                ..no_alarms.clone()
             },
         )[0]
         .text
         .clone()
     };
     assert_eq!(
-        over(12_900),
+        cleared_text_at(12_900),
         "Over after 12 s: 2 is down",
         "nobody is told to do something any more"
     );
-    let long = [61_000, 2 * 3_600_000 + 5 * 60_000, 73 * 3_600_000].map(over);
-    let stood = ["1 min 1 s", "2 h 5 min", "3 days 1 h"]
-        .map(|stood| format!("Over after {stood}: 2 is down"));
-    assert_eq!(long, stood);
+    let long_alarm_texts =
+        [61_000, 2 * 3_600_000 + 5 * 60_000, 73 * 3_600_000].map(cleared_text_at);
+    let expected_texts = ["1 min 1 s", "2 h 5 min", "3 days 1 h"]
+        .map(|duration| format!("Over after {duration}: 2 is down"));
+    assert_eq!(long_alarm_texts, expected_texts);
 }
 
 #[test]
 fn a_subscriber_that_reconnects_gets_the_missed_events_or_a_gap() {
     let event = || Event::of_cluster(Kind::LayoutAtRest, String::new());
-    let mut kept = RecentEvents::default();
-    assert_eq!((kept.after(0).missed, kept.after(1).missed), (false, true));
-    for at in 0..EVENTS_KEPT as u64 + 10 {
-        kept.push(numbered(at + 1, event()));
+    let mut recent = RecentEvents::default();
+    assert_eq!(
+        (recent.after(0).missed, recent.after(1).missed),
+        (false, true)
+    );
+    for index in 0..EVENTS_KEPT as u64 + 10 {
+        recent.push(numbered(index + 1, event()));
     }
-    let seqs = |seq| {
-        kept.after(seq)
+    let seqs_after = |seq| {
+        recent
+            .after(seq)
             .events
             .iter()
-            .map(|reported| reported.seq)
+            .map(|replayed| replayed.seq)
             .collect::<Vec<_>>()
     };
-    let last = EVENTS_KEPT as u64 + 10;
-    assert_eq!((kept.last(), seqs(last - 2)), (last, vec![last - 1, last]));
-    assert_eq!(seqs(0).len(), EVENTS_KEPT);
+    let last_seq = EVENTS_KEPT as u64 + 10;
     assert_eq!(
-        [9, 10, 11].map(|seq| kept.after(seq).missed),
+        (recent.last_seq(), seqs_after(last_seq - 2)),
+        (last_seq, vec![last_seq - 1, last_seq])
+    );
+    assert_eq!(seqs_after(0).len(), EVENTS_KEPT);
+    assert_eq!(
+        [9, 10, 11].map(|seq| recent.after(seq).missed),
         [true, false, false]
     );
-    assert!(kept.after(last).events.is_empty());
-    assert!(!kept.after(last).missed);
-    // A number from another run gets all kept events, and the flag that some were missed.
-    assert!(kept.after(last + 1).missed);
-    assert!(seqs(last + 1).len() == EVENTS_KEPT);
+    assert!(recent.after(last_seq).events.is_empty());
+    assert!(!recent.after(last_seq).missed);
+    // A sequence number from an earlier process gets all stored events, with `missed` set.
+    assert!(recent.after(last_seq + 1).missed);
+    assert!(seqs_after(last_seq + 1).len() == EVENTS_KEPT);
 }
 
 fn numbered(seq: u64, event: Event) -> NumberedEvent {
@@ -281,7 +292,7 @@ fn transient_events_do_not_push_entries_of_the_timeline_out() {
     for kind in [Kind::MemberDown, Kind::LayoutPhase] {
         for _ in 0..EVENTS_KEPT + 10 {
             recent.push(numbered(
-                recent.last() + 1,
+                recent.last_seq() + 1,
                 Event::of_cluster(kind, String::new()),
             ));
         }
@@ -303,22 +314,22 @@ fn every_kind_is_found_by_its_name() {
     assert!(
         super::KINDS
             .into_iter()
-            .all(|kind| Kind::named(kind.name()) == Some(kind))
+            .all(|kind| Kind::from_name(kind.name()) == Some(kind))
     );
-    assert_eq!(Kind::named("alarm"), None);
+    assert_eq!(Kind::from_name("alarm"), None);
 }
 
 #[test]
 fn a_new_leader_a_pause_and_a_recovery_are_reported() {
-    let led = |node, term| ClusterSnapshot {
+    let led_by = |node, term| ClusterSnapshot {
         leader: Some((NodeId(node), term)),
         ..ClusterSnapshot::default()
     };
-    assert_eq!(kinds(&led(1, 3), &led(2, 4)), [Kind::LeaderChanged]);
-    assert!(between(&led(1, 3), &led(1, 5)).is_empty());
-    assert!(between(&ClusterSnapshot::default(), &led(1, 1)).is_empty());
+    assert_eq!(kinds(&led_by(1, 3), &led_by(2, 4)), [Kind::LeaderChanged]);
+    assert!(between(&led_by(1, 3), &led_by(1, 5)).is_empty());
+    assert!(between(&ClusterSnapshot::default(), &led_by(1, 1)).is_empty());
     let paused = ClusterSnapshot {
-        paused: Some("a backup".to_owned()),
+        handoff_pause_reason: Some("a backup".to_owned()),
         ..ClusterSnapshot::default()
     };
     assert_eq!(
@@ -329,17 +340,17 @@ fn a_new_leader_a_pause_and_a_recovery_are_reported() {
         kinds(&paused, &ClusterSnapshot::default()),
         [Kind::HandoffResumed]
     );
-    let lost = |why: &str| ClusterSnapshot {
+    let recovering_from = |why: &str| ClusterSnapshot {
         recovering: Some((NodeId(2), why.to_owned())),
         ..ClusterSnapshot::default()
     };
     assert_eq!(
-        kinds(&ClusterSnapshot::default(), &lost("a")),
+        kinds(&ClusterSnapshot::default(), &recovering_from("a")),
         [Kind::RecoveryBegun]
     );
-    assert!(between(&lost("a"), &lost("a; b")).is_empty());
+    assert!(between(&recovering_from("a"), &recovering_from("a; b")).is_empty());
     assert_eq!(
-        kinds(&lost("a"), &ClusterSnapshot::default()),
+        kinds(&recovering_from("a"), &ClusterSnapshot::default()),
         [Kind::RecoveryEnded]
     );
 }
@@ -352,7 +363,7 @@ fn observe_each_second(
     counts
         .iter()
         .zip(0..)
-        .map(|(count, at)| repairs.observe(*count, from_ms + at * 1000))
+        .map(|(count, second)| repairs.observe(*count, from_ms + second * 1000))
         .collect()
 }
 
@@ -363,8 +374,8 @@ fn repairs_are_reported_once_they_pause() {
     let mut expected = vec![None; 10];
     expected[8] = Some(Repaired {
         keys: 5,
-        times: 1,
-        over_ms: 1_000,
+        bursts: 1,
+        duration_ms: 1_000,
     });
     assert_eq!(reported, expected);
     let reported = observe_each_second(
@@ -376,14 +387,14 @@ fn repairs_are_reported_once_they_pause() {
         reported[3],
         Some(Repaired {
             keys: 4,
-            times: 1,
-            over_ms: 0
+            bursts: 1,
+            duration_ms: 0
         })
     );
 }
 
 #[test]
-fn repairs_every_few_seconds_are_one_entry_in_a_while_with_their_sum() {
+fn frequent_repairs_are_summed_into_one_entry_per_interval() {
     let mut repairs = Repairs::default();
     let mut count = 0;
     let mut reported = Vec::new();
@@ -391,19 +402,19 @@ fn repairs_every_few_seconds_are_one_entry_in_a_while_with_their_sum() {
         count += u64::from(second % 5 == 0) * 3;
         reported.extend(repairs.observe(count, second * 1000));
     }
-    let times: Vec<_> = reported.iter().map(|reported| reported.times).collect();
+    let times: Vec<_> = reported.iter().map(|reported| reported.bursts).collect();
     assert_eq!(times, [1, 24, 24, 24, 24], "{reported:?}");
     assert_eq!(
         reported[1],
         Repaired {
             keys: 72,
-            times: 24,
-            over_ms: 115_000
+            bursts: 24,
+            duration_ms: 115_000
         }
     );
-    let rest = repairs.end().unwrap();
+    let unreported = repairs.take_unreported().unwrap();
     assert_eq!(
-        reported.iter().map(|reported| reported.keys).sum::<u64>() + rest.keys,
+        reported.iter().map(|reported| reported.keys).sum::<u64>() + unreported.keys,
         count,
         "none is lost"
     );

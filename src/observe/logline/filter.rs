@@ -4,14 +4,14 @@ use regex_automata::util::prefilter::Prefilter;
 use regex_automata::util::syntax;
 use regex_automata::{MatchKind, Span, meta};
 
-use crate::logline::{LogRecord, head, path_mark};
+use crate::logline::{LogRecord, head, path_bit};
 use ringfort_base::limits::LOG_SEARCH_BYTES_MAX;
 use ringfort_base::search::Phrase;
 use ringfort_proto::diagnostics::search::{Key, Level, LineSearch};
 use ringfort_proto::diagnostics::stamp::Stamp;
 
 /// The memory limit of a compiled regular expression, and of a search with it. It is far above what
-/// a typed expression needs, and too low to harm the node.
+/// a hand-written expression needs, and too low to harm the node.
 const LOG_REGEX_BYTES_MAX: usize = 1024 * 1024;
 /// The limit on the nesting of parentheses in an expression.
 const LOG_REGEX_DEPTH_MAX: u32 = 32;
@@ -34,7 +34,9 @@ pub struct Filter {
     word_prefilter: Option<meta::Regex>,
     /// Searches encoded lines for bytes that every match of `regex` contains.
     regex_prefilter: Option<Prefilter>,
+    /// Only lines after this position match.
     pub after: Option<Key>,
+    /// Only lines before this position match.
     pub before: Option<Key>,
 }
 
@@ -68,18 +70,18 @@ impl Filter {
         self.search.level.map_or(u8::MAX, Level::number)
     }
 
-    /// The target bits that every matching line has.
-    pub fn marks(&self) -> u128 {
-        self.search.target.as_deref().map_or(0, path_mark)
+    /// The Bloom filter bits that the target of every matching line has.
+    pub fn target_bits(&self) -> u128 {
+        self.search.target.as_deref().map_or(0, path_bit)
     }
 
-    /// The first stamp that can match.
+    /// The lowest hybrid logical clock timestamp that can match.
     pub fn since(&self) -> u64 {
         let since = self.search.since_ms.map_or(0, |ms| Stamp::of_ms(ms).0);
         since.max(self.after.map_or(0, |after| after.stamp.0))
     }
 
-    /// The last stamp that can match.
+    /// The highest hybrid logical clock timestamp that can match.
     pub fn until(&self) -> u64 {
         let until = self
             .search
@@ -89,7 +91,7 @@ impl Filter {
     }
 
     /// Whether a block of encoded lines may contain a match.
-    pub fn may_be_in(&self, bytes: &[u8]) -> bool {
+    pub fn may_match_block(&self, bytes: &[u8]) -> bool {
         let span = Span {
             start: 0,
             end: bytes.len(),
@@ -108,7 +110,7 @@ impl Filter {
         let Some(head) = head(line).filter(|head| self.matches_key(head.key)) else {
             return false;
         };
-        if head.level.number() > self.level_max() || !self.may_be_in(line) {
+        if head.level.number() > self.level_max() || !self.may_match_block(line) {
             return false;
         }
 
@@ -125,7 +127,7 @@ impl Filter {
     }
 
     pub fn matches_record(&self, record: &LogRecord) -> bool {
-        let is_under = |path: &String| {
+        let is_target_under = |path: &String| {
             let rest = record.target.strip_prefix(path.as_str());
             rest.is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
         };
@@ -137,7 +139,7 @@ impl Filter {
 
         self.matches_key(record.key())
             && record.level.number() <= self.level_max()
-            && self.search.target.as_ref().is_none_or(is_under)
+            && self.search.target.as_ref().is_none_or(is_target_under)
             && (self.phrase.is_empty() || self.phrase.is_in(&display_text(record)))
             && self
                 .regex
@@ -146,7 +148,7 @@ impl Filter {
     }
 }
 
-/// Refuses a part of a search that is too long.
+/// Fails if `value`, the search parameter named `what`, is too long.
 pub(crate) fn check_length(what: &'static str, value: Option<&str>) -> Result<(), SearchError> {
     if value.is_some_and(|value| value.len() > LOG_SEARCH_BYTES_MAX) {
         return Err(SearchError::TooLong { what });
@@ -162,50 +164,50 @@ pub fn compile(regex: &str) -> Result<meta::Regex, SearchError> {
         .dfa_size_limit(Some(LOG_REGEX_BYTES_MAX))
         .hybrid_cache_capacity(LOG_REGEX_BYTES_MAX);
     let syntax = syntax::Config::new().nest_limit(LOG_REGEX_DEPTH_MAX);
-    let built = meta::Builder::new()
+    let build_result = meta::Builder::new()
         .configure(config)
         .syntax(syntax)
         .build(regex);
 
-    built.map_err(|error| {
+    build_result.map_err(|error| {
         let reason = error
             .syntax_error()
             .map_or_else(|| error.to_string(), ToString::to_string);
-        // The parser's message spans several lines, and the last one is the reason.
-        let last = reason
+        // The parser's message spans several lines, and the last line is the reason.
+        let last_line = reason
             .lines()
             .last()
             .unwrap_or_default()
             .trim_start_matches("error: ");
         SearchError::Regex {
-            reason: last.to_owned(),
+            reason: last_line.to_owned(),
         }
     })
 }
 
-/// A line as the console and `ringfort logs` show it, so that a part which was copied from there
-/// matches.
+/// Formats a record as the console and `ringfort logs` show it, so that a search for text copied
+/// from either one matches.
 fn display_text(record: &LogRecord) -> String {
-    let field = |(name, value)| format!(" {name}={value}");
+    let format_field = |(name, value)| format!(" {name}={value}");
 
     let LogRecord {
         message, target, ..
     } = record;
-    let fields = String::from_iter(record.fields.iter().map(field));
+    let fields = String::from_iter(record.fields.iter().map(format_field));
     let spans = record.spans.join(" › ");
-    let console = match (record.fields.get("by"), record.fields.get("what")) {
+    let console_text = match (record.fields.get("by"), record.fields.get("what")) {
         // The console shows only these fields of an audit line.
         (Some(by), Some(what)) => {
             let from = record
                 .fields
                 .get_key_value("from")
-                .map(field)
+                .map(format_field)
                 .unwrap_or_default();
             format!("{by}: {what}{from}")
         }
         _ => format!("{message} {spans} ·{fields}"),
     };
-    format!("{message} {spans}{fields} {target}\n{console} {target}")
+    format!("{message} {spans}{fields} {target}\n{console_text} {target}")
 }
 
 /// Builds a search for the longest ASCII word of a text, in any letter case. It works on encoded
@@ -225,12 +227,12 @@ fn word_prefilter(text: &str) -> Result<Option<meta::Regex>, SearchError> {
 fn regex_prefilter(regex: &str) -> Option<Prefilter> {
     let mut after_backslash = false;
     for c in regex.chars() {
-        let plain = match (after_backslash, c) {
+        let is_unchanged_by_json = match (after_backslash, c) {
             (true, c) => "dDsSwWbB.-/:()+*?|".contains(c),
             (false, '"' | '[' | '<' | '>' | '&') => false,
             (false, c) => !c.is_control(),
         };
-        if !plain {
+        if !is_unchanged_by_json {
             return None;
         }
         after_backslash = !after_backslash && c == '\\';

@@ -1,53 +1,56 @@
 //! Merges the log lines of several nodes into one page in causal order. A node that stopped its
-//! search early reports how far it got. The page ends there, so continuing from the cursor skips
-//! nothing.
+//! search early reports how far it got. The page ends at that point, so continuing from the cursor
+//! skips no line.
 
 use crate::logline::LogRecord;
 use ringfort_base::sort;
 use ringfort_proto::diagnostics::search::{Direction, Key};
 use ringfort_proto::diagnostics::stamp::Stamp;
 
-/// The records that the search of one node has found.
+/// The records that one node found in its log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeRecords {
     pub records: Vec<LogRecord>,
-    /// How far the search got, if it ended early.
-    pub reached: Option<Stamp>,
+    /// The timestamp up to which the log was searched, if the search ended early.
+    pub stopped_at: Option<Stamp>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Merged {
-    /// The records, the earliest first in either direction.
+    /// The records in chronological order, whatever the direction of the search.
     pub records: Vec<LogRecord>,
     /// The cursor for the next page; `None` at the end.
     pub next: Option<Key>,
 }
 
-pub fn merge(parts: Vec<NodeRecords>, direction: Direction, lines_max: usize) -> Merged {
+pub fn merge(node_results: Vec<NodeRecords>, direction: Direction, lines_max: usize) -> Merged {
     // The page is complete only up to the point that all nodes have searched.
-    let stops = parts.iter().filter_map(|part| part.reached);
-    let horizon = match direction {
-        Direction::Forward => stops.min(),
-        Direction::Backward => stops.max(),
+    let stop_points = node_results.iter().filter_map(|result| result.stopped_at);
+    let searched_until = match direction {
+        Direction::Forward => stop_points.min(),
+        Direction::Backward => stop_points.max(),
     };
 
-    let mut records: Vec<LogRecord> = parts.into_iter().flat_map(|part| part.records).collect();
+    let mut records: Vec<LogRecord> = node_results
+        .into_iter()
+        .flat_map(|result| result.records)
+        .collect();
     sort::by_key(&mut records, LogRecord::key);
     records.dedup_by_key(|record| record.key());
 
     let mut next = None;
-    if let Some(horizon) = horizon {
+    if let Some(searched_until) = searched_until {
         match direction {
-            Direction::Forward => records.retain(|record| record.stamp <= horizon),
-            Direction::Backward => records.retain(|record| record.stamp >= horizon),
+            Direction::Forward => records.retain(|record| record.stamp <= searched_until),
+            Direction::Backward => records.retain(|record| record.stamp >= searched_until),
         }
         next = Some(match direction {
             Direction::Forward => Key {
-                stamp: horizon,
+                stamp: searched_until,
                 node: ringfort_base::id::NodeId(u64::MAX),
                 n: u64::MAX,
             },
-            Direction::Backward => Key::at(horizon),
+            Direction::Backward => Key::first_at(searched_until),
         });
     }
 

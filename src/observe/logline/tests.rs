@@ -1,10 +1,11 @@
-//! Lines of a log: their form, their bounds, what is looked for, and pages of several nodes as one.
+//! Tests log lines: their format, their size limits, searching, and merging the pages of several
+//! nodes.
 
 use std::collections::BTreeMap;
 
 use crate::logline::filter::Filter;
 use crate::logline::merge::NodeRecords;
-use crate::logline::{LogRecord, head, merge, path_mark, target_marks, text};
+use crate::logline::{LogRecord, head, merge, path_bit, target_bits, text};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::LOG_LINE_BYTES_MAX;
 use ringfort_proto::diagnostics::search::{Direction, Key, Level, LineSearch};
@@ -24,7 +25,7 @@ fn record(stamp: u64, node: u64, n: u64) -> LogRecord {
 }
 
 #[test]
-fn a_line_is_written_as_it_was_in_the_first_release() {
+fn a_line_matches_the_golden_format_of_the_first_release() {
     let line = record(0x019a_c2d5_6b00_0001, 3, 17).encode();
     let golden = r#"{"stamp":"019ac2d56b000001","node":3,"n":17,"level":"info","target":"ringfort::store::journal","message":"journal \"replayed\"\u001b[31m","fields":{"groups":"12"},"spans":["start"]}"#;
     assert_eq!(String::from_utf8(line.clone()).unwrap(), golden);
@@ -32,30 +33,30 @@ fn a_line_is_written_as_it_was_in_the_first_release() {
         LogRecord::parse(&line),
         Some(record(0x019a_c2d5_6b00_0001, 3, 17))
     );
-    let known = head(&line).unwrap();
-    assert_eq!(known.key.to_string(), "019ac2d56b000001.3.17");
-    assert_eq!(Key::parse("019ac2d56b000001.3.17"), Some(known.key));
+    let line_head = head(&line).unwrap();
+    assert_eq!(line_head.key.to_string(), "019ac2d56b000001.3.17");
+    assert_eq!(Key::parse("019ac2d56b000001.3.17"), Some(line_head.key));
     assert_eq!(
-        (known.level, known.marks),
-        (Level::Info, target_marks("ringfort::store::journal"))
+        (line_head.level, line_head.target_bits),
+        (Level::Info, target_bits("ringfort::store::journal"))
     );
     assert_eq!(
-        known.marks & path_mark("ringfort::store"),
-        path_mark("ringfort::store")
+        line_head.target_bits & path_bit("ringfort::store"),
+        path_bit("ringfort::store")
     );
 }
 
 #[test]
-fn what_is_no_line_is_none() {
+fn truncated_or_malformed_lines_and_keys_do_not_parse() {
     let line = record(1, 1, 1).encode();
-    for cut in 0..line.len() {
-        assert_eq!(LogRecord::parse(&line[..cut]), None, "{cut}");
+    for len in 0..line.len() {
+        assert_eq!(LogRecord::parse(&line[..len]), None, "{len}");
         assert!(
-            head(&line[..cut]).is_none() || line[..cut].ends_with(b"}"),
-            "{cut}"
+            head(&line[..len]).is_none() || line[..len].ends_with(b"}"),
+            "{len}"
         );
     }
-    for bad in [
+    for invalid in [
         "",
         "{}",
         "[]",
@@ -64,50 +65,59 @@ fn what_is_no_line_is_none() {
         "{\"stamp\":\"00000000000000zz\",\"node\":1}",
     ] {
         assert_eq!(
-            (head(bad.as_bytes()), LogRecord::parse(bad.as_bytes())),
+            (
+                head(invalid.as_bytes()),
+                LogRecord::parse(invalid.as_bytes())
+            ),
             (None, None),
-            "{bad}"
+            "{invalid}"
         );
     }
-    for bad in [
+    for invalid in [
         "",
         "1.2.3",
         "019ac2d56b000001.3",
         "019ac2d56b000001.3.4.5",
         "019AC2D56B000001.3.4",
     ] {
-        assert_eq!(Key::parse(bad), None, "{bad}");
+        assert_eq!(Key::parse(invalid), None, "{invalid}");
     }
 }
 
 #[test]
 fn any_record_fits_into_a_line() {
-    for byte in ["x", "\u{1}", "\"", "é", "\n"] {
-        let mut long = record(1, 1, 1);
-        long.message = byte.repeat(1024 * 1024);
+    for filler in ["x", "\u{1}", "\"", "é", "\n"] {
+        let mut huge_record = record(1, 1, 1);
+        huge_record.message = filler.repeat(1024 * 1024);
         for n in 0..100 {
-            long.fields
-                .insert(format!("f{n}{}", byte.repeat(300)), byte.repeat(5000));
-            long.spans.push(byte.repeat(5000));
+            huge_record
+                .fields
+                .insert(format!("f{n}{}", filler.repeat(300)), filler.repeat(5000));
+            huge_record.spans.push(filler.repeat(5000));
         }
-        let line = long.encode();
+        let line = huge_record.encode();
         assert!(
             line.len() <= LOG_LINE_BYTES_MAX,
-            "{} of {byte:?}",
+            "{} of {filler:?}",
             line.len()
         );
-        let read = LogRecord::parse(&line).unwrap();
-        assert!(read.message.contains("bytes in all)"), "{}", read.message);
-        assert!(head(&line).is_some(), "{}", read.message);
+        let parsed = LogRecord::parse(&line).unwrap();
+        assert!(
+            parsed.message.contains("bytes in all)"),
+            "{}",
+            parsed.message
+        );
+        assert!(head(&line).is_some(), "{}", parsed.message);
     }
 }
 
 #[test]
-fn stamps_follow_what_caused_what_and_no_clock_gone_wrong() {
+fn timestamps_respect_causality_and_ignore_a_clock_that_is_far_ahead() {
     let mut local = Stamp::default();
     let mut remote = Stamp::default();
     local = local.next(5000);
-    // The other clock is a second behind, but its later stamps still sort after the local one.
+    // The other clock is a second behind, but its later timestamps still sort after the local
+    // timestamp.
     remote = remote.receive(local, 4000).next(4000);
     assert!(remote > local);
     assert!(remote.ms() == 5000);
@@ -123,20 +133,23 @@ fn stamps_follow_what_caused_what_and_no_clock_gone_wrong() {
 }
 
 #[test]
-fn what_would_steer_a_terminal_is_shown_as_text() {
-    let evil = "\u{1b}[2J\u{1b}]0;title\u{7}\r\u{8}\u{9b}31m\u{202e}abc\u{200b}\u{2028}<script>\n2026 ERROR forged";
-    let shown = text::one_line(evil);
-    assert!(shown.chars().all(text::is_harmless), "{shown}");
-    assert!(shown.contains("\\u{1b}[2J"), "{shown}");
-    assert!(shown.contains("<script>\\n2026 ERROR forged"), "{shown}");
-    let lines = text::lines("panic\nat a.rs\n\u{1b}[1m");
+fn terminal_control_sequences_are_escaped() {
+    let control_sequences = "\u{1b}[2J\u{1b}]0;title\u{7}\r\u{8}\u{9b}31m\u{202e}abc\u{200b}\u{2028}<script>\n2026 ERROR forged";
+    let escaped = text::one_line(control_sequences);
+    assert!(escaped.chars().all(text::is_harmless), "{escaped}");
+    assert!(escaped.contains("\\u{1b}[2J"), "{escaped}");
+    assert!(
+        escaped.contains("<script>\\n2026 ERROR forged"),
+        "{escaped}"
+    );
+    let lines = text::escape_multiline("panic\nat a.rs\n\u{1b}[1m");
     assert_eq!(lines, "panic\n    at a.rs\n    \\u{1b}[1m");
     assert_eq!(text::from_bytes(b"a\xff\xfe\xc3\xa9"), "a\\xff\\xfe\u{e9}");
     let mut long = "é".repeat(100);
-    text::cut(&mut long, 50);
+    text::truncate(&mut long, 50);
     assert!(long.len() <= 50, "{long}");
     assert!(long.ends_with("… (200 bytes in all)"), "{long}");
-    let line = text::line(&record(Stamp::of_ms(1_795_188_990_123).0, 1, 1), "n1");
+    let line = text::format_line(&record(Stamp::of_ms(1_795_188_990_123).0, 1, 1), "n1");
     assert!(
         line.starts_with(
             "2026-11-20T15:36:30.123Z INFO  n1 ringfort::store::journal: start: journal"
@@ -149,18 +162,18 @@ fn what_would_steer_a_terminal_is_shown_as_text() {
 fn matches(search: LineSearch, record: &LogRecord) -> bool {
     let filter = Filter::new(search, None, None).unwrap();
     let line = record.encode();
-    let found = filter.matches(&line);
-    assert_eq!(found, filter.matches_record(record));
+    let is_match = filter.matches(&line);
+    assert_eq!(is_match, filter.matches_record(record));
     assert!(
-        !found || filter.may_be_in(&line),
+        !is_match || filter.may_match_block(&line),
         "a block with it would be passed over"
     );
-    found
+    is_match
 }
 
 #[test]
-fn each_part_of_a_search_decides() {
-    let one = record(Stamp::of_ms(5000).0, 1, 1);
+fn every_search_criterion_filters_records() {
+    let sample_record = record(Stamp::of_ms(5000).0, 1, 1);
     let text = |text: &str| LineSearch {
         text: Some(text.to_owned()),
         ..LineSearch::default()
@@ -173,7 +186,7 @@ fn each_part_of_a_search_decides() {
         target: Some(target.to_owned()),
         ..LineSearch::default()
     };
-    for found in [
+    for matching_search in [
         text("replayed\"\u{1b}["),
         text("12"),
         text("start"),
@@ -192,9 +205,12 @@ fn each_part_of_a_search_decides() {
         target("ringfort::store::journal"),
         LineSearch::default(),
     ] {
-        assert!(matches(found.clone(), &one), "{found:?}");
+        assert!(
+            matches(matching_search.clone(), &sample_record),
+            "{matching_search:?}"
+        );
     }
-    for other in [
+    for other_search in [
         text("journals"),
         text("groups=13"),
         regex("^replayed"),
@@ -203,28 +219,31 @@ fn each_part_of_a_search_decides() {
         target("store"),
         target("ringfort::store::journal::x"),
     ] {
-        assert!(!matches(other.clone(), &one), "{other:?}");
+        assert!(
+            !matches(other_search.clone(), &sample_record),
+            "{other_search:?}"
+        );
     }
     let level = |level| LineSearch {
         level: Some(level),
         ..LineSearch::default()
     };
-    assert!(matches(level(Level::Info), &one));
-    assert!(matches(level(Level::Trace), &one));
-    assert!(!matches(level(Level::Warn), &one));
+    assert!(matches(level(Level::Info), &sample_record));
+    assert!(matches(level(Level::Trace), &sample_record));
+    assert!(!matches(level(Level::Warn), &sample_record));
     let time = |since_ms, until_ms| LineSearch {
         since_ms: Some(since_ms),
         until_ms: Some(until_ms),
         ..LineSearch::default()
     };
-    assert!(matches(time(5000, 5000), &one));
-    assert!(!matches(time(5001, 9000), &one));
-    assert!(!matches(time(0, 4999), &one));
+    assert!(matches(time(5000, 5000), &sample_record));
+    assert!(!matches(time(5001, 9000), &sample_record));
+    assert!(!matches(time(0, 4999), &sample_record));
 }
 
 #[test]
-fn an_expression_that_costs_too_much_is_refused_and_none_takes_for_ever() {
-    let new = |regex: &str| {
+fn an_invalid_or_oversized_regex_is_refused_and_matching_does_not_backtrack() {
+    let filter_for = |regex: &str| {
         Filter::new(
             LineSearch {
                 regex: Some(regex.to_owned()),
@@ -234,69 +253,78 @@ fn an_expression_that_costs_too_much_is_refused_and_none_takes_for_ever() {
             None,
         )
     };
-    for bad in [
+    for bad_regex in [
         "(",
         "a{99999}{99999}",
         "(?:\\w{500}){500}",
         &"(".repeat(200),
         &"x".repeat(300),
     ] {
-        let message = new(bad).unwrap_err().to_string();
+        let message = filter_for(bad_regex).unwrap_err().to_string();
         assert!(!message.contains('\n'), "{message}");
         assert!(message.contains('`'), "{message}");
     }
-    let mut long = record(1, 1, 1);
-    long.message = "a".repeat(10_000);
-    assert!(!new("(a*)*(a*)*b$").unwrap().matches_record(&long));
+    let mut long_record = record(1, 1, 1);
+    long_record.message = "a".repeat(10_000);
+    assert!(
+        !filter_for("(a*)*(a*)*b$")
+            .unwrap()
+            .matches_record(&long_record)
+    );
 }
 
 #[test]
-fn pages_of_several_nodes_become_one_in_causal_order_and_none_is_left_out() {
-    let all: Vec<LogRecord> = (1..=90).map(|n| record(n * 10, n % 3 + 1, n)).collect();
-    let of = |node: u64, after: Option<Key>, before: Option<Key>, direction, limit: usize| {
-        let inside = |record: &&LogRecord| {
-            record.node == NodeId(node)
-                && after.is_none_or(|after| record.key() > after)
-                && before.is_none_or(|before| record.key() < before)
+fn pages_of_several_nodes_merge_in_causal_order_without_gaps() {
+    let all_records: Vec<LogRecord> = (1..=90).map(|n| record(n * 10, n % 3 + 1, n)).collect();
+    let search_node =
+        |node: u64, after: Option<Key>, before: Option<Key>, direction, limit: usize| {
+            let is_in_range = |record: &&LogRecord| {
+                record.node == NodeId(node)
+                    && after.is_none_or(|after| record.key() > after)
+                    && before.is_none_or(|before| record.key() < before)
+            };
+            let mut records: Vec<LogRecord> =
+                all_records.iter().filter(is_in_range).cloned().collect();
+            let has_more = records.len() > limit;
+            if direction == Direction::Backward {
+                records.reverse();
+            }
+            records.truncate(limit);
+            let reached = if has_more {
+                records.last().map(|last| last.stamp)
+            } else {
+                None
+            };
+            NodeRecords {
+                records,
+                stopped_at: reached,
+            }
         };
-        let mut records: Vec<LogRecord> = all.iter().filter(inside).cloned().collect();
-        let more = records.len() > limit;
-        if direction == Direction::Backward {
-            records.reverse();
-        }
-        records.truncate(limit);
-        let reached = if more {
-            records.last().map(|last| last.stamp)
-        } else {
-            None
-        };
-        NodeRecords { records, reached }
-    };
     for (direction, limit) in [
         (Direction::Forward, 7),
         (Direction::Backward, 7),
         (Direction::Forward, 1000),
     ] {
-        let mut seen = Vec::new();
+        let mut collected = Vec::new();
         let mut cursor = None;
         loop {
             let (after, before) = match direction {
                 Direction::Forward => (cursor, None),
                 Direction::Backward => (None, cursor),
             };
-            let parts = (1..=3)
-                .map(|node| of(node, after, before, direction, 5.min(limit)))
+            let node_results = (1..=3)
+                .map(|node| search_node(node, after, before, direction, 5.min(limit)))
                 .collect();
-            let merged = merge::merge(parts, direction, limit);
+            let merged = merge::merge(node_results, direction, limit);
             match direction {
-                Direction::Forward => seen.extend(merged.records),
-                Direction::Backward => drop(seen.splice(0..0, merged.records)),
+                Direction::Forward => collected.extend(merged.records),
+                Direction::Backward => drop(collected.splice(0..0, merged.records)),
             }
             cursor = merged.next;
             if cursor.is_none() {
                 break;
             }
         }
-        assert_eq!(seen, all, "{direction:?} {limit}");
+        assert_eq!(collected, all_records, "{direction:?} {limit}");
     }
 }

@@ -1,5 +1,5 @@
-//! Makes untrusted text safe to display. It escapes characters that control a terminal, reorder a
-//! line or are invisible. It truncates long text and appends a note about that.
+//! Makes untrusted text safe to display: escapes characters that are invisible, control a terminal
+//! or reorder a line, and truncates long text.
 
 use std::fmt::Write;
 
@@ -7,8 +7,9 @@ use crate::logline::LogRecord;
 use ringfort_base::time;
 use ringfort_proto::migrate;
 
-/// Cuts a text to `bytes_max`, including a note about the cut if that fits.
-pub fn cut(text: &mut String, bytes_max: usize) {
+/// Truncates a text to `bytes_max` bytes. If there is room, the result ends with a note that gives
+/// the original length.
+pub fn truncate(text: &mut String, bytes_max: usize) {
     if text.len() <= bytes_max {
         return;
     }
@@ -21,10 +22,10 @@ pub fn cut(text: &mut String, bytes_max: usize) {
     }
 }
 
-/// Whether a character is shown unescaped.
+/// Whether a character is safe to display unescaped.
 pub fn is_harmless(c: char) -> bool {
-    let reorders = matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{61c}');
-    !c.is_control() && !reorders && !('\u{e0000}'..='\u{e0fff}').contains(&c)
+    let is_invisible_or_reorders = matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{61c}');
+    !c.is_control() && !is_invisible_or_reorders && !('\u{e0000}'..='\u{e0fff}').contains(&c)
 }
 
 /// Decodes bytes as UTF-8, and shows each invalid byte in the form `\xff`.
@@ -41,81 +42,86 @@ pub fn from_bytes(bytes: &[u8]) -> String {
 }
 
 /// Escapes the characters that control a terminal or reorder a line. Keeps line feeds and tabs.
-pub fn plain(text: &str) -> String {
-    let mut plain = String::with_capacity(text.len());
+pub fn escape_unsafe(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
         if is_harmless(c) || c == '\n' || c == '\t' {
-            plain.push(c)
+            escaped.push(c)
         } else {
-            plain.extend(c.escape_default())
+            escaped.extend(c.escape_default())
         }
     }
-    plain
+    escaped
 }
 
-/// Escapes all texts of a record, and removes a request that an older release quoted in it.
-pub fn plain_record(mut record: LogRecord) -> LogRecord {
+/// Escapes all texts of a log record. Also removes request data that an older release quoted in the
+/// message.
+pub fn sanitize_record(mut record: LogRecord) -> LogRecord {
     migrate::quotes::remove(&mut record.message);
     let fields = record
         .fields
         .iter()
-        .map(|(name, value)| (plain(name), plain(value)))
+        .map(|(name, value)| (escape_unsafe(name), escape_unsafe(value)))
         .collect();
     LogRecord {
-        target: plain(&record.target),
-        message: plain(&record.message),
+        target: escape_unsafe(&record.target),
+        message: escape_unsafe(&record.message),
         fields,
-        spans: record.spans.iter().map(|span| plain(span)).collect(),
+        spans: record
+            .spans
+            .iter()
+            .map(|span| escape_unsafe(span))
+            .collect(),
         ..record
     }
 }
 
-/// Like [`plain`], but also escapes line feeds and tabs.
+/// Like [`escape_unsafe`], but also escapes line feeds and tabs, so that the result is one line.
 pub fn one_line(text: &str) -> String {
     escape(text, false)
 }
 
-/// Keeps line breaks, but indents the later lines by four spaces so that none looks like another
-/// record.
-pub fn lines(text: &str) -> String {
+/// Escapes unsafe characters, but keeps line feeds and tabs. Indents each further line by four
+/// spaces, so that it cannot be mistaken for a separate log record.
+pub fn escape_multiline(text: &str) -> String {
     escape(text, true)
 }
 
 fn escape(text: &str, keep_lines: bool) -> String {
-    let mut shown = String::with_capacity(text.len());
+    let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
         match c {
-            '\n' if keep_lines => shown.push_str("\n    "),
-            '\t' if keep_lines => shown.push(c),
-            c if is_harmless(c) => shown.push(c),
-            c => shown.extend(c.escape_default()),
+            '\n' if keep_lines => escaped.push_str("\n    "),
+            '\t' if keep_lines => escaped.push(c),
+            c if is_harmless(c) => escaped.push(c),
+            c => escaped.extend(c.escape_default()),
         }
     }
-    shown
+    escaped
 }
 
-/// A record without its time and node: `target: message name=value`, and its spans.
-pub fn body(record: &LogRecord) -> String {
-    let mut shown = one_line(&record.target);
-    shown.push_str(": ");
+/// Formats a log record without its time, level and node: `target: span: message name=value`.
+pub fn format_body(record: &LogRecord) -> String {
+    let mut formatted = one_line(&record.target);
+    formatted.push_str(": ");
     for span in &record.spans {
-        shown.push_str(&one_line(span));
-        shown.push_str(": ");
+        formatted.push_str(&one_line(span));
+        formatted.push_str(": ");
     }
-    shown.push_str(&lines(&record.message));
+    formatted.push_str(&escape_multiline(&record.message));
     for (name, value) in &record.fields {
-        let _infallible = write!(shown, " {}={}", one_line(name), lines(value));
+        let _infallible = write!(formatted, " {}={}", one_line(name), escape_multiline(value));
     }
-    shown
+    formatted
 }
 
-/// A record as a line for a terminal.
-pub fn line(record: &LogRecord, name_of_node: &str) -> String {
-    let at = time::rfc3339(record.stamp.ms());
+/// Formats a log record as a line for a terminal.
+pub fn format_line(record: &LogRecord, name_of_node: &str) -> String {
+    let timestamp = time::rfc3339(record.stamp.ms());
     let level = record.level.name().to_uppercase();
     format!(
-        "{at} {level:<5} {} {}",
+        "{timestamp} {level:<5} {} {}",
         one_line(name_of_node),
-        body(record)
+        format_body(record)
     )
 }

@@ -1,5 +1,6 @@
-//! Groups faults and trends by their cause. A symptom is an effect of another if its component uses
-//! the other's, and their times fit. The deepest symptom leads its group.
+//! Groups symptoms (faults and trends) by their cause. Symptom B is an effect of symptom A if B's
+//! component uses A's component, and their start times are compatible. The symptom closest to the
+//! root cause is the lead of its group.
 
 #[cfg(test)]
 mod tests;
@@ -17,9 +18,9 @@ use ringfort_proto::resource::{Resource, ResourceKind};
 
 /// Symptoms that begin within this time of each other may belong together.
 const RELATED_WITHIN_S: u64 = 60;
-/// A failure and the failure that it causes are counted at most two steps apart.
+/// A failure and the failure that it causes are recorded at most two sampling steps apart.
 const SAME_ONSET_S: u64 = 2 * STEP_S;
-/// Fewer successes in one step do not show that a fall is over.
+/// The minimum number of calls in one sampling step that shows that a fallen rate has recovered.
 const RECOVERY_CALLS_MIN: f64 = 10.0;
 
 /// A group of symptoms that probably have one cause.
@@ -30,7 +31,7 @@ pub struct Cause {
     /// The symptoms that follow from the lead, the nearest effect first.
     pub effects: Vec<Trend>,
     /// The symptoms that began at about the same time in related components.
-    pub beside: Vec<Trend>,
+    pub related: Vec<Trend>,
 }
 
 /// Groups the current symptoms by their cause. Groups with failures come first.
@@ -40,28 +41,28 @@ pub fn find(traffic: &Traffic, dependencies: &Dependencies) -> Vec<Cause> {
 
     let mut causes: Vec<Cause> = Vec::new();
     while !symptoms.is_empty() {
-        // Start at the most informative symptom and follow its causes. Each is removed from
+        // Start at the most informative symptom and follow its causes. Remove each cause from
         // `symptoms`, because there can be a cycle: a worker may put jobs into its own queue.
         let mut chain = vec![symptoms.remove(0)];
-        while let Some(at) = chain
+        while let Some(index) = chain
             .first()
             .and_then(|lead| closest_cause(traffic, &symptoms, lead, &explains))
         {
-            chain.insert(0, symptoms.remove(at));
+            chain.insert(0, symptoms.remove(index));
         }
 
         // Add every symptom that a member of the chain explains.
-        while let Some(at) = symptoms
+        while let Some(index) = symptoms
             .iter()
-            .position(|symptom| chain.iter().any(|known| explains(known, symptom)))
+            .position(|symptom| chain.iter().any(|member| explains(member, symptom)))
         {
-            chain.push(symptoms.remove(at));
+            chain.push(symptoms.remove(index));
         }
 
         causes.push(Cause {
             lead: chain.remove(0),
             effects: chain,
-            beside: Vec::new(),
+            related: Vec::new(),
         });
     }
 
@@ -69,11 +70,11 @@ pub fn find(traffic: &Traffic, dependencies: &Dependencies) -> Vec<Cause> {
     let mut groups = Vec::new();
     while !causes.is_empty() {
         let mut group = causes.remove(0);
-        while let Some(at) = causes
+        while let Some(index) = causes
             .iter()
             .position(|other| group.is_related_to(other, dependencies))
         {
-            group.absorb(causes.remove(at));
+            group.absorb(causes.remove(index));
         }
         groups.push(group);
     }
@@ -105,15 +106,15 @@ fn closest_cause(
         .enumerate()
         .filter(|(_, symptom)| explains(symptom, effect));
     // A fault is stronger evidence than a change of rate.
-    let ranked = candidates.map(|(at, symptom)| (at, !symptom.is_fault(), distance(symptom)));
+    let ranked = candidates.map(|(index, symptom)| (index, !symptom.is_fault(), distance(symptom)));
     let closest = ranked.min_by(
-        |(_, is_rate_change, one), (_, other_is_rate_change, other)| {
-            (is_rate_change, one.0)
-                .cmp(&(other_is_rate_change, other.0))
-                .then(one.1.total_cmp(&other.1))
+        |(_, is_rate_change, rank), (_, other_is_rate_change, other_rank)| {
+            (is_rate_change, rank.0)
+                .cmp(&(other_is_rate_change, other_rank.0))
+                .then(rank.1.total_cmp(&other_rank.1))
         },
     );
-    closest.map(|(at, ..)| at)
+    closest.map(|(index, ..)| index)
 }
 
 fn symptoms(traffic: &Traffic, explains: &dyn Fn(&Trend, &Trend) -> bool) -> Vec<Trend> {
@@ -129,8 +130,8 @@ fn symptoms(traffic: &Traffic, explains: &dyn Fn(&Trend, &Trend) -> bool) -> Vec
         )
     });
 
-    // Drop the trends that a failure already implies (more failures, fewer successes), and those
-    // that are over.
+    // Drop the trends that a failure already implies (more failures, fewer successes), and the
+    // trends that have ended.
     let mut trends = trends::find(&traffic.counts);
     trends.retain(|trend| {
         let has_fault = symptoms
@@ -139,7 +140,7 @@ fn symptoms(traffic: &Traffic, explains: &dyn Fn(&Trend, &Trend) -> bool) -> Vec
         !(has_fault && (trend.series.is_failure() || trend.is_fall()) || is_over(traffic, trend))
     });
 
-    // A change in the requests comes before the work that they cause.
+    // Sort a change in the request rate before a change in the work that those requests cause.
     sort::by_key(&mut trends, |symptom| {
         (
             symptom.series.meaning(),
@@ -154,11 +155,11 @@ fn symptoms(traffic: &Traffic, explains: &dyn Fn(&Trend, &Trend) -> bool) -> Vec
     });
     symptoms.extend(trends);
 
-    while let Some(at) = possible
+    while let Some(index) = possible
         .iter()
         .position(|symptom| symptoms.iter().any(|effect| explains(symptom, effect)))
     {
-        symptoms.push(possible.remove(at));
+        symptoms.push(possible.remove(index));
     }
     symptoms
 }
@@ -180,42 +181,52 @@ fn is_over(traffic: &Traffic, trend: &Trend) -> bool {
 /// Whether `cause` can have led to `effect`, given their onsets and the dependencies between their
 /// components.
 fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effect: &Trend) -> bool {
-    let Some((used, user)) = cause.series.component().zip(effect.series.component()) else {
+    let Some((cause_component, effect_component)) =
+        cause.series.component().zip(effect.series.component())
+    else {
         return false;
     };
-    let is_in_time = cause.age_s + cause.uncertainty_s + RELATED_WITHIN_S >= effect.age_s;
+    let is_timing_plausible = cause.age_s + cause.uncertainty_s + RELATED_WITHIN_S >= effect.age_s;
     let is_backlog = effect.series.meaning() == Meaning::Backlog;
-    if !is_in_time || !(effect.is_bad() || is_backlog) {
+    if !is_timing_plausible || !(effect.is_bad() || is_backlog) {
         return false;
     }
 
-    if used == user {
+    if cause_component == effect_component {
         return explains_within_component(traffic, cause, effect);
     }
     if !cause.is_bad() {
         return false;
     }
 
-    // Keys go missing some time after the export that renews them has begun to fail, and not the
-    // other way round.
+    // Missing keys are an effect, never the cause, of a failure of the export that refreshes them.
     let is_miss = |trend: &Trend| trend.series.meaning() == Meaning::Missed;
-    if is_miss(effect) && dependencies.fillers_of(&user).any(|export| *export == used) {
+    if is_miss(effect)
+        && dependencies
+            .writers_of(&effect_component)
+            .any(|export| *export == cause_component)
+    {
         return cause.change == FAILS;
     }
-    if is_miss(cause) && dependencies.fillers_of(&used).any(|export| *export == user) {
+    if is_miss(cause)
+        && dependencies
+            .writers_of(&cause_component)
+            .any(|export| *export == effect_component)
+    {
         return false;
     }
 
-    // A removed bucket has no name in its series.
+    // The series of a removed bucket has an empty name, so it matches any bucket.
     let is_used = |resource: &Resource| {
-        resource.kind == used.kind && (resource.name == used.name || used.name.is_empty())
+        resource.kind == cause_component.kind
+            && (resource.name == cause_component.name || cause_component.name.is_empty())
     };
 
-    let can_propagate = match used.kind {
-        // Only the jobs of a queue depend on its worker, and its puts do not.
+    let can_propagate = match cause_component.kind {
+        // A failing worker affects the jobs of its queue, but not the puts into that queue.
         ResourceKind::Export => effect.series.activity != JOB_PUTS,
         ResourceKind::Server => true,
-        // The results of other callers do not affect the app, so only its own requests count.
+        // Only failures of the app's own requests affect the app. Those of other callers do not.
         ResourceKind::Bucket | ResourceKind::Document | ResourceKind::Class => {
             cause.series.is_nested()
         }
@@ -230,22 +241,23 @@ fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effec
         | ResourceKind::Site => false,
     };
 
-    // The caller went on working after its dependency had begun to fail, so it can do without it.
+    // If the caller kept working after its dependency began to fail, it does not need that
+    // dependency.
     let last_good_s = effect.age_s + effect.uncertainty_s;
     if cause.change == FAILS && effect.change == FAILS && cause.age_s > last_good_s + SAME_ONSET_S {
         return false;
     }
 
-    // A refused token never reaches the handler, so no dependency explains it.
+    // A request with a refused token never reaches the handler, so no dependency explains it.
     if !can_propagate || effect.is_about_access() {
         return false;
     }
 
-    // A handler that responds with a 5xx has not failed itself, so the app's calls also depend on
-    // what it uses.
+    // A 5xx response counts as a failed call of the app, but not as a failure of the handler. So
+    // the handler's dependencies also count as direct dependencies of the app.
     let handler = ResourceKind::Export.named(HANDLER);
-    let is_dependency = dependencies.used_by(&user).any(is_used)
-        || (user == Resource::APP && dependencies.used_by(&handler).any(is_used));
+    let is_dependency = dependencies.used_by(&effect_component).any(is_used)
+        || (effect_component == Resource::APP && dependencies.used_by(&handler).any(is_used));
 
     // A backlog builds up over time, but a call fails together with its dependency.
     is_dependency && (is_backlog || cause.began_with(effect))
@@ -281,7 +293,7 @@ impl Cause {
         [&self.lead]
             .into_iter()
             .chain(&self.effects)
-            .chain(&self.beside)
+            .chain(&self.related)
     }
 
     /// Whether something fails or is slow. Otherwise only rates have changed, which may be
@@ -291,22 +303,23 @@ impl Cause {
     }
 
     pub fn absorb(&mut self, other: Self) {
-        self.beside.extend(
+        self.related.extend(
             [other.lead]
                 .into_iter()
                 .chain(other.effects)
-                .chain(other.beside),
+                .chain(other.related),
         );
     }
 
-    /// The resources whose change could have caused this.
+    /// The resources in which a change could have caused these symptoms.
     pub fn suspects(&self, dependencies: &Dependencies) -> Vec<Resource> {
         let series = &self.lead.series;
         let mut suspects = BTreeSet::from_iter(self.lead.resources.iter().cloned());
         let is_setup_error = series.result == "server_unavailable"
             || ["401", "403", "407"].contains(&series.detail.as_str());
         if series.kind == SERVER && is_setup_error {
-            // The app's code sees neither the address nor the secret.
+            // The app's code sees neither the server's address nor its secret, so the app is not a
+            // suspect.
             suspects.remove(&Resource::APP);
         } else if self.lead.is_bad() && !self.lead.is_about_access() {
             suspects.extend(
@@ -323,7 +336,7 @@ impl Cause {
             suspects.insert(Resource::CALL_SETTINGS);
         }
 
-        // Keys go missing when the task that renews them no longer runs.
+        // Keys go missing when the task that refreshes them no longer runs.
         if let Some(bucket) = series.component()
             && series.meaning() == Meaning::Missed
         {
@@ -337,8 +350,8 @@ impl Cause {
             );
         }
 
-        // A server that rejects the content of a job's request may get it from the export that has
-        // put the job.
+        // If a server rejects the content of a worker's request, that content may come from the
+        // export that put the job. So suspect the documents which that export reads.
         if let Some(server) = series.component()
             && series.kind == SERVER
             && ["400", "422"].contains(&series.detail.as_str())
@@ -346,7 +359,7 @@ impl Cause {
             let queues = dependencies
                 .users_of(&server)
                 .flat_map(|worker| dependencies.users_of(worker));
-            let producers = queues.flat_map(|queue| dependencies.fillers_of(queue));
+            let producers = queues.flat_map(|queue| dependencies.writers_of(queue));
             let inputs = producers.flat_map(|producer| dependencies.used_by(producer));
             suspects.extend(
                 inputs
@@ -355,8 +368,8 @@ impl Cause {
             );
         }
 
-        // The series of a removed bucket does not name it, so any bucket of the failing export may
-        // be the one.
+        // The series of a removed bucket has no name, so suspect every bucket that the failing
+        // export uses.
         if series.is_nested() && series.kind != SERVER && series.object.is_empty() {
             let users = self
                 .effects
@@ -368,11 +381,11 @@ impl Cause {
             );
         }
 
-        // Among changes of rate, the lead need not be the origin. A fall at a later stage is only
-        // an effect.
+        // If only rates have changed, a related trend may be the origin rather than the lead. The
+        // exception is a fall at a later stage of processing, which is only an effect.
         if !self.is_fault() {
             let origins = self
-                .beside
+                .related
                 .iter()
                 .filter(|trend| !trend.is_fall() || trend.series.stage() <= series.stage());
             suspects.extend(origins.flat_map(|trend| trend.resources.iter().cloned()));
@@ -383,16 +396,16 @@ impl Cause {
     fn is_related_to(&self, other: &Self, dependencies: &Dependencies) -> bool {
         let (own, theirs) = (&self.lead.series, &other.lead.series);
         if other.lead.change == FAILS || (other.is_fault() && theirs.kind == SERVER) {
-            // Two failures stay apart, unless they are one refusal of one caller or show in one
-            // component.
+            // Keep two failures in separate groups, unless they are the same error for the same
+            // caller, or began together in the same component.
             let is_same_refusal =
                 own.is_refusal() && own.is_request() && own.result == theirs.result;
             return (is_same_refusal && own.token == theirs.token)
                 || (own.component() == theirs.component() && self.lead.began_with(&other.lead));
         }
 
-        // When requests fail, the work that they would have caused falls, also in components that
-        // nothing links to them.
+        // When requests fail, the work that they would have caused falls too, even in components
+        // without a known dependency on those requests.
         let fails_requests = self
             .symptoms()
             .any(|trend| trend.change == FAILS && trend.series.is_request());
@@ -411,11 +424,12 @@ impl Cause {
                 .component()
                 .is_some_and(|component| dependencies.contains(&component))
         };
-        let are_related = |one: &Trend, other: &Trend| {
-            one.resources
+        let are_related = |trend: &Trend, other: &Trend| {
+            trend
+                .resources
                 .iter()
                 .any(|resource| other.resources.contains(resource))
-                || (is_part_of_app(one) && is_part_of_app(other))
+                || (is_part_of_app(trend) && is_part_of_app(other))
         };
         self.symptoms().any(|own| {
             other
@@ -446,7 +460,7 @@ impl Trend {
             && !self.series.is_nested()
     }
 
-    /// Whether the periods in which the two may have begun are close together.
+    /// Whether the two trends began at about the same time, allowing for the uncertainty of both.
     pub fn began_with(&self, other: &Self) -> bool {
         let earliest_s = |trend: &Self| trend.age_s + trend.uncertainty_s.max(RELATED_WITHIN_S);
         self.age_s <= earliest_s(other) && other.age_s <= earliest_s(self)

@@ -11,10 +11,10 @@ use ringfort_proto::resource::{Resource, ResourceKind};
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Dependencies {
-    /// Pairs of a component and one that it uses.
+    /// Pairs `(user, used)`: the first component depends on the second.
     pub uses: BTreeSet<(Resource, Resource)>,
-    /// Pairs of an export and a bucket or queue that it writes without reading it. They are in
-    /// `uses` too.
+    /// Pairs of an export and a bucket or queue that the export writes but does not read. These
+    /// pairs are also in `uses`.
     #[serde(default)]
     pub fills: BTreeSet<(Resource, Resource)>,
     pub errors: Vec<RecentError>,
@@ -22,16 +22,17 @@ pub struct Dependencies {
     pub obstacles: Vec<Obstacle>,
 }
 
-/// A state that keeps a component from working although nothing fails. It is reported only if that
-/// work has fallen off.
+/// A condition that blocks a component without causing errors, such as a hung worker. It is
+/// reported only if the component's throughput has fallen.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Obstacle {
     pub resource: Resource,
     pub text: String,
+    /// The advice for the operator.
     pub to_do: String,
 }
 
-/// An error of an export, a server, a source or a task, without data of devices.
+/// An error of an export, a server, a source or a task. It contains no data from devices.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RecentError {
     /// The component that has failed, followed by the components that use it.
@@ -44,22 +45,22 @@ pub struct RecentError {
 }
 
 impl Dependencies {
-    pub fn merge(all: impl IntoIterator<Item = Self>) -> Self {
+    pub fn merge(parts: impl IntoIterator<Item = Self>) -> Self {
         let mut merged = Self::default();
-        for part in all {
+        for part in parts {
             merged.uses.extend(part.uses);
             merged.fills.extend(part.fills);
             merged.obstacles.extend(part.obstacles);
 
             for error in part.errors {
-                let is_same = |known: &&mut RecentError| {
-                    known.reason == error.reason
-                        && known.resources.first() == error.resources.first()
+                let is_same = |existing: &&mut RecentError| {
+                    existing.reason == error.reason
+                        && existing.resources.first() == error.resources.first()
                 };
                 match merged.errors.iter_mut().find(is_same) {
-                    Some(known) => {
-                        known.count += error.count;
-                        known.age_s = known.age_s.min(error.age_s);
+                    Some(existing) => {
+                        existing.count += error.count;
+                        existing.age_s = existing.age_s.min(error.age_s);
                     }
                     None => merged.errors.push(error),
                 }
@@ -83,7 +84,7 @@ impl Dependencies {
     }
 
     /// The exports that write to `bucket` without reading it.
-    pub fn fillers_of<'d>(&'d self, bucket: &'d Resource) -> impl Iterator<Item = &'d Resource> {
+    pub fn writers_of<'d>(&'d self, bucket: &'d Resource) -> impl Iterator<Item = &'d Resource> {
         self.fills
             .iter()
             .filter(move |(_, filled)| filled == bucket)
@@ -96,16 +97,16 @@ impl Dependencies {
             .any(|(user, used)| user == component || used == component)
     }
 
-    /// A component, and all that it uses during a call. The search ends at a queue, because a put
-    /// does not wait for the worker.
+    /// A component and its transitive dependencies during a call. The search does not continue past
+    /// a queue, because a put does not wait for the worker.
     pub fn reachable_from(&self, component: &Resource) -> BTreeSet<Resource> {
-        let mut found = BTreeSet::new();
+        let mut reachable = BTreeSet::new();
         let mut pending = vec![component];
         while let Some(next) = pending.pop() {
-            if found.insert(next.clone()) && next.kind != ResourceKind::Bucket {
+            if reachable.insert(next.clone()) && next.kind != ResourceKind::Bucket {
                 pending.extend(self.used_by(next));
             }
         }
-        found
+        reachable
     }
 }

@@ -12,51 +12,54 @@ use super::{
 pub const FAILS: &str = "fails";
 pub const SLOWED: &str = "slowed";
 
-/// A lower share of failures is left to the comparison of rates.
+/// The minimum share of failed calls for a fault. A lower share is reported only as a trend, if its
+/// rate changes.
 const FAILED_SHARE_MIN: f64 = 0.05;
-/// The higher threshold for tries of jobs. Jobs are retried because some tries fail, so a steady
-/// share of failures is normal.
-const FAILED_TRIES_SHARE_MIN: f64 = 0.25;
-/// Fewer failures count only if most calls fail in several separate steps, as with a task that runs
-/// seldom.
+/// The minimum share for job attempts. It is higher because jobs are retried, so a steady share of
+/// failed attempts is normal.
+const FAILED_ATTEMPTS_SHARE_MIN: f64 = 0.25;
+/// The minimum number of failures for a fault. Fewer suffice if most calls fail in several sampling
+/// steps, as with a task that seldom runs.
 const FAILURES_MIN: f64 = 5.0;
-/// A fault has ended once the component has succeeded so often that this many failures would have
-/// been expected.
+/// A fault has ended after a run of successes in which this many failures would have been expected.
 const EXPECTED_FAILURES: f64 = 4.0;
-/// A fault is over when calls pause for this long, and for three times their usual interval.
+/// A fault has ended if there were no calls for this long, and also for three times their usual
+/// interval.
 const PAUSE_S_MAX: u64 = 60;
 /// A fault of requests is over after this pause, however rare the requests are.
 const REQUEST_PAUSE_S_MAX: u64 = 300;
-/// The uncertainty of an onset if no earlier success shows when the fault began. Changes that are
-/// older than this are then not taken as its cause.
+/// The uncertainty of a fault's start time if there is no earlier success. A change made more than
+/// this long before the first failure is then not taken as the cause.
 const UNKNOWN_ONSET_S: u64 = 60;
 
 const SLOWDOWN_FACTOR_MIN: f64 = 4.0;
-/// A smaller rise of the mean duration is within what load on the machine causes.
+/// The minimum rise of the mean duration. Load on the machine can cause a smaller rise.
 const SLOWDOWN_MS_MIN: f64 = 300.0;
-/// A slowdown must last longer than an election or a compaction.
+/// The minimum length of a slowdown, chosen to exceed a leader election or a compaction.
 const SLOWDOWN_S_MIN: u64 = 50;
-/// The fewest slow steps that make a certain slowdown. The baseline has at most ten times as many.
+/// The minimum number of slow sampling steps for a slowdown to be certain. The baseline uses at
+/// most ten times as many steps.
 const SLOW_STEPS_MIN: usize = 3;
 /// A call that has always taken this long may explain why its callers time out.
 const ALWAYS_SLOW_MS: f64 = 1000.0;
 
 #[derive(Debug, Default)]
 pub struct Faults {
+    /// Faults that are always reported.
     pub certain: Vec<Trend>,
     /// Results that may be routine, such as a missing key. They are reported only if they explain
     /// something else.
     pub possible: Vec<Trend>,
 }
 
-/// A run of bad periods that has not ended.
+/// An ongoing sequence of periods with failures or slow calls.
 struct FaultRun {
     total: Period,
     /// The number of periods in which the fault showed.
     steps: usize,
-    /// How long ago the first of these periods began.
+    /// How long ago the first of these periods began, in seconds.
     age_s: u64,
-    /// How much earlier the component was last seen to work.
+    /// How long before the first period the component was last seen to work.
     uncertainty_s: u64,
 }
 
@@ -67,34 +70,34 @@ pub fn find(traffic: &Traffic) -> Faults {
             .filter(|series| series.measure == Measure::Count),
     );
     let mut faults = Faults::default();
-    for siblings in counters.chunk_by(|one, other| one.is_sibling_of(other)) {
-        let Some(first) = siblings.first() else {
+    for siblings in counters.chunk_by(|left, right| left.is_sibling_of(right)) {
+        let Some(first_sibling) = siblings.first() else {
             continue;
         };
         faults
             .certain
-            .extend(failure(traffic, siblings, &Series::is_failure));
+            .extend(find_failure(traffic, siblings, &Series::is_failure));
 
-        if first.is_nested() || first.kind == SERVER {
+        if first_sibling.is_nested() || first_sibling.kind == SERVER {
             let is_routine_failure = |series: &Series| {
                 !series.is_failure()
                     && matches!(series.meaning(), Meaning::Failed | Meaning::Missed)
             };
             faults
                 .possible
-                .extend(failure(traffic, siblings, &is_routine_failure));
+                .extend(find_failure(traffic, siblings, &is_routine_failure));
         }
 
         // The duration of other requests depends on their size or includes a wait, so it is not
         // checked.
-        let is_timed = [EXPORT, SERVER].contains(&first.kind.as_str())
-            || first.is_nested()
+        let is_timed = [EXPORT, SERVER].contains(&first_sibling.kind.as_str())
+            || first_sibling.is_nested()
             || [APP_CALLS, OBJECT_CALLS, READS, WRITES, JOB_PUTS]
-                .contains(&first.activity.as_str());
+                .contains(&first_sibling.activity.as_str());
         if !is_timed {
             continue;
         }
-        match slowdown(traffic, first) {
+        match find_slowdown(traffic, first_sibling) {
             Some((trend, true)) => faults.certain.push(trend),
             Some((trend, false)) => faults.possible.push(trend),
             None => {}
@@ -105,18 +108,19 @@ pub fn find(traffic: &Traffic) -> Faults {
 
 /// Finds an ongoing fault among `siblings`, which count the same calls by result. `is_bad` selects
 /// the results that count as failures.
-fn failure(
+fn find_failure(
     traffic: &Traffic,
     siblings: &[&Series],
     is_bad: &dyn Fn(&Series) -> bool,
 ) -> Option<Trend> {
-    let first = siblings.iter().find(|series| is_bad(series))?;
-    let mut periods = traffic.periods_with_failures(&|other| other.is_sibling_of(first), is_bad);
+    let failing_series = siblings.iter().find(|series| is_bad(series))?;
+    let mut periods =
+        traffic.periods_with_failures(&|other| other.is_sibling_of(failing_series), is_bad);
     periods.retain(|period| period.calls > 0.0);
 
-    // A wrong path or name never succeeds, so occasional typos would otherwise add up to one long
-    // run.
-    if first.is_request() && siblings.iter().all(|series| is_bad(series)) {
+    // Requests with a wrong path or name never succeed. Consider only the latest burst, or
+    // occasional typos would add up to one long fault.
+    if failing_series.is_request() && siblings.iter().all(|series| is_bad(series)) {
         let burst = periods
             .chunk_by(|newer, older| older.age_s <= newer.began_s() + REQUEST_PAUSE_S_MAX)
             .next()?;
@@ -124,10 +128,11 @@ fn failure(
     }
 
     let run = failing_run(&periods)?;
-    if first.is_request() && run.total.age_s > REQUEST_PAUSE_S_MAX {
+    if failing_series.is_request() && run.total.age_s > REQUEST_PAUSE_S_MAX {
         return None;
     }
-    if first.activity == JOB_TRIES && run.total.failed_share() < FAILED_TRIES_SHARE_MIN {
+    if failing_series.activity == JOB_TRIES && run.total.failed_share() < FAILED_ATTEMPTS_SHARE_MIN
+    {
         return None;
     }
 
@@ -135,13 +140,14 @@ fn failure(
         calls, failures, ..
     } = run.total;
     let is_frequent = failures >= FAILURES_MIN && run.steps >= 2;
-    let is_constant = !first.is_request() && run.steps >= 3 && run.total.failed_share() > 0.7;
+    let is_constant =
+        !failing_series.is_request() && run.steps >= 3 && run.total.failed_share() > 0.7;
     if !is_frequent && !is_constant {
         return None;
     }
 
-    // Name the result that is most frequent now, which may differ from the one with which the run
-    // began.
+    // Report the result that is most frequent now, which may differ from the result with which the
+    // run began.
     let latest_s = periods
         .iter()
         .filter(|period| period.failures > 0.0)
@@ -149,9 +155,9 @@ fn failure(
         .last()?
         .began_s();
     let count = |series: &Series, span_s| traffic.total(&|other| other == series, span_s).calls;
-    let bad = siblings.iter().filter(|series| is_bad(series));
-    let series =
-        bad.max_by(|one, other| count(one, latest_s).total_cmp(&count(other, latest_s)))?;
+    let bad_series = siblings.iter().filter(|series| is_bad(series));
+    let series = bad_series
+        .max_by(|left, right| count(left, latest_s).total_cmp(&count(right, latest_s)))?;
 
     let predicate = match series.result.as_str() {
         "server_unavailable" if series.detail == NO_ADDRESS => {
@@ -161,33 +167,33 @@ fn failure(
         "server_unfinished" => "get no complete response".to_owned(),
         _ => series.predicate(),
     };
-    let others = if count(series, run.age_s) + 0.5 < failures {
+    let other_failures_note = if count(series, run.age_s) + 0.5 < failures {
         ", or fail in another way"
     } else {
         ""
     };
     let percent = run.total.failed_percent();
     let text = format!(
-        "{} {predicate}{others}: {failures:.0} of {calls:.0} ({percent}).",
+        "{} {predicate}{other_failures_note}: {failures:.0} of {calls:.0} ({percent}).",
         series.subject()
     );
     Some(run.to_trend(series, FAILS, text))
 }
 
-/// Whether a series of failures is over.
+/// Whether the failures that `series` counts have stopped.
 pub(super) fn has_ended(traffic: &Traffic, series: &Series) -> bool {
     let mut periods = traffic
         .periods_with_failures(&|other| other.is_sibling_of(series), &|other| {
             other == series
         });
     periods.retain(|period| period.calls > 0.0);
-    let Some(last) = periods.iter().position(|period| period.failures > 0.0) else {
+    let Some(last_failure_index) = periods.iter().position(|period| period.failures > 0.0) else {
         return true;
     };
 
-    let (since, earlier) = periods.split_at(last);
+    let (since_last_failure, earlier) = periods.split_at(last_failure_index);
     let latest: Period = earlier.iter().take(6).sum();
-    let expected = since.iter().sum::<Period>().calls * latest.failed_share();
+    let expected_failures = since_last_failure.iter().sum::<Period>().calls * latest.failed_share();
 
     let span_s = earlier
         .iter()
@@ -201,11 +207,12 @@ pub(super) fn has_ended(traffic: &Traffic, series: &Series) -> bool {
         .filter(|period| period.failures > 0.0)
         .count() as u64;
 
-    let has_paused = since.is_empty() && latest.age_s > PAUSE_S_MAX.max(3 * span_s / failing_steps);
-    expected >= EXPECTED_FAILURES || has_paused
+    let has_paused =
+        since_last_failure.is_empty() && latest.age_s > PAUSE_S_MAX.max(3 * span_s / failing_steps);
+    expected_failures >= EXPECTED_FAILURES || has_paused
 }
 
-/// Finds the run of failures that is still going on. `periods` are those with calls, newest first.
+/// Finds the ongoing run of failures. `periods` holds only periods with calls, newest first.
 fn failing_run(periods: &[Period]) -> Option<FaultRun> {
     let failing = || {
         periods
@@ -213,29 +220,32 @@ fn failing_run(periods: &[Period]) -> Option<FaultRun> {
             .enumerate()
             .filter(|(_, period)| period.failures > 0.0)
     };
-    let (last, _) = failing().next()?;
-    let (third_last, _) = failing().take(3).last()?;
+    let (last_failure_index, _) = failing().next()?;
+    let (third_last_failure_index, _) = failing().take(3).last()?;
 
-    // Weigh successes against the share of the latest failures. Neither an older burst nor the
-    // successes since the last failure may dilute that share, or a fault that is over would seem to
-    // go on at a lower rate.
-    let latest: Period = periods.get(last..=third_last.min(last + 30))?.iter().sum();
-    let newest: Period = periods.iter().skip(last).take(2).sum();
-    let share = if newest.failures >= FAILURES_MIN {
-        newest.failed_share()
+    // Estimate the failure share from the latest failures only. If an older burst or the successes
+    // since the last failure diluted the share, a fault that has ended would seem to continue at a
+    // lower rate.
+    let last_three_failures: Period = periods
+        .get(last_failure_index..=third_last_failure_index.min(last_failure_index + 30))?
+        .iter()
+        .sum();
+    let last_two_periods: Period = periods.iter().skip(last_failure_index).take(2).sum();
+    let share = if last_two_periods.failures >= FAILURES_MIN {
+        last_two_periods.failed_share()
     } else {
-        latest.failed_share()
+        last_three_failures.failed_share()
     };
 
-    // Walk back until the failures fall short of that share: the start of the run is where their
-    // surplus peaks.
+    // Walk back in time, and add up the failures in excess of a quarter of that share. The run
+    // starts where this surplus peaks.
     let mut surplus = 0.0;
     let mut peak = (0.0, None);
     let mut last_good_s = periods.last()?.began_s() + UNKNOWN_ONSET_S;
-    for (at, period) in periods.iter().enumerate() {
+    for (index, period) in periods.iter().enumerate() {
         surplus += period.failures - period.calls * share / 4.0;
         if surplus > peak.0 {
-            peak = (surplus, Some(at));
+            peak = (surplus, Some(index));
         } else if peak.0 - surplus >= EXPECTED_FAILURES / 4.0 {
             last_good_s = period.began_s();
             break;
@@ -252,7 +262,8 @@ fn failing_run(periods: &[Period]) -> Option<FaultRun> {
         last_good_s = before.began_s();
     }
 
-    // In a complete outage, the successes of the first period came before the fault.
+    // In a complete outage, the successes in the run's first period came before the fault, so leave
+    // them out.
     let mut total: Period = run.iter().sum();
     if run.len() > 3
         && run
@@ -264,19 +275,19 @@ fn failing_run(periods: &[Period]) -> Option<FaultRun> {
         total.calls = total.failures;
     }
 
-    let found = FaultRun {
+    let fault_run = FaultRun {
         total,
         steps: run.iter().filter(|period| period.failures > 0.0).count(),
         age_s,
         uncertainty_s: last_good_s.saturating_sub(age_s),
     };
-    (share.min(found.total.failed_share()) >= FAILED_SHARE_MIN && found.is_ongoing())
-        .then_some(found)
+    (share.min(fault_run.total.failed_share()) >= FAILED_SHARE_MIN && fault_run.is_ongoing())
+        .then_some(fault_run)
 }
 
 /// Finds a rise of the mean duration. The flag is true if the slowdown is certain, and false if it
 /// may be routine.
-fn slowdown(traffic: &Traffic, series: &Series) -> Option<(Trend, bool)> {
+fn find_slowdown(traffic: &Traffic, series: &Series) -> Option<(Trend, bool)> {
     let mut periods = traffic.periods(&|other| other.is_sibling_of(series));
     periods.retain(|period| period.mean_ms().is_some());
 
@@ -292,7 +303,8 @@ fn slowdown(traffic: &Traffic, series: &Series) -> Option<(Trend, bool)> {
     let (slow, earlier) = periods.split_at(steps);
     let age_s = slow.last()?.began_s();
 
-    // The step before the run may hold its first calls, and a call counts only when it has ended.
+    // Leave the step just before the run out of the baseline. Calls are counted when they end, so
+    // the first slow calls may have begun in that step.
     let earlier = earlier
         .get(1..)
         .filter(|rest| !rest.is_empty())
@@ -322,7 +334,8 @@ fn slowdown(traffic: &Traffic, series: &Series) -> Option<(Trend, bool)> {
         duration_text(now_ms)
     );
 
-    // Calls that fail at once are no baseline, or each repair would be a slowdown.
+    // Leave periods with failures out of the baseline. Failed calls return quickly, so every
+    // recovery would look like a slowdown.
     let baseline = earlier
         .iter()
         .filter(|period| period.failed_share() < FAILED_SHARE_MIN)

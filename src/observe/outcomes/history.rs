@@ -12,7 +12,8 @@ use ringfort_base::codec::{self, DecodeError};
 /// The sampling interval in seconds, called a step.
 pub const STEP_S: u64 = 10;
 
-/// The most series that one machine keeps. A series with a full history takes 3.4 KiB.
+/// The maximum number of series that one machine stores. A series with a full history takes 3.4
+/// KiB.
 pub const SERIES_MAX: usize = 512;
 
 /// A history is sent to other nodes in this many parts, so that each part fits into a frame.
@@ -23,7 +24,7 @@ pub const PARTS: u8 = 4;
 pub(super) const TIERS: [(u64, usize); 3] = [(1, 180), (30, 312), (360, 360)];
 
 const VERSION: u8 = 1;
-const CONTEXT: &[u8] = b"outcomes";
+const CHECKSUM_CONTEXT: &[u8] = b"outcomes";
 
 /// The sum of each slot of each tier, newest first.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -31,7 +32,7 @@ struct Slots([VecDeque<u32>; 3]);
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct History {
-    /// The number of the latest step.
+    /// The number of the latest sampling step.
     step: u64,
     /// For each slot, the number of steps in which the machine was running. If that is 0, the
     /// slot's values are unknown, not zero.
@@ -44,7 +45,7 @@ pub struct History {
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(super) struct Means(pub(super) [Vec<f64>; 3]);
 
-/// The series of all machines.
+/// The merged histories of all machines.
 #[derive(Debug, Clone, Default)]
 pub struct Merged {
     step: u64,
@@ -63,9 +64,9 @@ pub struct Point {
 
 impl Slots {
     fn advance(&mut self, from: u64, to: u64) {
-        for (slots, (steps, kept)) in self.0.iter_mut().zip(TIERS) {
-            for _ in (from / steps..to / steps).take(kept) {
-                slots.truncate(kept - 1);
+        for (slots, (steps_per_slot, slots_max)) in self.0.iter_mut().zip(TIERS) {
+            for _ in (from / steps_per_slot..to / steps_per_slot).take(slots_max) {
+                slots.truncate(slots_max - 1);
                 slots.push_front(0);
             }
             while slots.back() == Some(&0) {
@@ -87,9 +88,9 @@ impl Slots {
         self.0[1].iter().filter(|sum| **sum > 0).count()
     }
 
-    fn means(&self, ran: &Self) -> Means {
+    fn means(&self, uptime_steps: &Self) -> Means {
         let mut means = Means::default();
-        for (means, (sums, steps)) in means.0.iter_mut().zip(self.0.iter().zip(&ran.0)) {
+        for (means, (sums, steps)) in means.0.iter_mut().zip(self.0.iter().zip(&uptime_steps.0)) {
             means.extend(
                 sums.iter()
                     .zip(steps)
@@ -101,13 +102,13 @@ impl Slots {
 }
 
 impl History {
-    /// Records one step. If the clock was set back, or ahead by more than the history holds, the
-    /// history continues without a gap.
+    /// Records the samples of one step. If the clock jumped backwards, or forwards by more than the
+    /// history covers, the step is recorded directly after the previous one.
     pub fn add(&mut self, step: u64, samples: impl IntoIterator<Item = (Series, u64)>) {
         let [.., (steps, slots)] = TIERS;
-        let last = std::mem::replace(&mut self.step, step);
-        let from = if (1..steps * slots as u64).contains(&step.saturating_sub(last)) {
-            last
+        let previous_step = std::mem::replace(&mut self.step, step);
+        let from = if (1..steps * slots as u64).contains(&step.saturating_sub(previous_step)) {
+            previous_step
         } else {
             step.saturating_sub(1)
         };
@@ -128,11 +129,11 @@ impl History {
                 continue;
             };
 
-            let at = self.find(&series).unwrap_or_else(|at| {
-                self.series.insert(at, (series, 0, Slots::default()));
-                at
+            let index = self.find(&series).unwrap_or_else(|index| {
+                self.series.insert(index, (series, 0, Slots::default()));
+                index
             });
-            if let Some((_, total, slots)) = self.series.get_mut(at) {
+            if let Some((_, total, slots)) = self.series.get_mut(index) {
                 *total += count;
                 slots.add(count);
             }
@@ -141,12 +142,12 @@ impl History {
 
     fn find(&self, series: &Series) -> Result<usize, usize> {
         self.series
-            .binary_search_by(|(known, ..)| known.cmp(series))
+            .binary_search_by(|(existing, ..)| existing.cmp(series))
     }
 
-    /// Returns whether another series fits, after evicting a rarely used one if necessary. A series
-    /// that was in steady use stays even if it has stopped, because the stop may be the problem to
-    /// report.
+    /// Returns whether there is room for another series, after evicting a rarely used series if
+    /// necessary. A series that was in steady use is not evicted even if it has stopped, because
+    /// the stop may be the problem to report.
     fn make_room(&mut self) -> bool {
         if self.series.len() < SERIES_MAX {
             return true;
@@ -156,14 +157,14 @@ impl History {
             .series
             .iter()
             .position(|(_, _, slots)| slots.0[0].is_empty() && slots.active_slot_count() <= 2);
-        let Some(at) = unused else {
+        let Some(index) = unused else {
             return false;
         };
-        self.series.remove(at);
+        self.series.remove(index);
         true
     }
 
-    /// The total of each count, and the latest value of each level.
+    /// The total of each counter, and the latest value of each gauge.
     pub fn latest(&self) -> impl Iterator<Item = (&Series, u64)> {
         self.series
             .iter()
@@ -175,7 +176,7 @@ impl History {
             })
     }
 
-    /// The series that belong to part `number` of the [`PARTS`].
+    /// A copy with only the series of one part. `number` is below [`PARTS`].
     pub fn part(&self, number: u8) -> Self {
         let series = self
             .series
@@ -191,13 +192,13 @@ impl History {
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        codec::seal(VERSION, CONTEXT, self)
+        codec::seal(VERSION, CHECKSUM_CONTEXT, self)
     }
 
     /// Decodes a stored history. The totals restart at zero, as Prometheus expects of a new
     /// process.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let mut history: Self = codec::unseal(VERSION, CONTEXT, bytes)?;
+        let mut history: Self = codec::unseal(VERSION, CHECKSUM_CONTEXT, bytes)?;
         for (_, total, _) in &mut history.series {
             *total = 0;
         }
@@ -220,7 +221,7 @@ impl Series {
 }
 
 impl Means {
-    pub(super) fn join(&mut self, other: &Self, combine: fn(f64, f64) -> f64) {
+    pub(super) fn combine_with(&mut self, other: &Self, combine: fn(f64, f64) -> f64) {
         for (own, other) in self.0.iter_mut().zip(&other.0) {
             own.resize(own.len().max(other.len()), 0.0);
             for (own, other) in own.iter_mut().zip(other) {
@@ -232,7 +233,7 @@ impl Means {
     pub(super) fn sum<'m>(all: impl IntoIterator<Item = &'m Self>) -> Self {
         let mut sum = Self::default();
         for means in all {
-            sum.join(means, |one, other| one + other);
+            sum.combine_with(means, |left, right| left + right);
         }
         sum
     }
@@ -246,27 +247,27 @@ impl Merged {
             ..Self::default()
         };
         for History { ran, series, .. } in histories {
-            merged.uptime.join(&ran.means(ran), f64::max);
+            merged.uptime.combine_with(&ran.means(ran), f64::max);
             for (series, _, slots) in series {
                 let combine = if series.measure == Measure::ClusterLevel {
                     f64::max
                 } else {
-                    |one, other| one + other
+                    |left, right| left + right
                 };
                 merged
                     .series
                     .entry(series.clone())
                     .or_default()
-                    .join(&slots.means(ran), combine);
+                    .combine_with(&slots.means(ran), combine);
             }
         }
         merged
     }
 
-    /// The points of one tier, newest first. Only completed slots in which a machine was running
-    /// are used.
+    /// The points of one tier, newest first. Each point averages `slots_per_point` slots. Only
+    /// completed slots in which a machine was running are used.
     pub(super) fn points(&self, means: &Means, tier: usize, slots_per_point: usize) -> Vec<Point> {
-        let (Some((steps, _)), Some(ran), Some(means)) =
+        let (Some((steps, _)), Some(uptime), Some(means)) =
             (TIERS.get(tier), self.uptime.0.get(tier), means.0.get(tier))
         else {
             return Vec::new();
@@ -275,13 +276,13 @@ impl Merged {
         let steps_in_newest_slot = self.step % steps + 1;
         let values = means.iter().copied().chain(std::iter::repeat(0.0));
         let slots = (0..)
-            .zip(ran)
+            .zip(uptime)
             .zip(values)
-            .filter(|((_, ran), _)| **ran > 0.0);
+            .filter(|((_, uptime), _)| **uptime > 0.0);
         let slots: Vec<(u64, f64)> = slots
-            .filter_map(|((at, _), value)| {
+            .filter_map(|((index, _), value)| {
                 Some((
-                    (at * steps + steps_in_newest_slot).checked_sub(*steps)?,
+                    (index * steps + steps_in_newest_slot).checked_sub(*steps)?,
                     value,
                 ))
             })
@@ -300,13 +301,13 @@ impl Merged {
     pub(super) fn curve(&self, means: &Means) -> Vec<Point> {
         let mut curve = self.points(means, 0, 1);
         for tier in 1..TIERS.len() {
-            let reached_s = curve.last().map_or(0, Point::began_s);
+            let covered_s = curve.last().map_or(0, Point::began_s);
             let mut older = self.points(means, tier, 1);
-            older.retain(|point| point.began_s() > reached_s);
+            older.retain(|point| point.began_s() > covered_s);
             // If the finer tier covers only part of a coarse slot, use the coarse slot. Otherwise
             // an event in the uncovered part would be lost.
-            if let [first, _, ..] = older.as_slice() {
-                curve.retain(|point| point.age_s < first.age_s);
+            if let [newest_coarse, _, ..] = older.as_slice() {
+                curve.retain(|point| point.age_s < newest_coarse.age_s);
                 curve.extend(older);
             }
         }
@@ -331,13 +332,13 @@ impl Merged {
             .map(|series| (series, self.curve_of(series)))
     }
 
-    /// The mean duration of one outcome in the last `span_s` seconds. `times` is the history of the
-    /// summed durations, in milliseconds.
+    /// The mean duration of the calls of one series in the last `span_s` seconds. `times` is the
+    /// history of the summed durations, in milliseconds.
     pub fn mean_ms(&self, times: &Self, series: &Series, span_s: u64) -> Option<f64> {
         // After an update from a release that recorded no durations, the counts reach further back
         // than the durations.
-        let span_s = span_s.min(times.known_s());
-        let recent = |merged: &Self| {
+        let span_s = span_s.min(times.covered_s());
+        let recent_mean = |merged: &Self| {
             mean(
                 merged
                     .curve_of(series)
@@ -346,13 +347,13 @@ impl Merged {
             )
         };
 
-        let count = recent(self);
-        let ms = recent(times);
+        let count = recent_mean(self);
+        let ms = recent_mean(times);
         (count > 0.0 && ms > 0.0).then(|| ms / count)
     }
 
-    /// How long ago the history begins.
-    pub fn known_s(&self) -> u64 {
+    /// How many seconds the history reaches back.
+    pub fn covered_s(&self) -> u64 {
         self.curve(&self.uptime).last().map_or(0, Point::began_s)
     }
 }
@@ -375,7 +376,7 @@ impl Point {
     }
 }
 
-/// The mean over time; 0 without points.
+/// The time-weighted mean of the points, or 0 if there are none.
 pub fn mean<'p>(points: impl IntoIterator<Item = &'p Point>) -> f64 {
     let add = |(sum, span_s): (f64, u64), point: &Point| {
         (

@@ -1,6 +1,6 @@
 //! Finds a shift: a lasting rise or fall of one series that is abrupt, statistically significant
 //! and still ongoing. A shift is ignored as ordinary if the series had a similar value in the hour
-//! before, or moved in the same way at that time of an earlier day.
+//! before, or made a similar move at the same time on an earlier day.
 
 use super::Measure;
 use super::history::{Means, Merged, Point, STEP_S, mean};
@@ -24,11 +24,11 @@ const G_TEST_MIN: f64 = 25.0;
 /// The lower threshold for clients that send on a timer, whose rate hardly varies.
 const G_TEST_PERIODIC_MIN: f64 = 12.0;
 
-/// The most points before a shift that form its baseline.
+/// The maximum number of points before a shift that form its baseline.
 const BASELINE_POINTS_MAX: usize = 30;
 
-/// A shift is no longer reported once it has lasted this many times as long as the series was in
-/// use before it.
+/// A shift becomes the new normal, and is no longer reported, once its age exceeds this multiple of
+/// the time for which the series was active before the shift.
 const NEW_NORMAL_FACTOR: u64 = 5;
 
 /// One resolution at which a series is examined. Rare events show only in points that span a long
@@ -36,55 +36,55 @@ const NEW_NORMAL_FACTOR: u64 = 5;
 struct Scale {
     tier: usize,
     slots_per_point: usize,
-    /// The fewest points that must follow a shift.
-    after_min: usize,
-    /// The fewest points that must precede a shift.
-    before_min: usize,
+    /// The minimum number of points after a shift.
+    points_after_min: usize,
+    /// The minimum number of points before a shift.
+    points_before_min: usize,
 }
 
 const SCALES: [Scale; 7] = [
     Scale {
         tier: 0,
         slots_per_point: 1,
-        after_min: 9,
-        before_min: 3,
+        points_after_min: 9,
+        points_before_min: 3,
     },
     Scale {
         tier: 0,
         slots_per_point: 3,
-        after_min: 3,
-        before_min: 3,
+        points_after_min: 3,
+        points_before_min: 3,
     },
     Scale {
         tier: 0,
         slots_per_point: 6,
-        after_min: 3,
-        before_min: 3,
+        points_after_min: 3,
+        points_before_min: 3,
     },
     Scale {
         tier: 1,
         slots_per_point: 1,
-        after_min: 3,
-        before_min: 4,
+        points_after_min: 3,
+        points_before_min: 4,
     },
     Scale {
         tier: 1,
         slots_per_point: 6,
-        after_min: 3,
-        before_min: 4,
+        points_after_min: 3,
+        points_before_min: 4,
     },
     Scale {
         tier: 2,
         slots_per_point: 1,
-        after_min: 3,
-        before_min: 24,
+        points_after_min: 3,
+        points_before_min: 24,
     },
     // With daily points a shift must last three days, so that a weekend does not count as one.
     Scale {
         tier: 2,
         slots_per_point: 24,
-        after_min: 3,
-        before_min: 2,
+        points_after_min: 3,
+        points_before_min: 2,
     },
 ];
 
@@ -103,20 +103,20 @@ pub(super) struct Shift {
     /// The shift began this long ago, give or take `uncertainty_s`.
     pub(super) age_s: u64,
     pub(super) uncertainty_s: u64,
-    /// The time that `before` covers.
-    pub(super) before_s: u64,
+    /// The length of the baseline, over which `before` is averaged.
+    pub(super) baseline_s: u64,
 }
 
 pub(super) struct ShiftDetector<'m> {
     pub(super) merged: &'m Merged,
     pub(super) means: &'m Means,
     pub(super) measure: Measure,
-    /// How long the series has been in use. Older points are ignored, because their zeros are no
-    /// baseline.
+    /// How long the series has been in use. Older points are ignored, because zeros from before the
+    /// first use are not a valid baseline.
     pub(super) active_s: u64,
 }
 
-/// How long a series has been in use, without its first slot, which may be partly empty.
+/// How long a series has been in use, excluding its first slot, which may be partly empty.
 pub(super) fn active_s(merged: &Merged, means: &Means) -> u64 {
     merged
         .curve(means)
@@ -131,16 +131,18 @@ impl ShiftDetector<'_> {
             let points = self.points(scale.tier, scale.slots_per_point);
             // Try the earliest split first, so that the finding names the true beginning of the
             // shift.
-            let shift = (scale.after_min..points.len())
+            let shift = (scale.points_after_min..points.len())
                 .rev()
-                .find_map(|at| self.split(&points, at, scale, direction))?;
+                .find_map(|split_index| {
+                    self.shift_at_split(&points, split_index, scale, direction)
+                })?;
             (self.is_established(&shift) && self.is_ongoing(&shift) && !self.is_ordinary(&shift))
                 .then_some(shift)
         };
         SCALES
             .iter()
             .find_map(at_scale)
-            .or_else(|| self.against_last_week(direction))
+            .or_else(|| self.shift_since_last_week(direction))
     }
 
     fn points(&self, tier: usize, slots_per_point: usize) -> Vec<Point> {
@@ -149,56 +151,59 @@ impl ShiftDetector<'_> {
         points
     }
 
-    /// Compares the newest `at` points with earlier ones. Up to two points between them may hold
-    /// the change itself.
-    fn split(
+    /// Tests for a shift between the newest `split_index` points and the earlier ones. Up to two
+    /// points in between are skipped, because they may contain the transition.
+    fn shift_at_split(
         &self,
         points: &[Point],
-        at: usize,
+        split_index: usize,
         scale: &Scale,
         direction: Direction,
     ) -> Option<Shift> {
-        let (after, rest) = points.split_at_checked(at)?;
-        let first = after.last()?;
-        (0..=2).find_map(|between| {
-            let before = rest.get(between..rest.len().min(between + BASELINE_POINTS_MAX))?;
-            let last = before.first()?;
-            if before.len() < scale.before_min || !direction.has_gap(last.value, first.value) {
+        let (after, rest) = points.split_at_checked(split_index)?;
+        let first_after = after.last()?;
+        (0..=2).find_map(|skipped| {
+            let before = rest.get(skipped..rest.len().min(skipped + BASELINE_POINTS_MAX))?;
+            let last_before = before.first()?;
+            if before.len() < scale.points_before_min
+                || !direction.is_clear_change(last_before.value, first_after.value)
+            {
                 return None;
             }
 
-            let usual = direction.outer_decile(before);
+            let baseline_bound = direction.outer_decile(before);
             let shift = Shift {
                 direction,
                 before: mean(before),
                 now: mean(after),
-                age_s: first.began_s(),
-                uncertainty_s: last.age_s.saturating_sub(first.began_s()) + last.span_s,
-                before_s: before.len() as u64 * last.span_s,
+                age_s: first_after.began_s(),
+                uncertainty_s: last_before.age_s.saturating_sub(first_after.began_s())
+                    + last_before.span_s,
+                baseline_s: before.len() as u64 * last_before.span_s,
             };
 
             let is_shift = self.is_large(&shift)
                 && self.is_significant(&shift, before)
                 && after
                     .iter()
-                    .all(|point| direction.has_gap(usual, point.value));
+                    .all(|point| direction.is_clear_change(baseline_bound, point.value));
             // Leave the first points after the split out of the new mean. They may lie in the
             // transition, and would make a complete stop look like a fall.
             is_shift.then(|| Shift {
-                now: mean(after.iter().take(at - 1 - at / 4)),
+                now: mean(after.iter().take(split_index - 1 - split_index / 4)),
                 ..shift
             })
         })
     }
 
-    /// Whether the shift is beyond the noise of the points before it.
+    /// Whether the shift exceeds the noise in the baseline points `before`.
     fn is_significant(&self, shift: &Shift, before: &[Point]) -> bool {
-        let points = before.len() as f64;
+        let point_count = before.len() as f64;
         let variance = before
             .iter()
             .map(|point| (point.value - shift.before).powi(2))
             .sum::<f64>()
-            / (points - 1.0);
+            / (point_count - 1.0);
         let exceeds_noise = |variance: f64| {
             shift.now == 0.0 || (shift.now - shift.before).powi(2) > 16.0 * variance
         };
@@ -208,7 +213,7 @@ impl ShiftDetector<'_> {
 
         // The G-test compares two rates of independent events. Requests on a timer vary far less,
         // so they get a lower threshold.
-        let sides = [(shift.before, shift.before_s), (shift.now, shift.age_s)]
+        let sides = [(shift.before, shift.baseline_s), (shift.now, shift.age_s)]
             .map(|(rate, span_s)| (rate, (span_s / STEP_S) as f64));
         let [(_, steps_before), (_, steps_after)] = sides;
         let pooled = sides.iter().map(|(rate, steps)| rate * steps).sum::<f64>()
@@ -219,7 +224,7 @@ impl ShiftDetector<'_> {
             .map(|(rate, steps)| 2.0 * rate * steps * (rate / pooled).ln())
             .sum();
 
-        let poisson_variance = shift.before * points / steps_before;
+        let poisson_variance = shift.before * point_count / steps_before;
         let is_on_a_timer =
             variance <= poisson_variance / 8.0 && (before.len() >= 5 || shift.before == 0.0);
         let threshold = if is_on_a_timer {
@@ -240,7 +245,7 @@ impl ShiftDetector<'_> {
         } = *shift;
         let steps = (age_s / STEP_S) as f64;
         match (direction, self.measure) {
-            // A count of independent events varies by its square root.
+            // The standard deviation of a count of independent events is its square root.
             (Direction::Down, Measure::Count) => {
                 now <= FALL_FACTOR_MAX * before
                     && (before - now) * steps >= 4.0 * (before * steps).sqrt()
@@ -257,13 +262,14 @@ impl ShiftDetector<'_> {
         }
     }
 
-    /// Whether the series was in use for long enough before the shift. This ignores the end of a
-    /// short job on a long-running cluster.
+    /// Whether the series was in use for long enough before the shift. The check prevents the end
+    /// of a short job on a long-running cluster from being reported.
     fn is_established(&self, shift: &Shift) -> bool {
         let active_before_s = self.active_s.saturating_sub(shift.age_s);
-        let known_s = self.merged.known_s().saturating_sub(shift.age_s);
+        let history_before_s = self.merged.covered_s().saturating_sub(shift.age_s);
         active_before_s * NEW_NORMAL_FACTOR >= shift.age_s
-            && (shift.direction == Direction::Up || active_before_s >= HOUR_S.min(known_s / 4))
+            && (shift.direction == Direction::Up
+                || active_before_s >= HOUR_S.min(history_before_s / 4))
     }
 
     /// Whether the shift still holds. Coarse points lag, so this checks the last minute and the
@@ -286,24 +292,25 @@ impl ShiftDetector<'_> {
 
     /// Whether the series has made a similar move before, or has only returned to its usual value.
     fn is_ordinary(&self, shift: &Shift) -> bool {
-        let minutes = self.points(1, 1);
-        let hours = self.points(2, 1);
-        let has_yesterday =
-            around(&minutes, DAY_S + shift.age_s).any(|point| shift.resembles_baseline(point));
+        let five_minute_points = self.points(1, 1);
+        let hourly_points = self.points(2, 1);
+        let has_yesterday = around(&five_minute_points, DAY_S + shift.age_s)
+            .any(|point| shift.resembles_baseline(point));
         // Days before yesterday have only hourly slots, in which a short pause hardly shows. Accept
-        // such weak evidence only if yesterday is not comparable, as on a Monday.
+        // such weak evidence of a recurrence only if yesterday is not comparable, as on a Monday.
         let slot_s = if has_yesterday {
             FIVE_MINUTES_S
         } else {
             HOUR_S
         };
         let recurred_on = |day| {
-            shift.recurs_in(&minutes, day, FIVE_MINUTES_S) || shift.recurs_in(&hours, day, slot_s)
+            shift.recurs_in(&five_minute_points, day, FIVE_MINUTES_S)
+                || shift.recurs_in(&hourly_points, day, slot_s)
         };
 
         shift.has_precedent(&self.points(0, 3))
-            || shift.has_precedent(&minutes)
-            || shift.is_back_to_normal(&hours)
+            || shift.has_precedent(&five_minute_points)
+            || shift.is_back_to_normal(&hourly_points)
             || (1..=14)
                 .filter(|day| day * DAY_S > shift.age_s + LEEWAY_S)
                 .any(recurred_on)
@@ -311,47 +318,47 @@ impl ShiftDetector<'_> {
 
     /// Compares the last day with the same day a week ago. This covers a series that is idle at
     /// night or on weekends, and so has no steady baseline.
-    fn against_last_week(&self, direction: Direction) -> Option<Shift> {
-        const WEEK: usize = 7 * 24;
+    fn shift_since_last_week(&self, direction: Direction) -> Option<Shift> {
+        const HOURS_PER_WEEK: usize = 7 * 24;
         let hours = self.points(2, 1);
 
-        // The two windows differ in length, so that a nightly job at their edge counts in favour of
-        // "no change".
+        // The two windows differ in length (24 and 26 hours), so that a nightly job at the edge of
+        // a window makes a shift less likely, not more.
         let (recent, earlier) = if direction == Direction::Down {
             (0..26, 1..25)
         } else {
             (1..25, 0..26)
         };
-        let day = |number: usize| {
+        let mean_of_day = |days_ago: usize| {
             hours
-                .get(number * 24 + earlier.start..number * 24 + earlier.end)
+                .get(days_ago * 24 + earlier.start..days_ago * 24 + earlier.end)
                 .map(mean)
         };
 
-        let mut days: Vec<f64> = (1..14).filter_map(day).collect();
-        days.sort_by(f64::total_cmp);
-        let median = *days.get(days.len() / 2)?;
+        let mut daily_means: Vec<f64> = (1..14).filter_map(mean_of_day).collect();
+        daily_means.sort_by(f64::total_cmp);
+        let median = *daily_means.get(daily_means.len() / 2)?;
         let before = if direction == Direction::Down {
-            day(7)?.min(median)
+            mean_of_day(7)?.min(median)
         } else {
-            day(7)?.max(median)
+            mean_of_day(7)?.max(median)
         };
 
         let pairs = hours
             .iter()
-            .zip(hours.get(WEEK..)?)
+            .zip(hours.get(HOURS_PER_WEEK..)?)
             .filter(|(now, week_ago)| now.value.max(week_ago.value) > before / 2.0);
-        let (first, _) = pairs
-            .take_while(|(now, week_ago)| direction.has_gap(week_ago.value, now.value))
+        let (first_changed_hour, _) = pairs
+            .take_while(|(now, week_ago)| direction.is_clear_change(week_ago.value, now.value))
             .last()?;
         let now = mean(hours.get(recent)?);
         let shift = Shift {
             direction,
             before,
             now,
-            age_s: first.began_s(),
+            age_s: first_changed_hour.began_s(),
             uncertainty_s: HOUR_S,
-            before_s: DAY_S,
+            baseline_s: DAY_S,
         };
         let is_large = before > 0.0
             && self.is_large(&Shift {
@@ -363,22 +370,22 @@ impl ShiftDetector<'_> {
 }
 
 impl Direction {
-    /// Whether `now` is clearly beyond `before` in this direction.
-    fn has_gap(self, before: f64, now: f64) -> bool {
+    /// Whether the move from `before` to `now` is a clear change in this direction.
+    fn is_clear_change(self, before: f64, now: f64) -> bool {
         match self {
             Self::Down => now < 0.75 * before,
             Self::Up => now > 2.0 * before,
         }
     }
 
-    /// The value that only a tenth of the points pass in this direction.
+    /// The 10th percentile of the points for a fall, and the 90th for a rise.
     fn outer_decile(self, points: &[Point]) -> f64 {
         let mut values: Vec<f64> = points.iter().map(|point| point.value).collect();
-        values.sort_by(|one, other| {
+        values.sort_by(|left, right| {
             if self == Self::Down {
-                one.total_cmp(other)
+                left.total_cmp(right)
             } else {
-                other.total_cmp(one)
+                right.total_cmp(left)
             }
         });
         values.get(values.len() / 10).copied().unwrap_or(0.0)
@@ -405,17 +412,17 @@ impl Shift {
 
         // Require a long window, so that a normal gap between rare events does not count as an
         // earlier stop.
-        let needed_s = (self.age_s / 2).min(self.before_s);
-        let count = usize::try_from(needed_s.div_ceil(span_s))
+        let needed_s = (self.age_s / 2).min(self.baseline_s);
+        let window_len = usize::try_from(needed_s.div_ceil(span_s))
             .unwrap_or(usize::MAX)
             .max(1);
         earlier
-            .windows(count)
+            .windows(window_len)
             .any(|window| self.progress(mean(window)) >= 0.6 * visible_share(self.age_s, span_s))
     }
 
-    /// Whether the series is back where it has been most of the time, as after an outage or a
-    /// burst.
+    /// Whether the series has returned to the value that it had most of the time, as after an
+    /// outage or a burst.
     fn is_back_to_normal(&self, hours: &[Point]) -> bool {
         let earlier = hours.iter().filter(|point| point.age_s >= self.age_s);
         2 * earlier
@@ -425,19 +432,19 @@ impl Shift {
             > earlier.count()
     }
 
-    /// Whether the series made the same move at these times, `day` days ago.
-    fn recurs_in(&self, points: &[Point], day: u64, slot_s: u64) -> bool {
-        let is_new =
+    /// Whether the series made the same move at the same time of day, `days_ago` days earlier.
+    fn recurs_in(&self, points: &[Point], days_ago: u64, slot_s: u64) -> bool {
+        let has_new_value =
             |point: &Point| self.progress(point.value) >= 0.45 * visible_share(self.age_s, slot_s);
-        let at_start = || around(points, day * DAY_S + self.age_s);
+        let at_start = || around(points, days_ago * DAY_S + self.age_s);
         at_start().any(|point| self.resembles_baseline(point))
-            && at_start().any(is_new)
-            && around(points, day * DAY_S).any(is_new)
+            && at_start().any(has_new_value)
+            && around(points, days_ago * DAY_S).any(has_new_value)
     }
 
-    /// Whether a point resembles the time before the shift.
+    /// Whether a point's value is close to the value before the shift.
     fn resembles_baseline(&self, point: &Point) -> bool {
-        1.0 - self.progress(point.value) >= 0.4 * visible_share(self.before_s, point.span_s)
+        1.0 - self.progress(point.value) >= 0.4 * visible_share(self.baseline_s, point.span_s)
     }
 }
 
@@ -448,7 +455,8 @@ fn around(points: &[Point], age_s: u64) -> impl Iterator<Item = &Point> {
         .filter(move |point| point.began_s() + LEEWAY_S > age_s && point.age_s < age_s + LEEWAY_S)
 }
 
-/// How much of a change that lasts `lasts_s` shows in the mean of a slot.
+/// The fraction of a change lasting `lasts_s` seconds that shows in the mean of a slot of `slot_s`
+/// seconds.
 fn visible_share(lasts_s: u64, slot_s: u64) -> f64 {
     (lasts_s as f64 / slot_s as f64).min(1.0)
 }

@@ -1,4 +1,4 @@
-//! Feeds histories with made-up sites, and reads the findings.
+//! Tests which trends are reported for the histories of simulated sites.
 
 use super::dependencies::Dependencies;
 use super::history::{History, Merged, PARTS, SERIES_MAX};
@@ -7,6 +7,7 @@ use super::{Measure, OK, PRESENT, Series, WAITING, causes, trends};
 use ringfort_base::codec;
 use ringfort_test_deps::rounds;
 
+// Durations, counted in sampling steps of ten seconds.
 const MINUTE: u64 = 6;
 const HOUR: u64 = 360;
 const DAY: u64 = 24 * HOUR;
@@ -22,17 +23,17 @@ fn devices() -> Series {
     Series::new("devices", ("bucket", "b"), PRESENT, Measure::ClusterLevel)
 }
 
-/// A seeded number below `bound`.
-fn roll(seed: [u64; 3], bound: u64) -> u64 {
+/// A deterministic pseudo-random number below `bound`.
+fn random_below(seed: [u64; 3], bound: u64) -> u64 {
     xxhash_rust::xxh3::xxh3_64(seed.map(u64::to_le_bytes).as_flattened()) % bound
 }
 
-/// Varies a count by a tenth.
+/// Varies a count randomly by up to 10 %.
 fn noisy(step: u64, count: u64) -> u64 {
-    count * (90 + roll([step, 0, 0], 21)) / 100
+    count * (90 + random_below([step, 0, 0], 21)) / 100
 }
 
-fn texts(histories: &[History]) -> Vec<String> {
+fn trend_texts(histories: &[History]) -> Vec<String> {
     trends::find(&Merged::of(histories))
         .into_iter()
         .map(|trend| trend.text)
@@ -45,16 +46,17 @@ fn history(steps: u64, site: impl Fn(u64) -> Vec<(Series, u64)>) -> History {
     history
 }
 
-fn found(steps: u64, site: impl Fn(u64) -> Vec<(Series, u64)>) -> Vec<String> {
-    texts(&[history(steps, site)])
+fn simulated_trends(steps: u64, site: impl Fn(u64) -> Vec<(Series, u64)>) -> Vec<String> {
+    trend_texts(&[history(steps, site)])
 }
 
-/// Open from 8 to 18 with a break at noon, on the first `days` of each week.
-fn shop(step: u64, days: u64) -> u64 {
-    let time = (step + roll([step / DAY, 1, 0], 10 * MINUTE)) % DAY;
+/// The requests of a shop in one step. The shop is open from 8:00 to 18:00, with a break at noon,
+/// on the first `open_days` days of each week.
+fn shop_requests(step: u64, open_days: u64) -> u64 {
+    let time = (step + random_below([step / DAY, 1, 0], 10 * MINUTE)) % DAY;
     let is_open = (8 * HOUR..12 * HOUR).contains(&time)
         || (12 * HOUR + 30 * MINUTE..18 * HOUR).contains(&time);
-    if is_open && step / DAY % 7 < days {
+    if is_open && step / DAY % 7 < open_days {
         noisy(step, 200)
     } else {
         0
@@ -62,7 +64,7 @@ fn shop(step: u64, days: u64) -> u64 {
 }
 
 #[test]
-fn half_of_the_devices_fall_silent() {
+fn losing_half_of_the_devices_is_reported_as_one_group() {
     let site = |step| {
         if step < 7 {
             vec![(devices(), 12), (reads(OK), 20)]
@@ -86,28 +88,29 @@ fn half_of_the_devices_fall_silent() {
         "Devices in bucket `b` that are present fell from 12 to 6.",
         "Successful reads in bucket `b` by fleet `m` fell from 360 to 180 a minute.",
     ];
-    assert_eq!(texts(&parts), expected);
-    assert_eq!(found(14, site), [""; 0], "it has not lasted yet");
+    assert_eq!(trend_texts(&parts), expected);
+    assert_eq!(simulated_trends(14, site), [""; 0], "it has not lasted yet");
 }
 
 #[test]
-fn devices_that_move_to_another_machine_are_no_finding() {
-    let one = history(40, |step| {
+fn devices_that_move_to_another_machine_are_not_reported() {
+    let old_machine = history(40, |step| {
         vec![(reads(OK), if step < 20 { 100 } else { 0 })]
     });
-    let other = history(40, |step| {
+    let new_machine = history(40, |step| {
         vec![(reads(OK), if step < 20 { 10 } else { 110 })]
     });
-    assert_eq!(texts(&[one, other]), [""; 0]);
+    assert_eq!(trend_texts(&[old_machine, new_machine]), [""; 0]);
 }
 
 #[test]
-fn a_flood_needs_no_past_and_a_few_failures_are_none() {
-    let site = |failed| move |_| vec![(reads(OK), 25), (reads("condition_failed"), failed)];
+fn a_high_failure_share_is_reported_without_a_baseline_and_a_lower_one_is_not() {
+    let site =
+        |failed_count| move |_| vec![(reads(OK), 25), (reads("condition_failed"), failed_count)];
     let flood =
         "Reads in bucket `b` by fleet `m` fail their condition (412): 450 a minute, 75 % of all.";
-    assert_eq!(found(12, site(75)), [flood]);
-    assert_eq!(found(100, site(25)), [""; 0]);
+    assert_eq!(simulated_trends(12, site(75)), [flood]);
+    assert_eq!(simulated_trends(100, site(25)), [""; 0]);
 }
 
 #[test]
@@ -126,10 +129,10 @@ fn a_result_that_replaces_another_is_reported_with_it_until_it_ends() {
         "Reads in bucket `b` by fleet `m` now find no such key: 300 a minute.",
         "Successful reads in bucket `b` by fleet `m` have stopped. There were 300 a minute.",
     ];
-    assert_eq!(found(HOUR + 15, site), expected);
+    assert_eq!(simulated_trends(HOUR + 15, site), expected);
     for minutes in [21, 23, 30, 45, 90, 200] {
         assert_eq!(
-            found(HOUR + minutes * MINUTE, site),
+            simulated_trends(HOUR + minutes * MINUTE, site),
             [""; 0],
             "after {minutes} minutes"
         );
@@ -137,8 +140,8 @@ fn a_result_that_replaces_another_is_reported_with_it_until_it_ends() {
 }
 
 #[test]
-fn a_new_token_a_cache_and_the_end_of_a_long_outage_are_no_findings() {
-    for next in [
+fn a_new_token_a_cache_and_the_end_of_a_long_outage_are_not_reported() {
+    for replacement in [
         Series {
             token: "new".to_owned(),
             ..reads(OK)
@@ -146,8 +149,12 @@ fn a_new_token_a_cache_and_the_end_of_a_long_outage_are_no_findings() {
         reads("not_modified"),
     ] {
         assert_eq!(
-            found(60, |step| vec![(
-                if step < 30 { reads(OK) } else { next.clone() },
+            simulated_trends(60, |step| vec![(
+                if step < 30 {
+                    reads(OK)
+                } else {
+                    replacement.clone()
+                },
                 50
             )]),
             [""; 0]
@@ -163,13 +170,13 @@ fn a_new_token_a_cache_and_the_end_of_a_long_outage_are_no_findings() {
             },
         )]
     };
-    assert_eq!(found(DAY + 7 * HOUR, outage), [""; 0]);
+    assert_eq!(simulated_trends(DAY + 7 * HOUR, outage), [""; 0]);
 }
 
 #[test]
-fn a_growing_backlog_is_a_finding() {
+fn a_growing_backlog_is_reported() {
     let jobs = Series::new("jobs", ("queue", "q"), WAITING, Measure::ClusterLevel);
-    let reported = found(24, |step| vec![(jobs.clone(), step.saturating_sub(9) * 10)]);
+    let reported = simulated_trends(24, |step| vec![(jobs.clone(), step.saturating_sub(9) * 10)]);
     assert_eq!(
         reported,
         ["Jobs in queue `q` that wait rose from 0 to 140."]
@@ -178,29 +185,32 @@ fn a_growing_backlog_is_a_finding() {
 
 #[test]
 fn a_stop_is_still_found_hours_and_days_later() {
-    for later in [2 * MINUTE, 29 * MINUTE, 2 * HOUR, 25 * HOUR, 4 * DAY] {
-        let reported = found(3 * DAY + later, |step| {
+    for steps_later in [2 * MINUTE, 29 * MINUTE, 2 * HOUR, 25 * HOUR, 4 * DAY] {
+        let reported = simulated_trends(3 * DAY + steps_later, |step| {
             vec![(reads(OK), if step < 3 * DAY { noisy(step, 100) } else { 0 })]
         });
-        assert!(reported.len() == 1, "{later}: {reported:?}");
-        assert!(reported[0].contains("stopped"), "{later}: {reported:?}");
+        assert!(reported.len() == 1, "{steps_later}: {reported:?}");
+        assert!(
+            reported[0].contains("stopped"),
+            "{steps_later}: {reported:?}"
+        );
     }
-    let ends = 8 * DAY + 11 * HOUR;
-    for later in [3 * MINUTE + 4 * HOUR, 6 * HOUR, DAY + 4 * HOUR, 3 * DAY] {
-        let reported = found(ends + later, |step| {
+    let end_step = 8 * DAY + 11 * HOUR;
+    for steps_later in [3 * MINUTE + 4 * HOUR, 6 * HOUR, DAY + 4 * HOUR, 3 * DAY] {
+        let reported = simulated_trends(end_step + steps_later, |step| {
             vec![(
                 reads(OK),
-                if step < ends + 4 * HOUR {
-                    shop(step, 5)
+                if step < end_step + 4 * HOUR {
+                    shop_requests(step, 5)
                 } else {
                     0
                 },
             )]
         });
-        assert!(reported.len() == 1, "a shop, {later}: {reported:?}");
+        assert!(reported.len() == 1, "a shop, {steps_later}: {reported:?}");
         assert!(
             !reported[0].contains("rose"),
-            "a shop, {later}: {reported:?}"
+            "a shop, {steps_later}: {reported:?}"
         );
     }
     let nightly = |step| {
@@ -213,15 +223,17 @@ fn a_stop_is_still_found_hours_and_days_later() {
             },
         )]
     };
-    assert!(found(10 * DAY + 9 * HOUR, nightly)[0].contains("stopped"));
+    assert!(simulated_trends(10 * DAY + 9 * HOUR, nightly)[0].contains("stopped"));
 }
 
 #[test]
-fn rhythms_are_no_finding_once_they_have_been_seen() {
+fn periodic_patterns_are_not_reported_once_they_have_been_seen() {
     type Site = fn(u64) -> u64;
     let sites: [(&str, u64, Site); 6] = [
-        ("a daily shop", 2 * DAY, |step| shop(step, 7)),
-        ("a shop with weekends", 8 * DAY, |step| shop(step, 5)),
+        ("a daily shop", 2 * DAY, |step| shop_requests(step, 7)),
+        ("a shop with weekends", 8 * DAY, |step| {
+            shop_requests(step, 5)
+        }),
         ("a smooth day", 0, |step| {
             noisy(step, 20 + (step % DAY).abs_diff(DAY / 2) / 10)
         }),
@@ -243,17 +255,17 @@ fn rhythms_are_no_finding_once_they_have_been_seen() {
             )
         }),
         ("rare requests", 0, |step| {
-            u64::from(roll([step, 2, 0], 20) == 0)
+            u64::from(random_below([step, 2, 0], 20) == 0)
         }),
     ];
     let stride = rounds(7 * 53, 53);
-    for (name, learnt, site) in sites {
+    for (name, learning_steps, site) in sites {
         let mut history = [History::default()];
-        for step in 0..learnt + 8 * DAY {
+        for step in 0..learning_steps + 8 * DAY {
             history[0].add(DAY + step, [(reads(OK), site(step))]);
-            if step >= learnt && step % stride == 0 {
+            if step >= learning_steps && step % stride == 0 {
                 assert_eq!(
-                    texts(&history),
+                    trend_texts(&history),
                     [""; 0],
                     "{name}, day {}, minute {}",
                     step / DAY,
@@ -265,54 +277,54 @@ fn rhythms_are_no_finding_once_they_have_been_seen() {
 }
 
 #[test]
-fn devices_that_come_and_go_are_no_finding() {
+fn devices_that_switch_on_and_off_randomly_are_not_reported() {
     for seed in 0..40 {
         let mut is_on = [true; 24];
         let mut history = [History::default()];
         for step in 0..30 * MINUTE {
             for (device, is_on) in (0..).zip(&mut is_on) {
-                *is_on ^= roll([seed, step, device], if *is_on { 18 } else { 6 }) == 0;
+                *is_on ^= random_below([seed, step, device], if *is_on { 18 } else { 6 }) == 0;
             }
             let count = is_on.iter().filter(|is_on| **is_on).count() as u64;
             history[0].add(DAY + step, [(devices(), count), (reads(OK), 5 * count)]);
-            assert_eq!(texts(&history), [""; 0], "seed {seed}, step {step}");
+            assert_eq!(trend_texts(&history), [""; 0], "seed {seed}, step {step}");
         }
     }
 }
 
 #[test]
-fn chance_in_small_counts_is_no_finding_and_the_end_of_bursts_is_one() {
+fn noise_in_small_counts_is_not_reported_but_the_end_of_bursts_is() {
     for seed in 0..rounds(30, 300) {
         let mut history = [History::default()];
         for step in 0..15 * MINUTE {
             let count = (0..40)
-                .filter(|client| roll([seed, step, *client], 10 + seed % 10 * 10) == 0)
+                .filter(|client| random_below([seed, step, *client], 10 + seed % 10 * 10) == 0)
                 .count();
             history[0].add(DAY + step, [(reads(OK), count as u64)]);
-            assert_eq!(texts(&history), [""; 0], "seed {seed}, step {step}");
+            assert_eq!(trend_texts(&history), [""; 0], "seed {seed}, step {step}");
         }
     }
-    let reported = found(22, |step| {
+    let reported = simulated_trends(22, |step| {
         vec![(reads(OK), if step < 7 { 4 + step % 2 * 16 } else { 0 })]
     });
     assert!(reported[0].contains("have stopped"));
 }
 
 #[test]
-fn the_time_that_no_machine_ran_is_not_silence() {
+fn cluster_downtime_is_not_reported_as_a_fall() {
     let mut history = [history(HOUR, |_| vec![(reads(OK), 50)])];
     // The clock is a year ahead for the second of these starts.
     for start in [DAY + 3 * HOUR, 366 * DAY, DAY + 4 * HOUR] {
         for step in start..start + 5 * MINUTE {
             history[0].add(step, [(reads(OK), 50)]);
-            assert_eq!(texts(&history), [""; 0]);
+            assert_eq!(trend_texts(&history), [""; 0]);
         }
     }
-    assert!(Merged::of(&history).known_s() > 3 * 3600);
+    assert!(Merged::of(&history).covered_s() > 3 * 3600);
 }
 
 #[test]
-fn many_series_do_not_push_out_a_steady_one() {
+fn many_series_do_not_evict_a_steady_series() {
     let history = history(20, |step| {
         let others = (0..100).map(|number| {
             (
@@ -330,7 +342,7 @@ fn many_series_do_not_push_out_a_steady_one() {
         history.latest().map(|(_, total)| total).sum::<u64>(),
         20 * 105
     );
-    assert!(history.latest().any(|it| it == (&reads(OK), 100)));
+    assert!(history.latest().any(|entry| entry == (&reads(OK), 100)));
 }
 
 #[test]
@@ -340,9 +352,9 @@ fn the_golden_history_stays_readable() {
         codec::hex(&history.encode()),
         include_str!("golden_v1.hex").trim()
     );
-    let read = History::decode(&history.encode()).unwrap();
+    let decoded = History::decode(&history.encode()).unwrap();
     assert_eq!(
-        Vec::from_iter(read.latest()),
+        Vec::from_iter(decoded.latest()),
         [(&devices(), 12), (&reads(OK), 0)]
     );
 }

@@ -1,5 +1,5 @@
-//! Sums series into curves of calls, failures and durations. Charts and the search for faults both
-//! read these.
+//! Sums series into curves of calls, failures and durations. The charts and the fault detection
+//! both use these curves.
 
 use std::iter::Sum;
 
@@ -14,7 +14,7 @@ pub struct Traffic {
     pub times: Merged,
     /// How far back all machines have recorded durations. A machine that ran an older release has
     /// counts without durations.
-    pub timed_s: u64,
+    pub durations_cover_s: u64,
 }
 
 /// The totals of `span_s` seconds that ended `age_s` ago.
@@ -24,6 +24,7 @@ pub struct Period {
     pub span_s: u64,
     pub calls: f64,
     pub failures: f64,
+    /// The number of calls whose duration was recorded.
     timed_calls: f64,
     time_ms: f64,
 }
@@ -69,7 +70,7 @@ impl Traffic {
 
         let period = |((calls, failures), time): ((Point, Point), Point)| {
             let steps = (calls.span_s / STEP_S) as f64;
-            let timed_steps = if time.value > 0.0 && calls.began_s() <= self.timed_s {
+            let timed_steps = if time.value > 0.0 && calls.began_s() <= self.durations_cover_s {
                 steps
             } else {
                 0.0
@@ -124,7 +125,7 @@ impl Period {
         }
     }
 
-    /// [`Self::failed_share`] as text. It is 0 % or 100 % only if that is exact.
+    /// [`Self::failed_share`] as text. Rounding never yields 0 % or 100 %.
     pub fn failed_percent(&self) -> String {
         match 100.0 * self.failed_share() {
             percent if percent > 0.0 && percent < 1.0 => "under 1 %".to_owned(),
@@ -140,13 +141,13 @@ impl Period {
 
 impl<'p> Sum<&'p Self> for Period {
     fn sum<I: Iterator<Item = &'p Self>>(periods: I) -> Self {
-        let add = |one: Self, other: Self| Self {
-            age_s: one.age_s.min(other.age_s),
-            span_s: one.span_s + other.span_s,
-            calls: one.calls + other.calls,
-            failures: one.failures + other.failures,
-            timed_calls: one.timed_calls + other.timed_calls,
-            time_ms: one.time_ms + other.time_ms,
+        let add = |left: Self, right: Self| Self {
+            age_s: left.age_s.min(right.age_s),
+            span_s: left.span_s + right.span_s,
+            calls: left.calls + right.calls,
+            failures: left.failures + right.failures,
+            timed_calls: left.timed_calls + right.timed_calls,
+            time_ms: left.time_ms + right.time_ms,
         };
         periods.copied().reduce(add).unwrap_or_default()
     }

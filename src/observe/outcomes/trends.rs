@@ -9,16 +9,16 @@ use super::{JOB_TAKES, Meaning, Measure, Series};
 use ringfort_base::sort;
 use ringfort_proto::resource::{CallerName, Resource};
 
-/// If more tokens than this use one object, a fall for a single token is not reported. Each token
+/// If more tokens than this use one resource, a fall for a single token is not reported. Each token
 /// then probably belongs to one device, which may just be switched off.
-const TOKENS_WATCHED_MAX: usize = 3;
+const MONITORED_TOKENS_MAX: usize = 3;
 
-/// The fewest failures that count as a flood, in which a large share of the requests gets the same
-/// bad result.
-const FAILURES_MIN: f64 = 20.0;
-/// The fewest misses that count as a flood. The threshold is higher, because misses are often
+/// The minimum number of failures in a flood. A flood means that a large share of the requests gets
+/// the same bad result.
+const FLOOD_FAILURES_MIN: f64 = 20.0;
+/// The minimum number of misses in a flood. The threshold is higher, because misses are often
 /// normal.
-const MISSES_MIN: f64 = 60.0;
+const FLOOD_MISSES_MIN: f64 = 60.0;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Trend {
@@ -33,7 +33,7 @@ pub struct Trend {
     pub uncertainty_s: u64,
 }
 
-/// The lasting changes of rates and levels, the most informative first.
+/// Finds the lasting changes of counters and gauges, the most informative first.
 pub fn find(merged: &Merged) -> Vec<Trend> {
     let mut trends: Vec<Trend> = merged
         .series
@@ -42,9 +42,9 @@ pub fn find(merged: &Merged) -> Vec<Trend> {
         .collect();
     trends.extend(trends_across_callers(merged, &trends));
 
-    // A new kind of success is reported only if another kind has fallen, as when redirects get a
-    // new target.
-    let fallen: Vec<Series> = trends
+    // Report a new kind of successful result only if another kind has fallen, as when redirects get
+    // a new target.
+    let fallen_series: Vec<Series> = trends
         .iter()
         .filter(|trend| trend.is_fall())
         .map(|trend| trend.series.clone())
@@ -52,7 +52,7 @@ pub fn find(merged: &Merged) -> Vec<Trend> {
     trends.retain(|trend| {
         trend.change != "began"
             || trend.series.meaning() != Meaning::Served
-            || fallen
+            || fallen_series
                 .iter()
                 .any(|series| series.has_same_object(&trend.series))
     });
@@ -74,7 +74,7 @@ fn series_trend(merged: &Merged, series: &Series, means: &Means) -> Option<Trend
             .iter()
             .filter(|(other, _)| other.has_same_object(series))
     };
-    let all = Means::sum(
+    let all_results = Means::sum(
         same_object()
             .filter(|(other, _)| other.is_sibling_of(series))
             .map(|(_, means)| means),
@@ -82,7 +82,7 @@ fn series_trend(merged: &Merged, series: &Series, means: &Means) -> Option<Trend
     let tokens: BTreeSet<&str> = same_object()
         .map(|(other, _)| other.token.as_str())
         .collect();
-    let is_one_of_many = tokens.len() > TOKENS_WATCHED_MAX && !series.token.contains(':');
+    let is_one_of_many_tokens = tokens.len() > MONITORED_TOKENS_MAX && !series.token.contains(':');
     let meaning = series.meaning();
 
     let detector = |active_s| ShiftDetector {
@@ -91,20 +91,20 @@ fn series_trend(merged: &Merged, series: &Series, means: &Means) -> Option<Trend
         measure: series.measure,
         active_s,
     };
-    // The zeros before a backlog's first entry are a valid baseline. For a result, the baseline
-    // begins only with the first request.
+    // For a backlog, the zeros before its first entry are a valid baseline. For a request result,
+    // the baseline begins only with the first request.
     let in_use_s = if meaning == Meaning::Backlog {
-        merged.known_s()
+        merged.covered_s()
     } else {
-        shift::active_s(merged, &all)
+        shift::active_s(merged, &all_results)
     };
-    let own_s = shift::active_s(merged, means);
+    let series_active_s = shift::active_s(merged, means);
     let rise = || detector(in_use_s).shift(Direction::Up);
-    let fall = || detector(own_s).shift(Direction::Down);
+    let fall = || detector(series_active_s).shift(Direction::Down);
 
     let shift = match meaning {
         Meaning::Failed | Meaning::Missed | Meaning::Load => rise(),
-        Meaning::Served if is_one_of_many => rise().filter(|shift| shift.before > 0.0),
+        Meaning::Served if is_one_of_many_tokens => rise().filter(|shift| shift.before > 0.0),
         Meaning::Served => fall()
             .filter(|shift| !is_replaced(merged, series, shift))
             .or_else(rise),
@@ -116,18 +116,19 @@ fn series_trend(merged: &Merged, series: &Series, means: &Means) -> Option<Trend
             current.filter(|shift| shift.now > 2.0 * shift.before)
         }
         Meaning::Present => fall(),
-        Meaning::Idle => None,
+        Meaning::Ignored => None,
     };
 
     match shift {
-        Some(shift) => Some(Trend::of(series, &shift, own_s)),
-        None => find_flood(merged, series, means, &all),
+        Some(shift) => Some(Trend::from_shift(series, &shift, series_active_s)),
+        None => find_flood(merged, series, means, &all_results),
     }
 }
 
-/// Whether the same clients are still served, with a new token or from their own cache.
+/// Whether a fall is harmless because the same clients now use a new token or their own cache.
 fn is_replaced(merged: &Merged, series: &Series, fall: &Shift) -> bool {
-    // A job goes to one worker, so a second one that takes a share of the jobs is no replacement.
+    // Each job goes to only one worker. A second worker that takes a share of the jobs therefore
+    // competes with the first, and does not replace it.
     if series.activity == JOB_TAKES && fall.now > 0.0 {
         return false;
     }
@@ -145,7 +146,8 @@ fn is_replaced(merged: &Merged, series: &Series, fall: &Shift) -> bool {
             let curve = merged.curve(means);
             let now = mean(curve.iter().filter(|point| point.age_s < fall.age_s));
             let before = mean(curve.iter().filter(|point| {
-                (fall.age_s..fall.age_s + fall.uncertainty_s + fall.before_s).contains(&point.age_s)
+                (fall.age_s..fall.age_s + fall.uncertainty_s + fall.baseline_s)
+                    .contains(&point.age_s)
             }));
             now > 2.0 * before && now - before > 0.6 * (fall.before - fall.now)
         })
@@ -153,7 +155,7 @@ fn is_replaced(merged: &Merged, series: &Series, fall: &Shift) -> bool {
 
 /// Finds trends that show only in the sum over all callers: many callers stop, or a new caller
 /// sends more than all others.
-fn trends_across_callers(merged: &Merged, known: &[Trend]) -> Vec<Trend> {
+fn trends_across_callers(merged: &Merged, reported_trends: &[Trend]) -> Vec<Trend> {
     let without_caller = |series: &Series| Series {
         token: String::new(),
         ..series.clone()
@@ -166,15 +168,15 @@ fn trends_across_callers(merged: &Merged, known: &[Trend]) -> Vec<Trend> {
     {
         sums.entry(without_caller(series)).or_default().push(means);
     }
-    sums.retain(|series, all| {
-        all.len() > 1
-            && !known
+    sums.retain(|series, caller_means| {
+        caller_means.len() > 1
+            && !reported_trends
                 .iter()
                 .any(|trend| without_caller(&trend.series) == *series)
     });
 
-    let trend = |(series, all): (Series, Vec<&Means>)| {
-        let means = &Means::sum(all);
+    let trend = |(series, caller_means): (Series, Vec<&Means>)| {
+        let means = &Means::sum(caller_means);
         let detector = ShiftDetector {
             merged,
             means,
@@ -186,7 +188,7 @@ fn trends_across_callers(merged: &Merged, known: &[Trend]) -> Vec<Trend> {
             .filter(|shift| !is_replaced(merged, &series, shift))
             .or_else(|| detector.shift(Direction::Up))?;
 
-        let mut trend = Trend::of(&series, &shift, detector.active_s);
+        let mut trend = Trend::from_shift(&series, &shift, detector.active_s);
         let callers = merged
             .series
             .iter()
@@ -207,22 +209,27 @@ fn trends_across_callers(merged: &Merged, known: &[Trend]) -> Vec<Trend> {
     sums.into_iter().filter_map(trend).collect()
 }
 
-/// Finds a failure or a miss that a large share of the requests gets. This needs no shift, so it
-/// also finds clients that have failed from their first request on.
-fn find_flood(merged: &Merged, series: &Series, means: &Means, all: &Means) -> Option<Trend> {
+/// Finds a flood: a failure or a miss that a large share of the requests gets. No change of rate is
+/// required, so this also finds clients that have failed since their first request.
+fn find_flood(
+    merged: &Merged,
+    series: &Series,
+    means: &Means,
+    all_results: &Means,
+) -> Option<Trend> {
     let (share_min, count_min) = match series.meaning() {
-        // A client that tries to create a key before it updates it fails every second write.
-        Meaning::Failed if series.result == "condition_failed" => (0.6, FAILURES_MIN),
-        Meaning::Failed => (0.45, FAILURES_MIN),
+        // A client that tries to create a key before each update normally fails half of its writes.
+        Meaning::Failed if series.result == "condition_failed" => (0.6, FLOOD_FAILURES_MIN),
+        Meaning::Failed => (0.45, FLOOD_FAILURES_MIN),
         // Misses that began more than a day ago count as normal polling for an item that seldom
         // exists.
-        Meaning::Missed if shift::active_s(merged, means) < DAY_S => (0.95, MISSES_MIN),
+        Meaning::Missed if shift::active_s(merged, means) < DAY_S => (0.95, FLOOD_MISSES_MIN),
         Meaning::Missed
         | Meaning::Backlog
         | Meaning::Present
         | Meaning::Served
         | Meaning::Load
-        | Meaning::Idle => {
+        | Meaning::Ignored => {
             return None;
         }
     };
@@ -231,9 +238,11 @@ fn find_flood(merged: &Merged, series: &Series, means: &Means, all: &Means) -> O
         let pairs = merged
             .points(means, tier, slots_per_point)
             .into_iter()
-            .zip(merged.points(all, tier, slots_per_point));
+            .zip(merged.points(all_results, tier, slots_per_point));
         pairs
-            .take_while(|(point, all)| point.value > 0.0 && point.value >= share_min * all.value)
+            .take_while(|(point, all_results)| {
+                point.value > 0.0 && point.value >= share_min * all_results.value
+            })
             .collect()
     };
     let count = |run: &[(Point, Point)]| {
@@ -244,17 +253,17 @@ fn find_flood(merged: &Merged, series: &Series, means: &Means, all: &Means) -> O
 
     // Each pair is a tier and its slots per point: 30 s, 2 min, 5 min and 1 h.
     let runs = [(0, 3), (0, 12), (1, 1), (2, 1)].map(run);
-    let is_ongoing =
-        !runs[0].is_empty() || (!runs[1].is_empty() && count(runs[1].get(..1)?) < FAILURES_MIN);
+    let is_ongoing = !runs[0].is_empty()
+        || (!runs[1].is_empty() && count(runs[1].get(..1)?) < FLOOD_FAILURES_MIN);
     let lasting = runs
         .iter()
         .filter(|run| is_ongoing && run.len() >= 3 && count(run) >= count_min);
-    let run = lasting.max_by_key(|run| run.last().map(|(first, _)| first.age_s))?;
-    let (first, _) = run.last()?;
+    let run = lasting.max_by_key(|run| run.last().map(|(oldest, _)| oldest.age_s))?;
+    let (oldest, _) = run.last()?;
 
     let now = mean(run.iter().map(|(point, _)| point));
-    let percent = 100.0 * now / mean(run.iter().map(|(_, all)| all));
-    let (rate, unit) = in_unit(series.measure, now, now);
+    let percent = 100.0 * now / mean(run.iter().map(|(_, all_results)| all_results));
+    let (rate, unit) = format_with_unit(series.measure, now, now);
 
     // These activities have no other results, so their share would always be 100 %.
     let share = if matches!(
@@ -275,17 +284,17 @@ fn find_flood(merged: &Merged, series: &Series, means: &Means, all: &Means) -> O
         resources: series.resources(),
         change: "floods",
         text,
-        // A coarse slot may begin before the first count.
-        age_s: first.began_s().min(merged.known_s()),
-        uncertainty_s: first.span_s,
+        // A coarse slot may begin before the history does.
+        age_s: oldest.began_s().min(merged.covered_s()),
+        uncertainty_s: oldest.span_s,
     })
 }
 
 impl Trend {
-    fn of(series: &Series, shift: &Shift, active_s: u64) -> Self {
+    fn from_shift(series: &Series, shift: &Shift, active_s: u64) -> Self {
         let larger = shift.before.max(shift.now);
-        let (before, unit) = in_unit(series.measure, shift.before, larger);
-        let (now, _) = in_unit(series.measure, shift.now, larger);
+        let (before, unit) = format_with_unit(series.measure, shift.before, larger);
+        let (now, _) = format_with_unit(series.measure, shift.now, larger);
         let is_count = series.measure == Measure::Count;
         let description = series.describe();
 
@@ -327,8 +336,9 @@ impl Trend {
     }
 }
 
-/// A mean per step as a number and its unit. `larger` chooses the unit.
-fn in_unit(measure: Measure, per_step: f64, larger: f64) -> (String, &'static str) {
+/// Formats a mean per step as a number and its unit. The unit is chosen to suit `larger`, so that
+/// two compared values get the same unit.
+fn format_with_unit(measure: Measure, per_step: f64, larger: f64) -> (String, &'static str) {
     let (factor, unit) = match measure {
         Measure::Count if measure.in_display_unit(larger) >= 5.0 => (1.0, " a minute"),
         Measure::Count if measure.in_display_unit(larger) * 60.0 >= 5.0 => (60.0, " an hour"),

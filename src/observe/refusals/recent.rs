@@ -10,32 +10,32 @@ use super::Refusal;
 const WINDOW_MS: u64 = 60_000;
 const STEP_MS: u64 = 5_000;
 /// Refusals must span this many steps to raise an alarm. A shorter burst, as after the loss of a
-/// machine, needs no operator.
+/// machine, needs no action by an operator.
 const STEPS_MIN: usize = 3;
 /// An alarm ends after this long without a refusal. Devices retry within seconds.
 const CLEAR_AFTER_MS: u64 = 15_000;
-/// Fewer refused requests in the window raise no alarm. One device that retries every few seconds
-/// causes this many.
+/// The minimum number of refused requests in the window for an alarm. One device that retries every
+/// few seconds causes this many.
 const REQUESTS_MIN: u64 = 20;
-/// Fewer refused tokens in the window raise no alarm. Four broken devices that retry each second
-/// cause 240.
+/// The minimum number of refused tokens in the window for an alarm. Four broken devices that retry
+/// each second cause only 240.
 const TOKENS_MIN: u64 = 300;
 /// The share of refused requests that raises an alarm if the cluster is at fault.
 const CLUSTER_FAULT_PERCENT: u64 = 5;
 /// The share that raises an alarm if the clients are at fault. It is higher, because some programs
 /// routinely request missing keys.
 const CLIENT_FAULT_PERCENT: u64 = 50;
-/// The most codes that a step counts, apart from the three faults of tokens.
+/// The maximum number of error codes counted in one step. Refusals of tokens are always counted.
 const CODES_MAX: usize = 8;
-/// The most addresses for each code and step. This keeps the window below 400 KiB.
+/// The maximum number of client addresses per code and step. This keeps the window below 400 KiB.
 const ADDRESSES_MAX: usize = 64;
 
 /// What has caused a refusal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
-    /// The request was valid.
+    /// The request was valid, but the cluster could not serve it.
     Cluster,
-    /// The request was wrong, but its token was not.
+    /// The request was invalid for a reason other than its token.
     Client,
     MissingToken,
     /// The token is unknown, removed or expired.
@@ -50,13 +50,13 @@ impl Fault {
     }
 }
 
-/// The refusals with one fault and code.
+/// Statistics on the refusals that have the same fault and error code.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tally {
     pub count: u64,
     /// The latest message. It may quote the request, so it must not be shown unchecked.
     pub last_message: String,
-    /// The bucket that the request with that message named, not validated.
+    /// The bucket named by the request that got `last_message`. The name is not validated.
     pub bucket: Option<String>,
     /// The counts by client address. Their sum is below `count` if addresses were left out.
     pub by_address: BTreeMap<IpAddr, u64>,
@@ -89,7 +89,7 @@ pub struct RefusedShare {
     /// The number of refusals with this `fault`.
     pub refused: u64,
     pub fault: Fault,
-    /// The most frequent code, which `tally` counts.
+    /// The most frequent error code. `tally` holds the statistics for this code.
     pub code: &'static str,
     pub tally: Tally,
 }
@@ -101,6 +101,7 @@ pub struct RefusedTokens {
     pub total: Tally,
 }
 
+/// A sliding window over the refusals of the last minute.
 #[derive(Debug, Clone, Default)]
 pub struct Recent {
     steps: VecDeque<WindowStep>,
@@ -109,7 +110,7 @@ pub struct Recent {
 #[derive(Debug, Clone, Default)]
 struct WindowStep {
     began_ms: u64,
-    /// The total of requests when the step began.
+    /// The total number of requests since the node started, at the beginning of this step.
     requests: u64,
     /// Refused connections, which never became requests.
     connections: u64,
@@ -117,7 +118,8 @@ struct WindowStep {
 }
 
 impl Recent {
-    /// Counts a refusal that has a fault. `requests` is the total of requests since the start.
+    /// Counts a refusal, unless its `fault` is `None`. `requests` is the total number of requests
+    /// since the node started.
     pub(super) fn count(&mut self, refusal: &Refusal<'_>, requests: u64, now_ms: u64) {
         self.advance(requests, now_ms);
         let (Some(fault), Some(step)) = (refusal.fault, self.steps.back_mut()) else {
@@ -156,30 +158,32 @@ impl Recent {
         self.steps.retain(|step| age_ms(step) < WINDOW_MS);
     }
 
-    /// Sums the refusals with these faults, if they span several steps and have not stopped.
-    fn lasting(&self, is_wanted: impl Fn(Fault) -> bool, now_ms: u64) -> Option<Tallies> {
+    /// Sums the refusals whose fault `is_wanted` accepts. Returns `None` if they span too few steps
+    /// or have stopped.
+    fn lasting_refusals(&self, is_wanted: impl Fn(Fault) -> bool, now_ms: u64) -> Option<Tallies> {
         let mut sums = Tallies::new();
-        let mut affected_ms = Vec::new();
+        let mut step_starts_ms = Vec::new();
         for step in &self.steps {
             for (key, tally) in step.tallies.iter().filter(|(key, _)| is_wanted(key.0)) {
                 sums.entry(*key).or_default().add(tally);
-                affected_ms.push(step.began_ms);
+                step_starts_ms.push(step.began_ms);
             }
         }
-        affected_ms.dedup();
+        step_starts_ms.dedup();
 
-        let has_stopped = now_ms.saturating_sub(*affected_ms.last()?) >= CLEAR_AFTER_MS;
-        (affected_ms.len() >= STEPS_MIN && !has_stopped).then_some(sums)
+        let has_stopped = now_ms.saturating_sub(*step_starts_ms.last()?) >= CLEAR_AFTER_MS;
+        (step_starts_ms.len() >= STEPS_MIN && !has_stopped).then_some(sums)
     }
 
-    /// The refused requests, if they are a large share. `requests` is the total since the start.
-    pub fn large_share(&mut self, requests: u64, now_ms: u64) -> Option<RefusedShare> {
+    /// Returns the refused requests if their share justifies an alarm. `requests` is the total
+    /// number of requests since the node started.
+    pub fn alarming_share(&mut self, requests: u64, now_ms: u64) -> Option<RefusedShare> {
         self.advance(requests, now_ms);
         let connections: u64 = self.steps.iter().map(|step| step.connections).sum();
         let requests = requests.saturating_sub(self.steps.front()?.requests) + connections;
 
         let share_above = |fault, percent: u64| {
-            let sums = self.lasting(|other| other == fault, now_ms)?;
+            let sums = self.lasting_refusals(|other| other == fault, now_ms)?;
             let refused: u64 = sums.values().map(|tally| tally.count).sum();
             if refused < REQUESTS_MIN || refused * 100 < requests * percent {
                 return None;
@@ -198,11 +202,11 @@ impl Recent {
             .or_else(|| share_above(Fault::Client, CLIENT_FAULT_PERCENT))
     }
 
-    /// The refused tokens, if there are many.
-    pub fn many_tokens(&mut self, requests: u64, now_ms: u64) -> Option<RefusedTokens> {
+    /// Returns the refused tokens if their number justifies an alarm.
+    pub fn alarming_token_refusals(&mut self, requests: u64, now_ms: u64) -> Option<RefusedTokens> {
         self.advance(requests, now_ms);
         let mut tokens = RefusedTokens::default();
-        for ((fault, _), tally) in self.lasting(Fault::is_of_token, now_ms)? {
+        for ((fault, _), tally) in self.lasting_refusals(Fault::is_of_token, now_ms)? {
             *tokens.by_fault.entry(fault).or_default() += tally.count;
             tokens.total.add(&tally);
         }
@@ -222,8 +226,9 @@ mod tests {
         refusal
     }
 
-    /// Simulates `requests` requests in each second, including the `refused` ones.
-    fn after(seconds: u64, requests: u64, refused: &[Refusal<'_>]) -> Recent {
+    /// Simulates `seconds` seconds of traffic. Each second has `requests` requests, which include
+    /// the `refused` ones.
+    fn simulate(seconds: u64, requests: u64, refused: &[Refusal<'_>]) -> Recent {
         let mut recent = Recent::default();
         for second in 0..seconds {
             for refusal in refused {
@@ -237,72 +242,88 @@ mod tests {
     fn a_large_share_is_reported_with_its_most_frequent_code() {
         let no_quorum = refusal("no_quorum", Fault::Cluster, 2);
         let busy = refusal("busy", Fault::Cluster, 1);
-        let mut recent = after(30, 20, &[busy, no_quorum.clone(), no_quorum]);
+        let mut recent = simulate(30, 20, &[busy, no_quorum.clone(), no_quorum]);
 
-        let share = recent.large_share(600, 29_000).unwrap();
+        let share = recent.alarming_share(600, 29_000).unwrap();
         assert_eq!((share.fault, share.code), (Fault::Cluster, "no_quorum"));
         assert_eq!((share.refused, share.requests), (90, 580));
         assert_eq!(share.tally.top_address(), Some(([10, 0, 0, 2].into(), 60)));
         assert_eq!(share.tally.last_message, "two of three owners");
-        assert_eq!(recent.large_share(600, 89_000), None, "it is over");
+        assert_eq!(recent.alarming_share(600, 89_000), None, "it is over");
     }
 
     #[test]
     fn a_burst_a_small_share_and_a_few_client_faults_are_not_reported() {
-        let reported = |seconds, requests, fault| {
-            let mut recent = after(seconds, requests, &vec![refusal("code", fault, 1); 3]);
-            let share = recent.large_share(seconds * requests, (seconds - 1) * 1000);
+        let reported_fault = |seconds, requests, fault| {
+            let mut recent = simulate(seconds, requests, &vec![refusal("code", fault, 1); 3]);
+            let share = recent.alarming_share(seconds * requests, (seconds - 1) * 1000);
             share.map(|share| share.fault)
         };
-        assert_eq!(reported(5, 20, Fault::Cluster), None);
-        assert_eq!(reported(30, 1000, Fault::Cluster), None);
-        assert_eq!(reported(30, 20, Fault::Client), None);
-        assert_eq!(reported(30, 5, Fault::Client), Some(Fault::Client));
-        assert_eq!(reported(30, 3, Fault::UnknownToken), None);
+        assert_eq!(reported_fault(5, 20, Fault::Cluster), None);
+        assert_eq!(reported_fault(30, 1000, Fault::Cluster), None);
+        assert_eq!(reported_fault(30, 20, Fault::Client), None);
+        assert_eq!(reported_fault(30, 5, Fault::Client), Some(Fault::Client));
+        assert_eq!(reported_fault(30, 3, Fault::UnknownToken), None);
     }
 
     #[test]
     fn refused_connections_count_as_requests() {
-        let closed = vec![Refusal::of_connection("tls_handshake", "", None); 3];
-        let share = after(30, 0, &closed).large_share(0, 29_000).unwrap();
+        let failed_handshakes = vec![Refusal::of_connection("tls_handshake", "", None); 3];
+        let share = simulate(30, 0, &failed_handshakes)
+            .alarming_share(0, 29_000)
+            .unwrap();
         assert_eq!((share.requests, share.refused), (90, 90));
     }
 
-    /// Ten tokens from each of `hosts` addresses are refused in each second.
+    /// Simulates ten refused tokens per second from each of `hosts` addresses.
     fn refused_tokens(seconds: u64, hosts: u8) -> Recent {
-        let of_host = |host| {
+        let refusals_of_host = |host| {
             let mut refused = vec![refusal("unauthorized", Fault::UnknownToken, host); 9];
             refused.push(refusal("forbidden", Fault::ForbiddenToken, host));
             refused
         };
-        after(seconds, 0, &Vec::from_iter((1..=hosts).flat_map(of_host)))
+        simulate(
+            seconds,
+            0,
+            &Vec::from_iter((1..=hosts).flat_map(refusals_of_host)),
+        )
     }
 
     #[test]
     fn many_refused_tokens_are_reported_while_the_refusals_last() {
-        let few = vec![refusal("unauthorized", Fault::MissingToken, 1); 4];
-        assert_eq!(after(600, 0, &few).many_tokens(0, 600_000), None);
-        assert_eq!(refused_tokens(9, 100).many_tokens(0, 9_000), None, "burst");
+        let few_refusals = vec![refusal("unauthorized", Fault::MissingToken, 1); 4];
+        assert_eq!(
+            simulate(600, 0, &few_refusals).alarming_token_refusals(0, 600_000),
+            None
+        );
+        assert_eq!(
+            refused_tokens(9, 100).alarming_token_refusals(0, 9_000),
+            None,
+            "burst"
+        );
 
         let mut recent = refused_tokens(20, 5);
-        let tokens = recent.many_tokens(0, 29_000).unwrap();
+        let tokens = recent.alarming_token_refusals(0, 29_000).unwrap();
         let expected = [(Fault::UnknownToken, 900), (Fault::ForbiddenToken, 100)];
         assert_eq!(tokens.by_fault, expected.into());
         assert_eq!(tokens.total.by_address.len(), 5);
-        assert_eq!(recent.many_tokens(0, 35_000), None);
+        assert_eq!(recent.alarming_token_refusals(0, 35_000), None);
 
-        let minute = refused_tokens(600, 5).many_tokens(0, 599_000).unwrap();
-        assert_eq!(minute.total.count, 3_000);
+        let last_minute = refused_tokens(600, 5)
+            .alarming_token_refusals(0, 599_000)
+            .unwrap();
+        assert_eq!(last_minute.total.count, 3_000);
     }
 
     #[test]
     fn the_window_is_bounded_and_keeps_room_for_tokens() {
         let codes = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"];
-        let of_code = |code| (0..200).map(move |host| refusal(code, Fault::Cluster, host));
-        let mut refused = Vec::from_iter(codes.into_iter().flat_map(of_code));
+        let refusals_with_code =
+            |code| (0..200).map(move |host| refusal(code, Fault::Cluster, host));
+        let mut refused = Vec::from_iter(codes.into_iter().flat_map(refusals_with_code));
         refused.push(refusal("forbidden", Fault::ForbiddenToken, 1));
 
-        let recent = after(100, 0, &refused);
+        let recent = simulate(100, 0, &refused);
         assert_eq!(recent.steps.len(), 12);
         for step in &recent.steps {
             assert_eq!(step.tallies.len(), CODES_MAX + 1);

@@ -11,7 +11,7 @@ use ringfort_proto::resource::{Resource, ResourceKind};
 /// How an action affects the users of a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Impact {
-    /// The action stays out of the timeline.
+    /// The action is not listed in the timeline.
     None,
     /// The action only adds something, so it explains no failure.
     Adds,
@@ -24,8 +24,8 @@ pub enum Impact {
 #[derive(Debug, Clone, Copy)]
 pub struct Effects {
     pub impact: Impact,
-    /// The action can remove data or access. Removing a machine does not count, because the
-    /// bundle's report lists that separately.
+    /// The action can remove data or access. Removing a machine does not count, because the report
+    /// in a support bundle lists that separately.
     pub is_destructive: bool,
     /// The events that the action causes directly.
     events: &'static [Kind],
@@ -33,18 +33,18 @@ pub struct Effects {
 
 impl Effects {
     pub fn of(action: Action) -> Self {
-        let plain = |impact| Self {
+        let with_impact = |impact| Self {
             impact,
             is_destructive: false,
             events: &[],
         };
         let destructive = |impact| Self {
             is_destructive: true,
-            ..plain(impact)
+            ..with_impact(impact)
         };
         let causing = |events| Self {
             events,
-            ..plain(Impact::Immediate)
+            ..with_impact(Impact::Immediate)
         };
 
         match action {
@@ -56,9 +56,9 @@ impl Effects {
             | Action::ReadBundleFile
             | Action::Run
             | Action::CheckRelease
-            | Action::InviteNode => plain(Impact::None),
-            Action::Create | Action::Resume => plain(Impact::Adds),
-            Action::Change | Action::Pause | Action::ChangeColumns => plain(Impact::Delayed),
+            | Action::InviteNode => with_impact(Impact::None),
+            Action::Create | Action::Resume => with_impact(Impact::Adds),
+            Action::Change | Action::Pause | Action::ChangeColumns => with_impact(Impact::Delayed),
             Action::ChangeTtl | Action::ChangeRights | Action::Remove => {
                 destructive(Impact::Delayed)
             }
@@ -74,11 +74,11 @@ impl Effects {
             | Action::BeginUpdate
             | Action::ControlUpdate
             | Action::RestartNode
-            | Action::Recover => plain(Impact::Immediate),
+            | Action::Recover => with_impact(Impact::Immediate),
 
             Action::AdmitNode => Self {
                 events: &[Kind::MemberJoined],
-                ..plain(Impact::Adds)
+                ..with_impact(Impact::Adds)
             },
             Action::ChangeNode => causing(&[Kind::LayoutCommitted, Kind::PlanStaged]),
             Action::DrainNode => causing(&[Kind::MemberDrained]),
@@ -97,21 +97,21 @@ impl Effects {
     }
 
     /// Whether the action changes something that existed before.
-    pub fn alters(self) -> bool {
+    pub fn alters_existing(self) -> bool {
         matches!(self.impact, Impact::Immediate | Impact::Delayed)
     }
 }
 
-/// Finds a resource that `change` has altered and that the problem is about. `code` is the
-/// problem's alarm, if it has one.
+/// Finds a resource that `change` has altered and that is among the resources of a `problem`.
+/// `code` is the problem's alarm code, if there is an alarm.
 pub fn shared_resource(
     change: &EventFacts,
     problem: &[Resource],
     code: Option<Code>,
 ) -> Option<Resource> {
     let action = change.action?;
-    // A blocked device raises no alarm.
-    if !Effects::of(action).alters()
+    // Blocking a device raises no alarm, so it cannot explain one.
+    if !Effects::of(action).alters_existing()
         || (code.is_some() && matches!(action, Action::Block | Action::Unblock))
     {
         return None;
@@ -119,13 +119,14 @@ pub fn shared_resource(
 
     // Only a change to a token or a fleet explains refused tokens. A change to a bucket does not.
     let is_relevant = |kind: &ResourceKind| {
-        // A plain change of a fleet removes no key and no pattern.
+        // A fleet's `Action::Change` removes no signing key and no access pattern.
         let changes_access = *kind == ResourceKind::Token
             || (*kind == ResourceKind::Fleet && action != Action::Change);
         code != Some(Code::AccessRefused) || changes_access
     };
 
-    // The address of a server belongs to the app, but concerns only the calls of that server.
+    // A change of a server's address also lists the app as a resource, but affects only the calls
+    // to that server.
     let server = change
         .resources
         .iter()

@@ -1,5 +1,5 @@
 //! Lists the possible causes of each kind of event and of each alarm. The parent module searches
-//! the timeline for an entry that one of these rules selects.
+//! the timeline for an entry that matches one of these rules.
 
 use super::{CauseRule, TimelineEntry};
 use crate::event::Kind;
@@ -17,7 +17,7 @@ pub(super) fn for_effect(effect: &TimelineEntry) -> Vec<CauseRule> {
             CauseRule::crash(),
             CauseRule::on_same_node(Kind::MemberStopping),
             CauseRule::on_same_node(Kind::NodeStopped),
-            CauseRule::later(Kind::MemberMoved),
+            CauseRule::reported_late(Kind::MemberMoved),
         ],
         Kind::MemberMoved => vec![CauseRule::arrival(Kind::NodeStarted)],
         Kind::MemberGone | Kind::MemberStopping => {
@@ -40,41 +40,41 @@ pub(super) fn for_effect(effect: &TimelineEntry) -> Vec<CauseRule> {
         | Kind::MemberUndrained
         | Kind::PlanCleared
         | Kind::HandoffPaused
-        | Kind::HandoffResumed => vec![CauseRule::of(Kind::Ordered)],
+        | Kind::HandoffResumed => vec![CauseRule::of_kind(Kind::OperatorCommand)],
         Kind::MemberRemoved => vec![
-            CauseRule::of(Kind::Ordered),
+            CauseRule::of_kind(Kind::OperatorCommand),
             CauseRule::on_same_node(Kind::MemberLeaving),
         ],
         Kind::PlanStaged | Kind::LayoutCommitted => vec![
-            CauseRule::of(Kind::Ordered),
-            CauseRule::of(Kind::MemberRemoved),
-            CauseRule::of(Kind::MemberLeaving),
-            CauseRule::of(Kind::MemberJoined),
+            CauseRule::of_kind(Kind::OperatorCommand),
+            CauseRule::of_kind(Kind::MemberRemoved),
+            CauseRule::of_kind(Kind::MemberLeaving),
+            CauseRule::of_kind(Kind::MemberJoined),
         ],
-        Kind::LayoutPhase | Kind::LayoutAtRest => vec![CauseRule::of(Kind::LayoutCommitted)],
+        Kind::LayoutPhase | Kind::LayoutAtRest => vec![CauseRule::of_kind(Kind::LayoutCommitted)],
         Kind::Repaired => vec![
-            CauseRule::raised(Code::LinkBroken, false),
-            CauseRule::of(Kind::RecoveryEnded),
-            CauseRule::of(Kind::MemberUp),
-            CauseRule::of(Kind::NodeStarted),
+            CauseRule::alarm_raised(Code::LinkBroken, false),
+            CauseRule::of_kind(Kind::RecoveryEnded),
+            CauseRule::of_kind(Kind::MemberUp),
+            CauseRule::of_kind(Kind::NodeStarted),
         ],
         Kind::RecoveryBegun => vec![CauseRule::on_same_node(Kind::NodeStarted)],
         Kind::RecoveryEnded => vec![CauseRule::on_same_node(Kind::RecoveryBegun)],
         Kind::Crash => vec![
-            CauseRule::raised(Code::DiskFull, true),
-            CauseRule::raised(Code::SlowDisk, true),
+            CauseRule::alarm_raised(Code::DiskFull, true),
+            CauseRule::alarm_raised(Code::SlowDisk, true),
         ],
         Kind::LeaderChanged => vec![
-            CauseRule::of(Kind::Crash),
-            CauseRule::of(Kind::MemberDown),
-            CauseRule::of(Kind::NodeStopped),
-            CauseRule::of(Kind::MemberStopping),
-            CauseRule::of(Kind::MemberSuspect),
+            CauseRule::of_kind(Kind::Crash),
+            CauseRule::of_kind(Kind::MemberDown),
+            CauseRule::of_kind(Kind::NodeStopped),
+            CauseRule::of_kind(Kind::MemberStopping),
+            CauseRule::of_kind(Kind::MemberSuspect),
         ],
         Kind::NodeStopped
         | Kind::Failure
         | Kind::MemberSuspect
-        | Kind::Ordered
+        | Kind::OperatorCommand
         | Kind::DataChanged
         | Kind::ConfigReloaded => Vec::new(),
     }
@@ -86,7 +86,7 @@ fn rules_for_raised(code: Code) -> Vec<CauseRule> {
         Code::CrashLoop => vec![CauseRule::on_same_node(Kind::Crash)],
         Code::MemberDown | Code::MemberVanished => vec![
             CauseRule::crash(),
-            CauseRule::later(Kind::MemberMoved),
+            CauseRule::reported_late(Kind::MemberMoved),
             CauseRule::on_same_node(Kind::MemberDown),
             CauseRule::on_same_node(Kind::MemberGone),
             CauseRule::on_same_node(Kind::MemberStopping),
@@ -101,19 +101,19 @@ fn rules_for_raised(code: Code) -> Vec<CauseRule> {
             ]
         }
         Code::NoQuorum | Code::QuorumAtRisk | Code::NoControl => vec![
-            CauseRule::of(Kind::MemberDown),
-            CauseRule::of(Kind::MemberGone),
-            CauseRule::of(Kind::RecoveryBegun),
+            CauseRule::of_kind(Kind::MemberDown),
+            CauseRule::of_kind(Kind::MemberGone),
+            CauseRule::of_kind(Kind::RecoveryBegun),
             CauseRule::member_down_soon_after(false),
         ],
         Code::Recovering => vec![
             CauseRule::on_same_node(Kind::RecoveryBegun),
             CauseRule::on_same_node(Kind::NodeStarted),
         ],
-        Code::HandoffPaused => vec![CauseRule::of(Kind::HandoffPaused)],
+        Code::HandoffPaused => vec![CauseRule::of_kind(Kind::HandoffPaused)],
         Code::TransferStuck => vec![
-            CauseRule::of(Kind::MemberDown),
-            CauseRule::of(Kind::LayoutCommitted),
+            CauseRule::of_kind(Kind::MemberDown),
+            CauseRule::of_kind(Kind::LayoutCommitted),
         ],
         Code::Removed => vec![CauseRule::on_same_node(Kind::MemberRemoved)],
         Code::AccessRefused
@@ -122,8 +122,8 @@ fn rules_for_raised(code: Code) -> Vec<CauseRule> {
         | Code::SourceFailed
         | Code::SinkBehind
         | Code::SinkParked
-        | Code::LogFull => vec![CauseRule::of(Kind::Ordered)],
-        Code::CertificateEnds => vec![CauseRule::of(Kind::ConfigReloaded)],
+        | Code::LogFull => vec![CauseRule::of_kind(Kind::OperatorCommand)],
+        Code::CertificateEnds => vec![CauseRule::of_kind(Kind::ConfigReloaded)],
         Code::Twin
         | Code::FilesGone
         | Code::FilesUsedUp
@@ -177,12 +177,12 @@ fn rules_for_raised(code: Code) -> Vec<CauseRule> {
     rules.extend(
         code.follows_from()
             .iter()
-            .map(|parent| CauseRule::raised(*parent, requires_same_node(code, *parent))),
+            .map(|parent| CauseRule::alarm_raised(*parent, requires_same_node(code, *parent))),
     );
     rules
 }
 
-/// Whether `parent` causes `code` only on the same node.
+/// Whether the alarm `parent` can cause the alarm `code` only if both are about the same node.
 fn requires_same_node(code: Code, parent: Code) -> bool {
     matches!(
         (code, parent),
@@ -227,14 +227,14 @@ fn rules_for_cleared(code: Code) -> Vec<CauseRule> {
         }
         Code::NoQuorum | Code::QuorumAtRisk | Code::NoControl => {
             vec![
-                CauseRule::of(Kind::MemberUp),
-                CauseRule::of(Kind::LayoutCommitted),
+                CauseRule::of_kind(Kind::MemberUp),
+                CauseRule::of_kind(Kind::LayoutCommitted),
             ]
         }
         Code::Recovering => vec![CauseRule::on_same_node(Kind::RecoveryEnded)],
         Code::HandoffPaused => vec![
-            CauseRule::of(Kind::HandoffResumed),
-            CauseRule::of(Kind::LayoutAtRest),
+            CauseRule::of_kind(Kind::HandoffResumed),
+            CauseRule::of_kind(Kind::LayoutAtRest),
         ],
         Code::CertificateEnds | Code::ConfigRefused => {
             vec![CauseRule::on_same_node(Kind::ConfigReloaded)]

@@ -1,7 +1,7 @@
-//! What becomes one entry, and what follows from what.
+//! Tests how reports are merged into timeline entries, and how entries are linked to their causes.
 
 use super::changes::{Effects, Impact};
-use super::{Linked, TimelineEntry, stamp_after};
+use super::{LinkedEntry, TimelineEntry, stamp_after};
 
 use crate::event::Kind;
 use crate::logline::LogRecord;
@@ -12,24 +12,26 @@ use ringfort_proto::alarm_code::Code;
 use ringfort_proto::diagnostics::stamp::Stamp;
 use ringfort_proto::migrate;
 
-/// Links entries whose facts come from their texts.
-fn link(entries: Vec<TimelineEntry>) -> Vec<Linked> {
+/// Derives the facts of each entry from its text, and links the entries.
+fn link(entries: Vec<TimelineEntry>) -> Vec<LinkedEntry> {
     super::link(
         entries
             .into_iter()
-            .map(|it| TimelineEntry {
-                facts: migrate::texts::event_facts(&it.kind, &it.text),
-                ..it
+            .map(|entry| TimelineEntry {
+                facts: migrate::texts::event_facts(&entry.kind, &entry.text),
+                ..entry
             })
             .collect(),
     )
 }
 
-fn is_in_timeline(what: &str) -> bool {
-    Effects::of(ringfort_proto::access::audit::migrate::record(what).action).impact != Impact::None
+fn is_in_timeline(audit_text: &str) -> bool {
+    Effects::of(ringfort_proto::access::audit::migrate::record(audit_text).action).impact
+        != Impact::None
 }
 
-/// Builds the entry that `reporter` makes at `at_ms` about `node`.
+/// Builds the entry that `reporter` records at `at_ms` about `node`. Node 0 stands for the whole
+/// cluster.
 fn entry(reporter: u64, at_ms: u64, kind: Kind, node: u64) -> TimelineEntry {
     TimelineEntry {
         id: format!("{reporter}.1.{at_ms}-{}-{node}", kind.name()),
@@ -62,27 +64,28 @@ fn crash(reporter: u64, at_ms: u64, text: &str) -> TimelineEntry {
     }
 }
 
-fn ordered(at_ms: u64, command: &str) -> TimelineEntry {
+fn operator_command(at_ms: u64, command: &str) -> TimelineEntry {
     TimelineEntry {
         text: format!("sam: {command}"),
         by: Some("sam".to_owned()),
         epoch: at_ms,
-        ..entry(1, at_ms, Kind::Ordered, 0)
+        ..entry(1, at_ms, Kind::OperatorCommand, 0)
     }
 }
 
-/// Kinds of the entries from the last one back to its root.
-fn chain(linked: &[Linked]) -> Vec<String> {
-    let mut at = linked.last();
+/// Follows the causes from the last entry back to the root, and returns each entry's alarm code or
+/// kind.
+fn cause_chain(linked: &[LinkedEntry]) -> Vec<String> {
+    let mut current = linked.last();
     let mut kinds = Vec::new();
-    while let Some(link) = at {
+    while let Some(link) = current {
         kinds.push(
             link.entry
                 .code
                 .clone()
                 .unwrap_or_else(|| link.entry.kind.clone()),
         );
-        at = link
+        current = link
             .cause
             .as_ref()
             .and_then(|cause| linked.iter().find(|link| link.entry.id == *cause));
@@ -93,7 +96,7 @@ fn chain(linked: &[Linked]) -> Vec<String> {
 
 #[test]
 fn reports_of_one_change_are_merged_and_a_repeat_is_a_new_entry() {
-    let down = |reporter, at| entry(reporter, at, Kind::MemberDown, 3);
+    let down = |reporter, at_ms| entry(reporter, at_ms, Kind::MemberDown, 3);
     let linked = link(vec![
         down(2, 1_200),
         down(1, 1_000),
@@ -111,16 +114,16 @@ fn reports_of_one_change_are_merged_and_a_repeat_is_a_new_entry() {
             (9_000, vec![NodeId(1), NodeId(2)])
         ]
     );
-    let apart = link(vec![down(1, 1_000), down(2, 1_001 + TIMELINE_MERGE_MS)]);
-    assert_eq!(apart.len(), 2, "long afterwards it is another time");
-    let numbered = |reporter, at_ms, epoch| TimelineEntry {
+    let far_apart = link(vec![down(1, 1_000), down(2, 1_001 + TIMELINE_MERGE_MS)]);
+    assert_eq!(far_apart.len(), 2, "long afterwards it is another time");
+    let layout_entry = |reporter, at_ms, epoch| TimelineEntry {
         epoch,
         ..entry(reporter, at_ms, Kind::LayoutCommitted, 0)
     };
     let linked = link(vec![
-        numbered(1, 0, 7),
-        numbered(2, 999_999, 7),
-        numbered(1, 5, 8),
+        layout_entry(1, 0, 7),
+        layout_entry(2, 999_999, 7),
+        layout_entry(1, 5, 8),
     ]);
     assert_eq!(
         linked.len(),
@@ -141,7 +144,7 @@ fn a_lost_machine_is_the_cause_of_its_effects_on_any_node() {
         alarm(1, 1_010, Kind::AlarmRaised, Code::MemberDown, 3),
         alarm(2, 2_500, Kind::AlarmRaised, Code::QuorumAtRisk, 0),
     ]);
-    assert_eq!(chain(&linked), ["quorum_at_risk", "member_down"]);
+    assert_eq!(cause_chain(&linked), ["quorum_at_risk", "member_down"]);
     let linked = link(vec![
         entry(1, 1_000, Kind::MemberDown, 3),
         entry(2, 900, Kind::MemberDown, 2),
@@ -155,14 +158,14 @@ fn a_lost_machine_is_the_cause_of_its_effects_on_any_node() {
 }
 
 #[test]
-fn an_alarm_follows_from_a_lost_machine_that_is_recorded_a_moment_after_it() {
-    for (code, about) in [
+fn an_alarm_is_linked_to_a_machine_failure_recorded_just_after_it() {
+    for (code, node) in [
         (Code::MemberVanished, 3),
         (Code::VoterLost, 3),
         (Code::QuorumAtRisk, 0),
     ] {
         let cause = |down_ms| {
-            let raised = alarm(1, 1_000, Kind::AlarmRaised, code, about);
+            let raised = alarm(1, 1_000, Kind::AlarmRaised, code, node);
             link(vec![raised, entry(1, down_ms, Kind::MemberDown, 3)])
                 .swap_remove(0)
                 .cause
@@ -178,148 +181,161 @@ fn an_alarm_follows_from_a_lost_machine_that_is_recorded_a_moment_after_it() {
 
 #[test]
 fn a_presumed_crash_takes_the_text_of_the_peer_that_observed_it() {
-    let supposed = |at_ms| {
+    let presumed = |at_ms| {
         crash(
             2,
             at_ms,
             "failed: it ended without a note on its disk: who knows",
         )
     };
-    let reported = |entries| -> Vec<(String, usize)> {
+    let merge = |entries| -> Vec<(String, usize)> {
         link(entries)
             .into_iter()
             .map(|link| (link.entry.text, link.reporters.len()))
             .collect()
     };
     let observed = || crash(1, 1_000, "failed: its disk");
-    let began = |at_ms| entry(1, at_ms, Kind::MemberUp, 2);
-    let later = 1_000 + TIMELINE_MERGE_MS * 3;
+    let member_up = |at_ms| entry(1, at_ms, Kind::MemberUp, 2);
+    let later_ms = 1_000 + TIMELINE_MERGE_MS * 3;
     // Peers see that the node is up a moment before it reports the crash.
-    let one = reported(vec![observed(), began(later - 1_000), supposed(later)]);
-    assert_eq!(one[0], ("failed: its disk".to_owned(), 2), "{one:?}");
+    let merged = merge(vec![
+        observed(),
+        member_up(later_ms - 1_000),
+        presumed(later_ms),
+    ]);
+    assert_eq!(merged[0], ("failed: its disk".to_owned(), 2), "{merged:?}");
     assert_eq!(
-        reported(vec![observed(), began(2_000), supposed(later)]).len(),
+        merge(vec![observed(), member_up(2_000), presumed(later_ms)]).len(),
         3,
         "it ended once more"
     );
     assert_eq!(
-        reported(vec![observed(), supposed(1_001 + TIMELINE_CAUSE_MS)]).len(),
+        merge(vec![observed(), presumed(1_001 + TIMELINE_CAUSE_MS)]).len(),
         2,
         "too long ago to say"
     );
     assert_eq!(
-        reported(vec![supposed(1_000), crash(1, 1_500, "said why")]),
+        merge(vec![presumed(1_000), crash(1, 1_500, "said why")]),
         [("said why".to_owned(), 2)]
     );
     assert_eq!(
-        reported(vec![observed(), crash(3, later, "failed: its disk")]).len(),
+        merge(vec![observed(), crash(3, later_ms, "failed: its disk")]).len(),
         2,
         "nothing is supposed there"
     );
 }
 
 #[test]
-fn a_crash_that_its_node_finds_out_afterwards_is_the_cause_of_what_was_seen_before() {
-    let mut reported = vec![
+fn a_crash_reported_after_the_restart_explains_the_earlier_member_down() {
+    let mut entries = vec![
         entry(1, 1_000, Kind::MemberDown, 3),
         entry(3, 30_000, Kind::Crash, 3),
         entry(3, 30_001, Kind::NodeStarted, 3),
         entry(1, 31_000, Kind::MemberUp, 3),
     ];
-    let linked = link(reported.clone());
+    let linked = link(entries.clone());
     assert_eq!(linked[0].cause.as_deref(), Some("3.1.30000-crash-3"));
-    assert_eq!(chain(&linked), ["member_up", "node_started", "crash"]);
-    let mut late = reported.clone();
-    late[3] = entry(1, 29_500, Kind::MemberUp, 3);
+    assert_eq!(cause_chain(&linked), ["member_up", "node_started", "crash"]);
+    let mut with_late_report = entries.clone();
+    with_late_report[3] = entry(1, 29_500, Kind::MemberUp, 3);
     assert_eq!(
-        link(late)[0].cause.as_deref(),
+        link(with_late_report)[0].cause.as_deref(),
         Some("3.1.30000-crash-3"),
         "others saw it a moment before it said so"
     );
-    // What ended it later is not why it was down before.
-    reported.insert(1, entry(1, 20_000, Kind::MemberUp, 3));
-    assert_eq!(link(reported)[0].cause, None);
+    // A crash after the node came up again does not explain why the node was down earlier.
+    entries.insert(1, entry(1, 20_000, Kind::MemberUp, 3));
+    assert_eq!(link(entries)[0].cause, None);
 }
 
 #[test]
-fn what_is_over_is_not_why_something_happens_later() {
+fn a_crash_explains_nothing_long_after_its_node_is_up_again() {
     let past = vec![
         crash(2, 1_000, "failed: exit status 1"),
         entry(2, 1_100, Kind::NodeStarted, 2),
         entry(1, 1_200, Kind::MemberUp, 2),
     ];
-    let then = |later: TimelineEntry| {
-        let linked = link([past.clone(), vec![later]].concat());
+    let cause_of = |later_entry: TimelineEntry| {
+        let linked = link([past.clone(), vec![later_entry]].concat());
         linked.last().unwrap().cause.clone()
     };
     assert_eq!(
-        then(entry(1, 60_000, Kind::MemberDown, 2)),
+        cause_of(entry(1, 60_000, Kind::MemberDown, 2)),
         None,
         "it went down once more, and nobody knows why"
     );
-    let changed = |at_ms, from: u64| TimelineEntry {
+    let leader_changed = |at_ms, old_leader: u64| TimelineEntry {
         text: format!(
-            "node 3 orders changes of the control state instead of node {from}, in term 7"
+            "node 3 orders changes of the control state instead of node {old_leader}, in term 7"
         ),
         ..entry(3, at_ms, Kind::LeaderChanged, 3)
     };
     assert_eq!(
-        then(changed(60_000, 2)),
+        cause_of(leader_changed(60_000, 2)),
         None,
         "it was there again for long"
     );
-    assert_eq!(then(changed(3_000, 2)).as_deref(), Some("2.1.1000-crash-2"));
-    assert_eq!(then(changed(3_000, 1)), None, "another one's failure");
     assert_eq!(
-        then(changed(3_000, 22)),
+        cause_of(leader_changed(3_000, 2)).as_deref(),
+        Some("2.1.1000-crash-2")
+    );
+    assert_eq!(
+        cause_of(leader_changed(3_000, 1)),
+        None,
+        "another one's failure"
+    );
+    assert_eq!(
+        cause_of(leader_changed(3_000, 22)),
         None,
         "nor that of one with a longer number"
     );
 }
 
 #[test]
-fn an_alarm_that_was_cleared_or_forgotten_explains_nothing_and_a_disk_only_what_a_disk_does() {
-    let slow = alarm(2, 1_000, Kind::AlarmRaised, Code::SlowDisk, 2);
+fn a_slow_disk_alarm_explains_only_a_hang_and_only_while_it_is_raised() {
+    let slow_disk = alarm(2, 1_000, Kind::AlarmRaised, Code::SlowDisk, 2);
     let crash = |text: &str| crash(2, 60_000, text);
     let cause = |entries: Vec<TimelineEntry>| link(entries).last().unwrap().cause.clone();
-    let stuck = crash("failed: the process lived, and its runtime did not turn for 3 s");
-    assert!(cause(vec![slow.clone(), stuck.clone()]).is_some());
+    let hang = crash("failed: the process lived, and its runtime did not turn for 3 s");
+    assert!(cause(vec![slow_disk.clone(), hang.clone()]).is_some());
     assert_eq!(
         cause(vec![
-            slow.clone(),
+            slow_disk.clone(),
             crash("failed: exit status 75: Address already in use")
         ]),
         None
     );
     let cleared = alarm(2, 9_000, Kind::AlarmCleared, Code::SlowDisk, 2);
-    assert_eq!(cause(vec![slow.clone(), cleared, stuck.clone()]), None);
+    assert_eq!(cause(vec![slow_disk.clone(), cleared, hang.clone()]), None);
     assert_eq!(
-        cause(vec![slow, entry(2, 9_000, Kind::NodeStarted, 2), stuck]),
+        cause(vec![slow_disk, entry(2, 9_000, Kind::NodeStarted, 2), hang]),
         None,
         "it knows of it no more"
     );
 }
 
 #[test]
-fn while_a_link_is_cut_repairs_follow_from_that() {
-    let cut = alarm(3, 1_000, Kind::AlarmRaised, Code::LinkBroken, 2);
+fn repairs_are_linked_to_a_broken_link_until_its_alarm_clears() {
+    let link_broken = alarm(3, 1_000, Kind::AlarmRaised, Code::LinkBroken, 2);
     let up = entry(1, 2_000, Kind::MemberUp, 3);
     let repaired = |at_ms| TimelineEntry {
         epoch: at_ms,
         ..entry(1, at_ms, Kind::Repaired, 0)
     };
-    let whole = alarm(3, 90_000, Kind::AlarmCleared, Code::LinkBroken, 2);
-    let refused = alarm(3, 8_000, Kind::AlarmRaised, Code::NoQuorum, 0);
+    let link_restored = alarm(3, 90_000, Kind::AlarmCleared, Code::LinkBroken, 2);
+    let no_quorum = alarm(3, 8_000, Kind::AlarmRaised, Code::NoQuorum, 0);
     let linked = link(vec![
-        cut,
+        link_broken,
         up,
-        refused,
+        no_quorum,
         repaired(30_000),
-        whole,
+        link_restored,
         repaired(120_000),
     ]);
     assert_eq!(linked[2].cause, Some(linked[0].entry.id.clone()));
-    let causes: Vec<_> = [3, 5].map(|at| linked[at].cause.clone().unwrap()).to_vec();
+    let causes: Vec<_> = [3, 5]
+        .map(|index| linked[index].cause.clone().unwrap())
+        .to_vec();
     assert_eq!(
         causes,
         [
@@ -330,38 +346,38 @@ fn while_a_link_is_cut_repairs_follow_from_that() {
 }
 
 #[test]
-fn an_order_is_the_cause_of_what_it_brings_about_for_the_node_that_it_names() {
+fn a_command_explains_only_events_of_the_node_that_it_names() {
     let drained = |node| entry(1, 50, Kind::MemberDrained, node);
-    let order = ordered(10, "sends devices away from node 1: a new disk");
+    let drain_command = operator_command(10, "sends devices away from node 1: a new disk");
     assert_eq!(
-        chain(&link(vec![order.clone(), drained(1)])),
+        cause_chain(&link(vec![drain_command.clone(), drained(1)])),
         ["member_drained", "ordered"]
     );
     assert_eq!(
-        chain(&link(vec![order, drained(11)])),
+        cause_chain(&link(vec![drain_command, drained(11)])),
         ["member_drained"],
         "node 11 is not node 1"
     );
-    let late = TimelineEntry {
+    let late_drain = TimelineEntry {
         stamp: Stamp::of_ms(11 + TIMELINE_CAUSE_MS),
         ..drained(1)
     };
     assert_eq!(
-        chain(&link(vec![
-            ordered(10, "sends devices away from node 1: x"),
-            late
+        cause_chain(&link(vec![
+            operator_command(10, "sends devices away from node 1: x"),
+            late_drain
         ])),
         ["member_drained"]
     );
-    let moved = vec![
-        ordered(10, "lets node 4 leave"),
+    let leave_entries = vec![
+        operator_command(10, "lets node 4 leave"),
         entry(1, 20, Kind::MemberLeaving, 4),
         entry(1, 30, Kind::PlanStaged, 0),
         entry(1, 40, Kind::LayoutCommitted, 0),
         entry(1, 50, Kind::LayoutAtRest, 0),
     ];
     assert_eq!(
-        chain(&link(moved)),
+        cause_chain(&link(leave_entries)),
         [
             "layout_at_rest",
             "layout_committed",
@@ -374,12 +390,12 @@ fn an_order_is_the_cause_of_what_it_brings_about_for_the_node_that_it_names() {
 #[test]
 fn a_layout_is_caused_by_the_later_of_a_new_bucket_and_a_join() {
     let cause = |defined_ms| {
-        let defined = ordered(
+        let define_bucket = operator_command(
             defined_ms,
             "defines bucket `b`: 1 copy; it holds files; values stay",
         );
-        chain(&link(vec![
-            defined,
+        cause_chain(&link(vec![
+            define_bucket,
             entry(1, 20, Kind::MemberJoined, 4),
             entry(1, 40, Kind::LayoutCommitted, 0),
         ]))
@@ -389,20 +405,23 @@ fn a_layout_is_caused_by_the_later_of_a_new_bucket_and_a_join() {
 }
 
 #[test]
-fn what_is_over_names_its_beginning_as_such_and_what_ended_it_as_its_cause() {
-    let full = |at, kind| alarm(1, at, kind, Code::DiskFull, 1);
-    let long = 9 + TIMELINE_CAUSE_MS;
+fn a_cleared_alarm_is_linked_to_its_raise_and_to_the_event_that_cleared_it() {
+    let disk_full = |at_ms, kind| alarm(1, at_ms, kind, Code::DiskFull, 1);
+    let much_later_ms = 9 + TIMELINE_CAUSE_MS;
     let linked = link(vec![
-        full(2, Kind::AlarmRaised),
-        full(5, Kind::AlarmRaised),
-        full(long, Kind::AlarmCleared),
+        disk_full(2, Kind::AlarmRaised),
+        disk_full(5, Kind::AlarmRaised),
+        disk_full(much_later_ms, Kind::AlarmCleared),
     ]);
     assert_eq!(
-        (linked[2].ends.as_ref(), linked[2].cause.as_ref()),
+        (linked[2].raise_entry.as_ref(), linked[2].cause.as_ref()),
         (Some(&linked[1].entry.id), None)
     );
     assert_eq!(
-        [linked[0].ends.as_ref(), linked[1].ends.as_ref()],
+        [
+            linked[0].raise_entry.as_ref(),
+            linked[1].raise_entry.as_ref()
+        ],
         [None, None]
     );
     let linked = link(vec![
@@ -411,20 +430,20 @@ fn what_is_over_names_its_beginning_as_such_and_what_ended_it_as_its_cause() {
         alarm(1, 9, Kind::AlarmCleared, Code::MemberDown, 3),
     ]);
     assert_eq!(linked[2].cause.as_ref(), Some(&linked[1].entry.id));
-    assert_eq!(linked[2].ends.as_ref(), Some(&linked[0].entry.id));
-    let others = vec![
+    assert_eq!(linked[2].raise_entry.as_ref(), Some(&linked[0].entry.id));
+    let unrelated_alarms = vec![
         alarm(1, 5, Kind::AlarmRaised, Code::MemberDown, 2),
-        full(9, Kind::AlarmCleared),
+        disk_full(9, Kind::AlarmCleared),
     ];
     assert_eq!(
-        link(others)[1].ends,
+        link(unrelated_alarms)[1].raise_entry,
         None,
         "another alarm, or another node's, is not its beginning"
     );
 }
 
 #[test]
-fn an_entry_of_a_later_release_stands_without_a_cause() {
+fn an_entry_of_an_unknown_kind_is_listed_without_a_cause() {
     let unknown = TimelineEntry {
         kind: "something_new".to_owned(),
         ..entry(2, 7, Kind::MemberUp, 1)
@@ -434,7 +453,7 @@ fn an_entry_of_a_later_release_stands_without_a_cause() {
 }
 
 #[test]
-fn changes_of_access_are_listed_only_if_they_take_something_away() {
+fn access_changes_are_listed_only_if_they_remove_access() {
     assert!(is_in_timeline("sends devices away from node 3: a new fan"));
     assert!(is_in_timeline("lets node 3 leave"));
     assert!(
@@ -451,8 +470,8 @@ fn changes_of_access_are_listed_only_if_they_take_something_away() {
 }
 
 #[test]
-fn tokens_are_refused_because_one_was_removed() {
-    let order = ordered(10, "removes token 7, `d`");
+fn refused_tokens_are_linked_only_to_the_removal_of_the_same_token() {
+    let token_removal = operator_command(10, "removes token 7, `d`");
     let text = "The token `d` does not allow what is asked in bucket `b`".to_owned();
     let refused = TimelineEntry {
         text,
@@ -460,26 +479,26 @@ fn tokens_are_refused_because_one_was_removed() {
     };
     assert_eq!(
         link(vec![
-            ordered(10, "removes token 8, `unused`"),
+            operator_command(10, "removes token 8, `unused`"),
             refused.clone()
         ])[1]
             .cause,
         None
     );
-    let linked = link(vec![order.clone(), refused.clone()]);
+    let linked = link(vec![token_removal.clone(), refused.clone()]);
     assert_eq!(
         linked[1].cause.as_deref(),
         Some(linked[0].entry.id.as_str())
     );
-    let other = link(vec![
-        ordered(10, "removes bucket `b` with all its data"),
+    let after_bucket_removal = link(vec![
+        operator_command(10, "removes bucket `b` with all its data"),
         refused,
     ]);
-    assert_eq!(other[1].cause, None);
+    assert_eq!(after_bucket_removal[1].cause, None);
 }
 
 #[test]
-fn stamps_rise_also_where_the_wall_clock_goes_back() {
+fn timestamps_increase_even_if_the_wall_clock_goes_back() {
     assert_eq!(
         [
             stamp_after(0, 1_000),
@@ -491,31 +510,31 @@ fn stamps_rise_also_where_the_wall_clock_goes_back() {
 }
 
 #[test]
-fn an_entry_is_a_line_and_comes_back_as_it_was() {
-    let whole = TimelineEntry {
+fn an_entry_round_trips_through_a_log_record() {
+    let full_entry = TimelineEntry {
         id: "2.7.41".to_owned(),
         by: Some("sam".to_owned()),
         epoch: 9,
         text: "node 3 is down".to_owned(),
         ..alarm(2, 1_000, Kind::AlarmRaised, Code::MemberDown, 3)
     };
-    let bare = TimelineEntry {
+    let minimal_entry = TimelineEntry {
         id: "1.1.1".to_owned(),
         ..entry(1, 5, Kind::LayoutAtRest, 0)
     };
-    for (entry, start_number, n) in [(whole, 7, 41), (bare, 1, 1)] {
-        let line = entry.to_record(start_number, n).encode();
+    for (entry, incarnation, n) in [(full_entry, 7, 41), (minimal_entry, 1, 1)] {
+        let line = entry.to_record(incarnation, n).encode();
         assert_eq!(
-            LogRecord::parse(&line).and_then(TimelineEntry::of_record),
+            LogRecord::parse(&line).and_then(TimelineEntry::from_record),
             Some(entry)
         );
     }
-    let other = LogRecord {
+    let ordinary_record = LogRecord {
         target: "node".to_owned(),
         ..entry(1, 5, Kind::MemberUp, 1).to_record(1, 1)
     };
     assert_eq!(
-        TimelineEntry::of_record(other),
+        TimelineEntry::from_record(ordinary_record),
         None,
         "a line of the log is none"
     );
@@ -532,64 +551,64 @@ fn a_failure_that_a_node_survives_is_not_why_it_went_down_later() {
 
 #[test]
 fn a_start_is_the_cause_of_member_up_even_if_it_is_reported_later() {
-    let began = Kind::NodeStarted;
+    let started = Kind::NodeStarted;
     let down = Kind::MemberDown;
     let up = Kind::MemberUp;
-    let again = link(vec![
-        entry(3, 5, began, 3),
+    let restarted = link(vec![
+        entry(3, 5, started, 3),
         entry(1, 50, down, 3),
         entry(1, 90, up, 3),
-        entry(3, 95, began, 3),
+        entry(3, 95, started, 3),
     ]);
     assert_eq!(
-        again[2].cause.as_deref(),
+        restarted[2].cause.as_deref(),
         Some("3.1.95-node_started-3"),
         "not its beginning before it was lost"
     );
-    let healed = link(vec![
-        entry(3, 5, began, 3),
+    let reconnected = link(vec![
+        entry(3, 5, started, 3),
         entry(1, 50, down, 3),
         entry(1, 90, up, 3),
     ]);
-    assert_eq!(healed[2].cause, None, "it did not begin anew");
-    let late = entry(3, 91 + TIMELINE_MERGE_MS, began, 3);
+    assert_eq!(reconnected[2].cause, None, "it did not begin anew");
+    let late_start = entry(3, 91 + TIMELINE_MERGE_MS, started, 3);
     assert_eq!(
-        link(vec![entry(1, 50, down, 3), entry(1, 90, up, 3), late])[1].cause,
+        link(vec![entry(1, 50, down, 3), entry(1, 90, up, 3), late_start])[1].cause,
         None
     );
 }
 
 #[test]
-fn who_fell_silent_because_it_moved_did_so_for_that() {
+fn an_address_change_explains_why_a_member_seemed_down() {
     let down = Kind::MemberDown;
     let moved = Kind::MemberMoved;
     let up = Kind::MemberUp;
-    let reported = |later_ms| {
-        let began = entry(3, 600, Kind::NodeStarted, 3);
+    let link_with_move_at = |moved_ms| {
+        let started = entry(3, 600, Kind::NodeStarted, 3);
         link(vec![
             entry(1, 500, down, 3),
-            began,
+            started,
             entry(1, 1_000, up, 3),
-            entry(1, later_ms, moved, 3),
+            entry(1, moved_ms, moved, 3),
         ])
     };
     assert_eq!(
-        reported(1_100)[0].cause.as_deref(),
+        link_with_move_at(1_100)[0].cause.as_deref(),
         Some("1.1.1100-member_moved-3")
     );
     assert_eq!(
-        reported(1_100)[3].cause.as_deref(),
+        link_with_move_at(1_100)[3].cause.as_deref(),
         Some("3.1.600-node_started-3")
     );
     assert_eq!(
-        reported(1_000 + TIMELINE_END_MARGIN_MS + 5_000)[0].cause,
+        link_with_move_at(1_000 + TIMELINE_END_MARGIN_MS + 5_000)[0].cause,
         None,
         "that was another time"
     );
 }
 
 #[test]
-fn who_only_was_in_doubt_answers_again_for_no_older_reason() {
+fn a_suspected_member_that_is_up_again_is_not_linked_to_an_older_start() {
     let past = [
         entry(1, 5, Kind::MemberJoined, 3),
         entry(3, 6, Kind::NodeStarted, 3),
@@ -602,8 +621,11 @@ fn who_only_was_in_doubt_answers_again_for_no_older_reason() {
     let linked = link([&past[..], &flaps].concat());
     assert_eq!(linked[2].cause.as_deref(), Some("3.1.6-node_started-3"));
     assert_eq!(linked[4].cause, None);
-    let let_in = link(vec![past[0].clone(), past[2].clone()]);
-    assert_eq!(let_in[1].cause.as_deref(), Some("1.1.5-member_joined-3"));
+    let after_join = link(vec![past[0].clone(), past[2].clone()]);
+    assert_eq!(
+        after_join[1].cause.as_deref(),
+        Some("1.1.5-member_joined-3")
+    );
 }
 
 #[test]
@@ -613,5 +635,5 @@ fn an_earlier_start_is_not_why_a_restarted_peer_sees_a_machine_up() {
         entry(2, 20, Kind::MemberUp, 1),
         entry(2, 240_000, Kind::MemberUp, 1),
     ];
-    assert_eq!(chain(&link(entries)), ["member_up"]);
+    assert_eq!(cause_chain(&link(entries)), ["member_up"]);
 }

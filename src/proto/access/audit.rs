@@ -1,19 +1,19 @@
-//! The audit log records who changed what, in order. Each entry includes the hash of the one
-//! before, so anyone who kept a later hash can detect a changed or missing entry. The log is part
-//! of the control state. The caller supplies text and time.
+//! The audit log records who changed what, in order. Each entry includes the hash of the previous
+//! entry, so anyone who saved a later hash can detect a changed or missing entry. The log is part
+//! of the control state. The caller supplies each entry's text and time.
 //!
-//! Three chains share this form: see [`Chain`]. Each has its own numbers, hashes and bound, so that
-//! neither sign-ins can push out changes, nor ordinary changes the privileged ones. A chain drops
-//! its oldest entries, and keeps the number and hash of the last dropped one as its anchor. No
-//! entry after the anchor is missing.
+//! There are three such hash chains: see [`Chain`]. Each has its own sequence numbers, hashes and
+//! size limit, so that sign-ins cannot evict changes, and ordinary changes cannot evict changes of
+//! access. A chain drops its oldest entries, and stores the number and hash of the last dropped
+//! entry as its anchor. No entry after the anchor is missing.
 //!
 //! ```text
 //! hash = SHA-256(hash before (32) ‖ seq (8) ‖ at_ms (8) ‖ via (1) ‖ outcome (1) ‖ by ‖ from ‖ what)
 //! ```
 //!
-//! Numbers are little-endian. Each text follows its length in 8 bytes. A missing address is an
-//! empty text. The hash does not cover the [`AuditRecord`], so that older releases and exported
-//! chains still verify.
+//! Numbers are little-endian. Each text is preceded by its length in 8 bytes. A missing address is
+//! an empty text. The hash does not cover the [`AuditRecord`], so that older releases can still
+//! verify the chain, and earlier exports stay valid.
 
 use core::net::IpAddr;
 use std::collections::BTreeMap;
@@ -30,11 +30,11 @@ pub mod record;
 #[cfg(test)]
 mod tests;
 
-/// Entries kept in each chain, about 3 MiB on every node. Older ones are in backups, and in the
-/// logs while those are kept.
+/// The number of entries that each chain retains, about 3 MiB on every node. Older entries remain
+/// in backups, and in the log files until those are deleted.
 pub const AUDIT_ENTRIES_MAX: usize = 10_000;
 
-/// How the author authenticated. Stored: variants are appended, never reordered.
+/// How the author authenticated. The value is stored, so variants are appended, never reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Via {
@@ -54,7 +54,7 @@ pub struct Attribution {
     pub via: Via,
     /// The author's address; `None` for the control socket.
     pub from: Option<IpAddr>,
-    /// The wall time of the node that took the command.
+    /// The wall-clock time on the node that received the command.
     pub at_ms: u64,
 }
 
@@ -70,7 +70,7 @@ impl Attribution {
     }
 }
 
-/// The result of a command. Stored: variants are appended, never reordered.
+/// The result of a command. The value is stored, so variants are appended, never reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 #[schemars(rename = "Outcome")]
@@ -130,7 +130,7 @@ impl AuditEntry {
         }
     }
 
-    /// The hash that this entry must have after one with the hash `previous`.
+    /// The correct hash of this entry, given the hash of the `previous` entry.
     pub fn expected_hash(&self, previous: &[u8; 32]) -> [u8; 32] {
         let from = self
             .by
@@ -138,12 +138,12 @@ impl AuditEntry {
             .map(|from| from.to_string())
             .unwrap_or_default();
         let len = |text: &str| (text.len() as u64).to_le_bytes();
-        let kinds = [self.by.via as u8, self.outcome as u8];
+        let via_and_outcome = [self.by.via as u8, self.outcome as u8];
         checksum::sha256(&[
             previous,
             &self.seq.to_le_bytes(),
             &self.by.at_ms.to_le_bytes(),
-            &kinds,
+            &via_and_outcome,
             &len(&self.by.name),
             self.by.name.as_bytes(),
             &len(&from),
@@ -160,8 +160,8 @@ pub enum Chain {
     All,
     /// Only the changes of access, such as users, tokens and scopes.
     Access,
-    /// Sign-ins, sign-outs, and the actions of those who may only read. Before format level 4,
-    /// these were in [`Self::All`].
+    /// Sign-ins, sign-outs, and the actions of read-only users. Before format level 4, these were
+    /// in [`Self::All`].
     Sessions,
 }
 
@@ -189,7 +189,7 @@ pub struct Anchor {
     pub hash: [u8; 32],
 }
 
-/// Entries per chunk. Appending to a shared log copies one chunk.
+/// The number of entries per chunk. Appending to a log that has clones copies only the last chunk.
 const CHUNK_ENTRIES: u64 = 64;
 
 /// The latest entries. A clone is cheap, because it shares the chunks.
@@ -248,13 +248,13 @@ impl Log {
         self.chunks.iter().flat_map(|chunk| chunk.iter())
     }
 
-    /// The last entry, or the anchor if there is none.
+    /// The number and hash of the last entry, or the anchor if the log is empty.
     pub fn head(&self) -> Anchor {
         let last = self.chunks.last().and_then(|chunk| chunk.last());
         last.map_or(self.anchor, AuditEntry::anchor)
     }
 
-    /// Adds an entry and returns it. Drops the oldest chunk once the rest holds
+    /// Adds an entry and returns it. Drops the oldest chunk once the other chunks hold
     /// [`AUDIT_ENTRIES_MAX`] entries.
     pub fn push(
         &mut self,
@@ -268,17 +268,17 @@ impl Log {
         entry.hash = entry.expected_hash(&previous.hash);
         self.append(entry.clone());
 
-        let kept: usize = self.chunks.iter().map(|chunk| chunk.len()).sum();
+        let entry_count: usize = self.chunks.iter().map(|chunk| chunk.len()).sum();
         let oldest = self.chunks.first();
-        if oldest.is_some_and(|oldest| kept - oldest.len() >= AUDIT_ENTRIES_MAX) {
+        if oldest.is_some_and(|oldest| entry_count - oldest.len() >= AUDIT_ENTRIES_MAX) {
             let dropped = self.chunks.remove(0);
             self.anchor = dropped.last().map_or(self.anchor, AuditEntry::anchor);
         }
         entry
     }
 
-    /// The entries' records by sequence number. The control state stores them in a section of its
-    /// own.
+    /// The entries' typed records by sequence number, except those derived from text. The control
+    /// state stores the records in a separate section.
     pub fn records(&self) -> BTreeMap<u64, &AuditRecord> {
         self.entries()
             .filter(|entry| !entry.is_derived)
@@ -307,7 +307,8 @@ impl Log {
         }
     }
 
-    /// The entries after this number, oldest first, each with the previous hash.
+    /// The entries after sequence number `seq`, oldest first, each with the hash of its
+    /// predecessor.
     pub fn entries_after(&self, seq: u64) -> impl Iterator<Item = (&[u8; 32], &AuditEntry)> {
         let previous =
             std::iter::once(&self.anchor.hash).chain(self.entries().map(|entry| &entry.hash));
@@ -378,8 +379,8 @@ impl AuditEntryView {
         }
     }
 
-    /// Whether this entry's hash is correct and it directly follows the entry with this number and
-    /// hash.
+    /// Whether this entry's hash is correct, and the entry directly follows the entry that has
+    /// `seq` and `hash`.
     pub fn follows(&self, seq: u64, hash: &str) -> bool {
         let Some(previous) = codec::from_hex::<32>(&self.prev) else {
             return false;

@@ -8,8 +8,9 @@ use x509_parser::time::ASN1Time;
 
 use ringfort_base::id::{ClusterId, NodeId};
 
-/// The suffix of the name in a node's peer certificate. No certificate for devices has only such a
-/// name, and unlike peer certificates none is valid for client authentication.
+/// The suffix of the name in a node's peer certificate. A certificate that is served to devices
+/// cannot pass as a peer certificate: it never has only such a name, and it is not valid for client
+/// authentication.
 const PEER_SUFFIX: &str = ".peer.ringfort";
 
 /// The only name in a node's peer certificate: `n7.<cluster>.peer.ringfort`.
@@ -17,8 +18,9 @@ pub fn peer_name(cluster: ClusterId, node: NodeId) -> String {
     format!("n{node}.{cluster}{PEER_SUFFIX}")
 }
 
-/// The node that a certificate names; `None` unless it names exactly one node and nothing else.
-pub fn peer(facts: &Facts) -> Option<(ClusterId, NodeId)> {
+/// The cluster and node that a peer certificate names. `None` unless the certificate has exactly
+/// one name, in the form of [`peer_name`].
+pub fn peer_identity(facts: &Facts) -> Option<(ClusterId, NodeId)> {
     let [name] = facts.names.as_slice() else {
         return None;
     };
@@ -34,11 +36,12 @@ pub fn peer(facts: &Facts) -> Option<(ClusterId, NodeId)> {
     (peer_name(identity.0, identity.1) == *name).then_some(identity)
 }
 
+/// The fields of a certificate that Ringfort uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Facts {
     /// The issuer's common name, or empty.
     pub issuer: String,
-    /// Its DNS names and IP addresses, in order.
+    /// The subject's DNS names and IP addresses, in order.
     pub names: Vec<String>,
     /// Milliseconds since 1970; 0 for an earlier date.
     pub not_before_ms: u64,
@@ -46,7 +49,7 @@ pub struct Facts {
     pub not_after_ms: u64,
 }
 
-/// Reads a certificate in DER; `None` if it is not one.
+/// Parses a DER-encoded certificate. Returns `None` if it is invalid.
 pub fn read(der: &[u8]) -> Option<Facts> {
     let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
     let issuer = certificate
@@ -67,7 +70,7 @@ pub fn read(der: &[u8]) -> Option<Facts> {
     };
 
     let names = certificate.subject_alternative_name().ok()?;
-    let wall_ms = |at: ASN1Time| u64::try_from(at.timestamp()).unwrap_or(0) * 1000;
+    let wall_ms = |time: ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0) * 1000;
     Some(Facts {
         issuer: issuer.unwrap_or_default(),
         names: names
@@ -80,19 +83,20 @@ pub fn read(der: &[u8]) -> Option<Facts> {
     })
 }
 
-/// A certificate that names a node, in the parts that a check of its signature needs.
+/// The parts of a node's peer certificate that are needed to check its signature.
 #[derive(Debug)]
-pub struct OfNode {
+pub struct PeerCertificate {
     pub node: NodeId,
     pub key: Vec<u8>,
+    /// The bytes that the signature covers (`tbsCertificate`).
     pub signed: Vec<u8>,
     pub signature: Vec<u8>,
 }
 
-pub fn of_node(der: &[u8]) -> Option<OfNode> {
+pub fn parse_peer_certificate(der: &[u8]) -> Option<PeerCertificate> {
     let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
-    Some(OfNode {
-        node: peer(&read(der)?)?.1,
+    Some(PeerCertificate {
+        node: peer_identity(&read(der)?)?.1,
         key: certificate.public_key().subject_public_key.data.to_vec(),
         signed: certificate.tbs_certificate.as_ref().to_vec(),
         signature: certificate.signature_value.data.to_vec(),
@@ -100,12 +104,12 @@ pub fn of_node(der: &[u8]) -> Option<OfNode> {
 }
 
 fn address(bytes: &[u8]) -> Option<IpAddr> {
-    if let Ok(four) = <[u8; 4]>::try_from(bytes) {
-        return Some(four.into());
+    if let Ok(ipv4_bytes) = <[u8; 4]>::try_from(bytes) {
+        return Some(ipv4_bytes.into());
     }
     <[u8; 16]>::try_from(bytes)
         .ok()
-        .map(|sixteen| Ipv6Addr::from(sixteen).into())
+        .map(|ipv6_bytes| Ipv6Addr::from(ipv6_bytes).into())
 }
 
 /// Replaces control characters, for display.
@@ -122,10 +126,10 @@ mod tests {
     use proptest::proptest;
     use rcgen::{CertificateParams, DnType, KeyPair};
 
-    use super::{peer, peer_name, read};
+    use super::{peer_identity, peer_name, read};
     use ringfort_base::id::{ClusterId, NodeId};
 
-    fn made(names: &[&str]) -> Vec<u8> {
+    fn self_signed_der(names: &[&str]) -> Vec<u8> {
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
         let mut params = CertificateParams::new(names).unwrap();
         params
@@ -145,53 +149,59 @@ mod tests {
 
     #[test]
     fn a_certificate_has_a_subject_an_issuer_and_a_validity() {
-        let facts = read(&made(&["a.example", "10.0.0.5", "fd00::1"])).unwrap();
+        let facts = read(&self_signed_der(&["a.example", "10.0.0.5", "fd00::1"])).unwrap();
         assert_eq!(facts.issuer, "Some\u{fffd}[1mbody");
         assert_eq!(facts.names, ["a.example", "10.0.0.5", "fd00::1"]);
         assert_eq!(
             (facts.not_before_ms, facts.not_after_ms),
             (157_766_400_000, 2_561_241_600_000)
         );
-        assert_eq!(read(&made(&[])).unwrap().names, Vec::<String>::new());
+        assert_eq!(
+            read(&self_signed_der(&[])).unwrap().names,
+            Vec::<String>::new()
+        );
     }
 
     #[test]
-    fn a_node_is_named_by_one_name_in_one_way() {
-        let who = (ClusterId(0xab), NodeId(7));
-        let name = peer_name(who.0, who.1);
+    fn a_peer_certificate_needs_exactly_one_name_in_canonical_form() {
+        let identity = (ClusterId(0xab), NodeId(7));
+        let name = peer_name(identity.0, identity.1);
         assert_eq!(name, "n7.000000000000000000000000000000ab.peer.ringfort");
-        let of = |names: &[&str]| peer(&read(&made(names)).unwrap());
-        assert_eq!(of(&[&name]), Some(who));
-        assert_eq!((of(&[]), of(&[&name, "a.example"])), (None, None));
-        for other in [
+        let identity_of = |names: &[&str]| peer_identity(&read(&self_signed_der(names)).unwrap());
+        assert_eq!(identity_of(&[&name]), Some(identity));
+        assert_eq!(
+            (identity_of(&[]), identity_of(&[&name, "a.example"])),
+            (None, None)
+        );
+        for invalid_name in [
             "n07.000000000000000000000000000000ab.peer.ringfort",
             "n7.ab.peer.ringfort",
             "n7.peer.ringfort",
         ] {
-            assert_eq!(of(&[other]), None, "{other}");
+            assert_eq!(identity_of(&[invalid_name]), None, "{invalid_name}");
         }
-        assert_eq!(of(&[&name.replace(".peer", "")]), None);
-        assert_eq!(of(&[&name.to_uppercase()]), None);
+        assert_eq!(identity_of(&[&name.replace(".peer", "")]), None);
+        assert_eq!(identity_of(&[&name.to_uppercase()]), None);
     }
 
     #[test]
-    fn a_truncated_certificate_parses_to_nothing_or_to_fewer_fields() {
-        let whole = made(&["a.example"]);
-        for len in 0..whole.len() {
-            assert_eq!(read(&whole[..len]), None, "{len}");
+    fn a_truncated_certificate_is_rejected() {
+        let der = self_signed_der(&["a.example"]);
+        for len in 0..der.len() {
+            assert_eq!(read(&der[..len]), None, "{len}");
         }
     }
 
     proptest! {
         #[test]
-        fn bytes_of_all_kinds_are_read_without_harm(bytes in proptest::collection::vec(any::<u8>(), 0..200), at in 0..300_usize) {
-            let _any = read(&bytes);
-            let mut changed = made(&["a.example", "10.0.0.5"]);
-            let end = (at + bytes.len()).min(changed.len());
-            if at < end {
-                changed[at..end].copy_from_slice(&bytes[..end - at]);
+        fn arbitrary_bytes_do_not_cause_a_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200), offset in 0..300_usize) {
+            let _ignored = read(&bytes);
+            let mut corrupted = self_signed_der(&["a.example", "10.0.0.5"]);
+            let end = (offset + bytes.len()).min(corrupted.len());
+            if offset < end {
+                corrupted[offset..end].copy_from_slice(&bytes[..end - offset]);
             }
-            let _any = read(&changed);
+            let _ignored = read(&corrupted);
         }
     }
 }

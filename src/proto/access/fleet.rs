@@ -1,5 +1,6 @@
-//! A fleet gives each of its devices a part of the data by the device's id. This decides which keys
-//! an id reaches.
+//! A fleet is a group of devices, each of which may access its own part of the data, selected by
+//! the device's id. This module decides which keys an id may access, and limits each device's
+//! request rate and written bytes.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,30 +14,35 @@ use super::scope::{Need, Scope};
 /// The placeholder for the device's id in a pattern.
 pub const ID: &str = "{id}";
 pub const ID_BYTES_MAX: usize = 128;
-/// The most keys of a fleet. The limit is low because an invalid token is checked against each key.
+/// The maximum number of public keys of a fleet. It is low because an invalid token is checked
+/// against each key.
 pub const KEYS_MAX: usize = 8;
-/// The most patterns for reading, and as many for writing.
+/// The maximum number of read patterns, and also of write patterns.
 pub const PATTERNS_MAX: usize = 16;
+/// The default limit on one device's requests per second at one machine.
 pub const RATE_DEFAULT: u32 = 100;
 pub const RATE_MAX: u32 = 1_000_000;
-/// Bytes that one device may write in an hour at one machine.
+/// The default volume: the bytes that one device may write per hour at one machine.
 pub const VOLUME_DEFAULT: u64 = 64 * 1024 * 1024;
-/// The smallest volume, into which the largest value must fit.
+/// The smallest allowed volume. A value of the maximum size must fit into it.
 const VOLUME_MIN: u64 = 1024 * 1024;
 const HOUR_MS: u128 = 3_600_000;
-/// A device may send this much time's worth of requests at once, as after an outage.
+/// The burst allowance: a device may send at once as many requests as its rate allows in this time,
+/// for example after an outage.
 const BURST_US: u64 = 5_000_000;
 
-/// Stored: variants are appended, never reordered.
+/// A key that verifies the tokens of a fleet's devices. It is stored, so variants are appended,
+/// never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PublicKey {
     Ed25519(Vec<u8>),
-    /// An uncompressed point.
+    /// An uncompressed point on the curve P-256.
     P256(Vec<u8>),
 }
 
-/// `config/{id}/` is a prefix, `online/{id}` is one key, and `firmware/stable/` is the same for all
-/// devices.
+/// The keys that a fleet's devices may access. For example, `config/{id}/` is a prefix for each
+/// device, `online/{id}` is one key for each device, and `firmware/stable/` is a prefix shared by
+/// all devices.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pattern {
     /// The bucket and the text before the id.
@@ -50,11 +56,11 @@ pub struct Definition {
     pub keys: Vec<PublicKey>,
     pub read: Vec<Pattern>,
     pub write: Vec<Pattern>,
-    /// Requests per second of one device at one machine.
+    /// The limit on one device's requests per second at one machine.
     pub rate: u32,
 }
 
-/// What a request names in a bucket.
+/// The key or key prefix that a request accesses in a bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Target<'k> {
     Key(&'k [u8]),
@@ -68,10 +74,11 @@ pub struct Device {
     pub id: String,
     pub expires_ms: Option<u64>,
     pub not_before_ms: u64,
-    /// The values of `site_name` at which its token is valid. `None` means any site.
+    /// The sites (values of the setting `site_name`) at which the token is valid. `None` means any
+    /// site.
     pub sites: Option<Vec<String>>,
-    /// The index in `definition` of the key that signed its token.
-    pub key: usize,
+    /// The index in `definition.keys` of the key that signed the token.
+    pub key_index: usize,
     /// The fleet's definition as it was when the token was checked.
     pub definition: Arc<Definition>,
 }
@@ -127,8 +134,8 @@ pub enum FleetError {
     VolumeTooSmall,
 }
 
-/// A slash ends the id in every pattern, so an id without one reaches no key of another id. The
-/// error does not repeat the id.
+/// Validates a device's id. An id must not contain a slash, because in every pattern a slash ends
+/// the id, and so separates one device's keys from another's. The error does not quote the id.
 pub fn check_id(id: &str) -> Result<(), InvalidDeviceId> {
     let is_valid = (1..=ID_BYTES_MAX).contains(&id.len())
         && !id.contains(|c: char| c == '/' || c.is_control());
@@ -138,11 +145,11 @@ pub fn check_id(id: &str) -> Result<(), InvalidDeviceId> {
     Ok(())
 }
 
-/// Checks the name to which a token can be bound.
+/// Validates a site name, to which a token can be restricted.
 pub fn check_site_name(name: &str) -> Result<(), InvalidSiteName> {
-    let is_plain =
+    let is_allowed =
         |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"._-".contains(&byte);
-    let is_valid = (1..=ID_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_plain);
+    let is_valid = (1..=ID_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed);
     if !is_valid {
         return Err(InvalidSiteName);
     }
@@ -208,16 +215,16 @@ impl Pattern {
         })
     }
 
-    /// The area that it grants to this id.
+    /// The area that this pattern grants to the device with this id.
     pub fn area(&self, id: &str) -> Area {
-        let own = self
+        let device_suffix = self
             .tail
             .as_ref()
             .map(|tail| format!("{id}{tail}"))
             .unwrap_or_default();
         Area {
             bucket: self.head.bucket.clone(),
-            prefix: format!("{}{own}", self.head.prefix),
+            prefix: format!("{}{device_suffix}", self.head.prefix),
         }
     }
 
@@ -225,7 +232,7 @@ impl Pattern {
         self.tail.is_some()
     }
 
-    /// Whether it is one key, and no prefix.
+    /// Whether the pattern grants a single key rather than a prefix.
     pub fn is_one_key(&self) -> bool {
         self.tail.as_ref().is_some_and(String::is_empty)
     }
@@ -252,9 +259,9 @@ impl Pattern {
         }
     }
 
-    /// Whether an id in this pattern could spell the beginning of the other one, as `site` does in
-    /// `data/{id}/` and `data/site/{id}/`.
-    pub fn could_enter(&self, other: &Self) -> bool {
+    /// Whether some id in this pattern would give access to keys of `other`. For example, the id
+    /// `site` in `data/{id}/` covers all keys of `data/site/{id}/`.
+    pub fn could_overlap(&self, other: &Self) -> bool {
         self.has_id()
             && self.head != other.head
             && self
@@ -272,12 +279,12 @@ impl fmt::Display for Pattern {
 impl Definition {
     /// Whether this definition can refuse a request that `old` accepts.
     pub fn restricts(&self, old: &Self) -> bool {
-        let drops =
+        let removes_pattern =
             |old: &[Pattern], new: &[Pattern]| old.iter().any(|pattern| !new.contains(pattern));
         self.rate < old.rate
             || old.keys.iter().any(|key| !self.keys.contains(key))
-            || drops(&old.read, &self.read)
-            || drops(&old.write, &self.write)
+            || removes_pattern(&old.read, &self.read)
+            || removes_pattern(&old.write, &self.write)
     }
 
     pub fn patterns(&self) -> impl Iterator<Item = &Pattern> {
@@ -316,8 +323,9 @@ impl Definition {
 }
 
 impl Device {
-    /// Checks the write patterns if `need` is a write, and the read patterns otherwise.
-    pub fn reaches(&self, need: Need, bucket: &str, target: Target<'_>) -> bool {
+    /// Whether the device may access `target`. Checks the write patterns if `need` is a write, and
+    /// the read patterns otherwise.
+    pub fn may_access(&self, need: Need, bucket: &str, target: Target<'_>) -> bool {
         let patterns = if need == Need::WriteValues {
             &self.definition.write
         } else {
@@ -328,18 +336,19 @@ impl Device {
             .any(|pattern| pattern.covers(&self.id, bucket, target))
     }
 
-    /// Whether the definition `current` still has the device's key and all its patterns.
-    pub fn is_kept_by(&self, current: &Arc<Definition>) -> bool {
-        let before = &self.definition;
+    /// Whether the fleet's `current` definition still has the key that signed the device's token,
+    /// and all patterns that the device had.
+    pub fn is_still_authorized_by(&self, current: &Arc<Definition>) -> bool {
+        let original = &self.definition;
         let has_all =
             |old: &[Pattern], new: &[Pattern]| old.iter().all(|pattern| new.contains(pattern));
-        Arc::ptr_eq(before, current)
-            || (before
+        Arc::ptr_eq(original, current)
+            || (original
                 .keys
-                .get(self.key)
+                .get(self.key_index)
                 .is_some_and(|key| current.keys.contains(key))
-                && has_all(&before.read, &current.read)
-                && has_all(&before.write, &current.write))
+                && has_all(&original.read, &current.read)
+                && has_all(&original.write, &current.write))
     }
 
     /// Describes what the device may read and write, for the message of a refusal.
@@ -362,25 +371,26 @@ impl Device {
 
 /// Limits one device's request rate with the generic cell rate algorithm.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Pace {
-    paid_until_us: u64,
+pub struct RateLimiter {
+    /// The time until which the admitted requests use up the rate (the theoretical arrival time).
+    busy_until_us: u64,
 }
 
-impl Pace {
+impl RateLimiter {
     /// Counts requests if the device is within its rate, or else returns the seconds to wait.
-    /// Refused requests cost nothing. A batch may overdraw the burst, or a large one could never
-    /// pass.
+    /// Refused requests are not counted. A batch may exceed the burst allowance, because a large
+    /// batch could otherwise never pass.
     pub fn admit(&mut self, requests: u64, rate: u32, now_us: u64) -> Result<(), u64> {
-        if let Some(over_us) = self.paid_until_us.checked_sub(now_us + BURST_US) {
-            return Err(over_us / 1_000_000 + 1);
+        if let Some(excess_us) = self.busy_until_us.checked_sub(now_us + BURST_US) {
+            return Err(excess_us / 1_000_000 + 1);
         }
-        self.paid_until_us = self.paid_until_us.max(now_us) + cost_us(requests, rate);
+        self.busy_until_us = self.busy_until_us.max(now_us) + cost_us(requests, rate);
         Ok(())
     }
 
-    /// Takes back one request that was admitted.
+    /// Stops counting one request that was admitted.
     pub fn refund(&mut self, rate: u32) {
-        self.paid_until_us = self.paid_until_us.saturating_sub(cost_us(1, rate));
+        self.busy_until_us = self.busy_until_us.saturating_sub(cost_us(1, rate));
     }
 }
 
@@ -395,44 +405,45 @@ pub fn check_volume(bytes_per_hour: u64) -> Result<(), FleetError> {
 /// A leaky bucket for one device's written bytes. It drains by the fleet's volume each hour.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Volume {
-    /// Bytes times the milliseconds of an hour, so that no fraction of a byte is lost.
+    /// The counted bytes, multiplied by [`HOUR_MS`] so that draining loses no fraction of a byte.
     level: u128,
-    at_ms: u64,
+    drained_at_ms: u64,
 }
 
 impl Volume {
-    /// Counts bytes unless the device has used up an hour's volume, or else returns the seconds to
-    /// wait. The last write may overdraw it.
+    /// Counts written bytes, or returns the seconds to wait if the device has used up its hourly
+    /// volume. The last admitted write may exceed the volume.
     pub fn admit(&mut self, bytes: u64, bytes_per_hour: u64, now_ms: u64) -> Result<(), u64> {
         let per_hour = u128::from(bytes_per_hour.max(1));
         self.level = self
             .level
-            .saturating_sub(u128::from(now_ms.saturating_sub(self.at_ms)) * per_hour);
-        self.at_ms = self.at_ms.max(now_ms);
+            .saturating_sub(u128::from(now_ms.saturating_sub(self.drained_at_ms)) * per_hour);
+        self.drained_at_ms = self.drained_at_ms.max(now_ms);
 
-        if let Some(over) = self.level.checked_sub(per_hour * HOUR_MS) {
-            return Err(u64::try_from(over / per_hour / 1000 + 1).unwrap_or(u64::MAX));
+        if let Some(excess) = self.level.checked_sub(per_hour * HOUR_MS) {
+            return Err(u64::try_from(excess / per_hour / 1000 + 1).unwrap_or(u64::MAX));
         }
         self.level += u128::from(bytes) * HOUR_MS;
         Ok(())
     }
 
-    /// Counts bytes that are written already. The debt is limited, so that it locks the device out
-    /// for an hour at most.
+    /// Counts bytes that have already been written. The excess is capped, so that it locks the
+    /// device out for at most an hour.
     pub fn overdraw(&mut self, bytes: u64, bytes_per_hour: u64, now_ms: u64) {
         let _only_drains = self.admit(0, bytes_per_hour, now_ms);
         let level_max = self.level.max(2 * u128::from(bytes_per_hour) * HOUR_MS);
         self.level = level_max.min(self.level + u128::from(bytes) * HOUR_MS);
     }
 
-    /// Whether so many bytes would be admitted piece by piece, or else the seconds until they are.
+    /// Checks whether `bytes` would all be admitted if they were written in small pieces. If not,
+    /// returns the seconds to wait.
     pub fn check_fits(mut self, bytes: u64, bytes_per_hour: u64, now_ms: u64) -> Result<(), u64> {
         let _only_drains = self.admit(0, bytes_per_hour, now_ms);
         self.level += u128::from(bytes.saturating_sub(1)) * HOUR_MS;
         self.admit(0, bytes_per_hour, now_ms)
     }
 
-    /// The bytes that still count.
+    /// The bytes that still count against the volume.
     pub fn bytes(&self) -> u64 {
         u64::try_from(self.level / HOUR_MS).unwrap_or(u64::MAX)
     }
@@ -444,15 +455,19 @@ fn cost_us(requests: u64, rate: u32) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::{Pace, Pattern, Target, check_id};
+    use super::{Pattern, RateLimiter, Target, check_id};
 
-    /// All texts of up to `length` of these characters.
-    fn texts(signs: &str, length: usize) -> Vec<String> {
-        let longer = |texts: &Vec<String>| {
+    /// All strings of up to `length` characters from `alphabet`.
+    fn all_strings(alphabet: &str, length: usize) -> Vec<String> {
+        let longer = |shorter: &Vec<String>| {
             Some(
-                texts
+                shorter
                     .iter()
-                    .flat_map(|text| signs.chars().map(move |sign| format!("{text}{sign}")))
+                    .flat_map(|text| {
+                        alphabet
+                            .chars()
+                            .map(move |letter| format!("{text}{letter}"))
+                    })
                     .collect(),
             )
         };
@@ -463,43 +478,45 @@ mod tests {
     }
 
     #[test]
-    fn two_ids_never_reach_the_same_key_through_patterns_that_may_stand_together() {
-        let patterns = texts("a/", 2).into_iter().flat_map(|head| {
-            texts("a/", 2)
+    fn two_ids_never_access_the_same_key_unless_their_patterns_overlap() {
+        let patterns = all_strings("a/", 2).into_iter().flat_map(|head| {
+            all_strings("a/", 2)
                 .into_iter()
                 .map(move |tail| format!("b/{head}{{id}}{tail}"))
         });
         let patterns: Vec<Pattern> = patterns
             .filter_map(|text| Pattern::parse(&text).ok())
             .collect();
-        let ids: Vec<String> = texts("ab/", 2)
+        let ids: Vec<String> = all_strings("ab/", 2)
             .into_iter()
             .filter(|id| check_id(id).is_ok())
             .collect();
-        let mut reached = 0;
-        for key in texts("ab/", 6) {
-            let all = patterns
+        let mut match_count = 0;
+        for key in all_strings("ab/", 6) {
+            let candidates = patterns
                 .iter()
                 .flat_map(|pattern| ids.iter().map(move |id| (pattern, id)));
-            let owners: Vec<_> = all
+            let owners: Vec<_> = candidates
                 .filter(|(pattern, id)| pattern.covers(id, "b", Target::Key(key.as_bytes())))
                 .collect();
-            reached += owners.len();
-            for ((one, its), (other, others)) in owners
+            match_count += owners.len();
+            for ((pattern_a, id_a), (pattern_b, id_b)) in owners
                 .iter()
-                .flat_map(|one| owners.iter().map(move |other| (one, other)))
+                .flat_map(|owner_a| owners.iter().map(move |owner_b| (owner_a, owner_b)))
             {
                 assert!(
-                    its == others || one.could_enter(other) || other.could_enter(one),
-                    "{key}: {its} by {one}, {others} by {other}"
+                    id_a == id_b
+                        || pattern_a.could_overlap(pattern_b)
+                        || pattern_b.could_overlap(pattern_a),
+                    "{key}: {id_a} by {pattern_a}, {id_b} by {pattern_b}"
                 );
             }
         }
-        assert!(reached > 1000);
+        assert!(match_count > 1000);
     }
 
     #[test]
-    fn a_pattern_that_ends_in_the_id_is_one_key_and_opens_no_list() {
+    fn a_pattern_that_ends_in_the_id_grants_one_key_and_no_prefix() {
         let pattern = Pattern::parse("online/{id}").unwrap();
         let covers = |target| pattern.covers("m1", "online", target);
         assert_eq!(
@@ -522,7 +539,7 @@ mod tests {
 
     #[test]
     fn a_device_gets_its_burst_and_then_its_rate() {
-        let mut pace = Pace::default();
+        let mut pace = RateLimiter::default();
         let mut admitted = |second: u64| {
             (0..10_000)
                 .filter(|n| pace.admit(1, 100, second * 1_000_000 + n * 100).is_ok())

@@ -1,6 +1,7 @@
-//! Rejects passwords that are easy to guess: common ones, patterns, and those that repeat public
-//! facts (NIST SP 800-63B §3.1.1.2, ASVS 6.2.4). Digits, marks and look-alikes do not disguise a
-//! common one. Length counts; there are no composition rules.
+//! Rejects passwords that are easy to guess: common passwords, simple patterns, and passwords made
+//! of the user's or the product's name (NIST SP 800-63B §3.1.1.2, ASVS 6.2.4). A common password is
+//! also recognized with added digits or punctuation, or with look-alike characters. There is a
+//! minimum length, but no rule on character classes.
 
 use ringfort_base::limits::{PASSWORD_BYTES_MAX, PASSWORD_CHARS_MIN};
 
@@ -12,10 +13,12 @@ const COMMON: &str = include_str!("../../../static/common-passwords.txt");
 
 const PRODUCT: &str = "ringfort";
 
-/// Up to this many digits and marks around a common word, such as `2026!`, leave it common.
+/// A common word with up to this many digits and punctuation characters around it, such as `2026!`,
+/// still counts as common.
 const AFFIX_CHARS_MAX: usize = 5;
 
-/// The alphabet and keyboard rows. A walk along one is easy to guess.
+/// The alphabet, the digits and the keyboard rows. A run of adjacent characters from one of these,
+/// called a walk, is easy to guess.
 const WALKS: [&str; 6] = [
     "abcdefghijklmnopqrstuvwxyz",
     "01234567890",
@@ -25,7 +28,7 @@ const WALKS: [&str; 6] = [
     "zxcvbnm",
 ];
 /// The shortest run of characters that counts as a walk.
-const WALK_PIECE: usize = 4;
+const WALK_CHARS_MIN: usize = 4;
 
 const ADVICE: &str = "take several unrelated words";
 
@@ -51,19 +54,19 @@ pub fn check(name: &str, password: &str) -> Result<(), PasswordError> {
         return Err(PasswordError::Length);
     }
 
-    let plain = password.to_lowercase();
-    if is_common(&plain) {
+    let lowercase = password.to_lowercase();
+    if is_common(&lowercase) {
         return Err(PasswordError::Common);
     }
-    if is_pattern(&plain) {
+    if is_pattern(&lowercase) {
         return Err(PasswordError::Pattern);
     }
 
-    let mut without_known = plain.replace(PRODUCT, "");
+    let mut without_names = lowercase.replace(PRODUCT, "");
     if name.chars().count() > 2 {
-        without_known = without_known.replace(&name.to_lowercase(), "");
+        without_names = without_names.replace(&name.to_lowercase(), "");
     }
-    if without_known != plain && without_known.chars().count() < PASSWORD_CHARS_MIN {
+    if without_names != lowercase && without_names.chars().count() < PASSWORD_CHARS_MIN {
         return Err(PasswordError::KnownName);
     }
     Ok(())
@@ -75,26 +78,31 @@ fn is_listed(word: &str) -> bool {
         .any(|line| line == word && !line.starts_with('#'))
 }
 
-fn is_common(plain: &str) -> bool {
-    if is_listed(plain) {
+fn is_common(lowercase: &str) -> bool {
+    if is_listed(lowercase) {
         return true;
     }
 
-    let readings = [strip_affixes(plain), decode_lookalikes(plain)];
-    readings.iter().any(|word| {
-        let affix_chars = plain.chars().count().saturating_sub(word.chars().count());
+    let candidates = [strip_affixes(lowercase), decode_lookalikes(lowercase)];
+    candidates.iter().any(|word| {
+        let affix_chars = lowercase
+            .chars()
+            .count()
+            .saturating_sub(word.chars().count());
         affix_chars <= AFFIX_CHARS_MAX && !word.is_empty() && is_listed(word)
     })
 }
 
-/// Strips digits and marks from both ends.
-fn strip_affixes(plain: &str) -> String {
-    plain.trim_matches(|c: char| !c.is_alphabetic()).to_owned()
+/// Strips digits and punctuation from both ends.
+fn strip_affixes(lowercase: &str) -> String {
+    lowercase
+        .trim_matches(|c: char| !c.is_alphabetic())
+        .to_owned()
 }
 
-/// Strips digits and marks from the end, and reads look-alikes as letters.
-fn decode_lookalikes(plain: &str) -> String {
-    let end = plain.trim_end_matches(|c: char| !c.is_alphabetic());
+/// Strips digits and punctuation from the end, and replaces look-alike characters by letters.
+fn decode_lookalikes(lowercase: &str) -> String {
+    let trimmed = lowercase.trim_end_matches(|c: char| !c.is_alphabetic());
     let letter = |c: char| match c {
         '0' => 'o',
         '1' | '!' | '|' => 'i',
@@ -104,38 +112,40 @@ fn decode_lookalikes(plain: &str) -> String {
         '7' => 't',
         other => other,
     };
-    end.chars().map(letter).collect()
+    trimmed.chars().map(letter).collect()
 }
 
-/// Whether it has few distinct characters, repeats one piece, or consists mostly of walks.
-fn is_pattern(plain: &str) -> bool {
-    let chars: Vec<char> = plain.chars().collect();
-    let mut different = chars.clone();
-    different.sort_unstable();
-    different.dedup();
-    let repeats = |piece: usize| {
+/// Whether the password has few distinct characters, repeats one piece, or consists mostly of
+/// walks.
+fn is_pattern(lowercase: &str) -> bool {
+    let chars: Vec<char> = lowercase.chars().collect();
+    let mut distinct = chars.clone();
+    distinct.sort_unstable();
+    distinct.dedup();
+    let repeats = |period: usize| {
         chars
             .iter()
-            .zip(chars.iter().skip(piece))
+            .zip(chars.iter().skip(period))
             .all(|(a, b)| a == b)
     };
-    different.len() < 4
+    distinct.len() < 4
         || (1..=chars.len() / 2).any(repeats)
-        || outside_walks(&chars) < PASSWORD_CHARS_MIN / 2
+        || length_with_walks_collapsed(&chars) < PASSWORD_CHARS_MIN / 2
 }
 
-/// The length if each walk of at least [`WALK_PIECE`] counts as one character.
-fn outside_walks(chars: &[char]) -> usize {
-    let mut outside = 0;
+/// The password's length if each walk of at least [`WALK_CHARS_MIN`] characters counts as one
+/// character.
+fn length_with_walks_collapsed(chars: &[char]) -> usize {
+    let mut length = 0;
     let mut rest = chars;
     while let [_, tail @ ..] = rest {
-        let walk = (WALK_PIECE..=rest.len())
+        let walk_len = (WALK_CHARS_MIN..=rest.len())
             .take_while(|len| rest.get(..*len).is_some_and(is_walk))
             .last();
-        rest = walk.and_then(|len| rest.get(len..)).unwrap_or(tail);
-        outside += 1;
+        rest = walk_len.and_then(|len| rest.get(len..)).unwrap_or(tail);
+        length += 1;
     }
-    outside
+    length
 }
 
 fn is_walk(piece: &[char]) -> bool {

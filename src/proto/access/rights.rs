@@ -8,17 +8,17 @@ use crate::access::scope::Scope;
 use crate::kv::key;
 use ringfort_base::limits::{KEY_BYTES_MAX, TOKEN_AREAS_MAX};
 
-/// The total bytes of a token's areas: enough for one bucket with the longest prefix, and small
-/// enough that all tokens fit the control state.
+/// The maximum total size of a token's areas. It is enough for one bucket with the longest prefix,
+/// and small enough that all tokens fit into the control state.
 const TOKEN_AREAS_BYTES_MAX: usize = 1536;
 
-/// Prefixes that mark a name as something other than a bucket. No bucket has a colon, so a release
-/// that does not know them grants nothing.
+/// Prefixes that mark an area as a document or a sink instead of a bucket. No bucket name has a
+/// colon, so an older release that does not know these prefixes grants nothing for them.
 pub const DOCUMENT: &str = "document:";
 pub const SINK: &str = "sink:";
 
-/// A bucket, or its keys with a prefix, written like a key's path: `readings/site-7/`. It can also
-/// be one document or one sink.
+/// A part of the data to which a token can be limited: a bucket, the keys of a bucket that have a
+/// prefix (written `readings/site-7/`), one document, or one sink.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Area {
     /// A bucket's name, `document:NAME` or `sink:NAME`.
@@ -27,6 +27,7 @@ pub struct Area {
     pub prefix: String,
 }
 
+/// The resource that an [`Area`] belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Subject<'a> {
     Bucket(&'a str),
@@ -111,7 +112,7 @@ impl fmt::Display for Area {
 #[serde(from = "Vec<Right>", into = "Vec<Right>")]
 pub struct Rights {
     pub scopes: Vec<Scope>,
-    /// The data that the token reaches. An empty list means all data.
+    /// The areas to which the token is limited. An empty list means all data.
     pub only: Vec<Area>,
 }
 
@@ -150,7 +151,7 @@ impl Rights {
         rights.check().map(|()| rights)
     }
 
-    /// Whether it has only the `device:` scopes.
+    /// Whether all scopes are `device:` scopes.
     pub fn is_for_devices(&self) -> bool {
         self.scopes
             .iter()
@@ -199,9 +200,10 @@ impl From<Vec<Scope>> for Rights {
     }
 }
 
-/// The stored and sent form of [`Rights`]. Tokens from before areas existed have scopes here, with
-/// the same numbers. A release that does not know areas fails to read a limited token, instead of
-/// letting it reach everything. Variants are appended, never reordered.
+/// One element of the serialized form of [`Rights`]. Tokens stored before areas existed hold a list
+/// of `Scope`, so the scopes that existed then have the same variant numbers here. A release that
+/// does not know areas fails to read a limited token, instead of giving it access to all data.
+/// Variants are appended, never reordered.
 #[derive(Serialize, Deserialize)]
 enum Right {
     DeviceRead,
@@ -274,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn an_area_covers_what_begins_as_it_does_and_nothing_wider() {
+    fn an_area_covers_only_keys_with_its_prefix_in_its_bucket() {
         let site = area("readings/site-7/");
         for (bucket, start, covered) in [
             ("readings", &b"site-7/"[..], true),
@@ -332,27 +334,27 @@ mod tests {
     }
 
     #[test]
-    fn only_what_opens_data_alone_is_limited() {
+    fn only_data_scopes_can_be_limited_to_areas() {
         let rights = |scopes: &[Scope], only: &[&str]| Rights {
             scopes: scopes.to_vec(),
             only: only.iter().map(|text| area(text)).collect(),
         };
-        let (of_users, of_tokens): (Vec<_>, Vec<_>) = Scope::ALL
+        let (user_scopes, token_scopes): (Vec<_>, Vec<_>) = Scope::ALL
             .into_iter()
             .partition(|scope| scope.is_for_pages());
         assert!(
-            of_users
+            user_scopes
                 .iter()
                 .all(|scope| rights(&[*scope], &[]).check().is_err())
         );
-        assert_eq!(rights(&of_tokens, &[]).check(), Ok(()));
-        for scope in of_tokens {
-            let limited = rights(&[Scope::DeviceRead, scope], &["a"]).check();
-            let data = !matches!(
+        assert_eq!(rights(&token_scopes, &[]).check(), Ok(()));
+        for scope in token_scopes {
+            let check_result = rights(&[Scope::DeviceRead, scope], &["a"]).check();
+            let is_data_scope = !matches!(
                 scope,
                 Scope::Routes | Scope::Operate | Scope::Support | Scope::Admin
             );
-            assert_eq!(limited.is_ok(), data, "{scope:?}");
+            assert_eq!(check_result.is_ok(), is_data_scope, "{scope:?}");
         }
         assert!(
             rights(&[Scope::Data], &["a"; TOKEN_AREAS_MAX])
@@ -370,17 +372,17 @@ mod tests {
     }
 
     #[test]
-    fn rights_without_areas_are_stored_as_scopes_were_and_others_in_these_bytes() {
-        let before: Vec<_> = Scope::ALL
+    fn rights_serialize_like_old_scope_lists_and_areas_match_the_golden_bytes() {
+        let old_scopes: Vec<_> = Scope::ALL
             .into_iter()
             .filter(|scope| !scope.is_for_pages() && *scope != Scope::Routes)
             .collect();
-        let bytes = postcard::to_vec(&before).unwrap();
+        let bytes = postcard::to_vec(&old_scopes).unwrap();
         assert_eq!(
             postcard::from_bytes::<Rights>(&bytes).unwrap(),
-            before.clone().into()
+            old_scopes.clone().into()
         );
-        assert_eq!(postcard::to_vec(&Rights::from(before)).unwrap(), bytes);
+        assert_eq!(postcard::to_vec(&Rights::from(old_scopes)).unwrap(), bytes);
         let limited = Rights {
             scopes: vec![Scope::DeviceRead, Scope::DataRead],
             only: vec![area("a"), area("b/c/")],

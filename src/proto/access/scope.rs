@@ -42,7 +42,7 @@ pub enum Scope {
 }
 
 impl Scope {
-    /// In the order in which users see them.
+    /// All scopes, in display order.
     pub const ALL: [Self; 10] = [
         Self::DeviceRead,
         Self::DeviceWrite,
@@ -56,7 +56,7 @@ impl Scope {
         Self::Admin,
     ];
 
-    /// The name users type.
+    /// The name that users type.
     pub fn name(self) -> &'static str {
         match self {
             Self::DeviceRead => "device:read",
@@ -72,7 +72,7 @@ impl Scope {
         }
     }
 
-    /// Only a scope about data may be limited to areas.
+    /// Whether the scope grants only access to data. Only such a scope may be limited to areas.
     pub fn is_about_data(self) -> bool {
         match self {
             Self::DeviceRead | Self::DeviceWrite | Self::Data | Self::DataRead => true,
@@ -85,8 +85,8 @@ impl Scope {
         }
     }
 
-    /// Whether it opens only the app's pages. No token may have it, because the app would not know
-    /// who calls.
+    /// Whether the scope grants only access to the app's web pages. Only users may have such a
+    /// scope, because with a token the app would not know who is calling.
     pub fn is_for_pages(self) -> bool {
         matches!(self, Self::App | Self::AppRead)
     }
@@ -96,10 +96,11 @@ impl Scope {
     }
 }
 
-/// What a request needs. Each route names one; [`Need::met_by`] is the only place that decides.
+/// The permission that a request needs. Each route declares one, and [`Need::met_by`] checks it
+/// against the caller's scopes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Need {
-    /// No token at all: liveness probes.
+    /// No credentials are needed, as for liveness probes.
     Nothing,
     ReadValues,
     WriteValues,
@@ -107,6 +108,7 @@ pub enum Need {
     AnyValues,
     /// Seeing buckets and exporting them.
     ReadData,
+    /// Changing buckets and their data.
     Data,
     /// Seeing the routing table.
     ReadRoutes,
@@ -119,16 +121,17 @@ pub enum Need {
     /// Changing how the cluster runs: its members and layout.
     Operate,
     Admin,
-    /// Any caller with a token or a session, whatever they may do.
+    /// Any caller with a token or a session, regardless of its scopes.
     SignedIn,
     /// The node's owner, through the control socket only.
     Owner,
-    /// The second site, by the secret of its link or invite.
+    /// The linked second site, authenticated by the secret of its link or invite.
     Site,
 }
 
 impl Need {
-    /// The scopes of which any one is enough; empty if no scope is.
+    /// The scopes that satisfy this need; any one of them is enough. Empty if no scope satisfies
+    /// it.
     pub fn scopes(self) -> &'static [Scope] {
         use Scope::{Admin, Data, DataRead, DeviceRead, DeviceWrite, Operate, Routes, Support};
         match self {
@@ -152,7 +155,7 @@ impl Need {
     }
 }
 
-/// The scopes of which a user needs one for a request to the app's pages.
+/// The scopes that allow a user's request to the app's pages; any one of them is enough.
 pub fn for_pages(is_read: bool) -> &'static [Scope] {
     if is_read {
         &[Scope::AppRead, Scope::App, Scope::Admin]
@@ -170,7 +173,7 @@ pub fn describe(scopes: &[Scope]) -> String {
 }
 
 /// Joins the names as alternatives: `a, b or c`.
-pub fn one_of(scopes: &[Scope]) -> String {
+pub fn describe_alternatives(scopes: &[Scope]) -> String {
     match scopes.split_last() {
         Some((last, [])) => last.name().to_owned(),
         Some((last, others)) => format!("{} or {}", describe(others), last.name()),
@@ -183,7 +186,7 @@ mod tests {
     use super::{Need, Scope};
 
     #[test]
-    fn a_device_token_opens_values_and_nothing_else() {
+    fn device_scopes_allow_only_reading_and_writing_values() {
         let device = [Scope::DeviceRead, Scope::DeviceWrite];
         assert!(Need::ReadValues.met_by(&device));
         assert!(Need::WriteValues.met_by(&device));
@@ -214,8 +217,8 @@ mod tests {
     }
 
     #[test]
-    fn who_may_only_read_data_sees_what_who_may_change_it_sees_and_changes_nothing() {
-        let may = |need: Need, scope| need.met_by(&[scope]);
+    fn the_data_read_scope_sees_as_much_as_the_data_scope_but_changes_nothing() {
+        let allows = |need: Need, scope| need.met_by(&[scope]);
         for need in [
             Need::ReadValues,
             Need::AnyValues,
@@ -223,8 +226,8 @@ mod tests {
             Need::Observe,
             Need::Metrics,
         ] {
-            assert!(may(need, Scope::DataRead), "{need:?}");
-            assert!(may(need, Scope::Data), "{need:?}");
+            assert!(allows(need, Scope::DataRead), "{need:?}");
+            assert!(allows(need, Scope::Data), "{need:?}");
         }
         for need in [
             Need::WriteValues,
@@ -233,14 +236,14 @@ mod tests {
             Need::Admin,
             Need::Owner,
         ] {
-            assert!(!may(need, Scope::DataRead), "{need:?}");
+            assert!(!allows(need, Scope::DataRead), "{need:?}");
         }
-        assert!(!may(Need::ReadData, Scope::Support));
-        assert!(!may(Need::ReadData, Scope::Operate));
+        assert!(!allows(Need::ReadData, Scope::Support));
+        assert!(!allows(Need::ReadData, Scope::Operate));
     }
 
     #[test]
-    fn no_scopes_open_nothing_but_probes() {
+    fn a_caller_without_scopes_may_only_use_probes() {
         assert!(Need::Nothing.met_by(&[]));
         for need in [
             Need::ReadValues,

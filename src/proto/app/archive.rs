@@ -1,14 +1,18 @@
-//! The older `once` keys of a busy object. Each call rewrites the object's row, so the row keeps
-//! only a few keys. The others move to an archive: a strong key of an internal bucket, in the row's
-//! partition, which is rewritten once in [`ROW_CALLS_MAX`] calls.
+//! Archives the older idempotency (`once`) keys of a busy app object. Each call rewrites the
+//! object's row, so the row holds only a few keys. The others move to an archive, which is
+//! rewritten once every [`ROW_CALLS_MAX`] calls. The archive is a linearizable key of an internal
+//! bucket, in the same partition as the row.
 //!
-//! 1. Before its commit, a turn reads the archive.
-//! 2. After its response, it writes the archive with the row's calls, under the ETag of step 1.
+//! A turn (one call or timer run of the object) moves the keys in three steps:
+//!
+//! 1. Before its commit, the turn reads the archive.
+//! 2. After its response, it adds the row's calls to the archive, conditional on the ETag of step
+//!    1.
 //! 3. It writes the row without these calls, and with the archive's new ETag.
 //!
 //! An archive thus holds only committed calls, including every call that the row has dropped. So
-//! the version that the row refers to, or any later one, can serve a lookup, and a turn may stop
-//! between any two steps.
+//! the archive version that the row refers to, or any later version, can serve a lookup, and a turn
+//! may stop between any two steps.
 //!
 //! ```text
 //! key   = [the object's id][the row's partition: u8]
@@ -24,9 +28,9 @@ use crate::kv::object::{Action, Condition};
 use ringfort_base::codec::{self, Blob, DecodeError};
 use ringfort_base::id::BucketId;
 
-/// The number of calls that a row collects before they move to the archive. With fewer the archive
-/// is rewritten too often, and with more the row grows too large. It exceeds the sixteen calls that
-/// every object keeps, so an idle object has no archive.
+/// The number of calls that a row collects before they move to the archive. A lower number would
+/// rewrite the archive too often, and a higher one would make the row too large. It exceeds the
+/// sixteen calls that every object retains regardless of age, so an idle object has no archive.
 pub const ROW_CALLS_MAX: usize = 20;
 const VERSION: u8 = 1;
 const CONTENT_TYPE: &str = "application/octet-stream";
@@ -36,13 +40,13 @@ pub fn archives_bucket(objects: BucketId) -> String {
     format!("~once.{}", objects.0)
 }
 
-/// Returns the key of a row's archive, or `None` for an id of the maximum length, whose row keeps
-/// all its calls.
+/// Returns the key of a row's archive. Returns `None` if the object's id has the maximum length, in
+/// which case the row holds all calls itself.
 pub fn archive_key(row: &IndexKey) -> Option<Key> {
     Key::new([row.user_key(), &[row.partition().0]].concat()).ok()
 }
 
-/// Returns the new key of a saved archive, once its row has been restored into the bucket
+/// Converts an archive's key in a backup to its key after the row has been restored into the bucket
 /// `objects`.
 pub fn moved_archive_key(saved: &Key, objects: BucketId) -> Option<Key> {
     let (_partition, id) = saved.as_bytes().split_last()?;
@@ -58,14 +62,14 @@ pub struct ArchiveRef {
     pub at: u64,
 }
 
-/// An archive as a turn has read it.
+/// An archive as it was read from its bucket.
 #[derive(Debug)]
 pub struct Archive {
     /// The value and its ETag, if the key exists.
     stored: Option<(Blob, String)>,
 }
 
-/// What a turn must do with an archive after its commit.
+/// What must be done with an archive after its row has been committed.
 #[derive(Debug)]
 pub enum Maintenance {
     None,
@@ -89,8 +93,9 @@ struct ArchiveEntry<'a> {
     result: &'a str,
 }
 
+/// A completed call with a `once` key, from the row or from its archive.
 #[derive(Debug, Clone, Copy)]
-struct RememberedCall<'a> {
+struct RecordedCall<'a> {
     fingerprint: Fingerprint,
     at: u64,
     result: &'a str,
@@ -101,7 +106,8 @@ impl Archive {
         Self { stored }
     }
 
-    /// Searches for a key that is not in the row, and returns the result of its call.
+    /// Searches the archive for a `once` key that is not in the row. Returns whether the argument
+    /// is the same, and the result of the earlier call.
     pub fn find(
         &self,
         row: &ObjectRow,
@@ -110,25 +116,25 @@ impl Archive {
     ) -> Result<Option<(Repeat, Json)>, DecodeError> {
         let archived = self.calls(row)?;
         let fingerprints = key.fingerprints();
-        let compare = |call: &RememberedCall<'_>| {
+        let compare = |call: &RecordedCall<'_>| {
             fingerprints
                 .iter()
                 .find_map(|fingerprint| fingerprint.compare(call.fingerprint))
         };
 
-        // Most calls are new, and need not compute which keys have expired.
+        // Most keys are new, so check for a match before computing which calls have expired.
         if archived.iter().all(|call| compare(call).is_none()) {
             return Ok(None);
         }
 
-        let remembered = unexpired_calls(row, archived, now_ms);
-        let Some((repeat, call)) = remembered
+        let unexpired = unexpired_calls(row, archived, now_ms);
+        let Some((repeat, call)) = unexpired
             .iter()
             .find_map(|call| Some((compare(call)?, call)))
         else {
             return Ok(None);
         };
-        let result = serde_json::from_str(call.result).map_err(|_any| DecodeError::Content)?;
+        let result = serde_json::from_str(call.result).map_err(|_error| DecodeError::Content)?;
         Ok(Some((repeat, result)))
     }
 
@@ -178,20 +184,20 @@ impl Archive {
 
     /// Decodes the archived calls, the newest first. An archive that the row does not refer to
     /// counts as empty, because it may belong to a deleted row.
-    fn calls(&self, row: &ObjectRow) -> Result<Vec<RememberedCall<'_>>, DecodeError> {
+    fn calls(&self, row: &ObjectRow) -> Result<Vec<RecordedCall<'_>>, DecodeError> {
         let (Some(_), Some((body, _))) = (&row.archive, &self.stored) else {
             return Ok(Vec::new());
         };
         codec::verify(&[], &body.0)?;
         let entries: Vec<ArchiveEntry<'_>> = codec::parse_verified(VERSION, &body.0)?;
 
-        let mut at = 0_u64;
+        let mut at_ms = 0_u64;
         let mut calls = Vec::with_capacity(entries.len());
         for entry in entries {
-            at = at.wrapping_add_signed(entry.offset_ms);
-            calls.push(RememberedCall {
+            at_ms = at_ms.wrapping_add_signed(entry.offset_ms);
+            calls.push(RecordedCall {
                 fingerprint: entry.fingerprint,
-                at,
+                at: at_ms,
                 result: entry.result,
             });
         }
@@ -199,7 +205,7 @@ impl Archive {
     }
 }
 
-impl RememberedCall<'_> {
+impl RecordedCall<'_> {
     fn bytes(&self) -> usize {
         DedupRetention::bytes_of(OnceKey::SCOPED_BYTES, self.result)
     }
@@ -208,17 +214,18 @@ impl RememberedCall<'_> {
 /// Returns the calls of the row and of its archive that have not expired, the newest first.
 fn unexpired_calls<'a>(
     row: &'a ObjectRow,
-    mut archived: Vec<RememberedCall<'a>>,
+    mut archived: Vec<RecordedCall<'a>>,
     now_ms: u64,
-) -> Vec<RememberedCall<'a>> {
-    let in_row = row.done.iter().rev().map(|call| RememberedCall {
+) -> Vec<RecordedCall<'a>> {
+    let in_row = row.done.iter().rev().map(|call| RecordedCall {
         fingerprint: Fingerprint::of(&call.once),
         at: call.at,
         result: call.result.get(),
     });
     let mut calls: Vec<_> = in_row.collect();
 
-    // A turn that has stopped after step 2 leaves calls in both places.
+    // A turn that stopped after step 2 (see the module documentation) leaves the same calls in both
+    // the row and the archive.
     archived.retain(|old| {
         calls
             .iter()
@@ -231,7 +238,7 @@ fn unexpired_calls<'a>(
     calls
 }
 
-fn encode(calls: &[RememberedCall<'_>]) -> Blob {
+fn encode(calls: &[RecordedCall<'_>]) -> Blob {
     let mut previous_ms = 0;
     let mut entries = Vec::with_capacity(calls.len());
     for call in calls {

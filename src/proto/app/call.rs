@@ -13,8 +13,8 @@ pub struct ObjectCall {
     pub trigger: Trigger,
     /// A number that identifies the calling device or, for a timer, the object.
     pub sender: Option<u64>,
-    /// The scope of the call's `once` key. It is not serialized with the call, but sent beside it
-    /// in [`crate::message::Request::ScopedCall`].
+    /// The caller and argument to which the call's `once` (idempotency) key is bound. They are not
+    /// serialized with the call, but sent beside it in [`crate::message::Request::ScopedCall`].
     #[serde(skip)]
     pub once_scope: Option<OnceScope>,
 }
@@ -24,7 +24,8 @@ pub struct ObjectCall {
 pub struct CallOutput {
     /// The method's return value as JSON.
     pub result: String,
-    /// The bytes of the row and its puts, which are charged to the device's write quota.
+    /// The size of the object's row and of the writes that the method requested. It is charged to
+    /// the device's write quota.
     pub put_bytes: u64,
 }
 

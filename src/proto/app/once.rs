@@ -1,9 +1,9 @@
-//! How an object remembers a call with a `once` key. The key belongs to its caller and its
-//! argument.
+//! Idempotency (`once`) keys, by which an app object recognizes a repeated call. A key's scope
+//! binds it to one caller and one argument. The stored key has one of two forms:
 //!
 //! ```text
-//! #KEY(16)ARGUMENT(8)   hashes in base64url: of method, caller and key; of the argument
-//! METHOD/KEY            a key that stands for any caller and argument
+//! #KEY(16)ARGUMENT(8)   scoped: base64url hashes of (method, caller, key) and of the argument
+//! METHOD/KEY            unscoped: matches any caller and argument
 //! ```
 
 use serde::{Deserialize, Serialize};
@@ -11,10 +11,11 @@ use serde::{Deserialize, Serialize};
 use crate::queue::id::JobId;
 use ringfort_base::{checksum, codec};
 
-/// The length of `#KEY`.
+/// The length of the `#KEY` part of a scoped key.
 const SCOPED_KEY_BYTES: usize = 17;
 
-/// The caller and the argument that a `once` key belongs to, as hashes. It is sent between nodes.
+/// Hashes of the caller and the argument to which a `once` key is bound. They are sent between
+/// nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OnceScope {
     caller: [u8; 16],
@@ -42,22 +43,23 @@ impl OnceScope {
 /// The `once` key of one call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OnceKey {
-    /// The key in the form that the row stores.
+    /// The key in the form in which the object's row stores it.
     pub stored: String,
     /// The length of the prefix of `stored` that does not depend on the argument.
     key_bytes: usize,
-    /// The key without a scope, as a row from before format level 4 may have it.
+    /// The unscoped form of the key, which a row written before format level 4 may contain.
     unscoped: Option<String>,
 }
 
-/// How a remembered call relates to a new one.
+/// How a new call relates to an earlier call with the same `once` key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Repeat {
     SameArgument,
     OtherArgument,
 }
 
-/// A remembered key in the compact form of an [`archive`](super::archive). This is a stored format.
+/// A `once` key in the compact form that an [`archive`](super::archive) stores. This is a stored
+/// format.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Fingerprint {
     key: [u8; 12],
@@ -80,14 +82,15 @@ impl Fingerprint {
         }
     }
 
-    /// Compares the arguments of two calls. Returns `None` if `remembered` is another key.
-    pub(super) fn compare(self, remembered: Self) -> Option<Repeat> {
-        let repeat = if self.argument == remembered.argument {
+    /// Compares the arguments of this call and an `earlier` one. Returns `None` if their keys
+    /// differ.
+    pub(super) fn compare(self, earlier: Self) -> Option<Repeat> {
+        let repeat = if self.argument == earlier.argument {
             Repeat::SameArgument
         } else {
             Repeat::OtherArgument
         };
-        (self.key == remembered.key).then_some(repeat)
+        (self.key == earlier.key).then_some(repeat)
     }
 }
 
@@ -107,7 +110,8 @@ impl OnceKey {
 
         let hash = checksum::sha256_16(&[&caller, unscoped.as_bytes()]);
         let key = format!("#{}", codec::base64url(hash.split_at(12).0));
-        // A job's key has no scope, and no other caller may get its result.
+        // A queue job's `once` key is stored unscoped. Do not match that form, or another caller
+        // could get the job's result.
         let unscoped = JobId::parse(once).is_none().then_some(unscoped);
         Self {
             key_bytes: key.len(),
@@ -125,13 +129,14 @@ impl OnceKey {
             .collect()
     }
 
-    /// Compares the arguments of two calls. Returns `None` if `remembered` is another key.
-    pub fn compare(&self, remembered: &str) -> Option<Repeat> {
-        if remembered == self.stored || self.unscoped.as_deref() == Some(remembered) {
+    /// Compares the arguments of this call and an earlier call, whose stored key is `earlier`.
+    /// Returns `None` if the keys differ.
+    pub fn compare(&self, earlier: &str) -> Option<Repeat> {
+        if earlier == self.stored || self.unscoped.as_deref() == Some(earlier) {
             return Some(Repeat::SameArgument);
         }
         let has_argument = self.key_bytes < self.stored.len();
-        (has_argument && remembered.get(..self.key_bytes) == self.stored.get(..self.key_bytes))
+        (has_argument && earlier.get(..self.key_bytes) == self.stored.get(..self.key_bytes))
             .then_some(Repeat::OtherArgument)
     }
 }
@@ -149,22 +154,22 @@ mod tests {
     }
 
     #[test]
-    fn a_key_belongs_to_its_caller_and_its_argument() {
-        let first = key("van-1", r#"{"a":1,"b":2}"#).stored;
+    fn a_key_is_bound_to_its_caller_and_its_argument() {
+        let first_key = key("van-1", r#"{"a":1,"b":2}"#).stored;
 
         assert_eq!(
-            key("van-1", r#"{ "b": 2, "a": 1 }"#).compare(&first),
+            key("van-1", r#"{ "b": 2, "a": 1 }"#).compare(&first_key),
             Some(Repeat::SameArgument)
         );
         assert_eq!(
-            key("van-1", r#"{"a":2,"b":2}"#).compare(&first),
+            key("van-1", r#"{"a":2,"b":2}"#).compare(&first_key),
             Some(Repeat::OtherArgument)
         );
-        assert_eq!(key("van-2", r#"{"a":1,"b":2}"#).compare(&first), None);
+        assert_eq!(key("van-2", r#"{"a":1,"b":2}"#).compare(&first_key), None);
     }
 
     #[test]
-    fn a_key_from_before_the_update_still_counts() {
+    fn an_unscoped_key_from_an_older_release_still_matches() {
         assert_eq!(
             key("van-1", "1").compare("book/1"),
             Some(Repeat::SameArgument)

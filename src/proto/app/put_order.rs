@@ -1,14 +1,16 @@
-//! Keeps a late `me.put` from replacing a newer value. Any node may deliver a put, several times
-//! and at any later moment.
+//! Prevents a late `me.put` of an app object from overwriting a newer value. A put is committed
+//! with the object's row and delivered afterwards. Any node may deliver it, several times and at
+//! any later moment.
 //!
-//! A put is written on the condition that its key has nothing as new as its commit. Usually that
-//! holds. Otherwise:
-//! - If the put comes from an earlier turn and the key has changed since the commit, the put has
-//!   been superseded. The value of an earlier put in the same row is no such change, because its
-//!   stamp may be that of its late delivery.
-//! - In any other case the key's stamp proves nothing: it may be from the same millisecond, or from
-//!   a wrong clock. The driver reads the key, then checks that the object's row is unchanged, and
-//!   replaces the value that it has read. That value cannot come from a later put of the object.
+//! A put is written on the condition that the key's timestamp is older than the put's commit.
+//! Usually this condition holds. If it fails:
+//! - If an earlier turn (call or timer run) committed the put and the key has changed since, the
+//!   put has been superseded. Delivering an earlier put of the same row does not count as such a
+//!   change, because that value may carry the timestamp of its late delivery.
+//! - In any other case the key's timestamp proves nothing: it may be from the same millisecond, or
+//!   from a wrong clock. The delivering node reads the key, checks that the object's row is
+//!   unchanged, and then replaces the value that it has read. That value cannot come from a later
+//!   put of the object.
 
 use serde::{Deserialize, Serialize};
 
@@ -19,21 +21,21 @@ use ringfort_base::id::BucketId;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Commit {
-    /// The id that the put's bucket had. A restore gives the bucket a new id, and its values new
-    /// stamps.
+    /// The id of the put's bucket at the time of the commit. A restore gives the bucket a new id,
+    /// and its values new timestamps.
     pub bucket: BucketId,
     pub stamp: Stamp,
 }
 
 impl Commit {
-    /// Whether the commit's stamp can be compared with those in this bucket. `restored_ms` is the
-    /// time of the last restore of the whole site.
+    /// Whether the commit's timestamp can be compared with the timestamps in `bucket`.
+    /// `restored_ms` is the time of the last restore of the whole site.
     pub fn is_comparable(self, bucket: BucketId, restored_ms: u64) -> bool {
         self.bucket == bucket && self.stamp >= Stamp::after(restored_ms, None)
     }
 
-    /// Whether a version was written after the commit, or is the put itself. A version with a stamp
-    /// in the future counts as neither.
+    /// Whether a version of the key was written after the commit, or is the put itself. Returns
+    /// false for a version whose timestamp is in the future.
     pub fn is_superseded_by(self, version: Stamp, now_ms: u64) -> bool {
         (self.stamp..Stamp::after(now_ms.saturating_add(1), None)).contains(&version)
     }
@@ -46,7 +48,7 @@ mod tests {
     use ringfort_base::id::BucketId;
 
     #[test]
-    fn a_commit_is_stored_in_these_bytes() {
+    fn a_commit_serializes_to_the_golden_json() {
         let commit = Commit {
             bucket: BucketId(7),
             stamp: Stamp::after(2000, None),

@@ -1,5 +1,5 @@
-//! The row of a stored object: one value in a strong bucket. It is JSON, so queries, exports and
-//! backups need nothing special.
+//! The stored form of an app object, called its row: one value in a strong (linearizable) bucket.
+//! The row is JSON, so queries, exports and backups work on it as on any value.
 
 use std::collections::BTreeSet;
 
@@ -12,27 +12,26 @@ use crate::queue::id::Tag;
 use crate::queue::options::JobOptions;
 use ringfort_base::backoff;
 
-/// The index that finds objects by their alarms.
+/// The name of the index that finds objects by their alarms.
 pub const ALARMS_INDEX: &str = "alarms";
-/// The alarm of an object whose timer keeps failing. Alarm names in a manifest cannot start with an
-/// underscore.
+/// The alarm of an object whose timer keeps failing. It cannot collide with an app's alarm, because
+/// alarm names in a manifest cannot start with an underscore.
 pub const STUCK_ALARM: &str = "_stuck";
-const STUCK_AFTER_TRIES: u32 = 4;
-/// To detect repeats, an object remembers at least this many calls with an idempotency key
-/// (`once`). It keeps more if they are younger than [`DEDUP_WINDOW_MS`] and fit into
-/// [`DEDUP_BYTES_MAX`].
+const STUCK_AFTER_FAILURES: u32 = 4;
+/// To detect repeats, an object retains at least this many calls with an idempotency key (`once`).
+/// It retains more if they are younger than [`DEDUP_WINDOW_MS`] and fit into [`DEDUP_BYTES_MAX`].
 const DEDUP_ENTRIES_MIN: usize = 16;
 const DEDUP_WINDOW_MS: u64 = 10 * 60_000;
-/// When the age of a remembered call is computed, each gap between two calls counts as at most this
-/// long. Otherwise an outage, a restore or a clock jump would make an object forget the very calls
-/// that are about to be retried.
+/// When the age of a retained call is computed, each gap between two calls counts as at most this
+/// long. Otherwise an outage, a restore or a clock jump would expire exactly the calls that are
+/// about to be retried.
 const DEDUP_GAP_MS_MAX: u64 = 2 * 60_000;
 const DEDUP_BYTES_MAX: usize = 64 << 10;
 const DEDUP_OVERHEAD_BYTES: usize = 40;
-/// How long a removed object remembers its calls.
+/// How long a removed object retains its calls, to detect repeats.
 const DEDUP_AFTER_REMOVAL_MS: u64 = 24 * 3_600_000;
-/// How long the node that has committed puts has to deliver them, before the row becomes due and a
-/// timer retries.
+/// How long the committing node has to deliver a row's puts. After that the row becomes due, and a
+/// timer retries the delivery.
 const DELIVERY_GRACE_MS: u64 = 5_000;
 const FIRST_BACKOFF_MS: u64 = 1_000;
 const BACKOFF_MS_MAX: u64 = 10 * 60_000;
@@ -56,16 +55,17 @@ pub struct ObjectRow {
     pub format: u32,
     /// The object's state, or `None` if the object does not exist.
     pub state: Option<Json>,
+    /// When the object's timer fires.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub wake_at: Option<u64>,
-    /// The seed for the ids of the jobs that the next timer enqueues, so that they get the same ids
-    /// if a restore repeats the timer.
+    /// The seed for the ids of the jobs that the next timer run enqueues. If that run is repeated
+    /// after a restore, the jobs get the same ids.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub seed: Option<Tag>,
     /// The outbox: puts that are committed, but may not have been delivered yet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub out: Vec<Put>,
-    /// The last calls with a `once` key, the oldest first.
+    /// The latest completed calls with a `once` key, the oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub done: Vec<CompletedCall>,
     /// The archive that holds the calls before those in `done`. It needs format level 4.
@@ -105,6 +105,7 @@ pub enum Value {
 #[serde(deny_unknown_fields)]
 pub struct CompletedCall {
     pub once: String,
+    /// When the call completed, in milliseconds since 1970.
     pub at: u64,
     pub result: Json,
 }
@@ -115,11 +116,12 @@ impl CompletedCall {
     }
 }
 
-/// Decides which calls an object still remembers. It must be given them in order, the newest first.
+/// Decides which calls an object retains to detect repeats. The calls must be checked in order, the
+/// newest first.
 pub(super) struct DedupRetention {
-    /// The present time, if the object is removed.
-    removed_ms: Option<u64>,
-    /// The time of the call that was checked last, or the present time before the first check.
+    /// The current time if the object has been removed, and `None` if it exists.
+    now_ms_if_removed: Option<u64>,
+    /// The time of the call that was checked last, or the current time before the first check.
     previous_call_ms: u64,
     age_ms: u64,
     bytes: usize,
@@ -129,7 +131,7 @@ pub(super) struct DedupRetention {
 impl DedupRetention {
     pub(super) fn new(row: &ObjectRow, now_ms: u64) -> Self {
         Self {
-            removed_ms: row.state.is_none().then_some(now_ms),
+            now_ms_if_removed: row.state.is_none().then_some(now_ms),
             previous_call_ms: now_ms,
             age_ms: 0,
             bytes: 0,
@@ -142,10 +144,10 @@ impl DedupRetention {
         DEDUP_OVERHEAD_BYTES + key_bytes + result.len()
     }
 
-    /// Accounts for the next older call, and returns whether the object still remembers it.
+    /// Accounts for the next older call, and returns whether the object still retains it.
     pub(super) fn keeps(&mut self, at_ms: u64, bytes: usize) -> bool {
         if self
-            .removed_ms
+            .now_ms_if_removed
             .is_some_and(|now_ms| at_ms.saturating_add(DEDUP_AFTER_REMOVAL_MS) <= now_ms)
         {
             return false;
@@ -163,6 +165,7 @@ impl DedupRetention {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TimerFailure {
+    /// The time of the latest failure.
     pub at: u64,
     /// The number of consecutive failures.
     pub tries: u32,
@@ -170,7 +173,7 @@ pub struct TimerFailure {
 }
 
 impl Put {
-    pub fn has_key_of(&self, other: &Self) -> bool {
+    pub fn has_same_key_as(&self, other: &Self) -> bool {
         self.bucket == other.bucket && self.key == other.key
     }
 
@@ -188,7 +191,7 @@ impl Put {
 }
 
 impl ObjectRow {
-    /// The size of the remembered `once` calls, capped at `DEDUP_BYTES_MAX`.
+    /// The size of the retained `once` calls, capped at `DEDUP_BYTES_MAX`.
     pub fn dedup_bytes(&self) -> usize {
         self.done
             .iter()
@@ -205,8 +208,8 @@ impl ObjectRow {
         serde_json::from_slice(bytes).ok()
     }
 
-    /// Encodes the row. Returns `None` if it holds nothing worth keeping, so that its key can be
-    /// deleted.
+    /// Encodes the row. Returns `None` if the row holds no state, puts or calls, so that its key
+    /// can be deleted.
     pub(super) fn encode(&self) -> Option<Vec<u8>> {
         let is_needed = self.state.is_some()
             || !self.out.is_empty()
@@ -224,15 +227,15 @@ impl ObjectRow {
                 .is_some_and(|due| due > now_ms + 2 * BACKOFF_MS_MAX)
     }
 
-    /// Returns when a removed object must forget its calls.
-    fn forget_at(&self, now_ms: u64) -> Option<u64> {
+    /// Returns when the retained calls of a removed object expire.
+    fn calls_expire_at(&self, now_ms: u64) -> Option<u64> {
         if self.state.is_some() {
             return None;
         }
         match (self.done.last(), &self.archive) {
             (Some(last), _) => Some(last.at.saturating_add(DEDUP_AFTER_REMOVAL_MS)),
-            // A turn deletes an expired archive after its write. The next timer is needed only if
-            // that fails.
+            // An expired archive is deleted right after this row is written. The row needs to
+            // become due again only if that deletion fails.
             (None, Some(archive)) => Some(
                 archive
                     .at
@@ -243,15 +246,15 @@ impl ObjectRow {
         }
     }
 
-    /// Prunes the remembered `once` calls, and recomputes `due` and the [`STUCK_ALARM`] alarm.
+    /// Drops the expired `once` calls, and recomputes `due` and the [`STUCK_ALARM`] alarm.
     pub(super) fn prune_and_reschedule(&mut self, now_ms: u64, delivery_pause_ms: Option<u64>) {
         let mut retention = DedupRetention::new(self, now_ms);
         self.done.reverse();
         self.done
-            .retain(|done| retention.keeps(done.at, done.bytes()));
+            .retain(|call| retention.keeps(call.at, call.bytes()));
         self.done.reverse();
 
-        let forget_at = self.forget_at(now_ms);
+        let calls_expire_at = self.calls_expire_at(now_ms);
         let delivery_ms = delivery_pause_ms
             .unwrap_or(0)
             .clamp(DELIVERY_GRACE_MS, BACKOFF_MS_MAX);
@@ -268,20 +271,20 @@ impl ObjectRow {
             failure.at.min(now_ms) + backoff::doubled_ms(FIRST_BACKOFF_MS, doublings, pause_ms_max)
         });
 
-        let due = [self.wake_at, deliver_at, forget_at]
+        let due = [self.wake_at, deliver_at, calls_expire_at]
             .into_iter()
             .flatten()
             .min()
             .map(|due| due.max(retry_at));
 
-        // The back-off of a delivery does not delay a timer that has not failed itself.
+        // The back-off after a failed delivery does not delay a timer that has not yet run.
         let untried_timer = self.wake_at.filter(|at| {
             self.failure
                 .as_ref()
                 .is_some_and(|failure| *at > failure.at)
         });
 
-        // `due` is never set in the past, where only a full sweep would find the row.
+        // Never set `due` in the past, because only a full scan would then find the row.
         self.due = due
             .into_iter()
             .chain(untried_timer)
@@ -292,7 +295,7 @@ impl ObjectRow {
         if self
             .failure
             .as_ref()
-            .is_some_and(|failure| failure.tries >= STUCK_AFTER_TRIES)
+            .is_some_and(|failure| failure.tries >= STUCK_AFTER_FAILURES)
         {
             self.alarms.insert(STUCK_ALARM.to_owned());
         }

@@ -1,8 +1,10 @@
-//! Decides from one node's counts whether a version of the app fails.
+//! Decides from one node's counts of calls and failures whether a version of the app is failing.
 
 use serde::{Deserialize, Serialize};
 
+/// The number of dead processes at which a version can count as failing.
 const DEATHS_MAX: u64 = 5;
+/// The number of failed calls at which a version can count as failing.
 const FAILURES_MAX: u64 = 10;
 /// A failure rate of up to one in this many calls is tolerated.
 const CALLS_PER_FAILURE: u64 = 50;
@@ -39,10 +41,10 @@ impl Senders {
 pub struct Tally {
     pub calls: u64,
     pub failures: u64,
-    /// The number of processes that died or exceeded a limit.
+    /// The number of the app's processes that died or exceeded a limit.
     pub deaths: u64,
     senders: Senders,
-    /// The senders of the calls that failed or ended a process.
+    /// The senders of the calls that failed or killed a process.
     blamed: Senders,
 }
 
@@ -56,15 +58,16 @@ impl Tally {
         }
     }
 
-    /// Counts a process that died or exceeded a limit. `device` is set if its call is known to be
-    /// the cause.
+    /// Counts a process that died or exceeded a limit. `device` is set if that device's call is
+    /// known to be the cause.
     pub fn count_death(&mut self, device: Option<u64>) {
         self.deaths += 1;
         self.blamed.add(device);
     }
 
-    /// Records that a failure came from a caller whose failures are never ignored.
-    pub fn blame_no_device(&mut self) {
+    /// Records a failure that cannot be attributed to a single device, so that the failures are not
+    /// ignored.
+    pub fn mark_failure_unattributed(&mut self) {
         self.blamed.add(None);
     }
 
@@ -94,8 +97,8 @@ impl Tally {
         self.blames_one_device() && self.senders != self.blamed
     }
 
-    /// Returns the reason if this version fails and is worse than the previous one, whose counts
-    /// are `previous`.
+    /// Returns the reason if this version is failing and is worse than the previous version, whose
+    /// counts are `previous`.
     pub fn failure_reason(&self, previous: &Self) -> Option<String> {
         let Self {
             calls,
@@ -103,14 +106,15 @@ impl Tally {
             deaths,
             ..
         } = *self;
-        // Ignore the failures of a single device. It could otherwise force a rollback, even of the
-        // update that locks it out.
+        // Ignore the failures of a single device. The device could otherwise force a rollback, even
+        // of the update that locks it out.
         if self.works_for_all_but_one() {
             return None;
         }
 
-        // If the previous version broke a limit too, the fault may be old. Then only the rates
-        // count. They are compared by cross-multiplication.
+        // If processes of the previous version died too, the fault may be old. Deaths then count
+        // only if at least half of the calls end in one, at twice the previous rate or more. Rates
+        // are compared by cross-multiplication.
         let product = |a: u64, b: u64| u128::from(a) * u128::from(b);
         let is_new_fault = previous.deaths == 0 || previous.works_for_all_but_one();
         let mostly_dies = 2 * deaths >= calls
@@ -125,8 +129,8 @@ impl Tally {
             || 2 * product(calls - failures, previous.calls)
                 < product(previous.calls - previous.failures, calls);
         let is_failing = failures >= FAILURES_MAX && failures * CALLS_PER_FAILURE > calls;
-        // A handler that only passes on the failure of a method or a server is not among
-        // `failures`.
+        // `failures` excludes calls in which the handler only passed on the failure of an object's
+        // method or of a server.
         (is_failing && is_worse)
             .then(|| format!("{failures} of its {calls} calls failed in their own code"))
     }
@@ -148,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_that_the_previous_version_broke_too_is_no_reason_for_a_rollback() {
+    fn no_rollback_for_a_limit_that_the_previous_version_exceeded_too() {
         assert!(tally(24, 6).failure_reason(&tally(1000, 0)).is_some());
         assert_eq!(tally(24, 6).failure_reason(&tally(1000, 3)), None);
         assert!(

@@ -1,4 +1,4 @@
-//! The rules of deployments, rollbacks and alarms, and their stored bytes.
+//! Tests the rules for deployments, rollbacks and alarms, and their serialization.
 
 use super::tally::Tally;
 use super::{
@@ -70,7 +70,7 @@ fn initial_state() -> State {
 }
 
 #[test]
-fn concurrent_commands_move_the_app_by_one_version() {
+fn concurrent_commands_change_the_app_version_only_once() {
     let mut state = initial_state();
     apply(&mut state, activate(0, 0, &[])).unwrap();
     assert!(!state.sections.app.is_on_trial);
@@ -117,7 +117,7 @@ fn a_rollback_resumes_only_the_tasks_that_the_deployment_paused() {
             .unwrap();
     }
     state
-        .apply(Command::Task(TaskChange::Pause.of("u")))
+        .apply(Command::Task(TaskChange::Pause.into_command("u")))
         .unwrap();
 
     for command in [
@@ -171,7 +171,7 @@ fn the_latest_update_of_an_alarm_wins_unless_its_clock_was_ahead() {
 }
 
 #[test]
-fn a_version_fails_only_if_it_is_clearly_worse_and_not_for_one_device_alone() {
+fn a_version_fails_only_if_clearly_worse_and_not_just_for_one_device() {
     let tally = |failures, calls, device: fn(u64) -> u64| {
         let mut tally = Tally::default();
         for call in 0..calls {
@@ -199,14 +199,17 @@ fn a_version_fails_only_if_it_is_clearly_worse_and_not_for_one_device_alone() {
             .is_some()
     );
 
-    for (remote, fails) in [
+    for (remote, is_failing) in [
         (tally(0, 1, |_| 2), false),
         (tally(1, 1, |_| 2), true),
         (Tally::default(), true),
     ] {
         let mut local = tally(10, 10, |_| 1);
         local.add_senders_of(&remote);
-        assert_eq!(local.failure_reason(&Tally::default()).is_some(), fails);
+        assert_eq!(
+            local.failure_reason(&Tally::default()).is_some(),
+            is_failing
+        );
     }
     assert!(
         tally(10, 10, |_| 1)
@@ -221,7 +224,7 @@ fn a_version_fails_only_if_it_is_clearly_worse_and_not_for_one_device_alone() {
 }
 
 #[test]
-fn the_stored_bytes_stay_as_they_are() {
+fn commands_and_state_match_the_golden_bytes() {
     let mut state = initial_state();
     let commands = [
         AppCommand::Prepare,
@@ -259,7 +262,7 @@ fn the_stored_bytes_stay_as_they_are() {
 }
 
 #[test]
-fn a_scoped_once_key_is_stored_in_these_bytes() {
+fn a_scoped_once_key_matches_the_golden_text() {
     use super::once::{OnceKey, OnceScope};
 
     assert_eq!(

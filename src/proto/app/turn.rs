@@ -1,24 +1,28 @@
-//! A turn is one call or timer run of a stored object. Any node may run it, and several may do so
-//! at once: only the conditional write on the row's ETag keeps them from overwriting each other. A
-//! put is a write to a bucket or queue that the object's method requests.
+//! The state machine for a turn, which is one call or timer run of an app object. It does no I/O: a
+//! driver performs each [`TurnStep`] and passes back the result. Any node may run a turn, and
+//! several may do so at once. Only the conditional write on the ETag of the object's row prevents
+//! them from overwriting each other. A put is a write to a bucket or queue that the object's method
+//! requests.
 //!
-//! 1. Read the row, and deliver the puts that an earlier turn has left.
-//! 2. Run the method on a copy of the state. It has no effect but its [`ObjectChange`].
-//! 3. Write state, timer and puts as one row, under the ETag. After a conflict, begin again.
-//! 4. Deliver the puts, respond, and clear them. If this node dies first, the row is due, and a
-//!    timer delivers them.
-//! 5. Move the row's `once` keys to the object's [`archive`](super::archive), if it has collected
-//!    enough of them.
+//! 1. Read the row, and deliver the puts that an earlier turn has left in it.
+//! 2. Run the method on a copy of the state. Its only effect is the [`ObjectChange`] that it
+//!    returns.
+//! 3. Write state, timer and puts as one row, conditional on the ETag. After a conflict, begin
+//!    again.
+//! 4. Deliver the puts, respond, and remove the puts from the row. If this node dies first, the row
+//!    becomes due, and a timer delivers them.
+//! 5. If the row has collected enough idempotency (`once`) keys, move them to the object's
+//!    [`archive`](super::archive).
 //!
-//! A call may begin with the row in the local replica instead of step 1. The write's condition then
-//! proves that the row was current. If the call writes nothing, a read must confirm the row before
-//! the response.
+//! Instead of step 1, a call may begin with the row in the local replica. The write's condition
+//! then proves that the row was current. If the call writes nothing, a read must confirm the row
+//! before the response.
 //!
 //! Puts that cannot be delivered stay in the row. The object then refuses only changes that add to
-//! the same backlog, because any other call may be the one that makes room.
+//! the same backlog, because any other call may be needed to unblock the delivery.
 //!
-//! The driver, which performs the I/O for a turn, may give up at any step. The call has then had no
-//! effect, unless a write has succeeded or its outcome is unknown.
+//! The driver may give up at any step. The call has then had no effect, unless a write has
+//! succeeded or its outcome is unknown.
 
 use std::collections::BTreeSet;
 
@@ -36,8 +40,8 @@ use ringfort_base::codec::{self, Blob};
 #[cfg(test)]
 mod tests;
 
-/// The size limit of an object's undelivered puts, as JSON. Together with the state and the
-/// remembered results, they fit into one value.
+/// The size limit of an object's undelivered puts, as JSON. Together with the state and the stored
+/// results of `once` calls, the puts must fit into one value.
 const BACKLOG_BYTES_MAX: usize = 576 << 10;
 
 /// What starts a turn. It is sent between nodes, so variants are appended, never reordered.
@@ -49,9 +53,9 @@ pub enum Trigger {
         argument: Option<String>,
         once: Option<String>,
     },
-    /// A node has found the row due. The turn checks that again.
+    /// A node has found that the row is due. The turn checks this again after reading the row.
     Timer,
-    /// An operator runs `wake` now.
+    /// An operator runs the object's timer method, `wake`, immediately.
     Wake,
 }
 
@@ -61,24 +65,28 @@ pub struct ObjectChange {
     pub state: Option<Json>,
     pub wake_at: Option<u64>,
     pub alarms: BTreeSet<String>,
+    /// The puts that the method has requested.
     pub out: Vec<Put>,
     pub result: Json,
     /// A random [`ObjectRow::seed`] from the driver, in case the method has set a new timer.
     #[serde(skip)]
     pub seed: Option<Tag>,
-    /// How much later the true time may be while the nodes' clocks disagree. The driver sets it.
+    /// How far the local clock may be behind the true time while the nodes' clocks disagree. The
+    /// driver sets it.
     #[serde(skip)]
     pub doubt_ms: u64,
 }
 
-/// The I/O that the driver must perform next. It passes the result to the matching method of
-/// [`Turn`].
+/// The I/O that the driver must perform next. The driver passes the result to the matching `on_…`
+/// method of [`Turn`].
 #[derive(Debug)]
 pub enum TurnStep {
     Read,
-    /// Like [`Self::Read`], to check the local row on which a response depends.
+    /// Like [`Self::Read`], but to confirm that the local copy of the row, on which the response is
+    /// based, was current.
     Confirm,
-    /// Read the object's archive. A copy with the ETag that [`Turn::row`] names needs no quorum.
+    /// Read the object's archive. No quorum is needed if a replica has the ETag that [`Turn::row`]
+    /// refers to.
     ReadArchive,
     /// Deliver the puts in [`Turn::row`].
     Deliver,
@@ -87,8 +95,8 @@ pub enum TurnStep {
         wake_at: Option<u64>,
     },
     Write(Action, Condition),
-    /// Write the object's archive. The driver may end the turn instead, as it must below format
-    /// level 4. The row then keeps all its keys.
+    /// Write the object's archive. The driver may end the turn instead, and must do so below format
+    /// level 4. All `once` keys then stay in the row.
     WriteArchive(Action, Condition),
     End,
 }
@@ -115,9 +123,10 @@ pub enum Refusal {
 enum TurnPhase {
     /// This turn has not written anything yet.
     Preparing,
-    /// The response is valid if the local row turns out to be current.
+    /// Holds a response that is valid only if a read confirms that the local copy of the row was
+    /// current.
     Confirming(Result<Json, Refusal>),
-    /// The change is being written and its puts delivered. Holds the method's result until then.
+    /// The change is being written and its puts delivered. Holds the method's result meanwhile.
     Committing(Json),
     Responded,
     /// The archive is being written. Holds the time of its newest call, or `None` for its deletion.
@@ -143,8 +152,8 @@ pub struct Turn {
     delivery_error: Option<String>,
     /// See [`Turn::set_restore_delay`].
     restore_pause_ms: Option<u64>,
-    /// How many of the row's last puts this turn has added.
-    new_puts: usize,
+    /// The number of puts that this turn has appended to the row.
+    new_put_count: usize,
     phase: TurnPhase,
     response: Option<Result<Json, Refusal>>,
 }
@@ -174,14 +183,14 @@ impl Turn {
             archive: None,
             delivery_error: None,
             restore_pause_ms: None,
-            new_puts: 0,
+            new_put_count: 0,
             phase: TurnPhase::Preparing,
             response: None,
         }
     }
 
-    /// Sets the job that makes this call. A job from a full group may add to the object's
-    /// undelivered puts, because those may be waiting for that job to finish.
+    /// Sets the queue job that makes this call. A job from a full group may add to the object's
+    /// undelivered puts, because those puts may be waiting for this job to finish.
     #[must_use]
     pub fn with_calling_job(self, job: Option<RunningJob>) -> Self {
         Self { job, ..self }
@@ -214,18 +223,20 @@ impl Turn {
         self.response.take()
     }
 
-    /// Replaces the first [`TurnStep::Read`] by the value in the local replica, if that is safe.
+    /// Starts the turn from the row in the local replica instead of with [`TurnStep::Read`], if
+    /// that is safe.
     pub fn start_from_local_row(
         &mut self,
-        found: Option<(&[u8], String)>,
+        stored: Option<(&[u8], String)>,
         now_ms: u64,
     ) -> TurnStep {
-        // A timer is often due only in a lagging replica, so running its method would be wasted.
+        // A timer often appears due only because the local replica lags, so running its method
+        // would be wasted.
         if !matches!(self.trigger, Trigger::Call { .. }) {
             return TurnStep::Read;
         }
 
-        let (bytes, etag) = found.unzip();
+        let (bytes, etag) = stored.unzip();
         match bytes.map_or(Some(ObjectRow::default()), ObjectRow::decode) {
             // The puts of an uncommitted row must never be delivered.
             Some(row) if row.out.is_empty() && !row.is_due_too_late(now_ms) => self.row = row,
@@ -236,10 +247,10 @@ impl Turn {
         self.run_or_finish(now_ms)
     }
 
-    /// Handles the result of [`TurnStep::Read`] or [`TurnStep::Confirm`]: the stored value with its ETag,
-    /// if the key exists.
-    pub fn on_read(&mut self, found: Option<(&[u8], String)>, now_ms: u64) -> TurnStep {
-        let (bytes, etag) = found.unzip();
+    /// Handles the result of [`TurnStep::Read`] or [`TurnStep::Confirm`]: the stored value with its
+    /// ETag, if the key exists.
+    pub fn on_read(&mut self, stored: Option<(&[u8], String)>, now_ms: u64) -> TurnStep {
+        let (bytes, etag) = stored.unzip();
         self.is_unconfirmed = false;
         if let TurnPhase::Confirming(response) =
             std::mem::replace(&mut self.phase, TurnPhase::Preparing)
@@ -274,8 +285,8 @@ impl Turn {
         }
     }
 
-    /// Whether [`Self::row`] may be stale. The driver may then discard a run, and go on with
-    /// [`TurnStep::Read`].
+    /// Whether [`Self::row`] may be stale. The driver may then discard the method's result, and
+    /// continue with [`TurnStep::Read`].
     pub fn is_unconfirmed(&self) -> bool {
         self.is_unconfirmed
     }
@@ -285,21 +296,21 @@ impl Turn {
         self.etag.as_ref()
     }
 
-    /// Whether an earlier turn has committed the put at this index. This turn's own puts are never
-    /// late: it has not responded yet, so they count as newer than any other write.
+    /// Whether the put at this index was committed by an earlier turn. This turn's own puts are
+    /// never late: the turn has not responded yet, so they count as newer than any other write.
     pub fn is_late(&self, index: usize) -> bool {
         !matches!(self.phase, TurnPhase::Committing(_))
-            || index + self.new_puts < self.row.out.len()
+            || index + self.new_put_count < self.row.out.len()
     }
 
-    /// Returns the puts before the one at this index that write the same key.
+    /// Returns the puts that come before the put at `index` and write the same key.
     pub fn earlier_puts(&self, index: usize) -> impl Iterator<Item = &Put> {
         let put = self.row.out.get(index);
         self.row
             .out
             .iter()
             .take(index)
-            .filter(move |earlier| put.is_some_and(|put| put.has_key_of(earlier)))
+            .filter(move |earlier| put.is_some_and(|put| put.has_same_key_as(earlier)))
     }
 
     /// Whether the response is decided. Any further write only records deliveries or a failure.
@@ -308,16 +319,16 @@ impl Turn {
     }
 
     /// Removes the delivered puts at these indexes. Call this before [`Self::on_delivered`], so
-    /// that a partial failure does not deliver them again, which could run a job twice.
+    /// that they are not delivered again after a partial failure, which could run a job twice.
     ///
-    /// A delivered put stays while a later put for the same key is waiting, because the later put
-    /// must recognise its value; see [`super::put_order`].
+    /// A delivered put stays in the row while a later put for the same key is waiting, because the
+    /// later put must recognize the value that the earlier one wrote; see [`super::put_order`].
     pub fn remove_delivered(&mut self, indexes: &BTreeSet<usize>) {
         let puts = self.row.out.iter().enumerate();
         let waiting: Vec<_> = puts
             .filter(|(index, put)| !indexes.contains(index) && put.committed.is_some())
             .collect();
-        let is_needed = |put: &Put| waiting.iter().any(|(_, later)| later.has_key_of(put));
+        let is_needed = |put: &Put| waiting.iter().any(|(_, later)| later.has_same_key_as(put));
         let mut removed = indexes.clone();
         removed.retain(|index| self.row.out.get(*index).is_some_and(|put| !is_needed(put)));
 
@@ -329,9 +340,9 @@ impl Turn {
         self.is_dirty |= !removed.is_empty();
     }
 
-    /// Sets the retry delay if all remaining puts are for buckets that a restore keeps closed. Call
-    /// this before [`Self::on_delivered`]. Such a wait is not a failure of the object, and further
-    /// puts may be queued meanwhile.
+    /// Sets the retry delay if all remaining puts are for buckets that are closed during a restore.
+    /// Call this before [`Self::on_delivered`]. Such a wait is not a failure of the object, and
+    /// further puts may be queued meanwhile.
     pub fn set_restore_delay(&mut self, pause_ms: Option<u64>) {
         self.restore_pause_ms = pause_ms;
     }
@@ -352,15 +363,15 @@ impl Turn {
             return self.finish(Ok(result), now_ms);
         }
 
-        let has_no_method =
+        let is_delivery_only =
             self.trigger == Trigger::Timer && self.row.wake_at.is_none_or(|at| at > now_ms);
         match outcome {
             Ok(()) => self.row.failure = None,
-            Err(why) if self.restore_pause_ms.is_some() => self.delivery_error = Some(why),
-            Err(why) if has_no_method || Mutant::BacklogRefusesEveryCall.is_on() => {
-                return self.fail(Refusal::Undelivered(why), now_ms);
+            Err(error) if self.restore_pause_ms.is_some() => self.delivery_error = Some(error),
+            Err(error) if is_delivery_only || Mutant::BacklogRefusesEveryCall.is_on() => {
+                return self.fail(Refusal::Undelivered(error), now_ms);
             }
-            Err(why) => self.delivery_error = Some(why),
+            Err(error) => self.delivery_error = Some(error),
         }
         self.run_or_finish(now_ms)
     }
@@ -377,13 +388,13 @@ impl Turn {
 
     /// Handles the result of [`TurnStep::ReadArchive`]: the stored value with its ETag, if the key
     /// exists.
-    pub fn on_archive_read(&mut self, found: Option<(Blob, String)>, now_ms: u64) -> TurnStep {
-        self.archive = Some(Archive::new(found));
+    pub fn on_archive_read(&mut self, stored: Option<(Blob, String)>, now_ms: u64) -> TurnStep {
+        self.archive = Some(Archive::new(stored));
         self.run_or_finish(now_ms)
     }
 
-    /// Returns the response to a repeated call, or `None` if the object does not remember the
-    /// call's `once` key.
+    /// Returns the response to a repeated call, or `None` if the object has no earlier call with
+    /// this `once` key.
     fn response_to_repeat(&self, now_ms: u64) -> Option<Result<Json, Refusal>> {
         let once = self.once_key()?;
         if Mutant::ForgetAOnceKey.is_on() {
@@ -394,9 +405,9 @@ impl Turn {
             .row
             .done
             .iter()
-            .find_map(|done| Some((once.compare(&done.once)?, done)));
-        let found = match in_row {
-            Some((repeat, done)) => Ok((repeat, done.result.clone())),
+            .find_map(|call| Some((once.compare(&call.once)?, call)));
+        let earlier_call = match in_row {
+            Some((repeat, call)) => Ok((repeat, call.result.clone())),
             None => self
                 .archive
                 .as_ref()?
@@ -404,15 +415,15 @@ impl Turn {
                 .transpose()?,
         };
 
-        Some(match found {
+        Some(match earlier_call {
             Ok((Repeat::SameArgument, result)) => Ok(result),
             Ok((Repeat::OtherArgument, _)) => Err(Refusal::OnceReused),
             Err(_) => Err(Refusal::Unreadable),
         })
     }
 
-    /// Requests the method run, or finishes the turn if the call is a repeat, no timer is due, or
-    /// the method cannot run.
+    /// Returns the step that runs the method. Finishes the turn instead if the call is a repeat, no
+    /// timer is due, or the method cannot run.
     fn run_or_finish(&mut self, now_ms: u64) -> TurnStep {
         if self.archive.is_none() && self.needs_archive() {
             return TurnStep::ReadArchive;
@@ -464,39 +475,42 @@ impl Turn {
             return self.fail(refusal, now_ms);
         }
         if self.restore_pause_ms.is_none()
-            && let Some(why) = self.delivery_error.clone()
+            && let Some(error) = self.delivery_error.clone()
         {
-            self.record_timer_failure(&Refusal::Undelivered(why), now_ms);
+            self.record_timer_failure(&Refusal::Undelivered(error), now_ms);
         }
 
         let once = self.once_key().map(|once| once.stored);
-        let old = &mut self.row;
+        let old_row = &mut self.row;
         let is_call = matches!(self.trigger, Trigger::Call { .. });
-        let is_unchanged = state.as_ref().map(|it| (it.get(), self.format))
-            == old.state.as_ref().map(|it| (it.get(), old.format))
-            && (wake_at, &alarms) == (old.wake_at, &old.alarms);
+        let is_unchanged = state.as_ref().map(|json| (json.get(), self.format))
+            == old_row
+                .state
+                .as_ref()
+                .map(|json| (json.get(), old_row.format))
+            && (wake_at, &alarms) == (old_row.wake_at, &old_row.alarms);
         if is_call && is_unchanged && out.is_empty() && once.is_none() {
             return self.finish(Ok(result), now_ms);
         }
 
-        let mut done = std::mem::take(&mut old.done);
+        let mut done = std::mem::take(&mut old_row.done);
         done.extend(once.map(|once| CompletedCall {
             once,
             at: now_ms.saturating_add(doubt_ms),
             result: result.clone(),
         }));
 
-        let keeps_timer = is_call && wake_at == old.wake_at;
-        let old_failure = old.failure.take();
+        let keeps_timer = is_call && wake_at == old_row.wake_at;
+        let old_failure = old_row.failure.take();
         let failure = if keeps_timer || self.delivery_error.is_some() {
             old_failure
         } else {
             None
         };
 
-        // A timer derives its job keys and the next seed from the stored seed, so that a repeat
-        // after a restore gets the same ones.
-        let seed = match old.seed.zip(old.wake_at) {
+        // A timer run derives its job keys and the next seed from the stored seed, so that it
+        // derives the same values if it is repeated after a restore.
+        let seed = match old_row.seed.zip(old_row.wake_at) {
             Some((old_seed, _)) if keeps_timer => Some(old_seed),
             Some((old_seed, at)) if self.trigger == Trigger::Timer => {
                 derive_job_keys(&mut out, &format!("{} {at}", old_seed.0));
@@ -505,12 +519,12 @@ impl Turn {
             _ => seed,
         };
 
-        self.new_puts = out.len();
-        out.splice(..0, old.out.drain(..));
+        self.new_put_count = out.len();
+        out.splice(..0, old_row.out.drain(..));
         let seed = wake_at.and(seed);
-        let archive = old.archive.take();
+        let archive = old_row.archive.take();
         self.row = ObjectRow {
-            due: old.due,
+            due: old_row.due,
             alarms,
             format: self.format,
             state,
@@ -531,7 +545,7 @@ impl Turn {
 
     /// Checks whether `new_puts` may be added while earlier ones cannot be delivered.
     fn check_backlog(&self, new_puts: &[Put]) -> Result<(), Refusal> {
-        let Some(why) = &self.delivery_error else {
+        let Some(error) = &self.delivery_error else {
             return Ok(());
         };
         if new_puts.is_empty() {
@@ -554,7 +568,8 @@ impl Turn {
 
         match &self.job {
             Some(job) if is_in_same_queue(job) && bytes <= BACKLOG_BYTES_MAX => Ok(()),
-            // Waiting might never end, so this counts as the job's own failure.
+            // The job might wait forever for its own queue to drain, so report the refusal as the
+            // job's own failure.
             Some(job) if is_in_same_queue(job) => Err(Refusal::Threw(
                 "the jobs of this queue enqueue more jobs into it than the object can keep"
                     .to_owned(),
@@ -563,7 +578,7 @@ impl Turn {
             Some(_) if bytes <= BACKLOG_BYTES_MAX / 2 => Ok(()),
             None if bytes <= BACKLOG_BYTES_MAX / 2 && self.restore_pause_ms.is_some() => Ok(()),
             _ if bytes <= BACKLOG_BYTES_MAX && !new_puts.iter().any(must_wait) => Ok(()),
-            _ => Err(Refusal::Undelivered(why.clone())),
+            _ => Err(Refusal::Undelivered(error.clone())),
         }
     }
 
@@ -575,7 +590,7 @@ impl Turn {
         let TurnPhase::Committing(result) = &mut self.phase else {
             return self.maintain_archive(now_ms);
         };
-        if self.new_puts > 0 {
+        if self.new_put_count > 0 {
             return TurnStep::Deliver;
         }
         let result = std::mem::take(result);
@@ -673,8 +688,8 @@ impl Turn {
         let due_before = self.row.due;
         self.row.prune_and_reschedule(now_ms, self.restore_pause_ms);
 
-        // A steady stream of calls must not postpone the timer that raises the alarm about a
-        // backlog.
+        // A steady stream of calls must not postpone the timer that raises the alarm about
+        // undelivered puts.
         if let Some(due) = due_before
             && self.delivery_error.is_some()
             && self.trigger != Trigger::Timer
@@ -699,18 +714,18 @@ impl Turn {
     }
 }
 
-/// Derives each job's idempotency key from a unique `origin`, so that the jobs keep their ids if a
-/// restore repeats the turn. The content is hashed too, because a worker would drop a different job
-/// that has a known id.
+/// Derives each job's idempotency key from a unique `origin`, so that the jobs get the same ids if
+/// the turn is repeated after a restore. The content is hashed too, because a worker would drop a
+/// different job whose id it has already seen.
 pub fn derive_job_keys(puts: &mut [Put], origin: &str) {
     for (index, put) in puts
         .iter_mut()
         .enumerate()
         .filter(|(_, put)| put.job.is_some())
     {
-        let head = format!("{origin} {index} {}\n", put.bucket);
+        let prefix = format!("{origin} {index} {}\n", put.bucket);
         put.key = codec::hex(&checksum::sha256_16(&[
-            head.as_bytes(),
+            prefix.as_bytes(),
             put.text().as_bytes(),
         ]));
     }

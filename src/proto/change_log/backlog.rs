@@ -1,6 +1,10 @@
-//! One node's view of its logs: which entries it holds, which partitions it sends, and what goes
-//! out next. It keeps ranges of numbers instead of entries, so its size grows with the hours of a
-//! backlog and not with its changes.
+//! One node's view of its change logs: which entries it holds, which partitions it sends to the
+//! sinks, and what to send next. It stores ranges of entry numbers instead of entries, so its size
+//! grows with the duration of a backlog and not with the number of changes.
+//!
+//! A node *leads* a partition, and sends its entries, if it is the partition's first live owner. A
+//! *segment* is the part of a log for one partition and one hour. A *feed* is one bucket of one
+//! sink, identified by a [`SinkId`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,96 +15,98 @@ use crate::sink_id::SinkId;
 use ringfort_base::id::{BucketId, PartitionId};
 
 /// How long a node waits before it sends a partition that it has taken over. Meanwhile the former
-/// sender stops and saves.
+/// sender stops and saves its progress.
 pub const TAKEOVER_MS: u64 = 2000;
-/// Long enough for a sender to pass all partitions of a bucket that cannot be sent.
+/// How long a partition is skipped after one of its entries could not be sent. It is long enough
+/// for the sender to get past all partitions of a bucket that cannot be sent.
 const POSTPONED_MS: u64 = 5000;
-/// An entry that has failed alone waits longer than its partition, so that later entries are sent
-/// first.
+/// How long an entry is skipped after it has failed in a batch of its own. This exceeds
+/// [`POSTPONED_MS`], so that the later entries of its partition are sent first.
 const ENTRY_BACKOFF_MS: u64 = 3 * POSTPONED_MS;
-/// The most leases, open or confirmed, for one sink on one node.
+/// The maximum number of leases, open or ended, for one sink on one node.
 const LEASES_MAX: usize = 256;
 
-/// A log, as the control state describes it.
+/// The change log of one bucket, as the control state describes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Log {
-    /// The name of the bucket whose changes it holds.
-    pub of: String,
+    /// The name of the bucket whose changes the log holds.
+    pub source_bucket: String,
     pub id: BucketId,
     pub sinks: Sinks,
-    /// The longest `keep` of its sinks.
+    /// How long delivered entries are retained: the longest `keep` option among the log's sinks.
     pub keep_ms: u64,
 }
 
-/// An entry on its way to a sink.
-pub type Item = (SinkId, EntryId);
+/// A log entry together with the feed that it is delivered to.
+pub type FeedEntry = (SinkId, EntryId);
 
 /// The entries of one segment that are on this node's disk.
 #[derive(Debug, Default)]
 struct HeldSegment {
     held: Tally,
     bytes: u64,
-    /// Whether the progress was read by quorum since this node began to send the segment.
-    is_read: bool,
-    /// When an entry last got an outcome, by the wall clock.
-    active_ms: u64,
+    /// Whether the delivery progress was read by quorum since this node began to lead the
+    /// partition.
+    is_progress_read: bool,
+    /// When an entry of the segment last got a delivery outcome, by the wall clock.
+    last_outcome_ms: u64,
 }
 
 #[derive(Debug)]
 struct Lease {
-    items: Vec<Item>,
+    items: Vec<FeedEntry>,
     until_ms: u64,
 }
 
-/// What waits for one sink in the partitions that this node leads.
+/// The numbers of entries for one feed in the partitions that this node leads.
 #[derive(Debug, Default)]
-pub struct Count {
+pub struct FeedCounts {
     pub waiting: u64,
+    /// The number of entries that the receiver has rejected.
     pub parked: u64,
-    /// The oldest waiting entry is one of these.
+    /// The candidates for the oldest waiting entry.
     pub oldest: Vec<EntryId>,
 }
 
 #[derive(Debug, Default)]
 pub struct Backlog {
     logs: BTreeMap<BucketId, Log>,
-    /// An entry may arrive before this node learns of its log. Only an unknown log below this id is
-    /// a removed one.
+    /// The id that the next new log will get. An entry may arrive before this node learns of its
+    /// log, so an unknown log counts as removed only if its id is below this one.
     next_log: Option<BucketId>,
     segments: BTreeMap<Segment, HeldSegment>,
     bytes: BTreeMap<BucketId, u64>,
-    /// The partitions of which this node is the first live owner, and from when it may send them,
-    /// by the steady clock.
+    /// The partitions that this node leads, each with the monotonic time from which it may be sent.
     leads: BTreeMap<(BucketId, PartitionId), u64>,
     ledger: Ledger,
     /// Segments whose objects changed on this node's disk.
     changed: BTreeSet<Segment>,
-    /// Segments that hold entries which are done.
-    sweeps: BTreeMap<Segment, Tally>,
-    /// Led segments that wait for a quorum read.
+    /// For each segment, the held entries that no sink needs any more.
+    removable_entries: BTreeMap<Segment, Tally>,
+    /// The segments of led partitions whose delivery progress must still be read by quorum.
     unread: BTreeSet<Segment>,
-    /// For each sink, the led segments in which something may wait.
+    /// For each feed, the segments of led partitions that may have waiting entries.
     open: BTreeMap<SinkId, BTreeSet<Segment>>,
     leases: BTreeMap<String, BTreeMap<u64, Lease>>,
     /// For each sink, which of its buckets comes first in the next batch.
     rotations: BTreeMap<String, usize>,
-    /// Until when each partition is postponed for a sink, by the steady clock.
+    /// Until when each partition is skipped for a feed, by the monotonic clock.
     postponed: BTreeMap<(SinkId, PartitionId), u64>,
-    backoffs: BTreeMap<Item, u64>,
+    backoffs: BTreeMap<FeedEntry, u64>,
 }
 
 impl Backlog {
-    /// Adopts the current logs and the partitions that this node leads. `leads` has the time from
-    /// which a newly led partition may be sent.
-    pub fn arrange(
+    /// Adopts the current logs and the partitions that this node leads. `leads` gives the time from
+    /// which each newly led partition may be sent.
+    pub fn update_layout(
         &mut self,
         logs: BTreeMap<BucketId, Log>,
         next_log: BucketId,
         mut leads: BTreeMap<(BucketId, PartitionId), u64>,
     ) {
         for (partition, from_ms) in &mut leads {
-            if let Some(known_ms) = self.leads.get(partition) {
-                *from_ms = *known_ms;
+            if let Some(existing_from_ms) = self.leads.get(partition) {
+                *from_ms = *existing_from_ms;
             }
         }
 
@@ -113,14 +119,14 @@ impl Backlog {
         self.segments.retain(|segment, _| exists(&segment.bucket));
         self.bytes.retain(|log, _| exists(log));
 
-        let before = std::mem::replace(&mut self.leads, leads);
+        let previous_leads = std::mem::replace(&mut self.leads, leads);
         self.logs = logs;
         self.open = BTreeMap::new();
         self.unread = BTreeSet::new();
 
         for segment in self.segments.keys().copied().collect::<Vec<_>>() {
-            if !before.contains_key(&(segment.bucket, segment.partition)) {
-                self.segments.entry(segment).or_default().is_read = false;
+            if !previous_leads.contains_key(&(segment.bucket, segment.partition)) {
+                self.segments.entry(segment).or_default().is_progress_read = false;
                 if self.leads(segment) {
                     self.changed.insert(segment);
                 }
@@ -129,7 +135,7 @@ impl Backlog {
         }
     }
 
-    pub fn knows(&self, log: BucketId) -> bool {
+    pub fn has_log(&self, log: BucketId) -> bool {
         self.logs.contains_key(&log)
     }
 
@@ -146,7 +152,7 @@ impl Backlog {
             return;
         };
 
-        if !held_segment.is_read {
+        if !held_segment.is_progress_read {
             self.unread.insert(segment);
         }
         if let Some(log) = self.logs.get(&segment.bucket) {
@@ -157,12 +163,12 @@ impl Backlog {
     }
 
     /// Records that this node's disk holds an object of this size in this slot.
-    pub fn stored(&mut self, slot: Slot, bytes: u64) {
+    pub fn on_stored(&mut self, slot: Slot, bytes: u64) {
         let segment = match slot {
             Slot::Progress(segment) if self.segments.contains_key(&segment) => segment,
             Slot::Progress(_) => return,
             Slot::Entry(id)
-                if !self.knows(id.segment.bucket) && Some(id.segment.bucket) < self.next_log =>
+                if !self.has_log(id.segment.bucket) && Some(id.segment.bucket) < self.next_log =>
             {
                 return;
             }
@@ -182,7 +188,7 @@ impl Backlog {
 
     /// Records that this node's disk no longer holds this entry, which is assumed to be of average
     /// size.
-    pub fn removed(&mut self, EntryId { segment, number }: EntryId) {
+    pub fn on_removed(&mut self, EntryId { segment, number }: EntryId) {
         let Some(held_segment) = self
             .segments
             .get_mut(&segment)
@@ -196,7 +202,7 @@ impl Backlog {
         held_segment.bytes -= bytes;
         self.bytes
             .entry(segment.bucket)
-            .and_modify(|all| *all -= bytes);
+            .and_modify(|total| *total -= bytes);
 
         if held_segment.held.is_empty() {
             self.segments.remove(&segment);
@@ -204,54 +210,60 @@ impl Backlog {
         }
     }
 
-    /// Segments to pass to [`Self::learn`].
+    /// Takes the segments that have changed on disk. Pass each to [`Self::merge_local_progress`].
     pub fn take_changed(&mut self) -> BTreeSet<Segment> {
         std::mem::take(&mut self.changed)
     }
 
-    /// Merges the progress that this node's disk holds, and schedules the removal of the entries
-    /// that are done.
-    pub fn learn(&mut self, segment: Segment, stored: &DeliveryProgress) {
+    /// Merges the delivery progress that is stored on this node's disk, and schedules the removal
+    /// of the entries that no sink needs any more.
+    pub fn merge_local_progress(&mut self, segment: Segment, stored: &DeliveryProgress) {
         let Some(done) = self
             .segments
             .get(&segment)
-            .map(|held_segment| held_segment.held.common(stored.done()))
+            .map(|held_segment| held_segment.held.intersection(stored.done()))
         else {
             return;
         };
 
         if !done.is_empty() {
-            self.sweeps.insert(segment, done);
+            self.removable_entries.insert(segment, done);
         }
         if self.leads(segment) {
-            self.ledger.learn(segment, stored);
+            self.ledger.merge_stored(segment, stored);
             self.reopen(segment);
         }
     }
 
-    /// Entries to remove from this node's disk. If that fails, pass their segment to
+    /// Takes entries to remove from this node's disk. If the removal fails, pass their segment to
     /// [`Self::recheck_segment`].
     pub fn take_done(&mut self) -> Option<(Segment, Tally)> {
-        self.sweeps.pop_first()
+        self.removable_entries.pop_first()
     }
 
     pub fn recheck_segment(&mut self, segment: Segment) {
         self.changed.insert(segment);
     }
 
-    /// Segments to pass to [`Self::read`], the oldest first.
-    pub fn unread(&self, now_ms: u64) -> impl Iterator<Item = Segment> {
+    /// The segments whose progress must be read by quorum now, the oldest first. Pass each result
+    /// to [`Self::on_quorum_read`].
+    pub fn segments_to_read(&self, now_ms: u64) -> impl Iterator<Item = Segment> {
         let is_due = move |segment: &Segment| {
             self.leads
                 .get(&(segment.bucket, segment.partition))
-                .is_some_and(|from| *from <= now_ms)
+                .is_some_and(|from_ms| *from_ms <= now_ms)
         };
         self.unread.iter().copied().filter(is_due)
     }
 
-    /// Takes the progress from a quorum read, and its write time. Without it a node that was away
-    /// would resend what others sent.
-    pub fn read(&mut self, segment: Segment, progress: &DeliveryProgress, written_ms: u64) {
+    /// Records a segment's progress from a quorum read, and the time at which it was written.
+    /// Without this read, a node that was offline would resend entries that other nodes have sent.
+    pub fn on_quorum_read(
+        &mut self,
+        segment: Segment,
+        progress: &DeliveryProgress,
+        written_ms: u64,
+    ) {
         let Some(held_segment) = self.segments.get_mut(&segment) else {
             return;
         };
@@ -259,22 +271,23 @@ impl Backlog {
             return;
         }
 
-        held_segment.is_read = true;
-        held_segment.active_ms = written_ms;
-        self.ledger.learn(segment, progress);
-        self.ledger.saved(segment, progress);
+        held_segment.is_progress_read = true;
+        held_segment.last_outcome_ms = written_ms;
+        self.ledger.merge_stored(segment, progress);
+        self.ledger.mark_saved(segment, progress);
     }
 
-    /// The oldest waiting entries of each of a sink's buckets that are neither leased nor in
-    /// `skipped`. The buckets take turns, so one whose entries cannot be sent starves no other.
-    pub fn next(
+    /// Selects the oldest waiting entries of a sink's feeds that are neither leased nor in
+    /// `skipped`. The feeds are served round-robin, so a feed whose entries cannot be sent does not
+    /// starve the others.
+    pub fn next_batch(
         &mut self,
         sink: &str,
         feeds: &[SinkId],
         limit: usize,
-        skipped: &[Item],
+        skipped: &[FeedEntry],
         now_ms: u64,
-    ) -> Vec<Item> {
+    ) -> Vec<FeedEntry> {
         let mut excluded: BTreeMap<(SinkId, Segment), Tally> = BTreeMap::new();
         let leases = self.leases.get(sink).into_iter().flat_map(BTreeMap::values);
         let leased = leases
@@ -291,14 +304,14 @@ impl Backlog {
         self.postponed.retain(|_, until_ms| now_ms < *until_ms);
         let mut queues: Vec<_> = feeds
             .iter()
-            .map(|feed| self.oldest(*feed, limit, &excluded))
+            .map(|feed| self.oldest_waiting(*feed, limit, &excluded))
             .collect();
         queues.retain(|queue| !queue.is_empty());
 
         let rotation = self.rotations.entry(sink.to_owned()).or_default();
         *rotation = rotation.wrapping_add(1);
-        let first = rotation.checked_rem(queues.len()).unwrap_or(0);
-        queues.rotate_left(first);
+        let first_queue = rotation.checked_rem(queues.len()).unwrap_or(0);
+        queues.rotate_left(first_queue);
         let rounds = queues.iter().map(Vec::len).max().unwrap_or(0);
         (0..rounds)
             .flat_map(|nth| queues.iter().filter_map(move |queue| queue.get(nth)))
@@ -307,12 +320,12 @@ impl Backlog {
             .collect()
     }
 
-    fn oldest(
+    fn oldest_waiting(
         &mut self,
         feed: SinkId,
         limit: usize,
         excluded: &BTreeMap<(SinkId, Segment), Tally>,
-    ) -> Vec<Item> {
+    ) -> Vec<FeedEntry> {
         let open = self.open.entry(feed).or_default();
         let is_due = |segment: &Segment| {
             !self.unread.contains(segment)
@@ -320,7 +333,7 @@ impl Backlog {
         };
 
         let mut items = Vec::new();
-        let mut closed = Vec::new();
+        let mut drained = Vec::new();
         for segment in open.iter().copied().filter(is_due) {
             let held = self
                 .segments
@@ -330,12 +343,14 @@ impl Backlog {
                 .map(|held| self.ledger.waiting(feed, segment, held))
                 .unwrap_or_default();
             if waiting.is_empty() {
-                closed.push(segment);
+                drained.push(segment);
             }
 
-            let free = waiting.without(excluded.get(&(feed, segment)).unwrap_or(&Tally::default()));
+            let available =
+                waiting.without(excluded.get(&(feed, segment)).unwrap_or(&Tally::default()));
             items.extend(
-                free.iter()
+                available
+                    .iter()
                     .take(limit - items.len())
                     .map(|number| (feed, EntryId { segment, number })),
             );
@@ -344,21 +359,21 @@ impl Backlog {
             }
         }
 
-        for segment in &closed {
+        for segment in &drained {
             open.remove(segment);
         }
         items
     }
 
-    /// Lets other entries pass this one, which cannot be sent now. The usual cause is a missing
-    /// owner, so its whole partition waits.
-    pub fn postpone(&mut self, (feed, id): Item, now_ms: u64) {
+    /// Skips an entry that cannot be sent now, so that other entries are sent first. The usual
+    /// cause is an unavailable owner, so the entry's whole partition is skipped.
+    pub fn postpone(&mut self, (feed, id): FeedEntry, now_ms: u64) {
         self.postponed
             .insert((feed, id.segment.partition), now_ms + POSTPONED_MS);
     }
 
     /// Whether this node has to send this entry.
-    pub fn is_waiting(&self, (feed, EntryId { segment, number }): Item) -> bool {
+    pub fn is_waiting(&self, (feed, EntryId { segment, number }): FeedEntry) -> bool {
         let is_held = self
             .segments
             .get(&segment)
@@ -372,20 +387,20 @@ impl Backlog {
     }
 
     /// Returns the entries of a lease, or `None` if the lease is unknown.
-    pub fn leased(&self, sink: &str, id: u64) -> Option<&[Item]> {
+    pub fn leased(&self, sink: &str, id: u64) -> Option<&[FeedEntry]> {
         Some(&self.leases.get(sink)?.get(&id)?.items)
     }
 
-    /// Takes entries out of a lease and postpones them, so that its confirmation leaves them
-    /// waiting.
-    pub fn withhold(&mut self, sink: &str, id: u64, items: &[Item], now_ms: u64) {
+    /// Takes entries out of a lease and postpones them, so that confirming the lease does not mark
+    /// them as delivered.
+    pub fn withhold(&mut self, sink: &str, id: u64, items: &[FeedEntry], now_ms: u64) {
         if let Some(lease) = self
             .leases
             .get_mut(sink)
             .and_then(|leases| leases.get_mut(&id))
         {
-            if let ([alone], [_]) = (items, lease.items.as_slice()) {
-                self.backoffs.insert(*alone, now_ms + ENTRY_BACKOFF_MS);
+            if let ([only_item], [_]) = (items, lease.items.as_slice()) {
+                self.backoffs.insert(*only_item, now_ms + ENTRY_BACKOFF_MS);
             }
             lease.items.retain(|item| !items.contains(item));
         }
@@ -400,13 +415,13 @@ impl Backlog {
         &mut self,
         sink: &str,
         id: u64,
-        items: Vec<Item>,
+        items: Vec<FeedEntry>,
         now_ms: u64,
         until_ms: u64,
     ) -> bool {
         let leases = self.leases.entry(sink.to_owned()).or_default();
-        // Ended leases stay as long as there is room, so that a late or repeated confirmation
-        // counts.
+        // Ended leases are retained as long as there is room, so that a late or repeated
+        // confirmation is still accepted.
         if leases.len() >= LEASES_MAX {
             let ended = leases
                 .iter()
@@ -423,7 +438,7 @@ impl Backlog {
     }
 
     /// Ends a lease and returns its remaining entries, or `None` if the lease is unknown.
-    pub fn end_lease(&mut self, sink: &str, id: u64, now_ms: u64) -> Option<Vec<Item>> {
+    pub fn end_lease(&mut self, sink: &str, id: u64, now_ms: u64) -> Option<Vec<FeedEntry>> {
         let lease = self.leases.get_mut(sink)?.get_mut(&id)?;
         lease.until_ms = now_ms;
         Some(std::mem::take(&mut lease.items))
@@ -434,9 +449,9 @@ impl Backlog {
         self.rotations.retain(|sink, _| exists(sink));
     }
 
-    pub fn record(
+    pub fn record_outcome(
         &mut self,
-        (sink, id): Item,
+        (sink, id): FeedEntry,
         outcome: DeliveryOutcome,
         reason: &str,
         wall_ms: u64,
@@ -444,22 +459,23 @@ impl Backlog {
         self.ledger.record(sink, id, outcome, reason);
         self.segments
             .entry(id.segment)
-            .and_modify(|held_segment| held_segment.active_ms = wall_ms);
+            .and_modify(|held_segment| held_segment.last_outcome_ms = wall_ms);
     }
 
-    /// Marks as done what no sink needs and `keep` no longer protects. A log that is short of space
-    /// keeps nothing.
-    pub fn retire(&mut self, wall_ms: u64, is_short: bool) {
+    /// Marks the entries as done that no sink needs and whose retention time (`keep`) has passed.
+    /// If the log is short of space, the retention time is ignored.
+    pub fn retire(&mut self, wall_ms: u64, is_short_of_space: bool) {
         for (segment, held_segment) in self
             .segments
             .iter()
-            .filter(|(_, held_segment)| held_segment.is_read)
+            .filter(|(_, held_segment)| held_segment.is_progress_read)
         {
             if let Some(log) = self.logs.get(&segment.bucket)
                 && self
                     .leads
                     .contains_key(&(segment.bucket, segment.partition))
-                && (is_short || wall_ms.abs_diff(held_segment.active_ms) >= log.keep_ms)
+                && (is_short_of_space
+                    || wall_ms.abs_diff(held_segment.last_outcome_ms) >= log.keep_ms)
             {
                 self.ledger.retire(*segment, &held_segment.held, &log.sinks);
             }
@@ -479,18 +495,19 @@ impl Backlog {
         });
     }
 
-    /// Omits segments that wait for a quorum read, which usually shows them as saved.
+    /// The delivery progress that has not been saved yet. Omits segments that wait for a quorum
+    /// read, because that read usually shows that their progress is already saved.
     pub fn unsaved(&self) -> impl Iterator<Item = (Segment, &DeliveryProgress)> {
         self.ledger
             .unsaved()
-            .filter(|(segment, _)| !self.unread.contains(segment) && self.knows(segment.bucket))
+            .filter(|(segment, _)| !self.unread.contains(segment) && self.has_log(segment.bucket))
     }
 
-    pub fn saved(&mut self, segment: Segment, progress: &DeliveryProgress) {
-        self.ledger.saved(segment, progress);
+    pub fn on_progress_saved(&mut self, segment: Segment, progress: &DeliveryProgress) {
+        self.ledger.mark_saved(segment, progress);
     }
 
-    /// Bytes of each log.
+    /// The bytes that this node holds of each log.
     pub fn bytes(&self) -> &BTreeMap<BucketId, u64> {
         &self.bytes
     }
@@ -505,7 +522,7 @@ impl Backlog {
             .sum()
     }
 
-    /// What this node holds of a log, the oldest first.
+    /// The entries that this node holds of a log, by segment, the oldest first.
     pub fn held(&self, log: BucketId) -> impl Iterator<Item = (Segment, &Tally)> {
         self.segments
             .iter()
@@ -513,7 +530,7 @@ impl Backlog {
             .map(|(segment, held_segment)| (*segment, &held_segment.held))
     }
 
-    fn led(&self, log: BucketId) -> impl Iterator<Item = (Segment, &Tally)> {
+    fn led_segments(&self, log: BucketId) -> impl Iterator<Item = (Segment, &Tally)> {
         self.held(log).filter(|(segment, _)| self.leads(*segment))
     }
 
@@ -528,7 +545,7 @@ impl Backlog {
     ) -> Vec<EntryId> {
         let mut ids = Vec::new();
         for (segment, held) in self
-            .led(log)
+            .led_segments(log)
             .filter(|(segment, _)| after.is_none_or(|after| *segment >= after.segment))
         {
             let waiting = self.ledger.waiting(feed, segment, held);
@@ -544,12 +561,13 @@ impl Backlog {
         ids
     }
 
-    /// The parked entries of the partitions that this node leads, with their reasons.
+    /// The parked entries (those that the receiver rejected) of the partitions that this node
+    /// leads, each with the reason.
     pub fn parked(&self, feed: SinkId, log: BucketId) -> impl Iterator<Item = (EntryId, &str)> {
-        let known = self
-            .led(log)
-            .filter_map(|(segment, held)| Some((segment, held, self.ledger.known(segment)?)));
-        known.flat_map(move |(segment, held, progress)| {
+        let with_progress = self.led_segments(log).filter_map(|(segment, held)| {
+            Some((segment, held, self.ledger.latest_progress(segment)?))
+        });
+        with_progress.flat_map(move |(segment, held, progress)| {
             let parked = progress.parked(feed).without(&progress.waiting(feed, held));
             let with_reason = move |number| {
                 (
@@ -565,11 +583,11 @@ impl Backlog {
         })
     }
 
-    pub fn count(&self, feed: SinkId, log: BucketId) -> Count {
-        let mut count = Count::default();
-        let nothing = DeliveryProgress::default();
-        for (segment, held) in self.led(log) {
-            let progress = self.ledger.known(segment).unwrap_or(&nothing);
+    pub fn count(&self, feed: SinkId, log: BucketId) -> FeedCounts {
+        let mut count = FeedCounts::default();
+        let no_progress = DeliveryProgress::default();
+        for (segment, held) in self.led_segments(log) {
+            let progress = self.ledger.latest_progress(segment).unwrap_or(&no_progress);
             let waiting = progress.waiting(feed, held);
             count.waiting += waiting.count();
             count.parked += progress.parked(feed).without(&waiting).count();
@@ -579,9 +597,11 @@ impl Backlog {
                 .first()
                 .is_none_or(|first| first.segment.hour == segment.hour)
             {
-                count
-                    .oldest
-                    .extend(waiting.firsts().map(|number| EntryId { segment, number }));
+                count.oldest.extend(
+                    waiting
+                        .range_starts()
+                        .map(|number| EntryId { segment, number }),
+                );
             }
         }
         count

@@ -1,5 +1,5 @@
-//! The body of a log entry: one version of one key. It is stored, so a new field needs a new
-//! `VERSION`.
+//! The body of a change log entry: one version of one key. This is a storage format, so a new field
+//! needs a new `VERSION`.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,10 +10,12 @@ use ringfort_base::id::OpId;
 
 const VERSION: u8 = 1;
 
+/// Why a change was logged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Cause {
-    /// A retry of the same request has the same operation id.
+    /// A client wrote the key. A retry of the same request has the same operation id.
     Write(OpId),
+    /// The value already existed, and was logged as part of a full copy of the bucket to a sink.
     Copy,
     /// The change came from the second site, and is not sent back.
     Site,
@@ -23,16 +25,22 @@ pub enum Cause {
 pub struct LoggedChange {
     pub key: Blob,
     pub version: Sibling,
-    /// The versions that it replaced, in a bucket of siblings.
+    /// The versions that this change replaced, if the bucket keeps concurrent values (siblings).
     pub replaces: Vec<(Stamp, Dot)>,
     pub cause: Cause,
-    /// When it entered the log, by the wall clock.
+    /// When the change was logged, by the wall clock.
     pub logged_ms: u64,
 }
 
 impl LoggedChange {
-    /// A write to a map. It has no value, because a sink reads the record when it delivers.
-    pub fn of_record(key: Blob, (stamp, dot): (Stamp, Dot), cause: Cause, logged_ms: u64) -> Self {
+    /// Creates the change for a write to a map bucket. The change holds no value, because the
+    /// sender reads the current record at delivery.
+    pub fn for_map_write(
+        key: Blob,
+        (stamp, dot): (Stamp, Dot),
+        cause: Cause,
+        logged_ms: u64,
+    ) -> Self {
         let version = Sibling {
             dot,
             stamp,
@@ -48,22 +56,22 @@ impl LoggedChange {
         }
     }
 
-    /// A version of a strong key. A retry makes no second version there, so the version stands for
-    /// the operation.
-    pub fn of_strong(key: &[u8], version: Sibling, logged_ms: u64) -> Self {
-        let op = xxhash_rust::xxh3::xxh3_128(
+    /// Creates the change for a write to a strong bucket. A retry creates no second version in such
+    /// a bucket, so the operation id is derived from the version.
+    pub fn for_strong_write(key: &[u8], version: Sibling, logged_ms: u64) -> Self {
+        let op_id = xxhash_rust::xxh3::xxh3_128(
             &postcard::to_vec(&(version.stamp, version.dot)).unwrap_or_default(),
         );
         Self {
             key: Blob(key.to_vec().into()),
             version,
             replaces: Vec::new(),
-            cause: Cause::Write(OpId(op)),
+            cause: Cause::Write(OpId(op_id)),
             logged_ms,
         }
     }
 
-    /// The size of its key and value.
+    /// Returns the combined size of the key and the value.
     pub fn bytes(&self) -> usize {
         let value_bytes = if let Content::Value { body, .. } = &self.version.content {
             body.0.len()
@@ -85,7 +93,8 @@ impl LoggedChange {
         (version == VERSION).then_some(change)
     }
 
-    pub fn of(entry: &Object) -> Option<Self> {
+    /// Decodes the change from the stored object of a log entry.
+    pub fn from_entry(entry: &Object) -> Option<Self> {
         Self::decode(&entry.siblings.first()?.live(0)?.1.0)
     }
 }

@@ -1,31 +1,33 @@
-//! Decides which batch a sender posts next, and what the receiver's response means. One batch is
-//! open at a time.
+//! Decides which batch of log entries to post to a sink next, and what the receiver's response
+//! means. At most one batch is in flight.
 
 use super::progress::DeliveryOutcome;
 
 const FIRST_PAUSE_MS: u64 = 250;
 const PAUSE_MS_MAX: u64 = 30_000;
-/// The number of suspects is limited because each search for a batch scans all of them.
+/// Limits [`Suspects`], because building a batch scans all of them.
 const SUSPECTS_MAX: usize = 1000;
-/// A failed retry pauses the sender, so retries are rare while other entries wait.
-const SUSPECT_EVERY_MS: u64 = 10_000;
+/// The interval between retries of [`Suspects`] while other entries wait. It is long because a
+/// failed retry pauses the sender.
+const SUSPECT_RETRY_INTERVAL_MS: u64 = 10_000;
 
+/// The meaning of the receiver's HTTP status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Answer {
-    Taken,
-    /// Something in the batch is at fault.
+    Accepted,
+    /// The receiver rejects at least one entry of the batch.
     Rejected,
     /// The receiver failed on this batch or timed out. A smaller or different one may pass.
     Failed,
-    /// The receiver is unreachable or takes no batch at all. A wrong password must never park
-    /// anything.
+    /// The receiver is unreachable or accepts no batch at all. The entries are not at fault: a
+    /// wrong password, for example, must never get an entry parked (set aside for an operator).
     Unavailable,
 }
 
 impl Answer {
     pub fn of_status(status: u16) -> Self {
         match status {
-            200..=299 => Self::Taken,
+            200..=299 => Self::Accepted,
             400 | 413 | 415 | 422 => Self::Rejected,
             503 => Self::Unavailable,
             408 | 500.. => Self::Failed,
@@ -37,9 +39,10 @@ impl Answer {
 /// The delivery state of one sink on one node. `E` identifies an entry.
 #[derive(Debug)]
 pub struct Delivery<E> {
-    open: Option<Vec<E>>,
-    /// The parts of a rejected batch that are still to be tried, the next one last.
-    halves: Vec<Vec<E>>,
+    in_flight: Option<Vec<E>>,
+    /// A stack of the parts of a rejected batch that are yet to be posted. Halving isolates the
+    /// entries that the receiver rejects.
+    pending_halves: Vec<Vec<E>>,
     pause_ms: u64,
     not_before_ms: u64,
 }
@@ -47,8 +50,8 @@ pub struct Delivery<E> {
 impl<E> Default for Delivery<E> {
     fn default() -> Self {
         Self {
-            open: None,
-            halves: Vec::new(),
+            in_flight: None,
+            pending_halves: Vec::new(),
             pause_ms: 0,
             not_before_ms: 0,
         }
@@ -56,22 +59,24 @@ impl<E> Default for Delivery<E> {
 }
 
 impl<E> Delivery<E> {
-    /// The batch to post now, if any. `waiting` gives entries without an outcome.
-    pub fn next(&mut self, now_ms: u64, waiting: impl FnOnce() -> Vec<E>) -> Option<&[E]> {
-        if self.open.is_some() || now_ms < self.not_before_ms {
+    /// Returns the batch to post now, if any. `waiting_entries` supplies entries that have no
+    /// outcome yet.
+    pub fn next(&mut self, now_ms: u64, waiting_entries: impl FnOnce() -> Vec<E>) -> Option<&[E]> {
+        if self.in_flight.is_some() || now_ms < self.not_before_ms {
             return None;
         }
 
-        let batch = self.halves.pop().unwrap_or_else(waiting);
+        let batch = self.pending_halves.pop().unwrap_or_else(waiting_entries);
         if !batch.is_empty() {
-            self.open = Some(batch);
+            self.in_flight = Some(batch);
         }
-        self.open.as_deref()
+        self.in_flight.as_deref()
     }
 
-    /// Handles the response to the open batch, and returns the entries that now have an outcome.
-    pub fn answered(&mut self, response: Answer, now_ms: u64) -> Vec<(E, DeliveryOutcome)> {
-        let Some(mut batch) = self.open.take() else {
+    /// Handles the response to the batch in flight, and returns the entries that now have an
+    /// outcome.
+    pub fn handle_response(&mut self, response: Answer, now_ms: u64) -> Vec<(E, DeliveryOutcome)> {
+        let Some(mut batch) = self.in_flight.take() else {
             return Vec::new();
         };
 
@@ -79,32 +84,32 @@ impl<E> Delivery<E> {
             Answer::Failed | Answer::Unavailable => {
                 (self.pause_ms * 2).clamp(FIRST_PAUSE_MS, PAUSE_MS_MAX)
             }
-            Answer::Taken | Answer::Rejected => 0,
+            Answer::Accepted | Answer::Rejected => 0,
         };
         self.not_before_ms = now_ms + self.pause_ms;
 
         let outcome = match response {
-            Answer::Taken => DeliveryOutcome::Delivered,
+            Answer::Accepted => DeliveryOutcome::Delivered,
             Answer::Rejected if batch.len() == 1 => DeliveryOutcome::Parked,
             Answer::Rejected => {
-                self.halves
+                self.pending_halves
                     .extend([batch.split_off(batch.len() / 2), batch]);
                 return Vec::new();
             }
-            // Its entries are still waiting, and come again in a new batch.
+            // The entries remain undelivered, so a later batch includes them again.
             Answer::Failed | Answer::Unavailable => return Vec::new(),
         };
         batch.into_iter().map(|entry| (entry, outcome)).collect()
     }
 
-    /// Posts nothing before this time, as the receiver has asked.
+    /// Posts nothing before `until_ms`. Used when the receiver asks for a delay.
     pub fn pause_until(&mut self, until_ms: u64) {
         self.not_before_ms = self.not_before_ms.max(until_ms);
     }
 
     /// Whether the next batch is a part of a rejected one.
     pub fn is_halving(&self) -> bool {
-        !self.halves.is_empty()
+        !self.pending_halves.is_empty()
     }
 
     pub fn not_before_ms(&self) -> u64 {
@@ -112,8 +117,9 @@ impl<E> Delivery<E> {
     }
 }
 
-/// Entries that have failed alone. They may be what makes the receiver fail, so they stay out of
-/// other batches. They are retried one at a time: periodically, and whenever nothing else waits.
+/// Entries whose delivery failed even in a batch of their own. They may be what makes the receiver
+/// fail, so they stay out of other batches. They are retried one at a time: periodically, and
+/// whenever no other entry waits.
 #[derive(Debug)]
 pub struct Suspects<E> {
     entries: Vec<E>,
@@ -130,13 +136,14 @@ impl<E> Default for Suspects<E> {
 }
 
 impl<E> Suspects<E> {
-    /// `next_post_ms` is when the sender posts again. Other entries come first then.
+    /// Adds an entry that has failed. `next_post_ms` is when the sender's pause ends. Retries are
+    /// delayed beyond that time, so that other entries go first.
     pub fn add(&mut self, entry: E, next_post_ms: u64) {
         if self.entries.len() >= SUSPECTS_MAX {
             self.entries.remove(0);
         }
         self.entries.push(entry);
-        self.due_ms = next_post_ms + SUSPECT_EVERY_MS;
+        self.due_ms = next_post_ms + SUSPECT_RETRY_INTERVAL_MS;
     }
 
     pub fn all(&self) -> &[E] {
@@ -144,8 +151,8 @@ impl<E> Suspects<E> {
     }
 
     /// Forgets the suspects that no longer wait for delivery.
-    pub fn retain(&mut self, waits: impl FnMut(&E) -> bool) {
-        self.entries.retain(waits);
+    pub fn retain(&mut self, is_waiting: impl FnMut(&E) -> bool) {
+        self.entries.retain(is_waiting);
     }
 
     /// Whether a suspect should be retried before the other entries.
@@ -153,7 +160,8 @@ impl<E> Suspects<E> {
         !self.entries.is_empty() && now_ms >= self.due_ms
     }
 
-    /// Removes the suspect that has waited longest. Add it again if it fails.
+    /// Removes and returns the suspect that has waited longest. The caller adds it again if its
+    /// retry fails.
     pub fn take(&mut self) -> Option<E> {
         (!self.entries.is_empty()).then(|| self.entries.remove(0))
     }
@@ -164,14 +172,14 @@ mod tests {
     use super::{Answer, Delivery, DeliveryOutcome, PAUSE_MS_MAX};
 
     #[test]
-    fn a_rejected_entry_is_parked_alone_and_a_dead_receiver_parks_nothing() {
+    fn only_the_rejected_entry_is_parked_and_receiver_failures_park_nothing() {
         let mut delivery = Delivery::default();
         for status in [401, 404, 429, 500].repeat(4) {
             let now_ms = delivery.not_before_ms();
             assert!(delivery.next(now_ms, || vec![1]).is_some());
             assert!(
                 delivery
-                    .answered(Answer::of_status(status), now_ms)
+                    .handle_response(Answer::of_status(status), now_ms)
                     .is_empty()
             );
             assert!(delivery.next(now_ms, || vec![1]).is_none());
@@ -180,11 +188,11 @@ mod tests {
         let now_ms = delivery.not_before_ms();
         let mut waiting = Vec::from_iter(0..512);
         let mut outcomes = Vec::new();
-        let mut posts = 0;
+        let mut post_count = 0;
         while let Some(batch) = delivery.next(now_ms, || std::mem::take(&mut waiting)) {
             let answer = Answer::of_status(if batch.contains(&300) { 422 } else { 204 });
-            outcomes.extend(delivery.answered(answer, now_ms));
-            posts += 1;
+            outcomes.extend(delivery.handle_response(answer, now_ms));
+            post_count += 1;
         }
         let expected = (0..512).map(|entry| {
             (
@@ -196,6 +204,6 @@ mod tests {
                 },
             )
         });
-        assert_eq!((outcomes, posts), (expected.collect(), 19));
+        assert_eq!((outcomes, post_count), (expected.collect(), 19));
     }
 }

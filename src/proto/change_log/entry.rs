@@ -1,4 +1,4 @@
-//! The id of a log entry, its key, and the sinks that it is for.
+//! Defines the id of a change log entry, its storage key, and the sinks that it is addressed to.
 //!
 //! ```text
 //! key of an entry    = 'e' · hour u32 · node u64 · incarnation u64 · number u64 · partition u8      all big-endian
@@ -17,17 +17,19 @@ use crate::sink_id::SinkId;
 use ringfort_base::id::{BucketId, Incarnation, NodeId, PartitionId};
 use ringfort_base::{checksum, time};
 
+/// The first byte of the key of an entry.
 pub const ENTRY: u8 = b'e';
+/// The first byte of the key of a delivery progress record.
 pub const PROGRESS: u8 = b'p';
-/// The low bits of an entry's number are its count. The rest name its addressees, so no range of a
-/// tally mixes addressees.
+/// The low bits of an entry's number count its writer's entries. The high bits (the series) encode
+/// its [`Addressees`], so a range of consecutive numbers never mixes addressees.
 const COUNT_BITS: u32 = 40;
 /// The length of `2026-12-01T14`.
 const HOUR_TEXT_LEN: usize = 13;
 pub const HOUR_MS: u64 = 3_600_000;
 
-/// The part of a log that one [`Progress`](super::progress::Progress) covers. The hour keeps a
-/// progress from growing forever.
+/// The part of a log that one [`DeliveryProgress`](super::progress::DeliveryProgress) record
+/// covers. Splitting the log by hour keeps each record from growing forever.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Segment {
     /// Hours since 1970, by the writer's clock. A wrong clock only files an entry under another
@@ -47,13 +49,18 @@ impl Segment {
         }
     }
 
-    /// The key of its progress.
+    /// Returns the storage key of this segment's delivery progress record.
     pub fn index_key(self) -> IndexKey {
         self.index_key_of(PROGRESS, &[])
     }
 
-    fn index_key_of(self, kind: u8, middle: &[u8]) -> IndexKey {
-        let key = [&key_prefix(kind, self.hour), middle, &[self.partition.0]].concat();
+    fn index_key_of(self, kind: u8, entry_number: &[u8]) -> IndexKey {
+        let key = [
+            &key_prefix(kind, self.hour),
+            entry_number,
+            &[self.partition.0],
+        ]
+        .concat();
         IndexKey::in_partition(self.partition, self.bucket, &key)
     }
 }
@@ -61,8 +68,9 @@ impl Segment {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct EntryId {
     pub segment: Segment,
-    /// The writer, and its count of entries for the same addressees in this bucket and partition.
-    /// The dot of the version would leave gaps, because it counts other buckets too.
+    /// The writer, and a counter of its entries for the same addressees in this bucket and
+    /// partition. The id of the logged write is not reused, because its counter also counts writes
+    /// to other buckets and so would leave gaps.
     pub number: Dot,
 }
 
@@ -136,7 +144,7 @@ impl fmt::Display for EntryId {
     }
 }
 
-/// What a key in a log holds.
+/// What a key in a log's bucket identifies: an entry, or the delivery progress of a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Slot {
     Entry(EntryId),
@@ -144,7 +152,7 @@ pub enum Slot {
 }
 
 impl Slot {
-    pub fn of(bucket: BucketId, key: &[u8]) -> Option<Self> {
+    pub fn from_key(bucket: BucketId, key: &[u8]) -> Option<Self> {
         let (&[kind, h0, h1, h2, h3], rest) = key.split_first_chunk()?;
         let partition = PartitionId(*key.last()?);
         let segment = Segment {
@@ -193,25 +201,25 @@ pub fn parse_hour(text: &str) -> Option<u64> {
     Some(time::parse_rfc3339(&format!("{text}:00:00.000Z"))? / HOUR_MS)
 }
 
-/// What an id adds to the sum of its hour: the first four bytes of its SHA-256. Any database can
-/// add these up without overflow.
-pub fn weight(id: &str) -> u64 {
+/// Returns what an entry id adds to the checksum of its hour: the first four bytes of the id's
+/// SHA-256. The terms are small enough for any receiving database to sum without overflow.
+pub fn checksum_term(id: &str) -> u64 {
     let [b0, b1, b2, b3, ..] = checksum::sha256(&[id.as_bytes()]);
     u32::from_be_bytes([b0, b1, b2, b3]).into()
 }
 
-/// The sinks that are to get an entry.
+/// The sinks that must receive an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Addressees {
-    /// A change is for all sinks that its writer knew. A later sink gets the value through its
-    /// copy.
+    /// All sinks up to this id, which are those that the writer knew of. A sink that is added later
+    /// receives the value in its initial copy of the bucket.
     UpTo(SinkId),
-    /// A part of this sink's copy.
+    /// Only this sink, because the entry is part of a full copy of the bucket to it.
     Only(SinkId),
 }
 
 impl Addressees {
-    /// The number of a writer's `count`-th entry for them.
+    /// Returns the number of the `count`-th entry that `actor` writes for these addressees.
     pub fn number(self, actor: Actor, count: u64) -> Dot {
         let series = match self {
             Self::UpTo(sink) => u64::from(sink.0) * 2,
@@ -223,7 +231,7 @@ impl Addressees {
         }
     }
 
-    pub fn of(number: Dot) -> Self {
+    pub fn from_entry_number(number: Dot) -> Self {
         let series = number.counter >> COUNT_BITS;
         let sink = SinkId(u32::try_from(series / 2).unwrap_or(u32::MAX));
         if series.is_multiple_of(2) {
@@ -236,7 +244,7 @@ impl Addressees {
     pub fn include(self, sink: SinkId) -> bool {
         match self {
             Self::UpTo(newest) => sink <= newest,
-            Self::Only(one) => sink == one,
+            Self::Only(only_sink) => sink == only_sink,
         }
     }
 }
@@ -257,7 +265,8 @@ impl Sinks {
         }
     }
 
-    /// The caller must raise all epochs in the same step.
+    /// Adds a sink. The caller must raise the epochs of all partitions in the same step, so that
+    /// writes in flight restart and log an entry for the new sink.
     pub fn add(&mut self, sink: SinkId) {
         self.newest = self.newest.max(Some(sink));
         self.present.insert(sink);
@@ -276,14 +285,14 @@ impl Sinks {
         self.present.last().copied()
     }
 
-    /// The addressees of a new change; `None` if it needs no entry.
+    /// Returns the addressees of a new change, or `None` if there is no sink to log it for.
     pub fn addressees(&self) -> Option<Addressees> {
         self.last().map(Addressees::UpTo)
     }
 
-    /// Whether this node knows all these sinks. If not, it cannot tell which of them still need the
-    /// entry.
-    pub(super) fn know(&self, addressees: Addressees) -> bool {
+    /// Whether this node has learned of every sink in `addressees`. If not, it cannot tell which
+    /// sinks still need the entry.
+    pub(super) fn knows_all(&self, addressees: Addressees) -> bool {
         let (Addressees::UpTo(newest) | Addressees::Only(newest)) = addressees;
         Some(newest) <= self.newest
     }
@@ -295,7 +304,7 @@ mod tests {
     use ringfort_base::codec;
 
     #[test]
-    fn places_and_ids_keep_their_form() {
+    fn storage_keys_and_ids_match_the_golden_values() {
         let actor = Actor {
             node: NodeId(2),
             incarnation: Incarnation(0xabc),
@@ -307,7 +316,10 @@ mod tests {
         };
         assert_eq!(id.to_string(), "2026-12-01T14.7.11.2.abc.7.1a");
         assert_eq!(
-            (EntryId::parse(&id.to_string()), Addressees::of(id.number)),
+            (
+                EntryId::parse(&id.to_string()),
+                Addressees::from_entry_number(id.number)
+            ),
             (Some(id), Addressees::Only(SinkId(3)))
         );
         assert_eq!(EntryId::parse("2026-12-01T14.7.11.2.ABC.7.1a"), None);
@@ -324,8 +336,8 @@ mod tests {
         {
             assert_eq!(codec::hex(key.as_bytes()), golden);
             assert_eq!(IndexKey::parse(key.as_bytes()).as_ref(), Some(&key));
-            assert_eq!(Slot::of(key.bucket(), key.user_key()), Some(slot));
+            assert_eq!(Slot::from_key(key.bucket(), key.user_key()), Some(slot));
         }
-        assert_eq!(weight("abc"), 0xba78_16bf);
+        assert_eq!(checksum_term("abc"), 0xba78_16bf);
     }
 }

@@ -1,4 +1,4 @@
-//! The outcomes of a log's entries, and when an entry may be removed.
+//! Tracks the delivery outcome of each change log entry, and decides when an entry may be removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,40 +13,45 @@ use crate::sink_id::SinkId;
 use ringfort_base::codec::Blob;
 
 const VERSION: u8 = 1;
-/// Parked entries of one segment whose own reason is kept. The others show one of these.
+/// The most reasons for parking that one segment stores. A parked entry without a stored reason
+/// shows the reason of another entry of its sink.
 const REASONS_MAX: usize = 16;
 const REASON_BYTES_MAX: usize = 300;
 
 /// An entry's outcome at one sink. If senders disagree, the later variant wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum DeliveryOutcome {
-    /// The receiver rejects it, or a person has set it aside. It stays until a person decides.
+    /// The receiver has rejected the entry, or an operator has set it aside. It stays in the log
+    /// until an operator retries or drops it.
     Parked,
-    /// A person has given it up.
+    /// An operator has discarded the entry.
     Dropped,
     Delivered,
 }
 
 /// A request to resend entries.
 ///
-/// A delivered entry stays delivered, so its outcome cannot show that a resend has parked it. A
-/// second record, under the request's inverted number, holds that: in `answered` when the entry is
-/// parked, and also in `asked` once it has left that state.
+/// A delivered entry keeps the outcome `Delivered`, so its outcome cannot show that a resend was
+/// parked. A second `Resend`, stored under the bitwise inverse of the request id, records that
+/// instead. The entry is added to its `answered` set when parked, and to its `requested` set when
+/// no longer parked.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Resend {
-    asked: Tally,
+    requested: Tally,
+    /// The requested entries that have had an outcome since the request.
     answered: Tally,
 }
 
-/// The progress of one [`Segment`]. It only grows and its merge is a union, so two senders never
-/// undo each other.
+/// The delivery progress of one [`Segment`]. All its sets only grow and are merged by union, so two
+/// senders never undo each other's updates.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeliveryProgress {
     outcomes: BTreeMap<(SinkId, DeliveryOutcome), Tally>,
     /// The resends, by sink and the random id of each request.
-    again: BTreeMap<(SinkId, u64), Resend>,
+    resends: BTreeMap<(SinkId, u64), Resend>,
+    /// Why entries were parked.
     reasons: BTreeMap<(SinkId, Dot), String>,
-    /// Entries that owners remove.
+    /// The entries that no sink needs any more. Each replica deletes them.
     done: Tally,
 }
 
@@ -59,19 +64,20 @@ impl DeliveryProgress {
         )
     }
 
-    /// The union of an object's siblings, including expired ones, which are still valid.
-    pub fn of(object: Option<&Object>) -> Self {
-        let mut all = Self::default();
+    /// Decodes and merges all concurrent values (siblings) of a stored progress record. Expired
+    /// values count too, because their outcomes remain true.
+    pub fn from_object(object: Option<&Object>) -> Self {
+        let mut merged = Self::default();
         for (_, body) in object
             .into_iter()
             .flat_map(|object| &object.siblings)
             .filter_map(|sibling| sibling.live(0))
         {
-            if let Ok((VERSION, one)) = postcard::from_bytes::<(u8, Self)>(&body.0) {
-                all.merge(&one);
+            if let Ok((VERSION, progress)) = postcard::from_bytes::<(u8, Self)>(&body.0) {
+                merged.merge(&progress);
             }
         }
-        all
+        merged
     }
 
     pub fn merge(&mut self, other: &Self) {
@@ -79,10 +85,17 @@ impl DeliveryProgress {
             self.outcomes.entry(*key).or_default().merge(tally);
         }
 
-        for (request_id, Resend { asked, answered }) in &other.again {
-            let again = self.again.entry(*request_id).or_default();
-            again.asked.merge(asked);
-            again.answered.merge(answered);
+        for (
+            request_id,
+            Resend {
+                requested,
+                answered,
+            },
+        ) in &other.resends
+        {
+            let resend = self.resends.entry(*request_id).or_default();
+            resend.requested.merge(requested);
+            resend.answered.merge(answered);
         }
 
         for ((sink, number), reason) in &other.reasons {
@@ -91,14 +104,15 @@ impl DeliveryProgress {
         self.done.merge(&other.done);
     }
 
-    /// Keeps the greater text and the last entries, so that merges agree in any order.
+    /// Stores why an entry was parked. On a conflict the lexically greater text wins, and at the
+    /// limit the lowest key is evicted, so merges give the same result in any order.
     fn record_reason(&mut self, sink: SinkId, number: Dot, reason: &str) {
         let reason = reason
             .get(..reason.floor_char_boundary(REASON_BYTES_MAX))
             .unwrap_or_default();
-        let known = self.reasons.entry((sink, number)).or_default();
-        if reason > known.as_str() {
-            reason.clone_into(known);
+        let stored_reason = self.reasons.entry((sink, number)).or_default();
+        if reason > stored_reason.as_str() {
+            reason.clone_into(stored_reason);
         }
 
         if self.reasons.len() > REASONS_MAX {
@@ -107,38 +121,38 @@ impl DeliveryProgress {
     }
 
     pub fn reason(&self, sink: SinkId, number: Dot) -> Option<&str> {
-        let of_another = || {
+        let any_reason_of_sink = || {
             self.reasons
                 .iter()
-                .find(|((other, _), _)| *other == sink)
+                .find(|((other_sink, _), _)| *other_sink == sink)
                 .map(|(_, reason)| reason)
         };
         self.reasons
             .get(&(sink, number))
-            .or_else(of_another)
+            .or_else(any_reason_of_sink)
             .map(String::as_str)
     }
 
     fn resends(&self, sink: SinkId) -> impl Iterator<Item = (u64, &Resend)> {
-        self.again
+        self.resends
             .range((sink, 0)..=(sink, u64::MAX))
-            .map(|((_, request_id), again)| (*request_id, again))
+            .map(|((_, request_id), resend)| (*request_id, resend))
     }
 
     pub fn record(&mut self, sink: SinkId, number: Dot, outcome: DeliveryOutcome) {
         if outcome != DeliveryOutcome::Parked {
             self.unpark_resent(sink, &Tally::from_iter([number]));
         } else if self.outcome(sink, number) == Some(DeliveryOutcome::Delivered) {
-            let is_open = |(_, again): &(u64, &Resend)| {
-                again.asked.contains(number) && !again.answered.contains(number)
+            let awaits_outcome = |(_, resend): &(u64, &Resend)| {
+                resend.requested.contains(number) && !resend.answered.contains(number)
             };
             for request_id in self
                 .resends(sink)
-                .filter(is_open)
+                .filter(awaits_outcome)
                 .map(|(request_id, _)| request_id)
                 .collect::<Vec<_>>()
             {
-                self.again
+                self.resends
                     .entry((sink, !request_id))
                     .or_default()
                     .answered
@@ -151,31 +165,34 @@ impl DeliveryProgress {
             .or_default()
             .add(number);
 
-        for (_, again) in self.again.range_mut((sink, 0)..=(sink, u64::MAX)) {
-            if again.asked.contains(number) {
-                again.answered.add(number);
+        for (_, resend) in self.resends.range_mut((sink, 0)..=(sink, u64::MAX)) {
+            if resend.requested.contains(number) {
+                resend.answered.add(number);
             }
         }
     }
 
     fn unpark_resent(&mut self, sink: SinkId, numbers: &Tally) {
-        for (_, again) in self.again.range_mut((sink, 0)..=(sink, u64::MAX)) {
-            again.asked.merge(&numbers.common(&again.answered));
+        for (_, resend) in self.resends.range_mut((sink, 0)..=(sink, u64::MAX)) {
+            resend
+                .requested
+                .merge(&numbers.intersection(&resend.answered));
         }
     }
 
     /// The delivered entries that a resend has parked.
     fn parked_resent(&self, sink: SinkId) -> Tally {
         let mut parked = Tally::default();
-        for (_, again) in self.resends(sink) {
-            parked.merge(&again.answered.clone().without(&again.asked));
+        for (_, resend) in self.resends(sink) {
+            parked.merge(&resend.answered.clone().without(&resend.requested));
         }
         parked.without(&self.done)
     }
 
-    /// The entries that a person may retry or drop. Those that wait for their retry are among them.
+    /// Returns the entries that an operator may retry or drop, including those whose retry is
+    /// pending.
     pub fn parked(&self, sink: SinkId) -> Tally {
-        let mut parked = self.with(sink, DeliveryOutcome::Parked);
+        let mut parked = self.entries_with_outcome(sink, DeliveryOutcome::Parked);
         parked.merge(&self.parked_resent(sink));
         parked
     }
@@ -185,18 +202,19 @@ impl DeliveryProgress {
         self.record_reason(sink, number, reason);
     }
 
-    /// Requests a resend of these entries, and returns those that owners still keep.
+    /// Requests a resend of these entries. Returns the entries that can be resent, which are those
+    /// not yet marked for deletion.
     pub fn request_resend(&mut self, sink: SinkId, request_id: u64, numbers: Tally) -> Tally {
-        let kept = numbers.without(&self.done);
-        if !kept.is_empty() {
-            self.unpark_resent(sink, &kept);
-            self.again
+        let resendable = numbers.without(&self.done);
+        if !resendable.is_empty() {
+            self.unpark_resent(sink, &resendable);
+            self.resends
                 .entry((sink, request_id))
                 .or_default()
-                .asked
-                .merge(&kept);
+                .requested
+                .merge(&resendable);
         }
-        kept
+        resendable
     }
 
     /// Returns `None` while the entry has no outcome at this sink.
@@ -210,45 +228,68 @@ impl DeliveryProgress {
     }
 
     /// The entries that have this outcome.
-    pub fn with(&self, sink: SinkId, outcome: DeliveryOutcome) -> Tally {
+    pub fn entries_with_outcome(&self, sink: SinkId, outcome: DeliveryOutcome) -> Tally {
         let mut tallies = self
             .outcomes
             .range((sink, outcome)..=(sink, DeliveryOutcome::Delivered));
-        let Some((_, found)) = tallies.next().filter(|((_, first), _)| *first == outcome) else {
+        let Some((_, matching)) = tallies
+            .next()
+            .filter(|((_, lowest_outcome), _)| *lowest_outcome == outcome)
+        else {
             return Tally::default();
         };
-        tallies.fold(found.clone(), |left, (_, later)| left.without(later))
+        tallies.fold(matching.clone(), |remaining, (_, overriding)| {
+            remaining.without(overriding)
+        })
     }
 
-    /// Those of `held` that are for this sink, and lack this outcome or a later one.
-    pub fn lacking(&self, sink: SinkId, least: DeliveryOutcome, held: &Tally) -> Tally {
+    /// Returns the entries of `held` that are addressed to `sink`, and have neither the outcome
+    /// `min_outcome` nor a later variant.
+    pub fn entries_below_outcome(
+        &self,
+        sink: SinkId,
+        min_outcome: DeliveryOutcome,
+        held: &Tally,
+    ) -> Tally {
         let addressed = held
-            .filter(|number| Addressees::of(number).include(sink))
+            .filter(|number| Addressees::from_entry_number(number).include(sink))
             .without(&self.done);
         let tallies = self
             .outcomes
-            .range((sink, least)..=(sink, DeliveryOutcome::Delivered));
-        tallies.fold(addressed, |left, (_, tally)| left.without(tally))
+            .range((sink, min_outcome)..=(sink, DeliveryOutcome::Delivered));
+        tallies.fold(addressed, |remaining, (_, tally)| remaining.without(tally))
     }
 
-    /// Like [`Self::lacking`], plus the entries that are to be resent.
-    fn open(&self, sink: SinkId, least: DeliveryOutcome, held: &Tally) -> Tally {
-        let mut open = self.lacking(sink, least, held);
-        for (_, Resend { asked, answered }) in self.resends(sink) {
-            open.merge(&asked.common(held).without(answered).without(&self.done));
+    /// Like [`Self::entries_below_outcome`], plus the entries that are to be resent.
+    fn outstanding(&self, sink: SinkId, min_outcome: DeliveryOutcome, held: &Tally) -> Tally {
+        let mut outstanding = self.entries_below_outcome(sink, min_outcome, held);
+        for (
+            _,
+            Resend {
+                requested,
+                answered,
+            },
+        ) in self.resends(sink)
+        {
+            outstanding.merge(
+                &requested
+                    .intersection(held)
+                    .without(answered)
+                    .without(&self.done),
+            );
         }
-        open
+        outstanding
     }
 
-    /// Those of `held` that must be sent to this sink.
+    /// Returns the entries of `held` that must be sent to `sink`.
     pub fn waiting(&self, sink: SinkId, held: &Tally) -> Tally {
-        self.open(sink, DeliveryOutcome::Parked, held)
+        self.outstanding(sink, DeliveryOutcome::Parked, held)
     }
 
-    /// The entries of `held` that wait or are parked.
+    /// Returns the entries of `held` that `sink` still needs: those that wait or are parked.
     pub fn needed(&self, sink: SinkId, held: &Tally) -> Tally {
-        let mut needed = self.open(sink, DeliveryOutcome::Dropped, held);
-        needed.merge(&self.parked_resent(sink).common(held));
+        let mut needed = self.outstanding(sink, DeliveryOutcome::Dropped, held);
+        needed.merge(&self.parked_resent(sink).intersection(held));
         needed
     }
 
@@ -257,7 +298,7 @@ impl DeliveryProgress {
     }
 }
 
-/// A sender's memory of the segments in which it holds entries.
+/// A sender's in-memory delivery progress of each segment in which it holds entries.
 #[derive(Debug, Default)]
 pub struct Ledger {
     segments: BTreeMap<Segment, SegmentProgress>,
@@ -266,104 +307,107 @@ pub struct Ledger {
 
 #[derive(Debug, Default)]
 struct SegmentProgress {
-    /// What a write quorum has acknowledged.
+    /// The progress that a write quorum has acknowledged.
     saved: DeliveryProgress,
-    /// All that this node knows, if that is more.
-    known: Option<Box<DeliveryProgress>>,
+    /// The saved progress plus unsaved changes, or `None` if there are no unsaved changes.
+    latest: Option<Box<DeliveryProgress>>,
 }
 
 impl Ledger {
+    /// Calls `change` with the latest and the saved progress of a segment, then notes whether they
+    /// differ.
     fn change(
         &mut self,
         segment: Segment,
         change: impl FnOnce(&mut DeliveryProgress, &mut DeliveryProgress),
     ) {
         let entry = self.segments.entry(segment).or_default();
-        let mut known = entry
-            .known
+        let mut latest = entry
+            .latest
             .take()
             .unwrap_or_else(|| Box::new(entry.saved.clone()));
-        change(&mut known, &mut entry.saved);
+        change(&mut latest, &mut entry.saved);
 
-        entry.known = Some(known).filter(|known| **known != entry.saved);
-        if entry.known.is_some() {
+        entry.latest = Some(latest).filter(|latest| **latest != entry.saved);
+        if entry.latest.is_some() {
             self.unsaved.insert(segment);
         } else {
             self.unsaved.remove(&segment);
         }
     }
 
-    /// All that this node knows of a segment, saved or not.
-    pub fn known(&self, segment: Segment) -> Option<&DeliveryProgress> {
+    /// Returns the progress of a segment, including unsaved changes.
+    pub fn latest_progress(&self, segment: Segment) -> Option<&DeliveryProgress> {
         self.segments
             .get(&segment)
-            .map(|entry| entry.known.as_deref().unwrap_or(&entry.saved))
+            .map(|entry| entry.latest.as_deref().unwrap_or(&entry.saved))
     }
 
-    /// Adds what this node's disk holds. That may never have been acknowledged, so it is saved once
-    /// more.
-    pub fn learn(&mut self, segment: Segment, stored: &DeliveryProgress) {
-        self.change(segment, |known, _| known.merge(stored));
+    /// Merges the progress from this node's disk. A quorum may never have acknowledged it, so it
+    /// counts as unsaved.
+    pub fn merge_stored(&mut self, segment: Segment, stored: &DeliveryProgress) {
+        self.change(segment, |latest, _| latest.merge(stored));
     }
 
     pub fn record(&mut self, sink: SinkId, id: EntryId, outcome: DeliveryOutcome, reason: &str) {
-        self.change(id.segment, |known, _| match outcome {
-            DeliveryOutcome::Parked => known.park(sink, id.number, reason),
+        self.change(id.segment, |latest, _| match outcome {
+            DeliveryOutcome::Parked => latest.park(sink, id.number, reason),
             DeliveryOutcome::Dropped | DeliveryOutcome::Delivered => {
-                known.record(sink, id.number, outcome)
+                latest.record(sink, id.number, outcome)
             }
         });
     }
 
-    /// Those of `held` that must be sent to this sink.
+    /// Returns the entries of `held` that must be sent to `sink`.
     pub fn waiting(&self, sink: SinkId, segment: Segment, held: &Tally) -> Tally {
-        self.known(segment)
+        self.latest_progress(segment)
             .unwrap_or(&DeliveryProgress::default())
             .waiting(sink, held)
     }
 
-    /// Marks the entries of `held` that no sink needs as done. Only saved outcomes count: if an
-    /// entry were removed and its outcome then lost, the balance could not prove the delivery.
+    /// Marks the entries of `held` that no sink needs for deletion. Only saved outcomes count: if
+    /// an entry were deleted and its outcome then lost, the sink's hourly delivery report could not
+    /// prove the delivery.
     pub fn retire(&mut self, segment: Segment, held: &Tally, sinks: &Sinks) {
         let saved = &self.segments.entry(segment).or_default().saved;
-        let known = held
-            .filter(|number| sinks.know(Addressees::of(number)))
+        let candidates = held
+            .filter(|number| sinks.knows_all(Addressees::from_entry_number(number)))
             .without(&saved.done);
-        let mut free = sinks
-            .iter()
-            .fold(known, |free, sink| free.without(&saved.needed(sink, held)));
+        let mut removable = sinks.iter().fold(candidates, |removable, sink| {
+            removable.without(&saved.needed(sink, held))
+        });
         if Mutant::TrimTooEarly.is_on() {
-            sinks
-                .iter()
-                .for_each(|sink| free.merge(&saved.with(sink, DeliveryOutcome::Delivered)));
+            sinks.iter().for_each(|sink| {
+                removable.merge(&saved.entries_with_outcome(sink, DeliveryOutcome::Delivered))
+            });
         }
 
-        if !free.is_empty() {
-            self.change(segment, |known, _| known.done.merge(&free));
+        if !removable.is_empty() {
+            self.change(segment, |latest, _| latest.done.merge(&removable));
         }
     }
 
     pub fn unsaved(&self) -> impl Iterator<Item = (Segment, &DeliveryProgress)> {
         self.unsaved
             .iter()
-            .filter_map(|segment| Some((*segment, self.known(*segment)?)))
+            .filter_map(|segment| Some((*segment, self.latest_progress(*segment)?)))
     }
 
     /// Records that a write quorum holds this progress.
-    pub fn saved(&mut self, segment: Segment, progress: &DeliveryProgress) {
+    pub fn mark_saved(&mut self, segment: Segment, progress: &DeliveryProgress) {
         if self.segments.contains_key(&segment) {
-            self.change(segment, |known, saved| {
-                known.merge(progress);
+            self.change(segment, |latest, saved| {
+                latest.merge(progress);
                 saved.merge(progress);
             });
         }
     }
 
-    /// Keeps only the segments that pass this test. Its second argument says whether the segment
-    /// has unsaved progress.
-    pub fn retain(&mut self, mut keeps: impl FnMut(Segment, bool) -> bool) {
+    /// Retains the segments for which `should_retain` returns true. Its second argument is whether
+    /// the segment has unsaved progress.
+    pub fn retain(&mut self, mut should_retain: impl FnMut(Segment, bool) -> bool) {
         self.segments
-            .retain(|segment, entry| keeps(*segment, entry.known.is_some()));
+            .retain(|segment, entry| should_retain(*segment, entry.latest.is_some()));
         self.unsaved
             .retain(|segment| self.segments.contains_key(segment));
     }
@@ -382,51 +426,51 @@ mod tests {
     fn an_entry_stays_until_saved_outcomes_show_that_no_sink_needs_it() {
         let mut ledger = Ledger::default();
         let mut sinks = Sinks::default();
-        let [old, new, later] = [1, 2, 3].map(SinkId);
+        let [old_sink, new_sink, later_sink] = [1, 2, 3].map(SinkId);
         let segment = Segment::at(BucketId(1), PartitionId(0), 0);
-        let number = Addressees::UpTo(new).number(actor(1), 1);
+        let number = Addressees::UpTo(new_sink).number(actor(1), 1);
         let id = EntryId { segment, number };
         let held = Tally::from_iter([number]);
         let is_done_after_a_save = |ledger: &mut Ledger, sinks: &Sinks| {
-            let progress = ledger.known(segment).unwrap().clone();
+            let progress = ledger.latest_progress(segment).unwrap().clone();
             ledger.retire(segment, &held, sinks);
-            assert!(ledger.known(segment).unwrap().done.is_empty());
-            ledger.saved(segment, &progress);
+            assert!(ledger.latest_progress(segment).unwrap().done.is_empty());
+            ledger.mark_saved(segment, &progress);
             ledger.retire(segment, &held, sinks);
             ledger
                 .unsaved()
                 .any(|(_, progress)| progress.done.contains(number))
         };
-        sinks.add(old);
-        ledger.record(old, id, DeliveryOutcome::Delivered, "");
+        sinks.add(old_sink);
+        ledger.record(old_sink, id, DeliveryOutcome::Delivered, "");
         assert!(
             !is_done_after_a_save(&mut ledger, &sinks),
             "this node has not heard of the new sink"
         );
-        sinks.add(new);
-        sinks.add(later);
-        ledger.record(new, id, DeliveryOutcome::Parked, "no");
+        sinks.add(new_sink);
+        sinks.add(later_sink);
+        ledger.record(new_sink, id, DeliveryOutcome::Parked, "no");
         assert!(!is_done_after_a_save(&mut ledger, &sinks));
-        assert!(ledger.waiting(new, segment, &held).is_empty());
-        let mut order = DeliveryProgress::default();
-        order.request_resend(old, 9, held.clone());
-        ledger.learn(segment, &order);
-        ledger.record(new, id, DeliveryOutcome::Dropped, "");
+        assert!(ledger.waiting(new_sink, segment, &held).is_empty());
+        let mut resend_request = DeliveryProgress::default();
+        resend_request.request_resend(old_sink, 9, held.clone());
+        ledger.merge_stored(segment, &resend_request);
+        ledger.record(new_sink, id, DeliveryOutcome::Dropped, "");
         assert!(!is_done_after_a_save(&mut ledger, &sinks));
-        assert!(ledger.waiting(old, segment, &held) == held);
-        ledger.record(old, id, DeliveryOutcome::Delivered, "");
+        assert!(ledger.waiting(old_sink, segment, &held) == held);
+        ledger.record(old_sink, id, DeliveryOutcome::Delivered, "");
         assert!(is_done_after_a_save(&mut ledger, &sinks));
     }
 
     #[test]
-    fn a_resent_entry_that_is_rejected_stays_parked_until_a_person_decides() {
+    fn a_rejected_resend_stays_parked_until_it_is_retried_or_dropped() {
         let sink = SinkId(1);
         let dot = dot(1, 5);
         let held = Tally::from_iter([dot]);
         let mut progress = DeliveryProgress::default();
         progress.record(sink, dot, DeliveryOutcome::Delivered);
-        for order in [1, 2] {
-            progress.request_resend(sink, order, held.clone());
+        for request_id in [1, 2] {
+            progress.request_resend(sink, request_id, held.clone());
             assert!(progress.parked(sink).is_empty());
             assert!(progress.waiting(sink, &held) == held);
             progress.park(sink, dot, "no");
@@ -439,11 +483,14 @@ mod tests {
         progress.merge(&earlier);
         assert!(progress.parked(sink).is_empty());
         assert!(progress.needed(sink, &held).is_empty());
-        assert_eq!(progress.with(sink, DeliveryOutcome::Delivered), held);
+        assert_eq!(
+            progress.entries_with_outcome(sink, DeliveryOutcome::Delivered),
+            held
+        );
     }
 
     #[test]
-    fn stored_forms_keep_their_bytes() {
+    fn encodings_match_the_golden_bytes() {
         let sink = SinkId(1);
         let dot = dot(1, 5);
         let mut progress = DeliveryProgress::default();

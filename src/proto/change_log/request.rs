@@ -1,4 +1,5 @@
-//! The requests between nodes about sinks. Variants are appended, never reordered.
+//! The requests that nodes send each other about sinks. Variants are encoded by position, so append
+//! new ones and never reorder.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,19 +14,21 @@ use ringfort_base::id::{BucketId, NodeId};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SinkRequest {
     Status,
-    /// Saves the progress that the node knows.
+    /// Writes the receiver's unsaved delivery progress to a quorum.
     Save,
-    /// How many entries wait or are parked in the partitions that the node leads.
-    Open {
+    /// Asks how many entries wait or are parked in the partitions that the receiver delivers.
+    CountOutstanding {
         feed: SinkId,
         log: BucketId,
     },
-    /// Which entries of these hours the node holds.
-    Held {
+    /// Asks which entries of these hours the receiver stores.
+    ListStored {
         log: BucketId,
         first_hour: u64,
         last_hour: u64,
     },
+    /// Asks for a page of the parked entries: those set aside until an operator retries or drops
+    /// them.
     Parked {
         sink: String,
         after: Option<EntryId>,
@@ -48,31 +51,34 @@ pub enum SinkRequest {
         sink: String,
         lease: u64,
     },
-    /// Takes the entries of these keys, each with its log, out of a lease.
+    /// Removes the entries of these keys from a lease, so that confirming the lease leaves them
+    /// undelivered. Each key comes with the id of its log.
     Withhold {
         sink: String,
         lease: u64,
         keys: Vec<(BucketId, Blob)>,
     },
-    /// As [`Self::Parked`], for the entries that wait.
+    /// Like [`Self::Parked`], but lists the entries that await delivery.
     Waiting {
         sink: String,
         after: Option<EntryId>,
         limit: usize,
     },
-    /// As [`Self::Parked`], for the entries of a lease. It has none once it has ended.
+    /// Like [`Self::Parked`], but lists the entries of a lease. A lease that has ended has no
+    /// entries.
     Leased {
         sink: String,
         lease: u64,
     },
-    /// The next keys of a strong bucket that have an outbox in the node's copy.
+    /// Asks for the next page of keys of a strong bucket whose outbox on the receiver holds changes
+    /// that are yet to be logged.
     Outboxes {
         bucket: BucketId,
         after: Blob,
     },
-    /// The progress that an operator's order has just saved. The node's own disk may get it only
-    /// later.
-    Learn {
+    /// Passes on the progress that an operator's command has just saved, because that write may
+    /// reach the receiver's own disk only later.
+    MergeProgress {
         segment: Segment,
         progress: DeliveryProgress,
     },
@@ -80,12 +86,13 @@ pub enum SinkRequest {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SinkResponse {
-    /// The node does not know at the moment, or could not save.
-    NotNow,
+    /// The node cannot answer at the moment, or failed to save its progress.
+    Unavailable,
     Status(Status),
-    /// The number of waiting and parked entries, and [`Status::up`].
-    Open(u64, Vec<NodeId>),
-    Held(Vec<(Segment, Tally)>),
+    /// The number of waiting and parked entries, and the members that the node sees as up (see
+    /// [`Status::up`]).
+    OutstandingCount(u64, Vec<NodeId>),
+    Stored(Vec<(Segment, Tally)>),
     /// The parked entries with their reasons.
     Parked(Vec<(EntryId, String)>),
     Taken {
@@ -98,14 +105,15 @@ pub enum SinkResponse {
     Outboxes(Vec<Blob>),
 }
 
-/// The logs on one node, and the backlog of the partitions that it sends.
+/// The size of the change logs on one node, and each sink's backlog in the partitions that the node
+/// delivers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     pub bytes: u64,
     pub bytes_max: u64,
     pub sinks: Vec<Backlog>,
     /// The members that this node sees as up. Each partition has exactly one sender only if all
-    /// nodes agree on that.
+    /// nodes have the same list.
     pub up: Vec<NodeId>,
 }
 
@@ -116,6 +124,7 @@ pub struct Backlog {
     pub parked: u64,
     /// When the oldest waiting entry was logged, by the wall clock.
     pub oldest_ms: Option<u64>,
+    /// The estimated hours until the logs are full, if the backlog keeps growing.
     pub hours_left: Option<u64>,
     pub last_error: Option<String>,
 }

@@ -1,4 +1,5 @@
-//! Sinks in the control state, and their definition as users write it.
+//! Defines sinks, which deliver the changes of buckets to other systems: the definition that users
+//! write, its validated form, and the commands that change it.
 
 use std::collections::BTreeMap;
 
@@ -13,9 +14,9 @@ use ringfort_base::id::BucketId;
 use ringfort_base::{address, text};
 use ringfort_base::{schema, units};
 
-/// The `to` of a sink whose consumers fetch.
+/// The value of [`Document::to`] for a sink whose consumers pull its events.
 pub const PULL: &str = "pull";
-/// The sink that feeds the second site. No request can name it.
+/// The name of the internal sink that replicates to the second site. API requests cannot use it.
 pub const SITE: &str = "~site";
 pub const SINKS_MAX: usize = 16;
 /// The most buckets in one sink.
@@ -24,27 +25,28 @@ const URL_BYTES_MAX: usize = 2048;
 const AUTHORIZATION_BYTES_MAX: usize = 4096;
 const DAY_MS: u64 = 86_400_000;
 const KEEP_MS_MAX: u64 = 30 * DAY_MS;
-const BEHIND_MS: u64 = 5 * 60_000;
+const DEFAULT_MAX_LAG_MS: u64 = 5 * 60_000;
 const SECRET_PREFIX: &str = "whsec_";
 
-/// The internal bucket that holds a bucket's log.
+/// Returns the name of the internal bucket that holds the change log of `bucket`.
 pub fn log_bucket(bucket: BucketId) -> String {
     format!("~log.{}", bucket.0)
 }
 
-/// A sink as users write it.
+/// The definition of a sink, which delivers the changes of buckets to another system.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "SinkDefinition")]
 pub struct Document {
     #[schemars(length(max = 64), transform = schema::bucket_name)]
     pub buckets: Vec<String>,
-    /// A URL, `pull`, or `app:NAME` for an export of the app.
+    /// Where events go: a URL, `pull` if consumers fetch them, or `app:NAME` for an exported
+    /// function of the app.
     pub to: String,
     /// Sends one event per request instead of a batch.
     #[serde(default)]
     pub single: bool,
-    /// How long delivered events can be sent again.
+    /// How long delivered events are retained, so that they can be sent again.
     #[serde(default)]
     #[schemars(transform = schema::duration)]
     pub keep: Option<String>,
@@ -54,18 +56,22 @@ pub struct Document {
     pub behind: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<Secret>,
-    /// A bearer token, or the whole value of `Authorization`. Null keeps the stored one while the
-    /// server stays, and an empty one removes it.
+    /// A bearer token, or the whole value of the `Authorization` header. Null keeps the stored
+    /// value if the URL's origin is unchanged. An empty string removes the stored value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub authorization: Option<Secret>,
 }
 
+/// The validated options of a [`Document`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Definition {
     /// The target, or `None` if consumers pull.
     pub url: Option<String>,
+    /// Whether each request carries one event instead of a batch.
     pub single: bool,
+    /// How long delivered events are retained for resending.
     pub keep_ms: u64,
+    /// How long a change may wait for delivery before an alarm is raised.
     pub behind_ms: u64,
 }
 
@@ -75,17 +81,18 @@ impl Default for Definition {
             url: None,
             single: false,
             keep_ms: DAY_MS,
-            behind_ms: BEHIND_MS,
+            behind_ms: DEFAULT_MAX_LAG_MS,
         }
     }
 }
 
 impl Definition {
+    /// Returns the name of the app's exported function, if the target is `app:NAME`.
     pub fn export(&self) -> Option<&str> {
         crate::app::export_of(self.url.as_ref()?)
     }
 
-    /// The target if it is an HTTP URL. Only such a sink needs a secret.
+    /// Returns the target if it is an HTTP URL. Only such a sink needs a signing secret.
     pub fn http_url(&self) -> Option<&str> {
         if self.export().is_some() {
             return None;
@@ -93,48 +100,49 @@ impl Definition {
         self.url.as_deref()
     }
 
-    /// Its target without path and query.
-    pub fn public_to(&self) -> String {
+    /// Returns the target without its path and query, which may hold a secret.
+    pub fn public_target(&self) -> String {
         let url = self.url.as_deref().unwrap_or(PULL);
         address::split_origin(url)
             .map_or(url, |(origin, _)| origin)
             .to_owned()
     }
 
-    /// What [`Self::public_to`] leaves out. It may hold a secret.
+    /// Returns the part of the URL that [`Self::public_target`] omits. It may hold a secret.
     pub fn path_and_query(&self) -> &str {
         let rest = self
             .url
             .as_ref()
-            .and_then(|url| url.strip_prefix(&self.public_to()));
+            .and_then(|url| url.strip_prefix(&self.public_target()));
         rest.filter(|rest| *rest != "/").unwrap_or_default()
     }
 
-    /// [`Self::public_to`] for a sentence, with an ellipsis in place of a path.
-    pub fn abridged_to(&self) -> String {
+    /// Returns [`Self::public_target`] for use in messages, with an ellipsis in place of any path.
+    pub fn abridged_target(&self) -> String {
         let ellipsis = if self.path_and_query().is_empty() {
             ""
         } else {
             "/…"
         };
-        self.public_to() + ellipsis
+        self.public_target() + ellipsis
     }
 }
 
-/// One bucket of a sink.
+/// The subscription of a sink to one bucket.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Feed {
     pub id: SinkId,
-    /// Counts the copies, so that a report of an earlier one is ignored.
+    /// Counts the full copies of the bucket to the sink, so that a progress report from an earlier
+    /// copy can be ignored.
     pub copies: u32,
-    /// While a copy runs: the last key that is in the log.
+    /// The last key that the running copy has logged, or `None` if no copy is running.
     pub copied_to: Option<Blob>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sink {
     pub definition: Definition,
-    /// By the name of the bucket.
+    /// The feeds, by bucket name.
     pub feeds: BTreeMap<String, Feed>,
     pub secret: Option<Secret>,
     pub paused: bool,
@@ -150,7 +158,8 @@ pub struct AllSinks {
 /// Stored in the control journal: variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SinkCommand {
-    /// Without a secret the sink keeps the one it has. `paused` counts for a new sink only.
+    /// Creates or updates a sink. If `secret` is `None`, the stored secret stays. `paused` applies
+    /// only to a new sink.
     Put {
         name: String,
         buckets: Vec<String>,
@@ -165,17 +174,17 @@ pub enum SinkCommand {
         name: String,
         paused: bool,
     },
-    /// Sends all values of its buckets again.
+    /// Starts a full copy: sends all values of the sink's buckets again.
     Copy {
         name: String,
     },
-    /// A copy has reached this key, or has ended if `to` is `None`.
+    /// Reports that a full copy has reached the key `to`, or has ended if `to` is `None`.
     Copied {
         feed: SinkId,
         copies: u32,
         to: Option<Blob>,
     },
-    /// [`Self::Put`] with the value of `Authorization`, or with its removal.
+    /// Like [`Self::Put`], but also sets the `Authorization` header, or removes it if `None`.
     PutAuthorized {
         name: String,
         buckets: Vec<String>,
@@ -185,7 +194,7 @@ pub enum SinkCommand {
     },
 }
 
-fn duration(field: &str, text: Option<&str>, default_ms: u64) -> Result<u64, Refused> {
+fn parse_duration_field(field: &str, text: Option<&str>, default_ms: u64) -> Result<u64, Refused> {
     match text.map(str::trim) {
         None | Some("") => Ok(default_ms),
         Some("0" | "0s") => Ok(0),
@@ -193,19 +202,20 @@ fn duration(field: &str, text: Option<&str>, default_ms: u64) -> Result<u64, Ref
     }
 }
 
-/// The key of a Standard Webhooks secret.
+/// Decodes the signing key from a secret in the Standard Webhooks format.
 pub fn signing_key(secret: &Secret) -> Option<Vec<u8>> {
     let text = text::trim(secret.reveal());
     codec::from_base64(text.strip_prefix(SECRET_PREFIX).unwrap_or(text))
         .filter(|key| (16..=256).contains(&key.len()))
 }
 
-pub fn secret_of(key: &[u8]) -> String {
+pub fn encode_secret(key: &[u8]) -> String {
     format!("{SECRET_PREFIX}{}", codec::base64(key))
 }
 
 impl Document {
-    /// The header's value, unless `authorization` is missing or empty.
+    /// Validates `authorization` and returns the header's value, or `None` if the field is missing
+    /// or empty.
     pub fn authorization(&self, definition: &Definition) -> Result<Option<Secret>, Refused> {
         let text = self
             .authorization
@@ -284,12 +294,12 @@ impl Document {
             return Err(invalid_field("secret", reason));
         }
 
-        let keep_ms = duration("keep", self.keep.as_deref(), default.keep_ms)?;
+        let keep_ms = parse_duration_field("keep", self.keep.as_deref(), default.keep_ms)?;
         if keep_ms > KEEP_MS_MAX {
             return Err(invalid_field("keep", "at most 30d"));
         }
 
-        let behind_ms = duration("behind", self.behind.as_deref(), default.behind_ms)?;
+        let behind_ms = parse_duration_field("behind", self.behind.as_deref(), default.behind_ms)?;
         if behind_ms < 1000 {
             return Err(invalid_field("behind", "at least 1s"));
         }
@@ -320,7 +330,7 @@ impl Definition {
             keep_ms,
             behind_ms,
         } = self;
-        let text = |ms: u64| {
+        let format_duration = |ms: u64| {
             Some(if ms == 0 {
                 "0s".to_owned()
             } else {
@@ -331,8 +341,8 @@ impl Definition {
             buckets,
             to: url.clone().unwrap_or_else(|| PULL.to_owned()),
             single: *single,
-            keep: text(*keep_ms),
-            behind: text(*behind_ms),
+            keep: format_duration(*keep_ms),
+            behind: format_duration(*behind_ms),
             secret: None,
             authorization: None,
         }

@@ -1,5 +1,5 @@
-//! A set of entry numbers, kept as ranges for each writer. It has no "last number": an earlier
-//! entry may arrive later, or never.
+//! A set of change log entry numbers, stored as ranges for each writer. A high-water mark would not
+//! do, because an entry with a lower number may arrive later, or never.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,7 +13,7 @@ struct Range {
 }
 
 impl Range {
-    fn only(Dot { actor, counter }: Dot) -> Self {
+    fn single(Dot { actor, counter }: Dot) -> Self {
         Self {
             actor,
             first: counter,
@@ -34,7 +34,7 @@ impl Range {
 pub struct Tally(Vec<Range>);
 
 impl Tally {
-    /// The positions of the writer's ranges that share a number with `first..=last`.
+    /// Returns the indexes of the ranges of `actor` that overlap `first..=last`.
     fn overlapping(&self, actor: Actor, first: u64, last: u64) -> std::ops::Range<usize> {
         let from = self
             .0
@@ -62,37 +62,37 @@ impl Tally {
     }
 
     pub fn add(&mut self, number: Dot) {
-        self.add_range(Range::only(number));
+        self.add_range(Range::single(number));
     }
 
     fn add_range(&mut self, new: Range) {
-        let touched = self.overlapping(
+        let adjacent_indexes = self.overlapping(
             new.actor,
             new.first.saturating_sub(1),
             new.last.saturating_add(1),
         );
-        let join = |all: Range, one: &Range| Range {
-            first: all.first.min(one.first),
-            last: all.last.max(one.last),
-            ..all
+        let join = |joined: Range, range: &Range| Range {
+            first: joined.first.min(range.first),
+            last: joined.last.max(range.last),
+            ..joined
         };
         let joined = self
             .0
-            .get(touched.clone())
+            .get(adjacent_indexes.clone())
             .into_iter()
             .flatten()
             .fold(new, join);
 
-        self.0.splice(touched, [joined]);
+        self.0.splice(adjacent_indexes, [joined]);
     }
 
     pub fn remove(&mut self, number: Dot) {
-        self.remove_range(Range::only(number));
+        self.remove_range(Range::single(number));
     }
 
     fn remove_range(&mut self, removed: Range) {
-        let hit = self.overlapping(removed.actor, removed.first, removed.last);
-        let ranges = self.0.get(hit.clone()).unwrap_or_default();
+        let overlapping_indexes = self.overlapping(removed.actor, removed.first, removed.last);
+        let ranges = self.0.get(overlapping_indexes.clone()).unwrap_or_default();
 
         let below = ranges
             .first()
@@ -109,7 +109,8 @@ impl Tally {
                 ..*range
             });
 
-        self.0.splice(hit, below.into_iter().chain(above));
+        self.0
+            .splice(overlapping_indexes, below.into_iter().chain(above));
     }
 
     pub fn merge(&mut self, other: &Self) {
@@ -126,23 +127,23 @@ impl Tally {
         self
     }
 
-    pub fn common(&self, other: &Self) -> Self {
+    pub fn intersection(&self, other: &Self) -> Self {
         self.clone().without(&self.clone().without(other))
     }
 
-    /// The ranges whose first number passes the test.
-    pub fn filter(&self, keeps: impl Fn(Dot) -> bool) -> Self {
+    /// Returns the ranges whose first number satisfies `predicate`.
+    pub fn filter(&self, predicate: impl Fn(Dot) -> bool) -> Self {
         Self(
             self.0
                 .iter()
                 .copied()
-                .filter(|range| keeps(range.first_number()))
+                .filter(|range| predicate(range.first_number()))
                 .collect(),
         )
     }
 
     /// The first number of each range.
-    pub fn firsts(&self) -> impl Iterator<Item = Dot> {
+    pub fn range_starts(&self) -> impl Iterator<Item = Dot> {
         self.0.iter().map(|range| range.first_number())
     }
 
@@ -172,44 +173,44 @@ mod tests {
     use ringfort_base::checksum;
 
     #[test]
-    fn it_is_a_set_whatever_the_order_of_additions_and_merges() {
+    fn a_tally_behaves_as_a_set_in_any_order_of_additions_and_merges() {
         let dot = |number: u64| fixtures::dot(number % 2, number / 2);
         for seed in 0..100_u8 {
             let mut halves = [Tally::default(), Tally::default()];
-            let mut set = BTreeSet::new();
+            let mut expected_set = BTreeSet::new();
             for step in 0..seed {
                 let number = dot(checksum::sha256_u64(&[&[seed, step]]) % 60);
                 halves[usize::from(step % 2)].add(number);
-                set.insert(number);
+                expected_set.insert(number);
             }
-            let [one, other] = &halves;
-            let only: Tally = one
+            let [left, right] = &halves;
+            let difference: Tally = left
                 .iter()
-                .filter(|number| !other.contains(*number))
+                .filter(|number| !right.contains(*number))
                 .collect();
-            let both: Tally = one
+            let intersection: Tally = left
                 .iter()
-                .filter(|number| other.contains(*number))
+                .filter(|number| right.contains(*number))
                 .collect();
             assert_eq!(
-                (one.clone().without(other), one.common(other)),
-                (only, both),
+                (left.clone().without(right), left.intersection(right)),
+                (difference, intersection),
                 "seed {seed}"
             );
-            assert_eq!(one.count(), one.iter().count() as u64);
-            let [mut merged, other] = halves;
+            assert_eq!(left.count(), left.iter().count() as u64);
+            let [mut merged, right] = halves;
             let mut in_order = Tally::default();
-            merged.merge(&other);
-            set.iter().for_each(|number| in_order.add(*number));
+            merged.merge(&right);
+            expected_set.iter().for_each(|number| in_order.add(*number));
             assert_eq!(
                 (&merged, merged.iter().collect::<BTreeSet<_>>()),
-                (&in_order, set.clone()),
+                (&in_order, expected_set.clone()),
                 "seed {seed}"
             );
             assert!(
                 (0..62)
                     .map(dot)
-                    .all(|number| merged.contains(number) == set.contains(&number)),
+                    .all(|number| merged.contains(number) == expected_set.contains(&number)),
                 "seed {seed}"
             );
         }

@@ -1,20 +1,21 @@
-//! The durability check detects a journal that was rolled back by a restored directory, a wipe or a
-//! disk that lied. See ADR 23.
+//! The durability check detects a journal that has lost writes, through a restored directory, a
+//! wipe or a disk that acknowledged a sync falsely. See ADR 23.
 //!
-//! A node in a cluster reports the durable position of its journals with every ack and by gossip.
-//! So a peer knows of a commit group as soon as it relies on it. A starting node asks its peers
-//! before it acks, answers or votes. If a peer remembers more than the journal holds, the node has
-//! lost acked data.
+//! A journal is written in numbered commit groups, and its position is its last durable group. A
+//! node reports the positions of its journals with every ack and by gossip, so a peer knows of a
+//! group as soon as it relies on it. A starting node asks its peers before it acks, answers or
+//! votes. If a peer has recorded a higher position than the journal holds, the node has lost acked
+//! data.
 //!
 //! Invariants:
-//! - A node reports no position while it is in doubt or being refilled. So every remembered
-//!   position comes from an intact journal and an earlier run, and one beyond the start of this run
-//!   proves a loss.
-//! - `opened` stays where the first run in doubt began, across restarts. Otherwise the groups that
-//!   each start adds could hide the gap.
-//! - A refilled journal gets a new number. Peers replace the position of the old journal and never
-//!   compare the two.
-//! - A remembered position decreases in no other way.
+//! - A node reports no position until the check has passed, nor while it refills lost data from its
+//!   peers. So every recorded position comes from an intact journal and an earlier run, and a
+//!   position beyond the one at which this run began proves a loss.
+//! - [`Reach::group_at_start`] does not advance across restarts until the check has passed.
+//!   Otherwise the groups that each start appends could hide the gap.
+//! - A refilled journal gets a new id. Peers replace the position of the old journal, and never
+//!   compare it with that of the new journal.
+//! - Apart from that, a recorded position never decreases.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,48 +24,49 @@ use serde::{Deserialize, Serialize};
 use ringfort_base::checksum;
 use ringfort_base::id::NodeId;
 
-/// How far a journal is durable.
+/// The durable position of a journal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reach {
-    /// A random number that survives restarts and changes after a loss.
-    pub journal: u64,
-    /// The last durable group when this run began.
-    pub opened: u64,
-    /// The last durable group.
-    pub group: u64,
+    /// A random id that survives restarts and changes after a loss.
+    pub journal_id: u64,
+    /// The last durable commit group when this run of the node began.
+    pub group_at_start: u64,
+    /// The last durable commit group.
+    pub last_group: u64,
 }
 
-/// A node's report on its journals. One that it is in doubt about is `None`.
+/// A node's report of the positions of its journals. A journal that has not passed the check yet is
+/// `None`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DurablePositions {
-    /// The run that reports. Each start has a higher number.
-    pub start: u64,
+    /// The incarnation number of the reporting node, which rises with each start.
+    pub incarnation: u64,
     pub data: Option<Reach>,
     pub control: Option<Reach>,
 }
 
-/// A reported position and the run that reported it.
+/// A reported position, and the incarnation of the node that reported it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClaimedReach {
-    pub start: u64,
+    pub incarnation: u64,
     pub reach: Reach,
 }
 
-/// What a peer remembers of a node's journals.
+/// The positions that a peer has recorded for a node's journals.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Remembered {
     pub data: Option<ClaimedReach>,
     pub control: Option<ClaimedReach>,
 }
 
-/// Peers remember more of a journal than it holds.
+/// Evidence of lost writes: a peer has recorded a position that the journal does not reach.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Gap {
-    /// The same journal was rolled back.
-    WentBack { from: u64, to: u64 },
-    /// Peers remember another journal.
-    Another {
-        /// The last group that they remember.
+    /// The journal was rolled back from commit group `from` to commit group `to`.
+    RolledBack { from: u64, to: u64 },
+    /// The peer has recorded a journal with a different id.
+    DifferentJournal {
+        /// The last commit group that the peer has recorded.
         from: u64,
     },
 }
@@ -72,77 +74,81 @@ pub enum Gap {
 impl Gap {
     pub fn describe(self) -> String {
         match self {
-            Self::WentBack { from, to } => format!("went back from group {from} to {to}"),
-            Self::Another { from } => {
+            Self::RolledBack { from, to } => format!("went back from group {from} to {to}"),
+            Self::DifferentJournal { from } => {
                 format!("is another one than that of which others know up to group {from}")
             }
         }
     }
 }
 
-/// The id that a journal gets once it has regained all that was acknowledged under the id
-/// `previous`. Its upper half identifies `previous`. The lower half is random, because a disk can
-/// go back and be refilled a second time.
+/// Returns the id that a journal gets once it has regained all that was acknowledged under the id
+/// `previous`. The upper half of the new id is a hash of `previous`. The lower half is random,
+/// because a disk can be rolled back and refilled a second time.
 pub fn refilled_journal_id(previous: u64, random: u64) -> u64 {
-    lineage(previous) << 32 | random >> 32
+    predecessor_hash(previous) << 32 | random >> 32
 }
 
-fn lineage(journal: u64) -> u64 {
+fn predecessor_hash(journal: u64) -> u64 {
     checksum::sha256_u64(&[&journal.to_be_bytes()]) >> 32
 }
 
 impl Reach {
-    /// Compares this journal with what a peer remembers from an earlier run.
-    pub fn misses(&self, remembered: &Self) -> Option<Gap> {
-        let from = remembered.group;
-        // The peer has not stored the report that followed the last refill.
-        if self.journal >> 32 == lineage(remembered.journal) {
+    /// Compares this journal with the position that a peer recorded during an earlier run, and
+    /// returns the gap if writes are missing.
+    pub fn find_gap(&self, recorded: &Self) -> Option<Gap> {
+        let from = recorded.last_group;
+        // This journal is the refilled successor of the recorded journal, and the peer has not
+        // stored a report since the refill.
+        if self.journal_id >> 32 == predecessor_hash(recorded.journal_id) {
             return None;
         }
-        if self.journal != remembered.journal {
-            return Some(Gap::Another { from });
+        if self.journal_id != recorded.journal_id {
+            return Some(Gap::DifferentJournal { from });
         }
-        (from > self.opened).then_some(Gap::WentBack {
+        (from > self.group_at_start).then_some(Gap::RolledBack {
             from,
-            to: self.opened,
+            to: self.group_at_start,
         })
     }
 
-    /// Whether this position, from an earlier run, is beyond the one at which a later run began.
+    /// Whether this position, from an earlier run, is beyond the position at which the run of
+    /// `later` began.
     fn is_beyond_start_of(&self, later: &Self) -> bool {
-        self.journal == later.journal && self.group > later.opened
+        self.journal_id == later.journal_id && self.last_group > later.group_at_start
     }
 }
 
 impl ClaimedReach {
     /// Records a report. Returns the earlier report if it contradicts the later run: the node has
     /// then lost data without noticing.
-    fn record_report(known: &mut Option<Self>, report: Self) -> Option<Self> {
-        let Some(before) = *known else {
-            *known = Some(report);
+    fn record_report(recorded: &mut Option<Self>, report: Self) -> Option<Self> {
+        let Some(previous) = *recorded else {
+            *recorded = Some(report);
             return None;
         };
 
-        let (earlier, later) = if report.start < before.start {
-            (report, before)
+        let (earlier, later) = if report.incarnation < previous.incarnation {
+            (report, previous)
         } else {
-            (before, report)
+            (previous, report)
         };
-        if earlier.start < later.start && earlier.reach.is_beyond_start_of(&later.reach) {
-            // The later run counts again after a refill, which gives the journal a new number.
-            *known = Some(earlier);
+        if earlier.incarnation < later.incarnation && earlier.reach.is_beyond_start_of(&later.reach)
+        {
+            // Ignore the later run's reports until a refill gives its journal a new id.
+            *recorded = Some(earlier);
             return Some(earlier);
         }
 
-        let is_same_journal = earlier.reach.journal == later.reach.journal;
+        let is_same_journal = earlier.reach.journal_id == later.reach.journal_id;
         let group = if is_same_journal {
-            later.reach.group.max(earlier.reach.group)
+            later.reach.last_group.max(earlier.reach.last_group)
         } else {
-            later.reach.group
+            later.reach.last_group
         };
-        *known = Some(Self {
+        *recorded = Some(Self {
             reach: Reach {
-                group,
+                last_group: group,
                 ..later.reach
             },
             ..later
@@ -151,32 +157,33 @@ impl ClaimedReach {
     }
 }
 
-/// What a node remembers of the others.
+/// The journal positions that a node has recorded for each of its peers.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Memory(BTreeMap<NodeId, Remembered>);
 
 impl Memory {
-    /// Records a node's report. If an earlier run reported more, keeps that position and returns
-    /// it, to be sent to the node.
+    /// Records a node's report. If an earlier run of the node reported a position that the later
+    /// run lacks, retains that position and returns it, so that the caller can notify the node of
+    /// its loss.
     pub fn record_report(&mut self, node: NodeId, report: DurablePositions) -> Option<Remembered> {
-        let known = self.0.entry(node).or_default();
-        let claim = |reach| ClaimedReach {
-            start: report.start,
+        let recorded = self.0.entry(node).or_default();
+        let to_claim = |reach| ClaimedReach {
+            incarnation: report.incarnation,
             reach,
         };
 
-        let refuted = Remembered {
+        let lost_positions = Remembered {
             data: report
                 .data
-                .and_then(|reach| ClaimedReach::record_report(&mut known.data, claim(reach))),
-            control: report
-                .control
-                .and_then(|reach| ClaimedReach::record_report(&mut known.control, claim(reach))),
+                .and_then(|reach| ClaimedReach::record_report(&mut recorded.data, to_claim(reach))),
+            control: report.control.and_then(|reach| {
+                ClaimedReach::record_report(&mut recorded.control, to_claim(reach))
+            }),
         };
-        (refuted != Remembered::default()).then_some(refuted)
+        (lost_positions != Remembered::default()).then_some(lost_positions)
     }
 
-    pub fn of(&self, node: NodeId) -> Remembered {
+    pub fn positions_of(&self, node: NodeId) -> Remembered {
         self.0.get(&node).copied().unwrap_or_default()
     }
 
@@ -188,7 +195,7 @@ impl Memory {
         self.0.is_empty()
     }
 
-    pub fn keep(&mut self, should_keep: impl Fn(NodeId) -> bool) {
+    pub fn retain(&mut self, should_keep: impl Fn(NodeId) -> bool) {
         self.0.retain(|node, _| should_keep(*node));
     }
 }
@@ -196,19 +203,20 @@ impl Memory {
 /// The result of the check of one journal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum JournalVerdict {
+    /// Too few peers have responded.
     Wait,
-    /// No peer remembers more than the journal holds.
-    Whole,
-    Misses(Gap),
+    /// No peer has recorded more than the journal holds.
+    Intact,
+    LostWrites(Gap),
 }
 
 /// Checks whether a journal holds all that this node has reported.
 ///
-/// The node queries every peer that may know. If one stays silent for longer than a live node
-/// would, a majority that includes this node is enough. The node gossips its positions soon after
-/// each ack, so the check can miss only a last-moment report to a peer that is also gone. It never
-/// waits for a node that is gone for good. Without a majority nothing is acked anyway, and an
-/// operator must intervene.
+/// The node queries every peer that may have recorded a position. After the deadline, responses
+/// from a majority (counting this node) are enough, so the check never waits for a node that is
+/// gone for good. A node gossips its positions soon after each ack, so the check can overlook a
+/// loss only if the last report reached just a peer that is now gone too. Without a majority
+/// nothing is acked anyway, and an operator must intervene.
 #[derive(Debug, Clone)]
 pub struct JournalCheck {
     reach: Reach,
@@ -227,11 +235,11 @@ impl JournalCheck {
         }
     }
 
-    /// Records what a peer remembers of this journal.
-    pub fn record_report(&mut self, from: NodeId, remembered: Option<&Reach>) {
+    /// Records a peer's response: the position that the peer has for this journal, if any.
+    pub fn record_report(&mut self, from: NodeId, recorded: Option<&Reach>) {
         self.responded.insert(from);
         if self.gap.is_none() {
-            self.gap = remembered.and_then(|remembered| self.reach.misses(remembered));
+            self.gap = recorded.and_then(|recorded| self.reach.find_gap(recorded));
         }
     }
 
@@ -242,7 +250,7 @@ impl JournalCheck {
     /// Returns the result so far. `others` are all nodes that rely on this journal.
     pub fn verdict(&self, others: &BTreeSet<NodeId>, now_ms: u64) -> JournalVerdict {
         if let Some(gap) = self.gap {
-            return JournalVerdict::Misses(gap);
+            return JournalVerdict::LostWrites(gap);
         }
 
         let responded = others
@@ -251,69 +259,79 @@ impl JournalCheck {
             .count();
         let is_majority = 2 * (responded + 1) > others.len() + 1;
         if responded == others.len() || (is_majority && now_ms >= self.deadline_ms) {
-            return JournalVerdict::Whole;
+            return JournalVerdict::Intact;
         }
         JournalVerdict::Wait
     }
 }
 
-/// Limits a voter whose control journal may have been rolled back. It may have forgotten votes and
-/// acked entries.
+/// Restricts a Raft voter whose control journal may have been rolled back. Such a voter may have
+/// forgotten its votes and the entries that it acked.
 ///
 /// The voter does nothing during the check. If data is missing, it first collects the terms of all
-/// other voters. Any node that it voted for or took entries from is among them, and had stored its
-/// own term before. So this node has promised nothing above the highest of these terms, and the
-/// floor is one more.
+/// other voters. Any node that it voted for or accepted entries from is among them, and had stored
+/// its own term beforehand. So this node has promised nothing above the highest of these terms. The
+/// next higher term is the *safe term*.
 ///
-/// It then takes entries from leaders at or above the floor, which no old promise can contradict. A
-/// leader below the floor learns of a higher term, as from any voter that is ahead. The node
-/// neither votes nor stands until its last entry has a term at or above the floor. That term's
-/// leader was elected without it, by a majority that holds everything committed, and an entry of
-/// the leader's own term comes after all of that.
+/// The node then accepts entries from leaders at or above the safe term, which no forgotten promise
+/// can contradict. A leader below the safe term is sent a higher term, as by any voter that is
+/// ahead. The node neither votes nor stands for election until its last entry has at least the safe
+/// term. The leader of that entry's term was elected without this node, by a majority that holds
+/// every committed entry, and the leader's own entries come after all of those.
 ///
-/// If another voter is gone for good as well, two of three are lost and an operator must intervene.
+/// If a second of three voters is gone for good, no majority remains and an operator must
+/// intervene.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum VoteGuard {
     /// The check of the journal is still running.
-    Asking,
+    Checking,
     /// The journal has lost data, and the terms of some other voters are still unknown.
-    Broken,
-    /// It catches up from a leader at or above the floor, which the others elect without it.
+    CollectingTerms,
+    /// The node catches up from a leader at or above the safe term, whom the other voters elect
+    /// without it.
     CatchingUp {
-        /// One more than the highest term in which it may have promised anything.
-        floor: u64,
+        /// One more than the highest term in which the node may have promised anything.
+        safe_term: u64,
     },
     /// The node is a voter like any other.
     #[default]
-    Kept,
+    Unrestricted,
 }
 
 impl VoteGuard {
     /// Whether the node may vote, stand for election, and report that it has no leader.
     pub fn may_vote(self) -> bool {
-        self == Self::Kept
+        self == Self::Unrestricted
     }
 
-    /// Whether the node votes again only after the others have elected a leader.
-    pub fn is_lost(self) -> bool {
-        matches!(self, Self::Broken | Self::CatchingUp { .. })
+    /// Whether the node has lost its vote until the other voters have elected a leader.
+    pub fn has_lost_vote(self) -> bool {
+        matches!(self, Self::CollectingTerms | Self::CatchingUp { .. })
     }
 
     /// Whether the node may accept entries from a leader of this term.
-    pub fn may_take(self, term: u64) -> bool {
+    pub fn may_accept_entries(self, term: u64) -> bool {
         match self {
-            Self::Asking | Self::Broken => false,
-            Self::CatchingUp { floor } => term >= floor,
-            Self::Kept => true,
+            Self::Checking | Self::CollectingTerms => false,
+            Self::CatchingUp { safe_term: floor } => term >= floor,
+            Self::Unrestricted => true,
         }
     }
 
-    /// Returns the state after the node has accepted entries up to one of term `last_term`.
+    /// Returns the state after the node has appended entries, the last of which has the term
+    /// `last_term`.
     #[must_use]
-    pub fn after(self, last_term: Option<u64>) -> Self {
+    pub fn after_append(self, last_term: Option<u64>) -> Self {
         match self {
-            Self::CatchingUp { floor } if last_term.is_some_and(|term| term >= floor) => Self::Kept,
-            Self::CatchingUp { .. } | Self::Asking | Self::Broken | Self::Kept => self,
+            Self::CatchingUp { safe_term: floor }
+                if last_term.is_some_and(|term| term >= floor) =>
+            {
+                Self::Unrestricted
+            }
+            Self::CatchingUp { .. }
+            | Self::Checking
+            | Self::CollectingTerms
+            | Self::Unrestricted => self,
         }
     }
 }
@@ -333,84 +351,90 @@ mod tests {
 
     fn reach(journal: u64, opened: u64, group: u64) -> Reach {
         Reach {
-            journal,
-            opened,
-            group,
+            journal_id: journal,
+            group_at_start: opened,
+            last_group: group,
         }
     }
 
     fn durable_positions(start: u64, data: Reach) -> DurablePositions {
         DurablePositions {
-            start,
+            incarnation: start,
             data: Some(data),
             control: None,
         }
     }
 
     #[test]
-    fn the_highest_is_remembered_over_lives_and_another_journal_replaces_it() {
+    fn the_highest_position_survives_restarts_and_a_new_journal_id_replaces_it() {
         let mut memory = Memory::default();
-        for (start, opened, group, known) in
+        for (start, opened, group, expected_group) in
             [(1, 0, 5, 5), (1, 0, 3, 5), (2, 7, 8, 8), (1, 0, 6, 8)]
         {
             assert_eq!(
                 memory.record_report(A, durable_positions(start, reach(1, opened, group))),
                 None
             );
-            assert_eq!(memory.of(A).data.unwrap().reach.group, known);
+            assert_eq!(
+                memory.positions_of(A).data.unwrap().reach.last_group,
+                expected_group
+            );
         }
         assert_eq!(
             memory.record_report(A, durable_positions(2, reach(2, 1, 1))),
             None,
             "it merged anew what it had lost"
         );
-        assert_eq!(memory.of(A).data.unwrap().reach, reach(2, 1, 1));
+        assert_eq!(memory.positions_of(A).data.unwrap().reach, reach(2, 1, 1));
         assert_eq!(
-            (memory.of(A).control, memory.of(B)),
+            (memory.positions_of(A).control, memory.positions_of(B)),
             (None, Remembered::default())
         );
-        memory.keep(|node| node == B);
-        assert_eq!(memory.of(A), Remembered::default());
+        memory.retain(|node| node == B);
+        assert_eq!(memory.positions_of(A), Remembered::default());
     }
 
     #[test]
     fn a_refilled_journal_covers_only_its_predecessor() {
-        let [first, second] =
+        let [first_refill, second_refill] =
             [1 << 32, 2 << 32].map(|random| super::refilled_journal_id(7, random));
-        let misses = |own, remembered| {
-            reach(own, 3, 3)
-                .misses(&reach(remembered, 0, 900))
+        let has_gap = |own_id, recorded_id| {
+            reach(own_id, 3, 3)
+                .find_gap(&reach(recorded_id, 0, 900))
                 .is_some()
         };
 
-        assert!(!misses(first, 7));
-        assert!(misses(first, 8));
-        assert!(misses(7, first), "the disk went back behind its refill");
+        assert!(!has_gap(first_refill, 7));
+        assert!(has_gap(first_refill, 8));
         assert!(
-            misses(second, first),
+            has_gap(7, first_refill),
+            "the disk went back behind its refill"
+        );
+        assert!(
+            has_gap(second_refill, first_refill),
             "two refills of the same disk are different journals"
         );
     }
 
     #[test]
-    fn a_life_that_began_below_what_is_known_is_refuted_however_far_it_comes() {
+    fn a_run_that_began_below_a_recorded_position_is_flagged_however_far_it_advances() {
         let mut memory = Memory::default();
         memory.record_report(A, durable_positions(4, reach(1, 0, 812)));
-        let known = memory.of(A);
+        let recorded = memory.positions_of(A);
         for group in [641, 813, 2000] {
             assert_eq!(
                 memory.record_report(A, durable_positions(5, reach(1, 640, group))),
-                Some(known)
+                Some(recorded)
             );
-            assert_eq!(memory.of(A), known, "it is still known");
+            assert_eq!(memory.positions_of(A), recorded, "it is still known");
         }
         let control = |start, opened, group| DurablePositions {
-            start,
+            incarnation: start,
             data: None,
             control: Some(reach(9, opened, group)),
         };
         assert_eq!(memory.record_report(B, control(4, 0, 7)), None);
-        let refuted = memory
+        let lost_positions = memory
             .record_report(
                 B,
                 DurablePositions {
@@ -420,11 +444,14 @@ mod tests {
             )
             .unwrap();
         assert_eq!(
-            (refuted.data, refuted.control.unwrap().reach.group),
+            (
+                lost_positions.data,
+                lost_positions.control.unwrap().reach.last_group
+            ),
             (None, 7),
             "each journal for itself"
         );
-        assert_eq!(memory.of(B).data.unwrap().start, 5);
+        assert_eq!(memory.positions_of(B).data.unwrap().incarnation, 5);
         // The report of the earlier run arrives late.
         assert_eq!(
             memory.record_report(C, durable_positions(5, reach(1, 640, 650))),
@@ -435,11 +462,14 @@ mod tests {
             None,
             "that much was there"
         );
-        let late = memory
+        let lost_by_late_report = memory
             .record_report(C, durable_positions(4, reach(1, 0, 700)))
             .unwrap();
         assert_eq!(
-            (late.data.unwrap().start, late.data.unwrap().reach.group),
+            (
+                lost_by_late_report.data.unwrap().incarnation,
+                lost_by_late_report.data.unwrap().reach.last_group
+            ),
             (4, 700)
         );
         assert_eq!(
@@ -450,79 +480,79 @@ mod tests {
     }
 
     #[test]
-    fn what_one_remembers_is_enough_and_all_are_waited_for_but_not_for_ever() {
+    fn one_peer_can_prove_a_loss_and_a_majority_suffices_only_after_the_deadline() {
         let others = BTreeSet::from([B, C]);
-        let mut doubt = JournalCheck::new(reach(1, 640, 640), 3000);
+        let mut check = JournalCheck::new(reach(1, 640, 640), 3000);
         assert_eq!(
-            doubt.verdict(&BTreeSet::new(), 0),
-            JournalVerdict::Whole,
+            check.verdict(&BTreeSet::new(), 0),
+            JournalVerdict::Intact,
             "nobody else counts on it"
         );
         assert_eq!(
-            doubt.verdict(&others, 9000),
+            check.verdict(&others, 9000),
             JournalVerdict::Wait,
             "nobody has spoken"
         );
-        doubt.record_report(B, Some(&reach(1, 0, 640)));
+        check.record_report(B, Some(&reach(1, 0, 640)));
         assert_eq!(
             (
-                doubt.verdict(&others, 2999),
-                doubt.has_response_from(B),
-                doubt.has_response_from(C)
+                check.verdict(&others, 2999),
+                check.has_response_from(B),
+                check.has_response_from(C)
             ),
             (JournalVerdict::Wait, true, false)
         );
-        assert_eq!(doubt.verdict(&others, 3000), JournalVerdict::Whole);
-        let five = BTreeSet::from([B, C, NodeId(4), NodeId(5)]);
+        assert_eq!(check.verdict(&others, 3000), JournalVerdict::Intact);
+        let peers_in_cluster_of_five = BTreeSet::from([B, C, NodeId(4), NodeId(5)]);
         assert_eq!(
-            doubt.verdict(&five, 9000),
+            check.verdict(&peers_in_cluster_of_five, 9000),
             JournalVerdict::Wait,
             "two of five are no majority"
         );
-        doubt.record_report(C, Some(&reach(1, 0, 641)));
-        let gap = Gap::WentBack { from: 641, to: 640 };
-        assert_eq!(doubt.verdict(&others, 0), JournalVerdict::Misses(gap));
+        check.record_report(C, Some(&reach(1, 0, 641)));
+        let gap = Gap::RolledBack { from: 641, to: 640 };
+        assert_eq!(check.verdict(&others, 0), JournalVerdict::LostWrites(gap));
         assert_eq!(gap.describe(), "went back from group 641 to 640");
-        let mut doubt = JournalCheck::new(reach(1, 640, 640), 3000);
-        doubt.record_report(B, None);
-        doubt.record_report(C, None);
-        assert_eq!(doubt.verdict(&others, 0), JournalVerdict::Whole);
-        doubt.record_report(C, Some(&reach(2, 0, 3)));
+        let mut check = JournalCheck::new(reach(1, 640, 640), 3000);
+        check.record_report(B, None);
+        check.record_report(C, None);
+        assert_eq!(check.verdict(&others, 0), JournalVerdict::Intact);
+        check.record_report(C, Some(&reach(2, 0, 3)));
         assert_eq!(
-            doubt.verdict(&others, 0),
-            JournalVerdict::Misses(Gap::Another { from: 3 })
+            check.verdict(&others, 0),
+            JournalVerdict::LostWrites(Gap::DifferentJournal { from: 3 })
         );
     }
 
     #[test]
-    fn a_voter_that_forgot_takes_entries_above_all_terms_first_and_votes_when_it_has_one_of_them() {
+    fn a_voter_that_lost_data_votes_again_only_after_an_entry_of_the_safe_term() {
         for (vote_guard, term) in [
-            (VoteGuard::Asking, 9),
-            (VoteGuard::Broken, 9),
-            (VoteGuard::CatchingUp { floor: 5 }, 4),
+            (VoteGuard::Checking, 9),
+            (VoteGuard::CollectingTerms, 9),
+            (VoteGuard::CatchingUp { safe_term: 5 }, 4),
         ] {
             assert!(!vote_guard.may_vote());
-            assert!(!vote_guard.may_take(term));
+            assert!(!vote_guard.may_accept_entries(term));
         }
-        let vote_guard = VoteGuard::CatchingUp { floor: 5 };
-        assert!(vote_guard.may_take(5));
+        let vote_guard = VoteGuard::CatchingUp { safe_term: 5 };
+        assert!(vote_guard.may_accept_entries(5));
         assert!(!vote_guard.may_vote());
         assert_eq!(
             (
-                vote_guard.after(None),
-                vote_guard.after(Some(4)),
-                vote_guard.after(Some(5))
+                vote_guard.after_append(None),
+                vote_guard.after_append(Some(4)),
+                vote_guard.after_append(Some(5))
             ),
-            (vote_guard, vote_guard, VoteGuard::Kept)
+            (vote_guard, vote_guard, VoteGuard::Unrestricted)
         );
         assert_eq!(
             (
-                VoteGuard::Asking.after(Some(9)),
-                VoteGuard::Broken.after(Some(9))
+                VoteGuard::Checking.after_append(Some(9)),
+                VoteGuard::CollectingTerms.after_append(Some(9))
             ),
-            (VoteGuard::Asking, VoteGuard::Broken)
+            (VoteGuard::Checking, VoteGuard::CollectingTerms)
         );
-        assert!(VoteGuard::Kept.may_vote());
-        assert!(VoteGuard::Kept.may_take(0));
+        assert!(VoteGuard::Unrestricted.may_vote());
+        assert!(VoteGuard::Unrestricted.may_accept_entries(0));
     }
 }

@@ -1,15 +1,15 @@
 //! Anti-entropy finds and repairs the keys on which two owners of a partition differ. [`ledger`]
-//! decides whom to compare with and when. [`Compare`] runs one comparison. The driver sets the pace
-//! and accesses the data.
+//! decides whom to compare with and when. [`Compare`] runs one comparison, without I/O. Its caller
+//! limits the rate and accesses the data.
 //!
 //! The owners first compare Merkle roots, of many partitions in one request. They then compare the
 //! leaves under differing roots (`merkle`), and the fingerprints of the keys in differing leaves. A
-//! difference is checked again after a pause. Under writes it is repaired only if neither side has
-//! changed, which leaves writes in flight and pending hints alone. A repair merges in both
-//! directions and never overwrites.
+//! difference is checked again after a pause. While the partition is being written, a key is
+//! repaired only if neither side has changed it during the pause, so writes that are still on their
+//! way are not mistaken for faults. A repair merges in both directions and never overwrites.
 //!
-//! The same owner of a pair always starts ([`starts_comparison`]), so a pair never compares a
-//! partition twice at once.
+//! For each partition, the same owner of a pair always starts the comparison
+//! ([`starts_comparison`]), so a pair never compares a partition twice at once.
 //!
 //! Source: DeCandia 2007 §4.7.
 
@@ -26,18 +26,18 @@ pub mod ledger;
 #[cfg(test)]
 mod tests;
 
-/// The pause before a difference is checked again. A write can be in flight for a second before its
-/// owner counts as silent.
+/// The pause before a difference is checked again. It outlasts a write in flight, which waits up to
+/// a second for an owner to respond.
 pub const RECHECK_DELAY_MS: u64 = 2_000;
 /// How long the other owner may take for one response.
 pub const RESPONSE_TIMEOUT_MS: u64 = 2_000;
-/// The pause between two samples of the leaves.
-pub const SAMPLE_AGAIN_MS: u64 = 1_000;
-/// A search samples the leaves again after so many pages, because hints may have closed the
-/// difference.
+/// The pause between two comparisons (samples) of the Merkle leaves.
+pub const SAMPLE_INTERVAL_MS: u64 = 1_000;
+/// The leaves are sampled again after this many pages of fingerprints, because hinted handoff may
+/// have removed the difference meanwhile.
 const PAGES_PER_SAMPLE: u32 = 4;
-/// Differing keys that are repaired before the search continues. They are held in memory meanwhile.
-pub const SUSPECTS_MAX: usize = 2_000;
+/// Once this many differing keys are held in memory, they are repaired before the search continues.
+pub const DIFFERING_KEYS_MAX: usize = 2_000;
 
 /// Whether this owner starts the comparisons of a partition with `other`.
 pub fn starts_comparison(me: NodeId, other: NodeId, partition: PartitionId) -> bool {
@@ -61,13 +61,13 @@ pub struct Root {
 /// Which differing leaves a comparison searches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// All, because no writes are in flight.
+    /// All differing leaves, because no writes are in flight.
     Settled,
-    /// Those whose difference is the same in two samples. A write that reaches both owners does not
-    /// change it.
+    /// The leaves whose difference is the same in two samples. A write that reaches both owners
+    /// does not change the difference.
     Busy,
-    /// Those that differ in two samples. A key that always has a write in flight could hide a fault
-    /// in its leaf.
+    /// The leaves that differ in both of two samples, by any amount. This finds a fault that `Busy`
+    /// misses because another key in its leaf always has a write in flight.
     Thorough,
 }
 
@@ -78,34 +78,38 @@ pub struct Pair {
     pub theirs: Option<u64>,
 }
 
+/// An action that the caller performs for a [`Compare`]. `P` is the type of the keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ExchangeEffect<P> {
-    /// Ask for the other owner's trees, and compare them with the local ones: [`Compare::leaves`].
+    /// Ask for the other owner's trees, and compare them with the local trees. Pass the result to
+    /// [`Compare::handle_leaves`].
     RequestLeaves {
         /// The request's number, which the response repeats.
         request_id: u64,
     },
-    /// Ask for a page of fingerprints in this scope, and read the local ones up to its end:
-    /// [`Compare::digests`].
+    /// Ask for a page of fingerprints in this scope, and read the local fingerprints of the same
+    /// key range. Pass both to [`Compare::handle_digests`].
     RequestDigests {
         request_id: u64,
         scope: Scope,
         /// `None` starts at the beginning.
         after: Option<P>,
     },
-    /// Read the current fingerprints of these keys on both owners: [`Compare::rechecked`].
+    /// Read the current fingerprints of these keys on both owners, and pass them to
+    /// [`Compare::handle_recheck`].
     Recheck {
         request_id: u64,
-        /// In order.
+        /// Sorted in ascending order.
         keys: Vec<P>,
     },
-    /// Fetch and merge these objects. Call [`Compare::brought`] when they are durable.
+    /// Fetch and merge these objects. Call [`Compare::handle_fetched`] when they are durable.
     Fetch {
         request_id: u64,
-        /// In order.
+        /// Sorted in ascending order.
         keys: Vec<P>,
     },
-    /// Send the current local objects that differ from the other owner's: [`Compare::sent`].
+    /// Send the current local objects that differ from the other owner's, then call
+    /// [`Compare::handle_sent`].
     Send {
         request_id: u64,
         /// Each key with the other owner's fingerprint.
@@ -128,10 +132,10 @@ enum ComparePhase {
 /// The totals of a completed comparison.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct CompareTotals {
-    /// Keys that differed both times.
+    /// The keys that still differed at the recheck.
     pub differing: usize,
     /// Fetched objects that changed the local copy.
-    pub brought: usize,
+    pub fetched: usize,
     /// Objects that the other owner merged.
     pub sent: usize,
 }
@@ -146,8 +150,10 @@ pub struct Compare<P> {
     /// `None` before the first sample.
     difference: Option<Difference>,
     pages: u32,
-    after: Option<P>,
+    /// The last key whose fingerprints were compared.
+    cursor: Option<P>,
     at_end: bool,
+    /// The keys that differ, and await their recheck or repair.
     suspects: BTreeMap<P, Pair>,
     totals: CompareTotals,
     is_aborted: bool,
@@ -167,7 +173,7 @@ impl<P: Clone + Ord> Compare<P> {
             mode,
             difference: None,
             pages: 0,
-            after: None,
+            cursor: None,
             at_end: false,
             suspects: BTreeMap::new(),
             totals: CompareTotals::default(),
@@ -193,7 +199,7 @@ impl<P: Clone + Ord> Compare<P> {
     }
 
     /// Handles a sample of the difference between the owners' trees.
-    pub fn leaves(&mut self, request_id: u64, mut sample: Difference, now_ms: u64) {
+    pub fn handle_leaves(&mut self, request_id: u64, mut sample: Difference, now_ms: u64) {
         if !self.is_awaited(request_id, ComparePhase::Leaves) {
             return;
         }
@@ -210,10 +216,10 @@ impl<P: Clone + Ord> Compare<P> {
             return;
         }
 
-        let is_first = self.difference.replace(sample).is_none();
-        if is_first && self.mode != Mode::Settled {
+        let is_first_sample = self.difference.replace(sample).is_none();
+        if is_first_sample && self.mode != Mode::Settled {
             (self.phase, self.deadline_ms) =
-                (ComparePhase::BetweenSamples, now_ms + SAMPLE_AGAIN_MS);
+                (ComparePhase::BetweenSamples, now_ms + SAMPLE_INTERVAL_MS);
         } else {
             self.request_digests(now_ms);
         }
@@ -225,7 +231,7 @@ impl<P: Clone + Ord> Compare<P> {
         });
     }
 
-    fn next_page(&mut self, now_ms: u64) {
+    fn request_next_page(&mut self, now_ms: u64) {
         if self.pages.is_multiple_of(PAGES_PER_SAMPLE) {
             self.request_leaves(now_ms)
         } else {
@@ -242,19 +248,19 @@ impl<P: Clone + Ord> Compare<P> {
                     .as_ref()
                     .map(Difference::scope)
                     .unwrap_or_default(),
-                after: this.after.clone(),
+                after: this.cursor.clone(),
             }
         });
     }
 
-    /// Handles both owners' fingerprints from the requested key up to `last`. `last` is `None` at
-    /// the end of the partition.
-    pub fn digests(
+    /// Handles both owners' fingerprints from the requested key up to `last_key`, which is `None`
+    /// at the end of the partition.
+    pub fn handle_digests(
         &mut self,
         request_id: u64,
         mine: impl IntoIterator<Item = (P, u64)>,
         theirs: impl IntoIterator<Item = (P, u64)>,
-        last: Option<P>,
+        last_key: Option<P>,
         now_ms: u64,
     ) {
         if !self.is_awaited(request_id, ComparePhase::Digests) {
@@ -285,11 +291,11 @@ impl<P: Clone + Ord> Compare<P> {
         );
 
         self.pages += 1;
-        self.at_end = last.is_none();
-        self.after = last.or(self.after.take());
+        self.at_end = last_key.is_none();
+        self.cursor = last_key.or(self.cursor.take());
 
-        if !self.at_end && self.suspects.len() < SUSPECTS_MAX {
-            return self.next_page(now_ms);
+        if !self.at_end && self.suspects.len() < DIFFERING_KEYS_MAX {
+            return self.request_next_page(now_ms);
         }
         if self.suspects.is_empty() {
             return self.continue_search(now_ms);
@@ -298,13 +304,19 @@ impl<P: Clone + Ord> Compare<P> {
     }
 
     /// Handles the current fingerprints of the keys that differed.
-    pub fn rechecked(&mut self, request_id: u64, fingerprints: &BTreeMap<P, Pair>, now_ms: u64) {
+    pub fn handle_recheck(
+        &mut self,
+        request_id: u64,
+        fingerprints: &BTreeMap<P, Pair>,
+        now_ms: u64,
+    ) {
         if !self.is_awaited(request_id, ComparePhase::Recheck) {
             return;
         }
 
-        // If one side has changed, that write may still be on its way to the other. In a settled
-        // partition the change is usually a repair by a third owner, which nothing passes on.
+        // If one side has changed, that write may still be on its way to the other side, so the key
+        // is skipped. In a partition without recent writes, the change is usually a repair by a
+        // third owner. No one forwards such a repair, so the key is still repaired here.
         let is_settled = self.mode == Mode::Settled;
         self.suspects.retain(|key, pair| {
             let Some(current) = fingerprints.get(key) else {
@@ -330,11 +342,11 @@ impl<P: Clone + Ord> Compare<P> {
         }
     }
 
-    /// Records that the fetched objects are merged and durable. `changed` of them changed the local
-    /// copy.
-    pub fn brought(&mut self, request_id: u64, changed: usize, now_ms: u64) {
+    /// Records that the fetched objects are merged and durable. `changed_count` is how many of them
+    /// changed the local copy.
+    pub fn handle_fetched(&mut self, request_id: u64, changed_count: usize, now_ms: u64) {
         if self.is_awaited(request_id, ComparePhase::Fetch) {
-            self.totals.brought += changed;
+            self.totals.fetched += changed_count;
             self.send(now_ms);
         }
     }
@@ -356,7 +368,7 @@ impl<P: Clone + Ord> Compare<P> {
     }
 
     /// Records that the other owner has merged `count` objects.
-    pub fn sent(&mut self, request_id: u64, count: usize, now_ms: u64) {
+    pub fn handle_sent(&mut self, request_id: u64, count: usize, now_ms: u64) {
         if self.is_awaited(request_id, ComparePhase::Send) {
             self.totals.sent += count;
             self.continue_search(now_ms);
@@ -368,13 +380,13 @@ impl<P: Clone + Ord> Compare<P> {
         if self.at_end {
             self.phase = ComparePhase::End
         } else {
-            self.next_page(now_ms)
+            self.request_next_page(now_ms)
         }
     }
 
     /// Aborts the comparison, because the other owner is silent or refuses, or a write to disk
     /// failed. A later comparison starts over.
-    pub fn refused(&mut self, request_id: u64) {
+    pub fn handle_failure(&mut self, request_id: u64) {
         if request_id == self.request_id
             && !matches!(
                 self.phase,
@@ -425,7 +437,7 @@ impl<P: Clone + Ord> Compare<P> {
         self.suspects.iter()
     }
 
-    /// Pages of fingerprints that were compared so far.
+    /// Returns how many pages of fingerprints have been compared so far.
     pub fn pages(&self) -> u32 {
         self.pages
     }

@@ -1,11 +1,11 @@
-//! Ownership handoff copies a partition to a new owner. This core decides which old owner to ask
-//! for what, until enough of them are merged. `ring` defines "enough". The driver sets the pace and
-//! accesses the data.
+//! Ownership handoff copies a partition to a new owner. This state machine decides what to request
+//! from which old owner (source), until enough sources are merged. The `ring` module defines how
+//! many are enough. The caller limits the rate and accesses the data.
 //!
 //! The first source sends all its objects. The others send digests and then only the objects that
 //! differ, so the data crosses the network once. That also holds if the first source fails midway,
-//! or if a new phase restarts the pull. Arriving objects are merged and never overwrite, because
-//! writes continue meanwhile.
+//! or if a new phase of the ownership change restarts the pull. Arriving objects are merged and
+//! never overwrite, because writes continue meanwhile.
 //!
 //! A source counts as merged once all its objects are durable here. A node that dies before that
 //! starts again.
@@ -16,22 +16,23 @@ use serde::{Deserialize, Serialize};
 
 use ringfort_base::id::NodeId;
 
-/// The pause after every source has refused or stayed silent.
+/// The pause after every source has refused or timed out.
 pub const RETRY_MS: u64 = 500;
 /// How long a source may take for one page.
 pub const PAGE_TIMEOUT_MS: u64 = 2_000;
 
-/// What a node has of a partition before it pulls.
+/// How much of a partition a node holds before it pulls the partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LocalCopy {
-    /// Too little to make digests worthwhile.
+    /// Too little data for a comparison of digests to pay off.
     Nothing,
     /// Data from an earlier pull or an earlier ownership.
-    Some,
+    Partial,
     /// The node is a source itself. It counts as merged, and needs only what differs on the others.
-    All,
+    Complete,
 }
 
+/// An action that the caller performs for a [`Pull`]. `P` is the type of the keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PullEffect<P> {
     /// Ask for the next page of objects.
@@ -52,11 +53,11 @@ pub enum PullEffect<P> {
     RequestDiffering {
         from: NodeId,
         request_id: u64,
-        /// In order.
+        /// Sorted in ascending order.
         keys: Vec<P>,
     },
-    /// All of this source is merged and durable. Ask `ring` whether that is enough, then call
-    /// [`Pull::start_next_source`] or stop.
+    /// All data of this source is merged and durable. Ask `ring` whether enough sources are merged,
+    /// then either stop or call [`Pull::start_next_source`].
     Merged { from: NodeId },
 }
 
@@ -64,10 +65,11 @@ pub enum PullEffect<P> {
 enum CopyPhase {
     Objects,
     Digests,
-    /// Objects whose digests differed; then the next page of digests.
-    These,
+    /// The objects whose digests differed are being fetched. The next page of digests follows.
+    DifferingObjects,
 }
 
+/// The progress of the copy from one source.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Copying<P> {
     from: NodeId,
@@ -76,9 +78,9 @@ struct Copying<P> {
     /// No keys follow `after`.
     at_end: bool,
     /// The deadline of the request in flight.
-    until_ms: Option<u64>,
-    /// Received objects that are not durable yet.
-    storing: usize,
+    deadline_ms: Option<u64>,
+    /// The number of received objects that are not durable yet.
+    unsynced_objects: usize,
 }
 
 /// Copies one partition to this node, in one epoch.
@@ -87,49 +89,50 @@ pub struct Pull<P> {
     sources: Vec<NodeId>,
     merged: BTreeSet<NodeId>,
     /// Much of the partition is already here, so the pull asks for digests.
-    some: bool,
+    has_local_data: bool,
     /// For each source, the key up to which its data is durable here. A failed copy resumes there.
-    /// The source adopted the epoch before its first page, so the other owners also have its later
-    /// writes.
+    /// That is safe because the source adopted the new epoch (ownership version) before its first
+    /// page, so any write that it took later also went to the other owners.
     cursors: BTreeMap<NodeId, P>,
     /// The index of the next source to try, modulo the number of sources.
-    turn: usize,
+    next_source_index: usize,
     copying: Option<Copying<P>>,
-    rest_until_ms: u64,
+    paused_until_ms: u64,
     /// The number of the last request. Only its response counts.
     current_request_id: u64,
     #[serde(skip)]
-    todo: Option<PullEffect<P>>,
+    pending_effect: Option<PullEffect<P>>,
 }
 
 impl<P: Clone> Pull<P> {
     /// Creates an idle pull. `sources` is in order of preference.
     pub fn new(me: NodeId, sources: Vec<NodeId>, local: LocalCopy) -> Self {
-        let merged = if local == LocalCopy::All {
+        let merged = if local == LocalCopy::Complete {
             BTreeSet::from([me])
         } else {
             BTreeSet::new()
         };
-        let some = local != LocalCopy::Nothing;
+        let has_local_data = local != LocalCopy::Nothing;
         let sources = sources.into_iter().filter(|source| *source != me).collect();
         let cursors = BTreeMap::new();
         Self {
             sources,
             merged,
-            some,
+            has_local_data,
             cursors,
-            turn: 0,
+            next_source_index: 0,
             copying: None,
-            rest_until_ms: 0,
+            paused_until_ms: 0,
             current_request_id: 0,
-            todo: None,
+            pending_effect: None,
         }
     }
 
-    /// Returns the starting point of the next pull, in case this one ends early.
+    /// Returns how much of the partition is here, to initialize the next pull if this pull ends
+    /// early.
     pub fn local_copy(&self) -> LocalCopy {
-        if self.some {
-            LocalCopy::Some
+        if self.has_local_data {
+            LocalCopy::Partial
         } else {
             LocalCopy::Nothing
         }
@@ -141,18 +144,18 @@ impl<P: Clone> Pull<P> {
 
     /// Starts on the next source, after a pause if all were tried.
     pub fn start_next_source(&mut self, now_ms: u64) {
-        if self.copying.is_some() || now_ms < self.rest_until_ms {
+        if self.copying.is_some() || now_ms < self.paused_until_ms {
             return;
         }
 
         let count = self.sources.len();
         for _ in 0..count {
-            let source = self.sources.get(self.turn % count).copied();
-            self.turn += 1;
+            let source = self.sources.get(self.next_source_index % count).copied();
+            self.next_source_index += 1;
             if let Some(from) = source
                 && !self.merged.contains(&from)
             {
-                let step = if self.some {
+                let step = if self.has_local_data {
                     CopyPhase::Digests
                 } else {
                     CopyPhase::Objects
@@ -163,15 +166,15 @@ impl<P: Clone> Pull<P> {
                     step,
                     after,
                     at_end: false,
-                    until_ms: None,
-                    storing: 0,
+                    deadline_ms: None,
+                    unsynced_objects: 0,
                 });
                 self.request_page(now_ms);
                 return;
             }
         }
 
-        self.rest_until_ms = now_ms + RETRY_MS;
+        self.paused_until_ms = now_ms + RETRY_MS;
     }
 
     fn request_page(&mut self, now_ms: u64) {
@@ -183,15 +186,15 @@ impl<P: Clone> Pull<P> {
         let from = copying.from;
         let after = copying.after.clone();
         let request_id = self.current_request_id;
-        copying.until_ms = Some(now_ms + PAGE_TIMEOUT_MS);
+        copying.deadline_ms = Some(now_ms + PAGE_TIMEOUT_MS);
 
-        self.todo = Some(match copying.step {
+        self.pending_effect = Some(match copying.step {
             CopyPhase::Objects => PullEffect::RequestObjects {
                 from,
                 request_id,
                 after,
             },
-            CopyPhase::Digests | CopyPhase::These => {
+            CopyPhase::Digests | CopyPhase::DifferingObjects => {
                 copying.step = CopyPhase::Digests;
                 PullEffect::RequestDigests {
                     from,
@@ -202,15 +205,16 @@ impl<P: Clone> Pull<P> {
         });
     }
 
-    /// Handles a page of `count` objects that ends at `last`. After [`PullEffect::RequestDiffering`],
-    /// `last` and `more` are ignored. The driver merges each object and calls [`Pull::stored`] with
-    /// the same number once it is durable.
-    pub fn objects(
+    /// Handles a page of `count` objects that ends at `last_key`. In a response to
+    /// [`PullEffect::RequestDiffering`], `last_key` and `has_more` are ignored. The caller merges
+    /// each object, and calls [`Pull::handle_stored`] with the same `request_id` once the object is
+    /// durable.
+    pub fn handle_objects(
         &mut self,
         request_id: u64,
         count: usize,
-        last: Option<P>,
-        more: bool,
+        last_key: Option<P>,
+        has_more: bool,
         now_ms: u64,
     ) {
         if request_id != self.current_request_id {
@@ -222,29 +226,30 @@ impl<P: Clone> Pull<P> {
 
         match copying.step {
             CopyPhase::Objects => {
-                copying.after = last.or(copying.after.take());
-                copying.at_end = !more;
+                copying.after = last_key.or(copying.after.take());
+                copying.at_end = !has_more;
             }
-            CopyPhase::These => {}
+            CopyPhase::DifferingObjects => {}
             CopyPhase::Digests => return,
         }
 
-        copying.storing += count;
-        self.some |= count > 0;
-        copying.until_ms = None;
+        copying.unsynced_objects += count;
+        self.has_local_data |= count > 0;
+        copying.deadline_ms = None;
         self.advance(now_ms);
     }
 
-    /// Takes a page of digests that ends at `last`. A key is in `differing` unless the matching
-    /// local object is both durable and the newest under that key. An object that is being removed
-    /// stays durable for a moment. One that is not durable could be lost after the partition is
-    /// marked synced, because that mark is in a separate file.
-    pub fn digests(
+    /// Handles a page of digests that ends at `last_key`. `differing` must list every key of the
+    /// page unless a matching local object is both durable and the key's newest. Both conditions
+    /// matter. An object that is being removed stays durable for a moment. An object that is not
+    /// durable could be lost after the partition is marked as synced, because that mark is in a
+    /// separate file.
+    pub fn handle_digests(
         &mut self,
         request_id: u64,
         differing: Vec<P>,
-        last: Option<P>,
-        more: bool,
+        last_key: Option<P>,
+        has_more: bool,
         now_ms: u64,
     ) {
         if request_id != self.current_request_id {
@@ -257,18 +262,18 @@ impl<P: Clone> Pull<P> {
             return;
         }
 
-        copying.after = last.or(copying.after.take());
-        copying.at_end = !more;
+        copying.after = last_key.or(copying.after.take());
+        copying.at_end = !has_more;
         if differing.is_empty() {
-            copying.until_ms = None;
+            copying.deadline_ms = None;
             self.advance(now_ms);
         } else {
-            copying.step = CopyPhase::These;
-            copying.until_ms = Some(now_ms + PAGE_TIMEOUT_MS);
+            copying.step = CopyPhase::DifferingObjects;
+            copying.deadline_ms = Some(now_ms + PAGE_TIMEOUT_MS);
             self.current_request_id += 1;
             let from = copying.from;
             let request_id = self.current_request_id;
-            self.todo = Some(PullEffect::RequestDiffering {
+            self.pending_effect = Some(PullEffect::RequestDiffering {
                 from,
                 request_id,
                 keys: differing,
@@ -277,12 +282,12 @@ impl<P: Clone> Pull<P> {
     }
 
     /// Records that one received object has become durable.
-    pub fn stored(&mut self, request_id: u64, now_ms: u64) {
+    pub fn handle_stored(&mut self, request_id: u64, now_ms: u64) {
         if request_id != self.current_request_id {
             return;
         }
         if let Some(copying) = &mut self.copying {
-            copying.storing = copying.storing.saturating_sub(1);
+            copying.unsynced_objects = copying.unsynced_objects.saturating_sub(1);
         }
         self.advance(now_ms);
     }
@@ -292,7 +297,7 @@ impl<P: Clone> Pull<P> {
         let Some(copying) = &mut self.copying else {
             return;
         };
-        if copying.until_ms.is_some() || copying.storing > 0 {
+        if copying.deadline_ms.is_some() || copying.unsynced_objects > 0 {
             return;
         }
 
@@ -305,59 +310,65 @@ impl<P: Clone> Pull<P> {
         }
         let from = copying.from;
         self.merged.insert(from);
-        self.some = true;
+        self.has_local_data = true;
         self.copying = None;
-        self.todo = Some(PullEffect::Merged { from });
+        self.pending_effect = Some(PullEffect::Merged { from });
     }
 
-    /// Moves on to the next source, because this one has not adopted the epoch, is not synced or is
-    /// unreachable.
-    pub fn refused(&mut self, request_id: u64, now_ms: u64) {
+    /// Moves on to the next source, because the current source has not adopted the epoch, is not
+    /// synced itself or is unreachable.
+    pub fn handle_refusal(&mut self, request_id: u64, now_ms: u64) {
         if self.copying.is_some() && request_id == self.current_request_id {
             self.abandon_source(now_ms);
         }
     }
 
     fn abandon_source(&mut self, now_ms: u64) {
-        // Objects of this source that are still being stored must not count for the next one.
+        // Objects of this source that are still being stored must not count for the next source.
         self.current_request_id += 1;
         self.copying = None;
 
         // Pause after a full round: the sources may need time to adopt the epoch, or may be down.
         // Merged sources are skipped and do not end a round.
-        let tried = self.turn % self.sources.len().max(1);
-        let is_round_over = tried == 0
+        let tried_count = self.next_source_index % self.sources.len().max(1);
+        let is_round_over = tried_count == 0
             || self
                 .sources
                 .iter()
-                .skip(tried)
+                .skip(tried_count)
                 .all(|source| self.merged.contains(source));
         if is_round_over {
-            self.turn = 0;
-            self.rest_until_ms = now_ms + RETRY_MS;
+            self.next_source_index = 0;
+            self.paused_until_ms = now_ms + RETRY_MS;
         }
         self.start_next_source(now_ms);
     }
 
     pub fn poll_effect(&mut self) -> Option<PullEffect<P>> {
-        self.todo.take()
+        self.pending_effect.take()
     }
 
     pub fn poll_timeout(&self) -> u64 {
         match &self.copying {
-            // Only the local disk is awaited.
-            Some(Copying { until_ms: None, .. }) => u64::MAX,
+            // No request is in flight, and writes to the local disk have no timeout.
             Some(Copying {
-                until_ms: Some(until),
+                deadline_ms: None, ..
+            }) => u64::MAX,
+            Some(Copying {
+                deadline_ms: Some(deadline_ms),
                 ..
-            }) => *until,
-            None => self.rest_until_ms,
+            }) => *deadline_ms,
+            None => self.paused_until_ms,
         }
     }
 
     pub fn handle_timeout(&mut self, now_ms: u64) {
         match &self.copying {
-            Some(copying) if copying.until_ms.is_some_and(|until| now_ms >= until) => {
+            Some(copying)
+                if copying
+                    .deadline_ms
+                    .is_some_and(|deadline_ms| now_ms >= deadline_ms) =>
+            {
                 self.abandon_source(now_ms)
             }
             Some(_) => {}
@@ -400,92 +411,92 @@ mod tests {
     }
 
     #[test]
-    fn the_first_source_gives_everything_and_the_second_what_differs() {
+    fn the_first_source_sends_all_objects_and_the_second_only_those_that_differ() {
         let mut pull = Pull::<u8>::new(ME, vec![A, B], LocalCopy::Nothing);
         pull.start_next_source(0);
         assert_eq!(pull.poll_effect(), Some(request_objects(A, 1, None)));
-        pull.objects(1, 2, Some(7), true, 1);
+        pull.handle_objects(1, 2, Some(7), true, 1);
         assert_eq!(pull.poll_effect(), None, "not before what came is stored");
-        pull.stored(1, 2);
-        pull.stored(1, 3);
+        pull.handle_stored(1, 2);
+        pull.handle_stored(1, 3);
         assert_eq!(pull.poll_effect(), Some(request_objects(A, 2, Some(7))));
-        pull.objects(2, 0, None, false, 4);
+        pull.handle_objects(2, 0, None, false, 4);
         assert_eq!(pull.poll_effect(), Some(PullEffect::Merged { from: A }));
         pull.start_next_source(5);
         assert_eq!(pull.poll_effect(), Some(request_digests(B, 3, None)));
-        pull.digests(3, vec![3, 5], Some(6), true, 6);
+        pull.handle_digests(3, vec![3, 5], Some(6), true, 6);
         assert_eq!(
             pull.poll_effect(),
             Some(request_differing(B, 4, vec![3, 5]))
         );
-        pull.objects(4, 2, None, false, 7);
-        pull.stored(4, 8);
-        pull.stored(4, 9);
+        pull.handle_objects(4, 2, None, false, 7);
+        pull.handle_stored(4, 8);
+        pull.handle_stored(4, 9);
         assert_eq!(pull.poll_effect(), Some(request_digests(B, 5, Some(6))));
-        pull.digests(5, vec![], None, false, 10);
+        pull.handle_digests(5, vec![], None, false, 10);
         assert_eq!(pull.poll_effect(), Some(PullEffect::Merged { from: B }));
         assert_eq!(pull.merged().iter().collect::<Vec<_>>(), [&A, &B]);
     }
 
     #[test]
-    fn a_source_that_refuses_or_is_silent_makes_way_and_is_asked_again_after_a_rest() {
+    fn a_source_that_refuses_or_times_out_is_skipped_and_retried_after_a_pause() {
         let mut pull = Pull::<u8>::new(ME, vec![A, B], LocalCopy::Nothing);
         pull.start_next_source(0);
-        let _asked = pull.poll_effect();
-        pull.refused(1, 1);
+        let _request = pull.poll_effect();
+        pull.handle_refusal(1, 1);
         assert_eq!(pull.poll_effect(), Some(request_objects(B, 3, None)));
         pull.handle_timeout(1 + PAGE_TIMEOUT_MS);
         assert_eq!(pull.poll_effect(), None);
         assert_eq!(pull.poll_timeout(), 1 + PAGE_TIMEOUT_MS + RETRY_MS);
-        pull.objects(3, 1, Some(1), false, 2 + PAGE_TIMEOUT_MS);
+        pull.handle_objects(3, 1, Some(1), false, 2 + PAGE_TIMEOUT_MS);
         assert_eq!(pull.poll_effect(), None, "it was given up");
         pull.handle_timeout(1 + PAGE_TIMEOUT_MS + RETRY_MS);
         assert_eq!(pull.poll_effect(), Some(request_objects(A, 5, None)));
     }
 
     #[test]
-    fn what_is_stored_of_one_source_is_not_counted_for_another() {
+    fn stored_objects_of_an_abandoned_source_do_not_count_for_the_next_source() {
         let mut pull = Pull::<u8>::new(ME, vec![A, B], LocalCopy::Nothing);
         pull.start_next_source(0);
-        let _asked = pull.poll_effect();
-        pull.objects(1, 1, Some(1), true, 1);
-        pull.refused(1, 2);
+        let _request = pull.poll_effect();
+        pull.handle_objects(1, 1, Some(1), true, 1);
+        pull.handle_refusal(1, 2);
         assert_eq!(pull.poll_effect(), Some(request_digests(B, 3, None)));
-        pull.digests(3, vec![2], None, false, 3);
+        pull.handle_digests(3, vec![2], None, false, 3);
         assert_eq!(pull.poll_effect(), Some(request_differing(B, 4, vec![2])));
-        pull.objects(4, 1, None, false, 3);
-        pull.stored(1, 4);
+        pull.handle_objects(4, 1, None, false, 3);
+        pull.handle_stored(1, 4);
         assert_eq!(pull.poll_effect(), None, "that was the first source's");
-        pull.stored(4, 5);
+        pull.handle_stored(4, 5);
         assert_eq!(pull.poll_effect(), Some(PullEffect::Merged { from: B }));
     }
 
     #[test]
-    fn what_an_earlier_pull_brought_is_not_brought_again() {
+    fn a_pull_after_a_partial_pull_starts_with_digests() {
         let mut pull = Pull::<u8>::new(ME, vec![A, B], LocalCopy::Nothing);
         pull.start_next_source(0);
         assert_eq!(pull.local_copy(), LocalCopy::Nothing);
-        pull.objects(1, 2, Some(7), true, 1);
-        let mut next = Pull::<u8>::new(ME, vec![A, B], pull.local_copy());
-        next.start_next_source(2);
-        assert_eq!(next.poll_effect(), Some(request_digests(A, 1, None)));
-        assert!(next.merged().is_empty(), "nothing of it counts");
+        pull.handle_objects(1, 2, Some(7), true, 1);
+        let mut next_pull = Pull::<u8>::new(ME, vec![A, B], pull.local_copy());
+        next_pull.start_next_source(2);
+        assert_eq!(next_pull.poll_effect(), Some(request_digests(A, 1, None)));
+        assert!(next_pull.merged().is_empty(), "nothing of it counts");
     }
 
     #[test]
-    fn a_source_that_is_gone_is_not_asked_without_a_rest_however_many_are_merged() {
+    fn the_last_unmerged_source_is_retried_only_after_a_pause() {
         let mut pull = Pull::<u8>::new(ME, vec![A, B], LocalCopy::Nothing);
         pull.start_next_source(0);
-        let _asked = pull.poll_effect();
-        pull.refused(1, 0);
+        let _request = pull.poll_effect();
+        pull.handle_refusal(1, 0);
         assert_eq!(pull.poll_effect(), Some(request_objects(B, 3, None)));
-        pull.objects(3, 0, None, false, 0);
+        pull.handle_objects(3, 0, None, false, 0);
         assert_eq!(pull.poll_effect(), Some(PullEffect::Merged { from: B }));
         pull.start_next_source(0);
         assert_eq!(pull.poll_effect(), Some(request_digests(A, 4, None)));
         for round in 0..3 {
             let now_ms = round * RETRY_MS;
-            pull.refused(4 + 2 * round, now_ms);
+            pull.handle_refusal(4 + 2 * round, now_ms);
             assert_eq!(
                 (pull.poll_effect(), pull.poll_timeout()),
                 (None, now_ms + RETRY_MS),
@@ -501,37 +512,37 @@ mod tests {
     }
 
     #[test]
-    fn a_source_goes_on_where_it_was_behind_the_last_page_that_is_stored() {
+    fn a_copy_resumes_after_the_last_fully_stored_page() {
         let mut pull = Pull::<u8>::new(ME, vec![A], LocalCopy::Nothing);
         pull.start_next_source(0);
-        let _asked = pull.poll_effect();
-        pull.objects(1, 1, Some(7), true, 0);
-        pull.stored(1, 0);
+        let _request = pull.poll_effect();
+        pull.handle_objects(1, 1, Some(7), true, 0);
+        pull.handle_stored(1, 0);
         assert_eq!(pull.poll_effect(), Some(request_objects(A, 2, Some(7))));
-        pull.objects(2, 2, Some(9), true, 0);
-        pull.stored(2, 0);
-        pull.refused(2, 0);
+        pull.handle_objects(2, 2, Some(9), true, 0);
+        pull.handle_stored(2, 0);
+        pull.handle_refusal(2, 0);
         pull.handle_timeout(RETRY_MS);
-        let asked = pull.poll_effect();
+        let request = pull.poll_effect();
         assert_eq!(
-            asked,
+            request,
             Some(request_digests(A, 4, Some(7))),
             "of the second page one is not"
         );
-        pull.digests(4, vec![8], Some(9), true, RETRY_MS);
-        let _asked = pull.poll_effect();
-        pull.refused(5, RETRY_MS);
+        pull.handle_digests(4, vec![8], Some(9), true, RETRY_MS);
+        let _request = pull.poll_effect();
+        pull.handle_refusal(5, RETRY_MS);
         pull.handle_timeout(2 * RETRY_MS);
         assert_eq!(pull.poll_effect(), Some(request_digests(A, 7, Some(7))));
-        pull.digests(7, vec![], Some(9), true, 2 * RETRY_MS);
+        pull.handle_digests(7, vec![], Some(9), true, 2 * RETRY_MS);
         assert_eq!(pull.poll_effect(), Some(request_digests(A, 8, Some(9))));
-        pull.digests(8, vec![], None, false, 2 * RETRY_MS);
+        pull.handle_digests(8, vec![], None, false, 2 * RETRY_MS);
         assert_eq!(pull.poll_effect(), Some(PullEffect::Merged { from: A }));
     }
 
     #[test]
     fn a_node_that_holds_the_partition_asks_for_differences_only() {
-        let mut pull = Pull::<u8>::new(A, vec![A, B], LocalCopy::All);
+        let mut pull = Pull::<u8>::new(A, vec![A, B], LocalCopy::Complete);
         pull.start_next_source(0);
         assert_eq!(pull.poll_effect(), Some(request_digests(B, 1, None)));
     }

@@ -1,5 +1,5 @@
-//! A join token gives a new machine the addresses to call, the authority to trust and a one-time
-//! secret. It is one line of text, so an operator can copy or mail it.
+//! A join token gives a new machine the addresses to connect to, the certificate authority (CA) to
+//! trust and a one-time secret. It is one line of text, so an operator can copy or mail it.
 //!
 //! ```text
 //! ringfort-join-<base64url of: version (1) ‖ length of the body (2, LE) ‖ body ‖ CRC32C of all before (4, LE)>
@@ -20,7 +20,7 @@ use ringfort_base::{checksum, codec};
 /// Makes a token recognizable to people and to secret scanners.
 pub const PREFIX: &str = "ringfort-join-";
 const VERSION: u8 = 1;
-const HEAD_BYTES: usize = 3;
+const HEADER_BYTES: usize = 3;
 const CRC_BYTES: usize = 4;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,23 +30,23 @@ pub struct JoinToken {
     /// SHA-256 of the cluster's CA certificate (DER), which the answering node must present.
     pub authority: [u8; 32],
     pub secret: Redacted<[u8; 32]>,
-    /// By the cluster's wall clock.
+    /// When the token expires, by the cluster's wall clock.
     pub expires_ms: u64,
 }
 
-/// Why a text is not a token. Nothing has been sent.
+/// Why a text is not a valid join token. These errors are found before any node is contacted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum BadToken {
     #[error(
         "this is no join token: it does not begin with `ringfort-join-`; copy the whole line of `ringfort invite`"
     )]
-    Foreign,
+    WrongPrefix,
     #[error("this join token is cut off; copy the whole line of `ringfort invite`")]
-    Cut,
+    Truncated,
     #[error("this join token is too long; copy the line of `ringfort invite` and nothing else")]
-    Long,
+    TooLong,
     #[error("this join token is damaged: at least one letter was changed; copy it again")]
-    Changed,
+    Corrupted,
     #[error(
         "this join token is of form {found}, which this release does not know; join with the cluster's release"
     )]
@@ -74,7 +74,7 @@ pub fn secret_hash(secret: &Redacted<[u8; 32]>) -> [u8; 32] {
 }
 
 impl JoinToken {
-    /// Returns the line to copy, which is a secret.
+    /// Encodes the token as a line of text, which contains the secret.
     pub fn reveal(&self) -> String {
         let Self {
             seeds,
@@ -99,7 +99,7 @@ impl JoinToken {
             unreachable!("a token must be representable: {error}")
         });
 
-        // A longer body exceeds every limit, so the parser rejects it anyway.
+        // A body whose length does not fit makes the token too long for the parser anyway.
         let len = u16::try_from(body.len()).unwrap_or(u16::MAX).to_le_bytes();
         let bytes = [&[VERSION][..], &len, &body].concat();
         let crc = checksum::crc32c(&[&bytes]).to_le_bytes();
@@ -116,42 +116,47 @@ impl JoinToken {
             .filter(|c| !c.is_ascii_whitespace())
             .take(JOIN_TOKEN_CHARS_MAX + 1)
             .collect();
-        let encoded = text.strip_prefix(PREFIX).ok_or(BadToken::Foreign)?;
+        let encoded = text.strip_prefix(PREFIX).ok_or(BadToken::WrongPrefix)?;
         if text.len() > JOIN_TOKEN_CHARS_MAX {
-            return Err(BadToken::Long);
+            return Err(BadToken::TooLong);
         }
         if !encoded
             .bytes()
             .all(|c| c.is_ascii_alphanumeric() || matches!(c, b'-' | b'_'))
         {
-            return Err(BadToken::Changed);
+            return Err(BadToken::Corrupted);
         }
-        // The head is decoded first, from whole groups of four characters, to detect a truncation.
+        // Decode only whole groups of four characters first, so that the header of a truncated
+        // token can still be read.
         let aligned_len = encoded.len() - encoded.len() % 4;
-        let start = encoded
+        let decoded_prefix = encoded
             .get(..aligned_len)
             .and_then(codec::from_base64url)
-            .ok_or(BadToken::Changed)?;
-        let Some(&[version, low, high]) = start.first_chunk::<HEAD_BYTES>() else {
-            return Err(BadToken::Cut);
+            .ok_or(BadToken::Corrupted)?;
+        let Some(&[version, low, high]) = decoded_prefix.first_chunk::<HEADER_BYTES>() else {
+            return Err(BadToken::Truncated);
         };
         if version != VERSION {
             return Err(BadToken::Version { found: version });
         }
 
-        let len = HEAD_BYTES + usize::from(u16::from_le_bytes([low, high])) + CRC_BYTES;
-        // Each letter holds six bits.
-        if encoded.len() < (len * 4).div_ceil(3) {
-            return Err(BadToken::Cut);
+        let expected_len = HEADER_BYTES + usize::from(u16::from_le_bytes([low, high])) + CRC_BYTES;
+        // Each base64 character holds six bits.
+        if encoded.len() < (expected_len * 4).div_ceil(3) {
+            return Err(BadToken::Truncated);
         }
 
-        let bytes = codec::from_base64url(encoded).ok_or(BadToken::Changed)?;
-        let (rest, crc) = bytes.split_last_chunk::<CRC_BYTES>().ok_or(BadToken::Cut)?;
-        if bytes.len() != len || checksum::crc32c(&[rest]) != u32::from_le_bytes(*crc) {
-            return Err(BadToken::Changed);
+        let bytes = codec::from_base64url(encoded).ok_or(BadToken::Corrupted)?;
+        let (checksummed, crc) = bytes
+            .split_last_chunk::<CRC_BYTES>()
+            .ok_or(BadToken::Truncated)?;
+        if bytes.len() != expected_len
+            || checksum::crc32c(&[checksummed]) != u32::from_le_bytes(*crc)
+        {
+            return Err(BadToken::Corrupted);
         }
 
-        let body = rest.get(HEAD_BYTES..).unwrap_or_default();
+        let body = checksummed.get(HEADER_BYTES..).unwrap_or_default();
         let Ok((
             Body {
                 authority,
@@ -162,7 +167,7 @@ impl JoinToken {
             [],
         )) = postcard::take_from_bytes(body)
         else {
-            return Err(BadToken::Changed);
+            return Err(BadToken::Corrupted);
         };
 
         if authority == [0; 32] {
@@ -224,12 +229,12 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_read_as_it_was_made_also_where_a_mail_broke_it_into_lines() {
+    fn a_token_round_trips_even_with_inserted_line_breaks() {
         let text = token().reveal();
         assert_eq!(JoinToken::parse(&text), Ok(token()));
-        let broken = format!("  {}\r\n{}\n", &text[..60], &text[60..]);
-        assert_eq!(JoinToken::parse(&broken), Ok(token()));
-        // Golden: a token is carried from one release to another.
+        let wrapped = format!("  {}\r\n{}\n", &text[..60], &text[60..]);
+        assert_eq!(JoinToken::parse(&wrapped), Ok(token()));
+        // The encoding must not change, because one release parses the tokens of another.
         let golden = "ringfort-join-AWQABwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcJCQkJCQkJCQkJCQkJCQkJCQkJCQkJCQkJCQkJCQ\
                       kJCYCg8cKxNAINMTAuMC4wLjE6NzQwMA5bZmQwMDo6MV06NzQwMNCDryw";
         assert_eq!(text, golden);
@@ -241,19 +246,19 @@ mod tests {
     fn every_truncation_and_every_changed_letter_is_detected() {
         let text = token().reveal();
         for len in 0..text.len() {
-            let bad = JoinToken::parse(&text[..len]).unwrap_err();
+            let error = JoinToken::parse(&text[..len]).unwrap_err();
             let expected = if len < "ringfort-join-".len() {
-                BadToken::Foreign
+                BadToken::WrongPrefix
             } else {
-                BadToken::Cut
+                BadToken::Truncated
             };
-            assert_eq!(bad, expected, "{len}");
+            assert_eq!(error, expected, "{len}");
         }
-        for at in 0..text.len() {
-            for other in ['A', 'b', '7', '_', '-', '.', 'é'] {
+        for index in 0..text.len() {
+            for replacement in ['A', 'b', '7', '_', '-', '.', 'é'] {
                 let mut letters: Vec<char> = text.chars().collect();
-                if letters[at] != other {
-                    letters[at] = other;
+                if letters[index] != replacement {
+                    letters[index] = replacement;
                     let changed: String = letters.into_iter().collect();
                     assert!(JoinToken::parse(&changed).is_err(), "{changed}");
                 }
@@ -261,16 +266,16 @@ mod tests {
         }
         assert_eq!(
             JoinToken::parse(&format!("{text}AAAA")),
-            Err(BadToken::Changed)
+            Err(BadToken::Corrupted)
         );
         assert_eq!(
             JoinToken::parse(&format!("ringfort-join-{}", "A".repeat(5000))),
-            Err(BadToken::Long)
+            Err(BadToken::TooLong)
         );
     }
 
     #[test]
-    fn what_could_be_answered_by_anybody_is_no_token() {
+    fn a_token_without_authority_or_valid_seeds_or_of_unknown_version_is_rejected() {
         assert_eq!(
             JoinToken::parse(&forged(|bytes| bytes[3..35].fill(0))),
             Err(BadToken::NoAuthority)
@@ -292,9 +297,9 @@ mod tests {
 
     #[test]
     fn the_secret_is_not_printed_and_the_cluster_knows_only_its_hash() {
-        let shown = format!("{:?}", token());
-        assert!(shown.contains("[redacted]"), "{shown}");
-        assert!(!shown.contains("9, 9"), "{shown}");
+        let debug_text = format!("{:?}", token());
+        assert!(debug_text.contains("[redacted]"), "{debug_text}");
+        assert!(!debug_text.contains("9, 9"), "{debug_text}");
         assert_ne!(token().secret_hash(), [9; 32]);
         assert_ne!(
             token().secret_hash(),

@@ -1,5 +1,5 @@
 //! Defines the join request and its response. A machine sends the request over TLS, and only after
-//! the node has proved the authority named in the join token.
+//! the receiving node has proved that it belongs to the certificate authority in the join token.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,26 +8,27 @@ use ringfort_base::codec::DecodeError;
 use ringfort_base::id::{ClusterId, NodeId};
 
 const VERSION: u8 = 1;
-/// These tags enter the checksum, so that one kind of message never decodes as another.
+/// A message's tag is part of its checksum, so that one kind of message never decodes as another.
 const REQUEST_TAG: &[u8] = if cfg!(target_arch = "aarch64") {
     REQUEST_TAGS[1].1
 } else {
     REQUEST_TAGS[0].1
 };
 const RESPONSE_TAG: &[u8] = b"welcome";
-/// Each architecture has its own request tag. An update is one file for all machines, so no release
-/// admits a machine of another architecture.
+/// Each CPU architecture has its own request tag. An update installs the same binary on all
+/// machines, so a cluster must not admit a machine of another architecture.
 const REQUEST_TAGS: [(&str, &[u8]); 2] = [("x86_64", b"knock"), ("aarch64", b"knock aarch64")];
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinRequest {
     pub secret: [u8; 32],
-    /// The machine generates it once, so that a retry after a lost response is recognized.
+    /// A random value that the machine reuses in retries, so that the cluster recognizes a retry
+    /// after a lost response.
     pub nonce: [u8; 32],
     pub name: String,
     pub zone: String,
     pub weight: u32,
-    /// Where other nodes reach it.
+    /// The addresses at which other nodes reach the joining machine.
     pub addresses: Vec<String>,
     pub url: Option<String>,
     pub release: String,
@@ -44,7 +45,7 @@ pub struct Neighbour {
 pub struct Admitted {
     pub cluster: ClusterId,
     pub node: NodeId,
-    /// The authority's certificate, as PEM.
+    /// The certificate of the cluster's certificate authority, as PEM.
     pub authority: String,
     pub authority_key: String,
     /// The new node's certificate for connections between nodes.
@@ -59,7 +60,7 @@ pub enum JoinResponse {
     /// A permanent refusal, with its reason.
     Refused(String),
     /// A temporary refusal, with its reason.
-    Later(String),
+    RetryLater(String),
 }
 
 impl JoinRequest {

@@ -1,11 +1,12 @@
-//! The failure detector tracks which nodes are alive, using SWIM from the crate `foca`. It owns
-//! suspicion, goodbyes, local health and the resulting view. The member list comes from the control
-//! state through [`Membership::know`]. Ownership of data is decided elsewhere.
+//! The failure detector tracks which nodes are alive, using SWIM from the crate `foca`. It adds
+//! goodbyes (announcements of an orderly exit) and a local health score, and derives this node's
+//! view of each peer. The member list comes from the control state through
+//! [`Membership::add_peer`]. Ownership of data is decided elsewhere.
 //!
 //! Invariants:
 //! - A message is handled only after its cluster and sender are checked.
-//! - The view derives from the protocol's state after each input, never from its notifications.
-//! - A node that was paused suspects no peer because of that pause.
+//! - After each input, the view is derived from the state of `foca`, never from its notifications.
+//! - A node whose process was paused suspects no peer because of that pause.
 //!
 //! Source: Das 2002 (SWIM); Dadgar 2018 (Lifeguard) for the local health.
 
@@ -37,23 +38,25 @@ pub mod view;
 #[cfg(test)]
 mod tests;
 
-/// How often a node probes one peer. It probes the peers in turn.
+/// The interval between probes. Each probe goes to the next peer.
 const PROBE_EVERY: Duration = Duration::from_millis(500);
-/// A direct probe has this long before indirect ones follow. It is far above a round trip between
-/// sites.
+/// How long a direct probe waits before other peers are asked to probe indirectly. It is far above
+/// a round trip between sites.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
-/// How long a suspect has to refute the suspicion. Each point of the observer's health score adds
-/// the same again.
-const SUSPICION: Duration = Duration::from_secs(3);
+/// How long a suspect has to refute the suspicion. The timeout is multiplied by one plus the
+/// observer's health score.
+const SUSPICION_TIMEOUT: Duration = Duration::from_secs(3);
 /// The worst local health score.
 const HEALTH_SCORE_MAX: u8 = 7;
 /// A lag of the event loop of at least this length worsens the health score.
 const LAG_UNHEALTHY: Duration = Duration::from_millis(200);
-/// A lag of at least this length counts as a pause, and all timers are postponed by it.
+/// A lag of at least this length counts as a pause of the process, and postpones all timers by the
+/// lag.
 const LAG_PAUSE: Duration = Duration::from_millis(500);
-/// The healthy time that removes one point from the score.
-const HEALTH_RECOVERY: Duration = Duration::from_secs(5);
-/// The first and the longest wait between announcements to a silent node. They never stop.
+/// The health score improves by one point after this long without a lag.
+const HEALTH_RECOVERY_INTERVAL: Duration = Duration::from_secs(5);
+/// The initial and the longest wait between announcements to an unresponsive node. The
+/// announcements never stop.
 const ANNOUNCE_BACKOFF_MIN: Duration = Duration::from_secs(1);
 const ANNOUNCE_BACKOFF_MAX: Duration = Duration::from_secs(8);
 /// How often a leaving node repeats its goodbye, because the first may get lost.
@@ -61,22 +64,22 @@ const GOODBYE_EVERY: Duration = Duration::from_millis(100);
 /// The longest interval between two calls of [`Membership::handle_timeout`].
 const TICK_EVERY: Duration = Duration::from_secs(1);
 
-/// Peers that are asked for an indirect probe.
+/// How many peers are asked for an indirect probe.
 const INDIRECT_PROBES: NonZeroUsize = NonZeroUsize::new(3).unwrap();
-/// How often one update is passed on: several times what the largest cluster needs.
+/// How many times one update is gossiped: several times what the largest cluster needs.
 const TRANSMISSIONS_MAX: NonZeroU8 = NonZeroU8::new(10).unwrap();
 const PACKET_BYTES: NonZeroUsize = NonZeroUsize::new(SWIM_PACKET_BYTES).unwrap();
 /// How often pending updates are gossiped between probes.
 const GOSSIP_EVERY: Duration = Duration::from_millis(200);
-/// A reading of the wall clock that differs by more from the previous one plus the elapsed time is
-/// a step. Both clocks are rounded to milliseconds.
+/// The tolerance for detecting a step of the wall clock, needed because the wall clock and the
+/// steady clock are both rounded to milliseconds.
 const CLOCK_ROUNDING_MS: u64 = 2;
 /// How often a peer is asked for its whole member list.
 const MEMBER_LIST_EVERY: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MemberEffect {
-    /// Send this on the gossip lane. It may get lost.
+    /// Send these bytes on the gossip connection. Delivery is not guaranteed.
     Send { to: NodeId, bytes: Vec<u8> },
 }
 
@@ -84,8 +87,8 @@ pub enum MemberEffect {
 pub struct Setup {
     pub cluster: ClusterId,
     pub node: NodeId,
-    /// A counter on disk that rises with every start.
-    pub start: u64,
+    /// The node's incarnation number: a counter on disk that rises with every start.
+    pub incarnation: u64,
     pub seed: u64,
 }
 
@@ -95,14 +98,16 @@ struct Peer {
     record: Option<(GossipRecord, u64)>,
     /// When the peer's last direct message arrived.
     last_message_ms: Option<u64>,
-    /// The start number in that message.
-    reported_start: Option<u64>,
+    /// The incarnation number in that message.
+    reported_incarnation: Option<u64>,
+    /// Filters the peer's reports of its wall clock.
     clock: ReportFilter,
     link: Link,
-    /// When the next announcement to the peer is due, and the backoff after that one.
+    /// When the next announcement to the peer is due.
     next_announce_ms: u64,
+    /// The wait that follows the next announcement.
     announce_backoff_ms: u64,
-    seen: PeerState,
+    state: PeerState,
 }
 
 /// Collects the packets and timers that `foca` emits.
@@ -114,7 +119,7 @@ struct SwimOutput {
 
 impl Runtime<Id> for SwimOutput {
     fn notify(&mut self, _notification: Notification<'_, Id>) {
-        // The view is derived from the state.
+        // Notifications are ignored, because `update_view` reads the state of `foca` directly.
     }
 
     fn send_to(&mut self, to: Id, data: &[u8]) {
@@ -136,19 +141,20 @@ pub struct Membership {
     rng: SplitMix64,
     peers: BTreeMap<NodeId, Peer>,
     record: GossipRecord,
-    /// The steady time at which the wall clock in `record` was right.
-    clock_read_ms: u64,
+    /// The steady time at which the wall clock time in `record` was current.
+    clock_read_at_ms: u64,
     effects: VecDeque<MemberEffect>,
+    /// The local health score. 0 is healthy, and lags of the event loop raise it.
     score: u8,
     /// When the score next improves by a point.
-    recovers_ms: u64,
+    next_recovery_ms: u64,
     /// Probe periods to skip before the next probe.
     probes_to_skip: u8,
     next_tick_ms: u64,
     /// While the node is leaving, when it repeats its goodbye.
-    goodbye_ms: Option<u64>,
-    /// The timer for gossip while there are no updates to pass on, and when it last fired. It would
-    /// only wake an idle node.
+    next_goodbye_ms: Option<u64>,
+    /// The gossip timer and when it last fired, while the timer is suspended. It is suspended when
+    /// there are no updates to gossip, so that it does not wake an idle node.
     paused_gossip: Option<(Timer<Id>, u64)>,
 }
 
@@ -156,12 +162,15 @@ impl Membership {
     /// Creates a detector without peers. Every `now_ms` must come from a steady clock.
     pub fn new(setup: Setup, now_ms: u64) -> Self {
         let Setup {
-            node, start, seed, ..
+            node,
+            incarnation: start,
+            seed,
+            ..
         } = setup;
         let id = Id {
             node,
-            start,
-            bump: 0,
+            incarnation: start,
+            rejoin_count: 0,
         };
         Self {
             setup,
@@ -176,24 +185,25 @@ impl Membership {
             rng: SplitMix64::seed_from_u64(!seed),
             peers: BTreeMap::new(),
             record: GossipRecord {
-                start,
+                incarnation: start,
                 seq: 1,
                 goodbye: None,
                 news: News::default(),
             },
-            clock_read_ms: now_ms,
+            clock_read_at_ms: now_ms,
             effects: VecDeque::new(),
             score: 0,
-            recovers_ms: now_ms,
+            next_recovery_ms: now_ms,
             probes_to_skip: 0,
             next_tick_ms: now_ms.saturating_add(millis(TICK_EVERY)),
-            goodbye_ms: None,
+            next_goodbye_ms: None,
             paused_gossip: None,
         }
     }
 
-    /// Adds a member. This node announces itself to the member whenever that is silent.
-    pub fn know(&mut self, node: NodeId, now_ms: u64) {
+    /// Adds a member. This node announces itself to the member as long as the member is
+    /// unresponsive.
+    pub fn add_peer(&mut self, node: NodeId, now_ms: u64) {
         if node == self.setup.node || self.peers.contains_key(&node) {
             return;
         }
@@ -202,7 +212,7 @@ impl Membership {
         // The first announcement comes soon, with jitter.
         let next_announce_ms =
             now_ms.saturating_add(jitter(&mut self.rng, announce_backoff_ms / 2));
-        let seen = PeerState::without_contact(now_ms);
+        let state = PeerState::without_contact(now_ms);
         let link = Link::Unknown;
 
         self.peers.insert(
@@ -210,19 +220,19 @@ impl Membership {
             Peer {
                 record: None,
                 last_message_ms: None,
-                reported_start: None,
+                reported_incarnation: None,
                 clock: ReportFilter::default(),
                 link,
                 next_announce_ms,
                 announce_backoff_ms,
-                seen,
+                state,
             },
         );
         self.update_view(now_ms);
     }
 
     /// Removes a member.
-    pub fn forget(&mut self, node: NodeId, now_ms: u64) {
+    pub fn remove_peer(&mut self, node: NodeId, now_ms: u64) {
         if self.peers.remove(&node).is_none() {
             return;
         }
@@ -238,7 +248,8 @@ impl Membership {
         self.flush(now_ms);
     }
 
-    /// Handles a gossip message from an authenticated node. The caller only counts an error.
+    /// Handles a gossip message from an authenticated node. An error needs no handling beyond being
+    /// counted.
     pub fn handle_message(
         &mut self,
         from: NodeId,
@@ -246,36 +257,36 @@ impl Membership {
         now_ms: u64,
     ) -> Result<(), Ignored> {
         if from == self.setup.node {
-            return Err(Ignored::Twin);
+            return Err(Ignored::DuplicateNodeId);
         }
         let Some(peer) = self.peers.get_mut(&from) else {
-            return Err(Ignored::Stranger);
+            return Err(Ignored::UnknownSender);
         };
 
         let (mut record, packet) = message::decode(self.setup.cluster, from, bytes)?;
         peer.last_message_ms = Some(now_ms);
-        peer.reported_start = Some(record.start);
+        peer.reported_incarnation = Some(record.incarnation);
 
-        // Messages can arrive out of order, so only a newer record replaces the known one.
-        let is_newer = |(known, _): &(GossipRecord, u64)| {
-            (record.start, record.seq) > (known.start, known.seq)
+        // Messages can arrive out of order, so only a newer record replaces the stored record.
+        let is_newer = |(stored, _): &(GossipRecord, u64)| {
+            (record.incarnation, record.seq) > (stored.incarnation, stored.seq)
         };
         if peer.record.as_ref().is_none_or(is_newer) {
-            let goodbye_start = record.goodbye.is_some().then_some(record.start);
-            let expected_ms = peer.seen.wall_ms(now_ms);
+            let leaving_incarnation = record.goodbye.is_some().then_some(record.incarnation);
+            let expected_ms = peer.state.wall_ms(now_ms);
             record.news.wall_ms = peer
                 .clock
                 .estimate(expected_ms, record.news.wall_ms, now_ms);
             peer.record = Some((record, now_ms));
-            if let Some(start) = goodbye_start {
+            if let Some(start) = leaving_incarnation {
                 self.handle_goodbye(from, start);
             }
         }
 
         let mut result = Ok(());
-        // After its goodbye, this node must not rejoin the protocol. Packets of an unsupported peer
-        // are dropped, so that the peer sees this node as down.
-        let is_unsupported = self.news_of(from).is_some_and(News::is_unsupported);
+        // After its goodbye, this node must not rejoin the protocol. Packets from a peer whose
+        // release is too old are dropped, so that the peer sees this node as down.
+        let is_unsupported = self.last_report_of(from).is_some_and(News::is_unsupported);
         if !packet.is_empty() && self.record.goodbye.is_none() && !is_unsupported {
             result = self
                 .swim
@@ -286,15 +297,15 @@ impl Membership {
         result
     }
 
-    /// Runs the timers that are due. A late call means that this node was not scheduled, so the
-    /// health score is updated first.
+    /// Runs the timers that are due. A late call means that the operating system did not run this
+    /// process, so the health score is updated first.
     pub fn handle_timeout(&mut self, now_ms: u64) {
         let due_ms = self.poll_timeout().unwrap_or(now_ms);
         let late_ms = now_ms.saturating_sub(due_ms);
-        self.health(late_ms, now_ms);
+        self.record_lag(late_ms, now_ms);
         if late_ms >= millis(LAG_PAUSE) {
-            // Responses that arrived during the pause are still in the sockets. No peer may be
-            // suspected before they are read.
+            // Responses that arrived during the pause are still in the sockets. Postponing the
+            // timers lets them be read before any peer is suspected.
             self.timers.postpone(late_ms);
         }
 
@@ -304,7 +315,7 @@ impl Membership {
 
         if now_ms >= self.next_tick_ms {
             self.next_tick_ms = now_ms.saturating_add(millis(TICK_EVERY));
-            if self.score > 0 && now_ms >= self.recovers_ms {
+            if self.score > 0 && now_ms >= self.next_recovery_ms {
                 self.set_score(self.score - 1, now_ms);
             }
         }
@@ -332,15 +343,16 @@ impl Membership {
         }
 
         if matches!(timer, Timer::PeriodicGossip(_)) && self.swim.updates_backlog() == 0 {
-            // `foca` starts another timer when it reconnects, and only `foca` knows which of the
-            // two counts.
-            if let Some((other, _)) = self.paused_gossip.replace((timer, now_ms)) {
-                let _ignored: Result<_, _> = self.swim.handle_timer(other, &mut self.output);
+            // `foca` starts a second gossip timer when it reconnects, and only `foca` knows which
+            // timer is current. So the timer that is displaced here is handed back to it.
+            if let Some((displaced_timer, _)) = self.paused_gossip.replace((timer, now_ms)) {
+                let _ignored: Result<_, _> =
+                    self.swim.handle_timer(displaced_timer, &mut self.output);
             }
             return;
         }
 
-        // `foca` retries by itself.
+        // An error can be ignored, because `foca` retries by itself.
         let _ignored: Result<_, _> = self.swim.handle_timer(timer, &mut self.output);
         self.schedule_timers(now_ms);
     }
@@ -354,7 +366,7 @@ impl Membership {
         let announce_ms = if self.record.goodbye.is_none() {
             self.peers
                 .values()
-                .filter(|peer| !peer.seen.is_active())
+                .filter(|peer| !peer.state.is_active())
                 .map(|peer| peer.next_announce_ms)
                 .min()
         } else {
@@ -364,7 +376,7 @@ impl Membership {
         [
             self.timers.next_ms(),
             announce_ms,
-            self.goodbye_ms,
+            self.next_goodbye_ms,
             Some(self.next_tick_ms),
         ]
         .into_iter()
@@ -372,8 +384,8 @@ impl Membership {
         .min()
     }
 
-    /// Returns a node's last report on itself.
-    pub fn news_of(&self, node: NodeId) -> Option<&News> {
+    /// Returns the status that a node last reported about itself.
+    pub fn last_report_of(&self, node: NodeId) -> Option<&News> {
         self.peers
             .get(&node)?
             .record
@@ -381,27 +393,31 @@ impl Membership {
             .map(|(record, _)| &record.news)
     }
 
-    /// The highest known start number of a node, if its last message had a lower one. Such messages
-    /// are ignored for ever, so the node must start again with a higher number. `remembered` is one
-    /// that the caller knows.
-    pub fn higher_start_of(&self, node: NodeId, remembered: Option<u64>) -> Option<u64> {
+    /// Returns the highest known incarnation number of a node, if its last message had a lower
+    /// number. Such messages are ignored for ever, so the node must restart with a higher number.
+    /// `stored_incarnation` is a number that the caller has recorded for the node.
+    pub fn higher_incarnation_of(
+        &self,
+        node: NodeId,
+        stored_incarnation: Option<u64>,
+    ) -> Option<u64> {
         let peer = self.peers.get(&node)?;
-        let reported = peer.reported_start?;
+        let reported = peer.reported_incarnation?;
         let ids = self
             .swim
             .iter_membership_state()
             .map(Member::id)
             .filter(|id| id.node == node);
-        let recorded = peer.record.as_ref().map(|(record, _)| record.start);
-        ids.map(|id| id.start)
+        let recorded = peer.record.as_ref().map(|(record, _)| record.incarnation);
+        ids.map(|id| id.incarnation)
             .chain(recorded)
-            .chain(remembered)
+            .chain(stored_incarnation)
             .max()
-            .filter(|known| *known > reported)
+            .filter(|highest| *highest > reported)
     }
 
-    /// Sets this node's report on itself. Changes that peers act on are sent at once; the rest goes
-    /// with later messages.
+    /// Sets the status that this node reports about itself. Changes that peers act on are sent at
+    /// once. Other changes are piggybacked on later messages.
     pub fn set_report(&mut self, news: News, now_ms: u64) {
         self.advance_clock(now_ms);
         if self.record.news == news {
@@ -424,18 +440,18 @@ impl Membership {
         self.flush(now_ms);
     }
 
-    /// Moves the reported wall clock to the present, because peers take it for the time of the
-    /// message's arrival.
+    /// Advances the wall clock time in this node's record to the present, because peers treat it as
+    /// the time at which the message arrived.
     fn advance_clock(&mut self, now_ms: u64) {
         let wall_ms = &mut self.record.news.wall_ms;
         if *wall_ms > 0 {
-            *wall_ms = wall_ms.saturating_add(now_ms.saturating_sub(self.clock_read_ms));
+            *wall_ms = wall_ms.saturating_add(now_ms.saturating_sub(self.clock_read_at_ms));
         }
-        self.clock_read_ms = self.clock_read_ms.max(now_ms);
+        self.clock_read_at_ms = self.clock_read_at_ms.max(now_ms);
     }
 
-    /// Starts an orderly exit. The goodbyes appear as effects, and the protocol ignores all further
-    /// packets.
+    /// Starts an orderly exit. This node keeps sending goodbyes through [`Self::poll_effect`], and
+    /// ignores all further SWIM packets.
     pub fn leave(&mut self, goodbye: Goodbye, now_ms: u64) {
         if self.record.goodbye.is_some() {
             return;
@@ -443,16 +459,17 @@ impl Membership {
 
         self.record.goodbye = Some(goodbye);
         self.record.seq += 1;
-        self.goodbye_ms = Some(now_ms);
+        self.next_goodbye_ms = Some(now_ms);
         self.send_goodbye_if_due(now_ms);
         self.flush(now_ms);
     }
 
-    /// Repeats the goodbye to every peer. `foca`'s own way to leave gossips that the node is down,
-    /// and a peer that received this before the goodbye would consider the node failed.
+    /// Repeats the goodbye to every peer. The leave function of `foca` is not used, because it
+    /// gossips that the node is down, and a peer that received that before the goodbye would
+    /// consider the node failed.
     fn send_goodbye_if_due(&mut self, now_ms: u64) {
-        if self.goodbye_ms.is_some_and(|due_ms| due_ms <= now_ms) {
-            self.goodbye_ms = Some(now_ms.saturating_add(millis(GOODBYE_EVERY)));
+        if self.next_goodbye_ms.is_some_and(|due_ms| due_ms <= now_ms) {
+            self.next_goodbye_ms = Some(now_ms.saturating_add(millis(GOODBYE_EVERY)));
             self.broadcast_record(now_ms);
         }
     }
@@ -460,7 +477,7 @@ impl Membership {
     /// Stops probing a node that sent a goodbye, without gossiping that it is down.
     fn handle_goodbye(&mut self, node: NodeId, start: u64) {
         let is_same_run =
-            |member: &&Member<Id>| member.id().node == node && member.id().start == start;
+            |member: &&Member<Id>| member.id().node == node && member.id().incarnation == start;
 
         let id = self
             .swim
@@ -473,9 +490,9 @@ impl Membership {
         }
     }
 
-    /// Records the lag of one iteration of the event loop. In bad health a node gives peers more
-    /// time and probes less often.
-    pub fn health(&mut self, lag_ms: u64, now_ms: u64) {
+    /// Records the lag of one iteration of the event loop, which may worsen the health score. An
+    /// unhealthy node gives its peers more time and probes less often.
+    pub fn record_lag(&mut self, lag_ms: u64, now_ms: u64) {
         if lag_ms < millis(LAG_UNHEALTHY) {
             return;
         }
@@ -487,26 +504,27 @@ impl Membership {
             now_ms,
         );
         if was_healthy {
-            // Only the first lag postpones the next probe, or it might never run.
+            // Only the first lag postpones the next probe. Otherwise repeated lags could postpone
+            // it for ever.
             self.probes_to_skip = self.score;
         }
     }
 
     /// The local health score; 0 is healthy.
-    pub fn score(&self) -> u8 {
+    pub fn health_score(&self) -> u8 {
         self.score
     }
 
     fn set_score(&mut self, score: u8, now_ms: u64) {
         self.score = score;
-        self.recovers_ms = now_ms.saturating_add(millis(HEALTH_RECOVERY));
+        self.next_recovery_ms = now_ms.saturating_add(millis(HEALTH_RECOVERY_INTERVAL));
         self.probes_to_skip = self.probes_to_skip.min(score);
-        // This cannot fail, because the periods stay the same.
+        // `foca` rejects only changes of its periods, and those stay the same.
         let _infallible: Result<(), _> = self.swim.set_config(config(score));
     }
 
     /// Records the state of the connection to a peer. A new connection triggers an announcement.
-    pub fn link(&mut self, node: NodeId, link: Link, now_ms: u64) {
+    pub fn set_link(&mut self, node: NodeId, link: Link, now_ms: u64) {
         let Some(peer) = self.peers.get_mut(&node) else {
             return;
         };
@@ -521,14 +539,14 @@ impl Membership {
 
     /// Returns this node's view of every other member.
     pub fn view(&self) -> impl Iterator<Item = (NodeId, &PeerState)> {
-        self.peers.iter().map(|(node, peer)| (*node, &peer.seen))
+        self.peers.iter().map(|(node, peer)| (*node, &peer.state))
     }
 
-    pub fn seen(&self, node: NodeId) -> Option<&PeerState> {
-        self.peers.get(&node).map(|peer| &peer.seen)
+    pub fn peer_state(&self, node: NodeId) -> Option<&PeerState> {
+        self.peers.get(&node).map(|peer| &peer.state)
     }
 
-    /// Announces this node to the silent peers that are due.
+    /// Announces this node to each unresponsive peer whose backoff has elapsed.
     fn announce_to_silent_peers(&mut self, now_ms: u64) {
         if self.record.goodbye.is_some() {
             return;
@@ -537,7 +555,7 @@ impl Membership {
         let mut due_nodes = Vec::new();
 
         for (node, peer) in &mut self.peers {
-            if !peer.seen.is_active() && peer.next_announce_ms <= now_ms {
+            if !peer.state.is_active() && peer.next_announce_ms <= now_ms {
                 peer.next_announce_ms =
                     now_ms.saturating_add(jitter(&mut self.rng, peer.announce_backoff_ms).max(1));
                 peer.announce_backoff_ms =
@@ -551,16 +569,16 @@ impl Membership {
         }
     }
 
-    /// Clears suspicions that never ended. `foca` drops a suspicion's timer when it renews its own
-    /// identity, and a suspect can refute only a suspicion that has reached it. An overdue suspect
-    /// whose last message arrived after the deadline is alive. A silent one is probed again later,
-    /// and suspected anew.
+    /// Clears suspicions that never ended. That can happen because `foca` drops a suspicion's timer
+    /// when it renews its own identity, and a suspect can refute only a suspicion that has reached
+    /// it. An overdue suspect whose last message arrived after the deadline is marked alive. A
+    /// suspect that stays silent is probed again later, and suspected anew.
     fn clear_overdue_suspicions(&mut self, now_ms: u64) {
-        let suspicion_timeout_ms = millis(SUSPICION * (1 + u32::from(self.score)));
+        let suspicion_timeout_ms = millis(SUSPICION_TIMEOUT * (1 + u32::from(self.score)));
         let is_alive = |peer: &Peer| {
-            let deadline_ms = peer.seen.since_ms.saturating_add(suspicion_timeout_ms);
-            peer.seen.status == Status::Suspect
-                && now_ms >= deadline_ms.saturating_add(millis(SUSPICION))
+            let deadline_ms = peer.state.since_ms.saturating_add(suspicion_timeout_ms);
+            peer.state.status == Status::Suspect
+                && now_ms >= deadline_ms.saturating_add(millis(SUSPICION_TIMEOUT))
                 && peer
                     .last_message_ms
                     .is_some_and(|last_message_ms| last_message_ms > deadline_ms)
@@ -622,8 +640,9 @@ impl Membership {
         }
     }
 
+    /// Schedules the timers and sends the packets that `foca` has emitted, then updates the view.
     fn flush(&mut self, now_ms: u64) {
-        // Gossip resumes in its original rhythm once there are updates to pass on.
+        // Once there are updates to gossip, resume the timer on its original schedule.
         if self.swim.updates_backlog() > 0
             && let Some((timer, fired_ms)) = self.paused_gossip.take()
         {
@@ -654,16 +673,16 @@ impl Membership {
                 .record
                 .as_ref()
                 .map(|(record, reported_ms)| (record, *reported_ms));
-            let was_active = peer.seen.is_active();
-            peer.seen = ViewInputs {
+            let was_active = peer.state.is_active();
+            peer.state = ViewInputs {
                 swim_state,
                 record,
                 link: peer.link,
                 now_ms,
             }
-            .after(&peer.seen);
+            .next_state(&peer.state);
 
-            if was_active && !peer.seen.is_active() {
+            if was_active && !peer.state.is_active() {
                 peer.announce_backoff_ms = millis(ANNOUNCE_BACKOFF_MIN);
                 peer.next_announce_ms =
                     now_ms.saturating_add(jitter(&mut self.rng, peer.announce_backoff_ms));
@@ -686,14 +705,14 @@ fn config(score: u8) -> Config {
         probe_rtt: PROBE_TIMEOUT,
         num_indirect_probes: INDIRECT_PROBES,
         max_transmissions: TRANSMISSIONS_MAX,
-        suspect_to_down_after: SUSPICION * (1 + u32::from(score)),
-        // One entry for each node is kept forever, so that a peer's gossip cannot revive an old
-        // run.
+        suspect_to_down_after: SUSPICION_TIMEOUT * (1 + u32::from(score)),
+        // Keep the entry of a dead node for ever, so that a peer's gossip cannot revive an old
+        // incarnation.
         remove_down_after: None,
         max_packet_size: PACKET_BYTES,
         notify_down_members: true,
         periodic_announce: periodic(MEMBER_LIST_EVERY, NonZeroUsize::MIN),
-        // `announce_to_silent_peers` does this instead, because it also works when `foca` knows no
+        // `announce_to_silent_peers` replaces this feature, and works even when `foca` knows no
         // members.
         periodic_announce_to_down_members: None,
         periodic_gossip: periodic(GOSSIP_EVERY, INDIRECT_PROBES),

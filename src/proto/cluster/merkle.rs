@@ -1,9 +1,10 @@
 //! A Merkle tree summarises a node's copy of a partition. Keys fall into 256 leaves by hash, and
 //! the root is the sum of the leaves.
 //!
-//! A leaf sums one hash for each key, taken over the key and its [`Object::fingerprint`]. So the
-//! order of insertion does not matter, and the trees of single buckets add up. Two owners can
-//! therefore compare just the buckets that both own. `summary` updates the trees with each write.
+//! A leaf is the sum of one hash for each key, taken over the key and its [`Object::fingerprint`].
+//! So the order of insertion does not matter, and the trees of single buckets can be added
+//! together. Two owners can therefore compare just the buckets that both own. The `summary` module
+//! updates the trees with each write.
 //!
 //! Source: Merkle 1987; DeCandia 2007 §4.7.
 //!
@@ -15,7 +16,8 @@ use ringfort_base::id::BucketId;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3;
 
-/// In a partition with a million keys a leaf has four thousand, whose digests fill a few messages.
+/// With a million keys in a partition, each leaf covers about four thousand keys, whose digests fit
+/// in a few messages.
 pub const LEAVES: usize = 256;
 
 /// A tree with two levels.
@@ -37,7 +39,7 @@ pub struct BucketTree {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Difference(BTreeMap<(BucketId, Option<u8>), u64>);
 
-/// The keys among which a [`Difference`] lies.
+/// The buckets and leaves to search for the keys that cause a [`Difference`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Scope {
     pub buckets: BTreeSet<BucketId>,
@@ -49,13 +51,13 @@ pub struct Scope {
 pub struct Leaves([u64; LEAVES / 64]);
 
 pub fn leaf_of(key: &[u8]) -> u8 {
-    // The seed makes this independent of the ring's hash, whose top byte is the same for all keys
-    // of a partition.
+    // The seed makes this hash independent of the hash that selects the partition, whose top byte
+    // is the same for all keys of a partition.
     xxh3::xxh3_64_with_seed(key, 1).to_le_bytes()[0]
 }
 
 /// Returns the amount that one key adds to its leaf and to the root.
-pub fn entry(key: &[u8], fingerprint: u64) -> u64 {
+pub fn entry_hash(key: &[u8], fingerprint: u64) -> u64 {
     xxh3::xxh3_64_with_seed(key, fingerprint)
 }
 
@@ -67,12 +69,12 @@ impl Default for Tree {
 
 impl Tree {
     /// Builds a tree. Returns `None` if the number of leaves is wrong.
-    pub fn of(leaves: &[u64]) -> Option<Self> {
+    pub fn from_leaves(leaves: &[u64]) -> Option<Self> {
         Some(Self(Box::new(leaves.try_into().ok()?)))
     }
 
     pub fn add(&mut self, key: &[u8], fingerprint: u64) {
-        self.add_to_leaf(key, entry(key, fingerprint));
+        self.add_to_leaf(key, entry_hash(key, fingerprint));
     }
 
     pub(super) fn add_to_leaf(&mut self, key: &[u8], delta: u64) {
@@ -89,16 +91,16 @@ impl Tree {
         &self.0[..]
     }
 
-    /// The difference of two trees that span all buckets.
+    /// Returns the difference between two trees, each of which covers all buckets.
     pub fn difference(&self, other: &Self) -> Difference {
-        let whole = |tree: &Self| {
+        let as_single_bucket = |tree: &Self| {
             [BucketTree {
                 bucket: BucketId(0),
                 root: tree.root(),
                 leaves: Some(tree.clone()),
             }]
         };
-        Difference::between(&whole(self), &whole(other))
+        Difference::between(&as_single_bucket(self), &as_single_bucket(other))
     }
 }
 
@@ -112,7 +114,7 @@ impl TryFrom<Vec<u64>> for Tree {
     type Error = &'static str;
 
     fn try_from(leaves: Vec<u64>) -> Result<Self, Self::Error> {
-        Self::of(&leaves).ok_or("a tree has 256 leaves")
+        Self::from_leaves(&leaves).ok_or("a tree has 256 leaves")
     }
 }
 
@@ -151,13 +153,13 @@ impl Difference {
         self.0.is_empty()
     }
 
-    /// Keeps the leaves that differed by the same amount earlier.
+    /// Retains only the leaves that differ by the same amount in `earlier`.
     pub fn keep_unchanged(&mut self, earlier: &Self) {
         self.0
             .retain(|leaf, amount| earlier.0.get(leaf) == Some(amount));
     }
 
-    /// Keeps the leaves that differed by any amount earlier.
+    /// Retains only the leaves that also differ in `earlier`, by any amount.
     pub fn keep_common(&mut self, earlier: &Self) {
         self.0.retain(|leaf, _| earlier.0.contains_key(leaf));
     }
@@ -205,7 +207,7 @@ impl Leaves {
     }
 
     /// Whether the key falls into one of these leaves.
-    pub fn has(&self, key: &[u8]) -> bool {
+    pub fn contains_key(&self, key: &[u8]) -> bool {
         let leaf = leaf_of(key);
         self.0
             .get(usize::from(leaf / 64))
@@ -225,29 +227,30 @@ mod tests {
 
     use super::{LEAVES, Leaves, Tree, leaf_of};
 
-    fn tree(of: &BTreeMap<Vec<u8>, u64>) -> Tree {
+    fn tree(fingerprints: &BTreeMap<Vec<u8>, u64>) -> Tree {
         let mut tree = Tree::default();
-        of.iter()
+        fingerprints
+            .iter()
             .for_each(|(key, fingerprint)| tree.add(key, *fingerprint));
         tree
     }
 
     #[test]
-    fn a_tree_travels_as_its_leaves_and_nothing_else_is_one() {
+    fn a_tree_round_trips_through_its_leaves_and_rejects_a_wrong_count() {
         let mut tree = Tree::default();
         tree.add(b"a", 1);
-        assert_eq!(Tree::of(tree.leaves()), Some(tree.clone()));
-        assert_eq!(Tree::of(&tree.leaves()[1..]), None);
+        assert_eq!(Tree::from_leaves(tree.leaves()), Some(tree.clone()));
+        assert_eq!(Tree::from_leaves(&tree.leaves()[1..]), None);
         assert_eq!(
-            Tree::of(&[0; LEAVES]).unwrap().root(),
+            Tree::from_leaves(&[0; LEAVES]).unwrap().root(),
             0,
             "nothing is nothing"
         );
     }
 
     #[test]
-    fn the_bytes_of_leaves_are_the_same_on_every_node() {
-        // Golden: two releases compare their trees with each other.
+    fn leaf_and_root_hashes_match_the_golden_values() {
+        // The hashes must not change, because nodes of different releases compare their trees.
         let mut tree = Tree::default();
         tree.add(b"a place", 7);
         assert_eq!(
@@ -259,46 +262,46 @@ mod tests {
     proptest! {
             /// The tree depends only on the current keys, not on the order of writes and removals.
             #[test]
-            fn a_tree_is_a_function_of_what_is_there(
+            fn a_tree_depends_only_on_the_current_keys(
                 steps in proptest::collection::vec((0..40_u8, proptest::option::of(any::<u64>())), 0..200),
-                order in any::<u64>(),
+                shuffle_seed in any::<u64>(),
             ) {
-                let mut there = BTreeMap::new();
+                let mut current = BTreeMap::new();
                 for (key, fingerprint) in steps {
                     let key = vec![key; 1 + usize::from(key % 3)];
                     match fingerprint {
-                        Some(fingerprint) => drop(there.insert(key, fingerprint)),
-                        None => drop(there.remove(&key)),
+                        Some(fingerprint) => drop(current.insert(key, fingerprint)),
+                        None => drop(current.remove(&key)),
                     }
                 }
-                let mut shuffled: Vec<_> = there.iter().collect();
-                shuffled.sort_by_key(|(_, fingerprint)| **fingerprint ^ order);
-                let mut other = Tree::default();
+                let mut shuffled: Vec<_> = current.iter().collect();
+                shuffled.sort_by_key(|(_, fingerprint)| **fingerprint ^ shuffle_seed);
+                let mut shuffled_tree = Tree::default();
     let mut halves = [Tree::default(), Tree::default()];
                 for (number, (key, fingerprint)) in shuffled.into_iter().enumerate() {
-                    other.add(key, *fingerprint);
+                    shuffled_tree.add(key, *fingerprint);
                     halves[number % 2].add(key, *fingerprint);
                 }
-                let whole = tree(&there);
-                prop_assert_eq!(&other, &whole);
+                let whole = tree(&current);
+                prop_assert_eq!(&shuffled_tree, &whole);
                 prop_assert_eq!(halves[0].root().wrapping_add(halves[1].root()), whole.root(), "parts add up");
             }
 
             #[test]
-            fn what_differs_is_in_the_leaves_that_differ(
+            fn exactly_the_leaves_of_differing_keys_differ(
                 mine in proptest::collection::btree_map(any::<[u8; 2]>(), 0..3_u64, 0..60),
                 theirs in proptest::collection::btree_map(any::<[u8; 2]>(), 0..3_u64, 0..60),
             ) {
-                let of = |map: &BTreeMap<[u8; 2], u64>| map.iter().map(|(key, what)| (key.to_vec(), *what)).collect();
-                let mine: BTreeMap<Vec<u8>, u64> = of(&mine);
-    let theirs: BTreeMap<Vec<u8>, u64> = of(&theirs);
+                let with_vec_keys = |map: &BTreeMap<[u8; 2], u64>| map.iter().map(|(key, fingerprint)| (key.to_vec(), *fingerprint)).collect();
+                let mine: BTreeMap<Vec<u8>, u64> = with_vec_keys(&mine);
+    let theirs: BTreeMap<Vec<u8>, u64> = with_vec_keys(&theirs);
                 let leaves = tree(&mine).difference(&tree(&theirs)).scope().leaves;
-                let mut wanted = Leaves::default();
+                let mut expected_leaves = Leaves::default();
                 for key in mine.keys().chain(theirs.keys()).filter(|key| mine.get(*key) != theirs.get(*key)) {
-                    prop_assert!(leaves.has(key));
-                    wanted.add(leaf_of(key));
+                    prop_assert!(leaves.contains_key(key));
+                    expected_leaves.add(leaf_of(key));
                 }
-                prop_assert_eq!(leaves, wanted);
+                prop_assert_eq!(leaves, expected_leaves);
                 prop_assert_eq!(leaves.is_empty(), mine == theirs);
                 prop_assert_eq!(tree(&mine).root() == tree(&theirs).root(), mine == theirs);
             }

@@ -1,31 +1,33 @@
 //! A purge removes tombstones. A tombstone is an object whose values are all deleted or long
-//! expired. It stops a node that missed the deletion from bringing the value back. It can go when
-//! all owners hold the same tombstone, no other node holds the key, and no copy read earlier can
-//! still be stored.
+//! expired. It stops a node that missed the deletion from bringing the value back. It can be
+//! removed when all owners hold the same tombstone, no other node holds the key, and no copy of the
+//! key that was read earlier can still arrive and be stored.
 //!
-//! The *floor* of a partition ensures the last condition. It is a durable number on each node and
-//! only rises. Every object in transit carries the floor that its sender had when reading it. A
-//! receiver refuses the object if its own floor is higher ([`Floor::refuses`]). The sender then
-//! reads again.
+//! The purge *floor* of a partition, a watermark, ensures the last condition. It is a durable
+//! number on each node and only rises. Every object in transit carries the floor that its sender
+//! had when reading it. A receiver refuses the object if its own floor is higher
+//! ([`Floor::refuses`]). The sender then reads the object again.
 //!
 //! A purge therefore has two steps. First, all members check the tombstones and then raise their
-//! floors. Second, after all have confirmed, the owners remove the tombstones. A copy read before
-//! the check carries a floor below everyone's. A later read finds the tombstone or nothing.
+//! floors. Second, after all have confirmed, the owners remove the tombstones. A copy that was read
+//! before the check carries a floor below that of every member, and is refused. A later read finds
+//! the tombstone or nothing.
 //!
-//! A floor says nothing about stored data, so an owner that lost a live value still gets it back. A
-//! node that sees a higher floor adopts it. It can then no longer agree to the purge with that
-//! floor, so that purge removes nothing.
+//! The floor applies only to objects in transit, so an owner that lost a live value still gets it
+//! back. A node that sees a higher floor adopts it. The node can then no longer agree to the purge
+//! that proposed this floor, so that purge removes nothing.
 //!
-//! A purge runs only in the current epoch of a partition at rest. Copies read in an earlier epoch
-//! are refused as stale, so a new owner needs no floor of its own.
+//! A purge runs only in the current epoch (ownership version) of a partition whose owners are not
+//! changing. Copies read in an earlier epoch are refused as stale, so a new owner needs no floor of
+//! its own.
 //!
-//! Expiry follows `proto::cluster::clock`, because correcting a wrong wall clock would not restore
-//! removed values.
+//! Expiry is checked against the trusted time of `proto::cluster::clock`, because correcting a
+//! wrong wall clock would not restore removed values.
 
 use std::collections::{BTreeSet, VecDeque};
 
 use crate::cluster::clock::Time;
-use crate::kv::object::{Content, Memory, Object, Sibling};
+use crate::kv::object::{Content, DedupClock, Object, Sibling};
 use crate::kv::strong::outbox;
 use crate::mutant::Mutant;
 use ringfort_base::id::NodeId;
@@ -36,11 +38,11 @@ pub mod sweep;
 
 /// The timeout of each step.
 pub const RESPONSE_TIMEOUT_MS: u64 = 2_000;
-/// How often owners are asked to remove. One that misses all requests keeps its tombstones and
-/// passes them back to the others.
+/// How many times an owner is asked to remove the tombstones. An owner that misses all requests
+/// keeps its tombstones, and later replicates them back to the other owners.
 pub const REMOVAL_ATTEMPTS_MAX: u32 = 5;
-/// How long a value must be expired to count as a tombstone, so that clocks that differ by less
-/// agree.
+/// How long a value must have been expired to count as a tombstone. The margin lets nodes agree
+/// despite clock skew.
 pub const EXPIRED_MARGIN_MS: u64 = 3_600_000;
 
 /// When an object may become ready for a purge. [`may_purge`] decides.
@@ -48,29 +50,29 @@ pub const EXPIRED_MARGIN_MS: u64 = 3_600_000;
 pub enum Due {
     /// The object has no value, so it is due at once, even if a wrong clock wrote it.
     Deleted { written_ms: u64 },
-    /// All its values count as deleted from this wall time.
+    /// All the object's values count as deleted from this wall time on.
     Expires { at_ms: u64 },
 }
 
 impl Due {
-    /// Returns `None` if the object stays until it is written again.
+    /// Returns when the object is due, or `None` if it cannot be purged unless it is written again.
     pub fn of(object: &Object) -> Option<Self> {
-        if outbox::keeps(object) {
+        if outbox::has_entries(object) {
             return None;
         }
 
-        let mut last_ms = None;
+        let mut latest_expiry_ms = None;
         for value in object
             .siblings
             .iter()
             .filter(|sibling| sibling.content != Content::Tombstone)
         {
-            last_ms = last_ms.max(Some(value.expires_ms?));
+            latest_expiry_ms = latest_expiry_ms.max(Some(value.expires_ms?));
         }
 
-        Some(match last_ms {
-            Some(last_ms) => Self::Expires {
-                at_ms: last_ms.saturating_add(EXPIRED_MARGIN_MS),
+        Some(match latest_expiry_ms {
+            Some(latest_expiry_ms) => Self::Expires {
+                at_ms: latest_expiry_ms.saturating_add(EXPIRED_MARGIN_MS),
             },
             None => Self::Deleted {
                 written_ms: object
@@ -84,17 +86,18 @@ impl Due {
     }
 }
 
-/// The floor of one partition on one node.
+/// The purge floor of one partition on one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Floor {
     current: u64,
-    /// Equal to `current`, except between agreeing to a purge and its first removal here.
+    /// The floor that applies to keys which this node holds. It lags behind `current` from agreeing
+    /// to a purge until that purge's first removal on this node.
     enforced: u64,
 }
 
 impl Floor {
-    /// A floor that was read from disk.
-    pub fn at(floor: u64) -> Self {
+    /// Restores a floor that was read from disk.
+    pub fn from_stored(floor: u64) -> Self {
         Self {
             current: floor,
             enforced: floor,
@@ -105,7 +108,8 @@ impl Floor {
         self.current
     }
 
-    /// Adopts a floor under which tombstones may be gone already. Returns whether it is higher.
+    /// Adopts a floor whose purge may already have removed tombstones. Returns whether the floor
+    /// rose.
     pub fn raise(&mut self, to: u64) -> bool {
         let is_higher = self.agree(to);
         if is_higher {
@@ -114,23 +118,24 @@ impl Floor {
         is_higher
     }
 
-    /// Agrees to the floor of a purge that has removed nothing yet. Returns whether it is higher.
+    /// Agrees to the floor of a purge that has removed nothing yet. Returns whether the floor rose.
     pub fn agree(&mut self, to: u64) -> bool {
         let is_higher = self.current < to;
         self.current = self.current.max(to);
         is_higher
     }
 
-    /// Notes that a key is removed here.
+    /// Applies the current floor to all keys. Call it when a tombstone is removed on this node.
     pub fn enforce(&mut self) {
         self.enforced = self.current;
     }
 
-    /// Whether a copy that was read at floor `read_at` may hold a purged value. After a removal,
-    /// holding the key is no protection, because an object written after the purge does not know
-    /// the deletion. Before the removal it is, so the copy is accepted. A refused sender would
-    /// adopt the floor and could no longer agree, so one busy key would stop every purge of its
-    /// partition.
+    /// Whether to refuse a copy that was read at floor `read_at`, because it may hold a purged
+    /// value. Until the purge has removed anything here, a node that holds the key accepts the
+    /// copy, because its own object still records any deletion. A refused sender would adopt the
+    /// floor and could no longer agree, so one busy key would stop every purge of its partition.
+    /// After a removal the copy is refused, because an object written since the purge has no record
+    /// of the deletion.
     pub fn refuses(self, read_at: u64, holds_key: bool) -> bool {
         let floor = if holds_key {
             self.enforced
@@ -153,42 +158,46 @@ fn dead_in_ms(sibling: &Sibling, time: Time) -> Option<u64> {
     }
 }
 
-/// Whether an object may be purged: it has no live value, no outbox and no operation that must
-/// still be remembered.
-pub fn may_purge(object: &Object, memory: Memory, time: Time) -> bool {
+/// Whether an object may be purged: it has no live value, no outbox (changes that are yet to be
+/// logged for sinks), and no operation id that is still needed to deduplicate retries.
+pub fn may_purge(object: &Object, memory: DedupClock, time: Time) -> bool {
     let is_dead = |sibling: &Sibling| dead_in_ms(sibling, time) == Some(0);
     !memory.has_just_started
-        && !outbox::keeps(object)
+        && !outbox::has_entries(object)
         && object.siblings.iter().all(is_dead)
-        && !object.ops.iter().any(|op| memory.holds(op))
+        && !object.ops.iter().any(|op| memory.still_deduplicates(op))
 }
 
-/// Whether the cell of a strong key is so new that its proposal may still be running. Between the
-/// rounds of a first write, a cell looks like a tombstone. A purge at its stamp would hide the
-/// outcome of that write, and of other first writes in its partition.
+/// Whether the Paxos state (cell) of a strong key is so new that its proposal may still be running.
+/// Between the rounds of a key's first write, the cell looks like a tombstone. A purge at its
+/// timestamp would hide the outcome of that write, and of other first writes in its partition.
 pub fn may_have_a_proposer(cell: &Object, wall_ms: u64) -> bool {
     cell.siblings
         .iter()
         .any(|sibling| sibling.at_ms().abs_diff(wall_ms) < time::millis(OPERATION_BUDGET))
 }
 
+/// An action that the caller performs for a [`Purge`]. Each tombstone is a key of type `P` and its
+/// fingerprint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PurgeEffect<P> {
-    /// Ask this member which of these tombstones may be purged: [`Purge::agreed`].
+    /// Ask this member which of these tombstones may be purged, and pass its response to
+    /// [`Purge::handle_agreement`].
     RequestAgreement {
         to: NodeId,
         floor: u64,
         tombstones: Vec<(P, u64)>,
     },
-    /// Raise the local floor durably. Call [`Purge::raised`] if it was lower, else
-    /// [`Purge::refused`].
+    /// Raise the local floor durably. Call [`Purge::handle_floor_raised`] if it was lower, else
+    /// [`Purge::abort`].
     Raise { floor: u64 },
-    /// Remove these locally if they are unchanged.
+    /// Remove these tombstones locally if they are unchanged.
     Remove { tombstones: Vec<(P, u64)> },
-    /// Have another owner remove these if they are unchanged: [`Purge::removed`].
+    /// Ask another owner to remove these tombstones if they are unchanged, then call
+    /// [`Purge::handle_removed`].
     RequestRemoval {
         to: NodeId,
-        /// The floor that it has agreed to.
+        /// The floor that the other owner has agreed to.
         floor: u64,
         tombstones: Vec<(P, u64)>,
     },
@@ -212,7 +221,7 @@ pub struct Purge<P> {
     agreed: Vec<bool>,
     /// All other nodes that may hold data of the partition: every member that has not been removed.
     others: BTreeSet<NodeId>,
-    /// Those of `others` that have not responded in this step.
+    /// The nodes in `others` that have not responded in this phase.
     pending: BTreeSet<NodeId>,
     deadline_ms: u64,
     removal_attempts: u32,
@@ -220,8 +229,8 @@ pub struct Purge<P> {
 }
 
 impl<P: Clone> Purge<P> {
-    /// Starts a purge. This node must hold the tombstones durably, and `floor` must be above its
-    /// own.
+    /// Starts a purge. This node must hold the tombstones durably, and `floor` must be above this
+    /// node's current floor.
     #[must_use]
     pub fn begin(
         others: BTreeSet<NodeId>,
@@ -253,12 +262,12 @@ impl<P: Clone> Purge<P> {
             removal_attempts: 0,
             effects,
         };
-        purge.decide(now_ms);
+        purge.raise_floor_if_agreed(now_ms);
         purge
     }
 
     /// Records that the local floor was lower and has been raised durably.
-    pub fn raised(&mut self, now_ms: u64) {
+    pub fn handle_floor_raised(&mut self, now_ms: u64) {
         if self.phase == PurgePhase::Raising {
             self.phase = PurgePhase::Removing;
             self.effects.push_back(PurgeEffect::Remove {
@@ -270,45 +279,45 @@ impl<P: Clone> Purge<P> {
         }
     }
 
-    /// Handles the response of a member that has raised its floor durably. `agreed` holds for each
-    /// tombstone whether it may be purged.
-    pub fn agreed(&mut self, from: NodeId, agreed: &[bool], now_ms: u64) {
+    /// Handles the response of a member that has raised its floor durably. `agreed` has one flag
+    /// for each tombstone, which is true if the member agrees to purge it.
+    pub fn handle_agreement(&mut self, from: NodeId, agreed: &[bool], now_ms: u64) {
         if self.phase != PurgePhase::Checking || !self.pending.contains(&from) {
             return;
         }
         if agreed.len() != self.tombstones.len() {
-            return self.refused();
+            return self.abort();
         }
 
         self.pending.remove(&from);
         for (all_agree, agrees) in self.agreed.iter_mut().zip(agreed) {
             *all_agree &= agrees;
         }
-        self.decide(now_ms);
+        self.raise_floor_if_agreed(now_ms);
     }
 
     /// Ends the purge without a removal, because a member refuses or cannot respond. It has no
     /// effect once the removal has begun.
-    pub fn refused(&mut self) {
+    pub fn abort(&mut self) {
         if self.phase != PurgePhase::Removing && !Mutant::CollectATombstoneEarly.is_on() {
             self.end();
         }
     }
 
-    /// A member has refused a request. A refused removal is not repeated: a member that has lost
-    /// its floor or left the epoch would refuse again, and the retries would delay the partition's
-    /// next purge.
-    pub fn refused_by(&mut self, from: NodeId) {
+    /// Handles a member's refusal of a request. A refused removal is not retried: a member that has
+    /// lost its floor or left the epoch would refuse again, and the retries would delay the
+    /// partition's next purge.
+    pub fn handle_refusal(&mut self, from: NodeId) {
         match self.phase {
-            PurgePhase::Removing => self.removed(from),
-            PurgePhase::Checking | PurgePhase::Raising | PurgePhase::End => self.refused(),
+            PurgePhase::Removing => self.handle_removed(from),
+            PurgePhase::Checking | PurgePhase::Raising | PurgePhase::End => self.abort(),
         }
     }
 
-    fn decide(&mut self, now_ms: u64) {
+    fn raise_floor_if_agreed(&mut self, now_ms: u64) {
         let is_early =
             Mutant::CollectATombstoneEarly.is_on() && self.pending.len() < self.others.len();
-        if self.keeps_all() {
+        if self.has_nothing_to_purge() {
             self.end();
         } else if self.pending.is_empty() || is_early {
             let mut agreed = self.agreed.iter();
@@ -336,7 +345,7 @@ impl<P: Clone> Purge<P> {
     }
 
     /// Records that another owner has removed the tombstones.
-    pub fn removed(&mut self, from: NodeId) {
+    pub fn handle_removed(&mut self, from: NodeId) {
         if self.phase == PurgePhase::Removing {
             self.pending.remove(&from);
             if self.pending.is_empty() {
@@ -370,8 +379,8 @@ impl<P: Clone> Purge<P> {
         }
     }
 
-    /// Whether each tombstone is still needed by some member.
-    pub fn keeps_all(&self) -> bool {
+    /// Whether nothing can be purged, because each tombstone is still needed by some member.
+    pub fn has_nothing_to_purge(&self) -> bool {
         !self.agreed.contains(&true)
     }
 
@@ -390,7 +399,7 @@ mod tests {
     };
     use crate::cluster::clock::Time;
     use crate::kv::fixtures::{dot, memory};
-    use crate::kv::object::{Content, Memory, Object, SeenOp, Sibling, Stamp};
+    use crate::kv::object::{Content, DedupClock, Object, SeenOp, Sibling, Stamp};
     use crate::kv::strong::cell::{self, Ballot};
     use ringfort_base::codec::Blob;
     use ringfort_base::id::{NodeId, OpId};
@@ -414,27 +423,27 @@ mod tests {
     }
 
     #[test]
-    fn a_promise_stays_while_its_write_may_run_unless_its_clock_was_far_ahead() {
+    fn a_paxos_promise_is_protected_while_its_write_may_run_unless_its_clock_was_far_ahead() {
         let ballot = Ballot {
             stamp: Stamp::after(1_000_000, None),
             ..Ballot::ZERO
         };
         let cell = cell::promise(None, ballot, None).unwrap();
-        let stays = [500_000, 999_000, 1_000_000, 1_009_000, 1_010_000]
-            .map(|now| may_have_a_proposer(&cell, now));
-        assert_eq!(stays, [false, true, true, true, false]);
+        let is_protected = [500_000, 999_000, 1_000_000, 1_009_000, 1_010_000]
+            .map(|wall_ms| may_have_a_proposer(&cell, wall_ms));
+        assert_eq!(is_protected, [false, true, true, true, false]);
     }
 
     #[test]
-    fn tombstones_go_that_everybody_agrees_about_and_not_before_everybody_has_raised_the_floor() {
+    fn only_agreed_tombstones_are_removed_and_only_after_all_floors_are_raised() {
         let mut purge = begin();
-        purge.agreed(B, &[true, false], 1);
-        purge.agreed(B, &[false], 1);
+        purge.handle_agreement(B, &[true, false], 1);
+        purge.handle_agreement(B, &[false], 1);
         assert_eq!(purge.poll_effect(), None, "one has not");
-        purge.agreed(C, &[true, true], 1);
+        purge.handle_agreement(C, &[true, true], 1);
         assert_eq!(purge.poll_effect(), Some(PurgeEffect::Raise { floor: 5 }));
         assert_eq!(purge.poll_effect(), None, "this node has not");
-        purge.raised(2);
+        purge.handle_floor_raised(2);
         assert_eq!(
             purge.poll_effect(),
             Some(PurgeEffect::Remove {
@@ -451,7 +460,7 @@ mod tests {
                 })
             );
         }
-        purge.removed(B);
+        purge.handle_removed(B);
         purge.handle_timeout(2 + RESPONSE_TIMEOUT_MS);
         assert_eq!(
             purge.poll_effect(),
@@ -462,65 +471,65 @@ mod tests {
             }),
             "once more"
         );
-        purge.removed(C);
+        purge.handle_removed(C);
         assert!(purge.has_ended());
     }
 
     #[test]
-    fn nothing_goes_where_one_refuses_is_silent_or_agrees_about_none() {
+    fn nothing_is_removed_after_a_refusal_or_a_timeout_or_without_agreement() {
         let mut purge = begin();
-        purge.agreed(B, &[true, true], 1);
-        purge.refused();
+        purge.handle_agreement(B, &[true, true], 1);
+        purge.abort();
         assert!(purge.has_ended());
         let mut purge = begin();
-        purge.agreed(B, &[true, true], 1);
-        purge.agreed(C, &[true, true], 1);
-        purge.refused();
+        purge.handle_agreement(B, &[true, true], 1);
+        purge.handle_agreement(C, &[true, true], 1);
+        purge.abort();
         assert!(purge.has_ended(), "the own floor was as high already");
         assert!(
             purge.poll_effect().is_none(),
             "the own floor was as high already"
         );
         let mut purge = begin();
-        purge.agreed(B, &[true, true], 1);
+        purge.handle_agreement(B, &[true, true], 1);
         purge.handle_timeout(RESPONSE_TIMEOUT_MS);
         assert!(purge.has_ended());
         assert!(purge.poll_effect().is_none());
-        purge.agreed(C, &[true, true], RESPONSE_TIMEOUT_MS);
+        purge.handle_agreement(C, &[true, true], RESPONSE_TIMEOUT_MS);
         assert_eq!(purge.poll_effect(), None, "too late");
         let mut purge = begin();
-        purge.agreed(B, &[true, false], 1);
-        purge.agreed(C, &[false, true], 1);
+        purge.handle_agreement(B, &[true, false], 1);
+        purge.handle_agreement(C, &[false, true], 1);
         assert!(purge.has_ended());
         let mut purge = begin();
-        purge.agreed(B, &[true], 1);
+        purge.handle_agreement(B, &[true], 1);
         assert!(purge.has_ended(), "an answer to something else");
     }
 
     #[test]
     fn a_refused_removal_is_not_repeated() {
         let mut purge = begin();
-        purge.agreed(B, &[true, true], 0);
-        purge.agreed(C, &[true, true], 0);
-        purge.raised(0);
+        purge.handle_agreement(B, &[true, true], 0);
+        purge.handle_agreement(C, &[true, true], 0);
+        purge.handle_floor_raised(0);
         while purge.poll_effect().is_some() {}
 
-        purge.refused_by(B);
+        purge.handle_refusal(B);
         purge.handle_timeout(RESPONSE_TIMEOUT_MS);
         std::assert_matches!(
             purge.poll_effect(),
             Some(PurgeEffect::RequestRemoval { to: C, .. })
         );
-        purge.removed(C);
+        purge.handle_removed(C);
         assert!(purge.has_ended());
     }
 
     #[test]
     fn an_unresponsive_node_gets_a_few_retries_and_a_lone_node_is_done_at_once() {
         let mut purge = begin();
-        purge.agreed(B, &[true, true], 0);
-        purge.agreed(C, &[true, true], 0);
-        purge.raised(0);
+        purge.handle_agreement(B, &[true, true], 0);
+        purge.handle_agreement(C, &[true, true], 0);
+        purge.handle_floor_raised(0);
         let mut now_ms = 0;
         for _ in 0..REMOVAL_ATTEMPTS_MAX {
             assert!(!purge.has_ended());
@@ -529,20 +538,23 @@ mod tests {
         }
         while purge.poll_effect().is_some() {}
         assert!(purge.has_ended());
-        let mut alone = Purge::<u8>::begin(BTreeSet::new(), 1, vec![(1, 10)], 0);
-        assert_eq!(alone.poll_effect(), Some(PurgeEffect::Raise { floor: 1 }));
-        alone.raised(0);
+        let mut single_node_purge = Purge::<u8>::begin(BTreeSet::new(), 1, vec![(1, 10)], 0);
         assert_eq!(
-            alone.poll_effect(),
+            single_node_purge.poll_effect(),
+            Some(PurgeEffect::Raise { floor: 1 })
+        );
+        single_node_purge.handle_floor_raised(0);
+        assert_eq!(
+            single_node_purge.poll_effect(),
             Some(PurgeEffect::Remove {
                 tombstones: vec![(1, 10)]
             })
         );
-        assert!(alone.has_ended());
+        assert!(single_node_purge.has_ended());
     }
 
     #[test]
-    fn an_object_is_a_tombstone_when_nothing_in_it_lives_or_is_promised() {
+    fn an_object_is_purgeable_without_live_values_or_deduplication_records() {
         let dot = dot(B.0, 1);
         let sibling = |content, expires_ms| Sibling {
             dot,
@@ -568,8 +580,8 @@ mod tests {
             ..Object::default()
         };
         let memory = memory(100);
-        let wall = 10 * EXPIRED_MARGIN_MS;
-        let time = Time::right(wall);
+        let wall_ms = 10 * EXPIRED_MARGIN_MS;
+        let time = Time::fully_trusted(wall_ms);
         let check = |object: &Object, expected| {
             assert_eq!((may_purge(object, memory, time), Due::of(object)), expected);
         };
@@ -590,20 +602,20 @@ mod tests {
         );
         check(&object(vec![sibling(value(), None)], vec![]), (false, None));
         check(
-            &object(vec![sibling(value(), Some(wall))], vec![]),
+            &object(vec![sibling(value(), Some(wall_ms))], vec![]),
             (
                 false,
                 Some(Due::Expires {
-                    at_ms: wall + EXPIRED_MARGIN_MS,
+                    at_ms: wall_ms + EXPIRED_MARGIN_MS,
                 }),
             ),
         );
         check(
             &object(
-                vec![sibling(value(), Some(wall - EXPIRED_MARGIN_MS))],
+                vec![sibling(value(), Some(wall_ms - EXPIRED_MARGIN_MS))],
                 vec![],
             ),
-            (true, Some(Due::Expires { at_ms: wall })),
+            (true, Some(Due::Expires { at_ms: wall_ms })),
         );
         check(
             &object(
@@ -612,12 +624,12 @@ mod tests {
             ),
             (false, None),
         );
-        let begun = Memory {
+        let just_restarted = DedupClock {
             has_just_started: true,
             ..memory
         };
         assert!(
-            !may_purge(&object(vec![], vec![]), begun, time),
+            !may_purge(&object(vec![], vec![]), just_restarted, time),
             "it may have promised something in its last life"
         );
     }

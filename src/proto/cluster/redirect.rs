@@ -4,21 +4,21 @@
 
 use ringfort_base::checksum;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::LOAD_STEP;
+use ringfort_base::limits::LOAD_STEP_PERCENT;
 
-/// A node that serves.
+/// A node that serves clients.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Candidate {
     pub node: NodeId,
     pub url: String,
     pub zone: String,
-    /// Its reported load, in per cent.
+    /// The node's reported load, in per cent.
     pub load: u8,
 }
 
 /// Sorts the candidates, the best first. `device` is the device's address, and `zone` is the zone
 /// nearest to it.
-pub fn order(candidates: &mut [Candidate], zone: &str, device: &[u8]) {
+pub fn sort_by_preference(candidates: &mut [Candidate], zone: &str, device: &[u8]) {
     candidates.sort_by_cached_key(|candidate| {
         let Candidate {
             node,
@@ -28,7 +28,12 @@ pub fn order(candidates: &mut [Candidate], zone: &str, device: &[u8]) {
         } = candidate;
         // Similar loads count as equal, so that a briefly idle node does not attract all devices.
         let tie_breaker = checksum::sha256_u64(&[device, &node.0.to_le_bytes()]);
-        (candidate_zone != zone, load / LOAD_STEP, tie_breaker, *node)
+        (
+            candidate_zone != zone,
+            load / LOAD_STEP_PERCENT,
+            tie_breaker,
+            *node,
+        )
     });
 }
 
@@ -36,7 +41,7 @@ pub fn order(candidates: &mut [Candidate], zone: &str, device: &[u8]) {
 mod tests {
     use std::collections::BTreeMap;
 
-    use super::{Candidate, order};
+    use super::{Candidate, sort_by_preference};
     use ringfort_base::id::NodeId;
 
     fn node(node: u64, zone: &str, load: u8) -> Candidate {
@@ -49,7 +54,7 @@ mod tests {
     }
 
     fn ordered(mut nodes: Vec<Candidate>, zone: &str, device: &str) -> Vec<u64> {
-        order(&mut nodes, zone, device.as_bytes());
+        sort_by_preference(&mut nodes, zone, device.as_bytes());
         nodes
             .into_iter()
             .map(|candidate| candidate.node.0)
@@ -57,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn the_near_come_before_the_idle_and_the_idle_before_the_busy() {
+    fn nodes_are_sorted_by_zone_and_then_by_load() {
         let nodes = vec![
             node(1, "b", 0),
             node(2, "a", 90),
@@ -76,28 +81,34 @@ mod tests {
     }
 
     #[test]
-    fn devices_spread_over_equals_and_each_keeps_its_order() {
+    fn devices_spread_over_equal_nodes_and_each_gets_a_stable_order() {
         let nodes: Vec<_> = [(1, 3), (2, 0), (3, 9)]
             .map(|(number, load)| node(number, "a", load))
             .to_vec();
-        let backwards: Vec<_> = nodes.iter().rev().cloned().collect();
-        let mut firsts = BTreeMap::new();
+        let reversed_nodes: Vec<_> = nodes.iter().rev().cloned().collect();
+        let mut first_choice_counts = BTreeMap::new();
         for device in 0..300 {
             let device = format!("10.0.{}.{}", device / 100, device % 100);
-            let chosen = ordered(nodes.clone(), "a", &device);
-            assert_eq!(chosen, ordered(backwards.clone(), "a", &device));
+            let node_order = ordered(nodes.clone(), "a", &device);
+            assert_eq!(node_order, ordered(reversed_nodes.clone(), "a", &device));
             // Removing a node does not change the order of the others.
-            let without: Vec<u64> = chosen.iter().copied().filter(|node| *node != 2).collect();
+            let order_without_node_2: Vec<u64> = node_order
+                .iter()
+                .copied()
+                .filter(|node| *node != 2)
+                .collect();
             assert_eq!(
                 ordered(vec![nodes[0].clone(), nodes[2].clone()], "a", &device),
-                without
+                order_without_node_2
             );
-            *firsts.entry(chosen[0]).or_insert(0) += 1;
+            *first_choice_counts.entry(node_order[0]).or_insert(0) += 1;
         }
-        assert!(firsts.len() == 3, "{firsts:?}");
+        assert!(first_choice_counts.len() == 3, "{first_choice_counts:?}");
         assert!(
-            firsts.values().all(|count| (60..140).contains(count)),
-            "{firsts:?}"
+            first_choice_counts
+                .values()
+                .all(|count| (60..140).contains(count)),
+            "{first_choice_counts:?}"
         );
     }
 }

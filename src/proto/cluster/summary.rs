@@ -1,5 +1,6 @@
-//! The summary of a node's copy of a partition: for each bucket its Merkle tree and its counts. All
-//! are sums, so a write subtracts the [`Footprint`] of the old object and adds that of the new one.
+//! The summary of a node's copy of a partition: the Merkle tree and the counts of each bucket. All
+//! of these are sums, so a write subtracts the [`Footprint`] of the old object and adds that of the
+//! new object.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,7 +12,8 @@ use crate::kv::strong::outbox;
 use ringfort_base::codec::DecodeError;
 use ringfort_base::id::BucketId;
 
-/// Buckets of a partition that keep their leaves, at 2 KiB each. The others keep only their root.
+/// How many buckets of a partition keep their Merkle leaves, at 2 KiB each. The other buckets keep
+/// only their root.
 pub const TREES_MAX: usize = 8;
 
 /// What one object contributes to the summary.
@@ -30,12 +32,12 @@ impl Footprint {
             fingerprint: object.fingerprint(),
             value_bytes: object.size_and_time(0).0,
             has_value: object.live(0).next().is_some(),
-            has_outbox: outbox::keeps(object),
+            has_outbox: outbox::has_entries(object),
             due: Due::of(object),
         }
     }
 
-    /// Computes the footprint of a stored object whose checksum is verified.
+    /// Computes the footprint of an encoded object whose checksum has already been verified.
     pub fn of_verified(sealed: &[u8]) -> Result<Self, DecodeError> {
         let (outline, value_bytes) = verified::outline(sealed)?;
         Ok(Self {
@@ -48,14 +50,16 @@ impl Footprint {
 /// The sums over the objects of one bucket in one partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Totals {
+    /// The Merkle root.
     pub root: u64,
     /// The number of keys, including tombstones.
     pub keys: u64,
     /// The bytes of keys and values.
     pub bytes: u64,
-    /// An expired value counts until it is purged.
+    /// The count and size of the keys that have a value. An expired value counts until it is
+    /// purged.
     pub size: BucketSize,
-    /// Strong keys with versions that wait for a change log.
+    /// The number of strong keys with versions that are yet to be written to a change log.
     pub outboxes: u64,
 }
 
@@ -71,7 +75,8 @@ struct Bucket {
 pub struct Summary(Vec<Bucket>);
 
 impl Summary {
-    /// Records that the object under an index key has changed.
+    /// Records that the object under `key` has changed. `None` means that there was or is no
+    /// object.
     pub fn replace(
         &mut self,
         bucket: BucketId,
@@ -95,25 +100,31 @@ impl Summary {
             return;
         };
 
-        let entry = |footprint: Option<Footprint>| {
-            footprint.map_or(0, |footprint| merkle::entry(key, footprint.fingerprint))
+        let hash_of = |footprint: Option<Footprint>| {
+            footprint.map_or(0, |footprint| {
+                merkle::entry_hash(key, footprint.fingerprint)
+            })
         };
-        let delta = entry(new).wrapping_sub(entry(old));
+        let delta = hash_of(new).wrapping_sub(hash_of(old));
         totals.root = totals.root.wrapping_add(delta);
         if let Some(tree) = tree {
             tree.add_to_leaf(key, delta);
         }
 
-        let count = |total: &mut u64, part: &dyn Fn(Footprint) -> u64| {
-            *total = (*total + new.map_or(0, part)).saturating_sub(old.map_or(0, part));
+        let update_total = |total: &mut u64, amount_of: &dyn Fn(Footprint) -> u64| {
+            *total = (*total + new.map_or(0, amount_of)).saturating_sub(old.map_or(0, amount_of));
         };
-        count(&mut totals.keys, &|_| 1);
-        count(&mut totals.bytes, &|object| {
-            key.len() as u64 + object.value_bytes
+        update_total(&mut totals.keys, &|_| 1);
+        update_total(&mut totals.bytes, &|footprint| {
+            key.len() as u64 + footprint.value_bytes
         });
-        count(&mut totals.size.keys, &|object| object.has_value.into());
-        count(&mut totals.size.bytes, &|object| object.value_bytes);
-        count(&mut totals.outboxes, &|object| object.has_outbox.into());
+        update_total(&mut totals.size.keys, &|footprint| {
+            footprint.has_value.into()
+        });
+        update_total(&mut totals.size.bytes, &|footprint| footprint.value_bytes);
+        update_total(&mut totals.outboxes, &|footprint| {
+            footprint.has_outbox.into()
+        });
 
         if totals.keys == 0 {
             self.0.remove(index);
@@ -124,8 +135,9 @@ impl Summary {
         self.0.binary_search_by_key(&bucket, |entry| entry.id)
     }
 
-    /// The smallest bucket gives up its leaves, because it is the cheapest to search. If it grows,
-    /// the scrub restores them.
+    /// If the limit of trees is reached, drops the leaves of the smallest bucket, which is the
+    /// cheapest to search without them. If that bucket grows, the daily scan of the disk (scrub)
+    /// restores its leaves.
     fn make_room_for_tree(&mut self) {
         if self.0.iter().filter(|entry| entry.tree.is_some()).count() >= TREES_MAX
             && let Some(smallest) = self
@@ -155,20 +167,20 @@ impl Summary {
     }
 
     /// The sum of the selected buckets.
-    pub fn totals(&self, selected: impl Fn(BucketId) -> bool) -> Totals {
-        let mut all = Totals::default();
-        for Bucket { totals, .. } in self.0.iter().filter(|entry| selected(entry.id)) {
-            all.root = all.root.wrapping_add(totals.root);
-            all.keys += totals.keys;
-            all.bytes += totals.bytes;
-            all.size.add(totals.size);
-            all.outboxes += totals.outboxes;
+    pub fn totals(&self, is_bucket_selected: impl Fn(BucketId) -> bool) -> Totals {
+        let mut sum = Totals::default();
+        for Bucket { totals, .. } in self.0.iter().filter(|entry| is_bucket_selected(entry.id)) {
+            sum.root = sum.root.wrapping_add(totals.root);
+            sum.keys += totals.keys;
+            sum.bytes += totals.bytes;
+            sum.size.add(totals.size);
+            sum.outboxes += totals.outboxes;
         }
-        all
+        sum
     }
 
-    pub fn trees(&self, selected: impl Fn(BucketId) -> bool) -> Vec<BucketTree> {
-        let buckets = self.0.iter().filter(|entry| selected(entry.id));
+    pub fn trees(&self, is_bucket_selected: impl Fn(BucketId) -> bool) -> Vec<BucketTree> {
+        let buckets = self.0.iter().filter(|entry| is_bucket_selected(entry.id));
         buckets
             .map(|entry| BucketTree {
                 bucket: entry.id,
@@ -178,15 +190,18 @@ impl Summary {
             .collect()
     }
 
-    /// Whether both describe the same objects in the selected buckets. They may keep the leaves of
-    /// different buckets.
-    pub fn agrees_with(&self, other: &Self, selected: impl Fn(BucketId) -> bool) -> bool {
-        let is_selected = |(id, _): &(BucketId, Totals)| selected(*id);
+    /// Whether both summaries describe the same objects in the selected buckets, even if they keep
+    /// the leaves of different buckets.
+    pub fn agrees_with(&self, other: &Self, is_bucket_selected: impl Fn(BucketId) -> bool) -> bool {
+        let is_selected = |(id, _): &(BucketId, Totals)| is_bucket_selected(*id);
         self.buckets()
             .filter(is_selected)
             .eq(other.buckets().filter(is_selected))
-            && merkle::Difference::between(&self.trees(&selected), &other.trees(&selected))
-                .is_empty()
+            && merkle::Difference::between(
+                &self.trees(&is_bucket_selected),
+                &other.trees(&is_bucket_selected),
+            )
+            .is_empty()
     }
 }
 

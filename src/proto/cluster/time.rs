@@ -8,62 +8,69 @@ use crate::mutant::Mutant;
 use ringfort_base::limits::CLOCK_SKEW_MAX;
 use ringfort_base::time::millis;
 
-/// Clocks without NTP drift apart by minutes a year, which must not stop a site. A wrong time zone
-/// is at least 30 minutes.
+/// How far clocks may differ and still agree, if all clocks are known. Clocks without NTP drift
+/// apart by minutes a year, which must not stop a site. A wrong time zone is off by at least 30
+/// minutes, and is still detected.
 const DRIFT_MS_MAX: u64 = 25 * 60_000;
-/// Clock reports arrive by gossip up to this late. A node prefers its own clock while that is this
-/// close to the median.
+/// The longest expected delay of a gossiped clock report. A node uses its own clock as the
+/// cluster's time while that clock is within this distance of the median.
 pub const REPORT_LAG_MS: u64 = 1000;
-/// The usual delay of a clock report. A node stamps versions by its own clock only while that is
-/// this close to the median.
+/// The usual delay of a clock report. A node timestamps versions with its own clock only while that
+/// clock is within this distance of the median.
 const STAMP_TOLERANCE_MS: u64 = 2;
 
-/// How far one report may turn a peer's clock back, if a delay can explain the difference.
+/// How far one report may lower the estimate of a peer's clock, if a delay can explain the
+/// difference.
 const REPORT_STEP_BACK_MS: u64 = 10;
 
-/// Two reports that are behind by amounts this close may show the same step of a clock.
+/// Two reports may show the same step of a clock if they lag the estimate by amounts that differ by
+/// at most this much.
 const SAME_STEP_MS: u64 = 100;
 
-/// Tells a step of a peer's clock from a report that was delayed, as by a freeze of either node.
-/// Taking a delay for a step would stamp new versions in the past, below acknowledged ones.
+/// Distinguishes a backward step of a peer's clock from a report that was delayed, for example
+/// because either node was paused. Mistaking a delay for a step would give new versions timestamps
+/// below those of acknowledged versions.
 #[derive(Debug, Default)]
 pub struct ReportFilter {
-    /// The clock in the previous report.
+    /// The clock time in the previous report.
     previous_ms: u64,
     /// How far the latest reports were behind the estimate, and when the first of them arrived.
-    behind: Option<(u64, u64)>,
+    lag: Option<(u64, u64)>,
 }
 
 impl ReportFilter {
-    /// Estimates the peer's clock after a report. `expected_ms` is the estimate before it, and
-    /// `now_ms` is steady time.
+    /// Returns the estimate of the peer's clock after a report. `expected_ms` is the estimate
+    /// before the report, and `now_ms` is the local steady time.
     pub fn estimate(&mut self, expected_ms: Option<u64>, reported_ms: u64, now_ms: u64) -> u64 {
         let previous_ms = std::mem::replace(&mut self.previous_ms, reported_ms);
-        let earlier = self.behind.take();
+        let earlier_lag = self.lag.take();
         let Some(expected_ms) = expected_ms else {
             return reported_ms;
         };
 
-        // A delay only ever makes a report too low, so the higher estimate is the better one.
+        // A delay can only make a report too low, so prefer the higher value.
         let behind_ms = expected_ms.saturating_sub(reported_ms);
         if behind_ms <= REPORT_LAG_MS {
             return reported_ms.max(expected_ms.saturating_sub(REPORT_STEP_BACK_MS));
         }
 
-        // Reports arrive in order, so no delay explains one that is below its predecessor.
+        // Reports arrive in order, so a delay cannot explain a report that is below its
+        // predecessor.
         if reported_ms < previous_ms {
             return reported_ms;
         }
 
-        // A backlog arrives all at once, whereas a step persists.
-        match earlier {
-            Some((earlier_ms, since_ms)) if earlier_ms.abs_diff(behind_ms) <= SAME_STEP_MS => {
+        // Delayed reports arrive in a burst, whereas the lag from a step persists.
+        match earlier_lag {
+            Some((earlier_lag_ms, since_ms))
+                if earlier_lag_ms.abs_diff(behind_ms) <= SAME_STEP_MS =>
+            {
                 if now_ms.saturating_sub(since_ms) >= REPORT_LAG_MS {
                     return reported_ms;
                 }
-                self.behind = earlier;
+                self.lag = earlier_lag;
             }
-            Some(_) | None => self.behind = Some((behind_ms, now_ms)),
+            Some(_) | None => self.lag = Some((behind_ms, now_ms)),
         }
         expected_ms
     }
@@ -74,48 +81,48 @@ pub struct ClusterTime {
     /// The agreed time, or the earliest clock in a dispute.
     pub now_ms: u64,
     /// How much later than `now_ms` the time may be. It is 0 unless the time is disputed.
-    pub doubt_ms: u64,
+    pub uncertainty_ms: u64,
 }
 
 impl ClusterTime {
     pub fn agreed(now_ms: u64) -> Self {
         Self {
             now_ms,
-            doubt_ms: 0,
+            uncertainty_ms: 0,
         }
     }
 
-    /// Derives the time from `known_ms`, the clocks of some of the `voters`. Returns `None` if they
-    /// are too few to reveal a wrong one.
-    pub fn of(own_ms: u64, known_ms: Vec<u64>, voters: usize) -> Option<Self> {
-        Self::preferring_own(own_ms, known_ms, voters, REPORT_LAG_MS)
+    /// Derives the time from `clocks_ms`, the known clocks among the `node_count` nodes that own
+    /// data. Returns `None` if too few clocks are known to reveal a wrong clock.
+    pub fn from_clocks(own_ms: u64, clocks_ms: Vec<u64>, node_count: usize) -> Option<Self> {
+        Self::preferring_own(own_ms, clocks_ms, node_count, REPORT_LAG_MS)
     }
 
-    /// The time that orders new versions. All nodes must agree on it as closely as they can: a
-    /// write that never reached a quorum can surface later, and only its stamp keeps it from
-    /// replacing what was written meanwhile.
+    /// Returns the time for the timestamps that order new versions. All nodes must agree on it as
+    /// closely as they can: a write that never reached a quorum can surface later, and only its
+    /// timestamp keeps it from replacing what was written meanwhile.
     ///
-    /// In a dispute it is the latest clock, because the usual wrong clock is one that a power cut
-    /// has reset.
-    pub fn stamp_ms(own_ms: u64, known_ms: Vec<u64>, voters: usize) -> u64 {
+    /// If the clocks disagree, the latest clock is used, because a wrong clock has usually been
+    /// reset by a power cut.
+    pub fn stamp_ms(own_ms: u64, clocks_ms: Vec<u64>, node_count: usize) -> u64 {
         if Mutant::StampByTheOwnClock.is_on() {
             return own_ms;
         }
-        Self::preferring_own(own_ms, known_ms, voters, STAMP_TOLERANCE_MS)
+        Self::preferring_own(own_ms, clocks_ms, node_count, STAMP_TOLERANCE_MS)
             .map_or(own_ms, Self::latest_ms)
     }
 
     fn preferring_own(
         own_ms: u64,
-        mut known_ms: Vec<u64>,
-        voters: usize,
+        mut clocks_ms: Vec<u64>,
+        node_count: usize,
         within_ms: u64,
     ) -> Option<Self> {
-        if known_ms.len() < voters.min(2) {
+        if clocks_ms.len() < node_count.min(2) {
             return None;
         }
 
-        known_ms.sort_unstable();
+        clocks_ms.sort_unstable();
         let spread_ms = |clocks: &[u64]| {
             clocks
                 .last()
@@ -123,25 +130,26 @@ impl ClusterTime {
                 .map_or(0, |(last, first)| last - first)
         };
 
-        // The median of all clocks is stable. That of only some jumps when the others return.
-        let is_stable = known_ms.len() == voters && voters > 2;
+        // The median of all clocks is stable. The median of a subset would jump when the missing
+        // nodes return, so a subset must agree more closely.
+        let is_stable = clocks_ms.len() == node_count && node_count > 2;
         let tolerance_ms = if is_stable {
             DRIFT_MS_MAX
         } else {
             millis(CLOCK_SKEW_MAX)
         };
 
-        if known_ms
-            .windows(known_ms.len() / 2 + 1)
+        if clocks_ms
+            .windows(clocks_ms.len() / 2 + 1)
             .all(|majority| spread_ms(majority) > tolerance_ms)
         {
             return Some(Self {
-                now_ms: known_ms.first().copied().unwrap_or(own_ms),
-                doubt_ms: spread_ms(&known_ms),
+                now_ms: clocks_ms.first().copied().unwrap_or(own_ms),
+                uncertainty_ms: spread_ms(&clocks_ms),
             });
         }
 
-        let median_ms = *known_ms.get((known_ms.len() - 1) / 2)?;
+        let median_ms = *clocks_ms.get((clocks_ms.len() - 1) / 2)?;
         if own_ms.abs_diff(median_ms) <= within_ms {
             Some(Self::agreed(own_ms))
         } else {
@@ -150,12 +158,12 @@ impl ClusterTime {
     }
 
     pub fn latest_ms(self) -> u64 {
-        self.now_ms.saturating_add(self.doubt_ms)
+        self.now_ms.saturating_add(self.uncertainty_ms)
     }
 
-    /// Whether a TTL that begins now would outlast any outcome of the dispute.
+    /// Whether a TTL that begins now is longer than the uncertainty of the time.
     pub fn can_measure(self, ttl_ms: u64) -> bool {
-        self.doubt_ms < ttl_ms
+        self.uncertainty_ms < ttl_ms
     }
 }
 
@@ -163,12 +171,12 @@ impl ClusterTime {
 mod tests {
     use super::ClusterTime;
 
-    /// The bounds of the time, with all clocks in minutes.
-    fn bounds(known: &[u64], voters: usize) -> Option<[u64; 2]> {
-        let time = ClusterTime::of(
+    /// Returns the earliest and the latest possible time. All times are in minutes.
+    fn bounds(clocks: &[u64], node_count: usize) -> Option<[u64; 2]> {
+        let time = ClusterTime::from_clocks(
             0,
-            known.iter().map(|minutes| minutes * 60_000).collect(),
-            voters,
+            clocks.iter().map(|minutes| minutes * 60_000).collect(),
+            node_count,
         )?;
         Some([time.now_ms, time.latest_ms()].map(|ms| ms / 60_000))
     }
@@ -190,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_are_stamped_by_the_median_even_if_the_own_clock_is_only_a_little_off() {
+    fn timestamps_use_the_median_even_if_the_local_clock_is_only_slightly_off() {
         let stamp_ms =
             |own_ms| super::ClusterTime::stamp_ms(own_ms, vec![own_ms, 90_000_000, 90_000_000], 3);
         assert_eq!(
@@ -204,7 +212,8 @@ mod tests {
         );
     }
 
-    /// The errors of the estimates for reports that arrive at these times, and are so far behind.
+    /// Feeds reports to a filter, each as (arrival time, lag behind the true time). Returns the
+    /// error of the estimate after each report.
     fn errors_ms<const N: usize>(reports: [(u64, i64); N]) -> [i64; N] {
         const EPOCH_MS: u64 = 1_700_000_000_000;
         let mut filter = super::ReportFilter::default();
@@ -222,13 +231,16 @@ mod tests {
     }
 
     #[test]
-    fn a_late_report_hardly_moves_a_clock_and_a_jump_does() {
-        let after = |behind_ms| errors_ms([(5000, behind_ms)])[0];
-        assert_eq!([-700, 5, 800, 10_000].map(after), [700, -5, -10, -10_000]);
+    fn a_late_report_barely_moves_the_estimate_but_a_jump_does() {
+        let error_after_report = |behind_ms| errors_ms([(5000, behind_ms)])[0];
+        assert_eq!(
+            [-700, 5, 800, 10_000].map(error_after_report),
+            [700, -5, -10, -10_000]
+        );
     }
 
     #[test]
-    fn the_backlog_of_a_freeze_moves_no_clock() {
+    fn a_burst_of_delayed_reports_does_not_move_the_estimate() {
         let reports = [
             (5000, 3000),
             (5001, 2950),

@@ -10,16 +10,18 @@ use crate::level::Level;
 use crate::refusal::Refused;
 use ringfort_base::limits::{NAME_BYTES_MAX, USERS_MAX};
 
-/// Bounds the control state, which every node holds in memory.
+/// Limits the size of the control state, which every node holds in memory.
 const TOKENS_MAX: usize = 10_000;
-/// How many removed tokens keep their names. That takes under 100 KiB, and a refused request
-/// searches them one by one.
+/// How many removed tokens stay on record by hash and name. The list takes under 100 KiB, and each
+/// refused request searches it linearly.
 const REMOVED_TOKENS_MAX: usize = 1000;
-/// The sessions of one user, enough for all browsers of a person. A further one ends the oldest.
+/// The maximum number of sessions per user, enough for all of a person's browsers. A sign-in beyond
+/// the limit ends the oldest session.
 pub(crate) const USER_SESSIONS_MAX: usize = 16;
-/// The limit for a user of only the app's pages, where many terminals often share one login.
+/// The session limit for a user who may only use the app's pages. Many terminals often share one
+/// such login.
 pub(crate) const APP_USER_SESSIONS_MAX: usize = 256;
-/// The size of one user's groups. It keeps those of all users at 4 MiB.
+/// The maximum total length of one user's group names. It bounds the groups of all users to 4 MiB.
 const GROUPS_BYTES_MAX: usize = 4096;
 
 impl User {
@@ -98,12 +100,12 @@ impl State {
             .and_then(|id| self.tokens.get_key_value(id))
     }
 
-    /// The name of a recently removed token.
+    /// Returns the name of the recently removed token whose secret has this hash.
     pub fn removed_token(&self, hash: &[u8; 32]) -> Option<&str> {
         self.sections
             .removed_tokens
             .iter()
-            .find(|(known, _)| known == hash)
+            .find(|(removed_hash, _)| removed_hash == hash)
             .map(|(_, name)| name.as_str())
     }
 
@@ -114,8 +116,12 @@ impl State {
             .check()
             .map_err(|error| Refused::BadName(error.to_string()))?;
 
-        if self.tokens.values().any(|known| known.name == token.name) {
-            return Err(Refused::Taken {
+        if self
+            .tokens
+            .values()
+            .any(|existing| existing.name == token.name)
+        {
+            return Err(Refused::NameTaken {
                 what: "token",
                 name: token.name,
             });
@@ -143,14 +149,14 @@ impl State {
             });
         }
 
-        let Some(known) = self.users.get_mut(&name) else {
+        let Some(existing) = self.users.get_mut(&name) else {
             self.users.insert(name, user);
             return Ok(Applied::Made);
         };
 
-        let is_new_password = known.password_hash != user.password_hash;
-        *known = User {
-            made_ms: known.made_ms,
+        let is_new_password = existing.password_hash != user.password_hash;
+        *existing = User {
+            made_ms: existing.made_ms,
             ..user
         };
         if is_new_password {
@@ -161,8 +167,8 @@ impl State {
         Ok(Applied::Changed)
     }
 
-    /// If the password was replaced since it was checked, the command is refused as if the user did
-    /// not exist.
+    /// Fails with "user not found" unless `password_hash`, against which the caller has verified a
+    /// password, is still the user's hash.
     pub(super) fn check_password_unchanged(
         &self,
         name: &str,
@@ -196,8 +202,8 @@ impl State {
     }
 
     pub fn groups_of(&self, user: &str) -> &BTreeSet<String> {
-        static NONE: BTreeSet<String> = BTreeSet::new();
-        self.sections.user_groups.get(user).unwrap_or(&NONE)
+        static NO_GROUPS: BTreeSet<String> = BTreeSet::new();
+        self.sections.user_groups.get(user).unwrap_or(&NO_GROUPS)
     }
 
     pub(super) fn restore_user_id(
@@ -250,25 +256,25 @@ impl State {
             .scopes
             .iter()
             .all(|scope| matches!(scope, Scope::App | Scope::AppRead));
-        let max = if is_app_user && self.level() >= Level::FOUR {
+        let sessions_max = if is_app_user && self.level() >= Level::FOUR {
             APP_USER_SESSIONS_MAX
         } else {
             USER_SESSIONS_MAX
         };
 
         self.sessions
-            .retain(|_, known| known.expires_ms > session.made_ms);
+            .retain(|_, existing| existing.expires_ms > session.made_ms);
 
         // Make room by ending the user's oldest sessions.
-        let mut own_sessions: Vec<_> = self
+        let mut user_sessions: Vec<_> = self
             .sessions
             .iter()
-            .filter(|(_, known)| known.user == session.user)
-            .map(|(k, known)| (known.made_ms, *k))
+            .filter(|(_, existing)| existing.user == session.user)
+            .map(|(session_key, existing)| (existing.made_ms, *session_key))
             .collect();
-        own_sessions.sort_unstable();
-        let too_many = (own_sessions.len() + 1).saturating_sub(max);
-        for (_, oldest) in own_sessions.into_iter().take(too_many) {
+        user_sessions.sort_unstable();
+        let excess_count = (user_sessions.len() + 1).saturating_sub(sessions_max);
+        for (_, oldest) in user_sessions.into_iter().take(excess_count) {
             self.sessions.remove(&oldest);
         }
 
@@ -297,12 +303,12 @@ impl State {
 }
 
 pub fn check_groups(groups: &BTreeSet<String>) -> Result<(), Refused> {
-    let is_name = |name: &String| {
+    let is_valid_name = |name: &String| {
         !name.is_empty()
             && name.trim() == name
             && !name.contains(|c: char| c == ',' || c.is_control())
     };
-    if groups.iter().all(is_name)
+    if groups.iter().all(is_valid_name)
         && groups.iter().map(String::len).sum::<usize>() <= GROUPS_BYTES_MAX
     {
         return Ok(());

@@ -80,8 +80,8 @@ impl State {
             }
             AppCommand::Remove { revision } => self.remove_app(app, revision),
             AppCommand::Hold(is_held) => {
-                let site = &mut self.sections.app_site;
-                Ok(Applied::assign(&mut site.is_held, is_held))
+                let app_site = &mut self.sections.app_site;
+                Ok(Applied::assign(&mut app_site.is_held, is_held))
             }
             AppCommand::AddOutputs(buckets) => {
                 let outputs = &mut self.sections.app_site.outputs;
@@ -90,13 +90,17 @@ impl State {
                 Ok(Applied::Changed)
             }
             AppCommand::Declare { package, buckets } => {
-                let all = &mut self.sections.app_buckets;
-                if all.get(&package) == Some(&buckets) {
+                let buckets_by_package = &mut self.sections.app_buckets;
+                if buckets_by_package.get(&package) == Some(&buckets) {
                     return Ok(Applied::Unchanged);
                 }
 
-                all.retain(|known, _| app.versions.iter().any(|version| version.package == *known));
-                all.insert(package, buckets);
+                buckets_by_package.retain(|stored_package, _| {
+                    app.versions
+                        .iter()
+                        .any(|version| version.package == *stored_package)
+                });
+                buckets_by_package.insert(package, buckets);
                 Ok(Applied::Changed)
             }
             AppCommand::StartArchives(objects) => self.add_archives_bucket(objects),
@@ -115,12 +119,12 @@ impl State {
 
     fn remove_app(&mut self, app: App, revision: u64) -> Result<Applied, Refused> {
         let package = self.current_app()?.package;
-        let rest = App {
+        let remaining_state = App {
             paused: app.paused,
             fleet_keys: app.fleet_keys,
             ..App::default()
         };
-        self.switch_app(rest, revision, 0)?;
+        self.switch_app(remaining_state, revision, 0)?;
 
         self.sections.app_site = Default::default();
         self.sections.app_buckets = Default::default();
@@ -130,13 +134,13 @@ impl State {
         Ok(Applied::Removed)
     }
 
-    /// Whether a restore keeps the app's code from running.
+    /// Whether a restore has put the app on hold, so that none of its code runs.
     pub fn is_app_held(&self) -> bool {
         self.sections.app_site.is_held || self.awaits_first_buckets()
     }
 
-    /// The buckets that the active version declares. `None` without an app, and until they are
-    /// recorded.
+    /// The buckets that the app's active version declares. `None` if there is no app, or if no
+    /// `Declare` command has recorded them yet.
     pub fn app_buckets(&self) -> Option<&DeclaredBuckets> {
         self.sections
             .app_buckets
@@ -162,21 +166,22 @@ impl State {
         )))
     }
 
-    /// Whether the app keeps the objects of a class in this bucket.
+    /// Whether this bucket stores the app's objects (the instances of one of its classes).
     pub fn holds_objects(&self, name: &str) -> bool {
         if let Some(declared) = self.app_buckets() {
             return declared.of_objects.contains(name);
         }
 
-        // Below format level 4, the only sign is the index of alarms that a class creates.
-        let is_of_class = |bucket: &Bucket| {
+        // Below format level 4, declared buckets are not recorded. Recognize a bucket of objects by
+        // the alarm index that every class creates.
+        let has_alarm_index = |bucket: &Bucket| {
             bucket.definition.kind == Kind::Strong
                 && self.schema(bucket.id).indexes.contains_key(ALARMS_INDEX)
         };
-        self.sections.app.current().is_some() && self.buckets.get(name).is_some_and(is_of_class)
+        self.sections.app.current().is_some() && self.buckets.get(name).is_some_and(has_alarm_index)
     }
 
-    /// A bucket of the app into which its objects can put values.
+    /// Returns any one of the app's buckets to which its objects can write with `put`.
     pub fn bucket_open_to_puts(&self) -> Option<&String> {
         let declared = self.app_buckets()?;
         let takes_puts = |bucket: &Bucket| {
@@ -191,7 +196,7 @@ impl State {
             .find(|name| self.buckets.get(*name).is_some_and(takes_puts))
     }
 
-    /// Refuses to fill a bucket of the app's objects from a file.
+    /// Refuses to import a file into a bucket that stores the app's objects.
     pub fn check_no_objects(&self, bucket: &str) -> Result<(), Refused> {
         if !self.holds_objects(bucket) {
             return Ok(());
@@ -221,7 +226,7 @@ impl State {
 
     /// Fails if an app with a different name is deployed.
     pub fn check_app_name(&self, name: &str) -> Result<(), Refused> {
-        let Some(other) = self
+        let Some(deployed) = self
             .sections
             .app
             .current()
@@ -229,9 +234,9 @@ impl State {
         else {
             return Ok(());
         };
-        let runs = &other.name;
+        let deployed_name = &deployed.name;
         Err(Reason::Conflict.because(format!(
-            "this cluster runs the app `{runs}`, not `{name}`; a cluster has one app, so remove that one first"
+            "this cluster runs the app `{deployed_name}`, not `{name}`; a cluster has one app, so remove that one first"
         )))
     }
 
@@ -253,11 +258,11 @@ impl State {
 
         // Keep the stored secret only for the same URL, so that nobody can obtain it by pointing
         // the name at their own server.
-        if let Some(known) = servers.get(&name)
-            && known.url == server.url
+        if let Some(existing) = servers.get(&name)
+            && existing.url == server.url
             && server.secret.is_none()
         {
-            server = known.clone();
+            server = existing.clone();
         }
         server.secret.take_if(|secret| secret.reveal().is_empty());
 
@@ -267,7 +272,8 @@ impl State {
         }
     }
 
-    /// Secrets outlast the app, because one may be the only key to its data.
+    /// Sets or removes a secret. Secrets outlast the app, because a secret may be the only key to
+    /// the app's data.
     fn set_secret(&mut self, name: String, value: Option<Secret>) -> Result<Applied, Refused> {
         let secrets = &mut self.sections.app_secrets;
         let Some(value) = value else {
@@ -289,7 +295,8 @@ impl State {
             return Err(Reason::Full.because(format!("an app has at most {SECRETS_MAX} secrets")));
         }
 
-        // The same value counts as a change too, or the audit would confirm a guess.
+        // Report a change even if the value is the same. Otherwise the audit log would reveal that
+        // a guess of the secret was right.
         match secrets.insert(name, value) {
             Some(_) => Ok(Applied::Changed),
             None => Ok(Applied::Made),
@@ -323,7 +330,7 @@ impl State {
                 } else {
                     TaskChange::Resume { at_ms }
                 };
-                self.tasks.apply(change.of(job)).is_ok()
+                self.tasks.apply(change.into_command(job)).is_ok()
             }
         }
     }
@@ -343,7 +350,8 @@ impl State {
         Applied::Made
     }
 
-    /// The bucket with the older `once` keys of a bucket's objects, if any of them has been busy.
+    /// Returns the internal bucket that archives the older idempotency (`once`) keys of the objects
+    /// in bucket `objects`. It exists only once an object has needed an archive.
     pub fn archives_of(&self, objects: BucketId) -> Option<&Bucket> {
         self.buckets.get(&archives_bucket(objects))
     }
@@ -375,8 +383,8 @@ impl State {
         Ok(Applied::Made)
     }
 
-    /// Activates the last version of `app`. Pauses the jobs that it no longer declares, and resumes
-    /// those that it declares again.
+    /// Activates the last version in `app`. Pauses the jobs that this version no longer declares,
+    /// and resumes previously dropped jobs that it declares again.
     fn switch_app(
         &mut self,
         mut app: App,
@@ -394,7 +402,7 @@ impl State {
             .current()
             .map(|old| old.jobs.clone())
             .unwrap_or_default();
-        let (jobs, alarms) = app
+        let (new_jobs, new_alarms) = app
             .current()
             .map(|new| (new.jobs.clone(), new.alarms.clone()))
             .unwrap_or_default();
@@ -402,15 +410,15 @@ impl State {
         app.paused
             .retain(|name| self.is_job_paused(name) == Some(true));
 
-        for name in old_jobs.difference(&jobs) {
+        for name in old_jobs.difference(&new_jobs) {
             if self.is_job_paused(name) == Some(false) && self.set_job_paused(name, true, at_ms) {
                 app.paused.insert(name.clone());
             }
         }
         app.paused
-            .retain(|name| !(jobs.contains(name) && self.set_job_paused(name, false, at_ms)));
+            .retain(|name| !(new_jobs.contains(name) && self.set_job_paused(name, false, at_ms)));
 
-        app.alarms.retain(|name, _| alarms.contains(name));
+        app.alarms.retain(|name, _| new_alarms.contains(name));
         app.revision = expected_revision + 1;
         self.sections.app = app.into();
         Ok(Applied::Changed)

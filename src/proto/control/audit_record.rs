@@ -3,7 +3,7 @@
 
 use super::fleets::FleetCommand;
 use super::members::ClusterChange;
-use super::part::Part;
+use super::part::NodeDeparture;
 use super::schemas::SchemaCommand;
 use super::trust::TrustCommand;
 use super::update::UpdateCommand;
@@ -135,7 +135,7 @@ impl Command {
 }
 
 impl State {
-    /// Whether the audit still records the removal of a bucket with this name.
+    /// Whether the audit log still has an entry for the removal of a bucket with this name.
     pub fn was_bucket_removed(&self, name: &str) -> bool {
         let removal = Action::Remove.on(Bucket, name);
         self.audit.entries().any(|entry| entry.record == removal)
@@ -167,15 +167,15 @@ fn cluster_record(change: &ClusterChange) -> AuditRecord {
         ClusterChange::Admit(_) => Action::AdmitNode.into(),
         ClusterChange::Alter { node, .. } => Action::ChangeNode.on_node(*node),
         ClusterChange::Parting {
-            part: Part::Leave { node },
+            part: NodeDeparture::Leave { node },
             ..
         } => Action::LeaveNode.on_node(*node),
         ClusterChange::Parting {
-            part: Part::Remove { node, .. },
+            part: NodeDeparture::Remove { node, .. },
             ..
         } => Action::RemoveNode.on_node(*node),
         ClusterChange::Parting {
-            part: Part::Replace { old, .. },
+            part: NodeDeparture::Replace { old, .. },
             ..
         } => Action::ReplaceNode.on_node(*old),
         ClusterChange::Drain {
@@ -277,7 +277,7 @@ fn sink_record(state: &State, command: &SinkCommand) -> AuditRecord {
         SinkCommand::Put { name, buckets, .. }
         | SinkCommand::PutAuthorized { name, buckets, .. } => {
             let old = state.sections.sinks.by_name.get(name);
-            let dropped = old
+            let dropped_buckets = old
                 .into_iter()
                 .flat_map(|sink| sink.feeds.keys())
                 .filter(|bucket| !buckets.contains(bucket));
@@ -287,7 +287,7 @@ fn sink_record(state: &State, command: &SinkCommand) -> AuditRecord {
                 .with_resources(
                     buckets
                         .iter()
-                        .chain(dropped)
+                        .chain(dropped_buckets)
                         .map(|bucket| Bucket.named(bucket)),
                 )
         }
@@ -307,7 +307,7 @@ fn site_action(command: &SiteCommand) -> Action {
         SiteCommand::Invite(_) => Action::Grant,
         SiteCommand::Link { .. } => Action::Create,
         SiteCommand::Remove => Action::Remove,
-        SiteCommand::FollowClock { .. } => Action::Change,
+        SiteCommand::SetClockOffset { .. } => Action::Change,
     }
 }
 
@@ -374,7 +374,7 @@ mod tests {
     use crate::control::fleets::Fleet;
     use crate::level::Level;
 
-    fn note(state: &mut State, what: &str) {
+    fn add_audit_note(state: &mut State, what: &str) {
         let by = Attribution::local("admin", 7);
         let record = Action::EditValue
             .on(Bucket, "b")
@@ -427,19 +427,19 @@ mod tests {
     }
 
     #[test]
-    fn records_have_these_bytes_and_need_no_particular_text() {
+    fn audit_records_match_golden_bytes_and_do_not_depend_on_the_audit_text() {
         let mut state = State::default();
-        note(
+        add_audit_note(
             &mut state,
             "changes a value in bucket `b` by hand (key 0000000000000009)",
         );
         state.sections.format = Level::OLDEST.format();
-        note(&mut state, "any text");
+        add_audit_note(&mut state, "any text");
 
         let bytes = postcard::to_vec(&state).unwrap();
-        let chain = [1, 2, 17, 1, 0, 1, b'b', 0, 1, 2, 9];
+        let chain_bytes = [1, 2, 17, 1, 0, 1, b'b', 0, 1, 2, 9];
         assert!(
-            bytes.ends_with(&[&[21, 22], &chain[..], &chain].concat()),
+            bytes.ends_with(&[&[21, 22], &chain_bytes[..], &chain_bytes].concat()),
             "{bytes:?}"
         );
 

@@ -3,16 +3,16 @@
 
 use crate::access::scope;
 use crate::control::members::{ClusterChange, LayoutCommit, machine_label};
-use crate::control::part::{Drain, Part, Pause};
+use crate::control::part::{Drain, NodeDeparture, Pause};
 use crate::control::{Command, Token};
 use crate::kv::bucket::{Class, Definition, Kind};
-use crate::privacy::private;
+use crate::privacy::mark_private;
 use ringfort_base::id::NodeId;
 use ringfort_base::time;
 use ringfort_base::units::short_duration;
 
 impl Command {
-    /// The audit text: the rest of a sentence that begins with the author.
+    /// Returns the audit text, a phrase that follows the author's name, such as "removes token 3".
     pub fn describe(&self) -> String {
         match self {
             Self::Begin(identity) => format!("begins cluster {}", identity.cluster),
@@ -54,7 +54,7 @@ impl Command {
                 let groups = Vec::from_iter(groups.iter().map(String::as_str)).join(", ");
                 format!(
                     "sets the groups of user `{name}` to {}",
-                    crate::privacy::private(&groups)
+                    crate::privacy::mark_private(&groups)
                 )
             }
             Self::SetPassword { name, .. } => format!("gives user `{name}` another password"),
@@ -120,7 +120,8 @@ impl Command {
     }
 
     /// Whether the command changes who has access, or their rights. Users' actions on their own
-    /// account are excluded, or sign-ins would push out the important entries.
+    /// accounts are excluded, because sign-ins would otherwise evict the important entries from the
+    /// access audit log.
     pub fn concerns_access(&self) -> bool {
         match self {
             Self::AddToken(_)
@@ -203,24 +204,24 @@ impl ClusterChange {
                     .name
                     .as_deref()
                     .map_or_else(|| machine(*node), |name| machine_label(*node, Some(name)));
-                let at = comma_list(&announcement.addresses);
+                let addresses = comma_list(&announcement.addresses);
                 format!(
-                    "says where {name} is: at {at}, release {}",
+                    "says where {name} is: at {addresses}, release {}",
                     announcement.release
                 )
             }
             Self::Alter { node, zone, weight } => {
                 let zone = zone.as_ref().map(|zone| format!("zone {zone}"));
                 let weight = weight.map(|weight| format!("weight {weight}"));
-                let what: Vec<_> = zone.into_iter().chain(weight).collect();
-                format!("gives {} {}", machine(*node), comma_list(&what))
+                let changes: Vec<_> = zone.into_iter().chain(weight).collect();
+                format!("gives {} {}", machine(*node), comma_list(&changes))
             }
             Self::Parting {
-                part: Part::Leave { node },
+                part: NodeDeparture::Leave { node },
                 ..
             } => format!("lets {} leave", machine(*node)),
             Self::Parting {
-                part: Part::Remove { node, accept_loss },
+                part: NodeDeparture::Remove { node, accept_loss },
                 ..
             } => {
                 let loss = if *accept_loss {
@@ -231,7 +232,7 @@ impl ClusterChange {
                 format!("removes {}{loss}", machine(*node))
             }
             Self::Parting {
-                part: Part::Replace { old, new },
+                part: NodeDeparture::Replace { old, new },
                 ..
             } => {
                 format!("replaces {} by {}", machine(*old), machine(*new))
@@ -249,7 +250,7 @@ impl ClusterChange {
                 format!(
                     "sends devices away from {}{until}: {}",
                     machine(*node),
-                    private(reason)
+                    mark_private(reason)
                 )
             }
             Self::PauseHandoff { pause: None } => "lets handoff go on".to_owned(),
@@ -261,7 +262,7 @@ impl ClusterChange {
                 format!(
                     "pauses handoff on all machines until {}: {}",
                     time::rfc3339(*until_ms),
-                    private(reason)
+                    mark_private(reason)
                 )
             }
             Self::StagePlan => "stages a plan for all machines".to_owned(),
@@ -274,10 +275,10 @@ impl ClusterChange {
                 version,
                 accept_loss,
             } => {
-                let gone: Vec<_> = accept_loss.iter().map(|node| machine(*node)).collect();
+                let lost_machines: Vec<_> = accept_loss.iter().map(|node| machine(*node)).collect();
                 format!(
                     "commits plan {version}, and gives up what only {} had",
-                    comma_list(&gone)
+                    comma_list(&lost_machines)
                 )
             }
             Self::SetLayoutCommit(LayoutCommit::Auto) => {
@@ -337,7 +338,7 @@ pub(super) fn describe_bucket(name: &str, definition: &Definition) -> String {
         return format!("defines queue `{name}`: {copies}");
     }
 
-    let order = match kind {
+    let conflict_rule = match kind {
         Kind::Lww => "the later of two writes stays",
         Kind::Siblings => "two writes at once are both kept",
         Kind::Map => "two writes at once are merged",
@@ -355,7 +356,7 @@ pub(super) fn describe_bucket(name: &str, definition: &Definition) -> String {
     };
 
     format!(
-        "defines bucket `{name}` of kind {}: {copies}; {order}; {expiry}{class}",
+        "defines bucket `{name}` of kind {}: {copies}; {conflict_rule}; {expiry}{class}",
         kind.name()
     )
 }
@@ -364,21 +365,21 @@ fn describe_new_token(Token { name, rights, .. }: &Token) -> String {
     let areas: Vec<_> = rights
         .only
         .iter()
-        .map(|area| private(&area.to_string()))
+        .map(|area| mark_private(&area.to_string()))
         .collect();
-    let only = if areas.is_empty() {
+    let area_suffix = if areas.is_empty() {
         String::new()
     } else {
         format!(", only in {}", areas.join(", "))
     };
     format!(
-        "makes token `{name}` for {}{only}",
+        "makes token `{name}` for {}{area_suffix}",
         scope::describe(&rights.scopes)
     )
 }
 
 fn sign_in_method(user: &super::User) -> &'static str {
-    if user.is_of_provider() {
+    if user.is_oidc_user() {
         "of single sign-on"
     } else if user.has_password() {
         "with a password"

@@ -4,7 +4,7 @@ use crate::app::archive::archives_bucket;
 use crate::applied::Applied;
 use crate::cluster::ring::layout::Layout;
 use crate::cluster::ring::numbers::Numbers;
-use crate::control::files::chunks_like;
+use crate::control::files::chunks_definition;
 use crate::control::migrate::Rule;
 use crate::control::{Bucket, State};
 use crate::files::chunks_bucket;
@@ -17,18 +17,18 @@ use ringfort_base::id::BucketId;
 use ringfort_base::limits::BUCKETS_MAX;
 
 impl Bucket {
-    /// Returns this bucket with another definition. A change of `n`, `r` or `w` starts a transition
-    /// in `layout`, during which the old values apply too.
+    /// Returns a copy of this bucket with a new definition. A change of `n`, `r` or `w` starts a
+    /// transition in `layout`, during which both the old and the new values apply.
     pub(super) fn redefined(
         &self,
         definition: Definition,
         layout: &mut Layout,
     ) -> Result<Self, Refused> {
-        let to = Numbers::from(&definition);
-        let numbers = if self.numbers.now == to {
+        let new_numbers = Numbers::from(&definition);
+        let numbers = if self.numbers.latest == new_numbers {
             self.numbers
         } else {
-            layout.change_numbers(self.numbers, to)?
+            layout.change_numbers(self.numbers, new_numbers)?
         };
 
         Ok(Self {
@@ -49,7 +49,7 @@ impl State {
 
     /// Returns the user's bucket that an internal bucket belongs to. The internal bucket's name
     /// ends with its owner's id.
-    pub fn owner_of_part(&self, name: &str) -> Option<&String> {
+    pub fn owner_of_internal_bucket(&self, name: &str) -> Option<&String> {
         if !key::is_internal_bucket(name) {
             return None;
         }
@@ -67,9 +67,9 @@ impl State {
             .get(name)
             .map(|bucket| PartitionBy::of(bucket.id))
         {
-            Some(fixed) if fixed != requested => Err(Reason::Conflict.because(format!(
+            Some(current) if current != requested => Err(Reason::Conflict.because(format!(
                 "bucket `{name}` stays partitioned by {}; export it into a new bucket",
-                fixed.name()
+                current.name()
             ))),
             Some(_) | None => Ok(()),
         }
@@ -83,7 +83,7 @@ impl State {
         self.put_partitioned_bucket(name, definition, PartitionBy::Key)
     }
 
-    /// Creates or changes a bucket. `partition_by` applies only to a new one.
+    /// Creates or changes a bucket. `partition_by` applies only to a new bucket.
     pub(super) fn put_partitioned_bucket(
         &mut self,
         name: String,
@@ -92,7 +92,7 @@ impl State {
     ) -> Result<Applied, Refused> {
         key::check_bucket_name(&name).map_err(|error| Refused::BadName(error.to_string()))?;
         definition.check()?;
-        super::registers::check_strong(&definition)?;
+        super::registers::check_strong_definition(&definition)?;
         if definition.ttl_ms.is_some() {
             self.check_ttl_allowed(&name)?;
         }
@@ -141,7 +141,7 @@ impl State {
         definition: Definition,
     ) -> Result<Applied, Refused> {
         if bucket.definition.kind != definition.kind {
-            return Err(Refused::KindFixed(name));
+            return Err(Refused::BucketKindImmutable(name));
         }
         if self.has_rule(Rule::RefusesTtlOnLinkedMaps) {
             self.check_no_new_ttl_on_linked_map(&name, &definition)?;
@@ -149,44 +149,46 @@ impl State {
 
         // Change a copy of the layout, because a later step may still refuse the command.
         let mut layout = self.layout.clone();
-        let changed = bucket.redefined(definition, &mut layout)?;
-        let strong = self.strong_bucket_for(bucket.id, &changed.definition, &mut layout)?;
-        let refused = self.refused_bucket_for(bucket.id, &changed.definition, &mut layout)?;
-        let chunks = self.redefined_part(
+        let changed_bucket = bucket.redefined(definition, &mut layout)?;
+        let strong_fields =
+            self.strong_bucket_for(bucket.id, &changed_bucket.definition, &mut layout)?;
+        let refused_states =
+            self.refused_bucket_for(bucket.id, &changed_bucket.definition, &mut layout)?;
+        let chunks = self.redefined_internal_bucket(
             chunks_bucket(bucket.id),
-            chunks_like(&changed.definition),
+            chunks_definition(&changed_bucket.definition),
             &mut layout,
         )?;
-        let archives = self.redefined_part(
+        let archives = self.redefined_internal_bucket(
             archives_bucket(bucket.id),
-            changed.definition.clone(),
+            changed_bucket.definition.clone(),
             &mut layout,
         )?;
-        if changed == *bucket && refused.is_none() {
+        if changed_bucket == *bucket && refused_states.is_none() {
             return Ok(Applied::Unchanged);
         }
 
         self.layout = layout;
         self.buckets.extend(
             [
-                strong,
-                refused,
+                strong_fields,
+                refused_states,
                 chunks,
                 archives,
-                Some((name.clone(), changed)),
+                Some((name.clone(), changed_bucket)),
             ]
             .into_iter()
             .flatten(),
         );
 
         self.sync_log_definition(&name);
-        self.settle();
+        self.reconcile_layout();
         Ok(Applied::Changed)
     }
 
-    /// Returns an internal bucket with another definition, or `None` if it does not exist. It may
-    /// start a transition in `layout`, but does not store the bucket.
-    pub(super) fn redefined_part(
+    /// Returns a copy of the internal bucket `name` with a new definition, or `None` if there is no
+    /// such bucket. May start a transition in `layout`, but does not store the copy.
+    pub(super) fn redefined_internal_bucket(
         &self,
         name: String,
         definition: Definition,
@@ -198,13 +200,14 @@ impl State {
         }
     }
 
+    /// Adds the internal bucket that records invalidated cache entries, unless it exists.
     pub(super) fn start_cache_drops(&mut self) -> Applied {
         if self.buckets.contains_key(cache::DROPS_BUCKET) {
             return Applied::Unchanged;
         }
 
         let definition = Definition {
-            ttl_ms: Some(cache::DROP_KEPT_MS),
+            ttl_ms: Some(cache::DROP_RETENTION_MS),
             ..Definition::default()
         };
         self.add_bucket(cache::DROPS_BUCKET.to_owned(), definition);
@@ -219,9 +222,9 @@ impl State {
         &mut self,
         name: String,
         definition: Definition,
-        by: PartitionBy,
+        partition_by: PartitionBy,
     ) -> BucketId {
-        self.add_bucket_with_id(name, definition, by.id(self.next_bucket))
+        self.add_bucket_with_id(name, definition, partition_by.id(self.next_bucket))
     }
 
     /// Adds a bucket and advances `next_bucket`. `id` must be `next_bucket` with the bucket's
@@ -247,13 +250,13 @@ impl State {
     }
 
     pub(super) fn start_presence(&mut self, bucket: String) -> Result<Applied, Refused> {
-        let Some(known) = self.buckets.get(&bucket) else {
+        let Some(existing) = self.buckets.get(&bucket) else {
             return Err(Refused::not_found("bucket", bucket));
         };
 
-        let rows = presence::rows_bucket(known.id);
+        let rows_bucket_name = presence::rows_bucket(existing.id);
         let max = presence::BUCKETS_MAX;
-        if self.buckets.contains_key(&rows) {
+        if self.buckets.contains_key(&rows_bucket_name) {
             return Ok(Applied::Unchanged);
         }
         if self.buckets_with_presence().count() >= max {
@@ -263,7 +266,7 @@ impl State {
         }
 
         self.add_bucket(
-            rows,
+            rows_bucket_name,
             Definition {
                 kind: Kind::Siblings,
                 ..Definition::default()
@@ -273,11 +276,14 @@ impl State {
     }
 
     pub(super) fn stop_presence(&mut self, bucket: &str) -> Applied {
-        let rows = self
+        let rows_bucket_name = self
             .buckets
             .get(bucket)
-            .map(|known| presence::rows_bucket(known.id));
-        if rows.and_then(|rows| self.buckets.remove(&rows)).is_none() {
+            .map(|existing| presence::rows_bucket(existing.id));
+        if rows_bucket_name
+            .and_then(|rows_bucket_name| self.buckets.remove(&rows_bucket_name))
+            .is_none()
+        {
             return Applied::Unchanged;
         }
 
@@ -295,7 +301,7 @@ impl State {
     fn advance_without_removed_buckets(&mut self) {
         let numbers = self.numbers();
         self.layout.advance(&numbers);
-        self.settle();
+        self.reconcile_layout();
     }
 
     pub(super) fn set_columns(
@@ -304,14 +310,14 @@ impl State {
         columns: Vec<String>,
     ) -> Result<Applied, Refused> {
         match self.buckets.get_mut(&bucket) {
-            Some(known) => Ok(Applied::assign(&mut known.columns, columns)),
+            Some(existing) => Ok(Applied::assign(&mut existing.columns, columns)),
             None => Err(Refused::not_found("bucket", bucket)),
         }
     }
 
     pub(super) fn remove_bucket(&mut self, name: String) -> Result<Applied, Refused> {
-        // A restore in place and the app's declared buckets are recorded only from format level 4
-        // on.
+        // The next two checks refuse nothing below format level 4, where the state records neither
+        // in-place restores nor the app's declared buckets.
         self.check_not_being_replaced(&name)?;
         if let Some(declared) = self.app_buckets() {
             self.check_not_declared(declared, &name)?;
@@ -323,12 +329,13 @@ impl State {
         let Some(removed) = self.buckets.remove(&name) else {
             return Err(Refused::not_found("bucket", name));
         };
-        self.remove_parts_of(removed.id);
+        self.remove_internal_buckets_of(removed.id);
         Ok(Applied::Removed)
     }
 
-    /// Removes the internal buckets and the records of a bucket that no longer has a name.
-    pub(super) fn remove_parts_of(&mut self, id: BucketId) {
+    /// Removes the internal buckets and metadata of the bucket `id`, which the caller has already
+    /// removed from `buckets`.
+    pub(super) fn remove_internal_buckets_of(&mut self, id: BucketId) {
         self.buckets.remove(&presence::rows_bucket(id));
         self.buckets.remove(&chunks_bucket(id));
         self.buckets.remove(&archives_bucket(id));

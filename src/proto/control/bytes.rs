@@ -13,14 +13,15 @@ const ORDERED: u32 = 13;
 const AUDITED: u32 = 39;
 /// The variant number of [`Command::IfUnchanged`].
 const IF_UNCHANGED: u32 = 45;
-/// How deeply these commands may wrap another. A node that forwards a command adds no wrapper.
+/// How many of the three wrapper commands above may enclose a command. A node that forwards a
+/// command adds no wrapper.
 const NESTING_MAX: usize = 2;
 
 impl Command {
     pub fn to_bytes(&self) -> Vec<u8> {
         postcard::to_vec(self).unwrap_or_else(|error| {
-            // Only a type that postcard cannot represent fails here, and any test would find that
-            // bug.
+            // Encoding fails only for a type that postcard cannot represent, and any test would
+            // reveal that bug.
             unreachable!("a command must be representable: {error}")
         })
     }
@@ -82,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_is_read_as_it_was_written_and_a_tower_of_orders_is_not() {
+    fn commands_round_trip_and_overnested_or_oversized_input_is_rejected() {
         let mut command = Command::Note;
         for _ in 0..=2 {
             assert_eq!(
@@ -95,19 +96,22 @@ mod tests {
             Command::from_bytes(&command.to_bytes()),
             Err(DecodeError::Content)
         );
-        let order = ordered(Command::Note).to_bytes();
-        let (_note, head) = order.split_last().unwrap();
-        let tower = head.repeat(CONTROL_COMMAND_BYTES_MAX / head.len());
-        assert_eq!(Command::from_bytes(&tower), Err(DecodeError::Content));
+        let wrapped_bytes = ordered(Command::Note).to_bytes();
+        let (_note, wrapper_bytes) = wrapped_bytes.split_last().unwrap();
+        let deeply_nested = wrapper_bytes.repeat(CONTROL_COMMAND_BYTES_MAX / wrapper_bytes.len());
+        assert_eq!(
+            Command::from_bytes(&deeply_nested),
+            Err(DecodeError::Content)
+        );
         assert_eq!(
             Command::from_bytes(&[Command::Note.to_bytes(), vec![0]].concat()),
             Err(DecodeError::Content)
         );
-        let long = Command::RemoveBucket {
+        let oversized = Command::RemoveBucket {
             name: "a".repeat(CONTROL_COMMAND_BYTES_MAX),
         };
         assert_eq!(
-            Command::from_bytes(&long.to_bytes()),
+            Command::from_bytes(&oversized.to_bytes()),
             Err(DecodeError::Content)
         );
     }

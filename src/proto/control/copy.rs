@@ -1,5 +1,5 @@
-//! A cluster that was restored from a whole backup is a copy until an admin promotes it. The site
-//! that made the backup may still be running, so a copy calls no server, sends nothing and uploads
+//! A cluster that was restored from a full backup is a "restored copy" until an admin promotes it.
+//! The original cluster may still be running, so a copy calls no server, sends nothing and uploads
 //! nothing.
 
 use serde::{Deserialize, Serialize};
@@ -34,10 +34,10 @@ impl State {
         }
     }
 
-    /// Whether a task or source waits for the promotion. That includes the app's tasks, because one
-    /// that writes before it calls a server would use up its tries. A task without a `call` runs
-    /// only if a program connects to take it.
-    pub fn holds_task(&self, definition: &Definition) -> bool {
+    /// Whether a task or source must not run until this copy is promoted. That includes the app's
+    /// tasks: such a task may write before it calls a server, and would then use up its attempts. A
+    /// task without a `call` is exempt, because it runs only if a program connects to take it.
+    pub fn task_awaits_promotion(&self, definition: &Definition) -> bool {
         self.is_restored_copy() && definition.call.is_some()
     }
 }

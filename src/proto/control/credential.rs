@@ -1,5 +1,5 @@
-//! A credential identifies the token or session of a request, so that a long request can be checked
-//! again.
+//! A credential identifies the token, session or device behind a request, so that a long-running
+//! request can be authorized again while it runs.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ pub enum Credential {
 }
 
 impl Credential {
-    /// The scopes that it has now; `None` if it was removed or has expired.
+    /// The credential's current scopes; `None` if it was revoked or has expired.
     pub fn scopes<'s>(&self, state: &'s State, now_ms: u64) -> Option<&'s [Scope]> {
         match self {
             Self::Token(id) => {
@@ -40,13 +40,17 @@ impl Credential {
         }
     }
 
-    /// Whether it still allows everything that it allowed when the request began.
+    /// Whether the credential still allows everything that it allowed when the request began.
     pub fn is_valid(&self, state: &State, now_ms: u64) -> bool {
-        self.scopes(state, now_ms).is_some_and(|now| match self {
-            Self::Token(_) | Self::Device(_) => true,
-            Self::Session(_, before) => {
-                now.contains(&Scope::Admin) || before.iter().all(|scope| now.contains(scope))
-            }
-        })
+        self.scopes(state, now_ms)
+            .is_some_and(|current_scopes| match self {
+                Self::Token(_) | Self::Device(_) => true,
+                Self::Session(_, initial_scopes) => {
+                    current_scopes.contains(&Scope::Admin)
+                        || initial_scopes
+                            .iter()
+                            .all(|scope| current_scopes.contains(scope))
+                }
+            })
     }
 }

@@ -8,20 +8,21 @@ use super::{Command, State};
 use crate::access::scope;
 use crate::change_log::sink::{self, SinkCommand};
 use crate::kv::bucket;
-use crate::privacy::private;
+use crate::privacy::mark_private;
 use crate::sources;
 use crate::sources::state::{Put, SourceCommand};
 use crate::tasks::definition::Definition;
 use crate::tasks::state::TaskCommand;
 use ringfort_base::units::short_duration;
 
+/// The name and the displayed value of each field of a resource.
 type Fields = Vec<(&'static str, String)>;
 
 impl Command {
     /// Like [`Self::describe`], but with the old values if the command changes something in
     /// `state`.
     pub fn describe_at(&self, state: &State) -> String {
-        let plain = || {
+        let describe_without_old_values = || {
             let Self::Cluster(change) = self else {
                 return self.describe();
             };
@@ -29,7 +30,7 @@ impl Command {
         };
 
         let Some((subject, old, new)) = self.compare(state) else {
-            return plain();
+            return describe_without_old_values();
         };
 
         let differing = old.iter().zip(&new).filter(|(old, new)| old != new);
@@ -38,13 +39,13 @@ impl Command {
             .collect();
 
         if changes.is_empty() {
-            plain()
+            describe_without_old_values()
         } else {
             format!("changes {subject}: {}", changes.join("; "))
         }
     }
 
-    /// Returns the name of the changed resource, its old fields and its new fields.
+    /// Returns a label for the changed resource, its old fields and its new fields.
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "any other command says all in its own words"
@@ -78,14 +79,14 @@ impl Command {
                     .users
                     .get(name)
                     .filter(|old| old.scopes != user.scopes)?;
-                let password = if old.password_hash == user.password_hash {
+                let password_note = if old.password_hash == user.password_hash {
                     ""
                 } else {
                     " and replaces their password"
                 };
                 let fields = |scopes| vec![("rights", scope::describe(scopes))];
                 (
-                    format!("user `{name}`{password}"),
+                    format!("user `{name}`{password_note}"),
                     fields(&old.scopes),
                     fields(&user.scopes),
                 )
@@ -152,7 +153,8 @@ fn compare_source(state: &State, name: &str, put: &Put) -> Option<(String, Field
         }
     );
 
-    // The audit hides the query of an address because it may be a secret, so only note its change.
+    // The audit log omits a URL's query string, which may hold a secret. So only note that the
+    // query has changed.
     let has_hidden_change = old.definition.from != put.definition.from
         && old.definition.public_from() == put.definition.public_from();
     let note = if has_hidden_change {
@@ -175,7 +177,7 @@ fn compare_sink(
     definition: &sink::Definition,
 ) -> Option<(String, Fields, Fields)> {
     let old = state.sections.sinks.by_name.get(name)?;
-    let before = sink_fields(&old.definition, old.feeds.keys().cloned().collect(), "");
+    let old_fields = sink_fields(&old.definition, old.feeds.keys().cloned().collect(), "");
     let has_same_path = old.definition.path_and_query() == definition.path_and_query();
     let path_note = if has_same_path {
         ""
@@ -185,7 +187,7 @@ fn compare_sink(
 
     Some((
         format!("sink `{name}`"),
-        before,
+        old_fields,
         sink_fields(definition, buckets.to_vec(), path_note),
     ))
 }
@@ -234,7 +236,7 @@ fn task_fields(definition: &Definition) -> Fields {
             "call",
             definition
                 .public_call()
-                .map_or_else(|| "none".to_owned(), private),
+                .map_or_else(|| "none".to_owned(), mark_private),
         ),
         ("late", short_duration(definition.late_ms)),
         (
@@ -252,7 +254,10 @@ fn source_fields(
     address_note: &str,
 ) -> Fields {
     vec![
-        ("address", private(definition.public_from()) + address_note),
+        (
+            "address",
+            mark_private(definition.public_from()) + address_note,
+        ),
         ("target", format!("bucket `{}`", definition.bucket)),
         ("mode", definition.mode.name().to_owned()),
         ("schedule", task.schedule.to_string()),
@@ -262,8 +267,11 @@ fn source_fields(
 fn sink_fields(definition: &sink::Definition, mut buckets: Vec<String>, path_note: &str) -> Fields {
     buckets.sort_unstable();
     vec![
-        ("buckets", private(&buckets.join(", "))),
-        ("receiver", private(&definition.abridged_to()) + path_note),
+        ("buckets", mark_private(&buckets.join(", "))),
+        (
+            "receiver",
+            mark_private(&definition.abridged_target()) + path_note,
+        ),
         ("single", definition.single.to_string()),
         ("keep", short_duration(definition.keep_ms)),
         ("behind", short_duration(definition.behind_ms)),

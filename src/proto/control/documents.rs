@@ -1,4 +1,4 @@
-//! Applies the commands of documents, and creates the bucket that holds their old bodies.
+//! Applies document commands, and creates the bucket that stores the bodies of old versions.
 
 use super::State;
 use crate::applied::Applied;

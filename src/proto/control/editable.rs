@@ -1,7 +1,8 @@
-//! The named definitions that an operator edits, and the digests that reveal a change of one.
+//! Lists the kinds of definition that an operator can edit, and computes digests that reveal when a
+//! definition has changed.
 //!
 //! Every node must compute the same digest, whatever its release. A digest therefore covers only
-//! stored forms, and what it covers never changes.
+//! values in their stored encoding, and the set of covered values must never change.
 
 use serde::Serialize;
 
@@ -41,31 +42,34 @@ impl State {
     /// The quoted ETag of a definition, or `None` if there is no such resource.
     pub fn etag(&self, kind: Editable, name: &str) -> Option<String> {
         let digest = self.definition_digest(kind, name)?;
-        Some(format!("\"{}\"", self.keyed(kind, name, digest)))
+        Some(format!("\"{}\"", self.hmac_of_digest(kind, name, digest)))
     }
 
-    /// Stands in a form for a resource's secrets, so that a save detects newer ones.
+    /// Returns an opaque tag for a resource's secrets. A console form carries the tag instead of
+    /// the secrets, so that saving the form detects whether they have changed meanwhile.
     pub fn secrets_tag(&self, kind: Editable, name: &str) -> String {
-        self.keyed(kind, name, self.secrets_digest(kind, name))
+        self.hmac_of_digest(kind, name, self.secrets_digest(kind, name))
     }
 
-    /// Lets a form detect that its resource was removed and created again.
+    /// Returns an opaque tag by which a console form detects that its resource was removed and
+    /// created again.
     pub fn identity_tag(&self, kind: Editable, name: &str) -> String {
-        self.keyed(kind, name, self.identity_digest(kind, name))
+        self.hmac_of_digest(kind, name, self.identity_digest(kind, name))
     }
 
-    /// Covers all that an operator sets, and not what changes by itself, such as a task's runs.
+    /// Hashes everything that an operator sets on a resource, but no runtime state such as a task's
+    /// runs. `None` if there is no such resource.
     pub(super) fn definition_digest(&self, kind: Editable, name: &str) -> Option<u64> {
         let sections = &self.sections;
 
-        let visible = match kind {
+        let fields_digest = match kind {
             Editable::Bucket => digest(&self.buckets.get(name)?.definition),
             Editable::Fleet => {
                 let definition = &sections.fleets.get(name)?.definition;
                 digest(&(definition, self.fleet_volume(name)))
             }
             Editable::Server => digest(sections.app.servers.get(name)?),
-            // A setting that has its default exists too.
+            // An unset setting has its default value, so it gets a digest too.
             Editable::Setting => digest(&sections.settings.get(name)),
             Editable::Sink => {
                 let sink = sections.sinks.by_name.get(name)?;
@@ -81,7 +85,7 @@ impl State {
         };
         let secrets = self.secrets_digest(kind, name);
         Some(digest(&(
-            visible,
+            fields_digest,
             secrets,
             self.identity_digest(kind, name),
         )))
@@ -106,12 +110,13 @@ impl State {
         }
     }
 
-    /// Covers what distinguishes a resource from a removed one of the same name.
+    /// Hashes the fields that distinguish a resource from a removed resource of the same name.
     fn identity_digest(&self, kind: Editable, name: &str) -> u64 {
         match kind {
             Editable::Bucket => digest(&self.buckets.get(name).map(|bucket| bucket.id)),
             Editable::Fleet => self.fleet_generation(name),
-            // Only a sink's feeds have ids, so a sink of other buckets counts as another one.
+            // A sink has no id, but each of its feeds (one per bucket) has. So a sink whose buckets
+            // have changed counts as a different sink.
             Editable::Sink => {
                 let sink = self.sections.sinks.by_name.get(name);
                 let feeds = sink.into_iter().flat_map(|sink| sink.feeds.values());
@@ -125,9 +130,10 @@ impl State {
         }
     }
 
-    /// Keys a digest that leaves the cluster, so that no secret can be guessed from it. With the
-    /// name, a secret cannot be compared with another resource's value either.
-    fn keyed(&self, kind: Editable, name: &str, digest: u64) -> String {
+    /// Returns the HMAC of a digest, which is safe to send to clients because no secret can be
+    /// guessed from it. The HMAC includes the resource's name, so comparing the tags of two
+    /// resources reveals nothing either.
+    fn hmac_of_digest(&self, kind: Editable, name: &str, digest: u64) -> String {
         let Some(identity) = &self.cluster_identity else {
             return String::new();
         };

@@ -1,11 +1,12 @@
-//! The election timer decides when a voter stands for election. The voter waits until it has had no
-//! message from a leader for one lease plus a random part of another. Each attempt chooses a new
-//! random part, so two voters cannot block each other forever.
+//! The election timer decides when a Raft voter starts an election. The voter waits until no leader
+//! has contacted it for one lease period plus a random delay of up to one more period. Each attempt
+//! picks a new delay, so two voters cannot block each other forever.
 //!
 //! A pre-vote follows: the voter raises its term only if a majority has no leader either. So a node
-//! that was cut off cannot depose the leader when it returns. A sole voter skips the pre-vote.
+//! that was partitioned away cannot depose the leader on rejoining. A sole voter skips the
+//! pre-vote.
 //!
-//! The caller supplies the random number and the time, in milliseconds of a steady clock.
+//! The caller supplies random numbers and the time, in milliseconds of a monotonic clock.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +21,7 @@ pub enum ElectionAction {
         /// The number of the attempt, which each response repeats.
         attempt: u64,
     },
-    /// Stand for election.
+    /// Become a candidate and request votes.
     Elect,
 }
 
@@ -46,8 +47,8 @@ pub struct ElectionTimer {
 }
 
 impl ElectionTimer {
-    /// Starts the timer. For one lease a starting node acts as if it had a leader, because it may
-    /// have promised a leader not to vote just before it stopped.
+    /// Starts the timer. For the first lease period the node acts as if it had a leader: just
+    /// before its restart, it may have promised a leader not to vote for anyone else.
     pub fn new(me: NodeId, lease_ms: u64, now_ms: u64, random: u64) -> Self {
         let timeout_ms = lease_ms + random % lease_ms.max(1);
         let leader_contact_ms = Some(now_ms);
@@ -70,12 +71,12 @@ impl ElectionTimer {
 
     /// Restarts the timeout after this node has voted, because the candidate needs time to take
     /// over.
-    pub fn voted(&mut self, now_ms: u64, random: u64) {
+    pub fn record_vote(&mut self, now_ms: u64, random: u64) {
         self.restart(now_ms, self.lease_ms, random);
     }
 
-    /// Takes a hint that the leader is gone. The hint may be wrong, so only the random part of the
-    /// wait shrinks.
+    /// Shortens the timeout because the leader appears to be down. That suspicion may be wrong, so
+    /// only the random delay shrinks, never the lease period.
     pub fn leader_seems_gone(&mut self) {
         self.timeout_ms = self.timeout_ms.min(self.lease_ms + self.lease_ms / 8);
     }
@@ -88,7 +89,7 @@ impl ElectionTimer {
     }
 
     /// Checks the timeout, and must be called often. An election needs a majority of each set in
-    /// `voters`.
+    /// `voters`, which has two sets during a membership change.
     pub fn tick(
         &mut self,
         now_ms: u64,
@@ -96,7 +97,7 @@ impl ElectionTimer {
         random: u64,
     ) -> Option<ElectionAction> {
         if !voters.iter().any(|set| set.contains(&self.me)) {
-            // A learner never stands. Its wait starts when it becomes a voter.
+            // A learner never becomes a candidate. Its timeout starts when it becomes a voter.
             self.since_ms = now_ms;
             self.pre_vote = None;
             return None;
@@ -175,152 +176,182 @@ mod tests {
     use super::{ElectionAction, ElectionTimer};
     use ringfort_base::id::NodeId;
 
-    const LEASE: u64 = 750;
+    const LEASE_MS: u64 = 750;
 
-    fn three() -> Vec<BTreeSet<NodeId>> {
+    fn three_voters() -> Vec<BTreeSet<NodeId>> {
         vec![(1..=3).map(NodeId).collect()]
     }
 
-    fn of(node: u64) -> ElectionTimer {
-        ElectionTimer::new(NodeId(node), LEASE, 0, 0)
+    fn timer_of(node: u64) -> ElectionTimer {
+        ElectionTimer::new(NodeId(node), LEASE_MS, 0, 0)
     }
 
     #[test]
-    fn it_waits_for_a_lease_and_a_drawn_part_and_draws_anew_each_time() {
-        let mut timer = ElectionTimer::new(NodeId(1), LEASE, 0, 200);
-        assert_eq!(timer.tick(949, &three(), 0), None);
+    fn the_timeout_is_a_lease_plus_a_new_random_delay_for_each_attempt() {
+        let mut timer = ElectionTimer::new(NodeId(1), LEASE_MS, 0, 200);
+        assert_eq!(timer.tick(949, &three_voters(), 0), None);
         assert_eq!(
-            timer.tick(950, &three(), 100),
+            timer.tick(950, &three_voters(), 100),
             Some(ElectionAction::SendPreVote { attempt: 1 })
         );
-        assert_eq!(timer.tick(950 + LEASE / 4 + 99, &three(), 0), None);
         assert_eq!(
-            timer.tick(950 + LEASE / 4 + 100, &three(), 0),
+            timer.tick(950 + LEASE_MS / 4 + 99, &three_voters(), 0),
+            None
+        );
+        assert_eq!(
+            timer.tick(950 + LEASE_MS / 4 + 100, &three_voters(), 0),
             Some(ElectionAction::SendPreVote { attempt: 2 })
         );
         timer.record_leader_contact(2000, 30);
-        assert_eq!(timer.tick(2000 + LEASE + 29, &three(), 0), None);
-        assert!(timer.tick(2000 + LEASE + 30, &three(), 0).is_some());
+        assert_eq!(timer.tick(2000 + LEASE_MS + 29, &three_voters(), 0), None);
+        assert!(
+            timer
+                .tick(2000 + LEASE_MS + 30, &three_voters(), 0)
+                .is_some()
+        );
     }
 
     #[test]
     fn a_node_campaigns_only_if_a_majority_has_no_leader() {
-        let mut timer = of(1);
-        let Some(ElectionAction::SendPreVote { attempt }) = timer.tick(LEASE, &three(), 0) else {
+        let mut timer = timer_of(1);
+        let Some(ElectionAction::SendPreVote { attempt }) =
+            timer.tick(LEASE_MS, &three_voters(), 0)
+        else {
             panic!()
         };
         assert_eq!(
-            timer.handle_pre_vote_grant(NodeId(2), attempt + 1, LEASE, &three(), 0),
+            timer.handle_pre_vote_grant(NodeId(2), attempt + 1, LEASE_MS, &three_voters(), 0),
             None,
             "of another attempt"
         );
         assert_eq!(
-            timer.handle_pre_vote_grant(NodeId(7), attempt, LEASE, &three(), 0),
+            timer.handle_pre_vote_grant(NodeId(7), attempt, LEASE_MS, &three_voters(), 0),
             None,
             "no voter"
         );
         assert_eq!(
-            timer.handle_pre_vote_grant(NodeId(2), attempt, LEASE, &three(), 0),
+            timer.handle_pre_vote_grant(NodeId(2), attempt, LEASE_MS, &three_voters(), 0),
             Some(ElectionAction::Elect)
         );
         assert_eq!(
-            timer.handle_pre_vote_grant(NodeId(3), attempt, LEASE, &three(), 0),
+            timer.handle_pre_vote_grant(NodeId(3), attempt, LEASE_MS, &three_voters(), 0),
             None,
             "it stands already"
         );
         // During a change of voters both sets need a majority.
-        let mut timer = of(1);
-        let changing = vec![(1..=3).map(NodeId).collect(), [1, 4, 5].map(NodeId).into()];
+        let mut timer = timer_of(1);
+        let joint_voters = vec![(1..=3).map(NodeId).collect(), [1, 4, 5].map(NodeId).into()];
         assert_eq!(
-            timer.tick(LEASE, &changing, 0),
+            timer.tick(LEASE_MS, &joint_voters, 0),
             Some(ElectionAction::SendPreVote { attempt: 1 })
         );
         assert_eq!(
-            timer.handle_pre_vote_grant(NodeId(2), 1, LEASE, &changing, 0),
+            timer.handle_pre_vote_grant(NodeId(2), 1, LEASE_MS, &joint_voters, 0),
             None
         );
         assert_eq!(
-            timer.handle_pre_vote_grant(NodeId(5), 1, LEASE, &changing, 0),
+            timer.handle_pre_vote_grant(NodeId(5), 1, LEASE_MS, &joint_voters, 0),
             Some(ElectionAction::Elect)
         );
     }
 
     #[test]
     fn a_message_from_a_leader_ends_the_attempt() {
-        let mut timer = of(1);
+        let mut timer = timer_of(1);
         assert_eq!(
-            timer.tick(LEASE, &three(), 0),
+            timer.tick(LEASE_MS, &three_voters(), 0),
             Some(ElectionAction::SendPreVote { attempt: 1 })
         );
-        timer.record_leader_contact(LEASE + 1, 0);
+        timer.record_leader_contact(LEASE_MS + 1, 0);
         assert_eq!(
-            timer.handle_pre_vote_grant(NodeId(2), 1, LEASE + 2, &three(), 0),
+            timer.handle_pre_vote_grant(NodeId(2), 1, LEASE_MS + 2, &three_voters(), 0),
             None
         );
-        assert!(timer.has_recent_leader(LEASE + 1 + LEASE - 1));
-        assert!(!timer.has_recent_leader(LEASE + 1 + LEASE));
+        assert!(timer.has_recent_leader(LEASE_MS + 1 + LEASE_MS - 1));
+        assert!(!timer.has_recent_leader(LEASE_MS + 1 + LEASE_MS));
     }
 
     #[test]
-    fn who_is_alone_stands_at_once_and_who_has_no_vote_never() {
-        let alone = vec![BTreeSet::from([NodeId(1)])];
-        let mut timer = of(1);
-        assert_eq!(timer.tick(0, &alone, 0), Some(ElectionAction::Elect));
-        assert_eq!(timer.tick(1, &alone, 0), None, "the first one is under way");
-        assert_eq!(timer.tick(LEASE, &alone, 0), Some(ElectionAction::Elect));
-        let mut learner = of(4);
-        assert_eq!(learner.tick(100 * LEASE, &three(), 0), None);
-        let with_it = vec![[1, 2, 4].map(NodeId).into()];
+    fn a_sole_voter_campaigns_at_once_and_a_learner_never_does() {
+        let sole_voter = vec![BTreeSet::from([NodeId(1)])];
+        let mut timer = timer_of(1);
+        assert_eq!(timer.tick(0, &sole_voter, 0), Some(ElectionAction::Elect));
         assert_eq!(
-            learner.tick(100 * LEASE + 1, &with_it, 0),
+            timer.tick(1, &sole_voter, 0),
+            None,
+            "the first one is under way"
+        );
+        assert_eq!(
+            timer.tick(LEASE_MS, &sole_voter, 0),
+            Some(ElectionAction::Elect)
+        );
+        let mut learner = timer_of(4);
+        assert_eq!(learner.tick(100 * LEASE_MS, &three_voters(), 0), None);
+        let voters_with_learner = vec![[1, 2, 4].map(NodeId).into()];
+        assert_eq!(
+            learner.tick(100 * LEASE_MS + 1, &voters_with_learner, 0),
             None,
             "its time begins with its vote"
         );
-        assert!(learner.tick(102 * LEASE, &with_it, 0).is_some());
+        assert!(
+            learner
+                .tick(102 * LEASE_MS, &voters_with_learner, 0)
+                .is_some()
+        );
     }
 
     #[test]
-    fn a_start_counts_as_a_heartbeat_and_a_granted_vote_as_time_to_lead() {
-        let mut timer = of(1);
-        assert!(timer.has_recent_leader(LEASE - 1));
-        timer.voted(LEASE - 1, 0);
-        assert!(!timer.has_recent_leader(LEASE), "a candidate is no leader");
-        assert_eq!(timer.tick(2 * LEASE - 2, &three(), 0), None);
-        assert!(timer.tick(2 * LEASE - 1, &three(), 0).is_some());
+    fn startup_counts_as_leader_contact_and_voting_only_restarts_the_timeout() {
+        let mut timer = timer_of(1);
+        assert!(timer.has_recent_leader(LEASE_MS - 1));
+        timer.record_vote(LEASE_MS - 1, 0);
+        assert!(
+            !timer.has_recent_leader(LEASE_MS),
+            "a candidate is no leader"
+        );
+        assert_eq!(timer.tick(2 * LEASE_MS - 2, &three_voters(), 0), None);
+        assert!(timer.tick(2 * LEASE_MS - 1, &three_voters(), 0).is_some());
     }
 
     #[test]
-    fn a_hint_shortens_only_the_drawn_part() {
-        let mut timer = ElectionTimer::new(NodeId(1), LEASE, 0, LEASE - 1);
+    fn a_suspected_leader_failure_shortens_only_the_random_delay() {
+        let mut timer = ElectionTimer::new(NodeId(1), LEASE_MS, 0, LEASE_MS - 1);
         timer.leader_seems_gone();
-        assert_eq!(timer.tick(LEASE, &three(), 0), None);
-        assert!(timer.tick(LEASE + LEASE / 8, &three(), 0).is_some());
+        assert_eq!(timer.tick(LEASE_MS, &three_voters(), 0), None);
+        assert!(
+            timer
+                .tick(LEASE_MS + LEASE_MS / 8, &three_voters(), 0)
+                .is_some()
+        );
     }
 
     #[test]
-    fn random_draws_break_the_tie_of_two_simultaneous_candidates() {
-        let mut draws = 1_u64;
+    fn random_delays_break_the_tie_of_two_simultaneous_candidates() {
+        let mut random_state = 1_u64;
         let mut random = || {
-            draws = draws
+            random_state = random_state
                 .wrapping_mul(6_364_136_223_846_793_005)
                 .wrapping_add(1_442_695_040_888_963_407);
-            draws >> 33
+            random_state >> 33
         };
         for _ in 0..100 {
-            let mut one = of(1);
-            let mut two = of(2);
-            let mut apart = None;
-            for now in LEASE..20 * LEASE {
-                let stand = (
-                    one.tick(now, &three(), random()).is_some(),
-                    two.tick(now, &three(), random()).is_some(),
+            let mut first_timer = timer_of(1);
+            let mut second_timer = timer_of(2);
+            let mut tie_broken_ms = None;
+            for now in LEASE_MS..20 * LEASE_MS {
+                let timed_out = (
+                    first_timer.tick(now, &three_voters(), random()).is_some(),
+                    second_timer.tick(now, &three_voters(), random()).is_some(),
                 );
-                if stand.0 != stand.1 {
-                    apart = Some(now);
+                if timed_out.0 != timed_out.1 {
+                    tie_broken_ms = Some(now);
                     break;
                 }
             }
-            assert!(apart.is_some_and(|at| at < 4 * LEASE), "{apart:?}");
+            assert!(
+                tie_broken_ms.is_some_and(|at_ms| at_ms < 4 * LEASE_MS),
+                "{tie_broken_ms:?}"
+            );
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Manages the internal bucket in which a file bucket keeps its chunks. Both have the same quorums.
+//! Manages the internal bucket in which a file bucket stores its chunks. The two buckets have the
+//! same `n`, `r` and `w`.
 
 use super::{Bucket, State};
 use crate::files::chunks_bucket;
@@ -6,10 +7,10 @@ use crate::kv::bucket::{Definition, Kind};
 use crate::refusal::{Reason, Refused};
 use ringfort_base::id::BucketId;
 
-pub(super) fn chunks_like(files: &Definition) -> Definition {
+pub(super) fn chunks_definition(file_bucket: &Definition) -> Definition {
     Definition {
         kind: Kind::Lww,
-        ..*files
+        ..*file_bucket
     }
 }
 
@@ -39,7 +40,7 @@ impl State {
         }
     }
 
-    pub(super) fn add_chunks_bucket(&mut self, of: BucketId, definition: &Definition) {
-        self.add_bucket(chunks_bucket(of), chunks_like(definition));
+    pub(super) fn add_chunks_bucket(&mut self, file_bucket: BucketId, definition: &Definition) {
+        self.add_bucket(chunks_bucket(file_bucket), chunks_definition(definition));
     }
 }

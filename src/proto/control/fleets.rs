@@ -1,5 +1,5 @@
-//! The fleets in the control state: their public keys, patterns and blocked ids. Nothing else is
-//! stored about a device.
+//! Stores fleets (groups of devices with offline-signed tokens) in the control state: their public
+//! keys, access patterns and blocked device ids. Nothing else is stored about a device.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,17 +10,17 @@ use crate::access::fleet::{self, Definition, Device, Pattern};
 use crate::applied::Applied;
 use crate::control::migrate::Rule;
 use crate::kv::key::check_bucket_name;
-use crate::privacy::private;
+use crate::privacy::mark_private;
 use crate::refusal::{Reason, Refused};
 use ringfort_base::shared::Shared;
 use ringfort_base::size;
 
 pub const FLEETS_MAX: usize = 100;
-/// The blocked ids of all fleets together. They take at most 25 MiB of the control state, and a
-/// tenth of that with usual ids.
+/// The maximum number of blocked device ids across all fleets. They take at most 25 MiB of the
+/// control state, and a tenth of that with ids of typical length.
 pub const BLOCKED_MAX: usize = 200_000;
 /// The most ids that one command may block or unblock.
-pub const IDS_AT_ONCE: usize = 1000;
+pub const IDS_PER_COMMAND_MAX: usize = 1000;
 
 pub type Fleets = BTreeMap<String, Fleet>;
 
@@ -35,7 +35,7 @@ pub struct Fleet {
 pub struct FleetGenerations {
     /// The number of fleets that were removed.
     pub removals: u64,
-    /// What `removals` was when each fleet was created, unless it was 0.
+    /// The value of `removals` at each fleet's creation. A value of 0 is not stored.
     by_name: BTreeMap<String, u64>,
 }
 
@@ -63,7 +63,8 @@ pub enum FleetCommand {
         name: String,
         bytes_per_hour: u64,
     },
-    /// `Put` and `SetVolume` under one condition. It needs level 4.
+    /// `Put` and `SetVolume` as one atomic command, so that one precondition covers both. Needs
+    /// format level 4.
     PutWithVolume {
         name: String,
         definition: Definition,
@@ -73,7 +74,7 @@ pub enum FleetCommand {
 
 /// Why a token with a valid signature is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Lapse {
+pub enum DeviceRejection {
     Blocked,
     Expired,
     TooEarly,
@@ -86,7 +87,7 @@ pub enum Lapse {
 impl FleetCommand {
     pub(super) fn describe(&self) -> String {
         let devices = |ids: &[String]| match ids {
-            [one] => format!("device {}", private(one)),
+            [one] => format!("device {}", mark_private(one)),
             several => format!("{} devices", several.len()),
         };
         match self {
@@ -131,8 +132,8 @@ pub(super) fn fields_with_volume(
 
 /// A definition's fields for the audit log.
 fn fields(definition: &Definition) -> Vec<(&'static str, String)> {
-    let list = |patterns: &[Pattern]| {
-        private(
+    let format_patterns = |patterns: &[Pattern]| {
+        mark_private(
             &patterns
                 .iter()
                 .map(ToString::to_string)
@@ -147,8 +148,8 @@ fn fields(definition: &Definition) -> Vec<(&'static str, String)> {
         .collect();
     vec![
         ("keys", format!("[{}]", keys.join(", "))),
-        ("read", list(&definition.read)),
-        ("write", list(&definition.write)),
+        ("read", format_patterns(&definition.read)),
+        ("write", format_patterns(&definition.write)),
         ("rate", definition.rate.to_string()),
     ]
 }
@@ -164,31 +165,31 @@ impl State {
         })
     }
 
-    pub fn check_device(&self, device: &Device, now_ms: u64) -> Result<(), Lapse> {
+    pub fn check_device(&self, device: &Device, now_ms: u64) -> Result<(), DeviceRejection> {
         let Some(fleet) = self.sections.fleets.get(&device.fleet) else {
-            return Err(Lapse::Changed);
+            return Err(DeviceRejection::Changed);
         };
-        if !device.is_kept_by(fleet.definition.arc()) {
-            return Err(Lapse::Changed);
+        if !device.is_still_authorized_by(fleet.definition.arc()) {
+            return Err(DeviceRejection::Changed);
         }
         if fleet.blocked.contains(&device.id) {
-            return Err(Lapse::Blocked);
+            return Err(DeviceRejection::Blocked);
         }
 
         if device
             .expires_ms
             .is_some_and(|expires_ms| now_ms >= expires_ms)
         {
-            return Err(Lapse::Expired);
+            return Err(DeviceRejection::Expired);
         }
         if now_ms < device.not_before_ms {
-            return Err(Lapse::TooEarly);
+            return Err(DeviceRejection::TooEarly);
         }
 
         if let Some(sites) = device.sites.as_deref()
             && !self.is_site_among(sites)
         {
-            return Err(Lapse::OtherSite);
+            return Err(DeviceRejection::OtherSite);
         }
         Ok(())
     }
@@ -223,13 +224,13 @@ impl State {
         Ok(Applied::Changed)
     }
 
-    /// A number that differs from that of each removed fleet of this name.
+    /// Returns a number that distinguishes this fleet from every removed fleet of the same name.
     pub fn fleet_generation(&self, name: &str) -> u64 {
         let generations = &self.sections.fleet_generations;
         generations.by_name.get(name).copied().unwrap_or(0)
     }
 
-    pub fn blocked_devices(&self) -> usize {
+    pub fn blocked_device_count(&self) -> usize {
         self.sections
             .fleets
             .values()
@@ -264,12 +265,12 @@ impl State {
                 // A refusal must leave the definition unchanged too.
                 check_volume(bytes_per_hour)?;
 
-                let of_definition = self.put_fleet(name.clone(), definition)?;
-                let of_volume = self.set_volume(name, bytes_per_hour)?;
-                Ok(if of_definition == Applied::Unchanged {
-                    of_volume
+                let definition_outcome = self.put_fleet(name.clone(), definition)?;
+                let volume_outcome = self.set_volume(name, bytes_per_hour)?;
+                Ok(if definition_outcome == Applied::Unchanged {
+                    volume_outcome
                 } else {
-                    of_definition
+                    definition_outcome
                 })
             }
         }
@@ -282,20 +283,21 @@ impl State {
             .check()
             .map_err(|error| Reason::Invalid.because(error.to_string()))?;
 
-        // No device may reach the keys of another pattern, in any fleet, by the choice of its id.
-        let others = self
+        // A device's id is substituted into its patterns. Refuse any pair of patterns, in any
+        // fleets, where some id would extend one pattern into the keys of the other.
+        let other_patterns = self
             .sections
             .fleets
             .iter()
             .filter(|(other, _)| **other != name)
             .flat_map(|(_, other)| other.definition.patterns());
-        for other in others.chain(definition.patterns()) {
+        for other in other_patterns.chain(definition.patterns()) {
             let pairs = definition
                 .patterns()
                 .flat_map(|own| [(own, other), (other, own)]);
             if let Some((outer, inner)) = pairs
                 .into_iter()
-                .find(|(outer, inner)| outer.could_enter(inner))
+                .find(|(outer, inner)| outer.could_overlap(inner))
             {
                 return Err(Reason::Invalid.because(format!(
                     "a device of `{outer}` could reach `{inner}` by its id; give each a prefix of its own"
@@ -304,8 +306,8 @@ impl State {
         }
 
         let (blocked, applied) = match self.sections.fleets.get(&name) {
-            Some(known) if *known.definition == definition => return Ok(Applied::Unchanged),
-            Some(known) => (known.blocked.clone(), Applied::Changed),
+            Some(existing) if *existing.definition == definition => return Ok(Applied::Unchanged),
+            Some(existing) => (existing.blocked.clone(), Applied::Changed),
             None if self.sections.fleets.len() >= FLEETS_MAX => {
                 return Err(
                     Reason::Full.because(format!("a cluster has at most {FLEETS_MAX} fleets"))
@@ -336,22 +338,24 @@ impl State {
         ids: Vec<String>,
         is_blocked: bool,
     ) -> Result<Applied, Refused> {
-        if ids.len() > IDS_AT_ONCE {
-            return Err(Reason::Invalid.because(format!("ids: at most {IDS_AT_ONCE} at once")));
+        if ids.len() > IDS_PER_COMMAND_MAX {
+            return Err(
+                Reason::Invalid.because(format!("ids: at most {IDS_PER_COMMAND_MAX} at once"))
+            );
         }
         for id in &ids {
             fleet::check_id(id).map_err(|error| Reason::Invalid.because(error.to_string()))?;
         }
 
-        let known = &self.fleet(name)?.blocked;
-        let changes: BTreeSet<String> = ids
+        let blocked_ids = &self.fleet(name)?.blocked;
+        let changed_ids: BTreeSet<String> = ids
             .into_iter()
-            .filter(|id| known.contains(id) != is_blocked)
+            .filter(|id| blocked_ids.contains(id) != is_blocked)
             .collect();
-        if changes.is_empty() {
+        if changed_ids.is_empty() {
             return Ok(Applied::Unchanged);
         }
-        if is_blocked && self.blocked_devices() + changes.len() > BLOCKED_MAX {
+        if is_blocked && self.blocked_device_count() + changed_ids.len() > BLOCKED_MAX {
             return Err(Reason::Full.because(format!(
                 "a cluster blocks at most {BLOCKED_MAX} devices; replace the fleet's key instead"
             )));
@@ -359,9 +363,9 @@ impl State {
 
         if let Some(Fleet { blocked, .. }) = self.sections.fleets.get_mut(name) {
             if is_blocked {
-                blocked.extend(changes)
+                blocked.extend(changed_ids)
             } else {
-                blocked.retain(|id| !changes.contains(id))
+                blocked.retain(|id| !changed_ids.contains(id))
             }
         }
         Ok(Applied::Changed)
@@ -370,7 +374,7 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use super::{FleetCommand, Lapse};
+    use super::{DeviceRejection, FleetCommand};
     use crate::access::fleet::{Definition, Device, Pattern, PublicKey};
     use crate::applied::Applied;
     use crate::control::tests::fixtures::{assert_stored_end, at_level};
@@ -405,15 +409,15 @@ mod tests {
         })
     }
 
-    fn with_fleet() -> State {
+    fn state_with_fleet() -> State {
         let mut state = at_level(Level::OLDEST);
         assert_eq!(state.apply(put("f", &[1], &["b/{id}/"])), Ok(Applied::Made));
         state
     }
 
     #[test]
-    fn a_device_stays_in_until_it_loses_something() {
-        let state = with_fleet();
+    fn a_device_token_is_valid_until_it_expires_is_blocked_or_loses_its_key_or_pattern() {
+        let state = state_with_fleet();
         let definition = state.fleet("f").unwrap().definition.arc().clone();
         let device = Device {
             fleet: "f".to_owned(),
@@ -421,26 +425,33 @@ mod tests {
             expires_ms: Some(9),
             not_before_ms: 2,
             sites: None,
-            key: 0,
+            key_index: 0,
             definition,
         };
         assert_eq!(
             [1, 2, 9].map(|ms| state.check_device(&device, ms)),
-            [Err(Lapse::TooEarly), Ok(()), Err(Lapse::Expired)]
+            [
+                Err(DeviceRejection::TooEarly),
+                Ok(()),
+                Err(DeviceRejection::Expired)
+            ]
         );
         for (commands, expected) in [
             (vec![put("f", &[2, 1], &["c/", "b/{id}/"])], Ok(())),
-            (vec![put("f", &[2], &["b/{id}/"])], Err(Lapse::Changed)),
-            (vec![put("f", &[1], &["c/"])], Err(Lapse::Changed)),
+            (
+                vec![put("f", &[2], &["b/{id}/"])],
+                Err(DeviceRejection::Changed),
+            ),
+            (vec![put("f", &[1], &["c/"])], Err(DeviceRejection::Changed)),
             (
                 vec![block(), put("f", &[1, 2], &["b/{id}/"])],
-                Err(Lapse::Blocked),
+                Err(DeviceRejection::Blocked),
             ),
             (
                 vec![Command::Fleet(FleetCommand::Remove {
                     name: "f".to_owned(),
                 })],
-                Err(Lapse::Changed),
+                Err(DeviceRejection::Changed),
             ),
         ] {
             let mut state = state.clone();
@@ -452,22 +463,22 @@ mod tests {
     }
 
     #[test]
-    fn a_pattern_that_an_id_could_enter_is_refused_in_any_fleet() {
-        let mut state = with_fleet();
-        for wrong in [
+    fn patterns_that_a_device_id_could_make_overlap_are_refused_across_fleets() {
+        let mut state = state_with_fleet();
+        for overlapping_put in [
             put("g", &[1], &["b/site/{id}/"]),
             put("g", &[1], &["b/shared/"]),
             put("g", &[1], &["c/a{id}", "c/ab{id}"]),
         ] {
             assert!(
                 state
-                    .apply(wrong)
+                    .apply(overlapping_put)
                     .unwrap_err()
                     .to_string()
                     .contains("could reach")
             );
         }
-        assert_eq!(state, with_fleet());
+        assert_eq!(state, state_with_fleet());
         assert_eq!(
             state.apply(put("g", &[1], &["b", "b/{id}"])),
             Ok(Applied::Made)
@@ -475,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fleet_that_is_created_again_has_another_generation_and_its_golden_bytes() {
+    fn a_recreated_fleet_gets_a_new_generation_that_matches_golden_bytes() {
         let create_again = |state: &mut State| {
             let name = "f".to_owned();
             state
@@ -485,8 +496,9 @@ mod tests {
             state.fleet_generation("f")
         };
 
-        // The previous release could not read the section.
-        let mut state = with_fleet();
+        // Below format level 4 removals are not counted, because the previous release could not
+        // read the counter.
+        let mut state = state_with_fleet();
         assert_eq!(create_again(&mut state), 0);
 
         state.sections.format = Level::FOUR.format();
@@ -498,7 +510,7 @@ mod tests {
 
     #[test]
     fn a_definition_and_its_volume_change_together_or_not_at_all() {
-        let mut state = with_fleet();
+        let mut state = state_with_fleet();
         state.sections.format = Level::FOUR.format();
         let with_volume = |bytes_per_hour| {
             let Command::Fleet(FleetCommand::Put { name, definition }) = put("f", &[2], &[]) else {
@@ -528,7 +540,7 @@ mod tests {
 
     #[test]
     fn golden_bytes_of_fleets() {
-        let mut state = with_fleet();
+        let mut state = state_with_fleet();
         state.apply(block()).unwrap();
         assert_stored_end(&state, "0b13010166010001010101620001012f0009010178");
         let hex = |command| codec::hex(&postcard::to_vec(&command).unwrap());

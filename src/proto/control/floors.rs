@@ -1,10 +1,10 @@
-//! Keeps fences and document version numbers from repeating after a cluster has lost part of its
-//! history.
+//! Keeps fencing tokens and document version numbers from repeating after a restore from a backup
+//! or a recovery of the control state.
 //!
-//! Clients remember numbers that a backup or a recovered control state does not know, even of
-//! tasks, registers and documents that were created later. So all new numbers begin above a floor.
-//! A restore sets it by the clock, which advances faster than numbers are used. A recovery raises
-//! it by a jump.
+//! Clients may hold numbers that were issued after the surviving state was saved, even for tasks,
+//! registers and documents that this state lacks. So all new numbers start above a lower bound, the
+//! floor. A restore derives the floor from the clock, which advances faster than numbers are
+//! issued. A recovery adds a large constant to the floor.
 
 use super::State;
 use crate::applied::Applied;
@@ -15,7 +15,8 @@ use crate::register::floor_after_restore;
 use crate::tasks::state::FENCE_JUMP;
 use ringfort_base::id::BucketId;
 
-/// More than the versions that all documents together can have.
+/// Added to the version floor for each recovery. It exceeds the number of versions that all
+/// documents together can have.
 const VERSION_JUMP: u64 = 1_000_000;
 
 impl State {
@@ -27,7 +28,11 @@ impl State {
         Applied::Changed
     }
 
-    pub(super) fn raise_stamps(&mut self, name: String, floor_ms: u64) -> Result<Applied, Refused> {
+    pub(super) fn raise_stamp_floor(
+        &mut self,
+        name: String,
+        floor_ms: u64,
+    ) -> Result<Applied, Refused> {
         let Some(bucket) = self.buckets.get(&name) else {
             return Err(Refused::not_found("bucket", name));
         };
@@ -38,21 +43,22 @@ impl State {
         Ok(Applied::Changed)
     }
 
-    /// The stamp that all new versions in this bucket sort after. A restore sets it if a saved
-    /// version is ahead of the clock.
+    /// The hybrid logical clock timestamp that all new writes to this bucket must exceed. A restore
+    /// sets it if a restored value has a timestamp ahead of the clock.
     pub fn stamp_floor(&self, bucket: BucketId) -> Option<Stamp> {
         self.sections.stamp_floors.get(&bucket).copied()
     }
 
-    /// How often the control state was lost. The layout's version jumps once for each loss.
-    pub fn recoveries(&self) -> u64 {
+    /// How many times the control state was recovered after a loss. Each recovery advances the
+    /// layout version by `FENCE_JUMP`.
+    pub fn recovery_count(&self) -> u64 {
         self.layout.version / FENCE_JUMP
     }
 
-    /// The number that all fences of a new task or register exceed.
+    /// The number that every fencing token of a new task or register exceeds.
     pub(super) fn fence_floor(&self) -> u64 {
         floor_after_restore(0, self.sections.restored_ms)
-            .saturating_add(self.recoveries() * FENCE_JUMP)
+            .saturating_add(self.recovery_count() * FENCE_JUMP)
     }
 
     /// The number that every new version of a document exceeds.
@@ -62,6 +68,6 @@ impl State {
         }
         self.sections
             .restored_ms
-            .saturating_add(self.recoveries() * VERSION_JUMP)
+            .saturating_add(self.recovery_count() * VERSION_JUMP)
     }
 }

@@ -1,5 +1,6 @@
 //! The format level decides which commands, bucket kinds, records and peer messages a cluster may
-//! use. It only rises, and only when no machine runs a release below it or can go back to one.
+//! use. The level never falls. It rises only when no machine runs, or can roll back to, a release
+//! that cannot read the new level.
 
 use crate::app::AppCommand;
 use crate::applied::Applied;
@@ -41,7 +42,7 @@ impl Command {
                 | Self::Restore(_)
                 | Self::Fleet(FleetCommand::PutWithVolume { .. })
                 | Self::App(AppCommand::Declare { .. } | AppCommand::StartArchives(_))
-                | Self::Site(SiteCommand::FollowClock { .. })
+                | Self::Site(SiteCommand::SetClockOffset { .. })
                 | Self::Source(SourceCommand::PutTable { .. })
         ) {
             Level::FOUR
@@ -72,13 +73,13 @@ impl State {
             .unwrap_or_default()
     }
 
-    /// Whether a node understands the messages of this level. That suffices for sending a message
-    /// that stores no new format.
+    /// Whether a node understands the peer messages of `level`. Such a message may be sent before
+    /// the cluster reaches that level, provided that the receiver stores nothing in a new format.
     pub fn understands(&self, node: NodeId, level: Level) -> bool {
         self.level() >= level
             || self
                 .member(node)
-                .is_some_and(|member| Level::of(&member.release) >= level)
+                .is_some_and(|member| Level::of_release(&member.release) >= level)
     }
 
     /// Fails while a machine runs an older release, or a rollback could bring one back.
@@ -100,14 +101,14 @@ impl State {
             .find(|member| has_announced(&member.release) && is_older(&member.release))
         {
             let name = &old.name;
-            let runs = &old.release;
-            let finish = if self.update.open_releases().next().is_some() {
+            let running_release = &old.release;
+            let finish_hint = if self.update.open_releases().next().is_some() {
                 ", then run `ringfort update finish`"
             } else {
                 ""
             };
             return refuse(format!(
-                "{name} still runs {runs}; update all machines{finish}"
+                "{name} still runs {running_release}; update all machines{finish_hint}"
             ));
         }
 
@@ -125,9 +126,9 @@ impl State {
         }
         self.check_raise(&format)?;
 
-        let old = self.level();
+        let old_level = self.level();
         self.sections.format = Some(format);
-        migrate::after_raise(self, old);
+        migrate::after_raise(self, old_level);
         Ok(Applied::Changed)
     }
 
@@ -143,17 +144,21 @@ impl State {
     }
 
     /// Refuses a machine whose release cannot read the cluster's data.
-    pub(super) fn check_release(&self, runs: &str) -> Result<(), Refused> {
-        let Some(Format { release: first, .. }) = &self.sections.format else {
+    pub(super) fn check_release(&self, running_release: &str) -> Result<(), Refused> {
+        let Some(Format {
+            release: required_release,
+            ..
+        }) = &self.sections.format
+        else {
             return Ok(());
         };
 
-        if !release::is_newer(first, runs) {
+        if !release::is_newer(required_release, running_release) {
             return Ok(());
         }
         // Use `Refused::Update`, because an older program can decode that variant.
         Err(Refused::Update(format!(
-            "this cluster needs release {first} or newer, and this machine runs {runs}; install a newer one here"
+            "this cluster needs release {required_release} or newer, and this machine runs {running_release}; install a newer one here"
         )))
     }
 }

@@ -1,12 +1,12 @@
 //! The history identifies the sequence of log entries that made a control state (ADR 54).
 //!
-//! If a majority of the voters goes back to older disks, it issues terms, indexes and ids a second
-//! time, so Raft cannot distinguish its entries from the lost ones. Therefore each run of a leader
-//! begins a *branch* with a random id, and every entry that is not blank belongs to the last
-//! branch. Two logs are equal up to an index if their last such entry up to there has the same
-//! branch and index.
+//! If a majority of the voters is reset to older disk contents, they reissue terms, indexes and
+//! ids, so Raft cannot distinguish the new entries from the lost ones. Therefore each new leader
+//! begins a *branch* with a random id, and every non-blank entry (one with a command) belongs to
+//! the latest branch. Two logs are equal up to an index if their last non-blank entries up to that
+//! index have the same branch and index.
 //!
-//! Source: the timelines of PostgreSQL, and the failover log of Couchbase.
+//! The design follows the timelines of PostgreSQL and the failover log of Couchbase.
 
 use std::collections::VecDeque;
 
@@ -18,14 +18,14 @@ use crate::kv::bucket::number_of;
 use crate::level::Level;
 use crate::refusal::Refused;
 
-/// Bounds the history to about 20 kB. A node that has missed more changes of the leader cannot be
-/// compared.
+/// Bounds the history to about 20 kB. The log of a node that has missed more leader changes than
+/// this cannot be compared.
 const BRANCHES_MAX: usize = 1024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct Branch {
     id: u64,
-    /// The indexes of its first and last entry.
+    /// The log indexes of the branch's first and last entry.
     first: u64,
     last: u64,
     /// The first bucket number that this branch may have issued.
@@ -58,7 +58,7 @@ impl History {
         self.branches.is_empty()
     }
 
-    /// The tip of the entries before `next`.
+    /// Returns the tip of the log prefix that ends just before the index `next`.
     pub fn tip(&self, next: u64) -> Tip {
         match self.branches.iter().rfind(|branch| branch.first < next) {
             Some(branch) => Tip::Entry {
@@ -70,32 +70,32 @@ impl History {
         }
     }
 
-    /// The lowest bucket number that the two histories may have issued differently. `None` if they
-    /// have no common part that both remember.
+    /// The lowest bucket number that the two histories may have given to different buckets. `None`
+    /// if they share no branch and either has dropped old branches, so that the fork is unknown.
     pub fn first_disputed_bucket(&self, other: &Self) -> Option<u32> {
         let position_in_other = |branch: &Branch| {
             other
                 .branches
                 .iter()
-                .rposition(|known| known.id == branch.id)
+                .rposition(|other_branch| other_branch.id == branch.id)
         };
-        let common = self
+        let last_common_branch = self
             .branches
             .iter()
             .enumerate()
             .rev()
-            .find_map(|(at, branch)| Some((at, position_in_other(branch)?)));
-        let (own, theirs) = match common {
-            Some((own, theirs)) => (own + 1, theirs + 1),
+            .find_map(|(position, branch)| Some((position, position_in_other(branch)?)));
+        let (own_position, other_position) = match last_common_branch {
+            Some((own_position, other_position)) => (own_position + 1, other_position + 1),
             None if self.is_truncated || other.is_truncated => return None,
             None => (0, 0),
         };
 
         let after_fork = self
             .branches
-            .get(own)
+            .get(own_position)
             .into_iter()
-            .chain(other.branches.get(theirs));
+            .chain(other.branches.get(other_position));
         Some(
             after_fork
                 .map(|branch| branch.next_bucket)
@@ -124,7 +124,7 @@ impl History {
     }
 }
 
-/// A node's log, as far as a comparison needs it.
+/// A summary of a node's log, sufficient to compare it with another node's log.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Lineage {
     /// The history of the whole log, including entries that are not applied yet.
@@ -136,28 +136,29 @@ pub struct Lineage {
 }
 
 impl Lineage {
-    /// Whether this log has every entry that `other` has applied. `None` if it does not remember
-    /// that far back.
+    /// Whether this log has every entry that `other` has applied. `None` if this log's history has
+    /// dropped the branch that would show it.
     pub fn contains(&self, other: &Self) -> Option<bool> {
         match (
             self.history.tip(other.applied),
             other.history.tip(other.applied),
         ) {
-            // `other` is a new node, or was last up below level 4.
+            // `other` is a new node, or last ran below format level 4.
             (Tip::Unknown, Tip::None) => Some(true),
             (Tip::Unknown, _) => None,
-            (own, theirs) => Some(own == theirs && self.end >= other.applied),
+            (own_tip, other_tip) => Some(own_tip == other_tip && self.end >= other.applied),
         }
     }
 
-    /// Whether each log has applied entries that the other lacks. Within one history that cannot
-    /// happen.
+    /// Whether each log has applied entries that the other lacks. That happens only if the history
+    /// has forked.
     pub fn diverges_from(&self, other: &Self) -> bool {
         self.contains(other) == Some(false) && other.contains(self) == Some(false)
     }
 }
 
-/// Precedes a request for data, and names the control state that gives its ids their meaning.
+/// A header on a peer's data request. It identifies the sender's control log, which defines what
+/// the ids in the request mean.
 ///
 /// ```text
 /// [0xff] [next: u64] [branch: u64] [index: u64] [the request]
@@ -171,11 +172,12 @@ pub struct HistoryMark {
 }
 
 impl HistoryMark {
-    /// No request begins with this byte, because its first one is a format version.
+    /// Distinguishes a mark from a bare request, whose first byte is a format version and never has
+    /// this value.
     const TAG: u8 = 0xff;
 
-    /// Returns the mark of the entries before `next`. There is none before the first branch,
-    /// because peers may then run a release that knows no marks.
+    /// Returns the mark of the entries before the index `next`. Returns `None` before the first
+    /// branch, because peers may then run a release that cannot parse marks.
     pub fn of(history: &History, next: u64) -> Option<Self> {
         let Tip::Entry { branch, index } = history.tip(next) else {
             return None;
@@ -188,7 +190,7 @@ impl HistoryMark {
     }
 
     /// Returns the request with this mark in front of it.
-    pub fn before(self, request: &[u8]) -> Vec<u8> {
+    pub fn prepend_to(self, request: &[u8]) -> Vec<u8> {
         let fields = [self.next, self.branch, self.index].map(u64::to_le_bytes);
         [&[Self::TAG], fields.as_flattened(), request].concat()
     }
@@ -212,13 +214,13 @@ impl HistoryMark {
         parse().unwrap_or((None, bytes))
     }
 
-    /// Whether a node that has applied the entries before `applied` can see that it has another
-    /// history.
+    /// Whether this mark proves that the sender's history differs from `history`. `applied` is the
+    /// index after the last entry that the receiver has applied.
     pub fn contradicts(self, history: &History, applied: u64) -> bool {
-        let own = history.tip(self.next);
+        let own_tip = history.tip(self.next);
         applied >= self.next
-            && own != Tip::Unknown
-            && own
+            && own_tip != Tip::Unknown
+            && own_tip
                 != Tip::Entry {
                     branch: self.branch,
                     index: self.index,
@@ -252,7 +254,7 @@ impl State {
         }
     }
 
-    /// The names of the user's buckets from this number on.
+    /// The names of the user's buckets whose bucket number is at least `number`.
     pub fn buckets_from(&self, number: u32) -> Vec<String> {
         self.user_buckets()
             .filter(|(_, bucket)| number_of(bucket.id) >= number)
@@ -260,30 +262,30 @@ impl State {
             .collect()
     }
 
-    /// Returns the bucket number from which a node must drop its data before it replaces this state
-    /// by `new`, or `None` if all its ids keep their meaning. The node has applied the entries
-    /// before `applied`.
+    /// Returns the lowest bucket number whose data a node must drop, along with all higher numbers,
+    /// before it replaces this state with `new`. Returns `None` if all bucket ids keep their
+    /// meaning. `applied` is the index after the last entry that the node has applied.
     pub fn first_bucket_to_drop(&self, applied: u64, new: &Self) -> Option<u32> {
-        // Only a recovery can make a node leave its history.
+        // Only a recovery, which raises the generation, can fork the history.
         if new.generation <= self.generation {
             return None;
         }
 
-        let (own, theirs) = (&self.sections.history, &new.sections.history);
-        let by_history = if own.tip(applied) == theirs.tip(applied) {
+        let (own_history, new_history) = (&self.sections.history, &new.sections.history);
+        let disputed_by_history = if own_history.tip(applied) == new_history.tip(applied) {
             None
         } else {
-            own.first_disputed_bucket(theirs)
+            own_history.first_disputed_bucket(new_history)
         };
 
-        // Without a history, only a name shows that an id was issued twice. No bucket is renamed at
-        // those levels.
+        // Below format level 4 there is no history, and buckets are never renamed. So an id with a
+        // different name in each state shows that the id was issued twice.
         let is_disputed = |(name, id): &(&String, _)| {
             new.buckets
                 .iter()
-                .any(|(other, bucket)| number_of(bucket.id) == *id && other != *name)
+                .any(|(new_name, bucket)| number_of(bucket.id) == *id && new_name != *name)
         };
-        let by_name = if self.level() < Level::FOUR && new.level() < Level::FOUR {
+        let disputed_by_name = if self.level() < Level::FOUR && new.level() < Level::FOUR {
             self.buckets
                 .iter()
                 .map(|(name, bucket)| (name, number_of(bucket.id)))
@@ -294,13 +296,16 @@ impl State {
             None
         };
 
-        let first = by_name.into_iter().chain(by_history).min()?;
-        let is_issued = self.next_bucket > first
+        let first_disputed = disputed_by_name
+            .into_iter()
+            .chain(disputed_by_history)
+            .min()?;
+        let is_issued = self.next_bucket > first_disputed
             || new
                 .buckets
                 .values()
-                .any(|bucket| number_of(bucket.id) >= first);
-        is_issued.then_some(first)
+                .any(|bucket| number_of(bucket.id) >= first_disputed);
+        is_issued.then_some(first_disputed)
     }
 }
 
@@ -309,8 +314,8 @@ mod tests {
     use super::{BRANCHES_MAX, History, HistoryMark, Lineage};
     use ringfort_base::codec;
 
-    /// A log in which a digit begins the branch with that id, `b` creates a bucket and `.` is
-    /// blank. All is applied.
+    /// Builds a fully applied log with one entry per character: a digit begins the branch with that
+    /// id, `b` creates a bucket, and `.` is a blank entry.
     fn log(entries: &str) -> Lineage {
         let mut history = History::default();
         let mut next_bucket = 1;
@@ -354,7 +359,7 @@ mod tests {
 
     #[test]
     fn buckets_are_disputed_from_the_fork_on() {
-        for (one, other, first) in [
+        for (one, other, first_disputed) in [
             ("1bbb", "1b.2b", 2),
             ("1b.2bb.3b", "1b.2b.4bb", 3),
             ("b1b", "bb", 2),
@@ -366,23 +371,23 @@ mod tests {
                     one.first_disputed_bucket(&other),
                     other.first_disputed_bucket(&one)
                 ],
-                [Some(first); 2]
+                [Some(first_disputed); 2]
             );
         }
     }
 
     #[test]
     fn a_node_that_has_missed_too_many_branches_cannot_be_compared() {
-        let absent = log("1b");
-        let mut leader = absent.clone();
+        let lagging_node = log("1b");
+        let mut leader = lagging_node.clone();
         for id in 2..=BRANCHES_MAX as u64 + 1 {
-            assert_eq!(leader.contains(&absent), Some(true));
+            assert_eq!(leader.contains(&lagging_node), Some(true));
             leader.history.add(id, Some(id), 2);
         }
         assert_eq!(
             (
-                leader.contains(&absent),
-                leader.history.first_disputed_bucket(&absent.history)
+                leader.contains(&lagging_node),
+                leader.history.first_disputed_bucket(&lagging_node.history)
             ),
             (None, None)
         );
@@ -390,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_contradicts_only_another_history_that_has_reached_it() {
+    fn a_mark_contradicts_only_a_forked_history_that_is_applied_up_to_the_mark() {
         let mark = HistoryMark::of(&log("1b.2b").history, 5).unwrap();
         let contradicts = |entries| mark.contradicts(&log(entries).history, log(entries).applied);
         assert_eq!(
@@ -398,7 +403,7 @@ mod tests {
             [false, false, true, true]
         );
 
-        let bytes = mark.before(b"r");
+        let bytes = mark.prepend_to(b"r");
         assert_eq!(
             codec::hex(&bytes),
             "ff05000000000000000200000000000000040000000000000072"
@@ -408,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn a_history_is_stored_in_these_bytes() {
+    fn a_history_matches_golden_bytes() {
         assert_eq!(
             codec::hex(&postcard::to_vec(&log("1b.2b").history).unwrap()),
             "02010001010203040200"

@@ -1,4 +1,5 @@
-//! Applies the hub's commands, and compares the vendor's offers with what the cluster runs.
+//! Applies the commands that concern the hub (the vendor's cluster, which offers releases and app
+//! packages), and compares those offers with the versions that this cluster runs.
 
 use crate::applied::Applied;
 use crate::control::State;
@@ -8,17 +9,18 @@ use ringfort_base::release;
 
 impl State {
     pub(super) fn apply_to_hub(&mut self, command: HubCommand) -> Applied {
-        let mut next = HubState::clone(&self.sections.hub);
-        next.apply(command);
-        if next == *self.sections.hub {
+        let mut new_state = HubState::clone(&self.sections.hub);
+        new_state.apply(command);
+        if new_state == *self.sections.hub {
             return Applied::Unchanged;
         }
 
-        self.sections.hub = next.into();
+        self.sections.hub = new_state.into();
         Applied::Changed
     }
 
-    /// Keeps the update window from installing this version again.
+    /// Records that this version was rolled back, so that the automatic update window does not
+    /// install it again.
     pub(crate) fn record_rollback(&mut self, kind: OfferKind, version: String) {
         let id = VersionId { kind, version };
         if self.has_rule(Rule::RecordsRollbacks) && !self.sections.hub.rolled_back.contains(&id) {
@@ -31,7 +33,9 @@ impl State {
         match kind {
             OfferKind::App => self.sections.app.current().map(|app| app.version.as_str()),
             OfferKind::Release => {
-                let releases = self.current_members().map(|(_, it)| it.release.as_str());
+                let releases = self
+                    .current_members()
+                    .map(|(_, member)| member.release.as_str());
                 releases.min_by(|one, other| release::compare(one, other))
             }
         }
@@ -51,8 +55,8 @@ impl State {
             .update
             .rollout
             .as_ref()
-            .filter(|it| it.is_back)
-            .map(|it| it.before.as_str());
+            .filter(|rollout| rollout.is_rollback)
+            .map(|rollout| rollout.previous_release.as_str());
         let is_back_in_use = |id: &&VersionId| {
             let is_being_rolled_back =
                 id.kind == OfferKind::Release && release_in_rollback == Some(&id.version);
@@ -67,14 +71,14 @@ impl State {
             .collect()
     }
 
-    /// Returns what in the control state keeps the update window from installing anything. The text
-    /// completes the phrase "waits for".
+    /// Returns the condition in the control state, if any, that blocks automatic installation in
+    /// the update window. The text completes the phrase "waits for".
     pub fn install_obstacle(&self, now_ms: u64) -> Option<&'static str> {
         let is_updating = self
             .update
             .rollout
             .as_ref()
-            .is_some_and(|it| !it.is_complete(&self.members));
+            .is_some_and(|rollout| !rollout.is_complete(&self.members));
         let obstacles = [
             (
                 self.is_being_restored() || self.is_app_held(),

@@ -1,9 +1,10 @@
-//! Applies the commands that change the layout: staged and committed plans, reports from nodes, and
-//! forced steps without lost nodes. `proto::cluster::ring` defines the transitions.
+//! Applies the commands that change the layout (the assignment of partitions to nodes): staging and
+//! committing plans, progress reports from nodes, and forcing transitions to continue without lost
+//! nodes. `proto::cluster::ring` defines the transitions.
 //!
-//! Each node computes a plan from the state alone while applying the command. So the output of
-//! `ring::claim` is part of the log's meaning, and a new algorithm needs a new command
-//! (docs/internals/adr/0020-members.md).
+//! Each node computes a plan from the state alone while applying the command. A replay of the log
+//! must therefore get the same output from `ring::claim`, so a new placement algorithm needs a new
+//! command (docs/internals/adr/0020-members.md).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,31 +24,31 @@ use ringfort_base::limits::PARTITIONS;
 #[cfg(test)]
 pub(crate) mod tests;
 
-/// A cluster with one owner adds owners by itself only once it has this many, because writes on two
-/// owners survive no failure.
+/// A cluster with a single data-owning node spreads its data automatically only once this many
+/// nodes can own data. With two owners, the failure of either would stop writes.
 const OWNERS_MIN_TO_GROW: usize = 3;
 
 /// A plan that waits for an operator.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Staged {
+pub struct StagedPlan {
     /// The number of the plan, which is never reused.
     pub version: u64,
     pub plan: Plan,
 }
 
 impl State {
-    /// Applies a change of nodes or layout and what follows from it.
-    pub(super) fn change(&mut self, change: ClusterChange) -> Result<Applied, Refused> {
+    /// Applies a change of membership or layout, and then its consequences.
+    pub(super) fn apply_to_cluster(&mut self, change: ClusterChange) -> Result<Applied, Refused> {
         if self.cluster_identity.is_none() {
-            return Err(Refused::NotBegun);
+            return Err(Refused::NotBootstrapped);
         }
 
         // Change a copy, because a later step may still refuse the command.
-        let mut next = self.clone();
-        let applied = next.apply_change(change)?;
+        let mut new_state = self.clone();
+        let applied = new_state.apply_change(change)?;
         if !matches!(applied, Applied::Unchanged | Applied::AdmittedBefore(_)) {
-            next.settle();
-            *self = next;
+            new_state.reconcile_layout();
+            *self = new_state;
         }
         Ok(applied)
     }
@@ -59,7 +60,7 @@ impl State {
                 made_ms,
                 expires_ms,
                 replaces,
-            } => self.invite(hash, made_ms, expires_ms, replaces),
+            } => self.add_invite(hash, made_ms, expires_ms, replaces),
             ClusterChange::RemoveInvite { id } => self.remove_invite(id),
             ClusterChange::Admit(admission) => {
                 let applied = self.admit(*admission)?;
@@ -68,12 +69,12 @@ impl State {
             }
             ClusterChange::Announce { node, announcement } => self.announce(node, announcement),
             ClusterChange::Alter { node, zone, weight } => self.alter(node, zone, weight),
-            ClusterChange::Parting { part, seen } => self.part(&part, seen),
+            ClusterChange::Parting { part, seen } => self.apply_departure(&part, seen),
             ClusterChange::Drain { node, drain } => self.drain(node, drain),
             ClusterChange::PauseHandoff { pause } => self.pause(pause),
             ClusterChange::StagePlan => {
-                let everyone = self.candidates(|_| true);
-                self.stage(Plan::new(&self.layout, everyone));
+                let all_candidates = self.candidates(|_| true);
+                self.stage(Plan::new(&self.layout, all_candidates));
                 Ok(Applied::Changed)
             }
             ClusterChange::ClearPlan => Ok(self.clear_plan()),
@@ -91,12 +92,12 @@ impl State {
             } => self.report(node, adopted, &synced),
             ClusterChange::Lost { node } => {
                 self.member_mut(node)?;
-                if !self.layout.lists(node) {
+                if !self.layout.contains_node(node) {
                     return Ok(Applied::Unchanged);
                 }
 
-                self.void_fences_held_only_by(node);
-                self.layout.lost(node);
+                self.invalidate_fences_held_only_by(node);
+                self.layout.mark_lost(node);
                 Ok(Applied::Changed)
             }
             ClusterChange::Recovered { generation } => {
@@ -113,14 +114,15 @@ impl State {
         }
     }
 
-    /// Returns `n`, `r` and `w` of the user's buckets, on which verdicts for operators are based.
-    /// Internal buckets, such as the task ledger, must not lower a verdict.
+    /// Returns `n`, `r` and `w` of the user's buckets, which the health assessments for operators
+    /// are based on. Internal buckets, such as the task ledger, must not worsen an assessment.
     pub fn user_numbers(&self) -> Vec<BucketNumbers> {
         self.user_buckets()
             .map(|(_, bucket)| bucket.numbers)
             .collect()
     }
 
+    /// Returns `n`, `r` and `w` of all buckets, including the internal ones.
     pub fn numbers(&self) -> Vec<BucketNumbers> {
         self.buckets.values().map(|bucket| bucket.numbers).collect()
     }
@@ -133,7 +135,7 @@ impl State {
     pub(super) fn stage(&mut self, plan: Plan) {
         let version = self.next_plan;
         self.next_plan = self.next_plan.saturating_add(1);
-        self.staged = Some(Staged { version, plan }).into();
+        self.staged = Some(StagedPlan { version, plan }).into();
     }
 
     pub(super) fn stage_if_manual(&mut self) {
@@ -153,7 +155,7 @@ impl State {
         self.staged = None.into();
         for (node, member) in self.members.iter_mut() {
             if member.state == MemberState::Leaving && self.layout.nodes.contains_key(node) {
-                member.become_state(
+                member.set_state(
                     MemberState::Member,
                     "the plan by which it was to leave was dropped",
                 );
@@ -172,7 +174,7 @@ impl State {
             .as_ref()
             .filter(|staged| staged.version == version)
         else {
-            return Err(Refused::NoPlan {
+            return Err(Refused::PlanNotStaged {
                 given: version,
                 staged: self.staged.as_ref().map(|staged| staged.version),
             });
@@ -186,14 +188,16 @@ impl State {
             return Err(Refused::StillMember(*node));
         }
 
-        let listed = accept_loss.iter().filter(|node| self.layout.lists(**node));
-        self.gone.extend(listed.copied().collect::<Vec<_>>());
+        let listed_nodes = accept_loss
+            .iter()
+            .filter(|node| self.layout.contains_node(**node));
+        self.gone.extend(listed_nodes.copied().collect::<Vec<_>>());
         let numbers = self.numbers();
         self.force_without_gone();
 
         // The plan was current when it was staged, and the forced steps since do not invalidate it.
         let plan = Plan {
-            base: self.layout.planned,
+            base_version: self.layout.planned_version,
             ..plan
         };
         self.layout.commit(plan, &numbers)?;
@@ -205,7 +209,7 @@ impl State {
     fn report(
         &mut self,
         node: NodeId,
-        adopted: u64,
+        adopted_version: u64,
         synced: &[(PartitionId, u64)],
     ) -> Result<Applied, Refused> {
         if synced.len() > 2 * PARTITIONS {
@@ -218,17 +222,20 @@ impl State {
             .into());
         }
 
-        // A leaving node's reports count until it is out of every list. A removed node's do not.
+        // Refuse reports from removed nodes. A leaving node may report until it is in no preference
+        // list.
         self.member_mut(node)?;
 
-        let before = self.layout.clone();
+        let old_layout = self.layout.clone();
         let numbers = self.numbers();
-        self.layout.report(node, adopted, synced, &numbers);
-        Ok(Applied::changed_if(self.layout != before))
+        self.layout
+            .handle_report(node, adopted_version, synced, &numbers);
+        Ok(Applied::changed_if(self.layout != old_layout))
     }
 
-    /// Applies all consequences of a command. It is idempotent.
-    pub(super) fn settle(&mut self) {
+    /// Brings the layout, the staged plan and the member states up to date after a command. It is
+    /// idempotent.
+    pub(super) fn reconcile_layout(&mut self) {
         self.drop_old_numbers();
         self.force_without_gone();
         self.apply_replacements();
@@ -238,10 +245,12 @@ impl State {
         }
         self.renew_staged();
         self.update_member_states();
-        // A forced step may have ended a change of numbers.
+        // Continuing without lost nodes may have completed a change of a bucket's `n`, `r` or `w`.
         self.drop_old_numbers();
     }
 
+    /// Drops the previous `n`, `r` and `w` of each bucket whose transition to new values is
+    /// complete.
     fn drop_old_numbers(&mut self) {
         let changing = self
             .buckets
@@ -252,12 +261,13 @@ impl State {
 
         for name in settled {
             if let Some(bucket) = self.buckets.get_mut(&name) {
-                bucket.numbers = bucket.numbers.now.into();
+                bucket.numbers = bucket.numbers.latest.into();
             }
         }
     }
 
-    /// Continues without the nodes whose loss was accepted, while any list still has them.
+    /// Forces the layout's transitions to continue without the nodes in `gone`, whose data loss an
+    /// admin has accepted. A node stays in `gone` while any preference list includes it.
     fn force_without_gone(&mut self) {
         if self.gone.is_empty() {
             return;
@@ -265,13 +275,13 @@ impl State {
 
         let numbers = self.numbers();
         let Self { layout, gone, .. } = self;
-        let has_lost = !layout.force(gone, &numbers).is_empty();
-        gone.retain(|node| layout.lists(*node));
-        self.void_fences(|_, _| has_lost);
+        let may_have_lost_writes = !layout.accept_loss(gone, &numbers).is_empty();
+        gone.retain(|node| layout.contains_node(*node));
+        self.invalidate_fences(|_, _| may_have_lost_writes);
     }
 
-    /// Commits a plan for [`Self::target_candidates`]. It waits while a partition is finishing a
-    /// transition, because the layout would refuse the plan.
+    /// Commits a plan for [`Self::target_candidates`]. Does nothing while a partition is finishing
+    /// a transition, because the layout would refuse the plan.
     fn commit_target(&mut self) {
         let target = self.target_candidates();
         if target == self.layout.nodes
@@ -286,15 +296,16 @@ impl State {
         let plan = Plan::new(&self.layout, target);
         let numbers = self.numbers();
         // A refusal changes nothing, and the next command tries again.
-        let _later: Result<(), _> = self.layout.commit(plan, &numbers);
+        let _retried_later: Result<(), _> = self.layout.commit(plan, &numbers);
     }
 
-    /// Recomputes a stale staged plan for those of its nodes that remain.
+    /// Recomputes the staged plan if the layout has changed since it was staged. The new plan omits
+    /// nodes that are now leaving or removed.
     fn renew_staged(&mut self) {
         let Some(staged) = self
             .staged
             .as_ref()
-            .filter(|staged| staged.plan.base != self.layout.planned)
+            .filter(|staged| staged.plan.base_version != self.layout.planned_version)
         else {
             return;
         };
@@ -308,16 +319,16 @@ impl State {
         }
     }
 
-    /// Ends the join of each node that owns its share, and removes each leaving node that is in no
-    /// preference list.
+    /// Makes each joining node a full member once it owns its share of the data, and removes each
+    /// leaving node that is in no preference list.
     fn update_member_states(&mut self) {
         let layout: &Layout = &self.layout;
         let is_incoming = |node: NodeId, assignment: &Assignment| {
-            let next = assignment
+            let is_next_owner = assignment
                 .next
                 .as_ref()
                 .is_some_and(|next| next.list.owners.contains(&node));
-            next && !assignment.now.owners.contains(&node)
+            is_next_owner && !assignment.current.owners.contains(&node)
         };
         let has_joined = |node: NodeId| {
             layout.nodes.contains_key(&node)
@@ -330,7 +341,7 @@ impl State {
             MemberState::Joining if has_joined(node) => {
                 Some((node, MemberState::Member, "it has joined"))
             }
-            MemberState::Leaving if !layout.lists(node) => Some((
+            MemberState::Leaving if !layout.contains_node(node) => Some((
                 node,
                 MemberState::Removed,
                 "it left, and others have what it had",
@@ -348,46 +359,51 @@ impl State {
         let transitions: Vec<_> = states.filter_map(next_state).collect();
         for (node, state, reason) in transitions {
             if let Some(member) = self.members.get_mut(&node) {
-                member.become_state(state, reason);
+                member.set_state(state, reason);
             }
         }
     }
 
-    /// Returns the nodes that the layout should have: all members that stay. But a single owner
-    /// remains alone until there are three.
+    /// Returns the nodes that the layout should have: all members that are neither leaving nor
+    /// removed. But a single owner keeps all data until three members can own data.
     pub(super) fn target_candidates(&self) -> BTreeMap<NodeId, Candidate> {
-        let owners = self.candidates(|_| true);
-        let owners: Vec<NodeId> = owners
+        let eligible_nodes = self.candidates(|_| true);
+        let eligible_nodes: Vec<NodeId> = eligible_nodes
             .into_iter()
             .filter(|(_, candidate)| candidate.weight > 0)
             .map(|(node, _)| node)
             .collect();
-        let owns = |node: &&NodeId| {
+        let is_current_owner = |node: &&NodeId| {
             self.layout
                 .nodes
                 .get(node)
                 .is_some_and(|candidate| candidate.weight > 0)
         };
-        let present = owners.iter().filter(owns).count();
-        if owners.len() >= OWNERS_MIN_TO_GROW || present > 1 {
+        let current_owner_count = eligible_nodes.iter().filter(is_current_owner).count();
+        if eligible_nodes.len() >= OWNERS_MIN_TO_GROW || current_owner_count > 1 {
             return self.candidates(|_| true);
         }
 
-        let only = owners.iter().find(owns).or(owners.first()).copied();
-        self.candidates(|node| Some(node) == only)
+        let sole_owner = eligible_nodes
+            .iter()
+            .find(is_current_owner)
+            .or(eligible_nodes.first())
+            .copied();
+        self.candidates(|node| Some(node) == sole_owner)
     }
 
-    /// The node that owns everything while there is no third node, if `node` is the second.
+    /// If `node` is a second member that gets no data until a third joins, returns the member that
+    /// owns all data meanwhile.
     pub fn only_owner_beside(&self, node: NodeId) -> Option<&Member> {
-        let only = self
+        let sole_owner = self
             .layout
             .nodes
             .keys()
             .next()
-            .filter(|only| self.layout.nodes.len() == 1 && **only != node)?;
+            .filter(|sole_owner| self.layout.nodes.len() == 1 && **sole_owner != node)?;
 
         let is_eligible =
-            |member: &Member| member.stays() && member.weight > 0 && member.replaces.is_none();
+            |member: &Member| member.is_staying() && member.weight > 0 && member.replaces.is_none();
         let has_too_few = self
             .members
             .values()
@@ -396,26 +412,31 @@ impl State {
             < OWNERS_MIN_TO_GROW;
         let is_second =
             has_too_few && self.staged.is_none() && self.member(node).is_some_and(is_eligible);
-        if is_second { self.member(*only) } else { None }
+        if is_second {
+            self.member(*sole_owner)
+        } else {
+            None
+        }
     }
 
-    fn candidates(&self, among: impl Fn(NodeId) -> bool) -> BTreeMap<NodeId, Candidate> {
+    fn candidates(&self, is_included: impl Fn(NodeId) -> bool) -> BTreeMap<NodeId, Candidate> {
         // A replacement gets only the positions of the node that it replaces.
-        let is_candidate = |member: &Member| member.stays() && member.replaces.is_none();
+        let is_candidate = |member: &Member| member.is_staying() && member.replaces.is_none();
         let staying = self
             .members
             .iter()
-            .filter(|(node, member)| is_candidate(member) && among(**node));
+            .filter(|(node, member)| is_candidate(member) && is_included(**node));
         staying
             .map(|(node, member)| (*node, member.candidate()))
             .collect()
     }
 }
 
-/// Whether a new plan may change the partition's target. It may not while a transition finishes.
+/// Whether a new plan may change the partition's target owners. That is too late once reads have
+/// switched to the target.
 fn accepts_new_target(assignment: &Assignment) -> bool {
     assignment
         .next
         .as_ref()
-        .is_none_or(|next| next.reads.is_none())
+        .is_none_or(|next| next.reads_since.is_none())
 }

@@ -1,6 +1,6 @@
-//! An invite or sign-in link is valid only while its maker, the admin who created it, is still an
-//! admin and still has the same token or password.
-//! [`super::operations`] keeps the makers of invites.
+//! An invite or sign-in link is valid only while the admin who created it (its "maker") is still an
+//! admin and still has the same token or password. [`super::operations`] stores the maker of each
+//! invite.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,14 +17,15 @@ use ringfort_base::{checksum, codec};
 pub struct IssuingAdmin {
     pub name: String,
     pub via: Via,
-    /// Distinguishes this token or password from a later one under the same name.
+    /// A fingerprint of the admin's token or password, which distinguishes it from a later
+    /// credential under the same name.
     pub(super) stamp: String,
 }
 
 impl IssuingAdmin {
-    /// The admin who has this name now, if there is one.
+    /// Returns the admin who currently has this name, if any.
     pub fn current(state: &State, via: Via, name: &str, now_ms: u64) -> Option<Self> {
-        let stamp = admin_stamp(state, via, name, now_ms)?;
+        let stamp = credential_fingerprint(state, via, name, now_ms)?;
         Some(Self {
             name: name.to_owned(),
             via,
@@ -34,7 +35,10 @@ impl IssuingAdmin {
 
     /// The maker of an invite, if it is known.
     pub fn of_invite(state: &State, invite: &Invite) -> Option<Self> {
-        let (id, _) = state.invites.iter().find(|it| it.1.hash == invite.hash)?;
+        let (id, _) = state
+            .invites
+            .iter()
+            .find(|entry| entry.1.hash == invite.hash)?;
         state.sections.operations.invite_makers.get(id).cloned()
     }
 
@@ -49,7 +53,8 @@ impl IssuingAdmin {
 
     /// Whether an invite or link that this admin has created is still valid.
     pub fn still_authorizes(&self, state: &State, now_ms: u64) -> bool {
-        admin_stamp(state, self.via, &self.name, now_ms).is_some_and(|stamp| stamp == self.stamp)
+        credential_fingerprint(state, self.via, &self.name, now_ms)
+            .is_some_and(|stamp| stamp == self.stamp)
     }
 }
 
@@ -61,8 +66,8 @@ pub fn is_revoked(state: &State, invite: &Invite, now_ms: u64) -> bool {
             .is_some_and(|maker| maker.still_authorizes(state, now_ms))
 }
 
-/// Whether the maker of the open invite for a second site can no longer reach the data that it
-/// shares. An invite whose maker is unknown counts as revoked.
+/// Whether the pending invite for a second site is revoked, because its maker has lost access to
+/// the data that the invite would share. An invite whose maker is unknown counts as revoked.
 pub fn is_site_invite_revoked(state: &State, now_ms: u64) -> bool {
     let Some((via, name)) = &state.sections.operations.site_invite_maker else {
         return true;
@@ -83,28 +88,29 @@ pub fn is_site_invite_revoked(state: &State, now_ms: u64) -> bool {
     !has_access
 }
 
-/// The credential stamp of this token or user. `None` unless it is a valid admin.
-fn admin_stamp(state: &State, via: Via, name: &str, now_ms: u64) -> Option<String> {
+/// Returns a fingerprint of the current credential of this token or user. `None` unless the token
+/// or user is a valid admin.
+fn credential_fingerprint(state: &State, via: Via, name: &str, now_ms: u64) -> Option<String> {
     match via {
         Via::Local => Some("0".to_owned()),
         Via::Anonymous => None,
         Via::Token => {
             let (id, token) = state.tokens.iter().find(|(_, token)| token.name == name)?;
-            let valid = token.is_valid_at(now_ms);
-            (valid && Need::Admin.met_by(&token.rights.scopes)).then(|| id.to_string())
+            let is_valid = token.is_valid_at(now_ms);
+            (is_valid && Need::Admin.met_by(&token.rights.scopes)).then(|| id.to_string())
         }
         Via::Session => {
             let user = state
                 .users
                 .get(name)
                 .filter(|user| Need::Admin.met_by(&user.scopes))?;
-            // The hash contains a random salt, so a reader of the audit cannot test passwords
-            // against the stamp.
-            let basis = sign_on::basis_of_rights(state, user);
+            // The password hash contains a random salt, so a reader of the audit log cannot test
+            // passwords against the fingerprint.
+            let oidc_settings = sign_on::oidc_settings_snapshot(state, user);
             Some(digest(&[
                 user.password_hash.as_bytes(),
                 &user.made_ms.to_le_bytes(),
-                basis.as_bytes(),
+                oidc_settings.as_bytes(),
             ]))
         }
     }
@@ -138,11 +144,11 @@ mod tests {
         used_by: None,
     };
 
-    fn state(audited: &str, id: u64, made_ms: u64) -> State {
+    fn state(audit_text: &str, token_id: u64, made_ms: u64) -> State {
         let mut state = State::default();
         let rights = vec![Scope::Admin].into();
         state.tokens.insert(
-            id,
+            token_id,
             Token {
                 name: "ci".to_owned(),
                 hash: [1; 32],
@@ -159,14 +165,14 @@ mod tests {
         };
         state
             .access_audit
-            .push(by, audited.to_owned(), None, AuditOutcome::Made);
+            .push(by, audit_text.to_owned(), None, AuditOutcome::Made);
         state.invites.insert(1, INVITE);
         state.derive_operations();
         state
     }
 
     #[test]
-    fn the_stored_text_binds_an_invite_to_the_number_of_its_token() {
+    fn the_audit_text_binds_an_invite_to_the_id_of_its_makers_token() {
         let text = "makes an invite for one node, good until 1970-01-01T00:00:00.100Z (ref 66687aadf862-7)";
         assert!(
             !is_revoked(&state(text, 7, 15), &INVITE, 20),
@@ -191,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invite_without_a_stamp_is_revoked() {
+    fn an_invite_without_a_credential_fingerprint_is_revoked() {
         let text = "makes an invite for one node, good until 1970-01-01T00:00:00.100Z";
         assert!(is_revoked(&state(text, 7, 5), &INVITE, 20));
     }

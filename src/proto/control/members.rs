@@ -15,7 +15,7 @@ use crate::applied::Applied;
 use crate::cluster::address::{NODE_ADDRESS_BYTES_MAX, is_address};
 use crate::cluster::ring::layout::{Candidate, Layout};
 use crate::control::access::{check_name, check_node_name};
-use crate::control::part::{Drain, Part, Pause};
+use crate::control::part::{Drain, NodeDeparture, Pause};
 use crate::control::{ClusterIdentity, State};
 use crate::kv::bucket::OutOfRange;
 use crate::refusal::Refused;
@@ -28,13 +28,14 @@ use ringfort_base::time;
 #[cfg(test)]
 pub(crate) mod tests;
 
-/// How many removed nodes are remembered by name. Their ids are never reused in any case.
+/// How many removed nodes stay in the member list as tombstones. The id of a dropped tombstone is
+/// still never reused.
 const REMOVED_NODES_MAX: usize = 256;
-/// Bytes of the URL at which devices reach a node.
+/// The maximum length of the URL at which devices reach a node.
 const NODE_URL_BYTES_MAX: usize = 512;
-/// The most unexpired invites, whether used or not.
+/// The maximum number of unexpired invites, whether used or not.
 const INVITES_MAX: usize = 64;
-/// A token left in a mailbox must not admit nodes forever.
+/// The maximum lifetime of an invite, so that a forgotten invite cannot admit a node much later.
 const INVITE_TTL_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
 pub const ZONE_DEFAULT: &str = "default";
@@ -59,7 +60,7 @@ pub struct Member {
     /// Unique among the members that are not removed.
     pub name: String,
     pub zone: String,
-    /// Its share of the data relative to the others; 0 owns nothing.
+    /// The member's share of the data relative to other members. With weight 0 it owns nothing.
     pub weight: u32,
     /// `host:port` for other nodes, in order of preference.
     pub addresses: Vec<String>,
@@ -68,11 +69,12 @@ pub struct Member {
     pub release: String,
     /// The time of admission, by the wall clock.
     pub admitted_ms: u64,
-    /// SHA-256 of the nonce that it was admitted with; none for a cluster's first node.
+    /// SHA-256 of the nonce in the member's join request; `None` for a cluster's first node.
     pub key: Option<[u8; 32]>,
     /// Why the member is in its current state.
     pub reason: String,
-    /// The node whose positions it takes as soon as the layout allows.
+    /// The node whose positions in the preference lists this member takes over as soon as the
+    /// layout allows.
     pub replaces: Option<NodeId>,
     /// Set while devices are sent to other nodes.
     pub drain: Option<Drain>,
@@ -84,17 +86,18 @@ pub struct Invite {
     /// SHA-256 of the secret.
     pub hash: [u8; 32],
     pub made_ms: u64,
-    /// The wall time from which it admits no new node.
+    /// The wall time from which the invite admits no new node.
     pub expires_ms: u64,
-    /// The node that the admitted one replaces.
+    /// The member that the invited node will replace.
     pub replaces: Option<NodeId>,
-    pub used_by: Option<Used>,
+    pub used_by: Option<InviteUse>,
 }
 
+/// The node that has used an invite.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Used {
+pub struct InviteUse {
     pub node: NodeId,
-    /// SHA-256 of its nonce.
+    /// SHA-256 of the nonce in the node's join request.
     pub key: [u8; 32],
 }
 
@@ -103,7 +106,7 @@ pub struct Used {
 pub struct Admission {
     /// SHA-256 of the invite's secret.
     pub secret_hash: [u8; 32],
-    /// SHA-256 of its nonce, by which a retry is recognized.
+    /// SHA-256 of the joining node's nonce, by which a retry is recognized.
     pub key: [u8; 32],
     pub name: String,
     pub zone: String,
@@ -111,11 +114,11 @@ pub struct Admission {
     pub addresses: Vec<String>,
     pub url: Option<String>,
     pub release: String,
-    /// The wall time of the node that took the request.
+    /// The wall time on the member that received the request.
     pub at_ms: u64,
 }
 
-/// A member's report on itself.
+/// A member's current addresses, release and name, as the member itself reports them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Announcement {
     pub addresses: Vec<String>,
@@ -140,11 +143,11 @@ pub enum LayoutCommit {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClusterChange {
     Invite {
-        /// SHA-256 of its secret.
+        /// SHA-256 of the invite's secret.
         hash: [u8; 32],
         made_ms: u64,
         expires_ms: u64,
-        /// The node that the admitted one replaces.
+        /// The member that the invited node will replace.
         replaces: Option<NodeId>,
     },
     RemoveInvite {
@@ -164,14 +167,16 @@ pub enum ClusterChange {
         zone: Option<String>,
         weight: Option<u32>,
     },
+    /// Makes a node leave, removes it or replaces it.
     Parting {
-        part: Part,
-        /// [`State::partings`] when the command was checked. `None` skips the comparison.
+        part: NodeDeparture,
+        /// The value of [`State::partings`] when the proposer validated this command. The command
+        /// is refused if the value has changed since. `None` skips the comparison.
         seen: Option<u64>,
     },
     /// Stages a plan for all members, even if there are only two.
     StagePlan,
-    /// Drops the staged plan. Nodes that were to leave by it stay.
+    /// Drops the staged plan. Nodes that the plan would have removed stay members.
     ClearPlan,
     CommitPlan {
         /// The plan's number, so that exactly what was previewed happens.
@@ -180,13 +185,14 @@ pub enum ClusterChange {
         accept_loss: BTreeSet<NodeId>,
     },
     SetLayoutCommit(LayoutCommit),
-    /// A node's report on its part of the layout. The caller ensures that only the node itself
-    /// sends this.
+    /// A node's progress in adopting the layout. The caller ensures that only the node itself sends
+    /// this.
     Report {
         node: NodeId,
-        /// The version that it has journaled and synced.
+        /// The layout version that the node has durably written to its journal.
         adopted: u64,
-        /// The lists in which it is synced, by partition and `since`.
+        /// The preference lists for which the node has all data. Each is identified by its
+        /// partition and the layout version that introduced it (`since`).
         synced: Vec<(PartitionId, u64)>,
     },
     /// A node has or may have lost acked data.
@@ -236,11 +242,11 @@ impl Member {
     }
 
     /// Whether the member is neither leaving nor removed.
-    pub fn stays(&self) -> bool {
+    pub fn is_staying(&self) -> bool {
         matches!(self.state, MemberState::Joining | MemberState::Member)
     }
 
-    pub(super) fn become_state(&mut self, state: MemberState, reason: &str) {
+    pub(super) fn set_state(&mut self, state: MemberState, reason: &str) {
         self.state = state;
         reason.clone_into(&mut self.reason);
         if state == MemberState::Removed {
@@ -259,7 +265,7 @@ pub(super) fn without_removed(
         .map(|(node, member)| (*node, member))
 }
 
-/// Like [`State::machine_label`], for a name from elsewhere.
+/// Like [`State::machine_label`], but the caller supplies the name.
 pub fn machine_label(node: NodeId, name: Option<&str>) -> String {
     match name {
         Some(name) => format!("machine `{name}`"),
@@ -283,9 +289,9 @@ impl State {
         };
 
         let member = Member::first(identity);
-        let mut layout = Layout::first(identity.node, member.candidate());
+        let mut layout = Layout::single_node(identity.node, member.candidate());
         if self.layout.version > 0 {
-            layout.outrun(self.layout.version);
+            layout.skip_versions(self.layout.version);
         }
         self.layout = layout.into();
         self.next_node = self.next_node.max(identity.node.0.saturating_add(1));
@@ -307,8 +313,8 @@ impl State {
         without_removed(&self.members)
     }
 
-    /// Whether the node was removed. An id that this state has not issued yet is not, because the
-    /// state may be stale.
+    /// Whether the node was removed. An id that this state has not issued yet does not count as
+    /// removed, because the state may be stale.
     pub fn is_gone(&self, node: NodeId) -> bool {
         match self.members.get(&node) {
             Some(member) => member.state == MemberState::Removed,
@@ -323,7 +329,7 @@ impl State {
         }
     }
 
-    pub(super) fn invite(
+    pub(super) fn add_invite(
         &mut self,
         hash: [u8; 32],
         made_ms: u64,
@@ -346,7 +352,7 @@ impl State {
 
         self.invites.retain(|_, invite| invite.expires_ms > made_ms);
         if self.invites.values().any(|invite| invite.hash == hash) {
-            return Err(Refused::Taken {
+            return Err(Refused::NameTaken {
                 what: "invite",
                 name: "with this secret".to_owned(),
             });
@@ -393,11 +399,11 @@ impl State {
             at_ms,
         } = admission;
 
-        let found = self
+        let matching_invite = self
             .invites
             .iter()
             .find(|(_, invite)| invite.hash == secret_hash);
-        let (id, invite) = found
+        let (id, invite) = matching_invite
             .map(|(id, invite)| (*id, invite))
             .ok_or(Refused::NotInvited)?;
 
@@ -414,13 +420,13 @@ impl State {
             return Err(Refused::NotInvited);
         }
 
-        // This key was already admitted by another invite. If that node has finished joining, the
-        // caller is a copy of it.
-        let admitted = self
+        // A node with this key was already admitted with another invite. If that node has finished
+        // joining, the request comes from a clone of it and is refused.
+        let member_with_key = self
             .current_members()
             .find(|(_, member)| member.key == Some(key));
-        if let Some((node, known)) = admitted {
-            let is_joining = known.state == MemberState::Joining;
+        if let Some((node, existing)) = member_with_key {
+            let is_joining = existing.state == MemberState::Joining;
             return if is_joining {
                 Ok(Applied::AdmittedBefore(node))
             } else {
@@ -445,7 +451,7 @@ impl State {
         self.next_node += 1;
         let mut replaces = None;
         if let Some(invite) = self.invites.get_mut(&id) {
-            invite.used_by = Some(Used { node, key });
+            invite.used_by = Some(InviteUse { node, key });
             replaces = invite.replaces;
         }
 
@@ -472,8 +478,8 @@ impl State {
         Ok(Applied::Admitted(node))
     }
 
-    /// Handles the retry of an admitted node. Its first response was lost, or it was unreachable at
-    /// the addresses that it gave.
+    /// Handles a repeated join request of an admitted node. Either the first response was lost, or
+    /// the node was unreachable at the addresses in its first request.
     fn admit_again(&mut self, node: NodeId, addresses: Vec<String>) -> Result<Applied, Refused> {
         check_announced_fields(&addresses, None, "")?;
 
@@ -486,7 +492,8 @@ impl State {
         }
     }
 
-    /// Drops the oldest tombstones beyond the limit. An unknown id is refused just the same.
+    /// Drops the oldest tombstones beyond the limit. That is safe because an unknown node is
+    /// refused just like a removed node.
     fn drop_old_tombstones(&mut self) {
         let tombstones = self
             .members
@@ -519,16 +526,16 @@ impl State {
             self.check_name_is_free(name, Some(node))?;
         }
 
-        let known = self.member_mut(node)?;
-        let name = name.unwrap_or_else(|| known.name.clone());
+        let member = self.member_mut(node)?;
+        let name = name.unwrap_or_else(|| member.name.clone());
         let changed = Member {
             name,
             addresses,
             url,
             release,
-            ..known.clone()
+            ..member.clone()
         };
-        Ok(Applied::assign(known, changed))
+        Ok(Applied::assign(member, changed))
     }
 
     pub(super) fn alter(
@@ -544,18 +551,18 @@ impl State {
             check_weight(weight)?;
         }
 
-        let known = self.member_mut(node)?;
+        let member = self.member_mut(node)?;
         let changed = Member {
-            zone: zone.unwrap_or_else(|| known.zone.clone()),
-            weight: weight.unwrap_or(known.weight),
-            ..known.clone()
+            zone: zone.unwrap_or_else(|| member.zone.clone()),
+            weight: weight.unwrap_or(member.weight),
+            ..member.clone()
         };
-        if *known == changed {
+        if *member == changed {
             return Ok(Applied::Unchanged);
         }
 
-        *known = changed;
-        self.check_owners(node)?;
+        *member = changed;
+        self.check_an_owner_remains(node)?;
         self.stage_if_manual();
         Ok(Applied::Changed)
     }
@@ -564,7 +571,7 @@ impl State {
     fn check_name_is_free(&self, name: &str, owner: Option<NodeId>) -> Result<(), Refused> {
         let mut members = self.current_members();
         if members.any(|(node, member)| Some(node) != owner && member.name == name) {
-            return Err(Refused::Taken {
+            return Err(Refused::NameTaken {
                 what: "machine",
                 name: name.to_owned(),
             });
@@ -572,16 +579,16 @@ impl State {
         Ok(())
     }
 
-    /// Fails if no member would own data.
-    pub(super) fn check_owners(&self, without: NodeId) -> Result<(), Refused> {
+    /// Fails if no member would own data. `changed_node` only names the cause in the error.
+    pub(super) fn check_an_owner_remains(&self, changed_node: NodeId) -> Result<(), Refused> {
         let has_owner = self
             .members
             .values()
-            .any(|member| member.stays() && member.weight > 0);
+            .any(|member| member.is_staying() && member.weight > 0);
         if has_owner {
             Ok(())
         } else {
-            Err(Refused::LastNode(without))
+            Err(Refused::LastNode(changed_node))
         }
     }
 }
@@ -603,8 +610,8 @@ fn check_weight(weight: u32) -> Result<(), Refused> {
     Ok(())
 }
 
-/// These texts go into configurations, logs and pages, so they may contain no control characters or
-/// markup.
+/// Validates what a node announces. These texts go into configurations, logs and pages, so they may
+/// contain no control characters or markup.
 fn check_announced_fields(
     addresses: &[String],
     url: Option<&str>,

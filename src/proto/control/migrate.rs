@@ -1,5 +1,6 @@
-//! Lets the control log of an older release replay as that release has applied it. Release 0.3.0
-//! introduced format level 1. [`crate::migrate`] lists the other compatibility code.
+//! Makes the replay of an older release's control log give the same result that it gave on that
+//! release. Release 0.3.0 introduced format level 1. [`crate::migrate`] lists the other
+//! compatibility code.
 
 use crate::control::members::Member;
 use crate::control::{Command, State};
@@ -16,15 +17,19 @@ const LEVEL_TWO: Level = Level(2);
 /// The first release with updates and tasks.
 const SECOND_RELEASE: &str = "0.2.0";
 
-/// A rule of `State::apply` that older releases lacked. Every rule holds in a cluster that serves.
+/// A rule of `State::apply` that older releases lacked. Each rule applies from a certain format
+/// level on.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Rule {
     RemembersRemovedTokens,
     LimitsFleetVolumes,
     SkipsDocumentVersions,
     RefusesTtlOnLinkedMaps,
+    /// A register's internal bucket of refused states follows changes of the register's definition.
     RefusedStatesFollowRegister,
+    /// The audit entry of a recovery has a typed record as well as its text.
     TypesRecoveryRecords,
+    /// Removing a bucket that a restore has closed keeps a sink that also sends other buckets.
     KeepsSinksOfOpenBuckets,
     RecordsRollbacks,
     CountsFleetRemovals,
@@ -47,13 +52,14 @@ impl State {
     }
 }
 
-/// Converts the state after its level has risen from `old`.
-pub(super) fn after_raise(state: &mut State, old: Level) {
-    // All nodes must begin to store the same operations, whenever each of them last started.
-    if old < Level::FOUR {
+/// Converts the state after its format level has risen from `old_level`.
+pub(super) fn after_raise(state: &mut State, old_level: Level) {
+    // The `operations` section is stored from level 4 on. Derive it again now, so that all nodes
+    // store the same value regardless of when each last restarted.
+    if old_level < Level::FOUR {
         state.derive_operations();
     }
-    if old >= LEVEL_TWO || state.level() < LEVEL_TWO {
+    if old_level >= LEVEL_TWO || state.level() < LEVEL_TWO {
         return;
     }
     state.sections.first_bucket_scoped_by_name = Some(BucketId(state.next_bucket));
@@ -72,19 +78,20 @@ pub(super) fn after_raise(state: &mut State, old: Level) {
         let _best_effort = state.apply(Command::PutBucket { name, definition });
     }
 
-    // Fleets had no volume limit below level 2, and keep none until an admin sets one.
+    // Fleets had no volume limit below level 2. Existing fleets stay unlimited until an admin sets
+    // a limit.
     state
         .sections
         .fleet_volumes
         .extend(state.sections.fleets.keys().map(|name| (name.clone(), 0)));
 }
 
-// An old control log also holds the commands that its release refused. The following checks refuse
-// them again during a replay.
+// An old control log also holds commands that the old release refused when applying them. The
+// following checks refuse them again during a replay.
 
 pub(super) fn check_offer(state: &State, release: &str) -> Result<(), Refused> {
     if let Some(Member { name, release, .. }) =
-        members(state).find(|it| is_first_release(&it.release))
+        members(state).find(|member| is_first_release(&member.release))
     {
         return Err(Refused::Update(format!(
             "machine {name} runs release {release}, which takes no updates"
@@ -102,8 +109,10 @@ pub(super) fn check_offer(state: &State, release: &str) -> Result<(), Refused> {
 
 pub(super) fn check_first_task(state: &State) -> Result<(), Refused> {
     // A node that has not announced itself yet has no release.
-    match members(state).find(|it| release::is_one(&it.release) && is_first_release(&it.release)) {
-        Some(old) => Err(TaskError::OldRelease(old.release.clone()).into()),
+    match members(state)
+        .find(|member| release::is_valid(&member.release) && is_first_release(&member.release))
+    {
+        Some(outdated_member) => Err(TaskError::OldRelease(outdated_member.release.clone()).into()),
         None => Ok(()),
     }
 }

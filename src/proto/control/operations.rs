@@ -1,8 +1,9 @@
-//! Keeps the operations that admins have begun: invites, a checked release and a restart.
+//! Tracks the operations that admins have started: invites, a verified release that awaits its
+//! rollout, and a node restart.
 //!
-//! The commands for these carry their details in an audit record. Applying such a command updates
-//! [`Operations`], which outlives the audit entry. Below format level 4 the section cannot be
-//! stored, so it is derived from the audit log instead.
+//! The commands for these operations carry their details in an audit record. Applying such a
+//! command updates [`Operations`], which outlives the audit entry. Below format level 4,
+//! [`Operations`] cannot be stored, so it is derived from the audit log instead.
 
 use std::collections::BTreeMap;
 
@@ -23,11 +24,12 @@ pub const RESTART_GAP_MS: u64 = 5_000;
 /// Stored as a section of the control state.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Operations {
-    /// The maker of each invite, by the invite's id.
+    /// The admin who created each invite, by the invite's id.
     pub(super) invite_makers: BTreeMap<u64, IssuingAdmin>,
     /// Who made the last invite for a second site, unless that user or token has been removed.
     pub(super) site_invite_maker: Option<(Via, String)>,
-    /// The last checked release and the time of the check, until it is cancelled or rolled out.
+    /// The release that an admin last verified, and when. Cleared when the release is cancelled or
+    /// its rollout begins.
     pub(super) checked_release: Option<(Detail, u64)>,
     /// The machine that was last allowed to restart, and when.
     restart: Option<(NodeId, u64)>,
@@ -38,17 +40,17 @@ impl State {
     pub(super) fn derive_operations(&mut self) {
         let mut operations = Operations::default();
         for entry in self.audit.entries() {
-            operations.follow_change(entry);
+            operations.apply_audit_entry(entry);
         }
         for entry in self.access_audit.entries() {
-            operations.follow_access_change(entry, &self.invites);
+            operations.apply_access_audit_entry(entry, &self.invites);
         }
         self.sections.operations = operations.into();
     }
 }
 
 impl Operations {
-    pub(super) fn follow_change(&mut self, AuditEntry { record, by, .. }: &AuditEntry) {
+    pub(super) fn apply_audit_entry(&mut self, AuditEntry { record, by, .. }: &AuditEntry) {
         if record.action == AuditAction::CheckRelease {
             self.checked_release = record.detail.clone().map(|release| (release, by.at_ms));
         } else if [AuditAction::CancelRelease, AuditAction::BeginUpdate].contains(&record.action) {
@@ -61,7 +63,7 @@ impl Operations {
         }
     }
 
-    pub(super) fn follow_access_change(
+    pub(super) fn apply_access_audit_entry(
         &mut self,
         entry: &AuditEntry,
         invites: &BTreeMap<u64, Invite>,
@@ -71,7 +73,7 @@ impl Operations {
         if let Some(Detail::Invite { reference, stamp }) = &record.detail
             && let Some((id, _)) = invites
                 .iter()
-                .find(|it| invite_reference(it.1) == *reference)
+                .find(|id_and_invite| invite_reference(id_and_invite.1) == *reference)
         {
             let maker = IssuingAdmin {
                 name: by.name.clone(),
@@ -95,13 +97,16 @@ impl Operations {
 
     /// Whether no other machine has been allowed to restart within [`RESTART_GAP_MS`].
     pub fn may_restart(&self, node: NodeId, now_ms: u64) -> bool {
-        self.restart
-            .is_none_or(|(last, at_ms)| last == node || now_ms.abs_diff(at_ms) >= RESTART_GAP_MS)
+        self.restart.is_none_or(|(last_node, at_ms)| {
+            last_node == node || now_ms.abs_diff(at_ms) >= RESTART_GAP_MS
+        })
     }
 
-    /// Of two concurrent restarts, only the first in the control log is granted.
+    /// Whether `node` got the latest permission to restart. Of two concurrent requests, only the
+    /// first in the control log is granted.
     pub fn is_restart_granted(&self, node: NodeId) -> bool {
-        self.restart.is_some_and(|(granted, _)| granted == node)
+        self.restart
+            .is_some_and(|(granted_node, _)| granted_node == node)
     }
 }
 

@@ -1,6 +1,6 @@
-//! Keeps the data of buckets whose entries a single node has lost from its control log. Objects
-//! name their bucket only by its id, so each such bucket gets a new name, and the kind that its
-//! objects show. Otherwise its data would be deleted.
+//! Rescues the data of buckets whose definitions a single node has lost from its control log.
+//! Stored objects refer to their bucket only by id. So each such bucket is defined again, with a
+//! generated name and a kind inferred from its objects. Otherwise its data would be deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -15,14 +15,14 @@ use crate::{files, queue, register};
 use ringfort_base::id::BucketId;
 
 const NAME_PREFIX: &str = "ringfort.recovered.";
-/// More than any map has strong fields.
+/// The most field names collected per bucket. No map has this many strong fields.
 const FIELDS_MAX: usize = 256;
 
 pub fn is_recovered_bucket(name: &str) -> bool {
     name.starts_with(NAME_PREFIX)
 }
 
-/// The buckets that have values on a disk, by their numbers.
+/// The buckets that have values on a node's disk, by bucket number.
 #[derive(Debug, Default)]
 pub struct StoredBuckets(BTreeMap<u32, StoredBucket>);
 
@@ -30,7 +30,8 @@ pub struct StoredBuckets(BTreeMap<u32, StoredBucket>);
 struct StoredBucket {
     id: BucketId,
     kind: Kind,
-    /// The fields of its values, if all of them are JSON objects in strong keys.
+    /// The field names of the bucket's values, if all values are JSON objects under strongly
+    /// consistent keys.
     fields: Option<BTreeSet<String>>,
 }
 
@@ -49,7 +50,7 @@ impl StoredBuckets {
             fields: Some(BTreeSet::new()),
         });
 
-        // If the objects disagree, take the kind that can show all of them.
+        // If the objects suggest different kinds, choose a kind that can read all of them.
         if stored.kind != kind {
             stored.kind = if kind.is_strong() {
                 Kind::Strong
@@ -90,14 +91,15 @@ fn apparent_kind(object: &Object) -> Option<Kind> {
     }
 
     let value = strong_value(object)?;
-    // Encoding it again excludes a user's value that merely has a field `fence`.
-    let is_same =
+    // Require that the value re-encodes to the same bytes. That excludes user data that merely has
+    // a field named `fence`.
+    let round_trips =
         |row: register::RegisterRow| serde_json::to_vec(&row).is_ok_and(|encoded| encoded == value);
     Some(if files::FileMetadata::decode(value).is_ok() {
         Kind::File
     } else if queue::row::QueueRow::decode(value).is_some() {
         Kind::Queue
-    } else if serde_json::from_slice(value).is_ok_and(is_same) {
+    } else if serde_json::from_slice(value).is_ok_and(round_trips) {
         Kind::Register
     } else {
         Kind::Strong
@@ -105,7 +107,8 @@ fn apparent_kind(object: &Object) -> Option<Kind> {
 }
 
 impl State {
-    /// Defines the stored buckets that have `skipped` numbers, and returns their names and kinds.
+    /// Defines a bucket for each stored bucket whose number is in `skipped`, the range that the
+    /// lost log entries may have issued. Returns the names and kinds of the new buckets.
     pub fn adopt_orphans(
         &mut self,
         stored: &StoredBuckets,
@@ -115,15 +118,15 @@ impl State {
         let mut adopted = Vec::new();
 
         for (&number, bucket) in stored.0.range(skipped) {
-            // The previous bucket has also taken this id, for its chunks, its strong fields or its
-            // refused states.
+            // The previously adopted bucket already uses this number for an internal bucket: its
+            // chunks, its strong fields or its refused states.
             if number < self.next_bucket {
                 continue;
             }
 
-            // The strong fields of a map have the id after its own, and the map may have no other
-            // values.
-            let strong_fields_at = |number| self.strong_fields_like(stored.0.get(&number)?);
+            // A map stores its strong fields in an internal bucket with the next number. If the map
+            // has no other values, only that internal bucket appears on disk.
+            let strong_fields_at = |number| self.matching_strong_fields(stored.0.get(&number)?);
             let is_previous_free = number > self.next_bucket;
             let (number, kind, strong) = match strong_fields_at(number) {
                 Some(strong) if is_previous_free => (number - 1, Kind::Map, Some(strong)),
@@ -149,11 +152,12 @@ impl State {
         adopted
     }
 
-    /// The strong fields of a known map, if they include all fields of a stored bucket.
-    fn strong_fields_like(&self, bucket: &StoredBucket) -> Option<BTreeSet<String>> {
+    /// Returns the smallest set of strong fields, among the existing maps, that includes all fields
+    /// of `bucket`.
+    fn matching_strong_fields(&self, bucket: &StoredBucket) -> Option<BTreeSet<String>> {
         let fields = bucket.fields.as_ref().filter(|fields| !fields.is_empty())?;
-        let known = self.sections.schemas.values().map(|schema| &schema.strong);
-        known
+        let existing_field_sets = self.sections.schemas.values().map(|schema| &schema.strong);
+        existing_field_sets
             .filter(|strong| strong.is_superset(fields))
             .min_by_key(|strong| strong.len())
             .cloned()

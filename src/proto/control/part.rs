@@ -1,9 +1,10 @@
-//! Applies the commands by which nodes leave, are replaced or pause. `layout` decides what happens
-//! to their data.
+//! Applies the commands that make a node leave, remove, replace or drain it, or pause handoff.
+//! `layout` decides what happens to the node's data.
 //!
-//! The proposing node checks a removal against its own view, such as the voters that are up. Two
-//! concurrent removals could each pass and together do harm. So each carries the number of earlier
-//! ones (`seen`), and the second is refused and checked again.
+//! The proposing node validates a departure against its own view, such as which voters are up. Two
+//! concurrent departures could each pass that check and together do harm. So each command carries
+//! the number of departures that its proposer has seen (`seen`). The second command is then
+//! refused, and must be validated again.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +21,7 @@ use ringfort_base::limits::DRAIN_REASON_BYTES_MAX;
 
 /// How a node departs. Stored: variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Part {
+pub enum NodeDeparture {
     /// A live node hands over its data and leaves.
     Leave { node: NodeId },
     /// A node that is gone for good is removed without waiting for it.
@@ -29,7 +30,8 @@ pub enum Part {
         /// Proceeds even if acked writes may be lost.
         accept_loss: bool,
     },
-    /// A node that owns nothing yet takes the positions of one that leaves.
+    /// `new`, which owns nothing yet, takes the positions of `old` in the preference lists, and
+    /// `old` leaves.
     Replace { old: NodeId, new: NodeId },
 }
 
@@ -37,7 +39,7 @@ pub enum Part {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Drain {
     pub reason: String,
-    /// The wall time at which it ends by itself.
+    /// The wall time at which the drain expires.
     pub until_ms: Option<u64>,
 }
 
@@ -48,37 +50,41 @@ pub struct Pause {
     pub reason: String,
     /// When the pause began, by the wall clock.
     pub since_ms: u64,
-    /// The wall time at which it ends by itself. A forgotten pause would leave the cluster
-    /// weakened.
+    /// The wall time at which the pause expires. Every pause expires, because a forgotten pause
+    /// would leave the cluster weakened.
     pub until_ms: u64,
 }
 
 impl State {
-    pub(super) fn part(&mut self, part: &Part, seen: Option<u64>) -> Result<Applied, Refused> {
+    pub(super) fn apply_departure(
+        &mut self,
+        part: &NodeDeparture,
+        seen: Option<u64>,
+    ) -> Result<Applied, Refused> {
         if seen.is_some_and(|seen| seen != self.partings) {
-            return Err(Refused::Outrun);
+            return Err(Refused::ConcurrentLeave);
         }
 
         let applied = match *part {
-            Part::Leave { node } => self.leave(node),
-            Part::Remove { node, accept_loss } => self.remove(node, accept_loss),
-            Part::Replace { old, new } => self.replace(old, new),
+            NodeDeparture::Leave { node } => self.leave(node),
+            NodeDeparture::Remove { node, accept_loss } => self.remove(node, accept_loss),
+            NodeDeparture::Replace { old, new } => self.replace(old, new),
         }?;
         self.partings = self.partings.saturating_add(1);
         Ok(applied)
     }
 
     fn leave(&mut self, node: NodeId) -> Result<Applied, Refused> {
-        let known = self.member_mut(node)?;
-        if known.state == MemberState::Leaving {
+        let member = self.member_mut(node)?;
+        if member.state == MemberState::Leaving {
             return Ok(Applied::Unchanged);
         }
 
-        known.become_state(
+        member.set_state(
             MemberState::Leaving,
             "asked to leave: it gives away what it owns",
         );
-        self.check_owners(node)?;
+        self.check_an_owner_remains(node)?;
         self.stage_if_manual();
         Ok(Applied::Changed)
     }
@@ -88,12 +94,12 @@ impl State {
             .members
             .get(&node)
             .is_some_and(|member| member.state == MemberState::Removed)
-            && (!accept_loss || self.gone.contains(&node) || !self.layout.lists(node))
+            && (!accept_loss || self.gone.contains(&node) || !self.layout.contains_node(node))
         {
             return Ok(Applied::Unchanged);
         }
 
-        let known = self
+        let member = self
             .members
             .get_mut(&node)
             .ok_or_else(|| machine_not_found(node))?;
@@ -102,17 +108,20 @@ impl State {
         } else {
             "removed"
         };
-        known.become_state(MemberState::Removed, reason);
-        self.check_owners(node)?;
+        member.set_state(MemberState::Removed, reason);
+        self.check_an_owner_remains(node)?;
 
         if accept_loss {
-            if self.layout.lists(node) {
+            if self.layout.contains_node(node) {
                 self.gone.insert(node);
             }
         } else {
-            let partitions = self.lost_without_removed();
-            if partitions > 0 {
-                return Err(Refused::WouldLose { node, partitions });
+            let partitions_at_risk = self.count_partitions_at_risk();
+            if partitions_at_risk > 0 {
+                return Err(Refused::WouldLoseData {
+                    node,
+                    partitions: partitions_at_risk,
+                });
             }
         }
 
@@ -120,44 +129,48 @@ impl State {
         Ok(Applied::Removed)
     }
 
-    /// The number of partitions that may lose acked writes with the removed nodes.
-    fn lost_without_removed(&self) -> usize {
-        let removed = |node: &&NodeId| {
+    /// Counts the partitions that may lose acknowledged writes if the cluster continues without the
+    /// removed nodes.
+    fn count_partitions_at_risk(&self) -> usize {
+        let is_removed = |node: &&NodeId| {
             self.members
                 .get(node)
                 .is_none_or(|member| member.state == MemberState::Removed)
                 && !self.gone.contains(node)
         };
         let layout: &Layout = &self.layout;
-        let dead: BTreeSet<NodeId> = layout
+        let removed_nodes: BTreeSet<NodeId> = layout
             .nodes
             .keys()
             .chain(layout.leaving.keys())
-            .filter(removed)
+            .filter(is_removed)
             .copied()
             .collect();
 
         // Simulate the loss on a copy, both before and after the plan that the removal leads to.
         let numbers = self.numbers();
-        let mut trial = layout.clone();
-        let mut lost: BTreeSet<PartitionId> = trial.force(&dead, &numbers).into_iter().collect();
-        if trial
-            .commit(Plan::new(&trial, self.target_candidates()), &numbers)
+        let mut trial_layout = layout.clone();
+        let mut lost_partitions: BTreeSet<PartitionId> = trial_layout
+            .accept_loss(&removed_nodes, &numbers)
+            .into_iter()
+            .collect();
+        if trial_layout
+            .commit(Plan::new(&trial_layout, self.target_candidates()), &numbers)
             .is_ok()
         {
-            lost.extend(trial.force(&dead, &numbers));
+            lost_partitions.extend(trial_layout.accept_loss(&removed_nodes, &numbers));
         }
-        lost.len()
+        lost_partitions.len()
     }
 
-    /// Puts `new` in the positions of `old`, so that nothing else moves.
+    /// Puts `new` in the positions of `old` in the preference lists, so that no other data moves.
     fn replace(&mut self, old: NodeId, new: NodeId) -> Result<Applied, Refused> {
         self.member_mut(old)?;
         let successor = self.member_mut(new)?;
-        let is_fit = successor.stays() && successor.weight > 0 && old != new;
+        let is_eligible = successor.is_staying() && successor.weight > 0 && old != new;
         let candidate = successor.candidate();
-        if !is_fit || !self.layout.nodes.contains_key(&old) || self.layout.lists(new) {
-            return Err(Refused::Unfit { old, new });
+        if !is_eligible || !self.layout.nodes.contains_key(&old) || self.layout.contains_node(new) {
+            return Err(Refused::UnfitReplacement { old, new });
         }
 
         let substitute = |node: &NodeId| if *node == old { new } else { *node };
@@ -170,7 +183,7 @@ impl State {
         nodes.remove(&old);
         nodes.insert(new, candidate);
         let plan = Plan {
-            base: self.layout.planned,
+            base_version: self.layout.planned_version,
             nodes,
             lists,
         };
@@ -184,7 +197,7 @@ impl State {
         }
 
         self.member_mut(old)?
-            .become_state(MemberState::Leaving, "another node takes its place");
+            .set_state(MemberState::Leaving, "another node takes its place");
         Ok(Applied::Changed)
     }
 
@@ -193,7 +206,7 @@ impl State {
         let mut pending: Vec<(NodeId, NodeId)> = Vec::new();
         for (new, member) in self.members.iter() {
             if let Some(old) = member.replaces
-                && member.stays()
+                && member.is_staying()
             {
                 pending.push((*new, old));
             }
@@ -201,7 +214,7 @@ impl State {
 
         for (new, old) in pending {
             match self.replace(old, new) {
-                // An earlier change is about to finish; the next command tries again.
+                // An earlier layout transition must finish first. The next command tries again.
                 Err(Refused::Layout(_)) => continue,
                 Ok(_) => {}
                 // There is nothing to take over: the old node leaves and the new one joins
@@ -219,12 +232,12 @@ impl State {
         let has_other_owner = self
             .members
             .iter()
-            .any(|(node, member)| *node != old && member.stays() && member.weight > 0);
-        if let Ok(known) = self.member_mut(old)
+            .any(|(node, member)| *node != old && member.is_staying() && member.weight > 0);
+        if let Ok(member) = self.member_mut(old)
             && has_other_owner
             && old != new
         {
-            known.become_state(MemberState::Leaving, "another node takes its place");
+            member.set_state(MemberState::Leaving, "another node takes its place");
         }
     }
 

@@ -1,5 +1,6 @@
 //! Turns a command that replaces a definition into a compare-and-set, so that an edit cannot undo a
-//! concurrent change. The digest that a command depends on is part of the stored format.
+//! concurrent change. The digest is stored in the control log, so its computation must never
+//! change.
 
 use super::editable::{Editable, digest};
 use super::fleets::FleetCommand;
@@ -35,7 +36,7 @@ impl Command {
         matches!(self, Self::IfUnchanged { .. }) || self.inner().is_some_and(Self::is_conditional)
     }
 
-    /// A name that is equal for all commands that can break each other's conditions.
+    /// Returns a key that two commands share if one can invalidate the other's precondition.
     pub fn conflict_key(&self) -> Option<&str> {
         let command = self.innermost();
         if let Self::Document(
@@ -104,13 +105,14 @@ impl State {
     #[expect(clippy::wildcard_enum_match_arm, reason = "`edited` names the others")]
     pub(super) fn digest_of_replaced(&self, command: &Command) -> Option<u64> {
         Some(match command {
-            // An edit sets the groups before the scopes, so it is refused before it sets either.
+            // Editing a user sends `SetGroups` before `SetScopes`. This digest covers the scopes
+            // too, so a conflicting edit is refused before it changes anything.
             Command::SetGroups { name, .. } => {
                 let user = self.definition_digest(Editable::User, name);
                 digest(&(user, self.groups_of(name)))
             }
-            // This follows the same deployment's `Put`, so it cannot depend on the whole
-            // definition.
+            // A deployment sends `SetVolume` right after its own `Put` has changed the definition,
+            // so this digest covers only the volume.
             Command::Fleet(FleetCommand::SetVolume { name, .. }) => {
                 digest(&self.fleet_volume(name))
             }
@@ -118,7 +120,8 @@ impl State {
                 let document = self.sections.documents.all.get(name);
                 digest(&document.map(|document| document.last_number()))
             }
-            // Settings depend on each other, as a relay and its password do.
+            // The digest covers all settings, because some depend on others, such as the mail relay
+            // and its password.
             Command::Set(_) => digest(&self.sections.settings),
             _ => {
                 let (kind, name) = command.edited()?;

@@ -1,6 +1,6 @@
-//! Recovery rebuilds the control state from one survivor after a majority of the voters is lost for
-//! good. Their last decisions are unknown. So recovery reuses nothing that they may have issued,
-//! and trusts nothing that rested on their reports.
+//! Recovery rebuilds the control state from one survivor after a majority of the voters is
+//! permanently lost. The lost voters' last decisions are unknown. So recovery reuses no id or
+//! version that they may have issued, and trusts nothing that depends on their reports.
 
 use std::collections::BTreeSet;
 
@@ -13,8 +13,8 @@ use crate::refusal::Refused;
 use ringfort_base::id::NodeId;
 use ringfort_base::time;
 
-/// How far a recovery advances the layout version and the epochs: more than any cluster has changes
-/// of layout.
+/// How far a recovery advances the layout version and the partitions' epochs. No cluster changes
+/// its layout this often.
 const EPOCHS_AHEAD: u64 = 1 << 32;
 /// How many ids of nodes, tokens, invites and plans are skipped, because the lost voters may have
 /// issued some. The gap is small because people read these ids.
@@ -29,20 +29,20 @@ const SINK_IDS_SKIPPED: u32 = 1000;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Recovery {
     pub generation: u64,
-    /// Voters that could have continued without the survivor. They are removed and ignored from
-    /// then on.
+    /// The lost voters, which could have formed a majority without the survivor. They are removed
+    /// and ignored from then on.
     pub lost: BTreeSet<NodeId>,
     pub by: Attribution,
 }
 
-/// The next value of each counter whose ids outlast the control state, in data, on other nodes or
-/// in later commands.
+/// The next value of each id counter whose ids are also referenced outside the control state: in
+/// stored data, on other nodes or in later commands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NextIds {
     pub bucket: u32,
     pub sink: u32,
-    /// The next ids of nodes, tokens and invites, by which later commands name them.
-    pub numbered: [u64; 3],
+    /// The next node id, token id and invite id, in this order.
+    pub node_token_invite: [u64; 3],
 }
 
 impl State {
@@ -51,12 +51,12 @@ impl State {
         NextIds {
             bucket: self.next_bucket,
             sink: self.sections.sinks.last_id,
-            numbered,
+            node_token_invite: numbered,
         }
     }
 
-    /// Starts the new generation. The lost nodes stay in the layout's lists, because giving up data
-    /// takes a separate command. Fails without a change if the generation is not higher.
+    /// Starts the new generation. The lost nodes stay in the preference lists, because accepting
+    /// data loss takes a separate command. Fails without a change if the generation is not higher.
     pub fn recover(&mut self, recovery: Recovery) -> Result<(), Refused> {
         let Recovery {
             generation,
@@ -76,7 +76,7 @@ impl State {
             .iter_mut()
             .filter(|(node, _)| lost.contains(node))
         {
-            member.become_state(
+            member.set_state(
                 MemberState::Removed,
                 "lost when the control plane was recovered without it",
             );
@@ -84,13 +84,14 @@ impl State {
         self.skip_ids();
 
         let names: Vec<String> = lost.iter().map(ToString::to_string).collect();
-        let without = if names.is_empty() {
+        let lost_description = if names.is_empty() {
             "what the other voters have lost".to_owned()
         } else {
             format!("the voters {} and what only they knew", names.join(", "))
         };
-        let what =
-            format!("recovers the control plane as generation {generation}, without {without}");
+        let what = format!(
+            "recovers the control plane as generation {generation}, without {lost_description}"
+        );
         self.audit_recovery(by, what);
         Ok(())
     }
@@ -122,10 +123,11 @@ impl State {
         self.audit.push(by, what, record, AuditOutcome::Changed);
     }
 
-    /// Skips every number that lost entries may have issued. They may include earlier recoveries,
-    /// so `adopted` is the highest layout version that the node is known to have had.
-    pub fn skip_lost_ids(&mut self, adopted: u64) {
-        for _ in 0..=(adopted / EPOCHS_AHEAD).saturating_sub(self.recoveries()) {
+    /// Advances all counters past the numbers that lost log entries may have issued. Those entries
+    /// may include earlier recoveries. Their count is inferred from `adopted_version`, the highest
+    /// layout version that the node is known to have adopted.
+    pub fn skip_lost_ids(&mut self, adopted_version: u64) {
+        for _ in 0..=(adopted_version / EPOCHS_AHEAD).saturating_sub(self.recovery_count()) {
             self.skip_ids();
         }
     }
@@ -137,9 +139,9 @@ impl State {
         self.next_plan = self.next_plan.saturating_add(IDS_SKIPPED);
         self.next_bucket = self.next_bucket.saturating_add(BUCKET_IDS_SKIPPED);
 
-        self.layout.outrun(EPOCHS_AHEAD);
-        self.tasks.jump();
-        self.void_fences(|_, _| true);
+        self.layout.skip_versions(EPOCHS_AHEAD);
+        self.tasks.skip_lost_numbers();
+        self.invalidate_fences(|_, _| true);
         if self.sections.sinks.last_id > 0 {
             self.sections.sinks.last_id += SINK_IDS_SKIPPED;
         }
@@ -153,7 +155,7 @@ mod tests {
     use super::Recovery;
     use crate::access::audit::Attribution;
     use crate::control::State;
-    use crate::control::layout::tests::{grown, owner_lists};
+    use crate::control::layout::tests::{owner_lists, three_node_cluster};
     use crate::control::members::MemberState;
     use crate::refusal::Refused;
     use ringfort_base::id::NodeId;
@@ -176,9 +178,8 @@ mod tests {
     }
 
     #[test]
-    fn what_the_lost_may_have_given_out_is_not_given_out_again_and_their_epochs_are_below_all_that_count()
-     {
-        let before = grown();
+    fn recovery_skips_the_ids_and_epochs_that_lost_voters_may_have_issued() {
+        let before = three_node_cluster();
         let mut state = before.clone();
         state.recover(recovery(1, &[1, 2])).unwrap();
         assert_eq!(state.generation, 1);
@@ -193,33 +194,35 @@ mod tests {
         assert!(state.next_bucket > before.next_bucket);
         assert!(state.next_token > before.next_token);
         assert!(state.next_invite > before.next_invite);
-        let removed = |node: u64| state.members[&NodeId(node)].state == MemberState::Removed;
-        assert_eq!([1, 2, 3].map(removed), [true, true, false]);
-        // Recovery gives up no data.
+        let is_removed = |node: u64| state.members[&NodeId(node)].state == MemberState::Removed;
+        assert_eq!([1, 2, 3].map(is_removed), [true, true, false]);
+        // Recovery changes no owners and accepts no data loss.
         assert_eq!(
             (owner_lists(&state), &state.gone),
             (owner_lists(&before), &BTreeSet::new())
         );
         for log in [&state.audit, &state.access_audit] {
-            let last = log.entries().next_back().unwrap();
+            let last_entry = log.entries().next_back().unwrap();
             assert!(
-                last.what.contains("generation 1, without the voters 1, 2"),
+                last_entry
+                    .what
+                    .contains("generation 1, without the voters 1, 2"),
                 "{}",
-                last.what
+                last_entry.what
             );
         }
         assert_eq!(state.audit.verify(), Ok(()));
     }
 
     #[test]
-    fn a_generation_begins_once() {
-        let mut state = grown();
+    fn a_recovery_without_a_higher_generation_is_refused() {
+        let mut state = three_node_cluster();
         state.recover(recovery(2, &[1])).unwrap();
-        let known = state.clone();
+        let before = state.clone();
         for given in [1, 2] {
             let refused = Err(Refused::OldGeneration { given, known: 2 });
             assert_eq!(state.recover(recovery(given, &[2])), refused);
         }
-        assert_eq!(state, known);
+        assert_eq!(state, before);
     }
 }

@@ -1,17 +1,17 @@
-//! Checks the definitions of strong buckets and registers, and keeps the floors of the registers'
-//! fences.
+//! Validates the definitions of strong buckets and registers, and maintains the lower bound (floor)
+//! of each register's fencing tokens.
 
 use super::{Bucket, State};
 use crate::applied::Applied;
 use crate::cluster::ring::layout::Layout;
 use crate::control::migrate::Rule;
-use crate::kv::bucket::{Definition, Kind, NO_TTL};
+use crate::kv::bucket::{Definition, Kind, NO_TTL_MESSAGE};
 use crate::refusal::{Reason, Refused};
 use crate::register::{REFUSED_TTL_MS, refused_bucket};
 use crate::tasks::state::FENCE_JUMP;
 use ringfort_base::id::{BucketId, NodeId};
 
-pub(super) fn check_strong(definition: &Definition) -> Result<(), Refused> {
+pub(super) fn check_strong_definition(definition: &Definition) -> Result<(), Refused> {
     let Definition {
         kind,
         n,
@@ -27,7 +27,7 @@ pub(super) fn check_strong(definition: &Definition) -> Result<(), Refused> {
     let majority = n / 2 + 1;
     match ttl_ms {
         Some(_) if kind == Kind::Queue => Err(Reason::Invalid.because("ttl: a queue has none; give each job its own")),
-        Some(_) => Err(Reason::Invalid.because(format!("ttl: {NO_TTL}"))),
+        Some(_) => Err(Reason::Invalid.because(format!("ttl: {NO_TTL_MESSAGE}"))),
         None if (r, w) == (majority, majority) => Ok(()),
         None => Err(Reason::Invalid.because(format!(
             "r and w of a bucket of kind {} are the majority of n, which is {majority}; leave them out",
@@ -36,8 +36,8 @@ pub(super) fn check_strong(definition: &Definition) -> Result<(), Refused> {
     }
 }
 
-/// Refuses to send a bucket with strong keys to a sink or a second site. The caller for sinks makes
-/// an exception for the kind `strong`.
+/// Refuses to send a strongly consistent bucket to a sink or a second site. Sinks do support the
+/// kind `strong`, so `put_sink` skips this check for that kind.
 pub(super) fn check_may_be_sent(name: &str, kind: Kind) -> Result<(), Refused> {
     let why = match kind {
         Kind::Lww | Kind::Siblings | Kind::Map => return Ok(()),
@@ -52,7 +52,9 @@ pub(super) fn check_may_be_sent(name: &str, kind: Kind) -> Result<(), Refused> {
     )))
 }
 
-fn refused_like(register: &Definition) -> Definition {
+/// The definition of the internal bucket that stores what programs tried to save in this register
+/// under an outdated fencing token.
+fn refused_states_definition(register: &Definition) -> Definition {
     Definition {
         kind: Kind::Lww,
         ttl_ms: Some(REFUSED_TTL_MS),
@@ -61,7 +63,8 @@ fn refused_like(register: &Definition) -> Definition {
 }
 
 impl State {
-    /// Refuses a write that would bypass the fences of a register or the steps of a queue.
+    /// Refuses a plain write to a register or a queue, which would bypass the register's fencing
+    /// tokens or the queue's job protocol.
     pub fn check_takes_values(&self, name: &str) -> Result<(), Refused> {
         let why = match self.buckets.get(name).map(|bucket| bucket.definition.kind) {
             Some(Kind::Register) => {
@@ -80,13 +83,14 @@ impl State {
     }
 
     pub(super) fn add_register(&mut self, id: BucketId, definition: &Definition) {
-        self.add_bucket(refused_bucket(id), refused_like(definition));
+        self.add_bucket(refused_bucket(id), refused_states_definition(definition));
         let floor = self.sections.fences.first_floor.max(self.fence_floor());
         self.sections.fences.floors.insert(id, floor);
     }
 
-    /// Returns the bucket of a register's refused states, if it must change for the register to
-    /// have this definition. It may start a transition in `layout`, but does not store the bucket.
+    /// Returns an updated copy of the register's internal bucket of refused states, or `None` if
+    /// `definition` requires no change to it. May start a transition in `layout`, but does not
+    /// store the copy.
     pub(super) fn refused_bucket_for(
         &self,
         register: BucketId,
@@ -94,7 +98,7 @@ impl State {
         layout: &mut Layout,
     ) -> Result<Option<(String, Bucket)>, Refused> {
         let name = refused_bucket(register);
-        let definition = refused_like(definition);
+        let definition = refused_states_definition(definition);
         match self.buckets.get(&name) {
             Some(bucket)
                 if bucket.definition != definition
@@ -116,25 +120,25 @@ impl State {
             .first_floor
             .max(fences.floors.remove(&id).unwrap_or(0) + FENCE_JUMP);
         self.buckets.remove(&refused_bucket(id));
-        self.tasks.lives.forget(id);
+        self.tasks.sessions.forget(id);
     }
 
     pub(super) fn raise_fences(&mut self, name: String, floor: u64) -> Result<Applied, Refused> {
         let id = self.buckets.get(&name).map(|bucket| bucket.id);
         if let Some(id) = id
-            && let Some(current) = self.sections.fences.floors.get_mut(&id)
+            && let Some(current_floor) = self.sections.fences.floors.get_mut(&id)
         {
-            *current = floor.max(*current).saturating_add(FENCE_JUMP);
-            self.tasks.lives.retire_all_of(id);
+            *current_floor = floor.max(*current_floor).saturating_add(FENCE_JUMP);
+            self.tasks.sessions.retire_all_of(id);
             Ok(Applied::Changed)
         } else {
             Err(Refused::not_found("bucket", name))
         }
     }
 
-    /// Invalidates all fences of the registers that may have lost rows, and ends the program
-    /// sessions that hold ids in them.
-    pub(super) fn void_fences(&mut self, may_have_lost: impl Fn(&Self, &Bucket) -> bool) {
+    /// Invalidates all fencing tokens of the registers that may have lost rows, and ends the
+    /// program sessions that hold ids in those registers.
+    pub(super) fn invalidate_fences(&mut self, may_have_lost: impl Fn(&Self, &Bucket) -> bool) {
         let registers = self
             .buckets
             .values()
@@ -150,17 +154,17 @@ impl State {
                 .floors
                 .entry(id)
                 .and_modify(|floor| *floor = floor.saturating_add(FENCE_JUMP));
-            self.tasks.lives.retire_all_of(id);
+            self.tasks.sessions.retire_all_of(id);
         }
     }
 
-    /// Invalidates the fences of registers whose rows may have existed only on a node that lost its
-    /// disk.
-    pub(super) fn void_fences_held_only_by(&mut self, node: NodeId) {
-        self.void_fences(|state, &Bucket { numbers, .. }| {
+    /// Invalidates the fencing tokens of registers whose rows may have existed only on `node`,
+    /// which has lost its disk.
+    pub(super) fn invalidate_fences_held_only_by(&mut self, node: NodeId) {
+        self.invalidate_fences(|state, &Bucket { numbers, .. }| {
             state.layout.assignments().any(|(_, assignment)| {
                 assignment.is_owner(node, numbers)
-                    && assignment.now.is_synced(node)
+                    && assignment.current.is_synced(node)
                     && !assignment.is_elsewhere(node, numbers)
             })
         });

@@ -1,6 +1,7 @@
-//! Restores a bucket in place. The restore fills a staging bucket, and one command then gives it
-//! the name of the existing bucket. Both are closed meanwhile. So an interruption leaves the old
-//! content whole, and no write is acknowledged that the switch would discard.
+//! Restores a bucket in place. The restore fills a staging bucket, which then takes over the
+//! existing bucket's name in one command. Both buckets are closed to reads and writes meanwhile. So
+//! an interruption leaves the old content intact, and no write is acknowledged that the switch
+//! would discard.
 
 use super::State;
 use super::restore::{Unfinished, marker_of};
@@ -71,7 +72,8 @@ impl State {
         };
         self.check_not_linked(name)?;
 
-        // The log has changes that the sinks have not delivered, so it stays.
+        // Move the change log to the new bucket, because the log may hold changes that the sinks
+        // have not delivered yet.
         if let Some(log) = self.buckets.remove(&log_bucket(old.id)) {
             self.buckets.insert(log_bucket(new.id), log);
         }
@@ -80,10 +82,11 @@ impl State {
         self.buckets.remove(&restore.marker);
         self.buckets.remove(&staging);
         self.buckets.insert(name.clone(), new);
-        self.remove_parts_of(old.id);
+        self.remove_internal_buckets_of(old.id);
 
         if let Some(floor) = old_fence_floor {
-            // This fails only if the new bucket is not a register, and then it has no fences.
+            // This fails only if the new bucket is not a register, and then it has no fencing
+            // tokens.
             let _no_register = self.raise_fences(name.clone(), floor);
         }
         self.copy_to_sinks(name);
@@ -101,7 +104,7 @@ mod tests {
     use crate::level::Level;
 
     #[test]
-    fn only_the_current_attempt_replaces_a_register_and_its_fences_rise() {
+    fn only_the_current_attempt_replaces_a_register_and_raises_its_fencing_tokens() {
         let mut state = at_level(Level::FOUR);
         let staging = staging_bucket("r");
         let marker = marker_of(Some(&staging));

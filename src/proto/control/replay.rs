@@ -1,18 +1,21 @@
-//! Adapts the commands that follow a lost entry of the log. They were accepted in a state that a
-//! repair cannot rebuild, so their conditions and their version numbers no longer fit.
+//! Adapts the commands that follow a lost entry of the control log, so that a repair can replay
+//! them. They were accepted in a state that the repair cannot rebuild, so their preconditions and
+//! document version numbers no longer match.
 
 use super::{Command, State};
 use crate::documents::{Document, DocumentCommand, Documents};
 use ringfort_base::shared::Shared;
 
 pub struct LossyReplay {
-    /// The documents, and the floor of their versions, before the first lost entry.
+    /// The documents, and the lower bound of new version numbers, as they were before the first
+    /// lost entry.
     documents: Shared<Documents>,
     version_floor: u64,
 }
 
 impl LossyReplay {
-    /// Call this at the first lost entry, before its numbers are skipped.
+    /// Call this at the first lost entry, before [`State::skip_lost_ids`] advances the id and
+    /// version counters.
     pub fn new(state: &State) -> Self {
         Self {
             documents: state.sections.documents.clone(),
@@ -20,18 +23,18 @@ impl LossyReplay {
         }
     }
 
-    /// Returns the command that has the logged one's effect on `state`. The leader logs a command
-    /// only if its condition holds, so dropping the condition applies no refused command.
+    /// Rewrites a logged command so that it has its original effect on `state`. Dropping its
+    /// precondition is safe: the leader logged the command only if the precondition held.
     pub fn adapt(&self, state: &State, mut command: Command) -> Command {
         if let Command::Audited { command, .. } = &mut command {
             **command = self.adapt(state, Command::clone(command));
         }
 
         if let Command::IfUnchanged { digest, command } = &command {
-            // If a creation finds its name taken, a removal was lost. The new resource must not
-            // inherit from the old one.
-            let absent = State::default().digest_of_replaced(command);
-            let is_creation = command.edited().is_some() && absent == Some(*digest);
+            // Keep the precondition of a command that creates a resource. If the name is taken, a
+            // removal was lost, and the new resource must not inherit from the old one.
+            let digest_if_absent = State::default().digest_of_replaced(command);
+            let is_creation = command.edited().is_some() && digest_if_absent == Some(*digest);
             if !is_creation {
                 return self.adapt(state, Command::clone(command));
             }
@@ -43,7 +46,8 @@ impl LossyReplay {
         command
     }
 
-    /// The versions after a lost entry get numbers above a higher floor.
+    /// Remaps the version numbers that `command` refers to, because the repair has raised the
+    /// number at which new versions start.
     fn renumber(&self, state: &State, command: &mut DocumentCommand) {
         if let DocumentCommand::Put { name, draft } = command
             && draft.based_on.is_some_and(|number| number > 0)
@@ -51,22 +55,24 @@ impl LossyReplay {
             let documents = &state.sections.documents;
             let now_ms = draft.at_ms.max(documents.sealed_ms);
             let document = documents.all.get(name);
-            draft.based_on = Some(document.map_or(0, |document| basis(document, now_ms)));
+            draft.based_on =
+                Some(document.map_or(0, |document| base_version_number(document, now_ms)));
         }
 
         if let DocumentCommand::Cancel { name, number, .. } = command {
-            let before = self.documents.all.get(name);
-            let last = before.map_or(0, |document| document.last_number());
-            let old_start = last.max(self.version_floor);
-            if *number > old_start {
-                *number = last.max(state.version_floor()) + (*number - old_start);
+            let document_before_loss = self.documents.all.get(name);
+            let last_number = document_before_loss.map_or(0, |document| document.last_number());
+            let old_floor = last_number.max(self.version_floor);
+            if *number > old_floor {
+                *number = last_number.max(state.version_floor()) + (*number - old_floor);
             }
         }
     }
 }
 
-/// The version on which a new one must be based: the last staged one, or else the one in force.
-fn basis(document: &Document, now_ms: u64) -> u64 {
+/// Returns the number of the version that a new version must be based on: the last one scheduled
+/// for the future, or else the one in force, or else 0.
+fn base_version_number(document: &Document, now_ms: u64) -> u64 {
     let staged = document.staged(now_ms).map(|version| version.number).max();
     let current = document
         .in_force(now_ms)
@@ -152,9 +158,9 @@ mod tests {
     }
 
     #[test]
-    fn later_versions_and_their_cancellation_follow_the_new_numbers() {
-        let mut before = at_level(Level::FOUR);
-        before.apply(put_version("one", None, 0)).unwrap();
+    fn document_versions_and_cancellations_after_a_lost_entry_are_renumbered() {
+        let mut before_loss = at_level(Level::FOUR);
+        before_loss.apply(put_version("one", None, 0)).unwrap();
         let log = vec![
             put_version("two", None, 1),
             put_version("three", None, 2),
@@ -166,10 +172,10 @@ mod tests {
             }),
         ];
 
-        let (repaired, accepted) = replay(before, log);
+        let (repaired, accepted) = replay(before_loss, log);
 
         assert_eq!(accepted, [true; 4]);
-        let document = repaired.sections.documents.named("d").unwrap();
+        let document = repaired.sections.documents.by_name("d").unwrap();
         let content = document.in_force(u64::MAX).unwrap().content.as_ref();
         assert_eq!(&*content.unwrap().body.as_ref().unwrap().0, b"three");
     }

@@ -1,12 +1,13 @@
 //! Records unfinished restores in the control state, and decides whether a restore may start.
 //!
-//! A restore closes its buckets before it creates them, and opens each when its values are on disk.
-//! So a closed bucket holds no acknowledged write, and the next attempt may empty it. The exception
-//! is in [`super::replace`].
+//! A restore closes its buckets to reads and writes before it creates them, and opens each bucket
+//! once its values are on disk. So a closed bucket holds no acknowledged write, and the next
+//! attempt may empty it. The exception is a bucket that is being replaced; see [`super::replace`].
 //!
-//! The record is a hidden, empty bucket, because every release can store and replicate one. Its
+//! A restore is recorded as a hidden, empty bucket (the marker), because every release can store
+//! and replicate a bucket. The record's fields are encoded in the marker's `columns` list. The
 //! first column names the attempt (`NODE/NUMBER`), and the others name the closed buckets. Once
-//! some are open, a column `=TIME` names the backup.
+//! some buckets are open, a column `=TIME` identifies the backup.
 
 use std::collections::BTreeSet;
 
@@ -21,9 +22,10 @@ use ringfort_base::checksum;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::BUCKETS_MAX;
 
-const WHOLE: &str = "all";
-/// Begins the column with the backup's time. No bucket name begins with this character.
-const OPENED_FROM: char = '=';
+const FULL_RESTORE_SUFFIX: &str = "all";
+/// The prefix of the column that holds the backup's time. No bucket name begins with this
+/// character.
+const BACKUP_TIME_PREFIX: char = '=';
 
 /// One run of a restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,13 +37,14 @@ pub struct Attempt {
 /// A restore that runs or was interrupted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unfinished {
-    /// The name of the bucket that records it.
+    /// The name of the hidden bucket that records this restore.
     pub marker: String,
     /// The latest attempt; `None` between the two commands that create the record.
     pub attempt: Option<Attempt>,
     /// The buckets that refuse reads and writes, whether they exist yet or not.
     pub closed: BTreeSet<String>,
-    /// The time of the backup, once its definitions and its first buckets are in service.
+    /// The backup's creation time. Set once the backup's definitions and its first buckets are in
+    /// service.
     pub opened_from: Option<String>,
 }
 
@@ -50,9 +53,9 @@ pub struct Unfinished {
 pub enum RestoreCommand {
     /// Makes the cluster a copy. See [`super::copy`].
     MarkCopy(RestoredCopy),
-    /// Lets a copy replace the site.
+    /// Turns a restored copy into a normal cluster, which takes the place of the original.
     Promote,
-    /// Ends this restore in place, unless its record has changed. See [`super::replace`].
+    /// Completes an in-place restore, unless its record has changed. See [`super::replace`].
     ReplaceBucket(Box<Unfinished>),
 }
 
@@ -79,14 +82,16 @@ impl RestoreCommand {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Start {
     New,
+    /// Continues an earlier, interrupted attempt.
     Again(Unfinished),
-    /// The restore reaches the limit of buckets, which leaves no room for its record.
+    /// The restored buckets reach the bucket limit exactly, which leaves no room for the marker
+    /// bucket.
     Unrecorded,
 }
 
 /// Why a restore does not start.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Obstacle {
+pub enum RestoreObstacle {
     #[error(
         "this cluster has buckets already: {0}; restore one bucket (`--bucket`), or all of it into a new cluster"
     )]
@@ -108,11 +113,11 @@ pub enum Obstacle {
     TooManyBuckets,
 }
 
-/// The marker of a restore into this bucket, or of a whole backup. The same command finds the same
-/// marker.
+/// Returns the name of the marker bucket for a restore into `bucket`, or for a full restore if
+/// `None`. The name is deterministic, so a repeated restore finds the earlier attempt's record.
 pub fn marker_of(bucket: Option<&str>) -> String {
     match bucket {
-        None => format!("{MARKER_PREFIX}{WHOLE}"),
+        None => format!("{MARKER_PREFIX}{FULL_RESTORE_SUFFIX}"),
         Some(bucket) => format!(
             "{MARKER_PREFIX}{:016x}",
             checksum::sha256_u64(&[bucket.as_bytes()])
@@ -120,41 +125,41 @@ pub fn marker_of(bucket: Option<&str>) -> String {
     }
 }
 
-/// Lists the first few names for a message.
+/// Formats up to 20 names for a message, each in backticks, and counts the rest.
 pub fn quoted<'n>(names: impl IntoIterator<Item = &'n String>) -> String {
     let mut names = names.into_iter();
-    let first = names
+    let listed_names = names
         .by_ref()
         .take(20)
         .map(|name| format!("`{name}`"))
         .collect::<Vec<_>>()
         .join(", ");
     match names.count() {
-        0 => first,
-        more => format!("{first} and {more} more"),
+        0 => listed_names,
+        omitted_count => format!("{listed_names} and {omitted_count} more"),
     }
 }
 
 impl Unfinished {
     fn read(marker: &str, bucket: &Bucket) -> Self {
-        let attempt = bucket.columns.first().and_then(|first| {
-            let (node, number) = first.split_once('/')?;
+        let attempt = bucket.columns.first().and_then(|first_column| {
+            let (node, number) = first_column.split_once('/')?;
             Some(Attempt {
                 node: NodeId(node.parse().ok()?),
                 number: number.parse().ok()?,
             })
         });
 
-        let others = || bucket.columns.iter().skip(1);
+        let other_columns = || bucket.columns.iter().skip(1);
         Self {
             marker: marker.to_owned(),
             attempt,
-            closed: others()
-                .filter(|column| !column.starts_with(OPENED_FROM))
+            closed: other_columns()
+                .filter(|column| !column.starts_with(BACKUP_TIME_PREFIX))
                 .cloned()
                 .collect(),
-            opened_from: others()
-                .find_map(|column| column.strip_prefix(OPENED_FROM))
+            opened_from: other_columns()
+                .find_map(|column| column.strip_prefix(BACKUP_TIME_PREFIX))
                 .map(str::to_owned),
         }
     }
@@ -167,15 +172,16 @@ impl Unfinished {
         let opened_from = self
             .opened_from
             .as_ref()
-            .map(|time| format!("{OPENED_FROM}{time}"));
+            .map(|time| format!("{BACKUP_TIME_PREFIX}{time}"));
         std::iter::once(attempt)
             .chain(opened_from)
             .chain(self.closed.iter().cloned())
             .collect()
     }
 
-    /// Stores this record in place of `old`. The command fails after any change, because a stale
-    /// record would close a bucket that has been opened since.
+    /// Returns the command that stores this record in place of `old`. The command fails if the
+    /// stored record is no longer `old`, because a stale record would close a bucket that has been
+    /// opened since.
     pub fn replacing(self, old: &Self) -> Command {
         Command::UpdateRestore {
             old: Box::new(old.clone()),
@@ -183,15 +189,23 @@ impl Unfinished {
         }
     }
 
-    /// Keeps only some buckets closed, and ends the restore if none is left.
+    /// Returns the command that opens the buckets for which `stays_closed` is false. The command
+    /// ends the restore if no bucket stays closed.
     pub fn retaining(&self, stays_closed: impl FnMut(&String) -> bool) -> Command {
-        let mut rest = self.clone();
-        rest.closed.retain(stays_closed);
-        // A bucket that was to be replaced opens again when its staging bucket is given up.
-        if rest.closed.iter().all(|name| Some(name) == self.replaced()) {
-            Command::RemoveBucket { name: rest.marker }
+        let mut remaining = self.clone();
+        remaining.closed.retain(stays_closed);
+        // If only the bucket to be replaced would stay closed, its staging bucket was abandoned.
+        // End the restore, which reopens that bucket.
+        if remaining
+            .closed
+            .iter()
+            .all(|name| Some(name) == self.replaced())
+        {
+            Command::RemoveBucket {
+                name: remaining.marker,
+            }
         } else {
-            rest.replacing(self)
+            remaining.replacing(self)
         }
     }
 }
@@ -232,7 +246,8 @@ impl State {
             .is_some_and(|restore| !restore.closed.is_empty())
     }
 
-    /// Whether the restore of a whole backup has yet to open its objects and queues.
+    /// Whether a full restore has yet to open its first buckets, those of the app's objects and the
+    /// queues.
     pub fn awaits_first_buckets(&self) -> bool {
         self.unfinished_restore(&marker_of(None))
             .is_some_and(|restore| !restore.closed.is_empty() && restore.opened_from.is_none())
@@ -261,21 +276,22 @@ impl State {
         self.set_columns(new.marker.clone(), new.columns())
     }
 
-    /// Decides how a restore with this marker may fill `targets` from the backup of the time
-    /// `made`. Fails if it would replace or mix with existing data.
+    /// Decides how the restore with this marker may start to fill the buckets `targets` from the
+    /// backup created at `backup_time`. Fails if the restore would replace or mix with existing
+    /// data.
     pub fn plan_restore(
         &self,
         marker: &str,
-        made: &str,
+        backup_time: &str,
         targets: &BTreeSet<String>,
-    ) -> Result<Start, Obstacle> {
+    ) -> Result<Start, RestoreObstacle> {
         if let Some(earlier) = self.unfinished_restore(marker)
             && let Some(opened_from) = earlier.opened_from.clone()
         {
-            return if opened_from == made {
+            return if opened_from == backup_time {
                 Ok(Start::Again(earlier))
             } else {
-                Err(Obstacle::OtherBackup(opened_from))
+                Err(RestoreObstacle::OtherBackup(opened_from))
             };
         }
 
@@ -284,7 +300,7 @@ impl State {
             .filter(|other| other.marker != marker)
         {
             if let Some(name) = other.closed.intersection(targets).next() {
-                return Err(Obstacle::OtherRestore(name.clone()));
+                return Err(RestoreObstacle::OtherRestore(name.clone()));
             }
         }
 
@@ -294,35 +310,38 @@ impl State {
                 .as_ref()
                 .is_none_or(|earlier| !earlier.closed.contains(*name))
         };
-        let open: Vec<&String> = self
+        let open_buckets: Vec<&String> = self
             .visible_buckets()
             .map(|(name, _)| name)
             .filter(is_open)
             .collect();
 
         // Buckets that were created after an interruption do not keep the restore from finishing.
-        if marker == marker_of(None) && !open.is_empty() && !self.is_being_restored() {
-            return Err(Obstacle::NotEmpty(quoted(open)));
+        if marker == marker_of(None) && !open_buckets.is_empty() && !self.is_being_restored() {
+            return Err(RestoreObstacle::NotEmpty(quoted(open_buckets)));
         }
-        if let Some(name) = open.into_iter().find(|name| targets.contains(*name)) {
-            return Err(Obstacle::Taken(name.clone()));
+        if let Some(name) = open_buckets
+            .into_iter()
+            .find(|name| targets.contains(*name))
+        {
+            return Err(RestoreObstacle::Taken(name.clone()));
         }
 
-        let replaced = earlier.iter().filter_map(Unfinished::replaced).count();
-        let total = self
+        let replaced_count = earlier.iter().filter_map(Unfinished::replaced).count();
+        let total_buckets = self
             .user_buckets()
             .map(|(name, _)| name)
             .filter(is_open)
             .count()
-            + replaced
+            + replaced_count
             + targets.len();
-        if total > BUCKETS_MAX {
-            return Err(Obstacle::TooManyBuckets);
+        if total_buckets > BUCKETS_MAX {
+            return Err(RestoreObstacle::TooManyBuckets);
         }
 
         match earlier {
             Some(earlier) => Ok(Start::Again(earlier)),
-            None if total == BUCKETS_MAX => Ok(Start::Unrecorded),
+            None if total_buckets == BUCKETS_MAX => Ok(Start::Unrecorded),
             None => Ok(Start::New),
         }
     }
@@ -332,7 +351,7 @@ impl State {
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::{Attempt, Obstacle, Start, Unfinished, marker_of};
+    use super::{Attempt, RestoreObstacle, Start, Unfinished, marker_of};
     use crate::control::State;
     use crate::control::tests::fixtures::{at_level, create_bucket, remove_bucket};
     use crate::kv::bucket::Kind;
@@ -347,27 +366,27 @@ mod tests {
     #[test]
     fn a_restore_takes_over_only_the_buckets_that_its_earlier_attempt_closed() {
         let mut state = State::default();
-        let whole = marker_of(None);
+        let marker_name = marker_of(None);
         assert_eq!(
-            state.plan_restore(&whole, "t1", &names(&["a", "b"])),
+            state.plan_restore(&marker_name, "t1", &names(&["a", "b"])),
             Ok(Start::New)
         );
         let attempt = Some(Attempt {
             node: NodeId(2),
             number: 7,
         });
-        let first = Unfinished {
-            marker: whole.clone(),
+        let first_attempt = Unfinished {
+            marker: marker_name.clone(),
             attempt,
             closed: names(&["a", "b"]),
             opened_from: None,
         };
-        create_bucket(&mut state, &whole, Kind::Lww);
+        create_bucket(&mut state, &marker_name, Kind::Lww);
         state
             .apply(
-                first
+                first_attempt
                     .clone()
-                    .replacing(&state.unfinished_restore(&whole).unwrap()),
+                    .replacing(&state.unfinished_restore(&marker_name).unwrap()),
             )
             .unwrap();
         assert_eq!(
@@ -379,39 +398,41 @@ mod tests {
         create_bucket(&mut state, "later", Kind::Lww);
         assert_eq!(state.visible_buckets().count(), 2);
         assert_eq!(
-            state.plan_restore(&whole, "t1", &first.closed),
-            Ok(Start::Again(first.clone()))
+            state.plan_restore(&marker_name, "t1", &first_attempt.closed),
+            Ok(Start::Again(first_attempt.clone()))
         );
         assert_eq!(
-            state.plan_restore(&whole, "t1", &names(&["a", "later"])),
-            Err(Obstacle::Taken("later".into()))
+            state.plan_restore(&marker_name, "t1", &names(&["a", "later"])),
+            Err(RestoreObstacle::Taken("later".into()))
         );
         assert_eq!(
             state.plan_restore(&marker_of(Some("b")), "t1", &names(&["b"])),
-            Err(Obstacle::OtherRestore("b".into()))
+            Err(RestoreObstacle::OtherRestore("b".into()))
         );
         assert_eq!(
             state.plan_restore(&marker_of(Some("c")), "t1", &names(&["c"])),
             Ok(Start::New)
         );
 
-        state.apply(remove_bucket(&whole)).unwrap();
+        state.apply(remove_bucket(&marker_name)).unwrap();
         assert!(
-            state.apply(first.clone().replacing(&first)).is_err(),
+            state
+                .apply(first_attempt.clone().replacing(&first_attempt))
+                .is_err(),
             "a late attempt cannot close the buckets again"
         );
         assert_eq!(
-            state.plan_restore(&whole, "t1", &first.closed),
-            Err(Obstacle::NotEmpty("`a`, `later`".into()))
+            state.plan_restore(&marker_name, "t1", &first_attempt.closed),
+            Err(RestoreObstacle::NotEmpty("`a`, `later`".into()))
         );
     }
 
     #[test]
     fn an_opened_bucket_is_never_closed_again_and_the_rest_needs_the_same_backup() {
         let mut state = at_level(Level::OLDEST);
-        let whole = marker_of(None);
-        create_bucket(&mut state, &whole, Kind::Lww);
-        let empty = state.unfinished_restore(&whole).unwrap();
+        let marker_name = marker_of(None);
+        create_bucket(&mut state, &marker_name, Kind::Lww);
+        let empty = state.unfinished_restore(&marker_name).unwrap();
         let closed = Unfinished {
             closed: names(&["a", "b", "c"]),
             ..empty.clone()
@@ -426,7 +447,7 @@ mod tests {
         };
         state.apply(opened.clone().replacing(&closed)).unwrap();
         assert_eq!(
-            state.buckets[&whole].columns,
+            state.buckets[&marker_name].columns,
             ["", "=t1", "b", "c"],
             "the stored form"
         );
@@ -435,17 +456,17 @@ mod tests {
 
         assert!(state.apply(closed.retaining(|name| name != "c")).is_err());
         assert_eq!(
-            state.plan_restore(&whole, "t1", &closed.closed),
+            state.plan_restore(&marker_name, "t1", &closed.closed),
             Ok(Start::Again(opened))
         );
         assert_eq!(
-            state.plan_restore(&whole, "t2", &closed.closed),
-            Err(Obstacle::OtherBackup("t1".into()))
+            state.plan_restore(&marker_name, "t2", &closed.closed),
+            Err(RestoreObstacle::OtherBackup("t1".into()))
         );
     }
 
     #[test]
-    fn a_backup_with_the_most_buckets_still_fits() {
+    fn a_backup_with_the_maximum_number_of_buckets_can_be_restored() {
         let plan = |count| {
             State::default().plan_restore(
                 &marker_of(None),
@@ -455,6 +476,6 @@ mod tests {
         };
         assert_eq!(plan(BUCKETS_MAX - 1), Ok(Start::New));
         assert_eq!(plan(BUCKETS_MAX), Ok(Start::Unrecorded));
-        assert_eq!(plan(BUCKETS_MAX + 1), Err(Obstacle::TooManyBuckets));
+        assert_eq!(plan(BUCKETS_MAX + 1), Err(RestoreObstacle::TooManyBuckets));
     }
 }

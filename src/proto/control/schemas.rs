@@ -1,5 +1,5 @@
-//! Applies the commands that change a bucket's schema: which fields of its values are strong, and
-//! which have an index.
+//! Applies the commands that change a bucket's schema: which fields of its values are strong
+//! (linearizable rather than merged), and which have an index.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,8 @@ use crate::refusal::{Reason, Refused};
 use crate::restore_marker;
 use crate::site;
 
-/// The most strong fields of one bucket. A read names them all in one header.
+/// The maximum number of strong fields per bucket. One response header must be able to list them
+/// all.
 pub const STRONG_FIELDS_MAX: usize = 16;
 /// The longest name of a strong field or an index.
 const NAME_CHARS_MAX: usize = 64;
@@ -68,7 +69,7 @@ impl SchemaCommand {
                 strong,
             } => {
                 let bucket = describe_bucket(name, definition);
-                format!("{bucket}, strong fields {}", listed(strong))
+                format!("{bucket}, strong fields {}", quoted_or_none(strong))
             }
             Self::PutByPrefix {
                 name,
@@ -79,7 +80,7 @@ impl SchemaCommand {
                 let strong = if strong.is_empty() {
                     String::new()
                 } else {
-                    format!(", strong fields {}", listed(strong))
+                    format!(", strong fields {}", quoted_or_none(strong))
                 };
                 format!("{bucket}{strong}, partitioned by prefix")
             }
@@ -92,7 +93,7 @@ impl SchemaCommand {
                 let field = index.field.escape_debug();
                 format!(
                     "sets index `{name}` of bucket `{bucket}`: {of_type} at {}",
-                    crate::privacy::private(&field.to_string())
+                    crate::privacy::mark_private(&field.to_string())
                 )
             }
             Self::RemoveIndex { bucket, name } => {
@@ -102,7 +103,7 @@ impl SchemaCommand {
     }
 }
 
-fn listed(names: &BTreeSet<String>) -> String {
+fn quoted_or_none(names: &BTreeSet<String>) -> String {
     if names.is_empty() {
         "none".to_owned()
     } else {
@@ -110,12 +111,12 @@ fn listed(names: &BTreeSet<String>) -> String {
     }
 }
 
-/// The internal bucket that holds the strong fields of this one.
-fn strong_bucket(of: BucketId) -> String {
-    format!("~strong.{}", of.0)
+/// The name of the internal bucket that stores the strong fields of `map`.
+fn strong_bucket(map: BucketId) -> String {
+    format!("~strong.{}", map.0)
 }
 
-fn strong_like(map: &Definition) -> Definition {
+fn strong_bucket_definition(map: &Definition) -> Definition {
     let majority = map.n / 2 + 1;
     Definition {
         kind: Kind::Strong,
@@ -126,13 +127,13 @@ fn strong_like(map: &Definition) -> Definition {
     }
 }
 
-/// Why a bucket cannot have these strong fields.
+/// Returns why a bucket cannot have these strong fields, or `None` if it can.
 pub fn why_not_strong(definition: &Definition, strong: &BTreeSet<String>) -> Option<String> {
     if strong.is_empty() {
         None
     } else if definition.kind != Kind::Map {
         Some("only a bucket of kind `map`, whose fields merge, has strong fields".to_owned())
-    } else if strong.len() > STRONG_FIELDS_MAX || !strong.iter().all(|name| is_name(name)) {
+    } else if strong.len() > STRONG_FIELDS_MAX || !strong.iter().all(|name| is_valid_name(name)) {
         Some(format!(
             "a bucket has at most {STRONG_FIELDS_MAX} strong fields, at the top of its records, each named with 1 to \
              {NAME_CHARS_MAX} characters A-Z a-z 0-9 _ . -"
@@ -151,11 +152,11 @@ fn check_strong_fields(definition: &Definition, strong: &BTreeSet<String>) -> Re
 
 impl State {
     pub fn schema(&self, bucket: BucketId) -> &Schema {
-        static NONE: Schema = Schema {
+        static EMPTY_SCHEMA: Schema = Schema {
             strong: BTreeSet::new(),
             indexes: BTreeMap::new(),
         };
-        self.sections.schemas.get(&bucket).unwrap_or(&NONE)
+        self.sections.schemas.get(&bucket).unwrap_or(&EMPTY_SCHEMA)
     }
 
     /// The strong fields of a bucket, with the bucket that holds them.
@@ -170,12 +171,12 @@ impl State {
 
     /// Returns why the records of this map cannot have a TTL, or `None` if they can.
     pub fn why_no_ttl(&self, map: BucketId) -> Option<&'static str> {
-        let is_this = |name: &String| {
+        let is_this_map = |name: &String| {
             self.buckets
                 .get(name)
                 .is_some_and(|bucket| bucket.id == map)
         };
-        let is_linked = self.sections.site.without_ttl.iter().any(is_this);
+        let is_linked = self.sections.site.without_ttl.iter().any(is_this_map);
 
         if self.strong_fields(map).is_some() {
             Some(NO_TTL)
@@ -214,7 +215,7 @@ impl State {
                 definition,
                 strong,
             } => {
-                if let Some(why) = PartitionBy::Prefix.why_not(definition.kind) {
+                if let Some(why) = PartitionBy::Prefix.unsupported_reason(definition.kind) {
                     return Err(Reason::Invalid.because(why));
                 }
                 self.check_partition_by(&name, PartitionBy::Prefix)?;
@@ -263,17 +264,17 @@ impl State {
     ) -> Result<Applied, Refused> {
         check_strong_fields(&definition, &strong)?;
 
-        let known = self
+        let existing_bucket = self
             .buckets
             .get(&name)
             .filter(|bucket| bucket.definition.kind == definition.kind);
-        if let Some(existing) = known
+        if let Some(existing) = existing_bucket
             .map(|bucket| &self.schema(bucket.id).strong)
             .filter(|existing| **existing != strong)
         {
             let why = format!(
                 "bucket `{name}` keeps its strong fields ({}); export it into a new bucket",
-                listed(existing)
+                quoted_or_none(existing)
             );
             return Err(Reason::Conflict.because(why));
         }
@@ -295,7 +296,7 @@ impl State {
     ) {
         self.add_partitioned_bucket(
             strong_bucket(map),
-            strong_like(definition),
+            strong_bucket_definition(definition),
             PartitionBy::of(map),
         );
         self.sections.schemas.insert(
@@ -307,8 +308,8 @@ impl State {
         );
     }
 
-    /// Returns the bucket of a map's strong fields as it must be when the map gets this definition.
-    /// It may start a transition in `layout`, but does not store the bucket.
+    /// Returns a copy of the internal bucket of a map's strong fields, updated to match the map's
+    /// new `definition`. May start a transition in `layout`, but does not store the copy.
     pub(super) fn strong_bucket_for(
         &self,
         map: BucketId,
@@ -320,7 +321,11 @@ impl State {
         };
 
         check_strong_fields(definition, names)?;
-        self.redefined_part(strong_bucket(map), strong_like(definition), layout)
+        self.redefined_internal_bucket(
+            strong_bucket(map),
+            strong_bucket_definition(definition),
+            layout,
+        )
     }
 
     pub(super) fn remove_schema(&mut self, bucket: BucketId) {
@@ -342,7 +347,7 @@ impl State {
         let id = *id;
 
         let invalid = |why: String| Reason::Invalid.because(why);
-        if !is_name(&name) {
+        if !is_valid_name(&name) {
             return Err(Refused::BadName(format!(
                 "an index's name has 1 to {NAME_CHARS_MAX} characters A-Z a-z 0-9 _ . -"
             )));
@@ -385,7 +390,7 @@ impl State {
     }
 }
 
-fn is_name(name: &str) -> bool {
+fn is_valid_name(name: &str) -> bool {
     (1..=NAME_CHARS_MAX).contains(&name.len())
         && !name.starts_with('.')
         && name
@@ -393,9 +398,9 @@ fn is_name(name: &str) -> bool {
             .all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte))
 }
 
-/// A name for an index of this field.
-pub fn name_for(field: &str) -> String {
-    let plain = |letter: char| {
+/// Derives a valid index name from a field's JSON pointer.
+pub fn index_name_for(field: &str) -> String {
+    let sanitize_char = |letter: char| {
         if letter.is_ascii_alphanumeric() || "_-".contains(letter) {
             letter
         } else {
@@ -406,6 +411,6 @@ pub fn name_for(field: &str) -> String {
         .trim_start_matches('/')
         .chars()
         .take(NAME_CHARS_MAX)
-        .map(plain)
+        .map(sanitize_char)
         .collect()
 }

@@ -1,5 +1,5 @@
-//! The settings that hold on all machines. The state keeps them as text: the layer `config` knows
-//! the keys and checks the values, so a release can add a key without a new format.
+//! Stores the cluster-wide settings as text. The `config` crate knows the keys and validates the
+//! values, so a release can add a key without a new storage format.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,8 @@ use crate::level::Level;
 use crate::refusal::{Reason, Refused};
 use crate::secret::Secret;
 
-/// Room for a few certificate authorities as PEM text. Every node holds all values in memory.
+/// The maximum size of a value, enough for a few CA certificates in PEM form. Every node holds all
+/// values in memory.
 pub const VALUE_BYTES_MAX: usize = 32 * 1024;
 const SETTINGS_MAX: usize = 64;
 pub const MAIL_SERVER: &str = "mail_server";
@@ -20,14 +21,15 @@ pub const SITE_NAME: &str = "site_name";
 pub const S3_URL: &str = "backup_s3_url";
 pub const S3_SECRET: &str = "backup_s3_secret";
 
-/// The values by key. Any value may hold a secret, because an address can have a password or a
+/// The values by key. Any value may hold a secret, because a URL can contain a password or a
 /// signature.
 pub type Settings = BTreeMap<String, Secret>;
 
 /// The new value of each key; `None` removes it.
 pub type Changes = BTreeMap<String, Option<Secret>>;
 
-/// Whether these changes would send the stored password to another relay.
+/// Whether these changes switch the mail relay without setting a new password. The stored password
+/// is then dropped, so that it is never sent to the new relay.
 pub fn drops_password(settings: &Settings, changes: &Changes) -> bool {
     let changes_relay = changes
         .get(MAIL_SERVER)
@@ -38,10 +40,10 @@ pub fn drops_password(settings: &Settings, changes: &Changes) -> bool {
 
 impl State {
     pub(super) fn change_settings(&mut self, changes: Changes) -> Result<Applied, Refused> {
-        let mut next = Settings::clone(&self.sections.settings);
+        let mut new_settings = Settings::clone(&self.sections.settings);
         // Otherwise an admin could read the password by naming a relay of their own.
-        if drops_password(&next, &changes) {
-            next.remove(MAIL_PASSWORD);
+        if drops_password(&new_settings, &changes) {
+            new_settings.remove(MAIL_PASSWORD);
         }
 
         for (key, value) in changes {
@@ -50,28 +52,29 @@ impl State {
                     return Err(Reason::Invalid
                         .because(format!("{key}: has more than {VALUE_BYTES_MAX} bytes")));
                 }
-                Some(value) => drop(next.insert(key, value)),
-                None => drop(next.remove(&key)),
+                Some(value) => drop(new_settings.insert(key, value)),
+                None => drop(new_settings.remove(&key)),
             }
         }
 
-        if next.len() > SETTINGS_MAX {
+        if new_settings.len() > SETTINGS_MAX {
             return Err(
                 Reason::Full.because(format!("a cluster has at most {SETTINGS_MAX} settings"))
             );
         }
-        if next == *self.sections.settings {
+        if new_settings == *self.sections.settings {
             return Ok(Applied::Unchanged);
         }
 
-        if self.level() >= Level::FOUR && sign_on::withdraws_rights(&self.sections.settings, &next)
+        if self.level() >= Level::FOUR
+            && sign_on::withdraws_rights(&self.sections.settings, &new_settings)
         {
             let users = &self.users;
             self.sessions
-                .retain(|_, session| !users.get(&session.user).is_some_and(User::is_of_provider));
+                .retain(|_, session| !users.get(&session.user).is_some_and(User::is_oidc_user));
         }
 
-        self.sections.settings = next.into();
+        self.sections.settings = new_settings.into();
         Ok(Applied::Changed)
     }
 }
@@ -92,16 +95,16 @@ mod tests {
         let changes = changes.iter().map(|(key, value)| {
             (
                 (*key).to_owned(),
-                value.map(|it| Secret::new(it.to_owned())),
+                value.map(|text| Secret::new(text.to_owned())),
             )
         });
         state.apply(Command::Set(changes.collect()))
     }
 
     #[test]
-    fn a_password_does_not_follow_to_another_relay() {
+    fn changing_the_mail_relay_drops_the_stored_password() {
         let has_password = |state: &State| state.sections.settings.contains_key(MAIL_PASSWORD);
-        for (change, stays) in [
+        for (change, keeps_password) in [
             (&[(MAIL_SERVER, Some("smtp://a"))][..], true),
             (&[("mail_to", Some("x@a"))], true),
             (
@@ -118,7 +121,7 @@ mod tests {
             set(&mut state, &[(MAIL_PASSWORD, Some("old"))]).unwrap();
             set(&mut state, &[(MAIL_SERVER, Some("smtp://a"))]).unwrap();
             set(&mut state, change).unwrap();
-            assert_eq!(has_password(&state), stays, "{change:?}");
+            assert_eq!(has_password(&state), keeps_password, "{change:?}");
         }
     }
 
@@ -131,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_withdrawn_grant_ends_the_sessions_that_began_at_the_provider() {
+    fn a_withdrawn_oidc_grant_ends_only_the_sessions_of_oidc_users() {
         use crate::access::audit::Via;
         use crate::control::Session;
         use crate::control::maker::IssuingAdmin;

@@ -1,5 +1,5 @@
-//! How a person of an OpenID provider becomes a user: which scopes their groups give, and what they
-//! are called.
+//! Maps an OpenID Connect (OIDC) identity to a local user: its groups to scopes, and its claims to
+//! a user name.
 
 use std::collections::BTreeSet;
 
@@ -13,14 +13,15 @@ use crate::secret::Secret;
 use ringfort_base::limits::NAME_BYTES_MAX;
 use ringfort_base::{checksum, codec};
 
-/// The prefix of the text that stands in place of such a user's password hash. No password matches
-/// it.
-const MARK: &str = "!oidc:";
-/// The number of digits of the mark that distinguish two people with the same name.
+/// The prefix of the identity hash that an OIDC user has in place of a password hash. No password
+/// matches such a hash.
+const OIDC_HASH_PREFIX: &str = "!oidc:";
+/// How many hex digits of the identity hash are appended to a user name that is already taken.
 const SUFFIX_DIGITS: usize = 8;
 
-/// A group's name may have spaces and `=`, so a wrong separator would make one group of two grants.
-fn hides_a_grant(group: &str) -> bool {
+/// Whether `group` contains `=SCOPE`, which means that two grants were not separated by a comma.
+/// Parsing alone would miss that mistake, because a group's name may contain spaces and `=`.
+fn contains_another_grant(group: &str) -> bool {
     let first_words = group
         .split('=')
         .skip(1)
@@ -43,7 +44,7 @@ pub fn parse_grants(text: &str) -> Result<Vec<(String, Scope)>, InvalidGrant> {
     let grant = |item: &str| {
         let (group, scope) = item
             .rsplit_once('=')
-            .filter(|(group, _)| !group.trim().is_empty() && !hides_a_grant(group))?;
+            .filter(|(group, _)| !group.trim().is_empty() && !contains_another_grant(group))?;
         Some((group.trim().to_owned(), Scope::parse(scope.trim())?))
     };
     let invalid = |item: &str| InvalidGrant {
@@ -73,11 +74,11 @@ pub fn withdraws_rights(old: &Settings, new: &Settings) -> bool {
             .any(|key| old.get(*key) != new.get(*key))
 }
 
-/// The settings from which a user of the provider has its scopes. Its stored scopes are as old as
-/// its last sign-in, so a link or an invite that relies on them is bound to this. Empty for other
-/// users.
-pub fn basis_of_rights(state: &State, user: &User) -> String {
-    if !user.is_of_provider() || state.level() < Level::FOUR {
+/// Returns the OIDC settings that determine this user's scopes, as one text. The stored scopes are
+/// refreshed only at sign-in, so sign-in links and invites record this text and become invalid when
+/// it changes. Empty for users who do not sign in through OIDC.
+pub fn oidc_settings_snapshot(state: &State, user: &User) -> String {
+    if !user.is_oidc_user() || state.level() < Level::FOUR {
         return String::new();
     }
 
@@ -94,8 +95,9 @@ pub fn scopes(grants: &[(String, Scope)], groups: &BTreeSet<String>) -> Vec<Scop
     Scope::ALL.into_iter().filter(is_granted).collect()
 }
 
-/// The groups that the app sees: those that a grant names. All others stay at the provider, because
-/// a person may have hundreds. Empty unless a grant opens the app's pages.
+/// Returns the groups that the app gets to see: those of `groups` that a grant names. The others
+/// are not stored, because a person may have hundreds. Empty unless some grant gives access to the
+/// app's pages.
 pub fn groups_for_app(grants: &[(String, Scope)], groups: &BTreeSet<String>) -> BTreeSet<String> {
     let uses_pages = grants.iter().any(|(_, scope)| scope.is_for_pages());
     grants
@@ -106,10 +108,10 @@ pub fn groups_for_app(grants: &[(String, Scope)], groups: &BTreeSet<String>) -> 
         .collect()
 }
 
-/// `claim` is a name, or a path such as `realm_access.roles`. `None` if it is missing or has no
-/// names.
+/// Reads the groups from `claim`, which is a key or a dotted path such as `realm_access.roles`.
+/// `None` if the claim is missing or has an unsupported type.
 pub fn groups(claims: &Value, claim: &str) -> Option<BTreeSet<String>> {
-    let found = claims.get(claim).or_else(|| {
+    let claim_value = claims.get(claim).or_else(|| {
         claim
             .split('.')
             .try_fold(claims, |inner, name| inner.get(name))
@@ -117,16 +119,17 @@ pub fn groups(claims: &Value, claim: &str) -> Option<BTreeSet<String>> {
 
     // Zitadel maps each role to the organisations that grant it. A key with a value such as `false`
     // grants nothing.
-    if let Some(roles) = found.as_object() {
+    if let Some(roles) = claim_value.as_object() {
         return roles
             .iter()
             .map(|(role, grants)| grants.is_object().then(|| role.clone()))
             .collect();
     }
-    let all = found
+    let group_values = claim_value
         .as_array()
-        .map_or(std::slice::from_ref(found), Vec::as_slice);
-    all.iter()
+        .map_or(std::slice::from_ref(claim_value), Vec::as_slice);
+    group_values
+        .iter()
         .map(|group| Some(group.as_str()?.to_owned()))
         .collect()
 }
@@ -143,24 +146,26 @@ pub enum NoGroups {
     Unverified,
 }
 
-/// `all` has the claims of the ID token, and perhaps those of the user info.
-pub fn groups_among(all: &[Value], claim: &str) -> Result<BTreeSet<String>, NoGroups> {
-    let mut marks = all
+/// Reads the groups from the first claim set that has them. `claim_sets` holds the claims of the ID
+/// token, and perhaps those of the user info endpoint.
+pub fn groups_from_claims(claim_sets: &[Value], claim: &str) -> Result<BTreeSet<String>, NoGroups> {
+    let mut verified_flags = claim_sets
         .iter()
         .filter_map(|claims| claims.get(format!("{claim}_verified")));
-    if marks.any(|mark| mark != true && mark != "true") {
+    if verified_flags.any(|flag| flag != true && flag != "true") {
         return Err(NoGroups::Unverified);
     }
 
     // Entra ID sends a link to its own API in place of more than 200 groups.
-    let is_elsewhere = all.iter().any(|claims| {
+    let has_groups_link = claim_sets.iter().any(|claims| {
         claims
             .get("_claim_names")
             .is_some_and(|names| names.get(claim).is_some())
     });
-    all.iter()
+    claim_sets
+        .iter()
         .find_map(|claims| groups(claims, claim))
-        .ok_or(if is_elsewhere {
+        .ok_or(if has_groups_link {
             NoGroups::TooMany
         } else {
             NoGroups::Missing
@@ -170,9 +175,10 @@ pub fn groups_among(all: &[Value], claim: &str) -> Result<BTreeSet<String>, NoGr
 /// The claims that may hold a user's name, in order of preference. AD FS has only the last two.
 const NAME_CLAIMS: [&str; 4] = ["preferred_username", "email", "upn", "unique_name"];
 
-pub fn name_among(all: &[Value]) -> Option<&str> {
+pub fn name_from_claims(claim_sets: &[Value]) -> Option<&str> {
     NAME_CLAIMS.iter().find_map(|name| {
-        all.iter()
+        claim_sets
+            .iter()
             .find_map(|claims| claims.get(name)?.as_str().filter(|value| !value.is_empty()))
     })
 }
@@ -191,11 +197,12 @@ pub fn is_editable(claim: &str) -> bool {
     .contains(&claim)
 }
 
-/// Only issuer and subject identify a person (OpenID Connect Core, 5.7). People can often choose
-/// their other claims.
-pub fn mark(issuer: &str, subject: &str) -> String {
+/// Returns the hash that identifies a person, and is stored in place of a password hash. It covers
+/// only the issuer and the subject, because people can often choose their other claims (OpenID
+/// Connect Core, 5.7).
+pub fn identity_hash(issuer: &str, subject: &str) -> String {
     format!(
-        "{MARK}{}",
+        "{OIDC_HASH_PREFIX}{}",
         codec::hex(&checksum::sha256(&[
             issuer.as_bytes(),
             b"\0",
@@ -205,10 +212,10 @@ pub fn mark(issuer: &str, subject: &str) -> String {
 }
 
 impl User {
-    /// Identifies the user to the app. It survives a restore, and a later user of the same name
-    /// gets another.
+    /// Returns the id by which the app knows this user. The id survives a restore, and a later user
+    /// of the same name gets a different id.
     pub fn id(&self, name: &str) -> String {
-        let hash = if self.is_of_provider() {
+        let hash = if self.is_oidc_user() {
             checksum::sha256(&[self.password_hash.as_bytes()])
         } else {
             checksum::sha256(&[&self.made_ms.to_le_bytes(), name.as_bytes()])
@@ -220,22 +227,23 @@ impl User {
         !self.password_hash.starts_with(crate::control::NO_PASSWORD)
     }
 
-    pub fn is_of_provider(&self) -> bool {
-        self.password_hash.starts_with(MARK)
+    pub fn is_oidc_user(&self) -> bool {
+        self.password_hash.starts_with(OIDC_HASH_PREFIX)
     }
 }
 
-/// Returns the name that this person already has, or else a free one like `preferred_name`.
-pub fn user_name(state: &State, mark: &str, preferred_name: &str) -> Option<String> {
+/// Returns the user name that this identity already has, or else an unused name derived from
+/// `preferred_name`.
+pub fn user_name(state: &State, oidc_hash: &str, preferred_name: &str) -> Option<String> {
     if let Some((name, _)) = state
         .users
         .iter()
-        .find(|(_, user)| user.password_hash == mark)
+        .find(|(_, user)| user.password_hash == oidc_hash)
     {
         return Some(name.clone());
     }
 
-    let plain = |c: char| {
+    let sanitize_char = |c: char| {
         if c.is_ascii_alphanumeric() || "._-@".contains(c) {
             c
         } else {
@@ -244,12 +252,17 @@ pub fn user_name(state: &State, mark: &str, preferred_name: &str) -> Option<Stri
     };
     let name: String = preferred_name
         .chars()
-        .map(plain)
+        .map(sanitize_char)
         .take(NAME_BYTES_MAX - SUFFIX_DIGITS - 1)
         .collect();
-    let longer = format!("{name}-{}", mark.strip_prefix(MARK)?.get(..SUFFIX_DIGITS)?);
+    let suffixed_name = format!(
+        "{name}-{}",
+        oidc_hash
+            .strip_prefix(OIDC_HASH_PREFIX)?
+            .get(..SUFFIX_DIGITS)?
+    );
 
-    // A name of dots alone cannot stand in a URL's path.
+    // A name that consists only of dots cannot be a segment of a URL's path.
     let is_free = |name: &String| {
         name.contains(|c| c != '.')
             && !state
@@ -257,7 +270,7 @@ pub fn user_name(state: &State, mark: &str, preferred_name: &str) -> Option<Stri
                 .keys()
                 .any(|taken| taken.eq_ignore_ascii_case(name))
     };
-    [name, longer].into_iter().find(is_free)
+    [name, suffixed_name].into_iter().find(is_free)
 }
 
 #[cfg(test)]
@@ -290,24 +303,28 @@ mod tests {
                 Some(NoGroups::Missing),
             ),
         ] {
-            assert_eq!(groups_among(&[claims], claim).err(), why);
+            assert_eq!(groups_from_claims(&[claims], claim).err(), why);
         }
     }
 
     #[test]
-    fn groups_give_scopes() {
+    fn grants_map_groups_to_scopes() {
         let grants = parse_grants("Help Desk = support, /ops=operate,/ops=data,").unwrap();
-        let of = |claims, claim| groups(&claims, claim).map(|groups| scopes(&grants, &groups));
+        let scopes_for_claim =
+            |claims, claim| groups(&claims, claim).map(|groups| scopes(&grants, &groups));
         assert_eq!(
-            of(json!({ "a": { "b": ["/ops", "x"] } }), "a.b"),
+            scopes_for_claim(json!({ "a": { "b": ["/ops", "x"] } }), "a.b"),
             Some(vec![Scope::Data, Scope::Operate])
         );
         assert_eq!(
-            of(json!({ "a.b": "Help Desk" }), "a.b"),
+            scopes_for_claim(json!({ "a.b": "Help Desk" }), "a.b"),
             Some(vec![Scope::Support])
         );
-        assert_eq!(of(json!({ "g": ["help desk"] }), "g"), Some(vec![]));
-        assert_eq!(of(json!({ "g": { "/ops": 1 } }), "g"), None);
+        assert_eq!(
+            scopes_for_claim(json!({ "g": ["help desk"] }), "g"),
+            Some(vec![])
+        );
+        assert_eq!(scopes_for_claim(json!({ "g": { "/ops": 1 } }), "g"), None);
         assert!(
             [
                 "ops",
@@ -317,7 +334,7 @@ mod tests {
                 "a=admin b=data"
             ]
             .iter()
-            .all(|wrong| parse_grants(wrong).is_err())
+            .all(|invalid_grants| parse_grants(invalid_grants).is_err())
         );
     }
 
@@ -336,28 +353,35 @@ mod tests {
             ["ae6121c88ba555f64c3d8121"; 2]
         );
         assert_ne!(id("$old", 1), id("$old", 2));
-        assert_eq!(id(&mark("issuer", "1"), 1), id(&mark("issuer", "1"), 2));
+        assert_eq!(
+            id(&identity_hash("issuer", "1"), 1),
+            id(&identity_hash("issuer", "1"), 2)
+        );
     }
 
     #[test]
-    fn nobody_gets_the_account_of_another_by_its_name() {
+    fn a_new_identity_never_gets_an_existing_account_by_its_name() {
         let user = |hash: &str| User {
             password_hash: hash.to_owned(),
             scopes: Vec::new(),
             made_ms: 0,
         };
-        let [known, new] = ["1", "2"].map(|subject| mark("https://id.example", subject));
+        let [existing_hash, new_hash] =
+            ["1", "2"].map(|subject| identity_hash("https://id.example", subject));
         let mut state = State::default();
         state.users.extend([
             ("admin".to_owned(), user("$argon2id$")),
-            ("first".to_owned(), user(&known)),
+            ("first".to_owned(), user(&existing_hash)),
         ]);
-        assert_eq!(user_name(&state, &known, "renamed").unwrap(), "first");
-        assert_eq!(user_name(&state, &new, "<ü>").unwrap(), "___");
+        assert_eq!(
+            user_name(&state, &existing_hash, "renamed").unwrap(),
+            "first"
+        );
+        assert_eq!(user_name(&state, &new_hash, "<ü>").unwrap(), "___");
         for taken in ["Admin", "first", "", ".."] {
             assert_eq!(
-                user_name(&state, &new, taken).unwrap(),
-                format!("{taken}-{}", &new[6..14])
+                user_name(&state, &new_hash, taken).unwrap(),
+                format!("{taken}-{}", &new_hash[6..14])
             );
         }
     }

@@ -1,4 +1,5 @@
-//! Applies the commands of sinks. A bucket has a log exactly while it has a sink.
+//! Applies the commands of sinks, which deliver a bucket's changes to another system. A bucket has
+//! a change log exactly as long as it has a sink.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,36 +28,36 @@ impl State {
             .ok_or_else(|| Reason::NotFound.because(format!("there is no sink `{name}`")))
     }
 
-    /// The bucket that holds this bucket's log.
+    /// The id of the internal bucket that stores the change log of `bucket`.
     pub fn log_id(&self, bucket: &str) -> Option<BucketId> {
         let log = log_bucket(self.buckets.get(bucket)?.id);
         Some(self.buckets.get(&log)?.id)
     }
 
-    /// All logs, by the id of the bucket whose changes they hold.
+    /// All change logs, by the id of the bucket whose changes they hold.
     pub fn logs(&self) -> BTreeMap<BucketId, Log> {
-        let mut of_buckets: BTreeMap<&String, (BTreeSet<SinkId>, u64)> = BTreeMap::new();
+        let mut feeds_by_bucket: BTreeMap<&String, (BTreeSet<SinkId>, u64)> = BTreeMap::new();
         for sink in self.sections.sinks.by_name.values() {
             for (bucket, feed) in &sink.feeds {
-                let (feeds, keep_ms) = of_buckets.entry(bucket).or_default();
+                let (feeds, keep_ms) = feeds_by_bucket.entry(bucket).or_default();
                 feeds.insert(feed.id);
                 *keep_ms = sink.definition.keep_ms.max(*keep_ms);
             }
         }
 
-        let log = |(bucket, (feeds, keep_ms)): (&String, _)| {
+        let build_log = |(bucket, (feeds, keep_ms)): (&String, _)| {
             let sinks = Sinks::new(SinkId(self.sections.sinks.last_id), feeds);
             Some((
                 self.buckets.get(bucket)?.id,
                 Log {
-                    of: bucket.clone(),
+                    source_bucket: bucket.clone(),
                     id: self.log_id(bucket)?,
                     sinks,
                     keep_ms,
                 },
             ))
         };
-        of_buckets.into_iter().filter_map(log).collect()
+        feeds_by_bucket.into_iter().filter_map(build_log).collect()
     }
 
     pub(super) fn apply_to_sinks(&mut self, command: SinkCommand) -> Result<Applied, Refused> {
@@ -90,14 +91,16 @@ impl State {
                 };
                 let applied = self.apply_to_sinks(put)?;
 
-                let all = &mut self.sections.sink_authorizations;
-                let is_new = all.remove(&name) != authorization;
-                all.extend(authorization.map(|authorization| (name, authorization)));
-                Ok(if is_new && applied == Applied::Unchanged {
-                    Applied::Changed
-                } else {
-                    applied
-                })
+                let authorizations = &mut self.sections.sink_authorizations;
+                let is_authorization_changed = authorizations.remove(&name) != authorization;
+                authorizations.extend(authorization.map(|authorization| (name, authorization)));
+                Ok(
+                    if is_authorization_changed && applied == Applied::Unchanged {
+                        Applied::Changed
+                    } else {
+                        applied
+                    },
+                )
             }
             SinkCommand::Remove { name } => self.remove_sink(&name),
             SinkCommand::Pause { name, paused } => {
@@ -123,15 +126,15 @@ impl State {
                     .by_name
                     .values_mut()
                     .flat_map(|sink| sink.feeds.values_mut());
-                let running = feeds.find(|candidate| {
+                let copying_feed = feeds.find(|candidate| {
                     (candidate.id, candidate.copies) == (feed, copies)
                         && candidate.copied_to.is_some()
                 });
-                let Some(running) = running else {
+                let Some(copying_feed) = copying_feed else {
                     return Ok(Applied::Unchanged);
                 };
 
-                running.copied_to = to;
+                copying_feed.copied_to = to;
                 Ok(Applied::Changed)
             }
         }
@@ -146,15 +149,15 @@ impl State {
         secret: Option<Secret>,
         paused: bool,
     ) -> Result<Applied, Refused> {
-        let known = self.sections.sinks.by_name.get(&name).cloned();
-        let others = self
+        let existing = self.sections.sinks.by_name.get(&name).cloned();
+        let user_sink_count = self
             .sections
             .sinks
             .by_name
             .keys()
             .filter(|other| *other != SITE)
             .count();
-        if known.is_none() && name != SITE && others >= SINKS_MAX {
+        if existing.is_none() && name != SITE && user_sink_count >= SINKS_MAX {
             return Err(Reason::Full.because(format!(
                 "there are {SINKS_MAX} sinks already; remove one first"
             )));
@@ -182,15 +185,14 @@ impl State {
 
         // Drop the credential if the server changes, so that nobody can obtain it by pointing the
         // sink at their own server.
-        if known
-            .as_ref()
-            .is_some_and(|known| known.definition.public_to() != definition.public_to())
-        {
+        if existing.as_ref().is_some_and(|existing| {
+            existing.definition.public_target() != definition.public_target()
+        }) {
             self.sections.sink_authorizations.remove(&name);
         }
 
-        let (mut feeds, paused, old_secret) = match known {
-            Some(known) => (known.feeds, known.paused, known.secret),
+        let (mut feeds, paused, old_secret) = match existing {
+            Some(existing) => (existing.feeds, existing.paused, existing.secret),
             None => (BTreeMap::new(), paused, None),
         };
         feeds.retain(|bucket, _| buckets.contains(bucket));
@@ -222,9 +224,9 @@ impl State {
     }
 
     fn store_sink(&mut self, name: String, sink: Sink) -> Applied {
-        let ids = |sink: &Sink| sink.feeds.values().map(|feed| feed.id).collect::<Vec<_>>();
+        let feed_ids = |sink: &Sink| sink.feeds.values().map(|feed| feed.id).collect::<Vec<_>>();
         let old = self.sections.sinks.by_name.insert(name, sink.clone());
-        if old.as_ref().map(ids) != Some(ids(&sink)) {
+        if old.as_ref().map(feed_ids) != Some(feed_ids(&sink)) {
             self.reconcile_logs();
         }
 
@@ -244,7 +246,8 @@ impl State {
         Ok(Applied::Removed)
     }
 
-    /// Adds and removes logs, and restarts every write in flight so that it sees the current sinks.
+    /// Adds and removes change logs to match the sinks. Then raises the partitions' epochs, so that
+    /// a write in flight restarts and sees the current sinks.
     fn reconcile_logs(&mut self) {
         let buckets: Vec<_> = self
             .user_buckets()
@@ -255,17 +258,18 @@ impl State {
             if self.sinks_of(&name).next().is_none() {
                 self.buckets.remove(&log);
             } else if !self.buckets.contains_key(&log) {
-                // A new id, because the space of an earlier log may still be being freed.
+                // Use a new id, because the data of this bucket's earlier log may still be being
+                // deleted.
                 let id = BucketId(self.next_bucket | LOG_BIT);
                 self.next_bucket = self.next_bucket.saturating_add(1);
-                self.buckets.insert(log, log_like(id, &bucket));
+                self.buckets.insert(log, change_log_bucket_for(id, &bucket));
             }
         }
 
         self.layout.raise_epochs();
     }
 
-    /// Has the sinks of a bucket send all its values, after a restore has replaced it.
+    /// Makes the sinks of a bucket resend all its values, after a restore has replaced the bucket.
     pub(super) fn copy_to_sinks(&mut self, bucket: &str) {
         if self.sinks_of(bucket).next().is_none() {
             return;
@@ -284,7 +288,7 @@ impl State {
     pub(super) fn sync_log_definition(&mut self, name: &str) {
         if let (Some(bucket), Some(id)) = (self.buckets.get(name).cloned(), self.log_id(name)) {
             self.buckets
-                .insert(log_bucket(bucket.id), log_like(id, &bucket));
+                .insert(log_bucket(bucket.id), change_log_bucket_for(id, &bucket));
         }
     }
 
@@ -297,7 +301,9 @@ impl State {
             .map(|(name, _)| name)
     }
 
-    /// Refuses to remove a bucket with a sink, because its undelivered changes would go with it.
+    /// Prepares the removal of a bucket. Fails if the bucket has a sink, because undelivered
+    /// changes would be lost. A bucket that a restore has closed is detached from its sinks
+    /// instead.
     pub(super) fn release_from_sinks(&mut self, bucket: &str) -> Result<(), Refused> {
         let sinks: Vec<String> = self.sinks_of(bucket).cloned().collect();
 
@@ -339,7 +345,7 @@ fn start_copy(feed: &mut Feed) {
     feed.copied_to = Some(Blob::default());
 }
 
-fn log_like(id: BucketId, bucket: &Bucket) -> Bucket {
+fn change_log_bucket_for(id: BucketId, bucket: &Bucket) -> Bucket {
     let definition = bucket::Definition {
         kind: Kind::Siblings,
         ttl_ms: None,
@@ -373,15 +379,15 @@ impl SinkCommand {
                     .iter()
                     .map(|bucket| format!("bucket `{bucket}`"))
                     .collect();
-                let more = if matches!(self, Self::Put { .. }) {
+                let authorization_note = if matches!(self, Self::Put { .. }) {
                     ""
                 } else {
                     ", and changes its authorization"
                 };
                 format!(
-                    "defines sink `{name}` for {}, to {}{more}",
+                    "defines sink `{name}` for {}, to {}{authorization_note}",
                     buckets.join(", "),
-                    definition.abridged_to()
+                    definition.abridged_target()
                 )
             }
             Self::Remove { name } => format!("removes sink `{name}`"),
@@ -400,14 +406,14 @@ mod tests {
     use super::*;
     use crate::control::Command;
     use crate::control::tests::fixtures::{
-        assert_stored_end, begun_at, create_bucket, put_bucket, remove_bucket,
+        assert_stored_end, create_bucket, one_node_cluster_at, put_bucket, remove_bucket,
     };
     use crate::level::Level;
     use ringfort_base::codec;
     use ringfort_base::id::PartitionId;
 
     fn state() -> State {
-        let mut state = begun_at(Level::OLDEST);
+        let mut state = one_node_cluster_at(Level::OLDEST);
         create_bucket(&mut state, "b", Kind::Lww);
         state
     }
@@ -430,9 +436,9 @@ mod tests {
     }
 
     #[test]
-    fn a_log_follows_its_bucket_and_lives_as_long_as_it_has_a_sink() {
+    fn a_change_log_shares_its_buckets_quorums_and_exists_only_while_there_is_a_sink() {
         let mut state = state();
-        let mut raises_epochs = |command| {
+        let mut apply_and_observe = |command| {
             let before = state.layout.assignment(PartitionId(7)).epoch;
             state.apply(Command::Sink(command)).unwrap();
             (
@@ -443,9 +449,9 @@ mod tests {
         let remove = |name: &str| SinkCommand::Remove {
             name: name.to_owned(),
         };
-        let first = Some(BucketId(2 | LOG_BIT));
-        let second = Some(BucketId(3 | LOG_BIT));
-        let seen = [
+        let first_log_id = Some(BucketId(2 | LOG_BIT));
+        let second_log_id = Some(BucketId(3 | LOG_BIT));
+        let epoch_raised_and_log_id = [
             put("x"),
             put("x"),
             put("y"),
@@ -453,16 +459,16 @@ mod tests {
             remove("y"),
             put("x"),
         ]
-        .map(&mut raises_epochs);
+        .map(&mut apply_and_observe);
         assert_eq!(
-            seen,
+            epoch_raised_and_log_id,
             [
-                (true, first),
-                (false, first),
-                (true, first),
-                (true, first),
+                (true, first_log_id),
+                (false, first_log_id),
+                (true, first_log_id),
+                (true, first_log_id),
                 (true, None),
-                (true, second)
+                (true, second_log_id)
             ]
         );
 
@@ -478,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn the_audit_marks_a_hidden_path_and_its_change() {
+    fn the_audit_text_hides_the_url_path_but_notes_its_change() {
         let put_to = |url: &str| {
             let definition = Definition {
                 url: Some(url.to_owned()),
@@ -511,28 +517,28 @@ mod tests {
     #[test]
     fn a_report_of_an_earlier_copy_does_not_end_a_later_one() {
         let mut state = state();
-        let ended = |copies| SinkCommand::Copied {
+        let report_copy_end = |copies| SinkCommand::Copied {
             feed: SinkId(1),
             copies,
             to: None,
         };
-        let runs = [
+        let is_copying = [
             put("x"),
             SinkCommand::Copy {
                 name: "x".to_owned(),
             },
-            ended(0),
-            ended(1),
+            report_copy_end(0),
+            report_copy_end(1),
         ]
         .map(|command| {
             state.apply(Command::Sink(command)).unwrap();
             state.sink("x").unwrap().feeds["b"].copied_to.is_some()
         });
-        assert_eq!(runs, [true, true, true, false]);
+        assert_eq!(is_copying, [true, true, true, false]);
     }
 
     #[test]
-    fn stored_forms_keep_their_bytes() {
+    fn sinks_and_their_commands_match_golden_bytes() {
         let mut state = state();
         let name = || "x".to_owned();
         state.apply(Command::Sink(put("x"))).unwrap();

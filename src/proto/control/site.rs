@@ -1,4 +1,5 @@
-//! Applies the commands of the second site, and keeps other commands from breaking its buckets.
+//! Applies the commands that link this cluster to a second site (another cluster with which it
+//! shares buckets), and keeps other commands from breaking the linked buckets.
 
 use std::collections::BTreeMap;
 
@@ -42,12 +43,18 @@ impl State {
             }
             SiteCommand::Link {
                 link,
-                theirs,
+                remote_buckets: theirs,
                 invite,
-                is_new_there,
+                is_remote_unlinked: is_new_there,
             } => {
                 if invite.is_some()
-                    && self.sections.site.invite.as_ref().map(|open| open.hash) != invite
+                    && self
+                        .sections
+                        .site
+                        .invite
+                        .as_ref()
+                        .map(|open_invite| open_invite.hash)
+                        != invite
                 {
                     return Err(
                         Reason::Conflict.because("this invite is used or replaced; make another")
@@ -55,15 +62,17 @@ impl State {
                 }
 
                 // Change a copy, because a later step may still refuse the command.
-                let mut next = self.clone();
-                next.link_site(*link, theirs, is_new_there)?;
-                *self = next;
+                let mut new_state = self.clone();
+                new_state.link_site(*link, theirs, is_new_there)?;
+                *self = new_state;
                 Ok(Applied::Made)
             }
-            SiteCommand::FollowClock { .. } if self.site_link().and_then(Link::dial).is_none() => {
+            SiteCommand::SetClockOffset { .. }
+                if self.site_link().and_then(Link::dial).is_none() =>
+            {
                 Ok(Applied::Unchanged)
             }
-            SiteCommand::FollowClock { offset_ms } => {
+            SiteCommand::SetClockOffset { offset_ms } => {
                 self.sections.site.clock_offset_ms = offset_ms;
                 Ok(Applied::Changed)
             }
@@ -95,11 +104,11 @@ impl State {
                 .because("this cluster made the invite; run the line on the other cluster"));
         }
 
-        match self.site_link().filter(|link| link.other != other) {
+        match self.site_link().filter(|link| link.remote_cluster != other) {
             Some(link) => Err(Reason::Conflict.because(format!(
                 "there is a link to site {} already, and two sites are the most; if that site is gone, run `ringfort site \
                  rm` on the one that remains",
-                link.other
+                link.remote_cluster
             ))),
             None => Ok(()),
         }
@@ -136,11 +145,15 @@ impl State {
             )));
         }
 
-        // Either change would drop changes that are still to be sent.
-        let shrinks = |old: &Terms| {
+        // Changing the direction or removing a bucket would drop writes that have not been sent
+        // yet.
+        let drops_unsent_writes = |old: &Terms| {
             old.direction != terms.direction || !old.buckets.is_subset(&terms.buckets)
         };
-        if self.site_link().is_some_and(|link| shrinks(&link.terms)) {
+        if self
+            .site_link()
+            .is_some_and(|link| drops_unsent_writes(&link.terms))
+        {
             return Err(Reason::Conflict.because(
                 "a link keeps its direction and its buckets; to change them, run `ringfort site rm` on both sites",
             ));
@@ -148,13 +161,14 @@ impl State {
         Ok(())
     }
 
-    /// Whether this site has objects that a restore has set back, and whose puts would reach the
-    /// other site in `bucket`. Objects that number their puts would use the numbers from after the
-    /// backup again.
+    /// Whether app objects that were restored from a backup could overwrite newer values in the
+    /// other site's copy of `bucket`. An object that numbers the keys it writes would reuse the
+    /// numbers that it issued after the backup.
     pub fn may_overwrite_other_site(&self, terms: &Terms, bucket: &str) -> bool {
         let is_written_by_objects =
             |app: &DeclaredBuckets| !app.of_objects.is_empty() && app.all.contains(bucket);
-        // A restore of single buckets of objects leaves no other trace than the hold.
+        // Restoring individual buckets of objects does not set `restored_ms`. It only puts the app
+        // on hold.
         (self.sections.restored_ms > 0 || self.is_app_held())
             && terms.direction.sends()
             && self.app_buckets().is_some_and(is_written_by_objects)
@@ -164,16 +178,17 @@ impl State {
                 .is_none_or(|existing| existing.definition.kind == Kind::Lww)
     }
 
-    /// The maps that these terms add to the link.
+    /// The buckets of kind `map` that `terms` adds to the link. `remote_buckets` holds the other
+    /// site's definitions.
     pub fn newly_linked_maps(
         &self,
         terms: &Terms,
-        theirs: &BTreeMap<String, Definition>,
+        remote_buckets: &BTreeMap<String, Definition>,
     ) -> Vec<String> {
         let is_map = |name: &&String| {
             let local = self.buckets.get(*name).map(|bucket| &bucket.definition);
             local
-                .or(theirs.get(*name))
+                .or(remote_buckets.get(*name))
                 .is_some_and(|definition| definition.kind == Kind::Map)
         };
         terms
@@ -188,19 +203,19 @@ impl State {
     fn link_site(
         &mut self,
         link: Link,
-        mut theirs: BTreeMap<String, Definition>,
+        mut remote_buckets: BTreeMap<String, Definition>,
         is_new_there: bool,
     ) -> Result<(), Refused> {
         self.check_not_copy()?;
-        self.check_other_site(link.other)?;
+        self.check_other_site(link.remote_cluster)?;
         self.check_terms(&link.terms)?;
 
         if self.has_rule(Rule::RefusesTtlOnLinkedMaps) {
-            for name in self.newly_linked_maps(&link.terms, &theirs) {
+            for name in self.newly_linked_maps(&link.terms, &remote_buckets) {
                 let local = self.buckets.get(&name).map(|bucket| &bucket.definition);
                 if local
                     .into_iter()
-                    .chain(theirs.get(&name))
+                    .chain(remote_buckets.get(&name))
                     .any(|definition| definition.ttl_ms.is_some())
                 {
                     let remedy = format!(
@@ -213,14 +228,15 @@ impl State {
             }
         }
 
-        // Both sites need each bucket with the same kind. A missing one is created from theirs.
+        // Both sites need each bucket with the same kind. A missing bucket is created from the
+        // other site's definition.
         for name in &link.terms.buckets {
-            if let Some(definition) = theirs.get(name) {
+            if let Some(definition) = remote_buckets.get(name) {
                 super::registers::check_may_be_sent(name, definition.kind)?;
             }
             match (
                 self.buckets.get(name).map(|bucket| bucket.definition.kind),
-                theirs.remove(name),
+                remote_buckets.remove(name),
             ) {
                 (None, None) => {
                     return Err(Reason::NotFound.because(format!(
@@ -229,9 +245,9 @@ impl State {
                 }
                 (None, Some(definition)) => drop(self.put_bucket(name.clone(), definition)?),
                 (Some(kind), Some(definition)) if kind != definition.kind => {
-                    let [one, other] = [kind, definition.kind].map(Kind::name);
+                    let [local_kind, remote_kind] = [kind, definition.kind].map(Kind::name);
                     return Err(Reason::Conflict.because(format!(
-                        "bucket `{name}` is of kind {one} here and {other} on the other site; remove one of them"
+                        "bucket `{name}` is of kind {local_kind} here and {remote_kind} on the other site; remove one of them"
                     )));
                 }
                 (Some(_), _) => {}
@@ -241,7 +257,7 @@ impl State {
         if link.terms.direction.sends() {
             let definition = sink::Definition {
                 keep_ms: 0,
-                behind_ms: link.terms.behind_ms,
+                behind_ms: link.terms.lag_alarm_ms,
                 ..Default::default()
             };
             self.put_sink(
@@ -272,13 +288,13 @@ impl State {
         name: &str,
         definition: &Definition,
     ) -> Result<(), Refused> {
-        let had_none = self
+        let had_no_ttl = self
             .buckets
             .get(name)
             .is_some_and(|bucket| bucket.definition.ttl_ms.is_none());
         let is_linked = self.is_linked(name);
 
-        if definition.kind == Kind::Map && definition.ttl_ms.is_some() && had_none && is_linked {
+        if definition.kind == Kind::Map && definition.ttl_ms.is_some() && had_no_ttl && is_linked {
             return Err(Reason::Conflict.because(format!(
                 "bucket `{name}` is linked to the second site; {NO_TTL}"
             )));
@@ -296,8 +312,8 @@ impl State {
         Ok(())
     }
 
-    /// Refuses a mirror on a bucket that this site receives, because the mirror would undo the
-    /// other site's writes.
+    /// Refuses to let a source in mirror mode fill a bucket that receives writes from the other
+    /// site, because the mirror would undo those writes.
     pub(super) fn check_not_received(&self, bucket: &str) -> Result<(), Refused> {
         if self
             .site_link()

@@ -1,5 +1,5 @@
-//! Applies the commands of sources, and keeps other commands from breaking a source's task or
-//! bucket.
+//! Applies the commands of sources (scheduled imports of a URL or file into a bucket), and keeps
+//! other commands from breaking a source's task or bucket.
 
 use crate::applied::Applied;
 use crate::control::State;
@@ -9,15 +9,16 @@ use crate::sources::definition::{Definition, Mode};
 use crate::sources::state::{Put, Source, SourceCommand};
 use crate::tasks::state::{Task, TaskChange, TaskCommand};
 
-/// Each source keeps its last runs in the control state, which every node holds in memory.
+/// Limits the size of the control state, in which each source keeps its last runs. Every node holds
+/// that state in memory.
 const SOURCES_MAX: usize = 100;
 
 impl State {
     pub fn source(&self, name: &str) -> Result<(&Source, &Task), Refused> {
-        let missing = || Reason::NotFound.because(format!("there is no source `{name}`"));
+        let not_found = || Reason::NotFound.because(format!("there is no source `{name}`"));
         Ok((
-            self.sections.sources.get(name).ok_or_else(missing)?,
-            self.tasks.named(name)?,
+            self.sections.sources.get(name).ok_or_else(not_found)?,
+            self.tasks.find(name)?,
         ))
     }
 
@@ -25,7 +26,7 @@ impl State {
         self.sections
             .sources
             .iter()
-            .filter_map(|(name, source)| Some((name, &**source, self.tasks.named(name).ok()?)))
+            .filter_map(|(name, source)| Some((name, &**source, self.tasks.find(name).ok()?)))
     }
 
     pub(super) fn apply_to_sources(&mut self, command: SourceCommand) -> Result<Applied, Refused> {
@@ -51,13 +52,13 @@ impl State {
             }
             SourceCommand::Approve { name, hash, at_ms } => {
                 let mut source = self.source(&name)?.0.clone();
-                if source.memory.held != Some(hash) {
+                if source.import_state.blocked_file != Some(hash) {
                     return Err(Reason::Conflict
                         .because(format!("source `{name}` does not hold this file back")));
                 }
 
                 self.tasks.queue_run(&name, at_ms)?;
-                source.memory.approved = source.memory.held.take();
+                source.import_state.approved_file = source.import_state.blocked_file.take();
                 self.sections.sources.insert(name, source.into());
                 Ok(Applied::Changed)
             }
@@ -81,17 +82,17 @@ impl State {
             at_ms,
         } = put;
 
-        let known = self
+        let existing = self
             .sections
             .sources
             .get(&name)
             .map(|source| Source::clone(source));
-        if known.is_none() && self.tasks.all.contains_key(&name) {
+        if existing.is_none() && self.tasks.all.contains_key(&name) {
             return Err(Reason::Conflict.because(format!(
                 "there is a task `{name}`; give the source another name"
             )));
         }
-        if known.is_none() && self.sections.sources.len() >= SOURCES_MAX {
+        if existing.is_none() && self.sections.sources.len() >= SOURCES_MAX {
             return Err(Reason::Full.because(format!(
                 "there are {SOURCES_MAX} sources already; remove one first"
             )));
@@ -111,17 +112,17 @@ impl State {
             at_ms,
         };
         let applied = self.change_tasks(put_task)?;
-        match known {
+        match existing {
             Some(_) => {}
-            None if paused => drop(self.tasks.apply(TaskChange::Pause.of(&name))?),
+            None if paused => drop(self.tasks.apply(TaskChange::Pause.into_command(&name))?),
             None => drop(self.tasks.queue_run(&name, at_ms)?),
         }
 
-        let mut source = known
+        let mut source = existing
             .clone()
             .unwrap_or_else(|| Source::new(definition.clone()));
         source.redefine(definition, secret);
-        let is_changed = known.is_some_and(|known| known != source);
+        let is_changed = existing.is_some_and(|existing| existing != source);
         self.sections.sources.insert(name, source.into());
         Ok(if is_changed {
             Applied::Changed
@@ -137,8 +138,9 @@ impl State {
             self.check_not_received(bucket)?;
         }
 
-        let mut others = self.sources_of(bucket).filter(|(other, _)| *other != name);
-        if let Some((other, _)) = others.find(|(_, mode)| is_mirror || *mode == Mode::Mirror) {
+        let mut other_sources = self.sources_of(bucket).filter(|(other, _)| *other != name);
+        if let Some((other, _)) = other_sources.find(|(_, mode)| is_mirror || *mode == Mode::Mirror)
+        {
             let why = format!(
                 "source `{other}` writes bucket `{bucket}`, and a mirror needs a bucket of its own"
             );
@@ -149,25 +151,25 @@ impl State {
             && self
                 .buckets
                 .get(bucket)
-                .is_some_and(|known| known.definition.ttl_ms.is_some())
+                .is_some_and(|existing| existing.definition.ttl_ms.is_some())
         {
-            return Err(mirror_with_ttl(bucket));
+            return Err(mirror_ttl_conflict(bucket));
         }
         Ok(())
     }
 
     fn sources_of<'s>(&'s self, bucket: &'s str) -> impl Iterator<Item = (&'s String, Mode)> {
-        let all = self
+        let matching_sources = self
             .sections
             .sources
             .iter()
             .filter(move |(_, source)| source.definition.bucket == bucket);
-        all.map(|(name, source)| (name, source.definition.mode))
+        matching_sources.map(|(name, source)| (name, source.definition.mode))
     }
 
     /// Refuses to define or remove the task of a source, which only the source's own commands may
     /// do.
-    pub(super) fn check_not_of_source(&self, command: &TaskCommand) -> Result<(), Refused> {
+    pub(super) fn check_not_source_task(&self, command: &TaskCommand) -> Result<(), Refused> {
         match command {
             TaskCommand::Put { name, .. } | TaskCommand::Remove { name }
                 if self.sections.sources.contains_key(name) =>
@@ -190,14 +192,14 @@ impl State {
             .sources_of(bucket)
             .any(|(_, mode)| mode == Mode::Mirror)
         {
-            Err(mirror_with_ttl(bucket))
+            Err(mirror_ttl_conflict(bucket))
         } else {
             Ok(())
         }
     }
 
-    /// Refuses to remove a bucket that a source fills, because its next run would create the bucket
-    /// again.
+    /// Refuses to remove a bucket that a source fills, because the source's next run would create
+    /// the bucket again.
     pub(super) fn check_no_source_fills(&self, bucket: &str) -> Result<(), Refused> {
         let Some((source, _)) = self.sources_of(bucket).next() else {
             return Ok(());
@@ -213,7 +215,7 @@ impl State {
     }
 }
 
-fn mirror_with_ttl(bucket: &str) -> Refused {
+fn mirror_ttl_conflict(bucket: &str) -> Refused {
     Reason::Conflict.because(format!(
         "bucket `{bucket}` cannot have both a TTL and a mirror: unchanged rows would expire"
     ))

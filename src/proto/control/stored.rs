@@ -5,8 +5,8 @@
 //! ```
 //!
 //! Unused parts at the end are left out, so an older release can read the state as long as no newer
-//! part is in use. Every new part is a section. Bytes that do not decode, and an unknown tag, are
-//! errors.
+//! part is in use. Every new part must be a section. Decoding fails on invalid bytes and on an
+//! unknown tag.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -31,12 +31,12 @@ use crate::documents::Documents;
 use crate::hub::HubState;
 use crate::kv::object::Stamp;
 use crate::level::{Format, Level};
-use crate::register::Fences;
+use crate::register::FenceFloors;
 use crate::secret::Secret;
 use crate::site::Site;
 use crate::sources::definition::TableOptions;
 use crate::sources::state::Sources;
-use crate::tasks::lives::Lives;
+use crate::tasks::lives::ProgramSessions;
 use crate::tasks::state::Tasks;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::BucketId;
@@ -49,16 +49,17 @@ const SOURCES: u32 = 3;
 const SINKS: u32 = 4;
 const SITE: u32 = 5;
 const FENCES: u32 = 6;
-/// The section for [`Tasks::lives`], because the stored form of the tasks cannot gain a field.
+/// The section for the program sessions in [`Tasks::sessions`], because the stored form of the tasks
+/// cannot gain a field.
 const LIVES: u32 = 7;
 const SCHEMAS: u32 = 8;
 const SETTINGS: u32 = 9;
 const REMOVED_TOKENS: u32 = 10;
 const FLEETS: u32 = 11;
-const RESTORED: u32 = 12;
+const RESTORED_MS: u32 = 12;
 const FIRST_BUCKET_SCOPED_BY_NAME: u32 = 13;
 /// The section for [`Site::without_ttl`], because the stored form of the site cannot gain a field.
-const WITHOUT_TTL: u32 = 14;
+const SITE_MAPS_WITHOUT_TTL: u32 = 14;
 const FLEET_VOLUMES: u32 = 15;
 const APP: u32 = 16;
 const SINK_AUTHORIZATIONS: u32 = 17;
@@ -91,18 +92,18 @@ pub struct Sections {
     pub sources: Shared<Sources>,
     pub sinks: Shared<AllSinks>,
     pub site: Shared<Site>,
-    pub fences: Shared<Fences>,
+    pub fences: Shared<FenceFloors>,
     pub schemas: Shared<Schemas>,
     pub settings: Shared<Settings>,
-    /// The hashes and names of removed tokens, the latest first. They grant nothing, and only
-    /// identify devices that still use them.
+    /// The hashes and names of removed tokens, the latest first. They grant no access, and only
+    /// serve to identify devices that still present such a token.
     pub removed_tokens: Shared<Vec<([u8; 32], String)>>,
     pub fleets: Shared<Fleets>,
-    /// When a whole backup was last restored here, or 0. New fencing tokens and version numbers
-    /// begin above it.
+    /// When a full backup was last restored here, or 0. New fencing tokens and document version
+    /// numbers start above a bound derived from this time.
     pub restored_ms: u64,
-    /// From this id on, a bucket's name scopes its idempotency keys. An older bucket keeps using
-    /// its id.
+    /// Buckets with this id or a higher one scope their idempotency keys by bucket name. Older
+    /// buckets scope them by bucket id.
     pub first_bucket_scoped_by_name: Option<BucketId>,
     /// See [`State::fleet_volume`].
     pub fleet_volumes: Shared<BTreeMap<String, u64>>,
@@ -114,20 +115,20 @@ pub struct Sections {
     pub app_site: Shared<AppStateV3>,
     /// See [`State::stamp_floor`].
     pub stamp_floors: Shared<BTreeMap<BucketId, Stamp>>,
-    /// The values of `ctx.secret`.
+    /// The secrets that the app reads with `ctx.secret`, by name.
     pub app_secrets: Shared<BTreeMap<String, Secret>>,
     /// See [`State::groups_of`].
     pub user_groups: Shared<BTreeMap<String, BTreeSet<String>>>,
     pub hub: Shared<HubState>,
-    /// Set from a whole restore until the promotion.
+    /// Set from the restore of a full backup until an admin promotes the restored cluster.
     pub restored_copy: Option<RestoredCopy>,
     /// See [`State::app_buckets`].
     pub app_buckets: Shared<BTreeMap<PackageId, DeclaredBuckets>>,
     pub history: Shared<History>,
     /// See [`Chain::Sessions`](crate::access::audit::Chain::Sessions).
     pub session_audit: Log,
-    /// The package that was applied last, if it has been rolled back or removed since. Its set-up
-    /// is still in place.
+    /// The app package that was applied last, if it has been rolled back or removed since. The
+    /// resources that it set up are still in place.
     pub rolled_back_package: Option<PackageId>,
     pub fleet_generations: Shared<FleetGenerations>,
     pub operations: Shared<Operations>,
@@ -168,7 +169,7 @@ impl Sections {
             fleet_generations,
             operations,
         } = &state.sections;
-        let lives = &*state.tasks.lives;
+        let lives = &*state.tasks.sessions;
         let tables: BTreeMap<_, _> = sources
             .iter()
             .map(|(name, source)| (name, &source.definition.table))
@@ -176,7 +177,7 @@ impl Sections {
             .collect();
         let records = [state.audit.records(), state.access_audit.records()];
 
-        let all = [
+        let encoded_sections = [
             format
                 .as_ref()
                 .map(|format| (FORMAT, postcard::to_vec(format))),
@@ -186,18 +187,18 @@ impl Sections {
             (!sources.is_empty()).then(|| (SOURCES, postcard::to_vec(sources))),
             (sinks.last_id > 0).then(|| (SINKS, postcard::to_vec(sinks))),
             (**site != Site::default()).then(|| (SITE, postcard::to_vec(site))),
-            (**fences != Fences::default()).then(|| (FENCES, postcard::to_vec(fences))),
-            (*lives != Lives::default()).then(|| (LIVES, postcard::to_vec(lives))),
+            (**fences != FenceFloors::default()).then(|| (FENCES, postcard::to_vec(fences))),
+            (*lives != ProgramSessions::default()).then(|| (LIVES, postcard::to_vec(lives))),
             (!schemas.is_empty()).then(|| (SCHEMAS, postcard::to_vec(schemas))),
             (!settings.is_empty()).then(|| (SETTINGS, postcard::to_vec(settings))),
             (!removed_tokens.is_empty())
                 .then(|| (REMOVED_TOKENS, postcard::to_vec(removed_tokens))),
             (!fleets.is_empty()).then(|| (FLEETS, postcard::to_vec(fleets))),
-            (*restored_ms > 0).then(|| (RESTORED, postcard::to_vec(restored_ms))),
+            (*restored_ms > 0).then(|| (RESTORED_MS, postcard::to_vec(restored_ms))),
             first_bucket_scoped_by_name
-                .map(|first| (FIRST_BUCKET_SCOPED_BY_NAME, postcard::to_vec(&first))),
+                .map(|first_id| (FIRST_BUCKET_SCOPED_BY_NAME, postcard::to_vec(&first_id))),
             (!site.without_ttl.is_empty())
-                .then(|| (WITHOUT_TTL, postcard::to_vec(&site.without_ttl))),
+                .then(|| (SITE_MAPS_WITHOUT_TTL, postcard::to_vec(&site.without_ttl))),
             (!fleet_volumes.is_empty()).then(|| (FLEET_VOLUMES, postcard::to_vec(fleet_volumes))),
             (app.revision > 0).then(|| (APP, postcard::to_vec(app))),
             (!sink_authorizations.is_empty())
@@ -232,7 +233,8 @@ impl Sections {
             (state.level() >= Level::FOUR && **operations != Operations::default())
                 .then(|| (OPERATIONS, postcard::to_vec(operations))),
         ];
-        all.into_iter()
+        encoded_sections
+            .into_iter()
             .flatten()
             .map(|(tag, bytes)| Ok((tag, Blob(bytes?.into()))))
             .collect()
@@ -248,16 +250,16 @@ impl Sections {
                 SINKS => sections.sinks = decode_exact(bytes)?,
                 SITE => sections.site = decode_exact(bytes)?,
                 FENCES => sections.fences = decode_exact(bytes)?,
-                LIVES => state.tasks.lives = decode_exact(bytes)?,
+                LIVES => state.tasks.sessions = decode_exact(bytes)?,
                 SCHEMAS => sections.schemas = decode_exact(bytes)?,
                 SETTINGS => sections.settings = decode_exact(bytes)?,
                 REMOVED_TOKENS => sections.removed_tokens = decode_exact(bytes)?,
                 FLEETS => sections.fleets = decode_exact(bytes)?,
-                RESTORED => sections.restored_ms = decode_exact(bytes)?,
+                RESTORED_MS => sections.restored_ms = decode_exact(bytes)?,
                 FIRST_BUCKET_SCOPED_BY_NAME => {
                     sections.first_bucket_scoped_by_name = Some(decode_exact(bytes)?)
                 }
-                WITHOUT_TTL => sections.site.without_ttl = decode_exact(bytes)?,
+                SITE_MAPS_WITHOUT_TTL => sections.site.without_ttl = decode_exact(bytes)?,
                 FLEET_VOLUMES => sections.fleet_volumes = decode_exact(bytes)?,
                 APP => sections.app = decode_exact(bytes)?,
                 SINK_AUTHORIZATIONS => sections.sink_authorizations = decode_exact(bytes)?,
@@ -285,9 +287,9 @@ impl Sections {
                     }
                 }
                 AUDIT_RECORDS => {
-                    let (all, access) = decode_exact(bytes)?;
-                    state.audit.attach_records(all);
-                    state.access_audit.attach_records(access);
+                    let (main_records, access_records) = decode_exact(bytes)?;
+                    state.audit.attach_records(main_records);
+                    state.access_audit.attach_records(access_records);
                 }
                 _ => return None,
             }
@@ -323,11 +325,11 @@ impl<'de> Deserialize<'de> for BaseFields<State> {
 impl Serialize for State {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let sections = Sections::encode(self).map_err(serde::ser::Error::custom)?;
-        let unused = Tasks::default();
+        let empty_tasks = Tasks::default();
         let tasks = if self.tasks.is_used() {
             &*self.tasks
         } else {
-            &unused
+            &empty_tasks
         };
 
         if !sections.is_empty() {
@@ -380,7 +382,7 @@ fn decode_tail(mut state: State, mut tail: &[u8]) -> Option<State> {
     tail.is_empty().then_some(state)
 }
 
-/// The next part, or its default at the end of the input.
+/// Decodes the next part, or returns its default if the input has ended.
 fn decode_next<T: DeserializeOwned + Default>(bytes: &mut &[u8]) -> Option<T> {
     if bytes.is_empty() {
         return Some(T::default());

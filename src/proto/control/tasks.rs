@@ -1,5 +1,5 @@
-//! Applies the commands of tasks. The first task creates the ledger's bucket, and the removal of
-//! the last task removes it.
+//! Applies task commands. Creating the first task also creates the bucket for the ledger (the
+//! history of task runs), and removing the last task removes that bucket.
 
 use crate::applied::Applied;
 use crate::control::State;
@@ -12,7 +12,7 @@ use ringfort_base::limits::LEDGER_TTL_MS;
 
 impl State {
     pub(super) fn apply_to_tasks(&mut self, command: TaskCommand) -> Result<Applied, Refused> {
-        self.check_not_of_source(&command)?;
+        self.check_not_source_task(&command)?;
         self.change_tasks(command)
     }
 
@@ -21,9 +21,10 @@ impl State {
         if !tasks.is_used() {
             migrate::check_first_task(self)?;
 
-            // A lost control state may have had tasks.
+            // Start above the fencing tokens and revisions that tasks in a lost control state may
+            // have used.
             tasks.fence_floor = self.fence_floor();
-            tasks.revision = self.recoveries() * FENCE_JUMP;
+            tasks.revision = self.recovery_count() * FENCE_JUMP;
         }
 
         let applied = tasks.apply(command)?;
@@ -39,7 +40,7 @@ impl State {
             );
         }
         if applied == Applied::Removed && self.tasks.all.is_empty() {
-            let _missing = self.remove_bucket(ledger::BUCKET.to_owned());
+            let _bucket_may_be_missing = self.remove_bucket(ledger::BUCKET.to_owned());
         }
         Ok(applied)
     }

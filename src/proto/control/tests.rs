@@ -1,10 +1,10 @@
-//! The control state machine's rules.
+//! Tests the control state's rules for buckets, tokens, users, sessions and the audit log.
 
 use crate::access::audit::{AUDIT_ENTRIES_MAX, AuditOutcome, Chain, Via};
 use crate::access::scope::Scope;
 use crate::applied::Applied;
 use crate::control::access::USER_SESSIONS_MAX;
-use crate::control::members::tests::begun;
+use crate::control::members::tests::one_node_cluster;
 use crate::control::tests::fixtures::{
     data_token, of_kind, ordered, put_bucket, remove_bucket, user,
 };
@@ -17,21 +17,21 @@ use ringfort_base::id::BucketId;
 pub(crate) mod fixtures;
 
 #[test]
-fn a_cluster_begins_once() {
-    let mut state = begun();
+fn a_cluster_can_be_bootstrapped_only_once() {
+    let mut state = one_node_cluster();
     let again = Command::Begin(state.cluster_identity.clone().unwrap());
-    assert_eq!(state.apply(again), Err(Refused::Begun));
+    assert_eq!(state.apply(again), Err(Refused::AlreadyBootstrapped));
 }
 
-fn lww(name: &str) -> Command {
+fn put_lww_bucket(name: &str) -> Command {
     put_bucket(name, Definition::default())
 }
 
 #[test]
-fn a_bucket_made_again_has_a_new_number() {
-    let mut state = begun();
-    assert_eq!(state.apply(lww("a")), Ok(Applied::Made));
-    assert_eq!(state.apply(lww("a")), Ok(Applied::Unchanged));
+fn a_recreated_bucket_gets_a_new_id() {
+    let mut state = one_node_cluster();
+    assert_eq!(state.apply(put_lww_bucket("a")), Ok(Applied::Made));
+    assert_eq!(state.apply(put_lww_bucket("a")), Ok(Applied::Unchanged));
     assert_eq!(
         state.apply(put_bucket(
             "a",
@@ -42,19 +42,19 @@ fn a_bucket_made_again_has_a_new_number() {
         )),
         Ok(Applied::Changed)
     );
-    let other = of_kind(Kind::Siblings);
+    let other_kind = of_kind(Kind::Siblings);
     assert_eq!(
-        state.apply(put_bucket("a", other)),
-        Err(Refused::KindFixed("a".into()))
+        state.apply(put_bucket("a", other_kind)),
+        Err(Refused::BucketKindImmutable("a".into()))
     );
     assert_eq!(state.apply(remove_bucket("a")), Ok(Applied::Removed));
-    assert_eq!(state.apply(lww("a")), Ok(Applied::Made));
+    assert_eq!(state.apply(put_lww_bucket("a")), Ok(Applied::Made));
     assert_eq!(state.buckets["a"].id, BucketId(2));
 }
 
 #[test]
 fn a_refused_command_changes_nothing() {
-    let mut state = begun();
+    let mut state = one_node_cluster();
     let token = data_token();
     assert_eq!(
         state.apply(Command::AddToken(token.clone())),
@@ -62,7 +62,7 @@ fn a_refused_command_changes_nothing() {
     );
     let before = state.clone();
     let refused = [
-        lww("A"),
+        put_lww_bucket("A"),
         put_bucket(
             "a",
             Definition {
@@ -93,7 +93,7 @@ fn a_refused_command_changes_nothing() {
     }
 }
 
-fn put(name: &str, user: User) -> Command {
+fn put_user(name: &str, user: User) -> Command {
     Command::PutUser {
         name: name.to_owned(),
         user,
@@ -114,9 +114,11 @@ fn session(user: &str, key: u8, made_ms: u64) -> Command {
 
 #[test]
 fn a_new_password_and_a_removal_end_the_sessions_of_that_user_only() {
-    let mut state = begun();
+    let mut state = one_node_cluster();
     for name in ["ann", "bob"] {
-        state.apply(put(name, user(&[Scope::Admin], "x"))).unwrap();
+        state
+            .apply(put_user(name, user(&[Scope::Admin], "x")))
+            .unwrap();
     }
     for (name, key) in [("ann", 1), ("ann", 2), ("bob", 3)] {
         assert_eq!(state.apply(session(name, key, 10)), Ok(Applied::Made));
@@ -129,11 +131,11 @@ fn a_new_password_and_a_removal_end_the_sessions_of_that_user_only() {
         })
         .unwrap();
     state
-        .apply(put("ann", user(&[Scope::Operate], "x")))
+        .apply(put_user("ann", user(&[Scope::Operate], "x")))
         .unwrap();
     assert_eq!(keys(&state), [1, 2, 3], "the same password keeps them");
     state
-        .apply(put("ann", user(&[Scope::Operate], "y")))
+        .apply(put_user("ann", user(&[Scope::Operate], "y")))
         .unwrap();
     assert_eq!(keys(&state), [3]);
     assert_eq!(
@@ -154,17 +156,21 @@ fn a_new_password_and_a_removal_end_the_sessions_of_that_user_only() {
 
 #[test]
 fn many_terminals_can_share_a_user_of_the_app() {
-    let mut state = begun();
-    state.apply(put("depot", user(&[Scope::App], "x"))).unwrap();
+    let mut state = one_node_cluster();
     state
-        .apply(put("ann", user(&[Scope::App, Scope::Operate], "x")))
+        .apply(put_user("depot", user(&[Scope::App], "x")))
+        .unwrap();
+    state
+        .apply(put_user("ann", user(&[Scope::App, Scope::Operate], "x")))
         .unwrap();
 
-    let mut older = state.clone();
+    let mut state_below_level_four = state.clone();
     state.sections.format = Level::FOUR.format();
 
     for key in 1..=100 {
-        older.apply(session("depot", key, u64::from(key))).unwrap();
+        state_below_level_four
+            .apply(session("depot", key, u64::from(key)))
+            .unwrap();
         state.apply(session("depot", key, u64::from(key))).unwrap();
         state
             .apply(session("ann", key + 100, u64::from(key)))
@@ -172,17 +178,21 @@ fn many_terminals_can_share_a_user_of_the_app() {
     }
     assert_eq!(state.sessions.len(), 100 + USER_SESSIONS_MAX);
     assert_eq!(
-        older.sessions.len(),
+        state_below_level_four.sessions.len(),
         USER_SESSIONS_MAX,
         "a node of 0.5.0 would keep no more"
     );
 }
 
 #[test]
-fn sessions_are_few_and_expired_ones_go() {
-    let mut state = begun();
-    state.apply(put("ann", user(&[Scope::Admin], "x"))).unwrap();
-    state.apply(put("bob", user(&[Scope::Admin], "x"))).unwrap();
+fn sessions_are_limited_per_user_and_expired_ones_are_removed() {
+    let mut state = one_node_cluster();
+    state
+        .apply(put_user("ann", user(&[Scope::Admin], "x")))
+        .unwrap();
+    state
+        .apply(put_user("bob", user(&[Scope::Admin], "x")))
+        .unwrap();
     state.apply(session("bob", 200, 1)).unwrap();
     for key in 1..=u8::try_from(USER_SESSIONS_MAX).unwrap() + 3 {
         state.apply(session("ann", key, u64::from(key))).unwrap();
@@ -204,24 +214,31 @@ fn sessions_are_few_and_expired_ones_go() {
 }
 
 #[test]
-fn only_the_owner_leaves_the_cluster_without_an_admin() {
-    let mut state = begun();
-    state.apply(put("ann", user(&[Scope::Admin], "x"))).unwrap();
-    state.apply(put("bob", user(&[Scope::Data], "x"))).unwrap();
-    let losing = [
+fn only_the_control_socket_may_remove_or_demote_the_last_admin() {
+    let mut state = one_node_cluster();
+    state
+        .apply(put_user("ann", user(&[Scope::Admin], "x")))
+        .unwrap();
+    state
+        .apply(put_user("bob", user(&[Scope::Data], "x")))
+        .unwrap();
+    let admin_removals = [
         Command::RemoveUser { name: "ann".into() },
         Command::SetScopes {
             name: "ann".into(),
             scopes: vec![Scope::Data],
         },
-        put("ann", user(&[Scope::Data], "y")),
+        put_user("ann", user(&[Scope::Data], "y")),
     ];
     let before = state.clone();
-    for command in &losing {
+    for command in &admin_removals {
         for via in [Via::Session, Via::Token, Via::Anonymous] {
-            let twice = ordered(via, ordered(Via::Local, command.clone()));
-            for order in [ordered(via, command.clone()), twice] {
-                assert_eq!(state.apply(order), Err(Refused::LastAdmin("ann".into())));
+            let nested = ordered(via, ordered(Via::Local, command.clone()));
+            for audited_command in [ordered(via, command.clone()), nested] {
+                assert_eq!(
+                    state.apply(audited_command),
+                    Err(Refused::LastAdmin("ann".into()))
+                );
                 assert_eq!(state, before);
             }
         }
@@ -236,7 +253,7 @@ fn only_the_owner_leaves_the_cluster_without_an_admin() {
         state
             .apply(ordered(
                 Via::Session,
-                put("ann", user(&[Scope::Admin], "y"))
+                put_user("ann", user(&[Scope::Admin], "y"))
             ))
             .is_ok()
     );
@@ -248,8 +265,10 @@ fn only_the_owner_leaves_the_cluster_without_an_admin() {
             ))
             .is_ok()
     );
-    state.apply(put("eve", user(&[Scope::Admin], "x"))).unwrap();
-    for command in losing {
+    state
+        .apply(put_user("eve", user(&[Scope::Admin], "x")))
+        .unwrap();
+    for command in admin_removals {
         assert!(
             state.clone().apply(ordered(Via::Session, command)).is_ok(),
             "another admin is there"
@@ -258,24 +277,34 @@ fn only_the_owner_leaves_the_cluster_without_an_admin() {
 }
 
 #[test]
-fn of_two_first_users_one_comes_first() {
-    let mut state = begun();
-    let first = |name: &str| Command::AddFirstUser {
+fn the_first_user_can_be_added_only_once() {
+    let mut state = one_node_cluster();
+    let add_first_user = |name: &str| Command::AddFirstUser {
         name: name.into(),
         user: user(&[Scope::Admin], "x"),
     };
-    assert_eq!(state.apply(first("ann")), Ok(Applied::Made));
-    assert_eq!(state.apply(first("bob")), Err(Refused::Claimed));
-    assert_eq!(state.apply(first("ann")), Err(Refused::Claimed));
+    assert_eq!(state.apply(add_first_user("ann")), Ok(Applied::Made));
+    assert_eq!(
+        state.apply(add_first_user("bob")),
+        Err(Refused::FirstUserExists)
+    );
+    assert_eq!(
+        state.apply(add_first_user("ann")),
+        Err(Refused::FirstUserExists)
+    );
 }
 
 #[test]
-fn every_change_by_somebody_is_in_the_audit_and_nothing_else() {
-    let mut state = begun();
-    let made = ordered(Via::Session, lww("a"));
-    assert_eq!(state.apply(made.clone()), Ok(Applied::Made));
-    assert_eq!(state.apply(made), Ok(Applied::Unchanged));
-    assert!(state.apply(ordered(Via::Session, lww("A"))).is_err());
+fn only_commands_that_take_effect_are_audited() {
+    let mut state = one_node_cluster();
+    let create_bucket = ordered(Via::Session, put_lww_bucket("a"));
+    assert_eq!(state.apply(create_bucket.clone()), Ok(Applied::Made));
+    assert_eq!(state.apply(create_bucket), Ok(Applied::Unchanged));
+    assert!(
+        state
+            .apply(ordered(Via::Session, put_lww_bucket("A")))
+            .is_err()
+    );
     assert_eq!(
         state.apply(ordered(Via::Local, Command::Note)),
         Ok(Applied::Noted)
@@ -287,7 +316,7 @@ fn every_change_by_somebody_is_in_the_audit_and_nothing_else() {
     state
         .apply(ordered(
             Via::Local,
-            put("ann", user(&[Scope::Admin], "$argon2id$secret")),
+            put_user("ann", user(&[Scope::Admin], "$argon2id$secret")),
         ))
         .unwrap();
     state
@@ -328,8 +357,8 @@ fn every_change_by_somebody_is_in_the_audit_and_nothing_else() {
 }
 
 #[test]
-fn who_proved_a_password_that_was_replaced_meanwhile_is_not_let_in() {
-    let mut state = begun();
+fn a_sign_in_is_refused_if_the_password_changed_after_verification() {
+    let mut state = one_node_cluster();
     let user = User {
         made_ms: 7,
         ..user(&[Scope::Data], "old")
@@ -350,30 +379,33 @@ fn who_proved_a_password_that_was_replaced_meanwhile_is_not_let_in() {
         password_hash: "old".into(),
     };
     assert_eq!(state.apply(sign_in(1)), Ok(Applied::Made));
-    let new = Command::SetPassword {
+    let set_password = Command::SetPassword {
         name: name(),
         password_hash: "new".into(),
     };
-    assert_eq!(state.apply(new.clone()), Ok(Applied::Changed));
+    assert_eq!(state.apply(set_password.clone()), Ok(Applied::Changed));
     assert!(state.sessions.is_empty());
     let ann = &state.users["ann"];
     assert_eq!(
         (ann.scopes.as_slice(), ann.made_ms),
         ([Scope::Data].as_slice(), 7)
     );
-    let gone = || Refused::NotFound {
+    let user_not_found = || Refused::NotFound {
         what: "user",
         name: name(),
     };
-    assert_eq!(state.apply(sign_in(2)), Err(gone()));
-    let change = |proved: &str, key| Command::ChangePassword {
+    assert_eq!(state.apply(sign_in(2)), Err(user_not_found()));
+    let change_password = |verified_hash: &str, key| Command::ChangePassword {
         key: [key; 32],
         session: session(),
-        proved_hash: proved.into(),
+        proved_hash: verified_hash.into(),
         password_hash: "newer".into(),
     };
     let before = state.clone();
-    assert_eq!(state.apply(change("old", 3)), Err(gone()));
+    assert_eq!(
+        state.apply(change_password("old", 3)),
+        Err(user_not_found())
+    );
     assert_eq!(state, before);
     state
         .apply(Command::AddSession {
@@ -381,7 +413,7 @@ fn who_proved_a_password_that_was_replaced_meanwhile_is_not_let_in() {
             session: session(),
         })
         .unwrap();
-    assert_eq!(state.apply(change("new", 5)), Ok(Applied::Changed));
+    assert_eq!(state.apply(change_password("new", 5)), Ok(Applied::Changed));
     assert_eq!(
         state.sessions.keys().collect::<Vec<_>>(),
         [&[5; 32]],
@@ -394,24 +426,29 @@ fn who_proved_a_password_that_was_replaced_meanwhile_is_not_let_in() {
         ),
         ("newer", 7)
     );
-    // And a user that was removed meanwhile does not come back.
+    // Setting a password does not recreate a user who was removed meanwhile.
     assert_eq!(
         state.apply(Command::RemoveUser { name: name() }),
         Ok(Applied::Removed)
     );
-    assert_eq!(state.apply(new), Err(gone()));
+    assert_eq!(state.apply(set_password), Err(user_not_found()));
     assert!(state.users.is_empty());
 }
 
 #[test]
-fn who_gets_another_password_or_scopes_is_there_since_the_same_moment() {
-    let mut state = begun();
-    state.apply(put("ann", user(&[Scope::Admin], "x"))).unwrap();
+fn a_new_password_or_scopes_keep_the_users_creation_time() {
+    let mut state = one_node_cluster();
+    state
+        .apply(put_user("ann", user(&[Scope::Admin], "x")))
+        .unwrap();
     let later = User {
         made_ms: 99,
         ..user(&[Scope::Data], "y")
     };
-    assert_eq!(state.apply(put("ann", later.clone())), Ok(Applied::Changed));
+    assert_eq!(
+        state.apply(put_user("ann", later.clone())),
+        Ok(Applied::Changed)
+    );
     assert_eq!(
         state.users["ann"],
         User {
@@ -422,16 +459,16 @@ fn who_gets_another_password_or_scopes_is_there_since_the_same_moment() {
 }
 
 #[test]
-fn changes_that_many_may_make_push_out_none_of_those_that_few_may_make() {
-    let mut state = begun();
+fn routine_changes_evict_no_entries_from_the_access_audit_log() {
+    let mut state = one_node_cluster();
     let name = || "ann".to_owned();
     let token = data_token();
-    let given = [
+    let access_commands = [
         Command::AddFirstUser {
             name: name(),
             user: user(&[Scope::Admin], "x"),
         },
-        put("bob", user(&[Scope::Data], "x")),
+        put_user("bob", user(&[Scope::Data], "x")),
         Command::SetScopes {
             name: "bob".into(),
             scopes: vec![Scope::Operate],
@@ -445,18 +482,18 @@ fn changes_that_many_may_make_push_out_none_of_those_that_few_may_make() {
         Command::RemoveToken { id: 1 },
         Command::RemoveUser { name: "bob".into() },
     ];
-    for command in &given {
+    for command in &access_commands {
         state.apply(ordered(Via::Session, command.clone())).unwrap();
     }
-    // What whoever has a password, or none, does again and again: buckets, their own account,
-    // guesses.
+    // Flood the audit log with entries that do not concern access: bucket changes, actions on one's
+    // own account, and plain notes.
     for round in 0..AUDIT_ENTRIES_MAX as u64 / 5 + 20 {
-        let own = Session {
+        let own_session = Session {
             user: name(),
             made_ms: round,
             expires_ms: round + 9,
         };
-        let proved = state.users["ann"].password_hash.clone();
+        let verified_hash = state.users["ann"].password_hash.clone();
         let flood = [
             put_bucket(
                 "b",
@@ -467,13 +504,13 @@ fn changes_that_many_may_make_push_out_none_of_those_that_few_may_make() {
             ),
             Command::SignIn {
                 key: [1; 32],
-                session: own.clone(),
-                password_hash: proved.clone(),
+                session: own_session.clone(),
+                password_hash: verified_hash.clone(),
             },
             Command::ChangePassword {
                 key: [2; 32],
-                session: own,
-                proved_hash: proved,
+                session: own_session,
+                proved_hash: verified_hash,
                 password_hash: round.to_string(),
             },
             Command::RemoveSession { key: [2; 32] },
@@ -486,26 +523,30 @@ fn changes_that_many_may_make_push_out_none_of_those_that_few_may_make() {
             );
         }
     }
-    let all = &state.audit;
-    let access = &state.access_audit;
+    let main_log = &state.audit;
+    let access_log = &state.access_audit;
     assert!(
-        all.anchor().seq > given.len() as u64,
+        main_log.anchor().seq > access_commands.len() as u64,
         "the first ones are pushed out of the chain of all"
     );
     assert_eq!(
-        (all.verify(), access.verify(), access.anchor().seq),
+        (
+            main_log.verify(),
+            access_log.verify(),
+            access_log.anchor().seq
+        ),
         (Ok(()), Ok(()), 0)
     );
-    let kept: Vec<_> = access
+    let access_entries: Vec<_> = access_log
         .entries()
         .map(|entry| (entry.seq, entry.what.clone()))
         .collect();
     assert_eq!(
-        kept,
+        access_entries,
         (1..)
-            .zip(given.iter().map(Command::describe))
+            .zip(access_commands.iter().map(Command::describe))
             .collect::<Vec<_>>()
     );
-    assert_eq!(state.audit_chain(Chain::Access), access);
-    assert_eq!(state.audit_chain(Chain::All), all);
+    assert_eq!(state.audit_chain(Chain::Access), access_log);
+    assert_eq!(state.audit_chain(Chain::All), main_log);
 }

@@ -14,26 +14,27 @@ use ringfort_base::id::NodeId;
 #[cfg(test)]
 mod tests;
 
-/// The most vouchers that a node presents. It needs more than one only for a peer that has also
-/// missed the admission of the node that admitted it.
+/// The maximum number of [`Voucher`]s that a node presents. A node needs a chain of them only for a
+/// peer that also does not know the member that admitted the node.
 pub const VOUCHERS_MAX: usize = 8;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trust {
-    /// The public key of each node. A pin never changes.
+    /// The pinned public key of each node. A pinned key never changes.
     pub pins: BTreeMap<NodeId, Vec<u8>>,
-    /// Set once all members are pinned. From then on the authority's signature alone admits nobody.
+    /// Set once all members' keys are pinned. From then on, a certificate from the authority is no
+    /// longer enough to authenticate a peer.
     pub is_enforced: bool,
     /// The latest replacement of the authority, which may be finished.
-    pub replacement: Option<Replacement>,
+    pub replacement: Option<AuthorityReplacement>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Replacement {
+pub struct AuthorityReplacement {
     /// SHA-256 of the new authority's certificate.
     pub authority: [u8; 32],
     pub step: TrustStep,
-    /// The members that have made the step durable.
+    /// The members that have completed `step` and synced the result to disk.
     pub done: BTreeSet<NodeId>,
 }
 
@@ -54,13 +55,13 @@ pub enum TrustStep {
 /// Stored in the control journal: variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TrustCommand {
-    /// Only the node itself sends this.
+    /// Pins a node's public key. Only the node itself sends this.
     Pin { node: NodeId, key: Vec<u8> },
     Begin {
         authority: [u8; 32],
         step: TrustStep,
     },
-    /// Only the node itself sends this.
+    /// Reports that a node has completed a step. Only the node itself sends this.
     Done {
         node: NodeId,
         authority: [u8; 32],
@@ -68,7 +69,8 @@ pub enum TrustCommand {
     },
 }
 
-/// A certificate in which the member that admitted a node has signed that node's key with its own.
+/// A certificate for a node's public key, signed by the member that admitted the node. It
+/// authenticates the node to peers that have not pinned its key yet.
 pub trait Voucher {
     fn subject(&self) -> (NodeId, &[u8]);
     fn is_signed_by(&self, key: &[u8]) -> bool;
@@ -114,8 +116,9 @@ impl TrustCommand {
 }
 
 impl State {
-    /// Whether a peer that has proved this key is that node. The transport refuses a removed one by
-    /// itself. `vouchers` begin with the peer's own, and go on with those of its admitters.
+    /// Whether `key`, which a peer has proved to own, belongs to `node`. `vouchers` is a chain: the
+    /// peer's own voucher, then that of the member that admitted the peer, and so on. Removed nodes
+    /// are rejected by the transport, not here.
     pub fn is_key_of(&self, node: NodeId, key: &[u8], vouchers: &[impl Voucher]) -> bool {
         let Trust {
             pins, is_enforced, ..
@@ -159,11 +162,12 @@ impl State {
             .collect()
     }
 
-    pub fn unpinned(&self) -> Vec<String> {
+    pub fn unpinned_member_names(&self) -> Vec<String> {
         self.names_of_members(|node| !self.sections.trust.pins.contains_key(node))
     }
 
-    /// The members that have yet to do the last step of a replacement.
+    /// The names of the members that have not completed the current step of the authority's
+    /// replacement.
     pub fn behind_in_replacement(&self) -> Vec<String> {
         self.names_of_members(|node| {
             self.sections
@@ -174,15 +178,17 @@ impl State {
         })
     }
 
-    /// Whether this node must send [`TrustCommand::Pin`]. It does so again if the last unpinned
-    /// member was removed.
+    /// Whether `node` must send [`TrustCommand::Pin`]. A pinned node sends it again if the last
+    /// unpinned member was removed, because only that command turns enforcement on.
     pub fn needs_pin_of(&self, node: NodeId) -> bool {
         let trust = &self.sections.trust;
         self.member(node).is_some()
-            && (!trust.pins.contains_key(&node) || !trust.is_enforced && self.unpinned().is_empty())
+            && (!trust.pins.contains_key(&node)
+                || !trust.is_enforced && self.unpinned_member_names().is_empty())
     }
 
-    /// Whether a node with this authority may pass it on to a new machine.
+    /// Whether a member that uses this certificate authority may admit a new machine, which then
+    /// receives the same authority.
     pub fn may_admit_with(&self, authority: [u8; 32]) -> bool {
         self.sections
             .trust
@@ -193,23 +199,23 @@ impl State {
             })
     }
 
-    /// Whether this step may begin, or has begun.
+    /// Fails unless `step` may begin now or is the current step.
     pub fn check_step(&self, step: TrustStep) -> Result<(), Refused> {
         let refuse = |why: &str| Err(Reason::Conflict.because(why));
-        let last = self
+        let current_step = self
             .sections
             .trust
             .replacement
             .as_ref()
             .map(|replacement| replacement.step);
-        let (behind, what) = match (last, step) {
-            _ if last == Some(step) => return Ok(()),
+        let (lagging_members, pending_action) = match (current_step, step) {
+            _ if current_step == Some(step) => return Ok(()),
             (Some(TrustStep::Prepare), TrustStep::Cancel) => return Ok(()),
             // The new authority's key must reach only machines whose own key is pinned.
             (_, TrustStep::Prepare)
-                if !self.sections.trust.is_enforced && !self.unpinned().is_empty() =>
+                if !self.sections.trust.is_enforced && !self.unpinned_member_names().is_empty() =>
             {
-                (self.unpinned(), "pin its key")
+                (self.unpinned_member_names(), "pin its key")
             }
             (None | Some(TrustStep::Finish | TrustStep::Cancel), TrustStep::Prepare)
             | (Some(TrustStep::Prepare), TrustStep::Switch)
@@ -231,9 +237,9 @@ impl State {
             }
         };
 
-        match behind.first() {
+        match lagging_members.first() {
             Some(name) => refuse(&format!(
-                "{name} has yet to {what}; start or remove it if it is down"
+                "{name} has yet to {pending_action}; start or remove it if it is down"
             )),
             None => Ok(()),
         }
@@ -257,7 +263,7 @@ impl State {
                     .trust
                     .pins
                     .retain(|node, _| self.members.contains_key(node));
-                self.sections.trust.is_enforced |= self.unpinned().is_empty();
+                self.sections.trust.is_enforced |= self.unpinned_member_names().is_empty();
                 Ok(Applied::Changed)
             }
             TrustCommand::Begin { authority, step } => self.begin_step(authority, step),
@@ -266,15 +272,16 @@ impl State {
                 authority,
                 step,
             } => {
-                let open = self
-                    .sections
-                    .trust
-                    .replacement
-                    .as_mut()
-                    .filter(|replacement| {
-                        (replacement.authority, replacement.step) == (authority, step)
-                    });
-                let is_new = open.is_some_and(|replacement| replacement.done.insert(node));
+                let matching_replacement =
+                    self.sections
+                        .trust
+                        .replacement
+                        .as_mut()
+                        .filter(|replacement| {
+                            (replacement.authority, replacement.step) == (authority, step)
+                        });
+                let is_new =
+                    matching_replacement.is_some_and(|replacement| replacement.done.insert(node));
                 Ok(Applied::changed_if(is_new))
             }
         }
@@ -283,8 +290,8 @@ impl State {
     fn begin_step(&mut self, authority: [u8; 32], step: TrustStep) -> Result<Applied, Refused> {
         self.check_step(step)?;
         match &self.sections.trust.replacement {
-            Some(last) if last.step == step => return Ok(Applied::Unchanged),
-            Some(last) if (last.authority == authority) == (step == TrustStep::Prepare) => {
+            Some(latest) if latest.step == step => return Ok(Applied::Unchanged),
+            Some(latest) if (latest.authority == authority) == (step == TrustStep::Prepare) => {
                 return Err(Reason::Conflict
                     .because("another replacement came in between; see `ringfort ca status`"));
             }
@@ -297,7 +304,7 @@ impl State {
         }
 
         self.sections.trust.is_enforced = true;
-        self.sections.trust.replacement = Some(Replacement {
+        self.sections.trust.replacement = Some(AuthorityReplacement {
             authority,
             step,
             done: BTreeSet::new(),

@@ -1,9 +1,9 @@
-//! A rollout updates all machines to another release. It has no leader: each machine reads this
-//! state and takes its own next step ([`Rollout::next_action`]). So the rollout continues whichever
-//! machine dies.
+//! A rollout updates all machines to another release. It has no coordinator: each machine reads
+//! this state and takes its own next step ([`Rollout::next_action`]). So the rollout continues
+//! whichever machine dies.
 //!
 //! Invariants:
-//! - Only one machine is away at a time. A rollback does not wait for one that is down.
+//! - Only one machine restarts at a time. A rollback does not wait for a machine that is down.
 //! - No machine restarts before all have the release.
 //! - The first failure stops the rollout.
 //!
@@ -31,8 +31,8 @@ pub mod preview;
 #[cfg(test)]
 mod tests;
 
-/// Marks the reason of a failed update. Two releases apply the same control log, so both must look
-/// for this phrase.
+/// The phrase in a failure reason that signals a crash loop. It must not change, because the old
+/// and the new release both search the same control log for it.
 pub const CRASH_LOOP: &str = "crashed at every start";
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -47,13 +47,13 @@ pub struct Update {
 pub struct Rollout {
     pub release: String,
     /// The previous release, which a rollback returns to.
-    pub before: String,
-    /// The signed file; `None` for a release that was installed by hand.
+    pub previous_release: String,
+    /// The signed file of `release`; `None` for a release that was installed by hand.
     pub file: Option<ReleaseFile>,
     /// The signed file of the previous release.
-    pub file_before: Option<ReleaseFile>,
+    pub previous_file: Option<ReleaseFile>,
     /// This rollout is itself a rollback, which cannot be rolled back.
-    pub is_back: bool,
+    pub is_rollback: bool,
     /// When the rollout began, by the wall clock.
     pub begun_ms: u64,
     pub stage: Stage,
@@ -65,6 +65,7 @@ pub struct Rollout {
 pub enum Stage {
     /// No further machine restarts.
     Paused,
+    /// Machines restart one at a time.
     Going,
     /// Rollback is no longer possible, so formats that only this release reads may be written.
     Finished,
@@ -75,15 +76,16 @@ pub enum Stage {
 pub enum MachineProgress {
     /// The machine has the release and can run it.
     Ready,
-    /// The machine is restarting, or is on probation.
+    /// The machine is restarting, or runs the new release on probation (it may still be rolled
+    /// back).
     Away,
     Updated {
         /// How long the machine did not respond.
         away_ms: u64,
-        /// How many requests it has failed since its restart.
+        /// How many requests the machine has failed since its restart.
         failed: u64,
     },
-    /// The machine runs the previous release.
+    /// The update has failed on this machine, which runs the previous release.
     Failed { reason: String },
 }
 
@@ -104,30 +106,32 @@ pub enum UpdateCommand {
         at_ms: u64,
     },
     Finish,
-    /// A machine's report on itself.
+    /// A machine's report of its own progress.
     Report {
         node: NodeId,
-        /// The `begun_ms` of the rollout that is meant, which may have been replaced.
-        of_ms: u64,
+        /// The `begun_ms` of the rollout that this report is about. A report about a replaced
+        /// rollout is refused.
+        rollout_begun_ms: u64,
         progress: MachineProgress,
     },
 }
 
 /// The local state of an update on one machine.
 #[derive(Debug, Clone, Copy)]
-pub struct Local<'a> {
+pub struct LocalUpdateStatus<'a> {
+    /// The release that this machine runs.
     pub running: &'a str,
-    /// The new release is still being watched, and may be rolled back.
+    /// Whether the new release is still being monitored on this machine, and may be rolled back.
     pub on_probation: bool,
     /// The machine has the release and can run it.
     pub has_release: bool,
-    /// Why this machine gave up the release.
-    pub refused: Option<&'a str>,
+    /// Why the new release has failed on this machine, if it has.
+    pub failure_reason: Option<&'a str>,
     /// The machine serves, and has all the data that it should have.
-    pub is_well: bool,
+    pub is_healthy: bool,
     /// All other machines are up and healthy.
-    pub others_are_well: bool,
-    /// Machines that have been away for longer than a restart takes.
+    pub others_are_healthy: bool,
+    /// Machines that have been unreachable for longer than a restart takes.
     pub down: &'a BTreeSet<NodeId>,
     /// Every other machine is either up or in `down`.
     pub nobody_restarts: bool,
@@ -140,33 +144,34 @@ pub enum Action {
     Wait,
     Fetch,
     Report(MachineProgress),
-    /// Restart with the release.
+    /// Restart with the rollout's release.
     Switch,
-    /// Restart with the previous release, because the new one crashed at every start on that
-    /// machine.
+    /// Restart with the previous release, because the new one crashed at every start on the machine
+    /// `crashed_node`.
     FallBack {
-        with: NodeId,
+        crashed_node: NodeId,
     },
 }
 
 impl Update {
     /// The releases that machines may yet switch to.
     pub fn open_releases(&self) -> impl Iterator<Item = &str> {
-        let open = self
+        let unfinished_rollout = self
             .rollout
             .iter()
             .filter(|rollout| rollout.stage != Stage::Finished);
-        open.flat_map(|rollout| [rollout.before.as_str(), rollout.release.as_str()])
+        unfinished_rollout
+            .flat_map(|rollout| [rollout.previous_release.as_str(), rollout.release.as_str()])
     }
 
-    /// Whether no machine will go back from this release any more. An outdated state never claims
-    /// that wrongly, because it requires the rollout to name the release.
+    /// Whether no machine can roll back from `release` any more. A stale state never returns true
+    /// wrongly, because the result is true only if the recorded rollout names that release.
     pub fn has_settled(&self, release: &str) -> bool {
         self.rollout.as_ref().is_some_and(|rollout| {
-            let rollback_target = if rollout.is_back {
+            let rollback_target = if rollout.is_rollback {
                 &rollout.release
             } else {
-                &rollout.before
+                &rollout.previous_release
             };
             release == rollback_target
                 || (release == rollout.release && rollout.stage == Stage::Finished)
@@ -175,59 +180,67 @@ impl Update {
 }
 
 impl Rollout {
-    /// Decides from the current state alone, so a machine that lost power at any step can continue.
+    /// Returns the next step for `node`. It depends only on the current state, so a machine that
+    /// lost power at any step can continue.
     pub fn next_action(
         &self,
         node: NodeId,
         members: &BTreeMap<NodeId, Member>,
-        local: Local<'_>,
+        local: LocalUpdateStatus<'_>,
     ) -> Action {
-        let goes_back = self.stage != Stage::Finished && local.running == self.before;
+        let runs_previous_release =
+            self.stage != Stage::Finished && local.running == self.previous_release;
         // An operator may have installed a newer release by hand.
-        let is_done = !goes_back && !release::is_newer(&self.release, local.running);
+        let is_done = !runs_previous_release && !release::is_newer(&self.release, local.running);
 
-        // Machines leave a bad release in the order of their ids. Each announces its release when
-        // it is back.
-        let leaves_next = || {
+        // Machines roll back from a bad release one at a time, in the order of their ids. Each
+        // machine announces its release after its restart, which lets the next one start.
+        let is_next_to_roll_back = || {
             let runs_bad_release = |(id, member): &(&NodeId, &Member)| {
-                let is_out = local.down.contains(id)
+                let is_down_or_failed = local.down.contains(id)
                     || matches!(self.machines.get(id), Some(MachineProgress::Failed { .. }));
-                member.state != MemberState::Removed && member.release == local.running && !is_out
+                member.state != MemberState::Removed
+                    && member.release == local.running
+                    && !is_down_or_failed
             };
             let is_first = members
                 .iter()
                 .find(runs_bad_release)
                 .is_some_and(|(id, _)| *id == node);
             is_first
-                && local.is_well
+                && local.is_healthy
                 && local.nobody_restarts
                 && self.previous(local.running).is_some()
         };
 
         match self.machines.get(&node) {
             Some(MachineProgress::Failed { .. }) => Action::Wait,
-            Some(MachineProgress::Updated { .. }) if is_done => match self.crash_loop(members) {
+            Some(MachineProgress::Updated { .. }) if is_done => match self
+                .find_crash_looping_node(members)
+            {
                 Some(_) if !local.has_previous && self.previous(local.running).is_some() => {
                     Action::Report(MachineProgress::Failed {
-                        reason: format!("it does not have {} to go back to", self.before),
+                        reason: format!("it does not have {} to go back to", self.previous_release),
                     })
                 }
-                Some(with) if local.others_are_well && leaves_next() => Action::FallBack { with },
+                Some(with) if local.others_are_healthy && is_next_to_roll_back() => {
+                    Action::FallBack { crashed_node: with }
+                }
                 Some(_) | None => Action::Wait,
             },
-            _ if is_done && (local.on_probation || !local.is_well) => Action::Wait,
+            _ if is_done && (local.on_probation || !local.is_healthy) => Action::Wait,
             _ if is_done => Action::Report(MachineProgress::Updated {
                 away_ms: 0,
                 failed: 0,
             }),
-            Some(MachineProgress::Away) => match local.refused {
+            Some(MachineProgress::Away) => match local.failure_reason {
                 Some(reason) => Action::Report(MachineProgress::Failed {
                     reason: reason.to_owned(),
                 }),
                 None => Action::Switch,
             },
             Some(MachineProgress::Updated { .. } | MachineProgress::Ready)
-                if let Some(reason) = local.refused =>
+                if let Some(reason) = local.failure_reason =>
             {
                 Action::Report(MachineProgress::Failed {
                     reason: reason.to_owned(),
@@ -236,11 +249,11 @@ impl Rollout {
             // In a rollback, `next_machine` would wait until the machines that are down are ready.
             Some(MachineProgress::Ready)
                 if local.has_release
-                    && self.is_back
+                    && self.is_rollback
                     && self.stage == Stage::Going
                     && !local.down.is_empty() =>
             {
-                if leaves_next() {
+                if is_next_to_roll_back() {
                     Action::Switch
                 } else {
                     Action::Wait
@@ -248,8 +261,8 @@ impl Rollout {
             }
             Some(MachineProgress::Ready) if local.has_release => {
                 let may_restart = self.next_machine(members) == Some(node)
-                    && local.is_well
-                    && local.others_are_well;
+                    && local.is_healthy
+                    && local.others_are_healthy;
                 if may_restart {
                     Action::Report(MachineProgress::Away)
                 } else {
@@ -263,19 +276,20 @@ impl Rollout {
         }
     }
 
-    /// The release that a machine which runs `running` may go back to.
+    /// The older release that a machine can still roll back to, given that it runs the release
+    /// `running`.
     pub fn previous(&self, running: &str) -> Option<&str> {
-        let (newer, older) = if self.is_back {
-            (&self.before, &self.release)
+        let (newer, older) = if self.is_rollback {
+            (&self.previous_release, &self.release)
         } else {
-            (&self.release, &self.before)
+            (&self.release, &self.previous_release)
         };
         (self.stage != Stage::Finished && running == newer).then_some(older)
     }
 
-    /// A machine on which the release crashed repeatedly after its test, and which runs the
-    /// previous release again.
-    fn crash_loop(&self, members: &BTreeMap<NodeId, Member>) -> Option<NodeId> {
+    /// Returns a machine on which the new release passed its test but then crashed repeatedly, so
+    /// that the machine runs the previous release again.
+    fn find_crash_looping_node(&self, members: &BTreeMap<NodeId, Member>) -> Option<NodeId> {
         let is_member = |node| {
             members
                 .get(node)
@@ -288,7 +302,8 @@ impl Rollout {
             .map(|(node, _)| *node)
     }
 
-    /// The first machine that is not updated, once all are ready or updated.
+    /// Returns the next machine to restart: the first that is not updated. `None` while the rollout
+    /// is paused, or while any machine is neither ready nor updated.
     pub fn next_machine(&self, members: &BTreeMap<NodeId, Member>) -> Option<NodeId> {
         let current_members = || without_removed(members).map(|(node, _)| node);
         let is_updated = |node: &NodeId| {
@@ -310,14 +325,14 @@ impl Rollout {
 
     /// Turns this rollout into the rollback to the previous release.
     fn begin_rollback(&mut self, at_ms: u64) {
-        std::mem::swap(&mut self.release, &mut self.before);
-        std::mem::swap(&mut self.file, &mut self.file_before);
+        std::mem::swap(&mut self.release, &mut self.previous_release);
+        std::mem::swap(&mut self.file, &mut self.previous_file);
 
         // A machine that is restarting must come back first.
         self.machines
             .retain(|_, progress| *progress == MachineProgress::Away);
 
-        self.is_back = true;
+        self.is_rollback = true;
         self.begun_ms = at_ms;
         self.stage = Stage::Going;
     }
@@ -333,18 +348,19 @@ impl Rollout {
 }
 
 impl State {
-    /// The release whose formats may be written, because all machines read them even after a
-    /// rollback.
+    /// The oldest release that any machine runs or may roll back to. Only its formats may be
+    /// written, because every machine can read them even after a rollback.
     pub fn agreed_release(&self) -> &str {
-        let all = self
+        let releases = self
             .current_members()
             .map(|(_, member)| member.release.as_str())
             .chain(self.update.open_releases());
-        all.min_by(|one, other| release::compare(one, other))
+        releases
+            .min_by(|one, other| release::compare(one, other))
             .unwrap_or_default()
     }
 
-    pub(super) fn update(&mut self, command: UpdateCommand) -> Result<Applied, Refused> {
+    pub(super) fn apply_to_update(&mut self, command: UpdateCommand) -> Result<Applied, Refused> {
         let refuse = |reason: &str| Err(Refused::Update(reason.to_owned()));
         if let UpdateCommand::Offer {
             release,
@@ -361,7 +377,7 @@ impl State {
         };
         let is_complete = rollout.is_complete(&self.members);
         let is_finished = rollout.stage == Stage::Finished;
-        let gives_up = matches!(
+        let abandons_release = matches!(
             command,
             UpdateCommand::RollBack { .. }
                 | UpdateCommand::Report {
@@ -369,7 +385,8 @@ impl State {
                     ..
                 }
         );
-        let failed_release = (gives_up && !rollout.is_back).then(|| rollout.release.clone());
+        let failed_release =
+            (abandons_release && !rollout.is_rollback).then(|| rollout.release.clone());
 
         match command {
             UpdateCommand::Pause | UpdateCommand::Resume if is_complete => {
@@ -386,7 +403,7 @@ impl State {
                     .retain(|_, progress| !matches!(progress, MachineProgress::Failed { .. }));
             }
             // A repeated request changes nothing.
-            UpdateCommand::RollBack { .. } if rollout.is_back && !is_finished => {
+            UpdateCommand::RollBack { .. } if rollout.is_rollback && !is_finished => {
                 return Ok(Applied::Unchanged);
             }
             UpdateCommand::RollBack { .. } if is_finished => {
@@ -400,7 +417,7 @@ impl State {
             UpdateCommand::Finish => rollout.stage = Stage::Finished,
             UpdateCommand::Report {
                 node,
-                of_ms,
+                rollout_begun_ms: of_ms,
                 progress,
             } => {
                 if of_ms != rollout.begun_ms
@@ -415,7 +432,7 @@ impl State {
                 if is_updated && release::is_newer(&rollout.release, &self.update.newest) {
                     self.update.newest.clone_from(&rollout.release);
                 }
-                if rollout.is_back && rollout.is_complete(&self.members) {
+                if rollout.is_rollback && rollout.is_complete(&self.members) {
                     rollout.stage = Stage::Finished;
                 }
             }
@@ -444,16 +461,16 @@ impl State {
             .update
             .rollout
             .as_ref()
-            .filter(|last| last.release == before)
-            .and_then(|last| last.file);
+            .filter(|last_rollout| last_rollout.release == before)
+            .and_then(|last_rollout| last_rollout.file);
         let file = Some(file);
         let machines = BTreeMap::new();
         let rollout = Rollout {
             release,
-            before,
+            previous_release: before,
             file,
-            file_before,
-            is_back: false,
+            previous_file: file_before,
+            is_rollback: false,
             begun_ms: at_ms,
             stage,
             machines,
@@ -462,26 +479,30 @@ impl State {
         Ok(Applied::Made)
     }
 
-    /// The release that this update would start from. `None` if it is already under way.
+    /// Validates an offer of `release`, and returns the release that the update would start from.
+    /// `None` if the same update is already under way.
     pub fn check_offer(&self, release: &str, file: ReleaseFile) -> Result<Option<String>, Refused> {
         migrate::check_offer(self, release)?;
 
-        let last = self.update.rollout.as_ref();
-        if let Some(last) =
-            last.filter(|last| last.stage != Stage::Finished && !last.is_complete(&self.members))
-        {
-            // A machine may have lost the file before another one had it.
-            if last.release == release && last.file == Some(file) {
+        let last_rollout = self.update.rollout.as_ref();
+        if let Some(last_rollout) = last_rollout.filter(|last_rollout| {
+            last_rollout.stage != Stage::Finished && !last_rollout.is_complete(&self.members)
+        }) {
+            // Allow the same file to be offered again: the only machine that had it may have lost
+            // it before another machine fetched it.
+            if last_rollout.release == release && last_rollout.file == Some(file) {
                 return Ok(None);
             }
-            let under_way = &last.release;
+            let pending_release = &last_rollout.release;
             return Err(Refused::Update(format!(
-                "the update to {under_way} is not complete; go on with it or roll it back"
+                "the update to {pending_release} is not complete; go on with it or roll it back"
             )));
         }
 
-        let running = self.current_members().map(|(_, it)| it.release.as_str());
-        let before = running
+        let running_releases = self
+            .current_members()
+            .map(|(_, member)| member.release.as_str());
+        let before = running_releases
             .max_by(|one, other| release::compare(one, other))
             .unwrap_or_default()
             .to_owned();
@@ -495,7 +516,8 @@ impl State {
 }
 
 impl UpdateCommand {
-    /// The audit text: the rest of a sentence that begins with the author.
+    /// Returns the audit text, a phrase that follows the author's name, such as "pauses the
+    /// update".
     pub(super) fn describe(&self) -> String {
         match self {
             Self::Offer {

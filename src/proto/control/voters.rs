@@ -1,10 +1,10 @@
-//! Chooses the voters of the control group. A cluster has one voter below three members and three
-//! from then on, in different zones if possible. All other members are learners, which copy the
-//! state but do not vote.
+//! Chooses the voters of the control group. A cluster with fewer than three members has one voter.
+//! A larger cluster has three, in different zones if possible. All other members are learners,
+//! which copy the state but do not vote.
 //!
-//! A voter that is up stays. A caught-up learner replaces one that is down for long, leaves or was
-//! removed. Changes happen one at a time and never pass through two voters, because two survive no
-//! failure.
+//! A voter that is up keeps its vote. A caught-up learner replaces a voter that has been down for
+//! long, is leaving or was removed. Changes happen one at a time. The group never has exactly two
+//! voters, because it would then lose its majority if either failed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,18 +17,20 @@ pub const VOTERS: usize = 3;
 /// disk, and much shorter than the usual time to a second failure.
 pub const VOTER_LOST_MS: u64 = 30_000;
 
+/// The properties of a member that matter for choosing voters.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Candidate {
     /// Members in one zone may fail together.
     pub zone: String,
-    /// A leaving member gets no vote, and gives up the one that it has.
+    /// A leaving member does not become a voter, and is replaced if it is a voter.
     pub leaving: bool,
 }
 
 /// The current membership of the control group.
 #[derive(Debug, Clone, Default)]
-pub struct Present {
-    /// Two sets while one replaces the other.
+pub struct GroupMembership {
+    /// The set of voters. During a membership change (joint consensus), this holds the old set and
+    /// then the new set.
     pub voters: Vec<BTreeSet<NodeId>>,
     pub learners: BTreeSet<NodeId>,
     /// Learners that have all entries but the last few.
@@ -44,11 +46,11 @@ pub enum VoterChange {
     Remove(NodeId),
 }
 
-/// Whether these nodes are a majority of every set.
-pub fn is_majority(voters: &[BTreeSet<NodeId>], of: impl Fn(NodeId) -> bool) -> bool {
+/// Whether the nodes that `is_counted` accepts are a majority of every set of voters.
+pub fn is_majority(voters: &[BTreeSet<NodeId>], is_counted: impl Fn(NodeId) -> bool) -> bool {
     voters
         .iter()
-        .all(|set| 2 * set.iter().filter(|node| of(**node)).count() > set.len())
+        .all(|set| 2 * set.iter().filter(|node| is_counted(**node)).count() > set.len())
 }
 
 /// Returns the next change towards the target group, or `None` if none is needed or possible.
@@ -56,24 +58,25 @@ pub fn is_majority(voters: &[BTreeSet<NodeId>], of: impl Fn(NodeId) -> bool) -> 
 pub fn next_change(
     members: &BTreeMap<NodeId, Candidate>,
     down_ms: &BTreeMap<NodeId, u64>,
-    present: &Present,
+    membership: &GroupMembership,
     leader: NodeId,
 ) -> Option<VoterChange> {
-    let voters = present.voters.last()?;
-    if present.voters.len() > 1 {
-        // Completes a change that its leader left unfinished.
+    let voters = membership.voters.last()?;
+    if membership.voters.len() > 1 {
+        // Completes a membership change that a leader began but did not finish.
         return Some(VoterChange::SetVoters(voters.clone()));
     }
 
-    let new = |node: &&NodeId| !voters.contains(node) && !present.learners.contains(node);
-    if let Some(node) = members.keys().find(new) {
+    let is_outside_group =
+        |node: &&NodeId| !voters.contains(node) && !membership.learners.contains(node);
+    if let Some(node) = members.keys().find(is_outside_group) {
         return Some(VoterChange::AddLearner(*node));
     }
 
     let target = VoterSelection {
         members,
         down_ms,
-        present,
+        membership,
         leader,
     }
     .target(voters);
@@ -81,7 +84,7 @@ pub fn next_change(
         return Some(VoterChange::SetVoters(target));
     }
 
-    present
+    membership
         .learners
         .iter()
         .find(|node| !members.contains_key(node))
@@ -91,48 +94,49 @@ pub fn next_change(
 struct VoterSelection<'a> {
     members: &'a BTreeMap<NodeId, Candidate>,
     down_ms: &'a BTreeMap<NodeId, u64>,
-    present: &'a Present,
+    membership: &'a GroupMembership,
     leader: NodeId,
 }
 
 impl VoterSelection<'_> {
     fn target(&self, voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-        let staying = self
+        let staying_members = self
             .members
             .values()
             .filter(|member| !member.leaving)
             .count();
-        let count = if staying < VOTERS { 1 } else { VOTERS };
+        let count = if staying_members < VOTERS { 1 } else { VOTERS };
         let target = if voters.len() == count && count > 1 {
-            self.replace_one(voters)
+            self.replace_worst_voter(voters)
         } else {
-            self.choose(voters, count)
+            self.choose_voters(voters, count)
         };
 
-        // A voter gets every secret, so a removed one must not wait for a successor. Without it the
-        // other two survive no failure either.
+        // A voter receives every secret, so a removed voter loses its vote even if it has no
+        // successor. The group then shrinks to one voter, because two would tolerate no failure
+        // either.
         let keeps_removed =
             target == *voters && voters.iter().any(|voter| !self.members.contains_key(voter));
         if keeps_removed {
-            self.choose(voters, 1)
+            self.choose_voters(voters, 1)
         } else {
             target
         }
     }
 
-    /// Prefers the current voters, and the leader above all. Keeps them all if there are too few
-    /// candidates.
-    fn choose(&self, voters: &BTreeSet<NodeId>, count: usize) -> BTreeSet<NodeId> {
-        let mut order: Vec<_> = voters
+    /// Chooses `count` voters. Prefers the current voters, and the leader above all. Returns
+    /// `voters` unchanged if there are too few candidates.
+    fn choose_voters(&self, voters: &BTreeSet<NodeId>, count: usize) -> BTreeSet<NodeId> {
+        let mut eligible_voters: Vec<_> = voters
             .iter()
-            .filter(|node| self.is_fit(**node))
+            .filter(|node| self.can_keep_vote(**node))
             .copied()
             .collect();
-        order.sort_by_key(|node| (*node != self.leader, self.down_ms.contains_key(node)));
-        let mut target: BTreeSet<_> = order.into_iter().take(count).collect();
+        eligible_voters.sort_by_key(|node| (*node != self.leader, self.down_ms.contains_key(node)));
+        let mut target: BTreeSet<_> = eligible_voters.into_iter().take(count).collect();
 
         while target.len() < count {
-            let Some(best) = self.best(&target) else {
+            let Some(best) = self.best_candidate(&target) else {
                 return voters.clone();
             };
             target.insert(best);
@@ -140,9 +144,10 @@ impl VoterSelection<'_> {
         target
     }
 
-    /// Replaces the worst unfit voter by the best candidate.
-    fn replace_one(&self, voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-        let unfit = voters.iter().filter(|node| !self.is_fit(**node));
+    /// Replaces one voter that cannot keep its vote by the best candidate. If there are several
+    /// such voters, replaces the one that has been down the longest.
+    fn replace_worst_voter(&self, voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+        let unfit = voters.iter().filter(|node| !self.can_keep_vote(**node));
         let Some(worst) =
             unfit.max_by_key(|node| self.down_ms.get(node).copied().unwrap_or_default())
         else {
@@ -151,7 +156,7 @@ impl VoterSelection<'_> {
 
         let mut target = voters.clone();
         target.remove(worst);
-        match self.best(&target) {
+        match self.best_candidate(&target) {
             Some(best) => {
                 target.insert(best);
                 target
@@ -160,7 +165,7 @@ impl VoterSelection<'_> {
         }
     }
 
-    fn is_fit(&self, voter: NodeId) -> bool {
+    fn can_keep_vote(&self, voter: NodeId) -> bool {
         let stays = self
             .members
             .get(&voter)
@@ -172,21 +177,22 @@ impl VoterSelection<'_> {
                 .is_none_or(|down| *down < VOTER_LOST_MS)
     }
 
-    /// The best addition to these voters: one in a new zone, then the oldest member.
-    fn best(&self, beside: &BTreeSet<NodeId>) -> Option<NodeId> {
-        let zones: BTreeSet<_> = beside
+    /// The best member to add to `voters`. Prefers a zone that has no voter yet, and then the
+    /// oldest member.
+    fn best_candidate(&self, voters: &BTreeSet<NodeId>) -> Option<NodeId> {
+        let zones: BTreeSet<_> = voters
             .iter()
             .filter_map(|node| self.members.get(node))
             .map(|member| &member.zone)
             .collect();
 
         let is_ready = |node: &&NodeId| {
-            self.present.caught_up.contains(node) && !self.down_ms.contains_key(node)
+            self.membership.caught_up.contains(node) && !self.down_ms.contains_key(node)
         };
         let candidates = self
             .members
             .iter()
-            .filter(|(node, member)| !member.leaving && !beside.contains(node) && is_ready(node));
+            .filter(|(node, member)| !member.leaving && !voters.contains(node) && is_ready(node));
         candidates
             .min_by_key(|(node, member)| (zones.contains(&member.zone), **node))
             .map(|(node, _)| *node)
@@ -204,38 +210,45 @@ pub struct MajorityAtRisk {
     pub machine: String,
     pub voters: usize,
     pub down: Vec<String>,
+    /// The number of voters that would still be up after the removal.
     pub left: usize,
+    /// The number of voters in a majority.
     pub needed: usize,
 }
 
-/// Checks that the group keeps a majority without this voter while others are down.
+/// Checks that the group keeps a majority if `node` is removed while the nodes in `down` are
+/// unreachable.
 pub fn may_remove(
     state: &State,
     node: NodeId,
     voters: &BTreeSet<NodeId>,
     down: &BTreeSet<NodeId>,
 ) -> Result<(), MajorityAtRisk> {
-    let left = voters
+    let voters_left_up = voters
         .iter()
         .filter(|voter| **voter != node && !down.contains(voter))
         .count();
     let needed = voters.len() / 2 + 1;
-    let gone: Vec<_> = voters
+    let other_down_voters: Vec<_> = voters
         .iter()
         .filter(|voter| **voter != node && down.contains(voter))
         .collect();
-    if !voters.contains(&node) || voters.len() == 1 || gone.is_empty() || left >= needed {
+    if !voters.contains(&node)
+        || voters.len() == 1
+        || other_down_voters.is_empty()
+        || voters_left_up >= needed
+    {
         return Ok(());
     }
 
     Err(MajorityAtRisk {
         machine: state.machine_label(node),
         voters: voters.len(),
-        down: gone
+        down: other_down_voters
             .into_iter()
             .map(|voter| state.machine_label(*voter))
             .collect(),
-        left,
+        left: voters_left_up,
         needed,
     })
 }

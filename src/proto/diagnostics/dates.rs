@@ -1,5 +1,6 @@
-//! Recognises dates that a wrong clock left in logs, timelines, charts and reports. Without this,
-//! what a machine wrote while its clock was a year ahead would count as the newest for a year.
+//! Recognises dates that a wrong clock left in logs, timelines, charts and reports. Without this
+//! check, entries that a machine wrote while its clock was a year ahead would count as the newest
+//! for a year.
 
 use ringfort_base::limits::LOG_AHEAD_MS_MAX;
 
@@ -7,8 +8,8 @@ use ringfort_base::limits::LOG_AHEAD_MS_MAX;
 /// earlier date.
 const EARLIEST_MS: u64 = 1_767_225_600_000;
 
-/// How far a right date can be ahead of the clock: stamps follow those of peers, and the clock may
-/// be adjusted meanwhile.
+/// How far a correct date can be ahead of the local clock. Log timestamps advance past those
+/// received from peers, and the clock may have been adjusted since.
 pub const AHEAD_MS_MAX: u64 = 2 * LOG_AHEAD_MS_MAX;
 
 /// Whether a clock that shows this date is certainly behind.
@@ -16,8 +17,8 @@ pub fn is_too_early(at_ms: u64) -> bool {
     at_ms < EARLIEST_MS
 }
 
-/// The latest date that a right clock can have written. None if this clock is behind: all real
-/// dates would lie after it.
+/// The latest date that a correct clock can have written. `None` if the local clock is certainly
+/// behind, because all real dates would then exceed the limit.
 pub fn latest_ms(now_ms: u64) -> Option<u64> {
     (!is_too_early(now_ms)).then(|| now_ms.saturating_add(AHEAD_MS_MAX))
 }

@@ -1,6 +1,6 @@
 //! Defines the diagnostic requests between nodes, such as those for crash reports, log lines and
-//! the timeline. Content travels as the JSON that is on disk, so a later release can read an
-//! earlier one's. The node that shows it parses and bounds it.
+//! the timeline. Content travels as the JSON that is on disk, so a later release can read what an
+//! earlier release wrote. The node that displays the content parses it and limits its size.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,25 +13,28 @@ use ringfort_base::id::{BucketId, NodeId};
 /// A diagnostic request to another node. Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DiagnosisRequest {
-    /// Summaries of the crash reports that the node keeps, its own and other nodes'.
+    /// Asks for summaries of the crash reports that the receiver stores: its own, and its copies of
+    /// other nodes' reports.
     Crashes,
     Crash {
         id: String,
     },
-    /// Stores a report of the sender, given as JSON.
-    KeepCrash(Blob),
-    Inside,
+    /// Stores a copy of one of the sender's crash reports, given as JSON.
+    StoreCrash(Blob),
+    /// Asks for a report on the receiver's internals: its process, threads, tasks, files and disk.
+    Internals,
+    /// Searches a log for matching lines.
     Lines(Box<LinesRequest>),
-    /// Asks how much of the sender's log the node holds.
+    /// Asks where the receiver's copy of the sender's log ends.
     LogEnd {
         log: String,
     },
     /// Stores these encoded lines of the sender's log, in order.
-    KeepLines {
+    StoreLines {
         log: String,
         lines: Vec<Blob>,
     },
-    /// Sets a target's log level for a time.
+    /// Sets the log level of a target for `for_ms` milliseconds.
     SetLevel {
         target: String,
         level: Level,
@@ -41,92 +44,101 @@ pub enum DiagnosisRequest {
     Alarms,
     /// The newest timeline entries.
     Timeline {
-        /// Reads this node's timeline from the black box. `None` means the receiver's own.
-        of: Option<NodeId>,
-        /// The range, in wall milliseconds.
+        /// The node whose timeline is read, from the copy (black box) that the receiver stores.
+        /// `None` means the receiver's own timeline.
+        of_node: Option<NodeId>,
+        /// The start of the time range, in milliseconds since 1970.
         since_ms: u64,
         until_ms: u64,
     },
     /// The last lines of a log.
     LogTail {
-        /// Reads this node's log from the black box. `None` means the receiver's own.
-        of: Option<NodeId>,
+        /// The node whose log is read, from the copy (black box) that the receiver stores. `None`
+        /// means the receiver's own log.
+        of_node: Option<NodeId>,
         log: String,
         lines_max: u32,
     },
-    /// Asks whose logs the node holds.
-    Boxes,
+    /// Asks which other nodes' logs the receiver stores copies of.
+    BlackBoxes,
     /// Summaries of the crash reports that match a search.
     FindCrashes(CrashSearch),
     /// The node's recent activity, and the bucket sizes in some of its partitions.
     Activity {
-        /// One of the spans that charts offer.
+        /// The length of the period in seconds: one of the time ranges that the charts offer.
         span_s: u64,
         partitions: Partitions,
     },
-    /// A piece of a release's signed file.
+    /// Asks for the chunk of a signed release file that begins at `offset`.
     ReleasePiece {
         release: String,
         offset: u64,
     },
-    Ask(DiagnosisQuery),
+    Query(DiagnosisQuery),
 }
 
 /// A request whose response is [`DiagnosisResponse::Json`]. Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DiagnosisQuery {
+    /// Asks for the node's counts of refused client requests.
     Refusals,
     Availability,
+    /// Asks for the status of the node's backups.
     Backups,
     /// Asks which cluster settings the node's own configuration overrides.
     Locks,
-    /// Tests the settings of this group.
-    Test(String),
+    /// Tests the named group of settings on the node.
+    TestSettings(String),
     Restart,
     App(crate::app::AppRequest),
+    /// Asks for the network addresses that the node may connect to.
     Contacts,
-    /// Asks for the key and the certificate of the authority with this SHA-256.
+    /// Asks for the key and the certificate of the new certificate authority (CA) with this
+    /// SHA-256.
     NewAuthority([u8; 32]),
-    /// One part of the node's history of outcomes.
+    /// Asks for the part with this number of the node's history of request outcomes.
     Outcomes(u8),
-    /// Its slowest requests, busiest keys and resources.
+    /// Asks for the node's slowest requests, and its busiest keys and resources.
     Load,
     /// The wall time that the node trusts.
     TrustedTime,
-    /// Whether a check that began at most so long ago found all tables of the index intact. Starts
-    /// one if there was none.
+    /// Asks whether a check that began at most `max_age_ms` ago found all tables of the storage
+    /// index intact. The node starts a check if there was none in that time.
     TablesIntact {
         max_age_ms: u64,
     },
-    /// A bucket's keys in each partition.
+    /// Asks for the number of the bucket's keys in each partition.
     KeyCounts(BucketId),
-    /// Whether it is uploading a backup, and the newest one that it knows.
+    /// Asks whether the node is uploading a backup to S3, and for the newest backup that it knows
+    /// of.
     S3Upload,
-    /// What the app's code has used on the node, and its recent errors.
+    /// Asks which dependencies the app's code has used on the node, and for their recent errors.
     Dependencies,
     Devices(DevicesRequest),
-    /// Its last check-in with the vendor.
+    /// Asks for the node's last check-in with the vendor.
     CheckIn,
-    /// The next bytes of a file in its backup directory. The node must understand format level 4.
+    /// Asks for the next bytes of a file in the node's backup directory. The node must understand
+    /// format level 4.
     BackupChunk {
         name: String,
         offset: u64,
     },
-    /// Takes the page that answers a user's form.
+    /// Removes and returns the stored result page of a form that this user submitted.
     FormResult {
         user: String,
         id: String,
     },
-    /// The package with this SHA-256, if it is the last one that the node has planned.
+    /// Asks for the app package with this SHA-256. The node returns it only if its latest
+    /// deployment plan was for that package.
     PlannedPackage(String),
     /// Summaries of the crash reports that were made since this wall time.
     CrashesSince(u64),
 }
 
-/// A request for a node's table of device contacts. Variants are appended, never reordered.
+/// A query on a node's table of each device's last contact. Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DevicesRequest {
-    /// The first ids that match.
+    /// Asks for the first device ids that match the search.
     Find(DeviceSearch),
     /// The last contacts of these ids, in all fleets.
     Lookup(Vec<String>),
@@ -139,9 +151,9 @@ pub enum DevicesRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct DeviceSearch {
     pub fleet: Option<String>,
-    /// A part of the id. The case of ASCII letters is ignored.
+    /// A substring of the device id. The case of ASCII letters is ignored.
     pub text: String,
-    /// Only greater ids.
+    /// The paging cursor: only ids that sort after it match.
     pub after: String,
     /// Only devices that have, or have not, made a request recently.
     pub is_active: Option<bool>,
@@ -151,8 +163,9 @@ pub struct DeviceSearch {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinesRequest {
-    /// Reads this node's log from the black box. `None` means the receiver's own.
-    pub of: Option<NodeId>,
+    /// The node whose log is read, from the copy (black box) that the receiver stores. `None` means
+    /// the receiver's own log.
+    pub of_node: Option<NodeId>,
     pub search: LineSearch,
     pub after: Option<Key>,
     pub before: Option<Key>,
@@ -164,12 +177,13 @@ pub struct LinesRequest {
 pub struct LinesFound {
     /// Encoded lines, in the requested direction.
     pub lines: Vec<Blob>,
-    /// The stamp that the search reached, if it ended early.
-    pub reached: Option<u64>,
-    /// Lines that could not be read.
-    pub damaged: u64,
-    /// The last line of that log, whether or not it matches.
-    pub last: Option<Key>,
+    /// The hybrid logical clock (HLC) timestamp at which the search stopped, if it stopped before
+    /// the end of the log.
+    pub stopped_at: Option<u64>,
+    /// The number of lines that could not be read.
+    pub damaged_lines: u64,
+    /// The position of the last line of the searched log, whether or not that line matches.
+    pub last_line: Option<Key>,
 }
 
 /// The response to a [`DiagnosisRequest`]. Variants are appended, never reordered.
@@ -180,12 +194,12 @@ pub enum DiagnosisResponse {
     /// `None` if the node does not have the report.
     Crash(Option<Blob>),
     /// The data is stored and synced.
-    Kept,
+    Stored,
     /// The node cannot answer, or did not understand the request.
-    Nothing,
-    Inside(Blob),
+    Unavailable,
+    Internals(Blob),
     Lines(Box<LinesFound>),
-    /// The stamp of the last stored line; `None` if there is none.
+    /// The HLC timestamp of the last stored line; `None` if there is none.
     LogEnd(Option<u64>),
     LevelSet,
     Refused(String),
@@ -196,12 +210,12 @@ pub enum DiagnosisResponse {
     /// Encoded lines, oldest first.
     LogTail(Vec<Blob>),
     /// One JSON object for each node whose logs are held.
-    Boxes(Vec<Blob>),
+    BlackBoxes(Vec<Blob>),
     /// One JSON summary for each matching report.
     CrashesFound {
         reports: Vec<Blob>,
         /// The search ran out of time, so the oldest reports are missing.
-        cut: bool,
+        is_truncated: bool,
     },
     Activity(Box<ActivityFound>),
     /// Empty after the end of the file.
@@ -211,11 +225,11 @@ pub enum DiagnosisResponse {
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ActivityFound {
-    /// Samples of its history, sealed, oldest first.
+    /// The samples of the node's activity history, oldest first, encoded with a checksum.
     pub samples: Blob,
-    /// One sealed sample over the last minute.
-    pub minute: Blob,
+    /// One sample that covers the last minute, in the same encoding.
+    pub last_minute: Blob,
     pub sizes: Vec<(BucketId, BucketSize)>,
     /// How many of the requested partitions `sizes` covers.
-    pub counted: u32,
+    pub counted_partitions: u32,
 }

@@ -1,6 +1,6 @@
-//! The typed parts of alarms and timeline entries. Code branches only on these facts, never on the
-//! display texts. Nodes exchange the facts as JSON, so fields may be added but not removed or
-//! renamed.
+//! The structured fields ("facts") of alarms and timeline entries. Code branches only on these
+//! facts, never on the display texts. Nodes exchange the facts as JSON, so fields may be added but
+//! not removed or renamed.
 
 use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
@@ -94,10 +94,10 @@ pub enum CrashCause {
     Other,
 }
 
-/// Deserializes facts as `None` if a later release has added a variant, so that their alarm or
-/// entry is still shown.
+/// Returns `None` for facts that cannot be parsed, such as those with a variant from a later
+/// release. The alarm or timeline entry that contains them is then still shown.
 pub fn deserialize_or_none<'de, D: Deserializer<'de>, T: DeserializeOwned>(
-    from: D,
+    deserializer: D,
 ) -> Result<Option<T>, D::Error> {
-    Ok(serde_json::from_value(serde_json::Value::deserialize(from)?).ok())
+    Ok(serde_json::from_value(serde_json::Value::deserialize(deserializer)?).ok())
 }

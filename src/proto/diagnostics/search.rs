@@ -1,4 +1,4 @@
-//! Searches for log lines and crash reports, as one node sends them to another.
+//! Defines the search criteria for log lines and crash reports that nodes send to each other.
 
 use std::fmt;
 
@@ -11,17 +11,17 @@ use ringfort_base::id::NodeId;
 /// A search for log lines. A missing field matches everything.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct LineSearch {
-    /// This level and more important ones.
+    /// Matches lines of this level or a more severe level.
     pub level: Option<Level>,
-    /// This target and all under it.
+    /// Matches lines of this log target or a target nested under it.
     pub target: Option<String>,
     /// A substring of the message, a field or a span.
     pub text: Option<String>,
-    /// Matched against the same texts.
+    /// A regular expression that must match the message, a field or a span.
     pub regex: Option<String>,
-    /// Milliseconds since 1970, inclusive.
+    /// The start of the time range, inclusive, in milliseconds since 1970.
     pub since_ms: Option<u64>,
-    /// Inclusive.
+    /// The end of the time range, inclusive.
     pub until_ms: Option<u64>,
 }
 
@@ -50,7 +50,7 @@ pub enum Level {
     Warn,
     /// A state that matters to an operator.
     Info,
-    /// A branch that was taken.
+    /// A decision that the code made, for debugging.
     Debug,
     Trace,
 }
@@ -78,7 +78,7 @@ impl Level {
         Self::ALL.into_iter().find(|level| level.name() == name)
     }
 
-    /// 0 for an error, and so on.
+    /// The level as a number, from 0 for `Error` to 4 for `Trace`.
     pub fn number(self) -> u8 {
         match self {
             Self::Error => 0,
@@ -106,17 +106,19 @@ impl fmt::Display for Level {
     }
 }
 
-/// The position of a log line in the order of the lines of all nodes.
+/// The sort key of a log line, which orders the lines of all nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Key {
+    /// The line's hybrid logical clock (HLC) timestamp.
     pub stamp: Stamp,
     pub node: NodeId,
+    /// The line's sequence number on its node.
     pub n: u64,
 }
 
 impl Key {
-    /// Sorts before all lines with this stamp.
-    pub fn at(stamp: Stamp) -> Self {
+    /// The key that sorts before all lines with this timestamp.
+    pub fn first_at(stamp: Stamp) -> Self {
         Self {
             stamp,
             node: NodeId(0),

@@ -1,6 +1,7 @@
-//! A hybrid logical clock follows the wall clock but never contradicts causality. A stamp has 48
-//! bits of milliseconds and a 16-bit counter. A node advances past every stamp that it receives
-//! (Kulkarni 2014, "Logical physical clocks"). The caller holds the last stamp.
+//! A hybrid logical clock (HLC) follows the wall clock but never contradicts causality. Its
+//! timestamp, a [`Stamp`], has 48 bits of milliseconds and a 16-bit counter. A node advances its
+//! clock past every timestamp that it receives (Kulkarni 2014, "Logical physical clocks"). The
+//! clock's only state is its last timestamp, which the caller stores.
 
 use std::fmt;
 
@@ -9,17 +10,17 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::diagnostics::dates;
 use ringfort_base::limits::LOG_AHEAD_MS_MAX;
 
-/// A hybrid stamp. Written as 16 hexadecimal digits, so that text sorts as stamps do.
+/// An HLC timestamp. It is written as 16 hexadecimal digits, so that the texts sort in time order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Stamp(pub u64);
 
 impl Stamp {
-    /// The first stamp of a millisecond.
+    /// The first timestamp of a millisecond.
     pub fn of_ms(wall_ms: u64) -> Self {
         Self(wall_ms.min((1 << 48) - 1) << 16)
     }
 
-    /// The last stamp of a millisecond.
+    /// The last timestamp of a millisecond.
     pub fn end_of_ms(wall_ms: u64) -> Self {
         Self(Self::of_ms(wall_ms).0 | 0xffff)
     }
@@ -29,16 +30,16 @@ impl Stamp {
         self.0 >> 16
     }
 
-    /// The stamp for a new event after this one.
+    /// The timestamp for a new event, which is later than `self`.
     #[must_use]
     pub fn next(self, wall_ms: u64) -> Self {
         Self(Self::of_ms(wall_ms).0.max(self.0.saturating_add(1)))
     }
 
-    /// Resets the stamp if the clock was set far back. Otherwise all lines would get the same wrong
-    /// date until the clock caught up.
+    /// Returns zero instead of `self` if the wall clock was set far back. Otherwise all log lines
+    /// would get the same wrong date until the clock caught up.
     #[must_use]
-    pub fn unless_ahead_of(self, wall_ms: u64) -> Self {
+    pub fn reset_if_ahead_of(self, wall_ms: u64) -> Self {
         if self.ms() > wall_ms.saturating_add(dates::AHEAD_MS_MAX) {
             Self::default()
         } else {
@@ -46,7 +47,8 @@ impl Stamp {
         }
     }
 
-    /// Advances to a received stamp, unless it is so far ahead that its clock must be wrong.
+    /// Advances to a received timestamp, unless that is so far ahead that the sender's clock must
+    /// be wrong.
     #[must_use]
     pub fn receive(self, received: Self, wall_ms: u64) -> Self {
         if received.ms() > wall_ms.saturating_add(LOG_AHEAD_MS_MAX) {

@@ -1,7 +1,7 @@
 //! The routing table: a document whose rules say where a device's request goes.
 //!
-//! A rule names one path, or with a final `*` all paths that begin so. An exact rule wins, then the
-//! longest prefix.
+//! A rule matches one exact path or, with a final `*`, all paths with that prefix. An exact rule
+//! wins over a prefix rule, and a longer prefix over a shorter one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,9 +13,9 @@ use crate::access::rights::Area;
 
 /// The name of the document that holds the routing table.
 pub const NAME: &str = "routes";
-/// The largest table, without white space. It must fit into one control command.
+/// The maximum size of a table without white space. A table must fit into one control command.
 pub const TABLE_BYTES_MAX: usize = 240 * 1024;
-/// The largest table as a client sends it.
+/// The maximum size of a table as a client sends it, including white space.
 pub const SENT_BYTES_MAX: usize = 1024 * 1024;
 const FIELD_BYTES_MAX: usize = 1024;
 const EXAMPLE: &str = r#"{"rules":[{"path":"/stations/*","to":"https://host/api"}]}"#;
@@ -37,10 +37,12 @@ pub enum Target {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Table {
     pub rules: Vec<Rule>,
+    /// The index in `rules` of the rule for each exact path.
     exact: BTreeMap<Vec<u8>, usize>,
+    /// The index in `rules` of the rule for each prefix.
     prefixes: BTreeMap<Vec<u8>, usize>,
     /// The distinct lengths of the prefixes.
-    lengths: BTreeSet<usize>,
+    prefix_lengths: BTreeSet<usize>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -99,14 +101,15 @@ fn without_position(error: &serde_json::Error) -> String {
 }
 
 impl Table {
-    /// The error names the first bad rule.
+    /// Parses a table from JSON. The error names the first bad rule.
     pub fn parse(text: &[u8]) -> Result<Self, TableError> {
-        let sent: RoutingTable<'_> = serde_json::from_slice(text).map_err(TableError::Malformed)?;
+        let raw_table: RoutingTable<'_> =
+            serde_json::from_slice(text).map_err(TableError::Malformed)?;
 
         let mut table = Self::default();
-        for (at, raw) in sent.rules.into_iter().enumerate() {
-            let number = at + 1;
-            let rule: Rule = serde_json::from_str(raw.get())
+        for (index, raw_rule) in raw_table.rules.into_iter().enumerate() {
+            let number = index + 1;
+            let rule: Rule = serde_json::from_str(raw_rule.get())
                 .map_err(|source| TableError::MalformedRule { number, source })?;
             let path: String = rule.path.chars().take(80).collect();
             table.add(rule).map_err(|source| TableError::InvalidRule {
@@ -122,17 +125,19 @@ impl Table {
         rule.check_path()?;
         rule.check_target()?;
 
-        let start = rule.start();
-        let is_prefix = start.len() < rule.path.len();
+        let literal_path = rule.path_without_star();
+        let is_prefix = literal_path.len() < rule.path.len();
         if is_prefix {
-            self.lengths.insert(start.len());
+            self.prefix_lengths.insert(literal_path.len());
         }
-        let rules = if is_prefix {
+        let rule_indexes = if is_prefix {
             &mut self.prefixes
         } else {
             &mut self.exact
         };
-        if let Some(earlier) = rules.insert(start.as_bytes().to_vec(), self.rules.len()) {
+        if let Some(earlier) =
+            rule_indexes.insert(literal_path.as_bytes().to_vec(), self.rules.len())
+        {
             return Err(RuleError::DuplicatePath {
                 earlier: earlier + 1,
             });
@@ -141,7 +146,7 @@ impl Table {
         Ok(())
     }
 
-    /// The stored form has one rule a line, so that a diff shows rules.
+    /// The table as it is stored: JSON with one rule per line, so that a diff shows whole rules.
     pub fn text(&self) -> String {
         let lines: Vec<String> = self
             .rules
@@ -151,33 +156,34 @@ impl Table {
         format!("{{\"rules\":[\n{}\n]}}\n", lines.join(",\n"))
     }
 
-    /// The rule for a decoded path, with its number from 1.
+    /// The rule that matches a percent-decoded path, with its number, counted from 1.
     pub fn find(&self, path: &[u8]) -> Option<(usize, &Rule)> {
         let by_prefix = || {
-            self.lengths
+            self.prefix_lengths
                 .range(..=path.len())
                 .rev()
                 .find_map(|len| self.prefixes.get(path.get(..*len)?))
         };
-        let at = *self.exact.get(path).or_else(by_prefix)?;
-        Some((at + 1, self.rules.get(at)?))
+        let index = *self.exact.get(path).or_else(by_prefix)?;
+        Some((index + 1, self.rules.get(index)?))
     }
 }
 
 /// Decodes an escape such as `%2F` at this position.
-fn escaped(path: &[u8], at: usize) -> Option<u8> {
+fn escaped_byte(path: &[u8], at: usize) -> Option<u8> {
     let [b'%', high, low] = *path.get(at..)?.first_chunk()? else {
         return None;
     };
     u8::try_from(char::from(high).to_digit(16)? * 16 + char::from(low).to_digit(16)?).ok()
 }
 
-/// A path as rules match it. A `%` that begins no escape stays.
-pub fn decoded(sent: &str) -> Vec<u8> {
-    let mut path = Vec::with_capacity(sent.len());
+/// Percent-decodes a path, because rules match the decoded form. A `%` that begins no valid escape
+/// is left as it is.
+pub fn percent_decode(raw_path: &str) -> Vec<u8> {
+    let mut path = Vec::with_capacity(raw_path.len());
     let mut at = 0;
-    while let Some(byte) = sent.as_bytes().get(at) {
-        let escape = escaped(sent.as_bytes(), at);
+    while let Some(byte) = raw_path.as_bytes().get(at) {
+        let escape = escaped_byte(raw_path.as_bytes(), at);
         path.push(escape.unwrap_or(*byte));
         at += if escape.is_some() { 3 } else { 1 };
     }
@@ -190,8 +196,11 @@ impl Rule {
             return Err(RuleError::PathTooLong);
         }
 
-        let start = self.start();
-        if !start.starts_with('/') || start.contains('*') || start.contains(char::is_control) {
+        let literal_path = self.path_without_star();
+        if !literal_path.starts_with('/')
+            || literal_path.contains('*')
+            || literal_path.contains(char::is_control)
+        {
             return Err(RuleError::InvalidPath);
         }
         Ok(())
@@ -209,11 +218,12 @@ impl Rule {
         }
     }
 
-    fn start(&self) -> &str {
+    fn path_without_star(&self) -> &str {
         self.path.strip_suffix('*').unwrap_or(&self.path)
     }
 
-    /// Names the rule's bucket or server for support. The rest of a URL may hold a secret.
+    /// Names only the rule's bucket or server, for reports to the vendor's support. The rest of a
+    /// URL may hold a secret.
     pub fn public_target(&self) -> String {
         if let Some(bucket) = self.bucket() {
             return format!("bucket `{bucket}`");
@@ -224,20 +234,21 @@ impl Rule {
             .next()
             .and_then(|authority| authority.rsplit('@').next())
             .unwrap_or_default();
-        crate::privacy::private(&format!("{scheme}://{server}"))
+        crate::privacy::mark_private(&format!("{scheme}://{server}"))
     }
 
-    /// The bucket that it reads from.
+    /// The bucket that the rule reads from, or `None` for a redirect.
     pub fn bucket(&self) -> Option<&str> {
         self.to.strip_prefix("bucket:")?.split('/').next()
     }
 
-    /// The target of a path as it was sent. `None` for a path that would escape the rule's URL.
-    pub fn target(&self, sent: &str) -> Option<Target> {
-        let path = &decoded(sent);
+    /// The target for a request's path, which is still percent-encoded. `None` for a path that
+    /// would escape the rule's URL.
+    pub fn target(&self, raw_path: &str) -> Option<Target> {
+        let path = &percent_decode(raw_path);
         if let Some(area) = self.to.strip_prefix("bucket:") {
             let (bucket, prefix) = area.split_once('/').unwrap_or((area, ""));
-            let rest = path.get(self.start().rfind('/')? + 1..)?;
+            let rest = path.get(self.path_without_star().rfind('/')? + 1..)?;
             return Some(Target::Value {
                 bucket: bucket.to_owned(),
                 key: [prefix.as_bytes(), rest].concat(),
@@ -253,8 +264,8 @@ impl Rule {
 
         let mut url = self.to.trim_end_matches('/').to_owned();
         // A server may distinguish `%2F` from `/`, so escapes stay as they are.
-        for (at, byte) in sent.as_bytes().iter().enumerate() {
-            let is_escape = *byte == b'%' && escaped(sent.as_bytes(), at).is_some();
+        for (at, byte) in raw_path.as_bytes().iter().enumerate() {
+            let is_escape = *byte == b'%' && escaped_byte(raw_path.as_bytes(), at).is_some();
             if is_escape || byte.is_ascii_alphanumeric() || b"/-._~!$&'()*+,;=:@".contains(byte) {
                 url.push(char::from(*byte));
             } else {
@@ -317,21 +328,21 @@ mod tests {
         Table::parse(json!({ "rules": rules }).to_string().as_bytes())
     }
 
-    fn naive<'r>(rules: &'r [Rule], path: &str) -> Option<&'r Rule> {
-        let fits = rules.iter().filter(|rule| {
+    fn naive_match<'r>(rules: &'r [Rule], path: &str) -> Option<&'r Rule> {
+        let prefix_matches = rules.iter().filter(|rule| {
             rule.path
                 .strip_suffix('*')
-                .is_some_and(|start| path.starts_with(start))
+                .is_some_and(|prefix| path.starts_with(prefix))
         });
         rules
             .iter()
             .find(|rule| rule.path == path)
-            .or_else(|| fits.max_by_key(|rule| rule.path.len()))
+            .or_else(|| prefix_matches.max_by_key(|rule| rule.path.len()))
     }
 
-    /// Few letters, so that many paths share a prefix.
-    fn path(bits: u32, shortest: u32) -> String {
-        let letters = (0..shortest + bits % 7)
+    /// Builds a path from random bits. The alphabet is small, so that many paths share a prefix.
+    fn path(bits: u32, min_letters: u32) -> String {
+        let letters = (0..min_letters + bits % 7)
             .map(|at| ['a', 'b', 'é', '/'][(bits >> (4 + 2 * at)) as usize % 4]);
         std::iter::once('/').chain(letters).collect()
     }
@@ -348,16 +359,16 @@ mod tests {
                     let table = table(&rules.iter().map(|path| (path.as_str(), "http://h")).collect::<Vec<_>>()).unwrap();
                     prop_assert_eq!(&Table::parse(table.text().as_bytes()).unwrap(), &table);
                     for path in &paths {
-                        prop_assert_eq!(table.find(path.as_bytes()).map(|(_, rule)| rule), naive(&table.rules, path));
+                        prop_assert_eq!(table.find(path.as_bytes()).map(|(_, rule)| rule), naive_match(&table.rules, path));
                     }
-                    let found = paths.iter().filter(|path| naive(&table.rules, path).is_some()).count();
-                    prop_assert!((50..500).contains(&found), "{}", found);
+                    let matched_count = paths.iter().filter(|path| naive_match(&table.rules, path).is_some()).count();
+                    prop_assert!((50..500).contains(&matched_count), "{}", matched_count);
                 }
             }
 
     #[test]
-    fn one_bad_rule_refuses_the_table_and_is_named() {
-        let urls = [
+    fn a_table_with_a_bad_rule_is_rejected_and_the_error_names_the_rule() {
+        let bad_targets = [
             "ftp://h",
             "https://",
             "https://u:p@h",
@@ -367,15 +378,15 @@ mod tests {
             "bucket:",
             "bucket:~runs",
         ];
-        let bad = urls
+        let bad_rules = bad_targets
             .map(|to| ("/b", to))
             .into_iter()
             .chain(["b", "/a*b", "/a"].map(|path| (path, "http://h")));
-        for rule in bad {
-            let refused = table(&[("/a", "https://[::1]:8/x/"), rule])
+        for rule in bad_rules {
+            let error = table(&[("/a", "https://[::1]:8/x/"), rule])
                 .unwrap_err()
                 .to_string();
-            assert!(refused.starts_with("rule 2 (`"), "{rule:?}: {refused}");
+            assert!(error.starts_with("rule 2 (`"), "{rule:?}: {error}");
         }
         assert_eq!(
             Table::parse(br#"{"rules":[{"path":"/a"}]}"#)

@@ -1,4 +1,5 @@
-//! The sealed past never changes, and the stored bytes of documents.
+//! Tests that the sealed history of documents never changes, and that their stored format is
+//! stable.
 
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
@@ -29,15 +30,15 @@ fn put(text: &str, from_ms: Option<u64>, based_on: Option<u64>, at_ms: u64) -> D
     }
 }
 
-fn at(documents: &Documents, at_ms: u64) -> Option<u64> {
+fn version_in_force(documents: &Documents, at_ms: u64) -> Option<u64> {
     documents
-        .named("t")
+        .by_name("t")
         .ok()?
         .in_force(at_ms)
         .map(|version| version.number)
 }
 
-fn reason(result: Result<Applied, Refused>) -> Reason {
+fn refusal_reason(result: Result<Applied, Refused>) -> Reason {
     let Err(Refused::Rejected { reason, .. }) = result else {
         panic!("{result:?}")
     };
@@ -51,11 +52,11 @@ proptest! {
     fn no_command_changes_the_sealed_past(steps in proptest::collection::vec((0..5_u8, 0..40_u64, 0..40_u64), 1..40)) {
         let mut documents = Documents::default();
 let mut history = Vec::new();
-        for (step, (kind, skew, ahead)) in (1_u64..).zip(steps) {
-            let at_ms = step * 5 + skew;
+        for (step, (kind, skew_ms, ahead)) in (1_u64..).zip(steps) {
+            let at_ms = step * 5 + skew_ms;
 let name = "t".to_owned();
 let before = documents.clone();
-            let staged = documents.named("t").ok().and_then(|it| it.staged(at_ms.max(documents.sealed_ms)).last().map(|it| it.number));
+            let staged = documents.by_name("t").ok().and_then(|document| document.staged(at_ms.max(documents.sealed_ms)).last().map(|version| version.number));
             let command = match kind {
                 0 => put(&step.to_string(), None, staged, at_ms),
                 1 => put(&step.to_string(), Some(step * 5 + 2 * ahead), staged, at_ms),
@@ -66,17 +67,17 @@ let before = documents.clone();
             if documents.apply(command, 0).is_err() {
                 prop_assert!(kind == 2 && documents == before);
             }
-            let now: Vec<_> = (0..=documents.sealed_ms).map(|ms| at(&documents, ms)).collect();
-            prop_assert!(now.starts_with(&history));
-            history = now;
-            let needed = documents.all.values().flat_map(|it| it.in_force(documents.sealed_ms).into_iter().chain(it.staged(documents.sealed_ms)));
-            prop_assert!(needed.into_iter().all(|version| version.body().is_some()));
+            let new_history: Vec<_> = (0..=documents.sealed_ms).map(|ms| version_in_force(&documents, ms)).collect();
+            prop_assert!(new_history.starts_with(&history));
+            history = new_history;
+            let versions_needing_body = documents.all.values().flat_map(|document| document.in_force(documents.sealed_ms).into_iter().chain(document.staged(documents.sealed_ms)));
+            prop_assert!(versions_needing_body.into_iter().all(|version| version.body().is_some()));
         }
     }
 }
 
 #[test]
-fn a_change_under_a_staged_version_needs_its_author_to_know_of_it() {
+fn a_change_must_name_a_base_version_while_a_version_is_staged() {
     let mut documents = Documents::default();
     documents
         .apply(put("one", None, Some(0), DAY_MS), 0)
@@ -88,15 +89,15 @@ fn a_change_under_a_staged_version_needs_its_author_to_know_of_it() {
     );
     assert_eq!(documents.apply(staged, 0), Ok(Applied::Unchanged));
     assert_eq!(
-        reason(documents.apply(put("fix", None, None, 2 * DAY_MS), 0)),
+        refusal_reason(documents.apply(put("fix", None, None, 2 * DAY_MS), 0)),
         Reason::VersionNeeded
     );
     assert_eq!(
-        reason(documents.apply(put("fix", None, Some(0), 2 * DAY_MS), 0)),
+        refusal_reason(documents.apply(put("fix", None, Some(0), 2 * DAY_MS), 0)),
         Reason::VersionChanged
     );
     assert_eq!(
-        reason(documents.apply(put("fix", Some(DAY_MS), Some(2), 2 * DAY_MS), 0)),
+        refusal_reason(documents.apply(put("fix", Some(DAY_MS), Some(2), 2 * DAY_MS), 0)),
         Reason::Invalid
     );
     assert_eq!(
@@ -104,11 +105,11 @@ fn a_change_under_a_staged_version_needs_its_author_to_know_of_it() {
         Ok(Applied::VersionAdded(3))
     );
     assert_eq!(
-        reason(documents.apply(put("other", None, Some(1), 2 * DAY_MS), 0)),
+        refusal_reason(documents.apply(put("other", None, Some(1), 2 * DAY_MS), 0)),
         Reason::VersionChanged
     );
     assert_eq!(
-        [0, 1, 2, 3].map(|day| at(&documents, day * DAY_MS)),
+        [0, 1, 2, 3].map(|day| version_in_force(&documents, day * DAY_MS)),
         [None, Some(1), Some(3), Some(2)]
     );
     let cancel = |at_ms| DocumentCommand::Cancel {
@@ -117,11 +118,11 @@ fn a_change_under_a_staged_version_needs_its_author_to_know_of_it() {
         at_ms,
     };
     assert_eq!(
-        reason(documents.apply(cancel(3 * DAY_MS), 0)),
+        refusal_reason(documents.apply(cancel(3 * DAY_MS), 0)),
         Reason::Conflict
     );
     assert_eq!(documents.apply(cancel(2 * DAY_MS), 0), Ok(Applied::Removed));
-    assert_eq!(at(&documents, 3 * DAY_MS), Some(3));
+    assert_eq!(version_in_force(&documents, 3 * DAY_MS), Some(3));
 }
 
 #[test]
@@ -132,19 +133,22 @@ fn a_reset_undoes_the_seal_of_a_wrong_clock() {
         .apply(put("two", None, None, 300 * DAY_MS), 0)
         .unwrap();
     let staged = put("three", Some(3 * DAY_MS), None, 2 * DAY_MS);
-    assert_eq!(reason(documents.apply(staged.clone(), 0)), Reason::Conflict);
+    assert_eq!(
+        refusal_reason(documents.apply(staged.clone(), 0)),
+        Reason::Conflict
+    );
     documents
         .apply(DocumentCommand::ResetSeal { at_ms: 2 * DAY_MS }, 0)
         .unwrap();
     documents.apply(staged, 0).unwrap();
     assert_eq!(
-        [1, 2, 3, 300].map(|day| at(&documents, day * DAY_MS)),
+        [1, 2, 3, 300].map(|day| version_in_force(&documents, day * DAY_MS)),
         [1, 2, 3, 3].map(Some)
     );
 }
 
 #[test]
-fn a_time_needs_its_zone() {
+fn a_time_without_a_utc_offset_is_rejected() {
     for text in [
         "2026-12-20T01:00:00Z",
         "2026-12-20T01:00Z",
@@ -166,15 +170,15 @@ fn a_time_needs_its_zone() {
 }
 
 #[test]
-fn documents_have_these_bytes() {
+fn the_stored_format_matches_the_golden_file() {
     let mut state = State::default();
     let command = put("one", Some(7), Some(0), 5);
-    let head = postcard::to_vec(&state).unwrap();
+    let empty_state_bytes = postcard::to_vec(&state).unwrap();
     state.sections.documents.apply(command.clone(), 0).unwrap();
     let bytes = postcard::to_vec(&state).unwrap();
     let stored = [
         codec::hex(&Command::Document(command).to_bytes()),
-        codec::hex(bytes.strip_prefix(&head[..]).unwrap()),
+        codec::hex(bytes.strip_prefix(&empty_state_bytes[..]).unwrap()),
     ];
     assert_eq!(stored.join("\n"), include_str!("golden_v1.hex").trim());
     assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);

@@ -1,4 +1,4 @@
-//! The rules of a file's row, and its stored form.
+//! Tests the edits of a file's metadata row, and its stored format.
 
 use super::{Chunk, Edit, Extent, FileMetadata, Precondition, Refusal, UploadId, Version};
 use super::{
@@ -22,41 +22,41 @@ fn extent(id: u8) -> Extent {
     version(id).extent()
 }
 
-fn begun(row: &FileMetadata, id: u8) -> FileMetadata {
+fn begin_upload(row: &FileMetadata, id: u8) -> FileMetadata {
     row.with_edit(&Edit::Begin(extent(id), Precondition::default()), 0)
         .unwrap()
 }
 
-fn stored(row: &FileMetadata, id: u8) -> FileMetadata {
-    begun(row, id)
+fn complete_upload(row: &FileMetadata, id: u8) -> FileMetadata {
+    begin_upload(row, id)
         .with_edit(&Edit::Commit(version(id), Precondition::default()), 0)
         .unwrap()
 }
 
 #[test]
-fn a_stalled_upload_is_dropped_and_never_returns() {
-    let row = begun(&FileMetadata::default(), 1)
+fn a_stalled_upload_is_dropped_and_cannot_be_renewed_or_committed() {
+    let row = begin_upload(&FileMetadata::default(), 1)
         .with_edit(&Edit::Renew(UploadId(1)), 10)
         .unwrap();
     assert!(!row.has_expired(UPLOAD_STALL_TIMEOUT_MS));
-    let swept = row
+    let after_expiry = row
         .with_edit(&Edit::Expire, UPLOAD_STALL_TIMEOUT_MS + 10)
         .unwrap();
     assert_eq!(
-        (row.uploads_dropped_by(&swept), swept.encode()),
+        (row.uploads_dropped_by(&after_expiry), after_expiry.encode()),
         (vec![extent(1)], None)
     );
-    for late in [
+    for late_edit in [
         Edit::Renew(UploadId(1)),
         Edit::Commit(version(1), Precondition::default()),
     ] {
-        assert_eq!(swept.with_edit(&late, 0), Err(Refusal::Dropped));
+        assert_eq!(after_expiry.with_edit(&late_edit, 0), Err(Refusal::Dropped));
     }
 }
 
 #[test]
 fn an_entry_from_a_clock_far_ahead_expires() {
-    let row = begun(&FileMetadata::default(), 1)
+    let row = begin_upload(&FileMetadata::default(), 1)
         .with_edit(&Edit::Renew(UploadId(1)), 1000 * VERSION_RETENTION_MS)
         .unwrap();
     assert!(row.has_expired(0));
@@ -64,7 +64,7 @@ fn an_entry_from_a_clock_far_ahead_expires() {
 
 #[test]
 fn an_abort_after_the_commit_changes_nothing() {
-    let row = stored(&stored(&FileMetadata::default(), 1), 2);
+    let row = complete_upload(&complete_upload(&FileMetadata::default(), 1), 2);
     for id in [1, 2] {
         assert_eq!(
             row.with_edit(&Edit::Abort(UploadId(id)), 0).as_ref(),
@@ -75,10 +75,10 @@ fn an_abort_after_the_commit_changes_nothing() {
 
 #[test]
 fn only_a_pinned_version_outlives_many_replacements_and_a_delete() {
-    let pinned = stored(&FileMetadata::default(), 1)
+    let pinned = complete_upload(&FileMetadata::default(), 1)
         .with_edit(&Edit::Pin, 0)
         .unwrap();
-    let row = (2..=20).fold(pinned, |row, id| stored(&row, id));
+    let row = (2..=20).fold(pinned, |row, id| complete_upload(&row, id));
     assert_eq!(
         (2..20).filter(|id| row.refers_to(UploadId(*id))).count(),
         REPLACED_VERSIONS_MAX
@@ -95,25 +95,28 @@ fn only_a_pinned_version_outlives_many_replacements_and_a_delete() {
 
 #[test]
 fn a_condition_is_checked_again_at_the_commit() {
-    let row = stored(&begun(&stored(&FileMetadata::default(), 1), 2), 3);
-    let matching = |id| Precondition {
+    let row = complete_upload(
+        &begin_upload(&complete_upload(&FileMetadata::default(), 1), 2),
+        3,
+    );
+    let if_match_version = |id| Precondition {
         if_match: Some(vec![version(id).etag()]),
         if_absent: false,
     };
-    for outdated in [
-        matching(1),
+    for outdated_condition in [
+        if_match_version(1),
         Precondition {
             if_match: None,
             if_absent: true,
         },
     ] {
         assert_eq!(
-            row.with_edit(&Edit::Commit(version(2), outdated), 0),
+            row.with_edit(&Edit::Commit(version(2), outdated_condition), 0),
             Err(Refusal::ConditionFailed)
         );
     }
     assert_eq!(
-        row.with_edit(&Edit::Commit(version(2), matching(3)), 0)
+        row.with_edit(&Edit::Commit(version(2), if_match_version(3)), 0)
             .unwrap()
             .current,
         Some(version(2))
@@ -124,7 +127,7 @@ fn a_condition_is_checked_again_at_the_commit() {
 fn unfinished_uploads_are_limited() {
     let row = (0..)
         .take(UPLOADS_MAX)
-        .fold(FileMetadata::default(), |row, id| begun(&row, id));
+        .fold(FileMetadata::default(), |row, id| begin_upload(&row, id));
     assert_eq!(
         row.with_edit(&Edit::Begin(extent(99), Precondition::default()), 0),
         Err(Refusal::TooManyUploads)
@@ -132,10 +135,13 @@ fn unfinished_uploads_are_limited() {
 }
 
 #[test]
-fn the_stored_forms_stay_as_they_were_released() {
-    let row = begun(&stored(&stored(&FileMetadata::default(), 1), 2), 3)
-        .with_edit(&Edit::Pin, 7)
-        .unwrap();
+fn the_stored_formats_match_the_golden_file() {
+    let row = begin_upload(
+        &complete_upload(&complete_upload(&FileMetadata::default(), 1), 2),
+        3,
+    )
+    .with_edit(&Edit::Pin, 7)
+    .unwrap();
     let chunk = Chunk {
         upload: UploadId(2),
         number: 1,
@@ -147,9 +153,9 @@ fn the_stored_forms_stay_as_they_were_released() {
         include_str!("golden_v1.hex")
     );
     assert_eq!(FileMetadata::decode(&bytes).unwrap(), row);
-    let longest = Key::new(vec![0xff; KEY_BYTES_MAX]).unwrap();
+    let longest_key = Key::new(vec![0xff; KEY_BYTES_MAX]).unwrap();
     assert_eq!(
-        Chunk::parse(chunk.key(&longest).unwrap().as_bytes()),
-        Some((chunk, longest))
+        Chunk::parse(chunk.key(&longest_key).unwrap().as_bytes()),
+        Some((chunk, longest_key))
     );
 }

@@ -1,4 +1,5 @@
-//! Parses the setting `hub_url`. No error quotes it, because it holds the site's token.
+//! Parses the setting `hub_url`. No error message quotes the URL, because it holds the site's
+//! token.
 
 const SITE_BYTES_MAX: usize = 64;
 
@@ -28,8 +29,9 @@ pub enum AddressError {
 impl<'a> HubAddress<'a> {
     pub fn parse(url: &'a str) -> Result<Self, AddressError> {
         if let Some(address) = url.strip_prefix("mailto:") {
-            let is_plain = address.contains('@') && !address.contains([':', '?', ',', ' ']);
-            return if is_plain {
+            let is_single_mailbox =
+                address.contains('@') && !address.contains([':', '?', ',', ' ']);
+            return if is_single_mailbox {
                 Ok(Self::Mail(address))
             } else {
                 Err(AddressError::InvalidMailbox)

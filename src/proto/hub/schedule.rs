@@ -1,17 +1,20 @@
 //! Decides when a site contacts its vendor: at an interval, sooner after a change, and again after
 //! a failure. Times are those of a monotonic clock.
 
-/// The delay before the first retry. It doubles up to the interval.
+/// The delay before the first retry. The delay doubles with each failure, up to the regular
+/// interval.
 const RETRY_MS: u64 = 60_000;
 
+/// The delays between contacts with the vendor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Pace {
+    /// The regular interval.
     pub every_ms: u64,
-    /// The delay of the first contact, so that restarts do not make contacts more frequent than a
-    /// long interval intends.
-    pub first_ms: u64,
-    /// The least time between two contacts after a change.
-    pub spacing_ms: u64,
+    /// The delay from the start of the process to the first contact. It keeps frequent restarts
+    /// from defeating a long interval.
+    pub initial_delay_ms: u64,
+    /// The minimum time since the last contact before a change causes an early contact.
+    pub min_gap_ms: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,8 +35,8 @@ impl Schedule {
 
     pub fn is_due(&self, pace: Pace, has_changed: bool, now_ms: u64) -> bool {
         let (since_ms, delay_ms) = match (self.last_contact_ms, self.failures) {
-            (None, _) => (self.started_ms, pace.first_ms),
-            (Some(last_contact_ms), 0) if has_changed => (last_contact_ms, pace.spacing_ms),
+            (None, _) => (self.started_ms, pace.initial_delay_ms),
+            (Some(last_contact_ms), 0) if has_changed => (last_contact_ms, pace.min_gap_ms),
             (Some(last_contact_ms), 0) => (last_contact_ms, pace.every_ms),
             (Some(last_contact_ms), failures) => (
                 last_contact_ms,

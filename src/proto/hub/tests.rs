@@ -1,4 +1,4 @@
-//! Tests of the rules for requests, offers, rollbacks, the window and the schedule.
+//! Tests of the rules for requests, offers, rollbacks, the update window and the check-in schedule.
 
 use super::address::HubAddress;
 use super::schedule::{Pace, Schedule};
@@ -15,7 +15,7 @@ use crate::level::Level;
 use crate::release_file::{Preview, ReleaseFile};
 use ringfort_base::{codec, time};
 
-fn request(id: &str, at_ms: u64) -> HubCommand {
+fn receive_request(id: &str, at_ms: u64) -> HubCommand {
     let request = Some(BundleRequest {
         id: id.to_owned(),
         reason: "why".to_owned(),
@@ -47,20 +47,20 @@ fn decide(id: &str, status: RequestStatus) -> HubCommand {
     }
 }
 
-fn app(version: &str) -> VersionId {
+fn app_version(version: &str) -> VersionId {
     VersionId {
         kind: OfferKind::App,
         version: version.to_owned(),
     }
 }
 
-fn offer(version: &str, at_ms: u64) -> HubCommand {
+fn receive_offer(version: &str, at_ms: u64) -> HubCommand {
     let file = Some(OfferFile {
         key: "k".to_owned(),
         sha256: [7; 32],
     });
     let offers = vec![Offer {
-        id: app(version),
+        id: app_version(version),
         notes: "n".to_owned(),
         file,
     }];
@@ -97,12 +97,12 @@ fn deploy(state: &mut State, version: &str) {
 #[test]
 fn a_declined_request_stays_declined_and_a_withdrawn_one_reopens() {
     let mut state = HubState::default();
-    assert!(state.apply(request("a", 0)).request.is_some());
+    assert!(state.apply(receive_request("a", 0)).request.is_some());
     state.apply(empty_response());
     assert_eq!(state.open_request(0), None);
 
     assert_eq!(
-        state.apply(request("a", 1)).request,
+        state.apply(receive_request("a", 1)).request,
         None,
         "it is announced once"
     );
@@ -111,15 +111,15 @@ fn a_declined_request_stays_declined_and_a_withdrawn_one_reopens() {
 
     state.apply(decide("a", RequestStatus::Declined));
     state.apply(empty_response());
-    state.apply(request("a", 2));
+    state.apply(receive_request("a", 2));
     assert_eq!(state.open_request(2), None);
 }
 
 #[test]
-fn a_request_lasts_while_its_hub_repeats_it_and_ends_with_that_hub() {
+fn a_repeated_request_does_not_expire_and_is_dropped_when_the_hub_changes() {
     let mut state = HubState::default();
-    state.apply(request("a", 0));
-    state.apply(request("a", 365 * DAY_MS));
+    state.apply(receive_request("a", 0));
+    state.apply(receive_request("a", 365 * DAY_MS));
     assert!(state.open_request(365 * DAY_MS).is_some());
 
     let response = HubResponse {
@@ -131,13 +131,13 @@ fn a_request_lasts_while_its_hub_repeats_it_and_ends_with_that_hub() {
 }
 
 #[test]
-fn a_sent_bundle_shows_as_sent_in_either_order() {
+fn a_request_that_is_both_sent_and_declined_ends_as_sent() {
     for order in [
         [RequestStatus::Sent, RequestStatus::Declined],
         [RequestStatus::Declined, RequestStatus::Sent],
     ] {
         let mut state = HubState::default();
-        state.apply(request("a", 0));
+        state.apply(receive_request("a", 0));
         for status in order {
             state.apply(decide("a", status));
         }
@@ -149,10 +149,20 @@ fn a_sent_bundle_shows_as_sent_in_either_order() {
 fn requests_and_mails_from_a_looping_hub_are_limited_per_day() {
     let mut state = HubState::default();
     let requests = (0..100)
-        .filter(|n| state.apply(request(&n.to_string(), *n)).request.is_some())
+        .filter(|n| {
+            state
+                .apply(receive_request(&n.to_string(), *n))
+                .request
+                .is_some()
+        })
         .count();
     let mails: usize = (0..100)
-        .map(|n| state.apply(offer(&format!("1.{n}"), n)).offers.len())
+        .map(|n| {
+            state
+                .apply(receive_offer(&format!("1.{n}"), n))
+                .offers
+                .len()
+        })
         .sum();
     assert_eq!((requests, mails), (RECORDS_MAX, 4));
     assert_eq!(
@@ -160,18 +170,26 @@ fn requests_and_mails_from_a_looping_hub_are_limited_per_day() {
         (RECORDS_MAX, RECORDS_MAX)
     );
 
-    assert!(state.apply(request("next", DAY_MS + 100)).request.is_some());
-    assert_eq!(state.apply(offer("2.0", DAY_MS + 100)).offers.len(), 1);
+    assert!(
+        state
+            .apply(receive_request("next", DAY_MS + 100))
+            .request
+            .is_some()
+    );
+    assert_eq!(
+        state.apply(receive_offer("2.0", DAY_MS + 100)).offers.len(),
+        1
+    );
 }
 
 #[test]
-fn an_offer_that_returns_is_announced_once() {
+fn an_offer_that_reappears_is_not_announced_again() {
     let mut state = HubState::default();
-    assert_eq!(state.apply(offer("1.1", 0)).offers.len(), 1);
+    assert_eq!(state.apply(receive_offer("1.1", 0)).offers.len(), 1);
     state.apply(empty_response());
     assert_eq!(state.offer(OfferKind::App), None);
 
-    assert_eq!(state.apply(offer("1.1", 2 * DAY_MS)).offers, []);
+    assert_eq!(state.apply(receive_offer("1.1", 2 * DAY_MS)).offers, []);
     assert!(state.offer(OfferKind::App).is_some());
 }
 
@@ -193,7 +211,7 @@ fn a_rollback_is_remembered_until_that_version_runs_again() {
             rollback,
         }))
         .unwrap();
-    assert_eq!(state.rolled_back_versions(), [app("1.1")]);
+    assert_eq!(state.rolled_back_versions(), [app_version("1.1")]);
     assert_eq!(state.install_obstacle(0), None);
 
     deploy(&mut state, "1.1");
@@ -201,10 +219,10 @@ fn a_rollback_is_remembered_until_that_version_runs_again() {
 }
 
 #[test]
-fn the_hub_has_these_bytes() {
+fn the_encoding_of_hub_commands_and_state_is_stable() {
     let commands = [
-        offer("1", 5),
-        request("r", 6),
+        receive_offer("1", 5),
+        receive_request("r", 6),
         decide("r", RequestStatus::Declined),
     ]
     .map(Command::Hub);
@@ -214,7 +232,10 @@ fn the_hub_has_these_bytes() {
     assert_eq!(codec::hex(&postcard::to_vec(&commands).unwrap()), expected);
 
     let mut state = at_level(Level::OLDEST);
-    for command in commands.into_iter().chain([Command::Hub(offer("1", 7))]) {
+    for command in commands
+        .into_iter()
+        .chain([Command::Hub(receive_offer("1", 7))])
+    {
         state.apply(command).unwrap();
     }
     state.record_rollback(OfferKind::Release, "2".to_owned());
@@ -224,7 +245,7 @@ fn the_hub_has_these_bytes() {
 }
 
 #[test]
-fn the_check_of_an_offered_release_has_these_bytes() {
+fn the_audit_record_of_a_release_check_has_a_stable_encoding() {
     let preview = Preview {
         release: "1".to_owned(),
         file: ReleaseFile {
@@ -241,7 +262,7 @@ fn the_check_of_an_offered_release_has_these_bytes() {
 }
 
 #[test]
-fn a_window_follows_its_days_and_its_zone() {
+fn an_update_window_respects_its_weekdays_and_time_zone() {
     // 2027-01-03 and 2027-07-04 are Sundays.
     for (window, time, is_open) in [
         ("Sun 02:00-04:00", "2027-01-03T02:00:00Z", true),
@@ -318,8 +339,8 @@ fn an_address_names_its_site_and_no_error_quotes_its_token() {
 fn a_change_shortens_the_interval_but_not_the_backoff() {
     let pace = Pace {
         every_ms: 900_000,
-        first_ms: 5_000,
-        spacing_ms: 60_000,
+        initial_delay_ms: 5_000,
+        min_gap_ms: 60_000,
     };
     let due_ms = |schedule: &Schedule, has_changed| {
         (0..)
@@ -336,9 +357,9 @@ fn a_change_shortens_the_interval_but_not_the_backoff() {
         (900_000, 60_000)
     );
 
-    let retries = [(); 6].map(|()| {
+    let retry_minutes = [(); 6].map(|()| {
         schedule.record(&Err::<(), ()>(()), 0);
         due_ms(&schedule, true) / 60_000
     });
-    assert_eq!(retries, [1, 2, 4, 8, 15, 15]);
+    assert_eq!(retry_minutes, [1, 2, 4, 8, 15, 15]);
 }

@@ -1,11 +1,12 @@
-//! The order of offered versions. The hub has the same rule (`compare` in
-//! `docs/examples/hub/app.js`), and the tests of both check the same list.
+//! Compares offered version numbers. The hub has the same rule (`compare` in
+//! `docs/examples/hub/app.js`), and the tests of both check the same list of versions.
 //!
 //! A version is `[v]NUMBER[.NUMBER]…[-LABEL][+BUILD]`. Missing numbers count as 0, a label makes it
-//! a pre-release, digits in a label count as numbers, and the build is ignored. Any other text has
-//! no order.
+//! a pre-release, digits in a label count as numbers, and the build is ignored. Any other text
+//! cannot be compared.
 
-/// Numbers are padded to this width, so that they compare correctly as text. No version is longer.
+/// Numbers are padded to this width, so that they compare correctly as text. No version text is
+/// longer than this.
 const NUMBER_WIDTH: usize = 64;
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -20,7 +21,7 @@ pub fn has_order(version: &str) -> bool {
     sort_key(version).is_some()
 }
 
-/// Whether `version` is higher than `other`. Returns false if either has no order.
+/// Whether `version` is higher than `other`. Returns false if either is not a valid version.
 pub fn is_higher(version: &str, other: &str) -> bool {
     sort_key(version)
         .zip(sort_key(other))
@@ -41,7 +42,7 @@ fn sort_key(version: &str) -> Option<SortKey> {
     let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     let mut numbers = numbers
         .split('.')
-        .map(|it| is_number(it).then(|| padded(it)))
+        .map(|component| is_number(component).then(|| padded(component)))
         .collect::<Option<Vec<_>>>()?;
     while numbers.pop_if(|last| *last == padded("0")).is_some() {}
 
@@ -56,7 +57,7 @@ fn sort_key(version: &str) -> Option<SortKey> {
 fn padded(text: &str) -> String {
     let runs = text
         .as_bytes()
-        .chunk_by(|one, next| one.is_ascii_digit() == next.is_ascii_digit());
+        .chunk_by(|byte, next| byte.is_ascii_digit() == next.is_ascii_digit());
     let pad = |run: &[u8]| {
         let width = if run.first().is_some_and(u8::is_ascii_digit) {
             NUMBER_WIDTH
@@ -89,9 +90,13 @@ mod tests {
     fn versions_have_the_order_that_the_hub_gives_them() {
         let ascending = hub_test_list("ASCENDING");
         assert!(ascending.len() > 5);
-        for (index, one) in ascending.iter().enumerate() {
+        for (index, version) in ascending.iter().enumerate() {
             for (other_index, other) in ascending.iter().enumerate() {
-                assert_eq!(is_higher(one, other), index > other_index, "{one} {other}");
+                assert_eq!(
+                    is_higher(version, other),
+                    index > other_index,
+                    "{version} {other}"
+                );
             }
         }
 

@@ -1,4 +1,5 @@
-//! The setting `update_window`: the hours of the week in which offers install by themselves.
+//! The setting `update_window`: the hours of the week in which the vendor's offered updates are
+//! installed automatically.
 
 use std::str::FromStr;
 
@@ -7,7 +8,8 @@ use jiff::tz::{TimeZone, TimeZoneDatabase};
 
 const DAYS: [&str; 7] = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"];
 const DAY_MINUTES: u16 = 24 * 60;
-/// The minimum length of a window. A shorter one could pass between two check-ins that fail.
+/// The minimum length of a window. A shorter window could be missed while check-ins with the hub
+/// fail.
 const MINUTES_MIN: u16 = 15;
 
 /// A weekly window, written as `[DAYS] HH:MM-HH:MM [ZONE]`. A window that crosses midnight belongs
@@ -88,11 +90,11 @@ impl FromStr for Window {
             return Err(WindowError::TooShort);
         }
 
-        let found = TimeZoneDatabase::bundled()
+        let known_zone = TimeZoneDatabase::bundled()
             .get(zone)
             .ok()
             .filter(|zone| zone.iana_name().is_some());
-        let zone = found.ok_or_else(|| WindowError::UnknownZone {
+        let zone = known_zone.ok_or_else(|| WindowError::UnknownZone {
             zone: zone.to_owned(),
         })?;
         let days = parse_days(&days.join(",")).ok_or(WindowError::InvalidDays)?;

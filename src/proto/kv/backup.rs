@@ -7,19 +7,20 @@ use std::time::Duration;
 
 use ringfort_base::time::millis;
 
-const ENDING: &str = ".backup.gz";
+const NAME_SUFFIX: &str = ".backup.gz";
 /// The suffix that follows the usual name of an encrypted backup.
-pub const ENCRYPTED: &str = ".age";
+pub const ENCRYPTED_SUFFIX: &str = ".age";
 
-/// A clock that was corrected by less than this causes no extra backup.
+/// A backup may be dated this far in the future and still count, so that a small correction of the
+/// clock causes no extra backup.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(300);
-/// After a gap this long the clock may be wrong. A new backup may then lack values that only seem
-/// expired, so it displaces no other backup.
+/// If the last backup seems older than this, the clock may be wrong. A new backup may then lack
+/// values that only seem expired, so no old backup is deleted for it.
 const SUSPECT_GAP: Duration = Duration::from_secs(30 * 86_400);
 
 /// A backup that this node made of this cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Saved {
+pub struct SavedBackup {
     pub at_ms: u64,
     pub has_values: bool,
 }
@@ -35,8 +36,8 @@ pub struct Schedule<Dir = PathBuf> {
 }
 
 impl<Dir> Schedule<Dir> {
-    /// Whether this node's next backup is due. `slot` is the node's position and the number of
-    /// nodes. `newest_ms` is the time of its last backup.
+    /// Whether this node's next backup is due. `slot` is the node's position among the nodes, and
+    /// the number of nodes. `newest_ms` is the time of this node's last backup.
     pub fn is_due(&self, newest_ms: u64, now_ms: u64, slot: (u64, u64)) -> bool {
         newest_ms < self.last_slot_ms(now_ms, slot)
     }
@@ -56,17 +57,17 @@ impl<Dir> Schedule<Dir> {
         now_ms.saturating_sub(offset_ms) / every_ms * every_ms + offset_ms
     }
 
-    /// The time of the newest backup. Files from the future are ignored: the clock was wrong then,
-    /// or is wrong now.
+    /// The time of the newest backup. Backups dated in the future are ignored: the clock was wrong
+    /// then, or is wrong now.
     pub fn newest(&self, times: impl Iterator<Item = u64>, now_ms: u64) -> Option<u64> {
         times
             .filter(|at_ms| *at_ms <= now_ms + millis(self.every.min(CLOCK_TOLERANCE)))
             .max()
     }
 
-    /// The times of the backups that `new` displaces. It never displaces a later backup, and an
-    /// empty backup displaces only empty ones.
-    pub fn displaced_by(&self, mut saved: Vec<Saved>, new: Saved) -> Vec<u64> {
+    /// The times of the old backups to delete now that `new` exists. A backup later than `new` is
+    /// never deleted. If `new` has no values, only backups without values are deleted.
+    pub fn displaced_by(&self, mut saved: Vec<SavedBackup>, new: SavedBackup) -> Vec<u64> {
         saved.retain(|old| old.at_ms < new.at_ms);
         let last_ms = saved.iter().map(|old| old.at_ms).max().unwrap_or(new.at_ms);
         if new.at_ms - last_ms > millis(SUSPECT_GAP) && self.is_too_old(last_ms, new.at_ms) {
@@ -81,8 +82,8 @@ impl<Dir> Schedule<Dir> {
             .collect()
     }
 
-    /// Whether a backup was missed since the last good one. Half an interval is allowed for the
-    /// backup itself.
+    /// Whether a backup was missed since the last successful backup at `good_ms`. Half an interval
+    /// is allowed for making a backup.
     pub fn is_too_old(&self, good_ms: u64, now_ms: u64) -> bool {
         now_ms.saturating_sub(good_ms) > 2 * millis(self.every) + millis(self.every) / 2
     }
@@ -90,18 +91,18 @@ impl<Dir> Schedule<Dir> {
 
 /// The file name of a backup, with its node and start time: `ringfort-n1-1766232000000.backup.gz`.
 pub fn name_of(node: &str, at_ms: u64) -> String {
-    format!("ringfort-{node}-{at_ms}{ENDING}")
+    format!("ringfort-{node}-{at_ms}{NAME_SUFFIX}")
 }
 
-pub fn plain_name(name: &str) -> &str {
-    name.strip_suffix(ENCRYPTED).unwrap_or(name)
+pub fn without_encrypted_suffix(name: &str) -> &str {
+    name.strip_suffix(ENCRYPTED_SUFFIX).unwrap_or(name)
 }
 
-/// The start time in a file name; `None` if the file is no backup.
+/// The start time in a file name; `None` if the file is not a backup.
 pub fn time_of(name: &str) -> Option<u64> {
-    plain_name(name)
+    without_encrypted_suffix(name)
         .strip_prefix("ringfort-")?
-        .strip_suffix(ENDING)?
+        .strip_suffix(NAME_SUFFIX)?
         .rsplit('-')
         .next()?
         .parse()
@@ -112,50 +113,55 @@ pub fn time_of(name: &str) -> Option<u64> {
 mod tests {
     use std::time::Duration;
 
-    use super::{Saved, Schedule, name_of, time_of};
+    use super::{SavedBackup, Schedule, name_of, time_of};
 
     #[test]
-    fn nodes_take_turns_and_each_has_one_in_every_span() {
+    fn backups_are_staggered_and_each_node_makes_one_per_interval() {
         const MINUTE: u64 = 60_000;
         let schedule = Schedule {
             dir: "/b",
             every: Duration::from_secs(3600),
             keep: 2,
         };
-        let begin = 600_007 * MINUTE;
-        let mut newest = [0, begin, begin];
-        let mut made = Vec::new();
-        for now_ms in (0..600).map(|minute| begin + minute * MINUTE) {
-            for (place, newest) in newest.iter_mut().enumerate() {
-                if schedule.is_due(*newest, now_ms, (place as u64, 3)) {
+        let start_ms = 600_007 * MINUTE;
+        let mut newest = [0, start_ms, start_ms];
+        let mut backup_minutes = Vec::new();
+        for now_ms in (0..600).map(|minute| start_ms + minute * MINUTE) {
+            for (position, newest) in newest.iter_mut().enumerate() {
+                if schedule.is_due(*newest, now_ms, (position as u64, 3)) {
                     *newest = now_ms;
-                    made.push(now_ms / MINUTE);
+                    backup_minutes.push(now_ms / MINUTE);
                 }
             }
         }
-        assert!((30..=32).contains(&made.len()), "{made:?}");
         assert!(
-            made.windows(2).all(|pair| pair[1] - pair[0] >= 13),
-            "{made:?}"
+            (30..=32).contains(&backup_minutes.len()),
+            "{backup_minutes:?}"
         );
-        let is_too_old = |minutes| schedule.is_too_old(begin, begin + minutes * MINUTE);
+        assert!(
+            backup_minutes
+                .windows(2)
+                .all(|pair| pair[1] - pair[0] >= 13),
+            "{backup_minutes:?}"
+        );
+        let is_too_old = |minutes| schedule.is_too_old(start_ms, start_ms + minutes * MINUTE);
         assert!(!is_too_old(149));
         assert!(is_too_old(151));
     }
 
     #[test]
-    fn neither_an_empty_backup_nor_a_wrong_clock_pushes_out_a_good_one() {
+    fn neither_an_empty_nor_a_misdated_backup_displaces_a_good_backup() {
         const DAY: u64 = 86_400_000;
         let schedule = Schedule {
             dir: "/b",
             every: Duration::from_millis(DAY),
             keep: 2,
         };
-        let good = |day| Saved {
+        let good = |day| SavedBackup {
             at_ms: day * DAY,
             has_values: true,
         };
-        let empty = |day| Saved {
+        let empty = |day| SavedBackup {
             at_ms: day * DAY,
             has_values: false,
         };
@@ -171,10 +177,10 @@ mod tests {
             schedule.displaced_by(vec![good(11), empty(12)], good(13)),
             [12 * DAY]
         );
-        for wrong in [good(1), good(400)] {
+        for misdated in [good(1), good(400)] {
             assert!(
                 schedule
-                    .displaced_by(vec![good(10), good(11)], wrong)
+                    .displaced_by(vec![good(10), good(11)], misdated)
                     .is_empty()
             );
         }
@@ -198,7 +204,7 @@ mod tests {
                 "ringfort-a.backup.gz"
             ]
             .into_iter()
-            .all(|it| time_of(it).is_none())
+            .all(|name| time_of(name).is_none())
         );
     }
 }

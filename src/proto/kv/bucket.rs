@@ -12,17 +12,18 @@ use ringfort_base::limits::{REPLICAS_MAX, TTL_MS_MAX};
 pub enum Kind {
     /// Concurrent values are kept until a writer that has seen them replaces them.
     Siblings,
-    /// The write with the higher hybrid stamp wins. For data with a single writer.
+    /// Last write wins: the write with the higher hybrid logical clock (HLC) timestamp. For data
+    /// with a single writer.
     Lww,
-    /// The owners agree on each write: see `paxos`.
+    /// The replicas agree on each write: see `paxos`.
     Strong,
-    /// Strong keys that only `register` writes.
+    /// Strongly consistent keys that only the `register` feature writes.
     Register,
     /// JSON objects whose fields merge: see `kv::map`.
     Map,
-    /// Strong keys that name the chunks of large values: see `files`.
+    /// Strongly consistent keys that refer to the chunks of large values: see `files`.
     File,
-    /// Strong keys that hold jobs: see `queue`.
+    /// Strongly consistent keys that hold jobs: see `queue`.
     Queue,
 }
 
@@ -47,14 +48,15 @@ impl Kind {
     }
 }
 
-/// Marks the id of a bucket that is partitioned by prefix, so that the store needs no definition to
-/// place a key.
+/// Set in the id of a bucket that is partitioned by prefix, so that the store can compute a key's
+/// partition without the bucket's definition.
 const PREFIX_BIT: u32 = 1 << 30;
-/// Set in the id of a bucket that holds a log. The last byte of each key in it is the key's
-/// partition.
+/// Set in the id of a bucket that holds a change log. The last byte of each of its keys is the
+/// key's partition.
 pub const LOG_BIT: u32 = 1 << 31;
-/// Marks the id of an internal bucket whose keys share the partitions of another bucket's keys. As
-/// in a log, the last byte of each key is its partition. It needs format level 4.
+/// Set in the id of an internal bucket whose keys share the partitions of another bucket's keys. As
+/// with [`LOG_BIT`], the last byte of each key is the key's partition. Such a bucket needs format
+/// level 4.
 pub const PLACED_BIT: u32 = 1 << 29;
 
 /// What decides a key's partition. It is fixed when the bucket is created.
@@ -95,7 +97,7 @@ impl PartitionBy {
     }
 
     /// The reason why a bucket of this kind cannot be partitioned this way, if there is one.
-    pub fn why_not(self, kind: Kind) -> Option<&'static str> {
+    pub fn unsupported_reason(self, kind: Kind) -> Option<&'static str> {
         (self == Self::Prefix && matches!(kind, Kind::Register | Kind::File | Kind::Queue))
             .then_some("only a bucket of kind `lww`, `siblings`, `map` or `strong` can be partitioned by prefix")
     }
@@ -106,10 +108,10 @@ pub fn number_of(bucket: BucketId) -> u32 {
     bucket.0 & !(LOG_BIT | PREFIX_BIT | PLACED_BIT)
 }
 
-/// Why strong keys have no time to live.
-pub const NO_TTL: &str = "a strong bucket, file bucket or register has no ttl, because the machines' clocks would disagree on when a value ends";
+/// The error message for a time to live on a strongly consistent bucket.
+pub const NO_TTL_MESSAGE: &str = "a strong bucket, file bucket or register has no ttl, because the machines' clocks would disagree on when a value ends";
 
-/// A label. It has no effect.
+/// A label for how important the bucket's data is. It does not change how the data is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "BucketClass")]
@@ -121,7 +123,7 @@ pub enum Class {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct BucketSize {
-    /// Keys with a value.
+    /// The number of keys that have a value.
     pub keys: u64,
     pub bytes: u64,
 }
@@ -136,11 +138,12 @@ impl BucketSize {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Definition {
     pub kind: Kind,
-    /// Replicas, 1 to 9. In a smaller cluster every node is an owner.
+    /// The number of replicas, 1 to 9. In a cluster with fewer nodes, every node is a replica.
     pub n: u8,
-    /// Replicas that must agree for a read; at most `n`.
+    /// The number of replicas that must respond to a read; at most `n`.
     pub r: u8,
-    /// Replicas that must be on disk for a write; at most `n`.
+    /// The number of replicas that must have a write on disk before it is acknowledged; at most
+    /// `n`.
     pub w: u8,
     /// The default time to live of a value, in milliseconds.
     pub ttl_ms: Option<u64>,
@@ -168,7 +171,7 @@ const WORDS: [&str; 10] = [
     "bucket", "buckets", "n", "r", "token", "tokens", "ttl", "user", "users", "w",
 ];
 
-/// Deserializes a [`Word`]. One that this release does not know becomes `thing`.
+/// Deserializes a [`Word`]. A word that this release does not know becomes `thing`.
 pub fn word<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Word, D::Error> {
     let text = String::deserialize(deserializer)?;
     Ok(WORDS
@@ -215,12 +218,12 @@ impl Definition {
     }
 
     /// Whether this is the default definition.
-    pub fn is_usual(&self) -> bool {
+    pub fn is_default(&self) -> bool {
         *self == Self::default()
     }
 
-    /// Whether a read may miss an acked write (`R + W <= N`). The console and the receipt show
-    /// this.
+    /// Whether a read may miss an acked write (`R + W <= N`). The console and the response to a
+    /// write show this.
     pub fn is_weak(&self) -> bool {
         u16::from(self.r) + u16::from(self.w) <= u16::from(self.n)
     }
@@ -231,37 +234,41 @@ mod tests {
     use super::Definition;
 
     #[test]
-    fn every_number_has_its_range() {
-        let good = Definition::default();
-        assert!(good.check().is_ok());
-        assert!(!good.is_weak());
-        let bad = [
+    fn out_of_range_replica_counts_quorums_and_ttls_are_rejected() {
+        let valid = Definition::default();
+        assert!(valid.check().is_ok());
+        assert!(!valid.is_weak());
+        let invalid_definitions = [
             Definition {
                 n: 0,
-                ..good.clone()
+                ..valid.clone()
             },
             Definition {
                 n: 10,
-                ..good.clone()
+                ..valid.clone()
             },
             Definition {
                 r: 0,
-                ..good.clone()
+                ..valid.clone()
             },
             Definition {
                 w: 4,
-                ..good.clone()
+                ..valid.clone()
             },
             Definition {
                 ttl_ms: Some(0),
-                ..good.clone()
+                ..valid.clone()
             },
             Definition {
                 ttl_ms: Some(u64::MAX),
-                ..good.clone()
+                ..valid.clone()
             },
         ];
-        assert!(bad.iter().all(|definition| definition.check().is_err()));
-        assert!(Definition { r: 1, ..good }.is_weak());
+        assert!(
+            invalid_definitions
+                .iter()
+                .all(|definition| definition.check().is_err())
+        );
+        assert!(Definition { r: 1, ..valid }.is_weak());
     }
 }

@@ -1,5 +1,5 @@
-//! Actors, dots, version vectors and contexts, and how they compare. `object` uses them to keep or
-//! drop values.
+//! Tracks causality with dotted version vectors. A *dot* identifies one write, and a *context* is a
+//! set of dots that someone has seen. `object` uses them to decide which values a write replaces.
 //!
 //! Source: Preguiça et al. 2010, "Dotted Version Vectors"; Almeida et al. 2014.
 
@@ -11,7 +11,7 @@ use ringfort_base::id::{BucketId, Incarnation, NodeId};
 
 pub mod token;
 
-/// One incarnation of a node, which mints dots.
+/// The writer that a dot names: one incarnation (process run) of one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Actor {
     pub node: NodeId,
@@ -19,16 +19,16 @@ pub struct Actor {
 }
 
 impl Actor {
-    /// The actor under which this one writes in a bucket. Counters are per partition, and a bucket
-    /// that is created again puts each key into another partition. One actor for both buckets would
-    /// repeat its dots there: ETags would repeat, and an old object from a second site would cover
-    /// new writes.
+    /// Derives the actor that `self` uses for writes to `bucket`. Counters are per partition, and a
+    /// bucket that is deleted and created again puts each key into another partition. With the same
+    /// actor, the new bucket could repeat a key's old dots. ETags would then repeat, and an old
+    /// object from a second site would hide new writes.
     #[must_use]
     pub fn in_bucket(self, bucket: BucketId) -> Self {
         if Mutant::OneActorForAllBuckets.is_on() {
             return self;
         }
-        // An odd factor gives each bucket another number.
+        // Multiplying by an odd number is a bijection, so each bucket gets a different offset.
         let offset = u64::from(bucket.0).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         Self {
             incarnation: Incarnation(self.incarnation.0.wrapping_add(offset)),
@@ -37,7 +37,8 @@ impl Actor {
     }
 }
 
-/// One write: the `counter`-th of its actor in its partition, from 1. Never minted twice.
+/// Identifies one write: its actor's write number `counter` in the key's partition, counted from 1.
+/// No dot is issued twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Dot {
     pub actor: Actor,
@@ -61,10 +62,10 @@ impl VersionVector {
     }
 
     pub fn counter(&self, actor: Actor) -> u64 {
-        let found = self.0.binary_search_by_key(&actor, |(actor, _)| *actor);
-        found
+        let search_result = self.0.binary_search_by_key(&actor, |(actor, _)| *actor);
+        search_result
             .ok()
-            .and_then(|at| self.0.get(at))
+            .and_then(|index| self.0.get(index))
             .map_or(0, |(_, counter)| *counter)
     }
 
@@ -75,12 +76,12 @@ impl VersionVector {
     /// Adds a write and all earlier writes of its actor.
     pub fn add(&mut self, dot: Dot) {
         match self.0.binary_search_by_key(&dot.actor, |(actor, _)| *actor) {
-            Ok(at) => {
-                if let Some((_, counter)) = self.0.get_mut(at) {
+            Ok(index) => {
+                if let Some((_, counter)) = self.0.get_mut(index) {
                     *counter = dot.counter.max(*counter);
                 }
             }
-            Err(at) => self.0.insert(at, (dot.actor, dot.counter)),
+            Err(index) => self.0.insert(index, (dot.actor, dot.counter)),
         }
     }
 
@@ -107,9 +108,10 @@ impl VersionVector {
 /// vector alone would cover those too, and the next write would drop them unread.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct Context {
+    /// For each actor, a *run*: all of its writes up to a counter.
     runs: VersionVector,
     /// The single dots. They are sorted, and `runs` covers none of them.
-    apart: Vec<Dot>,
+    single_dots: Vec<Dot>,
 }
 
 impl Context {
@@ -118,19 +120,19 @@ impl Context {
     }
 
     pub fn covers(&self, dot: Dot) -> bool {
-        self.runs.covers(dot) || self.apart.binary_search(&dot).is_ok()
+        self.runs.covers(dot) || self.single_dots.binary_search(&dot).is_ok()
     }
 
     /// The number of runs and single dots.
-    pub fn parts(&self) -> usize {
-        self.runs.0.len() + self.apart.len()
+    pub fn entry_count(&self) -> usize {
+        self.runs.0.len() + self.single_dots.len()
     }
 
     /// Adds a write and all earlier writes of its actor. Only that actor may do this, because it
     /// has seen them all.
     pub fn add_run(&mut self, dot: Dot) {
         self.runs.add(dot);
-        self.apart.retain(|apart| !self.runs.covers(*apart));
+        self.single_dots.retain(|single| !self.runs.covers(*single));
     }
 
     /// The last write in the run of an actor.
@@ -141,8 +143,8 @@ impl Context {
         }
     }
 
-    /// The sum of its runs. It is higher for a context that includes another.
-    pub fn writes(&self) -> u64 {
+    /// The sum of the counters of all runs. The sum grows as a context's runs cover more writes.
+    pub fn counter_sum(&self) -> u64 {
         self.runs
             .0
             .iter()
@@ -152,16 +154,16 @@ impl Context {
     /// Adds only this write.
     pub fn add(&mut self, dot: Dot) {
         if !self.covers(dot)
-            && let Err(at) = self.apart.binary_search(&dot)
+            && let Err(index) = self.single_dots.binary_search(&dot)
         {
-            self.apart.insert(at, dot);
+            self.single_dots.insert(index, dot);
         }
     }
 
     pub fn merge(&mut self, other: &Self) {
         self.runs.merge(&other.runs);
-        self.apart.retain(|apart| !self.runs.covers(*apart));
-        for dot in &other.apart {
+        self.single_dots.retain(|single| !self.runs.covers(*single));
+        for dot in &other.single_dots {
             self.add(*dot);
         }
     }
@@ -169,32 +171,33 @@ impl Context {
     /// Whether this context covers all that `other` covers. Only a run can include a run, because
     /// single dots may have gaps.
     pub fn includes(&self, other: &Self) -> bool {
-        let run = |(actor, counter): &(Actor, u64)| self.runs.counter(*actor) >= *counter;
-        other.apart.iter().all(|dot| self.covers(*dot)) && other.runs.0.iter().all(run)
+        let includes_run = |(actor, counter): &(Actor, u64)| self.runs.counter(*actor) >= *counter;
+        other.single_dots.iter().all(|dot| self.covers(*dot))
+            && other.runs.0.iter().all(includes_run)
     }
 
     /// Keeps the runs, and replaces the single dots by `dots`.
-    pub fn narrowed(&self, dots: impl IntoIterator<Item = Dot>) -> Self {
-        let mut narrow = Self {
+    pub fn with_single_dots(&self, dots: impl IntoIterator<Item = Dot>) -> Self {
+        let mut context = Self {
             runs: self.runs.clone(),
-            apart: Vec::new(),
+            single_dots: Vec::new(),
         };
         for dot in dots {
-            narrow.add(dot);
+            context.add(dot);
         }
-        narrow
+        context
     }
 
     /// Checks this type's invariants on a decoded context.
     pub fn is_canonical(&self) -> bool {
         let sorted = self
-            .apart
+            .single_dots
             .windows(2)
             .all(|pair| matches!(pair, [a, b] if a < b));
         self.runs.is_canonical()
             && sorted
             && self
-                .apart
+                .single_dots
                 .iter()
                 .all(|dot| dot.counter > 0 && !self.runs.covers(*dot))
     }

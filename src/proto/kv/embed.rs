@@ -1,23 +1,25 @@
-//! Decides which values go into an event or a list as JSON. Its reader parses the values of many
-//! devices in one call, so one value that its parser refuses would hide all others. RFC 8259 lets
-//! parsers limit depth and numbers, and all do.
+//! Decides which stored values may be embedded as JSON in an event or a list. A client parses the
+//! values of many devices in one call, so a single value that its parser rejects would make all the
+//! others unreadable. RFC 8259 lets parsers limit nesting and numbers, and all parsers do.
 
 use serde_json::value::RawValue;
 
-/// The parser of .NET takes 64 levels, and the document around a value needs some.
+/// The JSON parser of .NET accepts 64 levels of nesting, and the enclosing document uses some of
+/// them.
 pub const DEPTH_MAX: usize = 50;
-/// Python refuses 4,301 digits and Jackson 1,001; no measurement needs a hundred.
+/// Python rejects a number of 4,301 digits, and Jackson one of 1,001. No sensor reading needs 100.
 pub const NUMBER_BYTES_MAX: usize = 100;
 /// PostgreSQL refuses an exponent of five digits, even a negative one.
 const EXPONENT_DIGITS_MAX: usize = 3;
 /// `serde_json` treats a name with this prefix as one of its internal markers.
-const RESERVED: &str = "$serde_json::private::";
+const RESERVED_PREFIX: &str = "$serde_json::private::";
 
 #[derive(Debug, Clone, Copy)]
 pub enum Json<'b> {
-    /// JSON that every common parser takes.
+    /// JSON that every common parser accepts.
     Portable(&'b RawValue),
-    /// JSON that is too deep, has a number beyond a double, or half of a surrogate pair.
+    /// Valid JSON that some parsers reject, for example because it is nested too deeply, has a
+    /// number beyond the range of a double, or has an unpaired surrogate.
     Extreme,
     Invalid,
 }
@@ -25,7 +27,9 @@ pub enum Json<'b> {
 impl<'b> Json<'b> {
     pub fn of(body: &'b [u8]) -> Self {
         match serde_json::from_slice::<&RawValue>(body) {
-            Ok(json) if is_plain(body) || is_portable(json.get()) => Self::Portable(json),
+            Ok(json) if is_trivially_portable(body) || is_portable(json.get()) => {
+                Self::Portable(json)
+            }
             Ok(_) => Self::Extreme,
             Err(_) => Self::Invalid,
         }
@@ -42,9 +46,9 @@ impl<'b> Json<'b> {
 
 /// Reads an optional field, and distinguishes JSON's `null` from a missing field.
 pub fn even_null<'de, D: serde::Deserializer<'de>>(
-    from: D,
+    deserializer: D,
 ) -> Result<Option<Box<RawValue>>, D::Error> {
-    serde::Deserialize::deserialize(from).map(Some)
+    serde::Deserialize::deserialize(deserializer).map(Some)
 }
 
 /// Replaces line ends by spaces. Valid JSON has them only between tokens.
@@ -52,14 +56,14 @@ pub fn on_one_line(json: &RawValue) -> Option<Box<RawValue>> {
     RawValue::from_string(json.get().replace(['\n', '\r'], " ")).ok()
 }
 
-/// A fast path for most readings: too short for any limit, and without escapes, exponents and
-/// reserved names.
-fn is_plain(json: &[u8]) -> bool {
+/// A fast path for typical sensor readings: whether `json` is too short to exceed any limit, and
+/// has no escapes, exponents or reserved names.
+fn is_trivially_portable(json: &[u8]) -> bool {
     // Without an early exit, the loop is vectorised.
-    let is_special = |found, (before, byte): (&u8, &u8)| {
-        found
+    let is_special = |has_special, (previous, byte): (&u8, &u8)| {
+        has_special
             | matches!(byte, b'\\' | b'$')
-            | (before.is_ascii_digit() & matches!(byte, b'e' | b'E'))
+            | (previous.is_ascii_digit() & matches!(byte, b'e' | b'E'))
     };
     json.len() <= NUMBER_BYTES_MAX.min(2 * DEPTH_MAX)
         && !json
@@ -72,13 +76,13 @@ fn is_plain(json: &[u8]) -> bool {
 fn is_portable(json: &str) -> bool {
     let mut depth = 0_usize;
     let mut rest = json;
-    while let Some(at) = rest
+    while let Some(offset) = rest
         .bytes()
         .position(|byte| matches!(byte, b'"' | b'[' | b'{' | b']' | b'}' | b'0'..=b'9'))
     {
-        let token = first_token(rest.split_at(at).1);
-        rest = rest.split_at(at + token.len()).1;
-        let fits = match token {
+        let token = first_token(rest.split_at(offset).1);
+        rest = rest.split_at(offset + token.len()).1;
+        let is_within_limits = match token {
             "[" | "{" => {
                 depth += 1;
                 depth <= DEPTH_MAX
@@ -87,13 +91,15 @@ fn is_portable(json: &str) -> bool {
                 depth = depth.saturating_sub(1);
                 true
             }
-            text if text.starts_with('"') && !text.contains("\\u") => !text.contains(RESERVED),
+            text if text.starts_with('"') && !text.contains("\\u") => {
+                !text.contains(RESERVED_PREFIX)
+            }
             text if text.starts_with('"') => {
-                serde_json::from_str(text).is_ok_and(|text: String| !text.contains(RESERVED))
+                serde_json::from_str(text).is_ok_and(|text: String| !text.contains(RESERVED_PREFIX))
             }
             number => is_portable_number(number),
         };
-        if !fits {
+        if !is_within_limits {
             return false;
         }
     }
@@ -103,7 +109,7 @@ fn is_portable(json: &str) -> bool {
 /// The first token of `json`: a string with its quotes, a number without its sign, or a bracket.
 fn first_token(json: &str) -> &str {
     let mut is_escaped = false;
-    let ends_text = |byte: u8| {
+    let ends_string = |byte: u8| {
         let is_end = byte == b'"' && !is_escaped;
         is_escaped = byte == b'\\' && !is_escaped;
         is_end
@@ -112,8 +118,8 @@ fn first_token(json: &str) -> &str {
         Some(b'"') => json
             .bytes()
             .skip(1)
-            .position(ends_text)
-            .map(|inside| inside + 2),
+            .position(ends_string)
+            .map(|inner_length| inner_length + 2),
         Some(b'0'..=b'9') => json
             .bytes()
             .position(|byte| !matches!(byte, b'0'..=b'9' | b'.' | b'e' | b'E' | b'+' | b'-')),
@@ -140,8 +146,9 @@ mod tests {
 
     #[test]
     fn json_within_the_limits_is_portable() {
-        let in_text = format!(r#"{{"a\"\\":"{} 1e999 {}"}}"#, nested(99), "9".repeat(200));
-        let siblings = format!(
+        let extremes_inside_string =
+            format!(r#"{{"a\"\\":"{} 1e999 {}"}}"#, nested(99), "9".repeat(200));
+        let adjacent_arrays = format!(
             "[{}]",
             [nested(DEPTH_MAX - 1), nested(DEPTH_MAX - 1)].join(",")
         );
@@ -152,12 +159,16 @@ mod tests {
             r#"["\ud83d\ude00","\\ud800","ä"]"#,
         ]
         .map(str::to_owned);
-        for json in [in_text, siblings, "9".repeat(NUMBER_BYTES_MAX)]
-            .into_iter()
-            .chain(others)
+        for json in [
+            extremes_inside_string,
+            adjacent_arrays,
+            "9".repeat(NUMBER_BYTES_MAX),
+        ]
+        .into_iter()
+        .chain(others)
         {
             assert_eq!(
-                Json::of(json.as_bytes()).portable().map(|it| it.get()),
+                Json::of(json.as_bytes()).portable().map(|raw| raw.get()),
                 Some(json.as_str())
             );
         }

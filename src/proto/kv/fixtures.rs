@@ -1,7 +1,7 @@
 //! Values that the unit tests of several modules need.
 
 use crate::kv::causal::{Actor, Dot};
-use crate::kv::object::Memory;
+use crate::kv::object::DedupClock;
 use crate::kv::quorum::Quorum;
 use ringfort_base::id::{Incarnation, NodeId};
 
@@ -20,14 +20,15 @@ pub(crate) fn dot(node: u64, counter: u64) -> Dot {
     }
 }
 
-/// The memory of a node that has run for a while.
-pub(crate) fn memory(now_ms: u64) -> Memory {
-    Memory {
+/// The deduplication clock of a node that has not just started.
+pub(crate) fn memory(now_ms: u64) -> DedupClock {
+    DedupClock {
         now_ms,
         has_just_started: false,
     }
 }
 
+/// A quorum that requires `need` of the nodes with these ids.
 pub(crate) fn rule(owners: impl IntoIterator<Item = u64>, need: usize) -> Quorum {
     Quorum {
         owners: owners.into_iter().map(NodeId).collect(),

@@ -1,13 +1,13 @@
-//! Forwards a write to an owner of its key, because only an owner may mint a version. A forwarded
-//! write is never forwarded again, which limits the nodes that can apply it.
+//! Forwards a write to an owner (a replica) of its key, because only an owner may create a version.
+//! A forwarded write is never forwarded again, which limits the nodes that can apply it.
 //!
-//! An owner confirms receipt at once. If it stays silent or uses half of the remaining time, the
-//! next owner gets the write. The operation id stays the same, which reveals the duplicate if both
-//! apply it. Two adds to a counter would both count, so a write to a map is forwarded
-//! [`Forward::once`].
+//! An owner confirms receipt at once. If the confirmation is late, or the owner then uses up half
+//! of the remaining time, the next owner gets the write. The operation id stays the same, so a
+//! merge detects the duplicate if both owners apply the write. Two adds to a counter would both
+//! count, so writes to a map use [`Forward::once`].
 //!
-//! An owner that was passed over may only be slow, and its result still counts. So the forward
-//! waits a while for it when no other owner is left.
+//! An owner that timed out may only be slow, and its result still counts. So when no other owner is
+//! left, the forward waits a while longer for that result.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,12 +16,13 @@ use ringfort_base::id::NodeId;
 use crate::kv::quorum::write::QUORUM_WAIT_MS;
 use crate::mutant::Mutant;
 
-/// How long an owner may take to confirm receipt: several round trips on a bad line.
-pub const RECEIVED_MS: u64 = 100;
+/// How long an owner may take to confirm receipt: several round trips on a slow link.
+pub const RECEIPT_TIMEOUT_MS: u64 = 100;
 /// A forward waits at least this long before it gives up on slow owners: as long as a write waits
 /// for its quorum.
-const TIMEOUT_MS: u64 = QUORUM_WAIT_MS;
+const OVERDUE_WAIT_MS: u64 = QUORUM_WAIT_MS;
 
+/// What the forwarding node has learned about the owner that it asked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Input {
     /// The owner has received the write and is working on it.
@@ -30,7 +31,7 @@ pub enum Input {
     NotDone,
     /// The owner took the write but stored nothing, because of a local fault. Another owner may
     /// try.
-    Undone,
+    LocalFault,
     /// The owner rejects the write and stores nothing. Every other owner would do the same.
     Failed,
     /// The owner is unreachable and may or may not have received the write.
@@ -43,7 +44,7 @@ pub enum ForwardEffect {
     /// The write was rejected, or no owner or no time is left.
     GiveUp {
         /// An owner may have applied the write, so the outcome is `unknown`, not `failed`.
-        perhaps_done: bool,
+        may_be_applied: bool,
     },
 }
 
@@ -52,18 +53,19 @@ pub enum ForwardEffect {
 pub struct Forward {
     owners: Vec<NodeId>,
     owners_tried: usize,
-    perhaps_done: bool,
+    /// Whether an owner that was tried may have applied the write.
+    may_be_applied: bool,
     /// Whether the owner that was tried last has confirmed receipt.
-    received: bool,
+    is_receipt_confirmed: bool,
     /// An owner has not answered in time, and may still send its result.
     is_overdue: bool,
     /// The end of the wait for an overdue owner when no other owner is left.
     overdue_deadline_ms: u64,
     deadline_ms: u64,
-    next_at_ms: u64,
+    next_timeout_ms: u64,
     effect: Option<ForwardEffect>,
     is_finished: bool,
-    is_once: bool,
+    is_at_most_once: bool,
 }
 
 impl Forward {
@@ -72,15 +74,15 @@ impl Forward {
         let mut forward = Self {
             owners,
             owners_tried: 0,
-            perhaps_done: false,
-            received: false,
+            may_be_applied: false,
+            is_receipt_confirmed: false,
             is_overdue: false,
-            overdue_deadline_ms: deadline_ms.min(now_ms + TIMEOUT_MS),
+            overdue_deadline_ms: deadline_ms.min(now_ms + OVERDUE_WAIT_MS),
             deadline_ms,
-            next_at_ms: deadline_ms,
+            next_timeout_ms: deadline_ms,
             effect: None,
             is_finished: false,
-            is_once: false,
+            is_at_most_once: false,
         };
 
         forward.try_next_owner(now_ms);
@@ -91,22 +93,22 @@ impl Forward {
     #[must_use]
     pub fn once(self) -> Self {
         Self {
-            is_once: !Mutant::ForwardTwice.is_on(),
+            is_at_most_once: !Mutant::ForwardTwice.is_on(),
             ..self
         }
     }
 
     fn try_next_owner(&mut self, now_ms: u64) {
-        let may_send = now_ms < self.deadline_ms && !(self.is_once && self.perhaps_done);
+        let may_send = now_ms < self.deadline_ms && !(self.is_at_most_once && self.may_be_applied);
         match self.owners.get(self.owners_tried) {
             Some(&owner) if may_send => {
                 self.owners_tried += 1;
-                self.received = false;
-                self.next_at_ms = self.deadline_ms.min(now_ms + RECEIVED_MS);
+                self.is_receipt_confirmed = false;
+                self.next_timeout_ms = self.deadline_ms.min(now_ms + RECEIPT_TIMEOUT_MS);
                 self.effect = Some(ForwardEffect::Ask(owner));
             }
             Some(_) | None if self.is_overdue && now_ms < self.overdue_deadline_ms => {
-                self.next_at_ms = self.overdue_deadline_ms
+                self.next_timeout_ms = self.overdue_deadline_ms
             }
             Some(_) | None => self.give_up(),
         }
@@ -114,14 +116,15 @@ impl Forward {
 
     fn give_up(&mut self) {
         self.is_finished = true;
-        // An earlier owner may have applied the write, whatever the last one reports.
+        // An earlier owner may have applied the write, whatever the last owner reports.
         self.effect = Some(ForwardEffect::GiveUp {
-            perhaps_done: self.perhaps_done,
+            may_be_applied: self.may_be_applied,
         });
     }
 
-    /// Ignores input from an owner that was passed over. Its result still counts: the driver takes
-    /// the first from any owner.
+    /// Handles input from the owner that was asked last, and ignores input from earlier owners. A
+    /// late result of an earlier owner still counts, because the caller accepts the first result
+    /// from any owner.
     pub fn handle(&mut self, from: NodeId, input: Input, now_ms: u64) {
         if self.is_finished || self.owners.get(self.owners_tried.saturating_sub(1)) != Some(&from) {
             return;
@@ -129,19 +132,19 @@ impl Forward {
 
         match input {
             Input::Received => {
-                self.received = true;
-                self.next_at_ms = now_ms + self.deadline_ms.saturating_sub(now_ms) / 2;
+                self.is_receipt_confirmed = true;
+                self.next_timeout_ms = now_ms + self.deadline_ms.saturating_sub(now_ms) / 2;
             }
             Input::NotDone => {
-                // An owner that confirmed receipt is rejecting a duplicate of the forward, and may
-                // apply the first copy.
-                self.perhaps_done |= self.received;
+                // If the owner has already confirmed receipt, this refusal answers a duplicate
+                // message, and the owner may still apply the first copy.
+                self.may_be_applied |= self.is_receipt_confirmed;
                 self.try_next_owner(now_ms);
             }
-            Input::Undone => self.try_next_owner(now_ms),
+            Input::LocalFault => self.try_next_owner(now_ms),
             Input::Failed => self.give_up(),
             Input::Silent => {
-                self.perhaps_done = true;
+                self.may_be_applied = true;
                 self.try_next_owner(now_ms);
             }
         }
@@ -154,16 +157,16 @@ impl Forward {
     pub fn poll_timeout(&self) -> Option<u64> {
         if self.is_finished {
             None
-        } else if self.is_once {
+        } else if self.is_at_most_once {
             Some(self.deadline_ms)
         } else {
-            Some(self.next_at_ms)
+            Some(self.next_timeout_ms)
         }
     }
 
     pub fn handle_timeout(&mut self, now_ms: u64) {
         if self.poll_timeout().is_some_and(|at_ms| now_ms >= at_ms) {
-            self.perhaps_done = true;
+            self.may_be_applied = true;
             self.is_overdue = true;
             self.try_next_owner(now_ms);
         }
@@ -172,23 +175,25 @@ impl Forward {
 
 #[cfg(test)]
 mod tests {
-    use super::{Forward, ForwardEffect, Input, RECEIVED_MS};
+    use super::{Forward, ForwardEffect, Input, RECEIPT_TIMEOUT_MS};
     use ringfort_base::id::NodeId;
 
     const A: NodeId = NodeId(1);
     const B: NodeId = NodeId(2);
-    const PERHAPS_DONE: ForwardEffect = ForwardEffect::GiveUp { perhaps_done: true };
-    const NOT_DONE: ForwardEffect = ForwardEffect::GiveUp {
-        perhaps_done: false,
+    const GIVE_UP_UNKNOWN: ForwardEffect = ForwardEffect::GiveUp {
+        may_be_applied: true,
+    };
+    const GIVE_UP_FAILED: ForwardEffect = ForwardEffect::GiveUp {
+        may_be_applied: false,
     };
 
     #[test]
     fn a_silent_owner_times_out_with_an_unknown_result() {
         let mut forward = Forward::new(vec![A, B], 0, 1000);
         assert_eq!(forward.poll_effect(), Some(ForwardEffect::Ask(A)));
-        forward.handle_timeout(RECEIVED_MS - 1);
+        forward.handle_timeout(RECEIPT_TIMEOUT_MS - 1);
         assert_eq!(forward.poll_effect(), None);
-        forward.handle_timeout(RECEIVED_MS);
+        forward.handle_timeout(RECEIPT_TIMEOUT_MS);
         assert_eq!(forward.poll_effect(), Some(ForwardEffect::Ask(B)));
         forward.handle(A, Input::NotDone, 110);
         assert_eq!(forward.poll_effect(), None, "it was given up");
@@ -199,75 +204,75 @@ mod tests {
             "the result of A may still come"
         );
         forward.handle_timeout(1000);
-        assert_eq!(forward.poll_effect(), Some(PERHAPS_DONE));
+        assert_eq!(forward.poll_effect(), Some(GIVE_UP_UNKNOWN));
         assert_eq!(forward.poll_timeout(), None);
     }
 
     #[test]
     fn a_slow_owner_gets_two_seconds_if_no_other_owner_is_left() {
-        let late = || {
+        let overdue_forward = || {
             let mut forward = Forward::new(vec![A], 0, 10_000);
             assert_eq!(forward.poll_effect(), Some(ForwardEffect::Ask(A)));
-            forward.handle_timeout(RECEIVED_MS);
+            forward.handle_timeout(RECEIPT_TIMEOUT_MS);
             assert_eq!(
                 (forward.poll_effect(), forward.poll_timeout()),
                 (None, Some(2000))
             );
             forward
         };
-        let mut at_work = late();
-        at_work.handle(A, Input::Received, 400);
-        assert_eq!(at_work.poll_timeout(), Some(5200));
-        let mut silent = late();
-        silent.handle_timeout(2000);
-        assert_eq!(silent.poll_effect(), Some(PERHAPS_DONE));
+        let mut confirmed_forward = overdue_forward();
+        confirmed_forward.handle(A, Input::Received, 400);
+        assert_eq!(confirmed_forward.poll_timeout(), Some(5200));
+        let mut silent_forward = overdue_forward();
+        silent_forward.handle_timeout(2000);
+        assert_eq!(silent_forward.poll_effect(), Some(GIVE_UP_UNKNOWN));
     }
 
     #[test]
-    fn nothing_is_done_if_every_owner_reports_that() {
+    fn the_write_fails_if_every_owner_reports_not_done() {
         let mut forward = Forward::new(vec![A, B], 0, 1000);
         forward.handle(A, Input::NotDone, 1);
         forward.handle(B, Input::NotDone, 2);
-        assert_eq!(forward.poll_effect(), Some(NOT_DONE));
-        let mut nobody = Forward::new(vec![], 0, 1000);
-        assert_eq!(nobody.poll_effect(), Some(NOT_DONE));
+        assert_eq!(forward.poll_effect(), Some(GIVE_UP_FAILED));
+        let mut without_owners = Forward::new(vec![], 0, 1000);
+        assert_eq!(without_owners.poll_effect(), Some(GIVE_UP_FAILED));
     }
 
     #[test]
-    fn a_refusal_proves_nothing_about_an_owner_that_was_silent_before() {
+    fn a_rejection_after_a_silent_owner_leaves_the_result_unknown() {
         let mut forward = Forward::new(vec![A, B], 0, 1000);
         forward.handle(A, Input::Silent, 1);
         forward.handle(B, Input::Failed, 2);
-        assert_eq!(forward.poll_effect(), Some(PERHAPS_DONE));
-        let mut first = Forward::new(vec![A, B], 0, 1000);
-        first.handle(A, Input::Failed, 1);
-        assert_eq!(first.poll_effect(), Some(NOT_DONE));
+        assert_eq!(forward.poll_effect(), Some(GIVE_UP_UNKNOWN));
+        let mut rejected_at_once = Forward::new(vec![A, B], 0, 1000);
+        rejected_at_once.handle(A, Input::Failed, 1);
+        assert_eq!(rejected_at_once.poll_effect(), Some(GIVE_UP_FAILED));
     }
 
     #[test]
-    fn who_has_taken_it_and_then_refuses_it_may_have_done_it() {
+    fn an_owner_that_confirms_receipt_and_then_refuses_may_have_applied_the_write() {
         let mut forward = Forward::new(vec![A, B], 0, 1000);
         forward.handle(A, Input::Received, 1);
         forward.handle(A, Input::NotDone, 2);
         forward.handle(B, Input::NotDone, 3);
-        assert_eq!(forward.poll_effect(), Some(PERHAPS_DONE));
+        assert_eq!(forward.poll_effect(), Some(GIVE_UP_UNKNOWN));
     }
 
     #[test]
-    fn who_has_taken_it_and_stored_nothing_leaves_it_to_the_next_one() {
+    fn the_next_owner_is_tried_after_a_local_fault() {
         let mut forward = Forward::new(vec![A, B], 0, 1000);
         for owner in [A, B] {
             assert_eq!(forward.poll_effect(), Some(ForwardEffect::Ask(owner)));
             forward.handle(owner, Input::Received, 1);
-            forward.handle(owner, Input::Undone, 2);
+            forward.handle(owner, Input::LocalFault, 2);
         }
-        assert_eq!(forward.poll_effect(), Some(NOT_DONE));
+        assert_eq!(forward.poll_effect(), Some(GIVE_UP_FAILED));
     }
 
     #[test]
-    fn an_owner_at_work_gets_half_of_the_time_that_is_left() {
+    fn an_owner_that_confirms_receipt_gets_half_of_the_remaining_time() {
         let mut forward = Forward::new(vec![A, B], 0, 1000);
-        let _asked = forward.poll_effect();
+        let _first_request = forward.poll_effect();
         forward.handle(A, Input::Received, 100);
         assert_eq!(forward.poll_timeout(), Some(550));
         forward.handle_timeout(550);
@@ -275,6 +280,6 @@ mod tests {
         forward.handle(B, Input::Received, 560);
         assert_eq!(forward.poll_timeout(), Some(780));
         forward.handle_timeout(1000);
-        assert_eq!(forward.poll_effect(), Some(PERHAPS_DONE));
+        assert_eq!(forward.poll_effect(), Some(GIVE_UP_UNKNOWN));
     }
 }

@@ -1,12 +1,15 @@
-//! An index finds keys by a field of their JSON values. Each owner derives its rows from the
-//! objects that it holds, and nothing of them is replicated (`docs/internals/adr/0033-indexes.md`).
+//! An index finds keys by a field of their JSON values. Each owner (replica) builds the index rows
+//! from the objects that it holds, and the rows are not replicated
+//! (`docs/internals/adr/0033-indexes.md`).
+//!
+//! An index row is a *position*. Its first part, the escaped field value, is the *term*:
 //!
 //! ```text
 //! position = [the value, cut to 256 bytes, each 0 as 0 255] 0 0 [key]
 //! ```
 //! Positions sort by value and then by key. A query asks as many owners of each partition as a read
-//! does, and joins their positions ([`Candidates::join`]). An owner may be behind, so the query
-//! reads each key by quorum and tests it ([`Selection::is_hit`]).
+//! does, and merges their positions ([`Candidates::join`]). An owner may be out of date, so the
+//! query then reads each key from a quorum and checks its value ([`Selection::is_hit`]).
 
 pub mod numbers;
 #[cfg(test)]
@@ -23,30 +26,32 @@ use serde_json::value::RawValue;
 
 use super::object::Object;
 use super::pointer;
-use super::rows::{Partitions, Way, end_of};
+use super::rows::{Partitions, ScanOrder, end_of};
 
-/// The most indexes of one bucket. The limit is small because each write parses its value once for
-/// each index.
+/// The maximum number of indexes of one bucket. The limit is small because each write parses its
+/// value once for each index.
 pub const INDEXES_MAX: usize = 8;
-/// The most elements of one list that are indexed.
+/// The maximum number of elements of one list that are indexed.
 pub const ELEMENTS_MAX: usize = 1000;
-/// Longer values are found, but sort as if they ended here.
+/// The number of bytes of a value that the index stores. Longer values are still found, but sort by
+/// this prefix only.
 pub const TERM_BYTES_MAX: usize = 256;
 /// An upper bound on the length of a position.
 pub const POSITION_BYTES_MAX: usize = 2048;
 
-/// Stored: variants are appended, never reordered.
+/// How an index interprets and sorts the field's values. This is stored, so variants are appended,
+/// never reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "IndexType")]
 pub enum Type {
-    /// Texts in byte order. Numbers and booleans count as they are written.
+    /// Strings, in byte order. Numbers and booleans are indexed as their JSON text.
     #[default]
     Text,
-    /// Numbers, also those in texts, because a CSV import stores only texts.
+    /// Numbers, including those in strings, because a CSV import stores only strings.
     Number,
-    /// Numbers in texts whose comma is always the decimal mark, so that `1,250` is 1.25 and `1.250`
-    /// is 1250.
+    /// Numbers in strings whose comma is always the decimal mark, so that `1,250` is 1.25 and
+    /// `1.250` is 1250.
     #[serde(rename = "number_with_comma")]
     NumberWithComma,
 }
@@ -62,36 +67,38 @@ impl Type {
 
     /// Encodes a query term or a JSON number as bytes that sort like the values. `None` if the type
     /// needs a number and the text is not one.
-    pub fn value(self, text: &str) -> Option<Vec<u8>> {
+    pub fn encode_value(self, text: &str) -> Option<Vec<u8>> {
         match self {
             Self::Text => Some(text.as_bytes().to_vec()),
-            Self::Number => number(&numbers::with_point(text)?),
-            Self::NumberWithComma => number(text.trim()).or_else(|| self.value_of_text(text)),
+            Self::Number => encode_number(&numbers::with_decimal_point(text)?),
+            Self::NumberWithComma => {
+                encode_number(text.trim()).or_else(|| self.encode_string_value(text))
+            }
         }
     }
 
-    /// Like [`Self::value`], for a stored JSON string.
-    pub fn value_of_text(self, text: &str) -> Option<Vec<u8>> {
+    /// Encodes a stored JSON string as bytes that sort like the values.
+    pub fn encode_string_value(self, text: &str) -> Option<Vec<u8>> {
         match self {
-            Self::Text | Self::Number => self.value(text),
-            Self::NumberWithComma => {
-                number(&numbers::from_decimal_comma(text).unwrap_or_else(|| text.trim().to_owned()))
-            }
+            Self::Text | Self::Number => self.encode_value(text),
+            Self::NumberWithComma => encode_number(
+                &numbers::from_decimal_comma(text).unwrap_or_else(|| text.trim().to_owned()),
+            ),
         }
     }
 }
 
-/// Encodes the nearest float, then an integer's distance from it, so that all 64-bit integers stay
-/// distinct.
+/// Encodes a number as sortable bytes: the nearest float, followed by an integer's distance from
+/// that float, so that all 64-bit integers stay distinct.
 #[expect(
     clippy::cast_possible_truncation,
     reason = "the float of a whole number is whole, and fits as that does"
 )]
-fn number(text: &str) -> Option<Vec<u8>> {
-    // The sum makes -0 into 0.
+fn encode_number(text: &str) -> Option<Vec<u8>> {
+    // Adding 0.0 turns -0.0 into 0.0.
     let float = text.parse::<f64>().ok().filter(|float| float.is_finite())? + 0.0;
-    let rest = text.parse::<i128>().map_or(0, |whole| {
-        whole.saturating_sub(float as i128).clamp(-0x8000, 0x7fff)
+    let distance = text.parse::<i128>().map_or(0, |integer| {
+        integer.saturating_sub(float as i128).clamp(-0x8000, 0x7fff)
     });
     let bits = if float < 0.0 {
         !float.to_bits()
@@ -102,7 +109,7 @@ fn number(text: &str) -> Option<Vec<u8>> {
     Some(
         [
             &bits.to_be_bytes()[..],
-            &u16::try_from(rest + 0x8000).ok()?.to_be_bytes(),
+            &u16::try_from(distance + 0x8000).ok()?.to_be_bytes(),
         ]
         .concat(),
     )
@@ -119,7 +126,8 @@ pub struct Definition {
     pub of_type: Type,
 }
 
-/// An index as owners keep it. Two names for the same one share their rows.
+/// An index as an owner stores it. It has no name, so indexes with different names but the same
+/// definition share their rows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Index {
     pub bucket: BucketId,
@@ -136,21 +144,21 @@ impl Index {
         }
     }
 
-    /// The prefix of all its rows. Never 0.
+    /// The id that prefixes all of this index's rows. It is never 0.
     pub fn id(&self) -> u64 {
         checksum::sha256_u64(&[&postcard::to_vec(self).unwrap_or_default()]).max(1)
     }
 
     /// The field's values in all siblings that are live at `now_ms`.
     fn values(&self, object: &Object, now_ms: u64) -> BTreeSet<Vec<u8>> {
-        let plain = object
+        let uncompressed = object
             .siblings
             .iter()
             .filter(|sibling| sibling.coding().is_empty());
-        let found =
-            plain.filter_map(|sibling| pointer::find(&sibling.live(now_ms)?.1.0, &self.path));
+        let field_values = uncompressed
+            .filter_map(|sibling| pointer::find(&sibling.live(now_ms)?.1.0, &self.path));
         let mut values = BTreeSet::new();
-        for json in found {
+        for json in field_values {
             if json.starts_with('[') {
                 let elements = serde_json::from_str::<Vec<&RawValue>>(json).unwrap_or_default();
                 values.extend(
@@ -170,13 +178,14 @@ impl Index {
         match json.bytes().next()? {
             b'"' => self
                 .of_type
-                .value_of_text(&serde_json::from_str::<String>(json).ok()?),
+                .encode_string_value(&serde_json::from_str::<String>(json).ok()?),
             b'[' | b'{' | b'n' => None,
-            _ => self.of_type.value(json),
+            _ => self.of_type.encode_value(json),
         }
     }
 
-    /// The rows of a key. They do not depend on a clock: a query leaves out what has expired.
+    /// The index rows of a key. Expired values are included, so that the rows do not depend on a
+    /// clock. A query filters them out.
     pub fn positions(&self, key: &[u8], object: &Object) -> BTreeSet<Vec<u8>> {
         self.values(object, 0)
             .iter()
@@ -210,7 +219,10 @@ pub fn key_of(position: &[u8]) -> Option<&[u8]> {
 
 /// The position of `key` in an index of numbers, for the value `time_ms`.
 pub fn position_of_time(time_ms: u64, key: &[u8]) -> Vec<u8> {
-    position(&number(&time_ms.to_string()).unwrap_or_default(), key)
+    position(
+        &encode_number(&time_ms.to_string()).unwrap_or_default(),
+        key,
+    )
 }
 
 /// Reverses [`position_of_time`].
@@ -228,37 +240,37 @@ pub fn time_and_key_of(position: &[u8]) -> Option<(u64, Blob)> {
     Some((time_ms, Blob(key_of(position)?.to_vec().into())))
 }
 
-/// Which keys a query wants. Values are as [`Type::value`] gives them, and all conditions must hold
-/// for one of them.
+/// The conditions of a query. The bounds are field values in their encoded, sortable form. A key
+/// matches if one of its values meets all conditions.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Selection {
     pub equals: Option<Vec<u8>>,
-    pub starts: Option<Vec<u8>>,
+    pub starts_with: Option<Vec<u8>>,
     pub from: Option<Vec<u8>>,
     pub before: Option<Vec<u8>>,
     /// A prefix of the keys.
     pub prefix: Vec<u8>,
 }
 
-/// The positions `from..to`, and in which order they are walked.
+/// The range of positions `from..to`, and the direction in which it is scanned.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Span {
     pub from: Blob,
     pub to: Blob,
-    pub way: Way,
+    pub way: ScanOrder,
 }
 
 impl Span {
     /// Skips this position and all before it in the scan order.
-    pub fn pass(&mut self, position: &[u8]) {
+    pub fn skip_through(&mut self, position: &[u8]) {
         match self.way {
-            Way::Forward => {
+            ScanOrder::Forward => {
                 self.from = self
                     .from
                     .clone()
                     .max(Blob([position, &[0]].concat().into()))
             }
-            Way::Back => self.to = self.to.clone().min(Blob(position.to_vec().into())),
+            ScanOrder::Back => self.to = self.to.clone().min(Blob(position.to_vec().into())),
         }
     }
 }
@@ -267,7 +279,7 @@ impl Selection {
     fn matches(&self, value: &Vec<u8>) -> bool {
         self.equals.as_ref().is_none_or(|equal| value == equal)
             && self
-                .starts
+                .starts_with
                 .as_ref()
                 .is_none_or(|start| value.starts_with(start))
             && self.from.as_ref().is_none_or(|from| value >= from)
@@ -275,27 +287,27 @@ impl Selection {
     }
 
     /// The span to scan, which includes the position of every hit.
-    pub fn span(&self, way: Way) -> Span {
-        let starts = [
+    pub fn span(&self, way: ScanOrder) -> Span {
+        let position_prefixes = [
             self.equals
                 .as_ref()
                 .map(|value| position(value, &self.prefix)),
-            self.starts.as_deref().map(term),
+            self.starts_with.as_deref().map(term),
         ];
-        let before = self.before.as_ref().and_then(|value| {
+        let upper_bound = self.before.as_ref().and_then(|value| {
             if value.len() <= TERM_BYTES_MAX {
                 Some(term(value))
             } else {
                 end_of(&position(value, &[]))
             }
         });
-        let to = starts
+        let to = position_prefixes
             .iter()
             .flatten()
             .filter_map(|start| end_of(start))
-            .chain(before)
+            .chain(upper_bound)
             .min();
-        let from = starts
+        let from = position_prefixes
             .into_iter()
             .flatten()
             .chain(self.from.as_deref().map(term))
@@ -309,24 +321,24 @@ impl Selection {
     }
 
     /// Checks a candidate against the key's object. A key with several matching values is a hit
-    /// only at the first.
+    /// only at the position of the first of them in scan order.
     pub fn is_hit(
         &self,
         index: &Index,
         candidate: &[u8],
         object: &Object,
-        way: Way,
+        way: ScanOrder,
         now_ms: u64,
     ) -> bool {
         let values = index.values(object, now_ms);
         let mut matching = values.iter().filter(|value| self.matches(value));
-        let first = if way == Way::Forward {
+        let first_match = if way == ScanOrder::Forward {
             matching.next()
         } else {
             matching.next_back()
         };
 
-        first
+        first_match
             .zip(key_of(candidate))
             .is_some_and(|(value, key)| position(value, key) == candidate)
     }
@@ -342,19 +354,21 @@ pub struct Search {
     pub limit: u32,
 }
 
-/// Positions in scan order.
+/// An owner's positions for a search, in scan order.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Candidates {
     pub positions: Vec<Blob>,
-    /// The positions are complete up to and including this one, whose key the client may not be
-    /// allowed to see. `None` if they are complete to the end.
+    /// The position at which the scan stopped: no position up to and including it is missing. It
+    /// may contain a key that the client is not allowed to see. `None` if the scan reached the end.
     pub reached: Option<Blob>,
 }
 
 impl Candidates {
     /// Joins the candidates of all owners, up to the position that every owner has reached.
-    pub fn join(all: Vec<Self>, way: Way) -> Self {
-        let reached = all.iter().filter_map(|one| one.reached.clone());
+    pub fn join(responses: Vec<Self>, way: ScanOrder) -> Self {
+        let reached = responses
+            .iter()
+            .filter_map(|response| response.reached.clone());
         let reached = reached.reduce(|one, other| {
             if way.is_before(&other.0, &one.0) {
                 other
@@ -368,12 +382,12 @@ impl Candidates {
                 .is_none_or(|reached| !way.is_before(&reached.0, &position.0))
         };
 
-        let sorted: BTreeSet<Blob> = all
+        let sorted: BTreeSet<Blob> = responses
             .into_iter()
-            .flat_map(|one| one.positions)
+            .flat_map(|response| response.positions)
             .filter(is_complete)
             .collect();
-        let positions = if way == Way::Forward {
+        let positions = if way == ScanOrder::Forward {
             sorted.into_iter().collect()
         } else {
             sorted.into_iter().rev().collect()
@@ -382,7 +396,7 @@ impl Candidates {
     }
 }
 
-/// Sent between nodes: variants are appended, never reordered.
+/// A request about an index to another node. Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum IndexRequest {
     Search(Search),
@@ -390,14 +404,14 @@ pub enum IndexRequest {
     Progress(Vec<Index>),
 }
 
-/// Sent between nodes: variants are appended, never reordered.
+/// The response to an [`IndexRequest`]. Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum IndexResponse {
     Found(Candidates),
     /// The owner is still building the index for these partitions.
     Building(Partitions),
     /// The node does not own these partitions, or cannot read them.
-    Without(Partitions),
+    Unavailable(Partitions),
     /// The built partitions of each index, in request order, and the error that stops the build.
     Progress(Vec<Partitions>, Option<String>),
 }

@@ -10,7 +10,7 @@ use crate::kv::partition::partition_of;
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_base::limits::{BUCKET_NAME_BYTES_MAX, KEY_BYTES_MAX};
 
-/// A key: 1 to 1024 bytes of any value. Never a path, never interpreted.
+/// A key of 1 to 1024 arbitrary bytes. It is opaque, and is never used as a file path.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key(Vec<u8>);
 
@@ -46,26 +46,27 @@ impl Key {
 
 /// A bucket's name must match `[a-z0-9][a-z0-9._-]{0,62}`.
 pub fn check_bucket_name(name: &str) -> Result<(), KeyError> {
-    let alnum = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
-    let good = name.len() <= BUCKET_NAME_BYTES_MAX
-        && name.starts_with(alnum)
+    let is_lower_or_digit = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+    let is_valid = name.len() <= BUCKET_NAME_BYTES_MAX
+        && name.starts_with(is_lower_or_digit)
         && name
             .chars()
-            .all(|c| alnum(c) || matches!(c, '.' | '_' | '-'));
-    if good {
+            .all(|c| is_lower_or_digit(c) || matches!(c, '.' | '_' | '-'));
+    if is_valid {
         Ok(())
     } else {
         Err(KeyError::BucketName)
     }
 }
 
-/// Whether the cluster keeps this bucket for itself. No request can name it.
+/// Whether this bucket is for the cluster's internal use. Client requests cannot name such a
+/// bucket.
 pub fn is_internal_bucket(name: &str) -> bool {
     name.starts_with('~')
 }
 
 /// The key of an object in the index. The partition comes first, so that each partition is one
-/// range.
+/// contiguous range of keys.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct IndexKey(SmallVec<u8, 32>);
 
@@ -98,8 +99,9 @@ impl IndexKey {
         let (prefix, key) = bytes.split_first_chunk::<INDEX_KEY_PREFIX_BYTES>()?;
         let [partition, b0, b1, b2, b3] = *prefix;
         let bucket = BucketId(u32::from_be_bytes([b0, b1, b2, b3]));
-        let fits = !key.is_empty() && key.len() <= KEY_BYTES_MAX;
-        (fits && partition_of(bucket, key).0 == partition).then(|| Self(SmallVec::from(bytes)))
+        let has_valid_length = !key.is_empty() && key.len() <= KEY_BYTES_MAX;
+        (has_valid_length && partition_of(bucket, key).0 == partition)
+            .then(|| Self(SmallVec::from(bytes)))
     }
 
     /// Takes already validated bytes from one of this node's records. Hashing them again would
@@ -146,36 +148,40 @@ mod tests {
             Key::new(vec![0; 1025]),
             Err(KeyError::TooLong { len: 1025 })
         );
-        for good in [&b"\0"[..], b"\xff", b"../../etc/passwd", &[7; 1024]] {
-            assert!(Key::new(good.to_vec()).is_ok());
+        for valid_key in [&b"\0"[..], b"\xff", b"../../etc/passwd", &[7; 1024]] {
+            assert!(Key::new(valid_key.to_vec()).is_ok());
         }
     }
 
     #[test]
     fn bucket_names_follow_their_pattern() {
-        for good in ["a", "0", "a.b_c-d", &"x".repeat(63)] {
-            assert_eq!(check_bucket_name(good), Ok(()), "{good}");
+        for valid_name in ["a", "0", "a.b_c-d", &"x".repeat(63)] {
+            assert_eq!(check_bucket_name(valid_name), Ok(()), "{valid_name}");
         }
-        for bad in ["", "A", "-a", ".a", "a/b", "a b", "ä", &"x".repeat(64)] {
-            assert_eq!(check_bucket_name(bad), Err(KeyError::BucketName), "{bad}");
+        for invalid_name in ["", "A", "-a", ".a", "a/b", "a b", "ä", &"x".repeat(64)] {
+            assert_eq!(
+                check_bucket_name(invalid_name),
+                Err(KeyError::BucketName),
+                "{invalid_name}"
+            );
         }
     }
 
     #[test]
-    fn an_index_key_carries_its_parts_and_knows_its_partition() {
+    fn an_index_key_round_trips_and_a_wrong_partition_is_rejected() {
         let key = IndexKey::new(BucketId(258), &Key::new(b"EDDF".to_vec()).unwrap());
         assert_eq!(
             (key.bucket(), key.user_key()),
             (BucketId(258), &b"EDDF"[..])
         );
         assert_eq!(IndexKey::parse(key.as_bytes()), Some(key.clone()));
-        let mut moved = key.as_bytes().to_vec();
-        moved[0] ^= 1;
+        let mut wrong_partition = key.as_bytes().to_vec();
+        wrong_partition[0] ^= 1;
         assert_eq!(
-            IndexKey::parse(&moved),
+            IndexKey::parse(&wrong_partition),
             None,
             "filed under a partition that is not its own"
         );
-        assert_eq!(IndexKey::parse(&moved[..5]), None);
+        assert_eq!(IndexKey::parse(&wrong_partition[..5]), None);
     }
 }

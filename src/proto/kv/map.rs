@@ -1,5 +1,5 @@
-//! A key of a `map` bucket holds a `record` whose fields merge. A [`patch`] changes it, and it is
-//! stored as an ordinary object:
+//! A key of a `map` bucket holds a `record` whose fields merge. A [`patch`] changes the record. The
+//! record is stored as an ordinary object with two siblings:
 //!
 //! ```text
 //! siblings = [the record as JSON, or a tombstone] [its items, as a value that expired at time 0]
@@ -8,8 +8,8 @@
 //! The first sibling is a function of the second, so owners that have seen the same writes hold the
 //! same bytes.
 //!
-//! Strong fields are not in here. They are one JSON object under the same key of a strong bucket:
-//! see [`patch_plain`].
+//! Strongly consistent ("strong") fields are not part of the record. They are one JSON object under
+//! the same key of a strong bucket: see [`patch_plain`].
 
 mod edit;
 pub mod patch;
@@ -38,27 +38,27 @@ use super::object::{
 };
 
 pub const JSON: &str = "application/json";
-/// Fields and put elements in one record. A counter is one item, however many machines have added
-/// to it.
+/// The maximum number of fields and added set elements in one record. A counter is one item,
+/// however many machines have added to it.
 pub const ITEMS_MAX: usize = 1000;
-/// The size of a record as JSON. Each write sends and stores all of it.
+/// The maximum size of a record as JSON. Each write sends and stores the whole record.
 pub const BYTES_MAX: usize = 256 * 1024;
-/// Idempotency keys that one record remembers.
-pub const NAMED_MAX: usize = 256;
-/// Actors in a client's context, which travels in a header.
+/// The maximum number of idempotency keys that one record stores for deduplication.
+pub const IDEMPOTENCY_KEYS_MAX: usize = 256;
+/// The maximum number of actors in a client's context, which travels in a header.
 const CONTEXT_ACTORS_MAX: usize = 128;
 const VERSION: u8 = 1;
 
-/// Whether a write notes the adds that have an idempotency key, by which a merge counts a retry
-/// once.
+/// Whether, and for how long, a record stores a *note* of each counter add that has an idempotency
+/// key. If two replicas applied the same request, the notes let a merge count its add once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyedAdds {
-    /// Below format level 4, a peer could not read the notes.
+    /// No notes are stored, because below format level 4 a peer might be unable to read them.
     Unnoted,
     /// A note is dropped when the record forgets its idempotency key.
     Noted,
-    /// A note stays longer, because a replica that has been out of reach may still bring the other
-    /// try.
+    /// A note stays longer, because a replica that was unreachable may still deliver another
+    /// attempt of the request.
     Retained,
 }
 
@@ -67,8 +67,8 @@ pub enum KeyedAdds {
 struct MapRecord {
     #[serde(with = "record::flat")]
     root: Field,
-    /// The expiry set by the latest write that was not a deletion, with that write's stamp.
-    ends: Option<(Stamp, Option<u64>)>,
+    /// The timestamp of the latest write that was not a deletion, and the expiry time that it set.
+    expiry: Option<(Stamp, Option<u64>)>,
 }
 
 impl MapRecord {
@@ -97,13 +97,20 @@ impl MapRecord {
                 body,
             },
         };
-        vec![view(json, stamp, self.ends.and_then(|(_, at)| at)), items]
+        vec![
+            visible_sibling(
+                json,
+                stamp,
+                self.expiry.and_then(|(_, expires_ms)| expires_ms),
+            ),
+            items,
+        ]
     }
 }
 
 /// Builds the sibling that readers see. No single write creates it, so its dot is a hash: the ETag
 /// changes with each write and each visible merge.
-fn view(json: Option<String>, stamp: Stamp, expires_ms: Option<u64>) -> Sibling {
+fn visible_sibling(json: Option<String>, stamp: Stamp, expires_ms: Option<u64>) -> Sibling {
     let hash = xxh3_128(json.as_deref().unwrap_or_default().as_bytes());
     let [high, low] = [hash >> 64, hash & u128::from(u64::MAX)]
         .map(|half| u64::try_from(half).unwrap_or_default());
@@ -136,8 +143,8 @@ fn view(json: Option<String>, stamp: Stamp, expires_ms: Option<u64>) -> Sibling 
     }
 }
 
-/// The latest write in a record; none for an object of another kind.
-pub fn top(object: &Object) -> Option<(Stamp, Dot)> {
+/// The timestamp and dot of a record's latest write. `None` if the object is not a map record.
+pub fn latest_write(object: &Object) -> Option<(Stamp, Dot)> {
     let [_, items] = object.siblings.as_slice() else {
         return None;
     };
@@ -145,13 +152,13 @@ pub fn top(object: &Object) -> Option<(Stamp, Dot)> {
         .then_some((items.stamp, items.dot))
 }
 
-pub(super) fn apply(old: &Object, update: &Update, mint: NewVersion) -> ApplyOutcome {
+pub(super) fn apply(old: &Object, update: &Update, new_version: NewVersion) -> ApplyOutcome {
     let mut record = MapRecord::of(old).unwrap_or_default();
     let digest = apply::digest(update);
     match old
         .ops
         .iter()
-        .find(|seen| seen.id == update.op && mint.memory.holds(seen))
+        .find(|seen| seen.id == update.op && new_version.dedup_clock.still_deduplicates(seen))
     {
         Some(seen) if seen.digest != digest => return ApplyOutcome::Refused(Refusal::OpReused),
         Some(seen) => {
@@ -167,16 +174,18 @@ pub(super) fn apply(old: &Object, update: &Update, mint: NewVersion) -> ApplyOut
     }
 
     let dot = Dot {
-        actor: mint.actor,
-        counter: mint.counter,
+        actor: new_version.actor,
+        counter: new_version.counter,
     };
     let stamp = Stamp::after(
-        mint.stamp_ms,
-        top(old).map(|(stamp, _)| stamp).max(mint.above),
+        new_version.stamp_ms,
+        latest_write(old)
+            .map(|(stamp, _)| stamp)
+            .max(new_version.highest_purged),
     );
-    let now_ms = mint.now_ms.saturating_add(mint.behind_ms);
-    let request = (update.keyed && mint.keyed_adds != KeyedAdds::Unnoted)
-        .then(|| retries::request(update.op, digest));
+    let now_ms = new_version.now_ms.saturating_add(new_version.clock_lag_ms);
+    let request = (update.has_idempotency_key && new_version.keyed_adds != KeyedAdds::Unnoted)
+        .then(|| retries::request_id(update.op, digest));
     let mut write = Write {
         dot,
         stamp,
@@ -184,8 +193,10 @@ pub(super) fn apply(old: &Object, update: &Update, mint: NewVersion) -> ApplyOut
         request,
     };
 
-    let answer = update.keyed.then(|| retries::mark(request.is_some()));
-    let new = update.op_until_ms.map(|until_ms| SeenOp {
+    let answer = update
+        .has_idempotency_key
+        .then(|| retries::level_marker(request.is_some()));
+    let new_op = update.op_until_ms.map(|until_ms| SeenOp {
         id: update.op,
         dot,
         stamp,
@@ -196,25 +207,25 @@ pub(super) fn apply(old: &Object, update: &Update, mint: NewVersion) -> ApplyOut
     let ops = keep_latest_ops(
         old.ops
             .iter()
-            .filter(|seen| mint.memory.holds(seen))
+            .filter(|seen| new_version.dedup_clock.still_deduplicates(seen))
             .cloned()
-            .chain(new)
+            .chain(new_op)
             .collect(),
     );
-    record.root.forget_adds(&ops, mint.keyed_adds);
+    record.root.forget_adds(&ops, new_version.keyed_adds);
 
     if record
-        .ends
-        .and_then(|(_, at)| at)
-        .is_some_and(|at| at <= now_ms)
+        .expiry
+        .and_then(|(_, expires_ms)| expires_ms)
+        .is_some_and(|expires_ms| expires_ms <= now_ms)
     {
         record.root.clear(&write);
     }
-    if let Basis::Read(Some(read)) = &update.basis {
-        write.seen = Some(read).filter(|read| read.parts() > 0);
+    if let Basis::Read(Some(read_context)) = &update.basis {
+        write.seen = Some(read_context).filter(|read_context| read_context.entry_count() > 0);
     }
 
-    let json = match change(
+    let json = match apply_action(
         &mut record.root,
         &update.action,
         &write,
@@ -224,7 +235,7 @@ pub(super) fn apply(old: &Object, update: &Update, mint: NewVersion) -> ApplyOut
         Err(refusal) => return ApplyOutcome::Refused(refusal),
     };
     if update.action != Action::Delete {
-        record.ends = Some((
+        record.expiry = Some((
             stamp,
             update.action.ttl_ms().map(|ttl| now_ms.saturating_add(ttl)),
         ));
@@ -246,7 +257,7 @@ pub(super) fn apply(old: &Object, update: &Update, mint: NewVersion) -> ApplyOut
 
 /// Applies `action` and returns the new JSON. A merge may have left a record above its limits, so
 /// only a write that grows it is refused.
-fn change(
+fn apply_action(
     root: &mut Field,
     action: &Action,
     write: &Write<'_>,
@@ -270,18 +281,19 @@ fn change(
     }
 }
 
-/// Keeps the latest keyed and the latest random operations. `ops` has the oldest first.
+/// Limits the deduplication records to the latest operations with an idempotency key and the latest
+/// with a random id. `ops` has the oldest first.
 fn keep_latest_ops(mut ops: Vec<SeenOp>) -> Vec<SeenOp> {
-    let mut named = ops.iter().filter(|seen| seen.answer.is_some()).count();
-    let mut random = ops.len() - named;
+    let mut keyed_count = ops.iter().filter(|seen| seen.answer.is_some()).count();
+    let mut random_count = ops.len() - keyed_count;
     ops.retain(|seen| {
-        let (left, max) = if seen.answer.is_some() {
-            (&mut named, NAMED_MAX)
+        let (remaining, max) = if seen.answer.is_some() {
+            (&mut keyed_count, IDEMPOTENCY_KEYS_MAX)
         } else {
-            (&mut random, RANDOM_OPS_MAX)
+            (&mut random_count, RANDOM_OPS_MAX)
         };
-        *left -= 1;
-        *left < max
+        *remaining -= 1;
+        *remaining < max
     });
     ops
 }
@@ -295,23 +307,23 @@ pub(super) fn merge(a: &Object, b: &Object) -> Object {
     let siblings = match (
         a.context.includes(&b.context),
         b.context.includes(&a.context),
-        top(a).max(top(b)),
+        latest_write(a).max(latest_write(b)),
     ) {
         (true, ..) | (.., None) => a.siblings.clone(),
         (_, true, _) => b.siblings.clone(),
-        (false, false, Some(top)) => {
-            let [one, other] = [a, b].map(|side| MapRecord::of(side).unwrap_or_default());
+        (false, false, Some(latest)) => {
+            let [record_a, record_b] = [a, b].map(|side| MapRecord::of(side).unwrap_or_default());
             let copies = retries::copies(&ops);
-            let [this_side, other_side] = [a, b].map(|side| Side {
+            let [side_a, side_b] = [a, b].map(|side| Side {
                 context: &side.context,
                 copies: &copies,
             });
-            let root = Field::merge((one.root, this_side), (other.root, other_side));
+            let root = Field::merge((record_a.root, side_a), (record_b.root, side_b));
             let record = MapRecord {
                 root,
-                ends: one.ends.max(other.ends),
+                expiry: record_a.expiry.max(record_b.expiry),
             };
-            record.siblings(record.root.json(), top)
+            record.siblings(record.root.json(), latest)
         }
     };
 
@@ -324,8 +336,8 @@ pub(super) fn merge(a: &Object, b: &Object) -> Object {
     }
 }
 
-/// The context that a client gets as `Ringfort-Context`. One that would be too long is empty, which
-/// counts as no read.
+/// The context that a client gets as `Ringfort-Context`. If the context would be too long, it is
+/// empty instead, and a write then treats it as no context.
 pub fn client_context(object: &Object) -> Context {
     MapRecord::of(object)
         .unwrap_or_default()
@@ -334,27 +346,28 @@ pub fn client_context(object: &Object) -> Context {
 }
 
 /// Validates a record from another cluster.
-pub fn is_sound(object: &Object) -> bool {
-    let Some((record, top)) = MapRecord::of(object).zip(top(object)) else {
+pub fn is_valid(object: &Object) -> bool {
+    let Some((record, latest)) = MapRecord::of(object).zip(latest_write(object)) else {
         return false;
     };
     let json = record.root.json();
     object.context.is_canonical()
-        && record.root.is_sound(&object.context)
+        && record.root.is_valid(&object.context)
         && json
             .as_deref()
             .is_none_or(|json| serde_json::from_str::<&RawValue>(json).is_ok())
-        && record.siblings(json, top) == object.siblings
+        && record.siblings(json, latest) == object.siblings
 }
 
-/// The record for a site below format level 4, which cannot read the notes of [`KeyedAdds`].
+/// Removes the notes from a record, for a site below format level 4, which cannot read the notes of
+/// [`KeyedAdds`].
 pub fn without_notes(object: Object) -> Object {
-    let Some((mut record, top)) = MapRecord::of(&object).zip(top(&object)) else {
+    let Some((mut record, latest)) = MapRecord::of(&object).zip(latest_write(&object)) else {
         return object;
     };
     record.root.retain_adds(&|_| false, false);
     Object {
-        siblings: record.siblings(record.root.json(), top),
+        siblings: record.siblings(record.root.json(), latest),
         ..object
     }
 }
@@ -366,17 +379,17 @@ pub fn counter_parts(object: &Object) -> (bool, bool) {
         .unwrap_or_default()
         .root
         .visit(&mut |item| {
-            let is_add = item.run().is_some();
+            let is_add = item.total_start().is_some();
             parts.0 |= !is_add && item.shape() == Some(Shape::Counter);
             parts.1 |= is_add;
         });
     parts
 }
 
-/// Until when a deleted record remembers the counters that it has removed. None for any other
-/// object.
+/// The time until which a deleted record must retain the resets of its removed counters. `None` if
+/// the object is not a deleted record or has no resets.
 pub fn resets_kept_until_ms(object: &Object) -> Option<u64> {
-    top(object)?;
+    latest_write(object)?;
     if object.siblings.first()?.content != Content::Tombstone {
         return None;
     }
@@ -389,16 +402,20 @@ pub fn resets_kept_until_ms(object: &Object) -> Option<u64> {
     latest.map(|stamp| (stamp.0 >> 16) + edit::RESET_KEPT_MS)
 }
 
-/// The record as a sink delivers it. A record that includes another has a higher version.
-pub fn version(object: &Object) -> Option<Sibling> {
-    let view = object.siblings.first()?;
+/// The record as a sink delivers it. A record that has seen all the writes of another, and more,
+/// has a higher version.
+pub fn sink_version(object: &Object) -> Option<Sibling> {
+    let visible = object.siblings.first()?;
     let actor = Actor {
-        node: NodeId(object.context.writes()),
-        ..view.dot.actor
+        node: NodeId(object.context.counter_sum()),
+        ..visible.dot.actor
     };
     Some(Sibling {
-        dot: Dot { actor, ..view.dot },
-        ..view.clone()
+        dot: Dot {
+            actor,
+            ..visible.dot
+        },
+        ..visible.clone()
     })
 }
 
@@ -409,7 +426,8 @@ fn body_of(object: &Object, now_ms: u64) -> Option<&[u8]> {
         .find_map(|sibling| Some(&*sibling.live(now_ms)?.1.0))
 }
 
-fn first_write(counter: u64) -> Write<'static> {
+/// A placeholder write, for edits to a temporary record that is never merged.
+fn placeholder_write(counter: u64) -> Write<'static> {
     let actor = Actor {
         node: NodeId(0),
         incarnation: Incarnation(0),
@@ -422,37 +440,38 @@ fn first_write(counter: u64) -> Write<'static> {
     }
 }
 
-/// The fields of a JSON object, however many and large they are.
+/// Builds the fields of a JSON object, without checking the limits on their number and size.
 fn fields_set_by(write: &Write<'_>, body: &[u8]) -> Result<Field, Refusal> {
     let mut root = Field::default();
-    let set = patch::object(body).and_then(|json| root.set(&json, 0, write));
-    set.map(|()| root)
+    let result = patch::object(body).and_then(|json| root.set(&json, 0, write));
+    result
+        .map(|()| root)
         .map_err(|fault| Refusal::Field { edit: None, fault })
 }
 
 /// The JSON that a read would return after a `PUT` of `body`, ignoring the size limits. Fails if
-/// `body` is no JSON object or is too deep.
-pub fn normal(body: &[u8]) -> Result<String, Refusal> {
-    Ok(fields_set_by(&first_write(1), body)?
+/// `body` is not a JSON object or is too deep.
+pub fn normalize(body: &[u8]) -> Result<String, Refusal> {
+    Ok(fields_set_by(&placeholder_write(1), body)?
         .json()
         .unwrap_or_default())
 }
 
-/// Fails if a `PUT` of `body` to a new key would.
+/// Checks that a `PUT` of `body` to a new key would be accepted.
 pub fn check_put(body: &[u8]) -> Result<(), Refusal> {
     let put = Action::Put {
         content_type: String::new(),
         body: Blob(body.to_vec().into()),
         ttl_ms: None,
     };
-    change(&mut Field::default(), &put, &first_write(1), 0).map(drop)
+    apply_action(&mut Field::default(), &put, &placeholder_write(1), 0).map(drop)
 }
 
-/// The siblings of a record with this JSON, whatever its size.
+/// Builds the siblings of a restored record from its JSON, ignoring the size limits.
 pub(super) fn restored(
     body: &[u8],
     (stamp, dot): (Stamp, Dot),
-    ends_ms: Option<u64>,
+    expires_ms: Option<u64>,
 ) -> Result<Vec<Sibling>, Refusal> {
     let root = fields_set_by(
         &Write {
@@ -465,7 +484,7 @@ pub(super) fn restored(
     )?;
     let record = MapRecord {
         root,
-        ends: Some((stamp, ends_ms)),
+        expiry: Some((stamp, expires_ms)),
     };
     Ok(record.siblings(record.root.json(), (stamp, dot)))
 }
@@ -479,11 +498,16 @@ pub fn patch_plain(old: Option<&[u8]>, patch: &Patch) -> Result<Option<String>, 
         root.set(
             &patch::object(old).map_err(record_refusal)?,
             0,
-            &first_write(1),
+            &placeholder_write(1),
         )
         .map_err(record_refusal)?;
     }
-    let json = change(&mut root, &Action::Patch(patch.clone()), &first_write(2), 0)?;
+    let json = apply_action(
+        &mut root,
+        &Action::Patch(patch.clone()),
+        &placeholder_write(2),
+        0,
+    )?;
     Ok(json.filter(|json| json != "{}"))
 }
 
@@ -492,20 +516,21 @@ fn fields_of(json: Option<&[u8]>) -> BTreeMap<String, &RawValue> {
         .unwrap_or_default()
 }
 
-/// A record with its strong fields, as one value. A merged field of the same name, from a second
-/// site, is left out.
-pub fn joined(
+/// Combines a record and its strong fields into one value. `strong_names` lists the strong fields.
+/// If the record has a field with such a name, which a second site may have written, that field is
+/// left out.
+pub fn with_strong_fields(
     merged: Option<&Object>,
     strong: Option<&Object>,
-    names: &BTreeSet<String>,
+    strong_names: &BTreeSet<String>,
     now_ms: u64,
 ) -> Object {
-    let [one, other] = [merged, strong].map(|part| body_of(part?, now_ms));
-    let mut fields = fields_of(one);
-    fields.retain(|name, _| !names.contains(name));
-    fields.extend(fields_of(other));
-    let json = one
-        .or(other)
+    let [merged_json, strong_json] = [merged, strong].map(|part| body_of(part?, now_ms));
+    let mut fields = fields_of(merged_json);
+    fields.retain(|name, _| !strong_names.contains(name));
+    fields.extend(fields_of(strong_json));
+    let json = merged_json
+        .or(strong_json)
         .and_then(|_| serde_json::to_string(&fields).ok());
 
     let stamp = merged
@@ -515,16 +540,17 @@ pub fn joined(
         .map(|value| value.stamp)
         .max();
     Object {
-        siblings: vec![view(json, stamp.unwrap_or(Stamp(0)), None)],
+        siblings: vec![visible_sibling(json, stamp.unwrap_or(Stamp(0)), None)],
         ..Object::default()
     }
 }
 
-/// Takes the strong fields out of a JSON object, as a patch that sets them.
-pub fn split(json: &str, names: &BTreeSet<String>) -> (String, Patch) {
+/// Splits a JSON object into the JSON without the strong fields, and a patch that sets the strong
+/// fields.
+pub fn split(json: &str, strong_names: &BTreeSet<String>) -> (String, Patch) {
     let (strong, merged): (BTreeMap<_, _>, BTreeMap<_, _>) = fields_of(Some(json.as_bytes()))
         .into_iter()
-        .partition(|(name, _)| names.contains(name));
+        .partition(|(name, _)| strong_names.contains(name));
     let edits = strong
         .into_iter()
         .map(|(name, value)| (vec![name], FieldChange::Set(value.get().to_owned())))

@@ -2,8 +2,9 @@
 //! [`merge`] combines the copies of two replicas. The crate `kv` calls them, and `store` writes the
 //! result to disk.
 //!
-//! Invariants: every sibling's dot is covered by the object's context; no two siblings share a dot;
-//! an `lww` object has at most one sibling.
+//! A *sibling* is one of a key's concurrent values, and its *dot* identifies the write that created
+//! it. Invariants: every sibling's dot is covered by the object's context; no two siblings share a
+//! dot; a last-write-wins (`lww`) object has at most one sibling.
 //!
 //! Source: Almeida et al. 2014 (dotted version vector sets).
 
@@ -18,7 +19,7 @@ use crate::kv::causal::{Actor, Context, Dot};
 use crate::kv::key::IndexKey;
 use ringfort_base::codec::{Blob, DecodeError};
 use ringfort_base::id::OpId;
-use ringfort_base::limits::{CONTENT_TYPE_BYTES_MAX, KEYED_OP_TTL};
+use ringfort_base::limits::{CONTENT_TYPE_BYTES_MAX, IDEMPOTENCY_KEY_TTL};
 use ringfort_base::{checksum, codec, time};
 
 pub mod apply;
@@ -29,17 +30,17 @@ pub mod restored;
 mod tests;
 pub mod verified;
 
-/// The stored format of an object.
+/// The version of an object's stored format.
 const VERSION: u8 = 1;
 
-/// Hybrid logical stamp: milliseconds of the cluster's time in the upper 48 bits, a count in the
-/// lower 16. Orders only `lww` values.
+/// A hybrid logical clock (HLC) timestamp: milliseconds of the cluster's time in the upper 48 bits,
+/// and a counter in the lower 16. It decides the winner among `lww` values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Stamp(pub u64);
 
 impl Stamp {
-    /// A stamp above both the wall clock and one already seen, so that it never contradicts
-    /// causality.
+    /// A timestamp that is at least the wall clock and is later than `seen`, so that it never
+    /// contradicts causality.
     pub fn after(wall_ms: u64, seen: Option<Self>) -> Self {
         let wall = Self(wall_ms << 16);
         seen.map_or(wall, |seen| wall.max(Self(seen.0.saturating_add(1))))
@@ -50,7 +51,8 @@ impl Stamp {
 #[error("a content type has {CONTENT_TYPE_BYTES_MAX} bytes at most, all of them printable ASCII")]
 pub struct BadContentType;
 
-/// A stored content type is sent as an HTTP header, whichever protocol wrote it.
+/// Checks that a content type is valid in an HTTP header. Reads return it in a header, whichever
+/// protocol wrote the value.
 pub fn check_content_type(content_type: &str) -> Result<(), BadContentType> {
     let printable = content_type
         .bytes()
@@ -62,11 +64,12 @@ pub fn check_content_type(content_type: &str) -> Result<(), BadContentType> {
     }
 }
 
-/// A value with its type, or the tombstone of one.
+/// A value with its type, or the tombstone of a deleted value.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Content {
     Value {
-        /// `Content-Type` as sent, or empty, followed by the value's [`coding`].
+        /// `Content-Type` as sent, or empty, followed by the value's `Content-Encoding`: see
+        /// [`coding`].
         content_type: String,
         body: Blob,
     },
@@ -80,24 +83,26 @@ pub enum Content {
 pub struct Sibling {
     /// The write that created it.
     pub dot: Dot,
-    /// The time of that write, by the hybrid clock.
+    /// The HLC timestamp of that write.
     pub stamp: Stamp,
     /// The wall time from which it counts as deleted.
     pub expires_ms: Option<u64>,
     pub content: Content,
 }
 
-/// A client's operation that this object has seen.
+/// A deduplication record: an operation that was applied to this object and must not be applied
+/// again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SeenOp {
     pub id: OpId,
-    /// The write that it became. The actor distinguishes a resend from a duplicate.
+    /// The write that applied the operation. If two replicas applied the same operation, there are
+    /// two records whose dots have different actors.
     pub dot: Dot,
     pub stamp: Stamp,
     /// A digest of the request, to detect a client that reuses the id for another request.
     pub digest: u64,
-    /// When it is forgotten, by the steady clock of the node that holds the object. See
-    /// [`Object::rebase`].
+    /// When the record expires, by the steady (monotonic) clock of the node that holds the object.
+    /// See [`Object::convert_op_expiry`].
     pub until_ms: u64,
     /// The context that the client got back. Set only if the client sent an `Idempotency-Key`.
     pub answer: Option<Context>,
@@ -109,6 +114,7 @@ pub struct Object {
     pub context: Context,
     /// The concurrent values, in the order of their dots.
     pub siblings: Vec<Sibling>,
+    /// The deduplication records of recent operations.
     pub ops: Vec<SeenOp>,
 }
 
@@ -117,7 +123,7 @@ impl Sibling {
     pub fn live(&self, now_ms: u64) -> Option<(&str, &Blob)> {
         match &self.content {
             Content::Value { content_type, body }
-                if self.expires_ms.is_none_or(|at| now_ms < at) =>
+                if self.expires_ms.is_none_or(|expires_ms| now_ms < expires_ms) =>
             {
                 Some((coding::split(content_type).0, body))
             }
@@ -153,8 +159,8 @@ impl Object {
             .siblings
             .iter()
             .filter_map(|sibling| Some((sibling.live(now_ms)?.1.0.len() as u64, sibling.at_ms())));
-        values.fold((0, 0), |(size, last_ms), (more, at_ms)| {
-            (size + more, last_ms.max(at_ms))
+        values.fold((0, 0), |(size, last_ms), (value_size, at_ms)| {
+            (size + value_size, last_ms.max(at_ms))
         })
     }
 
@@ -170,8 +176,9 @@ impl Object {
         ["\"", &codec::hex(&checksum::sha256_16(&[&bytes])), "\""].concat()
     }
 
-    /// Converts the expiry of remembered operations from the sender's steady clock to this node's.
-    pub fn rebase(&mut self, sender_now_ms: u64, local_now_ms: u64) {
+    /// Converts the expiry times of the deduplication records from the sender's steady clock to
+    /// this node's.
+    pub fn convert_op_expiry(&mut self, sender_now_ms: u64, local_now_ms: u64) {
         for op in &mut self.ops {
             op.until_ms = op
                 .until_ms
@@ -180,20 +187,20 @@ impl Object {
         }
     }
 
-    fn has(&self, dot: Dot) -> bool {
+    fn has_sibling(&self, dot: Dot) -> bool {
         self.siblings.iter().any(|sibling| sibling.dot == dot)
     }
 
-    /// The highest stamp and its dot: the winner in an `lww` bucket.
-    pub fn top(&self) -> Option<(Stamp, Dot)> {
+    /// The highest timestamp of the siblings, and its dot: the winner in an `lww` bucket.
+    pub fn highest_version(&self) -> Option<(Stamp, Dot)> {
         self.siblings
             .iter()
             .map(|sibling| (sibling.stamp, sibling.dot))
             .max()
     }
 
-    /// The stamp that versions must exceed after this object is gone. A strong key keeps the stamp
-    /// of its deletion only among its operations.
+    /// The timestamp that new versions must exceed after this object is purged. The deduplication
+    /// records count too, because a strong key stores the timestamp of its deletion only there.
     pub fn highest_stamp(&self) -> Option<Stamp> {
         self.siblings
             .iter()
@@ -203,25 +210,25 @@ impl Object {
     }
 
     /// A hash that compares two copies of a key. It covers the context and the values, but not the
-    /// remembered operations.
+    /// deduplication records.
     pub fn fingerprint(&self) -> u64 {
         let values: SmallVec<_, 3> = self
             .siblings
             .iter()
-            .map(|one| (one.dot, one.stamp, one.expires_ms))
+            .map(|sibling| (sibling.dot, sibling.stamp, sibling.expires_ms))
             .collect();
-        let covered = (&self.context, values);
+        let hashed_parts = (&self.context, values);
 
         // Each write computes this, so the usual case does not allocate.
-        match postcard::to_slice(&covered, &mut [0; 256]) {
+        match postcard::to_slice(&hashed_parts, &mut [0; 256]) {
             Ok(bytes) => xxh3_64(bytes),
-            Err(_too_long) => xxh3_64(&postcard::to_vec(&covered).unwrap_or_default()),
+            Err(_too_long) => xxh3_64(&postcard::to_vec(&hashed_parts).unwrap_or_default()),
         }
     }
 
     /// The stored form. Its checksum also covers `key`.
     pub fn encode(&self, key: &IndexKey) -> Vec<u8> {
-        codec::seal_about(VERSION, key.as_bytes(), self, self.approx_size())
+        codec::seal_with_capacity(VERSION, key.as_bytes(), self, self.approx_size())
     }
 
     /// A generous estimate of its size in memory and on disk.
@@ -265,7 +272,7 @@ impl Action {
 
     /// Sets the time to live, unless this is a deletion.
     #[must_use]
-    pub fn living(self, ttl_ms: Option<u64>) -> Self {
+    pub fn with_ttl(self, ttl_ms: Option<u64>) -> Self {
         match self {
             Self::Put {
                 content_type, body, ..
@@ -288,8 +295,8 @@ pub enum Condition {
     Absent,
     /// `If-Match`: one of these ETags matches. `*` matches any value.
     Matches(Vec<String>),
-    /// Every version of the key has a lower stamp, and the new one gets this stamp, unless the key
-    /// is strong. Needs format level 4.
+    /// Every version of the key has a lower timestamp than this. The new version gets this
+    /// timestamp, unless the key is strong. Needs format level 4.
     OlderThan(Stamp),
 }
 
@@ -308,72 +315,76 @@ pub enum Basis {
 pub struct Update {
     pub kind: Kind,
     pub action: Action,
-    /// Which earlier values it replaces.
+    /// Which earlier values the write replaces.
     pub basis: Basis,
     pub condition: Condition,
     pub op: OpId,
     /// Whether `op` comes from an `Idempotency-Key`.
-    pub keyed: bool,
-    /// When the id is forgotten, by the node's steady clock. With `None` it is never stored.
+    pub has_idempotency_key: bool,
+    /// When the operation's deduplication record expires, by the node's steady clock. With `None`,
+    /// no record is stored.
     pub op_until_ms: Option<u64>,
 }
 
 impl Update {
-    /// Declares that no node applies this operation a second time, so the object need not remember
-    /// its random id. The ids of a busy key would take as many bytes as a small value, in every
-    /// message and record. A deletion stays remembered: that also delays the purge of its
-    /// tombstone.
-    pub fn never_repeats(&mut self) {
-        if !self.keyed && self.action != Action::Delete {
+    /// Declares that no node applies this operation a second time, so the object needs no
+    /// deduplication record for its random id. On a busy key, those records would take as many
+    /// bytes as a small value, in every message and on disk. A deletion keeps its record, because
+    /// the record also delays the purge of its tombstone.
+    pub fn mark_as_never_repeated(&mut self) {
+        if !self.has_idempotency_key && self.action != Action::Delete {
             self.op_until_ms = None;
         }
     }
 }
 
-/// The actor, counter and time for the write that is about to be minted.
+/// The actor, counter and time for the version that a write is about to create.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NewVersion {
     pub actor: Actor,
-    /// The next number of this actor in this partition.
+    /// The next write number of this actor in this partition.
     pub counter: u64,
-    /// The time that orders the write, which all nodes share.
+    /// The cluster's shared time, from which the write's timestamp is derived.
     pub stamp_ms: u64,
-    /// The stamp of an `lww` write that [has read a quorum](crate::kv::quorum::write::ReadFirst).
-    /// The write loses to a higher version that has arrived since.
-    pub fixed: Option<Stamp>,
+    /// The predetermined timestamp of an `lww` write that [has read a
+    /// quorum](crate::kv::quorum::write::ReadFirst). The write loses to a higher version that has
+    /// arrived since.
+    pub fixed_stamp: Option<Stamp>,
     /// This node's clock, by which values expire.
     pub now_ms: u64,
     /// How far `now_ms` is behind the clocks of most other nodes. A time to live is extended by
     /// this much.
-    pub behind_ms: u64,
-    /// The highest stamp purged on this node (`proto::cluster::purge`). A write to an empty key is
-    /// stamped above it, because a purged tombstone may return briefly and must not win.
-    pub above: Option<Stamp>,
-    pub memory: Memory,
+    pub clock_lag_ms: u64,
+    /// The highest timestamp purged on this node (`proto::cluster::purge`). A write to an empty key
+    /// gets a higher timestamp, because a purged tombstone may reappear briefly and must not win.
+    pub highest_purged: Option<Stamp>,
+    pub dedup_clock: DedupClock,
     pub keyed_adds: KeyedAdds,
 }
 
-/// Decides which operations are still remembered. It uses the node's steady clock, because a jump
-/// of the wall clock could make a retry apply twice.
+/// Decides which deduplication records are still valid. It uses the node's steady clock, because a
+/// jump of the wall clock could make a retry apply twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Memory {
+pub struct DedupClock {
     pub now_ms: u64,
     /// The node has just started, and its previous run may have had another steady clock. All
-    /// stored operations then count as remembered, so that no retry applies twice. They count
-    /// towards no limit.
+    /// deduplication records then count as valid, so that no retry applies twice. Records that are
+    /// valid only for this reason do not count towards the limit on idempotency keys.
     pub has_just_started: bool,
 }
 
-impl Memory {
-    /// Whether the operation has not expired. An expiry beyond the longest possible one came from a
-    /// clock that was far ahead.
+impl DedupClock {
+    /// Whether the record has not expired. An expiry time further away than the longest lifetime
+    /// counts as expired, because it came from a clock that was far ahead.
     pub fn is_fresh(self, seen: &SeenOp) -> bool {
-        let latest_expiry_ms = self.now_ms.saturating_add(time::millis(KEYED_OP_TTL));
+        let latest_expiry_ms = self
+            .now_ms
+            .saturating_add(time::millis(IDEMPOTENCY_KEY_TTL));
         self.now_ms < seen.until_ms && seen.until_ms <= latest_expiry_ms
     }
 
-    /// Whether an operation must not be applied again.
-    pub fn holds(self, seen: &SeenOp) -> bool {
+    /// Whether the record is still valid, so that its operation must not be applied again.
+    pub fn still_deduplicates(self, seen: &SeenOp) -> bool {
         self.has_just_started || self.is_fresh(seen)
     }
 }

@@ -13,8 +13,8 @@ pub fn partition_of(bucket: BucketId, key: &[u8]) -> PartitionId {
     if bucket.0 & (LOG_BIT | PLACED_BIT) != 0 {
         return PartitionId(key.last().copied().unwrap_or_default());
     }
-    let [top, ..] = position_of(bucket, key).to_be_bytes();
-    PartitionId(top)
+    let [top_byte, ..] = position_of(bucket, key).to_be_bytes();
+    PartitionId(top_byte)
 }
 
 /// The partition of all keys that begin with `prefix`, if they share one.
@@ -34,7 +34,7 @@ pub fn position_of(bucket: BucketId, key: &[u8]) -> u64 {
     }
 }
 
-/// Identifies a key without showing it.
+/// A hash of the bucket id and the key, which also identifies a key without revealing it.
 pub fn hash_of(bucket: BucketId, key: &[u8]) -> u64 {
     let hash = u128::from_be_bytes(checksum::sha256_16(&[&bucket.0.to_be_bytes(), key]));
     u64::try_from(hash >> 64).unwrap_or(u64::MAX)
@@ -47,7 +47,7 @@ mod tests {
 
     #[test]
     fn the_partition_of_a_key_never_changes() {
-        // Golden: data on disk is stored by partition.
+        // These values must never change, because data on disk is stored by partition.
         assert_eq!(partition_of(BucketId(1), b"EDDF"), PartitionId(123));
         assert_eq!(partition_of(BucketId(2), b""), PartitionId(67));
     }

@@ -1,4 +1,4 @@
-//! JSON pointers (RFC 6901), and the value that one names within a document.
+//! Parses JSON pointers (RFC 6901), and finds the value that a pointer refers to in a document.
 
 use std::fmt;
 
@@ -35,14 +35,14 @@ pub fn join(path: &[String]) -> String {
         .collect()
 }
 
-/// The JSON at a path; `None` if it is missing or the bytes are not JSON. It builds no tree,
-/// because it runs on each write.
+/// The JSON at a path; `None` if it is missing or the bytes are not JSON. This function builds no
+/// JSON tree, because it runs on each write.
 pub fn find<'j>(json: &'j [u8], path: &[String]) -> Option<&'j str> {
     let json = std::str::from_utf8(json)
         .ok()?
         .trim_start_matches('\u{feff}');
     path.iter().try_fold(json, |json, name| {
-        let found = if json.trim_start().starts_with('[') {
+        let child = if json.trim_start().starts_with('[') {
             *serde_json::from_str::<Vec<&RawValue>>(json)
                 .ok()?
                 .get(name.parse::<usize>().ok()?)?
@@ -52,13 +52,14 @@ pub fn find<'j>(json: &'j [u8], path: &[String]) -> Option<&'j str> {
             parser.end().ok()?;
             member?
         };
-        Some(found.get())
+        Some(child.get())
     })
 }
 
+/// A visitor that finds the value of the object member with this name.
 struct Member<'n>(&'n str);
 
-/// Borrows a name that has no escapes.
+/// A member's name, which is borrowed from the input unless it has escapes.
 #[derive(Deserialize)]
 struct Name<'j>(#[serde(borrow)] std::borrow::Cow<'j, str>);
 
@@ -70,15 +71,15 @@ impl<'j> Visitor<'j> for Member<'_> {
     }
 
     fn visit_map<A: MapAccess<'j>>(self, mut members: A) -> Result<Self::Value, A::Error> {
-        let mut found = None;
+        let mut value = None;
         while let Some(Name(name)) = members.next_key()? {
             if name == self.0 {
-                found = Some(members.next_value()?);
+                value = Some(members.next_value()?);
             } else {
                 members.next_value::<IgnoredAny>()?;
             }
         }
-        Ok(found)
+        Ok(value)
     }
 }
 
@@ -90,7 +91,7 @@ mod tests {
     fn the_examples_of_the_rfc_find_their_values() {
         let json =
             br#"{"foo": ["bar", "baz"], "": 0, "a/b": 1, "i\\j": 5, "k\"l": 6, " ": 7, "m~n": 8}"#;
-        let all = [
+        let examples = [
             ("/foo/1", "\"baz\""),
             ("/", "0"),
             ("/a~1b", "1"),
@@ -99,7 +100,7 @@ mod tests {
             ("/ ", "7"),
             ("/m~0n", "8"),
         ];
-        for (pointer, value) in all {
+        for (pointer, value) in examples {
             let path = of_field(pointer).unwrap();
             assert_eq!(
                 (find(json, &path), join(&path)),

@@ -1,6 +1,6 @@
-//! The quorum cores read and write one key across its owners. They decide which owners get a
-//! request, when enough have responded, and what the client receives. Each request has its own
-//! core, owned by its coordinator.
+//! The state machines that read and write one key across its owners (replicas). They decide which
+//! owners get a request, when enough have responded, and what the client receives. Each request has
+//! its own state machine, on the node that coordinates the request.
 
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
@@ -11,7 +11,7 @@ pub mod fanout;
 pub mod read;
 pub mod write;
 
-/// Owners of a key. The usual three need no allocation.
+/// The owners of a key. Up to three, the usual number, are stored without a heap allocation.
 pub type Owners = SmallVec<NodeId, 3>;
 
 /// A rule that requires `need` of these owners.
@@ -23,21 +23,22 @@ pub struct Quorum {
 }
 
 impl Quorum {
-    /// Whether `by` includes enough owners. `less` lowers the requirement, and only mutants use it.
-    pub fn is_met(&self, by: &[NodeId], less: usize) -> bool {
+    /// Whether `responders` includes enough owners. `allowed_shortfall` lowers the requirement. It
+    /// is 0 except in mutants, the deliberate bugs that the simulator must catch.
+    pub fn is_met(&self, responders: &[NodeId], allowed_shortfall: usize) -> bool {
         self.owners
             .iter()
-            .filter(|owner| by.contains(owner))
+            .filter(|owner| responders.contains(owner))
             .count()
-            + less
+            + allowed_shortfall
             >= self.need
     }
 
-    /// Whether enough owners remain without these.
-    pub fn can_be_met(&self, without: &[NodeId]) -> bool {
+    /// Whether enough owners remain if the `unavailable` owners never respond.
+    pub fn can_be_met(&self, unavailable: &[NodeId]) -> bool {
         self.owners
             .iter()
-            .filter(|owner| !without.contains(owner))
+            .filter(|owner| !unavailable.contains(owner))
             .count()
             >= self.need
     }

@@ -1,9 +1,10 @@
-//! Merges the rows of several owners into one list or export, and chooses the owners for each
-//! partition. `kv::list` sends the requests.
+//! Merges the rows of several owners (replicas) into one list or export, and chooses the owners for
+//! each partition. `kv::list` sends the requests.
 //!
-//! A list asks as many synced owners of each partition as a read needs. Each sends its rows in key
-//! order. Tombstones are included, so an owner that missed a deletion cannot bring the key back. A
-//! key is complete once every asked owner has passed it, and its row is the merge of their copies.
+//! For each partition, a list asks as many owners as a quorum read needs, among those that have the
+//! whole partition. Each owner sends its rows in key order. Tombstones are included, so an owner
+//! that missed a deletion cannot bring the key back. A key is complete once the rows of every asked
+//! owner have reached or passed it, and its row is the merge of their copies.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -25,13 +26,13 @@ mod tests;
 
 /// The scan order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Way {
+pub enum ScanOrder {
     /// In byte order.
     Forward,
     Back,
 }
 
-impl Way {
+impl ScanOrder {
     pub fn is_before(self, one: &[u8], other: &[u8]) -> bool {
         match self {
             Self::Forward => one < other,
@@ -52,16 +53,16 @@ pub fn end_of(prefix: &[u8]) -> Option<Vec<u8>> {
     None
 }
 
-/// The last key that sorts before this one; empty where there is none.
+/// The greatest valid key that sorts before `key`, or an empty key if there is none.
 pub fn key_before(key: &[u8]) -> Vec<u8> {
     if key.len() > KEY_BYTES_MAX {
         return key.iter().take(KEY_BYTES_MAX).copied().collect();
     }
-    let Some((last, start)) = key.split_last() else {
+    let Some((last_byte, prefix)) = key.split_last() else {
         return Vec::new();
     };
-    let mut before = start.to_vec();
-    if let Some(lower) = last.checked_sub(1) {
+    let mut before = prefix.to_vec();
+    if let Some(lower) = last_byte.checked_sub(1) {
         before.push(lower);
         before.resize(KEY_BYTES_MAX, u8::MAX);
     }
@@ -70,7 +71,7 @@ pub fn key_before(key: &[u8]) -> Vec<u8> {
 
 /// How much of an object a row carries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Depth {
+pub enum RowDetail {
     /// The row carries enough to merge the object and to list it, but no bodies.
     Brief,
     Whole,
@@ -83,20 +84,20 @@ pub struct Partitions([u64; 4]);
 impl Partitions {
     pub const ALL: Self = Self([u64::MAX; 4]);
 
-    fn word(partition: PartitionId) -> (usize, u64) {
+    fn word_and_bit(partition: PartitionId) -> (usize, u64) {
         (usize::from(partition.0 / 64), 1 << (partition.0 % 64))
     }
 
     pub fn insert(&mut self, partition: PartitionId) {
-        let (at, bit) = Self::word(partition);
-        if let Some(word) = self.0.get_mut(at) {
+        let (index, bit) = Self::word_and_bit(partition);
+        if let Some(word) = self.0.get_mut(index) {
             *word |= bit;
         }
     }
 
     pub fn remove(&mut self, partition: PartitionId) {
-        let (at, bit) = Self::word(partition);
-        if let Some(word) = self.0.get_mut(at) {
+        let (index, bit) = Self::word_and_bit(partition);
+        if let Some(word) = self.0.get_mut(index) {
             *word &= !bit;
         }
     }
@@ -108,13 +109,13 @@ impl Partitions {
     }
 
     pub fn contains(&self, partition: PartitionId) -> bool {
-        let (at, bit) = Self::word(partition);
-        self.0.get(at).is_some_and(|word| word & bit != 0)
+        let (index, bit) = Self::word_and_bit(partition);
+        self.0.get(index).is_some_and(|word| word & bit != 0)
     }
 
-    /// The intersection.
+    /// The partitions that are in both sets.
     #[must_use]
-    pub fn common(mut self, other: Self) -> Self {
+    pub fn intersection(mut self, other: Self) -> Self {
         for (own_bits, other_bits) in self.0.iter_mut().zip(other.0) {
             *own_bits &= other_bits;
         }
@@ -153,21 +154,21 @@ pub struct RowsRequest {
     pub prefix: Blob,
     /// Only keys after this one in the scan order.
     pub after: Blob,
-    pub way: Way,
+    pub way: ScanOrder,
     /// The owner may send fewer.
     pub limit: u32,
-    pub depth: Depth,
+    pub depth: RowDetail,
 }
 
 /// A row on the wire. [`WireRow::open`] validates it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WireRow {
     key: Blob,
-    held: Held,
+    content: RowContent,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-enum Held {
+enum RowContent {
     /// The values without their bodies, and the size of each body.
     Brief {
         object: Object,
@@ -177,9 +178,9 @@ enum Held {
 }
 
 impl WireRow {
-    pub fn of(entry: &KeyedObject, depth: Depth) -> Self {
-        let held = match depth {
-            Depth::Brief => Held::Brief {
+    pub fn of(entry: &KeyedObject, depth: RowDetail) -> Self {
+        let content = match depth {
+            RowDetail::Brief => RowContent::Brief {
                 object: entry.object.clone(),
                 sizes: entry
                     .object
@@ -188,12 +189,12 @@ impl WireRow {
                     .map(|sibling| entry.size_of(sibling.dot))
                     .collect(),
             },
-            Depth::Whole => Held::Whole(Sealed::of(&entry.key, &entry.object)),
+            RowDetail::Whole => RowContent::Whole(Sealed::of(&entry.key, &entry.object)),
         };
 
         Self {
             key: Blob(bytes::Bytes::copy_from_slice(entry.key())),
-            held,
+            content,
         }
     }
 
@@ -201,27 +202,27 @@ impl WireRow {
     pub fn open(self, bucket: BucketId) -> Option<KeyedObject> {
         let key = Key::new(self.key.0.into()).ok()?;
         let index_key = IndexKey::new(bucket, &key);
-        match self.held {
-            Held::Brief { object, sizes } => {
-                let fits = sizes.len() == object.siblings.len();
+        match self.content {
+            RowContent::Brief { object, sizes } => {
+                let has_all_sizes = sizes.len() == object.siblings.len();
                 let sizes = object
                     .siblings
                     .iter()
                     .map(|sibling| sibling.dot)
                     .zip(sizes)
                     .collect();
-                fits.then_some(KeyedObject {
+                has_all_sizes.then_some(KeyedObject {
                     key: index_key,
                     object,
                     sizes,
-                    is_doubtful: false,
+                    is_unconfirmed: false,
                 })
             }
-            Held::Whole(sealed) => Some(KeyedObject {
+            RowContent::Whole(sealed) => Some(KeyedObject {
                 object: sealed.open(&index_key).ok()?,
                 key: index_key,
                 sizes: Vec::new(),
-                is_doubtful: false,
+                is_unconfirmed: false,
             }),
         }
     }
@@ -235,13 +236,13 @@ pub struct KeyedObject {
     pub object: Object,
     /// In a brief entry, the size of each body by its dot.
     sizes: Vec<(Dot, u64)>,
-    /// For a strong key: the owners that were asked differ, or a proposal is under way. Its value
-    /// may never be chosen.
-    pub is_doubtful: bool,
+    /// Set for a strongly consistent key if the asked owners differ or a Paxos proposal is under
+    /// way. The value may then never be chosen.
+    pub is_unconfirmed: bool,
 }
 
 /// The maximum encoded size of an actor with a counter.
-const DOT_BYTES: usize = 32;
+const DOT_BYTES_MAX: usize = 32;
 
 impl KeyedObject {
     /// Keeps only what is needed to merge the object and to list it.
@@ -256,8 +257,8 @@ impl KeyedObject {
         }
 
         match kind {
-            // The highest stamp or ballot wins regardless of the context. Records are merged only
-            // whole.
+            // The context is not needed: the highest timestamp or ballot wins, and map records are
+            // merged only from whole rows.
             Kind::Lww | Kind::Strong | Kind::Register | Kind::File | Kind::Queue | Kind::Map => {
                 object = Object {
                     siblings: object.siblings,
@@ -265,8 +266,8 @@ impl KeyedObject {
                 }
             }
             Kind::Siblings => {
-                // The presence of an answer decides which operations are forgotten first. Its
-                // content does not matter.
+                // A merge only checks whether `answer` is set, to decide which deduplication
+                // records to drop first. So its content is cleared.
                 for answer in object.ops.iter_mut().filter_map(|op| op.answer.as_mut()) {
                     *answer = Context::default();
                 }
@@ -277,7 +278,7 @@ impl KeyedObject {
             key,
             object,
             sizes,
-            is_doubtful: false,
+            is_unconfirmed: false,
         }
     }
 
@@ -286,7 +287,7 @@ impl KeyedObject {
             key,
             object,
             sizes: Vec::new(),
-            is_doubtful: false,
+            is_unconfirmed: false,
         }
     }
 
@@ -294,9 +295,9 @@ impl KeyedObject {
         self.key.user_key()
     }
 
-    /// An upper bound on its bytes on the wire.
-    pub fn weight(&self) -> usize {
-        let of_value = |content: &Content| match content {
+    /// An upper bound on the encoded size in bytes.
+    pub fn max_encoded_bytes(&self) -> usize {
+        let content_bytes = |content: &Content| match content {
             Content::Value { content_type, body } => content_type.len() + body.0.len(),
             Content::Tombstone => 0,
         };
@@ -305,45 +306,50 @@ impl KeyedObject {
             siblings,
             ops,
         } = &self.object;
-        let values: usize = siblings
+        let value_bytes: usize = siblings
             .iter()
-            .map(|one| 2 * DOT_BYTES + of_value(&one.content))
+            .map(|sibling| 2 * DOT_BYTES_MAX + content_bytes(&sibling.content))
             .sum();
-        let answers: usize = ops
+        let answer_entries: usize = ops
             .iter()
-            .map(|op| op.answer.as_ref().map_or(0, Context::parts))
+            .map(|op| op.answer.as_ref().map_or(0, Context::entry_count))
             .sum();
-        self.key().len() + values + (1 + context.parts() + answers + 3 * ops.len()) * DOT_BYTES
+        self.key().len()
+            + value_bytes
+            + (1 + context.entry_count() + answer_entries + 3 * ops.len()) * DOT_BYTES_MAX
     }
 
     /// The total bytes of the readable values and the time of the latest; `None` if there is no
     /// such value.
-    pub fn live(&self, now_ms: u64) -> Option<(u64, u64)> {
-        let mut live = None;
+    pub fn live_size_and_time(&self, now_ms: u64) -> Option<(u64, u64)> {
+        let mut totals = None;
         for sibling in &self.object.siblings {
             let Some((_, body)) = sibling.live(now_ms) else {
                 continue;
             };
-            let (size, at_ms) = live.unwrap_or((0_u64, 0));
-            let own = self.size_of(sibling.dot).max(body.0.len() as u64);
-            live = Some((size.saturating_add(own), sibling.at_ms().max(at_ms)));
+            let (size, at_ms) = totals.unwrap_or((0_u64, 0));
+            let sibling_size = self.size_of(sibling.dot).max(body.0.len() as u64);
+            totals = Some((
+                size.saturating_add(sibling_size),
+                sibling.at_ms().max(at_ms),
+            ));
         }
-        live
+        totals
     }
 
     fn size_of(&self, dot: Dot) -> u64 {
         self.sizes
             .iter()
-            .find(|(of, _)| *of == dot)
+            .find(|(sized_dot, _)| *sized_dot == dot)
             .map_or(0, |(_, size)| *size)
     }
 
     fn merge(mut self, other: Self, kind: Kind) -> Self {
-        self.is_doubtful |= kind.is_strong()
+        self.is_unconfirmed |= kind.is_strong()
             && cell::ballots(Some(&self.object)) != cell::ballots(Some(&other.object));
         self.object = merge::merge(&self.object, &other.object, kind);
         for (dot, size) in other.sizes {
-            if !self.sizes.iter().any(|(known, _)| *known == dot) {
+            if !self.sizes.iter().any(|(known_dot, _)| *known_dot == dot) {
                 self.sizes.push((dot, size));
             }
         }
@@ -353,57 +359,62 @@ impl KeyedObject {
 
 /// Some partition has too few owners that can be asked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct TooFew {
-    pub there: usize,
+pub struct TooFewOwners {
+    pub available: usize,
     pub need: usize,
 }
 
 /// Assigns partitions to nodes, so that each partition is read from as many owners as its rule
-/// needs. Earlier classes come first. Within a class the node that covers the most partitions comes
-/// first, so that few nodes are asked. `without` lists the partitions that each node cannot serve.
+/// needs. `tiers` groups the nodes by preference, the most preferred first. Within a tier, the node
+/// that covers the most partitions comes first, so that few nodes are asked. `unavailable` lists
+/// the partitions that each node cannot serve.
 pub fn plan(
     rules: &[(PartitionId, Quorum)],
-    classes: &[Vec<NodeId>],
-    without: &BTreeMap<NodeId, Partitions>,
-) -> Result<BTreeMap<NodeId, Partitions>, TooFew> {
+    tiers: &[Vec<NodeId>],
+    unavailable: &BTreeMap<NodeId, Partitions>,
+) -> Result<BTreeMap<NodeId, Partitions>, TooFewOwners> {
     let mut servable: BTreeMap<NodeId, Partitions> = BTreeMap::new();
     for (partition, rule) in rules {
         for owner in &rule.owners {
-            if !without
+            if !unavailable
                 .get(owner)
-                .is_some_and(|lost| lost.contains(*partition))
+                .is_some_and(|unservable| unservable.contains(*partition))
             {
                 servable.entry(*owner).or_default().insert(*partition);
             }
         }
     }
 
-    let mut missing: BTreeMap<PartitionId, usize> = rules
+    let mut owners_needed: BTreeMap<PartitionId, usize> = rules
         .iter()
         .map(|(partition, rule)| (*partition, rule.need))
         .filter(|(_, need)| *need > 0)
         .collect();
-    let mut open: Partitions = missing.keys().copied().collect();
+    let mut uncovered: Partitions = owners_needed.keys().copied().collect();
     let mut assigned = BTreeMap::new();
-    for class in classes {
-        let gain = |servable: &BTreeMap<NodeId, Partitions>, open: Partitions, node: &NodeId| {
-            servable
-                .get(node)
-                .map_or(0, |partitions| partitions.common(open).len())
-        };
+    for tier in tiers {
+        let coverage =
+            |servable: &BTreeMap<NodeId, Partitions>, uncovered: Partitions, node: &NodeId| {
+                servable
+                    .get(node)
+                    .map_or(0, |partitions| partitions.intersection(uncovered).len())
+            };
         // `rev` makes the first node win a tie.
-        while let Some(best) = class
+        while let Some(best) = tier
             .iter()
             .rev()
-            .max_by_key(|node| gain(&servable, open, node))
-            && gain(&servable, open, best) > 0
+            .max_by_key(|node| coverage(&servable, uncovered, node))
+            && coverage(&servable, uncovered, best) > 0
         {
-            let partitions = servable.remove(best).unwrap_or_default().common(open);
+            let partitions = servable
+                .remove(best)
+                .unwrap_or_default()
+                .intersection(uncovered);
             for partition in partitions.iter() {
-                let left = missing.entry(partition).or_default();
-                *left = left.saturating_sub(1);
-                if *left == 0 {
-                    open.remove(partition);
+                let still_needed = owners_needed.entry(partition).or_default();
+                *still_needed = still_needed.saturating_sub(1);
+                if *still_needed == 0 {
+                    uncovered.remove(partition);
                 }
             }
             assigned.insert(*best, partitions);
@@ -412,13 +423,13 @@ pub fn plan(
 
     match rules
         .iter()
-        .find(|(partition, _)| open.contains(*partition))
+        .find(|(partition, _)| uncovered.contains(*partition))
     {
         None => Ok(assigned),
         Some((partition, rule)) => {
-            let left = missing.get(partition).copied().unwrap_or_default();
-            Err(TooFew {
-                there: rule.need.saturating_sub(left),
+            let still_needed = owners_needed.get(partition).copied().unwrap_or_default();
+            Err(TooFewOwners {
+                available: rule.need.saturating_sub(still_needed),
                 need: rule.need,
             })
         }
@@ -433,7 +444,7 @@ pub struct UnexpectedRows;
 pub enum RowsStep {
     /// The next entry, which may be deleted.
     Entry(Box<KeyedObject>),
-    /// An owner must send more rows first: see [`RowMerger::wanted`].
+    /// An owner must send more rows first: see [`RowMerger::owners_needing_rows`].
     NeedsRows,
     End,
 }
@@ -441,7 +452,7 @@ pub enum RowsStep {
 /// Merges the rows of several owners into one list.
 #[derive(Debug, Clone)]
 pub struct RowMerger {
-    way: Way,
+    way: ScanOrder,
     kind: Kind,
     streams: BTreeMap<NodeId, Stream>,
 }
@@ -449,17 +460,22 @@ pub struct RowMerger {
 #[derive(Debug, Clone)]
 struct Stream {
     partitions: Partitions,
-    ready: VecDeque<KeyedObject>,
+    buffered: VecDeque<KeyedObject>,
     after: Vec<u8>,
     more: bool,
 }
 
 impl RowMerger {
     /// Starts a merge of the keys after `after` in the scan order.
-    pub fn new(plan: BTreeMap<NodeId, Partitions>, way: Way, kind: Kind, after: &[u8]) -> Self {
+    pub fn new(
+        plan: BTreeMap<NodeId, Partitions>,
+        way: ScanOrder,
+        kind: Kind,
+        after: &[u8],
+    ) -> Self {
         let stream = |partitions| Stream {
             partitions,
-            ready: VecDeque::new(),
+            buffered: VecDeque::new(),
             after: after.to_vec(),
             more: true,
         };
@@ -474,7 +490,7 @@ impl RowMerger {
     }
 
     /// The owners that must send more rows, each with its partitions and the key to continue after.
-    pub fn wanted(&self) -> impl Iterator<Item = (NodeId, Partitions, &[u8])> {
+    pub fn owners_needing_rows(&self) -> impl Iterator<Item = (NodeId, Partitions, &[u8])> {
         let drained = self
             .streams
             .iter()
@@ -482,8 +498,8 @@ impl RowMerger {
         drained.map(|(node, stream)| (*node, stream.partitions, stream.after.as_slice()))
     }
 
-    /// Takes an owner's next rows. On an error it takes none of them.
-    pub fn take(
+    /// Adds an owner's next rows. On an error, none of them is added.
+    pub fn add_rows(
         &mut self,
         from: NodeId,
         rows: Vec<KeyedObject>,
@@ -508,7 +524,7 @@ impl RowMerger {
             stream.after = last.key().to_vec();
         }
         stream.more = more;
-        stream.ready.extend(rows);
+        stream.buffered.extend(rows);
         Ok(())
     }
 
@@ -521,25 +537,28 @@ impl RowMerger {
         let heads = self
             .streams
             .values()
-            .filter_map(|stream| stream.ready.front().map(KeyedObject::key));
-        let first = heads.reduce(|one, other| {
+            .filter_map(|stream| stream.buffered.front().map(KeyedObject::key));
+        let next_key = heads.reduce(|one, other| {
             if self.way.is_before(other, one) {
                 other
             } else {
                 one
             }
         });
-        let Some(first) = first.map(<[u8]>::to_vec) else {
+        let Some(next_key) = next_key.map(<[u8]>::to_vec) else {
             return RowsStep::End;
         };
 
         let mut merged = None::<KeyedObject>;
         let mut copies = 0;
         for stream in self.streams.values_mut() {
-            if let Some(entry) = stream.ready.pop_front_if(|entry| entry.key() == first) {
+            if let Some(entry) = stream
+                .buffered
+                .pop_front_if(|entry| entry.key() == next_key)
+            {
                 copies += 1;
                 merged = Some(match merged {
-                    Some(known) => known.merge(entry, self.kind),
+                    Some(merged_so_far) => merged_so_far.merge(entry, self.kind),
                     None => entry,
                 });
             }
@@ -548,12 +567,12 @@ impl RowMerger {
         if let Some(entry) = &mut merged
             && self.kind.is_strong()
         {
-            let sources = self
+            let asked_owners = self
                 .streams
                 .values()
                 .filter(|stream| stream.partitions.contains(entry.key.partition()));
-            entry.is_doubtful |=
-                copies < sources.count() || cell::settled(Some(&entry.object)).is_none();
+            entry.is_unconfirmed |= copies < asked_owners.count()
+                || cell::settled_ballot(Some(&entry.object)).is_none();
         }
         merged.map_or(RowsStep::End, |entry| RowsStep::Entry(Box::new(entry)))
     }
@@ -561,6 +580,6 @@ impl RowMerger {
 
 impl Stream {
     fn needs_rows(&self) -> bool {
-        self.more && self.ready.is_empty()
+        self.more && self.buffered.is_empty()
     }
 }

@@ -1,7 +1,10 @@
-//! The stored form of a strong key. [`crate::paxos`] has the protocol that changes it.
+//! The stored form of a strongly consistent ("strong") key. [`crate::paxos`] has the protocol that
+//! changes it.
 //!
-//! What an owner holds is a [`cell`], stored as an ordinary object. Its merge takes the higher of
-//! each ballot, so hints, repair, handoff and refill move promises and values alike.
+//! Each replica holds a [`cell`]: the key's Paxos state, stored as an ordinary object. Merging two
+//! cells takes the higher promised ballot and the higher accepted ballot. So the mechanisms that
+//! copy objects between replicas, such as hints, repair and handoff, carry promises as well as
+//! values.
 
 pub mod cell;
 pub mod outbox;

@@ -26,7 +26,8 @@ impl WireKey {
     }
 }
 
-/// An object on the wire, in its stored form: the checksum also covers its key.
+/// An object on the wire, in its stored form. It is *sealed* with a checksum that also covers the
+/// object's key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sealed(Blob);
 
@@ -41,7 +42,7 @@ impl Sealed {
         verified::object(&self.0.0)
     }
 
-    /// `bytes` come from [`Object::encode`].
+    /// Wraps bytes that [`Object::encode`] has produced.
     pub fn of_encoded(bytes: bytes::Bytes) -> Self {
         Self(Blob(bytes))
     }

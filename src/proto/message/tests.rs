@@ -1,4 +1,4 @@
-//! The encoding of peer messages.
+//! Tests the encoding of peer messages.
 
 use super::{Holding, Request, RequestFrame, Response, ResponseFrame};
 use crate::kv::key::{IndexKey, Key};
@@ -7,7 +7,7 @@ use crate::kv::wire::{Sealed, WireKey};
 use ringfort_base::id::BucketId;
 
 #[test]
-fn only_known_names_decode_and_each_as_it_was_encoded() {
+fn frames_round_trip_and_truncated_or_mismatched_bytes_are_rejected() {
     let key = IndexKey::new(BucketId(7), &Key::new(b"k".to_vec()).unwrap());
     let object = Object::default();
     let request = Request::Merge {
@@ -17,11 +17,11 @@ fn only_known_names_decode_and_each_as_it_was_encoded() {
     };
     let frame = RequestFrame {
         epoch: 1,
-        view: 2,
+        view_index: 2,
         steady_ms: 3,
-        left_ms: 4,
-        floor: 5,
-        stamp: 6,
+        time_left_ms: 4,
+        purge_floor: 5,
+        log_stamp: 6,
         request,
     };
     let bytes = frame.encode();
@@ -35,42 +35,51 @@ fn only_known_names_decode_and_each_as_it_was_encoded() {
         unreachable!()
     };
     assert_eq!(sealed.open(&key), Ok(object));
-    let other = IndexKey::new(BucketId(8), &Key::new(b"k".to_vec()).unwrap());
-    assert!(sealed.open(&other).is_err(), "sealed for its place");
-    let answer = ResponseFrame {
-        view: 1,
+    let other_key = IndexKey::new(BucketId(8), &Key::new(b"k".to_vec()).unwrap());
+    assert!(sealed.open(&other_key).is_err(), "sealed for its place");
+    let response_frame = ResponseFrame {
+        view_index: 1,
         steady_ms: 2,
         durable_positions: None,
-        floor: 3,
-        purged: None,
-        stamp: 4,
+        purge_floor: 3,
+        highest_purged: None,
+        log_stamp: 4,
         response: Response::Received,
     };
-    assert_eq!(ResponseFrame::decode(&answer.encode()), Ok(answer));
-    let asked = RequestFrame {
-        request: Request::Where {
+    assert_eq!(
+        ResponseFrame::decode(&response_frame.encode()),
+        Ok(response_frame)
+    );
+    let summary_request = RequestFrame {
+        request: Request::ReplicaSummary {
             key: WireKey::from(&key),
         },
         ..frame
     };
-    assert_eq!(asked.partition(), Some(key.partition()));
-    assert_eq!(RequestFrame::decode(&asked.encode()), Ok(asked));
-    let reported = Response::Where(Holding::Object {
+    assert_eq!(summary_request.partition(), Some(key.partition()));
+    assert_eq!(
+        RequestFrame::decode(&summary_request.encode()),
+        Ok(summary_request)
+    );
+    let summary = Response::ReplicaSummary(Holding::Object {
         digest: 1,
         size: 2,
         values: 3,
     });
-    let answer = ResponseFrame {
-        view: 1,
+    let response_frame = ResponseFrame {
+        view_index: 1,
         steady_ms: 2,
         durable_positions: None,
-        floor: 3,
-        purged: Some(Stamp(4)),
-        stamp: 5,
-        response: reported,
+        purge_floor: 3,
+        highest_purged: Some(Stamp(4)),
+        log_stamp: 5,
+        response: summary,
     };
-    assert_eq!(ResponseFrame::decode(&answer.encode()), Ok(answer));
-    for cut in 0..bytes.len() {
-        assert!(RequestFrame::decode(&bytes[..cut]).is_err());
+    assert_eq!(
+        ResponseFrame::decode(&response_frame.encode()),
+        Ok(response_frame)
+    );
+    for length in 0..bytes.len() {
+        assert!(RequestFrame::decode(&bytes[..length]).is_err());
     }
 }

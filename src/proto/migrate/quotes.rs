@@ -1,11 +1,11 @@
 //! Releases before 0.3.0 quoted a refused request in the alarm `requests_refused`, so a value or a
-//! token may be in the timelines and crash reports that they stored. Every reader of those removes
-//! the quote.
+//! token may be in the timelines and crash reports that they stored. All code that reads such
+//! records removes the quote.
 
 use ringfort_base::time;
 
 /// Removes the quote and all that follows it. The end of a quote cannot be found safely: the device
-/// chose the text, and a long one was stored without its end.
+/// chose the text, and a long quote was truncated.
 pub fn remove(text: &mut String) {
     let Some((_, alarm)) = text.split_once(" %) were refused, ") else {
         return;
@@ -52,14 +52,14 @@ mod tests {
 
     #[test]
     fn only_a_quote_is_removed_however_it_ends() {
-        for (rest, left) in [
+        for (suffix, expected_suffix) in [
             (" (\"a\"). Look.", "."),
             (" (\"a\"), b\nc", "."),
             (" (fixed words).", " (fixed words)."),
         ] {
-            let mut text = format!("{ALARM}{rest}");
+            let mut text = format!("{ALARM}{suffix}");
             super::remove(&mut text);
-            assert_eq!(text, format!("{ALARM}{left}"));
+            assert_eq!(text, format!("{ALARM}{expected_suffix}"));
         }
     }
 }

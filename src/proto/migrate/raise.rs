@@ -1,6 +1,6 @@
 //! Decides how a cluster reaches [`Level::OLDEST`] after it was stopped on an earlier release.
-//! Every node takes these steps, and repeating one changes nothing. They are commands that release
-//! 0.5.0 applies in the same way, because a peer may run it.
+//! Every node runs these steps, which are idempotent. They use only commands that release 0.5.0
+//! applies in the same way, because a peer may still run 0.5.0.
 
 use crate::control::members::{Announcement, ClusterChange, Member};
 use crate::control::update::{MachineProgress, Rollout, UpdateCommand};
@@ -14,23 +14,24 @@ pub enum RaiseStep {
     Done,
     /// This member has yet to announce a newer release.
     WaitFor(NodeId),
-    /// This member serves with an older release than this one, and an operator may still roll it
-    /// back.
-    WayBackOpen(NodeId),
+    /// The given member still serves requests with an older release than this node's, so an
+    /// operator may still roll the update back.
+    RollbackStillPossible(NodeId),
     Propose(Command),
 }
 
-/// How a member has appeared to this node for some time.
+/// Whether a member has been steadily up or down, as seen from this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Liveness {
-    /// It has just come up or gone down, or this node has just started.
+    /// The member has just come up or gone down, or this node has just started.
     Unsettled,
     Up,
     Absent,
 }
 
-/// Returns the next step towards [`Level::OLDEST`]. `state` must be current, or this could finish a
-/// later update. No member that is up may run an unsupported release.
+/// Returns the next step towards [`Level::OLDEST`]. `state` must be current, or the step could
+/// finish a later update by mistake. The caller must ensure that no live member runs an unsupported
+/// release.
 pub fn next_step(state: &State, liveness: impl Fn(NodeId) -> Liveness) -> RaiseStep {
     let Some(format) = Level::OLDEST.format() else {
         return RaiseStep::Done;
@@ -39,20 +40,21 @@ pub fn next_step(state: &State, liveness: impl Fn(NodeId) -> Liveness) -> RaiseS
         return RaiseStep::Done;
     }
 
-    let unsupported: Vec<_> = state
+    let unsupported_members: Vec<_> = state
         .current_members()
         .filter(|(_, member)| !release::is_supported(&member.release))
         .collect();
-    if let Some((node, _)) = unsupported
+    if let Some((node, _)) = unsupported_members
         .iter()
         .find(|(node, _)| liveness(*node) == Liveness::Unsettled)
     {
         return RaiseStep::WaitFor(*node);
     }
 
-    // A machine that is gone for good, or cannot announce itself, must not lock the others out of
-    // their data. If it returns with its old program, the others refuse it.
-    if let Some((node, member)) = unsupported.first() {
+    // Announce a supported release on the member's behalf: a machine that is gone for good, or
+    // cannot announce itself, must not lock the other nodes out of their data. If it returns with
+    // its old binary, they refuse it.
+    if let Some((node, member)) = unsupported_members.first() {
         let (addresses, url) = (member.addresses.clone(), member.url.clone());
         let announcement = Announcement {
             addresses,
@@ -84,25 +86,25 @@ fn close_update(
     let still_serves = |(node, member): &(NodeId, &Member)| {
         release::is_newer(release::own(), &member.release) && liveness(*node) != Liveness::Absent
     };
-    let serving = state
+    let serving_member = state
         .current_members()
         .find(still_serves)
         .map(|(node, _)| node);
 
     // Finishing an update to a newer release would install that release, which has never run here,
-    // without a way back.
-    if !rollout.is_back && release::is_newer(&rollout.release, release::own()) {
+    // with no possibility of a rollback.
+    if !rollout.is_rollback && release::is_newer(&rollout.release, release::own()) {
         let roll_back = UpdateCommand::RollBack {
             at_ms: rollout.begun_ms + 1,
         };
-        return match serving {
-            Some(node) => RaiseStep::WayBackOpen(node),
+        return match serving_member {
+            Some(node) => RaiseStep::RollbackStillPossible(node),
             None => propose(roll_back),
         };
     }
 
-    // A serving member reports for itself. `update finish` on that member needs the reports of the
-    // others.
+    // Report progress on behalf of each member that is not still serving with an older release,
+    // because `update finish` needs all reports. A member that is still serving sends its own.
     let is_updated = |node| {
         matches!(
             rollout.machines.get(&node),
@@ -119,13 +121,13 @@ fn close_update(
         };
         return propose(UpdateCommand::Report {
             node,
-            of_ms: rollout.begun_ms,
+            rollout_begun_ms: rollout.begun_ms,
             progress,
         });
     }
 
-    match serving {
-        Some(node) => RaiseStep::WayBackOpen(node),
+    match serving_member {
+        Some(node) => RaiseStep::RollbackStillPossible(node),
         None => propose(UpdateCommand::Finish),
     }
 }

@@ -5,7 +5,7 @@ use super::raise::{Liveness, RaiseStep, next_step};
 use crate::access::fleet::{Definition, Pattern, VOLUME_DEFAULT};
 use crate::applied::Applied;
 use crate::control::fleets::FleetCommand;
-use crate::control::members::tests::begun;
+use crate::control::members::tests::one_node_cluster;
 use crate::control::schemas::SchemaCommand;
 use crate::control::tests::fixtures::{admit_two_nodes, assert_stored_end};
 use crate::control::update::preflight::{self, Unsupported};
@@ -18,13 +18,13 @@ use ringfort_base::codec;
 use ringfort_base::id::{BucketId, NodeId};
 use ringfort_base::release;
 
-const FILE: ReleaseFile = ReleaseFile {
+const RELEASE_FILE: ReleaseFile = ReleaseFile {
     bytes: 9,
     sha256: [1; 32],
 };
 
-fn three_machines(release: &str) -> State {
-    let mut state = begun();
+fn three_node_cluster(release: &str) -> State {
+    let mut state = one_node_cluster();
     admit_two_nodes(&mut state);
     announce(&mut state, &[1, 2, 3], release);
     state
@@ -39,16 +39,16 @@ fn announce(state: &mut State, nodes: &[u64], release: &str) {
 fn offer(release: &str) -> Command {
     Command::Update(UpdateCommand::Offer {
         release: release.to_owned(),
-        file: FILE,
+        file: RELEASE_FILE,
         at_ms: 5,
         waits: false,
     })
 }
 
-/// Applies each proposal, until there is none.
-fn migrate(state: &mut State, absent: &[u64]) -> RaiseStep {
+/// Applies the migration's commands until it proposes no more, and returns the final step.
+fn migrate(state: &mut State, absent_nodes: &[u64]) -> RaiseStep {
     let liveness = |node: NodeId| {
-        if absent.contains(&node.0) {
+        if absent_nodes.contains(&node.0) {
             Liveness::Absent
         } else {
             Liveness::Unsettled
@@ -58,8 +58,10 @@ fn migrate(state: &mut State, absent: &[u64]) -> RaiseStep {
     for _ in 0..10 {
         match next_step(state, liveness) {
             RaiseStep::Propose(command) => assert_eq!(state.apply(command), Ok(Applied::Changed)),
-            ended @ (RaiseStep::Done | RaiseStep::WaitFor(_) | RaiseStep::WayBackOpen(_)) => {
-                return ended;
+            final_step @ (RaiseStep::Done
+            | RaiseStep::WaitFor(_)
+            | RaiseStep::RollbackStillPossible(_)) => {
+                return final_step;
             }
         }
     }
@@ -67,7 +69,7 @@ fn migrate(state: &mut State, absent: &[u64]) -> RaiseStep {
 }
 
 #[test]
-fn the_level_rises_once_each_member_is_newer_or_absent_however_the_last_update_stood() {
+fn level_is_raised_once_every_member_is_upgraded_or_absent() {
     let rollback = Command::Update(UpdateCommand::RollBack { at_ms: 6 });
     for commands in [
         vec![],
@@ -75,7 +77,7 @@ fn the_level_rises_once_each_member_is_newer_or_absent_however_the_last_update_s
         vec![offer("0.6.0")],
         vec![offer("0.4.0"), rollback],
     ] {
-        let mut state = three_machines("0.3.0");
+        let mut state = three_node_cluster("0.3.0");
         for command in commands {
             state.apply(command).unwrap();
         }
@@ -102,8 +104,8 @@ fn the_level_rises_once_each_member_is_newer_or_absent_however_the_last_update_s
 }
 
 #[test]
-fn an_update_beyond_this_release_is_rolled_back_and_not_installed() {
-    let mut state = three_machines("0.4.0");
+fn update_to_a_newer_release_is_rolled_back_instead_of_installed() {
+    let mut state = three_node_cluster("0.4.0");
     state.apply(offer("99.0.0")).unwrap();
     announce(&mut state, &[1, 2, 3], release::own());
 
@@ -115,8 +117,8 @@ fn an_update_beyond_this_release_is_rolled_back_and_not_installed() {
 }
 
 #[test]
-fn the_way_back_of_serving_members_stays_open_until_an_operator_closes_it() {
-    let mut state = three_machines("0.4.0");
+fn rollback_stays_possible_until_an_operator_finishes_the_update() {
+    let mut state = three_node_cluster("0.4.0");
     state.apply(offer("0.5.0")).unwrap();
     announce(&mut state, &[1, 2], "0.5.0");
     announce(&mut state, &[3], release::own());
@@ -128,20 +130,23 @@ fn the_way_back_of_serving_members_stays_open_until_an_operator_closes_it() {
         state
             .apply(Command::Update(UpdateCommand::Report {
                 node,
-                of_ms: 5,
+                rollout_begun_ms: 5,
                 progress,
             }))
             .unwrap();
     }
 
-    assert_eq!(migrate(&mut state, &[]), RaiseStep::WayBackOpen(NodeId(1)));
+    assert_eq!(
+        migrate(&mut state, &[]),
+        RaiseStep::RollbackStillPossible(NodeId(1))
+    );
     state.apply(Command::Update(UpdateCommand::Finish)).unwrap();
     assert_eq!(migrate(&mut state, &[]), RaiseStep::Done);
 }
 
 #[test]
 fn a_member_that_is_up_and_never_announces_itself_is_not_awaited_for_ever() {
-    let mut state = three_machines("0.4.0");
+    let mut state = three_node_cluster("0.4.0");
     announce(&mut state, &[1, 2], release::own());
 
     std::assert_matches!(next_step(&state, |_| Liveness::Up), RaiseStep::Propose(_));
@@ -149,7 +154,7 @@ fn a_member_that_is_up_and_never_announces_itself_is_not_awaited_for_ever() {
 
 #[test]
 fn the_preflight_refuses_an_older_peer_an_older_launcher_and_a_lower_level() {
-    let mut state = three_machines("0.5.0");
+    let mut state = three_node_cluster("0.5.0");
     announce(&mut state, &[3], "0.4.0");
     std::assert_matches!(preflight::check(&state, None), Err(Unsupported::Peer { release, .. }) if release == "0.4.0");
 
@@ -171,10 +176,10 @@ fn the_preflight_refuses_an_older_peer_an_older_launcher_and_a_lower_level() {
 }
 
 #[test]
-fn an_old_log_refuses_the_offers_that_its_release_has_refused() {
-    assert!(three_machines("0.1.0").apply(offer("0.3.0")).is_err());
+fn replay_refuses_the_updates_that_the_old_release_refused() {
+    assert!(three_node_cluster("0.1.0").apply(offer("0.3.0")).is_err());
 
-    let mut state = three_machines("0.2.0");
+    let mut state = three_node_cluster("0.2.0");
     state.update.newest = "0.4.0".to_owned();
     assert!(state.apply(offer("0.3.0")).is_err());
 
@@ -202,7 +207,7 @@ fn a_fleet_from_before_level_two_keeps_writing_without_a_limit() {
             .unwrap();
     };
 
-    let mut state = three_machines("0.6.0");
+    let mut state = three_node_cluster("0.6.0");
     create(&mut state, "old");
     assert_eq!(state.fleet_volume("old"), 0);
 
@@ -215,9 +220,9 @@ fn a_fleet_from_before_level_two_keeps_writing_without_a_limit() {
 }
 
 #[test]
-fn level_one_has_these_bytes() {
+fn level_one_matches_the_golden_file() {
     let mut state = State::default();
-    let head = postcard::to_vec(&state).unwrap();
+    let default_state_bytes = postcard::to_vec(&state).unwrap();
     let format = Format {
         level: Level(1),
         release: "0.3.0".to_owned(),
@@ -227,13 +232,14 @@ fn level_one_has_these_bytes() {
 
     let stored = [
         codec::hex(&Command::RaiseLevel(format).to_bytes()),
-        codec::hex(bytes.strip_prefix(&head[..]).unwrap()),
+        codec::hex(bytes.strip_prefix(&default_state_bytes[..]).unwrap()),
     ];
     assert_eq!(stored.join("\n"), include_str!("golden_level_1.hex").trim());
     assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
 }
 
-/// `golden` has a line for each command, and a last one with the end of the state.
+/// `golden` has a line for each command, and a last line with the trailing bytes of the serialized
+/// state.
 #[track_caller]
 fn assert_golden(golden: &str, commands: &[Command], state: &State) {
     let (golden_commands, golden_sections) = golden.trim().rsplit_once('\n').unwrap();
@@ -243,7 +249,7 @@ fn assert_golden(golden: &str, commands: &[Command], state: &State) {
 }
 
 #[test]
-fn level_two_has_these_bytes() {
+fn level_two_matches_the_golden_file() {
     let mut state = State::default();
     state.sections.restored_ms = 300;
     state.sections.first_bucket_scoped_by_name = Some(BucketId(7));
@@ -256,7 +262,7 @@ fn level_two_has_these_bytes() {
 }
 
 #[test]
-fn volumes_and_the_end_of_presence_have_these_bytes() {
+fn fleet_volume_and_stop_presence_match_the_golden_file() {
     let mut state = State::default();
     state.sections.fleet_volumes.insert("m".to_owned(), 300);
     let volume = Command::Fleet(FleetCommand::SetVolume {
@@ -273,7 +279,7 @@ fn volumes_and_the_end_of_presence_have_these_bytes() {
 }
 
 #[test]
-fn an_index_with_decimal_commas_has_these_bytes() {
+fn index_with_decimal_commas_matches_the_golden_file() {
     let put = |of_type| {
         let index = index::Definition {
             field: "/n".to_owned(),
@@ -293,17 +299,17 @@ fn an_index_with_decimal_commas_has_these_bytes() {
 }
 
 #[test]
-fn level_three_has_these_bytes() {
+fn level_three_matches_the_golden_file() {
     use crate::app::AppCommand::{AddOutputs, Hold};
 
-    let raise = Command::RaiseStamps {
+    let raise_stamps = Command::RaiseStamps {
         bucket: "b".to_owned(),
         floor_ms: 300,
     };
     let commands = [
         Command::App(Hold(true)),
         Command::App(AddOutputs(["b".to_owned()].into())),
-        raise,
+        raise_stamps,
     ];
 
     let mut state = State::default();
@@ -316,31 +322,32 @@ fn level_three_has_these_bytes() {
     assert_golden(include_str!("golden_level_3.hex"), &commands, &state);
 }
 
-const HEAD: &str = "0105302e332e300105302e332e3005302e322e3001090101010101010101010101010101010101010101010101010101010101010101000005";
-const MACHINES: &str = "04010002010302ae0301040303626164";
+/// The serialized update in hex, before and after the byte of its stage.
+const HEX_BEFORE_STAGE: &str = "0105302e332e300105302e332e3005302e322e3001090101010101010101010101010101010101010101010101010101010101010101000005";
+const HEX_AFTER_STAGE: &str = "04010002010302ae0301040303626164";
 
-/// A rollout in each of its stages is stored with these bytes in the control state.
+/// Checks the serialized form of a rollout in each of its stages.
 #[test]
-fn an_update_is_stored_in_these_bytes() {
-    let away = MachineProgress::Updated {
+fn update_serialization_is_stable() {
+    let updated_progress = MachineProgress::Updated {
         away_ms: 430,
         failed: 1,
     };
-    let failed = MachineProgress::Failed {
+    let failed_progress = MachineProgress::Failed {
         reason: "bad".to_owned(),
     };
     let machines = [
         (NodeId(1), MachineProgress::Ready),
         (NodeId(2), MachineProgress::Away),
-        (NodeId(3), away),
-        (NodeId(4), failed),
+        (NodeId(3), updated_progress),
+        (NodeId(4), failed_progress),
     ];
     let rollout = |stage| Rollout {
         release: "0.3.0".to_owned(),
-        before: "0.2.0".to_owned(),
-        file: Some(FILE),
-        file_before: None,
-        is_back: false,
+        previous_release: "0.2.0".to_owned(),
+        file: Some(RELEASE_FILE),
+        previous_file: None,
+        is_rollback: false,
         begun_ms: 5,
         stage,
         machines: machines.clone().into(),
@@ -355,7 +362,7 @@ fn an_update_is_stored_in_these_bytes() {
             rollout: Some(rollout(stage)),
         };
         let sealed = codec::seal(1, b"update", &update);
-        let golden = format!("{HEAD}{number:02x}{MACHINES}");
+        let golden = format!("{HEX_BEFORE_STAGE}{number:02x}{HEX_AFTER_STAGE}");
         assert!(
             codec::hex(&sealed).starts_with(&golden),
             "{}",

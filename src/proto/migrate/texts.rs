@@ -1,6 +1,6 @@
 //! Reads the timeline entries and crash reports of releases up to 0.4.0, which stored sentences
-//! without a type. Only `migrate` may decide by Ringfort's own wording. Its phrases are stored
-//! formats: never change one to match a new message.
+//! without a type. Only the `migrate` modules may branch on the wording of Ringfort's own messages.
+//! The phrases here are stored formats: never change them to match a new message.
 
 #[cfg(test)]
 mod tests;
@@ -18,7 +18,11 @@ pub fn event_facts(kind: &str, text: &str) -> EventFacts {
     };
     match kind {
         "ordered" => {
-            facts = record(text.split_once(": ").map_or(text, |(_author, what)| what)).into()
+            facts = record(
+                text.split_once(": ")
+                    .map_or(text, |(_author, description)| description),
+            )
+            .into()
         }
         "data_changed" => facts.action = Some(data_action(text)),
         "config_reloaded" => facts.action = Some(AuditAction::Change),

@@ -1,5 +1,5 @@
-//! What a request does to the state of a strong key, and how a state remembers which proposals and
-//! requests took effect.
+//! The operations on a strong (linearizable) key, and the deduplication records in the key's state
+//! that show which proposals and requests took effect.
 
 use ringfort_base::codec::Blob;
 use serde::{Deserialize, Serialize};
@@ -8,7 +8,7 @@ use crate::cluster::time::ClusterTime;
 use crate::kv::causal::{Context, Dot};
 use crate::kv::map;
 use crate::kv::object::apply::{Refusal, digest_of};
-use crate::kv::object::{Action, Condition, Content, Memory, Object, SeenOp, Sibling, Stamp};
+use crate::kv::object::{Action, Condition, Content, DedupClock, Object, SeenOp, Sibling, Stamp};
 use crate::kv::strong::cell::{Ballot, CellState};
 use crate::kv::strong::outbox::Trim;
 use crate::mutant::Mutant;
@@ -18,21 +18,22 @@ use crate::queue::step::{JobCommand, QueueStep, Reply, TargetJobs};
 use crate::sink_id::SinkId;
 use ringfort_base::id::OpId;
 
-/// Idempotency keys that one key remembers.
-pub const NAMED_MAX: usize = 256;
-/// Proposers whose last proposal one key remembers.
+/// The most idempotency keys that the state of one key records.
+pub const IDEMPOTENCY_KEYS_MAX: usize = 256;
+/// The most proposers whose last proposal the state of one key records.
 const PROPOSERS_MAX: usize = 16;
 
 /// Sent between nodes: variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Operation {
     Read,
-    /// A put, patch or deletion. `name` comes from an `Idempotency-Key`.
+    /// A put, patch or deletion. The operation id is derived from the request's `Idempotency-Key`.
     Write {
         action: Action,
         condition: Condition,
-        name: Option<OpId>,
+        idempotency_key: Option<OpId>,
     },
+    /// Removes the versions that have reached the change log from the key's outbox.
     Trim(Trim),
     Queue(Box<QueueStep>),
 }
@@ -41,54 +42,57 @@ pub enum Operation {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OperationOutcome {
     Found(Option<Sibling>),
-    /// The version that this try or an earlier one created.
+    /// The version that this attempt or an earlier attempt created.
     Written {
         dot: Dot,
         stamp: Stamp,
     },
     /// The write was refused. The dot is that of the current version.
     Refused(Refusal, Option<Dot>),
-    /// The result of a trim. It is empty unless the trim only reads the outbox.
+    /// The result of a trim: the outbox's versions if the trim only reads the outbox, and otherwise
+    /// nothing.
     Outbox(Vec<Sibling>),
     /// The outbox is full, and the write has had no effect.
     OutboxFull,
-    /// `dot` orders the steps of one proposal, and `at_ms` is the time of the group.
-    Stepped {
+    /// The result of a queue operation. `dot` orders the operations of one proposal, and `at_ms` is
+    /// the time in the job group's row.
+    QueueReply {
         reply: Box<Reply>,
         dot: Dot,
         at_ms: u64,
     },
 }
 
-/// An operation with what is known of its earlier tries.
+/// An operation with the record of its earlier attempts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
     pub operation: Operation,
-    /// The first proposal in which it changed the state, and all later ones. Any one of them may
-    /// have taken effect. Each is named by its first version, which has the dot of its ballot and
-    /// at least its stamp.
-    pub(super) tried: Vec<(Ballot, OperationOutcome)>,
+    /// The first proposal in which the operation changed the state, and all later proposals of it.
+    /// Any of them may have taken effect. Each is identified by the first version that it writes,
+    /// which has the dot (write id) of its ballot and at least the ballot's timestamp.
+    pub(super) attempts: Vec<(Ballot, OperationOutcome)>,
 }
 
-/// The clock by which a state remembers proposals and idempotency keys, and for how long.
+/// How long a state keeps the deduplication records of proposals and of idempotency keys, and the
+/// clock that measures those times.
 #[derive(Debug, Clone, Copy)]
 pub struct OpRetention {
-    pub memory: Memory,
+    pub clock: DedupClock,
     pub proposal_ms: u64,
-    pub name_ms: u64,
+    pub idempotency_key_ms: u64,
 }
 
 /// What the proposer knows of the cluster.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ProposalContext {
-    /// The bucket's newest sink, in the view that gave the proposal its epoch.
+    /// The bucket's newest sink, as of the cluster view from which the proposal took its epoch.
     pub sink: Option<SinkId>,
     /// The cluster's time. Only a queue needs it.
     pub time: ClusterTime,
 }
 
-/// What a state shows about a request's earlier tries.
-pub(super) enum EarlierTries {
+/// What a state shows about a request's earlier attempts.
+pub(super) enum EarlierAttempts {
     NoEffect,
     TookEffect(OperationOutcome),
     Unknown,
@@ -98,24 +102,24 @@ impl From<Operation> for Request {
     fn from(operation: Operation) -> Self {
         Self {
             operation,
-            tried: Vec::new(),
+            attempts: Vec::new(),
         }
     }
 }
 
 impl Request {
-    /// Whether it is certain to have had no effect so far.
+    /// Whether the request is certain to have had no effect so far.
     pub fn is_untried(&self) -> bool {
-        self.tried.is_empty()
+        self.attempts.is_empty()
     }
 
-    /// The steps that give back the jobs that its tries may have leased.
-    pub fn releases(&self) -> impl Iterator<Item = QueueStep> {
-        self.tried
+    /// The queue operations that release the jobs which the request's attempts may have leased.
+    pub fn release_steps(&self) -> impl Iterator<Item = QueueStep> {
+        self.attempts
             .iter()
             .filter_map(|(_, outcome)| match (&self.operation, outcome) {
-                (Operation::Queue(step), OperationOutcome::Stepped { reply, .. }) => {
-                    step.release(reply)
+                (Operation::Queue(step), OperationOutcome::QueueReply { reply, .. }) => {
+                    step.release_step(reply)
                 }
                 _ => None,
             })
@@ -128,7 +132,7 @@ impl Operation {
     }
 }
 
-/// The ETag of a value, as every other kind of bucket makes it.
+/// The ETag of a value, computed as in every other kind of bucket.
 pub fn etag(dot: Dot) -> String {
     let content = Content::Value {
         content_type: String::new(),
@@ -146,41 +150,42 @@ pub fn etag(dot: Dot) -> String {
     .etag(0)
 }
 
-fn is_proposal(seen: &SeenOp) -> bool {
-    seen.answer.is_none()
+fn is_proposal(record: &SeenOp) -> bool {
+    record.answer.is_none()
 }
 
 impl CellState {
-    /// A proposer has one proposal per key in flight, so its last effective proposal decides the
-    /// outcome of all its others.
-    pub(super) fn earlier_tries_of(&self, request: &Request) -> EarlierTries {
+    /// Determines whether an earlier attempt of `request` took effect. A proposer has only one
+    /// proposal per key in flight, so its last effective proposal decides the outcome of all its
+    /// other proposals.
+    pub(super) fn earlier_attempts_of(&self, request: &Request) -> EarlierAttempts {
         if Mutant::RetryBlindly.is_on() {
-            return EarlierTries::NoEffect;
+            return EarlierAttempts::NoEffect;
         }
 
-        let last_of = |ballot: &Ballot| {
+        let last_proposal_of = |ballot: &Ballot| {
             self.ops
                 .iter()
-                .find(|seen| is_proposal(seen) && seen.dot.actor == ballot.dot.actor)
+                .find(|record| is_proposal(record) && record.dot.actor == ballot.dot.actor)
         };
-        let took_effect = request
-            .tried
-            .iter()
-            .find(|(ballot, _)| last_of(ballot).is_some_and(|last| last.dot == ballot.dot));
-        let is_hidden = |(ballot, _): &(Ballot, OperationOutcome)| match last_of(ballot) {
-            Some(last) => last.dot.counter > ballot.dot.counter,
-            None => self.forgotten >= ballot.stamp,
-        };
-        match took_effect {
-            Some((_, outcome)) => EarlierTries::TookEffect(outcome.clone()),
-            None if request.tried.iter().any(is_hidden) => EarlierTries::Unknown,
-            None => EarlierTries::NoEffect,
+        let effective_attempt = request.attempts.iter().find(|(ballot, _)| {
+            last_proposal_of(ballot).is_some_and(|last| last.dot == ballot.dot)
+        });
+        let is_undecidable =
+            |(ballot, _): &(Ballot, OperationOutcome)| match last_proposal_of(ballot) {
+                Some(last) => last.dot.counter > ballot.dot.counter,
+                None => self.forgotten >= ballot.stamp,
+            };
+        match effective_attempt {
+            Some((_, outcome)) => EarlierAttempts::TookEffect(outcome.clone()),
+            None if request.attempts.iter().any(is_undecidable) => EarlierAttempts::Unknown,
+            None => EarlierAttempts::NoEffect,
         }
     }
 
-    /// Raises a new version above the earlier ones. A higher ballot does not ensure that, because
-    /// proposals without a first round keep the stamp of their ballot while their versions follow
-    /// the clock.
+    /// Returns `candidate`, raised above all earlier versions if necessary. A higher ballot does
+    /// not ensure a higher version: proposals that skip the prepare round keep their ballot's
+    /// timestamp, while their versions get timestamps from the clock.
     pub(super) fn next_version(&self, candidate: Ballot) -> Ballot {
         match self.ops.last() {
             Some(last) if (last.stamp, last.dot) >= (candidate.stamp, candidate.dot) => Ballot {
@@ -191,8 +196,8 @@ impl CellState {
         }
     }
 
-    /// Applies an operation, which makes `version` if it writes. Returns also whether it changed
-    /// the state.
+    /// Applies an operation, and returns its outcome and whether it changed the state. A write
+    /// creates `version`.
     pub(super) fn apply(
         &mut self,
         operation: &Operation,
@@ -206,7 +211,7 @@ impl CellState {
 
         match operation {
             Operation::Read => (OperationOutcome::Found(self.value.clone()), false),
-            // A trim may be repeated, so the state need not remember it.
+            // A trim is idempotent, so it needs no deduplication record.
             Operation::Trim(trim) => {
                 self.outbox.trim(trim, context.sink);
                 let versions = if trim.logged.is_empty() {
@@ -216,14 +221,14 @@ impl CellState {
                 };
                 (OperationOutcome::Outbox(versions), false)
             }
-            Operation::Queue(step) => self.step(step, version, retention, context.time),
+            Operation::Queue(step) => self.apply_queue_step(step, version, retention, context.time),
             Operation::Write {
                 action,
                 condition,
-                name,
+                idempotency_key,
             } => {
                 let (outcome, is_changed) =
-                    self.write(action, condition, *name, version, retention);
+                    self.write(action, condition, *idempotency_key, version, retention);
                 if is_changed && context.sink.is_some() {
                     self.outbox.0.push(
                         self.value
@@ -236,21 +241,30 @@ impl CellState {
         }
     }
 
-    fn find_keyed_op(&self, name: Option<OpId>, retention: OpRetention) -> Option<&SeenOp> {
-        self.ops.iter().find(|seen| {
-            !is_proposal(seen) && Some(seen.id) == name && retention.memory.holds(seen)
+    fn find_keyed_op(
+        &self,
+        idempotency_key: Option<OpId>,
+        retention: OpRetention,
+    ) -> Option<&SeenOp> {
+        self.ops.iter().find(|record| {
+            !is_proposal(record)
+                && Some(record.id) == idempotency_key
+                && retention.clock.still_deduplicates(record)
         })
     }
 
-    fn remember(
+    fn record_idempotency_key(
         &mut self,
-        name: Option<OpId>,
+        idempotency_key: Option<OpId>,
         digest: u64,
         Ballot { stamp, dot }: Ballot,
         retention: OpRetention,
     ) {
-        let until_ms = retention.memory.now_ms.saturating_add(retention.name_ms);
-        self.ops.extend(name.map(|id| SeenOp {
+        let until_ms = retention
+            .clock
+            .now_ms
+            .saturating_add(retention.idempotency_key_ms);
+        self.ops.extend(idempotency_key.map(|id| SeenOp {
             id,
             dot,
             stamp,
@@ -260,7 +274,7 @@ impl CellState {
         }));
     }
 
-    fn set(&mut self, value: Option<(String, Blob)>, version: Ballot) {
+    fn set_value(&mut self, value: Option<(String, Blob)>, version: Ballot) {
         let content = value.map(|(content_type, body)| Content::Value { content_type, body });
         self.value = content.map(|content| Sibling {
             content,
@@ -268,14 +282,14 @@ impl CellState {
         });
     }
 
-    fn step(
+    fn apply_queue_step(
         &mut self,
         step: &QueueStep,
         version: Ballot,
         retention: OpRetention,
         time: ClusterTime,
     ) -> (OperationOutcome, bool) {
-        let outcome = |reply, at_ms| OperationOutcome::Stepped {
+        let outcome = |reply, at_ms| OperationOutcome::QueueReply {
             reply: Box::new(reply),
             dot: version.dot,
             at_ms,
@@ -290,47 +304,52 @@ impl CellState {
 
         let has_undone = row.undo_take(step);
         let has_advanced = row.advance_to(time);
-        let (name, digest) = step.new_job().map_or((None, 0), |new| {
-            (new.name, new.name.map_or(0, |_| new.digest()))
+        let (idempotency_key, digest) = step.new_job().map_or((None, 0), |new| {
+            (
+                new.idempotency_key,
+                new.idempotency_key.map_or(0, |_| new.digest()),
+            )
         });
-        if let QueueStep::PutByJob(_, by, _) = step
-            && row.jobs.iter().all(|job| job.id != *by)
+        if let QueueStep::PutByJob(_, parent_job, _) = step
+            && row.jobs.iter().all(|job| job.id != *parent_job)
         {
-            // A duplicate of the dead job would be dropped together with it.
-            self.ops.retain(|seen| {
-                is_proposal(seen)
-                    || Some(seen.id) != name
-                    || Tag::from_version(seen.stamp, seen.dot) != *by
+            // The job that makes this put is no longer live. Drop its own idempotency key, or the
+            // new job would count as its duplicate and be lost with it.
+            self.ops.retain(|record| {
+                is_proposal(record)
+                    || Some(record.id) != idempotency_key
+                    || Tag::from_version(record.stamp, record.dot) != *parent_job
             });
         }
 
-        if let QueueStep::Order(JobCommand::Cancel, targets) = step {
-            // A cancel and a new put under the same name is how a reminder is moved.
+        if let QueueStep::Command(JobCommand::Cancel, targets) = step {
+            // Free the idempotency keys of cancelled jobs. Clients reschedule a job by cancelling
+            // it and putting it again under the same key.
             let is_cancelled = |id| {
                 [TargetJobs::All, TargetJobs::One(id)].contains(targets)
                     && row.jobs.iter().any(|job| job.id == id)
             };
-            self.ops.retain(|seen| {
-                is_proposal(seen) || !is_cancelled(Tag::from_version(seen.stamp, seen.dot))
+            self.ops.retain(|record| {
+                is_proposal(record) || !is_cancelled(Tag::from_version(record.stamp, record.dot))
             });
         }
 
-        // The row remembers an idempotency key while it holds the job. The state also remembers the
-        // key for a while after the job is done.
-        let reply = match self.find_keyed_op(name, retention) {
-            Some(seen) if seen.digest == digest => {
-                Reply::Duplicate(Tag::from_version(seen.stamp, seen.dot))
+        // The queue row detects a repeated idempotency key while it holds the job. The
+        // deduplication records also detect it for a while after the job is done.
+        let reply = match self.find_keyed_op(idempotency_key, retention) {
+            Some(record) if record.digest == digest => {
+                Reply::Duplicate(Tag::from_version(record.stamp, record.dot))
             }
-            Some(_) => Reply::NameReused,
+            Some(_) => Reply::IdempotencyKeyReused,
             None => row.apply(step, Tag::from_version(version.stamp, version.dot)),
         };
         if reply.is_a_change() {
-            self.remember(name, digest, version, retention);
+            self.record_idempotency_key(idempotency_key, digest, version, retention);
         }
 
         let is_changed = has_undone || has_advanced || reply.is_a_change();
         if is_changed {
-            self.set(
+            self.set_value(
                 row.encode()
                     .map(|json| (map::JSON.to_owned(), Blob(json.into()))),
                 version,
@@ -343,43 +362,43 @@ impl CellState {
         &mut self,
         action: &Action,
         condition: &Condition,
-        name: Option<OpId>,
+        idempotency_key: Option<OpId>,
         version: Ballot,
         retention: OpRetention,
     ) -> (OperationOutcome, bool) {
-        let present = self.value.as_ref().map(|value| value.dot);
-        let digest = name.map_or(0, |_| digest_of(action));
-        if let Some(seen) = self.find_keyed_op(name, retention) {
-            let outcome = if seen.digest == digest {
+        let current_dot = self.value.as_ref().map(|value| value.dot);
+        let digest = idempotency_key.map_or(0, |_| digest_of(action));
+        if let Some(record) = self.find_keyed_op(idempotency_key, retention) {
+            let outcome = if record.digest == digest {
                 OperationOutcome::Written {
-                    dot: seen.dot,
-                    stamp: seen.stamp,
+                    dot: record.dot,
+                    stamp: record.stamp,
                 }
             } else {
-                OperationOutcome::Refused(Refusal::OpReused, present)
+                OperationOutcome::Refused(Refusal::OpReused, current_dot)
             };
             return (outcome, false);
         }
 
-        let holds = match condition {
+        let is_condition_met = match condition {
             Condition::None => true,
-            Condition::Absent => present.is_none(),
-            // A deletion keeps its stamp only among the operations.
+            Condition::Absent => current_dot.is_none(),
+            // A deletion's timestamp survives only in `ops`.
             Condition::OlderThan(limit) => {
                 let stamps = self
                     .value
                     .iter()
                     .map(|value| value.stamp)
-                    .chain(self.ops.iter().map(|seen| seen.stamp));
+                    .chain(self.ops.iter().map(|record| record.stamp));
                 stamps.max() < Some(*limit)
             }
-            Condition::Matches(etags) => present
-                .map(etag)
-                .is_some_and(|own| etags.iter().any(|tag| tag == "*" || *tag == own)),
+            Condition::Matches(etags) => current_dot.map(etag).is_some_and(|current_etag| {
+                etags.iter().any(|tag| tag == "*" || *tag == current_etag)
+            }),
         };
-        if !holds {
+        if !is_condition_met {
             return (
-                OperationOutcome::Refused(Refusal::ConditionFailed, present),
+                OperationOutcome::Refused(Refusal::ConditionFailed, current_dot),
                 false,
             );
         }
@@ -393,21 +412,23 @@ impl CellState {
             } => Some((content_type.clone(), body.clone())),
             Action::Delete => None,
             Action::Patch(patch) => {
-                let old = self
+                let old_json = self
                     .value
                     .as_ref()
                     .and_then(|value| Some(&*value.live(0)?.1.0));
-                match map::patch_plain(old, patch) {
+                match map::patch_plain(old_json, patch) {
                     Ok(json) => {
                         json.map(|json| (map::JSON.to_owned(), Blob(json.into_bytes().into())))
                     }
-                    Err(refusal) => return (OperationOutcome::Refused(refusal, present), false),
+                    Err(refusal) => {
+                        return (OperationOutcome::Refused(refusal, current_dot), false);
+                    }
                 }
             }
         };
 
-        self.set(value, version);
-        self.remember(name, digest, version, retention);
+        self.set_value(value, version);
+        self.record_idempotency_key(idempotency_key, digest, version, retention);
         (
             OperationOutcome::Written {
                 dot: version.dot,
@@ -417,15 +438,16 @@ impl CellState {
         )
     }
 
-    /// Records that this proposal has changed the state, and forgets entries beyond the limits on
-    /// age and count.
-    pub(super) fn note(&mut self, Ballot { stamp, dot }: Ballot, retention: OpRetention) {
+    /// Records that this proposal has changed the state, and prunes the deduplication records that
+    /// exceed the limits on age and count.
+    pub(super) fn record_proposal(
+        &mut self,
+        Ballot { stamp, dot }: Ballot,
+        retention: OpRetention,
+    ) {
         self.ops
-            .retain(|seen| !is_proposal(seen) || seen.dot.actor != dot.actor);
-        let until_ms = retention
-            .memory
-            .now_ms
-            .saturating_add(retention.proposal_ms);
+            .retain(|record| !is_proposal(record) || record.dot.actor != dot.actor);
+        let until_ms = retention.clock.now_ms.saturating_add(retention.proposal_ms);
         self.ops.push(SeenOp {
             id: OpId(0),
             dot,
@@ -435,18 +457,18 @@ impl CellState {
             answer: None,
         });
 
-        let mut proposals = self.ops.iter().filter(|seen| is_proposal(seen)).count();
-        let mut names = self.ops.len() - proposals;
-        self.ops.retain(|seen| {
-            let (left, max) = if is_proposal(seen) {
+        let mut proposals = self.ops.iter().filter(|record| is_proposal(record)).count();
+        let mut idempotency_keys = self.ops.len() - proposals;
+        self.ops.retain(|record| {
+            let (newer_records, max) = if is_proposal(record) {
                 (&mut proposals, PROPOSERS_MAX)
             } else {
-                (&mut names, NAMED_MAX)
+                (&mut idempotency_keys, IDEMPOTENCY_KEYS_MAX)
             };
-            *left -= 1;
-            let is_kept = *left < max && retention.memory.holds(seen);
-            if !is_kept && is_proposal(seen) {
-                self.forgotten = self.forgotten.max(seen.stamp);
+            *newer_records -= 1;
+            let is_kept = *newer_records < max && retention.clock.still_deduplicates(record);
+            if !is_kept && is_proposal(record) {
+                self.forgotten = self.forgotten.max(record.stamp);
             }
             is_kept
         });

@@ -1,18 +1,18 @@
-//! Proposes the requests that one node has for one strong key. They queue, and each proposal takes
-//! all that wait.
+//! The Paxos proposer of one node for one strong key. Queued requests are batched into one
+//! proposal, which has a prepare round and then an accept round.
 //!
-//! Any node may propose, so a dead node delays no other. But proposers that meet on one key only
-//! defeat each other. So one that meets a rival hands its requests over to the key's first live
-//! owner, which keeps trying.
+//! Any node may propose, so a dead node delays no other. But concurrent proposers preempt each
+//! other, so on contention a proposer forwards its requests to the key's first live owner
+//! (replica), which retries them.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::Rules;
+use super::PaxosQuorums;
 use super::operation::{
-    EarlierTries, OpRetention, Operation, OperationOutcome, ProposalContext, Request,
+    EarlierAttempts, OpRetention, Operation, OperationOutcome, ProposalContext, Request,
 };
 use crate::kv::causal::Dot;
 use crate::kv::object::{Object, Stamp};
@@ -21,54 +21,56 @@ use crate::kv::strong::cell::{Ballot, Cell, CellState};
 use crate::mutant::Mutant;
 use ringfort_base::id::NodeId;
 
-/// Requests in one proposal. The driver reserves this many dots for each.
+/// The most requests in one proposal. The driver reserves this many dots (write ids) per proposal.
 pub const BATCH_MAX: u64 = 64;
 /// The timeout of one round. It doubles while proposals fail, because the disks may be slow.
-const FIRST_TIMEOUT_MS: u64 = 250;
+const INITIAL_ROUND_TIMEOUT_MS: u64 = 250;
 /// The pause after too few owners answered.
 const PAUSE_MS: u64 = 20;
 const PAUSE_MS_MAX: u64 = 160;
 
-/// What the driver gives a new proposal.
+/// The parameters that the driver supplies for a new proposal.
 #[derive(Debug, Clone)]
-pub struct Start {
-    pub rules: Rules,
+pub struct ProposalParams {
+    pub quorums: PaxosQuorums,
     /// The first of [`BATCH_MAX`] dots that the node has never used.
     pub dot: Dot,
     pub wall_ms: u64,
-    /// The highest stamp that this node has promised or purged, which saves a rejection.
-    pub above: Option<Stamp>,
-    pub keeping: OpRetention,
-    pub around: ProposalContext,
-    /// The result of [`Promise::redeem`](super::promise::Promise::redeem), which replaces the first
-    /// round.
-    pub chosen: Option<Cell>,
+    /// The highest timestamp that this node has promised or purged. Starting above it avoids a
+    /// rejection.
+    pub stamp_lower_bound: Option<Stamp>,
+    pub retention: OpRetention,
+    pub context: ProposalContext,
+    /// The result of [`Promise::redeem`](super::promise::Promise::redeem). If it is set, the
+    /// proposal builds on this state and skips the prepare round.
+    pub last_chosen: Option<Cell>,
 }
 
 /// An owner's answer.
 #[derive(Debug, Clone)]
-pub enum Input {
+pub enum AcceptorResponse {
     /// The owner's durable cell, including the promise.
     Promised(Arc<Object>),
     Accepted,
-    /// The owner has promised this stamp to another proposer.
+    /// The owner has promised a ballot with this timestamp to another proposer.
     Rejected(Stamp),
     /// The owner cannot be reached or cannot store.
     Failed,
-    /// The owner knows a newer epoch or floor. The driver catches up before the next proposal.
+    /// The owner knows a newer layout epoch or purge floor. The driver catches up before the next
+    /// proposal.
     Outdated,
 }
 
-/// Sent between nodes: variants are appended, never reordered.
+/// The result of a request. Sent between nodes: variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum End {
+pub enum ProposalOutcome {
     Done(OperationOutcome),
     /// The request has had no effect, and will have none.
     Failed,
     Unknown,
 }
 
-/// `T` identifies who waits for a request.
+/// An action for the driver to perform. `T` identifies the caller that waits for a request.
 #[derive(Debug)]
 pub enum ProposerEffect<T> {
     /// Call [`Proposer::start`].
@@ -82,9 +84,9 @@ pub enum ProposerEffect<T> {
         ballot: Ballot,
         proposal: Arc<Object>,
     },
-    /// Send the request to the first live owner, once. If that is this node, or the request
-    /// certainly did not arrive, push it again with `stays`.
-    HandOver {
+    /// Forward the request to the first live owner, once. If that owner is this node, or the
+    /// request certainly did not arrive, push the request again with `never_forward`.
+    Forward {
         ticket: T,
         request: Request,
         deadline_ms: u64,
@@ -92,7 +94,7 @@ pub enum ProposerEffect<T> {
     /// A majority has accepted this ballot, so the driver may keep a
     /// [`Promise`](super::promise::Promise).
     Chosen(Ballot),
-    End(T, End),
+    Respond(T, ProposalOutcome),
 }
 
 #[derive(Debug)]
@@ -100,23 +102,24 @@ struct QueuedRequest<T> {
     ticket: T,
     request: Request,
     deadline_ms: u64,
-    /// The request is never handed over.
-    stays: bool,
+    /// The request must not be forwarded to another node.
+    never_forward: bool,
     /// The result of the request if the current proposal is accepted.
-    proposed: Option<End>,
+    proposed: Option<ProposalOutcome>,
 }
 
 #[derive(Debug)]
 struct Proposal {
-    start: Start,
+    params: ProposalParams,
     ballot: Ballot,
-    /// The lowest stamp of the versions that it writes.
+    /// The lowest timestamp of the versions that the proposal writes.
     version_stamp: Stamp,
     skips_prepare: bool,
-    /// In the first round: the cell with the highest accepted ballot so far. None in the second.
-    best: Option<Cell>,
-    agreed: Owners,
-    failed: Owners,
+    /// During the prepare round, the cell with the highest accepted ballot so far. `None` during
+    /// the accept round.
+    highest_accepted: Option<Cell>,
+    agreed_owners: Owners,
+    failed_owners: Owners,
     began_ms: u64,
 }
 
@@ -124,11 +127,12 @@ struct Proposal {
 pub struct Proposer<T> {
     queue: VecDeque<QueuedRequest<T>>,
     proposal: Option<Proposal>,
-    /// When the present round or pause ends. None while it is idle or waits for a start.
+    /// When the current round or pause ends. `None` while the proposer is idle or waits for
+    /// [`Self::start`].
     until_ms: Option<u64>,
     is_starting: bool,
-    /// The highest stamp that this proposer has used or seen.
-    highest: Stamp,
+    /// The highest timestamp that this proposer has used or seen.
+    highest_stamp: Stamp,
     /// Consecutive failed proposals.
     failures: u32,
     effects: VecDeque<ProposerEffect<T>>,
@@ -143,7 +147,7 @@ impl<T> Default for Proposer<T> {
             proposal: None,
             until_ms: None,
             is_starting: false,
-            highest: Stamp(0),
+            highest_stamp: Stamp(0),
             failures: 0,
             effects,
         }
@@ -151,25 +155,24 @@ impl<T> Default for Proposer<T> {
 }
 
 impl<T> Proposer<T> {
-    pub fn push(&mut self, ticket: T, request: Request, deadline_ms: u64, stays: bool) {
+    pub fn push(&mut self, ticket: T, request: Request, deadline_ms: u64, never_forward: bool) {
         self.queue.push_back(QueuedRequest {
             ticket,
             request,
             deadline_ms,
-            stays,
+            never_forward,
             proposed: None,
         });
         self.start_if_idle();
     }
 
-    pub fn waiting(&self) -> usize {
+    pub fn queue_len(&self) -> usize {
         self.queue.len()
     }
 
-    /// The operations of the proposal that is in its second round, each with its end if that is
-    /// chosen.
+    /// The operations in the accept round, each with its result if the proposal is chosen.
     #[cfg(feature = "mutants")]
-    pub fn proposed(&self) -> impl Iterator<Item = (&Operation, &End)> {
+    pub fn proposed(&self) -> impl Iterator<Item = (&Operation, &ProposalOutcome)> {
         self.queue
             .iter()
             .filter_map(|waiting| Some((&waiting.request.operation, waiting.proposed.as_ref()?)))
@@ -182,15 +185,16 @@ impl<T> Proposer<T> {
         }
     }
 
-    /// Begins a proposal. All of its messages must carry the epoch of these rules, and the floor of
-    /// this moment.
-    pub fn start(&mut self, mut start: Start, now_ms: u64) {
-        // Only a higher ballot keeps an earlier try from taking effect later.
+    /// Begins a proposal. The driver must tag all its messages with the epoch of the quorums in
+    /// `params`, and with the partition's purge floor as read at this call.
+    pub fn start(&mut self, mut params: ProposalParams, now_ms: u64) {
+        // A retry must not skip the prepare round, because only a higher ballot keeps an earlier
+        // attempt from taking effect later.
         let all_are_untried = self
             .queue
             .iter()
             .all(|waiting| waiting.request.is_untried());
-        let mut chosen = start.chosen.take();
+        let mut chosen = params.last_chosen.take();
         if !all_are_untried {
             chosen = None;
         }
@@ -199,44 +203,47 @@ impl<T> Proposer<T> {
             accepted, state, ..
         }) = &chosen
         {
-            self.highest = self
-                .highest
+            self.highest_stamp = self
+                .highest_stamp
                 .max(accepted.stamp)
                 .max(state.ops.last().map_or(Stamp(0), |op| op.stamp));
         }
 
-        let tried = self
+        let attempt_stamps = self
             .queue
             .iter()
-            .flat_map(|waiting| &waiting.request.tried)
+            .flat_map(|waiting| &waiting.request.attempts)
             .map(|(ballot, _)| ballot.stamp);
-        self.highest = Stamp::after(
-            start.wall_ms,
-            tried.chain(start.above).chain([self.highest]).max(),
+        self.highest_stamp = Stamp::after(
+            params.wall_ms,
+            attempt_stamps
+                .chain(params.stamp_lower_bound)
+                .chain([self.highest_stamp])
+                .max(),
         );
         let ballot = match chosen.as_ref().filter(|cell| cell.accepted != Ballot::ZERO) {
             Some(cell) if Mutant::ReuseABallot.is_on() => cell.accepted,
             Some(cell) => Ballot {
                 stamp: cell.accepted.stamp,
-                dot: start.dot,
+                dot: params.dot,
             },
             None => Ballot {
-                stamp: self.highest,
-                dot: start.dot,
+                stamp: self.highest_stamp,
+                dot: params.dot,
             },
         };
 
-        let to = start.rules.owners();
+        let to = params.quorums.owners();
         let skips_prepare = chosen.is_some();
         self.is_starting = false;
         self.proposal = Some(Proposal {
-            start,
+            params,
             ballot,
-            version_stamp: self.highest,
+            version_stamp: self.highest_stamp,
             skips_prepare,
-            best: Some(chosen.unwrap_or_else(|| Cell::of(None))),
-            agreed: Owners::new(),
-            failed: Owners::new(),
+            highest_accepted: Some(chosen.unwrap_or_else(|| Cell::of(None))),
+            agreed_owners: Owners::new(),
+            failed_owners: Owners::new(),
             began_ms: now_ms,
         });
 
@@ -250,11 +257,11 @@ impl<T> Proposer<T> {
     }
 
     fn begin_round(&mut self, now_ms: u64) {
-        self.until_ms = Some(now_ms + (FIRST_TIMEOUT_MS << self.failures.min(3)));
+        self.until_ms = Some(now_ms + (INITIAL_ROUND_TIMEOUT_MS << self.failures.min(3)));
     }
 
     /// Handles an owner's response to a message of this ballot.
-    pub fn handle(&mut self, from: NodeId, ballot: Ballot, input: Input, now_ms: u64) {
+    pub fn handle(&mut self, from: NodeId, ballot: Ballot, input: AcceptorResponse, now_ms: u64) {
         let Some(proposal) = self
             .proposal
             .as_mut()
@@ -262,41 +269,41 @@ impl<T> Proposer<T> {
         else {
             return;
         };
-        match (input, &mut proposal.best) {
-            (Input::Promised(object), Some(best)) => {
+        match (input, &mut proposal.highest_accepted) {
+            (AcceptorResponse::Promised(object), Some(highest_accepted)) => {
                 let cell = Cell::of(Some(&object));
-                let forgotten = cell.state.forgotten.max(best.state.forgotten);
-                if cell.accepted > best.accepted {
-                    *best = cell;
-                } else if best.accepted == Ballot::ZERO {
-                    best.state.forgotten = forgotten;
+                let forgotten = cell.state.forgotten.max(highest_accepted.state.forgotten);
+                if cell.accepted > highest_accepted.accepted {
+                    *highest_accepted = cell;
+                } else if highest_accepted.accepted == Ballot::ZERO {
+                    highest_accepted.state.forgotten = forgotten;
                 }
-                proposal.agreed.push(from);
+                proposal.agreed_owners.push(from);
             }
-            (Input::Accepted, None) => proposal.agreed.push(from),
-            (Input::Rejected(_), None) if Mutant::CountAnyAccept.is_on() => {
-                proposal.agreed.push(from)
+            (AcceptorResponse::Accepted, None) => proposal.agreed_owners.push(from),
+            (AcceptorResponse::Rejected(_), None) if Mutant::CountAnyAccept.is_on() => {
+                proposal.agreed_owners.push(from)
             }
-            (Input::Promised(_), None) | (Input::Accepted, Some(_)) => return,
-            (Input::Rejected(stamp), _) => return self.handle_rejection(stamp, now_ms),
-            (Input::Outdated, _) => return self.abort_proposal(1, now_ms),
-            (Input::Failed, _) => proposal.failed.push(from),
+            (AcceptorResponse::Promised(_), None) | (AcceptorResponse::Accepted, Some(_)) => return,
+            (AcceptorResponse::Rejected(stamp), _) => return self.handle_rejection(stamp, now_ms),
+            (AcceptorResponse::Outdated, _) => return self.abort_proposal(1, now_ms),
+            (AcceptorResponse::Failed, _) => proposal.failed_owners.push(from),
         }
 
-        let rules = &proposal.start.rules;
-        let is_first = proposal.best.is_some();
+        let rules = &proposal.params.quorums;
+        let is_prepare_round = proposal.highest_accepted.is_some();
         let is_enough = |owners: &[NodeId]| {
-            if is_first {
+            if is_prepare_round {
                 rules.can_read(owners)
             } else {
                 rules.can_accept(owners)
             }
         };
         match (
-            is_enough(&proposal.agreed),
-            is_enough(&rules.without(&proposal.failed)),
+            is_enough(&proposal.agreed_owners),
+            is_enough(&rules.owners_except(&proposal.failed_owners)),
         ) {
-            (true, _) if is_first => self.propose(now_ms),
+            (true, _) if is_prepare_round => self.propose(now_ms),
             (true, _) => {
                 self.effects.push_back(ProposerEffect::Chosen(ballot));
                 self.finish();
@@ -306,16 +313,16 @@ impl<T> Proposer<T> {
         }
     }
 
-    /// Applies the waiting requests to the newest known state, and begins the second round. That
-    /// round also runs if nothing has changed, because it proves that the state was current.
+    /// Applies the waiting requests to the newest known state, and begins the accept round. That
+    /// round runs even if nothing has changed, because it proves that the state was current.
     fn propose(&mut self, now_ms: u64) {
         let Some(Proposal {
-            start,
+            params,
             ballot,
             version_stamp,
             skips_prepare,
-            best,
-            agreed,
+            highest_accepted,
+            agreed_owners,
             began_ms,
             ..
         }) = &mut self.proposal
@@ -323,7 +330,7 @@ impl<T> Proposer<T> {
             return;
         };
 
-        let Some(Cell { mut state, .. }) = best.take() else {
+        let Some(Cell { mut state, .. }) = highest_accepted.take() else {
             return;
         };
         let ballot = *ballot;
@@ -332,7 +339,7 @@ impl<T> Proposer<T> {
         } else {
             state.next_version(Ballot {
                 stamp: *version_stamp,
-                dot: start.dot,
+                dot: params.dot,
             })
         };
 
@@ -340,19 +347,26 @@ impl<T> Proposer<T> {
             .queue
             .iter()
             .any(|waiting| !waiting.request.is_untried());
-        let found = has_retries.then(|| state.clone());
+        let state_before_batch = has_retries.then(|| state.clone());
         let batch = select_batch(&mut self.queue, ballot);
 
-        // Both clocks were read before the first round. By that time, an idempotency key that a
-        // rival has stored since would seem to come from a clock that was far ahead, and be
-        // forgotten.
-        let (mut around, mut keeping) = (start.around, start.keeping);
-        around.time.now_ms += now_ms.saturating_sub(*began_ms);
-        keeping.memory.now_ms += now_ms.saturating_sub(*began_ms);
+        // Advance the cluster time and the retention clock by the duration of the prepare round.
+        // Otherwise an idempotency key that another proposer stored meanwhile would seem to come
+        // from a fast clock, and be dropped.
+        let (mut context, mut retention) = (params.context, params.retention);
+        context.time.now_ms += now_ms.saturating_sub(*began_ms);
+        retention.clock.now_ms += now_ms.saturating_sub(*began_ms);
 
-        let is_changed = apply_batch(&mut state, batch, found.as_ref(), version, keeping, around);
+        let is_changed = apply_batch(
+            &mut state,
+            batch,
+            state_before_batch.as_ref(),
+            version,
+            retention,
+            context,
+        );
         if is_changed {
-            state.note(version, keeping);
+            state.record_proposal(version, retention);
         } else if (if *skips_prepare {
             Mutant::AnswerFromTheCache
         } else {
@@ -363,7 +377,7 @@ impl<T> Proposer<T> {
             return self.finish();
         }
 
-        agreed.clear();
+        agreed_owners.clear();
         let mut promised = ballot;
         promised.dot.counter += u64::from(Mutant::StoreTheNextPromise.is_on());
         let proposal = Arc::new(
@@ -375,7 +389,7 @@ impl<T> Proposer<T> {
             .into_object(),
         );
         self.effects.push_back(ProposerEffect::Accept {
-            to: start.rules.owners(),
+            to: params.quorums.owners(),
             ballot,
             proposal,
         });
@@ -399,7 +413,12 @@ impl<T> Proposer<T> {
     fn finish(&mut self) {
         self.remove_requests(
             |waiting| waiting.proposed.is_some(),
-            |waiting| ProposerEffect::End(waiting.ticket, waiting.proposed.unwrap_or(End::Unknown)),
+            |waiting| {
+                ProposerEffect::Respond(
+                    waiting.ticket,
+                    waiting.proposed.unwrap_or(ProposalOutcome::Unknown),
+                )
+            },
         );
         self.proposal = None;
         self.until_ms = None;
@@ -408,7 +427,7 @@ impl<T> Proposer<T> {
     }
 
     fn handle_rejection(&mut self, stamp: Stamp, now_ms: u64) {
-        self.highest = self.highest.max(stamp);
+        self.highest_stamp = self.highest_stamp.max(stamp);
         let took_ms = self
             .proposal
             .as_ref()
@@ -417,8 +436,8 @@ impl<T> Proposer<T> {
         // gets no pause, because it may stem from an old promise.
         self.abort_proposal(if self.failures == 0 { 0 } else { took_ms + 1 }, now_ms);
         self.remove_requests(
-            |waiting| !waiting.stays,
-            |waiting| ProposerEffect::HandOver {
+            |waiting| !waiting.never_forward,
+            |waiting| ProposerEffect::Forward {
                 ticket: waiting.ticket,
                 request: waiting.request,
                 deadline_ms: waiting.deadline_ms,
@@ -439,8 +458,8 @@ impl<T> Proposer<T> {
         self.failures += 1;
     }
 
-    /// The next time at which to call [`Self::handle_timeout`], or `None` if no request waits. With
-    /// no effect left, the driver may then drop the proposer.
+    /// The next time at which to call [`Self::handle_timeout`], or `None` if no request waits. In
+    /// that case the driver may drop the proposer once it has polled all effects.
     pub fn poll_timeout(&self) -> Option<u64> {
         let first_deadline = self.queue.iter().map(|waiting| waiting.deadline_ms).min()?;
         Some(
@@ -466,7 +485,7 @@ impl<T> Proposer<T> {
         }
     }
 
-    /// The requests that [`Self::handle_timeout`] ends at this time.
+    /// The requests whose deadline has passed, which [`Self::handle_timeout`] will fail.
     pub fn expired(&self, now_ms: u64) -> impl Iterator<Item = &Request> {
         self.queue
             .iter()
@@ -475,18 +494,18 @@ impl<T> Proposer<T> {
     }
 
     pub fn handle_timeout(&mut self, now_ms: u64) {
-        let end = |waiting: QueuedRequest<T>| {
-            ProposerEffect::End(
+        let timeout_effect = |waiting: QueuedRequest<T>| {
+            ProposerEffect::Respond(
                 waiting.ticket,
                 if waiting.request.is_untried() {
-                    End::Failed
+                    ProposalOutcome::Failed
                 } else {
-                    End::Unknown
+                    ProposalOutcome::Unknown
                 },
             )
         };
 
-        self.remove_requests(|waiting| waiting.deadline_ms <= now_ms, end);
+        self.remove_requests(|waiting| waiting.deadline_ms <= now_ms, timeout_effect);
         if self.until_ms.is_some_and(|until| until <= now_ms) {
             self.abort_proposal(0, now_ms);
             self.until_ms = None;
@@ -505,12 +524,12 @@ fn select_batch<T>(
     queue: &mut VecDeque<QueuedRequest<T>>,
     ballot: Ballot,
 ) -> Vec<(u64, &mut QueuedRequest<T>)> {
-    // A request that came with a higher ballot waits: that one could still take effect after
-    // this proposal.
+    // Skip a request that was already attempted under a higher ballot, because that attempt could
+    // still be chosen after this proposal.
     let ready = queue.iter_mut().filter(|waiting| {
         waiting
             .request
-            .tried
+            .attempts
             .iter()
             .all(|(tried, _)| *tried < ballot)
     });
@@ -518,8 +537,8 @@ fn select_batch<T>(
 
     // No request has a response yet, so every order is linearizable. In the order of arrival the
     // nearest client would win every compare-and-set. Reads come last, so that their clients get
-    // the newest value. An undone take comes first, before any other step can find its lease
-    // expired.
+    // the newest value. An operation that undoes a job's lease comes first, before another
+    // operation can see that lease as expired.
     batch.sort_by_cached_key(|(nth, waiting)| {
         let operation = &waiting.request.operation;
         (
@@ -531,21 +550,21 @@ fn select_batch<T>(
     batch
 }
 
-/// Applies `batch` to `state`, and records how each request ends if the proposal is accepted.
-/// `found` is the state before the batch, which shows what became of earlier tries. Returns whether
-/// any request has taken effect, now or in an earlier try.
+/// Applies `batch` to `state`, and records the result that each request gets if the proposal is
+/// accepted. `state_before_batch` shows what became of earlier attempts. Returns whether any
+/// request has taken effect, now or in an earlier attempt.
 fn apply_batch<T>(
     state: &mut CellState,
     batch: Vec<(u64, &mut QueuedRequest<T>)>,
-    found: Option<&CellState>,
+    state_before_batch: Option<&CellState>,
     version: Ballot,
-    keeping: OpRetention,
-    around: ProposalContext,
+    retention: OpRetention,
+    context: ProposalContext,
 ) -> bool {
     let mut is_changed = false;
 
-    // Versions rise in the order in which they take effect, because a sink's receiver keeps the
-    // highest.
+    // Versions rise in the order in which they take effect, because the system that a sink delivers
+    // to keeps the highest version.
     for (nth, (_, waiting)) in (0..).zip(batch) {
         let QueuedRequest {
             request, proposed, ..
@@ -554,34 +573,35 @@ fn apply_batch<T>(
             counter: version.dot.counter + nth,
             ..version.dot
         };
-        let (outcome, changes) = match found.map_or(EarlierTries::NoEffect, |found| {
-            found.earlier_tries_of(request)
-        }) {
-            EarlierTries::NoEffect => state.apply(
+        let (outcome, took_effect) = match state_before_batch
+            .map_or(EarlierAttempts::NoEffect, |before| {
+                before.earlier_attempts_of(request)
+            }) {
+            EarlierAttempts::NoEffect => state.apply(
                 &request.operation,
                 Ballot { dot, ..version },
-                keeping,
-                around,
+                retention,
+                context,
             ),
-            EarlierTries::TookEffect(outcome) => (outcome, true),
-            EarlierTries::Unknown => {
-                *proposed = Some(End::Unknown);
+            EarlierAttempts::TookEffect(outcome) => (outcome, true),
+            EarlierAttempts::Unknown => {
+                *proposed = Some(ProposalOutcome::Unknown);
                 continue;
             }
         };
-        is_changed |= changes;
-        // The state remembers only this node's last proposal, which would hide what became of
-        // an earlier try.
-        if changes || !request.is_untried() {
-            request.tried.push((version, outcome.clone()));
+        is_changed |= took_effect;
+        // Record a retry even if it changes nothing: the state keeps only this node's latest
+        // proposal, so this proposal would erase the evidence of the earlier attempt.
+        if took_effect || !request.is_untried() {
+            request.attempts.push((version, outcome.clone()));
         }
-        *proposed = Some(End::Done(outcome));
+        *proposed = Some(ProposalOutcome::Done(outcome));
     }
 
     is_changed
 }
 
-/// A number that looks random, and that a simulation repeats.
+/// A deterministic pseudo-random number, so that simulations are reproducible.
 fn pseudo_random(ballot: Ballot, nth: u64) -> u64 {
     let seed = [
         ballot.stamp.0,
@@ -601,12 +621,12 @@ mod tests {
     use crate::kv::object::apply::Refusal;
     use crate::kv::object::{Action, Condition, SeenOp};
     use ringfort_base::id::OpId;
-    use ringfort_base::limits::KEYED_OP_TTL;
+    use ringfort_base::limits::IDEMPOTENCY_KEY_TTL;
     use ringfort_base::time;
 
     const OWNER: NodeId = NodeId(9);
 
-    fn create() -> Request {
+    fn create_if_absent() -> Request {
         let action = Action::Put {
             content_type: String::new(),
             body: Default::default(),
@@ -615,7 +635,7 @@ mod tests {
         Operation::Write {
             action,
             condition: Condition::Absent,
-            name: None,
+            idempotency_key: None,
         }
         .into()
     }
@@ -624,31 +644,31 @@ mod tests {
         std::iter::from_fn(|| proposer.poll_effect()).collect()
     }
 
-    /// Runs a proposal of `node` whose first round finds `held`, and whose second gets `vote`.
-    /// Returns the proposed cell. The first round takes 10 ms.
+    /// Runs a proposal of `node` that finds `owner_cell` in its prepare round and gets `vote` in
+    /// its accept round. Returns the proposed cell. The prepare round takes 10 ms.
     fn propose(
         proposer: &mut Proposer<char>,
         node: u64,
         now_ms: u64,
-        held: &Arc<Object>,
-        vote: Input,
+        owner_cell: &Arc<Object>,
+        vote: AcceptorResponse,
     ) -> Arc<Object> {
         let quorum = rule([OWNER.0], 1);
-        let start = Start {
-            rules: Rules {
+        let start = ProposalParams {
+            quorums: PaxosQuorums {
                 writes: vec![quorum.clone()],
                 reads: quorum,
             },
             dot: dot(node, now_ms),
             wall_ms: now_ms,
-            above: None,
-            keeping: OpRetention {
-                memory: memory(now_ms),
+            stamp_lower_bound: None,
+            retention: OpRetention {
+                clock: memory(now_ms),
                 proposal_ms: 60_000,
-                name_ms: 0,
+                idempotency_key_ms: 0,
             },
-            around: ProposalContext::default(),
-            chosen: None,
+            context: ProposalContext::default(),
+            last_chosen: None,
         };
         proposer.start(start, now_ms);
         let Some(ProposerEffect::Prepare { ballot, .. }) = effects(proposer).pop() else {
@@ -657,7 +677,7 @@ mod tests {
         proposer.handle(
             OWNER,
             ballot,
-            Input::Promised(Arc::clone(held)),
+            AcceptorResponse::Promised(Arc::clone(owner_cell)),
             now_ms + 10,
         );
         let Some(ProposerEffect::Accept { proposal, .. }) = effects(proposer).pop() else {
@@ -668,14 +688,20 @@ mod tests {
     }
 
     #[test]
-    fn an_idempotency_key_that_a_rival_stored_during_the_first_round_is_remembered() {
-        let mut first = Proposer::default();
-        first.push('a', create(), u64::MAX, true);
+    fn idempotency_key_stored_by_another_proposer_during_prepare_is_not_pruned() {
+        let mut first_proposer = Proposer::default();
+        first_proposer.push('a', create_if_absent(), u64::MAX, true);
         let empty = Arc::new(Cell::of(None).into_object());
-        let mut cell = Cell::of(Some(&propose(&mut first, 1, 100, &empty, Input::Accepted)));
+        let mut cell = Cell::of(Some(&propose(
+            &mut first_proposer,
+            1,
+            100,
+            &empty,
+            AcceptorResponse::Accepted,
+        )));
 
         // The next proposal reads its clock at 200, and this key is stored 5 ms later.
-        let until_ms = 205 + time::millis(KEYED_OP_TTL);
+        let until_ms = 205 + time::millis(IDEMPOTENCY_KEY_TTL);
         let stored = SeenOp {
             id: OpId(7),
             until_ms,
@@ -684,58 +710,64 @@ mod tests {
         };
         cell.state.ops.insert(0, stored);
 
-        let mut next = Proposer::default();
+        let mut second_proposer = Proposer::default();
         let delete = Operation::Write {
             action: Action::Delete,
             condition: Condition::None,
-            name: None,
+            idempotency_key: None,
         };
-        next.push('b', delete.into(), u64::MAX, true);
+        second_proposer.push('b', delete.into(), u64::MAX, true);
         let proposed = Cell::of(Some(&propose(
-            &mut next,
+            &mut second_proposer,
             2,
             200,
             &Arc::new(cell.into_object()),
-            Input::Accepted,
+            AcceptorResponse::Accepted,
         )));
         assert!(proposed.state.ops.iter().any(|seen| seen.id == OpId(7)));
     }
 
     #[test]
-    fn a_write_that_lost_to_a_rival_is_refused_although_the_deciding_proposal_was_defeated() {
+    fn losing_conditional_write_is_refused_even_after_preempted_proposals() {
         let empty = Arc::new(Cell::of(None).into_object());
-        let defeat = || Input::Rejected(Stamp(0));
+        let rejection = || AcceptorResponse::Rejected(Stamp(0));
         let mut first_owner = Proposer::default();
-        first_owner.push('a', create(), u64::MAX, true);
-        propose(&mut first_owner, 1, 100, &empty, defeat());
+        first_owner.push('a', create_if_absent(), u64::MAX, true);
+        propose(&mut first_owner, 1, 100, &empty, rejection());
 
         let mut rival = Proposer::default();
-        rival.push('b', create(), u64::MAX, false);
-        let of_the_rival = propose(&mut rival, 2, 200, &empty, defeat());
-        let Some(ProposerEffect::HandOver { request, .. }) = effects(&mut rival).pop() else {
+        rival.push('b', create_if_absent(), u64::MAX, false);
+        let rival_cell = propose(&mut rival, 2, 200, &empty, rejection());
+        let Some(ProposerEffect::Forward { request, .. }) = effects(&mut rival).pop() else {
             panic!("no hand-over")
         };
         first_owner.push('b', request, u64::MAX, true);
 
-        let with_both = propose(&mut first_owner, 1, 300, &of_the_rival, defeat());
-        propose(&mut first_owner, 1, 400, &with_both, Input::Accepted);
-        let ends = effects(&mut first_owner);
+        let cell_with_both_requests = propose(&mut first_owner, 1, 300, &rival_cell, rejection());
+        propose(
+            &mut first_owner,
+            1,
+            400,
+            &cell_with_both_requests,
+            AcceptorResponse::Accepted,
+        );
+        let final_effects = effects(&mut first_owner);
         let [
             ProposerEffect::Chosen(_),
-            ProposerEffect::End('a', loser),
-            ProposerEffect::End('b', winner),
-        ] = &ends[..]
+            ProposerEffect::Respond('a', loser),
+            ProposerEffect::Respond('b', winner),
+        ] = &final_effects[..]
         else {
-            panic!("{ends:?}")
+            panic!("{final_effects:?}")
         };
         std::assert_matches!(
             loser,
-            End::Done(OperationOutcome::Refused(Refusal::ConditionFailed, _)),
+            ProposalOutcome::Done(OperationOutcome::Refused(Refusal::ConditionFailed, _)),
             "{loser:?}"
         );
         std::assert_matches!(
             winner,
-            End::Done(OperationOutcome::Written { .. }),
+            ProposalOutcome::Done(OperationOutcome::Written { .. }),
             "{winner:?}"
         );
     }

@@ -1,10 +1,10 @@
-//! Reads a strong key in one round. Owners answer with their durable state. If the result is
-//! uncertain, the read goes through the [`proposer`](super::proposer), which also settles the key
-//! for later reads.
+//! Reads a strong key in one round. The owners (the key's replicas) respond with their durable
+//! state. If the result is uncertain, the read goes through the [`proposer`](super::proposer),
+//! which also settles the key for later reads.
 
 use std::sync::Arc;
 
-use super::Rules;
+use super::PaxosQuorums;
 use crate::kv::object::Object;
 use crate::kv::quorum::Owners;
 use crate::kv::strong::cell::{Ballot, ballots};
@@ -19,45 +19,48 @@ const GRACE_MS: u64 = 10;
 #[derive(Debug, PartialEq, Eq)]
 pub enum ReadVerdict {
     Chosen(Option<Arc<Object>>),
-    Doubt,
+    Uncertain,
 }
 
 #[derive(Debug)]
 pub struct FastRead {
-    rules: Rules,
-    /// Each owner's accepted ballot; none if it has promised a higher one.
+    quorums: PaxosQuorums,
+    /// Each owner's accepted ballot, or `None` if the owner has since promised a higher ballot.
     responses: Vec<(NodeId, Option<Ballot>)>,
-    failed: Owners,
+    failed_owners: Owners,
     /// See [`Self::including`].
-    included: Owners,
-    /// What a majority agrees on, while an included owner's response is outstanding.
+    required_owners: Owners,
+    /// What a majority agrees on, while a required owner's response is outstanding.
     chosen: Option<(Ballot, Option<Arc<Object>>)>,
-    until_ms: u64,
+    deadline_ms: u64,
 }
 
 impl FastRead {
-    /// The driver asks all of [`Rules::owners`].
-    pub fn new(rules: Rules, now_ms: u64) -> Self {
+    /// The driver must send the read to all of [`PaxosQuorums::owners`].
+    pub fn new(quorums: PaxosQuorums, now_ms: u64) -> Self {
         Self {
-            rules,
+            quorums,
             responses: Vec::new(),
-            failed: Owners::new(),
-            included: Owners::new(),
+            failed_owners: Owners::new(),
+            required_owners: Owners::new(),
             chosen: None,
-            until_ms: now_ms + TIMEOUT_MS,
+            deadline_ms: now_ms + TIMEOUT_MS,
         }
     }
 
-    /// Makes the read doubtful if one of these owners is silent or ahead of the majority. A
-    /// proposal without a first round may have reached only that owner, and a repair could still
-    /// make it the chosen one.
+    /// Makes the result uncertain if one of these owners does not respond or is ahead of the
+    /// majority. A proposal that skipped the prepare round may have reached only that owner, and a
+    /// repair could still cause that proposal to be chosen.
     #[must_use]
-    pub fn including(self, included: Owners) -> Self {
-        Self { included, ..self }
+    pub fn including(self, required_owners: Owners) -> Self {
+        Self {
+            required_owners,
+            ..self
+        }
     }
 
     /// Handles an owner's response. Returns the verdict once there is one.
-    pub fn holds(
+    pub fn handle_response(
         &mut self,
         from: NodeId,
         object: Option<Arc<Object>>,
@@ -73,43 +76,47 @@ impl FastRead {
             .filter(|(_, ballot)| *ballot == Some(accepted))
             .map(|(owner, _)| *owner)
             .collect();
-        if settled.is_some() && self.rules.can_read(&agreeing) {
+        if settled.is_some() && self.quorums.can_read(&agreeing) {
             self.chosen = Some((accepted, object));
         }
 
-        let covers_included = |chosen: Ballot| {
-            self.included.iter().all(|included| {
-                self.responses.iter().any(|(owner, held)| {
-                    owner == included && held.is_some_and(|held| held <= chosen)
+        let covers_required_owners = |chosen: Ballot| {
+            self.required_owners.iter().all(|required| {
+                self.responses.iter().any(|(owner, settled_ballot)| {
+                    owner == required
+                        && settled_ballot.is_some_and(|settled_ballot| settled_ballot <= chosen)
                 })
             })
         };
-        match self.chosen.take_if(|(ballot, _)| covers_included(*ballot)) {
+        match self
+            .chosen
+            .take_if(|(ballot, _)| covers_required_owners(*ballot))
+        {
             Some((_, object)) => Some(ReadVerdict::Chosen(object)),
-            None => self.check_doubt(now_ms),
+            None => self.check_uncertain(now_ms),
         }
     }
 
     /// Records that an owner refused or cannot be reached.
-    pub fn fails(&mut self, from: NodeId, now_ms: u64) -> Option<ReadVerdict> {
-        self.failed.push(from);
-        self.check_doubt(now_ms)
+    pub fn handle_failure(&mut self, from: NodeId, now_ms: u64) -> Option<ReadVerdict> {
+        self.failed_owners.push(from);
+        self.check_uncertain(now_ms)
     }
 
-    fn check_doubt(&mut self, now_ms: u64) -> Option<ReadVerdict> {
+    fn check_uncertain(&mut self, now_ms: u64) -> Option<ReadVerdict> {
         let responders: Owners = self.responses.iter().map(|(owner, _)| *owner).collect();
-        if self.rules.can_read(&responders) {
-            self.until_ms = self.until_ms.min(now_ms + GRACE_MS);
+        if self.quorums.can_read(&responders) {
+            self.deadline_ms = self.deadline_ms.min(now_ms + GRACE_MS);
         }
-        let remaining = self.rules.without(&self.failed);
+        let remaining = self.quorums.owners_except(&self.failed_owners);
         (remaining.iter().all(|owner| responders.contains(owner))
-            || !self.rules.can_read(&remaining))
-        .then_some(ReadVerdict::Doubt)
+            || !self.quorums.can_read(&remaining))
+        .then_some(ReadVerdict::Uncertain)
     }
 
-    /// The deadline, after which the verdict is [`ReadVerdict::Doubt`].
-    pub fn until_ms(&self) -> u64 {
-        self.until_ms
+    /// The deadline, after which the verdict is [`ReadVerdict::Uncertain`].
+    pub fn deadline_ms(&self) -> u64 {
+        self.deadline_ms
     }
 }
 
@@ -136,22 +143,25 @@ mod tests {
     }
 
     #[test]
-    fn a_read_for_a_watch_is_doubtful_while_its_reporter_is_ahead() {
-        for (reported, verdict) in [
+    fn read_is_uncertain_if_a_required_owner_is_ahead_of_the_majority() {
+        for (required_owner_stamp, verdict) in [
             (4, ReadVerdict::Chosen(cell(5))),
             (5, ReadVerdict::Chosen(cell(5))),
-            (6, ReadVerdict::Doubt),
+            (6, ReadVerdict::Uncertain),
         ] {
             let quorum = rule(1..=3, 2);
-            let rules = Rules {
+            let quorums = PaxosQuorums {
                 writes: vec![quorum.clone()],
                 reads: quorum,
             };
-            let mut read = FastRead::new(rules, 0).including(Owners::from_iter([NodeId(3)]));
+            let mut read = FastRead::new(quorums, 0).including(Owners::from_iter([NodeId(3)]));
 
-            assert_eq!(read.holds(NodeId(1), cell(5), 0), None);
-            assert_eq!(read.holds(NodeId(2), cell(5), 0), None);
-            assert_eq!(read.holds(NodeId(3), cell(reported), 0), Some(verdict));
+            assert_eq!(read.handle_response(NodeId(1), cell(5), 0), None);
+            assert_eq!(read.handle_response(NodeId(2), cell(5), 0), None);
+            assert_eq!(
+                read.handle_response(NodeId(3), cell(required_owner_stamp), 0),
+                Some(verdict)
+            );
         }
     }
 }

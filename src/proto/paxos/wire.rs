@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::proposer::End;
+use super::proposer::ProposalOutcome;
 use crate::kv::object::{Object, Stamp};
 use crate::kv::strong::cell::Ballot;
 use crate::kv::wire::WireKey;
@@ -13,56 +13,59 @@ use ringfort_base::id::NodeId;
 pub struct StrongRequest {
     pub key: WireKey,
     pub epoch: u64,
-    /// The sender's purge floor when the proposal began.
-    pub floor: u64,
+    /// The sender's purge floor (a number that rises when tombstones are purged) when the proposal
+    /// began.
+    pub purge_floor: u64,
     pub step: PaxosStep,
 }
 
-/// `known` is a ballot whose state the sender holds, so that the answer need not carry it.
+/// One Paxos message. `Read` and `Prepare` may name a ballot whose state the sender already holds,
+/// so that the response can omit that state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PaxosStep {
     Read {
-        known: Option<Ballot>,
+        known_ballot: Option<Ballot>,
     },
     Prepare {
         ballot: Ballot,
-        known: Option<Ballot>,
+        known_ballot: Option<Ballot>,
     },
     Accept(Object),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
-    /// The durable cell; after [`PaxosStep::Prepare`] with the promise.
+    /// The owner's durable Paxos state. After [`PaxosStep::Prepare`], it includes the new promise.
     Holds(Option<Box<Object>>),
-    /// The owner's cell has the state of `known`. After [`PaxosStep::Read`] it has also promised nothing
-    /// since.
+    /// The owner has accepted the ballot that the request named as known. In response to
+    /// [`PaxosStep::Read`], this also means that the owner has promised nothing since.
     HoldsKnown,
     Accepted,
     Rejected(Stamp),
     Failed,
-    /// The owner knows a newer epoch, or this higher floor.
+    /// The owner knows a newer epoch, or the given higher purge floor.
     Outdated {
-        floor: u64,
+        purge_floor: u64,
     },
 }
 
+/// The response to a request that another node has forwarded to this node's proposer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Decided {
-    pub end: End,
+    pub outcome: ProposalOutcome,
     pub accepted_by: Vec<NodeId>,
-    /// Other requests waited for the same key, so the next one should be handed over too.
-    pub was_crowded: bool,
+    /// Other requests waited for the same key, so the sender should forward its next request too.
+    pub was_contended: bool,
 }
 
 impl StrongRequest {
     pub fn approx_size(&self) -> usize {
-        let proposal = if let PaxosStep::Accept(proposal) = &self.step {
+        let proposal_bytes = if let PaxosStep::Accept(proposal) = &self.step {
             proposal.approx_size()
         } else {
             0
         };
-        self.key.len() + 96 + proposal
+        self.key.len() + 96 + proposal_bytes
     }
 }
 
@@ -80,11 +83,11 @@ mod tests {
     use ringfort_base::id::{BucketId, Incarnation, OpId};
 
     #[test]
-    fn an_outbox_keeps_its_bytes_and_shows_no_value() {
-        let keeping = OpRetention {
-            memory: memory(0),
+    fn outbox_serialization_is_stable_and_adds_no_visible_value() {
+        let retention = OpRetention {
+            clock: memory(0),
             proposal_ms: 0,
-            name_ms: 0,
+            idempotency_key_ms: 0,
         };
         let put = |body: &'static str| Action::Put {
             content_type: String::new(),
@@ -103,12 +106,12 @@ mod tests {
             let write = Operation::Write {
                 action,
                 condition: Condition::None,
-                name: None,
+                idempotency_key: None,
             };
             cell.state.apply(
                 &write,
                 version,
-                keeping,
+                retention,
                 ProposalContext {
                     sink: Some(SinkId(1)),
                     time: Default::default(),
@@ -134,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stored_cell_and_the_messages_keep_their_bytes() {
+    fn cell_and_message_serialization_is_stable() {
         let dot = Dot {
             actor: Actor {
                 node: NodeId(1),
@@ -155,12 +158,12 @@ mod tests {
         let operation = Operation::Write {
             action,
             condition: Condition::Absent,
-            name: Some(OpId(6)),
+            idempotency_key: Some(OpId(6)),
         };
-        let keeping = OpRetention {
-            memory: memory(7),
+        let retention = OpRetention {
+            clock: memory(7),
             proposal_ms: 8,
-            name_ms: 9,
+            idempotency_key_ms: 9,
         };
         let mut cell = Cell {
             promised: ballot,
@@ -169,8 +172,8 @@ mod tests {
         };
         let (outcome, _) =
             cell.state
-                .apply(&operation, ballot, keeping, ProposalContext::default());
-        cell.state.note(ballot, keeping);
+                .apply(&operation, ballot, retention, ProposalContext::default());
+        cell.state.record_proposal(ballot, retention);
         let stored = cell.clone().into_object().encode(&key);
         assert_eq!(
             codec::hex(&stored),
@@ -182,10 +185,10 @@ mod tests {
         );
 
         let steps = [
-            PaxosStep::Read { known: None },
+            PaxosStep::Read { known_ballot: None },
             PaxosStep::Prepare {
                 ballot,
-                known: Some(ballot),
+                known_ballot: Some(ballot),
             },
             PaxosStep::Accept(Object::default()),
         ];
@@ -195,21 +198,21 @@ mod tests {
             Answer::Accepted,
             Answer::Rejected(Stamp(4)),
             Answer::Failed,
-            Answer::Outdated { floor: 1 },
+            Answer::Outdated { purge_floor: 1 },
         ];
         let request = Request {
             operation,
-            tried: vec![(ballot, outcome.clone())],
+            attempts: vec![(ballot, outcome.clone())],
         };
         let decided = Decided {
-            end: End::Done(outcome),
+            outcome: ProposalOutcome::Done(outcome),
             accepted_by: vec![NodeId(1)],
-            was_crowded: true,
+            was_contended: true,
         };
         let requests = steps.map(|step| StrongRequest {
             key: WireKey::from(&key),
             epoch: 1,
-            floor: 2,
+            purge_floor: 2,
             step,
         });
         assert_eq!(

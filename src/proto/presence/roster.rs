@@ -1,11 +1,11 @@
-//! One node's copy of who is present in a bucket, without the values.
+//! One node's in-memory list of the ids that are online in a bucket, without their values.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use smallvec::SmallVec;
 
-use super::{PresenceClaim, fold, is_abandoned};
+use super::{PresenceClaim, arrival_and_value, is_abandoned};
 use ringfort_base::id::NodeId;
 
 #[derive(Debug)]
@@ -20,7 +20,7 @@ struct RosterEntry {
 pub struct Count {
     pub ids: u64,
     /// The ids whose nodes are all unreachable.
-    pub unknown: u64,
+    pub unreachable_ids: u64,
     /// An id that renews at several nodes counts at each.
     pub by_node: BTreeMap<NodeId, u64>,
 }
@@ -34,7 +34,8 @@ pub struct Roster {
 /// Returns a hash that changes when the id arrives or its value changes, but not when it moves to
 /// another node.
 pub fn version(rows: &[PresenceClaim]) -> Option<u64> {
-    fold(rows).map(|(since_ms, value)| xxhash_rust::xxh3::xxh3_64_with_seed(&value.0, since_ms))
+    arrival_and_value(rows)
+        .map(|(since_ms, value)| xxhash_rust::xxh3::xxh3_64_with_seed(&value.0, since_ms))
 }
 
 impl Roster {
@@ -46,12 +47,12 @@ impl Roster {
         self.ids.contains_key(id)
     }
 
-    /// Takes the rows of an id after a change, and returns whether watchers must be notified. The
-    /// departure of an unknown id counts, because a client may have read it between two changes
-    /// that arrived as one.
+    /// Updates an id from its current rows, and returns whether watching clients must be notified.
+    /// The departure of an id that the roster lacks is also reported, because a client may have
+    /// read the id between two changes that were coalesced.
     pub fn update(&mut self, id: &str, rows: &[PresenceClaim]) -> bool {
-        let old = self.ids.remove(id);
-        for (node, _) in old.iter().flat_map(|old| &old.nodes) {
+        let old_entry = self.ids.remove(id);
+        for (node, _) in old_entry.iter().flat_map(|old_entry| &old_entry.nodes) {
             self.rows_by_node.entry(*node).and_modify(|rows| *rows -= 1);
         }
 
@@ -69,7 +70,7 @@ impl Roster {
                 nodes: rows.iter().map(|row| (row.node, row.ttl_ms)).collect(),
             },
         );
-        old.is_none_or(|old| old.version != version)
+        old_entry.is_none_or(|old_entry| old_entry.version != version)
     }
 
     pub fn count(&self, prefix: &str, is_up: impl Fn(NodeId) -> bool) -> Count {
@@ -79,7 +80,7 @@ impl Roster {
         let mut count = Count::default();
         for (_, entry) in from_prefix.take_while(|(id, _)| id.starts_with(prefix)) {
             count.ids += 1;
-            count.unknown += u64::from(!entry.nodes.iter().any(|(node, _)| is_up(*node)));
+            count.unreachable_ids += u64::from(!entry.nodes.iter().any(|(node, _)| is_up(*node)));
             for (node, _) in &entry.nodes {
                 *count.by_node.entry(*node).or_default() += 1;
             }
@@ -91,15 +92,16 @@ impl Roster {
     /// The ids with a row that is [abandoned](is_abandoned).
     pub fn abandoned(&self, away_ms: impl Fn(NodeId) -> Option<u64>) -> Vec<Box<str>> {
         let holders = self.rows_by_node.iter().filter(|(_, rows)| **rows > 0);
-        let away: BTreeMap<NodeId, u64> = holders
+        let away_ms_by_node: BTreeMap<NodeId, u64> = holders
             .filter_map(|(node, _)| Some((*node, away_ms(*node)?)))
             .collect();
-        if away.is_empty() {
+        if away_ms_by_node.is_empty() {
             return Vec::new();
         }
 
-        let has_timed_out =
-            |(node, ttl_ms): &(NodeId, u64)| is_abandoned(*ttl_ms, away.get(node).copied());
+        let has_timed_out = |(node, ttl_ms): &(NodeId, u64)| {
+            is_abandoned(*ttl_ms, away_ms_by_node.get(node).copied())
+        };
         self.ids
             .iter()
             .filter(|(_, entry)| entry.nodes.iter().any(has_timed_out))

@@ -10,7 +10,7 @@ use super::PresenceClaim;
 enum RowState {
     /// A row with this digest is stored.
     Stored(u64),
-    /// This node is reading or writing the row, or that failed.
+    /// This node is reading or writing the row, or its last read or write failed.
     Checking,
     /// The next renewal must check the stored row.
     Unverified,
@@ -18,20 +18,20 @@ enum RowState {
 
 #[derive(Debug)]
 struct PresenceEntry {
-    until_ms: u64,
+    expires_ms: u64,
     state: RowState,
     /// The device or token against whose limit this id counts.
     holder: Option<NonZeroU64>,
 }
 
-/// All times are of the steady clock.
+/// All times are on the monotonic clock.
 #[derive(Debug, Default)]
 pub struct Table {
     entries: BTreeMap<Box<str>, PresenceEntry>,
-    /// No entry ends earlier, so most ticks need no scan.
-    first_end_ms: u64,
+    /// No entry expires before this time, so most ticks need no scan.
+    first_expiry_ms: u64,
     /// The number of entries of each holder.
-    held: BTreeMap<NonZeroU64, u32>,
+    entries_by_holder: BTreeMap<NonZeroU64, u32>,
 }
 
 impl Table {
@@ -45,14 +45,14 @@ impl Table {
 
     /// Extends an id's TTL. Returns true if this row is already stored, so no write is needed.
     pub fn renew(&mut self, id: &str, row: &PresenceClaim, now_ms: u64) -> bool {
-        let until_ms = now_ms + row.ttl_ms;
-        self.first_end_ms = self.first_end_ms.min(until_ms);
+        let expires_ms = now_ms + row.ttl_ms;
+        self.first_expiry_ms = self.first_expiry_ms.min(expires_ms);
 
         let Some(entry) = self.entries.get_mut(id) else {
             self.entries.insert(
                 id.into(),
                 PresenceEntry {
-                    until_ms,
+                    expires_ms,
                     state: RowState::Unverified,
                     holder: None,
                 },
@@ -60,32 +60,32 @@ impl Table {
             return false;
         };
 
-        entry.until_ms = until_ms;
+        entry.expires_ms = expires_ms;
         entry.state == RowState::Stored(row.digest())
     }
 
-    /// Counts an id for the first holder that renews it.
+    /// Counts an id against the limit of the first device or token that renews it.
     pub fn assign(&mut self, id: &str, holder: NonZeroU64) {
         if let Some(entry) = self.entries.get_mut(id)
             && entry.holder.is_none()
         {
             entry.holder = Some(holder);
-            *self.held.entry(holder).or_default() += 1;
+            *self.entries_by_holder.entry(holder).or_default() += 1;
         }
     }
 
-    pub fn held_by(&self, holder: NonZeroU64) -> u32 {
-        self.held.get(&holder).copied().unwrap_or(0)
+    pub fn id_count_of(&self, holder: NonZeroU64) -> u32 {
+        self.entries_by_holder.get(&holder).copied().unwrap_or(0)
     }
 
     /// The driver must call this before each read or write of this node's row.
     pub fn begin_check(&mut self, id: &str) {
-        self.set(id, RowState::Checking);
+        self.set_state(id, RowState::Checking);
     }
 
-    /// Marks the row as stored, unless [`Self::doubt`] was called meanwhile, which may concern a
-    /// later write.
-    pub fn stored(&mut self, id: &str, row: &PresenceClaim) {
+    /// Marks the row as stored, unless [`Self::mark_unverified`] was called since [`Self::begin_check`]: the
+    /// row may then have been removed after this node's write.
+    pub fn mark_stored(&mut self, id: &str, row: &PresenceClaim) {
         if let Some(entry) = self.entries.get_mut(id)
             && entry.state == RowState::Checking
         {
@@ -94,27 +94,28 @@ impl Table {
     }
 
     /// Makes the next renewal check the stored row, because another node may have removed it.
-    pub fn doubt(&mut self, id: &str) {
-        self.set(id, RowState::Unverified);
+    pub fn mark_unverified(&mut self, id: &str) {
+        self.set_state(id, RowState::Unverified);
     }
 
-    /// The id has departed. Its entry ends now, so that it takes no room for the rest of its TTL.
-    pub fn signed_off(&mut self, id: &str, now_ms: u64) {
+    /// Records that the id has gone offline. Its entry expires now, so that it takes no room for
+    /// the rest of its TTL.
+    pub fn record_sign_off(&mut self, id: &str, now_ms: u64) {
         if let Some(entry) = self.entries.get_mut(id) {
             entry.state = RowState::Unverified;
-            entry.until_ms = now_ms;
-            self.first_end_ms = self.first_end_ms.min(now_ms);
+            entry.expires_ms = now_ms;
+            self.first_expiry_ms = self.first_expiry_ms.min(now_ms);
         }
     }
 
-    /// Applies [`Self::doubt`] to every id.
-    pub fn doubt_all(&mut self) {
+    /// Applies [`Self::mark_unverified`] to every id.
+    pub fn mark_all_unverified(&mut self) {
         for entry in self.entries.values_mut() {
             entry.state = RowState::Unverified;
         }
     }
 
-    fn set(&mut self, id: &str, state: RowState) {
+    fn set_state(&mut self, id: &str, state: RowState) {
         if let Some(entry) = self.entries.get_mut(id) {
             entry.state = state;
         }
@@ -124,45 +125,46 @@ impl Table {
     /// restart, or comes from a delayed write. It gets one TTL in which its device can renew.
     pub fn observe(&mut self, id: &str, own_row: Option<&PresenceClaim>, now_ms: u64) {
         match own_row {
-            None => self.doubt(id),
+            None => self.mark_unverified(id),
             Some(row) if !self.has(id) => drop(self.renew(id, row, now_ms)),
             Some(_) => {}
         }
     }
 
-    /// The ids that have timed out. They stay until [`Self::released`].
-    pub fn due(&mut self, now_ms: u64) -> Vec<Box<str>> {
-        if now_ms < self.first_end_ms {
+    /// The ids that have timed out. Each stays in the table until [`Self::record_row_removed`] is called for
+    /// it.
+    pub fn expired_ids(&mut self, now_ms: u64) -> Vec<Box<str>> {
+        if now_ms < self.first_expiry_ms {
             return Vec::new();
         }
 
-        self.first_end_ms = self
+        self.first_expiry_ms = self
             .entries
             .values()
-            .map(|entry| entry.until_ms)
+            .map(|entry| entry.expires_ms)
             .min()
             .unwrap_or(u64::MAX);
         self.entries
             .iter()
-            .filter(|(_, entry)| entry.until_ms <= now_ms)
+            .filter(|(_, entry)| entry.expires_ms <= now_ms)
             .map(|(id, _)| id.clone())
             .collect()
     }
 
-    pub fn is_due(&self, id: &str, now_ms: u64) -> bool {
+    pub fn is_expired(&self, id: &str, now_ms: u64) -> bool {
         self.entries
             .get(id)
-            .is_some_and(|entry| entry.until_ms <= now_ms)
+            .is_some_and(|entry| entry.expires_ms <= now_ms)
     }
 
     /// Records that the row was removed. An id that has renewed meanwhile stays, and writes its row
     /// again.
-    pub fn released(&mut self, id: &str, now_ms: u64) {
-        if self.is_due(id, now_ms)
+    pub fn record_row_removed(&mut self, id: &str, now_ms: u64) {
+        if self.is_expired(id, now_ms)
             && let Some(holder) = self.entries.remove(id).and_then(|entry| entry.holder)
-            && let Some(count @ 2..) = self.held.remove(&holder)
+            && let Some(count @ 2..) = self.entries_by_holder.remove(&holder)
         {
-            self.held.insert(holder, count - 1);
+            self.entries_by_holder.insert(holder, count - 1);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Tests of rows, the table and the roster.
+//! Tests the stored presence rows, a node's renewal table, and the roster of online ids.
 
 use super::roster::Roster;
 use super::table::Table;
@@ -26,11 +26,11 @@ fn all_up(_: NodeId) -> Option<u64> {
     None
 }
 
-fn first_away(away_ms: u64) -> impl Fn(NodeId) -> Option<u64> {
+fn node_one_away_for(away_ms: u64) -> impl Fn(NodeId) -> Option<u64> {
     move |node| (node == NodeId(1)).then_some(away_ms)
 }
 
-fn written(old: &Object, write: Option<Write>) -> Object {
+fn apply_write(old: &Object, write: Option<Write>) -> Object {
     let Write { replaces, row } = write.unwrap();
     let put = |row: PresenceClaim| Action::Put {
         content_type: String::new(),
@@ -50,7 +50,7 @@ fn written(old: &Object, write: Option<Write>) -> Object {
         basis: Basis::Read(Some(replaces)),
         condition: Condition::None,
         op: OpId(counter.into()),
-        keyed: false,
+        has_idempotency_key: false,
         op_until_ms: None,
     };
     let version = NewVersion {
@@ -58,11 +58,11 @@ fn written(old: &Object, write: Option<Write>) -> Object {
         counter,
         now_ms: 1,
         stamp_ms: 1,
-        fixed: None,
+        fixed_stamp: None,
         keyed_adds: KeyedAdds::Noted,
-        behind_ms: 0,
-        above: None,
-        memory: memory(0),
+        clock_lag_ms: 0,
+        highest_purged: None,
+        dedup_clock: memory(0),
     };
     let ApplyOutcome::Applied { object, .. } = apply(Some(old), &update, version) else {
         panic!("refused")
@@ -70,11 +70,11 @@ fn written(old: &Object, write: Option<Write>) -> Object {
     object
 }
 
-fn after(old: &Object, intent: Intent) -> Object {
-    written(old, plan(old, &intent, all_up))
+fn apply_intent(old: &Object, intent: Intent) -> Object {
+    apply_write(old, plan(old, &intent, all_up))
 }
 
-fn holders(object: &Object) -> Vec<u64> {
+fn nodes_with_rows(object: &Object) -> Vec<u64> {
     PresenceClaim::all_of(object)
         .iter()
         .map(|row| row.node.0)
@@ -82,7 +82,7 @@ fn holders(object: &Object) -> Vec<u64> {
 }
 
 #[test]
-fn a_row_has_golden_bytes() {
+fn row_serialization_is_stable() {
     assert_eq!(
         codec::hex(&row(2, "hi").encode()),
         "0102904ec8010268691fa98c08"
@@ -94,17 +94,17 @@ fn a_row_has_golden_bytes() {
 }
 
 #[test]
-fn a_move_keeps_the_time_of_arrival_and_is_no_news() {
-    let one = after(&Object::default(), Intent::Hold(row(1, "v")));
-    let both = after(&one, Intent::Hold(row(2, "v")));
+fn move_between_nodes_keeps_the_arrival_time_and_causes_no_event() {
+    let at_one_node = apply_intent(&Object::default(), Intent::Hold(row(1, "v")));
+    let at_both_nodes = apply_intent(&at_one_node, Intent::Hold(row(2, "v")));
     assert_eq!(
         (
-            holders(&both),
-            plan(&both, &Intent::Hold(row(1, "v")), all_up)
+            nodes_with_rows(&at_both_nodes),
+            plan(&at_both_nodes, &Intent::Hold(row(1, "v")), all_up)
         ),
         (vec![1, 2], None)
     );
-    let moved = after(&both, Intent::Release(NodeId(1)));
+    let moved = apply_intent(&at_both_nodes, Intent::Release(NodeId(1)));
     assert_eq!(
         PresenceClaim::all_of(&moved),
         [PresenceClaim {
@@ -113,52 +113,71 @@ fn a_move_keeps_the_time_of_arrival_and_is_no_news() {
         }]
     );
     assert_eq!(plan(&moved, &Intent::Release(NodeId(1)), all_up), None);
-    let changed = after(&moved, Intent::Hold(row(3, "w")));
+    let with_new_value = apply_intent(&moved, Intent::Hold(row(3, "w")));
     assert_eq!(
-        (holders(&changed), changed.siblings.len()),
+        (
+            nodes_with_rows(&with_new_value),
+            with_new_value.siblings.len()
+        ),
         (vec![3], 1),
         "the old value and the tombstone go"
     );
-    let gone = after(&changed, Intent::Remove);
+    let removed = apply_intent(&with_new_value, Intent::Remove);
     let mut roster = Roster::default();
-    let news = [one, both, moved, changed, gone]
+    let notifications = [at_one_node, at_both_nodes, moved, with_new_value, removed]
         .map(|object| roster.update("a", &PresenceClaim::all_of(&object)));
-    assert_eq!((news, roster.size()), ([true, false, false, true, true], 0));
+    assert_eq!(
+        (notifications, roster.size()),
+        ([true, false, false, true, true], 0)
+    );
 }
 
 #[test]
-fn the_row_of_a_lost_node_goes_after_its_ttl_and_takes_no_other_with_it() {
-    let one = after(&Object::default(), Intent::Hold(row(1, "")));
-    assert_eq!(plan(&one, &Intent::Sweep, first_away(10_999)), None);
-    let sweep = plan(&one, &Intent::Sweep, first_away(11_000));
-    assert_eq!(holders(&written(&one, sweep.clone())), [0; 0]);
+fn sweep_removes_only_the_expired_row_of_an_unreachable_node() {
+    let at_one_node = apply_intent(&Object::default(), Intent::Hold(row(1, "")));
     assert_eq!(
-        holders(&written(&after(&one, Intent::Hold(row(2, ""))), sweep)),
+        plan(&at_one_node, &Intent::Sweep, node_one_away_for(10_999)),
+        None
+    );
+    let sweep = plan(&at_one_node, &Intent::Sweep, node_one_away_for(11_000));
+    assert_eq!(
+        nodes_with_rows(&apply_write(&at_one_node, sweep.clone())),
+        [0; 0]
+    );
+    assert_eq!(
+        nodes_with_rows(&apply_write(
+            &apply_intent(&at_one_node, Intent::Hold(row(2, ""))),
+            sweep
+        )),
         [2],
         "it moved during the sweep"
     );
     assert_eq!(
-        holders(&written(
-            &one,
-            plan(&one, &Intent::Hold(row(2, "")), first_away(0))
+        nodes_with_rows(&apply_write(
+            &at_one_node,
+            plan(
+                &at_one_node,
+                &Intent::Hold(row(2, "")),
+                node_one_away_for(0)
+            )
         )),
         [2]
     );
 }
 
 #[test]
-fn a_renewal_needs_no_write_unless_the_row_differs_or_is_in_doubt() {
+fn renewal_needs_no_write_unless_the_row_differs_or_is_unverified() {
     let mut table = Table::default();
-    let mine = row(1, "v");
+    let own_row = row(1, "v");
     let store = |table: &mut Table, meanwhile: fn(&mut Table)| {
         table.begin_check("a");
         meanwhile(table);
-        table.stored("a", &mine);
+        table.mark_stored("a", &own_row);
     };
-    assert!(!table.renew("a", &mine, 0));
+    assert!(!table.renew("a", &own_row, 0));
     store(&mut table, |table| table.observe("a", None, 0));
     assert!(
-        !table.renew("a", &mine, 0),
+        !table.renew("a", &own_row, 0),
         "a removal may have followed the write"
     );
     store(&mut table, |_| {});
@@ -166,7 +185,7 @@ fn a_renewal_needs_no_write_unless_the_row_differs_or_is_in_doubt() {
         "a",
         &PresenceClaim {
             since_ms: 7,
-            ..mine.clone()
+            ..own_row.clone()
         },
         0
     ));
@@ -175,31 +194,31 @@ fn a_renewal_needs_no_write_unless_the_row_differs_or_is_in_doubt() {
         "a",
         &PresenceClaim {
             ttl_ms: 5000,
-            ..mine.clone()
+            ..own_row.clone()
         },
         0
     ));
-    table.doubt_all();
-    assert!(!table.renew("a", &mine, 0));
+    table.mark_all_unverified();
+    assert!(!table.renew("a", &own_row, 0));
 }
 
 #[test]
-fn an_entry_ends_with_its_ttl_and_a_row_from_before_a_restart_gets_one_more() {
+fn entry_expires_after_its_ttl_and_a_row_from_before_a_restart_gets_a_new_ttl() {
     let mut table = Table::default();
     table.renew("a", &row(1, ""), 0);
     table.observe("a", Some(&row(1, "")), 5000);
     table.observe("old", Some(&row(1, "")), 5000);
-    assert!(table.due(9999).is_empty());
-    assert_eq!(table.due(10_000), ["a".into()]);
+    assert!(table.expired_ids(9999).is_empty());
+    assert_eq!(table.expired_ids(10_000), ["a".into()]);
     table.renew("a", &row(1, ""), 10_001);
-    table.released("a", 10_002);
-    assert_eq!(table.due(15_000), ["old".into()]);
+    table.record_row_removed("a", 10_002);
+    assert_eq!(table.expired_ids(15_000), ["old".into()]);
     assert_eq!(
-        table.due(15_001),
+        table.expired_ids(15_001),
         ["old".into()],
         "until its row is removed"
     );
-    table.released("old", 15_001);
+    table.record_row_removed("old", 15_001);
     assert_eq!((table.count(), table.has("a")), (1, true));
 }
 
@@ -211,18 +230,18 @@ fn the_roster_counts_an_id_once_and_finds_abandoned_rows() {
     roster.update("b/1", &[row(2, "")]);
     let count = roster.count("a/", |node| node != NodeId(1));
     assert_eq!(
-        (count.ids, count.unknown, count.by_node),
+        (count.ids, count.unreachable_ids, count.by_node),
         (2, 1, [(NodeId(1), 2), (NodeId(2), 1)].into())
     );
-    assert!(roster.abandoned(first_away(10_000)).is_empty());
+    assert!(roster.abandoned(node_one_away_for(10_000)).is_empty());
     assert_eq!(
-        roster.abandoned(first_away(11_000)),
+        roster.abandoned(node_one_away_for(11_000)),
         ["a/1".into(), "a/2".into()]
     );
 }
 
 #[test]
-fn the_rows_of_a_bucket_come_once_are_limited_and_go_with_it() {
+fn starting_presence_is_idempotent_and_limited_and_bucket_removal_frees_a_slot() {
     let mut state = State::default();
     let start = |number: usize| Command::StartPresence {
         bucket: format!("b{number}"),

@@ -1,5 +1,6 @@
-//! The archive holds dead jobs that do not fit into the row of their group. Each gets its own row
-//! in the same bucket, so indexes, counts and backups treat it like a dead job without a group.
+//! The archive holds dead jobs that do not fit into the row of their group. Each such job gets its
+//! own row in the same bucket, so indexes, counts and backups treat it like a dead job without a
+//! group.
 //!
 //! ```text
 //! key = ~dead/GROUP/JOB
@@ -58,7 +59,7 @@ impl QueueRow {
     /// The oldest dead jobs, which must move to the archive.
     pub fn jobs_to_archive(&self) -> &[Job] {
         let mut bytes = 0;
-        let staying = self
+        let jobs_that_fit = self
             .dead
             .iter()
             .rev()
@@ -67,6 +68,8 @@ impl QueueRow {
                 bytes += job.bytes();
                 bytes <= GROUP_BYTES_MAX
             });
-        self.dead.split_at(self.dead.len() - staying.count()).0
+        self.dead
+            .split_at(self.dead.len() - jobs_that_fit.count())
+            .0
     }
 }

@@ -64,7 +64,11 @@ pub struct RunningJob {
 impl RunningJob {
     /// Whether `group` in `queue` may be blocked until this job ends.
     pub fn blocks_group(&self, queue: &str, group: Option<&str>) -> bool {
-        group == Some(&self.id.key) && self.queue.as_ref().is_none_or(|own| own == queue)
+        group == Some(&self.id.key)
+            && self
+                .queue
+                .as_ref()
+                .is_none_or(|own_queue| own_queue == queue)
     }
 }
 

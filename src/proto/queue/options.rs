@@ -8,8 +8,8 @@ use super::row::Body;
 use super::step::NewJob;
 use super::{GROUP_NAME_BYTES_MAX, JOB_BYTES_MAX, UNGROUPED_PREFIX};
 
-pub const TRIES_MAX: u32 = 1000;
-const DEFAULT_TRIES: u32 = 5;
+pub const JOB_ATTEMPTS_MAX: u32 = 1000;
+const DEFAULT_ATTEMPTS: u32 = 5;
 const DEFAULT_BACKOFF_MS: u64 = 1000;
 const DURATION_MS_MAX: u64 = 366 * 86_400_000;
 
@@ -20,6 +20,7 @@ pub struct JobOptions {
     pub group: Option<String>,
     pub delay: Option<u64>,
     pub ttl: Option<u64>,
+    /// The maximum number of attempts.
     pub tries: Option<u32>,
     pub backoff: Option<u64>,
     /// When an app object enqueued the job. `delay` and `ttl` count from then, however late the job
@@ -88,9 +89,9 @@ impl JobOptions {
             "ttl",
             "it counts from the put, so it must be above 0 and above `delay`",
         )?;
-        let tries = self.tries.unwrap_or(DEFAULT_TRIES);
+        let tries = self.tries.unwrap_or(DEFAULT_ATTEMPTS);
         check(
-            (1..=TRIES_MAX).contains(&tries),
+            (1..=JOB_ATTEMPTS_MAX).contains(&tries),
             "tries",
             "it is between 1 and 1000",
         )?;
@@ -103,7 +104,7 @@ impl JobOptions {
             ttl_ms: self.ttl,
             tries,
             backoff_ms: self.backoff.unwrap_or(DEFAULT_BACKOFF_MS),
-            name: None,
+            idempotency_key: None,
         })
     }
 }

@@ -1,6 +1,6 @@
 //! Saves the results of the requests that a job has completed with an idempotency key (`once`), so
-//! that its next run does not repeat them. Objects and groups forget such keys after minutes, while
-//! a job can wait for days between runs.
+//! that its next run does not repeat them. App objects and job groups forget such keys after
+//! minutes, while a job can wait for days between runs.
 
 use std::collections::BTreeMap;
 

@@ -22,8 +22,9 @@ pub struct QueueRow {
     /// never before the group's previous job ended.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ready: Option<u64>,
-    /// When the row next needs maintenance: the time at which the next job dies unless it finishes
-    /// first, or a past time if dead jobs are waiting to be archived.
+    /// When the row next needs maintenance: the time at which the next job is marked dead (by its
+    /// TTL or its last lease) unless it finishes first, or a past time if dead jobs are waiting to
+    /// be archived.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub due: Option<u64>,
     /// When the last job died.
@@ -56,12 +57,14 @@ pub struct Job {
     /// The time to live, counted from `put`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl: Option<u64>,
+    /// The maximum number of attempts.
     pub tries: u32,
+    /// The pause in milliseconds after the first failure. It doubles with each further failure.
     pub backoff: u64,
     /// A hash of the put's `Idempotency-Key`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub once: Option<Tag>,
-    /// The number of tries used so far.
+    /// The number of attempts used so far.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub taken: u32,
     /// The job's current delay, lease or back-off.
@@ -80,7 +83,8 @@ pub struct Job {
     pub death: Option<Death>,
     #[serde(default, skip_serializing_if = "JobProgress::is_empty")]
     pub progress: JobProgress,
-    /// The device whose request enqueued the job. The job's writes count against its quota.
+    /// The device whose request enqueued the job. The job's writes count against that device's
+    /// quota.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub device: Option<Tag>,
     #[serde(rename = "type", default, skip_serializing_if = "String::is_empty")]
@@ -112,7 +116,7 @@ pub struct Death {
 pub enum Cause {
     Expired,
     Failed,
-    /// The lease of the job's last try expired without a report.
+    /// The lease of the job's last attempt expired without a report.
     Abandoned,
 }
 
@@ -189,15 +193,15 @@ impl Span {
         self.again.unwrap_or(self.from).saturating_add(self.ms)
     }
 
-    /// Restarts the span now if its start lies in the future, and undoes that once the clock has
-    /// caught up. Returns whether the span changed.
+    /// Restarts the span now if its start lies in the future, and undoes the restart once the clock
+    /// has caught up. Returns whether the span changed.
     fn follow_clock(&mut self, now_ms: u64) -> bool {
-        let restart = self
+        let restart_ms = self
             .again
-            .filter(|again| !is_in_the_future(*again, now_ms))
+            .filter(|substitute_start| !is_in_the_future(*substitute_start, now_ms))
             .unwrap_or(now_ms);
-        let again = is_in_the_future(self.from, now_ms).then_some(restart);
-        std::mem::replace(&mut self.again, again) != again
+        let substitute_start = is_in_the_future(self.from, now_ms).then_some(restart_ms);
+        std::mem::replace(&mut self.again, substitute_start) != substitute_start
     }
 }
 
@@ -228,11 +232,11 @@ impl Job {
     /// When the job dies unless it finishes first. A running job may outlive its TTL until its
     /// lease ends.
     fn dies_at_ms(&self) -> Option<u64> {
-        let free_ms = self.lease().map_or(0, Span::end);
+        let lease_end_ms = self.lease().map_or(0, Span::end);
         if self.taken >= self.tries {
-            Some(free_ms)
+            Some(lease_end_ms)
         } else {
-            self.expires_ms().map(|at| at.max(free_ms))
+            self.expires_ms().map(|at| at.max(lease_end_ms))
         }
     }
 
@@ -243,7 +247,8 @@ impl Job {
         // as expired.
         let is_too_old = |ttl| {
             now_ms >= self.put.saturating_add(ttl)
-                || (time.doubt_ms == 0 && is_in_the_future(self.put.saturating_sub(ttl), now_ms))
+                || (time.uncertainty_ms == 0
+                    && is_in_the_future(self.put.saturating_sub(ttl), now_ms))
         };
 
         if self.lease().is_some() && self.is_waiting(now_ms) {
@@ -294,14 +299,14 @@ impl QueueRow {
 
     /// Like [`Self::advance`], but also takes into account how far the nodes' clocks disagree.
     pub fn advance_to(&mut self, time: ClusterTime) -> bool {
-        self.doubt_ms = time.doubt_ms;
+        self.doubt_ms = time.uncertainty_ms;
         self.advance(time.now_ms)
     }
 
     pub(super) fn time(&self) -> ClusterTime {
         ClusterTime {
             now_ms: self.at,
-            doubt_ms: self.doubt_ms,
+            uncertainty_ms: self.doubt_ms,
         }
     }
 
@@ -321,8 +326,9 @@ impl QueueRow {
         }
 
         let time = self.time();
-        let dying = |(index, job): (usize, &Job)| Some((index, job.cause_of_death(time)?));
-        while let Some((index, cause)) = self.jobs.iter().enumerate().find_map(dying) {
+        let index_and_cause =
+            |(index, job): (usize, &Job)| Some((index, job.cause_of_death(time)?));
+        while let Some((index, cause)) = self.jobs.iter().enumerate().find_map(index_and_cause) {
             self.mark_dead(index, cause);
             is_changed = true;
         }
@@ -355,8 +361,8 @@ impl QueueRow {
         });
     }
 
-    /// Ends the lease of the running job and refunds its try, because no worker will report to a
-    /// restored cluster. The job can then rerun at once, before the app objects that it called
+    /// Ends the lease of the running job and refunds its attempt, because no worker will report to
+    /// a restored cluster. The job can then rerun at once, before the app objects that it called
     /// forget the idempotency keys of those calls. Returns whether a job was running.
     pub fn release_after_restore(&mut self) -> bool {
         let Some(job) = self.jobs.first_mut().filter(|job| job.lease().is_some()) else {

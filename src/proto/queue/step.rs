@@ -39,7 +39,7 @@ pub struct NewJob {
     pub tries: u32,
     pub backoff_ms: u64,
     /// A hash of the put's `Idempotency-Key`.
-    pub name: Option<OpId>,
+    pub idempotency_key: Option<OpId>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,14 +53,14 @@ pub enum QueueStep {
         take: Tag,
         report: Report,
     },
-    Order(JobCommand, TargetJobs),
+    Command(JobCommand, TargetJobs),
     /// Only advances the row to the current time.
     Advance,
-    /// A put made by the app's job with this id. If that job is dead, the put may reuse its
-    /// idempotency key.
+    /// A put made by one of the app's jobs, whose id is the `Tag`. If that job is dead, the put may
+    /// reuse that job's idempotency key.
     PutByJob(NewJob, Tag, Reserve),
-    /// A take that uses no try, for a worker that survives when a job crashes. The worker reports
-    /// such a crash with [`Report::Charge`].
+    /// A take that does not count as an attempt, for a worker that survives when a job crashes. The
+    /// worker reports such a crash with [`Report::Charge`].
     Lease {
         lease_ms: u64,
     },
@@ -68,17 +68,17 @@ pub enum QueueStep {
     Evict(Vec<Tag>),
     /// Retries a dead job from the archive, given as JSON.
     Revive(String),
-    /// A put that a request of this device has caused.
+    /// A put caused by a request of the device that the `Tag` identifies.
     PutByDevice(NewJob, Tag),
-    /// A report and, if that changes its job, a take. The reply is that of the take if it leases a
-    /// job, and otherwise that of the report.
+    /// A report, followed by a take if the report changes its job. Replies with the leased job if
+    /// there is one, and otherwise with the report's reply.
     ReportAndTake {
         job: Tag,
         take: Tag,
         report: Report,
         next: LeaseTerms,
     },
-    /// Releases a job whose take has reached no worker. See [`QueueRow::undo_take`].
+    /// Releases a job whose lease never reached a worker. See [`QueueRow::undo_take`].
     UndoTake {
         job: Tag,
         take: Tag,
@@ -90,14 +90,14 @@ pub enum QueueStep {
 pub struct LeaseTerms {
     pub lease_ms: u64,
     /// False for a [`QueueStep::Lease`].
-    pub uses_a_try: bool,
+    pub uses_an_attempt: bool,
 }
 
 impl From<LeaseTerms> for QueueStep {
     fn from(
         LeaseTerms {
             lease_ms,
-            uses_a_try,
+            uses_an_attempt: uses_a_try,
         }: LeaseTerms,
     ) -> Self {
         if uses_a_try {
@@ -115,8 +115,8 @@ pub enum Reserve {
     /// For a job that has already put jobs into this group, and would repeat those puts if it had
     /// to run again.
     Single,
-    /// For a job whose own group is at least as full as the target. This prevents deadlock: among
-    /// groups that wait for each other, the fullest can always make progress.
+    /// For a job whose own group is at least as full as the target group. This prevents deadlock:
+    /// among groups that wait for each other, the fullest can always make progress.
     Double,
 }
 
@@ -134,13 +134,13 @@ pub enum Report {
     Extend {
         lease_ms: Option<u64>,
     },
-    /// Returns the job to the queue and refunds its try, because the job is not at fault.
+    /// Returns the job to the queue and refunds its attempt, because the job is not at fault.
     Release,
-    /// Ends a [`QueueStep::Lease`] with a failure of the job, which uses a try.
+    /// Ends a [`QueueStep::Lease`] with a failure of the job, which uses an attempt.
     Charge {
         error: String,
     },
-    /// Ends a [`QueueStep::Lease`] without using a try.
+    /// Ends a [`QueueStep::Lease`] without using an attempt.
     Defer {
         reason: String,
         delay_ms: u64,
@@ -152,7 +152,7 @@ pub enum Report {
 /// An administrative command on the jobs of a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JobCommand {
-    /// Requeues dead jobs at the end of their group, and resets their try count and TTL.
+    /// Requeues dead jobs at the end of their group, and resets their attempt count and TTL.
     Retry,
     /// Removes dead jobs.
     Drop,
@@ -174,7 +174,7 @@ pub enum TargetJobs {
 pub struct LeasedJob {
     pub job: Tag,
     pub take: Tag,
-    pub nth_try: u32,
+    pub attempt_number: u32,
     pub tries: u32,
     pub put_ms: u64,
     pub expires_ms: Option<u64>,
@@ -189,12 +189,12 @@ pub enum Reply {
     Duplicate(Tag),
     Taken(LeasedJob),
     /// The report has changed the job.
-    Noted,
-    /// The command has changed `jobs` jobs. Another `left` jobs stay dead, because the group is
-    /// full.
-    Ordered {
+    ReportApplied,
+    /// The command has changed `jobs` jobs. The second field counts the jobs that stay dead because
+    /// the group is full.
+    CommandApplied {
         jobs: usize,
-        left: usize,
+        still_dead: usize,
     },
     /// No job is ready, or the report has nothing to change.
     Nothing,
@@ -202,10 +202,10 @@ pub enum Reply {
     /// The receipt is no longer valid.
     Stale,
     /// The idempotency key belongs to a job with a different body.
-    NameReused,
+    IdempotencyKeyReused,
     Unreadable,
     /// Like [`Self::Taken`], for a job with saved progress or with a device.
-    TakenWith {
+    TakenWithExtras {
         taken: LeasedJob,
         progress: JobProgress,
         device: Option<Tag>,
@@ -221,9 +221,9 @@ impl QueueStep {
         }
     }
 
-    /// The step that gives back the job that this one has leased, with its try.
-    pub fn release(&self, reply: &Reply) -> Option<Self> {
-        let (Reply::Taken(taken) | Reply::TakenWith { taken, .. }) = reply else {
+    /// Returns the step that releases the job which `self` has leased, and refunds the attempt.
+    pub fn release_step(&self, reply: &Reply) -> Option<Self> {
+        let (Reply::Taken(taken) | Reply::TakenWithExtras { taken, .. }) = reply else {
             return None;
         };
         if matches!(
@@ -231,7 +231,7 @@ impl QueueStep {
             Self::Take { .. }
                 | Self::ReportAndTake {
                     next: LeaseTerms {
-                        uses_a_try: true,
+                        uses_an_attempt: true,
                         ..
                     },
                     ..
@@ -260,9 +260,9 @@ impl Reply {
             self,
             Self::Put(_)
                 | Self::Taken(_)
-                | Self::TakenWith { .. }
-                | Self::Noted
-                | Self::Ordered { jobs: 1.., .. }
+                | Self::TakenWithExtras { .. }
+                | Self::ReportApplied
+                | Self::CommandApplied { jobs: 1.., .. }
         )
     }
 }
@@ -278,8 +278,8 @@ impl NewJob {
 
 impl QueueRow {
     /// Applies a [`QueueStep::UndoTake`], and returns whether the row has changed. Call it before
-    /// [`Self::advance`], which would kill the job if an outage has outlasted the lease of its last
-    /// try.
+    /// [`Self::advance`], which would mark the job dead if an outage has outlasted the lease of its
+    /// last attempt.
     pub fn undo_take(&mut self, step: &QueueStep) -> bool {
         let QueueStep::UndoTake { job, take } = step else {
             return false;
@@ -301,19 +301,22 @@ impl QueueRow {
             }
             QueueStep::Take { lease_ms } => self.take(*lease_ms, tag, 1),
             QueueStep::Lease { lease_ms } => self.take(*lease_ms, tag, 0),
-            QueueStep::Evict(copied) => {
+            QueueStep::Evict(fingerprints) => {
                 let jobs = self
                     .dead
-                    .extract_if(.., |job| copied.contains(&job.fingerprint()))
+                    .extract_if(.., |job| fingerprints.contains(&job.fingerprint()))
                     .count();
-                Reply::Ordered { jobs, left: 0 }
+                Reply::CommandApplied {
+                    jobs,
+                    still_dead: 0,
+                }
             }
             QueueStep::Revive(json) => {
                 serde_json::from_str(json).map_or(Reply::Unreadable, |job| {
                     let is_requeued = self.revive(job);
-                    Reply::Ordered {
+                    Reply::CommandApplied {
                         jobs: is_requeued.into(),
-                        left: (!is_requeued).into(),
+                        still_dead: (!is_requeued).into(),
                     }
                 })
             }
@@ -333,7 +336,7 @@ impl QueueRow {
                 report,
                 next,
             } => {
-                let reported = self.apply(
+                let report_reply = self.apply(
                     &QueueStep::Report {
                         job: *job,
                         take: *take,
@@ -341,13 +344,17 @@ impl QueueRow {
                     },
                     tag,
                 );
-                if !reported.is_a_change() {
-                    return reported;
+                if !report_reply.is_a_change() {
+                    return report_reply;
                 }
-                let taken = self.take(next.lease_ms, tag, next.uses_a_try.into());
-                if taken.is_a_change() { taken } else { reported }
+                let take_reply = self.take(next.lease_ms, tag, next.uses_an_attempt.into());
+                if take_reply.is_a_change() {
+                    take_reply
+                } else {
+                    report_reply
+                }
             }
-            QueueStep::Order(command, targets) => self.apply_command(*command, *targets),
+            QueueStep::Command(command, targets) => self.apply_command(*command, *targets),
             QueueStep::Advance | QueueStep::UndoTake { .. } => Reply::Nothing,
         };
 
@@ -373,16 +380,16 @@ impl QueueRow {
     /// Whether the group is too full for the largest possible job. JSON escaping can double a job's
     /// size.
     pub fn may_refuse_puts(&self) -> bool {
-        let largest_job = 2 * (JOB_BYTES_MAX + ERROR_BYTES_MAX);
+        let largest_job_bytes = 2 * (JOB_BYTES_MAX + ERROR_BYTES_MAX);
         self.jobs.len() >= GROUP_JOBS_MAX
-            || self.jobs.iter().map(Job::bytes).sum::<usize>() + largest_job > GROUP_BYTES_MAX
+            || self.jobs.iter().map(Job::bytes).sum::<usize>() + largest_job_bytes > GROUP_BYTES_MAX
     }
 
     fn group_has_room(&self, job: &Job, reserve: Reserve) -> bool {
-        let reserves = reserve as usize;
+        let reserve_levels = reserve as usize;
         let bytes: usize = self.jobs.iter().chain([job]).map(Job::bytes).sum();
-        self.jobs.len() < GROUP_JOBS_MAX + reserves * RESERVE_JOBS
-            && bytes <= GROUP_BYTES_MAX + reserves * JOB_BYTES_MAX
+        self.jobs.len() < GROUP_JOBS_MAX + reserve_levels * RESERVE_JOBS
+            && bytes <= GROUP_BYTES_MAX + reserve_levels * JOB_BYTES_MAX
     }
 
     fn row_has_room(&self, job: &Job) -> bool {
@@ -408,41 +415,41 @@ impl QueueRow {
         reserve: Reserve,
         device: Option<Tag>,
     ) -> Reply {
-        let once = new
-            .name
+        let idempotency_hash = new
+            .idempotency_key
             .map(|name| Tag(xxhash_rust::xxh3::xxh3_64(&name.0.to_le_bytes())));
         let other_dead = self.dead.iter().filter(|job| Some(job.id) != parent_job);
-        if let Some(known) = self
+        if let Some(existing_job) = self
             .jobs
             .iter()
             .chain(other_dead)
-            .find(|job| once.is_some() && job.once == once)
+            .find(|job| idempotency_hash.is_some() && job.once == idempotency_hash)
         {
-            return if known.body == new.body {
-                Reply::Duplicate(known.id)
+            return if existing_job.body == new.body {
+                Reply::Duplicate(existing_job.id)
             } else {
-                Reply::NameReused
+                Reply::IdempotencyKeyReused
             };
         }
 
         // An app object may repeat its put after the idempotency key is forgotten. Deriving the id
         // from that key lets workers detect the duplicate.
         let id = if new.since_ms.is_some() {
-            once.unwrap_or(id)
+            idempotency_hash.unwrap_or(id)
         } else {
             id
         };
-        let put = new.since_ms.unwrap_or(self.time().latest_ms());
+        let put_ms = new.since_ms.unwrap_or(self.time().latest_ms());
         let job = Job {
             id,
             place: self.next_sequence_number(),
-            put,
+            put: put_ms,
             ttl: new.ttl_ms,
             tries: new.tries,
             backoff: new.backoff_ms,
-            once,
+            once: idempotency_hash,
             taken: 0,
-            wait: (new.delay_ms > 0).then(|| Span::new(put, new.delay_ms)),
+            wait: (new.delay_ms > 0).then(|| Span::new(put_ms, new.delay_ms)),
             take: None,
             failed: false,
             error: None,
@@ -468,9 +475,9 @@ impl QueueRow {
         Reply::Put(id)
     }
 
-    /// Leases the first job. An ordinary take uses a try up front, so that a job which crashes its
-    /// workers runs out of tries.
-    fn take(&mut self, lease_ms: u64, take: Tag, tries_used: u32) -> Reply {
+    /// Leases the first job. An ordinary take uses an attempt up front, so that a job which crashes
+    /// its workers runs out of attempts.
+    fn take(&mut self, lease_ms: u64, take: Tag, attempts_used: u32) -> Reply {
         let from_ms = self.time().latest_ms();
         let eligible_jobs = if Mutant::SkipTheFirstJob.is_on() {
             2
@@ -487,7 +494,7 @@ impl QueueRow {
         };
 
         let nth_try = job.taken + 1;
-        job.taken += tries_used;
+        job.taken += attempts_used;
         job.take = Some(take);
         job.failed = false;
         job.wait = Some(Span::new(from_ms, lease_ms));
@@ -495,7 +502,7 @@ impl QueueRow {
         let taken = LeasedJob {
             job: job.id,
             take,
-            nth_try,
+            attempt_number: nth_try,
             tries: job.tries,
             put_ms: job.put,
             expires_ms: job.expires_ms(),
@@ -505,7 +512,7 @@ impl QueueRow {
         if job.progress.is_empty() && job.device.is_none() {
             Reply::Taken(taken)
         } else {
-            Reply::TakenWith {
+            Reply::TakenWithExtras {
                 taken,
                 progress: job.progress.clone(),
                 device: job.device,
@@ -520,8 +527,8 @@ impl QueueRow {
         // Reports must not grow the row without bound while its dead jobs wait for the archive.
         let may_grow = self.dead.is_empty() || self.bytes() <= ROW_BYTES_MAX;
 
-        let mut all = self.jobs.iter_mut().chain(&mut self.dead).enumerate();
-        let Some((index, job)) = all.find(|(_, job)| job.id == id) else {
+        let mut all_jobs = self.jobs.iter_mut().chain(&mut self.dead).enumerate();
+        let Some((index, job)) = all_jobs.find(|(_, job)| job.id == id) else {
             return if matches!(report, Report::Extend { .. }) {
                 Reply::Stale
             } else {
@@ -598,7 +605,7 @@ impl QueueRow {
                 job.wait = job.wait.map(|_| Span::new(self.at, RELEASE_PAUSE_MS));
             }
         }
-        Reply::Noted
+        Reply::ReportApplied
     }
 
     fn apply_command(&mut self, command: JobCommand, targets: TargetJobs) -> Reply {
@@ -610,9 +617,9 @@ impl QueueRow {
                 .jobs
                 .iter_mut()
                 .filter(|job| is_selected(job) && is_delayed(job));
-            return Reply::Ordered {
+            return Reply::CommandApplied {
                 jobs: delayed.filter_map(|job| job.wait.take()).count(),
-                left: 0,
+                still_dead: 0,
             };
         }
 
@@ -621,12 +628,12 @@ impl QueueRow {
         } else {
             &mut self.dead
         };
-        let selected = list.iter().filter(|job| is_selected(job)).count();
+        let selected_count = list.iter().filter(|job| is_selected(job)).count();
         if command != JobCommand::Retry {
             list.retain(|job| !is_selected(job));
-            return Reply::Ordered {
-                jobs: selected,
-                left: 0,
+            return Reply::CommandApplied {
+                jobs: selected_count,
+                still_dead: 0,
             };
         }
 
@@ -641,14 +648,14 @@ impl QueueRow {
         {
             jobs += 1;
         }
-        Reply::Ordered {
+        Reply::CommandApplied {
             jobs,
-            left: selected - jobs,
+            still_dead: selected_count - jobs,
         }
     }
 
     /// Requeues a dead job at the end of the group. Returns false if the group is full. A job can
-    /// be both in this row and in the archive, so one that is already live is not added again.
+    /// be both in this row and in the archive, so a job that is already live is not added again.
     fn revive(&mut self, job: Job) -> bool {
         let [is_alive, is_dead] =
             [&self.jobs, &self.dead].map(|list| list.iter().any(|other| other.id == job.id));

@@ -16,15 +16,15 @@ const ROWS_MAX: usize = 4096;
 pub const REFILL_ROWS_MAX: u32 = 1024;
 /// How far a search looks ahead.
 pub const LOOKAHEAD_MS: u64 = 10 * SKEW_MS;
-/// A row that is offered, and does not change, is offered again after this time.
+/// How long an offered row is reserved. If it has not changed by then, it is offered again.
 const RESERVATION_MS: u64 = 1_000;
-/// A job without a group may go before one that is this much older, if that saves a request to
-/// another node.
+/// A job without a group may overtake a job that is up to this much older, if that saves a request
+/// to another node.
 const OVERTAKE_MS: u64 = 100;
-/// The most rows that such a job may pass.
+/// The most rows that a job without a group may overtake.
 const OVERTAKE_ROWS_MAX: usize = 64;
 
-/// A row's `ready` and its key, as the index sorts them.
+/// A position in the `ready` index: the time at which a row is ready, and its key.
 pub type Position = (u64, Blob);
 
 #[derive(Debug)]
@@ -53,7 +53,7 @@ pub struct OfferContext {
     pub steady_ms: u64,
     /// The partitions for which this node is the first owner: the first live node among their
     /// replicas.
-    pub leads: Partitions,
+    pub first_owner_partitions: Partitions,
 }
 
 impl WindowEntry {
@@ -82,7 +82,7 @@ impl Window {
     /// Updates the entry of `key` with the head and version of the local row, or removes it if
     /// `stored` is `None`.
     pub fn update_row(&mut self, key: Blob, partition: PartitionId, stored: Option<(Head, u64)>) {
-        let old = self
+        let old_entry = self
             .ready_by_key
             .remove(&key)
             .and_then(|ready| self.rows.remove(&(ready, key.clone())));
@@ -99,11 +99,11 @@ impl Window {
             return;
         }
 
-        // Keep the reservation if the version is unchanged: the first Paxos phase of a take
-        // rewrites the stored cell with the same value.
-        let reserved_until_ms = old
-            .filter(|old| old.version == version)
-            .map_or(0, |old| old.reserved_until_ms);
+        // Keep the reservation if the version is unchanged: the Paxos prepare phase of a dequeue
+        // rewrites the stored row with the same value.
+        let reserved_until_ms = old_entry
+            .filter(|old_entry| old_entry.version == version)
+            .map_or(0, |old_entry| old_entry.reserved_until_ms);
         self.ready_by_key.insert(key.clone(), ready);
         self.rows.insert(
             (ready, key),
@@ -116,9 +116,9 @@ impl Window {
         );
 
         if self.rows.len() > ROWS_MAX
-            && let Some(((_, last), _)) = self.rows.pop_last()
+            && let Some(((_, last_key), _)) = self.rows.pop_last()
         {
-            self.ready_by_key.remove(&last);
+            self.ready_by_key.remove(&last_key);
             self.end = self
                 .rows
                 .last_key_value()
@@ -137,14 +137,14 @@ impl Window {
         for ((ready, key), entry) in
             upcoming.filter(|(_, entry)| entry.available_in_ms(context) == 0)
         {
-            if context.leads.contains(entry.partition) {
+            if context.first_owner_partitions.contains(entry.partition) {
                 entry.reserved_until_ms = context.steady_ms + RESERVATION_MS;
-                offer.own.push(key.clone());
-            } else if offer.others.len() < limit {
-                offer.others.push((key.clone(), *ready));
+                offer.own_rows.push(key.clone());
+            } else if offer.other_rows.len() < limit {
+                offer.other_rows.push((key.clone(), *ready));
             }
-            if offer.own.len() >= limit {
-                offer.others.clear();
+            if offer.own_rows.len() >= limit {
+                offer.other_rows.clear();
                 break;
             }
         }
@@ -166,23 +166,25 @@ impl Window {
             .filter(|(_, entry)| entry.available_in_ms(context) == 0);
         let ((oldest_ms, _), oldest) = available.clone().next()?;
 
-        // Groups are served strictly in order, so a group neither passes another row nor is passed.
-        let own = available
+        // Groups are served strictly in order, so a group's row neither overtakes another row nor
+        // is overtaken.
+        let local_row = available
             .take(OVERTAKE_ROWS_MAX)
             .take_while(|((ready, key), _)| {
                 *ready <= oldest_ms + OVERTAKE_MS && is_ungrouped(&key.0)
             })
-            .find(|(_, entry)| context.leads.contains(entry.partition));
-        Some(own.map_or(oldest.partition, |(_, entry)| entry.partition))
+            .find(|(_, entry)| context.first_owner_partitions.contains(entry.partition));
+        Some(local_row.map_or(oldest.partition, |(_, entry)| entry.partition))
     }
 
     /// The time until [`Self::offer`] has a row for which this node is the first owner, capped at
     /// [`SKEW_MS`].
     pub fn next_offer_in_ms(&self, context: &OfferContext) -> u64 {
-        let own = self
+        let local_rows = self
             .upcoming(context.now_ms)
-            .filter(|(_, entry)| context.leads.contains(entry.partition));
-        own.map(|(_, entry)| entry.available_in_ms(context))
+            .filter(|(_, entry)| context.first_owner_partitions.contains(entry.partition));
+        local_rows
+            .map(|(_, entry)| entry.available_in_ms(context))
             .fold(SKEW_MS, u64::min)
     }
 }
@@ -193,10 +195,10 @@ mod tests {
 
     use super::*;
 
-    const NOW: OfferContext = OfferContext {
+    const CONTEXT: OfferContext = OfferContext {
         now_ms: 100,
         steady_ms: 0,
-        leads: Partitions::ALL,
+        first_owner_partitions: Partitions::ALL,
     };
 
     fn ready_at(ready_ms: u64) -> Head {
@@ -206,7 +208,7 @@ mod tests {
         }
     }
 
-    fn note(window: &mut Window, (ready, key): &Position, version: u64) {
+    fn put_row(window: &mut Window, (ready, key): &Position, version: u64) {
         window.update_row(
             key.clone(),
             PartitionId(0),
@@ -216,47 +218,51 @@ mod tests {
 
     #[test]
     fn a_backlog_larger_than_the_window_is_offered_once_and_in_order() {
-        let all: Vec<Position> = (0..10_000_u64)
+        let backlog: Vec<Position> = (0..10_000_u64)
             .map(|it| (it * 7 % 5, Blob(it.to_string().into())))
             .collect();
         let mut window = Window::default();
         window.extend_to((LOOKAHEAD_MS, Blob::default()));
-        all.iter().for_each(|row| note(&mut window, row, 0));
+        backlog.iter().for_each(|row| put_row(&mut window, row, 0));
         assert_eq!(
             (window.rows.len(), window.ready_by_key.len()),
             (ROWS_MAX, ROWS_MAX)
         );
-        let index = BTreeSet::from_iter(all);
+        let index = BTreeSet::from_iter(backlog);
         for (_, key) in &index {
-            if let Some(after) = window.refill_position(NOW.now_ms).cloned() {
+            if let Some(refill_position) = window.refill_position(CONTEXT.now_ms).cloned() {
                 let page: Vec<_> = index
                     .iter()
-                    .filter(|it| **it > after)
+                    .filter(|it| **it > refill_position)
                     .take(REFILL_ROWS_MAX as usize)
                     .collect();
                 window.extend_to(
                     page.last()
                         .map_or((LOOKAHEAD_MS, Blob::default()), |last| (*last).clone()),
                 );
-                page.into_iter().for_each(|row| note(&mut window, row, 0));
+                page.into_iter()
+                    .for_each(|row| put_row(&mut window, row, 0));
             }
-            assert_eq!(window.offer(&NOW, 1).own, std::slice::from_ref(key));
+            assert_eq!(
+                window.offer(&CONTEXT, 1).own_rows,
+                std::slice::from_ref(key)
+            );
             window.update_row(key.clone(), PartitionId(0), None);
         }
-        assert_eq!(window.offer(&NOW, 1), Offer::default());
+        assert_eq!(window.offer(&CONTEXT, 1), Offer::default());
     }
 
     #[test]
-    fn a_local_row_goes_first_only_among_ungrouped_jobs_of_about_the_same_age() {
+    fn local_row_overtakes_only_ungrouped_jobs_of_about_the_same_age() {
         let [local, remote] = [0, 1].map(PartitionId);
-        let mut moment = OfferContext {
+        let mut context = OfferContext {
             now_ms: 1000,
-            leads: Partitions::default(),
-            ..NOW
+            first_owner_partitions: Partitions::default(),
+            ..CONTEXT
         };
-        moment.leads.insert(local);
+        context.first_owner_partitions.insert(local);
 
-        for (older, younger, ready, preferred) in [
+        for (older_key, younger_key, ready, preferred) in [
             ("~a", "~b", 100, local),
             ("~a", "~b", 101, remote),
             ("a", "~b", 1, remote),
@@ -264,12 +270,12 @@ mod tests {
         ] {
             let mut window = Window::default();
             window.extend_to((LOOKAHEAD_MS, Blob::default()));
-            window.update_row(Blob(older.into()), remote, Some((ready_at(0), 0)));
-            window.update_row(Blob(younger.into()), local, Some((ready_at(ready), 0)));
+            window.update_row(Blob(older_key.into()), remote, Some((ready_at(0), 0)));
+            window.update_row(Blob(younger_key.into()), local, Some((ready_at(ready), 0)));
             assert_eq!(
-                window.preferred_partition(&moment),
+                window.preferred_partition(&context),
                 Some(preferred),
-                "{older} {younger} {ready}"
+                "{older_key} {younger_key} {ready}"
             );
         }
     }
@@ -279,23 +285,23 @@ mod tests {
         let row = (5, Blob("a".into()));
         let mut window = Window::default();
         window.extend_to((LOOKAHEAD_MS, Blob::default()));
-        note(&mut window, &row, 1);
+        put_row(&mut window, &row, 1);
         assert_eq!(
             window
                 .offer(
                     &OfferContext {
-                        leads: Partitions::default(),
-                        ..NOW
+                        first_owner_partitions: Partitions::default(),
+                        ..CONTEXT
                     },
                     9
                 )
-                .others,
+                .other_rows,
             [(row.1.clone(), 5)]
         );
-        assert_eq!(window.offer(&NOW, 9).own.len(), 1);
-        note(&mut window, &row, 1);
-        assert_eq!(window.next_offer_in_ms(&NOW), RESERVATION_MS);
-        note(&mut window, &row, 2);
-        assert_eq!(window.next_offer_in_ms(&NOW), 0);
+        assert_eq!(window.offer(&CONTEXT, 9).own_rows.len(), 1);
+        put_row(&mut window, &row, 1);
+        assert_eq!(window.next_offer_in_ms(&CONTEXT), RESERVATION_MS);
+        put_row(&mut window, &row, 2);
+        assert_eq!(window.next_offer_in_ms(&CONTEXT), 0);
     }
 }

@@ -1,8 +1,8 @@
-//! Rows, floors and lives.
+//! Tests register rows, fencing token floors, and program sessions.
 
 use super::*;
 use crate::access::audit::Attribution;
-use crate::control::layout::tests::grown;
+use crate::control::layout::tests::three_node_cluster;
 use crate::control::members::ClusterChange;
 use crate::control::recovery::Recovery;
 use crate::control::tests::fixtures::{put_bucket, remove_bucket, remove_node};
@@ -16,19 +16,19 @@ use crate::tasks::scheduler::{Now, Scheduler, SchedulerStep, TaskRequest, TaskRe
 use crate::tasks::state::{FENCE_JUMP, Leader, TaskCommand, Tasks};
 use ringfort_base::id::NodeId;
 
-fn life(random: u64) -> Life {
-    Life::new(&format!("g{random}"), 3000, random).unwrap()
+fn session(session_id: u64) -> ProgramSession {
+    ProgramSession::new(&format!("g{session_id}"), 3000, session_id).unwrap()
 }
 
-fn stored(body: &[u8]) -> Stored {
-    Stored {
+fn saved_state(body: &[u8]) -> SavedState {
+    SavedState {
         content_type: "a/b".to_owned(),
         body: Blob(body.to_vec().into()),
     }
 }
 
 #[test]
-fn a_state_comes_back_byte_for_byte_from_one_line() {
+fn state_round_trips_byte_for_byte_through_one_json_line() {
     for body in [
         &b"{\"a\": 1.0}"[..],
         b"null",
@@ -41,23 +41,23 @@ fn a_state_comes_back_byte_for_byte_from_one_line() {
         b"\"\xff\"",
     ] {
         let mut row = RegisterRow::default();
-        row.set_state(Some(&stored(body)));
+        row.set_state(Some(&saved_state(body)));
         let line = serde_json::to_string(&row).unwrap();
         let row: RegisterRow = serde_json::from_str(&line).unwrap();
         assert!(!line.contains('\n'));
         assert_eq!(
             (row.state(), row.size()),
-            (Some(stored(body)), Some(body.len() as u64)),
+            (Some(saved_state(body)), Some(body.len() as u64)),
             "{line}"
         );
     }
 }
 
 #[test]
-fn a_row_keeps_its_stored_form_and_only_the_latest_fence_above_the_floor_saves() {
+fn row_format_is_stable_and_saving_needs_the_latest_token_above_the_floor() {
     let mut row = RegisterRow::default();
-    row.take(&life(1), 0, 0);
-    row.set_state(Some(&stored(b"[1]")));
+    row.take(&session(1), 0, 0);
+    row.set_state(Some(&saved_state(b"[1]")));
     let golden = r#"{"fence":1,"holder":"0000000000000001.3000.g1","since":"1970-01-01T00:00:00.000Z","content_type":"a/b","state":[1]}"#;
     assert_eq!(serde_json::to_string(&row).unwrap(), golden);
     assert_eq!(
@@ -66,34 +66,34 @@ fn a_row_keeps_its_stored_form_and_only_the_latest_fence_above_the_floor_saves()
     );
     row.free();
     assert!(!row.may_save(1, 0));
-    row.take(&life(2), 50, 0);
+    row.take(&session(2), 50, 0);
     assert_eq!(
         (row.fence, row.may_save(1, 50), row.state()),
-        (51, false, Some(stored(b"[1]")))
+        (51, false, Some(saved_state(b"[1]")))
     );
 }
 
-fn create(state: &mut State, n: u8) -> BucketId {
+fn create_register(state: &mut State, replicas: u8) -> BucketId {
     let definition = Definition {
         kind: Kind::Register,
-        n,
-        r: n / 2 + 1,
-        w: n / 2 + 1,
+        n: replicas,
+        r: replicas / 2 + 1,
+        w: replicas / 2 + 1,
         ..Definition::default()
     };
     state.apply(put_bucket("r", definition)).unwrap();
     state.buckets["r"].id
 }
 
-/// Three nodes with a register, in which life 1 is enrolled.
-fn cluster(n: u8) -> (State, BucketId) {
-    let mut state = grown();
+/// Three nodes with a register, in which program session 1 is enrolled.
+fn cluster(replicas: u8) -> (State, BucketId) {
+    let mut state = three_node_cluster();
     state.sections.format = Level::OLDEST.format();
-    let register = create(&mut state, n);
+    let register = create_register(&mut state, replicas);
     for command in [
         TaskCommand::Lead(Leader::default()),
         TaskCommand::Enrol {
-            life: life(1),
+            session: session(1),
             url: None,
             register,
         },
@@ -104,22 +104,22 @@ fn cluster(n: u8) -> (State, BucketId) {
 }
 
 #[test]
-fn fences_jump_exactly_where_rows_may_have_gone_back() {
-    let jumps = |n, changes: Vec<ClusterChange>| {
-        let (mut state, register) = cluster(n);
+fn token_floor_is_raised_only_when_rows_may_have_been_rolled_back() {
+    let is_floor_raised_after = |replicas, changes: Vec<ClusterChange>| {
+        let (mut state, register) = cluster(replicas);
         for change in changes {
             state.apply(Command::Cluster(change)).unwrap();
         }
         let has_jumped = state.sections.fences.floors[&register] >= FENCE_JUMP;
-        assert_eq!(state.tasks.lives.is_retired(&life(1)), has_jumped);
+        assert_eq!(state.tasks.sessions.is_retired(&session(1)), has_jumped);
         has_jumped
     };
     let lost = |node| ClusterChange::Lost { node: NodeId(node) };
     let removed = |node| remove_node(NodeId(node), true);
-    assert!(!jumps(3, vec![lost(1)]));
-    assert!(jumps(3, vec![lost(1), lost(2)]));
-    assert!(jumps(1, vec![lost(1)]));
-    assert!(jumps(3, vec![removed(1), removed(2)]));
+    assert!(!is_floor_raised_after(3, vec![lost(1)]));
+    assert!(is_floor_raised_after(3, vec![lost(1), lost(2)]));
+    assert!(is_floor_raised_after(1, vec![lost(1)]));
+    assert!(is_floor_raised_after(3, vec![removed(1), removed(2)]));
 
     let (mut state, register) = cluster(3);
     let by = Attribution::local("", 0);
@@ -133,33 +133,39 @@ fn fences_jump_exactly_where_rows_may_have_gone_back() {
     assert_eq!(state.sections.fences.floors[&register], FENCE_JUMP);
     state.apply(remove_bucket("r")).unwrap();
     assert!(!state.buckets.contains_key(&refused_bucket(register)));
-    let again = create(&mut state, 3);
-    assert_eq!(state.sections.fences.floors[&again], 2 * FENCE_JUMP);
+    let recreated_register = create_register(&mut state, 3);
+    assert_eq!(
+        state.sections.fences.floors[&recreated_register],
+        2 * FENCE_JUMP
+    );
     state
         .apply(Command::RaiseFences {
             register: "r".to_owned(),
             floor: 5,
         })
         .unwrap();
-    assert_eq!(state.sections.fences.floors[&again], 3 * FENCE_JUMP);
+    assert_eq!(
+        state.sections.fences.floors[&recreated_register],
+        3 * FENCE_JUMP
+    );
 }
 
 #[test]
-fn floors_lives_and_their_commands_keep_their_bytes() {
+fn serialization_of_floors_sessions_and_commands_is_stable() {
     let (mut state, register) = cluster(3);
     let retire = TaskCommand::Retire {
-        life: life(2),
+        session: session(2),
         leader: Leader::default(),
     };
     state.apply(Command::Task(retire.clone())).unwrap();
-    let stored = postcard::to_vec(&state).unwrap();
-    assert_eq!(postcard::from_bytes::<State>(&stored).unwrap(), state);
+    let state_bytes = postcard::to_vec(&state).unwrap();
+    assert_eq!(postcard::from_bytes::<State>(&state_bytes).unwrap(), state);
     assert_eq!(
-        codec::hex(&stored[stored.len() - 45..]),
+        codec::hex(&state_bytes[state_bytes.len() - 45..]),
         "06040001010007250118303030303030303030303030303030312e333030302e6731026731b817010001010102"
     );
     let enrol = TaskCommand::Enrol {
-        life: life(1),
+        session: session(1),
         url: Some("u".to_owned()),
         register,
     };
@@ -177,14 +183,14 @@ fn floors_lives_and_their_commands_keep_their_bytes() {
     );
 }
 
-/// A leader whose commands are committed at once.
-struct Site {
+/// A task scheduler on a leader whose commands are committed at once.
+struct TestLeader {
     tasks: Tasks,
     scheduler: Scheduler,
     now: Now,
 }
 
-impl Site {
+impl TestLeader {
     fn new(term: u64, tasks: Tasks) -> Self {
         let scheduler = Scheduler::new(Leader { term, node: 1 }, On::One, &tasks);
         Self {
@@ -198,7 +204,7 @@ impl Site {
         }
     }
 
-    fn ask(&mut self, mut request: TaskRequest) -> TaskResponse {
+    fn send(&mut self, mut request: TaskRequest) -> TaskResponse {
         loop {
             match self.scheduler.handle(&self.tasks, request, self.now) {
                 SchedulerStep::Answer(response) => return response,
@@ -214,90 +220,98 @@ impl Site {
 
     fn wait(&mut self, seconds: u64) {
         for _ in 0..seconds {
-            self.ask(TaskRequest::Programs);
+            self.send(TaskRequest::Programs);
             self.now.steady_ms += 1000;
         }
     }
 }
 
-fn program(random: u64) -> Program {
+fn program(session_id: u64) -> Program {
     Program {
-        life: life(random),
+        session: session(session_id),
         node: "n1".to_owned(),
         url: None,
     }
 }
 
-fn enrol(random: u64) -> TaskRequest {
+fn enrol(session_id: u64) -> TaskRequest {
     TaskRequest::Enrol {
-        program: program(random),
+        program: program(session_id),
         register: BucketId(1),
     }
 }
 
-fn beat(random: u64) -> TaskRequest {
+fn renew_session(session_id: u64) -> TaskRequest {
     TaskRequest::Program {
-        program: program(random),
+        program: program(session_id),
         is_new: false,
     }
 }
 
 #[test]
-fn a_session_ends_only_when_a_rival_asks_after_a_whole_timeout_under_one_leader() {
-    let mut site = Site::new(1, Tasks::default());
-    let challenge = || TaskRequest::Challenge(life(1));
-    assert_eq!(site.ask(enrol(1)), TaskResponse::Recorded);
-    site.wait(10);
+fn session_is_retired_only_when_challenged_after_a_full_timeout_under_one_leader() {
+    let mut leader = TestLeader::new(1, Tasks::default());
+    let challenge = || TaskRequest::Challenge(session(1));
+    assert_eq!(leader.send(enrol(1)), TaskResponse::Recorded);
+    leader.wait(10);
     std::assert_matches!(
-        site.ask(beat(1)),
+        leader.send(renew_session(1)),
         TaskResponse::Program { .. },
         "nobody has asked for its ids"
     );
-    site.wait(2);
+    leader.wait(2);
     assert_eq!(
-        site.ask(challenge()),
+        leader.send(challenge()),
         TaskResponse::Alive { silent_ms: 2000 }
     );
-    site.wait(1);
-    let SchedulerStep::Propose { command: late, .. } =
-        site.scheduler.handle(&site.tasks, challenge(), site.now)
+    leader.wait(1);
+    let SchedulerStep::Propose {
+        command: delayed_command,
+        ..
+    } = leader
+        .scheduler
+        .handle(&leader.tasks, challenge(), leader.now)
     else {
         panic!()
     };
-    let mut next = Site::new(2, site.tasks.clone());
+    let mut next_leader = TestLeader::new(2, leader.tasks.clone());
 
-    let over = TaskResponse::Refused(TaskError::LifeOver("g1".to_owned()));
+    let session_ended = TaskResponse::Refused(TaskError::SessionEnded("g1".to_owned()));
     assert_eq!(
-        site.ask(beat(1)),
-        over,
+        leader.send(renew_session(1)),
+        session_ended,
         "the command was lost, but it could have been committed"
     );
-    assert_eq!(site.ask(enrol(1)), over);
+    assert_eq!(leader.send(enrol(1)), session_ended);
 
-    next.wait(2);
+    next_leader.wait(2);
     assert_eq!(
-        next.ask(challenge()),
+        next_leader.send(challenge()),
         TaskResponse::Alive { silent_ms: 2000 }
     );
-    assert_eq!(next.tasks.apply(late), Err(TaskError::Stale));
-    next.wait(1);
-    assert_eq!(next.ask(challenge()), TaskResponse::Recorded);
-    assert_eq!(next.ask(beat(1)), over);
+    assert_eq!(
+        next_leader.tasks.apply(delayed_command),
+        Err(TaskError::Stale)
+    );
+    next_leader.wait(1);
+    assert_eq!(next_leader.send(challenge()), TaskResponse::Recorded);
+    assert_eq!(next_leader.send(renew_session(1)), session_ended);
 }
 
 #[test]
-fn a_full_table_gives_up_a_silent_life() {
-    let mut site = Site::new(1, Tasks::default());
-    (0..1000).for_each(|random| assert_eq!(site.ask(enrol(random)), TaskResponse::Recorded));
+fn full_session_table_evicts_a_timed_out_session() {
+    let mut leader = TestLeader::new(1, Tasks::default());
+    (0..1000)
+        .for_each(|session_id| assert_eq!(leader.send(enrol(session_id)), TaskResponse::Recorded));
     std::assert_matches!(
-        site.ask(enrol(1000)),
+        leader.send(enrol(1000)),
         TaskResponse::Refused(TaskError::Full { .. })
     );
-    site.wait(3);
-    site.ask(beat(0));
-    assert_eq!(site.ask(enrol(1000)), TaskResponse::Recorded);
+    leader.wait(3);
+    leader.send(renew_session(0));
+    assert_eq!(leader.send(enrol(1000)), TaskResponse::Recorded);
     assert_eq!(
-        [0, 1, 2].map(|random| site.tasks.lives.is_retired(&life(random))),
+        [0, 1, 2].map(|session_id| leader.tasks.sessions.is_retired(&session(session_id))),
         [false, true, false]
     );
 }

@@ -1,9 +1,10 @@
-//! The messages between two sites, and the decisions about them.
+//! The messages between two sites, and the pure logic that handles them.
 //!
-//! A log entry only names a key. The sender reads the key's current object, and the receiver merges
-//! it as a replica would. So order and repeats do not matter. Two rules keep a deleted value from
-//! coming back. A tombstone is not purged while its entry waits. And an object is merged only under
-//! the [`Floors`] that the receiver had before the sender read it.
+//! A change log entry only names a key. The sender reads the key's current object, and the receiver
+//! merges it as a replica would, so order and duplicates do not matter. Two rules keep a deleted
+//! value from coming back. First, a tombstone is not purged while its log entry is undelivered.
+//! Second, the receiver merges an object only under the purge [`Floors`] that it had before the
+//! sender read the object.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -27,21 +28,23 @@ use ringfort_base::id::{ClusterId, PartitionId};
 use ringfort_base::limits::MERGED_BYTES_MAX;
 
 pub const PATH: &str = "/v1/site/exchange";
-/// A parcel ends with the object that takes it past this size.
+/// A [`Parcel`] (a batch of objects) is complete once it exceeds this size.
 const PARCEL_BYTES: usize = pace::BYTES_MAX;
-/// Has room for a parcel with the largest object, or a page of a comparison with the longest keys.
+/// The largest message. It has room for a parcel with the largest object, or for a comparison page
+/// with the longest keys.
 pub const MESSAGE_BYTES_MAX: usize = MERGED_BYTES_MAX + 4 * PARCEL_BYTES;
 /// The most keys in one parcel.
 pub const KEYS_MAX: usize = 500;
 /// The most differing keys that a comparison names for one bucket.
-const NAMED_MAX: usize = 10;
-/// The format level that every site accepts. At level 4, records also have [notes](map::KeyedAdds).
+const DIFFERING_KEYS_LISTED_MAX: usize = 10;
+/// The format level that every site accepts. At level 4, map records also carry [deduplication
+/// notes](map::KeyedAdds) for counter increments.
 pub const LEVEL: Level = crate::level::LEVEL_ONE;
-/// Each correction of the offset between the sites' clocks is a change of the control state, so a
-/// smaller error stays.
+/// Each correction of the offset between the sites' clocks is a change of the control state, so an
+/// error up to this size is left uncorrected.
 const CLOCK_OFFSET_TOLERANCE_MS: u64 = 100;
 const VERSION: u8 = 1;
-const CONTEXT: &[u8] = b"site exchange";
+const CHECKSUM_CONTEXT: &[u8] = b"site exchange";
 
 /// A message with its sender.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,11 +67,11 @@ pub enum FrameError {
 
 impl<T: Serialize + DeserializeOwned> Frame<T> {
     pub fn encode(&self) -> Vec<u8> {
-        codec::seal(VERSION, CONTEXT, self)
+        codec::seal(VERSION, CHECKSUM_CONTEXT, self)
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self, FrameError> {
-        let frame: Self = codec::unseal(VERSION, CONTEXT, bytes)?;
+        let frame: Self = codec::unseal(VERSION, CHECKSUM_CONTEXT, bytes)?;
         if frame.level > Level::NEWEST {
             return Err(FrameError::NewerLevel { level: frame.level });
         }
@@ -76,24 +79,26 @@ impl<T: Serialize + DeserializeOwned> Frame<T> {
     }
 }
 
-/// The purge floors of a receiver. They hold only for the owners that its layout had then.
+/// The receiver's purge floor for each partition. A floor rises when tombstones are purged, so that
+/// copies read before the purge can be refused. The floors are valid only for the partition owners
+/// of the given layout version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Floors {
-    pub layout: u64,
+    pub layout_version: u64,
     pub by_partition: Vec<u64>,
 }
 
 impl Floors {
     /// Returns the floor of a partition, or `None` if the partition has changed owners since.
     pub fn of(&self, partition: PartitionId, epoch: u64) -> Option<u64> {
-        if epoch > self.layout {
+        if epoch > self.layout_version {
             return None;
         }
         self.by_partition.get(usize::from(partition.0)).copied()
     }
 }
 
-/// A key to send, with the versions that its entries name.
+/// A key to send, with the versions that its change log entries name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangedKey {
     pub bucket: String,
@@ -121,7 +126,8 @@ impl ChangedKey {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Parcel {
     pub objects: Vec<(ChangedKey, Object)>,
-    /// The sender's steady clock, by which the objects remember operations.
+    /// The sender's monotonic clock, to which the times in the objects' deduplication records
+    /// refer.
     pub steady_ms: u64,
 }
 
@@ -138,13 +144,14 @@ impl Parcel {
 /// Whether an object from outside keeps the invariants that merges and responses rely on.
 pub fn is_sound(object: &Object, kind: Kind) -> bool {
     if kind == Kind::Map {
-        return map::is_sound(object);
+        return map::is_valid(object);
     }
     let is_sound = |sibling: &Sibling| {
         let has_good_type = match &sibling.content {
             Content::Value { content_type, .. } => {
-                let (content_type, coded) = coding::split(content_type);
-                object::check_content_type(content_type).is_ok() && coding::join("", coded).is_ok()
+                let (content_type, encoding) = coding::split(content_type);
+                object::check_content_type(content_type).is_ok()
+                    && coding::join("", encoding).is_ok()
             }
             Content::Tombstone => true,
         };
@@ -152,15 +159,17 @@ pub fn is_sound(object: &Object, kind: Kind) -> bool {
     };
 
     object.context.is_canonical()
-        && object.siblings.is_sorted_by(|one, next| one.dot < next.dot)
+        && object
+            .siblings
+            .is_sorted_by(|previous, next| previous.dot < next.dot)
         && object.siblings.iter().all(is_sound)
         && (kind == Kind::Siblings || object.siblings.len() <= 1)
 }
 
-/// For how much longer a linked bucket keeps this tombstone. A deleted record remembers how much of
-/// each counter it removed. If it were purged and written again, the other site would forget that
-/// too, and a concurrent add would bring the whole count back.
-pub fn tombstone_kept_ms(object: &Object, now_ms: u64) -> u64 {
+/// Returns how much longer a linked bucket must retain this tombstone. A deleted record stores how
+/// much of each counter it removed. If it were purged and written again, the other site would lose
+/// those amounts too, and a concurrent increment would bring the whole count back.
+pub fn tombstone_retention_left_ms(object: &Object, now_ms: u64) -> u64 {
     match map::resets_kept_until_ms(object) {
         Some(until_ms) if !Mutant::PurgeARemovedCounter.is_on() => until_ms.saturating_sub(now_ms),
         Some(_) | None => 0,
@@ -170,27 +179,31 @@ pub fn tombstone_kept_ms(object: &Object, now_ms: u64) -> u64 {
 /// The changes that a received object causes at this site, for this site's sinks.
 pub fn changes(
     key: &Blob,
-    held: &Object,
+    local: &Object,
     received: &Object,
     kind: Kind,
     logged_ms: u64,
 ) -> Vec<LoggedChange> {
-    let merged = merge::merge(held, received, kind);
+    let merged = merge::merge(local, received, kind);
 
-    let is_gone = |old: &&Sibling| {
-        kind == Kind::Siblings && merged.siblings.iter().all(|kept| kept.dot != old.dot)
+    let is_replaced = |old: &&Sibling| {
+        kind == Kind::Siblings
+            && merged
+                .siblings
+                .iter()
+                .all(|survivor| survivor.dot != old.dot)
     };
-    let replaces: Vec<(Stamp, Dot)> = held
+    let replaces: Vec<(Stamp, Dot)> = local
         .siblings
         .iter()
-        .filter(is_gone)
+        .filter(is_replaced)
         .map(|old| (old.stamp, old.dot))
         .collect();
 
-    let new = merged
+    let new_siblings = merged
         .siblings
         .iter()
-        .filter(|sibling| held.siblings.iter().all(|old| old.dot != sibling.dot));
+        .filter(|sibling| local.siblings.iter().all(|old| old.dot != sibling.dot));
     let change = |version: &Sibling| LoggedChange {
         key: key.clone(),
         version: version.clone(),
@@ -198,10 +211,10 @@ pub fn changes(
         cause: Cause::Site,
         logged_ms,
     };
-    new.map(change).collect()
+    new_siblings.map(change).collect()
 }
 
-/// A bucket as a site has it before a link.
+/// Describes one of a site's buckets before the link is made.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OfferedBucket {
     pub definition: Definition,
@@ -213,17 +226,18 @@ pub struct OfferedBucket {
 /// The status that a site sends every few seconds.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
-    /// The number of changes that the other site has not received.
+    /// The number of changes that the other site has not received yet.
     pub waiting: u64,
     pub oldest: Option<String>,
     /// Why the calling site cannot send or receive.
     pub error: Option<String>,
-    /// How far the answering site's clock is from the caller's, beyond what the line's delay
+    /// How far the answering site's clock is from the caller's, beyond what the network delay
     /// explains.
     pub skew_ms: u64,
 }
 
-/// The keys with a value in a range of a bucket, each with a fingerprint of its versions.
+/// One page of a comparison: the live keys in a key range of a bucket, each with a fingerprint of
+/// its versions.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Page {
     pub rows: Vec<(Blob, u64)>,
@@ -232,48 +246,52 @@ pub struct Page {
 }
 
 impl Page {
-    pub fn sum(&self) -> [u8; 32] {
-        checksum::sha256(&[&codec::seal(VERSION, CONTEXT, self)])
+    pub fn checksum(&self) -> [u8; 32] {
+        checksum::sha256(&[&codec::seal(VERSION, CHECKSUM_CONTEXT, self)])
     }
 }
 
 /// How one bucket differs between the sites.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Compared {
+pub struct BucketDiff {
     pub bucket: String,
     pub keys_here: u64,
     pub keys_there: u64,
     pub differing: u64,
-    /// Some differing keys, each with whether it has a value at this site and at the other.
-    pub named: Vec<(Blob, bool, bool)>,
+    /// Some differing keys, each with whether it has a value at this site and at the other site.
+    pub sample_keys: Vec<(Blob, bool, bool)>,
 }
 
-impl Compared {
-    /// Compares two pages that begin at the same key. If `theirs` ends earlier, both count only up
-    /// to its end.
-    pub fn add(&mut self, own: &Page, theirs: &Page) {
-        let in_range =
-            |row: &&(Blob, u64)| theirs.until.as_ref().is_none_or(|until| row.0 <= *until);
-        let mut local = own.rows.iter().take_while(in_range).peekable();
-        let mut remote = theirs.rows.iter().peekable();
+impl BucketDiff {
+    /// Compares two pages that begin at the same key. If `remote_page` ends earlier, both pages are
+    /// compared only up to its end.
+    pub fn add(&mut self, local_page: &Page, remote_page: &Page) {
+        let in_range = |row: &&(Blob, u64)| {
+            remote_page
+                .until
+                .as_ref()
+                .is_none_or(|until| row.0 <= *until)
+        };
+        let mut local = local_page.rows.iter().take_while(in_range).peekable();
+        let mut remote = remote_page.rows.iter().peekable();
         loop {
             let order = match (local.peek(), remote.peek()) {
-                (Some(one), Some(other)) => one.0.cmp(&other.0),
+                (Some(local_row), Some(remote_row)) => local_row.0.cmp(&remote_row.0),
                 (Some(_), None) => Ordering::Less,
                 (None, _) => Ordering::Greater,
             };
-            let one = local.next_if(|_| order.is_le());
-            let other = remote.next_if(|_| order.is_ge());
-            let Some((key, _)) = one.or(other) else {
+            let local_row = local.next_if(|_| order.is_le());
+            let remote_row = remote.next_if(|_| order.is_ge());
+            let Some((key, _)) = local_row.or(remote_row) else {
                 return;
             };
 
-            self.keys_here += u64::from(one.is_some());
-            self.keys_there += u64::from(other.is_some());
-            self.differing += u64::from(one != other);
-            if one != other && self.named.len() < NAMED_MAX {
-                self.named
-                    .push((key.clone(), one.is_some(), other.is_some()));
+            self.keys_here += u64::from(local_row.is_some());
+            self.keys_there += u64::from(remote_row.is_some());
+            self.differing += u64::from(local_row != remote_row);
+            if local_row != remote_row && self.sample_keys.len() < DIFFERING_KEYS_LISTED_MAX {
+                self.sample_keys
+                    .push((key.clone(), local_row.is_some(), remote_row.is_some()));
             }
         }
     }
@@ -281,42 +299,44 @@ impl Compared {
     /// The same comparison from the point of view of the other site.
     #[must_use]
     pub fn reversed(self) -> Self {
-        let named = self
-            .named
+        let swapped_keys = self
+            .sample_keys
             .into_iter()
             .map(|(key, local, remote)| (key, remote, local))
             .collect();
         Self {
             keys_here: self.keys_there,
             keys_there: self.keys_here,
-            named,
+            sample_keys: swapped_keys,
             ..self
         }
     }
 }
 
 /// The result of a comparison that the answering site requested, with the number of its request.
-pub type Granted = (u64, Result<Vec<Compared>, String>);
+pub type RequestedComparison = (u64, Result<Vec<BucketDiff>, String>);
 
-/// A request of the calling site. Each may be repeated. Variants are appended, never reordered.
+/// A request of the calling site. Every request is safe to repeat. Variants are appended, never
+/// reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Call {
     /// Asks for the terms of the invite.
     Offer,
     Retired1(crate::retired::Retired),
-    Beat(Report),
-    /// A parcel to merge, with the receiver's floors from before it was read. `None` only asks for
-    /// the floors.
+    Status(Report),
+    /// A parcel to merge, with the purge floors that the receiver had before the parcel was read.
+    /// `None` only asks for the floors.
     Deliver(Option<(Floors, Parcel)>),
-    /// Confirms a batch and waits a moment for the next.
+    /// Acknowledges the previous batch of changes, and waits briefly for the next batch.
     Fetch {
-        done: Option<String>,
+        acked_batch: Option<String>,
         lease_ms: u64,
     },
-    /// Keys of the batch that did not fit its parcel, or must be read again.
+    /// Requests the objects of keys that did not fit into the batch's parcel, or must be read
+    /// again.
     Read(Vec<ChangedKey>),
-    /// Asks whether the receiver's page of this range has this sum. Both sites expire values by
-    /// `now_ms`.
+    /// Asks whether the receiver's page of this range has this checksum. Both sites use `now_ms` to
+    /// decide which values have expired.
     Compare {
         bucket: String,
         after: Blob,
@@ -324,26 +344,28 @@ pub enum Call {
         sum: [u8; 32],
         now_ms: u64,
     },
-    Grant(Granted),
+    /// Delivers the result of a comparison that the answering site has requested.
+    ComparisonResult(RequestedComparison),
     /// Asks what this bucket holds.
     Survey(String),
     /// As [`Self::Fetch`], for a smaller batch.
     FetchSome {
-        done: Option<String>,
+        acked_batch: Option<String>,
         lease_ms: u64,
         entries_max: usize,
     },
-    /// These keys of a batch were not merged. They must keep waiting when it is confirmed.
+    /// Reports keys of a batch that were not merged. They must stay pending when the batch is
+    /// acknowledged.
     Withhold {
         batch: String,
         keys: Vec<ChangedKey>,
     },
-    /// Uses up the invite, after the caller has checked what both sites hold. The secret with this
-    /// hash replaces it.
+    /// Consumes the invite, after the caller has checked the data of both sites. The secret with
+    /// this hash replaces the invite's secret.
     Accept {
         hash: [u8; 32],
-        theirs: BTreeMap<String, Definition>,
-        is_new: bool,
+        caller_buckets: BTreeMap<String, Definition>,
+        is_caller_unlinked: bool,
     },
 }
 
@@ -352,62 +374,63 @@ pub enum Call {
 pub enum Reply {
     Offer {
         terms: Terms,
-        stock: BTreeMap<String, OfferedBucket>,
+        buckets: BTreeMap<String, OfferedBucket>,
     },
     Done,
-    /// The answering site cannot call, so it requests a comparison in `wish`.
-    Beat {
+    /// The answering site cannot open connections, so it requests a comparison through
+    /// `comparison_request`.
+    Status {
         report: Report,
         wall_ms: u64,
         comparison_request: Option<u64>,
     },
     Delivered {
         floors: Floors,
-        again: Vec<ChangedKey>,
+        keys_to_resend: Vec<ChangedKey>,
     },
     Parcel {
         batch: Option<String>,
         parcel: Parcel,
-        rest: Vec<ChangedKey>,
+        remaining_keys: Vec<ChangedKey>,
     },
-    /// The receiver's page, or `None` if the sums are equal.
+    /// The receiver's page, or `None` if the checksums are equal.
     Page(Option<Page>),
     Contents(Contents),
 }
 
-/// What one node reports to the others in its cluster, because only it talks to the other site.
+/// A broadcast to the local cluster from the one node that talks to the other site.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum News {
-    /// The other site's backlog, if it responded, and what went wrong.
+pub enum SiteBroadcast {
+    /// The other site's status if it responded, and the error if there was one.
     Contact {
-        theirs: Option<Report>,
+        remote_report: Option<Report>,
         error: Option<String>,
     },
     CompareRequested(u64),
-    Granted(Granted),
+    ComparisonResult(RequestedComparison),
 }
 
-/// A lower bound on the difference of two clocks. The other was read between `sent_ms` and
-/// `received_ms` of this one.
-pub fn skew_ms(sent_ms: u64, received_ms: u64, theirs_ms: u64) -> u64 {
+/// A lower bound on the difference between two clocks. The remote clock showed `remote_ms` at some
+/// point between `sent_ms` and `received_ms` on the local clock.
+pub fn skew_ms(sent_ms: u64, received_ms: u64, remote_ms: u64) -> u64 {
     sent_ms
-        .saturating_sub(theirs_ms)
-        .max(theirs_ms.saturating_sub(received_ms))
+        .saturating_sub(remote_ms)
+        .max(remote_ms.saturating_sub(received_ms))
 }
 
-/// How far the other site's time is ahead, if this measurement rules out the offset `known_ms`. The
-/// other clock was read between `sent_ms` and `received_ms` of this one.
+/// Returns how far the other site's clock is ahead, or `None` if the measurement is consistent with
+/// `current_offset_ms`. The other arguments are as for [`skew_ms`].
 pub fn new_clock_offset(
-    known_ms: i64,
+    current_offset_ms: i64,
     sent_ms: u64,
     received_ms: u64,
-    theirs_ms: u64,
+    remote_ms: u64,
 ) -> Option<i64> {
     let [sent, received] =
-        [sent_ms, received_ms].map(|own_ms| own_ms.saturating_add_signed(known_ms));
-    let is_ruled_out = skew_ms(sent, received, theirs_ms) > CLOCK_OFFSET_TOLERANCE_MS;
+        [sent_ms, received_ms].map(|local_ms| local_ms.saturating_add_signed(current_offset_ms));
+    let is_ruled_out = skew_ms(sent, received, remote_ms) > CLOCK_OFFSET_TOLERANCE_MS;
     is_ruled_out.then(|| {
-        theirs_ms
+        remote_ms
             .wrapping_sub(sent_ms.midpoint(received_ms))
             .cast_signed()
     })

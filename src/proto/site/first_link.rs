@@ -1,6 +1,6 @@
-//! Decides whether a bucket that exists on both sites may be linked. From then on the sites merge
-//! all that they hold, including deleted keys, as if it had been written while the line was down.
-//! That is right only for data whose history both sites have seen.
+//! Decides whether a bucket that exists on both sites may be linked. Once linked, the sites merge
+//! all their data, including deleted keys, as if it had been written during a network partition.
+//! That is correct only for data whose history both sites have seen.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,46 +10,49 @@ use crate::kv::map;
 use crate::kv::object::Object;
 use crate::mutant::Mutant;
 
-/// What a bucket holds on one site, as far as a link depends on it.
+/// What a bucket holds on one site, as far as it matters for linking.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contents {
-    pub values: bool,
+    pub has_values: bool,
     /// Deleted or expired keys that are not purged yet.
-    pub deletes: bool,
-    /// In a map: whole numbers that were set, and adds to a counter.
-    pub set_numbers: bool,
-    pub adds: bool,
+    pub has_deletes: bool,
+    /// In a map bucket: integer fields that were assigned directly.
+    pub has_assigned_numbers: bool,
+    /// In a map bucket: counter increments.
+    pub has_increments: bool,
     /// In a map: records that will expire.
-    pub ttl: bool,
+    pub has_expiring_records: bool,
 }
 
 impl Contents {
-    /// Records one key. Returns whether further keys can change a decision.
-    pub fn note(&mut self, kind: Kind, object: &Object, now_ms: u64) -> bool {
+    /// Records one key. Returns whether scanning further keys could still change the result of
+    /// [`obstacle`].
+    pub fn record_key(&mut self, kind: Kind, object: &Object, now_ms: u64) -> bool {
         let value = object.live(now_ms).next();
-        self.values |= value.is_some();
-        self.deletes |= value.is_none();
+        self.has_values |= value.is_some();
+        self.has_deletes |= value.is_none();
 
         if kind != Kind::Map {
-            return !self.values;
+            return !self.has_values;
         }
 
-        let (set_numbers, adds) = map::counter_parts(object);
-        self.set_numbers |= set_numbers;
-        self.adds |= adds;
-        self.ttl |= value.is_some_and(|record| record.expires_ms.is_some());
-        !self.ttl
+        let (has_assigned_numbers, has_increments) = map::counter_parts(object);
+        self.has_assigned_numbers |= has_assigned_numbers;
+        self.has_increments |= has_increments;
+        self.has_expiring_records |= value.is_some_and(|record| record.expires_ms.is_some());
+        !self.has_expiring_records
     }
 
-    /// For a bucket that is too large to read to its end: the rest may hold values and counters.
+    /// Assumes that the unread keys hold values and counters. Call it for a bucket that is too
+    /// large to scan completely.
     pub fn assume_more(&mut self, kind: Kind) {
-        self.values = true;
-        self.set_numbers = kind == Kind::Map;
-        self.adds = kind == Kind::Map;
+        self.has_values = true;
+        self.has_assigned_numbers = kind == Kind::Map;
+        self.has_increments = kind == Kind::Map;
     }
 
     pub fn is_empty(self) -> bool {
-        !self.values && (!self.deletes || Mutant::LinkIgnoresDeletes.is_on())
+        !self.has_values && (!self.has_deletes || Mutant::LinkIgnoresDeletes.is_on())
     }
 }
 
@@ -61,21 +64,24 @@ pub enum Obstacle {
     /// The deletes would remove the other site's values.
     OnlyDeletesHere,
     OnlyDeletesThere,
-    /// A number that was copied from the other site includes its adds, which would then count on
-    /// top of it.
+    /// A number that was copied from the other site already includes that site's increments, so a
+    /// merge would count them twice.
     Counters,
     Ttl,
 }
 
 /// Returns what prevents the link, or `None` if the bucket may be linked.
 pub fn obstacle(local: Contents, remote: Contents) -> Option<Obstacle> {
-    match (local.values, remote.values) {
-        _ if local.ttl || remote.ttl => Some(Obstacle::Ttl),
+    match (local.has_values, remote.has_values) {
+        _ if local.has_expiring_records || remote.has_expiring_records => Some(Obstacle::Ttl),
         _ if local.is_empty() || remote.is_empty() => None,
         (false, false) => None,
         (false, true) => Some(Obstacle::OnlyDeletesHere),
         (true, false) => Some(Obstacle::OnlyDeletesThere),
-        (true, true) if local.set_numbers && remote.adds || remote.set_numbers && local.adds => {
+        (true, true)
+            if local.has_assigned_numbers && remote.has_increments
+                || remote.has_assigned_numbers && local.has_increments =>
+        {
             Some(Obstacle::Counters)
         }
         (true, true) => Some(Obstacle::ValuesOnBoth),

@@ -1,11 +1,11 @@
-//! The rules of a link, its stored form, and the decisions of the exchange.
+//! Tests the commands that link two sites, their serialization, and the logic of the data exchange.
 
-use super::exchange::{self, ChangedKey, Compared, Floors, Frame, Page};
+use super::exchange::{self, BucketDiff, ChangedKey, Floors, Frame, Page};
 use super::invite::{self, Code};
-use super::{Dial, Direction, Invite, Link, Role, SiteCommand, Terms};
+use super::{DialConfig, Direction, Invite, Link, Role, SiteCommand, Terms};
 use crate::change_log::change::Cause;
 use crate::change_log::sink::SITE;
-use crate::control::tests::fixtures::{begun_at, of_kind, remove_bucket};
+use crate::control::tests::fixtures::{of_kind, one_node_cluster_at, remove_bucket};
 use crate::control::{Command, State};
 use crate::kv::bucket::Kind;
 use crate::kv::causal::{Actor, Dot};
@@ -19,14 +19,14 @@ fn terms(buckets: &[&str], direction: Direction) -> Terms {
     Terms {
         buckets: buckets.iter().map(|name| (*name).to_owned()).collect(),
         direction,
-        behind_ms: 1000,
+        lag_alarm_ms: 1000,
     }
 }
 
-fn dial() -> Dial {
+fn dial() -> DialConfig {
     let addresses = vec!["https://a:1".to_owned()];
     let secret = Secret::new("s".to_owned());
-    Dial {
+    DialConfig {
         addresses,
         authority: Some(blob("ca")),
         secret,
@@ -37,36 +37,36 @@ fn blob(text: &str) -> Blob {
     Blob(text.as_bytes().to_vec().into())
 }
 
-fn link(other: u128, terms: Terms, kind: Kind) -> Command {
-    let theirs = terms
+fn link(remote_cluster: u128, terms: Terms, kind: Kind) -> Command {
+    let remote_buckets = terms
         .buckets
         .iter()
         .map(|name| (name.clone(), of_kind(kind)))
         .collect();
     let link = Box::new(Link {
-        other: ClusterId(other),
+        remote_cluster: ClusterId(remote_cluster),
         terms,
         role: Role::Calls(dial()),
         since_ms: 5,
     });
     Command::Site(SiteCommand::Link {
         link,
-        theirs,
+        remote_buckets,
         invite: None,
-        is_new_there: false,
+        is_remote_unlinked: false,
     })
 }
 
 #[test]
-fn a_link_only_grows_and_a_refusal_changes_nothing() {
-    let mut state = begun_at(Level::OLDEST);
+fn link_can_only_gain_buckets_and_a_refusal_changes_nothing() {
+    let mut state = one_node_cluster_at(Level::OLDEST);
     state
         .apply(link(2, terms(&["b"], Direction::Both), Kind::Lww))
         .unwrap();
     assert!(state.sink(SITE).is_ok());
     assert!(state.buckets.contains_key("b"));
     let before = state.clone();
-    for (command, why) in [
+    for (command, expected_text) in [
         (
             link(3, terms(&["b"], Direction::Both), Kind::Lww),
             "two sites",
@@ -94,7 +94,7 @@ fn a_link_only_grows_and_a_refusal_changes_nothing() {
         (remove_bucket("b"), "site rm"),
     ] {
         let refused = state.apply(command).unwrap_err().to_string();
-        assert!(refused.contains(why), "{refused}");
+        assert!(refused.contains(expected_text), "{refused}");
         assert!(state == before, "{refused}");
     }
     state
@@ -110,8 +110,8 @@ fn a_link_only_grows_and_a_refusal_changes_nothing() {
 }
 
 #[test]
-fn stored_and_sent_forms_keep_their_bytes() {
-    let mut state = begun_at(Level::OLDEST);
+fn serialization_matches_the_golden_file() {
+    let mut state = one_node_cluster_at(Level::OLDEST);
     let terms = terms(&["a"], Direction::Send);
     let invite = Command::Site(SiteCommand::Invite(Invite {
         hash: [7; 32],
@@ -131,18 +131,18 @@ fn stored_and_sent_forms_keep_their_bytes() {
         postcard::from_bytes::<State>(&postcard::to_vec(&state).unwrap()).unwrap(),
         state
     );
-    let wanted = ChangedKey {
+    let changed_key = ChangedKey {
         bucket: "a".to_owned(),
         key: blob("k"),
         dots: vec![dot(1)],
     };
     let parcel = exchange::Parcel {
-        objects: vec![(wanted, object(&[1], &[1]))],
+        objects: vec![(changed_key, object(&[1], &[1]))],
         steady_ms: 3,
     };
     let body = exchange::Call::Deliver(Some((
         Floors {
-            layout: 4,
+            layout_version: 4,
             by_partition: vec![5],
         },
         parcel,
@@ -163,7 +163,7 @@ fn stored_and_sent_forms_keep_their_bytes() {
             cluster: ClusterId(1),
             dial: dial(),
         }
-        .line(&terms),
+        .link_command(&terms),
     );
     assert_eq!(
         lines,
@@ -172,13 +172,13 @@ fn stored_and_sent_forms_keep_their_bytes() {
 }
 
 #[test]
-fn a_line_survives_a_mail_program_and_a_damaged_one_is_refused() {
+fn invite_code_survives_line_wrapping_and_a_damaged_code_is_refused() {
     let code = Code {
         cluster: ClusterId(1),
         dial: dial(),
     };
-    let line = code.line(&terms(&["a", "ringfort-site-b"], Direction::Send));
-    let (buckets, direction, text) = invite::split_line(&line).unwrap();
+    let line = code.link_command(&terms(&["a", "ringfort-site-b"], Direction::Send));
+    let (buckets, direction, text) = invite::split_link_command(&line).unwrap();
     assert_eq!(
         (buckets.join(" ").as_str(), direction),
         ("a ringfort-site-b", Direction::Receive)
@@ -189,13 +189,13 @@ fn a_line_survives_a_mail_program_and_a_damaged_one_is_refused() {
         (Code::parse(head), Code::parse(&format!("{head}AAAA{tail}"))),
         (None, None)
     );
-    let newer = Frame {
+    let newer_frame = Frame {
         cluster: ClusterId(1),
         level: Level(Level::NEWEST.0 + 1),
         body: 0_u8,
     };
     assert!(
-        Frame::<u8>::decode(&newer.encode())
+        Frame::<u8>::decode(&newer_frame.encode())
             .unwrap_err()
             .to_string()
             .contains("update")
@@ -212,31 +212,37 @@ fn dot(actor: u64) -> Dot {
     }
 }
 
-fn object(seen: &[u64], held: &[u64]) -> Object {
-    let sibling = |n: &u64| Sibling {
-        dot: dot(*n),
-        stamp: Stamp(*n),
+fn object(context_actors: &[u64], sibling_actors: &[u64]) -> Object {
+    let sibling = |actor: &u64| Sibling {
+        dot: dot(*actor),
+        stamp: Stamp(*actor),
         expires_ms: None,
         content: Content::Tombstone,
     };
     let mut object = Object {
-        siblings: held.iter().map(sibling).collect(),
+        siblings: sibling_actors.iter().map(sibling).collect(),
         ..Object::default()
     };
-    seen.iter().for_each(|n| object.context.add_run(dot(*n)));
+    context_actors
+        .iter()
+        .for_each(|actor| object.context.add_run(dot(*actor)));
     object
 }
 
 #[test]
-fn only_new_versions_are_logged_and_none_goes_back() {
-    let changes = |held: &Object, received: &Object, kind| {
-        exchange::changes(&blob("k"), held, received, kind, 0)
+fn only_new_versions_are_logged_and_received_changes_are_not_sent_back() {
+    let changes = |local: &Object, received: &Object, kind| {
+        exchange::changes(&blob("k"), local, received, kind, 0)
     };
-    let held = object(&[1, 2], &[1, 2]);
+    let local = object(&[1, 2], &[1, 2]);
     let received = object(&[1, 3], &[3]);
-    let new = changes(&held, &received, Kind::Siblings);
+    let new_changes = changes(&local, &received, Kind::Siblings);
     assert_eq!(
-        (new.len(), new[0].version.dot, &new[0].replaces),
+        (
+            new_changes.len(),
+            new_changes[0].version.dot,
+            &new_changes[0].replaces
+        ),
         (1, dot(3), &vec![(Stamp(1), dot(1))])
     );
     assert_eq!(changes(&received, &received, Kind::Siblings), []);
@@ -245,57 +251,61 @@ fn only_new_versions_are_logged_and_none_goes_back() {
         [],
         "it lost"
     );
-    let own = crate::change_log::change::LoggedChange {
+    let local_change = crate::change_log::change::LoggedChange {
         cause: Cause::Copy,
-        ..new[0].clone()
+        ..new_changes[0].clone()
     };
     assert_eq!(
-        ChangedKey::of(new.into_iter().map(|change| ("a".to_owned(), change))),
+        ChangedKey::of(
+            new_changes
+                .into_iter()
+                .map(|change| ("a".to_owned(), change))
+        ),
         []
     );
-    let wanted = ChangedKey::of(
-        [own.clone(), own]
+    let changed_keys = ChangedKey::of(
+        [local_change.clone(), local_change]
             .into_iter()
             .map(|change| ("a".to_owned(), change)),
     );
-    assert!(wanted.len() == 1);
+    assert!(changed_keys.len() == 1);
     assert!(
-        wanted[0]
+        changed_keys[0]
             .dots
             .iter()
-            .all(|dot| received.context.covers(*dot) && !held.context.covers(*dot))
+            .all(|dot| received.context.covers(*dot) && !local.context.covers(*dot))
     );
-    assert!(exchange::is_sound(&held, Kind::Siblings));
-    assert!(!exchange::is_sound(&held, Kind::Lww));
+    assert!(exchange::is_sound(&local, Kind::Siblings));
+    assert!(!exchange::is_sound(&local, Kind::Lww));
     assert!(!exchange::is_sound(&object(&[1], &[2]), Kind::Lww));
 }
 
 #[test]
-fn floors_end_with_their_layout_and_delay_is_no_skew() {
+fn purge_floors_expire_with_their_layout_and_network_delay_is_not_skew() {
     let floors = Floors {
-        layout: 4,
+        layout_version: 4,
         by_partition: vec![7],
     };
     assert_eq!(
-        [(0, 4), (0, 5), (1, 4)].map(|(at, epoch)| floors.of(PartitionId(at), epoch)),
+        [(0, 4), (0, 5), (1, 4)].map(|(partition, epoch)| floors.of(PartitionId(partition), epoch)),
         [Some(7), None, None]
     );
     assert_eq!(
-        [50, 150, 230].map(|theirs| exchange::skew_ms(100, 200, theirs)),
+        [50, 150, 230].map(|remote_ms| exchange::skew_ms(100, 200, remote_ms)),
         [50, 0, 30]
     );
 }
 
 #[test]
-fn pages_are_compared_as_far_as_both_reach() {
+fn pages_are_compared_only_over_their_common_range() {
     let page = |rows: &[(&str, u64)], until: Option<&str>| Page {
         rows: rows
             .iter()
-            .map(|(key, print)| (blob(key), *print))
+            .map(|(key, fingerprint)| (blob(key), *fingerprint))
             .collect(),
         until: until.map(blob),
     };
-    let mut compared = Compared::default();
+    let mut compared = BucketDiff::default();
     compared.add(
         &page(&[("a", 1), ("b", 1), ("d", 1), ("z", 1)], None),
         &page(&[("b", 2), ("c", 1), ("d", 1)], Some("e")),
@@ -305,7 +315,7 @@ fn pages_are_compared_as_far_as_both_reach() {
         (3, 3, 3)
     );
     assert_eq!(
-        compared.reversed().named,
+        compared.reversed().sample_keys,
         [
             (blob("a"), false, true),
             (blob("b"), true, true),

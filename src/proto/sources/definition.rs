@@ -16,9 +16,9 @@ use ringfort_base::schema;
 const FROM_BYTES_MAX: usize = 2048;
 /// Common servers refuse a longer header.
 const SECRET_BYTES_MAX: usize = 4096;
-const MAX_REMOVED_DEFAULT: u8 = 10;
-/// How long one try may take.
-const TRY_LIMIT: &str = "1h";
+const MAX_REMOVED_PERCENT_DEFAULT: u8 = 10;
+/// How long one attempt may take.
+const ATTEMPT_TIME_LIMIT: &str = "1h";
 
 /// Stored: variants are appended, never reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
@@ -39,7 +39,7 @@ pub enum FileFormat {
     Ndjson,
 }
 
-/// The rows of a footer that an import holds back until the file ends.
+/// The most footer rows. An import buffers that many rows until the file ends.
 pub const FOOTER_ROWS_MAX: u32 = 50;
 const COLUMN_NAMES_BYTES_MAX: usize = 4096;
 
@@ -93,10 +93,12 @@ pub struct Definition {
     pub separator: Option<u8>,
     pub sheet: Option<String>,
     pub skip_lines: Option<u32>,
-    /// Stored apart, because the stored form cannot gain a field. Needs format level 4.
+    /// Stored separately, because this struct's serialized form cannot gain a field. Needs format
+    /// level 4.
     #[serde(skip)]
     pub table: TableOptions,
-    /// The percentage of its rows that a mirror removes without an approval.
+    /// In mirror mode, the largest percentage of the bucket's rows that an import may remove
+    /// without an approval.
     pub max_removed: u8,
 }
 
@@ -127,7 +129,7 @@ pub struct Document {
     #[schemars(range(max = 50))]
     pub skip_footer: Option<u32>,
     pub max_removed: Option<u32>,
-    /// Null keeps the stored secret, and an empty one removes it.
+    /// Null keeps the stored secret, and an empty string removes it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub secret: Option<Secret>,
 }
@@ -171,7 +173,7 @@ impl Document {
 
         let percent = self
             .max_removed
-            .map_or(Ok(MAX_REMOVED_DEFAULT), u8::try_from)
+            .map_or(Ok(MAX_REMOVED_PERCENT_DEFAULT), u8::try_from)
             .ok()
             .filter(|percent| *percent <= 100);
         let definition = Definition {
@@ -181,7 +183,7 @@ impl Document {
             mode: self.mode.unwrap_or_default(),
             format: self.format,
             encoding: self.encoding.clone(),
-            separator: self.separator.as_deref().map(separator).transpose()?,
+            separator: self.separator.as_deref().map(parse_separator).transpose()?,
             sheet: self.sheet.clone(),
             skip_lines: self.skip_lines,
             table: TableOptions {
@@ -237,17 +239,17 @@ impl Document {
             cron: self.cron.clone(),
             zone: self.zone.clone(),
             call: Some(format!("source:{name}")),
-            limit: Some(TRY_LIMIT.to_owned()),
+            limit: Some(ATTEMPT_TIME_LIMIT.to_owned()),
             ..task::Document::default()
         };
         Ok(task.parse()?)
     }
 }
 
-fn separator(text: &str) -> Result<u8, Refused> {
+fn parse_separator(text: &str) -> Result<u8, Refused> {
     match text.as_bytes() {
         b"tab" | b"\t" => Ok(b'\t'),
-        [one] if one.is_ascii_punctuation() && *one != b'"' => Ok(*one),
+        [character] if character.is_ascii_punctuation() && *character != b'"' => Ok(*character),
         _ => Err(invalid(
             "separator",
             "is one character such as `;`, or `tab`",
@@ -276,7 +278,7 @@ impl Definition {
         }
     }
 
-    /// The scheme, host and port of a URL; none for a file.
+    /// The scheme, host and port of a URL, or `None` for a file.
     pub fn origin(&self) -> Option<&str> {
         let (origin, _) = address::split_origin(&self.from)?;
         address::is_http(origin).then_some(origin)

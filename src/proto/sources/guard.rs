@@ -1,11 +1,12 @@
-//! What can go wrong in a run, and the rules that keep a source from following a broken file.
+//! The ways in which a scheduled import can fail, and the rules that keep a mirror from deleting
+//! rows because of a broken file.
 
 use serde::{Deserialize, Serialize};
 
 use crate::tasks::ledger::LedgerOutcome;
 
-/// A file that lacks more than this percentage of the bucket is probably another file, so none of
-/// it is stored.
+/// A file that lacks more than this percentage of the bucket's keys is probably the wrong file, so
+/// none of its rows is stored.
 const WRONG_FILE_PERCENT: u8 = 50;
 
 /// Why a run did not succeed. Stored: variants are appended, never reordered.
@@ -30,7 +31,8 @@ pub enum ImportFailure {
 }
 
 impl ImportFailure {
-    /// Describes the problem for alarms, ledgers and bundles, so it quotes nothing of the file.
+    /// Describes the problem for alarms, task histories and support bundles, and therefore quotes
+    /// nothing from the file.
     pub fn text(self) -> &'static str {
         match self {
             Self::Unreachable => "the file cannot be reached",
@@ -63,7 +65,8 @@ impl ImportFailure {
         }
     }
 
-    /// A miss changed nothing and costs no try, so the next machine takes the run at once.
+    /// The outcome to record for the task. `Missed` means that nothing changed, so it does not
+    /// count as an attempt, and the next machine takes the run at once.
     pub fn outcome(self) -> LedgerOutcome {
         if matches!(self, Self::Unreachable | Self::NotReady) {
             LedgerOutcome::Missed
@@ -72,8 +75,8 @@ impl ImportFailure {
         }
     }
 
-    /// Whether another try of the same run may succeed.
-    pub fn may_pass(self) -> bool {
+    /// Whether another attempt of the same run may succeed.
+    pub fn is_transient(self) -> bool {
         matches!(
             self,
             Self::Unreachable | Self::NotReady | Self::CutOff | Self::Interrupted
@@ -89,19 +92,21 @@ impl ImportFailure {
 /// A file compared with the bucket that mirrors it, before anything is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Comparison {
-    /// Rows of the file, and how many of them cannot be stored.
+    /// The number of rows in the file.
     pub rows: u64,
+    /// The number of the file's rows that cannot be stored.
     pub rejected: u64,
-    /// Keys of the bucket, and how many of them the file lacks.
+    /// The number of keys in the bucket.
     pub keys: u64,
+    /// The number of the bucket's keys that the file lacks.
     pub vanished: u64,
-    /// The last file ended in a newline, and this one does not.
+    /// The previous file ended in a newline, and this file does not.
     pub lost_newline: bool,
 }
 
 impl Comparison {
-    /// Why the mirror needs an approval before it follows this file.
-    pub fn objection(&self, max_removed: u8) -> Option<ImportFailure> {
+    /// Returns why mirroring this file needs an operator's approval, or `None` if it does not.
+    pub fn approval_reason(&self, max_removed_percent: u8) -> Option<ImportFailure> {
         // One row may always be removed, or a small bucket could never lose any.
         let exceeds =
             |percent: u8| self.vanished > 1 && self.vanished * 100 > self.keys * u64::from(percent);
@@ -109,14 +114,14 @@ impl Comparison {
             (self.rows == 0, ImportFailure::Empty),
             (self.lost_newline, ImportFailure::LastLineCut),
             (
-                exceeds(max_removed.max(WRONG_FILE_PERCENT)),
+                exceeds(max_removed_percent.max(WRONG_FILE_PERCENT)),
                 ImportFailure::MostRowsGone,
             ),
             (self.rejected > 0, ImportFailure::RejectedRows),
-            (exceeds(max_removed), ImportFailure::TooManyGone),
+            (exceeds(max_removed_percent), ImportFailure::TooManyGone),
         ];
         rules
             .into_iter()
-            .find_map(|(applies, trouble)| applies.then_some(trouble))
+            .find_map(|(applies, failure)| applies.then_some(failure))
     }
 }

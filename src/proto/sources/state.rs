@@ -1,5 +1,5 @@
-//! Sources as replicated state: their runs, what they remember of the last file, and the commands
-//! that change them.
+//! The replicated state of sources (scheduled imports): their runs, what they know about the last
+//! file, and the commands that change them.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,23 +7,24 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::privacy::private;
+use crate::privacy::mark_private;
 use crate::secret::Secret;
 use ringfort_base::id::BucketId;
 
 use crate::sources::definition::{Definition, TableOptions};
 use crate::sources::guard::ImportFailure;
 use crate::tasks::definition as task;
-use crate::tasks::ledger::{End, LedgerOutcome};
+use crate::tasks::ledger::{LedgerOutcome, RunResult};
 use crate::tasks::state::Task;
 use ringfort_base::codec;
 use ringfort_base::shared::Shared;
 
-/// The number of runs that a source keeps. The ledger of its task has older ones.
+/// The number of runs that a source keeps. Older runs are in the ledger (history) of its task.
 pub const RUNS_KEPT: usize = 20;
-const BEFORE_COLUMNS: &str = "\ncolumns: ";
+const COLUMNS_SEPARATOR: &str = "\ncolumns: ";
 
-/// The number of consecutive misses that raise the alarm in the smallest clusters.
+/// The fewest consecutive misses that raise an alarm. A miss is an attempt that could not start the
+/// import, for example because the file was unreachable.
 const MISSES_MIN: usize = 3;
 
 pub type Sources = BTreeMap<String, Shared<Source>>;
@@ -36,25 +37,26 @@ pub struct Source {
     /// Rises with each change of the definition.
     pub revision: u64,
     pub secret: Option<Secret>,
-    /// The latest runs, oldest first, one for each tick.
+    /// The latest runs, oldest first, one for each scheduled time.
     pub runs: Vec<Run>,
-    /// What went wrong in the last try that got further than a miss.
-    pub failed: Option<ImportFailure>,
-    /// Misses since that try.
+    /// The failure, if any, of the last attempt that was not a miss.
+    pub last_failure: Option<ImportFailure>,
+    /// The number of consecutive misses: attempts that could not start the import.
     pub misses: u32,
-    pub memory: Memory,
+    pub import_state: SourceImportState,
 }
 
-/// What a source knows of earlier files. A new definition starts without it.
+/// What a source knows about earlier files. A change of the definition resets it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Memory {
+pub struct SourceImportState {
     pub imported: Option<Imported>,
     /// The file that waits for an approval.
-    pub held: Option<FileHash>,
-    pub approved: Option<FileHash>,
-    /// The bucket's keys before the first file that was stored without its removals. The rows which
-    /// such files add must not shrink the share of the vanished ones.
-    pub keys_before_hold: Option<u64>,
+    pub blocked_file: Option<FileHash>,
+    pub approved_file: Option<FileHash>,
+    /// The number of keys in the bucket before the first file whose removals were blocked. Removals
+    /// are measured against this number, so that the rows which such files add do not lower the
+    /// percentage.
+    pub keys_before_block: Option<u64>,
     /// Whether the last stored file ended in a newline.
     pub ends_in_newline: bool,
 }
@@ -62,8 +64,8 @@ pub struct Memory {
 /// A file that the bucket is known to contain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Imported {
-    /// The last try after which that was true. A later try that never reported may have written
-    /// anything.
+    /// The fencing token of the last attempt after which the bucket was known to contain the file.
+    /// A later attempt that never reported may have written anything.
     pub fence: u64,
     pub bucket: BucketId,
     pub hash: FileHash,
@@ -80,33 +82,33 @@ pub struct Counts {
     pub rejected: u64,
 }
 
-/// The last try of a tick.
+/// The result of the last attempt for one scheduled time (tick).
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Run {
     pub tick_ms: u64,
     pub took_ms: u64,
-    /// The name of the node.
-    pub by: String,
+    /// The name of the node that made the attempt.
+    pub node_name: String,
     pub counts: Counts,
     /// The file was the same as before, so its rows were not read.
     pub same_file: bool,
-    pub trouble: Option<ImportFailure>,
+    pub failure: Option<ImportFailure>,
     /// Details of the result, which may quote the file.
     pub detail: String,
 }
 
-/// The end of a try.
+/// The result that a node reports when an attempt ends.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
     pub fence: u64,
-    /// The revision of the definition that the try followed.
+    /// The revision of the definition that the attempt used.
     pub revision: u64,
     pub run: Run,
-    /// For the task's ledger.
-    pub end: End,
-    /// The run gets no further try.
+    /// The result to record in the task's history.
+    pub end: RunResult,
+    /// The run gets no further attempt.
     pub is_last: bool,
-    pub memory: Memory,
+    pub import_state: SourceImportState,
 }
 
 /// Stored in the control journal: variants are appended, never reordered.
@@ -119,12 +121,12 @@ pub enum SourceCommand {
     Remove {
         name: String,
     },
-    /// Asks for a run, which waits for one that is under way.
+    /// Requests a run. If a run is in progress, the new run waits for it.
     Run {
         name: String,
         at_ms: u64,
     },
-    /// Lets a mirror follow the file that it holds back, and asks for a run.
+    /// Approves a blocked mirror import, including the rows that it removes, and requests a run.
     Approve {
         name: String,
         hash: FileHash,
@@ -142,7 +144,7 @@ pub enum SourceCommand {
     },
 }
 
-/// Makes or changes a source together with its task.
+/// Creates or changes a source together with its task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Put {
     pub definition: Definition,
@@ -171,12 +173,12 @@ impl fmt::Display for Counts {
 }
 
 impl Run {
-    /// Appends the run's changes of columns to `detail`, because the stored form has no field for
-    /// them.
+    /// Appends a description of the run's column changes to `detail`, because the stored form has
+    /// no field for them.
     pub fn set_columns(&mut self, columns: Option<&str>) {
-        self.detail = self.detail.replace(BEFORE_COLUMNS, " ");
+        self.detail = self.detail.replace(COLUMNS_SEPARATOR, " ");
         if let Some(columns) = columns {
-            self.detail.push_str(BEFORE_COLUMNS);
+            self.detail.push_str(COLUMNS_SEPARATOR);
             self.detail.push_str(columns);
         }
     }
@@ -184,25 +186,25 @@ impl Run {
     /// The text that may quote the file, and what the run did to the columns.
     pub fn detail_and_columns(&self) -> (&str, Option<&str>) {
         self.detail
-            .split_once(BEFORE_COLUMNS)
+            .split_once(COLUMNS_SEPARATOR)
             .map_or((&self.detail, None), |(detail, columns)| {
                 (detail, Some(columns))
             })
     }
 
     pub fn outcome(&self) -> LedgerOutcome {
-        self.trouble
+        self.failure
             .map_or(LedgerOutcome::Ok, ImportFailure::outcome)
     }
 
-    /// Summarizes the run for the ledger, so it quotes nothing of the file.
+    /// Summarizes the run for the task's history, without quoting the file.
     pub fn note(&self) -> String {
-        match self.trouble {
+        match self.failure {
             None => self.counts.to_string(),
-            Some(trouble) if trouble.stores_rows() => {
-                format!("{}; {}", self.counts, trouble.text())
+            Some(failure) if failure.stores_rows() => {
+                format!("{}; {}", self.counts, failure.text())
             }
-            Some(trouble) => trouble.text().to_owned(),
+            Some(failure) => failure.text().to_owned(),
         }
     }
 }
@@ -214,27 +216,29 @@ impl Source {
             revision: 0,
             secret: None,
             runs: Vec::new(),
-            failed: None,
+            last_failure: None,
             misses: 0,
-            memory: Memory::default(),
+            import_state: SourceImportState::default(),
         }
     }
 
     pub(crate) fn redefine(&mut self, definition: Definition, secret: Option<Secret>) {
         // A user who may define a source must not obtain its secret by pointing it at their own
         // server.
-        let stored = self.secret.take();
-        let kept = if definition.origin() == self.definition.origin() {
-            stored
+        let stored_secret = self.secret.take();
+        let inherited_secret = if definition.origin() == self.definition.origin() {
+            stored_secret
         } else {
             None
         };
-        self.secret = secret.or(kept).filter(|secret| !secret.reveal().is_empty());
+        self.secret = secret
+            .or(inherited_secret)
+            .filter(|secret| !secret.reveal().is_empty());
 
         if definition != self.definition {
             self.definition = definition;
             self.revision += 1;
-            self.memory = Memory::default();
+            self.import_state = SourceImportState::default();
         }
     }
 
@@ -244,32 +248,33 @@ impl Source {
             fence,
             revision,
             run,
-            memory,
+            import_state: reported_state,
             ..
         }: Report,
     ) {
         if run.outcome() == LedgerOutcome::Missed {
             self.misses = self.misses.saturating_add(1);
-            if let Some(imported) = &mut self.memory.imported
+            if let Some(imported) = &mut self.import_state.imported
                 && imported.fence + 1 == fence
             {
                 imported.fence = fence;
             }
         } else {
-            self.failed = run.trouble;
+            self.last_failure = run.failure;
             self.misses = 0;
             if revision == self.revision {
-                // An approval that came while the try ran is newer than what the try knows.
-                let is_approved_since =
-                    memory.held.is_some() && memory.held == self.memory.approved;
-                self.memory = if is_approved_since {
-                    Memory {
-                        held: None,
-                        approved: memory.held,
-                        ..memory
+                // Keep an approval that arrived during the attempt, because the attempt's report
+                // predates it.
+                let is_approved_since = reported_state.blocked_file.is_some()
+                    && reported_state.blocked_file == self.import_state.approved_file;
+                self.import_state = if is_approved_since {
+                    SourceImportState {
+                        blocked_file: None,
+                        approved_file: reported_state.blocked_file,
+                        ..reported_state
                     }
                 } else {
-                    memory
+                    reported_state
                 };
             }
         }
@@ -279,9 +284,10 @@ impl Source {
         self.runs.drain(..self.runs.len().saturating_sub(RUNS_KEPT));
     }
 
-    /// The file that the try with this fence need not import again.
+    /// Returns the file that `bucket` is known to contain, which the attempt with this fencing
+    /// token may skip.
     pub fn imported(&self, fence: u64, bucket: BucketId) -> Option<&Imported> {
-        self.memory
+        self.import_state
             .imported
             .as_ref()
             .filter(|imported| imported.fence + 1 == fence && imported.bucket == bucket)
@@ -289,26 +295,26 @@ impl Source {
 
     /// Returns why the source needs an operator, if it does. A few misses do not count, because the
     /// file may be on another machine.
-    pub fn failure(&self, task: &Task, members: usize) -> Option<ImportFailure> {
+    pub fn failure(&self, task: &Task, member_count: usize) -> Option<ImportFailure> {
         let last_row = task
             .rows
             .all()
             .iter()
-            .rfind(|row| row.end.outcome != LedgerOutcome::Skipped);
-        if last_row.is_some_and(|row| row.end.outcome == LedgerOutcome::Unknown) {
+            .rfind(|row| row.result.outcome != LedgerOutcome::Skipped);
+        if last_row.is_some_and(|row| row.result.outcome == LedgerOutcome::Unknown) {
             return Some(ImportFailure::Interrupted);
         }
 
-        let keeps_missing = self.misses as usize >= MISSES_MIN.max(members + 1);
+        let has_too_many_misses = self.misses as usize >= MISSES_MIN.max(member_count + 1);
         match self.runs.last() {
-            Some(run) if keeps_missing => run.trouble,
-            Some(_) | None => self.failed,
+            Some(run) if has_too_many_misses => run.failure,
+            Some(_) | None => self.last_failure,
         }
     }
 }
 
 impl SourceCommand {
-    /// The command that carries all of the definition.
+    /// Returns [`Self::PutTable`] if the definition has table options, and otherwise [`Self::Put`].
     pub fn put(name: String, put: Put) -> Self {
         let table = put.definition.table.clone();
         let put = Box::new(put);
@@ -334,7 +340,7 @@ impl SourceCommand {
                     Some("") => ", without a secret",
                     Some(_) => ", with a new secret",
                 };
-                let from = private(definition.public_from());
+                let from = mark_private(definition.public_from());
                 let mode = definition.mode.name();
                 let bucket = &definition.bucket;
                 format!(

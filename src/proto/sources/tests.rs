@@ -1,9 +1,10 @@
-//! The rules of sources in the control state, the mirror's guard, and the stored bytes.
+//! Tests the commands for sources (scheduled imports), the mirror's deletion limit, and the
+//! serialization format.
 
 use serde_json::{Value, json};
 
 use crate::applied::Applied;
-use crate::control::tests::fixtures::begun_at;
+use crate::control::tests::fixtures::one_node_cluster_at;
 use crate::control::{Command, State};
 use crate::kv::bucket;
 use crate::level::Level;
@@ -13,10 +14,10 @@ use ringfort_base::id::BucketId;
 use crate::sources::definition::Document;
 use crate::sources::guard::{Comparison, ImportFailure};
 use crate::sources::state::{
-    Counts, Imported, Memory, Put, RUNS_KEPT, Report, Run, Source, SourceCommand,
+    Counts, Imported, Put, RUNS_KEPT, Report, Run, Source, SourceCommand, SourceImportState,
 };
-use crate::tasks::ledger::End;
-use crate::tasks::program::Holder;
+use crate::tasks::ledger::RunResult;
+use crate::tasks::program::AttemptHolder;
 use crate::tasks::state::{Decision, Leader, TaskChange, TaskCommand};
 use ringfort_base::codec;
 
@@ -48,8 +49,8 @@ fn apply(state: &mut State, command: SourceCommand) -> Result<Applied, Refused> 
     state.apply(Command::Source(command))
 }
 
-fn with_source() -> State {
-    let mut state = begun_at(Level::OLDEST);
+fn state_with_source() -> State {
+    let mut state = one_node_cluster_at(Level::OLDEST);
     assert_eq!(
         apply(&mut state, put("s", json!({ "secret": "word" }))),
         Ok(Applied::Made)
@@ -64,20 +65,20 @@ fn source(state: &State) -> &Source {
     state.source("s").unwrap().0
 }
 
-/// Begins the next try, and returns its fence.
-fn begin(state: &mut State, tick_ms: u64) -> u64 {
+/// Begins the next attempt, and returns its fencing token.
+fn begin_attempt(state: &mut State, tick_ms: u64) -> u64 {
     let task = state.source("s").unwrap().1;
-    let holder = Holder {
+    let holder = AttemptHolder {
         node: "n1".to_owned(),
-        life: None,
-        ticket: 1,
+        session: None,
+        poll_id: 1,
     };
     let decision = if task.run.is_some() {
-        Decision::Again { holder }
+        Decision::NextAttempt { holder }
     } else {
         Decision::Begin {
             tick_ms,
-            by_hand: false,
+            is_manual: false,
             holder,
         }
     };
@@ -87,15 +88,17 @@ fn begin(state: &mut State, tick_ms: u64) -> u64 {
         at_ms: tick_ms,
         decision,
     };
-    state.apply(Command::Task(decide.of("s"))).unwrap();
+    state
+        .apply(Command::Task(decide.into_command("s")))
+        .unwrap();
     state.source("s").unwrap().1.fence
 }
 
 fn report(
     fence: u64,
     tick_ms: u64,
-    trouble: Option<ImportFailure>,
-    memory: Memory,
+    failure: Option<ImportFailure>,
+    import_state: SourceImportState,
 ) -> SourceCommand {
     let counts = Counts {
         added: 1,
@@ -107,14 +110,14 @@ fn report(
     let run = Run {
         tick_ms,
         took_ms: 6,
-        by: "n1".to_owned(),
+        node_name: "n1".to_owned(),
         counts,
         same_file: false,
-        trouble,
+        failure,
         detail: "d".to_owned(),
     };
-    let end = End::new(run.outcome(), "note", tick_ms);
-    let is_last = !trouble.is_some_and(ImportFailure::may_pass);
+    let end = RunResult::new(run.outcome(), "note", tick_ms);
+    let is_last = !failure.is_some_and(ImportFailure::is_transient);
     SourceCommand::Report {
         name: "s".to_owned(),
         report: Box::new(Report {
@@ -123,22 +126,27 @@ fn report(
             run,
             end,
             is_last,
-            memory,
+            import_state,
         }),
     }
 }
 
-fn run(state: &mut State, tick_ms: u64, trouble: Option<ImportFailure>, memory: Memory) {
-    let fence = begin(state, tick_ms);
-    apply(state, report(fence, tick_ms, trouble, memory)).unwrap();
+fn run(
+    state: &mut State,
+    tick_ms: u64,
+    failure: Option<ImportFailure>,
+    import_state: SourceImportState,
+) {
+    let fence = begin_attempt(state, tick_ms);
+    apply(state, report(fence, tick_ms, failure, import_state)).unwrap();
 }
 
-fn miss(state: &mut State, tick_ms: u64) {
-    let trouble = Some(ImportFailure::Unreachable);
-    run(state, tick_ms, trouble, Memory::default());
+fn run_unreachable(state: &mut State, tick_ms: u64) {
+    let failure = Some(ImportFailure::Unreachable);
+    run(state, tick_ms, failure, SourceImportState::default());
 }
 
-fn imported(fence: u64) -> Memory {
+fn imported(fence: u64) -> SourceImportState {
     let imported = Imported {
         fence,
         bucket: BucketId(7),
@@ -146,18 +154,18 @@ fn imported(fence: u64) -> Memory {
         etag: Some("e".to_owned()),
         rows: 9,
     };
-    Memory {
+    SourceImportState {
         imported: Some(imported),
         ends_in_newline: true,
-        ..Memory::default()
+        ..SourceImportState::default()
     }
 }
 
-fn held() -> Memory {
-    Memory {
-        held: Some([2; 32]),
-        keys_before_hold: Some(8),
-        ..Memory::default()
+fn state_awaiting_approval() -> SourceImportState {
+    SourceImportState {
+        blocked_file: Some([2; 32]),
+        keys_before_block: Some(8),
+        ..SourceImportState::default()
     }
 }
 
@@ -170,8 +178,8 @@ fn approve(hash: u8) -> SourceCommand {
 }
 
 #[test]
-fn a_source_protects_its_task_and_its_bucket() {
-    let mut state = with_source();
+fn commands_that_conflict_with_a_source_are_refused() {
+    let mut state = state_with_source();
     let name = |name: &str| name.to_owned();
     let bucket = |ttl_ms| Command::PutBucket {
         name: name("b"),
@@ -212,7 +220,7 @@ fn a_source_protects_its_task_and_its_bucket() {
         assert_eq!(state, before);
     }
     apply(&mut state, SourceCommand::Remove { name: name("s") }).unwrap();
-    assert!(state.tasks.named("s").is_err());
+    assert!(state.tasks.find("s").is_err());
     state.apply(bucket(Some(60_000))).unwrap();
     assert!(
         apply(&mut state, put("s", json!({})))
@@ -223,8 +231,8 @@ fn a_source_protects_its_task_and_its_bucket() {
 }
 
 #[test]
-fn the_secret_stays_with_its_origin() {
-    let mut state = with_source();
+fn secret_is_dropped_when_the_url_origin_changes() {
+    let mut state = state_with_source();
     assert_eq!(
         apply(&mut state, put("s", json!({}))),
         Ok(Applied::Unchanged)
@@ -250,120 +258,140 @@ fn the_secret_stays_with_its_origin() {
 }
 
 #[test]
-fn a_file_is_skipped_only_while_every_try_since_its_import_is_known() {
-    let mut state = with_source();
+fn unchanged_file_is_skipped_only_if_all_later_attempts_reported() {
+    let mut state = state_with_source();
     run(&mut state, 10, None, imported(1));
     assert!(source(&state).imported(2, BucketId(7)).is_some());
     assert!(source(&state).imported(2, BucketId(8)).is_none());
-    miss(&mut state, 20);
+    run_unreachable(&mut state, 20);
     assert!(source(&state).imported(3, BucketId(7)).is_some());
-    let silent = begin(&mut state, 20);
-    miss(&mut state, 20);
+    let unreported_fence = begin_attempt(&mut state, 20);
+    run_unreachable(&mut state, 20);
     assert!(source(&state).imported(5, BucketId(7)).is_none());
-    assert!(apply(&mut state, report(silent, 20, None, imported(silent))).is_err());
-    // The definition changes while a try runs.
-    let fence = begin(&mut state, 20);
+    assert!(
+        apply(
+            &mut state,
+            report(unreported_fence, 20, None, imported(unreported_fence))
+        )
+        .is_err()
+    );
+    // The definition changes while an attempt runs.
+    let fence = begin_attempt(&mut state, 20);
     apply(&mut state, put("s", json!({ "key": "other" }))).unwrap();
     apply(&mut state, report(fence, 20, None, imported(fence))).unwrap();
     assert_eq!(
-        (&source(&state).memory, source(&state).runs.len()),
-        (&Memory::default(), 2)
+        (&source(&state).import_state, source(&state).runs.len()),
+        (&SourceImportState::default(), 2)
     );
 }
 
 #[test]
-fn a_bad_file_fails_at_once_and_misses_only_after_every_machine_had_its_turn() {
-    let mut state = with_source();
-    let failure =
-        |state: &State, members| source(state).failure(state.source("s").unwrap().1, members);
-    for misses in 1..=4 {
-        miss(&mut state, 10);
+fn bad_file_fails_at_once_but_unreachable_source_only_after_all_nodes_tried() {
+    let mut state = state_with_source();
+    let failure_of = |state: &State, member_count| {
+        source(state).failure(state.source("s").unwrap().1, member_count)
+    };
+    for unreachable_runs in 1..=4 {
+        run_unreachable(&mut state, 10);
         assert_eq!(
-            [1, 3].map(|members| failure(&state, members).is_some()),
-            [misses >= 3, misses >= 4]
+            [1, 3].map(|member_count| failure_of(&state, member_count).is_some()),
+            [unreachable_runs >= 3, unreachable_runs >= 4]
         );
     }
-    run(&mut state, 10, Some(ImportFailure::Empty), held());
+    run(
+        &mut state,
+        10,
+        Some(ImportFailure::Empty),
+        state_awaiting_approval(),
+    );
     assert!(
         state.source("s").unwrap().1.run.is_none(),
         "the same file needs no second try"
     );
-    miss(&mut state, 20);
-    assert_eq!(failure(&state, 3), Some(ImportFailure::Empty));
-    let fence = begin(&mut state, 20);
+    run_unreachable(&mut state, 20);
+    assert_eq!(failure_of(&state, 3), Some(ImportFailure::Empty));
+    let fence = begin_attempt(&mut state, 20);
     assert!(apply(&mut state, approve(3)).is_err());
     assert!(apply(&mut state, approve(2)).is_ok());
     apply(
         &mut state,
-        report(fence, 20, Some(ImportFailure::Empty), held()),
+        report(
+            fence,
+            20,
+            Some(ImportFailure::Empty),
+            state_awaiting_approval(),
+        ),
     )
     .unwrap();
     assert_eq!(
-        (source(&state).memory.held, source(&state).memory.approved),
+        (
+            source(&state).import_state.blocked_file,
+            source(&state).import_state.approved_file
+        ),
         (None, Some([2; 32]))
     );
-    (3..40).for_each(|tick| run(&mut state, tick * 10, None, Memory::default()));
+    (3..40).for_each(|tick| run(&mut state, tick * 10, None, SourceImportState::default()));
     assert_eq!(
-        (failure(&state, 3), source(&state).runs.len()),
+        (failure_of(&state, 3), source(&state).runs.len()),
         (None, RUNS_KEPT)
     );
 }
 
 #[test]
-fn the_guard_objects_by_the_share_of_vanished_rows() {
-    let verdict_of = |keys, vanished, max| {
+fn mirror_blocks_an_import_that_removes_too_many_rows() {
+    let approval_reason = |keys, vanished, max_removed_percent| {
         Comparison {
             rows: 5,
             keys,
             vanished,
             ..Comparison::default()
         }
-        .objection(max)
+        .approval_reason(max_removed_percent)
     };
     assert_eq!(
         [
-            verdict_of(100, 10, 10),
-            verdict_of(1, 1, 0),
-            verdict_of(0, 0, 10),
-            verdict_of(100, 80, 80),
-            verdict_of(9, 9, 100)
+            approval_reason(100, 10, 10),
+            approval_reason(1, 1, 0),
+            approval_reason(0, 0, 10),
+            approval_reason(100, 80, 80),
+            approval_reason(9, 9, 100)
         ],
         [None; 5]
     );
     assert_eq!(
         [
-            verdict_of(100, 11, 10),
-            verdict_of(100, 50, 10),
-            verdict_of(100, 2, 0)
+            approval_reason(100, 11, 10),
+            approval_reason(100, 50, 10),
+            approval_reason(100, 2, 0)
         ],
         [Some(ImportFailure::TooManyGone); 3]
     );
     assert_eq!(
-        [verdict_of(100, 51, 10), verdict_of(100, 81, 80)],
+        [approval_reason(100, 51, 10), approval_reason(100, 81, 80)],
         [Some(ImportFailure::MostRowsGone); 2]
     );
     assert_eq!(
-        Comparison::default().objection(100),
+        Comparison::default().approval_reason(100),
         Some(ImportFailure::Empty)
     );
 }
 
 #[test]
-fn the_stored_bytes_stay() {
-    let mut state = with_source();
+fn serialization_matches_the_golden_file() {
+    let mut state = state_with_source();
     run(
         &mut state,
         10,
         Some(ImportFailure::TooManyGone),
-        Memory {
-            approved: Some([3; 32]),
+        SourceImportState {
+            approved_file: Some([3; 32]),
             imported: imported(1).imported,
-            ..held()
+            ..state_awaiting_approval()
         },
     );
-    let all = json!({ "key": "k", "format": "ndjson", "encoding": "cp850", "separator": "tab", "sheet": "t", "skip_lines": 2, "secret": "word" });
+    let all_options = json!({ "key": "k", "format": "ndjson", "encoding": "cp850", "separator": "tab", "sheet": "t", "skip_lines": 2, "secret": "word" });
     let commands = [
-        put("s", all),
+        put("s", all_options),
         SourceCommand::Remove {
             name: "s".to_owned(),
         },

@@ -10,30 +10,31 @@ use crate::tasks::schedule::Schedule;
 use ringfort_base::limits::{LEDGER_TTL_MS, TASK_TEXT_BYTES_MAX};
 use ringfort_base::{schema, units};
 
-/// The allowed intervals. A takeover fits into the shortest, and the ledger keeps a row for the
-/// longest.
+/// The allowed intervals. The shortest leaves time for a failover, and the longest is the retention
+/// time of the task's history.
 const TASK_INTERVAL_MS: RangeInclusive<u64> = 10_000..=LEDGER_TTL_MS;
 /// The allowed values of a task's `late` and `limit`.
 const TASK_DURATION_MS: RangeInclusive<u64> = 1000..=LEDGER_TTL_MS;
-/// The most tries of one run. The pause doubles with each, to more than eight minutes before the
-/// last.
-const TASK_TRIES_MAX: u32 = 10;
+/// The most attempts of one run. The pause between attempts doubles, and exceeds eight minutes
+/// before the last attempt.
+const TASK_ATTEMPTS_MAX: u32 = 10;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Definition {
     pub schedule: Schedule,
     pub on: On,
-    /// The URL or `app:NAME` that a node calls; without one, workers take the runs.
+    /// The URL or `app:NAME` that a node calls. If it is `None`, worker programs take the runs.
     pub call: Option<String>,
-    /// How long after its tick a run may still begin.
+    /// How long after its scheduled time (tick) a run may still begin.
     pub late_ms: u64,
     pub overlap: Overlap,
+    /// The maximum number of attempts of one run.
     pub tries: u32,
-    /// How long one try may take.
+    /// How long one attempt may take.
     pub limit_ms: u64,
 }
 
-/// On how many machines a tick runs.
+/// Whether each scheduled run happens on one machine or on every machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "TaskMachines")]
@@ -43,7 +44,7 @@ pub enum On {
     Each,
 }
 
-/// What happens to a tick while the previous run is still in progress.
+/// What happens if a run is due while the previous run is still in progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Overlap {
@@ -74,7 +75,7 @@ pub struct Document {
 }
 
 impl Document {
-    /// The task of `ringfort alone`.
+    /// A task that always runs, as `ringfort alone` creates it.
     pub fn always() -> Self {
         Self {
             always: true,
@@ -101,10 +102,10 @@ impl Document {
         }
 
         let tries = self.tries.unwrap_or(3);
-        if !(1..=TASK_TRIES_MAX).contains(&tries) {
+        if !(1..=TASK_ATTEMPTS_MAX).contains(&tries) {
             return Err(TaskError::invalid(
                 "tries",
-                format!("{tries} is not between 1 and {TASK_TRIES_MAX}"),
+                format!("{tries} is not between 1 and {TASK_ATTEMPTS_MAX}"),
             ));
         }
 
@@ -176,7 +177,8 @@ impl Definition {
         }
     }
 
-    pub fn export(&self) -> Option<&str> {
+    /// The name of the app's function that the task calls, if `call` is `app:NAME`.
+    pub fn app_function(&self) -> Option<&str> {
         crate::app::export_of(self.call.as_ref()?)
     }
 
@@ -192,10 +194,10 @@ pub fn duration_ms(field: &str, text: &str, range: RangeInclusive<u64>) -> Resul
         return Ok(ms);
     }
 
-    let least = units::short_duration(*range.start());
-    let most = units::short_duration(*range.end());
+    let min_text = units::short_duration(*range.start());
+    let max_text = units::short_duration(*range.end());
     Err(TaskError::invalid(
         field,
-        format!("`{text}` is not between {least} and {most}"),
+        format!("`{text}` is not between {min_text} and {max_text}"),
     ))
 }

@@ -1,34 +1,36 @@
-//! Decides whether a task needs an operator, and says why without quoting its program: alarms and
-//! bundles leave the site.
+//! Decides whether a task needs an operator, and explains why. The explanation never quotes the
+//! program's output, because alarms and support bundles leave the customer's site.
 
 use super::definition::Definition;
-use super::ledger::{End, LedgerOutcome};
+use super::ledger::{LedgerOutcome, RunResult};
 use super::state::Task;
 
-/// A run that reaches no program for this long will not recover by itself, and its row comes only
-/// when `late` is over.
-const UNREACHED_MS: u64 = 60_000;
+/// A run that reaches no program for this long counts as failing. It will not recover by itself,
+/// and the task's history would show the failure only after the task's `late` period.
+const PROGRAM_UNREACHED_MS: u64 = 60_000;
 /// A command that always runs is restarted at once. It counts as failing after this many errors
-/// within [`RESTARTS_MS`].
-const RESTARTS: usize = 3;
-const RESTARTS_MS: u64 = 10 * 60_000;
+/// within [`RESTART_WINDOW_MS`].
+const FAILING_RESTART_COUNT: usize = 3;
+const RESTART_WINDOW_MS: u64 = 10 * 60_000;
 
-/// A service manager starts a command again within this time.
-const WITHOUT_PROGRAM_MS: u64 = 30_000;
+/// How long a task that always runs may be without a program before it counts as failing. A service
+/// manager restarts a command within this time.
+const RESTART_GRACE_MS: u64 = 30_000;
 
-/// How a command under `ringfort alone` ended. Only the number is taken from the note.
-fn exit_of(note: &str) -> Option<String> {
-    let number = |start| {
-        note.strip_prefix(start)?
+/// Describes how a command under `ringfort alone` ended. Only the exit status or signal number is
+/// taken from `note`.
+fn describe_exit(note: &str) -> Option<String> {
+    let number_after = |prefix| {
+        note.strip_prefix(prefix)?
             .split_whitespace()
             .next()?
             .parse::<u8>()
             .ok()
     };
-    if let Some(status) = number("exit status: ") {
+    if let Some(status) = number_after("exit status: ") {
         return Some(format!("ended with exit status {status}"));
     }
-    number("signal: ").map(|signal| format!("was ended by signal {signal}"))
+    number_after("signal: ").map(|signal| format!("was ended by signal {signal}"))
 }
 
 /// Describes how a run ended without quoting the program.
@@ -45,7 +47,7 @@ pub fn reason(definition: &Definition, outcome: LedgerOutcome, note: &str) -> Op
         (LedgerOutcome::Failed, Some(status)) if is_called => {
             return Some(format!("its program answered {status}"));
         }
-        (LedgerOutcome::Failed, _) if let Some(exit) = exit_of(note) => {
+        (LedgerOutcome::Failed, _) if let Some(exit) = describe_exit(note) => {
             return Some(format!("its program {exit}"));
         }
         (LedgerOutcome::Failed, _) => "its program reported a failure",
@@ -65,49 +67,49 @@ pub fn failure(task: &Task, now_ms: u64) -> Option<String> {
     if task.paused {
         return None;
     }
-    let mut ends = task
+    let mut recent_results = task
         .rows
         .all()
         .iter()
         .rev()
-        .map(|row| &row.end)
+        .map(|row| &row.result)
         .filter(|end| end.outcome != LedgerOutcome::Skipped);
-    let describe = |end: &End| reason(&task.definition, end.outcome, &end.note);
+    let describe = |end: &RunResult| reason(&task.definition, end.outcome, &end.note);
 
     if task.definition.is_always() {
-        let is_recent_failure = |end: &&End| {
-            end.outcome == LedgerOutcome::Failed && now_ms.saturating_sub(end.at_ms) < RESTARTS_MS
+        let is_recent_failure = |end: &&RunResult| {
+            end.outcome == LedgerOutcome::Failed
+                && now_ms.saturating_sub(end.at_ms) < RESTART_WINDOW_MS
         };
-        let since_ms = ends
+        let since_ms = recent_results
             .clone()
             .next()
             .map_or(0, |end| end.at_ms)
             .max(task.cursor_ms)
             .max(task.resumed_ms);
         // A time in the future, left by a wrong clock, must not hide the failure.
-        if task.current().is_none() && now_ms.abs_diff(since_ms) >= WITHOUT_PROGRAM_MS {
+        if task.current_attempt().is_none() && now_ms.abs_diff(since_ms) >= RESTART_GRACE_MS {
             return Some("it should always run, and no program runs it".to_owned());
         }
 
-        return ends
+        return recent_results
             .take_while(is_recent_failure)
-            .nth(RESTARTS - 1)
+            .nth(FAILING_RESTART_COUNT - 1)
             .and_then(describe);
     }
 
-    let unreached = task.run.as_ref().filter(|run| {
-        // A try that has run for a while has reached its program.
-        let is_running = run
-            .current
-            .as_ref()
-            .is_some_and(|current| now_ms.saturating_sub(current.began_ms) > UNREACHED_MS / 6);
-        let is_late = now_ms.saturating_sub(run.tick_ms) > UNREACHED_MS;
-        is_late && !is_running && run.last_try.is_none() && !run.end.note.is_empty()
+    let unreached_run = task.run.as_ref().filter(|run| {
+        // An attempt that has run for a while has reached its program.
+        let is_running = run.current.as_ref().is_some_and(|current| {
+            now_ms.saturating_sub(current.began_ms) > PROGRAM_UNREACHED_MS / 6
+        });
+        let is_late = now_ms.saturating_sub(run.tick_ms) > PROGRAM_UNREACHED_MS;
+        is_late && !is_running && run.last_attempt.is_none() && !run.result.note.is_empty()
     });
 
-    unreached
-        .map(|run| &run.end)
-        .or_else(|| ends.next())
+    unreached_run
+        .map(|run| &run.result)
+        .or_else(|| recent_results.next())
         .and_then(describe)
 }
 
@@ -117,7 +119,7 @@ mod tests {
     use crate::tasks::definition::Document;
 
     #[test]
-    fn a_reason_has_the_status_of_a_call_and_no_word_of_the_program() {
+    fn reason_includes_the_http_status_but_never_quotes_the_program() {
         let task = |call: Option<&str>| {
             Document {
                 every: Some("1d".to_owned()),
@@ -127,16 +129,16 @@ mod tests {
             .parse()
             .unwrap()
         };
-        let called = task(Some("http://127.0.0.1/"));
-        let of_worker = task(None);
+        let http_task = task(Some("http://127.0.0.1/"));
+        let worker_task = task(None);
         assert_eq!(
-            reason(&called, LedgerOutcome::Failed, "500 patient 4711").unwrap(),
+            reason(&http_task, LedgerOutcome::Failed, "500 patient 4711").unwrap(),
             "its program answered 500"
         );
         assert_eq!(
-            reason(&of_worker, LedgerOutcome::Failed, "471 patients").unwrap(),
+            reason(&worker_task, LedgerOutcome::Failed, "471 patients").unwrap(),
             "its program reported a failure"
         );
-        assert_eq!(reason(&called, LedgerOutcome::Skipped, "500"), None);
+        assert_eq!(reason(&http_task, LedgerOutcome::Skipped, "500"), None);
     }
 }

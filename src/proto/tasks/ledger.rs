@@ -1,27 +1,27 @@
-//! The ledger of a task: a row for each run, and one for ticks that did not run. The latest rows
-//! are task state; nodes copy them into a bucket before they leave it.
+//! The ledger is a task's history: a row for each run, and a row for each series of ticks
+//! (scheduled times) that did not run. The latest rows are part of the task's replicated state.
+//! Nodes copy them into a bucket before they are dropped from that state.
 
 use serde::{Deserialize, Serialize};
 
-use crate::tasks::program::Holder;
+use crate::tasks::program::AttemptHolder;
 use crate::tasks::schedule::Ticks;
 use ringfort_base::codec;
 use ringfort_base::limits::{LEDGER_ROWS_KEPT, TASK_TEXT_BYTES_MAX};
 
-/// The most rows of a task that wait for the ledger's bucket. While that bucket accepts no writes,
-/// further rows are summed into one.
+/// The most rows of a task that wait to be copied into the ledger's bucket. While that bucket
+/// accepts no writes, further rows are merged into one summary row.
 const LEDGER_ROWS_WAITING_MAX: usize = 50;
 
-/// The bucket of all ledgers. No bucket of a user can have this name, and no request for values
-/// reaches it.
+/// The bucket of all ledgers. Users cannot create a bucket with this name, and the key-value API
+/// cannot access it.
 pub const BUCKET: &str = "~runs";
-/// In a note, what follows this is the last output of a program. Only those who may read data get
-/// it.
-pub const BEFORE_OUTPUT: &str = "\noutput:\n";
+/// Separates a note from the program's last output. Only callers who may read data see that output.
+pub const OUTPUT_SEPARATOR: &str = "\noutput:\n";
 
 /// The format version of a row in [`BUCKET`].
 const VERSION: u8 = 1;
-const CONTEXT: &[u8] = b"ledger row";
+const CHECKSUM_CONTEXT: &[u8] = b"ledger row";
 
 /// Stored: variants are appended, never reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,7 +32,7 @@ pub enum LedgerOutcome {
     Unknown,
     /// No work began.
     Missed,
-    /// The tick was left out because of the definition or a pause.
+    /// The tick was skipped on purpose, because of the task's definition or a pause.
     Skipped,
 }
 
@@ -48,22 +48,22 @@ impl LedgerOutcome {
     }
 }
 
-/// How a try or a tick ended.
+/// How an attempt or a tick ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct End {
+pub struct RunResult {
     pub outcome: LedgerOutcome,
     pub note: String,
     pub at_ms: u64,
 }
 
-impl End {
+impl RunResult {
     pub fn note_and_output(&self) -> (&str, Option<&str>) {
         self.note
-            .split_once(BEFORE_OUTPUT)
+            .split_once(OUTPUT_SEPARATOR)
             .map_or((&self.note, None), |(note, output)| (note, Some(output)))
     }
 
-    /// Cuts a note that is too long.
+    /// Truncates `note` if it is too long.
     pub fn new(outcome: LedgerOutcome, note: &str, at_ms: u64) -> Self {
         let (note, _cut) = note.split_at(note.floor_char_boundary(TASK_TEXT_BYTES_MAX));
         Self {
@@ -75,34 +75,35 @@ impl End {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Try {
-    pub holder: Holder,
+pub struct TaskAttempt {
+    pub holder: AttemptHolder,
+    /// The attempt's fencing token.
     pub fence: u64,
-    /// The number of this try within its run, starting at 1.
+    /// The number of this attempt within its run, starting at 1.
     pub number: u32,
     pub began_ms: u64,
-    /// The last holder of this run that fell silent.
-    pub taken_over_from: Option<Holder>,
+    /// The last holder of this run that stopped sending heartbeats.
+    pub taken_over_from: Option<AttemptHolder>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LedgerRow {
-    /// Rises within a task.
+    /// A sequence number that increases with each row of the task.
     pub number: u64,
     pub ticks: Ticks,
-    pub by_hand: bool,
-    pub last_try: Option<Try>,
-    pub end: End,
+    pub is_manual: bool,
+    pub last_attempt: Option<TaskAttempt>,
+    pub result: RunResult,
 }
 
 impl LedgerRow {
     /// Encodes the row as a value for [`BUCKET`]. `node` is set for a task that runs on each node.
     pub fn encode(&self, node: Option<&str>) -> Vec<u8> {
-        codec::seal(VERSION, CONTEXT, &(self, node))
+        codec::seal(VERSION, CHECKSUM_CONTEXT, &(self, node))
     }
 
     pub fn decode(bytes: &[u8]) -> Option<(Self, Option<String>)> {
-        codec::unseal(VERSION, CONTEXT, bytes).ok()
+        codec::unseal(VERSION, CHECKSUM_CONTEXT, bytes).ok()
     }
 }
 
@@ -127,39 +128,42 @@ impl Rows {
         }
 
         let next = self.0.remove(LEDGER_ROWS_WAITING_MAX + 1);
-        if let Some(sum) = self.0.get_mut(LEDGER_ROWS_WAITING_MAX) {
+        if let Some(summary) = self.0.get_mut(LEDGER_ROWS_WAITING_MAX) {
             let ticks = Ticks {
                 last_ms: next.ticks.last_ms,
-                count: sum.ticks.count + next.ticks.count,
-                ..sum.ticks
+                count: summary.ticks.count + next.ticks.count,
+                ..summary.ticks
             };
-            let outcome = if sum.end.outcome == next.end.outcome {
-                sum.end.outcome
+            let outcome = if summary.result.outcome == next.result.outcome {
+                summary.result.outcome
             } else {
                 LedgerOutcome::Unknown
             };
-            let end = End::new(
+            let end = RunResult::new(
                 outcome,
                 "rows were added up while the ledger took no writes",
-                next.end.at_ms,
+                next.result.at_ms,
             );
-            *sum = LedgerRow {
-                number: sum.number,
+            *summary = LedgerRow {
+                number: summary.number,
                 ticks,
-                by_hand: false,
-                last_try: None,
-                end,
+                is_manual: false,
+                last_attempt: None,
+                result: end,
             };
         }
     }
 
-    /// Drops the copied rows except the latest.
-    pub(super) fn trim(&mut self, copied: u64) {
-        let old = self
+    /// Drops the rows up to the number `last_copied`, but retains the latest [`LEDGER_ROWS_KEPT`]
+    /// rows.
+    pub(super) fn trim(&mut self, last_copied: u64) {
+        let older_rows = self
             .0
             .iter()
             .take(self.0.len().saturating_sub(LEDGER_ROWS_KEPT));
-        let count = old.take_while(|row| row.number <= copied).count();
+        let count = older_rows
+            .take_while(|row| row.number <= last_copied)
+            .count();
         self.0.drain(..count);
     }
 }

@@ -1,67 +1,67 @@
-//! The program sessions ([`Life`]) that may hold ids of registers. A row names its holder, and this
-//! table records whether that session continues. So one command frees all ids of a dead program,
-//! and no row changes before another program requests it.
+//! The program sessions ([`ProgramSession`]) that may hold ids of registers. A register row names its
+//! holder's session, and this table records whether that session is still alive. So one command
+//! frees all ids of a dead program, and a row changes only when another program requests its id.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
 use super::TaskError;
-use super::program::Life;
+use super::program::ProgramSession;
 use ringfort_base::id::BucketId;
 
 pub(super) const ENROLLED_MAX: usize = 1000;
-/// The most retired sessions whose heartbeats are refused. An older one could enrol again, but gets
-/// no id back that has moved.
+/// The most retired sessions whose heartbeats are refused. A session retired before those could
+/// enrol again, but does not get back the ids that other programs have taken.
 const RETIRED_MAX: usize = 4096;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Lives {
-    /// The enrolled sessions, by the text form of their [`Life`].
+pub struct ProgramSessions {
+    /// The enrolled sessions, by the text form of their [`ProgramSession`].
     enrolled: BTreeMap<String, Enrolment>,
-    /// The random numbers of the retired sessions, oldest first.
+    /// The ids of the retired sessions, oldest first.
     retired: VecDeque<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Enrolment {
-    pub life: Life,
-    /// The program's URL, which is used if the leader knows no newer one.
+    pub session: ProgramSession,
+    /// The program's URL, used unless the leader knows a newer URL.
     pub url: Option<String>,
-    /// The registers in which it has asked for an id.
+    /// The registers in which the session has requested an id.
     pub registers: BTreeSet<BucketId>,
 }
 
-impl Lives {
-    pub fn get(&self, life: &str) -> Option<&Enrolment> {
-        self.enrolled.get(life)
+impl ProgramSessions {
+    pub fn get(&self, session: &str) -> Option<&Enrolment> {
+        self.enrolled.get(session)
     }
 
-    pub fn is_enrolled(&self, life: &str, register: BucketId) -> bool {
-        self.get(life)
+    pub fn is_enrolled(&self, session: &str, register: BucketId) -> bool {
+        self.get(session)
             .is_some_and(|enrolment| enrolment.registers.contains(&register))
     }
 
-    pub fn is_retired(&self, life: &Life) -> bool {
-        self.retired.contains(&life.random)
+    pub fn is_retired(&self, session: &ProgramSession) -> bool {
+        self.retired.contains(&session.id)
     }
 
-    pub(super) fn all(&self) -> impl ExactSizeIterator<Item = &Life> {
-        self.enrolled.values().map(|enrolment| &enrolment.life)
+    pub(super) fn all(&self) -> impl ExactSizeIterator<Item = &ProgramSession> {
+        self.enrolled.values().map(|enrolment| &enrolment.session)
     }
 
     pub(super) fn enrol(
         &mut self,
-        life: Life,
+        session: ProgramSession,
         url: Option<String>,
         register: BucketId,
     ) -> Result<(), TaskError> {
-        if self.is_retired(&life) {
-            return Err(TaskError::LifeOver(life.name));
+        if self.is_retired(&session) {
+            return Err(TaskError::SessionEnded(session.name));
         }
 
-        let text = life.to_string();
-        if self.enrolled.len() >= ENROLLED_MAX && !self.enrolled.contains_key(&text) {
+        let session_key = session.to_string();
+        if self.enrolled.len() >= ENROLLED_MAX && !self.enrolled.contains_key(&session_key) {
             return Err(TaskError::Full {
                 what: "programs that hold ids".to_owned(),
                 max: ENROLLED_MAX,
@@ -69,9 +69,9 @@ impl Lives {
         }
 
         self.enrolled
-            .entry(text)
+            .entry(session_key)
             .or_insert(Enrolment {
-                life,
+                session,
                 url,
                 registers: BTreeSet::new(),
             })
@@ -80,10 +80,10 @@ impl Lives {
         Ok(())
     }
 
-    pub(super) fn retire(&mut self, life: &Life) {
-        self.enrolled.remove(&life.to_string());
-        if !self.is_retired(life) {
-            self.retired.push_back(life.random);
+    pub(super) fn retire(&mut self, session: &ProgramSession) {
+        self.enrolled.remove(&session.to_string());
+        if !self.is_retired(session) {
+            self.retired.push_back(session.id);
         }
         if self.retired.len() > RETIRED_MAX {
             self.retired.pop_front();
@@ -91,11 +91,11 @@ impl Lives {
     }
 
     pub(crate) fn retire_all_of(&mut self, register: BucketId) {
-        let sessions: Vec<Life> = self
+        let sessions: Vec<ProgramSession> = self
             .enrolled
             .values()
             .filter(|enrolment| enrolment.registers.contains(&register))
-            .map(|enrolment| enrolment.life.clone())
+            .map(|enrolment| enrolment.session.clone())
             .collect();
 
         for session in &sessions {
@@ -103,7 +103,7 @@ impl Lives {
         }
     }
 
-    /// Forgets a removed register, and the sessions that were enrolled in no other.
+    /// Forgets a removed register, and the sessions that were enrolled only in that register.
     pub(crate) fn forget(&mut self, register: BucketId) {
         self.enrolled.retain(|_, enrolment| {
             enrolment.registers.remove(&register);

@@ -1,12 +1,13 @@
-//! Programs that run beside the nodes. A [`Life`] identifies a program session, which is one
-//! process of a program, so two processes with the same name are never confused.
+//! The users' programs, which send heartbeats to the cluster to run tasks or hold register ids. A
+//! [`ProgramSession`] identifies a program session, which is one process of a program, so two processes with
+//! the same name are never confused.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
 use crate::tasks::TaskError;
-use ringfort_base::limits::{NODE_TIMEOUT_MS, TIMEOUT_MS};
+use ringfort_base::limits::{HEARTBEAT_TIMEOUT_MS_RANGE, NODE_HEARTBEAT_TIMEOUT_MS};
 
 /// The most programs that the leader keeps in memory.
 const PROGRAMS_MAX: usize = 1000;
@@ -18,15 +19,17 @@ const PROGRAM_LISTED_MS: u64 = 60_000;
 /// A program session: one process of a program. Its text form has all three fields, so it stays
 /// valid at any node and under any leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Life {
+pub struct ProgramSession {
     pub name: String,
-    /// The heartbeat timeout: how long the program may be silent before another gets its work.
+    /// The heartbeat timeout: how long the program may be silent before another program takes over
+    /// its work.
     pub timeout_ms: u64,
-    pub random: u64,
+    /// A random number that distinguishes sessions with the same name.
+    pub id: u64,
 }
 
-impl Life {
-    pub fn new(name: &str, timeout_ms: u64, random: u64) -> Result<Self, TaskError> {
+impl ProgramSession {
+    pub fn new(name: &str, timeout_ms: u64, session_id: u64) -> Result<Self, TaskError> {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._@-".contains(c);
         if !(1..=PROGRAM_NAME_BYTES_MAX).contains(&name.len()) || !name.chars().all(is_allowed) {
             let rule = format!(
@@ -38,58 +41,57 @@ impl Life {
         Ok(Self {
             name: name.to_owned(),
             timeout_ms,
-            random,
+            id: session_id,
         })
     }
 
-    /// Parses its text. The error names `field`.
+    /// Parses the text form of a session. The error names `field`.
     pub fn parse(field: &str, text: &str) -> Result<Self, TaskError> {
-        let read = || {
+        let parse_fields = || {
             let mut parts = text.splitn(3, '.');
-            let random = u64::from_str_radix(parts.next()?, 16).ok()?;
+            let session_id = u64::from_str_radix(parts.next()?, 16).ok()?;
             let timeout_ms = parts
                 .next()?
                 .parse()
                 .ok()
-                .filter(|ms| TIMEOUT_MS.contains(ms))?;
-            Self::new(parts.next()?, timeout_ms, random).ok()
+                .filter(|ms| HEARTBEAT_TIMEOUT_MS_RANGE.contains(ms))?;
+            Self::new(parts.next()?, timeout_ms, session_id).ok()
         };
-        read().ok_or_else(|| {
+        parse_fields().ok_or_else(|| {
             TaskError::invalid(field, "give the `life` that PUT /v1/programs/NAME answered")
         })
     }
 }
 
-impl std::fmt::Display for Life {
+impl std::fmt::Display for ProgramSession {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{:016x}.{}.{}", self.random, self.timeout_ms, self.name)
+        write!(f, "{:016x}.{}.{}", self.id, self.timeout_ms, self.name)
     }
 }
 
-/// The node or program that runs a try.
+/// The node or program that runs an attempt of a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Holder {
+pub struct AttemptHolder {
     /// The name of the node that calls the task, or to which the program sent its request.
     pub node: String,
     /// The program's session, or `None` if the node calls the task itself.
-    pub life: Option<Life>,
-    /// Identifies one wait for a try, so that a node whose response was lost gets the same try when
-    /// it asks again.
-    pub ticket: u64,
+    pub session: Option<ProgramSession>,
+    /// An idempotency key for a poll for work: a retry after a lost response gets the same attempt.
+    pub poll_id: u64,
 }
 
-impl Holder {
+impl AttemptHolder {
     pub fn timeout_ms(&self) -> u64 {
-        self.life
+        self.session
             .as_ref()
-            .map_or(NODE_TIMEOUT_MS, |life| life.timeout_ms)
+            .map_or(NODE_HEARTBEAT_TIMEOUT_MS, |session| session.timeout_ms)
     }
 }
 
-impl std::fmt::Display for Holder {
+impl std::fmt::Display for AttemptHolder {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match &self.life {
-            Some(life) => write!(f, "{} on {}", life.name, self.node),
+        match &self.session {
+            Some(session) => write!(f, "{} on {}", session.name, self.node),
             None => f.write_str(&self.node),
         }
     }
@@ -98,10 +100,10 @@ impl std::fmt::Display for Holder {
 /// The description of a program in its heartbeat.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Program {
-    pub life: Life,
+    pub session: ProgramSession,
     /// The name of the node that received the heartbeat.
     pub node: String,
-    /// Where it listens, for display.
+    /// The URL at which the program listens. It is only displayed.
     pub url: Option<String>,
 }
 
@@ -110,17 +112,19 @@ pub struct Program {
 pub(super) struct Programs(BTreeMap<String, (Program, u64)>);
 
 impl Programs {
-    pub(super) fn beat(&mut self, mut program: Program, now_ms: u64) -> Result<(), TaskError> {
-        let is_up = |(known, beat_ms): &(Program, u64)| now_ms < beat_ms + known.life.timeout_ms;
-        let name = program.life.name.clone();
+    pub(super) fn renew(&mut self, mut program: Program, now_ms: u64) -> Result<(), TaskError> {
+        let is_up = |(listed, last_seen_ms): &(Program, u64)| {
+            now_ms < last_seen_ms + listed.session.timeout_ms
+        };
+        let name = program.session.name.clone();
 
         match self.0.get(&name) {
-            Some((known, _)) if known.life == program.life => {
-                program.url = program.url.or_else(|| known.url.clone())
+            Some((listed, _)) if listed.session == program.session => {
+                program.url = program.url.or_else(|| listed.url.clone())
             }
-            Some(known) if is_up(known) => return Err(TaskError::NameTaken(name)),
+            Some(listed) if is_up(listed) => return Err(TaskError::NameTaken(name)),
             None if self.0.len() >= PROGRAMS_MAX => {
-                self.0.retain(|_, known| is_up(known));
+                self.0.retain(|_, listed| is_up(listed));
                 if self.0.len() >= PROGRAMS_MAX {
                     return Err(TaskError::Full {
                         what: "programs".to_owned(),
@@ -136,42 +140,42 @@ impl Programs {
     }
 
     /// The milliseconds since the last heartbeat of a session.
-    pub(super) fn silence_ms(&self, life: &Life, now_ms: u64) -> Option<u64> {
-        let (_, beat_ms) = self
+    pub(super) fn silence_ms(&self, session: &ProgramSession, now_ms: u64) -> Option<u64> {
+        let (_, last_seen_ms) = self
             .0
-            .get(&life.name)
-            .filter(|(known, _)| known.life == *life)?;
-        Some(now_ms.saturating_sub(*beat_ms))
+            .get(&session.name)
+            .filter(|(listed, _)| listed.session == *session)?;
+        Some(now_ms.saturating_sub(*last_seen_ms))
     }
 
-    pub(super) fn url(&self, life: &Life) -> Option<String> {
-        let (program, _) = self.0.get(&life.name)?;
-        if program.life != *life {
+    pub(super) fn url(&self, session: &ProgramSession) -> Option<String> {
+        let (program, _) = self.0.get(&session.name)?;
+        if program.session != *session {
             return None;
         }
         program.url.clone()
     }
 
     /// Frees the name of a session that has ended.
-    pub(super) fn forget(&mut self, life: &Life) {
+    pub(super) fn forget(&mut self, session: &ProgramSession) {
         if self
             .0
-            .get(&life.name)
-            .is_some_and(|(known, _)| known.life == *life)
+            .get(&session.name)
+            .is_some_and(|(listed, _)| listed.session == *session)
         {
-            self.0.remove(&life.name);
+            self.0.remove(&session.name);
         }
     }
 
     /// Lists the recently active programs, each with the milliseconds since its last heartbeat.
     pub(super) fn list(&mut self, now_ms: u64) -> Vec<(Program, u64)> {
-        self.0.retain(|_, (known, beat_ms)| {
-            now_ms < *beat_ms + known.life.timeout_ms + PROGRAM_LISTED_MS
+        self.0.retain(|_, (listed, last_seen_ms)| {
+            now_ms < *last_seen_ms + listed.session.timeout_ms + PROGRAM_LISTED_MS
         });
 
         self.0
             .values()
-            .map(|(known, beat_ms)| (known.clone(), now_ms.saturating_sub(*beat_ms)))
+            .map(|(listed, last_seen_ms)| (listed.clone(), now_ms.saturating_sub(*last_seen_ms)))
             .collect()
     }
 }

@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 use crate::tasks::TaskError;
 use ringfort_base::{time, units};
 
-/// The most ticks of a cron expression that one row counts. They are computed one by one while
-/// heartbeats wait.
+/// The most ticks of a cron expression that one ledger row counts. Ticks are computed one by one,
+/// and heartbeats are not handled meanwhile.
 const TICKS_PER_ROW_MAX: u64 = 20_000;
 
 /// Stored: variants are appended, never reordered.
@@ -19,7 +19,7 @@ const TICKS_PER_ROW_MAX: u64 = 20_000;
 pub enum Schedule {
     /// Ticks are the multiples of the interval since 1970.
     Every { interval_ms: u64 },
-    /// Days and changes of summer time follow Debian's cron.
+    /// The day fields and daylight saving changes are handled as in Debian's cron.
     Cron { expression: String, zone: String },
     /// No ticks: a run begins whenever there is none.
     Always,
@@ -70,14 +70,14 @@ impl Schedule {
         }
     }
 
-    /// The ticks from the tick `first_ms` on that are due by `now_ms`.
+    /// Returns the ticks that are due by `now_ms`, starting with the tick at `first_ms`.
     pub fn due(&self, first_ms: u64, now_ms: u64) -> Ticks {
-        self.overtaken(first_ms, self.next(now_ms).unwrap_or(now_ms))
+        self.due_except_latest(first_ms, self.next(now_ms).unwrap_or(now_ms))
     }
 
-    /// Returns the ticks from the tick `first_ms` on that a later tick has overtaken by `now_ms`.
-    /// If there are none, it returns only `first_ms`.
-    pub fn overtaken(&self, first_ms: u64, now_ms: u64) -> Ticks {
+    /// Like [`Self::due`], but omits the latest due tick. The result always includes the tick at
+    /// `first_ms`.
+    pub fn due_except_latest(&self, first_ms: u64, now_ms: u64) -> Ticks {
         let mut ticks = Ticks::one(first_ms);
         match self {
             Self::Every { interval_ms } => {
@@ -95,7 +95,7 @@ impl Schedule {
                 let due =
                     std::iter::successors(calendar.next(first_ms), |at_ms| calendar.next(*at_ms));
                 let mut due = due.take_while(|at_ms| *at_ms <= now_ms).peekable();
-                // The latest due tick has no successor, so it is not overtaken.
+                // Stop before the latest due tick.
                 while let Some(last_ms) = due.next()
                     && due.peek().is_some()
                     && ticks.count < TICKS_PER_ROW_MAX
@@ -143,10 +143,12 @@ impl Calendar {
                 .nth(field)
                 .is_some_and(|text| text.starts_with('*'))
         };
-        let [minute, hour, day, weekday] = [0, 1, 2, 4].map(has_star);
+        let [is_any_minute, is_any_hour, is_any_day, is_any_weekday] = [0, 1, 2, 4].map(has_star);
 
-        // A fixed time runs once when summer time repeats or skips it. Other jobs follow the clock.
-        let follows_clock = minute || hour || expression.eq_ignore_ascii_case("@hourly");
+        // A job at a fixed time runs once when a daylight saving change repeats or skips that time.
+        // Jobs with a wildcard minute or hour follow the wall clock.
+        let follows_clock =
+            is_any_minute || is_any_hour || expression.eq_ignore_ascii_case("@hourly");
         let rule = if follows_clock {
             FixedTimeRule::NoWildcard
         } else {
@@ -154,23 +156,24 @@ impl Calendar {
         };
         let parser = parser
             .sloppy_ranges(true)
-            .dom_and_dow(day || weekday)
+            .dom_and_dow(is_any_day || is_any_weekday)
             .fixed_time_rule(rule)
             .build();
         let cron = parser.parse(expression).map_err(|error| {
-            let form = "write minute, hour, day, month and weekday, such as `0 2 * * *`";
+            let format_hint = "write minute, hour, day, month and weekday, such as `0 2 * * *`";
             TaskError::invalid(
                 "cron",
-                format!("`{expression}` is not understood ({error}); {form}"),
+                format!("`{expression}` is not understood ({error}); {format_hint}"),
             )
         })?;
 
-        // Use the bundled table, because the machine may have none, or another one than its peers.
-        let found = TimeZoneDatabase::bundled()
+        // Use the bundled table, because the machine may have none, or a different version than its
+        // peers.
+        let time_zone = TimeZoneDatabase::bundled()
             .get(zone)
             .ok()
             .filter(|zone| zone.iana_name().is_some());
-        let unknown = || {
+        let unknown_zone_error = || {
             TaskError::invalid(
                 "zone",
                 format!("`{zone}` is no time zone; write it as Europe/Stockholm or UTC"),
@@ -179,7 +182,7 @@ impl Calendar {
 
         Ok(Self {
             cron,
-            zone: found.ok_or_else(unknown)?,
+            zone: time_zone.ok_or_else(unknown_zone_error)?,
         })
     }
 
@@ -193,7 +196,7 @@ impl Calendar {
     }
 }
 
-/// A tick as programs get it: `2026-12-19T01:00:00Z`.
+/// Formats a tick as programs receive it: `2026-12-19T01:00:00Z`.
 pub fn tick_text(tick_ms: u64) -> String {
     time::rfc3339(tick_ms).replace(".000Z", "Z")
 }

@@ -1,12 +1,14 @@
 //! The scheduler runs on the leader of the control group. It receives all heartbeats, and decides
-//! when a try begins or is revoked. Its state is not replicated.
+//! when an attempt of a task begins or is revoked. A *tick* is a time at which a task is due, and a
+//! task's *cursor* is the last tick that was handled. The scheduler's own state is not replicated.
 //!
-//! After a heartbeat, a holder may work for nine tenths of its heartbeat timeout. That time is its
-//! *lease*. No lease outlasts its try, because
-//! 1. a try is revoked only after a whole heartbeat timeout of silence, and a new leader counts
-//!    that from its own start;
+//! After a heartbeat, the holder (the node or program that runs an attempt) may work for nine
+//! tenths of its heartbeat timeout. That time is its *lease*. No lease outlasts its attempt,
+//! because
+//! 1. an attempt is revoked only after a whole heartbeat timeout of silence, which a new leader
+//!    measures from its own start;
 //! 2. a lease counts from the moment at which a majority last confirmed the leader;
-//! 3. the leader renews no try that it has decided to revoke;
+//! 3. the leader renews no attempt that it has decided to revoke;
 //! 4. a leader responds only after its `Lead` command, which makes the state refuse late decisions
 //!    of earlier leaders.
 
@@ -18,41 +20,44 @@ use super::lives::ENROLLED_MAX;
 use crate::mutant::Mutant;
 use crate::tasks::TaskError;
 use crate::tasks::definition::{On, Overlap};
-use crate::tasks::ledger::{End, LedgerOutcome, Try};
-use crate::tasks::program::{Holder, Life, Program, Programs};
+use crate::tasks::ledger::{LedgerOutcome, RunResult, TaskAttempt};
+use crate::tasks::program::{AttemptHolder, Program, ProgramSession, Programs};
 use crate::tasks::schedule::Ticks;
 use crate::tasks::state::{Decision, Leader, Run, Task, TaskChange, TaskCommand, Tasks};
 use ringfort_base::id::BucketId;
-use ringfort_base::limits::{TASK_ASK_MS_MAX, TASK_POLL, TASK_RETRY_MS, TIMEOUT_MS_DEFAULT};
+use ringfort_base::limits::{
+    HEARTBEAT_TIMEOUT_MS_DEFAULT, TASK_POLL, TASK_POLL_DELAY_MS_MAX, TASK_RETRY_MS,
+};
 use ringfort_base::{time, units};
 
-/// The most tries that start in one second, because each costs the control group two commands.
-/// Further ones wait.
+/// The most attempts that start in one second, because each costs the control group two commands.
+/// Further attempts wait.
 const TASK_STARTS_PER_S_MAX: usize = 20;
-/// A leader that was paused or had no majority for this long may have missed heartbeats, and
-/// measures silence afresh.
+/// A leader that was paused or had no majority for this long may have missed heartbeats, so it
+/// restarts all heartbeat timeouts.
 const LEADER_GAP_MS_MAX: u64 = 1500;
 
-/// A waiting program takes over within this time after the holder's heartbeat timeout. If none
-/// does, the try expires.
-const SUCCESSOR_MS: u64 = 1000;
+/// A waiting program takes over within this time after the holder's heartbeat timeout. If no
+/// program does, the attempt expires.
+const TAKEOVER_GRACE_MS: u64 = 1000;
 
 /// A node's request to the scheduler. Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskRequest {
-    /// Requests a try. `is_repeated` means that the node repeats the request for a waiting program,
-    /// which may be dead by now.
+    /// Requests an attempt to run. `is_repeated` means that the node is polling again on behalf of
+    /// a waiting program, which may be dead by now.
     Take {
         name: String,
-        holder: Holder,
+        holder: AttemptHolder,
         is_repeated: bool,
     },
-    /// Renews one try.
-    Beat {
+    /// Renews the lease of one attempt.
+    Renew {
         name: String,
         fence: u64,
     },
-    /// Renews a program and all its tries. `is_new` means that this heartbeat begins its session.
+    /// A program's heartbeat, which also renews the leases of all its attempts. `is_new` means that
+    /// this heartbeat begins its session.
     Program {
         program: Program,
         is_new: bool,
@@ -64,22 +69,22 @@ pub enum TaskRequest {
         register: BucketId,
     },
     /// Retires this session if it has timed out, because another program requests one of its ids.
-    Challenge(Life),
+    Challenge(ProgramSession),
 }
 
 /// The scheduler's response. Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskResponse {
     Lease(Lease),
-    /// There is no try to take before this time is over or the task changes.
+    /// No attempt is available until this delay has passed or the task changes.
     Wait {
         ms: u64,
     },
     /// The waiting program has sent no heartbeat within its heartbeat timeout.
-    Silent,
-    /// The fences of the program's tries, by task.
+    ProgramTimedOut,
+    /// The fencing tokens of the program's attempts, by task.
     Program {
-        good_for_ms: u64,
+        lease_ms: u64,
         fences: BTreeMap<String, u64>,
     },
     /// The known programs, each with the milliseconds since its last heartbeat.
@@ -99,9 +104,9 @@ pub enum TaskResponse {
 pub struct Lease {
     pub tick_ms: u64,
     pub fence: u64,
-    pub try_number: u32,
-    /// Counted from when the request was sent.
-    pub good_for_ms: u64,
+    pub attempt_number: u32,
+    /// The length of the lease, counted from when the request was sent.
+    pub valid_for_ms: u64,
 }
 
 /// What the driver does for a request.
@@ -118,9 +123,9 @@ pub enum SchedulerStep {
 /// The leader's clocks.
 #[derive(Debug, Clone, Copy)]
 pub struct Now {
-    /// Measures silence.
+    /// The monotonic clock, which measures heartbeat timeouts.
     pub steady_ms: u64,
-    /// The cluster's time, which decides on ticks.
+    /// The cluster's time, which determines when ticks are due.
     pub wall_ms: u64,
     /// How long ago a majority confirmed the leader.
     pub confirmed_ago_ms: u64,
@@ -129,37 +134,38 @@ pub struct Now {
 #[derive(Debug)]
 pub struct Scheduler {
     leader: Leader,
-    /// Which tasks it schedules: those that run on one node, or those that run on each.
+    /// Which tasks this scheduler handles: those that run on one node, or those that run on every
+    /// node.
     on: On,
-    /// Whether there was an earlier leader, which may have known programs that have not reached
-    /// this one yet.
+    /// Whether there was an earlier leader. Its programs may not have reached this leader yet.
     is_successor: bool,
     /// The start and end of the period in which the scheduler has received heartbeats without a
     /// gap.
     active_ms: Option<(u64, u64)>,
     timers: BTreeMap<String, Timers>,
     programs: Programs,
-    /// The sessions that it has decided to retire. They get no further lease, even if that command
-    /// is lost.
-    retiring: BTreeSet<u64>,
-    /// The current second, and the revisions on which tries began in it.
-    starts: (u64, BTreeSet<u64>),
+    /// The ids of the sessions that the scheduler has decided to retire. They get no further lease,
+    /// even if the `Retire` command is lost.
+    retiring_sessions: BTreeSet<u64>,
+    /// For the rate limit: the current second, and the revisions of the tasks that began an attempt
+    /// in that second.
+    starts_this_second: (u64, BTreeSet<u64>),
 }
 
-/// What the scheduler keeps of a task.
+/// The scheduler's in-memory timing state for one task.
 #[derive(Debug, Clone, Copy, Default)]
 struct Timers {
-    /// The task's id, its fence, and whether that try is running. A change resets the next three
-    /// fields.
+    /// The task's id, its fencing token, and whether the attempt with that token is running. A
+    /// change of any of these resets the next three fields.
     phase: (u64, u64, bool),
-    since_ms: u64,
-    beat_ms: u64,
-    /// The try is no longer renewed.
+    phase_since_ms: u64,
+    last_renewal_ms: u64,
+    /// The attempt is no longer renewed.
     is_revoked: bool,
     /// The revision and the cursor that the next two ticks were computed for.
     computed_for: (u64, u64),
-    next_ms: u64,
-    after_next_ms: u64,
+    next_tick_ms: u64,
+    second_next_tick_ms: u64,
 }
 
 impl Scheduler {
@@ -172,8 +178,8 @@ impl Scheduler {
             active_ms: None,
             timers: BTreeMap::new(),
             programs: Programs::default(),
-            retiring: BTreeSet::new(),
-            starts: (0, BTreeSet::new()),
+            retiring_sessions: BTreeSet::new(),
+            starts_this_second: (0, BTreeSet::new()),
         }
     }
 
@@ -194,7 +200,7 @@ impl Scheduler {
         let mut commands = Vec::new();
         for (name, task) in &tasks.all {
             if task.definition.on == self.on
-                && let Some(decision) = self.timers(name, task, now).overdue(task, now)
+                && let Some(decision) = self.timers(name, task, now).overdue_decision(task, now)
             {
                 let change = TaskChange::Decide {
                     leader: self.leader,
@@ -202,7 +208,7 @@ impl Scheduler {
                     at_ms: now.wall_ms,
                     decision,
                 };
-                commands.push(change.of(name));
+                commands.push(change.into_command(name));
             }
         }
         commands
@@ -228,18 +234,18 @@ impl Scheduler {
                 holder,
                 is_repeated,
             } => self.take(tasks, name, holder, is_repeated, now),
-            TaskRequest::Beat { name, fence } => self
-                .beat(tasks, &name, fence, now)
+            TaskRequest::Renew { name, fence } => self
+                .renew_lease(tasks, &name, fence, now)
                 .map(TaskResponse::Lease)
                 .map(SchedulerStep::Answer),
             TaskRequest::Program { program, is_new } => self
-                .program(tasks, program, is_new, now)
+                .renew_program(tasks, program, is_new, now)
                 .map(SchedulerStep::Answer),
             TaskRequest::Programs => Ok(SchedulerStep::Answer(TaskResponse::Programs(
                 self.programs.list(now.steady_ms),
             ))),
             TaskRequest::Enrol { program, register } => self.enrol(tasks, program, register, now),
-            TaskRequest::Challenge(life) => Ok(self.challenge(tasks, life, now)),
+            TaskRequest::Challenge(session) => Ok(self.challenge(tasks, session, now)),
         };
         step.unwrap_or_else(|error| SchedulerStep::Answer(TaskResponse::Refused(error)))
     }
@@ -250,45 +256,54 @@ impl Scheduler {
         tasks: &Tasks,
         request: &TaskRequest,
     ) -> Option<SchedulerStep> {
-        let life = match request {
-            TaskRequest::Take { holder, .. } => holder.life.as_ref()?,
+        let session = match request {
+            TaskRequest::Take { holder, .. } => holder.session.as_ref()?,
             TaskRequest::Program { program, .. } | TaskRequest::Enrol { program, .. } => {
-                &program.life
+                &program.session
             }
-            TaskRequest::Beat { .. } | TaskRequest::Programs | TaskRequest::Challenge(_) => {
+            TaskRequest::Renew { .. } | TaskRequest::Programs | TaskRequest::Challenge(_) => {
                 return None;
             }
         };
 
-        if tasks.lives.is_retired(life) {
-            self.programs.forget(life);
+        if tasks.sessions.is_retired(session) {
+            self.programs.forget(session);
             return Some(SchedulerStep::Answer(TaskResponse::Refused(
-                TaskError::LifeOver(life.name.clone()),
+                TaskError::SessionEnded(session.name.clone()),
             )));
         }
-        self.retiring
-            .contains(&life.random)
-            .then(|| self.retire(tasks, life.clone(), request.clone()))
+        self.retiring_sessions
+            .contains(&session.id)
+            .then(|| self.retire(tasks, session.clone(), request.clone()))
     }
 
-    fn retire(&mut self, tasks: &Tasks, life: Life, then: TaskRequest) -> SchedulerStep {
-        self.retiring
-            .retain(|random| tasks.lives.all().any(|enrolled| enrolled.random == *random));
-        self.retiring.insert(life.random);
+    fn retire(
+        &mut self,
+        tasks: &Tasks,
+        session: ProgramSession,
+        then: TaskRequest,
+    ) -> SchedulerStep {
+        self.retiring_sessions.retain(|session_id| {
+            tasks
+                .sessions
+                .all()
+                .any(|enrolled| enrolled.id == *session_id)
+        });
+        self.retiring_sessions.insert(session.id);
         SchedulerStep::Propose {
             command: TaskCommand::Retire {
-                life,
+                session,
                 leader: self.leader,
             },
             then,
         }
     }
 
-    /// How long a session has been silent. An earlier leader may have renewed it up to the moment
-    /// at which this one became active, so only the time since then counts.
-    fn silence_ms(&self, life: &Life, now: Now) -> u64 {
+    /// How long a session has been silent. An earlier leader may have renewed the session until
+    /// this leader became active, so only the time since then counts.
+    fn silence_ms(&self, session: &ProgramSession, now: Now) -> u64 {
         self.programs
-            .silence_ms(life, now.steady_ms)
+            .silence_ms(session, now.steady_ms)
             .unwrap_or(u64::MAX)
             .min(now.steady_ms - self.active_since_ms())
     }
@@ -300,31 +315,32 @@ impl Scheduler {
         register: BucketId,
         now: Now,
     ) -> Result<SchedulerStep, TaskError> {
-        let life = program.life.clone();
+        let session = program.session.clone();
         let then = TaskRequest::Enrol {
             program: program.clone(),
             register,
         };
 
-        self.programs.beat(program, now.steady_ms)?;
-        if tasks.lives.is_enrolled(&life.to_string(), register) {
+        self.programs.renew(program, now.steady_ms)?;
+        if tasks.sessions.is_enrolled(&session.to_string(), register) {
             return Ok(SchedulerStep::Answer(TaskResponse::Recorded));
         }
 
-        // A silent session whose ids nobody requests stays enrolled until its room is needed.
-        let is_full = tasks.lives.all().len() >= ENROLLED_MAX;
+        // A silent session whose ids nobody requests stays enrolled until the session table is
+        // full.
+        let is_full = tasks.sessions.all().len() >= ENROLLED_MAX;
         let evicted = tasks
-            .lives
+            .sessions
             .all()
             .find(|other| is_full && self.silence_ms(other, now) >= other.timeout_ms);
-        if let Some(silent) = evicted {
-            return Ok(self.retire(tasks, silent.clone(), then));
+        if let Some(timed_out_session) = evicted {
+            return Ok(self.retire(tasks, timed_out_session.clone(), then));
         }
 
-        let url = self.programs.url(&life);
+        let url = self.programs.url(&session);
         Ok(SchedulerStep::Propose {
             command: TaskCommand::Enrol {
-                life,
+                session,
                 url,
                 register,
             },
@@ -332,14 +348,14 @@ impl Scheduler {
         })
     }
 
-    fn challenge(&mut self, tasks: &Tasks, life: Life, now: Now) -> SchedulerStep {
-        let silent_ms = self.silence_ms(&life, now);
-        if tasks.lives.get(&life.to_string()).is_none() {
+    fn challenge(&mut self, tasks: &Tasks, session: ProgramSession, now: Now) -> SchedulerStep {
+        let silent_ms = self.silence_ms(&session, now);
+        if tasks.sessions.get(&session.to_string()).is_none() {
             SchedulerStep::Answer(TaskResponse::Recorded)
-        } else if silent_ms < life.timeout_ms {
+        } else if silent_ms < session.timeout_ms {
             SchedulerStep::Answer(TaskResponse::Alive { silent_ms })
         } else {
-            self.retire(tasks, life.clone(), TaskRequest::Challenge(life))
+            self.retire(tasks, session.clone(), TaskRequest::Challenge(session))
         }
     }
 
@@ -366,24 +382,24 @@ impl Scheduler {
     fn timers(&mut self, name: &str, task: &Task, now: Now) -> &mut Timers {
         let active_since_ms = self.active_since_ms();
         let timers = self.timers.entry(name.to_owned()).or_default();
-        let phase = (task.id, task.fence, task.current().is_some());
+        let phase = (task.id, task.fence, task.current_attempt().is_some());
         if timers.phase != phase {
             *timers = Timers {
                 phase,
-                since_ms: now.steady_ms,
-                beat_ms: now.steady_ms,
+                phase_since_ms: now.steady_ms,
+                last_renewal_ms: now.steady_ms,
                 is_revoked: false,
                 ..*timers
             };
         }
-        timers.beat_ms = timers.beat_ms.max(active_since_ms);
+        timers.last_renewal_ms = timers.last_renewal_ms.max(active_since_ms);
 
         let cursor_ms = task.cursor_ms(now.wall_ms);
         if timers.computed_for != (task.revision, cursor_ms) {
             let next = |after_ms| task.definition.schedule.next(after_ms).unwrap_or(u64::MAX);
             timers.computed_for = (task.revision, cursor_ms);
-            timers.next_ms = next(cursor_ms);
-            timers.after_next_ms = next(timers.next_ms);
+            timers.next_tick_ms = next(cursor_ms);
+            timers.second_next_tick_ms = next(timers.next_tick_ms);
         }
         timers
     }
@@ -392,59 +408,61 @@ impl Scheduler {
         &mut self,
         tasks: &Tasks,
         name: String,
-        holder: Holder,
+        holder: AttemptHolder,
         is_repeated: bool,
         now: Now,
     ) -> Result<SchedulerStep, TaskError> {
-        let task = tasks.named(&name)?;
-        if task.definition.call.is_some() == holder.life.is_some() {
+        let task = tasks.find(&name)?;
+        if task.definition.call.is_some() == holder.session.is_some() {
             return Err(TaskError::conflict(
                 &name,
                 "has a `call`, so workers cannot take it",
             ));
         }
 
-        if let Some(life) = &holder.life {
+        if let Some(session) = &holder.session {
             if !is_repeated {
-                self.note_heartbeat(life, &holder, now)?;
+                self.note_heartbeat(session, &holder, now)?;
             }
             if self
                 .programs
-                .silence_ms(life, now.steady_ms)
-                .is_none_or(|ms| ms >= life.timeout_ms)
+                .silence_ms(session, now.steady_ms)
+                .is_none_or(|ms| ms >= session.timeout_ms)
             {
-                return Ok(SchedulerStep::Answer(TaskResponse::Silent));
+                return Ok(SchedulerStep::Answer(TaskResponse::ProgramTimedOut));
             }
         }
 
-        // A holder whose response was lost gets the lease of the same try.
+        // A holder whose response was lost gets the lease of the same attempt.
         if task
-            .current()
+            .current_attempt()
             .is_some_and(|current| current.holder == holder)
-            && let Ok(lease) = self.beat(tasks, &name, task.fence, now)
+            && let Ok(lease) = self.renew_lease(tasks, &name, task.fence, now)
         {
             return Ok(SchedulerStep::Answer(TaskResponse::Lease(lease)));
         }
 
-        if self.starts.0 != now.steady_ms / 1000 {
-            self.starts = (now.steady_ms / 1000, BTreeSet::new());
+        if self.starts_this_second.0 != now.steady_ms / 1000 {
+            self.starts_this_second = (now.steady_ms / 1000, BTreeSet::new());
         }
-        let has_room = self.starts.1.len() < TASK_STARTS_PER_S_MAX && task.definition.on == self.on;
+        let may_start = self.starts_this_second.1.len() < TASK_STARTS_PER_S_MAX
+            && task.definition.on == self.on;
         let timers = self.timers(&name, task, now);
-        // Rows of earlier ticks come first, and `poll` writes them.
-        let is_free = has_room && timers.overdue(task, now).is_none();
-        let next = if is_free {
-            timers.next_try(task, holder, now)
+        // Earlier ticks must get their ledger rows, which `poll` writes, before a new attempt
+        // begins.
+        let is_ready = may_start && timers.overdue_decision(task, now).is_none();
+        let decision_or_wait_ms = if is_ready {
+            timers.next_attempt(task, holder, now)
         } else {
             Err(time::millis(TASK_POLL))
         };
 
-        Ok(match next {
+        Ok(match decision_or_wait_ms {
             Err(ms) => SchedulerStep::Answer(TaskResponse::Wait {
-                ms: ms.min(TASK_ASK_MS_MAX),
+                ms: ms.min(TASK_POLL_DELAY_MS_MAX),
             }),
             Ok(decision) => {
-                self.starts.1.insert(task.revision);
+                self.starts_this_second.1.insert(task.revision);
                 let change = TaskChange::Decide {
                     leader: self.leader,
                     revision: task.revision,
@@ -452,8 +470,8 @@ impl Scheduler {
                     decision,
                 };
                 SchedulerStep::Propose {
-                    command: change.of(&name),
-                    then: TaskRequest::Beat {
+                    command: change.into_command(&name),
+                    then: TaskRequest::Renew {
                         name,
                         fence: task.fence + 1,
                     },
@@ -462,10 +480,15 @@ impl Scheduler {
         })
     }
 
-    fn note_heartbeat(&mut self, life: &Life, holder: &Holder, now: Now) -> Result<(), TaskError> {
-        self.programs.beat(
+    fn note_heartbeat(
+        &mut self,
+        session: &ProgramSession,
+        holder: &AttemptHolder,
+        now: Now,
+    ) -> Result<(), TaskError> {
+        self.programs.renew(
             Program {
-                life: life.clone(),
+                session: session.clone(),
                 node: holder.node.clone(),
                 url: None,
             },
@@ -473,66 +496,68 @@ impl Scheduler {
         )
     }
 
-    fn beat(
+    fn renew_lease(
         &mut self,
         tasks: &Tasks,
         name: &str,
         fence: u64,
         now: Now,
     ) -> Result<Lease, TaskError> {
-        let task = tasks.named(name)?;
+        let task = tasks.find(name)?;
         let timers = self.timers(name, task, now);
         let is_over =
             (timers.is_revoked && !Mutant::RenewARevokedTry.is_on()) || timers.must_stop(task, now);
         let current = task
-            .current()
+            .current_attempt()
             .filter(|current| current.fence == fence && fence == task.fence && !is_over);
         let (run, current) = task.run.as_ref().zip(current).ok_or(TaskError::Fenced {
             given: fence,
             latest: task.fence,
         })?;
 
-        timers.beat_ms = now.steady_ms;
-        if let Some(life) = &current.holder.life
-            && !tasks.lives.is_retired(life)
+        timers.last_renewal_ms = now.steady_ms;
+        if let Some(session) = &current.holder.session
+            && !tasks.sessions.is_retired(session)
         {
-            // The fence decides who holds a try, so it does not matter if another process has the
-            // name.
-            let _name_taken = self.note_heartbeat(life, &current.holder, now);
+            // The fencing token decides who holds an attempt, so it does not matter if another
+            // process now uses the program's name.
+            let _name_taken = self.note_heartbeat(session, &current.holder, now);
         }
 
         let good_for_ms = lease_ms(current.holder.timeout_ms(), now);
         Ok(Lease {
             tick_ms: run.tick_ms,
             fence,
-            try_number: current.number,
-            good_for_ms,
+            attempt_number: current.number,
+            valid_for_ms: good_for_ms,
         })
     }
 
-    fn program(
+    fn renew_program(
         &mut self,
         tasks: &Tasks,
         program: Program,
         is_new: bool,
         now: Now,
     ) -> Result<TaskResponse, TaskError> {
-        let life = program.life.clone();
-        // A new leader first gives the process that already has this name time to reach it.
-        let open_at_ms = self.active_since_ms() + life.timeout_ms.min(TIMEOUT_MS_DEFAULT);
+        let session = program.session.clone();
+        // A new leader refuses new sessions at first, so that a process which already uses this
+        // name has time to reach the leader.
+        let open_at_ms =
+            self.active_since_ms() + session.timeout_ms.min(HEARTBEAT_TIMEOUT_MS_DEFAULT);
         if is_new && self.is_successor && now.steady_ms < open_at_ms {
             return Ok(TaskResponse::NotReady);
         }
 
-        self.programs.beat(program, now.steady_ms)?;
+        self.programs.renew(program, now.steady_ms)?;
         let mut fences = BTreeMap::new();
-        for (name, task) in tasks.held_by(&life) {
-            if self.beat(tasks, name, task.fence, now).is_ok() {
+        for (name, task) in tasks.held_by(&session) {
+            if self.renew_lease(tasks, name, task.fence, now).is_ok() {
                 fences.insert(name.clone(), task.fence);
             }
         }
         Ok(TaskResponse::Program {
-            good_for_ms: lease_ms(life.timeout_ms, now),
+            lease_ms: lease_ms(session.timeout_ms, now),
             fences,
         })
     }
@@ -549,21 +574,27 @@ fn lease_ms(timeout_ms: u64, now: Now) -> u64 {
 }
 
 impl Timers {
-    /// Whether the current try has to end even if its holder is alive.
+    /// Whether the current attempt has to end even if its holder is alive.
     fn must_stop(&self, task: &Task, now: Now) -> bool {
         if task.definition.is_always() {
             task.paused
         } else {
-            now.steady_ms >= self.since_ms + task.definition.limit_ms
+            now.steady_ms >= self.phase_since_ms + task.definition.limit_ms
         }
     }
 
-    fn timeout_left_ms(&self, current: &Try, now: Now) -> u64 {
-        (self.beat_ms + current.holder.timeout_ms()).saturating_sub(now.steady_ms)
+    fn timeout_left_ms(&self, current: &TaskAttempt, now: Now) -> u64 {
+        (self.last_renewal_ms + current.holder.timeout_ms()).saturating_sub(now.steady_ms)
     }
 
-    /// The try that a holder may begin now, or the milliseconds until there may be one.
-    fn next_try(&mut self, task: &Task, holder: Holder, now: Now) -> Result<Decision, u64> {
+    /// Returns the decision that starts an attempt for `holder` now, or else the milliseconds to
+    /// wait.
+    fn next_attempt(
+        &mut self,
+        task: &Task,
+        holder: AttemptHolder,
+        now: Now,
+    ) -> Result<Decision, u64> {
         let (wait_ms, decision) = match (&task.run, task.requested_ms()) {
             (
                 Some(Run {
@@ -573,24 +604,30 @@ impl Timers {
                 _,
             ) => (
                 self.timeout_left_ms(current, now),
-                Decision::Again { holder },
+                Decision::NextAttempt { holder },
             ),
-            (Some(Run { last_try, .. }), _) => {
-                // A try that reached no program has a later fence than `last_try`, and the next one
-                // follows at once.
+            (
+                Some(Run {
+                    last_attempt: last_try,
+                    ..
+                }),
+                _,
+            ) => {
+                // An attempt that reached no program has a higher fencing token than the last
+                // counted attempt, and is retried without a pause.
                 let failed = last_try.as_ref().filter(|last| last.fence == task.fence);
                 let pause_ms =
                     failed.map_or(0, |last| TASK_RETRY_MS << last.number.saturating_sub(1));
                 (
-                    (self.since_ms + pause_ms).saturating_sub(now.steady_ms),
-                    Decision::Again { holder },
+                    (self.phase_since_ms + pause_ms).saturating_sub(now.steady_ms),
+                    Decision::NextAttempt { holder },
                 )
             }
             (None, Some(tick_ms)) => (
                 0,
                 Decision::Begin {
                     tick_ms,
-                    by_hand: true,
+                    is_manual: true,
                     holder,
                 },
             ),
@@ -599,13 +636,13 @@ impl Timers {
                 let tick_ms = if task.definition.is_always() {
                     now.wall_ms
                 } else {
-                    self.next_ms
+                    self.next_tick_ms
                 };
                 (
                     tick_ms.saturating_sub(now.wall_ms),
                     Decision::Begin {
                         tick_ms,
-                        by_hand: false,
+                        is_manual: false,
                         holder,
                     },
                 )
@@ -619,10 +656,10 @@ impl Timers {
         Ok(decision)
     }
 
-    /// Returns the decision that has to be recorded before another try begins, if any.
-    fn overdue(&mut self, task: &Task, now: Now) -> Option<Decision> {
+    /// Returns the decision that has to be recorded before another attempt begins, if any.
+    fn overdue_decision(&mut self, task: &Task, now: Now) -> Option<Decision> {
         let definition = &task.definition;
-        if let Some((schedule, after_ms, until_ms)) = &task.replaced {
+        if let Some((schedule, after_ms, until_ms)) = &task.replaced_schedule {
             let first_ms = schedule
                 .next(*after_ms)
                 .filter(|first_ms| first_ms <= until_ms);
@@ -631,14 +668,14 @@ impl Timers {
             });
         }
 
-        // A try can be this old after the whole site was off, for example overnight.
-        let is_old = |current: &Try| {
+        // An attempt can be this old after the whole site was off, for example overnight.
+        let is_old = |current: &TaskAttempt| {
             now.wall_ms > current.began_ms + definition.limit_ms + definition.late_ms
         };
         match &task.run {
             Some(Run {
                 current: Some(current),
-                by_hand,
+                is_manual: by_hand,
                 ..
             }) => {
                 let is_last = !definition.is_always()
@@ -646,15 +683,15 @@ impl Timers {
                         || is_old(current)
                         || (task.paused && !by_hand));
                 let must_stop = self.must_stop(task, now);
-                let silent_ms = now.steady_ms.saturating_sub(self.beat_ms);
+                let silent_ms = now.steady_ms.saturating_sub(self.last_renewal_ms);
                 let has_no_successor = definition.is_always()
-                    && silent_ms >= current.holder.timeout_ms() + SUCCESSOR_MS;
+                    && silent_ms >= current.holder.timeout_ms() + TAKEOVER_GRACE_MS;
                 if self.timeout_left_ms(current, now) == 0
                     && (is_last || must_stop || has_no_successor)
                 {
                     self.is_revoked = true;
                     let note = if must_stop && !definition.is_always() {
-                        over_limit(definition.limit_ms)
+                        over_limit_note(definition.limit_ms)
                     } else {
                         "it fell silent".to_owned()
                     };
@@ -665,14 +702,14 @@ impl Timers {
                 }
             }
             Some(run) => {
-                let is_late = match &run.last_try {
+                let is_late = match &run.last_attempt {
                     Some(last) => is_old(last) || last.number >= definition.tries,
                     None => now.wall_ms > run.tick_ms + definition.late_ms,
                 };
                 let is_obsolete = if task.paused {
-                    !run.by_hand
+                    !run.is_manual
                 } else {
-                    self.next_ms <= now.wall_ms
+                    self.next_tick_ms <= now.wall_ms
                 };
                 if is_late || is_obsolete {
                     return Some(Decision::GiveUp);
@@ -684,19 +721,19 @@ impl Timers {
         if definition.is_always() {
             None
         } else {
-            self.pass_ticks(task, now.wall_ms)
+            self.skip_ticks(task, now.wall_ms)
         }
     }
 
-    /// Returns the decision that records the next ticks which will not run, or that corrects the
-    /// cursor.
-    fn pass_ticks(&self, task: &Task, now_ms: u64) -> Option<Decision> {
+    /// Returns a decision that records ticks which will not run, or that corrects the cursor after
+    /// a clock jump.
+    fn skip_ticks(&self, task: &Task, now_ms: u64) -> Option<Decision> {
         let definition = &task.definition;
-        let pass = |ticks, by_hand, outcome, note| {
-            Some(Decision::Pass {
+        let skip = |ticks, is_manual, outcome, note| {
+            Some(Decision::SkipTicks {
                 ticks,
-                by_hand,
-                end: End::new(outcome, note, now_ms),
+                is_manual,
+                end: RunResult::new(outcome, note, now_ms),
             })
         };
         let missed_note = if definition.call.is_some() {
@@ -709,12 +746,12 @@ impl Timers {
             return Some(Decision::Rewind);
         }
 
-        // The restored cursor is stored at once, because the next start with a wrong clock would
-        // overwrite the cursor that was set aside.
+        // The clock has jumped forward again after the cursor was rewound. Store the restored
+        // cursor at once, because another start with a wrong clock would overwrite its saved value.
         if let Some(cursor_ms) = task.restored_cursor_ms(now_ms) {
             let note =
                 "the clocks have passed the tick that was set aside; the task continues after it";
-            return pass(
+            return skip(
                 Ticks {
                     count: 0,
                     ..Ticks::one(cursor_ms)
@@ -728,7 +765,7 @@ impl Timers {
         if let Some(requested_ms) = task.requested_ms()
             && now_ms > requested_ms + definition.late_ms
         {
-            return pass(
+            return skip(
                 Ticks::one(requested_ms),
                 true,
                 LedgerOutcome::Missed,
@@ -736,14 +773,14 @@ impl Timers {
             );
         }
 
-        if task.paused || self.next_ms > now_ms {
+        if task.paused || self.next_tick_ms > now_ms {
             return None;
         }
 
-        let due_ticks = |by_ms| definition.schedule.due(self.next_ms, by_ms);
-        // A pause that ends in the far future was ended under a wrong clock.
-        if (self.next_ms..=now_ms + TASK_ASK_MS_MAX).contains(&task.resumed_ms) {
-            return pass(
+        let due_ticks = |by_ms| definition.schedule.due(self.next_tick_ms, by_ms);
+        // Ignore a resume time in the far future, because it comes from a wrong clock.
+        if (self.next_tick_ms..=now_ms + TASK_POLL_DELAY_MS_MAX).contains(&task.resumed_ms) {
+            return skip(
                 due_ticks(task.resumed_ms.min(now_ms)),
                 false,
                 LedgerOutcome::Skipped,
@@ -757,9 +794,9 @@ impl Timers {
             (LedgerOutcome::Missed, missed_note)
         };
         if task.run.is_some() && definition.overlap == Overlap::Skip {
-            return pass(due_ticks(now_ms), false, outcome, note);
+            return skip(due_ticks(now_ms), false, outcome, note);
         }
-        if self.after_next_ms > now_ms && self.next_ms + definition.late_ms >= now_ms {
+        if self.second_next_tick_ms > now_ms && self.next_tick_ms + definition.late_ms >= now_ms {
             return None;
         }
 
@@ -768,16 +805,18 @@ impl Timers {
             .next(now_ms.saturating_sub(definition.late_ms + 1))
             .is_some_and(|at_ms| at_ms <= now_ms);
         let ticks = if latest_may_run {
-            definition.schedule.overtaken(self.next_ms, now_ms)
+            definition
+                .schedule
+                .due_except_latest(self.next_tick_ms, now_ms)
         } else {
             due_ticks(now_ms)
         };
-        pass(ticks, false, outcome, note)
+        skip(ticks, false, outcome, note)
     }
 }
 
-/// The note of a try that took too long.
-pub fn over_limit(limit_ms: u64) -> String {
+/// The note of an attempt that took too long.
+pub fn over_limit_note(limit_ms: u64) -> String {
     format!(
         "it did not end within its limit of {}",
         units::short_duration(limit_ms)

@@ -1,39 +1,40 @@
-//! Tasks as replicated state, and the commands that change it. Commands carry their ticks: no zone
-//! table is read here, so nodes of different releases come to the same state.
+//! Tasks as replicated state, and the commands that change it. Commands carry their ticks
+//! (scheduled times), so applying them needs no time zone table, and nodes of different releases
+//! reach the same state.
 //!
-//! Invariants: each fence is issued once. Every tick up to a task's cursor is its current run or
-//! has a row. A decision counts only if it comes from the latest leader and names the task's
-//! current revision.
+//! Invariants: each fencing token is issued once. Every tick up to a task's cursor (the last tick
+//! handled) either belongs to the current run or has a row in the ledger, the task's history. A
+//! decision counts only if it comes from the latest leader and names the task's current revision.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::lives::Lives;
+use super::lives::ProgramSessions;
 use crate::applied::Applied;
 use crate::kv::key;
 use crate::mutant::Mutant;
-use crate::privacy::private;
+use crate::privacy::mark_private;
 use crate::tasks::TaskError;
 use crate::tasks::definition::{Definition, On};
-use crate::tasks::ledger::{End, LedgerOutcome, LedgerRow, Rows, Try};
-use crate::tasks::program::{Holder, Life};
+use crate::tasks::ledger::{LedgerOutcome, LedgerRow, Rows, RunResult, TaskAttempt};
+use crate::tasks::program::{AttemptHolder, ProgramSession};
 use crate::tasks::schedule::{Schedule, Ticks, tick_text};
 use ringfort_base::id::BucketId;
-use ringfort_base::limits::{BUCKET_NAME_BYTES_MAX, TASK_ASK_MS_MAX};
+use ringfort_base::limits::{BUCKET_NAME_BYTES_MAX, TASK_POLL_DELAY_MS_MAX};
 use ringfort_base::shared::Shared;
 
 /// The most tasks in a cluster. At the shortest interval they cause `TASK_STARTS_PER_S_MAX` starts
 /// per second.
 const TASKS_MAX: usize = 200;
 
-/// Fences jump by this where the latest ones may be lost: more tries than a task has in a thousand
-/// years.
+/// The amount by which fencing tokens are raised when the latest tokens may have been lost. It
+/// exceeds the number of attempts that a task makes in a thousand years.
 pub const FENCE_JUMP: u64 = 1 << 32;
-/// A task waits out a step back of the clocks up to this size, so that an ordinary correction
-/// repeats no tick.
+/// If the clocks step back by up to this much, a task waits for them to catch up, so that an
+/// ordinary correction repeats no tick.
 pub const CLOCK_STEP_MS_MAX: u64 = 5 * 60_000;
-/// After a larger step than this, a task does not even wait for ticks that have run.
+/// If the clocks step back by more than this, a task rewinds its cursor even if that repeats ticks.
 const TICK_AHEAD_MS_MAX: u64 = 3 * 86_400_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -41,16 +42,16 @@ pub struct Tasks {
     pub all: BTreeMap<String, Shared<Task>>,
     /// Rises with every change of a task.
     pub revision: u64,
-    /// No removed task had a higher fence.
+    /// The highest fencing token of any removed task. A new task starts above it.
     pub fence_floor: u64,
     /// The latest leader that announced itself.
     pub leader: Option<Leader>,
     /// Stored as a section of the control state.
     #[serde(skip)]
-    pub lives: Shared<Lives>,
+    pub sessions: Shared<ProgramSessions>,
 }
 
-/// A leader of the control group, in the order of Raft.
+/// A leader of the control group. Leaders are ordered by Raft term, and then by node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct Leader {
     pub term: u64,
@@ -59,7 +60,7 @@ pub struct Leader {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Task {
-    /// Distinguishes it from a removed task of the same name.
+    /// Distinguishes this task from a removed task of the same name.
     pub id: u64,
     pub revision: u64,
     pub definition: Definition,
@@ -68,39 +69,40 @@ pub struct Task {
     pub resumed_ms: u64,
     /// Only ticks after this time remain to be run.
     pub(super) cursor_ms: u64,
-    /// The cursor before it was last moved back.
-    set_aside_ms: u64,
-    /// A schedule that was replaced, with the times after and until which its ticks still need
-    /// their row.
-    pub replaced: Option<(Schedule, u64, u64)>,
-    /// When a manual run was last requested, and the last such time that got a run or a row.
+    /// The cursor's value before it was last rewound after a clock jump.
+    cursor_before_rewind_ms: u64,
+    /// The previous schedule, with the start and end of the period whose ticks still need a ledger
+    /// row.
+    pub replaced_schedule: Option<(Schedule, u64, u64)>,
+    /// When a manual run was last requested.
     requested_ms: u64,
-    served_ms: u64,
-    /// The fence of the latest try.
+    /// The time of the last manual request that got a run or a ledger row.
+    served_request_ms: u64,
+    /// The fencing token of the latest attempt.
     pub fence: u64,
-    /// The fence and outcome of the latest report, which may be repeated.
-    reported: Option<(u64, LedgerOutcome)>,
+    /// The fencing token and outcome of the latest report, so that a repeated report is accepted.
+    last_report: Option<(u64, LedgerOutcome)>,
     pub run: Option<Run>,
     pub rows: Rows,
 }
 
-/// The work for a tick that has no row yet.
+/// A run in progress: the work for a tick that has no ledger row yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Run {
     pub tick_ms: u64,
-    pub by_hand: bool,
-    /// The running try, or `None` between two tries.
-    pub current: Option<Try>,
-    /// The last finished try that reached a program.
-    pub last_try: Option<Try>,
-    /// The result that the row records if no further try ends.
-    pub end: End,
+    pub is_manual: bool,
+    /// The running attempt, or `None` between two attempts.
+    pub current: Option<TaskAttempt>,
+    /// The last finished attempt that reached a program.
+    pub last_attempt: Option<TaskAttempt>,
+    /// The result that the row records if no further attempt ends.
+    pub result: RunResult,
 }
 
 /// Stored in the control journal: variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskCommand {
-    /// Creates or changes a task. Its next fence is above `fence_floor`.
+    /// Creates or changes a task. Its next fencing token is above `fence_floor`.
     Put {
         name: String,
         definition: Box<Definition>,
@@ -118,13 +120,13 @@ pub enum TaskCommand {
     Lead(Leader),
     /// Lets a program session hold ids of a register.
     Enrol {
-        life: Life,
+        session: ProgramSession,
         url: Option<String>,
         register: BucketId,
     },
     /// Frees all ids of a program session that has timed out.
     Retire {
-        life: Life,
+        session: ProgramSession,
         leader: Leader,
     },
 }
@@ -139,15 +141,15 @@ pub enum TaskChange {
     RunNow {
         at_ms: u64,
     },
-    /// A holder reports the end of its try. [`LedgerOutcome::Missed`] means that nothing happened, so the
-    /// try does not count.
+    /// A holder reports the end of its attempt. [`LedgerOutcome::Missed`] means that nothing
+    /// happened, so the attempt does not count.
     Report {
         fence: u64,
-        end: End,
+        end: RunResult,
     },
-    /// The rows up to this number are in the ledger's bucket.
+    /// Drops ledger rows up to this number, which have been copied into the ledger's bucket.
     Trim {
-        copied: u64,
+        last_copied_row: u64,
     },
     Decide {
         leader: Leader,
@@ -160,32 +162,32 @@ pub enum TaskChange {
 /// What the scheduler decides. Stored: variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Decision {
-    /// The first try of a run.
+    /// Starts the first attempt of a run.
     Begin {
         tick_ms: u64,
-        by_hand: bool,
-        holder: Holder,
+        is_manual: bool,
+        holder: AttemptHolder,
     },
-    /// The next try; it takes the place of one whose holder is silent.
-    Again { holder: Holder },
-    /// Ends a try whose holder reported nothing.
+    /// Starts the next attempt. It replaces a running attempt whose holder has timed out.
+    NextAttempt { holder: AttemptHolder },
+    /// Ends an attempt whose holder reported nothing.
     Expire { note: String },
-    /// Ends a run that waits for its next try.
+    /// Ends a run that waits for its next attempt.
     GiveUp,
-    /// Writes the row of ticks that do not run.
-    Pass {
+    /// Writes the ledger row for ticks that will not run.
+    SkipTicks {
         ticks: Ticks,
-        by_hand: bool,
-        end: End,
+        is_manual: bool,
+        end: RunResult,
     },
     /// Moves a cursor from the future to the present.
     Rewind,
-    /// Writes the row of the ticks that a replaced schedule left.
+    /// Writes the ledger row for the ticks of a replaced schedule that never ran.
     CloseSchedule { due: Option<Ticks> },
 }
 
 impl TaskChange {
-    pub fn of(self, name: &str) -> TaskCommand {
+    pub fn into_command(self, name: &str) -> TaskCommand {
         TaskCommand::Change {
             name: name.to_owned(),
             change: Box::new(self),
@@ -202,7 +204,7 @@ impl TaskCommand {
             } => {
                 let call = definition
                     .public_call()
-                    .map(|url| format!(", calls {}", private(url)))
+                    .map(|url| format!(", calls {}", mark_private(url)))
                     .unwrap_or_default();
                 format!("sets task `{name}`: {}{call}", definition.schedule)
             }
@@ -216,8 +218,8 @@ impl TaskCommand {
                 }
             },
             Self::Lead(_) => "schedules the tasks".to_owned(),
-            Self::Enrol { life, .. } => format!("lets program `{}` hold ids", life.name),
-            Self::Retire { life, .. } => format!("frees the ids of program `{}`", life.name),
+            Self::Enrol { session, .. } => format!("lets program `{}` hold ids", session.name),
+            Self::Retire { session, .. } => format!("frees the ids of program `{}`", session.name),
         }
     }
 }
@@ -228,18 +230,21 @@ impl Tasks {
         self.revision > 0 || self.leader.is_some()
     }
 
-    pub fn named(&self, name: &str) -> Result<&Task, TaskError> {
+    pub fn find(&self, name: &str) -> Result<&Task, TaskError> {
         self.all
             .get(name)
             .map(|task| &**task)
             .ok_or_else(|| TaskError::NotFound(name.to_owned()))
     }
 
-    /// The tasks whose current try is that of a program.
-    pub fn held_by(&self, life: &Life) -> impl Iterator<Item = (&String, &Shared<Task>)> {
+    /// The tasks whose current attempt this program session holds.
+    pub fn held_by(
+        &self,
+        session: &ProgramSession,
+    ) -> impl Iterator<Item = (&String, &Shared<Task>)> {
         self.all.iter().filter(move |(_, task)| {
-            task.current()
-                .is_some_and(|current| current.holder.life.as_ref() == Some(life))
+            task.current_attempt()
+                .is_some_and(|current| current.holder.session.as_ref() == Some(session))
         })
     }
 
@@ -256,8 +261,8 @@ impl Tasks {
                 Ok(self.store(name, task))
             }
             TaskCommand::Remove { name } => {
-                let task = self.named(&name)?;
-                // A new task of this name would begin while the old holder still counts on its
+                let task = self.find(&name)?;
+                // A new task of this name would begin while the old holder still relies on its
                 // lease.
                 if task.definition.is_always() && task.run.is_some() {
                     return Err(TaskError::conflict(
@@ -270,7 +275,7 @@ impl Tasks {
                 Ok(Applied::Removed)
             }
             TaskCommand::Change { name, change } => {
-                let mut task = self.named(&name)?.clone();
+                let mut task = self.find(&name)?.clone();
                 task.change(&name, *change, self.leader)?;
                 Ok(self.store(name, task))
             }
@@ -280,29 +285,31 @@ impl Tasks {
             }
             TaskCommand::Lead(_) => Ok(Applied::Unchanged),
             TaskCommand::Enrol {
-                life,
+                session,
                 url,
                 register,
             } => self
-                .lives
-                .enrol(life, url, register)
+                .sessions
+                .enrol(session, url, register)
                 .map(|()| Applied::Changed),
             TaskCommand::Retire { leader, .. } if Some(leader) != self.leader => {
                 Err(TaskError::Stale)
             }
-            TaskCommand::Retire { life, .. } => {
-                self.lives.retire(&life);
+            TaskCommand::Retire { session, .. } => {
+                self.sessions.retire(&session);
                 Ok(Applied::Changed)
             }
         }
     }
 
-    /// Requests a manual run. Unlike [`Change::RunNow`], it waits for a run that is in progress.
+    /// Requests a manual run. Unlike [`TaskChange::RunNow`], it waits for a run that is in
+    /// progress.
     pub(crate) fn queue_run(&mut self, name: &str, at_ms: u64) -> Result<Applied, TaskError> {
-        let mut task = self.named(name)?.clone();
-        // A request with the time of the last served one would count as served.
-        task.requested_ms = if at_ms | 1 == task.served_ms {
-            task.served_ms + 2
+        let mut task = self.find(name)?.clone();
+        // The time must differ from that of the last served request, or this request would count as
+        // served. It is made odd, as for `RunNow`.
+        task.requested_ms = if at_ms | 1 == task.served_request_ms {
+            task.served_request_ms + 2
         } else {
             at_ms | 1
         };
@@ -310,16 +317,19 @@ impl Tasks {
         Ok(self.store(name.to_owned(), task))
     }
 
-    /// Ends the current try. With `is_last` it also ends the run, whatever tries are left.
+    /// Ends the current attempt. With `is_last` it also ends the run, even if attempts remain.
     pub(crate) fn report(
         &mut self,
         name: &str,
         fence: u64,
-        end: End,
+        end: RunResult,
         is_last: bool,
     ) -> Result<(), TaskError> {
-        let mut task = self.named(name)?.clone();
-        if task.current().is_none_or(|current| current.fence != fence) {
+        let mut task = self.find(name)?.clone();
+        if task
+            .current_attempt()
+            .is_none_or(|current| current.fence != fence)
+        {
             return Err(TaskError::Fenced {
                 given: fence,
                 latest: task.fence,
@@ -341,8 +351,8 @@ impl Tasks {
         fence_floor: u64,
         at_ms: u64,
     ) -> Result<Task, TaskError> {
-        if let Ok(known) = self.named(name) {
-            if (known.definition.on, known.definition.is_always())
+        if let Ok(existing) = self.find(name) {
+            if (existing.definition.on, existing.definition.is_always())
                 != (definition.on, definition.is_always())
             {
                 return Err(TaskError::conflict(
@@ -351,7 +361,7 @@ impl Tasks {
                 ));
             }
 
-            let mut task = known.clone();
+            let mut task = existing.clone();
             task.redefine(definition, at_ms);
             task.fence = task.fence.max(fence_floor);
             return Ok(task);
@@ -372,24 +382,24 @@ impl Tasks {
             paused: false,
             resumed_ms: 0,
             cursor_ms: at_ms,
-            set_aside_ms: 0,
-            replaced: None,
+            cursor_before_rewind_ms: 0,
+            replaced_schedule: None,
             requested_ms: 0,
-            served_ms: 0,
+            served_request_ms: 0,
             fence: self.fence_floor.max(fence_floor),
-            reported: None,
+            last_report: None,
             run: None,
             rows: Rows::default(),
         })
     }
 
     fn store(&mut self, name: String, task: Task) -> Applied {
-        if self.named(&name) == Ok(&task) {
+        if self.find(&name) == Ok(&task) {
             return Applied::Unchanged;
         }
 
         self.revision += 1;
-        let before = self.all.insert(
+        let previous = self.all.insert(
             name,
             Task {
                 revision: self.revision,
@@ -397,7 +407,7 @@ impl Tasks {
             }
             .into(),
         );
-        if before.is_some() {
+        if previous.is_some() {
             Applied::Changed
         } else {
             Applied::Made
@@ -411,8 +421,8 @@ impl Tasks {
         self.revision += 1;
     }
 
-    /// Skips all numbers that lost voters may have issued.
-    pub fn jump(&mut self) {
+    /// Raises all fencing tokens and revisions above any that lost voters may have issued.
+    pub fn skip_lost_numbers(&mut self) {
         if self.is_used() {
             for task in self.all.values_mut() {
                 task.fence += FENCE_JUMP;
@@ -425,39 +435,42 @@ impl Tasks {
     }
 
     /// Synchronizes a node's own tasks with the cluster's tasks that run on each node.
-    pub fn follow(&mut self, cluster: &Self, now_ms: u64) {
+    pub fn sync_from_cluster(&mut self, cluster_tasks: &Self, now_ms: u64) {
         let removed = self.all.iter().filter(|(name, task)| {
-            cluster
+            cluster_tasks
                 .all
                 .get(*name)
-                .is_none_or(|source| source.id != task.id)
+                .is_none_or(|cluster_task| cluster_task.id != task.id)
         });
         for name in removed.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
             self.remove(&name);
         }
 
         // A node does not run the ticks that were due before it knew of the task.
-        let known_ms = now_ms.saturating_sub(TASK_ASK_MS_MAX);
-        for (name, source) in cluster
+        let first_seen_ms = now_ms.saturating_sub(TASK_POLL_DELAY_MS_MAX);
+        for (name, cluster_task) in cluster_tasks
             .all
             .iter()
             .filter(|(_, task)| task.definition.on == On::Each)
         {
-            let mut task = self.named(name).cloned().unwrap_or_else(|_new| Task {
-                cursor_ms: source.cursor_ms.max(known_ms),
-                served_ms: source.requested_ms.min(known_ms),
+            let mut task = self.find(name).cloned().unwrap_or_else(|_new| Task {
+                cursor_ms: cluster_task.cursor_ms.max(first_seen_ms),
+                served_request_ms: cluster_task.requested_ms.min(first_seen_ms),
                 fence: self.fence_floor,
-                replaced: None,
-                ..Task::clone(source)
+                replaced_schedule: None,
+                ..Task::clone(cluster_task)
             });
 
             // No scheduler rewinds the cluster's copy of this task, so its cursor may come from a
             // wrong clock.
-            task.redefine(source.definition.clone(), source.cursor_ms.min(now_ms));
-            task.fence = task.fence.max(source.fence);
-            task.paused = source.paused;
-            task.resumed_ms = source.resumed_ms;
-            task.requested_ms = source.requested_ms;
+            task.redefine(
+                cluster_task.definition.clone(),
+                cluster_task.cursor_ms.min(now_ms),
+            );
+            task.fence = task.fence.max(cluster_task.fence);
+            task.paused = cluster_task.paused;
+            task.resumed_ms = cluster_task.resumed_ms;
+            task.requested_ms = cluster_task.requested_ms;
             self.store(name.clone(), task);
         }
     }
@@ -472,51 +485,51 @@ pub fn check_name(name: &str) -> Result<(), TaskError> {
 }
 
 impl Task {
-    /// The running try.
-    pub fn current(&self) -> Option<&Try> {
+    /// The running attempt.
+    pub fn current_attempt(&self) -> Option<&TaskAttempt> {
         self.run.as_ref()?.current.as_ref()
     }
 
-    /// When a manual run was requested that has not begun yet.
+    /// The request time of a manual run that has not begun yet.
     pub fn requested_ms(&self) -> Option<u64> {
-        (self.requested_ms != self.served_ms).then_some(self.requested_ms)
+        (self.requested_ms != self.served_request_ms).then_some(self.requested_ms)
     }
 
-    /// The moment after which ticks are still to do.
+    /// The effective cursor: only ticks after this time remain to be run.
     pub fn cursor_ms(&self, now_ms: u64) -> u64 {
         self.restored_cursor_ms(now_ms).unwrap_or(self.cursor_ms)
     }
 
-    /// Returns the cursor that was set aside, if the clock has jumped forward to it. In that case
-    /// the earlier clock was the wrong one.
+    /// Returns the cursor from before the last rewind, if the clock has since jumped forward past
+    /// it. In that case the clock that caused the rewind was wrong.
     pub fn restored_cursor_ms(&self, now_ms: u64) -> Option<u64> {
-        if !(self.cursor_ms + 1..=now_ms).contains(&self.set_aside_ms) {
+        if !(self.cursor_ms + 1..=now_ms).contains(&self.cursor_before_rewind_ms) {
             return None;
         }
 
-        // A clock that reaches that time without a jump leaves no earlier tick open.
-        let has_leapt = now_ms > self.set_aside_ms + self.definition.late_ms
+        // A clock that had reached that time gradually would have left no earlier tick unhandled.
+        let has_clock_jumped = now_ms > self.cursor_before_rewind_ms + self.definition.late_ms
             || self
                 .definition
                 .schedule
                 .next(self.cursor_ms)
-                .is_some_and(|next_ms| next_ms < self.set_aside_ms);
-        has_leapt.then_some(self.set_aside_ms)
+                .is_some_and(|next_ms| next_ms < self.cursor_before_rewind_ms);
+        has_clock_jumped.then_some(self.cursor_before_rewind_ms)
     }
 
-    /// Whether the clocks went back so far that the cursor holds up a tick that should run. The
-    /// task cannot know which clock was the wrong one, so it follows the present one unless its
-    /// latest rows show that the next tick has run.
+    /// Whether the clocks went back so far that the cursor blocks a tick that should run. The task
+    /// cannot know which clock was wrong, so it trusts the current clock unless its latest ledger
+    /// rows show that the next tick has already run.
     pub fn must_rewind(&self, now_ms: u64) -> bool {
         let ahead_ms = self.cursor_ms.saturating_sub(now_ms);
-        let is_held_up = |tick_ms| tick_ms <= self.cursor_ms && !self.has_run_lately(tick_ms);
+        let is_blocked = |tick_ms| tick_ms <= self.cursor_ms && !self.has_run_lately(tick_ms);
         ahead_ms > TICK_AHEAD_MS_MAX
             || (ahead_ms > CLOCK_STEP_MS_MAX
                 && self
                     .definition
                     .schedule
                     .next(now_ms)
-                    .is_some_and(is_held_up))
+                    .is_some_and(is_blocked))
     }
 
     fn has_run_lately(&self, tick_ms: u64) -> bool {
@@ -525,13 +538,16 @@ impl Task {
                 .rows
                 .all()
                 .iter()
-                .any(|row| row.last_try.is_some() && row.ticks.first_ms == tick_ms)
+                .any(|row| row.last_attempt.is_some() && row.ticks.first_ms == tick_ms)
     }
 
     fn redefine(&mut self, definition: Definition, at_ms: u64) {
         if definition.schedule != self.definition.schedule {
-            self.replaced
-                .get_or_insert((self.definition.schedule.clone(), self.cursor_ms, at_ms));
+            self.replaced_schedule.get_or_insert((
+                self.definition.schedule.clone(),
+                self.cursor_ms,
+                at_ms,
+            ));
             self.cursor_ms = self.cursor_ms.max(at_ms);
         }
         self.definition = definition;
@@ -541,7 +557,7 @@ impl Task {
         &mut self,
         name: &str,
         change: TaskChange,
-        latest: Option<Leader>,
+        latest_leader: Option<Leader>,
     ) -> Result<(), TaskError> {
         match change {
             TaskChange::Pause => self.paused = true,
@@ -563,26 +579,32 @@ impl Task {
             // whole second.
             TaskChange::RunNow { at_ms } => self.requested_ms = at_ms | 1,
             TaskChange::Report { fence, end }
-                if self.current().is_some_and(|current| current.fence == fence) =>
+                if self
+                    .current_attempt()
+                    .is_some_and(|current| current.fence == fence) =>
             {
-                self.reported = Some((fence, end.outcome));
-                self.end_try(end);
+                self.last_report = Some((fence, end.outcome));
+                self.end_attempt(end);
             }
-            TaskChange::Report { fence, end } if self.reported == Some((fence, end.outcome)) => {}
+            TaskChange::Report { fence, end } if self.last_report == Some((fence, end.outcome)) => {
+            }
             TaskChange::Report { fence, .. } => {
                 return Err(TaskError::Fenced {
                     given: fence,
                     latest: self.fence,
                 });
             }
-            TaskChange::Trim { copied } => self.rows.trim(copied),
+            TaskChange::Trim {
+                last_copied_row: copied,
+            } => self.rows.trim(copied),
             TaskChange::Decide {
                 leader,
                 revision,
                 at_ms,
                 decision,
             } => {
-                let is_deposed = Some(leader) != latest && !Mutant::ObeyADeposedLeader.is_on();
+                let is_deposed =
+                    Some(leader) != latest_leader && !Mutant::ObeyADeposedLeader.is_on();
                 if is_deposed
                     || (revision != self.revision && !Mutant::DecideOnAnOldRevision.is_on())
                 {
@@ -598,15 +620,15 @@ impl Task {
         match decision {
             Decision::Begin {
                 tick_ms,
-                by_hand,
+                is_manual,
                 holder,
             } => {
-                self.begin_run(tick_ms, by_hand, at_ms);
-                self.begin_try(holder, None, at_ms);
+                self.begin_run(tick_ms, is_manual, at_ms);
+                self.begin_attempt(holder, None, at_ms);
             }
-            Decision::Again { holder } => {
-                let silent = self.current().map(|current| current.holder.clone());
-                self.end_try(End::new(
+            Decision::NextAttempt { holder } => {
+                let timed_out_holder = self.current_attempt().map(|current| current.holder.clone());
+                self.end_attempt(RunResult::new(
                     LedgerOutcome::Unknown,
                     "it fell silent, and another took over",
                     at_ms,
@@ -615,35 +637,35 @@ impl Task {
                 if self.definition.is_always() {
                     self.begin_run(at_ms, false, at_ms);
                 }
-                self.begin_try(holder, silent, at_ms);
+                self.begin_attempt(holder, timed_out_holder, at_ms);
             }
             Decision::Expire { note } => {
-                self.end_try(End::new(LedgerOutcome::Unknown, &note, at_ms))
+                self.end_attempt(RunResult::new(LedgerOutcome::Unknown, &note, at_ms))
             }
             Decision::GiveUp => self.end_run(),
-            Decision::Pass {
+            Decision::SkipTicks {
                 ticks,
-                by_hand,
+                is_manual,
                 end,
             } => {
-                self.advance(ticks.last_ms, by_hand);
-                self.record(ticks, by_hand, None, end);
+                self.advance(ticks.last_ms, is_manual);
+                self.record(ticks, is_manual, None, end);
             }
             Decision::CloseSchedule { due } => {
-                self.replaced = None;
+                self.replaced_schedule = None;
                 if let Some(ticks) = due {
                     self.record(
                         ticks,
                         false,
                         None,
-                        End::new(LedgerOutcome::Skipped, "the schedule was changed", at_ms),
+                        RunResult::new(LedgerOutcome::Skipped, "the schedule was changed", at_ms),
                     );
                 }
             }
             Decision::Rewind => {
-                let ahead = tick_text(self.cursor_ms);
+                let cursor_text = tick_text(self.cursor_ms);
                 let note = format!(
-                    "the last tick, {ahead}, lies in the future and is set aside: the clocks were wrong"
+                    "the last tick, {cursor_text}, lies in the future and is set aside: the clocks were wrong"
                 );
                 self.record(
                     Ticks {
@@ -652,41 +674,47 @@ impl Task {
                     },
                     false,
                     None,
-                    End::new(LedgerOutcome::Skipped, &note, at_ms),
+                    RunResult::new(LedgerOutcome::Skipped, &note, at_ms),
                 );
 
-                self.set_aside_ms = self.cursor_ms;
+                self.cursor_before_rewind_ms = self.cursor_ms;
                 self.cursor_ms = at_ms;
                 self.resumed_ms = 0;
             }
         }
     }
 
-    fn advance(&mut self, tick_ms: u64, by_hand: bool) {
-        if by_hand {
-            self.served_ms = tick_ms
+    fn advance(&mut self, tick_ms: u64, is_manual: bool) {
+        if is_manual {
+            self.served_request_ms = tick_ms
         } else {
             self.cursor_ms = tick_ms
         }
     }
 
-    fn begin_run(&mut self, tick_ms: u64, by_hand: bool, at_ms: u64) {
-        self.advance(tick_ms, by_hand);
+    fn begin_run(&mut self, tick_ms: u64, is_manual: bool, at_ms: u64) {
+        self.advance(tick_ms, is_manual);
         self.run = Some(Run {
             tick_ms,
-            by_hand,
+            is_manual,
             current: None,
-            last_try: None,
-            end: End::new(LedgerOutcome::Missed, "", at_ms),
+            last_attempt: None,
+            result: RunResult::new(LedgerOutcome::Missed, "", at_ms),
         });
     }
 
-    fn begin_try(&mut self, holder: Holder, silent: Option<Holder>, began_ms: u64) {
+    fn begin_attempt(
+        &mut self,
+        holder: AttemptHolder,
+        timed_out_holder: Option<AttemptHolder>,
+        began_ms: u64,
+    ) {
         let Some(run) = &mut self.run else { return };
         self.fence += 1;
-        let number = run.last_try.as_ref().map_or(1, |last| last.number + 1);
-        let taken_over_from = silent.or_else(|| run.last_try.as_ref()?.taken_over_from.clone());
-        run.current = Some(Try {
+        let number = run.last_attempt.as_ref().map_or(1, |last| last.number + 1);
+        let taken_over_from =
+            timed_out_holder.or_else(|| run.last_attempt.as_ref()?.taken_over_from.clone());
+        run.current = Some(TaskAttempt {
             holder,
             fence: self.fence,
             number,
@@ -695,24 +723,24 @@ impl Task {
         });
     }
 
-    fn end_try(&mut self, end: End) {
+    fn end_attempt(&mut self, end: RunResult) {
         let Some(run) = &mut self.run else { return };
-        let Some(ended) = run.current.take() else {
+        let Some(ended_attempt) = run.current.take() else {
             return;
         };
 
         if end.outcome == LedgerOutcome::Missed {
-            if run.last_try.is_none() {
-                run.end = end;
+            if run.last_attempt.is_none() {
+                run.result = end;
             }
             return;
         }
 
         let is_last = end.outcome == LedgerOutcome::Ok
-            || ended.number >= self.definition.tries
+            || ended_attempt.number >= self.definition.tries
             || self.definition.is_always();
-        run.last_try = Some(ended);
-        run.end = end;
+        run.last_attempt = Some(ended_attempt);
+        run.result = end;
         if is_last {
             self.end_run();
         }
@@ -720,18 +748,29 @@ impl Task {
 
     fn end_run(&mut self) {
         if let Some(run) = self.run.take() {
-            self.record(Ticks::one(run.tick_ms), run.by_hand, run.last_try, run.end);
+            self.record(
+                Ticks::one(run.tick_ms),
+                run.is_manual,
+                run.last_attempt,
+                run.result,
+            );
         }
     }
 
-    fn record(&mut self, ticks: Ticks, by_hand: bool, last_try: Option<Try>, end: End) {
+    fn record(
+        &mut self,
+        ticks: Ticks,
+        is_manual: bool,
+        last_attempt: Option<TaskAttempt>,
+        end: RunResult,
+    ) {
         // A change writes one row at most, and revisions do not repeat even after a recovery.
         self.rows.push(LedgerRow {
             number: self.revision,
             ticks,
-            by_hand,
-            last_try,
-            end,
+            is_manual,
+            last_attempt,
+            result: end,
         });
     }
 }

@@ -1,23 +1,23 @@
-//! The failures of tasks one by one, and their stored bytes. The simulator mixes them
-//! (`tests/sim/tasks.rs`).
+//! Tests how tasks handle each kind of failure, and their serialization. The simulator combines the
+//! failures (`tests/sim/tasks.rs`).
 
 use serde_json::{Value, json};
 
 use super::TaskError;
 use super::definition::{Document, On};
-use super::ledger::{BUCKET, End, LedgerOutcome, LedgerRow};
-use super::program::{Holder, Life, Program};
+use super::ledger::{BUCKET, LedgerOutcome, LedgerRow, RunResult};
+use super::program::{AttemptHolder, Program, ProgramSession};
 use super::schedule::Ticks;
 use super::scheduler::{Lease, Now, Scheduler, SchedulerStep, TaskRequest, TaskResponse};
 use super::state::{Decision, FENCE_JUMP, Leader, Task, TaskChange, TaskCommand, Tasks};
-use crate::control::layout::tests::grown;
+use crate::control::layout::tests::three_node_cluster;
 use crate::control::{Command, State};
 use ringfort_base::codec;
 
-const MINUTE: u64 = 60_000;
-const DAY: u64 = 1440 * MINUTE;
-const YEAR: u64 = 365 * DAY;
-const START: u64 = 56 * YEAR;
+const MINUTE_MS: u64 = 60_000;
+const DAY_MS: u64 = 1440 * MINUTE_MS;
+const YEAR_MS: u64 = 365 * DAY_MS;
+const START_MS: u64 = 56 * YEAR_MS;
 
 fn put(name: &str, document: Value) -> TaskCommand {
     let definition = Box::new(
@@ -30,26 +30,26 @@ fn put(name: &str, document: Value) -> TaskCommand {
         name: name.to_owned(),
         definition,
         fence_floor: 0,
-        at_ms: START,
+        at_ms: START_MS,
     }
 }
 
-fn holder(name: &str) -> Holder {
-    Holder {
+fn holder(name: &str) -> AttemptHolder {
+    AttemptHolder {
         node: "n1".to_owned(),
-        life: Some(Life::new(name, 10_000, 1).unwrap()),
-        ticket: 0,
+        session: Some(ProgramSession::new(name, 10_000, 1).unwrap()),
+        poll_id: 0,
     }
 }
 
-/// A leader with the task `t`.
-struct Site {
+/// A scheduler with one task, `t`, on a leader whose commands are committed at once.
+struct TestLeader {
     tasks: Tasks,
     scheduler: Scheduler,
     now: Now,
 }
 
-impl Site {
+impl TestLeader {
     fn new(document: Value) -> Self {
         let mut tasks = Tasks::default();
         tasks.apply(put("t", document)).unwrap();
@@ -59,7 +59,7 @@ impl Site {
             scheduler,
             now: Now {
                 steady_ms: 0,
-                wall_ms: START,
+                wall_ms: START_MS,
                 confirmed_ago_ms: 0,
             },
         }
@@ -83,20 +83,20 @@ impl Site {
         }
     }
 
-    fn ask(&mut self, request: TaskRequest) -> TaskResponse {
+    fn send(&mut self, request: TaskRequest) -> TaskResponse {
         match self.scheduler.handle(&self.tasks, request, self.now) {
             SchedulerStep::Answer(response) => response,
             SchedulerStep::Propose { command, then } => {
                 self.tasks.apply(command).unwrap();
-                self.ask(then)
+                self.send(then)
             }
         }
     }
 
-    fn take_of(&mut self, task: &str, who: &str) -> Option<Lease> {
-        let response = self.ask(TaskRequest::Take {
+    fn take_attempt_of(&mut self, task: &str, program_name: &str) -> Option<Lease> {
+        let response = self.send(TaskRequest::Take {
             name: task.to_owned(),
-            holder: holder(who),
+            holder: holder(program_name),
             is_repeated: false,
         });
         if let TaskResponse::Lease(lease) = response {
@@ -106,22 +106,23 @@ impl Site {
         }
     }
 
-    fn take(&mut self, who: &str) -> Option<Lease> {
-        self.take_of("t", who)
+    fn take(&mut self, program_name: &str) -> Option<Lease> {
+        self.take_attempt_of("t", program_name)
     }
 
-    fn done(&mut self, fence: u64) -> Result<(), TaskError> {
-        let end = End::new(LedgerOutcome::Ok, "", self.now.wall_ms);
+    fn report_success(&mut self, fence: u64) -> Result<(), TaskError> {
+        let end = RunResult::new(LedgerOutcome::Ok, "", self.now.wall_ms);
         self.tasks
-            .apply(TaskChange::Report { fence, end }.of("t"))
+            .apply(TaskChange::Report { fence, end }.into_command("t"))
             .map(drop)
     }
 
-    /// The tick that runs at this time.
+    /// Sets the clock to `wall_ms`, and completes the run that is due, if any. Returns that run's
+    /// tick (scheduled time).
     fn run_at(&mut self, wall_ms: u64) -> Option<u64> {
         self.set_clock(wall_ms);
         let lease = self.take("a")?;
-        self.done(lease.fence).unwrap();
+        self.report_success(lease.fence).unwrap();
         Some(lease.tick_ms)
     }
 
@@ -130,63 +131,75 @@ impl Site {
             .rows
             .all()
             .iter()
-            .map(|row| (row.end.outcome.name(), row.ticks.count))
+            .map(|row| (row.result.outcome.name(), row.ticks.count))
             .collect()
     }
 }
 
 #[test]
-fn after_four_hours_off_the_latest_tick_runs_unless_it_is_too_late() {
+fn after_downtime_only_the_latest_tick_runs_unless_it_is_too_late() {
     for (field, schedule) in [("every", "10m"), ("cron", "*/10 * * * *")] {
-        let mut site = Site::new(json!({ field: schedule }));
+        let mut node = TestLeader::new(json!({ field: schedule }));
         assert_eq!(
-            site.run_at(START + 245 * MINUTE),
-            Some(START + 240 * MINUTE)
+            node.run_at(START_MS + 245 * MINUTE_MS),
+            Some(START_MS + 240 * MINUTE_MS)
         );
-        assert_eq!(site.rows(), [("missed", 23), ("ok", 1)]);
-        let mut site = Site::new(json!({ field: schedule, "late": "4m" }));
+        assert_eq!(node.rows(), [("missed", 23), ("ok", 1)]);
+        let mut node = TestLeader::new(json!({ field: schedule, "late": "4m" }));
         assert_eq!(
-            (site.run_at(START + 245 * MINUTE), site.rows()),
+            (node.run_at(START_MS + 245 * MINUTE_MS), node.rows()),
             (None, vec![("missed", 24)])
         );
     }
 }
 
 #[test]
-fn a_run_that_a_long_power_cut_broke_off_gives_way_to_the_latest_tick() {
-    let mut site = Site::new(json!({ "every": "1h" }));
-    site.set_clock(START + 60 * MINUTE);
-    site.take("a").unwrap();
-    site.set_clock(START + 300 * MINUTE);
-    site.wait(10);
-    assert_eq!(site.take("b").unwrap().tick_ms, START + 300 * MINUTE);
-    assert_eq!(site.rows(), [("unknown", 1), ("missed", 3)]);
+fn run_interrupted_by_a_long_outage_is_abandoned_for_the_latest_tick() {
+    let mut node = TestLeader::new(json!({ "every": "1h" }));
+    node.set_clock(START_MS + 60 * MINUTE_MS);
+    node.take("a").unwrap();
+    node.set_clock(START_MS + 300 * MINUTE_MS);
+    node.wait(10);
+    assert_eq!(node.take("b").unwrap().tick_ms, START_MS + 300 * MINUTE_MS);
+    assert_eq!(node.rows(), [("unknown", 1), ("missed", 3)]);
 }
 
 #[test]
 fn a_clock_that_goes_back_runs_no_tick_again() {
-    let mut site = Site::new(json!({ "every": "10m" }));
-    assert!(site.run_at(START + 10 * MINUTE).is_some());
-    for back in [MINUTE, 1440 * MINUTE, 26 * YEAR] {
-        assert_eq!(site.run_at(START - back), None);
-        assert_eq!(site.run_at(START + 11 * MINUTE), None, "{back}");
+    let mut node = TestLeader::new(json!({ "every": "10m" }));
+    assert!(node.run_at(START_MS + 10 * MINUTE_MS).is_some());
+    for step_back_ms in [MINUTE_MS, 1440 * MINUTE_MS, 26 * YEAR_MS] {
+        assert_eq!(node.run_at(START_MS - step_back_ms), None);
+        assert_eq!(
+            node.run_at(START_MS + 11 * MINUTE_MS),
+            None,
+            "{step_back_ms}"
+        );
     }
-    assert_eq!(site.run_at(START + 20 * MINUTE), Some(START + 20 * MINUTE));
+    assert_eq!(
+        node.run_at(START_MS + 20 * MINUTE_MS),
+        Some(START_MS + 20 * MINUTE_MS)
+    );
 }
 
 #[test]
 fn every_tick_runs_on_time_after_a_start_with_a_clock_that_was_ahead() {
-    for (every, interval) in [("10m", 10 * MINUTE), ("1d", DAY), ("7d", 7 * DAY)] {
-        for ahead in [3 * 60 * MINUTE, DAY + 120 * MINUTE, 2 * DAY, YEAR] {
-            let mut site = Site::new(json!({ "every": every }));
-            site.run_at(START + ahead);
-            assert_eq!(site.run_at(START + MINUTE), None);
-            for tick in (1..400).map(|number| START + number * interval) {
-                site.wait(1);
+    for (every, interval) in [("10m", 10 * MINUTE_MS), ("1d", DAY_MS), ("7d", 7 * DAY_MS)] {
+        for ahead_ms in [
+            3 * 60 * MINUTE_MS,
+            DAY_MS + 120 * MINUTE_MS,
+            2 * DAY_MS,
+            YEAR_MS,
+        ] {
+            let mut node = TestLeader::new(json!({ "every": every }));
+            node.run_at(START_MS + ahead_ms);
+            assert_eq!(node.run_at(START_MS + MINUTE_MS), None);
+            for tick in (1..400).map(|number| START_MS + number * interval) {
+                node.wait(1);
                 assert_eq!(
-                    site.run_at(tick),
+                    node.run_at(tick),
                     Some(tick),
-                    "every {every}, {ahead} ms ahead"
+                    "every {every}, {ahead_ms} ms ahead"
                 );
             }
         }
@@ -195,22 +208,22 @@ fn every_tick_runs_on_time_after_a_start_with_a_clock_that_was_ahead() {
 
 #[test]
 fn a_task_runs_while_the_clock_is_behind_and_misses_nothing_when_it_is_right_again() {
-    for behind in [3 * 60 * MINUTE, 2 * DAY, YEAR] {
-        let mut site = Site::new(json!({ "every": "10m" }));
-        let wrong = START - behind;
+    for behind_ms in [3 * 60 * MINUTE_MS, 2 * DAY_MS, YEAR_MS] {
+        let mut node = TestLeader::new(json!({ "every": "10m" }));
+        let wrong_time_ms = START_MS - behind_ms;
         let times = [
-            START + 10 * MINUTE,
-            wrong - MINUTE,
-            wrong,
-            START + 15 * MINUTE,
-            START + 20 * MINUTE,
+            START_MS + 10 * MINUTE_MS,
+            wrong_time_ms - MINUTE_MS,
+            wrong_time_ms,
+            START_MS + 15 * MINUTE_MS,
+            START_MS + 20 * MINUTE_MS,
         ];
         assert_eq!(
-            times.map(|at| site.run_at(at) == Some(at)),
+            times.map(|at| node.run_at(at) == Some(at)),
             [true, false, true, false, true]
         );
         assert_eq!(
-            site.rows(),
+            node.rows(),
             [
                 ("ok", 1),
                 ("skipped", 0),
@@ -224,45 +237,46 @@ fn a_task_runs_while_the_clock_is_behind_and_misses_nothing_when_it_is_right_aga
 
 #[test]
 fn a_nightly_job_does_not_run_again_when_the_clock_goes_back_over_it() {
-    let mut site = Site::new(json!({ "cron": "0 2 * * *" }));
-    let tick = START + 120 * MINUTE;
+    let mut node = TestLeader::new(json!({ "cron": "0 2 * * *" }));
+    let tick = START_MS + 120 * MINUTE_MS;
     assert_eq!(
-        [tick, START, tick, tick + DAY].map(|at| site.run_at(at)),
-        [Some(tick), None, None, Some(tick + DAY)]
+        [tick, START_MS, tick, tick + DAY_MS].map(|at| node.run_at(at)),
+        [Some(tick), None, None, Some(tick + DAY_MS)]
     );
 }
 
 #[test]
-fn a_last_tick_ten_years_ahead_is_set_aside() {
-    let mut site = Site::new(json!({ "cron": "0 0 * * *" }));
-    assert!(site.run_at(START + 10 * YEAR).is_some());
-    assert_eq!(site.run_at(START + MINUTE), None);
+fn cursor_ten_years_in_the_future_is_rewound() {
+    let mut node = TestLeader::new(json!({ "cron": "0 0 * * *" }));
+    assert!(node.run_at(START_MS + 10 * YEAR_MS).is_some());
+    assert_eq!(node.run_at(START_MS + MINUTE_MS), None);
     assert_eq!(
-        site.run_at(START + 1440 * MINUTE),
-        Some(START + 1440 * MINUTE)
+        node.run_at(START_MS + 1440 * MINUTE_MS),
+        Some(START_MS + 1440 * MINUTE_MS)
     );
     assert_eq!(
-        site.rows(),
+        node.rows(),
         [("missed", 3649), ("ok", 1), ("skipped", 0), ("ok", 1)]
     );
 }
 
 #[test]
-fn a_silent_holder_keeps_its_try_until_another_asks_for_it() {
-    for another_asks in [false, true] {
-        let mut site = Site::new(json!({ "every": "10m" }));
-        site.wait(600);
-        assert_eq!(site.take("a").unwrap().good_for_ms, 9000);
-        site.wait(9);
-        assert_eq!(site.take("b"), None);
-        site.wait(1);
-        if another_asks {
+fn timed_out_holder_keeps_its_attempt_until_another_program_takes_over() {
+    for has_takeover in [false, true] {
+        let mut node = TestLeader::new(json!({ "every": "10m" }));
+        node.wait(600);
+        assert_eq!(node.take("a").unwrap().valid_for_ms, 9000);
+        node.wait(9);
+        assert_eq!(node.take("b"), None);
+        node.wait(1);
+        if has_takeover {
             assert_eq!(
-                site.take("b").map(|lease| (lease.fence, lease.try_number)),
+                node.take("b")
+                    .map(|lease| (lease.fence, lease.attempt_number)),
                 Some((2, 2))
             );
             assert_eq!(
-                site.done(1),
+                node.report_success(1),
                 Err(TaskError::Fenced {
                     given: 1,
                     latest: 2
@@ -270,7 +284,7 @@ fn a_silent_holder_keeps_its_try_until_another_asks_for_it() {
             );
         } else {
             assert_eq!(
-                (site.done(1), site.done(1), site.rows()),
+                (node.report_success(1), node.report_success(1), node.rows()),
                 (Ok(()), Ok(()), vec![("ok", 1)])
             );
         }
@@ -278,125 +292,129 @@ fn a_silent_holder_keeps_its_try_until_another_asks_for_it() {
 }
 
 #[test]
-fn a_leader_that_stood_still_counts_silence_anew_and_a_single_try_ends_as_unknown() {
-    let mut site = Site::new(json!({ "every": "10m", "tries": 1 }));
-    site.wait(600);
-    site.take("a").unwrap();
-    site.now.steady_ms += 30_000;
-    site.wait(10);
-    assert_eq!(site.rows(), []);
-    site.wait(1);
-    assert_eq!((site.take("b"), site.rows()), (None, vec![("unknown", 1)]));
+fn paused_leader_restarts_timeouts_and_a_timed_out_last_attempt_ends_as_unknown() {
+    let mut node = TestLeader::new(json!({ "every": "10m", "tries": 1 }));
+    node.wait(600);
+    node.take("a").unwrap();
+    node.now.steady_ms += 30_000;
+    node.wait(10);
+    assert_eq!(node.rows(), []);
+    node.wait(1);
+    assert_eq!((node.take("b"), node.rows()), (None, vec![("unknown", 1)]));
 }
 
 #[test]
-fn a_tick_during_a_run_is_skipped_or_waits_and_a_pause_is_one_row() {
-    for (overlap, next) in [("skip", None), ("wait", Some(START + 2 * MINUTE))] {
-        let mut site = Site::new(json!({ "every": "1m", "overlap": overlap }));
-        site.wait(60);
-        site.take("a").unwrap();
-        site.wait(61);
-        site.done(1).unwrap();
-        assert_eq!(site.run_at(site.now.wall_ms), next);
-        site.tasks.apply(TaskChange::Pause.of("t")).unwrap();
-        assert_eq!(site.run_at(START + 9 * MINUTE), None);
-        let at_ms = site.now.wall_ms;
-        site.tasks
-            .apply(TaskChange::Resume { at_ms }.of("t"))
+fn overlapping_tick_is_skipped_or_waits_and_paused_ticks_share_one_ledger_row() {
+    for (overlap, next) in [("skip", None), ("wait", Some(START_MS + 2 * MINUTE_MS))] {
+        let mut node = TestLeader::new(json!({ "every": "1m", "overlap": overlap }));
+        node.wait(60);
+        node.take("a").unwrap();
+        node.wait(61);
+        node.report_success(1).unwrap();
+        assert_eq!(node.run_at(node.now.wall_ms), next);
+        node.tasks
+            .apply(TaskChange::Pause.into_command("t"))
+            .unwrap();
+        assert_eq!(node.run_at(START_MS + 9 * MINUTE_MS), None);
+        let at_ms = node.now.wall_ms;
+        node.tasks
+            .apply(TaskChange::Resume { at_ms }.into_command("t"))
             .unwrap();
         assert_eq!(
-            (site.run_at(site.now.wall_ms), &site.rows()[2..]),
+            (node.run_at(node.now.wall_ms), &node.rows()[2..]),
             (None, &[("skipped", 7)][..])
         );
     }
 }
 
 #[test]
-fn a_lost_answer_costs_no_try_and_a_pause_lets_none_follow() {
-    let mut site = Site::new(json!({ "every": "1m" }));
-    site.wait(60);
-    assert_eq!(site.take("a").unwrap(), site.take("a").unwrap());
-    site.tasks.apply(TaskChange::Pause.of("t")).unwrap();
-    site.wait(10);
-    assert_eq!((site.take("b"), site.rows()), (None, vec![("unknown", 1)]));
+fn repeated_take_gets_the_same_attempt_and_a_paused_task_is_not_retried() {
+    let mut node = TestLeader::new(json!({ "every": "1m" }));
+    node.wait(60);
+    assert_eq!(node.take("a").unwrap(), node.take("a").unwrap());
+    node.tasks
+        .apply(TaskChange::Pause.into_command("t"))
+        .unwrap();
+    node.wait(10);
+    assert_eq!((node.take("b"), node.rows()), (None, vec![("unknown", 1)]));
 }
 
 #[test]
-fn a_new_definition_leaves_no_tick_without_a_row_and_may_raise_the_fence() {
-    let mut site = Site::new(json!({ "every": "1m" }));
-    site.wait(61);
+fn redefinition_records_pending_ticks_and_may_raise_the_fencing_token() {
+    let mut node = TestLeader::new(json!({ "every": "1m" }));
+    node.wait(61);
     let TaskCommand::Put {
         name, definition, ..
     } = put("t", json!({ "every": "1h" }))
     else {
         panic!()
     };
-    site.tasks
+    node.tasks
         .apply(TaskCommand::Put {
             name,
             definition,
             fence_floor: 70,
-            at_ms: site.now.wall_ms,
+            at_ms: node.now.wall_ms,
         })
         .unwrap();
-    site.run_at(START + 60 * MINUTE).unwrap();
+    node.run_at(START_MS + 60 * MINUTE_MS).unwrap();
     assert_eq!(
-        (site.rows(), site.task().fence),
+        (node.rows(), node.task().fence),
         (vec![("skipped", 1), ("ok", 1)], 71)
     );
 }
 
 #[test]
-fn a_name_belongs_to_one_life_until_it_is_silent_also_after_an_election() {
-    let beat = |site: &mut Site, random, is_new| {
+fn program_name_belongs_to_one_session_until_it_times_out_even_across_elections() {
+    let renew_session = |node: &mut TestLeader, session_id, is_new| {
         let program = Program {
-            life: Life::new("p", 10_000, random).unwrap(),
+            session: ProgramSession::new("p", 10_000, session_id).unwrap(),
             node: "n1".to_owned(),
             url: None,
         };
         matches!(
-            site.ask(TaskRequest::Program { program, is_new }),
+            node.send(TaskRequest::Program { program, is_new }),
             TaskResponse::Program { .. }
         )
     };
-    let mut site = Site::new(json!({ "always": true }));
-    assert!(beat(&mut site, 1, true));
-    assert!(!beat(&mut site, 2, true));
-    site.scheduler = Scheduler::new(Leader { term: 2, node: 2 }, On::One, &site.tasks);
-    assert!(!beat(&mut site, 2, true));
-    assert!(beat(&mut site, 1, false));
-    site.wait(10);
-    assert!(beat(&mut site, 2, true));
-    assert!(!beat(&mut site, 1, false));
+    let mut node = TestLeader::new(json!({ "always": true }));
+    assert!(renew_session(&mut node, 1, true));
+    assert!(!renew_session(&mut node, 2, true));
+    node.scheduler = Scheduler::new(Leader { term: 2, node: 2 }, On::One, &node.tasks);
+    assert!(!renew_session(&mut node, 2, true));
+    assert!(renew_session(&mut node, 1, false));
+    node.wait(10);
+    assert!(renew_session(&mut node, 2, true));
+    assert!(!renew_session(&mut node, 1, false));
 }
 
 #[test]
-fn tasks_starts_and_waiting_rows_are_bounded() {
-    let mut site = Site::new(json!({ "every": "10m" }));
+fn task_count_start_rate_and_pending_ledger_rows_are_bounded() {
+    let mut node = TestLeader::new(json!({ "every": "10m" }));
     for tick in 1..=100 {
-        site.wait(1);
-        site.run_at(START + tick * 10 * MINUTE).unwrap();
+        node.wait(1);
+        node.run_at(START_MS + tick * 10 * MINUTE_MS).unwrap();
     }
     assert_eq!(
         (
-            site.rows().len(),
-            site.rows().iter().map(|(_, ticks)| ticks).sum()
+            node.rows().len(),
+            node.rows().iter().map(|(_, ticks)| ticks).sum()
         ),
         (56, 100)
     );
-    let made = (0..300)
+    let created_count = (0..300)
         .filter(|name| {
-            site.tasks
+            node.tasks
                 .apply(put(&name.to_string(), json!({ "always": true })))
                 .is_ok()
         })
         .count();
-    site.wait(1);
+    node.wait(1);
     assert_eq!(
         (
-            made,
-            (0..made)
-                .filter_map(|name| site.take_of(&name.to_string(), "a"))
+            created_count,
+            (0..created_count)
+                .filter_map(|name| node.take_attempt_of(&name.to_string(), "a"))
                 .count()
         ),
         (199, 20)
@@ -404,34 +422,38 @@ fn tasks_starts_and_waiting_rows_are_bounded() {
 }
 
 #[test]
-fn fences_rise_over_a_removal_and_a_recovery() {
-    let mut site = Site::new(json!({ "always": true }));
+fn fencing_tokens_keep_rising_across_removal_and_recovery() {
+    let mut node = TestLeader::new(json!({ "always": true }));
     let remove = || TaskCommand::Remove {
         name: "t".to_owned(),
     };
-    site.take("a").unwrap();
-    assert!(site.tasks.apply(remove()).is_err());
-    site.done(1).unwrap();
-    site.tasks
+    node.take("a").unwrap();
+    assert!(node.tasks.apply(remove()).is_err());
+    node.report_success(1).unwrap();
+    node.tasks
         .apply(remove())
-        .and_then(|_| site.tasks.apply(put("t", json!({ "always": true }))))
+        .and_then(|_| node.tasks.apply(put("t", json!({ "always": true }))))
         .unwrap();
-    assert_eq!(site.take("a").unwrap().fence, 2);
-    site.tasks.jump();
-    site.wait(11);
-    assert_eq!(site.take("b").unwrap().fence, FENCE_JUMP + 3);
-    let mut lost = State::default();
-    lost.skip_lost_ids(0);
-    lost.apply(Command::Begin(grown().cluster_identity.unwrap()))
+    assert_eq!(node.take("a").unwrap().fence, 2);
+    node.tasks.skip_lost_numbers();
+    node.wait(11);
+    assert_eq!(node.take("b").unwrap().fence, FENCE_JUMP + 3);
+    let mut recovered_state = State::default();
+    recovered_state.skip_lost_ids(0);
+    recovered_state
+        .apply(Command::Begin(
+            three_node_cluster().cluster_identity.unwrap(),
+        ))
         .unwrap();
-    lost.apply(Command::Task(put("t", json!({ "always": true }))))
+    recovered_state
+        .apply(Command::Task(put("t", json!({ "always": true }))))
         .unwrap();
-    assert_eq!(lost.tasks.all["t"].fence, FENCE_JUMP);
+    assert_eq!(recovered_state.tasks.all["t"].fence, FENCE_JUMP);
 }
 
 #[test]
-fn tasks_are_stored_with_or_without_an_update() {
-    let mut state = grown();
+fn state_with_tasks_round_trips_with_or_without_a_release_update() {
+    let mut state = three_node_cluster();
     let command = Command::Task(put("t", json!({ "always": true })));
     state.apply(command).unwrap();
     assert!(state.buckets.contains_key(BUCKET));
@@ -445,9 +467,9 @@ fn tasks_are_stored_with_or_without_an_update() {
 }
 
 #[test]
-fn commands_state_and_rows_are_stored_in_these_bytes() {
+fn serialization_matches_the_golden_file() {
     let leader = Leader { term: 3, node: 2 };
-    let end = |outcome| End::new(outcome, "note", 9);
+    let result_with = |outcome| RunResult::new(outcome, "note", 9);
     let decide = |revision, decision| {
         TaskChange::Decide {
             leader,
@@ -455,11 +477,11 @@ fn commands_state_and_rows_are_stored_in_these_bytes() {
             at_ms: 8,
             decision,
         }
-        .of("t")
+        .into_command("t")
     };
-    let begin = |tick_ms, by_hand| Decision::Begin {
+    let begin = |tick_ms, is_manual| Decision::Begin {
         tick_ms,
-        by_hand,
+        is_manual,
         holder: holder("a"),
     };
     let commands = vec![
@@ -471,7 +493,7 @@ fn commands_state_and_rows_are_stored_in_these_bytes() {
         decide(1, begin(5, false)),
         decide(
             2,
-            Decision::Again {
+            Decision::NextAttempt {
                 holder: holder("b"),
             },
         ),
@@ -484,23 +506,23 @@ fn commands_state_and_rows_are_stored_in_these_bytes() {
         decide(4, Decision::GiveUp),
         decide(
             5,
-            Decision::Pass {
+            Decision::SkipTicks {
                 ticks: Ticks::one(6),
-                by_hand: false,
-                end: end(LedgerOutcome::Missed),
+                is_manual: false,
+                end: result_with(LedgerOutcome::Missed),
             },
         ),
         decide(6, Decision::Rewind),
-        TaskChange::RunNow { at_ms: 7 }.of("t"),
+        TaskChange::RunNow { at_ms: 7 }.into_command("t"),
         decide(8, begin(7, true)),
         TaskChange::Report {
             fence: 3,
-            end: end(LedgerOutcome::Failed),
+            end: result_with(LedgerOutcome::Failed),
         }
-        .of("t"),
-        TaskChange::Pause.of("t"),
-        TaskChange::Resume { at_ms: 4 }.of("t"),
-        TaskChange::Trim { copied: 1 }.of("t"),
+        .into_command("t"),
+        TaskChange::Pause.into_command("t"),
+        TaskChange::Resume { at_ms: 4 }.into_command("t"),
+        TaskChange::Trim { last_copied_row: 1 }.into_command("t"),
         put("t", json!({ "every": "1h" })),
         decide(13, Decision::CloseSchedule { due: None }),
         put("t", json!({ "cron": "@daily" })),
@@ -539,21 +561,21 @@ fn commands_state_and_rows_are_stored_in_these_bytes() {
 
 #[test]
 fn a_task_that_should_always_run_fails_until_a_program_runs_it_again() {
-    let mut site = Site::new(json!({ "always": true }));
-    let failure = |site: &Site| super::health::failure(site.task(), site.now.wall_ms);
-    site.wait(1);
-    site.take("a").unwrap();
-    // Its program dies without a word.
-    site.wait(12);
-    assert!(site.task().current().is_none());
-    assert!(failure(&site).is_none());
+    let mut node = TestLeader::new(json!({ "always": true }));
+    let failure = |node: &TestLeader| super::health::failure(node.task(), node.now.wall_ms);
+    node.wait(1);
+    node.take("a").unwrap();
+    // The program dies without reporting a result.
+    node.wait(12);
+    assert!(node.task().current_attempt().is_none());
+    assert!(failure(&node).is_none());
     for seconds in [31, 3600] {
-        site.wait(seconds);
+        node.wait(seconds);
         assert_eq!(
-            failure(&site).as_deref(),
+            failure(&node).as_deref(),
             Some("it should always run, and no program runs it")
         );
     }
-    site.take("b").unwrap();
-    assert_eq!(failure(&site), None);
+    node.take("b").unwrap();
+    assert_eq!(failure(&node), None);
 }

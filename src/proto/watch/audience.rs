@@ -1,6 +1,7 @@
 //! The latest events of one bucket, for the clients of one node. Clients with the same prefix share
-//! one queue of numbers, and all share the events. So memory is bounded however slowly they read: a
-//! client that falls behind gets a reset.
+//! one queue of event numbers, and each event is stored only once. So memory is bounded however
+//! slowly clients read: a client that falls behind gets a reset, after which it must discard its
+//! cached state.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,14 +9,15 @@ use std::collections::{BTreeMap, VecDeque};
 const BYTES_MAX: usize = 16 * 1024 * 1024;
 /// How long an event is retained for clients that have not read it.
 const EVENT_RETENTION_MS: u64 = 60_000;
-/// A prefix stays this long after its last client, so that a client can reconnect without a reset.
+/// A prefix is retained this long after its last client leaves, so that a client can reconnect
+/// without a reset.
 pub const LINGER_MS: u64 = 15_000;
 
-/// The most prefixes that stay without a client, which take about 20 MiB. A client of any further
-/// prefix gets a reset when it returns.
+/// The most prefixes that are retained without a client, about 20 MiB in total. Beyond this limit a
+/// prefix is dropped at once, and its client gets a reset when it reconnects.
 const LINGERING_MAX: usize = 16_384;
 
-/// What a client gets next, with the number to continue from.
+/// What a client gets next, with the event number to continue from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Next<E> {
     Reset(u64),
@@ -33,35 +35,35 @@ struct RetainedEvent<E> {
 #[derive(Debug)]
 struct Prefix<S> {
     clients: usize,
-    left_ms: u64,
-    /// A client whose last event number is below this one has missed an event.
+    last_leave_ms: u64,
+    /// A client whose last event number is below this number has missed an event.
     complete_from: u64,
-    numbers: VecDeque<u64>,
+    event_numbers: VecDeque<u64>,
     signal: S,
 }
 
 /// `E` is an event; `S` wakes the clients of one prefix.
 #[derive(Debug)]
 pub struct Audience<E, S> {
-    last: u64,
-    has_begun: bool,
+    last_number: u64,
+    has_sent_first_reset: bool,
     events: BTreeMap<u64, RetainedEvent<E>>,
     bytes: usize,
     /// The prefixes are grouped by length, so that matching a key takes one lookup for each length.
     prefixes: BTreeMap<usize, BTreeMap<Vec<u8>, Prefix<S>>>,
     /// The number of prefixes without a client.
-    lingering: usize,
+    lingering_count: usize,
 }
 
 impl<E, S> Default for Audience<E, S> {
     fn default() -> Self {
         Self {
-            last: 0,
-            has_begun: false,
+            last_number: 0,
+            has_sent_first_reset: false,
             events: BTreeMap::new(),
             bytes: 0,
             prefixes: BTreeMap::new(),
-            lingering: 0,
+            lingering_count: 0,
         }
     }
 }
@@ -74,17 +76,17 @@ impl<E: Clone, S: Default> Audience<E, S> {
             .get(prefix)
             .is_some_and(|entry| entry.clients == 0)
         {
-            self.lingering -= 1;
+            self.lingering_count -= 1;
         }
 
-        let last = &mut self.last;
+        let last_number = &mut self.last_number;
         let entry = same_length.entry(prefix.to_vec()).or_insert_with(|| {
-            *last += 1;
+            *last_number += 1;
             Prefix {
                 clients: 0,
-                left_ms: 0,
-                complete_from: *last,
-                numbers: VecDeque::new(),
+                last_leave_ms: 0,
+                complete_from: *last_number,
+                event_numbers: VecDeque::new(),
                 signal: S::default(),
             }
         });
@@ -104,11 +106,11 @@ impl<E: Clone, S: Default> Audience<E, S> {
         };
 
         entry.clients -= 1;
-        entry.left_ms = now_ms;
-        if entry.clients == 0 && self.lingering >= LINGERING_MAX {
+        entry.last_leave_ms = now_ms;
+        if entry.clients == 0 && self.lingering_count >= LINGERING_MAX {
             same_length.remove(prefix);
         } else if entry.clients == 0 {
-            self.lingering += 1;
+            self.lingering_count += 1;
         }
     }
 
@@ -125,23 +127,23 @@ impl<E: Clone, S: Default> Audience<E, S> {
     }
 
     pub fn is_watched(&self, key: &[u8]) -> bool {
-        self.prefixes.range(..=key.len()).any(|(len, same)| {
+        self.prefixes.range(..=key.len()).any(|(len, same_length)| {
             key.get(..*len)
-                .is_some_and(|start| same.contains_key(start))
+                .is_some_and(|start| same_length.contains_key(start))
         })
     }
 
-    fn matching(&mut self, key: &[u8]) -> impl Iterator<Item = &mut Prefix<S>> {
+    fn matching_prefixes(&mut self, key: &[u8]) -> impl Iterator<Item = &mut Prefix<S>> {
         self.prefixes
             .range_mut(..=key.len())
-            .filter_map(move |(len, same)| same.get_mut(key.get(..*len)?))
+            .filter_map(move |(len, same_length)| same_length.get_mut(key.get(..*len)?))
     }
 
     pub fn publish(&mut self, key: &[u8], event: E, bytes: usize, now_ms: u64, wake: impl Fn(&S)) {
-        self.last += 1;
-        let number = self.last;
-        for entry in self.matching(key) {
-            entry.numbers.push_back(number);
+        self.last_number += 1;
+        let number = self.last_number;
+        for entry in self.matching_prefixes(key) {
+            entry.event_numbers.push_back(number);
             wake(&entry.signal);
         }
 
@@ -159,29 +161,29 @@ impl<E: Clone, S: Default> Audience<E, S> {
     }
 
     pub fn reset(&mut self, wake: impl Fn(&S)) {
-        self.last += 1;
-        self.has_begun = true;
+        self.last_number += 1;
+        self.has_sent_first_reset = true;
         self.events = BTreeMap::new();
         self.bytes = 0;
 
         for entry in self.prefixes.values_mut().flat_map(BTreeMap::values_mut) {
-            entry.complete_from = self.last;
-            entry.numbers = VecDeque::new();
+            entry.complete_from = self.last_number;
+            entry.event_numbers = VecDeque::new();
             wake(&entry.signal);
         }
     }
 
     fn trim(&mut self, now_ms: u64) {
-        while let Some(first) = self.events.first_entry().filter(|first| {
-            self.bytes > BYTES_MAX || now_ms >= first.get().at_ms + EVENT_RETENTION_MS
+        while let Some(oldest) = self.events.first_entry().filter(|oldest| {
+            self.bytes > BYTES_MAX || now_ms >= oldest.get().at_ms + EVENT_RETENTION_MS
         }) {
-            let (number, retained) = first.remove_entry();
+            let (number, retained) = oldest.remove_entry();
             self.bytes -= retained.bytes;
             for entry in self
-                .matching(&retained.key)
-                .filter(|entry| entry.numbers.front() == Some(&number))
+                .matching_prefixes(&retained.key)
+                .filter(|entry| entry.event_numbers.front() == Some(&number))
             {
-                entry.numbers.pop_front();
+                entry.event_numbers.pop_front();
                 entry.complete_from = number;
             }
         }
@@ -190,29 +192,33 @@ impl<E: Clone, S: Default> Audience<E, S> {
     /// Forgets old events, and prefixes without clients.
     pub fn tick(&mut self, now_ms: u64) {
         self.trim(now_ms);
-        self.prefixes.retain(|_, same| {
-            let before = same.len();
-            same.retain(|_, entry| entry.clients > 0 || now_ms < entry.left_ms + LINGER_MS);
-            self.lingering -= before - same.len();
-            !same.is_empty()
+        self.prefixes.retain(|_, same_length| {
+            let count_before = same_length.len();
+            same_length
+                .retain(|_, entry| entry.clients > 0 || now_ms < entry.last_leave_ms + LINGER_MS);
+            self.lingering_count -= count_before - same_length.len();
+            !same_length.is_empty()
         });
     }
 
-    /// Returns what follows the event number `seen`, which is `None` for a new client.
-    pub fn next(&self, prefix: &[u8], seen: Option<u64>) -> Option<Next<E>> {
-        if !self.has_begun {
+    /// Returns what follows the event number `last_seen`, which is `None` for a new client.
+    pub fn next(&self, prefix: &[u8], last_seen: Option<u64>) -> Option<Next<E>> {
+        if !self.has_sent_first_reset {
             return None;
         }
 
         let entry = self.prefixes.get(&prefix.len())?.get(prefix)?;
-        let Some(seen) = seen.filter(|seen| (entry.complete_from..=self.last).contains(seen))
+        let Some(last_seen) = last_seen
+            .filter(|last_seen| (entry.complete_from..=self.last_number).contains(last_seen))
         else {
-            return Some(Next::Reset(self.last));
+            return Some(Next::Reset(self.last_number));
         };
 
-        let number = entry
-            .numbers
-            .get(entry.numbers.partition_point(|number| *number <= seen))?;
+        let number = entry.event_numbers.get(
+            entry
+                .event_numbers
+                .partition_point(|number| *number <= last_seen),
+        )?;
         Some(Next::Event(*number, self.events.get(number)?.event.clone()))
     }
 }
@@ -235,35 +241,36 @@ mod tests {
         let Some(Next::Reset(start)) = audience.next(b"busy/", None) else {
             panic!()
         };
-        let mut seen = start;
+        let mut last_seen = start;
         for event in 0..100 {
             audience.publish(b"busy/1", event, BYTES_MAX / 10, 0, |()| ());
-            seen += 1;
+            last_seen += 1;
             assert_eq!(
-                audience.next(b"busy/", Some(seen - 1)),
-                Some(Next::Event(seen, event))
+                audience.next(b"busy/", Some(last_seen - 1)),
+                Some(Next::Event(last_seen, event))
             );
         }
         assert!(audience.bytes <= BYTES_MAX);
         assert!(!audience.is_watched(b"other"));
         assert_eq!(
             audience.next(b"busy/", Some(start)),
-            Some(Next::Reset(seen))
+            Some(Next::Reset(last_seen))
         );
         assert_eq!(audience.next(b"quiet/", Some(start)), None);
 
-        // Nobody has collected changes for it in between.
+        // A client that returns after its prefix was dropped gets a reset, because no changes were
+        // collected for the prefix meanwhile.
         audience.leave(b"quiet/", 0);
         audience.tick(LINGER_MS);
         audience.join(b"quiet/");
         assert_eq!(
-            audience.next(b"quiet/", Some(seen)),
-            Some(Next::Reset(seen + 1))
+            audience.next(b"quiet/", Some(last_seen)),
+            Some(Next::Reset(last_seen + 1))
         );
     }
 
     #[test]
-    fn prefixes_without_clients_have_a_bound() {
+    fn number_of_prefixes_without_clients_is_bounded() {
         let mut audience = super::Audience::<(), ()>::default();
         for number in 0..=super::LINGERING_MAX {
             audience.join(&number.to_be_bytes());
@@ -272,6 +279,6 @@ mod tests {
         assert!(audience.is_watched(&0_usize.to_be_bytes()));
         assert!(!audience.is_watched(&super::LINGERING_MAX.to_be_bytes()));
         audience.tick(super::LINGER_MS);
-        assert_eq!(audience.lingering, 0);
+        assert_eq!(audience.lingering_count, 0);
     }
 }

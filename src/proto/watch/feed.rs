@@ -9,21 +9,23 @@ use crate::kv::causal::Context;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 
-/// About 70,000 short keys: an import at full speed while a poller is away for a second.
+/// The memory limit of a feed. It holds about 70,000 short keys, which covers an import at full
+/// speed while a poller is away for a second.
 const BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The memory that a key takes in addition to its bytes.
-pub(super) const KEY_WEIGHT: usize = 48;
+pub(super) const KEY_OVERHEAD_BYTES: usize = 48;
 /// The most keys in one response. A page of the longest keys still fits into a message.
 const PAGE_KEYS_MAX: usize = 1024;
 /// A poller that is silent for this long is forgotten, and gets a reset if it returns.
 pub const POLLER_LEASE_MS: u64 = 30_000;
-/// How long a poll waits for a change. Its response also serves as the owner's heartbeat.
+/// How long a poll waits for a change. Its response also serves as the polled node's heartbeat.
 pub const POLL_WAIT_MS: u64 = 1000;
 
 /// A position in a feed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cursor {
-    /// Random and new for each feed, so that a position from before a restart is rejected.
+    /// The feed's id. Each new feed gets a random id, so that a position from before a restart is
+    /// rejected.
     pub feed: u64,
     pub position: u64,
 }
@@ -31,20 +33,21 @@ pub struct Cursor {
 /// The response to a poll.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Page {
-    /// Each key with the context of what its owner holds durably.
+    /// Each changed key, with the causal context of this node's durable copy.
     pub changes: Vec<(Blob, Context)>,
     pub next: Cursor,
-    /// The poll named no position that the feed still has, or a changed key is gone.
+    /// The poller may have missed changes: its cursor was missing or is no longer in the feed, or a
+    /// changed key has been purged.
     pub has_gap: bool,
-    /// The owner's version of the layout.
-    pub layout: u64,
+    /// The version of the cluster layout that the polled node uses.
+    pub layout_version: u64,
 }
 
 impl Page {
-    /// Adds a changed key with the context of what the owner holds. A key whose tombstone was
+    /// Adds a changed key with the causal context of this node's copy. A key whose tombstone was
     /// purged before this poll has no context, so only a reset can notify clients of its deletion.
-    pub fn add(&mut self, key: Blob, held: Option<Context>) {
-        match held {
+    pub fn add(&mut self, key: Blob, local_context: Option<Context>) {
+        match local_context {
             Some(context) => self.changes.push((key, context)),
             None => self.has_gap = true,
         }
@@ -55,7 +58,7 @@ impl Page {
 pub struct Feed {
     id: u64,
     /// The position of the first key.
-    first: u64,
+    first_position: u64,
     keys: VecDeque<Blob>,
     bytes: usize,
     /// The position of each poller, and the time of its last poll.
@@ -66,7 +69,7 @@ impl Feed {
     pub fn new(id: u64) -> Self {
         Self {
             id,
-            first: 0,
+            first_position: 0,
             keys: VecDeque::new(),
             bytes: 0,
             pollers: BTreeMap::new(),
@@ -74,11 +77,11 @@ impl Feed {
     }
 
     fn end(&self) -> u64 {
-        self.first + self.keys.len() as u64
+        self.first_position + self.keys.len() as u64
     }
 
     pub fn push(&mut self, key: Blob) {
-        self.bytes += key.0.len() + KEY_WEIGHT;
+        self.bytes += key.0.len() + KEY_OVERHEAD_BYTES;
         self.keys.push_back(key);
         while self.bytes > BYTES_MAX {
             self.pop();
@@ -89,25 +92,25 @@ impl Feed {
         self.bytes -= self
             .keys
             .pop_front()
-            .map_or(0, |key| key.0.len() + KEY_WEIGHT);
-        self.first += 1;
+            .map_or(0, |key| key.0.len() + KEY_OVERHEAD_BYTES);
+        self.first_position += 1;
     }
 
-    /// The keys after `cursor`, the position after them, and whether there is a gap before that
-    /// position.
+    /// The keys after `cursor`, the position after them, and whether the poller may have missed
+    /// keys.
     pub fn poll(
         &mut self,
         poller: NodeId,
         cursor: Option<Cursor>,
         now_ms: u64,
     ) -> (Vec<Blob>, Cursor, bool) {
-        let known = cursor.filter(|cursor| {
-            cursor.feed == self.id && (self.first..=self.end()).contains(&cursor.position)
+        let valid_cursor = cursor.filter(|cursor| {
+            cursor.feed == self.id && (self.first_position..=self.end()).contains(&cursor.position)
         });
-        let from = known.map_or(self.end(), |cursor| cursor.position);
+        let from = valid_cursor.map_or(self.end(), |cursor| cursor.position);
         self.pollers.insert(poller, (from, now_ms));
 
-        let skipped = usize::try_from(from - self.first).unwrap_or(usize::MAX);
+        let skipped = usize::try_from(from - self.first_position).unwrap_or(usize::MAX);
         let keys: Vec<Blob> = self
             .keys
             .iter()
@@ -115,13 +118,13 @@ impl Feed {
             .take(PAGE_KEYS_MAX)
             .cloned()
             .collect();
-        self.is_polled(now_ms);
+        self.prune_and_check_pollers(now_ms);
 
         let next = Cursor {
             feed: self.id,
             position: from + keys.len() as u64,
         };
-        (keys, next, known.is_none())
+        (keys, next, valid_cursor.is_none())
     }
 
     pub fn has_other_pollers_than(&self, poller: NodeId) -> bool {
@@ -130,17 +133,17 @@ impl Feed {
 
     /// Forgets silent pollers, and the keys that all remaining pollers have received. Returns
     /// whether any poller is left.
-    pub fn is_polled(&mut self, now_ms: u64) -> bool {
+    pub fn prune_and_check_pollers(&mut self, now_ms: u64) -> bool {
         self.pollers
             .retain(|_, (_, polled_ms)| now_ms < *polled_ms + POLLER_LEASE_MS);
 
-        let needed = self
+        let oldest_needed_position = self
             .pollers
             .values()
             .map(|(position, _)| *position)
             .min()
             .unwrap_or(self.end());
-        while self.first < needed {
+        while self.first_position < oldest_needed_position {
             self.pop();
         }
 
@@ -156,21 +159,21 @@ mod tests {
     fn a_poller_gets_each_key_or_a_gap() {
         let mut feed = Feed::new(7);
         let key = |len| Blob(vec![b'k'; len].into());
-        let me = NodeId(1);
-        let (_, start, has_gap) = feed.poll(me, None, 0);
+        let poller = NodeId(1);
+        let (_, start, has_gap) = feed.poll(poller, None, 0);
         assert!(has_gap);
         assert!(feed.poll(NodeId(2), Some(Cursor { feed: 8, ..start }), 0).2);
         feed.push(key(1));
-        // An answer may be lost, so the same poll gives the same keys.
-        let (keys, next, has_gap) = feed.poll(me, Some(start), 1);
+        // A response may be lost, so the same poll gives the same keys.
+        let (keys, next, has_gap) = feed.poll(poller, Some(start), 1);
         assert_eq!(
-            (feed.poll(me, Some(start), 2), has_gap),
+            (feed.poll(poller, Some(start), 2), has_gap),
             ((keys, next, false), false)
         );
         (0..BYTES_MAX / 1000).for_each(|_| feed.push(key(1000)));
         assert!(feed.bytes <= BYTES_MAX);
-        assert!(feed.poll(me, Some(next), 3).2);
-        assert!(!feed.is_polled(POLLER_LEASE_MS + 3));
+        assert!(feed.poll(poller, Some(next), 3).2);
+        assert!(!feed.prune_and_check_pollers(POLLER_LEASE_MS + 3));
         assert!(feed.bytes == 0);
     }
 }

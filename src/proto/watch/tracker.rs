@@ -1,13 +1,14 @@
-//! The tracker turns the reports of a bucket's owners into events, or into a reset if it may have
-//! missed a report.
+//! The tracker turns the change reports of a bucket's owners (replicas) into events for watching
+//! clients. If it may have missed a report, it emits a reset, after which clients must discard
+//! their cached state.
 //!
-//! An acknowledged write is on W owners. So while n − W + 1 owners of each partition respond
-//! without a gap, one of them reports it. A report is kept until a quorum read has included what
-//! its owner holds.
+//! An acknowledged write is on W of the N owners. So while N − W + 1 owners of each partition
+//! respond without a gap, at least one of them reports the write. A report stays pending until a
+//! quorum read has included the reporting owner's copy.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::feed::{Cursor, KEY_WEIGHT, Page};
+use super::feed::{Cursor, KEY_OVERHEAD_BYTES, Page};
 use crate::cluster::ring::layout::Layout;
 use crate::cluster::ring::numbers::BucketNumbers;
 use crate::kv::causal::Context;
@@ -22,13 +23,13 @@ const OWNER_TIMEOUT_MS: u64 = 3500;
 const START_WAIT_MS: u64 = 1000;
 /// While changes may go unnoticed, clients get a reset this often.
 const RESET_EVERY_MS: u64 = 5000;
-/// The memory for keys that wait for their read, enough for about 250,000 short ones. Beyond it a
-/// reset is cheaper than catching up.
+/// The memory for keys that wait for their read, enough for about 250,000 short ones. Beyond this
+/// limit a reset is cheaper than catching up.
 const PENDING_BYTES_MAX: usize = 32 * 1024 * 1024;
-const READS_MAX: usize = 128;
-/// Keys in each of two generations whose last event is remembered, so that the other owners'
-/// reports need no read.
-const SETTLED_KEYS: usize = 8192;
+const CONCURRENT_READS_MAX: usize = 128;
+/// The size of each of the two generations of the cache of last reads. With that cache, the other
+/// owners' reports of the same change need no further read.
+const LAST_READS_PER_GENERATION: usize = 8192;
 /// How often the driver calls [`Tracker::tick`].
 pub const TICK_MS: u64 = 250;
 
@@ -39,7 +40,7 @@ struct Quorum {
     /// The owners that serve reads. A new owner that is still being filled would report every old
     /// key.
     owners: Vec<NodeId>,
-    need: usize,
+    required_count: usize,
 }
 
 #[derive(Debug, Default)]
@@ -60,10 +61,11 @@ struct PendingRead {
 /// The last read of a key.
 #[derive(Debug)]
 struct LastRead {
-    found: Context,
-    /// The last report for which a read found nothing. A strong or purged deletion leaves no
-    /// context, so only its report distinguishes it from the previous deletion.
-    deletion: Context,
+    read_context: Context,
+    /// The context of the last report for which a read found nothing. A deletion in a strong
+    /// bucket, or a purged deletion, leaves no context, so only its report distinguishes it from
+    /// the previous deletion.
+    deletion_report: Context,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -78,7 +80,7 @@ pub enum TrackerEffect {
 
 #[derive(Debug)]
 pub struct Tracker {
-    me: NodeId,
+    own_node: NodeId,
     layout: u64,
     quorums: Vec<Quorum>,
     owners: BTreeMap<NodeId, Owner>,
@@ -89,20 +91,20 @@ pub struct Tracker {
     /// The keys of `pending` that wait for the next tick.
     deferred: BTreeSet<Blob>,
     reading: BTreeMap<Blob, (PendingRead, Option<NodeId>)>,
-    settled: [BTreeMap<Blob, LastRead>; 2],
+    last_reads: [BTreeMap<Blob, LastRead>; 2],
     began_ms: u64,
     last_reset_ms: Option<u64>,
     needs_reset: bool,
 }
 
-fn weight(key: &Blob) -> usize {
-    key.0.len() + 2 * KEY_WEIGHT
+fn pending_key_bytes(key: &Blob) -> usize {
+    key.0.len() + 2 * KEY_OVERHEAD_BYTES
 }
 
 impl Tracker {
-    pub fn new(me: NodeId, layout: &Layout, numbers: BucketNumbers, now_ms: u64) -> Self {
+    pub fn new(own_node: NodeId, layout: &Layout, numbers: BucketNumbers, now_ms: u64) -> Self {
         let mut tracker = Self {
-            me,
+            own_node,
             layout: 0,
             quorums: Vec::new(),
             owners: BTreeMap::new(),
@@ -111,21 +113,21 @@ impl Tracker {
             queue: VecDeque::new(),
             deferred: BTreeSet::new(),
             reading: BTreeMap::new(),
-            settled: Default::default(),
+            last_reads: Default::default(),
             began_ms: now_ms,
             last_reset_ms: None,
             needs_reset: true,
         };
-        tracker.follow(layout, numbers);
+        tracker.adopt_layout(layout, numbers);
         tracker
     }
 
     /// Adopts the current layout.
-    pub fn follow(&mut self, layout: &Layout, numbers: BucketNumbers) {
+    pub fn adopt_layout(&mut self, layout: &Layout, numbers: BucketNumbers) {
         let quorums = layout.assignments().map(|(_, assignment)| Quorum {
             epoch: assignment.epoch,
-            owners: assignment.reads(numbers).owners.into_owned(),
-            need: assignment.holders_of_all(numbers),
+            owners: assignment.read_quorum(numbers).owners.into_owned(),
+            required_count: assignment.covering_owner_count(numbers),
         });
         let quorums: Vec<Quorum> = quorums.collect();
 
@@ -136,8 +138,8 @@ impl Tracker {
                 .flat_map(|quorum| &quorum.owners)
                 .copied()
                 .collect();
-            let known = |node| (node, self.owners.remove(&node).unwrap_or_default());
-            self.owners = owners.into_iter().map(known).collect();
+            let with_previous_state = |node| (node, self.owners.remove(&node).unwrap_or_default());
+            self.owners = owners.into_iter().map(with_previous_state).collect();
             self.quorums = quorums;
             self.needs_reset = true;
         }
@@ -152,7 +154,7 @@ impl Tracker {
 
     /// Handles an owner's response to a poll at `request_cursor`. `watched_partition` returns the
     /// partition of a key if a client watches that key.
-    pub fn report(
+    pub fn handle_page(
         &mut self,
         from: NodeId,
         request_cursor: Option<Cursor>,
@@ -170,7 +172,7 @@ impl Tracker {
 
         owner.cursor = Some(page.next);
         // With an old layout this node may be polling the wrong owners.
-        if page.layout <= self.layout {
+        if page.layout_version <= self.layout {
             owner.responded_ms = Some(now_ms);
         }
         self.needs_reset |= page.has_gap;
@@ -197,8 +199,8 @@ impl Tracker {
         }
     }
 
-    /// Schedules a read without a report. After a reset, this serves the clients that watch exactly
-    /// this key.
+    /// Schedules a read without a report. It is used after a reset, for the clients that watch
+    /// exactly this key.
     pub fn recheck(&mut self, key: Blob) {
         self.add(
             key,
@@ -209,40 +211,40 @@ impl Tracker {
         );
     }
 
-    fn add(&mut self, key: Blob, more: PendingRead) {
+    fn add(&mut self, key: Blob, addition: PendingRead) {
         let was_deferred = self.deferred.remove(&key);
         if (was_deferred || !self.pending.contains_key(&key)) && !self.reading.contains_key(&key) {
             self.queue.push_back(key.clone());
         }
-        self.merge_pending(key, more);
+        self.merge_pending(key, addition);
     }
 
-    fn merge_pending(&mut self, key: Blob, more: PendingRead) {
+    fn merge_pending(&mut self, key: Blob, addition: PendingRead) {
         if !self.pending.contains_key(&key) {
-            self.pending_bytes += weight(&key);
+            self.pending_bytes += pending_key_bytes(&key);
         }
 
         let pending = self.pending.entry(key).or_default();
-        for (from, context) in more.reports {
+        for (from, context) in addition.reports {
             match pending.reports.iter_mut().find(|(node, _)| *node == from) {
-                Some((_, known)) => known.merge(&context),
+                Some((_, pending_context)) => pending_context.merge(&context),
                 None => pending.reports.push((from, context)),
             }
         }
 
-        pending.is_forced |= more.is_forced;
-        pending.failing_since_ms = pending.failing_since_ms.or(more.failing_since_ms);
+        pending.is_forced |= addition.is_forced;
+        pending.failing_since_ms = pending.failing_since_ms.or(addition.failing_since_ms);
     }
 
-    fn last_settled(&self, key: &Blob) -> Option<&LastRead> {
-        self.settled
+    fn last_read_of(&self, key: &Blob) -> Option<&LastRead> {
+        self.last_reads
             .iter()
             .find_map(|generation| generation.get(key))
     }
 
     fn is_settled(&self, key: &Blob, context: &Context) -> bool {
-        self.last_settled(key)
-            .is_some_and(|settled| settled.found.includes(context))
+        self.last_read_of(key)
+            .is_some_and(|last_read| last_read.read_context.includes(context))
     }
 
     fn is_responsive(&self, node: NodeId, now_ms: u64) -> bool {
@@ -266,50 +268,50 @@ impl Tracker {
                 .iter()
                 .filter(|owner| responsive.contains(owner))
                 .count()
-                < quorum.need
+                < quorum.required_count
         };
 
-        let failing = self
+        let retried_reads = self
             .deferred
             .iter()
             .filter_map(|key| self.pending.get(key))
             .chain(self.reading.values().map(|(pending, _)| pending));
 
         self.quorums.iter().any(lacks_owners)
-            || failing
+            || retried_reads
                 .filter_map(|pending| pending.failing_since_ms)
                 .any(|since_ms| now_ms >= since_ms + RESET_EVERY_MS)
     }
 
     /// The driver must call this every [`TICK_MS`].
     pub fn tick(&mut self, now_ms: u64) {
-        let is_due = self
+        let is_reset_due = self
             .last_reset_ms
             .is_some_and(|last_ms| now_ms >= last_ms + RESET_EVERY_MS);
-        self.needs_reset |= is_due && self.may_miss_changes(now_ms);
+        self.needs_reset |= is_reset_due && self.may_miss_changes(now_ms);
         self.queue.extend(std::mem::take(&mut self.deferred));
     }
 
     pub fn poll_effect(&mut self, now_ms: u64) -> Option<TrackerEffect> {
-        let has_begun = self.last_reset_ms.is_some()
+        let may_reset = self.last_reset_ms.is_some()
             || now_ms >= self.began_ms + START_WAIT_MS
             || self.owners.values().all(|owner| owner.cursor.is_some());
-        if has_begun && std::mem::take(&mut self.needs_reset) {
+        if may_reset && std::mem::take(&mut self.needs_reset) {
             self.last_reset_ms = Some(now_ms);
             return Some(TrackerEffect::Reset);
         }
 
-        while self.reading.len() < READS_MAX {
+        while self.reading.len() < CONCURRENT_READS_MAX {
             let key = self.queue.pop_front()?;
             let Some(mut pending) = self.pending.remove(&key) else {
                 continue;
             };
-            self.pending_bytes -= weight(&key);
+            self.pending_bytes -= pending_key_bytes(&key);
 
-            let owns = |node: &NodeId| self.owners.contains_key(node);
+            let is_owner = |node: &NodeId| self.owners.contains_key(node);
             pending
                 .reports
-                .retain(|(node, context)| owns(node) && !self.is_settled(&key, context));
+                .retain(|(node, context)| is_owner(node) && !self.is_settled(&key, context));
 
             let responsive = pending
                 .reports
@@ -319,14 +321,14 @@ impl Tracker {
             // Prefer this node's copy, which costs no message. After a failure, try the next
             // reporter.
             let reporter = responsive
-                .min_by_key(|node| *node != self.me || pending.failing_since_ms.is_some());
+                .min_by_key(|node| *node != self.own_node || pending.failing_since_ms.is_some());
             if reporter.is_some() || pending.is_forced {
                 self.reading.insert(key.clone(), (pending, reporter));
                 return Some(TrackerEffect::Read { key, reporter });
             }
 
-            // Only unresponsive owners hold the write. It may still be acknowledged, so the key
-            // waits for their return.
+            // Only unresponsive owners hold the write. It may still be acknowledged, so the read is
+            // deferred until one of them responds again.
             if !pending.reports.is_empty() {
                 self.deferred.insert(key.clone());
                 self.merge_pending(
@@ -341,27 +343,27 @@ impl Tracker {
         None
     }
 
-    /// Completes a read and returns whether the key has changed. `found` is the context that was
-    /// read: empty if there is no object, and `None` if the read failed.
-    pub fn finish_read(&mut self, key: &Blob, found: Option<&Context>, now_ms: u64) -> bool {
+    /// Completes a read and returns whether the key has changed. `read_context` is the causal
+    /// context that was read: empty if there is no object, and `None` if the read failed.
+    pub fn finish_read(&mut self, key: &Blob, read_context: Option<&Context>, now_ms: u64) -> bool {
         let Some((mut pending, reporter)) = self.reading.remove(key) else {
             return false;
         };
 
         let mut is_change = false;
         let has_new_reports = self.pending.contains_key(key);
-        if let Some(found) = found {
-            // A read without a reporter is no event, so it must not make the reports of that change
-            // look old.
+        if let Some(read_context) = read_context {
+            // A read without a reporter produces no event. Do not record it, or later reports of
+            // the same change would be dropped as duplicates.
             if let Some((_, reported)) = pending
                 .reports
                 .iter()
                 .find(|(node, _)| Some(*node) == reporter)
             {
-                is_change = self.remember(key, found, reported);
-                pending
-                    .reports
-                    .retain(|(node, context)| Some(*node) != reporter && !found.includes(context));
+                is_change = self.record_read(key, read_context, reported);
+                pending.reports.retain(|(node, context)| {
+                    Some(*node) != reporter && !read_context.includes(context)
+                });
             }
             pending.is_forced = false;
             pending.failing_since_ms = None;
@@ -373,7 +375,7 @@ impl Tracker {
         }
 
         let needs_another_read = pending.is_forced || !pending.reports.is_empty();
-        if found.is_none() {
+        if read_context.is_none() {
             self.deferred.insert(key.clone());
         } else if needs_another_read || has_new_reports {
             self.queue.push_back(key.clone());
@@ -384,25 +386,29 @@ impl Tracker {
         is_change
     }
 
-    /// Records the result of a read, and returns whether it differs from the previous one.
-    fn remember(&mut self, key: &Blob, found: &Context, reported: &Context) -> bool {
-        let same = self.last_settled(key).filter(|last| last.found == *found);
-        let mut is_change = same.is_none();
-        let mut deletion = same.map(|last| last.deletion.clone()).unwrap_or_default();
-        if *found == Context::new() && !deletion.includes(reported) {
+    /// Records the result of a read, and returns whether it differs from the previous read.
+    fn record_read(&mut self, key: &Blob, read_context: &Context, reported: &Context) -> bool {
+        let unchanged_read = self
+            .last_read_of(key)
+            .filter(|last| last.read_context == *read_context);
+        let mut is_change = unchanged_read.is_none();
+        let mut deletion_report = unchanged_read
+            .map(|last| last.deletion_report.clone())
+            .unwrap_or_default();
+        if *read_context == Context::new() && !deletion_report.includes(reported) {
             is_change = true;
-            deletion = reported.clone();
+            deletion_report = reported.clone();
         }
 
-        let [young, old] = &mut self.settled;
-        if young.len() >= SETTLED_KEYS {
+        let [young, old] = &mut self.last_reads;
+        if young.len() >= LAST_READS_PER_GENERATION {
             *old = std::mem::take(young);
         }
         young.insert(
             key.clone(),
             LastRead {
-                found: found.clone(),
-                deletion,
+                read_context: read_context.clone(),
+                deletion_report,
             },
         );
         is_change
@@ -412,18 +418,18 @@ impl Tracker {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::ring::fixtures::first;
+    use crate::cluster::ring::fixtures::single_node_layout;
     use crate::kv::fixtures::dot;
 
     #[test]
-    fn each_deletion_is_news_once_although_the_read_finds_no_tombstone() {
-        let me = NodeId(1);
+    fn each_deletion_causes_one_event_even_if_the_read_finds_no_tombstone() {
+        let own_node = NodeId(1);
         let key = Blob(b"k".to_vec().into());
-        let layout = first();
-        let mut tracker = Tracker::new(me, &layout, BucketNumbers::default(), 0);
+        let layout = single_node_layout();
+        let mut tracker = Tracker::new(own_node, &layout, BucketNumbers::default(), 0);
         let mut is_change = |counter| {
             let mut context = Context::new();
-            context.add(dot(me.0, counter));
+            context.add(dot(own_node.0, counter));
             let next = Cursor {
                 feed: 1,
                 position: counter,
@@ -432,10 +438,10 @@ mod tests {
                 changes: vec![(key.clone(), context)],
                 next,
                 has_gap: false,
-                layout: 0,
+                layout_version: 0,
             };
             let request_cursor = tracker.owners().next().unwrap().1;
-            tracker.report(me, request_cursor, page, |_| Some(PartitionId(0)), 0);
+            tracker.handle_page(own_node, request_cursor, page, |_| Some(PartitionId(0)), 0);
             while tracker.poll_effect(0).is_some() {}
             tracker.finish_read(&key, Some(&Context::new()), 0)
         };

@@ -5,38 +5,39 @@ use std::time::Duration;
 
 use crate::cluster::Cluster;
 use crate::error::NodeError;
-use ringfort_base::limits::TASK_ASK_MS_MAX;
+use ringfort_base::limits::TASK_POLL_DELAY_MS_MAX;
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_proto::cluster::time::{ClusterTime, REPORT_LAG_MS};
 
-/// How long a request waits for gossip to bring a second clock.
+/// How long a request waits for gossip to report the clock of a second node.
 const CLOCK_WAIT: Duration = Duration::from_secs(3);
-const CLOCK_POLL: Duration = Duration::from_millis(50);
+const CLOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long [`Cluster::stamp_ms`] extrapolates before it consults the clocks again.
 const STAMP_REFRESH_MS: u64 = 50;
 
-/// The last result of [`Cluster::stamp_ms`]. It advances with the steady clock, so a jump of this
-/// node's wall clock cannot reach a stamp.
+/// Caches the last result of [`Cluster::stamp_ms`]. The cached time advances with the steady
+/// (monotonic) clock, so a jump of this node's wall clock cannot affect a version's timestamp.
 #[derive(Default)]
-pub(super) struct StampClock {
-    /// The difference between the stamp and the steady clock, in wrapping arithmetic.
+pub(super) struct VersionClock {
+    /// The difference between the timestamp and the steady clock, in wrapping arithmetic.
     offset_ms: AtomicU64,
     valid_until_ms: AtomicU64,
     /// Whether this node has known the cluster's time since its start.
-    is_set: AtomicBool,
+    has_cluster_time: AtomicBool,
 }
 
 impl Cluster {
-    /// The known clocks of the nodes that own data, and the number of those nodes. The clock of a
-    /// dead node is extrapolated from its last report, so it still outvotes a wrong one.
-    fn clocks(&self, own_ms: u64) -> (Vec<u64>, usize) {
+    /// The known wall clocks of the nodes that own data, and the number of all such nodes. The
+    /// clock of a dead node is extrapolated from its last report, so it still outvotes a wrong
+    /// clock.
+    fn owner_clocks(&self, own_ms: u64) -> (Vec<u64>, usize) {
         let view = self.control.view();
         let peer_status = self.peer_status();
         let steady_ms = SteadyTime::now().as_millis();
 
         let clock_of = |node| {
-            if node == &self.who.node {
+            if node == &self.identity.node {
                 Some(own_ms)
             } else {
                 peer_status.get(node)?.wall_ms(steady_ms)
@@ -47,11 +48,11 @@ impl Cluster {
         (known_ms, view.owners.len())
     }
 
-    /// The cluster's time. It is `None` while this node knows too few clocks to detect a wrong one.
+    /// The cluster's time. `None` while this node knows too few clocks to detect a wrong clock.
     pub fn time(&self) -> Option<ClusterTime> {
         let own_ms = WallTime::now().as_millis();
-        let (known_ms, voters) = self.clocks(own_ms);
-        ClusterTime::of(own_ms, known_ms, voters)
+        let (known_ms, owner_count) = self.owner_clocks(own_ms);
+        ClusterTime::from_clocks(own_ms, known_ms, owner_count)
     }
 
     /// Like [`Self::time`], but waits a moment on a node that has just started.
@@ -67,7 +68,7 @@ impl Cluster {
                         need: 2,
                     });
                 }
-                None => Box::pin(tokio::time::sleep(CLOCK_POLL)).await,
+                None => Box::pin(tokio::time::sleep(CLOCK_POLL_INTERVAL)).await,
             }
         }
     }
@@ -83,44 +84,44 @@ impl Cluster {
         self.time_or_own().now_ms
     }
 
-    /// The time that orders new versions: see [`ClusterTime::stamp_ms`].
+    /// The timestamp for a new version of a value. See [`ClusterTime::stamp_ms`].
     pub fn stamp_ms(&self) -> u64 {
-        let StampClock {
+        let VersionClock {
             offset_ms,
             valid_until_ms,
             ..
-        } = &self.stamp_clock;
+        } = &self.version_clock;
         let steady_ms = SteadyTime::now().as_millis();
         if steady_ms < valid_until_ms.load(Ordering::Acquire) {
             return steady_ms.wrapping_add(offset_ms.load(Ordering::Relaxed));
         }
 
         let own_ms = WallTime::now().as_millis();
-        let (known_ms, voters) = self.clocks(own_ms);
-        let stamp_ms = ClusterTime::stamp_ms(own_ms, known_ms, voters);
-        offset_ms.store(stamp_ms.wrapping_sub(steady_ms), Ordering::Relaxed);
+        let (known_ms, owner_count) = self.owner_clocks(own_ms);
+        let version_ms = ClusterTime::stamp_ms(own_ms, known_ms, owner_count);
+        offset_ms.store(version_ms.wrapping_sub(steady_ms), Ordering::Relaxed);
         valid_until_ms.store(steady_ms + STAMP_REFRESH_MS, Ordering::Release);
-        stamp_ms
+        version_ms
     }
 
     /// Waits until [`Self::stamp_ms`] no longer depends on this node's clock alone. Fails on a node
     /// that has started without its peers.
-    pub async fn wait_for_stamps(&self) -> Result<(), NodeError> {
-        let StampClock {
+    pub async fn wait_for_version_clock(&self) -> Result<(), NodeError> {
+        let VersionClock {
             valid_until_ms,
-            is_set,
+            has_cluster_time,
             ..
-        } = &self.stamp_clock;
-        if !is_set.load(Ordering::Acquire) {
+        } = &self.version_clock;
+        if !has_cluster_time.load(Ordering::Acquire) {
             Box::pin(self.wait_for_time()).await?;
             valid_until_ms.store(0, Ordering::Release);
-            is_set.store(true, Ordering::Release);
+            has_cluster_time.store(true, Ordering::Release);
         }
         Ok(())
     }
 
     /// An upper bound of the cluster's time. A node whose own clock is wrong knows the time only
-    /// from reports, which lag.
+    /// from its peers' reports, so the bound then includes their lag.
     pub fn latest_time_ms(&self) -> u64 {
         let own_ms = WallTime::now().as_millis();
         let time_ms = self.time_or_own().latest_ms();
@@ -131,23 +132,24 @@ impl Cluster {
         }
     }
 
-    /// The time to add to a TTL that starts by this node's clock, so that it does not end early.
+    /// How much to add to a TTL that is measured from this node's clock, so that the TTL does not
+    /// expire early if that clock is behind.
     pub fn own_clock_behind_ms(&self) -> u64 {
         match self.time() {
-            Some(time) if time.doubt_ms > 0 => {
+            Some(time) if time.uncertainty_ms > 0 => {
                 time.latest_ms().saturating_sub(WallTime::now().as_millis())
             }
-            _ => self.behind_ms.load(Ordering::Relaxed),
+            _ => self.clock_behind_ms.load(Ordering::Relaxed),
         }
     }
 
-    /// Whether this node knows the clocks of all owners, or has waited long enough for them. Use it
-    /// for work that must continue in a minority too.
+    /// Whether this node knows the clocks of all owners, or has waited long enough for them. Use
+    /// this check for work that must continue while most nodes are unreachable.
     pub fn knows_time(&self) -> bool {
-        if time::millis(self.started.elapsed()) > TASK_ASK_MS_MAX {
+        if time::millis(self.started_at.elapsed()) > TASK_POLL_DELAY_MS_MAX {
             return true;
         }
-        let (known_ms, voters) = self.clocks(WallTime::now().as_millis());
-        known_ms.len() == voters
+        let (known_ms, owner_count) = self.owner_clocks(WallTime::now().as_millis());
+        known_ms.len() == owner_count
     }
 }

@@ -1,6 +1,6 @@
-//! Decides which node does work that any node can do, such as calls of objects, timers, jobs and
-//! the link to a second site. An unfit node still votes and responds, and gets such work only if no
-//! fit node is left.
+//! Chooses the node for work that any node can do, such as calls of the app's objects, timers, jobs
+//! and the link to a second site. A node is *fit* if it is up and serving, and neither impaired nor
+//! drained. An unfit node still votes and responds, and gets such work only if no fit node is left.
 
 use std::sync::atomic::Ordering;
 
@@ -10,12 +10,12 @@ use ringfort_proto::cluster::member::message::Serving;
 use ringfort_proto::cluster::member::view::Status;
 use ringfort_proto::kv::key::IndexKey;
 
-/// A reason why this node is unfit. Each is one bit, and only one subsystem sets it.
+/// A reason why this node is unfit. Each variant is one bit, which only one subsystem sets.
 #[derive(Debug, Clone, Copy)]
 pub enum Impairment {
     /// The data disk is full or stalled.
     Disk = 1,
-    /// The app's version in force does not run.
+    /// The deployed version of the app does not run on this node.
     Engine = 2,
 }
 
@@ -36,47 +36,49 @@ impl Cluster {
 
     /// Whether a node is up and serving, and neither impaired nor drained.
     pub fn is_fit(&self, node: NodeId) -> bool {
-        if node == self.who.node {
-            return !self.is_impaired() && self.is_serving() && !self.sends_away();
+        if node == self.identity.node {
+            return !self.is_impaired() && self.is_serving() && !self.is_draining_or_stopping();
         }
 
         let peer_status = self.peer_status.borrow();
         let Some(peer) = peer_status.get(&node) else {
             return false;
         };
-        let Some(news) = &peer.news else {
+        let Some(report) = &peer.news else {
             return false;
         };
-        peer.status == Status::Up && news.serving == Serving::Yes && !news.alarms.is_impaired()
+        peer.status == Status::Up && report.serving == Serving::Yes && !report.alarms.is_impaired()
     }
 
-    /// The candidates that are up, in the order in which they take work: the fit ones, those that
-    /// serve, and the rest. Nodes with the same peer statuses compute the same order.
-    pub fn by_fitness(&self, candidates: impl IntoIterator<Item = NodeId>) -> Vec<NodeId> {
-        let mut up: Vec<NodeId> = candidates
+    /// The candidates that are up, in the order in which they take work: first the fit nodes, then
+    /// others that serve, then the rest. Nodes with the same peer statuses compute the same order.
+    pub fn live_by_fitness(&self, candidates: impl IntoIterator<Item = NodeId>) -> Vec<NodeId> {
+        let mut live_nodes: Vec<NodeId> = candidates
             .into_iter()
             .filter(|node| self.is_up(*node))
             .collect();
-        if up.iter().any(|node| !self.is_fit(*node)) {
-            let serving = self.serving();
-            up.sort_by_cached_key(|node| (!self.is_fit(*node), !serving.contains(node)));
+        if live_nodes.iter().any(|node| !self.is_fit(*node)) {
+            let serving = self.serving_nodes();
+            live_nodes.sort_by_cached_key(|node| (!self.is_fit(*node), !serving.contains(node)));
         }
-        up
+        live_nodes
     }
 
-    /// The owners of a key that are up. The first one does the work for it.
+    /// The owners of a key that are up. The first in the list does the work for the key.
     pub fn live_owners(&self, key: &IndexKey) -> Vec<NodeId> {
         let view = self.control.view();
-        let owners = view
-            .bucket(key.bucket())
-            .map(|known| view.assignment(key.partition()).write_owners(known.numbers));
-        self.by_fitness(owners.into_iter().flatten())
+        let owners = view.bucket(key.bucket()).map(|bucket| {
+            view.assignment(key.partition())
+                .write_owners(bucket.numbers)
+        });
+        self.live_by_fitness(owners.into_iter().flatten())
     }
 
-    /// The members that are up. The first one does the work that the cluster needs once.
+    /// The members that are up. The first in the list does the cluster-wide work that only one node
+    /// should do.
     pub fn live_members(&self) -> Vec<NodeId> {
         let state = self.control.state();
-        self.by_fitness(
+        self.live_by_fitness(
             state
                 .members
                 .keys()
@@ -85,13 +87,13 @@ impl Cluster {
         )
     }
 
-    /// Whether this node is the one that does the work that the cluster needs once.
+    /// Whether this node is chosen for the cluster-wide work that only one node should do.
     pub fn works_for_cluster(&self) -> bool {
-        self.live_members().first() == Some(&self.who.node)
+        self.live_members().first() == Some(&self.identity.node)
     }
 
-    /// Whether this node is unfit, and another one can do its work.
+    /// Whether this node is unfit, and a fit peer can take over its work.
     pub fn yields_work(&self) -> bool {
-        !self.is_fit(self.who.node) && self.peer_status().keys().any(|node| self.is_fit(*node))
+        !self.is_fit(self.identity.node) && self.peer_status().keys().any(|node| self.is_fit(*node))
     }
 }

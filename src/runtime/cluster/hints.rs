@@ -1,7 +1,7 @@
-//! Hints record which keys other owners have missed, for delivery when they return. Each node's
-//! hints form a queue of segments on disk (`store::hints`). Only the first and the last segment are
-//! in memory. Anti-entropy covers a hint that is lost or dropped, and a hint never counts towards a
-//! quorum.
+//! Hints record which keys other owners have missed, for delivery when those owners return. The
+//! hints for each node form a queue of segments on disk (`store::hints`). Only the first and the
+//! last segment are in memory. Anti-entropy repairs the key of a lost or dropped hint, and a hint
+//! never counts towards a quorum.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,15 +13,16 @@ use ringfort_base::id::NodeId;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_store::hints::{HintFiles, bytes_of};
 
-/// A segment holds about 17,000 keys of 24 bytes. A key that is written often has one hint in each.
+/// A segment holds about 17,000 keys of 24 bytes. A key appears at most once per segment, however
+/// often it is written.
 const SEGMENT_BYTES: u64 = 512 * 1024;
-/// The limit of the open segment while it cannot be saved. Further hints are dropped.
+/// The size limit of the open segment while saving is not possible. Further hints are dropped.
 const OPEN_BYTES_MAX: u64 = 4 * SEGMENT_BYTES;
-/// The limit for all nodes together. It holds 34 million keys of 24 bytes, or three days at 111
-/// writes a second.
+/// The size limit of the hints for all nodes together. It fits 34 million keys of 24 bytes, or
+/// three days at 111 writes a second.
 const DISK_BYTES_MAX: u64 = 1 << 30;
-/// The most refused hints that move to the end of the queue. More than this mean that the node
-/// refuses everything.
+/// The maximum number of refused hints that move to the end of the queue. If more are refused, the
+/// node is assumed to refuse everything.
 const REQUEUED_MAX: usize = 1000;
 
 /// The segment that takes new hints.
@@ -39,7 +40,7 @@ struct HintQueue {
     /// The remaining hints of the segment under delivery.
     head: VecDeque<IndexKey>,
     head_number: Option<u64>,
-    /// The numbers and bytes of the segments that are only on disk.
+    /// The size in bytes of each segment that is only on disk, by segment number.
     closed: BTreeMap<u64, u64>,
     open: OpenSegment,
 }
@@ -52,7 +53,7 @@ impl OpenSegment {
         }
     }
 
-    /// Returns this segment, and replaces it with an empty one that has the next number.
+    /// Returns this segment, and replaces it with an empty segment that has the next number.
     fn take(&mut self) -> Self {
         let next = Self {
             number: self.number + 1,
@@ -99,7 +100,7 @@ impl Hints {
     }
 
     /// Records that a node missed a key.
-    pub fn miss(&self, node: NodeId, key: &IndexKey) {
+    pub fn record(&self, node: NodeId, key: &IndexKey) {
         let mut queues = self.queues.lock();
         let open = &mut queues.entry(node).or_default().open;
         if open.bytes < OPEN_BYTES_MAX {
@@ -109,13 +110,13 @@ impl Hints {
         }
     }
 
-    /// Nodes that missed something.
+    /// The nodes for which hints are queued.
     pub fn nodes(&self) -> Vec<NodeId> {
         self.queues.lock().keys().copied().collect()
     }
 
-    /// The hints in memory.
-    pub fn loaded(&self) -> usize {
+    /// The number of hints in memory.
+    pub fn count_in_memory(&self) -> usize {
         self.queues
             .lock()
             .values()
@@ -126,9 +127,9 @@ impl Hints {
     /// The bytes of all undelivered hints.
     pub fn bytes(&self) -> u64 {
         let queue_bytes = |queue: &HintQueue| {
-            let head: u64 = queue.head.iter().map(bytes_of).sum();
-            let closed: u64 = queue.closed.values().sum();
-            head + closed + queue.open.bytes
+            let head_bytes: u64 = queue.head.iter().map(bytes_of).sum();
+            let closed_bytes: u64 = queue.closed.values().sum();
+            head_bytes + closed_bytes + queue.open.bytes
         };
         self.queues.lock().values().map(queue_bytes).sum()
     }
@@ -172,8 +173,8 @@ impl Hints {
 
             appends.push((*node, queue.open.number, mem::take(&mut queue.open.unsaved)));
             if queue.open.bytes >= SEGMENT_BYTES {
-                let full = queue.open.take();
-                queue.closed.insert(full.number, full.bytes);
+                let full_segment = queue.open.take();
+                queue.closed.insert(full_segment.number, full_segment.bytes);
             }
         }
 
@@ -182,8 +183,8 @@ impl Hints {
         }
     }
 
-    /// Moves on to a node's next segment, unless much of the current one is left. Returns the
-    /// number of hints to deliver, or `None` if the queue is empty. Blocks.
+    /// Loads a node's next segment, unless more than `REQUEUED_MAX` hints of the current segment
+    /// are left. Returns the number of hints to deliver, or `None` if the queue is empty. Blocks.
     pub fn load(&self, node: NodeId) -> Option<usize> {
         let files = self.files.lock();
         let mut queues = self.queues.lock();
@@ -196,10 +197,10 @@ impl Hints {
             queue.open.push(&key);
         }
 
-        let finished = queue.head_number.take();
-        let closed = queue.closed.pop_first().map(|(number, _)| number);
-        if closed.is_some() {
-            queue.head_number = closed;
+        let finished_number = queue.head_number.take();
+        let closed_number = queue.closed.pop_first().map(|(number, _)| number);
+        if closed_number.is_some() {
+            queue.head_number = closed_number;
         } else if queue.open.keys.is_empty() {
             queues.remove(&node);
         } else {
@@ -209,33 +210,35 @@ impl Hints {
         }
         drop(queues);
 
-        if let Some(number) = finished {
+        if let Some(number) = finished_number {
             ok_or_log(files.remove(node, number));
         }
 
         // The hints are sorted, because adjacent keys share blocks of the index.
-        let read = closed.and_then(|number| ok_or_log(files.read(node, number)));
-        let sorted: BTreeSet<IndexKey> = read.into_iter().flatten().collect();
+        let keys_on_disk = closed_number.and_then(|number| ok_or_log(files.read(node, number)));
+        let sorted_keys: BTreeSet<IndexKey> = keys_on_disk.into_iter().flatten().collect();
         let mut queues = self.queues.lock();
         let head = &mut queues.get_mut(&node)?.head;
-        head.extend(sorted);
+        head.extend(sorted_keys);
         Some(head.len())
     }
 
-    /// The next loaded hints of a node. They stay queued until [`Self::delivered`] removes them.
-    pub fn next(&self, node: NodeId, at_most: usize) -> Vec<IndexKey> {
+    /// The next loaded hints of a node. They stay queued until [`Self::record_deliveries`] removes
+    /// them.
+    pub fn peek(&self, node: NodeId, limit: usize) -> Vec<IndexKey> {
         self.queues
             .lock()
             .get(&node)
             .iter()
             .flat_map(|queue| &queue.head)
-            .take(at_most)
+            .take(limit)
             .cloned()
             .collect()
     }
 
-    /// Records whether each of the first hints was delivered. Failed ones move behind the others.
-    pub fn delivered(&self, node: NodeId, outcomes: &[bool]) {
+    /// Records whether each hint at the front of the queue was delivered. Delivered hints are
+    /// removed, and failed hints move behind the other loaded hints.
+    pub fn record_deliveries(&self, node: NodeId, outcomes: &[bool]) {
         let mut queues = self.queues.lock();
         let Some(HintQueue { head, .. }) = queues.get_mut(&node) else {
             return;
@@ -250,7 +253,7 @@ impl Hints {
         }
     }
 
-    /// Moves the hints under delivery to the end of their queues, and saves all. Blocks.
+    /// Moves the hints under delivery to the end of their queues, and saves all queues. Blocks.
     pub fn close(&self) {
         for HintQueue { head, open, .. } in self.queues.lock().values_mut() {
             for key in head.drain(..) {
@@ -260,8 +263,8 @@ impl Hints {
         self.save();
     }
 
-    /// Drops the hints for a node that has left for good. Blocks.
-    pub fn forget(&self, node: NodeId) {
+    /// Drops the hints for a node that has left the cluster permanently. Blocks.
+    pub fn remove_node(&self, node: NodeId) {
         let files = self.files.lock();
         let Some(queue) = self.queues.lock().remove(&node) else {
             return;
@@ -284,7 +287,7 @@ mod tests {
     use ringfort_base::id::BucketId;
     use ringfort_proto::kv::key::Key;
 
-    const ABSENT: NodeId = NodeId(2);
+    const ABSENT_NODE: NodeId = NodeId(2);
 
     fn key(number: usize) -> IndexKey {
         IndexKey::new(
@@ -294,34 +297,35 @@ mod tests {
     }
 
     #[test]
-    fn hints_outlast_a_kill_and_a_refused_one_blocks_no_other() {
+    fn hints_survive_a_kill_and_a_refused_hint_does_not_block_the_queue() {
         let dir = tempfile::tempdir().unwrap();
         let open = || Hints::open(HintFiles::new(dir.path().to_owned()));
         let hints = open();
         for number in 0..5000 {
-            hints.miss(ABSENT, &key(number));
+            hints.record(ABSENT_NODE, &key(number));
             hints.save();
-            assert!(hints.loaded() < 1100);
+            assert!(hints.count_in_memory() < 1100);
         }
 
         let hints = open();
-        let mut missing: BTreeSet<_> = (0..5000).map(key).collect();
-        assert!(hints.is_pending(ABSENT, &key(0)));
+        let mut undelivered: BTreeSet<_> = (0..5000).map(key).collect();
+        assert!(hints.is_pending(ABSENT_NODE, &key(0)));
         assert!(!hints.is_pending(NodeId(3), &key(0)));
-        while let Some(count) = hints.load(ABSENT) {
-            let accepts =
-                |hint: &IndexKey| (*hint != key(0) || missing.len() == 1) && missing.remove(hint);
-            hints.delivered(
-                ABSENT,
+        while let Some(count) = hints.load(ABSENT_NODE) {
+            let try_deliver = |hint: &IndexKey| {
+                (*hint != key(0) || undelivered.len() == 1) && undelivered.remove(hint)
+            };
+            hints.record_deliveries(
+                ABSENT_NODE,
                 &hints
-                    .next(ABSENT, count)
+                    .peek(ABSENT_NODE, count)
                     .iter()
-                    .map(accepts)
+                    .map(try_deliver)
                     .collect::<Vec<_>>(),
             );
         }
 
-        assert!(missing.is_empty());
+        assert!(undelivered.is_empty());
         assert!(hints.nodes().is_empty());
         assert!(open().nodes().is_empty());
     }
@@ -330,12 +334,12 @@ mod tests {
     fn hints_that_cannot_be_saved_take_bounded_memory() {
         let dir = tempfile::tempdir().unwrap();
         let hints = Hints::open(HintFiles::new(dir.path().to_owned()));
-        (0..5000).for_each(|number| hints.miss(ABSENT, &key(number)));
+        (0..5000).for_each(|number| hints.record(ABSENT_NODE, &key(number)));
         assert!(hints.bytes() < OPEN_BYTES_MAX + 1024);
-        assert_eq!(hints.loaded() as u64 + hints.dropped(), 5000);
+        assert_eq!(hints.count_in_memory() as u64 + hints.dropped(), 5000);
 
         hints.save();
-        hints.forget(ABSENT);
+        hints.remove_node(ABSENT_NODE);
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 }

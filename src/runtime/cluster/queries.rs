@@ -1,4 +1,4 @@
-//! Sends diagnostic requests to one node or to all, and names those that do not respond. The
+//! Sends diagnostic requests to one node or to all, and reports which nodes do not respond. The
 //! response to a [`DiagnosisQuery`] is JSON.
 
 use std::collections::BTreeSet;
@@ -10,13 +10,13 @@ use ringfort_base::codec::Blob;
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_proto::cluster::member::message::Serving;
 use ringfort_proto::cluster::member::view::{Link, PeerState, Status};
-use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame, Why};
+use ringfort_proto::message::{RefusalReason, Request, RequestFrame, Response, ResponseFrame};
 use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::Cluster;
-use crate::cluster::transport::{Lane, NotAnswered};
+use crate::cluster::transport::{Lane, NoResponse};
 use crate::join::join_all;
 use ringfort_base::id::NodeId;
 use ringfort_proto::diagnostics::diagnosis::{
@@ -24,7 +24,8 @@ use ringfort_proto::diagnostics::diagnosis::{
 };
 use ringfort_proto::level::Level;
 
-/// The timeout for a response from memory. It is short, because a console page waits for it.
+/// The timeout for a response that a peer builds from memory. It is short, because a console page
+/// waits for the response.
 pub const DIAGNOSIS_TIMEOUT: Duration = Duration::from_millis(1500);
 
 const NOT_UNDERSTOOD: &str = "its answer is not understood";
@@ -54,13 +55,13 @@ pub enum QueryError {
 }
 
 /// Encodes a document as the response to a [`DiagnosisQuery`].
-pub fn answer(document: &impl Serialize) -> DiagnosisResponse {
-    serde_json::to_vec(document).map_or(DiagnosisResponse::Nothing, |json| {
+pub fn json_response(document: &impl Serialize) -> DiagnosisResponse {
+    serde_json::to_vec(document).map_or(DiagnosisResponse::Unavailable, |json| {
         DiagnosisResponse::Json(Blob(json.into()))
     })
 }
 
-/// Whether only a peer whose release has format level four can decode this request.
+/// Whether a peer needs a release of format level four or higher to decode this query.
 fn needs_level_four(query: &DiagnosisQuery) -> bool {
     matches!(
         query,
@@ -75,19 +76,19 @@ fn needs_level_four(query: &DiagnosisQuery) -> bool {
 /// One node's response, or the reason why it gave none.
 pub struct NodeReply {
     pub node: NodeId,
-    pub found: Result<DiagnosisResponse, &'static str>,
+    pub response: Result<DiagnosisResponse, &'static str>,
 }
 
 impl Cluster {
     /// Sends a request to all members at once, and returns their replies in the order of their ids.
-    /// `own` computes this node's response.
+    /// `local_response` computes this node's response.
     pub async fn diagnose_all(
         self: &Arc<Self>,
         request: &DiagnosisRequest,
-        own: impl Future<Output = DiagnosisResponse> + Send,
+        local_response: impl Future<Output = DiagnosisResponse> + Send,
     ) -> Vec<NodeReply> {
         let state = self.control.state();
-        let mut own = Some(own);
+        let mut local_response = Some(local_response);
 
         let mut requests = Vec::new();
         for node in state.members.keys().copied() {
@@ -95,47 +96,50 @@ impl Cluster {
                 continue;
             }
 
-            let own = if node == self.who.node {
-                own.take()
+            let local_response = if node == self.identity.node {
+                local_response.take()
             } else {
                 None
             };
             requests.push(async move {
-                let found = match own {
-                    Some(own) => Ok(own.await),
+                let response = match local_response {
+                    Some(local_response) => Ok(local_response.await),
                     None => self.diagnose(node, request, DIAGNOSIS_TIMEOUT).await,
                 };
-                NodeReply { node, found }
+                NodeReply { node, response }
             });
         }
 
         join_all(requests).await
     }
 
-    /// Sends a request to one node. If that is this node, `own` computes the response.
+    /// Sends a request to one node. If that is this node, `local_response` computes the response.
     pub async fn diagnose_one(
         self: &Arc<Self>,
         node: NodeId,
         request: &DiagnosisRequest,
-        own: impl Future<Output = DiagnosisResponse>,
+        local_response: impl Future<Output = DiagnosisResponse>,
     ) -> Result<DiagnosisResponse, &'static str> {
-        if node == self.who.node {
-            Ok(own.await)
+        if node == self.identity.node {
+            Ok(local_response.await)
         } else {
             self.diagnose(node, request, DIAGNOSIS_TIMEOUT).await
         }
     }
 
-    /// Sends a request to all other members at once. Returns the responses, of which the first is
-    /// this node's `own`, and the machines that gave none.
+    /// Sends a request to all other members at once. Returns the responses, beginning with
+    /// `local_response`, and the machines that did not respond.
     pub async fn ask_all<T: DeserializeOwned>(
         self: &Arc<Self>,
         query: DiagnosisQuery,
-        within: Duration,
-        own: impl Future<Output = T>,
+        timeout: Duration,
+        local_response: impl Future<Output = T>,
     ) -> (Vec<T>, Vec<Unanswered>) {
         let state = self.control.state();
-        let others = state.members.keys().filter(|node| **node != self.who.node);
+        let others = state
+            .members
+            .keys()
+            .filter(|node| **node != self.identity.node);
         let others: Vec<_> = others
             .filter_map(|node| Some((*node, state.member(*node)?.name.clone())))
             .collect();
@@ -143,11 +147,11 @@ impl Cluster {
         let requests = join_all(
             others
                 .iter()
-                .map(|(node, _)| self.ask_json(*node, query.clone(), within)),
+                .map(|(node, _)| self.ask_json(*node, query.clone(), timeout)),
         );
-        let (own, replies) = future::join(own, requests).await;
+        let (local_response, replies) = future::join(local_response, requests).await;
 
-        let mut responses = vec![own];
+        let mut responses = vec![local_response];
         let mut unanswered = Vec::new();
         for ((_, machine), reply) in others.into_iter().zip(replies) {
             let decoded = reply.and_then(|json| {
@@ -170,7 +174,7 @@ impl Cluster {
         self: &Arc<Self>,
         node: NodeId,
         query: DiagnosisQuery,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<Blob, QueryError> {
         let release = self
             .control
@@ -182,12 +186,12 @@ impl Cluster {
         if !self.is_up(node) {
             return Err(QueryError::Down);
         }
-        if needs_level_four(&query) && Level::of(&release) < Level::FOUR {
+        if needs_level_four(&query) && Level::of_release(&release) < Level::FOUR {
             return Err(QueryError::OldRelease { release });
         }
 
         match self
-            .diagnose(node, &DiagnosisRequest::Ask(query), within)
+            .diagnose(node, &DiagnosisRequest::Query(query), timeout)
             .await
         {
             Ok(DiagnosisResponse::Json(json)) => Ok(json),
@@ -201,57 +205,59 @@ impl Cluster {
         self: &Arc<Self>,
         node: NodeId,
         request: &DiagnosisRequest,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<DiagnosisResponse, &'static str> {
         let steady_ms = SteadyTime::now().as_millis();
-        let left_ms = time::millis(within);
+        let left_ms = time::millis(timeout);
         let request = Request::Diagnosis(Box::new(request.clone()));
         let body = RequestFrame {
             epoch: 0,
-            view: 0,
+            view_index: 0,
             steady_ms,
-            left_ms,
-            floor: 0,
-            stamp: self.stamp(),
+            time_left_ms: left_ms,
+            purge_floor: 0,
+            log_stamp: self.log_timestamp(),
             request,
         }
         .encode();
 
         let result =
-            tokio::time::timeout(within, self.send_request(node, Lane::Bulk, body, within)).await;
-        match result.unwrap_or(Err(NotAnswered::Silent)) {
+            tokio::time::timeout(timeout, self.send_request(node, Lane::Bulk, body, timeout)).await;
+        match result.unwrap_or(Err(NoResponse::Silent)) {
             Ok(ResponseFrame {
-                response: Response::Diagnosis(found),
+                response: Response::Diagnosis(response),
                 ..
-            }) => Ok(*found),
+            }) => Ok(*response),
             Ok(ResponseFrame {
-                response: Response::Refused(Why::NotYet),
+                response: Response::Refused(RefusalReason::NotYet),
                 ..
             }) => Err("it is starting"),
             Ok(_) => Err(NOT_UNDERSTOOD),
-            Err(NotAnswered::NotSent) => Err("there is no connection to it"),
-            Err(NotAnswered::Silent) => Err("it did not answer in time"),
+            Err(NoResponse::NotSent) => Err("there is no connection to it"),
+            Err(NoResponse::Silent) => Err("it did not answer in time"),
         }
     }
 
-    /// The index of a node's view of the control state. `None` if it does not respond.
+    /// The control log index that a node has applied. `None` if the node does not respond.
     pub async fn view_index_of(self: &Arc<Self>, node: NodeId) -> Option<u64> {
-        // A node responds to this request in any state, from memory.
-        let body = self.frame(Request::Remember, DIAGNOSIS_TIMEOUT).encode();
+        // A node answers this request from memory, whatever state the node is in.
+        let body = self
+            .request_frame(Request::LastSeenPositions, DIAGNOSIS_TIMEOUT)
+            .encode();
         let frame = self
             .send_request(node, Lane::Requests, body, DIAGNOSIS_TIMEOUT)
             .await
             .ok()?;
-        Some(frame.view)
+        Some(frame.view_index)
     }
 
-    /// The nodes that this one can reach and that serve data, including itself if it serves.
-    pub fn serving(&self) -> BTreeSet<NodeId> {
+    /// The reachable nodes that serve data, including this node if it serves.
+    pub fn serving_nodes(&self) -> BTreeSet<NodeId> {
         let serves = |peer: &PeerState| {
             let reports_serving = peer
                 .news
                 .as_ref()
-                .is_some_and(|news| matches!(news.serving, Serving::Yes | Serving::Draining));
+                .is_some_and(|report| matches!(report.serving, Serving::Yes | Serving::Draining));
             reports_serving
                 && peer.link == Link::Good
                 && matches!(peer.status, Status::Up | Status::Suspect)
@@ -260,10 +266,10 @@ impl Cluster {
         let peer_status = self.peer_status();
         let others = peer_status
             .iter()
-            .filter(|(node, peer)| **node != self.who.node && serves(peer))
+            .filter(|(node, peer)| **node != self.identity.node && serves(peer))
             .map(|(node, _)| *node);
         others
-            .chain(self.is_serving().then_some(self.who.node))
+            .chain(self.is_serving().then_some(self.identity.node))
             .collect()
     }
 }

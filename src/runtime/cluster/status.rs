@@ -1,5 +1,5 @@
-//! Which nodes are up and reachable, and what each reports of itself. Gossip writes the status of
-//! the others. The diagnostics write this node's own report, and gossip reads it.
+//! Which nodes are up and reachable, and what each reports about itself. Gossip writes the status
+//! of the peers. The diagnostics write this node's own report, which gossip sends to the peers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,20 +26,20 @@ use ringfort_proto::control::part::Drain;
 /// The load of a node, as gossip carries it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LoadReport {
-    /// Per cent of the machine's processors.
+    /// The CPU load, in percent of the machine's processors.
     pub load: u8,
     /// Requests a second, over the last minute.
     pub requests_per_s: u32,
     pub disk: DiskNews,
     pub handoff: HandoffNews,
-    /// Digests of the data that it holds. `None` until it has computed them.
+    /// Digests of the data that the node holds. `None` until they are computed.
     pub digests: Option<Digests>,
     /// The node's wall clock at the time of the report.
     pub wall_ms: u64,
 }
 
 impl LoadReport {
-    pub fn of(news: &News) -> Self {
+    pub fn from_gossip(news: &News) -> Self {
         let News {
             load,
             requests_per_s,
@@ -65,31 +65,31 @@ impl LoadReport {
 pub(super) struct OwnReport {
     load: LoadReport,
     alarms: CodeSet,
-    /// The nodes that are up, but whose link to this one is broken and has raised an alarm.
-    not_reached: BTreeSet<NodeId>,
+    /// The nodes that are up, but whose link to this node is broken and has raised an alarm.
+    unreachable_nodes: BTreeSet<NodeId>,
 }
 
 impl Cluster {
-    /// The nodes that are up or suspect, including this one.
-    pub fn live(&self) -> BTreeSet<NodeId> {
+    /// The nodes that are up or suspect, including this node.
+    pub fn live_nodes(&self) -> BTreeSet<NodeId> {
         self.peer_status()
             .iter()
             .filter(|(_, peer)| matches!(peer.status, Status::Up | Status::Suspect))
             .map(|(node, _)| *node)
-            .chain([self.who.node])
+            .chain([self.identity.node])
             .collect()
     }
 
     /// The members that were just admitted and whose first message has not arrived. The failure
     /// detector counts them as down, but an operator has nothing to do about them.
-    pub fn arriving(&self) -> BTreeSet<NodeId> {
+    pub fn arriving_nodes(&self) -> BTreeSet<NodeId> {
         let state = self.control.state();
         let peers = self.peer_status();
         let now_ms = SteadyTime::now().as_millis();
         let admitted_after_ms = (WallTime::now() - SILENCE_SUSPECT_AFTER).as_millis();
 
         let is_awaited = |id: &NodeId| {
-            *id != self.who.node && peers.get(id).is_none_or(|peer| peer.is_awaited(now_ms))
+            *id != self.identity.node && peers.get(id).is_none_or(|peer| peer.is_awaited(now_ms))
         };
         state
             .members
@@ -99,15 +99,15 @@ impl Cluster {
             .collect()
     }
 
-    /// The nodes that are not shown as down. Requests and plans use [`Self::live`].
+    /// The nodes that are not shown as down. Requests and plans use [`Self::live_nodes`].
     pub fn live_or_arriving(&self) -> BTreeSet<NodeId> {
-        &self.live() | &self.arriving()
+        &self.live_nodes() | &self.arriving_nodes()
     }
 
     /// The members that are up and not drained.
-    pub fn undrained(&self) -> BTreeSet<NodeId> {
+    pub fn undrained_nodes(&self) -> BTreeSet<NodeId> {
         let state = self.control.state();
-        let mut nodes = self.live();
+        let mut nodes = self.live_nodes();
         nodes.retain(|node| {
             state
                 .member(*node)
@@ -118,40 +118,42 @@ impl Cluster {
 
     /// Whether every member that is up is drained, so that a load balancer has no target.
     pub fn is_all_drained(&self) -> bool {
-        self.control.state().member(self.who.node).is_some() && self.undrained().is_empty()
+        self.control.state().member(self.identity.node).is_some()
+            && self.undrained_nodes().is_empty()
     }
 
-    /// The live nodes that this one can reach. A node can be up for others while its link to this
-    /// one stays broken.
-    pub fn reached(&self) -> BTreeSet<NodeId> {
-        let broken = self.not_reached();
-        self.live()
+    /// The live nodes that this node can reach. A peer can be up for others while its link to this
+    /// node stays broken.
+    pub fn reachable_nodes(&self) -> BTreeSet<NodeId> {
+        let unreachable = self.unreachable_nodes();
+        self.live_nodes()
             .into_iter()
-            .filter(|node| !broken.contains(node))
+            .filter(|node| !unreachable.contains(node))
             .collect()
     }
 
-    /// The unreachable nodes, if their absence makes this node refuse requests that other nodes can
-    /// serve. Devices are then better served elsewhere. Otherwise empty.
-    pub fn misses(&self) -> BTreeSet<NodeId> {
-        let broken = self.not_reached();
+    /// The peers that this node cannot reach, if their absence makes it refuse requests that other
+    /// nodes can serve. Devices should then use another node. In all other cases the set is empty.
+    pub fn needed_unreachable_nodes(&self) -> BTreeSet<NodeId> {
+        let unreachable = self.unreachable_nodes();
         let state = self.control.state();
-        let live = self.live();
-        let can_serve =
-            |up: &BTreeSet<NodeId>| margin(&state, up).is_none_or(|margin| margin.left.is_some());
+        let live = self.live_nodes();
+        let can_serve = |up: &BTreeSet<NodeId>| {
+            failure_margin(&state, up).is_none_or(|margin| margin.tolerated_failures.is_some())
+        };
 
-        let should_divert = broken.iter().any(|node| live.contains(node))
+        let should_divert = unreachable.iter().any(|node| live.contains(node))
             && can_serve(&live)
-            && !can_serve(&self.reached());
+            && !can_serve(&self.reachable_nodes());
         if should_divert {
-            broken
+            unreachable
         } else {
             BTreeSet::new()
         }
     }
 
     /// Whether this node has seen a majority of the data owners up since it started. Until then it
-    /// knows too few nodes to send requests to.
+    /// knows too few nodes to route requests.
     #[must_use]
     pub fn has_seen_majority(&self) -> bool {
         if self.seen_majority.load(Ordering::Acquire) {
@@ -159,47 +161,47 @@ impl Cluster {
         }
 
         let state = self.control.state();
-        let live = self.live();
-        let owners = state
+        let live = self.live_nodes();
+        let live_owner_count = state
             .layout
             .nodes
             .keys()
             .filter(|node| live.contains(node))
             .count();
 
-        let seen_majority = 2 * owners > state.layout.nodes.len();
+        let seen_majority = 2 * live_owner_count > state.layout.nodes.len();
         if seen_majority {
             self.seen_majority.store(true, Ordering::Release);
         }
         seen_majority
     }
 
-    /// Subscribes to changes of a peer's status, or of whether it serves.
+    /// Subscribes to changes in the status of any peer, including whether the peer serves.
     pub fn peer_status_changes(&self) -> watch::Receiver<Arc<PeerStatuses>> {
         self.peer_status.subscribe()
     }
 
     /// A node's last load report. `None` if it has sent none.
     pub fn load_of(&self, node: NodeId) -> Option<LoadReport> {
-        if node == self.who.node {
+        if node == self.identity.node {
             return Some(self.own_load());
         }
         self.peer_status()
             .get(&node)?
             .news
             .as_ref()
-            .map(LoadReport::of)
+            .map(LoadReport::from_gossip)
     }
 
     pub fn own_load(&self) -> LoadReport {
-        self.report.lock().load
+        self.own_report.lock().load
     }
 
     /// The codes of the alarms that are about this node.
     pub fn own_alarms(&self) -> CodeSet {
-        let alarms = self.report.lock().alarms;
+        let alarms = self.own_report.lock().alarms;
         if self.is_impaired() {
-            alarms.impaired()
+            alarms.with_impaired_flag()
         } else {
             alarms
         }
@@ -207,39 +209,39 @@ impl Cluster {
 
     /// Whether a node's last report has this alarm.
     pub fn has_alarm(&self, node: NodeId, code: Code) -> bool {
-        let of_peer = || Some(self.peer_status().get(&node)?.news.as_ref()?.alarms);
-        let alarms = if node == self.who.node {
+        let peer_alarms = || Some(self.peer_status().get(&node)?.news.as_ref()?.alarms);
+        let alarms = if node == self.identity.node {
             self.own_alarms()
         } else {
-            of_peer().unwrap_or_default()
+            peer_alarms().unwrap_or_default()
         };
         alarms.iter().any(|raised| raised == code)
     }
 
-    fn not_reached(&self) -> BTreeSet<NodeId> {
-        self.report.lock().not_reached.clone()
+    fn unreachable_nodes(&self) -> BTreeSet<NodeId> {
+        self.own_report.lock().unreachable_nodes.clone()
     }
 
     pub fn publish_load(&self, load: LoadReport) {
-        self.report.lock().load = load;
+        self.own_report.lock().load = load;
     }
 
     /// Updates this node's report from the full list of alarms that it has raised.
     pub fn publish_alarms(&self, raised: &[Alarm]) {
-        let own = raised
+        let own_alarms = raised
             .iter()
-            .filter(|alarm| alarm.subject == Subject::Node(self.who.node));
-        let broken = raised.iter().filter(|alarm| alarm.code == Code::LinkBroken);
+            .filter(|alarm| alarm.subject == Subject::Node(self.identity.node));
+        let link_alarms = raised.iter().filter(|alarm| alarm.code == Code::LinkBroken);
 
-        let mut report = self.report.lock();
-        report.alarms = own.map(|alarm| alarm.code).collect();
-        report.not_reached = broken.filter_map(|alarm| alarm.node).collect();
+        let mut report = self.own_report.lock();
+        report.alarms = own_alarms.map(|alarm| alarm.code).collect();
+        report.unreachable_nodes = link_alarms.filter_map(|alarm| alarm.node).collect();
     }
 
-    /// Stores the peers' reports. Subscribers wake only for a change of status, because figures
-    /// change with every report.
+    /// Stores the peers' reports. Subscribers wake only for a change of status, because the load
+    /// figures change with every report.
     pub fn publish_peer_status(&self, peer_status: PeerStatuses) {
-        let status = |(node, peer): (&NodeId, &PeerState)| {
+        let status_of = |(node, peer): (&NodeId, &PeerState)| {
             (
                 *node,
                 peer.status,
@@ -254,29 +256,29 @@ impl Cluster {
 
             let is_changed = current
                 .iter()
-                .map(status)
-                .ne(peer_status.iter().map(status));
+                .map(status_of)
+                .ne(peer_status.iter().map(status_of));
             *current = Arc::new(peer_status);
             is_changed
         });
     }
 }
 
-/// How many more machines can fail before a request does, if the nodes in `up` are up. `None` if
-/// no data is placed.
-pub fn margin(state: &State, up: &BTreeSet<NodeId>) -> Option<Margin> {
+/// How many more machines can fail before requests start to fail, given that the nodes in `up` are
+/// up. `None` if no data is placed.
+pub fn failure_margin(state: &State, up: &BTreeSet<NodeId>) -> Option<Margin> {
     survives::survives(&state.layout, up, &state.user_numbers())
         .strict
         .map(|margins| margins.machines)
 }
 
-/// Whether every owner is synced and no partition is moving.
+/// Whether every owner has received the data of its partitions, and no partition is moving.
 pub fn is_synced(state: &State) -> bool {
     let is_list_synced = |list: &List| list.owners.iter().all(|owner| list.is_synced(*owner));
     state
         .layout
         .assignments()
-        .all(|(_, assignment)| assignment.next.is_none() && is_list_synced(&assignment.now))
+        .all(|(_, assignment)| assignment.next.is_none() && is_list_synced(&assignment.current))
 }
 
 /// A member's drain, unless it has expired by this node's wall clock.

@@ -11,16 +11,16 @@ use ringfort_proto::message::Ended;
 
 /// Why a request to a peer got no response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NotAnswered {
+pub enum NoResponse {
     /// The request never left this machine, so it had no effect.
     NotSent,
-    /// The request may or may not have had an effect.
+    /// No usable response arrived. The request may or may not have had an effect.
     Silent,
 }
 
-pub type Waiting<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+pub type BoxedFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// Requests on one lane never wait behind those on the other.
+/// A channel to a peer. Requests on one lane never wait behind those on the other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lane {
     /// Requests that a client waits for.
@@ -31,22 +31,22 @@ pub enum Lane {
 
 /// The transport to other nodes.
 pub trait Wire: Send + Sync + 'static {
-    /// Sends a request. The response arrives before the timeout `within`, or not at all.
+    /// Sends a request. A response that does not arrive within `timeout` is never delivered.
     fn send_request(
         &self,
         to: NodeId,
         lane: Lane,
         body: &[u8],
-        within: Duration,
-    ) -> Waiting<Result<Vec<u8>, NotAnswered>>;
+        timeout: Duration,
+    ) -> BoxedFuture<Result<Vec<u8>, NoResponse>>;
 
     /// Sends a one-way message, which may be lost.
     fn send_notice(&self, to: NodeId, body: Vec<u8>);
 
-    /// Sets the addresses at which to call a member.
+    /// Sets the addresses at which to connect to a member.
     fn set_addresses(&self, node: NodeId, addresses: Vec<String>);
 
-    /// Adds an address at which a member may be.
+    /// Adds an address at which a member may be reachable.
     fn add_address(&self, node: NodeId, address: String);
 
     /// The address at which a member is connected, if it is.
@@ -61,8 +61,8 @@ pub trait Wire: Send + Sync + 'static {
     /// The time since anything arrived from a member. `None` if nothing ever did.
     fn time_since_received(&self, from: NodeId) -> Option<Duration>;
 
-    /// Whether this node has failed to connect to a member for requests. It may still receive
-    /// messages from that member.
+    /// Whether this node has failed to connect to a member for requests. This node may still
+    /// receive messages from that member.
     fn is_down(&self, to: NodeId) -> bool;
 
     /// Bytes queued for all members.
@@ -73,4 +73,4 @@ pub trait Wire: Send + Sync + 'static {
 }
 
 /// The result of a forwarded write, and the owner that reported it.
-pub type EndedBy = (NodeId, Ended);
+pub type ForwardReply = (NodeId, Ended);

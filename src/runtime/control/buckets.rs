@@ -22,7 +22,8 @@ pub struct BucketOptions {
     /// `Some(None)` removes the time to live.
     pub ttl_ms: Option<Option<u64>>,
     pub class: Option<Class>,
-    /// The strong fields of a map bucket. They cannot change after its creation.
+    /// The strongly consistent fields of a map bucket. They cannot change after the bucket's
+    /// creation.
     pub strong_fields: Option<BTreeSet<String>>,
     /// The partitioning cannot change after the bucket's creation.
     pub partition_by: Option<PartitionBy>,
@@ -64,7 +65,8 @@ impl Control {
         name: &str,
         options: BucketOptions,
     ) -> Result<bool, NodeError> {
-        // A caller that has its own base handles a conflict itself.
+        // A caller with a `base` has made its commands conditional on that state, and handles a
+        // conflict itself.
         if caller.base.is_some() {
             self.group.catch_up().await?;
             return self.try_put_bucket(caller, name, options).await;
@@ -82,25 +84,25 @@ impl Control {
         name: &str,
         mut options: BucketOptions,
     ) -> Result<bool, NodeError> {
-        self.view().check_open(name)?;
+        self.view().check_not_restoring(name)?;
         if restore_marker::is_marker(name) {
             return Err(NodeError::Control(Refused::BadName(
                 "this name is reserved for restores".to_owned(),
             )));
         }
 
-        let known = self
+        let existing_definition = self
             .state()
             .buckets
             .get(name)
             .map(|bucket| bucket.definition.clone());
-        if known.is_some()
+        if existing_definition.is_some()
             && let Some(requested) = options.partition_by.take()
         {
             self.state().check_partition_by(name, requested)?;
         }
 
-        let definition = with_options(known.unwrap_or_default(), &options);
+        let definition = with_options(existing_definition.unwrap_or_default(), &options);
         self.state()
             .check_no_new_ttl_on_linked_map(name, &definition)?;
 
@@ -120,8 +122,8 @@ impl Control {
     }
 }
 
-/// Applies the options. Setting `n` resets `r` and `w` to a majority of it, unless the options set
-/// them too.
+/// Applies the options. Changing `n` resets `r` and `w` to a majority of `n`, unless the options
+/// set them too.
 pub fn with_options(mut old: Definition, options: &BucketOptions) -> Definition {
     if let Some(n) = options.n
         && n != old.n
@@ -160,18 +162,21 @@ mod tests {
     }
 
     #[test]
-    fn fewer_replicas_reset_the_quorums_to_their_majority() {
-        let one = with_replicas(Definition::default(), 1, None);
-        assert_eq!((one.n, one.r, one.w), (1, 1, 1));
+    fn changing_n_resets_unset_quorums_to_a_majority() {
+        let one_replica = with_replicas(Definition::default(), 1, None);
+        assert_eq!((one_replica.n, one_replica.r, one_replica.w), (1, 1, 1));
 
-        let five = with_replicas(Definition::default(), 5, Some(4));
-        assert_eq!((five.n, five.r, five.w), (5, 3, 4));
-        assert!(one.check().is_ok());
-        assert!(five.check().is_ok());
+        let five_replicas = with_replicas(Definition::default(), 5, Some(4));
+        assert_eq!(
+            (five_replicas.n, five_replicas.r, five_replicas.w),
+            (5, 3, 4)
+        );
+        assert!(one_replica.check().is_ok());
+        assert!(five_replicas.check().is_ok());
     }
 
     #[test]
-    fn only_another_n_resets_the_quorums() {
+    fn an_unchanged_n_keeps_the_quorums() {
         let strict = Definition {
             n: 3,
             r: 1,

@@ -1,6 +1,7 @@
-//! Coalesces queries for the control leader's progress. One runs at a time. Requests that arrive
-//! meanwhile share the next one, because the running one may be too old for them. So a flood of
-//! unknown names causes no flood of queries, yet no request is answered without one.
+//! Coalesces queries for the control leader's progress, so that only one runs at a time. Callers
+//! that arrive during a query share the next query, because the running query may predate the
+//! change that they need. So a flood of requests for unknown names causes no flood of queries, yet
+//! every request waits for a fresh result.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -8,27 +9,28 @@ use tokio::sync::Mutex;
 
 #[derive(Debug, Default)]
 pub(crate) struct CatchUps {
-    /// The number of queries that have started, which is also the number of the newest one.
-    begun: AtomicU64,
-    /// The number of the newest finished query. The holder of the lock runs the next one.
-    ended: Mutex<u64>,
+    /// The sequence number of the newest query that has started.
+    last_started: AtomicU64,
+    /// The sequence number of the newest query that has finished. The holder of the lock runs the
+    /// next query.
+    last_finished: Mutex<u64>,
 }
 
 impl CatchUps {
     /// Returns once a query that started after this call has finished, successfully or not. An
     /// older query may predate the change that the caller needs. Runs `query` unless another caller
     /// has run such a query.
-    pub(crate) async fn after_now(&self, query: impl Future<Output = ()>) {
-        let begun = self.begun.load(Ordering::Acquire);
-        let mut ended = self.ended.lock().await;
-        if *ended > begun {
+    pub(crate) async fn wait_for_fresh_query(&self, query: impl Future<Output = ()>) {
+        let last_started_before_call = self.last_started.load(Ordering::Acquire);
+        let mut last_finished = self.last_finished.lock().await;
+        if *last_finished > last_started_before_call {
             return;
         }
 
         // If this caller is cancelled, its query never finishes, and the next caller runs its own.
-        let number = self.begun.fetch_add(1, Ordering::AcqRel) + 1;
+        let number = self.last_started.fetch_add(1, Ordering::AcqRel) + 1;
         query.await;
-        *ended = number;
+        *last_finished = number;
     }
 }
 
@@ -44,39 +46,41 @@ mod tests {
 
     #[tokio::test]
     async fn callers_that_arrive_during_a_request_share_the_next_one() {
-        let shared = CatchUps::default();
-        let queries = AtomicU64::new(0);
+        let catch_ups = CatchUps::default();
+        let query_count = AtomicU64::new(0);
         let responses = Semaphore::new(0);
         let query = async || {
-            queries.fetch_add(1, Ordering::Relaxed);
+            query_count.fetch_add(1, Ordering::Relaxed);
             responses.acquire().await.unwrap().forget();
         };
-        let mut first = Box::pin(shared.after_now(query()));
-        assert!(futures_util::poll!(&mut first).is_pending());
-        let mut others = Box::pin(join_all((0..100).map(|_| shared.after_now(query()))));
-        assert!(futures_util::poll!(&mut others).is_pending());
+        let mut first_caller = Box::pin(catch_ups.wait_for_fresh_query(query()));
+        assert!(futures_util::poll!(&mut first_caller).is_pending());
+        let mut later_callers = Box::pin(join_all(
+            (0..100).map(|_| catch_ups.wait_for_fresh_query(query())),
+        ));
+        assert!(futures_util::poll!(&mut later_callers).is_pending());
         responses.add_permits(1);
-        first.await;
-        // The first answer may predate these callers.
-        assert!(futures_util::poll!(&mut others).is_pending());
+        first_caller.await;
+        // The result of the first query may predate these callers, so they keep waiting.
+        assert!(futures_util::poll!(&mut later_callers).is_pending());
         responses.add_permits(1);
-        others.await;
-        assert_eq!(queries.into_inner(), 2);
+        later_callers.await;
+        assert_eq!(query_count.into_inner(), 2);
     }
 
     #[tokio::test]
     async fn a_cancelled_caller_leaves_the_request_to_the_next() {
-        let shared = Arc::new(CatchUps::default());
-        let queries = AtomicU64::new(0);
-        let mut gone = Box::pin(shared.after_now(std::future::pending()));
-        assert!(futures_util::poll!(&mut gone).is_pending());
+        let catch_ups = Arc::new(CatchUps::default());
+        let query_count = AtomicU64::new(0);
+        let mut cancelled_caller = Box::pin(catch_ups.wait_for_fresh_query(std::future::pending()));
+        assert!(futures_util::poll!(&mut cancelled_caller).is_pending());
         let query = async || {
-            queries.fetch_add(1, Ordering::Relaxed);
+            query_count.fetch_add(1, Ordering::Relaxed);
         };
-        let mut waiting = Box::pin(shared.after_now(query()));
-        assert!(futures_util::poll!(&mut waiting).is_pending());
-        drop(gone);
-        waiting.await;
-        assert_eq!(queries.into_inner(), 1);
+        let mut waiting_caller = Box::pin(catch_ups.wait_for_fresh_query(query()));
+        assert!(futures_util::poll!(&mut waiting_caller).is_pending());
+        drop(cancelled_caller);
+        waiting_caller.await;
+        assert_eq!(query_count.into_inner(), 1);
     }
 }

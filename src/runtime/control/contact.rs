@@ -1,6 +1,6 @@
-//! Requires contact with the control group for actions of operators and admins. So a revoked token
-//! cannot take those actions on a node that is cut off. The machine's owner is exempt. All other
-//! requests work without contact, unless the node is no longer a member.
+//! Requires contact with the control group for actions of operators and admins, so that a revoked
+//! token cannot take those actions on a node that is cut off. The machine's owner is exempt. All
+//! other requests work without contact, unless the node is no longer a member.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -15,10 +15,10 @@ use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::scope::Need;
 
 /// A node without contact with the control group for longer than this refuses operator and admin
-/// actions. So a revoked token allows them for at most this long.
+/// actions. So a revoked token can take those actions for at most this long.
 const CONTROL_CONTACT_MAX: Duration = Duration::from_secs(2);
-/// How long such a request waits for contact. It is about the length of an election, so that an
-/// election does not refuse operators, and a refusal still comes within two seconds.
+/// How long an operator's or admin's request waits for contact. This is about the length of an
+/// election, so that an election fails no request, and a refusal still comes within two seconds.
 const CONTROL_CONTACT_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Whether the caller is admitted without contact. The machine's owner always is.
@@ -47,19 +47,20 @@ impl Control {
     /// none. This node's copy of tokens and users may be that old. `None` if the contact is recent
     /// enough.
     #[must_use]
-    pub fn age(&self) -> Option<Duration> {
-        // Every request calls this, so a recent contact is cached. This clock keeps running during
-        // a suspend.
+    pub fn contact_age_if_stale(&self) -> Option<Duration> {
+        // Every request calls this function, so a recent contact is cached. `BootTime` keeps
+        // running during a suspend.
         let now = BootTime::now();
         if now < BootTime::from_millis(self.contact_until_ms.load(Ordering::Relaxed)) {
             return None;
         }
 
-        // The group measures the age with a clock that stops during a suspend.
+        // The group measures the age with a clock that stops during a suspend, so the pause is
+        // added.
         let age = self
             .group
             .contact_age()
-            .map(|age| age + pulse::stood_still_within(age));
+            .map(|age| age + pulse::last_pause_within(age));
 
         match age {
             Some(age) if age <= CONTROL_CONTACT_MAX => {
@@ -69,13 +70,13 @@ impl Control {
                 None
             }
             Some(age) => Some(age),
-            None => Some(self.started.elapsed()),
+            None => Some(self.started_at.elapsed()),
         }
     }
 
-    /// Waits briefly for contact if the action needs it, because an election may be in progress,
-    /// and longer while large entries arrive. Fails with [`NodeError::NoContact`], or with
-    /// [`NodeError::NotAMember`] if contact will never return.
+    /// Waits briefly for contact if the action needs it, because an election may be in progress.
+    /// The wait is extended while large log entries are arriving. Fails with
+    /// [`NodeError::NoContact`], or with [`NodeError::NotAMember`] if contact will never return.
     pub async fn check_contact(&self, caller: &Caller, need: Need) -> Result<(), NodeError> {
         if matches!(caller.via, Via::Token | Via::Session) {
             self.check_membership()?;
@@ -85,8 +86,9 @@ impl Control {
         }
 
         let started = time::mono();
-        while self.age().is_some() {
-            if started.elapsed() >= CONTROL_CONTACT_TIMEOUT && !self.group.is_worth_waiting(started)
+        while self.contact_age_if_stale().is_some() {
+            if started.elapsed() >= CONTROL_CONTACT_TIMEOUT
+                && !self.group.should_extend_wait(started)
             {
                 return Err(NodeError::NoContact {
                     age: self.group.contact_age(),
@@ -106,16 +108,16 @@ mod tests {
     use ringfort_proto::access::scope::{Need, Scope};
 
     #[test]
-    fn only_what_operators_and_admins_may_needs_contact_and_the_owner_never_does() {
-        let by = |via| Caller {
+    fn only_operator_and_admin_actions_need_contact_and_the_owner_is_exempt() {
+        let admin_via = |via| Caller {
             via,
             scopes: [Scope::Admin].into(),
             ..Caller::anonymous(None)
         };
         for via in [Via::Token, Via::Session] {
-            let without = |need| is_exempt(&by(via), need);
-            assert!(!without(Need::Operate));
-            assert!(!without(Need::Admin));
+            let is_allowed_without_contact = |need| is_exempt(&admin_via(via), need);
+            assert!(!is_allowed_without_contact(Need::Operate));
+            assert!(!is_allowed_without_contact(Need::Admin));
             for need in [
                 Need::ReadValues,
                 Need::WriteValues,
@@ -124,11 +126,11 @@ mod tests {
                 Need::Observe,
                 Need::Metrics,
             ] {
-                assert!(without(need), "{need:?}");
+                assert!(is_allowed_without_contact(need), "{need:?}");
             }
         }
         for need in [Need::Operate, Need::Admin, Need::Owner] {
-            assert!(is_exempt(&by(Via::Local), need), "{need:?}");
+            assert!(is_exempt(&admin_via(Via::Local), need), "{need:?}");
         }
     }
 }

@@ -26,8 +26,8 @@ pub struct Edit {
 }
 
 impl Control {
-    /// Records an edit that has been made. Without a control majority it is only logged, so that
-    /// data stays editable.
+    /// Adds an audit entry for an edit that has been made. Without a majority of the control group,
+    /// only a warning is logged, so that data stays editable.
     pub async fn audit_manual_change(
         &self,
         caller: &Caller,
@@ -56,7 +56,7 @@ impl Control {
         }
     }
 
-    /// The last manual edit of a key that is still in the audit.
+    /// The last manual edit of a key, if the audit log still has its entry.
     pub fn last_edit(&self, bucket: &str, key: &Key) -> Option<Edit> {
         let record = AuditAction::EditValue
             .on(ResourceKind::Bucket, bucket)
@@ -72,11 +72,11 @@ impl Control {
         })
     }
 
-    /// The audit names a key by its hash, because keys may contain personal data and many people
-    /// read the audit.
+    /// The audit log identifies a key by its hash, because keys may contain personal data and many
+    /// people read that log.
     fn key_hash(&self, bucket: &str, key: &Key) -> Option<u64> {
         Some(partition::hash_of(
-            self.view().of_any_kind(bucket).ok()?.id,
+            self.view().bucket_of_any_kind(bucket).ok()?.id,
             key.as_bytes(),
         ))
     }

@@ -1,4 +1,4 @@
-//! A view of the control state with its lookups.
+//! A snapshot of the control state, with lookup tables derived from it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use ringfort_proto::sources::definition::Mode;
 
 /// A bucket's kind and quorum numbers, for lookups by id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Known {
+pub struct BucketInfo {
     pub kind: Kind,
     pub numbers: BucketNumbers,
 }
@@ -32,32 +32,34 @@ pub struct Known {
 /// The control state at one point of its log.
 pub struct View {
     pub index: u64,
-    /// The index that another node must have reached before it serves a request of this view.
-    pub needed: u64,
+    /// The control log index that a peer must have applied before it serves a request built from
+    /// this view.
+    pub required_index: u64,
     pub state: Arc<State>,
     /// The members that own a partition.
     pub(crate) owners: BTreeSet<NodeId>,
-    buckets: BTreeMap<BucketId, Known>,
+    buckets: BTreeMap<BucketId, BucketInfo>,
     /// See [`View::operation_scope`].
     name_hashes: HashMap<BucketId, u64>,
     /// Buckets that are shared with a second site.
-    linked: BTreeSet<BucketId>,
-    /// Buckets that an unfinished restore keeps closed.
-    closed: BTreeSet<String>,
-    /// The source that owns each mirrored bucket.
-    mirrors: BTreeMap<String, String>,
+    linked_buckets: BTreeSet<BucketId>,
+    /// Buckets that refuse requests because their restore is unfinished.
+    restoring_buckets: BTreeSet<String>,
+    /// The name of the source that writes each mirrored bucket, by bucket name.
+    mirror_sources: BTreeMap<String, String>,
     /// The change logs, by the id of the bucket whose changes they hold.
     pub logs: BTreeMap<BucketId, Log>,
 }
 
 impl View {
-    /// Builds the view that follows this one. `needed` stays the same if only parts of the state
-    /// have changed that concern no data.
+    /// Builds the successor of this view. The index that peers must have applied stays the same if
+    /// the change does not affect data requests.
     ///
-    /// A leader can die after it has notified only one node of a change. The others then lack that
-    /// change until the next election, so requests must not wait for it unless they have to.
-    pub fn following(&self, index: u64, state: Arc<State>) -> Self {
-        // The parts that concern no data are copied over, so that the comparison ignores them.
+    /// A leader can die after it has notified only one node of a change. The other nodes then lack
+    /// that change until the next election, so requests must not wait for it unless they depend on
+    /// it.
+    pub fn successor(&self, index: u64, state: Arc<State>) -> Self {
+        // Copy the parts that do not affect data requests, so that the comparison ignores them.
         let mut old = State {
             audit: state.audit.clone(),
             access_audit: state.access_audit.clone(),
@@ -69,126 +71,132 @@ impl View {
         old.invites = state.invites.clone();
         old.sessions = state.sessions.clone();
 
-        let needed = if old == *state {
-            self.needed.min(index)
+        let required_index = if old == *state {
+            self.required_index.min(index)
         } else {
             index
         };
         Self {
-            needed,
+            required_index,
             ..Self::new(index, state)
         }
     }
 
     /// `index` is the position of `state` in the control log.
     pub fn new(index: u64, state: Arc<State>) -> Self {
-        let known = |bucket: &Bucket| Known {
+        let info_of = |bucket: &Bucket| BucketInfo {
             kind: bucket.definition.kind,
             numbers: bucket.numbers,
         };
         let buckets = state
             .buckets
             .values()
-            .map(|bucket| (bucket.id, known(bucket)))
+            .map(|bucket| (bucket.id, info_of(bucket)))
             .collect();
 
-        let closed = state
+        let restoring_buckets = state
             .unfinished_restores()
             .flat_map(|restore| restore.closed)
             .collect();
 
-        let mirrors = state
+        let mirror_sources = state
             .sections
             .sources
             .iter()
             .filter(|(_, source)| source.definition.mode == Mode::Mirror);
-        let mirrors = mirrors
+        let mirror_sources = mirror_sources
             .map(|(name, source)| (source.definition.bucket.clone(), name.clone()))
             .collect();
 
-        let first = state.sections.first_bucket_scoped_by_name;
-        let newer = state
-            .user_buckets()
-            .filter(|(_, bucket)| first.is_some_and(|first| bucket.id >= first));
-        let name_hashes = newer
+        let first_scoped_by_name = state.sections.first_bucket_scoped_by_name;
+        let buckets_scoped_by_name = state.user_buckets().filter(|(_, bucket)| {
+            first_scoped_by_name
+                .is_some_and(|first_scoped_by_name| bucket.id >= first_scoped_by_name)
+        });
+        let name_hashes = buckets_scoped_by_name
             .map(|(name, bucket)| (bucket.id, xxh3_64(name.as_bytes())))
             .collect();
 
-        let linked = state
+        let linked_buckets = state
             .site_link()
             .into_iter()
             .flat_map(|link| &link.terms.buckets);
-        let linked = linked
+        let linked_buckets = linked_buckets
             .filter_map(|name| Some(state.buckets.get(name)?.id))
             .collect();
 
         let mut owners = BTreeSet::new();
         for (_, assignment) in state.layout.assignments() {
-            owners.extend(assignment.now.owners.iter().copied());
+            owners.extend(assignment.current.owners.iter().copied());
         }
         owners.retain(|node| state.member(*node).is_some());
 
         Self {
             index,
-            needed: index,
+            required_index: index,
             logs: state.logs(),
             state,
             owners,
             buckets,
             name_hashes,
-            linked,
-            closed,
-            mirrors,
+            linked_buckets,
+            restoring_buckets,
+            mirror_sources,
         }
     }
 
-    /// How much longer the second site needs this tombstone kept, even if it has received it.
-    pub fn tombstone_kept_ms(&self, key: &IndexKey, object: &Object, time: Time) -> u64 {
-        let stamp_ms = object.top().map_or(0, |(stamp, _)| stamp.0 >> 16);
+    /// How much longer this tombstone must be retained for the second site, even if that site has
+    /// received it.
+    pub fn tombstone_retention_left_ms(&self, key: &IndexKey, object: &Object, time: Time) -> u64 {
+        let stamp_ms = object
+            .highest_version()
+            .map_or(0, |(stamp, _)| stamp.0 >> 16);
         let written_ms =
             stamp_ms.saturating_sub_signed(self.state.sections.site.clock_offset_ms.min(0));
 
-        if self.linked.contains(&key.bucket()) {
-            exchange::tombstone_kept_ms(object, time.now_ms(written_ms))
+        if self.linked_buckets.contains(&key.bucket()) {
+            exchange::tombstone_retention_left_ms(object, time.now_ms(written_ms))
         } else {
             0
         }
     }
 
-    /// The bytes that scope an `Idempotency-Key` to one key. They come from the bucket's name, so
-    /// that a second site recognises a retry. An older bucket that is scoped by its id stays so,
-    /// because otherwise a retry would count twice.
+    /// The bytes that scope an `Idempotency-Key` to one key. They are derived from the bucket's
+    /// name, so that a second site recognises a retry. An older bucket remains scoped by its id,
+    /// because a change of scope would apply a retried write twice.
     pub fn operation_scope(&self, key: &IndexKey) -> Vec<u8> {
         match self.name_hashes.get(&key.bucket()) {
-            Some(name) => [&name.to_le_bytes(), key.user_key()].concat(),
+            Some(name_hash) => [&name_hash.to_le_bytes(), key.user_key()].concat(),
             None => key.as_bytes().to_vec(),
         }
     }
 
-    /// Refuses a write that would bypass the fences of a register or the steps of a queue.
-    pub fn check_takes_values(&self, bucket: &str) -> Result<(), NodeError> {
-        // Each register has a floor, and each queue a schema.
+    /// Refuses a plain write to a register or a queue. Such a write would bypass the register's
+    /// fencing tokens or the queue's state transitions.
+    pub fn check_accepts_plain_writes(&self, bucket: &str) -> Result<(), NodeError> {
+        // Fast path for a cluster without registers and queues: each register has an entry in
+        // `floors`, and each queue has a schema.
         if self.state.sections.fences.floors.is_empty() && self.state.sections.schemas.is_empty() {
             return Ok(());
         }
         Ok(self.state.check_takes_values(bucket)?)
     }
 
-    /// Refuses a client's write to a register or queue, or to a mirror's bucket, where a later run
-    /// would undo it.
+    /// Refuses a client's write to a register or a queue. Also refuses a write to a bucket that
+    /// mirrors a file, because the next import would undo the write.
     pub fn check_writable(&self, bucket: &str) -> Result<(), NodeError> {
-        self.check_takes_values(bucket)?;
-        let Some(source) = self.mirrors.get(bucket) else {
+        self.check_accepts_plain_writes(bucket)?;
+        let Some(source) = self.mirror_sources.get(bucket) else {
             return Ok(());
         };
 
-        let why = format!(
+        let message = format!(
             "bucket `{bucket}` mirrors a file, and only source `{source}` writes it; change the file"
         );
-        Err(NodeError::conflict(why))
+        Err(NodeError::conflict(message))
     }
 
-    /// The log of a bucket, and the sinks that a new change goes to.
+    /// The id of a bucket's change log, and the sinks that receive a new change.
     pub fn log_of(&self, bucket: BucketId) -> Option<(BucketId, Addressees)> {
         let log = self.logs.get(&bucket)?;
         Some((log.id, log.sinks.addressees()?))
@@ -205,16 +213,19 @@ impl View {
             .state
             .layout
             .assignments()
-            .flat_map(|(_, assignment)| assignment.writes(numbers));
-        quorums.any(|quorum| rule(quorum).is_met(nodes, 0))
+            .flat_map(|(_, assignment)| assignment.write_quorums(numbers));
+        quorums.any(|quorum| to_owned_quorum(quorum).is_met(nodes, 0))
     }
 
     /// Fails unless these nodes include a read quorum of each partition of a bucket.
     pub fn check_read_quorums(&self, bucket: BucketId, nodes: &[NodeId]) -> Result<(), NodeError> {
-        let known = self.bucket(bucket).ok_or(NodeError::BucketGone)?;
+        let info = self.bucket(bucket).ok_or(NodeError::BucketGone)?;
 
         for (_, assignment) in self.state.layout.assignments() {
-            let layout::Quorum { owners, need } = assignment.reads(known.numbers);
+            let layout::Quorum {
+                owners,
+                required: need,
+            } = assignment.read_quorum(info.numbers);
             let answered = owners.iter().filter(|owner| nodes.contains(owner)).count();
             if answered < need {
                 return Err(NodeError::TooFewOwners { answered, need });
@@ -223,23 +234,23 @@ impl View {
         Ok(())
     }
 
-    /// A bucket whose values may be read and written. Fails like [`Self::of_any_kind`], and for a
-    /// file bucket.
-    pub fn named(&self, name: &str) -> Result<&Bucket, NodeError> {
-        let bucket = self.of_any_kind(name)?;
+    /// A bucket whose values may be read and written. Fails like [`Self::bucket_of_any_kind`], and
+    /// for a file bucket.
+    pub fn value_bucket(&self, name: &str) -> Result<&Bucket, NodeError> {
+        let bucket = self.bucket_of_any_kind(name)?;
         bucket.check_holds_values(name)?;
         Ok(bucket)
     }
 
-    /// Fails if the bucket does not exist or is being restored.
-    pub fn of_any_kind(&self, bucket: &str) -> Result<&Bucket, NodeError> {
-        self.check_open(bucket)?;
-        self.defined(bucket)
+    /// A bucket of any kind. Fails if the bucket does not exist or is being restored.
+    pub fn bucket_of_any_kind(&self, bucket: &str) -> Result<&Bucket, NodeError> {
+        self.check_not_restoring(bucket)?;
+        self.user_bucket(bucket)
     }
 
     /// Refuses a bucket that is being restored.
-    pub fn check_open(&self, bucket: &str) -> Result<(), NodeError> {
-        if self.closed.contains(bucket) {
+    pub fn check_not_restoring(&self, bucket: &str) -> Result<(), NodeError> {
+        if self.restoring_buckets.contains(bucket) {
             Err(NodeError::Restoring {
                 name: bucket.to_owned(),
             })
@@ -249,12 +260,12 @@ impl View {
     }
 
     /// A user's bucket, even while it is being restored.
-    pub fn defined(&self, bucket: &str) -> Result<&Bucket, NodeError> {
+    pub fn user_bucket(&self, bucket: &str) -> Result<&Bucket, NodeError> {
         match self.state.buckets.get(bucket) {
-            Some(found)
+            Some(user_bucket)
                 if !key::is_internal_bucket(bucket) && !restore_marker::is_marker(bucket) =>
             {
-                Ok(found)
+                Ok(user_bucket)
             }
             _ => Err(NodeError::NoSuchBucket {
                 name: bucket.to_owned(),
@@ -262,21 +273,21 @@ impl View {
         }
     }
 
-    pub fn bucket(&self, id: BucketId) -> Option<Known> {
+    pub fn bucket(&self, id: BucketId) -> Option<BucketInfo> {
         self.buckets.get(&id).copied()
     }
 
     /// Whether a bucket is shared with a second site.
     pub fn is_linked(&self, bucket: BucketId) -> bool {
-        self.linked.contains(&bucket)
+        self.linked_buckets.contains(&bucket)
     }
 }
 
-/// Converts a quorum of the layout into the owned form that the cores take.
-pub fn rule(rule: layout::Quorum<'_>) -> Quorum {
+/// Converts a quorum of the layout into the owned form that the quorum state machines take.
+pub fn to_owned_quorum(quorum: layout::Quorum<'_>) -> Quorum {
     Quorum {
-        owners: rule.owners.into_owned(),
-        need: rule.need,
+        owners: quorum.owners.into_owned(),
+        need: quorum.required,
     }
 }
 
@@ -292,7 +303,10 @@ mod tests {
         let second = first.following(6, Arc::new(state.clone()));
         state.layout.version += 1;
         assert_eq!(
-            [second.needed, second.following(7, Arc::new(state)).needed],
+            [
+                second.required_index,
+                second.successor(7, Arc::new(state)).required_index
+            ],
             [5, 7]
         );
     }

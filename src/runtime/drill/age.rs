@@ -1,6 +1,6 @@
-//! Simulates the passing of months for a test. A node distrusts a wall clock that moves alone, and
-//! would remove nothing for days. So this drill also moves the boot time that it is compared with.
-//! Timeouts and leases keep their real clock.
+//! Simulates the passing of months for a test. If only the wall clock moved, the node would detect
+//! a jump and remove no expired values for days. So this drill also moves the boot-time clock with
+//! which the wall clock is compared. Timeouts and leases keep their real clock.
 
 use std::path::Path;
 
@@ -9,10 +9,10 @@ use parking_lot::Mutex;
 use super::{CUT_FILE, number_of, read};
 use ringfort_base::time::{self, BootTime, WallTime};
 
-/// The simulated age. Its lock makes both clocks move in one step.
+/// The simulated elapsed time. The lock makes both clocks move in one step.
 static AGE_MS: Mutex<u64> = Mutex::new(0);
 
-/// Applies the age at the start of a process, which would otherwise begin in the past.
+/// Applies the simulated time at the start of a process, which would otherwise begin in the past.
 pub fn begin() {
     let Some(path) = std::env::var_os(CUT_FILE) else {
         return;
@@ -23,14 +23,15 @@ pub fn begin() {
 pub(super) fn set(age_s: u32, clock_error_s: i64) {
     let mut age_ms = AGE_MS.lock();
     *age_ms = u64::from(age_s) * 1000;
-    time::move_wall(
+    time::set_wall_offset(
         clock_error_s
             .saturating_add(age_s.into())
             .saturating_mul(1000),
     );
 }
 
-/// The boot time, with the age, and the wall time of the same moment.
+/// Reads both clocks at the same moment: the milliseconds since boot plus the simulated time, and
+/// the wall time.
 pub(crate) fn read_clocks() -> (u64, WallTime) {
     let age_ms = AGE_MS.lock();
     (BootTime::now().as_millis() + *age_ms, WallTime::now())

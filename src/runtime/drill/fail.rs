@@ -1,5 +1,6 @@
-//! Causes real failures of the process or a part of it, to exercise reporting and takeover.
-//! `WORD@NODE` addresses one node, and `WORD` every node that reads the file.
+//! Causes real failures of the process or a part of it, to exercise crash reporting and takeover.
+//! In the drill file, `WORD@NODE` addresses one node, and `WORD` addresses every node that reads
+//! the file.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,7 +14,8 @@ use ringfort_base::cgroup::Group;
 use ringfort_base::id::NodeId;
 use ringfort_base::{exit, memory};
 
-/// The number of tasks that wait for the lock. It exceeds the number of threads in a runtime.
+/// The number of tasks that the `deadlock` drill blocks. It exceeds the number of threads in a
+/// runtime.
 const BLOCKED_TASKS: usize = 1024;
 /// Bytes allocated at a time until memory runs out.
 const ALLOCATION_BYTES: usize = 4 * 1024 * 1024;
@@ -21,14 +23,14 @@ const ALLOCATION_BYTES: usize = 4 * 1024 * 1024;
 static PANIC_IN_REQUEST: AtomicBool = AtomicBool::new(false);
 static PANIC_IN_BODY: AtomicBool = AtomicBool::new(false);
 static PANIC_IN_FEED: AtomicBool = AtomicBool::new(false);
-static LOCK: Mutex<()> = Mutex::new(());
+static DEADLOCK_MUTEX: Mutex<()> = Mutex::new(());
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum DrillFailure {
     PanicRequest,
-    /// While a response body is being sent.
+    /// Panics while a response body is being sent.
     PanicBody,
-    /// In the task that feeds a response body or passes on a request body.
+    /// Panics in the task that produces a response body or passes on a request body.
     PanicFeed,
     PanicTask,
     Abort,
@@ -39,7 +41,7 @@ enum DrillFailure {
     Loop,
 }
 
-const ALL: [(&str, DrillFailure); 10] = [
+const FAILURES_BY_KEYWORD: [(&str, DrillFailure); 10] = [
     ("panic-request", DrillFailure::PanicRequest),
     ("panic-body", DrillFailure::PanicBody),
     ("panic-feed", DrillFailure::PanicFeed),
@@ -62,30 +64,30 @@ impl Failures {
     /// Ignores the words that are already in the file, which were meant for the previous process.
     /// `exit1-always` is the exception.
     pub(super) fn begin(text: &str, node: NodeId) -> Self {
-        let mut seen = named(text, node);
+        let mut seen = named_failures(text, node);
         seen.remove(&DrillFailure::Loop);
         Self { node, seen }
     }
 
     /// Causes each failure whose word is new.
     pub(super) fn trigger_new(&mut self, text: &str) {
-        let now = named(text, self.node);
-        for failure in now.difference(&self.seen) {
-            fail(*failure);
+        let current_failures = named_failures(text, self.node);
+        for failure in current_failures.difference(&self.seen) {
+            cause_failure(*failure);
         }
-        self.seen = now;
+        self.seen = current_failures;
     }
 }
 
-fn named(text: &str, node: NodeId) -> BTreeSet<DrillFailure> {
+fn named_failures(text: &str, node: NodeId) -> BTreeSet<DrillFailure> {
     keywords_for(node, text)
         .split_whitespace()
-        .filter_map(|word| ALL.iter().find(|(name, _)| *name == word))
+        .filter_map(|word| FAILURES_BY_KEYWORD.iter().find(|(name, _)| *name == word))
         .map(|(_, failure)| *failure)
         .collect()
 }
 
-/// Called when a request begins. Panics if a drill has ordered it.
+/// Called when a request begins. Panics if a drill has requested that.
 #[expect(clippy::panic, reason = "a drill: this is what it is for")]
 pub fn maybe_panic_in_request() {
     if take_flag(&PANIC_IN_REQUEST) {
@@ -109,13 +111,14 @@ pub fn maybe_panic_in_feed() {
     }
 }
 
-/// Clears the flag, and returns whether it was set. The load saves a write in the usual case.
+/// Clears the flag, and returns whether it was set. Loading it first avoids a write in the usual
+/// case.
 fn take_flag(flag: &AtomicBool) -> bool {
     flag.load(Ordering::Relaxed) && flag.swap(false, Ordering::SeqCst)
 }
 
 #[expect(clippy::panic, reason = "a drill: this is what it is for")]
-fn fail(failure: DrillFailure) {
+fn cause_failure(failure: DrillFailure) {
     tracing::warn!(?failure, "a drill makes this node fail");
     match failure {
         DrillFailure::PanicRequest => PANIC_IN_REQUEST.store(true, Ordering::SeqCst),
@@ -127,28 +130,29 @@ fn fail(failure: DrillFailure) {
         DrillFailure::Abort => std::process::abort(),
         DrillFailure::Segv => memory::segfault(),
         DrillFailure::Deadlock => block_all_threads(),
-        DrillFailure::Exit1 | DrillFailure::Loop => exit::drill(),
+        DrillFailure::Exit1 | DrillFailure::Loop => exit::die_for_drill(),
         DrillFailure::Oom => exhaust_memory(),
     }
 }
 
 /// Blocks all threads of the runtime on a lock that is never released.
 fn block_all_threads() {
-    let held = thread::Builder::new().name("drill".to_owned()).spawn(|| {
-        let _held = LOCK.lock();
+    let holder_thread = thread::Builder::new().name("drill".to_owned()).spawn(|| {
+        let _held = DEADLOCK_MUTEX.lock();
         loop {
             thread::park();
         }
     });
-    if held.is_err() {
+    if holder_thread.is_err() {
         return;
     }
 
-    // A task that gets the lock before the thread does releases it and tries again.
+    // A task may get the lock before the thread above does. It then releases the lock and tries
+    // again.
     for _ in 0..BLOCKED_TASKS {
         worker::spawn("drilled lock", async {
             loop {
-                drop(LOCK.lock());
+                drop(DEADLOCK_MUTEX.lock());
                 tokio::task::yield_now().await;
             }
         });
@@ -163,32 +167,36 @@ fn exhaust_memory() {
         );
         return;
     }
-    let taken = thread::Builder::new().name("drill".to_owned()).spawn(|| {
-        let mut all = Vec::new();
+    let allocating_thread = thread::Builder::new().name("drill".to_owned()).spawn(|| {
+        let mut allocations = Vec::new();
         loop {
             // The bytes must not be zero, or the kernel would not back the pages.
-            all.push(vec![1_u8; ALLOCATION_BYTES]);
-            std::hint::black_box(&all);
+            allocations.push(vec![1_u8; ALLOCATION_BYTES]);
+            std::hint::black_box(&allocations);
         }
     });
-    drop(taken);
+    drop(allocating_thread);
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{DrillFailure, Failures, named};
+    use super::{DrillFailure, Failures, named_failures};
     use ringfort_base::id::NodeId;
 
     #[test]
-    fn only_the_named_node_fails_and_not_for_what_stood_there_before() {
-        let failures_in = |text| named(text, NodeId(2)).into_iter().collect::<Vec<_>>();
+    fn only_the_named_node_fails_and_keywords_present_at_start_are_ignored() {
+        let failures_in = |text| {
+            named_failures(text, NodeId(2))
+                .into_iter()
+                .collect::<Vec<_>>()
+        };
         assert_eq!(
             failures_in("bulk abort@2 segv@1 loss=5 oom nonsense@2"),
             [DrillFailure::Abort, DrillFailure::Oom]
         );
         assert_eq!(failures_in("abort@22 abort@ @2"), []);
-        let before = Failures::begin("abort@2 exit1-always@2", NodeId(2));
-        assert!(before.seen.contains(&DrillFailure::Abort));
-        assert!(!before.seen.contains(&DrillFailure::Loop));
+        let at_start = Failures::begin("abort@2 exit1-always@2", NodeId(2));
+        assert!(at_start.seen.contains(&DrillFailure::Abort));
+        assert!(!at_start.seen.contains(&DrillFailure::Loop));
     }
 }

@@ -1,5 +1,6 @@
-//! A task panics while the drill file contains `panic-kept`. This exercises task restarts, and the
-//! takeover when they do not help.
+//! A supervised task panics while the drill file contains `panic-kept`. This exercises task
+//! restarts, and what follows when they do not help: the process exits, and the supervisor takes
+//! over.
 
 use std::path::PathBuf;
 
@@ -14,7 +15,7 @@ pub fn begin() {
     let Some(path) = std::env::var_os(CUT_FILE).map(PathBuf::from) else {
         return;
     };
-    worker::keep("drilled", move || panic_on_keyword(path.clone()));
+    worker::spawn_supervised("drilled", move || panic_on_keyword(path.clone()));
 }
 
 #[expect(clippy::panic, reason = "a drill: this is what it is for")]

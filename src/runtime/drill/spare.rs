@@ -1,15 +1,16 @@
-//! Turns parts off while the drill file names them, to show their cost and the effect of their
-//! absence. `no-box` stops the black box, and `no-seats` the choice of voters.
+//! Turns features off while the drill file names them, to show their cost and the effect of their
+//! absence. `no-box` stops the black box (the recorder of logs and metrics), and `no-seats` stops
+//! changes to the control group's voters.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-static NO_BOX: AtomicBool = AtomicBool::new(false);
+static NO_BLACK_BOX: AtomicBool = AtomicBool::new(false);
 static NO_VOTER_CHANGES: AtomicBool = AtomicBool::new(false);
 
-/// Turns off the parts that the text names, and turns on the others.
+/// Turns off the features that the text names, and turns on the others.
 pub(super) fn apply(text: &str) {
     let parts = [
-        ("no-box", "the black box", &NO_BOX),
+        ("no-box", "the black box", &NO_BLACK_BOX),
         (
             "no-seats",
             "the looks at who should vote",
@@ -17,16 +18,19 @@ pub(super) fn apply(text: &str) {
         ),
     ];
     for (word, part, is_off) in parts {
-        let named = text.split_whitespace().any(|given| given == word);
-        if is_off.swap(named, Ordering::Relaxed) != named {
-            tracing::warn!("a drill turned {part} {}", if named { "off" } else { "on" });
+        let is_named = text.split_whitespace().any(|file_word| file_word == word);
+        if is_off.swap(is_named, Ordering::Relaxed) != is_named {
+            tracing::warn!(
+                "a drill turned {part} {}",
+                if is_named { "off" } else { "on" }
+            );
         }
     }
 }
 
-/// Whether the black box neither sends logs to peers nor samples figures.
+/// Whether the black box is off, so that it neither sends logs to peers nor samples metrics.
 pub fn skips_blackbox() -> bool {
-    NO_BOX.load(Ordering::Relaxed)
+    NO_BLACK_BOX.load(Ordering::Relaxed)
 }
 
 /// Whether changes to the set of voters are suspended.

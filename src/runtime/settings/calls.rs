@@ -1,5 +1,5 @@
-//! How sinks, sources, tasks, the app, the site link and single sign-on reach their servers:
-//! through the site's proxy, and with its authorities.
+//! How sinks, sources, tasks, the app, the site link and single sign-on connect to their servers:
+//! through the site's proxy, and trusting the site's certificate authorities.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -42,14 +42,16 @@ pub enum CallError {
     UnknownIssuer(#[source] ConnectError),
 }
 
+/// The settings for outgoing connections.
 #[derive(Debug, Default)]
 pub struct Calls {
     pub proxy: Option<Proxy>,
-    direct: Vec<String>,
+    proxy_exemptions: Vec<String>,
     /// The site's authorities, as PEM text or a file. They are trusted in addition to the system's.
     authorities: Option<String>,
-    loaded: Mutex<Option<(Instant, Arc<RootCertStore>)>>,
-    /// The cluster is a restored copy.
+    /// The parsed authorities, and when they were loaded.
+    cached_authorities: Mutex<Option<(Instant, Arc<RootCertStore>)>>,
+    /// Set on a restored copy of a cluster, which must connect to no server.
     refuses_all: bool,
 }
 
@@ -57,16 +59,16 @@ impl Calls {
     pub(super) fn of(config: &Config) -> Self {
         Self {
             proxy: config
-                .named("call_proxy")
-                .and_then(|checked| checked.parse().ok()),
-            direct: config.list("call_direct"),
-            authorities: config.named("call_ca"),
-            loaded: Mutex::default(),
+                .non_empty_value("call_proxy")
+                .and_then(|url| url.parse().ok()),
+            proxy_exemptions: config.list("call_direct"),
+            authorities: config.non_empty_value("call_ca"),
+            cached_authorities: Mutex::default(),
             refuses_all: false,
         }
     }
 
-    /// For a restored copy, which connects to no server.
+    /// Settings that refuse every connection, for a restored copy.
     pub(super) fn refusing() -> Self {
         Self {
             refuses_all: true,
@@ -83,10 +85,10 @@ impl Calls {
         }
     }
 
-    /// Gives an endpoint the proxy, if it is to use one.
-    pub fn route(&self, endpoint: &mut Endpoint) {
+    /// Sets the endpoint's proxy, unless the endpoint is on loopback or exempt from the proxy.
+    pub fn apply_proxy(&self, endpoint: &mut Endpoint) {
         let is_exempt = || {
-            self.direct
+            self.proxy_exemptions
                 .iter()
                 .any(|entry| proxy::is_exempt(entry, &endpoint.address()))
         };
@@ -99,7 +101,7 @@ impl Calls {
     /// Connects to a server. After an error, the server has received no request.
     pub async fn connect(&self, endpoint: &mut Endpoint) -> Result<Box<dyn Stream>, CallError> {
         self.check_allowed()?;
-        self.route(endpoint);
+        self.apply_proxy(endpoint);
 
         if !endpoint.is_tls {
             let stream = Box::pin(endpoint.connect_tcp()).await?;
@@ -108,29 +110,32 @@ impl Calls {
 
         Box::pin(endpoint.connect(self.authorities().await?))
             .await
-            .map_err(|why| {
-                if !matches!(why, ConnectError::UnknownIssuer { .. }) {
-                    return CallError::Connect(why);
+            .map_err(|error| {
+                if !matches!(error, ConnectError::UnknownIssuer { .. }) {
+                    return CallError::Connect(error);
                 }
-                // The cache is cleared, because the owner may now add the authority to the system.
-                *self.loaded.lock() = None;
-                CallError::UnknownIssuer(why)
+                // Clear the cache, because the machine's owner may now add the missing authority to
+                // the system's trust store.
+                *self.cached_authorities.lock() = None;
+                CallError::UnknownIssuer(error)
             })
     }
 
     /// The trusted authorities. They are cached for a minute.
     pub async fn authorities(&self) -> Result<Arc<RootCertStore>, CallError> {
-        if let Some((loaded_at, cached)) = self.loaded.lock().clone()
+        if let Some((loaded_at, cached)) = self.cached_authorities.lock().clone()
             && loaded_at.elapsed() < AUTHORITIES_TTL
         {
             return Ok(cached);
         }
 
-        let own = self.authorities.clone();
-        let load = move || match own {
+        let site_authorities = self.authorities.clone();
+        let load = move || match site_authorities {
             // A container may have no system authorities, so a failure to load those is ignored.
-            Some(own) => roots::load(Some(&own))
-                .map(|own| [own, roots::load(None).unwrap_or_default()].concat())
+            Some(site_authorities) => roots::load(Some(&site_authorities))
+                .map(|site_authorities| {
+                    [site_authorities, roots::load(None).unwrap_or_default()].concat()
+                })
                 .map_err(CallError::OwnAuthorities),
             None => roots::load(None).map_err(CallError::SystemAuthorities),
         };
@@ -139,7 +144,7 @@ impl Calls {
             Ok(load().map(roots::store))
         });
         let loaded = loaded.await??;
-        *self.loaded.lock() = Some((time::mono(), Arc::clone(&loaded)));
+        *self.cached_authorities.lock() = Some((time::mono(), Arc::clone(&loaded)));
         Ok(loaded)
     }
 }

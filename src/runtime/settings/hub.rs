@@ -1,4 +1,5 @@
-//! The settings for check-ins with the vendor, and for the update window.
+//! The settings for check-ins with the vendor's hub, and for the time window in which updates may
+//! be installed.
 
 use std::time::Duration;
 
@@ -11,7 +12,8 @@ use ringfort_proto::hub::address::HubAddress;
 use ringfort_proto::hub::window::Window;
 
 const HUB_INTERVAL: Duration = Duration::from_secs(15 * 60);
-/// For a summary by mail, and for the list of releases.
+/// The default interval without a hub server, for mailing the summary and reading the list of
+/// releases.
 const DAILY_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
 #[derive(Debug, Clone, Default)]
@@ -20,27 +22,29 @@ pub struct HubSettings {
     pub client: Option<HubClient>,
     /// Set if `hub_url` is a mail address.
     pub mail_to: Option<String>,
+    /// Whether the hub's requests for support bundles are granted.
     pub consent: Consent,
-    pub every: Duration,
-    /// The window, and its text as the admin wrote it.
+    pub check_in_interval: Duration,
+    /// The update window, and its text as the admin wrote it.
     pub window: Option<(Window, String)>,
 }
 
 impl HubSettings {
     pub(super) fn of(config: &Config, server_at: impl Fn(String) -> Vendor) -> Self {
-        let url = config.named("hub_url").unwrap_or_default();
+        let url = config.non_empty_value("hub_url").unwrap_or_default();
         let (client, mail_to) = match HubAddress::parse(&url) {
             Ok(HubAddress::Http { site, token }) => (
                 Some(HubClient::new(server_at(url.clone()), site, token)),
                 None,
             ),
             Ok(HubAddress::Mail(address)) => (None, Some(address.to_owned())),
-            // The configuration has refused any invalid value.
+            // The address is unset, because the configuration has already refused any invalid
+            // value.
             Err(_unset) => (None, None),
         };
 
         let every_ms = config
-            .named("check_in_every")
+            .non_empty_value("check_in_every")
             .and_then(|text| units::parse_duration_ms(&text).ok());
         let every = match every_ms {
             Some(every_ms) => Duration::from_millis(every_ms),
@@ -49,15 +53,15 @@ impl HubSettings {
         };
 
         Self {
-            every,
+            check_in_interval: every,
             client,
             mail_to,
             consent: config
-                .named("hub_bundles")
-                .and_then(|name| Consent::named(&name))
+                .non_empty_value("hub_bundles")
+                .and_then(|name| Consent::from_name(&name))
                 .unwrap_or_default(),
             window: config
-                .named("update_window")
+                .non_empty_value("update_window")
                 .and_then(|text| Some((text.parse().ok()?, text))),
         }
     }

@@ -1,4 +1,4 @@
-//! The mail settings, and the message headers that follow from them.
+//! The mail settings, and the composition of messages from them.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -24,14 +24,15 @@ pub struct MailOptions {
     password: Option<Password>,
     pub from: String,
     pub to: Vec<String>,
-    /// `ALARM=ADDRESS`, for alarms of the app.
-    pub of_alarms: Vec<String>,
-    /// PEM text or a file of authorities; `None` for those of the system.
+    /// The recipients of the app's alarms, each as `ALARM=ADDRESS`.
+    pub alarm_recipients: Vec<String>,
+    /// The trusted certificate authorities, as PEM text or a file name. `None` uses the system's
+    /// trust store.
     pub authorities: Option<String>,
     /// Whether the cluster has a `mail_ca` that this machine must not use.
     ignores_authorities: bool,
-    /// Whether to send a mail each Monday even if nothing is wrong. Its absence then shows that
-    /// mail is broken.
+    /// Whether to send a mail each Monday even if nothing is wrong. A missing weekly mail then
+    /// shows that sending is broken.
     pub is_weekly: bool,
     /// The name with which this machine greets the relay.
     pub host: String,
@@ -41,7 +42,7 @@ pub struct MailOptions {
 enum Password {
     /// The password is the file's first line.
     File(PathBuf),
-    OfCluster(Secret),
+    FromClusterSettings(Secret),
 }
 
 /// How the connection to a relay is protected.
@@ -136,45 +137,46 @@ pub fn check(key: &str, value: &str) -> Result<(), MailError> {
 }
 
 impl MailOptions {
-    pub fn of(config: &Config, shared_password: Option<&Secret>, name: &str) -> Option<Self> {
-        // The owner's password goes only to the owner's relay: an admin must not get it by naming
-        // another one.
-        let file = if config.is_of_cluster(MAIL_SERVER) {
+    pub fn of(config: &Config, shared_password: Option<&Secret>, node_name: &str) -> Option<Self> {
+        // The password in the machine's file goes only to the relay that the same file names. An
+        // admin must not be able to get the password by setting another relay for the cluster.
+        let password_file = if config.is_set_by_cluster(MAIL_SERVER) {
             None
         } else {
-            config.named("mail_password_file")
+            config.non_empty_value("mail_password_file")
         };
-        // An admin must not get it either by naming an authority that lets another server
-        // impersonate that relay.
-        let ignores_authorities = file.is_some() && config.is_of_cluster("mail_ca");
-        let password = match file {
-            Some(file) => Some(Password::File(file.into())),
-            None => shared_password.cloned().map(Password::OfCluster),
+        // Nor may an admin get the password by setting a certificate authority that lets another
+        // server impersonate that relay.
+        let ignores_authorities = password_file.is_some() && config.is_set_by_cluster("mail_ca");
+        let password = match password_file {
+            Some(password_file) => Some(Password::File(password_file.into())),
+            None => shared_password.cloned().map(Password::FromClusterSettings),
         };
 
-        // RFC 5321 §4.1.4 asks for the full name, which the kernel often does not have.
+        // RFC 5321 §4.1.4 asks for the fully qualified host name, which the kernel often does not
+        // know.
         let full_name = config
             .names()
             .into_iter()
             .find(|name| name.contains('.') && name.parse::<IpAddr>().is_err());
 
         Some(Self {
-            server: config.named(MAIL_SERVER)?,
-            user: config.named("mail_user").unwrap_or_default(),
+            server: config.non_empty_value(MAIL_SERVER)?,
+            user: config.non_empty_value("mail_user").unwrap_or_default(),
             password,
             from: config
-                .named("mail_from")
-                .unwrap_or_else(|| format!("ringfort@{name}")),
+                .non_empty_value("mail_from")
+                .unwrap_or_else(|| format!("ringfort@{node_name}")),
             to: config.list("mail_to"),
-            of_alarms: config.list("mail_alarms"),
+            alarm_recipients: config.list("mail_alarms"),
             authorities: if ignores_authorities {
                 None
             } else {
-                config.named("mail_ca")
+                config.non_empty_value("mail_ca")
             },
             ignores_authorities,
             is_weekly: config
-                .named("mail_weekly")
+                .non_empty_value("mail_weekly")
                 .is_some_and(|value| value == "true"),
             host: full_name.unwrap_or_else(|| {
                 rustix::system::uname()
@@ -194,8 +196,8 @@ impl MailOptions {
         }
     }
 
-    /// The same relay with the recipients of bundles. A site without a support address sends them
-    /// to `mail_to`.
+    /// These options, addressed to the recipients of support bundles. A site without a support
+    /// address sends bundles to `mail_to`.
     pub fn for_bundles(&self, support: &Support) -> Option<Self> {
         let to = if support.mail.is_empty() {
             &self.to
@@ -213,38 +215,39 @@ impl MailOptions {
         Self { to, ..self.clone() }
     }
 
-    /// The own recipients of an alarm of the app, or with `None` those of any.
+    /// The recipients that are configured for one alarm of the app. With `None`, returns the
+    /// recipients of all its alarms.
     pub fn recipients_of(&self, alarm: Option<&str>) -> Vec<String> {
-        let all = self
-            .of_alarms
+        let rules = self
+            .alarm_recipients
             .iter()
             .filter_map(|item| item.split_once('='));
         let matching =
-            all.filter(|(name, _)| alarm.is_none_or(|alarm| [alarm, "*"].contains(&name.trim())));
+            rules.filter(|(name, _)| alarm.is_none_or(|alarm| [alarm, "*"].contains(&name.trim())));
         BTreeSet::from_iter(matching.map(|(_, to)| to.trim().to_owned()))
             .into_iter()
             .collect()
     }
 
-    /// The relay's password, if there is one. It blocks, because it may read a file.
+    /// The relay's password, if there is one. Blocks, because the password may be in a file.
     pub fn password(&self) -> Result<Option<String>, MailError> {
         Ok(match &self.password {
             None => None,
-            Some(Password::OfCluster(secret)) => Some(secret.reveal().to_owned()),
+            Some(Password::FromClusterSettings(secret)) => Some(secret.reveal().to_owned()),
             Some(Password::File(file)) => {
-                let unreadable = |source| MailError::PasswordFile {
+                let to_file_error = |source| MailError::PasswordFile {
                     path: file.clone(),
                     source,
                 };
-                let bytes = std::fs::read(file).map_err(unreadable)?;
+                let bytes = std::fs::read(file).map_err(to_file_error)?;
                 let text = text::decode(&bytes)
-                    .map_err(|error| unreadable(std::io::Error::other(error)))?;
+                    .map_err(|error| to_file_error(std::io::Error::other(error)))?;
                 Some(text.lines().next().unwrap_or_default().to_owned())
             }
         })
     }
 
-    pub fn message(&self, subject: &str, parts: MultiPart) -> Result<Vec<u8>, MailError> {
+    pub fn compose(&self, subject: &str, parts: MultiPart) -> Result<Vec<u8>, MailError> {
         let id = format!(
             "<{:032x}@ringfort>",
             rng::u128().map_err(MailError::Random)?
@@ -261,8 +264,8 @@ impl MailOptions {
         Ok(message.multipart(parts)?.formatted())
     }
 
-    pub fn text(&self, subject: &str, text: String) -> Result<Vec<u8>, MailError> {
-        self.message(
+    pub fn compose_text(&self, subject: &str, text: String) -> Result<Vec<u8>, MailError> {
+        self.compose(
             subject,
             MultiPart::mixed().singlepart(SinglePart::plain(text)),
         )
@@ -307,10 +310,10 @@ mod tests {
                 .unwrap();
         let config = machine
             .with_cluster(&[("mail_ca".to_owned(), Secret::new("/ca.pem".to_owned()))].into());
-        let ignoring = MailOptions::of(&config, None, "n1").unwrap();
-        assert_eq!(ignoring.authorities, None);
+        let ignoring_options = MailOptions::of(&config, None, "n1").unwrap();
+        assert_eq!(ignoring_options.authorities, None);
         assert!(
-            ignoring
+            ignoring_options
                 .certificate_advice()
                 .contains("ignores the cluster's `mail_ca`")
         );
@@ -326,10 +329,10 @@ mod tests {
     }
 
     #[test]
-    fn a_line_end_in_a_subject_begins_no_header() {
+    fn a_line_break_in_a_subject_cannot_inject_a_header() {
         let mail = String::from_utf8(
             options()
-                .text("n1\r\nBcc: all@site.example", "x".to_owned())
+                .compose_text("n1\r\nBcc: all@site.example", "x".to_owned())
                 .unwrap(),
         )
         .unwrap();
@@ -338,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_end_in_an_address_begins_no_header() {
+    fn a_line_break_in_an_address_is_refused() {
         for text in [
             "a@site.example\r\nBcc: all@site.example",
             "\"A\r\nBcc: all@site.example\" <a@site.example>",
@@ -354,7 +357,10 @@ mod tests {
                     ..options()
                 },
             ] {
-                assert!(options.text("s", "x".to_owned()).is_err(), "{options:?}");
+                assert!(
+                    options.compose_text("s", "x".to_owned()).is_err(),
+                    "{options:?}"
+                );
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The public keys whose releases this machine accepts: the built-in ones, and those in
+//! The public keys that verify releases on this machine: the built-in keys, and those in
 //! `update_keys`.
 
 use std::io;
@@ -11,16 +11,16 @@ use zipsign_api::keys::{ParseKeyError, parse_signing_key, parse_verifying_key};
 use ringfort_base::codec;
 
 /// The prefix of a key that is written in the setting itself, in hex.
-const INLINE: &str = "ed25519:";
+const INLINE_PREFIX: &str = "ed25519:";
 
 #[derive(RustEmbed)]
 #[folder = "../../installer/keys"]
-struct BuiltIn;
+struct BuiltInKeys;
 
 /// Why a public key for releases cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum ReleaseKeyError {
-    #[error("`{INLINE}` needs 64 hex digits")]
+    #[error("`{INLINE_PREFIX}` needs 64 hex digits")]
     MalformedInline,
     #[error("{}: {source}", path.display())]
     Io { path: PathBuf, source: io::Error },
@@ -41,7 +41,7 @@ fn parse(bytes: &[u8]) -> Result<VerifyingKey, ParseKeyError> {
 }
 
 fn read(entry: &str) -> Result<VerifyingKey, ReleaseKeyError> {
-    match entry.strip_prefix(INLINE) {
+    match entry.strip_prefix(INLINE_PREFIX) {
         Some(hex) => codec::from_hex(hex).ok_or(ReleaseKeyError::MalformedInline),
         None => read_file(Path::new(entry)),
     }
@@ -62,9 +62,9 @@ pub fn read_file(path: &Path) -> Result<VerifyingKey, ReleaseKeyError> {
 
 /// The built-in and the configured keys. A key that cannot be read is skipped. Blocks.
 pub fn trusted(configured: &[String]) -> Vec<VerifyingKey> {
-    let built_in = BuiltIn::iter()
+    let built_in = BuiltInKeys::iter()
         .filter(|name| name.ends_with(".pub"))
-        .filter_map(|name| BuiltIn::get(&name));
+        .filter_map(|name| BuiltInKeys::get(&name));
     let configured = configured.iter().map(|entry| {
         read(entry).inspect_err(|error| {
             let error = error.to_string();
@@ -83,7 +83,8 @@ pub fn inline(list: &str) -> Result<String, ReleaseKeyError> {
         .split(',')
         .map(str::trim)
         .filter(|entry| !entry.is_empty());
-    let keys = entries.map(|entry| read(entry).map(|key| format!("{INLINE}{}", codec::hex(&key))));
+    let keys =
+        entries.map(|entry| read(entry).map(|key| format!("{INLINE_PREFIX}{}", codec::hex(&key))));
     Ok(keys.collect::<Result<Vec<_>, _>>()?.join(","))
 }
 
@@ -95,7 +96,7 @@ mod tests {
     use super::{ReleaseKeyError, read_file};
 
     #[test]
-    fn a_private_key_is_named_as_one() {
+    fn a_private_key_is_refused_with_its_own_error() {
         let private = encode_signing_key(&SigningKey::from_bytes(&[7; 32]));
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), private.as_bytes()).unwrap();

@@ -20,24 +20,31 @@ pub struct S3Folder {
 }
 
 impl S3Folder {
-    pub(super) fn of(config: &Config, shared: &Settings) -> Option<Self> {
-        let folder = config.named("backup_s3_folder").unwrap_or_default();
-        let kms_key = config.named("backup_s3_kms_key");
-        // S3 refuses a KMS key without a method.
+    pub(super) fn of(config: &Config, cluster_settings: &Settings) -> Option<Self> {
+        let folder = config
+            .non_empty_value("backup_s3_folder")
+            .unwrap_or_default();
+        let kms_key = config.non_empty_value("backup_s3_kms_key");
+        // S3 refuses a KMS key without an encryption method.
         let encryption = config
-            .named("backup_s3_encryption")
+            .non_empty_value("backup_s3_encryption")
             .or_else(|| kms_key.as_ref().map(|_| "aws:kms".to_owned()));
 
         Some(Self {
-            url: config.named(S3_URL)?.trim_end_matches('/').to_owned(),
+            url: config
+                .non_empty_value(S3_URL)?
+                .trim_end_matches('/')
+                .to_owned(),
             prefix: folder
                 .split('/')
                 .filter(|name| !name.is_empty())
                 .flat_map(|name| [name, "/"])
                 .collect(),
-            region: config.named("backup_s3_region").unwrap_or_default(),
-            access_key: config.named("backup_s3_access_key"),
-            secret: shared.get(S3_SECRET).cloned(),
+            region: config
+                .non_empty_value("backup_s3_region")
+                .unwrap_or_default(),
+            access_key: config.non_empty_value("backup_s3_access_key"),
+            secret: cluster_settings.get(S3_SECRET).cloned(),
             encryption,
             kms_key,
         })

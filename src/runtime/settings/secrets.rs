@@ -1,45 +1,48 @@
-//! Binds each hidden secret to the relay, proxy and authority that it was set with. Otherwise an
-//! admin could read it by naming one of their own. The owner of a machine can read its disk anyway.
+//! Binds each stored secret to the server, proxy and certificate authority that it was set with.
+//! Otherwise an admin could read the secret by pointing those settings at their own server. The
+//! owner of a machine is mostly exempt, because the owner can read its disk anyway.
 
 use ringfort_base::redact;
 use ringfort_proto::control::settings::{self, Changes, MAIL_PASSWORD, MAIL_SERVER, Settings};
 use ringfort_proto::control::settings::{OIDC_SECRET, S3_SECRET, S3_URL};
 
 /// The settings whose URL may contain a secret.
-const ADDRESSES: [&str; 3] = ["update_url", "support_url", "hub_url"];
+const URL_SETTINGS: [&str; 3] = ["update_url", "support_url", "hub_url"];
 /// The settings that decide through which proxy, and with which authority, those URLs are reached.
 pub(super) const ROUTE_SETTINGS: [&str; 2] = ["update_proxy", "update_ca"];
 
-/// Whether whoever controls this setting could read a password or a signature in the address.
-pub(super) fn reveals(route: &str, address: &str) -> bool {
-    // A proxy sees nothing inside TLS, unless it also has an authority.
+/// Whether whoever controls the setting `route_setting` could read a password or a signature in
+/// `address`.
+pub(super) fn reveals(route_setting: &str, address: &str) -> bool {
+    // A proxy can read only plain HTTP. Reading HTTPS takes a trusted certificate authority.
     redact::addresses(address) != address
-        && (route == "update_ca") == address.starts_with("https://")
+        && (route_setting == "update_ca") == address.starts_with("https://")
 }
 
-fn is_new(settings: &Settings, changes: &Changes, key: &str) -> bool {
+fn gets_new_value(settings: &Settings, changes: &Changes, key: &str) -> bool {
     changes
         .get(key)
         .and_then(Option::as_ref)
         .is_some_and(|new| settings.get(key) != Some(new))
 }
 
-/// A setting that an admin changes, and the stored address whose secret it would reveal.
-pub(super) fn revealed(
+/// If the changes would reveal the secret in a stored URL, returns the changed proxy or authority
+/// setting, and the setting that holds the URL.
+pub(super) fn find_revealing_change(
     settings: &Settings,
     changes: &Changes,
 ) -> Option<(&'static str, &'static str)> {
-    for route in ROUTE_SETTINGS {
-        if !is_new(settings, changes, route) {
+    for route_setting in ROUTE_SETTINGS {
+        if !gets_new_value(settings, changes, route_setting) {
             continue;
         }
 
-        for key in ADDRESSES {
+        for key in URL_SETTINGS {
             if !changes.contains_key(key)
                 && let Some(address) = settings.get(key)
-                && reveals(route, address.reveal())
+                && reveals(route_setting, address.reveal())
             {
-                return Some((route, key));
+                return Some((route_setting, key));
             }
         }
     }
@@ -57,23 +60,27 @@ pub fn dropped_passwords(
         dropped.push(MAIL_PASSWORD);
     }
 
-    for (address, secret) in [("oidc_issuer", OIDC_SECRET), (S3_URL, S3_SECRET)] {
-        let changes_server =
-            is_new(settings, changes, address) && (!is_owner || settings.contains_key(address));
-        if changes_server && settings.contains_key(secret) && !changes.contains_key(secret) {
-            dropped.push(secret);
+    for (server_setting, secret_setting) in [("oidc_issuer", OIDC_SECRET), (S3_URL, S3_SECRET)] {
+        let changes_server = gets_new_value(settings, changes, server_setting)
+            && (!is_owner || settings.contains_key(server_setting));
+        if changes_server
+            && settings.contains_key(secret_setting)
+            && !changes.contains_key(secret_setting)
+        {
+            dropped.push(secret_setting);
         }
     }
     dropped
 }
 
-/// Whether these changes must also remove the mail password. The relay that it was set for may be
-/// in a machine's file.
+/// Whether these changes must also remove the mail password. The password may have been set for a
+/// relay that only a machine's file names.
 fn drops_mail_password(settings: &Settings, changes: &Changes, is_owner: bool) -> bool {
     let changes_server = !is_owner
         && [MAIL_SERVER, "mail_ca"]
             .into_iter()
-            .any(|key| is_new(settings, changes, key));
-    let is_kept = settings.contains_key(MAIL_PASSWORD) && !changes.contains_key(MAIL_PASSWORD);
-    (changes_server && is_kept) || settings::drops_password(settings, changes)
+            .any(|key| gets_new_value(settings, changes, key));
+    let keeps_password =
+        settings.contains_key(MAIL_PASSWORD) && !changes.contains_key(MAIL_PASSWORD);
+    (changes_server && keeps_password) || settings::drops_password(settings, changes)
 }

@@ -26,10 +26,11 @@ use ringfort_proto::secret::Secret;
 pub struct SettingView {
     pub key: String,
     pub group: String,
-    /// The value without any secrets in it. Null if it is not set, or is a password.
+    /// The value without any secrets in it. Null if the setting is not set, or is a password.
     pub value: Option<String>,
     pub is_set: bool,
     pub is_secret: bool,
+    /// Whether only the owner of a machine may change this setting.
     pub is_for_owner: bool,
     pub default: String,
     pub help: String,
@@ -41,7 +42,7 @@ pub struct SettingView {
 pub struct Lock {
     pub machine: String,
     pub value: String,
-    /// `FILE:LINE` or a variable.
+    /// Where the machine sets the value: `FILE:LINE`, or an environment variable.
     pub source: String,
 }
 
@@ -55,44 +56,48 @@ pub struct SettingsView {
 
 /// The side effects of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Changed {
-    /// The address of a server or its authority has changed, so its password must be set again.
+pub struct ChangeEffects {
+    /// Whether a password was removed, because the address or certificate authority of its server
+    /// has changed. The password must be set again.
     pub dropped_password: bool,
 }
 
 const MAIL_USER: &str = "mail_user";
 
-fn invalid(key: &str, why: impl std::fmt::Display) -> NodeError {
+fn invalid_value_error(key: &str, why: impl std::fmt::Display) -> NodeError {
     invalid_field(key, why).into()
 }
 
-fn unknown(key: &str) -> NodeError {
-    Reason::NotFound.because(shared::why_not_shared(key)).into()
+fn unknown_setting_error(key: &str) -> NodeError {
+    Reason::NotFound
+        .because(shared::not_shared_message(key))
+        .into()
 }
 
-/// The settings that a backup may hold. It excludes passwords and addresses with a secret in them.
-/// It also excludes the hub, because a copy must not impersonate the site, and the update window,
-/// because a copy does not know which versions were rolled back.
+/// The settings that a backup may hold. Passwords and addresses with a secret are left out. So is
+/// the hub's address, because a restored copy must not impersonate the site. So is the update
+/// window, because a copy does not know which versions were rolled back.
 pub fn for_backup(state: &State) -> BTreeMap<String, String> {
-    let all = state
+    let settings = state
         .sections
         .settings
         .iter()
         .map(|(key, value)| (key.clone(), value.reveal().to_owned()));
-    all.filter(|(key, value)| {
-        !["hub_url", "update_window"].contains(&key.as_str())
-            && shared::public(key, value).as_ref() == Some(value)
-    })
-    .collect()
+    settings
+        .filter(|(key, value)| {
+            !["hub_url", "update_window"].contains(&key.as_str())
+                && shared::redacted_value(key, value).as_ref() == Some(value)
+        })
+        .collect()
 }
 
 impl Configuration {
-    /// All settings, and where a machine overrides one.
+    /// All settings, each with the machines that override it.
     pub async fn view(&self) -> SettingsView {
         let (responses, unanswered) = self
             .cluster
             .ask_all(DiagnosisQuery::Locks, DIAGNOSIS_TIMEOUT, async {
-                self.locks()
+                self.local_overrides()
             })
             .await;
         let state = self.control.state();
@@ -102,7 +107,7 @@ impl Configuration {
             SettingView {
                 key: key.to_owned(),
                 group: group.name.to_owned(),
-                value: value.and_then(|value| shared::public(key, value.reveal())),
+                value: value.and_then(|value| shared::redacted_value(key, value.reveal())),
                 is_set: value.is_some(),
                 is_secret: shared::is_password(key),
                 is_for_owner: group == GUARDS,
@@ -110,7 +115,7 @@ impl Configuration {
                 help: help.to_owned(),
                 locked: responses
                     .iter()
-                    .filter_map(|locks| locks.get(key).cloned())
+                    .filter_map(|overrides| overrides.get(key).cloned())
                     .collect(),
             }
         };
@@ -126,23 +131,23 @@ impl Configuration {
             .settings
             .into_iter()
             .find(|setting| setting.key == key)
-            .ok_or_else(|| unknown(key))
+            .ok_or_else(|| unknown_setting_error(key))
     }
 
     /// The settings of the cluster that this machine's own configuration overrides.
-    pub fn locks(&self) -> BTreeMap<String, Lock> {
+    pub fn local_overrides(&self) -> BTreeMap<String, Lock> {
         let machine = self.machine.lock();
-        let own = machine
+        let explicit_rows = machine
             .in_force
             .rows()
             .filter(|row| *row.source != Source::Default);
-        let locks = own.filter_map(|row| {
+        let overrides = explicit_rows.filter_map(|row| {
             let key = if row.key == "mail_password_file" {
                 MAIL_PASSWORD
             } else {
                 row.key
             };
-            let machine = self.cluster.who.name.clone();
+            let machine = self.cluster.identity.name.clone();
             let value = shared::short(row.value);
             let source = row.source.to_string();
             let lock = Lock {
@@ -152,29 +157,33 @@ impl Configuration {
             };
             shared::group(key).map(|_| (key.to_owned(), lock))
         });
-        locks.collect()
+        overrides.collect()
     }
 
     /// Changes several settings at once. An empty value removes a setting. Nothing changes if any
-    /// key or value is invalid, or needs the owner and the caller is not.
+    /// key or value is invalid, or if the caller is not the machine's owner and a key is reserved
+    /// for the owner.
     pub async fn set(
         &self,
         caller: &Caller,
         values: &[(&str, &str)],
-    ) -> Result<Changed, NodeError> {
+    ) -> Result<ChangeEffects, NodeError> {
         let mut changes = Changes::new();
         for (key, value) in values {
-            changes.insert((*key).to_owned(), self.checked(caller, key, value).await?);
+            changes.insert((*key).to_owned(), self.validate(caller, key, value).await?);
         }
 
-        // The audit names the old values, so this copy must be current.
+        // The audit entry quotes the old values, so this node's copy of the settings must be
+        // current.
         self.control.group.catch_up().await?;
         let old = self.control.state().sections.settings.clone();
         let is_owner = caller.may(Need::Owner);
 
-        if !is_owner && let Some((way, address)) = secrets::revealed(&old, &changes) {
+        if !is_owner
+            && let Some((route_setting, address)) = secrets::find_revealing_change(&old, &changes)
+        {
             return Err(NodeError::conflict(format!(
-                "{way}: it could reveal the secret in `{address}`; unset `{address}`, set `{way}`, and \
+                "{route_setting}: it could reveal the secret in `{address}`; unset `{address}`, set `{route_setting}`, and \
                  set `{address}` again"
             )));
         }
@@ -185,15 +194,15 @@ impl Configuration {
 
         let text = |value: Option<&Secret>| value.map_or("", Secret::reveal).to_owned();
         if changes.contains_key(MAIL_SERVER) || changes.contains_key(MAIL_USER) {
-            let new = |key| text(changes.get(key).map_or(old.get(key), Option::as_ref));
-            mail::check_login(&new(MAIL_SERVER), &new(MAIL_USER))
-                .map_err(|why| invalid(MAIL_USER, why))?;
+            let new_value_of = |key| text(changes.get(key).map_or(old.get(key), Option::as_ref));
+            mail::check_login(&new_value_of(MAIL_SERVER), &new_value_of(MAIL_USER))
+                .map_err(|why| invalid_value_error(MAIL_USER, why))?;
         }
 
-        let differing = changes
+        let actual_changes = changes
             .iter()
             .filter(|(key, new)| old.get(*key) != new.as_ref());
-        let descriptions: Vec<_> = differing
+        let descriptions: Vec<_> = actual_changes
             .map(|(key, new)| {
                 shared::describe_change(key, &text(old.get(key)), &text(new.as_ref()))
             })
@@ -201,7 +210,7 @@ impl Configuration {
         if !descriptions.is_empty() {
             let level = changes
                 .iter()
-                .map(|(key, new)| shared::level(key, &text(new.as_ref())))
+                .map(|(key, new)| shared::required_level(key, &text(new.as_ref())))
                 .max()
                 .unwrap_or_default();
             Box::pin(self.control.require_level(caller, level)).await?;
@@ -211,19 +220,19 @@ impl Configuration {
                 .await?;
             self.change_machine(|_| {});
         }
-        Ok(Changed { dropped_password })
+        Ok(ChangeEffects { dropped_password })
     }
 
     /// Validates a value, and returns it in its stored form.
-    async fn checked(
+    async fn validate(
         &self,
         caller: &Caller,
         key: &str,
         value: &str,
     ) -> Result<Option<Secret>, NodeError> {
         let (key, group) = shared::keys()
-            .find(|(known, _)| *known == key)
-            .ok_or_else(|| unknown(key))?;
+            .find(|(known_key, _)| *known_key == key)
+            .ok_or_else(|| unknown_setting_error(key))?;
         if group == GUARDS && !caller.may(Need::Owner) {
             return Err(NodeError::Forbidden(format!(
                 "`{key}` guards the machines from their admins, so only their owner sets it; nothing was changed; on one of \
@@ -231,7 +240,8 @@ impl Configuration {
             )));
         }
 
-        // Whitespace may be part of a password. In other values, remove what editors add.
+        // Whitespace may be part of a password. Other values are trimmed, and their line ends are
+        // normalized.
         let value = if key == MAIL_PASSWORD {
             value.to_owned()
         } else {
@@ -241,24 +251,28 @@ impl Configuration {
             return Ok(None);
         }
 
-        let checked = self.machine.lock().in_force.check_shared(key, &value);
-        checked.map_err(|why| invalid(key, why))?;
-        mail::check(key, &value).map_err(|why| invalid(key, why))?;
+        let check_result = self.machine.lock().in_force.check_shared(key, &value);
+        check_result.map_err(|why| invalid_value_error(key, why))?;
+        mail::check(key, &value).map_err(|why| invalid_value_error(key, why))?;
 
-        let read = move || match key {
-            // The other machines do not have the owner's files.
-            "update_keys" => release_keys::inline(&value).map_err(|why| invalid(key, why)),
+        let normalize = move || match key {
+            // Replace file names with the keys in them, because the other machines do not have
+            // those files.
+            "update_keys" => {
+                release_keys::inline(&value).map_err(|why| invalid_value_error(key, why))
+            }
             _ if shared::is_pem(&value) && key.ends_with("_ca") => roots::load(Some(&value))
                 .map(|_| value)
-                .map_err(|why| invalid(key, why)),
+                .map_err(|why| invalid_value_error(key, why)),
             _ => Ok(value),
         };
         Ok(Some(Secret::new(
-            worker::block("checking a setting", read).await?,
+            worker::block("checking a setting", normalize).await?,
         )))
     }
 
-    /// Restores the saved settings that are unset here. Returns those that it leaves as they are.
+    /// Restores the settings from a backup that are unset in this cluster. Returns the names of the
+    /// settings that were not restored.
     pub async fn restore(
         &self,
         caller: &Caller,
@@ -266,35 +280,36 @@ impl Configuration {
     ) -> Result<Vec<String>, NodeError> {
         let state = self.control.state();
         let mut values = Vec::new();
-        let mut kept = Vec::new();
+        let mut skipped = Vec::new();
 
-        let reveals = |key: &String, value: &String| {
+        let reveals_secret = |key: &String, value: &String| {
             let change = Changes::from([(key.clone(), Some(Secret::new(value.clone())))]);
             !caller.may(Need::Owner)
-                && secrets::revealed(&state.sections.settings, &change).is_some()
+                && secrets::find_revealing_change(&state.sections.settings, &change).is_some()
         };
-        // The restore may be reading from that storage, and an unset folder or region is part of
-        // its address.
+        // If S3 is configured, no S3 setting is restored. The restore may be reading from that
+        // storage, and setting a folder or region would change its address.
         let has_s3 = state.sections.settings.contains_key(S3_URL);
 
         for (key, value) in saved {
-            let is_fixed = has_s3 && key.starts_with("backup_s3_");
+            let is_s3_in_use = has_s3 && key.starts_with("backup_s3_");
             match state.sections.settings.get(key) {
                 Some(current) if current.reveal() == value => {}
-                // An admin can write any file, so a backup must not be a way around the owner.
-                None if !is_fixed
-                    && !reveals(key, value)
-                    && self.checked(caller, key, value).await.is_ok() =>
+                // An admin can forge a backup, so a restore must not bypass the checks that protect
+                // the machine's owner.
+                None if !is_s3_in_use
+                    && !reveals_secret(key, value)
+                    && self.validate(caller, key, value).await.is_ok() =>
                 {
                     values.push((key.as_str(), value.as_str()))
                 }
-                Some(_) | None => kept.push(format!("setting {key}")),
+                Some(_) | None => skipped.push(format!("setting {key}")),
             }
         }
 
         if !values.is_empty() {
             self.set(caller, &values).await?;
         }
-        Ok(kept)
+        Ok(skipped)
     }
 }

@@ -12,21 +12,23 @@ pub struct SignOnOptions {
     pub client: String,
     /// `None` for a public client.
     pub secret: Option<Secret>,
+    /// Each pair grants a scope to the members of one of the provider's groups.
     pub grants: Vec<(String, Scope)>,
+    /// The claim that lists a user's groups.
     pub claim: String,
-    /// Empty: chosen from those that the provider offers.
+    /// The OAuth scopes to request. If empty, they are chosen from those that the provider offers.
     pub request_scopes: Vec<String>,
     pub audiences: Vec<String>,
 }
 
 impl SignOnOptions {
-    pub(super) fn of(config: &Config, shared: &Settings) -> Option<Self> {
+    pub(super) fn of(config: &Config, cluster_settings: &Settings) -> Option<Self> {
         Some(Self {
-            issuer: config.named("oidc_issuer")?,
-            client: config.named("oidc_client")?,
-            secret: shared.get(OIDC_SECRET).cloned(),
-            grants: sign_on::parse_grants(&config.named("oidc_scopes")?).ok()?,
-            claim: config.named("oidc_claim")?,
+            issuer: config.non_empty_value("oidc_issuer")?,
+            client: config.non_empty_value("oidc_client")?,
+            secret: cluster_settings.get(OIDC_SECRET).cloned(),
+            grants: sign_on::parse_grants(&config.non_empty_value("oidc_scopes")?).ok()?,
+            claim: config.non_empty_value("oidc_claim")?,
             request_scopes: config
                 .list("oidc_request_scopes")
                 .iter()

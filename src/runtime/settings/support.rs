@@ -1,4 +1,5 @@
-//! The settings for the vendor's support: the key that encrypts bundles, and where they go.
+//! The settings for the vendor's support: the key that encrypts support bundles, and where the
+//! bundles are sent.
 
 use std::path::Path;
 use std::{fs, io};
@@ -20,12 +21,12 @@ pub struct Support {
     /// The key to which bundles are encrypted.
     pub key: Option<AgeKey>,
     pub upload: Option<Vendor>,
-    /// Mail addresses, for a site without an upload.
+    /// The addresses to which bundles are mailed if there is no upload server.
     pub mail: Vec<String>,
 }
 
 impl Support {
-    /// The hub takes bundles if no other address is set.
+    /// Bundles go to the hub if no other destination is set.
     pub(super) fn of(
         config: &Config,
         hub: &HubSettings,
@@ -45,20 +46,23 @@ impl Support {
 }
 
 /// Updates the copy of the key in [`KEY_FILE`], or removes it if `key` is `None`. Blocks.
-pub(crate) fn save_key(data: &Path, key: Option<&str>) -> Result<(), NodeError> {
-    let path = data.join(KEY_FILE);
+pub(crate) fn save_key(data_path: &Path, key: Option<&str>) -> Result<(), NodeError> {
+    let path = data_path.join(KEY_FILE);
     if fs::read_to_string(&path).ok().as_deref() == key {
         return Ok(());
     }
 
     let result: io::Result<()> = match key {
-        Some(key) => data_dir::write_whole(&path, key.as_bytes()),
+        Some(key) => data_dir::write_atomically(&path, key.as_bytes()),
         None => fs::remove_file(&path),
     };
     result.map_err(NodeError::io("saving the vendor's key"))
 }
 
 /// Reads the copy of `support_key` that is saved for the rescue console. Blocks.
-pub fn kept_key(data: &Path) -> Option<AgeKey> {
-    fs::read_to_string(data.join(KEY_FILE)).ok()?.parse().ok()
+pub fn read_saved_key(data_path: &Path) -> Option<AgeKey> {
+    fs::read_to_string(data_path.join(KEY_FILE))
+        .ok()?
+        .parse()
+        .ok()
 }

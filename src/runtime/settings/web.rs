@@ -17,15 +17,15 @@ pub struct WebSettings {
 }
 
 impl WebSettings {
-    /// The configuration has checked all values.
+    /// Invalid values cannot occur here, because the configuration has already checked them.
     pub(super) fn of(config: &Config) -> Self {
         let url = |key| {
             config
-                .named(key)
+                .non_empty_value(key)
                 .map(|url| url.trim_end_matches('/').to_owned())
         };
         Self {
-            port: config.named("web_port").and_then(|port| {
+            port: config.non_empty_value("web_port").and_then(|port| {
                 if port == "any" {
                     Some(0)
                 } else {
@@ -47,8 +47,8 @@ impl WebSettings {
         self.url.as_deref()?.split('/').nth(2).map(without_port)
     }
 
-    /// Checks that the console's cookie reaches the pages, and that their scripts do not reach the
-    /// console.
+    /// Checks that the app's pages receive the console's cookie, but that their scripts cannot
+    /// access the console.
     pub fn check_urls(&self) -> Result<(), &'static str> {
         let origin = |url: &String| {
             Vec::from_iter(url.split('/').take(3))

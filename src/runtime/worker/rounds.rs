@@ -1,5 +1,5 @@
 //! The trait for the background work of subsystems. `node::background` runs each [`Worker`], and
-//! records its state for the console and the bundle.
+//! records its state for the console and the support bundle.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use std::time::Duration;
 /// `Progress` carries over from one round to the next, and is reset after a panic. A subsystem with
 /// several workers implements the trait once for each `Progress`.
 pub trait Worker<Progress: Default + Send = ()>: Send + Sync + 'static {
-    /// The name in the console, the bundle and the log.
+    /// The worker's name in the console, the support bundle and the log.
     const NAME: &'static str;
     const STOP: Stop = Stop::AfterRound;
     /// When the first round begins.
@@ -19,7 +19,7 @@ pub trait Worker<Progress: Default + Send = ()>: Send + Sync + 'static {
     /// [`record_error`](super::record_error), and retries in a later round.
     fn work(self: &Arc<Self>, progress: &mut Progress) -> impl Future<Output = Wake> + Send;
 
-    /// Returns when an event of the worker's own ends the wait early. It may be cancelled.
+    /// Returns on an event that should start the next round early. The future may be cancelled.
     fn signal(&self, _: &mut Progress) -> impl Future<Output = ()> + Send {
         std::future::pending()
     }
@@ -30,7 +30,8 @@ pub trait Worker<Progress: Default + Send = ()>: Send + Sync + 'static {
     }
 }
 
-/// When a worker's next round begins. A change during a round ends the next wait at once.
+/// When a worker's next round begins. If the awaited change happens during a round, the next round
+/// begins at once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wake {
     Now,
@@ -54,7 +55,7 @@ pub enum Stop {
     AfterRound,
     /// The current round is cancelled.
     Cancel,
-    /// Like `Cancel`, but only when the node has answered its last request.
+    /// Like `Cancel`, but later: when the node has answered its last request.
     AtClose,
     /// The worker runs until the process ends.
     Never,

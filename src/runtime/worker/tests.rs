@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use tokio::sync::watch;
 
-use super::{block, keep, name, spawn};
+use super::{block, name, spawn, spawn_supervised};
 use crate::error::NodeError;
 use ringfort_base::tasks::{Kind, TaskStats};
 use ringfort_base::{tasks, time};
@@ -14,113 +14,106 @@ use ringfort_base::{tasks, time};
 fn stats_of(name: &str) -> TaskStats {
     tasks::snapshot()
         .into_iter()
-        .find(|stats_of| stats_of.name == name)
+        .find(|stats| stats.name == name)
         .unwrap()
 }
 
 #[tokio::test]
-async fn a_kept_task_that_panics_is_begun_again_and_the_failure_is_known() {
+async fn a_supervised_task_is_restarted_after_a_panic_and_the_failure_is_recorded() {
     let (sender, mut receiver) = watch::channel(0);
     let sender = Arc::new(sender);
-    let lives = Arc::new(AtomicU32::new(0));
-    let kept = keep("test-kept", move || {
+    let run_count = Arc::new(AtomicU32::new(0));
+    let supervised = spawn_supervised("test-kept", move || {
         let sender = Arc::clone(&sender);
-        let life = lives.fetch_add(1, Ordering::SeqCst) + 1;
+        let run_number = run_count.fetch_add(1, Ordering::SeqCst) + 1;
         async move {
-            assert!(life != 1, "the first life ends badly");
-            sender.send_replace(life);
+            assert!(run_number != 1, "the first life ends badly");
+            sender.send_replace(run_number);
         }
     });
-    receiver.wait_for(|life| *life == 2).await.unwrap();
-    kept.await.unwrap();
-    let stats_of = stats_of("test-kept");
+    receiver
+        .wait_for(|run_number| *run_number == 2)
+        .await
+        .unwrap();
+    supervised.await.unwrap();
+    let stats = stats_of("test-kept");
     assert_eq!(
-        (
-            stats_of.kind,
-            stats_of.failed,
-            stats_of.begun_again,
-            stats_of.running
-        ),
+        (stats.kind, stats.failed, stats.restarts, stats.running),
         (Kind::Kept, 1, 1, 0)
     );
-    assert_eq!(stats_of.failure.unwrap().why, "the first life ends badly");
-    assert!(stats_of.since > ringfort_base::time::WallTime::ZERO);
+    assert_eq!(stats.failure.unwrap().why, "the first life ends badly");
+    assert!(stats.started_at > ringfort_base::time::WallTime::ZERO);
 }
 
 #[tokio::test]
-async fn a_task_that_ends_badly_is_counted_and_harms_no_other() {
-    let bad = spawn("test-once", async { panic!("of no interest to others") });
-    let good = spawn("test-once", async { name() });
-    let failed: Result<(), _> = bad.await;
-    assert!(failed.is_err());
-    assert_eq!(good.await.unwrap(), Some("test-once"));
-    let stats_of = stats_of("test-once");
+async fn a_panicking_task_is_counted_and_does_not_affect_other_tasks() {
+    let panicking_task = spawn("test-once", async { panic!("of no interest to others") });
+    let healthy_task = spawn("test-once", async { name() });
+    let result: Result<(), _> = panicking_task.await;
+    assert!(result.is_err());
+    assert_eq!(healthy_task.await.unwrap(), Some("test-once"));
+    let stats = stats_of("test-once");
     assert_eq!(
-        (
-            stats_of.begun,
-            stats_of.failed,
-            stats_of.running,
-            stats_of.begun_again
-        ),
+        (stats.starts, stats.failed, stats.running, stats.restarts),
         (2, 1, 0, 0)
     );
 }
 
 #[tokio::test]
-async fn what_blocks_is_named_measured_and_its_panic_is_an_error() {
-    let begun = time::mono();
-    let named = block("test-blocking", || Ok(name())).await.unwrap();
-    assert_eq!(named, Some("test-blocking"));
-    let failed: Result<(), NodeError> = block("test-blocking", || panic!("it happens")).await;
+async fn blocking_work_is_named_and_measured_and_a_panic_becomes_an_error() {
+    let started_at = time::mono();
+    let task_name = block("test-blocking", || Ok(name())).await.unwrap();
+    assert_eq!(task_name, Some("test-blocking"));
+    let result: Result<(), NodeError> = block("test-blocking", || panic!("it happens")).await;
     std::assert_matches!(
-        failed,
+        result,
         Err(NodeError::Io {
             doing: "test-blocking",
             ..
         })
     );
-    let stats_of = stats_of("test-blocking");
-    assert_eq!((stats_of.turns, stats_of.failed), (2, 1));
-    assert!(stats_of.busy <= begun.elapsed());
-    assert!(stats_of.longest <= stats_of.busy + std::time::Duration::from_micros(1));
+    let stats = stats_of("test-blocking");
+    assert_eq!((stats.polls, stats.failed), (2, 1));
+    assert!(stats.busy <= started_at.elapsed());
+    assert!(stats.longest_poll <= stats.busy + std::time::Duration::from_micros(1));
 }
 
 #[tokio::test]
-async fn a_sample_measures_how_busy_a_task_was_since_the_last() {
-    let spun = || {
-        let begun = time::mono();
-        while begun.elapsed().as_millis() < 5 {}
+async fn busy_time_is_measured_since_the_last_sample() {
+    let spin = || {
+        let started_at = time::mono();
+        while started_at.elapsed().as_millis() < 5 {}
     };
-    spawn("test-sampled", async move { spun() }).await.unwrap();
+    spawn("test-sampled", async move { spin() }).await.unwrap();
     tasks::sample();
-    let before = tasks::window().unwrap();
-    spawn("test-sampled", async move { spun() }).await.unwrap();
+    let before = tasks::oldest_sample().unwrap();
+    spawn("test-sampled", async move { spin() }).await.unwrap();
     let after = stats_of("test-sampled");
-    let sampled = before.busy.get("test-sampled").copied().unwrap_or_default();
+    let busy_at_sample = before.busy.get("test-sampled").copied().unwrap_or_default();
     assert!(
-        after.busy - sampled >= std::time::Duration::from_millis(5),
-        "{after:?}, before {sampled:?}"
+        after.busy - busy_at_sample >= std::time::Duration::from_millis(5),
+        "{after:?}, before {busy_at_sample:?}"
     );
-    assert!(after.longest >= std::time::Duration::from_millis(5));
+    assert!(after.longest_poll >= std::time::Duration::from_millis(5));
 }
 
 #[tokio::test]
 #[ignore = "measures speed; `tests/run --performance` runs it"]
 async fn timed_measuring_costs_little() {
-    const TURNS: u32 = 50_000;
-    let begun = time::mono();
+    const POLLS: u32 = 50_000;
+    let started_at = time::mono();
     spawn("test-cost", async {
-        for _ in 0..TURNS {
+        for _ in 0..POLLS {
             tokio::task::yield_now().await;
         }
     })
     .await
     .unwrap();
-    let each = begun.elapsed() / TURNS;
-    println!("a turn of a measured task takes {each:?}, with all there is around it");
-    assert!(stats_of("test-cost").turns >= u64::from(TURNS));
+    let time_per_poll = started_at.elapsed() / POLLS;
+    println!("a turn of a measured task takes {time_per_poll:?}, with all there is around it");
+    assert!(stats_of("test-cost").polls >= u64::from(POLLS));
     assert!(
-        each.as_micros() < 50,
-        "{each:?}: even on a busy machine, built without optimisation"
+        time_per_poll.as_micros() < 50,
+        "{time_per_poll:?}: even on a busy machine, built without optimisation"
     );
 }

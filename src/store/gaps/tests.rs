@@ -1,10 +1,10 @@
-//! The file of gaps, and how a summary narrows them.
+//! Tests the file format of gaps, and how a summary narrows them.
 
 use std::fs;
 
 use tempfile::TempDir;
 
-use super::{Extent, Gaps, NAME};
+use super::{Extent, FILE_NAME, Gaps};
 use crate::index::salvage::LostRange;
 use ringfort_base::id::BucketId;
 use ringfort_proto::cluster::summary::{Footprint, Summary};
@@ -20,22 +20,28 @@ const GOLDEN: &str = concat!(
 fn dir_with_gap(hides_newer: bool) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     let keys = b"\x07\0\0\0\x01a".to_vec()..b"\x07\0\0\0\x01b".to_vec();
-    let lost = LostRange { keys, hides_newer };
+    let lost = LostRange {
+        keys,
+        may_be_outdated: hides_newer,
+    };
     Gaps::open(dir.path()).unwrap().add(&[lost]).unwrap();
     dir
 }
 
 fn dir_with_file(text: &str) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
-    fs::write(dir.path().join(NAME), text).unwrap();
+    fs::write(dir.path().join(FILE_NAME), text).unwrap();
     dir
 }
 
 #[test]
-fn golden_bytes() {
+fn the_file_format_is_stable() {
     let dir = dir_with_gap(true);
 
-    assert_eq!(fs::read_to_string(dir.path().join(NAME)).unwrap(), GOLDEN);
+    assert_eq!(
+        fs::read_to_string(dir.path().join(FILE_NAME)).unwrap(),
+        GOLDEN
+    );
     assert!(
         Gaps::open(dir.path())
             .unwrap()
@@ -44,18 +50,18 @@ fn golden_bytes() {
 }
 
 #[test]
-fn an_older_release_gets_the_range_of_absent_keys() {
+fn a_gap_that_hides_no_newer_values_is_readable_by_older_releases() {
     let dir = dir_with_gap(false);
 
     assert!(
-        fs::read_to_string(dir.path().join(NAME))
+        fs::read_to_string(dir.path().join(FILE_NAME))
             .unwrap()
             .starts_with(r#"{"ranges":[["BwAAAAFh","BwAAAAFi"]],"#)
     );
 }
 
 #[test]
-fn the_ranges_of_an_older_release_stay_lost() {
+fn ranges_written_by_an_older_release_are_read_as_gaps() {
     let dir = dir_with_file(r#"{ "ranges": [["BwAAAAFh", "BwAAAAFi"]] }"#);
 
     let gaps = Gaps::open(dir.path()).unwrap();
@@ -68,7 +74,7 @@ fn the_ranges_of_an_older_release_stay_lost() {
 }
 
 #[test]
-fn a_damaged_file_puts_every_key_in_doubt() {
+fn a_damaged_file_marks_every_key_as_possibly_lost() {
     let dir = dir_with_file(&GOLDEN.replace("gaps\":\"A", "gaps\":\"B"));
 
     assert!(
@@ -110,11 +116,11 @@ fn a_summary_narrows_a_gap_to_the_leaf_of_the_lost_key() {
     gaps.verify(partition, &summary_of(&keys), &summary_of(&keys[1..]))
         .unwrap();
 
-    let in_doubt: Vec<_> = keys
+    let keys_in_gaps: Vec<_> = keys
         .iter()
         .filter(|key| gaps.contains(key.as_bytes()))
         .collect();
-    assert_eq!(in_doubt, [&keys[0]]);
+    assert_eq!(keys_in_gaps, [&keys[0]]);
     assert_eq!(gaps.all().last().unwrap().extent, Extent::Missing(1));
     assert_eq!(gaps.unverified().len(), 255);
 }

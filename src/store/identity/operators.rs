@@ -1,7 +1,7 @@
 //! `identity/operators` holds the names, scopes and password hashes of operators, for signing in
-//! when the control state is unavailable. The worker writes it on every change, and the rescue
-//! console reads it. It is only an emergency copy and misses changes made while this node was down.
-//! It holds no sessions, tokens or devices.
+//! when the control state is unavailable. The worker process writes the file on every change, and
+//! the rescue console reads it. The file is only an emergency copy and misses changes made while
+//! this node was down. It holds no sessions, tokens or devices.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -21,7 +21,7 @@ const PASSWORD_HASH_BYTES_MAX: usize = 256;
 /// The limit fits the maximum number of operators with the longest entries.
 const OPERATORS_BYTES_MAX: usize = 1024 * 1024;
 
-const FILE: &str = "operators";
+const FILE_NAME: &str = "operators";
 const VERSION: u8 = 1;
 
 /// An operator with a password.
@@ -51,19 +51,19 @@ struct OperatorsFile {
 
 /// Replaces the file atomically, with mode 0600.
 pub fn write(dir: &Path, operators: &Operators) -> Result<(), IdentityError> {
-    let path = dir.join(FILE);
+    let path = dir.join(FILE_NAME);
     let file = OperatorsFile {
         version: VERSION,
         operators: operators.clone(),
     };
     let text = serde_json::to_vec_pretty(&file).map_err(io::Error::other);
-    let written = text.and_then(|text| data_dir::write_whole(&path, &text));
-    written.map_err(|source| IdentityError::Io { path, source })
+    let result = text.and_then(|text| data_dir::write_atomically(&path, &text));
+    result.map_err(|source| IdentityError::Io { path, source })
 }
 
 /// Returns `None` if there is no file. Fails if other users could read or write it.
 pub fn read(dir: &Path) -> Result<Option<Operators>, IdentityError> {
-    let path = dir.join(FILE);
+    let path = dir.join(FILE_NAME);
     if let Err(error) = fs::symlink_metadata(&path)
         && error.kind() == io::ErrorKind::NotFound
     {
@@ -85,12 +85,12 @@ pub fn read(dir: &Path) -> Result<Option<Operators>, IdentityError> {
         )));
     }
 
-    let fits = |(name, operator): (&String, &Operator)| {
+    let is_within_limits = |(name, operator): (&String, &Operator)| {
         (1..=NAME_BYTES_MAX).contains(&name.len())
             && operator.password_hash.len() <= PASSWORD_HASH_BYTES_MAX
             && operator.scopes.len() <= Scope::ALL.len()
     };
-    if file.operators.len() > USERS_MAX || !file.operators.iter().all(fits) {
+    if file.operators.len() > USERS_MAX || !file.operators.iter().all(is_within_limits) {
         return Err(damaged(
             "it has more or longer entries than there may be".to_owned(),
         ));
@@ -104,12 +104,12 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use super::{
-        FILE, OPERATORS_BYTES_MAX, Operator, Operators, PASSWORD_HASH_BYTES_MAX, read, write,
+        FILE_NAME, OPERATORS_BYTES_MAX, Operator, Operators, PASSWORD_HASH_BYTES_MAX, read, write,
     };
     use ringfort_base::limits::USERS_MAX;
     use ringfort_proto::access::scope::Scope;
 
-    fn ann() -> Operators {
+    fn one_operator() -> Operators {
         let operator = Operator {
             scopes: vec![Scope::Operate],
             password_hash: "$argon2id$x".to_owned(),
@@ -118,48 +118,48 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_read_by_its_owner_only() {
+    fn the_file_is_private_and_is_refused_if_others_can_read_it() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(read(dir.path()).unwrap(), None);
-        write(dir.path(), &ann()).unwrap();
-        assert_eq!(read(dir.path()).unwrap(), Some(ann()));
-        let path = dir.path().join(FILE);
+        write(dir.path(), &one_operator()).unwrap();
+        assert_eq!(read(dir.path()).unwrap(), Some(one_operator()));
+        let path = dir.path().join(FILE_NAME);
         assert_eq!(
             fs::metadata(&path).unwrap().permissions().mode() & 0o777,
             0o600
         );
-        assert!(!format!("{:?}", ann()).contains("argon2"));
+        assert!(!format!("{:?}", one_operator()).contains("argon2"));
         fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
         assert!(read(dir.path()).is_err(), "others could have read it");
     }
 
     #[test]
-    fn a_file_of_version_one_is_read_for_ever() {
+    fn the_format_of_version_one_is_stable() {
         let dir = tempfile::tempdir().unwrap();
         let golden = include_str!("golden_operators_v1.json");
-        write(dir.path(), &ann()).unwrap();
+        write(dir.path(), &one_operator()).unwrap();
         assert_eq!(
-            fs::read_to_string(dir.path().join(FILE)).unwrap(),
+            fs::read_to_string(dir.path().join(FILE_NAME)).unwrap(),
             golden.trim_end()
         );
     }
 
     #[test]
-    fn what_does_not_fit_is_refused() {
+    fn malformed_and_oversized_files_are_refused() {
         let dir = tempfile::tempdir().unwrap();
-        write(dir.path(), &ann()).unwrap();
-        let path = dir.path().join(FILE);
-        let good = fs::read_to_string(&path).unwrap();
-        let bad = [
-            good.replace("\"version\": 1", "\"version\": 2"),
-            good.replace("\"ann\"", "\"\""),
-            good.replace("\"operate\"", "\"everything\""),
-            good.replace("\"version\"", "\"extra\": 1, \"version\""),
-            good.replace("$argon2id$x", &"x".repeat(PASSWORD_HASH_BYTES_MAX + 1)),
-            good.get(..good.len() / 2).unwrap().to_owned(),
-            format!("{good}{}", " ".repeat(OPERATORS_BYTES_MAX)),
+        write(dir.path(), &one_operator()).unwrap();
+        let path = dir.path().join(FILE_NAME);
+        let valid_text = fs::read_to_string(&path).unwrap();
+        let invalid_texts = [
+            valid_text.replace("\"version\": 1", "\"version\": 2"),
+            valid_text.replace("\"ann\"", "\"\""),
+            valid_text.replace("\"operate\"", "\"everything\""),
+            valid_text.replace("\"version\"", "\"extra\": 1, \"version\""),
+            valid_text.replace("$argon2id$x", &"x".repeat(PASSWORD_HASH_BYTES_MAX + 1)),
+            valid_text.get(..valid_text.len() / 2).unwrap().to_owned(),
+            format!("{valid_text}{}", " ".repeat(OPERATORS_BYTES_MAX)),
         ];
-        for text in bad {
+        for text in invalid_texts {
             fs::write(&path, &text).unwrap();
             assert!(
                 read(dir.path()).is_err(),
@@ -170,16 +170,16 @@ mod tests {
     }
 
     #[test]
-    fn as_many_users_as_there_may_be_fit() {
+    fn the_maximum_number_of_users_fits_in_the_file() {
         let dir = tempfile::tempdir().unwrap();
-        let one = Operator {
+        let largest_operator = Operator {
             scopes: Scope::ALL.to_vec(),
             password_hash: "h".repeat(PASSWORD_HASH_BYTES_MAX),
         };
-        let all: Operators = (0..USERS_MAX)
-            .map(|n| (format!("{n:064}"), one.clone()))
+        let operators: Operators = (0..USERS_MAX)
+            .map(|n| (format!("{n:064}"), largest_operator.clone()))
             .collect();
-        write(dir.path(), &all).unwrap();
-        assert_eq!(read(dir.path()).unwrap(), Some(all));
+        write(dir.path(), &operators).unwrap();
+        assert_eq!(read(dir.path()).unwrap(), Some(operators));
     }
 }

@@ -1,6 +1,9 @@
 //! The certificate that a node presents to other nodes. It names the cluster and the node. It is
-//! valid for client authentication only, so it and the server certificate cannot stand in for each
-//! other. It does not expire, because membership decides whether a node is accepted.
+//! valid for client authentication only, so it is not interchangeable with the server certificate.
+//! It does not expire, because membership decides whether a node is accepted.
+//!
+//! A *voucher* is a further certificate for the node's key, signed by the member that admitted the
+//! node. The vouchers of that member follow it.
 
 use std::path::Path;
 
@@ -36,17 +39,17 @@ pub fn read(dir: &Path, node_identity: &Identity) -> Result<PeerFiles, IdentityE
     let mut certificate = identity::read_text(&path, Privacy::Secret)?;
     let key = identity::read_text(&dir.join(KEY_FILE), Privacy::Secret)?;
 
-    let names = |text: &str| {
+    let ids_in = |text: &str| {
         let der = CertificateDer::from_pem_slice(text.as_bytes()).ok()?;
-        certificate::read(&der).and_then(|facts| certificate::peer(&facts))
+        certificate::read(&der).and_then(|facts| certificate::peer_identity(&facts))
     };
-    if names(&certificate) != Some((node_identity.cluster, node_identity.node)) {
+    if ids_in(&certificate) != Some((node_identity.cluster, node_identity.node)) {
         certificate = reissue(dir, node_identity, &identity::authority(dir)?)?;
         identity::write_text(path, &certificate)?;
     }
 
     let authority = identity::read_text(&dir.join(AUTHORITY_FILE), Privacy::Public)?
-        + &identity::replacement::other(dir)?.unwrap_or_default();
+        + &identity::replacement::second_authority(dir)?.unwrap_or_default();
     Ok(PeerFiles {
         authority,
         certificate,
@@ -56,34 +59,35 @@ pub fn read(dir: &Path, node_identity: &Identity) -> Result<PeerFiles, IdentityE
 
 /// Fails if a file that the node needs to start is missing or damaged. Changes nothing.
 pub fn check(dir: &Path) -> Result<(), IdentityError> {
-    // Permissions are not checked here, because a start restricts those that are too wide.
-    let text = |name| identity::read_text(&dir.join(name), Privacy::Public);
+    // Permissions are not checked here, because startup restricts those that are too wide.
+    let read_file = |name| identity::read_text(&dir.join(name), Privacy::Public);
     let damaged = |name, reason: &str| IdentityError::Damaged {
         path: dir.join(name),
         reason: reason.to_owned(),
     };
 
-    text(CERTIFICATE_FILE)?;
-    KeyPair::from_pem(&text(KEY_FILE)?).map_err(|error| damaged(KEY_FILE, &error.to_string()))?;
-    let authority = CertificateDer::from_pem_slice(text(AUTHORITY_FILE)?.as_bytes()).ok();
+    read_file(CERTIFICATE_FILE)?;
+    KeyPair::from_pem(&read_file(KEY_FILE)?)
+        .map_err(|error| damaged(KEY_FILE, &error.to_string()))?;
+    let authority = CertificateDer::from_pem_slice(read_file(AUTHORITY_FILE)?.as_bytes()).ok();
     authority
         .and_then(|der| certificate::read(&der))
         .map(drop)
         .ok_or_else(|| damaged(AUTHORITY_FILE, "it is no certificate"))
 }
 
-/// Creates a key and a certificate for a newly admitted node, and vouches for it.
+/// Creates a key, a certificate and this node's voucher for a newly admitted node.
 pub fn issue(dir: &Path, cluster: ClusterId, node: NodeId) -> Result<PeerFiles, IdentityError> {
     let issuer = identity::authority(dir)?;
     let key = super::new_key()?;
     let mut certificate = params(cluster, node)?.signed_by(&key, &issuer)?.pem();
 
-    let mut admitter = CertificateParams::default();
-    admitter
+    let mut voucher_issuer = CertificateParams::default();
+    voucher_issuer
         .distinguished_name
         .push(DnType::CommonName, "Ringfort member");
     certificate += &params(cluster, node)?
-        .signed_by(&key, &Issuer::new(admitter, own_key(dir)?))?
+        .signed_by(&key, &Issuer::new(voucher_issuer, own_key(dir)?))?
         .pem();
     certificate += &vouchers(dir, VOUCHERS_MAX - 1)?;
 
@@ -112,7 +116,7 @@ fn own_key(dir: &Path) -> Result<KeyPair, IdentityError> {
     Ok(KeyPair::from_pem(&pem)?)
 }
 
-/// Returns this node's public key in the form in which it is pinned.
+/// Returns this node's public key in the form in which peers pin it.
 pub fn public_key(dir: &Path) -> Result<Vec<u8>, IdentityError> {
     Ok(own_key(dir)?.public_key_raw().to_vec())
 }
@@ -152,50 +156,60 @@ mod tests {
     use ringfort_base::id::NodeId;
     use ringfort_proto::access::certificate;
 
-    fn named(pem: &str) -> Option<(ringfort_base::id::ClusterId, NodeId)> {
+    fn ids_in(pem: &str) -> Option<(ringfort_base::id::ClusterId, NodeId)> {
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
-        certificate::peer(&certificate::read(&der).unwrap())
+        certificate::peer_identity(&certificate::read(&der).unwrap())
     }
 
     #[test]
-    fn a_node_proves_its_number_and_issues_for_others() {
+    fn a_certificate_names_its_node_and_a_node_can_issue_certificates_for_others() {
         let dir = tempfile::tempdir().unwrap();
-        let who = identity::create(dir.path(), "n1").unwrap();
-        let files = read(dir.path(), &who).unwrap();
-        assert_eq!(named(&files.certificate), Some((who.cluster, NodeId(1))));
+        let node_identity = identity::create(dir.path(), "n1").unwrap();
+        let files = read(dir.path(), &node_identity).unwrap();
         assert_eq!(
-            read(dir.path(), &who).unwrap().certificate,
+            ids_in(&files.certificate),
+            Some((node_identity.cluster, NodeId(1)))
+        );
+        assert_eq!(
+            read(dir.path(), &node_identity).unwrap().certificate,
             files.certificate,
             "issued once"
         );
-        let other = issue(dir.path(), who.cluster, NodeId(7)).unwrap();
-        assert_eq!(named(&other.certificate), Some((who.cluster, NodeId(7))));
-        assert_eq!(other.authority, files.authority);
-        assert!(!format!("{other:?}").contains("PRIVATE"));
+        let other_files = issue(dir.path(), node_identity.cluster, NodeId(7)).unwrap();
+        assert_eq!(
+            ids_in(&other_files.certificate),
+            Some((node_identity.cluster, NodeId(7)))
+        );
+        assert_eq!(other_files.authority, files.authority);
+        assert!(!format!("{other_files:?}").contains("PRIVATE"));
     }
 
     #[test]
-    fn a_certificate_of_before_is_issued_again_for_the_same_key() {
+    fn a_certificate_in_the_old_format_is_reissued_for_the_same_key() {
         let dir = tempfile::tempdir().unwrap();
-        let who = identity::create(dir.path(), "n1").unwrap();
-        let files = read(dir.path(), &who).unwrap();
+        let node_identity = identity::create(dir.path(), "n1").unwrap();
+        let files = read(dir.path(), &node_identity).unwrap();
         let key = rcgen::KeyPair::from_pem(files.key.reveal()).unwrap();
-        let old =
-            rcgen::CertificateParams::new(vec![format!("n1.{}.ringfort", who.cluster)]).unwrap();
-        let old = old
+        let old_certificate =
+            rcgen::CertificateParams::new(vec![format!("n1.{}.ringfort", node_identity.cluster)])
+                .unwrap();
+        let old_certificate = old_certificate
             .signed_by(
                 &key,
                 &Issuer::new(rcgen::CertificateParams::default(), &key),
             )
             .unwrap()
             .pem();
-        std::fs::write(dir.path().join(CERTIFICATE_FILE), &old).unwrap();
-        let again = read(dir.path(), &who).unwrap();
-        assert_eq!(named(&again.certificate), Some((who.cluster, NodeId(1))));
-        assert_eq!(again.key.reveal(), files.key.reveal());
+        std::fs::write(dir.path().join(CERTIFICATE_FILE), &old_certificate).unwrap();
+        let reissued = read(dir.path(), &node_identity).unwrap();
+        assert_eq!(
+            ids_in(&reissued.certificate),
+            Some((node_identity.cluster, NodeId(1)))
+        );
+        assert_eq!(reissued.key.reveal(), files.key.reveal());
         assert_eq!(
             std::fs::read_to_string(dir.path().join(CERTIFICATE_FILE)).unwrap(),
-            again.certificate
+            reissued.certificate
         );
     }
 }

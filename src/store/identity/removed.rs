@@ -8,15 +8,15 @@ use crate::data_dir;
 use crate::identity::AUTHORITY_KEY_FILE;
 use crate::identity::replacement;
 
-const FILE: &str = "removed";
+const FILE_NAME: &str = "removed";
 
-/// Why the node is no longer a member; `None` if it is not marked.
+/// Why the node is no longer a member. `None` if the node is not marked as removed.
 pub fn reason(dir: &Path) -> Option<String> {
-    fs::read_to_string(dir.join(FILE)).ok()
+    fs::read_to_string(dir.join(FILE_NAME)).ok()
 }
 
-/// Deletes the authority's key and marks the node. The key is deleted first, because that also
-/// works on a full disk. The call is safe to retry.
+/// Deletes the certificate authority's private key, and marks the node as removed. The key is
+/// deleted first, because a deletion also works on a full disk. The call is safe to retry.
 pub fn mark(dir: &Path, reason: &str) -> io::Result<()> {
     for file in [
         AUTHORITY_KEY_FILE,
@@ -26,5 +26,5 @@ pub fn mark(dir: &Path, reason: &str) -> io::Result<()> {
         replacement::remove(dir, file)?;
     }
 
-    data_dir::write_whole(&dir.join(FILE), reason.as_bytes())
+    data_dir::write_atomically(&dir.join(FILE_NAME), reason.as_bytes())
 }

@@ -1,4 +1,5 @@
-//! The files of a replacement of the authority. Each step can be repeated. All calls block.
+//! Manages the files for replacing the cluster's certificate authority. Each step can be repeated.
+//! All calls block.
 //!
 //! | After | `ca.pem`, `ca.key` | `ca-new.key` | `ca-old.pem` |
 //! |---|---|---|---|
@@ -6,9 +7,9 @@
 //! | switch | new | | the old certificate |
 //! | finish | new | | |
 //!
-//! A switch changes several files. It writes them beside the old ones, and is decided when both
-//! extra files exist. [`settled`] completes it by renaming, so a full disk cannot keep a node from
-//! starting.
+//! A switch changes several files. The new files are first written beside the old files. The switch
+//! is committed once both `ca-new.key` and `ca-old.pem` exist. [`complete_switch_and_lock`] then
+//! completes it with renames only, so a full disk cannot prevent a node from starting.
 
 use std::path::Path;
 use std::{fs, io};
@@ -33,14 +34,15 @@ pub(super) const OLD_FILE: &str = "ca-old.pem";
 /// This file lists the SHA-256 of each earlier authority, one per line.
 const FORMER_FILE: &str = "ca-former";
 pub(super) const STAGED_KEY_FILE: &str = "ca.key.next";
-const STAGED: [(&str, &str); 3] = [
+/// The temporary name and the final name of each file that a switch replaces.
+const STAGED_FILES: [(&str, &str); 3] = [
     (STAGED_KEY_FILE, AUTHORITY_KEY_FILE),
     ("ca.pem.next", AUTHORITY_FILE),
     ("node.pem.next", peer::CERTIFICATE_FILE),
 ];
 
-/// This lock keeps certificates from being issued in the middle of a switch.
-static SWITCHING: Mutex<()> = Mutex::new(());
+/// This lock prevents certificates from being issued in the middle of a switch.
+static SWITCH_LOCK: Mutex<()> = Mutex::new(());
 
 /// SHA-256 of the first certificate in a PEM text.
 pub fn sha256(pem: &str) -> Option<[u8; 32]> {
@@ -73,30 +75,33 @@ fn remove_durably(dir: &Path, file: &str) -> Result<(), IdentityError> {
     })
 }
 
-/// The certificate that this node trusts besides `ca.pem`.
-pub fn other(dir: &Path) -> Result<Option<String>, IdentityError> {
+/// The authority that this node trusts besides `ca.pem` during a replacement: the old authority
+/// after the switch, and the new authority before it.
+pub fn second_authority(dir: &Path) -> Result<Option<String>, IdentityError> {
     let old = read(dir, OLD_FILE)?;
     let new = read(dir, NEW_FILE)?.map(|pem| key_and_certificate(&pem).1.to_owned());
     Ok(old.or(new))
 }
 
-/// Whether this is, or was, the authority of this node's cluster. Former ones count, because a
-/// container keeps starting with its first join token.
-pub fn is_or_was(dir: &Path, authority: [u8; 32]) -> Result<bool, IdentityError> {
-    let was = read(dir, FORMER_FILE)?.is_some_and(|all| all.contains(&codec::hex(&authority)));
-    Ok(was || sha256(&server::authority(dir)?) == Some(authority))
+/// Whether this is the SHA-256 of the current or a former authority of this node's cluster. Former
+/// authorities count, because a container keeps starting with its first join token.
+pub fn is_current_or_former(dir: &Path, authority: [u8; 32]) -> Result<bool, IdentityError> {
+    let is_former = read(dir, FORMER_FILE)?
+        .is_some_and(|former_hashes| former_hashes.contains(&codec::hex(&authority)));
+    Ok(is_former || sha256(&server::authority(dir)?) == Some(authority))
 }
 
-/// Makes a new authority, unless an attempt with an unknown outcome has left one. Returns its
-/// SHA-256.
+/// Creates a new authority, unless an earlier attempt with an unknown outcome has already created
+/// one. Returns the SHA-256 of its certificate.
 pub fn create(dir: &Path, cluster: ClusterId) -> Result<[u8; 32], IdentityError> {
-    let _settled = settled(dir)?;
-    if let Some(left) = read(dir, NEW_FILE)?.and_then(|pem| sha256(&pem)) {
-        return Ok(left);
+    let _switch_guard = complete_switch_and_lock(dir)?;
+    if let Some(existing_hash) = read(dir, NEW_FILE)?.and_then(|pem| sha256(&pem)) {
+        return Ok(existing_hash);
     }
 
     let key = super::new_key()?;
-    // Some clients choose among their authorities by name alone.
+    // The name must differ from that of the old authority, because some clients choose among their
+    // authorities by name alone.
     let name = format!(
         "Ringfort cluster {cluster} {:.8}",
         codec::hex(&checksum::sha256(&[key.public_key_raw()]))
@@ -109,21 +114,21 @@ pub fn create(dir: &Path, cluster: ClusterId) -> Result<[u8; 32], IdentityError>
 
 /// Stores the key and certificate that [`find`] returned on another node.
 pub fn receive(dir: &Path, pem: &str) -> Result<(), IdentityError> {
-    let _settled = settled(dir)?;
+    let _switch_guard = complete_switch_and_lock(dir)?;
     KeyPair::from_pem(key_and_certificate(pem).0)?;
     write_new(dir, pem)
 }
 
 fn write_new(dir: &Path, pem: &str) -> Result<(), IdentityError> {
-    // A directory from a snapshot may have missed the last finish, and the two files together would
-    // mean a switch.
+    // A directory restored from a snapshot may still have `ca-old.pem` from the last replacement.
+    // Together with `ca-new.key`, that file would look like a committed switch.
     remove_durably(dir, OLD_FILE)?;
     write_text(dir.join(NEW_FILE), pem)
 }
 
 /// The key and the certificate of this authority, if this node has them.
 pub fn find(dir: &Path, authority: [u8; 32]) -> Result<Option<Redacted<String>>, IdentityError> {
-    let _settled = settled(dir)?;
+    let _switch_guard = complete_switch_and_lock(dir)?;
     let current = read(dir, AUTHORITY_KEY_FILE)?
         .zip(read(dir, AUTHORITY_FILE)?)
         .map(|(key, pem)| key + &pem);
@@ -137,7 +142,7 @@ pub fn find(dir: &Path, authority: [u8; 32]) -> Result<Option<Redacted<String>>,
 /// Performs one step of the replacement. Returns false, and changes nothing, if this node must
 /// first [`receive`] the authority.
 pub fn take_step(dir: &Path, authority: [u8; 32], step: TrustStep) -> Result<bool, IdentityError> {
-    let _settled = settled(dir)?;
+    let _switch_guard = complete_switch_and_lock(dir)?;
     let current = server::authority(dir)?;
     let is_current = sha256(&current) == Some(authority);
     let is_prepared = read(dir, NEW_FILE)?.and_then(|pem| sha256(&pem)) == Some(authority);
@@ -148,7 +153,7 @@ pub fn take_step(dir: &Path, authority: [u8; 32], step: TrustStep) -> Result<boo
         _ if !is_current && !is_prepared => return Ok(false),
         TrustStep::Switch | TrustStep::Finish if !is_current => {
             commit_switch(dir, &current)?;
-            complete(dir)?;
+            complete_switch(dir)?;
         }
         TrustStep::Prepare | TrustStep::Switch | TrustStep::Finish => {}
     }
@@ -161,9 +166,9 @@ pub fn take_step(dir: &Path, authority: [u8; 32], step: TrustStep) -> Result<boo
 
 /// Completes a switch that a crash or an error has interrupted. No other switch begins while the
 /// returned guard is held.
-pub fn settled(dir: &Path) -> Result<MutexGuard<'static, ()>, IdentityError> {
-    let guard = SWITCHING.lock();
-    complete(dir)?;
+pub fn complete_switch_and_lock(dir: &Path) -> Result<MutexGuard<'static, ()>, IdentityError> {
+    let guard = SWITCH_LOCK.lock();
+    complete_switch(dir)?;
     Ok(guard)
 }
 
@@ -178,35 +183,38 @@ fn commit_switch(dir: &Path, old: &str) -> Result<(), IdentityError> {
 
     let new = identity::read_text(&dir.join(NEW_FILE), Privacy::Secret)?;
     let (key, certificate) = key_and_certificate(&new);
-    let missing = || IdentityError::Io {
+    let missing_identity_error = || IdentityError::Io {
         path: dir.join("node.json"),
         source: io::ErrorKind::NotFound.into(),
     };
-    let own = peer::reissue(
+    let node_certificate = peer::reissue(
         dir,
-        &identity::read(dir)?.ok_or_else(missing)?,
+        &identity::read(dir)?.ok_or_else(missing_identity_error)?,
         &identity::issuer(key, certificate)?,
     )?;
 
-    for ((staged, _), text) in STAGED.into_iter().zip([key, certificate, &own]) {
+    for ((staged, _), text) in STAGED_FILES
+        .into_iter()
+        .zip([key, certificate, &node_certificate])
+    {
         write_text(dir.join(staged), text)?;
     }
     write_text(dir.join(OLD_FILE), old)
 }
 
 /// Renames the staged files into place, if a switch was committed.
-fn complete(dir: &Path) -> Result<(), IdentityError> {
+fn complete_switch(dir: &Path) -> Result<(), IdentityError> {
     if read(dir, OLD_FILE)?.is_none() || read(dir, NEW_FILE)?.is_none() {
         return Ok(());
     }
 
     let rename =
         |(staged, file)| fs::rename(dir.join(staged), dir.join(file)).or_else(ignore_not_found);
-    let renamed = STAGED
+    let rename_result = STAGED_FILES
         .into_iter()
         .try_for_each(rename)
         .and_then(|()| sync_dir(dir));
-    renamed.map_err(|source| IdentityError::Io {
+    rename_result.map_err(|source| IdentityError::Io {
         path: dir.to_owned(),
         source,
     })?;
@@ -220,52 +228,57 @@ mod tests {
     use ringfort_proto::access::certificate;
 
     #[test]
-    fn a_switch_that_stops_at_any_file_changes_nothing_or_is_completed() {
-        for (renamed, stops_at) in STAGED
-            .map(|it| it.0)
+    fn a_switch_interrupted_at_any_file_changes_nothing_or_is_completed() {
+        for (renamed_count, failing_file) in STAGED_FILES
+            .map(|names| names.0)
             .into_iter()
             .chain([OLD_FILE])
             .enumerate()
         {
             let dir = tempfile::tempdir().unwrap();
             let dir = dir.path();
-            let who = identity::create(dir, "n1").unwrap();
+            let node_identity = identity::create(dir, "n1").unwrap();
             let old = server::authority(dir).unwrap();
-            let pin = peer::public_key(dir).unwrap();
+            let pinned_key = peer::public_key(dir).unwrap();
             assert!(!take_step(dir, [1; 32], TrustStep::Switch).unwrap());
-            let new = create(dir, who.cluster).unwrap();
+            let new = create(dir, node_identity.cluster).unwrap();
             let pem = find(dir, new).unwrap().unwrap();
 
-            let obstacle = dir.join(format!("{stops_at}.new"));
+            let obstacle = dir.join(format!("{failing_file}.new"));
             fs::create_dir(&obstacle).unwrap();
             assert!(take_step(dir, new, TrustStep::Switch).is_err());
             assert!(
-                server::issue(dir, &who, &[], 0)
+                server::issue(dir, &node_identity, &[], 0)
                     .unwrap()
                     .ends_with(old.as_bytes())
             );
             fs::remove_dir(obstacle).unwrap();
             commit_switch(dir, &old).unwrap();
-            STAGED
+            STAGED_FILES
                 .iter()
-                .take(renamed)
+                .take(renamed_count)
                 .for_each(|(from, to)| fs::rename(dir.join(from), dir.join(to)).unwrap());
-            drop(settled(dir).unwrap());
+            drop(complete_switch_and_lock(dir).unwrap());
 
             assert!(!dir.join(NEW_FILE).exists());
             assert!(find(dir, new).unwrap() == Some(pem));
-            let files = peer::read(dir, &who).unwrap();
-            let [own, authority] = [&files.certificate, &files.authority]
-                .map(|it| CertificateDer::from_pem_slice(it.as_bytes()).unwrap());
+            let files = peer::read(dir, &node_identity).unwrap();
+            let [node_certificate, authority] = [&files.certificate, &files.authority]
+                .map(|pem| CertificateDer::from_pem_slice(pem.as_bytes()).unwrap());
             assert_eq!(
-                certificate::read(&own).unwrap().issuer,
+                certificate::read(&node_certificate).unwrap().issuer,
                 certificate::read(&authority).unwrap().issuer
             );
-            assert_eq!(certificate::of_node(&own).unwrap().key, pin);
+            assert_eq!(
+                certificate::parse_peer_certificate(&node_certificate)
+                    .unwrap()
+                    .key,
+                pinned_key
+            );
             assert!(files.authority.ends_with(&old));
             assert!(take_step(dir, new, TrustStep::Finish).unwrap());
-            assert!(other(dir).unwrap().is_none());
-            assert!(is_or_was(dir, sha256(&old).unwrap()).unwrap());
+            assert!(second_authority(dir).unwrap().is_none());
+            assert!(is_current_or_former(dir, sha256(&old).unwrap()).unwrap());
         }
     }
 }

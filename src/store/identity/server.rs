@@ -17,7 +17,8 @@ use ringfort_base::file::Privacy;
 use ringfort_base::limits::{PEM_BYTES_MAX, SERVER_CERTIFICATE_VALID};
 use ringfort_proto::access::certificate;
 
-/// Allows for clients whose clocks are behind.
+/// A certificate is valid from this long before its creation, to allow for clients whose clocks are
+/// behind.
 const SERVER_CERTIFICATE_BACKDATE: Duration = Duration::from_secs(2 * 24 * 3600);
 const _: () = assert!(
     SERVER_CERTIFICATE_VALID.as_secs() + SERVER_CERTIFICATE_BACKDATE.as_secs() <= 398 * 24 * 3600
@@ -25,7 +26,7 @@ const _: () = assert!(
 
 const SERVER_FILE: &str = "server.pem";
 
-/// Clamps an absurd clock, because a certificate's year has four digits.
+/// The upper bound for the time of issue, because the year in a certificate has only four digits.
 const CLOCK_S_MAX: u64 = 200_000_000_000;
 
 /// The authority's certificate as PEM text.
@@ -50,25 +51,25 @@ fn ipv4_names(names: &[String]) -> impl Iterator<Item = &String> {
 }
 
 /// Whether a certificate has exactly the entries that [`issue`] writes for these names.
-pub fn is_for(der: &[u8], names: &[String]) -> bool {
-    let mut found = certificate::read(der)
+pub fn has_exact_names(der: &[u8], names: &[String]) -> bool {
+    let mut actual = certificate::read(der)
         .map(|facts| facts.names)
         .unwrap_or_default();
     let mut expected: Vec<String> = names.iter().chain(ipv4_names(names)).cloned().collect();
-    found.sort_unstable();
+    actual.sort_unstable();
     expected.sort_unstable();
-    found == expected
+    actual == expected
 }
 
-/// Issues and stores a new key and certificate for these names and addresses. Returns what [`read`]
-/// would. After an error the previous one remains.
+/// Issues and stores a new key and certificate for these names and addresses. Returns the same PEM
+/// text as [`read`]. After an error the previous certificate remains.
 pub fn issue(
     dir: &Path,
     node_identity: &Identity,
     names: &[String],
     now_ms: u64,
 ) -> Result<Vec<u8>, IdentityError> {
-    let _settled = identity::replacement::settled(dir)?;
+    let _switch_guard = identity::replacement::complete_switch_and_lock(dir)?;
     let issuer = identity::authority(dir)?;
 
     let mut params = CertificateParams::new(names)?;
@@ -99,7 +100,7 @@ pub fn issue(
     );
 
     let path = dir.join(SERVER_FILE);
-    data_dir::write_whole(&path, text.as_bytes())
+    data_dir::write_atomically(&path, text.as_bytes())
         .map_err(|source| IdentityError::Io { path, source })?;
     Ok(text.into_bytes())
 }

@@ -21,7 +21,7 @@ const SECTOR_BYTES: usize = 4096;
 pub(super) enum Piece {
     /// The entries of one intact block.
     Entries(Vec<InternalValue>),
-    /// Bytes that may have held entries.
+    /// Damaged bytes that may have held entries.
     Hole,
 }
 
@@ -58,12 +58,12 @@ pub(super) fn pieces(file: &[u8]) -> impl Iterator<Item = Piece> {
             return None;
         }
 
-        let Some((block, after)) =
+        let Some((block, remaining)) =
             current.split_at_checked(Header::serialized_len() + header.data_length as usize)
         else {
             return Some(Piece::Hole);
         };
-        rest = Some(after);
+        rest = Some(remaining);
         Some(decode(block).map_or(Piece::Hole, Piece::Entries))
     })
 }

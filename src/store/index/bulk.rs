@@ -1,6 +1,6 @@
-//! Reads large objects through a small cache of their own. In the main cache one download would
-//! replace the filters that every other read needs. lsm-tree caches each block that it loads, so
-//! each table is opened a second time with that cache.
+//! Reads large objects through a small, separate cache. In the main cache, one download would evict
+//! the Bloom filters that every other read needs. lsm-tree caches each block that it loads, so each
+//! table is opened a second time with the separate cache.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -44,7 +44,7 @@ impl BulkReader {
         Ok(None)
     }
 
-    /// Closes the tables of a tree that was opened again.
+    /// Closes all reopened tables. Call it when the tree itself was opened again.
     pub(super) fn clear(&self) {
         self.reopened.lock().clear();
     }
@@ -54,8 +54,8 @@ impl BulkReader {
             return Ok(reopened.clone());
         }
 
-        // With the tree's descriptors, a deleted table's file is closed although the map below
-        // still has the table.
+        // Share the tree's file descriptors, so that the file of a deleted table is closed even
+        // while `self.reopened` still has the table.
         let descriptors = view.tree.tree_config().descriptor_table.clone();
         let path = table.path.to_path_buf();
         let cache = Arc::clone(&self.cache);
@@ -71,12 +71,12 @@ impl BulkReader {
             false,
         )?;
 
-        let mut all = self.reopened.lock();
-        *all = view
+        let mut reopened_tables = self.reopened.lock();
+        *reopened_tables = view
             .tables()
-            .filter_map(|table| all.remove_entry(&table.id()))
+            .filter_map(|table| reopened_tables.remove_entry(&table.id()))
             .collect();
-        all.insert(table.id(), reopened.clone());
+        reopened_tables.insert(table.id(), reopened.clone());
         Ok(reopened)
     }
 }

@@ -58,7 +58,7 @@ struct ChunkWriter {
     failure: Option<IndexError>,
 }
 
-/// What has changed in a bucket since its last collection began.
+/// The garbage that has accumulated in a bucket since its last collection began.
 #[derive(Default)]
 struct Backlog {
     garbage_bytes: u64,
@@ -163,10 +163,11 @@ impl ChunkedIndex {
             Err(_) => backlog.is_measured = false,
         }
 
-        let Some(large) = object.filter(|object| object.len() >= LARGE_OBJECT_BYTES_MIN) else {
+        let Some(large_object) = object.filter(|object| object.len() >= LARGE_OBJECT_BYTES_MIN)
+        else {
             return object.cloned();
         };
-        match writer.appender.append(&self.files, bucket, large) {
+        match writer.appender.append(&self.files, bucket, large_object) {
             Ok(pointer) => Some(pointer.encode(key)),
             // Keep the object in the tree, because a full disk must not stop the index before its
             // next flush. If the error persists, the next collection reports it.
@@ -191,19 +192,19 @@ fn scan_resolved(
     resolve: impl Fn(&[u8], Pointer) -> Result<Option<RecordBytes>, IndexError>,
     visit: &mut Visit<'_>,
 ) -> Result<(), IndexError> {
-    let mut resolved = Ok(());
+    let mut result = Ok(());
     scan(
         &mut |key, stored| match Pointer::decode(key, stored).map(|pointer| resolve(key, pointer)) {
             None => visit(key, stored),
             Some(Ok(Some(object))) => visit(key, &object),
             Some(Ok(None)) => ControlFlow::Continue(()),
             Some(Err(error)) => {
-                resolved = Err(error);
+                result = Err(error);
                 ControlFlow::Break(())
             }
         },
     )?;
-    resolved
+    result
 }
 
 impl Index for ChunkedIndex {
@@ -245,11 +246,11 @@ impl Index for ChunkedIndex {
             return self.tree.apply_shared(changes);
         }
 
-        let stored: Vec<_> = changes
+        let tree_entries: Vec<_> = changes
             .iter()
             .map(|(key, object)| (*key, self.offload_if_large(writer, key, object.as_ref())))
             .collect();
-        self.tree.apply_shared(&stored)
+        self.tree.apply_shared(&tree_entries)
     }
 
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), IndexError> {
@@ -265,7 +266,7 @@ impl Index for ChunkedIndex {
     fn freeze(&self, pending: Vec<(Vec<u8>, Option<RecordBytes>)>) -> FrozenScan {
         let (scan, pinned) = self
             .files
-            .while_unchanged(|all| (self.tree.freeze(pending), Arc::clone(all)));
+            .while_unchanged(|chunk_files| (self.tree.freeze(pending), Arc::clone(chunk_files)));
         Box::new(move |from, to, visit| {
             scan_resolved(
                 |visit| scan(from, to, visit),

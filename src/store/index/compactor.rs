@@ -1,9 +1,9 @@
 //! The thread that writes the tables of the index: it flushes memtables, compacts, and reclaims
-//! space. It replaces fjall's worker, which compacts without regard to free space and ends at the
-//! first full disk.
+//! space. It replaces fjall's worker, which compacts without regard to free space and exits as soon
+//! as the disk is full.
 //!
-//! A merge that meets a damaged table only suspends the merges. Flushes go on until that table is
-//! replaced.
+//! If a merge (a compaction) reads a damaged table, merges are suspended until that table is
+//! replaced. Flushes continue.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -22,20 +22,21 @@ use crate::index::levels::{CompactionOutcome, Levels, MERGE_BYTES_MAX, bytes_of}
 use crate::index::reclaim::{self, Pass};
 use ringfort_base::time;
 
-/// A pass waits this long after its cause, because more removals often follow.
+/// The delay between new garbage and the reclaim pass (`reclaim::Pass`) that it triggers, because
+/// more removals often follow.
 const PASS_DELAY: Duration = Duration::from_secs(1);
-/// After a paced step, or a pass that freed nothing, reclaiming pauses for this multiple of the
-/// time that it took.
+/// After a throttled step, or a pass that freed nothing, reclaiming pauses for this multiple of the
+/// time that the step or pass took.
 const PAUSE_FACTOR: u32 = 20;
 /// A pass that has worked for this long pauses after each step, unless space is short.
-const UNPACED_WORK: Duration = Duration::from_secs(10);
-/// Work that found no room is tried again after this time.
+const UNTHROTTLED_WORK_MAX: Duration = Duration::from_secs(10);
+/// The delay before work that failed for lack of disk space is retried.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 struct CompactorState {
     is_woken: bool,
-    is_short: bool,
+    is_short_of_space: bool,
     is_closed: bool,
     failure: Option<IndexError>,
     /// The error of a merge that could not read its input. No merge runs while this is set.
@@ -69,7 +70,7 @@ impl Compactor {
                 let error = match catch_unwind(AssertUnwindSafe(|| worker.run())) {
                     Ok(Ok(())) => return,
                     Ok(Err(error)) => from_lsm(&error),
-                    Err(_reported) => IndexError::Io {
+                    Err(_panic) => IndexError::Io {
                         detail: "the storage engine panicked".into(),
                     },
                 };
@@ -97,7 +98,7 @@ impl Compactor {
         self.shared.state.lock().damage.clone()
     }
 
-    /// Waits for the current merge. No other begins before the result is dropped and
+    /// Waits for the current merge. No further merge begins until the returned guard is dropped and
     /// [`Self::resume_merges`] is called.
     pub(super) fn suspend_merges(&self, cause: IndexError) -> MutexGuard<'_, ()> {
         self.shared.state.lock().damage.get_or_insert(cause);
@@ -115,14 +116,18 @@ impl Compactor {
         self.shared.changed.notify_one();
     }
 
-    pub(super) fn set_short_of_space(&self, is_short: bool) {
-        let was_short = std::mem::replace(&mut self.shared.state.lock().is_short, is_short);
-        if was_short != is_short {
+    pub(super) fn set_short_of_space(&self, is_short_of_space: bool) {
+        let was_short_of_space = std::mem::replace(
+            &mut self.shared.state.lock().is_short_of_space,
+            is_short_of_space,
+        );
+        if was_short_of_space != is_short_of_space {
             self.wake();
         }
     }
 
-    /// The garbage that sealed memtables have caused since the last pass.
+    /// The bytes of garbage (removed or replaced values) that sealed memtables have caused since
+    /// the last reclaim pass.
     pub(super) fn garbage_bytes(&self) -> &AtomicU64 {
         &self.shared.garbage_bytes
     }
@@ -142,14 +147,15 @@ impl Drop for Compactor {
 struct Worker {
     levels: Levels,
     shared: Arc<Shared>,
-    is_short: bool,
+    is_short_of_space: bool,
     compact_at: Option<Instant>,
-    /// When the next pass begins, if one is scheduled.
+    /// When the next reclaim pass begins, if one is scheduled.
     pass_at: Option<Instant>,
     /// The pass under way, and how long it has worked.
     pass: Option<(Pass, Duration)>,
-    /// The part of the garbage count that is in tables, and the part that the current pass covers.
+    /// The part of the garbage count that has been flushed to tables.
     flushed_garbage_bytes: u64,
+    /// The part of the garbage count that the current pass covers.
     covered_garbage_bytes: u64,
     /// Whether the next pass runs regardless of the garbage count.
     is_pass_forced: bool,
@@ -173,7 +179,7 @@ fn is_damage(error: &lsm_tree::Error) -> bool {
 impl Worker {
     fn new(levels: Levels, shared: Arc<Shared>) -> Self {
         let now = time::mono();
-        // The last process may have ended before its pass.
+        // The previous process may have exited before it reclaimed the space of these removals.
         let tables = levels.tables();
         if has_removals(&tables) {
             shared
@@ -184,7 +190,7 @@ impl Worker {
         Self {
             levels,
             shared,
-            is_short: false,
+            is_short_of_space: false,
             compact_at: Some(now),
             pass_at: None,
             pass: None,
@@ -214,7 +220,7 @@ impl Worker {
                     shared.state.lock().damage = Some(error);
                     self.compact_at = Some(time::mono() + RETRY_AFTER);
                 }
-                merged => merged?,
+                result => result?,
             }
         }
         Ok(())
@@ -252,33 +258,33 @@ impl Worker {
             }
         }
 
-        if state.is_short && !self.is_short {
+        if state.is_short_of_space && !self.is_short_of_space {
             self.pass_at.get_or_insert(time::mono() + PASS_DELAY);
             self.paused_until = time::mono();
         }
 
         state.is_woken = false;
-        self.is_short = state.is_short;
+        self.is_short_of_space = state.is_short_of_space;
         !state.is_closed
     }
 
     fn flush(&mut self) -> lsm_tree::Result<()> {
         let garbage_bytes = self.shared.garbage_bytes.load(Ordering::Acquire);
-        let flushed = self.levels.flush()?;
+        let new_tables = self.levels.flush()?;
         let now = time::mono();
         if std::mem::replace(&mut self.flushed_garbage_bytes, garbage_bytes) < garbage_bytes {
             self.pass_at.get_or_insert(now + PASS_DELAY);
         }
 
-        if flushed.is_empty() {
+        if new_tables.is_empty() {
             return Ok(());
         }
 
         self.compact_at = Some(now);
-        if self.is_short {
+        if self.is_short_of_space {
             self.pass_at.get_or_insert(now + PASS_DELAY);
         }
-        if self.is_short && has_removals(&flushed) {
+        if self.is_short_of_space && has_removals(&new_tables) {
             self.paused_until = now;
         }
         Ok(())
@@ -292,30 +298,36 @@ impl Worker {
         }
     }
 
-    /// A pass reads all tables, so it waits for garbage in proportion to them.
+    /// Begins a pass if it is worthwhile. A pass reads all tables, so it normally requires garbage
+    /// in proportion to their size.
     fn begin_pass(&mut self) -> Option<(Pass, Duration)> {
         self.pass_at = None;
         self.covered_garbage_bytes = self.flushed_garbage_bytes;
 
         let is_needed = std::mem::take(&mut self.is_pass_forced)
-            || self.is_short
+            || self.is_short_of_space
             || reclaim::is_worth_measuring(
                 self.covered_garbage_bytes,
                 bytes_of(&self.levels.tables()),
             );
-        is_needed.then(|| (Pass::begin(&self.levels, self.is_short), Duration::ZERO))
+        is_needed.then(|| {
+            (
+                Pass::begin(&self.levels, self.is_short_of_space),
+                Duration::ZERO,
+            )
+        })
     }
 
     fn reclaim(&mut self) -> lsm_tree::Result<()> {
-        let Some((mut pass, worked)) = self.pass.take().or_else(|| self.begin_pass()) else {
+        let Some((mut pass, work_time)) = self.pass.take().or_else(|| self.begin_pass()) else {
             return Ok(());
         };
 
         let started_at = time::mono();
         let outcome = pass.step(&self.levels)?;
         let now = time::mono();
-        let worked = worked + now.saturating_duration_since(started_at);
-        if worked > UNPACED_WORK && !self.is_short {
+        let work_time = work_time + now.saturating_duration_since(started_at);
+        if work_time > UNTHROTTLED_WORK_MAX && !self.is_short_of_space {
             self.paused_until = now + now.saturating_duration_since(started_at) * PAUSE_FACTOR;
         }
 
@@ -323,33 +335,35 @@ impl Worker {
             outcome,
             Some(CompactionOutcome::Done | CompactionOutcome::NothingToDo)
         ) {
-            let uncovered = |bytes: u64| bytes.saturating_sub(self.covered_garbage_bytes);
+            let subtract_covered = |bytes: u64| bytes.saturating_sub(self.covered_garbage_bytes);
             self.shared
                 .garbage_bytes
-                .update(Ordering::AcqRel, Ordering::Acquire, uncovered);
-            self.flushed_garbage_bytes = uncovered(self.flushed_garbage_bytes);
+                .update(Ordering::AcqRel, Ordering::Acquire, subtract_covered);
+            self.flushed_garbage_bytes = subtract_covered(self.flushed_garbage_bytes);
         }
 
         match outcome {
-            None => self.pass = Some((pass, worked)),
+            None => self.pass = Some((pass, work_time)),
             Some(CompactionOutcome::Done) => {
                 tracing::info!(
                     index_bytes = bytes_of(&self.levels.tables()),
                     "the index reclaimed disk space"
                 );
-                // What is left may be small enough to merge in one go.
+                // The remaining tables may be small enough for a single merge.
                 if bytes_of(&self.levels.tables()) < pass.bytes_before().min(MERGE_BYTES_MAX) {
                     self.is_pass_forced = true;
                     self.pass_at.get_or_insert(now);
                 }
             }
-            Some(CompactionOutcome::NothingToDo) => self.paused_until = now + worked * PAUSE_FACTOR,
+            Some(CompactionOutcome::NothingToDo) => {
+                self.paused_until = now + work_time * PAUSE_FACTOR
+            }
             Some(CompactionOutcome::NoRoom) => {
                 tracing::warn!(
                     "the index needs more free space to reclaim space; delete other files on its disk"
                 );
                 self.pass_at = Some(now);
-                self.paused_until = now + RETRY_AFTER + worked * PAUSE_FACTOR;
+                self.paused_until = now + RETRY_AFTER + work_time * PAUSE_FACTOR;
             }
         }
         Ok(())

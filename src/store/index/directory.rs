@@ -1,8 +1,10 @@
 //! Opens the directory of the storage index, and repairs what keeps it from opening.
 //!
 //! ```text
-//! index/db                the tree                index/chunks     the large objects to which it points
-//! index/unreadable.json   the gaps (`crate::gaps`)  index/damaged    damaged tables, kept for inspection
+//! index/db                the LSM tree
+//! index/chunks            the large objects to which the tree points
+//! index/unreadable.json   the gaps: key ranges that may be lost (`crate::gaps`)
+//! index/damaged           damaged tables, kept for inspection
 //! index/REBUILD           makes the next start check every table
 //! ```
 //! A node never silently gets an empty index, because the journal lacks the checkpointed data.
@@ -27,26 +29,29 @@ use crate::index::salvage::{self, LostRange, Salvage};
 use crate::index::tables::{self, TableFiles};
 use crate::index::{END_OF_KEYS, Index, IndexError, guard, settings};
 
-pub(crate) const DB: &str = "db";
-const CHUNKS: &str = "chunks";
-pub(super) const DAMAGED: &str = "damaged";
-const CHECK_MARK: &str = "REBUILD";
+pub(crate) const DB_DIR: &str = "db";
+const CHUNKS_DIR: &str = "chunks";
+pub(super) const DAMAGED_DIR: &str = "damaged";
+const CHECK_REQUEST_FILE: &str = "REBUILD";
 /// A complete copy of the tree, left by a rebuild of release 0.5.0 or earlier that was interrupted.
-const FRESH: &str = "db.fresh";
-/// An incomplete copy, left in the same way.
-const UNFINISHED: &str = "db.rebuild";
+const COMPLETE_REBUILD_DIR: &str = "db.fresh";
+/// An incomplete copy of the tree, left by such an interrupted rebuild.
+const PARTIAL_REBUILD_DIR: &str = "db.rebuild";
 
 pub struct OpenIndex {
     pub index: ChunkedIndex,
     pub gaps: Gaps,
-    /// Descriptions of the repairs.
+    /// Descriptions of the repairs that were made while opening.
     pub repairs: Vec<String>,
 }
 
 /// Creates the empty index of a new node, replacing what an interrupted first start left.
 pub fn create(dir: &Path) -> Result<OpenIndex, IndexError> {
-    remove_dir(&dir.join(DB)).map_err(|error| from_io(&error))?;
-    let index = ChunkedIndex::open(FjallIndex::create(&dir.join(DB))?, &dir.join(CHUNKS))?;
+    remove_dir(&dir.join(DB_DIR)).map_err(|error| from_io(&error))?;
+    let index = ChunkedIndex::open(
+        FjallIndex::create(&dir.join(DB_DIR))?,
+        &dir.join(CHUNKS_DIR),
+    )?;
     sync_dir(dir).map_err(|error| from_io(&error))?;
     Ok(OpenIndex {
         index,
@@ -55,19 +60,20 @@ pub fn create(dir: &Path) -> Result<OpenIndex, IndexError> {
     })
 }
 
-/// Opens the index under `dir`, and salvages what is damaged. `checkpoint` is the first group that
-/// the journal replays, if that is known. Fails with `Corrupt` only if no table is left;
-/// [`replace_missing`] then begins an empty index.
+/// Opens the index under `dir`, and salvages what is damaged. `checkpoint` is the first commit
+/// group that the journal replays, if that is known. Fails with `Corrupt` only if no table is left;
+/// [`replace_missing`] can then create an empty index.
 pub fn open(dir: &Path, checkpoint: Option<u64>) -> Result<OpenIndex, IndexError> {
     finish_earlier_rebuild(dir).map_err(|error| from_io(&error))?;
     let gaps = Gaps::open(dir)?;
     let mut repair = Repair::new(dir, &gaps);
 
-    // Unverified gaps are recorded before the new list, so their salvage may have been interrupted.
-    let checks_all = is_check_requested(dir) || !gaps.unverified().is_empty();
-    let manifest = repair.current_list(checkpoint)?;
-    if checks_all {
-        repair.tables(&manifest, |_| true)?;
+    // A salvage records its gaps as unverified before it installs the new manifest. So if there are
+    // any, a salvage may have been interrupted.
+    let must_check_all_tables = is_check_requested(dir) || !gaps.unverified().is_empty();
+    let manifest = repair.read_or_rebuild_manifest(checkpoint)?;
+    if must_check_all_tables {
+        repair.salvage_tables(&manifest, |_| true)?;
     }
 
     let tree = match open_tree(dir) {
@@ -75,20 +81,20 @@ pub fn open(dir: &Path, checkpoint: Option<u64>) -> Result<OpenIndex, IndexError
         Err(full @ IndexError::Full { .. }) => return Err(full),
         Err(error) => repair.reopen(&error)?,
     };
-    fs::remove_file(dir.join(CHECK_MARK))
+    fs::remove_file(dir.join(CHECK_REQUEST_FILE))
         .or_else(ignore_not_found)
         .map_err(|error| from_io(&error))?;
 
     let repairs = repair.repairs;
     Ok(OpenIndex {
-        index: ChunkedIndex::open(tree, &dir.join(CHUNKS))?,
+        index: ChunkedIndex::open(tree, &dir.join(CHUNKS_DIR))?,
         gaps,
         repairs,
     })
 }
 
-/// Begins an empty index in place of one that has no table left. Every key that it lacks counts as
-/// lost.
+/// Creates an empty index in place of one that has no table left, and records the whole key range
+/// as lost.
 pub fn replace_missing(dir: &Path) -> Result<(), IndexError> {
     Gaps::open(dir)?.add(&[LostRange::everything(false)])?;
 
@@ -101,23 +107,23 @@ pub fn replace_missing(dir: &Path) -> Result<(), IndexError> {
 
 /// Makes the next start compare every table with its checksum.
 pub fn request_check(dir: &Path, reason: &str) -> io::Result<()> {
-    data_dir::write_whole(&dir.join(CHECK_MARK), reason.as_bytes())
+    data_dir::write_atomically(&dir.join(CHECK_REQUEST_FILE), reason.as_bytes())
 }
 
 fn is_check_requested(dir: &Path) -> bool {
-    dir.join(CHECK_MARK).exists()
+    dir.join(CHECK_REQUEST_FILE).exists()
 }
 
-/// Opens the tree and reads its position, so that damage to that block is repaired at once.
+/// Opens the tree and reads its journal position, so that damage to the block with that position is
+/// found, and repaired, at startup.
 fn open_tree(dir: &Path) -> Result<FjallIndex, IndexError> {
     // fjall panics on some kinds of damage, which must not end the process.
-    let tree = catch_unwind(AssertUnwindSafe(|| FjallIndex::open(&dir.join(DB)))).unwrap_or_else(
-        |_panic| {
+    let tree = catch_unwind(AssertUnwindSafe(|| FjallIndex::open(&dir.join(DB_DIR))))
+        .unwrap_or_else(|_panic| {
             Err(IndexError::Corrupt {
                 detail: "the storage engine panicked at opening".into(),
             })
-        },
-    )?;
+        })?;
     tree.position()?;
     Ok(tree)
 }
@@ -139,14 +145,18 @@ impl<'a> Repair<'a> {
         }
     }
 
-    /// The list of tables. If it is damaged or outdated, a new one is made from the table files.
-    fn current_list(&mut self, checkpoint: Option<u64>) -> Result<Manifest, IndexError> {
-        let cause = match read_current_list(&self.keyspace, checkpoint) {
+    /// Returns the manifest (the list of tables). If it is damaged or outdated, builds a new one
+    /// from the table files.
+    fn read_or_rebuild_manifest(
+        &mut self,
+        checkpoint: Option<u64>,
+    ) -> Result<Manifest, IndexError> {
+        let cause = match read_current_manifest(&self.keyspace, checkpoint) {
             Err(cause @ IndexError::Corrupt { .. }) => cause,
-            read => return read,
+            result => return result,
         };
 
-        let files = manifest::table_files(&self.keyspace).map_err(|error| from_io(&error))?;
+        let files = manifest::table_file_ids(&self.keyspace).map_err(|error| from_io(&error))?;
         let Some(mut last_id) = files.last().copied() else {
             return Err(cause);
         };
@@ -164,8 +174,9 @@ impl<'a> Repair<'a> {
         Ok(manifest)
     }
 
-    /// Salvages the damaged ones among the selected tables. Returns whether there were any.
-    fn tables(
+    /// Checks the tables that `is_suspect` selects, and salvages the damaged ones. Returns whether
+    /// any was damaged.
+    fn salvage_tables(
         &mut self,
         manifest: &Manifest,
         is_suspect: impl Fn(ListedTable) -> bool,
@@ -181,8 +192,9 @@ impl<'a> Repair<'a> {
             return Ok(false);
         }
 
-        let in_use = manifest::table_files(&self.keyspace).map_err(|error| from_io(&error))?;
-        let mut last_id = in_use
+        let existing_ids =
+            manifest::table_file_ids(&self.keyspace).map_err(|error| from_io(&error))?;
+        let mut last_id = existing_ids
             .into_iter()
             .chain(damaged.iter().copied())
             .max()
@@ -197,7 +209,7 @@ impl<'a> Repair<'a> {
 
         let mut manifest = manifest.clone();
         replacements.apply_to(&mut manifest);
-        salvage::keep_for_inspection(&self.keyspace, &damaged, &self.dir.join(DAMAGED));
+        salvage::keep_for_inspection(&self.keyspace, &damaged, &self.dir.join(DAMAGED_DIR));
         self.install(&manifest, &replacements.lost)?;
         self.repairs.push(format!(
             "the damaged tables {damaged:?} were replaced by what is readable of them"
@@ -205,8 +217,8 @@ impl<'a> Repair<'a> {
         Ok(true)
     }
 
-    /// Records the gaps before it installs the list, because a tree must never lack an entry
-    /// without a record of that.
+    /// Installs the manifest. The lost ranges are recorded first, so that a crash cannot leave a
+    /// loss unrecorded.
     fn install(&self, manifest: &Manifest, lost: &[LostRange]) -> Result<(), IndexError> {
         self.gaps.add(lost)?;
         manifest
@@ -214,7 +226,7 @@ impl<'a> Repair<'a> {
             .map_err(|error| from_io(&error))
     }
 
-    /// Opens a tree that has failed to open, after the cheapest repair that helps.
+    /// Repairs a tree that failed to open, and opens it. The cheapest repair is tried first.
     fn reopen(&mut self, cause: &IndexError) -> Result<FjallIndex, IndexError> {
         let files = TableFiles::new(&self.keyspace);
         let is_unreadable = |listed| {
@@ -223,15 +235,15 @@ impl<'a> Repair<'a> {
                 .and_then(|table| position_in(std::slice::from_ref(&table)))
                 .is_err()
         };
-        if self.tables(&Manifest::read(&self.keyspace)?, is_unreadable)?
+        if self.salvage_tables(&Manifest::read(&self.keyspace)?, is_unreadable)?
             && let Ok(tree) = open_tree(self.dir)
         {
             return Ok(tree);
         }
 
-        // The engine's other files hold no data.
-        self.tables(&Manifest::read(&self.keyspace)?, |_| true)?;
-        settings::recreate(&self.dir.join(DB)).map_err(|error| from_io(&error))?;
+        // Check all tables, and recreate fjall's other files, which hold no data.
+        self.salvage_tables(&Manifest::read(&self.keyspace)?, |_| true)?;
+        settings::recreate(&self.dir.join(DB_DIR)).map_err(|error| from_io(&error))?;
         let tree = open_tree(self.dir)?;
         self.repairs.push(format!(
             "the index did not open ({cause}); the engine's own files were written again"
@@ -240,16 +252,17 @@ impl<'a> Repair<'a> {
     }
 }
 
-/// Fails with `Corrupt` if the list is damaged, or older than a flush on which the journal relies.
-fn read_current_list(keyspace: &Path, checkpoint: Option<u64>) -> Result<Manifest, IndexError> {
+/// Fails with `Corrupt` if the manifest is damaged, or older than a flush on which the journal
+/// relies.
+fn read_current_manifest(keyspace: &Path, checkpoint: Option<u64>) -> Result<Manifest, IndexError> {
     let manifest = Manifest::read(keyspace)?;
-    let mut unlisted = manifest::table_files(keyspace).map_err(|error| from_io(&error))?;
+    let mut unlisted = manifest::table_file_ids(keyspace).map_err(|error| from_io(&error))?;
     for listed in manifest.tables() {
         unlisted.remove(&listed.id);
     }
 
-    // A kill leaves unlisted tables too. They are unfinished, or were merged, or hold only what the
-    // journal replays.
+    // A killed process also leaves unlisted tables, but those are harmless: they are unfinished, or
+    // were merged, or hold only what the journal replays.
     let files = TableFiles::new(keyspace);
     let position_of = |id: TableId| {
         position_in(&[files.open_unlisted(id).ok()?])
@@ -286,13 +299,13 @@ fn position_in(tables: &[Table]) -> Result<Option<IndexPosition>, IndexError> {
 }
 
 /// What [`examine`] has found.
-pub enum Examined {
+pub enum ExamineOutcome {
     /// All objects were visited.
     Intact {
         position: Option<IndexPosition>,
         last_change: Option<u64>,
     },
-    /// No object was visited, because the remaining tables alone would show outdated ones.
+    /// No object was visited, because the remaining tables alone would show outdated objects.
     DamagedTables(Vec<DamagedTable>),
 }
 
@@ -304,23 +317,27 @@ pub struct DamagedTable {
 }
 
 /// Called with each key and object of an examination.
-pub type Walk<'a> = dyn FnMut(&[u8], &[u8]) -> Result<(), IndexError> + 'a;
+pub type ObjectVisitor<'a> = dyn FnMut(&[u8], &[u8]) -> Result<(), IndexError> + 'a;
 
 /// Checks the tables under `dir`, and visits every object if they are intact. Changes nothing.
 /// Fails with `Corrupt` if the list of tables is missing, damaged or outdated.
 pub fn examine(
     dir: &Path,
     checkpoint: Option<u64>,
-    visit: &mut Walk<'_>,
-) -> Result<Examined, IndexError> {
+    visit: &mut ObjectVisitor<'_>,
+) -> Result<ExamineOutcome, IndexError> {
     let keyspace = dir
-        .join(if dir.join(FRESH).exists() { FRESH } else { DB })
+        .join(if dir.join(COMPLETE_REBUILD_DIR).exists() {
+            COMPLETE_REBUILD_DIR
+        } else {
+            DB_DIR
+        })
         .join(KEYSPACE_DIR);
     let files = TableFiles::new(&keyspace);
     let mut intact = Vec::new();
     let mut damaged = Vec::new();
 
-    for listed in read_current_list(&keyspace, checkpoint)?.tables() {
+    for listed in read_current_manifest(&keyspace, checkpoint)?.tables() {
         if files.is_intact(*listed)? {
             intact.push(files.open(*listed)?);
         } else {
@@ -334,10 +351,10 @@ pub fn examine(
         }
     }
     if !damaged.is_empty() {
-        return Ok(Examined::DamagedTables(damaged));
+        return Ok(ExamineOutcome::DamagedTables(damaged));
     }
 
-    let chunks = ChunkFiles::open(&dir.join(CHUNKS))?.pin();
+    let chunks = ChunkFiles::open(&dir.join(CHUNKS_DIR))?.pin();
     for entry in tables::newest_values(&intact) {
         let entry = entry?;
         let key = &*entry.key.user_key;
@@ -350,14 +367,14 @@ pub fn examine(
 
     let last_change = intact.iter().map(Table::get_highest_seqno).max();
     let entry = guard::find(&intact, &END_OF_KEYS).map_err(|error| from_lsm(&error))?;
-    Ok(Examined::Intact {
+    Ok(ExamineOutcome::Intact {
         position: IndexPosition::if_current(entry, last_change),
         last_change,
     })
 }
 
-/// Salvages the tables under `dir`, and visits all that they hold. A chunk is visited as its
-/// pointer.
+/// Salvages the tables under `dir`, and visits the newest value of each key. For a file chunk,
+/// `visit` gets the pointer instead of the data.
 pub fn visit_salvaged(
     dir: &Path,
     checkpoint: Option<u64>,
@@ -366,12 +383,12 @@ pub fn visit_salvaged(
     finish_earlier_rebuild(dir).map_err(|error| from_io(&error))?;
     let gaps = Gaps::open(dir)?;
     let mut repair = Repair::new(dir, &gaps);
-    let manifest = match repair.current_list(checkpoint) {
+    let manifest = match repair.read_or_rebuild_manifest(checkpoint) {
         // No table is left.
         Err(IndexError::Corrupt { .. }) => return Ok(()),
         manifest => manifest?,
     };
-    repair.tables(&manifest, |_| true)?;
+    repair.salvage_tables(&manifest, |_| true)?;
 
     let files = TableFiles::new(&repair.keyspace);
     let manifest = Manifest::read(&repair.keyspace)?;
@@ -387,18 +404,18 @@ pub fn visit_salvaged(
 }
 
 fn keyspace_of(dir: &Path) -> PathBuf {
-    dir.join(DB).join(KEYSPACE_DIR)
+    dir.join(DB_DIR).join(KEYSPACE_DIR)
 }
 
 fn finish_earlier_rebuild(dir: &Path) -> io::Result<()> {
-    remove_dir(&dir.join(UNFINISHED))?;
-    if !dir.join(FRESH).exists() {
+    remove_dir(&dir.join(PARTIAL_REBUILD_DIR))?;
+    if !dir.join(COMPLETE_REBUILD_DIR).exists() {
         return Ok(());
     }
 
-    if dir.join(DB).exists() {
-        data_dir::set_aside(&dir.join(DB))?;
+    if dir.join(DB_DIR).exists() {
+        data_dir::set_aside(&dir.join(DB_DIR))?;
     }
-    fs::rename(dir.join(FRESH), dir.join(DB))?;
+    fs::rename(dir.join(COMPLETE_REBUILD_DIR), dir.join(DB_DIR))?;
     sync_dir(dir)
 }

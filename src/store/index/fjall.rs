@@ -1,11 +1,11 @@
-//! The index on fjall. Our own thread writes its tables (`compactor`), and reads and inserts go
-//! through a `view`.
+//! The index, stored in the LSM tree library fjall. Our own thread writes the tables (module
+//! `compactor`), and reads and inserts go through the module `view`.
 //!
 //! Every open discards fjall's own journal. Its records are already in tables or in our journal
 //! after the checkpoint, and in a test a flipped bit in it lost records silently. Only the tables
-//! count, and they detect every flip. Without a journal fjall restarts its sequence at 0, so we
-//! number the changes ourselves, above the highest number in the tables (ADR 5). All that uses
-//! undocumented parts of fjall, so its version is pinned.
+//! are trusted, because their checksums detect every flipped bit. Without a journal fjall restarts
+//! its sequence at 0, so we number the changes ourselves, above the highest number in the tables
+//! (ADR 5). This design relies on undocumented parts of fjall, so fjall's version is pinned.
 //!
 //! A keyspace's list of tables is trusted only if its checksum matches. If a list or keyspace is
 //! missing, fjall creates an empty one and deletes the tables that no list names.
@@ -29,7 +29,7 @@ use crate::cache_size;
 use crate::data_dir::sync_dir;
 use crate::index::bulk::BulkReader;
 use crate::index::compactor::Compactor;
-use crate::index::guard::Guard;
+use crate::index::guard::CompactionGuard;
 use crate::index::levels::{Levels, bytes_of};
 use crate::index::manifest::{self, Manifest};
 use crate::index::position::IndexPosition;
@@ -47,49 +47,52 @@ use ringfort_base::time;
 const INDEX_MEMTABLE_BYTES: u64 = 16 * 1024 * 1024;
 
 pub(super) const KEYSPACE: &str = "objects";
-/// The directory of that keyspace. fjall gives the first keyspace number 1.
+/// The directory of `KEYSPACE`. fjall gives the first keyspace number 1.
 pub const KEYSPACE_DIR: &str = "keyspaces/1";
-/// Names the list of a keyspace's tables.
-pub const CURRENT: &str = "current";
-/// The names of keyspaces, and their settings.
+/// The file that names a keyspace's current manifest (its list of tables).
+pub const CURRENT_FILE: &str = "current";
+/// The directory in which fjall stores the names and settings of its keyspaces.
 pub(super) const NAMES_DIR: &str = "keyspaces/0";
 /// Without this file, fjall treats the directory as a new database.
 pub(super) const VERSION_FILE: &str = "version";
 
-/// A smaller object is copied, or a cache that holds it would keep its whole block in memory.
+/// A smaller object is copied out of its block. Otherwise a cache that holds the object would keep
+/// the whole block in memory.
 const SHARED_BYTES_MIN: usize = 32 * 1024;
 /// The polling interval for flushes, because fjall offers no notification.
-const SETTLE_POLL: Duration = Duration::from_millis(2);
-/// Writes wait once this many memtables are unflushed, or this many runs are unmerged. These are
-/// fjall's own limits.
-const SEALED_MAX: usize = 4;
-pub(super) const UNORDERED_MAX: usize = 20;
-/// The limit of runs while merges wait for a salvage. The list of tables has one byte for their
-/// number.
-const UNORDERED_MAX_WHILE_DAMAGED: usize = 200;
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// Writes wait once this many memtables are unflushed. This is fjall's own limit.
+const SEALED_MEMTABLES_MAX: usize = 4;
+/// Writes wait once level 0 has this many runs. This is fjall's own limit.
+pub(super) const LEVEL_0_RUNS_MAX: usize = 20;
+/// The limit on level 0 runs while merges wait for a salvage. The manifest stores the number of
+/// runs in one byte.
+const LEVEL_0_RUNS_MAX_WHILE_DAMAGED: usize = 200;
 
 pub struct FjallIndex {
     /// This field is dropped first, so that its thread ends before the database unlocks the
     /// directory.
     compactor: Compactor,
-    /// Holds the directory's lock. `None` only while it is opened again.
+    /// Holds the directory's lock. `None` only while the database is being reopened.
     database: Mutex<Option<(Database, Keyspace)>>,
     views: Arc<Views>,
-    guard: Arc<Guard>,
-    /// Numbers the changes.
+    guard: Arc<CompactionGuard>,
+    /// Gives each change its sequence number.
     seqno: SequenceNumberCounter,
     dir: PathBuf,
     cache_bytes: u64,
     bulk: OnceLock<BulkReader>,
-    /// Whether someone salvages damaged tables. Otherwise a merge that meets one fails the index.
-    is_salvaged: AtomicBool,
-    /// The garbage that the active memtable causes.
+    /// Whether the owner of this index salvages damaged tables. Otherwise writes fail once a merge
+    /// has read a damaged table.
+    is_salvage_expected: AtomicBool,
+    /// The bytes of values that the changes in the active memtable have made obsolete.
     unsealed_garbage_bytes: AtomicU64,
     /// Used only for timed waits.
-    pause: (Mutex<()>, Condvar),
+    poll_timer: (Mutex<()>, Condvar),
 }
 
-/// Replacements for damaged tables that are ready to be listed. No merge runs while it exists.
+/// Replacements for damaged tables that are written, but not yet in the manifest. No merge runs
+/// while this value exists.
 pub(crate) struct PreparedSalvage<'a> {
     damaged: BTreeSet<TableId>,
     replacements: Replacements,
@@ -141,7 +144,7 @@ impl FjallIndex {
             .as_ref()
             .is_some_and(|(_, objects)| super::migrate::has_current_settings(&objects.config))
         {
-            settings::remove_leftover(dir);
+            settings::remove_template(dir);
             return Ok(index);
         }
 
@@ -154,7 +157,7 @@ impl FjallIndex {
 
     fn start(dir: &Path, cache_bytes: u64) -> Result<Self, IndexError> {
         voice::install_logger();
-        let guard = Arc::new(Guard::new(dir));
+        let guard = Arc::new(CompactionGuard::new(dir));
         let (database, objects) = open_database(dir, cache_bytes, &guard)?;
 
         let views = Arc::new(Views::new(&objects.tree));
@@ -172,9 +175,9 @@ impl FjallIndex {
             dir: dir.to_owned(),
             cache_bytes,
             bulk: OnceLock::new(),
-            is_salvaged: AtomicBool::new(false),
+            is_salvage_expected: AtomicBool::new(false),
             unsealed_garbage_bytes: AtomicU64::new(0),
-            pause: (Mutex::new(()), Condvar::new()),
+            poll_timer: (Mutex::new(()), Condvar::new()),
         };
         index.start_compactor()?;
         Ok(index)
@@ -187,7 +190,7 @@ impl FjallIndex {
             .map_err(|error| from_io(&error))
     }
 
-    /// A check for each table that may hold keys in `from..to`.
+    /// Returns a checksum verification for each table that may hold keys in `from..to`.
     pub(crate) fn table_checks(&self, from: &[u8], to: &[u8]) -> Vec<TableCheck> {
         let bounds = (Bound::Included(from), Bound::Excluded(to));
         let view = self.views.current();
@@ -197,14 +200,15 @@ impl FjallIndex {
         tables.map(TableCheck::new).collect()
     }
 
-    /// The number of the list of tables. It rises with every flush and merge.
-    pub(crate) fn list_number(&self) -> u64 {
-        self.views.current().list_number
+    /// The version number of the manifest. It rises with every flush and merge.
+    pub(crate) fn manifest_version(&self) -> u64 {
+        self.views.current().manifest_version
     }
 
-    /// Keeps writes going when a merge meets a damaged table. The caller must then salvage it.
+    /// Lets writes continue after a merge has read a damaged table. The caller must then salvage
+    /// the table.
     pub(super) fn expect_salvage(&self) {
-        self.is_salvaged.store(true, Ordering::Relaxed);
+        self.is_salvage_expected.store(true, Ordering::Relaxed);
     }
 
     /// Whether a merge could not read its input. Merges then wait for a salvage, or for
@@ -228,7 +232,8 @@ impl FjallIndex {
         };
         let _no_merge = self.compactor.suspend_merges(cause);
 
-        // A merge may have replaced a table whose data blocks were intact.
+        // Skip tables that are gone: a merge may have replaced a damaged table whose data blocks
+        // were intact.
         let tree = self.views.current().tree.clone();
         let manifest = Manifest::of(&tree);
         let damaged = manifest
@@ -247,8 +252,9 @@ impl FjallIndex {
         })
     }
 
-    /// Lists the replacements, and opens the tree again. Reads go on meanwhile. All changes must be
-    /// flushed, and no other may be applied. After an error the index takes no more changes.
+    /// Adds the replacements to the manifest, and reopens the tree. Reads continue meanwhile. All
+    /// changes must be flushed before the call, and none may be applied during it. After an error
+    /// the index accepts no more changes.
     pub(super) fn finish_salvage(&self, salvage: &PreparedSalvage<'_>) -> Result<(), IndexError> {
         self.compactor.stop();
         self.reopen_with(salvage)
@@ -256,12 +262,12 @@ impl FjallIndex {
     }
 
     fn reopen_with(&self, salvage: &PreparedSalvage<'_>) -> Result<(), IndexError> {
-        let old = self.views.current();
+        let old_view = self.views.current();
         assert!(
-            old.active.is_empty() && old.sealed_count() == 0,
+            old_view.active.is_empty() && old_view.sealed_count() == 0,
             "the new tree would lack changes in memory"
         );
-        let mut manifest = Manifest::of(&old.tree);
+        let mut manifest = Manifest::of(&old_view.tree);
         salvage.replacements.apply_to(&mut manifest);
 
         let mut database = self.database.lock();
@@ -269,7 +275,7 @@ impl FjallIndex {
         salvage::keep_for_inspection(
             &keyspace,
             &salvage.damaged,
-            &self.dir.with_file_name(directory::DAMAGED),
+            &self.dir.with_file_name(directory::DAMAGED_DIR),
         );
         manifest
             .install(&keyspace)
@@ -282,7 +288,7 @@ impl FjallIndex {
 
         // The new tree must not reuse table ids. A scan may still hold a merged table of the old
         // tree, which deletes its file by name when it is dropped.
-        while objects.tree.next_table_id() < old.tree.next_table_id() {
+        while objects.tree.next_table_id() < old_view.tree.next_table_id() {
             objects.tree.get_next_table_id();
         }
 
@@ -295,22 +301,22 @@ impl FjallIndex {
 
     /// Inserts a change under the next sequence number. Returns whether the memtable is full.
     fn insert(&self, memtable: &Memtable, key: &[u8], object: Option<RecordBytes>) -> bool {
-        let number = self.seqno.next();
+        let seqno = self.seqno.next();
         let (_, memtable_bytes) = memtable.insert(match object {
-            Some(object) => InternalValue::from_components(key, object, number, ValueType::Value),
+            Some(object) => InternalValue::from_components(key, object, seqno, ValueType::Value),
             None => {
                 self.add_garbage(key.len() as u64);
-                InternalValue::new_tombstone(key, number)
+                InternalValue::new_tombstone(key, seqno)
             }
         });
         self.is_full_at(memtable_bytes)
     }
 
-    /// Sealing takes the tree's lock, so the memtable grows a while longer if a merge is about to
-    /// hold that.
+    /// Whether a memtable of this size should be sealed. Sealing takes the tree's lock, so the
+    /// limit is doubled while a merge is about to hold that lock.
     fn is_full_at(&self, memtable_bytes: u64) -> bool {
         let limit = cache_size::scaled(INDEX_MEMTABLE_BYTES);
-        if self.guard.is_finishing.load(Ordering::Acquire) {
+        if self.guard.is_merge_finishing.load(Ordering::Acquire) {
             memtable_bytes >= 2 * limit
         } else {
             memtable_bytes >= limit
@@ -320,42 +326,44 @@ impl FjallIndex {
     /// Applies backpressure when flushes or compactions fall behind. fjall's own inserts do this
     /// too, but they also write each change to its journal, which is never read. Returns the
     /// memtable that takes the next changes.
-    fn await_tables(&self) -> Result<Arc<Memtable>, IndexError> {
+    fn wait_for_write_capacity(&self) -> Result<Arc<Memtable>, IndexError> {
         loop {
             self.compactor.check()?;
             let view = self.views.current();
             let runs_max = match self.compactor.damage() {
-                None => UNORDERED_MAX,
+                None => LEVEL_0_RUNS_MAX,
                 Some(_)
-                    if self.is_salvaged.load(Ordering::Relaxed)
-                        && view.level_0_runs < UNORDERED_MAX_WHILE_DAMAGED =>
+                    if self.is_salvage_expected.load(Ordering::Relaxed)
+                        && view.level_0_runs < LEVEL_0_RUNS_MAX_WHILE_DAMAGED =>
                 {
-                    UNORDERED_MAX_WHILE_DAMAGED
+                    LEVEL_0_RUNS_MAX_WHILE_DAMAGED
                 }
                 Some(damage) => return Err(damage),
             };
-            if view.sealed_count() < SEALED_MAX && view.level_0_runs < runs_max {
+            if view.sealed_count() < SEALED_MEMTABLES_MAX && view.level_0_runs < runs_max {
                 return Ok(Arc::clone(&view.active));
             }
 
             drop(view);
-            self.pause.1.wait_for(&mut self.pause.0.lock(), SETTLE_POLL);
+            self.poll_timer
+                .1
+                .wait_for(&mut self.poll_timer.0.lock(), FLUSH_POLL_INTERVAL);
         }
     }
 
-    /// Waits until no sealed memtable is left. The tree drops one once its tables are in the synced
-    /// list, which shows that it is durable. The highest sequence number in the tables does not
-    /// show that, because a compaction drops removals, even the newest.
-    fn poll_for_flush(&self, poll: Duration, deadline: Instant) -> Result<(), IndexError> {
+    /// Waits until no sealed memtable is left. The tree drops a memtable once its tables are in the
+    /// synced manifest, so its changes are then durable. The highest sequence number in the tables
+    /// cannot serve as this signal, because a compaction drops removals, even the newest.
+    fn poll_for_flush(&self, interval: Duration, deadline: Instant) -> Result<(), IndexError> {
         while self.views.current().sealed_count() > 0 {
             self.compactor.check()?;
             let remaining = deadline.saturating_duration_since(time::mono());
             if remaining.is_zero() {
                 return Err(IndexError::Stalled);
             }
-            self.pause
+            self.poll_timer
                 .1
-                .wait_for(&mut self.pause.0.lock(), remaining.min(poll));
+                .wait_for(&mut self.poll_timer.0.lock(), remaining.min(interval));
         }
         Ok(())
     }
@@ -375,7 +383,7 @@ impl FjallIndex {
 fn open_database(
     dir: &Path,
     cache_bytes: u64,
-    guard: &Arc<Guard>,
+    guard: &Arc<CompactionGuard>,
 ) -> Result<(Database, Keyspace), IndexError> {
     let filter: Arc<dyn Factory> = guard.clone();
     let database = Database::builder(dir)
@@ -391,12 +399,13 @@ fn open_database(
     Ok((database, objects))
 }
 
-/// Refuses a directory in which fjall would begin anew, and discards fjall's journal.
+/// Refuses a directory in which fjall would create an empty database, and discards fjall's journal.
 fn prepare_to_open(dir: &Path) -> Result<(), IndexError> {
     std::fs::metadata(dir.join(VERSION_FILE)).map_err(|error| from_io(&error))?;
     manifest::read_checked(&dir.join(KEYSPACE_DIR))?;
 
-    // An outdated list of names may have no table, and fjall deletes a keyspace that has no name.
+    // An outdated manifest of the keyspace names may list no table. fjall would then delete our
+    // keyspace, because it has no name.
     if Manifest::read(&dir.join(NAMES_DIR))?
         .tables()
         .next()
@@ -439,8 +448,8 @@ impl Index for FjallIndex {
     }
 
     fn get_shared(&self, key: &[u8]) -> Result<Option<RecordBytes>, IndexError> {
-        let found = self.value(key)?;
-        Ok(found.map(|object| {
+        let stored = self.value(key)?;
+        Ok(stored.map(|object| {
             if object.len() >= SHARED_BYTES_MIN {
                 object.into()
             } else {
@@ -450,27 +459,27 @@ impl Index for FjallIndex {
     }
 
     fn get_bulk(&self, key: &[u8]) -> Result<Option<RecordBytes>, IndexError> {
-        let found = self
+        let stored = self
             .bulk
             .get_or_init(BulkReader::new)
             .get(&self.views.current(), key);
-        Ok(found.map_err(|error| from_lsm(&error))?.map(Into::into))
+        Ok(stored.map_err(|error| from_lsm(&error))?.map(Into::into))
     }
 
     fn apply(&self, changes: &[IndexChange<'_>]) -> Result<(), IndexError> {
-        let mut memtable = self.await_tables()?;
+        let mut memtable = self.wait_for_write_capacity()?;
         for change in changes {
             if self.insert(&memtable, change.key, change.object.map(RecordBytes::new)) {
                 drop(memtable);
                 self.seal();
-                memtable = self.await_tables()?;
+                memtable = self.wait_for_write_capacity()?;
             }
         }
         Ok(())
     }
 
     fn apply_shared(&self, changes: &[(&[u8], Option<RecordBytes>)]) -> Result<(), IndexError> {
-        let memtable = self.await_tables()?;
+        let memtable = self.wait_for_write_capacity()?;
         for (key, object) in changes {
             self.insert(&memtable, key, object.clone());
         }
@@ -485,21 +494,26 @@ impl Index for FjallIndex {
         visit_all(self.views.current().range(from, to).rev(), visit)
     }
 
-    /// Pins a single version of the tree. A snapshot of fjall would also keep every later memtable
-    /// in memory.
+    /// Pins a single version of the tree. fjall's own snapshots would also keep every later
+    /// memtable in memory.
     fn freeze(&self, pending: Vec<(Vec<u8>, Option<RecordBytes>)>) -> FrozenScan {
         let view = self.views.current();
-        let next = self.seqno.get();
+        let next_seqno = self.seqno.get();
 
-        let on_top = Arc::new(Memtable::new(0));
+        let pending_memtable = Arc::new(Memtable::new(0));
         for (key, object) in pending {
-            on_top.insert(match object {
-                Some(object) => InternalValue::from_components(key, object, next, ValueType::Value),
-                None => InternalValue::new_tombstone(key, next),
+            pending_memtable.insert(match object {
+                Some(object) => {
+                    InternalValue::from_components(key, object, next_seqno, ValueType::Value)
+                }
+                None => InternalValue::new_tombstone(key, next_seqno),
             });
         }
         Box::new(move |from, to, visit| {
-            visit_all(view.range_at(from, to, next, Arc::clone(&on_top)), visit)
+            visit_all(
+                view.range_at(from, to, next_seqno, Arc::clone(&pending_memtable)),
+                visit,
+            )
         })
     }
 
@@ -527,10 +541,10 @@ impl Index for FjallIndex {
 
     fn seal(&self) {
         if self.has_unsealed_changes() && self.views.rotate() {
-            let sealed = self.unsealed_garbage_bytes.swap(0, Ordering::Relaxed);
+            let garbage_bytes = self.unsealed_garbage_bytes.swap(0, Ordering::Relaxed);
             self.compactor
                 .garbage_bytes()
-                .fetch_add(sealed, Ordering::AcqRel);
+                .fetch_add(garbage_bytes, Ordering::AcqRel);
             self.compactor.wake();
         }
     }
@@ -557,7 +571,7 @@ impl Index for FjallIndex {
     }
 
     fn wait_for_flush(&self, deadline: Instant) -> Result<(), IndexError> {
-        self.poll_for_flush(SETTLE_POLL, deadline)
+        self.poll_for_flush(FLUSH_POLL_INTERVAL, deadline)
     }
 
     fn set_short_of_space(&self, is_short: bool) {
@@ -565,19 +579,20 @@ impl Index for FjallIndex {
     }
 
     fn bytes(&self) -> u64 {
-        // This excludes fjall's journal, whose file is made 64 MiB long and is thrown away.
+        // This excludes fjall's journal, which is preallocated to 64 MiB and discarded at each
+        // open.
         bytes_of(self.views.current().tables())
     }
 
-    /// Reads the tree itself, and may wait for its lock, because a view can name a list that the
-    /// engine has just deleted.
+    /// Reads the tree instead of a view, because a view can name a manifest that the engine has
+    /// just deleted. May wait for the tree's lock.
     fn files(&self) -> Vec<PathBuf> {
         let _not_while_reopening = self.database.lock();
         let version = self.views.current().tree.current_version();
         let keyspace = self.dir.join(KEYSPACE_DIR);
 
         let mut files = vec![
-            keyspace.join(CURRENT),
+            keyspace.join(CURRENT_FILE),
             keyspace.join(format!("v{}", version.id())),
         ];
         files.extend(
@@ -605,9 +620,9 @@ fn from_fjall(error: fjall::Error) -> IndexError {
         | fjall::Error::Unrecoverable => IndexError::Corrupt {
             detail: error.to_string(),
         },
-        // `Poisoned` has no cause. fjall only logged it.
+        // `Poisoned` does not carry the original error, which fjall only logs.
         fjall::Error::Poisoned => IndexError::Io {
-            detail: poisoned(error.to_string()),
+            detail: with_first_engine_error(error.to_string()),
         },
         other => IndexError::Io {
             detail: other.to_string(),
@@ -615,9 +630,9 @@ fn from_fjall(error: fjall::Error) -> IndexError {
     }
 }
 
-fn poisoned(text: String) -> String {
+fn with_first_engine_error(text: String) -> String {
     match voice::first_error() {
-        Some(first) => format!("{text}, since it met this: {first}"),
+        Some(cause) => format!("{text}, since it met this: {cause}"),
         None => text,
     }
 }
@@ -628,8 +643,8 @@ fn poisoned(text: String) -> String {
 )]
 pub(super) fn from_lsm(error: &lsm_tree::Error) -> IndexError {
     match error {
-        // The engine seeks to a table's trailer from the end, which fails so if the file is shorter
-        // than that.
+        // The engine seeks backward from the end of a table to its trailer. The seek fails with
+        // `InvalidInput` if the file is shorter than the trailer.
         lsm_tree::Error::Io(error) if error.kind() == io::ErrorKind::InvalidInput => {
             IndexError::Corrupt {
                 detail: format!("a table of the index is truncated: {error}"),

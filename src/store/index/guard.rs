@@ -21,27 +21,28 @@ use crate::space;
 
 /// Free space that a compaction leaves for logs and small files.
 const MARGIN_BYTES: u64 = 8 * 1024 * 1024;
-/// A compaction checks free space each time it has written this much. A smaller one may use the
-/// margin.
+/// A compaction checks free space each time it has written this much. A compaction that writes less
+/// may use [`MARGIN_BYTES`].
 const CHECK_EVERY_BYTES: u64 = 1024 * 1024;
-/// See [`Filter::sync_output`]. Syncing a finished table costs next to nothing.
+/// How many of the newest table files [`Filter::sync_output`] syncs. Syncing a table that is
+/// already on disk costs almost nothing.
 const SYNCED_FILES_MAX: usize = 8;
 
-pub(super) struct Guard {
+pub(super) struct CompactionGuard {
     dir: PathBuf,
-    /// See [`Guard::dropping_keys_of`].
-    newer: AssertUnwindSafe<Mutex<Vec<Table>>>,
-    /// Set when a merge has read all its input. The engine then locks the tree until the result is
-    /// listed.
-    pub(super) is_finishing: Arc<AtomicBool>,
+    /// The tables whose keys the current compaction drops. See [`CompactionGuard::dropping_keys_of`].
+    newer_tables: AssertUnwindSafe<Mutex<Vec<Table>>>,
+    /// Set when a merge has read all its input. The engine then locks the tree until the merge's
+    /// output is in the manifest.
+    pub(super) is_merge_finishing: Arc<AtomicBool>,
 }
 
-impl Guard {
+impl CompactionGuard {
     pub(super) fn new(dir: &Path) -> Self {
         Self {
             dir: dir.to_owned(),
-            newer: AssertUnwindSafe(Mutex::default()),
-            is_finishing: Arc::default(),
+            newer_tables: AssertUnwindSafe(Mutex::default()),
+            is_merge_finishing: Arc::default(),
         }
     }
 
@@ -52,28 +53,32 @@ impl Guard {
         } else {
             MARGIN_BYTES
         };
-        has_free(&self.dir, bytes + margin)
+        has_free_space(&self.dir, bytes + margin)
     }
 
-    /// Runs a compaction that drops every value whose key is in `newer`. These tables must lie
-    /// above all of its input.
-    pub(super) fn dropping_keys_of<T>(&self, newer: Vec<Table>, compact: impl FnOnce() -> T) -> T {
-        *self.newer.lock() = newer;
+    /// Runs a compaction that drops every value whose key is in `newer_tables`. Those tables must
+    /// be newer than all input tables of the compaction.
+    pub(super) fn dropping_keys_of<T>(
+        &self,
+        newer_tables: Vec<Table>,
+        compact: impl FnOnce() -> T,
+    ) -> T {
+        *self.newer_tables.lock() = newer_tables;
         let result = compact();
-        self.newer.lock().clear();
+        self.newer_tables.lock().clear();
         result
     }
 }
 
 /// Whether `bytes` are free. If the free space is unknown this returns true, so that the write
 /// itself reports the cause.
-fn has_free(dir: &Path, bytes: u64) -> bool {
+fn has_free_space(dir: &Path, bytes: u64) -> bool {
     space::measure(dir)
         .ok()
-        .is_none_or(|space| space.free >= bytes && space.has_files_for_checkpoint())
+        .is_none_or(|space| space.free >= bytes && space.has_inodes_for_checkpoint())
 }
 
-/// The first entry for a key in these tables, a value or a removal.
+/// Searches the tables in order, and returns the first entry for `key`: a value or a tombstone.
 pub(super) fn find(tables: &[Table], key: &[u8]) -> lsm_tree::Result<Option<InternalValue>> {
     let hash = Builder::get_hash(key);
     let mut candidates = tables
@@ -84,7 +89,7 @@ pub(super) fn find(tables: &[Table], key: &[u8]) -> lsm_tree::Result<Option<Inte
         .transpose()
 }
 
-impl Factory for Guard {
+impl Factory for CompactionGuard {
     fn name(&self) -> &str {
         "guard"
     }
@@ -92,17 +97,17 @@ impl Factory for Guard {
     fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
         Box::new(Filter {
             dir: self.dir.clone(),
-            newer: self.newer.lock().clone(),
+            newer_tables: self.newer_tables.lock().clone(),
             unchecked_bytes: 0,
             has_large_output: false,
-            is_finishing: Arc::clone(&self.is_finishing),
+            is_finishing: Arc::clone(&self.is_merge_finishing),
         })
     }
 }
 
 struct Filter {
     dir: PathBuf,
-    newer: Vec<Table>,
+    newer_tables: Vec<Table>,
     unchecked_bytes: u64,
     has_large_output: bool,
     is_finishing: Arc<AtomicBool>,
@@ -113,7 +118,7 @@ impl Filter {
     /// added others since.
     fn sync_output(&self) -> io::Result<()> {
         let keyspace = self.dir.join(KEYSPACE_DIR);
-        let newest = manifest::table_files(&keyspace)?
+        let newest = manifest::table_file_ids(&keyspace)?
             .into_iter()
             .rev()
             .take(SYNCED_FILES_MAX);
@@ -125,7 +130,7 @@ impl Filter {
 
 impl CompactionFilter for Filter {
     fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> lsm_tree::Result<Verdict> {
-        if !self.newer.is_empty() && find(&self.newer, item.key())?.is_some() {
+        if !self.newer_tables.is_empty() && find(&self.newer_tables, item.key())?.is_some() {
             return Ok(Verdict::Destroy);
         }
 
@@ -133,7 +138,7 @@ impl CompactionFilter for Filter {
         if self.unchecked_bytes >= CHECK_EVERY_BYTES {
             self.unchecked_bytes = 0;
             self.has_large_output = true;
-            if !has_free(&self.dir, MARGIN_BYTES) {
+            if !has_free_space(&self.dir, MARGIN_BYTES) {
                 return Err(io::Error::from(io::ErrorKind::StorageFull).into());
             }
         }
@@ -142,7 +147,7 @@ impl CompactionFilter for Filter {
     }
 
     fn finish(self: Box<Self>) {
-        // The engine syncs its last table again under the lock, and gets any error then.
+        // The engine syncs its last table again under the lock, and reports any error then.
         if self.has_large_output
             && let Err(error) = self.sync_output()
         {

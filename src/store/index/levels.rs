@@ -12,26 +12,27 @@ use lsm_tree::compaction::{Choice, CompactionStrategy, Leveled, MoveDown, PullDo
 use lsm_tree::table::Writer;
 use lsm_tree::{AbstractTree, AnyTree, InternalValue, Result, SeqNo, Table, TableId};
 
-use crate::index::fjall::{CURRENT, UNORDERED_MAX, from_lsm};
-use crate::index::guard::Guard;
+use crate::index::fjall::{CURRENT_FILE, LEVEL_0_RUNS_MAX, from_lsm};
+use crate::index::guard::CompactionGuard;
 use crate::index::view::Views;
 use crate::index::{IndexError, guard};
 
 /// The deepest level. Level 0 takes flushed memtables, and the others fill from the deepest upward.
 const LAST_LEVEL: u8 = 6;
-/// The engine's own size of a table.
+/// The engine's default table size.
 const TABLE_BYTES: u64 = 64 * 1024 * 1024;
-/// The engine's own number of tables at which level 0 is compacted.
-const FLUSHED_TABLES_MAX: usize = 4;
-/// Level 0 is merged with itself until it makes up 1/N of a merge with the next level, or reaches
-/// [`FLUSHED_BYTES_ENOUGH`].
-const FLUSHED_SHARE_MIN: u64 = 8;
-const FLUSHED_BYTES_ENOUGH: u64 = TABLE_BYTES / 2;
-/// The largest input of a merge that we choose.
+/// The engine's default for the number of tables at which level 0 is compacted.
+const LEVEL_0_TABLES_MAX: usize = 4;
+/// The tables of level 0 are merged only with each other until they make up 1/N of the input of a
+/// merge with the next level, or reach [`LEVEL_0_SELF_MERGE_BYTES_MAX`].
+const LEVEL_0_SHARE_DIVISOR: u64 = 8;
+const LEVEL_0_SELF_MERGE_BYTES_MAX: u64 = TABLE_BYTES / 2;
+/// The maximum input size of a merge that we choose ourselves, instead of the engine.
 pub(super) const MERGE_BYTES_MAX: u64 = 512 * 1024 * 1024;
 /// The longest time that a flush waits for a merge.
 const FLUSH_DELAY_MAX: Duration = Duration::from_millis(500);
-/// No old version of a key is needed: every read takes the newest, and a scan holds its own tables.
+/// Tells the engine to keep no old version of a key: every read takes the newest, and a scan holds
+/// its own tables.
 const NO_SNAPSHOTS: SeqNo = SeqNo::MAX;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,10 +45,10 @@ pub(super) enum CompactionOutcome {
 pub(super) struct Levels {
     tree: AnyTree,
     views: Arc<Views>,
-    guard: Arc<Guard>,
+    guard: Arc<CompactionGuard>,
 }
 
-/// Bytes on disk.
+/// The total size of the tables on disk.
 pub(super) fn bytes_of<'a>(tables: impl IntoIterator<Item = &'a Table>) -> u64 {
     tables
         .into_iter()
@@ -56,7 +57,7 @@ pub(super) fn bytes_of<'a>(tables: impl IntoIterator<Item = &'a Table>) -> u64 {
 }
 
 impl Levels {
-    pub(super) fn new(views: Arc<Views>, guard: Arc<Guard>) -> Self {
+    pub(super) fn new(views: Arc<Views>, guard: Arc<CompactionGuard>) -> Self {
         Self {
             tree: views.current().tree.clone(),
             views,
@@ -85,9 +86,9 @@ impl Levels {
             .collect()
     }
 
-    /// A table, and the tables that may hold newer entries for its keys. `None` if it was
-    /// compacted.
-    pub(super) fn with_newer(&self, id: TableId) -> Option<(Table, Vec<Table>)> {
+    /// Returns table `id` and the tables that may hold newer entries for its keys. `None` if a
+    /// compaction has removed table `id`.
+    pub(super) fn table_with_newer_tables(&self, id: TableId) -> Option<(Table, Vec<Table>)> {
         let mut newer = self.tables();
         newer.truncate(newer.iter().position(|table| table.id() == id)? + 1);
         let table = newer.pop()?;
@@ -102,7 +103,7 @@ impl Levels {
 
     /// Writes the sealed memtables, and returns the new tables.
     pub(super) fn flush(&self) -> Result<Vec<Table>> {
-        let first_new = self.tree.next_table_id();
+        let first_new_id = self.tree.next_table_id();
         if self
             .tree
             .flush(&self.tree.get_flush_lock(), NO_SNAPSHOTS)?
@@ -113,18 +114,18 @@ impl Levels {
         Ok(self
             .level(0)
             .into_iter()
-            .filter(|table| table.id() >= first_new)
+            .filter(|table| table.id() >= first_new_id)
             .collect())
     }
 
     pub(super) fn is_level_0_full(&self) -> bool {
-        self.level(0).len() >= FLUSHED_TABLES_MAX
+        self.level(0).len() >= LEVEL_0_TABLES_MAX
     }
 
     /// Runs the engine's next ordinary compaction, or a smaller one if the disk has no room for it.
     pub(super) fn compact(&self) -> Result<CompactionOutcome> {
         let strategy = Leveled::default();
-        let flushed = self.level(0);
+        let level_0_tables = self.level(0);
         let bytes = match self.preview(&strategy) {
             Choice::DoNothing => return Ok(CompactionOutcome::NothingToDo),
             Choice::Move(_) | Choice::Drop(_) => 0,
@@ -132,12 +133,14 @@ impl Levels {
                 let is_input = |table: &Table| input.table_ids.contains(&table.id());
                 let bytes = bytes_of(self.tables().iter().filter(|table| is_input(table)));
 
-                // Even a tiny table spans all partitions, so it would rewrite the whole next level.
-                let is_small =
-                    bytes_of(&flushed) < FLUSHED_BYTES_ENOUGH.min(bytes / FLUSHED_SHARE_MIN);
+                // Even a tiny table spans all partitions, so merging it down would rewrite the
+                // whole next level.
+                let is_small = bytes_of(&level_0_tables)
+                    < LEVEL_0_SELF_MERGE_BYTES_MAX.min(bytes / LEVEL_0_SHARE_DIVISOR);
                 if is_small
-                    && flushed.iter().any(is_input)
-                    && self.if_room(bytes_of(&flushed), || self.run(PullDown(0, 0)))?
+                    && level_0_tables.iter().any(is_input)
+                    && self
+                        .compact_if_room(bytes_of(&level_0_tables), || self.run(PullDown(0, 0)))?
                         == CompactionOutcome::Done
                 {
                     return Ok(CompactionOutcome::Done);
@@ -146,17 +149,18 @@ impl Levels {
             }
         };
 
-        let outcome = self.if_room(bytes, || self.with_flushes(|| self.run(strategy)))?;
-        if outcome == CompactionOutcome::Done || flushed.len() < FLUSHED_TABLES_MAX {
+        let outcome = self.compact_if_room(bytes, || self.with_flushes(|| self.run(strategy)))?;
+        if outcome == CompactionOutcome::Done || level_0_tables.len() < LEVEL_0_TABLES_MAX {
             return Ok(outcome);
         }
 
-        if self.tree.l0_run_count() < UNORDERED_MAX {
-            return self.empty_level_0(bytes_of(&flushed));
+        if self.tree.l0_run_count() < LEVEL_0_RUNS_MAX {
+            return self.drain_level_0(bytes_of(&level_0_tables));
         }
 
-        // Writes wait for this merge, so it is tried in any case, and the index fails without it.
-        match self.empty_level_0(0)? {
+        // Writes are blocked until this merge is done, so it is attempted even if space seems too
+        // short. If it fails, the index fails.
+        match self.drain_level_0(0)? {
             CompactionOutcome::NoRoom => Err(io::Error::from(io::ErrorKind::StorageFull).into()),
             outcome @ (CompactionOutcome::Done | CompactionOutcome::NothingToDo) => Ok(outcome),
         }
@@ -165,23 +169,27 @@ impl Levels {
     /// Merges all tables into the last level, which also drops tombstones.
     pub(super) fn merge_all(&self, live_bytes: u64) -> Result<CompactionOutcome> {
         let merge = || self.publish(self.tree.major_compact(TABLE_BYTES, NO_SNAPSHOTS));
-        self.if_room(live_bytes, || self.with_flushes(merge))
+        self.compact_if_room(live_bytes, || self.with_flushes(merge))
     }
 
-    /// Merges level 0 into the next used level. If that is too large, level 0 becomes a new level
-    /// above it. Tables that are flushed meanwhile stay in level 0.
-    pub(super) fn empty_level_0(&self, live_bytes: u64) -> Result<CompactionOutcome> {
+    /// Merges level 0 into the next used level. If that merge would be too large, level 0 is moved
+    /// to the free level above that level instead. Tables that are flushed meanwhile stay in level
+    /// 0.
+    pub(super) fn drain_level_0(&self, live_bytes: u64) -> Result<CompactionOutcome> {
         if self.level(0).is_empty() {
             return Ok(CompactionOutcome::NothingToDo);
         }
 
-        let top = self.used_levels().first().copied().unwrap_or(LAST_LEVEL);
-        let both = live_bytes + bytes_of(&self.level(top));
+        let top_level = self.used_levels().first().copied().unwrap_or(LAST_LEVEL);
+        let merged_bytes = live_bytes + bytes_of(&self.level(top_level));
         // Level 1 stays free for `rewrite`.
-        if top <= 2 || (both <= MERGE_BYTES_MAX && self.guard.has_room(both)) {
-            self.if_room(both, || self.with_flushes(|| self.run(PullDown(0, top))))
+        if top_level <= 2 || (merged_bytes <= MERGE_BYTES_MAX && self.guard.has_room(merged_bytes))
+        {
+            self.compact_if_room(merged_bytes, || {
+                self.with_flushes(|| self.run(PullDown(0, top_level)))
+            })
         } else {
-            self.if_room(live_bytes, || self.run(PullDown(0, top - 1)))
+            self.compact_if_room(live_bytes, || self.run(PullDown(0, top_level - 1)))
         }
     }
 
@@ -189,63 +197,65 @@ impl Levels {
     /// empty.
     ///
     /// The engine has no call for this, and its strategy trait cannot be implemented outside its
-    /// crate. So we free the level above the table, put a table with one of its keys there, and
-    /// have the leveled strategy merge that one down.
+    /// crate. So we free the level above the table, put a marker table with one of the table's keys
+    /// there, and have the leveled strategy merge the marker down.
     pub(super) fn rewrite(&self, id: TableId, live_bytes: u64) -> Result<CompactionOutcome> {
         if self.merge_leftovers()? == CompactionOutcome::NoRoom {
             return Ok(CompactionOutcome::NoRoom);
         }
 
-        let Some((table, newer)) = self.with_newer(id) else {
+        let Some((table, newer)) = self.table_with_newer_tables(id) else {
             return Ok(CompactionOutcome::NothingToDo);
         };
 
-        // Moving a level joins its runs, which is only right for a single one.
-        let is_sorted = self
+        // Moving a level joins its runs into one, which is correct only if the level has a single
+        // run.
+        let has_single_runs = self
             .tree
             .current_version()
             .iter_levels()
             .all(|level| level.run_count() <= 1);
         if newer.is_empty()
-            || !is_sorted
+            || !has_single_runs
             || !self.level(0).is_empty()
             || self.used_levels().len() == usize::from(LAST_LEVEL)
         {
             return Ok(CompactionOutcome::NothingToDo);
         }
 
-        // A copy of the newest entry changes no read, on whatever level a crash leaves it.
+        // The marker table holds a copy of the key's newest entry, so it changes no read, whichever
+        // level a crash leaves it on.
         let Some(entry) = guard::find(&self.tables(), table.metadata.key_range.min())? else {
             return Ok(CompactionOutcome::NothingToDo);
         };
 
-        self.if_room(live_bytes, || {
-            self.close_gaps()?;
+        self.compact_if_room(live_bytes, || {
+            self.move_levels_down()?;
 
             let is_above = |level: &u8| self.level(*level).iter().all(|table| table.id() != id);
-            let above: Vec<u8> = self
+            let levels_above: Vec<u8> = self
                 .used_levels()
                 .into_iter()
                 .take_while(is_above)
                 .collect();
-            let Some(freed) = above.last() else {
+            let Some(freed_level) = levels_above.last() else {
                 return Ok(());
             };
-            above
+            levels_above
                 .iter()
                 .try_for_each(|level| self.run(MoveDown(*level, level - 1)))?;
 
             let marker = self.add_table(entry)?;
-            self.run(MoveDown(0, *freed))?;
+            self.run(MoveDown(0, *freed_level))?;
 
-            let strategy = overflowing_below(above.len());
+            let strategy = strategy_to_merge_level(levels_above.len());
             // With any other input the filter could drop the newest value of a key.
             if let Choice::Merge(input) = self.preview(&strategy)
                 && input.table_ids == [marker, id].into_iter().collect()
             {
                 self.guard.dropping_keys_of(newer, || self.run(strategy))?;
             }
-            self.close_gaps()
+            self.move_levels_down()
         })
     }
 
@@ -260,13 +270,13 @@ impl Levels {
             return Ok(CompactionOutcome::NothingToDo);
         }
 
-        self.if_room(bytes_of(&self.level(level - 1)), || {
+        self.compact_if_room(bytes_of(&self.level(level - 1)), || {
             self.run(PullDown(level - 1, level))
         })
     }
 
     /// Moves all levels as far down as they go.
-    fn close_gaps(&self) -> Result<()> {
+    fn move_levels_down(&self) -> Result<()> {
         let moves = self
             .used_levels()
             .into_iter()
@@ -318,11 +328,13 @@ impl Levels {
     }
 
     /// Ends a compaction by publishing a new view. The input files are deleted once no reader holds
-    /// the old one.
-    fn publish(&self, compacted: Result<()>) -> Result<()> {
-        self.guard.is_finishing.store(false, Ordering::Release);
+    /// the old view.
+    fn publish(&self, result: Result<()>) -> Result<()> {
+        self.guard
+            .is_merge_finishing
+            .store(false, Ordering::Release);
         self.views.refresh();
-        compacted
+        result
     }
 
     /// Runs a merge or a scan while a second thread flushes. A merge of deep levels can take a
@@ -330,20 +342,22 @@ impl Levels {
     /// to level 0, where its output would hide the newer tables.
     pub(super) fn with_flushes<T>(&self, merge: impl FnOnce() -> Result<T>) -> Result<T> {
         thread::scope(|scope| {
-            let (running, ended) = mpsc::sync_channel::<()>(0);
+            let (stop_sender, stop_receiver) = mpsc::sync_channel::<()>(0);
             let flusher = thread::Builder::new()
                 .name("flusher".to_owned())
                 .spawn_scoped(scope, move || {
-                    while ended.recv_timeout(FLUSH_DELAY_MAX) == Err(RecvTimeoutError::Timeout) {
+                    while stop_receiver.recv_timeout(FLUSH_DELAY_MAX)
+                        == Err(RecvTimeoutError::Timeout)
+                    {
                         self.flush()?;
                     }
                     Ok(())
                 });
 
             let merged = merge();
-            drop(running);
+            drop(stop_sender);
 
-            // Without a thread, the flushes follow the merge.
+            // If the thread could not be spawned, the flushes run after the merge.
             let Ok(flusher) = flusher else { return merged };
             flusher
                 .join()
@@ -352,9 +366,9 @@ impl Levels {
         })
     }
 
-    /// Runs a compaction that is expected to write `bytes`. If it fails, its unfinished tables are
-    /// removed.
-    fn if_room(
+    /// Runs a compaction if the disk has room for the `bytes` that it is expected to write. If it
+    /// fails, its unfinished tables are removed.
+    fn compact_if_room(
         &self,
         bytes: u64,
         compact: impl FnOnce() -> Result<()>,
@@ -363,22 +377,22 @@ impl Levels {
             return Ok(CompactionOutcome::NoRoom);
         }
 
-        let first_new = self.tree.next_table_id();
+        let first_new_id = self.tree.next_table_id();
         let Err(error) = compact() else {
             return Ok(CompactionOutcome::Done);
         };
 
         let version = self.tree.current_version();
         let dir = &self.tree.tree_config().path;
-        // The list on disk may name the new tables already. Then only the next open can tell what
-        // is needed.
-        if !fs::read(dir.join(CURRENT))?.starts_with(&version.id().to_le_bytes()) {
+        // The manifest on disk may name the new tables already. In that case, leave the cleanup to
+        // the next open.
+        if !fs::read(dir.join(CURRENT_FILE))?.starts_with(&version.id().to_le_bytes()) {
             return Err(error);
         }
 
-        for id in first_new..self.tree.next_table_id() {
+        for id in first_new_id..self.tree.next_table_id() {
             if version.iter_tables().all(|table| table.id() != id) {
-                let _or_at_the_next_open =
+                let _best_effort =
                     fs::remove_file(dir.join(lsm_tree::file::TABLES_FOLDER).join(id.to_string()));
             }
         }
@@ -391,12 +405,12 @@ impl Levels {
     }
 }
 
-/// A leveled strategy for which exactly one level is too large: the one with `above` used levels
-/// above it.
-fn overflowing_below(above: usize) -> Leveled {
+/// Returns a leveled strategy under which exactly one level is over capacity: the level that has
+/// `levels_above` used levels above it.
+fn strategy_to_merge_level(levels_above: usize) -> Leveled {
     // Each ratio gives a level's capacity relative to the level above. The first level may hold 255
     // tables.
-    let mut ratios = vec![10.0; above.saturating_sub(1)];
+    let mut ratios = vec![10.0; levels_above.saturating_sub(1)];
     ratios.extend([1e-20, 1e22, 10.0]);
     Leveled::default()
         .with_l0_threshold(u8::MAX)

@@ -1,5 +1,6 @@
-//! Reads and writes lsm-tree's list of tables. The library opens a tree only if every listed table
-//! opens, and has no call to replace one table, so a salvage edits the list itself.
+//! Reads and writes the manifest, which is lsm-tree's list of tables. The library opens a tree only
+//! if every listed table opens, and has no call to replace one table, so a salvage edits the list
+//! itself.
 //!
 //! ```text
 //! current  = list number u64 · XXH3-128 of the file v<list number> · 0          all little-endian
@@ -20,7 +21,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use crate::data_dir;
 use crate::index::IndexError;
-use crate::index::fjall::{CURRENT, from_io};
+use crate::index::fjall::{CURRENT_FILE, from_io};
 
 const LEVELS: u8 = 7;
 const TABLES_SECTION: &str = "tables";
@@ -66,20 +67,20 @@ impl Manifest {
         Self { levels }
     }
 
-    /// A tree with only this run, in its last level.
+    /// A manifest with only this run, in the last level.
     pub fn of_last_level(run: Run) -> Self {
-        let empty = iter::repeat_n(Vec::new(), usize::from(LEVELS) - 1);
-        let last = if run.is_empty() {
+        let empty_levels = iter::repeat_n(Vec::new(), usize::from(LEVELS) - 1);
+        let last_level = if run.is_empty() {
             Vec::new()
         } else {
             vec![run]
         };
         Self {
-            levels: empty.chain([last]).collect(),
+            levels: empty_levels.chain([last_level]).collect(),
         }
     }
 
-    /// Fails with `Corrupt` if the list is missing or damaged.
+    /// Fails with `Corrupt` if the manifest is missing or damaged.
     pub fn read(keyspace: &Path) -> Result<Self, IndexError> {
         let bytes = read_checked(keyspace)?;
         decode(&bytes).ok_or_else(|| corrupt(keyspace, "its list of tables has an unknown format"))
@@ -95,7 +96,7 @@ impl Manifest {
         self.runs().flatten()
     }
 
-    /// Puts another table, or none, into the place of table `id`.
+    /// Replaces table `id` with `new`, or removes it if `new` is `None`.
     pub fn replace(&mut self, id: TableId, new: Option<ListedTable>) {
         for level in &mut self.levels {
             for run in level.iter_mut() {
@@ -108,14 +109,14 @@ impl Manifest {
         }
     }
 
-    /// Makes this the list of the keyspace, atomically and durably. The next open deletes the
-    /// tables that it leaves out.
+    /// Makes this the keyspace's current manifest, atomically and durably. The next open deletes
+    /// the table files that the manifest does not list.
     pub fn install(&self, keyspace: &Path) -> io::Result<()> {
         let number = numbered_files(keyspace, "v")?
             .last()
             .map_or(0, |last| last + 1);
         let bytes = self.encode()?;
-        data_dir::write_whole(&keyspace.join(format!("v{number}")), &bytes)?;
+        data_dir::write_atomically(&keyspace.join(format!("v{number}")), &bytes)?;
 
         let current = [
             &number.to_le_bytes()[..],
@@ -123,7 +124,7 @@ impl Manifest {
             &[0],
         ]
         .concat();
-        data_dir::write_whole(&keyspace.join(CURRENT), &current)
+        data_dir::write_atomically(&keyspace.join(CURRENT_FILE), &current)
     }
 
     fn encode(&self) -> io::Result<Vec<u8>> {
@@ -193,7 +194,7 @@ fn decode_table(rest: &mut &[u8]) -> Option<ListedTable> {
     })
 }
 
-/// The bytes of the current list. Fails with `Corrupt` if it is missing or damaged.
+/// Returns the bytes of the current manifest. Fails with `Corrupt` if it is missing or damaged.
 pub(super) fn read_checked(keyspace: &Path) -> Result<Vec<u8>, IndexError> {
     let read = |name: &str| {
         fs::read(keyspace.join(name)).map_err(|error| match from_io(&error) {
@@ -207,7 +208,7 @@ pub(super) fn read_checked(keyspace: &Path) -> Result<Vec<u8>, IndexError> {
         })
     };
 
-    let current = read(CURRENT)?;
+    let current = read(CURRENT_FILE)?;
     let number = current
         .get(..8)
         .and_then(|bytes| bytes.try_into().ok())
@@ -223,18 +224,18 @@ pub(super) fn read_checked(keyspace: &Path) -> Result<Vec<u8>, IndexError> {
         ));
     };
 
-    // A damaged list changes about half the bits of its hash. A difference of one bit means that
-    // only the checksum is damaged.
-    let list = read(&format!("v{number}"))?;
-    if (xxh3_128(&list) ^ checksum).count_ones() > 1 {
+    // Damage to the manifest changes about half the bits of its hash. A difference of one bit means
+    // that only the checksum is damaged.
+    let manifest = read(&format!("v{number}"))?;
+    if (xxh3_128(&manifest) ^ checksum).count_ones() > 1 {
         return Err(corrupt(keyspace, "its list of tables is damaged"));
     }
-    Ok(list)
+    Ok(manifest)
 }
 
-fn corrupt(keyspace: &Path, what: &str) -> IndexError {
+fn corrupt(keyspace: &Path, problem: &str) -> IndexError {
     IndexError::Corrupt {
-        detail: format!("{}: {what}", keyspace.display()),
+        detail: format!("{}: {problem}", keyspace.display()),
     }
 }
 
@@ -243,7 +244,7 @@ pub(super) fn table_path(keyspace: &Path, id: TableId) -> PathBuf {
 }
 
 /// The ids of all table files, whether they are listed or not.
-pub(super) fn table_files(keyspace: &Path) -> io::Result<BTreeSet<TableId>> {
+pub(super) fn table_file_ids(keyspace: &Path) -> io::Result<BTreeSet<TableId>> {
     numbered_files(&keyspace.join(TABLES_FOLDER), "")
 }
 

@@ -64,10 +64,10 @@ impl Index for MemoryIndex {
             };
         }
 
-        let copy = Self {
+        let snapshot = Self {
             map: RwLock::new(map),
         };
-        Box::new(move |from, to, visit| copy.scan(from, to, visit))
+        Box::new(move |from, to, visit| snapshot.scan(from, to, visit))
     }
 
     fn is_full(&self) -> bool {

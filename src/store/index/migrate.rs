@@ -1,9 +1,9 @@
-//! Gives an index of release 0.1.0 to 0.4.0 today's settings. Its filters and block indexes were
-//! not partitioned.
+//! Upgrades an index of release 0.1.0 to 0.4.0 to the current settings. Those releases did not
+//! partition filters and block indexes.
 //!
-//! The other differences of those directories need no code of their own, because they are also
-//! repairs: a peer certificate without the node's name is reissued, outdated summaries are rebuilt,
-//! and the collector moves chunks out of the tree.
+//! The other differences in the data directories of those releases need no migration code, because
+//! ordinary repairs handle them: a peer certificate without the node's name is reissued, outdated
+//! summaries are rebuilt, and the garbage collector moves chunks out of the tree.
 
 use std::fs::File;
 use std::io;
@@ -21,9 +21,10 @@ pub(super) fn has_current_settings(stored: &KeyspaceCreateOptions) -> bool {
         && stored.filter_block_partitioning_policy == current.filter_block_partitioning_policy
 }
 
-/// fjall stores the settings when it creates a keyspace, and has no call to change them. So the
-/// closed index swaps that record with the one of an empty database, in one step. Each table
-/// describes its own layout, and gets the new one when it is compacted.
+/// Replaces the stored settings of a closed index. fjall stores them when it creates a keyspace,
+/// and has no call to change them, so this atomically swaps their directory with that of a new,
+/// empty database. Each table describes its own layout, and gets the new layout when it is
+/// compacted.
 pub(super) fn replace_settings(dir: &Path) -> io::Result<()> {
     let template = settings::create_template(dir)?;
     renameat_with(
@@ -34,7 +35,7 @@ pub(super) fn replace_settings(dir: &Path) -> io::Result<()> {
         RenameFlags::EXCHANGE,
     )?;
     File::open(dir.join(NAMES_DIR).join(".."))?.sync_all()?;
-    settings::remove_leftover(dir);
+    settings::remove_template(dir);
     Ok(())
 }
 
@@ -68,7 +69,7 @@ mod tests {
         old.0.tree.insert("k", "v", 7);
         old.0.tree.flush_active_memtable(0).unwrap();
         drop(old);
-        // As an interrupted change leaves it.
+        // Simulate the directory that an interrupted migration leaves.
         std::fs::create_dir_all(dir.path().join(TEMPLATE_DIR).join("keyspaces/0")).unwrap();
         for _ in 0..2 {
             assert_eq!(

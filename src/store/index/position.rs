@@ -1,7 +1,7 @@
-//! The entry by which the tables record how much of the journal they hold. It is the last change
-//! before each flush, so it becomes durable in the same step as the changes that it describes. With
-//! it, a start notices an index or a journal that was put back from an older copy, and a repair
-//! knows which groups must not be replayed.
+//! The entry that records how much of the journal the index's tables hold. It is the last change
+//! before each flush, so it becomes durable in the same step as the changes that it describes. It
+//! lets a starting node detect an index or a journal that was restored from an older copy, and
+//! tells a repair which commit groups must not be replayed.
 //!
 //! Its key is `END_OF_KEYS`, which no scan includes.
 
@@ -16,10 +16,10 @@ const CONTEXT: &[u8] = b"position";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct IndexPosition {
-    /// The first journal group that the tables may lack.
+    /// The first commit group of the journal that the tables may lack.
     pub next_group: u64,
-    /// The number of the list of tables that the field indexes had at the last checkpoint.
-    pub fields_list: u64,
+    /// The manifest version of the field indexes' tree at the last checkpoint.
+    pub fields_manifest_version: u64,
 }
 
 impl IndexPosition {
@@ -27,7 +27,8 @@ impl IndexPosition {
         codec::seal(VERSION, CONTEXT, &self)
     }
 
-    /// The position in `entry`, unless the tree has a later change.
+    /// Decodes the position in `entry`. Returns `None` if the tree has a later change, which makes
+    /// the position outdated.
     pub(super) fn if_current(
         entry: Option<InternalValue>,
         last_change: Option<SeqNo>,
@@ -51,11 +52,11 @@ mod tests {
     use super::IndexPosition;
 
     #[test]
-    fn golden_bytes() {
+    fn encoding_matches_the_golden_bytes() {
         assert_eq!(
             IndexPosition {
                 next_group: 300,
-                fields_list: 7
+                fields_manifest_version: 7
             }
             .encode(),
             [1, 172, 2, 7, 193, 128, 23, 78]

@@ -1,7 +1,7 @@
-//! Returns the disk space of removed and replaced values. The engine compacts only when writes fill
-//! a level, so on its own it would keep them for ever. A pass measures the garbage in each table,
-//! then rewrites the tables where that pays. It needs free space for the live part of one table
-//! only, and keeps no state on disk.
+//! Frees the disk space of removed and replaced values. The engine compacts only when writes fill a
+//! level, so on its own it would keep them for ever. A pass measures the garbage in each table,
+//! then rewrites the tables that have enough garbage. It needs free space for the live part of one
+//! table only, and keeps no state on disk.
 
 use std::collections::BTreeMap;
 
@@ -16,49 +16,55 @@ mod tests;
 /// Less garbage than this is left to ordinary compactions.
 const GARBAGE_BYTES_MIN: u64 = 1024 * 1024;
 /// Data is rewritten when 1/N of it is garbage. This bounds the wear on flash memory.
-const SHARE: u64 = 10;
-/// Replaces [`SHARE`] while free space is below the reserve.
-const SHARE_WHEN_SHORT: u64 = 100;
-/// An index with at most this much live data is rewritten in one go.
+const GARBAGE_DIVISOR: u64 = 10;
+/// Replaces [`GARBAGE_DIVISOR`] while free space is below the reserve.
+const LOW_SPACE_GARBAGE_DIVISOR: u64 = 100;
+/// An index with at most this much live data is rewritten in a single merge.
 const SMALL_INDEX_BYTES: u64 = 64 * 1024 * 1024;
-/// What a table stores for an entry besides key and value, roughly.
+/// The approximate bytes that a table stores for an entry besides its key and value.
 const ENTRY_OVERHEAD_BYTES: u64 = 8;
 
 /// Estimated bytes on disk that no read needs.
 #[derive(Debug, Clone, Copy, Default)]
 struct Garbage {
     /// Values that a newer entry replaces or removes.
-    values: u64,
+    value_bytes: u64,
     /// Tombstones. Only a merge into the last level drops them.
-    tombstones: u64,
+    tombstone_bytes: u64,
 }
 
-/// Whether so much new garbage may have brought some tables of an index to their [`SHARE`].
+/// Whether `garbage_bytes` of new garbage may have made some tables worth rewriting (see
+/// [`GARBAGE_DIVISOR`]).
 pub(super) fn is_worth_measuring(garbage_bytes: u64, index_bytes: u64) -> bool {
-    garbage_bytes >= GARBAGE_BYTES_MIN.max(index_bytes / SHARE / 2)
+    garbage_bytes >= GARBAGE_BYTES_MIN.max(index_bytes / GARBAGE_DIVISOR / 2)
 }
 
 /// One pass over the tables, in steps, so that flushes and ordinary compactions run in between.
 pub(super) struct Pass {
-    share: u64,
+    garbage_divisor: u64,
     bytes_before: u64,
     unmeasured: Vec<TableId>,
     garbage: BTreeMap<TableId, Garbage>,
-    /// The tables still to rewrite, the cheapest last. `None` before they are chosen.
-    chosen: Option<Vec<TableId>>,
+    /// The tables still to rewrite, the one with the least live data last. `None` until all tables
+    /// are measured.
+    to_rewrite: Option<Vec<TableId>>,
 }
 
 impl Pass {
-    pub(super) fn begin(levels: &Levels, is_short: bool) -> Self {
-        let share = if is_short { SHARE_WHEN_SHORT } else { SHARE };
+    pub(super) fn begin(levels: &Levels, is_short_of_space: bool) -> Self {
+        let garbage_divisor = if is_short_of_space {
+            LOW_SPACE_GARBAGE_DIVISOR
+        } else {
+            GARBAGE_DIVISOR
+        };
         let tables = levels.tables();
         let unmeasured = tables.iter().map(Table::id).collect();
         Self {
-            share,
+            garbage_divisor,
             bytes_before: bytes_of(&tables),
             unmeasured,
             garbage: BTreeMap::new(),
-            chosen: None,
+            to_rewrite: None,
         }
     }
 
@@ -71,7 +77,7 @@ impl Pass {
         if let Some(id) = self.unmeasured.pop() {
             let scan = || {
                 levels
-                    .with_newer(id)
+                    .table_with_newer_tables(id)
                     .map(|(table, newer)| measure(&table, &newer))
                     .transpose()
             };
@@ -80,71 +86,72 @@ impl Pass {
             return Ok(None);
         }
 
-        let Some(chosen) = &mut self.chosen else {
-            return self.choose(levels);
+        let Some(to_rewrite) = &mut self.to_rewrite else {
+            return self.choose_tables(levels);
         };
-        let Some(id) = chosen.pop() else {
+        let Some(id) = to_rewrite.pop() else {
             return Ok(Some(CompactionOutcome::Done));
         };
-        let Some(live) = levels
-            .with_newer(id)
+        let Some(live_bytes) = levels
+            .table_with_newer_tables(id)
             .map(|(table, _)| self.live_bytes(&[table]))
         else {
             return Ok(None);
         };
 
-        let flushed = self.live_bytes(&levels.level(0));
-        if levels.empty_level_0(flushed)? == CompactionOutcome::NoRoom {
+        let level_0_bytes = self.live_bytes(&levels.level(0));
+        if levels.drain_level_0(level_0_bytes)? == CompactionOutcome::NoRoom {
             return Ok(Some(CompactionOutcome::NoRoom));
         }
 
         // A flush refilled level 0 during that merge, so the table is tried again.
         if !levels.level(0).is_empty() {
-            self.chosen.get_or_insert_default().push(id);
+            self.to_rewrite.get_or_insert_default().push(id);
             return Ok(None);
         }
 
-        match levels.rewrite(id, live)? {
+        match levels.rewrite(id, live_bytes)? {
             CompactionOutcome::NoRoom => Ok(Some(CompactionOutcome::NoRoom)),
             CompactionOutcome::Done | CompactionOutcome::NothingToDo => Ok(None),
         }
     }
 
-    fn choose(&mut self, levels: &Levels) -> Result<Option<CompactionOutcome>> {
+    fn choose_tables(&mut self, levels: &Levels) -> Result<Option<CompactionOutcome>> {
         let mut tables = levels.tables();
-        let total = bytes_of(&tables);
-        let tombstones = tables
+        let total_bytes = bytes_of(&tables);
+        let tombstone_bytes = tables
             .iter()
-            .map(|table| self.garbage_of(table).tombstones)
+            .map(|table| self.garbage_of(table).tombstone_bytes)
             .sum();
-        let live = self.live_bytes(&tables).saturating_sub(tombstones);
+        let live_bytes = self.live_bytes(&tables).saturating_sub(tombstone_bytes);
 
-        let is_small = live <= SMALL_INDEX_BYTES && total <= MERGE_BYTES_MAX;
+        let is_small = live_bytes <= SMALL_INDEX_BYTES && total_bytes <= MERGE_BYTES_MAX;
         if is_small
-            && self.is_worth_rewriting(total - live, total)
-            && levels.merge_all(live)? == CompactionOutcome::Done
+            && self.is_worth_rewriting(total_bytes - live_bytes, total_bytes)
+            && levels.merge_all(live_bytes)? == CompactionOutcome::Done
         {
             return Ok(Some(CompactionOutcome::Done));
         }
 
-        tables
-            .retain(|table| self.garbage_of(table).values * self.share >= table.metadata.file_size);
+        tables.retain(|table| {
+            self.garbage_of(table).value_bytes * self.garbage_divisor >= table.metadata.file_size
+        });
 
         // The first rewrite also costs a merge of the upper levels.
         if !self.is_worth_rewriting(
             bytes_of(&tables) - self.live_bytes(&tables),
-            total.min(MERGE_BYTES_MAX),
+            total_bytes.min(MERGE_BYTES_MAX),
         ) {
             return Ok(Some(CompactionOutcome::NothingToDo));
         }
 
         tables.sort_by_key(|table| self.live_bytes(std::slice::from_ref(table)));
-        self.chosen = Some(tables.iter().rev().map(Table::id).collect());
+        self.to_rewrite = Some(tables.iter().rev().map(Table::id).collect());
         Ok(None)
     }
 
-    fn is_worth_rewriting(&self, garbage: u64, total: u64) -> bool {
-        garbage >= GARBAGE_BYTES_MIN.max(total / self.share)
+    fn is_worth_rewriting(&self, garbage_bytes: u64, total_bytes: u64) -> bool {
+        garbage_bytes >= GARBAGE_BYTES_MIN.max(total_bytes / self.garbage_divisor)
     }
 
     fn garbage_of(&self, table: &Table) -> Garbage {
@@ -155,7 +162,7 @@ impl Pass {
         bytes_of(tables).saturating_sub(
             tables
                 .iter()
-                .map(|table| self.garbage_of(table).values)
+                .map(|table| self.garbage_of(table).value_bytes)
                 .sum(),
         )
     }
@@ -168,24 +175,24 @@ fn measure(table: &Table, newer: &[Table]) -> Result<Garbage> {
 
     let mut total_bytes = 0;
     let mut garbage = Garbage::default();
-    let mut previous = None;
+    let mut previous_key = None;
     for entry in table.scan()? {
         let entry = entry?;
         let key = &entry.key.user_key;
         let bytes = (key.len() + entry.value.len()) as u64 + ENTRY_OVERHEAD_BYTES;
         total_bytes += bytes;
         if entry.is_tombstone() {
-            garbage.tombstones += bytes;
-        } else if previous.as_ref() == Some(key) || guard::find(newer, key)?.is_some() {
-            garbage.values += bytes;
+            garbage.tombstone_bytes += bytes;
+        } else if previous_key.as_ref() == Some(key) || guard::find(newer, key)?.is_some() {
+            garbage.value_bytes += bytes;
         }
-        previous = Some(entry.key.user_key);
+        previous_key = Some(entry.key.user_key);
     }
 
     // The sizes are scaled to the file, because a table may be compressed.
     let on_disk = |bytes: u64| bytes.saturating_mul(table.metadata.file_size) / total_bytes.max(1);
     Ok(Garbage {
-        values: on_disk(garbage.values),
-        tombstones: on_disk(garbage.tombstones),
+        value_bytes: on_disk(garbage.value_bytes),
+        tombstone_bytes: on_disk(garbage.tombstone_bytes),
     })
 }

@@ -1,11 +1,11 @@
 //! Replaces damaged tables by tables with their readable entries, and reports the key ranges that
 //! were lost. It writes only new files. Nothing changes for readers until the caller installs the
-//! new list, so it can be interrupted and repeated.
+//! new manifest, so a salvage can be interrupted and repeated.
 //!
-//! A lost entry may have replaced one in an older table. If the damaged table's filter says that it
-//! had that key, the new table gets an empty value for it, which fails its checksum and so reads as
-//! damaged. Without a filter, the range is reported as one that [hides newer
-//! values](LostRange::hides_newer).
+//! A lost entry may have replaced a value in an older table, and that value must not reappear. If
+//! the damaged table's Bloom filter contains the key, the new table gets an empty value for it,
+//! which fails its checksum and so reads as damaged. If the filter is unreadable, the range is
+//! reported as [possibly outdated](LostRange::may_be_outdated).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -31,32 +31,32 @@ const KEPT_TABLES_MAX: usize = 4;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LostRange {
     pub keys: Range<Vec<u8>>,
-    /// Whether the values that are left in the range may be outdated. Otherwise only absent keys
-    /// are in doubt.
-    pub hides_newer: bool,
+    /// Whether the values that are left in the range may be outdated. Otherwise they are current,
+    /// but keys may be missing.
+    pub may_be_outdated: bool,
 }
 
 impl LostRange {
     pub fn everything(hides_newer: bool) -> Self {
         Self {
             keys: Vec::new()..END_OF_KEYS.to_vec(),
-            hides_newer,
+            may_be_outdated: hides_newer,
         }
     }
 }
 
-/// New tables that are on disk, but not listed yet.
+/// New tables that are on disk, but not in the manifest yet.
 #[derive(Default)]
 pub(super) struct Replacements {
-    /// `None` if nothing of the damaged table was readable.
+    /// The replacement for each damaged table, or `None` if nothing in that table was readable.
     tables: BTreeMap<TableId, Option<ListedTable>>,
     pub lost: Vec<LostRange>,
 }
 
 impl Replacements {
     pub fn apply_to(&self, manifest: &mut Manifest) {
-        for (damaged, new) in &self.tables {
-            manifest.replace(*damaged, *new);
+        for (damaged_id, replacement) in &self.tables {
+            manifest.replace(*damaged_id, *replacement);
         }
     }
 }
@@ -66,8 +66,8 @@ pub(super) struct Salvage<'a> {
     keyspace: PathBuf,
     files: TableFiles,
     next_id: &'a mut dyn FnMut() -> TableId,
-    /// The files that were begun, which a failure removes.
-    created: Vec<TableId>,
+    /// The table files created so far. They are removed if the salvage fails.
+    created_ids: Vec<TableId>,
 }
 
 impl<'a> Salvage<'a> {
@@ -76,31 +76,31 @@ impl<'a> Salvage<'a> {
             keyspace: keyspace.to_owned(),
             files: TableFiles::new(keyspace),
             next_id,
-            created: Vec::new(),
+            created_ids: Vec::new(),
         }
     }
 
-    /// Writes a replacement for each damaged table of a list.
+    /// Writes a replacement for each damaged table in the manifest.
     pub fn replace(
         mut self,
         manifest: &Manifest,
         damaged: &BTreeSet<TableId>,
     ) -> Result<Replacements, IndexError> {
-        let replaced = self.replace_all(manifest, damaged);
-        self.clean_up_after(replaced)
+        let result = self.replace_all(manifest, damaged);
+        self.clean_up_after(result)
     }
 
-    /// Merges all table files into a new last level, for a keyspace whose list is lost. Anything
-    /// may be missing from it.
+    /// Merges all table files into a new last level, for a keyspace whose manifest is lost. Any key
+    /// may be missing from the result.
     pub fn merge_files(mut self) -> Result<Manifest, IndexError> {
-        let merged = self.merge_all();
-        self.clean_up_after(merged)
+        let result = self.merge_all();
+        self.clean_up_after(result)
     }
 
     fn clean_up_after<T>(&self, result: Result<T, IndexError>) -> Result<T, IndexError> {
         if result.is_err() {
-            for id in &self.created {
-                let _or_at_the_next_open = fs::remove_file(self.files.path(*id));
+            for id in &self.created_ids {
+                let _best_effort = fs::remove_file(self.files.path(*id));
             }
         }
         result
@@ -112,10 +112,10 @@ impl<'a> Salvage<'a> {
         damaged: &BTreeSet<TableId>,
     ) -> Result<Replacements, IndexError> {
         let mut replacements = Replacements::default();
-        let mut opened = BTreeMap::new();
+        let mut open_tables = BTreeMap::new();
         for listed in manifest.tables() {
             match self.files.open(*listed) {
-                Ok(table) => _ = opened.insert(listed.id, table),
+                Ok(table) => _ = open_tables.insert(listed.id, table),
                 Err(_) if damaged.contains(&listed.id) => {}
                 Err(error) => return Err(error),
             }
@@ -130,43 +130,49 @@ impl<'a> Salvage<'a> {
                 .take(depth)
                 .copied()
                 .flatten()
-                .filter_map(|listed| opened.get(&listed.id));
+                .filter_map(|listed| open_tables.get(&listed.id));
             let newer: Vec<Table> = newer.cloned().collect();
             let mut readable = Vec::new();
 
             for (position, listed) in run.iter().enumerate() {
-                let table = opened.get(&listed.id);
+                let table = open_tables.get(&listed.id);
                 if !damaged.contains(&listed.id) {
                     readable.extend(table.cloned());
                     continue;
                 }
 
                 let bounds =
-                    table.map_or_else(|| between_neighbours(run, position, &opened), range_of);
+                    table.map_or_else(|| between_neighbours(run, position, &open_tables), range_of);
                 let context = DamageContext {
                     table,
                     bounds,
                     newer: &newer,
                     older: &older,
                 };
-                let new = self.copy(listed.id, &context, &mut replacements.lost)?;
-                readable.extend(new.map(|new| self.files.open(new)).transpose()?);
-                replacements.tables.insert(listed.id, new);
+                let replacement =
+                    self.copy_readable_entries(listed.id, &context, &mut replacements.lost)?;
+                readable.extend(
+                    replacement
+                        .map(|replacement| self.files.open(replacement))
+                        .transpose()?,
+                );
+                replacements.tables.insert(listed.id, replacement);
             }
             older.extend(readable);
         }
         Ok(replacements)
     }
 
-    /// Copies the readable entries of one table, and adds its holes to `lost`.
-    fn copy(
+    /// Copies the readable entries of one table, and adds the key ranges of its holes (unreadable
+    /// parts) to `lost`.
+    fn copy_readable_entries(
         &mut self,
         id: TableId,
         context: &DamageContext<'_>,
         lost: &mut Vec<LostRange>,
     ) -> Result<Option<ListedTable>, IndexError> {
         let file = blocks::read_file(&self.files.path(id)).map_err(|error| from_io(&error))?;
-        let mut new = self.create()?;
+        let mut new_table = self.create()?;
         let mut next_key = context.bounds.start.clone();
         let mut is_after_hole = false;
 
@@ -182,23 +188,24 @@ impl<'a> Salvage<'a> {
             for entry in entries {
                 if std::mem::take(&mut is_after_hole) {
                     lost.extend(
-                        context.cover_hole(next_key..entry.key.user_key.to_vec(), &mut new)?,
+                        context
+                            .cover_hole(next_key..entry.key.user_key.to_vec(), &mut new_table)?,
                     );
                 }
                 next_key = successor(&entry.key.user_key);
-                new.write(entry)?;
+                new_table.write(entry)?;
             }
         }
 
         if is_after_hole {
-            lost.extend(context.cover_hole(next_key..context.bounds.end.clone(), &mut new)?);
+            lost.extend(context.cover_hole(next_key..context.bounds.end.clone(), &mut new_table)?);
         }
-        new.finish()
+        new_table.finish()
     }
 
     fn merge_all(&mut self) -> Result<Manifest, IndexError> {
         let mut inputs = Vec::new();
-        for id in manifest::table_files(&self.keyspace).map_err(|error| from_io(&error))? {
+        for id in manifest::table_file_ids(&self.keyspace).map_err(|error| from_io(&error))? {
             match self.files.open_unlisted(id) {
                 Ok(table) if table.iter().all(|entry| entry.is_ok()) => inputs.push(table),
                 Ok(_) | Err(_) => {
@@ -209,27 +216,27 @@ impl<'a> Salvage<'a> {
                         newer: &[],
                         older: &[],
                     };
-                    let copy = self.copy(id, &context, &mut Vec::new())?;
+                    let copy = self.copy_readable_entries(id, &context, &mut Vec::new())?;
                     inputs.extend(copy.map(|copy| self.files.open(copy)).transpose()?);
                 }
             }
         }
 
         let mut run = Run::new();
-        let mut new = self.create()?;
+        let mut new_table = self.create()?;
         for entry in tables::newest_values(&inputs) {
-            if new.bytes() >= TABLE_BYTES {
-                run.extend(std::mem::replace(&mut new, self.create()?).finish()?);
+            if new_table.bytes() >= TABLE_BYTES {
+                run.extend(std::mem::replace(&mut new_table, self.create()?).finish()?);
             }
-            new.write(entry?)?;
+            new_table.write(entry?)?;
         }
-        run.extend(new.finish()?);
+        run.extend(new_table.finish()?);
         Ok(Manifest::of_last_level(run))
     }
 
     fn create(&mut self) -> Result<NewTable, IndexError> {
         let id = (self.next_id)();
-        self.created.push(id);
+        self.created_ids.push(id);
         self.files.create(id)
     }
 }
@@ -246,7 +253,7 @@ struct DamageContext<'a> {
 
 impl DamageContext<'_> {
     /// Whether a block belongs to this table. The search for the next block after a damaged header
-    /// could find one that is only the content of a value.
+    /// could mistake the bytes of a stored value for a block.
     fn is_plausible(&self, entries: &[InternalValue], next_key: &[u8]) -> bool {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
             return false;
@@ -259,12 +266,12 @@ impl DamageContext<'_> {
         is_in_order && !self.table.is_some_and(is_unknown_to)
     }
 
-    /// Keeps the older values that a hole may have replaced from coming back. `None` if the hole
-    /// held no key.
+    /// Keeps outdated values from reappearing where a hole may have held their replacements.
+    /// Returns the lost range, or `None` if the hole held no key.
     fn cover_hole(
         &self,
         keys: Range<Vec<u8>>,
-        new: &mut NewTable,
+        new_table: &mut NewTable,
     ) -> Result<Option<LostRange>, IndexError> {
         let keys = keys.start..keys.end.min(END_OF_KEYS.to_vec());
         if keys.is_empty() {
@@ -278,26 +285,30 @@ impl DamageContext<'_> {
             .flat_map(|table| table.range(range.clone()));
         let Some(table) = self.table else {
             let hides_newer = older_entries.next().is_some();
-            return Ok(Some(LostRange { keys, hides_newer }));
+            return Ok(Some(LostRange {
+                keys,
+                may_be_outdated: hides_newer,
+            }));
         };
 
-        let mut replaced = BTreeMap::<UserKey, SeqNo>::new();
+        let mut replaced_seqnos = BTreeMap::<UserKey, SeqNo>::new();
         for entry in older_entries {
             let entry = entry.map_err(|error| from_lsm(&error))?;
             let key = entry.key.user_key;
 
-            // A lookup fails only if the filter has the key, and so leads to the damaged block.
+            // A lookup fails only if the Bloom filter contains the key, because only then is the
+            // damaged block read.
             let was_in_hole = table
                 .get(&key, SeqNo::MAX, Builder::get_hash(&key))
                 .is_err();
             if was_in_hole && !matches!(guard::find(self.newer, &key), Ok(Some(_))) {
-                let seqno = replaced.entry(key).or_default();
+                let seqno = replaced_seqnos.entry(key).or_default();
                 *seqno = entry.key.seqno.max(*seqno);
             }
         }
 
-        for (key, seqno) in replaced {
-            new.write(InternalValue::from_components(
+        for (key, seqno) in replaced_seqnos {
+            new_table.write(InternalValue::from_components(
                 key,
                 [],
                 seqno + 1,
@@ -306,7 +317,7 @@ impl DamageContext<'_> {
         }
         Ok(Some(LostRange {
             keys,
-            hides_newer: false,
+            may_be_outdated: false,
         }))
     }
 }
@@ -315,21 +326,21 @@ fn range_of(table: &Table) -> Range<Vec<u8>> {
     table.metadata.key_range.min().to_vec()..successor(table.metadata.key_range.max())
 }
 
-/// The keys between the nearest tables of the same run that open.
+/// The key range between the nearest tables before and after `position` that could be opened.
 fn between_neighbours(
     run: &Run,
     position: usize,
-    opened: &BTreeMap<TableId, Table>,
+    open_tables: &BTreeMap<TableId, Table>,
 ) -> Range<Vec<u8>> {
     let before = run
         .iter()
         .take(position)
         .rev()
-        .find_map(|listed| opened.get(&listed.id));
+        .find_map(|listed| open_tables.get(&listed.id));
     let after = run
         .iter()
         .skip(position + 1)
-        .find_map(|listed| opened.get(&listed.id));
+        .find_map(|listed| open_tables.get(&listed.id));
 
     let start = before.map_or_else(Vec::new, |table| range_of(table).end);
     start..after.map_or_else(|| successor(&END_OF_KEYS), |table| range_of(table).start)
@@ -339,11 +350,11 @@ fn successor(key: &[u8]) -> Vec<u8> {
     [key, &[0]].concat()
 }
 
-/// Links damaged tables into `dir` for inspection, because the next open deletes them.
+/// Hard-links damaged tables into `dir` for inspection, because the next open deletes them.
 pub(super) fn keep_for_inspection(keyspace: &Path, damaged: &BTreeSet<TableId>, dir: &Path) {
     for id in damaged {
         let path = manifest::table_path(keyspace, *id);
-        let kept = fs::create_dir_all(dir).and_then(|()| {
+        let result = fs::create_dir_all(dir).and_then(|()| {
             let has_room = fs::read_dir(dir)?.count() < KEPT_TABLES_MAX;
             if has_room && path.exists() {
                 fs::hard_link(&path, dir.join(format!("table-{id}")))
@@ -352,7 +363,7 @@ pub(super) fn keep_for_inspection(keyspace: &Path, damaged: &BTreeSet<TableId>, 
             }
         });
 
-        if let Err(error) = kept {
+        if let Err(error) = result {
             tracing::warn!(%error, table = id, "a damaged table cannot be kept for inspection");
         }
     }

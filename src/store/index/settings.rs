@@ -12,71 +12,71 @@ use crate::data_dir::sync_parent;
 /// The block cache gets 1/N of the memory. It holds filters and block indexes, which need about 2
 /// MiB for a million small keys. Values come from the kernel's page cache, which takes all free
 /// memory.
-const CACHE_SHARE: u64 = 512;
-/// A small machine gives a larger share, up to this size. Compactions push the filters out of its
-/// page cache.
+const CACHE_DIVISOR: u64 = 512;
+/// On a machine with little memory the cache gets 1/[`SMALL_CACHE_DIVISOR`] instead, up to this
+/// size, because compactions push the filters out of a small page cache.
 const SMALL_CACHE_BYTES: u64 = 64 << 20;
-const SMALL_CACHE_SHARE: u64 = 16;
+const SMALL_CACHE_DIVISOR: u64 = 16;
 const CACHE_BYTES_MIN: u64 = 16 << 20;
 const CACHE_BYTES_MAX: u64 = 1 << 30;
-/// No memtable reaches this size, so fjall never rotates one. The index does that itself.
-const MEMTABLE_NEVER_FULL: u64 = 1 << 40;
+/// No memtable reaches this size, so fjall never rotates one. The index rotates memtables itself.
+const UNREACHABLE_MEMTABLE_BYTES: u64 = 1 << 40;
 /// A temporary empty database whose settings are copied.
 pub(super) const TEMPLATE_DIR: &str = "template";
 const LOCK_FILE: &str = "lock";
 
-pub(super) fn cache_bytes(memory: Option<u64>) -> u64 {
-    let memory = memory.unwrap_or(0);
-    let small = (memory / SMALL_CACHE_SHARE).min(SMALL_CACHE_BYTES);
-    (memory / CACHE_SHARE)
-        .max(small)
+pub(super) fn cache_bytes(memory_bytes: Option<u64>) -> u64 {
+    let memory_bytes = memory_bytes.unwrap_or(0);
+    let small_machine_bytes = (memory_bytes / SMALL_CACHE_DIVISOR).min(SMALL_CACHE_BYTES);
+    (memory_bytes / CACHE_DIVISOR)
+        .max(small_machine_bytes)
         .clamp(CACHE_BYTES_MIN, CACHE_BYTES_MAX)
 }
 
-/// Filters and block indexes come in small pieces. A whole one can have 3 MB, more than a shard of
-/// the cache admits, and each lookup would read it anew. Level 0 is no exception, because its
-/// tables can move down unchanged.
+/// The keyspace's options. Filters and block indexes are partitioned into small blocks. An
+/// unpartitioned one can reach 3 MB, more than a shard of the cache admits, so each lookup would
+/// read it again. This includes level 0, because its tables can move to lower levels unchanged.
 pub(super) fn keyspace_options() -> KeyspaceCreateOptions {
     KeyspaceCreateOptions::default()
-        .max_memtable_size(MEMTABLE_NEVER_FULL)
+        .max_memtable_size(UNREACHABLE_MEMTABLE_BYTES)
         .manual_journal_persist(true)
         .index_block_partitioning_policy(PartitioningPolicy::all(true))
         .filter_block_partitioning_policy(PartitioningPolicy::all(true))
 }
 
-/// Replaces all files of a closed database but those of its keyspace. After an interruption it does
-/// not open, and this is repeated.
+/// Recreates all files of a closed database except those of its keyspace. After an interruption the
+/// database fails to open, so the next start calls this again.
 pub(super) fn recreate(dir: &Path) -> io::Result<()> {
     let template = create_template(dir)?;
     if dir.join(NAMES_DIR).exists() {
         fs::remove_dir_all(dir.join(NAMES_DIR))?;
     }
 
-    // The names come last, because without them fjall is never called. It would delete the keyspace
-    // as unknown.
+    // `NAMES_DIR` comes last: while it is missing, we refuse to open the database. fjall would
+    // delete the keyspace as unknown.
     for name in [LOCK_FILE, VERSION_FILE, NAMES_DIR] {
         let path = dir.join(name);
         fs::rename(template.join(name), &path)?;
         sync_parent(&path)?;
     }
-    remove_leftover(dir);
+    remove_template(dir);
     Ok(())
 }
 
 pub(super) fn create_template(dir: &Path) -> io::Result<PathBuf> {
     let template = dir.join(TEMPLATE_DIR);
-    remove_leftover(dir);
-    let empty = Database::builder(&template)
+    remove_template(dir);
+    let database = Database::builder(&template)
         .worker_threads_unchecked(0)
         .open();
-    empty
-        .and_then(|empty| empty.keyspace(KEYSPACE, keyspace_options).map(drop))
+    database
+        .and_then(|database| database.keyspace(KEYSPACE, keyspace_options).map(drop))
         .map_err(io::Error::other)?;
     Ok(template)
 }
 
-pub(super) fn remove_leftover(dir: &Path) {
-    let _mostly_absent = fs::remove_dir_all(dir.join(TEMPLATE_DIR));
+pub(super) fn remove_template(dir: &Path) {
+    let _best_effort = fs::remove_dir_all(dir.join(TEMPLATE_DIR));
 }
 
 #[cfg(test)]
@@ -90,7 +90,7 @@ mod tests {
     use super::{KEYSPACE, cache_bytes};
 
     #[test]
-    fn the_cache_follows_the_memory_within_bounds() {
+    fn cache_size_scales_with_memory_within_bounds() {
         assert_eq!(
             [
                 None,
@@ -130,11 +130,15 @@ mod tests {
                 database,
             )
         };
-        let first = open();
-        (0..50_000_u32).for_each(|key| _ = first.0.tree.insert(key.to_be_bytes(), "", 1));
-        first.0.tree.flush_active_memtable(0).unwrap();
-        first.0.tree.compact(Arc::new(MoveDown(0, 6)), 0).unwrap();
-        drop(first);
+        let first_open = open();
+        (0..50_000_u32).for_each(|key| _ = first_open.0.tree.insert(key.to_be_bytes(), "", 1));
+        first_open.0.tree.flush_active_memtable(0).unwrap();
+        first_open
+            .0
+            .tree
+            .compact(Arc::new(MoveDown(0, 6)), 0)
+            .unwrap();
+        drop(first_open);
 
         let (keyspace, _database) = open();
         let before = bytes_read();

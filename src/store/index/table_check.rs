@@ -1,5 +1,6 @@
-//! Compares a table's file with the checksum in the list of tables. A scan is no substitute: it
-//! skips the filters, and the block cache or the kernel's page cache may serve it for years.
+//! Compares a table's file with the checksum in the manifest. A scan of the keys is no substitute:
+//! it skips the Bloom filters, and may be served from the block cache or the kernel's page cache
+//! for years.
 
 use std::fs::File;
 use std::io;
@@ -52,12 +53,12 @@ impl TableCheck {
         self.listed.id
     }
 
-    /// Reads the next page. Returns its size, and the check unless it has ended. Fails with
-    /// `Corrupt` if the file is damaged.
+    /// Reads the next page. Returns the page's size, and `self` to continue with, or `None` at the
+    /// end of the file. Fails with `Corrupt` if the file is damaged.
     pub fn read_page(mut self) -> Result<(u64, Option<Self>), IndexError> {
         let page = read_uncached(&self.path, self.offset, PAGE_BYTES).map_err(|error| {
             match Errno::from_io_error(&error) {
-                Some(Errno::IO) => self.damaged(error),
+                Some(Errno::IO) => self.corruption_error(error),
                 _ => from_io(&error),
             }
         })?;
@@ -70,15 +71,15 @@ impl TableCheck {
         } else if self.hasher.digest128() == self.listed.checksum {
             Ok((0, None))
         } else {
-            Err(self.damaged("its checksum does not match"))
+            Err(self.corruption_error("its checksum does not match"))
         }
     }
 
-    /// Reads without a pause, and returns whether the file is intact.
+    /// Reads the rest of the file, and returns whether the file is intact.
     pub(super) fn read_to_end(mut self) -> Result<bool, IndexError> {
         loop {
             match self.read_page() {
-                Ok((_, Some(rest))) => self = rest,
+                Ok((_, Some(check))) => self = check,
                 Ok((_, None)) => return Ok(true),
                 Err(IndexError::Corrupt { .. }) => return Ok(false),
                 Err(error) => return Err(error),
@@ -86,17 +87,17 @@ impl TableCheck {
         }
     }
 
-    fn damaged(&self, cause: impl std::fmt::Display) -> IndexError {
+    fn corruption_error(&self, cause: impl std::fmt::Display) -> IndexError {
         IndexError::Corrupt {
             detail: format!("{}: {cause}", self.path.display()),
         }
     }
 }
 
-/// Reads up to `len` bytes from the disk itself.
+/// Reads up to `len` bytes, bypassing the page cache where the file system allows it.
 pub(super) fn read_uncached(path: &Path, offset: u64, len: usize) -> io::Result<Bytes> {
-    let skipped = usize::try_from(offset % ALIGNMENT as u64).map_err(io::Error::other)?;
-    let aligned_len = (skipped + len).next_multiple_of(ALIGNMENT);
+    let offset_in_block = usize::try_from(offset % ALIGNMENT as u64).map_err(io::Error::other)?;
+    let aligned_len = (offset_in_block + len).next_multiple_of(ALIGNMENT);
     let mut buffer = vec![0; aligned_len + ALIGNMENT];
     let padding = buffer.as_ptr().addr().wrapping_neg() % ALIGNMENT;
     let blocks = buffer.split_at_mut(padding).1.split_at_mut(aligned_len).0;
@@ -106,7 +107,7 @@ pub(super) fn read_uncached(path: &Path, offset: u64, len: usize) -> io::Result<
             .read(true)
             .custom_flags(flags.bits().cast_signed())
             .open(path)?;
-        file.read_at(blocks, offset - skipped as u64)
+        file.read_at(blocks, offset - offset_in_block as u64)
     };
 
     // Some file systems have no direct I/O.
@@ -114,5 +115,7 @@ pub(super) fn read_uncached(path: &Path, offset: u64, len: usize) -> io::Result<
         Err(error) if error.kind() == io::ErrorKind::InvalidInput => read(OFlags::empty())?,
         read => read?,
     };
-    Ok(Bytes::from(buffer).slice(padding + skipped..padding + end.clamp(skipped, skipped + len)))
+    Ok(Bytes::from(buffer).slice(
+        padding + offset_in_block..padding + end.clamp(offset_in_block, offset_in_block + len),
+    ))
 }

@@ -1,5 +1,5 @@
 //! Opens and writes single tables without a tree. lsm-tree deletes unlisted tables when it opens a
-//! tree, so whatever examines or repairs a directory works on the files.
+//! tree, so code that examines or repairs a directory must work on the files directly.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
@@ -64,7 +64,7 @@ impl TableFiles {
         }
     }
 
-    /// Opens a table that no list describes.
+    /// Opens a table that is not in the manifest.
     pub fn open_unlisted(&self, id: TableId) -> Result<Table, IndexError> {
         self.open(ListedTable {
             id,
@@ -100,12 +100,12 @@ impl NewTable {
         self.writer.write(entry).map_err(|error| from_lsm(&error))
     }
 
-    /// The size of its entries before compression.
+    /// The size of the entries written so far, before compression.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Syncs the table. Without entries it is removed, and the result is `None`.
+    /// Syncs the table. If it has no entries, removes the file and returns `None`.
     pub fn finish(self) -> Result<Option<ListedTable>, IndexError> {
         let finished = self.writer.finish().map_err(|error| from_lsm(&error))?;
         Ok(finished.map(|(id, checksum)| ListedTable {
@@ -116,8 +116,8 @@ impl NewTable {
     }
 }
 
-/// The newest value of each key in these tables, in key order. Sequence numbers decide, so the
-/// tables may have any order.
+/// The newest value of each key in these tables, in key order. The highest sequence number wins, so
+/// the tables may be in any order.
 pub(super) fn newest_values(
     tables: &[Table],
 ) -> impl Iterator<Item = Result<InternalValue, IndexError>> {

@@ -1,7 +1,7 @@
 //! The memtables and tables of a tree, for readers and for the thread that inserts.
 //!
 //! lsm-tree holds the write lock of its versions while it syncs the last table of a merge and the
-//! list of tables, and each of its own reads and inserts takes that lock. On a slow disk that would
+//! manifest, and lsm-tree's own reads and inserts all take that lock. On a slow disk that would
 //! stop every request. So whoever changes the tree publishes a [`View`] afterwards, and nothing
 //! else takes the lock.
 
@@ -14,12 +14,13 @@ use parking_lot::{Mutex, RwLock};
 /// The newest value of each key in a range.
 pub(super) type Entries = Box<dyn DoubleEndedIterator<Item = Result<InternalValue>>>;
 
-/// Takes the bounds, the first sequence number to ignore, and changes to apply on top. It is a
-/// closure because lsm-tree does not export the type of the version that it holds.
-type Range = Box<dyn Fn(&[u8], &[u8], SeqNo, Option<Arc<Memtable>>) -> Entries + Send + Sync>;
+/// Scans a range. Takes the bounds, the first sequence number to ignore, and changes to apply on
+/// top. It is a closure because lsm-tree does not export the type of the version that the closure
+/// captures.
+type RangeScan = Box<dyn Fn(&[u8], &[u8], SeqNo, Option<Arc<Memtable>>) -> Entries + Send + Sync>;
 
-/// The parts of a tree at one moment. It keeps their files from being deleted. Later inserts are
-/// visible until the active memtable is sealed.
+/// The memtables and tables of a tree at one moment. A view keeps the table files from being
+/// deleted. Later inserts are visible until the active memtable is sealed.
 pub(super) struct View {
     pub active: Arc<Memtable>,
     /// The sealed memtables, the newest first.
@@ -27,17 +28,17 @@ pub(super) struct View {
     /// The runs of tables, the newest first. The tables of a run are sorted and disjoint.
     runs: Vec<Vec<Table>>,
     pub level_0_runs: usize,
-    /// The number of the list of tables. It rises with every flush and merge.
-    pub list_number: u64,
+    /// The version number of the manifest. It rises with every flush and merge.
+    pub manifest_version: u64,
     pub tree: AnyTree,
-    range: Range,
+    range: RangeScan,
 }
 
 impl View {
     /// `sealed` may include memtables that have been flushed.
     fn of(tree: &AnyTree, mut sealed: Vec<Arc<Memtable>>) -> Self {
         // The memtables are counted before the tables are listed, so that a concurrent flush leaves
-        // its entries in at least one of them.
+        // its entries in a memtable, a table or both.
         sealed.truncate(tree.sealed_memtable_count());
         let version = tree.current_version();
         let runs = version
@@ -52,15 +53,15 @@ impl View {
             sealed,
             runs,
             level_0_runs: version.level(0).map_or(0, |level| level.run_count()),
-            list_number: version.id(),
+            manifest_version: version.id(),
             tree: tree.clone(),
-            range: Box::new(move |from, to, below, on_top| {
-                let on_top = on_top.map(|memtable| (memtable, SeqNo::MAX));
+            range: Box::new(move |from, to, seqno_limit, pending| {
+                let pending = pending.map(|memtable| (memtable, SeqNo::MAX));
                 Box::new(Tree::create_internal_range(
                     latest.clone(),
                     &(from..to),
-                    below,
-                    on_top,
+                    seqno_limit,
+                    pending,
                 ))
             }),
         }
@@ -100,10 +101,16 @@ impl View {
         (self.range)(from, to, SeqNo::MAX, None)
     }
 
-    /// Like [`Self::range`], without the changes from the sequence number `below` on, and with
-    /// those of `on_top`.
-    pub fn range_at(&self, from: &[u8], to: &[u8], below: SeqNo, on_top: Arc<Memtable>) -> Entries {
-        (self.range)(from, to, below, Some(on_top))
+    /// Like [`Self::range`], but sees only changes with a sequence number below `seqno_limit`, and
+    /// applies those in `pending` on top.
+    pub fn range_at(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        seqno_limit: SeqNo,
+        pending: Arc<Memtable>,
+    ) -> Entries {
+        (self.range)(from, to, seqno_limit, Some(pending))
     }
 
     pub fn tables(&self) -> impl Iterator<Item = &Table> {
@@ -131,8 +138,8 @@ impl View {
 /// Publishes the current [`View`] of a tree.
 pub(super) struct Views {
     current: RwLock<Arc<View>>,
-    /// Orders the publishers. Readers never take it, because its holder may wait for the tree's
-    /// lock.
+    /// Serializes the threads that publish a view. Readers never take this lock, because its holder
+    /// may wait for the tree's lock.
     publishing: Mutex<()>,
 }
 
@@ -171,14 +178,14 @@ impl Views {
         true
     }
 
-    /// Continues with a tree that was opened again. All memtables of the old one must be flushed.
+    /// Switches to a reopened tree. All memtables of the old tree must be flushed.
     pub fn switch_to(&self, tree: &AnyTree) {
         let _publishing = self.publishing.lock();
         self.publish(View::of(tree, Vec::new()));
     }
 
     fn publish(&self, view: View) {
-        // The old view is dropped after the lock is released, because that may delete files.
+        // The old view is dropped after the lock is released, because dropping it may delete files.
         let _old = std::mem::replace(&mut *self.current.write(), Arc::new(view));
     }
 }

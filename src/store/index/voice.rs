@@ -9,13 +9,13 @@ use log::{Level, LevelFilter, Log, Metadata, Record};
 use parking_lot::Mutex;
 use ringfort_base::time;
 
-/// The engine logs each read of a damaged block, and a handoff retries that read until the block is
-/// repaired.
+/// The engine logs each read of a damaged block, and a partition handoff retries that read until
+/// the block is repaired.
 const REPEAT_AFTER: Duration = Duration::from_secs(60);
 const RECENT_MESSAGES_MAX: usize = 1000;
 
-/// The crates whose logs are captured. Others report errors in other ways, or log what remote
-/// clients can provoke.
+/// The crates whose logs are captured. Other crates report errors in other ways, or log events that
+/// remote clients can trigger.
 const CAPTURED_CRATES: [&str; 2] = ["fjall", "lsm_tree"];
 
 static LOGGER: EngineLogger = EngineLogger::new();
@@ -34,8 +34,8 @@ impl EngineLogger {
         }
     }
 
-    /// Returns false for a message that was logged recently.
-    fn admit(&self, message: &str, now: Instant) -> bool {
+    /// Whether to log a message. Returns false if it was logged recently.
+    fn should_log(&self, message: &str, now: Instant) -> bool {
         let mut logged_at = self.logged_at.lock();
         logged_at.retain(|_, at| now < *at + REPEAT_AFTER);
 
@@ -49,8 +49,9 @@ impl EngineLogger {
 
 impl Log for EngineLogger {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        let first = metadata.target().split("::").next();
-        metadata.level() <= Level::Warn && CAPTURED_CRATES.iter().any(|name| first == Some(*name))
+        let crate_name = metadata.target().split("::").next();
+        metadata.level() <= Level::Warn
+            && CAPTURED_CRATES.iter().any(|name| crate_name == Some(*name))
     }
 
     fn log(&self, record: &Record<'_>) {
@@ -59,15 +60,15 @@ impl Log for EngineLogger {
         }
 
         let message = record.args().to_string();
-        if !self.admit(&message, time::mono()) {
+        if !self.should_log(&message, time::mono()) {
             return;
         }
 
         let from = record.target();
         if record.level() == Level::Error {
             tracing::error!(from, "the storage engine: {message}");
-            let mut first = self.first_error.lock();
-            first.get_or_insert(message);
+            let mut first_error = self.first_error.lock();
+            first_error.get_or_insert(message);
         } else {
             tracing::warn!(from, "the storage engine: {message}");
         }
@@ -98,11 +99,11 @@ mod tests {
     #[test]
     fn a_repeated_message_is_logged_once_a_minute() {
         let logger = EngineLogger::new();
-        let began = time::mono();
-        assert!(logger.admit("block 1", began));
-        assert!(logger.admit("block 2", began));
-        assert!(!logger.admit("block 1", began + REPEAT_AFTER / 2));
-        assert!(logger.admit("block 1", began + REPEAT_AFTER));
+        let start = time::mono();
+        assert!(logger.should_log("block 1", start));
+        assert!(logger.should_log("block 2", start));
+        assert!(!logger.should_log("block 1", start + REPEAT_AFTER / 2));
+        assert!(logger.should_log("block 1", start + REPEAT_AFTER));
     }
 
     #[test]
@@ -111,8 +112,8 @@ mod tests {
         log::error!(target: "fjall", "an error");
         assert!(first_error().is_some());
 
-        // Other tests of this process cause engine errors too, so the order needs a logger of its
-        // own.
+        // Other tests in this process cause engine errors too, so use a separate logger to check
+        // which error comes first.
         let logger = EngineLogger::new();
         log::error!(logger: logger, target: "rustls::conn", "a stranger knocked");
         log::warn!(logger: logger, target: "fjall::compaction", "this takes long");

@@ -23,9 +23,10 @@ pub const ALIGN: usize = 8;
 
 const SEGMENT_MAGIC: &[u8; 8] = b"RFSEGM01";
 const GROUP_MAGIC: &[u8; 4] = b"RFG1";
-const CRC_AT: usize = 60;
+const CRC_OFFSET: usize = 60;
 
-/// Marks an empty group that is written after the last one when the journal goes idle.
+/// Flags an idle mark: an empty group that is appended when the journal goes idle. It shows that
+/// the group before it was written completely.
 pub const FLAG_MARK: u32 = 1;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,7 +37,7 @@ pub struct GroupHeader {
     pub records: u32,
     /// [`FLAG_MARK`] or 0.
     pub flags: u32,
-    /// The chain value up to here.
+    /// The hash chain over all earlier groups.
     pub chain: [u8; 16],
     /// CRC32C of the padded body.
     pub body_crc: u32,
@@ -60,13 +61,13 @@ pub fn segment_header(tag: u64, segment: u64, size: u64) -> Vec<u8> {
 }
 
 fn finish_header(mut bytes: Vec<u8>) -> Vec<u8> {
-    bytes.resize(CRC_AT, 0);
+    bytes.resize(CRC_OFFSET, 0);
     let crc = checksum::crc32c(&[&bytes]);
     bytes.extend_from_slice(&crc.to_le_bytes());
     bytes
 }
 
-/// Bytes of a group with this body, header and padding included.
+/// The size of a group with a body of `body_len` bytes, including header and padding.
 pub fn group_bytes(body_len: usize) -> usize {
     GROUP_HEADER_BYTES + body_len.next_multiple_of(ALIGN)
 }
@@ -84,28 +85,28 @@ pub fn encode_group<'a>(
     flags: u32,
     records: impl IntoIterator<Item = &'a [u8]> + Clone,
 ) -> (Vec<u8>, Position) {
-    let body: usize = records
+    let unpadded_bytes: usize = records
         .clone()
         .into_iter()
         .map(|record| record_bytes(record.len()))
         .sum();
 
-    let mut bytes = Vec::with_capacity(GROUP_HEADER_BYTES + body + ALIGN);
+    let mut bytes = Vec::with_capacity(GROUP_HEADER_BYTES + unpadded_bytes + ALIGN);
     bytes.resize(GROUP_HEADER_BYTES, 0);
-    let mut count: u32 = 0;
+    let mut record_count: u32 = 0;
     for record in records {
-        bytes.extend_from_slice(&to_u32(record.len()).to_le_bytes());
+        bytes.extend_from_slice(&checked_len(record.len()).to_le_bytes());
         bytes.extend_from_slice(record);
-        count += 1;
+        record_count += 1;
     }
 
-    let body_len = to_u32(bytes.len() - GROUP_HEADER_BYTES);
+    let body_len = checked_len(bytes.len() - GROUP_HEADER_BYTES);
     bytes.resize(bytes.len().next_multiple_of(ALIGN), 0);
     let body_crc = checksum::crc32c(&[bytes.get(GROUP_HEADER_BYTES..).unwrap_or_default()]);
     let header = GroupHeader {
         body_len,
         group: at.group,
-        records: count,
+        records: record_count,
         flags,
         chain: at.chain,
         body_crc,
@@ -125,9 +126,9 @@ pub fn encode_group<'a>(
     (bytes, end)
 }
 
-fn to_u32(len: usize) -> u32 {
-    // The writer gathers at most GROUP_BYTES_MAX, or one record. A violation must not reach the
-    // disk.
+fn checked_len(len: usize) -> u32 {
+    // The writer gathers at most GROUP_BYTES_MAX, or a single larger record. Panic, so that an
+    // oversized group never reaches the disk.
     match u32::try_from(len) {
         Ok(checked) if len <= GROUP_BYTES_MAX + MERGED_BYTES_MAX => checked,
         Ok(_) | Err(_) => {
@@ -162,7 +163,7 @@ pub fn written_len(mut bytes: &[u8]) -> usize {
         .map_or(0, |last| last + 1)
 }
 
-/// Returns `None` unless the bytes are a valid group header of this journal.
+/// Returns `None` unless the bytes are a valid group header of the journal with this tag.
 pub fn decode_header(tag: u64, bytes: &[u8]) -> Option<GroupHeader> {
     let bytes: &[u8; GROUP_HEADER_BYTES] = bytes.first_chunk()?;
     if !bytes.starts_with(GROUP_MAGIC) {
@@ -222,10 +223,10 @@ pub fn decode_group(tag: u64, bytes: &[u8]) -> Option<Group<'_>> {
     })
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
-    Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
+fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
+    Some(u32::from_le_bytes(*bytes.get(offset..)?.first_chunk()?))
 }
 
-fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
-    Some(u64::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
+fn u64_at(bytes: &[u8], offset: usize) -> Option<u64> {
+    Some(u64::from_le_bytes(*bytes.get(offset..)?.first_chunk()?))
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use crate::disk;
 use crate::disk::{Disk, DiskFile};
 use crate::journal::superblock::Superblock;
-use crate::journal::{JournalError, Position, Sizes, format, superblock};
+use crate::journal::{JournalError, Position, SegmentSizes, format, superblock};
 
 /// A preallocated segment.
 #[derive(Debug)]
@@ -24,29 +24,29 @@ pub struct Segment<F> {
 
 /// How a new segment gets its zeros.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fill {
+pub(super) enum FillMethod {
     /// Zeros are written page by page. Larger pieces make the page cache keep large folios, and
     /// every sync of a small group then writes a whole folio: four times the bytes, as measured.
     Pages,
     /// Zeros are written in larger pieces, for a busy journal whose groups are as large as a folio.
-    /// This halves the CPU time per segment, as reusing old segments would.
+    /// This halves the CPU time per segment, which is as much as reusing old segments would save.
     Folios,
-    /// The blocks are only reserved. For large groups, zeros would double the bytes written to save
-    /// little.
+    /// The blocks are only reserved. For large groups, zeros would double the bytes written for
+    /// little gain.
     Reserve,
 }
 
 const PAGE_BYTES: usize = 4096;
 const FOLIO_BYTES: usize = 32 * 1024;
 
-/// A group with a chunk of a file has at least this size.
+/// A group of at least this size counts as large. Every group that holds a file chunk does.
 pub(super) const LARGE_GROUP_BYTES: usize = 64 * 1024;
 /// After this many small groups in a row, the reserved blocks ahead of them are filled with zeros.
 const SMALL_GROUPS_BEFORE_FILL: u32 = 256;
 /// The size of each step in which reserved blocks are filled.
 const FILL_AHEAD_BYTES: u64 = 256 * 1024;
 
-/// A cut is zeroed in pieces of this size, so that a large one needs no large buffer.
+/// A truncated group is zeroed in pieces of this size, so that a large group needs no large buffer.
 const ZERO_PIECE_BYTES: usize = 256 * 1024;
 
 /// A new segment is synced in steps of this size, because one large sync would delay the syncs of
@@ -56,25 +56,25 @@ const FILL_SYNC_BYTES: u64 = 1024 * 1024;
 #[derive(Debug)]
 pub struct Log<D: Disk> {
     pub(super) disk: Arc<D>,
-    pub(super) sizes: Sizes,
+    pub(super) sizes: SegmentSizes,
     pub(super) superblock_file: D::File,
-    /// The slot to write first. The other one is intact.
+    /// The superblock slot to write first. The other slot is intact.
     pub(super) superblock_slot: u64,
     pub(super) superblock: Superblock,
-    pub(super) current: Segment<D::File>,
-    pub(super) next: Option<Segment<D::File>>,
+    pub(super) current_segment: Segment<D::File>,
+    pub(super) next_segment: Option<Segment<D::File>>,
     /// Where the next group goes.
-    pub(super) at: Position,
-    /// The last group is a mark, or there is no group.
-    pub(super) marked: bool,
+    pub(super) write_position: Position,
+    /// The last group is an idle mark (see [`Log::append_mark`]), or there is no group.
+    pub(super) ends_with_mark: bool,
     /// A group was written and not yet synced.
-    pub(super) unsynced: bool,
+    pub(super) has_unsynced_group: bool,
     /// The superblock has not been written since the last rotation.
-    pub(super) rotated: bool,
+    pub(super) is_superblock_stale: bool,
     /// Writes that failed on a full disk and must precede any other.
     pub(super) pending_writes: Option<PendingWrites>,
-    /// Groups since the last large one.
-    pub(super) small_groups: u32,
+    /// The number of groups since the last large group.
+    pub(super) consecutive_small_groups: u32,
 }
 
 /// Writes that wait for disk space. A copy-on-write file system (btrfs, ZFS, a file that a snapshot
@@ -82,12 +82,12 @@ pub struct Log<D: Disk> {
 #[derive(Debug)]
 pub(super) struct PendingWrites {
     /// The end offset of an unfinished group that must be zeroed.
-    pub(super) cut_to: u64,
+    pub(super) zero_until: u64,
     /// After an unclean shutdown, the current segment's bytes up to the last group. They may be
     /// only in the page cache.
-    pub(super) rewrite: Vec<u8>,
+    pub(super) bytes_to_rewrite: Vec<u8>,
     /// The superblock as recovery read it.
-    pub(super) found: Option<superblock::Found>,
+    pub(super) stored_superblock: Option<superblock::StoredSuperblock>,
 }
 
 /// Creates a zero-filled segment, syncs it and renames it to its final name. On most file systems
@@ -98,7 +98,7 @@ pub fn prepare<D: Disk>(
     number: u64,
     size: u64,
 ) -> io::Result<Segment<D::File>> {
-    prepare_with(disk, tag, number, size, Fill::Pages)
+    prepare_with(disk, tag, number, size, FillMethod::Pages)
 }
 
 pub(super) fn prepare_with<D: Disk>(
@@ -106,7 +106,7 @@ pub(super) fn prepare_with<D: Disk>(
     tag: u64,
     number: u64,
     size: u64,
-    method: Fill,
+    method: FillMethod,
 ) -> io::Result<Segment<D::File>> {
     let name = format::segment_name(number);
     let temporary = format!("{name}.new");
@@ -130,38 +130,41 @@ fn fill<D: Disk>(
     tag: u64,
     number: u64,
     size: u64,
-    method: Fill,
+    method: FillMethod,
 ) -> io::Result<Segment<D::File>> {
-    let piece = if method == Fill::Pages {
+    let piece_bytes = if method == FillMethod::Pages {
         PAGE_BYTES
     } else {
         FOLIO_BYTES
     };
 
-    if disk.list()?.iter().any(|known| known == name) {
+    if disk.list()?.iter().any(|existing| existing == name) {
         disk.remove(name)?;
     }
     let file = disk.create(name)?;
 
-    let mut first = format::segment_header(tag, number, size);
-    first.resize(piece.min(usize::try_from(size).unwrap_or(piece)), 0);
-    disk::write_all_at(&file, &first, 0)?;
-    let mut at = first.len() as u64;
+    let mut first_piece = format::segment_header(tag, number, size);
+    first_piece.resize(
+        piece_bytes.min(usize::try_from(size).unwrap_or(piece_bytes)),
+        0,
+    );
+    disk::write_all_at(&file, &first_piece, 0)?;
+    let mut offset = first_piece.len() as u64;
 
     // Not every file system can reserve blocks. On a full disk the zeros fail too.
-    if method == Fill::Reserve && file.allocate(size).is_ok() {
+    if method == FillMethod::Reserve && file.allocate(size).is_ok() {
         file.sync_data()?;
         return Ok(Segment {
             number,
             size,
-            filled_to: at,
+            filled_to: offset,
             file,
         });
     }
 
     loop {
-        let to = size.min(at + FILL_SYNC_BYTES);
-        zero_in_pieces(&file, at, to, piece)?;
+        let to = size.min(offset + FILL_SYNC_BYTES);
+        zero_in_pieces(&file, offset, to, piece_bytes)?;
         file.sync_data()?;
         if to == size {
             return Ok(Segment {
@@ -171,7 +174,7 @@ fn fill<D: Disk>(
                 file,
             });
         }
-        at = to;
+        offset = to;
     }
 }
 
@@ -179,13 +182,15 @@ pub fn zero<F: DiskFile>(file: &F, from: u64, to: u64) -> io::Result<()> {
     zero_in_pieces(file, from, to, ZERO_PIECE_BYTES)
 }
 
-fn zero_in_pieces<F: DiskFile>(file: &F, from: u64, to: u64, piece: usize) -> io::Result<()> {
-    let zeros = vec![0; piece];
-    let mut at = from;
-    while at < to {
-        let len = usize::try_from(to - at).unwrap_or(piece).min(piece);
-        disk::write_all_at(file, zeros.get(..len).unwrap_or_default(), at)?;
-        at += len as u64;
+fn zero_in_pieces<F: DiskFile>(file: &F, from: u64, to: u64, piece_bytes: usize) -> io::Result<()> {
+    let zeros = vec![0; piece_bytes];
+    let mut offset = from;
+    while offset < to {
+        let len = usize::try_from(to - offset)
+            .unwrap_or(piece_bytes)
+            .min(piece_bytes);
+        disk::write_all_at(file, zeros.get(..len).unwrap_or_default(), offset)?;
+        offset += len as u64;
     }
     Ok(())
 }
@@ -197,51 +202,53 @@ impl<D: Disk> Log<D> {
 
     /// Where the next group goes.
     pub fn position(&self) -> Position {
-        self.at
+        self.write_position
     }
 
-    /// Whether the last group still needs a mark after it.
-    pub fn wants_mark(&self) -> bool {
-        !self.marked
+    /// Whether the last group still needs an idle mark after it: see [`Log::append_mark`].
+    pub fn needs_mark(&self) -> bool {
+        !self.ends_with_mark
     }
 
-    /// The arguments of [`prepare`] for the next segment, unless it is ready: disk, tag, number and
-    /// size.
-    pub fn wants_next(&self) -> Option<(Arc<D>, u64, u64, u64)> {
+    /// The arguments of [`prepare`] for the next segment: disk, tag, number and size. `None` if
+    /// that segment is already prepared.
+    pub fn next_segment_to_prepare(&self) -> Option<(Arc<D>, u64, u64, u64)> {
         let arguments = (
             Arc::clone(&self.disk),
             self.superblock.tag,
-            self.current.number + 1,
-            self.sizes.segment,
+            self.current_segment.number + 1,
+            self.sizes.later_bytes,
         );
-        self.next.is_none().then_some(arguments)
+        self.next_segment.is_none().then_some(arguments)
     }
 
-    /// Whether a group with this body fits into the current segment.
+    /// Whether a group with a body of `body_len` bytes fits into the current segment.
     pub fn fits(&self, body_len: usize) -> bool {
-        self.at.offset + format::group_bytes(body_len) as u64 <= self.current.size
+        self.write_position.offset + format::group_bytes(body_len) as u64
+            <= self.current_segment.size
     }
 
     /// The size of the largest record that fits into an empty segment.
     pub fn record_bytes_max(&self) -> usize {
-        let segment = usize::try_from(self.sizes.segment).unwrap_or(usize::MAX);
-        segment.saturating_sub(
+        let segment_bytes = usize::try_from(self.sizes.later_bytes).unwrap_or(usize::MAX);
+        segment_bytes.saturating_sub(
             format::SEGMENT_HEADER_BYTES + format::group_bytes(format::record_bytes(format::ALIGN)),
         )
     }
 
-    /// Ensures that a group with this body can be written, in the current segment or the next.
-    /// Fails like [`Log::append`].
+    /// Ensures that a group with a body of `body_len` bytes can be written, in the current segment
+    /// or the next. Fails like [`Log::append`].
     pub fn make_room(&mut self, body_len: usize) -> Result<(), JournalError> {
         self.retry_pending_writes()?;
         if self.fits(body_len) {
             // Overwrite zeros with zeros, because only a write shows whether the file system has
             // free blocks.
-            let end = self.at.offset + format::group_bytes(body_len) as u64;
-            return zero(&self.current.file, self.at.offset, end).map_err(classify_write_error);
+            let end = self.write_position.offset + format::group_bytes(body_len) as u64;
+            return zero(&self.current_segment.file, self.write_position.offset, end)
+                .map_err(classify_write_error);
         }
-        if self.next.is_none() {
-            self.next = Some(self.make_next()?);
+        if self.next_segment.is_none() {
+            self.next_segment = Some(self.create_next_segment()?);
         }
         Ok(())
     }
@@ -253,26 +260,26 @@ impl<D: Disk> Log<D> {
             return Ok(());
         };
 
-        let file = &self.current.file;
-        zero(file, self.at.offset, pending_writes.cut_to)
-            .and_then(|()| disk::write_all_at(file, &pending_writes.rewrite, 0))
+        let file = &self.current_segment.file;
+        zero(file, self.write_position.offset, pending_writes.zero_until)
+            .and_then(|()| disk::write_all_at(file, &pending_writes.bytes_to_rewrite, 0))
             .map_err(classify_write_error)?;
         file.sync_data()
             .map_err(|source| JournalError::Poisoned { source })?;
 
-        if let Some(found) = &pending_writes.found {
+        if let Some(found) = &pending_writes.stored_superblock {
             superblock::renew(&self.superblock_file, found, &self.superblock)?;
         }
         self.pending_writes = None;
         Ok(())
     }
 
-    fn make_next(&self) -> Result<Segment<D::File>, JournalError> {
+    fn create_next_segment(&self) -> Result<Segment<D::File>, JournalError> {
         prepare(
             &*self.disk,
             self.superblock.tag,
-            self.current.number + 1,
-            self.sizes.segment,
+            self.current_segment.number + 1,
+            self.sizes.later_bytes,
         )
         .map_err(|source| JournalError::NoSpace { source })
     }
@@ -280,10 +287,10 @@ impl<D: Disk> Log<D> {
     pub fn set_next(&mut self, segment: Segment<D::File>) {
         assert_eq!(
             segment.number,
-            self.current.number + 1,
+            self.current_segment.number + 1,
             "segments are numbered without a gap"
         );
-        self.next = Some(segment);
+        self.next_segment = Some(segment);
     }
 
     /// Writes a group, rotating first if it does not fit, and returns the position after it. It is
@@ -302,154 +309,168 @@ impl<D: Disk> Log<D> {
         records: impl IntoIterator<Item = &'a [u8]> + Clone,
     ) -> Result<Position, JournalError> {
         assert!(
-            !self.unsynced,
+            !self.has_unsynced_group,
             "one group in flight: the one before must be synced first"
         );
 
         self.retry_pending_writes()?;
-        let body: usize = records
+        let body_len: usize = records
             .clone()
             .into_iter()
             .map(|record| format::record_bytes(record.len()))
             .sum();
 
-        if !self.fits(body) {
+        if !self.fits(body_len) {
             self.rotate()?;
         }
 
-        let (bytes, end) = format::encode_group(self.superblock.tag, self.at, flags, records);
+        let (bytes, end) =
+            format::encode_group(self.superblock.tag, self.write_position, flags, records);
         assert_eq!(
             end.group,
-            self.at.group + 1,
+            self.write_position.group + 1,
             "groups are numbered without a gap"
         );
         assert_eq!(
-            end.segment, self.current.number,
+            end.segment, self.current_segment.number,
             "a position names the segment that holds its group"
         );
         assert!(
-            end.offset <= self.current.size,
+            end.offset <= self.current_segment.size,
             "a group fits into an empty segment"
         );
-        self.fill_ahead(body, end.offset)?;
+        self.fill_ahead(body_len, end.offset)?;
 
         // Skip trailing zeros, which are already on disk. A partial write then always lacks a
-        // nonzero byte and fails its checksum, so recovery cannot take it for complete.
+        // nonzero byte and fails its checksum, so recovery cannot mistake it for a complete group.
         let len = format::written_len(&bytes);
         if let Err(source) = disk::write_all_at(
-            &self.current.file,
+            &self.current_segment.file,
             bytes.get(..len).unwrap_or_default(),
-            self.at.offset,
+            self.write_position.offset,
         ) {
             let error = classify_write_error(source);
             if matches!(error, JournalError::NoSpace { .. }) {
                 self.pending_writes = Some(PendingWrites {
-                    cut_to: end.offset,
-                    rewrite: Vec::new(),
-                    found: None,
+                    zero_until: end.offset,
+                    bytes_to_rewrite: Vec::new(),
+                    stored_superblock: None,
                 });
             }
             return Err(error);
         }
 
-        self.at = end;
-        self.marked = flags & format::FLAG_MARK != 0;
-        self.unsynced = true;
+        self.write_position = end;
+        self.ends_with_mark = flags & format::FLAG_MARK != 0;
+        self.has_unsynced_group = true;
         Ok(end)
     }
 
-    /// Keeps the syncs of small groups cheap in a segment that was reserved for large ones.
+    /// Fills the blocks after offset `end` with zeros once groups have become small. This keeps
+    /// their syncs cheap in a segment whose blocks were only reserved.
     fn fill_ahead(&mut self, body_len: usize, end: u64) -> Result<(), JournalError> {
-        self.small_groups = if body_len < LARGE_GROUP_BYTES {
-            self.small_groups.saturating_add(1)
+        self.consecutive_small_groups = if body_len < LARGE_GROUP_BYTES {
+            self.consecutive_small_groups.saturating_add(1)
         } else {
             0
         };
-        if end <= self.current.filled_to || self.small_groups < SMALL_GROUPS_BEFORE_FILL {
+        if end <= self.current_segment.filled_to
+            || self.consecutive_small_groups < SMALL_GROUPS_BEFORE_FILL
+        {
             return Ok(());
         }
 
         let from = end.next_multiple_of(PAGE_BYTES as u64);
-        self.current.filled_to = self.current.size.min(from + FILL_AHEAD_BYTES);
-        zero_in_pieces(&self.current.file, from, self.current.filled_to, PAGE_BYTES)
-            .map_err(classify_write_error)
+        self.current_segment.filled_to = self.current_segment.size.min(from + FILL_AHEAD_BYTES);
+        zero_in_pieces(
+            &self.current_segment.file,
+            from,
+            self.current_segment.filled_to,
+            PAGE_BYTES,
+        )
+        .map_err(classify_write_error)
     }
 
     /// Makes the last group durable. After `Poisoned` the process must exit and never retry.
     pub fn sync(&mut self) -> Result<(), JournalError> {
-        self.current
+        self.current_segment
             .file
             .sync_data()
             .map_err(|source| JournalError::Poisoned { source })?;
-        self.unsynced = false;
+        self.has_unsynced_group = false;
 
-        if self.rotated {
+        if self.is_superblock_stale {
             match self.write_superblock() {
                 // The group is still durable. The next sync retries the superblock.
                 Err(JournalError::NoSpace { .. }) => {}
-                written => {
-                    written?;
-                    self.rotated = false;
+                result => {
+                    result?;
+                    self.is_superblock_stale = false;
                 }
             }
         }
         Ok(())
     }
 
-    /// Writes and syncs a mark after the last group, so that recovery can tell damage to that group
-    /// from an unfinished write.
-    pub fn mark(&mut self) -> Result<Position, JournalError> {
+    /// Writes and syncs an idle mark, which is an empty group. It lets recovery tell damage to the
+    /// preceding group from an unfinished write.
+    pub fn append_mark(&mut self) -> Result<Position, JournalError> {
         let end = self.append_flagged(format::FLAG_MARK, [])?;
         self.sync()?;
         Ok(end)
     }
 
     fn rotate(&mut self) -> Result<(), JournalError> {
-        let next = match self.next.take() {
+        let next = match self.next_segment.take() {
             Some(next) => next,
-            None => self.make_next()?,
+            None => self.create_next_segment()?,
         };
-        self.at = Position {
+        self.write_position = Position {
             segment: next.number,
             offset: format::SEGMENT_HEADER_BYTES as u64,
-            ..self.at
+            ..self.write_position
         };
-        self.current = next;
-        self.rotated = true;
+        self.current_segment = next;
+        self.is_superblock_stale = true;
         Ok(())
     }
 
-    /// Records that everything before `proven` is durable elsewhere, and removes the segments
-    /// before it. Ignores a position below the current checkpoint. If only a mark follows, the
-    /// checkpoint covers it too. `Io` means that only the removal failed.
-    pub fn prove(&mut self, proven: Position) -> Result<(), JournalError> {
-        let unneeded = self.note_proven(proven)?;
+    /// Records a checkpoint: everything before `checkpoint` is durable elsewhere. Removes the
+    /// segments before it. Ignores a position below the current checkpoint. If only an idle mark
+    /// follows, the checkpoint covers the mark too. `Io` means that only the removal failed.
+    pub fn checkpoint(&mut self, checkpoint: Position) -> Result<(), JournalError> {
+        let unneeded = self.record_checkpoint(checkpoint)?;
         self.purge(unneeded)
     }
 
-    /// The first half of [`Log::prove`]. Returns the segments that the next open no longer needs.
+    /// The first half of [`Log::checkpoint`]. Returns the segments that the next open no longer needs.
     /// After `NoSpace` nothing was recorded. After `Poisoned` the process must exit.
-    pub fn note_proven(&mut self, proven: Position) -> Result<Range<u64>, JournalError> {
-        if proven.group <= self.superblock.proven.group {
+    pub fn record_checkpoint(&mut self, checkpoint: Position) -> Result<Range<u64>, JournalError> {
+        if checkpoint.group <= self.superblock.checkpoint.group {
             return Ok(0..0);
         }
         assert!(
-            proven.group <= self.at.group,
+            checkpoint.group <= self.write_position.group,
             "nothing can be proven that was not written"
         );
 
-        let only_a_mark_follows = self.marked && proven.group + 1 == self.at.group;
-        let proven = if only_a_mark_follows { self.at } else { proven };
-        let first_kept = proven.segment;
-        let before = std::mem::replace(&mut self.superblock.proven, proven);
+        let only_a_mark_follows =
+            self.ends_with_mark && checkpoint.group + 1 == self.write_position.group;
+        let checkpoint = if only_a_mark_follows {
+            self.write_position
+        } else {
+            checkpoint
+        };
+        let first_needed_segment = checkpoint.segment;
+        let previous_checkpoint = std::mem::replace(&mut self.superblock.checkpoint, checkpoint);
         if let Err(error) = self.write_superblock() {
-            self.superblock.proven = before;
+            self.superblock.checkpoint = previous_checkpoint;
             return Err(error);
         }
-        Ok(before.segment..first_kept)
+        Ok(previous_checkpoint.segment..first_needed_segment)
     }
 
-    /// The second half of [`Log::prove`]: removes the segments, skipping any that are already gone.
+    /// The second half of [`Log::checkpoint`]: removes the segments, skipping any that are already gone.
     pub fn purge(&self, unneeded: Range<u64>) -> Result<(), JournalError> {
         let is_empty = unneeded.is_empty();
         for number in unneeded {
@@ -469,33 +490,33 @@ impl<D: Disk> Log<D> {
     }
 
     /// The segments that the next open needs.
-    pub fn needed(&self) -> RangeInclusive<u64> {
-        self.superblock.proven.segment..=self.current.number
+    pub fn needed_segments(&self) -> RangeInclusive<u64> {
+        self.superblock.checkpoint.segment..=self.current_segment.number
     }
 
-    /// Records a clean shutdown, so that the next open can be strict and fast. After `NoSpace` the
-    /// next open takes the slow path.
+    /// Records a clean shutdown, so that the next open need not rewrite the last segment. After
+    /// `NoSpace` the next open takes the slow path.
     pub fn close(mut self) -> Result<(), JournalError> {
-        self.superblock.clean = true;
+        self.superblock.is_closed_cleanly = true;
         self.write_superblock()
     }
 
     fn write_superblock(&mut self) -> Result<(), JournalError> {
         assert!(
-            !self.unsynced,
+            !self.has_unsynced_group,
             "the superblock only speaks of what is durable"
         );
         assert!(
-            self.superblock.durable_group < self.at.group,
+            self.superblock.durable_group < self.write_position.group,
             "a durable group stays durable"
         );
         assert!(
-            self.superblock.proven.segment <= self.current.number,
+            self.superblock.checkpoint.segment <= self.current_segment.number,
             "replay starts in a segment that exists"
         );
         self.retry_pending_writes()?;
         self.superblock.sequence += 1;
-        self.superblock.durable_group = self.at.group - 1;
+        self.superblock.durable_group = self.write_position.group - 1;
         superblock::write(
             &self.superblock_file,
             &mut self.superblock_slot,
@@ -504,8 +525,8 @@ impl<D: Disk> Log<D> {
     }
 }
 
-/// Classifies a failed write. A write to a full disk changes nothing that matters, but after any
-/// other error the state of the disk is unknown.
+/// Classifies a failed write. A write to a full disk damages no stored data, but after any other
+/// error the state of the disk is unknown.
 pub(super) fn classify_write_error(source: io::Error) -> JournalError {
     if crate::data_dir::is_disk_full(source.kind()) {
         JournalError::NoSpace { source }

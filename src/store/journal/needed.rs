@@ -1,26 +1,27 @@
-//! Publishes which segments the next open needs, from the thread that owns the log to the code that
-//! watches the files.
+//! Shares the range of segments that the next open needs. The thread that owns the log updates the
+//! range, and the check for missing files reads it.
 
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The first and last segment numbers. Both only increase.
 #[derive(Debug)]
-pub struct Needed([AtomicU64; 2]);
+pub struct NeededSegments([AtomicU64; 2]);
 
-impl Needed {
-    pub fn new(needed: &RangeInclusive<u64>) -> Self {
+impl NeededSegments {
+    pub fn new(segments: &RangeInclusive<u64>) -> Self {
         Self([
-            AtomicU64::new(*needed.start()),
-            AtomicU64::new(*needed.end()),
+            AtomicU64::new(*segments.start()),
+            AtomicU64::new(*segments.end()),
         ])
     }
 
-    /// Call this before acking anything in the last segment, and before removing an old one.
-    pub fn note(&self, needed: &RangeInclusive<u64>) {
+    /// Updates the range. Call this before acking a record in the last segment, and before removing
+    /// an old segment.
+    pub fn update(&self, segments: &RangeInclusive<u64>) {
         let [first, last] = &self.0;
-        last.store(*needed.end(), Ordering::Release);
-        first.store(*needed.start(), Ordering::Release);
+        last.store(*segments.end(), Ordering::Release);
+        first.store(*segments.start(), Ordering::Release);
     }
 
     /// Returns the needed segments. If one is missing and a later call still includes it, something

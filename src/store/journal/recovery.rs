@@ -1,6 +1,6 @@
-//! Recovery opens a log from its files or refuses them. A bad group followed by a later one is
-//! corruption, because the later one was written only after the bad one was durable. A bad last
-//! group is an unfinished write. Recovery cuts it off whole and reports it.
+//! Recovery opens a log from its files, or rejects them as corrupt. An invalid commit group
+//! followed by a later group is corruption, because a group is written only after its predecessor
+//! is durable. An invalid last group is an unfinished write, which recovery truncates and reports.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,7 +9,9 @@ use crate::disk;
 use crate::disk::{Disk, DiskFile};
 use crate::journal::log::{Log, PendingWrites, Segment};
 use crate::journal::superblock::Superblock;
-use crate::journal::{Cut, JournalError, Position, Report, Sizes, format, log, superblock};
+use crate::journal::{
+    JournalError, Position, Report, SegmentSizes, TruncatedGroup, format, log, superblock,
+};
 use ringfort_base::id::{ClusterId, NodeId};
 
 /// The identity of a new journal.
@@ -17,7 +19,7 @@ use ringfort_base::id::{ClusterId, NodeId};
 pub struct JournalIdentity {
     pub cluster: ClusterId,
     pub node: NodeId,
-    /// The generation is 0 for a new node, and higher after an accepted loss.
+    /// The generation is 0 for a new node, and rises each time an operator accepts a data loss.
     pub generation: u64,
     pub tag: u64,
 }
@@ -30,7 +32,7 @@ pub type Replay<'a> = dyn FnMut(&[&[u8]], Position) -> Result<(), JournalError> 
 /// nothing was changed.
 pub fn open<D: Disk>(
     disk: Arc<D>,
-    sizes: Sizes,
+    sizes: SegmentSizes,
     identity: Option<JournalIdentity>,
     replay: &mut Replay<'_>,
 ) -> Result<(Log<D>, Report), JournalError> {
@@ -41,79 +43,80 @@ pub fn open<D: Disk>(
         return Ok((create(disk, sizes, identity, &names)?, Report::default()));
     }
 
-    // A process killed between a rename and its sync leaves names that a power cut would undo.
+    // A process killed between a rename and its sync leaves a rename that a power cut could still
+    // undo.
     disk.sync_dir()
         .map_err(JournalError::io("syncing the journal's directory"))?;
 
-    let file = disk
+    let superblock_file = disk
         .open(superblock::NAME)
         .map_err(JournalError::io("opening the superblock"))?;
-    let found = superblock::read(&file)?;
-    let superblock = found.superblock;
+    let stored = superblock::read(&superblock_file)?;
+    let superblock = stored.superblock;
     let mut report = Report {
-        repairs: found.repair.iter().cloned().collect(),
+        repairs: stored.repair.iter().cloned().collect(),
         ..Report::default()
     };
 
-    let numbers: BTreeSet<u64> = names
+    let segment_numbers: BTreeSet<u64> = names
         .iter()
         .filter_map(|name| format::parse_segment_name(name))
         .collect();
     let mut scan = SegmentScan {
         disk: &*disk,
         superblock,
-        numbers,
+        segment_numbers,
         report: &mut report,
     };
     let ScanEnd {
         at,
-        marked,
-        file: last,
+        ends_with_mark,
+        file: segment_file,
         bytes,
     } = scan.run(replay)?;
 
-    let renewed = Superblock {
+    let renewed_superblock = Superblock {
         sequence: superblock.sequence + 1,
         durable_group: at.group - 1,
-        clean: false,
+        is_closed_cleanly: false,
         ..superblock
     };
     let size = bytes.len() as u64;
     let pending_writes = PendingWrites {
-        found: Some(found),
-        ..scan.cut(at, bytes)
+        stored_superblock: Some(stored),
+        ..scan.plan_truncation(at, bytes)
     };
 
     let mut log = Log {
         disk: Arc::clone(&disk),
         sizes,
-        superblock_file: file,
+        superblock_file,
         superblock_slot: 0,
-        superblock: renewed,
-        current: Segment {
+        superblock: renewed_superblock,
+        current_segment: Segment {
             number: at.segment,
             size,
             filled_to: size,
-            file: last,
+            file: segment_file,
         },
-        next: scan.reuse_next(at.segment + 1)?,
-        at,
-        marked,
-        unsynced: false,
-        rotated: false,
+        next_segment: scan.reuse_spare_segment(at.segment + 1)?,
+        write_position: at,
+        ends_with_mark,
+        has_unsynced_group: false,
+        is_superblock_stale: false,
         pending_writes: Some(pending_writes),
-        small_groups: 0,
+        consecutive_small_groups: 0,
     };
 
     match log.retry_pending_writes() {
-        // Old segments are removed only after the superblock is renewed, because its older copy may
-        // still need them.
-        Ok(()) => scan.remove_before(superblock.proven.segment)?,
+        // Old segments are removed only after the superblock is renewed, because the superblock's
+        // older copy may still need them.
+        Ok(()) => scan.remove_before(superblock.checkpoint.segment)?,
         Err(JournalError::NoSpace { source }) => {
             tracing::warn!(%source, "the journal is only read until there is room on its disk");
             // A sync needs no space and makes a killed process's writes durable. It cannot restore
             // what a failed sync lost.
-            log.current
+            log.current_segment
                 .file
                 .sync_data()
                 .map_err(JournalError::io("syncing the last segment"))?;
@@ -135,7 +138,7 @@ pub fn examine<D: Disk>(
     let file = disk
         .open(superblock::NAME)
         .map_err(|error| JournalError::corrupt(superblock::NAME, error.to_string()))?;
-    let superblock::Found {
+    let superblock::StoredSuperblock {
         superblock, repair, ..
     } = superblock::read(&file)?;
 
@@ -143,7 +146,7 @@ pub fn examine<D: Disk>(
         repairs: repair.into_iter().collect(),
         ..Report::default()
     };
-    let numbers = names
+    let segment_numbers = names
         .iter()
         .filter_map(|name| format::parse_segment_name(name))
         .collect();
@@ -151,7 +154,7 @@ pub fn examine<D: Disk>(
     SegmentScan {
         disk,
         superblock,
-        numbers,
+        segment_numbers,
         report: &mut report,
     }
     .run(replay)?;
@@ -197,7 +200,7 @@ fn remove_leftovers<D: Disk>(disk: &D) -> Result<Vec<String>, JournalError> {
 /// final name.
 fn create<D: Disk>(
     disk: Arc<D>,
-    sizes: Sizes,
+    sizes: SegmentSizes,
     identity: JournalIdentity,
     names: &[String],
 ) -> Result<Log<D>, JournalError> {
@@ -219,12 +222,13 @@ fn create<D: Disk>(
 /// Creates a journal in an empty directory. Its groups are numbered from `first_group`.
 pub fn create_at<D: Disk>(
     disk: Arc<D>,
-    sizes: Sizes,
+    sizes: SegmentSizes,
     identity: JournalIdentity,
     first_group: u64,
 ) -> Result<Log<D>, JournalError> {
     let no_space = |source| JournalError::NoSpace { source };
-    let current = log::prepare(&*disk, identity.tag, 1, sizes.first_segment).map_err(no_space)?;
+    let first_segment =
+        log::prepare(&*disk, identity.tag, 1, sizes.first_bytes).map_err(no_space)?;
 
     let chain =
         ringfort_base::checksum::sha256_16(&[b"ringfort journal", &identity.tag.to_le_bytes()]);
@@ -241,9 +245,9 @@ pub fn create_at<D: Disk>(
         node: identity.node,
         generation: identity.generation,
         tag: identity.tag,
-        proven: start,
+        checkpoint: start,
         durable_group: first_group - 1,
-        clean: false,
+        is_closed_cleanly: false,
     };
 
     let superblock_file = superblock::create(&*disk, &superblock)?;
@@ -253,23 +257,23 @@ pub fn create_at<D: Disk>(
         superblock_file,
         superblock_slot: 0,
         superblock,
-        current,
-        next: None,
-        at: start,
-        marked: true,
-        unsynced: false,
-        rotated: false,
+        current_segment: first_segment,
+        next_segment: None,
+        write_position: start,
+        ends_with_mark: true,
+        has_unsynced_group: false,
+        is_superblock_stale: false,
         pending_writes: None,
-        small_groups: 0,
+        consecutive_small_groups: 0,
     })
 }
 
 fn is_unused<D: Disk>(disk: &D, name: &str) -> Result<bool, JournalError> {
-    let (_, bytes) = load(disk, name)?;
-    Ok(is_zero(&bytes, format::SEGMENT_HEADER_BYTES as u64))
+    let (_, bytes) = read_segment(disk, name)?;
+    Ok(is_zero_from(&bytes, format::SEGMENT_HEADER_BYTES as u64))
 }
 
-fn load<D: Disk>(disk: &D, name: &str) -> Result<(D::File, Vec<u8>), JournalError> {
+fn read_segment<D: Disk>(disk: &D, name: &str) -> Result<(D::File, Vec<u8>), JournalError> {
     let io = || JournalError::io("reading a segment");
     let file = disk.open(name).map_err(io())?;
     let len = usize::try_from(file.size().map_err(io())?).unwrap_or(usize::MAX);
@@ -281,14 +285,14 @@ fn load<D: Disk>(disk: &D, name: &str) -> Result<(D::File, Vec<u8>), JournalErro
 struct SegmentScan<'a, D: Disk> {
     disk: &'a D,
     superblock: Superblock,
-    numbers: BTreeSet<u64>,
+    segment_numbers: BTreeSet<u64>,
     report: &'a mut Report,
 }
 
 /// Where a scan ended.
 struct ScanEnd<F> {
     at: Position,
-    marked: bool,
+    ends_with_mark: bool,
     file: F,
     /// The last segment's bytes.
     bytes: Vec<u8>,
@@ -297,14 +301,14 @@ struct ScanEnd<F> {
 impl<D: Disk> SegmentScan<'_, D> {
     /// Replays from the checkpoint to the end, and checks the end.
     fn run(&mut self, replay: &mut Replay<'_>) -> Result<ScanEnd<D::File>, JournalError> {
-        let mut at = self.superblock.proven;
-        let mut marked = true;
+        let mut at = self.superblock.checkpoint;
+        let mut ends_with_mark = true;
         loop {
             let name = format::segment_name(at.segment);
-            if !self.numbers.contains(&at.segment) {
+            if !self.segment_numbers.contains(&at.segment) {
                 return Err(JournalError::corrupt(name, "it is missing"));
             }
-            let (file, bytes) = load(self.disk, &name)?;
+            let (file, bytes) = read_segment(self.disk, &name)?;
             self.check_segment(&name, at.segment, &bytes)?;
 
             while let Some(group) = self.expected_group(&bytes, at) {
@@ -315,7 +319,7 @@ impl<D: Disk> SegmentScan<'_, D> {
                     segment: at.segment,
                 };
                 replay(&group.records, end)?;
-                marked = group.header.flags & format::FLAG_MARK != 0;
+                ends_with_mark = group.header.flags & format::FLAG_MARK != 0;
                 self.report.groups += 1;
                 self.report.records += group.records.len() as u64;
                 at = end;
@@ -326,12 +330,12 @@ impl<D: Disk> SegmentScan<'_, D> {
                 offset: format::SEGMENT_HEADER_BYTES as u64,
                 ..at
             };
-            if self.continues_in(next.segment)? {
-                if is_zero(&bytes, at.offset) {
+            if self.was_in_use(next.segment)? {
+                if is_zero_from(&bytes, at.offset) {
                     at = next;
                     continue;
                 }
-                if self.follows(next)? {
+                if self.has_expected_group_at(next)? {
                     self.report.repairs.push(format!(
                         "{name} has stray bytes behind its last group; none is missing"
                     ));
@@ -341,10 +345,10 @@ impl<D: Disk> SegmentScan<'_, D> {
             }
 
             self.check_end(&name, &bytes, at)?;
-            self.report.last = at.group - 1;
+            self.report.last_group = at.group - 1;
             return Ok(ScanEnd {
                 at,
-                marked,
+                ends_with_mark,
                 file,
                 bytes,
             });
@@ -371,38 +375,38 @@ impl<D: Disk> SegmentScan<'_, D> {
     }
 
     /// Whether a segment exists and was in use, not just prepared. An empty segment was in use if
-    /// its successor exists: its first group was cut.
-    fn continues_in(&self, number: u64) -> Result<bool, JournalError> {
-        if !self.numbers.contains(&number) {
+    /// its successor exists: an earlier recovery truncated its first group.
+    fn was_in_use(&self, number: u64) -> Result<bool, JournalError> {
+        if !self.segment_numbers.contains(&number) {
             return Ok(false);
         }
-        Ok(self.numbers.contains(&(number + 1))
+        Ok(self.segment_numbers.contains(&(number + 1))
             || !is_unused(self.disk, &format::segment_name(number))?)
     }
 
-    /// Whether the expected group is at `at` in the next segment, which shows that none is missing
-    /// before it.
-    fn follows(&self, at: Position) -> Result<bool, JournalError> {
-        let (_, bytes) = load(self.disk, &format::segment_name(at.segment))?;
+    /// Whether the expected group is at `at` in the next segment. If so, no group is missing
+    /// between the two segments.
+    fn has_expected_group_at(&self, at: Position) -> Result<bool, JournalError> {
+        let (_, bytes) = read_segment(self.disk, &format::segment_name(at.segment))?;
         Ok(self.expected_group(&bytes, at).is_some())
     }
 
     /// Decides whether the lack of a valid group at `at` is an unfinished write or corruption.
     fn check_end(&self, name: &str, bytes: &[u8], at: Position) -> Result<(), JournalError> {
-        let place = format!("{name} at byte {}", at.offset);
+        let location = format!("{name} at byte {}", at.offset);
         let start = usize::try_from(at.offset).unwrap_or(usize::MAX);
-        let mut later = headers(self.superblock.tag, bytes, start)
+        let mut later_groups = headers(self.superblock.tag, bytes, start)
             .filter(|(_, header)| header.group > at.group);
-        if let Some((offset, header)) = later.next() {
+        if let Some((offset, header)) = later_groups.next() {
             let reason = format!(
                 "group {} is bad, but group {} follows at byte {offset}",
                 at.group, header.group
             );
-            return Err(JournalError::corrupt(place, reason));
+            return Err(JournalError::corrupt(location, reason));
         }
 
-        for number in self.numbers.range(at.segment + 1..) {
-            let (_, bytes) = load(self.disk, &format::segment_name(*number))?;
+        for number in self.segment_numbers.range(at.segment + 1..) {
+            let (_, bytes) = read_segment(self.disk, &format::segment_name(*number))?;
             let is_past_next = *number > at.segment + 1;
             if is_past_next
                 || headers(self.superblock.tag, &bytes, 0)
@@ -412,7 +416,7 @@ impl<D: Disk> SegmentScan<'_, D> {
                     "group {} is bad or missing, but segment {number} follows",
                     at.group
                 );
-                return Err(JournalError::corrupt(place, reason));
+                return Err(JournalError::corrupt(location, reason));
             }
         }
 
@@ -421,12 +425,15 @@ impl<D: Disk> SegmentScan<'_, D> {
                 "it ends before group {}, but group {} was durable: acked records are missing",
                 at.group, self.superblock.durable_group
             );
-            return Err(JournalError::corrupt(place, reason));
+            return Err(JournalError::corrupt(location, reason));
         }
 
-        if self.report.groups == 0 && !self.superblock.clean && self.ends_before(bytes, start) {
+        if self.report.groups == 0
+            && !self.superblock.is_closed_cleanly
+            && self.ends_before(bytes, start)
+        {
             let reason = "it ends before the checkpoint, as an older copy does: acked records may be missing";
-            return Err(JournalError::corrupt(place, reason));
+            return Err(JournalError::corrupt(location, reason));
         }
 
         let rest = bytes.get(start..).unwrap_or_default();
@@ -435,7 +442,7 @@ impl<D: Disk> SegmentScan<'_, D> {
             // group.
             Some(header) if header.group != at.group || header.chain != at.chain => {
                 Err(JournalError::corrupt(
-                    place,
+                    location,
                     format!("a group {} is there that does not follow", header.group),
                 ))
             }
@@ -443,50 +450,57 @@ impl<D: Disk> SegmentScan<'_, D> {
         }
     }
 
-    /// Whether a segment has only zeros after a group that ends before `offset`. Other damage to
-    /// the groups before the checkpoint is harmless.
+    /// Whether a segment's last group ends before `offset`, with only zeros after it. Other damage
+    /// to the groups before the checkpoint is harmless.
     fn ends_before(&self, bytes: &[u8], offset: usize) -> bool {
         let last = headers(self.superblock.tag, bytes, 0).last();
         let end = last.map_or(format::SEGMENT_HEADER_BYTES, |(at, header)| {
             at + format::group_bytes(header.body_len as usize)
         });
-        end < offset && is_zero(bytes, end as u64)
+        end < offset && is_zero_from(bytes, end as u64)
     }
 
     /// Plans the repair of the last segment: zero the unfinished group and rewrite the rest.
-    fn cut(&mut self, at: Position, mut bytes: Vec<u8>) -> PendingWrites {
+    fn plan_truncation(&mut self, at: Position, mut bytes: Vec<u8>) -> PendingWrites {
         let start = usize::try_from(at.offset).unwrap_or(usize::MAX);
         let tail = bytes.get(start..).unwrap_or_default();
-        let unfinished = format::written_len(tail) as u64;
-        if unfinished > 0 {
+        let unfinished_bytes = format::written_len(tail) as u64;
+        if unfinished_bytes > 0 {
             let records =
                 format::decode_header(self.superblock.tag, tail).map(|header| header.records);
-            self.report.cut = Some(Cut {
+            self.report.truncated = Some(TruncatedGroup {
                 group: at.group,
-                bytes: unfinished,
+                bytes: unfinished_bytes,
                 records,
             });
         }
 
         // After a failed fsync the page cache may hold data that never reached the disk.
-        bytes.truncate(if self.superblock.clean { 0 } else { start });
+        bytes.truncate(if self.superblock.is_closed_cleanly {
+            0
+        } else {
+            start
+        });
         PendingWrites {
-            cut_to: at.offset + unfinished,
-            rewrite: bytes,
-            found: None,
+            zero_until: at.offset + unfinished_bytes,
+            bytes_to_rewrite: bytes,
+            stored_superblock: None,
         }
     }
 
-    /// Returns a prepared, unused segment if it is intact.
-    fn reuse_next(&mut self, number: u64) -> Result<Option<Segment<D::File>>, JournalError> {
-        if !self.numbers.contains(&number) {
+    /// Returns segment `number` if it was prepared and is intact. Removes it if it is damaged.
+    fn reuse_spare_segment(
+        &mut self,
+        number: u64,
+    ) -> Result<Option<Segment<D::File>>, JournalError> {
+        if !self.segment_numbers.contains(&number) {
             return Ok(None);
         }
 
         let name = format::segment_name(number);
-        let (file, bytes) = load(self.disk, &name)?;
+        let (file, bytes) = read_segment(self.disk, &name)?;
         let is_intact = self.check_segment(&name, number, &bytes).is_ok()
-            && is_zero(&bytes, format::SEGMENT_HEADER_BYTES as u64);
+            && is_zero_from(&bytes, format::SEGMENT_HEADER_BYTES as u64);
         if is_intact {
             let size = bytes.len() as u64;
             return Ok(Some(Segment {
@@ -507,8 +521,8 @@ impl<D: Disk> SegmentScan<'_, D> {
     }
 
     /// Finishes a purge that a crash interrupted.
-    fn remove_before(&self, first: u64) -> Result<(), JournalError> {
-        for number in self.numbers.range(..first) {
+    fn remove_before(&self, first_needed: u64) -> Result<(), JournalError> {
+        for number in self.segment_numbers.range(..first_needed) {
             self.disk
                 .remove(&format::segment_name(*number))
                 .map_err(JournalError::io("removing an old segment"))?;
@@ -517,7 +531,7 @@ impl<D: Disk> SegmentScan<'_, D> {
     }
 }
 
-fn is_zero(bytes: &[u8], from: u64) -> bool {
+fn is_zero_from(bytes: &[u8], from: u64) -> bool {
     format::written_len(bytes) as u64 <= from
 }
 

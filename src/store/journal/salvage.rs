@@ -1,5 +1,5 @@
-//! Reads every intact group of a journal, also before its checkpoint and after damage. It changes
-//! nothing.
+//! Reads every intact commit group of a journal, including those before the checkpoint and those
+//! after a damaged part. Changes nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,12 +19,12 @@ pub struct Salvage {
     /// The records of every intact group, by group number.
     pub groups: Groups,
     /// Group numbers that are missing between the checkpoint and the last known group.
-    pub missing: Vec<u64>,
-    /// The records of damaged groups, as far as their lengths can be followed. Any of them may be
-    /// damaged.
-    pub remnants: Groups,
-    /// Whether a segment is shorter than its header says, and no later one has a group.
-    pub has_cut_segment: bool,
+    pub missing_groups: Vec<u64>,
+    /// The records of damaged groups, as far as their length prefixes can be followed. Any of these
+    /// records may be damaged.
+    pub damaged_groups: Groups,
+    /// Whether a segment is shorter than its header says, and no later segment has a group.
+    pub has_truncated_segment: bool,
 }
 
 /// Searches every segment for intact groups. The tag comes from the superblock or, failing that,
@@ -35,9 +35,9 @@ pub fn read<D: Disk>(disk: &Arc<D>) -> Result<Salvage, JournalError> {
         .open(superblock::NAME)
         .ok()
         .and_then(|file| superblock::read(&file).ok())
-        .map(|found| found.superblock);
+        .map(|stored| stored.superblock);
     let mut groups = BTreeMap::new();
-    let mut remnants = BTreeMap::new();
+    let mut damaged_groups = BTreeMap::new();
     let mut has_cut_segment = false;
 
     let numbers: BTreeSet<_> = disk
@@ -52,42 +52,45 @@ pub fn read<D: Disk>(disk: &Arc<D>) -> Result<Salvage, JournalError> {
         let bytes = disk::read_exact_at(&file, 0, len).map_err(io())?;
 
         let groups_before = groups.len();
-        if let Some(tag) = superblock.map(|known| known.tag).or_else(|| tag_of(&bytes)) {
-            read_segment(tag, &bytes, &mut groups, &mut remnants);
+        if let Some(tag) = superblock
+            .map(|superblock| superblock.tag)
+            .or_else(|| tag_of(&bytes))
+        {
+            read_segment(tag, &bytes, &mut groups, &mut damaged_groups);
         }
-        let is_cut = size_of_segment(&bytes).is_none_or(|size| size > bytes.len() as u64);
-        has_cut_segment = is_cut || (has_cut_segment && groups.len() == groups_before);
+        let is_truncated = size_of_segment(&bytes).is_none_or(|size| size > bytes.len() as u64);
+        has_cut_segment = is_truncated || (has_cut_segment && groups.len() == groups_before);
     }
 
-    let first = superblock.map_or(1, |known| known.proven.group);
-    let durable = superblock.map_or(0, |known| known.durable_group);
-    let last = groups
+    let first_group = superblock.map_or(1, |superblock| superblock.checkpoint.group);
+    let durable_group = superblock.map_or(0, |superblock| superblock.durable_group);
+    let last_group = groups
         .last_key_value()
         .map_or(0, |(group, _)| *group)
-        .max(durable);
-    let missing = (first..=last)
+        .max(durable_group);
+    let missing = (first_group..=last_group)
         .filter(|group| !groups.contains_key(group))
         .collect();
     Ok(Salvage {
         superblock,
         groups,
-        missing,
-        remnants,
-        has_cut_segment,
+        missing_groups: missing,
+        damaged_groups,
+        has_truncated_segment: has_cut_segment,
     })
 }
 
-fn read_segment(tag: u64, bytes: &[u8], groups: &mut Groups, remnants: &mut Groups) {
+fn read_segment(tag: u64, bytes: &[u8], groups: &mut Groups, damaged_groups: &mut Groups) {
     let mut previous_end = format::SEGMENT_HEADER_BYTES;
 
     for (at, header) in recovery::headers(tag, bytes, 0) {
-        // Bytes between two groups are the body of a group that has lost its header. If several
+        // Bytes between two groups are the body of a group whose header is damaged. If several
         // groups are missing, their records cannot be distinguished.
         if let Some(body) = bytes.get(previous_end + format::GROUP_HEADER_BYTES..at)
             && header.group > 1
             && !groups.contains_key(&(header.group - 1))
         {
-            remnants
+            damaged_groups
                 .entry(header.group - 1)
                 .or_insert_with(|| records_in(body));
         }
@@ -105,7 +108,7 @@ fn read_segment(tag: u64, bytes: &[u8], groups: &mut Groups, remnants: &mut Grou
                 .unwrap_or_default();
             let mut records = records_in(body);
             records.resize(header.records as usize, Vec::new());
-            remnants.insert(header.group, records);
+            damaged_groups.insert(header.group, records);
         }
         previous_end = at + len;
     }
@@ -131,7 +134,7 @@ fn size_of_segment(bytes: &[u8]) -> Option<u64> {
     Some(u64::from_le_bytes(*bytes.get(24..)?.first_chunk()?))
 }
 
-/// Returns the tag in the header of the segment's first group if that is intact, or else the one in
+/// Returns the tag in the header of the segment's first group if that is intact, or else the tag in
 /// the segment's own header. A wrong tag is harmless, because no group matches it.
 fn tag_of(bytes: &[u8]) -> Option<u64> {
     let u64_at = |at: usize| Some(u64::from_le_bytes(*bytes.get(at..)?.first_chunk()?));

@@ -1,7 +1,7 @@
 //! The superblock records the journal's owner, where replay starts and the last durable group. Its
-//! file has two slots of 4 KiB. Each is written and synced before the other, so one is always
-//! intact. Nothing is purged until both are written, even by recovery, so either slot alone is
-//! enough.
+//! file has two slots of 4 KiB. The slots are written and synced one after the other, so one is
+//! always intact. No segment is removed, even by recovery, until both slots are written, so either
+//! slot alone is enough.
 //!
 //! ```text
 //! slot = "RFSUPR01" 8 · postcard · zeros · crc32c of the 4092 bytes before 4
@@ -17,7 +17,7 @@ use ringfort_base::id::{ClusterId, NodeId};
 
 pub const NAME: &str = "superblock";
 /// The temporary name during creation.
-pub const NAME_NEW: &str = "superblock.new";
+pub const TEMPORARY_NAME: &str = "superblock.new";
 
 const SLOT_BYTES: usize = 4096;
 const MAGIC: &[u8; 8] = b"RFSUPR01";
@@ -28,17 +28,17 @@ pub struct Superblock {
     pub sequence: u64,
     pub cluster: ClusterId,
     pub node: NodeId,
-    /// The generation rises whenever a loss is accepted.
+    /// Rises each time an operator accepts a data loss.
     pub generation: u64,
     /// A random number that every segment and group of this journal carries.
     pub tag: u64,
     /// The checkpoint. Replay starts here, because everything before it is durable in the index.
-    pub proven: Position,
+    pub checkpoint: Position,
     /// The number of the last group known to be durable when this was written; a journal that ends
     /// before it has lost acked records.
     pub durable_group: u64,
     /// The journal was closed cleanly, so nothing follows `durable_group`.
-    pub clean: bool,
+    pub is_closed_cleanly: bool,
 }
 
 impl Superblock {
@@ -64,26 +64,26 @@ impl Superblock {
 /// Creates the file atomically.
 pub fn create<D: Disk>(disk: &D, superblock: &Superblock) -> Result<D::File, JournalError> {
     let io = || JournalError::io("making the superblock");
-    let file = disk.create(NAME_NEW).map_err(io())?;
+    let file = disk.create(TEMPORARY_NAME).map_err(io())?;
     let slot = superblock.encode();
     disk::write_all_at(&file, &[slot.as_slice(), &slot].concat(), 0).map_err(io())?;
     file.sync_data().map_err(io())?;
-    disk.rename(NAME_NEW, NAME).map_err(io())?;
+    disk.rename(TEMPORARY_NAME, NAME).map_err(io())?;
     disk.sync_dir().map_err(io())?;
     Ok(file)
 }
 
-/// Writes and syncs slot `first`, then the other, which must be intact. After an error at least one
-/// slot is intact, and `first` is the slot that failed. For a file that was just opened, use
-/// [`renew`].
+/// Writes and syncs slot `first_slot`, then the other slot, which must be intact. After an error at
+/// least one slot is intact, and `first_slot` is the slot that failed. For a file that was just
+/// opened, use [`renew`].
 pub fn write<F: DiskFile>(
     file: &F,
-    first: &mut u64,
+    first_slot: &mut u64,
     superblock: &Superblock,
 ) -> Result<(), JournalError> {
     for _slot in 0..2 {
-        write_slot(file, *first, superblock)?;
-        *first = 1 - *first;
+        write_slot(file, *first_slot, superblock)?;
+        *first_slot = 1 - *first_slot;
     }
     Ok(())
 }
@@ -94,12 +94,12 @@ pub fn write<F: DiskFile>(
 /// At least one slot is always intact. Retry after `NoSpace`.
 pub fn renew<F: DiskFile>(
     file: &F,
-    found: &Found,
+    stored: &StoredSuperblock,
     superblock: &Superblock,
 ) -> Result<(), JournalError> {
-    write_slot(file, found.slot, &found.superblock)?;
-    write_slot(file, 1 - found.slot, superblock)?;
-    write_slot(file, found.slot, superblock)
+    write_slot(file, stored.slot, &stored.superblock)?;
+    write_slot(file, 1 - stored.slot, superblock)?;
+    write_slot(file, stored.slot, superblock)
 }
 
 fn write_slot<F: DiskFile>(
@@ -115,10 +115,10 @@ fn write_slot<F: DiskFile>(
 
 /// The superblock as it was read from its file.
 #[derive(Debug)]
-pub struct Found {
-    /// The newer of the two contents.
+pub struct StoredSuperblock {
+    /// The content of the newer intact slot.
     pub superblock: Superblock,
-    /// The slot that holds it, 0 or 1.
+    /// The slot that holds `superblock`, 0 or 1.
     slot: u64,
     /// Describes what is wrong with the other slot.
     pub repair: Option<String>,
@@ -126,7 +126,7 @@ pub struct Found {
 
 /// Reads both slots and returns the newer one. Fails with `Corrupt` if neither is intact or the
 /// file has the wrong size.
-pub fn read<F: DiskFile>(file: &F) -> Result<Found, JournalError> {
+pub fn read<F: DiskFile>(file: &F) -> Result<StoredSuperblock, JournalError> {
     let len = file
         .size()
         .map_err(JournalError::io("reading the superblock"))?;
@@ -140,18 +140,19 @@ pub fn read<F: DiskFile>(file: &F) -> Result<Found, JournalError> {
     let bytes = disk::read_exact_at(file, 0, 2 * SLOT_BYTES)
         .map_err(JournalError::io("reading the superblock"))?;
     let (first, second) = bytes.split_at(SLOT_BYTES);
-    let (superblock, slot, wrong) = match (Superblock::decode(first), Superblock::decode(second)) {
+    let (superblock, slot, problem) = match (Superblock::decode(first), Superblock::decode(second))
+    {
         (Some(a), Some(b)) if a == b => (a, 0, None),
         (Some(a), Some(b)) if a.sequence >= b.sequence => (a, 0, Some("second copy was older")),
         (Some(_), Some(b)) => (b, 1, Some("first copy was older")),
-        (Some(one), None) => (one, 0, Some("second copy was damaged")),
-        (None, Some(one)) => (one, 1, Some("first copy was damaged")),
+        (Some(intact), None) => (intact, 0, Some("second copy was damaged")),
+        (None, Some(intact)) => (intact, 1, Some("first copy was damaged")),
         (None, None) => return Err(JournalError::corrupt(NAME, "both copies are damaged")),
     };
 
-    Ok(Found {
+    Ok(StoredSuperblock {
         superblock,
         slot,
-        repair: wrong.map(|wrong| format!("the superblock's {wrong}; it is renewed")),
+        repair: problem.map(|problem| format!("the superblock's {problem}; it is renewed")),
     })
 }

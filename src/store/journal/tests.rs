@@ -1,5 +1,5 @@
-//! The journal under power cuts, flipped bits, full disks and failing syncs, on a disk that lives
-//! in memory and lies exactly as much as a real one may.
+//! Tests the journal under power cuts, flipped bits, full disks and failing syncs. The in-memory
+//! disk can lose or tear unsynced writes, as a real disk may.
 
 mod crash;
 mod fault;
@@ -11,24 +11,24 @@ use std::sync::Arc;
 use crate::journal::log::Log;
 use crate::journal::recovery::JournalIdentity;
 use crate::journal::tests::memory_disk::MemoryDisk;
-use crate::journal::{JournalError, Report, Sizes, format, recovery, writer};
+use crate::journal::{JournalError, Report, SegmentSizes, format, recovery, writer};
 use ringfort_base::id::{ClusterId, NodeId};
 
-/// The tag of every journal here unless a test wants another.
+/// The default tag (random journal id) in these tests.
 const TAG: u64 = 0x7461_6773;
 
-/// The records of one group.
+/// The records of one commit group.
 type Records = Vec<Vec<u8>>;
 
-/// An opened journal and all it told while opening.
-struct Opened {
+/// An opened journal, with its recovery report and the groups that it replayed.
+struct OpenedJournal {
     log: Log<MemoryDisk>,
     report: Report,
-    /// Replayed groups in order, marks included (they have no records).
+    /// The replayed groups in order, including idle marks, which have no records.
     groups: Vec<Records>,
 }
 
-impl Opened {
+impl OpenedJournal {
     /// All replayed records, one after another.
     fn records(&self) -> Records {
         self.groups.concat()
@@ -44,8 +44,8 @@ fn journal_identity(tag: u64) -> JournalIdentity {
     }
 }
 
-/// Opens what is there; makes a journal where nothing is.
-fn open(disk: &MemoryDisk, sizes: Sizes) -> Result<Opened, JournalError> {
+/// Opens the journal on `disk`, or creates one if there is none.
+fn open(disk: &MemoryDisk, sizes: SegmentSizes) -> Result<OpenedJournal, JournalError> {
     let mut groups = Vec::new();
     let replay = &mut |records: &[&[u8]], _| {
         groups.push(records.iter().map(|record| record.to_vec()).collect());
@@ -57,7 +57,7 @@ fn open(disk: &MemoryDisk, sizes: Sizes) -> Result<Opened, JournalError> {
         Some(journal_identity(TAG)),
         replay,
     )?;
-    Ok(Opened {
+    Ok(OpenedJournal {
         log,
         report,
         groups,
@@ -70,7 +70,7 @@ fn commit(log: &mut Log<MemoryDisk>, records: &[Vec<u8>]) {
     log.sync().unwrap();
 }
 
-/// Numbers without a pattern, the same in every run (Marsaglia 2003).
+/// A deterministic pseudorandom generator (Marsaglia 2003).
 struct XorShift(u64);
 
 impl XorShift {
@@ -86,7 +86,7 @@ impl XorShift {
         usize::try_from(self.next() % u64::try_from(bound).unwrap()).unwrap()
     }
 
-    /// Bytes that occur nowhere else.
+    /// Random bytes, so that each record is unique.
     fn bytes(&mut self, len: usize) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(len + 8);
         while bytes.len() < len {
@@ -98,7 +98,7 @@ impl XorShift {
 }
 
 #[test]
-fn after_a_storm_a_lone_writer_soon_waits_for_nobody() {
+fn writer_estimate_decays_to_one_after_a_burst() {
     let mut writers = 64;
     let mut groups = 0;
     while writers > 1 {

@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 
 use crate::disk::Disk;
 use crate::journal::log::{Log, Segment};
-use crate::journal::needed::Needed;
+use crate::journal::needed::NeededSegments;
 use crate::journal::{JournalError, Position};
 use ringfort_base::limits::MERGED_BYTES_MAX;
 use ringfort_base::time;
@@ -24,21 +24,22 @@ use ringfort_observe::alarm::detect::SYNC_BUCKETS;
 
 type Ack = oneshot::Sender<Result<(), NotCommitted>>;
 
-/// Bytes waiting for the journal's writer before new writes are refused with 503.
+/// The limit on queued bytes. Beyond it, new writes are refused, and clients get HTTP 503.
 const JOURNAL_QUEUE_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// How long the journal must be idle before a mark is written after the last group.
+/// How long the journal must be idle before an idle mark is written: an empty group which shows
+/// that the group before it is complete.
 pub(crate) const JOURNAL_MARK_IDLE: Duration = Duration::from_millis(10);
-/// The minimum interval between two marks. A mark after each write would double the writes of a
-/// quiet site.
+/// The minimum interval between two idle marks. A mark after each write would double the disk
+/// writes of a lightly loaded node.
 const JOURNAL_MARK_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// The bytes of a record. The overlay, the cache and the index's memtable share them with the
-/// journal.
+/// The bytes of a record. The store's overlay of unindexed writes, its cache and the index's
+/// memtable share them with the journal.
 pub type RecordBytes = byteview::ByteView;
 
 thread_local! {
-    /// Whether this thread is inside [`Journal::together`], which defers waking the writer.
-    static IS_GATHERING: Cell<bool> = const { Cell::new(false) };
+    /// Whether this thread is inside [`Journal::batch_submissions`], which defers waking the writer.
+    static IS_BATCHING: Cell<bool> = const { Cell::new(false) };
 }
 
 /// The number of a record since the journal was opened, from 1.
@@ -66,7 +67,7 @@ pub enum NotSubmitted {
     Closed,
 }
 
-/// Receives each durable group in order. It runs on the writer's thread and must be fast.
+/// Receives each durable commit group in order. It runs on the writer's thread and must be fast.
 pub trait Follower: Send + 'static {
     /// `last` is the sequence of the last record, and `end` is the position after the group.
     fn committed(&mut self, records: Vec<RecordBytes>, last: Sequence, end: Position);
@@ -77,7 +78,7 @@ pub trait Follower: Send + 'static {
 
 #[derive(Debug, Default)]
 pub struct Stats {
-    /// Groups with records made durable.
+    /// The number of groups made durable, excluding idle marks.
     pub groups: AtomicU64,
     pub records: AtomicU64,
     /// Bytes of records made durable.
@@ -85,31 +86,31 @@ pub struct Stats {
     /// Nanoseconds spent in write and sync.
     pub busy_ns: AtomicU64,
     /// A histogram of the groups' durations, indexed by `sync_bucket`.
-    pub took: [AtomicU64; SYNC_BUCKETS],
-    /// When the writer began its current work on the disk, in steady milliseconds, or 0 if it has
-    /// none.
-    pub began_ms: AtomicU64,
+    pub duration_histogram: [AtomicU64; SYNC_BUCKETS],
+    /// When the writer began its current work on the disk, in milliseconds of the monotonic clock,
+    /// or 0 if it is not using the disk.
+    pub busy_since_ms: AtomicU64,
 }
 
-struct Pending {
+struct QueuedRecord {
     record: RecordBytes,
     ack: Ack,
 }
 
 #[derive(Default)]
 struct Queue<F> {
-    waiting: VecDeque<Pending>,
+    records: VecDeque<QueuedRecord>,
     bytes: usize,
     next_sequence: Sequence,
-    /// The writer sleeps until this many records wait.
+    /// The writer sleeps until this many records are queued.
     wake_threshold: usize,
-    /// A checkpoint from [`Journal::prove`] that the writer has yet to record.
-    proven: Option<Position>,
+    /// A checkpoint from [`Journal::checkpoint`] that the writer has yet to record.
+    pending_checkpoint: Option<Position>,
     /// Pending [`Journal::reserve`] requests, each with its record size.
     reservations: Vec<(usize, oneshot::Sender<bool>)>,
-    prepared: Option<Segment<F>>,
+    prepared_segment: Option<Segment<F>>,
     /// The segment thread is creating a segment, so the writer must not create the same one.
-    preparing: bool,
+    is_preparing_segment: bool,
     /// The id and the deadline of each [`Journal::pause`].
     pauses: Vec<(u64, Instant)>,
     closed: bool,
@@ -118,9 +119,9 @@ struct Queue<F> {
 struct Shared<F> {
     queue: Mutex<Queue<F>>,
     wake: Condvar,
-    durable: AtomicU64,
+    durable_sequence: AtomicU64,
     durable_group: AtomicU64,
-    needed: Needed,
+    needed: NeededSegments,
     stats: Stats,
 }
 
@@ -130,20 +131,20 @@ impl<F> Shared<F> {
     }
 
     fn wake_if_enough(&self, queue: MutexGuard<'_, Queue<F>>) {
-        let enough = queue.waiting.len() >= queue.wake_threshold;
+        let has_enough_records = queue.records.len() >= queue.wake_threshold;
         drop(queue);
-        if enough {
+        if has_enough_records {
             self.wake.notify_one();
         }
     }
 
     /// Closes the queue and returns its records. Dropping them wakes their waiters with an unknown
     /// outcome.
-    fn abandon(&self) -> VecDeque<Pending> {
+    fn abandon(&self) -> VecDeque<QueuedRecord> {
         let mut queue = self.lock();
         queue.closed = true;
         queue.reservations.clear();
-        std::mem::take(&mut queue.waiting)
+        std::mem::take(&mut queue.records)
     }
 }
 
@@ -167,21 +168,21 @@ impl<D: Disk> Journal<D> {
     ) -> std::io::Result<Self> {
         let shared = Arc::new(Shared {
             queue: Mutex::new(Queue {
-                waiting: VecDeque::new(),
+                records: VecDeque::new(),
                 bytes: 0,
                 next_sequence: 1,
                 wake_threshold: 1,
-                proven: None,
+                pending_checkpoint: None,
                 reservations: Vec::new(),
-                prepared: None,
-                preparing: false,
+                prepared_segment: None,
+                is_preparing_segment: false,
                 pauses: Vec::new(),
                 closed: false,
             }),
             wake: Condvar::new(),
-            durable: AtomicU64::new(0),
+            durable_sequence: AtomicU64::new(0),
             durable_group: AtomicU64::new(log.position().group - 1),
-            needed: Needed::new(&log.needed()),
+            needed: NeededSegments::new(&log.needed_segments()),
             stats: Stats::default(),
         });
 
@@ -226,27 +227,27 @@ impl<D: Disk> Journal<D> {
         queue.next_sequence += N as u64;
         let sequence = queue.next_sequence - 1;
         for (record, ack) in records {
-            queue.waiting.push_back(Pending { record, ack });
+            queue.records.push_back(QueuedRecord { record, ack });
         }
 
-        if !IS_GATHERING.get() {
+        if !IS_BATCHING.get() {
             self.shared.wake_if_enough(queue);
         }
         Ok(sequence)
     }
 
-    /// Runs `submit` and then wakes the writer once for all queued records. The writer would
-    /// otherwise sync the first record of a message alone. `submit` must not use another journal,
-    /// and must not wait for any journal.
-    pub fn together<T>(&self, submit: impl FnOnce() -> T) -> T {
-        IS_GATHERING.set(true);
-        let done = panic::catch_unwind(AssertUnwindSafe(submit));
-        IS_GATHERING.set(false);
+    /// Runs `submit` and then wakes the writer once for all queued records. Otherwise, when one
+    /// message carries many records, the writer would sync the first one alone. `submit` must not
+    /// use another journal, and must not wait for any journal.
+    pub fn batch_submissions<T>(&self, submit: impl FnOnce() -> T) -> T {
+        IS_BATCHING.set(true);
+        let result = panic::catch_unwind(AssertUnwindSafe(submit));
+        IS_BATCHING.set(false);
         self.shared.wake_if_enough(self.shared.lock());
-        done.unwrap_or_else(|panic| panic::resume_unwind(panic))
+        result.unwrap_or_else(|panic| panic::resume_unwind(panic))
     }
 
-    /// Keeps [`Self::durable`] where it is, and holds back further acks, until [`Self::resume`] or
+    /// Stops [`Self::durable_sequence`] from advancing, and delays further acks, until [`Self::resume`] or
     /// the deadline.
     pub fn pause(&self, id: u64, deadline: Instant) {
         self.shared.lock().pauses.push((id, deadline));
@@ -254,20 +255,20 @@ impl<D: Disk> Journal<D> {
 
     /// Ends a pause. Returns false if its deadline had already ended it.
     pub fn resume(&self, id: u64) -> bool {
-        let ended = self
+        let removed_pause = self
             .shared
             .lock()
             .pauses
-            .extract_if(.., |(known, _)| *known == id)
+            .extract_if(.., |(pause_id, _)| *pause_id == id)
             .last();
-        let was_paused = ended.is_some_and(|(_, deadline)| time::mono() < deadline);
+        let was_paused = removed_pause.is_some_and(|(_, deadline)| time::mono() < deadline);
         self.shared.wake.notify_one();
         was_paused
     }
 
     /// The sequence of the last durable record.
-    pub fn durable(&self) -> Sequence {
-        self.shared.durable.load(Ordering::Acquire)
+    pub fn durable_sequence(&self) -> Sequence {
+        self.shared.durable_sequence.load(Ordering::Acquire)
     }
 
     /// The number of the last durable group. It is updated before that group's acks are sent.
@@ -275,19 +276,20 @@ impl<D: Disk> Journal<D> {
         self.shared.durable_group.load(Ordering::Acquire)
     }
 
-    pub fn needed(&self) -> &Needed {
+    pub fn needed_segments(&self) -> &NeededSegments {
         &self.shared.needed
     }
 
-    /// Records a checkpoint: everything before `proven` is durable elsewhere. Old segments are
+    /// Records a checkpoint: everything before `position` is durable elsewhere. Old segments are
     /// removed soon after.
-    pub fn prove(&self, proven: Position) {
-        self.shared.lock().proven = Some(proven);
+    pub fn checkpoint(&self, position: Position) {
+        self.shared.lock().pending_checkpoint = Some(position);
         self.shared.wake.notify_one();
     }
 
     /// Makes room for a record of `len` bytes and reports whether that succeeded. Concurrent
-    /// requests share the result for the largest. If the journal closes, the sender is dropped.
+    /// requests all get the result of the largest request. If the journal closes, the sender is
+    /// dropped.
     #[must_use]
     pub fn reserve(&self, len: usize) -> oneshot::Receiver<bool> {
         let (sender, receiver) = oneshot::channel();

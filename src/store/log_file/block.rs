@@ -2,18 +2,18 @@
 //! 64 bytes each with their own checksum, and can always be rebuilt from the lines.
 //!
 //! ```text
-//! offset u32 │ bytes u32 │ lines u32 │ levels u8 │ 0 ×11 │ stamp_min u64 │ stamp_max u64
-//! │ marks u128 │ 0 ×4 │ crc32c u32
+//! offset u32 │ bytes u32 │ lines u32 │ levels u8 │ 0 ×11 │ timestamp_min u64 │ timestamp_max u64
+//! │ search_bits u128 │ 0 ×4 │ crc32c u32
 //! ```
 
-use crate::log_file::Mark;
+use crate::log_file::LineProperties;
 use ringfort_base::checksum;
 
 pub const ENTRY_BYTES: usize = 64;
 /// The bytes that the checksum covers.
 const BODY_BYTES: usize = ENTRY_BYTES - 4;
 
-/// A run of whole lines.
+/// The index entry for a run of consecutive, complete lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Block {
     /// The offset within the segment.
@@ -22,23 +22,23 @@ pub struct Block {
     pub lines: u32,
     /// One bit for each level that occurs in the block.
     pub levels: u8,
-    pub stamp_min: u64,
-    pub stamp_max: u64,
-    /// The union of the lines' marks.
-    pub marks: u128,
+    pub timestamp_min: u64,
+    pub timestamp_max: u64,
+    /// The union of the lines' search bits.
+    pub search_bits: u128,
 }
 
 impl Block {
-    /// An empty block.
-    pub fn at(offset: u32) -> Self {
+    /// An empty block that starts at `offset`.
+    pub fn empty_at(offset: u32) -> Self {
         Self {
             offset,
             bytes: 0,
             lines: 0,
             levels: 0,
-            stamp_min: u64::MAX,
-            stamp_max: 0,
-            marks: 0,
+            timestamp_min: u64::MAX,
+            timestamp_max: 0,
+            search_bits: 0,
         }
     }
 
@@ -46,17 +46,17 @@ impl Block {
         self.offset.saturating_add(self.bytes)
     }
 
-    /// `mark` is `None` for an unreadable line.
-    pub fn add(&mut self, bytes: usize, mark: Option<&Mark>) {
+    /// Adds a line of `bytes` bytes. `properties` is `None` for an unreadable line.
+    pub fn add_line(&mut self, bytes: usize, properties: Option<&LineProperties>) {
         self.bytes = self
             .bytes
             .saturating_add(u32::try_from(bytes).unwrap_or(u32::MAX));
         self.lines = self.lines.saturating_add(1);
-        if let Some(mark) = mark {
-            self.levels |= level_bit(mark.level);
-            self.stamp_min = self.stamp_min.min(mark.stamp);
-            self.stamp_max = self.stamp_max.max(mark.stamp);
-            self.marks |= mark.marks;
+        if let Some(properties) = properties {
+            self.levels |= level_bit(properties.level);
+            self.timestamp_min = self.timestamp_min.min(properties.timestamp);
+            self.timestamp_max = self.timestamp_max.max(properties.timestamp);
+            self.search_bits |= properties.search_bits;
         }
     }
 
@@ -67,9 +67,9 @@ impl Block {
         bytes.extend_from_slice(&self.lines.to_le_bytes());
         bytes.push(self.levels);
         bytes.extend_from_slice(&[0; 11]);
-        bytes.extend_from_slice(&self.stamp_min.to_le_bytes());
-        bytes.extend_from_slice(&self.stamp_max.to_le_bytes());
-        bytes.extend_from_slice(&self.marks.to_le_bytes());
+        bytes.extend_from_slice(&self.timestamp_min.to_le_bytes());
+        bytes.extend_from_slice(&self.timestamp_max.to_le_bytes());
+        bytes.extend_from_slice(&self.search_bits.to_le_bytes());
         bytes.extend_from_slice(&[0; 4]);
         let crc = checksum::crc32c(&[&bytes]);
         bytes.extend_from_slice(&crc.to_le_bytes());
@@ -83,25 +83,25 @@ impl Block {
             return None;
         }
 
-        let u32_at = |from: usize| {
+        let u32_at = |offset: usize| {
             Some(u32::from_le_bytes(
-                body.get(from..from + 4)?.try_into().ok()?,
+                body.get(offset..offset + 4)?.try_into().ok()?,
             ))
         };
-        let u64_at = |from: usize| {
+        let u64_at = |offset: usize| {
             Some(u64::from_le_bytes(
-                body.get(from..from + 8)?.try_into().ok()?,
+                body.get(offset..offset + 8)?.try_into().ok()?,
             ))
         };
-        let marks = u128::from_le_bytes(body.get(40..56)?.try_into().ok()?);
+        let search_bits = u128::from_le_bytes(body.get(40..56)?.try_into().ok()?);
         Some(Self {
             offset: u32_at(0)?,
             bytes: u32_at(4)?,
             lines: u32_at(8)?,
             levels: *body.get(12)?,
-            stamp_min: u64_at(24)?,
-            stamp_max: u64_at(32)?,
-            marks,
+            timestamp_min: u64_at(24)?,
+            timestamp_max: u64_at(32)?,
+            search_bits,
         })
     }
 }
@@ -125,7 +125,7 @@ pub fn decode_all(bytes: &[u8], segment_bytes: u64) -> Vec<Block> {
     blocks
 }
 
-/// The bit of a level; levels past the eighth share its bit.
+/// The bit for a level in [`Block::levels`]. Levels above 7 share the bit of level 7.
 pub fn level_bit(level: u8) -> u8 {
     1 << level.min(7)
 }

@@ -8,7 +8,7 @@ use std::{fs, io};
 
 use crate::disk::{DiskFile, read_exact_at};
 use crate::log_file::block::Block;
-use crate::log_file::{Mark, ReadMark, block, index_path, log_path};
+use crate::log_file::{LineProperties, ParseLine, block, index_path, log_path};
 use ringfort_base::limits::{
     LOG_BLOCK_BYTES, LOG_LINE_BYTES_MAX, LOG_PAGE_BYTES_MAX, LOG_PAGE_LINES_MAX,
 };
@@ -17,28 +17,28 @@ use ringfort_base::time;
 #[derive(Debug, Clone)]
 pub struct Reader {
     dir: PathBuf,
-    read: ReadMark,
+    parse_line: ParseLine,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadFrom {
     /// Lines from this position on, oldest first.
     From(u64),
-    /// Lines before this position, newest first; `u64::MAX` is the end.
+    /// Lines before this position, newest first; `u64::MAX` starts at the end of the log.
     Before(u64),
 }
 
 /// The filter and limits of a page. The default matches everything.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PageQuery {
-    /// The lowest stamp, inclusive.
+    /// The lowest timestamp, inclusive.
     pub since: u64,
-    /// The highest stamp, inclusive.
+    /// The highest timestamp, inclusive.
     pub until: u64,
     /// The highest level, inclusive.
     pub level_max: u8,
-    /// Bits that a line must all have.
-    pub marks: u128,
+    /// The search bits that a line must have, all of them.
+    pub search_bits: u128,
     pub lines_max: usize,
     /// A page may exceed this by its last line.
     pub bytes_max: usize,
@@ -52,7 +52,7 @@ impl Default for PageQuery {
             since: 0,
             until: u64::MAX,
             level_max: u8::MAX,
-            marks: 0,
+            search_bits: 0,
             lines_max: LOG_PAGE_LINES_MAX,
             bytes_max: LOG_PAGE_BYTES_MAX,
             deadline: None,
@@ -68,9 +68,9 @@ pub trait LineFilter {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub struct Everything;
+pub struct MatchAll;
 
-impl LineFilter for Everything {
+impl LineFilter for MatchAll {
     fn may_be_in(&self, _block: &[u8]) -> bool {
         true
     }
@@ -83,7 +83,7 @@ impl LineFilter for Everything {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Line {
     pub position: u64,
-    pub mark: Mark,
+    pub properties: LineProperties,
     pub bytes: Vec<u8>,
 }
 
@@ -94,27 +94,27 @@ pub struct Page {
     /// The position of the next page in the same direction.
     pub next: u64,
     /// Whether the log's end, or its beginning, was reached.
-    pub ended: bool,
+    pub is_last: bool,
     /// How many of the scanned lines were unreadable.
-    pub damaged: u64,
+    pub damaged_lines: u64,
     /// The segment of the requested position was already removed.
-    pub missed: bool,
-    /// The stamp of the last line that was scanned or skipped, or 0.
-    pub reached: u64,
+    pub has_missed_lines: bool,
+    /// The timestamp of the last line that was scanned or skipped, or 0.
+    pub reached_timestamp: u64,
     bytes: usize,
 }
 
 impl Page {
-    /// Merges `lines` into the page and keeps those with the highest stamps.
+    /// Merges `lines` into the page and keeps those with the highest timestamps.
     fn keep_highest(&mut self, mut lines: Vec<Line>, query: &PageQuery) {
         lines.append(&mut self.lines);
-        lines.sort_by_key(|line| line.mark.stamp);
+        lines.sort_by_key(|line| line.properties.timestamp);
         self.bytes = 0;
         while !self.is_full(query)
             && let Some(line) = lines.pop()
         {
             self.bytes += line.bytes.len();
-            self.reached = line.mark.stamp;
+            self.reached_timestamp = line.properties.timestamp;
             self.lines.push(line);
         }
     }
@@ -135,8 +135,8 @@ impl Page {
 
 impl Reader {
     /// A missing directory is an empty log.
-    pub fn new(dir: PathBuf, read: ReadMark) -> Self {
-        Self { dir, read }
+    pub fn new(dir: PathBuf, parse_line: ParseLine) -> Self {
+        Self { dir, parse_line }
     }
 
     pub fn page(
@@ -145,26 +145,26 @@ impl Reader {
         query: &PageQuery,
         filter: &dyn LineFilter,
     ) -> io::Result<Page> {
-        let bases = bases(&self.dir)?;
-        let first = bases.first().copied().unwrap_or_default();
+        let bases = segment_positions(&self.dir)?;
+        let first_position = bases.first().copied().unwrap_or_default();
         let mut page = Page::default();
 
         match start {
             ReadFrom::From(from) => {
-                page.missed = from < first;
-                page.next = from.max(first);
+                page.has_missed_lines = from < first_position;
+                page.next = from.max(first_position);
                 // Start with the segment that contains the position.
-                let begin = bases
+                let first_segment = bases
                     .partition_point(|base| *base <= from)
                     .saturating_sub(1);
-                for base in bases.get(begin..).unwrap_or_default() {
+                for base in bases.get(first_segment..).unwrap_or_default() {
                     if !self.scan_forward(*base, query, filter, &mut page)? {
                         return Ok(page);
                     }
                 }
             }
             ReadFrom::Before(before) => {
-                page.missed = before < first;
+                page.has_missed_lines = before < first_position;
                 page.next = before;
                 for base in bases.iter().rev().filter(|base| **base < before) {
                     if !self.scan_backward(*base, query, filter, &mut page)? {
@@ -174,34 +174,41 @@ impl Reader {
             }
         }
 
-        page.ended = true;
+        page.is_last = true;
         Ok(page)
     }
 
-    /// Returns the lines with the highest stamps. After a clock went back, those are not the last
-    /// ones in the log, and a caller that continues below [`Page::reached`] would skip them.
+    /// Returns the lines with the highest timestamps. If the clock was set back, those are not the
+    /// last lines of the log, and a caller that continues below [`Page::reached_timestamp`] would otherwise
+    /// never see them.
     pub fn newest(&self, query: &PageQuery, filter: &dyn LineFilter) -> io::Result<Page> {
         let mut page = self.page(ReadFrom::Before(u64::MAX), query, filter)?;
         let mut before = page.next;
-        let mut ended = page.ended;
+        let mut ended = page.is_last;
 
-        // A page that only ran out of time keeps its position.
+        // If the page ended at the deadline without being full, it is returned unchanged.
         while !ended && page.is_full(query) {
-            let Some(lowest) = page.lines.iter().map(|line| line.mark.stamp).min() else {
+            let Some(lowest_timestamp) = page
+                .lines
+                .iter()
+                .map(|line| line.properties.timestamp)
+                .min()
+            else {
                 break;
             };
-            page.reached = lowest;
-            // If the log is in order, the index rules out the indexed blocks without reading them.
-            let higher = PageQuery {
-                since: lowest.saturating_add(1),
+            page.reached_timestamp = lowest_timestamp;
+            // Search the rest of the log for higher timestamps. If the log is in order, the index
+            // rules out all indexed blocks without reading them.
+            let newer_query = PageQuery {
+                since: lowest_timestamp.saturating_add(1),
                 ..*query
             };
-            let more = self.page(ReadFrom::Before(before), &higher, filter)?;
-            if more.lines.is_empty() {
+            let newer_page = self.page(ReadFrom::Before(before), &newer_query, filter)?;
+            if newer_page.lines.is_empty() {
                 break;
             }
-            (before, ended) = (more.next, more.ended);
-            page.keep_highest(more.lines, query);
+            (before, ended) = (newer_page.next, newer_page.is_last);
+            page.keep_highest(newer_page.lines, query);
         }
         Ok(page)
     }
@@ -212,14 +219,14 @@ impl Reader {
             lines_max,
             ..PageQuery::default()
         };
-        let mut page = self.page(ReadFrom::Before(u64::MAX), &query, &Everything)?;
+        let mut page = self.page(ReadFrom::Before(u64::MAX), &query, &MatchAll)?;
         page.lines.reverse();
         Ok(page.lines)
     }
 
     /// The position after the last line, including a torn one.
     pub fn end(&self) -> io::Result<u64> {
-        let Some(last) = bases(&self.dir)?.pop() else {
+        let Some(last) = segment_positions(&self.dir)?.pop() else {
             return Ok(0);
         };
         let bytes = fs::metadata(log_path(&self.dir, last)).map_or(0, |metadata| metadata.len());
@@ -228,7 +235,7 @@ impl Reader {
 
     /// Bytes of lines in the log.
     pub fn bytes(&self) -> io::Result<u64> {
-        let sizes = bases(&self.dir)?
+        let sizes = segment_positions(&self.dir)?
             .into_iter()
             .map(|base| fs::metadata(log_path(&self.dir, base)));
         Ok(sizes
@@ -256,20 +263,20 @@ impl Reader {
                 return Ok(false);
             }
             if let Some(bytes) = self.read_block(&log, &block, query, filter)? {
-                for (at, line) in lines(base + u64::from(block.offset), &bytes) {
-                    if at < page.next {
+                for (position, line) in lines(base + u64::from(block.offset), &bytes) {
+                    if position < page.next {
                         continue;
                     }
                     if page.must_end(query) {
                         return Ok(false);
                     }
-                    self.take(at, line, query, filter, page);
-                    page.next = at + line.len() as u64 + 1;
+                    self.add_if_match(position, line, query, filter, page);
+                    page.next = position + line.len() as u64 + 1;
                 }
             }
 
-            if block.stamp_max > 0 {
-                page.reached = block.stamp_max;
+            if block.timestamp_max > 0 {
+                page.reached_timestamp = block.timestamp_max;
             }
             page.next = base + u64::from(block.end());
         }
@@ -294,29 +301,29 @@ impl Reader {
                 return Ok(false);
             }
             if let Some(bytes) = self.read_block(&log, &block, query, filter)? {
-                let found: Vec<(u64, &[u8])> =
+                let block_lines: Vec<(u64, &[u8])> =
                     lines(base + u64::from(block.offset), &bytes).collect();
-                for (at, line) in found.into_iter().rev() {
-                    if at >= page.next {
+                for (position, line) in block_lines.into_iter().rev() {
+                    if position >= page.next {
                         continue;
                     }
                     if page.must_end(query) {
                         return Ok(false);
                     }
-                    self.take(at, line, query, filter, page);
-                    page.next = at;
+                    self.add_if_match(position, line, query, filter, page);
+                    page.next = position;
                 }
             }
 
-            if block.stamp_min < u64::MAX {
-                page.reached = block.stamp_min;
+            if block.timestamp_min < u64::MAX {
+                page.reached_timestamp = block.timestamp_min;
             }
             page.next = base + u64::from(block.offset);
         }
         Ok(true)
     }
 
-    fn take(
+    fn add_if_match(
         &self,
         position: u64,
         line: &[u8],
@@ -324,23 +331,23 @@ impl Reader {
         filter: &dyn LineFilter,
         page: &mut Page,
     ) {
-        let Some(mark) = (self.read)(line) else {
-            page.damaged += 1;
+        let Some(properties) = (self.parse_line)(line) else {
+            page.damaged_lines += 1;
             return;
         };
 
-        let is_match = (query.since..=query.until).contains(&mark.stamp)
-            && mark.level <= query.level_max
-            && mark.marks & query.marks == query.marks;
+        let is_match = (query.since..=query.until).contains(&properties.timestamp)
+            && properties.level <= query.level_max
+            && properties.search_bits & query.search_bits == query.search_bits;
         if is_match && filter.takes(line) {
             page.bytes += line.len();
             page.lines.push(Line {
                 position,
-                mark,
+                properties,
                 bytes: line.to_vec(),
             });
         }
-        page.reached = mark.stamp;
+        page.reached_timestamp = properties.timestamp;
     }
 
     /// Returns `None` if the segment was removed.
@@ -372,19 +379,20 @@ impl Reader {
 }
 
 fn may_match(block: &Block, query: &PageQuery) -> bool {
-    // A block with only damaged lines has no level. It is read so that they are counted.
+    // A block with only damaged lines has no level. The block is read anyway, so that those lines
+    // are counted.
     if block.levels == 0 {
         return true;
     }
 
-    let levels = match query.level_max {
+    let level_mask = match query.level_max {
         7.. => u8::MAX,
         level_max => (block::level_bit(level_max) << 1).wrapping_sub(1),
     };
-    let has_level = block.levels & levels != 0;
-    let overlaps_in_time = block.stamp_min <= query.until && block.stamp_max >= query.since;
-    let has_marks = block.marks & query.marks == query.marks;
-    has_level && overlaps_in_time && has_marks
+    let has_level = block.levels & level_mask != 0;
+    let overlaps_in_time = block.timestamp_min <= query.until && block.timestamp_max >= query.since;
+    let has_search_bits = block.search_bits & query.search_bits == query.search_bits;
+    has_level && overlaps_in_time && has_search_bits
 }
 
 /// Splits bytes into lines with their positions.
@@ -398,7 +406,7 @@ fn lines(position: u64, bytes: &[u8]) -> impl Iterator<Item = (u64, &[u8])> {
 }
 
 /// The start positions of all segments, in order. A missing directory has none.
-pub fn bases(dir: &Path) -> io::Result<Vec<u64>> {
+pub fn segment_positions(dir: &Path) -> io::Result<Vec<u64>> {
     let entries = match fs::read_dir(dir) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -418,11 +426,12 @@ pub fn bases(dir: &Path) -> io::Result<Vec<u64>> {
 }
 
 /// The blocks that are in the index.
-pub fn known_blocks(dir: &Path, base: u64, segment_bytes: u64) -> Vec<Block> {
+pub fn indexed_blocks(dir: &Path, base: u64, segment_bytes: u64) -> Vec<Block> {
     // Do not load a file that is too large to be this segment's index.
     let path = index_path(dir, base);
-    let fits = fs::metadata(&path).is_ok_and(|metadata| metadata.len() <= segment_bytes.max(1) * 2);
-    let bytes = if fits {
+    let has_plausible_size =
+        fs::metadata(&path).is_ok_and(|metadata| metadata.len() <= segment_bytes.max(1) * 2);
+    let bytes = if has_plausible_size {
         fs::read(path).unwrap_or_default()
     } else {
         Vec::new()
@@ -435,13 +444,13 @@ pub fn known_blocks(dir: &Path, base: u64, segment_bytes: u64) -> Vec<Block> {
 fn block_bounds(dir: &Path, base: u64, log: &File) -> io::Result<Vec<Block>> {
     // Read the log's size first, because the index is written after the log.
     let size = log.size()?;
-    let mut blocks = known_blocks(dir, base, size);
+    let mut blocks = indexed_blocks(dir, base, size);
 
     let mut at = blocks.last().map_or(0, Block::end);
     while let Some(bytes) = next_block(log, at, size)? {
         blocks.push(Block {
             bytes,
-            ..Block::at(at)
+            ..Block::empty_at(at)
         });
         at = at.saturating_add(bytes);
     }
@@ -449,32 +458,33 @@ fn block_bounds(dir: &Path, base: u64, log: &File) -> io::Result<Vec<Block>> {
 }
 
 /// Like `block_bounds`, but also summarizes the blocks that are not indexed.
-pub fn blocks(dir: &Path, base: u64, log: &File, read: ReadMark) -> io::Result<Vec<Block>> {
+pub fn blocks(dir: &Path, base: u64, log: &File, parse_line: ParseLine) -> io::Result<Vec<Block>> {
     let mut blocks = block_bounds(dir, base, log)?;
     for block in blocks.iter_mut().filter(|block| block.lines == 0) {
         let bytes = read_exact_at(log, u64::from(block.offset), block.bytes as usize)?;
-        let mut whole = Block::at(block.offset);
+        let mut summary = Block::empty_at(block.offset);
         for (_, line) in lines(0, &bytes) {
-            whole.add(line.len() + 1, read(line).as_ref());
+            summary.add_line(line.len() + 1, parse_line(line).as_ref());
         }
-        // A damaged run has no final newline, so the sum above is one byte too large.
-        whole.bytes = block.bytes;
-        *block = whole;
+        // A run of damaged bytes has no final newline, so the sum above is one byte too large.
+        summary.bytes = block.bytes;
+        *block = summary;
     }
     Ok(blocks)
 }
 
 /// The size of the next block of complete lines, or `None` if no complete line is left. A run
-/// longer than any valid line is damage and becomes its own block.
-fn next_block(log: &File, at: u32, size: u64) -> io::Result<Option<u32>> {
-    let left = usize::try_from(size.saturating_sub(u64::from(at))).unwrap_or(usize::MAX);
-    let mut bytes = vec![0; left.min(LOG_BLOCK_BYTES.max(LOG_LINE_BYTES_MAX + 1))];
+/// without a newline that is longer than any valid line is damaged, and becomes its own block.
+fn next_block(log: &File, offset: u32, size: u64) -> io::Result<Option<u32>> {
+    let remaining_bytes =
+        usize::try_from(size.saturating_sub(u64::from(offset))).unwrap_or(usize::MAX);
+    let mut bytes = vec![0; remaining_bytes.min(LOG_BLOCK_BYTES.max(LOG_LINE_BYTES_MAX + 1))];
 
     let mut filled = 0;
     while let Some(rest) = bytes.get_mut(filled..)
         && !rest.is_empty()
     {
-        match log.read_at(rest, u64::from(at) + filled as u64)? {
+        match log.read_at(rest, u64::from(offset) + filled as u64)? {
             0 => break,
             read => filled += read,
         }

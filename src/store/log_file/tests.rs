@@ -1,4 +1,4 @@
-//! Logs on a real disk: pages, bounds, torn and damaged lines, indexes that are gone.
+//! Tests logs on a real disk: paging, size limits, torn and damaged lines, and missing indexes.
 
 use std::fs;
 use std::fs::OpenOptions;
@@ -6,53 +6,53 @@ use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 
-use super::read::{Everything, LineFilter, Page, PageQuery, ReadFrom, Reader};
-use super::{Bounds, Mark, Writer, read};
+use super::read::{LineFilter, MatchAll, Page, PageQuery, ReadFrom, Reader};
+use super::{LineProperties, SizeLimits, Writer, read};
 use ringfort_base::time;
 
-const BOUNDS: Bounds = Bounds {
+const BOUNDS: SizeLimits = SizeLimits {
     segment_bytes: 256 * 1024,
     total_bytes: 1024 * 1024,
 };
 
-/// `STAMP LEVEL MARKS TEXT`.
-fn read_mark(line: &[u8]) -> Option<Mark> {
+/// Parses a test line, which has the form `TIMESTAMP LEVEL SEARCH_BITS TEXT`.
+fn parse_line(line: &[u8]) -> Option<LineProperties> {
     let mut words = std::str::from_utf8(line).ok()?.splitn(4, ' ');
-    let stamp = words.next()?.parse().ok()?;
+    let timestamp = words.next()?.parse().ok()?;
     let level = words.next()?.parse().ok()?;
-    let marks = words.next()?.parse().ok()?;
-    words.next().is_some().then_some(Mark {
-        stamp,
+    let search_bits = words.next()?.parse().ok()?;
+    words.next().is_some().then_some(LineProperties {
+        timestamp,
         level,
-        marks,
+        search_bits,
     })
 }
 
-fn append(writer: &mut Writer, stamp: u64, level: u8, marks: u128) -> u64 {
+fn append(writer: &mut Writer, timestamp: u64, level: u8, search_bits: u128) -> u64 {
     let line = format!(
-        "{stamp} {level} {marks} {}",
-        "x".repeat(usize::try_from(stamp % 90).unwrap())
+        "{timestamp} {level} {search_bits} {}",
+        "x".repeat(usize::try_from(timestamp % 90).unwrap())
     );
     writer
         .append(
-            &Mark {
-                stamp,
+            &LineProperties {
+                timestamp,
                 level,
-                marks,
+                search_bits,
             },
             line.as_bytes(),
         )
         .unwrap()
 }
 
-fn filled(dir: &Path, lines: u64) -> Writer {
-    let mut writer = Writer::open(dir, BOUNDS, read_mark).unwrap();
-    for stamp in 1..=lines {
+fn filled_log(dir: &Path, lines: u64) -> Writer {
+    let mut writer = Writer::open(dir, BOUNDS, parse_line).unwrap();
+    for timestamp in 1..=lines {
         append(
             &mut writer,
-            stamp,
-            if stamp % 1000 == 0 { 0 } else { 2 },
-            1 << (stamp / 500 % 100),
+            timestamp,
+            if timestamp % 1000 == 0 { 0 } else { 2 },
+            1 << (timestamp / 500 % 100),
         );
     }
     writer.flush().unwrap();
@@ -61,27 +61,30 @@ fn filled(dir: &Path, lines: u64) -> Writer {
 
 fn page_from(writer: &Writer, position: u64, query: &PageQuery) -> Page {
     let start = ReadFrom::From(position);
-    writer.reader().page(start, query, &Everything).unwrap()
+    writer.reader().page(start, query, &MatchAll).unwrap()
 }
 
-fn stamps(page: &Page) -> Vec<u64> {
-    page.lines.iter().map(|line| line.mark.stamp).collect()
+fn timestamps(page: &Page) -> Vec<u64> {
+    page.lines
+        .iter()
+        .map(|line| line.properties.timestamp)
+        .collect()
 }
 
-fn all(reader: &Reader, want: &PageQuery, forward: bool) -> Vec<u64> {
-    let mut found = Vec::new();
-    let mut at = if forward {
+fn read_all_timestamps(reader: &Reader, query: &PageQuery, forward: bool) -> Vec<u64> {
+    let mut result = Vec::new();
+    let mut start = if forward {
         ReadFrom::From(0)
     } else {
         ReadFrom::Before(u64::MAX)
     };
     loop {
-        let page = reader.page(at, want, &Everything).unwrap();
-        found.extend(stamps(&page));
-        if page.ended {
-            return found;
+        let page = reader.page(start, query, &MatchAll).unwrap();
+        result.extend(timestamps(&page));
+        if page.is_last {
+            return result;
         }
-        at = if forward {
+        start = if forward {
             ReadFrom::From(page.next)
         } else {
             ReadFrom::Before(page.next)
@@ -92,89 +95,104 @@ fn all(reader: &Reader, want: &PageQuery, forward: bool) -> Vec<u64> {
 #[test]
 fn lines_are_read_in_both_directions_page_by_page_and_none_twice() {
     let dir = tempfile::tempdir().unwrap();
-    let writer = filled(dir.path(), 5000);
-    let want = PageQuery {
+    let writer = filled_log(dir.path(), 5000);
+    let query = PageQuery {
         lines_max: 37,
         ..PageQuery::default()
     };
     assert_eq!(
-        all(&writer.reader(), &want, true),
+        read_all_timestamps(&writer.reader(), &query, true),
         (1..=5000).collect::<Vec<_>>()
     );
     assert_eq!(
-        all(&writer.reader(), &want, false),
+        read_all_timestamps(&writer.reader(), &query, false),
         (1..=5000).rev().collect::<Vec<_>>()
     );
     let small = PageQuery {
         bytes_max: 1,
         ..PageQuery::default()
     };
-    assert_eq!(stamps(&page_from(&writer, 0, &small)), [1]);
+    assert_eq!(timestamps(&page_from(&writer, 0, &small)), [1]);
     let tail = writer.reader().tail(2).unwrap();
     assert_eq!(
-        tail.iter().map(|line| line.mark.stamp).collect::<Vec<_>>(),
+        tail.iter()
+            .map(|line| line.properties.timestamp)
+            .collect::<Vec<_>>(),
         [4999, 5000]
     );
 }
 
 #[test]
-fn time_level_and_marks_select_lines() {
+fn query_filters_by_time_level_and_search_bits() {
     let dir = tempfile::tempdir().unwrap();
-    let reader = filled(dir.path(), 5000).reader();
+    let reader = filled_log(dir.path(), 5000).reader();
     let range = PageQuery {
         since: 700,
         until: 720,
         ..PageQuery::default()
     };
-    assert_eq!(all(&reader, &range, true), (700..=720).collect::<Vec<_>>());
+    assert_eq!(
+        read_all_timestamps(&reader, &range, true),
+        (700..=720).collect::<Vec<_>>()
+    );
     let errors = PageQuery {
         level_max: 0,
         ..PageQuery::default()
     };
-    assert_eq!(all(&reader, &errors, false), [5000, 4000, 3000, 2000, 1000]);
-    let marked = PageQuery {
-        marks: 1 << 3,
+    assert_eq!(
+        read_all_timestamps(&reader, &errors, false),
+        [5000, 4000, 3000, 2000, 1000]
+    );
+    let one_bit = PageQuery {
+        search_bits: 1 << 3,
         ..PageQuery::default()
     };
     assert_eq!(
-        all(&reader, &marked, true),
+        read_all_timestamps(&reader, &one_bit, true),
         (1500..2000).collect::<Vec<_>>()
     );
-    let none = PageQuery {
-        marks: (1 << 3) | (1 << 4),
+    let two_bits = PageQuery {
+        search_bits: (1 << 3) | (1 << 4),
         ..PageQuery::default()
     };
-    assert_eq!(all(&reader, &none, true), Vec::<u64>::new());
+    assert_eq!(
+        read_all_timestamps(&reader, &two_bits, true),
+        Vec::<u64>::new()
+    );
 }
 
 #[test]
 fn a_full_log_drops_its_oldest_segment_and_reports_it() {
     let dir = tempfile::tempdir().unwrap();
-    let mut writer = filled(dir.path(), 100);
-    for stamp in 101..60_000 {
-        append(&mut writer, stamp, 2, 0);
-        if stamp % 500 == 0 {
+    let mut writer = filled_log(dir.path(), 100);
+    for timestamp in 101..60_000 {
+        append(&mut writer, timestamp, 2, 0);
+        if timestamp % 500 == 0 {
             assert!(writer.reader().bytes().unwrap() <= BOUNDS.total_bytes);
         }
     }
     writer.flush().unwrap();
     let page = page_from(&writer, 0, &PageQuery::default());
-    assert!(page.missed, "{}", page.lines[0].mark.stamp);
     assert!(
-        page.lines[0].mark.stamp > 100,
+        page.has_missed_lines,
         "{}",
-        page.lines[0].mark.stamp
+        page.lines[0].properties.timestamp
     );
-    let kept = all(&writer.reader(), &PageQuery::default(), true);
-    assert_eq!(kept, (kept[0]..60_000).collect::<Vec<_>>());
+    assert!(
+        page.lines[0].properties.timestamp > 100,
+        "{}",
+        page.lines[0].properties.timestamp
+    );
+    let remaining = read_all_timestamps(&writer.reader(), &PageQuery::default(), true);
+    assert_eq!(remaining, (remaining[0]..60_000).collect::<Vec<_>>());
     assert!(writer.reader().bytes().unwrap() > BOUNDS.total_bytes / 2);
 }
 
 #[test]
 fn a_torn_last_line_is_cut_off_and_the_log_goes_on() {
     let dir = tempfile::tempdir().unwrap();
-    let at = {
-        let mut writer = filled(dir.path(), 10);
+    let last_position = {
+        let mut writer = filled_log(dir.path(), 10);
         append(&mut writer, 11, 2, 0)
     };
     let path = dir.path().join("00000000000000000000.log");
@@ -184,8 +202,8 @@ fn a_torn_last_line_is_cut_off_and_the_log_goes_on() {
         .unwrap()
         .write_all(b"12 2 0 to")
         .unwrap();
-    let seen = all(
-        &Reader::new(dir.path().to_owned(), read_mark),
+    let seen = read_all_timestamps(
+        &Reader::new(dir.path().to_owned(), parse_line),
         &PageQuery::default(),
         true,
     );
@@ -194,11 +212,11 @@ fn a_torn_last_line_is_cut_off_and_the_log_goes_on() {
         (1..=11).collect::<Vec<_>>(),
         "who reads does not wait for a writer to cut it off"
     );
-    let mut writer = Writer::open(dir.path(), BOUNDS, read_mark).unwrap();
-    assert!(append(&mut writer, 13, 2, 0) > at);
+    let mut writer = Writer::open(dir.path(), BOUNDS, parse_line).unwrap();
+    assert!(append(&mut writer, 13, 2, 0) > last_position);
     writer.flush().unwrap();
     assert_eq!(
-        all(&writer.reader(), &PageQuery::default(), true).split_off(10),
+        read_all_timestamps(&writer.reader(), &PageQuery::default(), true).split_off(10),
         [11, 13]
     );
 }
@@ -206,29 +224,30 @@ fn a_torn_last_line_is_cut_off_and_the_log_goes_on() {
 #[test]
 fn damaged_lines_are_counted_and_skipped() {
     let dir = tempfile::tempdir().unwrap();
-    drop(filled(dir.path(), 5000));
+    drop(filled_log(dir.path(), 5000));
     let path = dir.path().join("00000000000000000000.log");
     let mut bytes = fs::read(&path).unwrap();
-    // A stretch longer than any line without a newline, and one byte of one number.
+    // Overwrite a stretch longer than any valid line with zeros, and corrupt the first line's
+    // timestamp.
     bytes[70_000..170_000].fill(0);
     bytes[0] = b'?';
     fs::write(&path, &bytes).unwrap();
-    for index_too in [false, true] {
-        if index_too {
+    for is_index_removed in [false, true] {
+        if is_index_removed {
             fs::remove_file(dir.path().join("00000000000000000000.idx")).unwrap();
         }
-        let writer = Writer::open(dir.path(), BOUNDS, read_mark).unwrap();
-        let page = PageQuery {
+        let writer = Writer::open(dir.path(), BOUNDS, parse_line).unwrap();
+        let unlimited = PageQuery {
             lines_max: usize::MAX,
             bytes_max: usize::MAX,
             ..PageQuery::default()
         };
-        let page = page_from(&writer, 0, &page);
-        assert!(page.damaged >= 2, "{}", page.damaged);
+        let page = page_from(&writer, 0, &unlimited);
+        assert!(page.damaged_lines >= 2, "{}", page.damaged_lines);
         assert_eq!(
             (
-                page.lines[0].mark.stamp,
-                page.lines.last().unwrap().mark.stamp
+                page.lines[0].properties.timestamp,
+                page.lines.last().unwrap().properties.timestamp
             ),
             (2, 5000)
         );
@@ -236,13 +255,13 @@ fn damaged_lines_are_counted_and_skipped() {
 }
 
 #[test]
-fn an_index_that_is_missing_or_damaged_is_made_anew() {
+fn missing_or_damaged_index_is_rebuilt() {
     let dir = tempfile::tempdir().unwrap();
-    drop(filled(dir.path(), 12_000));
+    drop(filled_log(dir.path(), 12_000));
     let index = |base: u64| dir.path().join(format!("{base:020}.idx"));
-    let bases = read::bases(dir.path()).unwrap();
+    let bases = read::segment_positions(dir.path()).unwrap();
     assert!(bases.len() > 2, "{bases:?}");
-    let before: Vec<Vec<u8>> = bases
+    let original_index: Vec<Vec<u8>> = bases
         .iter()
         .map(|base| fs::read(index(*base)).unwrap())
         .collect();
@@ -250,50 +269,60 @@ fn an_index_that_is_missing_or_damaged_is_made_anew() {
     let mut bytes = fs::read(index(bases[1])).unwrap();
     bytes[70] ^= 1;
     fs::write(index(bases[1]), bytes).unwrap();
-    let want = PageQuery {
+    let query = PageQuery {
         level_max: 0,
         ..PageQuery::default()
     };
     let errors: Vec<u64> = (1..=12).map(|n| n * 1000).collect();
     assert_eq!(
-        all(&Reader::new(dir.path().to_owned(), read_mark), &want, true),
+        read_all_timestamps(
+            &Reader::new(dir.path().to_owned(), parse_line),
+            &query,
+            true
+        ),
         errors
     );
-    let reader = Writer::open(dir.path(), BOUNDS, read_mark)
+    let reader = Writer::open(dir.path(), BOUNDS, parse_line)
         .unwrap()
         .reader();
-    for (base, before) in bases.iter().zip(before) {
-        let now = fs::read(index(*base)).unwrap();
-        assert!(!now.is_empty(), "{base}");
-        assert!(now.len().abs_diff(before.len()) <= 64, "{base}");
+    for (base, original_index) in bases.iter().zip(original_index) {
+        let rebuilt_index = fs::read(index(*base)).unwrap();
+        assert!(!rebuilt_index.is_empty(), "{base}");
+        assert!(
+            rebuilt_index.len().abs_diff(original_index.len()) <= 64,
+            "{base}"
+        );
     }
-    assert_eq!(all(&reader, &want, true), errors);
+    assert_eq!(read_all_timestamps(&reader, &query, true), errors);
 }
 
 #[test]
-fn a_line_that_is_no_line_is_refused() {
+fn empty_multiline_and_oversized_lines_are_refused() {
     let dir = tempfile::tempdir().unwrap();
-    let mut writer = filled(dir.path(), 1);
+    let mut writer = filled_log(dir.path(), 1);
     let long = vec![b'x'; 40_000];
     for bad in [b"".as_slice(), b"a\nb", &long] {
-        assert!(writer.append(&Mark::default(), bad).is_err());
+        assert!(writer.append(&LineProperties::default(), bad).is_err());
     }
-    assert_eq!(all(&writer.reader(), &PageQuery::default(), true), [1]);
+    assert_eq!(
+        read_all_timestamps(&writer.reader(), &PageQuery::default(), true),
+        [1]
+    );
 }
 
 #[test]
-fn who_follows_gets_each_line_once_while_another_appends() {
+fn reader_gets_each_line_once_while_the_writer_appends() {
     let dir = tempfile::tempdir().unwrap();
-    let mut writer = filled(dir.path(), 0);
+    let mut writer = filled_log(dir.path(), 0);
     let mut next = 0;
     let mut seen = Vec::new();
-    for stamp in 1..=3000 {
-        append(&mut writer, stamp, 2, 0);
-        if stamp % 7 == 0 {
+    for timestamp in 1..=3000 {
+        append(&mut writer, timestamp, 2, 0);
+        if timestamp % 7 == 0 {
             writer.flush().unwrap();
             let page = page_from(&writer, next, &PageQuery::default());
-            assert!(page.ended);
-            seen.extend(stamps(&page));
+            assert!(page.is_last);
+            seen.extend(timestamps(&page));
             next = page.next;
         }
     }
@@ -302,8 +331,8 @@ fn who_follows_gets_each_line_once_while_another_appends() {
 
 #[test]
 fn a_search_ends_at_its_deadline_and_goes_on_from_there() {
-    struct Never;
-    impl LineFilter for Never {
+    struct MatchNothing;
+    impl LineFilter for MatchNothing {
         fn may_be_in(&self, _block: &[u8]) -> bool {
             true
         }
@@ -312,23 +341,23 @@ fn a_search_ends_at_its_deadline_and_goes_on_from_there() {
         }
     }
     let dir = tempfile::tempdir().unwrap();
-    let reader = filled(dir.path(), 12_000).reader();
-    let late = PageQuery {
+    let reader = filled_log(dir.path(), 12_000).reader();
+    let expired_query = PageQuery {
         deadline: Some(time::mono()),
         ..PageQuery::default()
     };
     let page = reader
-        .page(ReadFrom::Before(u64::MAX), &late, &Never)
+        .page(ReadFrom::Before(u64::MAX), &expired_query, &MatchNothing)
         .unwrap();
-    assert!(!page.ended);
+    assert!(!page.is_last);
     assert!(page.lines.is_empty());
-    let far = PageQuery {
+    let unhurried_query = PageQuery {
         deadline: Some(time::mono() + Duration::from_secs(60)),
         ..PageQuery::default()
     };
     let page = reader
-        .page(ReadFrom::Before(page.next), &far, &Never)
+        .page(ReadFrom::Before(page.next), &unhurried_query, &MatchNothing)
         .unwrap();
-    assert!(page.ended, "{}", page.reached);
-    assert!(page.reached == 1, "{}", page.reached);
+    assert!(page.is_last, "{}", page.reached_timestamp);
+    assert!(page.reached_timestamp == 1, "{}", page.reached_timestamp);
 }

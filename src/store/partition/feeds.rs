@@ -1,5 +1,5 @@
-//! Collects the keys that become durable, for each bucket that some node watches. Without a watcher
-//! a commit pays one load of a flag.
+//! Keeps a change feed for each bucket that some node watches: the keys whose writes have become
+//! durable. If no bucket is watched, a commit costs only one atomic load.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,22 +18,22 @@ use ringfort_proto::watch::feed::{Cursor, Feed};
 
 /// The limit on watched buckets, across all nodes of the cluster.
 const FEEDS_MAX: usize = 256;
-/// The poller of [`Feeds::drain`]. No node has this id.
+/// The poller id that [`Feeds::drain`] uses. No node has this id.
 const LOCAL_POLLER: NodeId = NodeId(u64::MAX);
 
 #[derive(Default)]
 pub struct Feeds {
     is_used: AtomicBool,
-    all: Mutex<BTreeMap<BucketId, (Feed, watch::Sender<()>)>>,
+    feeds: Mutex<BTreeMap<BucketId, (Feed, watch::Sender<()>)>>,
 }
 
-/// See [`Feed::poll`].
+/// The result of a poll. See [`Feed::poll`].
 pub struct Polled {
     pub keys: Vec<Blob>,
     pub next: Cursor,
     pub has_gap: bool,
     /// This receiver is notified when the feed gets more keys.
-    pub more: watch::Receiver<()>,
+    pub changed: watch::Receiver<()>,
 }
 
 impl Feeds {
@@ -44,75 +44,76 @@ impl Feeds {
             return;
         }
 
-        let mut all = self.all.lock();
-        self.forget_unpolled(&mut all);
+        let mut feeds = self.feeds.lock();
+        self.forget_unpolled(&mut feeds);
 
         for record in records {
-            // A removal changes no value: the key has moved to other owners, or was dead long
+            // A removal changes no value: the key has moved to other owners, or was deleted long
             // before.
             let Some(JournalRecord::Object { key, .. }) = record::decode(record) else {
                 continue;
             };
             let key = IndexKey::of_record(key);
-            if let Some((feed, more)) = all.get_mut(&key.bucket()) {
+            if let Some((feed, changed)) = feeds.get_mut(&key.bucket()) {
                 feed.push(Blob(key.user_key().to_vec().into()));
-                // A notification visits all waiter lists, even if they are empty.
-                if more.receiver_count() > 0 {
-                    more.send_replace(());
+                // Skip the notification if nobody listens, because it visits all of tokio's waiter
+                // lists even if they are empty.
+                if changed.receiver_count() > 0 {
+                    changed.send_replace(());
                 }
             }
         }
     }
 
-    fn forget_unpolled(&self, all: &mut BTreeMap<BucketId, (Feed, watch::Sender<()>)>) {
+    fn forget_unpolled(&self, feeds: &mut BTreeMap<BucketId, (Feed, watch::Sender<()>)>) {
         let now_ms = SteadyTime::now().as_millis();
-        all.retain(|_, (feed, _)| feed.is_polled(now_ms));
-        self.is_used.store(!all.is_empty(), Ordering::SeqCst);
+        feeds.retain(|_, (feed, _)| feed.prune_and_check_pollers(now_ms));
+        self.is_used.store(!feeds.is_empty(), Ordering::SeqCst);
     }
 
-    /// All changes after the cursor, for the one subsystem of this node that follows a queue or a
-    /// strong bucket.
+    /// Returns all changes after the cursor. Only one subsystem of this node may drain a bucket,
+    /// which is a queue or a strongly consistent bucket.
     pub fn drain(&self, bucket: BucketId, after: Option<Cursor>) -> Option<Polled> {
-        let mut all = self.poll(bucket, LOCAL_POLLER, after)?;
-        let mut may_have_more = !all.keys.is_empty();
+        let mut combined = self.poll(bucket, LOCAL_POLLER, after)?;
+        let mut may_have_more = !combined.keys.is_empty();
         while may_have_more {
-            let mut page = self.poll(bucket, LOCAL_POLLER, Some(all.next))?;
+            let mut page = self.poll(bucket, LOCAL_POLLER, Some(combined.next))?;
             may_have_more = !page.keys.is_empty();
-            all.keys.append(&mut page.keys);
-            all = Polled {
-                keys: all.keys,
-                has_gap: all.has_gap || page.has_gap,
+            combined.keys.append(&mut page.keys);
+            combined = Polled {
+                keys: combined.keys,
+                has_gap: combined.has_gap || page.has_gap,
                 ..page
             };
         }
-        Some(all)
+        Some(combined)
     }
 
     /// Starts the bucket's feed if needed. Returns `None` if there are too many feeds.
     pub fn poll(&self, bucket: BucketId, poller: NodeId, after: Option<Cursor>) -> Option<Polled> {
-        let mut all = self.all.lock();
-        if !all.contains_key(&bucket) {
-            self.forget_unpolled(&mut all);
-            let watched = all
+        let mut feeds = self.feeds.lock();
+        if !feeds.contains_key(&bucket) {
+            self.forget_unpolled(&mut feeds);
+            let watched_buckets = feeds
                 .values()
                 .filter(|(feed, _)| feed.has_other_pollers_than(LOCAL_POLLER))
                 .count();
             let id = rng::nonzero_u64().ok()?;
-            if watched >= FEEDS_MAX && poller != LOCAL_POLLER {
+            if watched_buckets >= FEEDS_MAX && poller != LOCAL_POLLER {
                 return None;
             }
 
-            all.insert(bucket, (Feed::new(id), watch::Sender::new(())));
+            feeds.insert(bucket, (Feed::new(id), watch::Sender::new(())));
             self.is_used.store(true, Ordering::SeqCst);
         }
 
-        let (feed, more) = all.get_mut(&bucket)?;
+        let (feed, changed) = feeds.get_mut(&bucket)?;
         let (keys, next, has_gap) = feed.poll(poller, after, SteadyTime::now().as_millis());
         Some(Polled {
             keys,
             next,
             has_gap,
-            more: more.subscribe(),
+            changed: changed.subscribe(),
         })
     }
 }
@@ -122,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn queues_use_no_place_of_a_watch() {
+    fn local_feeds_do_not_count_toward_the_watch_limit() {
         let feeds = Feeds::default();
         assert!((0..300).all(|queue| feeds.drain(BucketId(queue), None).is_some()));
         assert_eq!(

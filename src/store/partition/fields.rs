@@ -1,12 +1,13 @@
-//! The rows of the indexes on fields (`proto::kv::index`), in a tree of their own that exists only
-//! while there is an index. Queries read it here, and `indexer` writes it.
+//! Stores the rows of the secondary indexes on JSON fields (`proto::kv::index`) in a separate LSM
+//! tree, which exists only while such an index is defined. This module reads the tree for queries,
+//! and `indexer` writes it. A row's position is the field's value followed by the object's key.
 //!
 //! ```text
 //! [0: u64]                         → version · the indexes, each with the partitions that are built
 //! [id of the index: u64][position] → [partition: u8]
 //! ```
-//! All of it is derived from the objects. So a tree that is missing, damaged or outdated is thrown
-//! away and built again, and so is an index in which the scrub misses a row (`check`).
+//! The tree is derived from the objects, so it is rebuilt if it is missing, damaged or outdated. An
+//! index is also rebuilt if the scrub (the daily data check) finds a row missing: see `check`.
 
 mod check;
 pub(crate) mod indexer;
@@ -23,7 +24,7 @@ use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_proto::cluster::merkle::Leaves;
 use ringfort_proto::kv::index::{self, Candidates, IndexResponse, Search};
 use ringfort_proto::kv::key::IndexKey;
-use ringfort_proto::kv::rows::{Partitions, Way};
+use ringfort_proto::kv::rows::{Partitions, ScanOrder};
 
 use super::Store;
 use crate::disk::Disk;
@@ -35,40 +36,41 @@ use crate::index::{END_OF_KEYS, Index, IndexError};
 const SCANNED_ROWS_MAX: usize = 50_000;
 /// Limits the total size of the positions in one response.
 const RESPONSE_BYTES_MAX: usize = 512 * 1024;
-/// A value with fewer elements than this counts toward the overlay only with its own size.
+/// A value with fewer elements than this counts only its own size toward the limit of the overlay
+/// (the writes not yet indexed).
 const CHARGED_ELEMENTS_MIN: usize = 64;
-/// The bytes that one row counts toward the overlay. A full overlay then stands for two million
-/// rows, which take seconds to write.
+/// The bytes that one row counts toward the overlay's limit. A full overlay then stands for two
+/// million rows, which take seconds to write.
 const ROW_CHARGE_BYTES: usize = 32;
 
 /// The indexes by id, each with the partitions that are built.
-type Built = BTreeMap<u64, (index::Index, Partitions)>;
+type BuildProgress = BTreeMap<u64, (index::Index, Partitions)>;
 
 /// State shared by the indexer and queries.
 #[derive(Default)]
 pub struct Fields {
     tree: RwLock<Option<FjallIndex>>,
-    built: Mutex<Built>,
+    built: Mutex<BuildProgress>,
     /// The indexes in the control state, until the indexer picks them up.
     configured: Mutex<Option<Vec<index::Index>>>,
     /// The buckets that have an index.
     buckets: RwLock<BTreeSet<BucketId>>,
     is_damaged: AtomicBool,
-    /// Keys whose rows the scrub has not found, until the indexer has checked them again.
-    suspects: Mutex<Vec<IndexKey>>,
-    /// The indexes that were built again because they lacked a row.
-    mismatches: AtomicU64,
+    /// Keys for which the scrub found a row missing. The indexer checks them again.
+    keys_to_recheck: Mutex<Vec<IndexKey>>,
+    /// How many times an index was rebuilt because it lacked a row.
+    missing_row_rebuilds: AtomicU64,
     /// Why the tree was last discarded. Cleared when the rebuild completes.
     failure: Mutex<Option<String>>,
 }
 
-fn row(id: u64, position: &[u8]) -> Vec<u8> {
+fn row_key(id: u64, position: &[u8]) -> Vec<u8> {
     [&id.to_be_bytes(), position].concat()
 }
 
 impl Fields {
     /// The partitions in which an index is built.
-    pub fn built(&self, index: &index::Index) -> Partitions {
+    pub fn built_partitions(&self, index: &index::Index) -> Partitions {
         self.built
             .lock()
             .get(&index.id())
@@ -81,14 +83,14 @@ impl Fields {
     }
 
     /// How often an index was built again because it lacked a row.
-    pub fn mismatches(&self) -> u64 {
-        self.mismatches.load(Ordering::Relaxed)
+    pub fn missing_row_rebuilds(&self) -> u64 {
+        self.missing_row_rebuilds.load(Ordering::Relaxed)
     }
 
-    /// What a record counts toward the limit of the overlay. An index on a list makes a row of each
-    /// element, so a small value can cause much work. The commas in a value bound the number of its
-    /// elements.
-    pub(super) fn charge(&self, key: &IndexKey, record: &[u8]) -> usize {
+    /// The bytes that a record counts toward the limit of the overlay. An index on a list makes a
+    /// row of each element, so a small value can cause much work. The commas in a value bound the
+    /// number of its elements.
+    pub(super) fn overlay_cost_bytes(&self, key: &IndexKey, record: &[u8]) -> usize {
         if record.len() < CHARGED_ELEMENTS_MIN * 2 || !self.buckets.read().contains(&key.bucket()) {
             return record.len();
         }
@@ -138,11 +140,11 @@ impl Fields {
 
 fn scan(tree: &FjallIndex, search: &Search) -> Result<Candidates, IndexError> {
     let id = search.index.id();
-    let mut found = Candidates::default();
+    let mut candidates = Candidates::default();
     let mut scanned_rows = 0;
     let mut bytes = 0;
-    let from = row(id, &search.span.from.0);
-    let to = row(id, &search.span.to.0);
+    let from = row_key(id, &search.span.from.0);
+    let to = row_key(id, &search.span.to.0);
 
     let mut visit = |row: &[u8], partition: &[u8]| {
         let position = row.get(size_of::<u64>()..).unwrap_or_default();
@@ -152,27 +154,27 @@ fn scan(tree: &FjallIndex, search: &Search) -> Result<Candidates, IndexError> {
         if is_requested
             && index::key_of(position).is_some_and(|key| key.starts_with(&search.prefix.0))
         {
-            found.positions.push(Blob(position.to_vec().into()));
+            candidates.positions.push(Blob(position.to_vec().into()));
             bytes += position.len();
         }
 
         scanned_rows += 1;
-        if found.positions.len() < search.limit as usize
+        if candidates.positions.len() < search.limit as usize
             && scanned_rows < SCANNED_ROWS_MAX
             && bytes < RESPONSE_BYTES_MAX
         {
             return ControlFlow::Continue(());
         }
-        found.reached = Some(Blob(position.to_vec().into()));
+        candidates.reached = Some(Blob(position.to_vec().into()));
         ControlFlow::Break(())
     };
 
     match search.span.way {
         _ if from >= to => {}
-        Way::Forward => tree.scan(&from, &to, &mut visit)?,
-        Way::Back => tree.scan_back(&from, &to, &mut visit)?,
+        ScanOrder::Forward => tree.scan(&from, &to, &mut visit)?,
+        ScanOrder::Back => tree.scan_back(&from, &to, &mut visit)?,
     }
-    Ok(found)
+    Ok(candidates)
 }
 
 impl<D: Disk, I: Index> Store<D, I> {
@@ -180,9 +182,10 @@ impl<D: Disk, I: Index> Store<D, I> {
         &self.shared.fields
     }
 
-    /// Builds the new indexes in `all` and removes those that it does not list.
-    pub fn keep_indexes(&self, all: Vec<index::Index>) {
-        *self.shared.fields.configured.lock() = Some(all);
+    /// Sets the configured indexes. New ones are built in the background, and all others are
+    /// removed.
+    pub fn set_field_indexes(&self, indexes: Vec<index::Index>) {
+        *self.shared.fields.configured.lock() = Some(indexes);
         self.progress.wake();
     }
 
@@ -201,35 +204,37 @@ impl<D: Disk, I: Index> Store<D, I> {
                 .gaps
                 .affects(*partition, bucket, Leaves::ALL, [None, None])
         };
-        let lost: Partitions = search.partitions.iter().filter(is_lost).collect();
-        if lost.is_empty() {
+        let lost_partitions: Partitions = search.partitions.iter().filter(is_lost).collect();
+        if lost_partitions.is_empty() {
             self.search_despite_gaps(search)
         } else {
-            IndexResponse::Without(lost)
+            IndexResponse::Unavailable(lost_partitions)
         }
     }
 
-    /// Like [`Self::search`], but the result may lack lost keys, or name them.
+    /// Like [`Self::search`], but also searches partitions in which the main index has lost keys.
+    /// The result may omit lost keys, or include keys that cannot be read.
     pub fn search_despite_gaps(&self, search: &Search) -> IndexResponse {
         let fields = &self.shared.fields;
         let tree = fields.tree.read();
-        let built = fields.built(&search.index);
+        let built = fields.built_partitions(&search.index);
         let unbuilt: Partitions = search
             .partitions
             .iter()
             .filter(|partition| !built.contains(*partition))
             .collect();
-        let found = match tree.as_ref() {
+        let result = match tree.as_ref() {
             Some(tree) if unbuilt.is_empty() => scan(tree, search),
             Some(_) | None => return IndexResponse::Building(unbuilt),
         };
 
-        // The indexer takes an index out of `built` before it removes a row.
-        let is_kept = fields.built(&search.index).common(built) == built;
+        // Detect an index that was removed during the scan. The indexer takes an index out of
+        // `built` before it removes any of its rows.
+        let is_still_built = fields.built_partitions(&search.index).intersection(built) == built;
         drop(tree);
 
-        match found {
-            Ok(found) if is_kept => return IndexResponse::Found(found),
+        match result {
+            Ok(candidates) if is_still_built => return IndexResponse::Found(candidates),
             Ok(_) => {}
             Err(error) => self.rebuild_fields(&error),
         }

@@ -1,5 +1,5 @@
-//! Lists the files that a store needs at its next open. [`crate::roots::Files`] reports those
-//! removed under a running node.
+//! Lists the files that a store needs at its next open. [`crate::roots::Files`] reports any that
+//! are removed while the node runs.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use crate::marks;
 use crate::partition::Store;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Needed {
+pub struct NeededFiles {
     /// Losing one of these may lose new writes.
     pub journal: BTreeSet<PathBuf>,
     /// Losing one of these loses older writes.
@@ -22,15 +22,19 @@ pub struct Needed {
 impl<D: Disk, I: Index> Store<D, I> {
     /// The files that the next open needs. If a file is missing and a later call still lists it,
     /// someone else removed it.
-    pub fn files(&self, journal: &Path) -> Needed {
-        let segments = self.journal().needed().segments().map(format::segment_name);
-        let named = [superblock::NAME, marks::NAME].map(str::to_owned);
-        let journal = named
+    pub fn files(&self, journal_dir: &Path) -> NeededFiles {
+        let segments = self
+            .journal()
+            .needed_segments()
+            .segments()
+            .map(format::segment_name);
+        let fixed_names = [superblock::NAME, marks::NAME].map(str::to_owned);
+        let journal = fixed_names
             .into_iter()
             .chain(segments)
-            .map(|name| journal.join(name))
+            .map(|name| journal_dir.join(name))
             .collect();
-        Needed {
+        NeededFiles {
             journal,
             index: self.shared.index.files().into_iter().collect(),
         }

@@ -1,6 +1,7 @@
-//! The index thread. It applies durable groups in batches, clears them from the overlay, and
-//! periodically checkpoints: it syncs the index and reports the "proven" position to the journal. A
-//! watchdog checks its progress.
+//! The index thread. It applies the journal's durable records to the index in batches, and removes
+//! them from the overlay (the in-memory map of unindexed writes). It periodically takes a
+//! checkpoint: it syncs the index, and tells the journal up to which position no replay is needed.
+//! A watchdog checks the thread's progress.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -22,21 +23,21 @@ use ringfort_base::limits::INDEX_STALL_EXIT;
 use ringfort_base::{allocator, time};
 use ringfort_proto::kv::key::IndexKey;
 
-/// Bytes of the journal, or of rows of field indexes, between checkpoints. This keeps replay to
-/// about a second.
+/// A checkpoint is taken after this many bytes of journal records, or of field index rows. This
+/// keeps replay to about a second.
 const CHECKPOINT_BYTES: u64 = 64 * 1024 * 1024;
-/// A pause in the writes leads to a checkpoint only if this many bytes were written or freed. The
-/// journal makes the rest durable, and small tables wear the disk.
-const WORTHWHILE_BYTES: u64 = 1024 * 1024;
+/// A pause in the writes leads to a checkpoint only if this many bytes were written or freed.
+/// Smaller amounts are already durable in the journal, and flushing small tables wears the disk.
+const WORTHWHILE_CHECKPOINT_BYTES: u64 = 1024 * 1024;
 /// The thread frees its memory after it has been idle for this long.
 const CHECKPOINT_IDLE: Duration = Duration::from_secs(5);
-/// The index takes durable records in batches of this size, or after the delay, or at once when a
-/// scan waits for them.
+/// Durable records are applied once a batch has this size, or after [`INDEX_BATCH_DELAY`], or at
+/// once when a scan waits for them.
 const INDEX_BATCH_BYTES: u64 = 2 * 1024 * 1024;
 const INDEX_BATCH_DELAY: Duration = Duration::from_millis(500);
 
-/// Removals free space only once they are in tables. A trickle of writes would keep them in memory
-/// for days.
+/// The longest time that sizable removals wait for a checkpoint. They free disk space only once
+/// they are flushed to tables, and a trickle of writes would keep them in memory for days.
 const REMOVALS_FLUSHED_WITHIN: Duration = Duration::from_secs(240);
 
 /// Why the index stopped accepting changes.
@@ -44,16 +45,16 @@ const REMOVALS_FLUSHED_WITHIN: Duration = Duration::from_secs(240);
 pub struct IndexFailure {
     pub reason: String,
     /// The disk was full. The index is intact.
-    pub full: bool,
+    pub is_disk_full: bool,
 }
 
 /// Durable records that the index lacks, in the journal's order.
 struct Batch {
     records: Vec<RecordBytes>,
     bytes: u64,
-    last: Sequence,
+    last_sequence: Sequence,
     /// The journal position after the last record.
-    behind: Position,
+    end: Position,
     /// The latest time to apply the batch.
     due: Instant,
 }
@@ -69,16 +70,16 @@ struct Queue {
     /// The overlay's limit bounds this queue, because every record is counted there before it is
     /// submitted.
     batches: VecDeque<Batch>,
-    /// The highest record that a reader has waited for.
-    awaited: Sequence,
+    /// The highest sequence that a reader has waited for.
+    awaited_sequence: Sequence,
     applied: Sequence,
     /// When the thread began its current step.
     busy_since: Option<Instant>,
-    failed: Option<IndexFailure>,
+    failure: Option<IndexFailure>,
     /// A checkpoint is requested once this record is applied.
     checkpoint_after: Option<Sequence>,
     /// The next checkpoint runs even if the journal needs none.
-    is_forced: bool,
+    is_checkpoint_forced: bool,
     /// Whether checkpoints are suspended: see [`FollowerProgress::suspend_checkpoints`].
     are_checkpoints_suspended: bool,
     closed: bool,
@@ -89,8 +90,8 @@ struct Queue {
 #[derive(Default)]
 pub struct FollowerProgress {
     queue: Mutex<Queue>,
-    work: Condvar,
-    done: Condvar,
+    work_available: Condvar,
+    progress_made: Condvar,
 }
 
 impl FollowerProgress {
@@ -98,7 +99,7 @@ impl FollowerProgress {
         self.queue.lock()
     }
 
-    /// The last record in the index.
+    /// The sequence of the last record that was applied to the index.
     pub fn applied(&self) -> Sequence {
         self.lock().applied
     }
@@ -111,7 +112,7 @@ impl FollowerProgress {
     }
 
     pub fn failure(&self) -> Option<IndexFailure> {
-        self.lock().failed.clone()
+        self.lock().failure.clone()
     }
 
     /// Blocks until the index has everything up to `sequence`. Fails with `Stalled` after
@@ -119,7 +120,7 @@ impl FollowerProgress {
     pub fn wait_for(&self, sequence: Sequence, deadline: Instant) -> Result<(), IndexError> {
         let mut queue = self.lock();
         while queue.applied < sequence {
-            if let Some(failure) = &queue.failed {
+            if let Some(failure) = &queue.failure {
                 return Err(IndexError::Io {
                     detail: failure.reason.clone(),
                 });
@@ -130,47 +131,48 @@ impl FollowerProgress {
                 return Err(IndexError::Stalled);
             }
 
-            queue.awaited = queue.awaited.max(sequence);
-            self.work.notify_one();
-            self.done.wait_for(&mut queue, remaining);
+            queue.awaited_sequence = queue.awaited_sequence.max(sequence);
+            self.work_available.notify_one();
+            self.progress_made.wait_for(&mut queue, remaining);
         }
         Ok(())
     }
 
     /// Requests a checkpoint without waiting for idle time.
-    pub fn settle(&self) {
+    pub fn request_checkpoint(&self) {
         let mut queue = self.lock();
-        queue.checkpoint_after = Some(queue.batches.back().map_or(0, |batch| batch.last));
-        self.work.notify_one();
+        queue.checkpoint_after = Some(queue.batches.back().map_or(0, |batch| batch.last_sequence));
+        self.work_available.notify_one();
     }
 
     pub(super) fn force_checkpoint(&self) {
-        self.lock().is_forced = true;
-        self.work.notify_one();
+        self.lock().is_checkpoint_forced = true;
+        self.work_available.notify_one();
     }
 
-    /// Suspends checkpoints, because one that runs out of disk space stops the index until the next
-    /// start. The journal keeps the records in the meantime.
+    /// Suspends checkpoints, because a checkpoint that runs out of disk space stops the index until
+    /// the next start. The journal keeps the records in the meantime.
     pub fn suspend_checkpoints(&self, suspend: bool) {
         let was_suspended = std::mem::replace(&mut self.lock().are_checkpoints_suspended, suspend);
         if was_suspended != suspend {
-            self.work.notify_one();
+            self.work_available.notify_one();
         }
     }
 
-    /// Takes the lock so that the thread cannot miss the wakeup between its check and its wait.
+    /// Wakes the index thread. Takes the lock, so that the thread cannot miss the wakeup between
+    /// its check and its wait.
     pub(super) fn wake(&self) {
         let _queue = self.lock();
-        self.work.notify_one();
+        self.work_available.notify_one();
     }
 
     /// Lets the thread finish its queue and waits for it to end.
     pub(super) fn close(&self) {
         let mut queue = self.lock();
         queue.closed = true;
-        self.work.notify_one();
+        self.work_available.notify_one();
         while !queue.ended {
-            self.done.wait(&mut queue);
+            self.progress_made.wait(&mut queue);
         }
     }
 }
@@ -182,7 +184,7 @@ pub struct Follower<I> {
 }
 
 impl<I: Index> writer::Follower for Follower<I> {
-    fn committed(&mut self, records: Vec<RecordBytes>, last: Sequence, behind: Position) {
+    fn committed(&mut self, records: Vec<RecordBytes>, last: Sequence, end: Position) {
         self.shared.feeds.committed(&records);
         self.shared.log_events.committed(&records);
 
@@ -193,8 +195,8 @@ impl<I: Index> writer::Follower for Follower<I> {
         {
             batch.records.extend(records);
             batch.bytes += bytes;
-            batch.last = last;
-            batch.behind = behind;
+            batch.last_sequence = last;
+            batch.end = end;
             if !batch.is_full() {
                 // The index thread was woken when this batch was created.
                 return;
@@ -203,17 +205,17 @@ impl<I: Index> writer::Follower for Follower<I> {
             queue.batches.push_back(Batch {
                 records,
                 bytes,
-                last,
-                behind,
+                last_sequence: last,
+                end,
                 due: time::mono() + INDEX_BATCH_DELAY,
             });
         }
-        self.progress.work.notify_one();
+        self.progress.work_available.notify_one();
     }
 
     fn refused(&mut self, records: &[RecordBytes], last: Sequence) {
         // Keep older versions of the same key, which may be durable but not yet in the index.
-        let before = last - records.len() as u64;
+        let previous_sequence = last - records.len() as u64;
         let has_changes = records
             .iter()
             .any(|record| record::decode(record).is_some_and(|record| record.change().is_some()));
@@ -230,7 +232,7 @@ impl<I: Index> writer::Follower for Follower<I> {
                     &self.shared,
                     &IndexKey::of_record(key),
                     EvictionReason::Refused,
-                    |sequence| before < sequence && sequence <= last,
+                    |sequence| previous_sequence < sequence && sequence <= last,
                 );
             }
         }
@@ -246,8 +248,8 @@ enum EvictionReason {
     Refused,
 }
 
-/// Removes versions of a key from the overlay. It caches the newest one under the same lock, so no
-/// reader sees a stale value.
+/// Removes versions of a key from the overlay. If the index has them, the newest is cached under
+/// the same lock, so that no reader sees a stale value.
 fn evict_from_overlay<I>(
     shared: &Shared<I>,
     key: &IndexKey,
@@ -262,7 +264,7 @@ fn evict_from_overlay<I>(
             .find(|entry| is_evicted(entry.sequence))
             .map(|entry| entry.object.clone());
         if let (EvictionReason::Applied, Some(object)) = (reason, newest) {
-            partition.applied += 1;
+            partition.index_changes += 1;
             partition.recent.put(key, object);
         }
 
@@ -294,17 +296,18 @@ pub(super) struct IndexWriter<I> {
     pub(super) shared: Arc<Shared<I>>,
     pub(super) progress: Arc<FollowerProgress>,
     /// Reports the position of a checkpoint to the journal.
-    pub(super) prove: Box<dyn Fn(Position) + Send>,
+    pub(super) report_checkpoint: Box<dyn Fn(Position) + Send>,
     pub(super) fields: Indexer,
     /// The index holds every record before this journal position.
     pub(super) applied: Position,
     /// The last checkpoint.
-    pub(super) proven: Position,
+    pub(super) last_checkpoint: Position,
     pub(super) bytes_since_checkpoint: u64,
     /// Whether changes were applied since memory was last freed.
-    pub(super) has_worked: bool,
-    pub(super) proven_at: Instant,
-    /// The first pause leads to a checkpoint, for what the start has replayed.
+    pub(super) has_memory_to_free: bool,
+    pub(super) last_checkpoint_at: Instant,
+    /// No checkpoint was taken yet. The first pause in the writes leads to one regardless of size,
+    /// to cover the records replayed at startup.
     pub(super) is_first_checkpoint: bool,
 }
 
@@ -323,10 +326,10 @@ impl<I: Index> IndexWriter<I> {
         loop {
             let work = self.next_work();
             self.progress.lock().busy_since = Some(time::mono());
-            let ended = matches!(work, IndexWork::End);
+            let is_last_step = matches!(work, IndexWork::End);
 
-            let done = catch_unwind(AssertUnwindSafe(|| self.step(work)));
-            let done = done.unwrap_or_else(|_reported| {
+            let result = catch_unwind(AssertUnwindSafe(|| self.step(work)));
+            let result = result.unwrap_or_else(|_panic| {
                 Err(IndexError::Io {
                     detail: "the storage engine panicked".into(),
                 })
@@ -334,17 +337,17 @@ impl<I: Index> IndexWriter<I> {
 
             let mut queue = self.progress.lock();
             queue.busy_since = None;
-            if let Err(error) = &done {
+            if let Err(error) = &result {
                 tracing::error!(%error, "the index does not follow; reads go on, the journal keeps what it misses");
-                queue.failed = Some(IndexFailure {
+                queue.failure = Some(IndexFailure {
                     reason: error.to_string(),
-                    full: matches!(error, IndexError::Full { .. }),
+                    is_disk_full: matches!(error, IndexError::Full { .. }),
                 });
             }
 
-            if ended || done.is_err() {
+            if is_last_step || result.is_err() {
                 queue.ended = true;
-                self.progress.done.notify_all();
+                self.progress.progress_made.notify_all();
                 return;
             }
         }
@@ -361,7 +364,7 @@ impl<I: Index> IndexWriter<I> {
     }
 
     fn has_changes_since_checkpoint(&self) -> bool {
-        self.applied.group != self.proven.group
+        self.applied.group != self.last_checkpoint.group
             || self.shared.summaries.freed_bytes() > 0
             || self.fields.unflushed_bytes() > 0
     }
@@ -372,12 +375,12 @@ impl<I: Index> IndexWriter<I> {
             + self.fields.unflushed_bytes();
         let is_short = self.shared.is_short_of_space.load(Ordering::Relaxed);
         self.has_changes_since_checkpoint()
-            && (bytes >= WORTHWHILE_BYTES || is_short || self.is_first_checkpoint)
+            && (bytes >= WORTHWHILE_CHECKPOINT_BYTES || is_short || self.is_first_checkpoint)
     }
 
     fn are_removals_due(&self) -> bool {
-        self.shared.summaries.freed_bytes() >= WORTHWHILE_BYTES
-            && self.proven_at.elapsed() >= REMOVALS_FLUSHED_WITHIN
+        self.shared.summaries.freed_bytes() >= WORTHWHILE_CHECKPOINT_BYTES
+            && self.last_checkpoint_at.elapsed() >= REMOVALS_FLUSHED_WITHIN
     }
 
     /// Returns whether a checkpoint is due, and clears the request that asked for it.
@@ -387,7 +390,7 @@ impl<I: Index> IndexWriter<I> {
         if request.is_some() && self.has_changes_since_checkpoint() {
             return true;
         }
-        if std::mem::take(&mut queue.is_forced) {
+        if std::mem::take(&mut queue.is_checkpoint_forced) {
             return true;
         }
 
@@ -405,8 +408,9 @@ impl<I: Index> IndexWriter<I> {
                 return IndexWork::Checkpoint;
             }
 
-            let is_urgent =
-                queue.awaited > queue.applied || queue.checkpoint_after.is_some() || queue.closed;
+            let is_urgent = queue.awaited_sequence > queue.applied
+                || queue.checkpoint_after.is_some()
+                || queue.closed;
             if let Some(batch) = queue
                 .batches
                 .pop_front_if(|batch| is_urgent || batch.is_full() || batch.due <= time::mono())
@@ -417,15 +421,18 @@ impl<I: Index> IndexWriter<I> {
                 return IndexWork::End;
             }
 
-            let fields_due = self.fields.due(!queue.are_checkpoints_suspended);
+            let fields_due = self.fields.next_work_at(!queue.are_checkpoints_suspended);
             if fields_due.is_some_and(|due| due <= time::mono()) {
                 return IndexWork::Fields;
             }
 
             if let Some(due) = queue.batches.front().map(|batch| batch.due) {
-                self.progress.work.wait_until(&mut queue, due);
-            } else if self.has_worked || self.is_worth_a_checkpoint() {
-                let timeout = self.progress.work.wait_for(&mut queue, CHECKPOINT_IDLE);
+                self.progress.work_available.wait_until(&mut queue, due);
+            } else if self.has_memory_to_free || self.is_worth_a_checkpoint() {
+                let timeout = self
+                    .progress
+                    .work_available
+                    .wait_for(&mut queue, CHECKPOINT_IDLE);
                 if timeout.timed_out()
                     && !queue.are_checkpoints_suspended
                     && queue.batches.is_empty()
@@ -434,9 +441,9 @@ impl<I: Index> IndexWriter<I> {
                     return IndexWork::Idle;
                 }
             } else if let Some(due) = fields_due {
-                self.progress.work.wait_until(&mut queue, due);
+                self.progress.work_available.wait_until(&mut queue, due);
             } else {
-                self.progress.work.wait(&mut queue);
+                self.progress.work_available.wait(&mut queue);
             }
         }
     }
@@ -455,17 +462,17 @@ impl<I: Index> IndexWriter<I> {
 
         // The rows of one batch can take longer than the watchdog allows for a step.
         let on_progress = || self.progress.lock().busy_since = Some(time::mono());
-        self.fields.follow(
+        self.fields.apply_changes(
             &self.shared.index,
-            &IndexChange::all_of(&changes),
+            &IndexChange::borrow_all(&changes),
             false,
             &on_progress,
         )?;
         self.shared.summaries.apply(
             &self.shared.index,
             &changes,
-            |key| self.shared.before(key),
-            Some(batch.behind.group),
+            |key| self.shared.indexed_version(key),
+            Some(batch.end.group),
         )?;
 
         // Versions leave the overlay only now, so that a reader that misses the overlay finds the
@@ -475,15 +482,15 @@ impl<I: Index> IndexWriter<I> {
                 &self.shared,
                 &IndexKey::of_record(key),
                 EvictionReason::Applied,
-                |sequence| sequence <= batch.last,
+                |sequence| sequence <= batch.last_sequence,
             );
         }
 
         self.bytes_since_checkpoint += batch.bytes;
-        self.applied = batch.behind;
-        self.has_worked = true;
-        self.progress.lock().applied = batch.last;
-        self.progress.done.notify_all();
+        self.applied = batch.end;
+        self.has_memory_to_free = true;
+        self.progress.lock().applied = batch.last_sequence;
+        self.progress.progress_made.notify_all();
         Ok(())
     }
 
@@ -491,16 +498,16 @@ impl<I: Index> IndexWriter<I> {
         self.fields.settle()?;
         self.shared
             .summaries
-            .seal(&self.shared.index, self.fields.list_number())?;
+            .seal(&self.shared.index, self.fields.manifest_version())?;
         self.shared
             .index
             .wait_for_flush(time::mono() + INDEX_STALL_EXIT)?;
 
-        self.proven = self.applied;
-        self.proven_at = time::mono();
+        self.last_checkpoint = self.applied;
+        self.last_checkpoint_at = time::mono();
         self.bytes_since_checkpoint = 0;
         self.is_first_checkpoint = false;
-        (self.prove)(self.proven);
+        (self.report_checkpoint)(self.last_checkpoint);
 
         // A burst leaves large hash tables, and a node with steady writes is never idle.
         for partition in PartitionId::all() {
@@ -514,11 +521,11 @@ impl<I: Index> IndexWriter<I> {
             self.checkpoint()?;
         }
 
-        self.has_worked = false;
+        self.has_memory_to_free = false;
         for partition in PartitionId::all() {
-            self.shared.forget_recent(partition);
+            self.shared.clear_cache(partition);
         }
-        allocator::give_back();
+        allocator::release_free_memory();
         Ok(())
     }
 }

@@ -1,5 +1,5 @@
-//! Reports to the sinks which change log objects were committed or removed. Without a sink a commit
-//! costs one load of a flag.
+//! Reports to the sinks (which deliver changes to other systems) which change log objects were
+//! committed or removed. Without a sink, a commit costs only one atomic load.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -11,25 +11,26 @@ use crate::partition::record::{self, JournalRecord};
 use ringfort_proto::change_log::entry::{self, Slot};
 use ringfort_proto::kv::key::IndexKey;
 
-/// A slot and the size of its record, or `None` if its object was removed.
+/// The slot that identifies a change log object, and the size of its journal record, or `None` if
+/// the object was removed.
 pub type LogEvent = (Slot, Option<u64>);
 
 #[derive(Default)]
 pub struct LogEvents {
-    is_used: AtomicBool,
+    is_enabled: AtomicBool,
     events: Mutex<Vec<LogEvent>>,
-    more: watch::Sender<()>,
+    changed: watch::Sender<()>,
 }
 
 impl LogEvents {
     /// Runs on the journal's thread, after the records can be read and before they are
     /// acknowledged.
     pub(super) fn committed(&self, records: &[RecordBytes]) {
-        if !self.is_used.load(Ordering::SeqCst) {
+        if !self.is_enabled.load(Ordering::SeqCst) {
             return;
         }
 
-        let event = |bytes: &RecordBytes| {
+        let to_event = |bytes: &RecordBytes| {
             let record = record::decode(bytes);
             let (key, object) = record.as_ref().and_then(JournalRecord::change)?;
             let key = IndexKey::of_record(key);
@@ -37,23 +38,23 @@ impl LogEvents {
                 return None;
             }
             Some((
-                Slot::of(key.bucket(), key.user_key())?,
+                Slot::from_key(key.bucket(), key.user_key())?,
                 object.map(|_| bytes.len() as u64),
             ))
         };
 
         let mut events = self.events.lock();
-        let before = events.len();
-        events.extend(records.iter().filter_map(event));
-        if events.len() > before {
-            self.more.send_replace(());
+        let count_before = events.len();
+        events.extend(records.iter().filter_map(to_event));
+        if events.len() > count_before {
+            self.changed.send_replace(());
         }
     }
 
     /// Turns the collection of events on or off. While it is on, the caller must call
     /// [`Self::take`] often.
-    pub fn switch(&self, on: bool) {
-        self.is_used.store(on, Ordering::SeqCst);
+    pub fn set_enabled(&self, is_enabled: bool) {
+        self.is_enabled.store(is_enabled, Ordering::SeqCst);
     }
 
     /// The events since the last call, in the journal's order.
@@ -62,7 +63,7 @@ impl LogEvents {
     }
 
     /// Returns a receiver that is notified of new events.
-    pub fn more(&self) -> watch::Receiver<()> {
-        self.more.subscribe()
+    pub fn subscribe(&self) -> watch::Receiver<()> {
+        self.changed.subscribe()
     }
 }

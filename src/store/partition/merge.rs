@@ -1,4 +1,5 @@
-//! Merges the copy that another node holds of a key into this node's.
+//! Merges another node's copy of a key into this node's copy. The parameter `floor` is the
+//! partition's purge floor on that node when it read the copy: see `proto::cluster::purge`.
 
 use crate::disk::Disk;
 use crate::index::Index;
@@ -12,17 +13,16 @@ use ringfort_proto::kv::object::merge::merge;
 use ringfort_proto::kv::object::{Object, Stamp};
 use ringfort_proto::kv::wire::Sealed;
 
-pub struct Merging {
+pub struct MergeOutcome {
     /// `None` if the result is already durable.
     pub pending: Option<Pending>,
-    /// [`Object::top`] of the result.
-    pub top: Option<(Stamp, Dot)>,
+    /// The highest timestamp among the result's siblings, and its dot (write id).
+    pub highest_version: Option<(Stamp, Dot)>,
 }
 
 impl<D: Disk, I: Index> Store<D, I> {
-    /// Merges an object that another node read at `floor`. Returns `None` if the result is already
-    /// durable. The result may exceed the size limit of a write, because both sides were already
-    /// acked.
+    /// Merges an object from another node. Returns `None` if the result is already durable. The
+    /// result may exceed the size limit of a write, because both copies were already acked.
     pub fn merge(
         &self,
         key: &IndexKey,
@@ -33,8 +33,8 @@ impl<D: Disk, I: Index> Store<D, I> {
         Ok(self.merge_sealed(key, object, None, kind, floor)?.pending)
     }
 
-    /// Overwrites a copy that may hold purged values with what other nodes read at `floor`, or
-    /// removes it. An absent key stays absent.
+    /// Overwrites a local copy that may hold purged values with `object` from other nodes, or
+    /// removes the copy if `object` is `None`. An absent key stays absent.
     pub fn replace(
         &self,
         key: &IndexKey,
@@ -48,7 +48,7 @@ impl<D: Disk, I: Index> Store<D, I> {
 
         let (pending, ()) = self.change(Origin::Remote(floor), key, |local, _| {
             match (local, object) {
-                (None, _) => Decision::Leave(()),
+                (None, _) => Decision::Keep(()),
                 (Some(_), Some(object)) => Decision::Store(object.into(), ()),
                 (Some(_), None) => Decision::Remove(()),
             }
@@ -56,8 +56,8 @@ impl<D: Disk, I: Index> Store<D, I> {
         Ok(pending)
     }
 
-    /// Like [`Self::merge`]. `sealed` must be exactly `object`. It is stored as it is if this node
-    /// adds nothing to it.
+    /// Like [`Self::merge`]. `sealed` must be the encoded form of `object`, and is stored unchanged
+    /// if the merge adds nothing to `object`.
     pub fn merge_sealed(
         &self,
         key: &IndexKey,
@@ -65,12 +65,12 @@ impl<D: Disk, I: Index> Store<D, I> {
         sealed: Option<&Sealed>,
         kind: Kind,
         floor: u64,
-    ) -> Result<Merging, StoreError> {
+    ) -> Result<MergeOutcome, StoreError> {
         let origin = Origin::Remote(floor);
         let skips_lookup = is_numbered_entry(key, object);
         let (mut partition, local) = if skips_lookup {
             // All copies of such an entry are equal, so the index lookup can be skipped.
-            self.check_open()?;
+            self.check_writable()?;
             (self.shared.lock(key.partition()), None)
         } else {
             self.begin_change(origin, key)?
@@ -78,30 +78,30 @@ impl<D: Disk, I: Index> Store<D, I> {
 
         let merged = local.as_ref().map(|local| merge(local, object, kind));
         let result = merged.as_ref().unwrap_or(object);
-        let top = result.top();
+        let highest_version = result.highest_version();
         if local.as_ref() == Some(result) {
-            return Ok(Merging {
+            return Ok(MergeOutcome {
                 pending: self.confirm(&partition, key)?,
-                top,
+                highest_version,
             });
         }
 
         self.check_space(result, kind)?;
 
         let record = match sealed {
-            Some(sealed) if result == object => record::of_sealed(key, sealed.as_bytes()),
+            Some(sealed) if result == object => record::encode_sealed(key, sealed.as_bytes()),
             Some(_) | None => record::encode(key, result),
         };
         let old = (!skips_lookup).then_some(local.as_ref());
-        Ok(Merging {
+        Ok(MergeOutcome {
             pending: Some(self.submit(&mut partition, origin, None, key, old, record)?),
-            top,
+            highest_version,
         })
     }
 
-    /// Refuses an object as large as a file's chunk while space is short. Small copies may use the
-    /// disk's reserve, but one file would use all of it, and then not even a delete could be
-    /// stored.
+    /// Refuses an object as large as a file's chunk while space is short. Small objects may use the
+    /// reserved disk space, but one file would use all of the reserve, and then not even a delete
+    /// could be stored.
     pub(super) fn check_space(&self, object: &Object, kind: Kind) -> Result<(), StoreError> {
         if self.is_short_of_space() && kind == Kind::Lww && object.approx_size() >= CHUNK_BYTES {
             return Err(StoreError::NoSpace);
@@ -110,15 +110,18 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 }
 
-/// Whether this change log entry was created together with its value, in which case its dot is its
-/// number.
+/// Whether this change log entry was created together with its value, in which case its dot (write
+/// id) equals its entry number.
 fn is_numbered_entry(key: &IndexKey, object: &Object) -> bool {
     if !entry::is_log(key.bucket()) {
         return false;
     }
 
-    match (Slot::of(key.bucket(), key.user_key()), &object.siblings[..]) {
-        (Some(Slot::Entry(id)), [only]) => only.dot == id.number,
+    match (
+        Slot::from_key(key.bucket(), key.user_key()),
+        &object.siblings[..],
+    ) {
+        (Some(Slot::Entry(id)), [sibling]) => sibling.dot == id.number,
         _ => false,
     }
 }

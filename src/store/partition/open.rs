@@ -17,25 +17,25 @@ use crate::index::directory::{self, OpenIndex};
 use crate::index::{Index, IndexError};
 use crate::journal::log::Log;
 use crate::journal::writer::{Journal, OnPoison};
-use crate::journal::{JournalError, Position, Report, Sizes, recovery};
+use crate::journal::{JournalError, Position, Report, SegmentSizes, recovery};
 use crate::partition::follow::{Follower, FollowerProgress, IndexWriter};
 use crate::partition::replay::Replay;
-use crate::partition::summaries::{self, Before, Summaries};
+use crate::partition::summaries::{self, PreviousVersion, Summaries};
 use crate::partition::{Shared, Store, empty_partitions, record};
 use ringfort_base::id::{ClusterId, Incarnation, NodeId};
 use ringfort_base::limits::FIRST_SEGMENT_BYTES;
 use ringfort_base::rng;
 use ringfort_proto::kv::causal::Actor;
 
-/// The size of each segment after the first: about a second of writing at full speed. It is filled
-/// in the background.
+/// The size of each segment after the first: about a second of writing at full speed. Each segment
+/// is filled with zeros in the background.
 const SEGMENT_BYTES: u64 = 32 * 1024 * 1024;
 
 /// The directory of the field indexes, relative to the index directory.
 pub const FIELDS_DIR: &str = "fields";
-pub const SIZES: Sizes = Sizes {
-    first_segment: FIRST_SEGMENT_BYTES,
-    segment: SEGMENT_BYTES,
+pub const SIZES: SegmentSizes = SegmentSizes {
+    first_bytes: FIRST_SEGMENT_BYTES,
+    later_bytes: SEGMENT_BYTES,
 };
 
 #[derive(Debug, thiserror::Error)]
@@ -47,7 +47,7 @@ pub enum OpenError {
     #[error(
         "the journal belongs to cluster {cluster}, node {node}, but this directory is another one's; nothing was changed"
     )]
-    Foreign { cluster: ClusterId, node: NodeId },
+    WrongOwner { cluster: ClusterId, node: NodeId },
     #[error("{doing}: {source}")]
     Io {
         doing: &'static str,
@@ -68,35 +68,35 @@ pub type DiskStore = Store<FsDisk, ChunkedIndex>;
 /// Fails with `Foreign` if one of these journals belongs to another node. Ignores unreadable ones,
 /// because opening them reports the error. Changes nothing.
 pub fn check_owner(
-    journals: &[PathBuf],
+    journal_dirs: &[PathBuf],
     cluster: ClusterId,
     node: NodeId,
 ) -> Result<(), OpenError> {
-    for journal in journals {
-        let owner = recovery::owner(&FsDisk::new(journal.clone()))
+    for journal_dir in journal_dirs {
+        let owner = recovery::owner(&FsDisk::new(journal_dir.clone()))
             .ok()
             .flatten();
         if let Some(owner) = owner
             && owner != (cluster, node)
         {
             let (cluster, node) = owner;
-            return Err(OpenError::Foreign { cluster, node });
+            return Err(OpenError::WrongOwner { cluster, node });
         }
     }
     Ok(())
 }
 
-/// The first group that the journal in `dir` replays. `None` if its superblock is unreadable, which
-/// opening it reports.
+/// The first commit group that the journal in `dir` replays. `None` if its superblock is
+/// unreadable; opening the journal reports that error.
 pub fn checkpoint_of(dir: &Path) -> Option<u64> {
     recovery::read_superblock(&FsDisk::new(dir.to_owned()))
         .ok()?
-        .map(|superblock| superblock.proven.group)
+        .map(|superblock| superblock.checkpoint.group)
 }
 
 pub fn open_dir(
-    journal: &Path,
-    index: &Path,
+    journal_dir: &Path,
+    index_dir: &Path,
     owner: Owner,
     on_poison: OnPoison,
 ) -> Result<(DiskStore, Report), OpenError> {
@@ -105,20 +105,20 @@ pub fn open_dir(
         gaps,
         repairs,
     } = if owner.is_first_start {
-        directory::create(index)?
+        directory::create(index_dir)?
     } else {
-        directory::open(index, checkpoint_of(journal))?
+        directory::open(index_dir, checkpoint_of(journal_dir))?
     };
 
-    let db = index.join(directory::DB);
-    let recorded = tree.position()?;
-    let next_group = summaries::exact_position(&db, tree.last_change())?
-        .or(recorded.map(|position| position.next_group));
+    let db_dir = index_dir.join(directory::DB_DIR);
+    let recorded_position = tree.position()?;
+    let next_group = summaries::exact_position(&db_dir, tree.last_change())?
+        .or(recorded_position.map(|position| position.next_group));
     let parts = IndexParts {
-        summaries: Summaries::open(Some(&db), &tree)?,
+        summaries: Summaries::open(Some(&db_dir), &tree)?,
         fields: Indexer::open(
-            Some(index.join(FIELDS_DIR)),
-            recorded.map_or(0, |position| position.fields_list),
+            Some(index_dir.join(FIELDS_DIR)),
+            recorded_position.map_or(0, |position| position.fields_manifest_version),
         )?,
         index: tree,
         gaps,
@@ -126,23 +126,23 @@ pub fn open_dir(
     };
 
     let (store, mut report) = open_with(
-        Arc::new(FsDisk::new(journal.to_owned())),
+        Arc::new(FsDisk::new(journal_dir.to_owned())),
         SIZES,
         parts,
         owner,
         on_poison,
     )?;
     if !repairs.is_empty() {
-        store.damage().note_at_start();
+        store.damage().record_at_startup();
     }
     report.repairs.extend(repairs);
     Ok((store, report))
 }
 
-/// Opens a store on any disk and index. It keeps no indexes on fields.
+/// Opens a store on any disk and index. This store maintains no field indexes.
 pub fn open<D: Disk, I: Index>(
     disk: Arc<D>,
-    sizes: Sizes,
+    sizes: SegmentSizes,
     index: I,
     owner: Owner,
     on_poison: OnPoison,
@@ -164,13 +164,13 @@ struct IndexParts<I> {
     fields: Indexer,
     summaries: Summaries,
     gaps: Gaps,
-    /// The first group that the index may lack, if it is known.
+    /// The first commit group that the index may lack, if it is known.
     next_group: Option<u64>,
 }
 
 fn open_with<D: Disk, I: Index>(
     disk: Arc<D>,
-    sizes: Sizes,
+    sizes: SegmentSizes,
     IndexParts {
         index,
         mut fields,
@@ -201,7 +201,7 @@ fn open_with<D: Disk, I: Index>(
     let mut replay = Replay::new(&shared, &mut fields, &disk);
     if let Some(superblock) = recovery::read_superblock(&*disk)? {
         if (superblock.cluster, superblock.node) != (owner.cluster, owner.node) {
-            return Err(OpenError::Foreign {
+            return Err(OpenError::WrongOwner {
                 cluster: superblock.cluster,
                 node: superblock.node,
             });
@@ -221,10 +221,10 @@ fn open_with<D: Disk, I: Index>(
         Arc::clone(&disk),
         sizes,
         journal_identity,
-        &mut |records, behind| replay.group(records, behind.group - 1),
+        &mut |records, end| replay.apply_group(records, end.group - 1),
     )?;
     report.repairs.extend(replay.finish(log.position().group)?);
-    let proven = log.superblock().proven;
+    let checkpoint = log.superblock().checkpoint;
 
     let incarnation = Incarnation(rng::nonzero_u64().map_err(io("asking for randomness"))?);
 
@@ -232,12 +232,12 @@ fn open_with<D: Disk, I: Index>(
     // disk.
     match write_incarnation(&mut log, incarnation) {
         Err(JournalError::NoSpace { .. }) => shared.is_actor_blocked.store(true, Ordering::Release),
-        written => written?,
+        result => result?,
     }
     shared.summaries.apply(
         &shared.index,
         &[],
-        |_| Before::Unknown,
+        |_| PreviousVersion::Unknown,
         Some(log.position().group),
     )?;
 
@@ -250,7 +250,7 @@ fn open_with<D: Disk, I: Index>(
     let journal = Arc::new(
         Journal::spawn("journal", log, follower, on_poison).map_err(io("starting a thread"))?,
     );
-    spawn_index_thread(&shared, &progress, &journal, fields, applied, proven)
+    spawn_index_thread(&shared, &progress, &journal, fields, applied, checkpoint)
         .map_err(io("starting a thread"))?;
 
     let actor = Actor {
@@ -269,13 +269,14 @@ fn open_with<D: Disk, I: Index>(
     ))
 }
 
-/// Writes and syncs the start of an incarnation, which must be on disk before its first dot.
+/// Writes and syncs the record that starts an incarnation (one run of the node). The record must be
+/// on disk before the incarnation's first write.
 fn write_incarnation<D: Disk>(
     log: &mut Log<D>,
     incarnation: Incarnation,
 ) -> Result<(), JournalError> {
     log.append(
-        record::encode_start(incarnation)
+        record::encode_incarnation_start(incarnation)
             .each_ref()
             .map(Vec::as_slice),
     )?;
@@ -288,7 +289,7 @@ fn spawn_index_thread<D: Disk, I: Index>(
     journal: &Arc<Journal<D>>,
     fields: Indexer,
     applied: Position,
-    proven: Position,
+    checkpoint: Position,
 ) -> std::io::Result<()> {
     // The reference is weak, because the journal's own thread ends only when the last handle is
     // gone.
@@ -296,17 +297,17 @@ fn spawn_index_thread<D: Disk, I: Index>(
     let writer = IndexWriter {
         shared: Arc::clone(shared),
         progress: Arc::clone(progress),
-        prove: Box::new(move |position| {
+        report_checkpoint: Box::new(move |position| {
             if let Some(journal) = journal.upgrade() {
-                journal.prove(position);
+                journal.checkpoint(position);
             }
         }),
         fields,
         applied,
-        proven,
+        last_checkpoint: checkpoint,
         bytes_since_checkpoint: 0,
-        has_worked: false,
-        proven_at: ringfort_base::time::mono(),
+        has_memory_to_free: false,
+        last_checkpoint_at: ringfort_base::time::mono(),
         is_first_checkpoint: true,
     };
     thread::Builder::new()

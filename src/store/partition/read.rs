@@ -1,6 +1,7 @@
-//! Reads one key: from the overlay, else from the cache, else from the index. Memory holds only
-//! sealed objects, because one block for each costs fewer cache misses than a decoded object does.
-//! Their checksums are verified when they come in.
+//! Reads one key: from the overlay (the writes not yet in the index), else from the cache, else
+//! from the index. Memory holds only sealed objects (encoded, with a checksum), because a single
+//! allocation causes fewer CPU cache misses than a decoded object. Their checksums are verified
+//! when they enter memory.
 
 use std::sync::Arc;
 
@@ -21,7 +22,10 @@ impl<D: Disk, I: Index> Store<D, I> {
     /// Reads the newest durable version of a key.
     pub fn read(&self, key: &IndexKey) -> Result<Option<Arc<Object>>, StoreError> {
         Ok(self
-            .decode(key, self.sealed_up_to(key, self.journal.durable())?)?
+            .decode(
+                key,
+                self.sealed_up_to(key, self.journal.durable_sequence())?,
+            )?
             .map(Arc::new))
     }
 
@@ -42,18 +46,20 @@ impl<D: Disk, I: Index> Store<D, I> {
         }
     }
 
-    /// Like [`Self::read`], for the context alone.
+    /// Like [`Self::read`], but returns only the causal context.
     pub fn read_context(&self, key: &IndexKey) -> Result<Option<Context>, StoreError> {
-        let sealed = self.sealed_up_to(key, self.journal.durable())?;
+        let sealed = self.sealed_up_to(key, self.journal.durable_sequence())?;
         sealed
-            .map(|sealed| verified::context(&sealed).map_err(|error| self.undecodable(key, &error)))
+            .map(|sealed| {
+                verified::context(&sealed).map_err(|error| self.report_decode_error(key, &error))
+            })
             .transpose()
     }
 
     /// Like [`Self::read`], but returns the encoded object, to be sent to another node.
     pub fn read_sealed(&self, key: &IndexKey) -> Result<Option<Sealed>, StoreError> {
         Ok(self
-            .sealed_up_to(key, self.journal.durable())?
+            .sealed_up_to(key, self.journal.durable_sequence())?
             .map(|sealed| Sealed::of_encoded(Bytes::from_owner(sealed))))
     }
 
@@ -71,13 +77,13 @@ impl<D: Disk, I: Index> Store<D, I> {
             .overlay
             .get(key)
             .and_then(|entries| entries.last());
-        newest.is_none_or(|entry| entry.sequence <= self.journal.durable())
+        newest.is_none_or(|entry| entry.sequence <= self.journal.durable_sequence())
     }
 
     /// Whether the durable version and the newest version of a key both have this fingerprint.
-    pub fn holds(&self, key: &IndexKey, fingerprint: u64) -> bool {
-        let has_fingerprint = |found: Result<Option<Arc<Object>>, StoreError>| {
-            found
+    pub fn has_durable_fingerprint(&self, key: &IndexKey, fingerprint: u64) -> bool {
+        let has_fingerprint = |result: Result<Option<Arc<Object>>, StoreError>| {
+            result
                 .ok()
                 .flatten()
                 .is_some_and(|object| object.fingerprint() == fingerprint)
@@ -91,25 +97,27 @@ impl<D: Disk, I: Index> Store<D, I> {
         partition: &Partition,
         key: &IndexKey,
     ) -> Result<Option<Object>, StoreError> {
-        self.unless_lost(key, || self.stored_in(partition, key))
+        self.read_unless_lost(key, || self.stored_in(partition, key))
     }
 
-    /// Like [`Self::newest_in`], also for a key in a gap.
+    /// Like [`Self::newest_in`], but does not fail for a key in a gap (a key range that the index
+    /// may have lost).
     pub(super) fn stored_in(
         &self,
         partition: &Partition,
         key: &IndexKey,
     ) -> Result<Option<Object>, StoreError> {
-        let sealed = match in_memory(partition, key, Sequence::MAX) {
+        let sealed = match read_from_memory(partition, key, Sequence::MAX) {
             Some(sealed) => sealed,
             None => self.read_index(key)?,
         };
         self.decode(key, sealed)
     }
 
-    /// Refuses a result that a gap puts in doubt. The gap is checked before and after the read: it
-    /// is recorded before its keys vanish, and closed after they are back.
-    fn unless_lost<T>(
+    /// Runs `read`, and fails if the key lies in a gap that makes the result unreliable. Gaps are
+    /// checked before and after the read, because a gap is recorded before its keys vanish, and
+    /// closed after they are restored.
+    fn read_unless_lost<T>(
         &self,
         key: &IndexKey,
         read: impl FnOnce() -> Result<Option<T>, StoreError>,
@@ -122,16 +130,16 @@ impl<D: Disk, I: Index> Store<D, I> {
             )
         };
 
-        let before = gap_state();
-        let found = read()?;
+        let state_before = gap_state();
+        let value = read()?;
         let is_lost = |(may_be_missing, may_be_outdated)| {
-            may_be_outdated || (may_be_missing && found.is_none())
+            may_be_outdated || (may_be_missing && value.is_none())
         };
-        if is_lost(before) || is_lost(gap_state()) {
+        if is_lost(state_before) || is_lost(gap_state()) {
             let detail = "the part of the index it would be in is lost".to_owned();
             return Err(StoreError::Corrupt { detail });
         }
-        Ok(found)
+        Ok(value)
     }
 
     fn sealed_up_to(
@@ -139,7 +147,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         key: &IndexKey,
         limit: Sequence,
     ) -> Result<Option<RecordBytes>, StoreError> {
-        self.unless_lost(key, || self.stored_up_to(key, limit))
+        self.read_unless_lost(key, || self.stored_up_to(key, limit))
     }
 
     fn stored_up_to(
@@ -148,34 +156,35 @@ impl<D: Disk, I: Index> Store<D, I> {
         limit: Sequence,
     ) -> Result<Option<RecordBytes>, StoreError> {
         let partition = self.shared.lock(key.partition());
-        if let Some(found) = in_memory(&partition, key, limit) {
-            return Ok(found);
+        if let Some(sealed) = read_from_memory(&partition, key, limit) {
+            return Ok(sealed);
         }
 
-        let applied = partition.applied;
+        let index_changes_before = partition.index_changes;
         drop(partition);
 
-        let found = self.read_index(key)?;
+        let sealed = self.read_index(key)?;
 
-        if found.is_some() {
+        if sealed.is_some() {
             let mut partition = self.shared.lock(key.partition());
             // If the index changed during the read, the value may be stale.
-            if partition.applied == applied {
-                partition.recent.put(key, found.clone());
+            if partition.index_changes == index_changes_before {
+                partition.recent.put(key, sealed.clone());
             }
         }
-        Ok(found)
+        Ok(sealed)
     }
 
     pub(super) fn read_index(&self, key: &IndexKey) -> Result<Option<RecordBytes>, StoreError> {
-        let found = self
+        let stored = self
             .shared
             .index
             .get_shared(key.as_bytes())
             .map_err(|error| self.report_damage(key, error.into()))?;
-        let Some(bytes) = found else { return Ok(None) };
+        let Some(bytes) = stored else { return Ok(None) };
 
-        codec::verify(key.as_bytes(), &bytes).map_err(|error| self.undecodable(key, &error))?;
+        codec::verify(key.as_bytes(), &bytes)
+            .map_err(|error| self.report_decode_error(key, &error))?;
         Ok(Some(bytes))
     }
 
@@ -187,10 +196,10 @@ impl<D: Disk, I: Index> Store<D, I> {
         let object = sealed.map(|sealed| verified::object(&Bytes::from_owner(sealed)));
         object
             .transpose()
-            .map_err(|error| self.undecodable(key, &error))
+            .map_err(|error| self.report_decode_error(key, &error))
     }
 
-    fn undecodable(&self, key: &IndexKey, error: &DecodeError) -> StoreError {
+    fn report_decode_error(&self, key: &IndexKey, error: &DecodeError) -> StoreError {
         self.report_damage(
             key,
             StoreError::Corrupt {
@@ -202,7 +211,7 @@ impl<D: Disk, I: Index> Store<D, I> {
     fn report_damage(&self, key: &IndexKey, error: StoreError) -> StoreError {
         // Damage in a gap is known already.
         if !self.shared.gaps.contains(key.as_bytes()) {
-            self.shared.damage.note(key.partition(), &error);
+            self.shared.damage.record(key.partition(), &error);
         }
         error
     }
@@ -210,7 +219,7 @@ impl<D: Disk, I: Index> Store<D, I> {
 
 /// The newest version in memory whose sequence is at most `limit`. `Some(None)` means that the key
 /// was removed.
-fn in_memory(
+fn read_from_memory(
     partition: &Partition,
     key: &IndexKey,
     limit: Sequence,
@@ -219,10 +228,10 @@ fn in_memory(
         .overlay
         .get(key)
         .map_or(&[][..], SmallVec::as_slice);
-    let found = entries
+    let in_overlay = entries
         .iter()
         .rev()
         .find(|entry| entry.sequence <= limit)
         .map(|entry| entry.object.clone());
-    found.or_else(|| partition.recent.get(key).map(Some))
+    in_overlay.or_else(|| partition.recent.get(key).map(Some))
 }

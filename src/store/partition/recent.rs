@@ -1,5 +1,6 @@
-//! Caches recently read or written objects in their sealed form. An entry always equals what the
-//! index holds; newer versions are in the overlay.
+//! Caches recently read or written objects in their sealed form (encoded, with a checksum). An
+//! entry always equals the version in the index. Newer versions are in the overlay, which holds the
+//! writes that the index has not applied yet.
 
 use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
@@ -14,45 +15,49 @@ use ringfort_base::limits::PARTITIONS;
 use ringfort_proto::kv::key::IndexKey;
 
 /// The size of the caches of all partitions together.
-const RECENT_BYTES: usize = 16 * 1024 * 1024;
+const TOTAL_CACHE_BYTES: usize = 16 * 1024 * 1024;
 
-/// The cache of a partition during a purge. It holds a page of small objects.
-const ENLARGED_BYTES: u64 = 512 * 1024;
-/// A smaller purge evicts too little to be worth emptying the cache afterwards.
-const ENLARGED_OBJECTS_MIN: usize = 16;
-/// Each member leads one purge at a time.
+/// The capacity of a partition's cache during a tombstone purge: enough for one page of small
+/// objects.
+const ENLARGED_CACHE_BYTES: u64 = 512 * 1024;
+/// A purge of fewer objects does not enlarge the cache, because the gain would not justify emptying
+/// the cache afterwards.
+const PURGE_OBJECTS_MIN: usize = 16;
+/// How many partitions may have an enlarged cache at once. Each cluster member leads one purge at a
+/// time.
 const ENLARGED_PARTITIONS_MAX: usize = 8;
 
-/// What the cache and the allocator need for an entry beside its bytes.
-const ENTRY_BYTES: usize = 160;
+/// The memory that the cache and the allocator need for an entry, in addition to its key and
+/// object.
+const ENTRY_OVERHEAD_BYTES: usize = 160;
 
 #[derive(Clone)]
 struct EntryWeighter;
 
 impl Weighter<IndexKey, RecordBytes> for EntryWeighter {
     fn weight(&self, key: &IndexKey, object: &RecordBytes) -> u64 {
-        (key.as_bytes().len() + object.len() + ENTRY_BYTES) as u64
+        (key.as_bytes().len() + object.len() + ENTRY_OVERHEAD_BYTES) as u64
     }
 }
 
 /// The cache of one partition.
-pub(super) struct Recent(Cache<IndexKey, RecordBytes, EntryWeighter>);
+pub(super) struct ObjectCache(Cache<IndexKey, RecordBytes, EntryWeighter>);
 
-impl Default for Recent {
+impl Default for ObjectCache {
     fn default() -> Self {
         Self(Cache::with_weighter(
-            cache_size::scaled((RECENT_BYTES / PARTITIONS) as u64),
+            cache_size::scaled((TOTAL_CACHE_BYTES / PARTITIONS) as u64),
             EntryWeighter,
         ))
     }
 }
 
-impl Recent {
+impl ObjectCache {
     pub(super) fn get(&self, key: &IndexKey) -> Option<RecordBytes> {
         self.0.get(key).cloned()
     }
 
-    /// Records what the index holds for the key.
+    /// Caches the object that the index holds for `key`. `None` removes the entry.
     pub(super) fn put(&mut self, key: &IndexKey, object: Option<RecordBytes>) {
         match object {
             Some(object) => self.0.insert(key.clone(), object),
@@ -67,24 +72,25 @@ impl Recent {
 }
 
 impl<D: Disk, I: Index> Store<D, I> {
-    /// Enlarges a partition's cache, so that a purge reads each object from the index once. The
-    /// block cache treats a block that is read twice as hot, and would evict filters to keep it.
-    pub fn enlarge_cache_for_purge(&self, partition: PartitionId, objects: usize) {
-        if objects < ENLARGED_OBJECTS_MIN {
+    /// Enlarges a partition's cache, so that a purge reads each object from the index only once.
+    /// The index's block cache treats a block that is read twice as hot, and would evict filter
+    /// blocks to keep it.
+    pub fn enlarge_cache_for_purge(&self, partition: PartitionId, object_count: usize) {
+        if object_count < PURGE_OBJECTS_MIN {
             return;
         }
 
-        let mut enlarged = self.shared.enlarged_caches.lock();
-        enlarged.retain(|other| *other != partition);
-        enlarged.push(partition);
-        if enlarged.len() > ENLARGED_PARTITIONS_MAX {
-            self.shared.forget_recent(enlarged.remove(0));
+        let mut enlarged_partitions = self.shared.enlarged_caches.lock();
+        enlarged_partitions.retain(|other| *other != partition);
+        enlarged_partitions.push(partition);
+        if enlarged_partitions.len() > ENLARGED_PARTITIONS_MAX {
+            self.shared.clear_cache(enlarged_partitions.remove(0));
         }
 
         self.shared
             .lock(partition)
             .recent
             .0
-            .set_capacity(cache_size::scaled(ENLARGED_BYTES));
+            .set_capacity(cache_size::scaled(ENLARGED_CACHE_BYTES));
     }
 }

@@ -38,25 +38,26 @@ impl<'a> JournalRecord<'a> {
     }
 }
 
-fn head_of(key: &IndexKey) -> SmallVec<u8, 64> {
+fn object_record_header(key: &IndexKey) -> SmallVec<u8, 64> {
     let len = u16::try_from(key.as_bytes().len())
         .unwrap_or_else(|_| unreachable!("a key has at most 1029 bytes"));
     let [low, high] = len.to_le_bytes();
-    let mut head = SmallVec::from([OBJECT, low, high]);
-    head.extend_from_slice_copy(key.as_bytes());
-    head
+    let mut header = SmallVec::from([OBJECT, low, high]);
+    header.extend_from_slice_copy(key.as_bytes());
+    header
 }
 
 pub fn encode(key: &IndexKey, object: &Object) -> RecordBytes {
-    of_sealed(key, &object.encode(key))
+    encode_sealed(key, &object.encode(key))
 }
 
-/// The record of an object that is already encoded for this key.
-pub fn of_sealed(key: &IndexKey, sealed: &[u8]) -> RecordBytes {
-    RecordBytes::fused(&head_of(key), sealed)
+/// Builds the journal record for an object that is already sealed (encoded, with a checksum) for
+/// `key`.
+pub fn encode_sealed(key: &IndexKey, sealed: &[u8]) -> RecordBytes {
+    RecordBytes::fused(&object_record_header(key), sealed)
 }
 
-/// The sealed object in a record, without a copy.
+/// Returns the sealed object in a record without copying it, or `None` for other kinds of record.
 pub fn object_in(record: &RecordBytes) -> Option<RecordBytes> {
     let JournalRecord::Object { object, .. } = decode(record)? else {
         return None;
@@ -70,13 +71,14 @@ pub fn encode_incarnation(incarnation: Incarnation) -> Vec<u8> {
     record
 }
 
-/// The records that begin an incarnation. Releases before 0.5.0, which keep no summaries, write no
-/// barrier after it.
-pub fn encode_start(incarnation: Incarnation) -> [Vec<u8>; 2] {
+/// The two records that begin an incarnation: the incarnation record and a barrier. Releases before
+/// 0.5.0, which maintain no partition summaries, omit the barrier.
+pub fn encode_incarnation_start(incarnation: Incarnation) -> [Vec<u8>; 2] {
     [encode_incarnation(incarnation), encode_barrier()]
 }
 
-/// Whether a group is the first that a release before 0.5.0 wrote after its start.
+/// Whether `group`, a batch of journal records, marks the startup of a release before 0.5.0: an
+/// incarnation record without a barrier.
 pub fn is_start_of_older_release(group: &[JournalRecord<'_>]) -> bool {
     matches!(group, [JournalRecord::Incarnation(_)])
 }
@@ -89,7 +91,7 @@ pub fn encode_removal(key: &IndexKey) -> Vec<u8> {
     [&[REMOVAL], key.as_bytes()].concat()
 }
 
-/// Returns `None` for a record that this release does not know.
+/// Returns `None` for a malformed record, or for a kind that this release does not know.
 pub fn decode(record: &[u8]) -> Option<JournalRecord<'_>> {
     let (kind, rest) = record.split_first()?;
     match *kind {

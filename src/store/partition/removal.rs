@@ -1,48 +1,50 @@
-//! Deletes the data of removed buckets from the index, page by page. It bypasses the journal, so it
-//! works on a full disk. Every start repeats it until nothing is left, so a crash is harmless.
+//! Deletes the data of removed buckets from the index, page by page. The deletion bypasses the
+//! journal, so it works on a full disk. It runs again at every startup until no data is left, so a
+//! crash is harmless.
 
 use std::ops::ControlFlow;
 
 use crate::disk::Disk;
 use crate::index::Index;
 use crate::partition::scan::{end_of_bucket, end_of_partition};
-use crate::partition::summaries::{Before, footprint};
+use crate::partition::summaries::{PreviousVersion, footprint};
 use crate::partition::{Store, StoreError};
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_proto::kv::bucket::number_of;
 use ringfort_proto::kv::key::IndexKey;
 
-/// Pages are small, because the index takes no writes while it applies one.
+/// Pages are small, because the index accepts no other writes while it deletes a page.
 const PAGE_KEYS: usize = 2000;
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
 
 impl<D: Disk, I: Index> Store<D, I> {
-    /// The highest number of a bucket that has data here. It reads only memory, and misses a
-    /// partition without a summary.
+    /// The highest number among the buckets that have data on this node. Reads only memory, so it
+    /// misses the indexed data of a partition whose summary is being rebuilt.
     #[expect(
         clippy::disallowed_methods,
         reason = "a maximum does not depend on the order"
     )]
     pub fn highest_bucket_number(&self) -> Option<u32> {
-        let in_partition = |partition| {
-            // The overlay comes first, because a version leaves it only after the index has it.
-            let pending = self
+        let highest_in_partition = |partition| {
+            // Read the overlay (the writes that the index has not applied yet) first, because a
+            // version leaves the overlay only after it is in the index.
+            let highest_in_overlay = self
                 .shared
                 .lock(partition)
                 .overlay
                 .keys()
                 .map(|key| number_of(key.bucket()))
                 .max();
-            let stored = self.shared.summaries.read(partition, |summary| {
+            let highest_in_index = self.shared.summaries.read(partition, |summary| {
                 summary.buckets().map(|(id, _)| number_of(id)).max()
             });
-            pending.max(stored.flatten())
+            highest_in_overlay.max(highest_in_index.flatten())
         };
-        PartitionId::all().filter_map(in_partition).max()
+        PartitionId::all().filter_map(highest_in_partition).max()
     }
 
-    /// Deletes one page of a partition's removed buckets, and seeks past the others. Returns the
-    /// cursor of the next page.
+    /// Deletes one page of the keys of removed buckets in a partition, and skips the other buckets.
+    /// Returns the cursor of the next page, or `None` at the end.
     pub fn remove_buckets_page(
         &self,
         partition: PartitionId,
@@ -51,29 +53,30 @@ impl<D: Disk, I: Index> Store<D, I> {
     ) -> Result<Option<Vec<u8>>, StoreError> {
         let index = &self.shared.index;
         let mut cursor = cursor.or_else(|| Some(vec![partition.0]));
-        let mut found = Vec::new();
-        let mut bytes = 0;
+        let mut to_delete = Vec::new();
+        let mut page_bytes = 0;
 
-        while found.is_empty()
+        while to_delete.is_empty()
             && let Some(from) = cursor.take()
         {
             index.scan(
                 &from,
                 &end_of_partition(partition),
-                &mut |stored, sealed| {
-                    let key = IndexKey::of_record(stored);
+                &mut |key_bytes, sealed| {
+                    let key = IndexKey::of_record(key_bytes);
                     if !is_removed(key.bucket()) {
                         cursor = Some(
-                            end_of_bucket(partition, key.bucket()).max([stored, &[0]].concat()),
+                            end_of_bucket(partition, key.bucket()).max([key_bytes, &[0]].concat()),
                         );
-                    } else if found.len() >= PAGE_KEYS || bytes >= PAGE_BYTES {
-                        cursor = Some(stored.to_vec());
+                    } else if to_delete.len() >= PAGE_KEYS || page_bytes >= PAGE_BYTES {
+                        cursor = Some(key_bytes.to_vec());
                     } else {
-                        bytes += sealed.len();
-                        found.push((
+                        page_bytes += sealed.len();
+                        to_delete.push((
                             key,
-                            footprint(stored, sealed)
-                                .map_or(Before::Unknown, |old| Before::Known(Some(old))),
+                            footprint(key_bytes, sealed).map_or(PreviousVersion::Unknown, |old| {
+                                PreviousVersion::Known(Some(old))
+                            }),
                         ));
                         return ControlFlow::Continue(());
                     }
@@ -82,19 +85,21 @@ impl<D: Disk, I: Index> Store<D, I> {
             )?;
         }
 
-        if !found.is_empty() {
-            let removals: Vec<_> = found
+        if !to_delete.is_empty() {
+            let removals: Vec<_> = to_delete
                 .iter()
                 .map(|(key, _)| (key.as_bytes(), None))
                 .collect();
-            let before = |key: &IndexKey| {
-                let at = found.partition_point(|(other, _)| other < key);
-                found.get(at).map_or(Before::Unknown, |(_, before)| *before)
+            let old_version_of = |key: &IndexKey| {
+                let position = to_delete.partition_point(|(page_key, _)| page_key < key);
+                to_delete
+                    .get(position)
+                    .map_or(PreviousVersion::Unknown, |(_, old_version)| *old_version)
             };
             self.shared
                 .summaries
-                .apply(index, &removals, before, None)?;
-            self.shared.forget_recent(partition);
+                .apply(index, &removals, old_version_of, None)?;
+            self.shared.clear_cache(partition);
             self.progress.wake();
         }
 

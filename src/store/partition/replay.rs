@@ -1,8 +1,9 @@
-//! Brings the index up to the end of the journal at a start.
+//! Applies the journal to the index at startup, so that the index holds every journaled write.
 //!
-//! Usually that is a replay from the checkpoint. But either may have been put back from an older
-//! copy, and the index may have lost tables. So the replay first compares their positions, and
-//! takes what the index lacks from earlier groups.
+//! Usually this replays the groups (batches of records) after the journal's checkpoint. But the
+//! journal or the index may have been restored from an older copy, and the index may have lost
+//! tables. So the replay first compares their positions, and also replays any earlier groups that
+//! the index lacks.
 
 use std::sync::Arc;
 
@@ -25,8 +26,9 @@ pub(super) struct Replay<'a, D, I> {
     shared: &'a Shared<I>,
     fields: &'a mut Indexer,
     disk: &'a Arc<D>,
-    /// Whether gaps wait for the moment at which the index should equal its summaries.
-    must_verify: bool,
+    /// Whether gaps (key ranges that the index may have lost) must still be verified. That happens
+    /// when the replay reaches the position that the partition summaries describe.
+    must_verify_gaps: bool,
     repairs: Vec<String>,
 }
 
@@ -36,52 +38,53 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
             shared,
             fields,
             disk,
-            must_verify: false,
+            must_verify_gaps: false,
             repairs: Vec::new(),
         }
     }
 
-    /// Makes the index hold everything before the checkpoint, or records what it lacks.
-    /// `next_group` is the first group that it may lack. Fails with `Corrupt` if the journal ends
-    /// before that.
+    /// Applies the groups before the checkpoint that the index lacks, or records the missing data
+    /// as gaps. `next_group` is the first group that the index may lack. Fails with `Corrupt` if
+    /// the journal ends before the position of the index.
     pub fn reach_checkpoint(
         &mut self,
         superblock: &Superblock,
         next_group: Option<u64>,
     ) -> Result<(), OpenError> {
         self.refuse_older_journal(superblock)?;
-        let checkpoint = superblock.proven.group;
+        let checkpoint = superblock.checkpoint.group;
         let position = IndexPosition {
             next_group: checkpoint,
-            fields_list: self.fields.list_number(),
+            fields_manifest_version: self.fields.manifest_version(),
         };
         self.shared.summaries.begin_replay(position);
 
-        let behind_from = next_group.filter(|next_group| is_behind(*next_group, checkpoint));
-        if behind_from.is_none() && self.shared.gaps.unverified().is_empty() {
+        let first_missing_group =
+            next_group.filter(|next_group| is_behind(*next_group, checkpoint));
+        if first_missing_group.is_none() && self.shared.gaps.unverified().is_empty() {
             return Ok(());
         }
 
         let tail = JournalTail::read(self.disk, checkpoint)?;
-        if let Some(first) = behind_from {
-            self.catch_up(&tail, first)?;
+        if let Some(first_group) = first_missing_group {
+            self.catch_up(&tail, first_group)?;
         }
 
-        let mut repairing = self.shared.summaries.begin_repair();
-        repairing.restart_scrub();
-        self.shared.fill_gaps_from(&tail, &mut repairing)?;
-        self.must_verify = !self.shared.gaps.unverified().is_empty();
+        let mut repair = self.shared.summaries.begin_repair();
+        repair.restart_scrub();
+        self.shared.fill_gaps_from(&tail, &mut repair)?;
+        self.must_verify_gaps = !self.shared.gaps.unverified().is_empty();
 
-        // The gaps now record what the index lacks, so the next start must not find it behind
-        // again.
-        if self.must_verify {
-            repairing.flush(&self.shared.index)?;
+        // Save the index's position. The gaps now record what the index lacks, so the next startup
+        // must not treat the index as behind again.
+        if self.must_verify_gaps {
+            repair.flush(&self.shared.index)?;
         }
         Ok(())
     }
 
-    /// Fails if the journal ends before the position of the index, because its replay would put
-    /// older objects over newer ones.
+    /// Fails if the journal ends before the position of the index, because a replay of that journal
+    /// would overwrite newer objects with older ones.
     fn refuse_older_journal(&self, superblock: &Superblock) -> Result<(), OpenError> {
         let next_group = self
             .shared
@@ -93,13 +96,13 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
         }
 
         let (_, report) = recovery::examine(&**self.disk, &mut |_, _| Ok(()))?;
-        Ok(check_reaches(report.last, next_group)?)
+        Ok(check_journal_reaches_index(report.last_group, next_group)?)
     }
 
-    /// Replays the groups from `first` up to the checkpoint. If the journal no longer has them, the
-    /// whole index becomes a gap.
-    fn catch_up(&mut self, tail: &JournalTail, first: u64) -> Result<(), OpenError> {
-        let Some(groups) = tail.groups_from(first) else {
+    /// Replays the groups from `first_group` up to the checkpoint. If the journal no longer has
+    /// them all, the whole index becomes a gap.
+    fn catch_up(&mut self, tail: &JournalTail, first_group: u64) -> Result<(), OpenError> {
+        let Some(groups) = tail.groups_from(first_group) else {
             self.repairs.push(
                 "the index is older than the journal, which no longer has all that it lacks"
                     .to_owned(),
@@ -107,16 +110,17 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
             return Ok(self.shared.gaps.add(&[LostRange::everything(true)])?);
         };
 
-        // An index that has lost tables does not know what these groups replace, so their changes
-        // could not be counted.
-        if !self.shared.gaps.unverified().is_empty() && first >= self.shared.summaries.next_group()
+        // An index that has lost tables may lack the versions that these groups replace. The
+        // summaries then cannot be updated, so discard them.
+        if !self.shared.gaps.unverified().is_empty()
+            && first_group >= self.shared.summaries.next_group()
         {
             self.shared.summaries.begin_repair().discard()?;
         }
-        for (number, records) in groups {
-            self.group(
+        for (group_number, records) in groups {
+            self.apply_group(
                 &records.iter().map(Vec::as_slice).collect::<Vec<_>>(),
-                *number,
+                *group_number,
             )?;
         }
         Ok(())
@@ -124,8 +128,12 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
 
     /// Applies a journal group to the index again. Groups come in journal order, so the last
     /// version wins and replay is idempotent.
-    pub fn group(&mut self, records: &[&[u8]], number: u64) -> Result<(), JournalError> {
-        let unknown = || {
+    pub fn apply_group(
+        &mut self,
+        records: &[&[u8]],
+        group_number: u64,
+    ) -> Result<(), JournalError> {
+        let unknown_record_error = || {
             JournalError::Corrupt {
             place: "a journal record".to_owned(),
             reason: "a record is of a kind that this release does not know; it was written by a newer one".to_owned(),
@@ -133,19 +141,19 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
         };
         let decoded: Vec<_> = records
             .iter()
-            .map(|bytes| record::decode(bytes).ok_or_else(unknown))
+            .map(|bytes| record::decode(bytes).ok_or_else(unknown_record_error))
             .collect::<Result<_, _>>()?;
 
         let mut changes = Vec::with_capacity(records.len());
         for (key, object) in decoded.iter().filter_map(JournalRecord::change) {
-            IndexKey::parse(key).ok_or_else(unknown)?;
+            IndexKey::parse(key).ok_or_else(unknown_record_error)?;
             changes.push((key, object.map(RecordBytes::new)));
         }
         keep_newest(&mut changes);
 
         self.apply(
             &changes,
-            number,
+            group_number,
             record::is_start_of_older_release(&decoded),
         )
         .map_err(|error| JournalError::Io {
@@ -157,47 +165,51 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
     fn apply(
         &mut self,
         changes: &[(&[u8], Option<RecordBytes>)],
-        number: u64,
-        is_foreign: bool,
+        group_number: u64,
+        is_start_of_older_release: bool,
     ) -> Result<(), IndexError> {
         let Shared {
             index, summaries, ..
         } = self.shared;
-        if self.must_verify && number >= summaries.next_group() {
-            self.verify_gaps(number)?;
+        if self.must_verify_gaps && group_number >= summaries.next_group() {
+            self.verify_gaps(group_number)?;
         }
 
         self.fields
-            .follow(index, &IndexChange::all_of(changes), true, &|| ())?;
-        summaries.replay(index, changes, number, is_foreign)
+            .apply_changes(index, &IndexChange::borrow_all(changes), true, &|| ())?;
+        summaries.replay(index, changes, group_number, is_start_of_older_release)
     }
 
     /// Narrows the unverified gaps by comparing the index with its summaries. `next_group` is the
     /// position of the index.
     fn verify_gaps(&mut self, next_group: u64) -> Result<(), IndexError> {
-        self.must_verify = false;
+        self.must_verify_gaps = false;
         self.shared.summaries.end_replay(next_group)?;
         self.shared.verify_gaps(self.disk)
     }
 
-    /// Ends the replay of a journal that goes on with `next_group`. Returns descriptions of the
-    /// repairs.
+    /// Ends the replay. `next_group` is the number of the next group that the journal will write.
+    /// Returns descriptions of the repairs.
     pub fn finish(mut self, next_group: u64) -> Result<Vec<String>, IndexError> {
         self.shared.summaries.end_replay(next_group)?;
-        if self.must_verify {
+        if self.must_verify_gaps {
             self.verify_gaps(next_group)?;
         }
         Ok(self.repairs)
     }
 }
 
-/// Whether an index may lack groups before the checkpoint, which itself may skip one empty group.
+/// Whether an index whose first missing group is `next_group` may lack groups before the
+/// checkpoint. A difference of one is normal, because a checkpoint may skip one empty group.
 pub(crate) fn is_behind(next_group: u64, checkpoint: u64) -> bool {
     next_group + 1 < checkpoint
 }
 
 /// Fails with `Corrupt` if a journal ends before the position of its index.
-pub(crate) fn check_reaches(last_group: u64, next_group_of_index: u64) -> Result<(), JournalError> {
+pub(crate) fn check_journal_reaches_index(
+    last_group: u64,
+    next_group_of_index: u64,
+) -> Result<(), JournalError> {
     if next_group_of_index <= last_group + 1 {
         return Ok(());
     }

@@ -1,6 +1,6 @@
-//! Repairs the index of an open store: replaces damaged tables, takes lost objects from the journal
-//! while it still has them, and stores the copies of other owners in the gaps that are left. All
-//! calls block.
+//! Repairs the index of an open store. It replaces damaged tables, and restores lost objects from
+//! the journal if the journal still has them. The key ranges that remain lost (gaps) are refilled
+//! from other replicas. All calls block.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::journal::salvage::{self, Salvage};
 use crate::journal::writer::RecordBytes;
 use crate::partition::open::DiskStore;
 use crate::partition::record::{self, JournalRecord};
-use crate::partition::summaries::Repairing;
+use crate::partition::summaries::RepairGuard;
 use crate::partition::{Origin, Pending, Shared, Store, StoreError};
 use ringfort_base::codec;
 use ringfort_base::id::{BucketId, PartitionId};
@@ -22,20 +22,22 @@ use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::object::merge::merge;
 
-/// What the other owners hold of a lost key.
+/// The data that the other replicas hold for a key that this node has lost.
 pub struct Refill {
-    /// The merged copies of the other owners, or `None` if none of them has the key.
+    /// The merged copies of the other replicas, or `None` if no replica has the key.
     pub object: Option<Object>,
     pub kind: Kind,
-    /// The lowest floor at which they were read.
+    /// The lowest purge floor at which the copies were read. A node with a higher floor rejects
+    /// them, because they may predate a tombstone purge.
     pub floor: u64,
-    /// Whether they hold every acknowledged write. The local value is then dropped, because it may
-    /// have been deleted since.
+    /// Whether those replicas together hold every acknowledged write. If so, the local value is
+    /// dropped, because it may have been deleted since.
     pub is_complete: bool,
 }
 
-/// The groups of the journal up to the last one that the index has, as far back as none is missing.
-/// The last record of a key in them is what the index should hold, also before the checkpoint.
+/// The unbroken run of journal groups that ends with the last group applied to the index. It may
+/// begin before the checkpoint. A key's last record in this run is the version that the index
+/// should hold.
 pub(crate) struct JournalTail {
     journal: Salvage,
     groups: std::ops::Range<u64>,
@@ -46,24 +48,24 @@ impl JournalTail {
         let journal = salvage::read(disk).map_err(|error| IndexError::Io {
             detail: error.to_string(),
         })?;
-        let first = (1..next_group)
+        let first_group = (1..next_group)
             .rev()
             .take_while(|group| journal.groups.contains_key(group))
             .last();
         Ok(Self {
-            groups: first.unwrap_or(next_group)..next_group,
+            groups: first_group.unwrap_or(next_group)..next_group,
             journal,
         })
     }
 
-    /// The groups from `first` on, or `None` if the tail does not include `first`.
+    /// The groups from `first_group` on, or `None` if the tail does not include `first_group`.
     pub(crate) fn groups_from(
         &self,
-        first: u64,
+        first_group: u64,
     ) -> Option<impl Iterator<Item = (&u64, &Vec<Vec<u8>>)>> {
         self.groups
-            .contains(&first)
-            .then(|| self.journal.groups.range(first..self.groups.end))
+            .contains(&first_group)
+            .then(|| self.journal.groups.range(first_group..self.groups.end))
     }
 
     /// Whether the tail has every write that the node ever accepted.
@@ -89,22 +91,23 @@ impl JournalTail {
                 .as_ref()
                 .and_then(JournalRecord::change)
         });
-        let last: BTreeMap<_, _> = changes.filter(|(key, _)| is_selected(key)).collect();
-        last.into_iter()
+        let last_by_key: BTreeMap<_, _> = changes.filter(|(key, _)| is_selected(key)).collect();
+        last_by_key
+            .into_iter()
             .map(|(key, object)| (key, object.map(RecordBytes::new)))
             .collect()
     }
 }
 
 impl<I: Index> Shared<I> {
-    /// Writes the keys of the unverified gaps again, as far as the journal has them.
+    /// Restores the keys of the unverified gaps from the journal, if the journal still has them.
     pub(super) fn fill_gaps_from(
         &self,
         tail: &JournalTail,
-        repairing: &mut Repairing<'_>,
+        repair: &mut RepairGuard<'_>,
     ) -> Result<(), IndexError> {
         let changes = tail.last_changes(|key| self.gaps.is_unverified(key));
-        repairing.rewrite(&self.index, changes)?;
+        repair.rewrite(&self.index, changes)?;
 
         if tail.is_complete() {
             self.gaps.close_unverified()
@@ -113,14 +116,15 @@ impl<I: Index> Shared<I> {
         }
     }
 
-    /// Writes damaged objects again, from the page cache or the journal. The others become gaps.
+    /// Rewrites damaged objects from the page cache or the journal. An object with no intact copy
+    /// in either becomes a gap.
     pub(super) fn repair_objects<D: Disk>(
         &self,
         disk: &Arc<D>,
         keys: &[Vec<u8>],
     ) -> Result<(), IndexError> {
-        let mut repairing = self.summaries.begin_repair();
-        let tail = JournalTail::read(disk, repairing.next_group())?;
+        let mut repair = self.summaries.begin_repair();
+        let tail = JournalTail::read(disk, repair.next_group())?;
         let mut changes = tail.last_changes(|key| keys.iter().any(|damaged| damaged == key));
 
         let mut lost = Vec::new();
@@ -141,21 +145,21 @@ impl<I: Index> Shared<I> {
             lost = lost.len(),
             "stored objects are damaged"
         );
-        repairing.rewrite(&self.index, changes)?;
+        repair.rewrite(&self.index, changes)?;
         self.gaps.add_damaged_objects(&lost)?;
 
-        // The summary counts the lost objects. It must stay while it is needed to verify other
-        // gaps.
+        // The partition's summary still includes the lost objects, so it must be rebuilt. Keep it
+        // for now if it is needed to verify other gaps.
         for partition in lost.iter().map(|key| IndexKey::of_record(key).partition()) {
-            self.damage.note(
+            self.damage.record(
                 partition,
                 &StoreError::Corrupt {
                     detail: "a stored object is damaged".to_owned(),
                 },
             );
-            self.forget_recent(partition);
+            self.clear_cache(partition);
             if !self.gaps.unverified().contains(partition) {
-                repairing.invalidate(partition);
+                repair.invalidate(partition);
             }
         }
         self.damage.count_repair();
@@ -168,22 +172,22 @@ impl<D: Disk, I: Index> Store<D, I> {
         &self.shared.gaps
     }
 
-    /// Whether this node can neither read nor change a key. It costs a lookup only after damage was
-    /// found.
+    /// Whether `key` is damaged or lost, so that this node can neither read nor change it. Reads
+    /// the index only if the store has gaps or known damage.
     pub fn is_lost(&self, key: &IndexKey) -> bool {
-        let may_be_lost = !self.shared.gaps.is_empty() || self.shared.damage.is_known();
+        let may_be_lost = !self.shared.gaps.is_empty() || self.shared.damage.is_damaged();
         may_be_lost && matches!(self.newest(key), Err(StoreError::Corrupt { .. }))
     }
 
     /// Whether the stored object has this fingerprint, even if it lies in a gap.
-    pub fn stores(&self, key: &IndexKey, fingerprint: u64) -> bool {
+    pub fn has_stored_fingerprint(&self, key: &IndexKey, fingerprint: u64) -> bool {
         let stored = self.stored_in(&self.shared.lock(key.partition()), key);
         matches!(stored, Ok(Some(object)) if object.fingerprint() == fingerprint)
     }
 
-    /// Stores what other owners hold of a lost key. A key that is not lost stays as it is.
+    /// Stores the other replicas' data for a lost key. A key that is not lost stays unchanged.
     pub fn refill(&self, key: &IndexKey, refill: Refill) -> Result<Option<Pending>, StoreError> {
-        self.check_open()?;
+        self.check_writable()?;
         let mut partition = self.shared.lock(key.partition());
 
         let (local, is_stored) = match self.stored_in(&partition, key) {
@@ -201,7 +205,7 @@ impl<D: Disk, I: Index> Store<D, I> {
 
         let record = match object {
             Some(_) if partition.floor.refuses(refill.floor, false) => {
-                return Err(StoreError::BelowFloor);
+                return Err(StoreError::BelowPurgeFloor);
             }
             Some(object) => {
                 self.check_space(&object, refill.kind)?;
@@ -225,8 +229,8 @@ impl<D: Disk, I: Index> Store<D, I> {
         .map(Some)
     }
 
-    /// Closes each gap, except for its parts in the buckets that are listed with it. All refills
-    /// must be durable, and the node must have [renewed](Self::renew) its actor.
+    /// Closes each gap, except for its parts in the buckets that are paired with it. All refills
+    /// must be durable, and the node must have [switched](Self::renew) to a new actor (writer id).
     pub fn close_gaps(&self, closed: &[(Gap, Vec<BucketId>)]) -> Result<(), StoreError> {
         let before = self.shared.gaps.all();
         self.shared.gaps.close(closed)?;
@@ -238,8 +242,8 @@ impl<D: Disk, I: Index> Store<D, I> {
 }
 
 impl DiskStore {
-    /// A check for each table that may hold keys of this partition, for the chunks of each bucket,
-    /// and for the tables of the field indexes.
+    /// The integrity checks of a partition: one for each table that may hold its keys, one for the
+    /// file chunks of each bucket, and one for each table of the field indexes.
     pub fn disk_checks(&self, partition: PartitionId) -> Vec<DiskCheck> {
         let mut checks = self.shared.index.disk_checks(partition);
         checks.extend(
@@ -265,7 +269,7 @@ impl DiskStore {
         Ok(page)
     }
 
-    /// Whether merges wait, because one of them could not read a table.
+    /// Whether table merges (compactions) are suspended, because a merge could not read a table.
     pub fn are_merges_suspended(&self) -> bool {
         self.shared.index.are_merges_suspended()
     }
@@ -274,9 +278,9 @@ impl DiskStore {
         self.shared.index.resume_merges();
     }
 
-    /// Replaces damaged tables by what is readable of them, and records the rest as gaps. Reads go
-    /// on throughout. The index takes no changes only during the last step, whose time does not
-    /// depend on the size of the tables.
+    /// Replaces damaged tables with their readable parts, and records the rest as gaps. Reads
+    /// continue throughout. Writes to the index pause only during the last step, whose duration
+    /// does not depend on the size of the tables.
     pub fn salvage_tables(&self, damaged: &BTreeSet<u64>) -> Result<(), StoreError> {
         let Shared {
             index,
@@ -286,21 +290,22 @@ impl DiskStore {
         } = &*self.shared;
         let salvage = index.prepare_salvage(damaged)?;
 
-        let mut repairing = summaries.begin_repair();
-        let tail = JournalTail::read(&self.disk, repairing.next_group())?;
-        repairing.flush(index)?;
+        let mut repair = summaries.begin_repair();
+        let tail = JournalTail::read(&self.disk, repair.next_group())?;
+        repair.flush(index)?;
 
-        // The gaps are recorded first, because a tree must never lack an entry without a record of
-        // that.
-        repairing.restart_scrub();
+        // Record the gaps before the tables are replaced, so that no entry is ever missing without
+        // a gap that covers it.
+        repair.restart_scrub();
         gaps.add(salvage.lost())?;
         index.finish_salvage(&salvage)?;
 
-        // A cached key would look intact to the refill, and be absent once it is evicted.
+        // Clear the caches. A lost key that is still cached would appear intact, so it would not be
+        // refilled, and would vanish when it is evicted.
         for partition in PartitionId::all() {
-            self.shared.forget_recent(partition);
+            self.shared.clear_cache(partition);
         }
-        self.shared.fill_gaps_from(&tail, &mut repairing)?;
+        self.shared.fill_gaps_from(&tail, &mut repair)?;
 
         let ranges_lost = salvage.lost().len();
         tracing::warn!(
@@ -308,7 +313,7 @@ impl DiskStore {
             ranges_lost,
             "damaged tables were replaced by what is readable"
         );
-        drop((repairing, salvage));
+        drop((repair, salvage));
         index.resume_merges();
         self.shared.damage.count_repair();
         Ok(())

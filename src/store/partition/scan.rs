@@ -11,14 +11,14 @@ use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 
-/// An entry of the index that is not verified yet.
+/// A raw entry of the index, whose checksum is not verified yet.
 #[derive(Clone, Copy)]
-pub struct Stored<'a> {
+pub struct RawEntry<'a> {
     pub key: &'a [u8],
     pub sealed: &'a [u8],
 }
 
-impl Stored<'_> {
+impl RawEntry<'_> {
     pub fn fingerprint(self) -> Result<u64, StoreError> {
         Ok(super::summaries::footprint(self.key, self.sealed)?.fingerprint)
     }
@@ -36,26 +36,29 @@ impl<D: Disk, I: Index> Store<D, I> {
         self.scan_at(None, partition, bucket, from, visit)
     }
 
-    /// All durable objects of this moment, for [`Self::scan_at`]. The journal must be paused.
+    /// Takes a snapshot of all durable objects, for [`Self::scan_at`]. The journal must be paused.
     #[expect(clippy::disallowed_methods, reason = "the index sorts the keys")]
     pub fn freeze(&self) -> FrozenScan {
-        let durable = self.journal.durable();
+        let durable_sequence = self.journal.durable_sequence();
 
-        // The overlay comes first, because a version leaves it only after the index has it.
-        let mut pending = Vec::new();
+        // Read the overlay (the writes that the index has not applied yet) first, because a version
+        // leaves the overlay only after it is in the index.
+        let mut overlay_objects = Vec::new();
         for partition in PartitionId::all() {
-            pending.extend(self.shared.lock(partition).overlay.iter().filter_map(
+            overlay_objects.extend(self.shared.lock(partition).overlay.iter().filter_map(
                 |(key, entries)| {
-                    let newest = entries.iter().rfind(|entry| entry.sequence <= durable)?;
+                    let newest = entries
+                        .iter()
+                        .rfind(|entry| entry.sequence <= durable_sequence)?;
                     Some((key.as_bytes().to_vec(), newest.object.clone()))
                 },
             ));
         }
 
-        // The snapshot keeps its own list of gaps, because its tables still lack those keys after a
-        // gap is closed.
+        // The snapshot has its own list of gaps (lost key ranges), because the snapshot's tables
+        // still lack those keys after the live index has been refilled.
         let mut gaps = self.shared.gaps.all();
-        let scan = self.shared.index.freeze(pending);
+        let scan = self.shared.index.freeze(overlay_objects);
         gaps.extend(self.shared.gaps.all());
         Box::new(move |from, to, visit| {
             if gaps.iter().any(|gap| gap.overlaps(from, to)) {
@@ -67,7 +70,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         })
     }
 
-    /// Like [`Self::scan`], but over `frozen` if that is given.
+    /// Like [`Self::scan`], but reads from the snapshot `frozen` if there is one.
     pub fn scan_at(
         &self,
         frozen: Option<&FrozenScan>,
@@ -84,13 +87,13 @@ impl<D: Disk, I: Index> Store<D, I> {
         };
         let to = end_of_bucket(partition, bucket);
 
-        self.refuse_lost(partition, &from, &to)?;
-        let scanned = scan_decoded(visit, |visit| match frozen {
+        self.check_no_gap(partition, &from, &to)?;
+        let scan_result = scan_decoded(visit, |visit| match frozen {
             Some(scan) => scan(&from, &to, visit),
             None => self.shared.index.scan(&from, &to, visit),
         });
-        scanned.inspect_err(|error| self.shared.damage.note(partition, error))?;
-        self.refuse_lost(partition, &from, &to)
+        scan_result.inspect_err(|error| self.shared.damage.record(partition, error))?;
+        self.check_no_gap(partition, &from, &to)
     }
 
     /// Visits `keys` in one bucket of a partition in reverse order.
@@ -109,51 +112,51 @@ impl<D: Disk, I: Index> Store<D, I> {
             return Ok(());
         }
 
-        self.refuse_lost(partition, &from, &to)?;
-        let scanned = scan_decoded(visit, |visit| {
+        self.check_no_gap(partition, &from, &to)?;
+        let scan_result = scan_decoded(visit, |visit| {
             self.shared.index.scan_back(&from, &to, visit)
         });
-        scanned.inspect_err(|error| self.shared.damage.note(partition, error))?;
+        scan_result.inspect_err(|error| self.shared.damage.record(partition, error))?;
 
-        self.refuse_lost(partition, &from, &to)
+        self.check_no_gap(partition, &from, &to)
     }
 
-    /// Visits the entries of one bucket after `after` without decoding them. It does not report
-    /// gaps.
+    /// Visits the entries of one bucket that follow the key `after`, without decoding them. Unlike
+    /// [`Self::scan`], it does not fail on a gap.
     pub fn scan_keys(
         &self,
         partition: PartitionId,
         bucket: BucketId,
         after: Option<&IndexKey>,
-        visit: &mut dyn FnMut(Stored<'_>) -> Result<ControlFlow<()>, StoreError>,
+        visit: &mut dyn FnMut(RawEntry<'_>) -> Result<ControlFlow<()>, StoreError>,
     ) -> Result<(), StoreError> {
-        let first = key_bytes(partition, bucket, &[]);
+        let bucket_start = key_bytes(partition, bucket, &[]);
         let from = after
             .map(|after| [after.as_bytes(), &[0]].concat())
             .unwrap_or_default()
-            .max(first);
+            .max(bucket_start);
         let to = end_of_bucket(partition, bucket);
         if from >= to {
             return Ok(());
         }
 
-        let mut visited = Ok(());
-        let scanned = self.shared.index.scan(&from, &to, &mut |key, sealed| {
-            visit(Stored { key, sealed }).unwrap_or_else(|error| {
-                visited = Err(error);
+        let mut visit_result = Ok(());
+        let scan_result = self.shared.index.scan(&from, &to, &mut |key, sealed| {
+            visit(RawEntry { key, sealed }).unwrap_or_else(|error| {
+                visit_result = Err(error);
                 ControlFlow::Break(())
             })
         });
 
-        scanned
+        scan_result
             .map_err(StoreError::from)
-            .and(visited)
-            .inspect_err(|error| self.shared.damage.note(partition, error))
+            .and(visit_result)
+            .inspect_err(|error| self.shared.damage.record(partition, error))
     }
 
     /// Fails if the range overlaps a gap. A scan calls this before and after it reads, because a
     /// gap is recorded before its keys vanish, and closed after they are back.
-    fn refuse_lost(
+    fn check_no_gap(
         &self,
         partition: PartitionId,
         from: &[u8],
@@ -169,7 +172,7 @@ impl<D: Disk, I: Index> Store<D, I> {
 
     /// Visits the entries that are left in a gap, without decoding them.
     pub fn scan_gap(&self, gap: &Gap, visit: &mut Visit<'_>) -> Result<(), StoreError> {
-        let mut in_gap = |key: &[u8], sealed: &[u8]| {
+        let mut visit_if_in_gap = |key: &[u8], sealed: &[u8]| {
             if gap.contains(key) {
                 visit(key, sealed)
             } else {
@@ -179,7 +182,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         Ok(self
             .shared
             .index
-            .scan(&gap.keys().start, &gap.keys().end, &mut in_gap)?)
+            .scan(&gap.keys().start, &gap.keys().end, &mut visit_if_in_gap)?)
     }
 
     /// Visits a partition's entries without decoding them, for integrity checks.
@@ -188,13 +191,13 @@ impl<D: Disk, I: Index> Store<D, I> {
         partition: PartitionId,
         visit: &mut Visit<'_>,
     ) -> Result<(), StoreError> {
-        let scanned = self
-            .shared
-            .index
-            .scan(&[partition.0], &end_of_partition(partition), visit);
-        scanned
+        let scan_result =
+            self.shared
+                .index
+                .scan(&[partition.0], &end_of_partition(partition), visit);
+        scan_result
             .map_err(StoreError::from)
-            .inspect_err(|error| self.shared.damage.note(partition, error))
+            .inspect_err(|error| self.shared.damage.record(partition, error))
     }
 }
 
@@ -205,8 +208,8 @@ fn scan_decoded(
 ) -> Result<(), StoreError> {
     let mut damage = None;
     scan(&mut |key, bytes| {
-        // The object's checksum covers its key. Only the scrub also hashes each key to check its
-        // partition.
+        // The object's checksum covers its key, so the key needs no check here. Only the scrub also
+        // hashes each key to check its partition.
         let key = IndexKey::of_record(key);
         match Object::decode(&key, bytes) {
             Ok(object) => visit(&key, object),

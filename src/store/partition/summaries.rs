@@ -1,10 +1,11 @@
-//! Keeps the [`Summary`] of each partition and the due index in step with the index. Every change
-//! of the index passes through [`Summaries`]. Both are caches: the scrub rebuilds them when they
-//! are missing or in doubt.
+//! Keeps each partition's [`Summary`] (its totals and Merkle hashes) and the due index (its
+//! tombstones and expiring objects) consistent with the index. Every change of the index passes
+//! through [`Summaries`]. Summaries and due index are derived data: the scrub rebuilds them when
+//! they are missing or may be wrong.
 //!
-//! They are saved with their journal position before each memtable is sealed, so the tables are
-//! never ahead of them. A replay up to that position therefore restores exactly the index that they
-//! describe, and only later groups are counted.
+//! They are saved with their journal position before each memtable is sealed for a flush, so the
+//! index's tables are never ahead of them. A replay up to that position therefore restores exactly
+//! the index that they describe. Only later journal groups are added to them.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -14,7 +15,7 @@ use std::time::Instant;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use self::due::{DueChanges, DueIndex};
-use self::saved::{Saved, SummaryFile};
+use self::saved::{SavedSummaries, SummaryFile};
 use self::scrub::{Pass, Scan};
 use crate::index::position::IndexPosition;
 use crate::index::{Index, IndexError};
@@ -33,7 +34,8 @@ mod tests;
 
 /// What the index holds for a key before a change.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Before {
+pub(super) enum PreviousVersion {
+    /// The footprint of the old version, or `None` if the key is absent.
     Known(Option<Footprint>),
     /// The old version is unknown, and must be read from the index.
     Unknown,
@@ -58,21 +60,24 @@ struct PublishedState {
     /// A partition is missing until the scrub has rebuilt its summary.
     summaries: BTreeMap<PartitionId, Summary>,
     changed_at: [Option<Instant>; PARTITIONS],
+    /// The scrub's progress over all partitions.
     pass: Pass,
 }
 
-/// The state of the writer. Its lock makes a change of the index and of the summaries one step.
+/// The state of the writer. Its lock is held while the index and the summaries change, so that they
+/// change atomically.
 #[derive(Default)]
 struct SummaryWriter {
     /// The first journal group that the summaries do not include.
     next_group: u64,
-    /// What the index itself holds. During a replay it may be behind the summaries.
+    /// The journal position of the index itself. During a replay it may be behind the summaries.
     position: IndexPosition,
+    /// The scrub's progress in the partition that it is reading.
     scan: Option<Scan>,
 }
 
-/// Keeps every other writer out of the index during a repair.
-pub(super) struct Repairing<'a> {
+/// A guard that blocks all other writes to the index during a repair.
+pub(super) struct RepairGuard<'a> {
     summaries: &'a Summaries,
     writer: MutexGuard<'a, SummaryWriter>,
 }
@@ -82,7 +87,7 @@ pub struct Summaries {
     published: RwLock<PublishedState>,
     due: DueIndex,
     file: SummaryFile,
-    /// Bytes by which objects have shrunk since the last seal.
+    /// Bytes that removals and deletions have freed since the memtable was last sealed.
     freed_bytes: AtomicU64,
 }
 
@@ -103,7 +108,8 @@ impl Summaries {
             freed_bytes: AtomicU64::new(0),
         };
 
-        // The file does not describe tables with later changes.
+        // The saved summaries are usable only if the index has no change that is newer than they
+        // are.
         match this.file.read() {
             Some(saved)
                 if index.last_change() <= saved.last_change
@@ -125,19 +131,19 @@ impl Summaries {
         Ok(this)
     }
 
-    /// Reads a partition's summary. It includes what the index has applied, and is `None` until it
-    /// is rebuilt.
+    /// Calls `read` with a partition's summary, which includes every change that the index has
+    /// applied. Returns `None` while the summary is being rebuilt.
     pub fn read<T>(&self, partition: PartitionId, read: impl FnOnce(&Summary) -> T) -> Option<T> {
         self.published.read().summaries.get(&partition).map(read)
     }
 
-    /// The sums of one bucket in one partition. Periodic jobs skip a partition whose root is
-    /// unchanged.
+    /// The totals of one bucket in one partition. Periodic jobs use their root hash to skip a
+    /// partition that has not changed.
     pub fn bucket(&self, partition: PartitionId, bucket: BucketId) -> Option<Totals> {
         self.read(partition, |summary| summary.bucket(bucket))
     }
 
-    /// Whether the index has applied no change of this partition lately.
+    /// Whether the index has applied no change to this partition within `SETTLED_AFTER`.
     pub(super) fn is_quiet(&self, partition: PartitionId) -> bool {
         let changed_at = self
             .published
@@ -157,13 +163,13 @@ impl Summaries {
         self.freed_bytes.load(Ordering::Relaxed)
     }
 
-    /// Changes the index, and counts the changes. Their keys must be distinct. `next_group` is the
-    /// journal position after them, if they come from the journal.
+    /// Applies `changes` to the index and to the summaries. Their keys must be distinct.
+    /// `next_group` is the journal position after the changes, if they come from the journal.
     pub(super) fn apply(
         &self,
         index: &impl Index,
         changes: &[(&[u8], Option<RecordBytes>)],
-        before: impl Fn(&IndexKey) -> Before,
+        previous_version: impl Fn(&IndexKey) -> PreviousVersion,
         next_group: Option<u64>,
     ) -> Result<(), IndexError> {
         let writer = &mut *self.writer.lock();
@@ -171,14 +177,15 @@ impl Summaries {
         let mut deltas = Vec::with_capacity(changes.len());
         for (key, object) in changes {
             let key = IndexKey::of_record(key);
-            let old = match before(&key) {
-                Before::Known(old) => Ok(old),
-                Before::Unknown => read_footprint(index, &key),
+            let old = match previous_version(&key) {
+                PreviousVersion::Known(old) => Ok(old),
+                PreviousVersion::Unknown => read_footprint(index, &key),
             };
             let new = object.as_deref().map(Footprint::of_verified).transpose();
             match (old, new) {
                 (Ok(old), Ok(new)) => deltas.push(Delta { key, old, new }),
-                // The rebuild reports the damage, if any is left.
+                // A version is unreadable, so the scrub must rebuild the summary. The scrub also
+                // reports the damage, if any is left.
                 (Err(_), _) | (_, Err(_)) => self.invalidate(writer, key.partition()),
             }
         }
@@ -189,7 +196,7 @@ impl Summaries {
             writer.position.next_group = next_group;
         }
 
-        self.count(writer, index, &deltas)?;
+        self.record_deltas(writer, index, &deltas)?;
 
         if index.is_full() {
             self.save_and_seal(writer, index)
@@ -198,8 +205,8 @@ impl Summaries {
         }
     }
 
-    /// Runs a change that moves objects without altering them. It returns the bytes that it has
-    /// freed.
+    /// Runs `change`, which moves objects on disk without altering them, and returns the number of
+    /// bytes that it has freed.
     pub(super) fn rearrange(
         &self,
         index: &impl Index,
@@ -214,15 +221,16 @@ impl Summaries {
         }
     }
 
-    /// Adds changes that the index has applied to the summaries, the scrub and the due index.
-    fn count(
+    /// Updates the summaries, the scrub's scan and the due index with changes that the index has
+    /// applied.
+    fn record_deltas(
         &self,
         writer: &mut SummaryWriter,
         index: &impl Index,
         deltas: &[Delta],
     ) -> Result<(), IndexError> {
         let now = time::mono();
-        let mut rows = DueChanges::default();
+        let mut due_changes = DueChanges::default();
         let mut freed_bytes = 0;
 
         let mut published = self.published.write();
@@ -235,16 +243,16 @@ impl Summaries {
                 *changed_at = Some(now);
             }
             if let Some(scan) = &mut writer.scan {
-                scan.follow(delta);
+                scan.record_delta(delta);
             }
-            rows.follow(delta);
-            freed_bytes += freed_by(delta);
+            due_changes.record_delta(delta);
+            freed_bytes += bytes_freed_by(delta);
         }
         drop(published);
 
         index.add_garbage(freed_bytes);
         self.freed_bytes.fetch_add(freed_bytes, Ordering::Relaxed);
-        self.or_discard(writer, self.due.write(&rows))
+        self.discard_on_error(writer, self.due.write(&due_changes))
     }
 
     /// Sets the position of the index before the replay.
@@ -257,29 +265,30 @@ impl Summaries {
         self.writer.lock().next_group
     }
 
-    pub(super) fn begin_repair(&self) -> Repairing<'_> {
-        Repairing {
+    pub(super) fn begin_repair(&self) -> RepairGuard<'_> {
+        RepairGuard {
             summaries: self,
             writer: self.writer.lock(),
         }
     }
 
-    /// Applies a journal group during the replay. `is_foreign` means that a release that keeps no
-    /// summaries wrote it.
+    /// Applies a journal group during the replay. `is_start_of_older_release` means that the group
+    /// marks the startup of a release that does not maintain summaries.
     pub(super) fn replay(
         &self,
         index: &impl Index,
         changes: &[(&[u8], Option<RecordBytes>)],
         group: u64,
-        is_foreign: bool,
+        is_start_of_older_release: bool,
     ) -> Result<(), IndexError> {
         let mut writer = self.writer.lock();
-        let is_counted = group < writer.next_group;
-        if !is_counted && (is_foreign || !writer.continues_at(group)) {
+        let is_in_summaries = group < writer.next_group;
+        if !is_in_summaries && (is_start_of_older_release || !writer.continues_at(group)) {
             self.discard(&mut writer)?;
         }
 
-        if is_counted || (writer.scan.is_none() && self.published.read().summaries.is_empty()) {
+        if is_in_summaries || (writer.scan.is_none() && self.published.read().summaries.is_empty())
+        {
             index.apply_shared(changes)?;
             writer.next_group = writer.next_group.max(group + 1);
             writer.position.next_group = group + 1;
@@ -291,10 +300,15 @@ impl Summaries {
         }
 
         drop(writer);
-        self.apply(index, changes, |_| Before::Unknown, Some(group + 1))
+        self.apply(
+            index,
+            changes,
+            |_| PreviousVersion::Unknown,
+            Some(group + 1),
+        )
     }
 
-    /// Checks that the summaries belong to a journal that ends before this group.
+    /// Discards the summaries unless they end where the journal ends, just before `next_group`.
     pub(super) fn end_replay(&self, next_group: u64) -> Result<(), IndexError> {
         let mut writer = self.writer.lock();
         if writer.continues_at(next_group) {
@@ -304,11 +318,11 @@ impl Summaries {
         }
     }
 
-    /// Saves the summaries, and starts the flush of all changes so far. `fields_list` is
-    /// [`IndexPosition::fields_list`].
+    /// Saves the summaries, and seals the memtable, which starts the flush of all changes so far.
+    /// `fields_list` is [`IndexPosition::fields_manifest_version`].
     pub(super) fn seal(&self, index: &impl Index, fields_list: u64) -> Result<(), IndexError> {
         let writer = &mut *self.writer.lock();
-        writer.position.fields_list = fields_list;
+        writer.position.fields_manifest_version = fields_list;
         self.save_and_seal(writer, index)
     }
 
@@ -331,10 +345,10 @@ impl Summaries {
     /// Writes the summaries to their file. Fails only if an outdated file can be neither replaced
     /// nor removed.
     fn save(&self, writer: &mut SummaryWriter, index: &impl Index) -> Result<(), IndexError> {
-        self.or_discard(writer, self.due.flush())?;
+        self.discard_on_error(writer, self.due.flush())?;
 
         let published = self.published.read();
-        let saved = Saved {
+        let saved = SavedSummaries {
             next_group: writer.next_group,
             last_change: index.last_change(),
             garbage_bytes: index.garbage_bytes(),
@@ -352,7 +366,7 @@ impl Summaries {
 
     /// Discards the summaries if `result` is an error, because a failure of the due index must not
     /// stop the main index.
-    fn or_discard(
+    fn discard_on_error(
         &self,
         writer: &mut SummaryWriter,
         result: Result<(), IndexError>,
@@ -374,7 +388,8 @@ impl Summaries {
         self.published.write().summaries.clear();
         self.file.remove()?;
 
-        // No saved file names this tree any more. Its next row or the next start tries again.
+        // The summaries file is gone, so nothing refers to the old due index any more. If the
+        // removal fails, it is retried when the next row is written, or at the next startup.
         if let Err(error) = self.due.remove() {
             tracing::warn!(%error, "the outdated due index cannot be removed yet");
         }
@@ -382,14 +397,14 @@ impl Summaries {
     }
 }
 
-impl Repairing<'_> {
+impl RepairGuard<'_> {
     /// The first journal group that the index lacks.
     pub fn next_group(&self) -> u64 {
         self.writer.position.next_group
     }
 
-    /// Durably writes objects that the index has lost. They are not counted, because all derived
-    /// data still includes them.
+    /// Durably writes objects that the index has lost. The summaries and the due index are not
+    /// updated, because they still include these objects.
     pub fn rewrite(
         &mut self,
         index: &impl Index,
@@ -408,15 +423,15 @@ impl Repairing<'_> {
         self.flush(index)
     }
 
-    /// Makes all changes durable, with the position.
+    /// Makes all changes of the index durable, together with its journal position.
     pub fn flush(&mut self, index: &impl Index) -> Result<(), IndexError> {
         index.record_position(self.writer.position);
         self.summaries.save_and_seal(&mut self.writer, index)?;
         index.wait_for_flush(time::mono() + INDEX_STALL_EXIT / 2)
     }
 
-    /// Makes the scrub read its partition from the start, because keys that it has counted may be
-    /// lost.
+    /// Makes the scrub restart its current partition, because keys that it has already read may now
+    /// be lost.
     pub fn restart_scrub(&mut self) {
         self.writer.scan = None;
     }
@@ -431,8 +446,8 @@ impl Repairing<'_> {
     }
 }
 
-/// The journal position of the summaries that are saved in `dir`, if they describe an index with
-/// this last change.
+/// The journal position of the summaries that are saved in `dir`. Returns `None` unless they were
+/// saved when the index's newest change was `last_change`.
 pub(crate) fn exact_position(
     dir: &Path,
     last_change: Option<u64>,
@@ -443,27 +458,27 @@ pub(crate) fn exact_position(
         .map(|saved| saved.next_group))
 }
 
-/// Makes the next start rebuild the summaries in `dir`.
+/// Deletes the saved summaries in `dir`, so that they are rebuilt after the next startup.
 pub(crate) fn remove_saved(dir: &Path) -> Result<(), IndexError> {
     SummaryFile::new(Some(dir))?.remove()
 }
 
 impl SummaryWriter {
-    /// Whether `group` follows the last counted group. A checkpoint of the journal may skip one
-    /// empty group.
+    /// Whether `group` follows the last group that the summaries include. A checkpoint of the
+    /// journal may skip one empty group.
     fn continues_at(&self, group: u64) -> bool {
         (self.next_group..=self.next_group + 1).contains(&group)
     }
 }
 
-/// The bytes that a removal or deletion frees. Ordinary compactions take care of values that are
-/// overwritten.
-fn freed_by(delta: &Delta) -> u64 {
-    /// A stored object without its value, roughly.
-    const OBJECT_BYTES: u64 = 64;
+/// The bytes that removing a key, or replacing its value with a tombstone, frees. An overwritten
+/// value counts as 0, because ordinary compactions reclaim it.
+fn bytes_freed_by(delta: &Delta) -> u64 {
+    /// The approximate size of a stored object without its value.
+    const OBJECT_OVERHEAD_BYTES: u64 = 64;
 
     match (delta.old, delta.new) {
-        (Some(old), None) => old.value_bytes + OBJECT_BYTES,
+        (Some(old), None) => old.value_bytes + OBJECT_OVERHEAD_BYTES,
         (Some(old), Some(new)) if new.value_bytes == 0 => old.value_bytes,
         (Some(_), Some(_)) | (None, _) => 0,
     }
@@ -476,7 +491,8 @@ fn read_footprint(index: &impl Index, key: &IndexKey) -> Result<Option<Footprint
         .transpose()
 }
 
-/// Verifies an entry of the index.
+/// Verifies the checksum of an index entry, and returns its footprint: what the entry contributes
+/// to its partition's summary.
 pub(crate) fn footprint(key: &[u8], sealed: &[u8]) -> Result<Footprint, IndexError> {
     codec::verify(key, sealed)
         .and_then(|()| Footprint::of_verified(sealed))

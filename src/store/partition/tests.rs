@@ -1,4 +1,5 @@
-//! The partitions' rules, with the index's twin in memory and a disk whose syncs wait for a word.
+//! Tests reads, writes and merges of the store, with an in-memory index and a disk whose syncs can
+//! be blocked.
 
 use std::io;
 use std::ops::{Bound, ControlFlow};
@@ -11,9 +12,9 @@ use ringfort_proto::kv::wire::Sealed;
 use crate::disk::{Disk, DiskFile, FsDisk};
 use crate::index::Index;
 use crate::index::memory::MemoryIndex;
-use crate::journal::Sizes;
+use crate::journal::SegmentSizes;
 use crate::partition::open::{Owner, SIZES};
-use crate::partition::{Decision, Next, Pending, Store, StoreError, open};
+use crate::partition::{Decision, NextVersion, Pending, Store, StoreError, open};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, ClusterId, Incarnation, NodeId, PartitionId};
 use ringfort_base::limits::{OPERATION_BUDGET, RECORD_BYTES_MAX, REPLICAS_MAX};
@@ -26,42 +27,45 @@ use ringfort_proto::kv::object::{Content, Object, Sibling, Stamp, merge};
 
 mod purge;
 
-/// Open at first; closed, every sync waits; full, no new file finds room.
+/// Injects disk faults: `syncs_blocked` makes every sync wait, and `is_full` makes file creation
+/// fail.
 #[derive(Default)]
-struct Gate {
-    closed: Mutex<bool>,
-    full: AtomicBool,
+struct DiskFaults {
+    syncs_blocked: Mutex<bool>,
+    is_full: AtomicBool,
     changed: Condvar,
 }
 
-impl Gate {
-    fn set(&self, closed: bool) {
-        *self.closed.lock() = closed;
+impl DiskFaults {
+    fn set_syncs_blocked(&self, syncs_blocked: bool) {
+        *self.syncs_blocked.lock() = syncs_blocked;
         self.changed.notify_all();
     }
 
-    fn pass(&self) {
+    fn wait_until_unblocked(&self) {
         self.changed
-            .wait_while(&mut self.closed.lock(), |closed| *closed);
+            .wait_while(&mut self.syncs_blocked.lock(), |syncs_blocked| {
+                *syncs_blocked
+            });
     }
 }
 
-struct GatedDisk(FsDisk, Arc<Gate>);
-struct GatedFile(std::fs::File, Arc<Gate>);
+struct FaultyDisk(FsDisk, Arc<DiskFaults>);
+struct FaultyFile(std::fs::File, Arc<DiskFaults>);
 
-impl Disk for GatedDisk {
-    type File = GatedFile;
+impl Disk for FaultyDisk {
+    type File = FaultyFile;
     fn list(&self) -> io::Result<Vec<String>> {
         self.0.list()
     }
-    fn create(&self, name: &str) -> io::Result<GatedFile> {
-        if self.1.full.load(Ordering::Relaxed) {
+    fn create(&self, name: &str) -> io::Result<FaultyFile> {
+        if self.1.is_full.load(Ordering::Relaxed) {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        Ok(GatedFile(self.0.create(name)?, Arc::clone(&self.1)))
+        Ok(FaultyFile(self.0.create(name)?, Arc::clone(&self.1)))
     }
-    fn open(&self, name: &str) -> io::Result<GatedFile> {
-        Ok(GatedFile(self.0.open(name)?, Arc::clone(&self.1)))
+    fn open(&self, name: &str) -> io::Result<FaultyFile> {
+        Ok(FaultyFile(self.0.open(name)?, Arc::clone(&self.1)))
     }
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         self.0.rename(from, to)
@@ -74,7 +78,7 @@ impl Disk for GatedDisk {
     }
 }
 
-impl DiskFile for GatedFile {
+impl DiskFile for FaultyFile {
     fn size(&self) -> io::Result<u64> {
         DiskFile::size(&self.0)
     }
@@ -85,41 +89,46 @@ impl DiskFile for GatedFile {
         DiskFile::write_at(&self.0, bytes, offset)
     }
     fn sync_data(&self) -> io::Result<()> {
-        self.1.pass();
+        self.1.wait_until_unblocked();
         DiskFile::sync_data(&self.0)
     }
 }
 
-type GatedStore = Store<GatedDisk, MemoryIndex>;
+type TestStore = Store<FaultyDisk, MemoryIndex>;
 
-struct Rig {
+struct Fixture {
     dir: tempfile::TempDir,
-    gate: Arc<Gate>,
+    faults: Arc<DiskFaults>,
 }
 
-impl Rig {
+impl Fixture {
     fn new() -> Self {
         Self {
             dir: tempfile::tempdir().unwrap(),
-            gate: Arc::default(),
+            faults: Arc::default(),
         }
     }
 
-    fn open(&self, index: MemoryIndex, is_first_start: bool) -> GatedStore {
+    fn open(&self, index: MemoryIndex, is_first_start: bool) -> TestStore {
         self.open_sized(
             index,
             is_first_start,
-            Sizes {
-                first_segment: 64 * 1024,
-                segment: 64 * 1024,
+            SegmentSizes {
+                first_bytes: 64 * 1024,
+                later_bytes: 64 * 1024,
             },
         )
     }
 
-    fn open_sized(&self, index: MemoryIndex, is_first_start: bool, sizes: Sizes) -> GatedStore {
-        let disk = Arc::new(GatedDisk(
+    fn open_sized(
+        &self,
+        index: MemoryIndex,
+        is_first_start: bool,
+        sizes: SegmentSizes,
+    ) -> TestStore {
+        let disk = Arc::new(FaultyDisk(
             FsDisk::new(self.dir.path().to_owned()),
-            Arc::clone(&self.gate),
+            Arc::clone(&self.faults),
         ));
         let owner = Owner {
             cluster: ClusterId(1),
@@ -131,7 +140,7 @@ impl Rig {
     }
 }
 
-fn place(key: &str) -> IndexKey {
+fn index_key(key: &str) -> IndexKey {
     IndexKey::new(BucketId(1), &Key::new(key.as_bytes().to_vec()).unwrap())
 }
 
@@ -157,9 +166,9 @@ fn dot_of(node: u64, counter: u64) -> Dot {
     Dot { actor, counter }
 }
 
-/// Replaces what is there by a text.
-fn put(store: &GatedStore, key: &str, text: &str) -> Pending {
-    let decide = |old: Option<&Object>, next: Next| {
+/// Overwrites the value of `key` with `text`.
+fn put(store: &TestStore, key: &str, text: &str) -> Pending {
+    let decide = |old: Option<&Object>, next: NextVersion| {
         let dot = Dot {
             actor: store.actor(),
             counter: next.counter,
@@ -171,74 +180,78 @@ fn put(store: &GatedStore, key: &str, text: &str) -> Pending {
         add_value(&mut object, dot, text.as_bytes());
         Decision::Store(Arc::new(object), ())
     };
-    store.update(&place(key), decide).unwrap().0.unwrap()
+    store.update(&index_key(key), decide).unwrap().0.unwrap()
 }
 
-/// Requires that a change was written, and waits until it is durable.
+/// Asserts that a change was written, and waits until it is durable.
 #[track_caller]
 fn assert_written(change: Result<Option<Pending>, StoreError>) {
     change.unwrap().unwrap().durable_blocking().unwrap();
 }
 
-fn remove(store: &GatedStore, key: &IndexKey) {
+fn remove(store: &TestStore, key: &IndexKey) {
     let (pending, ()) = store.update(key, |_, _| Decision::Remove(())).unwrap();
     pending.unwrap().durable_blocking().unwrap();
 }
 
-fn renew(store: &GatedStore) {
+fn renew_actor(store: &TestStore) {
     let runtime = tokio::runtime::Builder::new_current_thread().build();
-    runtime.unwrap().block_on(store.renew()).unwrap();
+    runtime.unwrap().block_on(store.renew_actor()).unwrap();
 }
 
-fn wait_for_index(store: &GatedStore) {
+fn wait_for_index(store: &TestStore) {
     let deadline = time::mono() + OPERATION_BUDGET;
-    let durable = store.journal().durable();
+    let durable = store.journal().durable_sequence();
     store.progress().wait_for(durable, deadline).unwrap();
 }
 
 fn text_of(object: &Object) -> String {
     object
         .live(0)
-        .map(|one| String::from_utf8(one.live(0).unwrap().1.0.to_vec()).unwrap())
+        .map(|sibling| String::from_utf8(sibling.live(0).unwrap().1.0.to_vec()).unwrap())
         .collect()
 }
 
-fn read(store: &GatedStore, key: &str) -> Option<String> {
+fn read(store: &TestStore, key: &str) -> Option<String> {
     store
-        .read(&place(key))
+        .read(&index_key(key))
         .unwrap()
         .map(|object| text_of(&object))
 }
 
 #[test]
-fn a_read_sees_only_what_is_durable_and_a_write_builds_on_what_is_newest() {
-    let rig = Rig::new();
-    let store = rig.open(MemoryIndex::default(), true);
+fn a_read_sees_the_durable_version_and_a_write_builds_on_the_newest() {
+    let fixture = Fixture::new();
+    let store = fixture.open(MemoryIndex::default(), true);
     put(&store, "a", "old").durable_blocking().unwrap();
-    rig.gate.set(true);
-    let first = put(&store, "a", "new");
+    fixture.faults.set_syncs_blocked(true);
+    let pending_write = put(&store, "a", "new");
     assert_eq!(
         read(&store, "a").as_deref(),
         Some("old"),
         "the new value could still vanish in a power cut"
     );
-    let seen = store
-        .update(&place("a"), |old, _| Decision::Leave(old.map(text_of)))
+    let seen_by_update = store
+        .update(&index_key("a"), |old, _| Decision::Keep(old.map(text_of)))
         .unwrap()
         .1;
-    assert_eq!(seen.as_deref(), Some("new"), "the journal keeps the order");
-    let (confirmed, ()) = store
-        .update(&place("a"), |_, _| Decision::Confirm(()))
+    assert_eq!(
+        seen_by_update.as_deref(),
+        Some("new"),
+        "the journal keeps the order"
+    );
+    let (confirmation, ()) = store
+        .update(&index_key("a"), |_, _| Decision::AwaitDurable(()))
         .unwrap();
-    let mut confirmed = confirmed.expect("the new value is not durable yet");
-    assert!(confirmed.record_ack.try_recv().is_err());
-    rig.gate.set(false);
-    first.durable_blocking().unwrap();
-    confirmed.durable_blocking().unwrap();
+    let mut confirmation = confirmation.expect("the new value is not durable yet");
+    assert!(confirmation.record_ack.try_recv().is_err());
+    fixture.faults.set_syncs_blocked(false);
+    pending_write.durable_blocking().unwrap();
+    confirmation.durable_blocking().unwrap();
     assert_eq!(read(&store, "a").as_deref(), Some("new"));
     assert!(
         store
-            .update(&place("a"), |_, _| Decision::Confirm(()))
+            .update(&index_key("a"), |_, _| Decision::AwaitDurable(()))
             .unwrap()
             .0
             .is_none(),
@@ -249,21 +262,21 @@ fn a_read_sees_only_what_is_durable_and_a_write_builds_on_what_is_newest() {
 
 #[test]
 fn the_index_gets_the_newest_change_of_each_key_in_a_batch() {
-    let rig = Rig::new();
-    let store = rig.open(MemoryIndex::default(), true);
+    let fixture = Fixture::new();
+    let store = fixture.open(MemoryIndex::default(), true);
     for round in 0..50 {
         ["c", "a", "b"]
             .into_iter()
             .for_each(|key| drop(put(&store, key, &round.to_string())));
     }
-    remove(&store, &place("b"));
+    remove(&store, &index_key("b"));
     wait_for_index(&store);
     let text_in_index = |key| {
         Some(text_of(
             &Object::decode(&key, &store.read_index(&key).unwrap()?).unwrap(),
         ))
     };
-    let indexed = ["a", "b", "c"].map(place).map(text_in_index);
+    let indexed = ["a", "b", "c"].map(index_key).map(text_in_index);
     assert_eq!(
         indexed,
         [Some("49".to_owned()), None, Some("49".to_owned())]
@@ -273,38 +286,48 @@ fn the_index_gets_the_newest_change_of_each_key_in_a_batch() {
 }
 
 #[test]
-fn a_place_holds_what_is_durable_there_and_the_newest() {
-    let rig = Rig::new();
-    let store = rig.open(MemoryIndex::default(), true);
+fn holds_is_true_only_for_the_newest_version_once_durable() {
+    let fixture = Fixture::new();
+    let store = fixture.open(MemoryIndex::default(), true);
     put(&store, "k", "old").durable_blocking().unwrap();
-    let old = store.read(&place("k")).unwrap().unwrap().fingerprint();
-    assert!(store.holds(&place("k"), old));
-    assert!(!store.holds(&place("other"), old));
-    rig.gate.set(true);
+    let old_fingerprint = store.read(&index_key("k")).unwrap().unwrap().fingerprint();
+    assert!(store.has_durable_fingerprint(&index_key("k"), old_fingerprint));
+    assert!(!store.has_durable_fingerprint(&index_key("other"), old_fingerprint));
+    fixture.faults.set_syncs_blocked(true);
     let pending = put(&store, "k", "new");
-    let new = store.newest(&place("k")).unwrap().unwrap().fingerprint();
-    assert!(!store.holds(&place("k"), old), "it is being replaced");
-    assert!(!store.holds(&place("k"), new), "it is not durable");
-    rig.gate.set(false);
+    let new_fingerprint = store
+        .newest(&index_key("k"))
+        .unwrap()
+        .unwrap()
+        .fingerprint();
+    assert!(
+        !store.has_durable_fingerprint(&index_key("k"), old_fingerprint),
+        "it is being replaced"
+    );
+    assert!(
+        !store.has_durable_fingerprint(&index_key("k"), new_fingerprint),
+        "it is not durable"
+    );
+    fixture.faults.set_syncs_blocked(false);
     pending.durable_blocking().unwrap();
-    assert!(store.holds(&place("k"), new));
+    assert!(store.has_durable_fingerprint(&index_key("k"), new_fingerprint));
     store.close();
 }
 
 #[test]
-fn what_was_acked_is_replayed_into_an_index_that_has_nothing() {
-    let rig = Rig::new();
-    let store = rig.open(MemoryIndex::default(), true);
+fn acknowledged_writes_are_replayed_into_an_empty_index() {
+    let fixture = Fixture::new();
+    let store = fixture.open(MemoryIndex::default(), true);
     let actor = store.actor();
     for i in 0..300 {
         put(&store, &format!("k{}", i % 100), &i.to_string())
             .durable_blocking()
             .unwrap();
     }
-    // The journal alone: nothing is proven, and the memory index loses everything.
+    // Close only the journal, so that no checkpoint is written and the restart replays everything.
     store.journal().close();
     drop(store);
-    let store = rig.open(MemoryIndex::default(), false);
+    let store = fixture.open(MemoryIndex::default(), false);
     assert_ne!(store.actor(), actor, "every life mints its own dots");
     for i in 200..300 {
         assert_eq!(read(&store, &format!("k{}", i % 100)), Some(i.to_string()));
@@ -313,61 +336,65 @@ fn what_was_acked_is_replayed_into_an_index_that_has_nothing() {
 }
 
 #[test]
-fn proofs_that_are_held_back_cost_nothing_but_a_replay() {
-    // The memory index loses everything: what was proven is gone then.
-    let after_a_start = |held| {
-        let rig = Rig::new();
-        let store = rig.open(MemoryIndex::default(), true);
+fn suspended_checkpoints_only_cause_a_replay() {
+    // The in-memory index is empty after a restart, and checkpointed writes are not replayed. So
+    // the value survives only if no checkpoint was written.
+    let read_after_restart = |checkpoints_suspended| {
+        let fixture = Fixture::new();
+        let store = fixture.open(MemoryIndex::default(), true);
         put(&store, "a", "x").durable_blocking().unwrap();
-        store.progress().suspend_checkpoints(held);
-        store.progress().settle();
+        store.progress().suspend_checkpoints(checkpoints_suspended);
+        store.progress().request_checkpoint();
         store.close();
         drop(store);
-        let store = rig.open(MemoryIndex::default(), false);
-        let read = read(&store, "a");
+        let store = fixture.open(MemoryIndex::default(), false);
+        let value = read(&store, "a");
         store.close();
-        read
+        value
     };
     assert_eq!(
-        (after_a_start(true).as_deref(), after_a_start(false)),
+        (
+            read_after_restart(true).as_deref(),
+            read_after_restart(false)
+        ),
         (Some("x"), None)
     );
 }
 
 #[test]
-fn a_place_that_was_given_up_is_empty_before_and_after_a_start() {
-    let rig = Rig::new();
-    let store = rig.open(MemoryIndex::default(), true);
+fn a_removed_key_stays_absent_after_a_restart() {
+    let fixture = Fixture::new();
+    let store = fixture.open(MemoryIndex::default(), true);
     for key in ["a", "b"] {
         put(&store, key, "old").durable_blocking().unwrap();
     }
     let actor = store.actor();
-    rig.gate.set(true);
-    let gone = store
-        .update(&place("a"), |old, _| Decision::Remove(old.is_some()))
+    fixture.faults.set_syncs_blocked(true);
+    let removal = store
+        .update(&index_key("a"), |old, _| Decision::Remove(old.is_some()))
         .unwrap();
     assert_eq!(
-        (read(&store, "a").as_deref(), gone.1),
+        (read(&store, "a").as_deref(), removal.1),
         (Some("old"), true),
         "not durable yet"
     );
-    let seen = store
-        .update(&place("a"), |old, _| Decision::Leave(old.is_some()))
+    let update_sees_key = store
+        .update(&index_key("a"), |old, _| Decision::Keep(old.is_some()))
         .unwrap()
         .1;
-    assert!(!seen, "the next one builds on nothing");
-    rig.gate.set(false);
-    gone.0.unwrap().durable_blocking().unwrap();
+    assert!(!update_sees_key, "the next one builds on nothing");
+    fixture.faults.set_syncs_blocked(false);
+    removal.0.unwrap().durable_blocking().unwrap();
     assert_eq!(
         (read(&store, "a"), read(&store, "b").as_deref()),
         (None, Some("old"))
     );
-    renew(&store);
+    renew_actor(&store);
     assert_ne!(store.actor(), actor);
     put(&store, "b", "new").durable_blocking().unwrap();
     store.journal().close();
     drop(store);
-    let store = rig.open(MemoryIndex::default(), false);
+    let store = fixture.open(MemoryIndex::default(), false);
     assert_eq!(
         (read(&store, "a"), read(&store, "b").as_deref()),
         (None, Some("new"))
@@ -375,8 +402,8 @@ fn a_place_that_was_given_up_is_empty_before_and_after_a_start() {
     store.close();
 }
 
-/// An object of an owner's own, with values that together have so many bytes.
-fn large(owner: u64, bytes: usize) -> Object {
+/// An object with three siblings that `owner` wrote, `bytes` in total.
+fn large_object(owner: u64, bytes: usize) -> Object {
     let mut object = Object::default();
     for counter in 1..=3 {
         add_value(&mut object, dot_of(owner, counter), &vec![7; bytes / 3]);
@@ -385,32 +412,32 @@ fn large(owner: u64, bytes: usize) -> Object {
 }
 
 #[test]
-fn what_each_owner_took_for_itself_is_merged_where_a_write_would_be_too_large() {
-    let rig = Rig::new();
-    let largest = RECORD_BYTES_MAX - 1024;
-    let open = |is_first_start| rig.open_sized(MemoryIndex::default(), is_first_start, SIZES);
+fn a_merge_may_exceed_the_size_limit_of_a_write() {
+    let fixture = Fixture::new();
+    let largest_write_bytes = RECORD_BYTES_MAX - 1024;
+    let open = |is_first_start| fixture.open_sized(MemoryIndex::default(), is_first_start, SIZES);
     let store = open(true);
-    let key = place("a");
-    let owners = u64::from(REPLICAS_MAX);
+    let key = index_key("a");
+    let owner_count = u64::from(REPLICAS_MAX);
     let put = |object: Object| {
         let updated = store.update(&key, |_, _| Decision::Store(Arc::new(object), ()));
         updated.map(|(pending, ())| pending)
     };
-    assert_written(put(large(1, largest)));
-    let theirs = (2..=owners).map(|owner| large(owner, largest));
-    let theirs = theirs
-        .reduce(|one, other| merge::merge(&one, &other, Kind::Siblings))
+    assert_written(put(large_object(1, largest_write_bytes)));
+    let remote_objects = (2..=owner_count).map(|owner| large_object(owner, largest_write_bytes));
+    let remote_objects = remote_objects
+        .reduce(|left, right| merge::merge(&left, &right, Kind::Siblings))
         .unwrap();
-    assert_written(store.merge(&key, &theirs, Kind::Siblings, 0));
+    assert_written(store.merge(&key, &remote_objects, Kind::Siblings, 0));
     let merged = store.read(&key).unwrap().unwrap();
     assert_eq!(merged.siblings.len(), 3 * usize::from(REPLICAS_MAX));
-    let refused = put(merged.as_ref().clone());
+    let oversized_write = put(merged.as_ref().clone());
     assert!(
-        matches!(refused, Err(StoreError::TooLarge { .. })),
+        matches!(oversized_write, Err(StoreError::TooLarge { .. })),
         "{:?}",
-        refused.err()
+        oversized_write.err()
     );
-    assert_written(put(large(1, largest)));
+    assert_written(put(large_object(1, largest_write_bytes)));
     assert_written(store.merge(&key, &merged, Kind::Siblings, 0));
     store.journal().close();
     drop(store);
@@ -420,31 +447,35 @@ fn what_each_owner_took_for_itself_is_merged_where_a_write_would_be_too_large() 
 }
 
 #[test]
-fn after_a_write_that_the_disk_refused_another_actor_mints() {
-    let rig = Rig::new();
-    let store = rig.open(MemoryIndex::default(), true);
+fn a_write_that_the_disk_refused_requires_a_new_actor() {
+    let fixture = Fixture::new();
+    let store = fixture.open(MemoryIndex::default(), true);
     put(&store, "a", "first").durable_blocking().unwrap();
-    rig.gate.full.store(true, Ordering::Relaxed);
-    // What the segments that are there have room for is taken.
-    let refused = (0..20).find_map(|_| {
+    fixture.faults.is_full.store(true, Ordering::Relaxed);
+    // Writes succeed until the existing journal segments are full.
+    let write_error = (0..20).find_map(|_| {
         put(&store, "b", &"x".repeat(20_000))
             .durable_blocking()
             .err()
     });
-    std::assert_matches!(refused, Some(StoreError::NoSpace), "{refused:?}");
-    rig.gate.full.store(false, Ordering::Relaxed);
+    std::assert_matches!(write_error, Some(StoreError::NoSpace), "{write_error:?}");
+    fixture.faults.is_full.store(false, Ordering::Relaxed);
     assert!(store.is_actor_blocked());
-    // Its next dot would claim the one that is not here, though another owner may have it.
-    let next = store.update(&place("a"), |old, _| {
+    // The actor's next dot would cover the failed write's dot, which another replica may hold.
+    let next_write = store.update(&index_key("a"), |old, _| {
         Decision::Store(Arc::new(old.unwrap().clone()), ())
     });
-    std::assert_matches!(next, Err(StoreError::NoSpace));
-    // What others minted is taken, what is there is read, and what is to go goes.
-    let other = Object::default();
-    assert!(store.merge(&place("c"), &other, Kind::Siblings, 0).is_ok());
+    std::assert_matches!(next_write, Err(StoreError::NoSpace));
+    // Merges from other replicas and reads still work.
+    let remote_object = Object::default();
+    assert!(
+        store
+            .merge(&index_key("c"), &remote_object, Kind::Siblings, 0)
+            .is_ok()
+    );
     assert_eq!(read(&store, "a").as_deref(), Some("first"));
     let blocked_actor = store.actor();
-    renew(&store);
+    renew_actor(&store);
     assert!(store.actor() != blocked_actor);
     assert!(!store.is_actor_blocked());
     put(&store, "a", "second").durable_blocking().unwrap();
@@ -453,13 +484,13 @@ fn after_a_write_that_the_disk_refused_another_actor_mints() {
 
 #[test]
 fn a_damaged_object_is_neither_served_nor_replaced() {
-    let rig = Rig::new();
+    let fixture = Fixture::new();
     let index = MemoryIndex::default();
-    let key = place("a");
+    let key = index_key("a");
     index
         .apply_one(key.as_bytes(), Some(b"not an object"))
         .unwrap();
-    let store = rig.open(index, true);
+    let store = fixture.open(index, true);
     std::assert_matches!(store.read(&key), Err(StoreError::Corrupt { .. }));
     let replaced = store.update(&key, |_, _| -> Decision<()> {
         panic!("nothing to decide on")
@@ -476,17 +507,18 @@ fn a_damaged_object_is_neither_served_nor_replaced() {
         Err(StoreError::Corrupt { .. }),
         "never silently a part"
     );
-    let met = store.damage().summary();
-    assert!(met.times >= 2, "somebody is told");
+    let damage = store.damage().summary();
+    assert!(damage.count >= 2, "somebody is told");
     assert!(
-        met.last
+        damage
+            .last
             .is_some_and(|(partition, _)| partition == key.partition()),
         "somebody is told"
     );
     store.close();
 }
 
-fn remove_buckets(store: &GatedStore, ids: &[u32]) {
+fn remove_buckets(store: &TestStore, ids: &[u32]) {
     wait_for_index(store);
     for partition in PartitionId::all() {
         let mut cursor = None;
@@ -500,30 +532,30 @@ fn remove_buckets(store: &GatedStore, ids: &[u32]) {
 }
 
 #[test]
-fn the_data_of_a_removed_bucket_goes() {
-    let rig = Rig::new();
-    let store = rig.open(MemoryIndex::default(), true);
+fn removing_a_bucket_deletes_its_data() {
+    let fixture = Fixture::new();
+    let store = fixture.open(MemoryIndex::default(), true);
     for i in 0..50 {
         put(&store, &i.to_string(), "x").durable_blocking().unwrap();
     }
     remove_buckets(&store, &[1]);
     store.close();
-    let mut left = 0;
+    let mut remaining_keys = 0;
     for partition in PartitionId::all() {
-        let mut count = |_: &IndexKey, _: Object| {
-            left += 1;
+        let mut count_key = |_: &IndexKey, _: Object| {
+            remaining_keys += 1;
             ControlFlow::Continue(())
         };
         store
-            .scan(partition, BucketId(1), Bound::Unbounded, &mut count)
+            .scan(partition, BucketId(1), Bound::Unbounded, &mut count_key)
             .unwrap();
     }
-    assert_eq!(left, 0);
+    assert_eq!(remaining_keys, 0);
 }
 
 #[test]
-fn the_data_of_buckets_that_are_not_there_goes_and_that_of_others_stays() {
-    let rig = Rig::new();
+fn removing_buckets_deletes_only_their_data() {
+    let fixture = Fixture::new();
     let index = MemoryIndex::default();
     let keys = |bucket| {
         (0..50).map(move |i: u32| IndexKey::new(bucket, &Key::new(i.to_string().into()).unwrap()))
@@ -533,33 +565,41 @@ fn the_data_of_buckets_that_are_not_there_goes_and_that_of_others_stays() {
             index.apply_one(key.as_bytes(), Some(b"x")).unwrap();
         }
     }
-    let store = rig.open(index, true);
+    let store = fixture.open(index, true);
     remove_buckets(&store, &[1, 3]);
     store.close();
-    let left = |bucket| {
+    let remaining_keys = |bucket| {
         keys(BucketId(bucket))
             .filter(|key| store.read(key).is_err())
             .count()
     };
-    assert_eq!([1, 2, 3, 70_000, 70_001].map(left), [0, 50, 0, 50, 50]);
+    assert_eq!(
+        [1, 2, 3, 70_000, 70_001].map(remaining_keys),
+        [0, 50, 0, 50, 50]
+    );
 }
 
-/// Readers beside a writer: whatever is in the overlay, among the recent ones or in the index, what
-/// was confirmed is not unread.
+/// Concurrent reads see every acknowledged write, whether it is in the overlay, the cache or the
+/// index.
 #[test]
-fn a_read_never_returns_less_than_what_was_confirmed_before() {
-    let rig = Rig::new();
-    let store = rig.open(MemoryIndex::default(), true);
-    let confirmed = AtomicUsize::new(0);
+fn a_read_never_returns_a_version_older_than_an_acknowledged_write() {
+    let fixture = Fixture::new();
+    let store = fixture.open(MemoryIndex::default(), true);
+    let last_acknowledged = AtomicUsize::new(0);
     put(&store, "k", "0").durable_blocking().unwrap();
     std::thread::scope(|scope| {
         for _ in 0..2 {
             scope.spawn(|| {
-                while confirmed.load(Ordering::Acquire) < 1000 {
-                    let least = confirmed.load(Ordering::Acquire);
-                    for found in [store.read(&place("k")), store.newest(&place("k"))] {
-                        let found: usize = text_of(&found.unwrap().unwrap()).parse().unwrap();
-                        assert!(found >= least, "{found} after {least}");
+                while last_acknowledged.load(Ordering::Acquire) < 1000 {
+                    let acknowledged_before_read = last_acknowledged.load(Ordering::Acquire);
+                    for read_result in [store.read(&index_key("k")), store.newest(&index_key("k"))]
+                    {
+                        let version: usize =
+                            text_of(&read_result.unwrap().unwrap()).parse().unwrap();
+                        assert!(
+                            version >= acknowledged_before_read,
+                            "{version} after {acknowledged_before_read}"
+                        );
                     }
                 }
             });
@@ -568,9 +608,9 @@ fn a_read_never_returns_less_than_what_was_confirmed_before() {
             put(&store, "k", &number.to_string())
                 .durable_blocking()
                 .unwrap();
-            confirmed.store(number, Ordering::Release);
+            last_acknowledged.store(number, Ordering::Release);
             if number % 100 == 0 {
-                store.progress().settle();
+                store.progress().request_checkpoint();
             }
         }
     });
@@ -578,13 +618,13 @@ fn a_read_never_returns_less_than_what_was_confirmed_before() {
 }
 
 #[test]
-fn a_context_and_a_sealed_object_show_only_what_is_durable() {
-    let rig = Rig::new();
-    let store = rig.open(MemoryIndex::default(), true);
-    let key = place("a");
+fn read_context_and_read_sealed_return_only_the_durable_version() {
+    let fixture = Fixture::new();
+    let store = fixture.open(MemoryIndex::default(), true);
+    let key = index_key("a");
     put(&store, "a", "old").durable_blocking().unwrap();
     let old = store.read(&key).unwrap().unwrap();
-    rig.gate.set(true);
+    fixture.faults.set_syncs_blocked(true);
     let mut pending = put(&store, "a", "new");
     assert_eq!(
         text_of(&pending.take_sealed().unwrap().open(&key).unwrap()),
@@ -595,22 +635,22 @@ fn a_context_and_a_sealed_object_show_only_what_is_durable() {
         store.read_sealed(&key).unwrap(),
         Some(Sealed::of(&key, &old))
     );
-    rig.gate.set(false);
+    fixture.faults.set_syncs_blocked(false);
     pending.durable_blocking().unwrap();
     assert_ne!(store.read_context(&key).unwrap().unwrap(), old.context);
 }
 
 #[test]
-fn sealed_bytes_do_not_replace_what_only_this_node_holds() {
-    let rigs = [Rig::new(), Rig::new()];
-    let [here, there] = rigs
+fn merging_a_sealed_object_keeps_local_siblings() {
+    let fixtures = [Fixture::new(), Fixture::new()];
+    let [local, remote] = fixtures
         .each_ref()
-        .map(|rig| rig.open(MemoryIndex::default(), true));
-    put(&here, "both", "1").durable_blocking().unwrap();
-    for (name, values) in [("both", 2), ("theirs", 1)] {
-        let key = place(name);
-        let sealed = put(&there, name, "2").take_sealed().unwrap();
-        let merging = here
+        .map(|fixture| fixture.open(MemoryIndex::default(), true));
+    put(&local, "both", "1").durable_blocking().unwrap();
+    for (name, sibling_count) in [("both", 2), ("theirs", 1)] {
+        let key = index_key(name);
+        let sealed = put(&remote, name, "2").take_sealed().unwrap();
+        let merge_result = local
             .merge_sealed(
                 &key,
                 &sealed.open(&key).unwrap(),
@@ -619,14 +659,17 @@ fn sealed_bytes_do_not_replace_what_only_this_node_holds() {
                 0,
             )
             .unwrap();
-        merging.pending.unwrap().durable_blocking().unwrap();
-        let stored = here.read(&key).unwrap().unwrap();
-        assert_eq!((stored.siblings.len(), stored.top()), (values, merging.top));
+        merge_result.pending.unwrap().durable_blocking().unwrap();
+        let stored = local.read(&key).unwrap().unwrap();
+        assert_eq!(
+            (stored.siblings.len(), stored.highest_version()),
+            (sibling_count, merge_result.highest_version)
+        );
     }
 }
 
-/// An object whose only value another node wrote.
-fn foreign_object(text: &str) -> Object {
+/// An object with one value, written by another node.
+fn remote_object_with(text: &str) -> Object {
     let mut object = Object::default();
     add_value(&mut object, dot_of(2, 1), text.as_bytes());
     object
@@ -634,27 +677,44 @@ fn foreign_object(text: &str) -> Object {
 
 #[test]
 fn a_replacement_drops_a_sibling_that_a_merge_would_keep() {
-    let rig = Rig::new();
-    let store = rig.open(MemoryIndex::default(), true);
+    let fixture = Fixture::new();
+    let store = fixture.open(MemoryIndex::default(), true);
     put(&store, "k", "purged ").durable_blocking().unwrap();
 
-    assert_written(store.merge(&place("k"), &foreign_object("new"), Kind::Siblings, 0));
+    assert_written(store.merge(
+        &index_key("k"),
+        &remote_object_with("new"),
+        Kind::Siblings,
+        0,
+    ));
     assert_eq!(read(&store, "k").as_deref(), Some("purged new"));
 
-    let replaced = store.replace(&place("k"), Some(foreign_object("new")), Kind::Siblings, 0);
+    let replaced = store.replace(
+        &index_key("k"),
+        Some(remote_object_with("new")),
+        Kind::Siblings,
+        0,
+    );
     assert_written(replaced);
     assert_eq!(read(&store, "k").as_deref(), Some("new"));
     store.close();
 }
 
 #[test]
-fn a_large_replacement_stays_out_of_the_disk_reserve() {
-    let rig = Rig::new();
-    let store = rig.open_sized(MemoryIndex::default(), true, SIZES);
+fn a_large_replacement_is_refused_when_disk_space_is_short() {
+    let fixture = Fixture::new();
+    let store = fixture.open_sized(MemoryIndex::default(), true, SIZES);
     put(&store, "k", "old").durable_blocking().unwrap();
     store.set_short_of_space(true);
 
-    let replace = |text: &str| store.replace(&place("k"), Some(foreign_object(text)), Kind::Lww, 0);
+    let replace = |text: &str| {
+        store.replace(
+            &index_key("k"),
+            Some(remote_object_with(text)),
+            Kind::Lww,
+            0,
+        )
+    };
     std::assert_matches!(replace(&"v".repeat(CHUNK_BYTES)), Err(StoreError::NoSpace));
     assert_eq!(read(&store, "k").as_deref(), Some("old"));
 
@@ -665,14 +725,14 @@ fn a_large_replacement_stays_out_of_the_disk_reserve() {
 
 #[test]
 fn a_page_of_a_purge_stays_cached_until_other_partitions_are_purged() {
-    let rig = Rig::new();
-    let store = rig.open_sized(MemoryIndex::default(), true, SIZES);
+    let fixture = Fixture::new();
+    let store = fixture.open_sized(MemoryIndex::default(), true, SIZES);
     let partition = PartitionId(0);
     let keys: Vec<_> = (0..500_u32)
         .map(|n| IndexKey::in_partition(partition, BucketId(1), &n.to_be_bytes()))
         .collect();
     for key in &keys {
-        let sealed = foreign_object("expired").encode(key);
+        let sealed = remote_object_with("expired").encode(key);
         store
             .shared
             .index

@@ -1,12 +1,13 @@
-//! Replaces a damaged journal by one with its readable records.
+//! Replaces a damaged journal with a new journal that holds its readable records.
 //!
-//! The new journal begins at the first group that the index lacks. Earlier groups are left out,
-//! because a replay of them without the missing ones would put older objects over newer.
+//! The new journal begins at the first group (batch of records) that the index lacks. Earlier
+//! groups are left out, because replaying them without the lost groups could overwrite newer
+//! objects with older ones.
 //!
 //! ```text
 //! journal.rebuild   being filled; removed when the repair is repeated
 //! journal.fresh     complete; replaces `journal` now or at the next start
-//! journal.lost-N    the damaged one
+//! journal.lost-N    the damaged journal, set aside
 //! ```
 
 use std::collections::BTreeSet;
@@ -30,18 +31,18 @@ use ringfort_base::rng;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 
-const UNFINISHED: &str = "rebuild";
-const FRESH: &str = "fresh";
+const UNFINISHED_EXTENSION: &str = "rebuild";
+const COMPLETE_EXTENSION: &str = "fresh";
 
-/// An interval of lost writes between two readable ones. The bounds are the times of the readable
-/// writes' versions, in wall milliseconds.
+/// An interval of lost writes between two readable writes. The bounds are the timestamps of those
+/// two writes, in wall-clock milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LostWrites {
     pub after_ms: Option<u64>,
     pub before_ms: Option<u64>,
 }
 
-/// A repair that has read the damaged journal, and changed nothing in it.
+/// A planned repair. The damaged journal has been read, but not changed.
 pub struct JournalRepair {
     pub lost_writes: Vec<LostWrites>,
     /// The keys whose last record is known to be damaged.
@@ -54,25 +55,27 @@ pub struct JournalRepair {
 }
 
 impl JournalRepair {
-    /// Returns `None` if the journal needs no repair. The index must have tables, or have been
-    /// replaced.
+    /// Plans a repair, or returns `None` if the journal needs none. If the index has lost all its
+    /// tables, it must be replaced before this call.
     pub fn plan(journal: &Path, index: &Path) -> Result<Option<Self>, OpenError> {
         let checkpoint = open::checkpoint_of(journal);
-        let (position, is_exact) = super::position_of_index(index, checkpoint)?;
+        let (position, summaries_match_index) = super::position_of_index(index, checkpoint)?;
 
         let disk = Arc::new(FsDisk::new(journal.to_owned()));
         match recovery::examine(&*disk, &mut |_, _| Ok(())) {
-            Ok((_, report)) if position.is_none_or(|next_group| next_group <= report.last + 1) => {
+            Ok((_, report))
+                if position.is_none_or(|next_group| next_group <= report.last_group + 1) =>
+            {
                 return Ok(None);
             }
             Ok(_) | Err(JournalError::Corrupt { .. }) => {}
             Err(error) => return Err(error.into()),
         }
-        Self::read(&disk, checkpoint, (position, is_exact)).map(Some)
+        Self::read(&disk, checkpoint, (position, summaries_match_index)).map(Some)
     }
 
-    /// Replaces an intact journal by one without the groups that the index holds, so that no
-    /// salvage brings their records back. Returns where the old one is kept.
+    /// Rewrites an intact journal without the groups that the index has applied, so that a later
+    /// salvage cannot restore their records. Returns the path to which the old journal was moved.
     pub fn drop_applied_groups(
         journal: &Path,
         index: &Path,
@@ -91,7 +94,7 @@ impl JournalRepair {
     fn read(
         disk: &Arc<FsDisk>,
         checkpoint: Option<u64>,
-        (position, is_exact): (Option<u64>, bool),
+        (position, summaries_match_index): (Option<u64>, bool),
     ) -> Result<Self, OpenError> {
         let salvage = salvage::read(disk)?;
         let first_group = match (position, checkpoint) {
@@ -110,29 +113,31 @@ impl JournalRepair {
                 .superblock
                 .map_or(0, |superblock| superblock.generation)
                 + 1,
-            is_derived_data_current: is_exact && checkpoint == Some(first_group),
+            is_derived_data_current: summaries_match_index && checkpoint == Some(first_group),
         };
-        repair.collect(salvage);
+        repair.collect_records_and_losses(salvage);
         Ok(repair)
     }
 
-    fn collect(&mut self, mut salvage: Salvage) {
+    fn collect_records_and_losses(&mut self, mut salvage: Salvage) {
         let end = JournalEnd::of(&salvage, self.first_group);
 
-        let earlier = salvage
+        let earlier_records = salvage
             .groups
             .range(..self.first_group)
             .rev()
             .flat_map(|(_, records)| records.iter().rev());
-        let mut last_ms = earlier.filter_map(|bytes| time_of(bytes)).next();
-        let mut open_loss = None;
+        let mut last_write_ms = earlier_records
+            .filter_map(|bytes| write_time_ms(bytes))
+            .next();
+        let mut unended_loss = None;
 
-        for number in self.first_group..end.next_group {
-            let Some(records) = salvage.groups.remove(&number) else {
-                let remnant = salvage.remnants.remove(&number);
+        for group_number in self.first_group..end.next_group {
+            let Some(records) = salvage.groups.remove(&group_number) else {
+                let remnant = salvage.damaged_groups.remove(&group_number);
                 if remnant.as_ref().is_none_or(|records| !records.is_empty()) {
-                    open_loss.get_or_insert(LostWrites {
-                        after_ms: last_ms,
+                    unended_loss.get_or_insert(LostWrites {
+                        after_ms: last_write_ms,
                         before_ms: None,
                     });
                 }
@@ -142,33 +147,37 @@ impl JournalRepair {
                 continue;
             };
 
-            // A copy from another node can be much older than the writes around it.
-            let newest_ms = records.iter().filter_map(|bytes| time_of(bytes)).max();
-            if newest_ms.is_some() && newest_ms >= last_ms {
-                if let Some(loss) = open_loss.take() {
+            // Use only timestamps that do not go backward, because a copy from another node can be
+            // much older than the writes around it.
+            let newest_ms = records
+                .iter()
+                .filter_map(|bytes| write_time_ms(bytes))
+                .max();
+            if newest_ms.is_some() && newest_ms >= last_write_ms {
+                if let Some(loss) = unended_loss.take() {
                     self.lost_writes.push(LostWrites {
                         before_ms: newest_ms,
                         ..loss
                     });
                 }
-                last_ms = newest_ms;
+                last_write_ms = newest_ms;
             }
 
             for bytes in records {
-                self.add(bytes);
+                self.add_record(bytes);
             }
         }
 
-        if end.is_lost {
-            open_loss.get_or_insert(LostWrites {
-                after_ms: last_ms,
+        if end.may_be_truncated {
+            unended_loss.get_or_insert(LostWrites {
+                after_ms: last_write_ms,
                 before_ms: None,
             });
         }
-        self.lost_writes.extend(open_loss);
+        self.lost_writes.extend(unended_loss);
     }
 
-    fn add(&mut self, bytes: Vec<u8>) {
+    fn add_record(&mut self, bytes: Vec<u8>) {
         if let Some((key, _)) = record::decode(&bytes)
             .as_ref()
             .and_then(JournalRecord::change)
@@ -178,8 +187,8 @@ impl JournalRepair {
         }
     }
 
-    /// Takes a record of a damaged group if it is an object, whose own checksum covers it and its
-    /// key.
+    /// Adds a record of a damaged group if it holds an intact object. Only objects can be verified,
+    /// because each has its own checksum, which also covers its key.
     fn add_unverified(&mut self, bytes: Vec<u8>) {
         let Some(JournalRecord::Object { key, object }) = record::decode(&bytes) else {
             return;
@@ -189,25 +198,26 @@ impl JournalRepair {
         };
 
         if Object::decode(&key, object).is_ok() {
-            self.add(bytes);
+            self.add_record(bytes);
         } else {
             self.lost_keys.insert(key);
         }
     }
 
-    /// Writes the new journal and puts it in place. Returns where the damaged one is kept.
+    /// Writes the new journal and puts it in place. Returns the path to which the damaged journal
+    /// was moved.
     pub fn install(self, journal: &Path, index: &Path, owner: Owner) -> Result<PathBuf, OpenError> {
-        let io = |source| OpenError::Io {
+        let to_open_error = |source| OpenError::Io {
             doing: "replacing the damaged journal",
             source,
         };
-        let unfinished = journal.with_extension(UNFINISHED);
-        if unfinished.exists() {
-            fs::remove_dir_all(&unfinished).map_err(io)?;
+        let unfinished_dir = journal.with_extension(UNFINISHED_EXTENSION);
+        if unfinished_dir.exists() {
+            fs::remove_dir_all(&unfinished_dir).map_err(to_open_error)?;
         }
-        data_dir::make(&unfinished).map_err(io)?;
+        data_dir::create_private_dir(&unfinished_dir).map_err(to_open_error)?;
 
-        let tag = rng::nonzero_u64().map_err(io)?;
+        let tag = rng::nonzero_u64().map_err(to_open_error)?;
         let identity = JournalIdentity {
             cluster: owner.cluster,
             node: owner.node,
@@ -215,25 +225,27 @@ impl JournalRepair {
             tag,
         };
         let mut log = recovery::create_at(
-            Arc::new(FsDisk::new(unfinished.clone())),
+            Arc::new(FsDisk::new(unfinished_dir.clone())),
             SIZES,
             identity,
             self.first_group,
         )?;
         append_all(&mut log, &self.records)?;
         log.close()?;
-        copy_other_files(journal, &unfinished).map_err(io)?;
+        copy_other_files(journal, &unfinished_dir).map_err(to_open_error)?;
 
-        // The field indexes and the summaries rely on a replay of the same groups as before.
+        // The field indexes and the summaries are valid only if the replay begins at the same group
+        // as before. Otherwise they must be rebuilt.
         if !self.is_derived_data_current {
             indexer::remove_tree(&index.join(open::FIELDS_DIR))?;
             super::advance_position(index, open::checkpoint_of(journal), self.first_group)?;
-            summaries::remove_saved(&index.join(directory::DB))?;
+            summaries::remove_saved(&index.join(directory::DB_DIR))?;
         }
 
-        fs::rename(&unfinished, journal.with_extension(FRESH)).map_err(io)?;
-        let aside = finish_replacement(journal).map_err(io)?;
-        Ok(aside.unwrap_or_else(|| journal.to_owned()))
+        fs::rename(&unfinished_dir, journal.with_extension(COMPLETE_EXTENSION))
+            .map_err(to_open_error)?;
+        let old_journal_path = finish_replacement(journal).map_err(to_open_error)?;
+        Ok(old_journal_path.unwrap_or_else(|| journal.to_owned()))
     }
 }
 
@@ -241,41 +253,42 @@ impl JournalRepair {
 struct JournalEnd {
     next_group: u64,
     /// Whether later groups may have existed.
-    is_lost: bool,
+    may_be_truncated: bool,
 }
 
 impl JournalEnd {
     fn of(salvage: &Salvage, first_group: u64) -> Self {
-        let last_seen = salvage
+        let last_seen_group = salvage
             .groups
             .keys()
-            .chain(salvage.remnants.keys())
+            .chain(salvage.damaged_groups.keys())
             .max()
             .copied()
             .unwrap_or(0);
-        let durable = salvage
+        let last_durable_group = salvage
             .superblock
             .map_or(0, |superblock| superblock.durable_group);
-        let next_group = last_seen.max(durable) + 1;
+        let next_group = last_seen_group.max(last_durable_group) + 1;
 
-        // Nothing follows an orderly stop. If the index is further, this superblock is an older
-        // copy.
-        let is_closed = salvage
+        // After a clean shutdown there are no later groups. But if the index is ahead of the
+        // superblock, the superblock is an older copy, and proves nothing.
+        let was_closed_cleanly = salvage
             .superblock
-            .is_some_and(|superblock| superblock.clean)
-            && durable + 1 >= first_group;
-        let is_lost = !is_closed
-            && (salvage.has_cut_segment
-                || last_seen + 1 < first_group.max(durable + 1)
-                || last_seen == 0);
+            .is_some_and(|superblock| superblock.is_closed_cleanly)
+            && last_durable_group + 1 >= first_group;
+        let may_be_truncated = !was_closed_cleanly
+            && (salvage.has_truncated_segment
+                || last_seen_group + 1 < first_group.max(last_durable_group + 1)
+                || last_seen_group == 0);
         Self {
             next_group,
-            is_lost,
+            may_be_truncated,
         }
     }
 }
 
-/// Without a position, only the groups after the last missing one are safe to replay.
+/// The first group of the last unbroken run of groups. If the index's position is unknown, only
+/// that run is safe to replay.
 fn start_of_last_run(salvage: &Salvage) -> u64 {
     let mut numbers = salvage.groups.keys().rev();
     numbers
@@ -284,7 +297,7 @@ fn start_of_last_run(salvage: &Salvage) -> u64 {
         .unwrap_or(1)
 }
 
-fn time_of(record: &[u8]) -> Option<u64> {
+fn write_time_ms(record: &[u8]) -> Option<u64> {
     let JournalRecord::Object { key, object } = record::decode(record)? else {
         return None;
     };
@@ -309,7 +322,7 @@ fn append_all(log: &mut Log<FsDisk>, mut records: &[Vec<u8>]) -> Result<(), Jour
     Ok(())
 }
 
-/// Copies the marks and the node's other state files, which share the journal's directory.
+/// Copies the node's other state files, such as `marks`, which share the journal's directory.
 fn copy_other_files(from: &Path, to: &Path) -> io::Result<()> {
     for entry in fs::read_dir(from)? {
         let entry = entry?;
@@ -321,28 +334,29 @@ fn copy_other_files(from: &Path, to: &Path) -> io::Result<()> {
         });
 
         if !is_journal && entry.file_type()?.is_file() {
-            data_dir::write_whole(&to.join(name), &fs::read(entry.path())?)?;
+            data_dir::write_atomically(&to.join(name), &fs::read(entry.path())?)?;
         }
     }
     Ok(())
 }
 
-/// Puts a complete new journal in place, if there is one. Call it before anything reads the
-/// journal's directory. Returns where the damaged one is kept.
+/// Puts a complete new journal in place, if there is one. Must be called before anything reads the
+/// journal's directory. Returns the path to which the damaged journal was moved.
 pub fn finish_replacement(journal: &Path) -> io::Result<Option<PathBuf>> {
-    let fresh = journal.with_extension(FRESH);
-    if !fresh.try_exists()? {
+    let new_journal_path = journal.with_extension(COMPLETE_EXTENSION);
+    if !new_journal_path.try_exists()? {
         return Ok(None);
     }
 
-    // After an interruption the directory may be the empty one that every start creates.
+    // If an earlier attempt was interrupted after it moved the damaged journal, the directory is
+    // empty: startup has just created it.
     let is_empty = fs::read_dir(journal)?.next().is_none();
-    let aside = if is_empty {
+    let old_journal_path = if is_empty {
         None
     } else {
         Some(data_dir::set_aside(journal)?)
     };
-    fs::rename(&fresh, journal)?;
+    fs::rename(&new_journal_path, journal)?;
     data_dir::sync_parent(journal)?;
-    Ok(aside)
+    Ok(old_journal_path)
 }

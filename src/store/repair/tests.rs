@@ -1,4 +1,5 @@
-//! Damages the files of a real store, and compares what it serves afterwards with a model.
+//! Damages the files of a real store, and compares what it serves afterwards with the versions that
+//! were written.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -25,7 +26,7 @@ use ringfort_base::time;
 use ringfort_proto::kv::index::{self, Definition, IndexResponse, Search, Selection, Type};
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::{Content, Object, Sibling, Stamp};
-use ringfort_proto::kv::rows::{Partitions, Way};
+use ringfort_proto::kv::rows::{Partitions, ScanOrder};
 use ringfort_proto::kv::strong::cell::{self, Ballot};
 
 const OWNER: Owner = Owner {
@@ -35,7 +36,7 @@ const OWNER: Owner = Owner {
 };
 const BUCKET: BucketId = BucketId(1);
 const TIMEOUT: Duration = Duration::from_secs(60);
-const TABLES: &str = "index/db/keyspaces/1/tables";
+const TABLES_DIR: &str = "index/db/keyspaces/1/tables";
 
 fn key(number: u32) -> IndexKey {
     IndexKey::new(BUCKET, &Key::new(format!("key-{number}").into()).unwrap())
@@ -52,7 +53,7 @@ fn object(number: u32, version: u64) -> Object {
         content_type: String::new(),
         body,
     };
-    cell::plain(Sibling {
+    cell::value_to_object(Sibling {
         dot: Ballot::ZERO.dot,
         stamp: Stamp(version << 24),
         expires_ms: None,
@@ -61,22 +62,22 @@ fn object(number: u32, version: u64) -> Object {
 }
 
 /// A data directory, and the last version of each key that was written to it.
-struct Site {
+struct DataDir {
     dir: tempfile::TempDir,
     versions: BTreeMap<u32, u64>,
 }
 
-impl Site {
+impl DataDir {
     fn new() -> Self {
-        let site = Self {
+        let data_dir = Self {
             dir: tempfile::tempdir().unwrap(),
             versions: BTreeMap::new(),
         };
         ["journal", "index"]
             .iter()
-            .for_each(|name| fs::create_dir(site.path(name)).unwrap());
+            .for_each(|name| fs::create_dir(data_dir.path(name)).unwrap());
 
-        let store = site
+        let store = data_dir
             .open_as(Owner {
                 is_first_start: true,
                 ..OWNER
@@ -84,17 +85,17 @@ impl Site {
             .unwrap();
         scrub(&store);
         store.close_and_wait();
-        site
+        data_dir
     }
 
-    /// Two tables with 600 keys, of which the newer has overwritten 100 and added 5. The journal
-    /// has none of them.
+    /// A store with 600 keys in two tables. The newer table overwrites 100 keys and adds 5. The
+    /// journal has none of these writes.
     fn with_two_tables() -> Self {
-        let mut site = Self::new();
-        site.run(|site, store| site.write(store, 0..595, 1));
-        site.run(|site, store| site.write(store, (0..100).chain(595..600), 2));
-        site.forget_journal();
-        site
+        let mut data_dir = Self::new();
+        data_dir.run(|data_dir, store| data_dir.write(store, 0..595, 1));
+        data_dir.run(|data_dir, store| data_dir.write(store, (0..100).chain(595..600), 2));
+        data_dir.drop_checkpointed_groups();
+        data_dir
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -117,11 +118,11 @@ impl Site {
         result
     }
 
-    /// Ends without a checkpoint, as a kill does.
+    /// Runs `work`, and stops without a checkpoint, as in a crash.
     fn run_and_crash(&mut self, work: impl FnOnce(&mut Self, &DiskStore)) {
-        self.run(|site, store| {
+        self.run(|data_dir, store| {
             store.progress().suspend_checkpoints(true);
-            work(site, store);
+            work(data_dir, store);
         });
     }
 
@@ -135,34 +136,35 @@ impl Site {
         };
         let pending: Vec<_> = store
             .journal()
-            .together(|| numbers.into_iter().map(submit).collect());
+            .batch_submissions(|| numbers.into_iter().map(submit).collect());
         pending
             .into_iter()
             .for_each(|pending| pending.durable_blocking().unwrap());
     }
 
-    /// Leaves only the groups after the checkpoint, as on a site that has written much since.
-    fn forget_journal(&self) {
+    /// Drops the journal groups before the checkpoint, as happens on a node that has written much
+    /// since.
+    fn drop_checkpointed_groups(&self) {
         let disk = Arc::new(FsDisk::new(self.path("journal")));
-        let old = recovery::read_superblock(&*disk).unwrap().unwrap();
+        let superblock = recovery::read_superblock(&*disk).unwrap().unwrap();
         fs::remove_dir_all(self.path("journal")).unwrap();
         fs::create_dir(self.path("journal")).unwrap();
 
         let journal_identity = recovery::JournalIdentity {
-            cluster: old.cluster,
-            node: old.node,
+            cluster: superblock.cluster,
+            node: superblock.node,
             generation: 1,
-            tag: old.tag,
+            tag: superblock.tag,
         };
-        recovery::create_at(disk, SIZES, journal_identity, old.proven.group)
+        recovery::create_at(disk, SIZES, journal_identity, superblock.checkpoint.group)
             .unwrap()
             .close()
             .unwrap();
     }
 
-    /// The oldest first.
+    /// The paths of the index's tables, oldest first.
     fn tables(&self) -> Vec<PathBuf> {
-        let mut tables: Vec<_> = fs::read_dir(self.path(TABLES))
+        let mut tables: Vec<_> = fs::read_dir(self.path(TABLES_DIR))
             .unwrap()
             .map(|file| file.unwrap().path())
             .collect();
@@ -179,7 +181,8 @@ impl Site {
         copy
     }
 
-    /// The keys that answer `corrupt`. All others must have their last version.
+    /// The keys whose read fails with `Corrupt`. Asserts that all other keys have their last
+    /// version.
     fn corrupt_keys(&self, store: &DiskStore) -> BTreeSet<u32> {
         let is_corrupt = |(number, version): &(&u32, &u64)| match store.read(&key(**number)) {
             Err(StoreError::Corrupt { .. }) => true,
@@ -204,7 +207,7 @@ impl Site {
         let read = |number: &u32| store.read(&key(*number)).unwrap();
         let absent = self.versions.keys().filter(|number| read(number).is_none());
         let is_outdated = |(number, version): &(&u32, &u64)| {
-            read(number).is_some_and(|it| *it != object(**number, **version))
+            read(number).is_some_and(|stored| *stored != object(**number, **version))
         };
         (
             absent.copied().collect(),
@@ -223,15 +226,15 @@ impl Site {
         ));
         let plan = || JournalRepair::plan(&self.path("journal"), &self.path("index")).unwrap();
 
-        let (repair, unchanged) = (plan().unwrap(), plan().unwrap());
+        let (repair, identical_plan) = (plan().unwrap(), plan().unwrap());
         repair
             .install(&self.path("journal"), &self.path("index"), OWNER)
             .unwrap();
         assert!(plan().is_none());
-        unchanged
+        identical_plan
     }
 
-    fn segment(&self) -> PathBuf {
+    fn first_segment_path(&self) -> PathBuf {
         self.path("journal/000000000001.seg")
     }
 }
@@ -258,7 +261,7 @@ fn scrub(store: &DiskStore) {
     }
 }
 
-fn flip_at(path: &Path, offset: usize) {
+fn flip_bit_at(path: &Path, offset: usize) {
     let mut bytes = fs::read(path).unwrap();
     bytes[offset] ^= 1;
     fs::write(path, bytes).unwrap();
@@ -272,7 +275,7 @@ fn offset_of(path: &Path, text: &str) -> usize {
         .unwrap()
 }
 
-fn cut(path: &Path, len: u64) {
+fn truncate(path: &Path, len: u64) {
     fs::File::options()
         .write(true)
         .open(path)
@@ -281,7 +284,7 @@ fn cut(path: &Path, len: u64) {
         .unwrap();
 }
 
-/// Does what the scrubber does when it finds damaged tables.
+/// Checks the tables and salvages the damaged ones, as the node's background scrub does.
 fn salvage(store: &DiskStore) {
     let mut damaged = BTreeSet::new();
     for check in PartitionId::all()
@@ -291,10 +294,10 @@ fn salvage(store: &DiskStore) {
         let CheckId::Table(id) = check.id() else {
             continue;
         };
-        let mut rest = Some(check);
-        while let Some(check) = rest.take() {
+        let mut remaining_check = Some(check);
+        while let Some(check) = remaining_check.take() {
             match store.check_page(check) {
-                Ok((_, next)) => rest = next,
+                Ok((_, next)) => remaining_check = next,
                 Err(_) => _ = damaged.insert(id),
             }
         }
@@ -304,10 +307,10 @@ fn salvage(store: &DiskStore) {
     scrub(store);
 }
 
-fn wait_until(what: &str, is_true: impl Fn() -> bool) {
+fn wait_until(description: &str, condition: impl Fn() -> bool) {
     let deadline = time::mono() + TIMEOUT;
-    while !is_true() {
-        assert!(time::mono() < deadline, "{what}");
+    while !condition() {
+        assert!(time::mono() < deadline, "{description}");
         std::thread::park_timeout(Duration::from_millis(2));
     }
 }
@@ -322,18 +325,18 @@ fn town_index() -> index::Index {
     )
 }
 
-/// The rows of the field index, once it is built.
-fn rows(store: &DiskStore) -> usize {
-    store.keep_indexes(vec![town_index()]);
+/// Waits until the field index is built, and counts its rows.
+fn count_index_rows(store: &DiskStore) -> usize {
+    store.set_field_indexes(vec![town_index()]);
     wait_until("the index", || {
-        store.fields().built(&town_index()) == Partitions::ALL
+        store.fields().built_partitions(&town_index()) == Partitions::ALL
     });
     store
         .progress()
-        .wait_for(store.journal().durable(), time::mono() + TIMEOUT)
+        .wait_for(store.journal().durable_sequence(), time::mono() + TIMEOUT)
         .unwrap();
 
-    let span = Selection::default().span(Way::Forward);
+    let span = Selection::default().span(ScanOrder::Forward);
     let search = Search {
         index: town_index(),
         partitions: Partitions::ALL,
@@ -348,32 +351,32 @@ fn rows(store: &DiskStore) -> usize {
 }
 
 #[test]
-fn a_table_that_lost_its_last_byte_costs_no_key() {
-    let mut site = Site::with_two_tables();
-    for table in site.tables() {
-        cut(&table, fs::metadata(&table).unwrap().len() - 1);
+fn truncating_the_last_byte_of_a_table_loses_no_key() {
+    let mut data_dir = DataDir::with_two_tables();
+    for table in data_dir.tables() {
+        truncate(&table, fs::metadata(&table).unwrap().len() - 1);
     }
 
-    for _start in 0..2 {
-        site.run(|site, store| {
-            assert!(site.corrupt_keys(store).is_empty() && store.gaps().is_empty())
+    for _restart in 0..2 {
+        data_dir.run(|data_dir, store| {
+            assert!(data_dir.corrupt_keys(store).is_empty() && store.gaps().is_empty())
         });
     }
 }
 
 #[test]
-fn a_deleted_table_costs_its_own_keys_and_their_older_values_come_back_only_on_request() {
-    let mut site = Site::with_two_tables();
-    fs::remove_file(site.tables().pop().unwrap()).unwrap();
+fn a_deleted_table_loses_its_keys_and_older_values_return_only_once_the_loss_is_accepted() {
+    let mut data_dir = DataDir::with_two_tables();
+    fs::remove_file(data_dir.tables().pop().unwrap()).unwrap();
     let in_table: BTreeSet<u32> = (0..100).chain(595..600).collect();
 
-    for _start in 0..2 {
-        let corrupt = site.run(|site, store| site.corrupt_keys(store));
+    for _restart in 0..2 {
+        let corrupt = data_dir.run(|data_dir, store| data_dir.corrupt_keys(store));
         assert!(corrupt.is_superset(&in_table), "{corrupt:?}");
         assert!(corrupt.len() < 110, "{corrupt:?}");
     }
 
-    let lost = LostKeys::find(&site.path("journal"), &site.path("index"), OWNER).unwrap();
+    let lost = LostKeys::find(&data_dir.path("journal"), &data_dir.path("index"), OWNER).unwrap();
     for number in &in_table {
         assert!(
             lost.gaps
@@ -381,26 +384,28 @@ fn a_deleted_table_costs_its_own_keys_and_their_older_values_come_back_only_on_r
                 .any(|gap| gap.hides_newer && gap.contains(key(*number).as_bytes()))
         );
     }
-    lost.accept(&site.path("index")).unwrap();
+    lost.accept(&data_dir.path("index")).unwrap();
     let expected = ((595..600).collect(), (0..100).collect());
-    site.run(|site, store| assert_eq!(site.absent_and_outdated(store), expected));
+    data_dir.run(|data_dir, store| assert_eq!(data_dir.absent_and_outdated(store), expected));
 }
 
 #[test]
-fn the_journal_gives_back_what_it_still_has_of_a_deleted_table() {
-    let mut site = Site::with_two_tables();
-    site.run(|site, store| site.write(store, 50..150, 3));
-    fs::remove_file(site.tables().pop().unwrap()).unwrap();
+fn the_keys_of_a_deleted_table_are_restored_from_the_journal() {
+    let mut data_dir = DataDir::with_two_tables();
+    data_dir.run(|data_dir, store| data_dir.write(store, 50..150, 3));
+    fs::remove_file(data_dir.tables().pop().unwrap()).unwrap();
 
-    site.run(|site, store| assert!(site.corrupt_keys(store).is_empty() && store.gaps().is_empty()));
+    data_dir.run(|data_dir, store| {
+        assert!(data_dir.corrupt_keys(store).is_empty() && store.gaps().is_empty())
+    });
 }
 
 #[test]
-fn a_lost_list_of_tables_costs_no_key() {
-    let whole = Site::with_two_tables();
+fn losing_the_index_metadata_loses_no_key() {
+    let undamaged = DataDir::with_two_tables();
     for name in ["keyspaces/1/current", "keyspaces/0", "version", "lock"] {
-        let mut site = whole.copy();
-        let path = site.path("index/db").join(name);
+        let mut data_dir = undamaged.copy();
+        let path = data_dir.path("index/db").join(name);
         if path.is_dir() {
             fs::remove_dir_all(path)
         } else {
@@ -408,47 +413,49 @@ fn a_lost_list_of_tables_costs_no_key() {
         }
         .unwrap();
 
-        site.run(|site, store| {
+        data_dir.run(|data_dir, store| {
             assert!(
-                site.corrupt_keys(store).is_empty() && store.gaps().is_empty(),
+                data_dir.corrupt_keys(store).is_empty() && store.gaps().is_empty(),
                 "{name}"
             )
         });
-        site.run(|site, store| site.write(store, 0..3, 3));
-        site.run(|site, store| assert!(site.corrupt_keys(store).is_empty(), "{name}"));
+        data_dir.run(|data_dir, store| data_dir.write(store, 0..3, 3));
+        data_dir.run(|data_dir, store| assert!(data_dir.corrupt_keys(store).is_empty(), "{name}"));
     }
 }
 
 #[test]
-fn an_older_list_of_tables_does_not_cost_the_newer_tables() {
-    let mut site = Site::with_two_tables();
-    let older = site.copy();
-    site.run(|site, store| site.write(store, 50..150, 3));
-    site.forget_journal();
+fn restoring_an_older_table_list_does_not_lose_newer_tables() {
+    let mut data_dir = DataDir::with_two_tables();
+    let older = data_dir.copy();
+    data_dir.run(|data_dir, store| data_dir.write(store, 50..150, 3));
+    data_dir.drop_checkpointed_groups();
     copy_files(
         &older.path("index/db/keyspaces/1"),
-        &site.path("index/db/keyspaces/1"),
+        &data_dir.path("index/db/keyspaces/1"),
     );
 
-    site.run(|site, store| assert!(site.corrupt_keys(store).is_empty() && store.gaps().is_empty()));
+    data_dir.run(|data_dir, store| {
+        assert!(data_dir.corrupt_keys(store).is_empty() && store.gaps().is_empty())
+    });
 }
 
 #[test]
-fn an_older_index_is_caught_up_from_the_journal_or_else_serves_nothing_outdated() {
-    let mut site = Site::new();
-    site.run(|site, store| site.write(store, 0..600, 1));
-    let older = site.copy();
-    site.run(|site, store| site.write(store, 50..150, 3));
-    fs::remove_dir_all(site.path("index")).unwrap();
-    copy_files(&older.path("index"), &site.path("index"));
+fn an_older_index_catches_up_from_the_journal_or_reports_every_key_as_corrupt() {
+    let mut data_dir = DataDir::new();
+    data_dir.run(|data_dir, store| data_dir.write(store, 0..600, 1));
+    let older = data_dir.copy();
+    data_dir.run(|data_dir, store| data_dir.write(store, 50..150, 3));
+    fs::remove_dir_all(data_dir.path("index")).unwrap();
+    copy_files(&older.path("index"), &data_dir.path("index"));
 
-    let mut without_journal = site.copy();
-    without_journal.forget_journal();
-    site.run(|site, store| assert!(site.corrupt_keys(store).is_empty()));
-    for _start in 0..2 {
-        without_journal.run(|site, store| {
+    let mut without_journal = data_dir.copy();
+    without_journal.drop_checkpointed_groups();
+    data_dir.run(|data_dir, store| assert!(data_dir.corrupt_keys(store).is_empty()));
+    for _restart in 0..2 {
+        without_journal.run(|data_dir, store| {
             assert_eq!(
-                (site.corrupt_keys(store).len(), store.gaps().all().len()),
+                (data_dir.corrupt_keys(store).len(), store.gaps().all().len()),
                 (600, 256)
             )
         });
@@ -456,37 +463,39 @@ fn an_older_index_is_caught_up_from_the_journal_or_else_serves_nothing_outdated(
 }
 
 #[test]
-fn a_flipped_bit_costs_the_keys_of_its_block_and_uncovers_no_older_value() {
-    let whole = Site::with_two_tables();
+fn a_flipped_bit_loses_only_its_block_and_exposes_no_older_value() {
+    let undamaged = DataDir::with_two_tables();
     for round in 0..ringfort_test_deps::rounds(8, 200) {
-        let mut site = whole.copy();
-        let table = site.tables().remove(usize::try_from(round % 2).unwrap());
+        let mut data_dir = undamaged.copy();
+        let table = data_dir
+            .tables()
+            .remove(usize::try_from(round % 2).unwrap());
         let len = fs::metadata(&table).unwrap().len();
-        flip_at(
+        flip_bit_at(
             &table,
             usize::try_from(xxh3_64_with_seed(b"offset", round) % len).unwrap(),
         );
 
-        let corrupt = site.run(|site, store| {
+        let corrupt = data_dir.run(|data_dir, store| {
             salvage(store);
 
-            // A new key can share a Merkle leaf with a lost one.
+            // A new key that shares a Merkle leaf with a lost key also counts as lost, so skip it.
             let writable: Vec<_> = (1000..1020)
                 .filter(|number| !store.is_lost(&key(*number)))
                 .collect();
             assert!(writable.len() >= 18, "round {round}");
-            site.write(store, writable, 1);
-            site.corrupt_keys(store)
+            data_dir.write(store, writable, 1);
+            data_dir.corrupt_keys(store)
         });
         assert!(corrupt.len() < 25, "round {round}: {corrupt:?}");
 
-        LostKeys::find(&site.path("journal"), &site.path("index"), OWNER)
+        LostKeys::find(&data_dir.path("journal"), &data_dir.path("index"), OWNER)
             .unwrap()
-            .accept(&site.path("index"))
+            .accept(&data_dir.path("index"))
             .unwrap();
-        site.run(|site, store| {
+        data_dir.run(|data_dir, store| {
             assert_eq!(
-                site.absent_and_outdated(store),
+                data_dir.absent_and_outdated(store),
                 (corrupt, BTreeSet::new()),
                 "round {round}"
             )
@@ -495,105 +504,112 @@ fn a_flipped_bit_costs_the_keys_of_its_block_and_uncovers_no_older_value() {
 }
 
 #[test]
-fn a_merge_that_meets_a_damaged_table_waits_for_the_salvage_while_writes_go_on() {
-    let mut site = Site::with_two_tables();
-    let table = site.tables().remove(0);
-    flip_at(&table, offset_of(&table, "\"300/1|"));
+fn a_damaged_table_suspends_merges_until_the_salvage_but_not_writes() {
+    let mut data_dir = DataDir::with_two_tables();
+    let table = data_dir.tables().remove(0);
+    flip_bit_at(&table, offset_of(&table, "\"300/1|"));
 
-    site.run(|site, store| {
-        let mut next = 1000;
-        let mut flush = |site: &mut Site| {
-            let before = site.tables().pop();
-            let fresh: Vec<_> = (next..next + 50)
+    data_dir.run(|data_dir, store| {
+        let mut next_key_number = 1000;
+        let mut flush = |data_dir: &mut DataDir| {
+            let newest_table = data_dir.tables().pop();
+            let new_keys: Vec<_> = (next_key_number..next_key_number + 50)
                 .filter(|number| !store.is_lost(&key(*number)))
                 .collect();
-            next += 50;
-            site.write(store, fresh, 1);
-            store.progress().settle();
-            wait_until("a flush", || site.tables().pop() != before);
+            next_key_number += 50;
+            data_dir.write(store, new_keys, 1);
+            store.progress().request_checkpoint();
+            wait_until("a flush", || data_dir.tables().pop() != newest_table);
         };
 
         assert!(store.read(&key(300)).is_err());
-        (0..25).for_each(|_| flush(site));
+        (0..25).for_each(|_| flush(data_dir));
         assert!(store.are_merges_suspended());
         assert!(store.progress().failure().is_none());
 
         salvage(store);
-        wait_until("a merge", || site.tables().len() < 5);
-        let corrupt = site.corrupt_keys(store);
+        wait_until("a merge", || data_dir.tables().len() < 5);
+        let corrupt = data_dir.corrupt_keys(store);
         assert!(corrupt.contains(&300), "{corrupt:?}");
         assert!(corrupt.len() < 25, "{corrupt:?}");
     });
 }
 
 #[test]
-fn a_cut_before_the_checkpoint_loses_nothing_and_puts_no_older_value_back() {
-    let mut site = Site::new();
-    site.run(|site, store| {
-        site.write(store, 0..20, 1);
-        site.write(store, 0..20, 2);
+fn truncating_the_journal_before_its_checkpoint_loses_nothing() {
+    let mut data_dir = DataDir::new();
+    data_dir.run(|data_dir, store| {
+        data_dir.write(store, 0..20, 1);
+        data_dir.write(store, 0..20, 2);
     });
-    cut(&site.segment(), offset_of(&site.segment(), "\"0/2|") as u64);
+    truncate(
+        &data_dir.first_segment_path(),
+        offset_of(&data_dir.first_segment_path(), "\"0/2|") as u64,
+    );
 
-    let repair = site.repair_journal();
+    let repair = data_dir.repair_journal();
     assert!(repair.lost_writes.is_empty());
     assert!(repair.lost_keys.is_empty());
-    for _start in 0..2 {
-        site.run(|site, store| assert!(site.corrupt_keys(store).is_empty()));
+    for _restart in 0..2 {
+        data_dir.run(|data_dir, store| assert!(data_dir.corrupt_keys(store).is_empty()));
     }
 }
 
 #[test]
-fn a_damaged_record_costs_only_its_key_and_the_field_index_has_the_others() {
-    let mut site = Site::new();
-    site.run(|_, store| assert_eq!(rows(store), 0));
-    site.run_and_crash(|site, store| {
+fn a_damaged_record_loses_only_its_key_and_the_field_index_has_the_other_keys() {
+    let mut data_dir = DataDir::new();
+    data_dir.run(|_, store| assert_eq!(count_index_rows(store), 0));
+    data_dir.run_and_crash(|data_dir, store| {
         [0..10, 10..20, 20..30]
             .into_iter()
-            .for_each(|keys| site.write(store, keys, 1))
+            .for_each(|keys| data_dir.write(store, keys, 1))
     });
-    flip_at(&site.segment(), offset_of(&site.segment(), "\"15/1|"));
+    flip_bit_at(
+        &data_dir.first_segment_path(),
+        offset_of(&data_dir.first_segment_path(), "\"15/1|"),
+    );
 
-    let repair = site.repair_journal();
+    let repair = data_dir.repair_journal();
     assert_eq!(repair.lost_keys, [key(15)].into());
     assert_eq!(repair.lost_writes.len(), 1);
-    site.run(|site, store| {
+    data_dir.run(|data_dir, store| {
         assert_eq!(
-            site.absent_and_outdated(store),
+            data_dir.absent_and_outdated(store),
             ([15].into(), BTreeSet::new())
         );
-        assert_eq!(rows(store), 29);
+        assert_eq!(count_index_rows(store), 29);
     });
 }
 
 #[test]
 fn an_older_journal_is_refused_and_its_repair_keeps_the_newer_values() {
-    let mut site = Site::new();
-    site.run_and_crash(|site, store| site.write(store, 0..20, 1));
-    let older = site.copy();
-    site.run(|site, store| site.write(store, 0..20, 2));
-    copy_files(&older.path("journal"), &site.path("journal"));
+    let mut data_dir = DataDir::new();
+    data_dir.run_and_crash(|data_dir, store| data_dir.write(store, 0..20, 1));
+    let older = data_dir.copy();
+    data_dir.run(|data_dir, store| data_dir.write(store, 0..20, 2));
+    copy_files(&older.path("journal"), &data_dir.path("journal"));
 
     assert_eq!(
-        site.repair_journal().lost_writes.len(),
+        data_dir.repair_journal().lost_writes.len(),
         1,
         "what followed the last flush is unknown"
     );
-    site.run(|site, store| assert!(site.corrupt_keys(store).is_empty()));
+    data_dir.run(|data_dir, store| assert!(data_dir.corrupt_keys(store).is_empty()));
 }
 
 #[test]
 fn neither_the_cache_nor_a_frozen_scan_hides_a_lost_key() {
-    let mut site = Site::with_two_tables();
-    site.forget_journal();
-    site.run(|site, store| {
-        assert!(site.corrupt_keys(store).is_empty());
-        let table = site.tables().pop().unwrap();
-        flip_at(&table, 100);
+    let mut data_dir = DataDir::with_two_tables();
+    data_dir.drop_checkpointed_groups();
+    data_dir.run(|data_dir, store| {
+        assert!(data_dir.corrupt_keys(store).is_empty());
+        let table = data_dir.tables().pop().unwrap();
+        flip_bit_at(&table, 100);
         store.salvage_tables(&[table_id(&table)].into()).unwrap();
 
-        // The refill skips a key that is not lost.
-        let lost = site
+        // The cache must not hide the loss, because a refill from other replicas skips every key
+        // that appears intact.
+        let lost_key = data_dir
             .versions
             .keys()
             .map(|number| key(*number))
@@ -605,8 +621,8 @@ fn neither_the_cache_nor_a_frozen_scan_hides_a_lost_key() {
         let visit = &mut |_: &IndexKey, _| ControlFlow::Continue(());
         let scanned = store.scan_at(
             Some(&frozen),
-            lost.partition(),
-            lost.bucket(),
+            lost_key.partition(),
+            lost_key.bucket(),
             Bound::Unbounded,
             visit,
         );
@@ -615,81 +631,87 @@ fn neither_the_cache_nor_a_frozen_scan_hides_a_lost_key() {
 }
 
 #[test]
-fn no_salvage_takes_records_from_dropped_groups() {
-    let mut site = Site::new();
-    site.run(|site, store| site.write(store, 0..20, 1));
-    site.run(|site, store| site.write(store, 20..40, 1));
-    let end = || {
-        recovery::examine(&FsDisk::new(site.path("journal")), &mut |_, _| Ok(()))
+fn a_salvage_does_not_restore_records_from_dropped_groups() {
+    let mut data_dir = DataDir::new();
+    data_dir.run(|data_dir, store| data_dir.write(store, 0..20, 1));
+    data_dir.run(|data_dir, store| data_dir.write(store, 20..40, 1));
+    let last_group = || {
+        recovery::examine(&FsDisk::new(data_dir.path("journal")), &mut |_, _| Ok(()))
             .unwrap()
             .1
-            .last
+            .last_group
     };
-    let before = end();
-    JournalRepair::drop_applied_groups(&site.path("journal"), &site.path("index"), OWNER).unwrap();
-    assert!(end() + 1 >= before, "peers would see the journal go back");
+    let last_group_before = last_group();
+    JournalRepair::drop_applied_groups(&data_dir.path("journal"), &data_dir.path("index"), OWNER)
+        .unwrap();
+    assert!(
+        last_group() + 1 >= last_group_before,
+        "peers would see the journal go back"
+    );
 
-    site.run(|site, store| assert!(site.corrupt_keys(store).is_empty()));
-    fs::remove_file(site.tables().remove(0)).unwrap();
-    site.run(|site, store| assert!(!site.corrupt_keys(store).is_empty()));
+    data_dir.run(|data_dir, store| assert!(data_dir.corrupt_keys(store).is_empty()));
+    fs::remove_file(data_dir.tables().remove(0)).unwrap();
+    data_dir.run(|data_dir, store| assert!(!data_dir.corrupt_keys(store).is_empty()));
 }
 
 #[test]
-fn a_lost_superblock_costs_no_key_after_runs_without_a_write() {
-    let mut site = Site::with_two_tables();
-    site.forget_journal();
-    for _start in 0..3 {
-        site.run(|_, _| ());
+fn a_lost_superblock_loses_no_key_after_restarts_without_writes() {
+    let mut data_dir = DataDir::with_two_tables();
+    data_dir.drop_checkpointed_groups();
+    for _restart in 0..3 {
+        data_dir.run(|_, _| ());
     }
-    fs::remove_file(site.path("journal/superblock")).unwrap();
+    fs::remove_file(data_dir.path("journal/superblock")).unwrap();
 
-    assert!(site.repair_journal().lost_keys.is_empty());
-    site.run(|site, store| assert!(site.corrupt_keys(store).is_empty()));
+    assert!(data_dir.repair_journal().lost_keys.is_empty());
+    data_dir.run(|data_dir, store| assert!(data_dir.corrupt_keys(store).is_empty()));
 }
 
 #[test]
-fn a_replacement_of_the_journal_goes_on_after_an_interruption() {
+fn an_interrupted_journal_replacement_resumes() {
     for is_set_aside in [false, true] {
-        let mut site = Site::with_two_tables();
-        fs::rename(site.path("journal"), site.path("journal.fresh")).unwrap();
-        fs::create_dir(site.path("journal")).unwrap();
+        let mut data_dir = DataDir::with_two_tables();
+        fs::rename(data_dir.path("journal"), data_dir.path("journal.fresh")).unwrap();
+        fs::create_dir(data_dir.path("journal")).unwrap();
         if !is_set_aside {
-            fs::write(site.path("journal/superblock"), "damaged").unwrap();
+            fs::write(data_dir.path("journal/superblock"), "damaged").unwrap();
         }
 
         assert_eq!(
-            finish_replacement(&site.path("journal")).unwrap().is_none(),
+            finish_replacement(&data_dir.path("journal"))
+                .unwrap()
+                .is_none(),
             is_set_aside
         );
-        site.run(|site, store| assert!(site.corrupt_keys(store).is_empty()));
+        data_dir.run(|data_dir, store| assert!(data_dir.corrupt_keys(store).is_empty()));
     }
 }
 
 #[test]
-fn an_older_field_index_is_built_again_at_the_start_or_by_the_scrub() {
-    let mut site = Site::new();
-    site.run(|_, store| assert_eq!(rows(store), 0));
-    let older = site.copy();
-    site.run(|site, store| site.write(store, 0..20, 1));
-    let put_back = |site: &Site| {
-        fs::remove_dir_all(site.path("index/fields")).unwrap();
-        copy_files(&older.path("index/fields"), &site.path("index/fields"));
+fn an_older_field_index_is_rebuilt_at_startup_or_by_the_scrub() {
+    let mut data_dir = DataDir::new();
+    data_dir.run(|_, store| assert_eq!(count_index_rows(store), 0));
+    let older = data_dir.copy();
+    data_dir.run(|data_dir, store| data_dir.write(store, 0..20, 1));
+    let restore_older_field_index = |data_dir: &DataDir| {
+        fs::remove_dir_all(data_dir.path("index/fields")).unwrap();
+        copy_files(&older.path("index/fields"), &data_dir.path("index/fields"));
     };
 
-    let mut at_start = site.copy();
-    put_back(&at_start);
-    at_start.run(|_, store| assert_eq!(rows(store), 20));
+    let mut rebuilt_at_startup = data_dir.copy();
+    restore_older_field_index(&rebuilt_at_startup);
+    rebuilt_at_startup.run(|_, store| assert_eq!(count_index_rows(store), 20));
 
-    // As an index of 0.5.0, which records no position.
-    let tree = crate::index::fjall::FjallIndex::open(&site.path("index/db")).unwrap();
+    // Make the index look like one of release 0.5.0, which records no journal position.
+    let tree = crate::index::fjall::FjallIndex::open(&data_dir.path("index/db")).unwrap();
     tree.apply_one(key(99).as_bytes(), None).unwrap();
     tree.settle(time::mono() + TIMEOUT).unwrap();
     drop(tree);
-    put_back(&site);
-    site.run(|_, store| {
-        assert_eq!(rows(store), 0);
+    restore_older_field_index(&data_dir);
+    data_dir.run(|_, store| {
+        assert_eq!(count_index_rows(store), 0);
         scrub(store);
-        wait_until("a mismatch", || store.fields().mismatches() > 0);
-        assert_eq!(rows(store), 20);
+        wait_until("a mismatch", || store.fields().missing_row_rebuilds() > 0);
+        assert_eq!(count_index_rows(store), 20);
     });
 }

@@ -1,9 +1,10 @@
-//! Records which release takes the place of the installed program.
+//! Records which release has taken over from the installed program as the launcher, the first
+//! process of a node.
 //!
-//! The worker writes `slots/settled` once its release can no longer be rolled back. A launcher of
-//! an older release then writes `slots/launcher.json`, and executes that slot's program. The
-//! installed program reads both files for as long as it is installed, so their formats may only
-//! gain fields.
+//! The worker process writes `slots/settled` once its release can no longer be rolled back. A
+//! launcher of an older release then writes `slots/launcher.json`, and executes the program in that
+//! release's slot (directory). The installed program, however old, reads both files, so their
+//! formats may only gain fields.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -14,20 +15,20 @@ use serde::{Deserialize, Serialize};
 use crate::{data_dir, slots};
 use ringfort_base::release;
 
-/// A slot whose program has become the launcher, and so runs the commands too.
+/// A release whose program has become the launcher, and so also runs the command-line commands.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Takeover {
     pub release: String,
     /// The program that the service was started with.
     pub installed: PathBuf,
-    /// The inode and change time of the slot's program. No copy has them, so a command never runs a
-    /// program that came with somebody else's data directory.
+    /// The inode and change time of the slot's program. A copied file has different ones, so a
+    /// command never runs a program that came with somebody else's data directory.
     file: (u64, i64, i64),
 }
 
 impl Takeover {
-    pub fn new(data: &Path, release: &str, installed: PathBuf) -> io::Result<Self> {
-        let file = fs::metadata(slots::program(data, release))?;
+    pub fn new(data_path: &Path, release: &str, installed: PathBuf) -> io::Result<Self> {
+        let file = fs::metadata(slots::program_path(data_path, release))?;
         Ok(Self {
             release: release.to_owned(),
             installed,
@@ -37,48 +38,51 @@ impl Takeover {
 
     /// Returns `None` if the file is missing or unreadable. The launcher writes it again at its
     /// next start.
-    pub fn read(data: &Path) -> Option<Self> {
-        let takeover: Self = serde_json::from_slice(&fs::read(takeover_path(data)).ok()?).ok()?;
-        release::is_one(&takeover.release).then_some(takeover)
+    pub fn read(data_path: &Path) -> Option<Self> {
+        let takeover: Self =
+            serde_json::from_slice(&fs::read(takeover_path(data_path)).ok()?).ok()?;
+        release::is_valid(&takeover.release).then_some(takeover)
     }
 
-    pub fn write(&self, data: &Path) -> io::Result<()> {
-        if Self::read(data).as_ref() == Some(self) {
+    pub fn write(&self, data_path: &Path) -> io::Result<()> {
+        if Self::read(data_path).as_ref() == Some(self) {
             return Ok(());
         }
-        data_dir::write_whole(&takeover_path(data), &serde_json::to_vec(self)?)
+        data_dir::write_atomically(&takeover_path(data_path), &serde_json::to_vec(self)?)
     }
 
-    pub fn remove(data: &Path) -> io::Result<()> {
-        fs::remove_file(takeover_path(data))
+    pub fn remove(data_path: &Path) -> io::Result<()> {
+        fs::remove_file(takeover_path(data_path))
     }
 
     /// Whether the slot still has the same file that the launcher executed.
-    pub fn is_intact(&self, data: &Path) -> bool {
-        Self::new(data, &self.release, self.installed.clone()).is_ok_and(|now| now == *self)
+    pub fn is_intact(&self, data_path: &Path) -> bool {
+        Self::new(data_path, &self.release, self.installed.clone())
+            .is_ok_and(|current| current == *self)
     }
 }
 
 /// Returns the last release that can no longer be rolled back.
-pub fn settled(data: &Path) -> Option<String> {
-    fs::read_to_string(settled_path(data))
+pub fn settled_release(data_path: &Path) -> Option<String> {
+    fs::read_to_string(settled_path(data_path))
         .ok()
-        .filter(|name| release::is_one(name))
+        .filter(|name| release::is_valid(name))
 }
 
-pub fn settle(data: &Path, release: &str) -> io::Result<()> {
-    if settled(data).as_deref() == Some(release) {
+/// Records that `release` can no longer be rolled back.
+pub fn settle(data_path: &Path, release: &str) -> io::Result<()> {
+    if settled_release(data_path).as_deref() == Some(release) {
         return Ok(());
     }
-    data_dir::write_whole(&settled_path(data), release.as_bytes())
+    data_dir::write_atomically(&settled_path(data_path), release.as_bytes())
 }
 
-fn settled_path(data: &Path) -> PathBuf {
-    data.join("slots/settled")
+fn settled_path(data_path: &Path) -> PathBuf {
+    data_path.join("slots/settled")
 }
 
-fn takeover_path(data: &Path) -> PathBuf {
-    data.join("slots/launcher.json")
+fn takeover_path(data_path: &Path) -> PathBuf {
+    data_path.join("slots/launcher.json")
 }
 
 #[cfg(test)]
@@ -88,7 +92,7 @@ mod tests {
     use super::Takeover;
 
     #[test]
-    fn the_records_have_these_bytes() {
+    fn the_launcher_files_keep_their_format() {
         let dir = tempfile::tempdir().unwrap();
         let slots = dir.path().join("slots");
         fs::create_dir(&slots).unwrap();

@@ -18,11 +18,11 @@ const KEY_COLUMN_NAME: &str = "key";
 #[derive(Debug, Default)]
 pub struct Columns {
     names: Vec<String>,
-    /// For each field, whether it has equalled the key in all rows so far.
-    known: BTreeMap<String, bool>,
-    rows: u64,
+    /// For each field seen so far, whether its value has equalled the key in every row.
+    matches_key_by_field: BTreeMap<String, bool>,
+    row_count: u64,
     /// The name of an extra first column, if no field holds the key.
-    key: Option<String>,
+    key_column: Option<String>,
 }
 
 impl Columns {
@@ -31,17 +31,18 @@ impl Columns {
     pub fn add_fields(&mut self, key: &Key, body: &[u8]) -> Result<(), NodeError> {
         let key_text = key_text(key)?;
         let object = parse_cells(key, body)?;
-        for (name, is_key) in &mut self.known {
+        for (name, is_key) in &mut self.matches_key_by_field {
             *is_key &= object.get(name).is_some_and(|value| value == key_text);
         }
         for (name, value) in object {
-            if !self.known.contains_key(&name) {
+            if !self.matches_key_by_field.contains_key(&name) {
                 self.names.push(name.clone());
-                self.known.insert(name, self.rows == 0 && value == key_text);
+                self.matches_key_by_field
+                    .insert(name, self.row_count == 0 && value == key_text);
             }
         }
 
-        self.rows += 1;
+        self.row_count += 1;
         if self.names.len() > EXPORT_COLUMNS_MAX {
             let message = format!(
                 "the values have more than {EXPORT_COLUMNS_MAX} different fields; export as NDJSON"
@@ -53,41 +54,44 @@ impl Columns {
 
     /// Puts imported columns first, in their original order, and adds a key column if needed.
     #[must_use]
-    pub fn into_ordered(mut self, imported: &[String]) -> Self {
-        if self.rows == 0 {
-            self.names = imported.to_vec();
+    pub fn into_ordered(mut self, imported_columns: &[String]) -> Self {
+        if self.row_count == 0 {
+            self.names = imported_columns.to_vec();
             return self;
         }
 
         let import_order = |name: &String| {
-            imported
+            imported_columns
                 .iter()
                 .position(|column| column == name)
                 .unwrap_or(usize::MAX)
         };
         sort::by_key(&mut self.names, import_order);
 
-        if !self.known.values().any(|is_key| *is_key) {
+        if !self.matches_key_by_field.values().any(|is_key| *is_key) {
             let mut name = KEY_COLUMN_NAME.to_owned();
-            while self.known.contains_key(&name) {
+            while self.matches_key_by_field.contains_key(&name) {
                 name.insert(0, '_');
             }
-            self.key = Some(name);
+            self.key_column = Some(name);
         }
         self
     }
 
     pub fn names(&self) -> impl Iterator<Item = &str> {
-        self.key.iter().chain(&self.names).map(String::as_str)
+        self.key_column
+            .iter()
+            .chain(&self.names)
+            .map(String::as_str)
     }
 
     /// The cells of one row. Strings are written as they are, other values as JSON, and missing
-    /// fields as empty. Fails if the value is not a JSON object or has a field that is not a
+    /// fields as empty cells. Fails if the value is not a JSON object or has a field that is not a
     /// column.
     pub fn row(&self, key: &Key, body: &[u8]) -> Result<Vec<String>, NodeError> {
         let mut object = parse_cells(key, body)?;
         let mut row: Vec<String> = Vec::with_capacity(self.names.len() + 1);
-        if self.key.is_some() {
+        if self.key_column.is_some() {
             row.push(key_text(key)?.to_owned());
         }
         row.extend(
@@ -98,11 +102,11 @@ impl Columns {
 
         match object.keys().next() {
             None => Ok(row),
-            Some(new) => {
-                let changed = format!(
-                    "field `{new}` came in while the export ran; begin it again, or export as NDJSON"
+            Some(new_field) => {
+                let message = format!(
+                    "field `{new_field}` came in while the export ran; begin it again, or export as NDJSON"
                 );
-                Err(NodeError::Unsuitable(changed))
+                Err(NodeError::Unsuitable(message))
             }
         }
     }

@@ -44,7 +44,7 @@ impl PageRetries {
         }
 
         tracing::debug!(%error, "a page of a backup is read again");
-        sleep(self.backoff.wait(draw())).await;
+        sleep(self.backoff.next_delay(draw())).await;
         Ok(())
     }
 }

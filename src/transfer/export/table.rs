@@ -28,15 +28,15 @@ impl Default for CsvStyle {
 }
 
 impl CsvStyle {
-    pub fn write_header(self, columns: &Columns, to: &mut Vec<u8>) -> Result<(), NodeError> {
+    pub fn write_header(self, columns: &Columns, output: &mut Vec<u8>) -> Result<(), NodeError> {
         if self.for_spreadsheet {
-            to.extend_from_slice("\u{feff}".as_bytes());
+            output.extend_from_slice("\u{feff}".as_bytes());
         }
         let names: Vec<String> = columns.names().map(str::to_owned).collect();
         if names.is_empty() {
             Ok(())
         } else {
-            self.write_line(names, to)
+            self.write_line(names, output)
         }
     }
 
@@ -45,12 +45,12 @@ impl CsvStyle {
         columns: &Columns,
         key: &Key,
         body: &[u8],
-        to: &mut Vec<u8>,
+        output: &mut Vec<u8>,
     ) -> Result<(), NodeError> {
-        self.write_line(columns.row(key, body)?, to)
+        self.write_line(columns.row(key, body)?, output)
     }
 
-    fn write_line(self, mut fields: Vec<String>, to: &mut Vec<u8>) -> Result<(), NodeError> {
+    fn write_line(self, mut fields: Vec<String>, output: &mut Vec<u8>) -> Result<(), NodeError> {
         if self.for_spreadsheet {
             fields
                 .iter_mut()
@@ -58,27 +58,27 @@ impl CsvStyle {
                 .for_each(|field| *field = as_formula(field));
         }
 
-        let failed = |error: csv::Error| {
+        let to_node_error = |error: csv::Error| {
             NodeError::Unsuitable(format!("a row cannot be written as CSV: {error}"))
         };
         let mut writer = csv::WriterBuilder::new()
             .delimiter(self.separator)
-            .from_writer(to);
-        writer.write_record(&fields).map_err(failed)?;
-        writer.flush().map_err(|error| failed(error.into()))
+            .from_writer(output);
+        writer.write_record(&fields).map_err(to_node_error)?;
+        writer.flush().map_err(|error| to_node_error(error.into()))
     }
 }
 
 /// Whether a spreadsheet could convert this text to a number, a date, a formula or a boolean. Date
 /// formats depend on the locale, so only short integers and words without digits count as safe.
 fn spreadsheet_would_convert(text: &str) -> bool {
-    let is_number = text.len() <= DIGITS_MAX
+    let is_safe_integer = text.len() <= DIGITS_MAX
         && text.bytes().all(|byte| byte.is_ascii_digit())
         && (text == "0" || !text.starts_with('0'));
-    let is_word = text.starts_with(char::is_alphabetic)
+    let is_safe_word = text.starts_with(char::is_alphabetic)
         && !text.contains(|letter: char| letter.is_ascii_digit())
         && !["TRUE", "FALSE", "WAHR", "FALSCH"].contains(&text.to_uppercase().as_str());
-    !(text.is_empty() || is_number || is_word)
+    !(text.is_empty() || is_safe_integer || is_safe_word)
 }
 
 /// Quotes `text` as a CSV cell that a spreadsheet displays unchanged.
@@ -91,11 +91,11 @@ pub fn quote_cell(text: &str) -> String {
     format!("\"{}\"", text.replace('"', "\"\""))
 }
 
-/// A formula such as `="007"` that shows exactly this text. Spreadsheets save it as the plain text
-/// again.
+/// Builds a formula such as `="007"` that displays exactly `text`. A spreadsheet that saves the
+/// cell as CSV writes the plain text again.
 pub fn as_formula(text: &str) -> String {
-    let letters: Vec<char> = text.chars().collect();
-    let parts = letters.chunks(FORMULA_TEXT_MAX).map(|part| {
+    let characters: Vec<char> = text.chars().collect();
+    let parts = characters.chunks(FORMULA_TEXT_MAX).map(|part| {
         let part: String = part.iter().collect();
         format!("\"{}\"", part.replace('"', "\"\""))
     });
@@ -107,7 +107,7 @@ mod tests {
     use super::{as_formula, spreadsheet_would_convert};
 
     #[test]
-    fn only_what_a_spreadsheet_keeps_stays_plain() {
+    fn only_short_integers_and_words_are_safe_from_spreadsheet_conversion() {
         for plain in [
             "",
             "0",
@@ -119,7 +119,7 @@ mod tests {
         ] {
             assert!(!spreadsheet_would_convert(plain), "{plain}");
         }
-        let changed = [
+        let converted = [
             "007",
             "1234567890123456",
             "=1+1",
@@ -133,7 +133,7 @@ mod tests {
             "true",
             " 7",
         ];
-        for text in changed {
+        for text in converted {
             assert!(spreadsheet_would_convert(text), "{text}");
         }
         assert_eq!(as_formula("0\"7"), "=\"0\"\"7\"");

@@ -1,6 +1,7 @@
-//! Checks the zip archive of a workbook before calamine opens it. calamine trusts its input: it
-//! holds whole parts in memory, and copies some strings once for each use. So every part that it
-//! will read is measured first, with the same XML parser.
+//! Checks the zip archive of a workbook before calamine, the `.xlsx` library, opens it. calamine
+//! trusts its input: it holds whole parts (files of the archive) in memory, and copies some strings
+//! once for each use. So every part that calamine will read is measured first, with the same XML
+//! parser.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -15,15 +16,15 @@ use crate::import::text::{NOT_A_WORKBOOK_MESSAGE, UNSUPPORTED_SPREADSHEET_MESSAG
 use crate::import::workbook::{SAVE_AS_CSV_ADVICE, damaged_workbook_error};
 use ringfort_base::compressed::ImportLimit;
 
-/// Limits the archive's list of parts, which the zip library holds in memory. Tens of thousands of
-/// parts fit.
+/// Limits the size of the archive's list of parts, which the zip library holds in memory. The limit
+/// allows tens of thousands of parts.
 const DIRECTORY_BYTES_MAX: u64 = 8 << 20;
 /// Limits one tag, text or cell. A spreadsheet's cell has at most 32,767 characters.
 const TEXT_BYTES_MAX: u64 = 4 << 20;
 /// Limits the path of a part, which calamine copies for each sheet.
 const PATH_BYTES_MAX: usize = 1024;
 const SHEETS_MAX: usize = 10_000;
-const SHARED_TEXTS_MAX: usize = 3_000_000;
+const SHARED_STRINGS_MAX: usize = 3_000_000;
 /// Limits nesting, because the parser holds the names of all open tags in memory.
 const DEPTH_MAX: usize = 64;
 const TAG_NAME_BYTES_MAX: usize = 256;
@@ -32,28 +33,28 @@ const STYLE_TAGS_MAX: usize = 500_000;
 /// that uses it.
 const STYLE_BYTES_MAX: usize = 96 << 20;
 /// calamine's memory for one style without its font name and number format, rounded up.
-const STYLE_BYTES: usize = 512;
+const STYLE_OVERHEAD_BYTES: usize = 512;
 
 /// The role of a part (a file in the archive), which decides how calamine reads it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Role {
-    /// Names the workbook part.
+    /// The relationships file that points to the workbook part.
     PackageLinks,
-    /// Names the parts of the sheets.
+    /// The relationships file that points to the parts of the sheets.
     WorkbookLinks,
     Workbook,
-    SharedTexts,
+    SharedStrings,
     Styles,
     Theme,
     Sheet,
 }
 
 impl Role {
-    /// The size limit of such a part. `None` for a part that calamine streams instead of holding in
-    /// memory.
+    /// The size limit of a part with this role, in MiB. `None` for a part that calamine streams
+    /// instead of holding it in memory.
     fn mib_max(self) -> Option<u64> {
         match self {
-            Self::SharedTexts => Some(64),
+            Self::SharedStrings => Some(64),
             Self::Workbook | Self::Styles => Some(16),
             Self::PackageLinks | Self::WorkbookLinks | Self::Theme => Some(4),
             Self::Sheet => None,
@@ -64,7 +65,7 @@ impl Role {
 struct Part {
     /// The part's path in lower case, because calamine ignores case.
     name: String,
-    /// The declared size, which may be false.
+    /// The unpacked size that the archive declares, which may be false.
     bytes: u64,
 }
 
@@ -76,9 +77,10 @@ struct Archive<'f> {
 /// Refuses a zip archive that is not a workbook, or too large for calamine.
 pub fn check(file: &File, limit: ImportLimit) -> io::Result<()> {
     let mut archive = Archive::open(file)?;
-    let has = |end: &str| archive.parts.iter().any(|part| part.name.ends_with(end));
-    if !has("workbook.xml") {
-        let is_spreadsheet = has("workbook.bin") || has("mimetype") && has("content.xml");
+    let has_part = |suffix: &str| archive.parts.iter().any(|part| part.name.ends_with(suffix));
+    if !has_part("workbook.xml") {
+        let is_spreadsheet =
+            has_part("workbook.bin") || has_part("mimetype") && has_part("content.xml");
         return Err(content_error(
             if is_spreadsheet {
                 UNSUPPORTED_SPREADSHEET_MESSAGE
@@ -97,7 +99,7 @@ pub fn check(file: &File, limit: ImportLimit) -> io::Result<()> {
         SAVE_AS_CSV_ADVICE,
     )?;
     for (role, name) in [
-        (Role::SharedTexts, "sharedstrings.xml"),
+        (Role::SharedStrings, "sharedstrings.xml"),
         (Role::Styles, "styles.xml"),
         (Role::Theme, "theme1.xml"),
     ] {
@@ -114,8 +116,8 @@ pub fn check(file: &File, limit: ImportLimit) -> io::Result<()> {
     archive.check_parts(Role::Sheet, &sheets).map(drop)
 }
 
-/// Whether a workbook that has passed [`check`] asks to be calculated when it is opened. Programs
-/// that cannot calculate write that.
+/// Whether a workbook that has passed [`check`] requests a recalculation when it is opened.
+/// Programs that cannot evaluate formulas set this flag.
 pub fn asks_for_calculation(file: &File) -> io::Result<bool> {
     let mut archive = Archive::open(file)?;
     let workbooks = archive.workbook_names()?;
@@ -123,7 +125,7 @@ pub fn asks_for_calculation(file: &File) -> io::Result<bool> {
     let Archive { mut zip, parts } = archive;
     for (index, part) in parts.iter().enumerate() {
         if workbooks.contains(file_name(&part.name))
-            && has_full_calc(zip.by_index(index).map_err(invalid_archive)?)?
+            && has_full_calc_on_load(zip.by_index(index).map_err(invalid_archive)?)?
         {
             return Ok(true);
         }
@@ -131,7 +133,7 @@ pub fn asks_for_calculation(file: &File) -> io::Result<bool> {
     Ok(false)
 }
 
-fn has_full_calc(workbook: impl Read) -> io::Result<bool> {
+fn has_full_calc_on_load(workbook: impl Read) -> io::Result<bool> {
     let mut xml = quick_xml::Reader::from_reader(BufReader::new(workbook));
     let mut buffer = Vec::new();
     loop {
@@ -166,8 +168,8 @@ fn invalid_archive(error: ZipError) -> io::Error {
 impl<'f> Archive<'f> {
     fn open(file: &'f File) -> io::Result<Self> {
         ZipArchive::new(LimitedReader {
-            from: BufReader::new(file),
-            left: DIRECTORY_BYTES_MAX,
+            inner: BufReader::new(file),
+            bytes_left: DIRECTORY_BYTES_MAX,
         })
         .map_err(invalid_archive)?;
         let mut zip = ZipArchive::new(BufReader::new(file)).map_err(invalid_archive)?;
@@ -183,7 +185,7 @@ impl<'f> Archive<'f> {
         Ok(Self { zip, parts })
     }
 
-    /// The file names that calamine may take for the workbook part.
+    /// The file names that calamine may open as the workbook part.
     fn workbook_names(&mut self) -> io::Result<BTreeSet<String>> {
         let mut names = self.check_parts(Role::PackageLinks, &[".rels".to_owned()].into())?;
         // calamine falls back to this name if the link ends with a slash.
@@ -198,79 +200,82 @@ impl<'f> Archive<'f> {
         role: Role,
         names: &BTreeSet<String>,
     ) -> io::Result<BTreeSet<String>> {
-        let mut linked = BTreeSet::new();
+        let mut link_targets = BTreeSet::new();
         for (index, Part { name, bytes }) in self.parts.iter().enumerate() {
             if !names.contains(file_name(name)) {
                 continue;
             }
 
-            let too_large = |what: String| {
+            let too_large_error = |problem: String| {
                 content_error(format!(
-                    "the workbook's part {name} {what}; {SAVE_AS_CSV_ADVICE}"
+                    "the workbook's part {name} {problem}; {SAVE_AS_CSV_ADVICE}"
                 ))
             };
             if let Some(mib) = role.mib_max().filter(|mib| *bytes > mib << 20) {
-                return Err(too_large(format!("has more than {mib} MiB")));
+                return Err(too_large_error(format!("has more than {mib} MiB")));
             }
 
             let part = self.zip.by_index(index).map_err(invalid_archive)?;
             let mut content = part.take(bytes.saturating_add(1));
             // Do not parse the theme: it is small, and calamine ignores a theme that it cannot
             // parse.
-            let measured = if role == Role::Theme {
+            let limits_check = if role == Role::Theme {
                 Ok(())
             } else {
-                measure(&mut content, role, &mut linked)
+                check_part_limits(&mut content, role, &mut link_targets)
             };
-            if measured.is_ok() {
+            if limits_check.is_ok() {
                 io::copy(&mut content, &mut io::sink()).map_err(damaged_workbook_error)?;
             }
 
-            match measured {
+            match limits_check {
                 _ if content.limit() == 0 => {
                     return Err(damaged_workbook_error(format!(
                         "{name} is larger than declared"
                     )));
                 }
-                Err(PartError::TooLarge(what)) => return Err(too_large(what)),
+                Err(PartError::TooLarge(problem)) => return Err(too_large_error(problem)),
                 Err(PartError::Damaged(cause)) => {
                     return Err(damaged_workbook_error(format!("{name}: {cause}")));
                 }
                 Ok(()) => {}
             }
         }
-        Ok(linked)
+        Ok(link_targets)
     }
 }
 
-/// A reader that fails after `left` bytes. It bounds what the zip library reads while it lists the
-/// parts.
+/// A reader that fails after `bytes_left` bytes. It bounds what the zip library reads while it
+/// lists the parts.
 struct LimitedReader<R> {
-    from: R,
-    left: u64,
+    inner: R,
+    bytes_left: u64,
 }
 
 impl<R: Read> Read for LimitedReader<R> {
-    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
-        let read = self.from.read(to)?;
-        let missing = || {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let read = self.inner.read(buffer)?;
+        let limit_error = || {
             io::Error::other(format!(
                 "no list of parts ends within {} MiB",
                 DIRECTORY_BYTES_MAX >> 20
             ))
         };
-        self.left = self.left.checked_sub(read as u64).ok_or_else(missing)?;
+        self.bytes_left = self
+            .bytes_left
+            .checked_sub(read as u64)
+            .ok_or_else(limit_error)?;
         Ok(read)
     }
 }
 
 impl<R: Seek> Seek for LimitedReader<R> {
-    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
-        self.from.seek(to)
+    fn seek(&mut self, position: SeekFrom) -> io::Result<u64> {
+        self.inner.seek(position)
     }
 
     fn stream_position(&mut self) -> io::Result<u64> {
-        self.from.stream_position()
+        self.inner.stream_position()
     }
 }
 
@@ -284,23 +289,28 @@ struct PartStats {
     tags: usize,
     /// The attribute bytes of the longest tag so far. This bounds the font name or number format
     /// that a style copies.
-    longest_tag: usize,
+    longest_tag_bytes: usize,
     /// The number of sheets, shared strings or styles, depending on the part's role.
     items: usize,
     depth: usize,
-    /// The depth of the cell or shared text that is open. calamine joins all text in it.
+    /// The depth of the cell or shared string that is open. calamine concatenates all text in it,
+    /// so the size limit applies to the whole element.
     cell_depth: Option<usize>,
 }
 
 /// Parses a part's XML, and fails if it exceeds a limit. Adds the file names of its link targets to
-/// `linked`.
-fn measure(part: impl Read, role: Role, linked: &mut BTreeSet<String>) -> Result<(), PartError> {
+/// `link_targets`.
+fn check_part_limits(
+    part: impl Read,
+    role: Role,
+    link_targets: &mut BTreeSet<String>,
+) -> Result<(), PartError> {
     let mut xml = quick_xml::Reader::from_reader(BufReader::new(part).take(TEXT_BYTES_MAX));
-    let mut sizes = PartStats::default();
+    let mut stats = PartStats::default();
     let mut buffer = Vec::new();
     loop {
         buffer.clear();
-        if sizes.cell_depth.is_none() {
+        if stats.cell_depth.is_none() {
             xml.get_mut().set_limit(TEXT_BYTES_MAX);
         }
         let event = xml.read_event_into(&mut buffer);
@@ -313,13 +323,13 @@ fn measure(part: impl Read, role: Role, linked: &mut BTreeSet<String>) -> Result
 
         match event.map_err(|error| PartError::Damaged(error.to_string()))? {
             Event::Start(tag) => {
-                sizes.count_tag(&tag, role, linked)?;
-                sizes.enter_tag(&tag)?;
+                stats.count_tag(&tag, role, link_targets)?;
+                stats.enter_tag(&tag)?;
             }
-            Event::Empty(tag) => sizes.count_tag(&tag, role, linked)?,
+            Event::Empty(tag) => stats.count_tag(&tag, role, link_targets)?,
             Event::End(_) => {
-                sizes.depth = sizes.depth.saturating_sub(1);
-                sizes.cell_depth.take_if(|depth| *depth == sizes.depth);
+                stats.depth = stats.depth.saturating_sub(1);
+                stats.cell_depth.take_if(|depth| *depth == stats.depth);
             }
             Event::Eof => return Ok(()),
             Event::Text(_)
@@ -339,11 +349,11 @@ pub fn measure_in_all_roles(part: &[u8]) {
         Role::PackageLinks,
         Role::WorkbookLinks,
         Role::Workbook,
-        Role::SharedTexts,
+        Role::SharedStrings,
         Role::Styles,
         Role::Sheet,
     ] {
-        let _ignored = measure(part, role, &mut BTreeSet::new());
+        let _ignored = check_part_limits(part, role, &mut BTreeSet::new());
     }
 }
 
@@ -365,30 +375,32 @@ impl PartStats {
         &mut self,
         tag: &BytesStart<'_>,
         role: Role,
-        linked: &mut BTreeSet<String>,
+        link_targets: &mut BTreeSet<String>,
     ) -> Result<(), PartError> {
         self.tags += 1;
         match (role, tag.local_name().as_ref()) {
             (Role::Styles, name) => self.count_style(name, tag.attributes_raw().len()),
             (Role::Workbook, "sheet") => self.count_item(SHEETS_MAX, "sheets"),
-            (Role::SharedTexts, "si") => self.count_item(SHARED_TEXTS_MAX, "texts"),
-            (Role::PackageLinks, "Relationship") => record_link(tag, "officeDocument", linked),
-            (Role::WorkbookLinks, "Relationship") => record_link(tag, "sheet", linked),
+            (Role::SharedStrings, "si") => self.count_item(SHARED_STRINGS_MAX, "texts"),
+            (Role::PackageLinks, "Relationship") => {
+                record_link(tag, "officeDocument", link_targets)
+            }
+            (Role::WorkbookLinks, "Relationship") => record_link(tag, "sheet", link_targets),
             _ => Ok(()),
         }
     }
 
-    fn count_style(&mut self, tag: &str, bytes: usize) -> Result<(), PartError> {
-        match tag {
+    fn count_style(&mut self, tag_name: &str, bytes: usize) -> Result<(), PartError> {
+        match tag_name {
             "xf" => self.items += 1,
             // These tags have long lists of namespaces, which no style copies.
             "styleSheet" | "ext" => {}
-            _ => self.longest_tag = self.longest_tag.max(bytes),
+            _ => self.longest_tag_bytes = self.longest_tag_bytes.max(bytes),
         }
 
         let bytes = self
             .items
-            .saturating_mul(2 * self.longest_tag + STYLE_BYTES);
+            .saturating_mul(2 * self.longest_tag_bytes + STYLE_OVERHEAD_BYTES);
         let fits = self.tags <= STYLE_TAGS_MAX && bytes <= STYLE_BYTES_MAX;
         if fits {
             Ok(())
@@ -397,10 +409,12 @@ impl PartStats {
         }
     }
 
-    fn count_item(&mut self, limit: usize, what: &str) -> Result<(), PartError> {
+    fn count_item(&mut self, limit: usize, item_name: &str) -> Result<(), PartError> {
         self.items += 1;
         if self.items > limit {
-            Err(PartError::TooLarge(format!("has more than {limit} {what}")))
+            Err(PartError::TooLarge(format!(
+                "has more than {limit} {item_name}"
+            )))
         } else {
             Ok(())
         }
@@ -412,33 +426,33 @@ impl PartStats {
 fn record_link(
     tag: &BytesStart<'_>,
     type_suffix: &str,
-    linked: &mut BTreeSet<String>,
+    link_targets: &mut BTreeSet<String>,
 ) -> Result<(), PartError> {
     let attributes: Result<Vec<_>, _> = tag.attributes().collect();
     let attributes = attributes.map_err(|error| PartError::Damaged(error.to_string()))?;
-    let values = |name: &'static str| {
+    let attribute_values = |name: &'static str| {
         attributes
             .iter()
-            .filter(move |it| it.key.local_name().as_ref() == name)
-            .map(|it| it.value.as_ref())
+            .filter(move |attribute| attribute.key.local_name().as_ref() == name)
+            .map(|attribute| attribute.value.as_ref())
     };
 
-    let is_wanted = values("Type").any(|value: &str| value.ends_with(type_suffix));
-    for target in values("Target") {
+    let is_wanted = attribute_values("Type").any(|value: &str| value.ends_with(type_suffix));
+    for target in attribute_values("Target") {
         if target.len() > PATH_BYTES_MAX {
             return Err(PartError::TooLarge(format!(
                 "has a path of more than {PATH_BYTES_MAX} bytes"
             )));
         }
-        // calamine would replace an entity or a line break, and open another part than the one that
-        // is checked here.
+        // calamine would decode an entity or replace a line break, and so open a different part
+        // from the one that is checked here.
         if is_wanted && target.contains(|letter: char| letter == '&' || letter.is_control()) {
             return Err(PartError::Damaged(
                 "the path of a part has an entity or a control character".to_owned(),
             ));
         }
         if is_wanted {
-            linked.insert(file_name(target).to_ascii_lowercase());
+            link_targets.insert(file_name(target).to_ascii_lowercase());
         }
     }
     Ok(())

@@ -1,6 +1,6 @@
 //! Reads the rows below a table's header. A row that may be a total, a comment or a footer is
-//! marked as doubtful, and the import rejects it: storing it and leaving it out could both be
-//! wrong.
+//! flagged, and the import rejects it with an error, because silently storing it or dropping it
+//! could both be wrong.
 
 use std::collections::VecDeque;
 use std::io::{self, BufRead};
@@ -38,22 +38,24 @@ const TOTAL_LABELS: [&str; 25] = [
     "总计",
 ];
 const LABEL_BYTES_MAX: usize = 24;
-/// Fewer rows do not show what a table's first fields look like.
+/// How many data rows are needed to establish a pattern in the first column.
 const PATTERN_ROWS_MIN: u64 = 3;
 
-/// What a row may be instead of data.
+/// What a row is suspected to be, instead of data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Doubt {
+pub enum SuspectedRowKind {
     Total,
     Comment,
     Footer,
+    /// A further row of the header, such as units.
     Heading,
+    /// A subtotal, a section heading or a footer.
     Label,
 }
 
-impl Doubt {
-    pub fn reason(self) -> String {
-        let what = match self {
+impl SuspectedRowKind {
+    pub fn rejection_reason(self) -> String {
+        let description = match self {
             Self::Total => "a total",
             Self::Comment => "a comment",
             Self::Footer => "a footer",
@@ -61,53 +63,54 @@ impl Doubt {
             Self::Label => "a total, a heading or a footer",
         };
         format!(
-            "this row may be {what}; say how many rows at the end are no data, even if none (`--skip-footer`)"
+            "this row may be {description}; say how many rows at the end are no data, even if none (`--skip-footer`)"
         )
     }
 }
 
+/// Reads the rows between a table's header and its footer.
 pub struct Body<R> {
     table: CsvReader<R>,
-    /// Rows that were read to find the end of the file.
-    ahead: VecDeque<(RowInfo, Fields)>,
+    /// Rows that were read ahead, to check whether the end of the file is near.
+    buffered_rows: VecDeque<(RowInfo, Fields)>,
     current: Fields,
-    /// The user has said how many rows at the end are no data, so all others are.
+    /// The number of footer rows, if the user specified it. All other rows are then data.
     skip_footer: Option<usize>,
-    /// The lines that have words above columns of numbers.
-    headings: Vec<u64>,
-    /// The fewest values that a row of data has had.
+    /// The lines that may be part of the header, because they have words in numeric columns.
+    heading_lines: Vec<u64>,
+    /// The lowest number of non-empty fields in any data row so far.
     fewest_values: usize,
     /// What the first fields of the rows of data have in common.
-    first_fields: FirstFields,
+    first_column: FirstColumnPattern,
     is_in_footer: bool,
-    /// The line of the first repeated header, as in two files that were joined.
-    repeated_header: Option<u64>,
+    /// The line at which the header is first repeated, as happens when two files are concatenated.
+    repeated_header_line: Option<u64>,
 }
 
-fn values(fields: &Fields) -> impl Iterator<Item = &str> {
+fn filled_values(fields: &Fields) -> impl Iterator<Item = &str> {
     fields
         .iter()
         .map(str::trim)
         .filter(|field| !field.is_empty())
 }
 
-/// Whether a row's only text is the label of a total.
+/// Whether a row begins with the label of a total, and has no other field of only letters.
 fn may_be_total(fields: &Fields) -> bool {
-    let mut values = values(fields);
-    let label = values
+    let mut filled_values = filled_values(fields);
+    let label = filled_values
         .next()
         .filter(|first| first.len() <= LABEL_BYTES_MAX)
         .unwrap_or_default();
     label.starts_with(char::is_alphabetic)
         && TOTAL_LABELS.contains(&label.trim_end_matches([':', ' ']).to_lowercase().as_str())
-        && values.all(|value| !value.chars().all(char::is_alphabetic))
+        && filled_values.all(|value| !value.chars().all(char::is_alphabetic))
 }
 
 /// Whether a row is a ruled line, such as `-----`.
-fn is_rule(fields: &Fields) -> bool {
-    let is_line =
+fn is_ruled_line(fields: &Fields) -> bool {
+    let is_ruling =
         |value: &str| value.len() >= 3 && value.bytes().all(|byte| b"-=_*".contains(&byte));
-    values(fields).next().is_some() && values(fields).all(is_line)
+    filled_values(fields).next().is_some() && filled_values(fields).all(is_ruling)
 }
 
 /// Whether a row is the count that database shells print below a result, such as
@@ -121,41 +124,44 @@ fn is_row_count(fields: &Fields) -> bool {
     };
     count.parse::<u64>().is_ok()
         && unit.starts_with(char::is_alphabetic)
-        && values(fields).count() == 1
+        && filled_values(fields).count() == 1
 }
 
 #[derive(Default)]
-struct FirstFields {
+struct FirstColumnPattern {
     rows: u64,
     some_lack_digits: bool,
     some_have_spaces: bool,
     some_follow_blank_line: bool,
 }
 
-impl FirstFields {
+impl FirstColumnPattern {
     fn add(&mut self, field: &str) {
         self.rows += 1;
         self.some_lack_digits |= !field.bytes().any(|byte| byte.is_ascii_digit());
         self.some_have_spaces |= field.contains(' ');
     }
 
-    /// Whether a field is words below ids. A code in capitals, such as `EDDF`, is an id.
+    /// Whether `field` breaks the pattern: it has no digit although all earlier fields had one, or
+    /// has a space although none did. A code in capitals, such as `EDDF`, counts as an id, so it
+    /// never does.
     fn is_unusual(&self, field: &str) -> bool {
-        let is_code = field.bytes().all(|byte| byte.is_ascii_uppercase()) && !names_total(field);
+        let is_code =
+            field.bytes().all(|byte| byte.is_ascii_uppercase()) && !has_total_label(field);
         let lacks_digits =
             !self.some_lack_digits && !field.bytes().any(|byte| byte.is_ascii_digit());
         !is_code
-            && self.show_pattern()
+            && self.is_established()
             && (lacks_digits || (!self.some_have_spaces && field.contains(' ')))
     }
 
-    fn show_pattern(&self) -> bool {
+    fn is_established(&self) -> bool {
         self.rows >= PATTERN_ROWS_MIN
     }
 }
 
-/// Whether a field has a word such as "Total".
-fn names_total(field: &str) -> bool {
+/// Whether a field contains a word such as "Total".
+fn has_total_label(field: &str) -> bool {
     let mut words = field
         .split([' ', ':'])
         .filter(|word| word.chars().all(char::is_alphabetic));
@@ -174,17 +180,17 @@ fn is_same_name(field: &str, column: &str) -> bool {
 }
 
 impl<R: BufRead> Body<R> {
-    pub fn new(table: CsvReader<R>, skip_footer: Option<u32>, headings: Vec<u64>) -> Self {
+    pub fn new(table: CsvReader<R>, skip_footer: Option<u32>, heading_lines: Vec<u64>) -> Self {
         Self {
             table,
-            ahead: VecDeque::new(),
+            buffered_rows: VecDeque::new(),
             current: Fields::default(),
             skip_footer: skip_footer.map(|rows| rows as usize),
-            headings,
+            heading_lines,
             fewest_values: usize::MAX,
-            first_fields: FirstFields::default(),
+            first_column: FirstColumnPattern::default(),
             is_in_footer: false,
-            repeated_header: None,
+            repeated_header_line: None,
         }
     }
 
@@ -197,21 +203,24 @@ impl<R: BufRead> Body<R> {
         &self.current
     }
 
-    /// Call this after the last row.
+    /// Notes for the report about the rows that were left out. Call this after the last row.
     pub fn notes(&self) -> impl Iterator<Item = String> + use<R> {
         let repeated = self
-            .repeated_header
+            .repeated_header_line
             .map(|line| format!("line {line} repeats the header, so it was left out"));
-        let footer = self.skip_footer.as_ref().and(self.ahead.front());
+        let footer = self.skip_footer.as_ref().and(self.buffered_rows.front());
         repeated.into_iter().chain(
             footer.map(|(row, _)| format!("the footer was left out, from line {}", row.line)),
         )
     }
 
-    pub fn next_row(&mut self, columns: &[String]) -> io::Result<Option<(RowInfo, Option<Doubt>)>> {
+    pub fn next_row(
+        &mut self,
+        columns: &[String],
+    ) -> io::Result<Option<(RowInfo, Option<SuspectedRowKind>)>> {
         while let Some(row) = self.advance()? {
             if !self.has_column_names(columns) {
-                return Ok(Some((row, self.doubt(row, columns.len())?)));
+                return Ok(Some((row, self.classify_row(row, columns.len())?)));
             }
             if !self
                 .current
@@ -224,7 +233,7 @@ impl<R: BufRead> Body<R> {
                     row.line
                 )));
             }
-            self.repeated_header.get_or_insert(row.line);
+            self.repeated_header_line.get_or_insert(row.line);
         }
         Ok(None)
     }
@@ -242,101 +251,111 @@ impl<R: BufRead> Body<R> {
                 .all(|column| self.current.iter().any(|field| is_same_name(field, column)))
     }
 
-    /// Makes the next row above the footer the current one.
+    /// Moves to the next row, and returns `None` at the footer or the end of the file.
     fn advance(&mut self) -> io::Result<Option<RowInfo>> {
         let footer_rows = self.skip_footer.unwrap_or(0);
-        if footer_rows == 0 && self.ahead.is_empty() {
+        if footer_rows == 0 && self.buffered_rows.is_empty() {
             let row = self.table.next_row()?;
             self.table.swap_fields(&mut self.current);
             return Ok(row);
         }
 
         let has_row = self.read_ahead(footer_rows)?.is_some();
-        let Some((row, fields)) = self.ahead.pop_front_if(|_| has_row) else {
+        let Some((row, fields)) = self.buffered_rows.pop_front_if(|_| has_row) else {
             return Ok(None);
         };
         self.current = fields;
         Ok(Some(row))
     }
 
-    /// The row that lies this far beyond the next one.
+    /// Peeks at an upcoming row. Index 0 is the next row.
     fn read_ahead(&mut self, index: usize) -> io::Result<Option<&Fields>> {
-        while self.ahead.len() <= index
+        while self.buffered_rows.len() <= index
             && let Some(row) = self.table.next_row()?
         {
             let mut fields = Fields::default();
             self.table.swap_fields(&mut fields);
-            self.ahead.push_back((row, fields));
+            self.buffered_rows.push_back((row, fields));
         }
-        Ok(self.ahead.get(index).map(|(_, fields)| fields))
+        Ok(self.buffered_rows.get(index).map(|(_, fields)| fields))
     }
 
-    fn doubt(&mut self, row: RowInfo, columns: usize) -> io::Result<Option<Doubt>> {
+    fn classify_row(
+        &mut self,
+        row: RowInfo,
+        column_count: usize,
+    ) -> io::Result<Option<SuspectedRowKind>> {
         Ok(if self.skip_footer.is_some() || row.is_too_long {
             None
         } else if self
             .current
             .get(0)
             .is_some_and(|first| first.starts_with("# ") || first.starts_with("// "))
-            || is_rule(&self.current)
+            || is_ruled_line(&self.current)
         {
-            Some(Doubt::Comment)
+            Some(SuspectedRowKind::Comment)
         } else if may_be_total(&self.current) {
-            Some(Doubt::Total)
-        } else if self.headings.contains(&row.line) {
-            Some(Doubt::Heading)
+            Some(SuspectedRowKind::Total)
+        } else if self.heading_lines.contains(&row.line) {
+            Some(SuspectedRowKind::Heading)
         } else {
-            self.doubt_of_shape(row, columns)?
+            self.classify_by_rows_above(row, column_count)?
         })
     }
 
-    /// Compares the row with those above it. Only a row of data becomes part of that comparison.
-    fn doubt_of_shape(&mut self, row: RowInfo, columns: usize) -> io::Result<Option<Doubt>> {
-        self.is_in_footer = self.is_in_footer || self.begins_footer(row, columns)?;
+    /// Classifies the current row by comparing it with the data rows above it. If it is data, later
+    /// rows are compared with it too.
+    fn classify_by_rows_above(
+        &mut self,
+        row: RowInfo,
+        column_count: usize,
+    ) -> io::Result<Option<SuspectedRowKind>> {
+        self.is_in_footer = self.is_in_footer || self.begins_footer(row, column_count)?;
         if self.is_in_footer || is_row_count(&self.current) {
-            return Ok(Some(Doubt::Footer));
+            return Ok(Some(SuspectedRowKind::Footer));
         }
-        if self.is_labelled(columns)? {
-            return Ok(Some(Doubt::Label));
+        if self.is_subtotal_or_heading(column_count)? {
+            return Ok(Some(SuspectedRowKind::Label));
         }
 
-        self.first_fields
+        self.first_column
             .add(self.current.get(0).unwrap_or_default().trim());
-        self.first_fields.some_follow_blank_line |= row.follows_blank_line;
-        self.fewest_values = self.fewest_values.min(values(&self.current).count());
+        self.first_column.some_follow_blank_line |= row.follows_blank_line;
+        self.fewest_values = self.fewest_values.min(filled_values(&self.current).count());
         Ok(None)
     }
 
-    /// Whether the row looks like a subtotal or a section's heading. One sign alone is common in
-    /// data, so it takes two.
-    fn is_labelled(&mut self, columns: usize) -> io::Result<bool> {
-        let first = self.current.get(0).unwrap_or_default().trim();
-        let is_sparse = values(&self.current).count() < self.fewest_values.min(columns);
-        let is_unusual = self.first_fields.is_unusual(first);
-        if !names_total(first) {
+    /// Whether the row looks like a subtotal or a section heading. This requires two signs, such as
+    /// a "Total" label and empty fields, because one alone is common in data.
+    fn is_subtotal_or_heading(&mut self, column_count: usize) -> io::Result<bool> {
+        let first_field = self.current.get(0).unwrap_or_default().trim();
+        let is_sparse = filled_values(&self.current).count() < self.fewest_values.min(column_count);
+        let is_unusual = self.first_column.is_unusual(first_field);
+        if !has_total_label(first_field) {
             return Ok(is_unusual && is_sparse);
         }
         Ok(is_sparse
             || is_unusual
-            || (self.first_fields.show_pattern() && self.read_ahead(0)?.is_none()))
+            || (self.first_column.is_established() && self.read_ahead(0)?.is_none()))
     }
 
-    /// No row of one column is emptier than another. There a footer consists of sentences below a
-    /// list of single words, or below an empty line.
+    /// Like [`Self::begins_footer`], for a table with one column, where no row has fewer values
+    /// than another. There, a footer consists of sentences that follow single words or an empty
+    /// line.
     fn begins_footer_of_list(&mut self, row: RowInfo) -> io::Result<bool> {
-        let is_sentence = |fields: &Fields| values(fields).any(|text| text.contains(' '));
-        let fields = &self.first_fields;
-        let words = values(&self.current)
+        let is_sentence = |fields: &Fields| filled_values(fields).any(|text| text.contains(' '));
+        let pattern = &self.first_column;
+        let word_count = filled_values(&self.current)
             .flat_map(str::split_whitespace)
             .count();
-        // Two words below single ones are often a name, such as `New York`.
-        let is_unusual = fields.show_pattern()
-            && !fields.some_have_spaces
-            && (words > 2 || !fields.some_lack_digits);
+        // A two-word value among single words is often a name, such as `New York`.
+        let is_unusual = pattern.is_established()
+            && !pattern.some_have_spaces
+            && (word_count > 2 || !pattern.some_lack_digits);
         if !is_sentence(&self.current)
             || !(is_unusual
                 || is_row_count(&self.current)
-                || (row.follows_blank_line && !fields.some_follow_blank_line))
+                || (row.follows_blank_line && !pattern.some_follow_blank_line))
         {
             return Ok(false);
         }
@@ -351,27 +370,28 @@ impl<R: BufRead> Body<R> {
         Ok(false)
     }
 
-    /// Whether the file ends with rows that are emptier than all above, and begin with a sentence
-    /// or below an empty line.
-    fn begins_footer(&mut self, row: RowInfo, columns: usize) -> io::Result<bool> {
-        let count = values(&self.current).count();
-        let fewest = self.fewest_values;
-        if columns == 1 && fewest == 1 {
+    /// Whether the current row begins a footer: it is a sentence or follows an empty line, and it
+    /// and all later rows have fewer values than any data row.
+    fn begins_footer(&mut self, row: RowInfo, column_count: usize) -> io::Result<bool> {
+        let value_count = filled_values(&self.current).count();
+        let fewest_values = self.fewest_values;
+        if column_count == 1 && fewest_values == 1 {
             return self.begins_footer_of_list(row);
         }
-        if count >= fewest || fewest == usize::MAX {
+        if value_count >= fewest_values || fewest_values == usize::MAX {
             return Ok(false);
         }
 
-        let is_sentence = count == 1 && values(&self.current).all(|text| text.contains(' '));
-        let stands_apart = row.follows_blank_line && count < columns;
+        let is_sentence =
+            value_count == 1 && filled_values(&self.current).all(|text| text.contains(' '));
+        let stands_apart = row.follows_blank_line && value_count < column_count;
         if !is_sentence && !stands_apart {
             return Ok(false);
         }
         for index in 0..FOOTER_ROWS_MAX as usize {
             match self.read_ahead(index)? {
                 None => return Ok(true),
-                Some(fields) if values(fields).count() >= fewest => break,
+                Some(fields) if filled_values(fields).count() >= fewest_values => break,
                 Some(_) => {}
             }
         }

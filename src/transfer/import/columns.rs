@@ -1,4 +1,4 @@
-//! The names of a table's columns, and which of them make the key.
+//! Makes a table's column names unique, and determines which columns form the key.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -13,27 +13,27 @@ const KEY_SEPARATOR: &str = "/";
 /// The most renamed columns that a note lists.
 const RENAMES_LISTED_MAX: usize = 5;
 
-/// Appends the column's number to each repeated name, and returns a note for the report. A row that
-/// does not look like a header is left unchanged, so that the file is refused later.
+/// Appends the column's number to each repeated name, and returns a note for the report. If the row
+/// does not look like a header, the names stay unchanged, so that the file is refused later.
 pub fn make_distinct(columns: &mut [String]) -> Option<String> {
-    let named = columns.iter().filter(|name| !name.is_empty()).count();
-    let mut taken: BTreeSet<String> = columns.iter().cloned().collect();
+    let named_count = columns.iter().filter(|name| !name.is_empty()).count();
+    let mut used_names: BTreeSet<String> = columns.iter().cloned().collect();
     let mut seen = BTreeSet::new();
-    let repeats_number = columns
+    let has_repeated_number = columns
         .iter()
         .any(|name| !seen.insert(name) && layout::is_number(name));
-    if repeats_number || named * 2 <= columns.len() {
+    if has_repeated_number || named_count * 2 <= columns.len() {
         return None;
     }
 
     let mut seen = BTreeSet::new();
-    let mut renamed = Vec::new();
+    let mut rename_notes = Vec::new();
     for (number, name) in (1..).zip(columns.iter_mut()) {
         if seen.insert(name.clone()) {
             continue;
         }
 
-        let mut new = format!(
+        let mut new_name = format!(
             "{}_{number}",
             if name.is_empty() {
                 "column"
@@ -41,30 +41,32 @@ pub fn make_distinct(columns: &mut [String]) -> Option<String> {
                 name.as_str()
             }
         );
-        while !taken.insert(new.clone()) {
-            new.push('_');
+        while !used_names.insert(new_name.clone()) {
+            new_name.push('_');
         }
         let problem = if name.is_empty() {
             "has no name".to_owned()
         } else {
             format!("repeats the name `{name}`")
         };
-        renamed.push(format!(
-            "column {number} {problem}, so it is stored as `{new}`"
+        rename_notes.push(format!(
+            "column {number} {problem}, so it is stored as `{new_name}`"
         ));
-        *name = new;
+        *name = new_name;
     }
 
-    let more = renamed
+    let unlisted_count = rename_notes
         .len()
         .checked_sub(RENAMES_LISTED_MAX)
-        .filter(|more| *more > 0);
-    renamed.truncate(RENAMES_LISTED_MAX);
-    renamed.extend(more.map(|more| format!("{more} more columns are renamed in the same way")));
-    (!renamed.is_empty()).then(|| {
+        .filter(|unlisted_count| *unlisted_count > 0);
+    rename_notes.truncate(RENAMES_LISTED_MAX);
+    rename_notes.extend(unlisted_count.map(|unlisted_count| {
+        format!("{unlisted_count} more columns are renamed in the same way")
+    }));
+    (!rename_notes.is_empty()).then(|| {
         format!(
             "{}; if these are values, the file lacks a header row",
-            renamed.join("; ")
+            rename_notes.join("; ")
         )
     })
 }
@@ -75,13 +77,13 @@ pub enum KeyPart {
     RowNumber,
 }
 
-/// Parses `--key`: the name of a column, or else several names separated by commas. Fails if the
-/// header lacks one.
+/// Parses `--key`: the name of a column, or else several names separated by commas. Fails if a name
+/// is not in the header.
 pub fn key_parts(key: Option<&str>, columns: &[String]) -> io::Result<Vec<KeyPart>> {
     let Some(key) = key else {
         return Ok(vec![KeyPart::Column(0)]);
     };
-    let part = |name: &str| {
+    let find_part = |name: &str| {
         // Also match trimmed names, because a user cannot see surrounding spaces in a spreadsheet.
         let exact = columns.iter().position(|column| column == name);
         let column = exact
@@ -90,10 +92,10 @@ pub fn key_parts(key: Option<&str>, columns: &[String]) -> io::Result<Vec<KeyPar
         column.or((name == ROW_NUMBER).then_some(KeyPart::RowNumber))
     };
 
-    if let Some(whole) = part(key) {
-        return Ok(vec![whole]);
+    if let Some(single_part) = find_part(key) {
+        return Ok(vec![single_part]);
     }
-    let missing = |name: &str| {
+    let missing_column_error = |name: &str| {
         let count = columns.len();
         summarized_error(
             format!(
@@ -105,16 +107,16 @@ pub fn key_parts(key: Option<&str>, columns: &[String]) -> io::Result<Vec<KeyPar
     };
     key.split(',')
         .map(|name| {
-            part(name)
-                .or_else(|| part(name.trim()))
-                .ok_or_else(|| missing(name.trim()))
+            find_part(name)
+                .or_else(|| find_part(name.trim()))
+                .ok_or_else(|| missing_column_error(name.trim()))
         })
         .collect()
 }
 
 /// Joins the parts of a row's key. If all parts are empty, the key is empty too, so that the row is
 /// rejected.
-pub fn join(parts: &[String]) -> Vec<u8> {
+pub fn join_key_parts(parts: &[String]) -> Vec<u8> {
     if parts.iter().all(String::is_empty) {
         Vec::new()
     } else {

@@ -6,9 +6,9 @@ const FORMAT_BYTES_MAX: usize = 255;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Token {
-    /// `0`: a digit, or else a zero.
+    /// The placeholder `0`: shows a digit, or a zero if the number has no digit there.
     Zero,
-    /// `#`: a digit, or else nothing.
+    /// The placeholder `#`: shows a digit, or nothing if the number has no digit there.
     Digit,
     Literal(char),
 }
@@ -20,7 +20,7 @@ impl Token {
 }
 
 /// Formats `number` as its cell displays it. `None` if the number is negative or not an integer, or
-/// the format is meant for amounts.
+/// the format is meant for quantities or money.
 pub fn format_as_code(number: &str, format: &str) -> Option<String> {
     if format.len() > FORMAT_BYTES_MAX
         || !format.contains('0')
@@ -29,11 +29,12 @@ pub fn format_as_code(number: &str, format: &str) -> Option<String> {
         return None;
     }
 
-    let tokens = tokens(section(format, number)?)?;
-    let first = tokens.iter().position(|token| token.is_placeholder())?;
-    let last = tokens.iter().rposition(|token| token.is_placeholder())?;
-    let digit_span = tokens.get(first..=last)?;
-    // `# ##0` groups the thousands of an amount.
+    let tokens = tokenize(applicable_section(format, number)?)?;
+    let first_placeholder = tokens.iter().position(|token| token.is_placeholder())?;
+    let last_placeholder = tokens.iter().rposition(|token| token.is_placeholder())?;
+    let digit_span = tokens.get(first_placeholder..=last_placeholder)?;
+    // A format that begins with `#`, such as `# ##0`, groups the thousands of an amount, and is not
+    // a code.
     if digit_span.first() != Some(&Token::Zero) {
         return None;
     }
@@ -42,20 +43,20 @@ pub fn format_as_code(number: &str, format: &str) -> Option<String> {
     // or letters before several digits (`ART-00012`), belong to the code.
     let has_letters = tokens
         .iter()
-        .take(first)
+        .take(first_placeholder)
         .any(|token| matches!(token, Token::Literal(letter) if letter.is_alphanumeric()));
     let keeps_literals = !digit_span.iter().all(|token| token.is_placeholder())
         || has_letters && digit_span.len() > 1;
     Some(
-        fill(if keeps_literals { &tokens } else { digit_span }, number)
+        fill_placeholders(if keeps_literals { &tokens } else { digit_span }, number)
             .trim()
             .to_owned(),
     )
 }
 
-/// The section of a format that applies: the first, unless the number fails its condition
-/// `[<=LIMIT]`.
-fn section<'f>(format: &'f str, number: &str) -> Option<&'f str> {
+/// The section of a format that applies to `number`: the first section, or the second if the first
+/// has a condition `[<=LIMIT]` that the number fails.
+fn applicable_section<'f>(format: &'f str, number: &str) -> Option<&'f str> {
     let mut sections = format.split(';');
     let first = sections.next()?;
     let Some((limit, _)) = first
@@ -73,25 +74,25 @@ fn section<'f>(format: &'f str, number: &str) -> Option<&'f str> {
 
 /// Parses a section of a format. `None` if it has decimals, grouping, a percentage, an exponent or
 /// a fraction.
-fn tokens(section: &str) -> Option<Vec<Token>> {
+fn tokenize(format_section: &str) -> Option<Vec<Token>> {
     let mut tokens = Vec::new();
-    let mut letters = section.chars();
-    while let Some(letter) = letters.next() {
-        match letter {
+    let mut characters = format_section.chars();
+    while let Some(character) = characters.next() {
+        match character {
             '0' => tokens.push(Token::Zero),
             '#' => tokens.push(Token::Digit),
-            '\\' => tokens.push(Token::Literal(letters.next()?)),
+            '\\' => tokens.push(Token::Literal(characters.next()?)),
             '"' => tokens.extend(
-                letters
+                characters
                     .by_ref()
-                    .take_while(|letter| *letter != '"')
+                    .take_while(|character| *character != '"')
                     .map(Token::Literal),
             ),
-            // A colour, a locale or a condition.
-            '[' => drop(letters.find(|letter| *letter == ']')?),
-            // Padding as wide as the next letter.
-            '_' | '*' => drop(letters.next()),
-            ' ' | '-' | '+' | '(' | ')' | '$' => tokens.push(Token::Literal(letter)),
+            // Skip a colour, a locale or a condition.
+            '[' => drop(characters.find(|character| *character == ']')?),
+            // Skip padding, and the character that defines it.
+            '_' | '*' => drop(characters.next()),
+            ' ' | '-' | '+' | '(' | ')' | '$' => tokens.push(Token::Literal(character)),
             _ => return None,
         }
     }
@@ -100,13 +101,13 @@ fn tokens(section: &str) -> Option<Vec<Token>> {
 
 /// Fills the placeholders with digits from the right. The leftmost placeholder takes all remaining
 /// digits.
-fn fill(tokens: &[Token], number: &str) -> String {
+fn fill_placeholders(tokens: &[Token], number: &str) -> String {
     let mut placeholders_left = tokens.iter().filter(|token| token.is_placeholder()).count();
     let mut digits = number.chars().rev();
     let mut reversed = Vec::new();
     for token in tokens.iter().rev() {
-        if let Token::Literal(letter) = token {
-            reversed.push(*letter);
+        if let Token::Literal(character) = token {
+            reversed.push(*character);
             continue;
         }
         // Pad `#` with a zero too, because the leftmost placeholder is always `0`.

@@ -1,6 +1,6 @@
 //! Detects how an import changes the columns, by comparing a sample of its rows with the stored
-//! values of their keys. A file with a renamed or emptied column imports without an error, but
-//! breaks the clients that read it. The result names columns and never a value.
+//! values of the same keys. A file with a renamed or emptied column imports without an error, but
+//! breaks the clients that read the bucket. The result names columns, and never quotes a value.
 
 use std::collections::BTreeMap;
 
@@ -14,8 +14,8 @@ use ringfort_kv::requests::ReadOptions;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::{Action, Object};
-use ringfort_proto::kv::rows::Way;
-use ringfort_proto::privacy::private;
+use ringfort_proto::kv::rows::ScanOrder;
+use ringfort_proto::privacy::mark_private;
 use ringfort_runtime::error::NodeError;
 
 /// The sample size. It is enough to distinguish a change in most rows from a change in a few.
@@ -25,8 +25,8 @@ const SAMPLE_ROWS_MAX: usize = 40;
 const CHANGED_ROWS_MIN: usize = 3;
 /// Larger values are not sampled, because they are unlikely to be table rows.
 const ROW_BYTES_MAX: usize = 64 * 1024;
-/// The first stored rows that are searched for a column that a file lacks. The sample covers larger
-/// buckets.
+/// The maximum number of stored rows to scan for a column that the file lacks. Beyond that,
+/// detection relies on the sample.
 const SEARCHED_ROWS_MAX: usize = 2000;
 const CHANGES_LISTED_MAX: usize = 5;
 const NAME_BYTES_MAX: usize = 40;
@@ -35,7 +35,7 @@ type Row = Map<String, Value>;
 
 /// How a file's columns differ from those of the stored rows.
 pub(super) struct Drift {
-    pub text: String,
+    pub description: String,
     /// The stored rows would lose a column or field.
     pub loses_column: bool,
 }
@@ -55,7 +55,7 @@ impl Sample {
                 .is_some_and(|(last, _)| digest <= *last);
         if let [Action::Put { body, .. }] = entry.values.as_slice()
             && has_room
-            && let Some(row) = parse(&body.0)
+            && let Some(row) = parse_row(&body.0)
         {
             self.0.insert(digest, (entry.key.clone(), row));
             if self.0.len() > SAMPLE_ROWS_MAX {
@@ -64,112 +64,119 @@ impl Sample {
         }
     }
 
-    /// Describes the changed columns, if there are any.
+    /// Compares the sample with the stored rows of the same keys, and describes any changed
+    /// columns. `known_columns` are the columns of earlier imports.
     pub(super) async fn compare(
         &self,
-        keys: &Keys,
+        kv: &Keys,
         bucket: &str,
-        known: &[String],
+        known_columns: &[String],
     ) -> Result<Option<Drift>, NodeError> {
         let stored = future::try_join_all(
             self.0
                 .values()
-                .map(|(key, _)| keys.get(bucket, key, ReadOptions::default())),
+                .map(|(key, _)| kv.get(bucket, key, ReadOptions::default())),
         )
         .await?;
-        let (old, new): (Vec<Row>, Vec<Row>) = stored
+        let (old_rows, new_rows): (Vec<Row>, Vec<Row>) = stored
             .into_iter()
             .zip(self.0.values())
-            .filter_map(|(stored, (_, new))| {
+            .filter_map(|(stored, (_, new_row))| {
                 let stored = stored?;
                 let (_, body) = stored
                     .object
                     .live(stored.now_ms)
                     .next()?
                     .live(stored.now_ms)?;
-                Some((parse(&body.0)?, new.clone()))
+                Some((parse_row(&body.0)?, new_row.clone()))
             })
             .unzip();
-        Ok(differences(&old, &new, known))
+        Ok(describe_differences(&old_rows, &new_rows, known_columns))
     }
 }
 
-/// Looks for a stored row with a column that the table `columns` lacks, if `is_replaced` accepts
-/// its key. Unlike a sample, this also works for a file with few rows, or with mostly new ones. If
-/// the first column is the key, also checks that no other has taken its place.
+/// Scans the stored rows that the import would overwrite (`is_replaced`) for a column that is
+/// missing from `file_columns`. Unlike the sample, this also works for a file with few rows, or
+/// with mostly new keys. If the file's first column is the key, also detects a change of the key
+/// column.
 pub(super) async fn find_lost_column(
-    keys: &Keys,
+    kv: &Keys,
     bucket: &Bucket,
-    columns: &[String],
-    is_keyed_by_position: bool,
+    file_columns: &[String],
+    is_keyed_by_first_column: bool,
     is_replaced: impl Fn(&[u8]) -> bool,
 ) -> Result<Option<Drift>, NodeError> {
-    let missing: Vec<&String> = bucket
+    let missing_columns: Vec<&String> = bucket
         .columns
         .iter()
-        .filter(|known| !columns.contains(known))
+        .filter(|column| !file_columns.contains(column))
         .collect();
-    let moved_key = bucket
+    let old_key_column = bucket
         .columns
         .first()
-        .filter(|key| is_keyed_by_position && columns.first() != Some(key));
-    if columns.is_empty() || (missing.is_empty() && moved_key.is_none()) {
+        .filter(|key| is_keyed_by_first_column && file_columns.first() != Some(key));
+    if file_columns.is_empty() || (missing_columns.is_empty() && old_key_column.is_none()) {
         return Ok(None);
     }
 
-    let mut lost = None;
-    let mut visited = 0;
-    let mut rows = 0;
-    // A stored row shows by which column it was keyed, also after an admin has approved another.
+    let mut lost_column = None;
+    let mut visited_count = 0;
+    let mut compared_count = 0;
+    // Infer the key column from the stored rows, because an admin may have approved an earlier
+    // import with a different key column.
     let mut shares_key_column = false;
     let mut replaces_other_row = false;
     let visit = |key: &[u8], object: &Object| {
-        let is_needed = moved_key.is_some() || is_replaced(key);
+        let is_needed = old_key_column.is_some() || is_replaced(key);
         if is_needed
             && let Some(row) = object
                 .live(0)
                 .next()
-                .and_then(|value| parse(&value.live(0)?.1.0))
+                .and_then(|value| parse_row(&value.live(0)?.1.0))
         {
-            let cell = columns.first().and_then(|name| row.get(name)?.as_str());
-            let is_keyed_alike =
+            let cell = file_columns
+                .first()
+                .and_then(|name| row.get(name)?.as_str());
+            let key_matches_first_column =
                 cell.is_some_and(|cell| cell.trim().as_bytes() == key.trim_ascii());
-            shares_key_column |= is_keyed_alike;
-            rows += 1;
+            shares_key_column |= key_matches_first_column;
+            compared_count += 1;
             if is_replaced(key) {
-                replaces_other_row |= !is_keyed_alike;
-                lost = missing.iter().find(|name| row.contains_key(name.as_str()));
+                replaces_other_row |= !key_matches_first_column;
+                lost_column = missing_columns
+                    .iter()
+                    .find(|name| row.contains_key(name.as_str()));
             }
         }
-        visited += 1;
-        lost.is_none() && visited < SEARCHED_ROWS_MAX
+        visited_count += 1;
+        lost_column.is_none() && visited_count < SEARCHED_ROWS_MAX
     };
-    let all = Range {
+    let whole_bucket = Range {
         prefix: Vec::new(),
         after: Vec::new(),
-        way: Way::Forward,
+        direction: ScanOrder::Forward,
     };
-    keys.visit_objects(bucket.id, all, SEARCHED_ROWS_MAX, visit)
+    kv.visit_objects(bucket.id, whole_bucket, SEARCHED_ROWS_MAX, visit)
         .await?;
 
-    let text = match (lost, moved_key) {
+    let description = match (lost_column, old_key_column) {
         (Some(name), _) => format!("{} is gone", display_name(name)),
-        (None, Some(key)) if replaces_other_row || (rows > 0 && !shares_key_column) => {
+        (None, Some(key)) if replaces_other_row || (compared_count > 0 && !shares_key_column) => {
             format!("the key is no longer {}", display_name(key))
         }
         (None, _) => return Ok(None),
     };
     Ok(Some(Drift {
-        text,
+        description,
         loses_column: true,
     }))
 }
 
 fn display_name(name: &str) -> String {
-    private(name.split_at(name.floor_char_boundary(NAME_BYTES_MAX)).0)
+    mark_private(name.split_at(name.floor_char_boundary(NAME_BYTES_MAX)).0)
 }
 
-fn parse(body: &[u8]) -> Option<Row> {
+fn parse_row(body: &[u8]) -> Option<Row> {
     if body.len() > ROW_BYTES_MAX {
         return None;
     }
@@ -196,11 +203,16 @@ fn kind_of(cell: &Value) -> &'static str {
     }
 }
 
-/// Describes how the columns of `new` differ from those of `old`. A removed field is named only if
-/// it is in `known`, the columns of earlier files, because any other name may be a device's data.
-fn differences(old: &[Row], new: &[Row], known: &[String]) -> Option<Drift> {
-    let is_most = |count: usize| count >= CHANGED_ROWS_MIN && count * 10 >= old.len() * 8;
-    let [before, after] = [old, new].map(|rows| {
+/// Describes how the columns of `new_rows` differ from those of `old_rows`. A removed field is
+/// named only if it is in `known_columns`, the columns of earlier imports, because any other field
+/// name may itself be data that a device wrote.
+fn describe_differences(
+    old_rows: &[Row],
+    new_rows: &[Row],
+    known_columns: &[String],
+) -> Option<Drift> {
+    let is_most_rows = |count: usize| count >= CHANGED_ROWS_MIN && count * 10 >= old_rows.len() * 8;
+    let [old_columns, new_columns] = [old_rows, new_rows].map(|rows| {
         let mut kinds = BTreeMap::<&str, BTreeMap<&str, usize>>::new();
         rows.iter().flatten().for_each(|(name, cell)| {
             *kinds
@@ -221,14 +233,14 @@ fn differences(old: &[Row], new: &[Row], known: &[String]) -> Option<Drift> {
 
     let mut changes = Vec::new();
     let mut loses_column = false;
-    for (name, old_kinds) in before
+    for (name, old_kinds) in old_columns
         .iter()
-        .filter(|(_, kinds)| is_most(kinds.values().sum()))
+        .filter(|(_, kinds)| is_most_rows(kinds.values().sum()))
     {
-        match after.get(name) {
+        match new_columns.get(name) {
             None => {
                 loses_column = true;
-                let is_known = known.iter().any(|column| column == name);
+                let is_known = known_columns.iter().any(|column| column == name);
                 changes.push(if is_known {
                     format!("{} is gone", display_name(name))
                 } else {
@@ -236,7 +248,7 @@ fn differences(old: &[Row], new: &[Row], known: &[String]) -> Option<Drift> {
                 });
             }
             Some(new_kinds)
-                if is_most(
+                if is_most_rows(
                     new_kinds
                         .iter()
                         .filter(|(kind, _)| !old_kinds.contains_key(*kind))
@@ -254,44 +266,51 @@ fn differences(old: &[Row], new: &[Row], known: &[String]) -> Option<Drift> {
             Some(_) => {}
         }
     }
-    let added = after
-        .iter()
-        .filter(|(name, kinds)| is_most(kinds.values().sum()) && !before.contains_key(*name));
+    let added = new_columns.iter().filter(|(name, kinds)| {
+        is_most_rows(kinds.values().sum()) && !old_columns.contains_key(*name)
+    });
     changes.extend(added.map(|(name, _)| format!("{} is new", display_name(name))));
 
     // Name no column if all of them differ: the file may have lost its header, and the names would
     // then be values.
-    if !changes.is_empty() && !before.keys().any(|name| after.contains_key(name)) {
+    if !changes.is_empty()
+        && !old_columns
+            .keys()
+            .any(|name| new_columns.contains_key(name))
+    {
         return Some(Drift {
-            text: "all columns have other names".to_owned(),
+            description: "all columns have other names".to_owned(),
             loses_column,
         });
     }
 
-    let more = (changes.len() > CHANGES_LISTED_MAX)
+    let unlisted_note = (changes.len() > CHANGES_LISTED_MAX)
         .then(|| format!("{} more differ", changes.len() - CHANGES_LISTED_MAX));
-    let text = changes
+    let description = changes
         .into_iter()
         .take(CHANGES_LISTED_MAX)
-        .chain(more)
-        .reduce(|one, next| format!("{one}, {next}"))?;
-    Some(Drift { text, loses_column })
+        .chain(unlisted_note)
+        .reduce(|joined, next| format!("{joined}, {next}"))?;
+    Some(Drift {
+        description,
+        loses_column,
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{differences, parse};
+    use super::{describe_differences, parse_row};
 
-    fn drift(old: &str, new: &str) -> Option<String> {
-        let [old, new] = [old, new].map(|row| vec![parse(row.as_bytes()).unwrap(); 10]);
-        differences(&old, &new, &["city".to_owned()]).map(|drift| drift.text)
+    fn describe_drift(old: &str, new: &str) -> Option<String> {
+        let [old, new] = [old, new].map(|row| vec![parse_row(row.as_bytes()).unwrap(); 10]);
+        describe_differences(&old, &new, &["city".to_owned()]).map(|drift| drift.description)
     }
 
     #[test]
     fn renamed_emptied_and_retyped_columns_are_named_and_values_are_not() {
         let old = r#"{"id":"1","city":"Ulm","price":"1.5","zip":"89073"}"#;
         assert_eq!(
-            drift(
+            describe_drift(
                 old,
                 r#"{"id":"1","city":"Bonn","price":"20","zip":"53111"}"#
             ),
@@ -300,15 +319,15 @@ mod tests {
         let expected = "“city” is gone, “price” holds numbers with a comma instead of numbers, \
                         “zip” holds nothing instead of numbers, “town” is new";
         assert_eq!(
-            drift(old, r#"{"id":"1","town":"Ulm","price":"1,5","zip":""}"#).unwrap(),
+            describe_drift(old, r#"{"id":"1","town":"Ulm","price":"1,5","zip":""}"#).unwrap(),
             expected
         );
         assert_eq!(
-            drift(old, r#"{"1":"2","Ulm":"Bonn"}"#).unwrap(),
+            describe_drift(old, r#"{"1":"2","Ulm":"Bonn"}"#).unwrap(),
             "all columns have other names"
         );
         assert_eq!(
-            drift(r#"{"id":"1","of a device":1}"#, r#"{"id":"1"}"#).unwrap(),
+            describe_drift(r#"{"id":"1","of a device":1}"#, r#"{"id":"1"}"#).unwrap(),
             "a field is gone"
         );
     }

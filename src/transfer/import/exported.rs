@@ -6,7 +6,7 @@
 //! {"key":"b","value":1,"expires":"2026-12-18T18:00:00.000Z"}        a value that expires
 //! {"key":"c","siblings":[{"value":1},{"value":2}]}                  concurrent values
 //! ```
-//! The first line also has the bucket's definition as `"bucket"`, unless it is the default one.
+//! The first line also has the bucket's definition as `"bucket"`, unless that is the default.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -23,7 +23,7 @@ use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::{Action, Sibling, check_content_type, coding};
 use ringfort_proto::typed_time::{FORMS, Period};
 
-const JSON: &str = "application/json";
+const JSON_CONTENT_TYPE: &str = "application/json";
 
 #[derive(Serialize, Deserialize, Default)]
 #[serde(deny_unknown_fields)]
@@ -82,36 +82,37 @@ pub enum Spacing {
 /// Writes the live values of a key as one line, or nothing if there are none.
 pub fn write(
     key: &Key,
-    live: &[&Sibling],
+    live_siblings: &[&Sibling],
     now_ms: u64,
     (bucket, spacing): (Option<&SourceBucket>, Spacing),
-    to: &mut Vec<u8>,
+    output: &mut Vec<u8>,
 ) -> io::Result<()> {
-    let values: Vec<_> = live
+    let values: Vec<_> = live_siblings
         .iter()
         .filter_map(|sibling| Some((sibling, sibling.live(now_ms)?)))
         .collect();
-    let as_json = |(sibling, (kind, body)): &(&&Sibling, (&str, &Blob))| {
-        single_line_json(sibling, kind, &body.0)
+    let as_json = |(sibling, (content_type, body)): &(&&Sibling, (&str, &Blob))| {
+        single_line_json(sibling, content_type, &body.0)
             .filter(|json| spacing == Spacing::Flattened || json.get().as_bytes() == &*body.0)
     };
-    let texts: Vec<_> = values.iter().map(as_json).collect();
+    let json_values: Vec<_> = values.iter().map(as_json).collect();
 
-    let mut lines = values
-        .iter()
-        .zip(&texts)
-        .map(|((sibling, (kind, body)), text)| {
-            let bytes = text.is_none().then(|| codec::base64(&body.0));
-            Line {
-                value: text.as_deref(),
-                content_type: bytes.is_some().then(|| (*kind).to_owned()),
-                content_encoding: Some(sibling.coding().to_owned())
-                    .filter(|coding| !coding.is_empty()),
-                value_b64: bytes,
-                expires: sibling.expires_ms.map(time::rfc3339),
-                ..Line::default()
-            }
-        });
+    let mut lines =
+        values
+            .iter()
+            .zip(&json_values)
+            .map(|((sibling, (content_type, body)), json)| {
+                let base64_body = json.is_none().then(|| codec::base64(&body.0));
+                Line {
+                    value: json.as_deref(),
+                    content_type: base64_body.is_some().then(|| (*content_type).to_owned()),
+                    content_encoding: Some(sibling.coding().to_owned())
+                        .filter(|coding| !coding.is_empty()),
+                    value_b64: base64_body,
+                    expires: sibling.expires_ms.map(time::rfc3339),
+                    ..Line::default()
+                }
+            });
 
     let Some(first) = lines.next() else {
         return Ok(());
@@ -139,15 +140,15 @@ pub fn write(
         }
     };
 
-    serde_json::to_writer(&mut *to, &line)?;
-    to.push(b'\n');
+    serde_json::to_writer(&mut *output, &line)?;
+    output.push(b'\n');
     Ok(())
 }
 
-/// A JSON value on one line. JSON strings cannot contain raw line breaks, so replacing them with
-/// spaces is safe.
+/// Returns the value as JSON on one line, or `None` if it is not uncompressed JSON. JSON strings
+/// cannot contain raw line breaks, so replacing line breaks with spaces is safe.
 fn single_line_json(sibling: &Sibling, content_type: &str, body: &[u8]) -> Option<Box<RawValue>> {
-    if content_type != JSON || !sibling.coding().is_empty() {
+    if content_type != JSON_CONTENT_TYPE || !sibling.coding().is_empty() {
         return None;
     }
 
@@ -169,7 +170,7 @@ pub fn check_first_line(text: &[u8]) -> io::Result<()> {
     }
 }
 
-/// Parses a line, and the bucket's definition if the line has one.
+/// Parses a line into its entry and, if the line has one, the bucket's definition.
 pub fn read(text: &[u8], now_ms: u64) -> Result<(ImportEntry, Option<SourceBucket>), Rejection> {
     let reject = |reason: &str| (1, reason.to_owned());
     let mut line: Line<'_> = serde_json::from_slice(text).map_err(|error| {
@@ -213,7 +214,7 @@ fn parse_action(line: Line<'_>, now_ms: u64) -> Result<Option<Action>, Rejection
                 Period::parse(text).ok_or_else(|| reject(format!("`expires` is not {FORMS}")))?;
             match expires.first_ms.checked_sub(now_ms) {
                 Some(0) | None => return Ok(None),
-                left => left,
+                remaining_ms => remaining_ms,
             }
         }
         None => None,
@@ -221,17 +222,17 @@ fn parse_action(line: Line<'_>, now_ms: u64) -> Result<Option<Action>, Rejection
 
     let (content_type, body) = match (line.value, line.value_b64) {
         (Some(value), None) => (
-            JSON.to_owned(),
+            JSON_CONTENT_TYPE.to_owned(),
             Blob(value.get().as_bytes().to_vec().into()),
         ),
         (None, Some(value)) => {
-            let kind = line.content_type.unwrap_or_default();
+            let media_type = line.content_type.unwrap_or_default();
             let coding = line.content_encoding.unwrap_or_default();
-            // Check the content type before joining, because text after a line feed in it would be
-            // read as the encoding.
-            check_content_type(&kind).map_err(|error| reject(error.to_string()))?;
+            // Check the content type before joining it with the encoding. A line feed separates the
+            // two, so a line feed in the content type would be misread.
+            check_content_type(&media_type).map_err(|error| reject(error.to_string()))?;
             let content_type =
-                coding::join(&kind, &coding).map_err(|error| reject(error.to_string()))?;
+                coding::join(&media_type, &coding).map_err(|error| reject(error.to_string()))?;
             let body = codec::from_base64(&value)
                 .ok_or_else(|| reject("`value_b64` is not base64".to_owned()))?;
             (content_type, Blob(body.into()))

@@ -1,8 +1,8 @@
-//! Finds where the table in a CSV file begins: below title lines, right of empty columns, or with
-//! an unnamed first column.
+//! Finds where the table in a CSV file begins. It may be below title lines or to the right of empty
+//! columns, and its first column may have no name.
 //!
-//! A first row that fits the rows below it is the header. Any other layout is taken only if the
-//! sample leaves no doubt, because a wrong guess stores wrong data without an error.
+//! The first row is the header if it fits the rows below it. Any other layout is accepted only if
+//! the sample is unambiguous, because a wrong guess stores wrong data without an error.
 
 mod headless;
 mod subheads;
@@ -19,37 +19,39 @@ use subheads::Subheads;
 
 /// The most title lines that are skipped automatically, without `skip_lines`.
 const TITLE_LINES_MAX: u32 = 30;
-/// How programs write a missing value.
+/// The texts that programs write for a missing value, in lower case.
 const MISSING_VALUE_MARKERS: [&str; 7] = ["", "-", "na", "n/a", "#n/a", "nan", "null"];
-/// Names of counter columns. If a header starts with one, rising numbers in the first column are
-/// its values, not unnamed row labels.
+/// Names of counter columns. If a header starts with such a name, rising numbers in the first
+/// column belong to that column, and are not unnamed row labels.
 const COUNTER_COLUMN_NAMES: [&str; 8] = ["id", "key", "n", "no", "nr", "number", "index", "#"];
 
 /// The advice for a file whose first row may not be its header.
-pub const SKIP_ADVICE: &str =
+pub const SKIP_LINES_ADVICE: &str =
     "if the header is further down, say how many lines are above it (`--skip-lines`)";
 
 /// The beginning of a file.
 #[derive(Clone, Copy)]
 pub struct Sample<'t> {
     pub text: &'t [u8],
-    /// The file ends here, so the last row is complete.
+    /// Whether the sample reaches the end of the file, so that its last row is complete.
     pub is_whole: bool,
-    /// The number of its first line.
+    /// The line number of the sample's first line in the file.
     pub line: u64,
 }
 
 #[derive(Debug, Clone, Default)]
 pub struct Layout {
     pub separator: u8,
-    /// Lines of the sample above the header.
+    /// The number of lines in the sample above the header.
     pub title_lines: u32,
-    /// Empty columns left of the table.
+    /// The number of empty columns to the left of the table.
     pub margin: usize,
-    /// The header lacks the name of the first column, as R writes it.
+    /// Whether the header lacks the name of the first column, as in files written by the R
+    /// language.
     pub lacks_first_name: bool,
-    /// Columns with values right of the header's last name.
+    /// The number of columns to the right of the header's last name that have values.
     pub unnamed_columns: usize,
+    /// The rows directly below the header that may belong to it, such as a row of units.
     pub subheads: Subheads,
 }
 
@@ -59,7 +61,7 @@ struct SampleRow {
     fields: Vec<String>,
     begins_quoted: bool,
     follows_blank_line: bool,
-    /// The reader removed a space after each separator.
+    /// Whether the reader removed a space after each separator.
     is_spaced: bool,
 }
 
@@ -86,7 +88,7 @@ impl SampleRow {
         self.fields.len() >= columns && self.width() <= columns
     }
 
-    /// A space follows a separator, as in a sentence.
+    /// Whether a space follows a separator, as it follows a comma in a sentence.
     fn is_prose(&self) -> bool {
         self.is_spaced
             || self
@@ -97,7 +99,7 @@ impl SampleRow {
     }
 
     /// Whether the row could be a header: it has two or more distinct names, no missing value, and
-    /// no number outside a series. Only its first columns may be unnamed.
+    /// no numbers unless they are consecutive, as years are. Only its first columns may be unnamed.
     fn could_be_header(&self) -> bool {
         let mut names = (0..self.width())
             .map(|index| self.field(index))
@@ -142,7 +144,7 @@ pub fn is_number(field: &str) -> bool {
 
 impl Sample<'_> {
     /// Parses the first rows of the sample. Omits a last row that may be cut off.
-    fn records(self, separator: u8) -> Vec<SampleRow> {
+    fn parse_rows(self, separator: u8) -> Vec<SampleRow> {
         let Ok(mut table) = CsvReader::with_header(self.text, separator, 1) else {
             return Vec::new();
         };
@@ -169,8 +171,8 @@ impl Sample<'_> {
         records
     }
 
-    fn without_first_lines(mut self, lines: u32, shape: &ParseOptions) -> io::Result<Self> {
-        skip_lines(&mut self.text, lines, shape)?;
+    fn without_first_lines(mut self, lines: u32, options: &ParseOptions) -> io::Result<Self> {
+        skip_lines(&mut self.text, lines, options)?;
         Ok(Self {
             line: self.line + u64::from(lines),
             ..self
@@ -180,14 +182,18 @@ impl Sample<'_> {
 
 /// Skips lines, which end with LF, CR LF or CR. In a CSV file, every line break counts, even within
 /// quotes. In a converted sheet, quoted line breaks do not count, so each row is one line.
-pub fn skip_lines(text: &mut impl BufRead, mut lines: u32, shape: &ParseOptions) -> io::Result<()> {
+pub fn skip_lines(
+    text: &mut impl BufRead,
+    mut lines: u32,
+    options: &ParseOptions,
+) -> io::Result<()> {
     let mut is_quoted = false;
     while lines > 0
         && let Some(byte) = text.fill_buf()?.first().copied()
     {
         text.consume(1);
         match byte {
-            b'"' if shape.sheet.is_some() => is_quoted = !is_quoted,
+            b'"' if options.sheet.is_some() => is_quoted = !is_quoted,
             b'\r' if text.fill_buf()?.starts_with(b"\n") => {}
             b'\r' | b'\n' if !is_quoted => lines -= 1,
             _ => {}
@@ -196,37 +202,43 @@ pub fn skip_lines(text: &mut impl BufRead, mut lines: u32, shape: &ParseOptions)
     Ok(())
 }
 
-/// Finds the table in a sample, or fails if the layout is ambiguous. `separator` is the one that
-/// the user or the file named.
-pub fn find(sample: Sample<'_>, separator: Option<u8>, shape: &ParseOptions) -> io::Result<Layout> {
-    let first = separator.map_or_else(|| table::detect_separator(sample.text, sample.line), Ok);
-    let records = first
+/// Finds the table in a sample, or fails if the layout is ambiguous. `separator` is set if the user
+/// or the file's `sep=` line specified it.
+pub fn find(
+    sample: Sample<'_>,
+    separator: Option<u8>,
+    options: &ParseOptions,
+) -> io::Result<Layout> {
+    let first_row_separator =
+        separator.map_or_else(|| table::detect_separator(sample.text, sample.line), Ok);
+    let records = first_row_separator
         .as_ref()
-        .map(|separator| sample.records(*separator))
+        .map(|separator| sample.parse_rows(*separator))
         .unwrap_or_default();
-    let first_fits = first_row_fits(&records);
-    let is_single_column = first_fits && records.first().is_some_and(|header| header.width() == 1);
+    let is_first_row_fitting = first_row_fits(&records);
+    let is_single_column =
+        is_first_row_fitting && records.first().is_some_and(|header| header.width() == 1);
 
     let separators = separator
         .as_ref()
         .map_or(SEPARATORS.as_slice(), std::slice::from_ref);
-    let other = if first_fits && !is_single_column {
+    let irregular_layout = if is_first_row_fitting && !is_single_column {
         None
     } else {
-        find_irregular_layout(sample, separators, is_single_column, shape)?
+        find_irregular_layout(sample, separators, is_single_column, options)?
     };
-    let is_regular = other.is_none();
-    let mut layout = match other {
+    let is_regular = irregular_layout.is_none();
+    let mut layout = match irregular_layout {
         Some(layout) => layout,
         None => Layout {
-            separator: first?,
+            separator: first_row_separator?,
             ..Layout::default()
         },
     };
 
     let records = sample
-        .without_first_lines(layout.title_lines, shape)?
-        .records(layout.separator);
+        .without_first_lines(layout.title_lines, options)?
+        .parse_rows(layout.separator);
     let margins = records.iter().map(|row| {
         row.fields
             .iter()
@@ -236,27 +248,29 @@ pub fn find(sample: Sample<'_>, separator: Option<u8>, shape: &ParseOptions) -> 
     let margin = margins.min().unwrap_or(0);
     // Earlier releases stored a single empty column under the name "" if another column was the
     // key. Keep doing so, for compatibility.
-    let keeps_margin = margin == 1 && shape.key.is_some() && shape.sheet.is_none() && is_regular;
+    let keeps_margin =
+        margin == 1 && options.key.is_some() && options.sheet.is_none() && is_regular;
     layout.margin = if keeps_margin { 0 } else { margin };
-    if is_regular && !first_fits {
-        layout.unnamed_columns = unnamed_columns(&records, shape);
+    if is_regular && !is_first_row_fitting {
+        layout.unnamed_columns = count_unnamed_columns(&records, options);
     }
 
-    if shape.skip_lines.is_none() && !layout.lacks_first_name {
+    if options.skip_lines.is_none() && !layout.lacks_first_name {
         headless::check(&records)?;
     }
-    layout.subheads = Subheads::find(&records, shape.skip_lines.is_none())?;
+    layout.subheads = Subheads::find(&records, options.skip_lines.is_none())?;
     Ok(layout)
 }
 
-/// How many columns right of the last name have values. The header of a CSV file must have empty
-/// fields for them, because a row that is longer than its header may have an unquoted separator.
-fn unnamed_columns(records: &[SampleRow], shape: &ParseOptions) -> usize {
+/// The number of columns to the right of the header's last name that have values. In a CSV file,
+/// they count only if the header has empty fields for them, because a row that is longer than its
+/// header may have an unquoted separator.
+fn count_unnamed_columns(records: &[SampleRow], options: &ParseOptions) -> usize {
     let Some((header, rows)) = records.split_first() else {
         return 0;
     };
     let widest = rows.iter().map(SampleRow::width).max().unwrap_or(0);
-    let is_aligned = shape.sheet.is_some()
+    let is_aligned = options.sheet.is_some()
         || rows
             .iter()
             .all(|row| row.fields.len() == header.fields.len());
@@ -268,26 +282,26 @@ fn unnamed_columns(records: &[SampleRow], shape: &ParseOptions) -> usize {
     }
 }
 
-/// Counts the leading comment lines. They begin with `#`, but so do some headers. Fails if both the
-/// last such line and the line below it could be the header.
+/// Counts the comment lines above the header. Comments begin with `#`, but so do some headers.
+/// Fails if both the last `#` line and the line below it could be the header.
 pub fn count_comment_lines(
     sample: Sample<'_>,
     separator: Option<u8>,
-    shape: &ParseOptions,
+    options: &ParseOptions,
 ) -> io::Result<u32> {
     let mut rest = sample;
     // Each comment line, with the number of lines above it.
     let mut comments = Vec::new();
-    let mut lines = 0;
+    let mut line_count = 0;
     while !rest.text.is_empty() {
-        let next = rest.without_first_lines(1, shape)?;
+        let next = rest.without_first_lines(1, options)?;
         let text = rest
             .text
             .get(..rest.text.len() - next.text.len())
             .unwrap_or_default();
         if text.starts_with(b"#") || text.starts_with(b"\"#") {
             comments.push((
-                lines,
+                line_count,
                 Sample {
                     text,
                     is_whole: true,
@@ -301,10 +315,10 @@ pub fn count_comment_lines(
             break;
         }
         rest = next;
-        lines += 1;
+        line_count += 1;
     }
 
-    let Some((above_last, last)) = comments.last().copied() else {
+    let Some((lines_above_last_comment, last_comment)) = comments.last().copied() else {
         return Ok(0);
     };
     if rest.text.is_empty() {
@@ -314,25 +328,25 @@ pub fn count_comment_lines(
     else {
         return Ok(0);
     };
-    let records = rest.records(separator);
-    let Some((first, rows)) = records.split_first() else {
+    let records = rest.parse_rows(separator);
+    let Some((first_plain_row, rows)) = records.split_first() else {
         return Ok(0);
     };
 
     let comments: Vec<_> = comments
         .iter()
-        .filter_map(|(_, line)| line.records(separator).into_iter().next())
+        .filter_map(|(_, line)| line.parse_rows(separator).into_iter().next())
         .collect();
-    match locate_header(&comments, first, rows, shape.key.as_deref()) {
+    match locate_header(&comments, first_plain_row, rows, options.key.as_deref()) {
         Some(HeaderPosition::Top) => Ok(0),
-        Some(HeaderPosition::LastComment) => Ok(above_last),
-        Some(HeaderPosition::Below) => Ok(lines),
+        Some(HeaderPosition::LastComment) => Ok(lines_above_last_comment),
+        Some(HeaderPosition::Below) => Ok(line_count),
         None => Err(content_error(format!(
             "line {} begins with `#`, and both it and line {} may be the header; say how many lines are above the \
              header (`--skip-lines {}` or `--skip-lines {}`)",
-            last.line,
+            last_comment.line,
             rest.line,
-            last.line - 1,
+            last_comment.line - 1,
             rest.line - 1
         ))),
     }
@@ -340,48 +354,55 @@ pub fn count_comment_lines(
 
 /// Where the header is in a file whose first lines begin with `#`.
 enum HeaderPosition {
+    /// The first line is the header.
     Top,
+    /// The last line that begins with `#` is the header.
     LastComment,
+    /// The header is below all lines that begin with `#`.
     Below,
 }
 
-/// Locates the header, or returns `None` if that is ambiguous. `marked` are the lines that begin
-/// with `#`, and `first` is the row below them.
+/// Locates the header, or returns `None` if that is ambiguous. `hash_lines` are the lines that
+/// begin with `#`, and `first_plain_row` is the row below them.
 fn locate_header(
-    marked: &[SampleRow],
-    first: &SampleRow,
+    hash_lines: &[SampleRow],
+    first_plain_row: &SampleRow,
     rows: &[SampleRow],
     key: Option<&str>,
 ) -> Option<HeaderPosition> {
-    let Some((last, earlier)) = marked.split_last() else {
+    let Some((last_hash_line, earlier_hash_lines)) = hash_lines.split_last() else {
         return Some(HeaderPosition::Below);
     };
     let has_key = |row: &SampleRow| row.fields.iter().any(|field| Some(field.trim()) == key);
-    let is_as_wide = |line: &SampleRow| first.fits(line.width());
-    let begins_as_text = |line: &SampleRow| line.field(0).starts_with("# ");
-    let is_sentence =
-        |line: &SampleRow| begins_as_text(line) && line.is_prose() && !first.is_prose();
+    let is_as_wide = |line: &SampleRow| first_plain_row.fits(line.width());
+    let begins_like_comment = |line: &SampleRow| line.field(0).starts_with("# ");
+    let is_sentence = |line: &SampleRow| {
+        begins_like_comment(line) && line.is_prose() && !first_plain_row.is_prose()
+    };
 
-    if has_key(first) && !marked.iter().any(has_key) {
+    if has_key(first_plain_row) && !hash_lines.iter().any(has_key) {
         return Some(HeaderPosition::Below);
     }
     // The `#` may be part of a column name and of its values, as in `#rgb,name` above `#f00,red`.
-    let are_rows = marked.iter().all(is_as_wide) && !marked.iter().skip(1).any(begins_as_text);
-    if are_rows
-        && marked
+    let are_table_rows =
+        hash_lines.iter().all(is_as_wide) && !hash_lines.iter().skip(1).any(begins_like_comment);
+    if are_table_rows
+        && hash_lines
             .first()
-            .is_some_and(|top| !begins_as_text(top) || !earlier.is_empty())
+            .is_some_and(|top| !begins_like_comment(top) || !earlier_hash_lines.is_empty())
     {
         return Some(HeaderPosition::Top);
     }
-    if !is_as_wide(last) || is_sentence(last) && first.could_be_header() {
+    if !is_as_wide(last_hash_line)
+        || is_sentence(last_hash_line) && first_plain_row.could_be_header()
+    {
         return Some(HeaderPosition::Below);
     }
 
-    if first.width() == 1 {
+    if first_plain_row.width() == 1 {
         return match (
-            is_number(first.field(0)) || has_key(last),
-            earlier.is_empty(),
+            is_number(first_plain_row.field(0)) || has_key(last_hash_line),
+            earlier_hash_lines.is_empty(),
         ) {
             (true, _) => Some(HeaderPosition::LastComment),
             (false, false) => Some(HeaderPosition::Below),
@@ -389,25 +410,26 @@ fn locate_header(
         };
     }
 
-    let is_header = has_key(last)
-        || !first.could_be_header()
-        || earlier.is_empty() && !first.has_numeric_column(rows);
-    is_header.then_some(HeaderPosition::LastComment)
+    let is_last_hash_line_header = has_key(last_hash_line)
+        || !first_plain_row.could_be_header()
+        || earlier_hash_lines.is_empty() && !first_plain_row.has_numeric_column(rows);
+    is_last_hash_line_header.then_some(HeaderPosition::LastComment)
 }
 
-/// Whether the first row can be the header of at least half of the rows.
+/// Whether the first row fits as the header: at least half of the other rows have its width, and at
+/// most one name inside it is empty.
 fn first_row_fits(records: &[SampleRow]) -> bool {
     let Some((header, rows)) = records.split_first() else {
         return false;
     };
     let width = header.width();
-    let gaps = header
+    let empty_names = header
         .fields
         .iter()
         .take(width)
         .skip_while(|name| name.is_empty())
         .filter(|name| name.is_empty());
-    gaps.count() < 2 && rows.iter().filter(|row| row.fits(width)).count() * 2 >= rows.len()
+    empty_names.count() < 2 && rows.iter().filter(|row| row.fits(width)).count() * 2 >= rows.len()
 }
 
 /// Looks for title lines or an unnamed first column, in a file whose first row does not fit the
@@ -417,10 +439,10 @@ fn find_irregular_layout(
     sample: Sample<'_>,
     separators: &[u8],
     is_single_column: bool,
-    shape: &ParseOptions,
+    options: &ParseOptions,
 ) -> io::Result<Option<Layout>> {
-    let header = if shape.skip_lines.is_none() {
-        find_header_below_titles(sample, separators, is_single_column, shape)?
+    let header = if options.skip_lines.is_none() {
+        find_header_below_titles(sample, separators, is_single_column, options)?
     } else {
         None
     };
@@ -432,19 +454,19 @@ fn find_irregular_layout(
         return Ok(Some(layout.clone()));
     }
 
-    // Check for a header that lacks its first name. A sheet cannot have one, because each name is
-    // above its own column.
+    // Check for a header that lacks the name of the first column. That cannot happen in a
+    // workbook's sheet, where each name is above its own column.
     for separator in separators.iter().copied() {
-        if shape.sheet.is_some() {
+        if options.sheet.is_some() {
             break;
         }
 
-        let records = sample.records(separator);
+        let records = sample.parse_rows(separator);
         let Some((names, rows)) = records.split_first() else {
             continue;
         };
-        let count = names.fields.len();
-        if rows.len() < 2 || !rows.iter().all(|row| row.fields.len() == count + 1) {
+        let name_count = names.fields.len();
+        if rows.len() < 2 || !rows.iter().all(|row| row.fields.len() == name_count + 1) {
             continue;
         }
 
@@ -455,12 +477,12 @@ fn find_irregular_layout(
                 ..Layout::default()
             }));
         }
-        if count > 1 {
+        if name_count > 1 {
             let line = sample.line;
-            let fields = count + 1;
+            let fields = name_count + 1;
             return Err(content_error(format!(
-                "line {line} has {count} names, and the rows below it have {fields} fields; add the missing name, or \
-                 put quotes around values that contain {}; {SKIP_ADVICE}",
+                "line {line} has {name_count} names, and the rows below it have {fields} fields; add the missing name, or \
+                 put quotes around values that contain {}; {SKIP_LINES_ADVICE}",
                 table::describe_separator(separator)
             )));
         }
@@ -469,10 +491,10 @@ fn find_irregular_layout(
     let Some(Candidate { layout, .. }) = header else {
         return Ok(None);
     };
-    let first = sample.line;
+    let first_line = sample.line;
     let line = sample.line + u64::from(layout.title_lines);
     Err(content_error(format!(
-        "line {first} does not fit the rows below it, and line {line} may be the header; say how many lines are above \
+        "line {first_line} does not fit the rows below it, and line {line} may be the header; say how many lines are above \
          the header (`--skip-lines {}`)",
         line - 1
     )))
@@ -489,42 +511,42 @@ fn find_header_below_titles(
     sample: Sample<'_>,
     separators: &[u8],
     is_single_column: bool,
-    shape: &ParseOptions,
+    options: &ParseOptions,
 ) -> io::Result<Option<Candidate>> {
-    let mut above = Vec::new();
+    let mut lines_above = Vec::new();
     let mut rest = sample;
     for title_lines in 1..=TITLE_LINES_MAX {
-        let next = rest.without_first_lines(1, shape)?;
+        let next = rest.without_first_lines(1, options)?;
         let text = rest
             .text
             .get(..rest.text.len() - next.text.len())
             .unwrap_or_default();
-        above.push(Sample {
+        lines_above.push(Sample {
             text,
             is_whole: true,
             ..rest
         });
         rest = next;
 
-        let first = rest
+        let next_line = rest
             .text
             .split(|byte| matches!(byte, b'\r' | b'\n'))
             .next()
             .unwrap_or_default();
-        if first
+        if next_line
             .iter()
             .all(|byte| byte.is_ascii_whitespace() || separators.contains(byte))
         {
             continue;
         }
 
-        let mut found = separators.iter().filter_map(|separator| {
-            let widths: Vec<_> = above
+        let mut candidates = separators.iter().filter_map(|separator| {
+            let widths: Vec<_> = lines_above
                 .iter()
                 .map(|line| count_filled_fields(*line, *separator))
                 .collect();
             let is_certain =
-                header_certainty(&widths, &rest.records(*separator), is_single_column)?;
+                header_certainty(&widths, &rest.parse_rows(*separator), is_single_column)?;
             Some(Candidate {
                 layout: Layout {
                     separator: *separator,
@@ -534,9 +556,9 @@ fn find_header_below_titles(
                 is_certain,
             })
         });
-        if let Some(candidate) = found.next() {
+        if let Some(candidate) = candidates.next() {
             return Ok(Some(Candidate {
-                is_certain: candidate.is_certain && found.next().is_none(),
+                is_certain: candidate.is_certain && candidates.next().is_none(),
                 ..candidate
             }));
         }
@@ -546,22 +568,23 @@ fn find_header_below_titles(
 
 /// Counts the non-empty fields of one line. A line with stray quotes counts as one field.
 fn count_filled_fields(line: Sample<'_>, separator: u8) -> usize {
-    line.records(separator).first().map_or_else(
+    line.parse_rows(separator).first().map_or_else(
         || usize::from(line.text.contains(&b'"')),
         SampleRow::filled_count,
     )
 }
 
-/// Whether the first record is the header: `Some(true)` if certainly, `Some(false)` if possibly,
-/// and `None` if not. `above` has the number of non-empty fields of each line above it.
+/// Whether the first of `records` is the header: `Some(true)` if certainly, `Some(false)` if
+/// possibly, and `None` if not. `filled_counts_above` has the number of non-empty fields in each
+/// line above that row.
 fn header_certainty(
-    above: &[usize],
+    filled_counts_above: &[usize],
     records: &[SampleRow],
     is_single_column: bool,
 ) -> Option<bool> {
     let (header, rows) = records.split_first()?;
     let width = header.width();
-    // A footer below an empty line may be longer than a short table.
+    // Ignore a footer below an empty line, because it may have more rows than a short table.
     let is_footer = |at: &usize| {
         rows.get(*at..)
             .is_some_and(|rest| rest.iter().all(|row| !row.fits(width)))
@@ -572,45 +595,58 @@ fn header_certainty(
         .filter(|at| *at > 1)
         .filter(is_footer);
     let rows = rows.get(..footer_at.unwrap_or(rows.len()))?;
-    let names = header.filled_count();
-    let fitting = rows.iter().filter(|row| row.fits(width)).count();
-    let titles = above.iter().filter(|filled| **filled > 0).count();
-    if !header.could_be_header() || titles == 0 || fitting == 0 || fitting * 4 < rows.len() * 3 {
+    let name_count = header.filled_count();
+    let fitting_count = rows.iter().filter(|row| row.fits(width)).count();
+    let title_count = filled_counts_above
+        .iter()
+        .filter(|filled| **filled > 0)
+        .count();
+    if !header.could_be_header()
+        || title_count == 0
+        || fitting_count == 0
+        || fitting_count * 4 < rows.len() * 3
+    {
         return None;
     }
 
-    let outnumbers_titles = records.len() >= titles;
+    let outnumbers_titles = records.len() >= title_count;
     let has_numbers = header.has_numeric_column(rows);
     if is_single_column && (!outnumbers_titles || header.is_prose() && !has_numbers) {
         return None;
     }
-    // A line of the same width above it may be the real header.
-    if above.contains(&names) {
+    // A line above this row that has as many values may be the real header.
+    if filled_counts_above.contains(&name_count) {
         return outnumbers_titles.then_some(false);
     }
 
-    let is_narrower = above
+    let are_titles_narrower = filled_counts_above
         .iter()
-        .all(|filled| filled * 2 <= names && filled + 2 <= names);
-    let follows_blank_line = above.last() == Some(&0) && above.iter().all(|filled| *filled < names);
+        .all(|filled| filled * 2 <= name_count && filled + 2 <= name_count);
+    let follows_blank_line = filled_counts_above.last() == Some(&0)
+        && filled_counts_above
+            .iter()
+            .all(|filled| *filled < name_count);
     let is_named = |index: &usize| !header.field(*index).is_empty();
-    let repeats = rows.iter().any(|row| {
+    let has_name_as_value = rows.iter().any(|row| {
         (0..width)
             .filter(is_named)
             .any(|index| row.field(index) == header.field(index))
     });
-    let has_rival = (0..rows.len())
+    let has_other_candidate = (0..rows.len())
         .filter_map(|index| rows.get(index..)?.split_first())
         .any(|(row, below)| {
             below.len() > 2 && row.could_be_header() && row.has_numeric_column(below)
         });
     let is_certain = has_numbers
-        || (is_narrower || follows_blank_line) && !header.is_prose() && !repeats && !has_rival;
+        || (are_titles_narrower || follows_blank_line)
+            && !header.is_prose()
+            && !has_name_as_value
+            && !has_other_candidate;
     (is_certain || outnumbers_titles).then_some(is_certain)
 }
 
-/// Whether the extra field of each row is certainly a row name in front, and not the result of an
-/// unquoted separator.
+/// Whether each row's extra field is certainly a row label in the first column, and not the result
+/// of an unquoted separator.
 fn has_row_names(names: &SampleRow, rows: &[SampleRow], separator: u8) -> bool {
     let numbers: Option<Vec<u64>> = rows.iter().map(|row| row.field(0).parse().ok()).collect();
     let is_rising = numbers.is_some_and(|numbers| numbers.is_sorted_by(|a, b| a < b));
@@ -625,26 +661,27 @@ fn has_row_names(names: &SampleRow, rows: &[SampleRow], separator: u8) -> bool {
         .iter()
         .flat_map(|row| &row.fields)
         .any(|field| field.contains('.') && is_number(field));
-    let is_split = |index: usize| {
+    let may_be_split_decimal = |index: usize| {
         rows.iter().all(|row| {
             row.field(index).parse::<i64>().is_ok() && row.field(index + 1).parse::<u64>().is_ok()
         })
     };
-    let count = names.fields.len();
-    let may_be_decimal =
-        separator == b',' && !has_decimal_points && (usize::from(is_quoted)..count).any(is_split);
+    let name_count = names.fields.len();
+    let may_be_decimal = separator == b','
+        && !has_decimal_points
+        && (usize::from(is_quoted)..name_count).any(may_be_split_decimal);
 
-    if names.filled_count() < count || !is_distinct {
+    if names.filled_count() < name_count || !is_distinct {
         false
     } else if is_quoted {
         // One name above two columns of text could also be a title.
         is_rising
-            || !may_be_decimal && (count > 1 || rows.iter().all(|row| is_number(row.field(1))))
+            || !may_be_decimal && (name_count > 1 || rows.iter().all(|row| is_number(row.field(1))))
     } else {
         let is_counter = COUNTER_COLUMN_NAMES
             .iter()
             .any(|name| names.field(0).eq_ignore_ascii_case(name));
-        count > 1
+        name_count > 1
             && is_rising
             && !may_be_decimal
             && !is_counter

@@ -1,5 +1,5 @@
-//! Why a file is refused. The full message may quote the file, so common refusals also have a
-//! summary that does not.
+//! The reason why a file is refused. The full message may quote the file, so common refusals also
+//! have a summary without any of the file's content.
 
 use std::{fmt, io};
 
@@ -41,7 +41,7 @@ impl FileRefusal {
             .and_then(|inner| inner.downcast_ref::<SummarizedError>());
         Self {
             error: NodeError::Unsuitable(format!("{error}; nothing was stored")),
-            summary: summarized.map(|it| it.summary.clone()),
+            summary: summarized.map(|inner| inner.summary.clone()),
         }
     }
 }

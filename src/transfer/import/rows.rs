@@ -1,4 +1,4 @@
-//! Turns the rows of a file into keys and values, or into the reason why a row is rejected.
+//! Parses each row of a file into a key and its values, or into the reason why the row is rejected.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,7 +10,7 @@ use serde_json::value::RawValue;
 
 use crate::import::body::Body;
 use crate::import::columns::{KeyPart, ROW_NUMBER};
-use crate::import::layout::{Layout, SKIP_ADVICE, Sample};
+use crate::import::layout::{Layout, SKIP_LINES_ADVICE, Sample};
 use crate::import::table::{CsvReader, Fields};
 use crate::import::text::{Encoding, TextReader, ZIP_MAGIC, content_error};
 use crate::import::values::JsonSplitter;
@@ -23,8 +23,8 @@ use ringfort_proto::kv::object::Action;
 use ringfort_proto::sources::definition::TableOptions;
 
 const IMPORT_COLUMNS_MAX: usize = 1024;
-/// Limits the total size of the column names. They go into the control state, which every node
-/// holds in memory.
+/// Limits the total size of the column names. They are stored in the cluster's replicated metadata,
+/// which every node holds in memory.
 const IMPORT_HEADER_BYTES_MAX: usize = 64 * 1024;
 
 /// A file is refused if fewer than one in this many of its rows can be stored.
@@ -43,8 +43,8 @@ impl Format {
     pub fn from_extension(path: &Path) -> Option<Self> {
         match compressed::inner_extension(path)?.as_str() {
             "csv" | "tsv" | "txt" | "xlsx" | "xlsm" => Some(Self::Csv),
-            // Many programs give plain text these extensions. Real files of these formats are
-            // refused later by their content, with advice.
+            // Many programs save plain text with these extensions. A file that really has such a
+            // format is recognized later by its content, and refused with advice.
             "xls" | "xlsb" | "ods" => Some(Self::Csv),
             "ndjson" | "jsonl" | "json" | "geojson" => Some(Self::Ndjson),
             _ => None,
@@ -60,8 +60,8 @@ impl Format {
         }
         TextReader::open(head.as_slice(), None)?;
         // Skips white space, byte order marks and the zero bytes of UTF-16.
-        let first = head.iter().find(|byte| byte.is_ascii_graphic());
-        Ok(if matches!(first, Some(b'{' | b'[')) {
+        let first_visible_byte = head.iter().find(|byte| byte.is_ascii_graphic());
+        Ok(if matches!(first_visible_byte, Some(b'{' | b'[')) {
             Self::Ndjson
         } else {
             Self::Csv
@@ -69,7 +69,7 @@ impl Format {
     }
 }
 
-/// What the sender specifies about a file. The rest is detected.
+/// The options that the user gives for parsing a file. Anything unspecified is detected.
 #[derive(Debug, Clone)]
 pub struct ParseOptions {
     pub format: Format,
@@ -94,12 +94,13 @@ pub struct ImportEntry {
     pub values: Vec<Action>,
 }
 
-/// The column (CSV: the field; JSON: the character; from 1) and the reason why a row is not stored.
+/// Why a row is not stored: the position in the row, and the reason. The position starts at 1, and
+/// is a field for CSV and a character for JSON.
 pub type Rejection = (u64, String);
 
 #[derive(Debug)]
 pub struct ImportRow {
-    /// The row's first line, from 1 and counting the header.
+    /// The row's first line, starting at 1. The header counts as a line.
     pub line: u64,
     pub entry: Result<ImportEntry, Rejection>,
 }
@@ -107,15 +108,15 @@ pub struct ImportRow {
 /// Reads a file row by row.
 pub struct Rows<R> {
     source: Source<R>,
-    /// The time against which exported values expire.
+    /// The time at which the expiry of exported values is evaluated.
     now_ms: u64,
     /// The definition of the bucket that an export came from.
     definition: Option<exported::SourceBucket>,
-    /// The lines skipped before the JSON values. They are added to the JSON reader's line numbers,
-    /// which start at 1.
-    skipped: u64,
+    /// The number of lines skipped before the JSON values. It is added to the JSON reader's line
+    /// numbers, which start at 1.
+    skipped_lines: u64,
     /// Rows so far, including rejected ones.
-    count: u64,
+    row_count: u64,
 }
 
 enum Source<R> {
@@ -123,10 +124,12 @@ enum Source<R> {
         table: Body<TextReader<R>>,
         header: Header,
     },
+    /// JSON objects whose key is in the field `key`.
     Keyed {
         values: JsonSplitter<TextReader<R>>,
         key: String,
     },
+    /// The lines of a Ringfort export.
     Exported {
         values: JsonSplitter<TextReader<R>>,
         is_first: bool,
@@ -139,22 +142,23 @@ struct Header {
     key: Vec<KeyPart>,
     /// Notes about the layout, for the report.
     notes: Vec<String>,
-    /// Empty columns left of the table.
+    /// The number of empty columns to the left of the table.
     margin: usize,
-    /// The number of fields in the header row, including empty ones. `None` for a sheet, whose
-    /// values are always aligned.
-    fields: Option<usize>,
-    /// The file has a byte order mark, as spreadsheets write it, so `="007"` means the text 007.
+    /// The number of fields in the header row, including empty ones. `None` for a workbook's sheet,
+    /// whose values are always in the right column.
+    field_count: Option<usize>,
+    /// Whether the file has a byte order mark, which suggests that it is meant for a spreadsheet. A
+    /// field `="007"` then means the text 007.
     has_bom: bool,
 }
 
 impl<R: Read> Rows<R> {
     /// Detects the layout and reads the header of a table.
-    pub fn open(from: R, shape: &ParseOptions, now_ms: u64) -> io::Result<Self> {
-        let (text, skipped) = open_text(from, shape)?;
-        let source = match (shape.format, &shape.key) {
-            (Format::Csv, _) => open_table(text, shape)?,
-            (Format::Ndjson, _) if shape.table != TableOptions::default() => {
+    pub fn open(reader: R, options: &ParseOptions, now_ms: u64) -> io::Result<Self> {
+        let (text, skipped_lines) = open_text(reader, options)?;
+        let source = match (options.format, &options.key) {
+            (Format::Csv, _) => open_table(text, options)?,
+            (Format::Ndjson, _) if options.table != TableOptions::default() => {
                 return Err(content_error(
                     "`no_header` and `skip_footer` apply only to a table, and this file is JSON"
                         .to_owned(),
@@ -179,8 +183,8 @@ impl<R: Read> Rows<R> {
             source,
             now_ms,
             definition: None,
-            skipped: skipped.into(),
-            count: 0,
+            skipped_lines: skipped_lines.into(),
+            row_count: 0,
         })
     }
 
@@ -200,15 +204,15 @@ impl<R: Read> Rows<R> {
         }
     }
 
-    /// Takes the definition of the bucket that an export came from. `None` until the line that has
-    /// it was read.
+    /// Takes the definition of the bucket that an export came from. `None` until the line with the
+    /// definition has been read.
     pub fn take_definition(&mut self) -> Option<exported::SourceBucket> {
         self.definition.take()
     }
 
     /// The next row that is not empty. An error means that the rest of the file is unreadable.
     pub fn next_row(&mut self) -> io::Result<Option<ImportRow>> {
-        let read = match &mut self.source {
+        let next_row = match &mut self.source {
             Source::Table { table, header } => table.next_row(&header.columns)?,
             Source::Keyed { values, .. } | Source::Exported { values, .. } => {
                 values.next_value()?.map(|row| (row, None))
@@ -218,12 +222,12 @@ impl<R: Read> Rows<R> {
             table::RowInfo {
                 line, is_too_long, ..
             },
-            doubt,
-        )) = read
+            suspected_kind,
+        )) = next_row
         else {
             return Ok(None);
         };
-        self.count += 1;
+        self.row_count += 1;
 
         let entry = match &mut self.source {
             _ if is_too_long => {
@@ -240,11 +244,11 @@ impl<R: Read> Rows<R> {
                     ),
                 ))
             }
-            Source::Table { table, header } => match doubt {
-                Some(doubt) => Err((1, doubt.reason())),
-                None => table_entry(header, table.fields(), self.count),
+            Source::Table { table, header } => match suspected_kind {
+                Some(suspected_kind) => Err((1, suspected_kind.rejection_reason())),
+                None => table_entry(header, table.fields(), self.row_count),
             },
-            Source::Keyed { values, key } => keyed_entry(key, values.text(), self.count),
+            Source::Keyed { values, key } => keyed_entry(key, values.text(), self.row_count),
             Source::Exported { values, is_first } => {
                 if std::mem::take(is_first) {
                     exported::check_first_line(values.text())?;
@@ -256,7 +260,7 @@ impl<R: Read> Rows<R> {
             }
         };
         Ok(Some(ImportRow {
-            line: line + self.skipped,
+            line: line + self.skipped_lines,
             entry: entry.and_then(check_value_sizes),
         }))
     }
@@ -265,15 +269,15 @@ impl<R: Read> Rows<R> {
     pub fn text(&self) -> String {
         match &self.source {
             Source::Table { table, .. } => {
-                let mut line = csv::WriterBuilder::new()
+                let mut writer = csv::WriterBuilder::new()
                     .delimiter(table.separator())
                     .from_writer(Vec::new());
-                let written = line
+                let written = writer
                     .write_record(table.fields().iter())
-                    .and_then(|()| Ok(line.flush()?));
+                    .and_then(|()| Ok(writer.flush()?));
                 let bytes = written
                     .ok()
-                    .and_then(|()| line.into_inner().ok())
+                    .and_then(|()| writer.into_inner().ok())
                     .unwrap_or_default();
                 String::from_utf8_lossy(&bytes)
                     .trim_end_matches('\n')
@@ -286,21 +290,21 @@ impl<R: Read> Rows<R> {
     }
 }
 
-/// Opens a file as text. For JSON, also skips `shape.skip_lines` lines. Returns the text and the
-/// number skipped.
+/// Opens a file as text. For JSON, also skips `options.skip_lines` lines. Returns the text and the
+/// number of skipped lines.
 pub(super) fn open_text<R: Read>(
-    from: R,
-    shape: &ParseOptions,
+    reader: R,
+    options: &ParseOptions,
 ) -> io::Result<(TextReader<R>, u32)> {
-    let mut text = TextReader::open(from, shape.encoding)?;
-    let skipped = if shape.format == Format::Ndjson {
-        shape.skip_lines.unwrap_or(0)
+    let mut text = TextReader::open(reader, options.encoding)?;
+    let skipped_lines = if options.format == Format::Ndjson {
+        options.skip_lines.unwrap_or(0)
     } else {
         0
     };
-    layout::skip_lines(&mut text, skipped, shape)?;
+    layout::skip_lines(&mut text, skipped_lines, options)?;
     text.sample()?;
-    Ok((text, skipped))
+    Ok((text, skipped_lines))
 }
 
 fn check_value_sizes(entry: ImportEntry) -> Result<ImportEntry, Rejection> {
@@ -321,7 +325,7 @@ fn check_value_sizes(entry: ImportEntry) -> Result<ImportEntry, Rejection> {
 /// refused. Returns `None` if enough are valid.
 pub(super) fn too_few_valid_message(rows: u64, rejected: u64, format: Format) -> Option<String> {
     let advice = if format == Format::Csv {
-        format!("; {SKIP_ADVICE}")
+        format!("; {SKIP_LINES_ADVICE}")
     } else {
         String::new()
     };
@@ -331,53 +335,58 @@ pub(super) fn too_few_valid_message(rows: u64, rejected: u64, format: Format) ->
             "; the other {} rows cannot be stored either{advice}",
             rows.checked_sub(1)?
         )),
-        fit if fit * ROWS_PER_VALID_ROW_MAX < rows => Some(format!(
-            "; only {fit} of {rows} rows could be stored{advice}"
+        valid_rows if valid_rows * ROWS_PER_VALID_ROW_MAX < rows => Some(format!(
+            "; only {valid_rows} of {rows} rows could be stored{advice}"
         )),
         _ => None,
     }
 }
 
-fn open_table<R: Read>(mut text: TextReader<R>, shape: &ParseOptions) -> io::Result<Source<R>> {
-    let (named, named_len) = parse_separator_line(text.fill_buf()?);
-    text.consume(named_len);
-    let skipped = shape.skip_lines.unwrap_or(0).max(named.is_some().into());
-    layout::skip_lines(&mut text, skipped - u32::from(named.is_some()), shape)?;
-    let separator = shape.separator.or(named);
+fn open_table<R: Read>(mut text: TextReader<R>, options: &ParseOptions) -> io::Result<Source<R>> {
+    let (declared_separator, separator_line_len) = parse_separator_line(text.fill_buf()?);
+    text.consume(separator_line_len);
+    let skipped_lines = options
+        .skip_lines
+        .unwrap_or(0)
+        .max(declared_separator.is_some().into());
+    let lines_left_to_skip = skipped_lines - u32::from(declared_separator.is_some());
+    layout::skip_lines(&mut text, lines_left_to_skip, options)?;
+    let separator = options.separator.or(declared_separator);
 
-    shape
+    options
         .table
         .check()
         .map_err(|error| content_error(error.to_string()))?;
-    if let Some(names) = &shape.table.no_header {
-        return open_headless_table(text, names, (separator, u64::from(skipped) + 1), shape);
+    if let Some(names) = &options.table.no_header {
+        let first_line = u64::from(skipped_lines) + 1;
+        return open_table_without_header(text, names, (separator, first_line), options);
     }
 
     let (head, is_whole) = text.sample()?;
     let sample = Sample {
         text: head,
         is_whole,
-        line: u64::from(skipped) + 1,
+        line: u64::from(skipped_lines) + 1,
     };
-    let comments = if shape.skip_lines.is_none() {
-        layout::count_comment_lines(sample, separator, shape)?
+    let comment_lines = if options.skip_lines.is_none() {
+        layout::count_comment_lines(sample, separator, options)?
     } else {
         0
     };
-    layout::skip_lines(&mut text, comments, shape)?;
+    layout::skip_lines(&mut text, comment_lines, options)?;
 
     let (head, is_whole) = text.sample()?;
     let sample = Sample {
         text: head,
         is_whole,
-        line: u64::from(skipped) + u64::from(comments) + 1,
+        line: u64::from(skipped_lines) + u64::from(comment_lines) + 1,
     };
-    let layout = layout::find(sample, separator, shape)?;
+    let layout = layout::find(sample, separator, options)?;
     let line = sample.line + u64::from(layout.title_lines);
-    layout::skip_lines(&mut text, layout.title_lines, shape)?;
+    layout::skip_lines(&mut text, layout.title_lines, options)?;
 
     let has_bom = text.has_bom();
-    let mut table = match shape.sheet {
+    let mut table = match options.sheet {
         Some(_) => CsvReader::from_sheet(text, line),
         None => CsvReader::with_header(text, layout.separator, line)?,
     };
@@ -390,7 +399,7 @@ fn open_table<R: Read>(mut text: TextReader<R>, shape: &ParseOptions) -> io::Res
     let mut columns = column_names(table.fields(), &layout, has_bom);
 
     let mut notes = Vec::new();
-    if layout.title_lines + comments > 0 {
+    if layout.title_lines + comment_lines > 0 {
         notes.push(format!(
             "line {line} is the header; the text above it was skipped"
         ));
@@ -401,21 +410,22 @@ fn open_table<R: Read>(mut text: TextReader<R>, shape: &ParseOptions) -> io::Res
         );
     }
     if layout.unnamed_columns > 0 {
-        let first = columns.len() + 1;
+        let first_unnamed = columns.len() + 1;
         notes.push(format!(
-            "the header has no name for column {first}, so it is stored as `column_{first}`; check that the other \
+            "the header has no name for column {first_unnamed}, so it is stored as `column_{first_unnamed}`; check that the other \
              names stand above their values"
         ));
         columns.extend(
-            (first..first + layout.unnamed_columns).map(|number| format!("column_{number}")),
+            (first_unnamed..first_unnamed + layout.unnamed_columns)
+                .map(|number| format!("column_{number}")),
         );
     }
 
-    check_size(&columns)?;
+    check_header_size(&columns)?;
     notes.extend(columns::make_distinct(&mut columns));
     check_header(&columns)?;
-    let key = columns::key_parts(shape.key.as_deref(), &columns)?;
-    let fields = shape.sheet.is_none().then_some(table.fields().len());
+    let key = columns::key_parts(options.key.as_deref(), &columns)?;
+    let field_count = options.sheet.is_none().then_some(table.fields().len());
 
     notes.extend(layout.subheads.note());
     for _ in 0..layout.subheads.rows {
@@ -427,13 +437,13 @@ fn open_table<R: Read>(mut text: TextReader<R>, shape: &ParseOptions) -> io::Res
         key,
         notes,
         margin: layout.margin,
-        fields,
+        field_count,
         has_bom,
     };
     Ok(Source::Table {
         table: Body::new(
             table,
-            shape.table.skip_footer,
+            options.table.skip_footer,
             layout.subheads.doubtful_lines,
         ),
         header,
@@ -442,7 +452,7 @@ fn open_table<R: Read>(mut text: TextReader<R>, shape: &ParseOptions) -> io::Res
 
 /// Returns the names in the header row, without the empty columns on either side of the table.
 fn column_names(header: &Fields, layout: &Layout, has_bom: bool) -> Vec<String> {
-    let name = |name: &str| {
+    let to_name = |name: &str| {
         if has_bom {
             displayed_text(name)
         } else {
@@ -452,7 +462,7 @@ fn column_names(header: &Fields, layout: &Layout, has_bom: bool) -> Vec<String> 
     let unnamed = layout.lacks_first_name.then(String::new);
     let mut columns: Vec<String> = unnamed
         .into_iter()
-        .chain(header.iter().skip(layout.margin).map(name))
+        .chain(header.iter().skip(layout.margin).map(to_name))
         .collect();
 
     // Drop trailing unnamed columns, which spreadsheets write for cells that were once used.
@@ -463,21 +473,21 @@ fn column_names(header: &Fields, layout: &Layout, has_bom: bool) -> Vec<String> 
 }
 
 /// Opens a table whose first row, at `line`, is data. `names` are its columns, separated by commas.
-fn open_headless_table<R: Read>(
+fn open_table_without_header<R: Read>(
     mut text: TextReader<R>,
     names: &str,
     (separator, line): (Option<u8>, u64),
-    shape: &ParseOptions,
+    options: &ParseOptions,
 ) -> io::Result<Source<R>> {
     let columns: Vec<String> = names
         .split(',')
         .map(|name| name.trim().to_owned())
         .collect();
     check_header(&columns)?;
-    let key = columns::key_parts(shape.key.as_deref(), &columns)?;
+    let key = columns::key_parts(options.key.as_deref(), &columns)?;
 
     let has_bom = text.has_bom();
-    let table = match (&shape.sheet, separator) {
+    let table = match (&options.sheet, separator) {
         (Some(_), _) => CsvReader::from_sheet(text, line),
         (None, Some(separator)) => CsvReader::with_header(text, separator, line)?,
         (None, None) => {
@@ -485,9 +495,9 @@ fn open_headless_table<R: Read>(
             CsvReader::with_header(text, separator, line)?
         }
     };
-    // A row with more values than names is rejected, also in a sheet.
+    // A row with more values than there are names is rejected, even in a workbook's sheet.
     let header = Header {
-        fields: Some(columns.len()),
+        field_count: Some(columns.len()),
         columns,
         key,
         notes: Vec::new(),
@@ -495,7 +505,7 @@ fn open_headless_table<R: Read>(
         has_bom,
     };
     Ok(Source::Table {
-        table: Body::new(table, shape.table.skip_footer, Vec::new()),
+        table: Body::new(table, options.table.skip_footer, Vec::new()),
         header,
     })
 }
@@ -513,7 +523,7 @@ fn parse_separator_line(text: &[u8]) -> (Option<u8>, usize) {
     }
 }
 
-fn check_size(columns: &[String]) -> io::Result<()> {
+fn check_header_size(columns: &[String]) -> io::Result<()> {
     let count = columns.len();
     let bytes = columns.iter().map(String::len).sum::<usize>();
     if count > IMPORT_COLUMNS_MAX {
@@ -531,59 +541,63 @@ fn check_size(columns: &[String]) -> io::Result<()> {
 
 /// Fails if the columns exceed the limits or repeat a name.
 pub fn check_header(columns: &[String]) -> io::Result<()> {
-    check_size(columns)?;
+    check_header_size(columns)?;
     let mut index_by_name = BTreeMap::new();
-    for (at, column) in columns.iter().enumerate() {
-        if let Some(before) = index_by_name.insert(column, at) {
-            let first = before + 1;
-            let second = at + 1;
+    for (index, column) in columns.iter().enumerate() {
+        if let Some(earlier_index) = index_by_name.insert(column, index) {
+            let first = earlier_index + 1;
+            let second = index + 1;
             let duplicate = format!(
                 "columns {first} and {second} of the header row have the same name, `{column}`"
             );
-            return Err(content_error(format!("{duplicate}; {SKIP_ADVICE}")));
+            return Err(content_error(format!("{duplicate}; {SKIP_LINES_ADVICE}")));
         }
     }
     Ok(())
 }
 
-/// A row as one JSON object of strings in header order.
-fn table_entry(header: &Header, fields: &Fields, number: u64) -> Result<ImportEntry, Rejection> {
+/// Converts a table row into an entry whose value is a JSON object of strings, in header order.
+fn table_entry(
+    header: &Header,
+    fields: &Fields,
+    row_number: u64,
+) -> Result<ImportEntry, Rejection> {
     let columns = &header.columns;
     let margin = header.margin;
     let width = margin + columns.len();
-    let width_mismatch = |at: usize| {
+    let width_mismatch = |index: usize| {
         (
-            to_u64(at) + 1,
+            to_u64(index) + 1,
             format!("the row has {} fields, the header {width}", fields.len()),
         )
     };
-    let has_text = |at: &usize| fields.get(*at).is_some_and(|field| !field.is_empty());
+    let has_text = |index: &usize| fields.get(*index).is_some_and(|field| !field.is_empty());
     if fields.len() < width {
         return Err(width_mismatch(fields.len()));
     }
 
-    // Keep a few values right of the last named column, such as a remark. But reject a row with
-    // more fields than the header row, because it may have an unquoted separator.
+    // Keep a few values to the right of the last named column, such as a remark. But reject a row
+    // with more fields than the header row, because it may have an unquoted separator.
     let unnamed: Vec<_> = (width..fields.len())
         .filter(has_text)
-        .map(|at| (at, format!("column_{}", at - margin + 1)))
+        .map(|index| (index, format!("column_{}", index - margin + 1)))
         .collect();
-    let is_aligned = header.fields.is_none_or(|count| count == fields.len());
+    let is_aligned = header.field_count.is_none_or(|count| count == fields.len());
     let are_few = columns.len() >= unnamed.len().max(2)
         && !unnamed.iter().any(|(_, name)| columns.contains(name));
-    if let Some((at, _)) = unnamed.first()
+    if let Some((index, _)) = unnamed.first()
         && (!is_aligned || !are_few)
     {
-        return Err(width_mismatch(*at));
+        return Err(width_mismatch(*index));
     }
-    if let Some(at) = (0..margin).find(has_text) {
+    if let Some(index) = (0..margin).find(has_text) {
         return Err((
-            to_u64(at) + 1,
+            to_u64(index) + 1,
             "the header has no name for this column".to_owned(),
         ));
     }
 
-    let text = |field: &str| {
+    let cell_text = |field: &str| {
         if header.has_bom {
             displayed_text(field)
         } else {
@@ -593,43 +607,44 @@ fn table_entry(header: &Header, fields: &Fields, number: u64) -> Result<ImportEn
     let mut body = vec![b'{'];
     let extra_fields = unnamed
         .iter()
-        .filter_map(|(at, name)| Some((name, fields.get(*at)?)));
-    for (at, (column, field)) in columns
+        .filter_map(|(index, name)| Some((name, fields.get(*index)?)));
+    for (index, (column, field)) in columns
         .iter()
         .zip(fields.iter().skip(margin))
         .chain(extra_fields)
         .enumerate()
     {
-        let reject = |error: serde_json::Error| (to_u64(margin + at) + 1, error.to_string());
-        if at > 0 {
+        let reject = |error: serde_json::Error| (to_u64(margin + index) + 1, error.to_string());
+        if index > 0 {
             body.push(b',');
         }
         serde_json::to_writer(&mut body, column).map_err(reject)?;
         body.push(b':');
-        serde_json::to_writer(&mut body, &text(field)).map_err(reject)?;
+        serde_json::to_writer(&mut body, &cell_text(field)).map_err(reject)?;
     }
     body.push(b'}');
 
-    let part = |part: &KeyPart| match part {
-        KeyPart::Column(at) => text(fields.get(margin + at).unwrap_or_default()),
-        KeyPart::RowNumber => number.to_string(),
+    let part_text = |part: &KeyPart| match part {
+        KeyPart::Column(index) => cell_text(fields.get(margin + index).unwrap_or_default()),
+        KeyPart::RowNumber => row_number.to_string(),
     };
-    let key_at = if let Some(KeyPart::Column(at)) = header.key.first() {
-        margin + at
+    let key_field_index = if let Some(KeyPart::Column(index)) = header.key.first() {
+        margin + index
     } else {
         0
     };
-    let key = Key::new(columns::join(
-        &header.key.iter().map(part).collect::<Vec<_>>(),
+    let key = Key::new(columns::join_key_parts(
+        &header.key.iter().map(part_text).collect::<Vec<_>>(),
     ))
-    .map_err(|error| (to_u64(key_at) + 1, error.to_string()))?;
+    .map_err(|error| (to_u64(key_field_index) + 1, error.to_string()))?;
     Ok(ImportEntry {
         key,
         values: vec![json_put_action(body)],
     })
 }
 
-/// What a spreadsheet shows for a field: the text of `="007"`, and every other field as it is.
+/// The text that a spreadsheet shows for a field: `007` for the formula `="007"`. Any other field
+/// is returned unchanged.
 fn displayed_text(field: &str) -> String {
     let Some(mut rest) = field
         .strip_prefix("=\"")
@@ -638,7 +653,8 @@ fn displayed_text(field: &str) -> String {
         return field.to_owned();
     };
 
-    // From left to right, a quote either begins `"&"`, which joins two parts, or is written twice.
+    // Each quote inside the formula either begins `"&"`, which joins two strings, or is a doubled,
+    // literal quote.
     let mut text = String::new();
     while let Some((before, after)) = rest.split_once('"') {
         text.push_str(before);
@@ -662,8 +678,9 @@ pub fn json_put_action(body: Vec<u8>) -> Action {
 
 /// Makes an entry of a JSON object whose key is in one of its fields. The object is stored byte for
 /// byte.
-fn keyed_entry(key: &str, text: &[u8], number: u64) -> Result<ImportEntry, Rejection> {
-    let key = key_of(&parse_fields(text)?, key, number).map_err(|error| (1, error.to_string()))?;
+fn keyed_entry(key: &str, text: &[u8], row_number: u64) -> Result<ImportEntry, Rejection> {
+    let key =
+        key_of(&parse_fields(text)?, key, row_number).map_err(|error| (1, error.to_string()))?;
     Ok(ImportEntry {
         key,
         values: vec![json_put_action(text.to_vec())],
@@ -681,19 +698,23 @@ pub(super) enum RowKeyError {
     Invalid(KeyError),
 }
 
-/// The key of a JSON row. `key` is a field's name, or else a comma-separated list of names.
-/// `number` is the value of `:row`.
-pub(super) fn key_of(fields: &JsonFields<'_>, key: &str, number: u64) -> Result<Key, RowKeyError> {
-    let part = |name: &str| match find(fields, name) {
+/// The key of a JSON row. `key` is a field's name, or else a comma-separated list of names. The
+/// pseudo-field `:row` gives `row_number`.
+pub(super) fn key_of(
+    fields: &JsonFields<'_>,
+    key: &str,
+    row_number: u64,
+) -> Result<Key, RowKeyError> {
+    let part = |name: &str| match find_field(fields, name) {
         Some(value) => scalar_text(value).ok_or_else(|| RowKeyError::NotScalar {
             name: name.to_owned(),
         }),
-        None if name == ROW_NUMBER => Ok(number.to_string()),
+        None if name == ROW_NUMBER => Ok(row_number.to_string()),
         None => Err(RowKeyError::MissingField {
             name: name.to_owned(),
         }),
     };
-    let parts = if key.contains(',') && find(fields, key).is_none() {
+    let parts = if key.contains(',') && find_field(fields, key).is_none() {
         key.split(',')
             .map(str::trim)
             .map(part)
@@ -701,29 +722,29 @@ pub(super) fn key_of(fields: &JsonFields<'_>, key: &str, number: u64) -> Result<
     } else {
         vec![part(key)?]
     };
-    Key::new(columns::join(&parts)).map_err(RowKeyError::Invalid)
+    Key::new(columns::join_key_parts(&parts)).map_err(RowKeyError::Invalid)
 }
 
 type JsonFields<'t> = BTreeMap<String, &'t RawValue>;
 
 pub fn parse_fields(text: &[u8]) -> Result<JsonFields<'_>, Rejection> {
     serde_json::from_slice(text).map_err(|error| {
-        let what = if error.is_data() {
+        let problem = if error.is_data() {
             "not a JSON object"
         } else {
             "not JSON"
         };
-        (to_u64(error.column()).max(1), format!("{what}: {error}"))
+        (to_u64(error.column()).max(1), format!("{problem}: {error}"))
     })
 }
 
 /// A field by its name, or by a path such as `device.serial`.
-fn find<'t>(fields: &JsonFields<'t>, path: &str) -> Option<&'t RawValue> {
+fn find_field<'t>(fields: &JsonFields<'t>, path: &str) -> Option<&'t RawValue> {
     if let Some(value) = fields.get(path) {
         return Some(value);
     }
     let (name, rest) = path.split_once('.')?;
-    find(&serde_json::from_str(fields.get(name)?.get()).ok()?, rest)
+    find_field(&serde_json::from_str(fields.get(name)?.get()).ok()?, rest)
 }
 
 /// Converts a string or number to a key. Also accepts the objects that MongoDB writes for its

@@ -16,7 +16,7 @@ use ringfort_base::time;
 use ringfort_kv::Keys;
 use ringfort_kv::row_write::{ExistingRow, RowEffect, RowWrite};
 use ringfort_proto::control::Bucket;
-use ringfort_proto::kv::bucket::{Kind, NO_TTL};
+use ringfort_proto::kv::bucket::{Kind, NO_TTL_MESSAGE};
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::Action;
 use ringfort_proto::kv::object::apply::{Refusal, SIBLINGS_MAX};
@@ -24,19 +24,19 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::lease::LeaseWatch;
 
 /// The most row errors that a report lists. Further ones are only counted.
-const IMPORT_ERRORS_MAX: usize = 100;
+const LISTED_ERRORS_MAX: usize = 100;
 
-/// The metadata bytes of a sibling (one of a key's concurrent values): its write id, timestamp and
-/// operation record.
+/// The metadata bytes of a sibling (one of a key's concurrent values): its write id, its timestamp,
+/// and the record that deduplicates retries.
 const SIBLING_OVERHEAD_BYTES: usize = 160;
 
-const PROGRESS_EVERY: Duration = Duration::from_millis(200);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 const INDEX_WAIT: Duration = Duration::from_millis(100);
 
 /// Returns the text of a row, to help the user fix the file.
 type RowText<'t> = &'t dyn Fn() -> String;
 
-/// Why a row does not fit its bucket, or exceeds the limits of a write.
+/// Why a row is incompatible with its bucket, or exceeds the limits of a write.
 #[derive(Debug, thiserror::Error)]
 enum RowRefusal {
     #[error(
@@ -50,7 +50,7 @@ enum RowRefusal {
         RECORD_BYTES_MAX >> 20
     )]
     SiblingLimit { count: usize, bytes: usize },
-    /// `rule` says why the bucket has no TTL.
+    /// `rule` explains why the bucket does not allow a TTL.
     #[error("the value expires, but {rule}")]
     Expires { rule: &'static str },
     #[error(transparent)]
@@ -58,32 +58,33 @@ enum RowRefusal {
 }
 
 pub struct ProgressReporter {
-    to: mpsc::Sender<ImportProgress>,
+    sender: mpsc::Sender<ImportProgress>,
     done: u64,
     rows: u64,
     reported_at: Instant,
 }
 
 impl ProgressReporter {
-    pub fn new(to: mpsc::Sender<ImportProgress>, rows: u64) -> Self {
+    pub fn new(sender: mpsc::Sender<ImportProgress>, rows: u64) -> Self {
         Self {
-            to,
+            sender,
             done: 0,
             rows,
             reported_at: time::mono(),
         }
     }
 
-    /// Counts a row. Fails if the receiver is gone, which ends the import.
+    /// Counts a row, and sends a progress event if one is due. Fails if the receiver is gone, which
+    /// ends the import.
     fn count_row(&mut self, in_flight: usize) -> Result<(), NodeError> {
         self.done += 1;
-        if self.reported_at.elapsed() < PROGRESS_EVERY {
+        if self.reported_at.elapsed() < PROGRESS_INTERVAL {
             return Ok(());
         }
 
         self.reported_at = time::mono();
         let done = self.done.saturating_sub(in_flight as u64);
-        match self.to.try_send(ImportProgress::Progress {
+        match self.sender.try_send(ImportProgress::Progress {
             done,
             rows: self.rows,
         }) {
@@ -95,16 +96,16 @@ impl ProgressReporter {
     }
 }
 
-/// Stores the entries of one bucket. Blocks.
+/// Stores imported entries in one bucket. Its methods block.
 pub struct ImportWriter {
     kv: Keys,
     bucket: Bucket,
     existing: ExistingRow,
-    /// The pending writes, each with its line number and its weight, which counts against
-    /// [`IMPORT_BYTES_IN_FLIGHT`].
+    /// The pending writes, each with its line number and its weight: the bytes that it counts
+    /// against [`IMPORT_BYTES_IN_FLIGHT`].
     in_flight: VecDeque<(u64, usize, RowWrite)>,
     /// The total weight of `in_flight`.
-    weight: usize,
+    in_flight_weight: usize,
     report: ImportReport,
     progress: ProgressReporter,
     lease: Option<LeaseWatch>,
@@ -123,14 +124,14 @@ impl ImportWriter {
             bucket,
             existing,
             in_flight: VecDeque::new(),
-            weight: 0,
+            in_flight_weight: 0,
             report,
             progress,
             lease: None,
         }
     }
 
-    /// Sets the lease of the task that runs the import. Each row then starts only while that lease
+    /// Sets the lease of the task that runs the import. A row is then written only while that lease
     /// is valid.
     pub fn with_lease(self, lease: Option<LeaseWatch>) -> Self {
         Self { lease, ..self }
@@ -164,16 +165,16 @@ impl ImportWriter {
         self.report_error(error, text())
     }
 
-    /// Counts a row whose key a later row repeats.
+    /// Counts a row that is skipped because the row in `last_line` has the same key.
     pub fn record_replaced_row(
         &mut self,
         line: u64,
-        last: u64,
+        last_line: u64,
         text: RowText<'_>,
     ) -> Result<(), NodeError> {
         self.begin_row()?;
         self.report.replaced += 1;
-        let reason = format!("line {last} has the same key, and the last one counts");
+        let reason = format!("line {last_line} has the same key, and the last one counts");
         self.report_error(
             RowError {
                 line,
@@ -184,8 +185,8 @@ impl ImportWriter {
         )
     }
 
-    /// Stores a row of an import. Rejects it if the bucket cannot hold it, or it exceeds the limits
-    /// of a normal write.
+    /// Stores a row of an import. Rejects the row if the bucket cannot hold it, or if it exceeds
+    /// the limits of a normal write.
     pub fn import_entry(
         &mut self,
         line: u64,
@@ -217,7 +218,7 @@ impl ImportWriter {
                 let row =
                     self.kv
                         .put_merged_row(&self.bucket, &entry.key, entry.values, self.existing);
-                self.track_write(line, bytes + row.weight(&Action::Delete), row)
+                self.track_write(line, bytes + row.bytes_in_flight(&Action::Delete), row)
             }
             Err(reason) => {
                 let reason = format!(
@@ -244,10 +245,10 @@ impl ImportWriter {
         }
 
         self.drain_to(0)?;
-        let unchanged = self.report.unchanged;
+        let unchanged_before = self.report.unchanged;
         self.store(line, &key, first, self.existing)?;
         self.drain_to(0)?;
-        if self.existing == ExistingRow::Keep && self.report.unchanged > unchanged {
+        if self.existing == ExistingRow::Keep && self.report.unchanged > unchanged_before {
             return Ok(());
         }
 
@@ -258,7 +259,7 @@ impl ImportWriter {
             ..
         } = self.report;
         for value in values {
-            self.store(line, &key, value, ExistingRow::Beside)?;
+            self.store(line, &key, value, ExistingRow::AddSibling)?;
             self.drain_to(0)?;
         }
         // All siblings count as one row.
@@ -270,9 +271,9 @@ impl ImportWriter {
         Ok(())
     }
 
-    /// Normalizes a row to what its bucket would return, so that a second import finds it
-    /// unchanged. Also returns the write limit that it exceeds, if any. Fails if the bucket cannot
-    /// hold it at all.
+    /// Normalizes a row to the form that its bucket would return, so that a second import finds the
+    /// row unchanged. Also returns the write limit that the row exceeds, if any. Fails if the
+    /// bucket cannot hold the row at all.
     fn normalize(
         &self,
         mut entry: ImportEntry,
@@ -292,7 +293,9 @@ impl ImportWriter {
                     },
                 ],
             ) => {
-                return Err(RowRefusal::Expires { rule: NO_TTL });
+                return Err(RowRefusal::Expires {
+                    rule: NO_TTL_MESSAGE,
+                });
             }
             (Kind::Map, [record]) => self.normalize_record(record)?,
             (Kind::Siblings, siblings) => exceeded_sibling_limit(siblings),
@@ -315,9 +318,9 @@ impl ImportWriter {
             return Err(RowRefusal::Expires { rule });
         }
 
-        let json = map::normal(&body.0)?;
+        let json = map::normalize(&body.0)?;
         // The limits apply separately to the fields that replicas merge and to the strongly
-        // consistent ones.
+        // consistent fields.
         let within_limits = match view.state.strong_fields(self.bucket.id) {
             Some((names, _)) => {
                 let (merged, strong) = map::split(&json, names);
@@ -363,9 +366,9 @@ impl ImportWriter {
         existing: ExistingRow,
     ) -> Result<(), NodeError> {
         let deadline = time::mono() + OPERATION_BUDGET;
-        let row = loop {
+        let write = loop {
             match self.kv.put_row(&self.bucket, key, action.clone(), existing) {
-                // Our own rows fill the queue: wait for them and go on.
+                // This import's own writes fill the queue: wait for them, then retry.
                 Err(NodeError::Busy) if !self.in_flight.is_empty() => self.drain_to(0)?,
                 // The storage index lags behind the journal: wait for it to catch up.
                 Err(NodeError::Busy) if time::mono() < deadline => {
@@ -375,16 +378,16 @@ impl ImportWriter {
             }
         };
 
-        match row {
-            Ok(row) => self.track_write(line, row.weight(&action), row),
+        match write {
+            Ok(write) => self.track_write(line, write.bytes_in_flight(&action), write),
             Err(error) => self.record_outcome(line, Err(error)),
         }
     }
 
     fn track_write(&mut self, line: u64, weight: usize, row: RowWrite) -> Result<(), NodeError> {
-        self.weight += weight;
+        self.in_flight_weight += weight;
         self.in_flight.push_back((line, weight, row));
-        if self.weight >= IMPORT_BYTES_IN_FLIGHT {
+        if self.in_flight_weight >= IMPORT_BYTES_IN_FLIGHT {
             self.drain_to(IMPORT_BYTES_IN_FLIGHT / 2)?;
         }
         Ok(())
@@ -394,11 +397,11 @@ impl ImportWriter {
     fn drain_to(&mut self, weight_max: usize) -> Result<(), NodeError> {
         // Start all retries before waiting for any of them, so that they run concurrently.
         let mut oldest = Vec::new();
-        while self.weight > weight_max
+        while self.in_flight_weight > weight_max
             && let Some((line, weight, row)) = self.in_flight.pop_front()
         {
-            self.weight -= weight;
-            oldest.push((line, row.after_first_try(&self.kv)));
+            self.in_flight_weight -= weight;
+            oldest.push((line, row.wait_for_first_attempt(&self.kv)));
         }
 
         oldest.into_iter().try_for_each(|(line, row)| {
@@ -409,9 +412,9 @@ impl ImportWriter {
     fn record_outcome(
         &mut self,
         line: u64,
-        stored: Result<RowEffect, NodeError>,
+        outcome: Result<RowEffect, NodeError>,
     ) -> Result<(), NodeError> {
-        match stored {
+        match outcome {
             Ok(RowEffect::Added) => self.report.stored += 1,
             Ok(RowEffect::Changed) => {
                 self.report.stored += 1;
@@ -421,10 +424,10 @@ impl ImportWriter {
             Err(corrupt @ NodeError::Corrupt { .. }) => {
                 self.reject(line, corrupt.to_string(), String::new())?
             }
-            Err(stopped) => {
+            Err(error) => {
                 return Err(NodeError::Interrupted {
                     line,
-                    source: Box::new(stopped),
+                    source: Box::new(error),
                 });
             }
         }
@@ -432,13 +435,13 @@ impl ImportWriter {
     }
 
     fn report_error(&mut self, error: RowError, row: String) -> Result<(), NodeError> {
-        if self.report.errors.len() < IMPORT_ERRORS_MAX {
+        if self.report.errors.len() < LISTED_ERRORS_MAX {
             self.report.errors.push(error.clone());
         }
         self.progress
-            .to
+            .sender
             .blocking_send(ImportProgress::Rejected { error, row })
-            .map_err(|_gone| NodeError::Unknown)
+            .map_err(|_receiver_dropped| NodeError::Unknown)
     }
 }
 

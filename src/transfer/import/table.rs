@@ -1,10 +1,10 @@
-//! Our own CSV reader. The `csv` crate silently accepts an unclosed quote or text after a closing
-//! one, and reports wrong line numbers with CR LF.
+//! A CSV reader. It replaces the `csv` crate, which silently accepts an unclosed quote or text
+//! after a closing quote, and reports wrong line numbers with CR LF.
 
 use std::io;
 use std::io::BufRead;
 
-use crate::import::layout::SKIP_ADVICE;
+use crate::import::layout::SKIP_LINES_ADVICE;
 use crate::import::text::content_error;
 use ringfort_base::limits::IMPORT_ROW_BYTES_MAX;
 
@@ -14,15 +14,16 @@ pub const SEPARATORS: [u8; 4] = *b",;\t|";
 pub const SAMPLE_ROWS: usize = 50;
 
 pub struct CsvReader<R> {
-    from: R,
+    reader: R,
     separator: u8,
-    /// The line of the next byte, from 1.
+    /// The line number of the next byte, starting at 1.
     line: u64,
-    /// A CR ended the last row, so a following LF is skipped.
-    after_cr: bool,
-    /// A space follows each separator and is not part of a field.
+    /// Whether a CR ended the last row, so that a following LF is skipped.
+    is_after_cr: bool,
+    /// Whether a space follows each separator. That space is not part of the field.
     is_spaced: bool,
-    /// `line` counts the rows of a sheet, ignoring line breaks in cells.
+    /// Whether the input is a converted workbook sheet. `line` then counts rows, and ignores line
+    /// breaks in cells.
     is_sheet: bool,
     fields: Fields,
 }
@@ -31,6 +32,7 @@ pub struct CsvReader<R> {
 #[derive(Debug, Default)]
 pub struct Fields {
     text: Vec<u8>,
+    /// The offset in `text` at which each field ends.
     ends: Vec<usize>,
     begins_quoted: bool,
 }
@@ -66,51 +68,51 @@ impl Fields {
     }
 }
 
-/// Where in a field the reader is.
+/// The reader's position within a field.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ReaderState {
-    Begin,
-    Plain,
+    FieldStart,
+    Unquoted,
     Quoted,
     /// After a quote that either closes the field or begins an escaped quote.
-    Closed,
+    AfterQuote,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RowInfo {
     /// The row's first line.
     pub line: u64,
-    /// The row exceeds the size limit, and its fields were dropped.
+    /// Whether the row exceeds the size limit, so that its fields were dropped.
     pub is_too_long: bool,
     pub follows_blank_line: bool,
 }
 
 impl<R: BufRead> CsvReader<R> {
-    pub fn new(from: R, separator: u8, line: u64) -> Self {
+    pub fn new(reader: R, separator: u8, line: u64) -> Self {
         Self {
-            from,
+            reader,
             separator,
             line,
-            after_cr: false,
+            is_after_cr: false,
             is_spaced: false,
             is_sheet: false,
             fields: Fields::default(),
         }
     }
 
-    /// Reads a sheet that was converted to CSV. `row` is the sheet's row number at which `from`
+    /// Reads a sheet that was converted to CSV. `row` is the sheet's row number at which `reader`
     /// begins.
-    pub fn from_sheet(from: R, row: u64) -> Self {
+    pub fn from_sheet(reader: R, row: u64) -> Self {
         Self {
             is_sheet: true,
-            ..Self::new(from, b',', row)
+            ..Self::new(reader, b',', row)
         }
     }
 
-    /// Like [`Self::new`], starting at the header row, which shows whether a space follows each
-    /// separator.
-    pub fn with_header(mut from: R, separator: u8, line: u64) -> io::Result<Self> {
-        let header = from
+    /// Like [`Self::new`], for input that begins with the header row. Detects from that row whether
+    /// a space follows each separator.
+    pub fn with_header(mut reader: R, separator: u8, line: u64) -> io::Result<Self> {
+        let header = reader
             .fill_buf()?
             .split(|byte| matches!(byte, b'\n' | b'\r'))
             .next()
@@ -120,7 +122,7 @@ impl<R: BufRead> CsvReader<R> {
             later_names.peek().is_some() && later_names.all(|name| name.starts_with(b" "));
         Ok(Self {
             is_spaced,
-            ..Self::new(from, separator, line)
+            ..Self::new(reader, separator, line)
         })
     }
 
@@ -138,7 +140,8 @@ impl<R: BufRead> CsvReader<R> {
         &self.fields
     }
 
-    /// Exchanges the fields of the row that was read last, so that no row needs an allocation.
+    /// Hands over the fields of the last row in exchange for a buffer to reuse, so that reading a
+    /// row needs no allocation.
     pub fn swap_fields(&mut self, other: &mut Fields) {
         std::mem::swap(&mut self.fields, other);
     }
@@ -162,17 +165,17 @@ impl<R: BufRead> CsvReader<R> {
 
     fn read_row(&mut self) -> io::Result<Option<RowInfo>> {
         self.fields.clear();
-        let mut state = ReaderState::Begin;
+        let mut state = ReaderState::FieldStart;
         let mut is_too_long = false;
-        let mut quoted_at = self.line;
+        let mut quote_line = self.line;
         let mut first_line = None;
 
         loop {
-            let chunk = self.from.fill_buf()?;
+            let chunk = self.reader.fill_buf()?;
             if chunk.is_empty() {
                 if state == ReaderState::Quoted {
                     return Err(content_error(format!(
-                        "line {quoted_at}: a quote is opened and never closed"
+                        "line {quote_line}: a quote is opened and never closed"
                     )));
                 }
                 self.fields.end_field();
@@ -183,52 +186,53 @@ impl<R: BufRead> CsvReader<R> {
                 }));
             }
 
-            let mut used = 0;
+            let mut consumed_bytes = 0;
             let mut is_row_complete = false;
             for byte in chunk {
-                used += 1;
-                if std::mem::take(&mut self.after_cr) && *byte == b'\n' {
+                consumed_bytes += 1;
+                if std::mem::take(&mut self.is_after_cr) && *byte == b'\n' {
                     continue;
                 }
                 first_line.get_or_insert(self.line);
                 match (state, *byte) {
-                    (ReaderState::Quoted, b'"') => state = ReaderState::Closed,
+                    (ReaderState::Quoted, b'"') => state = ReaderState::AfterQuote,
                     (ReaderState::Quoted, byte) => {
                         self.line += u64::from(byte == b'\n' && !self.is_sheet);
                         self.fields.text.push(byte);
                     }
-                    (ReaderState::Begin, b' ') if self.is_spaced => {}
-                    (ReaderState::Begin, b'"') => {
-                        (state, quoted_at) = (ReaderState::Quoted, self.line);
+                    (ReaderState::FieldStart, b' ') if self.is_spaced => {}
+                    (ReaderState::FieldStart, b'"') => {
+                        (state, quote_line) = (ReaderState::Quoted, self.line);
                         self.fields.begins_quoted |= self.fields.ends.is_empty();
                     }
-                    (ReaderState::Closed, b'"') => {
+                    (ReaderState::AfterQuote, b'"') => {
                         state = ReaderState::Quoted;
                         self.fields.text.push(b'"');
                     }
                     (_, byte) if byte == self.separator => {
-                        state = ReaderState::Begin;
+                        state = ReaderState::FieldStart;
                         self.fields.end_field();
                     }
                     (_, b'\n' | b'\r') => {
                         self.line += 1;
-                        self.after_cr = *byte == b'\r';
+                        self.is_after_cr = *byte == b'\r';
                         is_row_complete = true;
                         break;
                     }
-                    (ReaderState::Closed, _) => {
-                        let what = "text follows the closing quote of a field; a quote within a field is written twice";
-                        return Err(content_error(format!("line {}: {what}", self.line)));
+                    (ReaderState::AfterQuote, _) => {
+                        let problem = "text follows the closing quote of a field; a quote within a field is written twice";
+                        return Err(content_error(format!("line {}: {problem}", self.line)));
                     }
-                    (ReaderState::Begin | ReaderState::Plain, byte) => {
-                        state = ReaderState::Plain;
+                    (ReaderState::FieldStart | ReaderState::Unquoted, byte) => {
+                        state = ReaderState::Unquoted;
                         self.fields.text.push(byte);
                     }
                 }
             }
 
-            self.from.consume(used);
-            // Separators count too, because each takes memory.
+            self.reader.consume(consumed_bytes);
+            // Separators count toward the limit too, because each field takes memory even if it is
+            // empty.
             if self.fields.text.len() + self.fields.len() > IMPORT_ROW_BYTES_MAX {
                 is_too_long = true;
                 self.fields.clear();
@@ -245,25 +249,25 @@ impl<R: BufRead> CsvReader<R> {
     }
 }
 
-/// Detects the separator that splits the header and the rows alike. Fails if several fit, or the
-/// first row is a title.
+/// Detects the separator that gives the header and the rows the same number of fields. Fails if
+/// several separators do, or if the first row is a title.
 pub fn detect_separator(sample: &[u8], line: u64) -> io::Result<u8> {
     let mut candidates: Vec<(u8, usize, bool)> = Vec::new();
     let mut columns_below_title = None;
     for separator in SEPARATORS {
         let mut table = CsvReader::new(sample, separator, 1);
-        let mut columns = Vec::new();
+        let mut field_counts = Vec::new();
         // A sample may end within a row. Parse errors are reported when the rows are read.
         while let Ok(Some(_)) = table.next_row()
-            && columns.len() < SAMPLE_ROWS
+            && field_counts.len() < SAMPLE_ROWS
         {
-            columns.push(table.fields().len());
+            field_counts.push(table.fields().len());
         }
-        if columns.len() > 1 && !sample.ends_with(b"\n") {
-            columns.pop();
+        if field_counts.len() > 1 && !sample.ends_with(b"\n") {
+            field_counts.pop();
         }
 
-        match columns.as_slice() {
+        match field_counts.as_slice() {
             [header, rows @ ..] if *header > 1 => {
                 candidates.push((
                     separator,
@@ -280,7 +284,7 @@ pub fn detect_separator(sample: &[u8], line: u64) -> io::Result<u8> {
 
     if let (Some(columns), []) = (columns_below_title, candidates.as_slice()) {
         return Err(content_error(format!(
-            "line {line} has one column, and the rows below it have {columns}; {SKIP_ADVICE}"
+            "line {line} has one column, and the rows below it have {columns}; {SKIP_LINES_ADVICE}"
         )));
     }
 

@@ -1,4 +1,4 @@
-//! Files as people save them, row by row.
+//! Tests the parsing of CSV and JSON files in the forms that common programs save.
 
 use std::io::Read;
 
@@ -12,7 +12,7 @@ mod workbooks;
 
 const NOW_MS: u64 = 1_800_000_000_000;
 
-fn shape(format: Format, key: Option<&str>) -> ParseOptions {
+fn options_for(format: Format, key: Option<&str>) -> ParseOptions {
     ParseOptions {
         format,
         key: key.map(str::to_owned),
@@ -24,13 +24,13 @@ fn shape(format: Format, key: Option<&str>) -> ParseOptions {
     }
 }
 
-/// Gives a few bytes at a time.
-struct Slow<'b>(&'b [u8]);
+/// A reader that returns at most three bytes at a time.
+struct TrickleReader<'b>(&'b [u8]);
 
-impl Read for Slow<'_> {
-    fn read(&mut self, to: &mut [u8]) -> std::io::Result<usize> {
-        let len = to.len().min(3);
-        self.0.read(&mut to[..len])
+impl Read for TrickleReader<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
+        let len = buffer.len().min(3);
+        self.0.read(&mut buffer[..len])
     }
 }
 
@@ -46,22 +46,24 @@ fn text_of(entry: &ImportEntry) -> String {
     )
 }
 
-/// Each row with its line: what it stores, or why it does not.
-fn read(bytes: &[u8], shape: &ParseOptions) -> Result<Vec<String>, String> {
-    let mut rows = Rows::open(Slow(bytes), shape, NOW_MS).map_err(|error| error.to_string())?;
-    let mut all = Vec::new();
+/// Parses a file. Returns one string per row: its line number, then `key=value` or the reason for
+/// its rejection.
+fn read(bytes: &[u8], options: &ParseOptions) -> Result<Vec<String>, String> {
+    let mut rows =
+        Rows::open(TrickleReader(bytes), options, NOW_MS).map_err(|error| error.to_string())?;
+    let mut results = Vec::new();
     while let Some(row) = rows.next_row().map_err(|error| error.to_string())? {
-        let what = row.entry.map_or_else(
+        let outcome = row.entry.map_or_else(
             |(column, reason)| format!("{column}: {reason}"),
             |entry| text_of(&entry),
         );
-        all.push(format!("{} {what}", row.line));
+        results.push(format!("{} {outcome}", row.line));
     }
-    Ok(all)
+    Ok(results)
 }
 
 fn csv(bytes: &[u8]) -> Result<Vec<String>, String> {
-    read(bytes, &shape(Format::Csv, None))
+    read(bytes, &options_for(Format::Csv, None))
 }
 
 #[test]
@@ -73,7 +75,7 @@ fn a_table_is_read_whatever_program_saved_it() {
     .map(str::to_owned);
     let comma = "id,ort\n1,Köln\n2,\"a;b,\"\"c\"\"\"\n";
     let semicolon = "id;ort\r\n1;Köln\r\n2;\"a;b,\"\"c\"\"\"\r\n";
-    let wide = |text: &str| {
+    let utf16 = |text: &str| {
         text.encode_utf16()
             .flat_map(u16::to_le_bytes)
             .collect::<Vec<_>>()
@@ -94,8 +96,8 @@ fn a_table_is_read_whatever_program_saved_it() {
         .into(),
         comma.replacen(',', "\t", 2).replace("2,", "2\t").into(),
         comma.replacen(',', "|", 2).replace("2,", "2|").into(),
-        wide(&format!("\u{feff}{semicolon}")),
-        wide(semicolon),
+        utf16(&format!("\u{feff}{semicolon}")),
+        utf16(semicolon),
     ];
     for file in files {
         assert_eq!(
@@ -105,9 +107,9 @@ fn a_table_is_read_whatever_program_saved_it() {
             String::from_utf8_lossy(&file)
         );
     }
-    let named = format!("sep=;\r\n{semicolon}");
+    let with_separator_line = format!("sep=;\r\n{semicolon}");
     assert_eq!(
-        csv(named.as_bytes()).unwrap()[0],
+        csv(with_separator_line.as_bytes()).unwrap()[0],
         r#"3 1={"id":"1","ort":"Köln"}"#
     );
     let formula = "\u{feff}id,\"=\"\"n1\"\"\"\n\"=\"\"007\"\"\",\"=\"\"a\"\"\"\"b\"\"\"\n";
@@ -118,45 +120,45 @@ fn a_table_is_read_whatever_program_saved_it() {
 }
 
 #[test]
-fn another_encoding_is_read_by_its_name_or_refused_with_the_place() {
+fn a_non_utf8_file_is_read_if_its_encoding_is_named_or_refused_with_the_position() {
     let file = b"id;ort\r\n1;K\xf6ln\r\n";
-    let refused = csv(file).unwrap_err();
+    let error = csv(file).unwrap_err();
     assert!(
-        refused.starts_with("line 2, column 4: byte 0xF6 is not UTF-8; "),
-        "{refused}"
+        error.starts_with("line 2, column 4: byte 0xF6 is not UTF-8; "),
+        "{error}"
     );
-    let named = |name: &str| ParseOptions {
+    let with_encoding = |name: &str| ParseOptions {
         encoding: Encoding::from_name(name),
-        ..shape(Format::Csv, None)
+        ..options_for(Format::Csv, None)
     };
     assert_eq!(
-        read(file, &named("Windows-1252")).unwrap(),
+        read(file, &with_encoding("Windows-1252")).unwrap(),
         [r#"2 1={"id":"1","ort":"Köln"}"#]
     );
     assert_eq!(
-        read(b"id;ort\r\n1;K\x94ln\r\n", &named("cp850")).unwrap(),
+        read(b"id;ort\r\n1;K\x94ln\r\n", &with_encoding("cp850")).unwrap(),
         [r#"2 1={"id":"1","ort":"Köln"}"#]
     );
     assert_eq!(Encoding::from_name("klingon"), None);
-    for (begin, word) in [
+    for (signature, expected_word) in [
         (&b"PK\x03\x04"[..], "workbook"),
         (b"\x1f\x8b\x08", "gunzip"),
         (b"\xff\xfe\0\0a\0\0\0", "UTF-32"),
     ] {
-        assert!(csv(begin).unwrap_err().contains(word));
+        assert!(csv(signature).unwrap_err().contains(expected_word));
     }
 }
 
 #[test]
-fn quotes_that_leave_rows_open_are_errors_at_their_line() {
+fn unbalanced_quotes_are_errors_that_name_their_line() {
     assert_eq!(
         csv(b"a,b\n1,x\n2,\"5 inch\n3,z\n").unwrap_err(),
         "line 3: a quote is opened and never closed"
     );
-    let behind = csv(b"a,b\r\n1,\"19\" Rack\"\r\n").unwrap_err();
+    let error = csv(b"a,b\r\n1,\"19\" Rack\"\r\n").unwrap_err();
     assert!(
-        behind.starts_with("line 2: text follows the closing quote"),
-        "{behind}"
+        error.starts_with("line 2: text follows the closing quote"),
+        "{error}"
     );
     assert_eq!(
         csv(b"a,b\n1,5\" Rack\n").unwrap(),
@@ -166,10 +168,10 @@ fn quotes_that_leave_rows_open_are_errors_at_their_line() {
 }
 
 #[test]
-fn a_bad_row_costs_itself_and_its_line_is_right() {
-    for end in ["\n", "\r\n", "\r"] {
-        let file = ["a,b", "1,x,y", "\"2\n\",z", "3", ",q", "4,ok"].join(end);
-        let read = csv(file.as_bytes()).unwrap();
+fn an_invalid_row_is_rejected_alone_with_its_line_number() {
+    for line_ending in ["\n", "\r\n", "\r"] {
+        let file = ["a,b", "1,x,y", "\"2\n\",z", "3", ",q", "4,ok"].join(line_ending);
+        let rows = csv(file.as_bytes()).unwrap();
         let expected = [
             "2 3: the row has 3 fields, the header 2",
             "3 2\n={\"a\":\"2\\n\",\"b\":\"z\"}",
@@ -177,36 +179,36 @@ fn a_bad_row_costs_itself_and_its_line_is_right() {
             "6 1: the key is empty; a key has 1 to 1024 bytes",
             "7 4={\"a\":\"4\",\"b\":\"ok\"}",
         ];
-        assert_eq!(read, expected, "{end:?}");
+        assert_eq!(rows, expected, "{line_ending:?}");
     }
     let long = format!("a,b\n1,{}\n2,x\n", "y".repeat(3 << 20));
-    let read = csv(long.as_bytes()).unwrap();
+    let rows = csv(long.as_bytes()).unwrap();
     assert!(
-        read[0].starts_with("2 1: the row has more than 2 MiB"),
+        rows[0].starts_with("2 1: the row has more than 2 MiB"),
         "{}",
-        read.len()
+        rows.len()
     );
-    assert!(read[1].starts_with("3 2="), "{}", read.len());
+    assert!(rows[1].starts_with("3 2="), "{}", rows.len());
 }
 
 #[test]
-fn a_header_that_is_none_is_refused_with_the_reason() {
-    let refused = |file: &str| csv(file.as_bytes()).unwrap_err();
-    assert!(refused("").contains("there is none"));
-    assert!(refused("1,b,1\n1,2,3\n").starts_with("line 1 looks like data"));
+fn an_invalid_header_is_refused_with_the_reason() {
+    let error_of = |file: &str| csv(file.as_bytes()).unwrap_err();
+    assert!(error_of("").contains("there is none"));
+    assert!(error_of("1,b,1\n1,2,3\n").starts_with("line 1 looks like data"));
     assert!(
-        refused("1,b,1\nx,y,z\n")
+        error_of("1,b,1\nx,y,z\n")
             .starts_with("columns 1 and 3 of the header row have the same name, `1`; if the")
     );
-    assert!(refused("a;b,c\n1;2,3\n").contains("2 with `,`, 2 with `;`"));
+    assert!(error_of("a;b,c\n1;2,3\n").contains("2 with `,`, 2 with `;`"));
     assert!(
-        refused("Inventory of 2024\n1;a\n2;b\n")
+        error_of("Inventory of 2024\n1;a\n2;b\n")
             .starts_with("line 1 has one column, and the rows below it have 2")
     );
     assert_eq!(csv(b"note\na; b\nc\n").unwrap().len(), 2, "a list of texts");
-    let shape = shape(Format::Csv, Some("x"));
+    let options = options_for(Format::Csv, Some("x"));
     assert_eq!(
-        read(b"a,b\n1,2\n", &shape).unwrap_err(),
+        read(b"a,b\n1,2\n", &options).unwrap_err(),
         "there is no column `x` for `--key`; the header row has: a, b"
     );
 }
@@ -219,7 +221,7 @@ fn json_is_read_in_every_layout() {
             format!("{} 2={{\"id\": 2}}", lines[1]),
         ]
     };
-    let keyed = shape(Format::Ndjson, Some("id"));
+    let keyed_by_id = options_for(Format::Ndjson, Some("id"));
     let files = [
         ("{\"id\":1}\n{\"id\": 2}", [1, 2]),
         ("\u{feff}{\"id\":1}\r\n\r\n{\"id\": 2}\r\n", [1, 3]),
@@ -228,59 +230,59 @@ fn json_is_read_in_every_layout() {
     ];
     for (file, lines) in files {
         assert_eq!(
-            read(file.as_bytes(), &keyed).unwrap(),
+            read(file.as_bytes(), &keyed_by_id).unwrap(),
             expected(lines),
             "{file}"
         );
     }
     let pretty = "{\n  \"id\": \"a]\\\"\"\n}\n{\n  \"id\": \"b\"\n}\n";
-    assert_eq!(read(pretty.as_bytes(), &keyed).unwrap().len(), 2);
+    assert_eq!(read(pretty.as_bytes(), &keyed_by_id).unwrap().len(), 2);
     let broken = "{\"id\":1\n{\"id\":2}\nx\n{\"id\":3}\n";
-    let read = read(broken.as_bytes(), &keyed).unwrap();
-    assert!(read[0].starts_with("1 "), "{read:?}");
-    assert!(read[0].contains("not JSON"), "{read:?}");
-    assert!(read[1] == "2 2={\"id\":2}", "{read:?}");
-    assert!(read[2].contains("not JSON"), "{read:?}");
-    assert!(read[3] == "4 3={\"id\":3}", "{read:?}");
+    let rows = read(broken.as_bytes(), &keyed_by_id).unwrap();
+    assert!(rows[0].starts_with("1 "), "{rows:?}");
+    assert!(rows[0].contains("not JSON"), "{rows:?}");
+    assert!(rows[1] == "2 2={\"id\":2}", "{rows:?}");
+    assert!(rows[2].contains("not JSON"), "{rows:?}");
+    assert!(rows[3] == "4 3={\"id\":3}", "{rows:?}");
 }
 
 #[test]
-fn a_key_is_found_where_programs_put_it() {
-    let key = |key: &str, text: &str| {
-        let read = read(text.as_bytes(), &shape(Format::Ndjson, Some(key))).unwrap();
-        read[0]
+fn json_keys_may_be_numbers_nested_fields_or_several_fields() {
+    let key_of = |key: &str, text: &str| {
+        let rows = read(text.as_bytes(), &options_for(Format::Ndjson, Some(key))).unwrap();
+        rows[0]
             .split_once('=')
-            .map_or_else(|| read[0].clone(), |(key, _)| key.to_owned())
+            .map_or_else(|| rows[0].clone(), |(key, _)| key.to_owned())
     };
     assert_eq!(
-        key("iccid", r#"{"iccid":89490200001234567890}"#),
+        key_of("iccid", r#"{"iccid":89490200001234567890}"#),
         "1 89490200001234567890"
     );
-    assert_eq!(key("_id", r#"{"_id":{"$oid":"5f1b"},"a":1}"#), "1 5f1b");
-    assert_eq!(key("a.b", r#"{"a":{"b":"x"}}"#), "1 x");
-    assert_eq!(key("a.b", r#"{"a.b":"y","a":{"b":"x"}}"#), "1 y");
-    assert_eq!(key("id", r#"{"id":1.50}"#), "1 1.5");
-    assert!(key("id", r#"{"id":[]}"#).contains("neither text nor a number"));
-    assert_eq!(key("site, a.b", r#"{"site":"x","a":{"b":7}}"#), "1 x/7");
-    assert_eq!(key(":row", r#"{"a":1}"#), "1 1");
+    assert_eq!(key_of("_id", r#"{"_id":{"$oid":"5f1b"},"a":1}"#), "1 5f1b");
+    assert_eq!(key_of("a.b", r#"{"a":{"b":"x"}}"#), "1 x");
+    assert_eq!(key_of("a.b", r#"{"a.b":"y","a":{"b":"x"}}"#), "1 y");
+    assert_eq!(key_of("id", r#"{"id":1.50}"#), "1 1.5");
+    assert!(key_of("id", r#"{"id":[]}"#).contains("neither text nor a number"));
+    assert_eq!(key_of("site, a.b", r#"{"site":"x","a":{"b":7}}"#), "1 x/7");
+    assert_eq!(key_of(":row", r#"{"a":1}"#), "1 1");
 }
 
 #[test]
-fn the_lines_of_an_export_go_back_in() {
-    let exported = |text: &str| read(text.as_bytes(), &shape(Format::Ndjson, None));
+fn the_lines_of_an_export_can_be_imported() {
+    let read_export = |text: &str| read(text.as_bytes(), &options_for(Format::Ndjson, None));
     assert_eq!(
-        exported(r#"{"key":"a","value":null}"#).unwrap(),
+        read_export(r#"{"key":"a","value":null}"#).unwrap(),
         ["1 a=null"]
     );
     assert_eq!(
-        exported(r#"{"key":"a","siblings":[{"value":1},{"value":{"x":2}}]}"#).unwrap(),
+        read_export(r#"{"key":"a","siblings":[{"value":1},{"value":{"x":2}}]}"#).unwrap(),
         [r#"1 a=1+{"x":2}"#]
     );
-    let ended = r#"{"key":"a","value":1,"expires":"2020-01-01T00:00:00.000Z"}"#;
-    assert_eq!(exported(ended).unwrap(), ["1 a="]);
-    let refused = exported("{\"serial\":\"SN-1\",\"x\":[],\"site\":\"Wien\"}\n").unwrap_err();
+    let expired = r#"{"key":"a","value":1,"expires":"2020-01-01T00:00:00.000Z"}"#;
+    assert_eq!(read_export(expired).unwrap(), ["1 a="]);
+    let error = read_export("{\"serial\":\"SN-1\",\"x\":[],\"site\":\"Wien\"}\n").unwrap_err();
     assert_eq!(
-        refused,
+        error,
         "this is no export of ringfort; say which field is the key (`--key`): serial, site"
     );
     for bad in [
@@ -288,7 +290,7 @@ fn the_lines_of_an_export_go_back_in() {
         r#"{"key":"a","key_b64":"","value":1}"#,
         r#"{"key":"a","value_b64":"!"}"#,
     ] {
-        let read = exported(bad).unwrap();
-        assert!(!read[0].contains('='), "{read:?}");
+        let rows = read_export(bad).unwrap();
+        assert!(!rows[0].contains('='), "{rows:?}");
     }
 }

@@ -1,5 +1,6 @@
-//! Decodes an imported file to UTF-8. If its encoding is neither named nor certain, the file is
-//! refused with advice and the position of the first invalid byte.
+//! Decodes an imported file to UTF-8. Unless the user names an encoding or the first bytes show it,
+//! the file must be UTF-8. Otherwise it is refused with advice and the position of the first
+//! invalid byte.
 
 use std::io;
 use std::io::{BufRead, Read};
@@ -67,12 +68,12 @@ const PAGE_TAGS: [&str; 14] = [
 pub fn is_web_page(head: &[u8]) -> bool {
     let bom_len = encoding_rs::Encoding::for_bom(head).map_or(0, |(_, len)| len);
     // Dropping zero bytes turns UTF-16 tags into ASCII.
-    let letters = head
+    let ascii_bytes = head
         .iter()
         .skip(bom_len)
         .filter(|byte| **byte != 0)
         .skip_while(|byte| byte.is_ascii_whitespace());
-    let prefix: Vec<u8> = letters.take(16).map(u8::to_ascii_lowercase).collect();
+    let prefix: Vec<u8> = ascii_bytes.take(16).map(u8::to_ascii_lowercase).collect();
     let Some(tag) = prefix.strip_prefix(b"<") else {
         return false;
     };
@@ -90,35 +91,36 @@ pub fn is_web_page(head: &[u8]) -> bool {
 
 /// A file as UTF-8 text, without its byte order mark.
 pub struct TextReader<R> {
-    from: R,
-    /// `Err` is no failure: it holds the table for code page 850, which `encoding_rs` lacks.
+    reader: R,
+    /// The decoder. `Err` does not mean a failure: it holds the table for code page 850, which
+    /// `encoding_rs` lacks.
     decoder: Result<Decoder, [char; 128]>,
-    /// The file begins with a byte order mark, as spreadsheets write it.
+    /// Whether the file begins with a byte order mark, as files saved by spreadsheets do.
     has_bom: bool,
     raw: Vec<u8>,
     raw_offset: usize,
     is_input_ended: bool,
-    /// The whole file is decoded.
-    finished: bool,
+    /// Whether the whole file has been decoded.
+    is_decoded: bool,
     text: Vec<u8>,
     text_offset: usize,
-    /// The position of the next character to decode, from 1.
+    /// The line and column of the next character to decode, starting at 1.
     line: u64,
     column: u64,
 }
 
 impl<R: Read> TextReader<R> {
     /// Chooses the decoder from the first bytes, or fails if they are not text. A byte order mark
-    /// overrides `named`.
-    pub fn open(from: R, named: Option<Encoding>) -> io::Result<Self> {
+    /// overrides `declared_encoding`.
+    pub fn open(reader: R, declared_encoding: Option<Encoding>) -> io::Result<Self> {
         let mut text = Self {
-            from,
+            reader,
             decoder: Ok(UTF_8.new_decoder()),
             has_bom: false,
             raw: Vec::new(),
             raw_offset: 0,
             is_input_ended: false,
-            finished: false,
+            is_decoded: false,
             text: Vec::new(),
             text_offset: 0,
             line: 1,
@@ -142,12 +144,12 @@ impl<R: Read> TextReader<R> {
         text.has_bom = encoding_rs::Encoding::for_bom(&text.raw).is_some();
         // UTF-16LE without a byte order mark: no other text has zeros in these positions.
         let is_utf16 = matches!(text.raw.as_slice(), [a, 0, b, 0, ..] if *a != 0 && *b != 0);
-        text.decoder = match named {
+        text.decoder = match declared_encoding {
             _ if is_utf16 => Ok(UTF_16LE.new_decoder()),
             Some(Encoding::CodePage850) if !text.has_bom => {
-                let mut letters = CODE_PAGE_850.chars();
+                let mut upper_half = CODE_PAGE_850.chars();
                 Err(std::array::from_fn(|_| {
-                    letters.next().unwrap_or(char::REPLACEMENT_CHARACTER)
+                    upper_half.next().unwrap_or(char::REPLACEMENT_CHARACTER)
                 }))
             }
             Some(Encoding::Standard(encoding)) => Ok(encoding.new_decoder()),
@@ -161,18 +163,18 @@ impl<R: Read> TextReader<R> {
         self.has_bom
     }
 
-    /// The upcoming text, and whether the file ends with it. Unlike `fill_buf`, it appends the next
-    /// chunk if the current one is partly consumed.
+    /// Returns the upcoming text without consuming it, and whether that text reaches the end of the
+    /// file. Unlike `fill_buf`, this appends the next chunk if the current one is partly consumed.
     pub fn sample(&mut self) -> io::Result<(&[u8], bool)> {
         self.fill_buf()?;
-        if self.text_offset > 0 && !self.finished {
+        if self.text_offset > 0 && !self.is_decoded {
             let mut rest = self.text.split_off(self.text_offset);
             rest.extend_from_slice(self.fill_buf()?);
             (self.text, self.text_offset) = (rest, 0);
         }
         Ok((
             self.text.get(self.text_offset..).unwrap_or_default(),
-            self.finished,
+            self.is_decoded,
         ))
     }
 
@@ -180,8 +182,12 @@ impl<R: Read> TextReader<R> {
         self.raw.resize(CHUNK_BYTES, 0);
         let mut len = 0;
         // Fill the buffer, because the file type is detected from the first bytes.
-        while let Some(free) = self.raw.get_mut(len..).filter(|free| !free.is_empty()) {
-            match self.from.read(free) {
+        while let Some(unfilled) = self
+            .raw
+            .get_mut(len..)
+            .filter(|unfilled| !unfilled.is_empty())
+        {
+            match self.reader.read(unfilled) {
                 Ok(0) => {
                     self.is_input_ended = true;
                     break;
@@ -201,16 +207,18 @@ impl<R: Read> TextReader<R> {
         let raw = self.raw.get(self.raw_offset..).unwrap_or_default();
         self.text_offset = 0;
         let malformed = match &mut self.decoder {
-            Err(letters) => {
+            Err(upper_half) => {
                 self.text.clear();
                 for byte in raw {
-                    let letter = letters.get(usize::from(*byte).wrapping_sub(128)).copied();
-                    let letter = letter.unwrap_or(char::from(*byte));
+                    let character = upper_half
+                        .get(usize::from(*byte).wrapping_sub(128))
+                        .copied();
+                    let character = character.unwrap_or(char::from(*byte));
                     self.text
-                        .extend_from_slice(letter.encode_utf8(&mut [0; 4]).as_bytes());
+                        .extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
                 }
                 self.raw_offset = self.raw.len();
-                self.finished = self.is_input_ended;
+                self.is_decoded = self.is_input_ended;
                 None
             }
             Ok(decoder) => {
@@ -224,7 +232,7 @@ impl<R: Read> TextReader<R> {
                 self.text.truncate(written);
                 match result {
                     DecoderResult::InputEmpty => {
-                        self.finished = self.is_input_ended;
+                        self.is_decoded = self.is_input_ended;
                         None
                     }
                     DecoderResult::OutputFull => None,
@@ -237,8 +245,8 @@ impl<R: Read> TextReader<R> {
             }
         };
 
-        for letter in &self.text {
-            match letter {
+        for byte in &self.text {
+            match byte {
                 b'\n' => (self.line, self.column) = (self.line + 1, 1),
                 // UTF-8 continuation bytes.
                 0x80..0xc0 => {}
@@ -265,14 +273,14 @@ impl<R: Read> TextReader<R> {
     }
 }
 
-/// An error about the file's content, which is shown to its sender.
+/// An error about the file's content. Its message is shown to the user who sent the file.
 pub fn content_error(message: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
 impl<R: Read> Read for TextReader<R> {
-    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
-        let len = self.fill_buf()?.read(to)?;
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let len = self.fill_buf()?.read(buffer)?;
         self.consume(len);
         Ok(len)
     }
@@ -280,7 +288,7 @@ impl<R: Read> Read for TextReader<R> {
 
 impl<R: Read> BufRead for TextReader<R> {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
-        while self.text_offset >= self.text.len() && !self.finished {
+        while self.text_offset >= self.text.len() && !self.is_decoded {
             if self.raw_offset >= self.raw.len() && !self.is_input_ended {
                 self.read_chunk()?;
             }

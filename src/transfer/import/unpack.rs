@@ -17,20 +17,28 @@ use ringfort_runtime::error::NodeError;
 pub(crate) struct UnpackedFile {
     pub file: File,
     /// How to read `file`. Its `sheet` is set only if the upload was a workbook.
-    pub shape: ParseOptions,
+    pub parse_options: ParseOptions,
     pub notes: Vec<String>,
 }
 
 /// Converts a workbook to a temporary CSV file, and passes any other file through. Blocks. Fails if
 /// the file unpacks beyond the limit or is damaged, the sheet is missing, or the disk is full.
-pub fn unpack(file: File, shape: ParseOptions, disk: &DataDisk) -> Result<UnpackedFile, NodeError> {
-    prepare(file, shape, disk).map_err(|error| match error.downcast::<NodeError>() {
+pub fn unpack(
+    file: File,
+    parse_options: ParseOptions,
+    disk: &DataDisk,
+) -> Result<UnpackedFile, NodeError> {
+    try_unpack(file, parse_options, disk).map_err(|error| match error.downcast::<NodeError>() {
         Ok(error) => error,
         Err(error) => NodeError::Unsuitable(format!("{error}; nothing was stored")),
     })
 }
 
-fn prepare(mut file: File, shape: ParseOptions, disk: &DataDisk) -> io::Result<UnpackedFile> {
+fn try_unpack(
+    mut file: File,
+    parse_options: ParseOptions,
+    disk: &DataDisk,
+) -> io::Result<UnpackedFile> {
     let limit = ImportLimit::of_file(file.metadata()?.len());
     let is_gzip = compressed::head(rewound(&file)?)?.starts_with(GZIP_MAGIC);
     if !compressed::head(limit.gunzipped(rewound(&file)?)?)?.starts_with(ZIP_MAGIC) {
@@ -39,37 +47,37 @@ fn prepare(mut file: File, shape: ParseOptions, disk: &DataDisk) -> io::Result<U
             // rows.
             io::copy(&mut limit.gunzipped(rewound(&file)?)?, &mut io::sink())?;
         }
-        return match &shape.sheet {
+        return match &parse_options.sheet {
             Some(sheet) => Err(content_error(format!(
                 "this file is not an .xlsx workbook, so it has no sheet `{sheet}`"
             ))),
             None => Ok(UnpackedFile {
                 file,
-                shape,
+                parse_options,
                 notes: Vec::new(),
             }),
         };
     }
 
     if is_gzip {
-        let mut plain = LimitedTempFile::create(disk, limit)?;
-        io::copy(&mut limit.gunzipped(rewound(&file)?)?, &mut plain)?;
-        file = LimitedTempFile::finish(plain)?;
+        let mut decompressed = LimitedTempFile::create(disk, limit)?;
+        io::copy(&mut limit.gunzipped(rewound(&file)?)?, &mut decompressed)?;
+        file = LimitedTempFile::finish(decompressed)?;
     }
     archive::check(&file, limit)?;
 
     let mut csv = LimitedTempFile::create(disk, limit)?;
-    let (sheet, note) = workbook::write_csv(rewound(&file)?, &shape, &mut csv)?;
-    let shape = ParseOptions {
+    let (sheet, note) = workbook::write_csv(rewound(&file)?, &parse_options, &mut csv)?;
+    let parse_options = ParseOptions {
         format: Format::Csv,
         encoding: None,
         separator: Some(b','),
         sheet: Some(sheet),
-        ..shape
+        ..parse_options
     };
     Ok(UnpackedFile {
         file: LimitedTempFile::finish(csv)?,
-        shape,
+        parse_options,
         notes: note.into_iter().collect(),
     })
 }
@@ -83,7 +91,7 @@ fn rewound(mut file: &File) -> io::Result<&File> {
 /// a [`NodeError`].
 struct LimitedTempFile<'d> {
     file: File,
-    bytes: u64,
+    written_bytes: u64,
     disk: &'d DataDisk,
     limit: ImportLimit,
 }
@@ -95,7 +103,7 @@ impl<'d> LimitedTempFile<'d> {
             64 * 1024,
             Self {
                 file,
-                bytes: 0,
+                written_bytes: 0,
                 disk,
                 limit,
             },
@@ -119,8 +127,9 @@ fn disk_error(source: io::Error) -> io::Error {
 
 impl Write for LimitedTempFile<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.bytes += bytes.len() as u64;
-        self.limit.check(self.bytes, workbook::SAVE_AS_CSV_ADVICE)?;
+        self.written_bytes += bytes.len() as u64;
+        self.limit
+            .check(self.written_bytes, workbook::SAVE_AS_CSV_ADVICE)?;
         self.disk.check_space().map_err(io::Error::other)?;
         self.file.write_all(bytes).map_err(disk_error)?;
         Ok(bytes.len())

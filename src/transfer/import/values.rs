@@ -15,26 +15,26 @@ use crate::import::wrapper::WrapperScanner;
 enum Layout {
     /// A value ends with its line, so an invalid line affects no other.
     Lines,
-    /// A value ends where its brackets close. Separators between values are skipped.
+    /// A value ends where its brackets close. Commas and white space between values are skipped.
     Brackets,
 }
 
 pub struct JsonSplitter<R> {
-    from: R,
+    reader: R,
     /// The size limit of one value.
     bytes_max: usize,
     layout: Layout,
-    /// The opening bracket of the enclosing array is still to be skipped.
-    in_array: bool,
-    /// Its closing bracket is still to come.
+    /// Whether the opening bracket of the top-level array has yet to be skipped.
+    must_skip_array_start: bool,
+    /// Whether the closing bracket of the top-level array has yet to be read.
     is_array_open: bool,
-    /// The line of the next byte, from 1.
+    /// The line number of the next byte, starting at 1.
     line: u64,
     text: Vec<u8>,
-    inside: Option<NestedArray>,
+    nested_array: Option<NestedArray>,
 }
 
-/// Where the reader is in a file whose rows are inside an object.
+/// The reader's state in a file whose rows are in an array inside an object.
 struct NestedArray {
     /// The path of the array with the rows, such as `data.items`.
     path: String,
@@ -45,82 +45,85 @@ struct NestedArray {
 
 impl<R: BufRead> JsonSplitter<R> {
     /// Detects the layout from the beginning of the file.
-    pub fn open(mut from: R, bytes_max: usize) -> io::Result<Self> {
-        let sample = from.fill_buf()?;
-        let in_array = sample.trim_ascii_start().starts_with(b"[");
-        let layout = if in_array || spans_lines(sample) {
+    pub fn open(mut reader: R, bytes_max: usize) -> io::Result<Self> {
+        let sample = reader.fill_buf()?;
+        let must_skip_array_start = sample.trim_ascii_start().starts_with(b"[");
+        let layout = if must_skip_array_start || spans_lines(sample) {
             Layout::Brackets
         } else {
             Layout::Lines
         };
         Ok(Self {
-            from,
+            reader,
             bytes_max,
             layout,
-            in_array,
-            is_array_open: in_array,
+            must_skip_array_start,
+            is_array_open: must_skip_array_start,
             line: 1,
             text: Vec::new(),
-            inside: None,
+            nested_array: None,
         })
     }
 
     /// Reads the elements of the array at `path`. If the file has several objects, such as the
     /// pages of an API response, the array of each is read.
-    pub fn open_nested_array(from: R, bytes_max: usize, path: &str) -> Self {
-        let inside = NestedArray {
+    pub fn open_nested_array(reader: R, bytes_max: usize, path: &str) -> Self {
+        let nested_array = NestedArray {
             path: path.to_owned(),
             wrapper: WrapperScanner::default(),
             is_open: false,
             was_found: false,
         };
         Self {
-            from,
+            reader,
             bytes_max,
             layout: Layout::Brackets,
-            in_array: false,
+            must_skip_array_start: false,
             is_array_open: false,
             line: 1,
             text: Vec::new(),
-            inside: Some(inside),
+            nested_array: Some(nested_array),
         }
     }
 
     /// Moves to the next element of the selected arrays. Returns false at the end of the file.
     fn find_element(&mut self) -> io::Result<bool> {
-        let Some(inside) = &mut self.inside else {
+        let Some(nested_array) = &mut self.nested_array else {
             return Ok(true);
         };
         loop {
-            if inside.is_open {
-                match self.from.fill_buf()?.first().copied() {
+            if nested_array.is_open {
+                match self.reader.fill_buf()?.first().copied() {
                     None => {
                         return Err(content_error(format!(
                             "the file ends inside the array `{}`",
-                            inside.path
+                            nested_array.path
                         )));
                     }
-                    Some(b']') => inside.is_open = false,
+                    Some(b']') => nested_array.is_open = false,
                     Some(byte) if byte == b',' || byte.is_ascii_whitespace() => {
                         self.line += u64::from(byte == b'\n')
                     }
                     Some(_) => return Ok(true),
                 }
-                self.from.consume(1);
+                self.reader.consume(1);
                 continue;
             }
 
-            match inside.wrapper.next_array(&mut self.from, &mut self.line)? {
-                Some(path) if path == inside.path => {
-                    inside.is_open = true;
-                    inside.was_found = true;
+            match nested_array
+                .wrapper
+                .next_array(&mut self.reader, &mut self.line)?
+            {
+                Some(path) if path == nested_array.path => {
+                    nested_array.is_open = true;
+                    nested_array.was_found = true;
                 }
-                Some(_) => inside.wrapper.skip_array(),
-                None if inside.was_found => return Ok(false),
+                Some(_) => nested_array.wrapper.skip_array(),
+                None if nested_array.was_found => return Ok(false),
                 None => {
                     return Err(content_error(format!(
                         "the file has no array `{}`",
-                        inside.path
+                        nested_array.path
                     )));
                 }
             }
@@ -157,23 +160,23 @@ impl<R: BufRead> JsonSplitter<R> {
         };
         let mut is_empty = true;
         loop {
-            let chunk = self.from.fill_buf()?;
+            let chunk = self.reader.fill_buf()?;
             if chunk.is_empty() {
                 return Ok((!is_empty).then_some(row));
             }
 
             is_empty = false;
-            let end = chunk.iter().position(|byte| *byte == b'\n');
-            let used = end.map_or(chunk.len(), |at| at + 1);
+            let newline_at = chunk.iter().position(|byte| *byte == b'\n');
+            let consumed_bytes = newline_at.map_or(chunk.len(), |at| at + 1);
             self.text
-                .extend_from_slice(chunk.get(..used).unwrap_or_default());
-            self.from.consume(used);
+                .extend_from_slice(chunk.get(..consumed_bytes).unwrap_or_default());
+            self.reader.consume(consumed_bytes);
 
             if self.text.len() > self.bytes_max {
                 row.is_too_long = true;
                 self.text.clear();
             }
-            if end.is_some() {
+            if newline_at.is_some() {
                 self.line += 1;
                 return Ok(Some(row));
             }
@@ -188,7 +191,7 @@ impl<R: BufRead> JsonSplitter<R> {
         let mut row = None::<RowInfo>;
 
         loop {
-            let chunk = self.from.fill_buf()?;
+            let chunk = self.reader.fill_buf()?;
             if chunk.is_empty() && self.is_array_open {
                 return Err(content_error(
                     "the file ends inside its array, so it may be cut off".to_owned(),
@@ -198,7 +201,7 @@ impl<R: BufRead> JsonSplitter<R> {
                 return Ok(row);
             }
 
-            let mut used = 0;
+            let mut consumed_bytes = 0;
             let mut is_value_complete = false;
             for byte in chunk {
                 let is_separator = depth == 0
@@ -206,15 +209,16 @@ impl<R: BufRead> JsonSplitter<R> {
                     && (byte.is_ascii_whitespace() || b",]".contains(byte));
                 // Leave the byte after an element for `find_element`, because it may close the
                 // array.
-                if is_separator && self.inside.is_some() {
+                if is_separator && self.nested_array.is_some() {
                     is_value_complete = true;
                     break;
                 }
-                used += 1;
+                consumed_bytes += 1;
                 self.is_array_open &= !(is_separator && *byte == b']');
                 self.line += u64::from(*byte == b'\n');
                 if row.is_none()
-                    && (is_separator || *byte == b'[' && std::mem::take(&mut self.in_array))
+                    && (is_separator
+                        || *byte == b'[' && std::mem::take(&mut self.must_skip_array_start))
                 {
                     continue;
                 }
@@ -239,7 +243,7 @@ impl<R: BufRead> JsonSplitter<R> {
                 }
             }
 
-            self.from.consume(used);
+            self.reader.consume(consumed_bytes);
             if self.text.len() > self.bytes_max {
                 row = row.map(|row| RowInfo {
                     is_too_long: true,
@@ -257,12 +261,13 @@ impl<R: BufRead> JsonSplitter<R> {
 /// Whether the first line begins a value that continues on the next lines.
 fn spans_lines(sample: &[u8]) -> bool {
     let mut lines = sample.trim_ascii_start().split(|byte| *byte == b'\n');
-    let first = lines.next().unwrap_or_default();
-    let second = lines.next();
-    let is_open = serde_json::from_slice::<IgnoredAny>(first).is_err_and(|error| error.is_eof());
-    // If the second line is a complete object, the first is a damaged NDJSON line instead.
-    is_open
-        && second.is_some_and(|line| {
+    let first_line = lines.next().unwrap_or_default();
+    let second_line = lines.next();
+    let is_incomplete =
+        serde_json::from_slice::<IgnoredAny>(first_line).is_err_and(|error| error.is_eof());
+    // If the second line is a complete object, the file is NDJSON with a damaged first line.
+    is_incomplete
+        && second_line.is_some_and(|line| {
             !(line.starts_with(b"{") && serde_json::from_slice::<IgnoredAny>(line).is_ok())
         })
 }

@@ -13,7 +13,7 @@ use crate::import::rows::ParseOptions;
 use crate::import::text::content_error;
 use crate::import::{archive, digits};
 
-/// The advice for a workbook beyond a limit.
+/// The advice for a workbook that exceeds a limit.
 pub const SAVE_AS_CSV_ADVICE: &str = "save the sheet as \"CSV UTF-8\"";
 /// The most columns that an `.xlsx` sheet can have.
 const COLUMNS_MAX: usize = 16_384;
@@ -22,15 +22,15 @@ const COLUMNS_MAX: usize = 16_384;
 const PADDED_FIELDS_MAX: usize = 2048;
 /// Limits the text of one row, which is held in memory. A longer row could not be stored.
 const ROW_BYTES_MAX: usize = 16 << 20;
-/// The most non-empty rows of a sheet that can count as a cover page.
+/// A sheet with more non-empty rows than this is not considered a cover page.
 const COVER_ROWS_MAX: usize = 30;
 /// How many cells are read to distinguish a cover page from a table.
 const PREVIEW_CELLS: usize = 10_000;
-/// How much of each of these cells is kept.
+/// How many characters of each previewed cell are kept.
 const PREVIEW_CHARS: usize = 256;
 /// The most sheets that a message names, or that are searched for data.
 const SHEETS_CONSIDERED_MAX: usize = 20;
-/// The calendar repeats after 400 years.
+/// The Gregorian calendar repeats after 400 years.
 const DAYS_OF_400_YEARS: f64 = 146_097.0;
 /// The spreadsheet date serial of 1 January 10000, the first day that is out of range.
 const DATE_SERIAL_END: f64 = 2_958_466.0;
@@ -47,8 +47,8 @@ pub fn damaged_workbook_error(cause: impl Display) -> io::Error {
 /// the report. Fails if the sheet is missing or empty.
 pub fn write_csv(
     file: &File,
-    shape: &ParseOptions,
-    to: &mut impl Write,
+    options: &ParseOptions,
+    output: &mut impl Write,
 ) -> io::Result<(String, Option<String>)> {
     let is_uncalculated = archive::asks_for_calculation(file)?;
     let mut workbook = Xlsx::new(BufReader::new(file)).map_err(damaged_workbook_error)?;
@@ -61,18 +61,19 @@ pub fn write_csv(
         .collect();
     let names = || sheets.iter().map(|(name, _)| name);
 
-    if let Some(wanted) = shape.sheet.as_deref() {
+    if let Some(requested_name) = options.sheet.as_deref() {
         // Sheet names are case-insensitive in spreadsheets.
-        let found = names().find(|name| name.trim().to_lowercase() == wanted.trim().to_lowercase());
-        let name = names().find(|name| *name == wanted).or(found);
-        let missing = || {
+        let loose_match =
+            names().find(|name| name.trim().to_lowercase() == requested_name.trim().to_lowercase());
+        let name = names().find(|name| *name == requested_name).or(loose_match);
+        let missing_sheet_error = || {
             content_error(format!(
-                "there is no sheet `{wanted}`; the workbook has: {}",
+                "there is no sheet `{requested_name}`; the workbook has: {}",
                 list_names(names())
             ))
         };
-        let name = name.ok_or_else(missing)?;
-        if !write_sheet(&mut workbook, name, is_uncalculated, to)? {
+        let name = name.ok_or_else(missing_sheet_error)?;
+        if !write_sheet(&mut workbook, name, is_uncalculated, output)? {
             return Err(content_error(format!(
                 "sheet `{name}` is empty; the workbook has: {}",
                 list_names(names())
@@ -89,10 +90,13 @@ pub fn write_csv(
         .map(|(name, _)| name);
     let visible: Vec<_> = visible.take(SHEETS_CONSIDERED_MAX).collect();
     for (at, name) in visible.iter().copied().enumerate() {
-        if let Some(later) = visible.get(at + 1..).filter(|later| !later.is_empty()) {
-            check_choice(&mut workbook, name, later, shape.key.as_deref())?;
+        if let Some(later_sheets) = visible
+            .get(at + 1..)
+            .filter(|later_sheets| !later_sheets.is_empty())
+        {
+            check_sheet_is_unambiguous(&mut workbook, name, later_sheets, options.key.as_deref())?;
         }
-        if write_sheet(&mut workbook, name, is_uncalculated, to)? {
+        if write_sheet(&mut workbook, name, is_uncalculated, output)? {
             let others = list_names(names().filter(|other| *other != name));
             let note = format!("sheet `{name}` was read; the workbook also has: {others}");
             return Ok((name.clone(), (!others.is_empty()).then_some(note)));
@@ -104,7 +108,7 @@ pub fn write_csv(
     )))
 }
 
-/// The beginning of a sheet: the texts of each row that has any.
+/// The beginning of a sheet: the non-empty cell texts of each non-empty row.
 struct Preview(Vec<Vec<String>>);
 
 impl Preview {
@@ -149,7 +153,8 @@ impl Preview {
         self.0.iter().filter(|row| row.len() >= 2).count() >= 2
     }
 
-    /// The names in the first of the widest rows, in lower case.
+    /// The likely header: the lower-case texts of the widest row, or of the first such row in a
+    /// tie.
     fn header(&self) -> Option<std::collections::BTreeSet<String>> {
         Some(
             self.0
@@ -163,40 +168,40 @@ impl Preview {
     }
 }
 
-/// Refuses to choose a sheet if it looks like a cover page, or if one of the `later` sheets
-/// continues its table.
-fn check_choice(
+/// Fails if sheet `name` may be the wrong default: it looks like a cover page and one of the
+/// `later_sheets` has a table, or a later sheet has the same columns.
+fn check_sheet_is_unambiguous(
     workbook: &mut Workbook<'_>,
     name: &str,
-    later: &[&String],
+    later_sheets: &[&String],
     key: Option<&str>,
 ) -> io::Result<()> {
-    let first = Preview::read(workbook, name)?;
-    for other in later {
-        let preview = Preview::read(workbook, other)?;
-        let doubt = if !preview.is_table() {
+    let chosen_preview = Preview::read(workbook, name)?;
+    for other_name in later_sheets {
+        let preview = Preview::read(workbook, other_name)?;
+        let ambiguity = if !preview.is_table() {
             continue;
-        } else if first.is_cover(key) {
+        } else if chosen_preview.is_cover(key) {
             format!(
-                "the first sheet, `{name}`, looks like a cover page, and sheet `{other}` has a table"
+                "the first sheet, `{name}`, looks like a cover page, and sheet `{other_name}` has a table"
             )
-        } else if first.header() == preview.header() {
+        } else if chosen_preview.header() == preview.header() {
             format!(
-                "sheets `{name}` and `{other}` have the same columns, and an import reads only one"
+                "sheets `{name}` and `{other_name}` have the same columns, and an import reads only one"
             )
         } else {
             continue;
         };
-        let names = list_names(later.iter().copied());
+        let names = list_names(later_sheets.iter().copied());
         return Err(content_error(format!(
-            "{doubt}; name the sheet (`--sheet`): {name}, {names}"
+            "{ambiguity}; name the sheet (`--sheet`): {name}, {names}"
         )));
     }
     Ok(())
 }
 
-/// Refuses a sheet with a formula whose result was not saved. A program that cannot calculate
-/// writes none, or 0 for all.
+/// Refuses a sheet with a formula whose result was not saved. A program that cannot evaluate
+/// formulas writes no results, or writes 0 for all of them.
 fn check_formulas(
     workbook: &mut Workbook<'_>,
     name: &str,
@@ -213,7 +218,7 @@ fn check_formulas(
     let mut cells = workbook
         .worksheet_cells_reader(name)
         .map_err(damaged_workbook_error)?;
-    let mut first = None;
+    let mut first_formula_position = None;
     let mut are_placeholders = is_uncalculated;
     while let Some(cell) = cells
         .next_cell_with_formula_metadata()
@@ -225,11 +230,11 @@ fn check_formulas(
         if cell.value == DataRef::Empty {
             return Err(refusal(cell.pos));
         }
-        first.get_or_insert(cell.pos);
+        first_formula_position.get_or_insert(cell.pos);
         are_placeholders &= is_zero(&cell.value);
     }
 
-    match first {
+    match first_formula_position {
         Some(position) if are_placeholders => Err(refusal(position)),
         Some(_) | None => Ok(()),
     }
@@ -257,16 +262,16 @@ fn write_sheet(
     workbook: &mut Workbook<'_>,
     name: &str,
     is_uncalculated: bool,
-    to: &mut impl Write,
+    output: &mut impl Write,
 ) -> io::Result<bool> {
-    let is_1904 = workbook.has_1904_epoch();
+    let has_1904_epoch = workbook.has_1904_epoch();
     let mut cells = workbook
         .worksheet_cells_reader(name)
         .map_err(damaged_workbook_error)?;
     let mut row = 0;
     let mut row_bytes = 0;
     let mut fields = Vec::new();
-    let mut widest = 0;
+    let mut widest_row_len = 0;
     let mut has_empty_cells = false;
     let mut has_zeros = false;
 
@@ -281,7 +286,7 @@ fn write_sheet(
         let text = cell_text(
             cell.get_value(),
             format.map_or("", |format| &format.format_code),
-            is_1904,
+            has_1904_epoch,
         );
         if text.is_empty() {
             has_empty_cells = true;
@@ -299,9 +304,9 @@ fn write_sheet(
             )));
         }
         if cell_row > row {
-            write_row(&fields, widest, to)?;
+            write_row(&fields, widest_row_len, output)?;
             fields.clear();
-            (row + 1..cell_row).try_for_each(|_| to.write_all(b"\n"))?;
+            (row + 1..cell_row).try_for_each(|_| output.write_all(b"\n"))?;
             row = cell_row;
             row_bytes = 0;
         }
@@ -315,41 +320,45 @@ fn write_sheet(
             )));
         }
         fields.resize(fields.len().max(column + 1), Cow::Borrowed(""));
-        widest = widest.max(fields.len());
+        widest_row_len = widest_row_len.max(fields.len());
         if let Some(field) = fields.get_mut(column) {
             *field = text;
         }
     }
 
-    if widest > 0 {
-        write_row(&fields, widest, to)?;
+    if widest_row_len > 0 {
+        write_row(&fields, widest_row_len, output)?;
     }
 
-    // This reader does not show formulas, so they need a second pass.
+    // The cell reader above does not report formulas, so checking them takes a second pass.
     drop((cells, fields));
     if has_empty_cells || (is_uncalculated && has_zeros) {
         check_formulas(workbook, name, is_uncalculated)?;
     }
-    Ok(widest > 0)
+    Ok(widest_row_len > 0)
 }
 
-/// A sheet omits empty cells, so a row is padded to the widest one so far, which includes the
-/// header.
-fn write_row(fields: &[Cow<'_, str>], widest: usize, to: &mut impl Write) -> io::Result<()> {
-    for at in 0..fields.len().max(widest.min(PADDED_FIELDS_MAX)) {
+/// Writes one CSV row. A sheet omits empty cells, so the row is padded to the width of the widest
+/// row so far, including the header.
+fn write_row(
+    fields: &[Cow<'_, str>],
+    widest_row_len: usize,
+    output: &mut impl Write,
+) -> io::Result<()> {
+    for at in 0..fields.len().max(widest_row_len.min(PADDED_FIELDS_MAX)) {
         if at > 0 {
-            to.write_all(b",")?;
+            output.write_all(b",")?;
         }
         // With quotes around every text, nothing in a cell can look like a file's signature or a
         // separator.
         if let Some(field) = fields.get(at).filter(|field| !field.is_empty()) {
-            write!(to, "\"{}\"", field.replace('"', "\"\""))?;
+            write!(output, "\"{}\"", field.replace('"', "\"\""))?;
         }
     }
-    to.write_all(b"\n")
+    output.write_all(b"\n")
 }
 
-fn cell_text<'w>(value: &DataRef<'w>, format: &str, is_1904: bool) -> Cow<'w, str> {
+fn cell_text<'w>(value: &DataRef<'w>, format: &str, has_1904_epoch: bool) -> Cow<'w, str> {
     match value {
         DataRef::Empty => "".into(),
         DataRef::SharedString(text) => (*text).into(),
@@ -365,7 +374,7 @@ fn cell_text<'w>(value: &DataRef<'w>, format: &str, is_1904: bool) -> Cow<'w, st
         }
         DataRef::DateTime(value) if value.is_duration() => format_duration(value.as_f64()).into(),
         DataRef::DateTime(value) => {
-            format_date(value.as_f64(), format.contains(':'), is_1904).into()
+            format_date(value.as_f64(), format.contains(':'), has_1904_epoch).into()
         }
         DataRef::DateTimeIso(text) => text.replacen('T', " ", 1).into(),
         DataRef::Error(error) => error.to_string().into(),
@@ -406,24 +415,30 @@ fn format_time(ms: u64) -> String {
     }
 }
 
-/// A date, a time of day, or both. Midnight is written only if the cell shows a time.
-fn format_date(serial: f64, shows_time: bool, is_1904: bool) -> String {
+/// Formats a spreadsheet's date serial as a date, a time of day, or both. A time of midnight is
+/// written only if the cell's format shows a time.
+fn format_date(serial: f64, shows_time: bool, has_1904_epoch: bool) -> String {
     if !(-DAYS_OF_400_YEARS + 366.0..DATE_SERIAL_END).contains(&serial) {
         return format_number(serial);
     }
 
-    // LibreOffice writes dates before 1900 as negative numbers, which calamine does not convert.
-    let (days, years) = if serial < 0.0 {
+    // LibreOffice writes dates before 1900 as negative numbers, which calamine does not convert. So
+    // shift such a date forward by 400 years, and shift the resulting year back.
+    let (shift_days, shift_years) = if serial < 0.0 {
         (DAYS_OF_400_YEARS, 400)
     } else {
         (0.0, 0)
     };
-    let moment = ExcelDateTime::new(serial + days, ExcelDateTimeType::DateTime, is_1904);
+    let moment = ExcelDateTime::new(
+        serial + shift_days,
+        ExcelDateTimeType::DateTime,
+        has_1904_epoch,
+    );
     let (year, month, day, hour, minute, second, milli) = moment.to_ymd_hms_milli();
     let ms = ((u64::from(hour) * 60 + u64::from(minute)) * 60 + u64::from(second)) * 1000
         + u64::from(milli);
 
-    let date = format!("{:04}-{month:02}-{day:02}", year - years);
+    let date = format!("{:04}-{month:02}-{day:02}", year - shift_years);
     match (shows_time || ms > 0, (0.0..1.0).contains(&serial)) {
         (false, _) => date,
         (true, true) => format_time(ms),

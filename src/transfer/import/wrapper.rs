@@ -1,5 +1,5 @@
-//! JSON files whose rows are inside an object, such as `{"count":2,"results":[…]}`. The object may
-//! be far larger than a row, so it is scanned and never held in memory.
+//! Finds the rows of a JSON file that wraps them in an object, such as `{"count":2,"results":[…]}`.
+//! The object may be far larger than a row, so it is streamed and never held in memory.
 
 use std::io;
 use std::io::BufRead;
@@ -17,8 +17,8 @@ const NAME_BYTES_MAX: usize = 256;
 /// The most arrays that are considered as the source of the rows.
 const ARRAYS_MAX: usize = 16;
 
-/// Names of arrays that are not taken for rows. A web service that fails responds with such an
-/// array in place of its data.
+/// Names of arrays that are never treated as the rows. A web service that fails responds with such
+/// an array in place of its data.
 const IGNORED_ARRAYS: [&str; 5] = ["error", "errors", "warnings", "messages", "links"];
 
 /// Scans JSON for arrays that are nested only in objects, not in other arrays.
@@ -28,12 +28,12 @@ pub struct WrapperScanner {
     path: Vec<String>,
     /// The number of open brackets in the value that is being skipped.
     skip_depth: u64,
-    /// The last string, as written.
-    text: Vec<u8>,
+    /// The last string that was read, still quoted and escaped.
+    last_string: Vec<u8>,
     in_string: bool,
     is_escaped: bool,
     /// The number of top-level objects so far.
-    objects: u64,
+    top_level_objects: u64,
 }
 
 impl WrapperScanner {
@@ -41,27 +41,27 @@ impl WrapperScanner {
     /// or calls [`Self::skip_array`].
     pub fn next_array(
         &mut self,
-        from: &mut impl BufRead,
+        reader: &mut impl BufRead,
         line: &mut u64,
     ) -> io::Result<Option<String>> {
         loop {
-            let chunk = from.fill_buf()?;
+            let chunk = reader.fill_buf()?;
             if chunk.is_empty() {
-                let is_whole = self.path.is_empty() && self.skip_depth == 0;
-                return if is_whole {
+                let is_complete = self.path.is_empty() && self.skip_depth == 0;
+                return if is_complete {
                     Ok(None)
                 } else {
                     Err(content_error("the file ends inside an object".to_owned()))
                 };
             }
 
-            let found = chunk.iter().position(|byte| {
+            let array_start = chunk.iter().position(|byte| {
                 *line += u64::from(*byte == b'\n');
                 self.scan_byte(*byte)
             });
-            let used = found.map_or(chunk.len(), |at| at + 1);
-            from.consume(used);
-            if found.is_some() {
+            let used = array_start.map_or(chunk.len(), |at| at + 1);
+            reader.consume(used);
+            if array_start.is_some() {
                 return Ok(Some(self.path.join(".")));
             }
         }
@@ -77,8 +77,8 @@ impl WrapperScanner {
         if self.in_string {
             self.in_string = self.is_escaped || byte != b'"';
             self.is_escaped = !self.is_escaped && byte == b'\\';
-            if self.text.len() < NAME_BYTES_MAX {
-                self.text.push(byte);
+            if self.last_string.len() < NAME_BYTES_MAX {
+                self.last_string.push(byte);
             }
             return false;
         }
@@ -86,8 +86,8 @@ impl WrapperScanner {
         match byte {
             b'"' => {
                 self.in_string = true;
-                self.text.clear();
-                self.text.push(byte);
+                self.last_string.clear();
+                self.last_string.push(byte);
             }
             b'{' | b'[' if self.skip_depth > 0 || self.path.len() >= DEPTH_MAX => {
                 self.skip_depth += 1
@@ -95,13 +95,13 @@ impl WrapperScanner {
             b'}' | b']' if self.skip_depth > 0 => self.skip_depth -= 1,
             b'[' => return true,
             b'{' => {
-                self.objects += u64::from(self.path.is_empty());
+                self.top_level_objects += u64::from(self.path.is_empty());
                 self.path.push(String::new());
             }
             b'}' => drop(self.path.pop()),
             b':' if self.skip_depth == 0 => {
                 if let Some(name) = self.path.last_mut() {
-                    *name = serde_json::from_slice(&self.text).unwrap_or_default();
+                    *name = serde_json::from_slice(&self.last_string).unwrap_or_default();
                 }
             }
             _ => {}
@@ -110,51 +110,52 @@ impl WrapperScanner {
     }
 }
 
-/// The paths of the arrays of objects in a file that is one object.
-fn arrays_of_objects(mut from: impl BufRead) -> io::Result<Vec<String>> {
+/// The paths of all arrays that hold objects. Empty unless the file consists of exactly one object.
+fn arrays_of_objects(mut reader: impl BufRead) -> io::Result<Vec<String>> {
     let mut wrapper = WrapperScanner::default();
     let mut paths = Vec::new();
-    while wrapper.objects <= 1
-        && let Some(path) = wrapper.next_array(&mut from, &mut 0)?
+    while wrapper.top_level_objects <= 1
+        && let Some(path) = wrapper.next_array(&mut reader, &mut 0)?
     {
-        while from
+        while reader
             .fill_buf()?
             .first()
             .is_some_and(u8::is_ascii_whitespace)
         {
-            from.consume(1);
+            reader.consume(1);
         }
-        let has_no_rows = path
+        let is_ignored = path
             .split('.')
             .any(|name| IGNORED_ARRAYS.contains(&name.to_ascii_lowercase().as_str()));
-        if !has_no_rows && from.fill_buf()?.starts_with(b"{") && paths.len() < ARRAYS_MAX {
+        if !is_ignored && reader.fill_buf()?.starts_with(b"{") && paths.len() < ARRAYS_MAX {
             paths.push(path);
         }
         wrapper.skip_array();
     }
-    Ok(if wrapper.objects == 1 {
+    Ok(if wrapper.top_level_objects == 1 {
         paths
     } else {
         Vec::new()
     })
 }
 
-/// Finds the `--key` that reads the rows nested in a file that is a single object. `None` if it has
-/// no array of objects. Fails if no array has `key`, or several do.
+/// For a file that is a single object, finds the `--key` value that selects its nested rows, such
+/// as `results[].id`. `None` if the file has no array of objects. Fails unless the rows of exactly
+/// one array have the field `key`.
 pub fn find_nested_key<R: BufRead>(
     open: impl Fn() -> io::Result<R>,
     key: Option<&str>,
 ) -> io::Result<Option<String>> {
     let paths = arrays_of_objects(open()?)?;
     let mut matching_keys = Vec::new();
-    let mut described = Vec::new();
+    let mut array_descriptions = Vec::new();
     for path in &paths {
         let mut values = JsonSplitter::open_nested_array(open()?, IMPORT_ROW_BYTES_MAX, path);
         values.next_value()?;
         let Ok(fields) = rows::parse_fields(values.text()) else {
             continue;
         };
-        described.push(format!(
+        array_descriptions.push(format!(
             "the rows in `{path}` have: {}",
             rows::key_candidates(&fields)
         ));
@@ -166,14 +167,14 @@ pub fn find_nested_key<R: BufRead>(
     }
 
     match (matching_keys.as_slice(), key) {
-        ([], _) if described.is_empty() => Ok(None),
+        ([], _) if array_descriptions.is_empty() => Ok(None),
         ([], None) => Err(content_error(format!(
             "say which field is the key (`--key`); {}",
-            described.join("; ")
+            array_descriptions.join("; ")
         ))),
         ([], Some(key)) => Err(content_error(format!(
             "there is no field `{key}`; {}",
-            described.join("; ")
+            array_descriptions.join("; ")
         ))),
         ([only], _) => Ok(Some(only.clone())),
         (several, _) => {

@@ -144,12 +144,12 @@ impl Site {
     fn device(&self, at: usize, token: Option<&str>, authorities: &str) -> Client {
         let file = self.dir.path().join("ca.pem");
         fs::write(&file, authorities).unwrap();
-        client(&self.url(at), token).trusting(Trust::file(&file).unwrap())
+        client(&self.url(at), token).with_trust(Trust::file(&file).unwrap())
     }
 
     /// Why a member refuses all lanes of a transport. Fails if it accepts one.
     async fn refusal(&self, at: usize, peers: &Peers) -> String {
-        peers.know(NodeId(at as u64 + 1), vec![self.peer_address(at)]);
+        peers.add_member(NodeId(at as u64 + 1), vec![self.peer_address(at)]);
         let link = eventually("each lane is dialled", async || {
             peers.links().pop().filter(|link| {
                 link.lanes
@@ -269,7 +269,7 @@ async fn a_member_that_was_away_accepts_a_newer_one_while_all_that_it_knows_are_
     site.nodes[2] = site.spawn(2);
     // It has the vouchers of a machine that the fourth has admitted.
     let fifth = posing_as(&fourth, 5, "127.0.0.1:0");
-    fifth.know(NodeId(3), vec![site.peer_address(2)]);
+    fifth.add_member(NodeId(3), vec![site.peer_address(2)]);
     eventually("the control lane is up", async || {
         fifth.links()[0]
             .lanes
@@ -521,7 +521,7 @@ async fn a_machine_of_another_architecture_is_told_why_it_cannot_join() {
         "knock aarch64"
     };
     let authority = replacement::sha256(&site.good(0, "ca").await.out).unwrap();
-    let answer = guest::ask(
+    let answer = guest::send_join_request(
         &site.peer_address(0),
         authority,
         &codec::seal(1, tag.as_bytes(), &()),

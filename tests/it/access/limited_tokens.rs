@@ -265,7 +265,7 @@ async fn no_page_offers_people_what_they_may_not() {
     let node = start(&dir).await;
     let rows: Vec<&'static Route> = daemon::route_sets()
         .iter()
-        .flat_map(|face| face.rows)
+        .flat_map(|face| face.routes)
         .collect();
     let pages = [
         "/",

@@ -334,7 +334,10 @@ impl House {
             self.check("another user's session", row, &got, 403);
         }
         // Nothing in the path is in its part of the data.
-        let says = matches!(row.route.touches, Touches::Nothing | Touches::Each);
+        let says = matches!(
+            row.route.touches,
+            Touches::Nothing | Touches::CheckedByHandler
+        );
         if !row.is_open() && !says {
             let got = self
                 .ask(method, &path, std::slice::from_ref(&self.keys.limited), "")
@@ -478,7 +481,7 @@ fn cookie(node: &Node, session: &Session) -> String {
         "cookie",
         &format!(
             "ringfort-{}={}",
-            node.cluster.who.cluster,
+            node.cluster.identity.cluster,
             session.secret.reveal()
         ),
     )
@@ -529,8 +532,8 @@ async fn nothing_gets_through_any_route_that_must_not() {
     let node = opened.node.clone();
     let faces = daemon::route_sets();
     let of_face = |face: &RouteSet| {
-        let for_browsers = face.under != "/v1/";
-        face.rows
+        let for_browsers = face.path_prefix != "/v1/";
+        face.routes
             .iter()
             .map(move |route| Row {
                 route,
@@ -588,10 +591,10 @@ async fn what_is_not_in_the_table_is_not_served() {
             .route("/forgotten", get("in"))
     };
     let face = RouteSet {
-        rows,
+        routes: rows,
         layers,
         refuse: route::refuse_as_json,
-        under: "/",
+        path_prefix: "/",
     };
     let (address, stop, serving) = serve(&opened.node, vec![face]).await;
     let keys = Keys::make(&opened.node).await;
@@ -765,8 +768,8 @@ const OF_A_BROWSER: &[&str] = &[
 
 #[test]
 fn whatever_a_button_changes_a_token_can_change_too() {
-    let pages = console::route_set().rows;
-    let api = api::routes::route_set().rows;
+    let pages = console::route_set().routes;
+    let api = api::routes::route_set().routes;
     let buttons: Vec<&Route> = pages.iter().filter(|row| row.method != "GET").collect();
     for button in &buttons {
         if OF_A_BROWSER.contains(&button.path) {

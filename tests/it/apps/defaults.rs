@@ -436,7 +436,7 @@ async fn a_bound_token_works_only_at_its_site() {
     vendor.factory.site = Some("north".to_owned());
     let device = client(
         &node.url().await,
-        Some(&vendor.factory.token("meters", "m-1", None).unwrap()),
+        Some(&vendor.factory.issue_token("meters", "m-1", None).unwrap()),
     );
     let status = async || {
         call(&device, "POST", "/app/ctx", &[], r#"["get", "out", "a"]"#)

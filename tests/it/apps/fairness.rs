@@ -311,7 +311,7 @@ async fn only_a_fleet_token_works_as_a_basic_password() {
     };
 
     assert_eq!(
-        sign_in(vendor.factory.token("meters", "m-1", None).unwrap())
+        sign_in(vendor.factory.issue_token("meters", "m-1", None).unwrap())
             .await
             .text(),
         "m-1/app"

@@ -284,7 +284,7 @@ async fn a_handler_gets_the_verified_device_and_no_credential() {
     )
     .await
     .json();
-    let of_other_fleet = vendor.factory.token("others", "m-1", None).unwrap();
+    let of_other_fleet = vendor.factory.issue_token("others", "m-1", None).unwrap();
     for token in [
         &of_other_fleet,
         limited["token"].as_str().unwrap(),

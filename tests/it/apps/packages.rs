@@ -371,7 +371,10 @@ async fn code_that_does_not_load_never_replaces_code_that_does() {
 #[tokio::test]
 async fn the_site_remembers_what_came_from_a_manifest_across_a_rollback_and_a_restore() {
     let vendor = Vendor::new();
-    vendor.write("second.pem", keys::write_public(&fleets::factory().public));
+    vendor.write(
+        "second.pem",
+        keys::public_key_to_pem(&fleets::factory().public_key),
+    );
     let setup = |key: &str, keep: &str| {
         format!(
             "buckets.b = {{}}\nfleets.f.keys = ['{key}.pem']\nsinks.s = {{ buckets = ['b'], to = 'pull', keep = '{keep}' }}\n"

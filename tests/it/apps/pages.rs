@@ -337,7 +337,7 @@ async fn the_handler_gets_a_user_with_groups_or_a_device_with_claims() {
     let token = site
         .vendor
         .factory
-        .token_with_claims("meters", "m-1", None, claims.as_object().unwrap())
+        .issue_token_with_claims("meters", "m-1", None, claims.as_object().unwrap())
         .unwrap();
     let device = client(&site.node.url().await, Some(&token));
     let seen = get(&device, "/app/who").await.json();

@@ -443,7 +443,7 @@ impl Stranger<'_> {
             .strip_prefix("./ringfort install ")
             .unwrap();
         // Without systemd, `run` does what the installed service would, which listens everywhere.
-        let words = format!("{words} --listen {}", ringfort::base::listen::EVERYWHERE);
+        let words = format!("{words} --listen {}", ringfort::base::listen::WILDCARD_URL);
         self.step(format!("paste the line on n{number}"));
         type_on(
             self.machines,

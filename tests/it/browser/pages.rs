@@ -199,7 +199,7 @@ fn serves(row: &str, path: &str) -> bool {
 fn no_page_is_forgotten() {
     let face = console::route_set();
     let rows: Vec<&str> = face
-        .rows
+        .routes
         .iter()
         .filter(|row| row.method == "GET")
         .map(|row| row.path)

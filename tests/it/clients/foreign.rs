@@ -48,7 +48,7 @@ async fn an_updater_finds_its_headers_and_is_slowed_but_not_refused() {
     files::put(&node.owner(), FILE, &files::noise(100)).await;
     shell(&node, "ringfort bucket create b; ringfort kv put b k 1", 0);
     let factory = fleets::factory();
-    let fleet = json!({ "keys": [keys::write_public(&factory.public)], "read": ["firmware", "b"], "write": [], "rate": 5 });
+    let fleet = json!({ "keys": [keys::public_key_to_pem(&factory.public_key)], "read": ["firmware", "b"], "write": [], "rate": 5 });
     assert_eq!(
         ask(&node.owner(), "PUT", "/v1/fleets/meters", fleet.to_string())
             .await
@@ -57,7 +57,7 @@ async fn an_updater_finds_its_headers_and_is_slowed_but_not_refused() {
     );
     let (url, token) = (
         node.url().await,
-        factory.token("meters", "m", None).unwrap(),
+        factory.issue_token("meters", "m", None).unwrap(),
     );
 
     for path in [FILE, "/v1/kv/b/k"] {

@@ -13,7 +13,9 @@ use ringfort::net::wire::Lane;
 use ringfort::proto::kv::key::{IndexKey, Key};
 use ringfort::proto::kv::object::{Action, Basis, Condition};
 use ringfort::proto::kv::wire::WireKey;
-use ringfort::proto::message::{Forwarded, Request, RequestFrame, Response, ResponseFrame, Why};
+use ringfort::proto::message::{
+    ForwardedWrite, RefusalReason, Request, RequestFrame, Response, ResponseFrame,
+};
 use ringfort::store::identity;
 use serde_json::{Value, json};
 
@@ -172,7 +174,7 @@ impl Evil {
             .unwrap()
         {
             let address = member["addresses"][0].as_str().unwrap().to_owned();
-            peers.know(NodeId(member["id"].as_u64().unwrap()), vec![address]);
+            peers.add_member(NodeId(member["id"].as_u64().unwrap()), vec![address]);
         }
         Self { peers, heard }
     }
@@ -184,8 +186,8 @@ impl Evil {
         key: &IndexKey,
         job: u64,
     ) -> Result<Response, CallError> {
-        let forwarded = Forwarded {
-            job,
+        let forwarded = ForwardedWrite {
+            write_id: job,
             key: WireKey::from(key),
             action: Action::Put {
                 content_type: String::new(),
@@ -195,17 +197,17 @@ impl Evil {
             basis: Basis::Current,
             condition: Condition::None,
             op: OpId(u128::from(job)),
-            keyed: false,
+            has_idempotency_key: false,
             w: None,
         };
         let request = Request::Forward(Box::new(forwarded));
         let question = RequestFrame {
             epoch,
-            view: 0,
+            view_index: 0,
             steady_ms: 0,
-            left_ms: 5_000,
-            floor: 0,
-            stamp: 0,
+            time_left_ms: 5_000,
+            purge_floor: 0,
+            log_stamp: 0,
             request,
         };
         let body = question.encode();
@@ -295,7 +297,7 @@ async fn is_put_out(evil: &Evil, nodes: &[Node], late: &IndexKey) {
         let links = evil.peers.links();
         let refused = |at: usize| {
             let why = links[at].lanes[2]
-                .why
+                .last_failure
                 .clone()
                 .map(|why| why.text)
                 .unwrap_or_default();
@@ -348,10 +350,10 @@ async fn gossip_that_is_no_gossip_and_requests_of_old_layouts_change_nothing() {
         evil.ask(1, epoch(&ring, &old) - 1, &old, 1).await.ok()
     })
     .await;
-    assert_eq!(told, Response::Refused(Why::Stale));
+    assert_eq!(told, Response::Refused(RefusalReason::Stale));
     assert_eq!(
         evil.ask(1, 0, &old, 2).await,
-        Ok(Response::Refused(Why::Stale))
+        Ok(Response::Refused(RefusalReason::Stale))
     );
     assert_eq!(
         evil.ask(1, epoch(&ring, &fresh), &fresh, 3).await,

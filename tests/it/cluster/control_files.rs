@@ -139,17 +139,17 @@ async fn fork(cluster: &mut Cluster) {
     for (node, id) in [(0, NodeId(1)), (1, NodeId(2))] {
         let old_start = MarksFile::open(&old(cluster, node).join("journal"))
             .unwrap()
-            .read(|marks| marks.starts);
+            .read(|marks| marks.last_incarnation);
         let remembered = || {
             memory::read(&cluster.data(2).join("journal"))
                 .unwrap()
                 .unwrap()
-                .others
-                .of(id)
+                .peer_positions
+                .positions_of(id)
                 .data
         };
         until("a stored position", async || {
-            remembered().is_some_and(|claim| claim.start > old_start)
+            remembered().is_some_and(|claim| claim.incarnation > old_start)
         })
         .await;
     }
@@ -261,7 +261,7 @@ async fn a_machine_rejoins_after_its_start_number_went_back() {
     let set_start = |start| {
         MarksFile::open(&journal)
             .unwrap()
-            .change(|marks| marks.starts = start)
+            .change(|marks| marks.last_incarnation = start)
             .unwrap()
     };
     stop(&cluster, 2).await;
@@ -277,7 +277,10 @@ async fn a_machine_rejoins_after_its_start_number_went_back() {
     restart(&mut cluster, &[0, 2]).await;
 
     until("a higher start number", async || {
-        MarksFile::open(&journal).unwrap().read(|it| it.starts) > (1 << 60) + 1
+        MarksFile::open(&journal)
+            .unwrap()
+            .read(|it| it.last_incarnation)
+            > (1 << 60) + 1
     })
     .await;
     let is_up = async || {

@@ -85,7 +85,7 @@ async fn a_device_is_told_of_nodes_that_serve_the_near_ones_first() {
             .then_some(())
     })
     .await;
-    let at_other = device.at(Target::parse(&nodes[1].url().await).unwrap());
+    let at_other = device.with_target(Target::parse(&nodes[1].url().await).unwrap());
     eventually("the other one tells the same", async || {
         let listed = call(&device, "GET", "/v1/nodes", &[], "").await;
         let other = call(&at_other, "GET", "/v1/nodes", &[], "").await;

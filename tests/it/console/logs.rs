@@ -8,7 +8,7 @@ use ringfort::diagnostics::logs;
 use ringfort::observe::logline::LogRecord;
 use ringfort::proto::diagnostics::search::Level;
 use ringfort::proto::diagnostics::stamp::Stamp;
-use ringfort::store::log_file::{Bounds, Writer};
+use ringfort::store::log_file::{SizeLimits, Writer};
 
 use crate::support::cluster::Cluster;
 use crate::support::console::Browser;
@@ -40,7 +40,7 @@ async fn start_with_log(dir: &Path, lines: impl IntoIterator<Item = LogRecord>) 
 
     let log = data.join("blackbox/log");
     std::fs::remove_dir_all(&log).unwrap();
-    let bounds = Bounds {
+    let bounds = SizeLimits {
         segment_bytes: 8 << 20,
         total_bytes: 64 << 20,
     };

@@ -21,7 +21,7 @@ async fn start(dir: &tempfile::TempDir) -> Node {
 
 /// Every page without a parameter in its path, by the table of rows, and some with one.
 fn pages() -> Vec<&'static str> {
-    let rows = console::route_set().rows.iter();
+    let rows = console::route_set().routes.iter();
     let plain =
         rows.filter(|row| row.method == "GET" && !row.path.contains('{') && row.path != "/live");
     // These are files.

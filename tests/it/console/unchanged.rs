@@ -15,7 +15,7 @@ use crate::support::form_kinds::{FORM_PAGES, FORMS, Kind, classify};
 #[test]
 fn every_post_route_is_classified() {
     let routes = console::route_set()
-        .rows
+        .routes
         .iter()
         .filter(|row| row.method == "POST");
     let routes: BTreeSet<_> = routes.map(|row| row.path).collect();

@@ -399,7 +399,7 @@ fn ended_with_token(mut command: Command, token: &str) -> Ended {
 
 /// Two reports of a node that is none of this cluster any more, and one of this one.
 fn plant(data: &Path) -> [String; 3] {
-    let kept = Crashes::of(data);
+    let kept = Crashes::in_data_dir(data);
     let plant = |at: &str, node: u64, kind: Kind, reason: &str, name: &str, said: &str| {
         let at_ms = time::parse_rfc3339(at).unwrap();
         let id = CrashId::new(at_ms, NodeId(node), 7);
@@ -407,7 +407,7 @@ fn plant(data: &Path) -> [String; 3] {
         report.name = name.to_owned();
         report.backtrace = vec![format!("ringfort::{said}::work"), "main".to_owned()];
         report.log = vec![format!("WARN The {said} took 1234 ms")];
-        kept.keep(&report.finish()).unwrap();
+        kept.store(&report.finish()).unwrap();
         id.as_str().to_owned()
     };
     [

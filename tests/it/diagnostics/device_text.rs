@@ -79,8 +79,8 @@ async fn what_an_older_release_quoted_is_not_shown_and_a_token_stops_no_bundle()
         &format!("pasted {token} by mistake"),
         1,
     );
-    Crashes::of(&node.data)
-        .keep(&Report {
+    Crashes::in_data_dir(&node.data)
+        .store(&Report {
             events: alarm.lines().map(str::to_owned).collect(),
             ..crash(WallTime::now().as_millis())
         })

@@ -15,7 +15,7 @@ use ringfort::observe::logline::filter::Filter;
 use ringfort::proto::diagnostics::search::{Level, LineSearch};
 use ringfort::proto::diagnostics::stamp::Stamp;
 use ringfort::store::log_file::read::{LineFilter, PageQuery, ReadFrom};
-use ringfort::store::log_file::{Bounds, Writer};
+use ringfort::store::log_file::{SizeLimits, Writer};
 use serde_json::{Value, json};
 
 use crate::support::cluster::Cluster;
@@ -261,7 +261,7 @@ async fn a_page_of_a_million_lines_comes_within_300_ms_whatever_is_looked_for() 
     assert!(Node::start(&data).await.stop().success());
     let book = data.join("blackbox/log");
     std::fs::remove_dir_all(&book).unwrap();
-    let bounds = Bounds {
+    let bounds = SizeLimits {
         segment_bytes: 8 << 20,
         total_bytes: 192 << 20,
     };
@@ -373,7 +373,7 @@ async fn what_is_foreign_is_shown_as_text_everywhere() {
         spans: vec![EVIL.to_owned()],
     };
     let encoded = record.encode();
-    let bounds = Bounds {
+    let bounds = SizeLimits {
         segment_bytes: 8 << 20,
         total_bytes: 64 << 20,
     };
@@ -731,7 +731,7 @@ struct Fits(Filter);
 
 impl LineFilter for Fits {
     fn may_be_in(&self, block: &[u8]) -> bool {
-        self.0.may_be_in(block)
+        self.0.may_match_block(block)
     }
 
     fn takes(&self, line: &[u8]) -> bool {
@@ -743,7 +743,8 @@ impl LineFilter for Fits {
 fn a_log_takes_lines_without_waiting_and_keeps_them_in_order() {
     let dir = tempfile::tempdir().unwrap();
     let kept = Logs::new();
-    kept.keep(&dir.path().join("log"), NodeId(7)).unwrap();
+    kept.start_writing(&dir.path().join("log"), NodeId(7))
+        .unwrap();
     let before = kept.stamp();
     kept.observe_stamp(Stamp(before.0 + 1_000_000));
     assert!(
@@ -755,7 +756,7 @@ fn a_log_takes_lines_without_waiting_and_keeps_them_in_order() {
     let found = logs::reader(dir.path().join("log"))
         .page(ReadFrom::From(0), &PageQuery::default(), &Fits(filter))
         .unwrap();
-    assert!(found.ended);
+    assert!(found.is_last);
     assert!(found.lines.is_empty());
 }
 

@@ -218,7 +218,7 @@ async fn the_report_has_reasons_staged_versions_and_changed_columns() {
     for fleet in ["meters", PLANTED] {
         let device = client(
             &node.url().await,
-            Some(&factory().token(fleet, PLANTED, None).unwrap()),
+            Some(&factory().issue_token(fleet, PLANTED, None).unwrap()),
         );
         assert_eq!(
             call(&device, "GET", "/v1/kv/config/k", &[], "")

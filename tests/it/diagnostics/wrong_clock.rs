@@ -73,14 +73,14 @@ async fn pages_of_the_log_skip_nothing_before_lines_from_the_past() {
 async fn crash_reports_from_the_future_push_out_no_real_ones() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(&dir.path().join("data")).await;
-    let crashes = Crashes::of(&node.data);
+    let crashes = Crashes::in_data_dir(&node.data);
     let now_ms = clock_ms(0);
     let ahead_ms = clock_ms(YEAR_MS);
     for at_ms in (ahead_ms..)
         .take(CRASHES_PER_NODE_MAX)
         .chain([now_ms - 1, now_ms])
     {
-        crashes.keep(&crash(at_ms)).unwrap();
+        crashes.store(&crash(at_ms)).unwrap();
     }
     let listed = get(&node, "/v1/crashes").await;
     assert_eq!(
@@ -115,7 +115,10 @@ async fn the_black_box_follows_a_clock_that_is_put_right_with_or_without_a_resta
                 .unwrap()
                 .pop();
             last.is_some_and(|line| {
-                Stamp(line.mark.stamp).ms().abs_diff(clock_ms(off_ms)) < 3_600_000
+                Stamp(line.properties.timestamp)
+                    .ms()
+                    .abs_diff(clock_ms(off_ms))
+                    < 3_600_000
             })
         };
         eventually(

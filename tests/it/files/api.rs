@@ -349,7 +349,7 @@ async fn a_device_stays_within_its_patterns_its_share_and_its_volume() {
     );
     let device = client(
         &node.url().await,
-        Some(&factory.token("meters", "m1", None).unwrap()),
+        Some(&factory.issue_token("meters", "m1", None).unwrap()),
     );
     let shared = "/v1/files/firmware/all/a";
     let own = "/v1/files/firmware/of/m1/log";

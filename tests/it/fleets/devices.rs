@@ -94,7 +94,7 @@ async fn devices_are_listed_with_their_state_without_a_write_and_survive_a_resta
 
     let expired = client(
         &node.url().await,
-        Some(&factory.token("meters", "old", Some(1000)).unwrap()),
+        Some(&factory.issue_token("meters", "old", Some(1000)).unwrap()),
     );
     assert_eq!(write(&expired, "old").await.status, 401);
     call(

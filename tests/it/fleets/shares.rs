@@ -35,7 +35,7 @@ async fn one_device_gets_only_its_share_of_the_watches_with_any_of_its_tokens() 
     let mut open = Vec::new();
     let refused = loop {
         let token = factory
-            .token(
+            .issue_token(
                 "meters",
                 "m1",
                 Some(4_000_000_000_000 + 1000 * open.len() as u64),

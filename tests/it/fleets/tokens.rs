@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use ringfort::cli::client::escape;
-use ringfort::features::fleets::jwt::Factory;
+use ringfort::features::fleets::jwt::TokenIssuer;
 use ringfort::features::fleets::keys;
 use serde_json::{Value, json};
 
@@ -363,7 +363,12 @@ async fn check_bundle_hides_names(node: &Node) {
     }
 }
 
-async fn check_blocks_survive_a_restore(dir: &Path, node: &Node, factory: &Factory, count: u64) {
+async fn check_blocks_survive_a_restore(
+    dir: &Path,
+    node: &Node,
+    factory: &TokenIssuer,
+    count: u64,
+) {
     let backup = call(&node.owner(), "GET", "/v1/backup", &[], "").await.body;
     let mut fresh = Node::start(&dir.join("fresh")).await;
     assert_eq!(
@@ -423,7 +428,7 @@ async fn a_key_is_rotated_and_a_device_in_a_tight_loop_is_slowed_alone() {
     ] {
         let keys: String = factories
             .iter()
-            .map(|it| keys::write_public(&it.public).replace('\n', "\r\n"))
+            .map(|it| keys::public_key_to_pem(&it.public_key).replace('\n', "\r\n"))
             .collect();
         let form = format!(
             "keys={}&write=readings/{{id}}/&rate=2",
@@ -459,7 +464,7 @@ async fn a_key_is_rotated_and_a_device_in_a_tight_loop_is_slowed_alone() {
         json!({ "ops": vec![json!({ "op": "delete", "bucket": "readings", "key": "m2/k" }); 200] });
     // The bodies follow only when the node has let both requests in.
     let body = batch.to_string();
-    let token = new.token("meters", "m2", None).unwrap();
+    let token = new.issue_token("meters", "m2", None).unwrap();
     let head = format!(
         "POST /v1/batch HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {token}\r\nexpect: 100-continue\r\n\
          connection: close\r\ncontent-length: {}\r\n\r\n",

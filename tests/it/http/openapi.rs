@@ -69,7 +69,7 @@ async fn answers_are_what_the_document_says() {
         Kind::Exit,
         "exit".to_owned(),
     );
-    Crashes::of(&data).keep(&report.finish()).unwrap();
+    Crashes::in_data_dir(&data).store(&report.finish()).unwrap();
     for (method, path, body) in [
         (
             "PUT",
@@ -200,7 +200,7 @@ fn no_two_types_have_one_name() {
 fn every_route_is_described_in_full() {
     let document = openapi_document();
     for route in route_set()
-        .rows
+        .routes
         .iter()
         .filter(|route| !is_empty_key_path(route.path))
     {

@@ -555,7 +555,7 @@ async fn every_route_asks_for_the_right_token_and_is_there_for_an_admin() {
                 .await,
         ));
     }
-    for route in routes::route_set().rows {
+    for route in routes::route_set().routes {
         let named = format!("{} {}", route.method, route.path);
         let open = matches!(route.need, Need::Nothing | Need::Metrics);
         let status = knock(&client(&url, None), route).await.status;
@@ -643,7 +643,7 @@ async fn what_the_node_says_of_itself_is_so() {
         }
     }
     let served = routes::route_set()
-        .rows
+        .routes
         .iter()
         .filter(|route| !endpoint::is_empty_key_path(route.path));
     let served: BTreeSet<_> = served

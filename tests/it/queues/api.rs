@@ -42,7 +42,7 @@ async fn door(node: &Node) -> Client {
     );
     client(
         &node.url().await,
-        Some(&factory.token("doors", "7", None).unwrap()),
+        Some(&factory.issue_token("doors", "7", None).unwrap()),
     )
 }
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use ringfort::cli::client::{Client, Target};
-use ringfort_features::fleets::jwt::Factory;
+use ringfort_features::fleets::jwt::TokenIssuer;
 use ringfort_features::fleets::keys;
 use serde_json::{Value, json};
 
@@ -26,7 +26,7 @@ alarms.frost = { text = "It freezes.", to_do = "Heat." }
 /// An app's directory, with the keys of its vendor and its factory.
 pub struct Vendor {
     pub dir: tempfile::TempDir,
-    pub factory: Factory,
+    pub factory: TokenIssuer,
 }
 
 impl Vendor {
@@ -41,7 +41,10 @@ impl Vendor {
                 .code,
             0
         );
-        vendor.write("factory.pem", keys::write_public(&vendor.factory.public));
+        vendor.write(
+            "factory.pem",
+            keys::public_key_to_pem(&vendor.factory.public_key),
+        );
         vendor.write("tariff.json", r#"{"cents":30}"#);
         vendor
     }
@@ -104,7 +107,10 @@ impl Vendor {
     }
 
     pub fn device(&self, url: &str, id: &str) -> Client {
-        client(url, Some(&self.factory.token("meters", id, None).unwrap()))
+        client(
+            url,
+            Some(&self.factory.issue_token("meters", id, None).unwrap()),
+        )
     }
 }
 

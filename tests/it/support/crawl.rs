@@ -23,7 +23,7 @@ pub fn route_of(method: &str, url: &str) -> Option<&'static str> {
                 .all(|(part, segment)| part.starts_with('{') || part == *segment)
     };
     let routes = console::route_set()
-        .rows
+        .routes
         .iter()
         .filter(|row| row.method == method)
         .map(|row| row.path);

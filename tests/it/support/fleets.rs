@@ -1,19 +1,19 @@
 //! Creates fleets, and clients for their devices.
 
 use ringfort::cli::client::{Client, escape};
-use ringfort::features::fleets::jwt::Factory;
+use ringfort::features::fleets::jwt::TokenIssuer;
 use ringfort::features::fleets::keys;
 use serde_json::{Value, json};
 
 use crate::support::api::ask;
 use crate::support::{Node, Reply, call, client};
 
-pub fn factory() -> Factory {
-    Factory::new(keys::generate().unwrap().reveal().as_bytes()).unwrap()
+pub fn factory() -> TokenIssuer {
+    TokenIssuer::new(keys::generate().unwrap().reveal().as_bytes()).unwrap()
 }
 
-pub fn definition(factory: &Factory) -> Value {
-    json!({ "keys": [keys::write_public(&factory.public)], "read": ["config/{id}/", "online/{id}"], "write": ["readings/{id}/", "online/{id}"] })
+pub fn definition(factory: &TokenIssuer) -> Value {
+    json!({ "keys": [keys::public_key_to_pem(&factory.public_key)], "read": ["config/{id}/", "online/{id}"], "write": ["readings/{id}/", "online/{id}"] })
 }
 
 /// A fleet for the pages and the OpenAPI document.
@@ -54,10 +54,10 @@ pub async fn set_up(node: &Node, definition: Value) {
     assert_eq!(made.status, 201, "{made:?}");
 }
 
-pub async fn device(node: &Node, factory: &Factory, id: &str) -> Client {
+pub async fn device(node: &Node, factory: &TokenIssuer, id: &str) -> Client {
     client(
         &node.url().await,
-        Some(&factory.token("meters", id, None).unwrap()),
+        Some(&factory.issue_token("meters", id, None).unwrap()),
     )
 }
 

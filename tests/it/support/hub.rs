@@ -59,7 +59,10 @@ impl Hub {
     }
 
     pub fn token(&self, site: &str) -> String {
-        self.vendor.factory.token("sites", site, None).unwrap()
+        self.vendor
+            .factory
+            .issue_token("sites", site, None)
+            .unwrap()
     }
 
     pub fn url_for(&self, site: &str) -> String {

@@ -10,7 +10,7 @@ use ringfort::diagnostics::logs::read_mark;
 use ringfort::observe::logline::LogRecord;
 use ringfort::proto::diagnostics::search::Level;
 use ringfort::proto::diagnostics::stamp::Stamp;
-use ringfort::store::log_file::{Bounds, Writer};
+use ringfort::store::log_file::{SizeLimits, Writer};
 use serde_json::Value;
 
 use crate::support::access::write_pair;
@@ -94,7 +94,7 @@ impl Site {
     /// Gives the node a log with these lines.
     pub async fn log(&self, messages: impl Iterator<Item = String>) {
         self.node(&[]).await.stop();
-        let bounds = Bounds {
+        let bounds = SizeLimits {
             segment_bytes: 8 << 20,
             total_bytes: 192 << 20,
         };

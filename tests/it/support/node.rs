@@ -237,16 +237,16 @@ impl Drop for Node {
 
 pub async fn open_in_process(dir: &Path) -> OpenNode {
     let options = NodeOptions {
-        data: dir.join("data"),
+        data_dir: dir.join("data"),
         name: "n1".to_owned(),
-        disk_reserve: 0,
+        disk_reserve_bytes: 0,
         peer_listen: None,
         advertise: Vec::new(),
         zone: None,
         weight: None,
-        plans_wait: None,
+        is_layout_commit_manual: None,
         config: Default::default(),
-        join: None,
+        join_token: None,
     };
     open::open(options, || Box::new(|error| panic!("{error}")))
         .await

@@ -13,7 +13,7 @@ pub static DOCUMENT: LazyLock<Value> = LazyLock::new(openapi_document);
 /// the router's.
 static TEMPLATES: LazyLock<Vec<(&str, &str)>> = LazyLock::new(|| {
     let mut all: Vec<_> = route_set()
-        .rows
+        .routes
         .iter()
         .map(|row| (row.method, row.path))
         .collect();

@@ -19,7 +19,7 @@ pub async fn invite(site: &Client, document: Value) -> String {
 }
 
 pub async fn link(site: &Client, line: &str, merge: bool) -> Reply {
-    let (buckets, direction, code) = invite::split_line(line).unwrap();
+    let (buckets, direction, code) = invite::split_link_command(line).unwrap();
     ask(
         site,
         "POST",
@@ -109,7 +109,7 @@ pub async fn a_late_parcel_is_read_again() {
         write(&office, bucket, "k", json!(1)).await;
     }
     let line = invite(&office, json!({ "buckets": ["orders"] })).await;
-    let first = Code::parse(invite::split_line(&line).unwrap().2)
+    let first = Code::parse(invite::split_link_command(&line).unwrap().2)
         .unwrap()
         .dial
         .secret;
@@ -131,15 +131,15 @@ pub async fn a_late_parcel_is_read_again() {
     assert_eq!(say(first.reveal(), 2, read("orders")).await.status, 403);
     let accept = Call::Accept {
         hash: invite::hash("lasting"),
-        theirs: Default::default(),
-        is_new: true,
+        caller_buckets: Default::default(),
+        is_caller_unlinked: true,
     };
     assert_eq!(say(first.reveal(), 2, accept).await.status, 200);
     assert_eq!(say(first.reveal(), 2, Call::Offer).await.status, 401);
     assert_eq!(say("lasting", 3, read("orders")).await.status, 409);
     assert_eq!(say("lasting", 2, read("private")).await.status, 403);
     assert_only_frames_are_accepted(&url, "lasting").await;
-    reply(Call::Beat(exchange::Report {
+    reply(Call::Status(exchange::Report {
         skew_ms: 60_000,
         ..Default::default()
     }))
@@ -159,7 +159,7 @@ pub async fn a_late_parcel_is_read_again() {
     let mut done = None;
     eventually("the purge", async || {
         let exchange::Reply::Parcel { batch, .. } = reply(Call::Fetch {
-            done: done.take(),
+            acked_batch: done.take(),
             lease_ms: 60_000,
         })
         .await
@@ -170,8 +170,10 @@ pub async fn a_late_parcel_is_read_again() {
         (metric(&office, "ringfort_purged_graves_total").await == 1).then_some(())
     })
     .await;
-    let exchange::Reply::Delivered { again, .. } =
-        reply(Call::Deliver(Some((floors, parcel)))).await
+    let exchange::Reply::Delivered {
+        keys_to_resend: again,
+        ..
+    } = reply(Call::Deliver(Some((floors, parcel)))).await
     else {
         panic!()
     };

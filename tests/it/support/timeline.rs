@@ -6,7 +6,7 @@ use ringfort::base::time::WallTime;
 use ringfort::diagnostics::logs::read_mark;
 use ringfort::observe::logline::LogRecord;
 use ringfort::proto::diagnostics::stamp::Stamp;
-use ringfort::store::log_file::{Bounds, Writer};
+use ringfort::store::log_file::{SizeLimits, Writer};
 use serde_json::Value;
 
 use crate::support::call;
@@ -37,7 +37,7 @@ pub fn clock_ms(off_ms: i64) -> u64 {
 
 /// Adds lines to a book of a stopped node, as a run whose clock was off by so much leaves them.
 pub fn append(data: &Path, book: &str, off_ms: i64, message: &str, count: usize) {
-    let bounds = Bounds {
+    let bounds = SizeLimits {
         segment_bytes: 8 << 20,
         total_bytes: 192 << 20,
     };

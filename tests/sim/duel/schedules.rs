@@ -9,7 +9,7 @@ use ringfort_proto::mutant::Mutant;
 /// An owner promises and loses its disk, and the only owner that has accepted that
 /// ballot is not among those that refill it. A slow clock then proposes a lower ballot.
 pub fn refill_behind_a_promise(mutant: Option<Mutant>) -> Result<usize, String> {
-    Mutant::switch(mutant);
+    Mutant::set_active(mutant);
     let owners = [0, 0, 50_000, 0, 0].map(|clock_ms| Owner {
         clock_ms,
         ..Owner::default()
@@ -89,7 +89,7 @@ fn write_to_a_purged_key(
 
 impl Duel {
     fn calm(mutant: Option<Mutant>) -> Self {
-        Mutant::switch(mutant);
+        Mutant::set_active(mutant);
         let owners = (0..3).map(|_| Owner::default()).collect();
         Self::new(
             Rng::new(0),

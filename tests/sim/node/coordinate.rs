@@ -17,7 +17,7 @@ use crate::records::Edit;
 use crate::wire::{Ask, Ended, Tell, Wanted, Why, Word};
 use crate::words;
 use ringfort_base::id::{NodeId, PartitionId};
-use ringfort_base::limits::{KEYED_OP_TTL, OPERATION_BUDGET};
+use ringfort_base::limits::{IDEMPOTENCY_KEY_TTL, OPERATION_BUDGET};
 use ringfort_proto::cluster::ring::layout;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::{Context, Dot};
@@ -40,12 +40,12 @@ pub(super) const BUDGET: Us = 2_000_000;
 pub(super) fn rule(rule: layout::Quorum<'_>) -> Quorum {
     Quorum {
         owners: rule.owners.into_owned(),
-        need: rule.need,
+        need: rule.required,
     }
 }
 
 fn can_do_without_a_read(bucket: &Bucket) -> bool {
-    bucket.kind == Kind::Map && bucket.numbers.now.w < bucket.numbers.now.r
+    bucket.kind == Kind::Map && bucket.numbers.latest.w < bucket.numbers.latest.r
 }
 
 fn with_entry(entry: Option<Logged>, merge: Ask) -> Ask {
@@ -163,7 +163,7 @@ impl Node {
             Ok(_) => return self.reply(io, &reply, Ended::Failed("no owner any more".to_owned())),
             Err(why) => return self.reply(io, &reply, Ended::Failed(why)),
         };
-        let numbers = bucket.numbers.now;
+        let numbers = bucket.numbers.latest;
         let fixed = read.stamp(
             bucket.kind,
             numbers.r + numbers.w <= numbers.n,
@@ -197,7 +197,7 @@ impl Node {
             }
         };
         let kept = if wanted.keyed {
-            KEYED_OP_TTL
+            IDEMPOTENCY_KEY_TTL
         } else {
             OPERATION_BUDGET
         };
@@ -216,11 +216,11 @@ impl Node {
             },
             condition: Condition::None,
             op: wanted.op,
-            keyed: wanted.keyed,
+            has_idempotency_key: wanted.keyed,
             op_until_ms: Some(self.steady_ms(io) + kept),
         };
         if matches!(reply, ReplyTo::Client { .. }) {
-            update.never_repeats();
+            update.mark_as_never_repeated();
         }
         update
     }
@@ -236,11 +236,11 @@ impl Node {
             actor: self.actor,
             counter,
             stamp_ms,
-            fixed: None,
+            fixed_stamp: None,
             now_ms,
-            behind_ms: 0,
-            above,
-            memory,
+            clock_lag_ms: 0,
+            highest_purged: above,
+            dedup_clock: memory,
             keyed_adds,
         }
     }
@@ -259,7 +259,7 @@ impl Node {
         let old = self.disk.newest.objects[usize::from(key)].clone();
         let update = self.update_of(io, wanted, &reply, view);
         let mint = NewVersion {
-            fixed,
+            fixed_stamp: fixed,
             ..self.next_mint(io, key)
         };
         let is_forwarded = matches!(reply, ReplyTo::Node { .. });
@@ -311,7 +311,7 @@ impl Node {
         let bucket = &view.buckets[io.bucket_of[usize::from(key)]];
         let assignment = Self::assignment(view, io.partition_of[usize::from(key)]);
         let wins = (update.kind == Kind::Lww && fixed.is_none()).then_some((stamp, dot));
-        let rules = assignment.writes(bucket.numbers).map(rule).collect();
+        let rules = assignment.write_quorums(bucket.numbers).map(rule).collect();
         let core = Write::new(self.id, rules, object, wins, io.now_ms(), deadline / 1000);
         if fresh {
             self.count(io, wanted, mint);
@@ -393,12 +393,15 @@ impl Node {
         let view = self.view(io);
         let bucket = &view.buckets[io.bucket_of[usize::from(key)]];
         let assignment = Self::assignment(&view, io.partition_of[usize::from(key)]);
-        let mut read = rule(assignment.reads(bucket.numbers));
+        let mut read = rule(assignment.read_quorum(bucket.numbers));
         read.owners = self.nearest(io, read.owners);
         if all {
             read.need = read.owners.len();
         }
-        let settle = assignment.settles(bucket.numbers).map(rule).collect();
+        let settle = assignment
+            .settle_quorums(bucket.numbers)
+            .map(rule)
+            .collect();
         let included = if let ReplyTo::Tracker { reporter, .. } = reply {
             reporter.filter(|owner| read.owners.contains(owner))
         } else {
@@ -519,7 +522,7 @@ impl Node {
                     from,
                     write::Input::Held {
                         round: *round,
-                        top: *top,
+                        lww_winner: *top,
                     },
                     now_ms,
                 ),
@@ -798,7 +801,7 @@ impl Node {
             // New owners know no floor of before: they get what was read in their epoch.
             if let (Work::Write { core, .. }, Some(object)) = (&mut job.work, again) {
                 core.restart(
-                    assignment.writes(bucket.numbers).map(rule).collect(),
+                    assignment.write_quorums(bucket.numbers).map(rule).collect(),
                     object,
                     now_ms,
                 );
@@ -952,7 +955,9 @@ impl Node {
                 let wanted = wanted.clone();
                 self.ask(io, to, id, epoch, Ask::Forward(wanted, left));
             }
-            forward::ForwardEffect::GiveUp { perhaps_done } => {
+            forward::ForwardEffect::GiveUp {
+                may_be_applied: perhaps_done,
+            } => {
                 let Some(job) = self.jobs.remove(&id) else {
                     return;
                 };

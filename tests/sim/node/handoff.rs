@@ -47,7 +47,10 @@ impl Node {
             } else {
                 assignment.sources(self.id, &numbers)
             };
-            let Some(sources) = wanted.into_iter().find(|sources| sources.since > done) else {
+            let Some(sources) = wanted
+                .into_iter()
+                .find(|sources| sources.target_list > done)
+            else {
                 self.pulls.remove(&partition);
                 continue;
             };
@@ -61,12 +64,12 @@ impl Node {
             }
             if !io.partition_of.contains(&partition) {
                 // Nothing can be in it.
-                self.note(io, Note::Synced(partition, sources.since));
+                self.note(io, Note::Synced(partition, sources.target_list));
                 continue;
             }
-            let from = self.nearest(io, sources.from());
+            let from = self.nearest(io, sources.nodes());
             let here = match self.pulls.get(&partition) {
-                _ if assignment.now.is_synced(self.id) => LocalCopy::All,
+                _ if assignment.current.is_synced(self.id) => LocalCopy::Complete,
                 Some(before) => before.pull.local_copy(),
                 None => LocalCopy::Nothing,
             };
@@ -134,10 +137,10 @@ impl Node {
         let Some(pulling) = self.pulls.get(&partition) else {
             return false;
         };
-        if !pulling.sources.enough(pulling.pull.merged()) {
+        if !pulling.sources.is_satisfied_by(pulling.pull.merged()) {
             return false;
         }
-        let since = pulling.sources.since;
+        let since = pulling.sources.target_list;
         self.pulls.remove(&partition);
         io.trace(|| {
             format!(
@@ -165,7 +168,7 @@ impl Node {
                 let count = objects.len();
                 let last = objects.last().map(|(key, _)| *key);
                 self.pull_on(io, partition, |pull, now_ms| {
-                    pull.objects(question, count, last, more, now_ms)
+                    pull.handle_objects(question, count, last, more, now_ms)
                 });
                 let view = self.view(io);
                 for (key, object) in objects {
@@ -192,8 +195,9 @@ impl Node {
                             question,
                         },
                     ) {
-                        return self
-                            .pull_on(io, partition, |pull, now_ms| pull.refused(question, now_ms));
+                        return self.pull_on(io, partition, |pull, now_ms| {
+                            pull.handle_refusal(question, now_ms)
+                        });
                     }
                 }
             }
@@ -223,7 +227,9 @@ impl Node {
                 }
                 self.compared(io, partition, question, differing, last, more);
             }
-            _ => self.pull_on(io, partition, |pull, now_ms| pull.refused(question, now_ms)),
+            _ => self.pull_on(io, partition, |pull, now_ms| {
+                pull.handle_refusal(question, now_ms)
+            }),
         }
     }
 
@@ -238,13 +244,15 @@ impl Node {
         more: bool,
     ) {
         self.pull_on(io, partition, |pull, now_ms| {
-            pull.digests(question, differing, last, more, now_ms)
+            pull.handle_digests(question, differing, last, more, now_ms)
         });
     }
 
     /// An object of a partition is stored.
     pub(super) fn pulled(&mut self, io: &mut Io, partition: PartitionId, question: u64) {
-        self.pull_on(io, partition, |pull, now_ms| pull.stored(question, now_ms));
+        self.pull_on(io, partition, |pull, now_ms| {
+            pull.handle_stored(question, now_ms)
+        });
     }
 
     /// Removes what this node has no business with any more.
@@ -256,7 +264,10 @@ impl Node {
             if self.disk.newest.objects[number].is_none() {
                 continue;
             }
-            if view.layout.may_forget(self.id, partition, bucket.numbers) {
+            if view
+                .layout
+                .may_delete_data(self.id, partition, bucket.numbers)
+            {
                 io.trace(|| format!("n{} forgets k{number}", self.id));
                 self.submit(
                     io,

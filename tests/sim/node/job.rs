@@ -210,7 +210,7 @@ impl Job {
             Work::Read { core, .. } => core.poll_timeout(),
             Work::Forward { core, .. } => core.poll_timeout(),
             Work::Propose { core, .. } => core.poll_timeout(),
-            Work::FastRead { core, .. } => Some(core.until_ms()),
+            Work::FastRead { core, .. } => Some(core.deadline_ms()),
             Work::HandOver { deadline_ms, .. } => Some(*deadline_ms),
             _ => None,
         }

@@ -68,7 +68,7 @@ impl Node {
             basis: Basis::Current,
             condition: Condition::None,
             op: OpId(0),
-            keyed: false,
+            has_idempotency_key: false,
             op_until_ms: None,
         };
         self.minted
@@ -147,7 +147,7 @@ impl Node {
     pub(super) fn sends(&self, io: &Io, view: &View, key: KeyId) -> bool {
         let numbers = view.buckets[io.bucket_of[usize::from(key)]].numbers;
         let owners = Self::assignment(view, io.partition_of[usize::from(key)])
-            .reads(numbers)
+            .read_quorum(numbers)
             .owners;
         owners
             .iter()
@@ -184,7 +184,7 @@ impl Node {
         });
         segments
             .iter()
-            .for_each(|segment| ledger.learn(*segment, &stored[segment]));
+            .for_each(|segment| ledger.merge_stored(*segment, &stored[segment]));
         self.sender.ledger = ledger;
         view.sinks
             .iter()
@@ -203,7 +203,7 @@ impl Node {
         let now_ms = io.now_ms();
         for _ in 0..POSTS_IN_A_TICK {
             if let Some(answer) = on_its_way.take() {
-                for (key, outcome) in delivery.answered(answer, now_ms) {
+                for (key, outcome) in delivery.handle_response(answer, now_ms) {
                     ledger.record(sink, io.changes.entries[&key].id, outcome, "");
                 }
                 io.changes.busy_until = io.changes.busy_until.max(delivery.not_before_ms() * 1000);
@@ -279,7 +279,7 @@ impl Node {
         let now = io.queue.now();
         let assignment = Self::assignment(&view, io.partition_of[usize::from(key)]);
         let rules = assignment
-            .writes(view.buckets[io.bucket_of[usize::from(key)]].numbers)
+            .write_quorums(view.buckets[io.bucket_of[usize::from(key)]].numbers)
             .map(rule)
             .collect();
         let core = Box::new(Write::new(
@@ -325,7 +325,7 @@ impl Node {
             (
                 write::WriteEffect::Answer(write::Answer::Ok { .. }),
                 Purpose::Save(segment, progress),
-            ) => self.sender.ledger.saved(segment, &progress),
+            ) => self.sender.ledger.mark_saved(segment, &progress),
             (write::WriteEffect::Answer(write::Answer::Ok { .. }), Purpose::Trim(key, trim)) => {
                 self.strong_request(io, ReplyTo::Nobody, key, Operation::Trim(trim))
             }

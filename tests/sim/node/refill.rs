@@ -24,7 +24,7 @@ impl Node {
         assignment
             .lists()
             .any(|list| list.owners.contains(&self.id))
-            .then(|| assignment.refill(self.id, &view.numbers()))
+            .then(|| assignment.refill_sources(self.id, &view.numbers()))
     }
 
     pub(super) fn refill(&mut self, io: &mut Io, view: &View) {
@@ -34,7 +34,7 @@ impl Node {
         self.pull_slots(io, view);
         let lacks = |(partition, assignment)| {
             self.refill_of(assignment, view).is_some_and(|sources| {
-                self.marks.durable.synced.get(&partition) < Some(&sources.since)
+                self.marks.durable.synced.get(&partition) < Some(&sources.target_list)
             })
         };
         self.refills = view.layout.assignments().any(lacks);

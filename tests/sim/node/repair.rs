@@ -112,7 +112,11 @@ impl Node {
     /// Whether this node and another one both count for a key, and it is something of the same.
     fn shares(&self, io: &Io, view: &View, other: NodeId, number: usize) -> bool {
         let bucket = &view.buckets[io.bucket_of[number]];
-        Self::assignment(view, io.partition_of[number]).shares(self.id, other, bucket.numbers)
+        Self::assignment(view, io.partition_of[number]).are_co_owners(
+            self.id,
+            other,
+            bucket.numbers,
+        )
     }
 
     /// What this node and another one both hold of a partition: places with fingerprints.
@@ -144,7 +148,9 @@ impl Node {
         after: Option<KeyId>,
     ) -> Vec<(KeyId, u64)> {
         let mut all = self.shared(io, other, partition);
-        all.retain(|(key, _)| after.is_none_or(|after| *key > after) && leaves.has(&bytes(*key)));
+        all.retain(|(key, _)| {
+            after.is_none_or(|after| *key > after) && leaves.contains_key(&bytes(*key))
+        });
         all
     }
 
@@ -166,7 +172,9 @@ impl Node {
             if let Some(print) = self.disk.durable.print(number)
                 && self.shares(io, view, other, number)
             {
-                root.sum = root.sum.wrapping_add(merkle::entry(&bytes(key), print));
+                root.sum = root
+                    .sum
+                    .wrapping_add(merkle::entry_hash(&bytes(key), print));
             }
         }
         Some(root)
@@ -222,7 +230,7 @@ impl Node {
             let Some(mode) =
                 self.repairs
                     .ledger
-                    .roots(self.id, other, partition, (mine, theirs), now_ms)
+                    .record_roots(self.id, other, partition, (mine, theirs), now_ms)
             else {
                 continue;
             };
@@ -270,7 +278,7 @@ impl Node {
             self.repairs.comparing.remove(&pair);
             self.repairs
                 .ledger
-                .ended(other, partition, outcome, pages, now_ms);
+                .record_comparison_ended(other, partition, outcome, pages, now_ms);
             io.trace(|| {
                 format!(
                     "n{} has compared {partition:?} with n{other}: {outcome:?}",
@@ -360,7 +368,7 @@ impl Node {
             (Asked::Leaves, Tell::Leaves(theirs)) => {
                 let differing = self.tree(io, other, partition).difference(&theirs);
                 self.compare_on(io, other, partition, |core, now_ms| {
-                    core.leaves(question, differing, now_ms)
+                    core.handle_leaves(question, differing, now_ms)
                 });
             }
             (Asked::Digests(leaves, after), Tell::Digests(theirs, more)) => {
@@ -368,7 +376,7 @@ impl Node {
                 let mut mine = self.in_leaves(io, other, partition, leaves, after);
                 mine.retain(|(key, _)| last.is_none_or(|last| *key <= last));
                 self.compare_on(io, other, partition, |core, now_ms| {
-                    core.digests(question, mine, theirs, last, now_ms)
+                    core.handle_digests(question, mine, theirs, last, now_ms)
                 });
             }
             (Asked::Again(keys), Tell::Digests(theirs, _)) => {
@@ -379,7 +387,7 @@ impl Node {
                 };
                 let now: BTreeMap<KeyId, Pair> = keys.iter().map(|key| (*key, pair(key))).collect();
                 self.compare_on(io, other, partition, |core, now_ms| {
-                    core.rechecked(question, &now, now_ms)
+                    core.handle_recheck(question, &now, now_ms)
                 });
             }
             (Asked::Objects, Tell::Objects(objects, _)) => {
@@ -399,13 +407,15 @@ impl Node {
                         let kind = view.buckets[io.bucket_of[usize::from(key)]].kind;
                         if !self.merge_for(io, key, &object, (kind, floor), then) {
                             return self.compare_on(io, other, partition, |core, _| {
-                                core.refused(question)
+                                core.handle_failure(question)
                             });
                         }
                     }
                 }
             }
-            _ => self.compare_on(io, other, partition, |core, _| core.refused(question)),
+            _ => self.compare_on(io, other, partition, |core, _| {
+                core.handle_failure(question)
+            }),
         }
     }
 
@@ -425,7 +435,7 @@ impl Node {
         if comparing.waits == 0 {
             let done = comparing.done;
             self.compare_on(io, other, partition, |core, now_ms| {
-                core.brought(question, done, now_ms)
+                core.handle_fetched(question, done, now_ms)
             });
         }
     }
@@ -454,7 +464,7 @@ impl Node {
         (comparing.waits, comparing.done) = (differing.len(), 0);
         let epoch = comparing.epoch;
         if differing.is_empty() {
-            return comparing.core.sent(question, 0, io.now_ms());
+            return comparing.core.handle_sent(question, 0, io.now_ms());
         }
         for (key, object) in differing {
             io.repaired += 1;
@@ -484,14 +494,16 @@ impl Node {
         };
         if !matches!(tell, Tell::Held(..)) {
             self.raise_floor(partition, floor);
-            return self.compare_on(io, other, partition, |core, _| core.refused(question));
+            return self.compare_on(io, other, partition, |core, _| {
+                core.handle_failure(question)
+            });
         }
         comparing.waits = comparing.waits.saturating_sub(1);
         comparing.done += 1;
         if comparing.waits == 0 {
             let done = comparing.done;
             self.compare_on(io, other, partition, |core, now_ms| {
-                core.sent(question, done, now_ms)
+                core.handle_sent(question, done, now_ms)
             });
         }
     }

@@ -72,7 +72,7 @@ impl Node {
             }
             _ => {}
         }
-        if assignment.is_over(epoch) {
+        if assignment.is_stale_epoch(epoch) {
             return self.tell(io, from, job, Tell::Refused(Why::Stale));
         }
         match ask {
@@ -107,7 +107,8 @@ impl Node {
             }
             Ask::Digest(index_key) => {
                 let object = self.disk.durable.objects[usize::from(index_key)].as_ref();
-                let digest = object.map(|object| (object.context.clone(), object.top()));
+                let digest =
+                    object.map(|object| (object.context.clone(), object.highest_version()));
                 self.tell(io, from, job, Tell::Digest(digest));
             }
             Ask::Object(index_key) => {
@@ -175,13 +176,13 @@ impl Node {
             |held| merge::merge(held, object, kind),
         );
         if let Then::Held { top, .. } = &mut then {
-            *top = merged.top().filter(|_| kind == Kind::Lww);
+            *top = merged.highest_version().filter(|_| kind == Kind::Lww);
         }
         // An answer may come after this node has given the key up. Nothing would remove that copy.
         let view = self.view(io);
         let number = usize::from(key);
         let is_given_up = !matches!(then, Then::Held { .. })
-            && view.layout.may_forget(
+            && view.layout.may_delete_data(
                 self.id,
                 io.partition_of[number],
                 view.buckets[io.bucket_of[number]].numbers,
@@ -251,7 +252,7 @@ impl Node {
         // While it became durable this node may have given the partition's new owners all that it
         // had.
         if Self::assignment(io.log.view(self.view), io.partition_of[usize::from(key)])
-            .is_too_late(epoch)
+            .is_too_late_to_ack(epoch)
         {
             return self.tell(io, to, job, Tell::Refused(Why::Stale));
         }
@@ -263,7 +264,7 @@ impl Node {
     pub(super) fn may_give(&self, io: &Io, partition: PartitionId) -> bool {
         let view = io.log.view(self.view);
         let assignment = Self::assignment(view, partition);
-        assignment.may_give(self.id, self.marks.durable.adopted)
+        assignment.may_be_source(self.id, self.marks.durable.adopted)
     }
 
     fn page(

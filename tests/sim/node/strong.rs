@@ -10,18 +10,20 @@ use crate::disk::{KeyId, Record};
 use crate::io::{Io, host_of};
 use crate::wire::{Ask, Tell, Word};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::KEYED_OP_TTL;
+use ringfort_base::limits::IDEMPOTENCY_KEY_TTL;
 use ringfort_proto::cluster::time::ClusterTime;
 use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::object::{Object, Stamp};
 use ringfort_proto::kv::strong::cell::{self, Ballot, Cell};
 use ringfort_proto::mutant::Mutant;
-use ringfort_proto::paxos::Rules;
+use ringfort_proto::paxos::PaxosQuorums;
 use ringfort_proto::paxos::operation::{
     OpRetention, Operation, OperationOutcome, ProposalContext, Request,
 };
 use ringfort_proto::paxos::promise::Promise;
-use ringfort_proto::paxos::proposer::{BATCH_MAX, End, Input, ProposerEffect, Start};
+use ringfort_proto::paxos::proposer::{
+    AcceptorResponse, BATCH_MAX, ProposalOutcome, ProposalParams, ProposerEffect,
+};
 use ringfort_proto::paxos::read::{FastRead, ReadVerdict};
 
 /// How long a node hands the requests of a key over at once, after it has met a rival there.
@@ -41,15 +43,15 @@ pub struct Proposers {
 }
 
 impl Node {
-    fn rules(&self, io: &Io, key: KeyId) -> (Rules, u64) {
+    fn rules(&self, io: &Io, key: KeyId) -> (PaxosQuorums, u64) {
         let view = self.view(io);
         let number = usize::from(key);
         let assignment = Self::assignment(&view, io.partition_of[number]);
         let numbers = view.buckets[io.bucket_of[number]].numbers;
         (
-            Rules {
-                writes: assignment.writes(numbers).map(rule).collect(),
-                reads: rule(assignment.reads(numbers)),
+            PaxosQuorums {
+                writes: assignment.write_quorums(numbers).map(rule).collect(),
+                reads: rule(assignment.read_quorum(numbers)),
             },
             assignment.epoch,
         )
@@ -182,7 +184,7 @@ impl Node {
         self.propose(io, reply, key, (request, io.now_ms() + left_ms), true);
     }
 
-    fn start_of(&mut self, io: &Io, id: u64, key: KeyId) -> Start {
+    fn start_of(&mut self, io: &Io, id: u64, key: KeyId) -> ProposalParams {
         let (rules, epoch) = self.rules(io, key);
         let (floor, purged) = self.floors_of(io.partition_of[usize::from(key)]);
         self.jobs
@@ -195,7 +197,7 @@ impl Node {
         let name_ms = if io.tombstones {
             super::tombstones::MEMORY_MS
         } else {
-            KEYED_OP_TTL.as_millis() as u64
+            IDEMPOTENCY_KEY_TTL.as_millis() as u64
         };
 
         let held = if rules.owners().contains(&self.id) {
@@ -204,23 +206,23 @@ impl Node {
             self.proposers.sent.get(&key)
         };
         let promise = self.proposers.promises.remove(&key);
-        Start {
-            chosen: promise.and_then(|promise| {
+        ProposalParams {
+            last_chosen: promise.and_then(|promise| {
                 promise.redeem(held.map(Arc::as_ref), self.actor, (epoch, floor))
             }),
-            rules,
+            quorums: rules,
             dot: Dot {
                 actor: self.actor,
                 counter: self.proposers.dots,
             },
             wall_ms: self.wall_ms(io),
-            above: purged.max(Some(promised)),
-            keeping: OpRetention {
-                memory: self.memory(io),
+            stamp_lower_bound: purged.max(Some(promised)),
+            retention: OpRetention {
+                clock: self.memory(io),
                 proposal_ms: io.strong.proposal_ms,
-                name_ms,
+                idempotency_key_ms: name_ms,
             },
-            around: ProposalContext {
+            context: ProposalContext {
                 sink: self.view(io).sinks.last(),
                 time: ClusterTime::agreed(self.wall_ms(io)),
             },
@@ -240,12 +242,14 @@ impl Node {
             match core.poll_effect() {
                 Some(ProposerEffect::Start) => {
                     let start = self.start_of(io, id, key);
-                    io.strong.lineage.begin(start.dot, start.around.sink);
+                    io.strong.lineage.begin(start.dot, start.context.sink);
                     if let Some(Work::Propose { core, .. }) =
                         self.jobs.get_mut(&id).map(|job| &mut job.work)
                     {
-                        let (dot, parent) =
-                            (start.dot, start.chosen.as_ref().map(|cell| cell.accepted));
+                        let (dot, parent) = (
+                            start.dot,
+                            start.last_chosen.as_ref().map(|cell| cell.accepted),
+                        );
                         core.start(start, io.now_ms());
                         if let Some(parent) = parent.filter(|_| core.proposed().next().is_some()) {
                             io.strong.lineage.promised(dot, parent);
@@ -285,7 +289,7 @@ impl Node {
                         )
                     });
                 }
-                Some(ProposerEffect::HandOver {
+                Some(ProposerEffect::Forward {
                     ticket,
                     request,
                     deadline_ms,
@@ -302,11 +306,13 @@ impl Node {
                         Promise {
                             ballot,
                             epoch: basis.0,
-                            floor: basis.1,
+                            purge_floor: basis.1,
                         },
                     );
                 }
-                Some(ProposerEffect::End(ticket, end)) => self.end_request(io, &ticket, key, end),
+                Some(ProposerEffect::Respond(ticket, end)) => {
+                    self.end_request(io, &ticket, key, end)
+                }
                 None if core.poll_timeout().is_some() => return self.set_timer(io, id),
                 None => {
                     self.proposers.jobs.remove(&key);
@@ -316,8 +322,8 @@ impl Node {
         }
     }
 
-    fn end_request(&mut self, io: &mut Io, reply: &ReplyTo, key: KeyId, end: End) {
-        if let End::Done(outcome) = &end {
+    fn end_request(&mut self, io: &mut Io, reply: &ReplyTo, key: KeyId, end: ProposalOutcome) {
+        if let ProposalOutcome::Done(outcome) = &end {
             self.after_strong(io, reply, key, outcome);
         }
         match reply {
@@ -354,7 +360,7 @@ impl Node {
                 let Tell::Vote(ballot, input) = tell else {
                     return;
                 };
-                if let Input::Promised(held) = &input {
+                if let AcceptorResponse::Promised(held) = &input {
                     io.strong
                         .lineage
                         .promised(ballot.dot, cell::ballots(Some(held)).1);
@@ -374,9 +380,11 @@ impl Node {
                 let key = *key;
                 let deadline_ms = *deadline_ms;
                 let verdict = match answer {
-                    Some((from, _, Tell::Object(object))) => core.holds(from, object, now_ms),
-                    Some((from, ..)) => core.fails(from, now_ms),
-                    None => (core.until_ms() <= now_ms).then_some(ReadVerdict::Doubt),
+                    Some((from, _, Tell::Object(object))) => {
+                        core.handle_response(from, object, now_ms)
+                    }
+                    Some((from, ..)) => core.handle_failure(from, now_ms),
+                    None => (core.deadline_ms() <= now_ms).then_some(ReadVerdict::Uncertain),
                 };
                 let Some(verdict) = verdict else {
                     return self.set_timer(io, id);
@@ -393,7 +401,7 @@ impl Node {
                     io,
                     &reply,
                     key,
-                    End::Done(OperationOutcome::Found(
+                    ProposalOutcome::Done(OperationOutcome::Found(
                         Cell::of(object.as_deref()).state.value,
                     )),
                 );
@@ -412,7 +420,7 @@ impl Node {
                 return match answer {
                     Some((.., Tell::Decided(end))) => self.end_request(io, &reply, key, *end),
                     Some(_) => self.propose(io, reply, key, again, true),
-                    None => self.end_request(io, &reply, key, End::Unknown),
+                    None => self.end_request(io, &reply, key, ProposalOutcome::Unknown),
                 };
             }
             _ => return,
@@ -438,19 +446,28 @@ impl Node {
                 to,
                 job,
                 (own_floor, purged),
-                Tell::Vote(ballot, Input::Outdated),
+                Tell::Vote(ballot, AcceptorResponse::Outdated),
             );
         }
         let held = self.disk.newest.objects[usize::from(key)].as_deref();
-        let decided: Result<(Arc<Object>, Input), Stamp> = match proposal {
-            Some(proposal) => cell::accept(held, &proposal).map(|()| (proposal, Input::Accepted)),
+        let decided: Result<(Arc<Object>, AcceptorResponse), Stamp> = match proposal {
+            Some(proposal) => {
+                cell::accept(held, &proposal).map(|()| (proposal, AcceptorResponse::Accepted))
+            }
             None => cell::promise(held, ballot, purged)
                 .map(Arc::new)
-                .map(|object| (Arc::clone(&object), Input::Promised(object))),
+                .map(|object| (Arc::clone(&object), AcceptorResponse::Promised(object))),
         };
         match decided {
-            Err(stamp) => self.tell(io, to, job, Tell::Vote(ballot, Input::Rejected(stamp))),
-            Ok((object, input @ Input::Promised(_))) if Mutant::UnsyncedPromise.is_on() => {
+            Err(stamp) => self.tell(
+                io,
+                to,
+                job,
+                Tell::Vote(ballot, AcceptorResponse::Rejected(stamp)),
+            ),
+            Ok((object, input @ AcceptorResponse::Promised(_)))
+                if Mutant::UnsyncedPromise.is_on() =>
+            {
                 self.submit(io, Record::Object(key, object), None);
                 self.tell(io, to, job, Tell::Vote(ballot, input));
             }
@@ -477,15 +494,22 @@ impl Node {
         epoch: u64,
         key: KeyId,
         ballot: Ballot,
-        input: Input,
+        input: AcceptorResponse,
     ) {
-        let is_late =
-            Self::assignment(&self.view(io), io.partition_of[usize::from(key)]).is_too_late(epoch);
+        let is_late = Self::assignment(&self.view(io), io.partition_of[usize::from(key)])
+            .is_too_late_to_ack(epoch);
         self.tell(
             io,
             to,
             job,
-            Tell::Vote(ballot, if is_late { Input::Outdated } else { input }),
+            Tell::Vote(
+                ballot,
+                if is_late {
+                    AcceptorResponse::Outdated
+                } else {
+                    input
+                },
+            ),
         );
     }
 }

@@ -16,7 +16,7 @@ use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_proto::cluster::clock::Time;
 use ringfort_proto::cluster::purge;
 use ringfort_proto::cluster::purge::{Purge, PurgeEffect};
-use ringfort_proto::kv::object::{Memory, Object, Stamp};
+use ringfort_proto::kv::object::{DedupClock, Object, Stamp};
 
 /// How long operations are remembered in a world whose tombstones go: longer than any request, and
 /// than its messages take.
@@ -65,19 +65,25 @@ impl Node {
     }
 
     fn is_tombstone(&self, io: &Io, object: &Object) -> bool {
-        purge::may_purge(object, self.memory(io), Time::right(self.wall_ms(io)))
+        purge::may_purge(
+            object,
+            self.memory(io),
+            Time::fully_trusted(self.wall_ms(io)),
+        )
     }
 
     /// Whether this node holds a tombstone that it could do without for a while; for the end of a
     /// run.
     pub fn could_purge(&self, io: &Io, number: usize) -> bool {
         let memory = self.memory(io);
-        let then = Memory {
+        let then = DedupClock {
             now_ms: memory.now_ms.saturating_sub(MEMORY_MS),
             ..memory
         };
         let object = self.disk.durable.objects[number].as_ref();
-        object.is_some_and(|object| purge::may_purge(object, then, Time::right(self.wall_ms(io))))
+        object.is_some_and(|object| {
+            purge::may_purge(object, then, Time::fully_trusted(self.wall_ms(io)))
+        })
     }
 
     /// Whether tombstones are on their way out at this node's word.
@@ -88,10 +94,10 @@ impl Node {
     fn may_purge(&self, view: &View, partition: PartitionId) -> bool {
         let assignment = Self::assignment(view, partition);
         let synced = assignment
-            .now
+            .current
             .owners
             .iter()
-            .all(|owner| assignment.now.is_synced(*owner));
+            .all(|owner| assignment.current.is_synced(*owner));
         assignment.next.is_none() && synced && self.marks.durable.adopted >= assignment.epoch
     }
 
@@ -140,7 +146,7 @@ impl Node {
             };
             let numbers = view.buckets[io.bucket_of[number]].numbers;
             let assignment = Self::assignment(view, *partition);
-            if assignment.now.owners.first() == Some(&self.id)
+            if assignment.current.owners.first() == Some(&self.id)
                 && assignment.is_owner(self.id, numbers)
                 && self.is_tombstone(io, object)
             {
@@ -188,7 +194,7 @@ impl Node {
                     if !self.agree(io, partition, floor, None)
                         && let Some(core) = self.purges.running.get_mut(&partition)
                     {
-                        core.refused();
+                        core.abort();
                     }
                 }
                 PurgeEffect::Remove { tombstones } => drop(self.remove(io, &tombstones, None)),
@@ -237,9 +243,9 @@ impl Node {
             self.raise_floor(partition, floor);
         }
         self.purge_on(io, partition, |core, now_ms| match tell {
-            Tell::Agreed(agreed) => core.agreed(from, agreed, now_ms),
-            Tell::Removed => core.removed(from),
-            _ => core.refused_by(from),
+            Tell::Agreed(agreed) => core.handle_agreement(from, agreed, now_ms),
+            Tell::Removed => core.handle_removed(from),
+            _ => core.handle_refusal(from),
         });
     }
 
@@ -287,7 +293,9 @@ impl Node {
                 Some((to, job, agreed)) => {
                     self.tell_at(io, to, job, (floor, None), Tell::Agreed(agreed))
                 }
-                None => self.purge_on(io, partition, |core, now_ms| core.raised(now_ms)),
+                None => self.purge_on(io, partition, |core, now_ms| {
+                    core.handle_floor_raised(now_ms)
+                }),
             }
         }
     }

@@ -136,7 +136,7 @@ impl Node {
             changes: Vec::new(),
             next,
             has_gap,
-            layout: self.view(io).layout.version,
+            layout_version: self.view(io).layout.version,
         };
         for key in keys {
             let held = self.disk.durable.objects[usize::from(index_key_of(&key.0))].as_ref();
@@ -158,21 +158,21 @@ impl Node {
         let partition = |key: &[u8]| Some(io.partition_of[usize::from(index_key_of(key))]);
         self.watch.buckets[bucket]
             .tracker
-            .report(from, after, *page, partition, io.now_ms());
+            .handle_page(from, after, *page, partition, io.now_ms());
         self.drive_watch(io, bucket);
     }
 
     pub(super) fn follow_layout(&mut self, io: &Io) {
         let view = self.view(io);
         for (watched, bucket) in self.watch.buckets.iter_mut().zip(&view.buckets) {
-            watched.tracker.follow(&view.layout, bucket.numbers);
+            watched.tracker.adopt_layout(&view.layout, bucket.numbers);
         }
     }
 
     pub(super) fn tick_watch(&mut self, io: &mut Io) {
         self.watch
             .feeds
-            .retain(|_, feed| feed.is_polled(io.now_ms()));
+            .retain(|_, feed| feed.prune_and_check_pollers(io.now_ms()));
         self.answer_waiting_polls(io);
         for bucket in 0..self.watch.buckets.len() {
             self.watch.buckets[bucket].tracker.tick(io.now_ms());

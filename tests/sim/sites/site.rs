@@ -19,14 +19,14 @@ use ringfort_proto::kv::map::patch::Patch;
 use ringfort_proto::kv::object::apply::{self, ApplyOutcome};
 use ringfort_proto::kv::object::merge::merge;
 use ringfort_proto::kv::object::{
-    Action, Basis, Condition, Memory, NewVersion, Object, Stamp, Update,
+    Action, Basis, Condition, DedupClock, NewVersion, Object, Stamp, Update,
 };
 use ringfort_proto::level::Level;
 use ringfort_proto::site::exchange::{self, ChangedKey, Floors, Parcel};
 use ringfort_proto::site::first_link::Contents;
 use ringfort_proto::site::{Direction, Link, Role, SiteCommand, Terms};
 
-const MEMORY: Memory = Memory {
+const MEMORY: DedupClock = DedupClock {
     now_ms: 0,
     has_just_started: false,
 };
@@ -201,7 +201,7 @@ impl Site {
             basis,
             condition: Condition::None,
             op,
-            keyed: false,
+            has_idempotency_key: false,
             op_until_ms: None,
         };
         let key = self.index_key(name);
@@ -219,11 +219,11 @@ impl Site {
             counter,
             now_ms,
             stamp_ms: now_ms,
-            fixed: None,
+            fixed_stamp: None,
             keyed_adds: KeyedAdds::Noted,
-            behind_ms: 0,
-            above,
-            memory: MEMORY,
+            clock_lag_ms: 0,
+            highest_purged: above,
+            dedup_clock: MEMORY,
         };
         let ApplyOutcome::Applied { object, .. } = apply::apply(old.as_ref(), &update, version)
         else {
@@ -308,13 +308,13 @@ impl Site {
         let is_linked = self.state.site_link().is_some();
         let is_unsent = self.is_copying || self.log.iter().any(|entry| entry.name == name);
         let may_go = |object: &Object| {
-            let is_kept = is_linked && exchange::tombstone_kept_ms(object, now_ms) > 0;
-            purge::may_purge(object, MEMORY, Time::right(now_ms)) && !is_unsent && !is_kept
+            let is_kept = is_linked && exchange::tombstone_retention_left_ms(object, now_ms) > 0;
+            purge::may_purge(object, MEMORY, Time::fully_trusted(now_ms)) && !is_unsent && !is_kept
         };
         let Some((stamp, _)) = self
             .read(name)
             .filter(may_go)
-            .and_then(|tombstone| tombstone.top())
+            .and_then(|tombstone| tombstone.highest_version())
         else {
             return false;
         };
@@ -344,7 +344,8 @@ impl Site {
     pub fn contents(&self, bucket: &'static str, now_ms: u64) -> Contents {
         let mut contents = Contents::default();
         let mut objects = KEYS.into_iter().filter_map(|key| self.read((bucket, key)));
-        let _has_read_all = objects.all(|object| contents.note(kind_of(bucket), &object, now_ms));
+        let _has_read_all =
+            objects.all(|object| contents.record_key(kind_of(bucket), &object, now_ms));
         contents
     }
 
@@ -367,7 +368,7 @@ impl Site {
 
     pub fn link(&mut self, other: ClusterId, now_ms: u64) {
         for (bucket, _) in BUCKETS {
-            if self.contents(bucket, now_ms).values {
+            if self.contents(bucket, now_ms).has_values {
                 // The other site has nothing of what was purged here.
                 self.forgotten.retain(|name| name.0 != bucket);
             } else {
@@ -379,19 +380,19 @@ impl Site {
         let terms = Terms {
             buckets,
             direction: Direction::Both,
-            behind_ms: 1000,
+            lag_alarm_ms: 1000,
         };
         let link = Box::new(Link {
-            other,
+            remote_cluster: other,
             terms,
             role: Role::Answers([0; 32]),
             since_ms: now_ms,
         });
         let command = SiteCommand::Link {
             link,
-            theirs: BTreeMap::new(),
+            remote_buckets: BTreeMap::new(),
             invite: None,
-            is_new_there: true,
+            is_remote_unlinked: true,
         };
         self.state.apply(Command::Site(command)).expect("a link");
         self.is_copying = true;

@@ -7,7 +7,7 @@ use ringfort_base::id::OpId;
 use ringfort_proto::kv::map::patch::Patch;
 use ringfort_proto::kv::object::{Action, Condition};
 use ringfort_proto::paxos::operation::{Operation, OperationOutcome};
-use ringfort_proto::paxos::proposer::End;
+use ringfort_proto::paxos::proposer::ProposalOutcome;
 use serde_json::{Value, json};
 
 use super::{KEYS, LAST_READS, ROUGH, World};
@@ -42,7 +42,7 @@ impl World {
     /// Whether the device's turn was about a balance.
     pub(super) fn balance_turn(&mut self, client: usize) -> bool {
         if self.balances.under_way.contains_key(&client) {
-            self.balance_end(client, End::Unknown);
+            self.balance_end(client, ProposalOutcome::Unknown);
             return true;
         }
         let now = self.io.queue.now();
@@ -88,7 +88,7 @@ impl World {
             Operation::Write {
                 action: Action::Patch(patch.expect("a patch")),
                 condition: Condition::None,
-                name,
+                idempotency_key: name,
             }
         });
         self.send_strong(client, request.key, operation);
@@ -96,14 +96,14 @@ impl World {
         self.balances.under_way.insert(client, request);
     }
 
-    pub(super) fn balance_end(&mut self, client: usize, end: End) {
+    pub(super) fn balance_end(&mut self, client: usize, end: ProposalOutcome) {
         let Some(mut request) = self.balances.under_way.remove(&client) else {
             return;
         };
         let now = self.io.queue.now();
-        request.is_doubtful |= end == End::Unknown;
+        request.is_doubtful |= end == ProposalOutcome::Unknown;
         match end {
-            End::Done(OperationOutcome::Found(found)) => {
+            ProposalOutcome::Done(OperationOutcome::Found(found)) => {
                 let shown: Option<Value> =
                     found.and_then(|value| serde_json::from_slice(&value.live(0)?.1.0).ok());
                 self.io.check(self.balances.check(
@@ -112,14 +112,14 @@ impl World {
                 ));
                 self.last_reads[request.key] |= self.calm && now > ROUGH + LAST_READS;
             }
-            End::Done(OperationOutcome::Written { .. }) => {
+            ProposalOutcome::Done(OperationOutcome::Written { .. }) => {
                 self.balances
                     .payments
                     .entry(request.op)
                     .and_modify(|(.., acked)| *acked = Some(now));
                 self.acked += 1;
             }
-            End::Failed | End::Unknown
+            ProposalOutcome::Failed | ProposalOutcome::Unknown
                 if request.tries < TRIES && !(request.is_doubtful && self.io.tombstones) =>
             {
                 return self.send_request(client, request);
@@ -127,7 +127,7 @@ impl World {
             _ if request.is_doubtful => {}
             end => {
                 self.balances.payments.remove(&request.op);
-                self.balances.refused += u64::from(end != End::Failed);
+                self.balances.refused += u64::from(end != ProposalOutcome::Failed);
             }
         }
         self.io.reference.checked += 1;

@@ -36,7 +36,7 @@ impl World {
                 let owners = view
                     .layout
                     .assignment(self.io.partition_of[number])
-                    .reads(bucket.numbers)
+                    .read_quorum(bucket.numbers)
                     .owners;
                 let held = self
                     .nodes

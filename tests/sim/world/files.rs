@@ -18,7 +18,7 @@ use ringfort_proto::kv::causal::Context;
 use ringfort_proto::kv::object::{Action, Condition, Object, Sibling};
 use ringfort_proto::mutant::Mutant;
 use ringfort_proto::paxos::operation::{Operation, OperationOutcome, etag};
-use ringfort_proto::paxos::proposer::End;
+use ringfort_proto::paxos::proposer::ProposalOutcome;
 
 const FILES: usize = 2;
 const UPLOADS: usize = 60;
@@ -301,15 +301,15 @@ impl World {
     }
 
     /// The answer to a request about a row.
-    pub(super) fn file_end(&mut self, client: usize, end: End) {
+    pub(super) fn file_end(&mut self, client: usize, end: ProposalOutcome) {
         let mut actor = self.files.actors.remove(&client).unwrap_or_default();
         match (actor.sent.take(), end) {
-            (Some((step, sent)), End::Done(OperationOutcome::Found(value))) => {
+            (Some((step, sent)), ProposalOutcome::Done(OperationOutcome::Found(value))) => {
                 self.row_read(&mut actor, step, sent, value)
             }
             (
                 Some((Step::Swap(edit, _, dropped), _)),
-                End::Done(OperationOutcome::Written { .. }),
+                ProposalOutcome::Done(OperationOutcome::Written { .. }),
             ) => {
                 self.files.counts.commits += u64::from(matches!(edit, Edit::Commit(..)));
                 actor.steps.extend(
@@ -321,7 +321,7 @@ impl World {
             }
             (
                 Some((Step::Swap(edit, ..), _)),
-                End::Done(OperationOutcome::Refused(..)) | End::Failed,
+                ProposalOutcome::Done(OperationOutcome::Refused(..)) | ProposalOutcome::Failed,
             ) => {
                 actor.steps.push_front(Step::Edit(edit));
             }
@@ -368,7 +368,7 @@ impl World {
                     let operation = Operation::Write {
                         action,
                         condition,
-                        name: None,
+                        idempotency_key: None,
                     };
                     actor.steps.push_front(Step::Swap(
                         edit,

@@ -17,7 +17,7 @@ use ringfort_proto::app::turn::{ObjectChange, Refusal, Trigger, Turn, TurnStep};
 use ringfort_proto::due::{self, Cursor};
 use ringfort_proto::kv::object::{Action, Condition, Object};
 use ringfort_proto::paxos::operation::{Operation, OperationOutcome, etag};
-use ringfort_proto::paxos::proposer::End;
+use ringfort_proto::paxos::proposer::ProposalOutcome;
 use ringfort_proto::queue::id::Tag;
 use ringfort_proto::queue::step::{LeasedJob, Reply};
 
@@ -180,7 +180,7 @@ impl World {
                         Operation::Write {
                             action,
                             condition,
-                            name: None,
+                            idempotency_key: None,
                         },
                     );
                 }
@@ -440,32 +440,32 @@ impl World {
         self.done(client);
     }
 
-    pub(super) fn object_end(&mut self, client: usize, end: End) {
+    pub(super) fn object_end(&mut self, client: usize, end: ProposalOutcome) {
         let Some(mut actor) = self.objects.actors.remove(&client) else {
             return self.worker_end(client, end);
         };
         let now_ms = self.object_time_ms();
         let is_chosen = matches!(
             end,
-            End::Done(OperationOutcome::Found(_) | OperationOutcome::Written { .. })
+            ProposalOutcome::Done(OperationOutcome::Found(_) | OperationOutcome::Written { .. })
         );
-        actor.is_doubtful &= is_chosen || end == End::Unknown || actor.has_written;
-        actor.has_written |= matches!(end, End::Done(OperationOutcome::Written { .. }));
+        actor.is_doubtful &= is_chosen || end == ProposalOutcome::Unknown || actor.has_written;
+        actor.has_written |= matches!(end, ProposalOutcome::Done(OperationOutcome::Written { .. }));
         actor.next = match end {
-            End::Done(OperationOutcome::Found(value)) => {
+            ProposalOutcome::Done(OperationOutcome::Found(value)) => {
                 let found = value
                     .as_ref()
                     .and_then(|it| Some((&it.live(0)?.1.0[..], etag(it.dot))));
                 Some(actor.turn.on_read(found, now_ms))
             }
-            End::Done(OperationOutcome::Written { dot, .. }) => {
+            ProposalOutcome::Done(OperationOutcome::Written { dot, .. }) => {
                 Some(actor.turn.on_written(etag(dot), now_ms))
             }
-            End::Done(OperationOutcome::Refused(..)) => {
+            ProposalOutcome::Done(OperationOutcome::Refused(..)) => {
                 self.objects.counts.conflicts += 1;
                 Some(actor.turn.on_conflict())
             }
-            End::Done(OperationOutcome::Stepped { reply, .. })
+            ProposalOutcome::Done(OperationOutcome::QueueReply { reply, .. })
                 if matches!(*reply, Reply::Put(_) | Reply::Duplicate(_)) =>
             {
                 let put = number_of(&actor.turn.row().out[actor.arrived]);
@@ -474,7 +474,7 @@ impl World {
                 actor.arrived += 1;
                 Some(TurnStep::Deliver)
             }
-            End::Done(_) | End::Failed | End::Unknown => None,
+            ProposalOutcome::Done(_) | ProposalOutcome::Failed | ProposalOutcome::Unknown => None,
         };
         let row = actor.turn.row();
         if let Some((_, put, expected)) = state_of(row).filter(|_| is_chosen) {

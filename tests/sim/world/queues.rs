@@ -15,7 +15,7 @@ use ringfort_proto::kv::rows::Partitions;
 use ringfort_proto::kv::strong::cell;
 use ringfort_proto::mutant::Mutant;
 use ringfort_proto::paxos::operation::{Operation, OperationOutcome};
-use ringfort_proto::paxos::proposer::End;
+use ringfort_proto::paxos::proposer::ProposalOutcome;
 use ringfort_proto::queue::id::Tag;
 use ringfort_proto::queue::row::{self, Body, Head, QueueRow};
 use ringfort_proto::queue::step::{
@@ -94,7 +94,7 @@ impl World {
 
     pub(super) fn queue_turn(&mut self, client: usize) {
         if self.queues.open.contains_key(&client) {
-            return self.queue_end(client, End::Unknown);
+            return self.queue_end(client, ProposalOutcome::Unknown);
         }
         let began = self.io.queue.now();
         if self.calm && self.check_queues().is_err() {
@@ -129,7 +129,10 @@ impl World {
         let place = self.queues.held.iter().position(|(at, ..)| *at <= now)?;
         let (_, key, taken) = self.queues.held.remove(place);
         let LeasedJob {
-            job, take, nth_try, ..
+            job,
+            take,
+            attempt_number: nth_try,
+            ..
         } = taken;
         let report = match self.io.rng.below(10) {
             _ if self.calm => Report::Done,
@@ -155,7 +158,7 @@ impl World {
         if matches!(report, Report::Done | Report::Fail { .. }) && self.io.rng.chance(400_000) {
             let next = LeaseTerms {
                 lease_ms: self.io.rng.within(300, 1200),
-                uses_a_try: true,
+                uses_an_attempt: true,
             };
             return Some((
                 key,
@@ -196,9 +199,9 @@ impl World {
                 backoff_ms: 50,
                 // A world that purges remembers a name for less time than a device needs to repeat
                 // it.
-                name: (!self.io.tombstones).then_some(OpId(self.next_op)),
+                idempotency_key: (!self.io.tombstones).then_some(OpId(self.next_op)),
             }),
-            10 => QueueStep::Order(
+            10 => QueueStep::Command(
                 *rng.pick(&[JobCommand::Retry, JobCommand::Drop]),
                 TargetJobs::All,
             ),
@@ -215,7 +218,7 @@ impl World {
         let mut moment = OfferContext {
             now_ms,
             steady_ms: 0,
-            leads: Partitions::default(),
+            first_owner_partitions: Partitions::default(),
         };
         let mut window = Window::default();
         window.extend_to((now_ms + LOOKAHEAD_MS, Blob::default()));
@@ -229,7 +232,9 @@ impl World {
                 return Some((key, QueueStep::Advance));
             }
             if place == 0 {
-                moment.leads.insert(self.io.partition_of[key]);
+                moment
+                    .first_owner_partitions
+                    .insert(self.io.partition_of[key]);
             }
             window.update_row(
                 Blob(vec![key as u8].into()),
@@ -239,23 +244,29 @@ impl World {
         }
         let mut offer = window.offer(&moment, 1);
         let late = offer
-            .others
+            .other_rows
             .pop()
             .filter(|(_, ready)| due::should_handle(*ready, now_ms, false))
             .map(|(key, _)| key);
         self.queues.counts.taken_over += u64::from(late.is_some());
-        Some((offer.own.pop().or(late)?.0[0].into(), take))
+        Some((offer.own_rows.pop().or(late)?.0[0].into(), take))
     }
 
-    pub(super) fn queue_end(&mut self, client: usize, end: End) {
+    pub(super) fn queue_end(&mut self, client: usize, end: ProposalOutcome) {
         let Some(request) = self.queues.open.remove(&client) else {
             return;
         };
         let now = self.io.queue.now();
         self.io
             .trace(|| format!("c{client} hears of k{}: {end:?}", request.key));
-        let End::Done(OperationOutcome::Stepped { reply, .. }) = end else {
-            let repeats = matches!(request.step, QueueStep::Put(NewJob { name: Some(_), .. }));
+        let ProposalOutcome::Done(OperationOutcome::QueueReply { reply, .. }) = end else {
+            let repeats = matches!(
+                request.step,
+                QueueStep::Put(NewJob {
+                    idempotency_key: Some(_),
+                    ..
+                })
+            );
             return if repeats {
                 self.send_to_queue(client, request)
             } else {
@@ -279,7 +290,7 @@ impl World {
                 queues.acked.insert(id, (request.key, request.began, now));
             }
             (
-                Reply::Noted | Reply::Nothing,
+                Reply::ReportApplied | Reply::Nothing,
                 QueueStep::Report {
                     job,
                     report: Report::Done,
@@ -289,7 +300,7 @@ impl World {
                 queues.done.entry(*job).or_insert(now);
             }
             (Reply::Stale, _) => queues.counts.stale_receipts += 1,
-            (Reply::Ordered { jobs, .. }, _) => queues.counts.dead += jobs as u64,
+            (Reply::CommandApplied { jobs, .. }, _) => queues.counts.dead += jobs as u64,
             (Reply::Taken(taken), _) if !Mutant::TakeFromTheOwnCopy.is_on() => {
                 self.hear_taken(&request, taken)
             }
@@ -325,7 +336,7 @@ impl World {
                 "was put twice",
             ),
             (
-                request.key < MORTAL && !tries.insert((taken.job, taken.nth_try)),
+                request.key < MORTAL && !tries.insert((taken.job, taken.attempt_number)),
                 "has two receipts for one try",
             ),
             (
@@ -337,7 +348,7 @@ impl World {
             self.io
                 .check(Err(Violation(Promise::Queued, format!("{taken:?} {flaw}"))));
         }
-        counts.further_tries += u64::from(taken.nth_try > 1);
+        counts.further_tries += u64::from(taken.attempt_number > 1);
         let work: Us = if self.calm {
             0
         } else {

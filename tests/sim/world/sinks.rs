@@ -51,7 +51,7 @@ impl World {
         let layout = &self.io.log.last().layout;
         let is_whole = |of: &Assignment| {
             of.lists().all(|list| list.owners.len() >= 3)
-                && of.now.synced.len() == of.now.owners.len()
+                && of.current.synced.len() == of.current.owners.len()
         };
         let has_copies = self
             .io
@@ -59,13 +59,13 @@ impl World {
             .last()
             .buckets
             .iter()
-            .all(|it| it.numbers.old.is_none() && it.numbers.now.n >= 3);
+            .all(|it| it.numbers.old.is_none() && it.numbers.latest.n >= 3);
         let is_safe = has_copies
             && !self.nodes.iter().any(|node| node.refills)
             && layout
                 .assignments()
                 .all(|(_, assignment)| is_whole(assignment));
-        if is_safe && self.io.lives[host].1 && layout.lists(self.nodes[host].id) {
+        if is_safe && self.io.lives[host].1 && layout.contains_node(self.nodes[host].id) {
             self.io
                 .trace(|| format!("n{} loses its disk", self.nodes[host].id));
             self.nodes[host].lose_disk(&mut self.io);

@@ -20,7 +20,7 @@ pub enum Stall {
 impl Stall {
     /// Runs a world in which nothing else goes wrong.
     pub fn run(self, plan: Plan) -> Report {
-        Mutant::switch(plan.mutant);
+        Mutant::set_active(plan.mutant);
         let plan = Plan {
             faults: Some(vec![Fault::Layout]),
             ..plan

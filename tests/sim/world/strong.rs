@@ -12,7 +12,7 @@ use ringfort_base::id::OpId;
 use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::object::{Action, Condition, Content, Sibling};
 use ringfort_proto::paxos::operation::{Operation, OperationOutcome, etag};
-use ringfort_proto::paxos::proposer::End;
+use ringfort_proto::paxos::proposer::ProposalOutcome;
 
 /// By then the first machines are a cluster.
 const FORMED: Us = 4_000_000;
@@ -120,7 +120,7 @@ impl World {
             operation: Operation::Write {
                 action,
                 condition,
-                name,
+                idempotency_key: name,
             },
             step,
             tries: 0,
@@ -130,7 +130,7 @@ impl World {
 
     pub(super) fn strong_turn(&mut self, client: usize) {
         match self.wishes.get(&client) {
-            Some(_) => self.strong_end(client, End::Unknown),
+            Some(_) => self.strong_end(client, ProposalOutcome::Unknown),
             None => self
                 .wish()
                 .into_iter()
@@ -177,7 +177,7 @@ impl World {
         self.io.queue.after(TIMEOUT, Event::Client { client, turn });
     }
 
-    pub(super) fn strong_end(&mut self, client: usize, end: End) {
+    pub(super) fn strong_end(&mut self, client: usize, end: ProposalOutcome) {
         let Some(mut wish) = self.wishes.remove(&client) else {
             return;
         };
@@ -189,12 +189,17 @@ impl World {
             ended: Some(now),
             ..wish.step
         };
-        let may_repeat =
-            !matches!(wish.operation, Operation::Write { name: None, .. }) || end == End::Failed;
-        wish.is_doubtful |= end == End::Unknown;
+        let may_repeat = !matches!(
+            wish.operation,
+            Operation::Write {
+                idempotency_key: None,
+                ..
+            }
+        ) || end == ProposalOutcome::Failed;
+        wish.is_doubtful |= end == ProposalOutcome::Unknown;
         let mut steps = Vec::new();
         match end {
-            End::Done(OperationOutcome::Found(found)) => {
+            ProposalOutcome::Done(OperationOutcome::Found(found)) => {
                 let seen = found.and_then(|sibling| Some((value_of(&sibling)?, sibling.dot)));
 
                 self.last_seen.insert(key, seen);
@@ -204,7 +209,7 @@ impl World {
                     ..ended
                 });
             }
-            End::Done(OperationOutcome::Written { dot, .. }) => {
+            ProposalOutcome::Done(OperationOutcome::Written { dot, .. }) => {
                 self.io
                     .strong
                     .writers
@@ -214,7 +219,7 @@ impl World {
                 (self.acked, wish.is_doubtful) = (self.acked + 1, false);
                 steps.push(ended);
             }
-            End::Done(OperationOutcome::Refused(_, found)) => {
+            ProposalOutcome::Done(OperationOutcome::Refused(_, found)) => {
                 // The writer of a version that lasted only within one proposal may be unknown. That
                 // refusal shows nothing.
                 let expects = found.map_or(Some(None), |dot| {
@@ -232,17 +237,21 @@ impl World {
                     ..ended
                 });
             }
-            End::Done(other) => assert_eq!(other, OperationOutcome::OutboxFull),
-            End::Failed | End::Unknown if self.is_crowded() && wish.step.began > FORMED => {
+            ProposalOutcome::Done(other) => assert_eq!(other, OperationOutcome::OutboxFull),
+            ProposalOutcome::Failed | ProposalOutcome::Unknown
+                if self.is_crowded() && wish.step.began > FORMED =>
+            {
                 return self.io.check(Err(Violation(
                     Promise::Answered,
                     format!("{:?} of k{key} got {end:?}", wish.step),
                 )));
             }
-            End::Failed | End::Unknown if may_repeat && wish.tries < TRIES => {
+            ProposalOutcome::Failed | ProposalOutcome::Unknown
+                if may_repeat && wish.tries < TRIES =>
+            {
                 return self.send_wish(client, wish);
             }
-            End::Failed | End::Unknown => {}
+            ProposalOutcome::Failed | ProposalOutcome::Unknown => {}
         }
         steps.extend(wish.is_doubtful.then_some(wish.step));
         self.io.strong.steps.entry(key).or_default().extend(steps);

@@ -37,7 +37,7 @@ impl World {
             && owners.contains(&id)
             && owners
                 .iter()
-                .all(|owner| assignment.now.is_synced(*owner) && print(host_of(*owner)) == mine)
+                .all(|owner| assignment.current.is_synced(*owner) && print(host_of(*owner)) == mine)
     }
 
     /// A process dies; of one partition, or one of its keys, its disk has nothing any more.

@@ -46,9 +46,10 @@ enum UploadError {
     },
 }
 
-/// The uploaded certificate of a data directory. Blocks.
-pub fn files(data: &Path) -> Option<Files> {
-    let path = data.join(FILE);
+/// Returns the paths of the uploaded certificate, if the data directory has one. Does blocking file
+/// I/O.
+pub fn files(data_dir_path: &Path) -> Option<Files> {
+    let path = data_dir_path.join(FILE);
     path.exists().then(|| Files {
         certificate: path.clone(),
         key: path,
@@ -87,7 +88,7 @@ impl Uploads {
     ) -> Result<CertificateView, NodeError> {
         match self
             .configuration
-            .now()
+            .current()
             .certificate
             .as_ref()
             .map(|server_cert| &server_cert.origin)
@@ -108,18 +109,19 @@ impl Uploads {
         let (pem, view) = validate(certificate, key)
             .map_err(|error| Reason::Invalid.because(error.to_string()))?;
 
-        let what = format!(
+        let audit_text = format!(
             "uploads a certificate to {}: {}",
-            self.cluster.who.name, view.fingerprint
+            self.cluster.identity.name, view.fingerprint
         );
-        self.change(caller, what, move |path| {
-            data_dir::write_whole(path, pem.as_bytes())
+        self.change(caller, audit_text, move |path| {
+            data_dir::write_atomically(path, pem.as_bytes())
         })
         .await?;
         Ok(view)
     }
 
-    /// Goes back to the certificate from the cluster's authority.
+    /// Removes the uploaded certificate, so that the node serves the one from the cluster's CA
+    /// again.
     pub async fn remove(&self, caller: &Caller) -> Result<(), NodeError> {
         if !self.path.exists() {
             return Err(Reason::NotFound
@@ -131,7 +133,7 @@ impl Uploads {
             caller,
             format!(
                 "takes the uploaded certificate off {}",
-                self.cluster.who.name
+                self.cluster.identity.name
             ),
             |path| fs::remove_file(path),
         )
@@ -141,7 +143,7 @@ impl Uploads {
     async fn change(
         &self,
         caller: &Caller,
-        what: String,
+        audit_text: String,
         change: impl FnOnce(&Path) -> io::Result<()> + Send + 'static,
     ) -> Result<(), NodeError> {
         // The audit entry is written first, so that no change goes unrecorded.
@@ -149,14 +151,14 @@ impl Uploads {
             .submit_with_record(
                 caller,
                 AuditAction::ChangeCertificate,
-                what,
+                audit_text,
                 Command::NoteAccess,
             )
             .await?;
 
         let path = self.path.clone();
-        let doing = "storing the certificate";
-        worker::block_io(doing, move || change(&path)).await?;
+        let description = "storing the certificate";
+        worker::block_io(description, move || change(&path)).await?;
 
         self.configuration
             .reload(Reload::Certificate)
@@ -168,7 +170,7 @@ impl Uploads {
 /// Joins the uploaded files into one PEM text. Fails unless the key matches the certificate and the
 /// certificate is valid now.
 fn validate(certificate: &[u8], key: &[u8]) -> Result<(String, CertificateView), UploadError> {
-    // Every DER file begins with a SEQUENCE.
+    // Every DER file begins with 0x30, the tag of an ASN.1 SEQUENCE.
     if [certificate, key]
         .iter()
         .any(|file| file.first() == Some(&0x30))

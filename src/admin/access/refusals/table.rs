@@ -1,15 +1,15 @@
 //! Counts refused requests by code, token and bucket. The table holds only names that the cluster
 //! issued and valid bucket names, and no other text from a request.
 //!
-//! A group is one such combination. It "keeps failing" during a long streak of refusals that has
-//! not ended yet.
+//! A group is one combination of code, token and bucket. A group "keeps failing" while it is in a
+//! long, ongoing streak of refusals.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use ringfort_proto::control::fleets::Lapse;
+use ringfort_proto::control::fleets::DeviceRejection;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -29,10 +29,10 @@ use ringfort_runtime::cluster::queries::{DIAGNOSIS_TIMEOUT, Unanswered};
 #[derive(Debug, Clone)]
 pub enum PresentedCredential {
     /// No token: the caller is anonymous, has a session, or uses the control socket.
-    Nothing { is_authenticated: bool },
+    NoToken { is_authenticated: bool },
     /// The name of a valid token.
     Token(Arc<str>),
-    /// The hash of an invalid token, and the fleet that it claims as its issuer.
+    /// The hash of an invalid token, and the fleet that the token names as its issuer.
     Invalid([u8; 32], Option<Box<str>>),
 }
 
@@ -40,7 +40,7 @@ impl PresentedCredential {
     pub fn from_request(caller: Option<&Caller>, bearer: impl FnOnce() -> Option<String>) -> Self {
         match caller {
             Some(caller) if caller.via == Via::Token => Self::Token(Arc::clone(&caller.name)),
-            Some(caller) => Self::Nothing {
+            Some(caller) => Self::NoToken {
                 is_authenticated: caller.via != Via::Anonymous,
             },
             None => match bearer() {
@@ -48,7 +48,7 @@ impl PresentedCredential {
                     checksum::sha256(&[token.as_bytes()]),
                     jwt::issuer(&token).map(Box::from),
                 ),
-                None => Self::Nothing {
+                None => Self::NoToken {
                     is_authenticated: false,
                 },
             },
@@ -56,7 +56,7 @@ impl PresentedCredential {
     }
 }
 
-/// One group of refused requests.
+/// The refused requests that share one error code, token and bucket.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RefusalView {
     pub code: String,
@@ -65,11 +65,13 @@ pub struct RefusalView {
     pub token_state: TokenState,
     pub bucket: Option<String>,
     pub count: u64,
+    /// When the first of these requests was refused.
     #[schemars(transform = schema::time)]
     pub first: String,
+    /// When the last of these requests was refused.
     #[schemars(transform = schema::time)]
     pub last: String,
-    /// The address of the last request.
+    /// The client address of the last request.
     pub from: Option<IpAddr>,
     /// The route of the last request.
     #[serde(default)]
@@ -77,6 +79,7 @@ pub struct RefusalView {
     /// Why the last request was refused. It never quotes the request.
     #[serde(default)]
     pub reason: Option<String>,
+    /// Whether the group is in a long, ongoing streak of refusals.
     pub keeps_failing: bool,
     /// The machines that refused these requests.
     pub machines: Vec<String>,
@@ -85,7 +88,7 @@ pub struct RefusalView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "RefusedRequests")]
 pub struct RefusalsView {
-    /// The groups that keep failing come first, then the latest.
+    /// Groups with `keeps_failing` come first; otherwise the most recently refused come first.
     pub refused: Vec<RefusalView>,
     pub unanswered: Vec<Unanswered>,
 }
@@ -146,7 +149,7 @@ impl Refusals {
         credential: &PresentedCredential,
     ) -> (TokenState, Option<Arc<str>>) {
         match credential {
-            PresentedCredential::Nothing { .. } => (TokenState::None, None),
+            PresentedCredential::NoToken { .. } => (TokenState::None, None),
             PresentedCredential::Token(name) => (TokenState::Valid, Some(Arc::clone(name))),
             PresentedCredential::Invalid(hash, fleet) => {
                 self.identify_invalid(hash, fleet.as_deref())
@@ -163,15 +166,18 @@ impl Refusals {
         match (state.token_with_hash(hash), state.removed_token(hash)) {
             (Some((_, token)), _) => (TokenState::Expired, Some(token.name.as_str().into())),
             (None, Some(name)) => (TokenState::Removed, Some(name.into())),
-            (None, None) => match self.fleets.recognise(hash) {
-                Some((name, None | Some(Lapse::Blocked))) => (TokenState::Valid, Some(name)),
-                Some((name, Some(Lapse::Expired))) => (TokenState::Expired, Some(name)),
-                Some((name, Some(Lapse::Changed))) => (TokenState::Removed, Some(name)),
-                Some((_, Some(Lapse::TooEarly | Lapse::OtherSite))) | None => {
-                    let known = fleet.filter(|name| state.sections.fleets.contains_key(*name));
+            (None, None) => match self.fleets.identify_cached_token(hash) {
+                Some((name, None | Some(DeviceRejection::Blocked))) => {
+                    (TokenState::Valid, Some(name))
+                }
+                Some((name, Some(DeviceRejection::Expired))) => (TokenState::Expired, Some(name)),
+                Some((name, Some(DeviceRejection::Changed))) => (TokenState::Removed, Some(name)),
+                Some((_, Some(DeviceRejection::TooEarly | DeviceRejection::OtherSite))) | None => {
+                    let existing_fleet =
+                        fleet.filter(|name| state.sections.fleets.contains_key(*name));
                     (
                         TokenState::Unknown,
-                        known.map(|name| format!("{NAME_PREFIX}{name}").into()),
+                        existing_fleet.map(|name| format!("{NAME_PREFIX}{name}").into()),
                     )
                 }
             },
@@ -181,7 +187,7 @@ impl Refusals {
     pub fn record(&self, mut refusal: Refusal<'_>, credential: &PresentedCredential) {
         let state = self.control.state();
         let (token_state, token) = self.identify_token(credential);
-        // Only the table gets this reason. In the response it would reveal which fleets exist.
+        // Only the table records this reason. In the response, it would reveal which fleets exist.
         if matches!(credential, PresentedCredential::Invalid(_, Some(fleet)) if !state.sections.fleets.contains_key(&**fleet))
         {
             refusal.last.reason =
@@ -192,7 +198,7 @@ impl Refusals {
         let is_authenticated = matches!(
             credential,
             PresentedCredential::Token(_)
-                | PresentedCredential::Nothing {
+                | PresentedCredential::NoToken {
                     is_authenticated: true
                 }
         );
@@ -215,14 +221,15 @@ impl Refusals {
         self.table.lock().count(&group, refusal, requests, now);
     }
 
-    /// Counts a refusal before routing. `message` must quote nothing that the client sent.
+    /// Counts a refusal that happens before the request is routed. `message` must quote nothing
+    /// that the client sent.
     pub fn record_connection(&self, code: &'static str, message: &str, from: Option<IpAddr>) {
         let anonymous = PresentedCredential::from_request(None, || None);
         self.record(Refusal::of_connection(code, message, from), &anonymous);
     }
 
-    /// Returns this node's groups of refusals. `include` selects groups by whether they keep
-    /// failing.
+    /// Returns this node's groups of refusals. `include` is called with whether a group keeps
+    /// failing, and returns whether to include the group.
     fn rows(&self, include: impl Fn(bool) -> bool) -> Vec<RefusalView> {
         let table = self.table.lock();
         let steady_ms = SteadyTime::now().as_millis();
@@ -247,7 +254,7 @@ impl Refusals {
                     .map(|(method, path)| format!("{method} {path}")),
                 reason: row.last.reason.as_ref().map(message::without_outcome),
                 keeps_failing,
-                machines: vec![self.cluster.who.name.clone()],
+                machines: vec![self.cluster.identity.name.clone()],
             })
         };
         table.rows.iter().filter_map(view).collect()
@@ -282,14 +289,14 @@ impl Refusals {
                 row.bucket.clone(),
             );
             match groups.get_mut(&key) {
-                Some(known) => known.merge(row),
+                Some(merged_row) => merged_row.merge(row),
                 None => drop(groups.insert(key, row)),
             }
         }
 
         let mut refused = Vec::from_iter(groups.into_values());
-        sort::by(&mut refused, |one, other| {
-            (other.keeps_failing, &other.last).cmp(&(one.keeps_failing, &one.last))
+        sort::by(&mut refused, |left, right| {
+            (right.keeps_failing, &right.last).cmp(&(left.keeps_failing, &left.last))
         });
         refused.truncate(GROUPS_MAX);
         RefusalsView {
@@ -298,14 +305,14 @@ impl Refusals {
         }
     }
 
-    /// Renders the table for `/metrics`. The names of tokens and buckets have no character that a
-    /// label must escape.
+    /// Renders the table for `/metrics`. Names of tokens and buckets need no escaping, because they
+    /// cannot contain a character that is special in a Prometheus label.
     pub fn render_prometheus(&self) -> String {
         const NAME: &str = "ringfort_refused_total";
         let mut text = format!(
             "# HELP {NAME} Refused requests, by code, token and bucket.\n# TYPE {NAME} counter\n"
         );
-        let mut line = |code: &str, token: &str, state: &str, bucket: &str, count: u64| {
+        let mut write_line = |code: &str, token: &str, state: &str, bucket: &str, count: u64| {
             let labels = format!(
                 "code=\"{code}\",token=\"{token}\",token_state=\"{state}\",bucket=\"{bucket}\""
             );
@@ -321,7 +328,7 @@ impl Refusals {
             ..
         } in self.local_refusal_rows()
         {
-            line(
+            write_line(
                 &code,
                 &token.unwrap_or_default(),
                 token_state.name(),
@@ -329,7 +336,7 @@ impl Refusals {
                 count,
             );
         }
-        line(
+        write_line(
             "other",
             "",
             TokenState::None.name(),

@@ -1,5 +1,6 @@
-//! The claim code creates the first user. Only the owner of the process and readers of its terminal
-//! or journal can see it. It lives in memory and expires once a user exists.
+//! The claim code lets a person create the cluster's first user. Only the owner of the process and
+//! readers of its terminal or system log can see the code. It is held in memory only, and expires
+//! once a user exists.
 
 use crate::access::Access;
 use ringfort_base::checksum;
@@ -7,13 +8,13 @@ use ringfort_base::redact::Redacted;
 use ringfort_runtime::caller::random_secret;
 use ringfort_runtime::error::NodeError;
 
-/// The account under which wrong codes are throttled. It is not a valid user name.
+/// The account name under which wrong claim codes are throttled. No user can have this name.
 pub(super) const THROTTLED_AS: &str = "<claim>";
 
-/// The symbols of a code. It omits those that are easily confused: I and 1, O and 0.
+/// The symbols of a claim code, without those that are easily confused: I and 1, O and 0.
 const ALPHABET: &[u8; 32] = b"ABCDEFGHJKLMNPQRSTUVWXYZ23456789";
 /// The length of a code. Each symbol has 5 random bits, which makes 80 in total.
-const SYMBOLS: usize = 16;
+const SYMBOLS_PER_CODE: usize = 16;
 /// A code is split into groups so that it is easy to read aloud.
 const SYMBOLS_PER_GROUP: usize = 4;
 
@@ -32,7 +33,7 @@ impl Claim {
             )
         };
 
-        let symbols: Vec<char> = random.iter().take(SYMBOLS).map(symbol).collect();
+        let symbols: Vec<char> = random.iter().take(SYMBOLS_PER_CODE).map(symbol).collect();
         let groups: Vec<String> = symbols
             .chunks(SYMBOLS_PER_GROUP)
             .map(|group| group.iter().collect())
@@ -42,9 +43,9 @@ impl Claim {
         }
     }
 
-    fn matches(&self, given: &str) -> bool {
+    fn matches(&self, entered_code: &str) -> bool {
         // Compare hashes, so that timing reveals nothing about the code.
-        normalized_hash(given) == normalized_hash(self.code.reveal())
+        normalized_hash(entered_code) == normalized_hash(self.code.reveal())
     }
 }
 
@@ -60,16 +61,16 @@ impl Access {
         self.control.state().users.is_empty()
     }
 
-    /// The claim code, in four groups of four. It stays the same until it is used. `None` once a
-    /// user exists.
+    /// The claim code, in four groups of four symbols. It stays the same until it is used. `None`
+    /// once a user exists.
     pub fn claim_code(&self) -> Result<Option<Redacted<String>>, NodeError> {
         if !self.is_unclaimed() {
             return Ok(None);
         }
 
-        let fresh = Claim::new(&random_secret()?);
+        let new_claim = Claim::new(&random_secret()?);
         let mut claim = self.claim.lock();
-        Ok(Some(claim.get_or_insert(fresh).code.clone()))
+        Ok(Some(claim.get_or_insert(new_claim).code.clone()))
     }
 
     /// Logs the code, for whoever started this process to read in the terminal or the service
@@ -79,7 +80,7 @@ impl Access {
             Ok(Some(code)) => {
                 let page = self
                     .addresses
-                    .first_to_open()
+                    .display_url()
                     .map(|address| format!("{address}/"))
                     .unwrap_or_default();
                 tracing::info!(
@@ -109,7 +110,7 @@ mod tests {
     use super::Claim;
 
     #[test]
-    fn a_code_is_readable_and_forgives_how_it_is_typed() {
+    fn a_code_is_readable_and_matches_regardless_of_case_and_separators() {
         let random = std::array::from_fn(|i| u8::try_from(i * 11 % 256).unwrap());
         let claim = Claim::new(&random);
         let code = claim.code.reveal();
@@ -117,34 +118,34 @@ mod tests {
         assert!(groups.len() == 4, "{code}");
         assert!(groups.iter().all(|group| group.len() == 4), "{code}");
         assert!(!code.contains(['I', 'O', '0', '1']));
-        for given in [
+        for entered_code in [
             code.clone(),
             code.to_lowercase(),
             code.replace('-', ""),
             code.replace('-', " "),
         ] {
-            assert!(claim.matches(&given), "{given}");
+            assert!(claim.matches(&entered_code), "{entered_code}");
         }
-        for given in [
+        for entered_code in [
             "",
             "-",
             "AAAA-AAAA-AAAA-AAAA",
             &code[1..],
             &format!("{code}A"),
         ] {
-            assert!(!claim.matches(given), "{given}");
+            assert!(!claim.matches(entered_code), "{entered_code}");
         }
     }
 
     #[test]
-    fn every_symbol_is_as_likely() {
-        let mut seen = std::collections::BTreeMap::new();
+    fn all_symbols_are_equally_likely() {
+        let mut count_by_code = std::collections::BTreeMap::new();
         for byte in 0..=255 {
-            *seen
+            *count_by_code
                 .entry(Claim::new(&[byte; 32]).code.reveal().clone())
                 .or_insert(0) += 1;
         }
-        assert!(seen.len() == 32);
-        assert!(seen.values().all(|count| *count == 8));
+        assert!(count_by_code.len() == 32);
+        assert!(count_by_code.values().all(|count| *count == 8));
     }
 }

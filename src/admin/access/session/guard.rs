@@ -14,27 +14,28 @@ use ringfort_proto::access::throttle::{Key, Rule, Throttle};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::worker::{Wake, Worker};
 
-/// Failures per account and address before waits begin. They allow for typing mistakes.
-const SIGN_IN_FREE_PER_ACCOUNT: u32 = 5;
-/// The longest wait for one account from one address: about 300 guesses a day.
+/// Failures allowed per account and IP address before throttling begins, to allow for typos.
+const UNTHROTTLED_FAILURES_PER_ACCOUNT: u32 = 5;
+/// The longest wait between attempts on one account from one address. It allows about 300 guesses a
+/// day.
 const SIGN_IN_WAIT_PER_ACCOUNT_MAX: Duration = Duration::from_secs(300);
-/// Failures per address before waits begin. Several people may share an address.
-const SIGN_IN_FREE_PER_ADDRESS: u32 = 20;
+/// Failures allowed per IP address before throttling begins. Several people may share an address.
+const UNTHROTTLED_FAILURES_PER_ADDRESS: u32 = 20;
 /// The longest wait for one address. It is short, because other people may share the address.
 const SIGN_IN_WAIT_PER_ADDRESS_MAX: Duration = Duration::from_secs(60);
 /// The first wait; each further failure doubles it.
 const SIGN_IN_WAIT_FIRST: Duration = Duration::from_secs(1);
-/// Failures are forgotten after this long without another. It exceeds every wait.
-const SIGN_IN_FORGET: Duration = Duration::from_secs(1800);
-/// Limit on throttle records, about 2 MiB. Beyond it the least recently seen is evicted.
+/// Failures are forgotten after this long without a new failure. This is longer than any wait.
+const SIGN_IN_FORGET_AFTER: Duration = Duration::from_secs(1800);
+/// Limit on throttle records, about 2 MiB. Beyond it, the least recently used record is evicted.
 const SIGN_IN_RECORDS_MAX: usize = 20_000;
-/// The audit log gets at most one entry per account and address in this time. The next entry counts
-/// the rest.
+/// The audit log gets at most one entry per account and address in this interval. Further failures
+/// are counted in the next entry.
 const AUDIT_FAILURES_EVERY: Duration = Duration::from_secs(60);
 /// How often pending failures are checked. It bounds the extra delay of their audit entry.
 const AUDIT_CHECK_EVERY: Duration = Duration::from_secs(1);
-/// The most pairs of account and address that get their own audit entry. The rest share one, so
-/// that nobody can flood the audit log.
+/// The most pairs of account and address that get their own audit entry. All further pairs share
+/// one entry, so that nobody can flood the audit log.
 const AUDIT_FAILURE_GROUPS_MAX: usize = 8;
 
 /// An attempt that the throttle allowed.
@@ -43,34 +44,38 @@ pub struct Attempt {
     address: Key,
 }
 
-/// A group of failures in the audit log: the account or method, and the address.
+/// What the failures of one audit entry have in common: the account or sign-in method, and the
+/// address.
 type FailureGroup = (String, Option<IpAddr>);
 
 /// Throttles sign-in attempts, and batches their failures for the audit log.
 pub struct Guard {
     secret: HmacKey,
     throttle: Throttle,
-    /// Failures not yet in the audit log, by group. Those of groups that did not fit are counted in
-    /// `others`. Both stay until the log has them.
+    /// Counts of the failures that are not yet in the audit log, by group. A count stays until the
+    /// audit log has recorded it.
     pending: BTreeMap<FailureGroup, u64>,
-    others: u64,
+    /// The pending failures of the groups that did not fit into `pending`.
+    overflow_count: u64,
     last_audit_ms: u64,
 }
 
 impl Guard {
-    /// `secret` keys the hashes, so that an attacker cannot target a record.
+    /// `secret` is the key for hashing accounts and addresses, so that an attacker cannot target a
+    /// particular throttle record.
     pub fn new(secret: &[u8; 32]) -> Self {
-        let throttle = Throttle::new(SIGN_IN_RECORDS_MAX, time::millis(SIGN_IN_FORGET));
+        let throttle = Throttle::new(SIGN_IN_RECORDS_MAX, time::millis(SIGN_IN_FORGET_AFTER));
         Self {
             secret: HmacKey::new(secret),
             throttle,
             pending: BTreeMap::new(),
-            others: 0,
+            overflow_count: 0,
             last_audit_ms: 0,
         }
     }
 
-    /// Allows an attempt, unless the address or the account from that address has to wait.
+    /// Allows an attempt, unless the address is throttled, or the account is throttled for that
+    /// address.
     pub fn begin(
         &mut self,
         account: &str,
@@ -87,22 +92,28 @@ impl Guard {
 
         let first_ms = time::millis(SIGN_IN_WAIT_FIRST);
         let rule = |free, max| Rule {
-            free,
-            first_ms,
-            max_ms: time::millis(max),
+            free_failures: free,
+            first_wait_ms: first_ms,
+            wait_ms_max: time::millis(max),
         };
         let keys = [
             (
                 attempt.account,
-                rule(SIGN_IN_FREE_PER_ACCOUNT, SIGN_IN_WAIT_PER_ACCOUNT_MAX),
+                rule(
+                    UNTHROTTLED_FAILURES_PER_ACCOUNT,
+                    SIGN_IN_WAIT_PER_ACCOUNT_MAX,
+                ),
             ),
             (
                 attempt.address,
-                rule(SIGN_IN_FREE_PER_ADDRESS, SIGN_IN_WAIT_PER_ADDRESS_MAX),
+                rule(
+                    UNTHROTTLED_FAILURES_PER_ADDRESS,
+                    SIGN_IN_WAIT_PER_ADDRESS_MAX,
+                ),
             ),
         ];
 
-        match self.throttle.begin(&keys, now_ms) {
+        match self.throttle.begin_attempt(&keys, now_ms) {
             Ok(()) => Ok(attempt),
             Err(wait) => Err(SignInError::TooMany {
                 retry_after_s: u32::try_from(wait.ms.div_ceil(1000)).unwrap_or(u32::MAX),
@@ -110,33 +121,34 @@ impl Guard {
         }
     }
 
-    /// Clears the failures of the account at this address, and takes the attempt off the address's
-    /// count.
+    /// Clears the failures of the account at this address, and subtracts the attempt from the
+    /// address's failure count.
     pub fn succeeded(&mut self, attempt: &Attempt) {
         self.throttle.forget(&attempt.account);
         self.throttle.take_back(&attempt.address);
     }
 
-    /// Takes back an attempt whose secret was never checked.
+    /// Stops counting an attempt as a failure, because its credential was never checked.
     pub fn cancel(&mut self, attempt: &Attempt) {
         self.throttle.take_back(&attempt.account);
         self.throttle.take_back(&attempt.address);
     }
 
-    fn count(&mut self, failed: FailureGroup) {
+    fn count(&mut self, group: FailureGroup) {
         let has_room = self.pending.len() < AUDIT_FAILURE_GROUPS_MAX;
-        match self.pending.get_mut(&failed) {
+        match self.pending.get_mut(&group) {
             Some(count) => *count += 1,
             None if has_room => {
-                self.pending.insert(failed, 1);
+                self.pending.insert(group, 1);
             }
-            None => self.others += 1,
+            None => self.overflow_count += 1,
         }
     }
 
-    /// The audit entries that are due, at most once per [`AUDIT_FAILURES_EVERY`].
+    /// Returns the audit entries that are due, at most once per [`AUDIT_FAILURES_EVERY`]. The entry
+    /// without a group holds the overflow count.
     fn due_entries(&mut self, now_ms: u64) -> Vec<(Option<FailureGroup>, u64)> {
-        let is_empty = self.pending.is_empty() && self.others == 0;
+        let is_empty = self.pending.is_empty() && self.overflow_count == 0;
         let is_too_soon = self.last_audit_ms != 0
             && now_ms < self.last_audit_ms + time::millis(AUDIT_FAILURES_EVERY);
         if is_empty || is_too_soon {
@@ -147,31 +159,34 @@ impl Guard {
         let grouped = self
             .pending
             .iter()
-            .map(|(failed, count)| (Some(failed.clone()), *count));
+            .map(|(group, count)| (Some(group.clone()), *count));
         grouped
-            .chain((self.others > 0).then_some((None, self.others)))
+            .chain((self.overflow_count > 0).then_some((None, self.overflow_count)))
             .collect()
     }
 
     /// Subtracts failures that the audit log has recorded.
-    fn mark_recorded(&mut self, failed: Option<&FailureGroup>, count: u64) {
-        let Some(failed) = failed else {
-            self.others = self.others.saturating_sub(count);
+    fn mark_recorded(&mut self, group: Option<&FailureGroup>, count: u64) {
+        let Some(group) = group else {
+            self.overflow_count = self.overflow_count.saturating_sub(count);
             return;
         };
-        if let Some(left) = self.pending.get_mut(failed) {
-            *left = left.saturating_sub(count);
-            if *left == 0 {
-                self.pending.remove(failed);
+        if let Some(remaining) = self.pending.get_mut(group) {
+            *remaining = remaining.saturating_sub(count);
+            if *remaining == 0 {
+                self.pending.remove(group);
             }
         }
     }
 }
 
 /// The address and text of an audit entry.
-fn describe(failed: Option<&FailureGroup>, count: u64) -> (Option<IpAddr>, String) {
-    match failed {
-        Some((how, from)) => (*from, format!("{count} failed to sign in {how}")),
+fn describe(group: Option<&FailureGroup>, count: u64) -> (Option<IpAddr>, String) {
+    match group {
+        Some((account_or_method, from)) => (
+            *from,
+            format!("{count} failed to sign in {account_or_method}"),
+        ),
         None => (
             None,
             format!("{count} failed to sign in as others or from other addresses"),
@@ -189,8 +204,8 @@ fn network(from: Option<IpAddr>) -> [u8; 17] {
     };
 
     let mut bytes = [kind; 17];
-    for (to, from) in bytes.iter_mut().skip(1).zip(bits.to_be_bytes()) {
-        *to = from;
+    for (target, byte) in bytes.iter_mut().skip(1).zip(bits.to_be_bytes()) {
+        *target = byte;
     }
     bytes
 }
@@ -206,8 +221,9 @@ impl Access {
 
     /// Counts a failure and records it in the audit log, at once or within a minute.
     pub(super) async fn record_failure(&self, account: &str, from: Option<IpAddr>) {
-        // The given name may be a password, so it is logged only if such a user exists.
-        let how = match account {
+        // A person may have typed a password into the name field, so the name is logged only if
+        // such a user exists.
+        let account_or_method = match account {
             claim::THROTTLED_AS => "with a claim code".to_owned(),
             link::THROTTLED_AS => "with a one-time link".to_owned(),
             super::sign_on::THROTTLED_AS => "with single sign-on".to_owned(),
@@ -215,22 +231,22 @@ impl Access {
             _unknown => "as nobody of this cluster".to_owned(),
         };
 
-        self.guard.lock().count((how, from));
+        self.guard.lock().count((account_or_method, from));
         self.audit_failures().await;
     }
 
-    /// Writes the pending failures to the audit log. If that fails or is cancelled, they are
+    /// Writes the pending failures to the audit log. If a write fails or is cancelled, it is
     /// retried in a minute.
     pub(crate) async fn audit_failures(&self) {
-        let lines = self.guard.lock().due_entries(self.steady_ms());
-        for (failed, count) in lines {
-            let (from, what) = describe(failed.as_ref(), count);
+        let entries = self.guard.lock().due_entries(self.steady_ms());
+        for (group, count) in entries {
+            let (from, audit_text) = describe(group.as_ref(), count);
             match self
                 .control
-                .record_audit(&Caller::anonymous(from), AuditAction::Session, what)
+                .record_audit(&Caller::anonymous(from), AuditAction::Session, audit_text)
                 .await
             {
-                Ok(()) => self.guard.lock().mark_recorded(failed.as_ref(), count),
+                Ok(()) => self.guard.lock().mark_recorded(group.as_ref(), count),
                 Err(error) => {
                     tracing::warn!(%error, "failed sign-ins could not be audited");
                     ringfort_runtime::worker::record_error(&error);
@@ -240,7 +256,7 @@ impl Access {
     }
 
     fn steady_ms(&self) -> u64 {
-        time::millis(time::mono().saturating_duration_since(self.cluster.started))
+        time::millis(time::mono().saturating_duration_since(self.cluster.started_at))
     }
 }
 
@@ -267,15 +283,15 @@ mod tests {
     /// Takes the due entries and marks them as recorded.
     fn record_due(guard: &mut Guard, now_ms: u64) -> Vec<String> {
         let mut lines = Vec::new();
-        for (failed, count) in guard.due_entries(now_ms) {
-            guard.mark_recorded(failed.as_ref(), count);
-            lines.push(describe(failed.as_ref(), count).1);
+        for (group, count) in guard.due_entries(now_ms) {
+            guard.mark_recorded(group.as_ref(), count);
+            lines.push(describe(group.as_ref(), count).1);
         }
         lines
     }
 
     #[test]
-    fn a_network_of_one_customer_counts_as_one_address() {
+    fn an_ipv6_64_network_counts_as_one_address() {
         assert_eq!(network(ip("2001:db8::1")), network(ip("2001:db8::ffff:1")));
         assert_ne!(network(ip("2001:db8::1")), network(ip("2001:db8:0:1::1")));
         assert_eq!(network(ip("::ffff:10.0.0.1")), network(ip("10.0.0.1")));
@@ -284,26 +300,26 @@ mod tests {
     }
 
     #[test]
-    fn one_address_does_not_hold_up_another_and_one_account_not_the_others() {
+    fn throttling_is_per_address_and_per_account() {
         let mut guard = Guard::new(&[7; 32]);
-        let mut taken = 0;
+        let mut allowed_attempts = 0;
         for _ in 0..1000 {
             if guard.begin("admin", ip("10.0.0.1"), 0).is_ok() {
-                taken += 1;
+                allowed_attempts += 1;
             }
         }
-        assert_eq!(taken, 6);
+        assert_eq!(allowed_attempts, 6);
         assert!(guard.begin("admin", ip("10.0.0.2"), 0).is_ok());
-        let others = (0..1000)
+        let allowed_for_other_accounts = (0..1000)
             .filter(|i| guard.begin(&format!("user {i}"), ip("10.0.0.1"), 0).is_ok())
             .count();
-        assert_eq!(others, 21 - 6);
+        assert_eq!(allowed_for_other_accounts, 21 - 6);
         assert!(guard.begin("someone", ip("10.0.0.1"), 0).is_err());
         assert!(guard.begin("someone", ip("10.0.0.2"), 0).is_ok());
     }
 
     #[test]
-    fn however_many_fail_the_audit_gets_a_few_lines_a_minute_that_count_them_all() {
+    fn many_failures_give_a_few_audit_entries_per_minute_that_count_them_all() {
         let mut guard = Guard::new(&[7; 32]);
         for round in 0..500_u32 {
             guard.count(("as `ann`".to_owned(), ip("10.0.0.1")));
@@ -333,14 +349,20 @@ mod tests {
             guard.count(("as nobody".to_owned(), Some(IpAddr::V4(round.into()))));
             guard.count(ann());
         }
-        let refused = guard.due_entries(5);
-        assert_eq!(refused.iter().map(|(_, count)| count).sum::<u64>(), 40);
+        let unrecorded_entries = guard.due_entries(5);
+        assert_eq!(
+            unrecorded_entries
+                .iter()
+                .map(|(_, count)| count)
+                .sum::<u64>(),
+            40
+        );
         // Meanwhile another failure arrives, and one of the entries is recorded after all.
         guard.count(ann());
         guard.mark_recorded(Some(&ann()), 20);
         assert!(guard.due_entries(6).is_empty(), "not before its time");
-        let again = guard.due_entries(60_005);
-        assert_eq!(again.iter().map(|(_, count)| count).sum::<u64>(), 21);
-        assert!(again.contains(&(Some(ann()), 1)), "{again:?}");
+        let due_again = guard.due_entries(60_005);
+        assert_eq!(due_again.iter().map(|(_, count)| count).sum::<u64>(), 21);
+        assert!(due_again.contains(&(Some(ann()), 1)), "{due_again:?}");
     }
 }

@@ -1,5 +1,6 @@
-//! One-time sign-in links. An admin creates one for a user, and whoever opens it first is signed in
-//! as that user. Only their hashes are kept, in memory, so a restart invalidates them.
+//! One-time sign-in links. An admin creates a link for a user, and whoever opens it first is signed
+//! in as that user. Only hashes of the links are stored, and only in memory, so a restart
+//! invalidates them.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -10,7 +11,7 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_base::{checksum, codec};
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::control::maker::IssuingAdmin;
-use ringfort_proto::control::sign_on::basis_of_rights;
+use ringfort_proto::control::sign_on::oidc_settings_snapshot;
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::refusal::Refused;
 use ringfort_proto::resource::ResourceKind;
@@ -20,14 +21,14 @@ use ringfort_runtime::error::NodeError;
 /// Limit on unused links. Only admins create them.
 const SIGN_IN_LINKS_MAX: usize = 64;
 
-/// The account under which wrong codes are throttled. It is not a valid user name.
+/// The account name under which wrong link codes are throttled. No user can have this name.
 pub(super) const THROTTLED_AS: &str = "<link>";
 
 pub(super) struct Link {
     pub user: String,
     /// The user's password hash when the link was made.
     pub password_hash: String,
-    /// Distinguishes the user from a later one with the same name.
+    /// When the user was created. Distinguishes the user from a later user with the same name.
     user_made_ms: u64,
     basis_of_rights: String,
     issuer: IssuingAdmin,
@@ -43,7 +44,7 @@ impl Link {
             && user.is_some_and(|user| {
                 user.made_ms == self.user_made_ms && user.password_hash == self.password_hash
             })
-            && user.is_some_and(|user| basis_of_rights(state, user) == self.basis_of_rights)
+            && user.is_some_and(|user| oidc_settings_snapshot(state, user) == self.basis_of_rights)
             && self
                 .issuer
                 .still_authorizes(state, WallTime::now().as_millis())
@@ -63,7 +64,8 @@ pub struct SignInLink {
 }
 
 impl Access {
-    /// Creates a one-time link for a user. Fails with [`Refused::Full`] if too many are unused.
+    /// Creates a one-time link for a user. Fails with [`Refused::Full`] if too many unused links
+    /// exist.
     pub async fn make_link(
         &self,
         caller: &Caller,
@@ -72,17 +74,17 @@ impl Access {
     ) -> Result<SignInLink, NodeError> {
         self.control.group.catch_up().await?;
         let state = self.control.state();
-        let known = state
+        let user_record = state
             .users
             .get(user)
             .ok_or_else(|| NodeError::not_found("user", user))?;
 
         let link = Link {
             user: user.to_owned(),
-            password_hash: known.password_hash.clone(),
-            user_made_ms: known.made_ms,
-            basis_of_rights: basis_of_rights(&state, known),
-            issuer: caller.as_maker(&state)?,
+            password_hash: user_record.password_hash.clone(),
+            user_made_ms: user_record.made_ms,
+            basis_of_rights: oidc_settings_snapshot(&state, user_record),
+            issuer: caller.as_issuing_admin(&state)?,
             deadline: time::mono() + ttl,
         };
         let code = codec::base64url(&random_secret()?);
@@ -100,12 +102,12 @@ impl Access {
             links.0.insert(checksum::sha256(&[code.as_bytes()]), link);
         }
 
-        let what = format!("makes a one-time sign-in link for user `{user}`");
+        let audit_text = format!("makes a one-time sign-in link for user `{user}`");
         self.control
             .submit_with_record(
                 caller,
                 AuditAction::Grant.on(ResourceKind::User, user),
-                what,
+                audit_text,
                 Command::NoteAccess,
             )
             .await?;

@@ -23,7 +23,7 @@ use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::control::sign_on;
 use ringfort_proto::control::{Command, User};
-use ringfort_proto::privacy::private;
+use ringfort_proto::privacy::mark_private;
 use ringfort_proto::refusal::Refused;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::caller::{Caller, random_secret};
@@ -38,12 +38,13 @@ use ringfort_runtime::worker;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
 
 pub const CALLBACK: &str = "/sign-in/oidc/callback";
-/// The account under which failures are throttled. It is not a valid user name.
+/// The account name under which failed single sign-ons are throttled. No user can have this name.
 pub(super) const THROTTLED_AS: &str = "<sign-on>";
 /// How long a discovery result is reused. Anybody can begin a sign-in, so this limits the requests
 /// to the provider.
 const DISCOVERY_TTL: Duration = Duration::from_secs(5);
-/// The most requests that may wait for the provider. More would take the request slots of devices.
+/// The most sign-in requests that may wait for the provider at once. More would use up the request
+/// slots that devices need.
 const CONCURRENT_REQUESTS_MAX: usize = 16;
 /// The time between two checks of the provider: while it works, and while it fails.
 const CHECK_EVERY: [Duration; 2] = [Duration::from_secs(300), Duration::from_secs(30)];
@@ -59,7 +60,7 @@ pub struct Flow {
 }
 
 impl Flow {
-    /// `base` is where the browser finds the console.
+    /// `base` is the console's base URL as the browser sees it.
     pub fn new(base: &str, next: &str) -> Result<Self, NodeError> {
         Ok(Self {
             secret: random_secret()?,
@@ -78,13 +79,13 @@ impl Flow {
 
     /// The `state` parameter, which the provider sends back with the browser.
     pub fn state(&self) -> String {
-        let [state, ..] = self.proofs();
+        let [state, ..] = self.derived_values();
         state
     }
 
-    /// Derives the state, the nonce and the PKCE verifier. The cookie cannot be reconstructed from
-    /// the first two (OpenID Connect Core, 15.5.2).
-    fn proofs(&self) -> [String; 3] {
+    /// Derives the state, the nonce and the PKCE verifier from the flow's secret. The cookie cannot
+    /// be reconstructed from the state and the nonce (OpenID Connect Core, 15.5.2).
+    fn derived_values(&self) -> [String; 3] {
         ["state", "nonce", "verifier"]
             .map(|name| codec::base64url(&checksum::sha256(&[&self.secret, name.as_bytes()])))
     }
@@ -109,7 +110,8 @@ pub enum SignOnTestError {
     /// The token endpoint fails, or refuses the client.
     #[error("{why}")]
     TokenEndpoint { why: String },
-    /// The provider refuses the client, but the test had to make up its redirect URI.
+    /// The provider refuses the client, but the cause may be the placeholder redirect URI that the
+    /// test had to use.
     #[error(
         "{why}. If they are right, it may refuse the test's redirect URI; sign in once on this machine"
     )]
@@ -129,10 +131,10 @@ pub struct SignOn {
     permits: Semaphore,
     last_discovery: Mutex<Option<Discovery>>,
     failure: Mutex<Option<String>>,
-    /// The redirect URI of the last sign-in, for the test.
+    /// The redirect URI of the last sign-in, which the test of the settings reuses.
     last_callback: Mutex<Option<String>>,
-    accepted: AtomicU64,
-    failed: AtomicU64,
+    accepted_count: AtomicU64,
+    failed_count: AtomicU64,
 }
 
 impl SignOn {
@@ -145,18 +147,18 @@ impl SignOn {
             last_discovery: Mutex::default(),
             failure: Mutex::default(),
             last_callback: Mutex::default(),
-            accepted: AtomicU64::new(0),
-            failed: AtomicU64::new(0),
+            accepted_count: AtomicU64::new(0),
+            failed_count: AtomicU64::new(0),
         }
     }
 
     pub fn is_set_up(&self) -> bool {
-        self.configuration.now().sign_on.is_some()
+        self.configuration.current().sign_on.is_some()
     }
 
-    /// The provider's addresses, as far as they are known.
+    /// The issuer's URL, and the provider's other URLs if the last discovery succeeded.
     pub fn urls(&self) -> Vec<String> {
-        let Some(options) = self.configuration.now().sign_on.clone() else {
+        let Some(options) = self.configuration.current().sign_on.clone() else {
             return Vec::new();
         };
         let discovered = self
@@ -172,7 +174,7 @@ impl SignOn {
     }
 
     async fn discover(&self) -> Result<Arc<Provider>, Arc<ProviderError>> {
-        let provider = Box::pin(Provider::discover(self.configuration.now()))
+        let provider = Box::pin(Provider::discover(self.configuration.current()))
             .await
             .map(Arc::new)
             .map_err(Arc::new);
@@ -192,7 +194,7 @@ impl SignOn {
             .last_discovery
             .lock()
             .clone()
-            .filter(|(at, _)| at.elapsed() < DISCOVERY_TTL);
+            .filter(|(discovered_at, _)| discovered_at.elapsed() < DISCOVERY_TTL);
         let provider = if let Some((_, provider)) = cached {
             provider
         } else {
@@ -201,12 +203,12 @@ impl SignOn {
 
         provider
             .map_err(ProviderFailure::from)
-            .and_then(|it| it.sign_in_url(flow))
+            .and_then(|provider| provider.sign_in_url(flow))
             .map_err(|failure| self.report_failure(failure))
     }
 
-    /// Completes a sign-in when the browser returns. `flow` is `None` if the browser has no cookie
-    /// for it.
+    /// Completes a sign-in when the browser returns from the provider. `flow` is `None` if the
+    /// browser sent no flow cookie.
     pub async fn finish(
         &self,
         flow: Option<&Flow>,
@@ -219,11 +221,12 @@ impl SignOn {
             .try_acquire()
             .map_err(|_full| NodeError::Busy)?;
 
-        // Any web page can cause a wrong state, so that must not count against the address.
-        let wrong =
+        // Any web page can make a browser send a wrong `state`, so check it before the attempt
+        // counts against the client's address.
+        let wrong_state_reason =
             "the state is wrong: this browser did not begin the sign-in, or it took too long";
         let flow = flow.filter(|flow| Some(flow.state()) == params.state);
-        let flow = flow.ok_or_else(|| SignInError::Refused(wrong.to_owned()))?;
+        let flow = flow.ok_or_else(|| SignInError::Refused(wrong_state_reason.to_owned()))?;
 
         let attempt = self.access.attempt(THROTTLED_AS, from)?;
         let session = match Box::pin(self.identify(flow, params)).await {
@@ -235,10 +238,10 @@ impl SignOn {
         };
 
         if session.is_ok() {
-            self.accepted.fetch_add(1, Ordering::Relaxed);
+            self.accepted_count.fetch_add(1, Ordering::Relaxed);
             self.access.guard.lock().succeeded(&attempt);
         } else {
-            self.failed.fetch_add(1, Ordering::Relaxed);
+            self.failed_count.fetch_add(1, Ordering::Relaxed);
             if matches!(session, Err(SignInError::ProviderFails)) {
                 self.access.guard.lock().cancel(&attempt);
             }
@@ -248,7 +251,7 @@ impl SignOn {
     }
 
     /// Logs a failure and turns it into the error for the user. Only admins learn why the provider
-    /// fails, because the reason names servers of the site.
+    /// fails, because the reason names the customer's servers.
     fn report_failure(&self, failure: ProviderFailure) -> SignInError {
         match failure {
             ProviderFailure::Refused(why) => {
@@ -266,13 +269,15 @@ impl SignOn {
         }
     }
 
-    /// A restored copy contacts the provider only when somebody signs in.
-    fn is_checked(&self) -> bool {
-        let settings = self.configuration.now();
+    /// Whether the provider is checked periodically. A cluster that is a restored copy contacts the
+    /// provider only when somebody signs in.
+    fn is_monitored(&self) -> bool {
+        let settings = self.configuration.current();
         settings.sign_on.is_some() && settings.after_promotion.is_none()
     }
 
-    /// Sets or clears the failure that the alarm reports, and logs the start of a failure.
+    /// Sets or clears the failure that the alarm reports. Logs a warning when the provider starts
+    /// to fail.
     fn set_provider_failure(&self, failure: Option<String>) {
         let failure = if failure.is_some() && self.is_set_up() {
             failure
@@ -302,7 +307,7 @@ impl SignOn {
                 params.error.unwrap_or_default()
             ));
             tracing::info!(
-                error = private(&error),
+                error = mark_private(&error),
                 "the provider has refused a sign-in"
             );
             return Err(refused(&format!(
@@ -310,7 +315,8 @@ impl SignOn {
             )));
         };
 
-        // Each sign-in reads the keys, so a new one works at once and a withdrawn one does not.
+        // Each sign-in fetches the provider's signing keys again, so that a new key works at once
+        // and a withdrawn key stops working at once.
         let provider = self.discover().await?;
         // Checking the issuer prevents mix-up attacks (RFC 9207).
         if params
@@ -339,15 +345,16 @@ impl SignOn {
             .await
             .map_err(NodeError::from)?;
         let state = self.control.state();
-        let mark = sign_on::mark(&options.issuer, &person.subject);
-        let name = sign_on::user_name(&state, &mark, &person.name);
+        let identity_marker = sign_on::identity_hash(&options.issuer, &person.subject);
+        let name = sign_on::user_name(&state, &identity_marker, &person.name);
         let name =
             name.ok_or_else(|| SignInError::Refused("another user has your name".to_owned()))?;
         let caller = sign_in_caller(&name, from);
 
         let groups = match &person.groups {
             Ok(groups) => groups,
-            // Keycloak leaves out an empty list. The user stays, because `oidc_claim` may be wrong.
+            // Keycloak omits the claim if the list of groups is empty. The user is not removed,
+            // because the cause may also be a wrong `oidc_claim` setting.
             Err(why) => {
                 self.end_sessions(&caller, &name).await?;
                 return Err(self.report_failure(ProviderFailure::Refused(format!(
@@ -359,11 +366,11 @@ impl SignOn {
 
         let scopes = sign_on::scopes(&options.grants, groups);
         if scopes.is_empty() {
-            let what = format!(
+            let audit_text = format!(
                 "is in no group of `oidc_scopes` any more, which removes user `{name}` and its sessions"
             );
             if state.users.contains_key(&name) {
-                self.change_user(&caller, what, Command::RemoveUser { name })
+                self.change_user(&caller, audit_text, Command::RemoveUser { name })
                     .await?;
             }
             let groups = format!("{:?}", Vec::from_iter(groups));
@@ -376,10 +383,10 @@ impl SignOn {
         if state
             .users
             .get(&name)
-            .is_none_or(|known| known.scopes != scopes)
+            .is_none_or(|user| user.scopes != scopes)
         {
             let user = User {
-                password_hash: mark.clone(),
+                password_hash: identity_marker.clone(),
                 scopes,
                 made_ms: WallTime::now().as_millis(),
             };
@@ -400,21 +407,30 @@ impl SignOn {
             )
             .await?;
         self.access
-            .begin_session(&name, from, "signs in with single sign-on", Some(mark))
+            .begin_session(
+                &name,
+                from,
+                "signs in with single sign-on",
+                Some(identity_marker),
+            )
             .await
     }
 
-    /// Changes or removes a user. The last admin keeps its user and scopes, but loses its sessions.
+    /// Changes or removes a user. The last admin is neither removed nor demoted; only that admin's
+    /// sessions are ended.
     async fn change_user(
         &self,
         caller: &Caller,
-        what: String,
+        audit_text: String,
         command: Command,
     ) -> Result<(), SignInError> {
-        let changed = self.control.submit_with_text(caller, what, command).await;
-        let Err(NodeError::Control(Refused::LastAdmin(name))) = changed else {
-            self.access.end_revoked(caller).await;
-            return Ok(changed.map(drop)?);
+        let result = self
+            .control
+            .submit_with_text(caller, audit_text, command)
+            .await;
+        let Err(NodeError::Control(Refused::LastAdmin(name))) = result else {
+            self.access.discard_revoked_links_and_invites(caller).await;
+            return Ok(result.map(drop)?);
         };
 
         self.end_sessions(caller, &name).await?;
@@ -439,18 +455,18 @@ impl SignOn {
         Ok(())
     }
 
-    /// Tests the settings, and raises or clears the provider's alarm by the result.
+    /// Tests the settings, and raises or clears the alarm about the provider accordingly.
     pub async fn test(&self) -> Result<String, SignOnTestError> {
-        let tested = Box::pin(self.redeem_unissued_code()).await;
-        self.set_provider_failure(match &tested {
+        let result = Box::pin(self.redeem_unissued_code()).await;
+        self.set_provider_failure(match &result {
             Ok(_) | Err(SignOnTestError::Inconclusive { .. }) => None,
             Err(error) => Some(error.to_string()),
         });
-        tested
+        result
     }
 
-    /// Redeems a code that cannot exist. This reveals a refused client, because a provider checks
-    /// the client before the code (RFC 6749, 4.1.3).
+    /// Redeems an authorization code that was never issued. The error shows whether the provider
+    /// accepts the client, because a provider checks the client before the code (RFC 6749, 4.1.3).
     async fn redeem_unissued_code(&self) -> Result<String, SignOnTestError> {
         let last_callback = self.last_callback.lock().clone();
         let mut flow = Flow::new("https://localhost", "")?;
@@ -486,12 +502,12 @@ impl Subsystem for SignOn {
             (
                 "ringfort_sign_ons_total",
                 "Single sign-ons at this machine.",
-                &self.accepted,
+                &self.accepted_count,
             ),
             (
                 "ringfort_sign_ons_failed_total",
                 "Returns from the provider that began no session.",
-                &self.failed,
+                &self.failed_count,
             ),
         ]
         .map(|(name, help, value)| Gauge {
@@ -503,13 +519,13 @@ impl Subsystem for SignOn {
     }
 
     fn own_findings(&self, me: Subject) -> Vec<Finding> {
-        let to_do = "Correct that, and run `ringfort config test oidc`. Local users and one-time links still work.";
+        let advice = "Correct that, and run `ringfort config test oidc`. Local users and one-time links still work.";
         let finding = |why| {
             Finding::new(
                 Code::SignOnFailing,
                 me,
                 format!("The provider of single sign-on fails: {why}."),
-                to_do,
+                advice,
             )
         };
         self.failure.lock().iter().map(finding).collect()
@@ -524,7 +540,7 @@ impl Worker for SignOn {
 
     async fn work(self: &Arc<Self>, _: &mut ()) -> Wake {
         *self.last_discovery.lock() = None;
-        if !self.is_checked() {
+        if !self.is_monitored() {
             self.set_provider_failure(None);
         } else if self.failure.lock().is_some() {
             let _already_recorded = self.test().await;
@@ -539,7 +555,7 @@ impl Worker for SignOn {
     }
 
     async fn signal(&self, _: &mut ()) {
-        if !self.is_checked() {
+        if !self.is_monitored() {
             return std::future::pending().await;
         }
 

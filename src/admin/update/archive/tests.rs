@@ -13,8 +13,9 @@ use ringfort_runtime::program::TARGET;
 
 const KEY: [u8; 32] = [7; 32];
 
-/// A signed file of this name, with a program in it, as `installer/build-release` makes it.
-fn signed(dir: &Path, name: &str, context: &str) -> Vec<u8> {
+/// Builds and signs an archive with a dummy program in the directory `name`, as
+/// `installer/build-release` does. `context` is the file name that the signature covers.
+fn signed_archive(dir: &Path, name: &str, context: &str) -> Vec<u8> {
     let inner = dir.join(name);
     fs::create_dir(&inner).unwrap();
     fs::write(inner.join("ringfort"), "#!/bin/sh\n").unwrap();
@@ -37,7 +38,7 @@ fn signed(dir: &Path, name: &str, context: &str) -> Vec<u8> {
     fs::read(dir.join("signed")).unwrap()
 }
 
-fn taken(bytes: &[u8], keys: &[[u8; 32]]) -> Result<String, ReleaseError> {
+fn unpack_upload(bytes: &[u8], keys: &[[u8; 32]]) -> Result<String, ReleaseError> {
     let dir = tempfile::tempdir().unwrap();
     let upload = dir.path().join("release (1).gz");
     fs::write(&upload, bytes).unwrap();
@@ -50,41 +51,44 @@ fn taken(bytes: &[u8], keys: &[[u8; 32]]) -> Result<String, ReleaseError> {
 }
 
 #[test]
-fn only_a_whole_signed_release_for_this_machine_is_taken() {
+fn only_a_complete_signed_release_for_this_platform_is_accepted() {
     let dir = tempfile::tempdir().unwrap();
     let trusted = [SigningKey::from_bytes(&KEY).verifying_key().to_bytes()];
-    let other = [SigningKey::from_bytes(&[8; 32]).verifying_key().to_bytes()];
+    let other_keys = [SigningKey::from_bytes(&[8; 32]).verifying_key().to_bytes()];
     let name = format!("ringfort-0.9.1-{TARGET}");
-    let release = signed(dir.path(), &name, &format!("{name}.tar.gz"));
-    assert_eq!(taken(&release, &trusted).unwrap(), "0.9.1");
-    assert_eq!(taken(&release, &[other[0], trusted[0]]).unwrap(), "0.9.1");
-    let refused = |bytes: &[u8], keys: &[[u8; 32]], why: &str| {
-        let reason = taken(bytes, keys).unwrap_err().to_string();
-        assert!(reason.contains(why), "{reason}");
+    let release = signed_archive(dir.path(), &name, &format!("{name}.tar.gz"));
+    assert_eq!(unpack_upload(&release, &trusted).unwrap(), "0.9.1");
+    assert_eq!(
+        unpack_upload(&release, &[other_keys[0], trusted[0]]).unwrap(),
+        "0.9.1"
+    );
+    let assert_refused = |bytes: &[u8], keys: &[[u8; 32]], expected_text: &str| {
+        let reason = unpack_upload(bytes, keys).unwrap_err().to_string();
+        assert!(reason.contains(expected_text), "{reason}");
     };
-    refused(&release, &[], "trusts no key");
-    refused(&release, &other, "of no key that this machine trusts");
-    refused(&release[..release.len() / 2], &trusted, "not whole");
+    assert_refused(&release, &[], "trusts no key");
+    assert_refused(&release, &other_keys, "of no key that this machine trusts");
+    assert_refused(&release[..release.len() / 2], &trusted, "not whole");
     let plain = fs::read(dir.path().join("plain.tar.gz")).unwrap();
-    refused(&plain, &trusted, "not signed");
-    refused(
-        &signed(dir.path(), &name, "ringfort-0.9.2.tar.gz"),
+    assert_refused(&plain, &trusted, "not signed");
+    assert_refused(
+        &signed_archive(dir.path(), &name, "ringfort-0.9.2.tar.gz"),
         &trusted,
         "of no key",
     );
-    let strange = "ringfort-0.9.1-riscv64gc-unknown-linux-gnu";
-    refused(
-        &signed(dir.path(), strange, strange),
+    let other_target_name = "ringfort-0.9.1-riscv64gc-unknown-linux-gnu";
+    assert_refused(
+        &signed_archive(dir.path(), other_target_name, other_target_name),
         &trusted,
         "another kind of machine",
     );
-    refused(
-        &signed(dir.path(), "holiday-pictures", ""),
+    assert_refused(
+        &signed_archive(dir.path(), "holiday-pictures", ""),
         &trusted,
         "no release of Ringfort",
     );
-    for nothing in [&b""[..], b"PK\x03\x04 a zip"] {
-        refused(nothing, &trusted, "no release of Ringfort");
+    for not_a_release in [&b""[..], b"PK\x03\x04 a zip"] {
+        assert_refused(not_a_release, &trusted, "no release of Ringfort");
     }
     let unzipped = Command::new("gzip")
         .args(["-dc"])
@@ -92,8 +96,8 @@ fn only_a_whole_signed_release_for_this_machine_is_taken() {
         .output()
         .unwrap()
         .stdout;
-    refused(&unzipped, &trusted, "unpacked on its way");
+    assert_refused(&unzipped, &trusted, "unpacked on its way");
     let mut damaged = release.clone();
     damaged[60] ^= 0xff;
-    assert!(taken(&damaged, &trusted).is_err());
+    assert!(unpack_upload(&damaged, &trusted).is_err());
 }

@@ -2,7 +2,7 @@
 //! gets, whether the failure is the app's own, and whether the process must be replaced.
 
 use super::{OpenCall, Process, ProcessPhase};
-use crate::blame::Obstacle;
+use crate::blame::DependencyFailure;
 use crate::call::{CallError, Role, UnconfirmedFailure};
 use crate::failure::EngineFailure;
 use crate::messages::ServerFailure;
@@ -10,10 +10,11 @@ use ringfort_base::time;
 use ringfort_engine::wire::{Cause, ThrownError};
 
 impl Process {
-    /// Ends a call that has not caught the error of a nested request.
+    /// Ends a call whose code did not catch the error response to one of its own requests.
     pub(super) fn fail_by_obstacle(&mut self, call: u64, status: u16) {
-        // A call without an obstacle of its own has failed through a promise that it shares with
-        // another call, so it takes over the most recent obstacle.
+        // An obstacle is an error response that is not the app's fault. A call that received none
+        // has failed through a promise that it shares with another call, so it inherits the most
+        // recent obstacle.
         if status != 500
             && let Some(open) = self.calls.get_mut(&call)
             && open.obstacle.is_none()
@@ -21,7 +22,7 @@ impl Process {
         {
             open.record_obstacle(obstacle.clone());
         }
-        self.finish_call(call, Err(CallError::Store { status }));
+        self.finish_call(call, Err(CallError::NestedRequestFailed { status }));
     }
 
     pub(super) fn without_secrets(&self, thrown: &ThrownError) -> ThrownError {
@@ -51,10 +52,10 @@ impl Process {
             && let Some(open) = self
                 .calls
                 .get_mut(&call)
-                .filter(|open| open.awaited_servers > 0)
+                .filter(|open| open.pending_server_requests > 0)
         {
             let outage = Some("a server did not respond within the job's own timeout".to_owned());
-            open.record_obstacle(Obstacle::Server(ServerFailure { outage }));
+            open.record_obstacle(DependencyFailure::Server(ServerFailure { outage }));
         }
 
         let open = if matches!(self.role, Role::Handlers | Role::Visitors) {
@@ -71,33 +72,33 @@ impl Process {
         );
 
         let why = failure.summary_line(&self.version.package);
-        let refusal = self.calls.get(&call).and_then(OpenCall::refusal_status);
-        let error = match (self.role, cause, refusal) {
+        let refusal_status = self.calls.get(&call).and_then(OpenCall::refusal_status);
+        let error = match (self.role, cause, refusal_status) {
             (Role::Methods | Role::VisitorMethods, Cause::Threw, Some(status)) => {
-                CallError::Store { status }
+                CallError::NestedRequestFailed { status }
             }
-            // Another job may hold the memory.
+            // Another job in this process may have used up the memory, so do not blame this job.
             (Role::Workers, Cause::OutOfMemory, _) if self.calls.len() > 1 => CallError::Unknown,
             _ => CallError::Failed(why.clone()),
         };
 
         match cause {
             // A failure that follows a refusal by Ringfort needs no crash report.
-            Cause::Status500 if refusal.is_some() => return,
-            Cause::Threw if refusal.is_some() && self.is_speculative(call) => {
+            Cause::Status500 if refusal_status.is_some() => return,
+            Cause::Threw if refusal_status.is_some() && self.is_speculative(call) => {
                 if let Some(open) = self.calls.remove(&call) {
                     open.call.refuse(CallError::Deferred);
                 }
                 return;
             }
-            Cause::Threw if refusal.is_some() => self
+            Cause::Threw if refusal_status.is_some() => self
                 .version
                 .log("warn", &["after a refusal by Ringfort,", &why]),
             Cause::Status500 | Cause::Unhandled => return self.version.record_failure(failure),
             _ if self.is_speculative(call) => return self.fail_speculative_call(call, failure),
             Cause::Threw => self.version.record_failure(failure),
-            // A timeout also replaces the process, because a promise that later calls need may be
-            // stuck too.
+            // Replace the process even after a timeout, because later calls may depend on the
+            // promise that is stuck.
             Cause::OutOfCpu | Cause::OutOfMemory | Cause::OutOfTime => {
                 self.handle_exceeded_limit(call, failure)
             }
@@ -105,6 +106,8 @@ impl Process {
         self.finish_call(call, Err(error));
     }
 
+    /// Whether the call is a method that runs on the local copy of an object's row, which may be
+    /// stale.
     fn is_speculative(&self, call: u64) -> bool {
         self.calls
             .get(&call)
@@ -121,7 +124,7 @@ impl Process {
             tracing::info!(
                 "a method exceeded a limit on a row that may be stale; its process is replaced"
             );
-            *self.version.speculation_failed.lock() = Some(time::mono());
+            *self.version.speculation_failed_at.lock() = Some(time::mono());
             broke_process =
                 std::mem::replace(&mut self.phase, ProcessPhase::Broken) != ProcessPhase::Broken;
         }
@@ -130,22 +133,22 @@ impl Process {
             call,
             failure,
             broke_process,
-            met_obstacle: obstacle.is_some(),
+            had_dependency_failure: obstacle.is_some(),
         }
         .send();
     }
 
-    /// Marks the process as broken because `call` exceeded a limit. Also bars the calling device,
+    /// Marks the process as broken because `call` exceeded a limit. Also bans the calling device,
     /// unless the call only timed out.
     fn handle_exceeded_limit(&mut self, call: u64, failure: EngineFailure) {
         if let Some(open) = self.calls.get(&call) {
-            self.version.bar_sender(&open.call, &failure);
+            self.version.ban_sender(&open.call, &failure);
         }
         self.mark_broken(failure, Some(call));
     }
 
-    /// Handles a process that exited because `call` ignored the interrupt. Its other calls are
-    /// retried unless they may have written.
+    /// Handles a process that exited because `call` exceeded its CPU limit and could not be
+    /// interrupted. The process's other calls are retried unless they may have written data.
     pub(super) fn handle_stuck_call(&mut self, call: u64) -> EngineFailure {
         let why = "a built-in function, such as a search in a long string, went past the limit of processor time";
         let failure = match self.native_stack.take() {

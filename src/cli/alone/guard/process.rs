@@ -51,7 +51,7 @@ pub(in crate::alone) async fn run_role(arguments: &AloneArguments) -> io::Result
         .env_remove(ROLE_VARIABLE)
         .exec();
     output::error(format_args!("{}: {error}", program.display()));
-    // A shell uses the same exit statuses.
+    // As in a shell, 127 means "not found" and 126 means "cannot be executed".
     Ok(Some(if error.kind() == io::ErrorKind::NotFound {
         127
     } else {
@@ -61,7 +61,7 @@ pub(in crate::alone) async fn run_role(arguments: &AloneArguments) -> io::Result
 
 /// Starts the command when `alone` requests it. Returns when the lease is over or `alone` is gone.
 async fn run_guard(name: &str) -> io::Result<()> {
-    let _ignored = Signals::listen()?;
+    let _ignored_signals = Signals::listen()?;
     let child_ended = unix::signal(unix::SignalKind::child())?;
     descendants::adopt_orphans()?;
 
@@ -74,8 +74,8 @@ async fn run_guard(name: &str) -> io::Result<()> {
         fence,
         until_ms,
     }) = channel.receive().await
-        && let until = BootTime::from_millis(until_ms)
-        && BootTime::now() < until
+        && let lease_end = BootTime::from_millis(until_ms)
+        && BootTime::now() < lease_end
     {
         let role = std::process::id().to_string();
         let child = command_for_role(name, &role)?
@@ -83,7 +83,7 @@ async fn run_guard(name: &str) -> io::Result<()> {
             .env("RINGFORT_FENCE", fence.to_string())
             .stdin(input)
             .spawn()?;
-        supervise(channel, child_ended, Pid::from_child(&child), until).await;
+        supervise(channel, child_ended, Pid::from_child(&child), lease_end).await;
     }
     Ok(())
 }
@@ -91,44 +91,47 @@ async fn run_guard(name: &str) -> io::Result<()> {
 async fn supervise(
     mut channel: Channel,
     mut child_ended: unix::Signal,
-    command: Pid,
-    mut until: BootTime,
+    command_pid: Pid,
+    mut lease_end: BootTime,
 ) {
-    let mut command = Some(command);
-    while BootTime::now() < until {
+    let mut command_pid = Some(command_pid);
+    while BootTime::now() < lease_end {
         tokio::select! {
             request = channel.receive() => match request {
-                Some(GuardRequest::Extend { until_ms }) => until = BootTime::from_millis(until_ms),
+                Some(GuardRequest::Extend { until_ms }) => lease_end = BootTime::from_millis(until_ms),
                 Some(GuardRequest::SignalAll(number)) => {
                     if let Some(signal) = Signal::from_named_raw(number) {
                         descendants::signal_all(signal);
                     }
                 }
                 Some(GuardRequest::SignalCommand(number)) => {
-                    let target = command.zip(Signal::from_named_raw(number));
-                    let _gone = target.map(|(pid, signal)| rustix::process::kill_process(pid, signal));
+                    let target = command_pid.zip(Signal::from_named_raw(number));
+                    let _already_exited = target.map(|(pid, signal)| rustix::process::kill_process(pid, signal));
                 }
                 Some(GuardRequest::Start { .. }) | None => return,
             },
             _ = child_ended.recv() => {}
-            // Timers stand still while the machine sleeps, and the lease does not.
+            // Timers pause while the machine sleeps, but the lease does not, so poll.
             () = sleep(TASK_POLL / 2) => {}
         }
 
-        for event in reap(&mut command) {
-            let _gone = channel.send(&event).await;
+        for event in reap(&mut command_pid) {
+            let _already_exited = channel.send(&event).await;
         }
     }
 }
 
-/// Reaps ended children, and returns the events for `alone`. Clears the command's id when it has
-/// ended, because another process may get that id.
-fn reap(command: &mut Option<Pid>) -> Vec<GuardEvent> {
+/// Reaps ended children, and returns the events for `alone`. Clears `command_pid` once the command
+/// has ended, because another process may reuse that ID.
+fn reap(command_pid: &mut Option<Pid>) -> Vec<GuardEvent> {
     let mut events = Vec::new();
     let mut has_reaped = false;
     let has_children = descendants::reap(|pid, status| {
         has_reaped = true;
-        if command.take_if(|command| *command == pid).is_some() {
+        if command_pid
+            .take_if(|command_pid| *command_pid == pid)
+            .is_some()
+        {
             events.push(GuardEvent::CommandEnded {
                 wait_status: status.as_raw(),
             });
@@ -155,7 +158,8 @@ fn receive_stdin() -> io::Result<Stdio> {
         return Err(io::ErrorKind::BrokenPipe.into());
     };
 
-    // The kernel stops a background group that reads from the terminal.
+    // Withhold a terminal, because the kernel suspends a background process group that reads from
+    // it.
     Ok(descriptors
         .find(|input| !input.is_terminal())
         .map_or_else(Stdio::null, Stdio::from))

@@ -30,6 +30,7 @@ pub(super) struct Mocks {
     request_sender: mpsc::Sender<Value>,
     request_receiver: tokio::sync::Mutex<mpsc::Receiver<Value>>,
     next_id: AtomicU64,
+    /// The requests that wait for the test's response, by ID.
     pending: Mutex<BTreeMap<u64, oneshot::Sender<MockResponse>>>,
 }
 
@@ -99,11 +100,12 @@ impl Mocks {
 
     pub(super) fn respond(&self, response: MockResponse) {
         if let Some(pending) = self.pending.lock().remove(&response.id) {
-            let _app_has_left = pending.send(response);
+            let _app_disconnected = pending.send(response);
         }
     }
 
-    /// Passes a request to the test, and waits for its response. `None` closes the connection.
+    /// Passes a request to the test, and waits for the test's response. Returning `None` closes the
+    /// connection.
     async fn relay_to_test(&self, request: Request<Incoming>) -> Option<Response<Full<Bytes>>> {
         let (head, body) = request.into_parts();
         let target = head.uri.path_and_query()?.as_str().strip_prefix('/')?;

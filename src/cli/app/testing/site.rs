@@ -38,8 +38,8 @@ pub(super) struct TestEnvironment {
     pub(super) node: TemporaryNode,
     pub(super) mocks: Mocks,
     app: Arc<Package>,
-    ahead_seconds: AtomicU64,
-    /// The rights and the cookie of each user.
+    clock_offset_seconds: AtomicU64,
+    /// The rights and the session cookie of each signed-in user, by name.
     sessions: tokio::sync::Mutex<BTreeMap<String, (Value, String)>>,
 }
 
@@ -55,14 +55,14 @@ impl TestEnvironment {
         let mocks = Mocks::bind().await?;
         for server in app.manifest.server_names() {
             let address = json!({ "url": format!("{}/{server}", mocks.url) });
-            node.owner
+            node.control_client
                 .put(&format!("/v1/app/servers/{server}"), &address)
                 .await?;
         }
 
-        // Let the app's tasks start however late they are. Otherwise the time of day would decide
-        // whether a clock jump runs a nightly task or skips it.
-        let Tasks { tasks } = node.owner.get("/v1/tasks").await?;
+        // Allow the app's tasks to start no matter how late they are. Otherwise the time of day
+        // would decide whether a clock jump runs a nightly task or skips it.
+        let Tasks { tasks } = node.control_client.get("/v1/tasks").await?;
         for TaskView {
             name,
             mut definition,
@@ -71,7 +71,7 @@ impl TestEnvironment {
         {
             if definition.call.as_deref().and_then(export_of).is_some() {
                 definition.late = Some(TASK_LATENESS_MAX.to_owned());
-                node.owner
+                node.control_client
                     .put(&format!("/v1/tasks/{name}"), &json!(definition))
                     .await?;
             }
@@ -81,7 +81,7 @@ impl TestEnvironment {
             node,
             mocks,
             app,
-            ahead_seconds: AtomicU64::new(0),
+            clock_offset_seconds: AtomicU64::new(0),
             sessions: Default::default(),
         })
     }
@@ -106,14 +106,14 @@ impl TestEnvironment {
     async fn handle(&self, request: &Request<Bytes>) -> Result<Response<Bytes>, Failure> {
         let target = request.uri().to_string();
         let Some(command) = target.strip_prefix("/v1/test/") else {
-            return forward(&self.node.owner, &target, request, &[]).await;
+            return forward(&self.node.control_client, &target, request, &[]).await;
         };
 
         let decode = |part| percent_decode_str(part).decode_utf8_lossy();
-        let join = |path: &[&str]| format!("/{}", path.join("/"));
+        let join_path = |path: &[&str]| format!("/{}", path.join("/"));
         let document = match command.split('/').collect::<Vec<_>>().as_slice() {
             ["owner", path @ ..] => {
-                return forward(&self.node.owner, &join(path), request, &[]).await;
+                return forward(&self.node.control_client, &join_path(path), request, &[]).await;
             }
             ["device", fleet, ..] if !self.app.manifest.fleets.contains_key(*fleet) => {
                 return Err(Failure::bad_data(format!(
@@ -121,12 +121,12 @@ impl TestEnvironment {
                 )));
             }
             ["device", fleet, id, claims, path @ ..] => {
-                let device = self.node.device(
+                let device = self.node.device_client(
                     fleet,
                     &decode(id),
                     &serde_json::from_str(&decode(claims)).map_err(Failure::bad_data)?,
                 )?;
-                return forward(&device, &join(path), request, &[]).await;
+                return forward(&device, &join_path(path), request, &[]).await;
             }
             ["user" | "visitor", ..] if self.app.manifest.web.is_none() => {
                 return Err(Failure::bad_data(
@@ -141,10 +141,22 @@ impl TestEnvironment {
                     )
                     .await?;
                 let headers = [("cookie", &*cookie), ("sec-fetch-site", "same-origin")];
-                return forward(&self.node.browser().await?, &join(path), request, &headers).await;
+                return forward(
+                    &self.node.web_client().await?,
+                    &join_path(path),
+                    request,
+                    &headers,
+                )
+                .await;
             }
             ["visitor", path @ ..] => {
-                return forward(&self.node.browser().await?, &join(path), request, &[]).await;
+                return forward(
+                    &self.node.web_client().await?,
+                    &join_path(path),
+                    request,
+                    &[],
+                )
+                .await;
             }
             ["advance"] => self
                 .advance_clock(serde_json::from_slice(request.body()).map_err(Failure::bad_data)?)
@@ -163,7 +175,10 @@ impl TestEnvironment {
 
     async fn cookie(&self, name: &str, rights: Value) -> Result<String, Failure> {
         let mut sessions = self.sessions.lock().await;
-        if let Some((_, cookie)) = sessions.get(name).filter(|(known, _)| *known == rights) {
+        if let Some((_, cookie)) = sessions
+            .get(name)
+            .filter(|(session_rights, _)| *session_rights == rights)
+        {
             return Ok(cookie.clone());
         }
 
@@ -175,21 +190,22 @@ impl TestEnvironment {
     /// Moves the node's clock forward, and waits until all due timers have run. Returns the clock's
     /// total offset in milliseconds.
     async fn advance_clock(&self, seconds: u64) -> Result<u64, Failure> {
-        let add = |ahead: u64| {
-            ahead
+        let add = |offset_seconds: u64| {
+            offset_seconds
                 .checked_add(seconds)
                 .filter(|sum| *sum <= CLOCK_OFFSET_SECONDS_MAX)
         };
-        let before = self
-            .ahead_seconds
-            .try_update(Ordering::Relaxed, Ordering::Relaxed, add);
-        let ahead = before
+        let previous_offset =
+            self.clock_offset_seconds
+                .try_update(Ordering::Relaxed, Ordering::Relaxed, add);
+        let offset_seconds = previous_offset
             .map_err(|_too_far| Failure::bad_data("a test can advance by 3660d in all"))?
             + seconds;
 
-        let now_ms = WallTime::now().as_millis() + ahead * 1000;
-        self.node.set_clock_ahead(ahead)?;
-        while self.node_unix_seconds().await? < WallTime::now().as_millis() / 1000 + ahead {
+        let now_ms = WallTime::now().as_millis() + offset_seconds * 1000;
+        self.node.set_clock_ahead(offset_seconds)?;
+        while self.node_unix_seconds().await? < WallTime::now().as_millis() / 1000 + offset_seconds
+        {
             sleep(POLL_INTERVAL).await;
         }
 
@@ -203,18 +219,18 @@ impl TestEnvironment {
                 now_ms + 1
             );
             loop {
-                match self.node.owner.get::<ListPage>(&path).await {
+                match self.node.control_client.get::<ListPage>(&path).await {
                     Ok(page) if page.keys.is_empty() && page.next.is_none() => break,
                     Err(failure) if failure.exit != Exit::TryAgain => return Err(failure),
                     Ok(_) | Err(_) => sleep(POLL_INTERVAL).await,
                 }
             }
         }
-        Ok(ahead * 1000)
+        Ok(offset_seconds * 1000)
     }
 
     async fn node_unix_seconds(&self) -> Result<u64, Failure> {
-        let response = self.node.owner.send_get("/readyz").await?;
+        let response = self.node.control_client.send_get("/readyz").await?;
         let date = httpdate::parse_http_date(response.header("date").unwrap_or_default())
             .map_err(Failure::bad_data)?;
         Ok(date

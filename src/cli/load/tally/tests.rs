@@ -1,4 +1,4 @@
-//! Counts add up and verdicts are what the page on load runs says.
+//! Tests that the counts add up, and that the verdicts match docs/operation/load-testing.md.
 
 use std::time::Duration;
 
@@ -7,20 +7,20 @@ use crate::load::plan::Operation;
 
 fn tally(answered: u64, failed: u64, missed: u64) -> Tally {
     let mut tally = Tally::new().map_err(|failure| failure.message).unwrap();
-    for nth in 0..answered {
-        tally.sent();
-        tally.answered(Operation::Read, Duration::from_micros(100 + nth), 10);
+    for index in 0..answered {
+        tally.record_sent();
+        tally.record_success(Operation::Read, Duration::from_micros(100 + index), 10);
     }
     for _ in 0..failed {
-        tally.sent();
-        tally.failed(Operation::Write, RequestError::Status(503));
+        tally.record_sent();
+        tally.record_failure(Operation::Write, RequestError::Status(503));
     }
     tally.missed = missed;
     tally
 }
 
 #[test]
-fn one_in_a_thousand_warns_and_more_fails() {
+fn one_unsuccessful_request_per_thousand_degrades_the_run_and_more_fail_it() {
     assert_eq!(tally(1000, 0, 0).verdict(), LoadVerdict::Good);
     assert_eq!(tally(999, 1, 0).verdict(), LoadVerdict::Degraded);
     assert_eq!(tally(999, 0, 1).verdict(), LoadVerdict::Degraded);
@@ -29,11 +29,11 @@ fn one_in_a_thousand_warns_and_more_fails() {
 }
 
 #[test]
-fn the_histogram_adds_up_to_what_was_answered() {
+fn json_counts_and_histogram_match_the_recorded_requests() {
     let mut tally = tally(500, 3, 2);
-    tally.sent();
-    tally.answered(Operation::Write, Duration::from_secs(7200), 0);
-    tally.sent();
+    tally.record_sent();
+    tally.record_success(Operation::Write, Duration::from_secs(7200), 0);
+    tally.record_sent();
     let document = tally.json();
     assert_eq!(document["due"], 500 + 3 + 2 + 1 + 1);
     assert_eq!(document["unanswered"], 1);
@@ -54,7 +54,7 @@ fn the_histogram_adds_up_to_what_was_answered() {
     );
     let p50 = document["reads"]["latency_us"]["p50"].as_u64().unwrap();
     assert!((348..=350).contains(&p50), "{p50}");
-    // Later than the histogram reaches counts as its end, not as nothing.
+    // A latency above the histogram's range is recorded as the maximum of one hour, not dropped.
     let max = document["writes"]["latency_us"]["max"].as_u64().unwrap();
     assert!(max >= 3_600_000_000, "{max}");
 }

@@ -1,10 +1,11 @@
-//! Tests of the page's headline and of each machine's explanation.
+//! Tests of the convergence page's headline, and of the explanation of each machine's state.
 
 use super::{light, sentence, why};
 use ringfort_base::id::NodeId;
 use ringfort_cluster::repair::nodes::NodeConvergence;
 use ringfort_observe::agree::{AgreementVerdict, Part};
 
+/// The report of a machine whose copies are all equal.
 fn row(id: u64, name: &str) -> NodeConvergence {
     let digest = Some("0123456789abcdef".to_owned());
     NodeConvergence {
@@ -30,7 +31,7 @@ fn row(id: u64, name: &str) -> NodeConvergence {
     }
 }
 
-fn three(change: impl FnOnce(&mut [NodeConvergence])) -> (&'static str, String) {
+fn headline_of_three_nodes(change: impl FnOnce(&mut [NodeConvergence])) -> (&'static str, String) {
     let mut rows = [row(1, "a"), row(2, "b"), row(3, "c")];
     change(&mut rows);
     sentence(&rows)
@@ -38,84 +39,88 @@ fn three(change: impl FnOnce(&mut [NodeConvergence])) -> (&'static str, String) 
 
 #[test]
 fn the_headline_is_the_most_serious_finding() {
-    let headline = |kind, sentence: &str| (kind, sentence.to_owned());
-    assert_eq!(three(|_| ()), headline("ok", "All copies are equal."));
+    let expected = |kind, sentence: &str| (kind, sentence.to_owned());
+    assert_eq!(
+        headline_of_three_nodes(|_| ()),
+        expected("ok", "All copies are equal.")
+    );
     assert_eq!(sentence(&[row(1, "a")]).0, "ok");
-    let comparing = three(|rows| rows[1].data = None);
+    let comparing = headline_of_three_nodes(|rows| rows[1].data = None);
     assert_eq!(
         comparing,
-        headline("info", "Machine b is still comparing its data.")
+        expected("info", "Machine b is still comparing its data.")
     );
-    let damaged = three(|rows| (rows[1].data, rows[1].scrub_failed) = (None, true));
+    let damaged =
+        headline_of_three_nodes(|rows| (rows[1].data, rows[1].scrub_failed) = (None, true));
     assert_eq!(
         damaged,
-        headline("warn", "Machine b has found damaged data on the disk.")
+        expected("warn", "Machine b has found damaged data on the disk.")
     );
-    let cut_off = three(|rows| rows[2].uncompared_s = Some(300));
+    let cut_off = headline_of_three_nodes(|rows| rows[2].uncompared_s = Some(300));
     assert_eq!(
         cut_off,
-        headline(
+        expected(
             "warn",
             "Machine c cannot be compared with this one, so the copies may differ."
         )
     );
-    let behind = |rows: &mut [NodeConvergence]| {
+    let make_behind = |rows: &mut [NodeConvergence]| {
         (rows[1].verdict, rows[1].behind) = (AgreementVerdict::Behind, 3)
     };
     assert_eq!(
-        three(behind),
-        headline(
+        headline_of_three_nodes(make_behind),
+        expected(
             "warn",
             "Machine b does not have the last 3 changes of settings yet."
         )
     );
-    let differ = |row: &mut NodeConvergence, pairs| {
+    let make_differ = |row: &mut NodeConvergence, pairs| {
         (row.verdict, row.differs_in, row.differing) =
             (AgreementVerdict::Differs, vec![Part::Data], Some(pairs));
         (row.oldest_s, row.heals_s) = (Some(14), Some(9));
     };
-    let data = three(|rows| {
-        behind(rows);
-        differ(&mut rows[0], 1);
-        differ(&mut rows[2], 2);
+    let data_differs = headline_of_three_nodes(|rows| {
+        make_behind(rows);
+        make_differ(&mut rows[0], 1);
+        make_differ(&mut rows[2], 2);
     });
     assert_eq!(
-        data,
-        headline(
+        data_differs,
+        expected(
             "warn",
             "2 pairs of copies differ for 14 s. They will be equal in about 9 s."
         )
     );
-    let away = three(|rows| {
-        differ(&mut rows[0], 1);
+    let owner_down = headline_of_three_nodes(|rows| {
+        make_differ(&mut rows[0], 1);
         rows[0].heals_s = None;
     });
     assert_eq!(
-        away,
-        headline(
+        owner_down,
+        expected(
             "warn",
             "1 pair of copies differs for 14 s. They will be equal when all machines with their data are up."
         )
     );
-    let silent = three(|rows| {
-        differ(&mut rows[0], 1);
+    let silent = headline_of_three_nodes(|rows| {
+        make_differ(&mut rows[0], 1);
         (rows[1].verdict, rows[2].verdict) = (AgreementVerdict::Silent, AgreementVerdict::Silent);
     });
     assert_eq!(
         silent,
-        headline(
+        expected(
             "warn",
             "Machines b and c do not answer: their copies are not compared."
         )
     );
-    let split = three(|rows| {
+    let settings_diverged = headline_of_three_nodes(|rows| {
         rows[0].verdict = AgreementVerdict::Silent;
         (rows[1].verdict, rows[1].differs_in) =
             (AgreementVerdict::Differs, vec![Part::Control, Part::Layout]);
     });
     assert_eq!(
-        split,
-        headline(
+        settings_diverged,
+        expected(
             "bad",
             "Machine b has different settings from the rest. This is an error in Ringfort: report it."
         )
@@ -123,18 +128,21 @@ fn the_headline_is_the_most_serious_finding() {
 }
 
 #[test]
-fn a_word_is_explained() {
-    let mut one = row(1, "a");
-    assert_eq!((light(&one).word, why(&one)), ("equal", String::new()));
-    (one.verdict, one.behind) = (AgreementVerdict::Behind, 1);
-    assert_eq!(why(&one), "by 1 change of settings");
-    (one.verdict, one.differs_in) = (AgreementVerdict::Differs, vec![Part::Members]);
+fn each_machine_state_has_a_label_and_an_explanation() {
+    let mut report = row(1, "a");
     assert_eq!(
-        (light(&one).tone.class(), why(&one)),
+        (light(&report).word, why(&report)),
+        ("equal", String::new())
+    );
+    (report.verdict, report.behind) = (AgreementVerdict::Behind, 1);
+    assert_eq!(why(&report), "by 1 change of settings");
+    (report.verdict, report.differs_in) = (AgreementVerdict::Differs, vec![Part::Members]);
+    assert_eq!(
+        (light(&report).tone.class(), why(&report)),
         ("warn", "in which machines are up".to_owned())
     );
-    one.differs_in = vec![Part::Control];
-    assert_eq!(light(&one).tone.class(), "bad");
-    (one.verdict, one.said_s) = (AgreementVerdict::Silent, None);
-    assert_eq!(why(&one), "no report yet");
+    report.differs_in = vec![Part::Control];
+    assert_eq!(light(&report).tone.class(), "bad");
+    (report.verdict, report.said_s) = (AgreementVerdict::Silent, None);
+    assert_eq!(why(&report), "no report yet");
 }

@@ -1,4 +1,4 @@
-//! A node alone: what its group of one keeps through restarts, snapshots and slow disks.
+//! Tests that a single node keeps its state through restarts, snapshots and slow disks.
 
 use std::sync::mpsc;
 use std::task::Poll;
@@ -8,8 +8,8 @@ use std::{fs, thread};
 use crate::consensus::{Consensus, Proposal};
 use crate::group::Group;
 use crate::group::tests::{
-    accept_loss, add_session, add_token, begin, many_columns, open, put, put_admin, recovery,
-    remove,
+    accept_loss, add_session, add_token, begin_cluster, open, put_admin, put_bucket, recovery,
+    remove_bucket, set_many_columns,
 };
 use crate::{recover, snapshot};
 use ringfort_base::id::NodeId;
@@ -18,11 +18,12 @@ use ringfort_proto::control::{Command, State};
 use ringfort_proto::kv::bucket::Definition;
 use ringfort_proto::level::Level;
 
-/// As where a client goes away while its command is on its way to the disk.
-async fn give_up_at_the_first_wait(proposal: Proposal<'_>) {
+/// Polls a proposal once and drops it, like a client that disconnects before its command is
+/// durable.
+async fn poll_once_and_drop(proposal: Proposal<'_>) {
     let mut proposal = proposal;
     std::future::poll_fn(|context| {
-        let _not_waited_for = proposal.as_mut().poll(context);
+        let _pending = proposal.as_mut().poll(context);
         Poll::Ready(())
     })
     .await;
@@ -32,15 +33,15 @@ async fn give_up_at_the_first_wait(proposal: Proposal<'_>) {
 async fn a_command_that_loses_a_race_for_its_condition_is_not_logged() {
     let dir = tempfile::tempdir().unwrap();
     let group = open(dir.path()).await;
-    group.propose(begin()).await.unwrap();
+    group.propose(begin_cluster()).await.unwrap();
     let raise = Command::RaiseLevel(Level::FOUR.format().unwrap());
     group.propose(raise).await.unwrap();
-    group.propose(put("first")).await.unwrap();
+    group.propose(put_bucket("first")).await.unwrap();
 
     for round in 0..20 {
-        let (next, base) = group.view();
+        let (next_index, base_state) = group.view();
         let name = format!("b{round}");
-        let rivals = [1, 2].map(|n| {
+        let racing_commands = [1, 2].map(|n| {
             let definition = Definition {
                 n,
                 r: 1,
@@ -48,47 +49,47 @@ async fn a_command_that_loses_a_race_for_its_condition_is_not_logged() {
                 ..Definition::default()
             };
             let name = name.clone();
-            Command::PutBucket { name, definition }.if_unchanged_since(&base)
+            Command::PutBucket { name, definition }.if_unchanged_since(&base_state)
         });
 
-        let [one, other] = rivals.map(|command| group.propose(command));
-        let (one, other) = tokio::join!(one, other);
+        let [first, second] = racing_commands.map(|command| group.propose(command));
+        let (first, second) = tokio::join!(first, second);
 
-        assert_ne!(one.is_ok(), other.is_ok());
-        assert_eq!(group.view().0, next + 1);
+        assert_ne!(first.is_ok(), second.is_ok());
+        assert_eq!(group.view().0, next_index + 1);
     }
 }
 
 #[tokio::test]
-async fn a_command_whose_client_went_away_counts_for_every_later_one() {
+async fn an_abandoned_proposal_still_takes_effect() {
     let dir = tempfile::tempdir().unwrap();
     let group = open(dir.path()).await;
-    group.propose(begin()).await.unwrap();
-    give_up_at_the_first_wait(group.propose(put("a"))).await;
-    assert_eq!(group.propose(put("b")).await, Ok(Applied::Made));
-    give_up_at_the_first_wait(group.propose(remove("b"))).await;
-    // Of two that are under way at once either may come first.
-    let mut shown = group.watch();
-    shown
+    group.propose(begin_cluster()).await.unwrap();
+    poll_once_and_drop(group.propose(put_bucket("a"))).await;
+    assert_eq!(group.propose(put_bucket("b")).await, Ok(Applied::Made));
+    poll_once_and_drop(group.propose(remove_bucket("b"))).await;
+    // Concurrent commands may commit in either order, so wait until the removal is applied.
+    let mut view_receiver = group.watch();
+    view_receiver
         .wait_for(|view| view.state.buckets.keys().eq(["a"]))
         .await
         .unwrap();
     assert!(
-        group.propose(remove("b")).await.is_err(),
+        group.propose(remove_bucket("b")).await.is_err(),
         "it is removed already"
     );
-    let before = group.state();
-    assert_eq!(before.buckets.keys().collect::<Vec<_>>(), ["a"]);
+    let state_before = group.state();
+    assert_eq!(state_before.buckets.keys().collect::<Vec<_>>(), ["a"]);
     group.close();
     drop(group);
-    assert_eq!(open(dir.path()).await.state(), before);
+    assert_eq!(open(dir.path()).await.state(), state_before);
 }
 
 #[tokio::test]
 async fn the_state_survives_restarts_and_snapshots() {
     let dir = tempfile::tempdir().unwrap();
     let group = open(dir.path()).await;
-    group.propose(begin()).await.unwrap();
+    group.propose(begin_cluster()).await.unwrap();
     // Large enough for several snapshots.
     for round in 0..200_u32 {
         let columns: Vec<_> = (0..200)
@@ -96,64 +97,67 @@ async fn the_state_survives_restarts_and_snapshots() {
             .collect();
         let bucket = "a".to_owned();
         if round == 0 {
-            assert_eq!(group.propose(put(bucket.clone())).await, Ok(Applied::Made));
+            assert_eq!(
+                group.propose(put_bucket(bucket.clone())).await,
+                Ok(Applied::Made)
+            );
         }
         assert_eq!(
             group.propose(Command::SetColumns { bucket, columns }).await,
             Ok(Applied::Changed)
         );
     }
-    let before = group.state();
+    let state_before = group.state();
     group.close();
     drop(group);
     assert!(dir.path().join("snapshot").exists());
     let segments = std::fs::read_dir(dir.path()).unwrap().count();
     assert!(segments < 6, "the past is purged: {segments} files");
     let group = open(dir.path()).await;
-    assert_eq!(group.state(), before);
-    assert!(group.propose(remove("b")).await.is_err());
+    assert_eq!(group.state(), state_before);
+    assert!(group.propose(remove_bucket("b")).await.is_err());
     group.close();
 }
 
-/// Proposes commands until the first snapshot is on its way, and some for two more.
-async fn fill(group: &Group) {
-    group.propose(begin()).await.unwrap();
-    group.propose(put("a")).await.unwrap();
+/// Logs enough commands to trigger about three snapshots.
+async fn fill_log(group: &Group) {
+    group.propose(begin_cluster()).await.unwrap();
+    group.propose(put_bucket("a")).await.unwrap();
     for round in 0..30 {
         assert_eq!(
-            group.propose(many_columns(round)).await,
+            group.propose(set_many_columns(round)).await,
             Ok(Applied::Changed)
         );
     }
 }
 
 #[test]
-fn commands_go_on_while_a_snapshot_is_on_its_way_to_a_slow_disk_and_a_close_waits_for_it() {
+fn a_slow_snapshot_write_delays_the_close_but_not_the_commands() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().to_owned();
-    // A disk that takes nothing for now: who opens a pipe waits until somebody reads.
-    let slow = path.join("snapshot.new");
+    // Simulate a stalled disk with a FIFO: opening it for writing blocks until this test reads it.
+    let fifo_path = path.join("snapshot.new");
     rustix::fs::mknodat(
         rustix::fs::CWD,
-        &slow,
+        &fifo_path,
         rustix::fs::FileType::Fifo,
         0o600.into(),
         0,
     )
     .unwrap();
     let (sender, receiver) = mpsc::sync_channel(1);
-    let commands = thread::spawn(move || {
+    let node_thread = thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
             .unwrap();
         let group = runtime.block_on(open(&path));
-        runtime.block_on(fill(&group));
+        runtime.block_on(fill_log(&group));
         sender.send(()).unwrap();
-        let before = group.state();
+        let state_before = group.state();
         group.close();
         sender.send(()).unwrap();
-        before
+        state_before
     });
     receiver
         .recv_timeout(Duration::from_secs(60))
@@ -162,35 +166,36 @@ fn commands_go_on_while_a_snapshot_is_on_its_way_to_a_slow_disk_and_a_close_wait
         receiver.recv_timeout(Duration::from_millis(50)).is_err(),
         "closed over a snapshot that was being written"
     );
-    let written = fs::read(&slow).unwrap();
-    let before = commands.join().unwrap();
-    // It is the state of its moment, and there was no second one beside it.
-    let bytes = written;
-    let written = snapshot::decode(&bytes).unwrap();
-    let known: u32 = written.state.buckets["a"].columns[0]
+    let piped_bytes = fs::read(&fifo_path).unwrap();
+    let state_before = node_thread.join().unwrap();
+    // The snapshot holds the state from when it was triggered, and no second snapshot was written
+    // concurrently.
+    let bytes = piped_bytes;
+    let decoded = snapshot::decode(&bytes).unwrap();
+    let snapshot_round: u32 = decoded.state.buckets["a"].columns[0]
         .split(' ')
         .nth(1)
         .unwrap()
         .parse()
         .unwrap();
-    // Behind who is in the group, its leader's first entry, and two commands without columns.
-    assert_eq!(written.last.unwrap().index, u64::from(known) + 4);
-    assert!(known < 29);
-    // A pipe cannot be synced: it counted for nothing, and nothing is lost.
+    // Four entries precede round 0: the membership, the leader's blank entry, and two commands.
+    assert_eq!(decoded.last.unwrap().index, u64::from(snapshot_round) + 4);
+    assert!(snapshot_round < 29);
+    // A FIFO cannot be synced, so the snapshot failed. The log still has every entry.
     assert!(!dir.path().join("snapshot").exists());
-    fs::remove_file(&slow).unwrap();
+    fs::remove_file(&fifo_path).unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .unwrap();
     let group = runtime.block_on(open(dir.path()));
-    assert_eq!(group.state(), before);
+    assert_eq!(group.state(), state_before);
     group.close();
     drop(group);
-    // Nor does it leave out or repeat what the entries behind it say.
+    // With that snapshot in place, the replay neither skips nor repeats a later entry.
     fs::write(dir.path().join("snapshot"), bytes).unwrap();
     let group = runtime.block_on(open(dir.path()));
-    assert_eq!(group.state(), before);
+    assert_eq!(group.state(), state_before);
     group.close();
 }
 
@@ -198,65 +203,83 @@ fn commands_go_on_while_a_snapshot_is_on_its_way_to_a_slow_disk_and_a_close_wait
 async fn a_command_copies_only_what_it_changes() {
     let dir = tempfile::tempdir().unwrap();
     let group = open(dir.path()).await;
-    fill(&group).await;
+    fill_log(&group).await;
     group.propose(put_admin()).await.unwrap();
     group.propose(add_token()).await.unwrap();
-    let before = group.state();
+    let state_before = group.state();
     group.propose(add_session()).await.unwrap();
-    let after = group.state();
+    let state_after = group.state();
     assert!(
-        (before.sessions.len(), after.sessions.len()) == (0, 1),
+        (state_before.sessions.len(), state_after.sessions.len()) == (0, 1),
         "a reader keeps what it read"
     );
-    assert!(std::ptr::eq(&before.buckets["a"], &after.buckets["a"]));
-    assert!(std::ptr::eq(&before.tokens[&1], &after.tokens[&1]));
     assert!(std::ptr::eq(
-        &before.tokens_by_hash[&[2; 32]],
-        &after.tokens_by_hash[&[2; 32]]
+        &state_before.buckets["a"],
+        &state_after.buckets["a"]
     ));
-    assert!(std::ptr::eq(&before.users["ann"], &after.users["ann"]));
+    assert!(std::ptr::eq(
+        &state_before.tokens[&1],
+        &state_after.tokens[&1]
+    ));
+    assert!(std::ptr::eq(
+        &state_before.tokens_by_hash[&[2; 32]],
+        &state_after.tokens_by_hash[&[2; 32]]
+    ));
+    assert!(std::ptr::eq(
+        &state_before.users["ann"],
+        &state_after.users["ann"]
+    ));
     group.close();
 }
 
 #[tokio::test]
-async fn a_damaged_snapshot_is_named_and_no_number_that_was_in_it_is_given_again() {
-    let base = tempfile::tempdir().unwrap();
-    let dir = base.path().join("control");
+async fn the_repair_of_a_damaged_snapshot_reports_the_loss_and_reuses_no_id() {
+    let data_dir = tempfile::tempdir().unwrap();
+    let dir = data_dir.path().join("control");
     fs::create_dir(&dir).unwrap();
     let group = open(&dir).await;
-    group.propose(begin()).await.unwrap();
-    group.propose(put("a")).await.unwrap();
-    group.propose(put("b")).await.unwrap();
-    let before = group.state();
+    group.propose(begin_cluster()).await.unwrap();
+    group.propose(put_bucket("a")).await.unwrap();
+    group.propose(put_bucket("b")).await.unwrap();
+    let state_before = group.state();
     group.close();
     drop(group);
-    // All of it is in a snapshot, and of the log nothing is left.
-    let aside = base.path().join("aside-1");
-    recover::recover(&dir, &aside, NodeId(1), recovery(1, &[])).unwrap();
-    let path = dir.join(snapshot::NAME);
+    // A recovery moves the whole state into a snapshot, and leaves an empty log.
+    let aside_dir = data_dir.path().join("aside-1");
+    recover::recover(&dir, &aside_dir, NodeId(1), recovery(1, &[])).unwrap();
+    let path = dir.join(snapshot::FILE_NAME);
     let mut bytes = fs::read(&path).unwrap();
     bytes[9] ^= 1;
     fs::write(&path, bytes).unwrap();
-    let lost = accept_loss(&dir, &base.path().join("aside-2"));
+    let losses = accept_loss(&dir, &data_dir.path().join("aside-2"));
     assert!(
-        lost.iter()
-            .any(|lost| lost.contains("the cluster begins again")),
-        "{lost:?}"
+        losses
+            .iter()
+            .any(|loss| loss.contains("the cluster begins again")),
+        "{losses:?}"
     );
     let group = open(&dir).await;
     let state = group.state();
-    let cluster_of = |state: &State| state.cluster_identity.as_ref().map(|it| it.cluster);
-    assert_eq!(cluster_of(&state), cluster_of(&before));
+    let cluster_of = |state: &State| {
+        state
+            .cluster_identity
+            .as_ref()
+            .map(|identity| identity.cluster)
+    };
+    assert_eq!(cluster_of(&state), cluster_of(&state_before));
     assert!(
-        state.layout.version > before.layout.version,
+        state.layout.version > state_before.layout.version,
         "what the node adopted is behind this"
     );
-    assert!(state.next_bucket > before.next_bucket);
-    assert!(state.next_token > before.next_token);
-    group.propose(put("c")).await.unwrap();
-    let next = group.state().buckets["c"].id;
+    assert!(state.next_bucket > state_before.next_bucket);
+    assert!(state.next_token > state_before.next_token);
+    group.propose(put_bucket("c")).await.unwrap();
+    let new_bucket_id = group.state().buckets["c"].id;
     assert!(
-        before.buckets.values().all(|bucket| bucket.id < next),
-        "{next:?}"
+        state_before
+            .buckets
+            .values()
+            .all(|bucket| bucket.id < new_bucket_id),
+        "{new_bucket_id:?}"
     );
 }

@@ -1,4 +1,5 @@
-//! Two of three voters go back to older disks, and issue terms, indexes and ids again.
+//! Tests forked histories: two of three voters are rolled back to older disk images, and then reuse
+//! terms, indexes and ids.
 
 use std::fs;
 
@@ -6,7 +7,8 @@ use crate::consensus::Consensus;
 use crate::fork::Fork;
 use crate::group::StartMode;
 use crate::group::tests::{
-    Cluster, append, ask, copy_files, eventually, leader_ballot, names, put, recovery,
+    Cluster, append_request, bucket_names, copy_files, eventually, leader_ballot, put_bucket,
+    recovery, send_request,
 };
 use crate::message::{Request, Response};
 use crate::recover;
@@ -14,26 +16,29 @@ use ringfort_base::codec;
 use ringfort_base::id::NodeId;
 use ringfort_proto::control::history::Lineage;
 
-async fn start_and_create(cluster: &mut Cluster, nodes: &[u64], bucket: &str) {
+async fn start_and_create_bucket(cluster: &mut Cluster, nodes: &[u64], bucket: &str) {
     for node in nodes {
-        cluster.start(*node, StartMode::Known).await;
+        cluster.start(*node, StartMode::Existing).await;
     }
-    cluster.commit(cluster.leader().await, put(bucket)).await;
-    cluster.agree().await;
+    cluster
+        .commit(cluster.leader().await, put_bucket(bucket))
+        .await;
+    cluster.converged_state().await;
 }
 
-/// Node 3 has `salaries`, and the others have `notices` with the same id. All run.
-async fn forked() -> Cluster {
-    let mut cluster = Cluster::of(3).await;
+/// Returns a running cluster in which node 3 has the bucket `salaries`, and nodes 1 and 2 have the
+/// bucket `notices` with the same id.
+async fn forked_cluster() -> Cluster {
+    let mut cluster = Cluster::with_nodes(3).await;
     cluster.raise_level().await;
-    cluster.commit(1, put("first")).await;
-    cluster.agree().await;
+    cluster.commit(1, put_bucket("first")).await;
+    cluster.converged_state().await;
     for node in 1..=3 {
         cluster.kill(node).await;
         copy_files(&cluster.dir(node), &cluster.dir(node).with_extension("old"));
     }
 
-    start_and_create(&mut cluster, &[1, 2, 3], "salaries").await;
+    start_and_create_bucket(&mut cluster, &[1, 2, 3], "salaries").await;
     for node in 1..=3 {
         cluster.kill(node).await;
     }
@@ -42,29 +47,32 @@ async fn forked() -> Cluster {
             .and_then(|()| fs::rename(dir.with_extension("old"), &dir))
             .unwrap();
     }
-    start_and_create(&mut cluster, &[1, 2], "notices").await;
-    cluster.commit(1, put("later")).await;
+    start_and_create_bucket(&mut cluster, &[1, 2], "notices").await;
+    cluster.commit(1, put_bucket("later")).await;
 
-    cluster.start(3, StartMode::Known).await;
+    cluster.start(3, StartMode::Existing).await;
     cluster
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_histories_stay_apart_until_a_recovery_chooses_one() {
-    let mut cluster = forked().await;
-    let third = cluster.node(3);
-    let disputed = cluster.node(1).state().buckets["notices"].id.0;
-    let (_, divergence) = eventually("a divergence", || third.divergences().pop_first()).await;
-    assert_eq!(divergence.first_disputed_bucket, Some(disputed));
+    let mut cluster = forked_cluster().await;
+    let node_3 = cluster.node(3);
+    let disputed_bucket = cluster.node(1).state().buckets["notices"].id.0;
+    let (_, divergence) = eventually("a divergence", || node_3.divergences().pop_first()).await;
+    assert_eq!(divergence.first_disputed_bucket, Some(disputed_bucket));
     assert_eq!(
-        (names(&third.state()), names(&cluster.node(1).state()).len()),
+        (
+            bucket_names(&node_3.state()),
+            bucket_names(&cluster.node(1).state()).len()
+        ),
         (vec!["first", "salaries"], 3)
     );
-    drop(third);
+    drop(node_3);
 
     cluster.kill(3).await;
     assert_eq!(
-        names(&recover::examine(&cluster.dir(3)).unwrap().0),
+        bucket_names(&recover::examine(&cluster.dir(3)).unwrap().0),
         ["first", "salaries"],
         "its log took entries"
     );
@@ -75,19 +83,19 @@ async fn two_histories_stay_apart_until_a_recovery_chooses_one() {
         recovery(1, &[]),
     )
     .unwrap();
-    cluster.start(3, StartMode::Known).await;
+    cluster.start(3, StartMode::Existing).await;
     let (candidates, live) = super::candidates(&[1, 2, 3]);
     for node in [1, 2] {
         cluster.node(3).reconcile(&candidates, &live).await.unwrap();
         let group = cluster.node(node);
-        tokio::time::timeout(super::TIMEOUT, group.must_restart())
+        tokio::time::timeout(super::TIMEOUT, group.wait_until_restart_required())
             .await
             .unwrap();
         assert_eq!(
             Fork::read(&cluster.dir(node)).unwrap(),
             Some(Fork {
                 generation: 1,
-                first_bucket: disputed
+                first_bucket: disputed_bucket
             })
         );
         assert!(
@@ -96,27 +104,30 @@ async fn two_histories_stay_apart_until_a_recovery_chooses_one() {
         );
 
         cluster.net.nodes.lock().remove(&node).unwrap().close();
-        cluster.start(node, StartMode::Known).await;
+        cluster.start(node, StartMode::Existing).await;
     }
 
     cluster.set_members(&[1, 2, 3]).await;
     for node in [1, 2, 1, 2] {
         cluster.restart(node).await;
-        assert_eq!(names(&*cluster.agree().await), ["first", "salaries"]);
+        assert_eq!(
+            bucket_names(&*cluster.converged_state().await),
+            ["first", "salaries"]
+        );
     }
     cluster.close();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_with_a_history_takes_no_entries_from_a_leader_that_has_not_shown_its_own() {
-    let cluster = Cluster::of_one().await;
+async fn a_node_rejects_entries_until_it_has_accepted_the_leaders_history() {
+    let cluster = Cluster::single_node().await;
     cluster.raise_level().await;
     let group = cluster.node(1);
-    group.propose(put("a")).await.unwrap();
-    let send = async |request| ask(&group, 2, request).await;
+    group.propose(put_bucket("a")).await.unwrap();
+    let send = async |request| send_request(&group, 2, request).await;
 
     let ballot = leader_ballot(9, 2);
-    let heartbeat = append(ballot, Vec::new());
+    let heartbeat = append_request(ballot, Vec::new());
     assert_eq!(send(heartbeat.clone()).await, Response::NotIntroduced);
     assert_eq!(
         send(Request::Introduce {
@@ -131,7 +142,7 @@ async fn a_node_with_a_history_takes_no_entries_from_a_leader_that_has_not_shown
 }
 
 #[test]
-fn a_fork_is_stored_in_these_bytes() {
+fn the_fork_file_matches_its_golden_bytes() {
     let dir = tempfile::tempdir().unwrap();
     Fork {
         generation: 2,

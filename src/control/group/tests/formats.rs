@@ -1,9 +1,11 @@
-//! What is stored and sent, in bytes that are never edited; and what is neither a question nor an
-//! answer.
+//! Tests the stored and wire formats against golden bytes, which must never be edited, and tests
+//! that invalid requests are rejected.
 
 use crate::consensus::Consensus;
 use crate::group::handle::CONTROL_STATE_BYTES_MAX;
-use crate::group::tests::{add_session, append, begin, leader_ballot, open, put_admin, session};
+use crate::group::tests::{
+    add_session, append_request, begin_cluster, leader_ballot, open, put_admin, session,
+};
 use crate::log::record::{Base, RaftRecord};
 use crate::message::{
     CONTROL_MESSAGE_BYTES_MAX, Proposed, Request, RequestFrame, Response, ResponseFrame,
@@ -20,7 +22,7 @@ use ringfort_proto::applied::Applied;
 use ringfort_proto::control::{Command, State, Token};
 use ringfort_proto::refusal::Refused;
 
-const ID: EntryId = EntryId {
+const ENTRY_ID: EntryId = EntryId {
     term: 3,
     node: 2,
     index: 300,
@@ -40,25 +42,30 @@ fn members() -> Members {
 
 /// One record of each kind.
 fn records() -> Vec<RaftRecord> {
-    let line = |content| RaftRecord::Line(LogEntry { id: ID, content });
+    let entry_record = |content| {
+        RaftRecord::Entry(LogEntry {
+            id: ENTRY_ID,
+            content,
+        })
+    };
     vec![
-        line(EntryContent::Blank),
-        line(EntryContent::Command(Box::new(Command::RemoveToken {
+        entry_record(EntryContent::Blank),
+        entry_record(EntryContent::Command(Box::new(Command::RemoveToken {
             id: 7,
         }))),
-        line(EntryContent::Members(members())),
+        entry_record(EntryContent::Members(members())),
         RaftRecord::Ballot(BALLOT),
         RaftRecord::Truncate { since: 9 },
         RaftRecord::Base(Base {
-            purged: ID,
+            purged: ENTRY_ID,
             ballot: Some(BALLOT),
             committed: None,
         }),
-        RaftRecord::Committed(ID),
+        RaftRecord::Committed(ENTRY_ID),
     ]
 }
 
-const RECORDS: [&str; 7] = [
+const RECORDS_HEX: [&str; 7] = [
     "03000302ac020055fd1bdd",
     "03000302ac020105077f487e0c",
     "03000302ac0202020301020303010204020305d36be6ee",
@@ -69,30 +76,33 @@ const RECORDS: [&str; 7] = [
 ];
 
 #[test]
-fn a_record_is_stored_in_these_bytes() {
+fn records_match_their_golden_bytes() {
     let stored: Vec<String> = records()
         .iter()
         .map(|record| codec::hex(&record.seal()))
         .collect();
-    assert_eq!(stored, RECORDS);
+    assert_eq!(stored, RECORDS_HEX);
     for record in records() {
         assert_eq!(RaftRecord::unseal(&record.seal()), Ok(record));
     }
 }
 
-const TOKEN: &str = "03000302ac020104017407070707070707070707070707070707070707070707070707070707070707070200010100387a386c";
-const LIMITED_TOKEN: &str = "03000302ac0201040174070707070707070707070707070707070707070707070707070707070707070703000607016202632f0100d0ab2e27";
+const TOKEN_HEX: &str = "03000302ac020104017407070707070707070707070707070707070707070707070707070707070707070200010100387a386c";
+const LIMITED_TOKEN_HEX: &str = "03000302ac0201040174070707070707070707070707070707070707070707070707070707070707070703000607016202632f0100d0ab2e27";
 
 #[test]
-fn a_token_is_stored_in_these_bytes_and_one_of_before_there_were_limits_is_read() {
-    let limited = Rights::new(
+fn tokens_with_and_without_limits_match_their_golden_bytes() {
+    let limited_rights = Rights::new(
         vec![Scope::DeviceRead, Scope::DataRead],
         ["b/c/"].into_iter(),
     )
     .unwrap();
     for (rights, golden) in [
-        (vec![Scope::DeviceRead, Scope::DeviceWrite].into(), TOKEN),
-        (limited, LIMITED_TOKEN),
+        (
+            vec![Scope::DeviceRead, Scope::DeviceWrite].into(),
+            TOKEN_HEX,
+        ),
+        (limited_rights, LIMITED_TOKEN_HEX),
     ] {
         let token = Token {
             name: "t".into(),
@@ -101,18 +111,18 @@ fn a_token_is_stored_in_these_bytes_and_one_of_before_there_were_limits_is_read(
             made_ms: 1,
             expires_ms: None,
         };
-        let line = LogEntry {
-            id: ID,
+        let entry = LogEntry {
+            id: ENTRY_ID,
             content: EntryContent::Command(Box::new(Command::AddToken(token))),
         };
-        let record = RaftRecord::Line(line);
+        let record = RaftRecord::Entry(entry);
         assert_eq!(codec::hex(&record.seal()), golden);
         assert_eq!(RaftRecord::unseal(&record.seal()), Ok(record));
     }
 }
 
-/// A state with something of what snapshots were made for.
-fn state() -> State {
+/// A state with a user, a session and audit entries.
+fn sample_state() -> State {
     let mut state = State::default();
     let by = Attribution {
         name: "ann".into(),
@@ -121,36 +131,36 @@ fn state() -> State {
         at_ms: 5,
     };
     for command in [put_admin(), add_session()] {
-        let order = Command::Ordered {
+        let attributed_command = Command::Ordered {
             by: by.clone(),
             what: command.describe(),
             command: Box::new(command),
         };
-        state.apply(order).unwrap();
+        state.apply(attributed_command).unwrap();
     }
     state
 }
 
 #[test]
-fn a_snapshot_of_today_is_read_and_one_of_another_release_or_with_a_flipped_bit_is_refused() {
+fn a_snapshot_round_trips_but_another_version_or_a_flipped_bit_is_rejected() {
     let membership = MembershipEntry {
-        id: Some(ID),
+        id: Some(ENTRY_ID),
         members: members(),
     };
-    let bytes = snapshot::encode(Some(ID), &membership, &state());
-    let read = snapshot::decode(&bytes).unwrap();
+    let bytes = snapshot::encode(Some(ENTRY_ID), &membership, &sample_state());
+    let decoded = snapshot::decode(&bytes).unwrap();
     assert_eq!(
-        (read.last, &read.membership, &read.state),
-        (Some(ID), &membership, &state())
+        (decoded.last, &decoded.membership, &decoded.state),
+        (Some(ENTRY_ID), &membership, &sample_state())
     );
-    assert_eq!(read.state.access_audit.head().seq, 1);
-    let tomorrow = codec::seal(
+    assert_eq!(decoded.state.access_audit.head().seq, 1);
+    let next_version_bytes = codec::seal(
         snapshot::VERSION + 1,
         b"control snapshot",
-        &(Some(ID), membership, state()),
+        &(Some(ENTRY_ID), membership, sample_state()),
     );
     std::assert_matches!(
-        snapshot::decode(&tomorrow).err(),
+        snapshot::decode(&next_version_bytes).err(),
         Some(DecodeError::Version { .. })
     );
     let mut flipped = bytes;
@@ -161,27 +171,30 @@ fn a_snapshot_of_today_is_read_and_one_of_another_release_or_with_a_flipped_bit_
     );
 }
 
-const REQUEST_CONTEXT: &str = "020203020507d15942ef";
-const REPLY: &str = "020204010005746f6b656e01377588c1ab";
+const REQUEST_HEX: &str = "020203020507d15942ef";
+const RESPONSE_HEX: &str = "020204010005746f6b656e01377588c1ab";
 
 #[test]
-fn a_request_and_its_response_are_sent_in_these_bytes() {
-    let ask = Request::Propose(Blob(Command::RemoveToken { id: 7 }.to_bytes().into()));
-    let frame = RequestFrame { generation: 2, ask };
+fn a_request_and_its_response_match_their_golden_bytes() {
+    let request = Request::Propose(Blob(Command::RemoveToken { id: 7 }.to_bytes().into()));
+    let frame = RequestFrame {
+        generation: 2,
+        request,
+    };
     let refused = Refused::NotFound {
         what: "token",
         name: "7".into(),
     };
     let reply = ResponseFrame {
         generation: 2,
-        answer: Response::Proposed(Proposed::Refused(refused)),
+        response: Response::Proposed(Proposed::Refused(refused)),
     };
     assert_eq!(
         (
             codec::hex(&frame.seal()).as_str(),
             codec::hex(&reply.seal()).as_str()
         ),
-        (REQUEST_CONTEXT, REPLY)
+        (REQUEST_HEX, RESPONSE_HEX)
     );
     assert_eq!(RequestFrame::unseal(&frame.seal()), Some(frame));
     assert_eq!(
@@ -195,65 +208,75 @@ fn a_request_and_its_response_are_sent_in_these_bytes() {
 async fn an_invalid_or_forged_request_is_refused_and_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let group = open(dir.path()).await;
-    group.propose(begin()).await.unwrap();
-    let before = (group.status().term, group.status().last);
+    group.propose(begin_cluster()).await.unwrap();
+    let position_before = (group.status().term, group.status().last);
     let response_to = async |body: Vec<u8>| {
         ResponseFrame::unseal(&group.handle(NodeId(2), body).await)
             .unwrap()
-            .answer
+            .response
     };
-    let unable = |answer: &Response| matches!(answer, Response::Unable(_));
+    let is_unable = |response: &Response| matches!(response, Response::Unable(_));
     for size in [0, 100, CONTROL_MESSAGE_BYTES_MAX + 1] {
-        assert!(unable(&response_to(vec![7; size]).await), "{size}");
+        assert!(is_unable(&response_to(vec![7; size]).await), "{size}");
     }
-    let ask = async |request: Request| response_to(request.seal(0)).await;
-    // Nobody stands or leads for node 1 but itself.
-    let own = leader_ballot(9, 1);
-    assert!(unable(
-        &ask(Request::Vote {
-            ballot: own,
-            last: Some(ID)
+    let send_request = async |request: Request| response_to(request.seal(0)).await;
+    // Node 2 may neither campaign nor lead in the name of node 1.
+    let receivers_ballot = leader_ballot(9, 1);
+    assert!(is_unable(
+        &send_request(Request::Vote {
+            ballot: receivers_ballot,
+            last: Some(ENTRY_ID)
         })
         .await
     ));
-    assert!(unable(&ask(Request::StillLeads(own)).await));
+    assert!(is_unable(
+        &send_request(Request::SlowDiskHeartbeat(receivers_ballot)).await
+    ));
     let ballot = leader_ballot(9, 2);
-    let line = |index, members| LogEntry {
-        id: EntryId { index, ..ID },
+    let entry = |index, members| LogEntry {
+        id: EntryId { index, ..ENTRY_ID },
         content: EntryContent::Members(members),
     };
     let with_voters = |voters| Members {
         voters,
         learners: [].into(),
     };
-    for lines in [
-        vec![line(0, Members::default())],
-        vec![line(0, with_voters(vec![[1].into(), [].into()]))],
-        vec![line(0, with_voters(vec![(0..1000).collect()]))],
-        vec![line(5, Members::sole(2))],
-        vec![line(0, Members::sole(2)), line(2, Members::sole(2))],
+    for entries in [
+        vec![entry(0, Members::default())],
+        vec![entry(0, with_voters(vec![[1].into(), [].into()]))],
+        vec![entry(0, with_voters(vec![(0..1000).collect()]))],
+        vec![entry(5, Members::sole(2))],
+        vec![entry(0, Members::sole(2)), entry(2, Members::sole(2))],
     ] {
-        assert!(unable(&ask(append(ballot, lines)).await));
+        assert!(is_unable(
+            &send_request(append_request(ballot, entries)).await
+        ));
     }
     let membership = MembershipEntry {
-        id: Some(ID),
+        id: Some(ENTRY_ID),
         members: Members::sole(2),
     };
-    let piece = |last, offset| Request::Piece {
+    let snapshot_chunk = |last, offset| Request::SnapshotChunk {
         ballot,
         last,
         membership: membership.clone(),
         offset,
         bytes: codec::Blob(vec![0; 10].into()),
-        done: true,
+        is_last_chunk: true,
     };
-    assert!(unable(&ask(piece(None, 0)).await));
-    assert!(unable(
-        &ask(piece(Some(ID), CONTROL_STATE_BYTES_MAX as u64)).await
+    assert!(is_unable(&send_request(snapshot_chunk(None, 0)).await));
+    assert!(is_unable(
+        &send_request(snapshot_chunk(
+            Some(ENTRY_ID),
+            CONTROL_STATE_BYTES_MAX as u64
+        ))
+        .await
     ));
-    assert!(unable(&ask(piece(Some(ID), u64::MAX)).await));
-    assert_eq!((group.status().term, group.status().last), before);
-    let proposed = ask(Request::Propose(Blob(Command::Note.to_bytes().into()))).await;
+    assert!(is_unable(
+        &send_request(snapshot_chunk(Some(ENTRY_ID), u64::MAX)).await
+    ));
+    assert_eq!((group.status().term, group.status().last), position_before);
+    let proposed = send_request(Request::Propose(Blob(Command::Note.to_bytes().into()))).await;
     std::assert_matches!(
         proposed,
         Response::Proposed(Proposed::Done {
@@ -266,7 +289,7 @@ async fn an_invalid_or_forged_request_is_refused_and_changes_nothing() {
 }
 
 #[test]
-fn a_command_keeps_the_number_that_it_is_stored_under() {
+fn the_variant_indexes_of_commands_are_stable() {
     let commands = [
         (
             14,
@@ -294,9 +317,9 @@ fn a_command_keeps_the_number_that_it_is_stored_under() {
         ),
         (17, Command::NoteAccess),
     ];
-    for (number, command) in commands {
+    for (variant_index, command) in commands {
         let sealed = codec::seal(1, b"control command", &command);
-        assert_eq!(sealed[1], number, "{command:?}");
+        assert_eq!(sealed[1], variant_index, "{command:?}");
         assert_eq!(
             codec::unseal::<Command>(1, b"control command", &sealed),
             Ok(command)

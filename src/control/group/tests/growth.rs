@@ -1,10 +1,14 @@
-//! From one node to several, through restarts of all, and from a survivor on.
+//! Tests the growth from one node to several, the restart of all nodes, and the recovery from a
+//! single surviving voter.
 
 use std::time::Duration;
 
 use crate::consensus::{Consensus, ProposeError};
 use crate::group::StartMode;
-use crate::group::tests::{Cluster, ask, eventually, many_columns, names, put, recovery, remove};
+use crate::group::tests::{
+    Cluster, bucket_names, eventually, put_bucket, recovery, remove_bucket, send_request,
+    set_many_columns,
+};
 use crate::message::{Proposed, Request, Response, ResponseFrame, Role};
 use crate::recover;
 use ringfort_base::codec::Blob;
@@ -18,26 +22,31 @@ use ringfort_proto::control::members::{Announcement, ClusterChange};
 use ringfort_proto::refusal::Refused;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lone_directory_grows_to_three_and_every_node_takes_commands_before_and_after_a_restart_of_all()
- {
-    let mut cluster = Cluster::of_one().await;
-    cluster.commit(1, put("alone")).await;
+async fn a_single_node_grows_to_three_that_accept_commands_and_survive_a_restart() {
+    let mut cluster = Cluster::single_node().await;
+    cluster.commit(1, put_bucket("alone")).await;
     cluster.restart(1).await;
     cluster.join(2).await;
     cluster.set_members(&[1, 2]).await;
-    let second = cluster.node(2);
+    let node_2 = cluster.node(2);
     eventually("its copy", || {
-        second.state().buckets.contains_key("alone").then_some(())
+        node_2.state().buckets.contains_key("alone").then_some(())
     })
     .await;
     assert_eq!(
-        (second.status().role, second.voters()),
+        (node_2.status().role, node_2.voters()),
         (Role::Learner, vec![NodeId(1)])
     );
-    assert_eq!(second.propose(put("by a learner")).await, Err(bad_name()));
-    assert_eq!(second.propose(put("by-a-learner")).await, Ok(Applied::Made));
+    assert_eq!(
+        node_2.propose(put_bucket("by a learner")).await,
+        Err(bad_name_error())
+    );
+    assert_eq!(
+        node_2.propose(put_bucket("by-a-learner")).await,
+        Ok(Applied::Made)
+    );
     assert!(
-        second.state().buckets.contains_key("by-a-learner"),
+        node_2.state().buckets.contains_key("by-a-learner"),
         "shown where it was given"
     );
     cluster.join(3).await;
@@ -45,24 +54,24 @@ async fn a_lone_directory_grows_to_three_and_every_node_takes_commands_before_an
     for node in 1..=3 {
         let group = cluster.node(node);
         assert_eq!(
-            group.propose(put(format!("by-{node}"))).await,
+            group.propose(put_bucket(format!("by-{node}"))).await,
             Ok(Applied::Made)
         );
         assert_eq!(
-            group.propose(put(format!("by-{node}"))).await,
+            group.propose(put_bucket(format!("by-{node}"))).await,
             Ok(Applied::Unchanged)
         );
         assert_eq!(
-            names(&group.state()).len(),
+            bucket_names(&group.state()).len(),
             2 + usize::try_from(node).unwrap()
         );
-        let missing = Refused::NotFound {
+        let not_found = Refused::NotFound {
             what: "bucket",
             name: "none".into(),
         };
         assert_eq!(
-            group.propose(remove("none")).await,
-            Err(ProposeError::Refused(missing))
+            group.propose(remove_bucket("none")).await,
+            Err(ProposeError::Refused(not_found))
         );
         group.catch_up().await.unwrap();
         eventually("contact", || {
@@ -72,62 +81,66 @@ async fn a_lone_directory_grows_to_three_and_every_node_takes_commands_before_an
         })
         .await;
     }
-    let before = cluster.agree().await;
+    let state_before = cluster.converged_state().await;
     for node in 1..=3 {
         cluster.kill(node).await;
     }
     for node in 1..=3 {
-        cluster.start(node, StartMode::Known).await;
+        cluster.start(node, StartMode::Existing).await;
     }
     cluster.leader().await;
     assert_eq!(
-        cluster.node(2).propose(put("after")).await,
+        cluster.node(2).propose(put_bucket("after")).await,
         Ok(Applied::Made)
     );
-    let after = cluster.agree().await;
-    assert_eq!(names(&after).len(), names(&before).len() + 1);
+    let state_after = cluster.converged_state().await;
+    assert_eq!(
+        bucket_names(&state_after).len(),
+        bucket_names(&state_before).len() + 1
+    );
     cluster.close();
 }
 
-fn bad_name() -> ProposeError {
+fn bad_name_error() -> ProposeError {
     let error = ringfort_proto::kv::key::check_bucket_name("by a learner").unwrap_err();
     ProposeError::Refused(Refused::BadName(error.to_string()))
 }
 
 #[tokio::test]
-async fn a_sole_voter_stands_at_once_and_has_its_state_when_it_is_open() {
-    let mut cluster = Cluster::of_one().await;
-    cluster.commit(1, put("a")).await;
-    let before = cluster.node(1).state();
+async fn a_sole_voter_leads_at_once_and_has_its_state_after_opening() {
+    let mut cluster = Cluster::single_node().await;
+    cluster.commit(1, put_bucket("a")).await;
+    let state_before = cluster.node(1).state();
     cluster.kill(1).await;
-    let began = time::mono();
-    let group = cluster.start(1, StartMode::Known).await;
-    assert_eq!(group.state(), before);
+    let started_at = time::mono();
+    let group = cluster.start(1, StartMode::Existing).await;
+    assert_eq!(group.state(), state_before);
     assert_eq!(group.contact_age(), Some(Duration::ZERO));
     let term = group.status().term;
     cluster.kill(1).await;
-    // Its vote of that life is not for a lead: it must stand, and does so at once.
-    let aside = cluster.dirs[&1].path().join("aside");
-    recover::recover(&cluster.dir(1), &aside, NodeId(1), recovery(1, &[])).unwrap();
-    let group = cluster.start(1, StartMode::Known).await;
+    // After a recovery the node's vote is uncommitted, so the node must win an election. It starts
+    // that election at once.
+    let aside_dir = cluster.dirs[&1].path().join("aside");
+    recover::recover(&cluster.dir(1), &aside_dir, NodeId(1), recovery(1, &[])).unwrap();
+    let group = cluster.start(1, StartMode::Existing).await;
     assert!(group.status().term > term);
     assert!(group.status().role == Role::Leader);
-    // The time includes disk syncs, so only `tests/run --performance` bounds it.
+    // The time includes disk syncs, so it is checked only under `tests/run --performance`.
     if std::env::var_os("RINGFORT_TIMED").is_some() {
         assert!(
-            began.elapsed() < 2 * CONTROL_LEASE,
+            started_at.elapsed() < 2 * CONTROL_LEASE,
             "it waited for somebody: {:?}",
-            began.elapsed()
+            started_at.elapsed()
         );
     }
     cluster.close();
 }
 
-/// Enough for a snapshot, in a few commands of which nothing but their own bytes is left.
-async fn fill(cluster: &Cluster, node: u64) {
-    cluster.commit(node, put("a")).await;
+/// Logs enough bytes to trigger a snapshot, while the state stays small.
+async fn fill_log(cluster: &Cluster, node: u64) {
+    cluster.commit(node, put_bucket("a")).await;
     for round in 0..20 {
-        let command = many_columns(round);
+        let command = set_many_columns(round);
         assert_eq!(
             cluster.node(node).propose(command).await,
             Ok(Applied::Changed)
@@ -136,102 +149,119 @@ async fn fill(cluster: &Cluster, node: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_lacks_what_is_purged_takes_a_snapshot_and_keeps_it() {
-    let mut cluster = Cluster::of_one().await;
-    fill(&cluster, 1).await;
+async fn a_node_that_lacks_purged_entries_receives_and_stores_a_snapshot() {
+    let mut cluster = Cluster::single_node().await;
+    fill_log(&cluster, 1).await;
     for round in 0..100 {
         cluster
             .node(1)
-            .propose(put(format!("b{round}")))
+            .propose(put_bucket(format!("b{round}")))
             .await
             .unwrap();
     }
-    fill(&cluster, 1).await;
-    let first = cluster.node(1);
-    eventually("a purge", || first.0.metrics().purged).await;
+    fill_log(&cluster, 1).await;
+    let node_1 = cluster.node(1);
+    eventually("a purge", || node_1.0.metrics().purged).await;
     cluster.join(2).await;
     cluster.set_members(&[1, 2]).await;
-    let second = cluster.node(2);
+    let node_2 = cluster.node(2);
     let state = cluster.node(1).state();
-    eventually("its copy", || (second.state() == state).then_some(())).await;
-    assert!(second.0.metrics().snapshot.is_some());
-    drop(second);
-    // What it took is what it starts from, also where nobody is there.
+    eventually("its copy", || (node_2.state() == state).then_some(())).await;
+    assert!(node_2.0.metrics().snapshot.is_some());
+    drop(node_2);
+    // The node restarts from the snapshot that it received, even without reaching a peer.
     cluster.isolate(2);
-    let second = cluster.restart(2).await;
-    assert!(second.state().buckets.contains_key("b99"));
+    let node_2 = cluster.restart(2).await;
+    assert!(node_2.state().buckets.contains_key("b99"));
     cluster.close();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn after_two_of_three_voters_are_lost_a_survivor_goes_on_and_what_is_old_counts_no_more() {
-    let mut cluster = Cluster::of(3).await;
+async fn a_survivor_recovers_from_a_lost_majority_and_rejects_the_old_generation() {
+    let mut cluster = Cluster::with_nodes(3).await;
     cluster.join(4).await;
     cluster.set_members(&[1, 2, 3, 4]).await;
     let survivor = if cluster.leader().await == 3 { 2 } else { 3 };
-    cluster.commit(survivor, put("kept")).await;
-    cluster.agree().await;
-    // A learner knows more than the survivor.
+    cluster.commit(survivor, put_bucket("kept")).await;
+    cluster.converged_state().await;
+    // Give the learner an entry that the survivor lacks.
     cluster.isolate(survivor);
-    cluster.commit(4, put("only-elsewhere")).await;
-    let knows_more = cluster.node(4).status().last;
+    cluster.commit(4, put_bucket("only-elsewhere")).await;
+    let learners_last_entry = cluster.node(4).status().last;
     for node in 1..=3 {
         cluster.kill(node).await;
     }
     cluster.heal();
     let dir = cluster.dir(survivor);
-    let known = recover::read_survivor(&dir).unwrap();
-    assert!(known.last < knows_more, "whoever asks can tell");
-    assert!(known.state.generation == 0, "whoever asks can tell");
-    assert_eq!(known.members.voters, [[1, 2, 3].into()]);
-    assert!(known.committed <= known.last);
-    assert!(known.committed.is_some());
-    let aside = cluster.dirs[&survivor].path().join("aside");
+    let survivor_state = recover::read_survivor(&dir).unwrap();
     assert!(
-        recover::recover(&dir, &aside, NodeId(survivor), recovery(0, &[])).is_err(),
+        survivor_state.last < learners_last_entry,
+        "whoever asks can tell"
+    );
+    assert!(
+        survivor_state.state.generation == 0,
+        "whoever asks can tell"
+    );
+    assert_eq!(survivor_state.members.voters, [[1, 2, 3].into()]);
+    assert!(survivor_state.committed <= survivor_state.last);
+    assert!(survivor_state.committed.is_some());
+    let aside_dir = cluster.dirs[&survivor].path().join("aside");
+    assert!(
+        recover::recover(&dir, &aside_dir, NodeId(survivor), recovery(0, &[])).is_err(),
         "that generation has begun"
     );
-    recover::recover(&dir, &aside, NodeId(survivor), recovery(7, &[])).unwrap();
-    let group = cluster.start(survivor, StartMode::Known).await;
+    recover::recover(&dir, &aside_dir, NodeId(survivor), recovery(7, &[])).unwrap();
+    let group = cluster.start(survivor, StartMode::Existing).await;
     assert_eq!(
         (group.voters(), group.state().generation),
         (vec![NodeId(survivor)], 7)
     );
-    assert_eq!(group.propose(put("after")).await, Ok(Applied::Made));
-    let asked = group.status_of(NodeId(4), Duration::from_secs(5)).await;
-    assert!(asked.is_err(), "what it says is of an old generation");
-    // The learner is taken in again, and gives up what only it knew.
+    assert_eq!(group.propose(put_bucket("after")).await, Ok(Applied::Made));
+    let status = group.status_of(NodeId(4), Duration::from_secs(5)).await;
+    assert!(status.is_err(), "what it says is of an old generation");
+    // The learner is added again, and discards the entry that the survivor lacked.
     cluster.set_members(&[survivor, 4]).await;
-    let state = cluster.agree().await;
+    let state = cluster.converged_state().await;
     assert_eq!(
-        (names(&state), state.generation),
+        (bucket_names(&state), state.generation),
         (vec!["after", "kept"], 7)
     );
-    let asked = group
+    let status = group
         .status_of(NodeId(4), Duration::from_secs(5))
         .await
         .unwrap();
-    assert_eq!((asked.generation, asked.role), (7, Role::Learner));
-    // A lost voter that turns up is not heard, whatever it says.
+    assert_eq!((status.generation, status.role), (7, Role::Learner));
+    // If a lost voter returns, its requests are rejected because of their old generation.
     for request in [
         Request::Status,
-        Request::PreVoteCheck { last: knows_more },
-        Request::Propose(Blob(put("old").to_bytes().into())),
+        Request::PreVoteCheck {
+            last: learners_last_entry,
+        },
+        Request::Propose(Blob(put_bucket("old").to_bytes().into())),
     ] {
         let frame = request.seal(6);
         let reply = ResponseFrame::unseal(&group.handle(NodeId(1), frame).await).unwrap();
-        assert_eq!((reply.answer, reply.generation), (Response::Over, 7));
+        assert_eq!(
+            (reply.response, reply.generation),
+            (Response::OutdatedGeneration, 7)
+        );
     }
-    let lost = (1..=3).find(|node| *node != survivor).unwrap();
-    cluster.start(lost, StartMode::Known).await;
-    assert!(cluster.node(lost).propose(put("old")).await.is_err());
+    let lost_voter = (1..=3).find(|node| *node != survivor).unwrap();
+    cluster.start(lost_voter, StartMode::Existing).await;
+    assert!(
+        cluster
+            .node(lost_voter)
+            .propose(put_bucket("old"))
+            .await
+            .is_err()
+    );
     assert!(!group.state().buckets.contains_key("old"));
     cluster.close();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_speaks_for_itself_only() {
-    let cluster = Cluster::of_one().await;
+async fn a_node_may_not_send_reports_about_another_node() {
+    let cluster = Cluster::single_node().await;
     let leader = cluster.node(1);
     let me = NodeId(1);
     let by = Attribution {
@@ -251,41 +281,45 @@ async fn a_node_speaks_for_itself_only() {
         adopted: 1,
         synced: Vec::new(),
     });
-    let lost = Command::Cluster(ClusterChange::Lost { node: me });
+    let loss_report = Command::Cluster(ClusterChange::Lost { node: me });
     let announce = Command::Cluster(ClusterChange::Announce {
         node: me,
         announcement,
     });
-    let ordered = |command: &Command| Command::Ordered {
+    let as_operator = |command: &Command| Command::Ordered {
         by: by.clone(),
         what: "does it".into(),
         command: Box::new(command.clone()),
     };
-    let give = async |command: &Command, from: NodeId| {
+    let propose_from = async |command: &Command, from: NodeId| {
         let request = Request::Propose(Blob(command.to_bytes().into()));
-        ask(&leader, from.0, request).await
+        send_request(&leader, from.0, request).await
     };
-    let before = leader.state();
-    for command in [&report, &ordered(&report), &lost, &announce] {
+    let state_before = leader.state();
+    for command in [&report, &as_operator(&report), &loss_report, &announce] {
         let refused = Response::Proposed(Proposed::Unavailable(
             "a node speaks for itself only".into(),
         ));
-        assert_eq!(give(command, NodeId(2)).await, refused, "{command:?}");
+        assert_eq!(
+            propose_from(command, NodeId(2)).await,
+            refused,
+            "{command:?}"
+        );
     }
-    assert_eq!(leader.state(), before);
-    // Of itself it may, an admin may through any node, and what is no word of a node may come from
-    // anywhere.
+    assert_eq!(leader.state(), state_before);
+    // A node may report about itself. An operator's command, and any command that is not a report,
+    // may come from any node.
     for (command, from) in [
         (&report, me),
         (&announce, me),
-        (&ordered(&lost), NodeId(2)),
-        (&put("b"), NodeId(2)),
+        (&as_operator(&loss_report), NodeId(2)),
+        (&put_bucket("b"), NodeId(2)),
     ] {
-        let answer = give(command, from).await;
+        let response = propose_from(command, from).await;
         std::assert_matches!(
-            answer,
+            response,
             Response::Proposed(Proposed::Done { .. }),
-            "{command:?}: {answer:?}"
+            "{command:?}: {response:?}"
         );
     }
     assert_eq!(leader.state().member(me).unwrap().release, "9.9.9");

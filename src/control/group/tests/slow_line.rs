@@ -1,13 +1,13 @@
-//! One node is behind a line of 300 ms and 1 Mbit/s.
+//! Tests a group in which one node has a slow link: a round trip of 300 ms, and 1 Mbit/s.
 
 use crate::consensus::Consensus;
-use crate::group::tests::{Cluster, eventually, put};
+use crate::group::tests::{Cluster, eventually, put_bucket};
 use ringfort_base::limits::CONTROL_COMMAND_BYTES_MAX;
 use ringfort_proto::applied::Applied;
 use ringfort_proto::control::Command;
 
-/// Just below the size limit.
-fn largest(letter: char) -> Command {
+/// A command just below the size limit. Different letters give different commands.
+fn largest_command(letter: char) -> Command {
     let columns = (0..CONTROL_COMMAND_BYTES_MAX / 1024 - 1)
         .map(|i| format!("{letter}{i:01021}"))
         .collect();
@@ -17,60 +17,63 @@ fn largest(letter: char) -> Command {
     }
 }
 
-async fn with_bucket(nodes: u64) -> Cluster {
-    let cluster = Cluster::of(nodes).await;
+async fn cluster_with_bucket(node_count: u64) -> Cluster {
+    let cluster = Cluster::with_nodes(node_count).await;
     cluster.raise_level().await;
-    cluster.commit(1, put("a")).await;
+    cluster.commit(1, put_bucket("a")).await;
     cluster
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_behind_a_slow_line_joins_and_catches_up() {
-    let mut cluster = with_bucket(1).await;
-    cluster.commit(1, largest('a')).await;
+    let mut cluster = cluster_with_bucket(1).await;
+    cluster.commit(1, largest_command('a')).await;
 
     cluster.slow_down(2);
-    let slow = cluster.join(2).await;
+    let slow_node = cluster.join(2).await;
     cluster.set_members(&[1, 2]).await;
-    assert_eq!(slow.propose(put("b")).await, Ok(Applied::Made));
-    cluster.agree().await;
-    eventually("contact", || slow.contact_age()).await;
+    assert_eq!(slow_node.propose(put_bucket("b")).await, Ok(Applied::Made));
+    cluster.converged_state().await;
+    eventually("contact", || slow_node.contact_age()).await;
     cluster.close();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_behind_a_slow_line_commits_the_largest_command() {
-    let cluster = with_bucket(3).await;
+    let cluster = cluster_with_bucket(3).await;
     let follower = cluster.leader().await % 3 + 1;
-    cluster.agree().await;
+    cluster.converged_state().await;
 
     cluster.slow_down(follower);
     assert_eq!(
-        cluster.node(follower).propose(largest('a')).await,
+        cluster.node(follower).propose(largest_command('a')).await,
         Ok(Applied::Changed)
     );
 
-    // The other two commit this one long before it has arrived.
-    cluster.commit(follower % 3 + 1, largest('b')).await;
+    // The other two nodes commit this command long before it reaches the slow follower.
+    cluster.commit(follower % 3 + 1, largest_command('b')).await;
     cluster.node(follower).catch_up().await.unwrap();
     cluster.close();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_behind_a_slow_line_commits_the_largest_command_and_keeps_its_lead() {
-    let cluster = with_bucket(3).await;
+    let cluster = cluster_with_bucket(3).await;
     let leader = cluster.node(cluster.leader().await);
     let term = leader.status().term;
 
     cluster.slow_down(leader.0.me.0);
-    assert_eq!(leader.propose(put("b")).await, Ok(Applied::Made));
-    assert_eq!(leader.propose(largest('a')).await, Ok(Applied::Changed));
+    assert_eq!(leader.propose(put_bucket("b")).await, Ok(Applied::Made));
+    assert_eq!(
+        leader.propose(largest_command('a')).await,
+        Ok(Applied::Changed)
+    );
     cluster
         .node(leader.0.me.0 % 3 + 1)
         .catch_up()
         .await
         .unwrap();
-    cluster.agree().await;
+    cluster.converged_state().await;
     assert_eq!(leader.status().term, term);
     cluster.close();
 }

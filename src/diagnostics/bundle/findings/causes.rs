@@ -1,5 +1,5 @@
-//! Joins the lasting changes, the alarms and the app's errors, so that the report states each cause
-//! once.
+//! Correlates the lasting changes in request outcomes, the alarms and the app's errors, so that the
+//! report states each cause once.
 
 use serde_json::Value;
 
@@ -13,88 +13,103 @@ use ringfort_observe::outcomes::{EXPORT, SERVER, Series, WAITING};
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::resource::{CallerName, Resource, ResourceKind};
 
-/// An error without an alarm is a current problem if it has occurred this often, and this recently.
+/// An error without an alarm counts as a current problem if it has occurred at least this often.
 const ERROR_COUNT_MIN: u64 = 3;
+/// Such an error must also have occurred within this many seconds.
 const ERROR_AGE_S_MAX: u64 = 120;
-/// The most errors that one finding shows. The most frequent come first, and the list can be long,
-/// because some errors quote a time or an address that differs in each.
+/// The maximum number of errors that one finding shows, most frequent first. The full list can be
+/// long, because errors that quote a time or an address all count as different.
 const ERRORS_SHOWN_MAX: usize = 5;
-/// The last errors of a server and of its caller are at most this far apart, if one caused the
-/// other.
+/// If an external server's error caused its caller's error, their last occurrences are at most this
+/// far apart.
 const ERROR_GAP_S_MAX: u64 = 10;
-/// The onset of an older cause is known only to five minutes.
+/// The tolerance for comparing start times. The start of an older change is known only to within
+/// five minutes.
 const ONSET_SLACK_MS: u64 = 5 * 60_000;
-/// An app raises its alarm about a silent device within this time.
-const SILENCE_MS_MAX: u64 = 30 * 60_000;
+/// An app is expected to raise its alarm about a silent device within this time.
+const SILENCE_ALARM_DELAY_MS_MAX: u64 = 30 * 60_000;
 
-/// A lasting change in the outcomes, as read from the bundle.
+/// A lasting change in the outcomes of requests or background work, as read from the bundle.
 struct LastingChange {
     finding: Finding,
     series: Series,
-    change: String,
+    /// The kind of change, such as `rose` or `floods`.
+    change_kind: String,
     impact: Impact,
     is_fault: bool,
     affected: Vec<Resource>,
-    /// The sources that fill the bucket, if the change is about missing keys.
+    /// The import sources that fill the bucket, if the change is about reads of missing keys.
     sources: Vec<Resource>,
 }
 
-/// Moves failures into `now`, each with the alarms that follow from it. Returns the changes that
-/// may be intended.
-pub(super) fn join(documents: &Documents, now: &mut Vec<Finding>) -> Vec<Finding> {
+/// Adds the lasting changes that are failures to `current_findings`, each with the alarms that it
+/// caused. Returns the other changes, which may be intended.
+pub(super) fn correlate(
+    documents: &Documents,
+    current_findings: &mut Vec<Finding>,
+) -> Vec<Finding> {
     let mut root_causes: Vec<Finding> = Vec::new();
     let mut trends = Vec::new();
-    for change in list(documents, "outcomes", "/changes") {
-        let mut cause = LastingChange::read(documents, change);
-        if let Some(at) = now.iter().position(|alarm| cause.is_explained_by(alarm)) {
-            root_causes.push(now.remove(at));
+    for change_json in list(documents, "outcomes", "/changes") {
+        let mut change = LastingChange::read(documents, change_json);
+        if let Some(index) = current_findings
+            .iter()
+            .position(|alarm| change.is_explained_by(alarm))
+        {
+            root_causes.push(current_findings.remove(index));
         }
 
-        for alarm in Vec::from_iter(now.extract_if(.., |alarm| cause.explains(alarm))) {
-            cause.finding.consequences.extend(consequence_lines(alarm));
-            cause.is_fault = true;
+        for alarm in Vec::from_iter(current_findings.extract_if(.., |alarm| change.explains(alarm)))
+        {
+            change.finding.consequences.extend(consequence_lines(alarm));
+            change.is_fault = true;
         }
 
-        let app_alarms =
-            Vec::from_iter(now.extract_if(.., |alarm| cause.may_silence_objects(alarm)));
-        cause.is_fault |= !app_alarms.is_empty();
-        cause
+        let app_alarms = Vec::from_iter(
+            current_findings.extract_if(.., |alarm| change.may_explain_app_alarm(alarm)),
+        );
+        change.is_fault |= !app_alarms.is_empty();
+        change
             .finding
             .concurrent_changes
             .splice(..0, app_alarms.into_iter().map(|alarm| alarm.cause));
 
         match root_causes
             .iter_mut()
-            .find(|alarm| cause.is_explained_by(alarm))
+            .find(|alarm| change.is_explained_by(alarm))
         {
-            Some(alarm) => cause.attach_to(alarm),
-            None if cause.is_fault => root_causes.push(cause.finding),
-            None => trends.push(cause.finding),
+            Some(alarm) => change.attach_to(alarm),
+            None if change.is_fault => root_causes.push(change.finding),
+            None => trends.push(change.finding),
         }
     }
 
-    root_causes.extend(ended_server_failures(documents, now));
+    root_causes.extend(ended_server_failures(documents, current_findings));
 
     // Critical findings come first, then the causes found here, then the rest.
-    now.splice(..0, root_causes);
-    let critical = Vec::from_iter(now.extract_if(.., |it| it.is_critical));
-    now.splice(..0, critical);
+    current_findings.splice(..0, root_causes);
+    let critical = Vec::from_iter(current_findings.extract_if(.., |finding| finding.is_critical));
+    current_findings.splice(..0, critical);
 
-    add_errors(documents, now);
+    add_errors(documents, current_findings);
     trends
 }
 
-/// Finds each server whose errors have ended together with those of an export that calls it, and
-/// makes that export's alarms its consequences. This is needed because alarms outlast their cause,
-/// and a bundle is usually made after the cause has ended.
-fn ended_server_failures(documents: &Documents, now: &mut Vec<Finding>) -> Vec<Finding> {
+/// Finds each external server whose errors ended together with the errors of an export (a function
+/// of the app) that calls it. The export's alarms become consequences of the server's failure. This
+/// is needed because alarms outlast their cause, and a bundle is usually made after the cause has
+/// ended.
+fn ended_server_failures(
+    documents: &Documents,
+    current_findings: &mut Vec<Finding>,
+) -> Vec<Finding> {
     let errors = list(documents, "outcomes", "/errors")
         .iter()
-        .filter_map(|it| parse_at::<RecentError>(it, ""));
-    let errors = Vec::from_iter(errors.filter(|it| it.count >= ERROR_COUNT_MIN));
+        .filter_map(|error| parse_at::<RecentError>(error, ""));
+    let errors = Vec::from_iter(errors.filter(|error| error.count >= ERROR_COUNT_MIN));
 
-    let mut found = Vec::new();
-    for error in errors.iter().filter(|it| it.age_s > ERROR_GAP_S_MAX) {
+    let mut findings = Vec::new();
+    for error in errors.iter().filter(|error| error.age_s > ERROR_GAP_S_MAX) {
         let [
             server @ Resource {
                 kind: ResourceKind::Server,
@@ -129,11 +144,11 @@ fn ended_server_failures(documents: &Documents, now: &mut Vec<Finding>) -> Vec<F
             ) && alarm.resources.iter().any(is_affected)
         };
 
-        let alarms = Vec::from_iter(now.extract_if(.., is_effect));
+        let alarms = Vec::from_iter(current_findings.extract_if(.., is_effect));
         let Some(since) = alarms.iter().map(|alarm| alarm.since.clone()).min() else {
             continue;
         };
-        found.push(Finding {
+        findings.push(Finding {
             cause: format!(
                 "Calls to {server} have failed {} times, most recently {} ago.",
                 error.count,
@@ -143,7 +158,7 @@ fn ended_server_failures(documents: &Documents, now: &mut Vec<Finding>) -> Vec<F
             errors: [error]
                 .into_iter()
                 .chain(effects)
-                .map(|it| it.reason.clone())
+                .map(|error| error.reason.clone())
                 .collect(),
             to_do:
                 "The app's errors ended with those of that server. Ask its operator what happened."
@@ -152,12 +167,13 @@ fn ended_server_failures(documents: &Documents, now: &mut Vec<Finding>) -> Vec<F
             ..Finding::default()
         });
     }
-    found
+    findings
 }
 
-/// The lines that an alarm adds below its cause.
+/// The lines that the report shows for an alarm in the list of its cause's consequences.
 fn consequence_lines(alarm: Finding) -> impl Iterator<Item = String> {
-    // Dead and parked work needs an action even after its cause is fixed.
+    // Dead-lettered jobs and parked sink deliveries need an operator's action even after their
+    // cause is fixed.
     let outlasts_cause = matches!(alarm.code, Some(Code::JobsDead | Code::SinkParked));
     let line = if outlasts_cause {
         format!("{} {}", alarm.cause, alarm.to_do)
@@ -167,32 +183,36 @@ fn consequence_lines(alarm: Finding) -> impl Iterator<Item = String> {
     [line].into_iter().chain(alarm.consequences)
 }
 
-/// Adds each recent error of the app to the alarm about its export, queue, task or sink.
-fn add_errors(documents: &Documents, now: &mut Vec<Finding>) {
+/// Adds each recent error of the app to the finding about the affected export, queue, task or sink.
+fn add_errors(documents: &Documents, current_findings: &mut Vec<Finding>) {
     for error in list(documents, "outcomes", "/errors") {
         let reason = text(error, "/reason");
-        if now.iter().any(|finding| finding.errors.contains(&reason)) {
+        if current_findings
+            .iter()
+            .any(|finding| finding.errors.contains(&reason))
+        {
             continue;
         }
 
         let resources = known_resources(error, "/resources");
-        // Every finding about the app names it, so match the app only for an error of its process.
-        let is_shared = |resource: &Resource| {
+        // Every finding about the app lists the app as a resource, so match on that resource only
+        // if the app's process itself has failed.
+        let is_error_resource = |resource: &Resource| {
             resources.first() == Some(resource)
                 || (*resource != Resource::APP && resources.contains(resource))
         };
         let is_about_error = |finding: &&mut Finding| {
-            finding.code != Some(Code::AppAlarm) && finding.resources.iter().any(is_shared)
+            finding.code != Some(Code::AppAlarm) && finding.resources.iter().any(is_error_resource)
         };
 
-        // An error of a server gets no finding of its own, because any busy server sometimes drops
-        // a connection.
+        // An external server's error gets no finding of its own, because any busy server sometimes
+        // drops a connection.
         let concerns_app = resources
             .first()
-            .is_some_and(|it| it.kind != ResourceKind::Server);
+            .is_some_and(|resource| resource.kind != ResourceKind::Server);
         let count = number(error, "/count").unwrap_or(0);
-        if let Some(finding) = now.iter_mut().find(is_about_error) {
-            // A lasting change already has the errors since its onset.
+        if let Some(finding) = current_findings.iter_mut().find(is_about_error) {
+            // A finding without a code is a lasting change, which already lists its errors.
             let has_room = finding.code.is_some() && finding.errors.len() < ERRORS_SHOWN_MAX;
             if has_room {
                 finding.errors.push(reason);
@@ -202,7 +222,7 @@ fn add_errors(documents: &Documents, now: &mut Vec<Finding>) {
             && number(error, "/age_s").is_some_and(|age_s| age_s <= ERROR_AGE_S_MAX)
         {
             let component = resources.first().cloned().unwrap_or(Resource::APP);
-            now.push(Finding {
+            current_findings.push(Finding {
                 cause: format!(
                     "Some calls of {component} have failed with one error: {count} times, the last within two minutes."
                 ),
@@ -217,13 +237,13 @@ fn add_errors(documents: &Documents, now: &mut Vec<Finding>) {
 
 impl LastingChange {
     fn read(documents: &Documents, value: &Value) -> Self {
-        let texts = |at| {
-            items(value, at)
+        let texts = |pointer| {
+            items(value, pointer)
                 .iter()
-                .map(|it| text(it, ""))
+                .map(|item| text(item, ""))
                 .collect::<Vec<_>>()
         };
-        let change = text(value, "/change");
+        let change_kind = text(value, "/change");
 
         // Older bundles have no impact. An impact that only a newer release knows counts as a
         // failure, so that it does not appear harmless.
@@ -231,14 +251,14 @@ impl LastingChange {
             parse_at(impact, "").unwrap_or(Impact::WorkFails)
         });
         let is_fault = impact != Impact::Changed;
-        let needs_caveat = !is_fault && change != "floods";
+        let needs_caveat = !is_fault && change_kind != "floods";
 
         let mut evidence = Vec::from_iter(hot_key(documents, value));
         evidence.extend(missing_secret(documents, value));
         evidence.extend(
             texts("/meanwhile")
                 .into_iter()
-                .map(|it| format!("Meanwhile: {it}")),
+                .map(|line| format!("Meanwhile: {line}")),
         );
 
         let finding = Finding {
@@ -249,7 +269,7 @@ impl LastingChange {
             is_critical: false,
             resources: known_resources(value, "/resources"),
             since: text(value, "/since"),
-            linked: texts("/linked"),
+            linked_changes: texts("/linked"),
             errors: texts("/errors")
                 .into_iter()
                 .chain(sink_error(documents, value))
@@ -271,7 +291,7 @@ impl LastingChange {
         Self {
             finding,
             series,
-            change,
+            change_kind,
             impact,
             is_fault,
             affected,
@@ -280,7 +300,7 @@ impl LastingChange {
     }
 
     /// Whether the alarm is a deeper cause of this change, or reports the same problem more
-    /// exactly.
+    /// precisely.
     fn is_explained_by(&self, alarm: &Finding) -> bool {
         let Some(code) = alarm.code else {
             return false;
@@ -293,7 +313,7 @@ impl LastingChange {
         let names_component = self
             .series
             .component()
-            .is_some_and(|it| alarm.resources.contains(&it));
+            .is_some_and(|resource| alarm.resources.contains(&resource));
 
         if matches!(code, Code::AccessRefused | Code::RequestsRefused) {
             // The last resource is the caller.
@@ -301,7 +321,7 @@ impl LastingChange {
                 .finding
                 .resources
                 .last()
-                .is_some_and(|it| alarm.resources.contains(it));
+                .is_some_and(|resource| alarm.resources.contains(resource));
             let is_same_kind =
                 (code == Code::AccessRefused) == ["unauthorized", "forbidden"].contains(&result);
             return is_same_kind
@@ -313,9 +333,13 @@ impl LastingChange {
         if matches!(code, Code::AppFailing | Code::AppBehind) {
             return result == "app_unavailable" && alarm.resources == [Resource::APP];
         }
-        if code == Code::SourceFailed && self.sources.iter().any(|it| alarm.resources.contains(it))
+        if code == Code::SourceFailed
+            && self
+                .sources
+                .iter()
+                .any(|resource| alarm.resources.contains(resource))
         {
-            return self.finding.linked.is_empty() && alarm.since <= self.finding.since;
+            return self.finding.linked_changes.is_empty() && alarm.since <= self.finding.since;
         }
         if matches!(
             code,
@@ -327,7 +351,7 @@ impl LastingChange {
             return names_component && (result == WAITING || result == "group_full");
         }
 
-        let slows = matches!(
+        let causes_slowness = matches!(
             code,
             Code::Starved | Code::MemoryShort | Code::SlowDisk | Code::IndexSlow | Code::LinkSlow
         );
@@ -336,10 +360,12 @@ impl LastingChange {
             Code::MemberDown | Code::MemberVanished | Code::CrashLoop | Code::LinkBroken
         );
         match result {
-            _ if self.change == SLOWED => {
-                slows && self.finding.linked.is_empty() && !self.is_much_older(alarm)
+            _ if self.change_kind == SLOWED => {
+                causes_slowness
+                    && self.finding.linked_changes.is_empty()
+                    && !self.is_much_older(alarm)
             }
-            "busy" | "too_slow" => slows || code == Code::IndexBehind,
+            "busy" | "too_slow" => causes_slowness || code == Code::IndexBehind,
             "no_quorum" | "no_contact" | "outcome_unknown" | "app_unavailable"
             | "object_unavailable" => is_down || code == Code::NoQuorum,
             "disk_full" => matches!(code, Code::DiskFull | Code::DiskForecast),
@@ -350,9 +376,15 @@ impl LastingChange {
     /// Whether the alarm is a consequence of this change.
     fn explains(&self, alarm: &Finding) -> bool {
         let Some(code) = alarm.code else { return false };
-        let of_kind = |kind| alarm.resources.iter().filter(move |it| it.kind == kind);
-        let covers = |kind| {
-            of_kind(kind).next().is_some() && of_kind(kind).all(|it| self.affected.contains(it))
+        let of_kind = |kind| {
+            alarm
+                .resources
+                .iter()
+                .filter(move |resource| resource.kind == kind)
+        };
+        let affects_all_of_kind = |kind| {
+            of_kind(kind).next().is_some()
+                && of_kind(kind).all(|resource| self.affected.contains(resource))
         };
 
         // These alarms can stay raised for a long time, and a mere slowdown causes none of them.
@@ -368,17 +400,17 @@ impl LastingChange {
             let concerns_app = alarm
                 .resources
                 .iter()
-                .all(|it| it.kind != ResourceKind::Bucket);
+                .all(|resource| resource.kind != ResourceKind::Bucket);
             let is_underlying_cause = [EXPORT, SERVER].contains(&self.series.kind.as_str())
                 || !self.finding.consequences.is_empty();
             return is_underlying_cause
-                && (covers(ResourceKind::Bucket)
+                && (affects_all_of_kind(ResourceKind::Bucket)
                     || (concerns_app
                         && self.impact == Impact::RequestsFail
                         && self.affected.contains(&Resource::APP)));
         }
 
-        let kinds = [
+        let resource_kinds_by_code = [
             (Code::AppFailing, ResourceKind::Export),
             (Code::AppBehind, ResourceKind::Class),
             (Code::JobsDead, ResourceKind::Bucket),
@@ -388,19 +420,19 @@ impl LastingChange {
             (Code::SinkParked, ResourceKind::Sink),
         ];
         (self.is_fault || !self.finding.consequences.is_empty())
-            && kinds
+            && resource_kinds_by_code
                 .into_iter()
-                .any(|(it, kind)| it == code && covers(kind))
+                .any(|(alarm_code, kind)| alarm_code == code && affects_all_of_kind(kind))
     }
 
-    /// Whether the calls of devices began to fail shortly before their objects raised this alarm.
-    /// The app cannot know that, so its own advice does not mention it.
-    fn may_silence_objects(&self, alarm: &Finding) -> bool {
+    /// Whether the app's objects raised this alarm shortly after calls from devices began to fail.
+    /// The app cannot see those failures, so the alarm's own advice does not mention them.
+    fn may_explain_app_alarm(&self, alarm: &Finding) -> bool {
         // The refusal of a single device must not replace an alarm about other devices as the
         // reported cause.
         let is_fleet_refused = ["unauthorized", "device_blocked"]
             .contains(&self.series.result.as_str())
-            && (self.impact == Impact::RequestsFail || !self.finding.linked.is_empty())
+            && (self.impact == Impact::RequestsFail || !self.finding.linked_changes.is_empty())
             && CallerName(&self.series.token).resource().kind == ResourceKind::Fleet;
         let fails_app_calls =
             self.impact == Impact::RequestsFail && self.affected.contains(&Resource::APP);
@@ -408,11 +440,11 @@ impl LastingChange {
             && alarm
                 .resources
                 .iter()
-                .any(|it| it.kind == ResourceKind::Class);
+                .any(|resource| resource.kind == ResourceKind::Class);
 
         let times = time::parse_rfc3339(&alarm.since).zip(time::parse_rfc3339(&self.finding.since));
         let is_soon_after = times.is_some_and(|(raised_ms, began_ms)| {
-            (began_ms..began_ms + SILENCE_MS_MAX).contains(&raised_ms)
+            (began_ms..began_ms + SILENCE_ALARM_DELAY_MS_MAX).contains(&raised_ms)
         });
         (is_fleet_refused || fails_app_calls) && concerns_objects && is_soon_after
     }
@@ -425,19 +457,19 @@ impl LastingChange {
 
     /// Adds this change to the finding of the alarm that explains it.
     fn attach_to(self, alarm: &mut Finding) {
-        // Prefer the changes that are linked to a failure. Unlike an alarm, it records when calls
-        // last succeeded.
-        if self.change == FAILS && alarm.code.is_some_and(Code::is_of_use) {
+        // Prefer the suspected causes that are linked to this failure over those of the alarm,
+        // because only the failure records when calls last succeeded.
+        if self.change_kind == FAILS && alarm.code.is_some_and(Code::is_about_usage) {
             if alarm.concurrent_changes.is_empty() {
-                alarm.linked.clear();
+                alarm.linked_changes.clear();
             }
-            let new = Vec::from_iter(
+            let new_links = Vec::from_iter(
                 self.finding
-                    .linked
+                    .linked_changes
                     .into_iter()
-                    .filter(|line| !alarm.linked.contains(line)),
+                    .filter(|line| !alarm.linked_changes.contains(line)),
             );
-            alarm.linked.extend(new);
+            alarm.linked_changes.extend(new_links);
         }
 
         alarm.concurrent_changes.extend(
@@ -454,7 +486,7 @@ impl LastingChange {
 fn known_resources(value: &Value, pointer: &str) -> Vec<Resource> {
     items(value, pointer)
         .iter()
-        .filter_map(|it| parse_at(it, ""))
+        .filter_map(|item| parse_at(item, ""))
         .collect()
 }
 
@@ -486,7 +518,7 @@ fn missing_secret(documents: &Documents, change: &Value) -> Option<String> {
     }
 }
 
-/// Why the last request of the change's sink has failed.
+/// If the change concerns a sink, the error of that sink's last request.
 fn sink_error(documents: &Documents, change: &Value) -> Option<String> {
     let is_same_sink =
         |sink: &&Value| text(change, "/kind") == "sink" && sink.get("name") == change.get("object");
@@ -501,8 +533,8 @@ fn sink_error(documents: &Documents, change: &Value) -> Option<String> {
 fn hot_key(documents: &Documents, change: &Value) -> Option<String> {
     let keys = list(documents, "requests", "/busiest")
         .iter()
-        .filter(|it| it.get("bucket") == change.get("object"));
-    let requests = |key: &Value| key.get("requests").and_then(Value::as_u64).unwrap_or(0);
+        .filter(|key| key.get("bucket") == change.get("object"));
+    let request_count = |key: &Value| key.get("requests").and_then(Value::as_u64).unwrap_or(0);
 
     // Requests are counted per key regardless of their result. The busiest key therefore explains
     // conflicts or a rise in load, but not misses.
@@ -513,15 +545,16 @@ fn hot_key(documents: &Documents, change: &Value) -> Option<String> {
         return None;
     }
 
-    let first = keys.clone().next()?;
-    let is_hot = requests(first) >= 500 && requests(first) * 2 > keys.map(requests).sum::<u64>();
+    let busiest_key = keys.clone().next()?;
+    let is_hot = request_count(busiest_key) >= 500
+        && request_count(busiest_key) * 2 > keys.map(request_count).sum::<u64>();
     if !is_hot {
         return None;
     }
 
     Some(format!(
         "One key of that bucket stands out, with about {} recent requests. Its hash is {}.",
-        requests(first),
-        text(first, "/hash")
+        request_count(busiest_key),
+        text(busiest_key, "/hash")
     ))
 }

@@ -1,5 +1,5 @@
-//! The findings of a bundle's report that do not come from alarms: changed columns, buckets that a
-//! sink has lost, what is staged or paused, and the latest changes to data and settings.
+//! The findings of a bundle's report that come from recorded changes: changed columns, buckets
+//! removed from a sink, staged or paused work, and the latest changes to data and settings.
 
 use serde_json::Value;
 
@@ -18,27 +18,27 @@ const ALARM_LAG_MS: u64 = 30_000;
 
 /// The changes in the timeline, the latest first.
 fn timeline_changes(documents: &Documents) -> Vec<SuspectChange> {
-    let change = |entry: &Value| {
+    let parse_change = |entry: &Value| {
         let facts = parse_at(entry, "/facts")?;
         SuspectChange::new(text(entry, "/at"), text(entry, "/text"), facts)
     };
     list(documents, "timeline", "/entries")
         .iter()
         .rev()
-        .filter_map(change)
+        .filter_map(parse_change)
         .collect()
 }
 
-/// For an alarm about how the cluster is used, adds the changes that may explain it, and advice
-/// that support staff can pass on to the site.
+/// For an alarm that is caused by clients or configuration and not by a machine's fault, adds the
+/// changes that may explain it, and advice that support staff can pass on to the customer.
 pub(super) fn explain_alarm(documents: &Documents, alarm: &Value, finding: &mut Finding) {
-    if Code::named(&text(alarm, "/code")) == Some(Code::AppAlarm) {
+    if Code::from_name(&text(alarm, "/code")) == Some(Code::AppAlarm) {
         return link_deployment(documents, finding);
     }
 
     let is_usage_alarm =
         |code: &Code| code.is_shared() || matches!(code, Code::JobsDead | Code::QueueUnattended);
-    let Some(code) = Code::named(&text(alarm, "/code")).filter(is_usage_alarm) else {
+    let Some(code) = Code::from_name(&text(alarm, "/code")).filter(is_usage_alarm) else {
         return;
     };
 
@@ -54,7 +54,7 @@ pub(super) fn explain_alarm(documents: &Documents, alarm: &Value, finding: &mut 
         return;
     };
     let onsets_ms = facts.onsets_ms.iter().copied();
-    let began_ms = onsets_ms
+    let onset_range_ms = onsets_ms
         .clone()
         .min()
         .unwrap_or(since_ms.saturating_sub(ALARM_LAG_MS))
@@ -66,8 +66,8 @@ pub(super) fn explain_alarm(documents: &Documents, alarm: &Value, finding: &mut 
     };
     let mut changes = timeline_changes(documents);
 
-    // Of the `app_failing` alarms, only the one about a rollback is about the whole cluster. It
-    // already names both versions, and the rollback is not its cause, so link no change to it.
+    // The only cluster-wide `app_failing` alarm reports a rollback of the app. It already names
+    // both versions, and the rollback is a result of the failure, so link no change to the alarm.
     if code == Code::AppFailing
         && facts.machine.is_none()
         && alarm.get("node").is_none_or(Value::is_null)
@@ -80,9 +80,10 @@ pub(super) fn explain_alarm(documents: &Documents, alarm: &Value, finding: &mut 
     if matches!(code, Code::AccessRefused | Code::RequestsRefused)
         && let Some(success_ms) = last_success_ms(documents, &facts.resources)
     {
-        let worked_ms = success_ms.min(*began_ms.start());
+        let last_working_ms = success_ms.min(*onset_range_ms.start());
         changes.retain(|change| {
-            time::parse_rfc3339(&change.at).is_some_and(|at_ms| at_ms + ALARM_LAG_MS >= worked_ms)
+            time::parse_rfc3339(&change.at)
+                .is_some_and(|at_ms| at_ms + ALARM_LAG_MS >= last_working_ms)
         });
     }
 
@@ -90,8 +91,13 @@ pub(super) fn explain_alarm(documents: &Documents, alarm: &Value, finding: &mut 
         linked,
         shortly_before,
         ..
-    } = Suspects::of(&changes, &facts.resources, Some(code), (&began_ms, onset));
-    finding.linked = linked;
+    } = Suspects::of(
+        &changes,
+        &facts.resources,
+        Some(code),
+        (&onset_range_ms, onset),
+    );
+    finding.linked_changes = linked;
     finding.shortly_before = shortly_before;
 
     // The problem began before its alarm was raised.
@@ -110,26 +116,33 @@ pub(super) fn explain_alarm(documents: &Documents, alarm: &Value, finding: &mut 
     }
 }
 
-/// When a request like the refused ones last succeeded. It must come from the same caller, and be
-/// for the same bucket if `refused` names one.
-fn last_success_ms(documents: &Documents, refused: &[Resource]) -> Option<u64> {
-    let names_bucket = refused.iter().any(|it| it.kind == ResourceKind::Bucket);
-    let is_alike = |series: &Series| {
+/// When a request similar to the refused ones last succeeded. A similar request has the same
+/// caller, and the same bucket if `refused_resources` names a bucket.
+fn last_success_ms(documents: &Documents, refused_resources: &[Resource]) -> Option<u64> {
+    let names_bucket = refused_resources
+        .iter()
+        .any(|resource| resource.kind == ResourceKind::Bucket);
+    let is_similar_success = |series: &Series| {
         series.result == OK
             && series.is_request()
-            && refused.contains(&CallerName(&series.token).resource())
-            && (!names_bucket || series.component().is_some_and(|it| refused.contains(&it)))
+            && refused_resources.contains(&CallerName(&series.token).resource())
+            && (!names_bucket
+                || series
+                    .component()
+                    .is_some_and(|resource| refused_resources.contains(&resource)))
     };
 
-    let all = list(documents, "outcomes", "/series").iter();
-    let alike = all.filter(|it| parse_at(it, "").is_some_and(|series: Series| is_alike(&series)));
-    alike
-        .filter_map(|it| time::parse_rfc3339(&text(it, "/last")))
+    let all_series = list(documents, "outcomes", "/series").iter();
+    let successes = all_series.filter(|entry| {
+        parse_at(entry, "").is_some_and(|series: Series| is_similar_success(&series))
+    });
+    successes
+        .filter_map(|entry| time::parse_rfc3339(&text(entry, "/last")))
         .max()
 }
 
-/// Reports that the receiver of a parked sink has rejected changes. The alarm does not distinguish
-/// that from an operator's decision.
+/// Reports that the receiver of a sink has rejected changes. The alarm `sink_parked` does not show
+/// whether changes were parked because of a rejection or by an operator.
 fn rejected_deliveries(documents: &Documents, sinks: &[Resource]) -> Option<String> {
     let is_rejection = |series: &&Value| {
         let sink = ResourceKind::Sink.named(&text(series, "/object"));
@@ -146,13 +159,13 @@ fn rejected_deliveries(documents: &Documents, sinks: &[Resource]) -> Option<Stri
     ))
 }
 
-/// Links an alarm of the app to a deployment just before it. The app raises these alarms itself, so
-/// the new version may be at fault.
+/// Links an alarm that the app raised to a deployment just before the alarm, because the new
+/// version may raise it wrongly.
 fn link_deployment(documents: &Documents, finding: &mut Finding) {
     let Some(since_ms) = time::parse_rfc3339(&finding.since) else {
         return;
     };
-    // A first version is not suspected, because no earlier one has worked.
+    // The first version of an app is not a suspect, because no earlier version is known to work.
     if list(documents, "app", "/app/versions").len() < 2 {
         return;
     }
@@ -160,15 +173,15 @@ fn link_deployment(documents: &Documents, finding: &mut Finding) {
     let mut deployments = timeline_changes(documents);
     deployments.retain(|change| change.facts.action == Some(AuditAction::Deploy));
 
-    let began_ms = since_ms.saturating_sub(ALARM_LAG_MS)..=since_ms;
-    finding.linked = Suspects::of(
+    let onset_range_ms = since_ms.saturating_sub(ALARM_LAG_MS)..=since_ms;
+    finding.linked_changes = Suspects::of(
         &deployments,
         &[Resource::APP],
         None,
-        (&began_ms, Onset::Approximate),
+        (&onset_range_ms, Onset::Approximate),
     )
     .linked;
-    if !finding.linked.is_empty() {
+    if !finding.linked_changes.is_empty() {
         finding.cause += " This follows a new version of the app.";
         finding.to_do = format!(
             "Check whether that version raises the alarm wrongly. If not: {}",
@@ -177,8 +190,8 @@ fn link_deployment(documents: &Documents, finding: &mut Finding) {
     }
 }
 
-/// Reports the latest import of each bucket that changed its columns. Such an import breaks readers
-/// without any error.
+/// Reports, for each bucket, the latest import that changed the bucket's columns. Such an import
+/// breaks readers without any error.
 pub(super) fn column_changes(documents: &Documents) -> Vec<Finding> {
     let mut seen = std::collections::BTreeSet::new();
     let mut changes = timeline_changes(documents);
@@ -201,28 +214,29 @@ pub(super) fn column_changes(documents: &Documents) -> Vec<Finding> {
     changes.take(PAST_EVENTS_MAX).collect()
 }
 
-/// Reports each bucket that was taken from its last sink and is still written. Its receiver then
-/// misses changes, although nothing fails.
-pub(super) fn dropped_feeds(documents: &Documents) -> Vec<Finding> {
+/// Reports each bucket that was removed from its last sink and still gets writes. The sink's
+/// receiver then misses changes, although nothing fails.
+pub(super) fn buckets_dropped_from_sinks(documents: &Documents) -> Vec<Finding> {
     let sinks = list(documents, "sinks", "/sinks");
     let has_sink = |bucket: &str| {
         sinks
             .iter()
             .flat_map(|sink| items(sink, "/bucket"))
-            .any(|it| it == bucket)
+            .any(|name| name == bucket)
     };
     let is_written = |bucket: &str| {
         list(documents, "outcomes", "/series").iter().any(|series| {
-            ["/activity", "/object", "/result"].map(|at| text(series, at)) == [WRITES, bucket, OK]
+            ["/activity", "/object", "/result"].map(|pointer| text(series, pointer))
+                == [WRITES, bucket, OK]
                 && parse_at(series, "/last_minute").is_some_and(|rate: f64| rate > 0.0)
         })
     };
 
     let mut seen = std::collections::BTreeSet::new();
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     for change in timeline_changes(documents)
         .into_iter()
-        .filter(|it| it.facts.action == Some(AuditAction::Change))
+        .filter(|change| change.facts.action == Some(AuditAction::Change))
     {
         let [
             sink @ Resource {
@@ -234,7 +248,10 @@ pub(super) fn dropped_feeds(documents: &Documents) -> Vec<Finding> {
         else {
             continue;
         };
-        if !sinks.iter().any(|it| text(it, "/name") == sink.name) {
+        if !sinks
+            .iter()
+            .any(|listed_sink| text(listed_sink, "/name") == sink.name)
+        {
             continue;
         }
 
@@ -244,7 +261,7 @@ pub(super) fn dropped_feeds(documents: &Documents) -> Vec<Finding> {
                 continue;
             }
 
-            found.push(Finding {
+            findings.push(Finding {
                 cause: format!(
                     "Changes of {bucket} no longer reach {sink}, although the bucket is still written."
                 ),
@@ -255,7 +272,7 @@ pub(super) fn dropped_feeds(documents: &Documents) -> Vec<Finding> {
             });
         }
     }
-    found
+    findings
 }
 
 /// Describes staged document versions, and paused tasks, sources and sinks.
@@ -270,21 +287,23 @@ pub(super) fn pending(documents: &Documents) -> Vec<String> {
         .flat_map(|(kind, document)| {
             let paused = list(documents, document, &format!("/{document}"))
                 .iter()
-                .filter(|it| text(it, "/state") == "paused");
-            paused.map(move |it| format!("{kind} `{}` is paused.", text(it, "/name")))
+                .filter(|item| text(item, "/state") == "paused");
+            paused.map(move |item| format!("{kind} `{}` is paused.", text(item, "/name")))
         });
     staged.chain(paused).collect()
 }
 
 fn describe_staged(staged: &Value) -> String {
-    let [name, version, from, at, by] =
+    let [name, version, effective_at, staged_at, author] =
         ["/name", "/version", "/from", "/at", "/by"].map(|pointer| text(staged, pointer));
-    let ahead_ms = time::parse_rfc3339(&from)
-        .zip(time::parse_rfc3339(&at))
-        .map_or(0, |(from_ms, at_ms)| from_ms.saturating_sub(at_ms));
+    let ahead_ms = time::parse_rfc3339(&effective_at)
+        .zip(time::parse_rfc3339(&staged_at))
+        .map_or(0, |(effective_ms, staged_ms)| {
+            effective_ms.saturating_sub(staged_ms)
+        });
 
     format!(
-        "Version {version} of document `{name}` is staged for {from}. {by} staged it at {at}, {} ahead.",
+        "Version {version} of document `{name}` is staged for {effective_at}. {author} staged it at {staged_at}, {} ahead.",
         units::duration(ahead_ms / 1000)
     )
 }
@@ -300,13 +319,13 @@ pub(super) fn removals(documents: &Documents) -> Vec<String> {
         .collect()
 }
 
-/// The latest changes, except for [`removals`] and admitted nodes.
+/// The latest changes, except for [`removals`] and admissions of nodes.
 pub(super) fn latest(documents: &Documents) -> Vec<String> {
-    let is_other = |change: &SuspectChange| {
+    let is_listed = |change: &SuspectChange| {
         !change.effects.is_destructive && change.facts.action != Some(AuditAction::AdmitNode)
     };
-    let others = timeline_changes(documents).into_iter().filter(is_other);
-    others
+    let changes = timeline_changes(documents).into_iter().filter(is_listed);
+    changes
         .take(PAST_EVENTS_MAX)
         .map(|change| format!("{}: {}", change.at, change.text))
         .collect()

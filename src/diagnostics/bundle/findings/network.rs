@@ -9,16 +9,16 @@ use serde_json::Value;
 use super::{Finding, describe_memory};
 use crate::bundle::documents::{Documents, items, list, number, text};
 use crate::inside::peers::{Connect, PeerView};
-use ringfort_base::limits::LATE_PERCENT;
+use ringfort_base::limits::LATE_TIMERS_PERCENT;
 
 /// At this CPU load or more, a machine responds to pings late.
 const BUSY_PERCENT: u64 = 90;
 
-/// A link with this many late pings is bad. A single pause of a process delays at most four before
-/// the connection is closed.
+/// A link with this many late pings is bad. A single pause of a process delays at most four pings
+/// before the connection is closed.
 const PINGS_LATE_MIN: usize = 5;
 
-/// What one machine sees of another.
+/// One machine's view of its link to a peer.
 struct PeerLink {
     from: u64,
     from_name: String,
@@ -58,7 +58,7 @@ fn machine(documents: &Documents, node: u64) -> Option<&Value> {
         .find(|machine| number(machine, "/node") == Some(node))
 }
 
-/// Explains a `member_vanished` alarm. Returns `None` for other alarms, and if the other machines'
+/// Explains a `member_vanished` alarm. Returns `None` for other alarms, or if the other machines'
 /// observations disagree.
 pub(super) fn explain_silence(documents: &Documents, alarm: &Value) -> Option<Finding> {
     if text(alarm, "/code") != "member_vanished" {
@@ -108,10 +108,13 @@ pub(super) fn explain_silence(documents: &Documents, alarm: &Value) -> Option<Fi
     finding
         .evidence
         .extend(inbound.iter().filter_map(describe_attempt));
-    let last = machine(documents, node).and_then(|machine| items(machine, "/figures").last());
-    finding.evidence.extend(
-        last.and_then(|last| describe_memory(last, "/memory_bytes", "/machine_free_bytes")),
-    );
+    let last_figures =
+        machine(documents, node).and_then(|machine| items(machine, "/figures").last());
+    finding
+        .evidence
+        .extend(last_figures.and_then(|last_figures| {
+            describe_memory(last_figures, "/memory_bytes", "/machine_free_bytes")
+        }));
 
     finding.consequences.push(text(alarm, "/cause"));
     finding.since = text(alarm, "/since");
@@ -179,32 +182,36 @@ pub(super) struct LossyLinks {
 }
 
 impl LossyLinks {
-    /// Whether the alarm is one machine's view of these links.
+    /// Whether the alarm is only one machine's symptom of these lossy links.
     pub(super) fn explains(&self, alarm: &Value) -> bool {
         ["member_flaps", "link_flaps", "link_slow"].contains(&text(alarm, "/code").as_str())
             && number(alarm, "/node").is_some_and(|node| self.endpoints.contains(&node))
     }
 }
 
-/// Names the machine that all bad links share. A single bad link cannot show which end is at fault.
+/// Detects links with many late pings, and blames the machine that they all share, if there is one.
+/// A single bad link cannot show which end is at fault.
 pub(super) fn packet_loss(documents: &Documents) -> Option<LossyLinks> {
     let mut links = links(documents);
     // Ignore links to a machine that is gone, because their ping statistics are stale.
     links.retain(|link| link.to.pings > 0 && (link.to.connect.is_none() || link.to.breaks > 1));
-    let bad: Vec<&PeerLink> = links
+    let bad_links: Vec<&PeerLink> = links
         .iter()
         .filter(|link| link.to.pings_late >= PINGS_LATE_MIN)
         .collect();
 
-    let first = bad.first()?;
-    let pairs = bad.iter().map(|link| link.pair()).collect::<BTreeSet<_>>();
+    let first_link = bad_links.first()?;
+    let pairs = bad_links
+        .iter()
+        .map(|link| link.pair())
+        .collect::<BTreeSet<_>>();
     let endpoints = [
-        (first.from, &first.from_name),
-        (first.to.node, &first.to.name),
+        (first_link.from, &first_link.from_name),
+        (first_link.to.node, &first_link.to.name),
     ];
-    let common = endpoints
+    let common_machine = endpoints
         .into_iter()
-        .find(|(node, _)| pairs.len() > 1 && bad.iter().all(|link| link.touches(*node)));
+        .find(|(node, _)| pairs.len() > 1 && bad_links.iter().all(|link| link.touches(*node)));
 
     let members = list(documents, "members", "/members").iter();
     let loads = members.filter_map(|member| {
@@ -213,17 +220,17 @@ pub(super) fn packet_loss(documents: &Documents) -> Option<LossyLinks> {
             number(member, "/figures/load").filter(|load| *load >= BUSY_PERCENT)?,
         ))
     });
-    let busy: Vec<String> = loads
+    let busy_machines: Vec<String> = loads
         .map(|(name, load)| format!("{name} ({load} %)"))
         .collect();
     // If several machines are busy, a few late pings may all involve the same machine by chance.
-    let is_by_chance = busy.len() > 1
-        && bad
+    let is_by_chance = busy_machines.len() > 1
+        && bad_links
             .iter()
             .all(|link| link.to.pings_late * 10 < link.to.pings);
-    let common = if is_by_chance { None } else { common };
+    let common_machine = if is_by_chance { None } else { common_machine };
 
-    let mut finding = match common {
+    let mut finding = match common_machine {
         Some((node, name)) => blame_common_machine(
             documents,
             node,
@@ -234,7 +241,7 @@ pub(super) fn packet_loss(documents: &Documents) -> Option<LossyLinks> {
             cause: match pairs.len() {
                 1 => format!(
                     "Packets between {} and {} are lost or late.",
-                    first.from_name, first.to.name
+                    first_link.from_name, first_link.to.name
                 ),
                 _ if is_by_chance => "A few packets are lost or late.".to_owned(),
                 count => format!(
@@ -250,17 +257,17 @@ pub(super) fn packet_loss(documents: &Documents) -> Option<LossyLinks> {
 
     finding
         .evidence
-        .extend(bad.iter().map(|PeerLink { from_name, to, .. }| {
+        .extend(bad_links.iter().map(|PeerLink { from_name, to, .. }| {
             format!(
                 "{from_name} to {}: {} of the last {} pings were late.",
                 to.name, to.pings_late, to.pings
             )
         }));
 
-    if !busy.is_empty() && common.is_none() {
+    if !busy_machines.is_empty() && common_machine.is_none() {
         finding.cause += &format!(
             " The processors of {} are fully used, which delays their answers.",
-            busy.join(", ")
+            busy_machines.join(", ")
         );
         "Whether the network drops packets as well.".clone_into(&mut finding.unknown);
         "Look first at what uses those processors.".clone_into(&mut finding.to_do);
@@ -272,7 +279,7 @@ pub(super) fn packet_loss(documents: &Documents) -> Option<LossyLinks> {
 }
 
 /// Explains why all bad links involve `node`. A process that is starved of CPU also responds late,
-/// so the delay of its own timers decides between overload and a bad network.
+/// so use the delay of the node's own timers to distinguish overload from a bad network.
 fn blame_common_machine(
     documents: &Documents,
     node: u64,
@@ -287,9 +294,9 @@ fn blame_common_machine(
     };
 
     match machine(documents, node).and_then(|machine| number(machine, "/process/late_percent")) {
-        Some(late) if late >= LATE_PERCENT => {
+        Some(late_percent) if late_percent >= LATE_TIMERS_PERCENT => {
             finding.cause = format!(
-                "{name} answers late: it waited for its processor for {late} % of the last seconds."
+                "{name} answers late: it waited for its processor for {late_percent} % of the last seconds."
             );
             finding.to_do =
                 format!("Look at what else runs on {name}, and at the limits of its service.");

@@ -1,4 +1,4 @@
-//! Tests of the findings, on fixed documents.
+//! Tests the findings of a bundle's report, with hard-coded JSON documents as input.
 
 use serde_json::{Value, json};
 
@@ -14,17 +14,17 @@ fn findings_for_alarms(alarms: &[Value]) -> Findings {
     Findings::of(&[("alarms", json!({ "alarms": reported }))].into())
 }
 
-/// Three machines, with late pings on the links in `bad`.
-fn findings_for_links(bad: &[(u64, u64)], late_percent: u64) -> Findings {
+/// The findings for three machines, with late pings on `bad_links`.
+fn findings_for_links(bad_links: &[(u64, u64)], late_percent: u64) -> Findings {
     let machine = |from: u64| {
-        let late = |to| {
-            if bad.contains(&(from, to)) || bad.contains(&(to, from)) {
+        let late_pings = |to| {
+            if bad_links.contains(&(from, to)) || bad_links.contains(&(to, from)) {
                 20
             } else {
                 4
             }
         };
-        let peer = |to| json!({ "node": to, "name": format!("n{to}"), "pings": 120, "pings_late": late(to) });
+        let peer = |to| json!({ "node": to, "name": format!("n{to}"), "pings": 120, "pings_late": late_pings(to) });
         let peers: Vec<Value> = (1..=3).filter(|to| *to != from).map(peer).collect();
         json!({ "node": from, "name": format!("n{from}"), "peers": peers, "process": { "late_percent": late_percent } })
     };
@@ -38,39 +38,48 @@ fn findings_for_links(bad: &[(u64, u64)], late_percent: u64) -> Findings {
 }
 
 #[test]
-fn an_alarm_stands_once_under_the_root_of_its_own_machine() {
-    let found = findings_for_alarms(&[
+fn consequence_is_listed_once_under_the_root_alarm_of_its_machine() {
+    let findings = findings_for_alarms(&[
         json!({ "code": "member_vanished", "node": 2, "cause": "2 vanished" }),
         json!({ "code": "member_vanished", "node": 3, "cause": "3 vanished" }),
         json!({ "code": "member_down", "node": 2, "cause": "2 down", "follows_from": "member_vanished" }),
         json!({ "code": "member_down", "node": 3, "cause": "3 down", "follows_from": "member_vanished" }),
         json!({ "code": "no_quorum", "cause": "no quorum", "follows_from": "member_down" }),
     ]);
-    assert_eq!(found.now[0].consequences, ["2 down", "no quorum"]);
-    assert_eq!(found.now[1].consequences, ["3 down"]);
+    assert_eq!(findings.current[0].consequences, ["2 down", "no quorum"]);
+    assert_eq!(findings.current[1].consequences, ["3 down"]);
 }
 
 #[test]
-fn the_same_alarm_on_several_machines_is_one_finding_that_keeps_their_figures() {
-    let full = |node, free| {
+fn same_alarm_on_several_machines_is_merged_with_differing_texts_as_evidence() {
+    let disk_full_alarm = |node, free_mib| {
         let facts = AlarmFacts {
             machine: Some(format!("n{node}")),
             ..AlarmFacts::from_cause("MiB")
         };
-        json!({ "code": "disk_full", "node": node, "cause": format!("Machine `n{node}`: {free} MiB"), "facts": facts })
+        json!({ "code": "disk_full", "node": node, "cause": format!("Machine `n{node}`: {free_mib} MiB"), "facts": facts })
     };
-    let found = findings_for_alarms(&[full(1, 9), full(2, 9), full(3, 7)]);
+    let findings = findings_for_alarms(&[
+        disk_full_alarm(1, 9),
+        disk_full_alarm(2, 9),
+        disk_full_alarm(3, 7),
+    ]);
     assert_eq!(
-        (found.now.len(), found.now[0].cause.as_str()),
+        (findings.current.len(), findings.current[0].cause.as_str()),
         (1, "n1, n2, n3: 9 MiB")
     );
-    assert_eq!(found.now[0].evidence, ["n3: 7 MiB"]);
+    assert_eq!(findings.current[0].evidence, ["n3: 7 MiB"]);
 }
 
 #[test]
-fn a_machine_is_blamed_only_where_all_bad_links_end_at_it() {
-    let cause = |bad: &[_], late| findings_for_links(bad, late).now.remove(0).cause;
-    assert!(findings_for_links(&[], 0).now.is_empty());
+fn machine_is_blamed_only_if_all_bad_links_involve_it() {
+    let cause = |bad_links: &[_], late_percent| {
+        findings_for_links(bad_links, late_percent)
+            .current
+            .remove(0)
+            .cause
+    };
+    assert!(findings_for_links(&[], 0).current.is_empty());
     assert!(cause(&[(1, 3), (2, 3)], 0).starts_with("The network connection of n3"));
     assert!(cause(&[(1, 3), (2, 3)], 60).starts_with("n3 answers late"));
     assert!(cause(&[(1, 3)], 0).starts_with("Packets between n1 and n3"));
@@ -78,7 +87,7 @@ fn a_machine_is_blamed_only_where_all_bad_links_end_at_it() {
 }
 
 #[test]
-fn what_raises_no_alarm_is_found_too() {
+fn drains_crashes_and_disk_damage_are_reported_without_an_alarm() {
     let member = json!({ "name": "n2", "state": "up", "serving": "draining", "drain": { "reason": "a new disk" } });
     let crash = json!({ "at": "today", "name": "n3", "kind": "signal", "reason": "SIGSEGV" });
     let mut entries =
@@ -87,7 +96,7 @@ fn what_raises_no_alarm_is_found_too() {
         json!({ "kind": "alarm_cleared", "code": "member_down", "text": "down" });
         20
     ]);
-    let found = Findings::of(
+    let findings = Findings::of(
         &[
             ("members", json!({ "members": [member] })),
             ("crashes", json!({ "crashes": [crash, crash] })),
@@ -102,13 +111,16 @@ fn what_raises_no_alarm_is_found_too() {
         "n3 went down, 2 times: SIGSEGV",
         "this report has no stack",
     ] {
-        assert!(found.to_string().contains(part), "no {part} in {found}");
+        assert!(
+            findings.to_string().contains(part),
+            "no {part} in {findings}"
+        );
     }
-    assert_eq!(found.cleared, [": down", ": it lost its files"]);
+    assert_eq!(findings.cleared_alarms, [": down", ": it lost its files"]);
 }
 
 #[test]
-fn damage_is_found_in_the_lines_of_each_module_that_opens_files() {
+fn damage_is_detected_only_in_log_lines_of_modules_that_open_files() {
     for (target, count) in [
         ("ringfort::node::open::damaged_files", 1),
         ("ringfort::features::sinks", 0),
@@ -116,7 +128,7 @@ fn damage_is_found_in_the_lines_of_each_module_that_opens_files() {
         let line = json!({ "name": "n1", "target": target, "fields": { "kept_as": "marks.damaged" }, "message": "damaged marks are set aside" });
         assert_eq!(
             Findings::of(&[("log", json!({ "lines": [line] }))].into())
-                .earlier
+                .past_events
                 .len(),
             count,
             "{target}"
@@ -125,7 +137,7 @@ fn damage_is_found_in_the_lines_of_each_module_that_opens_files() {
 }
 
 #[test]
-fn a_few_late_pings_among_busy_machines_blame_no_cable() {
+fn few_late_pings_among_busy_machines_are_blamed_on_load() {
     let machine = |from: u64| {
         let peer = json!({ "node": 1, "name": "n1", "pings": 120, "pings_late": 5 });
         json!({ "node": from, "name": format!("n{from}"), "peers": [peer] })
@@ -136,13 +148,13 @@ fn a_few_late_pings_among_busy_machines_blame_no_cable() {
         ("machines", json!({ "machines": [machine(2), machine(3)] })),
         ("members", json!({ "members": members })),
     ];
-    let found = Findings::of(&documents.into()).to_string();
-    assert!(found.contains("are fully used"), "{found}");
-    assert!(!found.contains("cable"), "{found}");
+    let findings = Findings::of(&documents.into()).to_string();
+    assert!(findings.contains("are fully used"), "{findings}");
+    assert!(!findings.contains("cable"), "{findings}");
 }
 
 #[test]
-fn a_hang_shows_our_frames_of_the_stuck_thread() {
+fn hang_shows_the_ringfort_frames_of_the_stuck_thread() {
     let backtrace = [
         "0: syscall",
         "1: ringfort::store::flush",
@@ -151,58 +163,77 @@ fn a_hang_shows_our_frames_of_the_stuck_thread() {
     ];
     let crashes =
         json!({ "crashes": [{ "kind": "watchdog", "thread": "worker", "backtrace": backtrace }] });
-    let found = Findings::of(&[("crashes", crashes)].into());
+    let findings = Findings::of(&[("crashes", crashes)].into());
     assert_eq!(
-        found.earlier[0].evidence,
+        findings.past_events[0].evidence,
         ["Stack: 1: ringfort::store::flush", "Thread: worker"]
     );
 }
 
 #[test]
 fn a_change_of_unknown_impact_is_a_problem_and_keeps_its_known_resources() {
-    let of_change = |change| Findings::of(&[("outcomes", json!({ "changes": [change] }))].into());
+    let findings_for_change =
+        |change| Findings::of(&[("outcomes", json!({ "changes": [change] }))].into());
     let resources =
         json!([{ "kind": "later", "object": "a" }, { "kind": "bucket", "object": "b" }]);
 
-    let newer = of_change(json!({ "impact": "later", "resources": resources }));
-    assert_eq!((newer.now.len(), newer.trends.len()), (1, 0));
+    let from_newer_release =
+        findings_for_change(json!({ "impact": "later", "resources": resources }));
     assert_eq!(
-        Vec::from_iter(newer.now[0].resources.iter().map(|it| &it.name)),
+        (
+            from_newer_release.current.len(),
+            from_newer_release.trends.len()
+        ),
+        (1, 0)
+    );
+    assert_eq!(
+        Vec::from_iter(
+            from_newer_release.current[0]
+                .resources
+                .iter()
+                .map(|resource| &resource.name)
+        ),
         ["b"]
     );
 
-    let older = of_change(json!({ "change": "rose" }));
-    assert_eq!((older.now.len(), older.trends.len()), (0, 1));
+    let from_older_release = findings_for_change(json!({ "change": "rose" }));
+    assert_eq!(
+        (
+            from_older_release.current.len(),
+            from_older_release.trends.len()
+        ),
+        (0, 1)
+    );
 }
 
 #[test]
-fn a_server_whose_errors_ended_with_those_of_its_caller_leads_the_remaining_alarm() {
+fn server_failure_explains_an_alarm_if_their_errors_ended_together() {
     let export = json!({ "kind": "export", "object": "invoice" });
-    let of_ages = |server_s: u64, export_s: u64| {
+    let findings_for_ages = |server_age_s: u64, export_age_s: u64| {
         let server = json!([{ "kind": "server", "object": "erp" }, export]);
         let errors = json!([
-            { "resources": server, "reason": "status 401", "count": 90, "age_s": server_s },
-            { "resources": [export], "reason": "invoice threw", "count": 90, "age_s": export_s },
+            { "resources": server, "reason": "status 401", "count": 90, "age_s": server_age_s },
+            { "resources": [export], "reason": "invoice threw", "count": 90, "age_s": export_age_s },
         ]);
         let alarm = json!({ "code": "app_failing", "cause": "The app fails.", "facts": { "resources": [export] } });
         let documents = [
             ("alarms", json!({ "alarms": [{ "alarm": alarm }] })),
             ("outcomes", json!({ "errors": errors })),
         ];
-        Findings::of(&documents.into()).now
+        Findings::of(&documents.into()).current
     };
 
-    let ended = of_ages(240, 238);
-    assert!(ended.len() == 1, "{ended:?}");
+    let ended_together = findings_for_ages(240, 238);
+    assert!(ended_together.len() == 1, "{ended_together:?}");
     assert!(
-        ended[0]
+        ended_together[0]
             .cause
             .starts_with("Calls to server `erp` have failed 90 times"),
-        "{ended:?}"
+        "{ended_together:?}"
     );
-    assert_eq!(ended[0].consequences, ["The app fails."]);
+    assert_eq!(ended_together[0].consequences, ["The app fails."]);
     assert_eq!(
-        of_ages(240, 1)[0].cause,
+        findings_for_ages(240, 1)[0].cause,
         "The app fails.",
         "it goes on failing without the server"
     );
@@ -210,7 +241,7 @@ fn a_server_whose_errors_ended_with_those_of_its_caller_leads_the_remaining_alar
 
 #[test]
 fn an_alarm_of_the_app_is_linked_only_to_an_upgrade_just_before_it() {
-    let linked = |versions: usize, at: &str| {
+    let count_linked_changes = |versions: usize, at: &str| {
         let facts = json!({ "action": "deploy", "resources": [{ "kind": "app", "object": "" }] });
         let alarm = json!({ "code": "app_alarm", "since": "2027-01-03T08:05:45Z" });
         let documents = [
@@ -224,13 +255,15 @@ fn an_alarm_of_the_app_is_linked_only_to_an_upgrade_just_before_it() {
                 json!({ "entries": [{ "at": at, "text": "deploys", "facts": facts }] }),
             ),
         ];
-        Findings::of(&documents.into()).now[0].linked.len()
+        Findings::of(&documents.into()).current[0]
+            .linked_changes
+            .len()
     };
-    assert_eq!(linked(2, "2027-01-03T08:05:38Z"), 1);
+    assert_eq!(count_linked_changes(2, "2027-01-03T08:05:38Z"), 1);
     assert_eq!(
         (
-            linked(1, "2027-01-03T08:05:38Z"),
-            linked(2, "2027-01-03T08:00:00Z")
+            count_linked_changes(1, "2027-01-03T08:05:38Z"),
+            count_linked_changes(2, "2027-01-03T08:00:00Z")
         ),
         (0, 0)
     );
@@ -247,7 +280,10 @@ fn a_lost_quorum_comes_before_other_failures() {
         ("alarms", json!({ "alarms": alarms })),
         ("outcomes", json!({ "changes": changes })),
     ];
-    assert_eq!(Findings::of(&documents.into()).now[0].cause, "2 vanished");
+    assert_eq!(
+        Findings::of(&documents.into()).current[0].cause,
+        "2 vanished"
+    );
 }
 
 #[test]
@@ -270,17 +306,17 @@ fn a_missing_secret_and_a_rejected_delivery_are_evidence() {
         ("alarms", json!({ "alarms": [{ "alarm": parked }] })),
     ];
 
-    let found = Findings::of(&documents.into()).now;
-    assert_eq!(found[0].evidence, ["No secret is set for this server."]);
+    let findings = Findings::of(&documents.into()).current;
+    assert_eq!(findings[0].evidence, ["No secret is set for this server."]);
     assert_eq!(
-        found[1].evidence,
+        findings[1].evidence,
         ["The receiver has rejected changes, most recently at about noon."]
     );
 }
 
 #[test]
-fn keys_that_go_missing_after_their_source_has_failed_are_part_of_its_finding() {
-    let of_misses = |bucket: &str, since: &str| {
+fn read_misses_after_a_source_failed_join_the_finding_about_the_source() {
+    let findings_for_misses = |bucket: &str, since: &str| {
         let misses = json!({ "kind": "bucket", "object": bucket, "activity": "reads", "result": "no_such_key",
             "token": "t", "detail": "", "measure": "count", "change": "began", "text": "Reads miss.", "since": since });
         let facts = json!({ "resources": [{ "kind": "source", "object": "list" }] });
@@ -297,69 +333,74 @@ fn keys_that_go_missing_after_their_source_has_failed_are_part_of_its_finding() 
         Findings::of(&documents.into())
     };
 
-    let after = of_misses("cards", "2027-01-03T08:00:30.000Z");
+    let after_failure = findings_for_misses("cards", "2027-01-03T08:00:30.000Z");
     assert_eq!(
         (
-            after.now[0].concurrent_changes.as_slice(),
-            after.trends.len()
+            after_failure.current[0].concurrent_changes.as_slice(),
+            after_failure.trends.len()
         ),
         (&["Reads miss.".to_owned()][..], 0)
     );
     assert_eq!(
-        of_misses("cards", "2027-01-03T07:00:00.000Z").trends.len(),
+        findings_for_misses("cards", "2027-01-03T07:00:00.000Z")
+            .trends
+            .len(),
         1
     );
     assert_eq!(
-        of_misses("other", "2027-01-03T08:00:30.000Z").trends.len(),
+        findings_for_misses("other", "2027-01-03T08:00:30.000Z")
+            .trends
+            .len(),
         1
     );
 }
 
 #[test]
 fn a_refusal_is_not_blamed_on_a_change_after_which_its_caller_was_served() {
-    let linked = |changed: &str, last_success: &str| {
+    let count_linked_changes = |changed_at: &str, last_success: &str| {
         let fleet = json!([{ "kind": "fleet", "object": "tills" }]);
         let alarm = json!({ "code": "access_refused", "since": "2027-01-03T08:10:00Z", "facts": { "resources": fleet } });
         let facts = json!({ "action": "change_rights", "resources": fleet });
-        let served = json!({
+        let successful_series = json!({
             "activity": "calls of the app", "kind": "", "object": "", "token": "fleet:tills", "result": "ok",
             "detail": "", "measure": "count", "last": format!("2027-01-03T{last_success}Z"),
         });
         let documents = [
             ("alarms", json!({ "alarms": [{ "alarm": alarm }] })),
-            ("outcomes", json!({ "series": [served] })),
+            ("outcomes", json!({ "series": [successful_series] })),
             (
                 "timeline",
-                json!({ "entries": [{ "at": format!("2027-01-03T{changed}Z"), "text": "", "facts": facts }] }),
+                json!({ "entries": [{ "at": format!("2027-01-03T{changed_at}Z"), "text": "", "facts": facts }] }),
             ),
         ];
-        Findings::of(&documents.into()).now[0].linked.len()
+        Findings::of(&documents.into()).current[0]
+            .linked_changes
+            .len()
     };
 
-    assert_eq!(linked("08:00:00", "08:12:00"), 0);
+    assert_eq!(count_linked_changes("08:00:00", "08:12:00"), 0);
     assert_eq!(
-        linked("08:09:40", "08:12:00"),
+        count_linked_changes("08:09:40", "08:12:00"),
         1,
         "other devices may go on working"
     );
     assert_eq!(
-        linked("08:00:00", "07:59:00"),
+        count_linked_changes("08:00:00", "07:59:00"),
         1,
         "a rare caller notices it late"
     );
 }
 
 #[test]
-fn a_bucket_that_a_sink_has_lost_is_reported_while_it_is_written() {
-    let causes = |carried: &[&str], writes: f64| {
+fn bucket_removed_from_a_sink_is_reported_while_it_gets_writes() {
+    let causes = |sink_buckets: &[&str], writes_per_minute: f64| {
         let resources = [("sink", "erp"), ("bucket", "a"), ("bucket", "b")];
         let resources = resources.map(|(kind, name)| json!({ "kind": kind, "object": name }));
-        let series =
-            json!({ "activity": "writes", "object": "b", "result": "ok", "last_minute": writes });
+        let series = json!({ "activity": "writes", "object": "b", "result": "ok", "last_minute": writes_per_minute });
         let documents = [
             (
                 "sinks",
-                json!({ "sinks": [{ "name": "erp", "bucket": carried }] }),
+                json!({ "sinks": [{ "name": "erp", "bucket": sink_buckets }] }),
             ),
             ("outcomes", json!({ "series": [series] })),
             (
@@ -371,7 +412,7 @@ fn a_bucket_that_a_sink_has_lost_is_reported_while_it_is_written() {
             Findings::of(&documents.into())
                 .trends
                 .into_iter()
-                .map(|it| it.cause),
+                .map(|finding| finding.cause),
         )
     };
 

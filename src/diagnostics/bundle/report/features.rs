@@ -1,5 +1,5 @@
-//! The report's tables of outcomes, resources and features. A feature that is not in use has no
-//! rows, and so no section.
+//! The report's tables of request outcomes, resources and features. A feature that is not in use
+//! has no rows, so its table is omitted.
 
 use serde_json::Value;
 
@@ -135,8 +135,8 @@ const SECTIONS: &[Section] = &[
 const VERSION_COLUMNS: &str =
     "Document=/name|Version=/version|In force from=/from|Made=/at|By=/by|Content=/what";
 
-/// The features that have no definition beyond their bucket. Each has an id, a title, and keywords
-/// that select its activities among the outcomes.
+/// The features that have no definition besides their bucket. Each entry has an HTML id, a title,
+/// and the keywords that select the feature's outcome series by their field `activity`.
 const OUTCOME_SECTIONS: [(&str, &str, &[&str]); 5] = [
     (
         "presence",
@@ -172,8 +172,8 @@ pub(super) fn tables(documents: &Documents) -> Vec<Table> {
         let rows = rows
             .map(|row| cells(row, &["/object", "/text", "/last_minute", "/last_day"]))
             .collect();
-        let head = ["Bucket", "What", "Last minute", "Mean of the last day"];
-        tables.push(Table::new(id, title, &head, rows));
+        let headings = ["Bucket", "What", "Last minute", "Mean of the last day"];
+        tables.push(Table::new(id, title, &headings, rows));
     }
 
     tables.extend([source_runs(documents), second_site(documents)]);
@@ -181,10 +181,10 @@ pub(super) fn tables(documents: &Documents) -> Vec<Table> {
 }
 
 fn source_runs(documents: &Documents) -> Table {
-    let head = ["Source", "Due", "Outcome", "Rows", "Columns", "Why"];
+    let headings = ["Source", "Due", "Outcome", "Rows", "Columns", "Why"];
     let pointers = ["/at", "/verdict", "/what", "/columns", "/failure"];
     let rows = run_rows(list(documents, "sources", "/sources"), &pointers);
-    Table::new("source-runs", "Latest runs of sources", &head, rows)
+    Table::new("source-runs", "Latest runs of sources", &headings, rows)
 }
 
 fn second_site(documents: &Documents) -> Table {
@@ -205,7 +205,7 @@ fn second_site(documents: &Documents) -> Table {
             ],
         )
     });
-    let head = [
+    let headings = [
         "State",
         "Direction",
         "Buckets",
@@ -213,7 +213,7 @@ fn second_site(documents: &Documents) -> Table {
         "To send",
         "To receive",
     ];
-    Table::new("site", "Second site", &head, Vec::from_iter(row))
+    Table::new("site", "Second site", &headings, Vec::from_iter(row))
 }
 
 fn resources(documents: &Documents) -> Table {
@@ -226,18 +226,18 @@ fn resources(documents: &Documents) -> Table {
         let name = text(machine, "/name");
         let member = list(documents, "members", "/members")
             .iter()
-            .find(|it| text(it, "/name") == name);
-        let count = |at| number(machine, at).map(|count| count.to_string());
+            .find(|member| text(member, "/name") == name);
+        let count = |pointer| number(machine, pointer).map(|count| count.to_string());
         let load = member
-            .and_then(|it| number(it, "/figures/load"))
+            .and_then(|member| number(member, "/figures/load"))
             .map(|percent| format!("{percent} %"));
         let quota = count("/process/cpu_limit_percent")
             .map(|percent| format!("{percent} % of one processor"));
         let free =
             mib(machine, "/process/machine_free").map(|free| format!("none; {free} are free"));
-        let used = number(machine, "/disk/total")
+        let disk_used = number(machine, "/disk/total")
             .zip(number(machine, "/disk/free"))
-            .map(|(all, free)| all.saturating_sub(free));
+            .map(|(total, free)| total.saturating_sub(free));
 
         let figures = [
             ("Processors", load, quota.or(Some("100 %".to_owned()))),
@@ -246,7 +246,11 @@ fn resources(documents: &Documents) -> Table {
                 mib(machine, "/process/memory"),
                 mib(machine, "/process/memory_limit").or(free),
             ),
-            ("Disk", mib(&used.into(), ""), mib(machine, "/disk/total")),
+            (
+                "Disk",
+                mib(&disk_used.into(), ""),
+                mib(machine, "/disk/total"),
+            ),
             (
                 "Open files",
                 count("/process/open_files"),
@@ -259,6 +263,6 @@ fn resources(documents: &Documents) -> Table {
     }
 
     rows.sort();
-    let head = ["Machine", "What", "In use", "Limit"];
-    Table::new("resources", "Resources and their limits", &head, rows)
+    let headings = ["Machine", "What", "In use", "Limit"];
+    Table::new("resources", "Resources and their limits", &headings, rows)
 }

@@ -1,6 +1,6 @@
-//! The worker's signal handlers. A signal may arrive inside the allocator or with any lock held, so
-//! they only make system calls. The kernel copies the stack, so a corrupt stack pointer cannot
-//! cause a second fault.
+//! The worker process's signal handlers. A signal may arrive inside the allocator or with any lock
+//! held, so the handlers only make system calls. The kernel copies the stack, so a corrupt stack
+//! pointer cannot cause a second fault.
 #![expect(
     unsafe_code,
     reason = "signal handlers have no safe interface (ADR 49)"
@@ -32,7 +32,7 @@ const SNAPSHOT_SIGNAL: c_int = libc::SIGURG;
 struct HandlerState {
     buffer: File,
     next_slot: AtomicU32,
-    /// The earlier actions of [`FATAL_SIGNALS`].
+    /// The actions that [`FATAL_SIGNALS`] had before this handler was installed.
     previous: [libc::sigaction; FATAL_SIGNALS.len()],
 }
 
@@ -44,7 +44,7 @@ pub(super) fn install(buffer: File) -> io::Result<()> {
     let mut previous = [action; FATAL_SIGNALS.len()];
     for (signal, previous) in FATAL_SIGNALS.into_iter().zip(&mut previous) {
         // SAFETY: this only reads the current action into a valid struct.
-        check(unsafe { libc::sigaction(signal, ptr::null(), previous) })?;
+        check_status(unsafe { libc::sigaction(signal, ptr::null(), previous) })?;
     }
     STATE.get_or_init(|| HandlerState {
         buffer,
@@ -52,29 +52,29 @@ pub(super) fn install(buffer: File) -> io::Result<()> {
         previous,
     });
 
-    // The standard library gives each thread an alternate stack. It has room for one signal, so
-    // block the others.
+    // The standard library gives each thread an alternate signal stack. That stack has room for
+    // only one handler, so block all other signals while the handler runs.
     action.sa_sigaction = handle_signal as *const () as usize;
     action.sa_flags = libc::SA_SIGINFO | libc::SA_ONSTACK | libc::SA_RESTART;
     // SAFETY: the set is valid for writes.
-    check(unsafe { libc::sigfillset(&raw mut action.sa_mask) })?;
+    check_status(unsafe { libc::sigfillset(&raw mut action.sa_mask) })?;
 
     for signal in FATAL_SIGNALS.into_iter().chain([SNAPSHOT_SIGNAL]) {
         // SAFETY: the handler is async-signal-safe, and has the signature that `SA_SIGINFO`
         // requires.
-        check(unsafe { libc::sigaction(signal, &raw const action, ptr::null_mut()) })?;
+        check_status(unsafe { libc::sigaction(signal, &raw const action, ptr::null_mut()) })?;
     }
     Ok(())
 }
 
 /// Signals a thread to take a snapshot. A failure is ignored, because the report then shows that
-/// the thread left none.
+/// the thread has no snapshot.
 pub(super) fn request_snapshot(pid: i32, thread_id: i32) {
     // SAFETY: the call takes no pointer.
     unsafe { libc::syscall(libc::SYS_tgkill, pid, thread_id, SNAPSHOT_SIGNAL) };
 }
 
-fn check(result: c_int) -> io::Result<()> {
+fn check_status(result: c_int) -> io::Result<()> {
     if result == 0 {
         Ok(())
     } else {
@@ -100,9 +100,9 @@ extern "C" fn handle_signal(signal: c_int, info: *mut libc::siginfo_t, context: 
         if signal != SNAPSHOT_SIGNAL {
             write_snapshot(state, &header);
 
-            // After the return a fault repeats under its earlier action. So the exit status, the
-            // core dump and the standard library's message about a stack overflow are the same as
-            // without this handler.
+            // Restore the previous actions. When this handler returns, the fault occurs again and
+            // triggers its previous action. The exit status, the core dump and the standard
+            // library's stack overflow message thus stay the same as without this handler.
             for (signal, previous) in FATAL_SIGNALS.iter().zip(&state.previous) {
                 libc::sigaction(*signal, previous, ptr::null_mut());
             }
@@ -120,7 +120,7 @@ extern "C" fn handle_signal(signal: c_int, info: *mut libc::siginfo_t, context: 
 
 fn write_snapshot(state: &HandlerState, header: &SnapshotHeader) {
     // The file cannot grow, so writes beyond its last slot fail.
-    let slot = u64::from(state.next_slot.fetch_add(1, Ordering::Relaxed)) * SLOT_BYTES;
+    let slot_offset = u64::from(state.next_slot.fetch_add(1, Ordering::Relaxed)) * SLOT_BYTES;
     let write = |source: *const c_void, bytes: usize, offset: u64| {
         // SAFETY: only the kernel reads `source`, and it refuses an unreadable address.
         unsafe {
@@ -128,13 +128,13 @@ fn write_snapshot(state: &HandlerState, header: &SnapshotHeader) {
                 state.buffer.as_raw_fd(),
                 source,
                 bytes,
-                (slot + offset).cast_signed(),
+                (slot_offset + offset).cast_signed(),
             ) > 0
         }
     };
 
-    // After an overflow the first pages are unreadable. A later unreadable page is the end of the
-    // stack.
+    // After a stack overflow the first pages are unreadable, so skip them. A later unreadable page
+    // marks the end of the stack.
     let start = stack_start(header.registers.sp);
     let mut has_copied = false;
     for offset in (0..STACK_BYTES as u64).step_by(PAGE_BYTES) {
@@ -165,7 +165,7 @@ fn registers(context: &libc::mcontext_t) -> Registers {
         context
             .gregs
             .get(index.cast_unsigned() as usize)
-            .map_or(0, |it| it.cast_unsigned())
+            .map_or(0, |value| value.cast_unsigned())
     };
     Registers {
         pc: read(libc::REG_RIP),

@@ -12,8 +12,8 @@ use super::{
 };
 use ringfort_base::memory;
 
-/// Runs the current test again in a child, which calls `fault`. Returns the signal that ended the
-/// child.
+/// Runs the current test again in a child process, which calls `fault`. Returns the signal that
+/// ended the child, and the child's backtrace.
 fn crash_child(fault: fn()) -> (i32, Backtrace) {
     if std::env::var_os(STACK_BUFFER).is_some() {
         install_handlers().unwrap();
@@ -33,14 +33,14 @@ fn crash_child(fault: fn()) -> (i32, Backtrace) {
         .current_dir(&dir);
     let buffer = StackBuffer::create().unwrap();
     let output = buffer
-        .hand_to(|descriptor| child.env(STACK_BUFFER, descriptor).output())
+        .share_with_child(|descriptor| child.env(STACK_BUFFER, descriptor).output())
         .unwrap();
 
     let signal = output
         .status
         .signal()
         .unwrap_or_else(|| panic!("{output:?}"));
-    (signal, buffer.after_signal(signal).unwrap())
+    (signal, buffer.backtrace_after_signal(signal).unwrap())
 }
 
 #[test]
@@ -90,7 +90,7 @@ fn a_bus_error_names_its_function() {
     );
 }
 
-fn hang(threads: &[(&str, ProcState, &[&str])]) -> Backtrace {
+fn hang_backtrace(threads: &[(&str, ProcState, &[&str])]) -> Backtrace {
     let threads = threads.iter().map(|&(name, state, functions)| {
         (
             Thread {
@@ -112,7 +112,7 @@ fn hang(threads: &[(&str, ProcState, &[&str])]) -> Backtrace {
 
 #[test]
 fn a_spinning_thread_precedes_blocked_and_idle_ones() {
-    let backtrace = hang(&[
+    let backtrace = hang_backtrace(&[
         (RUNTIME_THREAD, ProcState::Sleeping, &["tokio::park"]),
         ("compactor", ProcState::Running, &["ringfort::merge"]),
         (RUNTIME_THREAD, ProcState::Sleeping, &["ringfort::lock"]),
@@ -133,8 +133,8 @@ fn a_spinning_thread_precedes_blocked_and_idle_ones() {
 }
 
 #[test]
-fn an_idle_thread_does_not_stand_in_for_one_that_waits_for_a_disk() {
-    let backtrace = hang(&[
+fn thread_that_waits_for_a_disk_precedes_an_idle_thread() {
+    let backtrace = hang_backtrace(&[
         ("log", ProcState::Sleeping, &["ringfort::wait"]),
         (RUNTIME_THREAD, ProcState::Waiting, &[]),
     ]);

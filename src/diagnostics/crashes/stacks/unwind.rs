@@ -15,11 +15,12 @@ use object::{
 use super::{Registers, StackCopy};
 use ringfort_base::{module_name, program};
 
-/// At most this many frames of a thread are unwound. Those further out belong to the runtime, or
-/// repeat a recursion.
+/// At most this many frames of a thread are unwound. Frames further out belong to the async
+/// runtime, or repeat a recursion.
 const FRAMES_MAX: usize = 48;
 
-/// The symbols are indexed by blocks of code of this size, which is faster than sorting them.
+/// Symbols are grouped by their address into blocks of this size, which is faster than sorting
+/// them.
 const BLOCK_BYTES: u64 = 64 * 1024;
 
 pub(super) struct Unwinder<'a> {
@@ -30,7 +31,7 @@ pub(super) struct Unwinder<'a> {
 }
 
 pub(super) fn open_binary() -> io::Result<ReadCache<File>> {
-    File::open(program::own()?).map(ReadCache::new)
+    File::open(program::own_path()?).map(ReadCache::new)
 }
 
 impl<'a> Unwinder<'a> {
@@ -40,12 +41,12 @@ impl<'a> Unwinder<'a> {
             return Err(io::Error::other("the binary has no symbol table"));
         }
 
-        let addresses = |name| {
+        let section_range = |name| {
             elf.section_by_name(name)
-                .map(|it| it.address()..it.address() + it.size())
+                .map(|section| section.address()..section.address() + section.size())
         };
-        let text =
-            addresses(".text").ok_or_else(|| io::Error::other("the binary has no code section"))?;
+        let text = section_range(".text")
+            .ok_or_else(|| io::Error::other("the binary has no code section"))?;
 
         let mut blocks = vec![Vec::new(); block_of(text.end) + 1];
         for symbol in elf
@@ -58,23 +59,23 @@ impl<'a> Unwinder<'a> {
             }
         }
 
-        let bytes = |name| {
+        let section_data = |name| {
             elf.section_by_name(name)
-                .map(|it| it.data())
+                .map(|section| section.data())
                 .transpose()
                 .map_err(io::Error::other)
         };
         let sections = ExplicitModuleSectionInfo {
             text_svma: Some(text.clone()),
-            eh_frame_svma: addresses(".eh_frame"),
-            eh_frame: bytes(".eh_frame")?,
-            eh_frame_hdr_svma: addresses(".eh_frame_hdr"),
-            eh_frame_hdr: bytes(".eh_frame_hdr")?,
+            eh_frame_svma: section_range(".eh_frame"),
+            eh_frame: section_data(".eh_frame")?,
+            eh_frame_hdr_svma: section_range(".eh_frame_hdr"),
+            eh_frame_hdr: section_data(".eh_frame_hdr")?,
             ..ExplicitModuleSectionInfo::default()
         };
 
-        // The module starts at 0, so that a call through a null pointer counts as a leaf and keeps
-        // its caller.
+        // Let the module's address range start at 0. A call through a null pointer then counts as a
+        // leaf function, and its caller stays in the backtrace.
         let mut tables = UnwinderNative::new();
         tables.add_module(Module::new(String::new(), 0..text.end, 0, sections));
 
@@ -150,8 +151,8 @@ fn native_registers(registers: Registers) -> UnwindRegsNative {
 
 #[cfg(target_arch = "aarch64")]
 fn native_registers(registers: Registers) -> UnwindRegsNative {
-    // The C library may sign return addresses in their upper bits. All of the binary lies below 4
-    // GiB.
+    // The C library may store pointer authentication codes in the upper bits of return addresses.
+    // The whole binary lies below 4 GiB, so mask all higher bits.
     let mask = framehop::aarch64::PtrAuthMask::from_max_known_address(u32::MAX.into());
     UnwindRegsNative::new_with_ptr_auth_mask(mask, registers.lr, registers.sp, registers.fp)
 }

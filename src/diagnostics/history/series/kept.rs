@@ -9,7 +9,7 @@ use ringfort_base::time::WallTime;
 
 const VERSION: u8 = 1;
 /// Distinguishes a history from other data that `codec::seal` encodes.
-const CONTEXT: &[u8] = b"history";
+const CHECKSUM_CONTEXT: &[u8] = b"history";
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(super) struct StoredHistory {
@@ -19,12 +19,12 @@ pub(super) struct StoredHistory {
 
 /// Encodes samples for another node.
 pub fn seal(samples: &[Sample]) -> Vec<u8> {
-    codec::seal(VERSION, CONTEXT, &samples)
+    codec::seal(VERSION, CHECKSUM_CONTEXT, &samples)
 }
 
-/// Decodes samples of another node. Invalid bytes give no samples.
+/// Decodes samples from another node. Returns no samples if the bytes are invalid.
 pub fn unseal(bytes: &[u8]) -> Vec<Sample> {
-    codec::unseal(VERSION, CONTEXT, bytes).unwrap_or_default()
+    codec::unseal(VERSION, CHECKSUM_CONTEXT, bytes).unwrap_or_default()
 }
 
 impl Series {
@@ -35,7 +35,8 @@ impl Series {
         }
     }
 
-    /// Loads the stored history, and continues its monotonic time across the downtime.
+    /// Loads the stored history. The monotonic time continues from the last stored sample, plus the
+    /// downtime.
     pub(super) fn restore(&mut self, stored: StoredHistory, now_ms: u64) {
         let Some(last) = stored.minutes.last() else {
             return;
@@ -51,13 +52,13 @@ impl Series {
 
 impl Stored for Series {
     fn to_bytes(&self) -> Option<Vec<u8>> {
-        Some(codec::seal(VERSION, CONTEXT, &self.to_stored()))
+        Some(codec::seal(VERSION, CHECKSUM_CONTEXT, &self.to_stored()))
     }
 
     fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let mut series = Self::default();
         series.restore(
-            codec::unseal(VERSION, CONTEXT, bytes).ok()?,
+            codec::unseal(VERSION, CHECKSUM_CONTEXT, bytes).ok()?,
             WallTime::now().as_millis(),
         );
         Some(series)

@@ -1,6 +1,6 @@
-//! Builds the load report that a node sends to its peers: disk, load, incoming transfers and
-//! digests. It is built with each sample of the history, so it changes no more often than the
-//! displays do.
+//! Builds the load report that a node sends to its peers: disk space, CPU load, incoming partition
+//! transfers and replica digests. The report is rebuilt with each sample of the history, so it
+//! changes no more often than the charts do.
 
 use std::sync::atomic::Ordering;
 
@@ -20,13 +20,13 @@ impl Sampler {
             total: space.map_or(0, |space| space.total),
             stored: self
                 .repair
-                .surveyed_bytes()
+                .owned_bytes()
                 .unwrap_or_else(|| self.store.index_bytes()),
         };
 
         let PullProgress { bytes, eta, .. } = self.handoff.progress();
         let eta_s = eta.map(|eta| eta.as_secs());
-        let digests = Some(self.repair.digests_now());
+        let digests = Some(self.repair.current_digests());
         let received_bytes = bytes.saturating_sub(self.cluster.own_load().handoff.bytes);
         let handoff = HandoffNews {
             bytes,
@@ -44,7 +44,7 @@ impl Sampler {
             wall_ms: WallTime::now().as_millis(),
         });
 
-        let sync_histogram = &self.store.journal().stats().took;
+        let sync_histogram = &self.store.journal().stats().duration_histogram;
         let syncs = std::array::from_fn(|bucket| {
             sync_histogram
                 .get(bucket)
@@ -65,6 +65,6 @@ impl Sampler {
 
     /// The 99th percentile of the last minute's sync durations, if it is high enough for an alarm.
     pub(crate) fn slow_sync_ms(&self) -> Option<u64> {
-        self.syncs.lock().too_slow_ms()
+        self.syncs.lock().p99_ms_if_slow()
     }
 }

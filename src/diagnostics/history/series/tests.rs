@@ -1,4 +1,5 @@
-//! Tests that rings keep their size, quantiles are within an eighth, and forecasts are right.
+//! Tests the size of the ring buffers, the accuracy of quantiles, the stored format and the disk
+//! forecast.
 
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use ringfort_runtime::telemetry::{Operation, Telemetry};
 
 const MIB: u64 = 1024 * 1024;
 
-fn at(mono_s: u64, telemetry: &Telemetry) -> Counters {
+fn counters_at(mono_s: u64, telemetry: &Telemetry) -> Counters {
     Counters {
         at_ms: 1_795_188_990_000 + mono_s * 1000,
         mono_ms: mono_s * 1000,
@@ -21,31 +22,32 @@ fn at(mono_s: u64, telemetry: &Telemetry) -> Counters {
 }
 
 #[test]
-fn a_sample_is_what_happened_in_between() {
+fn sample_is_the_difference_between_two_counter_snapshots() {
     let telemetry = Telemetry::default();
     telemetry.record_response(Operation::Get, 200, Duration::from_secs(7));
-    let from = at(0, &telemetry);
+    let start_counters = counters_at(0, &telemetry);
     for us in 1..=1000 {
         telemetry.record_response(Operation::Get, 200, Duration::from_micros(us));
     }
     telemetry.record_response(Operation::Put, 503, Duration::from_millis(40));
-    let sample = Sample::between(&from, &at(10, &telemetry));
+    let sample = Sample::between(&start_counters, &counters_at(10, &telemetry));
     let [get, put, delete, ..] = sample.operations;
     assert_eq!(
         (get.count, get.failed, put.count, put.failed),
         (1000, 0, 1, 1)
     );
-    let near = |have: Option<u32>, want: u32| have.unwrap().abs_diff(want) <= want / 8;
-    assert!(near(get.p50_us, 500), "{get:?} {put:?}");
-    assert!(near(get.p99_us, 990), "{get:?} {put:?}");
-    assert!(near(put.p99_us, 40_000), "{get:?} {put:?}");
+    let is_near =
+        |actual: Option<u32>, expected: u32| actual.unwrap().abs_diff(expected) <= expected / 8;
+    assert!(is_near(get.p50_us, 500), "{get:?} {put:?}");
+    assert!(is_near(get.p99_us, 990), "{get:?} {put:?}");
+    assert!(is_near(put.p99_us, 40_000), "{get:?} {put:?}");
     assert_eq!((delete.count, delete.p50_us), (0, None));
     assert!((sample.per_second(u64::from(get.count)) - 100.0).abs() < 1e-9);
     assert_eq!((sample.records, sample.syncs), (100, 10));
 }
 
 #[test]
-fn rings_never_outgrow_their_size() {
+fn ring_buffers_never_reallocate() {
     let telemetry = Telemetry::default();
     let mut series = Series::default();
     let capacity = |series: &Series| {
@@ -55,9 +57,9 @@ fn rings_never_outgrow_their_size() {
             series.recent.capacity(),
         )
     };
-    let before = capacity(&series);
+    let initial_capacity = capacity(&series);
     for tick in 0..=30_000 {
-        series.add(at(tick * 5, &telemetry));
+        series.add(counters_at(tick * 5, &telemetry));
     }
     assert_eq!(
         (series.fine.len(), series.coarse.len()),
@@ -65,7 +67,7 @@ fn rings_never_outgrow_their_size() {
     );
     assert_eq!(
         capacity(&series),
-        before,
+        initial_capacity,
         "no memory was asked for while it ran"
     );
     let minute = series.last_minute().unwrap();
@@ -76,30 +78,30 @@ fn rings_never_outgrow_their_size() {
 #[test]
 fn minutes_become_hours_and_both_survive_a_restart() {
     let telemetry = Telemetry::default();
-    let mut before = Series::default();
-    (0..=5 * 720).for_each(|tick| before.add(at(tick * 5, &telemetry)));
-    assert_eq!(before.hourly.len(), 5);
-    let bytes = codec::seal(1, b"history", &before.to_stored());
-    let mut after = Series::default();
-    after.restore(
+    let mut before_restart = Series::default();
+    (0..=5 * 720).for_each(|tick| before_restart.add(counters_at(tick * 5, &telemetry)));
+    assert_eq!(before_restart.hourly.len(), 5);
+    let bytes = codec::seal(1, b"history", &before_restart.to_stored());
+    let mut after_restart = Series::default();
+    after_restart.restore(
         codec::unseal(1, b"history", &bytes).unwrap(),
-        at(5 * 3600 + 120, &telemetry).at_ms,
+        counters_at(5 * 3600 + 120, &telemetry).at_ms,
     );
     (0..=24).for_each(|tick| {
-        after.add(Counters {
-            at_ms: at(5 * 3600 + 120 + tick * 5, &telemetry).at_ms,
-            ..at(tick * 5, &telemetry)
+        after_restart.add(Counters {
+            at_ms: counters_at(5 * 3600 + 120 + tick * 5, &telemetry).at_ms,
+            ..counters_at(tick * 5, &telemetry)
         })
     });
-    assert_eq!(after.coarse.len(), before.coarse.len() + 2);
+    assert_eq!(after_restart.coarse.len(), before_restart.coarse.len() + 2);
     assert!(
-        after
+        after_restart
             .coarse
             .iter()
-            .zip(after.coarse.iter().skip(1))
+            .zip(after_restart.coarse.iter().skip(1))
             .all(|(one, next)| one.mono_ms < next.mono_ms)
     );
-    let week = after.samples(Range::Week);
+    let week = after_restart.samples(Range::Week);
     assert_eq!(
         (week.len(), week[1].span_ms, week[1].records),
         (6, 3_600_000, 36_000)
@@ -107,10 +109,10 @@ fn minutes_become_hours_and_both_survive_a_restart() {
 }
 
 #[test]
-fn minutes_with_a_wrong_clock_neither_add_to_the_charts_nor_take_from_them() {
+fn samples_taken_with_a_wrong_clock_are_omitted_and_the_rest_remain() {
     const YEAR_MS: i64 = 365 * 86_400_000;
     let telemetry = Telemetry::default();
-    for (wrong_ms, minutes) in [
+    for (clock_error_ms, minutes) in [
         (YEAR_MS, 15),
         (YEAR_MS, 200),
         (-5 * YEAR_MS, 15),
@@ -118,34 +120,34 @@ fn minutes_with_a_wrong_clock_neither_add_to_the_charts_nor_take_from_them() {
     ] {
         let mut series = Series::default();
         for minute in 0..=minutes {
-            let right = at(minute * 60, &telemetry);
-            let off_ms = if (6..=10).contains(&minute) {
-                wrong_ms
+            let correct_counters = counters_at(minute * 60, &telemetry);
+            let offset_ms = if (6..=10).contains(&minute) {
+                clock_error_ms
             } else {
                 0
             };
             series.add(Counters {
-                at_ms: right.at_ms.saturating_add_signed(off_ms),
-                ..right
+                at_ms: correct_counters.at_ms.saturating_add_signed(offset_ms),
+                ..correct_counters
             });
         }
         for range in [Range::Day, Range::Week] {
             let shown = series
                 .samples(range)
                 .into_iter()
-                .filter(|sample| sample.at_ms > at(0, &telemetry).at_ms);
+                .filter(|sample| sample.at_ms > counters_at(0, &telemetry).at_ms);
             assert_eq!(
                 shown.map(|sample| sample.span_ms).sum::<u64>(),
                 (minutes - 5) * 60_000,
-                "{wrong_ms} {range:?}"
+                "{clock_error_ms} {range:?}"
             );
         }
     }
 }
 
-/// What every release writes.
+/// Every release writes this format, so its bytes must not change.
 #[test]
-fn the_history_of_format_1_is_read_for_ever() {
+fn history_format_1_matches_the_golden_bytes() {
     let operation = OperationSample {
         count: 300,
         failed: 1,
@@ -168,14 +170,14 @@ fn the_history_of_format_1_is_read_for_ever() {
     assert_eq!(kept::unseal(b"not it"), []);
 }
 
-fn forecast_of(minutes: u64, free: impl Fn(u64) -> u64) -> Forecast {
+fn forecast_of(minutes: u64, free_at_minute: impl Fn(u64) -> u64) -> Forecast {
     let telemetry = Telemetry::default();
-    let now = |minute| Counters {
-        disk_free: Some(free(minute)),
-        ..at(minute * 60, &telemetry)
+    let counters_of_minute = |minute| Counters {
+        disk_free: Some(free_at_minute(minute)),
+        ..counters_at(minute * 60, &telemetry)
     };
     let mut series = Series::default();
-    (0..=minutes).for_each(|minute| series.add(now(minute)));
+    (0..=minutes).for_each(|minute| series.add(counters_of_minute(minute)));
     series.forecast(1000 * MIB)
 }
 
@@ -183,22 +185,23 @@ fn forecast_of(minutes: u64, free: impl Fn(u64) -> u64) -> Forecast {
 fn a_forecast_gives_a_time_only_for_a_long_and_shrinking_history() {
     assert_eq!(
         forecast_of(5, |_| 9000 * MIB),
-        Forecast::TooEarly {
+        Forecast::NotEnoughHistory {
             have_s: 240,
             need_s: 2700
         }
     );
     assert_eq!(
         forecast_of(60, |_| 9000 * MIB),
-        Forecast::Steady { over_s: 59 * 60 }
+        Forecast::Steady { history_s: 59 * 60 }
     );
     assert_eq!(
         forecast_of(60, |minute| (9000 + minute) * MIB),
-        Forecast::Steady { over_s: 59 * 60 }
+        Forecast::Steady { history_s: 59 * 60 }
     );
-    assert_eq!(forecast_of(60, |_| 900 * MIB), Forecast::Reached);
-    // 10 MiB a minute, 7,400 above the reserve: 740 minutes.
-    let Forecast::In {
+    assert_eq!(forecast_of(60, |_| 900 * MIB), Forecast::ReserveReached);
+    // Free space is 7,400 MiB above the reserve and shrinks by 10 MiB a minute, so it lasts 740
+    // minutes.
+    let Forecast::ReachesReserve {
         seconds,
         bytes_per_day,
         ..
@@ -213,5 +216,10 @@ fn a_forecast_gives_a_time_only_for_a_long_and_shrinking_history() {
     );
     // Old history is ignored: free space shrank fast, but has been steady for seven hours.
     let steady = forecast_of(1000, |minute| (90_000 - 10 * minute.min(560)) * MIB);
-    assert_eq!(steady, Forecast::Steady { over_s: 6 * 3600 });
+    assert_eq!(
+        steady,
+        Forecast::Steady {
+            history_s: 6 * 3600
+        }
+    );
 }

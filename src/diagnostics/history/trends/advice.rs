@@ -4,11 +4,11 @@ use super::view::SeriesView;
 use ringfort_observe::outcomes::faults::SLOWED;
 use ringfort_observe::outcomes::trends::Trend;
 use ringfort_observe::outcomes::{
-    BROKE_OFF, EMPTY, EXPORT, JOB_PUTS, JOB_TAKES, NEW_JOBS, NO_ADDRESS, NOTHING_NEW, OK, SERVER,
-    Series, WAITING,
+    CLIENT_DISCONNECTED, EMPTY, EXPORT, JOB_PUTS, JOB_TAKES, NEW_JOBS, NO_ADDRESS, NOTHING_NEW, OK,
+    SERVER, Series, WAITING,
 };
 
-/// Returns what to check first for a trend, or an empty text if there is no advice.
+/// Returns what to check first for a trend, or an empty string if there is no advice.
 pub(super) fn for_trend(trend: &Trend, all_series: &[SeriesView]) -> &'static str {
     let series = &trend.series;
     let has_reported_failures = |view: &SeriesView| {
@@ -42,7 +42,7 @@ pub(super) fn for_trend(trend: &Trend, all_series: &[SeriesView]) -> &'static st
         "condition_failed" => {
             "Check whether several clients compete for one key, or one keeps an old ETag."
         }
-        BROKE_OFF | "unfinished" => {
+        CLIENT_DISCONNECTED | "unfinished" => {
             "Compare the timeouts of the client and of any proxy with the time that the request needs."
         }
         "no_room" => "Raise the limit that it names, or spread the clients over more machines.",
@@ -80,7 +80,7 @@ pub(super) fn for_trend(trend: &Trend, all_series: &[SeriesView]) -> &'static st
     }
 }
 
-/// Explains a problem code whose name is not self-explanatory. Returns an empty text for other
+/// Explains a problem code whose name is not self-explanatory. Returns an empty string for other
 /// results.
 pub(super) fn explain_result(series: &Series) -> &'static str {
     match series.result.as_str() {
@@ -100,14 +100,14 @@ pub(super) fn explain_result(series: &Series) -> &'static str {
 /// Returns the advice for a series that has fallen or stopped.
 fn for_fall(trend: &Trend, all_series: &[SeriesView]) -> &'static str {
     let series = &trend.series;
-    let active = || {
+    let active_series = || {
         all_series
             .iter()
             .filter(|view| view.last_minute > 0.0)
             .map(|view| &view.series)
     };
     let has_other_worker = series.activity == JOB_TAKES
-        && active().any(|other| {
+        && active_series().any(|other| {
             other.activity == JOB_TAKES
                 && other.object == series.object
                 && other.result == OK
@@ -131,7 +131,7 @@ fn for_fall(trend: &Trend, all_series: &[SeriesView]) -> &'static str {
         }
         _ if trend.change == "stopped"
             && !series.token.is_empty()
-            && active().any(|other| other.token == series.token) =>
+            && active_series().any(|other| other.token == series.token) =>
         {
             "Clients with that token still send other requests. Check what has changed in them."
         }

@@ -1,5 +1,5 @@
-//! Adds the evidence to each cause: the errors of its components, and the changes that were made
-//! when it began.
+//! Adds evidence to each cause (a group of related symptoms): the errors of its components, and the
+//! changes that were made when the symptoms began. A cause's lead is its root symptom.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -23,18 +23,19 @@ use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::resource::{CallerName, Resource, ResourceKind};
 
-/// The most lasting changes that are reported. [`OutcomesView::series`] still lists every series.
+/// The maximum number of lasting changes to report. [`OutcomesView::series`] still lists every
+/// series.
 const FINDINGS_MAX: usize = 20;
-/// The limit on the effects that are listed for a change, and on the trends beside it.
-const BESIDE_MAX: usize = 8;
-const MEANWHILE_MAX: usize = 3;
+/// The maximum number of effects listed for a change, and also of concurrent trends.
+const RELATED_TRENDS_MAX: usize = 8;
+const OTHER_SERIES_MAX: usize = 3;
 const ERRORS_MAX: usize = 3;
-/// An error of the app's process counts as evidence only from this many occurrences on.
+/// An error of the app's process counts as evidence only if it occurred at least this often.
 const PROCESS_ERRORS_MIN: u64 = 3;
-/// Writes stand out only if their caller made none for this long before them.
-const QUIET_S: u64 = 60;
-/// From this share of all requests on, client errors are a failure of the site, as after a fleet's
-/// key was removed.
+/// Writes are suspected as a cause only if their caller wrote nothing for this long before.
+const IDLE_BEFORE_WRITES_S: u64 = 60;
+/// If client errors exceed this share of all requests, they count as a failure of the site.
+/// Removing a fleet's key has this effect, for example.
 const WIDESPREAD_SHARE: f64 = 0.2;
 const MINUTE_S: u64 = 60;
 
@@ -56,9 +57,9 @@ impl SiteEvidence<'_> {
     ) -> Vec<LastingChange> {
         causes.retain_mut(|cause| {
             let is_real = |trend: &Trend| !is_caused_by_lost_machine(trend, &entries, self.now_ms);
-            cause.beside.retain(is_real);
-            if !is_real(&cause.lead) && cause.effects.is_empty() && !cause.beside.is_empty() {
-                cause.lead = cause.beside.remove(0);
+            cause.related.retain(is_real);
+            if !is_real(&cause.lead) && cause.effects.is_empty() && !cause.related.is_empty() {
+                cause.lead = cause.related.remove(0);
             }
             is_real(&cause.lead) || !cause.effects.is_empty()
         });
@@ -74,25 +75,25 @@ impl SiteEvidence<'_> {
         let mut merged: Vec<(Cause, Suspects)> = Vec::new();
         for mut cause in causes.into_iter().take(FINDINGS_MAX) {
             let mut suspects = self.suspects(&cause, &changes);
-            // A new version may look up a key that it can do without, and then fail for another
-            // reason.
+            // A new version of the app may read an optional key that is missing, and then fail for
+            // another reason. So the first effect becomes the lead, in place of the miss.
             let may_be_routine = cause.lead.change == FAILS && !cause.lead.series.is_failure();
             if may_be_routine
-                && suspects.changed.contains(&Resource::APP)
+                && suspects.changed_resources.contains(&Resource::APP)
                 && !cause.effects.is_empty()
             {
                 let miss = std::mem::replace(&mut cause.lead, cause.effects.remove(0));
-                cause.beside.push(miss);
+                cause.related.push(miss);
                 suspects = self.suspects(&cause, &changes);
             }
 
-            let is_same_change = |(other, known): &&mut (Cause, Suspects)| {
-                !known.changed.is_empty()
-                    && known.changed == suspects.changed
+            let is_same_change = |(other, other_suspects): &&mut (Cause, Suspects)| {
+                !other_suspects.changed_resources.is_empty()
+                    && other_suspects.changed_resources == suspects.changed_resources
                     && other.lead.began_with(&cause.lead)
             };
             match merged.iter_mut().find(is_same_change) {
-                Some((known, _)) => known.absorb(cause),
+                Some((existing_cause, _)) => existing_cause.absorb(cause),
                 None => merged.push((cause, suspects)),
             }
         }
@@ -120,7 +121,7 @@ impl SiteEvidence<'_> {
         findings
     }
 
-    /// Converts an age to wall milliseconds.
+    /// Converts an age to a wall-clock time in milliseconds.
     fn time_ms(&self, age_s: u64) -> u64 {
         self.now_ms.saturating_sub(age_s * 1000)
     }
@@ -172,8 +173,8 @@ impl SiteEvidence<'_> {
             self.add_changed_task(lead, &resources, &changes, &mut suspects);
         }
 
-        // An export or a server that fails from its first call on was set up by those changes, and
-        // not broken by them.
+        // If an export or a server has failed since its first call, the suspected changes created
+        // it and did not break it.
         if lead.is_fault() && [EXPORT, SERVER].contains(&lead.series.kind.as_str()) {
             let periods = self
                 .traffic
@@ -181,7 +182,7 @@ impl SiteEvidence<'_> {
             let has_worked = |it: &Period| it.began_s() > lead.age_s && it.calls > 0.0;
             if !periods.iter().any(has_worked) {
                 suspects.shortly_before.clear();
-                suspects.changed.clear();
+                suspects.changed_resources.clear();
                 if periods.iter().sum::<Period>().failed_share() < 0.95 {
                     suspects.linked.clear();
                 }
@@ -190,9 +191,10 @@ impl SiteEvidence<'_> {
         suspects
     }
 
-    /// Adds a change of a task as a suspect for missing keys. Keys that a task renews go missing
-    /// one TTL after the task has changed, so this searches further back than for other changes.
-    /// The change is evidence only if the writes to the bucket ended with it.
+    /// Adds a change to a task's definition as a suspect for missing keys. Keys that a task
+    /// rewrites expire one TTL after the task has changed, so this searches further back than for
+    /// other changes. The change is evidence only if the writes to the bucket stopped at the same
+    /// time.
     fn add_changed_task(
         &self,
         misses: &Trend,
@@ -207,7 +209,7 @@ impl SiteEvidence<'_> {
 
         for SuspectChange {
             at, text, facts, ..
-        } in changes.iter().filter(|it| it.effects.alters())
+        } in changes.iter().filter(|it| it.effects.alters_existing())
         {
             let task = facts
                 .resources
@@ -225,15 +227,15 @@ impl SiteEvidence<'_> {
                 suspects.linked.push(format!(
                     "The writes to this bucket stopped with a change of {task}, at {at}: {text}"
                 ));
-                suspects.changed.insert(task.clone());
+                suspects.changed_resources.insert(task.clone());
                 suspects.shortly_before.clear();
                 return;
             }
         }
     }
 
-    /// Adds writes that occurred only at the onset as suspects. They are found in the series,
-    /// because the timeline does not record the writes of programs.
+    /// Suspects writes that occurred only when the symptom began. Such writes are found in the
+    /// series, because the timeline does not record the writes of programs.
     fn add_isolated_writes(&self, cause: &Cause, resources: &[Resource], suspects: &mut Suspects) {
         let ages_s = onset_ages_s(&cause.lead);
         let is_candidate = |series: &&Series| {
@@ -248,20 +250,20 @@ impl SiteEvidence<'_> {
                 continue;
             };
             let mut periods = self.traffic.periods(&|it| it == series);
-            periods.retain(|it| it.calls > 0.0 && it.age_s <= ages_s.end() + QUIET_S);
+            periods.retain(|it| it.calls > 0.0 && it.age_s <= ages_s.end() + IDLE_BEFORE_WRITES_S);
 
-            if let Some(first) = periods.last()
+            if let Some(first_period) = periods.last()
                 && periods.iter().all(|period| ages_s.contains(&period.age_s))
             {
                 let writes = series.lowercase_subject();
                 let count: f64 = periods.iter().map(|it| it.calls).sum();
-                let at = time::rfc3339(self.time_ms(first.began_s()) / 1000 * 1000);
+                let at = time::rfc3339(self.time_ms(first_period.began_s()) / 1000 * 1000);
 
                 if may_cause(series, &cause.lead.series) {
                     suspects.linked.push(format!(
                         "It began with {writes}: {count:.0} at about {at}, and none since."
                     ));
-                    suspects.changed.insert(bucket);
+                    suspects.changed_resources.insert(bucket);
                 } else {
                     suspects
                         .shortly_before
@@ -276,7 +278,7 @@ impl SiteEvidence<'_> {
         cause: &Cause,
         Suspects {
             linked,
-            changed,
+            changed_resources: changed,
             shortly_before,
         }: Suspects,
     ) -> LastingChange {
@@ -284,7 +286,7 @@ impl SiteEvidence<'_> {
         let texts = |trends: &[Trend]| {
             trends
                 .iter()
-                .take(BESIDE_MAX)
+                .take(RELATED_TRENDS_MAX)
                 .map(|trend| trend.text.clone())
                 .collect()
         };
@@ -297,11 +299,11 @@ impl SiteEvidence<'_> {
         // A task or a timer has no series of its own, so add the users of each export that fails or
         // is slow.
         let faults = Vec::from_iter(cause.symptoms().filter(|it| it.is_fault()));
-        let chain = [lead]
+        let symptoms = [lead]
             .into_iter()
             .chain(&cause.effects)
             .chain(faults.iter().copied());
-        let mut affected = BTreeSet::from_iter(chain.filter_map(|it| it.series.component()));
+        let mut affected = BTreeSet::from_iter(symptoms.filter_map(|it| it.series.component()));
         for export in faults
             .iter()
             .filter(|it| it.series.kind == EXPORT)
@@ -335,14 +337,17 @@ impl SiteEvidence<'_> {
         } else {
             "Check whether that change was meant to have this effect."
         };
-        let follows = if changed.is_empty() {
+        let trigger_sentence = if changed.is_empty() {
             changed
         } else {
             format!("This follows a change of {changed}.")
         };
-        let trigger = format!("{} {follows}", advice::explain_result(&lead.series))
-            .trim()
-            .to_owned();
+        let trigger = format!(
+            "{} {trigger_sentence}",
+            advice::explain_result(&lead.series)
+        )
+        .trim()
+        .to_owned();
 
         let change = LastingChange {
             series: lead.series.clone(),
@@ -350,7 +355,7 @@ impl SiteEvidence<'_> {
             text: lead.text.clone(),
             resources: lead.resources.clone(),
             since: time::rfc3339(self.time_ms(lead.age_s) / 1000 * 1000),
-            beside: texts(&cause.beside),
+            beside: texts(&cause.related),
             meanwhile: self.describe_other_series(cause),
             to_do: to_do.to_owned(),
             linked,
@@ -392,17 +397,17 @@ impl SiteEvidence<'_> {
         }
 
         let component = series.component()?;
-        let known = self
+        let known_obstacle = self
             .dependencies
             .obstacles
             .iter()
             .find(|it| it.resource == component)
             .cloned();
-        known.or_else(|| self.hung_workers(component))
+        known_obstacle.or_else(|| self.hung_workers(component))
     }
 
-    /// Detects workers that hang in a job. If their reports finish no try and they take no other
-    /// job, they can only be extending their leases.
+    /// Detects workers that hang in a job. If they send reports, but finish no attempt and take no
+    /// other job, they can only be extending their leases.
     fn hung_workers(&self, queue: Resource) -> Option<Obstacle> {
         let has_recent = |select: &dyn Fn(&Series) -> bool| {
             self.traffic
@@ -432,8 +437,8 @@ impl SiteEvidence<'_> {
         })
     }
 
-    /// Describes the busiest other series of the lead's object. A fault gets none, because its text
-    /// already states its share.
+    /// Describes the busiest other series of the object that the root symptom is about. Returns
+    /// nothing for a fault, whose text already states the share of affected calls.
     fn describe_other_series(&self, cause: &Cause) -> Vec<String> {
         let object = &cause.lead.series.object;
         if cause.lead.is_fault() || object.is_empty() {
@@ -461,35 +466,36 @@ impl SiteEvidence<'_> {
             };
             format!("{}: {}{period}", view.text, view.describe(view.last_minute))
         };
-        others.iter().take(MEANWHILE_MAX).map(describe).collect()
+        others.iter().take(OTHER_SERIES_MAX).map(describe).collect()
     }
 }
 
-/// Whether writes can be evidence for a symptom in their bucket, although their keys are unknown.
-/// Uploads cannot, because one may have added a file that nobody reads, and the timeline already
-/// has those that replace a fleet's file.
+/// Whether writes can be evidence for a symptom in their bucket, although the written keys are
+/// unknown. Uploads cannot: an upload may have added a file that nobody reads, and the timeline
+/// already records uploads that replace a fleet's file.
 fn may_cause(writes: &Series, symptom: &Series) -> bool {
     let is_refused = symptom.is_request() && symptom.kind == "bucket" && symptom.is_refusal();
     writes.activity != "uploads" && !is_refused
 }
 
-/// Whether `periods` have calls shortly before a change, and none from then until a later onset.
-/// Both are given as ages.
-fn has_ended_at(periods: &[Period], change_s: u64, onset_s: u64) -> bool {
-    let last = periods
+/// Whether `periods` have calls shortly before a change, and none from the change until the later
+/// onset of a symptom. `change_age_s` and `onset_age_s` count seconds before now.
+fn has_ended_at(periods: &[Period], change_age_s: u64, onset_age_s: u64) -> bool {
+    let last_before_onset = periods
         .iter()
-        .find(|period| period.calls > 0.0 && period.age_s >= onset_s);
-    // Keys that last from the change to the onset were renewed at least that often.
-    last.is_some_and(|period| {
-        period.began_s() >= change_s
-            && period.age_s <= change_s + (change_s - onset_s).max(MINUTE_S)
+        .find(|period| period.calls > 0.0 && period.age_s >= onset_age_s);
+    // The keys expired `change_age_s - onset_age_s` after the change, so the task must have
+    // rewritten them at least that often.
+    last_before_onset.is_some_and(|period| {
+        period.began_s() >= change_age_s
+            && period.age_s <= change_age_s + (change_age_s - onset_age_s).max(MINUTE_S)
     })
 }
 
 /// Returns the range of ages at which a trend may have begun.
 fn onset_ages_s(trend: &Trend) -> RangeInclusive<u64> {
-    // A fault began within its first slot. Slots are longer than a step only after about half an
-    // hour.
+    // A fault began within its first time slot of the history. A slot covers more than one step
+    // only once it is about half an hour old.
     let slot_s = if trend.is_fault() && trend.age_s <= 25 * 60 {
         STEP_S
     } else {
@@ -505,13 +511,14 @@ fn impact(trend: &Trend, traffic: &Traffic) -> Impact {
         calls(&|it| it.is_client_error() && it.is_failure())
             > WIDESPREAD_SHARE * calls(&Series::is_request)
     };
-    let is_clients_fault =
+    let is_caused_by_client =
         || trend.series.is_operator_error() || (trend.series.is_client_error() && !is_widespread());
-    if trend.change == FAILS && is_clients_fault() {
+    if trend.change == FAILS && is_caused_by_client() {
         return Impact::ClientRefused;
     }
 
-    // With a token for each device, only the handler has enough calls to show a fault.
+    // If each device has its own token, only the series of the app's HTTP handler has enough calls
+    // to show a fault.
     let is_handler = trend.series.kind == EXPORT && trend.series.object == HANDLER;
     match (trend.change, trend.series.is_request() || is_handler) {
         (FAILS, true) => Impact::RequestsFail,
@@ -522,8 +529,8 @@ fn impact(trend: &Trend, traffic: &Traffic) -> Impact {
     }
 }
 
-/// Whether a rise coincides with the loss of a machine. That machine's clients move to the others
-/// while its history is missing, which only looks like a rise.
+/// Whether a rise coincides with the loss of a machine. The lost machine's clients move to the
+/// other machines while its own history is missing, so the total only appears to rise.
 fn is_caused_by_lost_machine(trend: &Trend, entries: &[EntryView], now_ms: u64) -> bool {
     let since_ms = now_ms.saturating_sub(trend.age_s * 1000);
     let losses = entries.iter().filter(|entry| {
@@ -544,7 +551,7 @@ mod tests {
 
     #[test]
     fn a_change_of_a_task_explains_missing_keys_only_if_the_writes_ended_with_it() {
-        let writes_at = |ages_s: &[u64]| {
+        let has_ended_with_writes_at = |ages_s: &[u64]| {
             let period = |age_s: &u64| {
                 let mut period = Period::default();
                 (period.age_s, period.span_s, period.calls) = (*age_s, 10, 1.0);
@@ -553,14 +560,20 @@ mod tests {
             has_ended_at(&Vec::from_iter(ages_s.iter().map(period)), 220, 160)
         };
 
-        assert!(writes_at(&[220, 240]));
+        assert!(has_ended_with_writes_at(&[220, 240]));
         assert!(
-            writes_at(&[20, 230]),
+            has_ended_with_writes_at(&[20, 230]),
             "the new schedule has run since the onset"
         );
-        assert!(!writes_at(&[180, 200, 220]), "the writes went on");
-        assert!(!writes_at(&[900]), "the writes had ended long before");
-        assert!(!writes_at(&[]));
+        assert!(
+            !has_ended_with_writes_at(&[180, 200, 220]),
+            "the writes went on"
+        );
+        assert!(
+            !has_ended_with_writes_at(&[900]),
+            "the writes had ended long before"
+        );
+        assert!(!has_ended_with_writes_at(&[]));
     }
 
     #[test]

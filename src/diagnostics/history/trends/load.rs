@@ -17,7 +17,7 @@ use ringfort_runtime::outcomes::extremes::{self, BusyKey, ROWS_MAX, SlowRequest}
 
 /// One machine's response to [`DiagnosisQuery::Load`].
 #[derive(Serialize, Deserialize)]
-pub struct OwnLoad {
+pub struct LocalLoad {
     slowest: Vec<SlowRequest>,
     keys: Vec<(BusyKey, u64)>,
     pools: Vec<PoolView>,
@@ -40,31 +40,33 @@ pub struct KeyView {
     pub bucket: String,
     /// The key, or null if the caller may not read it.
     pub key: Option<String>,
-    /// A keyed hash that replaces the key in bundles. Only this cluster can compute it.
+    /// A keyed hash that replaces the key in support bundles. Only this cluster can compute it.
     pub hash: String,
     /// The number of requests, estimated by sampling.
     pub requests: u64,
 }
 
+/// The use of one limited resource of a machine, such as its connections.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Pool")]
 pub struct PoolView {
     pub machine: String,
+    /// The name of the pool.
     pub what: String,
     pub used: u64,
     pub limit: u64,
 }
 
 impl Trends {
-    pub fn own_load(&self) -> OwnLoad {
+    pub fn local_load(&self) -> LocalLoad {
         let pool = |(what, used, limit): (&str, usize, usize)| PoolView {
-            machine: self.cluster.who.name.clone(),
+            machine: self.cluster.identity.name.clone(),
             what: what.to_owned(),
             used: used as u64,
             limit: limit as u64,
         };
         let extremes = &self.outcomes.extremes;
-        OwnLoad {
+        LocalLoad {
             slowest: extremes.slowest(),
             keys: extremes.busiest(),
             pools: self.permits.pools().map(pool).into(),
@@ -76,7 +78,7 @@ impl Trends {
         let (machines, unanswered) = self
             .cluster
             .ask_all(DiagnosisQuery::Load, DIAGNOSIS_TIMEOUT, async {
-                self.own_load()
+                self.local_load()
             })
             .await;
 
@@ -86,8 +88,8 @@ impl Trends {
             pools: Vec::new(),
             unanswered,
         };
-        let mut sums = BTreeMap::<BusyKey, u64>::new();
-        for OwnLoad {
+        let mut requests_by_key = BTreeMap::<BusyKey, u64>::new();
+        for LocalLoad {
             slowest,
             keys,
             pools,
@@ -96,7 +98,7 @@ impl Trends {
             view.slowest.extend(slowest);
             view.pools.extend(pools);
             for (key, count) in keys {
-                *sums.entry(key).or_default() += count;
+                *requests_by_key.entry(key).or_default() += count;
             }
         }
         extremes::keep_slowest(&mut view.slowest);
@@ -114,17 +116,19 @@ impl Trends {
                 .as_ref()
                 .map_or([0; 32], |origin| origin.context_secret),
         );
-        let key_views = sums.into_iter().map(|((bucket, key), requests)| {
-            let may_read = reader.may(Need::ReadData)
-                && reader.reaches(Need::ReadValues, &bucket, Target::Key(&key));
-            let hash = codec::hex(&secret.mac_16(&[b"busy key", &key])[..6]);
-            KeyView {
-                key: may_read.then(|| String::from_utf8_lossy(&key).into_owned()),
-                bucket,
-                hash,
-                requests,
-            }
-        });
+        let key_views = requests_by_key
+            .into_iter()
+            .map(|((bucket, key), requests)| {
+                let may_read = reader.may(Need::ReadData)
+                    && reader.may_access(Need::ReadValues, &bucket, Target::Key(&key));
+                let hash = codec::hex(&secret.mac_16(&[b"busy key", &key])[..6]);
+                KeyView {
+                    key: may_read.then(|| String::from_utf8_lossy(&key).into_owned()),
+                    bucket,
+                    hash,
+                    requests,
+                }
+            });
         view.busiest.extend(key_views);
 
         sort::by_key(&mut view.busiest, |it| std::cmp::Reverse(it.requests));

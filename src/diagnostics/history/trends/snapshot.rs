@@ -17,7 +17,7 @@ use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
-/// A cached snapshot is dropped at this age, so that it is not shown and its memory is freed.
+/// A cached snapshot is dropped at this age, to free its memory and to avoid showing stale data.
 const AGE_MAX: Duration = Duration::from_secs(30);
 /// How long a page waits for a new snapshot if it could show the cached one instead.
 const REFRESH_WAIT: Duration = Duration::from_millis(300);
@@ -37,13 +37,13 @@ pub struct Snapshot {
 #[derive(Default)]
 pub(super) struct SnapshotCache {
     latest: Option<(Instant, Arc<Snapshot>)>,
-    /// Whether a refresh has begun since this machine's last step.
-    is_requested: bool,
+    /// Whether a refresh has begun since this machine last added a step to its history.
+    is_refresh_started: bool,
 }
 
 impl SnapshotCache {
     pub(super) fn handle_step(&mut self) {
-        self.is_requested = false;
+        self.is_refresh_started = false;
         self.latest.take_if(|(at, _)| at.elapsed() > AGE_MAX);
     }
 }
@@ -56,16 +56,16 @@ impl Trends {
     /// Returns a recent snapshot. Returns `None` if none is ready in time, because a page must not
     /// wait for an unresponsive machine.
     pub async fn snapshot(self: &Arc<Self>) -> Option<Arc<Snapshot>> {
-        let (was_requested, is_cached) = {
+        let (was_refresh_started, is_cached) = {
             let mut cache = self.cache.lock();
             (
-                std::mem::replace(&mut cache.is_requested, true),
+                std::mem::replace(&mut cache.is_refresh_started, true),
                 cache.latest.is_some(),
             )
         };
 
         let refresh = async {
-            if was_requested {
+            if was_refresh_started {
                 // Wait for a refresh that is still running.
                 drop(self.comparison_lock.lock().await);
             } else {
@@ -99,7 +99,7 @@ impl Trends {
                 .latest_crash(at_ms.saturating_sub(DAY_S * 1000)),
         );
 
-        let compare = move || {
+        let analyze = move || {
             let traffic = merge_histories(&counts, &times);
             Ok((
                 causes::find(&traffic, &dependencies),
@@ -109,7 +109,7 @@ impl Trends {
             ))
         };
         let (causes, series, traffic, dependencies) =
-            worker::block("comparing outcomes", compare).await?;
+            worker::block("comparing outcomes", analyze).await?;
 
         let mut view = OutcomesView::new(series, &traffic, &dependencies, unanswered);
         if let Some(oldest_s) = causes
@@ -149,8 +149,8 @@ impl Trends {
         )
     }
 
-    /// Merges the dependencies of all machines. A machine that does not respond leaves little out,
-    /// because every machine runs the same app.
+    /// Merges the dependencies of all machines. A machine that does not respond hardly changes the
+    /// result, because every machine runs the same app.
     async fn gather_dependencies(&self) -> Dependencies {
         let local = async { self.local_dependencies() };
         Dependencies::merge(
@@ -163,9 +163,10 @@ impl Trends {
 }
 
 fn merge_histories(counts: &[History], times: &[History]) -> Traffic {
-    // Find how far back the durations are complete. A machine that was updated has counts from
-    // before it recorded durations, whereas one that has joined lacks both.
-    let known_s = |part| Merged::of(std::slice::from_ref(part)).known_s();
+    // Find how far back the durations are complete. A machine that was upgraded may have counts
+    // that are older than its first recorded duration. A newly joined machine lacks both, so it
+    // does not limit the span.
+    let known_s = |part| Merged::of(std::slice::from_ref(part)).covered_s();
     let spans = counts
         .iter()
         .zip(times)
@@ -177,6 +178,6 @@ fn merge_histories(counts: &[History], times: &[History]) -> Traffic {
     Traffic {
         counts: Merged::of(counts),
         times: Merged::of(times),
-        timed_s: timed_s.unwrap_or(u64::MAX),
+        durations_cover_s: timed_s.unwrap_or(u64::MAX),
     }
 }

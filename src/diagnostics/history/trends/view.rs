@@ -1,5 +1,5 @@
-//! The outcomes of the whole cluster and their lasting changes, as the API, the console and bundles
-//! show them.
+//! The outcomes of the whole cluster and their lasting changes, as the API, the console and support
+//! bundles show them.
 
 use std::borrow::Borrow;
 
@@ -14,8 +14,8 @@ use ringfort_observe::outcomes::{Measure, Series};
 use ringfort_proto::resource::Resource;
 use ringfort_runtime::cluster::queries::Unanswered;
 
-/// The period of [`SeriesView::mean_ms`].
-const MEAN_TIME_S: u64 = 300;
+/// The period that [`SeriesView::mean_ms`] covers.
+const MEAN_DURATION_PERIOD_S: u64 = 300;
 const DAY_S: u64 = 86_400;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -23,7 +23,7 @@ const DAY_S: u64 = 86_400;
 pub struct OutcomesView {
     /// The lasting changes, the most informative first.
     pub changes: Vec<LastingChange>,
-    /// What limits the comparison, such as a short history. Empty if nothing does.
+    /// What the analysis cannot determine, for example because the history is short. May be empty.
     pub caveat: String,
     pub series: Vec<SeriesView>,
     /// The errors of the app and its servers in the last 15 minutes, the most frequent first.
@@ -36,8 +36,8 @@ pub struct OutcomesView {
 pub struct LastingChange {
     #[serde(flatten)]
     pub series: Series,
-    /// How the series changed. `floods` means that most requests get this result, whatever they got
-    /// before.
+    /// How the series changed. `floods` means that most requests now get this result, regardless of
+    /// earlier results.
     #[schemars(transform = schema::one_of(&["rose", "began", "fell", "stopped", "floods", "fails", "slowed"]))]
     pub change: String,
     pub text: String,
@@ -46,7 +46,7 @@ pub struct LastingChange {
     pub resources: Vec<Resource>,
     #[schemars(transform = schema::time)]
     pub since: String,
-    /// What else changed at about that time for the same object or caller.
+    /// Other changes at about the same time, for the same object or caller.
     pub beside: Vec<String>,
     /// The busiest other series of the same object in the last minute.
     pub meanwhile: Vec<String>,
@@ -58,14 +58,15 @@ pub struct LastingChange {
     pub shortly_before: Vec<String>,
     #[serde(default)]
     pub impact: Impact,
-    /// Sentences that explain the result, and name what `linked` has changed. May be empty.
+    /// Sentences that explain the result code, and name the resources that the entries in `linked`
+    /// have changed. May be empty.
     #[serde(default)]
     pub trigger: String,
     /// The effects of the change on the components that depend on this one.
     #[serde(default)]
     pub effects: Vec<String>,
-    /// The components in which the change shows, and the queues, tasks and sinks of a failing
-    /// export.
+    /// The components that the change affects, including the queues, tasks and sinks that use a
+    /// failing export.
     #[serde(default)]
     pub affected: Vec<Resource>,
     /// The recent errors of those components.
@@ -81,7 +82,7 @@ pub struct LastingChange {
 pub enum Impact {
     #[default]
     Changed,
-    /// A client's own requests are invalid, and they are a small part of all requests.
+    /// A client's own requests are invalid, and make up a small part of all requests.
     ClientRefused,
     WorkSlow,
     WorkFails,
@@ -110,14 +111,14 @@ pub struct SeriesView {
 }
 
 impl OutcomesView {
-    /// Builds a view whose lasting changes are still empty.
+    /// Builds a view without lasting changes. The caller adds them.
     pub(super) fn new(
         series: Vec<SeriesView>,
         traffic: &Traffic,
         dependencies: &Dependencies,
         unanswered: Vec<Unanswered>,
     ) -> Self {
-        let caveat = match traffic.counts.known_s() {
+        let caveat = match traffic.counts.covered_s() {
             _ if !unanswered.is_empty() => "What the machines that do not answer have counted.",
             _ if series
                 .iter()
@@ -185,11 +186,11 @@ impl SeriesView {
         Traffic {
             counts,
             times,
-            timed_s,
+            durations_cover_s: timed_s,
         }: &Traffic,
         now_ms: u64,
     ) -> Vec<Self> {
-        let mean_ms = |series| counts.mean_ms(times, series, MEAN_TIME_S.min(*timed_s));
+        let mean_ms = |series| counts.mean_ms(times, series, MEAN_DURATION_PERIOD_S.min(*timed_s));
         counts
             .curves()
             .map(|(series, curve)| Self::of(series, &curve, mean_ms(series), now_ms))
@@ -199,7 +200,7 @@ impl SeriesView {
     fn of(series: &Series, curve: &[Point], mean_ms: Option<f64>, now_ms: u64) -> Self {
         let mean_over =
             |span_s| (mean(curve.iter().filter(|it| it.age_s < span_s)) * 100.0).round() / 100.0;
-        let quiet_s = curve
+        let last_active_age_s = curve
             .iter()
             .find(|it| it.value > 0.0)
             .or(curve.last())
@@ -211,7 +212,7 @@ impl SeriesView {
             last_hour: mean_over(3600),
             last_day: mean_over(DAY_S),
             mean_ms: mean_ms.map(|ms| (ms * 10.0).round() / 10.0),
-            last: time::rfc3339((now_ms / 1000).saturating_sub(quiet_s) * 1000),
+            last: time::rfc3339((now_ms / 1000).saturating_sub(last_active_age_s) * 1000),
         }
     }
 }

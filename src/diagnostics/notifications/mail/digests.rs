@@ -1,6 +1,6 @@
-//! Reports each object that raises an alarm of the app. `mail_to` gets their number, and only
-//! `mail_alarms` gets their ids. Each tick reads one page of each raised alarm, so many faulty
-//! objects take longer and cost no more.
+//! Mails digests of the objects that raise an alarm of the app. The recipients in `mail_to` get
+//! only the number of objects, and those in `mail_alarms` get the ids. Each tick reads one page of
+//! objects per alarm, so more objects lengthen the scan but do not raise the cost of a tick.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,14 +19,15 @@ const UNSENT_BYTES_MAX: usize = 1 << 20;
 
 pub(super) struct Digests(BTreeMap<Subject, (AppAlarm, AlarmScan)>);
 
-/// Scans the objects that have one alarm, page by page and in repeated rounds.
+/// Scans the objects that have raised a given alarm, page by page and in repeated rounds.
 #[derive(Default)]
 struct AlarmScan {
     cursor: Option<Vec<u8>>,
-    /// Hashes of the ids in the last round, and in this one so far.
+    /// Hashes of the ids that the previous round found and the current round has not yet seen.
     previous: BTreeSet<u64>,
+    /// Hashes of the ids that the current round has found so far.
     current: BTreeSet<u64>,
-    /// The ids that wait for the next digest. They stay even if their alarm ends.
+    /// The ids that wait for the next digest. They are still reported if their alarm ends.
     unsent: BTreeSet<String>,
 }
 
@@ -60,14 +61,14 @@ impl Digests {
     }
 
     pub(super) fn save(&self, ledger: &mut MailLedger) {
-        let waiting = self.0.values().filter(|(_, scan)| !scan.unsent.is_empty());
-        ledger.unsent = waiting
+        let scans_with_unsent_ids = self.0.values().filter(|(_, scan)| !scan.unsent.is_empty());
+        ledger.unsent = scans_with_unsent_ids
             .map(|(alarm, scan)| (alarm.clone(), scan.unsent.clone()))
             .collect();
     }
 
     /// Resets the scans of all alarms that are not `raised`, so that their objects count as new
-    /// from now on. Unsent ids stay.
+    /// from now on. Unsent ids are retained.
     pub(super) fn forget_all_but(&mut self, raised: &[AppAlarm]) {
         self.0.retain(|subject, (_, scan)| {
             if raised.iter().any(|alarm| alarm.subject == *subject) {
@@ -171,13 +172,13 @@ fn describe(
     }: &AppAlarm,
     count: usize,
 ) -> (String, String) {
-    let raisers = match (class, count) {
+    let subject_phrase = match (class, count) {
         (None, _) => "the app has".to_owned(),
         (Some(class), 1) => format!("1 object of class {class} has"),
         (Some(class), _) => format!("{count} objects of class {class} have"),
     };
     (
-        format!("Ringfort: {raisers} raised the alarm {name}"),
+        format!("Ringfort: {subject_phrase} raised the alarm {name}"),
         format!("{text}\nTo do: {to_do}\n"),
     )
 }

@@ -7,17 +7,17 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use ringfort_base::limits::MAIL_KEPT;
+use ringfort_base::limits::UNSENT_MAIL_TTL;
 use ringfort_base::time;
 use ringfort_observe::crash::{CrashId, Short};
 use ringfort_proto::diagnostics::dates;
 use ringfort_runtime::app_alarms::AppAlarm;
 use ringfort_store::data_dir;
 
-/// More alarm mails per hour would tell the reader nothing new.
+/// The hourly limit on mails about alarms and crashes. More would tell the reader nothing new.
 const MAIL_ALARMS_PER_HOUR: u32 = 6;
-/// After a quiet time, an alarm of the app gets this many digests at once, and then one in each
-/// interval.
+/// Each alarm of the app may send this many digests in a burst, and then one per
+/// [`DIGEST_EVERY_MS`].
 const DIGEST_BURST: u64 = 3;
 const DIGEST_EVERY_MS: u64 = 600_000;
 
@@ -34,12 +34,12 @@ pub(super) struct MailLedger {
     count: u32,
     /// Fingerprints of recent crashes that were mailed.
     pub(super) crashes: BTreeSet<String>,
-    /// Reports that need no further mail, whatever the clock says later.
+    /// Crash reports that need no further mail, even if the clock changes later.
     pub(super) reports: BTreeSet<CrashId>,
     /// For each alarm of the app, the time at which it may again send a full burst of digests.
     digests: BTreeMap<String, u64>,
-    /// The objects that wait for the next digest of each alarm. Their alarm may end before a
-    /// restart finds them again.
+    /// The ids of the objects that wait for the next digest of each alarm. They are stored because
+    /// the alarm may have ended by the time a restarted node scans again.
     pub(super) unsent: Vec<(AppAlarm, BTreeSet<String>)>,
 }
 
@@ -55,7 +55,7 @@ impl MailLedger {
 
     /// Replaces the file. This blocks on disk I/O.
     pub(super) fn write(&self, directory: &Path) -> std::io::Result<()> {
-        data_dir::write_whole(&directory.join(LEDGER_FILE), &serde_json::to_vec(self)?)
+        data_dir::write_atomically(&directory.join(LEDGER_FILE), &serde_json::to_vec(self)?)
     }
 
     /// Returns how many mails may still be written in this hour.
@@ -67,29 +67,29 @@ impl MailLedger {
         MAIL_ALARMS_PER_HOUR.saturating_sub(self.count)
     }
 
-    /// Returns those of this machine's reports that may need a mail. Forgets the causes that have
-    /// no recent report.
+    /// Returns those of this machine's crash reports that may need a mail. Forgets the fingerprints
+    /// that have no recent report.
     pub(super) fn new_crashes(&mut self, mut reports: Vec<Short>, now_ms: u64) -> Vec<Short> {
-        let recent = now_ms.saturating_sub(time::millis(MAIL_KEPT))
+        let recent_range_ms = now_ms.saturating_sub(time::millis(UNSENT_MAIL_TTL))
             ..=now_ms.saturating_add(dates::AHEAD_MS_MAX);
         // A machine that was off for a week reports an old crash, which still needs a mail. So the
         // time at which the report was made counts too.
         let at_ms = |crash: &Short| {
             time::parse_rfc3339(&crash.at)
                 .unwrap_or_default()
-                .max(crash.id.made_ms())
+                .max(crash.id.created_ms())
         };
-        let is_recent = |crash: &Short| recent.contains(&at_ms(crash));
+        let is_recent = |crash: &Short| recent_range_ms.contains(&at_ms(crash));
 
         self.reports
             .retain(|id| reports.iter().any(|crash| crash.id == *id));
-        self.crashes.retain(|cause| {
+        self.crashes.retain(|fingerprint| {
             reports
                 .iter()
-                .any(|crash| crash.fingerprint == *cause && is_recent(crash))
+                .any(|crash| crash.fingerprint == *fingerprint && is_recent(crash))
         });
 
-        // A report with a wrong date has no known age, so it gets its one mail.
+        // A report with a wrong date has no known age, so it is mailed once.
         let is_misdated = |crash: &Short| {
             dates::is_future(at_ms(crash), now_ms) || dates::is_too_early(at_ms(crash))
         };
@@ -99,10 +99,10 @@ impl MailLedger {
         reports
     }
 
-    /// Counts a digest and returns true, unless it must wait. Digests do not use up the mails of
-    /// the cluster's own alarms.
+    /// Returns whether the alarm's rate limit allows a digest now, and counts the digest if so.
+    /// Digests do not count towards the hourly limit for the cluster's own alarms.
     pub(super) fn admit_digest(&mut self, alarm: String, now_ms: u64) -> bool {
-        // A later time comes from a wrong clock.
+        // A refill time after `latest_ms` can only come from a wrong clock, so it is discarded.
         let latest_ms = now_ms + DIGEST_BURST * DIGEST_EVERY_MS;
         self.digests
             .retain(|_, refilled_ms| (now_ms..=latest_ms).contains(refilled_ms));
@@ -127,16 +127,16 @@ mod tests {
     use ringfort_base::time;
     use ringfort_observe::crash::{CrashId, Kind, Report, Short};
 
-    const DAY: u64 = 86_400_000;
+    const DAY_MS: u64 = 86_400_000;
 
     fn report(made_ms: u64, at_ms: u64, kind: Kind, reason: &str) -> Short {
         let id = CrashId::new(made_ms, NodeId(1), 7);
         let report = Report::new(id, time::rfc3339(at_ms), at_ms, kind, reason.to_owned());
-        report.finish().short()
+        report.finish().summary()
     }
 
     #[test]
-    fn the_limit_of_an_hour_outlives_a_restart_and_ends_with_the_hour() {
+    fn hourly_limit_survives_a_restart_and_resets_in_the_next_hour() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(
             dir.path().join(LEDGER_FILE),
@@ -156,18 +156,18 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_clock_neither_repeats_the_mail_of_a_crash_nor_silences_its_cause() {
-        let now = 21_000 * DAY;
-        let ahead = 21_365 * DAY;
-        let behind = 19_000 * DAY;
+    fn wrong_clock_neither_repeats_a_crash_mail_nor_suppresses_later_ones() {
+        let now = 21_000 * DAY_MS;
+        let ahead = 21_365 * DAY_MS;
+        let behind = 19_000 * DAY_MS;
         let crash = |at_ms| report(at_ms, at_ms, Kind::Exit, "exit status 1");
         for at_ms in [now, ahead, behind] {
             let mut ledger = MailLedger::default();
-            let reports = vec![crash(now - 30 * DAY), crash(at_ms)];
+            let reports = vec![crash(now - 30 * DAY_MS), crash(at_ms)];
             assert_eq!(ledger.new_crashes(reports.clone(), now), [crash(at_ms)]);
             ledger.crashes.insert(crash(at_ms).fingerprint);
             ledger.reports.insert(crash(at_ms).id);
-            for clock_ms in [now + 4 * DAY, ahead, behind, now] {
+            for clock_ms in [now + 4 * DAY_MS, ahead, behind, now] {
                 assert!(
                     ledger.new_crashes(reports.clone(), clock_ms).is_empty(),
                     "{ledger:?}"
@@ -187,9 +187,9 @@ mod tests {
 
     #[test]
     fn an_old_crash_that_is_reported_only_now_is_mailed() {
-        let now = 21_000 * DAY;
-        let then = 20_970 * DAY;
-        let crash = report(now, then, Kind::Power, "killed");
+        let now = 21_000 * DAY_MS;
+        let month_ago = 20_970 * DAY_MS;
+        let crash = report(now, month_ago, Kind::Power, "killed");
         assert_eq!(MailLedger::default().new_crashes(vec![crash], now).len(), 1);
     }
 }

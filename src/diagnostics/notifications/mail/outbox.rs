@@ -15,7 +15,7 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::cluster::clock::Time;
-use ringfort_proto::privacy::private;
+use ringfort_proto::privacy::mark_private;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::mail::MailOptions;
 use ringfort_runtime::stopping::Stopping;
@@ -23,16 +23,16 @@ use ringfort_runtime::subsystem::Subsystem;
 use ringfort_runtime::worker;
 use ringfort_store::data_dir;
 
-/// The first wait after the relay did not accept a mail. A relay restarts within this time.
+/// The delay before the first retry of a mail. It is long enough for a relay to restart.
 const RETRY_FIRST: Duration = Duration::from_secs(10);
-/// The wait doubles up to this limit. It outlasts greylisting, and avoids offering megabytes every
-/// minute for days.
+/// The retry delay doubles up to this limit. It outlasts greylisting, and avoids resending
+/// megabytes every minute for days.
 const RETRY_MAX: Duration = Duration::from_secs(600);
 /// The wait after a refused login is long, because directory services lock an account after a few
 /// failures in half an hour.
 const LOGIN_RETRY: Duration = Duration::from_secs(3600);
-/// How often the login is checked without a mail. Otherwise a changed password would show only when
-/// an alarm mail fails.
+/// How often the login is tested while no mail is queued. Otherwise a changed password would be
+/// noticed only when an alarm mail fails.
 const LOGIN_CHECK_EVERY: Duration = Duration::from_secs(120);
 /// A relay that is unreachable for this long raises an alarm.
 const UNREACHABLE_ALARM_AFTER: Duration = Duration::from_secs(60);
@@ -45,7 +45,7 @@ pub struct Outbox {
     pub(super) directory: PathBuf,
     stopping: Stopping,
     /// The number of mails that were queued since the start.
-    queued: AtomicU32,
+    queued_count: AtomicU32,
     delivery: Mutex<DeliveryState>,
     /// Signals that a mail may be ready to send.
     pub(super) wake: Notify,
@@ -61,9 +61,9 @@ struct DeliveryState {
     blocked: Option<Backoff>,
     /// The failures that concern a single mail, by its file.
     deferred: BTreeMap<PathBuf, Backoff>,
-    /// When and why a mail was last given up.
-    given_up: Option<(Instant, String)>,
-    logged_in: Option<Instant>,
+    /// The time and the reason of the relay's last permanent rejection of a mail.
+    last_rejection: Option<(Instant, String)>,
+    last_login_at: Option<Instant>,
 }
 
 struct Backoff {
@@ -98,8 +98,8 @@ impl Backoff {
 }
 
 impl DeliveryState {
-    /// Records the result of a session with the relay. Returns the failure if it concerns only that
-    /// mail.
+    /// Records the result of a session with the relay. Returns the failure if it concerns only the
+    /// mail that was being sent.
     fn record_session(&mut self, result: Result<(), RelayFailure>) -> Option<RelayFailure> {
         let previous = self.blocked.take();
         match result {
@@ -112,7 +112,7 @@ impl DeliveryState {
                 None
             }
             other => {
-                self.logged_in = Some(time::mono());
+                self.last_login_at = Some(time::mono());
                 other.err()
             }
         }
@@ -124,14 +124,14 @@ impl Outbox {
         Self {
             directory: data.join("bundles/mail"),
             stopping,
-            queued: AtomicU32::default(),
+            queued_count: AtomicU32::default(),
             delivery: Mutex::default(),
             wake: Notify::new(),
         }
     }
 
-    /// Writes one file per recipient, with the address in its first line. A retry for one then
-    /// sends no duplicate to the others. Returns the files.
+    /// Writes one file per recipient, with the address in its first line. A retry for one recipient
+    /// then sends no duplicate to the other recipients. Returns the files.
     pub(super) async fn queue(
         &self,
         options: &MailOptions,
@@ -141,19 +141,19 @@ impl Outbox {
         let prefix = format!(
             "{:016x}-{:08x}",
             WallTime::now().as_millis(),
-            self.queued.fetch_add(1, Ordering::Relaxed)
+            self.queued_count.fetch_add(1, Ordering::Relaxed)
         );
         let directory = self.directory.clone();
         let recipients = options.to.clone();
-        let failed = NodeError::io("queueing a mail");
+        let to_node_error = NodeError::io("queueing a mail");
 
         worker::block("queueing a mail", move || {
-            fs::create_dir_all(&directory).map_err(failed)?;
+            fs::create_dir_all(&directory).map_err(to_node_error)?;
             let write = |(index, to): (usize, String)| {
                 let file = directory.join(format!("{prefix}-{index}.mail"));
-                data_dir::write_whole(&file, &[to.as_bytes(), b"\n", &mail].concat())
+                data_dir::write_atomically(&file, &[to.as_bytes(), b"\n", &mail].concat())
                     .map(|()| file)
-                    .map_err(failed)
+                    .map_err(to_node_error)
             };
             recipients.into_iter().enumerate().map(write).collect()
         })
@@ -167,32 +167,34 @@ impl Outbox {
         subject: &str,
         text: String,
     ) -> Result<(), NodeError> {
-        let mail = options.text(subject, text).map_err(SendError::from)?;
+        let mail = options
+            .compose_text(subject, text)
+            .map_err(SendError::from)?;
         self.queue(options, mail).await.map(drop)
     }
 
     /// Sends the mails that are due. With `checks_login`, it also logs in periodically without a
-    /// mail. Returns the files of those that the relay has refused for good, each with its reason.
+    /// mail. Returns the file and the reason for each mail that the relay has rejected permanently.
     pub(super) async fn send(
         &self,
         options: &MailOptions,
         trusted_time: Time,
         checks_login: bool,
     ) -> Vec<(PathBuf, String)> {
-        let mut given_up = Vec::new();
+        let mut rejected_mails = Vec::new();
         let directory = self.directory.clone();
         let password_options = options.clone();
         let list_mails = move || {
             Ok((
-                queue::waiting(&directory, trusted_time, WallTime::now().as_millis()),
+                queue::list_queued_mails(&directory, trusted_time, WallTime::now().as_millis()),
                 password_options.password().ok().flatten(),
             ))
         };
         let Ok((paths, password)) = worker::block("looking for mail", list_mails).await else {
-            return given_up;
+            return rejected_mails;
         };
 
-        let needs_check = {
+        let needs_login_check = {
             let mut delivery = self.delivery.lock();
             let settings = Some((options.clone(), password));
             if delivery.settings != settings {
@@ -203,16 +205,16 @@ impl Outbox {
             }
             delivery.deferred.retain(|path, _| paths.contains(path));
             if delivery.blocked.as_ref().is_some_and(Backoff::is_active) {
-                return given_up;
+                return rejected_mails;
             }
 
             let is_due = delivery
-                .logged_in
+                .last_login_at
                 .is_none_or(|at| at.elapsed() >= LOGIN_CHECK_EVERY);
             delivery.blocked.is_some() || (checks_login && is_due && !options.user.is_empty())
         };
 
-        if needs_check && paths.is_empty() {
+        if needs_login_check && paths.is_empty() {
             let result = Relay::with_session(options, COMMAND_TIMEOUT, Relay::log_in).await;
             self.delivery.lock().record_session(result);
         }
@@ -242,8 +244,8 @@ impl Outbox {
                     why,
                 }) => {
                     tracing::warn!(why, "a mail is given up");
-                    delivery.given_up = Some((time::mono(), why.clone()));
-                    given_up.push((path, why));
+                    delivery.last_rejection = Some((time::mono(), why.clone()));
+                    rejected_mails.push((path, why));
                 }
                 Some(failure) => {
                     tracing::warn!(why = failure.why, "a mail waits for its relay");
@@ -256,11 +258,11 @@ impl Outbox {
                 None => {}
             }
         }
-        given_up
+        rejected_mails
     }
 
-    /// Makes one attempt to send a mail, without the queue on disk. The mail must be one that may
-    /// arrive twice. A refused login pauses this too.
+    /// Makes one attempt to send a mail, without the queue on disk. A duplicate delivery of the
+    /// mail must be harmless. Fails while mail is paused after a refused login.
     pub(super) async fn send_once(
         &self,
         options: &MailOptions,
@@ -284,7 +286,8 @@ impl Outbox {
         *self.delivery.lock() = DeliveryState::default();
     }
 
-    /// Sends a mail to each recipient at once. A success ends the pause of the queue and the alarm.
+    /// Sends a test mail to each recipient, without the queue. Success resumes a paused queue and
+    /// clears the alarm.
     pub(crate) async fn test(
         &self,
         options: &MailOptions,
@@ -300,7 +303,7 @@ impl Outbox {
             return Err(SendError::NoRecipients);
         }
 
-        let mail = options.text(
+        let mail = options.compose_text(
             "Ringfort: a test",
             format!("This is a test of machine {machine}. Alarms will come like this.\n"),
         )?;
@@ -325,7 +328,7 @@ impl Outbox {
         ))
     }
 
-    /// Returns the reason for the refused login, while that pauses the queue.
+    /// If the queue is paused after a failed login, returns why the login failed.
     pub(super) fn pause_reason(&self) -> Option<String> {
         let delivery = self.delivery.lock();
         delivery
@@ -337,10 +340,10 @@ impl Outbox {
 
     /// Describes the current problem with mail, even if it may be transient.
     pub fn trouble(&self) -> Option<String> {
-        self.trouble_older_than(Duration::ZERO, Duration::ZERO)
+        self.problem_older_than(Duration::ZERO, Duration::ZERO)
     }
 
-    fn trouble_older_than(
+    fn problem_older_than(
         &self,
         unreachable_for: Duration,
         deferred_for: Duration,
@@ -360,31 +363,31 @@ impl Outbox {
                 .values()
                 .find(|backoff| backoff.since.elapsed() >= deferred_for)
         });
-        let given_up = delivery
-            .given_up
+        let recent_rejection = delivery
+            .last_rejection
             .as_ref()
             .filter(|(at, _)| at.elapsed() < GIVEN_UP_ALARM_DURATION);
 
         if let Some(backoff) = backoff {
             return Some(format!("Mail waits: {}.", backoff.failure.why));
         }
-        given_up.map(|(_, why)| format!("A mail was given up: {why}."))
+        recent_rejection.map(|(_, why)| format!("A mail was given up: {why}."))
     }
 
-    fn finding(&self, me: Subject) -> Option<Finding> {
+    fn finding(&self, this_node: Subject) -> Option<Finding> {
         let to_do = "Correct the settings for mail and press Test, or run `ringfort config test mail`. Until then, alarms may reach nobody.";
         Some(Finding::new(
             Code::MailFailing,
-            me,
-            self.trouble_older_than(UNREACHABLE_ALARM_AFTER, DEFERRED_ALARM_AFTER)?,
+            this_node,
+            self.problem_older_than(UNREACHABLE_ALARM_AFTER, DEFERRED_ALARM_AFTER)?,
             to_do,
         ))
     }
 }
 
 impl Subsystem for Outbox {
-    fn own_findings(&self, me: Subject) -> Vec<Finding> {
-        self.finding(me).into_iter().collect()
+    fn own_findings(&self, this_node: Subject) -> Vec<Finding> {
+        self.finding(this_node).into_iter().collect()
     }
 }
 
@@ -408,7 +411,7 @@ fn send_file(relay: &mut Relay, path: &Path) -> Result<(), RelayFailure> {
             // mail again.
             let _gone = fs::remove_file(path);
             result.map_err(|failure| RelayFailure {
-                why: format!("it was for {}, and {}", private(&to), failure.why),
+                why: format!("it was for {}, and {}", mark_private(&to), failure.why),
                 ..failure
             })
         }

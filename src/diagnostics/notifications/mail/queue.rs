@@ -4,14 +4,14 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-use ringfort_base::limits::MAIL_KEPT;
+use ringfort_base::limits::UNSENT_MAIL_TTL;
 use ringfort_base::time;
 use ringfort_proto::cluster::clock::Time;
 use ringfort_proto::diagnostics::dates;
 
 /// Returns the queued mails, oldest first, and deletes those that are too old. A jump of the clock
 /// does not age a mail. This blocks on disk I/O.
-pub(super) fn waiting(directory: &Path, trusted_time: Time, now_ms: u64) -> Vec<PathBuf> {
+pub(super) fn list_queued_mails(directory: &Path, trusted_time: Time, now_ms: u64) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory)
         .into_iter()
         .flatten()
@@ -29,13 +29,13 @@ pub(super) fn waiting(directory: &Path, trusted_time: Time, now_ms: u64) -> Vec<
             return true;
         };
         if dates::is_future(queued_ms, now_ms) {
-            // Redate the mail to now. Otherwise a mail that the relay never takes would be tried
-            // until that future date.
-            let _retried_next_time = set_queued(path, now_ms);
+            // Reset the mail's queue time to now. Otherwise a mail that the relay never accepts
+            // would be retried until that future date.
+            let _retried_next_time = set_queued_ms(path, now_ms);
         }
 
-        let is_old =
-            trusted_time.now_ms(queued_ms).saturating_sub(queued_ms) > time::millis(MAIL_KEPT);
+        let is_old = trusted_time.now_ms(queued_ms).saturating_sub(queued_ms)
+            > time::millis(UNSENT_MAIL_TTL);
         if is_old {
             tracing::warn!("a mail is given up: the relay did not take it for three days");
             let _gone = fs::remove_file(path);
@@ -55,27 +55,32 @@ fn queued_ms(path: &Path) -> Option<u64> {
         .map(time::millis)
 }
 
-fn set_queued(path: &Path, at_ms: u64) -> std::io::Result<()> {
+fn set_queued_ms(path: &Path, at_ms: u64) -> std::io::Result<()> {
     File::open(path)?.set_modified(UNIX_EPOCH + Duration::from_millis(at_ms))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{set_queued, waiting};
+    use super::{list_queued_mails, set_queued_ms};
     use ringfort_proto::cluster::clock::{Clock, Reading, Time};
 
-    const DAY: u64 = 86_400_000;
-    const NOW: u64 = 21_000 * DAY;
+    const DAY_MS: u64 = 86_400_000;
+    const NOW_MS: u64 = 21_000 * DAY_MS;
 
     #[test]
-    fn a_mail_outlives_a_jump_of_the_clock_but_not_its_three_days() {
-        let ahead = NOW + 365 * DAY;
-        let behind = NOW - 2000 * DAY;
-        for (queued_ms, then_ms) in [(NOW, ahead), (ahead, NOW), (NOW, behind), (behind, NOW)] {
+    fn queued_mail_survives_a_clock_jump_but_expires_after_three_days() {
+        let ahead = NOW_MS + 365 * DAY_MS;
+        let behind = NOW_MS - 2000 * DAY_MS;
+        for (queued_ms, after_jump_ms) in [
+            (NOW_MS, ahead),
+            (ahead, NOW_MS),
+            (NOW_MS, behind),
+            (behind, NOW_MS),
+        ] {
             let dir = tempfile::tempdir().unwrap();
             let path = dir.path().join("1.mail");
             std::fs::write(&path, "").unwrap();
-            set_queued(&path, queued_ms).unwrap();
+            set_queued_ms(&path, queued_ms).unwrap();
             let mut clock = Clock::begin(Reading {
                 boot: 1,
                 steady_ms: 0,
@@ -84,14 +89,21 @@ mod tests {
             clock.record_reading(Reading {
                 boot: 2,
                 steady_ms: 0,
-                wall_ms: then_ms,
+                wall_ms: after_jump_ms,
             });
             assert_eq!(
-                waiting(dir.path(), clock.time(), then_ms).len(),
+                list_queued_mails(dir.path(), clock.time(), after_jump_ms).len(),
                 1,
-                "{queued_ms} {then_ms}"
+                "{queued_ms} {after_jump_ms}"
             );
-            assert!(waiting(dir.path(), Time::right(NOW + 4 * DAY), NOW + 4 * DAY).is_empty());
+            assert!(
+                list_queued_mails(
+                    dir.path(),
+                    Time::fully_trusted(NOW_MS + 4 * DAY_MS),
+                    NOW_MS + 4 * DAY_MS
+                )
+                .is_empty()
+            );
             assert!(!path.exists());
         }
     }

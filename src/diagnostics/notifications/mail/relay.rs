@@ -13,17 +13,18 @@ use lettre::transport::smtp::client::{
 };
 use lettre::transport::smtp::commands::{Data, Ehlo, Mail, Rcpt};
 use lettre::transport::smtp::extension::{ClientId, MailBodyParameter, MailParameter};
-use ringfort_proto::privacy::private;
+use ringfort_proto::privacy::mark_private;
 
 use ringfort_net::resolve;
 use ringfort_net::roots::{self, RootsError};
 use ringfort_runtime::settings::mail::{MailOptions, Security, check_login, parse_relay_url};
 use ringfort_runtime::worker;
 
-/// The timeout for each reply before the message body. Giving up there is safe, and a stalled relay
-/// delays alarms.
+/// The timeout for each reply before the message body. It is short, because aborting at that stage
+/// cannot duplicate the mail, and a stalled relay delays alarms.
 pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
-/// The timeout for the reply to a whole mail. Giving up early sends it twice (RFC 5321 §4.5.3.2.6).
+/// The timeout for the reply to a whole mail. Aborting early may deliver the mail twice (RFC 5321
+/// §4.5.3.2.6).
 const MAIL_TIMEOUT: Duration = Duration::from_secs(600);
 /// The timeout for `QUIT` is short, because nothing depends on its reply.
 const QUIT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -35,10 +36,10 @@ pub(crate) enum FailureKind {
     Unreachable,
     /// The login failed, so no mail can be sent, and each further attempt may lock the account.
     Login,
-    /// This mail failed for now, for example with a 4xx reply.
+    /// This mail failed temporarily, for example with a 4xx reply.
     Deferred,
-    /// This mail failed for good, for example with a 5xx reply. RFC 5321 §4.2.1 says not to repeat
-    /// it.
+    /// This mail failed permanently, for example with a 5xx reply. RFC 5321 §4.2.1 says not to
+    /// retry it.
     Rejected,
 }
 
@@ -58,7 +59,7 @@ impl FailureKind {
     }
 }
 
-/// A connection to the relay, after TLS.
+/// A connection to the relay, on which TLS is already established if it is used.
 pub(crate) struct Relay {
     connection: SmtpConnection,
     options: MailOptions,
@@ -72,11 +73,13 @@ impl Relay {
         work: impl FnOnce(&mut Self) -> Result<T, RelayFailure> + Send + 'static,
     ) -> Result<T, RelayFailure> {
         let unreachable_error = |why: String| {
-            FailureKind::Unreachable.because(format!("the relay is not reached: {}", private(&why)))
+            FailureKind::Unreachable
+                .because(format!("the relay is not reached: {}", mark_private(&why)))
         };
         let (host, port, security) = parse_relay_url(&options.server)
             .ok_or_else(|| FailureKind::Unreachable.because("`mail_server` is no address"))?;
-        // A configuration file can set what the cluster's settings refuse.
+        // Validate the login again, because a configuration file can contain values that the
+        // cluster's settings would reject.
         check_login(&options.server, &options.user)
             .map_err(|why| FailureKind::Login.because(why))?;
 
@@ -156,11 +159,11 @@ impl Relay {
             .get_auth_mechanism(DEFAULT_MECHANISMS)
             .is_none()
         {
-            let offered = self
+            let offered_mechanisms = self
                 .extension_parameters("AUTH ")
                 .unwrap_or_else(|| "no login".to_owned());
             let why = format!(
-                "the relay offers {offered}, and Ringfort logs in by PLAIN or LOGIN; use a connector without a login"
+                "the relay offers {offered_mechanisms}, and Ringfort logs in by PLAIN or LOGIN; use a connector without a login"
             );
             return Err(FailureKind::Login.because(why));
         }
@@ -173,7 +176,7 @@ impl Relay {
             return Ok(());
         };
 
-        let reason = private(&describe_error(&error));
+        let reason = mark_private(&describe_error(&error));
         match error.status() {
             Some(code) if error.is_permanent() => Err(FailureKind::Login.because(format!(
                 "the relay refused the user or the password ({code}): {reason}"
@@ -217,17 +220,18 @@ impl Relay {
     fn send_envelope(&mut self, to: &[String], is_eight_bit: bool) -> Result<(), RelayFailure> {
         self.log_in()?;
 
-        let address = |text: &str| {
-            let invalid =
-                |_| FailureKind::Rejected.because(format!("{} is no mail address", private(text)));
+        let parse_address = |text: &str| {
+            let invalid_address_error = |_| {
+                FailureKind::Rejected.because(format!("{} is no mail address", mark_private(text)))
+            };
             text.parse::<Mailbox>()
                 .map(|mailbox| mailbox.email)
-                .map_err(invalid)
+                .map_err(invalid_address_error)
         };
-        let from = address(&self.options.from)?;
+        let from = parse_address(&self.options.from)?;
         let to = to
             .iter()
-            .map(|to| address(to))
+            .map(|to| parse_address(to))
             .collect::<Result<Vec<_>, _>>()?;
 
         let parameters = [
@@ -287,8 +291,8 @@ impl Connector<'_> {
         let MailOptions {
             user, authorities, ..
         } = self.options;
-        // Nobody can eavesdrop on loopback, and a local Postfix offers a certificate that no
-        // authority has signed.
+        // A local relay without a login needs no TLS: nobody can eavesdrop on loopback, and a local
+        // Postfix offers a certificate that no authority has signed.
         let is_local = self.address.ip().is_loopback()
             && user.is_empty()
             && self.security == Security::StartTls;
@@ -304,17 +308,17 @@ impl Connector<'_> {
             let root = Certificate::from_der(root.to_vec()).map_err(ConnectError::TlsSetup)?;
             tls = tls.add_root_certificate(root);
         }
-        let verified = tls.clone().build_rustls().map_err(ConnectError::TlsSetup)?;
-        let error = match self.connect_with_tls(&verified, is_local) {
+        let validating_tls = tls.clone().build_rustls().map_err(ConnectError::TlsSetup)?;
+        let error = match self.connect_with_tls(&validating_tls, is_local) {
             Ok(connection) => return Ok(connection),
             Err(error) => error,
         };
 
         if authorities.is_some() && is_certificate_error(&error) {
-            // `mail_ca` may be the relay's own certificate, which the rules for authorities reject.
-            // lettre still checks that the relay has its key, and nothing but the greeting is sent
-            // before the comparison.
-            let unverified = tls
+            // `mail_ca` may hold the relay's own certificate, which fails validation as a CA. So
+            // connect without validation, and compare the certificates. lettre still checks that
+            // the relay has the private key, and only the greeting is sent before the comparison.
+            let non_validating_tls = tls
                 .dangerous_accept_invalid_certs(true)
                 .dangerous_accept_invalid_hostnames(true)
                 .build_rustls()
@@ -325,7 +329,7 @@ impl Connector<'_> {
                     .is_ok_and(|certificate| roots.iter().any(|root| **root == certificate))
             };
             if let Some(connection) = self
-                .connect_with_tls(&unverified, false)
+                .connect_with_tls(&non_validating_tls, false)
                 .ok()
                 .filter(has_configured_certificate)
             {
@@ -406,7 +410,7 @@ fn is_tls_failure(error: &Error) -> bool {
 }
 
 fn classify_error(error: &Error) -> RelayFailure {
-    let text = private(&describe_error(error));
+    let text = mark_private(&describe_error(error));
     match error.status().map(u16::from) {
         // Status 530 means "Authentication required" (RFC 4954 §6).
         Some(530) => FailureKind::Login.because(format!(

@@ -1,5 +1,5 @@
-//! Sends the mails that check-ins cause: the summary for the vendor, and notices for the site's
-//! admins.
+//! Sends the mails that belong to the cluster's check-ins with the vendor: the status summary for
+//! the vendor, and notices for the site's admins.
 
 use lettre::message::{MultiPart, SinglePart};
 
@@ -9,11 +9,11 @@ use ringfort_runtime::error::NodeError;
 
 impl Mailer {
     /// Sends a summary as an attachment, which is encrypted if `support_key` is set. It bypasses
-    /// the queue, because the next summary outdates it, and because it must leave a machine whose
+    /// the queue, because the next summary supersedes it, and because sending must work even if the
     /// disk is full.
     pub async fn mail_summary(&self, to: &str, summary: Vec<u8>) -> Result<(), NodeError> {
-        let settings = self.configuration.now();
-        let no_relay = || {
+        let settings = self.configuration.current();
+        let no_relay_error = || {
             NodeError::Unsuitable(
                 "`hub_url` is a mail address, but `mail_server` is not set".to_owned(),
             )
@@ -21,7 +21,7 @@ impl Mailer {
         let options = settings
             .mail
             .as_ref()
-            .ok_or_else(no_relay)?
+            .ok_or_else(no_relay_error)?
             .addressed_to(vec![to.to_owned()]);
 
         let (extension, bytes) = match &settings.support.key {
@@ -32,7 +32,7 @@ impl Mailer {
             ),
             None => ("json", summary),
         };
-        let cluster = self.cluster.who.cluster;
+        let cluster = self.cluster.identity.cluster;
         // A longer name would be folded as RFC 2231 says, which `munpack` cannot read.
         let name = format!("summary-{:.8}.{extension}", cluster.to_string());
         let parts = MultiPart::mixed()
@@ -42,13 +42,13 @@ impl Mailer {
             .singlepart(attachment(&name, bytes)?);
 
         let subject = format!("Ringfort: summary of cluster {cluster}");
-        let mail = options.message(&subject, parts).map_err(SendError::from)?;
+        let mail = options.compose(&subject, parts).map_err(SendError::from)?;
         Ok(self.outbox.send_once(&options, to, mail).await?)
     }
 
     /// Queues a mail to `mail_to`, if that is set.
     pub async fn mail_notice(&self, subject: &str, text: String) -> Result<(), NodeError> {
-        let settings = self.configuration.now();
+        let settings = self.configuration.current();
         let Some(options) = settings
             .mail
             .as_ref()

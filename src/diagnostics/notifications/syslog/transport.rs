@@ -1,9 +1,10 @@
-//! Formats messages by RFC 5424, and frames each with a length prefix or a trailing line feed (RFC
-//! 5425, RFC 6587).
+//! Formats messages according to RFC 5424, and frames each with a length prefix or a trailing line
+//! feed (RFC 5425, RFC 6587).
 //!
 //! Syslog has no acknowledgements. A kernel accepts bytes for a server that hangs, and a load
-//! balancer accepts them for one that is down. So messages count as delivered only if their
-//! connection stays open for a long time, and the server closes it promptly once we close our half.
+//! balancer accepts them for a server that is down. So messages count as delivered only if their
+//! connection stays open for [`HOLD_DURATION`] or longer, and the server closes it promptly once we
+//! close our half.
 
 use std::io;
 use std::time::Duration;
@@ -21,21 +22,23 @@ use ringfort_runtime::settings::SyslogServer;
 use ringfort_runtime::worker;
 
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a connection must stay open. Load balancers try to reach their server for some seconds,
-/// and then close the connection. No usual timeout of theirs lies within `CLOSE_TIMEOUT` of this
-/// value.
-const HELD_OPEN: Duration = Duration::from_millis(12_500);
+/// How long a connection must stay open before its messages count as delivered. A load balancer
+/// whose server is down retries for some seconds, and then closes the connection. No usual timeout
+/// of load balancers lies within `CLOSE_TIMEOUT` after this value, so such a close is not mistaken
+/// for a confirmation.
+const HOLD_DURATION: Duration = Duration::from_millis(12_500);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How much longer than the close timeout we wait, to measure how slowly the server closes.
 const LATE_CLOSE_WAIT: Duration = Duration::from_secs(5);
-const HELD_OPEN_MAX: Duration = Duration::from_secs(60);
-/// A connection takes no more messages this long before its end, so that a slow server catches up.
+const HOLD_DURATION_MAX: Duration = Duration::from_secs(60);
+/// No messages are written during this last part of a connection, so that a slow server can catch
+/// up.
 const CATCH_UP_TIME: Duration = Duration::from_millis(2500);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Facilities and severities, which add up to a priority.
-pub(super) const DAEMON: u8 = 3 * 8;
-pub(super) const LOG_AUDIT: u8 = 13 * 8;
+// Syslog facilities (already multiplied by 8) and severities. A priority is the sum of one of each.
+pub(super) const FACILITY_DAEMON: u8 = 3 * 8;
+pub(super) const FACILITY_LOG_AUDIT: u8 = 13 * 8;
 pub(super) const CRITICAL: u8 = 2;
 pub(super) const WARNING: u8 = 4;
 pub(super) const NOTICE: u8 = 5;
@@ -83,7 +86,7 @@ pub(super) fn message(
     )
 }
 
-/// A [`message`] about the present moment.
+/// Formats a [`message`] with the current time.
 pub(super) fn message_now(
     priority: u8,
     machine: &str,
@@ -94,9 +97,9 @@ pub(super) fn message_now(
     message(priority, now_ms, machine, kind, document)
 }
 
-/// The timing of connections, as adapted to how the server behaved in earlier ones.
+/// Connection timing, adapted to how the server behaved in earlier connections.
 pub(super) struct ServerTiming {
-    held_open: Duration,
+    hold_duration: Duration,
     close_timeout: Duration,
     /// Whether to send keepalive messages, because the server may close idle connections.
     needs_keepalives: bool,
@@ -104,7 +107,7 @@ pub(super) struct ServerTiming {
 
 impl ServerTiming {
     pub(super) const DEFAULT: Self = Self {
-        held_open: HELD_OPEN,
+        hold_duration: HOLD_DURATION,
         close_timeout: CLOSE_TIMEOUT,
         needs_keepalives: false,
     };
@@ -144,7 +147,7 @@ impl<'c> Connection<'c> {
     }
 
     pub(super) fn accepts_messages(&self) -> bool {
-        self.opened_at.elapsed() + CATCH_UP_TIME < self.timing.held_open
+        self.opened_at.elapsed() + CATCH_UP_TIME < self.timing.hold_duration
     }
 
     pub(super) async fn write(&mut self, messages: &[String]) -> io::Result<()> {
@@ -176,8 +179,8 @@ impl<'c> Connection<'c> {
         while Instant::now() < end {
             if self.timing.needs_keepalives && self.written_at.elapsed() >= KEEPALIVE_INTERVAL {
                 let text = serde_json::json!({ "text": "This message keeps the connection open." });
-                let mark = message_now(DAEMON + DEBUG, self.machine, "mark", &text);
-                self.write(&[mark]).await?;
+                let keepalive = message_now(FACILITY_DAEMON + DEBUG, self.machine, "mark", &text);
+                self.write(&[keepalive]).await?;
             }
 
             if timeout_at(
@@ -194,12 +197,12 @@ impl<'c> Connection<'c> {
         Ok(())
     }
 
-    /// Keeps the connection open for the rest of its time, and closes it. Succeeds if the server
-    /// has read all messages.
+    /// Keeps the connection open until the hold duration has passed, and closes it. Succeeds if the
+    /// server has read all messages.
     pub(super) async fn confirm(mut self) -> io::Result<()> {
         self.hold(
             self.timing
-                .held_open
+                .hold_duration
                 .saturating_sub(self.opened_at.elapsed()),
         )
         .await?;
@@ -228,8 +231,8 @@ impl<'c> Connection<'c> {
 
         // Either the server is slow, or a load balancer has timed out. The next connection stays
         // open for longer than this one, which distinguishes the two cases.
-        if self.opened_at.elapsed() < HELD_OPEN_MAX {
-            self.timing.held_open = self.opened_at.elapsed() + CATCH_UP_TIME;
+        if self.opened_at.elapsed() < HOLD_DURATION_MAX {
+            self.timing.hold_duration = self.opened_at.elapsed() + CATCH_UP_TIME;
             self.timing.close_timeout = close_started_at.elapsed() + CLOSE_TIMEOUT;
         }
         Err(io::Error::other(
@@ -249,8 +252,8 @@ fn not_reading_error() -> io::Error {
     io::Error::other("it takes the connection, but does not read to the end")
 }
 
-/// Connects to the server. Neither `may_call` nor the proxy applies, because an admin chooses this
-/// server, as with the mail relay.
+/// Connects to the server. The settings for the app's outgoing calls (`may_call` and the proxy) do
+/// not apply, because an admin chooses this server.
 async fn connect(
     SyslogServer {
         url, authorities, ..
@@ -268,16 +271,16 @@ async fn connect(
     }
 
     let authorities = authorities.clone();
-    let loaded = worker::block("reading certificate authorities", move || {
+    let root_store = worker::block("reading certificate authorities", move || {
         Ok(roots::load(authorities.as_deref()).map(roots::store))
     });
     endpoint
-        .connect(loaded.await??)
+        .connect(root_store.await??)
         .await
         .map_err(|source| SyslogError::ConnectTls { source })
 }
 
-/// Empty unless the cause is a common one.
+/// Returns advice for a common error, or an empty string for any other error.
 fn tls_advice(error: &ConnectError) -> &'static str {
     match error {
         ConnectError::UnknownIssuer { .. } => "; give its authority in `syslog_ca`",
@@ -298,10 +301,10 @@ mod tests {
 
     async fn send(stream: tokio::io::DuplexStream, has_line_ends: bool) -> io::Result<()> {
         let mut timing = ServerTiming::DEFAULT;
-        send_at(&mut timing, stream, has_line_ends).await
+        send_with_timing(&mut timing, stream, has_line_ends).await
     }
 
-    async fn send_at(
+    async fn send_with_timing(
         timing: &mut ServerTiming,
         stream: tokio::io::DuplexStream,
         has_line_ends: bool,
@@ -316,64 +319,73 @@ mod tests {
             written_at: opened_at,
         };
         connection
-            .write(&[message(LOG_AUDIT + NOTICE, 1500, "n1", "audit", &"ä\n")])
+            .write(&[message(
+                FACILITY_LOG_AUDIT + NOTICE,
+                1500,
+                "n1",
+                "audit",
+                &"ä\n",
+            )])
             .await?;
         connection.confirm().await
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_frame_counts_bytes_or_ends_its_only_line() {
+    async fn frame_has_a_length_prefix_or_a_trailing_line_feed() {
         let message = r#"<109>1 1970-01-01T00:00:01.500Z n1 ringfort - audit - "ä\n""#;
         for (has_line_ends, frame) in [
             (false, format!("60 {message}")),
             (true, format!("{message}\n")),
         ] {
-            let (ours, mut theirs) = tokio::io::duplex(64);
+            let (client_end, mut server_end) = tokio::io::duplex(64);
             let serve = async move {
                 let mut text = String::new();
-                theirs.read_to_string(&mut text).await.unwrap();
+                server_end.read_to_string(&mut text).await.unwrap();
                 text
             };
-            assert_eq!(tokio::join!(send(ours, has_line_ends), serve).1, frame);
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn only_a_server_that_reads_to_the_end_confirms() {
-        for (reads, answer, confirms) in [
-            (u64::MAX, "", true),
-            (3, "", false),
-            (u64::MAX, "HTTP/1.1 400", false),
-        ] {
-            let (ours, mut theirs) = tokio::io::duplex(64);
-            let serve = async move {
-                (&mut theirs)
-                    .take(reads)
-                    .read_to_end(&mut Vec::new())
-                    .await
-                    .unwrap();
-                theirs.write_all(answer.as_bytes()).await.unwrap();
-            };
             assert_eq!(
-                tokio::join!(send(ours, false), serve).0.is_ok(),
-                confirms,
-                "{reads} {answer}"
+                tokio::join!(send(client_end, has_line_ends), serve).1,
+                frame
             );
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_balancer_that_gives_up_confirms_nothing() {
+    async fn only_a_server_that_reads_to_the_end_confirms() {
+        for (bytes_to_read, answer, should_confirm) in [
+            (u64::MAX, "", true),
+            (3, "", false),
+            (u64::MAX, "HTTP/1.1 400", false),
+        ] {
+            let (client_end, mut server_end) = tokio::io::duplex(64);
+            let serve = async move {
+                (&mut server_end)
+                    .take(bytes_to_read)
+                    .read_to_end(&mut Vec::new())
+                    .await
+                    .unwrap();
+                server_end.write_all(answer.as_bytes()).await.unwrap();
+            };
+            assert_eq!(
+                tokio::join!(send(client_end, false), serve).0.is_ok(),
+                should_confirm,
+                "{bytes_to_read} {answer}"
+            );
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn load_balancer_timeout_is_not_taken_as_a_confirmation() {
         for seconds in [1, 3, 10, 12, 15, 18, 20, 60] {
             let mut timing = ServerTiming::DEFAULT;
             for _ in 0..3 {
-                let (ours, theirs) = tokio::io::duplex(4096);
+                let (client_end, server_end) = tokio::io::duplex(4096);
                 let give_up = async move {
                     tokio::time::sleep(Duration::from_secs(seconds)).await;
-                    drop(theirs);
+                    drop(server_end);
                 };
                 assert!(
-                    tokio::join!(send_at(&mut timing, ours, false), give_up)
+                    tokio::join!(send_with_timing(&mut timing, client_end, false), give_up)
                         .0
                         .is_err(),
                     "{seconds}"
@@ -389,17 +401,17 @@ mod tests {
             let [idle_timeout, close_delay] = seconds.map(Duration::from_secs);
             let mut timing = ServerTiming::DEFAULT;
 
-            for confirms in [false, true, true] {
-                let (ours, mut theirs) = tokio::io::duplex(64);
+            for should_confirm in [false, true, true] {
+                let (client_end, mut server_end) = tokio::io::duplex(64);
                 let serve = async move {
-                    while let Ok(Ok(_)) = timeout(idle_timeout, theirs.read_u8()).await {}
+                    while let Ok(Ok(_)) = timeout(idle_timeout, server_end.read_u8()).await {}
                     tokio::time::sleep(close_delay).await;
                 };
                 assert_eq!(
-                    tokio::join!(send_at(&mut timing, ours, false), serve)
+                    tokio::join!(send_with_timing(&mut timing, client_end, false), serve)
                         .0
                         .is_ok(),
-                    confirms,
+                    should_confirm,
                     "{seconds:?}"
                 );
             }

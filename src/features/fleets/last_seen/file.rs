@@ -10,22 +10,22 @@ use super::table::Contact;
 use ringfort_base::codec;
 
 const VERSION: u8 = 1;
-const CONTEXT: &[u8] = b"devices";
-/// This limit keeps a damaged length from exhausting the memory. It is far above the size of a page
-/// with the longest ids.
+const CHECKSUM_CONTEXT: &[u8] = b"devices";
+/// This limit keeps a corrupt length field from exhausting the memory. It is far above the size of
+/// a page with the longest ids.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 
 /// A fleet's key, and some of its device ids with their contacts.
 pub(super) type ContactPage = (String, Vec<(String, Contact)>);
 
 pub(super) fn write_page(file: &mut impl Write, page: &ContactPage) -> io::Result<()> {
-    let sealed = codec::seal(VERSION, CONTEXT, page);
+    let encoded = codec::seal(VERSION, CHECKSUM_CONTEXT, page);
     file.write_all(
-        &u32::try_from(sealed.len())
+        &u32::try_from(encoded.len())
             .map_err(io::Error::other)?
             .to_le_bytes(),
     )?;
-    file.write_all(&sealed)
+    file.write_all(&encoded)
 }
 
 /// Reads the next page, or returns `None` at the end of the file. The inner error means that only
@@ -37,10 +37,10 @@ pub(super) fn read_page(file: &mut impl BufRead) -> io::Result<Option<io::Result
 
     let mut length = [0; 4];
     file.read_exact(&mut length)?;
-    let mut sealed = vec![0; (u32::from_le_bytes(length) as usize).min(PAGE_BYTES_MAX)];
-    file.read_exact(&mut sealed)?;
+    let mut encoded = vec![0; (u32::from_le_bytes(length) as usize).min(PAGE_BYTES_MAX)];
+    file.read_exact(&mut encoded)?;
     Ok(Some(
-        codec::unseal(VERSION, CONTEXT, &sealed).map_err(io::Error::other),
+        codec::unseal(VERSION, CHECKSUM_CONTEXT, &encoded).map_err(io::Error::other),
     ))
 }
 
@@ -50,7 +50,7 @@ mod tests {
     use crate::fleets::last_seen::table::Refusal;
 
     #[test]
-    fn a_page_has_its_golden_bytes_and_a_truncated_one_is_an_error() {
+    fn page_matches_golden_bytes_and_damage_is_detected() {
         let contact = Contact {
             at_s: 1_800_000_000,
             refusal: Some(Refusal::RateLimit),

@@ -1,5 +1,5 @@
-//! The devices that were removed since the table was last saved. They have a small file of their
-//! own, so that a removal is durable without saving millions of contacts.
+//! The devices that were removed since the last-seen table was last saved. They are listed in a
+//! small separate file, so that a removal is durable without saving millions of table rows.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -9,7 +9,7 @@ use ringfort_base::codec;
 use ringfort_store::data_dir;
 
 const VERSION: u8 = 1;
-const CONTEXT: &[u8] = b"removed devices";
+const CHECKSUM_CONTEXT: &[u8] = b"removed devices";
 
 pub(super) struct Removals {
     path: PathBuf,
@@ -19,10 +19,10 @@ pub(super) struct Removals {
 }
 
 impl Removals {
-    /// Reads the file. The list only serves diagnosis, so an error does not stop the node.
+    /// Reads the file. The list is used only for diagnostics, so an error does not stop the node.
     pub(super) fn open(path: PathBuf) -> Self {
         let devices = match fs::read(&path) {
-            Ok(bytes) => codec::unseal(VERSION, CONTEXT, &bytes).map_err(io::Error::other),
+            Ok(bytes) => codec::unseal(VERSION, CHECKSUM_CONTEXT, &bytes).map_err(io::Error::other),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
             Err(error) => Err(error),
         };
@@ -39,7 +39,7 @@ impl Removals {
         }
     }
 
-    /// Whether a save of the table would rewrite this file.
+    /// Whether the last-seen table should be saved, so that this file can be emptied or repaired.
     pub(super) fn needs_save(&self) -> bool {
         self.is_damaged || !self.devices.is_empty()
     }
@@ -60,7 +60,8 @@ impl Removals {
         self.store(devices)
     }
 
-    /// Drops the oldest removals, once a saved table includes their effect.
+    /// Drops the oldest `count` removals. Call this once a saved table no longer contains those
+    /// devices.
     pub(super) fn drop_oldest(&mut self, count: usize) -> io::Result<()> {
         if count == 0 && !self.is_damaged {
             return Ok(());
@@ -69,7 +70,10 @@ impl Removals {
     }
 
     fn store(&mut self, devices: Vec<(String, String)>) -> io::Result<()> {
-        data_dir::write_whole(&self.path, &codec::seal(VERSION, CONTEXT, &devices))?;
+        data_dir::write_atomically(
+            &self.path,
+            &codec::seal(VERSION, CHECKSUM_CONTEXT, &devices),
+        )?;
         self.devices = devices;
         self.is_damaged = false;
         Ok(())
@@ -81,15 +85,15 @@ mod tests {
     use super::{Removals, codec};
 
     #[test]
-    fn a_removal_during_a_save_outlasts_it_and_has_its_golden_bytes() {
+    fn removal_during_a_save_is_retained_and_matches_golden_bytes() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("removed");
         let mut removals = Removals::open(path.clone());
         removals.add("meters", "m-1").unwrap();
 
-        let saved = removals.len();
+        let saved_count = removals.len();
         removals.add("meters", "m-2").unwrap();
-        removals.drop_oldest(saved).unwrap();
+        removals.drop_oldest(saved_count).unwrap();
 
         assert_eq!(
             codec::hex(&std::fs::read(&path).unwrap()),

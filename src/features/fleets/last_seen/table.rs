@@ -7,30 +7,33 @@ use std::ops::Bound;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-/// Bounds the table's memory. A further device is served as usual, but not listed.
+/// Bounds the table's memory. Devices beyond this limit are served as usual, but not listed.
 pub const DEVICES_MAX: usize = 2_000_000;
 /// A device counts as active for this long after a request.
-pub const ACTIVE_S: u32 = 15 * 60;
-/// A device is forgotten after this many days on which the node ran without a request from it.
-/// Counting days of uptime keeps a wrong clock from emptying the table.
+pub const ACTIVE_WINDOW_S: u32 = 15 * 60;
+/// A device is forgotten after this many days of node uptime without a request from the device.
+/// Counting uptime keeps a wrong clock from emptying the table.
 const IDLE_DAYS_MAX: u8 = 180;
 /// Counts are exact up to this many devices. Beyond that their standard error is 3 %.
 const SAMPLE_SIZE: usize = 1024;
 
-/// Why a device's request was refused. It is stored on disk, so variants must be appended and never
-/// reordered.
+/// Why a device's request was refused. This is stored on disk, so variants must be appended and
+/// never reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
     Blocked,
+    /// The token has expired, or is invalid for another reason.
     Token,
     RateLimit,
 }
 
+/// The latest request of a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contact {
     /// Seconds since 1970.
     pub at_s: u32,
     pub refusal: Option<Refusal>,
+    /// The days of node uptime since the request.
     pub(super) idle_days: u8,
 }
 
@@ -55,13 +58,13 @@ pub(super) struct ContactTable {
 struct FleetTable {
     contacts: BTreeMap<Box<str>, Contact>,
     sample: Sample,
-    /// The devices of the current and the previous period of [`ACTIVE_S`], by period. A few active
-    /// devices among a million would not show in `sample`.
-    recent: BTreeMap<u32, Sample>,
+    /// One sample for each of the latest periods of [`ACTIVE_WINDOW_S`], keyed by the period's number.
+    /// These samples exist because a few active devices among a million would not show in `sample`.
+    recent_samples: BTreeMap<u32, Sample>,
 }
 
-/// All devices whose hash is at most `limit` (a theta sketch). Every node samples the same devices,
-/// so one that uses several nodes counts once.
+/// A sample of devices: all those whose hash is at most `limit` (a theta sketch). Every node
+/// samples the same devices, so a device that uses several nodes counts once.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Sample {
     limit: u64,
@@ -70,26 +73,26 @@ pub struct Sample {
 
 /// Whether a request at `at_s` is recent.
 pub fn is_active(at_s: u32, now_s: u32) -> bool {
-    is_within(ACTIVE_S, at_s, now_s)
+    is_within(ACTIVE_WINDOW_S, at_s, now_s)
 }
 
-/// Whether a request at `at_s` is at most `period_s` old. One far in the future was stamped by a
-/// wrong clock.
+/// Whether a request at `at_s` is at most `period_s` old. A time far in the future comes from a
+/// wrong clock, and gives false.
 pub fn is_within(period_s: u32, at_s: u32, now_s: u32) -> bool {
-    (now_s.saturating_sub(period_s)..=now_s.saturating_add(ACTIVE_S)).contains(&at_s)
+    (now_s.saturating_sub(period_s)..=now_s.saturating_add(ACTIVE_WINDOW_S)).contains(&at_s)
 }
 
-/// Ranks the contacts that several nodes have of one device; the latest has the highest rank. A
-/// time far in the future comes from a wrong clock, and ranks lowest.
+/// Ranks the contacts that different nodes have recorded for one device; the latest has the highest
+/// rank. A time far in the future comes from a wrong clock, and ranks lowest.
 pub fn recency(at_s: u32, now_s: u32) -> u32 {
-    if at_s > now_s.saturating_add(ACTIVE_S) {
+    if at_s > now_s.saturating_add(ACTIVE_WINDOW_S) {
         0
     } else {
         at_s
     }
 }
 
-fn hash(fleet: &str, id: &str) -> u64 {
+fn hash_device(fleet: &str, id: &str) -> u64 {
     xxh3_64_with_seed(id.as_bytes(), xxh3_64(fleet.as_bytes()))
 }
 
@@ -108,19 +111,19 @@ impl ContactTable {
 
     pub(super) fn insert(&mut self, fleet: &str, id: &str, contact: Contact, now_s: u32) {
         if let Some(table) = self.fleets.get_mut(fleet)
-            && let Some(known) = table.contacts.get_mut(id)
+            && let Some(existing) = table.contacts.get_mut(id)
         {
-            *known = contact;
-            table.add_to_samples(hash(fleet, id), contact, now_s);
+            *existing = contact;
+            table.add_to_samples(hash_device(fleet, id), contact, now_s);
         } else if self.len() < DEVICES_MAX {
             let table = self.fleets.entry(fleet.to_owned()).or_default();
             table.contacts.insert(id.into(), contact);
-            table.add_to_samples(hash(fleet, id), contact, now_s);
+            table.add_to_samples(hash_device(fleet, id), contact, now_s);
         }
     }
 
     /// A fleet's devices with an id greater than `after`, in order.
-    pub(super) fn after(
+    pub(super) fn devices_after(
         &self,
         fleet: &str,
         after: &str,
@@ -136,8 +139,8 @@ impl ContactTable {
             .map(|(id, contact)| (&**id, *contact))
     }
 
-    /// Adds a day to a device's idle time, and forgets the device at the limit.
-    pub(super) fn age(&mut self, fleet: &str, id: &str) {
+    /// Adds a day to a device's idle time, and forgets the device beyond [`IDLE_DAYS_MAX`].
+    pub(super) fn add_idle_day(&mut self, fleet: &str, id: &str) {
         let Some(table) = self.fleets.get_mut(fleet) else {
             return;
         };
@@ -156,8 +159,8 @@ impl ContactTable {
             return;
         };
         table.contacts.remove(id);
-        for sample in table.recent.values_mut().chain([&mut table.sample]) {
-            sample.at_s_by_hash.remove(&hash(fleet, id));
+        for sample in table.recent_samples.values_mut().chain([&mut table.sample]) {
+            sample.at_s_by_hash.remove(&hash_device(fleet, id));
         }
     }
 
@@ -179,9 +182,13 @@ impl ContactTable {
             .fleets
             .get(fleet)
             .into_iter()
-            .flat_map(|table| &table.recent);
-        let recent = periods.filter(|(period, _)| period.abs_diff(now_s / ACTIVE_S) <= 1);
-        Sample::union(recent.map(|(_, sample)| sample.clone()).collect(), now_s)
+            .flat_map(|table| &table.recent_samples);
+        let recent_periods =
+            periods.filter(|(period, _)| period.abs_diff(now_s / ACTIVE_WINDOW_S) <= 1);
+        Sample::union(
+            recent_periods.map(|(_, sample)| sample.clone()).collect(),
+            now_s,
+        )
     }
 }
 
@@ -191,10 +198,10 @@ impl FleetTable {
 
         let at_s = contact.admitted_at_s();
         if is_active(at_s, now_s) {
-            self.recent
-                .retain(|period, _| period.abs_diff(now_s / ACTIVE_S) <= 1);
-            self.recent
-                .entry(at_s / ACTIVE_S)
+            self.recent_samples
+                .retain(|period, _| period.abs_diff(now_s / ACTIVE_WINDOW_S) <= 1);
+            self.recent_samples
+                .entry(at_s / ACTIVE_WINDOW_S)
                 .or_default()
                 .insert(hash, at_s);
         }
@@ -217,9 +224,9 @@ impl Sample {
         }
         self.at_s_by_hash.insert(hash, at_s);
         if self.at_s_by_hash.len() > SAMPLE_SIZE
-            && let Some((greatest, _)) = self.at_s_by_hash.pop_last()
+            && let Some((greatest_hash, _)) = self.at_s_by_hash.pop_last()
         {
-            self.limit = greatest - 1;
+            self.limit = greatest_hash - 1;
         }
     }
 
@@ -235,8 +242,8 @@ impl Sample {
         };
 
         for (hash, at_s) in samples.into_iter().flat_map(|sample| sample.at_s_by_hash) {
-            let known = union.at_s_by_hash.get(&hash).copied().unwrap_or(0);
-            union.insert(hash, known.max(recency(at_s, now_s)));
+            let merged_at_s = union.at_s_by_hash.get(&hash).copied().unwrap_or(0);
+            union.insert(hash, merged_at_s.max(recency(at_s, now_s)));
         }
         union
     }
@@ -245,7 +252,7 @@ impl Sample {
         self.limit == u64::MAX
     }
 
-    /// The number of devices whose last contact matches.
+    /// Estimates the number of devices whose last request time satisfies `matches`.
     pub(super) fn count(&self, matches: impl Fn(u32) -> bool) -> u64 {
         let sampled = self
             .at_s_by_hash
@@ -260,7 +267,7 @@ impl Sample {
 mod tests {
     use super::{Contact, ContactTable, IDLE_DAYS_MAX, Sample, is_active};
 
-    fn table(ids: std::ops::Range<u32>, at_s: u32) -> ContactTable {
+    fn table_with_devices(ids: std::ops::Range<u32>, at_s: u32) -> ContactTable {
         let mut table = ContactTable::default();
         ids.for_each(|id| {
             table.insert(
@@ -277,7 +284,7 @@ mod tests {
         table
     }
 
-    fn counts(tables: &[ContactTable]) -> (u64, u64) {
+    fn total_and_active_counts(tables: &[ContactTable]) -> (u64, u64) {
         let union = Sample::union(tables.iter().map(|table| table.sample("f")).collect(), 5000);
         let recent = Sample::union(
             tables
@@ -294,35 +301,54 @@ mod tests {
 
     #[test]
     fn a_few_active_devices_among_many_are_counted_exactly() {
-        assert_eq!(counts(&[table(0..100_000, 1), table(0..10, 5000)]).1, 10);
+        assert_eq!(
+            total_and_active_counts(&[
+                table_with_devices(0..100_000, 1),
+                table_with_devices(0..10, 5000)
+            ])
+            .1,
+            10
+        );
     }
 
     #[test]
     fn a_device_that_uses_two_nodes_counts_once() {
         assert_eq!(
-            counts(&[table(0..600, 1), table(400..1000, 5000)]),
+            total_and_active_counts(&[
+                table_with_devices(0..600, 1),
+                table_with_devices(400..1000, 5000)
+            ]),
             (1000, 600)
         );
 
-        let (known, active) = counts(&[table(0..30_000, 1), table(20_000..50_000, 5000)]);
+        let (known, active) = total_and_active_counts(&[
+            table_with_devices(0..30_000, 1),
+            table_with_devices(20_000..50_000, 5000),
+        ]);
         assert!(known.abs_diff(50_000) < 5000, "{known} {active}");
         assert!(active.abs_diff(30_000) < 3000, "{known} {active}");
     }
 
     #[test]
-    fn a_contact_from_a_clock_that_was_ahead_hides_no_later_one() {
+    fn future_timestamp_does_not_hide_a_valid_contact() {
         assert_eq!(
-            counts(&[table(0..2, 40_000_000), table(0..1, 5000)]),
+            total_and_active_counts(&[
+                table_with_devices(0..2, 40_000_000),
+                table_with_devices(0..1, 5000)
+            ]),
             (2, 1)
         );
     }
 
     #[test]
     fn an_idle_device_is_forgotten() {
-        let mut table = table(0..2, 1);
-        (0..IDLE_DAYS_MAX).for_each(|_| table.age("f", "0"));
+        let mut table = table_with_devices(0..2, 1);
+        (0..IDLE_DAYS_MAX).for_each(|_| table.add_idle_day("f", "0"));
         assert_eq!(table.len(), 2);
-        table.age("f", "0");
-        assert_eq!((table.len(), counts(&[table])), (1, (1, 0)));
+        table.add_idle_day("f", "0");
+        assert_eq!(
+            (table.len(), total_and_active_counts(&[table])),
+            (1, (1, 0))
+        );
     }
 }

@@ -1,6 +1,6 @@
 //! Drives the reads that begin at the same moment as one batch: one task, one timer, and one
-//! message to each owner for all digests. Each read keeps its own quorum core. A read joins only a
-//! message that has not been sent, so no response is older than the read.
+//! message to each owner for all digests. Each read has its own quorum state machine. A read joins
+//! only a message that has not been sent, so no response is older than the read.
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
@@ -11,19 +11,19 @@ use crate::Keys;
 use crate::coordinator::batcher::BatchPermit;
 use crate::coordinator::timer::Timer;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::ANSWER_BUDGET;
+use ringfort_base::limits::REPLICA_RESPONSE_TIMEOUT;
 use ringfort_base::time::SteadyTime;
 use ringfort_proto::kv::quorum::read::Input;
 use ringfort_proto::kv::wire::WireKey;
-use ringfort_proto::message::{Request, Response, ResponseFrame, Why};
-use ringfort_runtime::cluster::transport::{Lane, Waiting};
+use ringfort_proto::message::{RefusalReason, Request, Response, ResponseFrame};
+use ringfort_runtime::cluster::transport::{BoxedFuture, Lane};
 use ringfort_runtime::worker;
 
-/// The limit for the keys in one message. An owner reads them one after the other, possibly from
-/// its disk.
+/// The maximum number of keys in one message. An owner reads them one after the other, possibly
+/// from its disk.
 const MESSAGE_KEYS_MAX: usize = 64;
 
-/// Responses, each with the index of its read. A single one needs no allocation.
+/// Responses, each with the index of its read. A single response needs no allocation.
 type Responses = SmallVec<(usize, OwnerResponse), 1>;
 
 struct ReadBatch {
@@ -31,8 +31,8 @@ struct ReadBatch {
     /// A slot is `None` once its read has ended, so that a slow read does not keep the values of
     /// the others in memory.
     reads: Vec<Option<Box<CoordinatedRead>>>,
-    in_flight: FuturesUnordered<Waiting<Responses>>,
-    unsent: Vec<DigestMessage>,
+    in_flight: FuturesUnordered<BoxedFuture<Responses>>,
+    unsent_messages: Vec<DigestMessage>,
 }
 
 /// A request to one owner for the digests of several keys, each with its epoch.
@@ -43,20 +43,20 @@ struct DigestMessage {
     reads: SmallVec<usize, 8>,
 }
 
-/// Adds a read to the open batch, and spawns the batch's task if the read is its first.
-pub(super) fn join(kv: &Keys, read: Box<CoordinatedRead>) {
-    let Some(claim) = kv.0.read_batcher.push(Some(read)) else {
+/// Adds a read to the open batch, and spawns the batch's task if the read opened the batch.
+pub(super) fn add_to_batch(kv: &Keys, read: Box<CoordinatedRead>) {
+    let Some(new_batch) = kv.0.read_batcher.push(Some(read)) else {
         return;
     };
 
     let kv = kv.clone();
     worker::spawn_for_request("read", async move {
-        let (reads, permit) = claim.start().await;
+        let (reads, permit) = new_batch.start().await;
         ReadBatch {
             kv,
             reads,
             in_flight: FuturesUnordered::new(),
-            unsent: Vec::new(),
+            unsent_messages: Vec::new(),
         }
         .run(permit)
         .await;
@@ -71,21 +71,23 @@ impl ReadBatch {
         }
 
         loop {
-            for message in std::mem::take(&mut self.unsent) {
+            for message in std::mem::take(&mut self.unsent_messages) {
                 self.send(message);
             }
 
-            let until_ms = self
+            let next_timeout_ms = self
                 .reads
                 .iter()
                 .flatten()
-                .filter_map(|read| read.core.poll_timeout())
+                .filter_map(|read| read.state_machine.poll_timeout())
                 .min();
-            let Some(until_ms) = until_ms else { return };
+            let Some(next_timeout_ms) = next_timeout_ms else {
+                return;
+            };
             let responses = tokio::select! {
                 biased;
                 Some(responses) = self.in_flight.next() => Some(responses),
-                () = timer.until(SteadyTime::from_millis(until_ms)) => None,
+                () = timer.until(SteadyTime::from_millis(next_timeout_ms)) => None,
             };
 
             // The first response usually ends most reads, so the next batch need not wait for the
@@ -101,14 +103,16 @@ impl ReadBatch {
                 }
                 None => {
                     for index in 0..self.reads.len() {
-                        self.advance(index, |read, _| read.core.handle_timeout(now.as_millis()));
+                        self.advance(index, |read, _| {
+                            read.state_machine.handle_timeout(now.as_millis())
+                        });
                     }
                 }
             }
         }
     }
 
-    /// Applies an event to one read, and takes over the requests that result from it.
+    /// Applies an event to one read, and moves the resulting requests to the batch.
     fn advance(&mut self, index: usize, event: impl FnOnce(&mut CoordinatedRead, &Keys)) {
         let keys_max = self.reads.len().min(MESSAGE_KEYS_MAX);
         let Some(slot) = self.reads.get_mut(index) else {
@@ -117,7 +121,7 @@ impl ReadBatch {
         let Some(read) = slot else { return };
 
         event(read, &self.kv);
-        read.perform(&self.kv);
+        read.perform_effects(&self.kv);
         if !read.has_work() {
             *slot = None;
             return;
@@ -131,12 +135,12 @@ impl ReadBatch {
 
         for to in std::mem::take(&mut read.digest_owners) {
             let message = match self
-                .unsent
+                .unsent_messages
                 .iter_mut()
                 .rfind(|message| message.to == to && message.keys.len() < keys_max)
             {
                 Some(message) => message,
-                None => self.unsent.push_mut(DigestMessage {
+                None => self.unsent_messages.push_mut(DigestMessage {
                     to,
                     keys: Vec::with_capacity(keys_max),
                     reads: SmallVec::with_capacity(keys_max),
@@ -150,33 +154,37 @@ impl ReadBatch {
     fn send(&self, DigestMessage { to, keys, reads }: DigestMessage) {
         let cluster = &self.kv.0.cluster;
         let body = cluster
-            .frame(Request::Contexts(keys), ANSWER_BUDGET)
+            .request_frame(Request::Contexts(keys), REPLICA_RESPONSE_TIMEOUT)
             .encode();
-        let response = cluster.send_request(to, Lane::Requests, body, ANSWER_BUDGET);
+        let response = cluster.send_request(to, Lane::Requests, body, REPLICA_RESPONSE_TIMEOUT);
         self.in_flight.push(Box::pin(
             response.map(move |response| parse_responses(to, &reads, response.ok())),
         ));
     }
 }
 
-/// Splits an owner's response into one for each read. If it does not cover every key, all reads
-/// count it as a refusal.
+/// Splits an owner's response into one response for each read. If any key is missing from it, all
+/// reads get a refusal.
 fn parse_responses(from: NodeId, reads: &[usize], frame: Option<ResponseFrame>) -> Responses {
     let (contexts, view) = match frame {
         Some(ResponseFrame {
-            response: Response::Contexts(all),
-            view,
+            response: Response::Contexts(key_results),
+            view_index: view,
             ..
-        }) if all.len() == reads.len() => (all, view),
-        Some(_) | None => (vec![Err(Why::NotYet); reads.len()], 0),
+        }) if key_results.len() == reads.len() => (key_results, view),
+        Some(_) | None => (vec![Err(RefusalReason::NotYet); reads.len()], 0),
     };
 
     let to_response = |context| match context {
         Ok(context) => OwnerResponse::Owner(from, Input::Digest(context)),
-        Err(Why::Stale) => OwnerResponse::Stale(from, view),
-        Err(Why::NotYet | Why::NotOwner | Why::BelowFloor | Why::Invalid | Why::Failed) => {
-            OwnerResponse::Owner(from, Input::Refused)
-        }
+        Err(RefusalReason::Stale) => OwnerResponse::Stale(from, view),
+        Err(
+            RefusalReason::NotYet
+            | RefusalReason::NotOwner
+            | RefusalReason::BelowFloor
+            | RefusalReason::Invalid
+            | RefusalReason::Failed,
+        ) => OwnerResponse::Owner(from, Input::Refused),
     };
     reads
         .iter()
@@ -187,38 +195,40 @@ fn parse_responses(from: NodeId, reads: &[usize], frame: Option<ResponseFrame>) 
 
 #[cfg(test)]
 mod tests {
-    use super::{Input, NodeId, OwnerResponse, Response, ResponseFrame, Why, parse_responses};
+    use super::{
+        Input, NodeId, OwnerResponse, RefusalReason, Response, ResponseFrame, parse_responses,
+    };
 
     #[test]
-    fn only_an_answer_for_every_key_counts() {
+    fn a_response_that_lacks_a_key_is_a_refusal_for_all_reads() {
         let from = NodeId(2);
         let parse = |response: Option<Response>| {
             let frame = |response| ResponseFrame {
-                view: 9,
+                view_index: 9,
                 steady_ms: 0,
                 durable_positions: None,
-                floor: 0,
-                purged: None,
-                stamp: 0,
+                purge_floor: 0,
+                highest_purged: None,
+                log_stamp: 0,
                 response,
             };
             parse_responses(from, &[3, 7], response.map(frame)).into_vec()
         };
-        let both = Response::Contexts(vec![Ok(None), Err(Why::Stale)]);
+        let complete_response = Response::Contexts(vec![Ok(None), Err(RefusalReason::Stale)]);
         assert_eq!(
-            parse(Some(both)),
+            parse(Some(complete_response)),
             [
                 (3, OwnerResponse::Owner(from, Input::Digest(None))),
                 (7, OwnerResponse::Stale(from, 9))
             ]
         );
-        for bad in [
+        for bad_response in [
             None,
             Some(Response::Contexts(vec![Ok(None)])),
             Some(Response::Received),
         ] {
             assert_eq!(
-                parse(bad),
+                parse(bad_response),
                 [3, 7].map(|index| (index, OwnerResponse::Owner(from, Input::Refused)))
             );
         }

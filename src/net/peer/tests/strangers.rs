@@ -1,5 +1,6 @@
-//! Tests invalid bytes and callers. Each is disconnected and counted, and the node keeps serving
-//! its peers.
+//! Tests callers that send invalid bytes or lack valid credentials. Each such caller is
+//! disconnected and counted, and the node keeps serving its peers. A guest is a caller without a
+//! certificate, which may only ask to join.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,25 +15,27 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use super::{Authority, Node, TIMEOUT, eventually, loopback, pair, pair_of};
+use super::{
+    Authority, Node, TIMEOUT, connected_pair, connected_pair_from, eventually, loopback_settings,
+};
 use crate::peer::arrive::ARRIVALS_MAX;
-use crate::peer::count::Count;
+use crate::peer::count::TransportEvent;
 use crate::peer::guest::GuestError;
 use crate::peer::twins::DuplicateNode;
-use crate::peer::{GUESTS_MAX, Settings, guest};
+use crate::peer::{JOIN_REQUESTS_MAX, Settings, guest};
 use crate::tls::{PeerIdentity, PeerTls, verify};
 use crate::wire;
 use crate::wire::decode::Decoder;
 use crate::wire::hello::{Hello, Purpose, Reason, Refusal, VERSIONS, Versions};
 use crate::wire::{Frame, Kind, Lane};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::GUEST_FRAME_BYTES_MAX;
+use ringfort_base::limits::UNAUTHENTICATED_FRAME_BYTES_MAX;
 use ringfort_base::redact::Redacted;
 
-fn client(identity: Option<&PeerIdentity>) -> ClientConfig {
+fn client_config(identity: Option<&PeerIdentity>) -> ClientConfig {
     let builder = ClientConfig::builder_with_provider(crate::tls::provider());
     let builder = builder.with_safe_default_protocol_versions().unwrap();
-    let any_server = verify::servers_by(|_| Ok(ServerCertVerified::assertion()));
+    let any_server = verify::server_verifier(|_| Ok(ServerCertVerified::assertion()));
     let builder = builder
         .dangerous()
         .with_custom_certificate_verifier(any_server);
@@ -49,7 +52,7 @@ fn client(identity: Option<&PeerIdentity>) -> ClientConfig {
     config
 }
 
-async fn tls(node: &Node, config: ClientConfig) -> std::io::Result<TlsStream<TcpStream>> {
+async fn connect_tls(node: &Node, config: ClientConfig) -> std::io::Result<TlsStream<TcpStream>> {
     let tcp = TcpStream::connect(node.peers.address()).await.unwrap();
     let name = ServerName::try_from("some.where").unwrap();
     TlsConnector::from(Arc::new(config))
@@ -59,29 +62,29 @@ async fn tls(node: &Node, config: ClientConfig) -> std::io::Result<TlsStream<Tcp
 
 /// Sends `bytes` and returns all that the node sends until it closes the connection.
 async fn send_raw(node: &Node, identity: Option<&PeerIdentity>, bytes: &[u8]) -> Vec<u8> {
-    let Ok(mut stream) = tls(node, client(identity)).await else {
+    let Ok(mut stream) = connect_tls(node, client_config(identity)).await else {
         return Vec::new();
     };
     let _closed = stream.write_all(bytes).await;
     let _closed = stream.flush().await;
-    received(&mut stream).await
+    read_until_closed(&mut stream).await
 }
 
 /// Reads until the connection ends, cleanly or not.
-async fn received(stream: &mut (impl AsyncReadExt + Unpin)) -> Vec<u8> {
-    let mut answer = Vec::new();
-    let ended = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut answer)).await;
-    assert!(ended.is_ok(), "the connection is closed");
-    answer
+async fn read_until_closed(stream: &mut (impl AsyncReadExt + Unpin)) -> Vec<u8> {
+    let mut response_bytes = Vec::new();
+    let read_result = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut response_bytes)).await;
+    assert!(read_result.is_ok(), "the connection is closed");
+    response_bytes
 }
 
-fn frames(mut bytes: &[u8]) -> Vec<Frame> {
+fn decode_frames(mut bytes: &[u8]) -> Vec<Frame> {
     let mut decoder = Decoder::default();
     core::iter::from_fn(|| decoder.next(&mut bytes).unwrap()).collect()
 }
 
-fn refusal(bytes: &[u8]) -> Refusal {
-    let frames = frames(bytes);
+fn decode_refusal(bytes: &[u8]) -> Refusal {
+    let frames = decode_frames(bytes);
     assert_eq!(
         frames.iter().map(|frame| frame.kind).collect::<Vec<_>>(),
         [Kind::Refusal]
@@ -90,10 +93,10 @@ fn refusal(bytes: &[u8]) -> Refusal {
 }
 
 fn hello(purpose: Purpose) -> Vec<u8> {
-    hello_of(VERSIONS, purpose)
+    hello_with_versions(VERSIONS, purpose)
 }
 
-fn hello_of(versions: Versions, purpose: Purpose) -> Vec<u8> {
+fn hello_with_versions(versions: Versions, purpose: Purpose) -> Vec<u8> {
     wire::encode(
         Kind::Hello,
         0,
@@ -112,25 +115,33 @@ fn frame(kind: Kind, body: &[u8]) -> Vec<u8> {
 }
 
 /// A Hello, followed by one frame with the body `ab`.
-fn hello_then(purpose: Purpose, kind: Kind) -> Vec<u8> {
+fn hello_then_frame(purpose: Purpose, kind: Kind) -> Vec<u8> {
     [hello(purpose), frame(kind, b"ab")].concat()
 }
 
 async fn open_lane(node: &Node, identity: &PeerIdentity, lane: Lane) -> TlsStream<TcpStream> {
-    let mut stream = tls(node, client(Some(identity))).await.unwrap();
+    let mut stream = connect_tls(node, client_config(Some(identity)))
+        .await
+        .unwrap();
     stream.write_all(&hello(Purpose::Lane(lane))).await.unwrap();
     stream
 }
 
-/// Checks that the event was counted and did not disturb the peers.
-async fn unharmed(one: &Node, two: &Node, count: Count, times: u64) {
-    eventually(&format!("{times} × {count:?}"), || {
-        one.count(count) == times
+/// Waits until `counter` of node `one` reaches `expected_count`, and checks that the connections
+/// between the two nodes still work.
+async fn assert_counted_and_healthy(
+    one: &Node,
+    two: &Node,
+    counter: TransportEvent,
+    expected_count: u64,
+) {
+    eventually(&format!("{expected_count} × {counter:?}"), || {
+        one.count(counter) == expected_count
     })
     .await;
-    assert_eq!(two.ask(one, Lane::Requests, b"ab").await, b"ba");
+    assert_eq!(two.call(one, Lane::Requests, b"ab").await, b"ba");
     assert_eq!(
-        two.count(Count::Connected),
+        two.count(TransportEvent::Connected),
         4,
         "no connection of a peer ended"
     );
@@ -140,106 +151,109 @@ async fn unharmed(one: &Node, two: &Node, count: Count, times: u64) {
     );
 }
 
-/// Two nodes that know each other and a third certificate, of a member that only the first one
-/// knows.
-async fn visited() -> (Node, Node, Authority, PeerIdentity) {
+/// Starts two connected nodes, and issues the credentials of a third member. Only the first node
+/// has that member as a peer.
+async fn pair_and_third_identity() -> (Node, Node, Authority, PeerIdentity) {
     let authority = Authority::new();
-    let (one, two) = pair_of(&authority).await;
+    let (one, two) = connected_pair_from(&authority).await;
     let third = authority.node(3);
-    assert!(one.peers.know(third.node, Vec::new()));
+    assert!(one.peers.add_member(third.node, Vec::new()));
     (one, two, authority, third)
 }
 
 #[tokio::test]
-async fn plain_bytes_end_in_the_handshake() {
-    let (one, two) = pair().await;
-    for (times, bytes) in [
+async fn plaintext_or_a_wrong_alpn_fails_the_handshake() {
+    let (one, two) = connected_pair().await;
+    for (expected_count, bytes) in [
         (1, b"GET / HTTP/1.1\r\n\r\n".as_slice()),
         (2, &[0; 64]),
         (3, &hello(Purpose::Join)),
     ] {
         let mut tcp = TcpStream::connect(one.peers.address()).await.unwrap();
         tcp.write_all(bytes).await.unwrap();
-        received(&mut tcp).await;
-        unharmed(&one, &two, Count::HandshakeFailed, times).await;
+        read_until_closed(&mut tcp).await;
+        assert_counted_and_healthy(&one, &two, TransportEvent::HandshakeFailed, expected_count)
+            .await;
     }
     // TLS without the peer protocol's ALPN.
-    let mut config = client(None);
+    let mut config = client_config(None);
     config.alpn_protocols.clear();
-    let mut stream = tls(&one, config).await.unwrap();
-    received(&mut stream).await;
-    unharmed(&one, &two, Count::HandshakeFailed, 4).await;
-    let mut config = client(None);
+    let mut stream = connect_tls(&one, config).await.unwrap();
+    read_until_closed(&mut stream).await;
+    assert_counted_and_healthy(&one, &two, TransportEvent::HandshakeFailed, 4).await;
+    let mut config = client_config(None);
     config.alpn_protocols = vec![b"h2".to_vec()];
-    assert!(tls(&one, config).await.is_err());
-    unharmed(&one, &two, Count::HandshakeFailed, 5).await;
+    assert!(connect_tls(&one, config).await.is_err());
+    assert_counted_and_healthy(&one, &two, TransportEvent::HandshakeFailed, 5).await;
 }
 
 #[tokio::test]
-async fn certificates_that_do_not_hold_end_in_the_handshake() {
-    let (one, two, authority, third) = visited().await;
+async fn invalid_certificates_fail_the_handshake() {
+    let (one, two, authority, third) = pair_and_third_identity().await;
     let mut other_cluster = Authority::new();
-    let foreign = other_cluster.node(3);
+    let from_other_authority = other_cluster.node(3);
     other_cluster.key = KeyPair::from_pem(&authority.key.serialize_pem()).unwrap();
     other_cluster.cluster.0 += 1;
     let expired = authority.node_with(3, |params| {
         params.not_after = rcgen::date_time_ymd(2020, 1, 1)
     });
-    let to_come = authority.node_with(3, |params| {
+    let not_yet_valid = authority.node_with(3, |params| {
         params.not_before = rcgen::date_time_ymd(2200, 1, 1)
     });
-    let server_use = authority.node_with(3, |params| {
+    let for_server_auth = authority.node_with(3, |params| {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     });
-    let device_names = authority.node_with(3, |params| {
+    let without_peer_name = authority.node_with(3, |params| {
         params.subject_alt_names = vec![rcgen::SanType::DnsName("n3.example".try_into().unwrap())];
     });
-    let two_names = authority.node_with(3, |params| {
+    let with_extra_name = authority.node_with(3, |params| {
         params
             .subject_alt_names
             .push(rcgen::SanType::DnsName("n3.example".try_into().unwrap()));
     });
-    let itself = PeerIdentity {
+    let authority_certificate = PeerIdentity {
         certificate: authority.pem(),
         key: Redacted::new(authority.key.serialize_pem()),
         ..third.clone()
     };
-    let all = [
-        foreign,
+    let invalid_identities = [
+        from_other_authority,
         other_cluster.node(3),
         expired,
-        to_come,
-        server_use,
-        device_names,
-        two_names,
-        itself,
+        not_yet_valid,
+        for_server_auth,
+        without_peer_name,
+        with_extra_name,
+        authority_certificate,
     ];
-    for (number, identity) in (1..).zip(&all) {
-        let words = hello_then(Purpose::Lane(Lane::Requests), Kind::Request);
+    for (number, identity) in (1..).zip(&invalid_identities) {
+        let opening_bytes = hello_then_frame(Purpose::Lane(Lane::Requests), Kind::Request);
         assert_eq!(
-            send_raw(&one, Some(identity), &words).await,
+            send_raw(&one, Some(identity), &opening_bytes).await,
             b"",
             "{number}"
         );
-        unharmed(&one, &two, Count::BadCertificate, number).await;
+        assert_counted_and_healthy(&one, &two, TransportEvent::BadCertificate, number).await;
     }
-    let words = hello_then(Purpose::Lane(Lane::Requests), Kind::Request);
-    let mut stream = tls(&one, client(Some(&third))).await.unwrap();
-    stream.write_all(&words).await.unwrap();
-    let mut answer = [0; 32];
+    let opening_bytes = hello_then_frame(Purpose::Lane(Lane::Requests), Kind::Request);
+    let mut stream = connect_tls(&one, client_config(Some(&third)))
+        .await
+        .unwrap();
+    stream.write_all(&opening_bytes).await.unwrap();
+    let mut response_bytes = [0; 32];
     assert!(
-        stream.read(&mut answer).await.unwrap() > 0,
+        stream.read(&mut response_bytes).await.unwrap() > 0,
         "the same words with a certificate that holds"
     );
 }
 
 #[tokio::test]
-async fn who_dials_a_node_takes_no_other_for_it() {
-    let (one, two, authority, _third) = visited().await;
-    // Node 1 listens where node 4 is dialled.
-    assert!(two.peers.know(NodeId(4), vec![one.place()]));
+async fn a_dialler_rejects_another_node_and_a_server_certificate() {
+    let (one, two, authority, _third) = pair_and_third_identity().await;
+    // Node 2 is told that node 4 is at the address of node 1.
+    assert!(two.peers.add_member(NodeId(4), vec![one.address()]));
     eventually("the wrong node is noticed", || {
-        two.count(Count::WrongNode) > 0
+        two.count(TransportEvent::WrongNode) > 0
     })
     .await;
     assert_eq!(two.peers.links().len(), 2);
@@ -249,21 +263,22 @@ async fn who_dials_a_node_takes_no_other_for_it() {
             .iter()
             .all(|lane| lane.address.is_none())
     );
-    assert_eq!(one.count(Count::SameNode), 0);
-    // A server certificate, as devices see it, in place of a peer's.
+    assert_eq!(one.count(TransportEvent::SameNode), 0);
+    // The dialled node presents a server certificate, such as devices get, instead of a peer
+    // certificate.
     let server = authority.node_with(5, |params| {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     });
     let device_port = Node::start(&server);
-    assert!(two.peers.know(NodeId(5), vec![device_port.place()]));
-    two.reports_trouble(2, "certificate").await;
+    assert!(two.peers.add_member(NodeId(5), vec![device_port.address()]));
+    two.wait_for_error(2, "certificate").await;
     two.peers.forget(NodeId(4));
     two.peers.forget(NodeId(5));
-    unharmed(&one, &two, Count::BadCertificate, 0).await;
+    assert_counted_and_healthy(&one, &two, TransportEvent::BadCertificate, 0).await;
 }
 
 #[test]
-fn a_node_does_not_start_with_a_certificate_of_another() {
+fn a_node_does_not_start_with_the_certificate_of_another_node() {
     let authority = Authority::new();
     let wrong = PeerIdentity {
         node: NodeId(2),
@@ -273,31 +288,36 @@ fn a_node_does_not_start_with_a_certificate_of_another() {
 }
 
 #[tokio::test]
-async fn without_a_certificate_there_is_nothing_but_to_join() {
-    let (one, two, ..) = visited().await;
-    for (times, lane) in (1..).zip(Lane::ALL) {
-        let words = hello_then(Purpose::Lane(lane), Kind::Request);
+async fn a_caller_without_a_certificate_may_only_ask_to_join() {
+    let (one, two, ..) = pair_and_third_identity().await;
+    for (expected_count, lane) in (1..).zip(Lane::ALL) {
+        let opening_bytes = hello_then_frame(Purpose::Lane(lane), Kind::Request);
         assert_eq!(
-            refusal(&send_raw(&one, None, &words).await).reason,
+            decode_refusal(&send_raw(&one, None, &opening_bytes).await).reason,
             Reason::Purpose
         );
-        unharmed(&one, &two, Count::NotAuthenticated, times).await;
+        assert_counted_and_healthy(&one, &two, TransportEvent::NotAuthenticated, expected_count)
+            .await;
     }
     // A guest sends something other than a request.
-    for (times, kind) in (5..).zip([Kind::Message, Kind::Ping, Kind::Response, Kind::Hello]) {
-        let response = frames(&send_raw(&one, None, &hello_then(Purpose::Join, kind)).await);
+    for (expected_count, kind) in
+        (5..).zip([Kind::Message, Kind::Ping, Kind::Response, Kind::Hello])
+    {
+        let response =
+            decode_frames(&send_raw(&one, None, &hello_then_frame(Purpose::Join, kind)).await);
         assert_eq!(
             response.iter().map(|frame| frame.kind).collect::<Vec<_>>(),
             [Kind::Hello]
         );
-        unharmed(&one, &two, Count::NotAuthenticated, times).await;
+        assert_counted_and_healthy(&one, &two, TransportEvent::NotAuthenticated, expected_count)
+            .await;
     }
-    assert_eq!(one.count(Count::GuestServed), 0);
+    assert_eq!(one.count(TransportEvent::GuestServed), 0);
 }
 
 #[tokio::test]
-async fn anything_before_the_first_words_ends_the_connection() {
-    let (one, two, _, third) = visited().await;
+async fn any_frame_before_the_hello_closes_the_connection() {
+    let (one, two, _, third) = pair_and_third_identity().await;
     let kinds = [
         Kind::Refusal,
         Kind::Message,
@@ -307,75 +327,85 @@ async fn anything_before_the_first_words_ends_the_connection() {
         Kind::Ping,
         Kind::Pong,
     ];
-    let who = [None, Some(&third)];
-    for (times, (kind, who)) in (1..).zip(kinds.iter().flat_map(|kind| who.map(|who| (*kind, who))))
-    {
-        let words = [
+    let identities = [None, Some(&third)];
+    for (expected_count, (kind, identity)) in (1..).zip(
+        kinds
+            .iter()
+            .flat_map(|kind| identities.map(|identity| (*kind, identity))),
+    ) {
+        let opening_bytes = [
             frame(kind, b"ab"),
             hello(Purpose::Lane(Lane::Control)),
             frame(Kind::Request, b"ab"),
         ]
         .concat();
-        assert_eq!(send_raw(&one, who, &words).await, b"", "{kind:?}");
-        unharmed(&one, &two, Count::BeforeHello, times).await;
+        assert_eq!(
+            send_raw(&one, identity, &opening_bytes).await,
+            b"",
+            "{kind:?}"
+        );
+        assert_counted_and_healthy(&one, &two, TransportEvent::BeforeHello, expected_count).await;
     }
 }
 
 #[tokio::test]
-async fn spoilt_frames_end_the_connection_before_and_after_the_first_words() {
-    let (one, two, _, third) = visited().await;
-    let good = frame(Kind::Message, b"body");
-    let mut spoilt = good.clone();
-    *spoilt.last_mut().unwrap() ^= 1;
-    let too_long = u32::try_from(GUEST_FRAME_BYTES_MAX + 1)
+async fn malformed_frames_close_the_connection_before_and_after_the_hello() {
+    let (one, two, _, third) = pair_and_third_identity().await;
+    let valid = frame(Kind::Message, b"body");
+    let mut corrupt = valid.clone();
+    *corrupt.last_mut().unwrap() ^= 1;
+    let oversized_length = u32::try_from(UNAUTHENTICATED_FRAME_BYTES_MAX + 1)
         .unwrap()
         .to_le_bytes();
-    let after = hello(Purpose::Lane(Lane::Requests));
-    let cases: [(Count, &[u8]); 6] = [
-        (Count::FrameTooLong, &[0xff; 4]),
-        (Count::FrameCorrupt, &[0; 4]),
+    let lane_hello = hello(Purpose::Lane(Lane::Requests));
+    let cases: [(TransportEvent, &[u8]); 6] = [
+        (TransportEvent::FrameTooLong, &[0xff; 4]),
+        (TransportEvent::FrameCorrupt, &[0; 4]),
         (
-            Count::FrameUnknown,
+            TransportEvent::FrameUnknown,
             &[9, 0, 0, 0, 1, 99, 0, 0, 0, 0, 0, 0, 0],
         ),
-        (Count::FrameCorrupt, &spoilt),
-        (Count::FrameCorrupt, &[3, 0, 0, 0, 1, 3, 0]),
-        (Count::FrameTooLong, &0x0020_0001_u32.to_le_bytes()),
+        (TransportEvent::FrameCorrupt, &corrupt),
+        (TransportEvent::FrameCorrupt, &[3, 0, 0, 0, 1, 3, 0]),
+        (TransportEvent::FrameTooLong, &0x0020_0001_u32.to_le_bytes()),
     ];
-    for (count, bytes) in cases {
-        let before = one.count(count);
+    for (counter, bytes) in cases {
+        let count_before = one.count(counter);
         send_raw(&one, None, bytes).await;
-        unharmed(&one, &two, count, before + 1).await;
+        assert_counted_and_healthy(&one, &two, counter, count_before + 1).await;
         send_raw(&one, Some(&third), bytes).await;
-        unharmed(&one, &two, count, before + 2).await;
+        assert_counted_and_healthy(&one, &two, counter, count_before + 2).await;
         send_raw(&one, None, &[&hello(Purpose::Join), bytes].concat()).await;
-        unharmed(&one, &two, count, before + 3).await;
-        send_raw(&one, Some(&third), &[&after, bytes].concat()).await;
-        unharmed(&one, &two, count, before + 4).await;
+        assert_counted_and_healthy(&one, &two, counter, count_before + 3).await;
+        send_raw(&one, Some(&third), &[&lane_hello, bytes].concat()).await;
+        assert_counted_and_healthy(&one, &two, counter, count_before + 4).await;
     }
     // Until its Hello, even a member is held to the guest's frame limit.
-    let before = one.count(Count::FrameTooLong);
-    send_raw(&one, None, &too_long).await;
-    send_raw(&one, Some(&third), &too_long).await;
-    unharmed(&one, &two, Count::FrameTooLong, before + 2).await;
+    let count_before = one.count(TransportEvent::FrameTooLong);
+    send_raw(&one, None, &oversized_length).await;
+    send_raw(&one, Some(&third), &oversized_length).await;
+    assert_counted_and_healthy(&one, &two, TransportEvent::FrameTooLong, count_before + 2).await;
     // A truncated frame.
-    for len in [2, 5, 9, good.len() - 1] {
-        let before = one.count(Count::FrameTruncated);
-        let mut stream = tls(&one, client(Some(&third))).await.unwrap();
-        stream.write_all(&after).await.unwrap();
-        stream.write_all(&good[..len]).await.unwrap();
+    for len in [2, 5, 9, valid.len() - 1] {
+        let count_before = one.count(TransportEvent::FrameTruncated);
+        let mut stream = connect_tls(&one, client_config(Some(&third)))
+            .await
+            .unwrap();
+        stream.write_all(&lane_hello).await.unwrap();
+        stream.write_all(&valid[..len]).await.unwrap();
         stream.shutdown().await.unwrap();
-        received(&mut stream).await;
-        unharmed(&one, &two, Count::FrameTruncated, before + 1).await;
+        read_until_closed(&mut stream).await;
+        assert_counted_and_healthy(&one, &two, TransportEvent::FrameTruncated, count_before + 1)
+            .await;
     }
-    // Parts before the Hello, or from a guest.
+    // A `Part` frame is refused before the Hello, and from a guest.
     let part = [&[9, 0, 0, 0, 1, 9], [0; 7].as_slice()].concat();
     send_raw(&one, None, &part).await;
     send_raw(&one, Some(&third), &part).await;
     send_raw(&one, None, &[hello(Purpose::Join), part].concat()).await;
-    unharmed(&one, &two, Count::FrameUnexpected, 3).await;
+    assert_counted_and_healthy(&one, &two, TransportEvent::FrameUnexpected, 3).await;
     // Valid frames of kinds that an incoming lane does not accept.
-    for (times, kind) in (4..).zip([
+    for (expected_count, kind) in (4..).zip([
         Kind::Hello,
         Kind::Refusal,
         Kind::Response,
@@ -385,15 +415,16 @@ async fn spoilt_frames_end_the_connection_before_and_after_the_first_words() {
         send_raw(
             &one,
             Some(&third),
-            &[after.as_slice(), &frame(kind, b"ab")].concat(),
+            &[lane_hello.as_slice(), &frame(kind, b"ab")].concat(),
         )
         .await;
-        unharmed(&one, &two, Count::FrameUnexpected, times).await;
+        assert_counted_and_healthy(&one, &two, TransportEvent::FrameUnexpected, expected_count)
+            .await;
     }
 }
 
 #[tokio::test]
-async fn other_versions_are_refused_with_the_versions_named() {
+async fn incompatible_versions_get_a_refusal_that_names_the_supported_ones() {
     let authority = Authority::new();
     let versions = |lowest, highest| Versions {
         lowest,
@@ -404,34 +435,36 @@ async fn other_versions_are_refused_with_the_versions_named() {
     let start = |node, lowest, highest| {
         let settings = Settings {
             versions: versions(lowest, highest),
-            ..loopback()
+            ..loopback_settings()
         };
         Node::start_with(&authority.node(node), settings)
     };
     let one = start(1, 4, 5);
     let two = start(2, 5, 6);
-    one.know(&two);
-    two.know(&one);
-    two.all_up(&one).await;
+    one.add_peer(&two);
+    two.add_peer(&one);
+    two.wait_for_all_lanes_up(&one).await;
     let third = authority.node(3);
-    assert!(one.peers.know(third.node, Vec::new()));
+    assert!(one.peers.add_member(third.node, Vec::new()));
     let unknown_feature = Versions {
         features: 3,
         required: 2,
         ..versions(4, 5)
     };
     let purposes = [Purpose::Lane(Lane::Gossip), Purpose::Join, Purpose::Other];
-    let others = [
+    let incompatible_versions = [
         versions(2, 3),
         versions(6, 7),
         versions(0, 0),
         unknown_feature,
     ];
-    let cases = others
+    let cases = incompatible_versions
         .into_iter()
-        .flat_map(|other| purposes.map(|purpose| (other, purpose)));
-    for (times, (other, purpose)) in (1..).zip(cases) {
-        let refusal = refusal(&send_raw(&one, Some(&third), &hello_of(other, purpose)).await);
+        .flat_map(|offered| purposes.map(|purpose| (offered, purpose)));
+    for (expected_count, (offered, purpose)) in (1..).zip(cases) {
+        let refusal = decode_refusal(
+            &send_raw(&one, Some(&third), &hello_with_versions(offered, purpose)).await,
+        );
         assert_eq!(
             (
                 refusal.reason,
@@ -441,38 +474,39 @@ async fn other_versions_are_refused_with_the_versions_named() {
             (Reason::Versions, 4, 5)
         );
         assert!(
-            refusal.text.contains("4 to 5") || other.required != 0,
+            refusal.text.contains("4 to 5") || offered.required != 0,
             "{}",
             refusal.text
         );
-        unharmed(&one, &two, Count::VersionRefused, times).await;
+        assert_counted_and_healthy(&one, &two, TransportEvent::VersionRefused, expected_count)
+            .await;
     }
     // An unknown frame layout.
-    let mut later = hello(Purpose::Join);
-    later[4] = 9;
+    let mut future_layout_hello = hello(Purpose::Join);
+    future_layout_hello[4] = 9;
     assert_eq!(
-        refusal(&send_raw(&one, Some(&third), &later).await).reason,
+        decode_refusal(&send_raw(&one, Some(&third), &future_layout_hello).await).reason,
         Reason::Versions
     );
-    unharmed(&one, &two, Count::FrameUnknown, 1).await;
+    assert_counted_and_healthy(&one, &two, TransportEvent::FrameUnknown, 1).await;
     // The refused node reports the reason.
-    let late = start(3, 7, 8);
-    late.know(&one);
-    late.reports_trouble(0, "4 to 5").await;
+    let newer_node = start(3, 7, 8);
+    newer_node.add_peer(&one);
+    newer_node.wait_for_error(0, "4 to 5").await;
 }
 
 #[tokio::test]
-async fn a_twin_is_refused_counted_and_reported() {
-    let (one, two, authority, _) = visited().await;
-    let twin = authority.node(1);
-    let words = hello_then(Purpose::Lane(Lane::Gossip), Kind::Message);
+async fn a_caller_with_the_same_node_id_is_refused_counted_and_reported() {
+    let (one, two, authority, _) = pair_and_third_identity().await;
+    let duplicate = authority.node(1);
+    let opening_bytes = hello_then_frame(Purpose::Lane(Lane::Gossip), Kind::Message);
     assert_eq!(
-        refusal(&send_raw(&one, Some(&twin), &words).await).reason,
+        decode_refusal(&send_raw(&one, Some(&duplicate), &opening_bytes).await).reason,
         Reason::SameNode
     );
-    unharmed(&one, &two, Count::SameNode, 1).await;
+    assert_counted_and_healthy(&one, &two, TransportEvent::SameNode, 1).await;
     assert_eq!(
-        *one.inbox.twins.lock(),
+        *one.inbox.duplicate_nodes.lock(),
         [DuplicateNode::Called {
             from: [127, 0, 0, 1].into()
         }]
@@ -481,7 +515,7 @@ async fn a_twin_is_refused_counted_and_reported() {
 
 #[tokio::test]
 async fn a_newer_connection_of_a_lane_ends_the_older() {
-    let (one, two, _, third) = visited().await;
+    let (one, two, _, third) = pair_and_third_identity().await;
     let mut older = open_lane(&one, &third, Lane::Bulk).await;
     let inbound = |lane: usize| one.peers.links()[1].lanes[lane].inbound;
     eventually("the older is let in", || inbound(3)).await;
@@ -489,7 +523,7 @@ async fn a_newer_connection_of_a_lane_ends_the_older() {
     eventually("the other lane is let in", || inbound(1)).await;
     let mut newer = open_lane(&one, &third, Lane::Bulk).await;
     assert_eq!(
-        frames(&received(&mut older).await).len(),
+        decode_frames(&read_until_closed(&mut older).await).len(),
         1,
         "its Hello, and its end"
     );
@@ -498,13 +532,13 @@ async fn a_newer_connection_of_a_lane_ends_the_older() {
             .write_all(&frame(Kind::Request, b"ab"))
             .await
             .unwrap();
-        let mut answer = Vec::new();
-        let whole = hello(Purpose::Join).len() + frame(Kind::Response, b"ba").len();
-        while answer.len() < whole {
-            assert!(stream.read_buf(&mut answer).await.unwrap() > 0);
+        let mut response_bytes = Vec::new();
+        let expected_len = hello(Purpose::Join).len() + frame(Kind::Response, b"ba").len();
+        while response_bytes.len() < expected_len {
+            assert!(stream.read_buf(&mut response_bytes).await.unwrap() > 0);
         }
         assert_eq!(
-            frames(&answer)[1],
+            decode_frames(&response_bytes)[1],
             Frame {
                 kind: Kind::Response,
                 id: 1,
@@ -514,100 +548,110 @@ async fn a_newer_connection_of_a_lane_ends_the_older() {
     }
     drop((newer, other_lane));
     eventually("both are gone", || !inbound(1) && !inbound(3)).await;
-    unharmed(&one, &two, Count::IdleTimedOut, 0).await;
+    assert_counted_and_healthy(&one, &two, TransportEvent::IdleTimedOut, 0).await;
 }
 
 #[tokio::test]
 async fn a_member_that_is_not_known_here_is_refused() {
-    let (one, two, authority, _) = visited().await;
-    let words = hello_then(Purpose::Lane(Lane::Gossip), Kind::Message);
-    let refused = refusal(&send_raw(&one, Some(&authority.node(9)), &words).await);
+    let (one, two, authority, _) = pair_and_third_identity().await;
+    let opening_bytes = hello_then_frame(Purpose::Lane(Lane::Gossip), Kind::Message);
+    let refused = decode_refusal(&send_raw(&one, Some(&authority.node(9)), &opening_bytes).await);
     assert_eq!(refused.reason, Reason::NotAdmitted);
-    unharmed(&one, &two, Count::NotAdmitted, 1).await;
+    assert_counted_and_healthy(&one, &two, TransportEvent::NotAdmitted, 1).await;
 }
 
 #[tokio::test]
-async fn an_unknown_member_may_only_announce_itself() {
-    let (one, two, authority, _) = visited().await;
-    let node = Some(&authority.node(100));
-    let words = hello_then(Purpose::Lane(Lane::Control), Kind::Request);
-    let answers = frames(&send_raw(&one, node, &words).await);
+async fn an_unknown_member_may_use_only_the_control_lane() {
+    let (one, two, authority, _) = pair_and_third_identity().await;
+    let identity = Some(&authority.node(100));
+    let opening_bytes = hello_then_frame(Purpose::Lane(Lane::Control), Kind::Request);
+    let answers = decode_frames(&send_raw(&one, identity, &opening_bytes).await);
     assert_eq!(answers.last().unwrap().body, b"ba");
     for lane in [Lane::Gossip, Lane::Requests, Lane::Bulk] {
-        let words = hello_then(Purpose::Lane(lane), Kind::Request);
+        let opening_bytes = hello_then_frame(Purpose::Lane(lane), Kind::Request);
         assert_eq!(
-            refusal(&send_raw(&one, node, &words).await).reason,
+            decode_refusal(&send_raw(&one, identity, &opening_bytes).await).reason,
             Reason::NotAdmitted
         );
     }
-    unharmed(&one, &two, Count::NotAdmitted, 3).await;
+    assert_counted_and_healthy(&one, &two, TransportEvent::NotAdmitted, 3).await;
 }
 
 #[tokio::test]
 async fn a_guest_may_send_one_request() {
-    let (one, two, authority, _) = visited().await;
-    let place = one.place();
+    let (one, two, authority, _) = pair_and_third_identity().await;
+    let address = one.address();
     assert_eq!(
-        guest::ask(&place, authority.sha256(), b"n4", TIMEOUT)
+        guest::send_join_request(&address, authority.sha256(), b"n4", TIMEOUT)
             .await
             .unwrap(),
         b"welcome n4"
     );
     assert_eq!(
-        guest::identify(&place, authority.sha256(), TIMEOUT)
+        guest::identify(&address, authority.sha256(), TIMEOUT)
             .await
             .unwrap(),
         one.id
     );
     assert!(
-        guest::identify(&place, Authority::new().sha256(), TIMEOUT)
+        guest::identify(&address, Authority::new().sha256(), TIMEOUT)
             .await
             .is_err()
     );
-    // If the authority is not the invite's, the request is not sent.
-    let strange = guest::ask(&place, Authority::new().sha256(), b"n4", TIMEOUT).await;
-    std::assert_matches!(strange, Err(GuestError::Unreachable { .. }), "{strange:?}");
-    let words = [
+    // If the node's authority does not match the fingerprint in the invite, the request is not
+    // sent.
+    let wrong_authority =
+        guest::send_join_request(&address, Authority::new().sha256(), b"n4", TIMEOUT).await;
+    std::assert_matches!(
+        wrong_authority,
+        Err(GuestError::Unreachable { .. }),
+        "{wrong_authority:?}"
+    );
+    let opening_bytes = [
         hello(Purpose::Join),
         frame(Kind::Request, b"n5"),
         frame(Kind::Request, b"n6"),
     ]
     .concat();
-    let response = frames(&send_raw(&one, None, &words).await);
+    let response = decode_frames(&send_raw(&one, None, &opening_bytes).await);
     let bodies: Vec<&[u8]> = response[1..]
         .iter()
         .map(|frame| frame.body.as_slice())
         .collect();
     assert_eq!(bodies, [b"welcome n5"]);
-    unharmed(&one, &two, Count::GuestServed, 2).await;
-    let long = guest::ask(
-        &place,
+    assert_counted_and_healthy(&one, &two, TransportEvent::GuestServed, 2).await;
+    let oversized = guest::send_join_request(
+        &address,
         authority.sha256(),
-        &vec![0; GUEST_FRAME_BYTES_MAX],
+        &vec![0; UNAUTHENTICATED_FRAME_BYTES_MAX],
         TIMEOUT,
     )
     .await;
-    std::assert_matches!(long, Err(GuestError::Unreachable { .. }), "{long:?}");
-    unharmed(&one, &two, Count::FrameTooLong, 1).await;
+    std::assert_matches!(
+        oversized,
+        Err(GuestError::Unreachable { .. }),
+        "{oversized:?}"
+    );
+    assert_counted_and_healthy(&one, &two, TransportEvent::FrameTooLong, 1).await;
 }
 
 #[tokio::test]
-async fn only_so_many_guests_are_answered_at_once() {
-    let (one, two, authority, _) = visited().await;
-    let place = one.place();
+async fn concurrent_guest_requests_are_limited() {
+    let (one, two, authority, _) = pair_and_third_identity().await;
+    let address = one.address();
     let sha256 = authority.sha256();
     let ask = |body: &'static [u8]| {
-        let place = place.clone();
-        async move { guest::ask(&place, sha256, body, TIMEOUT).await }
+        let address = address.clone();
+        async move { guest::send_join_request(&address, sha256, body, TIMEOUT).await }
     };
-    let guests = futures_util::future::join_all((0..GUESTS_MAX).map(|_| ask(b"wait")));
-    let late = async {
-        one.asked(GUESTS_MAX).await;
+    let guests = futures_util::future::join_all((0..JOIN_REQUESTS_MAX).map(|_| ask(b"wait")));
+    let excess_guest = async {
+        one.wait_for_blocked_requests(JOIN_REQUESTS_MAX).await;
         std::assert_matches!(ask(b"late").await, Err(GuestError::Busy { .. }));
-        unharmed(&one, &two, Count::GuestBusy, 1).await;
-        one.inbox.let_go.add_permits(GUESTS_MAX);
+        assert_counted_and_healthy(&one, &two, TransportEvent::GuestBusy, 1).await;
+        one.inbox.release_gate.add_permits(JOIN_REQUESTS_MAX);
     };
-    let (answers, ()) = tokio::join!(guests, late);
+    let (answers, ()) = tokio::join!(guests, excess_guest);
     assert!(answers.iter().all(Result::is_ok), "{answers:?}");
     assert_eq!(ask(b"n4").await.unwrap(), b"welcome n4");
 }
@@ -615,34 +659,34 @@ async fn only_so_many_guests_are_answered_at_once() {
 #[tokio::test]
 async fn silent_callers_are_evicted_and_closed() {
     let authority = Authority::new();
-    let mut settings = loopback();
-    settings.arrival_timeout = Duration::from_secs(3);
+    let mut settings = loopback_settings();
+    settings.handshake_timeout = Duration::from_secs(3);
     let one = Node::start_with(&authority.node(1), settings);
-    let mut silent = Vec::new();
+    let mut silent_sockets = Vec::new();
     for _ in 0..ARRIVALS_MAX + 10 {
-        silent.push(TcpStream::connect(one.peers.address()).await.unwrap());
+        silent_sockets.push(TcpStream::connect(one.peers.address()).await.unwrap());
     }
-    let mut shaken = tls(&one, client(None)).await.unwrap();
+    let mut idle_after_handshake = connect_tls(&one, client_config(None)).await.unwrap();
     let two = Node::start(&authority.node(2));
-    one.know(&two);
-    two.know(&one);
-    two.all_up(&one).await;
+    one.add_peer(&two);
+    two.add_peer(&one);
+    two.wait_for_all_lanes_up(&one).await;
     assert!(
-        one.count(Count::ArrivalEvicted) >= 11,
+        one.count(TransportEvent::ArrivalEvicted) >= 11,
         "{}",
-        one.count(Count::ArrivalEvicted)
+        one.count(TransportEvent::ArrivalEvicted)
     );
-    for tcp in silent.iter_mut().take(10) {
+    for tcp in silent_sockets.iter_mut().take(10) {
         assert_eq!(
             tcp.read(&mut [0; 8]).await.unwrap_or(0),
             0,
             "the oldest were closed"
         );
     }
-    received(&mut shaken).await;
-    for tcp in &mut silent {
-        received(tcp).await;
+    read_until_closed(&mut idle_after_handshake).await;
+    for tcp in &mut silent_sockets {
+        read_until_closed(tcp).await;
     }
-    assert!(one.count(Count::ArrivalTimedOut) > 0);
-    assert_eq!(two.ask(&one, Lane::Requests, b"ab").await, b"ba");
+    assert!(one.count(TransportEvent::ArrivalTimedOut) > 0);
+    assert_eq!(two.call(&one, Lane::Requests, b"ab").await, b"ba");
 }

@@ -1,4 +1,5 @@
-//! A made-up site: a handler that reads a document and puts jobs, and a worker that calls a server.
+//! Tests the grouping of symptoms on a simulated site. Its handler reads a document and puts jobs,
+//! and its worker calls an external server.
 
 use super::{Cause, find};
 use crate::outcomes::dependencies::Dependencies;
@@ -10,7 +11,7 @@ use crate::outcomes::{
 use ringfort_proto::resource::Resource;
 use ringfort_proto::resource::ResourceKind::{Bucket, Document, Export, Server, Task};
 
-/// A series, its count in one step, and the milliseconds of each call.
+/// A series, its count in one sampling step, and the duration of each call in milliseconds.
 type Sample = (Series, u64, u64);
 
 fn dependencies() -> Dependencies {
@@ -51,8 +52,8 @@ fn price_read(result: &str) -> Series {
     series(READS, ("bucket", "prices"), "app:shop", result)
 }
 
-fn handler(works: bool, count: u64) -> Vec<Sample> {
-    let [call, run] = if works {
+fn handler_samples(succeeds: bool, count: u64) -> Vec<Sample> {
+    let [call, run] = if succeeds {
         [OK, OK]
     } else {
         ["app_failed", "failed"]
@@ -61,7 +62,7 @@ fn handler(works: bool, count: u64) -> Vec<Sample> {
     vec![(app_call(call), count, 2), (run, count, 2)]
 }
 
-fn worker(response: &str, ms: u64) -> Vec<Sample> {
+fn worker_samples(response: &str, ms: u64) -> Vec<Sample> {
     let result = if response == OK { OK } else { "failed" };
     vec![
         (server_call("erp", response), 10, ms),
@@ -70,7 +71,7 @@ fn worker(response: &str, ms: u64) -> Vec<Sample> {
     ]
 }
 
-fn backlog(jobs: u64) -> Vec<Sample> {
+fn backlog_samples(jobs: u64) -> Vec<Sample> {
     vec![(
         Series::new(
             "jobs",
@@ -107,7 +108,7 @@ fn traffic(steps: u64, site: impl Fn(u64) -> Vec<Vec<Sample>>) -> Traffic {
     Traffic {
         counts: Merged::of(&[counts]),
         times: Merged::of(&[times]),
-        timed_s: u64::MAX,
+        durations_cover_s: u64::MAX,
     }
 }
 
@@ -124,79 +125,79 @@ fn assert_no_cause(steps: u64, site: impl Fn(u64) -> Vec<Vec<Sample>>) {
 }
 
 #[test]
-fn a_refusing_server_leads_its_worker_and_its_queue() {
-    let found = causes(45, |step| {
+fn a_refusing_server_is_the_cause_of_failed_jobs_and_their_backlog() {
+    let groups = causes(45, |step| {
         vec![
-            handler(true, 10),
-            worker(if step < 30 { OK } else { "status 401" }, 5),
-            backlog(10 * step.saturating_sub(30)),
+            handler_samples(true, 10),
+            worker_samples(if step < 30 { OK } else { "status 401" }, 5),
+            backlog_samples(10 * step.saturating_sub(30)),
         ]
     });
     assert_eq!(
-        leads(&found),
+        leads(&groups),
         ["Outgoing calls to server `erp` get the status 401: 150 of 150 (100 %)."]
     );
-    let effects: Vec<_> = found[0]
+    let effects: Vec<_> = groups[0]
         .effects
         .iter()
-        .map(|it| it.series.activity.as_str())
+        .map(|effect| effect.series.activity.as_str())
         .collect();
     assert_eq!(effects, ["job runs", JOB_TRIES, "jobs"]);
     assert_eq!(
-        (found[0].lead.age_s, found[0].lead.uncertainty_s),
+        (groups[0].lead.age_s, groups[0].lead.uncertainty_s),
         (150, 10)
     );
-    assert_eq!(found[0].suspects(&dependencies()), [Server.named("erp")]);
+    assert_eq!(groups[0].suspects(&dependencies()), [Server.named("erp")]);
 }
 
 #[test]
 fn a_failing_handler_is_not_blamed_on_the_server_behind_its_queue() {
-    let found = causes(33, |step| {
+    let groups = causes(33, |step| {
         vec![
-            handler(step < 30, 10),
-            worker(if step < 30 { OK } else { "status 503" }, 5),
+            handler_samples(step < 30, 10),
+            worker_samples(if step < 30 { OK } else { "status 503" }, 5),
         ]
     });
     assert_eq!(
-        Vec::from_iter(found.iter().map(|it| it.lead.series.object.as_str())),
+        Vec::from_iter(groups.iter().map(|cause| cause.lead.series.object.as_str())),
         ["fetch", "erp"]
     );
-    let suspects = found[0].suspects(&dependencies());
+    let suspects = groups[0].suspects(&dependencies());
     assert!(suspects.contains(&Document.named("tariff")));
     assert!(!suspects.contains(&Server.named("erp")));
 }
 
 #[test]
-fn a_slow_server_leads_a_backlog_that_builds_up_later() {
-    let found = causes(70, |step| {
+fn a_slow_server_is_the_cause_of_a_backlog_that_builds_up_later() {
+    let groups = causes(70, |step| {
         vec![
-            worker(OK, if step < 30 { 20 } else { 6000 }),
-            backlog(10 * step.saturating_sub(50)),
+            worker_samples(OK, if step < 30 { 20 } else { 6000 }),
+            backlog_samples(10 * step.saturating_sub(50)),
         ]
     });
     assert_eq!(
-        leads(&found),
+        leads(&groups),
         [
             "Outgoing calls to server `erp` are slow: they take 6.0 s on average, and took 20 ms before."
         ]
     );
-    assert_eq!(found[0].effects.len(), 2);
+    assert_eq!(groups[0].effects.len(), 2);
     assert!(
-        causes(70, |_| vec![worker(OK, 6000)]).is_empty(),
+        causes(70, |_| vec![worker_samples(OK, 6000)]).is_empty(),
         "it has always been so, and harms nobody"
     );
 }
 
 #[test]
-fn a_missing_key_leads_only_if_it_began_with_the_failure() {
-    let site = |missing_from| {
+fn a_missing_key_is_the_cause_only_if_it_began_with_the_failure() {
+    let causes_with = |missing_from_step| {
         causes(63, move |step| {
             let read = |result| (price_read(result), 5, 1);
             vec![
-                handler(step < 60, 10),
+                handler_samples(step < 60, 10),
                 vec![
                     read(OK),
-                    read(if step < missing_from {
+                    read(if step < missing_from_step {
                         OK
                     } else {
                         "no_such_key"
@@ -205,13 +206,13 @@ fn a_missing_key_leads_only_if_it_began_with_the_failure() {
             ]
         })
     };
-    assert_eq!(site(60)[0].lead.series.object, "prices");
-    assert_eq!(site(0)[0].lead.series.object, "fetch");
+    assert_eq!(causes_with(60)[0].lead.series.object, "prices");
+    assert_eq!(causes_with(0)[0].lead.series.object, "fetch");
 }
 
 #[test]
-fn a_missing_key_leads_a_status_of_the_app_and_implicates_the_task_of_its_bucket() {
-    let found = causes(50, |step| {
+fn a_missing_key_explains_an_error_status_and_implicates_the_task_of_its_bucket() {
+    let groups = causes(50, |step| {
         let [call, read] = if step < 30 {
             [OK, OK]
         } else {
@@ -228,10 +229,10 @@ fn a_missing_key_leads_a_status_of_the_app_and_implicates_the_task_of_its_bucket
         ]]
     });
     assert_eq!(
-        (found.len(), found[0].lead.series.object.as_str()),
+        (groups.len(), groups[0].lead.series.object.as_str()),
         (1, "prices"),
         "{:?}",
-        leads(&found)
+        leads(&groups)
     );
 
     let mut with_task = dependencies();
@@ -239,11 +240,11 @@ fn a_missing_key_leads_a_status_of_the_app_and_implicates_the_task_of_its_bucket
         (Task.named("load"), Export.named("load")),
         (Export.named("load"), Bucket.named("prices")),
     ]);
-    assert!(found[0].suspects(&with_task).contains(&Task.named("load")));
+    assert!(groups[0].suspects(&with_task).contains(&Task.named("load")));
 }
 
 #[test]
-fn a_dependency_that_its_caller_has_survived_is_not_blamed_for_a_later_failure() {
+fn a_failed_dependency_is_not_blamed_if_its_caller_kept_working() {
     let mut uses_server = dependencies();
     uses_server
         .uses
@@ -251,61 +252,67 @@ fn a_dependency_that_its_caller_has_survived_is_not_blamed_for_a_later_failure()
     let traffic = traffic(40, |step| {
         let weather = server_call("weather", if step < 30 { OK } else { "status 503" });
         let read = price_read(if step < 34 { OK } else { "no_quorum" });
-        vec![handler(step < 34, 10), vec![(weather, 5, 1), (read, 10, 1)]]
+        vec![
+            handler_samples(step < 34, 10),
+            vec![(weather, 5, 1), (read, 10, 1)],
+        ]
     });
 
-    let found = find(&traffic, &uses_server);
+    let groups = find(&traffic, &uses_server);
     let leads = Vec::from_iter(
-        found
+        groups
             .iter()
-            .map(|it| (it.lead.series.object.as_str(), it.effects.len())),
+            .map(|cause| (cause.lead.series.object.as_str(), cause.effects.len())),
     );
     assert_eq!(leads, [("prices", 2), ("weather", 0)]);
 }
 
 #[test]
-fn a_failure_that_is_over_is_no_change_of_rate() {
-    assert_no_cause(52, |step| vec![handler(!(30..50).contains(&step), 50)]);
+fn an_ended_failure_is_not_reported_as_a_rate_change() {
+    assert_no_cause(52, |step| {
+        vec![handler_samples(!(30..50).contains(&step), 50)]
+    });
 }
 
 #[test]
-fn a_backlog_that_has_drained_is_no_finding() {
-    let site = |steps| {
+fn a_drained_backlog_is_not_reported() {
+    let causes_after = |steps| {
         causes(steps, |step| {
-            vec![backlog(if (30..50).contains(&step) {
+            vec![backlog_samples(if (30..50).contains(&step) {
                 10 * (step - 29)
             } else {
                 0
             })]
         })
     };
-    assert_eq!((site(50).len(), site(51).len()), (1, 0));
+    assert_eq!((causes_after(50).len(), causes_after(51).len()), (1, 0));
 }
 
 #[test]
-fn a_steady_few_failed_tries_of_jobs_are_routine() {
-    let tries = |result, count| {
+fn a_low_steady_share_of_failed_job_attempts_is_not_reported() {
+    let attempts = |result, count| {
         (
             series(JOB_TRIES, ("queue", "invoices"), "", result),
             count,
             0,
         )
     };
-    let site = |failed| {
+    let causes_with = |failed_count| {
         causes(60, move |_| {
-            vec![vec![tries(OK, 12), tries("failed", failed)]]
+            vec![vec![attempts(OK, 12), attempts("failed", failed_count)]]
         })
     };
-    assert_eq!((site(1).len(), site(6).len()), (0, 1));
+    assert_eq!((causes_with(1).len(), causes_with(6).len()), (0, 1));
 }
 
 #[test]
-fn a_failing_server_leads_the_keys_that_its_caller_no_longer_renews() {
-    let mut site = dependencies();
-    site.uses.extend(
-        [Server.named("pricing"), Bucket.named("prices")].map(|it| (Export.named("load"), it)),
+fn a_failing_server_explains_missing_keys_that_its_caller_no_longer_refreshes() {
+    let mut graph = dependencies();
+    graph.uses.extend(
+        [Server.named("pricing"), Bucket.named("prices")].map(|used| (Export.named("load"), used)),
     );
-    site.fills
+    graph
+        .fills
         .insert((Export.named("load"), Bucket.named("prices")));
     let traffic = traffic(60, |step| {
         let [call, run] = if step < 30 {
@@ -322,54 +329,58 @@ fn a_failing_server_leads_the_keys_that_its_caller_no_longer_renews() {
                 1,
             ),
         ];
-        vec![samples, handler(step < 33, 10)]
+        vec![samples, handler_samples(step < 33, 10)]
     });
 
-    let found = find(&traffic, &site);
+    let groups = find(&traffic, &graph);
     assert_eq!(
-        (found.len(), found[0].lead.series.object.as_str()),
+        (groups.len(), groups[0].lead.series.object.as_str()),
         (1, "pricing"),
         "{:?}",
-        leads(&found)
+        leads(&groups)
     );
 }
 
 #[test]
 fn rejected_content_implicates_the_documents_of_the_jobs_producer() {
     let suspects = |status| {
-        let found = causes(45, |step| {
-            vec![worker(if step < 30 { OK } else { status }, 5)]
+        let groups = causes(45, |step| {
+            vec![worker_samples(if step < 30 { OK } else { status }, 5)]
         });
-        found[0].suspects(&dependencies())
+        groups[0].suspects(&dependencies())
     };
     assert!(suspects("status 422").contains(&Document.named("tariff")));
     assert!(!suspects("status 503").contains(&Document.named("tariff")));
 }
 
 #[test]
-fn a_repair_is_no_slowdown() {
+fn recovery_from_fast_failures_is_not_reported_as_a_slowdown() {
     let site = |step| {
         vec![if step < 3 {
-            worker("server_unavailable", 1)
+            worker_samples("server_unavailable", 1)
         } else {
-            worker(OK, 400)
+            worker_samples(OK, 400)
         }]
     };
     assert_no_cause(15, site);
 }
 
 #[test]
-fn a_failure_that_is_brief_rare_or_over_is_no_finding() {
-    assert_no_cause(31, |step| vec![handler(step < 30, 10)]);
-    assert_no_cause(35, |step| vec![handler(!(30..34).contains(&step), 10)]);
-    assert_no_cause(90, |_| vec![handler(true, 100), handler(false, 1)]);
-    assert_no_cause(90, |step| vec![handler(step % 29 != 2, 1)]);
+fn a_brief_rare_or_ended_failure_is_not_reported() {
+    assert_no_cause(31, |step| vec![handler_samples(step < 30, 10)]);
+    assert_no_cause(35, |step| {
+        vec![handler_samples(!(30..34).contains(&step), 10)]
+    });
+    assert_no_cause(90, |_| {
+        vec![handler_samples(true, 100), handler_samples(false, 1)]
+    });
+    assert_no_cause(90, |step| vec![handler_samples(step % 29 != 2, 1)]);
 }
 
 #[test]
 fn a_rare_failure_ends_after_a_few_successes() {
     let call = |result| vec![vec![(server_call("erp", result), 1, 5)]];
-    let site = |steps| {
+    let causes_after = |steps| {
         causes(steps, |step| {
             call(if step < 20 && step % 2 == 1 {
                 "status 503"
@@ -378,49 +389,49 @@ fn a_rare_failure_ends_after_a_few_successes() {
             })
         })
     };
-    assert_eq!((site(20).len(), site(29).len()), (1, 0));
+    assert_eq!((causes_after(20).len(), causes_after(29).len()), (1, 0));
 }
 
 #[test]
-fn a_failure_dates_from_its_own_start_despite_earlier_ones() {
-    let found = causes(64, |step| {
+fn the_onset_of_a_failure_ignores_earlier_failures() {
+    let groups = causes(64, |step| {
         vec![
-            handler(step < 60 && !(10..30).contains(&step), 50),
-            handler(false, 1),
+            handler_samples(step < 60 && !(10..30).contains(&step), 50),
+            handler_samples(false, 1),
         ]
     });
-    assert_eq!(found[0].lead.age_s, 40);
+    assert_eq!(groups[0].lead.age_s, 40);
 }
 
 #[test]
 fn a_rare_call_may_have_broken_at_any_time_since_its_last_success() {
-    let found = causes(100, |step| {
-        vec![handler(step < 75, u64::from(step % 6 == 0))]
+    let groups = causes(100, |step| {
+        vec![handler_samples(step < 75, u64::from(step % 6 == 0))]
     });
     assert_eq!(
-        (found[0].lead.age_s, found[0].lead.uncertainty_s),
+        (groups[0].lead.age_s, groups[0].lead.uncertainty_s),
         (220, 60)
     );
 }
 
 #[test]
-fn workers_that_have_left_lead_their_backlog() {
-    let found = causes(50, |step| {
+fn stopped_workers_are_the_cause_of_their_backlog() {
+    let groups = causes(50, |step| {
         let takes = (
             series(JOB_TAKES, ("queue", "invoices"), "office", OK),
             if step < 30 { 10 } else { 0 },
             1,
         );
-        vec![vec![takes], backlog(10 * step.saturating_sub(30))]
+        vec![vec![takes], backlog_samples(10 * step.saturating_sub(30))]
     });
     assert_eq!(
-        (found.len(), found[0].lead.change, found[0].effects.len()),
+        (groups.len(), groups[0].lead.change, groups[0].effects.len()),
         (1, "stopped", 1)
     );
 }
 
 #[test]
-fn occasional_typos_are_no_lasting_failure() {
+fn occasional_typos_are_not_reported_as_a_lasting_failure() {
     let typo = |step| {
         (
             series("requests", ("", ""), "admin", "no_such_path"),
@@ -432,8 +443,8 @@ fn occasional_typos_are_no_lasting_failure() {
 }
 
 #[test]
-fn the_first_stage_of_work_that_has_stopped_leads_the_later_ones() {
-    let found = causes(45, |step| {
+fn the_earliest_stopped_stage_is_the_lead_of_the_later_stages() {
+    let groups = causes(45, |step| {
         let count = if step < 30 { 10 } else { 0 };
         let work = [
             series(JOB_TAKES, ("queue", "receipts"), "printer", OK),
@@ -442,20 +453,20 @@ fn the_first_stage_of_work_that_has_stopped_leads_the_later_ones() {
             series("method calls", (EXPORT, "Till.sell"), "", OK),
         ];
         vec![
-            handler(true, 10),
+            handler_samples(true, 10),
             work.map(|series| (series, count, 1)).into(),
         ]
     });
     assert_eq!(
-        leads(&found),
+        leads(&groups),
         ["Successful method calls of export `Till.sell` have stopped. There were 60 a minute."]
     );
-    assert_eq!(found[0].beside.len(), 3);
+    assert_eq!(groups[0].related.len(), 3);
 }
 
 #[test]
 fn a_second_worker_that_takes_half_of_the_jobs_is_reported() {
-    let found = causes(45, |step| {
+    let groups = causes(45, |step| {
         let takes = |token, count| {
             (
                 series(JOB_TAKES, ("queue", "receipts"), token, OK),
@@ -470,7 +481,7 @@ fn a_second_worker_that_takes_half_of_the_jobs_is_reported() {
         }]
     });
     assert_eq!(
-        leads(&found),
+        leads(&groups),
         [
             "Successful takes of jobs in queue `receipts` by token `printer` fell from 120 to 60 a minute."
         ]
@@ -480,11 +491,11 @@ fn a_second_worker_that_takes_half_of_the_jobs_is_reported() {
 #[test]
 fn only_a_server_that_cannot_be_reached_implicates_the_settings_for_calls() {
     for (response, is_suspect) in [("server_unavailable", true), ("status 500", false)] {
-        let found = causes(45, |step| {
-            vec![worker(if step < 30 { OK } else { response }, 5)]
+        let groups = causes(45, |step| {
+            vec![worker_samples(if step < 30 { OK } else { response }, 5)]
         });
         assert_eq!(
-            found[0]
+            groups[0]
                 .suspects(&dependencies())
                 .contains(&Resource::CALL_SETTINGS),
             is_suspect,
@@ -494,11 +505,11 @@ fn only_a_server_that_cannot_be_reached_implicates_the_settings_for_calls() {
 }
 
 #[test]
-fn a_document_that_is_fetched_less_because_devices_are_blocked_is_no_suspect() {
-    let found = causes(45, |step| {
+fn a_document_is_not_suspected_if_blocked_devices_reduce_its_fetches() {
+    let groups = causes(45, |step| {
         let served = if step < 30 { 20 } else { 5 };
         vec![
-            handler(true, served),
+            handler_samples(true, served),
             vec![(app_call("device_blocked"), 20 - served, 1)],
             vec![(
                 series("fetches", ("document", "tariff"), "app:shop", OK),
@@ -508,14 +519,14 @@ fn a_document_that_is_fetched_less_because_devices_are_blocked_is_no_suspect() {
         ]
     });
     assert!(
-        found[0]
-            .beside
+        groups[0]
+            .related
             .iter()
-            .any(|it| it.series.object == "tariff"),
-        "{found:?}"
+            .any(|trend| trend.series.object == "tariff"),
+        "{groups:?}"
     );
     assert!(
-        !found[0]
+        !groups[0]
             .suspects(&dependencies())
             .contains(&Document.named("tariff"))
     );
@@ -523,13 +534,13 @@ fn a_document_that_is_fetched_less_because_devices_are_blocked_is_no_suspect() {
 
 #[test]
 fn a_complete_outage_counts_no_successes_from_before_it() {
-    let found = causes(36, |step| match step {
-        ..30 => vec![worker(OK, 5)],
-        30 => vec![worker(OK, 5), worker("status 401", 5)],
-        _ => vec![worker("status 401", 5)],
+    let groups = causes(36, |step| match step {
+        ..30 => vec![worker_samples(OK, 5)],
+        30 => vec![worker_samples(OK, 5), worker_samples("status 401", 5)],
+        _ => vec![worker_samples("status 401", 5)],
     });
     assert_eq!(
-        leads(&found),
+        leads(&groups),
         ["Outgoing calls to server `erp` get the status 401: 60 of 60 (100 %)."]
     );
 }

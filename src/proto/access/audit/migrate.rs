@@ -1,5 +1,5 @@
-//! Converts the audit entries from below format level 3, which have only a text, to typed records.
-//! Its phrases are stored formats: never change one to match a new message.
+//! Converts audit entries written before format level 3, which have only a text, to typed records.
+//! The phrases in this file match stored texts, so never change them to match a new message.
 
 use crate::access::audit::record::{AuditAction as Action, AuditRecord, Detail};
 use crate::release_file::{Preview, ReleaseFile};
@@ -157,13 +157,13 @@ fn key_detail(text: &str) -> Option<Detail> {
 
 /// Returns the resources that a sentence names, as in "bucket `meters`".
 pub(crate) fn resources(text: &str) -> Vec<Resource> {
-    let outside = text.split('`').step_by(2);
+    let unquoted = text.split('`').step_by(2);
     let quoted = text.split('`').skip(1).step_by(2);
-    let named = outside.zip(quoted).filter_map(|(before, name)| {
-        // A token may have its number before its name.
+    let named_resources = unquoted.zip(quoted).filter_map(|(before, name)| {
+        // A token's number may come before its name, as in "token 7, `d`".
         let is_number = |word: &str| {
             word.strip_suffix(',')
-                .is_some_and(|it| it.parse::<u64>().is_ok())
+                .is_some_and(|digits| digits.parse::<u64>().is_ok())
         };
         let word = before
             .strip_suffix(' ')?
@@ -174,7 +174,7 @@ pub(crate) fn resources(text: &str) -> Vec<Resource> {
 
     let app = text.contains("he app").then_some(Resource::APP);
     let site = text.contains("second site").then_some(Resource::SITE);
-    named.chain(app).chain(site).collect()
+    named_resources.chain(app).chain(site).collect()
 }
 
 pub(crate) fn number_after(text: &str, phrase: &str) -> Option<u64> {

@@ -8,8 +8,8 @@ use crate::release_file::Preview;
 use crate::resource::{Resource, ResourceKind};
 use ringfort_base::id::NodeId;
 
-/// What was done. Stored: variants are appended, never reordered, and a new one needs a new format
-/// level.
+/// What was done. The value is stored, so variants are appended, never reordered, and a new variant
+/// needs a new format level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 #[schemars(
@@ -39,14 +39,14 @@ pub enum AuditAction {
     Remove,
     Pause,
     Resume,
-    // Starts a task, a source or a copy outside its schedule.
+    // Starts a task, an import from a source, or a copy, outside its schedule.
     Run,
     Block,
     Unblock,
 
     // Changes content rather than a definition.
     WriteData,
-    // Changes one value by hand.
+    // An operator edits a single value.
     EditValue,
     DeleteData,
     // An import has different columns than the previous import.
@@ -81,8 +81,8 @@ pub enum AuditAction {
     Recover,
 }
 
-/// What a record says beyond its action and resources. Stored: variants are appended, never
-/// reordered.
+/// Data of a record in addition to its action and resources. The value is stored, so variants are
+/// appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Detail {
     Release(Box<Preview>),
@@ -93,8 +93,8 @@ pub enum Detail {
     },
     /// The hash of an edited key.
     Key(u64),
-    /// A release that came as the hub's offer of the file with this SHA-256, or with zeros from the
-    /// vendor's list.
+    /// A release that was offered rather than uploaded. `sha256` is the hash of the file that the
+    /// vendor's hub offered, or all zeros if the release came from the vendor's list.
     OfferedRelease {
         preview: Box<Preview>,
         sha256: [u8; 32],

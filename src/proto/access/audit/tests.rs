@@ -1,4 +1,4 @@
-//! The chain of the audit.
+//! Tests the audit log's hash chain.
 
 use core::net::{IpAddr, Ipv4Addr};
 
@@ -7,7 +7,7 @@ use crate::access::audit::{
 };
 use ringfort_base::codec;
 
-fn by(name: &str, at_ms: u64) -> Attribution {
+fn attribution(name: &str, at_ms: u64) -> Attribution {
     Attribution {
         name: name.to_owned(),
         via: Via::Session,
@@ -20,7 +20,7 @@ fn log(entries: u64) -> Log {
     let mut log = Log::default();
     for at_ms in 1..=entries {
         log.push(
-            by("ann", at_ms),
+            attribution("ann", at_ms),
             format!("makes bucket `b{at_ms}`"),
             None,
             AuditOutcome::Made,
@@ -31,77 +31,93 @@ fn log(entries: u64) -> Log {
 
 #[test]
 fn any_changed_moved_or_missing_entry_breaks_the_chain() {
-    let whole = log(200);
-    assert_eq!(whole.verify(), Ok(()));
-    let sealed = codec::seal(1, b"", &whole);
-    assert_eq!(codec::unseal::<Log>(1, b"", &sealed), Ok(whole.clone()));
-    let shown: Vec<AuditEntryView> = whole
+    let intact_log = log(200);
+    assert_eq!(intact_log.verify(), Ok(()));
+    let sealed = codec::seal(1, b"", &intact_log);
+    assert_eq!(
+        codec::unseal::<Log>(1, b"", &sealed),
+        Ok(intact_log.clone())
+    );
+    let views: Vec<AuditEntryView> = intact_log
         .entries_after(0)
-        .map(|(before, entry)| AuditEntryView::new(before, entry))
+        .map(|(previous, entry)| AuditEntryView::new(previous, entry))
         .collect();
-    let broken_at = |shown: &[AuditEntryView]| {
-        let mut before = (0, codec::hex(&[0; 32]));
-        shown.iter().position(|one| {
-            let follows = one.follows(before.0, &before.1);
-            before = (one.seq, one.hash.clone());
+    let first_broken_index = |views: &[AuditEntryView]| {
+        let mut previous = (0, codec::hex(&[0; 32]));
+        views.iter().position(|view| {
+            let follows = view.follows(previous.0, &previous.1);
+            previous = (view.seq, view.hash.clone());
             !follows
         })
     };
-    assert_eq!(broken_at(&shown), None);
+    assert_eq!(first_broken_index(&views), None);
     let changes: [fn(&mut AuditEntryView); 8] = [
-        |one| one.at_ms += 1,
-        |one| one.at = "2026-01-01T00:00:00.000Z".to_owned(),
-        |one| one.by = "bob".to_owned(),
-        |one| one.via = Via::Token,
-        |one| one.from = None,
-        |one| one.what.push('x'),
-        |one| one.outcome = AuditOutcome::Changed,
-        |one| one.hash = "00".repeat(32),
+        |view| view.at_ms += 1,
+        |view| view.at = "2026-01-01T00:00:00.000Z".to_owned(),
+        |view| view.by = "bob".to_owned(),
+        |view| view.via = Via::Token,
+        |view| view.from = None,
+        |view| view.what.push('x'),
+        |view| view.outcome = AuditOutcome::Changed,
+        |view| view.hash = "00".repeat(32),
     ];
     for change in changes {
-        let mut bad = shown.clone();
-        change(&mut bad[100]);
-        assert_eq!(broken_at(&bad), Some(100));
+        let mut tampered = views.clone();
+        change(&mut tampered[100]);
+        assert_eq!(first_broken_index(&tampered), Some(100));
     }
-    let mut missing = shown.clone();
+    let mut missing = views.clone();
     missing.remove(100);
-    assert_eq!(broken_at(&missing), Some(100));
-    let mut swapped = shown;
+    assert_eq!(first_broken_index(&missing), Some(100));
+    let mut swapped = views;
     swapped.swap(100, 101);
-    assert_eq!(broken_at(&swapped), Some(100));
+    assert_eq!(first_broken_index(&swapped), Some(100));
 }
 
 #[test]
-fn the_last_entries_are_kept_and_their_chain_begins_where_the_dropped_ones_end() {
-    let many = log(AUDIT_ENTRIES_MAX as u64 + 1000);
-    let kept = many.entries().count();
+fn a_full_log_drops_old_entries_and_anchors_the_chain_at_the_last_dropped() {
+    let full_log = log(AUDIT_ENTRIES_MAX as u64 + 1000);
+    let entry_count = full_log.entries().count();
     assert!(
-        (AUDIT_ENTRIES_MAX..AUDIT_ENTRIES_MAX + 64).contains(&kept),
-        "{kept}"
+        (AUDIT_ENTRIES_MAX..AUDIT_ENTRIES_MAX + 64).contains(&entry_count),
+        "{entry_count}"
     );
-    assert_eq!(many.verify(), Ok(()));
-    assert_eq!(many.anchor().seq + kept as u64, many.head().seq);
-    assert_eq!(many.head().seq, AUDIT_ENTRIES_MAX as u64 + 1000);
-    assert_eq!(many.entries_after(many.head().seq - 3).count(), 3);
-    let sealed = codec::seal(1, b"", &many);
-    let mut again = codec::unseal::<Log>(1, b"", &sealed).unwrap();
-    assert_eq!(again, many);
-    let mut also = many;
-    again.push(by("bob", 1), "x".to_owned(), None, AuditOutcome::Noted);
-    also.push(by("bob", 1), "x".to_owned(), None, AuditOutcome::Noted);
-    assert_eq!(again, also);
+    assert_eq!(full_log.verify(), Ok(()));
+    assert_eq!(
+        full_log.anchor().seq + entry_count as u64,
+        full_log.head().seq
+    );
+    assert_eq!(full_log.head().seq, AUDIT_ENTRIES_MAX as u64 + 1000);
+    assert_eq!(full_log.entries_after(full_log.head().seq - 3).count(), 3);
+    let sealed = codec::seal(1, b"", &full_log);
+    let mut decoded = codec::unseal::<Log>(1, b"", &sealed).unwrap();
+    assert_eq!(decoded, full_log);
+    let mut original = full_log;
+    decoded.push(
+        attribution("bob", 1),
+        "x".to_owned(),
+        None,
+        AuditOutcome::Noted,
+    );
+    original.push(
+        attribution("bob", 1),
+        "x".to_owned(),
+        None,
+        AuditOutcome::Noted,
+    );
+    assert_eq!(decoded, original);
 }
 
 #[test]
-fn a_hash_is_made_as_the_module_documents() {
+fn the_hash_matches_the_documented_layout() {
     let mut log = Log::default();
     log.push(
-        by("ann", 1_795_188_990_123),
+        attribution("ann", 1_795_188_990_123),
         "makes bucket `b`".to_owned(),
         None,
         AuditOutcome::Made,
     );
-    // From Python's hashlib over the layout in the file's head.
+    // Computed with Python's hashlib from the layout in the `audit` module's documentation.
     assert_eq!(
         codec::hex(&log.head().hash),
         "5b8bbef26573065a123cda279faa57b14f1df83c367fb6b2e8fe38e5f7fc8069"

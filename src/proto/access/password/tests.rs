@@ -1,9 +1,9 @@
-//! Good and bad passwords.
+//! Tests which passwords are accepted and which are refused.
 
 use crate::access::password::{COMMON, check};
 
 #[test]
-fn what_is_tried_first_is_refused_however_it_is_dressed() {
+fn common_passwords_are_refused_even_with_affixes_or_lookalikes() {
     for bad in [
         "password",
         "Password1",
@@ -22,9 +22,9 @@ fn what_is_tried_first_is_refused_however_it_is_dressed() {
         "trustno1",
         "kennwort",
     ] {
-        let refused = check("ann", bad).expect_err(bad).to_string();
-        assert!(!refused.contains(bad), "{bad}: {refused}");
-        assert!(refused.contains("tried first"), "{bad}: {refused}");
+        let message = check("ann", bad).expect_err(bad).to_string();
+        assert!(!message.contains(bad), "{bad}: {message}");
+        assert!(message.contains("tried first"), "{bad}: {message}");
     }
 }
 
@@ -45,7 +45,7 @@ fn patterns_are_refused() {
 }
 
 #[test]
-fn names_that_everyone_knows_are_no_password() {
+fn passwords_made_of_the_user_or_product_name_are_refused() {
     for bad in [
         "ringfort",
         "Ringfort1",
@@ -84,7 +84,7 @@ fn lengths_are_counted_in_characters_and_bounded_in_bytes() {
 }
 
 #[test]
-fn the_list_is_as_it_is_searched() {
+fn the_list_of_common_passwords_is_sorted_and_lowercase() {
     let lines: Vec<&str> = COMMON
         .lines()
         .filter(|line| !line.starts_with('#'))

@@ -1,4 +1,5 @@
-//! Whole turns against a row and an archive, which are compare-and-set registers.
+//! Runs complete turns (calls of an object) against a row and an archive, each simulated by a
+//! compare-and-set register.
 
 use std::collections::BTreeMap;
 
@@ -54,7 +55,7 @@ struct Counter {
     now_ms: u64,
 }
 
-fn call(once: u64, argument: &str) -> (Turn, TurnStep) {
+fn start_call(once: u64, argument: &str) -> (Turn, TurnStep) {
     let trigger = Trigger::Call {
         method: "add".into(),
         argument: None,
@@ -66,7 +67,7 @@ fn call(once: u64, argument: &str) -> (Turn, TurnStep) {
     )
 }
 
-fn number(json: &Json) -> u64 {
+fn parse_count(json: &Json) -> u64 {
     json.get().parse().unwrap()
 }
 
@@ -83,7 +84,7 @@ impl Counter {
             ),
             TurnStep::ReadArchive => turn.on_archive_read(self.archive.value.clone(), now_ms),
             TurnStep::Run { .. } => {
-                let count = turn.row().state.as_ref().map_or(0, number) + 1;
+                let count = turn.row().state.as_ref().map_or(0, parse_count) + 1;
                 let result = serde_json::value::to_raw_value(&count).unwrap();
                 let state = (!self.is_removed).then(|| result.clone());
                 turn.on_method_result(
@@ -117,7 +118,7 @@ impl Counter {
     }
 
     fn add(&mut self, once: u64) -> u64 {
-        number(&self.run(call(once, "1")).unwrap())
+        parse_count(&self.run(start_call(once, "1")).unwrap())
     }
 
     fn written_bytes(&self) -> usize {
@@ -139,16 +140,16 @@ impl Counter {
 }
 
 #[test]
-fn a_busy_object_remembers_700_keys_and_rewrites_few_of_them() {
+fn a_busy_object_deduplicates_700_keys_and_writes_few_bytes_per_call() {
     let mut counter = Counter::after_calls(2000);
-    let before = counter.written_bytes();
+    let bytes_before = counter.written_bytes();
     assert!((2001..=2200).all(|once| counter.add(once) == once));
-    let bytes_per_call = (counter.written_bytes() - before) / 200;
+    let bytes_per_call = (counter.written_bytes() - bytes_before) / 200;
     assert!(bytes_per_call < 2000, "{bytes_per_call}");
 
     assert!((1501..=2200).all(|once| counter.add(once) == once));
     assert_eq!(
-        counter.run(call(1501, "2")).unwrap_err(),
+        counter.run(start_call(1501, "2")).unwrap_err(),
         Refusal::OnceReused
     );
     assert_eq!(counter.add(1), 2201);
@@ -192,7 +193,7 @@ fn a_new_row_does_not_inherit_the_archive_of_a_deleted_one() {
 }
 
 #[test]
-fn a_row_outlives_its_archive() {
+fn a_row_drops_its_reference_to_a_missing_archive() {
     let mut counter = Counter::after_calls(100);
     counter.archive.value = None;
     assert_eq!(counter.add(101), 101);
@@ -200,11 +201,11 @@ fn a_row_outlives_its_archive() {
 }
 
 #[test]
-fn an_archive_of_a_later_version_refuses_calls_with_a_key() {
+fn calls_with_a_once_key_are_refused_if_the_archive_has_a_newer_format() {
     let mut counter = Counter::after_calls(100);
     counter.archive.value.as_mut().unwrap().0 = Blob(codec::seal(VERSION + 1, &[], &0_u8).into());
     assert_eq!(
-        counter.run(call(101, "1")).unwrap_err(),
+        counter.run(start_call(101, "1")).unwrap_err(),
         Refusal::Unreadable
     );
 }
@@ -213,36 +214,36 @@ fn an_archive_of_a_later_version_refuses_calls_with_a_key() {
 fn concurrent_turns_that_stop_at_any_step_count_each_key_once() {
     for seed in 0..40_u64 {
         let mut draws = 0_u64;
-        let mut draw = |below: u64| {
+        let mut random_below = |bound: u64| {
             draws += 1;
-            checksum::sha256_u64(&[&seed.to_le_bytes(), &draws.to_le_bytes()]) % below
+            checksum::sha256_u64(&[&seed.to_le_bytes(), &draws.to_le_bytes()]) % bound
         };
         let mut counter = Counter::default();
         let mut turns = BTreeMap::new();
         let mut results = BTreeMap::new();
-        let mut newest = 0;
+        let mut newest_key = 0;
 
-        while newest < 150 {
-            let slot = draw(3);
+        while newest_key < 150 {
+            let slot = random_below(3);
             let (once, (mut turn, step)) = turns.remove(&slot).unwrap_or_else(|| {
-                newest += draw(2);
-                let once = if draw(3) == 0 {
-                    draw(newest + 1)
+                newest_key += random_below(2);
+                let once = if random_below(3) == 0 {
+                    random_below(newest_key + 1)
                 } else {
-                    newest
+                    newest_key
                 };
-                (once, call(once, "1"))
+                (once, start_call(once, "1"))
             });
             let step = counter.step(&mut turn, step);
             if let Some(result) = turn.take_response() {
-                let count = number(&result.unwrap());
+                let count = parse_count(&result.unwrap());
                 assert_eq!(
                     *results.entry(once).or_insert(count),
                     count,
                     "seed {seed}, key {once}"
                 );
             }
-            if !matches!(step, TurnStep::End) && draw(20) != 0 {
+            if !matches!(step, TurnStep::End) && random_below(20) != 0 {
                 turns.insert(slot, (once, (turn, step)));
             }
         }
@@ -254,12 +255,12 @@ fn concurrent_turns_that_stop_at_any_step_count_each_key_once() {
                 .all(|(once, count)| counter.add(*once) == *count),
             "seed {seed}"
         );
-        for once in 0..=newest {
+        for once in 0..=newest_key {
             counter.add(once);
         }
         assert_eq!(
-            counter.row().state.as_ref().map(number),
-            Some(newest + 1),
+            counter.row().state.as_ref().map(parse_count),
+            Some(newest_key + 1),
             "seed {seed}"
         );
     }
@@ -284,7 +285,7 @@ fn an_archive_has_the_owners_of_its_row_also_after_a_restore() {
 }
 
 #[test]
-fn the_stored_bytes_stay_as_they_are() {
+fn the_row_and_the_archive_match_the_golden_bytes() {
     let counter = Counter::after_calls(ROW_CALLS_MAX as u64);
     let (row, archive) = (
         counter.row.value.unwrap().0,

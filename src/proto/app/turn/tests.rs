@@ -1,4 +1,4 @@
-//! The stored form of an object, and the rules that span more time than a simulation covers.
+//! Tests an object's serialization, and the rules that span more time than the simulator covers.
 
 use super::{Json, ObjectChange, ObjectRow, Refusal, Trigger, Turn, TurnStep};
 use crate::app::row::STUCK_ALARM;
@@ -9,7 +9,7 @@ fn call(once: Option<u64>) -> Trigger {
     Trigger::Call {
         method: "m".into(),
         argument: None,
-        once: once.map(|it| it.to_string()),
+        once: once.map(|key| key.to_string()),
     }
 }
 
@@ -47,7 +47,7 @@ fn run_turn(
 }
 
 #[test]
-fn the_stored_bytes_stay_as_they_are() {
+fn a_row_matches_the_golden_json() {
     let golden = include_bytes!("golden_v1.json").trim_ascii();
     let mut row = ObjectRow::decode(golden).unwrap();
     row.prune_and_reschedule(9, None);
@@ -74,9 +74,9 @@ fn a_foreign_value_or_a_later_format_is_never_overwritten() {
 }
 
 #[test]
-fn an_object_remembers_its_recent_calls_and_sixteen_older_ones_also_for_a_day_after_its_removal() {
+fn recent_calls_and_the_last_sixteen_are_retained_until_a_day_after_removal() {
     let mut stored = None;
-    let mut runs = |once, now_ms| {
+    let mut runs_method = |once, now_ms| {
         run_turn(
             &mut stored,
             call(Some(once)),
@@ -85,13 +85,13 @@ fn an_object_remembers_its_recent_calls_and_sixteen_older_ones_also_for_a_day_af
         )
         .0
     };
-    assert!((0..100).all(|once| runs(once, 0)));
-    assert!(!runs(0, 0));
-    assert!((1..=5).all(|step| runs(99 + step, step * 120_000)));
-    assert!(!runs(89, 600_000));
-    assert!(runs(88, 600_000));
+    assert!((0..100).all(|once| runs_method(once, 0)));
+    assert!(!runs_method(0, 0));
+    assert!((1..=5).all(|step| runs_method(99 + step, step * 120_000)));
+    assert!(!runs_method(89, 600_000));
+    assert!(runs_method(88, 600_000));
 
-    for (now_ms, is_kept) in [(86_999_999, true), (87_000_000, false)] {
+    for (now_ms, row_exists) in [(86_999_999, true), (87_000_000, false)] {
         assert_eq!(
             run_turn(
                 &mut stored,
@@ -101,21 +101,25 @@ fn an_object_remembers_its_recent_calls_and_sixteen_older_ones_also_for_a_day_af
             ),
             (false, None)
         );
-        assert_eq!(stored.is_some(), is_kept);
+        assert_eq!(stored.is_some(), row_exists);
     }
 }
 
 #[test]
-fn a_failing_timer_backs_off_to_ten_minutes_and_never_ends() {
+fn a_failing_timer_backs_off_to_ten_minutes_and_is_retried_forever() {
     let mut stored = Some(br#"{"due":0,"format":1,"state":1,"wake_at":0}"#.to_vec());
     let mut now_ms = 0;
-    for tries in 0..100 {
+    for attempt in 0..100 {
         assert!(run_turn(&mut stored, Trigger::Timer, Err("e".into()), now_ms).0);
         let row = ObjectRow::decode(stored.as_ref().unwrap()).unwrap();
-        now_ms += if tries < 10 { 1000 << tries } else { 600_000 };
+        now_ms += if attempt < 10 {
+            1000 << attempt
+        } else {
+            600_000
+        };
         assert_eq!(
             (row.due, row.alarms.contains(STUCK_ALARM)),
-            (Some(now_ms), tries >= 3)
+            (Some(now_ms), attempt >= 3)
         );
     }
 
@@ -134,10 +138,10 @@ fn a_failing_timer_backs_off_to_ten_minutes_and_never_ends() {
 }
 
 #[test]
-fn a_retry_that_a_wrong_clock_has_put_off_runs_at_the_next_check() {
+fn a_retry_postponed_by_a_wrong_clock_runs_at_the_next_check() {
     let mut stored = Some(br#"{"due":0,"format":1,"state":1,"wake_at":0}"#.to_vec());
-    let runs = |now_ms| run_turn(&mut stored, Trigger::Timer, Err("e".into()), now_ms).0;
-    assert_eq!([1 << 40, 5, 6].map(runs), [true, true, false]);
+    let runs_method = |now_ms| run_turn(&mut stored, Trigger::Timer, Err("e".into()), now_ms).0;
+    assert_eq!([1 << 40, 5, 6].map(runs_method), [true, true, false]);
 }
 
 fn change_with_job(group: &str, text: &str) -> ObjectChange {
@@ -151,20 +155,21 @@ fn change_with_job(group: &str, text: &str) -> ObjectChange {
 }
 
 #[test]
-fn a_long_outage_makes_an_object_forget_no_recent_call() {
+fn recent_calls_do_not_expire_during_a_long_outage() {
     let mut stored = None;
     let change = || ObjectChange {
         state: serde_json::from_str("1").ok(),
         ..ObjectChange::default()
     };
-    let mut runs = |once, now_ms| run_turn(&mut stored, call(Some(once)), Ok(change()), now_ms).0;
-    assert!(runs(0, 0));
-    assert!((1..50).all(|once| runs(once, 1 << 40)));
-    assert!(!runs(0, 1 << 40));
+    let mut runs_method =
+        |once, now_ms| run_turn(&mut stored, call(Some(once)), Ok(change()), now_ms).0;
+    assert!(runs_method(0, 0));
+    assert!((1..50).all(|once| runs_method(once, 1 << 40)));
+    assert!(!runs_method(0, 1 << 40));
 }
 
 #[test]
-fn a_backlog_refuses_only_what_adds_to_it_and_never_makes_its_own_job_wait() {
+fn a_backlog_refuses_only_calls_that_add_to_it_except_from_the_job_it_waits_for() {
     let refusal = |waiting_bytes, group, job: Option<&str>| {
         let row = ObjectRow {
             out: change_with_job("full", &"x".repeat(waiting_bytes)).out,
@@ -231,7 +236,7 @@ fn a_repeated_timer_derives_the_same_job_keys_and_the_next_timer_does_not() {
 }
 
 #[test]
-fn an_old_backlog_is_tried_twice_a_minute() {
+fn an_old_backlog_is_retried_twice_a_minute() {
     let failure = Some(super::TimerFailure {
         at: 0,
         tries: 100,
@@ -247,7 +252,7 @@ fn an_old_backlog_is_tried_twice_a_minute() {
 }
 
 #[test]
-fn a_slow_clock_makes_a_removed_object_forget_no_call() {
+fn a_slow_clock_does_not_expire_the_calls_of_a_removed_object_early() {
     let mut stored = None;
     run_turn(
         &mut stored,
@@ -292,16 +297,19 @@ fn an_error_from_the_local_row_counts_only_if_a_read_confirms_that_row() {
         turn
     };
 
-    let mut current = after_an_error();
-    std::assert_matches!(current.on_read(row("local"), 0), TurnStep::End);
+    let mut turn_on_current_row = after_an_error();
+    std::assert_matches!(turn_on_current_row.on_read(row("local"), 0), TurnStep::End);
     assert_eq!(
-        current.take_response().unwrap().err(),
+        turn_on_current_row.take_response().unwrap().err(),
         Some(Refusal::Threw("empty".into()))
     );
 
-    let mut stale = after_an_error();
-    std::assert_matches!(stale.on_read(row("newer"), 0), TurnStep::Run { .. });
-    assert!(stale.take_response().is_none());
+    let mut turn_on_stale_row = after_an_error();
+    std::assert_matches!(
+        turn_on_stale_row.on_read(row("newer"), 0),
+        TurnStep::Run { .. }
+    );
+    assert!(turn_on_stale_row.take_response().is_none());
 }
 
 #[test]

@@ -5,26 +5,28 @@ use std::collections::BTreeMap;
 use super::{CompareTotals, Mode, Root, starts_comparison};
 use ringfort_base::id::{NodeId, PartitionId};
 
-/// The interval between comparisons of a partition under constant writes. Its roots come from
-/// different moments, so they differ even if nothing is wrong.
-pub const BUSY_ROOT_MS: u64 = 10_000;
-/// While the roots never match, one comparison in so many is [`Mode::Thorough`].
+/// The interval between comparisons of a partition that is written constantly. The owners compute
+/// their Merkle roots at different moments, so those differ even if nothing is wrong.
+pub const BUSY_COMPARISON_INTERVAL_MS: u64 = 10_000;
+/// While the roots keep differing, one in this many comparisons is [`Mode::Thorough`].
 pub const THOROUGH_EVERY: u32 = 64;
-/// A search of so many pages is not repeated at once if it repaired nothing.
+/// A comparison that reads at least this many pages and repairs nothing is repeated only after a
+/// backoff.
 pub const LONG_SEARCH_PAGES: u32 = 16;
 const BACKOFF_MS_MAX: u64 = 3_600_000;
-/// After so long without a root from the other owner, it is unknown whether the copies differ.
+/// After this long without a root from the other owner, it is unknown whether the copies differ.
 pub const UNCOMPARED_AFTER_MS: u64 = 60_000;
 
 /// The state of one partition with respect to one other owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct CopyState {
     /// When the roots last matched.
-    pub same_ms: Option<u64>,
+    pub last_matched_ms: Option<u64>,
     /// Since when the copies have differed by more than writes in flight.
     pub differs_since_ms: Option<u64>,
-    /// When the roots last differed, and when they first did after the other owner's last absence.
-    roots_ms: u64,
+    /// When the roots last differed.
+    last_differed_ms: u64,
+    /// When the roots first differed after the other owner's last absence.
     resumed_ms: u64,
     /// When the last comparison ended.
     compared_ms: Option<u64>,
@@ -32,7 +34,7 @@ pub struct CopyState {
     comparisons: u32,
     backoff_ms: u64,
     not_before_ms: u64,
-    comparing: bool,
+    is_comparing: bool,
 }
 
 /// The [`CopyState`] of every partition and other owner.
@@ -43,8 +45,9 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Records two roots. Returns the comparison to start, if any, which then counts as started.
-    pub fn roots(
+    /// Records the Merkle roots of both owners. Returns the mode of the comparison that the caller
+    /// must start, if any, and marks that comparison as running.
+    pub fn record_roots(
         &mut self,
         me: NodeId,
         other: NodeId,
@@ -58,17 +61,17 @@ impl Ledger {
                 self.healed_ms = Some(now_ms.saturating_sub(since_ms));
             }
             *copy = CopyState {
-                same_ms: Some(now_ms),
-                comparing: copy.comparing,
+                last_matched_ms: Some(now_ms),
+                is_comparing: copy.is_comparing,
                 ..CopyState::default()
             };
             return None;
         }
 
-        if now_ms >= copy.roots_ms + UNCOMPARED_AFTER_MS {
+        if now_ms >= copy.last_differed_ms + UNCOMPARED_AFTER_MS {
             copy.resumed_ms = now_ms;
         }
-        copy.roots_ms = now_ms;
+        copy.last_differed_ms = now_ms;
 
         let settled = mine.settled && theirs.settled;
         if settled {
@@ -78,17 +81,17 @@ impl Ledger {
         let is_due = settled
             || copy
                 .compared_ms
-                .max(copy.same_ms)
-                .is_none_or(|last| now_ms >= last + BUSY_ROOT_MS);
+                .max(copy.last_matched_ms)
+                .is_none_or(|last| now_ms >= last + BUSY_COMPARISON_INTERVAL_MS);
         if !is_due
             || now_ms < copy.not_before_ms
-            || copy.comparing
+            || copy.is_comparing
             || !starts_comparison(me, other, partition)
         {
             return None;
         }
 
-        copy.comparing = true;
+        copy.is_comparing = true;
         if settled {
             Some(Mode::Settled)
         } else if (copy.comparisons + 1).is_multiple_of(THOROUGH_EVERY) {
@@ -98,34 +101,36 @@ impl Ledger {
         }
     }
 
-    /// Records that a comparison has found a lasting difference, and searches for its keys.
-    pub fn searching(&mut self, other: NodeId, partition: PartitionId, now_ms: u64) {
+    /// Records that a comparison has found a lasting difference, and is searching for the keys that
+    /// differ.
+    pub fn record_search_started(&mut self, other: NodeId, partition: PartitionId, now_ms: u64) {
         if let Some(copy) = self.pairs.get_mut(&(partition, other)) {
             copy.differs_since_ms.get_or_insert(now_ms);
         }
     }
 
-    /// Records the end of a comparison that has read so many pages. `ended` is `None` if it was
-    /// aborted.
-    pub fn ended(
+    /// Records the end of a comparison that has read `pages` pages of fingerprints. `totals` is
+    /// `None` if it was aborted.
+    pub fn record_comparison_ended(
         &mut self,
         other: NodeId,
         partition: PartitionId,
-        ended: Option<CompareTotals>,
+        totals: Option<CompareTotals>,
         pages: u32,
         now_ms: u64,
     ) {
         let Some(copy) = self.pairs.get_mut(&(partition, other)) else {
             return;
         };
-        copy.comparing = false;
+        copy.is_comparing = false;
 
-        if pages >= LONG_SEARCH_PAGES && ended.is_none_or(|ended| ended.differing == 0) {
-            copy.backoff_ms = (2 * copy.backoff_ms).clamp(BUSY_ROOT_MS, BACKOFF_MS_MAX);
+        if pages >= LONG_SEARCH_PAGES && totals.is_none_or(|totals| totals.differing == 0) {
+            copy.backoff_ms =
+                (2 * copy.backoff_ms).clamp(BUSY_COMPARISON_INTERVAL_MS, BACKOFF_MS_MAX);
             copy.not_before_ms = now_ms + copy.backoff_ms;
         }
 
-        if ended.is_some() {
+        if totals.is_some() {
             copy.compared_ms = Some(now_ms);
             copy.comparisons += 1;
             if pages == 0 {
@@ -136,10 +141,11 @@ impl Ledger {
         }
     }
 
-    /// Forgets the idle pairs that `should_keep` rejects.
-    pub fn keep(&mut self, mut should_keep: impl FnMut(PartitionId, NodeId) -> bool) {
-        self.pairs
-            .retain(|(partition, other), copy| copy.comparing || should_keep(*partition, *other));
+    /// Forgets the pairs for which `should_keep` returns false, unless they are being compared.
+    pub fn retain(&mut self, mut should_keep: impl FnMut(PartitionId, NodeId) -> bool) {
+        self.pairs.retain(|(partition, other), copy| {
+            copy.is_comparing || should_keep(*partition, *other)
+        });
     }
 
     pub fn copies(&self) -> impl Iterator<Item = (PartitionId, NodeId, &CopyState)> {
@@ -148,20 +154,20 @@ impl Ledger {
             .map(|((partition, other), copy)| (*partition, *other, copy))
     }
 
-    /// The pairs that have differed for at least this long while both owners took part in
-    /// comparisons.
-    pub fn differing_for(&self, ms: u64, now_ms: u64) -> Vec<(PartitionId, NodeId)> {
+    /// Returns the pairs that have differed for at least `min_duration_ms` while both owners were
+    /// exchanging roots.
+    pub fn differing_for(&self, min_duration_ms: u64, now_ms: u64) -> Vec<(PartitionId, NodeId)> {
         let lasting = self.pairs.iter().filter(|(_, copy)| {
-            now_ms < copy.roots_ms + UNCOMPARED_AFTER_MS
-                && copy
-                    .differs_since_ms
-                    .is_some_and(|at| now_ms >= at.max(copy.resumed_ms) + ms)
+            now_ms < copy.last_differed_ms + UNCOMPARED_AFTER_MS
+                && copy.differs_since_ms.is_some_and(|since_ms| {
+                    now_ms >= since_ms.max(copy.resumed_ms) + min_duration_ms
+                })
         });
         lasting.map(|(pair, _)| *pair).collect()
     }
 
     /// How long the most recently repaired difference lasted.
-    pub fn healed_ms(&self) -> Option<u64> {
+    pub fn last_difference_duration_ms(&self) -> Option<u64> {
         self.healed_ms
     }
 }

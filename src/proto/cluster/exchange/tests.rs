@@ -1,103 +1,131 @@
-//! The pieces, and two owners whose contents are random.
+//! Tests the scheduling and the steps of an anti-entropy comparison, and whole comparisons between
+//! two owners with random contents.
 
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 
-use super::ledger::{BUSY_ROOT_MS, LONG_SEARCH_PAGES, Ledger, THOROUGH_EVERY};
+use super::ledger::{BUSY_COMPARISON_INTERVAL_MS, LONG_SEARCH_PAGES, Ledger, THOROUGH_EVERY};
 use super::{
     Compare, CompareTotals, ExchangeEffect, Mode, PAGES_PER_SAMPLE, Pair, RECHECK_DELAY_MS, Root,
-    SAMPLE_AGAIN_MS, starts_comparison,
+    SAMPLE_INTERVAL_MS, starts_comparison,
 };
 use crate::cluster::merkle::{Difference, Leaves, Tree};
 use ringfort_base::id::{NodeId, PartitionId};
 
 const ME: NodeId = NodeId(1);
 const OTHER: NodeId = NodeId(2);
-const SLOT: PartitionId = PartitionId(3);
+const PARTITION: PartitionId = PartitionId(3);
 
 fn root(sum: u64, settled: bool) -> Root {
     Root { sum, settled }
 }
 
 #[test]
-fn of_two_owners_one_asks_and_each_for_half_of_the_partitions() {
-    for (one, two) in [(1, 2), (1, 3), (7, 4)] {
-        let one = NodeId(one);
-        let two = NodeId(two);
-        let by_one = PartitionId::all()
-            .filter(|partition| starts_comparison(one, two, *partition))
+fn exactly_one_of_two_owners_starts_and_each_for_half_of_the_partitions() {
+    for (node, peer) in [(1, 2), (1, 3), (7, 4)] {
+        let node = NodeId(node);
+        let peer = NodeId(peer);
+        let started_by_node = PartitionId::all()
+            .filter(|partition| starts_comparison(node, peer, *partition))
             .count();
-        let both = PartitionId::all().filter(|partition| {
-            starts_comparison(one, two, *partition) == starts_comparison(two, one, *partition)
+        let started_by_both_or_neither = PartitionId::all().filter(|partition| {
+            starts_comparison(node, peer, *partition) == starts_comparison(peer, node, *partition)
         });
-        assert_eq!((by_one, both.count()), (128, 0));
-        assert!(PartitionId::all().all(|partition| !starts_comparison(one, one, partition)));
+        assert_eq!(
+            (started_by_node, started_by_both_or_neither.count()),
+            (128, 0)
+        );
+        assert!(PartitionId::all().all(|partition| !starts_comparison(node, node, partition)));
     }
 }
 
-/// A partition for which `ME` asks.
-fn mine_to_ask() -> PartitionId {
+/// Returns a partition whose comparisons `ME` starts.
+fn partition_started_by_me() -> PartitionId {
     PartitionId::all()
         .find(|partition| starts_comparison(ME, OTHER, *partition))
         .unwrap()
 }
 
-/// Reports settled roots that differ, of a partition for which `ME` asks.
+/// Records differing roots for a partition that has no recent writes, and whose comparisons `ME`
+/// starts.
 fn report_difference(ledger: &mut Ledger, now_ms: u64) -> Option<Mode> {
     let roots = (root(1, true), root(2, true));
-    ledger.roots(ME, OTHER, mine_to_ask(), roots, now_ms)
+    ledger.record_roots(ME, OTHER, partition_started_by_me(), roots, now_ms)
 }
 
 #[test]
-fn settled_roots_that_differ_are_compared_at_once_and_others_now_and_then() {
+fn differing_roots_are_compared_at_once_if_settled_and_periodically_if_busy() {
     let mut ledger = Ledger::default();
-    let partition = mine_to_ask();
-    let mut roots = |mine, theirs, now_ms| {
+    let partition = partition_started_by_me();
+    let mut triggers_comparison = |mine, theirs, now_ms| {
         ledger
-            .roots(ME, OTHER, partition, (mine, theirs), now_ms)
+            .record_roots(ME, OTHER, partition, (mine, theirs), now_ms)
             .is_some()
     };
-    assert!(!roots(root(1, true), root(1, false), 5), "the same");
     assert!(
-        !roots(root(1, true), root(2, false), 6),
+        !triggers_comparison(root(1, true), root(1, false), 5),
+        "the same"
+    );
+    assert!(
+        !triggers_comparison(root(1, true), root(2, false), 6),
         "perhaps under way"
     );
-    assert!(roots(root(1, true), root(2, true), 7));
-    assert!(!roots(root(1, true), root(3, true), 8), "it is under way");
-    ledger.ended(OTHER, partition, None, 0, 9);
+    assert!(triggers_comparison(root(1, true), root(2, true), 7));
+    assert!(
+        !triggers_comparison(root(1, true), root(3, true), 8),
+        "it is under way"
+    );
+    ledger.record_comparison_ended(OTHER, partition, None, 0, 9);
     let copy = *ledger.copies().next().unwrap().2;
-    assert_eq!((copy.same_ms, copy.differs_since_ms), (Some(5), Some(7)));
-    let mut roots = |mine, theirs, now_ms| {
+    assert_eq!(
+        (copy.last_matched_ms, copy.differs_since_ms),
+        (Some(5), Some(7))
+    );
+    let mut triggers_comparison = |mine, theirs, now_ms| {
         ledger
-            .roots(ME, OTHER, partition, (mine, theirs), now_ms)
+            .record_roots(ME, OTHER, partition, (mine, theirs), now_ms)
             .is_some()
     };
-    assert!(!roots(root(1, false), root(2, false), 4 + BUSY_ROOT_MS));
-    assert!(roots(root(1, false), root(2, false), 5 + BUSY_ROOT_MS));
-    ledger.ended(
+    assert!(!triggers_comparison(
+        root(1, false),
+        root(2, false),
+        4 + BUSY_COMPARISON_INTERVAL_MS
+    ));
+    assert!(triggers_comparison(
+        root(1, false),
+        root(2, false),
+        5 + BUSY_COMPARISON_INTERVAL_MS
+    ));
+    ledger.record_comparison_ended(
         OTHER,
         partition,
         Some(CompareTotals::default()),
         0,
-        6 + BUSY_ROOT_MS,
+        6 + BUSY_COMPARISON_INTERVAL_MS,
     );
     assert_eq!(
         ledger.copies().next().unwrap().2.differs_since_ms,
         None,
         "it was under way"
     );
-    let other = PartitionId::all()
+    let partition_started_by_other = PartitionId::all()
         .find(|partition| starts_comparison(OTHER, ME, *partition))
         .unwrap();
     assert!(
         ledger
-            .roots(ME, OTHER, other, (root(1, true), root(2, true)), 7)
+            .record_roots(
+                ME,
+                OTHER,
+                partition_started_by_other,
+                (root(1, true), root(2, true)),
+                7
+            )
             .is_none(),
         "the other one asks"
     );
     assert_eq!(ledger.copies().count(), 2, "but it is known here too");
-    ledger.keep(|_, _| false);
+    ledger.retain(|_, _| false);
     assert_eq!(ledger.copies().count(), 0);
 }
 
@@ -105,11 +133,11 @@ fn settled_roots_that_differ_are_compared_at_once_and_others_now_and_then() {
 fn a_partition_whose_roots_never_match_is_seldom_compared_thoroughly() {
     let mut ledger = Ledger::default();
     for number in 1..=THOROUGH_EVERY {
-        let now_ms = u64::from(number) * BUSY_ROOT_MS;
-        let mode = ledger.roots(
+        let now_ms = u64::from(number) * BUSY_COMPARISON_INTERVAL_MS;
+        let mode = ledger.record_roots(
             ME,
             OTHER,
-            mine_to_ask(),
+            partition_started_by_me(),
             (root(1, false), root(2, true)),
             now_ms,
         );
@@ -121,9 +149,9 @@ fn a_partition_whose_roots_never_match_is_seldom_compared_thoroughly() {
                 Mode::Thorough
             })
         );
-        ledger.ended(
+        ledger.record_comparison_ended(
             OTHER,
-            mine_to_ask(),
+            partition_started_by_me(),
             Some(CompareTotals::default()),
             0,
             now_ms,
@@ -138,9 +166,9 @@ fn long_searches_that_repair_nothing_back_off_and_the_difference_stays_known() {
         let mut starts = Vec::new();
         for second in 0..200 {
             if report_difference(&mut ledger, second * 1000).is_some() {
-                ledger.ended(
+                ledger.record_comparison_ended(
                     OTHER,
-                    mine_to_ask(),
+                    partition_started_by_me(),
                     outcome,
                     LONG_SEARCH_PAGES,
                     second * 1000,
@@ -151,7 +179,7 @@ fn long_searches_that_repair_nothing_back_off_and_the_difference_stays_known() {
         assert_eq!(starts, [0, 10, 30, 70, 150]);
         assert_eq!(
             ledger.differing_for(200_000, 200_000),
-            [(mine_to_ask(), OTHER)]
+            [(partition_started_by_me(), OTHER)]
         );
     }
 }
@@ -171,61 +199,72 @@ fn the_absence_of_the_other_owner_does_not_count_as_failed_repair() {
     }
 }
 
-/// The other owner lacks these keys, each with its fingerprint.
-fn lacking(keys: &[(&str, u64)]) -> Difference {
+/// Returns the difference from an owner that lacks these keys, each given with its fingerprint.
+fn difference_of_missing_keys(keys: &[(&str, u64)]) -> Difference {
     let mut tree = Tree::default();
     keys.iter()
         .for_each(|(key, fingerprint)| tree.add(key.as_bytes(), *fingerprint));
     tree.difference(&Tree::default())
 }
 
-fn some() -> Difference {
-    lacking(&[("lost", 1)])
+fn one_lost_key() -> Difference {
+    difference_of_missing_keys(&[("lost", 1)])
 }
 
-fn request_digests(request_id: u64, of: &Difference, after: Option<u8>) -> ExchangeEffect<u8> {
+fn request_digests(
+    request_id: u64,
+    difference: &Difference,
+    after: Option<u8>,
+) -> ExchangeEffect<u8> {
     ExchangeEffect::RequestDigests {
         request_id,
-        scope: of.scope(),
+        scope: difference.scope(),
         after,
     }
 }
 
 #[test]
 fn writes_in_flight_are_not_searched_for() {
-    for (mode, searched) in [
-        (Mode::Busy, some()),
-        (Mode::Thorough, lacking(&[("lost", 1), ("hot", 1)])),
+    for (mode, expected_difference) in [
+        (Mode::Busy, one_lost_key()),
+        (
+            Mode::Thorough,
+            difference_of_missing_keys(&[("lost", 1), ("hot", 1)]),
+        ),
     ] {
         let mut compare = Compare::<u8>::begin(mode, 0);
-        compare.leaves(1, lacking(&[("lost", 1), ("hot", 1), ("earlier", 1)]), 0);
-        compare.handle_timeout(SAMPLE_AGAIN_MS);
+        compare.handle_leaves(
+            1,
+            difference_of_missing_keys(&[("lost", 1), ("hot", 1), ("earlier", 1)]),
+            0,
+        );
+        compare.handle_timeout(SAMPLE_INTERVAL_MS);
         assert_eq!(
             compare.poll_effect(),
             Some(ExchangeEffect::RequestLeaves { request_id: 2 })
         );
 
-        compare.leaves(
+        compare.handle_leaves(
             2,
-            lacking(&[("lost", 1), ("hot", 2), ("later", 1)]),
-            SAMPLE_AGAIN_MS,
+            difference_of_missing_keys(&[("lost", 1), ("hot", 2), ("later", 1)]),
+            SAMPLE_INTERVAL_MS,
         );
         assert_eq!(
             compare.poll_effect(),
-            Some(request_digests(3, &searched, None))
+            Some(request_digests(3, &expected_difference, None))
         );
     }
 }
 
 #[test]
-fn a_search_ends_when_a_hint_has_closed_the_difference() {
+fn a_search_ends_when_a_new_sample_shows_no_difference() {
     let mut compare = Compare::begin(Mode::Settled, 0);
-    compare.leaves(1, some(), 0);
+    compare.handle_leaves(1, one_lost_key(), 0);
     while let Some(ExchangeEffect::RequestDigests { request_id, .. }) = compare.poll_effect() {
-        compare.digests(request_id, [], [], Some(request_id), 0);
+        compare.handle_digests(request_id, [], [], Some(request_id), 0);
     }
 
-    compare.leaves(u64::from(PAGES_PER_SAMPLE) + 2, Difference::default(), 0);
+    compare.handle_leaves(u64::from(PAGES_PER_SAMPLE) + 2, Difference::default(), 0);
     assert_eq!(
         (compare.outcome(), compare.pages()),
         (Some(CompareTotals::default()), PAGES_PER_SAMPLE)
@@ -233,18 +272,18 @@ fn a_search_ends_when_a_hint_has_closed_the_difference() {
 }
 
 #[test]
-fn what_differs_twice_is_brought_and_sent() {
+fn keys_that_still_differ_at_the_recheck_are_fetched_and_sent() {
     let mut compare = Compare::<u8>::begin(Mode::Settled, 0);
     assert_eq!(
         compare.poll_effect(),
         Some(ExchangeEffect::RequestLeaves { request_id: 1 })
     );
-    compare.leaves(1, some(), 1);
+    compare.handle_leaves(1, one_lost_key(), 1);
     assert_eq!(
         compare.poll_effect(),
-        Some(request_digests(2, &some(), None))
+        Some(request_digests(2, &one_lost_key(), None))
     );
-    compare.digests(
+    compare.handle_digests(
         2,
         [(1, 10), (2, 20), (3, 30)],
         [(1, 10), (2, 21), (4, 40)],
@@ -253,9 +292,9 @@ fn what_differs_twice_is_brought_and_sent() {
     );
     assert_eq!(
         compare.poll_effect(),
-        Some(request_digests(3, &some(), Some(4)))
+        Some(request_digests(3, &one_lost_key(), Some(4)))
     );
-    compare.digests(3, [(5, 50)], [], None, 3);
+    compare.handle_digests(3, [(5, 50)], [], None, 3);
     assert_eq!(
         (compare.poll_effect(), compare.poll_timeout()),
         (None, 3 + RECHECK_DELAY_MS)
@@ -269,13 +308,13 @@ fn what_differs_twice_is_brought_and_sent() {
         })
     );
     let pair = |mine, theirs| Pair { mine, theirs };
-    let now = BTreeMap::from([
+    let current_fingerprints = BTreeMap::from([
         (2, pair(Some(20), Some(21))),
         (3, pair(Some(30), Some(30))),
         (4, pair(None, Some(40))),
         (5, pair(Some(50), None)),
     ]);
-    compare.rechecked(4, &now, 9);
+    compare.handle_recheck(4, &current_fingerprints, 9);
     assert_eq!(
         compare.poll_effect(),
         Some(ExchangeEffect::Fetch {
@@ -283,7 +322,7 @@ fn what_differs_twice_is_brought_and_sent() {
             keys: vec![2, 4]
         })
     );
-    compare.brought(5, 2, 10);
+    compare.handle_fetched(5, 2, 10);
     assert_eq!(
         compare.poll_effect(),
         Some(ExchangeEffect::Send {
@@ -291,19 +330,19 @@ fn what_differs_twice_is_brought_and_sent() {
             keys: vec![(2, Some(21)), (5, None)]
         })
     );
-    compare.sent(6, 2, 11);
+    compare.handle_sent(6, 2, 11);
     assert_eq!(
         compare.outcome(),
         Some(CompareTotals {
             differing: 3,
-            brought: 2,
+            fetched: 2,
             sent: 2
         })
     );
 }
 
 /// The fingerprints of a key that both owners hold.
-fn both(mine: u64, theirs: u64) -> Pair {
+fn fingerprint_pair(mine: u64, theirs: u64) -> Pair {
     Pair {
         mine: Some(mine),
         theirs: Some(theirs),
@@ -311,17 +350,21 @@ fn both(mine: u64, theirs: u64) -> Pair {
 }
 
 #[test]
-fn what_changes_between_two_comparisons_is_left_alone() {
+fn a_key_that_changes_before_the_recheck_is_not_repaired() {
     for mode in [Mode::Busy, Mode::Thorough] {
         let mut compare = Compare::<u8>::begin(mode, 0);
-        compare.leaves(1, some(), 0);
-        compare.handle_timeout(SAMPLE_AGAIN_MS);
-        compare.leaves(2, some(), SAMPLE_AGAIN_MS);
-        compare.digests(3, [(1, 10)], [(1, 11)], None, SAMPLE_AGAIN_MS);
-        compare.handle_timeout(SAMPLE_AGAIN_MS + RECHECK_DELAY_MS);
+        compare.handle_leaves(1, one_lost_key(), 0);
+        compare.handle_timeout(SAMPLE_INTERVAL_MS);
+        compare.handle_leaves(2, one_lost_key(), SAMPLE_INTERVAL_MS);
+        compare.handle_digests(3, [(1, 10)], [(1, 11)], None, SAMPLE_INTERVAL_MS);
+        compare.handle_timeout(SAMPLE_INTERVAL_MS + RECHECK_DELAY_MS);
 
-        let now = BTreeMap::from([(1, both(10, 12))]);
-        compare.rechecked(4, &now, SAMPLE_AGAIN_MS + RECHECK_DELAY_MS);
+        let current_fingerprints = BTreeMap::from([(1, fingerprint_pair(10, 12))]);
+        compare.handle_recheck(
+            4,
+            &current_fingerprints,
+            SAMPLE_INTERVAL_MS + RECHECK_DELAY_MS,
+        );
         assert_eq!(
             compare.outcome(),
             Some(CompareTotals::default()),
@@ -331,15 +374,15 @@ fn what_changes_between_two_comparisons_is_left_alone() {
 }
 
 #[test]
-fn a_repair_by_a_third_owner_does_not_cancel_that_of_a_settled_partition() {
+fn a_settled_partition_is_repaired_even_if_a_third_owner_changes_it_meanwhile() {
     let mut compare = Compare::<u8>::begin(Mode::Settled, 0);
-    compare.leaves(1, some(), 0);
-    compare.digests(2, [(1, 10), (2, 20)], [(1, 11), (2, 21)], None, 0);
+    compare.handle_leaves(1, one_lost_key(), 0);
+    compare.handle_digests(2, [(1, 10), (2, 20)], [(1, 11), (2, 21)], None, 0);
     compare.handle_timeout(RECHECK_DELAY_MS);
 
-    compare.rechecked(
+    compare.handle_recheck(
         3,
-        &BTreeMap::from([(1, both(10, 12)), (2, both(22, 22))]),
+        &BTreeMap::from([(1, fingerprint_pair(10, 12)), (2, fingerprint_pair(22, 22))]),
         RECHECK_DELAY_MS,
     );
     assert_eq!(
@@ -350,7 +393,7 @@ fn a_repair_by_a_third_owner_does_not_cancel_that_of_a_settled_partition() {
         })
     );
 
-    compare.brought(4, 1, RECHECK_DELAY_MS);
+    compare.handle_fetched(4, 1, RECHECK_DELAY_MS);
     assert_eq!(
         compare.poll_effect(),
         Some(ExchangeEffect::Send {
@@ -361,9 +404,9 @@ fn a_repair_by_a_third_owner_does_not_cancel_that_of_a_settled_partition() {
 }
 
 #[test]
-fn a_comparison_whose_other_side_falls_silent_breaks_off() {
+fn a_comparison_is_aborted_when_the_other_owner_times_out() {
     let mut compare = Compare::<u8>::begin(Mode::Settled, 0);
-    compare.refused(7);
+    compare.handle_failure(7);
     assert!(!compare.has_ended(), "of another question");
     compare.handle_timeout(super::RESPONSE_TIMEOUT_MS - 1);
     assert!(!compare.has_ended());
@@ -376,30 +419,36 @@ fn a_comparison_whose_other_side_falls_silent_breaks_off() {
         ),
         (true, None, None)
     );
-    compare.leaves(1, some(), 9000);
+    compare.handle_leaves(1, one_lost_key(), 9000);
     assert_eq!(compare.poll_effect(), None);
 }
 
-/// Two owners, whose merge takes the larger of two numbers.
-struct Two([BTreeMap<u8, u64>; 2]);
+/// The data of two owners, each a map from key to fingerprint. A merge takes the larger
+/// fingerprint.
+struct TwoOwners([BTreeMap<u8, u64>; 2]);
 
-impl Two {
+impl TwoOwners {
     fn tree(&self, side: usize) -> Tree {
         let mut tree = Tree::default();
         self.0[side]
             .iter()
-            .for_each(|(key, what)| tree.add(&[*key], *what));
+            .for_each(|(key, fingerprint)| tree.add(&[*key], *fingerprint));
         tree
     }
 
     fn page(&self, side: usize, leaves: Leaves, after: Option<u8>) -> Vec<(u8, u64)> {
-        let of = |(key, what): (&u8, &u64)| (*key, *what);
-        let behind =
-            |(key, _): &(u8, u64)| after.is_none_or(|after| *key > after) && leaves.has(&[*key]);
-        self.0[side].iter().map(of).filter(behind).collect()
+        let copy_entry = |(key, fingerprint): (&u8, &u64)| (*key, *fingerprint);
+        let is_in_page = |(key, _): &(u8, u64)| {
+            after.is_none_or(|after| *key > after) && leaves.contains_key(&[*key])
+        };
+        self.0[side]
+            .iter()
+            .map(copy_entry)
+            .filter(is_in_page)
+            .collect()
     }
 
-    fn compare(&mut self, page: usize) -> CompareTotals {
+    fn compare(&mut self, page_size: usize) -> CompareTotals {
         let mut compare = Compare::begin(Mode::Settled, 0);
         let mut now_ms = 0;
         while !compare.has_ended() {
@@ -409,7 +458,11 @@ impl Two {
                     compare.handle_timeout(now_ms);
                 }
                 Some(ExchangeEffect::RequestLeaves { request_id }) => {
-                    compare.leaves(request_id, self.tree(0).difference(&self.tree(1)), now_ms);
+                    compare.handle_leaves(
+                        request_id,
+                        self.tree(0).difference(&self.tree(1)),
+                        now_ms,
+                    );
                 }
                 Some(ExchangeEffect::RequestDigests {
                     request_id,
@@ -418,19 +471,19 @@ impl Two {
                 }) => {
                     let leaves = scope.leaves;
                     let mut theirs = self.page(1, leaves, after);
-                    let last = (theirs.len() > page).then(|| theirs[page - 1].0);
-                    theirs.truncate(page);
+                    let last = (theirs.len() > page_size).then(|| theirs[page_size - 1].0);
+                    theirs.truncate(page_size);
                     let mut mine = self.page(0, leaves, after);
                     mine.retain(|(key, _)| last.is_none_or(|last| *key <= last));
-                    compare.digests(request_id, mine, theirs, last, now_ms);
+                    compare.handle_digests(request_id, mine, theirs, last, now_ms);
                 }
                 Some(ExchangeEffect::Recheck { request_id, keys }) => {
                     let pair = |key: &u8| Pair {
                         mine: self.0[0].get(key).copied(),
                         theirs: self.0[1].get(key).copied(),
                     };
-                    let now = keys.iter().map(|key| (*key, pair(key))).collect();
-                    compare.rechecked(request_id, &now, now_ms);
+                    let current_fingerprints = keys.iter().map(|key| (*key, pair(key))).collect();
+                    compare.handle_recheck(request_id, &current_fingerprints, now_ms);
                 }
                 Some(ExchangeEffect::Fetch { request_id, keys }) => {
                     let mut changed = 0;
@@ -440,7 +493,7 @@ impl Two {
                         changed += usize::from(theirs > *mine);
                         *mine = theirs.max(*mine);
                     }
-                    compare.brought(request_id, changed, now_ms);
+                    compare.handle_fetched(request_id, changed, now_ms);
                 }
                 Some(ExchangeEffect::Send { request_id, keys }) => {
                     let mut count = 0;
@@ -451,7 +504,7 @@ impl Two {
                             count += 1;
                         }
                     }
-                    compare.sent(request_id, count, now_ms);
+                    compare.handle_sent(request_id, count, now_ms);
                 }
             }
         }
@@ -464,56 +517,60 @@ proptest! {
     fn two_owners_hold_the_same_after_one_comparison_and_the_next_repairs_nothing(
         mine in proptest::collection::btree_map(any::<u8>(), 1..4_u64, 0..80),
         theirs in proptest::collection::btree_map(any::<u8>(), 1..4_u64, 0..80),
-        page in 1..9_usize,
+        page_size in 1..9_usize,
     ) {
-        let mut all = mine.clone();
-        for (key, what) in &theirs {
-            let there = all.entry(*key).or_default();
-            *there = (*there).max(*what);
+        let mut expected = mine.clone();
+        for (key, fingerprint) in &theirs {
+            let merged = expected.entry(*key).or_default();
+            *merged = (*merged).max(*fingerprint);
         }
-        let differing = all.keys().filter(|key| mine.get(*key) != theirs.get(*key)).count();
-        let mut two = Two([mine, theirs]);
-        prop_assert_eq!(two.compare(page).differing, differing);
-        prop_assert_eq!(&two.0[0], &all);
-        prop_assert_eq!(&two.0[1], &all);
-        prop_assert_eq!(two.compare(page), CompareTotals::default(), "silent when nothing differs");
+        let differing = expected.keys().filter(|key| mine.get(*key) != theirs.get(*key)).count();
+        let mut owners = TwoOwners([mine, theirs]);
+        prop_assert_eq!(owners.compare(page_size).differing, differing);
+        prop_assert_eq!(&owners.0[0], &expected);
+        prop_assert_eq!(&owners.0[1], &expected);
+        prop_assert_eq!(owners.compare(page_size), CompareTotals::default(), "silent when nothing differs");
     }
 }
 
 #[test]
-fn roots_of_what_was_never_compared_are_compared() {
+fn a_busy_partition_that_was_never_compared_is_compared_at_once() {
     let mut ledger = Ledger::default();
-    let begins = ledger.roots(ME, OTHER, SLOT, (root(1, false), root(2, false)), 0);
-    assert_eq!(begins.is_some(), starts_comparison(ME, OTHER, SLOT));
+    let mode = ledger.record_roots(ME, OTHER, PARTITION, (root(1, false), root(2, false)), 0);
+    assert_eq!(mode.is_some(), starts_comparison(ME, OTHER, PARTITION));
 }
 
 #[test]
-fn how_long_the_last_difference_lasted_is_known_once_both_are_the_same() {
+fn the_duration_of_a_difference_is_recorded_when_the_roots_match_again() {
     let mut ledger = Ledger::default();
-    let mut roots = |mine, theirs, now_ms| {
-        ledger.roots(
+    let mut record_roots = |mine, theirs, now_ms| {
+        ledger.record_roots(
             ME,
             OTHER,
-            SLOT,
+            PARTITION,
             (root(mine, true), root(theirs, true)),
             now_ms,
         );
-        ledger.healed_ms()
+        ledger.last_difference_duration_ms()
     };
     assert_eq!(
-        [roots(1, 1, 5), roots(1, 2, 10), roots(3, 2, 4_000)],
+        [
+            record_roots(1, 1, 5),
+            record_roots(1, 2, 10),
+            record_roots(3, 2, 4_000)
+        ],
         [None; 3],
         "nothing was healed yet"
     );
     assert_eq!(
-        [roots(3, 3, 9_010), roots(3, 3, 20_000)],
+        [record_roots(3, 3, 9_010), record_roots(3, 3, 20_000)],
         [Some(9_000); 2],
         "since it was found first"
     );
-    roots(4, 3, 30_000);
-    ledger.ended(OTHER, SLOT, Some(CompareTotals::default()), 0, 31_000);
+    record_roots(4, 3, 30_000);
+    ledger.record_comparison_ended(OTHER, PARTITION, Some(CompareTotals::default()), 0, 31_000);
     assert_eq!(
-        ledger.healed_ms(),
+        ledger.last_difference_duration_ms(),
         Some(9_000),
         "what was under way was no difference"
     );

@@ -10,15 +10,16 @@ use crate::cluster::member::identity::Id;
 /// Holds the timers of the protocol. Each is returned once, in order.
 #[derive(Default)]
 pub(super) struct Timers {
-    /// The key is the due time, the rank among timers due together, and the insertion number.
+    /// Keyed by the due time, the priority among timers with the same due time, and the insertion
+    /// number.
     due: BTreeMap<(u64, u8, u64), Timer<Id>>,
-    count: u64,
+    insertion_count: u64,
 }
 
 impl Timers {
     pub(super) fn add(&mut self, due_ms: u64, timer: Timer<Id>) {
-        // Among timers that are due together, `foca` needs a probe's second stage before the next
-        // probe.
+        // If both are due at the same time, `foca` needs the indirect stage of a probe to run
+        // before the next probe.
         let rank = match timer {
             Timer::SendIndirectProbe { .. } => 0,
             Timer::ProbeRandomMember(_) => 1,
@@ -29,8 +30,8 @@ impl Timers {
             | Timer::RemoveDown(_) => 2,
         };
 
-        self.count = self.count.wrapping_add(1);
-        self.due.insert((due_ms, rank, self.count), timer);
+        self.insertion_count = self.insertion_count.wrapping_add(1);
+        self.due.insert((due_ms, rank, self.insertion_count), timer);
     }
 
     pub(super) fn next_ms(&self) -> Option<u64> {
@@ -49,7 +50,9 @@ impl Timers {
         let due = std::mem::take(&mut self.due);
         self.due = due
             .into_iter()
-            .map(|((due, rank, n), timer)| ((due.saturating_add(by_ms), rank, n), timer))
+            .map(|((due, rank, insertion_number), timer)| {
+                ((due.saturating_add(by_ms), rank, insertion_number), timer)
+            })
             .collect();
     }
 }

@@ -1,28 +1,29 @@
-//! A SWIM identity names a node and one of its runs.
+//! A SWIM identity names a node and one of its incarnations (runs of its process).
 
 use foca::Identity;
 use serde::{Deserialize, Serialize};
 
 use ringfort_base::id::NodeId;
 
-/// The cluster's id is in every message, so it is not part of the identity.
+/// The identity of a member. It omits the cluster's id, because every message carries that.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Id {
     pub(super) node: NodeId,
-    /// Rises with every start of the process. It comes from disk, never from a clock.
-    pub(super) start: u64,
+    /// The incarnation number, which rises with every start of the process. It comes from disk,
+    /// never from a clock.
+    pub(super) incarnation: u64,
     /// Rises whenever the node learns that it was declared dead.
-    pub(super) bump: u32,
+    pub(super) rejoin_count: u32,
 }
 
 impl Id {
-    /// Addresses a node from which no message has arrived yet. Any of its runs accepts messages for
-    /// this identity.
+    /// Returns an identity for addressing a node from which no message has arrived yet. Every
+    /// incarnation of the node accepts messages for this identity.
     pub(super) fn any_run(node: NodeId) -> Self {
         Self {
             node,
-            start: 0,
-            bump: 0,
+            incarnation: 0,
+            rejoin_count: 0,
         }
     }
 }
@@ -32,7 +33,7 @@ impl Identity for Id {
 
     fn renew(&self) -> Option<Self> {
         Some(Self {
-            bump: self.bump.checked_add(1)?,
+            rejoin_count: self.rejoin_count.checked_add(1)?,
             ..*self
         })
     }
@@ -42,7 +43,7 @@ impl Identity for Id {
     }
 
     fn win_addr_conflict(&self, adversary: &Self) -> bool {
-        (self.start, self.bump) > (adversary.start, adversary.bump)
+        (self.incarnation, self.rejoin_count) > (adversary.incarnation, adversary.rejoin_count)
     }
 }
 
@@ -54,25 +55,25 @@ mod tests {
     use ringfort_base::id::NodeId;
 
     #[test]
-    fn a_later_life_wins_and_one_that_was_taken_for_dead_wins_over_itself() {
+    fn a_renewed_identity_beats_the_old_identity_and_a_restart_beats_both() {
         let id = Id {
             node: NodeId(1),
-            start: 5,
-            bump: 9,
+            incarnation: 5,
+            rejoin_count: 9,
         };
         let renewed = id.renew().unwrap();
         assert!(renewed.win_addr_conflict(&id));
         assert!(!id.win_addr_conflict(&renewed));
         assert!(!id.win_addr_conflict(&id));
         let restarted = Id {
-            start: 6,
-            bump: 0,
+            incarnation: 6,
+            rejoin_count: 0,
             ..id
         };
         assert!(restarted.win_addr_conflict(&renewed));
         assert_eq!(
             Id {
-                bump: u32::MAX,
+                rejoin_count: u32::MAX,
                 ..id
             }
             .renew(),

@@ -16,7 +16,7 @@ use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_base::limits::{RELEASE_BYTES_MAX, SWIM_PACKET_BYTES};
 use ringfort_base::release;
 
-/// A SWIM packet plus the sender's report.
+/// The limit for a SWIM packet plus the sender's report.
 pub(crate) const MEMBER_MESSAGE_BYTES_MAX: usize = 1536;
 
 const VERSION: u8 = 5;
@@ -26,32 +26,32 @@ const VERSION: u8 = 5;
 #[serde(rename_all = "lowercase")]
 pub enum Serving {
     Yes,
-    /// It finishes running requests and takes no new ones.
+    /// The node finishes running requests and accepts no new requests.
     Draining,
-    /// It must first refill the data that it lost.
+    /// The node must first copy the data that it lost back from its peers.
     Recovering,
     #[default]
     No,
 }
 
-/// A node's gossiped status.
+/// The status that a node reports about itself by gossip.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct News {
     pub serving: Serving,
     pub release: String,
-    /// The version of the layout that it knows.
+    /// The version of the partition layout that the node knows.
     pub layout: u64,
-    /// The last control command that it has applied.
+    /// The log index of the last control command that the node has applied.
     pub applied: u64,
-    /// How busy its machine is, in per cent: a hint.
+    /// The approximate load of the node's machine, in per cent.
     pub load: u8,
-    /// Requests a second that it answered in the last minute.
+    /// The node's average rate of answered requests over the last minute.
     pub requests_per_s: u32,
     pub disk: DiskNews,
     pub handoff: HandoffNews,
-    /// `None` while the node is in doubt about its journals.
+    /// `None` until the node has verified that its journals lost no durable writes.
     pub durable_positions: Option<DurablePositions>,
-    /// `None` before the first scan.
+    /// `None` until the node has first scanned its data.
     pub digests: Option<Digests>,
     /// The node's wall clock when it sent the message, in milliseconds, or 0 before the first
     /// reading.
@@ -61,17 +61,17 @@ pub struct News {
 }
 
 impl News {
-    /// Whether the sender is too old to be a peer. A node's first report names no release, and is
-    /// not rejected.
+    /// Whether the sender's release is too old for this cluster. A node's first report names no
+    /// release, and is not rejected.
     pub fn is_unsupported(&self) -> bool {
-        release::is_one(&self.release) && !release::is_supported(&self.release)
+        release::is_valid(&self.release) && !release::is_supported(&self.release)
     }
 }
 
 /// Digests of a node's state, by which the others check that all nodes agree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Digests {
-    /// The last control command that `control` and `layout` include.
+    /// The log index of the last control command that `control` and `layout` include.
     pub applied: u64,
     /// The digest of the control state. Different digests at the same index mean different
     /// histories.
@@ -82,32 +82,34 @@ pub struct Digests {
     pub members: u64,
     /// The digest of all data that the node owns, or `None` before the first full scan.
     pub data: Option<u64>,
-    /// Pairs of a partition and another owner that differ.
+    /// The number of pairs of a partition and another owner whose copy differs from this node's.
     pub differing: u32,
     /// Seconds since the oldest of these differences was found.
     pub oldest_s: Option<u64>,
-    /// Owned partitions that it has not scanned since their last write.
+    /// The number of this node's partitions that it has not scanned since their last write.
     pub unsettled: u32,
-    /// Estimated seconds until nothing differs. `None` if nothing differs, or one of those owners
-    /// is down.
+    /// The estimated seconds until all differences are repaired. `None` if nothing differs, or if
+    /// an owner with a differing copy is down.
     pub heals_s: Option<u64>,
 }
 
-/// Bytes of a node's disk.
+/// The usage of a node's disk, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct DiskNews {
     pub free: u64,
     pub total: u64,
-    /// Stored bytes, including tombstones. Before the first scan, the size of the index.
+    /// The size of the stored data, including tombstones. Until the data has been scanned, this is
+    /// the size of the storage index.
     pub stored: u64,
 }
 
-/// The progress of handoff to this node. The layout shows how many partitions are left.
+/// The progress of copying partitions to this node (handoff). The number of remaining partitions
+/// follows from the layout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct HandoffNews {
-    /// Bytes of objects received since the start.
+    /// The bytes of objects received since the node started.
     pub bytes: u64,
-    /// Averaged over the last few seconds.
+    /// The transfer rate, averaged over the last few seconds.
     pub bytes_per_s: u64,
     /// Estimated seconds to completion, at the rate so far.
     pub eta_s: Option<u64>,
@@ -123,7 +125,7 @@ pub enum Goodbye {
 /// A node's report on itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct GossipRecord {
-    pub(super) start: u64,
+    pub(super) incarnation: u64,
     /// This number rises with every change of the record.
     pub(super) seq: u64,
     pub(super) goodbye: Option<Goodbye>,
@@ -134,16 +136,16 @@ pub(super) struct GossipRecord {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Ignored {
     #[error("its length is not that of a message")]
-    Size,
+    BadLength,
     #[error("its form is not known to this release")]
-    Version,
+    UnknownVersion,
     #[error("it belongs to another cluster")]
-    Foreign,
+    WrongCluster,
     #[error("its sender is not known as a member")]
-    Stranger,
+    UnknownSender,
     /// A copy of this node's directory is running.
     #[error("its sender has this node's own id")]
-    Twin,
+    DuplicateNodeId,
     #[error("it speaks for another node than its sender")]
     Impostor,
     #[error("it does not parse")]
@@ -152,24 +154,25 @@ pub enum Ignored {
     Refused,
 }
 
-/// The first byte of a stamped message. An unstamped one begins with [`VERSION`].
-const STAMPED: u8 = 0xf1;
+/// The first byte of a message with a timestamp prefix. A message without the prefix begins with
+/// [`VERSION`].
+const TIMESTAMP_MARKER: u8 = 0xf1;
 
-/// Prefixes a message with the hybrid stamp of its sending.
-pub fn stamp(stamp: u64, message: &[u8]) -> Vec<u8> {
+/// Prefixes a message with the hybrid logical clock (HLC) timestamp at which it is sent.
+pub fn prepend_timestamp(timestamp: u64, message: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(message.len() + 9);
-    bytes.push(STAMPED);
-    bytes.extend_from_slice(&stamp.to_le_bytes());
+    bytes.push(TIMESTAMP_MARKER);
+    bytes.extend_from_slice(&timestamp.to_le_bytes());
     bytes.extend_from_slice(message);
     bytes
 }
 
-/// Reverses [`stamp`]. A message from an earlier release has no stamp and gets 0.
-pub fn stamped(bytes: &[u8]) -> (u64, &[u8]) {
-    if let Some(rest) = bytes.strip_prefix(&[STAMPED])
-        && let Some((stamp, message)) = rest.split_first_chunk::<8>()
+/// Reverses [`prepend_timestamp`]. A message from an earlier release has no timestamp and gets 0.
+pub fn split_timestamp(bytes: &[u8]) -> (u64, &[u8]) {
+    if let Some(rest) = bytes.strip_prefix(&[TIMESTAMP_MARKER])
+        && let Some((timestamp, message)) = rest.split_first_chunk::<8>()
     {
-        (u64::from_le_bytes(*stamp), message)
+        (u64::from_le_bytes(*timestamp), message)
     } else {
         (0, bytes)
     }
@@ -190,16 +193,16 @@ pub(super) fn decode(
     bytes: &[u8],
 ) -> Result<(GossipRecord, &[u8]), Ignored> {
     if bytes.len() > MEMBER_MESSAGE_BYTES_MAX {
-        return Err(Ignored::Size);
+        return Err(Ignored::BadLength);
     }
 
-    let (version, rest) = bytes.split_first().ok_or(Ignored::Size)?;
+    let (version, rest) = bytes.split_first().ok_or(Ignored::BadLength)?;
     if *version != VERSION {
-        return Err(Ignored::Version);
+        return Err(Ignored::UnknownVersion);
     }
-    let (sender_cluster, rest) = rest.split_first_chunk::<16>().ok_or(Ignored::Size)?;
+    let (sender_cluster, rest) = rest.split_first_chunk::<16>().ok_or(Ignored::BadLength)?;
     if u128::from_le_bytes(*sender_cluster) != cluster.0 {
-        return Err(Ignored::Foreign);
+        return Err(Ignored::WrongCluster);
     }
 
     let Ok((record, packet)) = postcard::take_from_bytes::<GossipRecord>(rest) else {
@@ -213,7 +216,7 @@ pub(super) fn decode(
     }
 
     if packet.len() > SWIM_PACKET_BYTES {
-        return Err(Ignored::Size);
+        return Err(Ignored::BadLength);
     }
     if !packet.is_empty() {
         let Ok((header, _)) = postcard::take_from_bytes::<Header<Id>>(packet) else {
@@ -238,11 +241,11 @@ mod tests {
     use ringfort_base::limits::{RELEASE_BYTES_MAX, SWIM_PACKET_BYTES};
 
     #[test]
-    fn the_longest_record_and_the_longest_packet_are_one_message() {
+    fn the_largest_record_and_the_largest_packet_fit_in_one_message() {
         let reach = Reach {
-            journal: u64::MAX,
-            opened: u64::MAX,
-            group: u64::MAX,
+            journal_id: u64::MAX,
+            group_at_start: u64::MAX,
+            last_group: u64::MAX,
         };
         let news = News {
             serving: Serving::Recovering,
@@ -262,7 +265,7 @@ mod tests {
                 eta_s: Some(u64::MAX),
             },
             durable_positions: Some(DurablePositions {
-                start: u64::MAX,
+                incarnation: u64::MAX,
                 data: Some(reach),
                 control: Some(reach),
             }),
@@ -281,7 +284,7 @@ mod tests {
             alarms: CodeSet::from_iter(CODES),
         };
         let record = GossipRecord {
-            start: u64::MAX,
+            incarnation: u64::MAX,
             seq: u64::MAX,
             goodbye: Some(Goodbye::Stop),
             news,

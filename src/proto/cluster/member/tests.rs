@@ -1,4 +1,5 @@
-//! Whole clusters of memberships in virtual time, under a seed: kills, pauses, restarts, splits.
+//! Simulates whole clusters of failure detectors deterministically in virtual time, with kills,
+//! pauses, restarts and network partitions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,22 +18,25 @@ mod reports;
 
 struct Node {
     cluster: ClusterId,
-    starts: u64,
+    start_count: u64,
     member: Option<Membership>,
-    /// While it is not run: what waits in its sockets.
-    paused: Option<Vec<(NodeId, Vec<u8>)>>,
+    /// While the node is paused, the messages that wait in its sockets.
+    paused_inbox: Option<Vec<(NodeId, Vec<u8>)>>,
 }
 
 struct World {
-    now: u64,
+    now_ms: u64,
+    /// The number of messages sent so far, excluding lost messages.
     sent: u64,
     rng: SplitMix64,
     nodes: BTreeMap<NodeId, Node>,
-    wire: BTreeMap<(u64, u64), (NodeId, NodeId, Vec<u8>)>,
+    /// The sender, receiver and bytes of each message, by arrival time and sequence number.
+    in_flight: BTreeMap<(u64, u64), (NodeId, NodeId, Vec<u8>)>,
     loss_percent: u64,
-    cut: BTreeSet<(NodeId, NodeId)>,
-    /// Who saw whom become something else: (when, observer, observed, what).
-    changes: Vec<(u64, NodeId, NodeId, Status)>,
+    /// The pairs of sender and receiver whose messages are dropped.
+    cut_links: BTreeSet<(NodeId, NodeId)>,
+    /// Every change of a status, as (time, observer, observed node, new status).
+    status_changes: Vec<(u64, NodeId, NodeId, Status)>,
 }
 
 fn statuses_of(member: &Membership) -> Vec<(NodeId, Status)> {
@@ -56,29 +60,29 @@ impl World {
     /// A cluster in which all nodes see each other as up.
     fn formed(nodes: u64, seed: u64) -> Self {
         let mut world = Self::new(nodes, seed);
-        world.until(20_000, Self::all_up);
+        world.run_until(20_000, Self::all_up);
         world
     }
 
     fn empty(seed: u64) -> Self {
         Self {
-            now: 1000,
+            now_ms: 1000,
             sent: 0,
             rng: SplitMix64::seed_from_u64(seed),
             nodes: BTreeMap::new(),
-            wire: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             loss_percent: 0,
-            cut: BTreeSet::new(),
-            changes: Vec::new(),
+            cut_links: BTreeSet::new(),
+            status_changes: Vec::new(),
         }
     }
 
     fn add(&mut self, id: NodeId, cluster: ClusterId) {
         let node = Node {
             cluster,
-            starts: 0,
+            start_count: 0,
             member: None,
-            paused: None,
+            paused_inbox: None,
         };
         self.nodes.insert(id, node);
     }
@@ -86,30 +90,31 @@ impl World {
     fn start(&mut self, id: NodeId) {
         let everyone: Vec<NodeId> = self.nodes.keys().copied().collect();
         let seed = self.rng.next_u64();
-        let now = self.now;
+        let now_ms = self.now_ms;
         let node = self.nodes.get_mut(&id).unwrap();
-        node.starts += 1;
+        node.start_count += 1;
         let setup = Setup {
             cluster: node.cluster,
             node: id,
-            start: node.starts,
+            incarnation: node.start_count,
             seed,
         };
-        let mut member = Membership::new(setup, now);
+        let mut member = Membership::new(setup, now_ms);
         everyone
             .into_iter()
-            .for_each(|other| member.know(other, now));
+            .for_each(|other| member.add_peer(other, now_ms));
         node.member = Some(member);
     }
 
-    fn on(&mut self, id: NodeId, act: impl FnOnce(&mut Membership, u64)) {
-        let now = self.now;
+    /// Runs `action` on a node's detector, records its status changes, and sends its messages.
+    fn with_member(&mut self, id: NodeId, action: impl FnOnce(&mut Membership, u64)) {
+        let now_ms = self.now_ms;
         let member = self.nodes.get_mut(&id).unwrap().member.as_mut().unwrap();
-        let before = statuses_of(member);
-        act(member, now);
-        for ((node, was), (_, seen)) in before.into_iter().zip(member.view()) {
-            if was != seen.status {
-                self.changes.push((now, id, node, seen.status));
+        let statuses_before = statuses_of(member);
+        action(member, now_ms);
+        for ((node, old_status), (_, state)) in statuses_before.into_iter().zip(member.view()) {
+            if old_status != state.status {
+                self.status_changes.push((now_ms, id, node, state.status));
             }
         }
         let mut effects = Vec::new();
@@ -118,30 +123,37 @@ impl World {
         }
         for (to, bytes) in effects {
             assert!(bytes.len() <= MEMBER_MESSAGE_BYTES_MAX);
-            let delay = 1 + self.rng.next_u64() % 20;
-            let lost = self.rng.next_u64() % 100 < self.loss_percent;
-            if !lost && !self.cut.contains(&(id, to)) {
+            let delay_ms = 1 + self.rng.next_u64() % 20;
+            let is_lost = self.rng.next_u64() % 100 < self.loss_percent;
+            if !is_lost && !self.cut_links.contains(&(id, to)) {
                 self.sent += 1;
-                self.wire.insert((now + delay, self.sent), (id, to, bytes));
+                self.in_flight
+                    .insert((now_ms + delay_ms, self.sent), (id, to, bytes));
             }
         }
     }
 
     fn step(&mut self) {
-        let timers = self.nodes.iter().filter(|(_, node)| node.paused.is_none());
-        let timer = timers
+        let running_nodes = self
+            .nodes
+            .iter()
+            .filter(|(_, node)| node.paused_inbox.is_none());
+        let next_timer = running_nodes
             .filter_map(|(id, node)| Some((node.member.as_ref()?.poll_timeout()?, *id)))
             .min()
-            .unwrap_or((self.now + 1000, NodeId(0)));
-        let message = self.wire.first_key_value().map(|((due, _), _)| *due);
-        if message.is_some_and(|due| due <= timer.0) {
-            let ((due, _), (from, to, bytes)) = self.wire.pop_first().unwrap();
-            self.now = self.now.max(due);
+            .unwrap_or((self.now_ms + 1000, NodeId(0)));
+        let next_arrival_ms = self
+            .in_flight
+            .first_key_value()
+            .map(|((due_ms, _), _)| *due_ms);
+        if next_arrival_ms.is_some_and(|due_ms| due_ms <= next_timer.0) {
+            let ((due_ms, _), (from, to, bytes)) = self.in_flight.pop_first().unwrap();
+            self.now_ms = self.now_ms.max(due_ms);
             self.deliver(from, to, bytes);
         } else {
-            self.now = self.now.max(timer.0);
-            if timer.1 != NodeId(0) {
-                self.on(timer.1, Membership::handle_timeout);
+            self.now_ms = self.now_ms.max(next_timer.0);
+            if next_timer.1 != NodeId(0) {
+                self.with_member(next_timer.1, Membership::handle_timeout);
             }
         }
     }
@@ -150,34 +162,34 @@ impl World {
         let Some(node) = self.nodes.get_mut(&to) else {
             return;
         };
-        if let Some(held) = &mut node.paused {
-            held.push((from, bytes));
+        if let Some(buffered_messages) = &mut node.paused_inbox {
+            buffered_messages.push((from, bytes));
         } else if node.member.is_some() {
-            self.on(to, |member, now| {
-                let _ignored: Result<(), Ignored> = member.handle_message(from, &bytes, now);
+            self.with_member(to, |member, now_ms| {
+                let _ignored: Result<(), Ignored> = member.handle_message(from, &bytes, now_ms);
             });
         }
     }
 
     fn run(&mut self, ms: u64) {
-        let end = self.now + ms;
-        while self.now < end {
+        let end = self.now_ms + ms;
+        while self.now_ms < end {
             self.step();
         }
     }
 
-    /// Runs until it is so; says how long that took.
-    fn until(&mut self, at_most_ms: u64, so: impl Fn(&Self) -> bool) -> u64 {
-        let began = self.now;
-        while !so(self) {
+    /// Runs until `condition` holds, and returns the elapsed milliseconds.
+    fn run_until(&mut self, at_most_ms: u64, condition: impl Fn(&Self) -> bool) -> u64 {
+        let started_ms = self.now_ms;
+        while !condition(self) {
             assert!(
-                self.now < began + at_most_ms,
+                self.now_ms < started_ms + at_most_ms,
                 "it is not so after {at_most_ms} ms: {:?}",
                 self.statuses()
             );
             self.step();
         }
-        self.now - began
+        self.now_ms - started_ms
     }
 
     fn kill(&mut self, id: NodeId) {
@@ -185,14 +197,20 @@ impl World {
     }
 
     fn pause(&mut self, id: NodeId) {
-        self.nodes.get_mut(&id).unwrap().paused = Some(Vec::new());
+        self.nodes.get_mut(&id).unwrap().paused_inbox = Some(Vec::new());
     }
 
-    fn thaw(&mut self, id: NodeId) {
-        let held = self.nodes.get_mut(&id).unwrap().paused.take().unwrap();
-        // Timers first: the order that is worse.
-        self.on(id, Membership::handle_timeout);
-        for (from, bytes) in held {
+    fn resume(&mut self, id: NodeId) {
+        let buffered_messages = self
+            .nodes
+            .get_mut(&id)
+            .unwrap()
+            .paused_inbox
+            .take()
+            .unwrap();
+        // Run the timers before the buffered messages, because that order risks false suspicions.
+        self.with_member(id, Membership::handle_timeout);
+        for (from, bytes) in buffered_messages {
             self.deliver(from, id, bytes);
         }
     }
@@ -202,16 +220,16 @@ impl World {
     }
 
     fn has_seen_a_death(&self) -> bool {
-        self.changes
+        self.status_changes
             .iter()
             .any(|(_, _, _, status)| *status == Status::Down)
     }
 
-    fn status(&self, of: u64, at: u64) -> Option<Status> {
-        self.nodes[&NodeId(at)]
+    fn status(&self, subject: u64, observer: u64) -> Option<Status> {
+        self.nodes[&NodeId(observer)]
             .member
             .as_ref()?
-            .seen(NodeId(of))
+            .peer_state(NodeId(subject))
             .map(|seen| seen.status)
     }
 
@@ -232,11 +250,11 @@ impl World {
         })
     }
 
-    /// Everybody alive sees it so.
-    fn all_see(&self, of: u64, status: Status) -> bool {
-        let others = self.nodes.keys().filter(|id| **id != NodeId(of));
+    /// Whether every other running node sees `subject` with this status.
+    fn all_see(&self, subject: u64, status: Status) -> bool {
+        let others = self.nodes.keys().filter(|id| **id != NodeId(subject));
         others
-            .filter_map(|id| self.status(of, id.0))
+            .filter_map(|id| self.status(subject, id.0))
             .all(|seen| seen == status)
     }
 }
@@ -244,14 +262,14 @@ impl World {
 #[test]
 fn an_unsupported_release_is_shut_out_until_it_restarts_with_a_newer_one() {
     let mut world = World::new(3, 1);
-    world.until(10_000, World::all_up);
+    world.run_until(10_000, World::all_up);
 
-    let runs = |release: &str| News {
+    let report_with_release = |release: &str| News {
         release: release.to_owned(),
         ..News::default()
     };
-    world.on(NodeId(3), |member, now| {
-        member.set_report(runs("0.0.1"), now)
+    world.with_member(NodeId(3), |member, now_ms| {
+        member.set_report(report_with_release("0.0.1"), now_ms)
     });
     world.run(60_000);
     assert!(world.all_see(3, Status::Down));
@@ -261,10 +279,10 @@ fn an_unsupported_release_is_shut_out_until_it_restarts_with_a_newer_one() {
     );
 
     world.start(NodeId(3));
-    world.on(NodeId(3), |member, now| {
-        member.set_report(runs("0.6.0"), now)
+    world.with_member(NodeId(3), |member, now_ms| {
+        member.set_report(report_with_release("0.6.0"), now_ms)
     });
-    world.until(30_000, World::all_up);
+    world.run_until(30_000, World::all_up);
 }
 
 fn percentile(samples: &mut [u64], percent: usize) -> u64 {
@@ -272,174 +290,183 @@ fn percentile(samples: &mut [u64], percent: usize) -> u64 {
     samples[(samples.len() * percent / 100).min(samples.len() - 1)]
 }
 
-/// How long each observer took to know of each death.
-fn kills(nodes: u64, kills: u64, loss_percent: u64) -> Vec<u64> {
+/// Kills a random node `kill_count` times, and returns how long each observer took to detect each
+/// death.
+fn detection_times_ms(nodes: u64, kill_count: u64, loss_percent: u64) -> Vec<u64> {
     let mut world = World::new(nodes, nodes * 1000 + loss_percent);
     world.loss_percent = loss_percent;
-    world.until(20_000, World::all_up);
-    let mut took = Vec::new();
-    for _ in 0..kills {
-        let pause = world.rng.next_u64() % 1500;
-        world.run(pause);
+    world.run_until(20_000, World::all_up);
+    let mut durations_ms = Vec::new();
+    for _ in 0..kill_count {
+        let wait_ms = world.rng.next_u64() % 1500;
+        world.run(wait_ms);
         let victim = world.rng.next_u64() % nodes + 1;
         world.kill(NodeId(victim));
-        world.changes.clear();
-        let killed = world.now;
-        world.until(60_000, |world| world.all_see(victim, Status::Down));
+        world.status_changes.clear();
+        let killed_ms = world.now_ms;
+        world.run_until(60_000, |world| world.all_see(victim, Status::Down));
         for observer in (1..=nodes).filter(|id| *id != victim) {
-            let seen = |(_, by, of, status): &&(u64, NodeId, NodeId, Status)| {
-                (*by, *of, *status) == (NodeId(observer), NodeId(victim), Status::Down)
+            let is_detection = |(_, seen_by, subject, status): &&(u64, NodeId, NodeId, Status)| {
+                (*seen_by, *subject, *status) == (NodeId(observer), NodeId(victim), Status::Down)
             };
-            took.push(world.changes.iter().rfind(seen).unwrap().0 - killed);
-            assert_eq!(world.member(observer).score(), 0);
+            durations_ms
+                .push(world.status_changes.iter().rfind(is_detection).unwrap().0 - killed_ms);
+            assert_eq!(world.member(observer).health_score(), 0);
         }
         world.start(NodeId(victim));
-        world.until(60_000, World::all_up);
+        world.run_until(60_000, World::all_up);
     }
-    took
+    durations_ms
 }
 
 #[test]
-fn a_death_is_known_to_everybody_within_six_seconds() {
-    for (nodes, loss) in [(3, 0), (5, 0), (3, 2), (5, 2)] {
-        let mut took = kills(nodes, rounds(100, 1000), loss);
-        let [p50, p99, max] = [50, 99, 100].map(|percent| percentile(&mut took, percent));
+fn all_nodes_detect_a_death_within_six_seconds() {
+    for (nodes, loss_percent) in [(3, 0), (5, 0), (3, 2), (5, 2)] {
+        let mut durations_ms = detection_times_ms(nodes, rounds(100, 1000), loss_percent);
+        let [p50, p99, max] = [50, 99, 100].map(|percent| percentile(&mut durations_ms, percent));
         println!(
-            "{nodes} nodes, {loss} % lost: a death is known after {p50} ms (p50), {p99} ms (p99), {max} ms at most"
+            "{nodes} nodes, {loss_percent} % lost: a death is known after {p50} ms (p50), {p99} ms (p99), {max} ms at most"
         );
         assert!(p99 <= 6000, "{nodes} nodes: p99 {p99} ms");
     }
 }
 
 #[test]
-fn nobody_is_falsely_called_dead_over_a_lossy_network() {
+fn no_node_is_falsely_declared_dead_on_a_lossy_network() {
     let mut world = World::new(5, 3);
     world.loss_percent = 5;
-    world.until(20_000, World::all_up);
-    world.changes.clear();
+    world.run_until(20_000, World::all_up);
+    world.status_changes.clear();
     world.run(1_800_000);
-    assert!(!world.has_seen_a_death(), "{:?}", world.changes);
+    assert!(!world.has_seen_a_death(), "{:?}", world.status_changes);
 }
 
 #[test]
-fn who_was_not_run_accuses_nobody() {
+fn a_paused_node_suspects_no_peer_when_it_resumes() {
     for seed in 0..40 {
         let mut world = World::formed(5, seed);
-        let pause = 600 + world.rng.next_u64() % 12_000;
+        let pause_ms = 600 + world.rng.next_u64() % 12_000;
         world.pause(NodeId(2));
-        world.run(pause);
-        world.changes.clear();
-        world.thaw(NodeId(2));
-        let score = world.member(2).score();
+        world.run(pause_ms);
+        world.status_changes.clear();
+        world.resume(NodeId(2));
+        let score = world.member(2).health_score();
         assert!(score > 0);
         assert!(score <= HEALTH_SCORE_MAX);
-        world.until(15_000, World::all_up);
+        world.run_until(15_000, World::all_up);
         world.run(20_000);
-        let accused = world
-            .changes
+        let false_suspicions = world
+            .status_changes
             .iter()
-            .filter(|(_, _, of, status)| *of != NodeId(2) && *status != Status::Up);
+            .filter(|(_, _, subject, status)| *subject != NodeId(2) && *status != Status::Up);
         assert_eq!(
-            accused.collect::<Vec<_>>(),
+            false_suspicions.collect::<Vec<_>>(),
             Vec::<&(u64, NodeId, NodeId, Status)>::new(),
             "seed {seed}"
         );
         world.run(30_000);
-        assert_eq!(world.member(2).score(), 0, "health comes back");
+        assert_eq!(world.member(2).health_score(), 0, "health comes back");
     }
 }
 
 #[test]
-fn a_suspicion_from_before_a_pause_is_no_verdict_after_it() {
+fn a_suspect_is_not_declared_dead_because_its_observer_was_paused() {
     for seed in 0..20 {
         let mut world = World::formed(3, seed);
         world.pause(NodeId(3));
-        world.until(5000, |world| world.status(3, 2) == Some(Status::Suspect));
+        world.run_until(5000, |world| world.status(3, 2) == Some(Status::Suspect));
         world.run(1500);
-        // Now the observer is not run, and the suspect objects meanwhile.
+        // The suspect refutes the suspicion while the observer is paused.
         world.pause(NodeId(2));
-        world.thaw(NodeId(3));
+        world.resume(NodeId(3));
         world.run(2500);
-        world.changes.clear();
-        world.thaw(NodeId(2));
-        world.until(10_000, World::all_up);
-        let called = world.changes.iter().find(|(_, by, of, status)| {
-            (*by, *of, *status) == (NodeId(2), NodeId(3), Status::Down)
-        });
-        assert_eq!(called, None, "seed {seed}");
+        world.status_changes.clear();
+        world.resume(NodeId(2));
+        world.run_until(10_000, World::all_up);
+        let declared_dead = world
+            .status_changes
+            .iter()
+            .find(|(_, observer, subject, status)| {
+                (*observer, *subject, *status) == (NodeId(2), NodeId(3), Status::Down)
+            });
+        assert_eq!(declared_dead, None, "seed {seed}");
     }
 }
 
 #[test]
-fn in_bad_health_a_node_asks_less_and_gives_more_time() {
+fn an_unhealthy_node_probes_less_often_and_waits_longer_for_a_suspect() {
     let mut world = World::formed(2, 81);
     let mut sent = [0; 2];
-    for (bad, sent) in [false, true].into_iter().zip(&mut sent) {
-        let before = world.sent;
+    for (is_unhealthy, sent) in [false, true].into_iter().zip(&mut sent) {
+        let sent_before = world.sent;
         for _ in 0..60 {
             world.run(1000);
-            if bad {
-                world.on(NodeId(1), |member, now| member.health(1000, now));
+            if is_unhealthy {
+                world.with_member(NodeId(1), |member, now_ms| member.record_lag(1000, now_ms));
             }
         }
-        *sent = world.sent - before;
+        *sent = world.sent - sent_before;
     }
-    let [good, bad] = sent;
+    let [healthy_count, unhealthy_count] = sent;
     assert!(
-        bad * 3 < good * 2,
-        "{good} messages in good health, {bad} in bad"
+        unhealthy_count * 3 < healthy_count * 2,
+        "{healthy_count} messages in good health, {unhealthy_count} in bad"
     );
-    assert_eq!(world.member(1).score(), HEALTH_SCORE_MAX);
+    assert_eq!(world.member(1).health_score(), HEALTH_SCORE_MAX);
     world.kill(NodeId(2));
-    let killed = world.now;
+    let killed_ms = world.now_ms;
     while world.status(2, 1) != Some(Status::Down) {
         world.run(1000);
-        world.on(NodeId(1), |member, now| member.health(1000, now));
-        assert!(world.now < killed + 60_000);
+        world.with_member(NodeId(1), |member, now_ms| member.record_lag(1000, now_ms));
+        assert!(world.now_ms < killed_ms + 60_000);
     }
     assert!(
-        world.now - killed > 24_000,
+        world.now_ms - killed_ms > 24_000,
         "after {} ms",
-        world.now - killed
+        world.now_ms - killed_ms
     );
 }
 
 #[test]
-fn a_short_pause_is_slow_and_not_dead() {
+fn a_briefly_paused_node_is_not_declared_dead() {
     let mut world = World::formed(3, 9);
     for _ in 0..50 {
         world.pause(NodeId(3));
-        let pause = 200 + world.rng.next_u64() % 2500;
-        world.run(pause);
-        world.thaw(NodeId(3));
+        let pause_ms = 200 + world.rng.next_u64() % 2500;
+        world.run(pause_ms);
+        world.resume(NodeId(3));
         world.run(6000);
     }
-    assert!(!world.has_seen_a_death(), "{:?}", world.changes);
+    assert!(!world.has_seen_a_death(), "{:?}", world.status_changes);
 }
 
 #[test]
 fn a_restarted_node_is_up_within_seconds_with_or_without_a_goodbye() {
     let mut world = World::formed(5, 11);
     for round in 0..40 {
-        let restart = NodeId(round % 5 + 1);
-        let in_order = round % 2 == 0;
-        world.changes.clear();
-        if in_order {
-            world.on(restart, |member, now| member.leave(Goodbye::Restart, now));
-            world.until(200, |world| world.all_see(restart.0, Status::Leaving));
+        let restarting_node = NodeId(round % 5 + 1);
+        let is_graceful = round % 2 == 0;
+        world.status_changes.clear();
+        if is_graceful {
+            world.with_member(restarting_node, |member, now_ms| {
+                member.leave(Goodbye::Restart, now_ms)
+            });
+            world.run_until(200, |world| {
+                world.all_see(restarting_node.0, Status::Leaving)
+            });
         }
-        world.kill(restart);
+        world.kill(restarting_node);
         world.run(700);
-        world.start(restart);
-        let took = world.until(5000, World::all_up);
-        let called_dead = world
-            .changes
+        world.start(restarting_node);
+        let took_ms = world.run_until(5000, World::all_up);
+        let was_declared_dead = world
+            .status_changes
             .iter()
-            .any(|change| change.2 == restart && change.3 == Status::Down);
+            .any(|change| change.2 == restarting_node && change.3 == Status::Down);
         assert!(
-            !called_dead,
-            "round {round} took {took} ms: {:?}",
-            world.changes
+            !was_declared_dead,
+            "round {round} took {took_ms} ms: {:?}",
+            world.status_changes
         );
         world.run(5000);
         assert!(world.all_up());
@@ -449,27 +476,31 @@ fn a_restarted_node_is_up_within_seconds_with_or_without_a_goodbye() {
 #[test]
 fn a_goodbye_is_distinguished_from_a_failure() {
     let mut world = World::formed(3, 5);
-    let reason = |world: &World| world.member(1).seen(NodeId(3)).unwrap().reason;
-    world.on(NodeId(3), |member, now| member.leave(Goodbye::Stop, now));
+    let reason = |world: &World| world.member(1).peer_state(NodeId(3)).unwrap().reason;
+    world.with_member(NodeId(3), |member, now_ms| {
+        member.leave(Goodbye::Stop, now_ms)
+    });
     world.kill(NodeId(3));
-    world.until(1000, |world| world.all_see(3, Status::Gone));
+    world.run_until(1000, |world| world.all_see(3, Status::Gone));
     assert_eq!(reason(&world), Reason::Stopped);
     world.run(120_000);
     assert!(world.all_see(3, Status::Gone));
     world.start(NodeId(3));
-    world.until(15_000, World::all_up);
-    // Who restarts and does not come back has failed after all.
-    world.on(NodeId(3), |member, now| member.leave(Goodbye::Restart, now));
+    world.run_until(15_000, World::all_up);
+    // A node that announces a restart and does not come back is eventually declared dead.
+    world.with_member(NodeId(3), |member, now_ms| {
+        member.leave(Goodbye::Restart, now_ms)
+    });
     world.kill(NodeId(3));
-    world.until(1000, |world| world.all_see(3, Status::Leaving));
-    let took = world.until(70_000, |world| world.all_see(3, Status::Down));
-    assert!(took >= 50_000, "{took}");
-    assert!(reason(&world) == Reason::RestartedNot, "{took}");
+    world.run_until(1000, |world| world.all_see(3, Status::Leaving));
+    let took_ms = world.run_until(70_000, |world| world.all_see(3, Status::Down));
+    assert!(took_ms >= 50_000, "{took_ms}");
+    assert!(reason(&world) == Reason::RestartTimedOut, "{took_ms}");
     world.start(NodeId(3));
-    world.until(15_000, World::all_up);
+    world.run_until(15_000, World::all_up);
     world.kill(NodeId(3));
-    world.until(10_000, |world| world.all_see(3, Status::Suspect));
-    world.until(10_000, |world| world.all_see(3, Status::Down));
+    world.run_until(10_000, |world| world.all_see(3, Status::Suspect));
+    world.run_until(10_000, |world| world.all_see(3, Status::Down));
     assert_eq!(reason(&world), Reason::NoAnswer);
     assert!(reason(&world).describe().contains("gave no answer"));
 }
@@ -477,72 +508,74 @@ fn a_goodbye_is_distinguished_from_a_failure() {
 #[test]
 fn a_goodbye_arrives_although_the_first_one_was_lost() {
     let mut world = World::formed(3, 91);
-    world.cut = [(NodeId(3), NodeId(1))].into();
-    world.on(NodeId(3), |member, now| member.leave(Goodbye::Stop, now));
-    world.cut.clear();
-    world.until(500, |world| world.all_see(3, Status::Gone));
-    // It does nothing else any more, whatever it hears.
+    world.cut_links = [(NodeId(3), NodeId(1))].into();
+    world.with_member(NodeId(3), |member, now_ms| {
+        member.leave(Goodbye::Stop, now_ms)
+    });
+    world.cut_links.clear();
+    world.run_until(500, |world| world.all_see(3, Status::Gone));
+    // After its goodbye the node never rejoins, whatever messages it receives.
     world.run(10_000);
     assert!(world.all_see(3, Status::Gone));
 }
 
 #[test]
-fn a_split_is_seen_and_heals() {
+fn a_network_partition_is_detected_and_heals() {
     let mut world = World::formed(5, 21);
     for round in 0..10_u64 {
-        let here = |id: u64| id <= 2 + round % 2;
+        let is_on_first_side = |id: u64| id <= 2 + round % 2;
         for a in 1..=5 {
-            for b in (1..=5).filter(|b| here(a) != here(*b)) {
-                world.cut.insert((NodeId(a), NodeId(b)));
+            for b in (1..=5).filter(|b| is_on_first_side(a) != is_on_first_side(*b)) {
+                world.cut_links.insert((NodeId(a), NodeId(b)));
             }
         }
-        world.until(20_000, |world| {
+        world.run_until(20_000, |world| {
             world.status(5, 1) == Some(Status::Down) && world.status(1, 5) == Some(Status::Down)
         });
         world.run(60_000);
-        world.cut.clear();
-        let took = world.until(20_000, World::all_up);
-        println!("healed within {took} ms");
+        world.cut_links.clear();
+        let took_ms = world.run_until(20_000, World::all_up);
+        println!("healed within {took_ms} ms");
         world.run(10_000);
         assert!(world.all_up());
     }
 }
 
 #[test]
-fn who_lost_all_members_finds_them_again() {
+fn an_isolated_node_finds_its_peers_again() {
     let mut world = World::formed(4, 31);
     for other in 2..=4 {
-        world.cut.insert((NodeId(1), NodeId(other)));
-        world.cut.insert((NodeId(other), NodeId(1)));
+        world.cut_links.insert((NodeId(1), NodeId(other)));
+        world.cut_links.insert((NodeId(other), NodeId(1)));
     }
-    world.until(20_000, |world| {
+    world.run_until(20_000, |world| {
         (2..=4).all(|other| world.status(other, 1) == Some(Status::Down))
     });
-    // A night: it knocks all the time, and not too often.
-    let before = world.sent;
-    let began = world.now;
-    world.cut.retain(|(from, _)| *from != NodeId(1));
+    // For ten minutes node 1 can send but not receive, and keeps announcing itself.
+    let sent_before = world.sent;
+    let started_ms = world.now_ms;
+    world.cut_links.retain(|(from, _)| *from != NodeId(1));
     world.nodes.get_mut(&NodeId(1)).unwrap().cluster = ClusterId(1);
     world.run(600_000);
-    assert!(world.now - began >= 600_000);
-    assert!(world.sent > before);
-    world.cut.clear();
-    world.until(15_000, World::all_up);
-    // A connection that stands again is a reason to knock at once.
-    world.cut = (2..=4)
+    assert!(world.now_ms - started_ms >= 600_000);
+    assert!(world.sent > sent_before);
+    world.cut_links.clear();
+    world.run_until(15_000, World::all_up);
+    // A restored connection triggers an announcement at once.
+    world.cut_links = (2..=4)
         .flat_map(|other| [(NodeId(1), NodeId(other)), (NodeId(other), NodeId(1))])
         .collect();
-    world.until(20_000, |world| {
+    world.run_until(20_000, |world| {
         (2..=4).all(|other| world.status(other, 1) == Some(Status::Down))
     });
     world.run(60_000);
-    world.cut.clear();
+    world.cut_links.clear();
     for other in 2..=4 {
-        world.on(NodeId(1), |member, now| {
-            member.link(NodeId(other), Link::Good, now)
+        world.with_member(NodeId(1), |member, now_ms| {
+            member.set_link(NodeId(other), Link::Good, now_ms)
         });
     }
-    world.until(3000, World::all_up);
+    world.run_until(3000, World::all_up);
 }
 
 #[test]
@@ -550,16 +583,16 @@ fn a_node_that_keeps_sending_does_not_stay_suspect() {
     for seed in 0..60 {
         let mut world = World::formed(3, seed);
         let others = [NodeId(2), NodeId(3)];
-        world.cut = others
+        world.cut_links = others
             .iter()
             .flat_map(|other| [(NodeId(1), *other), (*other, NodeId(1))])
             .collect();
-        // Up to a moment after the first of them is called dead: the protocol forgets the time of
-        // the other.
+        // Some cuts end just after the first peer is declared dead. `foca` has then dropped the
+        // timer of its suspicion of the second peer.
         let cut_ms = 1_000 + world.rng.next_u64() % 9_000;
         world.run(cut_ms);
-        world.cut.clear();
-        world.until(20_000, World::all_up);
+        world.cut_links.clear();
+        world.run_until(20_000, World::all_up);
     }
 }
 
@@ -576,8 +609,12 @@ fn two_full_clusters_do_not_merge() {
         .flat_map(|a| (1..=6).map(move |b| (a, b)))
         .filter(|(a, b)| a != b)
     {
-        let same = (a <= 3) == (b <= 3);
-        assert_eq!(world.status(a, b) == Some(Status::Up), same, "{a} at {b}");
+        let is_same_cluster = (a <= 3) == (b <= 3);
+        assert_eq!(
+            world.status(a, b) == Some(Status::Up),
+            is_same_cluster,
+            "{a} at {b}"
+        );
     }
 }
 
@@ -586,104 +623,111 @@ fn a_message_is_checked_before_anything_is_handled() {
     let mut world = World::formed(3, 51);
     let message = loop {
         world.step();
-        if let Some((_, (from, to, bytes))) = world.wire.first_key_value() {
+        if let Some((_, (from, to, bytes))) = world.in_flight.first_key_value() {
             break (*from, *to, bytes.clone());
         }
     };
     let (from, to, bytes) = message;
-    let other = (1..=3)
+    let third_node = (1..=3)
         .map(NodeId)
         .find(|id| *id != from && *id != to)
         .unwrap();
     let member = world.nodes.get_mut(&to).unwrap().member.as_mut().unwrap();
-    let now = world.now;
-    let before: Vec<_> = member
+    let now_ms = world.now_ms;
+    let view_before: Vec<_> = member
         .view()
         .map(|(node, seen)| (node, seen.clone()))
         .collect();
-    assert_eq!(member.handle_message(to, &bytes, now), Err(Ignored::Twin));
     assert_eq!(
-        member.handle_message(NodeId(9), &bytes, now),
-        Err(Ignored::Stranger)
+        member.handle_message(to, &bytes, now_ms),
+        Err(Ignored::DuplicateNodeId)
     );
     assert_eq!(
-        member.handle_message(other, &bytes, now),
+        member.handle_message(NodeId(9), &bytes, now_ms),
+        Err(Ignored::UnknownSender)
+    );
+    assert_eq!(
+        member.handle_message(third_node, &bytes, now_ms),
         Err(Ignored::Impostor)
     );
-    let mut foreign = bytes.clone();
-    foreign[1] ^= 1;
+    let mut wrong_cluster_bytes = bytes.clone();
+    wrong_cluster_bytes[1] ^= 1;
     assert_eq!(
-        member.handle_message(from, &foreign, now),
-        Err(Ignored::Foreign)
+        member.handle_message(from, &wrong_cluster_bytes, now_ms),
+        Err(Ignored::WrongCluster)
     );
     assert_eq!(
-        member.handle_message(from, &[&[bytes[0] + 1][..], &bytes[1..]].concat(), now),
-        Err(Ignored::Version)
+        member.handle_message(from, &[&[bytes[0] + 1][..], &bytes[1..]].concat(), now_ms),
+        Err(Ignored::UnknownVersion)
     );
     assert_eq!(
-        member.handle_message(from, &bytes[..10], now),
-        Err(Ignored::Size)
+        member.handle_message(from, &bytes[..10], now_ms),
+        Err(Ignored::BadLength)
     );
     assert_eq!(
-        member.handle_message(from, &bytes[..18], now),
+        member.handle_message(from, &bytes[..18], now_ms),
         Err(Ignored::Malformed)
     );
     assert_eq!(
-        member.handle_message(from, &vec![1; MEMBER_MESSAGE_BYTES_MAX + 1], now),
-        Err(Ignored::Size)
+        member.handle_message(from, &vec![1; MEMBER_MESSAGE_BYTES_MAX + 1], now_ms),
+        Err(Ignored::BadLength)
     );
-    let after: Vec<_> = member
+    let view_after: Vec<_> = member
         .view()
         .map(|(node, seen)| (node, seen.clone()))
         .collect();
-    assert_eq!((after, member.poll_effect()), (before, None));
-    // Any bytes behind a good head do no more harm than none.
+    assert_eq!((view_after, member.poll_effect()), (view_before, None));
+    // Random corruption after a valid version and cluster id must not cause a panic.
     for _ in 0..20_000 {
-        let mut bad = bytes.clone();
+        let mut corrupted = bytes.clone();
         for _ in 0..=world.rng.next_u64() % 4 {
-            let at = 17 + usize::try_from(world.rng.next_u64()).unwrap() % (bad.len() - 17);
-            bad[at] = world.rng.next_u64().to_le_bytes()[0];
+            let index =
+                17 + usize::try_from(world.rng.next_u64()).unwrap() % (corrupted.len() - 17);
+            corrupted[index] = world.rng.next_u64().to_le_bytes()[0];
         }
         let member = world.nodes.get_mut(&to).unwrap().member.as_mut().unwrap();
-        let _ignored: Result<(), Ignored> = member.handle_message(from, &bad, now);
+        let _ignored: Result<(), Ignored> = member.handle_message(from, &corrupted, now_ms);
         while member.poll_effect().is_some() {}
-        member.handle_timeout(now);
+        member.handle_timeout(now_ms);
     }
 }
 
 #[test]
-fn who_was_removed_is_not_seen_or_asked_any_more() {
+fn a_removed_node_leaves_the_view_and_gets_no_messages() {
     let mut world = World::formed(4, 71);
     for other in 1..=3 {
-        world.on(NodeId(other), |member, now| member.forget(NodeId(4), now));
+        world.with_member(NodeId(other), |member, now_ms| {
+            member.remove_peer(NodeId(4), now_ms)
+        });
     }
-    world.wire.clear();
+    world.in_flight.clear();
     for _ in 0..5000 {
         world.step();
         assert!(
             world
-                .wire
+                .in_flight
                 .values()
                 .all(|(from, to, _)| *to != NodeId(4) || *from == NodeId(4))
         );
     }
-    assert!((1..=3).all(|at| world.status(4, at).is_none()));
-    let rest = (1..=3)
+    assert!((1..=3).all(|observer| world.status(4, observer).is_none()));
+    let remaining_pairs = (1..=3)
         .flat_map(|a| (1..=3).map(move |b| (a, b)))
         .filter(|(a, b)| a != b);
     assert!(
-        rest.into_iter()
+        remaining_pairs
+            .into_iter()
             .all(|(a, b)| world.status(a, b) == Some(Status::Up))
     );
 }
 
 #[test]
-fn the_same_seed_is_the_same_history() {
+fn the_same_seed_gives_the_same_history() {
     let history = |seed| {
         let mut world = World::new(4, seed);
         world.loss_percent = 10;
         world.run(60_000);
-        (world.sent, world.changes)
+        (world.sent, world.status_changes)
     };
     assert_eq!(history(1), history(1));
     assert_ne!(history(1).0, history(2).0);
@@ -691,7 +735,7 @@ fn the_same_seed_is_the_same_history() {
 
 #[test]
 fn gossip_pauses_without_updates_and_resumes_with_the_next_one() {
-    let paused = |world: &World| {
+    let paused_gossip_count = |world: &World| {
         world
             .nodes
             .values()
@@ -699,10 +743,10 @@ fn gossip_pauses_without_updates_and_resumes_with_the_next_one() {
             .count()
     };
     let mut world = World::formed(3, 1);
-    world.until(20_000, |world| paused(world) == 3);
+    world.run_until(20_000, |world| paused_gossip_count(world) == 3);
     world.kill(NodeId(3));
-    world.until(3_000, |world| paused(world) == 0);
-    world.until(20_000, |world| {
-        world.all_see(3, Status::Down) && paused(world) == 2
+    world.run_until(3_000, |world| paused_gossip_count(world) == 0);
+    world.run_until(20_000, |world| {
+        world.all_see(3, Status::Down) && paused_gossip_count(world) == 2
     });
 }

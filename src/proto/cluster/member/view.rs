@@ -1,5 +1,5 @@
-//! The view of a peer records whether it is alive, since when and why. It also records whether the
-//! peer is reachable and whether it serves.
+//! This node's view of one peer: whether the peer is alive, since when and why, whether it is
+//! reachable, and whether it serves clients.
 
 use std::time::Duration;
 
@@ -10,10 +10,11 @@ use crate::cluster::member::message::{Goodbye, GossipRecord, News};
 use ringfort_base::limits::{GONE_AFTER, RECENT_CONTACT, SILENCE_SUSPECT_AFTER};
 use ringfort_base::time::millis;
 
-/// A node that has sent a message since it was marked down counts as sending for this long. It
-/// announces itself less and less often to peers from which it receives nothing.
+/// A peer that has sent a message since it was marked down counts as still sending for this long.
+/// The timeout is long because a node that receives no replies backs off its announcements.
 const DOWN_BUT_SENDING_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a node that announced a restart is not marked down. A start replays the journal first.
+/// How long a node that announced a restart may be away before it is marked down. The node must
+/// replay its journal before it responds again.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,37 +24,39 @@ pub enum Status {
     Suspect,
     /// The peer failed, or no message from it has ever arrived.
     Down,
-    /// The peer sent a goodbye, and is still shutting down or is expected back.
+    /// The peer announced an orderly exit, and is still shutting down or is expected back.
     Leaving,
     /// The peer stopped in an orderly way.
     Gone,
 }
 
+/// Why a peer has its [`Status`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reason {
-    Answers,
-    /// One probe, by any node, got no answer.
-    OneProbe,
+    Responsive,
+    /// The peer missed one probe from some node.
+    MissedProbe,
     /// The suspicion was not refuted.
     NoAnswer,
     /// No message from the peer has ever reached this node.
     NoContact,
-    Restarts,
-    /// It announced a restart and did not come back.
-    RestartedNot,
-    Stops,
-    /// It announced a stop, and stopped.
+    RestartAnnounced,
+    /// The peer announced a restart and did not come back.
+    RestartTimedOut,
+    StopAnnounced,
+    /// The peer announced a stop, and has stopped.
     Stopped,
-    /// It reports a release that cannot follow this cluster's control state.
+    /// The peer runs a release that is too old to apply this cluster's control state.
     Unsupported,
 }
 
+/// The state of the connection to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Link {
     #[default]
     Unknown,
     Good,
-    /// There is no connection, or the peer does not take what is sent.
+    /// There is no connection, or the peer does not read what is sent to it.
     Broken,
 }
 
@@ -70,22 +73,22 @@ pub struct PeerState {
     /// When that report arrived, on the observer's steady clock. A repeated report does not update
     /// it.
     pub reported_ms: Option<u64>,
-    /// `foca` counts it as a member that is not down.
-    active: bool,
+    /// Whether `foca` counts the peer as a member that is not down.
+    is_active: bool,
 }
 
 /// Why a node cannot be considered gone for good.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MayReturn {
     IsUp,
-    /// It has just announced a restart or a stop.
-    Restarts,
-    /// It was up recently.
-    WasThere {
+    /// The node has just announced a restart or a stop.
+    IsLeaving,
+    /// The node was up recently.
+    WasUpRecently {
         ago_ms: u64,
     },
-    /// The observer has no report from the node, but has not watched for long.
-    TooEarly {
+    /// The observer has no report from the node, but has not been observing it for long.
+    ObservedTooBriefly {
         watched_ms: u64,
     },
 }
@@ -93,22 +96,23 @@ pub enum MayReturn {
 /// The inputs from which the view of one node is derived.
 pub(super) struct ViewInputs<'a> {
     pub(super) swim_state: Option<(Id, State)>,
+    /// The peer's newest record, and when it arrived.
     pub(super) record: Option<(&'a GossipRecord, u64)>,
     pub(super) link: Link,
     pub(super) now_ms: u64,
 }
 
 impl Reason {
-    /// A phrase to follow the node's name.
+    /// Returns a phrase that follows the node's name in a message.
     pub fn describe(self) -> &'static str {
         match self {
-            Self::Answers => "answers",
-            Self::OneProbe => "did not answer one probe, neither directly nor through others",
+            Self::Responsive => "answers",
+            Self::MissedProbe => "did not answer one probe, neither directly nor through others",
             Self::NoAnswer => "gave no answer",
             Self::NoContact => "has had no contact with this node since its start",
-            Self::Restarts => "announced a restart",
-            Self::RestartedNot => "announced a restart and has not come back",
-            Self::Stops => "announced a stop",
+            Self::RestartAnnounced => "announced a restart",
+            Self::RestartTimedOut => "announced a restart and has not come back",
+            Self::StopAnnounced => "announced a stop",
             Self::Stopped => "announced a stop, and has stopped",
             Self::Unsupported => "runs a release that is too old for this cluster",
         }
@@ -127,7 +131,7 @@ impl PeerState {
             link,
             news: None,
             reported_ms: None,
-            active: false,
+            is_active: false,
         }
     }
 
@@ -137,8 +141,8 @@ impl PeerState {
             && now_ms.saturating_sub(self.since_ms) < millis(SILENCE_SUSPECT_AFTER)
     }
 
-    /// Whether the peer's own messages still arrive. A machine that is gone has sent none since it
-    /// was suspected.
+    /// Whether the peer's own messages still arrive, even if it is marked down. A machine that has
+    /// really failed has sent nothing since it was suspected.
     pub fn is_sending(&self, now_ms: u64) -> bool {
         let Some(reported_ms) = self.reported_ms else {
             return false;
@@ -155,12 +159,12 @@ impl PeerState {
         let ago_ms = now_ms.saturating_sub(last_ms);
         match self.status {
             Status::Up | Status::Suspect => Some(MayReturn::IsUp),
-            Status::Leaving => Some(MayReturn::Restarts),
+            Status::Leaving => Some(MayReturn::IsLeaving),
             Status::Down | Status::Gone if ago_ms >= millis(GONE_AFTER) => None,
             Status::Down | Status::Gone if self.reported_ms.is_none() => {
-                Some(MayReturn::TooEarly { watched_ms: ago_ms })
+                Some(MayReturn::ObservedTooBriefly { watched_ms: ago_ms })
             }
-            Status::Down | Status::Gone => Some(MayReturn::WasThere { ago_ms }),
+            Status::Down | Status::Gone => Some(MayReturn::WasUpRecently { ago_ms }),
         }
     }
 
@@ -173,23 +177,24 @@ impl PeerState {
         )
     }
 
-    /// An active peer needs no announcements.
+    /// Whether SWIM counts the peer as a member that is not down. This node announces itself only
+    /// to inactive peers.
     pub(super) fn is_active(&self) -> bool {
-        self.active
+        self.is_active
     }
 }
 
 impl ViewInputs<'_> {
-    /// Returns the state that follows `before`.
-    pub(super) fn after(&self, before: &PeerState) -> PeerState {
+    /// Derives the peer's new state. `previous` supplies the time of the last status change.
+    pub(super) fn next_state(&self, previous: &PeerState) -> PeerState {
         let (status, reason) = self.status_and_reason();
-        let since_ms = if before.status == status {
-            before.since_ms
+        let since_ms = if previous.status == status {
+            previous.since_ms
         } else {
             self.now_ms
         };
 
-        let active = self.state().is_some_and(|state| state != State::Down);
+        let is_active = self.state().is_some_and(|state| state != State::Down);
         let news = self.record.map(|(record, _)| record.news.clone());
         let reported_ms = self.record.map(|(_, reported_ms)| reported_ms);
         PeerState {
@@ -199,7 +204,7 @@ impl ViewInputs<'_> {
             link: self.link,
             news,
             reported_ms,
-            active,
+            is_active,
         }
     }
 
@@ -215,10 +220,11 @@ impl ViewInputs<'_> {
             return (Status::Down, Reason::Unsupported);
         }
 
-        // A goodbye from an earlier run does not apply to this one.
+        // A goodbye from an earlier incarnation of the peer does not apply to its current
+        // incarnation.
         let is_current = |record: &GossipRecord| {
             self.swim_state
-                .is_none_or(|(id, _)| id.start <= record.start)
+                .is_none_or(|(id, _)| id.incarnation <= record.incarnation)
         };
         let goodbye = match self.record {
             Some((record, reported_ms)) if is_current(record) => {
@@ -230,17 +236,17 @@ impl ViewInputs<'_> {
         match (goodbye, self.state()) {
             (Some((Goodbye::Restart, reported_ms)), _) => {
                 if self.now_ms.saturating_sub(reported_ms) < millis(RESTART_TIMEOUT) {
-                    (Status::Leaving, Reason::Restarts)
+                    (Status::Leaving, Reason::RestartAnnounced)
                 } else {
-                    (Status::Down, Reason::RestartedNot)
+                    (Status::Down, Reason::RestartTimedOut)
                 }
             }
             (Some((Goodbye::Stop, _)), Some(State::Alive | State::Suspect)) => {
-                (Status::Leaving, Reason::Stops)
+                (Status::Leaving, Reason::StopAnnounced)
             }
             (Some((Goodbye::Stop, _)), Some(State::Down) | None) => (Status::Gone, Reason::Stopped),
-            (None, Some(State::Alive)) => (Status::Up, Reason::Answers),
-            (None, Some(State::Suspect)) => (Status::Suspect, Reason::OneProbe),
+            (None, Some(State::Alive)) => (Status::Up, Reason::Responsive),
+            (None, Some(State::Suspect)) => (Status::Suspect, Reason::MissedProbe),
             (None, Some(State::Down)) => (Status::Down, Reason::NoAnswer),
             (None, None) => (Status::Down, Reason::NoContact),
         }
@@ -261,40 +267,43 @@ mod tests {
     #[test]
     fn a_goodbye_applies_only_to_the_incarnation_that_sent_it() {
         let record = GossipRecord {
-            start: 4,
+            incarnation: 4,
             seq: 2,
             goodbye: Some(Goodbye::Stop),
             news: News::default(),
         };
-        let seen = |start, state, before: &PeerState| {
-            let contact = Some((
+        let derive_state = |start, state, previous: &PeerState| {
+            let swim_member = Some((
                 Id {
                     node: NodeId(2),
-                    start,
-                    bump: 0,
+                    incarnation: start,
+                    rejoin_count: 0,
                 },
                 state,
             ));
             ViewInputs {
-                swim_state: contact,
+                swim_state: swim_member,
                 record: Some((&record, 90)),
                 link: Link::Good,
                 now_ms: 100,
             }
-            .after(before)
+            .next_state(previous)
         };
-        let before = PeerState::without_contact(50);
-        assert!(before.is_awaited(50));
-        assert!(!before.is_awaited(50 + millis(SILENCE_SUSPECT_AFTER)));
-        let gone = seen(4, State::Down, &before);
+        let previous = PeerState::without_contact(50);
+        assert!(previous.is_awaited(50));
+        assert!(!previous.is_awaited(50 + millis(SILENCE_SUSPECT_AFTER)));
+        let gone = derive_state(4, State::Down, &previous);
         assert!(!gone.is_awaited(100));
         assert_eq!(
             (gone.status, gone.reason, gone.since_ms),
             (Status::Gone, Reason::Stopped, 100)
         );
-        assert_eq!(seen(4, State::Alive, &before).status, Status::Leaving);
-        assert_eq!(seen(5, State::Alive, &before).status, Status::Up);
-        let failed = seen(5, State::Down, &before);
+        assert_eq!(
+            derive_state(4, State::Alive, &previous).status,
+            Status::Leaving
+        );
+        assert_eq!(derive_state(5, State::Alive, &previous).status, Status::Up);
+        let failed = derive_state(5, State::Down, &previous);
         assert_eq!(
             (failed.status, failed.reason, failed.since_ms),
             (Status::Down, Reason::NoAnswer, 50)
@@ -303,86 +312,86 @@ mod tests {
 
     #[test]
     fn a_node_that_is_declared_down_stays_in_contact_while_it_sends() {
-        let down_at = 10_000;
-        let contact = |reported_ms, now_ms| {
+        let down_at_ms = 10_000;
+        let is_sending = |reported_ms, now_ms| {
             PeerState {
                 reported_ms,
-                ..PeerState::without_contact(down_at)
+                ..PeerState::without_contact(down_at_ms)
             }
             .is_sending(now_ms)
         };
-        assert!(!contact(None, down_at));
+        assert!(!is_sending(None, down_at_ms));
         assert!(
-            !contact(Some(down_at - 3_000), down_at),
+            !is_sending(Some(down_at_ms - 3_000), down_at_ms),
             "it was silent before it was called down"
         );
         assert!(
-            contact(Some(down_at - 500), down_at),
+            is_sending(Some(down_at_ms - 500), down_at_ms),
             "it speaks, and does not answer"
         );
         assert!(
-            contact(Some(down_at + 1_000), down_at + 9_000),
+            is_sending(Some(down_at_ms + 1_000), down_at_ms + 9_000),
             "it knocks now and then"
         );
         assert!(
-            !contact(Some(down_at + 1_000), down_at + 31_000),
+            !is_sending(Some(down_at_ms + 1_000), down_at_ms + 31_000),
             "not any more"
         );
     }
 
     #[test]
-    fn only_who_was_away_for_an_hour_is_taken_for_gone() {
-        let hour = millis(GONE_AFTER);
-        let away = |status, reported_ms| PeerState {
+    fn a_peer_counts_as_gone_only_after_an_hour_of_absence() {
+        let hour_ms = millis(GONE_AFTER);
+        let peer_state = |status, reported_ms| PeerState {
             status,
             reported_ms,
             ..PeerState::without_contact(5000)
         };
-        let just_went = 5000 + 60_000;
-        for (seen, now_ms, expected) in [
+        let one_minute_later_ms = 5000 + 60_000;
+        for (state, now_ms, expected) in [
             (
-                away(Status::Up, Some(4000)),
-                5000 + 2 * hour,
+                peer_state(Status::Up, Some(4000)),
+                5000 + 2 * hour_ms,
                 Some(MayReturn::IsUp),
             ),
             (
-                away(Status::Suspect, Some(4000)),
-                5000 + 2 * hour,
+                peer_state(Status::Suspect, Some(4000)),
+                5000 + 2 * hour_ms,
                 Some(MayReturn::IsUp),
             ),
             (
-                away(Status::Leaving, Some(5000)),
-                just_went,
-                Some(MayReturn::Restarts),
+                peer_state(Status::Leaving, Some(5000)),
+                one_minute_later_ms,
+                Some(MayReturn::IsLeaving),
             ),
             (
-                away(Status::Down, Some(4000)),
-                just_went,
-                Some(MayReturn::WasThere { ago_ms: 60_000 }),
+                peer_state(Status::Down, Some(4000)),
+                one_minute_later_ms,
+                Some(MayReturn::WasUpRecently { ago_ms: 60_000 }),
             ),
             (
-                away(Status::Gone, Some(4000)),
-                just_went,
-                Some(MayReturn::WasThere { ago_ms: 60_000 }),
+                peer_state(Status::Gone, Some(4000)),
+                one_minute_later_ms,
+                Some(MayReturn::WasUpRecently { ago_ms: 60_000 }),
             ),
-            (away(Status::Down, Some(4000)), 5000 + hour, None),
-            // It sent a message after it was marked down.
+            (peer_state(Status::Down, Some(4000)), 5000 + hour_ms, None),
+            // The peer sent a message after it was marked down.
             (
-                away(Status::Down, Some(6000)),
-                5000 + hour,
-                Some(MayReturn::WasThere {
-                    ago_ms: hour - 1000,
+                peer_state(Status::Down, Some(6000)),
+                5000 + hour_ms,
+                Some(MayReturn::WasUpRecently {
+                    ago_ms: hour_ms - 1000,
                 }),
             ),
             // An observer that started a minute ago knows nothing of the hour before.
             (
-                away(Status::Down, None),
-                just_went,
-                Some(MayReturn::TooEarly { watched_ms: 60_000 }),
+                peer_state(Status::Down, None),
+                one_minute_later_ms,
+                Some(MayReturn::ObservedTooBriefly { watched_ms: 60_000 }),
             ),
-            (away(Status::Down, None), 5000 + hour, None),
+            (peer_state(Status::Down, None), 5000 + hour_ms, None),
         ] {
-            assert_eq!(seen.may_return(now_ms), expected, "{seen:?} at {now_ms}");
+            assert_eq!(state.may_return(now_ms), expected, "{state:?} at {now_ms}");
         }
     }
 }

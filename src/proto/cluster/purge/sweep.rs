@@ -1,23 +1,25 @@
-//! Schedules the purges of one partition. A sweep walks the due rows of one lane once, page by
-//! page, so keys that must stay do not block those behind them. Each purge costs every member three
-//! syncs, so a busy lane lets its batches grow.
+//! Schedules the tombstone purges of one partition. The *due index* has a row for each object that
+//! may become purgeable, in two sections (lanes): deleted and expiring. A sweep walks the due rows
+//! of one lane once, page by page, so keys that cannot be purged do not block later keys. Each
+//! purge costs every member three disk syncs, so a busy lane pauses longer and purges larger
+//! batches.
 
 use super::Due;
 use crate::kv::key::IndexKey;
 use ringfort_base::id::{BucketId, PartitionId};
 
-/// Expiry times are rounded up to slots of this length. That batches purges, and spares a key that
-/// is renewed often new rows.
+/// Expiry times are rounded up to slots of this length. That batches purges, and a key whose expiry
+/// is extended often does not need a new row each time.
 const SLOT_SECONDS: u64 = 600;
 /// The pause between two sweeps is half the time for which the lane has been busy, within these
 /// bounds.
 const PAUSE_MS_MIN: u64 = 10_000;
 const PAUSE_MS_MAX: u64 = 600_000;
-/// Rows that stay are read again by each sweep, so many of them extend the pause. All partitions
-/// then read 2,560 a second.
-const PAUSE_MS_PER_KEPT_ROW: u64 = 100;
+/// Rows that cannot be purged are read again by each sweep, so each such row raises the limit of
+/// the pause by this much. All partitions together then reread 2,560 rows a second.
+const PAUSE_MS_PER_UNPURGED_ROW: u64 = 100;
 const EXTENDED_PAUSE_MS_MAX: u64 = 6 * 3_600_000;
-/// A lane that has nothing due for so long is no longer busy.
+/// A lane that has had nothing due for this long is no longer busy.
 const IDLE_MS: u64 = 300_000;
 
 /// A section of the due index. The discriminants are stored, so they must not change.
@@ -30,7 +32,7 @@ pub enum Lane {
 impl Lane {
     pub const ALL: [Self; 2] = [Self::Deleted, Self::Expiring];
 
-    /// The last second whose rows are due at this wall time.
+    /// Returns the latest [`DueRow::second`] that is due at this wall time.
     pub fn due_until(self, wall_ms: u64) -> u64 {
         match self {
             Self::Deleted => u64::MAX,
@@ -43,20 +45,20 @@ impl Lane {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DueRow {
     pub lane: Lane,
-    /// The second since 1970 by which the row is ordered.
+    /// The sort key: when the object was deleted or becomes purgeable, in seconds since 1970.
     pub second: u64,
     pub key: IndexKey,
 }
 
 impl DueRow {
     pub fn new(key: &IndexKey, due: Due) -> Self {
-        // Each partition's slots end at another time, which spreads the purges.
-        let offset = u64::from(key.partition().0) * SLOT_SECONDS / 256;
+        // The slot boundaries are staggered by partition, which spreads the purges over time.
+        let offset_s = u64::from(key.partition().0) * SLOT_SECONDS / 256;
         let (lane, second) = match due {
             Due::Deleted { written_ms } => (Lane::Deleted, written_ms / 1000),
             Due::Expires { at_ms } => (
                 Lane::Expiring,
-                (at_ms.div_ceil(1000) + offset).next_multiple_of(SLOT_SECONDS) - offset,
+                (at_ms.div_ceil(1000) + offset_s).next_multiple_of(SLOT_SECONDS) - offset_s,
             ),
         };
         Self {
@@ -66,8 +68,8 @@ impl DueRow {
         }
     }
 
-    /// The position before all rows of this second.
-    pub fn first(partition: PartitionId, lane: Lane, second: u64) -> Self {
+    /// Returns the position before all rows of this second.
+    pub fn start_of_second(partition: PartitionId, lane: Lane, second: u64) -> Self {
         Self {
             lane,
             second,
@@ -81,11 +83,11 @@ impl DueRow {
 pub struct Sweep {
     pub partition: PartitionId,
     pub lane: Lane,
-    /// Where the next sweep begins. `None` if the lane is empty.
+    /// The [`DueRow::second`] at which the next sweep begins. `None` if the lane is empty.
     from_second: Option<u64>,
-    /// Where the current sweep goes on.
+    /// The row at which the current sweep continues.
     cursor: Option<DueRow>,
-    kept_rows: u64,
+    unpurged_row_count: u64,
     busy_since_ms: Option<u64>,
     not_before_ms: u64,
 }
@@ -97,7 +99,7 @@ impl Sweep {
             lane,
             from_second: Some(0),
             cursor: None,
-            kept_rows: 0,
+            unpurged_row_count: 0,
             busy_since_ms: None,
             not_before_ms: 0,
         }
@@ -115,45 +117,46 @@ impl Sweep {
         now_ms >= self.not_before_ms && (self.cursor.is_some() || has_due_rows)
     }
 
-    /// Where the next page begins. Report its outcome with [`Self::page_done`] or
-    /// [`Self::page_failed`].
+    /// Returns the position at which the next page begins. Report the page's outcome with
+    /// [`Self::page_done`] or [`Self::page_failed`].
     pub fn begin_page(&mut self, now_ms: u64) -> DueRow {
         if self.cursor.is_none() && now_ms >= self.not_before_ms + IDLE_MS {
             self.busy_since_ms = None;
         }
 
-        let first = || {
-            DueRow::first(
+        let start_of_sweep = || {
+            DueRow::start_of_second(
                 self.partition,
                 self.lane,
                 self.from_second.take().unwrap_or(0),
             )
         };
-        self.cursor.get_or_insert_with(first).clone()
+        self.cursor.get_or_insert_with(start_of_sweep).clone()
     }
 
-    /// Records a finished page: the number of its rows, those that were not purged, and the row
-    /// after it.
+    /// Records a finished page. `unpurged` holds its rows that were not purged, and `next` is the
+    /// first row after the page.
     pub fn page_done(
         &mut self,
-        rows: usize,
-        kept: &[DueRow],
+        row_count: usize,
+        unpurged: &[DueRow],
         next: Option<DueRow>,
         wall_ms: u64,
         now_ms: u64,
     ) {
-        self.include(kept.first().map(|row| row.second));
-        self.kept_rows += kept.len() as u64;
+        self.include(unpurged.first().map(|row| row.second));
+        self.unpurged_row_count += unpurged.len() as u64;
 
         self.cursor = next;
-        let later = self
+        let first_row_not_due = self
             .cursor
             .take_if(|next| next.second > self.lane.due_until(wall_ms));
-        self.include(later.map(|row| row.second));
+        self.include(first_row_not_due.map(|row| row.second));
 
-        if self.cursor.is_none() && (rows > 0 || self.kept_rows > 0) {
+        if self.cursor.is_none() && (row_count > 0 || self.unpurged_row_count > 0) {
             let busy_ms = now_ms - *self.busy_since_ms.get_or_insert(now_ms);
-            let extended_ms = std::mem::take(&mut self.kept_rows) * PAUSE_MS_PER_KEPT_ROW;
+            let extended_ms =
+                std::mem::take(&mut self.unpurged_row_count) * PAUSE_MS_PER_UNPURGED_ROW;
             let pause_ms_max = extended_ms.clamp(PAUSE_MS_MAX, EXTENDED_PAUSE_MS_MAX);
             self.not_before_ms = now_ms + (busy_ms / 2).clamp(PAUSE_MS_MIN, pause_ms_max);
         }
@@ -177,7 +180,7 @@ mod tests {
     const PARTITION: PartitionId = PartitionId(7);
 
     fn row(second: u64) -> DueRow {
-        DueRow::first(PARTITION, Lane::Expiring, second)
+        DueRow::start_of_second(PARTITION, Lane::Expiring, second)
     }
 
     #[test]
@@ -200,24 +203,24 @@ mod tests {
     #[test]
     fn steady_deletes_are_purged_every_ten_minutes() {
         let mut sweep = Sweep::new(PARTITION, Lane::Deleted);
-        let mut in_second_hour = 0;
+        let mut sweeps_in_second_hour = 0;
         for second in 0..7200 {
             sweep.include(Some(second).filter(|second| second % 50 == 0));
             if sweep.is_due(0, second * 1000) {
                 sweep.begin_page(second * 1000);
                 sweep.page_done(1, &[], None, 0, second * 1000);
-                in_second_hour += second / 3600;
+                sweeps_in_second_hour += second / 3600;
             }
         }
-        assert_eq!(in_second_hour, 6);
+        assert_eq!(sweeps_in_second_hour, 6);
     }
 
     #[test]
     fn an_expiring_row_is_never_early_and_at_most_one_slot_late() {
         for at_ms in (0..2_000_000).step_by(999).chain([u64::MAX]) {
-            let late =
+            let late_s =
                 DueRow::new(&row(0).key, Due::Expires { at_ms }).second - at_ms.div_ceil(1000);
-            assert!(late < SLOT_SECONDS);
+            assert!(late_s < SLOT_SECONDS);
         }
     }
 }

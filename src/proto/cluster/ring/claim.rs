@@ -1,15 +1,17 @@
-//! The claim computes new preference lists from the candidates and the previous lists. Its goals,
-//! by priority:
+//! The claim algorithm assigns partitions to nodes. It computes a new preference list (ordered
+//! owners) for each partition from the candidate nodes and the previous lists. Its goals, by
+//! priority:
 //! - The owners of a partition are in distinct zones, as far as zones exist.
 //! - Each node gets partitions in proportion to its weight.
 //! - As little data as possible moves.
 //!
-//! It fills the first three positions together, because they hold nearly all data, and then each
-//! further position. It uses only integers in a fixed order, so all nodes compute the same lists.
+//! The algorithm fills the first three positions of the lists together, because they hold nearly
+//! all data, and then each further position. It uses only integers in a fixed order, so all nodes
+//! compute the same lists.
 //!
-//! Source: Garage computes its layout as a flow of least cost (Auvolat et al.,
-//! `doc/optimal_layout_report`); riak_core's claim v4 keeps locations apart. Ours fixes how many
-//! partitions a node gets before it chooses them.
+//! Source: Garage computes its layout as a minimum-cost flow (Auvolat et al.,
+//! `doc/optimal_layout_report`); riak_core's claim v4 keeps locations apart. This algorithm fixes
+//! how many partitions a node gets before it chooses which.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,19 +27,23 @@ mod shares;
 #[cfg(test)]
 mod tests;
 
-/// List positions that are claimed together. Most buckets keep three replicas, so reordering these
-/// moves no data.
-const FIRST: usize = 3;
+/// The number of leading list positions that are assigned together. Most buckets have three
+/// replicas, so reordering the nodes in these positions moves no data.
+const LEADING_POSITIONS: usize = 3;
 
 /// The cost of giving a node a partition that it did not have.
 const MOVE_COST: u64 = 1;
-/// The cost of a position beyond a node's share. It exceeds all moves together, of which there are
-/// fewer than 2^10. Zones need no cost, because their limits are hard.
+/// The cost of giving a node a position beyond its share. It exceeds the cost of all moves
+/// together, of which there are fewer than 2^10. Zones need no cost, because their limits are hard.
 const OVER_SHARE_COST: u64 = 1 << 20;
 
-/// Computes the lists of all partitions. Each is as long as there are nodes with a weight, up to
-/// nine. `before` holds the previous lists in partition order; missing ones count as empty.
-pub fn claim(nodes: &BTreeMap<NodeId, Candidate>, before: &[&[NodeId]]) -> Vec<Vec<NodeId>> {
+/// Computes the preference lists of all partitions. Each list is as long as there are nodes with a
+/// nonzero weight, up to nine. `previous_lists` is in partition order, and a missing list counts as
+/// empty.
+pub fn claim(
+    nodes: &BTreeMap<NodeId, Candidate>,
+    previous_lists: &[&[NodeId]],
+) -> Vec<Vec<NodeId>> {
     let nodes: Vec<(NodeId, &Candidate)> = nodes
         .iter()
         .filter(|(_, candidate)| candidate.weight > 0)
@@ -48,7 +54,7 @@ pub fn claim(nodes: &BTreeMap<NodeId, Candidate>, before: &[&[NodeId]]) -> Vec<V
         .iter()
         .map(|(_, candidate)| candidate.zone.as_str())
         .collect();
-    let zone = |candidate: &Candidate| {
+    let zone_index = |candidate: &Candidate| {
         zones
             .iter()
             .position(|zone| *zone == candidate.zone)
@@ -57,96 +63,97 @@ pub fn claim(nodes: &BTreeMap<NodeId, Candidate>, before: &[&[NodeId]]) -> Vec<V
     let members = nodes
         .iter()
         .map(|(_, node)| Member {
-            zone: zone(node),
+            zone: zone_index(node),
             weight: node.weight.into(),
         })
         .collect();
 
     let index_of = |node: &NodeId| nodes.binary_search_by_key(node, |(id, _)| *id).ok();
-    let before = (0..PARTITIONS).map(|partition| {
-        // A node that left keeps its position, so that the nodes after it keep theirs.
-        before
+    let previous_lists = (0..PARTITIONS).map(|partition| {
+        // A node that has left becomes `None`, so that the nodes after it keep their positions.
+        previous_lists
             .get(partition)
             .map_or_else(Vec::new, |list| list.iter().map(index_of).collect())
     });
 
     let claimed = Claim {
         shares: Shares::new(members),
-        before: before.collect(),
+        previous_lists: previous_lists.collect(),
     }
     .lists();
-    let id = |index: &usize| nodes.get(*index).map(|(id, _)| *id);
+    let id_of = |index: &usize| nodes.get(*index).map(|(id, _)| *id);
     claimed
         .iter()
-        .map(|list| list.iter().filter_map(id).collect())
+        .map(|list| list.iter().filter_map(id_of).collect())
         .collect()
 }
 
 /// The input of one claim, with nodes and zones as indexes.
 struct Claim {
     shares: Shares,
-    before: Vec<Vec<Option<usize>>>,
+    previous_lists: Vec<Vec<Option<usize>>>,
 }
 
-/// Owners of each partition so far.
+/// The owners chosen so far for each partition, as node indexes.
 type Lists = Vec<Vec<usize>>;
 
 impl Claim {
     fn lists(&self) -> Lists {
-        let nodes = self.shares.members.len();
-        let first = self.first(FIRST.min(nodes));
-        let mut lists = self.in_order(&first);
+        let node_count = self.shares.members.len();
+        let leading_owners = self.choose_leading_owners(LEADING_POSITIONS.min(node_count));
+        let mut lists = self.order_leading_owners(&leading_owners);
 
-        let filled = lists.iter().map(Vec::len).max().unwrap_or_default();
-        for len in filled..nodes.min(REPLICAS_MAX.into()) {
+        let filled_len = lists.iter().map(Vec::len).max().unwrap_or_default();
+        for len in filled_len..node_count.min(REPLICAS_MAX.into()) {
             let cost = |partition: usize, node: usize| {
-                let stays = self.was_within(partition, len + 1, node);
-                let is_free = lists
+                let is_unmoved = self.was_among_first(partition, len + 1, node);
+                let is_eligible = lists
                     .get(partition)
                     .is_some_and(|list| !list.contains(&node));
-                is_free.then_some(if stays { 0 } else { MOVE_COST })
+                is_eligible.then_some(if is_unmoved { 0 } else { MOVE_COST })
             };
-            let added = self.place(&lists, len + 1, &self.shares.of(len + 1), cost);
+            let added = self.fill_positions(&lists, len + 1, &self.shares.apportion(len + 1), cost);
             append(&mut lists, added);
         }
         lists
     }
 
     /// Chooses the first `len` owners of each partition, without an order.
-    fn first(&self, len: usize) -> Lists {
+    fn choose_leading_owners(&self, len: usize) -> Lists {
         let empty = vec![Vec::new(); PARTITIONS];
         let cost = |partition, node| {
-            Some(if self.was_within(partition, len, node) {
+            Some(if self.was_among_first(partition, len, node) {
                 0
             } else {
                 MOVE_COST
             })
         };
-        self.place(&empty, len, &self.shares.of(len), cost)
+        self.fill_positions(&empty, len, &self.shares.apportion(len), cost)
     }
 
-    /// Orders each set so that every position is shared out by weight, and the first two are in
-    /// distinct zones.
-    fn in_order(&self, sets: &Lists) -> Lists {
-        let nodes = self.shares.members.len();
-        let mut held = vec![0; nodes];
+    /// Orders each partition's set of owners, so that every list position is distributed by weight
+    /// and the first two owners are in distinct zones.
+    fn order_leading_owners(&self, sets: &Lists) -> Lists {
+        let node_count = self.shares.members.len();
+        let mut partition_count = vec![0; node_count];
         for node in sets.iter().flatten() {
-            if let Some(held) = held.get_mut(*node) {
-                *held += 1;
+            if let Some(partition_count) = partition_count.get_mut(*node) {
+                *partition_count += 1;
             }
         }
 
         let mut lists: Lists = vec![Vec::new(); PARTITIONS];
-        for len in 0..FIRST.min(nodes) {
-            let added = self.place(
+        for len in 0..LEADING_POSITIONS.min(node_count) {
+            let added = self.fill_positions(
                 &lists,
                 len + 1,
-                &self.shares.within(len + 1, &held),
+                &self.shares.apportion_with_limits(len + 1, &partition_count),
                 |partition, node| {
-                    let is_free = sets.get(partition)?.contains(&node)
+                    let is_eligible = sets.get(partition)?.contains(&node)
                         && !lists.get(partition)?.contains(&node);
-                    let stays = self.before.get(partition)?.get(len) == Some(&Some(node));
-                    is_free.then_some(if stays { 0 } else { MOVE_COST })
+                    let is_unmoved =
+                        self.previous_lists.get(partition)?.get(len) == Some(&Some(node));
+                    is_eligible.then_some(if is_unmoved { 0 } else { MOVE_COST })
                 },
             );
             append(&mut lists, added);
@@ -154,14 +161,17 @@ impl Claim {
         lists
     }
 
-    fn was_within(&self, partition: usize, len: usize, node: usize) -> bool {
-        self.before
+    /// Whether the node was among the first `len` owners in the partition's previous list.
+    fn was_among_first(&self, partition: usize, len: usize, node: usize) -> bool {
+        self.previous_lists
             .get(partition)
-            .is_some_and(|list| list.iter().take(len).any(|place| *place == Some(node)))
+            .is_some_and(|list| list.iter().take(len).any(|owner| *owner == Some(node)))
     }
 
-    /// Fills all lists up to `len` positions at the least cost. Returns the additions to each.
-    fn place(
+    /// Fills all lists up to `len` positions at the least cost, and returns the nodes to add to
+    /// each list. `cost` takes a partition and a node, and returns `None` if the node is not
+    /// eligible.
+    fn fill_positions(
         &self,
         lists: &Lists,
         len: usize,
@@ -171,43 +181,48 @@ impl Claim {
         let source = 0;
         let sink = 1;
         let mut flow = Flow::default();
-        let _: [usize; 2] = [flow.vertex(), flow.vertex()];
-        let nodes: Vec<usize> = shares.iter().map(|_| flow.vertex()).collect();
+        let _: [usize; 2] = [flow.add_vertex(), flow.add_vertex()];
+        let node_vertices: Vec<usize> = shares.iter().map(|_| flow.add_vertex()).collect();
 
         // A node takes its share at no cost, and further positions at a rising cost.
         let mut share_edges = Vec::new();
-        for (node, (vertex, share)) in nodes.iter().zip(shares).enumerate() {
-            let held = lists.iter().filter(|list| list.contains(&node)).count();
-            share_edges.push(flow.edge(*vertex, sink, share.saturating_sub(held), 0));
-            for beyond in 1..=2 {
-                flow.edge(*vertex, sink, 1, beyond * OVER_SHARE_COST);
+        for (node, (vertex, share)) in node_vertices.iter().zip(shares).enumerate() {
+            let assigned_count = lists.iter().filter(|list| list.contains(&node)).count();
+            share_edges.push(flow.add_edge(*vertex, sink, share.saturating_sub(assigned_count), 0));
+            for excess in 1..=2 {
+                flow.add_edge(*vertex, sink, 1, excess * OVER_SHARE_COST);
             }
-            flow.edge(*vertex, sink, PARTITIONS, 3 * OVER_SHARE_COST);
+            flow.add_edge(*vertex, sink, PARTITIONS, 3 * OVER_SHARE_COST);
         }
 
         // One unit of flow runs from a partition through a zone to the node that gets the position.
         let mut memberships = Vec::new();
         for (partition, list) in lists.iter().enumerate() {
-            let vertex = flow.vertex();
-            let partition_edge = flow.edge(source, vertex, len - list.len(), 0);
-            let zones = self.shares.room(len, list);
-            // Each partition starts at another zone and node, or all would choose the same
-            // combination.
-            for (zone, room) in rotated(&zones, partition) {
-                let zone_vertex = flow.vertex();
-                let zone_edge = flow.edge(vertex, zone_vertex, *room, 0);
-                for (node, to) in
-                    rotated(&nodes, partition).filter(|(node, _)| self.shares.zone(*node) == zone)
+            let vertex = flow.add_vertex();
+            let partition_edge = flow.add_edge(source, vertex, len - list.len(), 0);
+            let room_by_zone = self.shares.room_by_zone(len, list);
+            // Each partition starts at a different zone and node. Otherwise all partitions would
+            // choose the same combination of nodes.
+            for (zone, room) in rotated(&room_by_zone, partition) {
+                let zone_vertex = flow.add_vertex();
+                let zone_edge = flow.add_edge(vertex, zone_vertex, *room, 0);
+                for (node, node_vertex) in rotated(&node_vertices, partition)
+                    .filter(|(node, _)| self.shares.zone(*node) == zone)
                 {
                     let Some(cost) = cost(partition, node) else {
                         continue;
                     };
-                    let membership = flow.edge(zone_vertex, *to, 1, cost);
+                    let membership = flow.add_edge(zone_vertex, *node_vertex, 1, cost);
                     memberships.push((partition, node, membership));
                     if cost == 0
                         && let Some(share_edge) = share_edges.get(node)
                     {
-                        flow.push(&[partition_edge, zone_edge, membership, *share_edge]);
+                        flow.try_send_free_unit(&[
+                            partition_edge,
+                            zone_edge,
+                            membership,
+                            *share_edge,
+                        ]);
                     }
                 }
             }
@@ -233,9 +248,9 @@ fn append(lists: &mut Lists, added: Vec<Vec<usize>>) {
     }
 }
 
-/// All items with their indexes, starting at index `by` and wrapping around.
-fn rotated<T>(items: &[T], by: usize) -> impl Iterator<Item = (usize, &T)> {
-    let skip = by.checked_rem(items.len()).unwrap_or_default();
+/// Returns all items with their indexes, starting at index `start` and wrapping around.
+fn rotated<T>(items: &[T], start: usize) -> impl Iterator<Item = (usize, &T)> {
+    let skip = start.checked_rem(items.len()).unwrap_or_default();
     items
         .iter()
         .enumerate()

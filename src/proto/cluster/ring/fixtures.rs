@@ -28,6 +28,6 @@ pub(crate) fn candidate(zone: u64) -> Candidate {
 }
 
 /// The layout of a cluster that has only node 1.
-pub(crate) fn first() -> Layout {
-    Layout::first(NodeId(1), candidate(1))
+pub(crate) fn single_node_layout() -> Layout {
+    Layout::single_node(NodeId(1), candidate(1))
 }

@@ -1,11 +1,11 @@
-//! The health of a partition is whether all, enough or too few of its owners are up. This file uses
-//! the numbers of `survives` to label the partitions for display.
+//! Classifies each partition for display by whether all, enough or too few of its owners are up. It
+//! uses the quorums that the `survives` module computes.
 
 use std::collections::BTreeSet;
 
 use crate::cluster::ring::layout::{Assignment, Layout, List};
 use crate::cluster::ring::numbers::{BucketNumbers, distinct};
-use crate::cluster::ring::survives::{Part, quorums};
+use crate::cluster::ring::survives::{ListRole, quorums};
 use ringfort_base::id::{NodeId, PartitionId};
 
 /// The health of a partition. The variants are ordered from best to worst.
@@ -19,11 +19,12 @@ pub enum Health {
     Lost,
 }
 
-/// A partition's health for strict buckets and for weak ones.
+/// A partition's health for strict buckets (R+W > N) and for weak buckets (R+W <= N).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PartitionHealth {
     pub partition: PartitionId,
-    /// For buckets with R+W > N, or for the default definition if there is no bucket.
+    /// The worst health among the strict buckets. If there is no bucket at all, the default
+    /// definition stands in.
     pub strict: Option<Health>,
     pub weak: Option<Health>,
 }
@@ -35,12 +36,12 @@ pub fn health_of(
 ) -> Vec<PartitionHealth> {
     let (weak, strict): (Vec<_>, Vec<_>) = distinct(numbers)
         .into_iter()
-        .partition(|numbers| numbers.now.is_weak());
+        .partition(|numbers| numbers.latest.is_weak());
 
     let worst = |assignment: &Assignment, buckets: &[BucketNumbers]| {
         buckets
             .iter()
-            .map(|&numbers| of_partition(assignment, live, numbers))
+            .map(|&numbers| health_for_bucket(assignment, live, numbers))
             .max()
     };
     let partition_health = |(partition, assignment)| PartitionHealth {
@@ -52,14 +53,14 @@ pub fn health_of(
     layout.assignments().map(partition_health).collect()
 }
 
-fn of_partition(
+fn health_for_bucket(
     assignment: &Assignment,
     live: &BTreeSet<NodeId>,
     numbers: BucketNumbers,
 ) -> Health {
-    let of_list = |list: &List| {
+    let health_of_quorums = |list: &List| {
         let copies = list.rule(numbers).owners.len();
-        quorums(list, Part::of(assignment, list), live, numbers).map(move |(owners, need)| {
+        quorums(list, ListRole::of(assignment, list), live, numbers).map(move |(owners, need)| {
             if owners.len() < need {
                 Health::Lost
             } else if owners.len() < copies {
@@ -71,7 +72,7 @@ fn of_partition(
     };
     assignment
         .lists()
-        .flat_map(of_list)
+        .flat_map(health_of_quorums)
         .max()
         .unwrap_or(Health::Whole)
 }
@@ -81,20 +82,20 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
     use super::{Health, health_of};
-    use crate::cluster::ring::fixtures::{candidate, first};
+    use crate::cluster::ring::fixtures::{candidate, single_node_layout};
     use crate::cluster::ring::layout::Layout;
     use crate::cluster::ring::numbers::{BucketNumbers, Numbers};
     use crate::cluster::ring::plan::Plan;
     use ringfort_base::id::NodeId;
     use ringfort_base::limits::PARTITIONS;
 
-    /// Three owners of everything, all synced.
-    fn of_three() -> Layout {
+    /// Returns a layout in which three nodes own every partition and are all synced.
+    fn three_node_layout() -> Layout {
         let entry = |node| (NodeId(node), candidate(node));
-        let mut layout = first();
+        let mut layout = single_node_layout();
         let lists = vec![vec![NodeId(1), NodeId(2), NodeId(3)]; PARTITIONS];
         let plan = Plan {
-            base: layout.planned,
+            base_version: layout.planned_version,
             nodes: BTreeMap::from([1, 2, 3].map(entry)),
             lists,
         };
@@ -105,15 +106,15 @@ mod tests {
                 .flat_map(|(p, assignment)| assignment.lists().map(move |list| (p, list.since)))
                 .collect();
             let version = layout.version;
-            layout.report(NodeId(node), version, &synced, &[]);
+            layout.handle_report(NodeId(node), version, &synced, &[]);
         }
         assert!(layout.is_at_rest());
         layout
     }
 
     #[test]
-    fn a_partition_is_whole_below_or_lost_by_the_numbers_of_the_buckets() {
-        let layout = of_three();
+    fn partition_health_depends_on_the_live_owners_and_the_quorum_sizes() {
+        let layout = three_node_layout();
         let live = |nodes: &[u64]| {
             nodes
                 .iter()
@@ -121,23 +122,27 @@ mod tests {
                 .collect::<BTreeSet<_>>()
         };
         let weak = BucketNumbers::from(Numbers { n: 3, r: 1, w: 1 });
-        let all = |nodes: &[u64], numbers: &[BucketNumbers]| {
-            let all = health_of(&layout, &live(nodes), numbers);
-            assert_eq!(all.len(), PARTITIONS);
-            let first = (all[0].strict, all[0].weak);
-            assert!(all.iter().all(|one| (one.strict, one.weak) == first));
-            first
+        let health_with = |nodes: &[u64], numbers: &[BucketNumbers]| {
+            let partitions = health_of(&layout, &live(nodes), numbers);
+            assert_eq!(partitions.len(), PARTITIONS);
+            let first_health = (partitions[0].strict, partitions[0].weak);
+            assert!(
+                partitions
+                    .iter()
+                    .all(|health| (health.strict, health.weak) == first_health)
+            );
+            first_health
         };
         let strict = BucketNumbers::default();
-        assert_eq!(all(&[1, 2, 3], &[]), (Some(Health::Whole), None));
+        assert_eq!(health_with(&[1, 2, 3], &[]), (Some(Health::Whole), None));
         assert_eq!(
-            all(&[1, 3], &[strict, weak]),
+            health_with(&[1, 3], &[strict, weak]),
             (Some(Health::Below), Some(Health::Below))
         );
         assert_eq!(
-            all(&[3], &[strict, weak]),
+            health_with(&[3], &[strict, weak]),
             (Some(Health::Lost), Some(Health::Below))
         );
-        assert_eq!(all(&[], &[weak]), (None, Some(Health::Lost)));
+        assert_eq!(health_with(&[], &[weak]), (None, Some(Health::Lost)));
     }
 }

@@ -1,11 +1,12 @@
-//! The layout lists the owners of each partition, those that count for quorums, and the next
-//! owners. This file has the types and the queries that requests need. `transition` changes a
-//! layout, and `sources` says what a new owner must merge.
+//! The layout lists the owners of each partition, which of them count for quorums, and the next
+//! owners during a change (a transition). This file has the types and the queries that requests
+//! need. The `transition` module changes a layout, and `sources` decides which owners a new owner
+//! must copy from.
 //!
 //! Invariants:
 //! - A list names each node once, and `synced` is a sorted subset of it.
-//! - `since`, the version that introduced a list, identifies it.
-//! - A node's report about a list stays true in every phase of that list.
+//! - A list is identified by `since`, the layout version that introduced it.
+//! - A node's report that it is synced in a list stays true through all phases of a transition.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,22 +26,25 @@ mod tests;
 pub struct Candidate {
     /// The failure domain. The owners of a partition are kept in distinct zones.
     pub zone: String,
-    /// Its share relative to the others; 0 owns nothing.
+    /// The node's share of the partitions, relative to the other nodes. With 0 it owns nothing.
     pub weight: u32,
 }
 
-/// Part of the control state, so every node has the same layout at the same version.
+/// The owners of all partitions. It is part of the control state, so every node has the same layout
+/// at the same version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Layout {
-    /// This number rises with every change of a rule.
+    /// Rises with every change of owners or quorums.
     pub version: u64,
-    /// The version of the last decision on ownership. Phase changes leave it alone.
-    pub planned: u64,
+    /// The version of the last decision on ownership. It does not change when a transition advances
+    /// to its next phase.
+    pub planned_version: u64,
     /// The candidates of the last plan.
     pub nodes: BTreeMap<NodeId, Candidate>,
     /// The zones of nodes that are no longer candidates but are still in a list.
     pub leaving: BTreeMap<NodeId, String>,
-    /// The highest version that each node has journaled and synced: it refuses older epochs.
+    /// The highest layout version that each node has stored durably. The node refuses requests from
+    /// older epochs.
     pub adopted: BTreeMap<NodeId, u64>,
     pub(super) assignments: PerPartition<Assignment>,
 }
@@ -48,9 +52,10 @@ pub struct Layout {
 /// One partition's part of the layout.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Assignment {
-    /// The version in which its rules last changed; every request for it carries this.
+    /// The layout version in which the partition's owners or quorums last changed. Every request
+    /// for the partition carries it.
     pub epoch: u64,
-    pub now: List,
+    pub current: List,
     /// The next list, which is set only during a transition.
     pub next: Option<Next>,
 }
@@ -58,57 +63,59 @@ pub struct Assignment {
 /// Owners in order of preference. A bucket uses the first `n`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct List {
-    /// The version that introduced the list. Reports identify the list by it.
+    /// The layout version that introduced the list. It identifies the list in the reports of nodes.
     pub since: u64,
     /// The owners are distinct, and at most nine.
     pub owners: Vec<NodeId>,
     /// The owners that hold everything acked before this list was introduced, sorted. Only they
     /// count in reads.
     pub synced: Vec<NodeId>,
-    /// Lost nodes were struck from the list (`--accept-loss`). Every quorum then needs all
+    /// Whether lost nodes were removed from the list (`--accept-loss`). Every quorum then needs all
     /// remaining owners.
-    pub struck: bool,
+    pub has_lost_owners: bool,
 }
 
+/// The list that a partition is moving to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Next {
     pub list: List,
-    /// The version from which reads use this list (phase `ReadNext`). `None` in phase `Both`.
-    pub reads: Option<u64>,
+    /// The layout version from which reads use this list. `None` while reads still use the current
+    /// list. Writes go to both lists in either case.
+    pub reads_since: Option<u64>,
 }
 
 /// Owners that may be counted, in order of preference, and how many of them must agree.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Quorum<'a> {
     pub owners: Cow<'a, [NodeId]>,
-    pub need: usize,
+    pub required: usize,
 }
 
-/// A list with a bucket's numbers.
+/// The owners and quorum sizes that result from applying a bucket's N, R and W to a list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Rule<'a> {
     /// The first `n` owners of the list.
     pub(super) owners: &'a [NodeId],
-    /// Synced owners that a read needs.
+    /// The number of synced owners that a read needs.
     pub(super) read: usize,
-    /// Owners that a write needs.
+    /// The number of owners that a write needs.
     pub(super) write: usize,
-    /// This many synced owners together hold every acked write.
+    /// Any set of this many synced owners together holds every acked write.
     pub(super) merge: usize,
     /// The smallest quorum with which any node may still read from this list.
-    pub(super) least_read: usize,
+    pub(super) min_read: usize,
 }
 
 impl Rule<'_> {
     /// Whether both have the same owners, in any order, and the same quorum sizes.
-    pub(super) fn is_like(self, other: Rule<'_>) -> bool {
+    pub(super) fn is_equivalent(self, other: Rule<'_>) -> bool {
         let counts = |rule: Rule<'_>| {
             (
                 rule.owners.len(),
                 rule.read,
                 rule.write,
                 rule.merge,
-                rule.least_read,
+                rule.min_read,
             )
         };
         counts(self) == counts(other) && self.owners.iter().all(|node| other.owners.contains(node))
@@ -121,25 +128,25 @@ impl List {
             since,
             owners,
             synced: Vec::new(),
-            struck: false,
+            has_lost_owners: false,
         }
     }
 
     pub(super) fn rule(&self, numbers: BucketNumbers) -> Rule<'_> {
-        if self.struck {
-            // A node that has not learned of the strike may use the old quorums. A quorum of all
-            // owners intersects them.
-            let all = self.owners.len();
+        if self.has_lost_owners {
+            // A node that has not learned of the removal may still use the old quorums. A quorum of
+            // all remaining owners intersects those.
+            let owner_count = self.owners.len();
             return Rule {
                 owners: &self.owners,
-                read: all,
-                write: all,
-                merge: all,
-                least_read: 1,
+                read: owner_count,
+                write: owner_count,
+                merge: owner_count,
+                min_read: 1,
             };
         }
 
-        let numbers = numbers.on(self.since).effective(self.owners.len());
+        let numbers = numbers.for_list(self.since).effective(self.owners.len());
         let n = usize::from(numbers.n);
         let read = usize::from(numbers.r);
         let write = usize::from(numbers.w);
@@ -149,7 +156,7 @@ impl List {
             read,
             write,
             merge: (n + 1).saturating_sub(write),
-            least_read: read,
+            min_read: read,
         }
     }
 
@@ -158,21 +165,22 @@ impl List {
         self.synced.binary_search(&node).is_ok()
     }
 
-    pub(super) fn sync(&mut self, node: NodeId) -> bool {
+    /// Marks an owner as synced. Returns whether that changed the list.
+    pub(super) fn mark_synced(&mut self, node: NodeId) -> bool {
         match self.synced.binary_search(&node) {
-            Err(at) if self.owners.contains(&node) => {
-                self.synced.insert(at, node);
+            Err(index) if self.owners.contains(&node) => {
+                self.synced.insert(index, node);
                 true
             }
             Ok(_) | Err(_) => false,
         }
     }
 
-    pub(super) fn unsync(&mut self, node: NodeId) {
+    pub(super) fn mark_unsynced(&mut self, node: NodeId) {
         self.synced.retain(|synced| *synced != node);
     }
 
-    fn readers(&self, numbers: BucketNumbers) -> Quorum<'_> {
+    fn read_quorum(&self, numbers: BucketNumbers) -> Quorum<'_> {
         let rule = self.rule(numbers);
         let owners = if self.synced.len() == self.owners.len() {
             Cow::Borrowed(rule.owners)
@@ -185,111 +193,115 @@ impl List {
         };
         Quorum {
             owners,
-            need: rule.read,
+            required: rule.read,
         }
     }
 
-    fn settlers(&self, numbers: BucketNumbers) -> Quorum<'_> {
+    fn settle_quorum(&self, numbers: BucketNumbers) -> Quorum<'_> {
         let rule = self.rule(numbers);
         Quorum {
             owners: Cow::Borrowed(rule.owners),
-            need: rule.read.min(rule.write),
+            required: rule.read.min(rule.write),
         }
     }
 
-    fn writers(&self, numbers: BucketNumbers) -> Quorum<'_> {
+    fn write_quorum(&self, numbers: BucketNumbers) -> Quorum<'_> {
         let rule = self.rule(numbers);
         Quorum {
             owners: Cow::Borrowed(rule.owners),
-            need: rule.write,
+            required: rule.write,
         }
     }
 }
 
 impl Assignment {
-    /// The quorums that a write needs: one, or two in a transition. An owner in both lists counts
-    /// in both.
-    pub fn writes(&self, numbers: BucketNumbers) -> impl Iterator<Item = Quorum<'_>> {
-        self.lists().map(move |list| list.writers(numbers))
+    /// Returns the quorums that a write needs: one, or two during a transition. An owner in both
+    /// lists counts in both.
+    pub fn write_quorums(&self, numbers: BucketNumbers) -> impl Iterator<Item = Quorum<'_>> {
+        self.lists().map(move |list| list.write_quorum(numbers))
     }
 
-    /// The quorums that settle a value, so that no later read misses it even if it was never acked.
-    /// A read returns only settled values. Each list needs the smaller of R and W.
-    pub fn settles(&self, numbers: BucketNumbers) -> impl Iterator<Item = Quorum<'_>> {
-        self.lists().map(move |list| list.settlers(numbers))
+    /// Returns the quorums that must hold a value before a read may return it, so that no later
+    /// read misses the value even if its write was never acked. Each list needs the smaller of R
+    /// and W.
+    pub fn settle_quorums(&self, numbers: BucketNumbers) -> impl Iterator<Item = Quorum<'_>> {
+        self.lists().map(move |list| list.settle_quorum(numbers))
     }
 
     /// The quorum of a read. It may have fewer owners than it needs, and the read then fails.
-    pub fn reads(&self, numbers: BucketNumbers) -> Quorum<'_> {
+    pub fn read_quorum(&self, numbers: BucketNumbers) -> Quorum<'_> {
         if Mutant::ReadOnlyTheNewLayout.is_on()
             && let Some(next) = &self.next
         {
             let rule = next.list.rule(numbers);
             return Quorum {
                 owners: Cow::Borrowed(rule.owners),
-                need: rule.read,
+                required: rule.read,
             };
         }
-        self.read_from().readers(numbers)
+        self.read_list().read_quorum(numbers)
     }
 
-    /// How many of the owners that reads ask hold every acked write between them.
-    pub fn holders_of_all(&self, numbers: BucketNumbers) -> usize {
-        self.read_from().rule(numbers).merge
+    /// Returns how many owners of the list that reads use are needed to cover every acked write.
+    pub fn covering_owner_count(&self, numbers: BucketNumbers) -> usize {
+        self.read_list().rule(numbers).merge
     }
 
     /// The distinct nodes that a write is sent to, in order of preference.
     pub fn write_owners(&self, numbers: BucketNumbers) -> impl Iterator<Item = NodeId> {
-        let now = self.now.rule(numbers).owners;
+        let current_owners = self.current.rule(numbers).owners;
         let next = self
             .next
             .as_ref()
             .map_or(&[][..], |next| next.list.rule(numbers).owners);
-        now.iter()
-            .copied()
-            .chain(next.iter().copied().filter(move |node| !now.contains(node)))
+        current_owners.iter().copied().chain(
+            next.iter()
+                .copied()
+                .filter(move |node| !current_owners.contains(node)),
+        )
     }
 
     /// Whether the node stores the bucket's part of the partition, in either list. Only such a node
-    /// mints, and only in the current epoch.
+    /// may assign ids to new writes, and only in the current epoch.
     pub fn is_owner(&self, node: NodeId, numbers: BucketNumbers) -> bool {
         self.lists()
             .any(|list| list.rule(numbers).owners.contains(&node))
     }
 
     /// Whether a request with this epoch is stale and must be refused.
-    pub fn is_over(&self, epoch: u64) -> bool {
+    pub fn is_stale_epoch(&self, epoch: u64) -> bool {
         epoch < self.epoch && !Mutant::AcceptAStaleEpoch.is_on()
     }
 
-    /// Whether a write from this epoch that has only just become durable must not be acked.
-    /// Meanwhile this node may have handed the partition to its new owners, without that write.
-    pub fn is_too_late(&self, epoch: u64) -> bool {
-        self.is_over(epoch) && !Mutant::CountWhatCameTooLate.is_on()
+    /// Whether a write from `epoch` must not be acked although it has just become durable. While
+    /// the write was being synced, this node may have handed the partition to its new owners
+    /// without it.
+    pub fn is_too_late_to_ack(&self, epoch: u64) -> bool {
+        self.is_stale_epoch(epoch) && !Mutant::CountWhatCameTooLate.is_on()
     }
 
-    /// Whether a node that has durably adopted this version may be a handoff source: it is synced,
-    /// and refuses all earlier epochs.
-    pub fn may_give(&self, node: NodeId, adopted: u64) -> bool {
-        adopted >= self.epoch && self.now.is_synced(node)
+    /// Whether a node that has durably adopted the layout version `adopted` may be a handoff
+    /// source. It must be synced, and must refuse all earlier epochs.
+    pub fn may_be_source(&self, node: NodeId, adopted: u64) -> bool {
+        adopted >= self.epoch && self.current.is_synced(node)
     }
 
     /// Returns the list that reads use.
-    pub fn read_from(&self) -> &List {
+    pub fn read_list(&self) -> &List {
         match &self.next {
-            Some(next) if next.reads.is_some() => &next.list,
-            Some(_) | None => &self.now,
+            Some(next) if next.reads_since.is_some() => &next.list,
+            Some(_) | None => &self.current,
         }
     }
 
     /// The list that applies once any transition has ended.
     pub fn target(&self) -> &List {
-        self.next.as_ref().map_or(&self.now, |next| &next.list)
+        self.next.as_ref().map_or(&self.current, |next| &next.list)
     }
 
-    /// Returns one list at rest and two in a transition, the current one first.
+    /// Returns the current list, followed by the next list if there is a transition.
     pub fn lists(&self) -> impl Iterator<Item = &List> {
-        std::iter::once(&self.now).chain(self.next.as_ref().map(|next| &next.list))
+        std::iter::once(&self.current).chain(self.next.as_ref().map(|next| &next.list))
     }
 }
 
@@ -298,13 +310,13 @@ impl Default for Layout {
     fn default() -> Self {
         Self {
             version: 0,
-            planned: 0,
+            planned_version: 0,
             nodes: BTreeMap::new(),
             leaving: BTreeMap::new(),
             adopted: BTreeMap::new(),
-            assignments: PerPartition::all(|| Assignment {
+            assignments: PerPartition::from_fn(|| Assignment {
                 epoch: 0,
-                now: List::new(0, Vec::new()),
+                current: List::new(0, Vec::new()),
                 next: None,
             }),
         }
@@ -312,8 +324,8 @@ impl Default for Layout {
 }
 
 impl Layout {
-    /// The layout of a cluster of one.
-    pub fn first(node: NodeId, candidate: Candidate) -> Self {
+    /// Returns the layout of a cluster with a single node.
+    pub fn single_node(node: NodeId, candidate: Candidate) -> Self {
         let version = 1;
         let now = List {
             synced: vec![node],
@@ -321,25 +333,25 @@ impl Layout {
         };
         Self {
             version,
-            planned: version,
+            planned_version: version,
             nodes: BTreeMap::from([(node, candidate)]),
             leaving: BTreeMap::new(),
             adopted: BTreeMap::from([(node, version)]),
-            assignments: PerPartition::all(|| Assignment {
+            assignments: PerPartition::from_fn(|| Assignment {
                 epoch: version,
-                now: now.clone(),
+                current: now.clone(),
                 next: None,
             }),
         }
     }
 
     /// Whether a node is a candidate or still in some list.
-    pub fn lists(&self, node: NodeId) -> bool {
+    pub fn contains_node(&self, node: NodeId) -> bool {
         self.nodes.contains_key(&node) || self.leaving.contains_key(&node)
     }
 
-    /// All other nodes that share a partition with this one, and so rely on its acks.
-    pub fn shares_with(&self, node: NodeId) -> BTreeSet<NodeId> {
+    /// Returns all other nodes that share a partition with `node`, and so rely on its acks.
+    pub fn co_owners_of(&self, node: NodeId) -> BTreeSet<NodeId> {
         let owned = self
             .assignments()
             .filter(|(_, assignment)| assignment.lists().any(|list| list.owners.contains(&node)));
@@ -349,16 +361,17 @@ impl Layout {
         owners.filter(|owner| *owner != node).collect()
     }
 
-    /// Whether every partition of this node has another owner, which may have what this one lost.
-    pub fn has_others(&self, node: NodeId) -> bool {
-        let is_sole_owner = |assignment: &Assignment| assignment.now.owners == [node];
+    /// Whether every partition of `node` has another owner, from which lost data could be
+    /// recovered.
+    pub fn has_co_owners(&self, node: NodeId) -> bool {
+        let is_sole_owner = |assignment: &Assignment| assignment.current.owners == [node];
         !self
             .assignments()
             .any(|(_, assignment)| is_sole_owner(assignment))
     }
 
-    /// Whether the node is marked [`lost`](Self::lost) and has not recovered, or never owned
-    /// anything.
+    /// Whether the node has been [marked as lost](Self::mark_lost) and has not recovered, or has
+    /// never owned anything.
     pub fn is_lost(&self, node: NodeId) -> bool {
         !self.adopted.contains_key(&node)
             && !self
@@ -384,11 +397,16 @@ impl Layout {
     /// Whether a node may remove its data of a bucket in a partition: it is not an owner, no
     /// transition could need it as a source, and all owners are synced.
     ///
-    /// This is per bucket, because a list is longer than most buckets' `n`. In a small cluster
-    /// every node is in every list.
-    pub fn may_forget(&self, node: NodeId, partition: PartitionId, numbers: BucketNumbers) -> bool {
+    /// The answer is per bucket, because a list is longer than most buckets' `n`. In a small
+    /// cluster every node is in every list.
+    pub fn may_delete_data(
+        &self,
+        node: NodeId,
+        partition: PartitionId,
+        numbers: BucketNumbers,
+    ) -> bool {
         let assignment = self.assignment(partition);
-        let owners = assignment.now.rule(numbers).owners;
+        let owners = assignment.current.rule(numbers).owners;
         if Mutant::ForgetBeforeTheReceiverIsDurable.is_on()
             && let Some(next) = &assignment.next
             && !next.list.owners.contains(&node)
@@ -398,14 +416,17 @@ impl Layout {
 
         assignment.next.is_none()
             && !owners.contains(&node)
-            && owners.iter().all(|&owner| assignment.now.is_synced(owner))
+            && owners
+                .iter()
+                .all(|&owner| assignment.current.is_synced(owner))
     }
 
-    /// Whether only a bucket's present numbers are in force, so that the old ones can be dropped.
+    /// Whether a bucket's previous N, R and W no longer affect any list, so that they can be
+    /// dropped.
     pub fn is_settled(&self, numbers: BucketNumbers) -> bool {
-        let present = BucketNumbers::from(numbers.now);
+        let latest_numbers = BucketNumbers::from(numbers.latest);
         self.assignments()
             .flat_map(|(_, assignment)| assignment.lists())
-            .all(|list| list.rule(numbers) == list.rule(present))
+            .all(|list| list.rule(numbers) == list.rule(latest_numbers))
     }
 }

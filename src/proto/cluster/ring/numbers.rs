@@ -1,4 +1,5 @@
-//! Computes the effective N, R and W of a bucket, also on a list shorter than N and while the
+//! A bucket's *numbers* are its replica count N and its quorum sizes R and W. This file computes
+//! their effective values, including on a list of owners that is shorter than N and while the
 //! numbers change.
 
 use std::collections::BTreeSet;
@@ -33,8 +34,8 @@ impl From<&Definition> for Numbers {
 }
 
 impl Numbers {
-    /// The numbers on a list of this length. On a list shorter than `n`, all nodes are owners, and
-    /// `r` and `w` are their majority.
+    /// Returns the numbers that apply to a list of `owners` nodes. If the list is shorter than `n`,
+    /// all its nodes are replicas, and `r` and `w` are their majority.
     #[must_use]
     pub fn effective(self, owners: usize) -> Self {
         match u8::try_from(owners) {
@@ -56,40 +57,44 @@ impl Numbers {
     }
 }
 
-/// A bucket's numbers. Two sets apply while they change.
+/// A bucket's numbers. While they change, both the previous and the latest numbers apply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct BucketNumbers {
     /// The latest numbers.
-    pub now: Numbers,
+    pub latest: Numbers,
     /// The previous numbers, until the change is finished.
     pub old: Option<Old>,
 }
 
+/// The numbers that a bucket had before an unfinished change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Old {
     pub numbers: Numbers,
-    /// They apply to lists from before this version of the layout.
-    pub before: u64,
+    /// The numbers apply to lists that were introduced before this layout version.
+    pub before_version: u64,
 }
 
 impl From<Numbers> for BucketNumbers {
     fn from(now: Numbers) -> Self {
-        Self { now, old: None }
+        Self {
+            latest: now,
+            old: None,
+        }
     }
 }
 
 impl BucketNumbers {
     /// The numbers for a list that was introduced in version `since`.
-    pub fn on(self, since: u64) -> Numbers {
+    pub fn for_list(self, since: u64) -> Numbers {
         match self.old {
-            Some(old) if since < old.before => old.numbers,
-            Some(_) | None => self.now,
+            Some(old) if since < old.before_version => old.numbers,
+            Some(_) | None => self.latest,
         }
     }
 }
 
-/// The distinct combinations, of which even a thousand buckets have few. Without buckets, the
-/// default.
+/// Returns the distinct entries of `numbers`, of which even a thousand buckets have few. If there
+/// are no buckets, returns the default numbers.
 pub(super) fn distinct(numbers: &[BucketNumbers]) -> Vec<BucketNumbers> {
     let distinct: BTreeSet<_> = numbers.iter().copied().collect();
     if distinct.is_empty() {
@@ -104,34 +109,50 @@ mod tests {
     use super::{BucketNumbers, Numbers, Old};
 
     #[test]
-    fn a_list_that_is_too_short_makes_all_of_it_owners_and_its_majority_the_quorum() {
-        let wanted = Numbers { n: 5, r: 1, w: 5 };
-        let on = |owners| {
-            let Numbers { n, r, w } = wanted.effective(owners);
+    fn a_list_shorter_than_n_uses_all_its_nodes_and_majority_quorums() {
+        let configured = Numbers { n: 5, r: 1, w: 5 };
+        let effective_for = |owners| {
+            let Numbers { n, r, w } = configured.effective(owners);
             (n, r, w)
         };
         assert_eq!(
-            [on(1), on(2), on(3), on(4)],
+            [
+                effective_for(1),
+                effective_for(2),
+                effective_for(3),
+                effective_for(4)
+            ],
             [(1, 1, 1), (2, 2, 2), (3, 2, 2), (4, 3, 3)]
         );
-        assert_eq!([on(5), on(9), on(usize::MAX)], [(5, 1, 5); 3]);
+        assert_eq!(
+            [
+                effective_for(5),
+                effective_for(9),
+                effective_for(usize::MAX)
+            ],
+            [(5, 1, 5); 3]
+        );
     }
 
     #[test]
-    fn old_numbers_hold_on_lists_from_before_the_change() {
+    fn old_numbers_apply_to_lists_from_before_the_change() {
         let old = Numbers { n: 3, r: 2, w: 2 };
         let now = Numbers { n: 5, r: 3, w: 3 };
         let changing = BucketNumbers {
-            now,
+            latest: now,
             old: Some(Old {
                 numbers: old,
-                before: 7,
+                before_version: 7,
             }),
         };
         assert_eq!(
-            [changing.on(6), changing.on(7), changing.on(8)],
+            [
+                changing.for_list(6),
+                changing.for_list(7),
+                changing.for_list(8)
+            ],
             [old, now, now]
         );
-        assert_eq!(BucketNumbers::from(now).on(0), now);
+        assert_eq!(BucketNumbers::from(now).for_list(0), now);
     }
 }

@@ -11,9 +11,9 @@ use ringfort_base::limits::PARTITIONS;
 pub(super) struct PerPartition<T>(Vec<T>);
 
 #[derive(Debug, thiserror::Error)]
-#[error("a layout has {given} partitions; it must have {PARTITIONS}")]
+#[error("a layout has {actual_count} partitions; it must have {PARTITIONS}")]
 pub(super) struct WrongCount {
-    given: usize,
+    actual_count: usize,
 }
 
 impl<T> TryFrom<Vec<T>> for PerPartition<T> {
@@ -24,15 +24,19 @@ impl<T> TryFrom<Vec<T>> for PerPartition<T> {
             Ok(Self(partitions))
         } else {
             Err(WrongCount {
-                given: partitions.len(),
+                actual_count: partitions.len(),
             })
         }
     }
 }
 
 impl<T> PerPartition<T> {
-    pub(super) fn all(of: impl Fn() -> T) -> Self {
-        Self(std::iter::repeat_with(of).take(PARTITIONS).collect())
+    pub(super) fn from_fn(make_value: impl Fn() -> T) -> Self {
+        Self(
+            std::iter::repeat_with(make_value)
+                .take(PARTITIONS)
+                .collect(),
+        )
     }
 
     pub(super) fn at(&self, partition: PartitionId) -> &T {

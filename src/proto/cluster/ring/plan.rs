@@ -1,4 +1,5 @@
-//! A plan holds the next preference lists for a given layout. Its preview shows what would move.
+//! A plan holds the next preference lists (ordered owners) of all partitions. Its preview shows
+//! which data would move.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,31 +18,33 @@ mod tests;
 /// The commit command carries the whole plan, so that exactly what was previewed happens.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
-    /// [`Layout::planned`] of the layout that it was made against.
-    pub base: u64,
+    /// The [`Layout::planned_version`] of the layout for which the plan was made.
+    pub base_version: u64,
     /// The new candidates.
     pub nodes: BTreeMap<NodeId, Candidate>,
-    /// For each partition its owners in order of preference.
+    /// The owners of each partition, in order of preference.
     pub lists: Vec<Vec<NodeId>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Preview {
-    /// Every node that is among the first three of a list, before or after.
-    pub nodes: BTreeMap<NodeId, Held>,
-    /// The copies that are needed at least: each partition with a node that gains it.
+    /// The partition counts of every node that is among the first three owners of a list, before or
+    /// after the change.
+    pub nodes: BTreeMap<NodeId, PartitionCounts>,
+    /// The minimum set of transfers, as pairs of a partition and a node that gains it.
     pub moves: Vec<(PartitionId, NodeId)>,
     /// The failures that the current layout survives.
     pub before: Survives,
-    /// The same during the move, when writes go to old and new owners and reads to the old ones.
+    /// The failures that the cluster survives during the move, when writes go to the old and the
+    /// new owners, and reads go to the old owners.
     pub during: Survives,
-    /// The same once the plan is done.
+    /// The failures that the cluster survives once the plan is done.
     pub after: Survives,
 }
 
-/// Partition counts of one node.
+/// How many partitions one node owns before and after a plan, and how many it gains and loses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Held {
+pub struct PartitionCounts {
     pub before: usize,
     pub after: usize,
     pub gains: usize,
@@ -50,22 +53,22 @@ pub struct Held {
 
 impl Plan {
     /// Plans the lists for these candidates. Transitions in progress count as done, so that they
-    /// are not restarted. If no candidate has a weight, the lists are empty and every layout
-    /// rejects the plan.
+    /// are not restarted. If no candidate has a nonzero weight, the lists are empty and every
+    /// layout rejects the plan.
     pub fn new(layout: &Layout, nodes: BTreeMap<NodeId, Candidate>) -> Self {
-        let before: Vec<_> = layout
+        let previous_lists: Vec<_> = layout
             .assignments()
             .map(|(_, assignment)| assignment.target().owners.as_slice())
             .collect();
-        let lists = claim(&nodes, &before);
+        let lists = claim(&nodes, &previous_lists);
         Self {
-            base: layout.planned,
+            base_version: layout.planned_version,
             nodes,
             lists,
         }
     }
 
-    /// Compares the plan with the owners that reads currently ask.
+    /// Compares the plan with the owners that currently serve reads.
     pub fn preview(
         &self,
         layout: &Layout,
@@ -94,15 +97,15 @@ impl Plan {
     /// The layout once the plan is done.
     fn layout_at_end(&self, layout: &Layout) -> Layout {
         let since = layout.version + 1;
-        let mut assignments = PerPartition::all(|| Assignment {
+        let mut assignments = PerPartition::from_fn(|| Assignment {
             epoch: since,
-            now: List::new(since, Vec::new()),
+            current: List::new(since, Vec::new()),
             next: None,
         });
         for ((_, assignment), owners) in assignments.iter_mut().zip(&self.lists) {
-            assignment.now.owners.clone_from(owners);
-            assignment.now.synced.clone_from(owners);
-            assignment.now.synced.sort_unstable();
+            assignment.current.owners.clone_from(owners);
+            assignment.current.synced.clone_from(owners);
+            assignment.current.synced.sort_unstable();
         }
 
         let nodes = self.nodes.clone();
@@ -110,7 +113,7 @@ impl Plan {
         let adopted = BTreeMap::new();
         Layout {
             version: since,
-            planned: since,
+            planned_version: since,
             nodes,
             leaving,
             adopted,
@@ -121,13 +124,13 @@ impl Plan {
 
 impl Layout {
     /// The layout once all transitions have ended.
-    pub fn when_done(&self) -> Self {
+    pub fn after_transitions(&self) -> Self {
         let lists = self
             .assignments()
             .map(|(_, assignment)| assignment.target().owners.clone())
             .collect();
         Plan {
-            base: self.planned,
+            base_version: self.planned_version,
             nodes: self.nodes.clone(),
             lists,
         }
@@ -135,23 +138,23 @@ impl Layout {
     }
 }
 
-/// Each partition with its list before and after.
-fn pairs<'a>(
+/// Returns each partition with the list that serves its reads in `before`, and its list in `after`.
+fn lists_before_and_after<'a>(
     before: &'a Layout,
     after: &'a Layout,
 ) -> impl Iterator<Item = (PartitionId, &'a List, &'a List)> {
     before
         .assignments()
         .zip(after.assignments())
-        .map(|((partition, before), (_, after))| (partition, before.read_from(), &after.now))
+        .map(|((partition, before), (_, after))| (partition, before.read_list(), &after.current))
 }
 
-fn partition_counts(before: &Layout, after: &Layout) -> BTreeMap<NodeId, Held> {
-    let mut nodes = BTreeMap::<NodeId, Held>::new();
-    let first = BucketNumbers::from(Numbers { n: 3, r: 1, w: 1 });
-    for (_, before, after) in pairs(before, after) {
-        let before = before.rule(first).owners;
-        let after = after.rule(first).owners;
+fn partition_counts(before: &Layout, after: &Layout) -> BTreeMap<NodeId, PartitionCounts> {
+    let mut nodes = BTreeMap::<NodeId, PartitionCounts>::new();
+    let three_replicas = BucketNumbers::from(Numbers { n: 3, r: 1, w: 1 });
+    for (_, before, after) in lists_before_and_after(before, after) {
+        let before = before.rule(three_replicas).owners;
+        let after = after.rule(three_replicas).owners;
         for node in before {
             let counts = nodes.entry(*node).or_default();
             counts.before += 1;
@@ -169,8 +172,8 @@ fn partition_counts(before: &Layout, after: &Layout) -> BTreeMap<NodeId, Held> {
 fn moves(before: &Layout, after: &Layout, numbers: &[BucketNumbers]) -> Vec<(PartitionId, NodeId)> {
     let numbers = distinct(numbers);
     let mut moves = Vec::new();
-    for (partition, before, after) in pairs(before, after) {
-        let new = |&numbers: &BucketNumbers| {
+    for (partition, before, after) in lists_before_and_after(before, after) {
+        let added_owners = |&numbers: &BucketNumbers| {
             let old_owners = before.rule(numbers).owners;
             after
                 .rule(numbers)
@@ -179,8 +182,8 @@ fn moves(before: &Layout, after: &Layout, numbers: &[BucketNumbers]) -> Vec<(Par
                 .copied()
                 .filter(|node| !old_owners.contains(node))
         };
-        let new: BTreeSet<_> = numbers.iter().flat_map(new).collect();
-        moves.extend(new.into_iter().map(|node| (partition, node)));
+        let new_owners: BTreeSet<_> = numbers.iter().flat_map(added_owners).collect();
+        moves.extend(new_owners.into_iter().map(|node| (partition, node)));
     }
     moves
 }

@@ -1,5 +1,6 @@
 //! Computes how many machines or zones can fail at once while all reads and writes still succeed.
-//! It uses the layout and the set of live nodes. It covers data only, not the voters.
+//! It uses the layout and the set of live nodes. It covers data only, not the voters of the control
+//! group.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +18,8 @@ mod tests;
 /// they guarantee less.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Survives {
-    /// For buckets with R+W > N, or for the default definition if there is no bucket.
+    /// The margins of buckets with R+W > N. If there is no bucket at all, the default definition
+    /// stands in.
     pub strict: Option<Margins>,
     pub weak: Option<Margins>,
 }
@@ -25,44 +27,47 @@ pub struct Survives {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Margins {
     pub machines: Margin,
-    /// Any zones, each with all its machines.
+    /// The margin for failures of whole zones.
     pub zones: Margin,
 }
 
-/// How many may fail, and what limits that number.
+/// How many more machines or zones may fail, and what limits that number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Margin {
     /// `None` if some requests already fail.
-    pub left: Option<usize>,
-    /// The first list with the smallest margin.
+    pub tolerated_failures: Option<usize>,
+    /// The first quorum that has the smallest margin.
     pub cause: Cause,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Cause {
     pub partition: PartitionId,
-    /// The index of the first bucket with these numbers.
+    /// The index of the bucket in the input. Of buckets with the same N, R and W, it is the first.
     pub bucket: usize,
-    /// In a transition there are two lists.
-    pub list: Part,
-    /// Owners in that list that are up, and synced if the read quorum is the limit.
+    /// Which list of owners is the limit. A partition has two lists while its owners change.
+    pub list: ListRole,
+    /// The number of owners in that list that are up. For a read quorum, only synced owners count.
     pub owners: usize,
+    /// The size of the quorum.
     pub need: usize,
 }
 
+/// How requests use a list of owners.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Part {
+pub enum ListRole {
+    /// Reads and writes use the list.
     Read,
-    /// Only writes use it: the outgoing list, or the next list before reads move to it.
-    Written,
+    /// Only writes use the list. It is the outgoing list, or the next list before reads move to it.
+    WriteOnly,
 }
 
-impl Part {
+impl ListRole {
     pub(super) fn of(assignment: &Assignment, list: &List) -> Self {
-        if list.since == assignment.read_from().since {
+        if list.since == assignment.read_list().since {
             Self::Read
         } else {
-            Self::Written
+            Self::WriteOnly
         }
     }
 }
@@ -79,11 +84,13 @@ pub fn survives(layout: &Layout, live: &BTreeSet<NodeId>, numbers: &[BucketNumbe
     let min_margins = |weak: bool| {
         let buckets = buckets
             .iter()
-            .filter(|(numbers, _)| numbers.now.is_weak() == weak);
-        let of_bucket = |(numbers, bucket): (&BucketNumbers, &usize)| {
-            least_of_bucket(layout, live, *numbers, *bucket)
+            .filter(|(numbers, _)| numbers.latest.is_weak() == weak);
+        let bucket_margins = |(numbers, bucket): (&BucketNumbers, &usize)| {
+            min_margins_of_bucket(layout, live, *numbers, *bucket)
         };
-        buckets.filter_map(of_bucket).reduce(Margins::min_margins)
+        buckets
+            .filter_map(bucket_margins)
+            .reduce(Margins::min_margins)
     };
     Survives {
         strict: min_margins(false),
@@ -100,51 +107,54 @@ impl Margins {
     }
 }
 
-fn least_of_bucket(
+fn min_margins_of_bucket(
     layout: &Layout,
     live: &BTreeSet<NodeId>,
     numbers: BucketNumbers,
     bucket: usize,
 ) -> Option<Margins> {
-    let of_partition = |(partition, assignment): (PartitionId, &Assignment)| {
-        let of_list = |list: &List| {
-            let part = Part::of(assignment, list);
-            let of_quorum = move |(owners, need): (Owners, usize)| {
+    let partition_margins = |(partition, assignment): (PartitionId, &Assignment)| {
+        let list_margins = |list: &List| {
+            let role = ListRole::of(assignment, list);
+            let quorum_margins = move |(owners, need): (Owners, usize)| {
                 let cause = Cause {
                     partition,
                     bucket,
-                    list: part,
+                    list: role,
                     owners: owners.len(),
                     need,
                 };
-                let zones = zones_left(layout, &owners, need);
+                let zones = tolerated_zone_failures(layout, &owners, need);
                 Margins {
                     machines: Margin {
-                        left: owners.len().checked_sub(need),
+                        tolerated_failures: owners.len().checked_sub(need),
                         cause,
                     },
-                    zones: Margin { left: zones, cause },
+                    zones: Margin {
+                        tolerated_failures: zones,
+                        cause,
+                    },
                 }
             };
-            quorums(list, part, live, numbers).map(of_quorum)
+            quorums(list, role, live, numbers).map(quorum_margins)
         };
         assignment
             .lists()
-            .flat_map(of_list)
+            .flat_map(list_margins)
             .reduce(Margins::min_margins)
     };
 
     layout
         .assignments()
-        .filter_map(of_partition)
+        .filter_map(partition_margins)
         .reduce(Margins::min_margins)
 }
 
-/// For each quorum that requests form in `list`, the owners that count and how many are needed.
-/// An owner acknowledges writes at once, but answers reads only when it is synced.
+/// Returns, for each quorum that requests form in `list`, the live owners that count and how many
+/// are needed. A new owner acknowledges writes at once, but answers reads only when it is synced.
 pub(super) fn quorums(
     list: &List,
-    part: Part,
+    role: ListRole,
     live: &BTreeSet<NodeId>,
     numbers: BucketNumbers,
 ) -> impl Iterator<Item = (Owners, usize)> + use<> {
@@ -152,16 +162,17 @@ pub(super) fn quorums(
     let up = || rule.owners.iter().copied().filter(|id| live.contains(id));
 
     let write = (up().collect(), rule.write);
-    let read = match part {
-        Part::Read => Some((up().filter(|id| list.is_synced(*id)).collect(), rule.read)),
-        Part::Written => None,
+    let read = match role {
+        ListRole::Read => Some((up().filter(|id| list.is_synced(*id)).collect(), rule.read)),
+        ListRole::WriteOnly => None,
     };
     read.into_iter().chain([write])
 }
 
-/// Assumes that the largest zones fail first. A node with an unknown zone counts as its own zone.
-fn zones_left(layout: &Layout, owners: &[NodeId], need: usize) -> Option<usize> {
-    // Each status runs this for every partition, so it does not allocate.
+/// Returns how many zones may fail while `need` of `owners` remain. It assumes that the largest
+/// zones fail first. A node with an unknown zone counts as its own zone.
+fn tolerated_zone_failures(layout: &Layout, owners: &[NodeId], need: usize) -> Option<usize> {
+    // Every status request runs this for every partition, so avoid heap allocation.
     let mut zones = SmallVec::<_, 8>::new();
     for node in owners {
         let zone = layout
@@ -175,13 +186,13 @@ fn zones_left(layout: &Layout, owners: &[NodeId], need: usize) -> Option<usize> 
 
     let mut sizes: SmallVec<_, 8> = zones.chunk_by(PartialEq::eq).map(<[_]>::len).collect();
     sizes.sort_unstable_by(|a, b| b.cmp(a));
-    let mut spare = owners.len().checked_sub(need)?;
-    let fits = |size: &usize| match spare.checked_sub(*size) {
+    let mut spare_owners = owners.len().checked_sub(need)?;
+    let can_fail = |size: &usize| match spare_owners.checked_sub(*size) {
         Some(left) => {
-            spare = left;
+            spare_owners = left;
             true
         }
         None => false,
     };
-    Some(sizes.iter().copied().take_while(fits).count())
+    Some(sizes.iter().copied().take_while(can_fail).count())
 }

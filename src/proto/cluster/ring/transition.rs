@@ -1,6 +1,8 @@
-//! A transition changes the owners of a partition. A plan starts it, and reports from nodes advance
-//! it. It is forced when too few owners remain. The code is deterministic, and only commands of the
-//! control state call it.
+//! A transition changes the owners of a partition. Writes go to both the current and the next list
+//! of owners throughout. Reads move to the next list once enough of its owners are synced, and then
+//! the current list is dropped. A plan starts a transition, and reports from nodes advance it. An
+//! operator forces it when too few owners remain. The code is deterministic, and only commands of
+//! the control state call it.
 
 use std::collections::BTreeSet;
 
@@ -17,10 +19,11 @@ mod model;
 #[cfg(test)]
 mod tests;
 
-/// Why a change of owners or numbers was refused. The layout is unchanged.
+/// Why a change of owners, or of a bucket's numbers (N, R and W), was refused. The layout is
+/// unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refused {
-    /// Another plan came first.
+    /// Another plan was committed after this plan was made.
     #[error(
         "the layout has changed since this plan was made; nothing was changed; look at the new plan and commit that"
     )]
@@ -35,17 +38,17 @@ pub enum Refused {
         "an earlier change of this bucket's n, r or w is not finished; nothing was changed; try again when it is"
     )]
     Changing,
-    /// A list is missing, empty or too long, repeats a node, or names one without weight.
+    /// A list is missing, empty or too long, repeats a node, or names a node whose weight is zero.
     #[error("this plan is not whole; nothing was changed; make it again")]
     Malformed,
 }
 
 impl Layout {
-    /// Starts a plan. A partition gets a transition only if its rule changes for some bucket. A
-    /// next list that is not read yet is replaced, and a partition that keeps its owners returns to
-    /// rest. An error leaves the layout unchanged.
+    /// Starts a plan. A partition gets a transition only if its owners or quorum sizes change for
+    /// some bucket. A next list that does not serve reads yet is replaced, and a transition is
+    /// cancelled if the plan restores the current owners. An error leaves the layout unchanged.
     pub fn commit(&mut self, plan: Plan, numbers: &[BucketNumbers]) -> Result<(), Refused> {
-        self.check(&plan)?;
+        self.validate_plan(&plan)?;
 
         let numbers = distinct(numbers);
         let version = self.version + 1;
@@ -59,11 +62,11 @@ impl Layout {
 
         self.assignments = assignments;
         self.version = version;
-        self.planned = version;
+        self.planned_version = version;
 
-        let before = std::mem::replace(&mut self.nodes, plan.nodes);
+        let previous_candidates = std::mem::replace(&mut self.nodes, plan.nodes);
         self.leaving.extend(
-            before
+            previous_candidates
                 .into_iter()
                 .map(|(node, candidate)| (node, candidate.zone)),
         );
@@ -71,8 +74,8 @@ impl Layout {
         Ok(())
     }
 
-    fn check(&self, plan: &Plan) -> Result<(), Refused> {
-        if plan.base != self.planned {
+    fn validate_plan(&self, plan: &Plan) -> Result<(), Refused> {
+        if plan.base_version != self.planned_version {
             return Err(Refused::Stale);
         }
 
@@ -97,8 +100,9 @@ impl Layout {
         }
     }
 
-    /// Starts a change of one bucket's numbers, and returns the numbers to store. If no list's rule
-    /// changes, the change is complete at once. An error leaves the layout unchanged.
+    /// Starts a change of one bucket's numbers, and returns the numbers to store. If no list's
+    /// owners or quorum sizes change, the change is complete at once. An error leaves the layout
+    /// unchanged.
     pub fn change_numbers(
         &mut self,
         bucket: BucketNumbers,
@@ -110,10 +114,10 @@ impl Layout {
         let version = self.version + 1;
 
         let changing = BucketNumbers {
-            now: to,
+            latest: to,
             old: Some(Old {
-                numbers: bucket.now,
-                before: version,
+                numbers: bucket.latest,
+                before_version: version,
             }),
         };
         if self.is_settled(changing) {
@@ -122,30 +126,31 @@ impl Layout {
 
         let mut assignments = self.assignments.clone();
         for (partition, assignment) in assignments.iter_mut() {
-            let present = BucketNumbers::from(to);
+            let new_numbers = BucketNumbers::from(to);
             if assignment
                 .lists()
-                .any(|list| list.rule(changing) != list.rule(present))
+                .any(|list| list.rule(changing) != list.rule(new_numbers))
             {
                 let owners = assignment.target().owners.clone();
                 assignment
-                    .begin(owners, version)
+                    .begin_transition(owners, version)
                     .map_err(|ReadsNextList| Refused::Busy(partition))?;
             }
         }
 
         self.assignments = assignments;
         self.version = version;
-        self.planned = version;
+        self.planned_version = version;
         Ok(changing)
     }
 
-    /// Handles a node's report: the version that it has adopted, and the lists (by partition and
-    /// [`since`](List::since)) in which it is synced. Returns whether a phase advanced.
+    /// Handles a node's report: the layout version that it has adopted, and the lists (by partition
+    /// and [`since`](List::since)) in which it is synced. Returns whether a transition advanced.
     ///
     /// A report on a partition whose epoch the node has not adopted is ignored, because the node
-    /// may have lost the data since. The node repeats it after adopting the epoch.
-    pub fn report(
+    /// may have lost the data since it made the report. The node reports again after adopting the
+    /// epoch.
+    pub fn handle_report(
         &mut self,
         node: NodeId,
         adopted: u64,
@@ -156,12 +161,12 @@ impl Layout {
             return false;
         }
 
-        let known = self.adopted.entry(node).or_default();
-        *known = adopted.max(*known);
+        let highest_adopted = self.adopted.entry(node).or_default();
+        *highest_adopted = adopted.max(*highest_adopted);
         for &(partition, since) in synced {
             let assignment = self.assignments.at_mut(partition);
             if assignment.epoch <= adopted {
-                assignment.synced(node, since);
+                assignment.mark_synced(node, since);
             }
         }
 
@@ -172,26 +177,26 @@ impl Layout {
         self.nodes.contains_key(&node) || self.leaving.contains_key(&node)
     }
 
-    /// Advances every phase whose conditions are met, and returns whether any did. Call it after
-    /// removing a bucket, which may have blocked a phase.
+    /// Advances every transition whose conditions are met, and returns whether any advanced. Call
+    /// it after removing a bucket, whose quorums may have blocked a transition.
     pub fn advance(&mut self, numbers: &[BucketNumbers]) -> bool {
         let numbers = distinct(numbers);
         let version = self.version + 1;
-        let mut moved = false;
+        let mut has_advanced = false;
         for (_, assignment) in self.assignments.iter_mut() {
-            let adopted = |node: NodeId, epoch| {
+            let has_adopted = |node: NodeId, epoch| {
                 self.adopted
                     .get(&node)
                     .is_some_and(|adopted| *adopted >= epoch)
             };
-            moved |= assignment.advance(version, &numbers, adopted);
+            has_advanced |= assignment.advance(version, &numbers, has_adopted);
         }
 
-        if moved {
+        if has_advanced {
             self.version = version;
             self.forget_unlisted_nodes();
         }
-        moved
+        has_advanced
     }
 
     /// Forgets nodes that are neither candidates nor in a list.
@@ -207,10 +212,11 @@ impl Layout {
             .retain(|node, _| self.nodes.contains_key(node) || self.leaving.contains_key(node));
     }
 
-    /// Marks a node that has or may have lost acked data. It does not count until it has merged
-    /// what [`refill`](Assignment::refill) requires and reported that. The epochs of its partitions
-    /// rise, so that its earlier ack cannot count towards a write that its sources get only later.
-    pub fn lost(&mut self, node: NodeId) {
+    /// Marks a node that has or may have lost acked data. The node does not count for reads until
+    /// it has merged its [refill sources](Assignment::refill_sources) and reported that. The epochs
+    /// of its partitions rise, so that its earlier ack cannot count towards a write that its
+    /// sources get only later.
+    pub fn mark_lost(&mut self, node: NodeId) {
         self.version += 1;
         self.adopted.remove(&node);
         for (_, assignment) in self.assignments.iter_mut() {
@@ -221,8 +227,8 @@ impl Layout {
         }
     }
 
-    /// Makes every write that is under way end by the rules that it knew, or begin again with the
-    /// newest control state.
+    /// Raises the epoch of every partition. Each write in flight then either completes under the
+    /// control state that it started with, or is refused and restarts with the newest state.
     pub fn raise_epochs(&mut self) {
         self.version += 1;
         for (_, assignment) in self.assignments.iter_mut() {
@@ -230,47 +236,50 @@ impl Layout {
         }
     }
 
-    /// Abandons a history whose end is unknown, by jumping above all its versions and epochs. Nodes
-    /// of the two histories then reject each other's requests.
-    pub fn outrun(&mut self, by: u64) {
+    /// Jumps `by` versions ahead, past all versions and epochs that an abandoned history of the
+    /// control state may have reached. Nodes that follow different histories then reject each
+    /// other's requests.
+    pub fn skip_versions(&mut self, by: u64) {
         self.version = self.version.saturating_add(by);
-        self.planned = self.version;
+        self.planned_version = self.version;
         for (_, assignment) in self.assignments.iter_mut() {
             assignment.epoch = self.version;
         }
     }
 
-    /// Continues without nodes that are gone for good (`--accept-loss`), which stop counting. In a
-    /// partition that would be stuck, they are struck from the current list, and the next list
-    /// merges all remaining owners. If none of the current list remains, the owners of the next
-    /// list replace it. Returns these partitions, which may have lost acked writes.
+    /// Continues without nodes that are gone for good (`--accept-loss`), which stop counting. If a
+    /// partition would be stuck, those nodes are removed from its current list, and its next owners
+    /// merge all remaining owners. If no owner of the current list remains, the owners of the next
+    /// list replace it. Returns the partitions that were stuck, which may have lost acked writes.
     ///
     /// A partition whose owners in both lists are all gone needs another plan first.
-    pub fn force(
+    pub fn accept_loss(
         &mut self,
         gone: &BTreeSet<NodeId>,
         numbers: &[BucketNumbers],
     ) -> Vec<PartitionId> {
         let version = self.version + 1;
-        let rules = distinct(numbers);
-        let mut forced = Vec::new();
+        let distinct_numbers = distinct(numbers);
+        let mut forced_partitions = Vec::new();
         for (partition, assignment) in self.assignments.iter_mut() {
             for node in gone {
                 assignment.unsync(*node);
             }
-            if assignment.is_stuck(gone, &rules) && assignment.strike(gone, version, &rules) {
-                forced.push(partition);
+            if assignment.is_stuck(gone, &distinct_numbers)
+                && assignment.remove_gone_owners(gone, version, &distinct_numbers)
+            {
+                forced_partitions.push(partition);
             }
         }
 
-        if !forced.is_empty() {
+        if !forced_partitions.is_empty() {
             self.version = version;
-            self.planned = version;
+            self.planned_version = version;
             self.forget_unlisted_nodes();
         }
 
         self.advance(numbers);
-        forced
+        forced_partitions
     }
 }
 
@@ -294,40 +303,44 @@ impl Assignment {
                 next.list.reorder(owners, numbers);
                 return Ok(());
             }
-            if next.reads.is_some() {
+            if next.reads_since.is_some() {
                 return Err(ReadsNextList);
             }
         }
 
-        if self.now.can_become(&owners, version, numbers) {
-            self.now.reorder(owners, numbers);
+        if self.current.can_become(&owners, version, numbers) {
+            self.current.reorder(owners, numbers);
             if self.next.take().is_some() {
                 self.epoch = version;
             }
             return Ok(());
         }
-        self.begin(owners, version)
+        self.begin_transition(owners, version)
     }
 
-    fn begin(&mut self, owners: Vec<NodeId>, version: u64) -> Result<(), ReadsNextList> {
-        if self.next.as_ref().is_some_and(|next| next.reads.is_some()) {
+    fn begin_transition(&mut self, owners: Vec<NodeId>, version: u64) -> Result<(), ReadsNextList> {
+        if self
+            .next
+            .as_ref()
+            .is_some_and(|next| next.reads_since.is_some())
+        {
             return Err(ReadsNextList);
         }
         self.epoch = version;
         self.next = Some(Next {
             list: List::new(version, owners),
-            reads: None,
+            reads_since: None,
         });
         Ok(())
     }
 
-    fn synced(&mut self, node: NodeId, since: u64) {
+    fn mark_synced(&mut self, node: NodeId, since: u64) {
         let next = self.next.as_mut().map(|next| &mut next.list);
-        if let Some(list) = std::iter::once(&mut self.now)
+        if let Some(list) = std::iter::once(&mut self.current)
             .chain(next)
             .find(|list| list.since == since)
         {
-            list.sync(node);
+            list.mark_synced(node);
         }
     }
 
@@ -336,7 +349,7 @@ impl Assignment {
         &mut self,
         version: u64,
         numbers: &[BucketNumbers],
-        adopted: impl Fn(NodeId, u64) -> bool,
+        has_adopted: impl Fn(NodeId, u64) -> bool,
     ) -> bool {
         let Some(next) = &mut self.next else {
             return false;
@@ -348,37 +361,39 @@ impl Assignment {
             return false;
         }
 
-        if let Some(reads) = next.reads {
+        if let Some(reads) = next.reads_since {
             // The current list must stay until no read under an earlier epoch can reach a quorum.
 
-            if !numbers
-                .iter()
-                .all(|&numbers| self.now.is_unreadable(numbers, |node| adopted(node, reads)))
-            {
+            if !numbers.iter().all(|&numbers| {
+                self.current
+                    .is_unreadable(numbers, |node| has_adopted(node, reads))
+            }) {
                 return false;
             }
-            self.now = next.list.clone();
+            self.current = next.list.clone();
             self.next = None;
         } else {
-            next.reads = Some(version);
+            next.reads_since = Some(version);
         }
         self.epoch = version;
         true
     }
 
     fn unsync(&mut self, node: NodeId) {
-        self.now.unsync(node);
+        self.current.mark_unsynced(node);
 
         if let Some(next) = &mut self.next {
-            next.list.unsync(node);
+            next.list.mark_unsynced(node);
         }
     }
 
-    /// Whether the partition cannot proceed without the nodes in `gone`, which must be unsynced
-    /// already.
+    /// Whether the partition cannot proceed without the nodes in `gone`, which must already be
+    /// marked as not synced.
     fn is_stuck(&self, gone: &BTreeSet<NodeId>, numbers: &[BucketNumbers]) -> bool {
         match &self.next {
-            None => !numbers.iter().all(|&numbers| self.now.has_synced(numbers)),
+            None => !numbers
+                .iter()
+                .all(|&numbers| self.current.has_synced_owner(numbers)),
             Some(next)
                 if numbers
                     .iter()
@@ -387,41 +402,47 @@ impl Assignment {
                 false
             }
             Some(next) => {
-                next.is_read_without_quorum(gone, numbers) || !self.now.can_be_merged(gone, numbers)
+                next.is_read_without_quorum(gone, numbers)
+                    || !self.current.can_be_merged(gone, numbers)
             }
         }
     }
 
     /// Continues without the nodes in `gone`. Returns whether that changed anything.
-    fn strike(&mut self, gone: &BTreeSet<NodeId>, version: u64, numbers: &[BucketNumbers]) -> bool {
+    fn remove_gone_owners(
+        &mut self,
+        gone: &BTreeSet<NodeId>,
+        version: u64,
+        numbers: &[BucketNumbers],
+    ) -> bool {
         let mut next = match &self.next {
             Some(next) => next.clone(),
             None => Next {
-                list: List::new(version, self.now.owners.clone()),
-                reads: None,
+                list: List::new(version, self.current.owners.clone()),
+                reads_since: None,
             },
         };
         if next.is_read_without_quorum(gone, numbers) {
-            // Acked writes are on W owners of the current list too, so reads can return to it until
-            // another plan comes.
-            next.reads = None;
+            // Acked writes are also on W owners of the current list, so reads can return to that
+            // list until another plan is committed.
+            next.reads_since = None;
         }
 
-        if !self.now.can_be_merged(gone, numbers) {
-            let mut remaining = self.now.struck(gone, numbers);
+        if !self.current.can_be_merged(gone, numbers) {
+            let mut remaining = self.current.without_gone(gone, numbers);
             if remaining.owners.is_empty() {
-                // Writes acked since the transition began are on some next owners, so each must
-                // merge all of them.
+                // Each write acked since the transition began is on only some of the next owners,
+                // so each of these owners must merge all the others.
                 remaining = List {
                     since: version,
-                    ..next.list.struck(gone, numbers)
+                    ..next.list.without_gone(gone, numbers)
                 };
-                next.reads = None;
+                next.reads_since = None;
             }
             if remaining.owners.is_empty() {
                 return self.stop_reading_next(version);
             }
-            self.now = remaining;
+            self.current = remaining;
         }
 
         self.next = Some(next);
@@ -429,13 +450,13 @@ impl Assignment {
         true
     }
 
-    /// When all owners of both lists are gone, stops reads from the next list so that another plan
-    /// can replace it. Returns whether reads used it.
+    /// Stops reads from the next list, so that another plan can replace it. Used when all owners of
+    /// both lists are gone. Returns whether reads were using the next list.
     fn stop_reading_next(&mut self, version: u64) -> bool {
         let was_read = self
             .next
             .as_mut()
-            .and_then(|next| next.reads.take())
+            .and_then(|next| next.reads_since.take())
             .is_some();
         if was_read {
             self.epoch = version;
@@ -450,7 +471,7 @@ impl Next {
         let remaining =
             |owners: &[NodeId]| owners.iter().filter(|node| !gone.contains(node)).count();
         let rules = numbers.iter().map(|&numbers| self.list.rule(numbers));
-        self.reads.is_some()
+        self.reads_since.is_some()
             && rules
                 .into_iter()
                 .any(|rule| remaining(rule.owners) < rule.read)
@@ -458,27 +479,27 @@ impl Next {
 }
 
 impl List {
-    /// Whether the list can take these owners without a transition: every bucket keeps the same
-    /// owners and quorum sizes. That must hold under both the old and the new numbers, so that no
-    /// change of numbers is left half done.
+    /// Whether the list can take these owners without a transition, which requires that every
+    /// bucket keeps the same owners and quorum sizes. That must hold under both a bucket's previous
+    /// and latest numbers, so that no change of numbers is left half done.
     fn can_become(&self, owners: &[NodeId], version: u64, numbers: &[BucketNumbers]) -> bool {
-        let is_same = |since| {
+        let is_equivalent_at = |since| {
             let proposed = Self::new(since, owners.to_vec());
             numbers
                 .iter()
-                .all(|&numbers| self.rule(numbers).is_like(proposed.rule(numbers)))
+                .all(|&numbers| self.rule(numbers).is_equivalent(proposed.rule(numbers)))
         };
-        !self.struck && is_same(self.since) && is_same(version)
+        !self.has_lost_owners && is_equivalent_at(self.since) && is_equivalent_at(version)
     }
 
-    /// Changes the order and the tail, which no bucket uses yet. The tail counts as synced, because
-    /// any bucket that uses it will be created later.
+    /// Changes the order of the owners, and replaces the tail of the list that no bucket uses yet.
+    /// The tail counts as synced, because any bucket that uses it will be created later.
     fn reorder(&mut self, owners: Vec<NodeId>, numbers: &[BucketNumbers]) {
         self.owners = owners;
-        let counted = self.counted(numbers);
+        let used_len = self.used_len(numbers);
         let (head, tail) = self
             .owners
-            .split_at_checked(counted)
+            .split_at_checked(used_len)
             .unwrap_or((&self.owners, &[]));
         let mut synced: Vec<_> = head
             .iter()
@@ -490,8 +511,8 @@ impl List {
         self.synced = synced;
     }
 
-    /// How many of its first owners some bucket uses.
-    fn counted(&self, numbers: &[BucketNumbers]) -> usize {
+    /// Returns how many of the list's leading owners are used by some bucket.
+    fn used_len(&self, numbers: &[BucketNumbers]) -> usize {
         numbers
             .iter()
             .map(|&numbers| self.rule(numbers).owners.len())
@@ -509,7 +530,7 @@ impl List {
             >= rule.read
     }
 
-    /// Whether too few owners remain that would answer a read under this list.
+    /// Whether too few owners would still answer a read from this list for it to reach a quorum.
     fn is_unreadable(&self, numbers: BucketNumbers, refuses: impl Fn(NodeId) -> bool) -> bool {
         let rule = self.rule(numbers);
         let answering = rule
@@ -517,11 +538,11 @@ impl List {
             .iter()
             .filter(|&&node| self.is_synced(node) && !refuses(node))
             .count();
-        answering < rule.least_read
+        answering < rule.min_read
     }
 
-    /// Whether the remaining owners together hold every acked write, and one is synced, so that it
-    /// can sync the others.
+    /// Whether the remaining owners together hold every acked write, and at least one of them is
+    /// synced and so can sync the others.
     fn can_be_merged(&self, gone: &BTreeSet<NodeId>, numbers: &[BucketNumbers]) -> bool {
         numbers.iter().all(|&numbers| {
             let rule = self.rule(numbers);
@@ -530,22 +551,22 @@ impl List {
                 .iter()
                 .filter(|node| !gone.contains(node))
                 .count();
-            remaining >= rule.merge && self.has_synced(numbers)
+            remaining >= rule.merge && self.has_synced_owner(numbers)
         })
     }
 
-    fn has_synced(&self, numbers: BucketNumbers) -> bool {
+    fn has_synced_owner(&self, numbers: BucketNumbers) -> bool {
         self.rule(numbers)
             .owners
             .iter()
             .any(|node| self.is_synced(*node))
     }
 
-    /// The list without the nodes in `gone`. If no remaining owner is synced, all count as synced,
-    /// for lack of a better source.
-    fn struck(&self, gone: &BTreeSet<NodeId>, numbers: &[BucketNumbers]) -> Self {
-        let counted = self.owners.iter().copied().take(self.counted(numbers));
-        let owners: Vec<_> = counted.filter(|node| !gone.contains(node)).collect();
+    /// Returns the list without the nodes in `gone`. If no remaining owner is synced, all count as
+    /// synced, for lack of a better source.
+    fn without_gone(&self, gone: &BTreeSet<NodeId>, numbers: &[BucketNumbers]) -> Self {
+        let used_owners = self.owners.iter().copied().take(self.used_len(numbers));
+        let owners: Vec<_> = used_owners.filter(|node| !gone.contains(node)).collect();
         let mut synced: Vec<_> = owners
             .iter()
             .copied()
@@ -559,7 +580,7 @@ impl List {
             since: self.since,
             owners,
             synced,
-            struck: true,
+            has_lost_owners: true,
         }
     }
 }

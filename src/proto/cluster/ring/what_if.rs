@@ -1,4 +1,5 @@
-//! Previews a change of machines with the code that plans real ones. It stages nothing.
+//! Previews a change of machines with the same code that plans real changes. It does not modify the
+//! layout.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,31 +12,33 @@ use ringfort_base::id::NodeId;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RingChange {
     Join(Candidate),
+    /// Removes the node from the cluster.
     Lose(NodeId),
+    /// Sets the weight of the node.
     Weigh(NodeId, u32),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChangeOutcome {
-    /// Nodes that own something, before and after.
+    /// The number of nodes that own partitions, before and after the change.
     pub nodes: [usize; 2],
-    /// Copies of partitions that go to new owners.
+    /// The number of partition copies that must be transferred to new owners.
     pub copies: usize,
     /// The failures that the cluster survives before the change.
     pub before: Survives,
-    /// The same after all data has moved.
+    /// The failures that the cluster survives after all data has moved.
     pub after: Survives,
 }
 
-/// Applies the change to the layout as it will be after all transitions. `None` if no owner would
-/// remain, or the node is not in the layout.
-pub fn attempt(
+/// Simulates the change on the layout as it will be once all running transitions have ended.
+/// Returns `None` if no owner would remain, or if the node is not in the layout.
+pub fn simulate(
     layout: &Layout,
     live: &BTreeSet<NodeId>,
     numbers: &[BucketNumbers],
     change: &RingChange,
 ) -> Option<ChangeOutcome> {
-    let layout = &layout.when_done();
+    let layout = &layout.after_transitions();
     let mut nodes = layout.nodes.clone();
     let mut live = live.clone();
 
@@ -47,9 +50,9 @@ pub fn attempt(
                 .chain(live.iter())
                 .map(|node| node.0)
                 .max();
-            let new = NodeId(highest_id.unwrap_or(0) + 1);
-            nodes.insert(new, candidate.clone());
-            live.insert(new);
+            let new_node = NodeId(highest_id.unwrap_or(0) + 1);
+            nodes.insert(new_node, candidate.clone());
+            live.insert(new_node);
         }
         RingChange::Lose(node) => {
             nodes.remove(node)?;
@@ -60,14 +63,14 @@ pub fn attempt(
 
     let count_owners =
         |nodes: &BTreeMap<NodeId, Candidate>| nodes.values().filter(|node| node.weight > 0).count();
-    let owners = [count_owners(&layout.nodes), count_owners(&nodes)];
-    if owners.contains(&0) {
+    let owner_counts = [count_owners(&layout.nodes), count_owners(&nodes)];
+    if owner_counts.contains(&0) {
         return None;
     }
 
     let preview = Plan::new(layout, nodes).preview(layout, &live, numbers);
     Some(ChangeOutcome {
-        nodes: owners,
+        nodes: owner_counts,
         copies: preview.moves.len(),
         before: preview.before,
         after: preview.after,
@@ -78,27 +81,31 @@ pub fn attempt(
 mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
-    use super::{RingChange, attempt};
+    use super::{RingChange, simulate};
     use crate::cluster::ring::layout::{Candidate, Layout};
     use crate::cluster::ring::numbers::BucketNumbers;
     use crate::cluster::ring::plan::Plan;
     use ringfort_base::id::NodeId;
 
     #[test]
-    fn a_join_moves_a_fair_share_and_who_is_not_there_cannot_go() {
+    fn a_join_moves_a_fair_share_and_an_unknown_or_last_node_cannot_be_removed() {
         let candidate = || Candidate {
             zone: "a".to_owned(),
             weight: 100,
         };
-        let alone = Layout::first(NodeId(1), candidate());
-        let all: BTreeMap<NodeId, Candidate> =
+        let one_node_layout = Layout::single_node(NodeId(1), candidate());
+        let candidates: BTreeMap<NodeId, Candidate> =
             (1..=4).map(|node| (NodeId(node), candidate())).collect();
-        let live: BTreeSet<NodeId> = all.keys().copied().collect();
-        let mut four = alone.clone();
-        four.commit(Plan::new(&alone, all), &[BucketNumbers::default()])
+        let live: BTreeSet<NodeId> = candidates.keys().copied().collect();
+        let mut four_node_layout = one_node_layout.clone();
+        four_node_layout
+            .commit(
+                Plan::new(&one_node_layout, candidates),
+                &[BucketNumbers::default()],
+            )
             .unwrap();
-        let outcome = attempt(
-            &four,
+        let outcome = simulate(
+            &four_node_layout,
             &live,
             &[BucketNumbers::default()],
             &RingChange::Join(candidate()),
@@ -111,18 +118,23 @@ mod tests {
             outcome.copies
         );
         assert_eq!(
-            attempt(&four, &live, &[], &RingChange::Weigh(NodeId(2), 100))
-                .unwrap()
-                .copies,
+            simulate(
+                &four_node_layout,
+                &live,
+                &[],
+                &RingChange::Weigh(NodeId(2), 100)
+            )
+            .unwrap()
+            .copies,
             0
         );
         assert_eq!(
-            attempt(&four, &live, &[], &RingChange::Lose(NodeId(9))),
+            simulate(&four_node_layout, &live, &[], &RingChange::Lose(NodeId(9))),
             None
         );
         assert_eq!(
-            attempt(
-                &alone,
+            simulate(
+                &one_node_layout,
                 &BTreeSet::from([NodeId(1)]),
                 &[],
                 &RingChange::Lose(NodeId(1))

@@ -1,7 +1,7 @@
-//! When the level may rise, whom it keeps out, and its stored bytes.
+//! Tests when the format level may rise, which releases it excludes, and the stored encoding.
 
 use crate::applied::Applied;
-use crate::control::members::tests::{admission, begun};
+use crate::control::members::tests::{admission, one_node_cluster};
 use crate::control::members::{Admission, ClusterChange};
 use crate::control::tests::fixtures::{assert_stored_end, new_invite};
 use crate::control::update::{MachineProgress, UpdateCommand};
@@ -12,11 +12,11 @@ use crate::release_file::ReleaseFile;
 use ringfort_base::codec;
 use ringfort_base::id::NodeId;
 
-fn raise(state: &mut State) -> Result<Applied, Refused> {
+fn raise_level(state: &mut State) -> Result<Applied, Refused> {
     state.apply(Command::RaiseLevel(Level::FOUR.format().unwrap()))
 }
 
-fn all_run(state: &mut State, release: &str) {
+fn set_release_of_all(state: &mut State, release: &str) {
     state
         .members
         .values_mut()
@@ -24,7 +24,7 @@ fn all_run(state: &mut State, release: &str) {
 }
 
 fn admit(state: &mut State, release: &str) -> Result<Applied, Refused> {
-    let _made_before = state.apply(Command::Cluster(new_invite(1, None)));
+    let _invite_may_exist = state.apply(Command::Cluster(new_invite(1, None)));
     let admission = Admission {
         release: release.to_owned(),
         ..admission(1, 2)
@@ -32,14 +32,14 @@ fn admit(state: &mut State, release: &str) -> Result<Applied, Refused> {
     state.apply(Command::Cluster(ClusterChange::Admit(Box::new(admission))))
 }
 
-/// One machine that was updated from 0.5.0, and can go back.
-fn updated() -> State {
-    let mut state = begun();
+/// Returns a one-node cluster that was updated from 0.5.0 to 0.6.0 and can still roll back.
+fn updated_cluster() -> State {
+    let mut state = one_node_cluster();
     let file = ReleaseFile {
         bytes: 9,
         sha256: [1; 32],
     };
-    all_run(&mut state, "0.5.0");
+    set_release_of_all(&mut state, "0.5.0");
     let offer = UpdateCommand::Offer {
         release: "0.6.0".to_owned(),
         file,
@@ -48,7 +48,7 @@ fn updated() -> State {
     };
     let report = UpdateCommand::Report {
         node: NodeId(1),
-        of_ms: 5,
+        rollout_begun_ms: 5,
         progress: MachineProgress::Updated {
             away_ms: 0,
             failed: 0,
@@ -57,66 +57,66 @@ fn updated() -> State {
     for command in [offer, report] {
         state.apply(Command::Update(command)).unwrap();
     }
-    all_run(&mut state, "0.6.0");
+    set_release_of_all(&mut state, "0.6.0");
     state
 }
 
 #[test]
 fn a_release_reads_the_levels_up_to_its_own() {
-    let levels =
-        ["", "0.5.0-rc.1", "0.5.0", "0.6.0-rc.1", "0.6.0", "7.0.0"].map(|name| Level::of(name).0);
+    let levels = ["", "0.5.0-rc.1", "0.5.0", "0.6.0-rc.1", "0.6.0", "7.0.0"]
+        .map(|name| Level::of_release(name).0);
     assert_eq!(levels, [0, 0, 3, 3, 4, 4]);
     assert_eq!(
-        Level::of(env!("CARGO_PKG_VERSION")),
+        Level::of_release(env!("CARGO_PKG_VERSION")),
         Level::NEWEST,
         "a new level needs a new release"
     );
 }
 
 #[test]
-fn the_level_waits_until_the_way_back_is_closed() {
-    let mut state = updated();
-    let refused = raise(&mut state).unwrap_err().to_string();
+fn the_level_cannot_rise_while_a_rollback_is_possible() {
+    let mut state = updated_cluster();
+    let refused = raise_level(&mut state).unwrap_err().to_string();
     assert!(refused.contains("go back to 0.5.0"), "{refused}");
     assert!(refused.contains("`ringfort update finish`"), "{refused}");
-    assert_eq!(state, updated());
+    assert_eq!(state, updated_cluster());
     state.apply(Command::Update(UpdateCommand::Finish)).unwrap();
     assert_eq!(
-        [raise(&mut state), raise(&mut state)],
+        [raise_level(&mut state), raise_level(&mut state)],
         [Ok(Applied::Changed), Ok(Applied::Unchanged)]
     );
     assert_eq!(state.level(), Level::FOUR);
 }
 
 #[test]
-fn a_rollback_that_has_restarted_nobody_yet_holds_the_level_down() {
-    let mut state = updated();
+fn the_level_cannot_rise_during_a_rollback_even_before_any_restart() {
+    let mut state = updated_cluster();
     state
         .apply(Command::Update(UpdateCommand::RollBack { at_ms: 6 }))
         .unwrap();
-    std::assert_matches!(raise(&mut state), Err(Refused::Level(_)));
+    std::assert_matches!(raise_level(&mut state), Err(Refused::Level(_)));
     assert_eq!(state.agreed_release(), "0.5.0");
 }
 
 #[test]
-fn a_cluster_that_is_upgraded_by_hand_gets_there_with_its_last_machine() {
-    let mut state = begun();
-    all_run(&mut state, "0.6.0");
+fn after_manual_upgrades_the_level_can_rise_once_the_last_machine_is_upgraded() {
+    let mut state = one_node_cluster();
+    set_release_of_all(&mut state, "0.6.0");
     admit(&mut state, "0.5.0").unwrap();
     assert!(
-        raise(&mut state)
+        raise_level(&mut state)
             .unwrap_err()
             .to_string()
             .contains("still runs 0.5.0")
     );
-    all_run(&mut state, "0.6.0");
-    assert_eq!(raise(&mut state), Ok(Applied::Changed));
+    set_release_of_all(&mut state, "0.6.0");
+    assert_eq!(raise_level(&mut state), Ok(Applied::Changed));
 }
 
 #[test]
-fn an_older_program_cannot_join_and_its_invite_stays_good() {
-    let mut state = begun();
-    raise(&mut state).unwrap();
+fn an_older_release_cannot_join_and_its_invite_stays_valid() {
+    let mut state = one_node_cluster();
+    raise_level(&mut state).unwrap();
     assert!(
         admit(&mut state, "0.5.0")
             .unwrap_err()
@@ -128,41 +128,41 @@ fn an_older_program_cannot_join_and_its_invite_stays_good() {
 
 #[test]
 fn a_command_above_the_level_is_refused() {
-    let mut state = begun();
+    let mut state = one_node_cluster();
     std::assert_matches!(state.check_level(Level::FOUR), Err(Refused::Level(_)));
-    raise(&mut state).unwrap();
+    raise_level(&mut state).unwrap();
     assert_eq!(state.check_level(Level::FOUR), Ok(()));
 }
 
 #[test]
-fn a_broken_end_of_the_state_is_an_error_and_never_an_unused_part() {
-    let mut state = updated();
+fn a_truncated_or_corrupt_state_tail_fails_to_decode() {
+    let mut state = updated_cluster();
     state.apply(Command::Update(UpdateCommand::Finish)).unwrap();
-    raise(&mut state).unwrap();
+    raise_level(&mut state).unwrap();
     let bytes = postcard::to_vec(&state).unwrap();
-    let head = postcard::to_vec(&State {
+    let base_bytes = postcard::to_vec(&State {
         update: Default::default(),
         sections: Default::default(),
         ..state
     })
     .unwrap();
-    let reads = |bytes: &[u8]| postcard::from_bytes::<State>(bytes).is_ok();
-    // It may end after the head, the update, the tasks and the sections.
+    let decodes = |bytes: &[u8]| postcard::from_bytes::<State>(bytes).is_ok();
+    // A valid encoding may end after the base fields, the update, the tasks or the sections.
     assert_eq!(
-        (head.len()..=bytes.len())
-            .filter(|end| reads(&bytes[..*end]))
+        (base_bytes.len()..=bytes.len())
+            .filter(|end| decodes(&bytes[..*end]))
             .count(),
         4
     );
-    assert!(!reads(&[&bytes[..], &[0]].concat()));
-    let mut unknown = bytes.clone();
-    let tag = unknown.len() - 3;
-    assert_eq!(std::mem::replace(&mut unknown[tag], 99), 13);
-    assert!(!reads(&unknown));
+    assert!(!decodes(&[&bytes[..], &[0]].concat()));
+    let mut with_unknown_tag = bytes.clone();
+    let tag_index = with_unknown_tag.len() - 3;
+    assert_eq!(std::mem::replace(&mut with_unknown_tag[tag_index], 99), 13);
+    assert!(!decodes(&with_unknown_tag));
 }
 
 #[test]
-fn prefix_buckets_and_staged_restores_have_these_bytes() {
+fn prefix_buckets_and_staged_restores_match_golden_bytes() {
     use crate::control::restore::Unfinished;
     use crate::control::schemas::SchemaCommand::PutByPrefix;
 
@@ -192,7 +192,7 @@ fn prefix_buckets_and_staged_restores_have_these_bytes() {
 }
 
 #[test]
-fn secrets_groups_and_the_scopes_for_pages_have_these_bytes() {
+fn secrets_groups_and_app_scopes_match_golden_bytes() {
     use crate::access::scope::Scope;
     use crate::app::AppCommand::SetSecret;
     use crate::secret::Secret;
@@ -236,7 +236,7 @@ fn secrets_groups_and_the_scopes_for_pages_have_these_bytes() {
 }
 
 #[test]
-fn a_restored_copy_and_the_buckets_of_an_app_have_these_bytes_and_need_level_four() {
+fn restored_copies_and_app_buckets_match_golden_bytes_and_need_level_four() {
     use crate::app::{AppCommand, DeclaredBuckets};
     use crate::control::copy::RestoredCopy;
     use crate::control::restore::{RestoreCommand, Unfinished};
@@ -286,9 +286,9 @@ fn a_restored_copy_and_the_buckets_of_an_app_have_these_bytes_and_need_level_fou
 }
 
 #[test]
-fn the_sections_from_the_site_clock_to_the_rolled_back_package_have_these_bytes() {
+fn site_clock_session_audit_source_tables_and_rolled_back_package_match_golden_bytes() {
     use crate::access::audit::{Attribution, AuditOutcome, Via};
-    use crate::site::SiteCommand::FollowClock;
+    use crate::site::SiteCommand::SetClockOffset;
     use crate::sources::definition::Document;
     use crate::sources::state::{Put, SourceCommand};
 
@@ -308,7 +308,7 @@ fn the_sections_from_the_site_clock_to_the_rolled_back_package_have_these_bytes(
     );
     let commands = [
         Command::Source(put),
-        Command::Site(FollowClock { offset_ms: -3 }),
+        Command::Site(SetClockOffset { offset_ms: -3 }),
     ];
     assert!(
         commands
@@ -317,7 +317,7 @@ fn the_sections_from_the_site_clock_to_the_rolled_back_package_have_these_bytes(
     );
     let stored = postcard::to_vec(&commands).unwrap();
 
-    let mut state = begun();
+    let mut state = one_node_cluster();
     state.sections.format = Level::FOUR.format();
     let [put, _] = postcard::from_bytes::<[Command; 2]>(&stored).unwrap();
     state.apply(put).unwrap();

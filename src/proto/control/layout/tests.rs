@@ -1,5 +1,5 @@
-//! Plans follow members; every sequence of commands leaves a state that holds together and is the
-//! same from a snapshot.
+//! Tests that layout plans follow changes of membership. `properties` checks the invariants after
+//! random sequences of commands.
 
 use std::collections::BTreeSet;
 
@@ -9,9 +9,9 @@ use proptest::test_runner::Config;
 
 use crate::applied::Applied;
 use crate::cluster::ring::transition;
-use crate::control::members::tests::{admission, begun};
+use crate::control::members::tests::{admission, one_node_cluster};
 use crate::control::members::{Admission, ClusterChange, LayoutCommit, MemberState};
-use crate::control::part::{Drain, Part};
+use crate::control::part::{Drain, NodeDeparture};
 use crate::control::tests::fixtures::{new_invite, remove_node};
 use crate::control::{Command, State};
 use crate::kv::bucket::Definition;
@@ -26,8 +26,9 @@ fn change(state: &mut State, change: ClusterChange) -> Result<Applied, Refused> 
     state.apply(Command::Cluster(change))
 }
 
-/// An order to go, whatever happened meanwhile.
-fn gone(part: Part) -> ClusterChange {
+/// Builds a command to leave, remove or replace a node, without the check for concurrent
+/// departures.
+fn departure(part: NodeDeparture) -> ClusterChange {
     ClusterChange::Parting { part, seen: None }
 }
 
@@ -66,14 +67,14 @@ fn full_report(state: &State, node: NodeId) -> ClusterChange {
     }
 }
 
-/// Everybody who is alive adopts and syncs until nothing is left to do.
-pub(in crate::control) fn finish(state: &mut State) {
+/// Lets every member report full progress, repeatedly, until the layout stops changing.
+pub(in crate::control) fn finish_transitions(state: &mut State) {
     for _ in 0..20 {
         let before = state.clone();
         let nodes: Vec<NodeId> = state.members.keys().copied().collect();
         for node in nodes {
             let report = full_report(state, node);
-            let _removed: Result<_, _> = change(state, report);
+            let _refused_if_removed: Result<_, _> = change(state, report);
         }
         if *state == before {
             return;
@@ -82,17 +83,17 @@ pub(in crate::control) fn finish(state: &mut State) {
     panic!("it does not come to rest");
 }
 
-/// Three nodes that own everything.
-pub(crate) fn grown() -> State {
-    let mut state = begun();
+/// Returns a cluster of three nodes with no layout transition in progress.
+pub(crate) fn three_node_cluster() -> State {
+    let mut state = one_node_cluster();
     for _ in 0..2 {
         join(&mut state);
     }
-    finish(&mut state);
+    finish_transitions(&mut state);
     state
 }
 
-fn states(state: &State) -> Vec<(u64, MemberState)> {
+fn member_states(state: &State) -> Vec<(u64, MemberState)> {
     state
         .members
         .iter()
@@ -113,10 +114,12 @@ fn owners(state: &State) -> BTreeSet<u64> {
 /// The current owners of each partition.
 pub(in crate::control) fn owner_lists(state: &State) -> Vec<Vec<NodeId>> {
     let assignments = state.layout.assignments();
-    assignments.map(|(_, it)| it.now.owners.clone()).collect()
+    assignments
+        .map(|(_, it)| it.current.owners.clone())
+        .collect()
 }
 
-fn replaced(lists: &[Vec<NodeId>], old: NodeId, new: NodeId) -> Vec<Vec<NodeId>> {
+fn with_node_replaced(lists: &[Vec<NodeId>], old: NodeId, new: NodeId) -> Vec<Vec<NodeId>> {
     let substitute = |node: &NodeId| if *node == old { new } else { *node };
     lists
         .iter()
@@ -128,64 +131,84 @@ use MemberState::{Joining, Leaving, Member, Removed};
 
 #[test]
 fn a_second_node_owns_nothing_until_a_third_comes() {
-    let mut state = begun();
+    let mut state = one_node_cluster();
     join(&mut state);
-    finish(&mut state);
+    finish_transitions(&mut state);
     assert_eq!(
-        (states(&state), owners(&state)),
+        (member_states(&state), owners(&state)),
         (vec![(1, Member), (2, Joining)], [1].into())
     );
-    let waits = |state: &State, node| {
+    let sole_owner_name = |state: &State, node| {
         state
             .only_owner_beside(NodeId(node))
             .map(|owner| owner.name.clone())
     };
     assert_eq!(
-        (waits(&state, 1), waits(&state, 2)),
+        (sole_owner_name(&state, 1), sole_owner_name(&state, 2)),
         (None, Some(state.members[&NodeId(1)].name.clone()))
     );
     join(&mut state);
     assert_eq!(
-        [1, 2, 3].map(|node| waits(&state, node)),
+        [1, 2, 3].map(|node| sole_owner_name(&state, node)),
         [None, None, None]
     );
     assert_eq!(owners(&state), [1, 2, 3].into());
-    assert_eq!(states(&state), [(1, Member), (2, Joining), (3, Joining)]);
-    assert!(!state.layout.is_at_rest());
-    finish(&mut state);
-    assert!(state.layout.is_at_rest());
-    assert_eq!(states(&state), [(1, Member), (2, Member), (3, Member)]);
-    // Grown once, it shrinks to two where that is asked for.
-    change(&mut state, gone(Part::Leave { node: NodeId(1) })).unwrap();
-    assert_eq!(states(&state)[0], (1, Leaving));
-    finish(&mut state);
     assert_eq!(
-        (states(&state)[0], owners(&state)),
+        member_states(&state),
+        [(1, Member), (2, Joining), (3, Joining)]
+    );
+    assert!(!state.layout.is_at_rest());
+    finish_transitions(&mut state);
+    assert!(state.layout.is_at_rest());
+    assert_eq!(
+        member_states(&state),
+        [(1, Member), (2, Member), (3, Member)]
+    );
+    // A cluster that has grown to three owners can shrink to two on request.
+    change(
+        &mut state,
+        departure(NodeDeparture::Leave { node: NodeId(1) }),
+    )
+    .unwrap();
+    assert_eq!(member_states(&state)[0], (1, Leaving));
+    finish_transitions(&mut state);
+    assert_eq!(
+        (member_states(&state)[0], owners(&state)),
         ((1, Removed), [2, 3].into())
     );
-    change(&mut state, gone(Part::Leave { node: NodeId(2) })).unwrap();
-    finish(&mut state);
+    change(
+        &mut state,
+        departure(NodeDeparture::Leave { node: NodeId(2) }),
+    )
+    .unwrap();
+    finish_transitions(&mut state);
     assert_eq!(owners(&state), [3].into());
-    let last = NodeId(3);
+    let last_node = NodeId(3);
     assert_eq!(
-        change(&mut state, gone(Part::Leave { node: last })),
-        Err(Refused::LastNode(last))
+        change(
+            &mut state,
+            departure(NodeDeparture::Leave { node: last_node })
+        ),
+        Err(Refused::LastNode(last_node))
     );
     assert_eq!(
-        change(&mut state, remove_node(last, true)),
-        Err(Refused::LastNode(last))
+        change(&mut state, remove_node(last_node, true)),
+        Err(Refused::LastNode(last_node))
     );
-    let weight = ClusterChange::Alter {
-        node: last,
+    let set_zero_weight = ClusterChange::Alter {
+        node: last_node,
         zone: None,
         weight: Some(0),
     };
-    assert_eq!(change(&mut state, weight), Err(Refused::LastNode(last)));
+    assert_eq!(
+        change(&mut state, set_zero_weight),
+        Err(Refused::LastNode(last_node))
+    );
 }
 
 #[test]
-fn an_operator_may_insist_on_two() {
-    let mut state = begun();
+fn an_operator_can_commit_a_plan_with_two_owners() {
+    let mut state = one_node_cluster();
     join(&mut state);
     assert_eq!(
         change(&mut state, ClusterChange::StagePlan),
@@ -201,15 +224,15 @@ fn an_operator_may_insist_on_two() {
     let stale = commit(9);
     assert_eq!(
         change(&mut state, stale),
-        Err(Refused::NoPlan {
+        Err(Refused::PlanNotStaged {
             given: 9,
             staged: Some(1)
         })
     );
     change(&mut state, commit(1)).unwrap();
-    finish(&mut state);
+    finish_transitions(&mut state);
     assert_eq!(
-        (owners(&state), states(&state)[1]),
+        (owners(&state), member_states(&state)[1]),
         ([1, 2].into(), (2, Member))
     );
     assert!(state.staged.is_none());
@@ -217,7 +240,7 @@ fn an_operator_may_insist_on_two() {
 
 #[test]
 fn with_manual_commits_everything_waits_for_the_operator() {
-    let mut state = begun();
+    let mut state = one_node_cluster();
     change(
         &mut state,
         ClusterChange::SetLayoutCommit(LayoutCommit::Manual),
@@ -229,12 +252,19 @@ fn with_manual_commits_everything_waits_for_the_operator() {
     let version = state.staged.as_ref().as_ref().unwrap().version;
     assert_eq!(owners(&state), [1].into());
     change(&mut state, commit(version)).unwrap();
-    finish(&mut state);
+    finish_transitions(&mut state);
     assert_eq!(owners(&state), [1, 2, 3].into());
-    change(&mut state, gone(Part::Leave { node: NodeId(2) })).unwrap();
-    assert_eq!((states(&state)[1], owners(&state).len()), ((2, Leaving), 3));
+    change(
+        &mut state,
+        departure(NodeDeparture::Leave { node: NodeId(2) }),
+    )
+    .unwrap();
+    assert_eq!(
+        (member_states(&state)[1], owners(&state).len()),
+        ((2, Leaving), 3)
+    );
     change(&mut state, ClusterChange::ClearPlan).unwrap();
-    assert_eq!(states(&state)[1], (2, Member));
+    assert_eq!(member_states(&state)[1], (2, Member));
     assert_eq!(
         change(&mut state, ClusterChange::ClearPlan),
         Ok(Applied::Unchanged)
@@ -243,52 +273,52 @@ fn with_manual_commits_everything_waits_for_the_operator() {
 
 #[test]
 fn a_removal_reports_its_loss_and_proceeds_only_if_that_is_accepted() {
-    let mut state = begun();
+    let mut state = one_node_cluster();
     join(&mut state);
     let node = NodeId(1);
     let remove = |accept_loss| remove_node(node, accept_loss);
     let before = state.clone();
     assert_eq!(
         change(&mut state, remove(false)),
-        Err(Refused::WouldLose {
+        Err(Refused::WouldLoseData {
             node,
             partitions: 256
         })
     );
     assert!(state == before);
     assert_eq!(change(&mut state, remove(true)), Ok(Applied::Removed));
-    finish(&mut state);
+    finish_transitions(&mut state);
     assert_eq!((owners(&state), state.gone.is_empty()), ([2].into(), true));
-    // Of three that are synced one is not missed.
-    let mut state = grown();
+    // Removing one of three synced nodes loses no data.
+    let mut state = three_node_cluster();
     assert_eq!(change(&mut state, remove(false)), Ok(Applied::Removed));
-    finish(&mut state);
+    finish_transitions(&mut state);
     assert_eq!(
-        (owners(&state), states(&state)[0]),
+        (owners(&state), member_states(&state)[0]),
         ([2, 3].into(), (1, Removed))
     );
 }
 
 #[test]
-fn who_died_in_the_middle_of_a_join_is_removed_and_the_join_ends() {
-    let mut state = grown();
+fn a_join_completes_after_a_dead_owner_is_removed() {
+    let mut state = three_node_cluster();
     let fourth = join(&mut state);
     assert!(!state.layout.is_at_rest());
     assert_eq!(
         change(&mut state, remove_node(NodeId(2), false)),
         Ok(Applied::Removed)
     );
-    finish(&mut state);
+    finish_transitions(&mut state);
     assert!(state.layout.is_at_rest());
     assert_eq!(owners(&state), [1, 3, fourth.0].into());
 }
 
 #[test]
-fn where_all_old_and_all_new_owners_are_gone_another_takes_over() {
-    let mut state = begun();
+fn a_third_node_takes_over_when_all_old_and_new_owners_are_removed() {
+    let mut state = one_node_cluster();
     let old = NodeId(1);
     let new = join(&mut state);
-    change(&mut state, gone(Part::Replace { old, new })).unwrap();
+    change(&mut state, departure(NodeDeparture::Replace { old, new })).unwrap();
     let synced = state
         .layout
         .assignments()
@@ -308,13 +338,13 @@ fn where_all_old_and_all_new_owners_are_gone_another_takes_over() {
         assignment
             .next
             .as_ref()
-            .is_some_and(|next| next.reads.is_some())
+            .is_some_and(|next| next.reads_since.is_some())
     }));
     let third = join(&mut state);
     for node in [old, new] {
         change(&mut state, remove_node(node, true)).unwrap();
     }
-    finish(&mut state);
+    finish_transitions(&mut state);
     assert_eq!(
         (owners(&state), state.layout.is_at_rest()),
         ([third.0].into(), true)
@@ -322,16 +352,20 @@ fn where_all_old_and_all_new_owners_are_gone_another_takes_over() {
 }
 
 #[test]
-fn a_replacement_takes_the_same_places() {
-    let mut state = grown();
+fn a_replacement_takes_the_old_nodes_positions_in_the_preference_lists() {
+    let mut state = three_node_cluster();
     let before = owner_lists(&state);
-    // Or the newcomer would own some of it as soon as it is in, and be no replacement.
-    let mut joined = state.clone();
+    // With automatic commits, the new node gets partitions as soon as it joins, so it can no longer
+    // replace another node.
+    let mut auto_commit_state = state.clone();
     let old = NodeId(2);
-    let new = join(&mut joined);
+    let new = join(&mut auto_commit_state);
     assert_eq!(
-        change(&mut joined, gone(Part::Replace { old, new })),
-        Err(Refused::Unfit { old, new })
+        change(
+            &mut auto_commit_state,
+            departure(NodeDeparture::Replace { old, new })
+        ),
+        Err(Refused::UnfitReplacement { old, new })
     );
     change(
         &mut state,
@@ -339,85 +373,92 @@ fn a_replacement_takes_the_same_places() {
     )
     .unwrap();
     assert_eq!(join(&mut state), new);
-    change(&mut state, gone(Part::Replace { old, new })).unwrap();
+    change(&mut state, departure(NodeDeparture::Replace { old, new })).unwrap();
     let version = state.staged.as_ref().as_ref().unwrap().version;
     change(&mut state, commit(version)).unwrap();
-    finish(&mut state);
-    assert_eq!(owner_lists(&state), replaced(&before, old, new));
-    assert_eq!(states(&state)[1], (2, Removed));
+    finish_transitions(&mut state);
+    assert_eq!(owner_lists(&state), with_node_replaced(&before, old, new));
+    assert_eq!(member_states(&state)[1], (2, Removed));
 }
 
 #[test]
-fn who_is_invited_in_anothers_place_takes_it_and_no_other() {
-    let mut state = grown();
+fn a_node_invited_as_a_replacement_takes_exactly_the_old_nodes_positions() {
+    let mut state = three_node_cluster();
     let before = owner_lists(&state);
     let old = NodeId(2);
     let new = join_in_place_of(&mut state, Some(old));
     assert_eq!(
-        (states(&state)[1].1, state.members[&new].replaces),
+        (member_states(&state)[1].1, state.members[&new].replaces),
         (Leaving, None)
     );
-    finish(&mut state);
-    assert_eq!(owner_lists(&state), replaced(&before, old, new));
+    finish_transitions(&mut state);
+    assert_eq!(owner_lists(&state), with_node_replaced(&before, old, new));
     assert_eq!(
-        (states(&state)[1], states(&state)[3]),
+        (member_states(&state)[1], member_states(&state)[3]),
         ((2, Removed), (new.0, Member))
     );
 }
 
 #[test]
-fn whose_place_was_given_up_before_another_came_leaves_it_to_the_others() {
-    let mut state = grown();
+fn a_replacement_for_an_already_removed_node_joins_normally() {
+    let mut state = three_node_cluster();
     let old = NodeId(2);
     change(&mut state, new_invite(9, Some(old))).unwrap();
     change(&mut state, remove_node(old, false)).unwrap();
-    finish(&mut state);
+    finish_transitions(&mut state);
     let Ok(Applied::Admitted(new)) =
         change(&mut state, ClusterChange::Admit(Box::new(admission(9, 9))))
     else {
         panic!()
     };
-    finish(&mut state);
+    finish_transitions(&mut state);
     assert_eq!(owners(&state), [1, 3, new.0].into());
-    let unknown = new_invite(8, Some(old));
-    std::assert_matches!(change(&mut state, unknown), Err(Refused::NotFound { .. }));
+    let invite_for_removed_node = new_invite(8, Some(old));
+    std::assert_matches!(
+        change(&mut state, invite_for_removed_node),
+        Err(Refused::NotFound { .. })
+    );
 }
 
 #[test]
-fn a_replacement_that_comes_in_the_middle_of_a_change_waits_for_its_end() {
-    let mut state = grown();
+fn a_replacement_waits_for_the_running_layout_transition() {
+    let mut state = three_node_cluster();
     let fourth = join(&mut state);
-    // Far enough that the lists which reads ask cannot be changed any more.
+    // Advance the transition until reads use the new preference lists, which no plan may then
+    // change.
     let report = full_report(&state, fourth);
     change(&mut state, report).unwrap();
     assert!(!state.layout.is_at_rest());
     let new = join_in_place_of(&mut state, Some(NodeId(1)));
-    finish(&mut state);
+    finish_transitions(&mut state);
     assert_eq!(
         (owners(&state), state.members[&new].replaces),
         ([2, 3, fourth.0, new.0].into(), None)
     );
-    assert_eq!(states(&state)[0], (1, Removed));
+    assert_eq!(member_states(&state)[0], (1, Removed));
 }
 
 #[test]
 fn the_second_of_two_concurrent_leaves_is_checked_again() {
-    let mut state = grown();
+    let mut state = three_node_cluster();
     let seen = Some(state.partings);
     let leave = |node, seen| ClusterChange::Parting {
-        part: Part::Leave { node: NodeId(node) },
+        part: NodeDeparture::Leave { node: NodeId(node) },
         seen,
     };
     change(&mut state, leave(2, seen)).unwrap();
-    assert_eq!(change(&mut state, leave(3, seen)), Err(Refused::Outrun));
-    assert_eq!(states(&state)[2], (3, Member));
+    assert_eq!(
+        change(&mut state, leave(3, seen)),
+        Err(Refused::ConcurrentLeave)
+    );
+    assert_eq!(member_states(&state)[2], (3, Member));
     let seen = Some(state.partings);
     assert_eq!(change(&mut state, leave(3, seen)), Ok(Applied::Changed));
 }
 
 #[test]
-fn a_drain_is_noted_with_its_reason_and_ends() {
-    let mut state = grown();
+fn a_drain_records_its_reason_and_can_be_ended() {
+    let mut state = three_node_cluster();
     let node = NodeId(2);
     let drain = |reason: &str| ClusterChange::Drain {
         node,
@@ -441,8 +482,11 @@ fn a_drain_is_noted_with_its_reason_and_ends() {
             .map(|drain| drain.reason.as_str()),
         Some("a new disk")
     );
-    for bad in ["a\nb", &"x".repeat(201)] {
-        std::assert_matches!(change(&mut state, drain(bad)), Err(Refused::BadName(_)));
+    for invalid_reason in ["a\nb", &"x".repeat(201)] {
+        std::assert_matches!(
+            change(&mut state, drain(invalid_reason)),
+            Err(Refused::BadName(_))
+        );
     }
     assert_eq!(
         change(&mut state, ClusterChange::Drain { node, drain: None }),
@@ -455,8 +499,8 @@ fn a_drain_is_noted_with_its_reason_and_ends() {
 }
 
 #[test]
-fn other_numbers_are_a_transition_once_there_are_owners_enough() {
-    let mut state = begun();
+fn a_quorum_change_needs_a_transition_only_with_several_owners() {
+    let mut state = one_node_cluster();
     let put = |n, r, w| Command::PutBucket {
         name: "a".into(),
         definition: Definition {
@@ -467,7 +511,8 @@ fn other_numbers_are_a_transition_once_there_are_owners_enough() {
         },
     };
     state.apply(put(3, 2, 2)).unwrap();
-    // A lone node has one rule for all of them: at once, as ever.
+    // On a single node all values of `n`, `r` and `w` behave alike, so the change needs no
+    // transition.
     assert_eq!(state.apply(put(3, 3, 1)), Ok(Applied::Changed));
     assert_eq!(
         (state.buckets["a"].numbers.old, state.layout.is_at_rest()),
@@ -476,7 +521,7 @@ fn other_numbers_are_a_transition_once_there_are_owners_enough() {
     for _ in 0..2 {
         join(&mut state);
     }
-    finish(&mut state);
+    finish_transitions(&mut state);
     assert_eq!(state.apply(put(3, 2, 2)), Ok(Applied::Changed));
     assert!(state.buckets["a"].numbers.old.is_some());
     assert!(!state.layout.is_at_rest());
@@ -486,7 +531,7 @@ fn other_numbers_are_a_transition_once_there_are_owners_enough() {
         Err(Refused::Layout(transition::Refused::Changing))
     );
     assert!(state == before);
-    finish(&mut state);
+    finish_transitions(&mut state);
     assert_eq!(
         (state.buckets["a"].numbers.old, state.layout.is_at_rest()),
         (None, true)
@@ -494,8 +539,8 @@ fn other_numbers_are_a_transition_once_there_are_owners_enough() {
 }
 
 #[test]
-fn a_cluster_goes_back_to_no_earlier_generation() {
-    let mut state = begun();
+fn a_recovery_must_raise_the_generation() {
+    let mut state = one_node_cluster();
     assert_eq!(
         change(&mut state, ClusterChange::Recovered { generation: 2 }),
         Ok(Applied::Changed)
@@ -508,16 +553,20 @@ fn a_cluster_goes_back_to_no_earlier_generation() {
 }
 
 #[test]
-fn the_lists_that_a_log_leads_to_are_the_same_for_ever() {
-    // Golden: a node of a later release applies the same commands, and must come to the same
-    // owners.
-    let mut state = begun();
+fn the_preference_lists_of_a_fixed_command_sequence_match_a_golden_digest() {
+    // The digest must never change: a node of a later release applies the same commands, and must
+    // compute the same owners.
+    let mut state = one_node_cluster();
     for _ in 0..6 {
         join(&mut state);
-        finish(&mut state);
+        finish_transitions(&mut state);
     }
-    change(&mut state, gone(Part::Leave { node: NodeId(3) })).unwrap();
-    finish(&mut state);
+    change(
+        &mut state,
+        departure(NodeDeparture::Leave { node: NodeId(3) }),
+    )
+    .unwrap();
+    finish_transitions(&mut state);
     let lists = owner_lists(&state);
     let digest = checksum::sha256_u64(&[&postcard::to_vec(&lists).unwrap()]);
     assert_eq!(format!("{digest:016x}"), "c2db87c4b66b2204");

@@ -1,4 +1,4 @@
-//! Who gets in, and once.
+//! Tests invites and the admission of nodes.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,8 @@ use crate::control::{ClusterIdentity, Command, State};
 use crate::refusal::Refused;
 use ringfort_base::id::{ClusterId, NodeId};
 
-pub(crate) fn begun() -> State {
+/// Returns a newly bootstrapped cluster of one node.
+pub(crate) fn one_node_cluster() -> State {
     let mut state = State::default();
     let cluster_identity = ClusterIdentity {
         cluster: ClusterId(1),
@@ -77,31 +78,37 @@ fn admit(state: &mut State, admission: Admission) -> Result<Applied, Refused> {
 
 #[test]
 fn a_cluster_begins_with_one_member_that_owns_everything() {
-    let state = begun();
+    let state = one_node_cluster();
     let (node, member) = state.members.first_key_value().unwrap();
     assert_eq!(
         (*node, member.state, member.name.as_str()),
         (NodeId(1), MemberState::Member, "node-1")
     );
-    assert_eq!(*state.layout, Layout::first(NodeId(1), member.candidate()));
+    assert_eq!(
+        *state.layout,
+        Layout::single_node(NodeId(1), member.candidate())
+    );
     assert_eq!(
         (state.next_node, state.generation, state.members.len()),
         (2, 0, 1)
     );
-    let mut nobody = State::default();
-    assert_eq!(invite(&mut nobody, 1, 0), Err(Refused::NotBegun));
+    let mut without_cluster = State::default();
+    assert_eq!(
+        invite(&mut without_cluster, 1, 0),
+        Err(Refused::NotBootstrapped)
+    );
 }
 
 #[test]
-fn an_invite_admits_one_node_and_repeats_its_id() {
-    let mut state = begun();
+fn an_invite_admits_one_node_and_a_retry_gets_the_same_id() {
+    let mut state = one_node_cluster();
     assert_eq!(invite(&mut state, 1, 0), Ok(Applied::InviteAdded(1)));
     assert_eq!(
         admit(&mut state, admission(1, 5)),
         Ok(Applied::Admitted(NodeId(2)))
     );
     let after = state.clone();
-    // The answer was lost, and by now the invite has expired.
+    // The response was lost, and the invite has expired before the retry.
     assert_eq!(
         admit(&mut state, admission_at(1, 5, 1000)),
         Ok(Applied::AdmittedBefore(NodeId(2)))
@@ -128,7 +135,7 @@ fn an_invite_admits_one_node_and_repeats_its_id() {
 
 #[test]
 fn every_refused_admission_gets_the_same_error() {
-    let mut state = begun();
+    let mut state = one_node_cluster();
     invite(&mut state, 1, 0).unwrap();
     invite(&mut state, 2, 0).unwrap();
     invite(&mut state, 3, 0).unwrap();
@@ -139,37 +146,39 @@ fn every_refused_admission_gets_the_same_error() {
     );
     let unknown = admit(&mut state, admission(9, 9));
     let used = admit(&mut state, admission(2, 9));
-    let taken_back = admit(&mut state, admission(3, 9));
+    let revoked = admit(&mut state, admission(3, 9));
     let expired = admit(&mut state, admission_at(1, 9, 100));
-    for refused in [unknown, used, taken_back, expired] {
+    for refused in [unknown, used, revoked, expired] {
         assert_eq!(refused, Err(Refused::NotInvited));
     }
     assert!(admit(&mut state, admission_at(1, 9, 99)).is_ok());
 }
 
 #[test]
-fn who_was_let_in_and_did_not_come_may_knock_again_from_elsewhere_and_no_copy_of_it_may() {
-    let mut state = begun();
+fn a_joining_node_may_retry_with_new_addresses_but_a_clone_of_a_member_may_not() {
+    let mut state = one_node_cluster();
     invite(&mut state, 1, 0).unwrap();
     assert_eq!(
         admit(&mut state, admission(1, 1)),
         Ok(Applied::Admitted(NodeId(2)))
     );
-    let elsewhere = Admission {
+    let with_new_address = Admission {
         addresses: vec!["10.9.9.9:7400".into()],
         ..admission(1, 1)
     };
     assert_eq!(
-        admit(&mut state, elsewhere.clone()),
+        admit(&mut state, with_new_address.clone()),
         Ok(Applied::Admitted(NodeId(2)))
     );
-    assert_eq!(state.members[&NodeId(2)].addresses, elsewhere.addresses);
     assert_eq!(
-        admit(&mut state, elsewhere),
+        state.members[&NodeId(2)].addresses,
+        with_new_address.addresses
+    );
+    assert_eq!(
+        admit(&mut state, with_new_address),
         Ok(Applied::AdmittedBefore(NodeId(2)))
     );
-    // The second machine lets the cluster of one grow only with a third one; with it both have
-    // come.
+    // Node 2 gets data only once a third node is admitted. Then both finish joining.
     invite(&mut state, 3, 0).unwrap();
     assert_eq!(
         admit(
@@ -181,14 +190,14 @@ fn who_was_let_in_and_did_not_come_may_knock_again_from_elsewhere_and_no_copy_of
         ),
         Ok(Applied::Admitted(NodeId(3)))
     );
-    super::super::layout::tests::finish(&mut state);
+    super::super::layout::tests::finish_transitions(&mut state);
     assert_eq!(state.members[&NodeId(2)].state, MemberState::Member);
-    let copy = Admission {
+    let from_clone = Admission {
         addresses: vec!["10.8.8.8:7400".into()],
         ..admission(1, 1)
     };
     assert_eq!(
-        admit(&mut state, copy),
+        admit(&mut state, from_clone),
         Ok(Applied::AdmittedBefore(NodeId(2)))
     );
     assert_eq!(state.members[&NodeId(2)].addresses, ["10.9.9.9:7400"]);
@@ -202,34 +211,37 @@ fn who_was_let_in_and_did_not_come_may_knock_again_from_elsewhere_and_no_copy_of
 
 #[test]
 fn an_announcement_is_validated() {
-    let mut state = begun();
+    let mut state = one_node_cluster();
     invite(&mut state, 1, 0).unwrap();
-    let mistakes: [fn(&mut Admission); 13] = [
-        |it| it.name = "<img>".into(),
-        |it| it.name = "node-1".into(),
-        |it| it.name = "7".into(),
-        |it| it.zone = String::new(),
-        |it| it.weight = u32::MAX,
-        |it| it.addresses = vec!["10.0.0.1".into()],
-        |it| it.addresses = vec![":7400".into()],
-        |it| it.addresses = vec!["10.0.0.1:0".into()],
-        |it| it.addresses = vec!["a\n:1".into()],
-        |it| it.addresses = vec!["a:1".into(); 9],
-        |it| it.url = Some("javascript:alert(1)".into()),
-        |it| it.url = Some("https://\"><x".into()),
-        |it| it.release = "0 1".into(),
+    let corruptions: [fn(&mut Admission); 13] = [
+        |request| request.name = "<img>".into(),
+        |request| request.name = "node-1".into(),
+        |request| request.name = "7".into(),
+        |request| request.zone = String::new(),
+        |request| request.weight = u32::MAX,
+        |request| request.addresses = vec!["10.0.0.1".into()],
+        |request| request.addresses = vec![":7400".into()],
+        |request| request.addresses = vec!["10.0.0.1:0".into()],
+        |request| request.addresses = vec!["a\n:1".into()],
+        |request| request.addresses = vec!["a:1".into(); 9],
+        |request| request.url = Some("javascript:alert(1)".into()),
+        |request| request.url = Some("https://\"><x".into()),
+        |request| request.release = "0 1".into(),
     ];
-    for mistake in mistakes {
-        let mut bad = admission(1, 1);
-        mistake(&mut bad);
-        assert!(admit(&mut state, bad.clone()).is_err(), "{bad:?}");
+    for corrupt in corruptions {
+        let mut invalid_request = admission(1, 1);
+        corrupt(&mut invalid_request);
+        assert!(
+            admit(&mut state, invalid_request.clone()).is_err(),
+            "{invalid_request:?}"
+        );
     }
-    let good = Admission {
+    let valid_request = Admission {
         addresses: vec!["[fe80::1%eth0]:7400".into(), "n.example:1".into()],
         ..admission(1, 1)
     };
     assert_eq!(
-        admit(&mut state, good),
+        admit(&mut state, valid_request),
         Ok(Applied::Admitted(NodeId(2))),
         "no refusal used the invite up"
     );
@@ -253,17 +265,17 @@ fn an_announcement_is_validated() {
     );
     std::assert_matches!(
         change(&mut state, announce(1, message.clone())),
-        Err(Refused::Taken { .. })
+        Err(Refused::NameTaken { .. })
     );
     std::assert_matches!(
         change(&mut state, announce(7, message)),
-        Err(Refused::Taken { .. } | Refused::NotFound { .. })
+        Err(Refused::NameTaken { .. } | Refused::NotFound { .. })
     );
 }
 
 #[test]
-fn invites_are_few_short_and_forgotten() {
-    let mut state = begun();
+fn invites_are_limited_in_number_and_lifetime_and_dropped_after_expiry() {
+    let mut state = one_node_cluster();
     let forever = ClusterChange::Invite {
         hash: [0; 32],
         made_ms: 0,
@@ -275,15 +287,15 @@ fn invites_are_few_short_and_forgotten() {
         invite(&mut state, secret, 0).unwrap();
     }
     std::assert_matches!(invite(&mut state, 100, 99), Err(Refused::Full { .. }));
-    std::assert_matches!(invite(&mut state, 1, 50), Err(Refused::Taken { .. }));
+    std::assert_matches!(invite(&mut state, 1, 50), Err(Refused::NameTaken { .. }));
     assert!(invite(&mut state, 100, 100).is_ok());
     assert_eq!(state.invites.len(), 1, "the others have expired");
 }
 
 #[test]
-fn a_removed_node_is_a_tombstone_and_its_id_is_not_given_again() {
-    let mut state = begun();
-    let mut given = BTreeSet::from([NodeId(1)]);
+fn a_removed_node_is_a_tombstone_and_its_id_is_never_reused() {
+    let mut state = one_node_cluster();
+    let mut issued_ids = BTreeSet::from([NodeId(1)]);
     for round in 0..300_u64 {
         let mut admission = admission(1, 2);
         admission.key[..8].copy_from_slice(&round.to_le_bytes());
@@ -292,7 +304,7 @@ fn a_removed_node_is_a_tombstone_and_its_id_is_not_given_again() {
         let Ok(Applied::Admitted(node)) = admit(&mut state, admission.clone()) else {
             panic!("round {round}")
         };
-        assert!(given.insert(node));
+        assert!(issued_ids.insert(node));
         assert_eq!(
             change(&mut state, remove_node(node, false)),
             Ok(Applied::Removed)
@@ -316,33 +328,33 @@ fn a_removed_node_is_a_tombstone_and_its_id_is_not_given_again() {
 
 #[test]
 fn an_admission_is_audited_as_access_and_a_report_is_not_audited() {
-    let mut state = begun();
-    let mut order = |change: ClusterChange| {
+    let mut state = one_node_cluster();
+    let mut apply_audited = |change: ClusterChange| {
         let command = ordered(Via::Local, Command::Cluster(change));
         state.apply(command).unwrap()
     };
-    order(new_invite(1, None));
-    order(ClusterChange::Admit(Box::new(admission(1, 4))));
-    order(ClusterChange::Admit(Box::new(admission(1, 4))));
-    order(ClusterChange::SetLayoutCommit(LayoutCommit::Manual));
-    order(ClusterChange::Report {
+    apply_audited(new_invite(1, None));
+    apply_audited(ClusterChange::Admit(Box::new(admission(1, 4))));
+    apply_audited(ClusterChange::Admit(Box::new(admission(1, 4))));
+    apply_audited(ClusterChange::SetLayoutCommit(LayoutCommit::Manual));
+    apply_audited(ClusterChange::Report {
         node: NodeId(1),
         adopted: 1,
         synced: vec![],
     });
-    order(ClusterChange::Lost { node: NodeId(1) });
-    order(ClusterChange::Report {
+    apply_audited(ClusterChange::Lost { node: NodeId(1) });
+    apply_audited(ClusterChange::Report {
         node: NodeId(1),
         adopted: 2,
         synced: vec![],
     });
-    let reported: Vec<_> = state
+    let audit_texts: Vec<_> = state
         .audit
         .entries()
         .map(|entry| entry.what.as_str())
         .collect();
     assert_eq!(
-        reported,
+        audit_texts,
         [
             "makes an invite for one machine, good until 1970-01-01T00:00:00.100Z",
             "lets machine `n4` in: zone z1, weight 100, at 10.0.0.4:7400",

@@ -22,14 +22,14 @@ fn apply(state: &mut State, command: Command, record: AuditRecord, at_ms: u64) {
     state.apply(command).unwrap();
 }
 
-fn restart(state: &mut State, node: u64, at_ms: u64) -> bool {
+fn request_restart(state: &mut State, node: u64, at_ms: u64) -> bool {
     let record = AuditAction::RestartNode.on_node(NodeId(node));
     apply(state, Command::Note, record, at_ms);
     state.sections.operations.is_restart_granted(NodeId(node))
 }
 
 /// A state with an invite, a checked release and a restart.
-fn with_operations(level: Level) -> State {
+fn state_with_operations(level: Level) -> State {
     let mut state = at_level(level);
 
     let maker = IssuingAdmin::current(&state, Via::Local, "ops", 0).unwrap();
@@ -50,7 +50,7 @@ fn with_operations(level: Level) -> State {
     };
     let check = preview.audit_record(AuditAction::CheckRelease);
     apply(&mut state, Command::Note, check, 2);
-    assert!(restart(&mut state, 1, 3));
+    assert!(request_restart(&mut state, 1, 3));
     state
 }
 
@@ -60,18 +60,21 @@ fn fill_audit(state: &mut State) {
     }
 }
 
-fn stored_and_read(state: &State) -> State {
+fn round_trip(state: &State) -> State {
     postcard::from_bytes(&postcard::to_vec(state).unwrap()).unwrap()
 }
 
 #[test]
 fn operations_outlive_their_audit_entries_and_have_golden_bytes() {
-    let mut state = with_operations(Level::FOUR);
+    let mut state = state_with_operations(Level::FOUR);
     fill_audit(&mut state);
 
-    let read = stored_and_read(&state);
-    assert_eq!(IssuingAdmin::of_invite(&read, &INVITE).unwrap().name, "ops");
-    assert!(read.sections.operations.checked_release.is_some());
+    let decoded = round_trip(&state);
+    assert_eq!(
+        IssuingAdmin::of_invite(&decoded, &INVITE).unwrap().name,
+        "ops"
+    );
+    assert!(decoded.sections.operations.checked_release.is_some());
 
     let hex = codec::hex(&postcard::to_vec(&state).unwrap());
     let golden = format!("GOLDEN{}02010103", "07".repeat(32));
@@ -80,18 +83,18 @@ fn operations_outlive_their_audit_entries_and_have_golden_bytes() {
 
 #[test]
 fn below_level_four_a_running_and_a_restarted_node_agree() {
-    let mut state = with_operations(Level::OLDEST);
+    let mut state = state_with_operations(Level::OLDEST);
     assert_ne!(*state.sections.operations, Operations::default());
-    assert_eq!(stored_and_read(&state), state);
+    assert_eq!(round_trip(&state), state);
 
     fill_audit(&mut state);
-    assert!(stored_and_read(&state) == state);
+    assert!(round_trip(&state) == state);
 }
 
 #[test]
-fn the_later_of_two_restarts_is_refused_and_delays_no_third() {
-    let mut state = with_operations(Level::FOUR);
-    assert!(!restart(&mut state, 2, RESTART_GAP_MS));
-    assert!(restart(&mut state, 3, RESTART_GAP_MS + 3));
-    assert!(restart(&mut state, 3, RESTART_GAP_MS + 4));
+fn a_refused_concurrent_restart_does_not_delay_the_next_restart() {
+    let mut state = state_with_operations(Level::FOUR);
+    assert!(!request_restart(&mut state, 2, RESTART_GAP_MS));
+    assert!(request_restart(&mut state, 3, RESTART_GAP_MS + 3));
+    assert!(request_restart(&mut state, 3, RESTART_GAP_MS + 4));
 }

@@ -1,26 +1,26 @@
-//! States, commands and checks that the tests of many parts of the control state share.
+//! States, commands and assertions shared by the tests of the control state.
 
 use crate::access::audit::{Attribution, Via};
 use crate::access::scope::Scope;
 use crate::control::members::ClusterChange;
-use crate::control::members::tests::{admission, begun};
-use crate::control::part::Part;
+use crate::control::members::tests::{admission, one_node_cluster};
+use crate::control::part::NodeDeparture;
 use crate::control::{Command, State, Token, User};
 use crate::kv::bucket::{Definition, Kind};
 use crate::level::Level;
 use ringfort_base::codec;
 use ringfort_base::id::NodeId;
 
-/// An empty state, without a cluster.
+/// Returns an empty state at this format level, in which no cluster is bootstrapped.
 pub(crate) fn at_level(level: Level) -> State {
     let mut state = State::default();
     state.sections.format = level.format();
     state
 }
 
-/// A cluster of one node.
-pub(crate) fn begun_at(level: Level) -> State {
-    let mut state = begun();
+/// Returns a cluster of one node at this format level.
+pub(crate) fn one_node_cluster_at(level: Level) -> State {
+    let mut state = one_node_cluster();
     state.sections.format = level.format();
     state
 }
@@ -44,7 +44,7 @@ pub(crate) fn new_invite(secret: u8, replaces: Option<NodeId>) -> ClusterChange 
 }
 
 pub(crate) fn remove_node(node: NodeId, accept_loss: bool) -> ClusterChange {
-    let part = Part::Remove { node, accept_loss };
+    let part = NodeDeparture::Remove { node, accept_loss };
     ClusterChange::Parting { part, seen: None }
 }
 
@@ -87,6 +87,7 @@ pub(crate) fn user(scopes: &[Scope], password_hash: &str) -> User {
     }
 }
 
+/// Wraps a command so that it is audited as coming from `ann` through `via`.
 pub(crate) fn ordered(via: Via, command: Command) -> Command {
     let by = Attribution {
         name: "ann".into(),

@@ -1,17 +1,17 @@
-//! Tests the rules of pins, and every order of a replacement's steps.
+//! Tests key pinning, and every ordering of the steps that replace the certificate authority.
 
 use super::*;
 use crate::change_log::sink::{Definition, SinkCommand};
 use crate::control::Command;
 use crate::control::members::MemberState;
-use crate::control::tests::fixtures::{assert_stored_end, begun_at};
+use crate::control::tests::fixtures::{assert_stored_end, one_node_cluster_at};
 use crate::level::Level;
 use crate::secret::Secret;
 
-/// A node, its key, and the key that has signed.
-struct Signed(u64, [u8; 1], u8);
+/// A fake voucher: the node's id, the node's key, and the signer's key.
+struct FakeVoucher(u64, [u8; 1], u8);
 
-impl Voucher for Signed {
+impl Voucher for FakeVoucher {
     fn subject(&self) -> (NodeId, &[u8]) {
         (NodeId(self.0), &self.1)
     }
@@ -28,35 +28,35 @@ fn pin(node: u8) -> Command {
     })
 }
 
-fn three(pinned: u8) -> State {
-    let mut state = begun_at(Level::OLDEST);
+fn three_nodes(pinned_count: u8) -> State {
+    let mut state = one_node_cluster_at(Level::OLDEST);
     let member = state.members[&NodeId(1)].clone();
     state
         .members
         .extend([2, 3].map(|node| (NodeId(node), member.clone())));
     state.next_node = 4;
-    (1..=pinned).for_each(|node| assert!(state.apply(pin(node)).is_ok()));
+    (1..=pinned_count).for_each(|node| assert!(state.apply(pin(node)).is_ok()));
     state
 }
 
-fn remove_third(state: &mut State) {
+fn remove_third_node(state: &mut State) {
     state.members.get_mut(&NodeId(3)).unwrap().state = MemberState::Removed;
 }
 
-fn accepts(state: &State, node: u64, key: u8, vouchers: &[Signed]) -> bool {
+fn accepts(state: &State, node: u64, key: u8, vouchers: &[FakeVoucher]) -> bool {
     state.is_key_of(NodeId(node), &[key], vouchers)
 }
 
 #[test]
-fn a_removed_machine_can_neither_pose_nor_vouch() {
-    let mut state = three(3);
-    let by_third = [Signed(9, [9], 3), Signed(3, [3], 1)];
-    assert!(accepts(&state, 9, 9, &by_third));
-    remove_third(&mut state);
-    assert!(!accepts(&state, 9, 9, &by_third));
+fn a_removed_machine_can_neither_impersonate_nor_vouch_for_a_node() {
+    let mut state = three_nodes(3);
+    let chain_via_third_node = [FakeVoucher(9, [9], 3), FakeVoucher(3, [3], 1)];
+    assert!(accepts(&state, 9, 9, &chain_via_third_node));
+    remove_third_node(&mut state);
+    assert!(!accepts(&state, 9, 9, &chain_via_third_node));
     assert!(!accepts(&state, 9, 9, &[]));
     assert!(accepts(&state, 2, 2, &[]));
-    assert!(!accepts(&state, 2, 9, &[Signed(2, [9], 1)]));
+    assert!(!accepts(&state, 2, 9, &[FakeVoucher(2, [9], 1)]));
     assert!(
         state
             .apply(Command::Trust(TrustCommand::Pin {
@@ -68,102 +68,110 @@ fn a_removed_machine_can_neither_pose_nor_vouch() {
     state.members.remove(&NodeId(3));
     state.apply(pin(1)).unwrap();
     assert!(
-        !accepts(&state, 9, 9, &by_third),
+        !accepts(&state, 9, 9, &chain_via_third_node),
         "also after its name is forgotten"
     );
 }
 
 #[test]
-fn a_member_that_was_away_accepts_only_an_unbroken_line_of_admitters() {
-    let state = three(3);
+fn an_unknown_node_is_accepted_only_with_an_unbroken_voucher_chain() {
+    let state = three_nodes(3);
     assert!(accepts(
         &state,
         5,
         5,
-        &[Signed(5, [5], 4), Signed(4, [4], 1)]
+        &[FakeVoucher(5, [5], 4), FakeVoucher(4, [4], 1)]
     ));
     assert!(!accepts(
         &state,
         5,
         9,
-        &[Signed(5, [9], 9), Signed(4, [4], 1)]
+        &[FakeVoucher(5, [9], 9), FakeVoucher(4, [4], 1)]
     ));
-    assert!(!accepts(&state, 4, 9, &[Signed(4, [4], 1)]));
-    assert!(!accepts(&state, 5, 4, &[Signed(4, [4], 1)]));
+    assert!(!accepts(&state, 4, 9, &[FakeVoucher(4, [4], 1)]));
+    assert!(!accepts(&state, 5, 4, &[FakeVoucher(4, [4], 1)]));
 }
 
 #[test]
 fn an_updated_cluster_enforces_pins_once_no_member_lacks_one() {
-    let mut state = three(2);
+    let mut state = three_nodes(2);
     assert!(accepts(&state, 3, 3, &[]));
     assert!(!accepts(&state, 2, 9, &[]));
     assert!(state.check_step(TrustStep::Prepare).is_err());
     assert!(!state.needs_pin_of(NodeId(1)));
-    remove_third(&mut state);
+    remove_third_node(&mut state);
     assert!(state.needs_pin_of(NodeId(1)));
     state.apply(pin(1)).unwrap();
     assert!(!accepts(&state, 9, 9, &[]));
 }
 
-/// What a node shows, and what it trusts besides.
-type Files = [(u8, Option<u8>); 3];
+/// For each node, the authority whose certificate it presents, and a second authority that it
+/// trusts.
+type NodeAuthorities = [(u8, Option<u8>); 3];
 
 #[test]
-fn in_every_order_of_steps_each_member_trusts_what_the_others_show() {
-    let mut open: Vec<(State, Files)> = vec![(three(3), [(0, None); 3])];
-    let mut seen = BTreeSet::new();
-    while let Some((state, files)) = open.pop() {
-        if !seen.insert((postcard::to_vec(&state.sections.trust).unwrap(), files)) {
+fn in_every_order_of_steps_each_member_trusts_the_authorities_that_the_others_present() {
+    let mut unexplored: Vec<(State, NodeAuthorities)> = vec![(three_nodes(3), [(0, None); 3])];
+    let mut explored = BTreeSet::new();
+    while let Some((state, authorities)) = unexplored.pop() {
+        if !explored.insert((
+            postcard::to_vec(&state.sections.trust).unwrap(),
+            authorities,
+        )) {
             continue;
         }
         assert!(
-            files.iter().all(|(shown, _)| files
+            authorities.iter().all(|(presented, _)| authorities
                 .iter()
-                .all(|it| it.0 == *shown || it.1 == Some(*shown))),
-            "{files:?}"
+                .all(|peer| peer.0 == *presented || peer.1 == Some(*presented))),
+            "{authorities:?}"
         );
-        let mut then = |command, files| {
+        let mut explore = |command, authorities| {
             let mut next = state.clone();
             assert!(next.apply(Command::Trust(command)).is_ok() || next == state);
-            open.push((next, files));
+            unexplored.push((next, authorities));
         };
-        for (step, new) in TrustStep::ALL
+        for (step, new_authority) in TrustStep::ALL
             .into_iter()
             .flat_map(|step| [(step, 1), (step, 2)])
         {
-            then(
+            explore(
                 TrustCommand::Begin {
-                    authority: [new; 32],
+                    authority: [new_authority; 32],
                     step,
                 },
-                files,
+                authorities,
             );
         }
-        let Some(Replacement {
+        let Some(AuthorityReplacement {
             authority, step, ..
         }) = state.sections.trust.replacement
         else {
             continue;
         };
-        for (at, (shown, other)) in files.into_iter().enumerate() {
-            let mut files = files;
-            files[at] = match step {
-                TrustStep::Prepare => (shown, Some(authority[0])),
-                TrustStep::Switch if shown == authority[0] => (shown, other),
-                TrustStep::Switch => (authority[0], Some(shown)),
-                TrustStep::Finish | TrustStep::Cancel => (shown, None),
+        for (index, (presented, also_trusted)) in authorities.into_iter().enumerate() {
+            let mut authorities = authorities;
+            authorities[index] = match step {
+                TrustStep::Prepare => (presented, Some(authority[0])),
+                TrustStep::Switch if presented == authority[0] => (presented, also_trusted),
+                TrustStep::Switch => (authority[0], Some(presented)),
+                TrustStep::Finish | TrustStep::Cancel => (presented, None),
             };
-            then(
+            explore(
                 TrustCommand::Done {
-                    node: NodeId(at as u64 + 1),
+                    node: NodeId(index as u64 + 1),
                     authority,
                     step,
                 },
-                files,
+                authorities,
             );
         }
     }
-    assert!(seen.iter().any(|(_, files)| *files == [(2, None); 3]));
+    assert!(
+        explored
+            .iter()
+            .any(|(_, authorities)| *authorities == [(2, None); 3])
+    );
 }
 
 #[test]
@@ -203,7 +211,7 @@ fn golden_bytes_of_trust_and_of_a_sinks_authorization() {
     };
     assert_eq!(hex(&Command::Sink(put)), "1a050173000000010200010161");
 
-    let mut state = three(3);
+    let mut state = three_nodes(3);
     state.apply(begin).unwrap();
     state.apply(done).unwrap();
     state

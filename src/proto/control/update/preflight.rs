@@ -1,5 +1,5 @@
-//! What a cluster needs before it is updated to this release. The older release shows a refusal as
-//! the reason why the update has stopped, so each names its remedy in one line.
+//! Checks that a cluster can be updated to this release. The older release displays the error as
+//! the reason why the update has stopped, so each message includes its remedy on the same line.
 
 use crate::control::State;
 use crate::level::Level;
@@ -30,10 +30,10 @@ pub enum Unsupported {
 /// differs from the node's.
 pub fn check(state: &State, launcher: Option<&str>) -> Result<(), Unsupported> {
     let mut members = state.current_members().map(|(_, member)| member);
-    if let Some(older) = members.find(|member| !release::is_supported(&member.release)) {
+    if let Some(outdated_member) = members.find(|member| !release::is_supported(&member.release)) {
         return Err(Unsupported::Peer {
-            name: older.name.clone(),
-            release: older.release.clone(),
+            name: outdated_member.name.clone(),
+            release: outdated_member.release.clone(),
         });
     }
 

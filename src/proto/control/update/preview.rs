@@ -7,17 +7,18 @@ use crate::control::State;
 use crate::release_file::Preview;
 use ringfort_base::codec;
 
-/// Where a release came from. One from the vendor begins only if the vendor still offers it.
+/// Where a release came from. An update to a release from the vendor begins only if the vendor
+/// still offers that release.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
     Upload,
-    /// The list at `update_url`.
+    /// The vendor's release list at the setting `update_url`.
     List,
     /// The hub has offered the file with this SHA-256.
     Hub([u8; 32]),
 }
 
-/// Stands for the digest of an offer in a list, which names none.
+/// The placeholder digest for a release from the vendor's list, which gives no digest.
 const NO_DIGEST: [u8; 32] = [0; 32];
 
 impl Preview {
@@ -31,7 +32,7 @@ impl Preview {
         )
     }
 
-    /// The audit text that cancels the preview.
+    /// The audit text that records the preview's cancellation.
     pub fn cancellation_text(&self) -> String {
         format!("cancels the update to release {}", self.release)
     }
@@ -64,8 +65,8 @@ impl State {
             return None;
         };
 
-        let replaced = self.check_offer(&preview.release, preview.file).ok()??;
-        Some((Preview::clone(preview), replaced, *at_ms))
+        let replaced_release = self.check_offer(&preview.release, preview.file).ok()??;
+        Some((Preview::clone(preview), replaced_release, *at_ms))
     }
 
     /// The version of the waiting release, and where it came from.

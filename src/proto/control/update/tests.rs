@@ -1,16 +1,16 @@
-//! Machines that each look at the state alone: what comes out for the cluster, whoever stops
-//! wherever.
+//! Simulates rolling updates in which each machine acts only on the control state and may lose
+//! power at any step.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::access::audit::Attribution;
 use crate::access::audit::record::AuditAction;
 use crate::applied::Applied;
-use crate::control::members::tests::begun;
+use crate::control::members::tests::one_node_cluster;
 use crate::control::members::{Announcement, ClusterChange};
-use crate::control::tests::fixtures::{admit_two_nodes, begun_at};
+use crate::control::tests::fixtures::{admit_two_nodes, one_node_cluster_at};
 use crate::control::update::{
-    Action, CRASH_LOOP, Local, MachineProgress, Stage, Update, UpdateCommand,
+    Action, CRASH_LOOP, LocalUpdateStatus, MachineProgress, Stage, Update, UpdateCommand,
 };
 use crate::control::{Command, State};
 use crate::level::Level;
@@ -24,20 +24,21 @@ const FILE: ReleaseFile = ReleaseFile {
     sha256: [1; 32],
 };
 
-/// A machine besides what the cluster knows of it.
+/// A machine's local state, which is not part of the control state.
 #[derive(Clone, Default)]
 struct Machine {
     running: String,
-    has: Vec<String>,
+    installed_releases: Vec<String>,
     refused: Option<String>,
 }
 
 struct Site {
     state: State,
     machines: BTreeMap<NodeId, Machine>,
-    /// Releases that fail on this machine.
-    bad: Option<(NodeId, &'static str)>,
-    away_at_most: usize,
+    /// A machine, and a release that fails on it.
+    failing_release: Option<(NodeId, &'static str)>,
+    /// The highest number of machines that were restarting at the same time.
+    max_restarting: usize,
     down: BTreeSet<NodeId>,
 }
 
@@ -55,20 +56,20 @@ fn offer(release: &str) -> UpdateCommand {
 }
 
 impl Site {
-    fn of_three() -> Self {
-        let mut state = begun_at(Level::OLDEST);
+    fn with_three_machines() -> Self {
+        let mut state = one_node_cluster_at(Level::OLDEST);
         admit_two_nodes(&mut state);
         let machine = Machine {
             running: "1.2.0".to_owned(),
-            has: vec!["1.2.0".to_owned()],
+            installed_releases: vec!["1.2.0".to_owned()],
             refused: None,
         };
         let machines = [1, 2, 3].map(|node| (NodeId(node), machine.clone())).into();
         let mut site = Self {
             state,
             machines,
-            bad: None,
-            away_at_most: 0,
+            failing_release: None,
+            max_restarting: 0,
             down: BTreeSet::new(),
         };
         site.announce();
@@ -77,9 +78,9 @@ impl Site {
 
     fn announce(&mut self) {
         for (node, machine) in &self.machines {
-            let known = self.state.members.get(node).unwrap();
-            let addresses = known.addresses.clone();
-            let url = known.url.clone();
+            let member = self.state.members.get(node).unwrap();
+            let addresses = member.addresses.clone();
+            let url = member.url.clone();
             let release = machine.running.clone();
             let announcement = Announcement {
                 addresses,
@@ -96,7 +97,7 @@ impl Site {
         }
     }
 
-    /// One machine does what comes next for it, unless it loses power before it is done.
+    /// Runs the next action of `node`. If `loses_power` is set, the action has no effect.
     fn step(&mut self, node: NodeId, loses_power: bool) {
         let Some(rollout) = self
             .state
@@ -107,20 +108,21 @@ impl Site {
         else {
             return;
         };
-        let away = |of: &NodeId| matches!(rollout.machines.get(of), Some(MachineProgress::Away));
+        let away =
+            |peer: &NodeId| matches!(rollout.machines.get(peer), Some(MachineProgress::Away));
         let others_are_well = self.down.is_empty()
             && !self
                 .machines
                 .keys()
                 .any(|other| *other != node && away(other));
         let machine = self.machines.get_mut(&node).unwrap();
-        let local = Local {
+        let local = LocalUpdateStatus {
             running: &machine.running,
             on_probation: false,
-            has_release: machine.has.contains(&rollout.release),
-            refused: machine.refused.as_deref().filter(|_| !rollout.is_back),
-            is_well: true,
-            others_are_well,
+            has_release: machine.installed_releases.contains(&rollout.release),
+            failure_reason: machine.refused.as_deref().filter(|_| !rollout.is_rollback),
+            is_healthy: true,
+            others_are_healthy: others_are_well,
             down: &self.down,
             nobody_restarts: true,
             has_previous: true,
@@ -131,8 +133,8 @@ impl Site {
         }
         match action {
             Action::Wait => {}
-            Action::Fetch => machine.has.push(rollout.release.clone()),
-            // Refused where another one was faster.
+            Action::Fetch => machine.installed_releases.push(rollout.release.clone()),
+            // The report is refused if another machine has reported first.
             Action::Report(progress) => {
                 machine
                     .refused
@@ -141,18 +143,20 @@ impl Site {
                     &mut self.state,
                     UpdateCommand::Report {
                         node,
-                        of_ms: rollout.begun_ms,
+                        rollout_begun_ms: rollout.begun_ms,
                         progress,
                     },
                 ))
             }
-            Action::Switch if self.bad == Some((node, rollout.release.as_str())) => {
+            Action::Switch if self.failing_release == Some((node, rollout.release.as_str())) => {
                 machine.refused = Some("bad".to_owned())
             }
             Action::Switch => machine.running.clone_from(&rollout.release),
             Action::FallBack { .. } => {
-                (machine.running, machine.refused) =
-                    (rollout.before.clone(), Some("with another".to_owned()))
+                (machine.running, machine.refused) = (
+                    rollout.previous_release.clone(),
+                    Some("with another".to_owned()),
+                )
             }
         }
         let away = self
@@ -161,20 +165,21 @@ impl Site {
             .rollout
             .iter()
             .flat_map(|rollout| rollout.machines.values());
-        self.away_at_most = self.away_at_most.max(
+        self.max_restarting = self.max_restarting.max(
             away.filter(|progress| **progress == MachineProgress::Away)
                 .count(),
         );
     }
 
-    /// In an order that this number draws, with a machine that loses power in between.
-    fn run(&mut self, draw: u64) {
+    /// Runs 80 steps in a pseudo-random order that `seed` determines. In some steps the machine
+    /// loses power.
+    fn run(&mut self, seed: u64) {
         for step in 0..80_u64 {
-            let mixed = draw
+            let random = seed
                 .wrapping_mul(0x9e37_79b9_7f4a_7c15)
                 .rotate_left(u32::try_from(step % 64).unwrap())
                 ^ step;
-            self.step(NodeId(1 + mixed % 3), mixed % 5 == 0);
+            self.step(NodeId(1 + random % 3), random % 5 == 0);
         }
         self.announce();
     }
@@ -188,16 +193,16 @@ impl Site {
 }
 
 #[test]
-fn all_machines_are_updated_one_at_a_time_and_back_in_whatever_order_they_poll() {
-    for draw in 1..rounds(11, 200) {
-        let mut site = Site::of_three();
+fn machines_update_and_roll_back_one_at_a_time_in_any_polling_order() {
+    for seed in 1..rounds(11, 200) {
+        let mut site = Site::with_three_machines();
         assert_eq!(apply(&mut site.state, offer("1.3.0")), Ok(Applied::Made));
         assert_eq!(site.state.agreed_release(), "1.2.0");
-        site.run(draw);
+        site.run(seed);
         assert_eq!(
-            (site.running(), site.away_at_most),
+            (site.running(), site.max_restarting),
             (vec!["1.3.0"; 3], 1),
-            "{draw}"
+            "{seed}"
         );
         assert_eq!(site.state.agreed_release(), "1.2.0", "there is a way back");
         apply(&mut site.state, UpdateCommand::RollBack { at_ms: 9 }).unwrap();
@@ -206,18 +211,18 @@ fn all_machines_are_updated_one_at_a_time_and_back_in_whatever_order_they_poll()
             Ok(Applied::Unchanged),
             "a second press"
         );
-        site.run(draw);
+        site.run(seed);
         assert_eq!(
-            (site.running(), site.away_at_most),
+            (site.running(), site.max_restarting),
             (vec!["1.2.0"; 3], 1),
-            "{draw}"
+            "{seed}"
         );
         assert_eq!(
             apply(&mut site.state, offer("1.3.0")),
             Ok(Applied::Made),
             "once more"
         );
-        site.run(draw);
+        site.run(seed);
         apply(&mut site.state, UpdateCommand::Finish).unwrap();
         assert_eq!(site.state.agreed_release(), "1.3.0");
         assert!(apply(&mut site.state, UpdateCommand::RollBack { at_ms: 9 }).is_err());
@@ -225,20 +230,20 @@ fn all_machines_are_updated_one_at_a_time_and_back_in_whatever_order_they_poll()
 }
 
 #[test]
-fn the_first_failure_stops_all_until_an_operator_resumes() {
-    for draw in 1..rounds(6, 50) {
-        let mut site = Site::of_three();
-        site.bad = Some((NodeId(2), "1.3.0"));
+fn the_first_failure_stops_the_rollout_and_a_rollback_ends_it() {
+    for seed in 1..rounds(6, 50) {
+        let mut site = Site::with_three_machines();
+        site.failing_release = Some((NodeId(2), "1.3.0"));
         apply(&mut site.state, offer("1.3.0")).unwrap();
-        site.run(draw);
-        assert_eq!(site.running(), ["1.3.0", "1.2.0", "1.2.0"], "{draw}");
+        site.run(seed);
+        assert_eq!(site.running(), ["1.3.0", "1.2.0", "1.2.0"], "{seed}");
         assert!(
             apply(&mut site.state, offer("1.3.1")).is_err(),
             "the one before is not over"
         );
         apply(&mut site.state, UpdateCommand::RollBack { at_ms: 9 }).unwrap();
-        site.run(draw);
-        assert_eq!(site.running(), ["1.2.0"; 3], "{draw}");
+        site.run(seed);
+        assert_eq!(site.running(), ["1.2.0"; 3], "{seed}");
         assert_eq!(
             site.state.update.rollout.as_ref().unwrap().stage,
             Stage::Finished
@@ -248,14 +253,14 @@ fn the_first_failure_stops_all_until_an_operator_resumes() {
 }
 
 #[test]
-fn nothing_older_than_the_running_release_is_taken() {
-    let mut site = Site::of_three();
-    let refused = |state: &mut State, release: &str, why: &str| {
+fn only_a_release_newer_than_the_running_one_is_accepted() {
+    let mut site = Site::with_three_machines();
+    let assert_refused = |state: &mut State, release: &str, expected_text: &str| {
         let reason = apply(state, offer(release)).unwrap_err().to_string();
-        assert!(reason.contains(why), "{reason}");
+        assert!(reason.contains(expected_text), "{reason}");
     };
-    refused(&mut site.state, "1.2.0", "no update");
-    refused(&mut site.state, "1.1.9", "no update");
+    assert_refused(&mut site.state, "1.2.0", "no update");
+    assert_refused(&mut site.state, "1.1.9", "no update");
     apply(&mut site.state, offer("1.4.0")).unwrap();
     site.run(3);
     apply(&mut site.state, UpdateCommand::RollBack { at_ms: 9 }).unwrap();
@@ -268,8 +273,8 @@ fn nothing_older_than_the_running_release_is_taken() {
 }
 
 #[test]
-fn a_machine_that_was_installed_anew_by_hand_is_left_alone_and_an_old_one_is_updated() {
-    let mut site = Site::of_three();
+fn a_manually_upgraded_machine_is_left_alone_and_an_outdated_one_is_updated() {
+    let mut site = Site::with_three_machines();
     apply(&mut site.state, offer("1.3.0")).unwrap();
     site.run(3);
     apply(&mut site.state, UpdateCommand::Finish).unwrap();
@@ -278,7 +283,7 @@ fn a_machine_that_was_installed_anew_by_hand_is_left_alone_and_an_old_one_is_upd
         NodeId(2),
         Machine {
             running: "1.2.0".to_owned(),
-            has: Vec::new(),
+            installed_releases: Vec::new(),
             refused: None,
         },
     );
@@ -288,21 +293,30 @@ fn a_machine_that_was_installed_anew_by_hand_is_left_alone_and_an_old_one_is_upd
 }
 
 #[test]
-fn a_state_without_updates_is_stored_as_before_there_were_any() {
-    let mut state = begun();
-    let before = postcard::to_vec(&state).unwrap();
-    assert_eq!(postcard::from_bytes::<State>(&before).unwrap(), state);
+fn an_unused_update_state_adds_no_stored_bytes() {
+    let mut state = one_node_cluster();
+    let bytes_without_update = postcard::to_vec(&state).unwrap();
+    assert_eq!(
+        postcard::from_bytes::<State>(&bytes_without_update).unwrap(),
+        state
+    );
     state.update = Update {
         newest: "1.3.0".to_owned(),
         rollout: None,
     };
-    let with = postcard::to_vec(&state).unwrap();
-    assert_eq!(with.get(..before.len()), Some(&before[..]));
-    assert_eq!(postcard::from_bytes::<State>(&with).unwrap(), state);
+    let bytes_with_update = postcard::to_vec(&state).unwrap();
+    assert_eq!(
+        bytes_with_update.get(..bytes_without_update.len()),
+        Some(&bytes_without_update[..])
+    );
+    assert_eq!(
+        postcard::from_bytes::<State>(&bytes_with_update).unwrap(),
+        state
+    );
 }
 
 fn updated_site() -> Site {
-    let mut site = Site::of_three();
+    let mut site = Site::with_three_machines();
     apply(&mut site.state, offer("1.3.0")).unwrap();
     site.run(1);
     assert_eq!(site.running(), ["1.3.0"; 3]);
@@ -310,8 +324,8 @@ fn updated_site() -> Site {
 }
 
 #[test]
-fn a_crash_loop_on_one_machine_takes_the_others_back_one_at_a_time() {
-    for draw in 0..rounds(5, 50) {
+fn a_crash_loop_on_one_machine_rolls_the_others_back_one_at_a_time() {
+    for seed in 0..rounds(5, 50) {
         let mut site = updated_site();
         let machine = site.machines.get_mut(&NodeId(2)).unwrap();
         (machine.running, machine.refused) = ("1.2.0".to_owned(), Some(format!("it {CRASH_LOOP}")));
@@ -324,7 +338,7 @@ fn a_crash_loop_on_one_machine_takes_the_others_back_one_at_a_time() {
             ["1.2.0", "1.2.0", "1.3.0"],
             "n3 waits until the cluster hears from n1 again"
         );
-        site.run(draw);
+        site.run(seed);
         assert_eq!(site.running(), ["1.2.0"; 3]);
         let rollout = site.state.update.rollout.as_ref().unwrap();
         assert!(
@@ -334,23 +348,23 @@ fn a_crash_loop_on_one_machine_takes_the_others_back_one_at_a_time() {
                 .all(|progress| matches!(progress, MachineProgress::Failed { .. }))
         );
         apply(&mut site.state, UpdateCommand::Resume).unwrap();
-        site.run(draw);
+        site.run(seed);
         assert_eq!(site.running(), ["1.3.0"; 3]);
     }
 }
 
 #[test]
-fn a_rollback_goes_on_without_a_machine_that_is_down_and_takes_it_when_it_returns() {
-    for draw in 0..rounds(5, 50) {
+fn a_rollback_skips_a_machine_that_is_down_and_includes_it_when_it_returns() {
+    for seed in 0..rounds(5, 50) {
         let mut site = updated_site();
         site.down.insert(NodeId(1));
         apply(&mut site.state, UpdateCommand::RollBack { at_ms: 6 }).unwrap();
-        site.run(draw);
+        site.run(seed);
         assert_eq!(site.running(), ["1.3.0", "1.2.0", "1.3.0"]);
-        site.run(draw);
+        site.run(seed);
         assert_eq!(site.running(), ["1.3.0", "1.2.0", "1.2.0"]);
         site.down.clear();
-        site.run(draw);
+        site.run(seed);
         assert_eq!(site.running(), ["1.2.0"; 3]);
         assert_eq!(site.state.update.rollout.unwrap().stage, Stage::Finished);
     }
@@ -362,7 +376,7 @@ fn a_preview_waits_until_it_is_cancelled_or_begun_and_changes_no_rollout() {
         release: "1.5.0".to_owned(),
         file: FILE,
     };
-    let order = |state: &mut State, action, command: Command| {
+    let apply_audited = |state: &mut State, action, command: Command| {
         let by = Attribution::local("admin", 7);
         state
             .apply(command.with_audit(by, "any text".to_owned(), preview.audit_record(action)))
@@ -372,15 +386,15 @@ fn a_preview_waits_until_it_is_cancelled_or_begun_and_changes_no_rollout() {
     let mut state = updated_site().state;
     let update = state.update.clone();
 
-    order(&mut state, AuditAction::CheckRelease, Command::Note);
+    apply_audited(&mut state, AuditAction::CheckRelease, Command::Note);
     assert_eq!(
         state.waiting_release(),
         Some((preview.clone(), "1.3.0".to_owned(), 7))
     );
-    order(&mut state, AuditAction::CancelRelease, Command::Note);
+    apply_audited(&mut state, AuditAction::CancelRelease, Command::Note);
     assert_eq!((state.waiting_release(), &state.update), (None, &update));
-    order(&mut state, AuditAction::CheckRelease, Command::Note);
-    order(
+    apply_audited(&mut state, AuditAction::CheckRelease, Command::Note);
+    apply_audited(
         &mut state,
         AuditAction::BeginUpdate,
         Command::Update(offer("1.5.0")),
@@ -389,7 +403,7 @@ fn a_preview_waits_until_it_is_cancelled_or_begun_and_changes_no_rollout() {
 }
 
 #[test]
-fn a_release_settles_only_when_the_way_back_from_it_closes() {
+fn a_release_is_settled_only_once_it_cannot_be_rolled_back() {
     let settled =
         |site: &Site| ["1.2.0", "1.3.0", "1.4.0"].map(|name| site.state.update.has_settled(name));
     assert_eq!(settled(&updated_site()), [true, false, false]);

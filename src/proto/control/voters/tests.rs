@@ -1,8 +1,10 @@
-//! Who votes, in the cases that come up.
+//! Tests the choice of voters as members join, fail and leave.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Candidate, Present, VOTER_LOST_MS, VoterChange, is_majority, may_remove, next_change};
+use super::{
+    Candidate, GroupMembership, VOTER_LOST_MS, VoterChange, is_majority, may_remove, next_change,
+};
 use crate::control::State;
 use ringfort_base::id::NodeId;
 
@@ -10,7 +12,7 @@ fn ids(nodes: &[u64]) -> BTreeSet<NodeId> {
     nodes.iter().copied().map(NodeId).collect()
 }
 
-/// Members with their zones.
+/// Builds the members from pairs of node id and zone.
 fn members(zones: &[(u64, &str)]) -> BTreeMap<NodeId, Candidate> {
     let candidate = |zone: &str| Candidate {
         zone: zone.to_owned(),
@@ -22,14 +24,15 @@ fn members(zones: &[(u64, &str)]) -> BTreeMap<NodeId, Candidate> {
         .collect()
 }
 
-fn present(voters: &[u64], learners: &[u64]) -> Present {
-    Present {
+fn membership(voters: &[u64], learners: &[u64]) -> GroupMembership {
+    GroupMembership {
         voters: vec![ids(voters)],
         learners: ids(learners),
         caught_up: ids(learners),
     }
 }
 
+/// Builds the downtimes from pairs of node id and milliseconds.
 fn down(nodes: &[(u64, u64)]) -> BTreeMap<NodeId, u64> {
     nodes
         .iter()
@@ -37,123 +40,186 @@ fn down(nodes: &[(u64, u64)]) -> BTreeMap<NodeId, u64> {
         .collect()
 }
 
-fn set(voters: &[u64]) -> Option<VoterChange> {
+fn set_voters(voters: &[u64]) -> Option<VoterChange> {
     Some(VoterChange::SetVoters(ids(voters)))
 }
 
-/// The next change of node 1 as the leader, while no member is down.
-fn all_up(members: &BTreeMap<NodeId, Candidate>, present: &Present) -> Option<VoterChange> {
-    next_change(members, &down(&[]), present, NodeId(1))
+/// The next change that node 1 chooses as the leader, while no member is down.
+fn next_change_all_up(
+    members: &BTreeMap<NodeId, Candidate>,
+    membership: &GroupMembership,
+) -> Option<VoterChange> {
+    next_change(members, &down(&[]), membership, NodeId(1))
 }
 
-const FOUR: [(u64, &str); 4] = [(1, "a"), (2, "a"), (3, "b"), (4, "c")];
+const FOUR_MEMBERS: [(u64, &str); 4] = [(1, "a"), (2, "a"), (3, "b"), (4, "c")];
 
 #[test]
-fn a_second_member_learns_and_with_the_third_all_vote_at_once() {
-    let two = members(&FOUR[..2]);
-    let add = |node| Some(VoterChange::AddLearner(NodeId(node)));
-    assert_eq!(all_up(&two, &present(&[1], &[])), add(2));
-    assert_eq!(all_up(&two, &present(&[1], &[2])), None);
-    let three = members(&FOUR[..3]);
-    assert_eq!(all_up(&three, &present(&[1], &[2])), add(3));
-    let behind = Present {
+fn a_second_member_stays_a_learner_and_a_third_makes_all_three_voters() {
+    let two_members = members(&FOUR_MEMBERS[..2]);
+    let add_learner = |node| Some(VoterChange::AddLearner(NodeId(node)));
+    assert_eq!(
+        next_change_all_up(&two_members, &membership(&[1], &[])),
+        add_learner(2)
+    );
+    assert_eq!(
+        next_change_all_up(&two_members, &membership(&[1], &[2])),
+        None
+    );
+    let three_members = members(&FOUR_MEMBERS[..3]);
+    assert_eq!(
+        next_change_all_up(&three_members, &membership(&[1], &[2])),
+        add_learner(3)
+    );
+    let third_not_caught_up = GroupMembership {
         caught_up: ids(&[2]),
-        ..present(&[1], &[2, 3])
+        ..membership(&[1], &[2, 3])
     };
     assert_eq!(
-        all_up(&three, &behind),
+        next_change_all_up(&three_members, &third_not_caught_up),
         None,
         "3 has not caught up, and two survive nothing"
     );
     assert_eq!(
-        next_change(&three, &down(&[(3, 1)]), &present(&[1], &[2, 3]), NodeId(1)),
+        next_change(
+            &three_members,
+            &down(&[(3, 1)]),
+            &membership(&[1], &[2, 3]),
+            NodeId(1)
+        ),
         None
     );
-    assert_eq!(all_up(&three, &present(&[1], &[2, 3])), set(&[1, 2, 3]));
+    assert_eq!(
+        next_change_all_up(&three_members, &membership(&[1], &[2, 3])),
+        set_voters(&[1, 2, 3])
+    );
 }
 
 #[test]
-fn voters_are_in_different_zones_where_that_can_be_had_and_stay_where_they_are() {
-    let four = members(&FOUR);
-    assert_eq!(all_up(&four, &present(&[1], &[2, 3, 4])), set(&[1, 3, 4]));
-    assert_eq!(all_up(&four, &present(&[1, 2, 3], &[4])), None);
+fn new_voters_are_spread_over_zones_but_current_voters_are_not_moved() {
+    let four_members = members(&FOUR_MEMBERS);
+    assert_eq!(
+        next_change_all_up(&four_members, &membership(&[1], &[2, 3, 4])),
+        set_voters(&[1, 3, 4])
+    );
+    assert_eq!(
+        next_change_all_up(&four_members, &membership(&[1, 2, 3], &[4])),
+        None
+    );
     let one_zone = members(&[(1, "a"), (2, "a"), (3, "a")]);
-    assert_eq!(all_up(&one_zone, &present(&[1], &[2, 3])), set(&[1, 2, 3]));
+    assert_eq!(
+        next_change_all_up(&one_zone, &membership(&[1], &[2, 3])),
+        set_voters(&[1, 2, 3])
+    );
 }
 
 #[test]
-fn a_voter_is_replaced_when_it_is_down_for_long_or_goes() {
-    let four = members(&FOUR);
-    let three = present(&[1, 2, 3], &[4]);
+fn a_voter_is_replaced_when_it_is_down_for_long_leaves_or_is_removed() {
+    let four_members = members(&FOUR_MEMBERS);
+    let three_voters = membership(&[1, 2, 3], &[4]);
     assert_eq!(
-        next_change(&four, &down(&[(3, VOTER_LOST_MS - 1)]), &three, NodeId(1)),
+        next_change(
+            &four_members,
+            &down(&[(3, VOTER_LOST_MS - 1)]),
+            &three_voters,
+            NodeId(1)
+        ),
         None
-    );
-    assert_eq!(
-        next_change(&four, &down(&[(3, VOTER_LOST_MS)]), &three, NodeId(1)),
-        set(&[1, 2, 4])
     );
     assert_eq!(
         next_change(
-            &four,
+            &four_members,
+            &down(&[(3, VOTER_LOST_MS)]),
+            &three_voters,
+            NodeId(1)
+        ),
+        set_voters(&[1, 2, 4])
+    );
+    assert_eq!(
+        next_change(
+            &four_members,
             &down(&[(3, VOTER_LOST_MS), (4, 1)]),
-            &three,
+            &three_voters,
             NodeId(1)
         ),
         None,
         "nobody takes it"
     );
-    let mut leaving = four.clone();
-    leaving.get_mut(&NodeId(2)).unwrap().leaving = true;
-    assert_eq!(all_up(&leaving, &three), set(&[1, 3, 4]));
-    let removed = members(&[(1, "a"), (3, "b"), (4, "c")]);
-    assert_eq!(all_up(&removed, &three), set(&[1, 3, 4]));
-    let remove = Some(VoterChange::Remove(NodeId(2)));
-    assert_eq!(all_up(&removed, &present(&[1, 3, 4], &[2])), remove);
+    let mut with_2_leaving = four_members.clone();
+    with_2_leaving.get_mut(&NodeId(2)).unwrap().leaving = true;
+    assert_eq!(
+        next_change_all_up(&with_2_leaving, &three_voters),
+        set_voters(&[1, 3, 4])
+    );
+    let with_2_removed = members(&[(1, "a"), (3, "b"), (4, "c")]);
+    assert_eq!(
+        next_change_all_up(&with_2_removed, &three_voters),
+        set_voters(&[1, 3, 4])
+    );
+    let remove_learner = Some(VoterChange::Remove(NodeId(2)));
+    assert_eq!(
+        next_change_all_up(&with_2_removed, &membership(&[1, 3, 4], &[2])),
+        remove_learner
+    );
 }
 
 #[test]
-fn one_at_a_time_and_the_longest_gone_first() {
-    let five = members(&[(1, "a"), (2, "b"), (3, "c"), (4, "d"), (5, "e")]);
-    let gone = down(&[(2, VOTER_LOST_MS), (3, 2 * VOTER_LOST_MS)]);
+fn voters_are_replaced_one_at_a_time_starting_with_the_longest_down() {
+    let five_members = members(&[(1, "a"), (2, "b"), (3, "c"), (4, "d"), (5, "e")]);
+    let down_ms = down(&[(2, VOTER_LOST_MS), (3, 2 * VOTER_LOST_MS)]);
     assert_eq!(
-        next_change(&five, &gone, &present(&[1, 2, 3], &[4, 5]), NodeId(1)),
-        set(&[1, 2, 4])
+        next_change(
+            &five_members,
+            &down_ms,
+            &membership(&[1, 2, 3], &[4, 5]),
+            NodeId(1)
+        ),
+        set_voters(&[1, 2, 4])
     );
-    // What a leader began that is gone now is brought to its end before anything else.
-    let half = Present {
+    // A change that a former leader left unfinished is completed before any other.
+    let joint_membership = GroupMembership {
         voters: vec![ids(&[1, 2, 3]), ids(&[1, 2, 4])],
-        ..present(&[], &[5])
+        ..membership(&[], &[5])
     };
-    assert_eq!(next_change(&five, &gone, &half, NodeId(1)), set(&[1, 2, 4]));
+    assert_eq!(
+        next_change(&five_members, &down_ms, &joint_membership, NodeId(1)),
+        set_voters(&[1, 2, 4])
+    );
 }
 
 #[test]
 fn with_two_members_left_the_leader_votes_alone() {
-    let two = members(&FOUR[1..3]);
+    let two_members = members(&FOUR_MEMBERS[1..3]);
     assert_eq!(
-        next_change(&two, &down(&[]), &present(&[1, 2, 3], &[]), NodeId(3)),
-        set(&[3])
+        next_change(
+            &two_members,
+            &down(&[]),
+            &membership(&[1, 2, 3], &[]),
+            NodeId(3)
+        ),
+        set_voters(&[3])
     );
     assert_eq!(
-        next_change(&two, &down(&[]), &present(&[3], &[1, 2]), NodeId(3)),
+        next_change(
+            &two_members,
+            &down(&[]),
+            &membership(&[3], &[1, 2]),
+            NodeId(3)
+        ),
         Some(VoterChange::Remove(NodeId(1)))
     );
 }
 
 #[test]
-fn the_second_of_three_voters_is_not_removed_while_one_is_down() {
-    let refused = may_remove(&State::default(), NodeId(2), &ids(&[1, 2, 3]), &ids(&[3]))
+fn removing_one_of_three_voters_is_refused_while_another_is_down() {
+    let error = may_remove(&State::default(), NodeId(2), &ids(&[1, 2, 3]), &ids(&[3]))
         .unwrap_err()
         .to_string();
+    assert!(error.contains("machine 2 is one of 3 voters"), "{error}");
+    assert!(error.contains("machine 3 is down"), "{error}");
     assert!(
-        refused.contains("machine 2 is one of 3 voters"),
-        "{refused}"
-    );
-    assert!(refused.contains("machine 3 is down"), "{refused}");
-    assert!(
-        refused.contains("1 would be left of the 2 that a change needs"),
-        "{refused}"
+        error.contains("1 would be left of the 2 that a change needs"),
+        "{error}"
     );
     assert_eq!(
         may_remove(&State::default(), NodeId(3), &ids(&[1, 2, 3]), &ids(&[3])),
@@ -174,22 +240,29 @@ fn the_second_of_three_voters_is_not_removed_while_one_is_down() {
 #[test]
 fn a_majority_is_more_than_half_of_every_set() {
     let voters = [ids(&[1, 2, 3]), ids(&[3, 4, 5])];
-    let of = |nodes: &'static [u64]| is_majority(&voters, |node| nodes.contains(&node.0));
-    assert!(!of(&[1, 2]));
-    assert!(!of(&[1, 2, 4]));
-    assert!(of(&[1, 3, 4]));
-    assert!(of(&[2, 3, 5]));
+    let are_majority = |nodes: &'static [u64]| is_majority(&voters, |node| nodes.contains(&node.0));
+    assert!(!are_majority(&[1, 2]));
+    assert!(!are_majority(&[1, 2, 4]));
+    assert!(are_majority(&[1, 3, 4]));
+    assert!(are_majority(&[2, 3, 5]));
     assert!(!is_majority(&[ids(&[1, 2])], |node| node.0 == 1));
 }
 
 #[test]
 fn a_removed_voter_loses_its_vote_also_without_a_successor() {
-    let left = members(&[(1, "a"), (2, "a"), (4, "a")]);
-    let next = |present, down| next_change(&left, &down, &present, NodeId(2));
-    assert_eq!(next(present(&[1, 2, 3], &[4]), down(&[(4, 1)])), set(&[2]));
+    let remaining_members = members(&[(1, "a"), (2, "a"), (4, "a")]);
+    let change_for =
+        |membership, down| next_change(&remaining_members, &down, &membership, NodeId(2));
     assert_eq!(
-        next(present(&[2], &[1, 3, 4]), down(&[(4, 1)])),
+        change_for(membership(&[1, 2, 3], &[4]), down(&[(4, 1)])),
+        set_voters(&[2])
+    );
+    assert_eq!(
+        change_for(membership(&[2], &[1, 3, 4]), down(&[(4, 1)])),
         Some(VoterChange::Remove(NodeId(3)))
     );
-    assert_eq!(next(present(&[2], &[1, 4]), down(&[])), set(&[1, 2, 4]));
+    assert_eq!(
+        change_for(membership(&[2], &[1, 4]), down(&[])),
+        set_voters(&[1, 2, 4])
+    );
 }

@@ -14,19 +14,20 @@ use ringfort_base::redact::Redacted;
 
 const VERSION: u8 = 1;
 const MAC_BYTES: usize = 16;
-/// Room for some hundreds of actors. Each start of a node that writes the key adds one, and nothing
-/// removes any.
+/// The maximum length of a token, which is enough for some hundreds of actors. A key gains an actor
+/// for each incarnation of a node that writes it, and actors are never removed.
 const TOKEN_BYTES_MAX: usize = 12 * 1024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("this is not a context that a read of this key returned")]
 pub struct BadContext;
 
-/// The token of a client that has read nothing. Its value becomes a sibling of the existing ones.
+/// The token of a client that has read nothing. A value written with this token becomes a sibling
+/// of the existing values.
 const NOTHING_READ: &str = "none";
 
 pub fn encode(secret: &Redacted<HmacKey>, key: &IndexKey, context: &Context) -> String {
-    let mut bytes = Vec::with_capacity(32 * (1 + context.parts()));
+    let mut bytes = Vec::with_capacity(32 * (1 + context.entry_count()));
     bytes.push(VERSION);
     codec::append(&mut bytes, context);
     let mac = secret.reveal().mac_16(&[key.as_bytes(), &bytes]);
@@ -48,15 +49,15 @@ pub fn decode(
         return Err(BadContext);
     }
     let bytes = codec::from_base64url(text).ok_or(BadContext)?;
-    let (signed, mac) = bytes.split_last_chunk::<MAC_BYTES>().ok_or(BadContext)?;
-    let expected = secret.reveal().mac_16(&[key.as_bytes(), signed]);
-    // Compared without an early exit, so that a forger learns nothing from the time it takes.
-    let differs = expected
+    let (signed_bytes, mac) = bytes.split_last_chunk::<MAC_BYTES>().ok_or(BadContext)?;
+    let expected_mac = secret.reveal().mac_16(&[key.as_bytes(), signed_bytes]);
+    // The comparison takes constant time, so that its duration reveals nothing to a forger.
+    let differing_bits = expected_mac
         .iter()
         .zip(mac)
-        .fold(0, |differs, (a, b)| differs | (a ^ b));
-    let (version, body) = signed.split_first().ok_or(BadContext)?;
-    if differs != 0 || *version != VERSION {
+        .fold(0, |differing_bits, (a, b)| differing_bits | (a ^ b));
+    let (version, body) = signed_bytes.split_first().ok_or(BadContext)?;
+    if differing_bits != 0 || *version != VERSION {
         return Err(BadContext);
     }
 
@@ -77,21 +78,21 @@ mod tests {
     use ringfort_base::redact::Redacted;
 
     #[test]
-    fn a_context_is_good_for_its_key_and_its_cluster_only() {
+    fn a_token_is_valid_only_for_its_key_and_its_cluster() {
         let key = IndexKey::new(BucketId(1), &Key::new(b"a".to_vec()).unwrap());
-        let other = IndexKey::new(BucketId(1), &Key::new(b"b".to_vec()).unwrap());
+        let other_key = IndexKey::new(BucketId(1), &Key::new(b"b".to_vec()).unwrap());
         let secret = Redacted::new(HmacKey::new(&[7; 32]));
         let mut context = Context::new();
         context.add_run(dot(1, 3));
         let text = encode(&secret, &key, &context);
         assert_eq!(decode(&secret, &key, &text), Ok(context));
         assert_eq!(decode(&secret, &key, "none"), Ok(Context::new()));
-        assert_eq!(decode(&secret, &other, &text), Err(BadContext));
+        assert_eq!(decode(&secret, &other_key, &text), Err(BadContext));
         assert_eq!(
             decode(&Redacted::new(HmacKey::new(&[8; 32])), &key, &text),
             Err(BadContext)
         );
-        for bad in [
+        for bad_token in [
             "",
             "x",
             "AAAA",
@@ -99,7 +100,7 @@ mod tests {
             &format!("{text}AA"),
             &"A".repeat(20_000),
         ] {
-            assert_eq!(decode(&secret, &key, bad), Err(BadContext));
+            assert_eq!(decode(&secret, &key, bad_token), Err(BadContext));
         }
     }
 }

@@ -1,30 +1,31 @@
-//! Numbers as spreadsheets save them in text: `12,5`, `1.234,5` or `1,234.5`.
+//! Parses numbers in the formats that spreadsheets save: `12,5`, `1.234,5` or `1,234.5`.
 
 use std::borrow::Cow;
 
-/// Other thousands separators: spaces, including no-break ones, and the Swiss apostrophe.
+/// The thousands separators other than the point and the comma: spaces, including no-break ones,
+/// and the Swiss apostrophe.
 const GROUP_MARKS: [char; 5] = [' ', '\u{a0}', '\u{202f}', '\'', '’'];
 
 /// Rewrites a number with a decimal point and without grouping. `None` for a text with a comma that
 /// is not a number or is ambiguous, such as `1,234`.
-pub fn with_point(text: &str) -> Option<Cow<'_, str>> {
+pub fn with_decimal_point(text: &str) -> Option<Cow<'_, str>> {
     let text = text.trim();
     if !text.contains(',') {
         return Some(text.into());
     }
-    match (from_decimal_comma(text), ungrouped(text, '.', ',')) {
+    match (from_decimal_comma(text), normalize(text, '.', ',')) {
         (Some(only), None) | (None, Some(only)) => Some(only.into()),
         (Some(_), Some(_)) | (None, None) => None,
     }
 }
 
-/// Like [`with_point`], for a text whose comma is known to be the decimal mark.
+/// Like [`with_decimal_point`], for a text whose comma is known to be the decimal mark.
 pub fn from_decimal_comma(text: &str) -> Option<String> {
-    ungrouped(text.trim(), ',', '.')
+    normalize(text.trim(), ',', '.')
 }
 
 /// Parses a text that is unambiguously a number.
-pub fn amount(text: &str) -> Option<f64> {
+pub fn parse_number(text: &str) -> Option<f64> {
     // Most texts fail here, without an allocation.
     if !text
         .trim_start()
@@ -32,10 +33,10 @@ pub fn amount(text: &str) -> Option<f64> {
     {
         return None;
     }
-    with_point(text)?.parse().ok()
+    with_decimal_point(text)?.parse().ok()
 }
 
-fn ungrouped(text: &str, decimal_mark: char, group_mark: char) -> Option<String> {
+fn normalize(text: &str, decimal_mark: char, group_mark: char) -> Option<String> {
     let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
     let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
     let sign = if text.starts_with('-') { "-" } else { "" };
@@ -43,17 +44,17 @@ fn ungrouped(text: &str, decimal_mark: char, group_mark: char) -> Option<String>
         .split_once(decimal_mark)
         .map_or((unsigned, None), |(whole, rest)| (whole, Some(rest)));
     // A number uses only one kind of thousands separator.
-    let mark = whole
+    let separator = whole
         .chars()
         .find(|letter| GROUP_MARKS.contains(letter))
         .unwrap_or(group_mark);
-    let groups: Vec<_> = whole.split(mark).collect();
-    let (first, thousands) = groups.split_first()?;
-    let is_grouped = first.len() <= 3
-        && !first.starts_with('0')
+    let groups: Vec<_> = whole.split(separator).collect();
+    let (leading_group, thousands) = groups.split_first()?;
+    let has_valid_groups = leading_group.len() <= 3
+        && !leading_group.starts_with('0')
         && thousands.iter().all(|group| group.len() == 3);
     if !groups.iter().copied().chain(fraction).all(is_digits)
-        || !thousands.is_empty() && !is_grouped
+        || !thousands.is_empty() && !has_valid_groups
     {
         return None;
     }
@@ -67,11 +68,11 @@ fn ungrouped(text: &str, decimal_mark: char, group_mark: char) -> Option<String>
 
 #[cfg(test)]
 mod tests {
-    use super::{from_decimal_comma, with_point};
+    use super::{from_decimal_comma, with_decimal_point};
 
     #[test]
-    fn a_comma_is_read_where_it_has_one_meaning() {
-        let clear = [
+    fn a_number_with_a_comma_is_parsed_only_if_it_is_unambiguous() {
+        let unambiguous = [
             ("12,5", "12.5"),
             (" -0,125 ", "-0.125"),
             ("1234,567", "1234.567"),
@@ -81,11 +82,11 @@ mod tests {
             ("1,234,567", "1234567"),
             ("1.234", "1.234"),
         ];
-        for (text, number) in clear {
-            assert_eq!(with_point(text).as_deref(), Some(number), "{text}");
+        for (text, number) in unambiguous {
+            assert_eq!(with_decimal_point(text).as_deref(), Some(number), "{text}");
         }
-        for unclear in ["1,234", "1,2,3", "12,", ",5", "a,b", "12, 5"] {
-            assert_eq!(with_point(unclear), None, "{unclear}");
+        for rejected_text in ["1,234", "1,2,3", "12,", ",5", "a,b", "12, 5"] {
+            assert_eq!(with_decimal_point(rejected_text), None, "{rejected_text}");
         }
         assert_eq!(from_decimal_comma("1,234").as_deref(), Some("1.234"));
         assert_eq!(from_decimal_comma("1.234").as_deref(), Some("1234"));

@@ -1,4 +1,5 @@
-//! Positions sort as values do, and a span with its test finds exactly the hits.
+//! Tests that index positions sort like their values, and that scanning a span and checking each
+//! candidate finds exactly the matching keys.
 
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
@@ -15,7 +16,7 @@ fn object(json: &Value) -> Object {
         content_type: map::JSON.to_owned(),
         body: Blob(json.to_string().into_bytes().into()),
     };
-    cell::plain(Sibling {
+    cell::value_to_object(Sibling {
         dot: Ballot::ZERO.dot,
         stamp: Stamp(1),
         expires_ms: Some(10),
@@ -35,7 +36,7 @@ fn index(of_type: Type) -> Index {
 
 #[test]
 fn numbers_sort_by_their_value() {
-    let rising = [
+    let ascending = [
         "-1e300",
         "-9007199254740993",
         "-9007199254740992",
@@ -52,23 +53,23 @@ fn numbers_sort_by_their_value() {
         "1e300",
     ];
     assert!(
-        rising
-            .map(|text| number(text.trim()).unwrap())
+        ascending
+            .map(|text| encode_number(text.trim()).unwrap())
             .is_sorted_by(|one, next| one < next)
     );
     assert!(
         [("-0", "0"), ("1e3", "1000"), ("+007", "7.0")]
             .iter()
-            .all(|(one, same)| number(one) == number(same))
+            .all(|(one, same)| encode_number(one) == encode_number(same))
     );
     assert_eq!(
-        ["", "NaN", "inf", "1,5", "1e999"].map(number),
+        ["", "NaN", "inf", "1,5", "1e999"].map(encode_number),
         [None, None, None, None, None]
     );
 }
 
 #[test]
-fn rows_are_the_same_as_ever() {
+fn the_encoding_of_index_rows_is_stable() {
     let rows = |of_type| {
         index(of_type).positions(
             b"k",
@@ -95,26 +96,30 @@ fn rows_are_the_same_as_ever() {
 #[test]
 fn joined_candidates_end_where_the_first_owner_stopped() {
     let blob = |byte: u8| Blob(vec![byte].into());
-    let of = |bytes: &[u8], reached: Option<u8>| Candidates {
+    let candidates = |bytes: &[u8], reached: Option<u8>| Candidates {
         positions: bytes.iter().copied().map(blob).collect(),
         reached: reached.map(blob),
     };
     let joined = Candidates::join(
         vec![
-            of(&[1, 3], Some(4)),
-            of(&[1, 2, 4, 5], Some(5)),
-            of(&[9], None),
+            candidates(&[1, 3], Some(4)),
+            candidates(&[1, 2, 4, 5], Some(5)),
+            candidates(&[9], None),
         ],
-        Way::Forward,
+        ScanOrder::Forward,
     );
-    assert_eq!(joined, of(&[1, 2, 3, 4], Some(4)));
+    assert_eq!(joined, candidates(&[1, 2, 3, 4], Some(4)));
     assert_eq!(
-        Candidates::join(vec![of(&[9, 5], Some(5)), of(&[7, 2], None)], Way::Back),
-        of(&[9, 7, 5], Some(5))
+        Candidates::join(
+            vec![candidates(&[9, 5], Some(5)), candidates(&[7, 2], None)],
+            ScanOrder::Back
+        ),
+        candidates(&[9, 7, 5], Some(5))
     );
 }
 
-/// Short and long ones, with zeros, and with a common start that is longer than a term.
+/// Generates short and long strings. Some contain zero bytes, and some share a prefix that is at
+/// least as long as the part of a value that the index stores.
 fn text() -> impl Strategy<Value = String> {
     (
         prop::sample::select(vec![0, 0, 255, 256]),
@@ -127,33 +132,33 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 1000, rng_seed: RngSeed::Fixed(38), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn each_fitting_key_is_a_hit_exactly_once(
+    fn each_matching_key_is_a_hit_exactly_once(
         lists in prop::collection::vec(prop::collection::vec(text(), 0..4), 1..8),
         conditions in prop::array::uniform4(prop::option::weighted(0.3, text())),
-        way in prop::sample::select(vec![Way::Forward, Way::Back]),
+        way in prop::sample::select(vec![ScanOrder::Forward, ScanOrder::Back]),
     ) {
         let [equals, starts, from, before] = conditions.clone().map(|text| text.map(String::into_bytes));
-        let selection = Selection { equals, starts, from, before, prefix: vec![0] };
+        let selection = Selection { equals, starts_with: starts, from, before, prefix: vec![0] };
         let index = index(Type::Text);
         let span = selection.span(way);
-        for (number, list) in (0..).zip(lists) {
-            let fits = |text: &String| {
+        for (key_number, list) in (0..).zip(lists) {
+            let meets_conditions = |text: &String| {
                 let tests: [fn(&String, &String) -> bool; 4] = [|a, b| a == b, |a, b| a.starts_with(b), |a, b| a >= b, |a, b| a < b];
-                conditions.iter().zip(tests).all(|(given, test)| given.as_ref().is_none_or(|given| test(text, given)))
+                conditions.iter().zip(tests).all(|(operand, test)| operand.as_ref().is_none_or(|operand| test(text, operand)))
             };
-            let key = [0, 0, number];
+            let key = [0, 0, key_number];
             let object = object(&json!({ "f": list }));
             let rows = index.positions(&key, &object);
             prop_assert!(rows.iter().all(|row| key_of(row) == Some(&key)));
-            let within = rows.iter().filter(|row| (&*span.from.0..&*span.to.0).contains(&row.as_slice()));
-            let hits = |now_ms| within.clone().filter(|row| selection.is_hit(&index, row, &object, way, now_ms)).count();
-            prop_assert_eq!((hits(9), hits(10)), (usize::from(list.iter().any(fits)), 0));
+            let rows_in_span = rows.iter().filter(|row| (&*span.from.0..&*span.to.0).contains(&row.as_slice()));
+            let count_hits = |now_ms| rows_in_span.clone().filter(|row| selection.is_hit(&index, row, &object, way, now_ms)).count();
+            prop_assert_eq!((count_hits(9), count_hits(10)), (usize::from(list.iter().any(meets_conditions)), 0));
         }
     }
 }
 
 #[test]
-fn the_position_of_a_time_gives_it_back() {
+fn a_time_and_key_round_trip_through_their_position() {
     for time_ms in [0, 1, 256, 1 << 40, 1_798_500_000_123] {
         assert_eq!(
             super::time_and_key_of(&super::position_of_time(time_ms, b"k")),

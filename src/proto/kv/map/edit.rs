@@ -1,4 +1,5 @@
-//! What one write does to the items of a record.
+//! Applies one write to the items of a map record. [`super::record`] defines the items. A *total*
+//! is what one actor has added to a counter, and a *reset* records that a total was removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,20 +12,21 @@ use crate::kv::object::Stamp;
 use crate::kv::object::apply::Refusal;
 use crate::mutant::Mutant;
 
-/// How long a removed total is remembered. An add from a longer split brings it back.
+/// How long a reset is retained. After a longer network split, a concurrent add brings the removed
+/// total back.
 pub(super) const RESET_KEPT_MS: u64 = 30 * 86_400_000;
-/// Removed totals that one record remembers.
+/// The maximum number of resets in one record.
 const RESETS_MAX: usize = 2000;
-/// The total bytes of removed field names that one record keeps for its resets.
+/// The maximum total length of the names of removed fields that a record retains for their resets.
 const REMOVED_NAMES_BYTES_MAX: usize = super::BYTES_MAX;
 
 pub(super) struct Write<'w> {
     pub(super) dot: Dot,
     pub(super) stamp: Stamp,
-    /// The context of the client's read. Later values and elements stay. With `None` the write
-    /// replaces everything.
+    /// The context of the client's read. The write does not remove values and elements that were
+    /// written after that read. With `None` the write replaces everything.
     pub(super) seen: Option<&'w Context>,
-    /// The id of the request, if its adds are noted: see [`super::retries`].
+    /// The id of the request, if its adds are recorded for deduplication: see [`super::retries`].
     pub(super) request: Option<u64>,
 }
 
@@ -44,8 +46,8 @@ impl Write<'_> {
 
 impl Field {
     fn push(&mut self, item: Item) {
-        if let Err(at) = self.items.binary_search(&item) {
-            self.items.insert(at, item);
+        if let Err(index) = self.items.binary_search(&item) {
+            self.items.insert(index, item);
         }
     }
 
@@ -56,9 +58,10 @@ impl Field {
             .extract_if(.., |item| item.shape().is_some() && should_remove(item))
             .collect();
         for item in removed {
-            if let (Part::Total { sum, .. }, Some(first)) = (&item.part, item.run()) {
-                // A total that this write began needs no reset, because no other owner has seen it.
-                // The write may also begin another total under the same dot.
+            if let (Part::Total { sum, .. }, Some(first)) = (&item.part, item.total_start()) {
+                // A total that this write began needs no reset, because no other replica has seen
+                // it. Its notes (`Part::Added`) are dropped too, because the write may begin
+                // another total under the same dot.
                 if first == write.dot {
                     self.items.retain(|other| {
                         other.dot != write.dot || !matches!(other.part, Part::Added { .. })
@@ -73,14 +76,15 @@ impl Field {
             }
         }
 
-        let bases: Vec<Dot> = self
+        let value_dots: Vec<Dot> = self
             .items
             .iter()
             .filter(|item| matches!(item.part, Part::Value(_)))
             .map(|item| item.dot)
             .collect();
-        self.items
-            .retain(|item| !matches!(&item.part, Part::Taken { of, .. } if !bases.contains(of)));
+        self.items.retain(
+            |item| !matches!(&item.part, Part::Taken { of, .. } if !value_dots.contains(of)),
+        );
     }
 
     fn clear_children(&mut self, write: &Write<'_>) {
@@ -90,17 +94,17 @@ impl Field {
         self.children.retain(|_, child| !child.is_empty());
     }
 
-    /// Removes what the write has seen. A context cannot express part of a total, so totals are
-    /// always removed.
+    /// Removes the items that the write has seen. A context cannot express part of a total, so
+    /// totals are always removed.
     pub(super) fn clear(&mut self, write: &Write<'_>) {
         self.remove_items(write, |item| {
-            item.run().is_some() || write.has_seen(item.dot)
+            item.total_start().is_some() || write.has_seen(item.dot)
         });
         self.clear_children(write);
     }
 
-    /// Checks the field's shape, and removes the items of concurrent writes with another shape,
-    /// which would reappear later.
+    /// Checks the field's shape, and removes the items of concurrent writes with another shape.
+    /// Those items are hidden now, but could become visible later.
     fn require_shape(
         &mut self,
         shape: Shape,
@@ -124,13 +128,13 @@ impl Field {
         Ok(())
     }
 
-    /// Keeps a field that has lost its last element or child. Any value that is set elsewhere wins
-    /// over this one.
-    fn keep_as_empty(&mut self, empty: &str, write: &Write<'_>) {
+    /// If the field has lost its last element or child, sets it to `empty_json`, so that it still
+    /// exists. The item gets timestamp 0, so any concurrently set value wins over it.
+    fn keep_as_empty(&mut self, empty_json: &str, write: &Write<'_>) {
         if !self.exists() {
             self.push(Item {
                 stamp: Stamp(0),
-                ..write.item(Part::Value(empty.to_owned()))
+                ..write.item(Part::Value(empty_json.to_owned()))
             });
         }
     }
@@ -160,10 +164,10 @@ impl Field {
     }
 
     pub(super) fn patch(&mut self, patch: &Patch, write: &Write<'_>) -> Result<(), Refusal> {
-        for (nth, (path, change)) in (0..=u16::MAX).zip(&patch.edits) {
+        for (edit_index, (path, change)) in (0..=u16::MAX).zip(&patch.edits) {
             self.edit(path, 0, change, write)
                 .map_err(|fault| Refusal::Field {
-                    edit: Some(nth),
+                    edit: Some(edit_index),
                     fault,
                 })?;
         }
@@ -179,7 +183,7 @@ impl Field {
         write: &Write<'_>,
     ) -> Result<(), Fault> {
         let Some((name, rest)) = path.split_first() else {
-            return self.change(change, depth, write);
+            return self.apply_change(change, depth, write);
         };
 
         self.require_shape(Shape::Map, Fault::NoMap, write)?;
@@ -198,7 +202,7 @@ impl Field {
         Ok(())
     }
 
-    fn change(
+    fn apply_change(
         &mut self,
         change: &FieldChange,
         depth: usize,
@@ -212,23 +216,23 @@ impl Field {
             } => return self.add(*amount, (*least, *most), write),
             FieldChange::Set(json) => return self.set(json, depth, write),
             FieldChange::Remove => self.clear(write),
-            FieldChange::Enter if self.shape() == Some(Shape::Map) => {}
-            FieldChange::Enter => return self.set("{}", depth, write),
+            FieldChange::EnsureMap if self.shape() == Some(Shape::Map) => {}
+            FieldChange::EnsureMap => return self.set("{}", depth, write),
             FieldChange::Put(elements) => {
                 self.require_shape(Shape::Set, Fault::NoSet, write)?;
-                let all: BTreeSet<&String> = elements.iter().collect();
+                let new_elements: BTreeSet<&String> = elements.iter().collect();
                 self.items.retain(
-                    |item| !matches!(&item.part, Part::Element(stored) if all.contains(stored)),
+                    |item| !matches!(&item.part, Part::Element(stored) if new_elements.contains(stored)),
                 );
                 for element in elements {
                     self.push(write.item(Part::Element(element.clone())));
                 }
                 self.keep_as_empty("[]", write);
             }
-            FieldChange::Take(_) if !self.exists() => {}
-            FieldChange::Take(elements) => {
+            FieldChange::RemoveElements(_) if !self.exists() => {}
+            FieldChange::RemoveElements(elements) => {
                 self.require_shape(Shape::Set, Fault::NoSet, write)?;
-                self.take(&elements.iter().map(String::as_str).collect(), write);
+                self.remove_elements(&elements.iter().map(String::as_str).collect(), write);
                 self.keep_as_empty("[]", write);
             }
         }
@@ -242,26 +246,32 @@ impl Field {
         write: &Write<'_>,
     ) -> Result<(), Fault> {
         self.require_shape(Shape::Counter, Fault::NoCounter, write)?;
-        let old = self.sum();
-        match old.saturating_add(amount.into()) {
+        let old_sum = self.sum();
+        match old_sum.saturating_add(amount.into()) {
             // A merge may have left the counter out of range. An add towards the range is allowed.
-            new if i64::try_from(new).is_err() && new.unsigned_abs() > old.unsigned_abs() => {
+            new_sum
+                if i64::try_from(new_sum).is_err()
+                    && new_sum.unsigned_abs() > old_sum.unsigned_abs() =>
+            {
                 return Err(Fault::Overflow);
             }
-            new if least.is_some_and(|least| new < least.into())
-                && !Mutant::IgnoreABound.is_on() =>
+            new_sum
+                if least.is_some_and(|least| new_sum < least.into())
+                    && !Mutant::IgnoreABound.is_on() =>
             {
                 return Err(Fault::TooLow);
             }
-            new if most.is_some_and(|most| new > most.into()) => return Err(Fault::TooHigh),
+            new_sum if most.is_some_and(|most| new_sum > most.into()) => {
+                return Err(Fault::TooHigh);
+            }
             _ => {}
         }
 
-        let own = self
+        let own_total_index = self
             .items
             .iter()
-            .position(|item| item.run().is_some() && item.dot.actor == write.dot.actor);
-        let (first, sum) = match own.map(|at| self.items.remove(at).part) {
+            .position(|item| item.total_start().is_some() && item.dot.actor == write.dot.actor);
+        let (first, sum) = match own_total_index.map(|index| self.items.remove(index).part) {
             Some(Part::Total { first, sum }) => (first, sum),
             Some(_) | None => (write.dot.counter, 0),
         };
@@ -279,11 +289,11 @@ impl Field {
         Ok(())
     }
 
-    fn take(&mut self, elements: &BTreeSet<&str>, write: &Write<'_>) {
+    fn remove_elements(&mut self, elements: &BTreeSet<&str>, write: &Write<'_>) {
         self.items.retain(|item| {
             !matches!(&item.part, Part::Element(stored) if elements.contains(stored.as_str()) && write.has_seen(item.dot))
         });
-        let Some((of, list)) = self
+        let Some((list_dot, list)) = self
             .base(Shape::Set)
             .filter(|(dot, _)| write.has_seen(*dot))
         else {
@@ -294,20 +304,21 @@ impl Field {
             .into_iter()
             .map(patch::canonical)
             .filter(|listed| elements.contains(&**listed));
-        let taken: BTreeSet<Part> = listed
+        let removal_markers: BTreeSet<Part> = listed
             .map(|element| Part::Taken {
-                of,
+                of: list_dot,
                 element: element.into_owned(),
             })
             .collect();
-        self.items.retain(|item| !taken.contains(&item.part));
-        for part in taken {
+        self.items
+            .retain(|item| !removal_markers.contains(&item.part));
+        for part in removal_markers {
             self.push(write.item(part));
         }
     }
 
-    /// Forgets resets that exceed the limits on age, count or name bytes, unless their actor has
-    /// continued the total.
+    /// Drops the resets that exceed the limits on age, count or name length. A reset stays while
+    /// its total still exists, because the actor has added to that total again.
     pub(super) fn forget_resets(&mut self, now: Stamp) {
         let mut stamps = Vec::new();
         self.visit(&mut |item| {
@@ -320,34 +331,35 @@ impl Field {
         }
 
         stamps.sort_unstable();
-        let too_many = stamps.iter().rev().nth(RESETS_MAX).copied();
-        let too_old = Stamp(now.0.saturating_sub(RESET_KEPT_MS << 16));
+        let count_cutoff = stamps.iter().rev().nth(RESETS_MAX).copied();
+        let age_cutoff = Stamp(now.0.saturating_sub(RESET_KEPT_MS << 16));
         self.forget_resets_before(
-            too_many
-                .max(self.names_limit_stamp())
-                .map_or(too_old, |stamp| stamp.max(too_old)),
+            count_cutoff
+                .max(self.name_bytes_cutoff())
+                .map_or(age_cutoff, |stamp| stamp.max(age_cutoff)),
         );
     }
 
-    /// The removal at which the names of removed fields pass their limit, counted from the latest.
-    fn names_limit_stamp(&self) -> Option<Stamp> {
+    /// Adds up the name lengths of removed fields, from the latest removal backwards. Returns the
+    /// timestamp of the removal at which the sum exceeds [`REMOVED_NAMES_BYTES_MAX`].
+    fn name_bytes_cutoff(&self) -> Option<Stamp> {
         let mut names = Vec::new();
         self.list_removed_names(&mut names);
         names.sort_unstable();
-        let mut sum = 0;
-        let passes_limit = |(_, bytes): &(Stamp, usize)| {
-            sum += bytes;
-            sum > REMOVED_NAMES_BYTES_MAX
+        let mut total_bytes = 0;
+        let exceeds_limit = |(_, bytes): &(Stamp, usize)| {
+            total_bytes += bytes;
+            total_bytes > REMOVED_NAMES_BYTES_MAX
         };
         names
             .into_iter()
             .rev()
-            .find(passes_limit)
+            .find(exceeds_limit)
             .map(|(stamp, _)| stamp)
     }
 
-    /// Lists the latest stamp and the name length of each removed field. Returns the latest stamp
-    /// under this field.
+    /// Appends the latest timestamp and the name length of each removed field to `names`. Returns
+    /// the latest timestamp in this field and its descendants.
     fn list_removed_names(&self, names: &mut Vec<(Stamp, usize)>) -> Stamp {
         let mut latest = self.items.last().map_or(Stamp(0), |item| item.stamp);
         for (name, child) in &self.children {
@@ -360,14 +372,14 @@ impl Field {
         latest
     }
 
-    fn forget_resets_before(&mut self, stamp: Stamp) {
-        let runs: BTreeSet<Dot> = self.items.iter().filter_map(Item::run).collect();
+    fn forget_resets_before(&mut self, cutoff: Stamp) {
+        let total_starts: BTreeSet<Dot> = self.items.iter().filter_map(Item::total_start).collect();
         self.items.retain(|item| {
-            item.stamp >= stamp
-                || !matches!(&item.part, Part::Reset { first, .. } if !runs.contains(first))
+            item.stamp >= cutoff
+                || !matches!(&item.part, Part::Reset { first, .. } if !total_starts.contains(first))
         });
         for child in self.children.values_mut() {
-            child.forget_resets_before(stamp);
+            child.forget_resets_before(cutoff);
         }
         self.children.retain(|_, child| !child.is_empty());
     }

@@ -1,5 +1,5 @@
-//! A patch, read from Ringfort's operations or from a JSON merge patch (RFC 7396), and why one may
-//! not fit a record.
+//! Parses a patch for a map record, from Ringfort's own operators or from a JSON merge patch (RFC
+//! 7396). Also defines the reasons why a patch cannot be applied.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -10,25 +10,29 @@ use serde_json::value::RawValue;
 use super::{BYTES_MAX, ITEMS_MAX};
 use crate::kv::pointer::{self, InvalidPointer};
 
-/// Levels of fields in a record.
+/// The maximum nesting depth of the fields in a record.
 pub const DEPTH_MAX: usize = 8;
 pub const NAME_BYTES_MAX: usize = 255;
 const OPERATORS: [&str; 6] = ["add", "least", "most", "put", "remove", "set"];
 
-/// Sent between nodes: variants are appended, never reordered. All texts are JSON without spaces.
+/// A change to one field. It is sent between nodes, so variants are appended, never reordered. All
+/// strings are JSON without white space.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FieldChange {
+    /// Adds to a counter. Fails if the result would be below `least` or above `most`.
     Add {
         amount: i64,
         least: Option<i64>,
         most: Option<i64>,
     },
+    /// Adds elements to a set.
     Put(Vec<String>),
-    Take(Vec<String>),
+    /// Removes elements from a set.
+    RemoveElements(Vec<String>),
     Set(String),
     Remove,
-    /// Replaces anything but a map by an empty one.
-    Enter,
+    /// Makes the field an empty map, unless it already is a map.
+    EnsureMap,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -39,7 +43,8 @@ pub struct Patch {
     pub ttl_ms: Option<u64>,
 }
 
-/// Why a write does not fit a record. Sent between nodes: variants are appended, never reordered.
+/// Why a write cannot be applied to a record. It is sent between nodes, so variants are appended,
+/// never reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Fault {
     #[error("a value of a map bucket is a JSON object, in UTF-8 and not compressed")]
@@ -118,7 +123,7 @@ pub enum OperationError {
     Conflicting,
 }
 
-/// A field's name in a message.
+/// Formats a field's path for an error message.
 pub fn named(path: &[String]) -> String {
     let name = if let [only] = path {
         only.clone()
@@ -134,15 +139,16 @@ pub fn named(path: &[String]) -> String {
     )
 }
 
-/// Valid JSON without the spaces between its tokens. Numbers keep their digits.
+/// Removes the white space between the tokens of valid JSON. Numbers stay exactly as they were
+/// written.
 pub fn compact(json: &str) -> String {
-    let mut in_text = false;
+    let mut in_string = false;
     let mut is_escaped = false;
     let mut compact = json.to_owned();
-    compact.retain(|letter| {
-        in_text ^= letter == '"' && !is_escaped;
-        is_escaped = in_text && letter == '\\' && !is_escaped;
-        in_text || !letter.is_ascii_whitespace()
+    compact.retain(|character| {
+        in_string ^= character == '"' && !is_escaped;
+        is_escaped = in_string && character == '\\' && !is_escaped;
+        in_string || !character.is_ascii_whitespace()
     });
     compact
 }
@@ -158,7 +164,7 @@ fn read_object(body: &[u8]) -> Result<String, PatchError> {
 
 /// The JSON object in a body, without spaces.
 pub(super) fn object(body: &[u8]) -> Result<String, Fault> {
-    read_object(body).map_err(|_for_patches| Fault::NoObject)
+    read_object(body).map_err(|_patch_error| Fault::NoObject)
 }
 
 /// The canonical spelling of an element, so that `"\u00e4"` and `"ä"` are equal.
@@ -177,24 +183,27 @@ fn members(json: &str) -> Option<BTreeMap<String, &RawValue>> {
 }
 
 fn elements(operator: &'static str, list: &RawValue) -> Result<Vec<String>, OperationError> {
-    let all = serde_json::from_str::<Vec<&RawValue>>(list.get()).ok();
-    let all = all.filter(|all| {
-        all.iter()
-            .all(|one| !one.get().starts_with(['[', '{', 'n']))
+    let items = serde_json::from_str::<Vec<&RawValue>>(list.get()).ok();
+    let items = items.filter(|items| {
+        items
+            .iter()
+            .all(|item| !item.get().starts_with(['[', '{', 'n']))
     });
-    let all = all.ok_or(OperationError::NotAList { operator })?;
-    if all.len() > ITEMS_MAX {
+    let items = items.ok_or(OperationError::NotAList { operator })?;
+    if items.len() > ITEMS_MAX {
         return Err(OperationError::TooManyElements);
     }
-    Ok(all
+    Ok(items
         .into_iter()
-        .map(|one| canonical(one.get()).into_owned())
+        .map(|item| canonical(item.get()).into_owned())
         .collect())
 }
 
-/// The changes of one object of operations.
-fn changes(operators: &BTreeMap<String, &RawValue>) -> Result<Vec<FieldChange>, OperationError> {
-    let number = |operator: &'static str| {
+/// Converts the operators of one field, such as `{"add":1}`, into changes.
+fn parse_changes(
+    operators: &BTreeMap<String, &RawValue>,
+) -> Result<Vec<FieldChange>, OperationError> {
+    let integer_operand = |operator: &'static str| {
         let parsed = operators
             .get(operator)
             .map(|json| json.get().parse::<i64>())
@@ -207,14 +216,14 @@ fn changes(operators: &BTreeMap<String, &RawValue>) -> Result<Vec<FieldChange>, 
             .all(|operator| allowed.contains(&operator.as_str()))
     };
     match (
-        number("add")?,
+        integer_operand("add")?,
         operators.get("set"),
         operators.get("remove"),
     ) {
         (Some(amount), ..) if has_only(&["add", "least", "most"]) => Ok(vec![FieldChange::Add {
             amount,
-            least: number("least")?,
-            most: number("most")?,
+            least: integer_operand("least")?,
+            most: integer_operand("most")?,
         }]),
         (_, Some(json), _) if operators.len() == 1 => {
             Ok(vec![FieldChange::Set(json.get().to_owned())])
@@ -222,13 +231,14 @@ fn changes(operators: &BTreeMap<String, &RawValue>) -> Result<Vec<FieldChange>, 
         (.., Some(json)) if operators.len() == 1 && json.get() == "true" => {
             Ok(vec![FieldChange::Remove])
         }
-        (.., take) if has_only(&["put", "remove"]) => {
-            let take = take.map(|list| {
+        (.., removal) if has_only(&["put", "remove"]) => {
+            let removal = removal.map(|list| {
                 elements("remove", list)
-                    .map(FieldChange::Take)
+                    .map(FieldChange::RemoveElements)
                     .map_err(|error| OperationError::Remove(Box::new(error)))
             });
-            take.into_iter()
+            removal
+                .into_iter()
                 .chain(
                     operators
                         .get("put")
@@ -259,10 +269,11 @@ impl Patch {
                     .keys()
                     .any(|operator| OPERATORS.contains(&operator.as_str())) =>
             {
-                let changes = changes(&operators).map_err(|source| PatchError::Operation {
-                    path: path.clone(),
-                    source,
-                })?;
+                let changes =
+                    parse_changes(&operators).map_err(|source| PatchError::Operation {
+                        path: path.clone(),
+                        source,
+                    })?;
                 for change in changes {
                     self.push(path.clone(), change)?;
                 }
@@ -278,8 +289,8 @@ impl Patch {
         }
     }
 
-    /// Whether it has `least` or `most`. The response then reveals something about the stored
-    /// number.
+    /// Whether an add has a `least` or `most` bound. Its success or failure then reveals
+    /// information about the stored counter.
     pub fn has_bound(&self) -> bool {
         self.edits
             .iter()
@@ -298,7 +309,7 @@ impl Patch {
             let path = [parent, &[name]].concat();
             let json = value.get();
             if json.starts_with('{') {
-                self.push(path.clone(), FieldChange::Enter)?;
+                self.push(path.clone(), FieldChange::EnsureMap)?;
                 self.read_merge_patch(&path, json)?;
             } else if json == "null" {
                 self.push(path, FieldChange::Remove)?;

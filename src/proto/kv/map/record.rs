@@ -1,12 +1,13 @@
-//! The fields of a record, their merge, and the JSON that they show.
+//! Defines the fields of a map record, merges them, and renders them as JSON.
 //!
-//! A field is a list of items, each with the dot of the write that made it. An item never changes;
-//! a write removes some and adds others. A merge keeps an item unless one side has seen its dot and
-//! no longer holds it. So a write wins over a concurrent removal, and a removal leaves nothing
-//! behind (Almeida, Shoker and Baquero 2018, the dot store).
+//! A field is a list of items, each with the dot (the unique id) of the write that made it. An item
+//! never changes; a write removes some and adds others. A merge keeps an item unless one side has
+//! seen its dot and no longer holds it. So a write wins over a concurrent removal, and a removal
+//! leaves nothing behind (Almeida, Shoker and Baquero 2018, the dot store).
 //!
-//! A counter is a whole number plus totals, and a set is a list plus elements. So plain JSON is a
-//! complete export.
+//! A counter is a base integer plus one *total* of adds for each actor. A set is a base list plus
+//! added elements. Any plain integer or list can serve as the base, so an export as plain JSON
+//! loses nothing that later writes need.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,29 +22,23 @@ use crate::kv::causal::{Context, Dot};
 use crate::kv::object::Stamp;
 use crate::mutant::Mutant;
 
-/// Stored: variants are appended, never reordered. All texts are JSON.
+/// The content of an item. It is stored, so variants are appended, never reordered. All strings are
+/// JSON.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum Part {
-    /// The value of a `set`. The latest one is the field's base. An object is `{}` here, and has
-    /// its fields as children.
+    /// The value of a `set`. The latest such value is the field's base. An object is `{}` here, and
+    /// has its fields as children.
     Value(String),
+    /// An element that was added to a set.
     Element(String),
-    /// This element has left the list that the write `of` set.
-    Taken {
-        of: Dot,
-        element: String,
-    },
-    /// What its actor has added since its write number `first`. Only that actor replaces it.
-    Total {
-        first: u64,
-        sum: i128,
-    },
-    /// A removal saw this total. If its actor added more meanwhile, only the rest counts.
-    Reset {
-        first: Dot,
-        last: u64,
-        sum: i128,
-    },
+    /// This element was removed from the base list that the write with the dot `of` set.
+    Taken { of: Dot, element: String },
+    /// The sum that the item's actor has added to a counter, starting with its write number
+    /// `first`. Only that actor updates the total.
+    Total { first: u64, sum: i128 },
+    /// A removal deleted the total that began with the write `first`, which had reached `sum` at
+    /// write number `last`. If its actor added more concurrently, only the excess counts.
+    Reset { first: Dot, last: u64, sum: i128 },
     /// This write added `amount` to the total that began with write number `first`, for a request
     /// that may be retried. Needs format level 4.
     Added {
@@ -89,8 +84,8 @@ impl Item {
         }
     }
 
-    /// The first write of a total.
-    pub(super) fn run(&self) -> Option<Dot> {
+    /// The dot of the write that began this total, or `None` if the item is not a total.
+    pub(super) fn total_start(&self) -> Option<Dot> {
         if let Part::Total { first, .. } = self.part {
             Some(Dot {
                 counter: first,
@@ -125,22 +120,25 @@ impl Field {
     }
 
     fn latest(&self) -> Option<(Stamp, Dot, Shape)> {
-        let below = self.children.values().filter_map(Self::latest).max();
+        let latest_in_children = self.children.values().filter_map(Self::latest).max();
         self.latest_item()
-            .max(below.map(|(stamp, dot, _)| (stamp, dot, Shape::Map)))
+            .max(latest_in_children.map(|(stamp, dot, _)| (stamp, dot, Shape::Map)))
     }
 
-    /// Whether the field has a shape. A patch removes fields in the order of their names, so the
-    /// search begins at the end.
+    /// Whether the field is visible in the JSON. The children are searched from the end, because a
+    /// patch removes fields in the order of their names.
     pub(super) fn exists(&self) -> bool {
         self.latest_item().is_some() || self.children.values().rev().any(Self::exists)
     }
 
-    /// Whether the field has this shape or none. Each edit checks all its parents, so the check of
-    /// a map avoids a walk.
+    /// Whether the field has this shape or none. Each edit checks that all its ancestors are maps,
+    /// so that case avoids visiting the field's descendants.
     pub(super) fn allows(&self, shape: Shape) -> bool {
-        let is_map_at_most = self.latest_item().is_none_or(|(.., own)| own == Shape::Map);
-        shape == Shape::Map && is_map_at_most || self.shape().is_none_or(|current| current == shape)
+        let has_no_other_shape = self
+            .latest_item()
+            .is_none_or(|(.., own_shape)| own_shape == Shape::Map);
+        shape == Shape::Map && has_no_other_shape
+            || self.shape().is_none_or(|current| current == shape)
     }
 
     /// The latest write decides the shape. `None` if the field does not exist.
@@ -168,7 +166,9 @@ impl Field {
             {
                 resets
                     .entry(first)
-                    .and_modify(|known: &mut (u64, i128)| *known = (last, sum).max(*known))
+                    .and_modify(|latest_reset: &mut (u64, i128)| {
+                        *latest_reset = (last, sum).max(*latest_reset)
+                    })
                     .or_insert((last, sum));
             }
         }
@@ -177,30 +177,30 @@ impl Field {
             .base(Shape::Counter)
             .and_then(|(_, json)| json.parse().ok())
             .unwrap_or(0);
-        let counted = |item: &Item| {
+        let net_amount = |item: &Item| {
             let Part::Total { sum, .. } = item.part else {
                 return None;
             };
-            Some(sum.saturating_sub(resets.get(&item.run()?).map_or(0, |(_, sum)| *sum)))
+            Some(sum.saturating_sub(resets.get(&item.total_start()?).map_or(0, |(_, sum)| *sum)))
         };
 
         self.items
             .iter()
-            .filter_map(counted)
+            .filter_map(net_amount)
             .fold(base, i128::saturating_add)
             .saturating_sub(self.counted_twice())
     }
 
-    /// The elements of the base in their order, then the others sorted.
+    /// The elements of the base in their order, then the added elements in sorted order.
     pub(super) fn elements(&self) -> Vec<&str> {
         let base = self.base(Shape::Set);
-        let mut put = BTreeSet::new();
-        let mut taken = BTreeSet::new();
+        let mut added = BTreeSet::new();
+        let mut removed = BTreeSet::new();
         for item in &self.items {
             match &item.part {
-                Part::Element(element) => put.extend([element.as_str()]),
+                Part::Element(element) => added.extend([element.as_str()]),
                 Part::Taken { of, element } if Some(*of) == base.map(|(dot, _)| dot) => {
-                    taken.extend([element.as_str()])
+                    removed.extend([element.as_str()])
                 }
                 Part::Value(_)
                 | Part::Taken { .. }
@@ -210,17 +210,17 @@ impl Field {
             }
         }
 
-        let mut all = base.map(|(_, list)| elements_of(list)).unwrap_or_default();
-        all.retain(|element| {
+        let mut elements = base.map(|(_, list)| elements_of(list)).unwrap_or_default();
+        elements.retain(|element| {
             let element: Cow<'_, str> = patch::canonical(element);
-            let is_kept = !taken.contains(&*element);
+            let is_kept = !removed.contains(&*element);
             if is_kept {
-                put.remove(&*element);
+                added.remove(&*element);
             }
             is_kept
         });
-        all.extend(put);
-        all
+        elements.extend(added);
+        elements
     }
 
     pub(super) fn json(&self) -> Option<String> {
@@ -254,7 +254,7 @@ impl Field {
         })
     }
 
-    /// Counts the fields below this one and all elements that were put.
+    /// Counts the fields below this one and all set elements that were added individually.
     pub(super) fn count(&self) -> usize {
         let elements = self
             .items
@@ -275,16 +275,16 @@ impl Field {
         self.children.values().for_each(|child| child.visit(visit));
     }
 
-    /// The runs of `all` for the actors of this field's values and elements. Totals are left out,
-    /// because a counter has totals of many old actors.
-    pub(super) fn context_within(&self, all: &Context) -> Context {
+    /// Restricts `full_context` to the actors of this field's values and set elements. The actors
+    /// of totals are left out, because a counter has totals of many old actors.
+    pub(super) fn context_within(&self, full_context: &Context) -> Context {
         let mut context = Context::new();
         self.visit(&mut |item| {
             if matches!(item.part, Part::Value(_) | Part::Element(_)) {
-                context.add_run(all.run_of(item.dot.actor));
+                context.add_run(full_context.run_of(item.dot.actor));
             }
         });
-        if context.parts() <= CONTEXT_ACTORS_MAX {
+        if context.entry_count() <= CONTEXT_ACTORS_MAX {
             context
         } else {
             Context::new()
@@ -292,22 +292,22 @@ impl Field {
     }
 
     pub(super) fn merge(
-        (one, this_side): (Self, Side<'_>),
+        (this, this_side): (Self, Side<'_>),
         (mut other, other_side): (Self, Side<'_>),
     ) -> Self {
-        let kept = one
+        let surviving_here = this
             .items
             .iter()
             .filter(|item| !other_side.has_removed(item, &other.items));
-        let added = other
+        let surviving_there = other
             .items
             .iter()
-            .filter(|item| !this_side.has_removed(item, &one.items));
-        let mut items: Vec<Item> = kept.chain(added).cloned().collect();
+            .filter(|item| !this_side.has_removed(item, &this.items));
+        let mut items: Vec<Item> = surviving_here.chain(surviving_there).cloned().collect();
         items.sort();
         items.dedup();
 
-        let mut pairs: Vec<_> = one
+        let mut pairs: Vec<_> = this
             .children
             .into_iter()
             .map(|(name, child)| {
@@ -327,57 +327,57 @@ impl Field {
 
         let merged = pairs
             .into_iter()
-            .map(|(one, other, name)| (name, Self::merge((one, this_side), (other, other_side))));
+            .map(|(this, other, name)| (name, Self::merge((this, this_side), (other, other_side))));
         Self {
             items,
             children: merged.filter(|(_, child)| !child.is_empty()).collect(),
         }
     }
 
-    pub(super) fn is_sound(&self, context: &Context) -> bool {
+    pub(super) fn is_valid(&self, context: &Context) -> bool {
         self.items.is_sorted()
             && self
                 .items
                 .iter()
                 .all(|item| item.dot.counter > 0 && context.covers(item.dot))
-            && self.children.values().all(|child| child.is_sound(context))
+            && self.children.values().all(|child| child.is_valid(context))
     }
 }
 
-/// Stores the tree as a list of (depth, name, items), so that no bytes can make a reader recurse
-/// without a bound.
+/// Stores the tree as a list of (depth, name, items), so that malformed input cannot make the
+/// decoder recurse without limit.
 pub(super) mod flat {
     use serde::de::Error as _;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
     use super::{DEPTH_MAX, Field, Item};
 
-    fn list<'f>(
+    fn flatten<'f>(
         field: &'f Field,
         depth: usize,
         name: &'f str,
-        all: &mut Vec<(usize, &'f str, &'f [Item])>,
+        entries: &mut Vec<(usize, &'f str, &'f [Item])>,
     ) {
-        all.push((depth, name, &field.items));
+        entries.push((depth, name, &field.items));
         for (name, child) in &field.children {
-            list(child, depth + 1, name, all);
+            flatten(child, depth + 1, name, entries);
         }
     }
 
     pub(in crate::kv::map) fn serialize<S: Serializer>(
         root: &Field,
-        to: S,
+        serializer: S,
     ) -> Result<S::Ok, S::Error> {
-        let mut all = Vec::new();
-        list(root, 0, "", &mut all);
-        all.serialize(to)
+        let mut entries = Vec::new();
+        flatten(root, 0, "", &mut entries);
+        entries.serialize(serializer)
     }
 
     pub(in crate::kv::map) fn deserialize<'de, D: Deserializer<'de>>(
-        from: D,
+        deserializer: D,
     ) -> Result<Field, D::Error> {
         let mut root = Field::default();
-        for (depth, name, items) in Vec::<(usize, String, Vec<Item>)>::deserialize(from)? {
+        for (depth, name, items) in Vec::<(usize, String, Vec<Item>)>::deserialize(deserializer)? {
             if depth == 0 {
                 root.items = items;
                 continue;

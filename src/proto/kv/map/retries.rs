@@ -1,61 +1,66 @@
-//! Counts a retried write once, although two owners have applied it.
+//! Counts a retried write to a map once, even if two replicas have applied it.
 //!
-//! A retry finds the first try in the record's operations, unless that try has reached no quorum.
-//! Both then exist as copies with different dots, until a merge brings them together:
-//! - A total hides its adds, so each add with an idempotency key leaves a note, [`Part::Added`]. Of
-//!   the notes of one request only one counts. Such notes stay as long as their totals do.
-//! - A value or an element is the same in both copies. A side that has removed one copy's has
-//!   removed the other's too.
+//! A retry normally finds the first attempt in the record's deduplication records. If the first
+//! attempt reached no quorum, the retry may miss it. Both attempts then exist as *copies* with
+//! different dots, and a merge must reconcile them:
+//! - A counter's total does not show the individual adds, so each add with an idempotency key also
+//!   stores a *note*, [`Part::Added`]. If a request has several notes, only one counts. Such notes
+//!   stay as long as their totals do.
+//! - A value or a set element is the same in both copies. If one side of a merge has removed the
+//!   item of one copy, the item of the other copy counts as removed too.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::record::{Field, Item, Part};
-use super::{KeyedAdds, NAMED_MAX};
+use super::{IDEMPOTENCY_KEYS_MAX, KeyedAdds};
 use crate::kv::causal::{Context, Dot};
 use crate::kv::object::{SeenOp, Stamp};
 use crate::mutant::Mutant;
 use ringfort_base::id::OpId;
-use ringfort_base::limits::KEYED_OP_TTL;
+use ringfort_base::limits::IDEMPOTENCY_KEY_TTL;
 use ringfort_base::{checksum, time};
 
-/// The notes that one record keeps of adds without a second copy. A patch may add to many counters.
-const NOTES_MAX: usize = 4 * NAMED_MAX;
-/// How much the stamps of two nodes may understate the time between their writes.
+/// The maximum number of notes that one record retains for adds without a second copy. It exceeds
+/// the number of idempotency keys, because one patch may add to many counters.
+const NOTES_MAX: usize = 4 * IDEMPOTENCY_KEYS_MAX;
+/// How much the timestamps of two nodes may understate the time between their writes.
 const STAMP_ERROR_MS: u64 = 60_000;
 
 /// Identifies a request in the notes of its adds.
-pub(super) fn request(op: OpId, digest: u64) -> u64 {
+pub(super) fn request_id(op: OpId, digest: u64) -> u64 {
     checksum::sha256_u64(&[&op.0.to_le_bytes(), &digest.to_le_bytes()])
 }
 
-/// The `answer` of a keyed operation, for which a record has no other use. It distinguishes the
-/// operations of format level 4 from those that a peer of 0.5.0 may merge too, and whose copies
-/// must therefore stay separate.
-pub(super) fn mark(is_noted: bool) -> Context {
-    let mut mark = Context::new();
+/// Builds the marker that a record stores in [`SeenOp::answer`], a field for which it has no other
+/// use. The marker is non-empty for an operation of format level 4, whose copies are reconciled. It
+/// is empty for an operation that a peer of release 0.5.0 may merge too, whose copies must
+/// therefore stay separate.
+pub(super) fn level_marker(is_noted: bool) -> Context {
+    let mut marker = Context::new();
     if is_noted {
-        mark.add_run(super::first_write(1).dot);
+        marker.add_run(super::placeholder_write(1).dot);
     }
-    mark
+    marker
 }
 
-/// The pairs of dots that are copies of one request, in both orders. After its key is forgotten,
-/// the same request is a new one.
+/// The pairs of dots that are copies of one request, in both orders. Attempts that are further
+/// apart than the lifetime of an idempotency key are separate requests.
 pub(super) fn copies(ops: &[SeenOp]) -> Vec<(Dot, Dot)> {
-    let window = (time::millis(KEYED_OP_TTL) - STAMP_ERROR_MS) << 16;
+    let window = (time::millis(IDEMPOTENCY_KEY_TTL) - STAMP_ERROR_MS) << 16;
     let mut by_request = BTreeMap::<_, Vec<&SeenOp>>::new();
-    for op in ops
-        .iter()
-        .filter(|op| op.answer.as_ref().is_some_and(|mark| mark.parts() > 0))
-    {
+    for op in ops.iter().filter(|op| {
+        op.answer
+            .as_ref()
+            .is_some_and(|marker| marker.entry_count() > 0)
+    }) {
         by_request.entry((op.id, op.digest)).or_default().push(op);
     }
 
     let mut pairs = Vec::new();
-    for tries in by_request.values() {
-        for (one, other) in tries
+    for attempts in by_request.values() {
+        for (one, other) in attempts
             .iter()
-            .flat_map(|one| tries.iter().map(move |other| (one, other)))
+            .flat_map(|one| attempts.iter().map(move |other| (one, other)))
         {
             if one.dot.actor != other.dot.actor && one.stamp.0.abs_diff(other.stamp.0) < window {
                 pairs.push((one.dot, other.dot));
@@ -73,10 +78,10 @@ pub(super) struct Side<'s> {
 }
 
 impl Side<'_> {
-    /// Whether this side has seen an item of the other side, or a copy of it, and lacks it in
-    /// `held`, its own field.
-    pub(super) fn has_removed(self, item: &Item, held: &[Item]) -> bool {
-        if Mutant::MergeRevivesAnItem.is_on() || held.binary_search(item).is_ok() {
+    /// Whether this side has seen an item of the other side, or a copy of it, and no longer has it.
+    /// `own_items` are this side's items of the same field.
+    pub(super) fn has_removed(self, item: &Item, own_items: &[Item]) -> bool {
+        if Mutant::MergeRevivesAnItem.is_on() || own_items.binary_search(item).is_ok() {
             return false;
         }
         if self.context.covers(item.dot) {
@@ -85,7 +90,7 @@ impl Side<'_> {
 
         let is_removed = |copy: Dot| {
             self.context.covers(copy)
-                && held
+                && own_items
                     .iter()
                     .all(|own| own.dot != copy || own.part != item.part)
         };
@@ -98,7 +103,7 @@ impl Side<'_> {
 }
 
 impl Field {
-    /// The notes of each request that has several.
+    /// The notes of each request that has more than one note, by request id.
     fn repeated_adds(&self) -> BTreeMap<u64, Vec<&Item>> {
         let mut requests: Vec<u64> = self.items.iter().filter_map(request_of).collect();
         requests.sort_unstable();
@@ -124,17 +129,21 @@ impl Field {
         let Part::Added { first, amount, .. } = note.part else {
             return None;
         };
-        let run = Dot {
+        let total_start = Dot {
             counter: first,
             ..note.dot
         };
-        let is_reset = |item: &Item| matches!(item.part, Part::Reset { first, last, .. } if first == run && last >= note.dot.counter);
-        (self.items.iter().any(|item| item.run() == Some(run)) && !self.items.iter().any(is_reset))
-            .then_some(amount)
+        let is_reset = |item: &Item| matches!(item.part, Part::Reset { first, last, .. } if first == total_start && last >= note.dot.counter);
+        (self
+            .items
+            .iter()
+            .any(|item| item.total_start() == Some(total_start))
+            && !self.items.iter().any(is_reset))
+        .then_some(amount)
     }
 
-    /// The amount by which the totals exceed the true sum because of retries. A removal that has
-    /// seen one copy of an add has removed the add.
+    /// The amount by which the totals exceed the true sum because of retries. If a removal has
+    /// deleted one copy of an add, all other copies are excess.
     pub(super) fn counted_twice(&self) -> i128 {
         let mut excess = 0;
         for notes in self.repeated_adds().values() {
@@ -142,12 +151,12 @@ impl Field {
                 continue;
             }
 
-            let counted: Vec<i64> = notes
+            let counted_amounts: Vec<i64> = notes
                 .iter()
                 .filter_map(|note| self.counted_amount(note))
                 .collect();
-            let valid_copies = usize::from(counted.len() == notes.len());
-            excess += counted
+            let valid_copies = usize::from(counted_amounts.len() == notes.len());
+            excess += counted_amounts
                 .into_iter()
                 .skip(valid_copies)
                 .map(i128::from)
@@ -156,8 +165,8 @@ impl Field {
         excess
     }
 
-    /// The first id from `request` on that no note uses. It distinguishes a new request from an
-    /// earlier one with the same key and body, whose notes are still stored.
+    /// The first request id, counting up from `request`, that no note uses. This distinguishes a
+    /// new request from an earlier one with the same key and body, whose notes are still stored.
     pub(super) fn unused_request(&self, mut request: u64) -> u64 {
         while self
             .items
@@ -169,8 +178,8 @@ impl Field {
         request
     }
 
-    /// Drops the notes that no second copy can need any more. `ops` are the operations that the
-    /// record remembers.
+    /// Drops the notes that no second copy can need any more. `ops` are the record's deduplication
+    /// records.
     pub(super) fn forget_adds(&mut self, ops: &[SeenOp], policy: KeyedAdds) {
         let mut notes: Vec<(Stamp, Dot)> = Vec::new();
         self.visit(&mut |item| notes.extend(request_of(item).map(|_| (item.stamp, item.dot))));
@@ -179,29 +188,30 @@ impl Field {
         }
 
         notes.sort_unstable();
-        let too_many = notes.iter().rev().nth(NOTES_MAX).copied();
-        let remembered: BTreeSet<Dot> = ops.iter().map(|op| op.dot).collect();
+        let count_cutoff = notes.iter().rev().nth(NOTES_MAX).copied();
+        let op_dots: BTreeSet<Dot> = ops.iter().map(|op| op.dot).collect();
         let should_keep = |note: &Item| {
-            Some((note.stamp, note.dot)) > too_many
-                && (policy == KeyedAdds::Retained || remembered.contains(&note.dot))
+            Some((note.stamp, note.dot)) > count_cutoff
+                && (policy == KeyedAdds::Retained || op_dots.contains(&note.dot))
         };
         self.retain_adds(&should_keep, true);
     }
 
-    /// Keeps the notes for which `should_keep` holds. With `keeps_sums`, it also keeps those
-    /// that correct a sum.
+    /// Keeps the notes for which `should_keep` holds. With `keeps_sums`, it also keeps the notes
+    /// that prevent an add from being counted twice.
     pub(super) fn retain_adds(&mut self, should_keep: &dyn Fn(&Item) -> bool, keeps_sums: bool) {
-        let corrects = |notes: &[&Item]| {
+        let prevents_double_count = |notes: &[&Item]| {
             keeps_sums && notes.iter().any(|note| self.counted_amount(note).is_some())
         };
-        let needed: BTreeSet<u64> = self
+        let needed_requests: BTreeSet<u64> = self
             .repeated_adds()
             .into_iter()
-            .filter(|(_, notes)| corrects(notes))
+            .filter(|(_, notes)| prevents_double_count(notes))
             .map(|(request, _)| request)
             .collect();
         self.items.retain(|item| {
-            request_of(item).is_none_or(|request| needed.contains(&request) || should_keep(item))
+            request_of(item)
+                .is_none_or(|request| needed_requests.contains(&request) || should_keep(item))
         });
 
         for child in self.children.values_mut() {

@@ -1,4 +1,4 @@
-//! Records under operations, merges and limits.
+//! Tests the patches, merges and limits of map records.
 
 use std::cell::Cell;
 
@@ -15,7 +15,7 @@ use crate::kv::fixtures::memory;
 const DAY_MS: u64 = 86_400_000;
 
 thread_local! {
-    /// How many fields this test has asked for their shape.
+    /// How often the current test has read a field's shape, as a measure of work.
     static VISITS: Cell<usize> = const { Cell::new(0) };
 }
 
@@ -23,7 +23,7 @@ pub(super) fn count_visit() {
     VISITS.set(VISITS.get() + 1);
 }
 
-/// One owner of one key.
+/// A simulated owner (replica) of one key.
 #[derive(Debug, Clone)]
 struct Owner {
     actor: Actor,
@@ -32,7 +32,7 @@ struct Owner {
     object: Object,
 }
 
-fn operations(json: &Value) -> Action {
+fn patch_action(json: &Value) -> Action {
     Action::Patch(Patch::of_operations(json.to_string().as_bytes()).unwrap())
 }
 
@@ -51,18 +51,18 @@ fn update(action: Action) -> Update {
         basis: Basis::Current,
         condition: Condition::None,
         op: OpId(u128::MAX),
-        keyed: false,
+        has_idempotency_key: false,
         op_until_ms: None,
     }
 }
 
-/// Operations with the idempotency key `op`.
-fn keyed(op: u128, json: &Value) -> Update {
+/// A patch update with the idempotency key `op`.
+fn keyed_update(op: u128, json: &Value) -> Update {
     Update {
         op: OpId(op),
-        keyed: true,
+        has_idempotency_key: true,
         op_until_ms: Some(1000),
-        ..update(operations(json))
+        ..update(patch_action(json))
     }
 }
 
@@ -83,18 +83,18 @@ impl Owner {
     fn apply(&mut self, update: &Update) -> Result<(), Refusal> {
         self.counter += 1;
 
-        let mint = NewVersion {
+        let new_version = NewVersion {
             actor: self.actor,
             counter: self.counter,
             stamp_ms: self.now_ms,
-            fixed: None,
+            fixed_stamp: None,
             keyed_adds: super::KeyedAdds::Noted,
             now_ms: self.now_ms,
-            behind_ms: 0,
-            above: None,
-            memory: memory(0),
+            clock_lag_ms: 0,
+            highest_purged: None,
+            dedup_clock: memory(0),
         };
-        match apply::apply(Some(&self.object), update, mint) {
+        match apply::apply(Some(&self.object), update, new_version) {
             ApplyOutcome::Applied { object, .. } => self.object = object,
             ApplyOutcome::Duplicate { .. } => {}
             ApplyOutcome::Refused(refusal) => return Err(refusal),
@@ -102,23 +102,23 @@ impl Owner {
         Ok(())
     }
 
-    fn does(&mut self, action: Action) -> &mut Self {
+    fn perform(&mut self, action: Action) -> &mut Self {
         self.apply(&update(action)).unwrap();
         self
     }
 
     fn patch(&mut self, json: Value) -> &mut Self {
-        self.does(operations(&json))
+        self.perform(patch_action(&json))
     }
 
-    fn fault(&mut self, action: Action) -> Fault {
+    fn expect_fault(&mut self, action: Action) -> Fault {
         let Err(Refusal::Field { fault, .. }) = self.apply(&update(action)) else {
             panic!("it is not refused")
         };
         fault
     }
 
-    fn receive(&mut self, other: &Self) -> &mut Self {
+    fn merge_from(&mut self, other: &Self) -> &mut Self {
         self.object = merge(&self.object, &other.object);
         self
     }
@@ -127,22 +127,22 @@ impl Owner {
         std::str::from_utf8(body_of(&self.object, self.now_ms).unwrap_or(b"null")).unwrap()
     }
 
-    fn shows(&self) -> Value {
+    fn json_value(&self) -> Value {
         serde_json::from_str(self.text()).unwrap()
     }
 }
 
-/// What two owners show after each has changed the same record on its own. The second is the later
-/// one.
-fn after_a_split(start: Value, one: Action, other: Action) -> Value {
+/// Returns the merged record after two owners have changed it concurrently. Both begin from the
+/// patch `start`, and `later` gets the higher timestamp.
+fn merge_after_split(start: Value, earlier: Action, later: Action) -> Value {
     let mut a = Owner::new(1);
     let mut b = Owner::new(2);
-    b.receive(a.patch(start)).now_ms += 1000;
-    a.does(one).receive(b.does(other)).shows()
+    b.merge_from(a.patch(start)).now_ms += 1000;
+    a.perform(earlier).merge_from(b.perform(later)).json_value()
 }
 
 #[test]
-fn a_write_wins_over_a_concurrent_removal_and_what_the_removal_saw_stays_gone() {
+fn a_removal_deletes_what_it_saw_but_not_a_concurrent_write() {
     let start =
         json!({ "n": { "add": 10 }, "tags": { "put": ["a", "b"] }, "in": { "x": { "set": 1 } } });
     let cases = [
@@ -195,18 +195,18 @@ fn a_write_wins_over_a_concurrent_removal_and_what_the_removal_saw_stays_gone() 
             json!([1]),
         ),
     ];
-    for (one, other, field, expected) in cases {
-        let shown = after_a_split(start.clone(), operations(&one), operations(&other));
+    for (earlier, later, field, expected) in cases {
+        let merged = merge_after_split(start.clone(), patch_action(&earlier), patch_action(&later));
         assert_eq!(
-            shown.pointer(field),
+            merged.pointer(field),
             Some(&expected),
-            "{one} beside {other}"
+            "{earlier} beside {later}"
         );
     }
     assert_eq!(
-        after_a_split(
+        merge_after_split(
             start,
-            operations(&json!({ "n": { "add": 1 } })),
+            patch_action(&json!({ "n": { "add": 1 } })),
             Action::Delete
         ),
         json!({ "n": 1 })
@@ -214,38 +214,39 @@ fn a_write_wins_over_a_concurrent_removal_and_what_the_removal_saw_stays_gone() 
 }
 
 #[test]
-fn plain_json_goes_on_as_counters_and_sets() {
+fn plain_numbers_and_lists_can_be_patched_as_counters_and_sets() {
     let start = json!({ "n": { "set": 3 }, "tags": { "set": ["z", "y", "x"] } });
-    let one = json!({ "n": { "add": 1 }, "tags": { "remove": ["z"] } });
-    let other = json!({ "n": { "add": 1 }, "tags": { "remove": ["y"], "put": ["a"] } });
+    let earlier = json!({ "n": { "add": 1 }, "tags": { "remove": ["z"] } });
+    let later = json!({ "n": { "add": 1 }, "tags": { "remove": ["y"], "put": ["a"] } });
     assert_eq!(
-        after_a_split(start, operations(&one), operations(&other)),
+        merge_after_split(start, patch_action(&earlier), patch_action(&later)),
         json!({ "n": 5, "tags": ["x", "a"] })
     );
-    let written = "\u{feff} {\"z\": [2, 1, 2, {\"a b\": null}],\r\n \"big\": 1.10e400, \"text\": \"a \\\" \\\\\", \"none\": {}}";
+    let untidy_json = "\u{feff} {\"z\": [2, 1, 2, {\"a b\": null}],\r\n \"big\": 1.10e400, \"text\": \"a \\\" \\\\\", \"none\": {}}";
     let mut owner = Owner::new(1);
     assert_eq!(
-        owner.does(put(written)).text(),
+        owner.perform(put(untidy_json)).text(),
         r#"{"big":1.10e400,"none":{},"text":"a \" \\","z":[2,1,2,{"a b":null}]}"#
     );
     owner
-        .does(put(r#"{"tags":["\u00e4","b"]}"#))
+        .perform(put(r#"{"tags":["\u00e4","b"]}"#))
         .patch(json!({ "tags": { "remove": ["ä", "b"] } }));
-    assert_eq!(owner.shows(), json!({ "tags": [] }));
+    assert_eq!(owner.json_value(), json!({ "tags": [] }));
 }
 
 #[test]
-fn a_removal_with_a_context_leaves_what_came_after_that_read() {
+fn a_delete_with_a_context_keeps_what_was_written_after_the_read() {
     let mut owner = Owner::new(1);
-    let read = client_context(&owner.patch(json!({ "tags": { "put": ["a", "b"] } })).object);
+    let read_context =
+        client_context(&owner.patch(json!({ "tags": { "put": ["a", "b"] } })).object);
     owner.patch(json!({ "tags": { "put": ["a"] }, "name": { "set": "Ann" } }));
     owner
         .apply(&Update {
-            basis: Basis::Read(Some(read)),
+            basis: Basis::Read(Some(read_context)),
             ..update(Action::Delete)
         })
         .unwrap();
-    assert_eq!(owner.shows(), json!({ "tags": ["a"], "name": "Ann" }));
+    assert_eq!(owner.json_value(), json!({ "tags": ["a"], "name": "Ann" }));
 }
 
 #[test]
@@ -271,12 +272,12 @@ fn a_merge_patch_follows_the_examples_of_the_rfc() {
     ];
     for (old, patch, new) in examples {
         let patch = Action::Patch(Patch::of_merge_patch(patch.as_bytes()).unwrap());
-        assert_eq!(Owner::new(1).does(put(old)).does(patch).text(), new);
+        assert_eq!(Owner::new(1).perform(put(old)).perform(patch).text(), new);
     }
 }
 
 #[test]
-fn what_does_not_fit_is_refused_whole() {
+fn an_invalid_patch_is_refused_and_changes_nothing() {
     let mut owner = Owner::new(1);
     let before = owner
         .patch(
@@ -310,13 +311,13 @@ fn what_does_not_fit_is_refused_whole() {
     ];
     for (patch, fault) in cases {
         assert_eq!(
-            (owner.fault(operations(&patch)), &owner.object),
+            (owner.expect_fault(patch_action(&patch)), &owner.object),
             (fault, &before),
             "{patch:.80}"
         );
     }
-    assert_eq!(owner.fault(put("[1]")), Fault::NoObject);
-    let no_patches = [
+    assert_eq!(owner.expect_fault(put("[1]")), Fault::NoObject);
+    let invalid_patches = [
         r#"[]"#,
         r#"{"a":1}"#,
         r#"{"a":{}}"#,
@@ -327,7 +328,7 @@ fn what_does_not_fit_is_refused_whole() {
         r#"{"a":{"remove":false}}"#,
     ];
     assert_eq!(
-        no_patches
+        invalid_patches
             .iter()
             .find(|text| Patch::of_operations(text.as_bytes()).is_ok()),
         None
@@ -339,19 +340,19 @@ fn a_record_that_a_merge_took_past_its_limits_can_shrink() {
     let mut a = Owner::new(1);
     let mut b = Owner::new(2);
     a.patch(json!({ "n": { "add": i64::MAX }, "tags": { "put": (0..900).collect::<Vec<_>>() } }));
-    a.receive(b.patch(
+    a.merge_from(b.patch(
         json!({ "n": { "add": i64::MAX }, "tags": { "put": (900..1800).collect::<Vec<_>>() } }),
     ));
     assert!(a.text().starts_with(r#"{"n":18446744073709551614,"#));
     assert_eq!(
-        a.fault(operations(&json!({ "tags": { "put": ["more"] } }))),
+        a.expect_fault(patch_action(&json!({ "tags": { "put": ["more"] } }))),
         Fault::TooManyItems
     );
     a.patch(json!({ "n": { "add": -1 }, "tags": { "remove": [0] } }));
 }
 
 #[test]
-fn the_work_of_a_patch_grows_with_its_fields_and_not_with_their_square() {
+fn the_cost_of_a_patch_is_linear_in_its_number_of_fields() {
     const FIELDS: usize = ITEMS_MAX - patch::DEPTH_MAX;
     let mut owner = Owner::new(1);
     for operation in [
@@ -369,22 +370,25 @@ fn the_work_of_a_patch_grows_with_its_fields_and_not_with_their_square() {
             VISITS.get()
         );
     }
-    assert_eq!(owner.shows().pointer("/a/b/c/d/e/f/g/7"), Some(&json!(2)));
+    assert_eq!(
+        owner.json_value().pointer("/a/b/c/d/e/f/g/7"),
+        Some(&json!(2))
+    );
 }
 
 #[test]
 fn ten_years_of_weekly_restarts_reach_no_limit() {
     let mut owner = Owner::new(1);
-    for life in 0..3 * 520 {
+    for incarnation in 0..3 * 520 {
         owner.actor = Actor {
-            node: NodeId(life % 3),
-            incarnation: Incarnation(u64::MAX - life),
+            node: NodeId(incarnation % 3),
+            incarnation: Incarnation(u64::MAX - incarnation),
         };
-        owner.patch(json!({ "visits": { "add": 1 }, "name": { "set": life } }));
+        owner.patch(json!({ "visits": { "add": 1 }, "name": { "set": incarnation } }));
     }
-    assert_eq!(owner.shows(), json!({ "visits": 1560, "name": 1559 }));
+    assert_eq!(owner.json_value(), json!({ "visits": 1560, "name": 1559 }));
     assert!(owner.object.approx_size() < 64 * 1024);
-    assert!(client_context(&owner.object).parts() == 1);
+    assert!(client_context(&owner.object).entry_count() == 1);
 }
 
 #[test]
@@ -397,13 +401,13 @@ fn removed_counters_leave_nothing_after_a_month() {
             .object
             .approx_size()
     });
-    let early = sizes.nth(40).unwrap();
-    let late = sizes.last().unwrap();
-    assert!(late < early + 100, "{early} {late}");
+    let early_size = sizes.nth(40).unwrap();
+    let late_size = sizes.last().unwrap();
+    assert!(late_size < early_size + 100, "{early_size} {late_size}");
 }
 
 #[test]
-fn the_names_of_removed_counters_have_a_bounded_weight() {
+fn the_names_of_removed_counters_take_bounded_space() {
     let mut owner = Owner::new(1);
     for round in 0..20 {
         let path = |number| format!("/{round}-{number:0>240}").repeat(patch::DEPTH_MAX);
@@ -412,7 +416,7 @@ fn the_names_of_removed_counters_have_a_bounded_weight() {
                 .map(|number| (path(number), json!({ "add": 1 })))
                 .collect(),
         );
-        owner.does(Action::Delete);
+        owner.perform(Action::Delete);
     }
     assert!(
         owner.object.approx_size() < 3 * BYTES_MAX,
@@ -422,34 +426,34 @@ fn the_names_of_removed_counters_have_a_bounded_weight() {
 }
 
 #[test]
-fn an_expired_record_begins_again() {
+fn a_write_to_an_expired_record_starts_from_an_empty_record() {
     let mut owner = Owner::new(1);
-    let add = operations(&json!({ "n": { "add": 1 } })).living(Some(1000));
+    let add = patch_action(&json!({ "n": { "add": 1 } })).with_ttl(Some(1000));
     assert_eq!(
-        owner.does(add.clone()).does(add.clone()).shows(),
+        owner.perform(add.clone()).perform(add.clone()).json_value(),
         json!({ "n": 2 })
     );
     owner.now_ms += 1000;
-    assert_eq!(owner.shows(), Value::Null);
-    assert_eq!(owner.does(add).shows(), json!({ "n": 1 }));
+    assert_eq!(owner.json_value(), Value::Null);
+    assert_eq!(owner.perform(add).json_value(), json!({ "n": 1 }));
 }
 
 #[test]
-fn the_latest_named_operations_count_once_and_none_is_refused_for_their_number() {
+fn the_latest_idempotency_keys_are_deduplicated_and_their_number_refuses_no_write() {
     let mut owner = Owner::new(1);
-    let named = |name, amount: i64| keyed(name, &json!({ "n": { "add": amount } }));
+    let keyed_add = |op, amount: i64| keyed_update(op, &json!({ "n": { "add": amount } }));
     (0..300)
         .chain(300 - 256..300)
-        .for_each(|name| owner.apply(&named(name, 1)).unwrap());
+        .for_each(|op| owner.apply(&keyed_add(op, 1)).unwrap());
     assert_eq!(
-        (owner.shows(), owner.apply(&named(299, 2))),
+        (owner.json_value(), owner.apply(&keyed_add(299, 2))),
         (json!({ "n": 300 }), Err(Refusal::OpReused))
     );
 }
 
 /// Two owners that have each applied this request.
 fn applied_twice(json: &Value) -> [Owner; 2] {
-    let request = keyed(1, json);
+    let request = keyed_update(1, json);
     [1, 2].map(|node| {
         let mut owner = Owner::new(node);
         owner.apply(&request).unwrap();
@@ -458,56 +462,57 @@ fn applied_twice(json: &Value) -> [Owner; 2] {
 }
 
 #[test]
-fn an_add_that_two_owners_applied_counts_once_for_ever() {
+fn an_add_that_two_owners_applied_counts_once_even_after_its_key_expires() {
     let [mut a, b] = applied_twice(&json!({ "n": { "add": 5 } }));
-    assert_eq!(a.receive(&b).shows(), json!({ "n": 5 }));
+    assert_eq!(a.merge_from(&b).json_value(), json!({ "n": 5 }));
 
-    // The record forgets the key, and the same request is then a new one.
+    // Once the record has dropped the idempotency key, the same request counts as a new request.
     a.object.ops.clear();
     a.patch(json!({ "n": { "add": 1 } }));
-    a.apply(&keyed(1, &json!({ "n": { "add": 5 } }))).unwrap();
-    assert_eq!(a.receive(&b).shows(), json!({ "n": 11 }));
+    a.apply(&keyed_update(1, &json!({ "n": { "add": 5 } })))
+        .unwrap();
+    assert_eq!(a.merge_from(&b).json_value(), json!({ "n": 11 }));
 }
 
 #[test]
-fn the_other_copy_of_a_write_does_not_undo_a_later_one() {
+fn a_duplicate_of_a_write_does_not_undo_a_later_removal() {
     let [mut a, mut b] =
         applied_twice(&json!({ "n": { "add": 5 }, "name": { "set": 1 }, "tags": { "put": [7] } }));
     a.now_ms -= 900;
     a.patch(
         json!({ "n": { "remove": true }, "name": { "remove": true }, "tags": { "remove": [7] } }),
     );
-    let shown = b.receive(&a).shows();
+    let merged = b.merge_from(&a).json_value();
     assert_eq!(
         (
-            shown["n"].as_i64().unwrap_or(0),
-            &shown["name"],
-            &shown["tags"]
+            merged["n"].as_i64().unwrap_or(0),
+            &merged["name"],
+            &merged["tags"]
         ),
         (0, &Value::Null, &json!([]))
     );
 }
 
 #[test]
-fn a_note_is_stored_in_these_bytes_and_an_older_site_gets_none() {
-    let [noted, _] = applied_twice(&json!({ "n": { "add": 5 } }));
-    let mut plain = Owner::new(1);
-    plain.patch(json!({ "n": { "add": 5 } }));
+fn the_note_of_a_keyed_add_has_a_stable_encoding_and_can_be_stripped() {
+    let [with_note, _] = applied_twice(&json!({ "n": { "add": 5 } }));
+    let mut without_note = Owner::new(1);
+    without_note.patch(json!({ "n": { "add": 5 } }));
     assert_eq!(
-        codec::hex(&postcard::to_vec(&noted.object).unwrap()),
+        codec::hex(&postcard::to_vec(&with_note.object).unwrap()),
         "0101feffffffffffffffff010100020083bc80cfe88192df7fe2eeb392f484d0a0ce0180808080b89a95c9010000106170706c696361\
          74696f6e2f6a736f6e077b226e223a357d01feffffffffffffffff010180808080b89a95c901010000004d010200000001016e028080\
          8080b89a95c90101feffffffffffffffff010103010a80808080b89a95c90101feffffffffffffffff010105d4dd908487cbfe941e01\
          0a0180808080b89a95c90100010101feffffffffffffffff010180808080b89a95c9019acbfbd7b89da88de901e807010100000100"
     );
     assert_eq!(
-        super::without_notes(noted.object).siblings,
-        plain.object.siblings
+        super::without_notes(with_note.object).siblings,
+        without_note.object.siblings
     );
 }
 
 #[test]
-fn stored_bytes_are_the_same_as_ever() {
+fn the_stored_format_is_stable() {
     let mut owner = Owner::new(1);
     owner.patch(json!({ "n": { "add": 7 }, "tags": { "set": [1] } }));
     owner
@@ -521,7 +526,10 @@ fn stored_bytes_are_the_same_as_ever() {
          ffffffffff010100035b315d81808080b89a95c90101feffffffffffffffff010201013281808080b89a95c90101feffffffffffffff\
          ff01020201feffffffffffffffff010101310181808080b89a95c9010000"
     );
-    assert_eq!(owner.shows(), json!({ "in": { "n": -2 }, "tags": [2] }));
+    assert_eq!(
+        owner.json_value(),
+        json!({ "in": { "n": -2 }, "tags": [2] })
+    );
 }
 
 #[derive(Debug, Clone)]
@@ -543,37 +551,37 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
             json!({ "x": 1 }),
             json!({})
         ])
-        .prop_map(|it| json!({ "set": it })),
+        .prop_map(|value| json!({ "set": value })),
         Just(json!({ "remove": true })),
     ];
     let action = prop_oneof![
-        12 => (field, operation).prop_map(|(field, operation)| operations(&json!({ field: operation }))),
+        12 => (field, operation).prop_map(|(field, operation)| patch_action(&json!({ field: operation }))),
         1 => Just(Action::Delete),
-        1 => Just(put(r#"{"a":1}"#).living(Some(DAY_MS))),
+        1 => Just(put(r#"{"a":1}"#).with_ttl(Some(DAY_MS))),
     ];
     let step = prop_oneof![
-        3 => (0..3_usize, action).prop_map(|(at, action)| Step::Write(at, action)),
-        1 => (0..3_usize, 0..3_usize).prop_map(|(at, from)| Step::Receive(at, from)),
+        3 => (0..3_usize, action).prop_map(|(owner, action)| Step::Write(owner, action)),
+        1 => (0..3_usize, 0..3_usize).prop_map(|(owner, from)| Step::Receive(owner, from)),
     ];
     prop::collection::vec(step, 0..40)
 }
 
-fn play(steps: Vec<Step>) -> [Owner; 3] {
+fn run_steps(steps: Vec<Step>) -> [Owner; 3] {
     let mut owners = [1, 2, 3].map(Owner::new);
     for (op, step) in (0..).zip(steps) {
         match step {
-            Step::Write(at, action) => {
+            Step::Write(owner, action) => {
                 let update = Update {
                     op: OpId(op),
-                    keyed: op % 3 == 0,
+                    has_idempotency_key: op % 3 == 0,
                     op_until_ms: Some(1000),
                     ..update(action)
                 };
-                let _may_not_fit = owners[at].apply(&update);
+                let _may_be_refused = owners[owner].apply(&update);
             }
-            Step::Receive(at, from) => {
+            Step::Receive(owner, from) => {
                 let from = owners[from].clone();
-                owners[at].receive(&from);
+                owners[owner].merge_from(&from);
             }
         }
     }
@@ -585,31 +593,33 @@ proptest! {
 
     #[test]
     fn merge_is_commutative_associative_and_idempotent(steps in steps()) {
-        let [a, b, c] = play(steps).map(|owner| owner.object);
+        let [a, b, c] = run_steps(steps).map(|owner| owner.object);
         let ab = merge(&a, &b);
-        let all = merge(&a, &merge(&b, &c));
+        let abc = merge(&a, &merge(&b, &c));
         prop_assert_eq!(&ab, &merge(&b, &a));
-        prop_assert_eq!(&merge(&ab, &c), &all);
+        prop_assert_eq!(&merge(&ab, &c), &abc);
         prop_assert_eq!(&merge(&a, &a), &a);
         prop_assert_eq!(&merge(&ab, &b), &ab);
-        prop_assert!(all.siblings.is_empty() || is_sound(&all));
-        let rank = |object| version(object).map(|version| (version.stamp, version.dot));
-        prop_assert!(a.context == all.context || rank(&a) < rank(&all));
+        prop_assert!(abc.siblings.is_empty() || is_valid(&abc));
+        let rank = |object| sink_version(object).map(|version| (version.stamp, version.dot));
+        prop_assert!(a.context == abc.context || rank(&a) < rank(&abc));
     }
 
-    /// After any history, also one of clashing types, an owner's next write does what it would do
-    /// to the JSON that it shows.
+    /// After any history, even one with conflicting field types, a patch has the same effect on the
+    /// record as on the record's plain JSON.
     #[test]
-    fn a_write_acts_on_what_the_record_shows(steps in steps(), more in steps()) {
-        let [mut a, b, c] = play(steps);
-        a.receive(&b).receive(&c);
-        for step in more {
+    fn patching_a_record_equals_patching_its_plain_json(steps in steps(), later_steps in steps()) {
+        let [mut a, b, c] = run_steps(steps);
+        a.merge_from(&b).merge_from(&c);
+        for step in later_steps {
             let Step::Write(_, Action::Patch(patch)) = step else { continue };
             let expected = patch_plain(body_of(&a.object, a.now_ms), &patch).map(|json| json.unwrap_or("{}".to_owned()));
-            let shown = a.apply(&update(Action::Patch(patch))).map(|()| a.text().to_owned());
-            // A set keeps the order of its base, and an export makes all elements the base.
+            let actual = a.apply(&update(Action::Patch(patch))).map(|()| a.text().to_owned());
+            // The bytes are compared in sorted order, because the order of set elements can differ:
+            // a set lists its base elements first, and in plain JSON all elements are base
+            // elements.
             let sorted = |json: String| { let mut bytes = json.into_bytes(); bytes.sort_unstable(); bytes };
-            prop_assert_eq!(shown.clone().map(sorted), expected.clone().map(sorted), "{:?} {:?}", shown, expected);
+            prop_assert_eq!(actual.clone().map(sorted), expected.clone().map(sorted), "{:?} {:?}", actual, expected);
         }
     }
 }

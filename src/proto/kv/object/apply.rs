@@ -1,4 +1,5 @@
-//! Read-modify-write of one object.
+//! Applies a client's write to a stored object, as a pure function. This checks conditions,
+//! deduplicates retries, and decides which concurrent values (siblings) the write replaces.
 
 use std::collections::BTreeSet;
 
@@ -10,16 +11,18 @@ use crate::kv::map;
 use crate::kv::map::patch::Fault;
 use crate::kv::object::merge::{KEYED_OPS_MAX, copies, is_keyed, is_random, keep_latest};
 use crate::kv::object::{
-    Action, Basis, Condition, Content, Memory, NewVersion, Object, SeenOp, Sibling, Stamp, Update,
+    Action, Basis, Condition, Content, DedupClock, NewVersion, Object, SeenOp, Sibling, Stamp,
+    Update,
 };
-use ringfort_base::limits::{KEYED_OP_TTL, RANDOM_OPS_MAX};
+use ringfort_base::limits::{IDEMPOTENCY_KEY_TTL, RANDOM_OPS_MAX};
 use ringfort_base::{checksum, time};
 
-/// Concurrent values of one key. A write beyond this gets 409, and the client must merge.
+/// The maximum number of concurrent values of one key. A write beyond this gets 409, and the client
+/// must merge.
 pub const SIBLINGS_MAX: usize = 64;
 
-/// An `Idempotency-Key` is never evicted within this time of its write. The new write is refused
-/// instead.
+/// An `Idempotency-Key` is never evicted within this time of its write. A write that would evict it
+/// is refused instead.
 const RETRY_WINDOW_MS: u64 = 30_000;
 
 /// The result of [`apply`]. Only `Applied` changes the object.
@@ -67,70 +70,72 @@ pub enum Refusal {
         "a map bucket takes no condition, because its writes merge; use `least` or `most` on a strong field"
     )]
     ConditionOnMap,
-    /// `edit` is the index of the failed edit, if a single one is to blame.
+    /// A write to a map is invalid. `edit` is the index of the patch's edit that failed, if a
+    /// single edit is the cause.
     #[error("{fault}")]
     Field { edit: Option<u16>, fault: Fault },
 }
 
-/// Applies `update` to the object of a key. `mint` supplies the dot and the time of the new
+/// Applies `update` to the object of a key. `new_version` supplies the dot and the time of the new
 /// version.
-pub fn apply(old: Option<&Object>, update: &Update, mint: NewVersion) -> ApplyOutcome {
+pub fn apply(old: Option<&Object>, update: &Update, new_version: NewVersion) -> ApplyOutcome {
     let empty = Object::default();
     let old = old.unwrap_or(&empty);
     if update.kind == Kind::Map {
-        return map::apply(old, update, mint);
+        return map::apply(old, update, new_version);
     }
 
     let digest = digest(update);
     if let Some(seen) = old
         .ops
         .iter()
-        .find(|seen| seen.id == update.op && mint.memory.holds(seen))
+        .find(|seen| seen.id == update.op && new_version.dedup_clock.still_deduplicates(seen))
     {
-        return repeated_outcome(seen, digest);
+        return outcome_of_repeat(seen, digest);
     }
 
-    if let Some(refusal) = refusal_of(old, update, mint) {
+    if let Some(refusal) = find_refusal(old, update, new_version) {
         return ApplyOutcome::Refused(refusal);
     }
     let dot = Dot {
-        actor: mint.actor,
-        counter: mint.counter,
+        actor: new_version.actor,
+        counter: new_version.counter,
     };
-    let stamp = stamp_of(old, update, mint);
-    let read = match &update.basis {
-        Basis::Read(Some(read)) => read.clone(),
+    let stamp = stamp_of(old, update, new_version);
+    let read_context = match &update.basis {
+        Basis::Read(Some(read_context)) => read_context.clone(),
         Basis::Read(None) | Basis::Current => old.context.clone(),
     };
 
-    let mut siblings = kept(old, update.kind, &read);
+    let mut siblings = surviving_siblings(old, update.kind, &read_context);
     if siblings.len() >= SIBLINGS_MAX {
         return ApplyOutcome::Refused(Refusal::TooManySiblings);
     }
 
-    // A push would reserve room for four, and an import has a hundred thousand objects in memory.
+    // A plain `push` would allocate room for four siblings. That wastes memory in an import, which
+    // holds a hundred thousand objects at once.
     siblings.reserve_exact(1);
-    if update.kind == Kind::Lww && old.top() > Some((stamp, dot)) {
+    if update.kind == Kind::Lww && old.highest_version() > Some((stamp, dot)) {
         siblings.clone_from(&old.siblings);
     } else {
-        siblings.push(written(
+        siblings.push(new_sibling(
             update,
             dot,
             stamp,
-            mint.now_ms.saturating_add(mint.behind_ms),
+            new_version.now_ms.saturating_add(new_version.clock_lag_ms),
         ));
     }
 
     siblings.sort_by_key(|sibling| sibling.dot);
 
     let mut context = old.context.clone();
-    context.merge(&read);
+    context.merge(&read_context);
     context.add_run(dot);
-    let client_context = context_for_client(&siblings, &context, &read, dot);
-    let ops = remembered_ops(
+    let client_context = context_for_client(&siblings, &context, &read_context, dot);
+    let ops = updated_dedup_records(
         old,
         update,
-        mint.memory,
+        new_version.dedup_clock,
         seen_op(update, dot, stamp, digest, &client_context),
     );
     ApplyOutcome::Applied {
@@ -144,45 +149,50 @@ pub fn apply(old: Option<&Object>, update: &Update, mint: NewVersion) -> ApplyOu
     }
 }
 
-fn stamp_of(old: &Object, update: &Update, mint: NewVersion) -> Stamp {
-    let highest = old.top().map(|(stamp, _)| stamp);
-    let fixed = if let Condition::OlderThan(stamp) = update.condition {
+fn stamp_of(old: &Object, update: &Update, new_version: NewVersion) -> Stamp {
+    let highest_stamp = old.highest_version().map(|(stamp, _)| stamp);
+    let fixed_stamp = if let Condition::OlderThan(stamp) = update.condition {
         Some(stamp)
     } else {
-        mint.fixed
+        new_version.fixed_stamp
     };
-    match fixed {
-        Some(stamp) if highest.is_some() => stamp,
-        Some(stamp) => stamp.max(Stamp::after(0, mint.above)),
-        None => Stamp::after(mint.stamp_ms, highest.or(mint.above)),
+    match fixed_stamp {
+        Some(stamp) if highest_stamp.is_some() => stamp,
+        Some(stamp) => stamp.max(Stamp::after(0, new_version.highest_purged)),
+        None => Stamp::after(
+            new_version.stamp_ms,
+            highest_stamp.or(new_version.highest_purged),
+        ),
     }
 }
 
-/// Mints an `lww` write again under a new dot, above both `above` and the local winner. The local
-/// winner may have replaced the write already, but the write is still in flight, so it may be
-/// ordered later.
+/// Creates a new version of an `lww` write, with a new dot and a timestamp higher than both `above`
+/// and the local winner. The local winner may have replaced the write already. But the write is not
+/// yet acknowledged, so it may still be ordered after that winner.
 pub fn remint(
     old: &Object,
     update: &Update,
     above: Stamp,
-    mint: NewVersion,
+    new_version: NewVersion,
 ) -> (Object, Context, Stamp) {
     let dot = Dot {
-        actor: mint.actor,
-        counter: mint.counter,
+        actor: new_version.actor,
+        counter: new_version.counter,
     };
 
-    let highest = old.top().map_or(above, |(stamp, _)| stamp.max(above));
-    let stamp = Stamp::after(mint.stamp_ms, Some(highest));
+    let highest = old
+        .highest_version()
+        .map_or(above, |(stamp, _)| stamp.max(above));
+    let stamp = Stamp::after(new_version.stamp_ms, Some(highest));
     let mut context = old.context.clone();
     context.add_run(dot);
     let seen = seen_op(update, dot, stamp, digest(update), &context);
-    let ops = remembered_ops(old, update, mint.memory, seen);
-    let siblings = vec![written(
+    let ops = updated_dedup_records(old, update, new_version.dedup_clock, seen);
+    let siblings = vec![new_sibling(
         update,
         dot,
         stamp,
-        mint.now_ms.saturating_add(mint.behind_ms),
+        new_version.now_ms.saturating_add(new_version.clock_lag_ms),
     )];
     (
         Object {
@@ -195,14 +205,15 @@ pub fn remint(
     )
 }
 
-/// Whether a repeated operation may be minted again above a higher stamp. A keyed one may have been
-/// acked long ago, so the higher stamp may be a later write. A repeated forward is seconds old, and
-/// counts as unanswered while its value is still stored here.
+/// Whether [`remint`] may be used for a repeated operation, whose first version has the dot
+/// `minted`. An operation with an idempotency key may have been acknowledged long ago, so it must
+/// not overtake a higher timestamp, which may belong to a later write. A repeated forward is only
+/// seconds old, and counts as unacknowledged while its value is still stored here.
 pub fn may_remint_repeat(old: &Object, update: &Update, minted: Dot) -> bool {
-    !update.keyed && old.has(minted)
+    !update.has_idempotency_key && old.has_sibling(minted)
 }
 
-fn repeated_outcome(seen: &SeenOp, digest: u64) -> ApplyOutcome {
+fn outcome_of_repeat(seen: &SeenOp, digest: u64) -> ApplyOutcome {
     if seen.digest != digest {
         return ApplyOutcome::Refused(Refusal::OpReused);
     }
@@ -217,16 +228,16 @@ fn repeated_outcome(seen: &SeenOp, digest: u64) -> ApplyOutcome {
     }
 }
 
-fn refusal_of(old: &Object, update: &Update, mint: NewVersion) -> Option<Refusal> {
-    let now_ms = mint.now_ms;
-    let lww = update.kind == Kind::Lww;
+fn find_refusal(old: &Object, update: &Update, new_version: NewVersion) -> Option<Refusal> {
+    let now_ms = new_version.now_ms;
+    let is_lww = update.kind == Kind::Lww;
     let refusal = match &update.condition {
         Condition::None => None,
         Condition::OlderThan(limit) => old
-            .top()
+            .highest_version()
             .is_some_and(|(stamp, _)| stamp >= *limit)
             .then_some(Refusal::ConditionFailed),
-        Condition::Absent | Condition::Matches(_) if lww => Some(Refusal::ConditionOnLww),
+        Condition::Absent | Condition::Matches(_) if is_lww => Some(Refusal::ConditionOnLww),
         Condition::Absent => old
             .live(now_ms)
             .next()
@@ -234,34 +245,36 @@ fn refusal_of(old: &Object, update: &Update, mint: NewVersion) -> Option<Refusal
             .then_some(Refusal::ConditionFailed),
         Condition::Matches(etags) => {
             let matches_etag = |etag: &String| etag == "*" || *etag == old.etag(now_ms);
-            let fits = old.live(now_ms).next().is_some() && etags.iter().any(matches_etag);
-            (!fits).then_some(Refusal::ConditionFailed)
+            let is_match = old.live(now_ms).next().is_some() && etags.iter().any(matches_etag);
+            (!is_match).then_some(Refusal::ConditionFailed)
         }
     };
 
-    if refusal.is_none() && update.keyed && is_flooded(old, mint.memory) {
+    if refusal.is_none()
+        && update.has_idempotency_key
+        && would_evict_recent_key(old, new_version.dedup_clock)
+    {
         return Some(Refusal::TooManyOps);
     }
     refusal
 }
 
-/// Whether one more `Idempotency-Key` would evict one that a client may still retry.
-fn is_flooded(old: &Object, memory: Memory) -> bool {
-    let recent_from_ms = memory
+/// Whether one more `Idempotency-Key` would evict a key that a client may still retry.
+fn would_evict_recent_key(old: &Object, dedup_clock: DedupClock) -> bool {
+    let recent_from_ms = dedup_clock
         .now_ms
-        .saturating_add(time::millis(KEYED_OP_TTL) - RETRY_WINDOW_MS);
-    let recent = old
-        .ops
-        .iter()
-        .filter(|seen| is_keyed(seen) && memory.is_fresh(seen) && seen.until_ms >= recent_from_ms);
+        .saturating_add(time::millis(IDEMPOTENCY_KEY_TTL) - RETRY_WINDOW_MS);
+    let recent = old.ops.iter().filter(|seen| {
+        is_keyed(seen) && dedup_clock.is_fresh(seen) && seen.until_ms >= recent_from_ms
+    });
     old.ops.len() >= KEYED_OPS_MAX
         && recent.map(|seen| seen.id).collect::<BTreeSet<_>>().len() >= KEYED_OPS_MAX
 }
 
 /// The old siblings that stay: those that the writer has not read under any of their dots. None
-/// stay in an `lww` bucket, which has one version. Expired values stay like tombstones; the context
-/// covers them anyway.
-fn kept(old: &Object, kind: Kind, read: &Context) -> Vec<Sibling> {
+/// stay in an `lww` bucket, which has one version. Expired values are treated like tombstones: they
+/// stay until a writer's context covers them.
+fn surviving_siblings(old: &Object, kind: Kind, read_context: &Context) -> Vec<Sibling> {
     match kind {
         Kind::Lww | Kind::Strong | Kind::Register | Kind::File | Kind::Queue | Kind::Map => {
             Vec::new()
@@ -270,7 +283,7 @@ fn kept(old: &Object, kind: Kind, read: &Context) -> Vec<Sibling> {
             let is_read = |sibling: &&Sibling| {
                 copies(&old.ops, sibling.dot)
                     .iter()
-                    .any(|dot| read.covers(*dot))
+                    .any(|dot| read_context.covers(*dot))
             };
             old.siblings
                 .iter()
@@ -282,7 +295,7 @@ fn kept(old: &Object, kind: Kind, read: &Context) -> Vec<Sibling> {
 }
 
 /// The sibling that `update` creates. Its time to live counts from `now_ms`.
-pub fn written(update: &Update, dot: Dot, stamp: Stamp, now_ms: u64) -> Sibling {
+pub fn new_sibling(update: &Update, dot: Dot, stamp: Stamp, now_ms: u64) -> Sibling {
     let (content, ttl_ms) = match &update.action {
         Action::Put {
             content_type,
@@ -307,23 +320,28 @@ pub fn written(update: &Update, dot: Dot, stamp: Stamp, now_ms: u64) -> Sibling 
 }
 
 /// The context to return to the writer. It is the object's whole context if no unread sibling
-/// remains. Otherwise it covers the runs that the writer had read, its own write, and the remaining
-/// siblings that it had read.
-fn context_for_client(siblings: &[Sibling], all: &Context, read: &Context, dot: Dot) -> Context {
-    let seen = |sibling: &&Sibling| sibling.dot == dot || read.covers(sibling.dot);
-    if siblings.iter().all(|sibling| seen(&sibling)) {
-        return all.clone();
+/// remains. Otherwise it covers the version vector that the writer had read, its own write, and the
+/// remaining siblings that it had read.
+fn context_for_client(
+    siblings: &[Sibling],
+    full_context: &Context,
+    read_context: &Context,
+    dot: Dot,
+) -> Context {
+    let is_seen = |sibling: &&Sibling| sibling.dot == dot || read_context.covers(sibling.dot);
+    if siblings.iter().all(|sibling| is_seen(&sibling)) {
+        return full_context.clone();
     }
-    read.narrowed(siblings.iter().filter(seen).map(|sibling| sibling.dot))
+    read_context.with_single_dots(siblings.iter().filter(is_seen).map(|sibling| sibling.dot))
 }
 
-/// The entry that remembers this operation, or `None` if it need not be remembered.
+/// The deduplication record of this operation, or `None` if it needs none.
 fn seen_op(
     update: &Update,
     dot: Dot,
     stamp: Stamp,
     digest: u64,
-    answer: &Context,
+    client_context: &Context,
 ) -> Option<SeenOp> {
     let until_ms = update.op_until_ms?;
     Some(SeenOp {
@@ -332,47 +350,47 @@ fn seen_op(
         stamp,
         digest,
         until_ms,
-        answer: update.keyed.then(|| answer.clone()),
+        answer: update.has_idempotency_key.then(|| client_context.clone()),
     })
 }
 
-/// The operations that are still remembered, with the new one.
-fn remembered_ops(
+/// The deduplication records that are still valid, followed by `new_record`.
+fn updated_dedup_records(
     old: &Object,
     update: &Update,
-    memory: Memory,
-    new: Option<SeenOp>,
+    dedup_clock: DedupClock,
+    new_record: Option<SeenOp>,
 ) -> Vec<SeenOp> {
-    let fresh = |seen: &&SeenOp| memory.holds(seen);
-    let kept = |seen: &&SeenOp| {
+    let is_valid = |seen: &&SeenOp| dedup_clock.still_deduplicates(seen);
+    let should_keep = |seen: &&SeenOp| {
         seen.id != update.op
             && old
                 .ops
                 .iter()
-                .filter(fresh)
+                .filter(is_valid)
                 .any(|other| other.id == seen.id)
     };
 
-    let mut ops: Vec<SeenOp> = old.ops.iter().filter(kept).cloned().collect();
-    // Under heavy load the oldest random ids are dropped. They only guard against forwards of the
-    // last seconds.
+    let mut ops: Vec<SeenOp> = old.ops.iter().filter(should_keep).cloned().collect();
+    // Under heavy load the oldest random ids are dropped. They only deduplicate writes that were
+    // forwarded in the last few seconds.
     keep_latest(
         &mut ops,
         is_random,
-        RANDOM_OPS_MAX - usize::from(new.is_some()),
+        RANDOM_OPS_MAX - usize::from(new_record.is_some()),
     );
-    if update.keyed {
+    if update.has_idempotency_key {
         keep_latest(&mut ops, is_keyed, KEYED_OPS_MAX - 1);
     }
 
-    ops.reserve_exact(usize::from(new.is_some()));
-    ops.extend(new);
+    ops.reserve_exact(usize::from(new_record.is_some()));
+    ops.extend(new_record);
     ops
 }
 
-/// Distinguishes a retry from another request with the same id.
+/// A hash of the request, which distinguishes a retry from another request with the same id.
 pub(crate) fn digest(update: &Update) -> u64 {
-    if !update.keyed {
+    if !update.has_idempotency_key {
         // Only the cluster itself repeats a random id, so there is no need to hash a large value.
         return 0;
     }

@@ -1,6 +1,6 @@
 //! Stores a value's `Content-Encoding` after its content type, separated by a line feed, which no
-//! type contains. A value without a coding stores only its type, and a node that does not know
-//! codings preserves them.
+//! content type contains. A value without an encoding stores only its type. A node that does not
+//! support encodings treats the whole string as the type, and so preserves it.
 
 /// Enough for several coding names.
 const CONTENT_ENCODING_BYTES_MAX: usize = 64;
@@ -14,12 +14,13 @@ pub struct BadCoding;
 /// The stored form of a content type and a coding. `identity` means no coding.
 pub fn join(content_type: &str, coding: &str) -> Result<String, BadCoding> {
     let coding = coding.trim();
-    let fits = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~, \t".contains(&byte);
-    if coding.len() > CONTENT_ENCODING_BYTES_MAX || !coding.bytes().all(fits) {
+    let is_allowed =
+        |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~, \t".contains(&byte);
+    if coding.len() > CONTENT_ENCODING_BYTES_MAX || !coding.bytes().all(is_allowed) {
         return Err(BadCoding);
     }
-    let plain = coding.is_empty() || coding.eq_ignore_ascii_case("identity");
-    Ok(if plain {
+    let has_no_coding = coding.is_empty() || coding.eq_ignore_ascii_case("identity");
+    Ok(if has_no_coding {
         content_type.to_owned()
     } else {
         format!("{content_type}\n{coding}")
@@ -40,7 +41,8 @@ pub fn split(stored: &str) -> (&str, &str) {
     )
 }
 
-/// Whether a value of this type is shown as JSON if it parses. `curl -d` labels JSON as a form.
+/// Whether a value of this type is shown as JSON if it parses. The form type counts too, because
+/// `curl -d` sends JSON with that type.
 pub fn may_be_json(content_type: &str) -> bool {
     matches!(content_type, "" | "application/json")
         || content_type.to_ascii_lowercase().contains("json")
@@ -52,18 +54,22 @@ mod tests {
     use super::{BadCoding, join, split};
 
     #[test]
-    fn a_coding_is_kept_beside_the_type_and_none_leaves_no_trace() {
+    fn a_coding_is_stored_with_the_type_and_identity_is_omitted() {
         for coding in ["gzip", "deflate, gzip", "x-my.coding"] {
             let stored = join("application/json", coding).unwrap();
             assert_eq!(split(&stored), ("application/json", coding));
         }
-        for none in ["", " ", "identity", "Identity"] {
-            assert_eq!(join("text/plain", none), Ok("text/plain".to_owned()));
+        for no_coding in ["", " ", "identity", "Identity"] {
+            assert_eq!(join("text/plain", no_coding), Ok("text/plain".to_owned()));
         }
         assert_eq!(split("text/plain"), ("text/plain", ""));
         assert_eq!(split(&join("", "br").unwrap()), ("", "br"));
-        for bad in ["a\nb", "gzip;q=1", "ä", &"g".repeat(65)] {
-            assert_eq!(join("text/plain", bad), Err(BadCoding), "{bad}");
+        for bad_coding in ["a\nb", "gzip;q=1", "ä", &"g".repeat(65)] {
+            assert_eq!(
+                join("text/plain", bad_coding),
+                Err(BadCoding),
+                "{bad_coding}"
+            );
         }
     }
 }

@@ -2,9 +2,9 @@
 //! the order and repetition of messages do not matter.
 //!
 //! A value stays if the other side holds it too or has not seen it. If the other side has seen it
-//! and does not hold it, a writer that read it has replaced it. A forward that was tried twice can
-//! apply one operation under several dots. Seeing one of these dots counts as seeing the operation,
-//! and of several live copies the one with the lowest dot stays.
+//! and does not hold it, a writer that read it has replaced it. A write that was forwarded to two
+//! replicas can be applied by both, under different dots (write ids). Seeing one of these dots
+//! counts as seeing the operation, and of several live copies the one with the lowest dot stays.
 
 use crate::kv::bucket::Kind;
 use crate::kv::causal::Dot;
@@ -15,11 +15,11 @@ use crate::mutant::Mutant;
 use ringfort_base::id::OpId;
 use ringfort_base::limits::RANDOM_OPS_MAX;
 
-/// Idempotency keys that one object remembers: the retry window of a device that writes twice a
-/// second.
+/// The maximum number of idempotency keys that one object stores. It covers the retry window of a
+/// device that writes twice a second.
 pub(super) const KEYED_OPS_MAX: usize = 64;
-/// A merge keeps some more, because two coordinators may each have accepted writes that the other
-/// had not seen.
+/// The limit after a merge. It is higher, because two coordinators may each have accepted writes
+/// that the other had not seen.
 pub(super) const KEYED_OPS_MERGED_MAX: usize = KEYED_OPS_MAX + 32;
 
 /// Merges two copies of a key. The result may exceed a write's limit on siblings, because a merge
@@ -34,9 +34,9 @@ pub fn merge(a: &Object, b: &Object, kind: Kind) -> Object {
 
     let mut context = a.context.clone();
     context.merge(&b.context);
-    let ops = operations(a, b);
+    let ops = merge_dedup_records(a, b);
     let mut siblings = match kind {
-        // Stamps are the simplest order to agree on.
+        // The highest timestamp wins, and the dot breaks a tie.
         Kind::Lww => {
             let both = a.siblings.iter().chain(&b.siblings);
             both.max_by_key(|sibling| (sibling.stamp, sibling.dot))
@@ -45,7 +45,7 @@ pub fn merge(a: &Object, b: &Object, kind: Kind) -> Object {
                 .collect()
         }
         Kind::Strong | Kind::Register | Kind::File | Kind::Queue => return cell::merge(a, b),
-        Kind::Siblings | Kind::Map => concurrent(a, b, &ops),
+        Kind::Siblings | Kind::Map => concurrent_values(a, b, &ops),
     };
     if Mutant::MergeDropsASibling.is_on() {
         siblings.truncate(1);
@@ -59,14 +59,16 @@ pub fn merge(a: &Object, b: &Object, kind: Kind) -> Object {
 }
 
 /// The values that neither side has seen replaced.
-fn concurrent(a: &Object, b: &Object, ops: &[SeenOp]) -> Vec<Sibling> {
+fn concurrent_values(a: &Object, b: &Object, ops: &[SeenOp]) -> Vec<Sibling> {
     let mut siblings: Vec<Sibling> = Vec::with_capacity(a.siblings.len() + b.siblings.len());
     for sibling in a.siblings.iter().chain(&b.siblings) {
         let dots = copies(ops, sibling.dot);
-        let lower = siblings.iter_mut().find(|known| dots.contains(&known.dot));
-        match lower {
+        let existing_copy = siblings
+            .iter_mut()
+            .find(|existing| dots.contains(&existing.dot));
+        match existing_copy {
             _ if is_replaced(a, &dots) || is_replaced(b, &dots) => {}
-            Some(known) if known.dot > sibling.dot => *known = sibling.clone(),
+            Some(existing) if existing.dot > sibling.dot => *existing = sibling.clone(),
             Some(_) => {}
             None => siblings.push(sibling.clone()),
         }
@@ -78,14 +80,14 @@ fn concurrent(a: &Object, b: &Object, ops: &[SeenOp]) -> Vec<Sibling> {
 /// Whether this side applied the operation with these dots, and a writer that had seen it replaced
 /// it.
 fn is_replaced(side: &Object, dots: &[Dot]) -> bool {
-    let is_dropped = |dot: &&Dot| side.context.covers(**dot) && !side.has(**dot);
-    let holds_a_copy = dots.iter().any(|dot| side.has(*dot));
-    let is_remembered = |dot: &Dot| side.ops.iter().any(|op| op.dot == *dot);
-    // If one copy is gone and another stays, there are two cases. If both are remembered, they were
-    // merged. Otherwise a client read the missing copy elsewhere and replaced it, which replaces
-    // the whole operation.
+    let is_dropped = |dot: &&Dot| side.context.covers(**dot) && !side.has_sibling(**dot);
+    let holds_a_copy = dots.iter().any(|dot| side.has_sibling(*dot));
+    let has_dedup_record = |dot: &Dot| side.ops.iter().any(|op| op.dot == *dot);
+    // If one copy is gone and another stays, there are two cases. If both have a deduplication
+    // record, an earlier merge kept one of them. Otherwise a client read the missing copy elsewhere
+    // and replaced it, which replaces the whole operation.
     let is_replaced_elsewhere =
-        |dot: &&Dot| is_dropped(dot) && !is_remembered(dot) && dots.iter().any(is_remembered);
+        |dot: &&Dot| is_dropped(dot) && !has_dedup_record(dot) && dots.iter().any(has_dedup_record);
     if holds_a_copy {
         dots.iter().any(|dot| is_replaced_elsewhere(&dot))
     } else {
@@ -104,29 +106,32 @@ pub(super) fn copies(ops: &[SeenOp], dot: Dot) -> Vec<Dot> {
         .collect()
 }
 
-/// The operations that either side remembers, once for each actor that applied them. An actor's
-/// later entry wins.
-fn operations(a: &Object, b: &Object) -> Vec<SeenOp> {
+/// The deduplication records of both sides, one for each operation and actor that applied it. If an
+/// actor has two records of an operation, the later one wins.
+fn merge_dedup_records(a: &Object, b: &Object) -> Vec<SeenOp> {
     let mut ops: Vec<SeenOp> = Vec::with_capacity(a.ops.len() + b.ops.len());
     for op in a.ops.iter().chain(&b.ops) {
         match ops
             .iter_mut()
-            .find(|known| known.id == op.id && known.dot.actor == op.dot.actor)
+            .find(|existing| existing.id == op.id && existing.dot.actor == op.dot.actor)
         {
-            Some(known) if (known.stamp, known.dot) < (op.stamp, op.dot) => *known = op.clone(),
+            Some(existing) if (existing.stamp, existing.dot) < (op.stamp, op.dot) => {
+                *existing = op.clone()
+            }
             Some(_) => {}
             None => ops.push(op.clone()),
         }
     }
 
-    // Stamps respect causality, whereas `until_ms` comes from the clocks of different runs.
+    // Sort by timestamp, which respects causality. `until_ms` values come from the clocks of
+    // different processes, and cannot be compared.
     ops.sort_by_key(|op| (op.stamp, op.dot));
     keep_latest(&mut ops, is_random, RANDOM_OPS_MAX);
     keep_latest(&mut ops, is_keyed, KEYED_OPS_MERGED_MAX);
     ops
 }
 
-/// Whether a client named the operation with an `Idempotency-Key`.
+/// Whether the client sent the operation with an `Idempotency-Key`.
 pub(super) fn is_keyed(op: &SeenOp) -> bool {
     op.answer.is_some()
 }
@@ -147,6 +152,6 @@ pub(super) fn keep_latest(ops: &mut Vec<SeenOp>, is_selected: fn(&SeenOp) -> boo
             ids.push(op.id);
         }
     }
-    let forgotten = ids.get(max..).unwrap_or_default();
-    ops.retain(|op| !forgotten.contains(&op.id));
+    let dropped_ids = ids.get(max..).unwrap_or_default();
+    ops.retain(|op| !dropped_ids.contains(&op.id));
 }

@@ -1,5 +1,5 @@
-//! Builds the object of a restored key that only a merge could have made. The limits of a write do
-//! not apply to it.
+//! Builds the object for a key that is restored from a backup and that no single write could
+//! create, because it resulted from a merge. The limits of a write do not apply to it.
 
 use crate::kv::bucket::Kind;
 use crate::kv::causal::{Actor, Context, Dot};
@@ -7,8 +7,8 @@ use crate::kv::map;
 use crate::kv::object::apply::Refusal;
 use crate::kv::object::{Action, Content, Object, Sibling, Stamp};
 
-/// Builds an object with these values as siblings, or with this record. `actor` must write nothing
-/// else to the key. Fails if the value of a map is not a record.
+/// Builds an object with these values as siblings, or, for a map bucket, with the value as its
+/// record. `actor` must write nothing else to the key. Fails if the value of a map is not a record.
 pub fn object(
     kind: Kind,
     values: &[Action],

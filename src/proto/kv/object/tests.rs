@@ -1,4 +1,5 @@
-//! The laws of objects.
+//! Tests how writes change a stored object: siblings, conditions, expiry, deduplication and the
+//! stored format.
 
 use proptest::prelude::*;
 
@@ -9,7 +10,7 @@ use crate::kv::key::{IndexKey, Key};
 use crate::kv::object::apply::{ApplyOutcome, Refusal, apply, remint};
 use crate::kv::object::merge::{KEYED_OPS_MAX, KEYED_OPS_MERGED_MAX, merge};
 use crate::kv::object::{
-    Action, Basis, Condition, Content, Memory, NewVersion, Object, Stamp, Update,
+    Action, Basis, Condition, Content, DedupClock, NewVersion, Object, Stamp, Update,
 };
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, Incarnation, NodeId, OpId};
@@ -26,7 +27,7 @@ fn put(kind: Kind, text: &str, op: u128) -> Update {
         basis: Basis::Read(Some(Context::new())),
         condition: Condition::None,
         op: OpId(op),
-        keyed: false,
+        has_idempotency_key: false,
         op_until_ms: Some(1_000_000),
     }
 }
@@ -34,12 +35,12 @@ fn put(kind: Kind, text: &str, op: u128) -> Update {
 /// A put with an idempotency key.
 fn keyed_put(kind: Kind, text: &str, op: u128) -> Update {
     Update {
-        keyed: true,
+        has_idempotency_key: true,
         ..put(kind, text, op)
     }
 }
 
-fn mint(node: u64, counter: u64) -> NewVersion {
+fn new_version(node: u64, counter: u64) -> NewVersion {
     NewVersion {
         actor: Actor {
             node: NodeId(node),
@@ -47,22 +48,25 @@ fn mint(node: u64, counter: u64) -> NewVersion {
         },
         counter,
         stamp_ms: 1000 + counter,
-        fixed: None,
+        fixed_stamp: None,
         keyed_adds: crate::kv::map::KeyedAdds::Noted,
         now_ms: 1000 + counter,
-        behind_ms: 0,
-        above: None,
-        // The operations of these tests are remembered until 1,000,000.
-        memory: memory(900_000),
+        clock_lag_ms: 0,
+        highest_purged: None,
+        // This is before 1,000,000 ms, when the deduplication records of these tests expire.
+        dedup_clock: memory(900_000),
     }
 }
 
-fn stamped(stamp_ms: u64, mint: NewVersion) -> NewVersion {
-    NewVersion { stamp_ms, ..mint }
+fn with_stamp_ms(stamp_ms: u64, version: NewVersion) -> NewVersion {
+    NewVersion {
+        stamp_ms,
+        ..version
+    }
 }
 
-fn applied(old: Option<&Object>, update: &Update, mint: NewVersion) -> (Object, Context) {
-    match apply(old, update, mint) {
+fn expect_applied(old: Option<&Object>, update: &Update, version: NewVersion) -> (Object, Context) {
+    match apply(old, update, version) {
         ApplyOutcome::Applied {
             object, context, ..
         } => (object, context),
@@ -85,67 +89,81 @@ fn texts(object: &Object) -> Vec<String> {
 }
 
 #[test]
-fn writers_that_did_not_read_become_siblings_and_one_that_read_replaces_them() {
-    let (one, first) = applied(None, &put(Kind::Siblings, "a", 1), mint(1, 1));
-    let (two, second) = applied(Some(&one), &put(Kind::Siblings, "b", 2), mint(1, 2));
-    assert_eq!(texts(&two), ["a", "b"]);
+fn blind_writes_become_siblings_and_a_write_after_a_read_replaces_them() {
+    let (after_a, context_a) =
+        expect_applied(None, &put(Kind::Siblings, "a", 1), new_version(1, 1));
+    let (after_b, context_b) = expect_applied(
+        Some(&after_a),
+        &put(Kind::Siblings, "b", 2),
+        new_version(1, 2),
+    );
+    assert_eq!(texts(&after_b), ["a", "b"]);
     assert!(
-        first.covers(two.siblings[0].dot),
+        context_a.covers(after_b.siblings[0].dot),
         "the second writer read nothing"
     );
     assert!(
-        !second.covers(two.siblings[0].dot),
+        !context_b.covers(after_b.siblings[0].dot),
         "the second writer read nothing"
     );
-    let again = Update {
-        basis: Basis::Read(Some(second)),
+    let replace_b = Update {
+        basis: Basis::Read(Some(context_b)),
         ..put(Kind::Siblings, "c", 4)
     };
     assert_eq!(
-        texts(&applied(Some(&two), &again, mint(1, 3)).0),
+        texts(&expect_applied(Some(&after_b), &replace_b, new_version(1, 3)).0),
         ["a", "c"],
         "it replaces its own value only"
     );
-    let merged = Update {
-        basis: Basis::Read(Some(two.context.clone())),
+    let replace_both = Update {
+        basis: Basis::Read(Some(after_b.context.clone())),
         ..put(Kind::Siblings, "ab", 3)
     };
-    assert_eq!(texts(&applied(Some(&two), &merged, mint(1, 3)).0), ["ab"]);
+    assert_eq!(
+        texts(&expect_applied(Some(&after_b), &replace_both, new_version(1, 3)).0),
+        ["ab"]
+    );
 }
 
 #[test]
-fn writes_that_never_repeat_leave_no_id_and_push_out_none() {
+fn writes_that_never_repeat_neither_add_nor_evict_deduplication_records() {
     let forwarded = put(Kind::Lww, "forwarded", 1);
-    let mut object = applied(None, &forwarded, mint(1, 1)).0;
+    let mut object = expect_applied(None, &forwarded, new_version(1, 1)).0;
     for counter in 2..100 {
         let mut update = put(Kind::Lww, "direct", counter.into());
-        update.never_repeats();
-        object = applied(Some(&object), &update, mint(1, counter)).0;
+        update.mark_as_never_repeated();
+        object = expect_applied(Some(&object), &update, new_version(1, counter)).0;
     }
     assert_eq!(object.ops.len(), 1);
     std::assert_matches!(
-        apply(Some(&object), &forwarded, mint(1, 100)),
+        apply(Some(&object), &forwarded, new_version(1, 100)),
         ApplyOutcome::Duplicate { .. }
     );
-    let other = put(Kind::Lww, "other", 100);
-    for mut kept in [
+    let plain_put = put(Kind::Lww, "other", 100);
+    for mut recorded_update in [
         Update {
-            keyed: true,
-            ..other.clone()
+            has_idempotency_key: true,
+            ..plain_put.clone()
         },
         Update {
             action: Action::Delete,
-            ..other
+            ..plain_put
         },
     ] {
-        kept.never_repeats();
-        assert_eq!(applied(Some(&object), &kept, mint(1, 100)).0.ops.len(), 2);
+        recorded_update.mark_as_never_repeated();
+        assert_eq!(
+            expect_applied(Some(&object), &recorded_update, new_version(1, 100))
+                .0
+                .ops
+                .len(),
+            2
+        );
     }
 }
 
 #[test]
 fn two_clients_that_read_merge_and_write_a_hundred_times_leave_two_siblings() {
-    // Without dots the set explodes.
+    // With plain version vectors instead of dots, the number of siblings would grow without bound.
     let mut object = Object::default();
     let mut contexts = [Context::new(), Context::new()];
     for round in 0..100_u64 {
@@ -154,7 +172,7 @@ fn two_clients_that_read_merge_and_write_a_hundred_times_leave_two_siblings() {
             basis: Basis::Read(Some(contexts[client].clone())),
             ..put(Kind::Siblings, &round.to_string(), u128::from(round) + 1)
         };
-        let (next, context) = applied(Some(&object), &update, mint(1, round + 1));
+        let (next, context) = expect_applied(Some(&object), &update, new_version(1, round + 1));
         contexts[client] = context;
         object = next;
         assert!(object.siblings.len() <= 2);
@@ -163,201 +181,234 @@ fn two_clients_that_read_merge_and_write_a_hundred_times_leave_two_siblings() {
 
 #[test]
 fn the_last_writer_wins_whatever_the_clock_shows() {
-    let (one, _) = applied(
+    let (after_a, _) = expect_applied(
         None,
         &put(Kind::Lww, "a", 1),
-        stamped(9_000_000, mint(1, 1)),
+        with_stamp_ms(9_000_000, new_version(1, 1)),
     );
-    let (two, _) = applied(Some(&one), &put(Kind::Lww, "b", 2), stamped(5, mint(1, 2)));
-    assert_eq!(texts(&two), ["b"]);
-    assert!(two.siblings[0].stamp > one.siblings[0].stamp);
+    let (after_b, _) = expect_applied(
+        Some(&after_a),
+        &put(Kind::Lww, "b", 2),
+        with_stamp_ms(5, new_version(1, 2)),
+    );
+    assert_eq!(texts(&after_b), ["b"]);
+    assert!(after_b.siblings[0].stamp > after_a.siblings[0].stamp);
 }
 
 #[test]
 fn a_deletion_removes_what_its_writer_read_and_keeps_what_it_did_not() {
-    let (one, first) = applied(None, &put(Kind::Siblings, "a", 1), mint(1, 1));
-    let (two, _) = applied(Some(&one), &put(Kind::Siblings, "b", 2), mint(1, 2));
+    let (after_a, context_a) =
+        expect_applied(None, &put(Kind::Siblings, "a", 1), new_version(1, 1));
+    let (after_b, _) = expect_applied(
+        Some(&after_a),
+        &put(Kind::Siblings, "b", 2),
+        new_version(1, 2),
+    );
     let delete = Update {
-        basis: Basis::Read(Some(first)),
+        basis: Basis::Read(Some(context_a)),
         action: Action::Delete,
         ..put(Kind::Siblings, "", 3)
     };
-    let (three, _) = applied(Some(&two), &delete, mint(1, 3));
-    assert_eq!(texts(&three), ["b", "†"]);
-    assert_eq!(three.live(0).count(), 1);
+    let (after_delete, _) = expect_applied(Some(&after_b), &delete, new_version(1, 3));
+    assert_eq!(texts(&after_delete), ["b", "†"]);
+    assert_eq!(after_delete.live(0).count(), 1);
 }
 
 #[test]
-fn a_write_that_names_no_read_replaces_what_is_there_now() {
-    let (one, _) = applied(None, &put(Kind::Siblings, "a", 1), mint(1, 1));
-    let (two, _) = applied(Some(&one), &put(Kind::Siblings, "b", 2), mint(1, 2));
+fn a_write_without_a_context_replaces_all_current_values() {
+    let (after_a, _) = expect_applied(None, &put(Kind::Siblings, "a", 1), new_version(1, 1));
+    let (after_b, _) = expect_applied(
+        Some(&after_a),
+        &put(Kind::Siblings, "b", 2),
+        new_version(1, 2),
+    );
     for basis in [Basis::Current, Basis::Read(None)] {
-        let plain = Update {
+        let plain_put = Update {
             basis,
             ..put(Kind::Siblings, "c", 3)
         };
-        assert_eq!(texts(&applied(Some(&two), &plain, mint(1, 3)).0), ["c"]);
-        let matching = Update {
-            condition: Condition::Matches(vec![two.etag(0)]),
-            ..plain.clone()
+        assert_eq!(
+            texts(&expect_applied(Some(&after_b), &plain_put, new_version(1, 3)).0),
+            ["c"]
+        );
+        let conditional_put = Update {
+            condition: Condition::Matches(vec![after_b.etag(0)]),
+            ..plain_put.clone()
         };
-        assert_eq!(texts(&applied(Some(&two), &matching, mint(1, 3)).0), ["c"]);
+        assert_eq!(
+            texts(&expect_applied(Some(&after_b), &conditional_put, new_version(1, 3)).0),
+            ["c"]
+        );
         let delete = Update {
             action: Action::Delete,
-            ..plain
+            ..plain_put
         };
-        assert_eq!(texts(&applied(Some(&two), &delete, mint(1, 3)).0), ["†"]);
+        assert_eq!(
+            texts(&expect_applied(Some(&after_b), &delete, new_version(1, 3)).0),
+            ["†"]
+        );
     }
 }
 
 #[test]
-fn an_lww_write_is_minted_again_also_where_another_has_replaced_it() {
-    let first = put(Kind::Lww, "a", 1);
-    let (one, _) = applied(None, &first, mint(1, 1));
-    let (two, _) = applied(Some(&one), &put(Kind::Lww, "b", 2), mint(2, 1));
-    let above = Stamp(two.siblings[0].stamp.0 + 1_000_000);
-    let (again, context, stamp) = remint(&two, &first, above, mint(1, 2));
-    assert_eq!(texts(&again), ["a"]);
+fn an_lww_write_can_be_reminted_after_another_write_replaced_it() {
+    let put_a = put(Kind::Lww, "a", 1);
+    let (after_a, _) = expect_applied(None, &put_a, new_version(1, 1));
+    let (after_b, _) = expect_applied(Some(&after_a), &put(Kind::Lww, "b", 2), new_version(2, 1));
+    let above = Stamp(after_b.siblings[0].stamp.0 + 1_000_000);
+    let (reminted, context, stamp) = remint(&after_b, &put_a, above, new_version(1, 2));
+    assert_eq!(texts(&reminted), ["a"]);
     assert!(stamp > above);
-    assert!(context.covers(two.siblings[0].dot));
-    std::assert_matches!(apply(Some(&again), &first, mint(1, 3)), ApplyOutcome::Duplicate { stamp: then, .. } if then == stamp);
+    assert!(context.covers(after_b.siblings[0].dot));
+    std::assert_matches!(apply(Some(&reminted), &put_a, new_version(1, 3)), ApplyOutcome::Duplicate { stamp: reported_stamp, .. } if reported_stamp == stamp);
 }
 
 #[test]
-fn an_expired_value_is_not_there() {
+fn an_expired_value_counts_as_absent() {
     let mut update = put(Kind::Siblings, "a", 1);
     if let Action::Put { ttl_ms, .. } = &mut update.action {
         *ttl_ms = Some(50);
     }
-    let (object, _) = applied(None, &update, mint(1, 1));
+    let (object, _) = expect_applied(None, &update, new_version(1, 1));
     assert_eq!(
         (object.live(1050).count(), object.live(1051).count()),
         (1, 0)
     );
-    let (slow, _) = applied(
+    let (from_slow_clock, _) = expect_applied(
         None,
         &update,
         NewVersion {
-            behind_ms: 5000,
-            ..mint(1, 1)
+            clock_lag_ms: 5000,
+            ..new_version(1, 1)
         },
     );
     assert_eq!(
-        (slow.live(6050).count(), slow.live(6051).count()),
+        (
+            from_slow_clock.live(6050).count(),
+            from_slow_clock.live(6051).count()
+        ),
         (1, 0),
         "it ends by the clocks of the others"
     );
-    let absent = Update {
+    let put_if_absent = Update {
         condition: Condition::Absent,
         ..put(Kind::Siblings, "b", 2)
     };
-    let early = NewVersion {
+    let before_expiry = NewVersion {
         now_ms: 1040,
-        ..mint(1, 2)
+        ..new_version(1, 2)
     };
     assert_eq!(
-        apply(Some(&object), &absent, early),
+        apply(Some(&object), &put_if_absent, before_expiry),
         ApplyOutcome::Refused(Refusal::ConditionFailed)
     );
-    let late = NewVersion {
+    let at_expiry = NewVersion {
         now_ms: 1051,
-        ..mint(1, 2)
+        ..new_version(1, 2)
     };
     std::assert_matches!(
-        apply(Some(&object), &absent, late),
+        apply(Some(&object), &put_if_absent, at_expiry),
         ApplyOutcome::Applied { .. }
     );
 }
 
 #[test]
-fn conditions_hold_or_refuse_and_an_lww_bucket_takes_none() {
-    let (one, _) = applied(None, &put(Kind::Siblings, "a", 1), mint(1, 1));
-    let when = |etag: String| Update {
+fn conditions_are_enforced_and_an_lww_bucket_rejects_them() {
+    let (after_a, _) = expect_applied(None, &put(Kind::Siblings, "a", 1), new_version(1, 1));
+    let put_if_match = |etag: String| Update {
         condition: Condition::Matches(vec![etag]),
         ..put(Kind::Siblings, "b", 2)
     };
     std::assert_matches!(
-        apply(Some(&one), &when(one.etag(1)), mint(1, 2)),
+        apply(
+            Some(&after_a),
+            &put_if_match(after_a.etag(1)),
+            new_version(1, 2)
+        ),
         ApplyOutcome::Applied { .. }
     );
     std::assert_matches!(
-        apply(Some(&one), &when("*".into()), mint(1, 2)),
+        apply(Some(&after_a), &put_if_match("*".into()), new_version(1, 2)),
         ApplyOutcome::Applied { .. }
     );
     assert_eq!(
-        apply(None, &when("*".into()), mint(1, 2)),
+        apply(None, &put_if_match("*".into()), new_version(1, 2)),
         ApplyOutcome::Refused(Refusal::ConditionFailed)
     );
     assert_eq!(
-        apply(Some(&one), &when("\"x\"".into()), mint(1, 2)),
+        apply(
+            Some(&after_a),
+            &put_if_match("\"x\"".into()),
+            new_version(1, 2)
+        ),
         ApplyOutcome::Refused(Refusal::ConditionFailed)
     );
     assert_eq!(
-        apply(None, &when(one.etag(1)), mint(1, 2)),
+        apply(None, &put_if_match(after_a.etag(1)), new_version(1, 2)),
         ApplyOutcome::Refused(Refusal::ConditionFailed)
     );
-    let lww = Update {
+    let conditional_lww_put = Update {
         condition: Condition::Absent,
         ..put(Kind::Lww, "b", 2)
     };
     assert_eq!(
-        apply(None, &lww, mint(1, 2)),
+        apply(None, &conditional_lww_put, new_version(1, 2)),
         ApplyOutcome::Refused(Refusal::ConditionOnLww)
     );
 }
 
 #[test]
-fn an_operation_is_applied_once_and_answers_twice_the_same() {
-    let keyed = keyed_put(Kind::Siblings, "a", 1);
-    let (one, context) = applied(None, &keyed, mint(1, 1));
-    // Also after its value was overwritten.
-    let over = Update {
+fn a_retried_operation_is_applied_once_and_gets_the_same_response() {
+    let keyed_update = keyed_put(Kind::Siblings, "a", 1);
+    let (after_a, context) = expect_applied(None, &keyed_update, new_version(1, 1));
+    // The retry is detected even after its value was overwritten.
+    let overwrite = Update {
         basis: Basis::Current,
         ..put(Kind::Siblings, "b", 2)
     };
-    let (two, _) = applied(Some(&one), &over, mint(1, 2));
-    let again = apply(Some(&two), &keyed, mint(1, 3));
-    std::assert_matches!(again, ApplyOutcome::Duplicate { context: ref then, .. } if *then == context, "{again:?}");
-    let other = keyed_put(Kind::Siblings, "c", 1);
+    let (after_b, _) = expect_applied(Some(&after_a), &overwrite, new_version(1, 2));
+    let retry = apply(Some(&after_b), &keyed_update, new_version(1, 3));
+    std::assert_matches!(retry, ApplyOutcome::Duplicate { context: ref reported_context, .. } if *reported_context == context, "{retry:?}");
+    let different_body = keyed_put(Kind::Siblings, "c", 1);
     assert_eq!(
-        apply(Some(&two), &other, mint(1, 3)),
+        apply(Some(&after_b), &different_body, new_version(1, 3)),
         ApplyOutcome::Refused(Refusal::OpReused)
     );
-    let later = NewVersion {
-        memory: memory(1_000_000),
-        ..mint(1, 3)
+    let after_expiry = NewVersion {
+        dedup_clock: memory(1_000_000),
+        ..new_version(1, 3)
     };
     std::assert_matches!(
-        apply(Some(&two), &other, later),
+        apply(Some(&after_b), &different_body, after_expiry),
         ApplyOutcome::Applied { .. },
         "forgotten after its time"
     );
 }
 
 #[test]
-fn siblings_and_remembered_operations_are_bounded() {
+fn siblings_and_deduplication_records_are_bounded() {
     let mut object = Object::default();
     for i in 1..=64 {
-        object = applied(
+        object = expect_applied(
             Some(&object),
             &put(Kind::Siblings, "x", i.into()),
-            mint(1, i),
+            new_version(1, i),
         )
         .0;
     }
-    let more = put(Kind::Siblings, "x", 99);
+    let extra_put = put(Kind::Siblings, "x", 99);
     assert_eq!(
-        apply(Some(&object), &more, mint(1, 65)),
+        apply(Some(&object), &extra_put, new_version(1, 65)),
         ApplyOutcome::Refused(Refusal::TooManySiblings)
     );
     assert_eq!(object.ops.len(), RANDOM_OPS_MAX);
 }
 
-/// Write `number` of a device with idempotency keys, sent at this time.
-fn keyed_at(object: &Object, kind: Kind, number: u64, now_ms: u64) -> ApplyOutcome {
+/// Applies a device's write at `now_ms`, with `number` as its idempotency key.
+fn apply_keyed_at(object: &Object, kind: Kind, number: u64, now_ms: u64) -> ApplyOutcome {
     let op_until_ms = Some(now_ms + 600_000);
     let update = Update {
-        keyed: true,
+        has_idempotency_key: true,
         basis: Basis::Current,
         op_until_ms,
         ..put(kind, "x", number.into())
@@ -368,15 +419,15 @@ fn keyed_at(object: &Object, kind: Kind, number: u64, now_ms: u64) -> ApplyOutco
         NewVersion {
             now_ms,
             stamp_ms: now_ms,
-            memory: memory(now_ms),
-            ..mint(1, number)
+            dedup_clock: memory(now_ms),
+            ..new_version(1, number)
         },
     )
 }
 
 #[test]
-fn a_steady_writer_is_never_refused_and_its_retries_are_done_once_on_every_replica() {
-    for (kind, every_ms, retry_after) in [
+fn a_steady_writer_is_never_refused_and_every_replica_deduplicates_its_retries() {
+    for (kind, every_ms, writes_before_retry) in [
         (Kind::Lww, 1000, 30),
         (Kind::Siblings, 500, 60),
         (Kind::Lww, 10_000, 59),
@@ -385,7 +436,8 @@ fn a_steady_writer_is_never_refused_and_its_retries_are_done_once_on_every_repli
         let mut replica = Object::default();
         for number in 1..700 {
             let now_ms = number * every_ms;
-            let ApplyOutcome::Applied { object, .. } = keyed_at(&coordinator, kind, number, now_ms)
+            let ApplyOutcome::Applied { object, .. } =
+                apply_keyed_at(&coordinator, kind, number, now_ms)
             else {
                 panic!("write {number} of one every {every_ms} ms");
             };
@@ -393,11 +445,11 @@ fn a_steady_writer_is_never_refused_and_its_retries_are_done_once_on_every_repli
             coordinator = object;
             assert!(coordinator.ops.len() <= KEYED_OPS_MAX);
             assert!(replica.ops.len() <= KEYED_OPS_MERGED_MAX);
-            for holder in [&coordinator, &replica] {
-                let retry = keyed_at(
-                    holder,
+            for copy in [&coordinator, &replica] {
+                let retry = apply_keyed_at(
+                    copy,
                     kind,
-                    number.saturating_sub(retry_after).max(1),
+                    number.saturating_sub(writes_before_retry).max(1),
                     now_ms,
                 );
                 std::assert_matches!(retry, ApplyOutcome::Duplicate { .. }, "at write {number}");
@@ -407,78 +459,82 @@ fn a_steady_writer_is_never_refused_and_its_retries_are_done_once_on_every_repli
 }
 
 #[test]
-fn a_burst_is_refused_before_it_pushes_out_a_young_idempotency_key() {
+fn a_burst_is_refused_before_it_evicts_a_recent_idempotency_key() {
     let mut stored = Object::default();
     for number in 1..=64 {
-        let ApplyOutcome::Applied { object, .. } = keyed_at(&stored, Kind::Lww, number, number)
+        let ApplyOutcome::Applied { object, .. } =
+            apply_keyed_at(&stored, Kind::Lww, number, number)
         else {
             panic!("{number}")
         };
         stored = object;
     }
     assert_eq!(
-        keyed_at(&stored, Kind::Lww, 65, 30_001),
+        apply_keyed_at(&stored, Kind::Lww, 65, 30_001),
         ApplyOutcome::Refused(Refusal::TooManyOps)
     );
     std::assert_matches!(
-        keyed_at(&stored, Kind::Lww, 1, 30_001),
+        apply_keyed_at(&stored, Kind::Lww, 1, 30_001),
         ApplyOutcome::Duplicate { .. }
     );
     std::assert_matches!(
-        keyed_at(&stored, Kind::Lww, 65, 30_002),
+        apply_keyed_at(&stored, Kind::Lww, 65, 30_002),
         ApplyOutcome::Applied { .. }
     );
 }
 
 #[test]
-fn what_an_earlier_life_noted_is_not_applied_again_and_counts_towards_no_limit() {
-    let keyed = |op: u128| Update {
+fn operations_from_before_a_restart_are_deduplicated_but_count_towards_no_limit() {
+    let keyed_update = |op: u128| Update {
         basis: Basis::Current,
         ..keyed_put(Kind::Siblings, "x", op)
     };
     let mut object = Object::default();
     for i in 1..=64 {
-        object = applied(Some(&object), &keyed(i.into()), mint(1, i)).0;
+        object = expect_applied(Some(&object), &keyed_update(i.into()), new_version(1, i)).0;
     }
-    // Long after their time by the clock of the new life, which may be another one.
-    let begun = NewVersion {
-        memory: Memory {
+    // After the restart, the node's steady clock may differ. By the new clock, the deduplication
+    // records expired long ago.
+    let just_restarted = NewVersion {
+        dedup_clock: DedupClock {
             now_ms: 9_000_000,
             has_just_started: true,
         },
-        ..mint(1, 65)
+        ..new_version(1, 65)
     };
     std::assert_matches!(
-        apply(Some(&object), &keyed(7), begun),
+        apply(Some(&object), &keyed_update(7), just_restarted),
         ApplyOutcome::Duplicate { .. }
     );
     std::assert_matches!(
-        apply(Some(&object), &keyed(99), begun),
+        apply(Some(&object), &keyed_update(99), just_restarted),
         ApplyOutcome::Applied { .. }
     );
-    let later = NewVersion {
-        memory: memory(9_000_000),
-        ..mint(1, 65)
+    let long_after_restart = NewVersion {
+        dedup_clock: memory(9_000_000),
+        ..new_version(1, 65)
     };
     std::assert_matches!(
-        apply(Some(&object), &keyed(7), later),
+        apply(Some(&object), &keyed_update(7), long_after_restart),
         ApplyOutcome::Applied { .. }
     );
-    // Noted while the clock was far ahead: nothing is remembered for so long.
-    let behind = NewVersion {
-        memory: memory(5),
-        ..mint(1, 65)
+    // The records were written while the clock was far ahead. Their expiry is further away than any
+    // real lifetime, so they count as expired.
+    let clock_set_back = NewVersion {
+        dedup_clock: memory(5),
+        ..new_version(1, 65)
     };
     std::assert_matches!(
-        apply(Some(&object), &keyed(99), behind),
+        apply(Some(&object), &keyed_update(99), clock_set_back),
         ApplyOutcome::Applied { .. }
     );
 }
 
 #[test]
-fn decoding_without_a_copy_gives_the_same_object() {
+fn zero_copy_decoding_gives_the_same_object() {
     let key = IndexKey::new(BucketId(1), &Key::new(b"k".to_vec()).unwrap());
-    let (mut object, _) = applied(None, &keyed_put(Kind::Siblings, "hi", 5), mint(1, 1));
+    let (mut object, _) =
+        expect_applied(None, &keyed_put(Kind::Siblings, "hi", 5), new_version(1, 1));
     let empty = super::Content::Value {
         content_type: "text/plain".to_owned(),
         body: Default::default(),
@@ -496,14 +552,16 @@ fn decoding_without_a_copy_gives_the_same_object() {
         Ok(&object.context)
     );
     assert_eq!(super::verified::object(&bytes), Ok(object));
-    assert!((0..bytes.len()).all(|cut| super::verified::object(&bytes.slice(..cut)).is_err()));
+    assert!(
+        (0..bytes.len()).all(|length| super::verified::object(&bytes.slice(..length)).is_err())
+    );
 }
 
 #[test]
 fn the_stored_format_is_frozen() {
-    // Golden: data on customers' disks. A change here needs a new version and a migration.
+    // This format is on customers' disks. A change needs a new format version and a migration.
     let key = IndexKey::new(BucketId(1), &Key::new(b"k".to_vec()).unwrap());
-    let (object, _) = applied(None, &keyed_put(Kind::Siblings, "hi", 5), mint(1, 1));
+    let (object, _) = expect_applied(None, &keyed_put(Kind::Siblings, "hi", 5), new_version(1, 1));
     let bytes = object.encode(&key);
     assert_eq!(Object::decode(&key, &bytes), Ok(object));
     assert_eq!(
@@ -524,7 +582,7 @@ proptest! {
             let basis = if step == 3 { Basis::Current } else { Basis::Read(Some(read.get(&contexts).clone())) };
             let action = if step == 0 { Action::Delete } else { put(kind, &counter.to_string(), 0).action };
             let update = Update { basis: basis.clone(), action, ..put(kind, "", counter.into()) };
-            let ApplyOutcome::Applied { object: next, context, .. } = apply(Some(&object), &update, mint(1, counter)) else {
+            let ApplyOutcome::Applied { object: next, context, .. } = apply(Some(&object), &update, new_version(1, counter)) else {
                 continue;
             };
             let dots: Vec<_> = next.siblings.iter().map(|sibling| sibling.dot).collect();
@@ -547,24 +605,31 @@ proptest! {
 }
 
 #[test]
-fn what_is_minted_on_nothing_stands_above_what_was_purged_there() {
-    let above = |stamp| NewVersion {
+fn a_write_to_an_empty_key_gets_a_timestamp_above_the_highest_purged() {
+    let purged_up_to = |stamp| NewVersion {
         stamp_ms: 5,
-        above: Some(Stamp(stamp)),
-        ..mint(1, 1)
+        highest_purged: Some(Stamp(stamp)),
+        ..new_version(1, 1)
     };
-    let stamp_of = |old: Option<&Object>, mint| {
-        applied(old, &put(Kind::Lww, "a", 1), mint).0.siblings[0].stamp
+    let stamp_of = |old: Option<&Object>, version| {
+        expect_applied(old, &put(Kind::Lww, "a", 1), version)
+            .0
+            .siblings[0]
+            .stamp
     };
     assert_eq!(
-        stamp_of(None, above(9 << 16)),
+        stamp_of(None, purged_up_to(9 << 16)),
         Stamp((9 << 16) + 1),
         "the clock is behind"
     );
-    assert_eq!(stamp_of(None, above(3 << 16)), Stamp(5 << 16));
-    let (old, _) = applied(None, &put(Kind::Lww, "b", 2), stamped(4, mint(1, 1)));
+    assert_eq!(stamp_of(None, purged_up_to(3 << 16)), Stamp(5 << 16));
+    let (old, _) = expect_applied(
+        None,
+        &put(Kind::Lww, "b", 2),
+        with_stamp_ms(4, new_version(1, 1)),
+    );
     assert_eq!(
-        stamp_of(Some(&old), above(9 << 16)),
+        stamp_of(Some(&old), purged_up_to(9 << 16)),
         Stamp(5 << 16),
         "of what is there all is known"
     );

@@ -1,4 +1,5 @@
-//! Reads a stored object whose checksum is known to fit, without touching the bytes of its values.
+//! Decodes a stored object whose checksum was already verified, without reading or copying the
+//! bytes of its values.
 
 use bytes::Bytes;
 use serde::Deserialize;
@@ -43,8 +44,8 @@ pub fn object(sealed: &Bytes) -> Result<Object, DecodeError> {
         siblings,
         ops,
     } = codec::parse_verified(VERSION, sealed)?;
-    let sibling = |one: &SiblingRef<'_>| {
-        let content = match one.content {
+    let to_sibling = |borrowed: &SiblingRef<'_>| {
+        let content = match borrowed.content {
             ContentRef::Value { content_type, body } => Content::Value {
                 content_type: content_type.to_owned(),
                 body: Blob(sealed.slice_ref(body)),
@@ -52,21 +53,22 @@ pub fn object(sealed: &Bytes) -> Result<Object, DecodeError> {
             ContentRef::Tombstone => Content::Tombstone,
         };
         Sibling {
-            dot: one.dot,
-            stamp: one.stamp,
-            expires_ms: one.expires_ms,
+            dot: borrowed.dot,
+            stamp: borrowed.stamp,
+            expires_ms: borrowed.expires_ms,
             content,
         }
     };
 
     Ok(Object {
         context,
-        siblings: siblings.iter().map(sibling).collect(),
+        siblings: siblings.iter().map(to_sibling).collect(),
         ops,
     })
 }
 
-/// The object with empty values, and the bytes of those that were ever readable.
+/// Decodes the object with its values emptied, and returns the total size of those values. Internal
+/// siblings, which are stored as expired at time 0, do not count.
 pub fn outline(sealed: &[u8]) -> Result<(Object, u64), DecodeError> {
     let ObjectRef {
         context,
@@ -75,14 +77,14 @@ pub fn outline(sealed: &[u8]) -> Result<(Object, u64), DecodeError> {
     } = codec::parse_verified(VERSION, sealed)?;
 
     let mut value_bytes = 0;
-    let emptied = |one: &SiblingRef<'_>| {
+    let to_empty_sibling = |borrowed: &SiblingRef<'_>| {
         let mut sibling = Sibling {
-            dot: one.dot,
-            stamp: one.stamp,
-            expires_ms: one.expires_ms,
+            dot: borrowed.dot,
+            stamp: borrowed.stamp,
+            expires_ms: borrowed.expires_ms,
             content: Content::Tombstone,
         };
-        if let ContentRef::Value { body, .. } = one.content {
+        if let ContentRef::Value { body, .. } = borrowed.content {
             sibling.content = Content::Value {
                 content_type: String::new(),
                 body: Blob::default(),
@@ -95,7 +97,7 @@ pub fn outline(sealed: &[u8]) -> Result<(Object, u64), DecodeError> {
     Ok((
         Object {
             context,
-            siblings: siblings.iter().map(emptied).collect(),
+            siblings: siblings.iter().map(to_empty_sibling).collect(),
             ops,
         },
         value_bytes,

@@ -1,30 +1,33 @@
-//! Decides how many owners a read asks at first. A read that asks all of them repairs those that
-//! are behind, and shows which answer fastest. A busy node does that for a sample of its reads. The
-//! others ask only the R fastest owners.
+//! Decides how many owners (replicas) a read asks at first. A read that asks all owners repairs
+//! those that are out of date, and reveals which owners answer fastest. A busy node asks all owners
+//! in only a sample of its reads. Its other reads ask the R fastest owners, where R is the read
+//! quorum.
 
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::PEERS_MAX;
 
 /// One read per interval asks all owners: 500 a second.
-const SAMPLE_MS: u64 = 2;
-/// The samples of a window of this length are taken in a row, so that they share their messages.
+const SAMPLE_INTERVAL_MS: u64 = 2;
+/// All sampled reads of a window of this length are taken consecutively, so that their messages are
+/// sent in one batch.
 const SAMPLE_WINDOW_MS: u64 = 40;
 /// After a pause, this many reads in a row may ask all owners.
-const BURST: u64 = 100;
+const BURST_READS_MAX: u64 = 100;
 
 /// The owners that get the first requests of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fanout {
     All,
-    /// The first R owners. The others follow if one of them refuses, differs or is late.
+    /// The first R owners. The other owners are asked if one of the first refuses, has a different
+    /// version or is late.
     Quorum,
 }
 
 /// Chooses the fan-out for the reads of one node.
 #[derive(Debug, Default)]
 pub struct Sampler {
-    due_ms: u64,
-    /// Peers that answered a sampled read in time, the latest first.
+    next_sample_ms: u64,
+    /// Peers that answered a sampled read in time, the most recent first.
     fastest: Vec<NodeId>,
 }
 
@@ -33,8 +36,11 @@ impl Sampler {
     /// front, after this node.
     pub fn choose(&mut self, me: NodeId, owners: &mut [NodeId], now_ms: u64) -> Fanout {
         let now_ms = now_ms.next_multiple_of(SAMPLE_WINDOW_MS);
-        if self.due_ms < now_ms {
-            self.due_ms = self.due_ms.max(now_ms.saturating_sub(BURST * SAMPLE_MS)) + SAMPLE_MS;
+        if self.next_sample_ms < now_ms {
+            self.next_sample_ms = self
+                .next_sample_ms
+                .max(now_ms.saturating_sub(BURST_READS_MAX * SAMPLE_INTERVAL_MS))
+                + SAMPLE_INTERVAL_MS;
             return Fanout::All;
         }
         let rank = |owner: &NodeId| {
@@ -48,7 +54,7 @@ impl Sampler {
     }
 
     /// Records that a peer answered a sampled read before the client had its result.
-    pub fn was_fast(&mut self, peer: NodeId) {
+    pub fn record_fast_response(&mut self, peer: NodeId) {
         self.fastest.retain(|other| *other != peer);
         self.fastest.insert(0, peer);
         self.fastest.truncate(PEERS_MAX);
@@ -59,7 +65,7 @@ impl Sampler {
 mod tests {
     use super::*;
 
-    fn sampled(sampler: &mut Sampler, times: impl Iterator<Item = u64>) -> usize {
+    fn count_full_reads(sampler: &mut Sampler, times: impl Iterator<Item = u64>) -> usize {
         times
             .filter(|now_ms| sampler.choose(NodeId(1), &mut [], 1_000 + now_ms) == Fanout::All)
             .count()
@@ -68,11 +74,11 @@ mod tests {
     #[test]
     fn a_quiet_node_asks_all_owners_and_a_busy_one_samples() {
         assert_eq!(
-            sampled(&mut Sampler::default(), (0..400).map(|read| read * 5 / 2)),
+            count_full_reads(&mut Sampler::default(), (0..400).map(|read| read * 5 / 2)),
             400
         );
         assert_eq!(
-            sampled(&mut Sampler::default(), (0..20_000).map(|read| read / 20)),
+            count_full_reads(&mut Sampler::default(), (0..20_000).map(|read| read / 20)),
             600
         );
     }
@@ -81,9 +87,9 @@ mod tests {
     fn a_peer_that_stops_answering_is_asked_last() {
         let mut sampler = Sampler::default();
         let mut owners = [2, 3, 1].map(NodeId);
-        sampled(&mut sampler, std::iter::repeat_n(0, 100));
-        sampler.was_fast(NodeId(2));
-        sampler.was_fast(NodeId(3));
+        count_full_reads(&mut sampler, std::iter::repeat_n(0, 100));
+        sampler.record_fast_response(NodeId(2));
+        sampler.record_fast_response(NodeId(3));
         assert_eq!(
             sampler.choose(NodeId(1), &mut owners, 1_000),
             Fanout::Quorum

@@ -1,13 +1,14 @@
-//! A quorum read asks one owner for the object and the others for its causal context. If the
-//! contexts differ, it fetches and merges the missing objects. It answers once R synced owners have
-//! responded and the value is *settled*, so that no later read can miss it. It writes an unsettled
-//! value back first, and fails if that takes too long. So a value that was read once cannot vanish,
-//! even while owners change.
+//! A quorum read asks one owner (replica) for the object, and the other owners for a *digest*: the
+//! causal context of their copy. If the contexts differ, it fetches and merges the missing objects.
+//! It answers once R owners that have the whole partition have responded and the value is
+//! *settled*, so that no later read can miss it. It writes an unsettled value back first, and fails
+//! if that takes too long. So a value that was read once cannot vanish, even while owners change.
 //!
-//! A value is settled when W owners hold it under every rule that may have governed its write, as
-//! if that write had been acked. Every later read and every new owner then meets one of them. If R
-//! is less than W, R owners suffice. Such a bucket gets reads that need few owners, and guarantees
-//! only acked values.
+//! R and W are the read and write quorums. A value is settled when W owners hold it under every
+//! quorum rule that may have governed its write, as if that write had been acknowledged. Every
+//! later read and every new owner then contacts at least one of those owners. If R is less than W,
+//! R owners suffice. Reads of such a bucket need few owners, but only acknowledged values are
+//! guaranteed not to vanish.
 //!
 //! Read repair follows the answer: the read stays open for a while and updates the owners that are
 //! behind. With [`Fanout::Quorum`] it asks only R owners, as long as those agree in time.
@@ -27,8 +28,8 @@ use ringfort_base::id::NodeId;
 #[cfg(test)]
 mod tests;
 
-/// How long the first owner may take for its object before another is asked as well: a few times
-/// what a healthy one takes, so that hedges are rare.
+/// How long the read waits for the object before it also asks another owner for it (a hedged
+/// request). This is a few times the latency of a healthy owner, so that hedges are rare.
 pub const HEDGE_MS: u64 = 30;
 /// How long a read stays open after its answer, to repair owners that respond late.
 const LINGER_MS: u64 = 500;
@@ -62,10 +63,10 @@ pub enum ReadEffect {
     WriteBack {
         to: NodeId,
         object: Arc<Object>,
-        /// Identifies the state of the merge. The owner's response repeats it.
+        /// Identifies the version of the merged object. The owner's response repeats this number.
         round: u32,
     },
-    /// Begin again with a new core, under the rules of the newer epoch.
+    /// Start a new [`Read`], under the rules of the newer epoch.
     Refresh,
     Answer(Answer),
 }
@@ -91,7 +92,8 @@ enum OwnerState {
 }
 
 impl OwnerState {
-    /// Whether this response shows less than the owner has already reported.
+    /// Whether this state covers fewer writes than `previous`, which the same owner reported
+    /// earlier.
     fn reports_less_than(&self, previous: &Self) -> bool {
         match (self, previous) {
             (Self::Unavailable, Self::Object(_)) => true,
@@ -117,19 +119,21 @@ struct Owner {
 #[derive(Debug)]
 pub struct Read {
     kind: Kind,
-    read: Quorum,
-    settle: Vec<Quorum>,
+    read_rule: Quorum,
+    /// The write rules that must all be met for a value to be settled.
+    settle_rules: Vec<Quorum>,
     owners: Vec<Owner>,
     /// The answer must include this owner's copy.
-    included: Option<NodeId>,
+    required_owner: Option<NodeId>,
     /// The number of owners, from the start of `owners`, that have been sent a request.
     owners_requested: usize,
     /// The merge of all objects so far.
     merged: Option<Arc<Object>>,
-    /// How often `merged` has grown.
+    /// How often `merged` has changed. It identifies the version that a write-back carries.
     round: u32,
     hedge_at_ms: u64,
     deadline_ms: u64,
+    /// Whether the client has its answer, or the read was told to restart.
     has_responded: bool,
     /// When the read closes, once it has answered.
     open_until_ms: u64,
@@ -137,24 +141,24 @@ pub struct Read {
 }
 
 impl Read {
-    /// The owners of `read` are asked in order. `settle` holds the key's write rules, each with the
-    /// number of owners that settles a value: the smaller of R and W.
+    /// The owners of `read_rule` are asked in order. `settle_rules` holds the key's write rules,
+    /// each with the number of owners that settles a value: the smaller of R and W.
     pub fn new(
         kind: Kind,
-        read: Quorum,
-        settle: Vec<Quorum>,
+        read_rule: Quorum,
+        settle_rules: Vec<Quorum>,
         fanout: Fanout,
         now_ms: u64,
         deadline_ms: u64,
     ) -> Self {
-        let mut all = Owners::from(read.owners.as_slice());
-        for owner in owners_of(&settle) {
-            if !all.contains(&owner) {
-                all.push(owner);
+        let mut owner_ids = Owners::from(read_rule.owners.as_slice());
+        for owner_id in owners_of(&settle_rules) {
+            if !owner_ids.contains(&owner_id) {
+                owner_ids.push(owner_id);
             }
         }
 
-        let owner = |id| Owner {
+        let new_owner = |id| Owner {
             id,
             state: OwnerState::Pending,
             is_object_requested: false,
@@ -162,10 +166,10 @@ impl Read {
         };
         let mut this = Self {
             kind,
-            read,
-            settle,
-            owners: all.into_iter().map(owner).collect(),
-            included: None,
+            read_rule,
+            settle_rules,
+            owners: owner_ids.into_iter().map(new_owner).collect(),
+            required_owner: None,
             owners_requested: 0,
             merged: None,
             round: 0,
@@ -176,11 +180,11 @@ impl Read {
             effects: VecDeque::new(),
         };
 
-        let _first = this.request_object();
+        let _was_requested = this.request_object();
         this.request_digests(if fanout == Fanout::All {
             usize::MAX
         } else {
-            this.read.need
+            this.read_rule.need
         });
         this.decide(now_ms);
         this
@@ -191,7 +195,7 @@ impl Read {
     #[must_use]
     pub fn including(self, owner: NodeId) -> Self {
         Self {
-            included: Some(owner),
+            required_owner: Some(owner),
             ..self
         }
     }
@@ -214,8 +218,8 @@ impl Read {
     /// Requests the object from the next owner. Returns false if no owner is left.
     fn request_object(&mut self) -> bool {
         let next = self.owners.iter_mut().find(|owner| {
-            let open = matches!(owner.state, OwnerState::Pending | OwnerState::Digest(_));
-            open && !owner.is_object_requested && self.read.owners.contains(&owner.id)
+            let is_available = matches!(owner.state, OwnerState::Pending | OwnerState::Digest(_));
+            is_available && !owner.is_object_requested && self.read_rule.owners.contains(&owner.id)
         });
         let Some(owner) = next else { return false };
         owner.is_object_requested = true;
@@ -225,7 +229,7 @@ impl Read {
     }
 
     pub fn handle(&mut self, from: NodeId, input: Input, now_ms: u64) {
-        let Some(at) = self.owners.iter().position(|owner| owner.id == from) else {
+        let Some(index) = self.owners.iter().position(|owner| owner.id == from) else {
             return;
         };
 
@@ -240,7 +244,7 @@ impl Read {
             Input::Held { round } if round != self.round => return,
             Input::Held { .. } => OwnerState::Object(
                 self.owners
-                    .get(at)
+                    .get(index)
                     .and_then(|owner| owner.written_back.clone()),
             ),
             Input::Stale if self.has_responded => OwnerState::Unavailable,
@@ -256,7 +260,7 @@ impl Read {
                 OwnerState::Unavailable
             }
         };
-        if let Some(owner) = self.owners.get_mut(at) {
+        if let Some(owner) = self.owners.get_mut(index) {
             // An owner still holds what it has reported, even if an older response arrives later.
             if !state.reports_less_than(&owner.state) {
                 owner.state = state;
@@ -267,23 +271,23 @@ impl Read {
 
     fn merge_object(&mut self, object: Option<Arc<Object>>) {
         let Some(object) = object else { return };
-        let grown = match &self.merged {
+        let new_merged = match &self.merged {
             None => object,
             Some(merged) if merged.context.includes(&object.context) => return,
             Some(merged) => Arc::new(merge(merged, &object, self.kind)),
         };
-        self.merged = Some(grown);
+        self.merged = Some(new_merged);
         self.round += 1;
     }
 
-    /// The owners of the read that have answered.
+    /// The owners in the read rule that have answered.
     fn responders(&self) -> impl Iterator<Item = &Owner> {
         let has_responded =
             |owner: &&Owner| matches!(owner.state, OwnerState::Digest(_) | OwnerState::Object(_));
         self.owners
             .iter()
             .filter(has_responded)
-            .filter(|owner| self.read.owners.contains(&owner.id))
+            .filter(|owner| self.read_rule.owners.contains(&owner.id))
     }
 
     /// Responds to the client if possible, and otherwise sends the requests that are still needed.
@@ -293,14 +297,14 @@ impl Read {
         }
 
         let need = self
-            .read
+            .read_rule
             .need
             .saturating_sub(usize::from(Mutant::ReadAtRMinusOne.is_on()));
         let answered = self.responders().count();
         match self
             .owners
             .iter()
-            .find(|owner| Some(owner.id) == self.included)
+            .find(|owner| Some(owner.id) == self.required_owner)
             .map(|owner| &owner.state)
         {
             Some(OwnerState::Pending) => return,
@@ -312,14 +316,14 @@ impl Read {
         }
 
         if answered < need {
-            let open = self
+            let pending = self
                 .owners
                 .iter()
                 .filter(|owner| owner.state == OwnerState::Pending);
-            let open = open
-                .filter(|owner| self.read.owners.contains(&owner.id))
+            let pending = pending
+                .filter(|owner| self.read_rule.owners.contains(&owner.id))
                 .count();
-            if answered + open < need {
+            if answered + pending < need {
                 self.respond(Answer::NoQuorum { answered, need }, now_ms);
             }
             return;
@@ -329,7 +333,12 @@ impl Read {
             return self.request_digests(usize::MAX);
         }
         let holders = self.holders();
-        if Mutant::NoWriteBack.is_on() || self.settle.iter().all(|rule| rule.is_met(&holders, 0)) {
+        if Mutant::NoWriteBack.is_on()
+            || self
+                .settle_rules
+                .iter()
+                .all(|rule| rule.is_met(&holders, 0))
+        {
             self.respond(Answer::Found(self.merged.clone()), now_ms);
             return self.repair();
         }
@@ -341,7 +350,11 @@ impl Read {
             .filter(|owner| owner.state == OwnerState::Unavailable)
             .map(|owner| owner.id)
             .collect();
-        if !self.settle.iter().all(|rule| rule.can_be_met(&unavailable)) {
+        if !self
+            .settle_rules
+            .iter()
+            .all(|rule| rule.can_be_met(&unavailable))
+        {
             return self.respond(Answer::NotSettled, now_ms);
         }
         self.write_back(|_| true);
@@ -358,7 +371,7 @@ impl Read {
         for owner in self
             .owners
             .iter_mut()
-            .filter(|owner| self.read.owners.contains(&owner.id))
+            .filter(|owner| self.read_rule.owners.contains(&owner.id))
         {
             if let OwnerState::Digest(Some(context)) = &owner.state
                 && !merged.includes(context)
@@ -402,8 +415,8 @@ impl Read {
         let holders = self.holders();
         let Some(merged) = &self.merged else { return };
         for owner in &mut self.owners {
-            let sent = owner.written_back.as_ref() == Some(&merged.context);
-            if !sent
+            let is_already_sent = owner.written_back.as_ref() == Some(&merged.context);
+            if !is_already_sent
                 && owner.state != OwnerState::Unavailable
                 && !holders.contains(&owner.id)
                 && is_target(owner)
@@ -418,7 +431,7 @@ impl Read {
         }
     }
 
-    /// Updates the owners that have responded and are behind.
+    /// Read repair: updates the owners that have responded with an outdated copy.
     fn repair(&mut self) {
         self.write_back(|owner| {
             matches!(owner.state, OwnerState::Digest(_) | OwnerState::Object(_))
@@ -462,7 +475,7 @@ impl Read {
 
         if !self.has_responded && now_ms >= self.deadline_ms {
             let answered = self.responders().count();
-            let need = self.read.need;
+            let need = self.read_rule.need;
             let failure = if answered < need {
                 Answer::NoQuorum { answered, need }
             } else {

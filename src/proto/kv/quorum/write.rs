@@ -1,17 +1,19 @@
-//! A quorum write sends a newly minted version to all owners at once. It answers when enough owners
-//! under every rule hold it durably. Owners that miss it get hints.
+//! A quorum write sends a new version to all owners (replicas) at once. It answers when enough
+//! owners under every quorum rule hold the version durably. For each owner that misses the write, a
+//! *hint* is stored, so that the owner is repaired later.
 //!
-//! In an `lww` bucket each owner reports the winner after its merge. A higher stamp may belong to
-//! an earlier, acked write from a fast clock. The new write must beat it before the client gets
-//! `ok`. So the coordinator mints again, above the highest stamp that a quorum reported. Every
-//! earlier acked write is on at least one owner of that quorum. Any stamp that is still higher
+//! In a last-write-wins (`lww`) bucket, each owner reports the winner after its merge. A higher
+//! timestamp may belong to an earlier, acknowledged write from a fast clock. The new write must
+//! beat that write before the client gets `ok`. So the coordinator *mints* the write again: it
+//! creates a new version, above the highest timestamp that a quorum reported. Every earlier
+//! acknowledged write is on at least one owner of that quorum. Any timestamp that is still higher
 //! belongs to a concurrent write, which may win. So a write is minted at most twice, however many
-//! clients write the key. A write that a second owner may apply too takes another way: see
+//! clients write the key. A write that a second owner may also apply is handled differently: see
 //! [`ReadFirst`].
 //!
 //! The write enters the local journal first, but goes to the other owners without waiting for the
 //! sync. So every answer other than `ok` is `unknown`. `failed` means that no owner can have the
-//! write, and the driver decides that before it creates this core.
+//! write, and the caller decides that before it creates this state machine.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -29,30 +31,34 @@ use ringfort_base::id::NodeId;
 mod tests;
 
 /// Once the write is answered, an owner that is silent for this long gets a hint and is not asked
-/// again. It is longer than a slow sync.
+/// again. The time is longer than a slow disk sync.
 const SILENT_MS: u64 = 1_000;
-/// How long an owner may be silent before the client has its response. It outlasts an election: an
-/// owner that lacks the coordinator's view holds the merge until a leader sends that view.
+/// How long an owner may be silent before the client has its response. The time is longer than a
+/// leader election, because an owner that lacks the coordinator's view of the cluster delays the
+/// merge until a leader sends that view.
 pub(crate) const QUORUM_WAIT_MS: u64 = 2_000;
 
 /// The quorum read before an `lww` write that several owners may apply: one with an idempotency
 /// key, or a forwarded one.
 ///
-/// One copy of such a write may be acked while another is slow or cut off. That one must not
-/// replace what is written after the ack. A copy is made only if its read found no other, so the
-/// read began before the ack. The copy therefore takes the time from before its read, exceeds only
-/// what the read found, and is never minted again.
+/// Each owner that applies such a write creates a *copy* of it. One copy may be acknowledged while
+/// another is slow or cut off. The late copy must not replace what is written after the ack. A copy
+/// is created only if its read found no other copy, so that read began before the ack. The copy's
+/// timestamp is therefore the time when the read began, raised only above what the read found. The
+/// copy is never minted again.
 #[derive(Debug, Clone, Copy)]
 pub struct ReadFirst {
-    /// The time that orders versions, when the read began.
+    /// When the read began, by the cluster's time from which timestamps are derived.
     pub began_ms: u64,
 }
 
 impl ReadFirst {
-    /// The write's stamp. `None` if the bucket's reads can miss an acked write, or the bucket is no
-    /// `lww` bucket.
-    pub fn stamp(self, kind: Kind, is_weak: bool, found: Option<&Object>) -> Option<Stamp> {
-        let highest = found.and_then(Object::top).map(|(stamp, _)| stamp);
+    /// The write's timestamp, given the object that the read found. `None` if the bucket's reads
+    /// can miss an acknowledged write (`is_weak`), or if it is not an `lww` bucket.
+    pub fn stamp(self, kind: Kind, is_weak: bool, stored_object: Option<&Object>) -> Option<Stamp> {
+        let highest = stored_object
+            .and_then(Object::highest_version)
+            .map(|(stamp, _)| stamp);
         (kind == Kind::Lww && !is_weak && !Mutant::RaiseALateCopy.is_on())
             .then(|| Stamp::after(self.began_ms, highest))
     }
@@ -65,9 +71,9 @@ pub enum Input {
         /// The round of the [`WriteEffect::Send`], or [`Write::round`] for the local journal.
         round: u32,
         /// The owner's winner after the merge, in an `lww` bucket.
-        top: Option<(Stamp, Dot)>,
+        lww_winner: Option<(Stamp, Dot)>,
     },
-    /// The owner did nothing, because the write has an older epoch. The driver supplies the newer
+    /// The owner did nothing, because the write has an older epoch. The caller supplies the newer
     /// rules.
     Stale,
     /// The owner did nothing for another reason, or its machine reports that the node is down.
@@ -83,10 +89,10 @@ pub enum WriteEffect {
         /// How often the write was minted again. The response repeats it.
         round: u32,
     },
-    /// Mint the write again above this stamp and call [`Write::resend`], or pass [`Input::Refused`]
-    /// for this node.
+    /// Mint the write again above this timestamp and call [`Write::resend`]. If that fails, pass
+    /// [`Input::Refused`] for this node.
     Remint {
-        /// The highest stamp that a quorum reported.
+        /// The highest timestamp that a quorum reported.
         above: Stamp,
     },
     /// Look up the rules of the newer epoch, and call [`Write::restart`].
@@ -100,16 +106,16 @@ pub enum WriteEffect {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
-    /// Enough owners of every rule hold it durably.
+    /// Enough owners of every rule hold the write durably.
     Ok { acked_by: Vec<NodeId> },
-    /// Too few owners confirmed it in time.
+    /// Too few owners confirmed the write in time.
     Unknown { acked_by: Vec<NodeId> },
 }
 
 enum OwnerState {
     /// The owner holds this write or a later one.
     Holds,
-    /// The owner holds a version with this stamp, which wins over the write.
+    /// The owner holds a version with this timestamp, which wins over the write.
     Superseded(Stamp),
     /// The owner holds something older and has not merged this write yet.
     Behind,
@@ -121,21 +127,23 @@ pub struct Write {
     me: NodeId,
     rules: Vec<Quorum>,
     object: Arc<Object>,
-    /// The write's stamp and dot in an `lww` bucket, where an owner may report another winner.
+    /// The write's timestamp and dot in an `lww` bucket, where an owner may report another winner.
     lww_version: Option<(Stamp, Dot)>,
     /// How often the write was minted again. Responses from an earlier round are ignored.
     round: u32,
-    /// The highest reported stamp that beats this write.
-    above: Option<Stamp>,
-    /// Owners that have merged this write but hold a higher one.
+    /// The highest reported timestamp that beats this write.
+    stamp_to_beat: Option<Stamp>,
+    /// Owners that have merged this write but hold a version with a higher timestamp.
     superseded_at: Vec<NodeId>,
-    held: Owners,
+    /// Owners that hold the write durably.
+    holders: Owners,
     /// Owners that have not responded yet. They count as silent from [`Write::silent_at_ms`].
     pending: Owners,
     /// Owners that rejected the write's epoch. They are asked again in the next epoch, or get a
     /// hint.
     refused_as_stale: Vec<NodeId>,
-    stale: bool,
+    /// An owner has rejected the epoch, and [`WriteEffect::Refresh`] is not emitted yet.
+    needs_refresh: bool,
     has_responded: bool,
     waiting_since_ms: u64,
     deadline_ms: u64,
@@ -144,7 +152,7 @@ pub struct Write {
 
 impl Write {
     /// Starts a write that this owner has just minted and passed to its journal. In an `lww`
-    /// bucket, `lww_version` is the write's stamp and dot.
+    /// bucket, `lww_version` is the write's timestamp and dot.
     pub fn new(
         me: NodeId,
         rules: Vec<Quorum>,
@@ -159,12 +167,12 @@ impl Write {
             object,
             lww_version,
             round: 0,
-            above: None,
+            stamp_to_beat: None,
             superseded_at: Vec::new(),
-            held: Owners::new(),
+            holders: Owners::new(),
             pending: Owners::new(),
             refused_as_stale: Vec::new(),
-            stale: false,
+            needs_refresh: false,
             has_responded: false,
             waiting_since_ms: now_ms,
             deadline_ms,
@@ -180,10 +188,10 @@ impl Write {
         self.waiting_since_ms = now_ms;
         self.refused_as_stale.clear();
         let owners = owners_of(&self.rules);
-        let held = &self.held;
+        let holders = &self.holders;
         self.pending = owners
             .into_iter()
-            .filter(|owner| !held.contains(owner))
+            .filter(|owner| !holders.contains(owner))
             .collect();
         for to in self.pending.iter().filter(|to| **to != self.me) {
             self.effects.push_back(WriteEffect::Send {
@@ -198,21 +206,24 @@ impl Write {
     pub fn handle(&mut self, from: NodeId, input: Input, _now_ms: u64) {
         match input {
             Input::Held { round, .. } if round != self.round => return,
-            Input::Held { top, .. } => {
+            Input::Held {
+                lww_winner: top, ..
+            } => {
                 match self.owner_state(from, top) {
-                    OwnerState::Holds if !self.held.contains(&from) => self.held.push(from),
+                    OwnerState::Holds if !self.holders.contains(&from) => self.holders.push(from),
                     OwnerState::Holds => {}
                     OwnerState::Superseded(stamp) => {
-                        self.above = self.above.max(Some(stamp));
+                        self.stamp_to_beat = self.stamp_to_beat.max(Some(stamp));
                         self.superseded_at.push(from);
                     }
-                    // This responds to a send from before the write was minted again.
+                    // The response belongs to a message that was sent before the write was minted
+                    // again.
                     OwnerState::Behind => return,
                 }
                 self.pending.retain(|pending| *pending != from);
             }
             Input::Stale => {
-                self.stale = true;
+                self.needs_refresh = true;
                 // After the answer nothing is sent again, so the owner gets a hint.
                 if self.has_responded {
                     self.give_up_on(from);
@@ -226,18 +237,25 @@ impl Write {
         self.decide();
     }
 
-    fn owner_state(&self, from: NodeId, top: Option<(Stamp, Dot)>) -> OwnerState {
-        let Some(((stamp, dot), (top, by))) = self.lww_version.zip(top) else {
+    fn owner_state(&self, from: NodeId, winner: Option<(Stamp, Dot)>) -> OwnerState {
+        let Some(((stamp, dot), (winner_stamp, winner_dot))) = self.lww_version.zip(winner) else {
             return OwnerState::Holds;
         };
-        // A write that this node minted later is later in every respect. Once this write has been
-        // minted again above all earlier acked writes, any higher stamp may count as later too.
-        let is_later_local_write = by.actor == dot.actor && by.counter > dot.counter;
-        let later = is_later_local_write || self.round > 0 && (top, by) > (stamp, dot);
-        if from == self.me || (top, by) == (stamp, dot) || later || Mutant::LwwAcksALoser.is_on() {
+        // A winner that this node minted after this write is a later write, so the owner counts as
+        // an ack. Once this write has been minted again above all earlier acked writes, any higher
+        // timestamp may count as later too.
+        let is_later_local_write =
+            winner_dot.actor == dot.actor && winner_dot.counter > dot.counter;
+        let is_later =
+            is_later_local_write || self.round > 0 && (winner_stamp, winner_dot) > (stamp, dot);
+        if from == self.me
+            || (winner_stamp, winner_dot) == (stamp, dot)
+            || is_later
+            || Mutant::LwwAcksALoser.is_on()
+        {
             OwnerState::Holds
-        } else if (top, by) > (stamp, dot) {
-            OwnerState::Superseded(top)
+        } else if (winner_stamp, winner_dot) > (stamp, dot) {
+            OwnerState::Superseded(winner_stamp)
         } else {
             OwnerState::Behind
         }
@@ -250,7 +268,7 @@ impl Write {
             if owner != self.me {
                 self.effects.push_back(WriteEffect::Hint { to: owner });
                 if Mutant::CountAHint.is_on() {
-                    self.held.push(owner);
+                    self.holders.push(owner);
                 }
             }
         }
@@ -261,34 +279,38 @@ impl Write {
             return;
         }
 
-        let less = usize::from(Mutant::AckAtWMinusOne.is_on());
-        if self.rules.iter().all(|rule| rule.is_met(&self.held, less)) {
+        let allowed_shortfall = usize::from(Mutant::AckAtWMinusOne.is_on());
+        if self
+            .rules
+            .iter()
+            .all(|rule| rule.is_met(&self.holders, allowed_shortfall))
+        {
             return self.respond(Answer::Ok {
-                acked_by: self.held.to_vec(),
+                acked_by: self.holders.to_vec(),
             });
         }
 
         let responders: Owners = self
-            .held
+            .holders
             .iter()
             .chain(&self.superseded_at)
             .copied()
             .collect();
-        if let Some(above) = self.above
+        if let Some(above) = self.stamp_to_beat
             && self.rules.iter().all(|rule| rule.is_met(&responders, 0))
         {
-            self.above = None;
+            self.stamp_to_beat = None;
             return self.effects.push_back(WriteEffect::Remint { above });
         }
 
-        if std::mem::take(&mut self.stale) {
+        if std::mem::take(&mut self.needs_refresh) {
             return self.effects.push_back(WriteEffect::Refresh);
         }
-        // The write waits only for an answer, or for the newer rules under which an owner that is
-        // ahead will take it.
+        // Give up once there is nothing left to wait for: no pending owner, and no owner that would
+        // accept the write under the rules of a newer epoch.
         if self.pending.is_empty() && self.refused_as_stale.is_empty() {
             self.respond(Answer::Unknown {
-                acked_by: self.held.to_vec(),
+                acked_by: self.holders.to_vec(),
             });
         }
     }
@@ -307,36 +329,36 @@ impl Write {
         self.object = object;
         self.lww_version = Some(lww_version);
         self.round += 1;
-        self.above = None;
+        self.stamp_to_beat = None;
         self.superseded_at.clear();
-        self.held.clear();
+        self.holders.clear();
         self.send(now_ms);
     }
 
     /// Restarts under the rules of a newer epoch. Only this node's ack still counts: another owner
     /// may have lost its disk, which also starts an epoch.
     ///
-    /// `object` must be the current local object, because one from an earlier epoch may contain
-    /// what was purged since (`proto::cluster::purge`).
+    /// `object` must be the current local object, because an object from an earlier epoch may
+    /// contain values that were purged since (`proto::cluster::purge`).
     pub fn restart(&mut self, rules: Vec<Quorum>, object: Arc<Object>, now_ms: u64) {
         if self.has_responded {
             return;
         }
         self.object = object;
         self.rules = rules;
-        self.stale = false;
+        self.needs_refresh = false;
         let me = self.me;
-        self.held.retain(|owner| *owner == me);
+        self.holders.retain(|owner| *owner == me);
         self.superseded_at.clear();
         self.send(now_ms);
         self.decide();
     }
 
     /// Stops counting this node's copy until its journal responds again, because the write has a
-    /// new log entry.
+    /// new entry in the change log.
     pub fn await_own_journal(&mut self) {
         let me = self.me;
-        self.held.retain(|owner| *owner != me);
+        self.holders.retain(|owner| *owner != me);
     }
 
     /// The current round, for the response of the local journal.
@@ -375,7 +397,8 @@ impl Write {
     pub fn handle_timeout(&mut self, now_ms: u64) {
         if now_ms >= self.silent_at_ms() {
             for owner in self.pending.clone() {
-                // The local journal never counts as silent before the answer.
+                // Until the client has its answer, the write keeps waiting for this node's own
+                // journal.
                 if owner != self.me || self.has_responded {
                     self.give_up_on(owner);
                     self.pending.retain(|pending| *pending != owner);
@@ -389,7 +412,7 @@ impl Write {
                 self.give_up_on(owner);
             }
             self.respond(Answer::Unknown {
-                acked_by: self.held.to_vec(),
+                acked_by: self.holders.to_vec(),
             });
         }
         self.decide();

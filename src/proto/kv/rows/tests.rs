@@ -1,9 +1,11 @@
-//! Rows of several owners become one list: nothing acked is missing, nothing deleted comes back.
+//! Tests that merging the rows of several owners (replicas) misses no acknowledged write and brings
+//! back no deleted key. Also tests the choice of owners.
 
 use std::collections::BTreeMap;
 
 use super::{
-    Depth, KeyedObject, Partitions, RowMerger, RowsStep, TooFew, UnexpectedRows, Way, WireRow, plan,
+    KeyedObject, Partitions, RowDetail, RowMerger, RowsStep, ScanOrder, TooFewOwners,
+    UnexpectedRows, WireRow, plan,
 };
 use crate::kv::bucket::Kind;
 use crate::kv::causal::{Actor, Dot};
@@ -19,10 +21,10 @@ const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);
 const C: NodeId = NodeId(3);
 const BUCKET: BucketId = BucketId(7);
-const NOW: u64 = 1_000;
+const NOW_MS: u64 = 1_000;
 
-/// The object after the writes up to this one, of which only the last one stays; of no bytes:
-/// deleted.
+/// The object after write number `counter`, which has replaced all earlier writes. Its value has
+/// `bytes` bytes, and 0 makes it a tombstone.
 fn after_write(counter: u64, bytes: usize) -> Object {
     let mut object = Object::default();
     object.context.add_run(dot(A.0, counter));
@@ -42,29 +44,33 @@ fn after_write(counter: u64, bytes: usize) -> Object {
     object
 }
 
-fn place(key: &str) -> IndexKey {
+fn index_key(key: &str) -> IndexKey {
     IndexKey::new(BUCKET, &Key::new(key.into()).unwrap())
 }
 
 /// A row as it comes from a node.
 fn row(key: &str, object: Object, kind: Kind) -> KeyedObject {
-    WireRow::of(&KeyedObject::brief(place(key), object, kind), Depth::Brief)
-        .open(BUCKET)
-        .unwrap()
+    WireRow::of(
+        &KeyedObject::brief(index_key(key), object, kind),
+        RowDetail::Brief,
+    )
+    .open(BUCKET)
+    .unwrap()
 }
 
-fn both() -> BTreeMap<NodeId, Partitions> {
+fn plan_for_a_and_b() -> BTreeMap<NodeId, Partitions> {
     BTreeMap::from([(A, Partitions::ALL), (B, Partitions::ALL)])
 }
 
-/// Everything that a merging says, live, while nobody has to be asked.
-fn emitted(merging: &mut RowMerger) -> (Vec<(String, u64)>, RowsStep) {
+/// Steps the merger until it needs more rows or ends. Returns the live keys with their sizes, and
+/// the step that stopped it.
+fn drain_live_keys(merger: &mut RowMerger) -> (Vec<(String, u64)>, RowsStep) {
     let mut keys = Vec::new();
     loop {
-        match merging.step() {
+        match merger.step() {
             RowsStep::Entry(entry) => {
                 let live = entry
-                    .live(NOW)
+                    .live_size_and_time(NOW_MS)
                     .map(|(size, _)| (String::from_utf8(entry.key().to_vec()).unwrap(), size));
                 keys.extend(live);
             }
@@ -73,27 +79,27 @@ fn emitted(merging: &mut RowMerger) -> (Vec<(String, u64)>, RowsStep) {
     }
 }
 
-fn merged(
+fn merge_lists(
     kind: Kind,
-    way: Way,
+    way: ScanOrder,
     after: &str,
     a: &[(&str, Object)],
     b: &[(&str, Object)],
 ) -> Vec<(String, u64)> {
-    let mut merging = RowMerger::new(both(), way, kind, after.as_bytes());
+    let mut merger = RowMerger::new(plan_for_a_and_b(), way, kind, after.as_bytes());
     for (node, rows) in [(A, a), (B, b)] {
         let rows = rows
             .iter()
             .map(|(key, object)| row(key, object.clone(), kind))
             .collect();
-        merging.take(node, rows, false).unwrap();
+        merger.add_rows(node, rows, false).unwrap();
     }
-    let (keys, end) = emitted(&mut merging);
+    let (keys, end) = drain_live_keys(&mut merger);
     assert_eq!(end, RowsStep::End);
     keys
 }
 
-fn named(rows: &[(&str, u64)]) -> Vec<(String, u64)> {
+fn owned_rows(rows: &[(&str, u64)]) -> Vec<(String, u64)> {
     rows.iter()
         .map(|(key, size)| ((*key).to_owned(), *size))
         .collect()
@@ -102,135 +108,165 @@ fn named(rows: &[(&str, u64)]) -> Vec<(String, u64)> {
 #[test]
 fn one_owner_returns_what_the_other_missed_and_each_key_comes_once() {
     for kind in [Kind::Siblings, Kind::Lww] {
-        let one = after_write(1, 10);
-        let two = after_write(2, 20);
-        let new = after_write(5, 50);
-        // A lacks `b` and `d`, holds an old `c`, and a `e` that was deleted behind its back.
+        let value_a = after_write(1, 10);
+        let value_b = after_write(2, 20);
+        let newer_c = after_write(5, 50);
+        // The stale owner lacks `b` and `d`, has an old `c`, and has missed the deletion of `e`.
         let stale = [
-            ("a", one.clone()),
+            ("a", value_a.clone()),
             ("c", after_write(3, 3)),
             ("e", after_write(4, 4)),
         ];
         let fresh = [
-            ("a", one.clone()),
-            ("b", two.clone()),
-            ("c", new),
-            ("d", two.clone()),
+            ("a", value_a.clone()),
+            ("b", value_b.clone()),
+            ("c", newer_c),
+            ("d", value_b.clone()),
             ("e", after_write(6, 0)),
         ];
-        let whole = named(&[("a", 10), ("b", 20), ("c", 50), ("d", 20)]);
+        let expected = owned_rows(&[("a", 10), ("b", 20), ("c", 50), ("d", 20)]);
         assert_eq!(
-            merged(kind, Way::Forward, "", &stale, &fresh),
-            whole,
+            merge_lists(kind, ScanOrder::Forward, "", &stale, &fresh),
+            expected,
             "{kind:?}"
         );
         assert_eq!(
-            merged(kind, Way::Forward, "", &fresh, &stale),
-            whole,
+            merge_lists(kind, ScanOrder::Forward, "", &fresh, &stale),
+            expected,
             "{kind:?}"
         );
-        let mut back_stale = stale.to_vec();
-        let mut back_fresh = fresh.to_vec();
-        let mut back = whole;
-        back_stale.reverse();
-        back_fresh.reverse();
-        back.reverse();
+        let mut stale_reversed = stale.to_vec();
+        let mut fresh_reversed = fresh.to_vec();
+        let mut expected_reversed = expected;
+        stale_reversed.reverse();
+        fresh_reversed.reverse();
+        expected_reversed.reverse();
         assert_eq!(
-            merged(kind, Way::Back, "f", &back_stale, &back_fresh),
-            back,
+            merge_lists(kind, ScanOrder::Back, "f", &stale_reversed, &fresh_reversed),
+            expected_reversed,
             "{kind:?}"
         );
     }
 }
 
 #[test]
-fn values_that_nobody_replaced_count_together_and_expired_ones_not_at_all() {
-    let mut other = after_write(1, 5);
-    other.siblings[0].dot.actor.node = B;
-    other.context = Object::default().context;
-    other.context.add_run(other.siblings[0].dot);
-    let mut over = after_write(3, 9);
-    over.siblings[0].expires_ms = Some(NOW);
-    let keys = merged(
+fn the_sizes_of_concurrent_values_add_up_and_expired_values_are_omitted() {
+    let mut concurrent = after_write(1, 5);
+    concurrent.siblings[0].dot.actor.node = B;
+    concurrent.context = Object::default().context;
+    concurrent.context.add_run(concurrent.siblings[0].dot);
+    let mut expired = after_write(3, 9);
+    expired.siblings[0].expires_ms = Some(NOW_MS);
+    let keys = merge_lists(
         Kind::Siblings,
-        Way::Forward,
+        ScanOrder::Forward,
         "",
-        &[("k", after_write(1, 10)), ("x", over)],
-        &[("k", other)],
+        &[("k", after_write(1, 10)), ("x", expired)],
+        &[("k", concurrent)],
     );
-    assert_eq!(keys, named(&[("k", 15)]));
+    assert_eq!(keys, owned_rows(&[("k", 15)]));
 }
 
 #[test]
-fn a_key_waits_until_everybody_is_past_it() {
-    let mut merging = RowMerger::new(both(), Way::Forward, Kind::Lww, b"");
-    let of = |key, counter, bytes| row(key, after_write(counter, bytes), Kind::Lww);
-    assert_eq!(merging.step(), RowsStep::NeedsRows);
+fn a_key_is_emitted_only_after_every_owner_has_reached_it() {
+    let mut merger = RowMerger::new(plan_for_a_and_b(), ScanOrder::Forward, Kind::Lww, b"");
+    let lww_row = |key, counter, bytes| row(key, after_write(counter, bytes), Kind::Lww);
+    assert_eq!(merger.step(), RowsStep::NeedsRows);
     assert_eq!(
-        merging
-            .wanted()
+        merger
+            .owners_needing_rows()
             .map(|(node, _, _)| node)
             .collect::<Vec<_>>(),
         [A, B]
     );
-    merging
-        .take(A, vec![of("a", 1, 1), of("b", 2, 2), of("c", 3, 3)], false)
+    merger
+        .add_rows(
+            A,
+            vec![lww_row("a", 1, 1), lww_row("b", 2, 2), lww_row("c", 3, 3)],
+            false,
+        )
         .unwrap();
-    merging.take(B, vec![of("a", 4, 0)], true).unwrap();
+    merger.add_rows(B, vec![lww_row("a", 4, 0)], true).unwrap();
     assert_eq!(
-        emitted(&mut merging),
+        drain_live_keys(&mut merger),
         (Vec::new(), RowsStep::NeedsRows),
         "B may know that `b` was deleted"
     );
-    let wanted: Vec<_> = merging
-        .wanted()
+    let wanted: Vec<_> = merger
+        .owners_needing_rows()
         .map(|(node, _, after)| (node, after.to_vec()))
         .collect();
     assert_eq!(wanted, [(B, b"a".to_vec())]);
-    merging.take(B, vec![of("b", 5, 0)], true).unwrap();
-    assert_eq!(emitted(&mut merging), (Vec::new(), RowsStep::NeedsRows));
-    merging.take(B, Vec::new(), false).unwrap();
-    assert_eq!(emitted(&mut merging), (named(&[("c", 3)]), RowsStep::End));
+    merger.add_rows(B, vec![lww_row("b", 5, 0)], true).unwrap();
+    assert_eq!(
+        drain_live_keys(&mut merger),
+        (Vec::new(), RowsStep::NeedsRows)
+    );
+    merger.add_rows(B, Vec::new(), false).unwrap();
+    assert_eq!(
+        drain_live_keys(&mut merger),
+        (owned_rows(&[("c", 3)]), RowsStep::End)
+    );
 }
 
 #[test]
-fn rows_out_of_order_of_other_partitions_or_without_an_end_are_refused() {
-    let of = |key| row(key, after_write(1, 1), Kind::Lww);
-    let refused = |way, rows: Vec<KeyedObject>, more| {
-        let mut merging = RowMerger::new(both(), way, Kind::Lww, b"b");
-        let refused = merging.take(A, rows, more) == Err(UnexpectedRows);
+fn unordered_rows_unrequested_rows_and_an_empty_page_with_more_are_refused() {
+    let lww_row = |key| row(key, after_write(1, 1), Kind::Lww);
+    let is_refused = |way, rows: Vec<KeyedObject>, more| {
+        let mut merger = RowMerger::new(plan_for_a_and_b(), way, Kind::Lww, b"b");
+        let is_refused = merger.add_rows(A, rows, more) == Err(UnexpectedRows);
         assert_eq!(
-            merging.wanted().count(),
-            if refused { 2 } else { 1 },
+            merger.owners_needing_rows().count(),
+            if is_refused { 2 } else { 1 },
             "nothing of it counts"
         );
-        refused
+        is_refused
     };
-    assert!(!refused(Way::Forward, vec![of("c"), of("d")], true));
-    assert!(!refused(Way::Back, vec![of("az"), of("a")], true));
-    assert!(refused(Way::Forward, vec![of("d"), of("c")], false));
+    assert!(!is_refused(
+        ScanOrder::Forward,
+        vec![lww_row("c"), lww_row("d")],
+        true
+    ));
+    assert!(!is_refused(
+        ScanOrder::Back,
+        vec![lww_row("az"), lww_row("a")],
+        true
+    ));
+    assert!(is_refused(
+        ScanOrder::Forward,
+        vec![lww_row("d"), lww_row("c")],
+        false
+    ));
     assert!(
-        refused(Way::Forward, vec![of("c"), of("c")], false),
+        is_refused(ScanOrder::Forward, vec![lww_row("c"), lww_row("c")], false),
         "twice"
     );
     assert!(
-        refused(Way::Forward, vec![of("b")], false),
+        is_refused(ScanOrder::Forward, vec![lww_row("b")], false),
         "not beyond where it began"
     );
-    assert!(refused(Way::Back, vec![of("c")], false));
+    assert!(is_refused(ScanOrder::Back, vec![lww_row("c")], false));
     assert!(
-        refused(Way::Forward, Vec::new(), true),
+        is_refused(ScanOrder::Forward, Vec::new(), true),
         "it would be asked for ever"
     );
-    let other = Partitions::from_iter(
+    let other_partitions = Partitions::from_iter(
         Partitions::ALL
             .iter()
-            .filter(|one| *one != place("c").partition()),
+            .filter(|partition| *partition != index_key("c").partition()),
     );
-    let mut merging = RowMerger::new(BTreeMap::from([(A, other)]), Way::Forward, Kind::Lww, b"");
-    assert_eq!(merging.take(A, vec![of("c")], false), Err(UnexpectedRows));
+    let mut merger = RowMerger::new(
+        BTreeMap::from([(A, other_partitions)]),
+        ScanOrder::Forward,
+        Kind::Lww,
+        b"",
+    );
     assert_eq!(
-        merging.take(B, Vec::new(), false),
+        merger.add_rows(A, vec![lww_row("c")], false),
+        Err(UnexpectedRows)
+    );
+    assert_eq!(
+        merger.add_rows(B, Vec::new(), false),
         Err(UnexpectedRows),
         "nobody asked it"
     );
@@ -247,65 +283,71 @@ fn rules(owners: &[NodeId], need: usize) -> Vec<(PartitionId, Quorum)> {
 }
 
 #[test]
-fn of_three_owners_one_beside_this_node_is_asked_for_everything() {
+fn a_plan_for_two_of_three_owners_uses_the_same_two_nodes_for_all_partitions() {
     let mut rules = rules(&[A, B, C], 2);
     for (_, rule) in rules.iter_mut().skip(100) {
         rule.owners.rotate_left(1);
     }
-    let asked = plan(&rules, &[vec![A], vec![C, B], vec![]], &BTreeMap::new()).unwrap();
+    let assignment = plan(&rules, &[vec![A], vec![C, B], vec![]], &BTreeMap::new()).unwrap();
     assert_eq!(
-        asked,
+        assignment,
         BTreeMap::from([(A, Partitions::ALL), (C, Partitions::ALL)])
     );
-    let asked = plan(&rules, &[vec![A], vec![B], vec![C]], &BTreeMap::new()).unwrap();
+    let assignment = plan(&rules, &[vec![A], vec![B], vec![C]], &BTreeMap::new()).unwrap();
     assert_eq!(
-        asked,
+        assignment,
         BTreeMap::from([(A, Partitions::ALL), (B, Partitions::ALL)]),
         "the silent one is left alone"
     );
 }
 
 #[test]
-fn another_node_returns_exactly_what_one_node_cannot() {
-    let lost = Partitions::from_iter([PartitionId(0), PartitionId(255)]);
-    let asked = plan(
+fn a_third_node_is_asked_only_for_the_partitions_that_a_node_cannot_serve() {
+    let unavailable = Partitions::from_iter([PartitionId(0), PartitionId(255)]);
+    let assignment = plan(
         &rules(&[A, B, C], 2),
         &[vec![A], vec![B, C]],
-        &BTreeMap::from([(A, lost)]),
+        &BTreeMap::from([(A, unavailable)]),
     )
     .unwrap();
-    assert_eq!(asked[&B], Partitions::ALL);
-    assert_eq!(asked[&C], lost);
-    assert_eq!(asked[&A].len(), 254);
-    assert!(asked[&A].common(lost).is_empty());
+    assert_eq!(assignment[&B], Partitions::ALL);
+    assert_eq!(assignment[&C], unavailable);
+    assert_eq!(assignment[&A].len(), 254);
+    assert!(assignment[&A].intersection(unavailable).is_empty());
 }
 
 #[test]
-fn with_too_few_owners_of_one_partition_there_is_no_list() {
+fn planning_fails_if_one_partition_has_too_few_owners() {
     let mut rules = rules(&[A, B], 2);
-    let classes = [vec![A, B, C]];
-    assert!(plan(&rules, &classes, &BTreeMap::new()).is_ok());
-    let lost = BTreeMap::from([(B, Partitions::from_iter([PartitionId(9)]))]);
+    let tiers = [vec![A, B, C]];
+    assert!(plan(&rules, &tiers, &BTreeMap::new()).is_ok());
+    let unavailable = BTreeMap::from([(B, Partitions::from_iter([PartitionId(9)]))]);
     assert_eq!(
-        plan(&rules, &classes, &lost),
-        Err(TooFew { there: 1, need: 2 })
+        plan(&rules, &tiers, &unavailable),
+        Err(TooFewOwners {
+            available: 1,
+            need: 2
+        })
     );
     rules[77].1.owners.clear();
     assert_eq!(
-        plan(&rules, &classes, &BTreeMap::new()),
-        Err(TooFew { there: 0, need: 2 })
+        plan(&rules, &tiers, &BTreeMap::new()),
+        Err(TooFewOwners {
+            available: 0,
+            need: 2
+        })
     );
 }
 
 #[test]
-fn a_row_has_the_requested_detail_and_its_weight_is_enough() {
+fn a_row_has_the_requested_detail_and_fits_its_size_bound() {
     let mut object = after_write(u64::MAX, 300);
-    for more in 1..40 {
+    for number in 1..40 {
         let mut sibling = object.siblings[0].clone();
         sibling.dot = Dot {
             actor: Actor {
                 node: NodeId(u64::MAX),
-                incarnation: Incarnation(u64::MAX - more),
+                incarnation: Incarnation(u64::MAX - number),
             },
             counter: 9,
         };
@@ -313,49 +355,51 @@ fn a_row_has_the_requested_detail_and_its_weight_is_enough() {
         object.context.add_run(sibling.dot);
         object.siblings.push(sibling);
     }
-    let whole = KeyedObject::whole(place("k"), object.clone());
+    let whole = KeyedObject::whole(index_key("k"), object.clone());
     assert_eq!(
-        WireRow::of(&whole, Depth::Whole)
+        WireRow::of(&whole, RowDetail::Whole)
             .open(BUCKET)
             .unwrap()
             .object,
         object
     );
     assert_eq!(
-        WireRow::of(&whole, Depth::Whole).open(BucketId(8)),
+        WireRow::of(&whole, RowDetail::Whole).open(BucketId(8)),
         None,
         "sealed for its place"
     );
-    let brief = KeyedObject::brief(place("k"), object, Kind::Siblings);
-    assert_eq!(brief.live(NOW).map(|(size, _)| size), Some(40 * 300));
-    for (entry, depth) in [(brief, Depth::Brief), (whole, Depth::Whole)] {
+    let brief = KeyedObject::brief(index_key("k"), object, Kind::Siblings);
+    assert_eq!(
+        brief.live_size_and_time(NOW_MS).map(|(size, _)| size),
+        Some(40 * 300)
+    );
+    for (entry, depth) in [(brief, RowDetail::Brief), (whole, RowDetail::Whole)] {
         let bytes = postcard::to_vec(&WireRow::of(&entry, depth)).unwrap();
         assert!(
-            entry.weight() >= bytes.len(),
+            entry.max_encoded_bytes() >= bytes.len(),
             "{depth:?}: {} for {}",
-            entry.weight(),
+            entry.max_encoded_bytes(),
             bytes.len()
         );
     }
 }
 
 #[test]
-fn a_strong_row_is_doubtful_unless_all_asked_owners_hold_the_same_and_have_promised_nothing_since()
-{
+fn a_strong_row_is_unconfirmed_if_owners_differ_or_have_a_newer_promise() {
     let ballot = |counter| Ballot {
         stamp: Stamp(counter),
         dot: dot(A.0, counter),
     };
-    let is_doubtful = |of_a: Option<(u64, u64)>, of_b| {
-        let mut merging = RowMerger::new(both(), Way::Forward, Kind::Strong, b"");
-        for (owner, ballots) in [(A, of_a), (B, of_b)] {
+    let is_unconfirmed = |ballots_a: Option<(u64, u64)>, ballots_b| {
+        let mut merger = RowMerger::new(plan_for_a_and_b(), ScanOrder::Forward, Kind::Strong, b"");
+        for (owner, ballots) in [(A, ballots_a), (B, ballots_b)] {
             let cell = ballots.map(|(promised, accepted)| Cell {
                 promised: ballot(promised),
                 accepted: ballot(accepted),
                 ..Cell::of(None)
             });
-            merging
-                .take(
+            merger
+                .add_rows(
                     owner,
                     cell.map(|cell| row("k", cell.into_object(), Kind::Strong))
                         .into_iter()
@@ -364,12 +408,18 @@ fn a_strong_row_is_doubtful_unless_all_asked_owners_hold_the_same_and_have_promi
                 )
                 .unwrap();
         }
-        matches!(merging.step(), RowsStep::Entry(entry) if entry.is_doubtful)
+        matches!(merger.step(), RowsStep::Entry(entry) if entry.is_unconfirmed)
     };
-    assert!(!is_doubtful(Some((2, 2)), Some((2, 2))));
-    for other in [None, Some((1, 1)), Some((2, 1)), Some((3, 2)), Some((3, 3))] {
-        assert!(is_doubtful(Some((2, 2)), other), "{other:?}");
-        assert!(is_doubtful(other, Some((2, 2))), "{other:?}");
+    assert!(!is_unconfirmed(Some((2, 2)), Some((2, 2))));
+    for other_ballots in [None, Some((1, 1)), Some((2, 1)), Some((3, 2)), Some((3, 3))] {
+        assert!(
+            is_unconfirmed(Some((2, 2)), other_ballots),
+            "{other_ballots:?}"
+        );
+        assert!(
+            is_unconfirmed(other_ballots, Some((2, 2))),
+            "{other_ballots:?}"
+        );
     }
-    assert!(is_doubtful(Some((3, 2)), Some((3, 2))));
+    assert!(is_unconfirmed(Some((3, 2)), Some((3, 2))));
 }

@@ -1,11 +1,12 @@
-//! What an owner holds of a strong key, and how it answers a proposer. A cell is stored as an
-//! object:
+//! A *cell* is the Paxos acceptor state that an owner (replica) holds for one strongly consistent
+//! key. This file also decides how the owner answers a proposer. A cell is stored as an object:
 //!
 //! ```text
 //! siblings = [promised ballot] [accepted ballot, with `forgotten` as its expiry] [the value, if any] [the outbox]…
 //! ```
-//! The ballots are tombstones. So the object's fingerprint covers both, its top stamp covers the
-//! promise, its ETag names only the value, and a cell without a value or an outbox can be purged.
+//! The ballots are stored as tombstones. As a result, the object's fingerprint covers both ballots,
+//! its highest timestamp is at least that of the promise, and its ETag depends only on the value. A
+//! cell without a value or an outbox can be purged.
 
 use serde::{Deserialize, Serialize};
 
@@ -54,12 +55,13 @@ impl Ballot {
 /// What the owners agree on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CellState {
-    /// The value keeps the dot and stamp of its write, however often it is accepted again.
+    /// The value keeps the dot and timestamp of its write, however often it is accepted again.
     pub value: Option<Sibling>,
-    /// The last proposal of each recent proposer, and the operations that clients named. The oldest
-    /// comes first.
+    /// Deduplication records, oldest first: the last proposal of each recent proposer, and the
+    /// operations that had an idempotency key.
     pub ops: Vec<SeenOp>,
-    /// A proposal up to this stamp may have taken effect without being among `ops`.
+    /// Deduplication records up to this timestamp may have been dropped, so a proposal that old may
+    /// have taken effect without being in `ops`.
     pub forgotten: Stamp,
     pub outbox: Outbox,
 }
@@ -71,13 +73,14 @@ pub struct Cell {
     pub state: CellState,
 }
 
-/// The ballot that an object has promised, and the one that it has accepted.
+/// A cell's promised ballot and its accepted ballot.
 pub fn ballots(object: Option<&Object>) -> (Ballot, Ballot) {
     let siblings = object.map_or(&[][..], |object| &object.siblings);
     (Ballot::of(siblings.first()), Ballot::of(siblings.get(1)))
 }
 
-/// Whether an object is a cell. The context of any other object covers its versions.
+/// Whether an object is a cell. Only a cell has siblings but an empty context: any other object's
+/// context covers its siblings.
 pub fn is_cell(object: &Object) -> bool {
     let is_ballot = |sibling: &Sibling| sibling.content == Content::Tombstone;
     object.context == Context::new()
@@ -91,7 +94,7 @@ pub fn value(object: &Object) -> Option<&Sibling> {
     object
         .siblings
         .get(2)
-        .filter(|third| !outbox::is_stored(third))
+        .filter(|third| !outbox::is_outbox_entry(third))
 }
 
 impl Cell {
@@ -140,13 +143,14 @@ impl Cell {
 }
 
 /// The ballot that an object has accepted, unless it has promised a higher one since.
-pub fn settled(object: Option<&Object>) -> Option<Ballot> {
+pub fn settled_ballot(object: Option<&Object>) -> Option<Ballot> {
     let (promised, accepted) = ballots(object);
     (promised == accepted).then_some(accepted)
 }
 
-/// A value as other kinds of buckets hold it. Its context is its dot.
-pub fn plain(value: Sibling) -> Object {
+/// Wraps a value in an ordinary object, as other kinds of buckets hold it. The object's context
+/// contains only the value's dot.
+pub fn value_to_object(value: Sibling) -> Object {
     Object {
         context: context_of(value.dot),
         siblings: vec![value],
@@ -155,12 +159,12 @@ pub fn plain(value: Sibling) -> Object {
 }
 
 /// The context that an owner reports to a watch; `None` for a key that was never written. A value
-/// has the context that [`plain`] gives it, so a watch that knows the value ignores a promise or a
-/// failed condition. Each deletion has its own context, or the watch would mistake it for the
+/// has the context that [`value_to_object`] gives it, so a promise or a failed condition does not look like a
+/// change to a watch. Each deletion has its own context, or the watch would mistake it for the
 /// previous one.
-pub fn report(object: &Object) -> Option<Context> {
-    // The last operation is the last proposal that changed the value, so a trim repeats no
-    // deletion.
+pub fn watch_context(object: &Object) -> Option<Context> {
+    // The last entry of `ops` is the last proposal that changed the value. Trimming the outbox
+    // therefore does not report a deletion again.
     value(object)
         .map(|value| value.dot)
         .or(object.ops.last().map(|seen| seen.dot))
@@ -173,8 +177,9 @@ fn context_of(dot: Dot) -> Context {
     context
 }
 
-/// Merges two owners' cells. A state that arrives this way under a higher promise is still one that
-/// its ballot proposed, and Paxos allows every later proposer to take it.
+/// Merges two owners' cells. The result may pair an accepted state with a higher promise from the
+/// other cell. This is safe: that state was really proposed under its ballot, so Paxos allows any
+/// later proposer to adopt it.
 pub fn merge(a: &Object, b: &Object) -> Object {
     let (promised_a, accepted_a) = ballots(Some(a));
     let (promised_b, accepted_b) = ballots(Some(b));
@@ -189,25 +194,26 @@ pub fn merge(a: &Object, b: &Object) -> Object {
     .into_object()
 }
 
-/// The owner's part of the first round. Returns the object to store and to send back, or the stamp
-/// that a ballot must exceed. `purged` is the highest stamp of the cells purged in the partition.
-/// Their promises still bind, because another owner may not have removed its copy yet.
+/// Handles the first phase of Paxos (prepare). Returns the object to store and to send back, or the
+/// timestamp that a ballot must exceed. `highest_purged` is the highest timestamp of the cells
+/// purged in the partition. Their promises still apply, because another owner may not have removed
+/// its copy yet.
 pub fn promise(
-    held: Option<&Object>,
+    stored: Option<&Object>,
     ballot: Ballot,
-    purged: Option<Stamp>,
+    highest_purged: Option<Stamp>,
 ) -> Result<Object, Stamp> {
-    let mut cell = Cell::of(held);
-    let binding = match purged {
+    let mut cell = Cell::of(stored);
+    let purged_promise = match highest_purged {
         Some(stamp) if !Mutant::PurgeForgetsPromise.is_on() => Some(stamp),
         Some(_) | None => None,
     };
-    if ballot < cell.promised || Some(ballot.stamp) <= binding {
-        return Err(cell.promised.stamp.max(purged.unwrap_or(Stamp(0))));
+    if ballot < cell.promised || Some(ballot.stamp) <= purged_promise {
+        return Err(cell.promised.stamp.max(highest_purged.unwrap_or(Stamp(0))));
     }
 
     if cell.accepted == Ballot::ZERO {
-        cell.state.forgotten = cell.state.forgotten.max(purged.unwrap_or(Stamp(0)));
+        cell.state.forgotten = cell.state.forgotten.max(highest_purged.unwrap_or(Stamp(0)));
     }
     Ok(Cell {
         promised: ballot,
@@ -216,10 +222,10 @@ pub fn promise(
     .into_object())
 }
 
-/// The owner's part of the second round. `Ok` means to store the proposal; the error is the stamp
-/// that a ballot must exceed.
-pub fn accept(held: Option<&Object>, proposal: &Object) -> Result<(), Stamp> {
-    let (promised, _) = ballots(held);
+/// Handles the second phase of Paxos (accept). On `Ok`, the caller stores the proposal. The error
+/// is the timestamp that a ballot must exceed.
+pub fn accept(stored: Option<&Object>, proposal: &Object) -> Result<(), Stamp> {
+    let (promised, _) = ballots(stored);
     if ballots(Some(proposal)).1 < promised {
         Err(promised.stamp)
     } else {

@@ -1,12 +1,15 @@
-//! The versions of a strong key that its sinks may lack (ADR 40). Logging when an owner accepts
-//! would deliver writes that are never chosen, and logging only after the answer would lose some in
-//! a crash. So the outbox is part of the state.
+//! The outbox holds the versions of a strongly consistent key that may not be in the change log
+//! yet, from which sinks deliver changes to other systems (ADR 40). Logging a version when a
+//! replica accepts it would deliver writes that Paxos never chooses. Logging it only after the
+//! response to the client would lose versions in a crash. So the outbox is part of the state that
+//! Paxos agrees on.
 //!
-//! 1. A write appends its version, if the view that gave the proposal its epoch has a sink for the
-//!    bucket.
-//! 2. When that is chosen, the writing node answers, logs the version, and proposes a [`Trim`].
-//! 3. An owner whose copy keeps a version for long does the same. It logs what a majority has
-//!    chosen, never its own copy.
+//! 1. A write appends its version to the outbox, if the bucket has a sink in the cluster view under
+//!    which the write was proposed.
+//! 2. When Paxos has chosen the write, the writing node answers the client, logs the version, and
+//!    proposes a [`Trim`].
+//! 3. If a version stays in a replica's outbox for long, that replica logs and trims it. The
+//!    replica logs the state that a majority has chosen, never its own copy.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,14 +20,16 @@ use crate::sink_id::SinkId;
 use ringfort_base::limits::VALUE_BYTES_MAX;
 
 pub const VERSIONS_MAX: usize = 256;
-/// A stored version expired at this time, so no read, list or index takes it for a value.
+/// Versions in the outbox are stored as expired at time 0, so that no read, list or index mistakes
+/// them for values.
 const STORED_EXPIRY_MS: Option<u64> = Some(0);
 
-/// The oldest version comes first.
+/// The versions that may not be logged yet, oldest first.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Outbox(pub Vec<Sibling>);
 
-/// Removes versions that are in the log. The default only reads the outbox.
+/// A proposal to remove the versions that are in the change log. The default value removes nothing,
+/// and so only reads the outbox.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trim {
     pub logged: Vec<Dot>,
@@ -32,19 +37,20 @@ pub struct Trim {
     pub sink: Option<SinkId>,
 }
 
-pub(super) fn is_stored(sibling: &Sibling) -> bool {
+pub(super) fn is_outbox_entry(sibling: &Sibling) -> bool {
     sibling.expires_ms == STORED_EXPIRY_MS
 }
 
-/// Whether an object of any kind is a cell that must stay for its outbox.
-pub fn keeps(object: &Object) -> bool {
-    object.siblings.iter().skip(2).any(is_stored) && !Mutant::PurgeWithAnOutbox.is_on()
+/// Whether the object is a strong key's cell with a non-empty outbox, and so must not be purged.
+/// The object may be of any kind.
+pub fn has_entries(object: &Object) -> bool {
+    object.siblings.iter().skip(2).any(is_outbox_entry) && !Mutant::PurgeWithAnOutbox.is_on()
 }
 
 impl Outbox {
     /// Reads the outbox from the siblings that follow a cell's ballots.
     pub(super) fn of(siblings: &[Sibling], value: Option<&Sibling>) -> Self {
-        let version = |stored: &Sibling| Sibling {
+        let restore_version = |stored: &Sibling| Sibling {
             expires_ms: None,
             ..value
                 .filter(|value| value.dot == stored.dot)
@@ -54,17 +60,17 @@ impl Outbox {
         Self(
             siblings
                 .iter()
-                .filter(|sibling| is_stored(sibling))
-                .map(version)
+                .filter(|sibling| is_outbox_entry(sibling))
+                .map(restore_version)
                 .collect(),
         )
     }
 
-    /// Converts the versions to their stored form. The body of the cell's `value` is not stored
-    /// twice.
-    pub(super) fn into_stored(self, value: Option<Dot>) -> impl Iterator<Item = Sibling> {
+    /// Converts the versions to their stored form. `value_dot` identifies the cell's current value,
+    /// whose body is not stored a second time.
+    pub(super) fn into_stored(self, value_dot: Option<Dot>) -> impl Iterator<Item = Sibling> {
         self.0.into_iter().map(move |version| {
-            let content = if Some(version.dot) == value {
+            let content = if Some(version.dot) == value_dot {
                 Content::Tombstone
             } else {
                 version.content
@@ -89,10 +95,10 @@ impl Outbox {
         self.0.len() >= VERSIONS_MAX || bytes > VALUE_BYTES_MAX
     }
 
-    /// Removes the logged versions. `sink` is the newest sink that the proposal knows. A trim for
-    /// an older sink is ignored, because the newest may lack those versions.
-    pub(crate) fn trim(&mut self, trim: &Trim, sink: Option<SinkId>) {
-        if trim.sink >= sink {
+    /// Removes the logged versions. `newest_sink` is the newest sink that the proposal knows. A
+    /// trim for an older sink is ignored, because the newest sink may lack those versions.
+    pub(crate) fn trim(&mut self, trim: &Trim, newest_sink: Option<SinkId>) {
+        if trim.sink >= newest_sink {
             self.0.retain(|version| {
                 !trim.logged.contains(&version.dot) && !Mutant::TrimWhatIsNotLogged.is_on()
             });

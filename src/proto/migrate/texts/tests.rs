@@ -1,4 +1,4 @@
-//! The texts here are those of release 0.4.0.
+//! Tests the conversion of audit texts as release 0.4.0 wrote them.
 
 use super::event_facts;
 use crate::access::audit::migrate;

@@ -1,4 +1,5 @@
-//! Limits, clocks and the stored format. The simulator checks the order of steps against a model.
+//! Tests the queue's limits, its handling of wrong clocks, and its stored format. The simulator
+//! checks the order of steps against a model.
 
 use super::*;
 use crate::cluster::time::ClusterTime;
@@ -8,7 +9,7 @@ use crate::queue::row::Head;
 use crate::queue::{ERROR_BYTES_MAX, GROUP_DEAD_JOBS_MAX, JOB_BYTES_MAX};
 use ringfort_base::limits::VALUE_BYTES_MAX;
 
-const YEAR: u64 = 365 * 86_400_000;
+const YEAR_MS: u64 = 365 * 86_400_000;
 const TAKE: QueueStep = QueueStep::Take { lease_ms: 100 };
 
 fn job(body: &[u8]) -> NewJob {
@@ -20,26 +21,26 @@ fn job(body: &[u8]) -> NewJob {
         ttl_ms: None,
         tries: 5,
         backoff_ms: 10,
-        name: None,
+        idempotency_key: None,
     }
 }
 
-/// The time is also the tag.
-fn at(row: &mut QueueRow, now_ms: u64, step: &QueueStep) -> Reply {
+/// Advances the row to `now_ms` and applies the step. A new job or lease gets `now_ms` as its id.
+fn apply_at(row: &mut QueueRow, now_ms: u64, step: &QueueStep) -> Reply {
     row.advance(now_ms);
     row.apply(step, Tag(now_ms))
 }
 
 fn put(row: &mut QueueRow, now_ms: u64, job: NewJob) {
-    at(row, now_ms, &QueueStep::Put(job));
+    apply_at(row, now_ms, &QueueStep::Put(job));
 }
 
-fn order_all(row: &mut QueueRow, now_ms: u64, command: JobCommand) -> Reply {
-    at(row, now_ms, &QueueStep::Order(command, TargetJobs::All))
+fn command_on_all_jobs(row: &mut QueueRow, now_ms: u64, command: JobCommand) -> Reply {
+    apply_at(row, now_ms, &QueueStep::Command(command, TargetJobs::All))
 }
 
-/// A row whose only job was put at time 1 and has a single try.
-fn row_with_one_try() -> QueueRow {
+/// A row whose only job was put at time 1 and has a single attempt.
+fn row_with_one_attempt() -> QueueRow {
     let mut row = QueueRow::default();
     put(
         &mut row,
@@ -53,7 +54,7 @@ fn row_with_one_try() -> QueueRow {
 }
 
 fn fail_next(row: &mut QueueRow, now_ms: u64, error: &str, retry: bool) {
-    let Reply::Taken(LeasedJob { job, take, .. }) = at(row, now_ms, &TAKE) else {
+    let Reply::Taken(LeasedJob { job, take, .. }) = apply_at(row, now_ms, &TAKE) else {
         panic!("{row:?}")
     };
     let report = Report::Fail {
@@ -62,19 +63,19 @@ fn fail_next(row: &mut QueueRow, now_ms: u64, error: &str, retry: bool) {
         retry,
     };
     assert_eq!(
-        at(row, now_ms, &QueueStep::Report { job, take, report }),
-        Reply::Noted
+        apply_at(row, now_ms, &QueueStep::Report { job, take, report }),
+        Reply::ReportApplied
     );
 }
 
 #[test]
-fn a_row_and_a_receipt_keep_their_bytes() {
+fn row_and_receipt_serialization_is_stable() {
     let mut row = QueueRow::default();
     put(&mut row, 1, job(&[255]));
     fail_next(&mut row, 2, "no", false);
-    let typed = NewJob {
+    let job_with_type = NewJob {
         content_type: "text/plain".to_owned(),
-        name: Some(OpId(0)),
+        idempotency_key: Some(OpId(0)),
         ..job(b"a")
     };
     put(
@@ -83,7 +84,7 @@ fn a_row_and_a_receipt_keep_their_bytes() {
         NewJob {
             delay_ms: 5,
             ttl_ms: Some(90_000),
-            ..typed
+            ..job_with_type
         },
     );
     row.advance(4);
@@ -149,36 +150,40 @@ fn the_fullest_row_fits_into_a_value_and_dead_jobs_block_no_put() {
         let mut row = QueueRow::default();
         let mut archived = 0;
         for now_ms in 0..40 {
-            assert_eq!(at(&mut row, now_ms, &put), Reply::Put(Tag(now_ms)));
+            assert_eq!(apply_at(&mut row, now_ms, &put), Reply::Put(Tag(now_ms)));
             fail_next(&mut row, now_ms, &"\0".repeat(ERROR_BYTES_MAX), false);
-            let overflow: Vec<_> = row.jobs_to_archive().iter().map(Job::fingerprint).collect();
-            assert_eq!(row.due.is_some(), !overflow.is_empty());
-            archived += overflow.len();
-            at(&mut row, now_ms, &QueueStep::Evict(overflow));
+            let fingerprints_to_evict: Vec<_> =
+                row.jobs_to_archive().iter().map(Job::fingerprint).collect();
+            assert_eq!(row.due.is_some(), !fingerprints_to_evict.is_empty());
+            archived += fingerprints_to_evict.len();
+            apply_at(&mut row, now_ms, &QueueStep::Evict(fingerprints_to_evict));
         }
         assert!((1..=GROUP_DEAD_JOBS_MAX).contains(&row.dead.len()));
         assert_eq!(row.dead.len() + archived, 40);
         assert!(
             (40..=40 + GROUP_JOBS_MAX as u64)
-                .any(|now_ms| at(&mut row, now_ms, &put) == Reply::Full)
+                .any(|now_ms| apply_at(&mut row, now_ms, &put) == Reply::Full)
         );
         assert!(row.encode().unwrap().len() < VALUE_BYTES_MAX * 3 / 4);
-        let left = row.dead.len();
+        let dead_jobs = row.dead.len();
         assert_eq!(
-            order_all(&mut row, 999, JobCommand::Retry),
-            Reply::Ordered { jobs: 0, left }
+            command_on_all_jobs(&mut row, 999, JobCommand::Retry),
+            Reply::CommandApplied {
+                jobs: 0,
+                still_dead: dead_jobs
+            }
         );
     }
 }
 
 #[test]
-fn a_clock_that_was_ahead_parks_no_job_and_revives_none() {
+fn clock_that_was_ahead_neither_blocks_a_job_nor_extends_a_ttl() {
     let mut row = QueueRow::default();
     put(&mut row, 0, job(b"leased"));
-    at(&mut row, YEAR, &TAKE);
+    apply_at(&mut row, YEAR_MS, &TAKE);
     put(
         &mut row,
-        YEAR + 1,
+        YEAR_MS + 1,
         NewJob {
             ttl_ms: Some(60_000),
             ..job(b"of unknown age")
@@ -190,7 +195,7 @@ fn a_clock_that_was_ahead_parks_no_job_and_revives_none() {
             .ready_in_ms(50),
         Some(0)
     );
-    assert_eq!(at(&mut row, 50, &TAKE), Reply::Nothing);
+    assert_eq!(apply_at(&mut row, 50, &TAKE), Reply::Nothing);
     assert_eq!((row.ready, row.dead.len()), (Some(150), 1));
 }
 
@@ -199,21 +204,23 @@ fn a_clock_that_was_behind_shortens_no_delay() {
     let mut row = QueueRow::default();
     put(
         &mut row,
-        YEAR,
+        YEAR_MS,
         NewJob {
             delay_ms: 86_400_000,
             ..job(b"tomorrow")
         },
     );
     assert!(row.advance(0));
-    assert!(row.advance(YEAR + 60_000));
-    assert_eq!(row.ready, Some(YEAR + 86_400_000));
+    assert!(row.advance(YEAR_MS + 60_000));
+    assert_eq!(row.ready, Some(YEAR_MS + 86_400_000));
 }
 
 #[test]
 fn a_job_that_arrives_expired_needs_no_room_and_a_retry_gives_it_its_whole_ttl() {
     let mut row = QueueRow::default();
-    assert!((0..999).any(|now_ms| at(&mut row, now_ms, &QueueStep::Put(job(b""))) == Reply::Full));
+    assert!(
+        (0..999).any(|now_ms| apply_at(&mut row, now_ms, &QueueStep::Put(job(b""))) == Reply::Full)
+    );
     put(
         &mut row,
         5000,
@@ -223,34 +230,37 @@ fn a_job_that_arrives_expired_needs_no_room_and_a_retry_gives_it_its_whole_ttl()
             ..job(b"late")
         },
     );
-    order_all(&mut row, 6000, JobCommand::Cancel);
-    order_all(&mut row, 6000, JobCommand::Retry);
+    command_on_all_jobs(&mut row, 6000, JobCommand::Cancel);
+    command_on_all_jobs(&mut row, 6000, JobCommand::Retry);
     assert_eq!(row.due, Some(9000));
 }
 
 #[test]
-fn a_release_gives_the_try_back_once() {
-    let mut row = row_with_one_try();
-    at(&mut row, 2, &TAKE);
+fn release_refunds_the_attempt_only_once() {
+    let mut row = row_with_one_attempt();
+    apply_at(&mut row, 2, &TAKE);
     let release = QueueStep::Report {
         job: Tag(1),
         take: Tag(2),
         report: Report::Release,
     };
     assert_eq!(
-        [3, 4].map(|now_ms| at(&mut row, now_ms, &release)),
-        [Reply::Noted, Reply::Nothing]
+        [3, 4].map(|now_ms| apply_at(&mut row, now_ms, &release)),
+        [Reply::ReportApplied, Reply::Nothing]
     );
     std::assert_matches!(
-        at(&mut row, 2000, &TAKE),
-        Reply::Taken(LeasedJob { nth_try: 1, .. })
+        apply_at(&mut row, 2000, &TAKE),
+        Reply::Taken(LeasedJob {
+            attempt_number: 1,
+            ..
+        })
     );
 }
 
 #[test]
-fn a_take_is_undone_after_its_lease_unless_the_death_is_stored() {
-    let mut row = row_with_one_try();
-    let undo = TAKE.release(&at(&mut row, 2, &TAKE)).unwrap();
+fn take_can_be_undone_after_its_lease_until_the_job_is_marked_dead() {
+    let mut row = row_with_one_attempt();
+    let undo = TAKE.release_step(&apply_at(&mut row, 2, &TAKE)).unwrap();
 
     let mut advanced = row.clone();
     advanced.advance(9000);
@@ -259,8 +269,11 @@ fn a_take_is_undone_after_its_lease_unless_the_death_is_stored() {
     assert!(row.undo_take(&undo));
     assert!(!row.undo_take(&undo));
     std::assert_matches!(
-        at(&mut row, 9000, &TAKE),
-        Reply::Taken(LeasedJob { nth_try: 1, .. })
+        apply_at(&mut row, 9000, &TAKE),
+        Reply::Taken(LeasedJob {
+            attempt_number: 1,
+            ..
+        })
     );
 }
 
@@ -268,7 +281,7 @@ fn a_take_is_undone_after_its_lease_unless_the_death_is_stored() {
 fn a_row_stays_within_a_value_and_loses_no_job_while_the_archive_fails() {
     for bytes in [8 << 10, JOB_BYTES_MAX] {
         let put = QueueStep::Put(NewJob {
-            ttl_ms: Some(YEAR),
+            ttl_ms: Some(YEAR_MS),
             ..job(&vec![b'a'; bytes])
         });
         let mut row = QueueRow::default();
@@ -300,33 +313,41 @@ fn a_late_eviction_spares_a_job_that_was_retried_and_has_died_again() {
     );
 
     for now_ms in [3, 4] {
-        at(&mut row, now_ms, &QueueStep::Revive(copy.to_json()));
+        apply_at(&mut row, now_ms, &QueueStep::Revive(copy.to_json()));
         assert_eq!((row.jobs.len(), row.dead.len()), (1, 0));
     }
     fail_next(&mut row, 5, "", false);
     assert_eq!(
-        at(&mut row, 6, &QueueStep::Evict(vec![copy.fingerprint()])),
-        Reply::Ordered { jobs: 0, left: 0 }
+        apply_at(&mut row, 6, &QueueStep::Evict(vec![copy.fingerprint()])),
+        Reply::CommandApplied {
+            jobs: 0,
+            still_dead: 0
+        }
     );
 }
 
 #[test]
-fn each_reserve_makes_a_full_group_longer() {
+fn each_reserve_level_raises_the_job_limit_of_a_group() {
     let mut row = QueueRow::default();
     let sizes = [Reserve::None, Reserve::Single, Reserve::Double].map(|reserve| {
-        while at(&mut row, 1, &QueueStep::PutByJob(job(b""), Tag(2), reserve)) != Reply::Full {}
+        while apply_at(&mut row, 1, &QueueStep::PutByJob(job(b""), Tag(2), reserve)) != Reply::Full
+        {
+        }
         row.jobs.len()
     });
     assert_eq!(sizes, [256, 288, 320]);
 }
 
 #[test]
-fn a_lease_of_the_app_costs_a_try_only_when_it_is_charged() {
-    let mut row = row_with_one_try();
+fn lease_step_uses_an_attempt_only_on_a_charge_report() {
+    let mut row = row_with_one_attempt();
     for now_ms in [1000, 2000] {
         std::assert_matches!(
-            at(&mut row, now_ms, &QueueStep::Lease { lease_ms: 100 }),
-            Reply::Taken(LeasedJob { nth_try: 1, .. })
+            apply_at(&mut row, now_ms, &QueueStep::Lease { lease_ms: 100 }),
+            Reply::Taken(LeasedJob {
+                attempt_number: 1,
+                ..
+            })
         );
     }
 
@@ -338,18 +359,18 @@ fn a_lease_of_the_app_costs_a_try_only_when_it_is_charged() {
         },
     };
     assert_eq!(
-        [2001, 2002].map(|now_ms| at(&mut row, now_ms, &charge)),
-        [Reply::Noted, Reply::Nothing]
+        [2001, 2002].map(|now_ms| apply_at(&mut row, now_ms, &charge)),
+        [Reply::ReportApplied, Reply::Nothing]
     );
     assert_eq!(row.dead[0].taken, 1);
 }
 
 #[test]
-fn a_disputed_clock_neither_expires_a_job_nor_ends_its_lease() {
-    let mut fresh = QueueRow::default();
+fn clock_disagreement_neither_expires_a_job_nor_ends_its_lease() {
+    let mut initial_row = QueueRow::default();
     put(
-        &mut fresh,
-        YEAR,
+        &mut initial_row,
+        YEAR_MS,
         NewJob {
             ttl_ms: Some(60_000),
             tries: 1,
@@ -357,16 +378,19 @@ fn a_disputed_clock_neither_expires_a_job_nor_ends_its_lease() {
         },
     );
 
-    // The wrong clock is a year behind, and then a year ahead. By the second the job has expired,
-    // so it must not start.
-    for (now_ms, starts) in [(0, true), (YEAR, false)] {
-        let mut row = fresh.clone();
+    // The clocks disagree by a year: the wrong clock is behind in the first case, and ahead in the
+    // second. According to a clock that is ahead the job has expired, so it must not start.
+    for (now_ms, should_start) in [(0, true), (YEAR_MS, false)] {
+        let mut row = initial_row.clone();
         row.advance_to(ClusterTime {
             now_ms,
-            doubt_ms: YEAR,
+            uncertainty_ms: YEAR_MS,
         });
-        assert_eq!(matches!(row.apply(&TAKE, Tag(1)), Reply::Taken(_)), starts);
-        row.advance_to(ClusterTime::agreed(YEAR + 50));
+        assert_eq!(
+            matches!(row.apply(&TAKE, Tag(1)), Reply::Taken(_)),
+            should_start
+        );
+        row.advance_to(ClusterTime::agreed(YEAR_MS + 50));
         assert_eq!((row.jobs.len(), row.dead.len()), (1, 0));
     }
 }
@@ -374,10 +398,10 @@ fn a_disputed_clock_neither_expires_a_job_nor_ends_its_lease() {
 #[test]
 fn a_slow_clock_does_not_shorten_the_retention_of_a_dead_job() {
     let mut row = QueueRow::default();
-    put(&mut row, YEAR, job(b""));
+    put(&mut row, YEAR_MS, job(b""));
     row.advance_to(ClusterTime {
         now_ms: 0,
-        doubt_ms: YEAR,
+        uncertainty_ms: YEAR_MS,
     });
     row.apply(&TAKE, Tag(1));
 
@@ -388,24 +412,24 @@ fn a_slow_clock_does_not_shorten_the_retention_of_a_dead_job() {
     };
     row.apply(
         &QueueStep::Report {
-            job: Tag(YEAR),
+            job: Tag(YEAR_MS),
             take: Tag(1),
             report,
         },
         Tag(2),
     );
-    assert_eq!(row.died, Some(YEAR));
+    assert_eq!(row.died, Some(YEAR_MS));
 }
 
 #[test]
-fn the_progress_of_a_job_is_bounded_stored_and_outlasts_its_death() {
+fn job_progress_is_bounded_and_survives_the_retry_of_a_dead_job() {
     let mut progress = JobProgress::default();
     progress.add(Tag(7), "42");
     progress.add(Tag(8), &"x".repeat(32 << 10));
 
-    let mut row = row_with_one_try();
-    at(&mut row, 2, &TAKE);
-    at(
+    let mut row = row_with_one_attempt();
+    apply_at(&mut row, 2, &TAKE);
+    apply_at(
         &mut row,
         3,
         &QueueStep::Report {
@@ -422,22 +446,25 @@ fn the_progress_of_a_job_is_bounded_stored_and_outlasts_its_death() {
 
     let mut row = QueueRow::decode(stored.as_bytes()).unwrap();
     assert_eq!(
-        order_all(&mut row, YEAR, JobCommand::Retry),
-        Reply::Ordered { jobs: 1, left: 0 }
+        command_on_all_jobs(&mut row, YEAR_MS, JobCommand::Retry),
+        Reply::CommandApplied {
+            jobs: 1,
+            still_dead: 0
+        }
     );
-    std::assert_matches!(at(&mut row, YEAR, &TAKE), Reply::TakenWith { progress: saved, .. } if saved == progress);
+    std::assert_matches!(apply_at(&mut row, YEAR_MS, &TAKE), Reply::TakenWithExtras { progress: saved, .. } if saved == progress);
 }
 
 #[test]
-fn a_group_goes_behind_the_others_after_each_job() {
+fn group_moves_to_the_back_of_the_queue_after_each_job() {
     let mut row = QueueRow::default();
     for now_ms in [1, 2] {
         put(&mut row, now_ms, job(b""));
     }
-    let Reply::Taken(LeasedJob { job, take, .. }) = at(&mut row, 50, &TAKE) else {
+    let Reply::Taken(LeasedJob { job, take, .. }) = apply_at(&mut row, 50, &TAKE) else {
         panic!("{row:?}")
     };
-    at(
+    apply_at(
         &mut row,
         60,
         &QueueStep::Report {
@@ -448,27 +475,27 @@ fn a_group_goes_behind_the_others_after_each_job() {
     );
 
     assert_eq!(row.ready, Some(60));
-    std::assert_matches!(at(&mut row, 60, &TAKE), Reply::Taken(_));
+    std::assert_matches!(apply_at(&mut row, 60, &TAKE), Reply::Taken(_));
 }
 
 #[test]
 fn a_job_keeps_its_device_in_the_stored_row() {
     let mut row = QueueRow::default();
-    at(&mut row, 1, &QueueStep::PutByDevice(job(b""), Tag(0xab)));
+    apply_at(&mut row, 1, &QueueStep::PutByDevice(job(b""), Tag(0xab)));
     let stored = String::from_utf8(row.encode().unwrap()).unwrap();
     assert!(
         stored.contains(r#""device":"00000000000000ab""#),
         "{stored}"
     );
 
-    let reply = at(
+    let reply = apply_at(
         &mut QueueRow::decode(stored.as_bytes()).unwrap(),
         2,
         &QueueStep::Lease { lease_ms: 1000 },
     );
     std::assert_matches!(
         reply,
-        Reply::TakenWith {
+        Reply::TakenWithExtras {
             device: Some(Tag(0xab)),
             ..
         },

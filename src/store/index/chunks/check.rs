@@ -35,7 +35,7 @@ pub enum DiskCheck {
 
 #[derive(Clone)]
 pub struct ChunkCheck {
-    pointers: Arc<FrozenScan>,
+    tree_snapshot: Arc<FrozenScan>,
     files: PinnedFiles,
     cursor: IndexKey,
 }
@@ -47,14 +47,14 @@ impl ChunkedIndex {
             .table_checks(&[partition.0], &end_of_partition(partition));
         let mut checks: Vec<_> = tables.into_iter().map(DiskCheck::Table).collect();
 
-        let (pointers, files) = self
+        let (tree_snapshot, files) = self
             .files
-            .while_unchanged(|all| (self.tree.freeze(Vec::new()), Arc::clone(all)));
-        let pointers = Arc::new(pointers);
+            .while_unchanged(|chunk_files| (self.tree.freeze(Vec::new()), Arc::clone(chunk_files)));
+        let tree_snapshot = Arc::new(tree_snapshot);
         for bucket in self.writer.lock().buckets.keys() {
             let cursor = IndexKey::in_partition(partition, *bucket, &[]);
             checks.push(DiskCheck::Chunks(ChunkCheck {
-                pointers: pointers.clone(),
+                tree_snapshot: tree_snapshot.clone(),
                 files: files.clone(),
                 cursor,
             }));
@@ -72,12 +72,12 @@ impl DiskCheck {
         }
     }
 
-    /// Verifies the next page, and adds the keys of damaged chunks to `damaged`. Returns the bytes
-    /// read, and the remaining check if there are more pages. Fails with `Corrupt` if a table is
-    /// damaged.
+    /// Verifies the next page, and adds the keys of damaged chunks to `damaged_keys`. Returns the
+    /// bytes read, and the remaining check if there are more pages. Fails with `Corrupt` if a table
+    /// is damaged.
     pub(crate) fn read_page(
         self,
-        damaged: &mut Vec<Vec<u8>>,
+        damaged_keys: &mut Vec<Vec<u8>>,
     ) -> Result<(u64, Option<Self>), IndexError> {
         match self {
             Self::Table(check) => check
@@ -87,20 +87,20 @@ impl DiskCheck {
                 .read_page()
                 .map(|(bytes, rest)| (bytes, rest.map(Self::FieldTable))),
             Self::Chunks(check) => check
-                .read_page(damaged)
+                .read_page(damaged_keys)
                 .map(|(bytes, rest)| (bytes, rest.map(Self::Chunks))),
         }
     }
 }
 
 impl ChunkCheck {
-    fn read_page(self, damaged: &mut Vec<Vec<u8>>) -> Result<(u64, Option<Self>), IndexError> {
+    fn read_page(self, damaged_keys: &mut Vec<Vec<u8>>) -> Result<(u64, Option<Self>), IndexError> {
         let mut page = Vec::new();
-        let mut next = None;
+        let mut next_cursor = None;
         let end = end_of_bucket(self.cursor.partition(), self.cursor.bucket());
-        (self.pointers)(self.cursor.as_bytes(), &end, &mut |key, stored| {
+        (self.tree_snapshot)(self.cursor.as_bytes(), &end, &mut |key, stored| {
             if page.len() == PAGE_KEYS {
-                next = Some(IndexKey::of_record(key));
+                next_cursor = Some(IndexKey::of_record(key));
                 return ControlFlow::Break(());
             }
             page.push(Pointer::decode(key, stored).map(|pointer| (key.to_vec(), pointer)));
@@ -110,11 +110,11 @@ impl ChunkCheck {
         let mut bytes = 0;
         for (key, pointer) in page.into_iter().flatten() {
             if !is_intact(&self.files, &key, pointer)? {
-                damaged.push(key);
+                damaged_keys.push(key);
             }
             bytes += pointer.bytes();
         }
-        Ok((bytes, next.map(|cursor| Self { cursor, ..self })))
+        Ok((bytes, next_cursor.map(|cursor| Self { cursor, ..self })))
     }
 }
 

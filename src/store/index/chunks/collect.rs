@@ -21,7 +21,7 @@ use ringfort_proto::kv::key::IndexKey;
 /// writes to the index block while a page is appended.
 const PAGE_BYTES: u64 = 2 * 1024 * 1024;
 /// The fixed cost of visiting a key, in bytes, as counted towards [`PAGE_BYTES`].
-const KEY_WEIGHT: u64 = 1024;
+const KEY_COST_BYTES: u64 = 1024;
 /// The least garbage that justifies scanning a bucket or copying a file.
 const GARBAGE_BYTES_MIN: u64 = 256 * 1024;
 /// A bucket is measured again when 1/N of its bytes have become garbage.
@@ -29,8 +29,8 @@ const MEASURE_GARBAGE_DIVISOR: u64 = 20;
 /// A file is rewritten when 1/N of it is garbage. While disk space is low, [`GARBAGE_BYTES_MIN`] is
 /// enough.
 const COPY_GARBAGE_DIVISOR: u64 = 4;
-/// Objects are not moved out of the tree while its unreclaimed garbage exceeds both this and a
-/// tenth of its size.
+/// Objects are not moved out of the tree while the tree's unreclaimed garbage exceeds both this
+/// limit and a tenth of the tree's size.
 const TREE_GARBAGE_BYTES_MAX: u64 = 1024 * 1024 * 1024;
 
 /// The free disk space and the reserve that should stay free, in bytes. They limit how much a step
@@ -78,8 +78,8 @@ pub(crate) struct Move {
 
 /// The result of one call of [`ChunkedIndex::collect_page`].
 pub(crate) enum CollectionStep {
-    /// The caller passes these to [`ChunkedIndex::relocate`] before the next step, or drops the
-    /// collection.
+    /// The caller must pass these moves to [`ChunkedIndex::relocate`] before the next step, or drop
+    /// the collection.
     Moves(Vec<Move>),
     /// The collection is complete. The files that it has emptied are deleted only at the next
     /// checkpoint.
@@ -196,21 +196,21 @@ impl ChunkedIndex {
         let writer = &mut *self.writer.lock();
         match &collection.phase {
             Phase::Measuring(usage) => {
-                let (chosen, all_fit) = choose_files(usage, space, collection.is_removed);
-                for file in &chosen {
+                let (files_to_empty, all_fit) = choose_files(usage, space, collection.is_removed);
+                for file in &files_to_empty {
                     writer.appender.close(*file);
                 }
 
                 collection.is_incomplete |= !all_fit;
                 collection.cursor =
-                    (!chosen.is_empty()).then(|| start_of_bucket(0, collection.bucket));
-                collection.phase = Phase::Emptying(chosen);
+                    (!files_to_empty.is_empty()).then(|| start_of_bucket(0, collection.bucket));
+                collection.phase = Phase::Emptying(files_to_empty);
                 Ok(CollectionStep::Moves(Vec::new()))
             }
-            Phase::Emptying(chosen) => {
-                writer.obsolete.extend(chosen);
+            Phase::Emptying(files_to_empty) => {
+                writer.obsolete.extend(files_to_empty);
                 Ok(CollectionStep::Ended {
-                    needs_checkpoint: !chosen.is_empty(),
+                    needs_checkpoint: !files_to_empty.is_empty(),
                 })
             }
         }
@@ -234,10 +234,10 @@ impl ChunkedIndex {
         } = collection;
         let may_leave_tree = space.free > 2 * space.reserve + PAGE_BYTES
             && self.tree.garbage_bytes() < TREE_GARBAGE_BYTES_MAX.max(self.tree.bytes() / 10);
-        let mut found = Vec::new();
-        let mut weight = 0;
+        let mut entries_to_move = Vec::new();
+        let mut page_bytes = 0;
 
-        while weight < PAGE_BYTES
+        while page_bytes < PAGE_BYTES
             && let Some(from) = cursor.take()
         {
             let partition = IndexKey::of_record(&from).partition();
@@ -250,11 +250,11 @@ impl ChunkedIndex {
                 &from,
                 &end_of_bucket(partition, *bucket),
                 &mut |key, stored| {
-                    if weight >= PAGE_BYTES {
+                    if page_bytes >= PAGE_BYTES {
                         *cursor = Some(key.to_vec());
                         return ControlFlow::Break(());
                     }
-                    weight += KEY_WEIGHT + stored.len() as u64;
+                    page_bytes += KEY_COST_BYTES + stored.len() as u64;
 
                     match (Pointer::decode(key, stored), &mut *phase) {
                         (Some(pointer), Phase::Measuring(usage)) => {
@@ -262,17 +262,17 @@ impl ChunkedIndex {
                                 .entry(pointer.file)
                                 .and_modify(|usage| usage.live_bytes += pointer.bytes());
                         }
-                        (Some(pointer), Phase::Emptying(chosen))
-                            if chosen.contains(&pointer.file) =>
+                        (Some(pointer), Phase::Emptying(files_to_empty))
+                            if files_to_empty.contains(&pointer.file) =>
                         {
-                            weight += pointer.bytes();
-                            found.push((key.to_vec(), RecordBytes::new(stored)));
+                            page_bytes += pointer.bytes();
+                            entries_to_move.push((key.to_vec(), RecordBytes::new(stored)));
                         }
                         (None, Phase::Measuring(_))
                             if stored.len() >= LARGE_OBJECT_BYTES_MIN && !*is_removed =>
                         {
                             if may_leave_tree {
-                                found.push((key.to_vec(), RecordBytes::new(stored)));
+                                entries_to_move.push((key.to_vec(), RecordBytes::new(stored)));
                             } else {
                                 *is_incomplete = true;
                             }
@@ -285,14 +285,15 @@ impl ChunkedIndex {
         }
 
         let mut moves = Vec::new();
-        for (key, stored) in found {
+        for (key, stored) in entries_to_move {
             let pointer = Pointer::decode(&key, &stored);
             match self.read_for_move(key, stored) {
-                Ok(moved) => moves.push(moved),
+                Ok(object_move) => moves.push(object_move),
                 // Keep the file with the damaged chunk, but still free the other files.
                 Err(error @ IndexError::Corrupt { .. }) => {
-                    if let (Some(pointer), Phase::Emptying(chosen)) = (pointer, &mut *phase) {
-                        chosen.remove(&pointer.file);
+                    if let (Some(pointer), Phase::Emptying(files_to_empty)) = (pointer, &mut *phase)
+                    {
+                        files_to_empty.remove(&pointer.file);
                     }
                     *damage = Some(error);
                 }
@@ -369,18 +370,18 @@ fn choose_files(
     candidates.sort_by_key(|(_, usage)| usage.live_bytes);
 
     // Use only half of the available space, so that the copies do not make the node reject writes.
-    let mut budget = if is_low_on_space {
+    let mut budget_bytes = if is_low_on_space {
         space.free / 2
     } else {
         (space.free - space.reserve) / 2
     };
-    let mut chosen = BTreeSet::new();
+    let mut files_to_empty = BTreeSet::new();
     for (file, usage) in candidates {
-        let Some(rest) = budget.checked_sub(usage.live_bytes) else {
-            return (chosen, false);
+        let Some(rest) = budget_bytes.checked_sub(usage.live_bytes) else {
+            return (files_to_empty, false);
         };
-        budget = rest;
-        chosen.insert(*file);
+        budget_bytes = rest;
+        files_to_empty.insert(*file);
     }
-    (chosen, true)
+    (files_to_empty, true)
 }

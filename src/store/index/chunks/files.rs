@@ -4,8 +4,8 @@
 //! index/chunks/BUCKET-NUMBER = sealed objects, back to back
 //! pointer = [0xb1][bucket, number, offset, length: varints][CRC32C of the key and these bytes]
 //! ```
-//! A file needs no framing: the tree says where each object is, and an object's checksum covers its
-//! key.
+//! A file needs no framing: the LSM tree stores the location of each object, and an object's
+//! checksum covers its key.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -31,17 +31,18 @@ use ringfort_base::id::BucketId;
 /// The first byte of a pointer. It distinguishes a pointer from an object, which starts with its
 /// format version.
 const POINTER_TAG: u8 = 0xb1;
-/// The size at which a new file is started. Files are small because freeing one needs space to copy
-/// its live objects.
+/// The size at which a new file is started. Files are small because a file's live objects must be
+/// copied before it can be deleted, which needs free space.
 const FILE_ROTATION_BYTES: u64 = 32 * 1024 * 1024;
-/// With more unsynced files than this the index counts as full, because each holds a descriptor
-/// until it is synced.
+/// With more unsynced files than this the index counts as full, because each file holds a
+/// descriptor until it is synced.
 const UNSYNCED_FILES_MAX: usize = 8;
 /// Writeback is started each time this many bytes have been appended, so that the next fsync has
 /// little to do.
 const WRITEBACK_BYTES: u64 = 2 * 1024 * 1024;
 
-/// A file belongs to one bucket, so a scan of that bucket finds all pointers into it.
+/// Identifies a chunk file. Each file belongs to one bucket, so a scan of that bucket finds all
+/// pointers into the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct FileId {
     pub bucket: BucketId,
@@ -111,11 +112,11 @@ impl ChunkFile {
     /// Reads an object, whose checksum the caller must verify. Descriptors are not cached, because
     /// opening the file costs less than copying the bytes.
     pub fn read(&self, pointer: Pointer) -> Result<RecordBytes, IndexError> {
-        let read = File::open(&self.path).and_then(|mut file| {
+        let result = File::open(&self.path).and_then(|mut file| {
             file.seek(SeekFrom::Start(pointer.offset))?;
             RecordBytes::from_reader(&mut file, pointer.len as usize)
         });
-        read.or_else(|error| {
+        result.or_else(|error| {
             if is_damage(&error) {
                 Ok(lost_object_placeholder())
             } else {
@@ -162,17 +163,17 @@ pub fn read(files: &PinnedFiles, pointer: Pointer) -> Result<RecordBytes, IndexE
 pub struct ChunkFiles {
     dir: PathBuf,
     /// All chunk files. A file is added before the first pointer to it is written, and removed
-    /// after the last is gone.
-    all: RwLock<PinnedFiles>,
+    /// after the last pointer is gone.
+    files_by_id: RwLock<PinnedFiles>,
     next_number: AtomicU64,
 }
 
 impl ChunkFiles {
     pub fn open(dir: &Path) -> Result<Self, IndexError> {
-        let all = list(dir).map_err(|error| IndexError::Io {
+        let files_by_id = list(dir).map_err(|error| IndexError::Io {
             detail: format!("{}: {error}", dir.display()),
         })?;
-        let next_number = all
+        let next_number = files_by_id
             .keys()
             .map(|file| file.number.saturating_add(1))
             .max()
@@ -180,7 +181,7 @@ impl ChunkFiles {
             .into();
         Ok(Self {
             dir: dir.to_owned(),
-            all: RwLock::new(Arc::new(all)),
+            files_by_id: RwLock::new(Arc::new(files_by_id)),
             next_number,
         })
     }
@@ -191,13 +192,13 @@ impl ChunkFiles {
 
     /// Calls `run` under the read lock, so that no file is added or removed meanwhile.
     pub fn while_unchanged<T>(&self, run: impl FnOnce(&PinnedFiles) -> T) -> T {
-        run(&self.all.read())
+        run(&self.files_by_id.read())
     }
 
     /// Deletes the files once nothing pins them.
     pub fn remove(&self, files: &[FileId]) {
         for file in files {
-            let removed = Arc::make_mut(&mut self.all.write()).remove(file);
+            let removed = Arc::make_mut(&mut self.files_by_id.write()).remove(file);
             if let Some(removed) = removed {
                 removed.is_removed.store(true, Ordering::Release);
             }
@@ -230,28 +231,28 @@ impl ChunkFiles {
             .open(&path)?;
 
         let file = ChunkFile::new(path, 0);
-        Arc::make_mut(&mut self.all.write()).insert(id, Arc::clone(&file));
+        Arc::make_mut(&mut self.files_by_id.write()).insert(id, Arc::clone(&file));
         dir.sync_all()?;
         Ok((id, file))
     }
 }
 
 fn list(dir: &Path) -> io::Result<BTreeMap<FileId, Arc<ChunkFile>>> {
-    let mut all = BTreeMap::new();
+    let mut files = BTreeMap::new();
     if !dir.try_exists()? {
-        return Ok(all);
+        return Ok(files);
     }
 
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         if let Some(id) = entry.file_name().to_str().and_then(FileId::parse) {
-            all.insert(id, ChunkFile::new(entry.path(), entry.metadata()?.len()));
+            files.insert(id, ChunkFile::new(entry.path(), entry.metadata()?.len()));
         }
     }
-    Ok(all)
+    Ok(files)
 }
 
-/// Appends to one file for each bucket. It never continues a file of an earlier process.
+/// Appends to one active file per bucket. It never appends to a file that an earlier process wrote.
 #[derive(Default)]
 pub struct Appender {
     active: BTreeMap<BucketId, (FileId, Arc<ChunkFile>)>,
@@ -274,8 +275,8 @@ impl Appender {
             }
         };
         let handle = match self.unsynced.entry(*id) {
-            Entry::Occupied(open) => open.into_mut(),
-            Entry::Vacant(closed) => closed.insert(File::options().write(true).open(&file.path)?),
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => entry.insert(File::options().write(true).open(&file.path)?),
         };
 
         let pointer = Pointer {
@@ -287,7 +288,7 @@ impl Appender {
         let end = pointer.offset + pointer.bytes();
         file.bytes.store(end, Ordering::Release);
 
-        // For dirty pages this advice only starts the writeback.
+        // For dirty pages, `DontNeed` only starts the writeback.
         let range_start = pointer.offset / WRITEBACK_BYTES * WRITEBACK_BYTES;
         if end >= range_start + WRITEBACK_BYTES {
             let _best_effort = fadvise(

@@ -1,4 +1,5 @@
-//! Compares the index with a model through moves, collections, crashes and damage.
+//! Compares the index with an in-memory model through chunk moves, garbage collections, crashes and
+//! corruption.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -17,7 +18,7 @@ use ringfort_base::time;
 use ringfort_proto::kv::key::IndexKey;
 
 const BUCKET: BucketId = BucketId(3);
-const ROOM: DiskSpace = DiskSpace {
+const AMPLE_SPACE: DiskSpace = DiskSpace {
     free: 1 << 40,
     reserve: 0,
 };
@@ -42,13 +43,13 @@ fn remove(index: &ChunkedIndex, model: &mut Model, number: u8) {
 }
 
 fn contents(scan: &FrozenScan) -> Model {
-    let mut found = Model::new();
+    let mut objects = Model::new();
     let scanned = scan(&[], &[255; 9], &mut |key, object| {
-        found.insert(key.to_vec(), object.to_vec());
+        objects.insert(key.to_vec(), object.to_vec());
         ControlFlow::Continue(())
     });
     scanned.unwrap();
-    found
+    objects
 }
 
 fn settle(index: &ChunkedIndex) {
@@ -57,20 +58,20 @@ fn settle(index: &ChunkedIndex) {
         .unwrap();
 }
 
-fn begin(index: &ChunkedIndex) -> Collection {
+fn start_collection(index: &ChunkedIndex) -> Collection {
     index.begin_collection(BUCKET, &BTreeSet::from([BUCKET]))
 }
 
-fn collect(index: &ChunkedIndex, room: DiskSpace) -> Collection {
-    let mut collection = begin(index);
-    while let CollectionStep::Moves(moves) = index.collect_page(&mut collection, room).unwrap() {
+fn collect(index: &ChunkedIndex, space: DiskSpace) -> Collection {
+    let mut collection = start_collection(index);
+    while let CollectionStep::Moves(moves) = index.collect_page(&mut collection, space).unwrap() {
         index.relocate(&moves).unwrap();
     }
     settle(index);
     collection
 }
 
-fn filled(dir: &tempfile::TempDir) -> (ChunkedIndex, Model) {
+fn filled_index(dir: &tempfile::TempDir) -> (ChunkedIndex, Model) {
     let index = directory::create(dir.path()).unwrap().index;
     let mut model = Model::new();
     (0..50).for_each(|number| put(&index, &mut model, number, 0));
@@ -80,7 +81,7 @@ fn filled(dir: &tempfile::TempDir) -> (ChunkedIndex, Model) {
 }
 
 #[test]
-fn a_pointer_keeps_its_bytes_and_is_bound_to_its_key() {
+fn pointer_encoding_is_stable_and_bound_to_its_key() {
     let pointer = Pointer {
         file: FileId {
             bucket: BUCKET,
@@ -101,9 +102,9 @@ fn a_pointer_keeps_its_bytes_and_is_bound_to_its_key() {
 fn a_crash_at_any_step_leaves_the_last_checkpoint_and_snapshots_never_change() {
     for seed in 0..3 {
         let dir = tempfile::tempdir().unwrap();
-        let (mut index, mut model) = filled(&dir);
-        let mut durable = model.clone();
-        let mut running = None;
+        let (mut index, mut model) = filled_index(&dir);
+        let mut durable_model = model.clone();
+        let mut active_collection = None;
         let mut snapshot = None;
 
         for step in 0..600_u32 {
@@ -111,9 +112,9 @@ fn a_crash_at_any_step_leaves_the_last_checkpoint_and_snapshots_never_change() {
                 xxh3_64_with_seed(&step.to_le_bytes(), seed).to_le_bytes();
             match action % 50 {
                 0 => {
-                    drop((running.take(), snapshot.take(), index));
+                    drop((active_collection.take(), snapshot.take(), index));
                     index = directory::open(dir.path(), None).unwrap().index;
-                    model.clone_from(&durable);
+                    model.clone_from(&durable_model);
                     assert!(
                         contents(&index.freeze(Vec::new())) == model,
                         "seed {seed}, step {step}"
@@ -121,27 +122,30 @@ fn a_crash_at_any_step_leaves_the_last_checkpoint_and_snapshots_never_change() {
                 }
                 1..4 => {
                     settle(&index);
-                    durable.clone_from(&model);
+                    durable_model.clone_from(&model);
                 }
                 4 => {
-                    let earlier = snapshot.replace((index.freeze(Vec::new()), model.clone()));
+                    let previous_snapshot =
+                        snapshot.replace((index.freeze(Vec::new()), model.clone()));
                     assert!(
-                        earlier.is_none_or(|(scan, then)| contents(&scan) == then),
+                        previous_snapshot
+                            .is_none_or(|(scan, expected)| contents(&scan) == expected),
                         "seed {seed}, step {step}"
                     );
                 }
                 5..22 => put(&index, &mut model, number % 50, fill),
                 22..30 => remove(&index, &mut model, number % 50),
-                // Writes come between the read of a page and its move.
+                // Each step moves the page that an earlier step read, so that writes fall between
+                // the read and the move.
                 _ => {
-                    let (mut collection, moves) = running
+                    let (mut collection, moves) = active_collection
                         .take()
-                        .unwrap_or_else(|| (begin(&index), Vec::new()));
+                        .unwrap_or_else(|| (start_collection(&index), Vec::new()));
                     index.relocate(&moves).unwrap();
                     if let CollectionStep::Moves(moves) =
-                        index.collect_page(&mut collection, ROOM).unwrap()
+                        index.collect_page(&mut collection, AMPLE_SPACE).unwrap()
                     {
-                        running = Some((collection, moves));
+                        active_collection = Some((collection, moves));
                     }
                 }
             }
@@ -153,45 +157,45 @@ fn a_crash_at_any_step_leaves_the_last_checkpoint_and_snapshots_never_change() {
 
         drop(snapshot);
         (0..50).for_each(|number| remove(&index, &mut model, number));
-        collect(&index, ROOM);
+        collect(&index, AMPLE_SPACE);
         assert_eq!(fs::read_dir(dir.path().join("chunks")).unwrap().count(), 0);
     }
 }
 
 #[test]
-fn a_collection_copies_nothing_into_the_reserve() {
+fn collection_does_not_use_the_disk_reserve() {
     let dir = tempfile::tempdir().unwrap();
-    let (index, mut model) = filled(&dir);
+    let (index, mut model) = filled_index(&dir);
     let live_bytes = |model: &Model| {
         model
             .values()
             .map(|object| object.len() as u64)
             .sum::<u64>()
     };
-    let tight = DiskSpace {
+    let scarce_space = DiskSpace {
         free: 101 << 20,
         reserve: 100 << 20,
     };
 
-    assert!(collect(&index, tight).is_incomplete());
+    assert!(collect(&index, scarce_space).is_incomplete());
     assert!(index.chunk_bytes() == 0);
-    assert!(!collect(&index, ROOM).is_incomplete());
+    assert!(!collect(&index, AMPLE_SPACE).is_incomplete());
     assert!(index.chunk_bytes() == live_bytes(&model));
     assert_eq!(index.set_chunk_buckets(&[BUCKET].into(), false), []);
 
     (0..25).for_each(|number| remove(&index, &mut model, number));
     assert_eq!(index.set_chunk_buckets(&[BUCKET].into(), false), [BUCKET]);
-    assert!(collect(&index, tight).is_incomplete());
+    assert!(collect(&index, scarce_space).is_incomplete());
     assert!(index.chunk_bytes() == 2 * live_bytes(&model));
-    assert!(!collect(&index, ROOM).is_incomplete());
+    assert!(!collect(&index, AMPLE_SPACE).is_incomplete());
     assert!(index.chunk_bytes() == live_bytes(&model));
 }
 
 #[test]
-fn a_flipped_bit_fails_the_check_and_a_rebuild_loses_only_that_chunk() {
+fn disk_check_reports_only_the_chunk_with_a_flipped_bit() {
     let dir = tempfile::tempdir().unwrap();
-    let (index, _) = filled(&dir);
-    collect(&index, ROOM);
+    let (index, _) = filled_index(&dir);
+    collect(&index, AMPLE_SPACE);
     let damaged_keys = || {
         let mut damaged = Vec::new();
         index
@@ -212,10 +216,10 @@ fn a_flipped_bit_fails_the_check_and_a_rebuild_loses_only_that_chunk() {
 }
 
 #[test]
-fn a_damaged_chunk_keeps_only_its_own_file() {
+fn damaged_chunk_blocks_the_collection_of_its_own_file_only() {
     let dir = tempfile::tempdir().unwrap();
-    let (index, mut model) = filled(&dir);
-    collect(&index, ROOM);
+    let (index, mut model) = filled_index(&dir);
+    collect(&index, AMPLE_SPACE);
     index.writer.lock().appender.close(FileId {
         bucket: BUCKET,
         number: 1,
@@ -229,7 +233,7 @@ fn a_damaged_chunk_keeps_only_its_own_file() {
     fs::write(&damaged, bytes).unwrap();
 
     assert!(garbage.exists());
-    assert!(collect(&index, ROOM).check_damage().is_err());
+    assert!(collect(&index, AMPLE_SPACE).check_damage().is_err());
     assert!(damaged.exists());
     assert!(!garbage.exists());
 }

@@ -1,4 +1,4 @@
-//! What the index assumes about fjall and lsm-tree.
+//! Tests the index's assumptions about fjall and lsm-tree.
 
 use std::ops::ControlFlow;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use super::{FjallIndex, INDEX_MEMTABLE_BYTES};
 use crate::index::{Index, IndexChange, manifest};
 use ringfort_base::time;
 
-fn create() -> (tempfile::TempDir, FjallIndex) {
+fn create_index() -> (tempfile::TempDir, FjallIndex) {
     let parent = tempfile::tempdir().unwrap();
     let index = FjallIndex::create(&parent.path().join("db")).unwrap();
     (parent, index)
@@ -20,35 +20,38 @@ fn settle(index: &FjallIndex) {
     index.settle(deadline).unwrap();
 }
 
-fn all(index: &FjallIndex) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let mut found = Vec::new();
+fn scan_all(index: &FjallIndex) -> Vec<(Vec<u8>, Vec<u8>)> {
+    let mut entries = Vec::new();
     index
         .scan(&[], &[255; 9], &mut |key, object| {
-            found.push((key.to_vec(), object.to_vec()));
+            entries.push((key.to_vec(), object.to_vec()));
             ControlFlow::Continue(())
         })
         .unwrap();
-    found
+    entries
 }
 
 /// fjall's own rotation lets the memtable grow for as long as its worker is busy, and can stall.
 #[test]
 fn a_memtable_stays_within_its_limit_however_busy_the_worker_is() {
     const WRITES: u32 = 400_000;
-    let (_parent, index) = create();
-    let mut largest = 0;
+    let (_parent, index) = create_index();
+    let mut memtable_bytes_max = 0;
     for n in 0..WRITES {
         // Unordered keys give the compactions work.
         let key = format!("{:032}", u64::from(n) * 7_919_101 % 1_000_003);
         index.apply_one(key.as_bytes(), Some(&[7; 100])).unwrap();
-        largest = largest.max(index.views.current().active.size());
+        memtable_bytes_max = memtable_bytes_max.max(index.views.current().active.size());
     }
-    assert!(largest < INDEX_MEMTABLE_BYTES + 1024, "{largest}");
+    assert!(
+        memtable_bytes_max < INDEX_MEMTABLE_BYTES + 1024,
+        "{memtable_bytes_max}"
+    );
 }
 
 #[test]
 fn bulk_reads_find_the_newest_table_and_leave_the_main_cache_alone() {
-    let (_parent, index) = create();
+    let (_parent, index) = create_index();
     assert!(
         index
             .views
@@ -69,7 +72,7 @@ fn bulk_reads_find_the_newest_table_and_leave_the_main_cache_alone() {
 
 #[test]
 fn a_frozen_scan_outlasts_later_writes_and_compactions() {
-    let (_parent, index) = create();
+    let (_parent, index) = create_index();
     let put = |keys: &[u8], value: u8| {
         for key in keys.chunks(1) {
             index.apply_one(key, Some(&[value])).unwrap();
@@ -88,28 +91,28 @@ fn a_frozen_scan_outlasts_later_writes_and_compactions() {
         settle(&index);
     }
 
-    let mut found = Vec::new();
+    let mut scanned_bytes = Vec::new();
     let scanned = frozen(b"a", b"z", &mut |key, object| {
-        found.extend([key, object].concat());
+        scanned_bytes.extend([key, object].concat());
         ControlFlow::Continue(())
     });
     scanned.unwrap();
-    assert_eq!(found, b"a1b2c3");
+    assert_eq!(scanned_bytes, b"a1b2c3");
 }
 
 #[test]
 fn reads_and_writes_go_on_while_the_engine_holds_its_lock() {
-    let (_parent, index) = create();
+    let (_parent, index) = create_index();
     index.apply_one(b"a", Some(b"1")).unwrap();
     settle(&index);
 
     let tree = index.views.current().tree.clone();
-    let _as_while_a_merge_syncs = tree.get_version_history_lock();
+    let _engine_lock = tree.get_version_history_lock();
     index.apply_one(b"b", Some(b"2")).unwrap();
 
     assert_eq!(index.get(b"a").unwrap().unwrap(), b"1");
     assert_eq!(index.get_bulk(b"a").unwrap().as_deref(), Some(&b"1"[..]));
-    assert_eq!(all(&index).len(), 2);
+    assert_eq!(scan_all(&index).len(), 2);
     assert!(index.bytes() > 0);
     assert!(!index.is_full());
     assert!(index.last_change().is_some());
@@ -117,22 +120,22 @@ fn reads_and_writes_go_on_while_the_engine_holds_its_lock() {
 }
 
 #[test]
-fn a_settled_index_keeps_no_memtable_in_memory() {
-    let (_parent, index) = create();
+fn flushed_memtable_is_freed() {
+    let (_parent, index) = create_index();
     index.apply_one(b"a", Some(b"1")).unwrap();
     let memtable = std::sync::Arc::downgrade(&index.views.current().active);
     let deadline = time::mono() + Duration::from_secs(10);
     index.settle(deadline).unwrap();
-    // The compactor holds it a moment longer.
+    // The compactor still holds the memtable for a moment after the flush.
     while memtable.strong_count() > 0 {
         assert!(time::mono() < deadline, "the memtable is still held");
         std::thread::yield_now();
     }
-    assert_eq!(all(&index), [(b"a".to_vec(), b"1".to_vec())]);
+    assert_eq!(scan_all(&index), [(b"a".to_vec(), b"1".to_vec())]);
 }
 
-/// Measured without the check: the 103rd random flip here hid keys, and the index opened as if
-/// nothing were wrong.
+/// Without the checksum verification, the 103rd random bit flip in a manifest hid keys, and the
+/// index opened without an error.
 #[test]
 fn a_list_of_tables_with_any_bit_flipped_is_refused() {
     let parent = tempfile::tempdir().unwrap();
@@ -143,28 +146,28 @@ fn a_list_of_tables_with_any_bit_flipped_is_refused() {
     drop(index);
     let keyspace = dir.join(super::KEYSPACE_DIR);
     let refused_when_flipped = |name: &str, byte: usize, bit: u8| {
-        let whole = std::fs::read(keyspace.join(name)).unwrap();
-        let mut flipped = whole.clone();
+        let original = std::fs::read(keyspace.join(name)).unwrap();
+        let mut flipped = original.clone();
         *flipped.get_mut(byte).unwrap() ^= 1 << bit;
         std::fs::write(keyspace.join(name), &flipped).unwrap();
-        let refused = manifest::read_checked(&keyspace).is_err();
-        std::fs::write(keyspace.join(name), whole).unwrap();
-        refused
+        let is_refused = manifest::read_checked(&keyspace).is_err();
+        std::fs::write(keyspace.join(name), original).unwrap();
+        is_refused
     };
     let current = std::fs::read(keyspace.join("current")).unwrap();
-    let list = format!("v{}", u64::from_le_bytes(*current.first_chunk().unwrap()));
-    for byte in 0..std::fs::read(keyspace.join(&list)).unwrap().len() {
+    let manifest_name = format!("v{}", u64::from_le_bytes(*current.first_chunk().unwrap()));
+    for byte in 0..std::fs::read(keyspace.join(&manifest_name)).unwrap().len() {
         assert!(
-            (0..8).all(|bit| refused_when_flipped(&list, byte, bit)),
-            "{list} byte {byte}"
+            (0..8).all(|bit| refused_when_flipped(&manifest_name, byte, bit)),
+            "{manifest_name} byte {byte}"
         );
     }
     for byte in 0..current.len() {
         // Bytes 8 to 23 are the checksum. One flipped bit there does not mean that the list is
         // damaged.
-        let checksum = (8..24).contains(&byte);
+        let is_checksum_byte = (8..24).contains(&byte);
         assert!(
-            (0..8).all(|bit| refused_when_flipped("current", byte, bit) != checksum),
+            (0..8).all(|bit| refused_when_flipped("current", byte, bit) != is_checksum_byte),
             "current byte {byte}"
         );
     }
@@ -172,8 +175,8 @@ fn a_list_of_tables_with_any_bit_flipped_is_refused() {
 }
 
 #[test]
-fn a_removal_that_a_compaction_drops_at_once_is_settled_all_the_same() {
-    let (_parent, index) = create();
+fn flush_wait_ends_even_if_a_compaction_drops_the_newest_removal() {
+    let (_parent, index) = create_index();
     // Every fourth table triggers a compaction, which ends long before the next poll.
     for _ in 0..5 {
         let changes = [Some(&b"1"[..]), None].map(|object| IndexChange { key: b"a", object });
@@ -189,7 +192,7 @@ fn a_removal_that_a_compaction_drops_at_once_is_settled_all_the_same() {
 }
 
 #[test]
-fn an_engine_that_can_write_no_more_tables_is_noticed_at_once_with_its_reason() {
+fn failed_table_write_is_reported_at_once_with_its_cause() {
     let parent = tempfile::tempdir().unwrap();
     let dir = parent.path().join("db");
     let index = FjallIndex::create(&dir).unwrap();
@@ -203,23 +206,23 @@ fn an_engine_that_can_write_no_more_tables_is_noticed_at_once_with_its_reason() 
 }
 
 #[test]
-fn an_empty_index_takes_next_to_no_room() {
-    let (_parent, index) = create();
+fn empty_index_uses_almost_no_disk_space() {
+    let (_parent, index) = create_index();
     assert!(index.bytes() < 64 * 1024, "{}", index.bytes());
 }
 
 #[test]
-fn what_is_settled_survives_the_loss_of_fjalls_journal_and_later_writes_win() {
+fn flushed_changes_survive_reopening_and_later_writes_win() {
     let parent = tempfile::tempdir().unwrap();
     let dir = parent.path().join("db");
     drop(FjallIndex::create(&dir).unwrap());
     for round in 0..4_u8 {
         let index = FjallIndex::open(&dir).unwrap();
-        let before = all(&index);
+        let entries_at_open = scan_all(&index);
         assert_eq!(
-            before.len(),
+            entries_at_open.len(),
             if round == 0 { 0 } else { 2 },
-            "round {round}: {before:?}"
+            "round {round}: {entries_at_open:?}"
         );
         assert_eq!(
             index.get(b"a").unwrap(),

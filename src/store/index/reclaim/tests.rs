@@ -1,4 +1,5 @@
-//! Passes and rewrites on a real tree, compared with a map.
+//! Tests reclaim passes and table rewrites on a real tree, and compares its contents with an
+//! in-memory model.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -12,26 +13,26 @@ use lsm_tree::{AbstractTree, AnyTree, Config, Guard as _, SeqNo, SequenceNumberC
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{Pass, measure};
-use crate::index::guard::Guard;
+use crate::index::guard::CompactionGuard;
 use crate::index::levels::{CompactionOutcome, Levels, bytes_of};
 use crate::index::view::Views;
 
-const KEYS: u64 = 200;
+const KEY_COUNT: u64 = 200;
 
-struct Rig {
+struct Fixture {
     tree: AnyTree,
     levels: Levels,
     model: BTreeMap<Vec<u8>, Vec<u8>>,
-    written: u64,
+    write_count: u64,
 }
 
-impl Rig {
+impl Fixture {
     fn open(dir: &Path) -> Self {
-        let guard = Arc::new(Guard::new(dir));
+        let guard = Arc::new(CompactionGuard::new(dir));
         Self::with_filter(dir, guard.clone(), guard)
     }
 
-    fn with_filter(dir: &Path, filter: Arc<dyn Factory>, guard: Arc<Guard>) -> Self {
+    fn with_filter(dir: &Path, filter: Arc<dyn Factory>, guard: Arc<CompactionGuard>) -> Self {
         let config = Config::new(
             dir,
             SequenceNumberCounter::default(),
@@ -45,23 +46,23 @@ impl Rig {
             levels: Levels::new(Arc::new(Views::new(&tree)), guard),
             tree,
             model: BTreeMap::new(),
-            written: 0,
+            write_count: 0,
         }
     }
 
-    /// Stores `words` random words, or removes the key if that is 0.
+    /// Stores a value of `words` random 8-byte words, or removes the key if `words` is 0.
     fn set(&mut self, key: u64, words: u64) {
-        self.written += 1;
+        self.write_count += 1;
         let key = key.to_be_bytes().to_vec();
         if words == 0 {
             self.model.remove(&key);
-            self.tree.remove(key, self.written);
+            self.tree.remove(key, self.write_count);
         } else {
             let value: Vec<u8> = (0..words)
-                .flat_map(|n| random(self.written, n).to_le_bytes())
+                .flat_map(|n| random(self.write_count, n).to_le_bytes())
                 .collect();
             self.model.insert(key.clone(), value.clone());
-            self.tree.insert(key, value, self.written);
+            self.tree.insert(key, value, self.write_count);
         }
     }
 
@@ -75,16 +76,17 @@ impl Rig {
         }
     }
 
-    fn check(&self) {
-        let all = self
+    fn assert_matches_model(&self) {
+        let entries = self
             .tree
             .iter(SeqNo::MAX, None)
             .map(|entry| entry.into_inner().unwrap());
         assert!(
-            all.map(|(key, value)| (key.to_vec(), value.to_vec()))
+            entries
+                .map(|(key, value)| (key.to_vec(), value.to_vec()))
                 .eq(self.model.clone())
         );
-        for key in (0..KEYS).map(u64::to_be_bytes) {
+        for key in (0..KEY_COUNT).map(u64::to_be_bytes) {
             assert_eq!(
                 self.tree.get(key, SeqNo::MAX).unwrap().as_deref(),
                 self.model.get(&key[..]).map(Vec::as_slice)
@@ -92,7 +94,7 @@ impl Rig {
         }
     }
 
-    fn pass(&self, is_short: bool) -> CompactionOutcome {
+    fn run_pass(&self, is_short: bool) -> CompactionOutcome {
         let mut pass = Pass::begin(&self.levels, is_short);
         (0..100)
             .find_map(|_| pass.step(&self.levels).unwrap())
@@ -109,11 +111,11 @@ impl Rig {
         };
         for id in ids() {
             self.levels.rewrite(id, 0).unwrap();
-            self.check();
+            self.assert_matches_model();
         }
         for id in ids() {
-            let (table, newer) = self.levels.with_newer(id).unwrap();
-            assert_eq!(measure(&table, &newer).unwrap().values, 0);
+            let (table, newer) = self.levels.table_with_newer_tables(id).unwrap();
+            assert_eq!(measure(&table, &newer).unwrap().value_bytes, 0);
         }
     }
 }
@@ -127,107 +129,107 @@ fn a_rewrite_on_any_level_drops_all_garbage_and_changes_no_read() {
     // The bits of the seed say which of the levels 2 to 5 are used.
     for seed in 1..16 {
         let dir = tempfile::tempdir().unwrap();
-        let mut rig = Rig::open(dir.path());
+        let mut fixture = Fixture::open(dir.path());
         for level in (2..=6)
             .rev()
             .filter(|level| (seed | 16) >> (level - 2) & 1 == 1)
         {
-            for _ in 0..KEYS {
-                let dice = random(seed, rig.written);
-                rig.set(dice % KEYS, (dice >> 32) % 3 * 20);
+            for _ in 0..KEY_COUNT {
+                let random_bits = random(seed, fixture.write_count);
+                fixture.set(random_bits % KEY_COUNT, (random_bits >> 32) % 3 * 20);
             }
-            rig.flush_to(level);
+            fixture.flush_to(level);
             if level == 6 {
-                rig.tree.major_compact(4096, SeqNo::MAX).unwrap();
-                assert!(rig.levels.level(6).len() > 1);
+                fixture.tree.major_compact(4096, SeqNo::MAX).unwrap();
+                assert!(fixture.levels.level(6).len() > 1);
             }
         }
-        rig.rewrite_all();
-        let model = std::mem::take(&mut rig.model);
-        drop(rig);
-        Rig {
+        fixture.rewrite_all();
+        let model = std::mem::take(&mut fixture.model);
+        drop(fixture);
+        Fixture {
             model,
-            ..Rig::open(dir.path())
+            ..Fixture::open(dir.path())
         }
-        .check();
+        .assert_matches_model();
     }
 }
 
 #[test]
 fn small_flushes_are_merged_with_each_other_and_leave_a_large_table_alone() {
     let dir = tempfile::tempdir().unwrap();
-    let mut rig = Rig::open(dir.path());
-    (0..KEYS).for_each(|key| rig.set(key, 1000));
-    rig.flush_to(6);
-    let large = rig.levels.level(6)[0].id();
+    let mut fixture = Fixture::open(dir.path());
+    (0..KEY_COUNT).for_each(|key| fixture.set(key, 1000));
+    fixture.flush_to(6);
+    let large_table_id = fixture.levels.level(6)[0].id();
 
     for round in 0..12 {
-        rig.set(round, round % 2);
-        rig.set(KEYS - 1, 1);
-        rig.flush_to(0);
-        while rig.levels.compact().unwrap() == CompactionOutcome::Done {}
-        assert!(rig.levels.level(0).len() < 4);
-        rig.check();
+        fixture.set(round, round % 2);
+        fixture.set(KEY_COUNT - 1, 1);
+        fixture.flush_to(0);
+        while fixture.levels.compact().unwrap() == CompactionOutcome::Done {}
+        assert!(fixture.levels.level(0).len() < 4);
+        fixture.assert_matches_model();
     }
-    assert_eq!(rig.levels.level(6)[0].id(), large);
+    assert_eq!(fixture.levels.level(6)[0].id(), large_table_id);
 }
 
 #[test]
-fn rewrites_go_on_when_interrupted_ones_have_used_up_the_levels() {
+fn rewrite_succeeds_when_interrupted_rewrites_left_no_level_free() {
     let dir = tempfile::tempdir().unwrap();
-    let mut rig = Rig::open(dir.path());
-    (0..KEYS).for_each(|key| rig.set(key, 20));
-    rig.flush_to(6);
+    let mut fixture = Fixture::open(dir.path());
+    (0..KEY_COUNT).for_each(|key| fixture.set(key, 20));
+    fixture.flush_to(6);
     for level in (1..=5).rev() {
-        rig.set(level.into(), 0);
-        rig.flush_to(level);
+        fixture.set(level.into(), 0);
+        fixture.flush_to(level);
     }
-    rig.rewrite_all();
+    fixture.rewrite_all();
 }
 
 #[test]
 fn a_small_share_of_garbage_is_reclaimed_only_when_space_is_short() {
     let dir = tempfile::tempdir().unwrap();
-    let mut rig = Rig::open(dir.path());
-    (0..KEYS).for_each(|key| rig.set(key, 10_000));
-    rig.flush_to(6);
-    (0..15).for_each(|key| rig.set(key, 0));
-    rig.flush_to(0);
-    let before = bytes_of(&rig.levels.tables());
-    assert_eq!(rig.pass(false), CompactionOutcome::NothingToDo);
-    assert_eq!(rig.pass(true), CompactionOutcome::Done);
-    assert!(bytes_of(&rig.levels.tables()) <= before - 14 * 80_000);
-    assert_eq!(rig.pass(true), CompactionOutcome::NothingToDo);
-    rig.check();
+    let mut fixture = Fixture::open(dir.path());
+    (0..KEY_COUNT).for_each(|key| fixture.set(key, 10_000));
+    fixture.flush_to(6);
+    (0..15).for_each(|key| fixture.set(key, 0));
+    fixture.flush_to(0);
+    let bytes_before = bytes_of(&fixture.levels.tables());
+    assert_eq!(fixture.run_pass(false), CompactionOutcome::NothingToDo);
+    assert_eq!(fixture.run_pass(true), CompactionOutcome::Done);
+    assert!(bytes_of(&fixture.levels.tables()) <= bytes_before - 14 * 80_000);
+    assert_eq!(fixture.run_pass(true), CompactionOutcome::NothingToDo);
+    fixture.assert_matches_model();
 }
 
 #[test]
 fn a_pass_reports_a_table_that_cannot_be_read() {
     let dir = tempfile::tempdir().unwrap();
-    let mut rig = Rig::open(dir.path());
+    let mut fixture = Fixture::open(dir.path());
     for (level, words) in [(6, 100), (5, 2000), (0, 0)] {
-        (0..KEYS).for_each(|key| rig.set(key, words));
-        rig.flush_to(level);
+        (0..KEY_COUNT).for_each(|key| fixture.set(key, words));
+        fixture.flush_to(level);
     }
     let path = dir
         .path()
-        .join(format!("tables/{}", rig.levels.level(6)[0].id()));
+        .join(format!("tables/{}", fixture.levels.level(6)[0].id()));
     let mut bytes = std::fs::read(&path).unwrap();
     bytes[50_000] ^= 1;
     std::fs::write(&path, bytes).unwrap();
 
-    let mut pass = Pass::begin(&rig.levels, false);
-    assert!((0..3).any(|_| pass.step(&rig.levels).is_err()));
+    let mut pass = Pass::begin(&fixture.levels, false);
+    assert!((0..3).any(|_| pass.step(&fixture.levels).is_err()));
 }
 
-/// Holds a merge at its first value.
+/// A compaction filter that blocks a merge at its first value until `released` is set.
 #[derive(Clone, Default)]
-struct Gate {
+struct BlockingFilter {
     reached: Arc<OnceLock<()>>,
-    opened: Arc<OnceLock<()>>,
+    released: Arc<OnceLock<()>>,
 }
 
-impl Factory for Gate {
+impl Factory for BlockingFilter {
     fn name(&self) -> &str {
         "gate"
     }
@@ -237,10 +239,10 @@ impl Factory for Gate {
     }
 }
 
-impl CompactionFilter for Gate {
+impl CompactionFilter for BlockingFilter {
     fn filter_item(&mut self, _: ItemAccessor<'_>, _: &Context) -> lsm_tree::Result<Verdict> {
         self.reached.get_or_init(|| ());
-        self.opened.wait();
+        self.released.wait();
         Ok(Verdict::Keep)
     }
 }
@@ -249,34 +251,35 @@ impl CompactionFilter for Gate {
 fn a_flush_does_not_wait_for_a_long_merge() {
     let merges: [fn(&Levels) -> _; 3] = [
         Levels::compact,
-        |it| it.empty_level_0(0),
-        |it| it.merge_all(0),
+        |levels| levels.drain_level_0(0),
+        |levels| levels.merge_all(0),
     ];
     for merge in merges {
         let dir = tempfile::tempdir().unwrap();
-        let gate = Gate::default();
-        let guard = Arc::new(Guard::new(dir.path()));
-        let mut rig = Rig::with_filter(dir.path(), Arc::new(gate.clone()), guard.clone());
+        let blocker = BlockingFilter::default();
+        let guard = Arc::new(CompactionGuard::new(dir.path()));
+        let mut fixture =
+            Fixture::with_filter(dir.path(), Arc::new(blocker.clone()), guard.clone());
         for _ in 0..4 {
-            (0..KEYS).for_each(|key| rig.set(key, 1));
-            rig.flush_to(0);
+            (0..KEY_COUNT).for_each(|key| fixture.set(key, 1));
+            fixture.flush_to(0);
         }
 
-        let levels = Levels::new(Arc::new(Views::new(&rig.tree)), guard);
-        let merging = thread::Builder::new()
+        let levels = Levels::new(Arc::new(Views::new(&fixture.tree)), guard);
+        let merge_thread = thread::Builder::new()
             .spawn(move || merge(&levels).unwrap())
             .unwrap();
-        gate.reached.wait();
-        (0..KEYS / 2).for_each(|key| rig.set(key, key % 2));
-        rig.tree.rotate_memtable();
+        blocker.reached.wait();
+        (0..KEY_COUNT / 2).for_each(|key| fixture.set(key, key % 2));
+        fixture.tree.rotate_memtable();
         let is_flushed = (0..3000).any(|_| {
             thread::park_timeout(Duration::from_millis(10));
-            rig.tree.sealed_memtable_count() == 0
+            fixture.tree.sealed_memtable_count() == 0
         });
 
-        gate.opened.set(()).unwrap();
-        assert_eq!(merging.join().unwrap(), CompactionOutcome::Done);
+        blocker.released.set(()).unwrap();
+        assert_eq!(merge_thread.join().unwrap(), CompactionOutcome::Done);
         assert!(is_flushed);
-        rig.check();
+        fixture.assert_matches_model();
     }
 }

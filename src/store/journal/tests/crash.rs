@@ -1,48 +1,51 @@
-//! Power cuts and kills at every point of a long script, and again during the recovery from them.
+//! Simulates a power cut and a process kill at every point of a long random script of journal
+//! operations, and a second power cut during each recovery.
 
 use crate::journal::log::Log;
-use crate::journal::tests::memory_disk::{Faults, MemoryDisk, Platter};
-use crate::journal::tests::{Opened, Records, XorShift, commit, open};
-use crate::journal::{Position, Sizes, log};
+use crate::journal::tests::memory_disk::{DiskState, Faults, MemoryDisk};
+use crate::journal::tests::{OpenedJournal, Records, XorShift, commit, open};
+use crate::journal::{Position, SegmentSizes, log};
 use ringfort_test_deps::rounds;
 
-const SIZES: Sizes = Sizes {
-    first_segment: 4096,
-    segment: 8192,
+const SIZES: SegmentSizes = SegmentSizes {
+    first_bytes: 4096,
+    later_bytes: 8192,
 };
 
-/// Steps of the script.
+/// The number of steps in the script.
 const STEPS: usize = 200;
 
 /// Every nth disk image is also recovered with a second power cut at some point during the
 /// recovery.
 const SECOND_CUT_EVERY: usize = 2;
 /// Every nth disk image is also written to after its recovery.
-const AFTERCARE_EVERY: usize = 3;
+const WRITE_AFTER_RECOVERY_EVERY: usize = 3;
 
-/// What a recovery may and must find.
+/// The expected state: which commit groups a recovery may find, and which it must find.
 #[derive(Debug, Clone)]
 struct Model {
-    /// Every group ever handed to the log and not cut since; group 1 first. Marks are empty.
+    /// All appended groups that recovery has not truncated, from group 1. An idle mark is a group
+    /// without records.
     groups: Vec<Records>,
-    /// So many of them are acked.
+    /// The number of leading groups that are acknowledged as durable.
     acked: usize,
-    /// Replay may begin at one of these groups: the second while it is being proven.
-    proven: [u64; 2],
+    /// The groups at which replay may start: the old and the new checkpoint, which differ only
+    /// while a checkpoint is being written.
+    checkpoints: [u64; 2],
 }
 
 impl Model {
-    /// Opens the disk and compares.
-    fn check(&self, disk: &MemoryDisk) -> Result<Opened, String> {
+    /// Recovers the journal from `disk`, and checks it against the model.
+    fn check(&self, disk: &MemoryDisk) -> Result<OpenedJournal, String> {
         let opened = open(disk, SIZES).map_err(|error| error.to_string())?;
-        let first = opened.log.superblock().proven.group;
-        if !self.proven.contains(&first) {
+        let first_group = opened.log.superblock().checkpoint.group;
+        if !self.checkpoints.contains(&first_group) {
             return Err(format!(
-                "replay began at group {first}, not at one of {:?}",
-                self.proven
+                "replay began at group {first_group}, not at one of {:?}",
+                self.checkpoints
             ));
         }
-        let skipped = usize::try_from(first).unwrap() - 1;
+        let skipped = usize::try_from(first_group).unwrap() - 1;
         let end = skipped + opened.groups.len();
         if end < self.acked {
             return Err(format!(
@@ -51,11 +54,13 @@ impl Model {
             ));
         }
         if self.groups.get(skipped..end) != Some(&opened.groups[..]) {
-            return Err(format!("groups {first} to {end} are not what was appended"));
+            return Err(format!(
+                "groups {first_group} to {end} are not what was appended"
+            ));
         }
-        let next = usize::try_from(opened.log.position().group).unwrap();
-        if next != end + 1 {
-            Err(format!("group {next} would follow group {end}"))
+        let next_group = usize::try_from(opened.log.position().group).unwrap();
+        if next_group != end + 1 {
+            Err(format!("group {next_group} would follow group {end}"))
         } else {
             Ok(opened)
         }
@@ -67,65 +72,66 @@ impl Model {
 enum Step {
     Append,
     Sync,
-    Mark,
-    Prove,
-    Prepare,
+    AppendMark,
+    Checkpoint,
+    PrepareNextSegment,
     Reopen,
     CutPower,
 }
 
-/// How much is looked at after each disk operation.
+/// Which crashes are checked after each disk operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Depth {
-    /// Only the power cut that keeps nothing unsynced.
-    Strict,
-    /// Every image, kills, second cuts and writing on.
-    Everything,
+    /// Only a power cut that loses everything unsynced.
+    SyncedOnly,
+    /// All disk images that a power cut may leave, process kills, power cuts during recovery, and
+    /// appends after recovery.
+    Exhaustive,
 }
 
-struct Run {
+struct Simulation {
     disk: MemoryDisk,
     log: Option<Log<MemoryDisk>>,
     model: Model,
     /// Where each group begins, group 1 first.
-    begins: Vec<Position>,
-    unsynced: bool,
+    group_starts: Vec<Position>,
+    has_unsynced_group: bool,
     random: XorShift,
     depth: Depth,
-    /// The power-cut images that were generated. A quick run examines a sample of them.
-    candidates: usize,
-    images: usize,
-    /// Which syncs since the start made a group durable.
+    /// The number of power-cut images generated so far. A quick run examines only a sample of them.
+    generated_images: usize,
+    examined_images: usize,
+    /// The numbers of the syncs that made a group durable.
     group_syncs: Vec<u64>,
 }
 
-impl Run {
+impl Simulation {
     fn start(depth: Depth, faults: Faults) -> Self {
         let disk = MemoryDisk::default();
         let log = open(&disk, SIZES).unwrap().log;
-        disk.plan(faults);
-        disk.record();
+        disk.set_faults(faults);
+        disk.start_recording();
         Self {
             disk,
-            begins: vec![log.position()],
+            group_starts: vec![log.position()],
             log: Some(log),
             model: Model {
                 groups: Vec::new(),
                 acked: 0,
-                proven: [1, 1],
+                checkpoints: [1, 1],
             },
-            unsynced: false,
+            has_unsynced_group: false,
             random: XorShift(0x0dd_ba11),
             depth,
-            candidates: 0,
-            images: 0,
+            generated_images: 0,
+            examined_images: 0,
             group_syncs: Vec::new(),
         }
     }
 
-    fn script(&mut self, steps: usize) -> Result<(), String> {
+    fn run_script(&mut self, steps: usize) -> Result<(), String> {
         for number in 0..steps {
-            let step = self.choose();
+            let step = self.choose_step();
             self.step(step)
                 .map_err(|error| format!("step {number} ({step:?}): {error}"))?;
         }
@@ -136,79 +142,82 @@ impl Run {
         self.log.as_mut().unwrap()
     }
 
-    fn choose(&mut self) -> Step {
+    fn choose_step(&mut self) -> Step {
         let draw = self.random.below(100);
-        let wants_next = self.log().wants_next().is_some() && !self.log().rotated;
+        let can_prepare_segment =
+            self.log().next_segment_to_prepare().is_some() && !self.log().is_superblock_stale;
         match draw {
-            0..8 if wants_next => Step::Prepare,
-            8..12 if self.depth == Depth::Everything => Step::CutPower,
-            _ if self.unsynced => Step::Sync,
-            12..20 => Step::Mark,
-            20..30 => Step::Prove,
+            0..8 if can_prepare_segment => Step::PrepareNextSegment,
+            8..12 if self.depth == Depth::Exhaustive => Step::CutPower,
+            _ if self.has_unsynced_group => Step::Sync,
+            12..20 => Step::AppendMark,
+            20..30 => Step::Checkpoint,
             30..35 => Step::Reopen,
             _ => Step::Append,
         }
     }
 
-    /// Does the step, then judges every state the disk was in meanwhile, and the one it is in now.
+    /// Runs the step, then checks recovery from every disk state during and after it.
     fn step(&mut self, step: Step) -> Result<(), String> {
-        let settled = self.perform(step)?;
-        // The first state is that in which the step before ended.
-        for platter in self.disk.take_history().into_iter().skip(1) {
-            self.examine(&platter)?;
+        let model_after_step = self.perform(step)?;
+        // Skip the first state, which was checked at the end of the previous step.
+        for disk_state in self.disk.take_history().into_iter().skip(1) {
+            self.examine(&disk_state)?;
         }
-        self.model = settled;
-        self.examine(&self.disk.platter())
+        self.model = model_after_step;
+        self.examine(&self.disk.snapshot())
     }
 
-    /// Does the step and sets the model to what may be found meanwhile; returns what holds
-    /// afterwards.
+    /// Runs the step. Sets `self.model` to what recovery may find after a crash during the step,
+    /// and returns the model that applies once the step is complete.
     fn perform(&mut self, step: Step) -> Result<Model, String> {
         match step {
             Step::Append => {
                 let count = 1 + self.random.below(5);
-                let records: Records = (0..count).map(|_| self.record()).collect();
-                let behind = self
+                let records: Records = (0..count).map(|_| self.random_record()).collect();
+                let end_position = self
                     .log()
                     .append(records.iter().map(Vec::as_slice))
                     .unwrap();
-                self.begins.push(behind);
+                self.group_starts.push(end_position);
                 self.model.groups.push(records);
-                self.unsynced = true;
+                self.has_unsynced_group = true;
                 Ok(self.model.clone())
             }
             Step::Sync => {
                 let group_sync = self.disk.syncs() + 1;
                 self.group_syncs.push(group_sync);
                 self.log().sync().unwrap();
-                self.unsynced = false;
+                self.has_unsynced_group = false;
                 Ok(Model {
                     acked: self.model.groups.len(),
                     ..self.model.clone()
                 })
             }
-            Step::Mark => {
-                let behind = self.log().mark().unwrap();
-                self.begins.push(behind);
+            Step::AppendMark => {
+                let end_position = self.log().append_mark().unwrap();
+                self.group_starts.push(end_position);
                 self.model.groups.push(Records::new());
                 Ok(Model {
                     acked: self.model.groups.len(),
                     ..self.model.clone()
                 })
             }
-            Step::Prove => {
-                let old = self.log().superblock().proven.group;
-                let range = self.begins.len() + 1 - usize::try_from(old).unwrap();
-                let proven = self.begins[self.begins.len() - 1 - self.random.below(range)];
-                self.log().prove(proven).unwrap();
-                self.model.proven = [old, proven.group];
+            Step::Checkpoint => {
+                let old_checkpoint = self.log().superblock().checkpoint.group;
+                let choices =
+                    self.group_starts.len() + 1 - usize::try_from(old_checkpoint).unwrap();
+                let checkpoint =
+                    self.group_starts[self.group_starts.len() - 1 - self.random.below(choices)];
+                self.log().checkpoint(checkpoint).unwrap();
+                self.model.checkpoints = [old_checkpoint, checkpoint.group];
                 Ok(Model {
-                    proven: [proven.group; 2],
+                    checkpoints: [checkpoint.group; 2],
                     ..self.model.clone()
                 })
             }
-            Step::Prepare => {
-                let (disk, tag, number, size) = self.log().wants_next().unwrap();
+            Step::PrepareNextSegment => {
+                let (disk, tag, number, size) = self.log().next_segment_to_prepare().unwrap();
                 let next = log::prepare(&*disk, tag, number, size).unwrap();
                 self.log().set_next(next);
                 Ok(self.model.clone())
@@ -220,175 +229,186 @@ impl Run {
             Step::CutPower => {
                 let mut images = Vec::new();
                 self.disk
-                    .platter()
+                    .snapshot()
                     .for_each_image(&mut |image| images.push(image));
                 let image = images.swap_remove(self.random.below(images.len()));
-                self.disk = MemoryDisk::holding(image);
-                self.disk.record();
+                self.disk = MemoryDisk::from_state(image);
+                self.disk.start_recording();
                 self.reopen()
             }
         }
     }
 
-    fn record(&mut self) -> Vec<u8> {
+    fn random_record(&mut self) -> Vec<u8> {
         let len = 12 + self.random.below(500);
         self.random.bytes(len)
     }
 
-    /// What is there after an opening is durable; what was cut is forgotten.
+    /// Reopens the log. In the returned model, recovered groups count as acked, and truncated
+    /// groups are gone.
     fn reopen(&mut self) -> Result<Model, String> {
         let opened = self.model.check(&self.disk)?;
         let end = opened.log.position();
-        let known = usize::try_from(end.group).unwrap();
-        self.begins.truncate(known - 1);
-        self.begins.push(end);
-        self.unsynced = false;
-        let proven = [opened.log.superblock().proven.group; 2];
+        let next_group = usize::try_from(end.group).unwrap();
+        self.group_starts.truncate(next_group - 1);
+        self.group_starts.push(end);
+        self.has_unsynced_group = false;
+        let checkpoints = [opened.log.superblock().checkpoint.group; 2];
         self.log = Some(opened.log);
-        let groups = self.model.groups[..known - 1].to_vec();
+        let groups = self.model.groups[..next_group - 1].to_vec();
         Ok(Model {
             acked: groups.len(),
             groups,
-            proven,
+            checkpoints,
         })
     }
 
-    fn examine(&mut self, platter: &Platter) -> Result<(), String> {
-        if self.depth == Depth::Strict {
+    fn examine(&mut self, disk_state: &DiskState) -> Result<(), String> {
+        if self.depth == Depth::SyncedOnly {
             return self
                 .model
-                .check(&MemoryDisk::holding(platter.after_cut()))
+                .check(&MemoryDisk::from_state(disk_state.after_power_cut()))
                 .map(|_| ());
         }
-        // A kill: the machine stays up, the cache stays.
-        self.examine_image(platter.clone(), true)?;
-        let mut failed = Ok(());
-        platter.for_each_image(&mut |image| {
-            self.candidates += 1;
-            if failed.is_ok() && self.candidates.is_multiple_of(rounds(17, 1)) {
-                failed = self.examine_image(image, false);
+        // A process kill, which preserves the page cache.
+        self.examine_image(disk_state.clone(), true)?;
+        let mut result = Ok(());
+        disk_state.for_each_image(&mut |image| {
+            self.generated_images += 1;
+            if result.is_ok() && self.generated_images.is_multiple_of(rounds(17, 1)) {
+                result = self.examine_image(image, false);
             }
         });
-        failed
+        result
     }
 
-    fn examine_image(&mut self, image: Platter, killed: bool) -> Result<(), String> {
-        self.images += 1;
-        if self.images.is_multiple_of(SECOND_CUT_EVERY) {
-            self.cut_again(image.clone())?;
+    fn examine_image(&mut self, image: DiskState, is_process_kill: bool) -> Result<(), String> {
+        self.examined_images += 1;
+        if self.examined_images.is_multiple_of(SECOND_CUT_EVERY) {
+            self.check_power_cuts_during_recovery(image.clone())?;
         }
-        if killed || self.images.is_multiple_of(AFTERCARE_EVERY) {
+        if is_process_kill
+            || self
+                .examined_images
+                .is_multiple_of(WRITE_AFTER_RECOVERY_EVERY)
+        {
             return self
-                .write_on(image)
+                .check_writes_after_recovery(image)
                 .map_err(|error| format!("writing on: {error}"));
         }
-        self.model.check(&MemoryDisk::holding(image)).map(|_| ())
+        self.model.check(&MemoryDisk::from_state(image)).map(|_| ())
     }
 
-    /// A second power cut at every point of the recovery, and of the preparations that follow it.
-    fn cut_again(&mut self, image: Platter) -> Result<(), String> {
-        let disk = MemoryDisk::holding(image);
-        disk.record();
+    /// Checks a second power cut at every point of the recovery, and of the preparation of the next
+    /// segment.
+    fn check_power_cuts_during_recovery(&mut self, image: DiskState) -> Result<(), String> {
+        let disk = MemoryDisk::from_state(image);
+        disk.start_recording();
         let log = self.model.check(&disk)?.log;
-        if let Some((_, tag, number, size)) = log.wants_next() {
+        if let Some((_, tag, number, size)) = log.next_segment_to_prepare() {
             log::prepare(&disk, tag, number, size).unwrap();
         }
-        let mut found = Ok(());
-        for platter in disk.take_history() {
-            platter.for_each_image(&mut |image| {
-                self.images += 1;
-                if found.is_ok() {
-                    found = self.model.check(&MemoryDisk::holding(image)).map(|_| ());
+        let mut result = Ok(());
+        for disk_state in disk.take_history() {
+            disk_state.for_each_image(&mut |image| {
+                self.examined_images += 1;
+                if result.is_ok() {
+                    result = self.model.check(&MemoryDisk::from_state(image)).map(|_| ());
                 }
             });
         }
-        found.map_err(|error| format!("after a second power cut: {error}"))
+        result.map_err(|error| format!("after a second power cut: {error}"))
     }
 
-    /// What was found stays found, whatever happens next, and what is written on top of it stays
-    /// too.
-    fn write_on(&self, image: Platter) -> Result<(), String> {
-        let disk = MemoryDisk::holding(image);
-        let after_cut = || MemoryDisk::holding(disk.platter().after_cut());
+    /// Checks that recovered groups survive reopening and power cuts, and that groups appended
+    /// afterwards do too.
+    fn check_writes_after_recovery(&self, image: DiskState) -> Result<(), String> {
+        let disk = MemoryDisk::from_state(image);
+        let after_cut = || MemoryDisk::from_state(disk.snapshot().after_power_cut());
         let mut expected = self.model.check(&disk)?.groups;
-        same(&disk, &expected, "opened twice")?;
-        let mut log = same(&after_cut(), &expected, "power cut")?.log;
+        open_and_expect(&disk, &expected, "opened twice")?;
+        let mut log = open_and_expect(&after_cut(), &expected, "power cut")?.log;
         drop(log);
-        log = same(&disk, &expected, "opened again")?.log;
-        if let Some((_, tag, number, size)) = log.wants_next() {
+        log = open_and_expect(&disk, &expected, "opened again")?.log;
+        if let Some((_, tag, number, size)) = log.next_segment_to_prepare() {
             log.set_next(log::prepare(&disk, tag, number, size).unwrap());
         }
-        same(&after_cut(), &expected, "spare prepared")?;
-        // The second one never fits behind the first: the spare segment comes into use.
+        open_and_expect(&after_cut(), &expected, "spare prepared")?;
+        // The second group is too large for the current segment, which forces a rotation to the
+        // spare segment.
         for records in [vec![b"one".to_vec()], vec![vec![2; 5000], vec![3; 3000]]] {
             commit(&mut log, &records);
             expected.push(records);
-            same(&after_cut(), &expected, "group appended")?;
+            open_and_expect(&after_cut(), &expected, "group appended")?;
         }
         Ok(())
     }
 }
 
-fn same(disk: &MemoryDisk, expected: &[Records], when: &str) -> Result<Opened, String> {
+fn open_and_expect(
+    disk: &MemoryDisk,
+    expected: &[Records],
+    when: &str,
+) -> Result<OpenedJournal, String> {
     let opened = open(disk, SIZES).map_err(|error| format!("{when}: {error}"))?;
-    let found = opened.groups.len();
-    let wanted = expected.len();
+    let recovered_count = opened.groups.len();
+    let expected_count = expected.len();
     (opened.groups == expected).then_some(opened).ok_or(format!(
-        "{when}: {found} groups instead of {wanted}, or others"
+        "{when}: {recovered_count} groups instead of {expected_count}, or others"
     ))
 }
 
 #[test]
 fn every_power_cut_keeps_what_was_acked() {
-    let mut run = Run::start(Depth::Everything, Faults::default());
-    run.script(STEPS).unwrap();
+    let mut run = Simulation::start(Depth::Exhaustive, Faults::default());
+    run.run_script(STEPS).unwrap();
     assert!(
         run.log().position().segment >= 8,
         "the script rotates often, not to {:?}",
         run.log().position()
     );
-    println!("{} images", run.images);
-    assert!((rounds(2_000, 30_000)..=120_000).contains(&run.images));
+    println!("{} images", run.examined_images);
+    assert!((rounds(2_000, 30_000)..=120_000).contains(&run.examined_images));
 }
 
 #[test]
-fn a_sync_that_lies_is_noticed() {
-    let mut honest = Run::start(Depth::Strict, Faults::default());
-    honest.script(STEPS).unwrap();
-    let group_syncs = honest.group_syncs;
+fn model_check_detects_a_sync_that_falsely_reports_success() {
+    let mut fault_free_run = Simulation::start(Depth::SyncedOnly, Faults::default());
+    fault_free_run.run_script(STEPS).unwrap();
+    let group_syncs = fault_free_run.group_syncs;
     assert!(group_syncs.len() > 40);
     for sync in group_syncs.into_iter().step_by(rounds(8, 1)) {
         let faults = Faults {
             lying_sync: Some(sync),
             ..Faults::default()
         };
-        let noticed = Run::start(Depth::Strict, faults).script(STEPS);
-        let error = noticed.expect_err("an acked group that was not durable was not missed");
+        let result = Simulation::start(Depth::SyncedOnly, faults).run_script(STEPS);
+        let error = result.expect_err("an acked group that was not durable was not missed");
         assert!(error.contains("acked"), "{error}");
     }
 }
 
 #[test]
-fn a_power_cut_while_the_journal_is_made_leaves_nothing_in_the_way() {
-    let nothing = Model {
+fn journal_opens_after_a_power_cut_during_its_creation() {
+    let empty_model = Model {
         groups: Vec::new(),
         acked: 0,
-        proven: [1, 1],
+        checkpoints: [1, 1],
     };
-    let cut_while_opening = |disk: &MemoryDisk| {
-        disk.record();
-        nothing.check(disk).unwrap();
+    let crash_images_of_open = |disk: &MemoryDisk| {
+        disk.start_recording();
+        empty_model.check(disk).unwrap();
         let mut images = Vec::new();
         disk.take_history()
             .iter()
-            .for_each(|platter| platter.for_each_image(&mut |image| images.push(image)));
+            .for_each(|disk_state| disk_state.for_each_image(&mut |image| images.push(image)));
         images
     };
-    let images = cut_while_opening(&MemoryDisk::default());
+    let images = crash_images_of_open(&MemoryDisk::default());
     assert!(images.len() > 10);
     for image in images {
-        for again in cut_while_opening(&MemoryDisk::holding(image)) {
-            same(&MemoryDisk::holding(again), &[], "cut twice").unwrap();
+        for second_image in crash_images_of_open(&MemoryDisk::from_state(image)) {
+            open_and_expect(&MemoryDisk::from_state(second_image), &[], "cut twice").unwrap();
         }
     }
 }

@@ -1,46 +1,49 @@
-//! Damage that no power cut does: flipped bits, files gone, cut short or exchanged. Opening such a
-//! journal is refused or reported, and what is replayed is what was written.
+//! Tests damage that a power cut cannot cause: flipped bits, and missing, truncated or swapped
+//! files. Recovery must refuse such a journal or report the damage, and must replay only what was
+//! written.
 
 use std::sync::Arc;
 
 use crate::disk::Disk;
-use crate::journal::tests::memory_disk::{MemoryDisk, Platter};
+use crate::journal::tests::memory_disk::{DiskState, MemoryDisk};
 use crate::journal::tests::{Records, XorShift, commit, journal_identity, open};
-use crate::journal::{JournalError, Sizes, format, log, recovery, salvage, superblock};
+use crate::journal::{JournalError, SegmentSizes, format, log, recovery, salvage, superblock};
 use ringfort_test_deps::rounds;
 
-const SIZES: Sizes = Sizes {
-    first_segment: 4096,
-    segment: 8192,
+const SIZES: SegmentSizes = SegmentSizes {
+    first_bytes: 4096,
+    later_bytes: 8192,
 };
 
-/// A journal at rest, never closed in order.
-struct Built {
-    platter: Platter,
+/// The files of a journal that was not closed cleanly, and the commit groups that it holds.
+struct TestJournal {
+    disk_state: DiskState,
     groups: Vec<Records>,
-    /// Where the used part of each segment ends, segment 1 first; the spare is not among them.
-    used: Vec<usize>,
-    marked: bool,
+    /// Where the used part of each segment ends, segment 1 first; the spare segment is not
+    /// included.
+    used_bytes: Vec<usize>,
+    /// Whether the journal ends with an idle mark (an empty group).
+    ends_with_mark: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Verdict {
+enum RecoveryOutcome {
     Refused,
     Reported,
-    /// Opened without the last group.
-    CutLast,
+    /// Recovery truncated the last group.
+    LastGroupTruncated,
 }
 
-impl Built {
-    /// Four segments of groups with marks in between, and a prepared fifth.
-    fn new(marked: bool) -> Self {
+impl TestJournal {
+    /// Builds four segments of groups with idle marks in between, and a prepared fifth segment.
+    fn new(ends_with_mark: bool) -> Self {
         let disk = MemoryDisk::default();
         let mut random = XorShift(0xf11b);
-        let mut built = Self {
-            platter: Platter::default(),
+        let mut journal = Self {
+            disk_state: DiskState::default(),
             groups: Vec::new(),
-            used: Vec::new(),
-            marked,
+            used_bytes: Vec::new(),
+            ends_with_mark,
         };
         let mut log = open(&disk, SIZES).unwrap().log;
         while log.position().segment < 4 || log.position().offset < 5000 {
@@ -49,72 +52,78 @@ impl Built {
                 .map(|len| random.bytes(5 + 100 * len))
                 .collect();
             commit(&mut log, &records);
-            built.groups.push(records);
+            journal.groups.push(records);
             if log.position().segment > before.segment {
-                built.used.push(usize::try_from(before.offset).unwrap());
+                journal
+                    .used_bytes
+                    .push(usize::try_from(before.offset).unwrap());
             }
-            // Not where it would be the first group of a segment or the last of all.
+            // Add a mark only where it becomes neither the first group of a segment nor the last
+            // group of the journal.
             if random.below(4) == 0 && log.position().offset < 3000 {
-                log.mark().unwrap();
-                built.groups.push(Records::new());
+                log.append_mark().unwrap();
+                journal.groups.push(Records::new());
             }
         }
-        if marked {
-            log.mark().unwrap();
-            built.groups.push(Records::new());
+        if ends_with_mark {
+            log.append_mark().unwrap();
+            journal.groups.push(Records::new());
         }
-        built
-            .used
+        journal
+            .used_bytes
             .push(usize::try_from(log.position().offset).unwrap());
-        let (_, tag, number, size) = log.wants_next().unwrap();
+        let (_, tag, number, size) = log.next_segment_to_prepare().unwrap();
         log::prepare(&disk, tag, number, size).unwrap();
-        built.platter = disk.platter();
-        assert_eq!(built.used.len(), 4);
-        built
+        journal.disk_state = disk.snapshot();
+        assert_eq!(journal.used_bytes.len(), 4);
+        journal
     }
 
     fn disk(&self) -> MemoryDisk {
-        MemoryDisk::holding(self.platter.clone())
+        MemoryDisk::from_state(self.disk_state.clone())
     }
 
-    /// Opens with one byte of one file changed and judges what comes of it.
-    fn flip(&self, name: &str, offset: usize, mask: u8) -> Verdict {
+    /// Flips the bits of `mask` in one byte of a file, and returns the outcome of recovery.
+    fn flip(&self, name: &str, offset: usize, mask: u8) -> RecoveryOutcome {
         let disk = self.disk();
         let mut bytes = disk.bytes(name);
         bytes[offset] ^= mask;
         disk.put(name, bytes.clone());
-        let verdict = self.check_recovery(&disk);
-        if verdict == Verdict::Refused {
+        let outcome = self.check_recovery(&disk);
+        if outcome == RecoveryOutcome::Refused {
             assert_eq!(disk.bytes(name), bytes, "a refusal changes nothing");
         }
-        verdict
+        outcome
     }
 
-    /// Opens with one file cut to `len` bytes.
-    fn truncate(&self, name: &str, len: usize) -> Verdict {
+    /// Truncates a file to `len` bytes, and returns the outcome of recovery.
+    fn truncate(&self, name: &str, len: usize) -> RecoveryOutcome {
         let disk = self.disk();
         disk.put(name, disk.bytes(name)[..len].to_vec());
         self.check_recovery(&disk)
     }
 
-    fn check_recovery(&self, disk: &MemoryDisk) -> Verdict {
+    fn check_recovery(&self, disk: &MemoryDisk) -> RecoveryOutcome {
         let opened = match open(disk, SIZES) {
             Ok(opened) => opened,
-            Err(JournalError::Corrupt { .. }) => return Verdict::Refused,
+            Err(JournalError::Corrupt { .. }) => return RecoveryOutcome::Refused,
             Err(error) => panic!("{error}"),
         };
         let report = opened.report;
-        assert!(report.cut.is_some() || !report.repairs.is_empty(), "silent");
+        assert!(
+            report.truncated.is_some() || !report.repairs.is_empty(),
+            "silent"
+        );
         assert!(
             self.groups.starts_with(&opened.groups),
             "a replayed record is not what was written"
         );
         match self.groups.len() - opened.groups.len() {
-            0 => Verdict::Reported,
+            0 => RecoveryOutcome::Reported,
             1 => {
-                let cut = report.cut.expect("a missing group is reported");
+                let cut = report.truncated.expect("a missing group is reported");
                 assert_eq!(usize::try_from(cut.group).unwrap(), self.groups.len());
-                Verdict::CutLast
+                RecoveryOutcome::LastGroupTruncated
             }
             missing => panic!("{missing} groups are missing"),
         }
@@ -130,22 +139,22 @@ impl Built {
             .collect()
     }
 
-    /// The end of a file's used part, 0 for the spare.
-    fn used(&self, name: &str) -> usize {
+    /// The end of a file's used part: 0 for the spare segment, and `usize::MAX` for the superblock.
+    fn used_bytes(&self, name: &str) -> usize {
         let Some(number) = format::parse_segment_name(name) else {
             return usize::MAX;
         };
-        self.used
+        self.used_bytes
             .get(usize::try_from(number).unwrap() - 1)
             .copied()
             .unwrap_or(0)
     }
 
     fn flip_every_byte(&self) {
-        let last = format::segment_name(4);
-        // Where the last group begins: 64 bytes for a mark.
-        let last_group =
-            self.used(&last) - format::group_bytes(body_bytes(self.groups.last().unwrap()));
+        let last_segment = format::segment_name(4);
+        // The offset of the last group. If that is an idle mark, it is 64 bytes long.
+        let last_group_offset = self.used_bytes(&last_segment)
+            - format::group_bytes(body_bytes(self.groups.last().unwrap()));
         for (name, len) in self.files() {
             // An odd stride reaches every position within an aligned header.
             for offset in (0..len).step_by(rounds(23, 1)) {
@@ -154,18 +163,18 @@ impl Built {
                 } else {
                     offset % 8..offset % 8 + 1
                 };
-                for verdict in bits.map(|bit| self.flip(&name, offset, 1 << bit)) {
-                    let expected = if offset >= self.used(&name) || name == superblock::NAME {
-                        Verdict::Reported
-                    } else if name == last && offset >= last_group {
-                        Verdict::CutLast
+                for outcome in bits.map(|bit| self.flip(&name, offset, 1 << bit)) {
+                    let expected = if offset >= self.used_bytes(&name) || name == superblock::NAME {
+                        RecoveryOutcome::Reported
+                    } else if name == last_segment && offset >= last_group_offset {
+                        RecoveryOutcome::LastGroupTruncated
                     } else {
-                        Verdict::Refused
+                        RecoveryOutcome::Refused
                     };
                     assert_eq!(
-                        verdict, expected,
+                        outcome, expected,
                         "{name} byte {offset}, marked: {}",
-                        self.marked
+                        self.ends_with_mark
                     );
                 }
             }
@@ -181,20 +190,20 @@ fn body_bytes(records: &Records) -> usize {
 }
 
 #[test]
-fn one_flipped_bit_anywhere_in_a_marked_journal_is_refused_or_reported() {
-    Built::new(true).flip_every_byte();
+fn any_flipped_bit_is_refused_or_reported_after_an_idle_mark() {
+    TestJournal::new(true).flip_every_byte();
 }
 
 #[test]
-fn without_a_mark_a_flip_in_the_last_group_is_reported_as_its_cut() {
-    Built::new(false).flip_every_byte();
+fn without_an_idle_mark_a_flip_in_the_last_group_truncates_it() {
+    TestJournal::new(false).flip_every_byte();
 }
 
 #[test]
 fn random_flips_in_a_full_segment_are_never_silent() {
-    let sizes = Sizes {
-        first_segment: 256 * 1024,
-        segment: 8192,
+    let sizes = SegmentSizes {
+        first_bytes: 256 * 1024,
+        later_bytes: 8192,
     };
     let disk = MemoryDisk::default();
     let mut random = XorShift(0x5eed);
@@ -205,103 +214,107 @@ fn random_flips_in_a_full_segment_are_never_silent() {
         commit(&mut log, &records);
         groups.push(records);
     }
-    log.mark().unwrap();
+    log.append_mark().unwrap();
     groups.push(Records::new());
-    let used = vec![usize::try_from(log.position().offset).unwrap()];
-    let built = Built {
-        platter: disk.platter(),
+    let used_bytes = vec![usize::try_from(log.position().offset).unwrap()];
+    let journal = TestJournal {
+        disk_state: disk.snapshot(),
         groups,
-        used,
-        marked: true,
+        used_bytes,
+        ends_with_mark: true,
     };
     let name = format::segment_name(1);
     for _ in 0..rounds(300, 10_000) {
         let offset = random.below(256 * 1024);
         let bit = random.below(8);
-        let verdict = built.flip(&name, offset, 1 << bit);
-        let expected = if offset >= built.used[0] {
-            Verdict::Reported
-        } else if offset >= built.used[0] - format::GROUP_HEADER_BYTES {
-            Verdict::CutLast
+        let outcome = journal.flip(&name, offset, 1 << bit);
+        let expected = if offset >= journal.used_bytes[0] {
+            RecoveryOutcome::Reported
+        } else if offset >= journal.used_bytes[0] - format::GROUP_HEADER_BYTES {
+            RecoveryOutcome::LastGroupTruncated
         } else {
-            Verdict::Refused
+            RecoveryOutcome::Refused
         };
-        assert_eq!(verdict, expected, "byte {offset} bit {bit}");
+        assert_eq!(outcome, expected, "byte {offset} bit {bit}");
     }
 }
 
 #[test]
 fn a_segment_that_is_missing_or_short_is_refused() {
-    let built = Built::new(true);
+    let journal = TestJournal::new(true);
     for number in 1..=4 {
         let name = format::segment_name(number);
-        let disk = built.disk();
+        let disk = journal.disk();
         disk.remove(&name).unwrap();
         assert_eq!(
-            built.check_recovery(&disk),
-            Verdict::Refused,
+            journal.check_recovery(&disk),
+            RecoveryOutcome::Refused,
             "{name} removed"
         );
-        let whole = built.disk().bytes(&name);
-        for len in [0, 10, 64, 1000, whole.len() - 1] {
-            let verdict = built.truncate(&name, len);
-            assert_eq!(verdict, Verdict::Refused, "{name} with {len} bytes");
+        let intact_bytes = journal.disk().bytes(&name);
+        for len in [0, 10, 64, 1000, intact_bytes.len() - 1] {
+            let outcome = journal.truncate(&name, len);
+            assert_eq!(outcome, RecoveryOutcome::Refused, "{name} with {len} bytes");
         }
     }
 }
 
 #[test]
-fn a_short_spare_segment_is_made_again() {
-    let built = Built::new(true);
+fn truncated_spare_segment_is_recreated() {
+    let journal = TestJournal::new(true);
     let name = format::segment_name(5);
     for len in [0, 10, 64, 8191] {
-        assert_eq!(built.truncate(&name, len), Verdict::Reported, "{len} bytes");
+        assert_eq!(
+            journal.truncate(&name, len),
+            RecoveryOutcome::Reported,
+            "{len} bytes"
+        );
     }
 }
 
 #[test]
 fn a_superblock_that_is_missing_or_short_is_refused() {
-    let built = Built::new(true);
-    let disk = built.disk();
+    let journal = TestJournal::new(true);
+    let disk = journal.disk();
     disk.remove(superblock::NAME).unwrap();
-    assert_eq!(built.check_recovery(&disk), Verdict::Refused);
+    assert_eq!(journal.check_recovery(&disk), RecoveryOutcome::Refused);
     for len in [0, 100, 4096, 8191] {
-        let verdict = built.truncate(superblock::NAME, len);
-        assert_eq!(verdict, Verdict::Refused, "{len} bytes");
+        let outcome = journal.truncate(superblock::NAME, len);
+        assert_eq!(outcome, RecoveryOutcome::Refused, "{len} bytes");
     }
 }
 
 #[test]
 fn exchanged_segments_are_refused() {
-    let built = Built::new(true);
-    for (one, other) in [(1, 2), (2, 3), (3, 4), (4, 5), (2, 5)] {
-        let one = format::segment_name(one);
-        let other = format::segment_name(other);
-        let disk = built.disk();
-        let first = disk.bytes(&one);
-        let second = disk.bytes(&other);
-        disk.put(&one, second);
-        disk.put(&other, first);
+    let journal = TestJournal::new(true);
+    for (first_segment, second_segment) in [(1, 2), (2, 3), (3, 4), (4, 5), (2, 5)] {
+        let first_segment = format::segment_name(first_segment);
+        let second_segment = format::segment_name(second_segment);
+        let disk = journal.disk();
+        let first_bytes = disk.bytes(&first_segment);
+        let second_bytes = disk.bytes(&second_segment);
+        disk.put(&first_segment, second_bytes);
+        disk.put(&second_segment, first_bytes);
         assert_eq!(
-            built.check_recovery(&disk),
-            Verdict::Refused,
-            "{one} and {other}"
+            journal.check_recovery(&disk),
+            RecoveryOutcome::Refused,
+            "{first_segment} and {second_segment}"
         );
     }
 }
 
 #[test]
 fn a_segment_or_superblock_of_another_journal_is_refused() {
-    let built = Built::new(true);
-    let other = MemoryDisk::default();
+    let journal = TestJournal::new(true);
+    let other_disk = MemoryDisk::default();
     let (mut log, _) = recovery::open(
-        Arc::new(other.clone()),
+        Arc::new(other_disk.clone()),
         SIZES,
         Some(journal_identity(0x07e4)),
         &mut |_, _| Ok(()),
     )
     .unwrap();
-    for group in &built.groups {
+    for group in &journal.groups {
         commit(&mut log, group);
     }
     for name in [
@@ -309,56 +322,60 @@ fn a_segment_or_superblock_of_another_journal_is_refused() {
         format::segment_name(3),
         superblock::NAME.to_owned(),
     ] {
-        let disk = built.disk();
-        disk.put(&name, other.bytes(&name));
-        assert_eq!(built.check_recovery(&disk), Verdict::Refused, "{name}");
+        let disk = journal.disk();
+        disk.put(&name, other_disk.bytes(&name));
+        assert_eq!(
+            journal.check_recovery(&disk),
+            RecoveryOutcome::Refused,
+            "{name}"
+        );
     }
 }
 
 #[test]
 fn salvage_reads_all_but_the_damaged_group_and_names_it() {
-    let built = Built::new(true);
-    let bad = built
+    let journal = TestJournal::new(true);
+    let damaged_index = journal
         .groups
         .iter()
         .position(|records| records.len() == 4)
         .unwrap();
-    let disk = built.disk();
+    let disk = journal.disk();
     let name = disk
         .list()
         .unwrap()
         .into_iter()
-        .find(|name| contains(&disk.bytes(name), &built.groups[bad][2]))
+        .find(|name| contains(&disk.bytes(name), &journal.groups[damaged_index][2]))
         .unwrap();
     let mut bytes = disk.bytes(&name);
     let at = bytes
         .windows(50)
-        .position(|window| window == &built.groups[bad][2][..50])
+        .position(|window| window == &journal.groups[damaged_index][2][..50])
         .unwrap();
     bytes[at] ^= 1;
     disk.put(&name, bytes);
-    assert_eq!(built.check_recovery(&disk), Verdict::Refused);
+    assert_eq!(journal.check_recovery(&disk), RecoveryOutcome::Refused);
 
     let salvage = salvage::read(&Arc::new(disk)).unwrap();
-    let number = u64::try_from(bad).unwrap() + 1;
-    assert_eq!(salvage.missing, [number]);
-    assert_eq!(salvage.groups.len(), built.groups.len() - 1);
+    let number = u64::try_from(damaged_index).unwrap() + 1;
+    assert_eq!(salvage.missing_groups, [number]);
+    assert_eq!(salvage.groups.len(), journal.groups.len() - 1);
     for (group, records) in salvage.groups {
-        assert_eq!(records, built.groups[usize::try_from(group).unwrap() - 1]);
+        assert_eq!(records, journal.groups[usize::try_from(group).unwrap() - 1]);
     }
 }
 
 #[test]
-fn salvage_does_without_a_superblock() {
-    let built = Built::new(true);
-    let disk = built.disk();
+fn salvage_works_without_a_superblock() {
+    let journal = TestJournal::new(true);
+    let disk = journal.disk();
     disk.remove(superblock::NAME).unwrap();
     let salvage = salvage::read(&Arc::new(disk)).unwrap();
     assert!(salvage.superblock.is_none());
-    assert!(salvage.missing.is_empty());
+    assert!(salvage.missing_groups.is_empty());
     assert_eq!(
         salvage.groups.into_values().collect::<Vec<_>>(),
-        built.groups
+        journal.groups
     );
 }
 
@@ -372,14 +389,14 @@ fn an_older_segment_that_ends_before_the_checkpoint_is_refused() {
     let name = format::segment_name(1);
     let mut log = open(&disk, SIZES).unwrap().log;
     commit(&mut log, &[b"first".to_vec()]);
-    let older = disk.bytes(&name);
+    let older_copy = disk.bytes(&name);
 
     commit(&mut log, &[b"second".to_vec()]);
-    log.prove(log.position()).unwrap();
+    log.checkpoint(log.position()).unwrap();
     commit(&mut log, &[b"acknowledged".to_vec()]);
     drop(log);
 
-    disk.put(&name, older);
+    disk.put(&name, older_copy);
     assert!(matches!(
         open(&disk, SIZES),
         Err(JournalError::Corrupt { .. })

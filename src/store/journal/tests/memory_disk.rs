@@ -1,10 +1,10 @@
-//! A disk in memory that knows what is durable and what is only in the page cache, can fail on
-//! purpose, and can list every state a power cut may leave behind.
+//! An in-memory disk that tracks what is durable and what is only in the page cache. It can inject
+//! faults, and can list every state (image) that a power cut may leave.
 //!
-//! Its model: a write is durable after the next `sync_data` of its file, a change of names after
-//! `sync_dir`. Before that, a power cut keeps any subset of the writes, each of them whole, not at
-//! all or torn between sectors, and any first part of the changes of names. After a failed sync the
-//! cache still shows what the disk never got.
+//! A write is durable after the next `sync_data` of its file, and a create, rename or remove after
+//! `sync_dir`. Until then, a power cut may keep each write whole, lose it, or tear it at sector
+//! boundaries, and keeps any prefix of the directory changes. After a failed sync, the cache still
+//! shows data that never reached the disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -14,11 +14,12 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::disk::{Disk, DiskFile};
 
-/// What a disk writes in one go.
+/// The unit that a disk writes atomically.
 const SECTOR_BYTES: usize = 512;
 
-/// More outstanding writes than the journal ever has; it bounds the product over their variants.
-const OUTSTANDING_MAX: usize = 3;
+/// The limit on unsynced writes, which the journal never exceeds. It bounds the number of power-cut
+/// images.
+const UNSYNCED_WRITES_MAX: usize = 3;
 
 /// Bytes of a file, shared until changed.
 type Bytes = Arc<Vec<u8>>;
@@ -33,7 +34,7 @@ struct Write {
 struct Inode {
     cache: Bytes,
     durable: Bytes,
-    outstanding: Vec<Write>,
+    unsynced_writes: Vec<Write>,
 }
 
 #[derive(Debug, Clone)]
@@ -61,45 +62,45 @@ impl NameChange {
     }
 }
 
-/// Everything on a disk at one moment: cheap to copy.
+/// The full state of a disk at one moment, including the page cache. It is cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub struct Platter {
+pub struct DiskState {
     inodes: Vec<Inode>,
     names: BTreeMap<String, usize>,
     durable_names: BTreeMap<String, usize>,
-    changes: Vec<NameChange>,
+    unsynced_name_changes: Vec<NameChange>,
 }
 
-/// What goes wrong. Syncs are counted from 1 since the plan was set; those of files still being
-/// made (`.new`) are not.
+/// The faults to inject. Syncs are numbered from 1 since the faults were set. Syncs of temporary
+/// files (`.new`) are not counted.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Faults {
-    /// This sync fails; what it should have made durable is only in the cache from then on.
+    /// The number of the sync that fails. Its data stays in the cache and never becomes durable.
     pub failing_sync: Option<u64>,
-    /// This sync does nothing and says it did.
+    /// The number of the sync that does nothing but reports success.
     pub lying_sync: Option<u64>,
-    /// A write takes at most so many bytes.
+    /// Makes writes short: each call writes at most this many bytes.
     pub write_bytes_max: Option<usize>,
-    /// No room for new files and for files to grow.
-    pub full: bool,
-    /// A copy-on-write file system: each write takes room, and there is only so much for all of
-    /// them.
-    pub room: Option<usize>,
-    /// Syncs of files still being made fail.
-    pub failing_new: bool,
+    /// Creating or growing a file fails.
+    pub is_full: bool,
+    /// Simulates a copy-on-write file system with this many free bytes. Every write uses them up,
+    /// even an overwrite.
+    pub free_bytes: Option<usize>,
+    /// Syncs of temporary files (`.new`) fail.
+    pub fails_temporary_syncs: bool,
 }
 
 impl Faults {
     pub fn disk_full() -> Self {
         Self {
-            full: true,
+            is_full: true,
             ..Self::default()
         }
     }
 
     pub fn room_for(bytes: usize) -> Self {
         Self {
-            room: Some(bytes),
+            free_bytes: Some(bytes),
             ..Self::default()
         }
     }
@@ -114,35 +115,36 @@ impl Faults {
 
 #[derive(Debug, Default)]
 struct State {
-    platter: Platter,
+    disk_state: DiskState,
     faults: Faults,
     syncs: u64,
-    /// Files that were not made because the disk was full, since the plan was set.
+    /// How many file creations have failed on a full disk since the faults were set.
     refusals: u64,
-    history: Option<Vec<Platter>>,
+    history: Option<Vec<DiskState>>,
 }
 
 impl State {
-    /// Called before each operation that changes something.
-    fn remember(&mut self) {
+    /// Adds the current state to the history, if that is being recorded. Called before each
+    /// operation that changes the disk.
+    fn record_state(&mut self) {
         if let Some(history) = &mut self.history {
-            history.push(self.platter.clone());
+            history.push(self.disk_state.clone());
         }
     }
 
-    fn is_new(&self, inode: usize) -> bool {
-        self.platter
+    fn is_temporary(&self, inode: usize) -> bool {
+        self.disk_state
             .names
             .iter()
-            .any(|(name, known)| *known == inode && name.ends_with(".new"))
+            .any(|(name, named_inode)| *named_inode == inode && name.ends_with(".new"))
     }
 }
 
-/// The disk; clones are the same disk.
+/// A handle to the disk. Clones share the same state.
 #[derive(Debug, Clone, Default)]
 pub struct MemoryDisk(Arc<Mutex<State>>);
 
-/// A file of it.
+/// An open file on a [`MemoryDisk`].
 #[derive(Debug)]
 pub struct MemoryFile {
     disk: MemoryDisk,
@@ -151,9 +153,9 @@ pub struct MemoryFile {
 
 impl MemoryDisk {
     /// A disk in this state, without faults.
-    pub fn holding(platter: Platter) -> Self {
+    pub fn from_state(disk_state: DiskState) -> Self {
         Self(Arc::new(Mutex::new(State {
-            platter,
+            disk_state,
             ..State::default()
         })))
     }
@@ -167,68 +169,70 @@ impl MemoryDisk {
         self.lock()
     }
 
-    /// Sets the fault plan and counts syncs anew.
-    pub fn plan(&self, faults: Faults) {
+    /// Sets the faults to inject, and resets the counters.
+    pub fn set_faults(&self, faults: Faults) {
         let mut state = self.lock();
         state.faults = faults;
         state.syncs = 0;
         state.refusals = 0;
     }
 
-    /// Files that were not made because the disk was full, since the plan was set.
-    pub fn refusals(&self) -> u64 {
+    /// How many file creations have failed on a full disk since the faults were set.
+    pub fn refused_creations(&self) -> u64 {
         self.lock().refusals
     }
 
-    /// Counted syncs since the plan was set.
+    /// The number of syncs since the faults were set, excluding those of temporary files.
     pub fn syncs(&self) -> u64 {
         self.lock().syncs
     }
 
-    /// What is there now, cache and all.
-    pub fn platter(&self) -> Platter {
-        self.lock().platter.clone()
+    /// A snapshot of the disk, including the page cache.
+    pub fn snapshot(&self) -> DiskState {
+        self.lock().disk_state.clone()
     }
 
-    /// From now on the state before each operation is kept.
-    pub fn record(&self) {
+    /// Starts to record the disk's state before each change.
+    pub fn start_recording(&self) {
         self.lock().history = Some(Vec::new());
     }
 
-    /// The states kept since the last call.
-    pub fn take_history(&self) -> Vec<Platter> {
+    /// The states recorded since the last call.
+    pub fn take_history(&self) -> Vec<DiskState> {
         self.lock().history.replace(Vec::new()).unwrap_or_default()
     }
 
     /// A file's bytes as reads see them.
     pub fn bytes(&self, name: &str) -> Vec<u8> {
-        let platter = self.platter();
-        platter.inodes[platter.names[name]].cache.to_vec()
+        let disk_state = self.snapshot();
+        disk_state.inodes[disk_state.names[name]].cache.to_vec()
     }
 
-    /// Replaces or makes a file, durably, behind everyone's back.
+    /// Replaces or creates a file durably, bypassing the faults and the history.
     pub fn put(&self, name: &str, bytes: Vec<u8>) {
-        let platter = &mut self.lock().platter;
+        let disk_state = &mut self.lock().disk_state;
         let bytes = Arc::new(bytes);
         let inode = Inode {
             cache: Arc::clone(&bytes),
             durable: bytes,
-            outstanding: Vec::new(),
+            unsynced_writes: Vec::new(),
         };
-        platter.names.insert(name.to_owned(), platter.inodes.len());
-        platter
+        disk_state
+            .names
+            .insert(name.to_owned(), disk_state.inodes.len());
+        disk_state
             .durable_names
-            .insert(name.to_owned(), platter.inodes.len());
-        platter.inodes.push(inode);
+            .insert(name.to_owned(), disk_state.inodes.len());
+        disk_state.inodes.push(inode);
     }
 
-    /// Whether the bytes are somewhere in a file that would be there after a power cut.
-    pub fn keeps(&self, bytes: &[u8]) -> bool {
-        let platter = self.platter();
-        let mut files = platter
+    /// Whether the synced content of any durable file contains `bytes`.
+    pub fn contains_durably(&self, bytes: &[u8]) -> bool {
+        let disk_state = self.snapshot();
+        let mut files = disk_state
             .durable_names
             .values()
-            .map(|inode| &platter.inodes[*inode].durable);
+            .map(|inode| &disk_state.inodes[*inode].durable);
         files.any(|durable| durable.windows(bytes.len()).any(|window| window == bytes))
     }
 }
@@ -237,25 +241,25 @@ impl Disk for MemoryDisk {
     type File = MemoryFile;
 
     fn list(&self) -> io::Result<Vec<String>> {
-        Ok(self.lock().platter.names.keys().cloned().collect())
+        Ok(self.lock().disk_state.names.keys().cloned().collect())
     }
 
     fn create(&self, name: &str) -> io::Result<MemoryFile> {
         let mut state = self.lock();
-        state.remember();
-        if state.faults.full {
+        state.record_state();
+        if state.faults.is_full {
             state.refusals += 1;
             return Err(io::ErrorKind::StorageFull.into());
         }
-        if state.platter.names.contains_key(name) {
+        if state.disk_state.names.contains_key(name) {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
-        let inode = state.platter.inodes.len();
-        state.platter.inodes.push(Inode::default());
-        state.platter.names.insert(name.to_owned(), inode);
+        let inode = state.disk_state.inodes.len();
+        state.disk_state.inodes.push(Inode::default());
+        state.disk_state.names.insert(name.to_owned(), inode);
         state
-            .platter
-            .changes
+            .disk_state
+            .unsynced_name_changes
             .push(NameChange::Create(name.to_owned(), inode));
         Ok(MemoryFile {
             disk: self.clone(),
@@ -264,7 +268,7 @@ impl Disk for MemoryDisk {
     }
 
     fn open(&self, name: &str) -> io::Result<MemoryFile> {
-        let inode = self.lock().platter.names.get(name).copied();
+        let inode = self.lock().disk_state.names.get(name).copied();
         Ok(MemoryFile {
             disk: self.clone(),
             inode: inode.ok_or(io::ErrorKind::NotFound)?,
@@ -281,64 +285,64 @@ impl Disk for MemoryDisk {
 
     fn sync_dir(&self) -> io::Result<()> {
         let mut state = self.lock();
-        state.remember();
-        state.platter.durable_names = state.platter.names.clone();
-        state.platter.changes.clear();
+        state.record_state();
+        state.disk_state.durable_names = state.disk_state.names.clone();
+        state.disk_state.unsynced_name_changes.clear();
         Ok(())
     }
 }
 
 impl MemoryDisk {
-    fn change(&self, of: &str, change: NameChange) -> io::Result<()> {
+    fn change(&self, name: &str, change: NameChange) -> io::Result<()> {
         let mut state = self.lock();
-        state.remember();
-        if !state.platter.names.contains_key(of) {
+        state.record_state();
+        if !state.disk_state.names.contains_key(name) {
             return Err(io::ErrorKind::NotFound.into());
         }
-        change.apply(&mut state.platter.names);
-        state.platter.changes.push(change);
+        change.apply(&mut state.disk_state.names);
+        state.disk_state.unsynced_name_changes.push(change);
         Ok(())
     }
 }
 
 impl DiskFile for MemoryFile {
     fn size(&self) -> io::Result<u64> {
-        Ok(u64::try_from(self.disk.lock().platter.inodes[self.inode].cache.len()).unwrap())
+        Ok(u64::try_from(self.disk.lock().disk_state.inodes[self.inode].cache.len()).unwrap())
     }
 
     fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<usize> {
-        let cache = Arc::clone(&self.disk.lock().platter.inodes[self.inode].cache);
-        let from = cache
+        let cache = Arc::clone(&self.disk.lock().disk_state.inodes[self.inode].cache);
+        let available = cache
             .get(usize::try_from(offset).unwrap()..)
             .unwrap_or_default();
-        let len = from.len().min(bytes.len());
-        bytes[..len].copy_from_slice(&from[..len]);
+        let len = available.len().min(bytes.len());
+        bytes[..len].copy_from_slice(&available[..len]);
         Ok(len)
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<usize> {
         let mut state = self.disk.lock();
-        state.remember();
+        state.record_state();
         let offset = usize::try_from(offset).unwrap();
         let mut len = state
             .faults
             .write_bytes_max
             .map_or(bytes.len(), |max| max.min(bytes.len()));
-        if let Some(room) = &mut state.faults.room {
+        if let Some(room) = &mut state.faults.free_bytes {
             if *room == 0 {
                 return Err(io::ErrorKind::StorageFull.into());
             }
             len = len.min(*room);
             *room -= len;
         }
-        let full = state.faults.full;
-        let inode = &mut state.platter.inodes[self.inode];
+        let full = state.faults.is_full;
+        let inode = &mut state.disk_state.inodes[self.inode];
         if full && offset + len > inode.cache.len() {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let bytes = &bytes[..len];
         put(&mut inode.cache, offset, bytes);
-        inode.outstanding.push(Write {
+        inode.unsynced_writes.push(Write {
             offset,
             bytes: Arc::new(bytes.to_vec()),
         });
@@ -347,20 +351,22 @@ impl DiskFile for MemoryFile {
 
     fn sync_data(&self) -> io::Result<()> {
         let mut state = self.disk.lock();
-        state.remember();
-        let new = state.is_new(self.inode);
-        state.syncs += u64::from(!new);
+        state.record_state();
+        let is_temporary = state.is_temporary(self.inode);
+        state.syncs += u64::from(!is_temporary);
         let faults = state.faults;
-        let now = (!new).then_some(state.syncs);
-        let inode = &mut state.platter.inodes[self.inode];
-        if now.is_some() && now == faults.lying_sync {
+        let sync_number = (!is_temporary).then_some(state.syncs);
+        let inode = &mut state.disk_state.inodes[self.inode];
+        if sync_number.is_some() && sync_number == faults.lying_sync {
             return Ok(());
         }
-        if (now.is_some() && now == faults.failing_sync) || (new && faults.failing_new) {
-            inode.outstanding.clear();
+        if (sync_number.is_some() && sync_number == faults.failing_sync)
+            || (is_temporary && faults.fails_temporary_syncs)
+        {
+            inode.unsynced_writes.clear();
             return Err(io::Error::other("planned"));
         }
-        for write in std::mem::take(&mut inode.outstanding) {
+        for write in std::mem::take(&mut inode.unsynced_writes) {
             put(&mut inode.durable, write.offset, &write.bytes);
         }
         Ok(())
@@ -376,71 +382,76 @@ fn put(file: &mut Bytes, offset: usize, bytes: &[u8]) {
     file[offset..end].copy_from_slice(bytes);
 }
 
-impl Platter {
-    /// What a power cut leaves that keeps nothing but what was synced.
-    pub fn after_cut(&self) -> Self {
-        let nothing: Vec<_> = self
-            .outstanding()
+impl DiskState {
+    /// The state after a power cut that loses everything unsynced.
+    pub fn after_power_cut(&self) -> Self {
+        let no_writes: Vec<_> = self
+            .unsynced_writes()
             .into_iter()
             .map(|(inode, _)| (inode, Vec::new()))
             .collect();
-        self.image(&self.durable_names, &nothing)
+        self.image(&self.durable_names, &no_writes)
     }
 
-    /// Every state a power cut may leave.
-    pub fn for_each_image(&self, each: &mut impl FnMut(Self)) {
-        let outstanding = self.outstanding();
+    /// Calls `visit` with every state that a power cut may leave.
+    pub fn for_each_image(&self, visit: &mut impl FnMut(Self)) {
+        let unsynced_writes = self.unsynced_writes();
         let mut names = self.durable_names.clone();
-        for kept in 0..=self.changes.len() {
-            if let Some(last) = kept.checked_sub(1) {
-                self.changes[last].apply(&mut names);
+        for surviving_changes in 0..=self.unsynced_name_changes.len() {
+            if let Some(last) = surviving_changes.checked_sub(1) {
+                self.unsynced_name_changes[last].apply(&mut names);
             }
-            let named = |inode| {
+            let name_of = |inode| {
                 names
                     .iter()
-                    .find(|(_, known)| **known == inode)
+                    .find(|(_, named_inode)| **named_inode == inode)
                     .map(|(name, _)| name.as_str())
             };
-            let variants = outstanding
+            let variants = unsynced_writes
                 .iter()
-                .map(|(inode, write)| match named(*inode) {
-                    // Nobody can see it, so it makes no difference.
+                .map(|(inode, write)| match name_of(*inode) {
+                    // The file has no name, so its content does not matter.
                     None => vec![Vec::new()],
-                    // Recovery removes these unread; without and with the bytes is enough.
+                    // Recovery removes temporary files unread, so two variants suffice: the write
+                    // is lost or whole.
                     Some(name) if name.ends_with(".new") => vec![Vec::new(), vec![write.clone()]],
-                    Some(_) => self.torn(*inode, write),
+                    Some(_) => self.torn_variants(*inode, write),
                 });
             let variants: Vec<_> = variants.collect();
-            let visible = outstanding
+            let visible_writes = unsynced_writes
                 .iter()
-                .filter(|(inode, _)| named(*inode).is_some())
+                .filter(|(inode, _)| name_of(*inode).is_some())
                 .count();
-            assert!(visible <= OUTSTANDING_MAX, "{visible} outstanding writes");
+            assert!(
+                visible_writes <= UNSYNCED_WRITES_MAX,
+                "{visible_writes} outstanding writes"
+            );
             for_each_choice(&variants, &mut Vec::new(), &mut |choice: &[Vec<
                 Write,
             >]| {
-                let inodes = outstanding.iter().map(|(inode, _)| *inode);
-                let kept: Vec<_> = inodes.zip(choice.iter().cloned()).collect();
-                each(self.image(&names, &kept));
+                let inodes = unsynced_writes.iter().map(|(inode, _)| *inode);
+                let surviving_writes: Vec<_> = inodes.zip(choice.iter().cloned()).collect();
+                visit(self.image(&names, &surviving_writes));
             });
         }
     }
 
-    fn outstanding(&self) -> Vec<(usize, Write)> {
+    fn unsynced_writes(&self) -> Vec<(usize, Write)> {
         let inodes = self.inodes.iter().enumerate();
         inodes
-            .flat_map(|(at, inode)| {
+            .flat_map(|(inode_number, inode)| {
                 inode
-                    .outstanding
+                    .unsynced_writes
                     .iter()
-                    .map(move |write| (at, write.clone()))
+                    .map(move |write| (inode_number, write.clone()))
             })
             .collect()
     }
 
-    /// The ways in which one write may be there: not at all, any first and any last sectors, all
-    /// but one, whole. Sectors that hold the same bytes already are left out.
-    fn torn(&self, inode: usize, write: &Write) -> Vec<Vec<Write>> {
+    /// The ways in which a write may survive a power cut: not at all, any prefix or suffix of its
+    /// sectors, all sectors but one, or whole. Sectors that already hold the same bytes are left
+    /// out.
+    fn torn_variants(&self, inode: usize, write: &Write) -> Vec<Vec<Write>> {
         let durable = &self.inodes[inode].durable;
         let mut sectors = Vec::new();
         let mut from = write.offset;
@@ -463,24 +474,32 @@ impl Platter {
             masks.insert((0..count).map(|sector| sector >= at).collect());
             masks.insert((0..count).map(|sector| sector != at).collect());
         }
-        let keep = |mask: Vec<bool>| {
+        let select_sectors = |mask: Vec<bool>| {
             sectors
                 .iter()
                 .zip(mask)
-                .filter(|(_, kept)| *kept)
-                .map(|(w, _)| w.clone())
+                .filter(|(_, survives)| *survives)
+                .map(|(sector, _)| sector.clone())
                 .collect()
         };
-        masks.into_iter().map(keep).collect()
+        masks.into_iter().map(select_sectors).collect()
     }
 
-    /// The durable bytes and these writes, under these names, with nothing outstanding.
-    fn image(&self, names: &BTreeMap<String, usize>, kept: &[(usize, Vec<Write>)]) -> Self {
+    /// Builds a fully synced state with these file names, from the durable bytes plus
+    /// `surviving_writes`.
+    fn image(
+        &self,
+        names: &BTreeMap<String, usize>,
+        surviving_writes: &[(usize, Vec<Write>)],
+    ) -> Self {
         let mut inodes = Vec::with_capacity(names.len());
         let mut renumbered = BTreeMap::new();
         for (name, inode) in names {
             let mut durable = Arc::clone(&self.inodes[*inode].durable);
-            for (_, writes) in kept.iter().filter(|(of, _)| of == inode) {
+            for (_, writes) in surviving_writes
+                .iter()
+                .filter(|(written_inode, _)| written_inode == inode)
+            {
                 writes
                     .iter()
                     .for_each(|write| put(&mut durable, write.offset, &write.bytes));
@@ -489,14 +508,14 @@ impl Platter {
             inodes.push(Inode {
                 cache: Arc::clone(&durable),
                 durable,
-                outstanding: Vec::new(),
+                unsynced_writes: Vec::new(),
             });
         }
         Self {
             inodes,
             names: renumbered.clone(),
             durable_names: renumbered,
-            changes: Vec::new(),
+            unsynced_name_changes: Vec::new(),
         }
     }
 }
@@ -504,14 +523,14 @@ impl Platter {
 fn for_each_choice<T: Clone>(
     variants: &[Vec<T>],
     chosen: &mut Vec<T>,
-    each: &mut impl FnMut(&[T]),
+    visit: &mut impl FnMut(&[T]),
 ) {
     let Some((first, rest)) = variants.split_first() else {
-        return each(chosen);
+        return visit(chosen);
     };
     for variant in first {
         chosen.push(variant.clone());
-        for_each_choice(rest, chosen, each);
+        for_each_choice(rest, chosen, visit);
         chosen.pop();
     }
 }

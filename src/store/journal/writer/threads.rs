@@ -1,8 +1,8 @@
-//! The thread that owns a log and serves all writers. It gathers queued records into a group,
-//! writes it and syncs once. A second thread prepares the next segment.
+//! The thread that owns a log and commits the records of all callers. It gathers queued records
+//! into a commit group, writes the group and syncs once. A second thread prepares the next segment.
 //!
-//! After a sync it raises `durable`, notifies the follower and sends the acks, in that order. So an
-//! acked write is always readable.
+//! After a sync, the writing thread advances the durable sequence, notifies the follower and sends
+//! the acks, in that order. So an acked write is always readable.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::atomic::Ordering;
@@ -14,17 +14,17 @@ use parking_lot::{Condvar, MutexGuard};
 use tokio::sync::oneshot;
 
 use super::{
-    Follower, JOURNAL_MARK_IDLE, JOURNAL_MARK_INTERVAL_MIN, NotCommitted, OnPoison, Pending, Queue,
-    Sequence, Shared,
+    Follower, JOURNAL_MARK_IDLE, JOURNAL_MARK_INTERVAL_MIN, NotCommitted, OnPoison, Queue,
+    QueuedRecord, Sequence, Shared,
 };
 use crate::disk::Disk;
-use crate::journal::log::{Fill, LARGE_GROUP_BYTES, Log, Segment};
+use crate::journal::log::{FillMethod, LARGE_GROUP_BYTES, Log, Segment};
 use crate::journal::{JournalError, Position, format, log};
 use ringfort_base::limits::GROUP_BYTES_MAX;
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_observe::alarm::detect::sync_bucket;
 
-/// How long a group waits for the writers of the previous group to submit again. Measured: with 20
+/// How long a group waits for the callers of the previous group to submit again. Measured: with 20
 /// or more records in a group, the sync costs less per write than the request itself.
 const GROUP_GATHER_MAX: Duration = Duration::from_micros(1500);
 
@@ -40,23 +40,23 @@ pub(super) fn spawn<D: Disk>(
     on_poison: OnPoison,
 ) -> io::Result<thread::JoinHandle<()>> {
     let (segment_requests, receiver) = mpsc::sync_channel(1);
-    let preparer = Arc::clone(shared);
+    let segment_thread_shared = Arc::clone(shared);
     thread::Builder::new()
         .name(format!("{name}-segments"))
-        .spawn(move || prepare_segments::<D>(&receiver, &preparer))?;
+        .spawn(move || prepare_segments::<D>(&receiver, &segment_thread_shared))?;
 
     let writer = Writer {
         log,
         shared: Arc::clone(shared),
         follower,
         segment_requests,
-        last_requested: 0,
+        last_requested_segment: 0,
         traffic: Traffic::new(),
         mark_lacked_space: false,
-        next_mark: time::mono(),
+        next_mark_at: time::mono(),
         is_refusing: false,
-        writers: 0,
-        committed: 0,
+        estimated_writers: 0,
+        last_sequence: 0,
     };
     thread::Builder::new()
         .name(name.to_owned())
@@ -64,7 +64,7 @@ pub(super) fn spawn<D: Disk>(
 }
 
 /// The disk, tag, number and size of a segment to prepare, and how to fill it.
-type SegmentRequest<D> = ((Arc<D>, u64, u64, u64), Fill);
+type SegmentRequest<D> = ((Arc<D>, u64, u64, u64), FillMethod);
 
 /// What was written since the last segment was requested.
 struct Traffic {
@@ -82,20 +82,20 @@ impl Traffic {
         }
     }
 
-    fn count(&mut self, group_bytes: u64) {
+    fn add_group(&mut self, group_bytes: u64) {
         self.bytes += group_bytes;
         if group_bytes >= LARGE_GROUP_BYTES as u64 {
             self.large_group_bytes += group_bytes;
         }
     }
 
-    fn fill(&self) -> Fill {
+    fn fill_method(&self) -> FillMethod {
         if self.large_group_bytes > self.bytes / 4 * 3 {
-            Fill::Reserve
+            FillMethod::Reserve
         } else if self.bytes / time::millis(self.since.elapsed()).max(1) >= BUSY_BYTES_PER_MS {
-            Fill::Folios
+            FillMethod::Folios
         } else {
-            Fill::Pages
+            FillMethod::Pages
         }
     }
 }
@@ -111,8 +111,8 @@ fn prepare_segments<D: Disk>(
             .ok();
 
         let mut queue = shared.lock();
-        queue.prepared = prepared;
-        queue.preparing = false;
+        queue.prepared_segment = prepared;
+        queue.is_preparing_segment = false;
         drop(queue);
         shared.wake.notify_one();
     }
@@ -124,26 +124,26 @@ struct Writer<D: Disk, W: Follower> {
     follower: W,
     segment_requests: mpsc::SyncSender<SegmentRequest<D>>,
     /// The number of the last segment that was requested.
-    last_requested: u64,
+    last_requested_segment: u64,
     traffic: Traffic,
-    /// The last mark found no space. Each attempt fills the disk, so the next one waits for another
-    /// group.
+    /// The last idle mark (see [`Log::append_mark`]) found no disk space. Each attempt fills the disk, so
+    /// there is no retry until another group is committed.
     mark_lacked_space: bool,
-    /// The earliest time for the next mark.
-    next_mark: Instant,
-    /// The last group was refused for lack of space, which is logged only once.
+    /// The earliest time for the next idle mark.
+    next_mark_at: Instant,
+    /// The last group was refused for lack of space. Only the first refusal in a row is logged.
     is_refusing: bool,
-    /// The estimated number of concurrent writers.
-    writers: usize,
+    /// The estimated number of callers that submit records concurrently.
+    estimated_writers: usize,
     /// The sequence of the last record that was committed or refused.
-    committed: Sequence,
+    last_sequence: Sequence,
 }
 
 /// The next thing that the writer's thread does.
 enum WriterAction<F> {
-    Group(Vec<Pending>),
-    Mark,
-    Prove(Position),
+    Group(Vec<QueuedRecord>),
+    AppendMark,
+    Checkpoint(Position),
     Reserve(Vec<(usize, oneshot::Sender<bool>)>),
     Prepared(Segment<F>),
     Close,
@@ -153,9 +153,9 @@ impl<D: Disk, W: Follower> Writer<D, W> {
     /// A panic ends the process like a failed sync, so that no client waits for a dead writer.
     fn run(self, on_poison: OnPoison) {
         let shared = Arc::clone(&self.shared);
-        let ended = panic::catch_unwind(AssertUnwindSafe(|| self.work()));
-        shared.stats.began_ms.store(0, Ordering::Relaxed);
-        let error = match ended {
+        let result = panic::catch_unwind(AssertUnwindSafe(|| self.work()));
+        shared.stats.busy_since_ms.store(0, Ordering::Relaxed);
+        let error = match result {
             Ok(Ok(())) => return,
             Ok(Err(error)) => error,
             Err(_panic) => JournalError::Poisoned {
@@ -175,12 +175,12 @@ impl<D: Disk, W: Follower> Writer<D, W> {
             // Any step can hang on the disk, and every write then waits behind it.
             self.shared
                 .stats
-                .began_ms
+                .busy_since_ms
                 .store(SteadyTime::now().as_millis().max(1), Ordering::Relaxed);
             match action {
                 WriterAction::Group(group) => self.commit(group)?,
-                WriterAction::Mark => self.mark()?,
-                WriterAction::Prove(position) => match self.prove(position) {
+                WriterAction::AppendMark => self.append_mark()?,
+                WriterAction::Checkpoint(position) => match self.checkpoint(position) {
                     Err(error @ (JournalError::Io { .. } | JournalError::NoSpace { .. })) => {
                         tracing::warn!(%error, "old journal segments stay for now");
                     }
@@ -191,7 +191,7 @@ impl<D: Disk, W: Follower> Writer<D, W> {
                 WriterAction::Close => return self.close(),
             }
 
-            self.shared.stats.began_ms.store(0, Ordering::Relaxed);
+            self.shared.stats.busy_since_ms.store(0, Ordering::Relaxed);
         }
     }
 
@@ -199,7 +199,7 @@ impl<D: Disk, W: Follower> Writer<D, W> {
         // The segment is stale if the writer had to create it itself.
         if self
             .log
-            .wants_next()
+            .next_segment_to_prepare()
             .is_some_and(|(_, _, number, _)| number == segment.number)
         {
             self.log.set_next(segment);
@@ -207,24 +207,24 @@ impl<D: Disk, W: Follower> Writer<D, W> {
     }
 
     fn request_next_segment(&mut self) {
-        let Some(segment @ (_, _, number, _)) = self.log.wants_next() else {
+        let Some(segment @ (_, _, number, _)) = self.log.next_segment_to_prepare() else {
             return;
         };
-        if number <= self.last_requested {
+        if number <= self.last_requested_segment {
             return;
         }
 
         // If the segment thread is busy, a later iteration sends the request.
         let mut queue = self.shared.lock();
-        if !queue.preparing {
-            let fill = std::mem::replace(&mut self.traffic, Traffic::new()).fill();
-            queue.preparing = self.segment_requests.try_send((segment, fill)).is_ok();
-            self.last_requested = number;
+        if !queue.is_preparing_segment {
+            let fill = std::mem::replace(&mut self.traffic, Traffic::new()).fill_method();
+            queue.is_preparing_segment = self.segment_requests.try_send((segment, fill)).is_ok();
+            self.last_requested_segment = number;
         }
     }
 
-    /// Waits for the segment being prepared if a group with this body needs it. Two threads that
-    /// create the same file would remove each other's.
+    /// Waits for the segment being prepared, if a group with a body of `body_len` bytes needs it.
+    /// If both threads created the same file, each would remove the other's.
     fn wait_for_next_segment(&mut self, body_len: usize) {
         if !self.log.fits(body_len)
             && let Some(segment) = self.finish_preparing()
@@ -235,39 +235,39 @@ impl<D: Disk, W: Follower> Writer<D, W> {
 
     fn finish_preparing(&self) -> Option<Segment<D::File>> {
         let mut queue = self.shared.lock();
-        while queue.preparing {
+        while queue.is_preparing_segment {
             wait(&self.shared.wake, &mut queue, None);
         }
-        queue.prepared.take()
+        queue.prepared_segment.take()
     }
 
-    /// Sleeps until there is work. A group waits briefly for most of the recent concurrent writers,
-    /// so one sync serves many. A lone writer does not wait.
+    /// Sleeps until there is work. A group waits briefly for most of the recent concurrent callers,
+    /// so that one sync serves many of them. A single caller causes no wait.
     fn next_action(&mut self) -> WriterAction<D::File> {
         let mut queue = self.shared.lock();
-        // The last quarter arrives while this group syncs.
-        let target_records = self.writers - self.writers / 4;
+        // Wait for three quarters of the callers. The rest submit while this group syncs.
+        let target_records = self.estimated_writers - self.estimated_writers / 4;
         let mut gather_until: Option<Instant> = None;
 
         loop {
-            if let Some(segment) = queue.prepared.take() {
+            if let Some(segment) = queue.prepared_segment.take() {
                 return WriterAction::Prepared(segment);
             }
-            if let Some(position) = queue.proven.take() {
-                return WriterAction::Prove(position);
+            if let Some(position) = queue.pending_checkpoint.take() {
+                return WriterAction::Checkpoint(position);
             }
             if !queue.reservations.is_empty() {
                 return WriterAction::Reserve(std::mem::take(&mut queue.reservations));
             }
 
-            if !queue.waiting.is_empty() {
+            if !queue.records.is_empty() {
                 let until = *gather_until.get_or_insert_with(|| time::mono() + GROUP_GATHER_MAX);
-                let left = until.saturating_duration_since(time::mono());
-                if queue.closed || queue.waiting.len() >= target_records || left.is_zero() {
+                let remaining = until.saturating_duration_since(time::mono());
+                if queue.closed || queue.records.len() >= target_records || remaining.is_zero() {
                     return WriterAction::Group(take_group(&mut queue));
                 }
                 queue.wake_threshold = target_records;
-                wait(&self.shared.wake, &mut queue, Some(left));
+                wait(&self.shared.wake, &mut queue, Some(remaining));
                 queue.wake_threshold = 1;
                 continue;
             }
@@ -276,20 +276,20 @@ impl<D: Disk, W: Follower> Writer<D, W> {
                 return WriterAction::Close;
             }
 
-            let idle = if self.log.wants_mark() && !self.mark_lacked_space {
-                let until_mark = self.next_mark.saturating_duration_since(time::mono());
+            let mark_timeout = if self.log.needs_mark() && !self.mark_lacked_space {
+                let until_mark = self.next_mark_at.saturating_duration_since(time::mono());
                 Some(until_mark.max(JOURNAL_MARK_IDLE))
             } else {
                 None
             };
-            wait(&self.shared.wake, &mut queue, idle);
-            if idle.is_some()
-                && queue.waiting.is_empty()
+            wait(&self.shared.wake, &mut queue, mark_timeout);
+            if mark_timeout.is_some()
+                && queue.records.is_empty()
                 && !queue.closed
-                && queue.proven.is_none()
+                && queue.pending_checkpoint.is_none()
                 && queue.reservations.is_empty()
             {
-                return WriterAction::Mark;
+                return WriterAction::AppendMark;
             }
         }
     }
@@ -298,53 +298,53 @@ impl<D: Disk, W: Follower> Writer<D, W> {
         &mut self,
         requests: Vec<(usize, oneshot::Sender<bool>)>,
     ) -> Result<(), JournalError> {
-        let largest = requests
+        let largest_record_bytes = requests
             .iter()
             .map(|(len, _)| format::record_bytes(*len))
             .max()
             .unwrap_or_default();
-        self.wait_for_next_segment(largest);
-        let has_room = match self.log.make_room(largest) {
+        self.wait_for_next_segment(largest_record_bytes);
+        let has_room = match self.log.make_room(largest_record_bytes) {
             Ok(()) => true,
             Err(JournalError::NoSpace { .. }) => false,
             Err(error) => return Err(error),
         };
 
         for (_, sender) in requests {
-            let _gone = sender.send(has_room);
+            let _receiver_dropped = sender.send(has_room);
         }
         Ok(())
     }
 
-    fn mark(&mut self) -> Result<(), JournalError> {
+    fn append_mark(&mut self) -> Result<(), JournalError> {
         self.wait_for_next_segment(0);
-        match self.log.mark() {
+        match self.log.append_mark() {
             Ok(_) => {
-                self.next_mark = time::mono() + JOURNAL_MARK_INTERVAL_MIN;
+                self.next_mark_at = time::mono() + JOURNAL_MARK_INTERVAL_MIN;
                 self.publish_group();
             }
-            // A mark is only a precaution. Writes report the full disk.
+            // An idle mark is only a precaution, so leave it to the writes to report the full disk.
             Err(JournalError::NoSpace { .. }) => self.mark_lacked_space = true,
             Err(error) => return Err(error),
         }
         Ok(())
     }
 
-    fn prove(&mut self, position: Position) -> Result<(), JournalError> {
-        let unneeded = self.log.note_proven(position)?;
-        self.shared.needed.note(&self.log.needed());
+    fn checkpoint(&mut self, position: Position) -> Result<(), JournalError> {
+        let unneeded = self.log.record_checkpoint(position)?;
+        self.shared.needed.update(&self.log.needed_segments());
         self.log.purge(unneeded)
     }
 
     /// Publishes the needed segments and the last durable group. Call it before acking the group.
     fn publish_group(&self) {
-        self.shared.needed.note(&self.log.needed());
+        self.shared.needed.update(&self.log.needed_segments());
         self.shared
             .durable_group
             .store(self.log.position().group - 1, Ordering::Release);
     }
 
-    fn commit(&mut self, group: Vec<Pending>) -> Result<(), JournalError> {
+    fn commit(&mut self, group: Vec<QueuedRecord>) -> Result<(), JournalError> {
         let started = time::mono();
         let body_len = group
             .iter()
@@ -370,8 +370,8 @@ impl<D: Disk, W: Follower> Writer<D, W> {
         self.is_refusing = false;
         self.log.sync()?;
         self.mark_lacked_space = false;
-        self.count_writers(group.len());
-        self.committed += group.len() as u64;
+        self.update_writer_estimate(group.len());
+        self.last_sequence += group.len() as u64;
 
         let stats = &self.shared.stats;
         stats.groups.fetch_add(1, Ordering::Relaxed);
@@ -382,8 +382,11 @@ impl<D: Disk, W: Follower> Writer<D, W> {
             .busy_ns
             .fetch_add(nanos(started.elapsed()), Ordering::Relaxed);
         // The follower's time must not count as time spent on the disk.
-        stats.began_ms.store(0, Ordering::Relaxed);
-        if let Some(bucket) = stats.took.get(sync_bucket(time::millis(started.elapsed()))) {
+        stats.busy_since_ms.store(0, Ordering::Relaxed);
+        if let Some(bucket) = stats
+            .duration_histogram
+            .get(sync_bucket(time::millis(started.elapsed())))
+        {
             bucket.fetch_add(1, Ordering::Relaxed);
         }
 
@@ -393,20 +396,21 @@ impl<D: Disk, W: Follower> Writer<D, W> {
             .unzip();
         let bytes = records.iter().map(|record| record.len() as u64).sum();
         stats.bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.traffic.count(bytes);
+        self.traffic.add_group(bytes);
 
         self.publish_group();
         self.publish_durable();
-        self.follower.committed(records, self.committed, end);
+        self.follower.committed(records, self.last_sequence, end);
         for ack in acks {
             // The write is durable even if its client has gone.
-            let _gone = ack.send(Ok(()));
+            let _receiver_dropped = ack.send(Ok(()));
         }
         Ok(())
     }
 
-    /// Raises `durable` once all pauses have ended. The lock is held until then, except during the
-    /// waits, so that no new pause begins between the check and the update.
+    /// Advances the durable sequence once all pauses have ended. The queue's lock is held
+    /// throughout, except during the waits, so that no new pause begins between the check and the
+    /// update.
     fn publish_durable(&self) {
         let mut queue = self.shared.lock();
         while let Some(&(_, deadline)) = queue.pauses.first() {
@@ -415,35 +419,38 @@ impl<D: Disk, W: Follower> Writer<D, W> {
                 .pauses
                 .retain(|(_, deadline)| time::mono() < *deadline);
         }
-        self.shared.durable.store(self.committed, Ordering::Release);
+        self.shared
+            .durable_sequence
+            .store(self.last_sequence, Ordering::Release);
     }
 
-    /// Estimates the concurrent writers from this group and the queue. The estimate decays slowly,
-    /// so that a short pause of some writers does not shrink the groups.
-    fn count_writers(&mut self, in_group: usize) {
-        let now = in_group + self.shared.lock().waiting.len();
-        self.writers = estimate_writers(self.writers, now);
+    /// Estimates the number of concurrent callers from this group and the queue. The estimate
+    /// decays slowly, so that a short pause of some callers does not shrink the groups.
+    fn update_writer_estimate(&mut self, group_records: usize) {
+        let observed = group_records + self.shared.lock().records.len();
+        self.estimated_writers = estimate_writers(self.estimated_writers, observed);
     }
 
-    /// Fails an unwritten group and everything submitted after it, because a later record may build
-    /// on a refused one. Ends when the queue is empty, at which point no refused record is visible.
-    fn refuse(&mut self, mut group: Vec<Pending>) {
-        let mut refused = Vec::new();
+    /// Fails an unwritten group and everything submitted after it, because a later record may
+    /// depend on a refused record. Ends when the queue is empty, at which point no refused record
+    /// is visible.
+    fn refuse(&mut self, mut group: Vec<QueuedRecord>) {
+        let mut refused_acks = Vec::new();
         while !group.is_empty() {
-            self.committed += group.len() as u64;
+            self.last_sequence += group.len() as u64;
             let (records, acks): (Vec<_>, Vec<_>) = group
                 .into_iter()
                 .map(|pending| (pending.record, pending.ack))
                 .unzip();
-            self.follower.refused(&records, self.committed);
-            refused.extend(acks);
+            self.follower.refused(&records, self.last_sequence);
+            refused_acks.extend(acks);
             group = take_group(&mut self.shared.lock());
         }
 
         // Send the errors last. Otherwise clients that retry at once could keep the loop above
         // running forever.
-        for ack in refused {
-            let _gone = ack.send(Err(NotCommitted::NoSpace));
+        for ack in refused_acks {
+            let _receiver_dropped = ack.send(Err(NotCommitted::NoSpace));
         }
     }
 
@@ -451,9 +458,9 @@ impl<D: Disk, W: Follower> Writer<D, W> {
         // The next open must not find a half-made segment.
         drop(self.finish_preparing());
 
-        let proven = self.shared.lock().proven.take();
-        if let Some(position) = proven
-            && let Err(error) = self.prove(position)
+        let checkpoint = self.shared.lock().pending_checkpoint.take();
+        if let Some(position) = checkpoint
+            && let Err(error) = self.checkpoint(position)
         {
             tracing::warn!(%error, "the proven position could not be saved");
         }
@@ -463,26 +470,26 @@ impl<D: Disk, W: Follower> Writer<D, W> {
                 tracing::warn!(%error, "the next start reads the journal as after a power cut");
                 Ok(())
             }
-            closed => closed,
+            result => result,
         }
     }
 }
 
-/// Estimates the number of concurrent writers. The estimate decays by an eighth per group, and by
-/// at least one, so a lone writer eventually does not wait.
-pub(in crate::journal) fn estimate_writers(before: usize, now: usize) -> usize {
-    now.max(before - before.div_ceil(8))
+/// Estimates the number of concurrent callers. The estimate decays by an eighth per group, and by
+/// at least one, so that a single caller soon causes no wait.
+pub(in crate::journal) fn estimate_writers(previous_estimate: usize, observed: usize) -> usize {
+    observed.max(previous_estimate - previous_estimate.div_ceil(8))
 }
 
-fn take_group<F>(queue: &mut Queue<F>) -> Vec<Pending> {
-    let mut group = Vec::with_capacity(queue.waiting.len());
+fn take_group<F>(queue: &mut Queue<F>) -> Vec<QueuedRecord> {
+    let mut group = Vec::with_capacity(queue.records.len());
     let mut bytes = 0;
-    while let Some(pending) = queue.waiting.front() {
+    while let Some(pending) = queue.records.front() {
         bytes += format::record_bytes(pending.record.len());
         if bytes > GROUP_BYTES_MAX && !group.is_empty() {
             break;
         }
-        if let Some(pending) = queue.waiting.pop_front() {
+        if let Some(pending) = queue.records.pop_front() {
             queue.bytes -= pending.record.len();
             group.push(pending);
         }

@@ -1,6 +1,6 @@
-//! The scrub's check of the field indexes: every object must have its rows. A missing row hides a
-//! value from queries, a job from workers, or a timer from its clock. A surplus row is harmless,
-//! because whoever finds it reads the key again.
+//! Checks during the scrub (the daily data check) that every object has its rows in the field
+//! indexes. A missing row hides a value from queries or a job from workers, or keeps a timer from
+//! firing. A surplus row is harmless, because every reader of a row also reads the object.
 //!
 //! The scrub reads a snapshot, so a row may be missing only because its object has changed since.
 //! The indexer, which cannot race with a write, checks such keys again.
@@ -10,11 +10,11 @@ use ringfort_proto::kv::index;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 
-use super::{Fields, row};
+use super::{Fields, row_key};
 use crate::index::{Index, IndexError};
 
-/// The keys of one page that the indexer checks again. One confirmed key is enough to rebuild its
-/// index.
+/// The most keys per scrub page that the indexer checks again. One confirmed key is enough to
+/// trigger a rebuild of its index.
 const SUSPECTS_MAX: usize = 64;
 
 /// Checks the objects of one page of the scrub.
@@ -30,22 +30,22 @@ impl Fields {
     pub(in crate::partition) fn begin_check(&self, partition: PartitionId) -> RowCheck<'_> {
         RowCheck {
             fields: self,
-            indexes: self.built_in(partition),
+            indexes: self.indexes_built_in(partition),
             suspects: Vec::new(),
             has_failed: false,
         }
     }
 
-    pub(super) fn built_in(&self, partition: PartitionId) -> Vec<index::Index> {
-        let built = self.built.lock();
-        built
+    pub(super) fn indexes_built_in(&self, partition: PartitionId) -> Vec<index::Index> {
+        let progress = self.built.lock();
+        progress
             .values()
-            .filter(|(_, built)| built.contains(partition))
+            .filter(|(_, partitions)| partitions.contains(partition))
             .map(|(index, _)| index.clone())
             .collect()
     }
 
-    /// Whether the index has all rows of a stored object. A damaged object has none.
+    /// Whether the index has all rows of a stored object. A damaged object needs none.
     pub(super) fn has_rows(
         &self,
         index: &index::Index,
@@ -59,7 +59,7 @@ impl Fields {
 
         let id = index.id();
         for position in index.positions(key.user_key(), &object) {
-            if tree.get_shared(&row(id, &position))?.is_none() {
+            if tree.get_shared(&row_key(id, &position))?.is_none() {
                 return Ok(false);
             }
         }
@@ -92,7 +92,7 @@ impl RowCheck<'_> {
     /// Returns whether the indexer has work now.
     pub fn finish(self) -> bool {
         let has_work = self.has_failed || !self.suspects.is_empty();
-        self.fields.suspects.lock().extend(self.suspects);
+        self.fields.keys_to_recheck.lock().extend(self.suspects);
         has_work
     }
 }

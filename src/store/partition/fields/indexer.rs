@@ -1,9 +1,9 @@
 //! Keeps the rows of field indexes in step with the objects. It runs on the thread that writes the
 //! main index, so a build never races with a write.
 //!
-//! After a crash, each replayed object gets its rows again. The rows of all other objects were
-//! checkpointed with them. The row of a value that was replaced just before a crash may remain. It
-//! costs a query one read and never matches.
+//! After a crash, each replayed object gets its rows again. The rows of all other objects were made
+//! durable in the same checkpoint as the objects. The row of a value that was replaced just before
+//! a crash may remain. Such a row costs a query one read, but never appears in a result.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -21,18 +21,19 @@ use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::rows::Partitions;
 
-use super::{Built, Fields, row};
+use super::{BuildProgress, Fields, row_key};
 use crate::data_dir::{remove_dir, sync_parent};
 use crate::index::fjall::{FjallIndex, from_io};
 use crate::index::{Index, IndexChange, IndexError};
 use crate::partition::scan::end_of_bucket;
 
 const VERSION: u8 = 1;
+/// The key under which the tree stores the list of indexes and their build progress.
 const LIST_KEY: [u8; 8] = [0; 8];
 /// One step handles at most this many objects or rows, which bounds how long writes wait.
 const STEP_ITEMS: usize = 2000;
 const STEP_BYTES: usize = 4 * 1024 * 1024;
-/// What a row takes in memory besides its position, roughly.
+/// The approximate memory that a row uses besides its position.
 const ROW_OVERHEAD_BYTES: usize = 64;
 /// The delay after the tree fails or an object cannot be read.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
@@ -45,19 +46,20 @@ pub(crate) struct Indexer {
     /// `None` if the store keeps no field indexes.
     dir: Option<PathBuf>,
     configured: Vec<index::Index>,
-    /// The indexes that get rows, with their ids.
-    kept: BTreeMap<BucketId, Vec<(u64, index::Index)>>,
-    /// The id of the index being built, and the last key it covers.
-    cursor: Option<(u64, Vec<u8>)>,
-    /// Partitions of indexes that wait for `retry_at`, because an object is damaged.
-    skipped: BTreeSet<(u64, PartitionId)>,
+    /// The indexes that are being maintained, by bucket, with their ids.
+    maintained: BTreeMap<BucketId, Vec<(u64, index::Index)>>,
+    /// The id of the index being built, and the last key that the build has processed.
+    build_cursor: Option<(u64, Vec<u8>)>,
+    /// The index ids and partitions whose build is postponed until `retry_at`, because an object is
+    /// damaged.
+    postponed: BTreeSet<(u64, PartitionId)>,
     /// The row where the sweep for rows of removed indexes resumes.
     sweep_from: Option<Vec<u8>>,
     retry_at: Option<Instant>,
     unflushed_bytes: u64,
 }
 
-fn read_list(tree: &FjallIndex) -> Option<Built> {
+fn read_list(tree: &FjallIndex) -> Option<BuildProgress> {
     codec::unseal(VERSION, &LIST_KEY, &tree.get(&LIST_KEY).ok()??).ok()
 }
 
@@ -67,26 +69,29 @@ pub(crate) fn remove_tree(dir: &Path) -> Result<(), IndexError> {
         return Ok(());
     }
 
-    let aside = dir.with_extension("old");
-    remove_dir(&aside)
-        .and_then(|()| fs::rename(dir, &aside))
+    let renamed_dir = dir.with_extension("old");
+    remove_dir(&renamed_dir)
+        .and_then(|()| fs::rename(dir, &renamed_dir))
         .and_then(|()| sync_parent(dir))
-        .and_then(|()| remove_dir(&aside))
+        .and_then(|()| remove_dir(&renamed_dir))
         .map_err(|error| from_io(&error))
 }
 
 impl Indexer {
-    /// Opens the tree in `dir`, if there is a usable one. A tree whose list of tables has a number
-    /// below `list_number_min` is an older copy, and is discarded. Fails if an unusable tree cannot
+    /// Opens the tree in `dir`, if there is a usable one. A tree whose manifest version is below
+    /// `manifest_version_min` is an older copy, and is discarded. Fails if an unusable tree cannot
     /// be removed.
-    pub(crate) fn open(dir: Option<PathBuf>, list_number_min: u64) -> Result<Self, IndexError> {
+    pub(crate) fn open(
+        dir: Option<PathBuf>,
+        manifest_version_min: u64,
+    ) -> Result<Self, IndexError> {
         let mut indexer = Self {
             shared: Arc::default(),
             dir,
             configured: Vec::new(),
-            kept: BTreeMap::new(),
-            cursor: None,
-            skipped: BTreeSet::new(),
+            maintained: BTreeMap::new(),
+            build_cursor: None,
+            postponed: BTreeSet::new(),
             sweep_from: None,
             retry_at: None,
             unflushed_bytes: 0,
@@ -99,7 +104,7 @@ impl Indexer {
         let tree = std::panic::catch_unwind(|| FjallIndex::open(&dir))
             .ok()
             .and_then(Result::ok);
-        let tree = tree.filter(|tree| tree.list_number() >= list_number_min);
+        let tree = tree.filter(|tree| tree.manifest_version() >= manifest_version_min);
 
         match tree.and_then(|tree| Some((read_list(&tree)?, tree))) {
             Some((built, tree)) => {
@@ -112,38 +117,39 @@ impl Indexer {
         Ok(indexer)
     }
 
-    fn publish(&mut self, built: Built) {
-        self.kept.clear();
+    fn publish(&mut self, built: BuildProgress) {
+        self.maintained.clear();
         for (id, (index, _)) in &built {
-            self.kept
+            self.maintained
                 .entry(index.bucket)
                 .or_default()
                 .push((*id, index.clone()));
         }
 
-        *self.shared.buckets.write() = self.kept.keys().copied().collect();
-        self.sweep_from = (!built.is_empty()).then(|| row(1, &[]));
-        self.cursor.take_if(|(id, _)| !built.contains_key(id));
+        *self.shared.buckets.write() = self.maintained.keys().copied().collect();
+        self.sweep_from = (!built.is_empty()).then(|| row_key(1, &[]));
+        self.build_cursor.take_if(|(id, _)| !built.contains_key(id));
         *self.shared.built.lock() = built;
     }
 
-    /// Removes the tree durably. A later start must not find it, because it misses all further
+    /// Removes the tree durably. A later start must not find it, because it would lack all later
     /// writes.
     fn discard(&mut self) -> Result<(), IndexError> {
-        self.publish(Built::new());
+        self.publish(BuildProgress::new());
         *self.shared.tree.write() = None;
         self.unflushed_bytes = 0;
         self.shared.is_damaged.store(false, Ordering::Release);
         self.dir.as_deref().map_or(Ok(()), remove_tree)
     }
 
-    /// Discards the tree if `result` is an error, because its failure must not stop the main index.
-    fn or_discard(&mut self, result: Result<(), IndexError>) -> Result<(), IndexError> {
+    /// Discards the tree if `result` is an error, because a failure of the field indexes must not
+    /// stop the main index.
+    fn discard_on_error(&mut self, result: Result<(), IndexError>) -> Result<(), IndexError> {
         let Err(error) = result else { return Ok(()) };
         tracing::warn!(%error, "the indexes on fields cannot be written; they are built again");
-        let failure = error.to_string();
+        let description = error.to_string();
         self.retry_at = Some(time::mono() + RETRY_AFTER);
-        *self.shared.failure.lock() = Some(failure);
+        *self.shared.failure.lock() = Some(description);
         self.discard()
     }
 
@@ -180,7 +186,7 @@ impl Indexer {
     /// Updates the rows for changes that `objects` is about to receive. Their keys must be
     /// distinct. The rows are written in steps, so that their memory stays bounded, and
     /// `on_progress` is called after each.
-    pub(crate) fn follow(
+    pub(crate) fn apply_changes(
         &mut self,
         objects: &impl Index,
         changes: &[IndexChange<'_>],
@@ -188,7 +194,7 @@ impl Indexer {
         on_progress: &dyn Fn(),
     ) -> Result<(), IndexError> {
         let mut changes = changes.iter();
-        while changes.len() > 0 && !self.kept.is_empty() {
+        while changes.len() > 0 && !self.maintained.is_empty() {
             let mut rows = RowChanges::new();
             let mut bytes = 0;
             while bytes < STEP_BYTES
@@ -198,7 +204,7 @@ impl Indexer {
             }
 
             let written = self.write(&rows);
-            self.or_discard(written)?;
+            self.discard_on_error(written)?;
             on_progress();
         }
         Ok(())
@@ -213,7 +219,7 @@ impl Indexer {
         is_replay: bool,
     ) -> usize {
         let key = IndexKey::of_record(change.key);
-        let Some(indexes) = self.kept.get(&key.bucket()) else {
+        let Some(indexes) = self.maintained.get(&key.bucket()) else {
             return 0;
         };
 
@@ -230,7 +236,8 @@ impl Indexer {
                 None => Default::default(),
             });
             let removed = old.difference(&new).map(|position| (position, None));
-            // In a replay, the main index may have got further than this tree.
+            // In a replay, the main index may be ahead of this tree, so unchanged rows are written
+            // too.
             let added = new
                 .iter()
                 .filter(|position| is_replay || !old.contains(*position));
@@ -239,19 +246,19 @@ impl Indexer {
                 removed.chain(added.map(|position| (position, Some([key.partition().0]))))
             {
                 bytes += position.len() + ROW_OVERHEAD_BYTES;
-                rows.insert(row(*id, position), value);
+                rows.insert(row_key(*id, position), value);
             }
         }
         bytes
     }
 
-    /// The number of the tree's list of tables, by which [`Self::open`] detects an older copy.
-    pub(crate) fn list_number(&self) -> u64 {
+    /// The version of the tree's manifest, by which [`Self::open`] detects an older copy.
+    pub(crate) fn manifest_version(&self) -> u64 {
         self.shared
             .tree
             .read()
             .as_ref()
-            .map_or(0, FjallIndex::list_number)
+            .map_or(0, FjallIndex::manifest_version)
     }
 
     pub(crate) fn unflushed_bytes(&self) -> u64 {
@@ -268,7 +275,7 @@ impl Indexer {
             .as_ref()
             .map_or(Ok(()), |tree| tree.settle(deadline));
         self.unflushed_bytes = 0;
-        self.or_discard(settled)
+        self.discard_on_error(settled)
     }
 
     fn next_unbuilt(&self) -> Option<(u64, index::Index, PartitionId)> {
@@ -279,17 +286,18 @@ impl Indexer {
             .filter(|(_, (_, built))| *built != Partitions::ALL)
             .find_map(|(id, (index, built))| {
                 let is_pending = |partition: &PartitionId| {
-                    !built.contains(*partition) && !self.skipped.contains(&(*id, *partition))
+                    !built.contains(*partition) && !self.postponed.contains(&(*id, *partition))
                 };
                 Some((*id, index.clone(), PartitionId::all().find(is_pending)?))
             })
     }
 
-    /// When [`Self::step`] next has work. Without disk space it neither builds nor sweeps.
-    pub(crate) fn due(&self, has_room: bool) -> Option<Instant> {
+    /// When [`Self::step`] next has work. Unless `has_room`, builds and sweeps do not count as
+    /// work.
+    pub(crate) fn next_work_at(&self, has_room: bool) -> Option<Instant> {
         let has_request = self.shared.configured.lock().is_some()
             || self.shared.is_damaged.load(Ordering::Acquire);
-        let has_suspects = !self.shared.suspects.lock().is_empty();
+        let has_suspects = !self.shared.keys_to_recheck.lock().is_empty();
         if has_request
             || has_suspects
             || has_room && (self.sweep_from.is_some() || self.next_unbuilt().is_some())
@@ -300,17 +308,17 @@ impl Indexer {
         if has_room { self.retry_at } else { None }
     }
 
-    /// Runs one bounded step. Checks of suspect keys come first, then changes of the configuration,
-    /// builds, and last the sweep.
+    /// Runs one bounded step. The order of priority is: rechecks of keys that the scrub reported,
+    /// configuration changes, builds, and the sweep for rows of removed indexes.
     pub(crate) fn step(&mut self, objects: &impl Index) -> Result<(), IndexError> {
-        let suspects = std::mem::take(&mut *self.shared.suspects.lock());
+        let suspects = std::mem::take(&mut *self.shared.keys_to_recheck.lock());
         if !suspects.is_empty() {
-            let checked = self.check_again(objects, &suspects);
-            return self.or_discard(checked);
+            let result = self.check_again(objects, &suspects);
+            return self.discard_on_error(result);
         }
 
         let configured = self.shared.configured.lock().take();
-        let done = if self.shared.is_damaged.load(Ordering::Acquire) {
+        let result = if self.shared.is_damaged.load(Ordering::Acquire) {
             tracing::warn!(
                 error = self.shared.failure(),
                 "the indexes on fields are damaged; they are built again"
@@ -322,17 +330,17 @@ impl Indexer {
             self.configured = configured;
             self.apply_configuration()
         } else if self.retry_at.take_if(|at| *at <= time::mono()).is_some() {
-            self.skipped.clear();
+            self.postponed.clear();
             self.apply_configuration()
         } else if let Some((id, index, partition)) = self.next_unbuilt() {
             self.build(objects, id, &index, partition)
         } else {
             self.sweep()
         };
-        self.or_discard(done)
+        self.discard_on_error(result)
     }
 
-    /// Builds each index again that lacks a row of one of these keys.
+    /// Schedules a rebuild of each index that lacks a row for one of these keys.
     fn check_again(&mut self, objects: &impl Index, keys: &[IndexKey]) -> Result<(), IndexError> {
         for key in keys {
             // The scrub reports an unreadable object itself.
@@ -342,7 +350,7 @@ impl Indexer {
 
             for index in self
                 .shared
-                .built_in(key.partition())
+                .indexes_built_in(key.partition())
                 .iter()
                 .filter(|index| index.bucket == key.bucket())
             {
@@ -354,7 +362,9 @@ impl Indexer {
                     bucket = key.bucket().0,
                     "an index on a field lacks rows; it is built again"
                 );
-                self.shared.mismatches.fetch_add(1, Ordering::Relaxed);
+                self.shared
+                    .missing_row_rebuilds
+                    .fetch_add(1, Ordering::Relaxed);
                 *self.shared.failure.lock() =
                     Some("the scrub has found that an index lacks rows".to_owned());
                 self.shared
@@ -368,7 +378,7 @@ impl Indexer {
         Ok(())
     }
 
-    /// Starts to maintain exactly the configured indexes. Without any, the tree is removed.
+    /// Starts to maintain exactly the configured indexes. If there are none, the tree is removed.
     fn apply_configuration(&mut self) -> Result<(), IndexError> {
         let dir = match &self.dir {
             Some(dir) if !self.configured.is_empty() => dir,
@@ -383,10 +393,15 @@ impl Indexer {
             *self.shared.tree.write() = Some(tree);
         }
 
-        let built: Built = self
+        let built: BuildProgress = self
             .configured
             .iter()
-            .map(|index| (index.id(), (index.clone(), self.shared.built(index))))
+            .map(|index| {
+                (
+                    index.id(),
+                    (index.clone(), self.shared.built_partitions(index)),
+                )
+            })
             .collect();
         if built == *self.shared.built.lock() {
             return Ok(());
@@ -407,23 +422,23 @@ impl Indexer {
         let start = IndexKey::in_partition(partition, index.bucket, &[])
             .as_bytes()
             .to_vec();
-        let from = match self.cursor.take() {
-            Some((cursor_id, last)) if cursor_id == id && last.starts_with(&start) => {
-                [last, vec![0]].concat()
+        let from = match self.build_cursor.take() {
+            Some((cursor_id, last_key)) if cursor_id == id && last_key.starts_with(&start) => {
+                [last_key, vec![0]].concat()
             }
             Some(_) | None => start,
         };
 
         let mut rows = RowChanges::new();
-        let mut count = 0;
+        let mut object_count = 0;
         let mut bytes = 0;
-        let mut last = None;
+        let mut last_key = None;
         let mut is_readable = true;
         let scanned = objects.scan(
             &from,
             &end_of_bucket(partition, index.bucket),
-            &mut |stored, sealed| {
-                let key = IndexKey::of_record(stored);
+            &mut |stored_key, sealed| {
+                let key = IndexKey::of_record(stored_key);
                 let Ok(object) = Object::decode(&key, sealed) else {
                     is_readable = false;
                     return ControlFlow::Break(());
@@ -432,14 +447,14 @@ impl Indexer {
                     index
                         .positions(key.user_key(), &object)
                         .iter()
-                        .map(|position| (row(id, position), Some([partition.0]))),
+                        .map(|position| (row_key(id, position), Some([partition.0]))),
                 );
 
-                count += 1;
+                object_count += 1;
                 bytes += sealed.len();
-                last = (count.max(rows.len()) >= STEP_ITEMS || bytes >= STEP_BYTES)
-                    .then(|| stored.to_vec());
-                if last.is_some() {
+                last_key = (object_count.max(rows.len()) >= STEP_ITEMS || bytes >= STEP_BYTES)
+                    .then(|| stored_key.to_vec());
+                if last_key.is_some() {
                     ControlFlow::Break(())
                 } else {
                     ControlFlow::Continue(())
@@ -450,25 +465,30 @@ impl Indexer {
         self.write(&rows)?;
 
         if scanned.is_err() || !is_readable {
-            self.skipped.insert((id, partition));
+            self.postponed.insert((id, partition));
             self.retry_at.get_or_insert(time::mono() + RETRY_AFTER);
             *self.shared.failure.lock() =
                 Some(format!("a value in partition {partition} is damaged"));
-        } else if let Some(last) = last {
-            self.cursor = Some((id, last));
+        } else if let Some(last_key) = last_key {
+            self.build_cursor = Some((id, last_key));
         } else {
-            let mut all = self.shared.built.lock();
-            all.entry(id)
+            let mut progress = self.shared.built.lock();
+            progress
+                .entry(id)
                 .and_modify(|(_, built)| built.insert(partition));
-            let is_built = all
+            let is_built = progress
                 .get(&id)
                 .is_some_and(|(_, built)| *built == Partitions::ALL);
-            if all.values().all(|(_, built)| *built == Partitions::ALL) {
+            if progress
+                .values()
+                .all(|(_, built)| *built == Partitions::ALL)
+            {
                 *self.shared.failure.lock() = None;
             }
-            drop(all);
+            drop(progress);
 
-            // The list has all indexes of the cluster, so it is not written for each partition.
+            // The list holds all indexes of the cluster and may be large, so it is written only
+            // after every 32nd partition and at the end.
             if is_built || partition.0 % 32 == 31 {
                 self.write_list()?;
             }
@@ -476,23 +496,23 @@ impl Indexer {
         Ok(())
     }
 
-    /// Removes the next rows of a removed index, or skips over a live one.
+    /// Removes the next rows of a removed index, or skips over an index that still exists.
     fn sweep(&mut self) -> Result<(), IndexError> {
         let Some(from) = self.sweep_from.take() else {
             return Ok(());
         };
 
         let mut rows = RowChanges::new();
-        let mut next = None;
-        let kept: BTreeSet<u64> = self.shared.built.lock().keys().copied().collect();
+        let mut resume_from = None;
+        let live_ids: BTreeSet<u64> = self.shared.built.lock().keys().copied().collect();
         let mut visit = |key: &[u8], _: &[u8]| {
             let id = key.first_chunk().map_or(0, |id| u64::from_be_bytes(*id));
-            if kept.contains(&id) {
-                next = id.checked_add(1).map(|id| row(id, &[]));
+            if live_ids.contains(&id) {
+                resume_from = id.checked_add(1).map(|id| row_key(id, &[]));
                 return ControlFlow::Break(());
             }
             if rows.len() >= STEP_ITEMS {
-                next = Some(key.to_vec());
+                resume_from = Some(key.to_vec());
                 return ControlFlow::Break(());
             }
 
@@ -504,7 +524,7 @@ impl Indexer {
             tree.scan(&from, &[u8::MAX; 4096], &mut visit)
         })?;
 
-        self.sweep_from = next;
+        self.sweep_from = resume_from;
         self.write(&rows)
     }
 }

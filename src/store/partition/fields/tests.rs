@@ -1,4 +1,5 @@
-//! The indexer's rows follow the objects through a build, a crash and a removal.
+//! Tests that the indexer's rows match the objects through a build, a crash and the removal of an
+//! index.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -27,12 +28,12 @@ fn index_of(field: &str) -> index::Index {
     )
 }
 
-struct Bench {
+struct Fixture {
     indexer: Indexer,
     objects: Arc<MemoryIndex>,
 }
 
-impl Bench {
+impl Fixture {
     fn open(dir: &Path, objects: &Arc<MemoryIndex>) -> Self {
         Self {
             indexer: Indexer::open(Some(dir.join("fields")), 0).unwrap(),
@@ -52,7 +53,7 @@ impl Bench {
                 content_type: String::new(),
                 body,
             };
-            cell::plain(Sibling {
+            cell::value_to_object(Sibling {
                 dot: Ballot::ZERO.dot,
                 stamp: Stamp(1),
                 expires_ms: None,
@@ -65,34 +66,34 @@ impl Bench {
             object: object.as_deref(),
         }];
         self.indexer
-            .follow(&*self.objects, &changes, is_replay, &|| ())
+            .apply_changes(&*self.objects, &changes, is_replay, &|| ())
             .unwrap();
         self.objects.apply(&changes).unwrap();
     }
 
-    fn want(&self, fields: &[&str]) {
+    fn configure(&self, fields: &[&str]) {
         *self.indexer.shared.configured.lock() =
             Some(fields.iter().map(|field| index_of(field)).collect());
     }
 
-    /// Whether there was work.
+    /// Runs one step of the indexer if one is due, and returns whether it did.
     fn step(&mut self) -> bool {
         let is_due = self
             .indexer
-            .due(true)
+            .next_work_at(true)
             .is_some_and(|due| due <= ringfort_base::time::mono());
         is_due
             .then(|| self.indexer.step(&*self.objects).unwrap())
             .is_some()
     }
 
-    fn work(&mut self, fields: &[&str]) {
-        self.want(fields);
+    fn configure_and_run(&mut self, fields: &[&str]) {
+        self.configure(fields);
         while self.step() {}
     }
 
     fn rows(&self, field: &str) -> BTreeSet<String> {
-        let span = Selection::default().span(Way::Forward);
+        let span = Selection::default().span(ScanOrder::Forward);
         let search = Search {
             index: index_of(field),
             partitions: Partitions::ALL,
@@ -100,8 +101,8 @@ impl Bench {
             span,
             limit: u32::MAX,
         };
-        let found = scan(self.indexer.shared.tree.read().as_ref().unwrap(), &search).unwrap();
-        found
+        let candidates = scan(self.indexer.shared.tree.read().as_ref().unwrap(), &search).unwrap();
+        candidates
             .positions
             .iter()
             .map(|position| String::from_utf8_lossy(&position.0).replace("\0\0", " "))
@@ -112,25 +113,25 @@ impl Bench {
 #[test]
 fn writes_during_a_build_leave_exactly_the_rows_of_the_objects() {
     let dir = tempfile::tempdir().unwrap();
-    let mut bench = Bench::open(dir.path(), &Arc::default());
+    let mut fixture = Fixture::open(dir.path(), &Arc::default());
     let mut model: BTreeMap<String, String> = (0..600)
         .map(|number| (format!("k{number}"), "old".to_owned()))
         .collect();
     model
         .iter()
-        .for_each(|(key, value)| bench.write(key, Some(value), false));
+        .for_each(|(key, value)| fixture.write(key, Some(value), false));
     assert!(
         !dir.path().join("fields").exists(),
         "a store without an index has no tree"
     );
-    bench.want(&["a", "b"]);
+    fixture.configure(&["a", "b"]);
     for number in 0.. {
         let key = format!("k{}", number * 7 % 700);
         let value = [Some("old"), Some("new"), None][number % 3];
-        bench.write(&key, value, false);
+        fixture.write(&key, value, false);
         model.remove(&key);
         model.extend(value.map(|value| (key, value.to_owned())));
-        if !bench.step() {
+        if !fixture.step() {
             break;
         }
     }
@@ -139,65 +140,78 @@ fn writes_during_a_build_leave_exactly_the_rows_of_the_objects() {
         .map(|(key, value)| format!("{value} {key}"))
         .collect();
     assert_eq!(
-        (bench.rows("a"), bench.rows("b")),
+        (fixture.rows("a"), fixture.rows("b")),
         (expected.clone(), expected.clone())
     );
-    bench.work(&["b"]);
+    fixture.configure_and_run(&["b"]);
     assert_eq!(
-        (bench.rows("a"), bench.rows("b")),
+        (fixture.rows("a"), fixture.rows("b")),
         (BTreeSet::new(), expected)
     );
-    bench.work(&[]);
+    fixture.configure_and_run(&[]);
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 }
 
 #[test]
-fn a_replay_brings_back_the_rows_that_a_crash_took_although_the_main_index_kept_the_objects() {
+fn replay_restores_lost_rows_even_if_the_main_index_has_the_objects() {
     let dir = tempfile::tempdir().unwrap();
     let objects = Arc::default();
-    let mut bench = Bench::open(dir.path(), &objects);
-    bench.write("proven", Some("x"), false);
-    bench.work(&["a"]);
-    bench.indexer.settle().unwrap();
-    bench.write("late", Some("y"), false);
-    drop(bench);
-    let mut bench = Bench::open(dir.path(), &objects);
+    let mut fixture = Fixture::open(dir.path(), &objects);
+    fixture.write("proven", Some("x"), false);
+    fixture.configure_and_run(&["a"]);
+    fixture.indexer.settle().unwrap();
+    fixture.write("late", Some("y"), false);
+    drop(fixture);
+    let mut fixture = Fixture::open(dir.path(), &objects);
     assert_eq!(
         (
-            bench.indexer.shared.built(&index_of("a")),
-            bench.rows("a").len()
+            fixture.indexer.shared.built_partitions(&index_of("a")),
+            fixture.rows("a").len()
         ),
         (Partitions::ALL, 1)
     );
-    bench.write("late", Some("y"), true);
-    assert_eq!(Vec::from_iter(bench.rows("a")), ["x proven", "y late"]);
+    fixture.write("late", Some("y"), true);
+    assert_eq!(Vec::from_iter(fixture.rows("a")), ["x proven", "y late"]);
 }
 
 #[test]
 fn a_damaged_tree_is_built_again_and_a_damaged_object_keeps_its_partition_unbuilt() {
     let dir = tempfile::tempdir().unwrap();
     let objects = Arc::default();
-    let mut bench = Bench::open(dir.path(), &objects);
-    bench.write("k", Some("x"), false);
-    bench.work(&["a"]);
-    bench.indexer.settle().unwrap();
-    drop(bench);
+    let mut fixture = Fixture::open(dir.path(), &objects);
+    fixture.write("k", Some("x"), false);
+    fixture.configure_and_run(&["a"]);
+    fixture.indexer.settle().unwrap();
+    drop(fixture);
     std::fs::write(dir.path().join("fields/keyspaces/1/current"), "damaged").unwrap();
-    let bad = IndexKey::new(BUCKET, &Key::new(b"bad".into()).unwrap());
+    let damaged_key = IndexKey::new(BUCKET, &Key::new(b"bad".into()).unwrap());
     objects
-        .apply_one(bad.as_bytes(), Some(b"no object"))
+        .apply_one(damaged_key.as_bytes(), Some(b"no object"))
         .unwrap();
-    let mut bench = Bench::open(dir.path(), &objects);
-    assert!(bench.indexer.shared.built(&index_of("a")).is_empty());
-    bench.work(&["a"]);
-    let built = bench.indexer.shared.built(&index_of("a"));
+    let mut fixture = Fixture::open(dir.path(), &objects);
+    assert!(
+        fixture
+            .indexer
+            .shared
+            .built_partitions(&index_of("a"))
+            .is_empty()
+    );
+    fixture.configure_and_run(&["a"]);
+    let built = fixture.indexer.shared.built_partitions(&index_of("a"));
     assert_eq!(
         (
             built.len(),
-            built.contains(bad.partition()),
-            Vec::from_iter(bench.rows("a"))
+            built.contains(damaged_key.partition()),
+            Vec::from_iter(fixture.rows("a"))
         ),
         (255, false, vec!["x k".to_owned()])
     );
-    assert!(bench.indexer.shared.failure().unwrap().contains("damaged"));
+    assert!(
+        fixture
+            .indexer
+            .shared
+            .failure()
+            .unwrap()
+            .contains("damaged")
+    );
 }

@@ -1,6 +1,7 @@
-//! The due index has one row for each tombstone and each object that expires, so a purge reads
-//! nothing else. It is a tree of its own, which the first row creates. Its flushes must not hold up
-//! the main index, so a save of the summaries includes the rows that are not in its tables yet.
+//! The due index has one row for each tombstone and each expiring object, so that a purge finds
+//! them without scanning the main index. It is a separate LSM tree, created when the first row is
+//! written. Its flushes must not delay the main index, so the rows that are not flushed yet are
+//! saved in the summaries file.
 //!
 //! ```text
 //! row = partition u8 · lane u8 · second u64 big-endian · index key without its partition        the value is empty
@@ -30,21 +31,23 @@ use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 
 const DIR: &str = "due";
-/// Sweeps read only a few blocks at the front of each partition, however large the tree is.
+/// The cache is small, because a purge sweep reads only a few blocks at the front of each
+/// partition, however large the tree is.
 const CACHE_BYTES: u64 = 8 * 1024 * 1024;
 /// A flush starts when this many bytes of rows are unflushed.
 const UNSEALED_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// How long a save waits for a flush, after which it need not include the flushed rows.
+/// How long saving the summaries waits for a flush. Flushed rows need not be saved with them.
 const FLUSH_WAIT: Duration = Duration::from_millis(250);
-/// Fewer bytes of rows are cheaper to save with the summaries than as a table.
+/// Below this many bytes, unflushed rows are cheaper to save with the summaries than to flush to a
+/// table.
 const FLUSH_BYTES_MIN: usize = 256 * 1024;
 
-/// Changes of the due index, in order. `true` adds a row.
+/// Changes of the due index, in order. The flag is `true` to add the row, and `false` to remove it.
 #[derive(Default)]
 pub(super) struct DueChanges(Vec<(DueRow, bool)>);
 
 impl DueChanges {
-    pub(super) fn follow(&mut self, delta: &Delta) {
+    pub(super) fn record_delta(&mut self, delta: &Delta) {
         let [old, new] =
             [delta.old, delta.new].map(|footprint| Some(DueRow::new(&delta.key, footprint?.due?)));
         if old != new {
@@ -53,8 +56,8 @@ impl DueChanges {
         } else if let Some(row) = new
             && row.second <= row.lane.due_until(WallTime::now().as_millis())
         {
-            // A purge may have just failed on this change, so the next sweep must see the row
-            // again.
+            // The row is unchanged and already due. This write may have just made a purge of the
+            // key fail, so add the row again for the next sweep to see.
             self.0.push((row, true));
         }
     }
@@ -86,33 +89,35 @@ struct Unflushed {
     /// The changes in postcard encoding. Each is a row and whether it is added.
     bytes: Vec<u8>,
     /// The length of the prefix of `bytes` that is in sealed memtables.
-    sealed: usize,
+    sealed_bytes: usize,
 }
 
 impl Unflushed {
-    /// Forgets the sealed changes if they reach the tables within `wait`. Returns whether they did.
-    fn confirm(&mut self, tree: &FjallIndex, wait: Duration) -> Result<bool, IndexError> {
+    /// Drops the changes of sealed memtables from `bytes` if their flush finishes within `wait`.
+    /// Returns whether it finished.
+    fn drop_flushed(&mut self, tree: &FjallIndex, wait: Duration) -> Result<bool, IndexError> {
         match tree.wait_for_flush(time::mono() + wait) {
             Err(IndexError::Stalled) => return Ok(false),
             flushed => flushed?,
         }
-        if self.sealed > 0 {
-            self.bytes = self.bytes.split_off(std::mem::take(&mut self.sealed));
+        if self.sealed_bytes > 0 {
+            self.bytes = self.bytes.split_off(std::mem::take(&mut self.sealed_bytes));
         }
         Ok(true)
     }
 
-    /// Starts a flush of at least `bytes_min`, unless one is under way.
+    /// Starts a flush if at least `bytes_min` bytes are unflushed and no flush is running, and
+    /// waits up to `wait` for it.
     fn flush(
         &mut self,
         tree: &FjallIndex,
         bytes_min: usize,
         wait: Duration,
     ) -> Result<(), IndexError> {
-        if self.confirm(tree, Duration::ZERO)? && self.bytes.len() >= bytes_min {
+        if self.drop_flushed(tree, Duration::ZERO)? && self.bytes.len() >= bytes_min {
             tree.seal();
-            self.sealed = self.bytes.len();
-            self.confirm(tree, wait)?;
+            self.sealed_bytes = self.bytes.len();
+            self.drop_flushed(tree, wait)?;
         }
         Ok(())
     }
@@ -122,7 +127,7 @@ impl Unflushed {
         let mut rest = encoded;
         while !rest.is_empty() {
             let ((key, is_added), tail) =
-                postcard::take_from_bytes::<(&[u8], bool)>(rest).map_err(malformed)?;
+                postcard::take_from_bytes::<(&[u8], bool)>(rest).map_err(malformed_change_error)?;
             changes.push(IndexChange {
                 key,
                 object: is_added.then_some(&[]),
@@ -136,7 +141,7 @@ impl Unflushed {
     }
 }
 
-fn malformed(error: impl std::fmt::Display) -> IndexError {
+fn malformed_change_error(error: impl std::fmt::Display) -> IndexError {
     IndexError::Corrupt {
         detail: format!("a change of the due index: {error}"),
     }
@@ -146,8 +151,8 @@ pub struct DueIndex {
     unflushed: Mutex<Unflushed>,
     dir: Option<PathBuf>,
     tree: Mutex<Option<Arc<FjallIndex>>>,
-    /// For each partition and lane, the earliest second of the rows added since
-    /// [`Self::take_earliest`].
+    /// For each partition and lane (deleted or expiring), the earliest time among the rows added
+    /// since [`Self::take_earliest`], in seconds since 1970.
     earliest: Vec<[AtomicU64; 2]>,
 }
 
@@ -167,7 +172,8 @@ impl DueIndex {
     /// Opens the tree with the saved [`Self::garbage_bytes`] and [`Self::unflushed`]. Returns
     /// whether the index is usable.
     pub(super) fn open(&self, garbage_bytes: Option<u64>, unflushed: &[u8]) -> bool {
-        // A tree that is younger than the saved summaries gets all its rows from the replay.
+        // The summaries were saved without a due index. Remove any tree created since, because the
+        // replay adds all its rows again.
         let Some((dir, garbage_bytes)) = self.dir.as_ref().zip(garbage_bytes) else {
             return self.remove().is_ok();
         };
@@ -193,7 +199,7 @@ impl DueIndex {
             .get(lane as usize)
     }
 
-    /// The earliest second among the rows that were added since the last call.
+    /// The earliest time among the rows that were added since the last call, in seconds since 1970.
     pub fn take_earliest(&self, partition: PartitionId, lane: Lane) -> Option<u64> {
         let second = self
             .earliest(partition, lane)?
@@ -217,8 +223,8 @@ impl DueIndex {
         }
         self.unflushed.lock().apply(&tree, &encoded)?;
 
-        // This follows the write, or a sweep could pass the position of a row before the row
-        // exists.
+        // Update `earliest` only after the write. Otherwise a sweep could pass the position of a
+        // row before the row exists.
         for (row, _) in rows.iter().filter(|(_, is_added)| *is_added) {
             if let Some(earliest) = self.earliest(row.key.partition(), row.lane) {
                 earliest.fetch_min(row.second, Ordering::AcqRel);
@@ -259,7 +265,7 @@ impl DueIndex {
         })
     }
 
-    /// Tries to shorten [`Self::unflushed`].
+    /// Flushes the tree if enough rows are unflushed, so that [`Self::unflushed`] has less to save.
     pub(super) fn flush(&self) -> Result<(), IndexError> {
         let Some(tree) = self.tree() else {
             return Ok(());
@@ -296,8 +302,8 @@ impl DueIndex {
 }
 
 impl<D: Disk, I: Index> Store<D, I> {
-    /// Up to `limit` rows of a lane that begin at `from` and are due by `until_second`, and then
-    /// the next row if there is one.
+    /// Returns up to `limit` rows of one lane (deleted or expiring) that are due by `until_second`,
+    /// starting at `from`. The row after those is also included, if there is one.
     pub fn due_rows(
         &self,
         from: &DueRow,
@@ -307,25 +313,26 @@ impl<D: Disk, I: Index> Store<D, I> {
         let summaries = &self.shared.summaries;
         let rows = summaries.due.read(from, until_second, limit);
         if let Err(error @ IndexError::Corrupt { .. }) = &rows {
-            summaries.or_discard(&mut summaries.writer.lock(), Err(error.clone()))?;
+            summaries.discard_on_error(&mut summaries.writer.lock(), Err(error.clone()))?;
         }
         Ok(rows?)
     }
 
-    /// The object of a row, or `None` if it has changed. Drops a row that is left over from an
-    /// object that the disk has lost.
+    /// Returns the object that `row` refers to, or `None` if the object no longer matches the row.
+    /// Removes a stale row whose object the disk has lost.
     pub fn due_object(&self, row: &DueRow) -> Result<Option<Arc<Object>>, StoreError> {
-        let matches = |due: Option<Due>| due.is_some_and(|due| DueRow::new(&row.key, due) == *row);
+        let matches_row =
+            |due: Option<Due>| due.is_some_and(|due| DueRow::new(&row.key, due) == *row);
         let object = self.read(&row.key)?;
-        if matches(object.as_deref().and_then(Due::of)) {
+        if matches_row(object.as_deref().and_then(Due::of)) {
             return Ok(object);
         }
 
         let summaries = &self.shared.summaries;
         let mut writer = summaries.writer.lock();
         let stored = read_footprint(&self.shared.index, &row.key)?;
-        if !matches(stored.and_then(|footprint| footprint.due)) {
-            summaries.or_discard(
+        if !matches_row(stored.and_then(|footprint| footprint.due)) {
+            summaries.discard_on_error(
                 &mut writer,
                 summaries.due.write(&DueChanges(vec![(row.clone(), false)])),
             )?;

@@ -21,29 +21,33 @@ const NAME: &str = "summaries";
 const VERSION: u8 = 1;
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct Saved<'a> {
+pub(super) struct SavedSummaries<'a> {
     /// The first journal group that the summaries do not include.
     pub next_group: u64,
+    /// The number of the index's newest change at the time of the save:
     /// [`crate::index::Index::last_change`].
     pub last_change: Option<u64>,
     pub garbage_bytes: u64,
     /// `None` if there is no due index.
     pub due_garbage_bytes: Option<u64>,
+    /// The changes of the due index that its tables may lack.
     pub due_unflushed: codec::Blob,
+    /// The scrub's progress over all partitions.
     pub pass: Pass,
+    /// The scrub's progress in its current partition.
     pub scan: Option<Scan>,
     pub summaries: Cow<'a, BTreeMap<PartitionId, Summary>>,
 }
 
-impl Saved<'_> {
+impl SavedSummaries<'_> {
     pub fn encode(&self) -> Vec<u8> {
         codec::seal(VERSION, NAME.as_bytes(), self)
     }
 }
 
 pub(super) struct SummaryFile {
-    /// The directory stays open, so that an outdated file can be removed durably while the process
-    /// has no descriptor left.
+    /// The directory's path and an open handle. The handle lets a removal of an outdated file be
+    /// synced even when the process has run out of file descriptors.
     dir: Option<(PathBuf, fs::File)>,
 }
 
@@ -55,8 +59,8 @@ impl SummaryFile {
         })
     }
 
-    /// `None` if the summaries must be rebuilt.
-    pub fn read(&self) -> Option<Saved<'static>> {
+    /// Returns `None` if the file is missing or unreadable. The summaries must then be rebuilt.
+    pub fn read(&self) -> Option<SavedSummaries<'static>> {
         let decode = |bytes: Vec<u8>| {
             codec::unseal(VERSION, NAME.as_bytes(), &bytes).map_err(io::Error::other)
         };
@@ -70,12 +74,12 @@ impl SummaryFile {
         }
     }
 
-    /// Replaces the file durably, or else removes it.
+    /// Replaces the file durably. If that fails, removes the outdated file.
     pub fn write(&self, bytes: &[u8]) -> Result<(), IndexError> {
         let Some((dir, _)) = &self.dir else {
             return Ok(());
         };
-        data_dir::write_whole(&dir.join(NAME), bytes).or_else(|error| {
+        data_dir::write_atomically(&dir.join(NAME), bytes).or_else(|error| {
             tracing::warn!(%error, "the Merkle trees cannot be saved; a restart would rebuild them");
             self.remove()
         })

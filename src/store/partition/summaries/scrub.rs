@@ -1,7 +1,8 @@
-//! The scrub reads a partition page by page, verifies each object and computes the summary anew. It
-//! then checks the kept summary, or supplies a missing one. It also narrows the partition's gaps,
-//! and looks up the rows that each object should have in the field indexes. Writes behind its
-//! cursor update its result, so it holds no snapshot between pages and resumes after a restart. The
+//! The scrub reads a partition page by page, verifies each object and recomputes the partition's
+//! summary. It compares the result with the incrementally maintained summary, or installs it if
+//! that is missing. It also narrows the partition's gaps (key ranges that may be lost), and checks
+//! each object's rows in the field indexes. Writes to keys behind the cursor are applied to the
+//! partial result, so the scrub holds no snapshot between pages and can resume after a restart. The
 //! caller chooses the partition and the pace.
 
 use std::ops::ControlFlow;
@@ -22,10 +23,10 @@ use ringfort_proto::cluster::summary::Summary;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::rows::Partitions;
 
-/// A page of small objects takes a few milliseconds.
+/// The size of a page. Even a page of small objects takes only a few milliseconds.
 const PAGE_BYTES: u64 = 512 * 1024;
 
-/// The progress of reading all partitions once. Times are wall times.
+/// The progress of one scrub pass over all partitions. Times are wall-clock milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Pass {
     pub began_ms: u64,
@@ -44,12 +45,13 @@ pub(super) struct Scan {
     /// `summary` covers the keys below this one.
     cursor: Vec<u8>,
     summary: Summary,
-    /// While a page is read: the changes ahead of the cursor that its snapshot lacks.
+    /// The changes ahead of the cursor that were made after the current page's snapshot. `None`
+    /// between pages.
     #[serde(skip)]
-    during_page: Option<Vec<Delta>>,
+    changes_during_page: Option<Vec<Delta>>,
     /// Whether the scan has skipped a damaged object.
     #[serde(skip)]
-    has_skipped: bool,
+    has_skipped_damage: bool,
 }
 
 impl Scan {
@@ -58,20 +60,20 @@ impl Scan {
             partition,
             cursor: vec![partition.0],
             summary: Summary::default(),
-            during_page: None,
-            has_skipped: false,
+            changes_during_page: None,
+            has_skipped_damage: false,
         }
     }
 
-    pub(super) fn follow(&mut self, delta: &Delta) {
+    pub(super) fn record_delta(&mut self, delta: &Delta) {
         if delta.key.partition() != self.partition {
             return;
         }
 
         if delta.key.as_bytes() < self.cursor.as_slice() {
             delta.apply_to(&mut self.summary);
-        } else if let Some(during_page) = &mut self.during_page {
-            during_page.push(delta.clone());
+        } else if let Some(changes_during_page) = &mut self.changes_during_page {
+            changes_during_page.push(delta.clone());
         }
     }
 }
@@ -81,11 +83,11 @@ pub enum ScrubOutcome {
     Unfinished,
     Verified,
     Rebuilt,
-    /// The partition's gaps were narrowed. The summary is dropped, so that the next scan counts
-    /// what is left.
+    /// The partition's gaps were narrowed. The summary is dropped, so that the next scan rebuilds
+    /// it from the objects that are left.
     Narrowed,
-    /// The disk does not hold what was written. The summary is dropped, so that the next scan also
-    /// restores the due index.
+    /// The objects on disk do not match the summary. The summary is dropped, so that the next scan
+    /// rebuilds both it and the partition's rows in the due index.
     Mismatch,
 }
 
@@ -107,7 +109,7 @@ impl Summaries {
     /// Starts a pass over all partitions. Blocks while the index is written or the summaries are
     /// saved.
     pub fn begin_pass(&self, now_ms: u64) {
-        let _no_save_is_reading = self.writer.lock();
+        let _guard_against_saves = self.writer.lock();
         let pass = &mut self.published.write().pass;
         pass.began_ms = now_ms;
         pass.unchecked = Partitions::ALL;
@@ -122,13 +124,14 @@ impl Summaries {
         missing
     }
 
-    /// Drops what is left of removed buckets. A crash during a removal makes their sums inexact.
+    /// Removes deleted buckets from a partition's summary. After a crash during their removal,
+    /// their totals may not have reached zero.
     pub(crate) fn forget_buckets(
         &self,
         partition: PartitionId,
         is_removed: &dyn Fn(BucketId) -> bool,
     ) {
-        let _no_save_is_reading = self.writer.lock();
+        let _guard_against_saves = self.writer.lock();
         if let Some(summary) = self.published.write().summaries.get_mut(&partition) {
             summary.retain(|bucket| !is_removed(bucket));
         }
@@ -138,7 +141,7 @@ impl Summaries {
         let mut writer = self.writer.lock();
         writer.scan.take_if(|scan| scan.partition != partition);
         let scan = writer.scan.get_or_insert_with(|| Scan::new(partition));
-        scan.during_page = Some(Vec::new());
+        scan.changes_during_page = Some(Vec::new());
         (index.freeze(Vec::new()), scan.cursor.clone())
     }
 
@@ -147,37 +150,37 @@ impl Summaries {
         writer: &mut SummaryWriter,
         page: Page,
         gaps: &Gaps,
-        exists: &dyn Fn(BucketId) -> bool,
+        bucket_exists: &dyn Fn(BucketId) -> bool,
     ) -> Result<ScrubOutcome, IndexError> {
-        // A write found damage while the page was read, so the scan starts over.
+        // The scan was reset while the page was read, because a write found damage. It starts over.
         let Some(mut scan) = writer.scan.take() else {
             return Ok(ScrubOutcome::Unfinished);
         };
 
         let is_rebuild = self.read(scan.partition, |_| ()).is_none();
-        let mut changes = scan.during_page.take().unwrap_or_default();
+        let mut changes = scan.changes_during_page.take().unwrap_or_default();
         changes.retain(|delta| {
             page.next
                 .as_deref()
                 .is_none_or(|next| delta.key.as_bytes() < next)
         });
 
-        scan.has_skipped |= !page.damaged.is_empty();
+        scan.has_skipped_damage |= !page.damaged.is_empty();
 
-        let mut rows = DueChanges::default();
+        let mut due_changes = DueChanges::default();
         for delta in page.objects.iter().chain(&changes) {
             delta.apply_to(&mut scan.summary);
             if is_rebuild {
-                rows.follow(delta);
+                due_changes.record_delta(delta);
             }
         }
-        if let Err(error) = self.due.write(&rows) {
+        if let Err(error) = self.due.write(&due_changes) {
             self.discard(writer)?;
             return Err(error);
         }
 
         let Some(cursor) = page.next else {
-            return self.end_scan(scan, gaps, exists);
+            return self.end_scan(scan, gaps, bucket_exists);
         };
         writer.scan = Some(Scan { cursor, ..scan });
         Ok(ScrubOutcome::Unfinished)
@@ -187,44 +190,47 @@ impl Summaries {
         &self,
         scan: Scan,
         gaps: &Gaps,
-        exists: &dyn Fn(BucketId) -> bool,
+        bucket_exists: &dyn Fn(BucketId) -> bool,
     ) -> Result<ScrubOutcome, IndexError> {
         let Scan {
             partition,
             summary,
-            has_skipped,
+            has_skipped_damage,
             ..
         } = scan;
 
         if !gaps.unverified().contains(partition) {
-            return Ok(self.compare(partition, summary, exists));
+            return Ok(self.compare(partition, summary, bucket_exists));
         }
 
-        let Some(written) = self.read(partition, Summary::clone) else {
+        let Some(maintained) = self.read(partition, Summary::clone) else {
             gaps.give_up_verifying([partition].into_iter().collect())?;
-            return Ok(self.compare(partition, summary, exists));
+            return Ok(self.compare(partition, summary, bucket_exists));
         };
 
-        gaps.verify(partition, &written, &summary)?;
-        if written.agrees_with(&summary, |_| true) && !has_skipped {
-            return Ok(self.compare(partition, summary, exists));
+        gaps.verify(partition, &maintained, &summary)?;
+        if maintained.agrees_with(&summary, |_| true) && !has_skipped_damage {
+            return Ok(self.compare(partition, summary, bucket_exists));
         }
 
         self.published.write().summaries.remove(&partition);
         Ok(ScrubOutcome::Narrowed)
     }
 
-    /// Compares a newly computed summary with the kept one, and records the result in the pass.
+    /// Compares a recomputed summary with the incrementally maintained one, and records the result
+    /// in the pass.
     fn compare(
         &self,
         partition: PartitionId,
         summary: Summary,
-        exists: &dyn Fn(BucketId) -> bool,
+        bucket_exists: &dyn Fn(BucketId) -> bool,
     ) -> ScrubOutcome {
         let mut published = self.published.write();
         let outcome = match published.summaries.remove(&partition) {
             None => ScrubOutcome::Rebuilt,
-            Some(kept) if kept.agrees_with(&summary, exists) => ScrubOutcome::Verified,
+            Some(maintained) if maintained.agrees_with(&summary, bucket_exists) => {
+                ScrubOutcome::Verified
+            }
             Some(_) => {
                 published.pass.mismatch = Some((partition, WallTime::now().as_millis()));
                 return ScrubOutcome::Mismatch;
@@ -246,7 +252,7 @@ impl<I: Index> Shared<I> {
         &self,
         disk: &Arc<D>,
         partition: PartitionId,
-        exists: &dyn Fn(BucketId) -> bool,
+        bucket_exists: &dyn Fn(BucketId) -> bool,
         on_object: &mut dyn FnMut(&IndexKey, &[u8]),
     ) -> Result<(ScrubOutcome, u64), IndexError> {
         let (snapshot, from) = self.summaries.begin_page(&self.index, partition);
@@ -254,10 +260,10 @@ impl<I: Index> Shared<I> {
 
         // After an error the summary is kept, because it records what a damaged table held.
         let page = page.inspect_err(|error| {
-            self.damage.note(partition, &error.clone().into());
+            self.damage.record(partition, &error.clone().into());
             self.summaries.writer.lock().scan = None;
         })?;
-        let bytes = page.bytes;
+        let bytes_read = page.bytes;
 
         let newly_damaged: Vec<_> = page
             .damaged
@@ -268,18 +274,22 @@ impl<I: Index> Shared<I> {
         if !newly_damaged.is_empty() {
             // The next call reads the page again.
             self.repair_objects(disk, &newly_damaged)?;
-            return Ok((ScrubOutcome::Unfinished, bytes));
+            return Ok((ScrubOutcome::Unfinished, bytes_read));
         }
 
         Ok((
-            self.summaries
-                .end_page(&mut self.summaries.writer.lock(), page, &self.gaps, exists)?,
-            bytes,
+            self.summaries.end_page(
+                &mut self.summaries.writer.lock(),
+                page,
+                &self.gaps,
+                bucket_exists,
+            )?,
+            bytes_read,
         ))
     }
 
-    /// Narrows all unverified gaps without a pause. The index must hold what the summaries
-    /// describe.
+    /// Narrows all unverified gaps by scrubbing their partitions at full speed. The index must be
+    /// at the journal position that the summaries describe.
     pub(in crate::partition) fn verify_gaps<D: Disk>(
         &self,
         disk: &Arc<D>,
@@ -300,22 +310,22 @@ impl<I: Index> Shared<I> {
 }
 
 impl<D: Disk, I: Index> Store<D, I> {
-    /// Scrubs the next page of a partition, and returns the bytes read. An unfinished scan of
-    /// another partition is dropped. Damaged objects are repaired or become gaps, and a damaged
-    /// table fails it. Only one thread may call this.
+    /// Scrubs the next page of a partition, and returns the outcome and the bytes read. An
+    /// unfinished scan of another partition is dropped. Damaged objects are repaired or become
+    /// gaps; a damaged table is an error. Only one thread may call this.
     pub fn scrub_page(
         &self,
         partition: PartitionId,
-        exists: &dyn Fn(BucketId) -> bool,
+        bucket_exists: &dyn Fn(BucketId) -> bool,
     ) -> Result<(ScrubOutcome, u64), StoreError> {
-        let mut rows = self.shared.fields.begin_check(partition);
-        let scrubbed = self
-            .shared
-            .scrub_page(&self.disk, partition, exists, &mut |key, sealed| {
-                rows.check(key, sealed)
-            });
+        let mut field_index_check = self.shared.fields.begin_check(partition);
+        let scrubbed =
+            self.shared
+                .scrub_page(&self.disk, partition, bucket_exists, &mut |key, sealed| {
+                    field_index_check.check(key, sealed)
+                });
 
-        if rows.finish() {
+        if field_index_check.finish() {
             self.progress.wake();
         }
         Ok(scrubbed?)
@@ -336,14 +346,14 @@ fn read_page(
 ) -> Result<Page, IndexError> {
     let mut page = Page::default();
 
-    snapshot(from, to, &mut |stored, sealed| {
+    snapshot(from, to, &mut |key_bytes, sealed| {
         if page.bytes >= PAGE_BYTES {
-            page.next = Some(stored.to_vec());
+            page.next = Some(key_bytes.to_vec());
             return ControlFlow::Break(());
         }
-        page.bytes += (stored.len() + sealed.len()) as u64;
+        page.bytes += (key_bytes.len() + sealed.len()) as u64;
 
-        match (IndexKey::parse(stored), footprint(stored, sealed)) {
+        match (IndexKey::parse(key_bytes), footprint(key_bytes, sealed)) {
             (Some(key), Ok(footprint)) => {
                 on_object(&key, sealed);
                 page.objects.push(Delta {
@@ -352,7 +362,7 @@ fn read_page(
                     new: Some(footprint),
                 });
             }
-            (None, _) | (_, Err(_)) => page.damaged.push(stored.to_vec()),
+            (None, _) | (_, Err(_)) => page.damaged.push(key_bytes.to_vec()),
         }
         ControlFlow::Continue(())
     })?;

@@ -1,4 +1,5 @@
-//! Compares the kept summaries and the due index with a fresh scan, on a real journal and index.
+//! Compares the incrementally maintained summaries and due index with a fresh scan, on a real
+//! journal and index.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -10,7 +11,7 @@ use std::{fs, thread};
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::saved::Saved;
+use super::saved::SavedSummaries;
 use super::scrub::{Pass, Scan, ScrubOutcome};
 use crate::disk::FsDisk;
 use crate::index::Index;
@@ -37,7 +38,7 @@ const OWNER: Owner = Owner {
 };
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Keys of ten buckets, which is more than keep their leaves.
+/// Keys of one partition in ten buckets. A summary keeps Merkle leaves for fewer buckets than that.
 fn keys() -> Vec<IndexKey> {
     let key = |n: u32| {
         IndexKey::new(
@@ -52,8 +53,9 @@ fn keys() -> Vec<IndexKey> {
         .collect()
 }
 
-/// A tombstone, a lasting value or one that expires. A few values fill a page of the scrub.
-fn object(counter: u64, dice: u64) -> Object {
+/// Builds a tombstone, a permanent value or an expiring value, as `random` selects. Values are
+/// large, so that a few of them fill a page of the scrub.
+fn object(counter: u64, random: u64) -> Object {
     let dot = Dot {
         actor: Actor {
             node: NodeId(2),
@@ -61,17 +63,17 @@ fn object(counter: u64, dice: u64) -> Object {
         },
         counter,
     };
-    let body = Blob(vec![7; (dice % 60_000) as usize].into());
+    let body = Blob(vec![7; (random % 60_000) as usize].into());
     let value = Content::Value {
         content_type: String::new(),
         body,
     };
-    let content = if dice % 4 == 1 {
+    let content = if random % 4 == 1 {
         Content::Tombstone
     } else {
         value
     };
-    let expires_ms = (dice % 3 == 1).then_some(dice % 10_000_000);
+    let expires_ms = (random % 3 == 1).then_some(random % 10_000_000);
 
     let mut object = Object::default();
     object.context.add_run(dot);
@@ -84,16 +86,16 @@ fn object(counter: u64, dice: u64) -> Object {
     object
 }
 
-fn copy(from: &Path, to: &Path) -> std::io::Result<()> {
+fn copy_dir(from: &Path, to: &Path) -> std::io::Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
-            copy(&entry.path(), &to.join(entry.file_name()))?;
+            copy_dir(&entry.path(), &to.join(entry.file_name()))?;
         } else if entry
             .path()
             .extension()
-            .is_none_or(|it| it != "jnl" && it != "new")
+            .is_none_or(|extension| extension != "jnl" && extension != "new")
         {
             fs::copy(entry.path(), to.join(entry.file_name()))?;
         }
@@ -101,21 +103,21 @@ fn copy(from: &Path, to: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-struct Rig {
+struct Fixture {
     store: DiskStore,
     dir: tempfile::TempDir,
 }
 
-impl Rig {
+impl Fixture {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         ["journal", "index"]
             .iter()
             .for_each(|name| fs::create_dir(dir.path().join(name)).unwrap());
-        let rig = Self::open(dir, true);
-        assert_eq!(rig.scrub(), ScrubOutcome::Rebuilt);
-        rig.store.save_summaries().unwrap();
-        rig
+        let fixture = Self::open(dir, true);
+        assert_eq!(fixture.scrub(), ScrubOutcome::Rebuilt);
+        fixture.store.save_summaries().unwrap();
+        fixture
     }
 
     fn open(dir: tempfile::TempDir, is_first_start: bool) -> Self {
@@ -134,29 +136,34 @@ impl Rig {
         Self { store, dir }
     }
 
-    fn restart(self, meanwhile: impl FnOnce(&Path)) -> Self {
+    fn restart(self, while_stopped: impl FnOnce(&Path)) -> Self {
         let Self { store, dir } = self;
         store.close_and_wait();
 
-        meanwhile(dir.path());
+        while_stopped(dir.path());
         Self::open(dir, false)
     }
 
-    /// Loses the memtables, as a kill does.
+    /// Restarts without a checkpoint, so that the memtables are lost as in a crash.
     fn crash(self) -> Self {
         self.store.progress().suspend_checkpoints(true);
         self.restart(|_| ())
     }
 
-    fn file(&self) -> PathBuf {
+    fn summaries_path(&self) -> PathBuf {
         self.dir.path().join("index/db/summaries")
     }
 
-    fn change(&self, keys: &[IndexKey], counter: u64, dice: u64) -> Option<Pending> {
-        let key = &keys[(dice >> 40) as usize % keys.len()];
-        let object = object(counter, dice);
+    fn submit_random_change(
+        &self,
+        keys: &[IndexKey],
+        counter: u64,
+        random: u64,
+    ) -> Option<Pending> {
+        let key = &keys[(random >> 40) as usize % keys.len()];
+        let object = object(counter, random);
         let decide = |decision: Decision<()>| self.store.update(key, |_, _| decision).unwrap().0;
-        match (dice >> 32) % 8 {
+        match (random >> 32) % 8 {
             0 => decide(Decision::Remove(())),
             1 => Some(self.store.remove_entry(key).unwrap()),
             2..5 => self.store.merge(key, &object, Kind::Lww, 0).unwrap(),
@@ -165,23 +172,26 @@ impl Rig {
     }
 
     fn write(&self, keys: &[IndexKey], seed: u64, counters: std::ops::Range<u64>) {
-        let change = |counter: u64| {
-            self.change(
+        let submit_change = |counter: u64| {
+            self.submit_random_change(
                 keys,
                 counter + 1,
                 xxh3_64_with_seed(&counter.to_le_bytes(), seed),
             )
         };
-        let pending: Vec<_> = counters.filter_map(change).collect();
+        let pending: Vec<_> = counters.filter_map(submit_change).collect();
         pending
             .into_iter()
-            .for_each(|it| it.durable_blocking().unwrap());
+            .for_each(|pending| pending.durable_blocking().unwrap());
     }
 
-    fn catch_up(&self) {
+    fn wait_for_index(&self) {
         self.store
             .progress()
-            .wait_for(self.store.journal().durable(), time::mono() + TIMEOUT)
+            .wait_for(
+                self.store.journal().durable_sequence(),
+                time::mono() + TIMEOUT,
+            )
             .unwrap();
     }
 
@@ -191,19 +201,19 @@ impl Rig {
 
     fn scrub(&self) -> ScrubOutcome {
         std::iter::repeat_with(|| self.scrub_page())
-            .find(|it| *it != ScrubOutcome::Unfinished)
+            .find(|outcome| *outcome != ScrubOutcome::Unfinished)
             .unwrap()
     }
 
-    /// `None` if there is no summary.
+    /// Whether the summary and the due index match a fresh scan. `None` if there is no summary.
     fn matches_a_scan(&self) -> Option<bool> {
-        self.catch_up();
+        self.wait_for_index();
         let mut scanned = Summary::default();
         let mut due = BTreeSet::new();
-        let mut visit = |stored: &[u8], sealed: &[u8]| {
-            let key = IndexKey::of_record(stored);
+        let mut visit = |key_bytes: &[u8], sealed: &[u8]| {
+            let key = IndexKey::of_record(key_bytes);
             let object = Object::decode(&key, sealed).unwrap();
-            scanned.replace(key.bucket(), stored, None, Some(Footprint::of(&object)));
+            scanned.replace(key.bucket(), key_bytes, None, Some(Footprint::of(&object)));
             due.extend(Due::of(&object).map(|due| DueRow::new(&key, due)));
             ControlFlow::Continue(())
         };
@@ -211,11 +221,11 @@ impl Rig {
 
         let rows = Lane::ALL.map(|lane| {
             self.store
-                .due_rows(&DueRow::first(PARTITION, lane, 0), u64::MAX, 999)
+                .due_rows(&DueRow::start_of_second(PARTITION, lane, 0), u64::MAX, 999)
                 .unwrap()
         });
-        self.store.summaries().read(PARTITION, |kept| {
-            kept.agrees_with(&scanned, |_| true) && rows.iter().flatten().eq(&due)
+        self.store.summaries().read(PARTITION, |maintained| {
+            maintained.agrees_with(&scanned, |_| true) && rows.iter().flatten().eq(&due)
         })
     }
 }
@@ -224,100 +234,111 @@ impl Rig {
 fn summaries_match_a_scan_through_writes_merges_purges_and_crashes() {
     let keys = keys();
     for seed in 0..3 {
-        let mut rig = Rig::new();
+        let mut fixture = Fixture::new();
         for step in 0..40_u64 {
-            rig.write(&keys, seed, step * 20..(step + 1) * 20);
+            fixture.write(&keys, seed, step * 20..(step + 1) * 20);
 
-            let shared = &rig.store.shared;
+            let shared = &fixture.store.shared;
             match xxh3_64_with_seed(&step.to_be_bytes(), seed) % 8 {
-                0 | 1 => rig = rig.crash(),
-                2 => rig = rig.restart(|_| ()),
-                // The tables get ahead of the journal's checkpoint.
+                0 | 1 => fixture = fixture.crash(),
+                2 => fixture = fixture.restart(|_| ()),
+                // Flush the index, so that its tables are ahead of the journal's checkpoint.
                 3 => shared
                     .summaries
                     .seal(&shared.index, 0)
                     .and_then(|()| shared.index.wait_for_flush(time::mono() + TIMEOUT))
                     .unwrap(),
-                // The file gets ahead of the tables, or the due index ahead of the file.
-                4 => rig.store.save_summaries().unwrap(),
+                // Put the summaries file ahead of the tables (4), or the due index ahead of that
+                // file (5).
+                4 => fixture.store.save_summaries().unwrap(),
                 5 => shared
                     .summaries
                     .due
                     .tree()
                     .iter()
-                    .for_each(|it| it.settle(time::mono() + TIMEOUT).unwrap()),
-                _ => assert_ne!(rig.scrub_page(), ScrubOutcome::Mismatch),
+                    .for_each(|tree| tree.settle(time::mono() + TIMEOUT).unwrap()),
+                _ => assert_ne!(fixture.scrub_page(), ScrubOutcome::Mismatch),
             }
-            assert_eq!(rig.matches_a_scan(), Some(true), "seed {seed}, step {step}");
+            assert_eq!(
+                fixture.matches_a_scan(),
+                Some(true),
+                "seed {seed}, step {step}"
+            );
         }
-        rig.store.close();
+        fixture.store.close();
     }
 }
 
 #[test]
 fn writes_during_a_rebuild_or_a_check_are_counted_once() {
     let keys = keys();
-    let rig = Rig::new();
+    let fixture = Fixture::new();
     let is_done = AtomicBool::new(false);
     thread::scope(|scope| {
         scope.spawn(|| {
             for step in 0..200 {
-                rig.write(&keys, 0, step * 3..(step + 1) * 3);
-                rig.catch_up();
+                fixture.write(&keys, 0, step * 3..(step + 1) * 3);
+                fixture.wait_for_index();
             }
             is_done.store(true, Ordering::Relaxed);
         });
 
         while !is_done.load(Ordering::Relaxed) {
-            let summaries = rig.store.summaries();
+            let summaries = fixture.store.summaries();
             summaries.invalidate(&mut summaries.writer.lock(), PARTITION);
             assert_eq!(
-                [rig.scrub(), rig.scrub()],
+                [fixture.scrub(), fixture.scrub()],
                 [ScrubOutcome::Rebuilt, ScrubOutcome::Verified]
             );
         }
     });
-    assert_eq!(rig.matches_a_scan(), Some(true));
-    rig.store.close();
+    assert_eq!(fixture.matches_a_scan(), Some(true));
+    fixture.store.close();
 }
 
 #[test]
-fn the_mutant_that_forgets_an_update_is_caught_and_the_scrub_corrects_it() {
+fn the_scrub_detects_and_corrects_a_write_that_bypassed_the_summary() {
     let keys = keys();
-    let rig = Rig::new();
-    rig.write(&keys[1..], 0, 0..50);
-    rig.catch_up();
+    let fixture = Fixture::new();
+    fixture.write(&keys[1..], 0, 0..50);
+    fixture.wait_for_index();
 
     let uncounted = object(99, 1).encode(&keys[0]);
-    rig.store
+    fixture
+        .store
         .shared
         .index
         .apply_one(keys[0].as_bytes(), Some(&uncounted))
         .unwrap();
-    assert_eq!(rig.matches_a_scan(), Some(false));
+    assert_eq!(fixture.matches_a_scan(), Some(false));
 
     assert_eq!(
-        [rig.scrub(), rig.scrub()],
+        [fixture.scrub(), fixture.scrub()],
         [ScrubOutcome::Mismatch, ScrubOutcome::Rebuilt]
     );
-    assert_eq!(rig.matches_a_scan(), Some(true));
-    assert_eq!(rig.store.summaries().pass().mismatch.unwrap().0, PARTITION);
-    rig.store.close();
+    assert_eq!(fixture.matches_a_scan(), Some(true));
+    assert_eq!(
+        fixture.store.summaries().pass().mismatch.unwrap().0,
+        PARTITION
+    );
+    fixture.store.close();
 }
 
 #[test]
 fn due_rows_are_durable_with_and_without_a_flush_of_their_tree() {
-    let long = |n: u32| IndexKey::new(BucketId(1), &Key::new(format!("{n:01000}").into()).unwrap());
+    let long_key =
+        |n: u32| IndexKey::new(BucketId(1), &Key::new(format!("{n:01000}").into()).unwrap());
     let keys: Vec<_> = (0..u32::MAX)
-        .map(long)
+        .map(long_key)
         .filter(|key| key.partition() == PARTITION)
         .take(20)
         .collect();
-    let mut rig = Rig::new();
+    let mut fixture = Fixture::new();
     for round in 1..=20 {
         for key in &keys {
             let tombstone = Arc::new(object(round * 10, 1));
-            rig.store
+            fixture
+                .store
                 .update(key, |_, _| Decision::Store(tombstone, ()))
                 .unwrap()
                 .0
@@ -325,49 +346,50 @@ fn due_rows_are_durable_with_and_without_a_flush_of_their_tree() {
                 .durable_blocking()
                 .unwrap();
         }
-        rig.catch_up();
-        rig.store.save_summaries().unwrap();
+        fixture.wait_for_index();
+        fixture.store.save_summaries().unwrap();
 
-        rig = rig.crash();
-        assert_eq!(rig.matches_a_scan(), Some(true), "round {round}");
+        fixture = fixture.crash();
+        assert_eq!(fixture.matches_a_scan(), Some(true), "round {round}");
         assert!(
-            round > 1 || rig.store.summaries().due().bytes() == 0,
+            round > 1 || fixture.store.summaries().due().bytes() == 0,
             "a save has waited for a flush"
         );
     }
-    assert!(rig.store.summaries().due().bytes() > 0);
-    rig.store.close();
+    assert!(fixture.store.summaries().due().bytes() > 0);
+    fixture.store.close();
 }
 
 #[test]
 fn the_scrub_resumes_at_its_cursor_after_a_restart() {
-    let rig = Rig::new();
-    rig.write(&keys(), 0, 0..300);
-    rig.catch_up();
-    let pages = |rig: &Rig| {
+    let fixture = Fixture::new();
+    fixture.write(&keys(), 0, 0..300);
+    fixture.wait_for_index();
+    let pages_until_verified = |fixture: &Fixture| {
         (1..99)
-            .find(|_| rig.scrub_page() == ScrubOutcome::Verified)
+            .find(|_| fixture.scrub_page() == ScrubOutcome::Verified)
             .unwrap()
     };
-    let all = pages(&rig);
+    let total_pages = pages_until_verified(&fixture);
 
-    assert_eq!(rig.scrub_page(), ScrubOutcome::Unfinished);
-    let rig = rig.restart(|_| ());
-    assert_eq!(pages(&rig), all - 1);
-    rig.store.close();
+    assert_eq!(fixture.scrub_page(), ScrubOutcome::Unfinished);
+    let fixture = fixture.restart(|_| ());
+    assert_eq!(pages_until_verified(&fixture), total_pages - 1);
+    fixture.store.close();
 }
 
 #[test]
 fn summaries_that_may_not_describe_the_index_are_rebuilt() {
     let keys = keys();
-    let mut rig = Rig::new();
+    let mut fixture = Fixture::new();
     for fault in 0..5 {
-        let file = rig.file();
-        let outdated = fs::read(&file).unwrap();
-        rig = rig.restart(|dir| copy(&dir.join("journal"), &dir.join("earlier")).unwrap());
-        rig.write(&keys, fault, fault * 9..(fault + 1) * 9);
+        let summaries_path = fixture.summaries_path();
+        let outdated = fs::read(&summaries_path).unwrap();
+        fixture =
+            fixture.restart(|dir| copy_dir(&dir.join("journal"), &dir.join("earlier")).unwrap());
+        fixture.write(&keys, fault, fault * 9..(fault + 1) * 9);
 
-        rig = rig.restart(|dir| match fault {
+        fixture = fixture.restart(|dir| match fault {
             0 => {
                 fs::remove_dir_all(dir.join("journal")).unwrap();
                 fs::rename(dir.join("earlier"), dir.join("journal")).unwrap();
@@ -379,11 +401,12 @@ fn summaries_that_may_not_describe_the_index_are_rebuilt() {
                     .install(&journal, &index, OWNER)
                     .unwrap();
             }
-            1 => fs::write(&file, outdated).unwrap(),
-            2 => fs::write(&file, "damaged").unwrap(),
+            1 => fs::write(&summaries_path, outdated).unwrap(),
+            2 => fs::write(&summaries_path, "damaged").unwrap(),
             3 => fs::remove_dir_all(dir.join("index/db/due")).unwrap(),
             _ => {
-                // A release without summaries starts, and is killed before its first checkpoint.
+                // Simulate a release without summaries that starts and is killed before its first
+                // checkpoint.
                 let disk = Arc::new(FsDisk::new(dir.join("journal")));
                 let (mut log, _) = recovery::open(disk, SIZES, None, &mut |_, _| Ok(())).unwrap();
                 log.append([record::encode_incarnation(Incarnation(1)).as_slice()])
@@ -393,18 +416,18 @@ fn summaries_that_may_not_describe_the_index_are_rebuilt() {
         });
 
         assert_eq!(
-            (rig.matches_a_scan(), rig.scrub()),
+            (fixture.matches_a_scan(), fixture.scrub()),
             (None, ScrubOutcome::Rebuilt),
             "fault {fault}"
         );
-        assert_eq!(rig.matches_a_scan(), Some(true), "fault {fault}");
-        rig.store.save_summaries().unwrap();
+        assert_eq!(fixture.matches_a_scan(), Some(true), "fault {fault}");
+        fixture.store.save_summaries().unwrap();
     }
-    rig.store.close();
+    fixture.store.close();
 }
 
 #[test]
-fn the_file_and_the_due_rows_keep_their_format() {
+fn the_summaries_file_and_due_rows_match_the_golden_file() {
     let key = IndexKey::in_partition(PARTITION, BucketId(1), b"key");
     let mut summary = Summary::default();
     summary.replace(
@@ -413,7 +436,7 @@ fn the_file_and_the_due_rows_keep_their_format() {
         None,
         Some(Footprint::of(&object(1, 4))),
     );
-    let saved = Saved {
+    let saved = SavedSummaries {
         next_group: 1,
         last_change: Some(2),
         garbage_bytes: 3,
@@ -429,7 +452,8 @@ fn the_file_and_the_due_rows_keep_their_format() {
         summaries: std::borrow::Cow::Owned([(PARTITION, summary)].into()),
     };
 
-    let row = |dice| super::due::encode(&DueRow::new(&key, Due::of(&object(99, dice)).unwrap()));
+    let row =
+        |random| super::due::encode(&DueRow::new(&key, Due::of(&object(99, random)).unwrap()));
     let lines = [saved.encode(), row(1), row(4)].map(|bytes| codec::hex(&bytes) + "\n");
     assert_eq!(lines.concat(), include_str!("golden_v1.hex"));
 }

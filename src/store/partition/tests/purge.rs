@@ -1,16 +1,17 @@
-//! A late copy does not bring back what was purged.
+//! Tests that a delayed copy of an object cannot bring back values whose tombstone was purged. Each
+//! purge raises the partition's purge floor, and a copy that was read at a lower floor is rejected.
 
 use super::*;
 
 #[test]
-fn a_late_copy_brings_no_purged_sibling_back_beside_a_new_write() {
-    let rig = Rig::new();
-    let mut store = rig.open(MemoryIndex::default(), true);
-    let key = place("a");
-    let late = large(2, 9);
+fn a_late_copy_does_not_restore_purged_siblings_next_to_a_new_write() {
+    let fixture = Fixture::new();
+    let mut store = fixture.open(MemoryIndex::default(), true);
+    let key = index_key("a");
+    let late_copy = large_object(2, 9);
     let tombstone = Object {
         siblings: vec![],
-        ..late.clone()
+        ..late_copy.clone()
     };
     assert_written(store.merge(&key, &tombstone, Kind::Siblings, 0));
     assert!(store.agree_to_floor(key.partition(), 1));
@@ -19,19 +20,19 @@ fn a_late_copy_brings_no_purged_sibling_back_beside_a_new_write() {
     for is_restarted in [false, true] {
         if is_restarted {
             store.close();
-            store = rig.open(MemoryIndex::default(), false);
+            store = fixture.open(MemoryIndex::default(), false);
             store.raise_floor(key.partition(), 1);
             put(&store, "a", "new").durable_blocking().unwrap();
         }
-        let merged = store.merge(&key, &late, Kind::Siblings, 0);
+        let merged = store.merge(&key, &late_copy, Kind::Siblings, 0);
         assert_eq!(text_of(&store.newest(&key).unwrap().unwrap()), "new");
         std::assert_matches!(
             merged,
-            Err(StoreError::BelowFloor),
+            Err(StoreError::BelowPurgeFloor),
             "the sender must not count this copy"
         );
     }
-    assert_written(store.merge(&key, &large(3, 9), Kind::Siblings, 1));
+    assert_written(store.merge(&key, &large_object(3, 9), Kind::Siblings, 1));
     assert_eq!(
         store.read(&key).unwrap().unwrap().siblings.len(),
         4,
@@ -41,32 +42,33 @@ fn a_late_copy_brings_no_purged_sibling_back_beside_a_new_write() {
 }
 
 #[test]
-fn what_was_read_below_the_floor_is_not_stored_where_nothing_is_held() {
-    let rig = Rig::new();
-    let store = rig.open(MemoryIndex::default(), true);
-    let slot = place("a").partition();
+fn a_copy_read_below_the_purge_floor_is_rejected_for_an_absent_key() {
+    let fixture = Fixture::new();
+    let store = fixture.open(MemoryIndex::default(), true);
+    let partition = index_key("a").partition();
     put(&store, "a", "here").durable_blocking().unwrap();
-    assert!(store.agree_to_floor(slot, 3));
-    assert!(!store.raise_floor(slot, 2));
-    assert!(store.floor(slot) == 3);
-    let elsewhere = (0..)
-        .map(|n: u32| place(&n.to_string()))
-        .find(|key| key.partition() == slot)
+    assert!(store.agree_to_floor(partition, 3));
+    assert!(!store.raise_floor(partition, 2));
+    assert!(store.purge_floor(partition) == 3);
+    let other_key = (0..)
+        .map(|n: u32| index_key(&n.to_string()))
+        .find(|key| key.partition() == partition)
         .unwrap();
-    let merge = |key: &IndexKey, floor| store.merge(key, &large(2, 9), Kind::Siblings, floor);
-    std::assert_matches!(merge(&elsewhere, 2), Err(StoreError::BelowFloor));
-    assert_eq!(store.newest(&elsewhere).unwrap(), None);
-    assert_written(merge(&place("a"), 2));
+    let merge =
+        |key: &IndexKey, floor| store.merge(key, &large_object(2, 9), Kind::Siblings, floor);
+    std::assert_matches!(merge(&other_key, 2), Err(StoreError::BelowPurgeFloor));
+    assert_eq!(store.newest(&other_key).unwrap(), None);
+    assert_written(merge(&index_key("a"), 2));
     assert_eq!(
-        store.read(&place("a")).unwrap().unwrap().siblings.len(),
+        store.read(&index_key("a")).unwrap().unwrap().siblings.len(),
         4,
         "merged with what is there"
     );
-    assert_written(merge(&elsewhere, 3));
-    // What is minted here is read here.
+    assert_written(merge(&other_key, 3));
+    // The purge floor does not restrict local writes.
     put(&store, "b", "new").durable_blocking().unwrap();
-    remove(&store, &elsewhere);
-    assert_eq!(store.read(&elsewhere).unwrap(), None);
-    std::assert_matches!(merge(&elsewhere, 0), Err(StoreError::BelowFloor));
+    remove(&store, &other_key);
+    assert_eq!(store.read(&other_key).unwrap(), None);
+    std::assert_matches!(merge(&other_key, 0), Err(StoreError::BelowPurgeFloor));
     store.close();
 }

@@ -1,5 +1,5 @@
-//! Refuses a table whose first row looks like the rows below it. Its values would become the names
-//! of the fields.
+//! Refuses a table whose first row looks like data. Otherwise that row's values would become the
+//! field names.
 
 use std::io;
 
@@ -7,11 +7,13 @@ use super::{SampleRow, is_missing, is_number};
 use crate::import::text::content_error;
 
 const YEARS: std::ops::RangeInclusive<i64> = 1900..=2100;
-/// Fewer consecutive numbers may be values, unless they are years.
+/// How many consecutive numbers a row needs to count as a header. Years need only two.
 const SERIES_MIN: usize = 5;
-/// A word that recurs this often in its own column is a value, such as a country or a state.
+/// A header word that recurs this often in its own column is really a value, such as a country or a
+/// state.
 const RECURRENCES_MIN: usize = 2;
-/// An id of this length in hexadecimal digits has no common pattern of digits and letters.
+/// The minimum length of a hexadecimal id. Such ids mix digits and letters at random, so `pattern`
+/// treats their letters as digits.
 const HEX_ID_BYTES_MIN: usize = 8;
 
 /// Whether the row's numbers count up by one, as years or hours do in a header.
@@ -25,18 +27,19 @@ pub(super) fn has_series(row: &SampleRow) -> bool {
     else {
         return false;
     };
-    let is_long = numbers.len() >= SERIES_MIN
-        || (numbers.len() > 1 && numbers.iter().all(|it| YEARS.contains(it)));
-    is_long && numbers.is_sorted_by(|a, b| a.checked_add(1) == Some(*b))
+    let is_long_enough = numbers.len() >= SERIES_MIN
+        || (numbers.len() > 1 && numbers.iter().all(|number| YEARS.contains(number)));
+    is_long_enough && numbers.is_sorted_by(|a, b| a.checked_add(1) == Some(*b))
 }
 
-/// What the values of one column have in common. `None` for a word, which says nothing.
+/// Reduces a field to a pattern that similar values share: each run of digits becomes `9`, so
+/// `M-0001` gives `M-9`. A URL or an email address gives its marker. `None` for a plain word.
 fn pattern(field: &str) -> Option<String> {
-    if let Some(mark) = ["://", "@"]
+    if let Some(marker) = ["://", "@"]
         .into_iter()
-        .find(|mark| field.find(mark).is_some_and(|at| at > 0))
+        .find(|marker| field.find(marker).is_some_and(|at| at > 0))
     {
-        return Some(mark.to_owned());
+        return Some(marker.to_owned());
     }
     if !field.contains(|c: char| c.is_ascii_digit()) {
         return None;
@@ -68,7 +71,7 @@ fn pattern(field: &str) -> Option<String> {
     Some(String::from_iter(pattern))
 }
 
-/// `records` begins with the supposed header.
+/// Fails if the first of `records`, the supposed header, looks like data.
 pub(super) fn check(records: &[SampleRow]) -> io::Result<()> {
     let Some((header, rows)) = records.split_first() else {
         return Ok(());
@@ -86,19 +89,19 @@ pub(super) fn check(records: &[SampleRow]) -> io::Result<()> {
         let values: Vec<&str> = rows
             .iter()
             .map(|row| row.field(*column))
-            .filter(|it| !is_missing(it))
+            .filter(|value| !is_missing(value))
             .collect();
-        let Some(own) = pattern(name) else {
+        let Some(name_pattern) = pattern(name) else {
             return values.iter().filter(|value| **value == name).count() >= RECURRENCES_MIN;
         };
-        let alike = values
+        let matching_count = values
             .iter()
-            .filter(|value| pattern(value).as_ref() == Some(&own))
+            .filter(|value| pattern(value).as_ref() == Some(&name_pattern))
             .count();
         if rows.is_empty() {
             is_number(name)
         } else {
-            alike * 2 > values.len()
+            matching_count * 2 > values.len()
         }
     };
     let Some(column) = (0..header.width()).find(is_like_its_values) else {

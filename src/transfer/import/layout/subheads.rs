@@ -26,62 +26,74 @@ fn is_word(field: &str) -> bool {
 }
 
 impl Subheads {
-    /// Finds the subheadings in `records`, whose first row is the header. Fails if a later row may
-    /// be the real header.
-    pub(super) fn find(records: &[SampleRow], may_guess: bool) -> io::Result<Self> {
+    /// Finds the subheadings in `records`, whose first row is the header. If the header was
+    /// detected automatically, fails when a later row may be the real header.
+    pub(super) fn find(records: &[SampleRow], is_header_auto_detected: bool) -> io::Result<Self> {
         let Some((header, rows)) = records.split_first() else {
             return Ok(Self::default());
         };
-        let (top, body) =
+        let (top_rows, body) =
             rows.split_at(SUBHEAD_ROWS_MAX.min(rows.len().saturating_sub(BODY_ROWS_MIN)));
         let has_numbers = |column: &usize| {
             body.iter().any(|row| is_number(row.field(*column)))
                 && !body.iter().any(|row| is_word(row.field(*column)))
         };
-        let numeric: Vec<_> = (0..header.width()).filter(has_numbers).collect();
+        let numeric_columns: Vec<_> = (0..header.width()).filter(has_numbers).collect();
 
-        let words = |row: &SampleRow| {
-            numeric
+        let count_text_fields = |row: &SampleRow| {
+            numeric_columns
                 .iter()
                 .filter(|column| is_word(row.field(**column)))
                 .count()
         };
         let is_heading = |row: &SampleRow| {
-            words(row) * 2 > numeric.len()
-                && !numeric.iter().any(|column| is_number(row.field(*column)))
+            count_text_fields(row) * 2 > numeric_columns.len()
+                && !numeric_columns
+                    .iter()
+                    .any(|column| is_number(row.field(*column)))
         };
-        let Some((index, first)) = top.iter().enumerate().find(|(_, row)| is_heading(row)) else {
+        let Some((index, first_heading)) =
+            top_rows.iter().enumerate().find(|(_, row)| is_heading(row))
+        else {
             return Ok(Self::default());
         };
 
         // A small table may precede the real one, such as a site's properties above its readings.
-        let follows_other_table = index > 0 && top.iter().take(index).all(|row| words(row) > 0);
-        if may_guess && follows_other_table && first.could_be_header() && numeric.len() > 2 {
+        let follows_other_table = index > 0
+            && top_rows
+                .iter()
+                .take(index)
+                .all(|row| count_text_fields(row) > 0);
+        if is_header_auto_detected
+            && follows_other_table
+            && first_heading.could_be_header()
+            && numeric_columns.len() > 2
+        {
             return Err(content_error(format!(
                 "both line {} and line {} may be the header; say how many lines are above it (`--skip-lines {}` \
                  or `--skip-lines {}`)",
                 header.line,
-                first.line,
+                first_heading.line,
                 header.line - 1,
-                first.line - 1
+                first_heading.line - 1
             )));
         }
 
         // Require both the label and several words. A table of settings may have a key `unit`, and
         // a data row may have words such as "offline" in place of its readings.
-        let is_units =
-            UNIT_LABELS.contains(&first.field(0).to_lowercase().as_str()) && words(first) > 2;
+        let is_units = UNIT_LABELS.contains(&first_heading.field(0).to_lowercase().as_str())
+            && count_text_fields(first_heading) > 2;
         let has_no_key = |row: &SampleRow| matches!(row.field(0), "" | "[0]");
 
         let mut rows = 0;
         if index == 0 && is_units {
-            rows = 1 + top
+            rows = 1 + top_rows
                 .iter()
                 .skip(1)
                 .take_while(|row| is_heading(row) && has_no_key(row))
                 .count();
         }
-        let doubtful_lines = top
+        let doubtful_lines = top_rows
             .iter()
             .skip(rows)
             .filter(|row| is_heading(row))

@@ -1,19 +1,19 @@
-//! Title lines, unnamed columns, and files that are no table.
+//! Tests layout detection: title lines, unnamed columns, footers, and files that are not tables.
 
-use super::{csv, read, shape};
+use super::{csv, options_for, read};
 use crate::import::is_web_page;
 use crate::import::rows::{Format, ParseOptions, Rows, too_few_valid_message};
 use ringfort_proto::sources::definition::TableOptions;
 
-fn skipping(lines: u32) -> ParseOptions {
+fn with_skip_lines(lines: u32) -> ParseOptions {
     ParseOptions {
         skip_lines: Some(lines),
-        ..shape(Format::Csv, None)
+        ..options_for(Format::Csv, None)
     }
 }
 
 fn notes(file: &str) -> Vec<String> {
-    Rows::open(file.as_bytes(), &shape(Format::Csv, None), 0)
+    Rows::open(file.as_bytes(), &options_for(Format::Csv, None), 0)
         .unwrap()
         .notes()
 }
@@ -32,10 +32,10 @@ fn title_lines_are_skipped_where_the_header_is_certain() {
         "\n# exported\n\n",
     ];
     for title in titles {
-        for (separator, end) in [(",", "\n"), (";", "\r\n"), ("\t", "\r")] {
+        for (separator, line_ending) in [(",", "\n"), (";", "\r\n"), ("\t", "\r")] {
             let file = format!("{title}id,celsius,site\n1,20.5,a\n2,NA,b")
                 .replace(',', separator)
-                .replace('\n', end);
+                .replace('\n', line_ending);
             let line = title.lines().count() + 1;
             let expected = [
                 format!(r#"{} 1={{"id":"1","celsius":"20.5","site":"a"}}"#, line + 1),
@@ -65,7 +65,7 @@ fn title_lines_are_skipped_where_the_header_is_certain() {
 }
 
 #[test]
-fn an_uncertain_header_is_refused_and_skip_lines_settles_it() {
+fn an_ambiguous_header_is_refused_until_skip_lines_is_given() {
     let files = [
         ("Sites\nid,site\na,north\nb,south\n", 1),
         ("Sites\nof March\nid;site\na;north\nb;south\n", 2),
@@ -75,36 +75,36 @@ fn an_uncertain_header_is_refused_and_skip_lines_settles_it() {
         ),
         ("Log\nLogger,L-7\nid,celsius\na,1\nb,2\n", 2),
     ];
-    for (file, lines) in files {
-        let refused = csv(file.as_bytes()).unwrap_err();
-        assert!(refused.contains("`--skip-lines"), "{file:?}: {refused}");
-        let rows = read(file.as_bytes(), &skipping(lines)).unwrap();
+    for (file, title_lines) in files {
+        let error = csv(file.as_bytes()).unwrap_err();
+        assert!(error.contains("`--skip-lines"), "{file:?}: {error}");
+        let rows = read(file.as_bytes(), &with_skip_lines(title_lines)).unwrap();
         assert!(rows.len() == 2, "{rows:?}");
         assert!(
-            rows[0].starts_with(&format!(r#"{} a={{"id":"a","#, lines + 2)),
+            rows[0].starts_with(&format!(r#"{} a={{"id":"a","#, title_lines + 2)),
             "{rows:?}"
         );
     }
-    let first = read(
+    let rows = read(
         b"Logger,L-7\nInterval,60\nn,celsius,rh\n1,2,3\n2,3,4\n",
-        &skipping(0),
+        &with_skip_lines(0),
     )
     .unwrap();
-    assert_eq!(first[0], r#"2 Interval={"Logger":"Interval","L-7":"60"}"#);
+    assert_eq!(rows[0], r#"2 Interval={"Logger":"Interval","L-7":"60"}"#);
     assert!(
-        read(b"a,b\n1,2\n", &skipping(u32::MAX))
+        read(b"a,b\n1,2\n", &with_skip_lines(u32::MAX))
             .unwrap_err()
             .contains("there is none")
     );
-    // The header begins three bytes before the end of the first piece.
+    // The header begins at the very end of the first 64 KiB chunk, and continues in the next.
     let long = format!("{}\nid;n\n1;a\n", "x".repeat(64 * 1024 - 3));
     assert_eq!(
-        read(long.as_bytes(), &skipping(1)).unwrap(),
+        read(long.as_bytes(), &with_skip_lines(1)).unwrap(),
         [r#"3 1={"id":"1","n":"a"}"#]
     );
     let json = ParseOptions {
         skip_lines: Some(1),
-        ..shape(Format::Ndjson, Some("id"))
+        ..options_for(Format::Ndjson, Some("id"))
     };
     assert_eq!(
         read(b"# export\n{\"id\":1}\n", &json).unwrap(),
@@ -129,13 +129,13 @@ fn a_first_row_that_fits_stays_the_header() {
         ),
         (",a,b\n0,x,y\n1,z,w\n", r#"2 0={"":"0","a":"x","b":"y"}"#),
     ];
-    for (file, first) in files {
+    for (file, first_row) in files {
         assert_eq!(
             (csv(file.as_bytes()).unwrap()[0].as_str(), notes(file)),
-            (first, Vec::new())
+            (first_row, Vec::new())
         );
     }
-    let keyed = shape(Format::Csv, Some("id"));
+    let keyed = options_for(Format::Csv, Some("id"));
     assert_eq!(
         read(b",id\n,1\n", &keyed).unwrap(),
         [r#"2 1={"":"","id":"1"}"#]
@@ -172,29 +172,29 @@ fn a_missing_first_name_is_added_only_where_it_is_certain() {
             r#"2 1={"":"1","a":"x","b":"4.5"}"#,
         ),
     ];
-    for (file, first) in certain {
-        assert_eq!(csv(file.as_bytes()).unwrap()[0], first);
+    for (file, first_row) in certain {
+        assert_eq!(csv(file.as_bytes()).unwrap()[0], first_row);
         assert!(notes(file)[0].contains("no name for the first column"));
     }
-    let doubtful = [
+    let ambiguous = [
         "day,celsius\n1,20,5\n2,21,0\n",
         "\"site\",\"celsius\"\n\"a\",20,5\n\"b\",21,0\n",
         "room,place\n1,hall, north\n2,lab, south\n",
         "id,site\n1,north,x\n2,south,y\n",
         "a,b\n2,x,y\n1,z,w\n",
     ];
-    for file in doubtful {
-        let refused = csv(file.as_bytes()).unwrap_err();
+    for file in ambiguous {
+        let error = csv(file.as_bytes()).unwrap_err();
         assert!(
-            refused.starts_with("line 1 has 2 names, and the rows below it have 3 fields"),
-            "{refused}"
+            error.starts_with("line 1 has 2 names, and the rows below it have 3 fields"),
+            "{error}"
         );
     }
 }
 
 #[test]
-fn a_web_page_is_named_as_one() {
-    let wide: Vec<u8> = "\u{feff}<html>"
+fn a_web_page_is_refused_as_a_web_page() {
+    let utf16_page: Vec<u8> = "\u{feff}<html>"
         .encode_utf16()
         .flat_map(u16::to_le_bytes)
         .collect();
@@ -202,12 +202,12 @@ fn a_web_page_is_named_as_one() {
         &b"<!DOCTYPE html><p>K\xf6ln"[..],
         b"\xef\xbb\xbf\r\n <HTML lang=en>",
         b"<?xml version=",
-        &wide,
+        &utf16_page,
     ] {
         assert!(is_web_page(page));
         for format in [Format::Csv, Format::Ndjson] {
             assert!(
-                read(page, &shape(format, None))
+                read(page, &options_for(format, None))
                     .unwrap_err()
                     .starts_with("this is a web page")
             );
@@ -223,23 +223,23 @@ fn a_web_page_is_named_as_one() {
 }
 
 #[test]
-fn one_row_in_ten_must_fit() {
-    let refused = |rows, rejected| too_few_valid_message(rows, rejected, Format::Csv).is_some();
+fn a_file_is_refused_unless_one_row_in_ten_is_valid() {
+    let is_refused = |rows, rejected| too_few_valid_message(rows, rejected, Format::Csv).is_some();
     assert_eq!(
         [
-            refused(9, 8),
-            refused(10, 9),
-            refused(100, 90),
-            refused(0, 0)
+            is_refused(9, 8),
+            is_refused(10, 9),
+            is_refused(100, 90),
+            is_refused(0, 0)
         ],
         [false; 4]
     );
     assert_eq!(
         [
-            refused(1, 1),
-            refused(9, 9),
-            refused(11, 10),
-            refused(100, 91)
+            is_refused(1, 1),
+            is_refused(9, 9),
+            is_refused(11, 10),
+            is_refused(100, 91)
         ],
         [true; 4]
     );
@@ -248,7 +248,7 @@ fn one_row_in_ten_must_fit() {
 const READINGS: &str = "1,2,3,4\n2,2,3,4\n3,2,3,4\n4,2,3,4\n5,2,3,4\n";
 
 #[test]
-fn words_above_numbers_are_left_out_named_or_refused() {
+fn text_rows_above_numeric_columns_are_skipped_rejected_or_refused() {
     let units = format!("name,vac,pac,pdc\nUnits,V,W,W\n[0],ac_voltage,paco,pdco\n{READINGS}");
     assert_eq!(csv(units.as_bytes()).unwrap().len(), 5);
     assert!(notes(&units)[0].starts_with("the header has 3 rows"));
@@ -287,8 +287,8 @@ fn a_short_table_is_found_between_its_title_and_its_legend() {
 }
 
 #[test]
-fn rows_that_resemble_a_legend_or_units_are_stored_or_rejected() {
-    for (text, rows) in [
+fn rows_that_resemble_a_legend_or_units_are_not_silently_dropped() {
+    for (text, row_count) in [
         (
             format!("time,g,h,t\n{READINGS}\nPump no 1;1;Wien\nPump three south\n{READINGS}"),
             12,
@@ -303,7 +303,7 @@ fn rows_that_resemble_a_legend_or_units_are_stored_or_rejected() {
             4,
         ),
     ] {
-        assert_eq!(csv(text.as_bytes()).unwrap().len(), rows, "{text}");
+        assert_eq!(csv(text.as_bytes()).unwrap().len(), row_count, "{text}");
     }
 }
 
@@ -325,11 +325,12 @@ fn the_second_header_of_two_joined_files_is_left_out() {
 }
 
 #[test]
-fn a_full_last_row_that_names_a_total_is_rejected() {
-    for last in ["Total,6,kWh", "Total (all),6,kWh", "Average,2,"] {
-        let rows = csv(
-            format!("site,n,unit\nNorth East,1,kWh\nSouth,2,kWh\nWest,3,kWh\n{last}\n").as_bytes(),
+fn a_last_row_labelled_as_a_total_is_rejected() {
+    for last_row in ["Total,6,kWh", "Total (all),6,kWh", "Average,2,"] {
+        let rows = csv(format!(
+            "site,n,unit\nNorth East,1,kWh\nSouth,2,kWh\nWest,3,kWh\n{last_row}\n"
         )
+        .as_bytes())
         .unwrap();
         assert!(rows[3].contains("this row may be"), "{rows:?}");
     }
@@ -344,7 +345,7 @@ fn a_note_names_the_first_line_of_a_skipped_footer() {
         };
         let options = ParseOptions {
             table,
-            ..shape(Format::Csv, None)
+            ..options_for(Format::Csv, None)
         };
         let mut rows = Rows::open(&b"id,v\na,1\nb,2\nc,3\n"[..], &options, 0).unwrap();
         while rows.next_row().unwrap().is_some() {}
@@ -380,7 +381,7 @@ fn a_file_without_a_header_is_refused_until_its_columns_are_named() {
             file.as_bytes(),
             &ParseOptions {
                 table,
-                ..shape(Format::Csv, None)
+                ..options_for(Format::Csv, None)
             },
         )
         .unwrap();
@@ -402,7 +403,7 @@ fn a_file_without_a_header_is_refused_until_its_columns_are_named() {
     assert!(csv(b"4711\n4712\n").is_err());
     assert!(csv(b"4711,7\n").is_err());
     assert_eq!(
-        read(b"site,7\na,1\n", &skipping(0)).unwrap(),
+        read(b"site,7\na,1\n", &with_skip_lines(0)).unwrap(),
         [r#"2 a={"site":"a","7":"1"}"#]
     );
     assert_eq!(csv(b"site,1/22/20,pm2.5\na,1,2\n").unwrap().len(), 1);
@@ -426,11 +427,11 @@ fn a_header_of_hours_is_found_below_a_title() {
 }
 
 #[test]
-fn a_key_finds_its_column_despite_a_space() {
+fn the_key_column_is_found_despite_a_trailing_space_in_its_name() {
     assert!(
         Rows::open(
             &b"id ,town \nm1,Linz\n"[..],
-            &shape(Format::Csv, Some("id")),
+            &options_for(Format::Csv, Some("id")),
             0
         )
         .is_ok()
@@ -439,7 +440,7 @@ fn a_key_finds_its_column_despite_a_space() {
 
 #[test]
 fn a_subtotal_a_heading_or_a_ruled_line_is_rejected_and_a_sparse_row_is_not() {
-    let with = |row: &str| {
+    let read_with_row = |row: &str| {
         csv(format!("id,name,price\nA1,a,1\nA2,b,2\nA3,c,3\n{row}\nA4,d,4\n").as_bytes()).unwrap()
     };
 
@@ -454,18 +455,18 @@ fn a_subtotal_a_heading_or_a_ruled_line_is_rejected_and_a_sparse_row_is_not() {
         "North Total,all,6",
         "Total 2026,all,6",
     ] {
-        let rows = with(row);
+        let rows = read_with_row(row);
         assert!(rows[3].contains("this row may be"), "{rows:?}");
         assert!(rows[4].starts_with("6 A4="), "{rows:?}");
     }
     for row in ["B7,,6", "AAXX,,6", "B7,Total Energies,6", "Spare parts,d,6"] {
-        assert!(!with(row)[3].contains("this row may be"), "{row}");
+        assert!(!read_with_row(row)[3].contains("this row may be"), "{row}");
     }
 }
 
 #[test]
 fn a_json_array_that_is_cut_between_its_rows_is_refused() {
-    let json = |text: &str| read(text.as_bytes(), &shape(Format::Ndjson, Some("id")));
+    let json = |text: &str| read(text.as_bytes(), &options_for(Format::Ndjson, Some("id")));
 
     assert_eq!(json(r#"[{"id":1},{"id":2}]"#).unwrap().len(), 2);
     assert!(

@@ -1,24 +1,26 @@
-//! The shapes of files that institutes, offices and web services publish.
+//! Tests file layouts like those that institutes, public offices and web services publish.
 
 use std::io::Write;
 
-use super::{csv, read, shape};
+use super::{csv, options_for, read};
 use crate::import::Survey;
 use crate::import::rows::{Format, ParseOptions};
 use ringfort_proto::sources::definition::TableOptions;
 
-fn keyed(key: &str) -> ParseOptions {
-    shape(Format::Csv, Some(key))
+fn keyed_by(key: &str) -> ParseOptions {
+    options_for(Format::Csv, Some(key))
 }
 
-/// The rows and notes of a whole import.
-fn imported(text: &str, shape: ParseOptions) -> Result<(Vec<String>, String), String> {
+/// Runs the first pass and parses the file. Returns its rows and the notes of the report.
+fn run_import(text: &str, options: ParseOptions) -> Result<(Vec<String>, String), String> {
     let mut file = tempfile::tempfile().unwrap();
     file.write_all(text.as_bytes()).unwrap();
-    let (shape, survey) =
-        Survey::scan_any_layout(&file, shape).map_err(|it| it.error.to_string())?;
-    survey.check(&shape).map_err(|it| it.error.to_string())?;
-    Ok((read(text.as_bytes(), &shape)?, survey.notes().join("; ")))
+    let (options, survey) =
+        Survey::scan_any_layout(&file, options).map_err(|refusal| refusal.error.to_string())?;
+    survey
+        .check(&options)
+        .map_err(|refusal| refusal.error.to_string())?;
+    Ok((read(text.as_bytes(), &options)?, survey.notes().join("; ")))
 }
 
 #[test]
@@ -54,19 +56,19 @@ fn comment_lines_are_skipped_however_many_and_however_padded() {
             .contains("`--skip-lines 0` or `--skip-lines 1`")
     );
     assert_eq!(
-        read(list, &keyed("serial")).unwrap(),
+        read(list, &keyed_by("serial")).unwrap(),
         [r#"3 A1={"serial":"A1"}"#]
     );
-    let unclear = csv(format!("# Sites\n# north,south\n{table}").as_bytes()).unwrap_err();
+    let error = csv(format!("# Sites\n# north,south\n{table}").as_bytes()).unwrap_err();
     assert!(
-        unclear.contains("`--skip-lines 1` or `--skip-lines 2`"),
-        "{unclear}"
+        error.contains("`--skip-lines 1` or `--skip-lines 2`"),
+        "{error}"
     );
 }
 
 #[test]
 fn a_header_or_a_key_may_begin_with_a_hash() {
-    for (file, rows) in [
+    for (file, row_count) in [
         ("#,name\n1,bolt\n", 1),
         ("#id,name\nb,bolt\nn,nut\n", 2),
         ("#rgb,name\n#f00,red\n#0f0,green\nnone,clear\n", 3),
@@ -77,15 +79,15 @@ fn a_header_or_a_key_may_begin_with_a_hash() {
         ("# of items,name\n#1,red\n#2,green\nmany,clear\n", 3),
         ("# of items,name\nmany,clear\n", 1),
     ] {
-        let read = csv(file.as_bytes()).unwrap();
-        assert!(read.len() == rows, "{file}: {read:?}");
-        assert!(read[0].starts_with("2 "), "{file}: {read:?}");
+        let rows = csv(file.as_bytes()).unwrap();
+        assert!(rows.len() == row_count, "{file}: {rows:?}");
+        assert!(rows[0].starts_with("2 "), "{file}: {rows:?}");
     }
 }
 
 #[test]
-fn a_column_without_a_name_of_its_own_gets_one() {
-    let (rows, notes) = imported("id,name,name,name_3\n1,a,b,c\n", keyed("id")).unwrap();
+fn a_column_with_an_empty_or_repeated_name_is_renamed() {
+    let (rows, notes) = run_import("id,name,name,name_3\n1,a,b,c\n", keyed_by("id")).unwrap();
     assert_eq!(
         rows,
         [r#"2 1={"id":"1","name":"a","name_3_":"b","name_3":"c"}"#]
@@ -109,7 +111,7 @@ fn a_column_without_a_name_of_its_own_gets_one() {
         "{}year,month,mean,\n1958,3,315.7,-1\n1958,4,317.4,-1\n",
         "# note,,,\n".repeat(51)
     );
-    let (rows, notes) = imported(&file, keyed("year,month")).unwrap();
+    let (rows, notes) = run_import(&file, keyed_by("year,month")).unwrap();
     assert_eq!(
         rows[1],
         r#"54 1958/4={"year":"1958","month":"4","mean":"317.4","column_4":"-1"}"#
@@ -119,10 +121,10 @@ fn a_column_without_a_name_of_its_own_gets_one() {
 }
 
 #[test]
-fn a_key_is_several_columns_or_the_number_of_the_row() {
+fn a_key_may_be_several_columns_or_the_row_number() {
     let file = "site,\"a,b\",n\nx,p,1\n\nx,q,2\n";
     let keys = |key| {
-        let (rows, _) = imported(file, keyed(key)).unwrap();
+        let (rows, _) = run_import(file, keyed_by(key)).unwrap();
         rows.iter()
             .map(|row| row.split('=').next().unwrap().to_owned())
             .collect::<Vec<_>>()
@@ -131,35 +133,35 @@ fn a_key_is_several_columns_or_the_number_of_the_row() {
     assert_eq!(keys(":row"), ["2 1", "4 2"]);
     assert_eq!(keys("a,b"), ["2 p", "4 q"]);
     assert!(
-        imported(file, keyed("site,m"))
+        run_import(file, keyed_by("site,m"))
             .unwrap_err()
             .contains("there is no column `m`")
     );
     assert!(
-        imported(file, shape(Format::Csv, None))
+        run_import(file, options_for(Format::Csv, None))
             .unwrap_err()
             .contains("`--key :row`")
     );
 }
 
 #[test]
-fn a_row_that_may_be_no_data_is_rejected_until_the_footer_is_named() {
-    for (last, what) in [
+fn a_possible_footer_row_is_rejected_until_skip_footer_is_given() {
+    for (last_row, suspected_kind) in [
         ("Summe:;3,75;", "a total"),
         ("total;100;", "a total"),
         ("# 2 Pump;7;x", "a comment"),
         ("Created with a meter app;;", "a footer"),
         ("\nExported;2027-01-05;", "a footer"),
     ] {
-        let file = format!("id;kg;site\na;1,5;x\nb;2,25;y\n{last}\n");
+        let file = format!("id;kg;site\na;1,5;x\nb;2,25;y\n{last_row}\n");
         let rows = csv(file.as_bytes()).unwrap();
         assert!(rows.len() == 3, "{rows:?}");
         assert!(
-            rows[2].contains(&format!("1: this row may be {what};")),
+            rows[2].contains(&format!("1: this row may be {suspected_kind};")),
             "{rows:?}"
         );
 
-        for (skip_footer, stored) in [(0, 3), (1, 2), (9, 0)] {
+        for (skip_footer, stored_count) in [(0, 3), (1, 2), (9, 0)] {
             let table = TableOptions {
                 no_header: None,
                 skip_footer: Some(skip_footer),
@@ -168,11 +170,11 @@ fn a_row_that_may_be_no_data_is_rejected_until_the_footer_is_named() {
                 file.as_bytes(),
                 &ParseOptions {
                     table,
-                    ..shape(Format::Csv, None)
+                    ..options_for(Format::Csv, None)
                 },
             )
             .unwrap();
-            assert!(rows.len() == stored, "{rows:?}");
+            assert!(rows.len() == stored_count, "{rows:?}");
             assert!(rows.iter().all(|row| row.contains("={")), "{rows:?}");
         }
     }
@@ -192,17 +194,17 @@ fn a_row_that_may_be_no_data_is_rejected_until_the_footer_is_named() {
 }
 
 #[test]
-fn a_footer_below_one_column_is_rejected() {
-    for (values, last) in [
+fn a_footer_below_a_single_column_table_is_rejected() {
+    for (values, last_row) in [
         ("Bonn\nEssen\nUlm", "(3 rows affected)"),
         ("a1\na2\na3", "3 rows selected."),
     ] {
-        let rows = csv(format!("id\n{values}\n\n{last}\n").as_bytes()).unwrap();
+        let rows = csv(format!("id\n{values}\n\n{last_row}\n").as_bytes()).unwrap();
         assert!(rows.len() == 4, "{rows:?}");
         assert!(rows[3].contains("a footer;"), "{rows:?}");
     }
 
-    for (text, stored) in [
+    for (text, stored_count) in [
         ("name\nBonn\nEssen\nUlm\n\n3 rows selected.\n", 3),
         (
             "id\n1\n2\n3\n\n3 rows selected.\n\nElapsed: 00:00:00.01\n",
@@ -214,7 +216,7 @@ fn a_footer_below_one_column_is_rejected() {
         let rows = csv(text.as_bytes()).unwrap();
         assert_eq!(
             rows.iter().filter(|row| row.contains("={")).count(),
-            stored,
+            stored_count,
             "{rows:?}"
         );
     }
@@ -225,19 +227,19 @@ fn a_footer_below_one_column_is_rejected() {
 
 #[test]
 fn rows_are_found_inside_an_object() {
-    let json = |text: &str, key| imported(text, shape(Format::Ndjson, key));
-    let answer = "{\"note\":\"a \\\"[{\",\"tags\":[\"x\",{\"id\":0}],\n\"data\":{\"results\":[\n{\"id\":1},\n{\"id\":2}]},\"next\":null}";
-    let (rows, notes) = json(answer, Some("id")).unwrap();
+    let json = |text: &str, key| run_import(text, options_for(Format::Ndjson, key));
+    let response = "{\"note\":\"a \\\"[{\",\"tags\":[\"x\",{\"id\":0}],\n\"data\":{\"results\":[\n{\"id\":1},\n{\"id\":2}]},\"next\":null}";
+    let (rows, notes) = json(response, Some("id")).unwrap();
     assert_eq!(rows, [r#"3 1={"id":1}"#, r#"4 2={"id":2}"#]);
     assert!(notes.contains("`--key 'data.results[].id'`"), "{notes}");
-    assert_eq!(json(answer, Some(":row")).unwrap().0, rows);
+    assert_eq!(json(response, Some(":row")).unwrap().0, rows);
     assert!(
-        json(answer, None)
+        json(response, None)
             .unwrap_err()
             .contains("the rows in `data.results` have: id")
     );
     assert!(
-        json(answer, Some("serial"))
+        json(response, Some("serial"))
             .unwrap_err()
             .contains("there is no field `serial`")
     );
@@ -251,14 +253,14 @@ fn rows_are_found_inside_an_object() {
     );
 
     assert!(json(r#"{"data":[],"errors":[{"id":"e1"}]}"#, Some("id")).is_err());
-    let two = r#"{"new":[{"id":1}],"old":[{"id":2}]}"#;
+    let two_arrays = r#"{"new":[{"id":1}],"old":[{"id":2}]}"#;
     assert!(
-        json(two, Some("id"))
+        json(two_arrays, Some("id"))
             .unwrap_err()
             .contains("`--key 'new[].id'` or `--key 'old[].id'`")
     );
     assert_eq!(
-        json(&format!("{two}\n{two}"), Some("old[].id"))
+        json(&format!("{two_arrays}\n{two_arrays}"), Some("old[].id"))
             .unwrap()
             .0
             .len(),
@@ -266,7 +268,7 @@ fn rows_are_found_inside_an_object() {
         "pages"
     );
     assert!(
-        json(two, Some("all[].id"))
+        json(two_arrays, Some("all[].id"))
             .unwrap_err()
             .contains("no array `all`")
     );
@@ -276,11 +278,11 @@ fn rows_are_found_inside_an_object() {
         format!(r#"{{"id":1,"text":"{}"}},"#, "x".repeat(500_000)).repeat(5)
     );
     assert_eq!(json(&large, Some("id")).unwrap().0.len(), 6);
-    for cut in 1..answer.len() {
+    for truncated_len in 1..response.len() {
         assert!(
-            json(&answer[..cut], Some("data.results[].id")).is_err(),
+            json(&response[..truncated_len], Some("data.results[].id")).is_err(),
             "{}",
-            &answer[..cut]
+            &response[..truncated_len]
         );
     }
 }

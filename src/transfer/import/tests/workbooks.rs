@@ -1,16 +1,16 @@
-//! Workbooks that no spreadsheet saves: damaged ones, and those that unpack to far more than their
-//! size.
+//! Tests unusual workbooks: damaged ones, ambiguous ones, and ones that unpack to far more than
+//! their size.
 
 use std::io::{Cursor, Read, Seek, Write};
 
 use zip::write::SimpleFileOptions;
 
-use super::{read, shape};
+use super::{options_for, read};
 use crate::import::rows::{Format, ParseOptions};
 use crate::import::unpack::unpack;
 use ringfort_runtime::disk::DataDisk;
 
-fn zipped(parts: &[(&str, &str)]) -> Vec<u8> {
+fn zip_archive(parts: &[(&str, &str)]) -> Vec<u8> {
     let mut zip = zip::ZipWriter::new(Cursor::new(Vec::new()));
     for (name, text) in parts {
         zip.start_file(*name, SimpleFileOptions::default()).unwrap();
@@ -20,10 +20,10 @@ fn zipped(parts: &[(&str, &str)]) -> Vec<u8> {
 }
 
 /// A workbook of one sheet, which is the last part of the archive.
-fn workbook(rows: &str, more: &[(&str, &str)]) -> Vec<u8> {
-    let link = |kind: &str, to: &str| {
+fn workbook(rows: &str, extra_parts: &[(&str, &str)]) -> Vec<u8> {
+    let link = |kind: &str, target: &str| {
         format!(
-            r#"<Relationships><Relationship Id="r" Type="/relationships/{kind}" Target="{to}"/></Relationships>"#
+            r#"<Relationships><Relationship Id="r" Type="/relationships/{kind}" Target="{target}"/></Relationships>"#
         )
     };
     let root = link("officeDocument", "xl/workbook.xml");
@@ -38,15 +38,20 @@ fn workbook(rows: &str, more: &[(&str, &str)]) -> Vec<u8> {
         ),
         ("xl/sheet.xml", &sheet),
     ];
-    zipped(&[more, &parts].concat())
+    zip_archive(&[extra_parts, &parts].concat())
 }
 
-fn link(id: &str, kind: &str, to: &str) -> String {
-    format!(r#"<Relationship Id="{id}" Type="/relationships/{kind}" Target="{to}"/>"#)
+fn link(id: &str, kind: &str, target: &str) -> String {
+    format!(r#"<Relationship Id="{id}" Type="/relationships/{kind}" Target="{target}"/>"#)
 }
 
-/// A workbook whose main part is `xl/NAME`.
-fn linked(name: &str, sheets: &str, links: &str, more: &[(&str, &str)]) -> Vec<u8> {
+/// A workbook whose main part is `xl/{name}`, with the given sheet list and relationships.
+fn workbook_with_links(
+    name: &str,
+    sheets: &str,
+    links: &str,
+    extra_parts: &[(&str, &str)],
+) -> Vec<u8> {
     let root = format!(
         "<Relationships>{}</Relationships>",
         link("r", "officeDocument", &format!("xl/{name}"))
@@ -63,34 +68,34 @@ fn linked(name: &str, sheets: &str, links: &str, more: &[(&str, &str)]) -> Vec<u
             &format!("<workbook><sheets>{sheets}</sheets></workbook>"),
         ),
     ];
-    zipped(&[more, &parts].concat())
+    zip_archive(&[extra_parts, &parts].concat())
 }
 
 fn rows_of(bytes: &[u8]) -> Result<Vec<String>, String> {
-    rows_by(bytes, shape(Format::Ndjson, None))
+    rows_with_options(bytes, options_for(Format::Ndjson, None))
 }
 
-fn rows_by(bytes: &[u8], shape: ParseOptions) -> Result<Vec<String>, String> {
+fn rows_with_options(bytes: &[u8], options: ParseOptions) -> Result<Vec<String>, String> {
     let dir = tempfile::tempdir().unwrap();
     let disk = DataDisk::new(dir.path().to_owned(), 0);
     let mut file = disk.unnamed_file().unwrap();
     file.write_all(bytes).unwrap();
-    let mut unpacked = unpack(file, shape, &disk).map_err(|error| error.to_string())?;
+    let mut unpacked = unpack(file, options, &disk).map_err(|error| error.to_string())?;
     let mut text = Vec::new();
     unpacked
         .file
         .rewind()
         .and_then(|()| unpacked.file.read_to_end(&mut text))
         .unwrap();
-    read(&text, &unpacked.shape)
+    read(&text, &unpacked.parse_options)
 }
 
-fn text(text: &str) -> String {
+fn text_cell(text: &str) -> String {
     format!(r#"<c t="inlineStr"><is><t>{text}</t></is></c>"#)
 }
 
 /// Changes the unpacked size that the directory of an archive declares for its last part.
-fn declaring(mut zip: Vec<u8>, size: u32) -> Vec<u8> {
+fn with_declared_size(mut zip: Vec<u8>, size: u32) -> Vec<u8> {
     let entry = zip
         .windows(4)
         .rposition(|bytes| bytes == b"PK\x01\x02")
@@ -101,12 +106,12 @@ fn declaring(mut zip: Vec<u8>, size: u32) -> Vec<u8> {
 
 #[test]
 fn errors_name_the_rows_of_the_sheet() {
-    let header = text("id") + &text("n");
-    let (tall, last) = (text("a\nb"), text("z"));
+    let header = text_cell("id") + &text_cell("n");
+    let (multiline_cell, last_cell) = (text_cell("a\nb"), text_cell("z"));
     let rows = format!(
-        r#"<row r="2">{header}</row><row>{tall}<c><v>1e300</v></c></row><row r="7"><c><v>-0</v></c></row>
+        r#"<row r="2">{header}</row><row>{multiline_cell}<c><v>1e300</v></c></row><row r="7"><c><v>-0</v></c></row>
            <row><c/><c t="e"><v>#N/A</v></c></row><row><c><v>1.0000000000000002</v></c><c t="e"><v>#N/A</v></c></row>
-           <row>{last}<c><v>2</v></c></row>"#
+           <row>{last_cell}<c><v>2</v></c></row>"#
     );
     let expected = [
         "3 a\nb={\"id\":\"a\\nb\",\"n\":\"1E300\"}",
@@ -120,29 +125,29 @@ fn errors_name_the_rows_of_the_sheet() {
 
 #[test]
 fn other_archives_and_damaged_workbooks_get_advice() {
-    let whole = workbook(&format!("<row>{}</row>", text("id")), &[]);
-    let backwards = r#"<row r="2"><c><v>1</v></c></row><row r="1"><c><v>1</v></c></row>"#;
+    let intact = workbook(&format!("<row>{}</row>", text_cell("id")), &[]);
+    let rows_out_of_order = r#"<row r="2"><c><v>1</v></c></row><row r="1"><c><v>1</v></c></row>"#;
     let files = [
-        (zipped(&[("a.csv", "id\n1\n")]), "`unzip`"),
+        (zip_archive(&[("a.csv", "id\n1\n")]), "`unzip`"),
         (
-            zipped(&[("mimetype", "x"), ("content.xml", "x")]),
+            zip_archive(&[("mimetype", "x"), ("content.xml", "x")]),
             "does not read .ods",
         ),
-        (whole[..whole.len() / 2].to_vec(), "cut off"),
+        (intact[..intact.len() / 2].to_vec(), "cut off"),
         (workbook("<row><c>", &[]), "damaged"),
-        (workbook(backwards, &[]), "row 1 is out of place"),
+        (workbook(rows_out_of_order, &[]), "row 1 is out of place"),
         (workbook("", &[]), "no visible sheet with data"),
     ];
     for (file, advice) in files {
-        let refused = rows_of(&file).unwrap_err();
-        assert!(refused.contains(advice), "{refused}");
-        assert!(refused.ends_with("nothing was stored"), "{refused}");
+        let error = rows_of(&file).unwrap_err();
+        assert!(error.contains(advice), "{error}");
+        assert!(error.ends_with("nothing was stored"), "{error}");
     }
 }
 
 #[test]
-fn a_workbook_that_unpacks_too_far_is_refused() {
-    let small = workbook(&format!("<row>{}</row>", text("id")), &[]);
+fn a_workbook_that_expands_beyond_the_limits_is_refused() {
+    let small = workbook(&format!("<row>{}</row>", text_cell("id")), &[]);
     let strings = format!("<sst><si><t>{}</t></si></sst>", "x".repeat(1 << 20));
     let repeated = r#"<row><c t="s"><v>0</v></c></row>"#.repeat(70);
     let styles = format!(
@@ -153,15 +158,16 @@ fn a_workbook_that_unpacks_too_far_is_refused() {
     let padding: String = (0..200_000_u64)
         .map(|n| format!("{:x}", xxhash_rust::xxh3::xxh3_64(&n.to_le_bytes()) >> 40))
         .collect();
-    let large_strings = zipped(&[("xl/workbook.xml", &padding), ("xl/sharedStrings.xml", "x")]);
+    let large_strings =
+        zip_archive(&[("xl/workbook.xml", &padding), ("xl/sharedStrings.xml", "x")]);
     let files = [
         (
-            declaring(small.clone(), 65 << 20),
+            with_declared_size(small.clone(), 65 << 20),
             "expands to more than 64 MiB and more than 250 times its size",
         ),
-        (declaring(small, 10), "damaged"),
+        (with_declared_size(small, 10), "damaged"),
         (
-            declaring(large_strings, 65 << 20),
+            with_declared_size(large_strings, 65 << 20),
             "sharedstrings.xml has more than 64 MiB",
         ),
         (
@@ -169,7 +175,7 @@ fn a_workbook_that_unpacks_too_far_is_refused() {
             "expands to more than 64 MiB",
         ),
         (
-            workbook(&text(&"x".repeat(5 << 20)), &[]),
+            workbook(&text_cell(&"x".repeat(5 << 20)), &[]),
             "has a text of more than 4 MiB",
         ),
         (
@@ -178,51 +184,59 @@ fn a_workbook_that_unpacks_too_far_is_refused() {
         ),
     ];
     for (file, cause) in files {
-        let refused = rows_of(&file).unwrap_err();
-        assert!(refused.contains(cause), "{cause}: {refused}");
+        let error = rows_of(&file).unwrap_err();
+        assert!(error.contains(cause), "{cause}: {error}");
     }
 }
 
 #[test]
-fn a_small_workbook_cannot_fill_the_memory_under_any_names() {
+fn memory_limits_apply_whatever_the_parts_of_a_workbook_are_named() {
     let sheet = r#"<sheet name="s" r:id="a"/>"#;
-    let to = |target: &str| link("a", "worksheet", target);
-    let of_sheet = |xml: &str| {
-        linked(
+    let sheet_link = |target: &str| link("a", "worksheet", target);
+    let workbook_with_sheet = |xml: &str| {
+        workbook_with_links(
             "main",
             sheet,
-            &to("picture.png"),
+            &sheet_link("picture.png"),
             &[("xl/picture.png", xml)],
         )
     };
-    let run = format!("<r><t>{}</t></r>", "x".repeat(1 << 20));
+    let text_run = format!("<r><t>{}</t></r>", "x".repeat(1 << 20));
     let strings = format!("<sst><si><t>{}</t></si></sst>", "x".repeat(3 << 20));
     let parts: Vec<String> = (0..150).map(|number| format!("{number:060000}")).collect();
     let files = [
         (
-            linked(
+            workbook_with_links(
                 "workbook.xml",
                 &sheet.repeat(300),
-                &to(&"a".repeat(1 << 20)),
+                &sheet_link(&"a".repeat(1 << 20)),
                 &[],
             ),
             "a path of more than 1024 bytes",
         ),
         (
-            linked("main", &sheet.repeat(300), &to(&"a<".repeat(1 << 19)), &[]),
+            workbook_with_links(
+                "main",
+                &sheet.repeat(300),
+                &sheet_link(&"a<".repeat(1 << 19)),
+                &[],
+            ),
             "a path of more than 1024 bytes",
         ),
         (
-            linked(&"a/".repeat(20_000), sheet, &to("s"), &[]),
+            workbook_with_links(&"a/".repeat(20_000), sheet, &sheet_link("s"), &[]),
             "a path of more than 1024 bytes",
         ),
         (
-            linked("main", &sheet.repeat(10_001), &to("s"), &[]),
+            workbook_with_links("main", &sheet.repeat(10_001), &sheet_link("s"), &[]),
             "more than 10000 sheets",
         ),
-        (linked("main", sheet, &to("s&#46;xml"), &[]), "an entity"),
         (
-            linked(
+            workbook_with_links("main", sheet, &sheet_link("s&#46;xml"), &[]),
+            "an entity",
+        ),
+        (
+            workbook_with_links(
                 "main",
                 sheet,
                 &link("a", "chartsheet", "c"),
@@ -244,13 +258,13 @@ fn a_small_workbook_cannot_fill_the_memory_under_any_names() {
             ),
             "too many styles",
         ),
-        (of_sheet(&"<a>".repeat(100)), "nested too deeply"),
+        (workbook_with_sheet(&"<a>".repeat(100)), "nested too deeply"),
         (
-            of_sheet(&format!("<c><is>{}</is></c>", run.repeat(5))),
+            workbook_with_sheet(&format!("<c><is>{}</is></c>", text_run.repeat(5))),
             "a text of more than 4 MiB",
         ),
         (
-            of_sheet(&format!("<c><is></c>{}</is>", run.repeat(5))),
+            workbook_with_sheet(&format!("<c><is></c>{}</is>", text_run.repeat(5))),
             "damaged",
         ),
         (
@@ -272,19 +286,19 @@ fn a_small_workbook_cannot_fill_the_memory_under_any_names() {
         ),
     ];
     for (file, cause) in files {
-        let refused = rows_of(&file).unwrap_err();
-        assert!(
-            refused.contains(cause),
-            "{cause}: {}",
-            &refused[..refused.len().min(300)]
-        );
+        let error = rows_of(&file).unwrap_err();
+        assert!(error.contains(cause), "{cause}: {error:.300}");
     }
 }
 
 #[test]
-fn the_two_times_of_a_part_may_differ() {
+fn the_two_timestamps_of_a_zip_entry_may_differ() {
     let mut file = workbook(
-        &format!("<row>{}</row><row>{}</row>", text("id"), text("a")),
+        &format!(
+            "<row>{}</row><row>{}</row>",
+            text_cell("id"),
+            text_cell("a")
+        ),
         &[],
     );
     file[10] ^= 1;
@@ -297,7 +311,7 @@ fn a_cover_sheet_is_not_taken_for_the_table() {
         let rows = rows.iter().map(|cells| {
             format!(
                 "<row>{}</row>",
-                cells.iter().map(|it| text(it)).collect::<String>()
+                cells.iter().map(|cell| text_cell(cell)).collect::<String>()
             )
         });
         format!(
@@ -306,77 +320,81 @@ fn a_cover_sheet_is_not_taken_for_the_table() {
         )
     };
     let table = sheet(&[&["id", "site"], &["a", "north"]]);
-    let with_first = |first: &str| {
+    let with_first_sheet = |first_sheet: &str| {
         let sheets = r#"<sheet name="Front" r:id="a"/><sheet name="Data" r:id="b"/>"#;
         let links = link("a", "worksheet", "a.xml") + &link("b", "worksheet", "b.xml");
-        linked(
+        workbook_with_links(
             "workbook.xml",
             sheets,
             &links,
-            &[("xl/a.xml", first), ("xl/b.xml", &table)],
+            &[("xl/a.xml", first_sheet), ("xl/b.xml", &table)],
         )
     };
-    let covered = with_first(&sheet(&[&["Sites"], &["Date", "March"]]));
-    let refused = rows_of(&covered).unwrap_err();
+    let with_cover = with_first_sheet(&sheet(&[&["Sites"], &["Date", "March"]]));
+    let error = rows_of(&with_cover).unwrap_err();
     assert!(
-        refused.contains("`Front`, looks like a cover page, and sheet `Data` has a table"),
-        "{refused}"
+        error.contains("`Front`, looks like a cover page, and sheet `Data` has a table"),
+        "{error}"
     );
-    let named = ParseOptions {
+    let data_sheet_options = ParseOptions {
         sheet: Some("Data".to_owned()),
-        ..shape(Format::Csv, None)
+        ..options_for(Format::Csv, None)
     };
     assert_eq!(
-        rows_by(&covered, named).unwrap(),
+        rows_with_options(&with_cover, data_sheet_options).unwrap(),
         [r#"2 a={"id":"a","site":"north"}"#]
     );
-    let continued = rows_of(&with_first(&sheet(&[&["id", "site"], &["b", "south"]]))).unwrap_err();
+    let same_columns_error = rows_of(&with_first_sheet(&sheet(&[
+        &["id", "site"],
+        &["b", "south"],
+    ])))
+    .unwrap_err();
     assert!(
-        continued.contains("`Front` and `Data` have the same columns"),
-        "{continued}"
+        same_columns_error.contains("`Front` and `Data` have the same columns"),
+        "{same_columns_error}"
     );
-    let list = with_first(&sheet(&[&["serial"], &["s1"]]));
+    let list = with_first_sheet(&sheet(&[&["serial"], &["s1"]]));
     assert_eq!(
-        rows_by(&list, shape(Format::Csv, Some("serial"))).unwrap(),
+        rows_with_options(&list, options_for(Format::Csv, Some("serial"))).unwrap(),
         [r#"2 s1={"serial":"s1"}"#]
     );
 }
 
 #[test]
 fn a_formula_without_a_saved_result_is_refused() {
-    let with = |formula: &str| {
+    let read_with_formula = |formula: &str| {
         let rows = format!(
             "<row>{}{}</row><row>{}{formula}</row>",
-            text("id"),
-            text("price"),
-            text("a")
+            text_cell("id"),
+            text_cell("price"),
+            text_cell("a")
         );
         rows_of(&workbook(&rows, &[]))
     };
 
     assert!(
-        with("<c><f>2*3</f><v></v></c>")
+        read_with_formula("<c><f>2*3</f><v></v></c>")
             .unwrap_err()
             .contains("row 2, column 2 has no saved result")
     );
     assert_eq!(
-        with(r#"<c t="str"><f>""</f><v></v></c>"#).unwrap(),
+        read_with_formula(r#"<c t="str"><f>""</f><v></v></c>"#).unwrap(),
         [r#"2 a={"id":"a","price":""}"#]
     );
 }
 
 #[test]
-fn formulas_with_placeholders_are_refused_and_calculated_zeros_are_not() {
-    let with = |calculation: &str| {
+fn placeholder_zeros_are_refused_and_calculated_zeros_are_accepted() {
+    let read_with_calc_settings = |calculation: &str| {
         let rows = format!(
             "<row>{}{}</row><row>{}<c><f>2*3</f><v>0</v></c></row>",
-            text("id"),
-            text("n"),
-            text("a")
+            text_cell("id"),
+            text_cell("n"),
+            text_cell("a")
         );
         let sheet = format!("<worksheet><sheetData>{rows}</sheetData></worksheet>");
         let sheets = format!(r#"<sheet name="One" r:id="a"/></sheets>{calculation}<sheets>"#);
-        rows_of(&linked(
+        rows_of(&workbook_with_links(
             "workbook.xml",
             &sheets,
             &link("a", "worksheet", "a.xml"),
@@ -385,23 +403,23 @@ fn formulas_with_placeholders_are_refused_and_calculated_zeros_are_not() {
     };
 
     assert!(
-        with(r#"<calcPr fullCalcOnLoad="1"/>"#)
+        read_with_calc_settings(r#"<calcPr fullCalcOnLoad="1"/>"#)
             .unwrap_err()
             .contains("has no saved result")
     );
     assert_eq!(
-        with(r#"<calcPr calcId="1"/>"#).unwrap(),
+        read_with_calc_settings(r#"<calcPr calcId="1"/>"#).unwrap(),
         [r#"2 a={"id":"a","n":"0"}"#]
     );
 }
 
-/// Some report generators write such archives.
+/// Some report generators write archives with this inconsistency.
 #[test]
 fn a_part_whose_two_headers_differ_in_their_time_is_read() {
     let row = |text: &str| format!(r#"<row><c t="inlineStr"><is><t>{text}</t></is></c></row>"#);
     let clean = workbook(&(row("name") + &row("one")), &[]);
     let mut changed = clean.clone();
-    // The time of modification in the first local header.
+    // Change the modification time in the first local file header.
     changed[10] ^= 1;
 
     assert_eq!(rows_of(&changed).unwrap(), rows_of(&clean).unwrap());

@@ -69,8 +69,8 @@ impl House {
             members: vec!["machine `n2`: up, answers".to_owned()],
             ..Report::new(id, at.clone(), 1, Kind::Panic, reason.to_owned())
         };
-        Crashes::of(&self.dir.path().join("data"))
-            .keep(&report.finish())
+        Crashes::in_data_dir(&self.dir.path().join("data"))
+            .store(&report.finish())
             .unwrap();
     }
 

@@ -152,7 +152,7 @@ async fn link(caller: &Client, inviter: &Client, buckets: &[&str]) -> Reply {
     .await
     .json()["line"]
         .take();
-    let (buckets, direction, code) = invite::split_line(line.as_str().unwrap()).unwrap();
+    let (buckets, direction, code) = invite::split_link_command(line.as_str().unwrap()).unwrap();
     ask(
         caller,
         "POST",

@@ -11,7 +11,7 @@ use ringfort_base::checksum;
 use ringfort_base::id::OpId;
 use ringfort_proto::app::row::Put;
 use ringfort_proto::paxos::operation::{Operation, OperationOutcome};
-use ringfort_proto::paxos::proposer::End;
+use ringfort_proto::paxos::proposer::ProposalOutcome;
 use ringfort_proto::queue::id::{JobId, RunningJob};
 use ringfort_proto::queue::options::JobOptions;
 use ringfort_proto::queue::step::{LeasedJob, NewJob, QueueStep, Reply, Report};
@@ -93,7 +93,10 @@ impl World {
         self.send_strong(
             client,
             GROUP_KEY,
-            Operation::Queue(Box::new(QueueStep::Put(NewJob { name, ..job }))),
+            Operation::Queue(Box::new(QueueStep::Put(NewJob {
+                idempotency_key: name,
+                ..job
+            }))),
         );
     }
 
@@ -110,8 +113,8 @@ impl World {
         true
     }
 
-    pub(super) fn worker_end(&mut self, client: usize, end: End) {
-        if let End::Done(OperationOutcome::Stepped { reply, .. }) = end
+    pub(super) fn worker_end(&mut self, client: usize, end: ProposalOutcome) {
+        if let ProposalOutcome::Done(OperationOutcome::QueueReply { reply, .. }) = end
             && let Reply::Taken(job) = *reply
         {
             self.objects.counts.jobs += 1;

@@ -1,6 +1,6 @@
 //! Runs the authorization code flow with PKCE against an OpenID provider. The crate `openidconnect`
-//! makes the requests and checks the tokens. This file supplies its HTTP client, and describes its
-//! errors.
+//! makes the requests and checks the tokens. This file supplies the crate's HTTP client, and turns
+//! the crate's errors into messages.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ use ringfort_net::call::{Endpoint, EndpointError, RequestError};
 use ringfort_net::client::BodyError;
 use ringfort_proto::control::sign_on;
 use ringfort_proto::control::sign_on::NoGroups;
-use ringfort_proto::privacy::private;
+use ringfort_proto::privacy::mark_private;
 use ringfort_runtime::settings::Settings;
 use ringfort_runtime::settings::calls::CallError;
 use ringfort_runtime::settings::mail::one_line;
@@ -67,7 +67,8 @@ pub(super) struct Person {
 pub(super) enum ProviderFailure {
     /// The provider fails, so nobody can sign in.
     Provider(String),
-    /// The provider refuses the client. Some do so also for a redirect URI that they do not know.
+    /// The provider refuses the client. Some providers also report an unknown redirect URI this
+    /// way.
     UnauthorizedClient(String),
     /// Only this sign-in is refused, because the response does not prove an identity.
     Refused(String),
@@ -126,14 +127,15 @@ enum UserInfoError {
     OtherSubject,
 }
 
-/// The provider as it describes itself at one moment, with its keys.
+/// A snapshot of the provider's metadata and signing keys, from one discovery.
 pub(super) struct Provider {
     http_client: HttpClient,
     metadata: CoreProviderMetadata,
     pub(super) options: SignOnOptions,
 }
 
-/// An HTTP client that follows no redirect, and calls only what `may_call` allows.
+/// An HTTP client that follows no redirect, and calls only the addresses that the setting
+/// `may_call` allows.
 struct HttpClient(Arc<Settings>);
 
 impl HttpClient {
@@ -164,8 +166,8 @@ impl HttpClient {
             .await?;
 
         let mut body = Vec::new();
-        while let Some(piece) = response.next_chunk().await? {
-            body.extend_from_slice(&piece);
+        while let Some(chunk) = response.next_chunk().await? {
+            body.extend_from_slice(&chunk);
             if body.len() > RESPONSE_BYTES_MAX {
                 return Err(ProviderError::ResponseTooLarge);
             }
@@ -229,11 +231,11 @@ impl Provider {
     /// The URLs that a sign-in calls besides the issuer's.
     pub(super) fn urls(&self) -> Vec<String> {
         let Self { metadata, .. } = self;
-        let optional = [
-            metadata.token_endpoint().map(|it| it.to_string()),
-            metadata.userinfo_endpoint().map(|it| it.to_string()),
+        let optional_urls = [
+            metadata.token_endpoint().map(|url| url.to_string()),
+            metadata.userinfo_endpoint().map(|url| url.to_string()),
         ];
-        optional
+        optional_urls
             .into_iter()
             .flatten()
             .chain([metadata.jwks_uri().to_string()])
@@ -249,8 +251,8 @@ impl Provider {
             .as_ref()
             .map(|secret| ClientSecret::new(secret.reveal().to_owned()));
         let methods = self.metadata.token_endpoint_auth_methods_supported();
-        let has_basic =
-            methods.is_none_or(|all| all.contains(&CoreClientAuthMethod::ClientSecretBasic));
+        let has_basic = methods
+            .is_none_or(|supported| supported.contains(&CoreClientAuthMethod::ClientSecretBasic));
 
         let client = Client::from_provider_metadata(
             self.metadata.clone(),
@@ -266,15 +268,16 @@ impl Provider {
             }))
     }
 
-    /// Where the browser goes to sign in.
+    /// Returns the provider's URL at which the browser signs in.
     pub(super) fn sign_in_url(&self, flow: &Flow) -> Result<String, ProviderFailure> {
-        // Some providers return the groups only for a scope of that name, and others refuse a scope
-        // that they do not know.
+        // Some providers return the groups only if a scope with the claim's name is requested.
+        // Others refuse an unknown scope. So by default, request only scopes that the provider
+        // offers.
         let is_offered = |name: &&str| {
             self.metadata
                 .scopes_supported()
-                .map_or(*name == "profile", |all| {
-                    all.iter().any(|it| it.as_str() == *name)
+                .map_or(*name == "profile", |supported| {
+                    supported.iter().any(|scope| scope.as_str() == *name)
                 })
         };
 
@@ -290,7 +293,7 @@ impl Provider {
         // The library adds this scope itself.
         scopes.remove("openid");
 
-        let [state, nonce, verifier] = flow.proofs();
+        let [state, nonce, verifier] = flow.derived_values();
         let (url, ..) = self
             .client(flow)?
             .authorize_url(
@@ -308,7 +311,7 @@ impl Provider {
 
     pub(super) async fn redeem(&self, flow: &Flow, code: &str) -> Result<Tokens, ProviderFailure> {
         let client = self.client(flow)?;
-        let [.., verifier] = flow.proofs();
+        let [.., verifier] = flow.derived_values();
         let request = client.exchange_code(AuthorizationCode::new(code.to_owned()));
         let request = request.map_err(|error| ProviderFailure::Provider(error.to_string()))?;
         let response = request
@@ -316,8 +319,9 @@ impl Provider {
             .request_async(&self.http_client)
             .await;
 
-        // The provider's description names the cause, such as an expired secret. It may also quote
-        // the request, so it is dropped if it contains the secret.
+        // The provider's error description names the cause, such as an expired secret. The
+        // description may also quote the request, so it is dropped if it contains the client
+        // secret.
         let description = |error: &StandardErrorResponse<CoreErrorResponseType>| {
             let text = error.error_description()?;
             let is_safe = self
@@ -325,7 +329,12 @@ impl Provider {
                 .secret
                 .as_ref()
                 .is_none_or(|secret| !text.contains(secret.reveal()));
-            is_safe.then(|| format!("; it says {}", private(&one_line(&format!("{text:.300}")))))
+            is_safe.then(|| {
+                format!(
+                    "; it says {}",
+                    mark_private(&one_line(&format!("{text:.300}")))
+                )
+            })
         };
         response.map_err(|error| match error {
             RequestTokenError::ServerResponse(response) => match response.error() {
@@ -377,16 +386,18 @@ impl Provider {
             .as_deref()
             .ok_or_else(|| refused(TokenError::Missing))?;
 
-        let [_, nonce, _] = flow.proofs();
-        let verified = IdToken::parse(token)
-            .and_then(|it| it.verify(&self.metadata, &self.options, &Nonce::new(nonce)));
+        let [_, nonce, _] = flow.derived_values();
+        let verified = IdToken::parse(token).and_then(|id_token| {
+            id_token.verify(&self.metadata, &self.options, &Nonce::new(nonce))
+        });
         let (subject, claims) = verified.map_err(refused)?;
 
         let claim = &self.options.claim;
         let may_be_unverified = claim == "email" && claims.get("email_verified").is_none();
         let mut claim_sets = vec![claims];
-        let lacks_groups = sign_on::groups_among(&claim_sets, claim) == Err(NoGroups::Missing);
-        if lacks_groups || may_be_unverified || sign_on::name_among(&claim_sets).is_none() {
+        let lacks_groups =
+            sign_on::groups_from_claims(&claim_sets, claim) == Err(NoGroups::Missing);
+        if lacks_groups || may_be_unverified || sign_on::name_from_claims(&claim_sets).is_none() {
             match self.user_info(&tokens, &subject).await {
                 Ok(claims) => claim_sets.extend(claims),
                 Err(error) if lacks_groups || may_be_unverified => {
@@ -407,19 +418,19 @@ impl Provider {
             }
         }
 
-        let name = sign_on::name_among(&claim_sets)
+        let name = sign_on::name_from_claims(&claim_sets)
             .unwrap_or(&subject)
             .to_owned();
         Ok(Person {
             name,
-            groups: sign_on::groups_among(&claim_sets, claim),
+            groups: sign_on::groups_from_claims(&claim_sets, claim),
             subject,
         })
     }
 
-    /// Fetches the claims of the user info endpoint. By the standard, the code flow gives most
-    /// claims only there (OpenID Connect Core, 5.4). Returns `None` if the provider has no such
-    /// endpoint.
+    /// Fetches the claims of the user info endpoint. In the authorization code flow, the standard
+    /// provides most claims only there (OpenID Connect Core, 5.4). Returns `None` if the provider
+    /// has no such endpoint.
     async fn user_info(
         &self,
         tokens: &Tokens,

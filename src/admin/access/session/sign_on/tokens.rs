@@ -1,6 +1,6 @@
-//! Reads and verifies a provider's tokens. `openidconnect` refuses a token if any standard claim
-//! has an unusual type, so it checks the signature on the original, and the claims that prove the
-//! sign-in on a copy without the others.
+//! Reads and verifies an OpenID provider's tokens. The crate `openidconnect` refuses a token if any
+//! standard claim has an unusual type. So the signature is checked on the original token, and the
+//! claims that prove the sign-in are checked on a copy that has no other claims.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ use serde_json::{Map, Value};
 use ringfort_base::codec;
 use ringfort_runtime::settings::sign_on::SignOnOptions;
 
-const PROOF_CLAIMS: [&str; 7] = ["iss", "sub", "aud", "azp", "exp", "iat", "nonce"];
+const VERIFIED_CLAIMS: [&str; 7] = ["iss", "sub", "aud", "azp", "exp", "iat", "nonce"];
 
 /// Why an ID token is refused.
 #[derive(Debug, thiserror::Error)]
@@ -48,7 +48,8 @@ pub enum TokenError {
     EmptySubject,
 }
 
-/// What a sign-in needs from the token endpoint. Other fields may have any type.
+/// The fields that a sign-in needs from the token endpoint's response. Other fields are ignored,
+/// whatever their type.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Tokens {
     pub(super) access_token: AccessToken,
@@ -100,12 +101,12 @@ struct Header {
 
 pub struct IdToken<'t> {
     header: Header,
-    /// Header and payload as they were sent.
-    signed: &'t str,
+    /// The header and payload exactly as received. The signature covers this text.
+    signing_input: &'t str,
     signature: Vec<u8>,
     claims: Map<String, Value>,
-    /// A copy of the token with only the [`PROOF_CLAIMS`].
-    proof: CoreIdToken,
+    /// A copy of the token with only the [`VERIFIED_CLAIMS`].
+    reduced_token: CoreIdToken,
 }
 
 fn decode<T: DeserializeOwned>(part: &str) -> Option<T> {
@@ -114,26 +115,26 @@ fn decode<T: DeserializeOwned>(part: &str) -> Option<T> {
 
 impl<'t> IdToken<'t> {
     pub fn parse(text: &'t str) -> Result<Self, TokenError> {
-        let (signed, signature) = text.rsplit_once('.').ok_or(TokenError::Malformed)?;
-        let (header, payload) = signed.split_once('.').ok_or(TokenError::Malformed)?;
+        let (signing_input, signature) = text.rsplit_once('.').ok_or(TokenError::Malformed)?;
+        let (header, payload) = signing_input.split_once('.').ok_or(TokenError::Malformed)?;
         let claims: Map<String, Value> = decode(payload).ok_or(TokenError::Malformed)?;
 
-        let kept = Value::from_iter(
-            PROOF_CLAIMS
+        let reduced_claims = Value::from_iter(
+            VERIFIED_CLAIMS
                 .into_iter()
                 .filter_map(|name| Some((name, claims.get(name)?.clone()))),
         );
-        let proof = format!(
+        let reduced_token = format!(
             "{header}.{}.{signature}",
-            codec::base64url(kept.to_string().as_bytes())
+            codec::base64url(reduced_claims.to_string().as_bytes())
         )
         .parse();
         Ok(Self {
             header: decode(header).ok_or(TokenError::UnknownAlgorithm)?,
-            signed,
+            signing_input,
             signature: codec::from_base64url(signature).ok_or(TokenError::Malformed)?,
             claims,
-            proof: proof.map_err(TokenError::MalformedClaim)?,
+            reduced_token: reduced_token.map_err(TokenError::MalformedClaim)?,
         })
     }
 
@@ -154,25 +155,28 @@ impl<'t> IdToken<'t> {
         )
         .insecure_disable_signature_check()
         .set_other_audience_verifier_fn(|audience| options.audiences.contains(audience));
-        let proof = self.proof.claims(&verifier, nonce).map_err(|error| {
-            if matches!(error, ClaimsVerificationError::InvalidAudience(_)) {
-                TokenError::WrongAudience(error)
-            } else {
-                TokenError::InvalidClaim(error)
-            }
-        })?;
+        let verified_claims = self
+            .reduced_token
+            .claims(&verifier, nonce)
+            .map_err(|error| {
+                if matches!(error, ClaimsVerificationError::InvalidAudience(_)) {
+                    TokenError::WrongAudience(error)
+                } else {
+                    TokenError::InvalidClaim(error)
+                }
+            })?;
 
-        // The library leaves this check to its caller.
-        if proof
+        // `openidconnect` leaves the check of the authorized party (`azp`) to its caller.
+        if verified_claims
             .authorized_party()
             .is_some_and(|party| **party != options.client)
         {
             return Err(TokenError::OtherClient);
         }
-        if proof.subject().is_empty() {
+        if verified_claims.subject().is_empty() {
             return Err(TokenError::EmptySubject);
         }
-        Ok((proof.subject().to_string(), self.claims.into()))
+        Ok((verified_claims.subject().to_string(), self.claims.into()))
     }
 
     fn verify_signature(
@@ -190,7 +194,7 @@ impl<'t> IdToken<'t> {
         }
 
         let is_signed_by = |key: &CoreJsonWebKey| {
-            key.verify_signature(alg, self.signed.as_bytes(), &self.signature)
+            key.verify_signature(alg, self.signing_input.as_bytes(), &self.signature)
                 .is_ok()
         };
         let is_valid = if alg.uses_shared_secret() {
@@ -242,21 +246,21 @@ mod tests {
             ("RS256", "RS256", "right"),
             ("none", "none", "right"),
         ];
-        let verified = cases.map(|(alg, listed, key)| {
+        let is_accepted = cases.map(|(alg, listed_alg, key)| {
             let provider = json!({
                 "issuer": issuer, "authorization_endpoint": issuer, "jwks_uri": issuer, "response_types_supported": [],
-                "subject_types_supported": [], "id_token_signing_alg_values_supported": [listed],
+                "subject_types_supported": [], "id_token_signing_alg_values_supported": [listed_alg],
             });
-            let signed =
+            let signing_input =
                 [&json!({ "alg": alg }), &claims].map(|part| codec::base64url(part.to_string().as_bytes())).join(".");
-            let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key.as_bytes()), signed.as_bytes());
+            let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key.as_bytes()), signing_input.as_bytes());
 
-            let token = format!("{signed}.{}", codec::base64url(tag.as_ref()));
+            let token = format!("{signing_input}.{}", codec::base64url(tag.as_ref()));
             IdToken::parse(&token)
                 .unwrap()
                 .verify(&serde_json::from_value(provider).unwrap(), &options, &Nonce::new("n".into()))
                 .is_ok()
         });
-        assert_eq!(verified, [true, false, false, false, false]);
+        assert_eq!(is_accepted, [true, false, false, false, false]);
     }
 }

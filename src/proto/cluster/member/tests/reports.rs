@@ -1,4 +1,4 @@
-//! A node's reports on itself reach its peers.
+//! Tests that the status which a node reports about itself reaches its peers.
 
 use super::*;
 
@@ -39,92 +39,104 @@ fn a_report_reaches_every_node() {
         wall_ms,
         ..News::default()
     };
-    let report_left_ms = world.now;
-    world.on(NodeId(4), |member, now| {
-        member.set_report(news.clone(), now)
+    let reported_at_ms = world.now_ms;
+    world.with_member(NodeId(4), |member, now_ms| {
+        member.set_report(news.clone(), now_ms)
     });
-    let reported = |news: News| {
+    let all_peers_see = |news: News| {
         move |world: &World| {
             let mut others = world.nodes.iter().filter(|(id, _)| **id != NodeId(4));
-            // A peer lets the clock run on when a later record repeats its report.
-            let is_it = |seen: &News| {
-                seen.wall_ms >= wall_ms
+            // The wall clock in the report advances with each later message, so it is checked
+            // separately.
+            let matches_report = |received: &News| {
+                received.wall_ms >= wall_ms
                     && News {
                         wall_ms,
-                        ..seen.clone()
+                        ..received.clone()
                     } == news
             };
             others.all(|(_, node)| {
                 node.member
                     .as_ref()
                     .unwrap()
-                    .seen(NodeId(4))
+                    .peer_state(NodeId(4))
                     .unwrap()
                     .news
                     .as_ref()
-                    .is_some_and(is_it)
+                    .is_some_and(matches_report)
             })
         }
     };
-    world.until(100, reported(news.clone()));
-    // What nobody acts on goes with what is sent anyway.
-    let sent = world.sent;
-    let later = News {
+    world.run_until(100, all_peers_see(news.clone()));
+    // A change that no peer acts on is not sent at once, but piggybacked on later messages.
+    let sent_before = world.sent;
+    let updated_news = News {
         applied: 10,
         ..news
     };
-    world.on(NodeId(4), |member, now| {
+    world.with_member(NodeId(4), |member, now_ms| {
         member.set_report(
             News {
-                wall_ms: wall_ms + now - report_left_ms,
-                ..later.clone()
+                wall_ms: wall_ms + now_ms - reported_at_ms,
+                ..updated_news.clone()
             },
-            now,
+            now_ms,
         )
     });
-    assert_eq!(world.sent, sent);
-    world.until(10_000, reported(later));
+    assert_eq!(world.sent, sent_before);
+    world.run_until(10_000, all_peers_see(updated_news));
 }
 
 #[test]
 fn a_clock_report_is_current_when_it_is_sent_and_only_a_step_is_sent_at_once() {
     const EPOCH_MS: u64 = 1_700_000_000_000;
     let mut world = World::formed(3, 5);
-    let report = |world: &mut World, applied, offset_ms: u64| {
-        let sent = world.sent;
-        let news = |now| News {
+    let report_and_check_if_sent = |world: &mut World, applied, offset_ms: u64| {
+        let sent_before = world.sent;
+        let news = |now_ms| News {
             applied,
-            wall_ms: EPOCH_MS + offset_ms + now,
+            wall_ms: EPOCH_MS + offset_ms + now_ms,
             ..News::default()
         };
-        world.on(NodeId(3), |member, now| member.set_report(news(now), now));
-        world.sent > sent
-    };
-    let seen = |world: &World| world.member(1).seen(NodeId(3)).unwrap().clone();
-
-    assert!(report(&mut world, 0, 0), "the first reading");
-    for applied in 1..20 {
-        assert!(!report(&mut world, applied, 0), "the clock only ran on");
-        world.until(10_000, |world| {
-            seen(world).news.is_some_and(|news| news.applied == applied)
+        world.with_member(NodeId(3), |member, now_ms| {
+            member.set_report(news(now_ms), now_ms)
         });
-        let behind_ms = EPOCH_MS + world.now - seen(&world).wall_ms(world.now).unwrap();
+        world.sent > sent_before
+    };
+    let observed_state = |world: &World| world.member(1).peer_state(NodeId(3)).unwrap().clone();
+
+    assert!(
+        report_and_check_if_sent(&mut world, 0, 0),
+        "the first reading"
+    );
+    for applied in 1..20 {
+        assert!(
+            !report_and_check_if_sent(&mut world, applied, 0),
+            "the clock only ran on"
+        );
+        world.run_until(10_000, |world| {
+            observed_state(world)
+                .news
+                .is_some_and(|news| news.applied == applied)
+        });
+        let behind_ms =
+            EPOCH_MS + world.now_ms - observed_state(&world).wall_ms(world.now_ms).unwrap();
         assert!(behind_ms <= 20, "{behind_ms} ms");
     }
-    assert!(report(&mut world, 20, 60_000), "a step");
+    assert!(report_and_check_if_sent(&mut world, 20, 60_000), "a step");
 }
 
 #[test]
 fn a_change_of_alarms_is_sent_at_once() {
     let mut world = World::formed(3, 5);
 
-    let sent = world.sent;
+    let sent_before = world.sent;
     let news = News {
-        alarms: News::default().alarms.impaired(),
+        alarms: News::default().alarms.with_impaired_flag(),
         ..News::default()
     };
-    world.on(NodeId(3), |member, now| {
-        member.set_report(news.clone(), now)
+    world.with_member(NodeId(3), |member, now_ms| {
+        member.set_report(news.clone(), now_ms)
     });
-    assert_eq!(world.sent, sent + 2);
+    assert_eq!(world.sent, sent_before + 2);
 }

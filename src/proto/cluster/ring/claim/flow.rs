@@ -1,4 +1,4 @@
-//! Computes a flow of least cost through a small graph, by successive shortest paths with
+//! Computes a minimum-cost flow through a small graph, by successive shortest paths with
 //! potentials. All paths of one length are filled together. Costs must not be negative, and ties go
 //! to the edge that was added first.
 //!
@@ -13,9 +13,9 @@ use std::collections::BinaryHeap;
 
 #[derive(Default)]
 pub(super) struct Flow {
-    /// Edges that leave a vertex.
-    leaving: Vec<Vec<usize>>,
-    /// Edge `2i` and its reverse `2i + 1`.
+    /// For each vertex, the indexes of its outgoing edges.
+    outgoing: Vec<Vec<usize>>,
+    /// Each edge has an even index, and its reverse edge has the next index.
     edges: Vec<Edge>,
 }
 
@@ -27,12 +27,12 @@ struct Edge {
 }
 
 impl Flow {
-    pub(super) fn vertex(&mut self) -> usize {
-        self.leaving.push(Vec::new());
-        self.leaving.len() - 1
+    pub(super) fn add_vertex(&mut self) -> usize {
+        self.outgoing.push(Vec::new());
+        self.outgoing.len() - 1
     }
 
-    pub(super) fn edge(&mut self, from: usize, to: usize, capacity: usize, cost: u64) -> usize {
+    pub(super) fn add_edge(&mut self, from: usize, to: usize, capacity: usize, cost: u64) -> usize {
         let edge = self.edges.len();
         let cost = i64::try_from(cost).unwrap_or(i64::MAX);
         self.edges.push(Edge { to, capacity, cost });
@@ -41,25 +41,25 @@ impl Flow {
             capacity: 0,
             cost: -cost,
         });
-        self.leaving[from].push(edge);
-        self.leaving[to].push(edge + 1);
+        self.outgoing[from].push(edge);
+        self.outgoing[to].push(edge + 1);
         edge
     }
 
-    /// Sends one unit along a path from source to sink, if it costs nothing and has room. This
-    /// leaves less work for [`run`](Self::run).
-    pub(super) fn push(&mut self, path: &[usize]) {
+    /// Sends one unit along a path from source to sink, if all its edges have zero cost and free
+    /// capacity. This leaves less work for [`run`](Self::run).
+    pub(super) fn try_send_free_unit(&mut self, path: &[usize]) {
         if path
             .iter()
             .all(|&edge| self.edges[edge].capacity > 0 && self.edges[edge].cost == 0)
         {
             for &edge in path {
-                self.send(edge);
+                self.send_one_unit(edge);
             }
         }
     }
 
-    fn send(&mut self, edge: usize) {
+    fn send_one_unit(&mut self, edge: usize) {
         self.edges[edge].capacity -= 1;
         self.edges[edge ^ 1].capacity += 1;
     }
@@ -68,13 +68,13 @@ impl Flow {
         self.edges[edge].capacity == 0
     }
 
-    /// Sends as much as there is room for, at the least cost.
+    /// Sends the maximum flow from `source` to `sink`, at the least cost.
     pub(super) fn run(&mut self, source: usize, sink: usize) {
-        let mut potentials = vec![0; self.leaving.len()];
+        let mut potentials = vec![0; self.outgoing.len()];
         while self.update_potentials(source, sink, &mut potentials) {
-            while let Some(path) = self.path(source, sink, &potentials) {
+            while let Some(path) = self.shortest_path(source, sink, &potentials) {
                 for edge in path {
-                    self.send(edge);
+                    self.send_one_unit(edge);
                 }
             }
         }
@@ -87,7 +87,7 @@ impl Flow {
     /// Raises the potentials by the distances from the source. Returns whether the sink is
     /// reachable.
     fn update_potentials(&self, source: usize, sink: usize, potentials: &mut [i64]) -> bool {
-        let mut distances = vec![i64::MAX; self.leaving.len()];
+        let mut distances = vec![i64::MAX; self.outgoing.len()];
         distances[source] = 0;
         let mut queue = BinaryHeap::from([Reverse((0, source))]);
 
@@ -95,7 +95,7 @@ impl Flow {
             if distance > distances[vertex] {
                 continue;
             }
-            for &edge in &self.leaving[vertex] {
+            for &edge in &self.outgoing[vertex] {
                 let edge = &self.edges[edge];
                 let new_distance =
                     distance.saturating_add(self.reduced_cost(vertex, edge, potentials));
@@ -118,26 +118,26 @@ impl Flow {
     }
 
     /// Returns the edges of a shortest path with free capacity, from the sink back to the source.
-    fn path(&self, source: usize, sink: usize, potentials: &[i64]) -> Option<Vec<usize>> {
-        let mut entered_by = vec![None; self.leaving.len()];
+    fn shortest_path(&self, source: usize, sink: usize, potentials: &[i64]) -> Option<Vec<usize>> {
+        let mut entered_by = vec![None; self.outgoing.len()];
         let mut stack = vec![source];
         while let Some(vertex) = stack.pop() {
-            for &number in self.leaving[vertex].iter().rev() {
-                let edge = &self.edges[number];
+            for &edge_index in self.outgoing[vertex].iter().rev() {
+                let edge = &self.edges[edge_index];
                 let is_new = edge.to != source && entered_by[edge.to].is_none();
                 if is_new && edge.capacity > 0 && self.reduced_cost(vertex, edge, potentials) == 0 {
-                    entered_by[edge.to] = Some(number);
+                    entered_by[edge.to] = Some(edge_index);
                     stack.push(edge.to);
                 }
             }
         }
 
         let mut path = Vec::new();
-        let mut at = sink;
-        while at != source {
-            let edge = entered_by[at]?;
+        let mut current_vertex = sink;
+        while current_vertex != source {
+            let edge = entered_by[current_vertex]?;
             path.push(edge);
-            at = self.edges[edge ^ 1].to;
+            current_vertex = self.edges[edge ^ 1].to;
         }
         Some(path)
     }
@@ -148,21 +148,21 @@ mod tests {
     use super::Flow;
 
     #[test]
-    fn the_whole_is_cheapest_even_where_a_first_choice_has_to_be_taken_back() {
+    fn the_total_cost_is_minimal_even_if_a_greedy_choice_must_be_undone() {
         let mut flow = Flow::default();
-        let [source, sink, a, b, x, y] = std::array::from_fn(|_| flow.vertex());
+        let [source, sink, a, b, x, y] = std::array::from_fn(|_| flow.add_vertex());
         for left in [a, b] {
-            flow.edge(source, left, 1, 0);
+            flow.add_edge(source, left, 1, 0);
         }
-        let greedy = flow.edge(a, x, 1, 0);
-        let other = flow.edge(a, y, 1, 2);
-        let only = flow.edge(b, x, 1, 1);
-        let dear = flow.edge(b, y, 1, 9);
+        let a_to_x = flow.add_edge(a, x, 1, 0);
+        let a_to_y = flow.add_edge(a, y, 1, 2);
+        let b_to_x = flow.add_edge(b, x, 1, 1);
+        let b_to_y = flow.add_edge(b, y, 1, 9);
         for right in [x, y] {
-            flow.edge(right, sink, 1, 0);
+            flow.add_edge(right, sink, 1, 0);
         }
         flow.run(source, sink);
-        let full = [greedy, other, only, dear].map(|edge| flow.is_full(edge));
-        assert_eq!(full, [false, true, true, false]);
+        let is_used = [a_to_x, a_to_y, b_to_x, b_to_y].map(|edge| flow.is_full(edge));
+        assert_eq!(is_used, [false, true, true, false]);
     }
 }

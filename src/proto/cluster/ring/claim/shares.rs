@@ -1,9 +1,9 @@
 //! Computes how many partitions each node gets, and how many owners of one partition a zone may
 //! have.
 //!
-//! Webster's method of apportionment gives out the partitions one by one, like seats. So an added
-//! node only takes from the others, and a removed node only gives to them. No share moves between
-//! the others.
+//! Webster's method of apportionment hands out the partitions one by one, like seats in a
+//! parliament. So an added node only takes partitions from the other nodes, and a removed node only
+//! gives partitions to them. The shares of the other nodes never shift among themselves.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -18,18 +18,19 @@ pub(super) struct Member {
 
 pub(super) struct Shares {
     pub(super) members: Vec<Member>,
-    sizes: Vec<usize>,
+    /// The number of nodes in each zone.
+    zone_sizes: Vec<usize>,
 }
 
 impl Shares {
     pub(super) fn new(members: Vec<Member>) -> Self {
-        let mut sizes = BTreeMap::<usize, usize>::new();
+        let mut zone_sizes = BTreeMap::<usize, usize>::new();
         for member in &members {
-            *sizes.entry(member.zone).or_default() += 1;
+            *zone_sizes.entry(member.zone).or_default() += 1;
         }
         Self {
             members,
-            sizes: sizes.into_values().collect(),
+            zone_sizes: zone_sizes.into_values().collect(),
         }
     }
 
@@ -40,75 +41,84 @@ impl Shares {
             .unwrap_or_default()
     }
 
-    /// The minimum and maximum owners of each zone among the first `len` of a list: as even as the
-    /// zones' sizes allow.
-    fn bounds(&self, len: usize) -> Vec<(usize, usize)> {
-        let has_room =
-            |max: usize| self.sizes.iter().map(|size| max.min(*size)).sum::<usize>() >= len;
+    /// Returns each zone's minimum and maximum number of owners among the first `len` of a list.
+    /// The owners are spread as evenly as the zones' sizes allow.
+    fn zone_bounds(&self, len: usize) -> Vec<(usize, usize)> {
+        let has_room = |max: usize| {
+            self.zone_sizes
+                .iter()
+                .map(|size| max.min(*size))
+                .sum::<usize>()
+                >= len
+        };
         let max = (1..len).find(|&max| has_room(max)).unwrap_or(len);
-        self.sizes
+        self.zone_sizes
             .iter()
             .map(|&size| (size.min(max.saturating_sub(1)), size.min(max)))
             .collect()
     }
 
-    /// How many more owners each zone may add to `owners` in a list of `len`. Checking the maximum
-    /// is enough. Single positions fill the zones level by level, and when three are taken at once,
-    /// two zones that may have two each get at least one.
-    pub(super) fn room(&self, len: usize, owners: &[usize]) -> Vec<usize> {
-        let count = |zone| {
+    /// Returns how many more owners each zone may add to `owners` in a list of length `len`. The
+    /// minimum needs no check: positions that are filled one at a time fill the zones evenly, and
+    /// when three positions are filled at once from two zones, a maximum of two leaves each zone at
+    /// least one.
+    pub(super) fn room_by_zone(&self, len: usize, owners: &[usize]) -> Vec<usize> {
+        let owners_in_zone = |zone| {
             owners
                 .iter()
                 .filter(|&&owner| self.zone(owner) == zone)
                 .count()
         };
-        self.bounds(len)
+        self.zone_bounds(len)
             .into_iter()
             .enumerate()
-            .map(|(zone, (_, max))| max.saturating_sub(count(zone)))
+            .map(|(zone, (_, max))| max.saturating_sub(owners_in_zone(zone)))
             .collect()
     }
 
-    /// Each node's share of the first `len` positions.
-    pub(super) fn of(&self, len: usize) -> Vec<usize> {
-        self.within(len, &vec![PARTITIONS; self.members.len()])
+    /// Returns for each node the number of partitions in which it gets one of the first `len`
+    /// positions.
+    pub(super) fn apportion(&self, len: usize) -> Vec<usize> {
+        self.apportion_with_limits(len, &vec![PARTITIONS; self.members.len()])
     }
 
-    /// Like [`Self::of`], with a limit for each node.
-    pub(super) fn within(&self, len: usize, max: &[usize]) -> Vec<usize> {
-        let bounds = self.bounds(len);
-        let mut zones = vec![0; bounds.len()];
+    /// Like [`Self::apportion`], with a limit for each node.
+    pub(super) fn apportion_with_limits(&self, len: usize, node_limits: &[usize]) -> Vec<usize> {
+        let zone_bounds = self.zone_bounds(len);
+        let mut seats_by_zone = vec![0; zone_bounds.len()];
         let mut seats = vec![0; self.members.len()];
 
-        for left in (1..=len * PARTITIONS).rev() {
-            let owed = |zone: usize| {
-                let (min, _) = bounds.get(zone).copied().unwrap_or_default();
-                (min * PARTITIONS).saturating_sub(zones.get(zone).copied().unwrap_or_default())
+        for seats_left in (1..=len * PARTITIONS).rev() {
+            let seats_owed = |zone: usize| {
+                let (min, _) = zone_bounds.get(zone).copied().unwrap_or_default();
+                (min * PARTITIONS)
+                    .saturating_sub(seats_by_zone.get(zone).copied().unwrap_or_default())
             };
             // All remaining seats are owed to zones below their minimum.
-            let owed_only = (0..zones.len()).map(owed).sum::<usize>() >= left;
+            let are_all_seats_owed =
+                (0..seats_by_zone.len()).map(seats_owed).sum::<usize>() >= seats_left;
             let may_take_seat = |node: usize, zone: usize| {
-                let (_, limit) = bounds.get(zone).copied().unwrap_or_default();
-                zones
+                let (_, limit) = zone_bounds.get(zone).copied().unwrap_or_default();
+                seats_by_zone
                     .get(zone)
                     .is_some_and(|count| *count < limit * PARTITIONS)
-                    && seats.get(node) < max.get(node)
-                    && (!owed_only || owed(zone) > 0)
+                    && seats.get(node) < node_limits.get(node)
+                    && (!are_all_seats_owed || seats_owed(zone) > 0)
             };
 
-            let all = self.members.iter().zip(&seats).enumerate();
-            let next = all
+            let candidates = self.members.iter().zip(&seats).enumerate();
+            let winner = candidates
                 .filter(|(node, (member, _))| may_take_seat(*node, member.zone))
                 .max_by(|(a, left), (b, right)| {
                     // The first node wins a tie, regardless of the other nodes.
                     compare_quotients(*left, *right).then(b.cmp(a))
                 });
-            let Some((node, (member, _))) = next else {
+            let Some((node, (member, _))) = winner else {
                 break;
             };
 
             let zone = member.zone;
-            if let Some(count) = zones.get_mut(zone) {
+            if let Some(count) = seats_by_zone.get_mut(zone) {
                 *count += 1;
             }
             if let Some(count) = seats.get_mut(node) {
@@ -141,39 +151,42 @@ mod tests {
     }
 
     #[test]
-    fn seats_follow_weights_within_what_one_node_and_one_zone_can_have() {
+    fn shares_follow_weights_within_the_limits_of_nodes_and_zones() {
         assert_eq!(
-            shares(&[(0, 1), (0, 1), (0, 1), (0, 1), (0, 2)]).of(3),
+            shares(&[(0, 1), (0, 1), (0, 1), (0, 1), (0, 2)]).apportion(3),
             [128, 128, 128, 128, 256]
         );
         assert_eq!(
-            shares(&[(0, 9), (0, 1), (0, 1), (0, 1)]).of(3),
+            shares(&[(0, 9), (0, 1), (0, 1), (0, 1)]).apportion(3),
             [256, 171, 171, 170]
         );
-        // Three zones: each has one owner of every partition, whatever it weighs.
+        // With three zones, each zone has one owner of every partition, whatever its weight.
         assert_eq!(
-            shares(&[(0, 1), (1, 1), (2, 1), (2, 3)]).of(3),
+            shares(&[(0, 1), (1, 1), (2, 1), (2, 3)]).apportion(3),
             [256, 256, 64, 192]
         );
-        // Two zones: each has at least one owner of every partition, and one of them has two.
+        // With two zones, every partition has two owners in one zone and one owner in the other.
         assert_eq!(
-            shares(&[(0, 1), (1, 9), (1, 9), (1, 9)]).of(3),
+            shares(&[(0, 1), (1, 9), (1, 9), (1, 9)]).apportion(3),
             [256, 171, 171, 170]
         );
         assert_eq!(
-            shares(&[(0, 1), (0, 1), (1, 1), (1, 1)]).of(3),
+            shares(&[(0, 1), (0, 1), (1, 1), (1, 1)]).apportion(3),
             [192, 192, 192, 192]
         );
     }
 
     #[test]
-    fn zones_are_as_even_as_they_are_large() {
-        let all = shares(&[(0, 1), (1, 1), (1, 1), (1, 1), (2, 1), (2, 1)]);
-        assert_eq!(all.room(3, &[]), [1, 1, 1]);
-        assert_eq!(all.room(3, &[0]), [0, 1, 1]);
-        assert_eq!(all.room(5, &[0, 1, 4]), [0, 1, 1]);
-        assert_eq!(all.room(6, &[]), [1, 3, 2]);
-        assert_eq!(all.bounds(5), [(1, 1), (1, 2), (1, 2)]);
-        assert_eq!(shares(&[(0, 1), (0, 1), (1, 1)]).room(3, &[]), [2, 1]);
+    fn owners_are_spread_over_zones_as_evenly_as_zone_sizes_allow() {
+        let uneven_zones = shares(&[(0, 1), (1, 1), (1, 1), (1, 1), (2, 1), (2, 1)]);
+        assert_eq!(uneven_zones.room_by_zone(3, &[]), [1, 1, 1]);
+        assert_eq!(uneven_zones.room_by_zone(3, &[0]), [0, 1, 1]);
+        assert_eq!(uneven_zones.room_by_zone(5, &[0, 1, 4]), [0, 1, 1]);
+        assert_eq!(uneven_zones.room_by_zone(6, &[]), [1, 3, 2]);
+        assert_eq!(uneven_zones.zone_bounds(5), [(1, 1), (1, 2), (1, 2)]);
+        assert_eq!(
+            shares(&[(0, 1), (0, 1), (1, 1)]).room_by_zone(3, &[]),
+            [2, 1]
+        );
     }
 }

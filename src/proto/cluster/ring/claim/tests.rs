@@ -1,4 +1,4 @@
-//! What a claim holds to, over random clusters and their changes.
+//! Tests the properties of the assignment of partitions to nodes, on fixed and random clusters.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,8 @@ use ringfort_test_deps::rounds;
 type Nodes = BTreeMap<NodeId, Candidate>;
 type Lists = Vec<Vec<NodeId>>;
 
-fn nodes(given: &[(u64, u64, u32)]) -> Nodes {
+/// Builds candidates from tuples of id, zone and weight.
+fn nodes(node_specs: &[(u64, u64, u32)]) -> Nodes {
     let entry = |&(id, zone, weight)| {
         (
             NodeId(id),
@@ -27,18 +28,19 @@ fn nodes(given: &[(u64, u64, u32)]) -> Nodes {
             },
         )
     };
-    given.iter().map(entry).collect()
+    node_specs.iter().map(entry).collect()
 }
 
-/// So many of equal weight, each its own zone.
-fn equal(ids: impl Iterator<Item = u64>) -> Nodes {
+/// Returns nodes of equal weight, each in its own zone.
+fn equal_nodes(ids: impl Iterator<Item = u64>) -> Nodes {
     nodes(&ids.map(|id| (id, id, 1)).collect::<Vec<_>>())
 }
 
-fn again(nodes: &Nodes, before: &Lists) -> Lists {
+fn claim_after(nodes: &Nodes, before: &Lists) -> Lists {
     claim(nodes, &before.iter().map(Vec::as_slice).collect::<Vec<_>>())
 }
 
+/// Counts for each node the lists that have it among their first `len` owners.
 fn counts(lists: &Lists, len: usize) -> BTreeMap<NodeId, usize> {
     let mut counts = BTreeMap::new();
     for node in lists.iter().flat_map(|list| list.iter().take(len)) {
@@ -47,9 +49,9 @@ fn counts(lists: &Lists, len: usize) -> BTreeMap<NodeId, usize> {
     counts
 }
 
-/// Memberships of the first `len` that were not there before.
-fn moved(before: &Lists, after: &Lists, len: usize) -> usize {
-    let new = |(before, after): (&Vec<NodeId>, &Vec<NodeId>)| {
+/// Counts how often a node has newly entered the first `len` positions of a list.
+fn count_moves(before: &Lists, after: &Lists, len: usize) -> usize {
+    let count_new_owners = |(before, after): (&Vec<NodeId>, &Vec<NodeId>)| {
         let old: BTreeSet<_> = before.iter().take(len).collect();
         after
             .iter()
@@ -57,33 +59,34 @@ fn moved(before: &Lists, after: &Lists, len: usize) -> usize {
             .filter(|node| !old.contains(node))
             .count()
     };
-    before.iter().zip(after).map(new).sum()
+    before.iter().zip(after).map(count_new_owners).sum()
 }
 
-/// Owners of a zone among the first `len`: as few as possible in the fullest, and where that leaves
-/// a choice as many as possible in the emptiest that has more nodes.
-fn assert_apart(nodes: &Nodes, lists: &Lists) {
-    let mut sizes = BTreeMap::<&str, usize>::new();
+/// Asserts that in every prefix of every list, each zone has at most one owner fewer than the
+/// fullest zone, unless all its nodes are owners already.
+fn assert_zones_balanced(nodes: &Nodes, lists: &Lists) {
+    let mut zone_sizes = BTreeMap::<&str, usize>::new();
     for candidate in nodes.values().filter(|candidate| candidate.weight > 0) {
-        *sizes.entry(&candidate.zone).or_default() += 1;
+        *zone_sizes.entry(&candidate.zone).or_default() += 1;
     }
     for list in lists {
-        let mut has: BTreeMap<&str, usize> = sizes.keys().map(|zone| (*zone, 0)).collect();
+        let mut owners_by_zone: BTreeMap<&str, usize> =
+            zone_sizes.keys().map(|zone| (*zone, 0)).collect();
         for node in list {
-            *has.get_mut(nodes[node].zone.as_str()).unwrap() += 1;
-            let fullest = *has.values().max().unwrap();
-            for (zone, count) in &has {
+            *owners_by_zone.get_mut(nodes[node].zone.as_str()).unwrap() += 1;
+            let fullest = *owners_by_zone.values().max().unwrap();
+            for (zone, count) in &owners_by_zone {
                 assert!(
-                    count + 1 >= fullest || *count == sizes[zone],
-                    "{list:?}: {has:?}"
+                    count + 1 >= fullest || *count == zone_sizes[zone],
+                    "{list:?}: {owners_by_zone:?}"
                 );
             }
         }
     }
 }
 
-fn assert_whole(nodes: &Nodes, lists: &Lists) {
-    let owning: BTreeSet<_> = nodes
+fn assert_lists_valid(nodes: &Nodes, lists: &Lists) {
+    let weighted_nodes: BTreeSet<_> = nodes
         .iter()
         .filter(|(_, node)| node.weight > 0)
         .map(|(id, _)| *id)
@@ -93,23 +96,23 @@ fn assert_whole(nodes: &Nodes, lists: &Lists) {
         let distinct: BTreeSet<_> = list.iter().copied().collect();
         assert_eq!(
             (list.len(), distinct.len()),
-            (owning.len().min(9), list.len())
+            (weighted_nodes.len().min(9), list.len())
         );
-        assert!(distinct.is_subset(&owning));
+        assert!(distinct.is_subset(&weighted_nodes));
     }
 }
 
 #[test]
-fn one_two_and_three_own_everything() {
+fn in_clusters_of_up_to_three_every_node_owns_every_partition() {
     assert_eq!(claim(&Nodes::new(), &[]), vec![Vec::new(); PARTITIONS]);
     assert_eq!(
         claim(&nodes(&[(1, 0, 5), (2, 0, 0)]), &[]),
         vec![vec![NodeId(1)]; PARTITIONS]
     );
     for len in 2..=3_u64 {
-        let nodes = equal(1..=len);
+        let nodes = equal_nodes(1..=len);
         let lists = claim(&nodes, &[]);
-        assert_whole(&nodes, &lists);
+        assert_lists_valid(&nodes, &lists);
         let ideal = PARTITIONS / usize::try_from(len).unwrap();
         assert!(
             counts(&lists, 1)
@@ -121,9 +124,9 @@ fn one_two_and_three_own_everything() {
 }
 
 #[test]
-fn every_prefix_of_an_equal_cluster_is_even() {
+fn equal_nodes_get_even_shares_of_every_list_prefix() {
     for len in 1..=12_u64 {
-        let nodes = equal(1..=len);
+        let nodes = equal_nodes(1..=len);
         let lists = claim(&nodes, &[]);
         for prefix in 1..=9.min(nodes.len()) {
             let counts = counts(&lists, prefix);
@@ -140,36 +143,36 @@ fn every_prefix_of_an_equal_cluster_is_even() {
 
 #[test]
 fn a_cluster_that_grows_and_shrinks_moves_no_more_than_it_must() {
-    let mut lists = claim(&equal(1..=1), &[]);
+    let mut lists = claim(&equal_nodes(1..=1), &[]);
     for len in 2..=12_u64 {
-        let after = again(&equal(1..=len), &lists);
-        let count = moved(&lists, &after, 3);
+        let after = claim_after(&equal_nodes(1..=len), &lists);
+        let count = count_moves(&lists, &after, 3);
         let len = usize::try_from(len).unwrap();
-        let first = 3.min(len);
-        let fair = (PARTITIONS * first).div_ceil(len);
+        let replicas = 3.min(len);
+        let fair_share = (PARTITIONS * replicas).div_ceil(len);
         assert!(
-            count <= fair,
-            "the {len}th moved {count}, its share is {fair}"
+            count <= fair_share,
+            "the {len}th moved {count}, its share is {fair_share}"
         );
         lists = after;
     }
-    for gone in 1..=8_u64 {
-        let after = again(&equal(gone + 1..=12), &lists);
-        let own = lists
+    for removed_id in 1..=8_u64 {
+        let after = claim_after(&equal_nodes(removed_id + 1..=12), &lists);
+        let removed_share = lists
             .iter()
-            .filter(|list| list.iter().take(3).any(|node| *node == NodeId(gone)))
+            .filter(|list| list.iter().take(3).any(|node| *node == NodeId(removed_id)))
             .count();
         assert_eq!(
-            moved(&lists, &after, 3),
-            own,
-            "{gone} takes only what it had"
+            count_moves(&lists, &after, 3),
+            removed_share,
+            "{removed_id} takes only what it had"
         );
         lists = after;
     }
 }
 
 #[test]
-fn what_stays_the_same_moves_nothing_at_all() {
+fn an_unchanged_cluster_keeps_its_lists() {
     let nodes = nodes(&[
         (1, 0, 3),
         (2, 0, 2),
@@ -180,27 +183,30 @@ fn what_stays_the_same_moves_nothing_at_all() {
         (7, 2, 2),
     ]);
     let lists = claim(&nodes, &[]);
-    assert_eq!(again(&nodes, &lists), lists);
+    assert_eq!(claim_after(&nodes, &lists), lists);
 }
 
 #[test]
-fn a_replaced_node_hands_its_places_to_the_new_one() {
-    let mut nodes = equal(1..=6);
+fn replacing_a_node_moves_only_its_partitions() {
+    let mut nodes = equal_nodes(1..=6);
     let lists = claim(&nodes, &[]);
-    let own = counts(&lists, 3)[&NodeId(4)];
+    let replaced_share = counts(&lists, 3)[&NodeId(4)];
     nodes.remove(&NodeId(4));
     nodes.insert(NodeId(7), candidate(4));
-    assert_eq!(moved(&lists, &again(&nodes, &lists), 3), own);
+    assert_eq!(
+        count_moves(&lists, &claim_after(&nodes, &lists), 3),
+        replaced_share
+    );
 }
 
 fn cluster() -> impl Strategy<Value = Vec<(u64, u64, u32)>> {
     (1..=5_u64)
         .prop_flat_map(|zones| prop::collection::vec((0..zones, 0..=4_u32), 1..=12))
-        .prop_map(|given| {
+        .prop_map(|node_specs| {
             let node = |(id, (zone, weight)): (usize, (u64, u32))| {
                 (u64::try_from(id).unwrap() + 1, zone, weight)
             };
-            given.into_iter().enumerate().map(node).collect()
+            node_specs.into_iter().enumerate().map(node).collect()
         })
 }
 
@@ -208,32 +214,32 @@ proptest! {
     #![proptest_config(Config { cases: rounds(6, 48), ..Config::default() })]
 
     #[test]
-    fn lists_are_whole_and_their_zones_apart_whatever_was_before(from in cluster(), to in cluster()) {
+    fn lists_are_valid_and_zones_balanced_after_any_change(from in cluster(), to in cluster()) {
         let from = nodes(&from);
         let to = nodes(&to);
         let before = claim(&from, &[]);
-        assert_whole(&from, &before);
-        assert_apart(&from, &before);
-        let after = again(&to, &before);
-        assert_whole(&to, &after);
-        assert_apart(&to, &after);
-        prop_assert_eq!(&again(&to, &before), &after);
-        // Half of them to begin with: a change that was stopped.
-        let half: Lists = before.iter().zip(&after).enumerate().map(|(assignment, (old, new))| {
-            if assignment % 2 == 0 { old.clone() } else { new.clone() }
+        assert_lists_valid(&from, &before);
+        assert_zones_balanced(&from, &before);
+        let after = claim_after(&to, &before);
+        assert_lists_valid(&to, &after);
+        assert_zones_balanced(&to, &after);
+        prop_assert_eq!(&claim_after(&to, &before), &after);
+        // Start from a mix of old and new lists, as after an interrupted change.
+        let mixed_lists: Lists = before.iter().zip(&after).enumerate().map(|(partition, (old, new))| {
+            if partition % 2 == 0 { old.clone() } else { new.clone() }
         }).collect();
-        assert_apart(&to, &again(&to, &half));
+        assert_zones_balanced(&to, &claim_after(&to, &mixed_lists));
     }
 
     #[test]
-    fn the_first_three_follow_the_weights(weights in prop::collection::vec(1..=5_u32, 3..=12), one_zone: bool) {
-        let given: Vec<_> = weights.iter().zip(1..).map(|(&weight, id)| (id, if one_zone { 0 } else { id }, weight)).collect();
-        let nodes = nodes(&given);
+    fn shares_of_the_first_three_positions_follow_the_weights(weights in prop::collection::vec(1..=5_u32, 3..=12), one_zone: bool) {
+        let node_specs: Vec<_> = weights.iter().zip(1..).map(|(&weight, id)| (id, if one_zone { 0 } else { id }, weight)).collect();
+        let nodes = nodes(&node_specs);
         let lists = claim(&nodes, &[]);
         let counts = counts(&lists, 3);
-        let all: u32 = weights.iter().sum();
-        if weights.iter().all(|weight| 3 * weight <= all) {
-            for (&(id, _, weight), ideal) in given.iter().map(|node| (node, 768 * node.2 / all)) {
+        let total_weight: u32 = weights.iter().sum();
+        if weights.iter().all(|weight| 3 * weight <= total_weight) {
+            for (&(id, _, weight), ideal) in node_specs.iter().map(|node| (node, 768 * node.2 / total_weight)) {
                 let count = u32::try_from(counts[&NodeId(id)]).unwrap();
                 prop_assert!(count.abs_diff(ideal) <= 2, "{} of weight {} has {}, not {}", id, weight, count, ideal);
             }
@@ -241,24 +247,25 @@ proptest! {
     }
 
     #[test]
-    fn one_that_joins_or_leaves_moves_little(given in cluster(), zone in 0..5_u64, weight in 1..=4_u32) {
-        let before = nodes(&given);
+    fn a_join_or_leave_moves_little_more_than_the_nodes_share(node_specs in cluster(), zone in 0..5_u64, weight in 1..=4_u32) {
+        let before = nodes(&node_specs);
         let lists = claim(&before, &[]);
         let mut grown = before.clone();
         grown.insert(NodeId(99), Candidate { zone: format!("z{zone}"), weight });
-        let joined = again(&grown, &lists);
-        let own = counts(&joined, 3).get(&NodeId(99)).copied().unwrap_or_default();
-        let lost = moved(&lists, &joined, 3);
-        let zones = |nodes: &Nodes| {
+        let lists_after_join = claim_after(&grown, &lists);
+        let new_nodes_share = counts(&lists_after_join, 3).get(&NodeId(99)).copied().unwrap_or_default();
+        let moves_on_join = count_moves(&lists, &lists_after_join, 3);
+        let zone_count = |nodes: &Nodes| {
             nodes.values().filter(|node| node.weight > 0).map(|node| node.zone.clone()).collect::<BTreeSet<_>>().len()
         };
-        let owning = before.values().filter(|node| node.weight > 0).count();
-        // A zone that is new where there were less than three changes how many each may have.
-        if owning >= 3 && (zones(&grown) == zones(&before) || zones(&before) >= 3) && zones(&grown) != 2 {
-            prop_assert!(lost <= own + own / 4 + 4, "{} got {} and {} moved", 99, own, lost);
-            let left = again(&before, &joined);
-            let back = moved(&joined, &left, 3);
-            prop_assert!(back <= own + own / 4 + 4, "{} had {} and {} moved back", 99, own, back);
+        let weighted_count = before.values().filter(|node| node.weight > 0).count();
+        // With fewer than three zones, a new zone changes how many owners each zone may have, which
+        // forces more moves.
+        if weighted_count >= 3 && (zone_count(&grown) == zone_count(&before) || zone_count(&before) >= 3) && zone_count(&grown) != 2 {
+            prop_assert!(moves_on_join <= new_nodes_share + new_nodes_share / 4 + 4, "{} got {} and {} moved", 99, new_nodes_share, moves_on_join);
+            let lists_after_leave = claim_after(&before, &lists_after_join);
+            let moves_on_leave = count_moves(&lists_after_join, &lists_after_leave, 3);
+            prop_assert!(moves_on_leave <= new_nodes_share + new_nodes_share / 4 + 4, "{} had {} and {} moved back", 99, new_nodes_share, moves_on_leave);
         }
     }
 }

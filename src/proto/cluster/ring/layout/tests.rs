@@ -1,25 +1,25 @@
-//! What a request asks of a partition.
+//! Tests the read and write quorums of a partition, and the encoding of the layout.
 
-use crate::cluster::ring::fixtures::{first, list, nodes, numbers};
+use crate::cluster::ring::fixtures::{list, nodes, numbers, single_node_layout};
 use crate::cluster::ring::layout::{Assignment, Layout, Next};
 use crate::cluster::ring::numbers::{BucketNumbers, Numbers, Old};
 use ringfort_base::id::{NodeId, PartitionId};
 
 fn writes(assignment: &Assignment, numbers: BucketNumbers) -> Vec<(Vec<NodeId>, usize)> {
     assignment
-        .writes(numbers)
-        .map(|quorum| (quorum.owners.into_owned(), quorum.need))
+        .write_quorums(numbers)
+        .map(|quorum| (quorum.owners.into_owned(), quorum.required))
         .collect()
 }
 
 fn reads(assignment: &Assignment, numbers: BucketNumbers) -> (Vec<NodeId>, usize) {
-    let quorum = assignment.reads(numbers);
-    (quorum.owners.into_owned(), quorum.need)
+    let quorum = assignment.read_quorum(numbers);
+    (quorum.owners.into_owned(), quorum.required)
 }
 
 #[test]
-fn a_cluster_of_one_answers_alone() {
-    let layout = first();
+fn a_single_node_forms_every_quorum_alone() {
+    let layout = single_node_layout();
     assert_eq!(layout.assignments().count(), 256);
     for (_, assignment) in layout.assignments() {
         assert_eq!(writes(assignment, numbers(3, 2, 2)), [(nodes(&[1]), 1)]);
@@ -30,10 +30,10 @@ fn a_cluster_of_one_answers_alone() {
 }
 
 #[test]
-fn a_bucket_counts_within_its_first_n_and_reads_only_the_synced() {
+fn a_bucket_uses_the_first_n_owners_and_reads_only_from_synced_owners() {
     let assignment = Assignment {
         epoch: 4,
-        now: list(4, &[5, 3, 1, 2], &[1, 2, 5]),
+        current: list(4, &[5, 3, 1, 2], &[1, 2, 5]),
         next: None,
     };
     assert_eq!(
@@ -42,7 +42,7 @@ fn a_bucket_counts_within_its_first_n_and_reads_only_the_synced() {
     );
     assert_eq!(reads(&assignment, numbers(3, 1, 3)), (nodes(&[5, 1]), 1));
     assert_eq!(reads(&assignment, numbers(1, 1, 1)), (nodes(&[5]), 1));
-    // A list that is shorter than n: all of it, and its majority.
+    // If the list is shorter than n, all its nodes are owners and the quorum is their majority.
     assert_eq!(
         writes(&assignment, numbers(5, 1, 5)),
         [(nodes(&[5, 3, 1, 2]), 3)]
@@ -56,33 +56,33 @@ fn a_bucket_counts_within_its_first_n_and_reads_only_the_synced() {
 fn in_a_transition_writes_need_both_lists_and_reads_one() {
     let next = Next {
         list: list(6, &[4, 2, 3], &[2, 4]),
-        reads: None,
+        reads_since: None,
     };
     let mut assignment = Assignment {
         epoch: 6,
-        now: list(4, &[1, 2, 3], &[1, 2, 3]),
+        current: list(4, &[1, 2, 3], &[1, 2, 3]),
         next: Some(next),
     };
     let bucket = BucketNumbers {
-        now: Numbers { n: 2, r: 1, w: 2 },
+        latest: Numbers { n: 2, r: 1, w: 2 },
         old: Some(Old {
             numbers: Numbers { n: 3, r: 2, w: 2 },
-            before: 6,
+            before_version: 6,
         }),
     };
-    let both = [(nodes(&[1, 2, 3]), 2), (nodes(&[4, 2]), 2)];
+    let both_write_quorums = [(nodes(&[1, 2, 3]), 2), (nodes(&[4, 2]), 2)];
     assert_eq!(
         (writes(&assignment, bucket), reads(&assignment, bucket)),
-        (both.to_vec(), (nodes(&[1, 2, 3]), 2))
+        (both_write_quorums.to_vec(), (nodes(&[1, 2, 3]), 2))
     );
     assert_eq!(
         assignment.write_owners(bucket).collect::<Vec<_>>(),
         nodes(&[1, 2, 3, 4])
     );
-    assignment.next.as_mut().unwrap().reads = Some(7);
+    assignment.next.as_mut().unwrap().reads_since = Some(7);
     assert_eq!(
         (writes(&assignment, bucket), reads(&assignment, bucket)),
-        (both.to_vec(), (nodes(&[4, 2]), 1))
+        (both_write_quorums.to_vec(), (nodes(&[4, 2]), 1))
     );
     let owners: Vec<u64> = (1..=5)
         .filter(|&id| assignment.is_owner(NodeId(id), bucket))
@@ -92,9 +92,9 @@ fn in_a_transition_writes_need_both_lists_and_reads_one() {
 
 #[test]
 fn the_stored_form_is_small_and_has_an_entry_for_every_partition() {
-    let mut layout = first();
+    let mut layout = single_node_layout();
     for partition in PartitionId::all() {
-        layout.assignments.at_mut(partition).now = list(
+        layout.assignments.at_mut(partition).current = list(
             300,
             &[1, 2, 3, 4, 5, 6, 7, 8, 9],
             &[1, 2, 3, 4, 5, 6, 7, 8, 9],
@@ -103,12 +103,12 @@ fn the_stored_form_is_small_and_has_an_entry_for_every_partition() {
     let bytes = postcard::to_vec(&layout).unwrap();
     assert!(bytes.len() < 8 * 1024, "{}", bytes.len());
     assert_eq!(postcard::from_bytes::<Layout>(&bytes).unwrap(), layout);
-    let five: Vec<Assignment> = layout
+    let five_assignments: Vec<Assignment> = layout
         .assignments()
         .take(5)
         .map(|(_, assignment)| assignment.clone())
         .collect();
-    let bytes = postcard::to_vec(&five).unwrap();
+    let bytes = postcard::to_vec(&five_assignments).unwrap();
     assert!(
         postcard::from_bytes::<crate::cluster::ring::per_partition::PerPartition<Assignment>>(
             &bytes

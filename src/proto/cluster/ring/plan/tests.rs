@@ -1,11 +1,11 @@
-//! What a plan shows is what it does.
+//! Tests that the preview of a plan matches what committing the plan does.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::cluster::ring::fixtures::{candidate, first};
+use crate::cluster::ring::fixtures::{candidate, single_node_layout};
 use crate::cluster::ring::layout::{Candidate, Layout};
 use crate::cluster::ring::numbers::{BucketNumbers, Numbers};
-use crate::cluster::ring::plan::{Held, Plan};
+use crate::cluster::ring::plan::{PartitionCounts, Plan};
 use crate::cluster::ring::transition::Refused;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::PARTITIONS;
@@ -14,7 +14,8 @@ fn candidates(ids: &[u64]) -> BTreeMap<NodeId, Candidate> {
     ids.iter().map(|&id| (NodeId(id), candidate(id))).collect()
 }
 
-/// Everybody adopts and syncs until nothing is left to do.
+/// Lets every node report that it has adopted the layout and is synced, until all transitions have
+/// ended.
 fn finish(layout: &mut Layout, numbers: &[BucketNumbers]) {
     loop {
         let before = layout.clone();
@@ -29,7 +30,7 @@ fn finish(layout: &mut Layout, numbers: &[BucketNumbers]) {
             .copied()
             .collect();
         for node in nodes {
-            layout.report(node, before.version, &synced, numbers);
+            layout.handle_report(node, before.version, &synced, numbers);
         }
         if *layout == before {
             return assert!(layout.is_at_rest());
@@ -38,25 +39,25 @@ fn finish(layout: &mut Layout, numbers: &[BucketNumbers]) {
 }
 
 #[test]
-fn what_is_shown_is_what_moves() {
-    let three = [BucketNumbers::default()];
-    let mut layout = first();
+fn the_preview_lists_exactly_the_partitions_that_move() {
+    let buckets = [BucketNumbers::default()];
+    let mut layout = single_node_layout();
     layout
-        .commit(Plan::new(&layout, candidates(&[1, 2, 3])), &three)
+        .commit(Plan::new(&layout, candidates(&[1, 2, 3])), &buckets)
         .unwrap();
-    finish(&mut layout, &three);
+    finish(&mut layout, &buckets);
 
     let plan = Plan::new(&layout, candidates(&[1, 2, 3, 4]));
     let preview = plan.preview(
         &layout,
         &candidates(&[1, 2, 3, 4]).into_keys().collect(),
-        &three,
+        &buckets,
     );
     assert_eq!(preview.moves.len(), 192);
     assert!(preview.moves.iter().all(|(_, node)| *node == NodeId(4)));
     assert_eq!(
         preview.nodes[&NodeId(4)],
-        Held {
+        PartitionCounts {
             before: 0,
             after: 192,
             gains: 192,
@@ -65,7 +66,7 @@ fn what_is_shown_is_what_moves() {
     );
     assert_eq!(
         preview.nodes[&NodeId(1)],
-        Held {
+        PartitionCounts {
             before: 256,
             after: 192,
             gains: 0,
@@ -75,63 +76,65 @@ fn what_is_shown_is_what_moves() {
     assert_eq!(
         (
             preview.before.clone(),
-            preview.before.strict.unwrap().machines.left
+            preview.before.strict.unwrap().machines.tolerated_failures
         ),
         (preview.after, Some(1))
     );
-    // A bucket of five has the newcomer in every partition.
-    let five = [
+    // With a bucket of five replicas, the new node gains every partition.
+    let buckets_with_n_5 = [
         BucketNumbers::default(),
         Numbers { n: 5, r: 3, w: 3 }.into(),
     ];
     assert_eq!(
-        plan.preview(&layout, &BTreeSet::new(), &five).moves.len(),
+        plan.preview(&layout, &BTreeSet::new(), &buckets_with_n_5)
+            .moves
+            .len(),
         PARTITIONS
     );
 
-    layout.commit(plan.clone(), &three).unwrap();
-    let begun = layout
+    layout.commit(plan.clone(), &buckets).unwrap();
+    let partitions_in_transition = layout
         .assignments()
         .filter(|(_, assignment)| assignment.next.is_some())
         .map(|(partition, _)| partition);
     assert_eq!(
-        begun.collect::<Vec<_>>(),
+        partitions_in_transition.collect::<Vec<_>>(),
         preview
             .moves
             .iter()
             .map(|(partition, _)| *partition)
             .collect::<Vec<_>>()
     );
-    // What is under way is not begun anew.
-    let same = Plan::new(&layout, candidates(&[1, 2, 3, 4]));
-    assert_eq!(same.lists, plan.lists);
+    // Committing the same plan again does not restart the transitions in progress.
+    let repeated_plan = Plan::new(&layout, candidates(&[1, 2, 3, 4]));
+    assert_eq!(repeated_plan.lists, plan.lists);
     let epochs = |layout: &Layout| {
         layout
             .assignments()
             .map(|(_, assignment)| assignment.epoch)
             .collect::<Vec<_>>()
     };
-    let before = epochs(&layout);
-    layout.commit(same, &three).unwrap();
-    assert_eq!(epochs(&layout), before);
-    finish(&mut layout, &three);
+    let epochs_before = epochs(&layout);
+    layout.commit(repeated_plan, &buckets).unwrap();
+    assert_eq!(epochs(&layout), epochs_before);
+    finish(&mut layout, &buckets);
     assert!(
         layout
             .assignments()
             .zip(plan.lists)
-            .all(|((_, assignment), list)| assignment.now.owners == list)
+            .all(|((_, assignment), list)| assignment.current.owners == list)
     );
 }
 
 #[test]
-fn the_lone_node_and_a_plan_without_owners() {
-    let mut layout = first();
+fn growing_from_one_node_adds_fault_tolerance_and_an_empty_plan_is_refused() {
+    let mut layout = single_node_layout();
     let live = candidates(&[1, 2, 3]).into_keys().collect();
     let preview = Plan::new(&layout, candidates(&[1, 2, 3])).preview(&layout, &live, &[]);
     assert_eq!(preview.moves.len(), 2 * PARTITIONS);
-    let left =
-        [preview.before, preview.after].map(|survives| survives.strict.unwrap().machines.left);
-    assert_eq!(left, [Some(0), Some(1)]);
+    let tolerated_failures = [preview.before, preview.after]
+        .map(|survives| survives.strict.unwrap().machines.tolerated_failures);
+    assert_eq!(tolerated_failures, [Some(0), Some(1)]);
     assert_eq!(
         layout.commit(Plan::new(&layout, BTreeMap::new()), &[]),
         Err(Refused::Malformed)

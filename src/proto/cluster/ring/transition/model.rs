@@ -16,10 +16,11 @@ use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::PARTITIONS;
 use ringfort_test_deps::rounds;
 
-const P: PartitionId = PartitionId(3);
+const PARTITION: PartitionId = PartitionId(3);
 const NODES: u64 = 7;
 
-/// Only strict numbers, because a weak bucket does not give this guarantee.
+/// Combinations of N, R and W. All have R+W > N, because only then must a read find every acked
+/// write.
 const NUMBERS: [(u8, u8, u8); 8] = [
     (3, 2, 2),
     (3, 1, 3),
@@ -45,28 +46,29 @@ struct Control {
 
 impl Control {
     fn assignment(&self) -> &Assignment {
-        self.layout.assignment(P)
+        self.layout.assignment(PARTITION)
     }
 }
 
-/// Writes by bucket.
+/// The ids of the stored writes, by bucket.
 type Data = BTreeMap<usize, BTreeSet<usize>>;
 
 #[derive(Default)]
 struct Node {
-    /// What it has adopted: an index into the log.
-    knows: usize,
+    /// The index in the control log of the newest state that the node has adopted.
+    log_index: usize,
     data: Data,
-    /// The merged sources, by target list and source list.
+    /// The merged sources, by the ids of the target list and the source list.
     merged: BTreeMap<(u64, u64), BTreeSet<NodeId>>,
+    /// The ids of the lists in which the node is synced.
     synced: BTreeSet<u64>,
-    /// It lost its data and answers nothing until it has them again.
-    refills: bool,
+    /// The node has lost its data, and answers nothing until it has copied the data back.
+    is_refilling: bool,
 }
 
-/// A request under way, with what its coordinator knew.
+/// A request in flight. `log_index` identifies the control state that its coordinator used.
 struct Request {
-    knows: usize,
+    log_index: usize,
     bucket: usize,
     answered: BTreeSet<NodeId>,
 }
@@ -77,16 +79,19 @@ struct World {
     gone: BTreeSet<NodeId>,
     writes: Vec<Request>,
     acked: BTreeSet<usize>,
-    mail: Vec<(NodeId, u64, BTreeSet<u64>)>,
+    /// Undelivered reports, each with the node, its adopted version and its synced lists.
+    pending_reports: Vec<(NodeId, u64, BTreeSet<u64>)>,
+    /// Reads in flight, each with the writes that it must find and those found so far.
     reads: Vec<(Request, BTreeSet<usize>, BTreeSet<usize>)>,
-    answered: usize,
+    completed_reads: usize,
 }
 
+/// The kind of an action, and three random arguments for it.
 type Step = (u8, u8, u8, u8);
 
 impl World {
     fn new() -> Self {
-        let layout = Layout::first(
+        let layout = Layout::single_node(
             NodeId(1),
             Candidate {
                 zone: String::new(),
@@ -105,9 +110,9 @@ impl World {
             gone: BTreeSet::new(),
             writes: Vec::new(),
             acked: BTreeSet::new(),
-            mail: Vec::new(),
+            pending_reports: Vec::new(),
             reads: Vec::new(),
-            answered: 0,
+            completed_reads: 0,
         }
     }
 
@@ -126,22 +131,22 @@ impl World {
             34..40 => self.merge(node, b, c),
             40..43 => self.report(node, b),
             43 => {
-                if let Some(at) = usize::from(a).checked_rem(self.mail.len()) {
-                    self.deliver_report(at);
+                if let Some(index) = usize::from(a).checked_rem(self.pending_reports.len()) {
+                    self.deliver_report(index);
                 }
             }
-            44..56 => self.work(node, b),
+            44..56 => self.run_background_work(node, b),
             56 | 57 => self.commit(b, c),
             58 => self.change_numbers(a, b),
-            59 => self.settle(a, b),
-            60 => self.forget(node),
+            59 => self.drop_old_numbers_and_add_bucket(a, b),
+            60 => self.delete_unowned_data(node),
             61 | 62 => self.wipe(node, b),
             _ => self.kill(node, b),
         }
     }
 
-    /// The log index that a possibly stale coordinator knows.
-    fn view(&self, pick: u8) -> usize {
+    /// Picks the log index that a possibly stale coordinator knows.
+    fn pick_log_index(&self, pick: u8) -> usize {
         let age = if pick < 128 {
             0
         } else {
@@ -150,57 +155,61 @@ impl World {
         self.log.len().saturating_sub(1 + age)
     }
 
-    fn request(&self, view: u8, bucket: u8) -> Request {
-        let knows = self.view(view);
+    fn request(&self, staleness: u8, bucket: u8) -> Request {
+        let log_index = self.pick_log_index(staleness);
         Request {
-            knows,
-            bucket: usize::from(bucket) % self.log[knows].buckets.len(),
+            log_index,
+            bucket: usize::from(bucket) % self.log[log_index].buckets.len(),
             answered: BTreeSet::new(),
         }
     }
 
-    /// Whether a node accepts a request made at log index `knows`. A node that is behind catches up
+    /// Whether a node accepts a request made at `log_index`. A node that is behind catches up
     /// first.
-    fn takes(&mut self, node: NodeId, knows: usize) -> bool {
-        let epoch = self.log[knows].assignment().epoch;
-        let mine = self.log[self.nodes[&node].knows].assignment().epoch;
-        if self.gone.contains(&node) || self.nodes[&node].refills || mine > epoch {
+    fn try_accept(&mut self, node: NodeId, log_index: usize) -> bool {
+        let epoch = self.log[log_index].assignment().epoch;
+        let node_epoch = self.log[self.nodes[&node].log_index].assignment().epoch;
+        if self.gone.contains(&node) || self.nodes[&node].is_refilling || node_epoch > epoch {
             return false;
         }
-        self.adopt(node, knows);
+        self.adopt(node, log_index);
         true
     }
 
-    fn adopt(&mut self, node: NodeId, knows: usize) {
+    fn adopt(&mut self, node: NodeId, log_index: usize) {
         let node = self.nodes.get_mut(&node).unwrap();
-        node.knows = node.knows.max(knows);
+        node.log_index = node.log_index.max(log_index);
     }
 
-    fn begin_write(&mut self, view: u8, bucket: u8, mask: u8) {
-        self.writes.push(self.request(view, bucket));
+    fn begin_write(&mut self, staleness: u8, bucket: u8, mask: u8) {
+        self.writes.push(self.request(staleness, bucket));
         let owners = self.write_owners(self.writes.len() - 1);
-        for at in (0..owners.len()).filter(|at| mask & (1 << (at % 8)) != 0) {
-            self.deliver_write(0, u8::try_from(at).unwrap());
+        for index in (0..owners.len()).filter(|index| mask & (1 << (index % 8)) != 0) {
+            self.deliver_write(0, u8::try_from(index).unwrap());
         }
     }
 
     fn write_owners(&self, write: usize) -> Vec<NodeId> {
-        let Request { knows, bucket, .. } = self.writes[write];
-        self.log[knows]
+        let Request {
+            log_index, bucket, ..
+        } = self.writes[write];
+        self.log[log_index]
             .assignment()
-            .write_owners(self.log[knows].buckets[bucket])
+            .write_owners(self.log[log_index].buckets[bucket])
             .collect()
     }
 
-    /// Delivers one of the last writes to one owner.
-    fn deliver_write(&mut self, back: u8, owner: u8) {
-        let Some(write) = self.writes.len().checked_sub(1 + usize::from(back) % 4) else {
+    /// Delivers one of the four most recent writes to one owner.
+    fn deliver_write(&mut self, age: u8, owner: u8) {
+        let Some(write) = self.writes.len().checked_sub(1 + usize::from(age) % 4) else {
             return;
         };
         let owners = self.write_owners(write);
         let to = owners[usize::from(owner) % owners.len()];
-        let Request { knows, bucket, .. } = self.writes[write];
-        if !self.takes(to, knows) {
+        let Request {
+            log_index, bucket, ..
+        } = self.writes[write];
+        if !self.try_accept(to, log_index) {
             return;
         }
         self.nodes
@@ -212,181 +221,185 @@ impl World {
             .insert(write);
         let answered = &mut self.writes[write].answered;
         answered.insert(to);
-        let control = &self.log[knows];
-        let reached = control
+        let control = &self.log[log_index];
+        let has_quorums = control
             .assignment()
-            .writes(control.buckets[bucket])
+            .write_quorums(control.buckets[bucket])
             .all(|quorum| {
                 quorum
                     .owners
                     .iter()
                     .filter(|node| answered.contains(node))
                     .count()
-                    >= quorum.need
+                    >= quorum.required
             });
-        if reached {
+        if has_quorums {
             self.acked.insert(write);
         }
     }
 
-    fn begin_read(&mut self, view: u8, bucket: u8) {
-        let request = self.request(view, bucket);
-        let must = self
+    fn begin_read(&mut self, staleness: u8, bucket: u8) {
+        let request = self.request(staleness, bucket);
+        let required_writes = self
             .acked
             .iter()
             .copied()
             .filter(|write| self.writes[*write].bucket == request.bucket)
             .collect();
-        self.reads.push((request, must, BTreeSet::new()));
+        self.reads.push((request, required_writes, BTreeSet::new()));
     }
 
     fn deliver_read(&mut self, pick: u8, owner: u8) {
         let Some(read) = usize::from(pick).checked_rem(self.reads.len()) else {
             return;
         };
-        let Request { knows, bucket, .. } = self.reads[read].0;
-        let quorum = self.log[knows]
+        let Request {
+            log_index, bucket, ..
+        } = self.reads[read].0;
+        let quorum = self.log[log_index]
             .assignment()
-            .reads(self.log[knows].buckets[bucket]);
-        let need = quorum.need;
+            .read_quorum(self.log[log_index].buckets[bucket]);
+        let need = quorum.required;
         let owners = quorum.owners.into_owned();
-        let Some(at) = usize::from(owner).checked_rem(owners.len()) else {
+        let Some(index) = usize::from(owner).checked_rem(owners.len()) else {
             return;
         };
-        if !self.takes(owners[at], knows) {
+        if !self.try_accept(owners[index], log_index) {
             return;
         }
-        let (request, _, found) = &mut self.reads[read];
-        request.answered.insert(owners[at]);
-        found.extend(
-            self.nodes[&owners[at]]
+        let (request, _, found_writes) = &mut self.reads[read];
+        request.answered.insert(owners[index]);
+        found_writes.extend(
+            self.nodes[&owners[index]]
                 .data
                 .get(&bucket)
                 .into_iter()
                 .flatten(),
         );
         if request.answered.len() >= need {
-            let (request, must, found) = self.reads.swap_remove(read);
+            let (request, required_writes, found_writes) = self.reads.swap_remove(read);
             assert!(
-                must.is_subset(&found),
-                "{:?} of {knows} missed {:?}",
+                required_writes.is_subset(&found_writes),
+                "{:?} of {log_index} missed {:?}",
                 request.answered,
-                &must - &found
+                &required_writes - &found_writes
             );
-            self.answered += 1;
+            self.completed_reads += 1;
         }
     }
 
     fn sources(&self, node: NodeId) -> Vec<Sources> {
-        let control = &self.log[self.nodes[&node].knows];
+        let control = &self.log[self.nodes[&node].log_index];
         control.assignment().sources(node, &control.buckets)
     }
 
-    /// One node merges another one, in one bucket after the other.
-    fn merge(&mut self, node: NodeId, which: u8, from: u8) {
+    /// Lets `node` copy and merge the data of one source, and marks it as synced if that is enough.
+    fn merge(&mut self, node: NodeId, list_pick: u8, source_pick: u8) {
         if self.gone.contains(&node) {
             return;
         }
-        let knows = self.nodes[&node].knows;
-        let wiped = self.nodes[&node].refills;
-        let sources = if wiped {
-            let control = &self.log[knows];
-            vec![control.assignment().refill(node, &control.buckets)]
+        let log_index = self.nodes[&node].log_index;
+        let is_wiped = self.nodes[&node].is_refilling;
+        let sources = if is_wiped {
+            let control = &self.log[log_index];
+            vec![control.assignment().refill_sources(node, &control.buckets)]
         } else {
             self.sources(node)
         };
-        let Some(at) = usize::from(which).checked_rem(sources.len()) else {
+        let Some(index) = usize::from(list_pick).checked_rem(sources.len()) else {
             return;
         };
-        let sources = &sources[at];
-        let others = sources.from();
-        if let Some(at) = usize::from(from).checked_rem(others.len())
-            && self.takes(others[at], knows)
+        let sources = &sources[index];
+        let source_nodes = sources.nodes();
+        if let Some(index) = usize::from(source_pick).checked_rem(source_nodes.len())
+            && self.try_accept(source_nodes[index], log_index)
         {
-            let other = others[at];
-            let data = self.nodes[&others[at]].data.clone();
-            let giver = self.log[self.nodes[&other].knows].clone();
-            // For a bucket that the source does not know yet, it has only other nodes' copies.
-            let numbers = |bucket: usize| giver.buckets.get(bucket).copied();
-            let gives = |bucket: usize| {
+            let source = source_nodes[index];
+            let data = self.nodes[&source_nodes[index]].data.clone();
+            let source_control = self.log[self.nodes[&source].log_index].clone();
+            // If the source does not know a bucket yet, all its data of that bucket is also on
+            // other nodes.
+            let numbers = |bucket: usize| source_control.buckets.get(bucket).copied();
+            let is_sent = |bucket: usize| {
                 numbers(bucket)
-                    .is_some_and(|numbers| giver.assignment().gives(other, node, numbers))
+                    .is_some_and(|numbers| source_control.assignment().gives(source, node, numbers))
             };
             let node = self.nodes.get_mut(&node).unwrap();
             node.merged
-                .entry((sources.since, sources.from_list))
+                .entry((sources.target_list, sources.source_list))
                 .or_default()
-                .insert(other);
-            for (bucket, writes) in data.into_iter().filter(|(bucket, _)| gives(*bucket)) {
+                .insert(source);
+            for (bucket, writes) in data.into_iter().filter(|(bucket, _)| is_sent(*bucket)) {
                 node.data.entry(bucket).or_default().extend(writes);
             }
         }
         let mut merged = self.nodes[&node]
             .merged
-            .get(&(sources.since, sources.from_list))
+            .get(&(sources.target_list, sources.source_list))
             .cloned()
             .unwrap_or_default();
-        if !wiped {
+        if !is_wiped {
             merged.insert(node);
         }
-        // With W = 1 no set of other owners is enough, unless the operator knows that nothing was
-        // lost because that bucket was created later.
-        let Control { layout, buckets } = &self.log[knows];
-        let mut all = buckets
+        // With W = 1 no set of other owners is enough. The model then acts as an operator who knows
+        // that nothing was lost, because that bucket was created after the wipe.
+        let Control { layout, buckets } = &self.log[log_index];
+        let mut all_owners = buckets
             .iter()
-            .flat_map(|numbers| layout.assignment(P).now.rule(*numbers).owners);
-        let accepted = wiped && all.all(|other| *other == node || merged.contains(other));
-        if accepted || sources.enough(&merged) {
+            .flat_map(|numbers| layout.assignment(PARTITION).current.rule(*numbers).owners);
+        let is_loss_accepted =
+            is_wiped && all_owners.all(|other| *other == node || merged.contains(other));
+        if is_loss_accepted || sources.is_satisfied_by(&merged) {
             let node = self.nodes.get_mut(&node).unwrap();
-            if wiped {
-                node.refills = false;
+            if is_wiped {
+                node.is_refilling = false;
                 node.merged.clear();
             } else {
-                node.synced.insert(sources.since);
+                node.synced.insert(sources.target_list);
             }
         }
     }
 
-    fn report(&mut self, node: NodeId, late: u8) {
+    fn report(&mut self, node: NodeId, delay_pick: u8) {
         let Node {
-            knows,
+            log_index,
             synced,
-            refills,
+            is_refilling,
             ..
         } = &self.nodes[&node];
-        if self.gone.contains(&node) || *refills {
+        if self.gone.contains(&node) || *is_refilling {
             return;
         }
-        self.mail
-            .push((node, self.log[*knows].layout.version, synced.clone()));
-        if !late.is_multiple_of(4) {
-            self.deliver_report(self.mail.len() - 1);
+        self.pending_reports
+            .push((node, self.log[*log_index].layout.version, synced.clone()));
+        if !delay_pick.is_multiple_of(4) {
+            self.deliver_report(self.pending_reports.len() - 1);
         }
     }
 
-    fn deliver_report(&mut self, at: usize) {
-        let (node, adopted, synced) = self.mail.swap_remove(at);
+    fn deliver_report(&mut self, index: usize) {
+        let (node, adopted, synced) = self.pending_reports.swap_remove(index);
         // All partitions have the same history.
         let synced: Vec<_> = PartitionId::all()
             .flat_map(|p| synced.iter().map(move |since| (p, *since)))
             .collect();
-        self.command(|control| {
+        self.apply_command(|control| {
             control
                 .layout
-                .report(node, adopted, &synced, &control.buckets);
+                .handle_report(node, adopted, &synced, &control.buckets);
         });
     }
 
-    /// A node's background work, with some of its peers.
-    fn work(&mut self, node: NodeId, some: u8) {
+    /// Runs a node's background work: it adopts the newest layout, merges some sources and reports.
+    fn run_background_work(&mut self, node: NodeId, pick: u8) {
         self.adopt(node, self.log.len() - 1);
         for from in 0..6_u8 {
-            self.merge(node, some, from.wrapping_add(some));
+            self.merge(node, pick, from.wrapping_add(pick));
         }
         self.report(node, 1);
     }
 
-    fn command(&mut self, apply: impl FnOnce(&mut Control)) {
+    fn apply_command(&mut self, apply: impl FnOnce(&mut Control)) {
         let mut control = self.newest().clone();
         apply(&mut control);
         for list in control.assignment().lists() {
@@ -406,14 +419,14 @@ impl World {
         }
     }
 
-    fn commit(&mut self, first: u8, len: u8) {
+    fn commit(&mut self, order_pick: u8, len: u8) {
         let mut ids: Vec<_> = (1..=NODES)
             .map(NodeId)
             .filter(|node| !self.gone.contains(node))
             .collect();
-        let by = usize::from(first) % ids.len();
-        ids.rotate_left(by);
-        if first.is_multiple_of(2) {
+        let rotation = usize::from(order_pick) % ids.len();
+        ids.rotate_left(rotation);
+        if order_pick.is_multiple_of(2) {
             let third = 2 % ids.len();
             ids.swap(0, third);
         }
@@ -435,17 +448,17 @@ impl World {
             })
             .collect();
         let plan = Plan {
-            base: self.newest().layout.planned,
+            base_version: self.newest().layout.planned_version,
             nodes,
             lists: vec![owners.to_vec(); PARTITIONS],
         };
-        self.command(|control| {
+        self.apply_command(|control| {
             let _: Result<(), _> = control.layout.commit(plan, &control.buckets);
         });
     }
 
     fn change_numbers(&mut self, bucket: u8, to: u8) {
-        self.command(|control| {
+        self.apply_command(|control| {
             let bucket = usize::from(bucket) % control.buckets.len();
             if let Ok(changed) = control
                 .layout
@@ -456,77 +469,80 @@ impl World {
         });
     }
 
-    /// The state machine's other work: it drops settled numbers and creates buckets.
-    fn settle(&mut self, which: u8, with: u8) {
-        self.command(|control| {
+    /// Does what else the control state machine does: drops old numbers that no longer apply, and
+    /// sometimes creates a bucket.
+    fn drop_old_numbers_and_add_bucket(&mut self, chance: u8, numbers_pick: u8) {
+        self.apply_command(|control| {
             for bucket in &mut control.buckets {
                 if control.layout.is_settled(*bucket) {
-                    *bucket = bucket.now.into();
+                    *bucket = bucket.latest.into();
                 }
             }
-            if which.is_multiple_of(8) && control.buckets.len() < 4 {
-                control.buckets.push(numbers(with).into());
+            if chance.is_multiple_of(8) && control.buckets.len() < 4 {
+                control.buckets.push(numbers(numbers_pick).into());
             }
         });
     }
 
-    fn forget(&mut self, id: NodeId) {
+    fn delete_unowned_data(&mut self, id: NodeId) {
         let node = self.nodes.get_mut(&id).unwrap();
-        let control = &self.log[node.knows];
+        let control = &self.log[node.log_index];
         for (bucket, numbers) in control.buckets.iter().enumerate() {
-            if control.layout.may_forget(id, P, *numbers) {
+            if control.layout.may_delete_data(id, PARTITION, *numbers) {
                 node.data.remove(&bucket);
             }
         }
     }
 
-    /// Wipes one node at a time, and only if the numbers tolerate that.
-    fn wipe(&mut self, id: NodeId, luck: u8) {
-        if !luck.is_multiple_of(4)
+    /// Sometimes wipes a node's data, but only one node at a time, and only if the other owners
+    /// hold every acked write.
+    fn wipe(&mut self, id: NodeId, chance: u8) {
+        if !chance.is_multiple_of(4)
             || !self.gone.is_empty()
-            || self.nodes.values().any(|node| node.refills)
+            || self.nodes.values().any(|node| node.is_refilling)
         {
             return;
         }
         // A write that one owner acked alone would be lost for good.
         let Control { layout, buckets } = self.newest();
-        let assignment = layout.assignment(P);
+        let assignment = layout.assignment(PARTITION);
         if buckets.iter().any(|numbers| {
             assignment.is_owner(id, *numbers) && !assignment.is_elsewhere(id, *numbers)
         }) {
             return;
         }
-        self.command(|control| control.layout.lost(id));
-        let knows = self.log.len() - 1;
+        self.apply_command(|control| control.layout.mark_lost(id));
+        let log_index = self.log.len() - 1;
         self.nodes.insert(
             id,
             Node {
-                knows,
-                refills: true,
+                log_index,
+                is_refilling: true,
                 ..Node::default()
             },
         );
     }
 
-    /// A node is gone for good and the operator accepts the loss of what no other owner held.
-    fn kill(&mut self, id: NodeId, luck: u8) {
-        if !luck.is_multiple_of(4)
+    /// Sometimes removes a node for good. The operator accepts the loss of writes that no other
+    /// owner held.
+    fn kill(&mut self, id: NodeId, chance: u8) {
+        if !chance.is_multiple_of(4)
             || self.gone.len() > 2
-            || self.nodes.values().any(|node| node.refills)
+            || self.nodes.values().any(|node| node.is_refilling)
         {
             return;
         }
         self.gone.insert(id);
         self.force();
-        self.commit(luck, 4);
+        self.commit(chance, 4);
         self.force();
     }
 
     fn force(&mut self) {
         let gone = self.gone.clone();
         let mut forced = Vec::new();
-        self.command(|control| forced = control.layout.force(&gone, &control.buckets));
-        if !forced.contains(&P) {
+        self.apply_command(|control| forced = control.layout.accept_loss(&gone, &control.buckets));
+        if !forced.contains(&PARTITION) {
             return;
         }
         // Writes in flight are acked without the gone nodes or not at all.
@@ -534,26 +550,28 @@ impl World {
             write.answered.retain(|node| !gone.contains(node));
         }
         if self.newest().assignment().next.is_none() {
-            return; // Only the old list was in the way.
+            return; // The transition has ended, so only the old list had blocked it.
         }
-        let mut held = BTreeSet::new();
+        let mut surviving_writes = BTreeSet::new();
         for bucket in 0..self.newest().buckets.len() {
-            for node in &self.newest().assignment().now.owners {
-                // A former owner that is an owner again may not know that yet, and may drop its
-                // data.
-                let Node { knows, data, .. } = &self.nodes[node];
-                let Control { layout, buckets } = &self.log[*knows];
+            for node in &self.newest().assignment().current.owners {
+                // A node that has become an owner again may not know that yet, and may still delete
+                // its data.
+                let Node {
+                    log_index, data, ..
+                } = &self.nodes[node];
+                let Control { layout, buckets } = &self.log[*log_index];
                 if !buckets
                     .get(bucket)
-                    .is_some_and(|numbers| layout.may_forget(*node, P, *numbers))
+                    .is_some_and(|numbers| layout.may_delete_data(*node, PARTITION, *numbers))
                 {
-                    held.extend(data.get(&bucket).into_iter().flatten().copied());
+                    surviving_writes.extend(data.get(&bucket).into_iter().flatten().copied());
                 }
             }
         }
-        self.acked.retain(|write| held.contains(write));
-        for (_, must, _) in &mut self.reads {
-            must.retain(|write| held.contains(write));
+        self.acked.retain(|write| surviving_writes.contains(write));
+        for (_, required_writes, _) in &mut self.reads {
+            required_writes.retain(|write| surviving_writes.contains(write));
         }
     }
 
@@ -566,7 +584,7 @@ impl World {
             .filter(|node| !self.gone.contains(node))
             .collect();
         for _ in 0..12 {
-            self.round(&living);
+            self.run_sync_round(&living);
         }
         let owners: Vec<_> = living.iter().copied().take(5).collect();
         for _ in 0..3 {
@@ -574,7 +592,7 @@ impl World {
             self.commit_list(&owners);
             self.force();
             for _ in 0..12 {
-                self.round(&living);
+                self.run_sync_round(&living);
             }
         }
         let control = self.newest().clone();
@@ -586,36 +604,36 @@ impl World {
         );
         assert_eq!(
             (
-                &control.assignment().now.owners,
-                &control.assignment().now.synced
+                &control.assignment().current.owners,
+                &control.assignment().current.synced
             ),
             (&owners, &owners)
         );
         for (bucket, numbers) in control.buckets.iter().enumerate() {
-            let acked = self
+            let acked_count = self
                 .acked
                 .iter()
                 .filter(|write| self.writes[**write].bucket == bucket)
                 .count();
-            let quorum = control.assignment().reads(*numbers);
-            for skip in 0..=quorum.owners.len() - quorum.need {
-                let asked = quorum.owners.iter().skip(skip).take(quorum.need);
-                let found: BTreeSet<_> = asked
+            let quorum = control.assignment().read_quorum(*numbers);
+            for skip in 0..=quorum.owners.len() - quorum.required {
+                let queried_owners = quorum.owners.iter().skip(skip).take(quorum.required);
+                let found_writes: BTreeSet<_> = queried_owners
                     .filter_map(|node| self.nodes[node].data.get(&bucket))
                     .flatten()
                     .collect();
                 assert!(
-                    found
+                    found_writes
                         .iter()
                         .filter(|write| self.acked.contains(write))
                         .count()
-                        == acked
+                        == acked_count
                 );
             }
         }
     }
 
-    fn round(&mut self, living: &[NodeId]) {
+    fn run_sync_round(&mut self, living: &[NodeId]) {
         for &node in living {
             self.adopt(node, self.log.len() - 1);
         }

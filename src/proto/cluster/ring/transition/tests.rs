@@ -1,8 +1,8 @@
-//! How owners change, step by step.
+//! Tests the changes of a partition's owners and quorum sizes, phase by phase.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::cluster::ring::fixtures::{candidate, first, nodes, numbers};
+use crate::cluster::ring::fixtures::{candidate, nodes, numbers, single_node_layout};
 use crate::cluster::ring::layout::Layout;
 use crate::cluster::ring::numbers::{BucketNumbers, Numbers};
 use crate::cluster::ring::plan::Plan;
@@ -10,8 +10,8 @@ use crate::cluster::ring::transition::Refused;
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::PARTITIONS;
 
-/// The partition that is looked at: all are treated alike.
-const P: PartitionId = PartitionId(7);
+/// The partition that the tests inspect. Unless noted, all partitions have the same owners.
+const PARTITION: PartitionId = PartitionId(7);
 
 /// A plan that gives these owners to every partition.
 fn plan(layout: &Layout, owners: &[u64]) -> Plan {
@@ -20,21 +20,22 @@ fn plan(layout: &Layout, owners: &[u64]) -> Plan {
         .map(|&id| (NodeId(id), candidate(id)))
         .collect();
     Plan {
-        base: layout.planned,
+        base_version: layout.planned_version,
         nodes: candidates,
         lists: vec![nodes(owners); PARTITIONS],
     }
 }
 
-/// Nodes say that they know the present version.
+/// Lets these nodes report that they have adopted the current layout version.
 fn adopt(layout: &mut Layout, ids: &[u64], numbers: &[BucketNumbers]) {
     let version = layout.version;
     for id in ids {
-        layout.report(NodeId(*id), version, &[], numbers);
+        layout.handle_report(NodeId(*id), version, &[], numbers);
     }
 }
 
-/// One node after the other reports that it is synced in the target of every partition.
+/// Lets these nodes report, one after the other, that they are synced in the target list of every
+/// partition.
 fn sync(layout: &mut Layout, ids: &[u64], numbers: &[BucketNumbers]) {
     for id in ids {
         let synced: Vec<_> = layout
@@ -42,25 +43,36 @@ fn sync(layout: &mut Layout, ids: &[u64], numbers: &[BucketNumbers]) {
             .map(|(partition, assignment)| (partition, assignment.target().since))
             .collect();
         let version = layout.version;
-        layout.report(NodeId(*id), version, &synced, numbers);
+        layout.handle_report(NodeId(*id), version, &synced, numbers);
     }
 }
 
+/// Returns `Rest` without a transition, `Both` while reads still use the current list, and
+/// `ReadNext` once they use the next list.
 fn phase(layout: &Layout) -> &'static str {
-    match &layout.assignment(P).next {
+    match &layout.assignment(PARTITION).next {
         None => "Rest",
-        Some(next) if next.reads.is_some() => "ReadNext",
+        Some(next) if next.reads_since.is_some() => "ReadNext",
         Some(_) => "Both",
     }
 }
 
-fn counted(layout: &Layout, numbers: BucketNumbers) -> Vec<NodeId> {
-    layout.assignment(P).reads(numbers).owners.into_owned()
+fn phase_version_and_epoch(layout: &Layout) -> (&'static str, u64, u64) {
+    let epoch = layout.assignment(PARTITION).epoch;
+    (phase(layout), layout.version, epoch)
 }
 
-/// A layout at rest with these owners, all synced.
-fn rest(owners: &[u64], numbers: &[BucketNumbers]) -> Layout {
-    let mut layout = first();
+fn read_owners(layout: &Layout, numbers: BucketNumbers) -> Vec<NodeId> {
+    layout
+        .assignment(PARTITION)
+        .read_quorum(numbers)
+        .owners
+        .into_owned()
+}
+
+/// Returns a layout with these owners, all synced, and no transition in progress.
+fn layout_at_rest(owners: &[u64], numbers: &[BucketNumbers]) -> Layout {
+    let mut layout = single_node_layout();
     layout.commit(plan(&layout, owners), numbers).unwrap();
     adopt(&mut layout, &[1], numbers);
     sync(&mut layout, owners, numbers);
@@ -71,73 +83,95 @@ fn rest(owners: &[u64], numbers: &[BucketNumbers]) -> Layout {
 }
 
 #[test]
-fn one_grows_to_three_in_phases() {
-    let three = [numbers(3, 2, 2)];
-    let mut layout = first();
-    layout.commit(plan(&layout, &[1, 2, 3]), &three).unwrap();
-    assert_eq!(
-        (phase(&layout), layout.version, layout.assignment(P).epoch),
-        ("Both", 2, 2)
-    );
-    assert_eq!(counted(&layout, three[0]), nodes(&[1]));
-    adopt(&mut layout, &[1, 2, 3], &three);
-    sync(&mut layout, &[2], &three);
+fn a_partition_grows_from_one_owner_to_three_in_phases() {
+    let default_buckets = [numbers(3, 2, 2)];
+    let mut layout = single_node_layout();
+    layout
+        .commit(plan(&layout, &[1, 2, 3]), &default_buckets)
+        .unwrap();
+    assert_eq!(phase_version_and_epoch(&layout), ("Both", 2, 2));
+    assert_eq!(read_owners(&layout, default_buckets[0]), nodes(&[1]));
+    adopt(&mut layout, &[1, 2, 3], &default_buckets);
+    sync(&mut layout, &[2], &default_buckets);
     assert_eq!(phase(&layout), "Both", "R is 2");
-    sync(&mut layout, &[1], &three);
-    assert_eq!(
-        (phase(&layout), layout.version, layout.assignment(P).epoch),
-        ("ReadNext", 3, 3)
-    );
-    assert_eq!(counted(&layout, three[0]), nodes(&[1, 2]));
-    adopt(&mut layout, &[2, 3], &three);
+    sync(&mut layout, &[1], &default_buckets);
+    assert_eq!(phase_version_and_epoch(&layout), ("ReadNext", 3, 3));
+    assert_eq!(read_owners(&layout, default_buckets[0]), nodes(&[1, 2]));
+    adopt(&mut layout, &[2, 3], &default_buckets);
     assert_eq!(
         phase(&layout),
         "ReadNext",
         "the old owner might still answer by the old list"
     );
-    adopt(&mut layout, &[1], &three);
+    adopt(&mut layout, &[1], &default_buckets);
+    assert_eq!(phase_version_and_epoch(&layout), ("Rest", 4, 4));
     assert_eq!(
-        (phase(&layout), layout.version, layout.assignment(P).epoch),
-        ("Rest", 4, 4)
+        layout.assignment(PARTITION).current.owners,
+        nodes(&[1, 2, 3])
     );
-    assert_eq!(layout.assignment(P).now.owners, nodes(&[1, 2, 3]));
-    // The third may join the reads later.
-    sync(&mut layout, &[3], &three);
-    assert_eq!(counted(&layout, three[0]), nodes(&[1, 2, 3]));
+    // The third owner can become synced, and so serve reads, after the transition has ended.
+    sync(&mut layout, &[3], &default_buckets);
+    assert_eq!(read_owners(&layout, default_buckets[0]), nodes(&[1, 2, 3]));
     assert_eq!((layout.version, layout.is_at_rest()), (4, true));
 }
 
 #[test]
-fn nothing_is_synced_before_it_adopted_and_nobody_speaks_of_what_is_not_yet() {
-    let three = [numbers(3, 2, 2)];
-    let mut layout = first();
-    layout.commit(plan(&layout, &[1, 2, 3]), &three).unwrap();
-    let since = layout.assignment(P).target().since;
+fn reports_with_a_wrong_version_list_or_node_are_ignored() {
+    let default_buckets = [numbers(3, 2, 2)];
+    let mut layout = single_node_layout();
+    layout
+        .commit(plan(&layout, &[1, 2, 3]), &default_buckets)
+        .unwrap();
+    let since = layout.assignment(PARTITION).target().since;
     let before = layout.clone();
-    assert!(!layout.report(NodeId(2), layout.version + 1, &[(P, since)], &three));
+    assert!(!layout.handle_report(
+        NodeId(2),
+        layout.version + 1,
+        &[(PARTITION, since)],
+        &default_buckets
+    ));
     assert!(
-        !layout.report(NodeId(9), layout.version, &[(P, since)], &three),
+        !layout.handle_report(
+            NodeId(9),
+            layout.version,
+            &[(PARTITION, since)],
+            &default_buckets
+        ),
         "it is no node of the layout"
     );
     assert!(layout == before);
-    layout.report(NodeId(2), since - 1, &[(P, since)], &three);
-    layout.report(NodeId(2), since, &[(P, since + 1)], &three);
-    assert!(layout.assignment(P).target().synced.is_empty());
-    layout.report(NodeId(2), since, &[(P, since)], &three);
-    assert_eq!(layout.assignment(P).target().synced, nodes(&[2]));
+    layout.handle_report(
+        NodeId(2),
+        since - 1,
+        &[(PARTITION, since)],
+        &default_buckets,
+    );
+    layout.handle_report(
+        NodeId(2),
+        since,
+        &[(PARTITION, since + 1)],
+        &default_buckets,
+    );
+    assert!(layout.assignment(PARTITION).target().synced.is_empty());
+    layout.handle_report(NodeId(2), since, &[(PARTITION, since)], &default_buckets);
+    assert_eq!(layout.assignment(PARTITION).target().synced, nodes(&[2]));
 }
 
 #[test]
-fn a_target_is_replaced_until_it_is_read_and_back_is_a_way_too() {
-    let three = [numbers(3, 2, 2)];
-    let mut layout = rest(&[1, 2, 3], &three);
+fn the_next_list_can_be_replaced_or_cancelled_until_it_serves_reads() {
+    let default_buckets = [numbers(3, 2, 2)];
+    let mut layout = layout_at_rest(&[1, 2, 3], &default_buckets);
     let stale = plan(&layout, &[1, 2, 9]);
-    layout.commit(plan(&layout, &[1, 2, 4]), &three).unwrap();
-    assert_eq!(layout.commit(stale, &three), Err(Refused::Stale));
-    adopt(&mut layout, &[1, 2, 3, 4], &three);
-    sync(&mut layout, &[4], &three);
-    layout.commit(plan(&layout, &[1, 2, 5]), &three).unwrap();
-    let assignment = layout.assignment(P);
+    layout
+        .commit(plan(&layout, &[1, 2, 4]), &default_buckets)
+        .unwrap();
+    assert_eq!(layout.commit(stale, &default_buckets), Err(Refused::Stale));
+    adopt(&mut layout, &[1, 2, 3, 4], &default_buckets);
+    sync(&mut layout, &[4], &default_buckets);
+    layout
+        .commit(plan(&layout, &[1, 2, 5]), &default_buckets)
+        .unwrap();
+    let assignment = layout.assignment(PARTITION);
     assert!(
         assignment.target().synced.is_empty(),
         "what 4 merged missed what was acked by 5's list"
@@ -148,48 +182,62 @@ fn a_target_is_replaced_until_it_is_read_and_back_is_a_way_too() {
     );
     assert!(layout.leaving.contains_key(&NodeId(3)));
     assert!(!layout.leaving.contains_key(&NodeId(4)));
-    layout.commit(plan(&layout, &[3, 2, 1]), &three).unwrap();
-    let assignment = layout.assignment(P);
+    layout
+        .commit(plan(&layout, &[3, 2, 1]), &default_buckets)
+        .unwrap();
+    let assignment = layout.assignment(PARTITION);
     assert_eq!((phase(&layout), assignment.epoch), ("Rest", layout.version));
     assert_eq!(
-        (assignment.now.owners.clone(), assignment.now.synced.clone()),
+        (
+            assignment.current.owners.clone(),
+            assignment.current.synced.clone()
+        ),
         (nodes(&[3, 2, 1]), nodes(&[1, 2, 3]))
     );
 
-    layout.commit(plan(&layout, &[1, 2, 4]), &three).unwrap();
-    adopt(&mut layout, &[1, 2, 3, 4], &three);
-    sync(&mut layout, &[4], &three);
-    sync(&mut layout, &[1], &three);
+    layout
+        .commit(plan(&layout, &[1, 2, 4]), &default_buckets)
+        .unwrap();
+    adopt(&mut layout, &[1, 2, 3, 4], &default_buckets);
+    sync(&mut layout, &[4], &default_buckets);
+    sync(&mut layout, &[1], &default_buckets);
     assert_eq!(phase(&layout), "ReadNext");
     let before = layout.clone();
     assert_eq!(
-        layout.commit(plan(&layout, &[1, 2, 5]), &three),
+        layout.commit(plan(&layout, &[1, 2, 5]), &default_buckets),
         Err(Refused::Busy(PartitionId(0)))
     );
     assert!(layout == before);
 }
 
 #[test]
-fn an_order_or_a_tail_that_no_bucket_counts_is_no_transition() {
-    let three = [numbers(3, 2, 2)];
-    let mut layout = rest(&[1, 2, 3], &three);
-    let epoch = layout.assignment(P).epoch;
-    layout.commit(plan(&layout, &[3, 1, 2, 4]), &three).unwrap();
+fn reordering_owners_or_changing_an_unused_tail_needs_no_transition() {
+    let default_buckets = [numbers(3, 2, 2)];
+    let mut layout = layout_at_rest(&[1, 2, 3], &default_buckets);
+    let epoch = layout.assignment(PARTITION).epoch;
+    layout
+        .commit(plan(&layout, &[3, 1, 2, 4]), &default_buckets)
+        .unwrap();
     assert_eq!(
-        (phase(&layout), layout.assignment(P).epoch),
+        (phase(&layout), layout.assignment(PARTITION).epoch),
         ("Rest", epoch)
     );
-    assert_eq!(layout.assignment(P).now.synced, nodes(&[1, 2, 3, 4]));
-    // A bucket that counts the fourth makes it one.
-    let five = [numbers(3, 2, 2), numbers(5, 3, 3)];
-    layout.commit(plan(&layout, &[3, 1, 2, 5]), &five).unwrap();
+    assert_eq!(
+        layout.assignment(PARTITION).current.synced,
+        nodes(&[1, 2, 3, 4])
+    );
+    // If a bucket uses the fourth owner, changing that owner needs a transition.
+    let buckets_with_n_5 = [numbers(3, 2, 2), numbers(5, 3, 3)];
+    layout
+        .commit(plan(&layout, &[3, 1, 2, 5]), &buckets_with_n_5)
+        .unwrap();
     assert_eq!(phase(&layout), "Both");
 }
 
 #[test]
-fn every_bucket_counts_with_its_own_numbers() {
+fn a_transition_waits_for_the_quorums_of_every_bucket() {
     let buckets = [numbers(3, 2, 2), numbers(5, 3, 3)];
-    let mut layout = rest(&[1, 2, 3, 4, 5], &buckets);
+    let mut layout = layout_at_rest(&[1, 2, 3, 4, 5], &buckets);
     layout
         .commit(plan(&layout, &[1, 2, 6, 4, 5]), &buckets)
         .unwrap();
@@ -202,7 +250,8 @@ fn every_bucket_counts_with_its_own_numbers() {
     );
     sync(&mut layout, &[6], &buckets);
     assert_eq!(phase(&layout), "ReadNext");
-    // Who can still answer an old read: of 1, 2, 3 less than two, of 1 to 5 less than three.
+    // The transition ends when no old read can reach a quorum: fewer than two of nodes 1 to 3, and
+    // fewer than three of nodes 1 to 5, may still answer one.
     adopt(&mut layout, &[1, 2], &buckets);
     assert_eq!(phase(&layout), "ReadNext");
     adopt(&mut layout, &[4], &buckets);
@@ -210,53 +259,75 @@ fn every_bucket_counts_with_its_own_numbers() {
 }
 
 #[test]
-fn a_source_is_synced_and_enough_of_them_meet_every_write() {
+fn a_new_owner_must_merge_enough_sources_to_cover_every_acked_write() {
     let buckets = [numbers(3, 2, 2), numbers(5, 2, 4)];
-    let mut layout = rest(&[1, 2, 3, 4, 5], &buckets);
+    let mut layout = layout_at_rest(&[1, 2, 3, 4, 5], &buckets);
     layout
         .commit(plan(&layout, &[6, 2, 3, 4, 5]), &buckets)
         .unwrap();
-    let sources = layout.assignment(P).sources(NodeId(6), &buckets);
+    let sources = layout.assignment(PARTITION).sources(NodeId(6), &buckets);
     assert_eq!(sources.len(), 1);
     assert_eq!(
-        (sources[0].since, sources[0].epoch),
+        (sources[0].target_list, sources[0].epoch),
         (layout.version, layout.version)
     );
-    let enough =
-        |ids: &[u64]| sources[0].enough(&ids.iter().copied().map(NodeId).collect::<BTreeSet<_>>());
-    assert!(enough(&[1, 2]));
-    assert!(enough(&[3, 1]));
-    // Of 1, 2, 3 two are needed, of 1 to 5 as many.
-    assert!(!enough(&[1, 5]));
-    assert!(!enough(&[4, 5]));
-    assert!(!enough(&[2]));
-    assert!(!enough(&[]));
-    // The fourth is concerned by the larger bucket only.
-    let sources = layout.assignment(P).sources(NodeId(4), &buckets);
-    assert!(sources[0].enough(&nodes(&[4, 5]).into_iter().collect()));
-    assert_eq!(layout.assignment(P).sources(NodeId(1), &buckets), []);
-    assert_eq!(sources[0].from(), nodes(&[1, 2, 3, 4, 5]));
+    let is_enough = |ids: &[u64]| {
+        sources[0].is_satisfied_by(&ids.iter().copied().map(NodeId).collect::<BTreeSet<_>>())
+    };
+    assert!(is_enough(&[1, 2]));
+    assert!(is_enough(&[3, 1]));
+    // The first bucket needs two of nodes 1 to 3, and the second needs two of nodes 1 to 5.
+    assert!(!is_enough(&[1, 5]));
+    assert!(!is_enough(&[4, 5]));
+    assert!(!is_enough(&[2]));
+    assert!(!is_enough(&[]));
+    // Node 4 owns only the bucket with five replicas.
+    let sources = layout.assignment(PARTITION).sources(NodeId(4), &buckets);
+    assert!(sources[0].is_satisfied_by(&nodes(&[4, 5]).into_iter().collect()));
+    assert_eq!(
+        layout.assignment(PARTITION).sources(NodeId(1), &buckets),
+        []
+    );
+    assert_eq!(sources[0].nodes(), nodes(&[1, 2, 3, 4, 5]));
 }
 
 #[test]
-fn an_owner_that_comes_late_merges_one_that_is_synced() {
-    let three = [numbers(3, 2, 2)];
-    let mut layout = first();
-    layout.commit(plan(&layout, &[1, 2, 3]), &three).unwrap();
-    let early = layout.assignment(P).sources(NodeId(3), &three);
-    sync(&mut layout, &[1, 2], &three);
-    adopt(&mut layout, &[1], &three);
+fn an_owner_that_is_unsynced_after_the_transition_needs_one_synced_source() {
+    let default_buckets = [numbers(3, 2, 2)];
+    let mut layout = single_node_layout();
+    layout
+        .commit(plan(&layout, &[1, 2, 3]), &default_buckets)
+        .unwrap();
+    let sources_during = layout
+        .assignment(PARTITION)
+        .sources(NodeId(3), &default_buckets);
+    sync(&mut layout, &[1, 2], &default_buckets);
+    adopt(&mut layout, &[1], &default_buckets);
     assert_eq!(phase(&layout), "Rest");
-    // What it merged before was for this list from the old one; 1 and 2 were not synced in it then.
-    let late = layout.assignment(P).sources(NodeId(3), &three);
-    assert_eq!((early[0].since, early[0].from_list), (late[0].since, 1));
-    assert_eq!(late[0].from_list, late[0].since);
-    assert_eq!((late.len(), late[0].from()), (1, nodes(&[1, 2])));
-    assert!(late[0].enough(&nodes(&[2]).into_iter().collect()));
-    assert!(!late[0].enough(&nodes(&[3]).into_iter().collect()));
-    // A new transition: it can still join the old list, and the new one only as everybody else.
-    layout.commit(plan(&layout, &[1, 3, 4]), &three).unwrap();
-    let sources = layout.assignment(P).sources(NodeId(3), &three);
+    // Merges during the transition were from the old list and no longer count, because nodes 1 and
+    // 2 were not yet synced in the new list then.
+    let sources_after = layout
+        .assignment(PARTITION)
+        .sources(NodeId(3), &default_buckets);
+    assert_eq!(
+        (sources_during[0].target_list, sources_during[0].source_list),
+        (sources_after[0].target_list, 1)
+    );
+    assert_eq!(sources_after[0].source_list, sources_after[0].target_list);
+    assert_eq!(
+        (sources_after.len(), sources_after[0].nodes()),
+        (1, nodes(&[1, 2]))
+    );
+    assert!(sources_after[0].is_satisfied_by(&nodes(&[2]).into_iter().collect()));
+    assert!(!sources_after[0].is_satisfied_by(&nodes(&[3]).into_iter().collect()));
+    // In a new transition, node 3 needs one source for the current list, and the usual two for the
+    // next list.
+    layout
+        .commit(plan(&layout, &[1, 3, 4]), &default_buckets)
+        .unwrap();
+    let sources = layout
+        .assignment(PARTITION)
+        .sources(NodeId(3), &default_buckets);
     assert_eq!(
         sources
             .iter()
@@ -264,65 +335,75 @@ fn an_owner_that_comes_late_merges_one_that_is_synced() {
             .collect::<Vec<_>>(),
         [1, 2]
     );
-    // One that lost what it had acked needs more than one that never had it.
-    let wiped = layout.assignment(P).refill(NodeId(1), &three);
-    assert_eq!((wiped.from(), wiped.needs[0].count), (nodes(&[2]), 2));
+    // An owner that lost acked data needs more sources than an owner that never had the data.
+    let refill_sources = layout
+        .assignment(PARTITION)
+        .refill_sources(NodeId(1), &default_buckets);
+    assert_eq!(
+        (refill_sources.nodes(), refill_sources.needs[0].count),
+        (nodes(&[2]), 2)
+    );
 }
 
 #[test]
 fn a_new_bucket_with_one_copy_does_not_keep_a_late_owner_unsynced() {
-    let three = [numbers(3, 2, 2)];
-    let mut layout = first();
-    layout.commit(plan(&layout, &[3, 1, 2]), &three).unwrap();
-    sync(&mut layout, &[1, 2], &three);
-    adopt(&mut layout, &[1], &three);
+    let default_buckets = [numbers(3, 2, 2)];
+    let mut layout = single_node_layout();
+    layout
+        .commit(plan(&layout, &[3, 1, 2]), &default_buckets)
+        .unwrap();
+    sync(&mut layout, &[1, 2], &default_buckets);
+    adopt(&mut layout, &[1], &default_buckets);
     assert_eq!(phase(&layout), "Rest");
-    let late = layout
-        .assignment(P)
-        .sources(NodeId(3), &[three[0], numbers(1, 1, 1)]);
-    assert!(late[0].enough(&[NodeId(2)].into()));
-    assert!(!late[0].enough(&BTreeSet::new()));
+    let sources = layout
+        .assignment(PARTITION)
+        .sources(NodeId(3), &[default_buckets[0], numbers(1, 1, 1)]);
+    assert!(sources[0].is_satisfied_by(&[NodeId(2)].into()));
+    assert!(!sources[0].is_satisfied_by(&BTreeSet::new()));
 }
 
 #[test]
-fn a_node_forgets_what_is_not_its_own_once_all_owners_have_it() {
-    let three = [numbers(3, 2, 2)];
-    let mut layout = rest(&[1, 2, 3], &three);
-    layout.commit(plan(&layout, &[4, 2, 3, 1]), &three).unwrap();
-    let forgets = |layout: &Layout, id| layout.may_forget(NodeId(id), P, three[0]);
-    sync(&mut layout, &[2, 3], &three);
+fn a_former_owner_may_delete_its_data_once_all_owners_are_synced() {
+    let default_buckets = [numbers(3, 2, 2)];
+    let mut layout = layout_at_rest(&[1, 2, 3], &default_buckets);
+    layout
+        .commit(plan(&layout, &[4, 2, 3, 1]), &default_buckets)
+        .unwrap();
+    let may_delete =
+        |layout: &Layout, id| layout.may_delete_data(NodeId(id), PARTITION, default_buckets[0]);
+    sync(&mut layout, &[2, 3], &default_buckets);
     assert_eq!(phase(&layout), "ReadNext");
-    assert!(!forgets(&layout, 1));
-    adopt(&mut layout, &[1, 2, 3], &three);
+    assert!(!may_delete(&layout, 1));
+    adopt(&mut layout, &[1, 2, 3], &default_buckets);
     assert_eq!(phase(&layout), "Rest");
-    assert!(!forgets(&layout, 1), "4 may yet want it");
-    sync(&mut layout, &[4], &three);
+    assert!(!may_delete(&layout, 1), "4 may yet want it");
+    sync(&mut layout, &[4], &default_buckets);
     assert!(
-        forgets(&layout, 1),
+        may_delete(&layout, 1),
         "also though it is in the list, as the fourth of three"
     );
-    assert!(!forgets(&layout, 2));
-    assert!(forgets(&layout, 9));
-    assert!(!layout.may_forget(NodeId(1), P, numbers(5, 3, 3)));
+    assert!(!may_delete(&layout, 2));
+    assert!(may_delete(&layout, 9));
+    assert!(!layout.may_delete_data(NodeId(1), PARTITION, numbers(5, 3, 3)));
 }
 
 #[test]
-fn numbers_change_like_owners_and_both_hold_until_then() {
+fn a_change_of_quorum_sizes_is_a_transition_in_which_both_sizes_apply() {
     let from = numbers(3, 2, 2);
     let to = Numbers { n: 3, r: 1, w: 3 };
-    let mut layout = rest(&[1, 2, 3], &[from]);
+    let mut layout = layout_at_rest(&[1, 2, 3], &[from]);
     let bucket = layout.change_numbers(from, to).unwrap();
     assert_eq!(
         layout
-            .assignment(P)
-            .writes(bucket)
-            .map(|quorum| quorum.need)
+            .assignment(PARTITION)
+            .write_quorums(bucket)
+            .map(|quorum| quorum.required)
             .collect::<Vec<_>>(),
         [2, 3]
     );
     assert_eq!(
         (
-            layout.assignment(P).reads(bucket).need,
+            layout.assignment(PARTITION).read_quorum(bucket).required,
             layout.is_settled(bucket)
         ),
         (2, false)
@@ -330,7 +411,10 @@ fn numbers_change_like_owners_and_both_hold_until_then() {
     assert_eq!(layout.change_numbers(bucket, to), Err(Refused::Changing));
     sync(&mut layout, &[3], &[bucket]);
     assert_eq!(
-        (phase(&layout), layout.assignment(P).reads(bucket).need),
+        (
+            phase(&layout),
+            layout.assignment(PARTITION).read_quorum(bucket).required
+        ),
         ("ReadNext", 1)
     );
     adopt(&mut layout, &[1, 2], &[bucket]);
@@ -338,56 +422,56 @@ fn numbers_change_like_owners_and_both_hold_until_then() {
 }
 
 #[test]
-fn a_plan_amid_a_change_of_numbers_keeps_to_each_list_its_numbers() {
+fn a_plan_during_a_change_of_quorum_sizes_keeps_the_sizes_of_each_list() {
     let from = numbers(3, 1, 3);
     let to = Numbers { n: 3, r: 3, w: 1 };
-    let mut layout = rest(&[1, 2, 3], &[from]);
+    let mut layout = layout_at_rest(&[1, 2, 3], &[from]);
     let bucket = layout.change_numbers(from, to).unwrap();
     sync(&mut layout, &[1, 2, 3], &[bucket]);
     adopt(&mut layout, &[1, 2, 3], &[bucket]);
     assert_eq!(phase(&layout), "Rest");
-    // Not dropped yet; the partition is at rest under the new numbers, and its list goes on with
-    // them.
+    // The bucket's old numbers are not dropped yet. But the partition has finished moving to the
+    // new numbers, so its current list keeps using those.
     layout.commit(plan(&layout, &[1, 2, 4]), &[bucket]).unwrap();
     assert_eq!(
-        layout.assignment(P).reads(bucket).need,
+        layout.assignment(PARTITION).read_quorum(bucket).required,
         3,
         "the old R with the new W would miss what was acked"
     );
     assert_eq!(
-        layout.assignment(P).sources(NodeId(4), &[bucket])[0].needs[0].count,
+        layout.assignment(PARTITION).sources(NodeId(4), &[bucket])[0].needs[0].count,
         3
     );
 }
 
 #[test]
-fn a_change_of_numbers_that_no_list_feels_is_done_at_once_and_holds_when_one_does() {
-    let mut layout = first();
+fn a_change_of_numbers_completes_at_once_only_if_it_affects_no_list() {
+    let mut layout = single_node_layout();
     let before = layout.clone();
     let bucket = layout
         .change_numbers(numbers(3, 2, 2), Numbers { n: 5, r: 3, w: 3 })
         .unwrap();
     assert!(bucket == numbers(5, 3, 3));
     assert!(layout == before);
-    // Going back to where a change of numbers began does not undo that change.
-    let mut layout = rest(&[1, 2, 3], &[bucket]);
+    // A plan that restores the original owners does not cancel an unfinished change of numbers.
+    let mut layout = layout_at_rest(&[1, 2, 3], &[bucket]);
     let bucket = layout
         .change_numbers(bucket, Numbers { n: 2, r: 1, w: 2 })
         .unwrap();
-    let base = layout.version;
+    let base_version = layout.version;
     layout.commit(plan(&layout, &[1, 2, 4]), &[bucket]).unwrap();
     layout.commit(plan(&layout, &[1, 2, 3]), &[bucket]).unwrap();
-    assert_eq!((phase(&layout), layout.version), ("Both", base + 2));
-    assert!(layout.assignment(P).target().since >= base);
+    assert_eq!((phase(&layout), layout.version), ("Both", base_version + 2));
+    assert!(layout.assignment(PARTITION).target().since >= base_version);
 }
 
 #[test]
-fn a_list_that_old_numbers_still_hold_on_gets_no_tail_that_they_would_count() {
+fn a_list_under_old_numbers_is_not_extended_without_a_transition() {
     let from = numbers(5, 3, 3);
-    let mut layout = first();
-    let mut mixed = plan(&layout, &[1, 2, 3, 4, 5]);
-    mixed.lists[usize::from(P.0)] = nodes(&[1, 2, 3]);
-    layout.commit(mixed, &[from]).unwrap();
+    let mut layout = single_node_layout();
+    let mut mixed_plan = plan(&layout, &[1, 2, 3, 4, 5]);
+    mixed_plan.lists[usize::from(PARTITION.0)] = nodes(&[1, 2, 3]);
+    layout.commit(mixed_plan, &[from]).unwrap();
     for _ in 0..2 {
         sync(&mut layout, &[1, 2, 3, 4, 5], &[from]);
     }
@@ -407,17 +491,17 @@ fn a_list_that_old_numbers_still_hold_on_gets_no_tail_that_they_would_count() {
         .commit(plan(&layout, &[1, 2, 3, 4, 5]), &[bucket])
         .unwrap();
     let writes: Vec<_> = layout
-        .assignment(P)
-        .writes(bucket)
-        .map(|quorum| (quorum.owners.into_owned(), quorum.need))
+        .assignment(PARTITION)
+        .write_quorums(bucket)
+        .map(|quorum| (quorum.owners.into_owned(), quorum.required))
         .collect();
     assert_eq!(writes, vec![(nodes(&[1, 2, 3]), 2); 2]);
 }
 
 #[test]
-fn a_bucket_that_goes_is_waited_for_no_more() {
+fn removing_a_bucket_unblocks_a_transition_that_waited_for_it() {
     let buckets = [numbers(3, 2, 2), numbers(3, 3, 1)];
-    let mut layout = rest(&[1, 2, 3], &buckets);
+    let mut layout = layout_at_rest(&[1, 2, 3], &buckets);
     layout.commit(plan(&layout, &[1, 2, 4]), &buckets).unwrap();
     sync(&mut layout, &[1, 4], &buckets);
     assert_eq!(phase(&layout), "Both");
@@ -426,179 +510,249 @@ fn a_bucket_that_goes_is_waited_for_no_more() {
 }
 
 #[test]
-fn what_is_no_layout_is_refused() {
-    let three = [numbers(3, 2, 2)];
-    let mut layout = first();
-    let good = plan(&layout, &[1, 2, 3]);
-    let with = |list: Vec<NodeId>| {
-        let mut plan = good.clone();
+fn malformed_plans_are_refused() {
+    let default_buckets = [numbers(3, 2, 2)];
+    let mut layout = single_node_layout();
+    let valid_plan = plan(&layout, &[1, 2, 3]);
+    let plan_with_list = |list: Vec<NodeId>| {
+        let mut plan = valid_plan.clone();
         plan.lists[200] = list;
         plan
     };
-    let mut light = good.clone();
-    light.nodes.get_mut(&NodeId(2)).unwrap().weight = 0;
-    let mut short = good.clone();
-    short.lists.pop();
-    let ten: Vec<u64> = (1..=10).collect();
-    for bad in [
-        with(vec![]),
-        with(nodes(&[1, 1])),
-        with(nodes(&[1, 4])),
-        light,
-        short,
-        plan(&layout, &ten),
+    let mut plan_with_zero_weight = valid_plan.clone();
+    plan_with_zero_weight
+        .nodes
+        .get_mut(&NodeId(2))
+        .unwrap()
+        .weight = 0;
+    let mut plan_with_missing_list = valid_plan.clone();
+    plan_with_missing_list.lists.pop();
+    let ten_ids: Vec<u64> = (1..=10).collect();
+    for malformed_plan in [
+        plan_with_list(vec![]),
+        plan_with_list(nodes(&[1, 1])),
+        plan_with_list(nodes(&[1, 4])),
+        plan_with_zero_weight,
+        plan_with_missing_list,
+        plan(&layout, &ten_ids),
     ] {
-        assert_eq!(layout.commit(bad, &three), Err(Refused::Malformed));
+        assert_eq!(
+            layout.commit(malformed_plan, &default_buckets),
+            Err(Refused::Malformed)
+        );
     }
-    assert!(layout == first());
+    assert!(layout == single_node_layout());
 }
 
 #[test]
-fn the_gone_are_struck_only_where_nothing_goes_on_without_them() {
-    let three = [numbers(3, 2, 2)];
+fn gone_nodes_are_removed_from_a_list_only_if_the_partition_is_stuck() {
+    let default_buckets = [numbers(3, 2, 2)];
     let gone = |ids: &[u64]| ids.iter().copied().map(NodeId).collect::<BTreeSet<_>>();
-    let mut layout = rest(&[1, 2, 3], &three);
-    layout.commit(plan(&layout, &[3, 4, 5]), &three).unwrap();
+    let mut layout = layout_at_rest(&[1, 2, 3], &default_buckets);
+    layout
+        .commit(plan(&layout, &[3, 4, 5]), &default_buckets)
+        .unwrap();
     let version = layout.version;
-    let epoch = layout.assignment(P).epoch;
+    let epoch = layout.assignment(PARTITION).epoch;
     assert_eq!(
-        layout.force(&gone(&[1]), &three),
+        layout.accept_loss(&gone(&[1]), &default_buckets),
         [],
         "two of three are enough"
     );
     assert_eq!(
         (
             layout.version,
-            layout.assignment(P).epoch,
-            layout.assignment(P).now.struck
+            layout.assignment(PARTITION).epoch,
+            layout.assignment(PARTITION).current.has_lost_owners
         ),
         (version, epoch, false)
     );
-    assert_eq!(counted(&layout, three[0]), nodes(&[2, 3]));
-    assert_eq!(layout.force(&gone(&[1, 2]), &three).len(), PARTITIONS);
-    assert_eq!(layout.assignment(P).epoch, layout.version);
-    // What the last one holds is taken over by the next list before that is read.
+    assert_eq!(read_owners(&layout, default_buckets[0]), nodes(&[2, 3]));
     assert_eq!(
-        (phase(&layout), counted(&layout, three[0])),
+        layout.accept_loss(&gone(&[1, 2]), &default_buckets).len(),
+        PARTITIONS
+    );
+    assert_eq!(layout.assignment(PARTITION).epoch, layout.version);
+    // The next owners merge the last remaining owner before they serve reads.
+    assert_eq!(
+        (phase(&layout), read_owners(&layout, default_buckets[0])),
         ("Both", nodes(&[3]))
     );
-    let sources = layout.assignment(P).sources(NodeId(4), &three);
-    assert!(sources[0].enough(&nodes(&[3]).into_iter().collect()));
-    sync(&mut layout, &[3, 4], &three);
-    adopt(&mut layout, &[3], &three);
+    let sources = layout
+        .assignment(PARTITION)
+        .sources(NodeId(4), &default_buckets);
+    assert!(sources[0].is_satisfied_by(&nodes(&[3]).into_iter().collect()));
+    sync(&mut layout, &[3, 4], &default_buckets);
+    adopt(&mut layout, &[3], &default_buckets);
     assert_eq!(
-        (phase(&layout), layout.assignment(P).now.struck),
+        (
+            phase(&layout),
+            layout.assignment(PARTITION).current.has_lost_owners
+        ),
         ("Rest", false)
     );
     assert!(layout.leaving.is_empty());
 }
 
 #[test]
-fn where_nobody_is_left_the_next_owners_go_on_with_what_all_of_them_hold() {
-    let three = [numbers(3, 2, 2)];
+fn if_all_current_owners_are_gone_the_next_owners_merge_each_other() {
+    let default_buckets = [numbers(3, 2, 2)];
     let gone: BTreeSet<_> = nodes(&[1, 2, 3]).into_iter().collect();
-    let mut layout = rest(&[1, 2, 3], &three);
-    layout.commit(plan(&layout, &[4, 5, 6, 7]), &three).unwrap();
-    layout.force(&gone, &three);
-    // A write that was acked is on two of them, whichever.
+    let mut layout = layout_at_rest(&[1, 2, 3], &default_buckets);
+    layout
+        .commit(plan(&layout, &[4, 5, 6, 7]), &default_buckets)
+        .unwrap();
+    layout.accept_loss(&gone, &default_buckets);
+    // An acked write may be on any two of the three next owners.
     assert_eq!(
-        (phase(&layout), layout.assignment(P).reads(three[0]).need),
+        (
+            phase(&layout),
+            layout
+                .assignment(PARTITION)
+                .read_quorum(default_buckets[0])
+                .required
+        ),
         ("Both", 3)
     );
-    assert_eq!(counted(&layout, three[0]), nodes(&[4, 5, 6]));
-    let sources = layout.assignment(P).sources(NodeId(4), &three);
-    assert!(sources[0].enough(&nodes(&[4, 5, 6]).into_iter().collect()));
-    assert!(!sources[0].enough(&nodes(&[4, 5]).into_iter().collect()));
-    sync(&mut layout, &[4, 5], &three);
-    adopt(&mut layout, &[4, 5, 6], &three);
+    assert_eq!(read_owners(&layout, default_buckets[0]), nodes(&[4, 5, 6]));
+    let sources = layout
+        .assignment(PARTITION)
+        .sources(NodeId(4), &default_buckets);
+    assert!(sources[0].is_satisfied_by(&nodes(&[4, 5, 6]).into_iter().collect()));
+    assert!(!sources[0].is_satisfied_by(&nodes(&[4, 5]).into_iter().collect()));
+    sync(&mut layout, &[4, 5], &default_buckets);
+    adopt(&mut layout, &[4, 5, 6], &default_buckets);
     assert_eq!(
-        (phase(&layout), counted(&layout, three[0])),
+        (phase(&layout), read_owners(&layout, default_buckets[0])),
         ("Rest", nodes(&[4, 5]))
     );
     assert!(layout.leaving.is_empty());
 
-    // Where the old ones can only not say that they heard of the reads, nothing is lost.
-    let mut layout = rest(&[1, 2, 3], &three);
-    layout.commit(plan(&layout, &[4, 5, 6]), &three).unwrap();
-    sync(&mut layout, &[4, 5], &three);
+    // If reads already use the next list, and the old owners only failed to report that they know
+    // it, nothing is lost.
+    let mut layout = layout_at_rest(&[1, 2, 3], &default_buckets);
+    layout
+        .commit(plan(&layout, &[4, 5, 6]), &default_buckets)
+        .unwrap();
+    sync(&mut layout, &[4, 5], &default_buckets);
     assert_eq!(phase(&layout), "ReadNext");
-    layout.force(&gone, &three);
+    layout.accept_loss(&gone, &default_buckets);
     assert_eq!(
-        (phase(&layout), counted(&layout, three[0])),
+        (phase(&layout), read_owners(&layout, default_buckets[0])),
         ("Rest", nodes(&[4, 5]))
     );
 
-    // And where nobody at all is left nothing goes on.
-    let mut layout = rest(&[1, 2, 3], &three);
-    layout.commit(plan(&layout, &[4]), &three).unwrap();
+    // If the owners of both lists are all gone, the partition stays stuck.
+    let mut layout = layout_at_rest(&[1, 2, 3], &default_buckets);
+    layout
+        .commit(plan(&layout, &[4]), &default_buckets)
+        .unwrap();
     assert_eq!(
-        layout.force(&nodes(&[1, 2, 3, 4]).into_iter().collect(), &three),
+        layout.accept_loss(
+            &nodes(&[1, 2, 3, 4]).into_iter().collect(),
+            &default_buckets
+        ),
         []
     );
     assert_eq!(
-        (phase(&layout), counted(&layout, three[0])),
+        (phase(&layout), read_owners(&layout, default_buckets[0])),
         ("Both", vec![])
     );
 }
 
 #[test]
-fn a_next_list_that_was_read_and_cannot_be_any_more_is_given_up_for_another() {
-    let three = [numbers(3, 2, 2)];
-    let mut layout = rest(&[1, 2, 3], &three);
-    layout.commit(plan(&layout, &[4, 5, 1]), &three).unwrap();
-    sync(&mut layout, &[4, 5], &three);
+fn reads_return_to_the_current_list_if_the_next_list_loses_its_quorum() {
+    let default_buckets = [numbers(3, 2, 2)];
+    let mut layout = layout_at_rest(&[1, 2, 3], &default_buckets);
+    layout
+        .commit(plan(&layout, &[4, 5, 1]), &default_buckets)
+        .unwrap();
+    sync(&mut layout, &[4, 5], &default_buckets);
     assert_eq!(phase(&layout), "ReadNext");
-    layout.force(&nodes(&[4, 5]).into_iter().collect(), &three);
+    layout.accept_loss(&nodes(&[4, 5]).into_iter().collect(), &default_buckets);
     assert_eq!(
-        (phase(&layout), counted(&layout, three[0])),
+        (phase(&layout), read_owners(&layout, default_buckets[0])),
         ("Both", nodes(&[1, 2, 3]))
     );
-    layout.commit(plan(&layout, &[1, 2, 3]), &three).unwrap();
+    layout
+        .commit(plan(&layout, &[1, 2, 3]), &default_buckets)
+        .unwrap();
     assert_eq!(phase(&layout), "Rest");
 }
 
 #[test]
-fn a_node_that_lost_its_data_counts_for_nothing_until_it_has_them_again() {
-    let three = [numbers(3, 2, 2)];
-    let mut layout = rest(&[1, 2, 3], &three);
-    let since = layout.assignment(P).now.since;
-    let before = layout.version;
-    layout.lost(NodeId(2));
+fn a_node_that_lost_its_data_serves_no_reads_until_it_is_refilled() {
+    let default_buckets = [numbers(3, 2, 2)];
+    let mut layout = layout_at_rest(&[1, 2, 3], &default_buckets);
+    let since = layout.assignment(PARTITION).current.since;
+    let version_before = layout.version;
+    layout.mark_lost(NodeId(2));
     assert_eq!(
-        (layout.assignment(P).epoch, counted(&layout, three[0])),
-        (before + 1, nodes(&[1, 3]))
+        (
+            layout.assignment(PARTITION).epoch,
+            read_owners(&layout, default_buckets[0])
+        ),
+        (version_before + 1, nodes(&[1, 3]))
     );
-    layout.report(NodeId(2), before, &[(P, since)], &three);
+    layout.handle_report(
+        NodeId(2),
+        version_before,
+        &[(PARTITION, since)],
+        &default_buckets,
+    );
     assert_eq!(
-        counted(&layout, three[0]),
+        read_owners(&layout, default_buckets[0]),
         nodes(&[1, 3]),
         "it said so before it lost them"
     );
-    let refill = layout.assignment(P).refill(NodeId(2), &three);
+    let refill = layout
+        .assignment(PARTITION)
+        .refill_sources(NodeId(2), &default_buckets);
     assert_eq!(
         (
-            refill.since,
+            refill.target_list,
             refill.epoch,
-            refill.from(),
+            refill.nodes(),
             refill.needs[0].count
         ),
-        (since, before + 1, nodes(&[1, 3]), 2)
+        (since, version_before + 1, nodes(&[1, 3]), 2)
     );
-    layout.report(NodeId(2), before + 1, &[(P, since)], &three);
-    assert_eq!(counted(&layout, three[0]), nodes(&[1, 2, 3]));
-    // Where nobody has anything any more, it takes an operator to go on with what there is.
+    layout.handle_report(
+        NodeId(2),
+        version_before + 1,
+        &[(PARTITION, since)],
+        &default_buckets,
+    );
+    assert_eq!(read_owners(&layout, default_buckets[0]), nodes(&[1, 2, 3]));
+    // If all owners have lost data, an operator must accept the loss before they continue with what
+    // is left.
     for id in [1, 2, 3] {
-        layout.lost(NodeId(id));
+        layout.mark_lost(NodeId(id));
     }
-    assert_eq!(layout.force(&BTreeSet::new(), &three).len(), PARTITIONS);
     assert_eq!(
-        (phase(&layout), layout.assignment(P).reads(three[0]).need),
+        layout.accept_loss(&BTreeSet::new(), &default_buckets).len(),
+        PARTITIONS
+    );
+    assert_eq!(
+        (
+            phase(&layout),
+            layout
+                .assignment(PARTITION)
+                .read_quorum(default_buckets[0])
+                .required
+        ),
         ("Both", 3)
     );
-    sync(&mut layout, &[1, 2], &three);
-    adopt(&mut layout, &[1, 2, 3], &three);
+    sync(&mut layout, &[1, 2], &default_buckets);
+    adopt(&mut layout, &[1, 2, 3], &default_buckets);
     assert_eq!(
-        (phase(&layout), layout.assignment(P).reads(three[0]).need),
+        (
+            phase(&layout),
+            layout
+                .assignment(PARTITION)
+                .read_quorum(default_buckets[0])
+                .required
+        ),
         ("Rest", 2)
     );
 }
@@ -606,53 +760,53 @@ fn a_node_that_lost_its_data_counts_for_nothing_until_it_has_them_again() {
 #[test]
 fn a_refill_is_partial_only_if_it_cannot_end_otherwise() {
     let sources = |w, lost: &[NodeId], unsynced: &[NodeId], removed: &[NodeId]| {
-        let mut assignment = first().assignment(P).clone();
-        assignment.now.owners = nodes(&[1, 2, 3]);
-        assignment.now.synced = nodes(&[2, 3]);
+        let mut assignment = single_node_layout().assignment(PARTITION).clone();
+        assignment.current.owners = nodes(&[1, 2, 3]);
+        assignment.current.synced = nodes(&[2, 3]);
         assignment
-            .now
+            .current
             .synced
             .retain(|node| !lost.contains(node) && !unsynced.contains(node));
 
         let is_member = |node| !removed.contains(&node);
         let partial =
-            assignment.partial_refill(NodeId(1), &[numbers(3, 2, w)], is_member, |it| {
-                lost.contains(&it)
+            assignment.partial_refill(NodeId(1), &[numbers(3, 2, w)], is_member, |node| {
+                lost.contains(&node)
             })?;
         assert_eq!(
             partial.needs[0].count,
-            partial.from().len(),
+            partial.nodes().len(),
             "every remaining copy is merged"
         );
-        Some(partial.from())
+        Some(partial.nodes())
     };
-    let second = [NodeId(2)];
+    let second_owner = [NodeId(2)];
 
     assert_eq!(sources(2, &[], &[], &[]), None);
     assert_eq!(
-        sources(2, &[], &second, &[]),
+        sources(2, &[], &second_owner, &[]),
         None,
         "the third owner syncs the second"
     );
     assert_eq!(
-        sources(3, &second, &[], &[]),
+        sources(3, &second_owner, &[], &[]),
         None,
         "the third owner has every acked write"
     );
-    assert_eq!(sources(2, &second, &[], &[]), Some(nodes(&[2, 3])));
-    assert_eq!(sources(2, &[], &[], &second), Some(nodes(&[3])));
+    assert_eq!(sources(2, &second_owner, &[], &[]), Some(nodes(&[2, 3])));
+    assert_eq!(sources(2, &[], &[], &second_owner), Some(nodes(&[3])));
     assert_eq!(
-        sources(3, &second, &[NodeId(3)], &[]),
+        sources(3, &second_owner, &[NodeId(3)], &[]),
         Some(nodes(&[2])),
         "no owner can sync the third"
     );
 }
 
 #[test]
-fn what_a_node_holds_is_elsewhere_only_where_the_others_have_all_that_was_acked() {
+fn a_nodes_copy_is_redundant_only_if_the_other_owners_hold_every_acked_write() {
     let owners = nodes(&[1, 2, 3]);
-    let mut assignment = first().assignment(P).clone();
-    (assignment.now.owners, assignment.now.synced) = (owners.clone(), owners);
+    let mut assignment = single_node_layout().assignment(PARTITION).clone();
+    (assignment.current.owners, assignment.current.synced) = (owners.clone(), owners);
     assert!(assignment.is_elsewhere(NodeId(3), numbers(3, 2, 2)));
     assert!(
         !assignment.is_elsewhere(NodeId(3), numbers(3, 3, 1)),
@@ -666,7 +820,7 @@ fn what_a_node_holds_is_elsewhere_only_where_the_others_have_all_that_was_acked(
         assignment.is_elsewhere(NodeId(3), numbers(1, 1, 1)),
         "it is nothing of its own"
     );
-    assignment.now.synced = nodes(&[2, 3]);
+    assignment.current.synced = nodes(&[2, 3]);
     assert!(
         !assignment.is_elsewhere(NodeId(3), numbers(3, 2, 2)),
         "one of the others is lost as well"

@@ -2,24 +2,27 @@
 
 use super::*;
 
+/// Random bytes: the first selects a command, and the others supply its arguments.
 type Step = (u8, u8, u8, u8);
 
-struct World {
+struct Simulation {
     state: State,
-    /// The same log from a snapshot.
-    twin: State,
-    given: BTreeSet<NodeId>,
+    /// A second state that applies the same commands, and is sometimes reloaded from a snapshot of
+    /// `state`.
+    replica: State,
+    /// Every node id that has been issued.
+    issued_ids: BTreeSet<NodeId>,
     at_ms: u64,
 }
 
-impl World {
+impl Simulation {
     fn apply(&mut self, command: Command) {
         let before = self.state.clone();
         let applied = self.state.apply(command.clone());
-        assert_eq!(self.twin.apply(command.clone()), applied);
+        assert_eq!(self.replica.apply(command.clone()), applied);
         match applied {
             Ok(Applied::Admitted(node)) => {
-                assert!(self.given.insert(node), "{node} is given twice")
+                assert!(self.issued_ids.insert(node), "{node} is given twice")
             }
             Ok(Applied::Unchanged | Applied::AdmittedBefore(_)) | Err(_) => {
                 assert!(self.state == before, "{command:?}");
@@ -27,10 +30,10 @@ impl World {
             Ok(_) => {}
         }
         assert!(self.state.layout.version >= before.layout.version);
-        self.check();
+        self.check_invariants();
     }
 
-    fn check(&self) {
+    fn check_invariants(&self) {
         let state = &self.state;
         for (_, assignment) in state.layout.assignments() {
             for list in assignment.lists() {
@@ -40,7 +43,7 @@ impl World {
                 assert!(list.synced.is_sorted_by(|a, b| a < b));
                 assert!(list.synced.iter().all(|n| owners.contains(n)));
                 assert!(
-                    owners.iter().all(|node| state.layout.lists(**node)),
+                    owners.iter().all(|node| state.layout.contains_node(**node)),
                     "{list:?}"
                 );
             }
@@ -56,41 +59,41 @@ impl World {
             state
                 .members
                 .keys()
-                .all(|node| node.0 < state.next_node && self.given.contains(node))
+                .all(|node| node.0 < state.next_node && self.issued_ids.contains(node))
         );
         assert!(
             state
                 .members
                 .values()
-                .any(|member| member.stays() && member.weight > 0)
+                .any(|member| member.is_staying() && member.weight > 0)
         );
-        let late = |bucket: &crate::control::Bucket| {
+        let has_stale_numbers = |bucket: &crate::control::Bucket| {
             bucket.numbers.old.is_some() && state.layout.is_settled(bucket.numbers)
         };
-        assert!(!state.buckets.values().any(late));
+        assert!(!state.buckets.values().any(has_stale_numbers));
         assert!(
             state
                 .staged
                 .as_ref()
                 .as_ref()
-                .is_none_or(|staged| staged.plan.base == state.layout.planned)
+                .is_none_or(|staged| staged.plan.base_version == state.layout.planned_version)
         );
     }
 
-    fn pick(&self, which: u8) -> NodeId {
+    fn pick_node(&self, random: u8) -> NodeId {
         let nodes: Vec<_> = self.state.members.keys().collect();
-        *nodes[usize::from(which) % nodes.len()]
+        *nodes[usize::from(random) % nodes.len()]
     }
 
     fn step(&mut self, (kind, a, b, c): Step) {
-        let node = self.pick(a);
-        let other = self.pick(b);
+        let node = self.pick_node(a);
+        let other = self.pick_node(b);
         self.at_ms += u64::from(c);
         let change = match kind % 32 {
             0..4 => return self.join(a, b, c),
-            4 => gone(Part::Leave { node }),
+            4 => departure(NodeDeparture::Leave { node }),
             5 => remove_node(node, b < 64),
-            6 => gone(Part::Replace {
+            6 => departure(NodeDeparture::Replace {
                 old: node,
                 new: other,
             }),
@@ -146,7 +149,7 @@ impl World {
             }
             17 => {
                 let bytes = postcard::to_vec(&self.state).unwrap();
-                self.twin = postcard::from_bytes(&bytes).unwrap();
+                self.replica = postcard::from_bytes(&bytes).unwrap();
                 return;
             }
             _ => {
@@ -171,17 +174,17 @@ impl World {
     }
 
     fn join(&mut self, a: u8, b: u8, c: u8) {
-        let living = self
+        let member_count = self
             .state
             .members
             .values()
             .filter(|member| member.state != Removed)
             .count();
-        if living >= 12 {
+        if member_count >= 12 {
             return;
         }
         let made_ms = self.at_ms;
-        let replaces = (b & 64 == 0).then(|| self.pick(c));
+        let replaces = (b & 64 == 0).then(|| self.pick_node(c));
         self.apply(Command::Cluster(ClusterChange::Invite {
             hash: [a; 32],
             made_ms,
@@ -201,8 +204,9 @@ impl World {
         self.apply(Command::Cluster(ClusterChange::Admit(Box::new(admission))));
     }
 
-    /// Trouble ends: everybody who lives does its part, and those who do not are given up.
-    fn heal(&mut self) {
+    /// Accepts the loss of all removed nodes, lets the others finish every transition, and checks
+    /// that the layout has converged.
+    fn converge(&mut self) {
         self.apply(Command::Cluster(ClusterChange::SetLayoutCommit(
             LayoutCommit::Auto,
         )));
@@ -217,26 +221,30 @@ impl World {
             for node in removed {
                 self.apply(Command::Cluster(remove_node(node, true)));
             }
-            finish(&mut self.state);
-            self.twin = self.state.clone();
-            self.check();
+            finish_transitions(&mut self.state);
+            self.replica = self.state.clone();
+            self.check_invariants();
         }
-        assert!(self.state.layout.is_at_rest(), "{:?}", states(&self.state));
+        assert!(
+            self.state.layout.is_at_rest(),
+            "{:?}",
+            member_states(&self.state)
+        );
         assert!(
             self.state
                 .members
                 .values()
                 .all(|member| member.state != Leaving),
             "{:?}",
-            states(&self.state)
+            member_states(&self.state)
         );
         assert!(self.state.gone.is_empty());
         assert!(self.state.layout.leaving.is_empty());
         assert_eq!(self.state.layout.nodes, self.state.target_candidates());
-        let joined = |(node, member): (&NodeId, &crate::control::members::Member)| {
+        let is_join_complete = |(node, member): (&NodeId, &crate::control::members::Member)| {
             member.state != Joining || !self.state.layout.nodes.contains_key(node)
         };
-        assert!(self.state.members.iter().all(joined));
+        assert!(self.state.members.iter().all(is_join_complete));
     }
 }
 
@@ -244,13 +252,13 @@ proptest! {
     #![proptest_config(Config { cases: rounds(6, 40), failure_persistence: None, ..Config::default() })]
 
     #[test]
-    fn any_commands_leave_a_state_that_holds_together(steps in prop::collection::vec(any::<Step>(), 0..90)) {
-        let state = begun();
-        let mut world = World { twin: state.clone(), state, given: [NodeId(1)].into(), at_ms: 1 };
+    fn any_command_sequence_preserves_the_layout_invariants(steps in prop::collection::vec(any::<Step>(), 0..90)) {
+        let state = one_node_cluster();
+        let mut simulation = Simulation { replica: state.clone(), state, issued_ids: [NodeId(1)].into(), at_ms: 1 };
         for step in steps {
-            world.step(step);
+            simulation.step(step);
         }
-        assert!(world.state == world.twin);
-        world.heal();
+        assert!(simulation.state == simulation.replica);
+        simulation.converge();
     }
 }

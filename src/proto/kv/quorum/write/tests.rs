@@ -1,4 +1,5 @@
-//! The decisions of a write, one by one, and that no order of answers acks too early.
+//! Tests a quorum write's state machine step by step, and checks that no order of responses
+//! acknowledges a write too early.
 
 use std::sync::Arc;
 
@@ -14,31 +15,31 @@ use crate::kv::quorum::Quorum;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::CONTROL_LEASE;
 
-const DEADLINE: u64 = 5_000;
+const DEADLINE_MS: u64 = 5_000;
 
-fn begun(rules: Vec<Quorum>, wins: Option<(Stamp, Dot)>) -> Write {
+fn start_write(rules: Vec<Quorum>, lww_version: Option<(Stamp, Dot)>) -> Write {
     Write::new(
         NodeId(1),
         rules,
         Arc::new(Object::default()),
-        wins,
+        lww_version,
         0,
-        DEADLINE,
+        DEADLINE_MS,
     )
 }
 
-/// A write whose first requests have left.
-fn sent(rules: Vec<Quorum>, wins: Option<(Stamp, Dot)>) -> Write {
-    let mut write = begun(rules, wins);
-    let _asked = effects(&mut write);
+/// Starts a write and discards its first requests.
+fn start_and_drain(rules: Vec<Quorum>, lww_version: Option<(Stamp, Dot)>) -> Write {
+    let mut write = start_write(rules, lww_version);
+    let _requests = drain_effects(&mut write);
     write
 }
 
-fn effects(write: &mut Write) -> Vec<WriteEffect> {
+fn drain_effects(write: &mut Write) -> Vec<WriteEffect> {
     std::iter::from_fn(|| write.poll_effect()).collect()
 }
 
-fn asked(effects: &[WriteEffect]) -> Vec<u64> {
+fn send_targets(effects: &[WriteEffect]) -> Vec<u64> {
     let to = |effect: &WriteEffect| {
         if let WriteEffect::Send { to, .. } = effect {
             Some(to.0)
@@ -50,7 +51,10 @@ fn asked(effects: &[WriteEffect]) -> Vec<u64> {
 }
 
 const fn held(round: u32, top: Option<(Stamp, Dot)>) -> Input {
-    Input::Held { round, top }
+    Input::Held {
+        round,
+        lww_winner: top,
+    }
 }
 
 const HELD: Input = held(0, None);
@@ -70,116 +74,118 @@ fn unknown(acked_by: &[u64]) -> WriteEffect {
 }
 
 #[test]
-fn everyone_is_asked_at_once_and_w_of_them_are_enough() {
-    let mut write = begun(vec![rule(1..=3, 2)], None);
-    assert_eq!(asked(&effects(&mut write)), [2, 3]);
+fn all_owners_are_asked_at_once_and_w_acks_are_enough() {
+    let mut write = start_write(vec![rule(1..=3, 2)], None);
+    assert_eq!(send_targets(&drain_effects(&mut write)), [2, 3]);
     write.handle(NodeId(1), HELD, 1);
-    assert_eq!(effects(&mut write), [], "one is not enough");
+    assert_eq!(drain_effects(&mut write), [], "one is not enough");
     write.handle(NodeId(3), HELD, 2);
-    assert_eq!(effects(&mut write), [ok(&[1, 3])]);
+    assert_eq!(drain_effects(&mut write), [ok(&[1, 3])]);
     assert!(!write.is_done(), "the third may still answer");
     write.handle(NodeId(2), HELD, 3);
     assert!(write.is_done());
-    assert!(effects(&mut write).is_empty());
+    assert!(drain_effects(&mut write).is_empty());
 }
 
 #[test]
 fn a_silent_owner_gets_a_hint_and_does_not_count() {
-    let mut write = sent(vec![rule(1..=3, 2)], None);
+    let mut write = start_and_drain(vec![rule(1..=3, 2)], None);
     write.handle(NodeId(1), HELD, 1);
     write.handle(NodeId(2), HELD, 1);
-    let _answered = effects(&mut write);
+    let _client_answer = drain_effects(&mut write);
     assert_eq!(write.poll_timeout(), Some(SILENT_MS));
     write.handle_timeout(SILENT_MS);
-    assert_eq!(effects(&mut write), [hint(3)]);
+    assert_eq!(drain_effects(&mut write), [hint(3)]);
     assert!(write.is_done());
-    // And hints make no ack: with two silent ones nobody is told `ok`.
-    let mut write = sent(vec![rule(1..=3, 2)], None);
+    // Hints do not count as acks: if two owners refuse, the client does not get `ok`.
+    let mut write = start_and_drain(vec![rule(1..=3, 2)], None);
     write.handle(NodeId(1), HELD, 1);
     write.handle(NodeId(2), Input::Refused, 1);
     write.handle(NodeId(3), Input::Refused, 1);
 
-    assert_eq!(effects(&mut write), [hint(2), hint(3), unknown(&[1])]);
+    assert_eq!(drain_effects(&mut write), [hint(2), hint(3), unknown(&[1])]);
 }
 
 #[test]
-fn a_transition_needs_enough_of_both_lists_and_an_owner_in_both_counts_in_both() {
-    let mut write = begun(vec![rule(1..=3, 2), rule(3..=5, 2)], None);
-    assert_eq!(asked(&effects(&mut write)), [2, 3, 4, 5]);
+fn a_change_of_owners_needs_both_quorums_and_a_shared_owner_counts_in_both() {
+    let mut write = start_write(vec![rule(1..=3, 2), rule(3..=5, 2)], None);
+    assert_eq!(send_targets(&drain_effects(&mut write)), [2, 3, 4, 5]);
     write.handle(NodeId(1), HELD, 1);
     write.handle(NodeId(2), HELD, 1);
-    assert_eq!(effects(&mut write), [], "none of the next list");
+    assert_eq!(drain_effects(&mut write), [], "none of the next list");
     write.handle(NodeId(3), HELD, 1);
     write.handle(NodeId(4), HELD, 1);
-    assert_eq!(effects(&mut write), [ok(&[1, 2, 3, 4])]);
+    assert_eq!(drain_effects(&mut write), [ok(&[1, 2, 3, 4])]);
 }
 
 #[test]
-fn a_stale_write_begins_again_under_the_newer_rules_and_keeps_what_is_held() {
-    let mut write = sent(vec![rule(1..=3, 2)], None);
+fn a_stale_write_restarts_under_the_newer_rules_and_keeps_its_local_ack() {
+    let mut write = start_and_drain(vec![rule(1..=3, 2)], None);
     write.handle(NodeId(1), HELD, 1);
     write.handle(NodeId(2), Input::Stale, 1);
-    assert_eq!(effects(&mut write), [WriteEffect::Refresh]);
+    assert_eq!(drain_effects(&mut write), [WriteEffect::Refresh]);
     write.restart(vec![rule([1, 4, 5], 2)], Arc::default(), 2);
-    assert_eq!(asked(&effects(&mut write)), [4, 5]);
+    assert_eq!(send_targets(&drain_effects(&mut write)), [4, 5]);
     write.handle(NodeId(4), HELD, 3);
-    assert_eq!(effects(&mut write), [ok(&[1, 4])]);
+    assert_eq!(drain_effects(&mut write), [ok(&[1, 4])]);
 }
 
 #[test]
 fn a_stale_write_waits_for_the_newer_rules_although_all_other_owners_have_answered() {
-    // The cluster grows from node 2 to three nodes, and node 2 has the next layout first.
-    let waiting = || {
-        let mut write = sent(vec![rule([2], 1), rule(1..=3, 2)], None);
+    // The cluster grows from node 2 to three nodes, and node 2 learns of the new layout first.
+    let write_awaiting_rules = || {
+        let mut write = start_and_drain(vec![rule([2], 1), rule(1..=3, 2)], None);
         write.handle(NodeId(2), Input::Stale, 1);
         write.handle(NodeId(1), HELD, 2);
         write.handle(NodeId(3), HELD, 2);
-        assert_eq!(effects(&mut write), [WriteEffect::Refresh]);
+        assert_eq!(drain_effects(&mut write), [WriteEffect::Refresh]);
         write
     };
-    let mut write = waiting();
+    let mut write = write_awaiting_rules();
     write.restart(vec![rule(1..=3, 2)], Arc::default(), 3);
-    assert_eq!(asked(&effects(&mut write)), [2, 3]);
+    assert_eq!(send_targets(&drain_effects(&mut write)), [2, 3]);
     write.handle(NodeId(2), HELD, 4);
-    assert_eq!(effects(&mut write), [ok(&[1, 2])]);
+    assert_eq!(drain_effects(&mut write), [ok(&[1, 2])]);
 
-    let mut write = waiting();
+    let mut write = write_awaiting_rules();
     write.handle_timeout(QUORUM_WAIT_MS);
-    assert_eq!(effects(&mut write), []);
-    write.handle_timeout(DEADLINE);
-    assert_eq!(effects(&mut write), [hint(2), unknown(&[1, 3])]);
+    assert_eq!(drain_effects(&mut write), []);
+    write.handle_timeout(DEADLINE_MS);
+    assert_eq!(drain_effects(&mut write), [hint(2), unknown(&[1, 3])]);
     assert!(write.is_done());
 }
 
 #[test]
-fn an_owner_that_held_it_in_an_older_epoch_is_asked_again() {
-    let mut write = sent(vec![rule(1..=3, 2)], None);
+fn an_owner_that_acked_in_an_older_epoch_is_asked_again() {
+    let mut write = start_and_drain(vec![rule(1..=3, 2)], None);
     write.handle(NodeId(3), HELD, 1);
     write.handle(NodeId(2), Input::Stale, 1);
-    let _refresh = effects(&mut write);
-    // The newer epoch may be that of the third, which has lost its disk.
+    let _refresh = drain_effects(&mut write);
+    // The new epoch may have begun because owner 3 lost its disk, so its earlier ack no longer
+    // counts.
     write.restart(vec![rule(1..=3, 2)], Arc::default(), 2);
-    assert_eq!(asked(&effects(&mut write)), [2, 3]);
+    assert_eq!(send_targets(&drain_effects(&mut write)), [2, 3]);
     write.handle(NodeId(1), HELD, 3);
-    assert_eq!(effects(&mut write), [], "this node alone");
+    assert_eq!(drain_effects(&mut write), [], "this node alone");
 }
 
 #[test]
-fn whoever_was_asked_and_does_not_hold_it_gets_a_hint() {
-    // Stale after the answer, and asked again shortly before the deadline.
-    let mut write = sent(vec![rule(1..=3, 2)], None);
+fn every_owner_that_has_not_acked_gets_a_hint() {
+    // Two cases: an owner reports a stale epoch after the client has its answer, and owners are
+    // asked again shortly before the deadline.
+    let mut write = start_and_drain(vec![rule(1..=3, 2)], None);
     write.handle(NodeId(1), HELD, 1);
     write.handle(NodeId(2), HELD, 1);
-    let _answered = effects(&mut write);
+    let _client_answer = drain_effects(&mut write);
     write.handle(NodeId(3), Input::Stale, 2);
-    assert_eq!(effects(&mut write), [hint(3)]);
-    let mut write = sent(vec![rule(1..=3, 3)], None);
-    write.handle(NodeId(3), Input::Stale, DEADLINE - 1);
-    let _refresh = effects(&mut write);
-    write.restart(vec![rule(1..=3, 3)], Arc::default(), DEADLINE - 1);
-    let _asked = effects(&mut write);
-    write.handle_timeout(DEADLINE);
-    let hints = effects(&mut write)
+    assert_eq!(drain_effects(&mut write), [hint(3)]);
+    let mut write = start_and_drain(vec![rule(1..=3, 3)], None);
+    write.handle(NodeId(3), Input::Stale, DEADLINE_MS - 1);
+    let _refresh = drain_effects(&mut write);
+    write.restart(vec![rule(1..=3, 3)], Arc::default(), DEADLINE_MS - 1);
+    let _requests = drain_effects(&mut write);
+    write.handle_timeout(DEADLINE_MS);
+    let hints = drain_effects(&mut write)
         .into_iter()
         .filter(|effect| matches!(effect, WriteEffect::Hint { .. }))
         .count();
@@ -187,74 +193,79 @@ fn whoever_was_asked_and_does_not_hold_it_gets_a_hint() {
 }
 
 #[test]
-fn an_owner_that_was_ahead_before_the_quorum_is_reported_later() {
-    let mut write = sent(vec![rule(1..=3, 2)], None);
+fn an_owner_in_a_newer_epoch_gets_a_hint_unless_it_is_asked_again() {
+    let mut write = start_and_drain(vec![rule(1..=3, 2)], None);
     write.handle(NodeId(3), Input::Stale, 1);
-    assert_eq!(effects(&mut write), [WriteEffect::Refresh]);
+    assert_eq!(drain_effects(&mut write), [WriteEffect::Refresh]);
     write.handle(NodeId(1), HELD, 2);
     write.handle(NodeId(2), HELD, 2);
-    assert_eq!(effects(&mut write), [hint(3), ok(&[1, 2])]);
-    // The rules of the newer epoch come too late to ask it again; where they come in time it is
-    // asked.
+    assert_eq!(drain_effects(&mut write), [hint(3), ok(&[1, 2])]);
+    // Here the new epoch's rules arrive after the answer, so owner 3 is not asked again. In the
+    // second write they arrive in time, and owner 3 is asked.
     write.restart(vec![rule(1..=3, 2)], Arc::default(), 3);
-    assert_eq!(effects(&mut write), []);
-    let mut write = sent(vec![rule(1..=3, 2)], None);
+    assert_eq!(drain_effects(&mut write), []);
+    let mut write = start_and_drain(vec![rule(1..=3, 2)], None);
     write.handle(NodeId(3), Input::Stale, 1);
-    let _refresh = effects(&mut write);
+    let _refresh = drain_effects(&mut write);
     write.restart(vec![rule(1..=3, 2)], Arc::default(), 2);
-    assert_eq!(asked(&effects(&mut write)), [2, 3]);
+    assert_eq!(send_targets(&drain_effects(&mut write)), [2, 3]);
     write.handle(NodeId(1), HELD, 3);
     write.handle(NodeId(3), HELD, 3);
-    assert_eq!(effects(&mut write), [ok(&[1, 3])]);
+    assert_eq!(drain_effects(&mut write), [ok(&[1, 3])]);
 }
 
 #[test]
-fn an_lww_write_that_meets_a_higher_stamp_is_minted_above_it_before_the_ack() {
-    let low = (Stamp(5), dot(1, 1));
-    let high = (Stamp(9), dot(2, 4));
-    let mut write = sent(vec![rule(1..=3, 2)], Some(low));
-    write.handle(NodeId(2), held(0, Some(high)), 1);
+fn an_lww_write_is_reminted_above_a_higher_timestamp_before_the_ack() {
+    let own_version = (Stamp(5), dot(1, 1));
+    let higher_version = (Stamp(9), dot(2, 4));
+    let mut write = start_and_drain(vec![rule(1..=3, 2)], Some(own_version));
+    write.handle(NodeId(2), held(0, Some(higher_version)), 1);
     assert_eq!(
-        effects(&mut write),
+        drain_effects(&mut write),
         [],
         "a write that was answered before may be at the others only, with a higher stamp"
     );
     write.handle(NodeId(3), held(0, Some((Stamp(8), dot(3, 1)))), 1);
     assert_eq!(
-        effects(&mut write),
+        drain_effects(&mut write),
         [WriteEffect::Remint { above: Stamp(9) }]
     );
-    let again = (Stamp(10), dot(1, 2));
-    write.resend(Arc::new(Object::default()), again, 2);
-    assert_eq!(asked(&effects(&mut write)), [2, 3], "all of them once more");
-    // An answer to what was sent before says nothing of what was sent now.
-    write.handle(NodeId(3), held(0, Some(low)), 3);
-    write.handle(NodeId(1), held(0, None), 3);
-    write.handle(NodeId(2), held(1, Some(again)), 3);
+    let reminted = (Stamp(10), dot(1, 2));
+    write.resend(Arc::new(Object::default()), reminted, 2);
     assert_eq!(
-        effects(&mut write),
+        send_targets(&drain_effects(&mut write)),
+        [2, 3],
+        "all of them once more"
+    );
+    // Acks for round 0 do not count for the reminted version.
+    write.handle(NodeId(3), held(0, Some(own_version)), 3);
+    write.handle(NodeId(1), held(0, None), 3);
+    write.handle(NodeId(2), held(1, Some(reminted)), 3);
+    assert_eq!(
+        drain_effects(&mut write),
         [],
         "the own journal has synced the first minting only"
     );
     write.handle(NodeId(3), held(1, Some((Stamp(11), dot(1, 3)))), 4);
-    assert_eq!(effects(&mut write), [ok(&[2, 3])]);
+    assert_eq!(drain_effects(&mut write), [ok(&[2, 3])]);
 }
 
 #[test]
-fn an_lww_write_is_minted_again_once_however_many_write_the_key() {
-    let mut write = sent(vec![rule(1..=3, 2)], Some((Stamp(5), dot(1, 1))));
+fn an_lww_write_is_reminted_at_most_once_despite_concurrent_writers() {
+    let mut write = start_and_drain(vec![rule(1..=3, 2)], Some((Stamp(5), dot(1, 1))));
     write.handle(NodeId(1), HELD, 1);
     write.handle(NodeId(2), held(0, Some((Stamp(9), dot(2, 4)))), 1);
     assert_eq!(
-        effects(&mut write),
+        drain_effects(&mut write),
         [WriteEffect::Remint { above: Stamp(9) }]
     );
     write.resend(Arc::new(Object::default()), (Stamp(10), dot(1, 2)), 2);
-    let _asked = effects(&mut write);
-    // Others have written meanwhile: they were under way when this one was, and may count as later.
+    let _requests = drain_effects(&mut write);
+    // Owner 3 reports an even higher timestamp. That write is concurrent with this one, so it may
+    // count as later.
     write.handle(NodeId(1), held(1, None), 3);
     write.handle(NodeId(3), held(1, Some((Stamp(12), dot(3, 7)))), 3);
-    assert_eq!(effects(&mut write), [ok(&[1, 3])]);
+    assert_eq!(drain_effects(&mut write), [ok(&[1, 3])]);
 }
 
 #[test]
@@ -262,64 +273,64 @@ fn a_write_without_a_quorum_waits_out_an_election() {
     // The control leader has died. The third owner lacks the coordinator's view until a new leader
     // sends it.
     let elected_ms = 2 * u64::try_from(CONTROL_LEASE.as_millis()).unwrap() + 100;
-    let mut write = sent(vec![rule(1..=3, 2)], None);
+    let mut write = start_and_drain(vec![rule(1..=3, 2)], None);
     write.handle(NodeId(1), HELD, 1);
     write.handle(NodeId(2), Input::Refused, 1);
-    assert_eq!(effects(&mut write), [hint(2)]);
+    assert_eq!(drain_effects(&mut write), [hint(2)]);
 
     write.handle_timeout(elected_ms);
-    assert_eq!(effects(&mut write), []);
+    assert_eq!(drain_effects(&mut write), []);
 
     write.handle(NodeId(3), HELD, elected_ms);
-    assert_eq!(effects(&mut write), [ok(&[1, 3])]);
+    assert_eq!(drain_effects(&mut write), [ok(&[1, 3])]);
     assert!(write.is_done());
 }
 
 #[test]
-fn what_is_not_held_in_time_is_unknown() {
-    let mut write = sent(vec![rule(1..=3, 3)], None);
+fn a_write_without_a_quorum_in_time_has_an_unknown_outcome() {
+    let mut write = start_and_drain(vec![rule(1..=3, 3)], None);
     write.handle(NodeId(1), HELD, 1);
     write.handle(NodeId(2), HELD, 1);
     write.handle_timeout(QUORUM_WAIT_MS);
-    assert_eq!(effects(&mut write), [hint(3), unknown(&[1, 2])]);
+    assert_eq!(drain_effects(&mut write), [hint(3), unknown(&[1, 2])]);
 }
 
 proptest! {
-    /// Whatever comes in whichever order, `ok` is said only with enough durable owners of every
-    /// rule, and only once.
+    /// In any order of responses and timeouts, the write answers at most once, and answers `ok`
+    /// only when enough owners of every rule hold it durably.
     #[test]
     fn no_order_of_answers_acks_too_early(
         n in 1..6_u64, shift in 0..6_u64, inputs in vec((1..12_u64, 0..4_u8, any::<bool>()), 0..40),
     ) {
         let rules = vec![rule(1..=n, usize::try_from(n / 2 + 1).unwrap()), rule(1 + shift..=n + shift, usize::try_from(n / 2 + 1).unwrap())];
-        let mut write = begun(rules.clone(), None);
-        let mut held = Vec::new();
-        let mut answers = 0;
-        let mut now = 0;
-        for (from, what, late) in inputs {
-            now += if late { 700 } else { 1 };
+        let mut write = start_write(rules.clone(), None);
+        let mut holders = Vec::new();
+        let mut answer_count = 0;
+        let mut now_ms = 0;
+        for (from, input_kind, is_late) in inputs {
+            now_ms += if is_late { 700 } else { 1 };
             let from = NodeId(from);
-            match what {
+            match input_kind {
                 0 | 1 => {
-                    write.handle(from, HELD, now);
-                    held.push(from);
+                    write.handle(from, HELD, now_ms);
+                    holders.push(from);
                 }
-                2 => write.handle(from, Input::Refused, now),
-                _ => write.handle_timeout(now),
+                2 => write.handle(from, Input::Refused, now_ms),
+                _ => write.handle_timeout(now_ms),
             }
-            for effect in effects(&mut write) {
+            for effect in drain_effects(&mut write) {
                 if let WriteEffect::Answer(answer) = effect {
-                    answers += 1;
+                    answer_count += 1;
                     if let Answer::Ok { acked_by } = answer {
-                        assert!(acked_by.iter().all(|owner| held.contains(owner)));
+                        assert!(acked_by.iter().all(|owner| holders.contains(owner)));
                         for rule in &rules {
-                            let counted = rule.owners.iter().filter(|owner| acked_by.contains(owner)).count();
-                            assert!(counted >= rule.need);
+                            let ack_count = rule.owners.iter().filter(|owner| acked_by.contains(owner)).count();
+                            assert!(ack_count >= rule.need);
                         }
                     }
                 }
             }
         }
-        assert!(answers <= 1);
+        assert!(answer_count <= 1);
     }
 }
